@@ -230,6 +230,13 @@ e2e-release: $(KUBERNETES)/.pods ## install and upgrade a release as docs/instal
 		IAPMESH_DEBIAN_DNF=$(CURDIR)/$(DEBIAN_DNF) IAPMESH_CLIENTS=$(CLIENTS) \
 		IAPMESH_DEBIAN_CLOUD=$(CURDIR)/$(DEBIAN_CLOUD) IAPMESH_AWS=$(AWS) CI=true go test -count=1 -timeout 90m -parallel 3 -v -run '^TestRelease' $(ARGS) ./e2e
 
+ROBUSTNESS ?= 30m
+
+.PHONY: robustness
+robustness: ## check random sequences of faults, rotations, restores and revocations against a model, on both engines, for ROBUSTNESS (30m); SEED=n plays one
+	go test -vet=off -count=1 -timeout 0 -v -run '^TestRandomSequences$$' ./node/internal/robustness \
+		$(if $(SEED),-seed $(SEED),-search $(ROBUSTNESS)) $(ARGS)
+
 CHAOS ?= 30m
 
 .PHONY: chaos

@@ -1,0 +1,103 @@
+package robustness_test
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"slices"
+	"sync"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/rpc"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// auditModel says what the audit log must contain.
+type auditModel struct {
+	mu       sync.Mutex
+	requests []servedRequest
+	// atRisk are the ids of the nodes that lost their disk or their membership with records still in the spool.
+	atRisk []string
+}
+
+type servedRequest struct{ node, id string }
+
+func (a *auditModel) served(node, request string) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.requests = append(a.requests, servedRequest{node, request})
+}
+
+func (a *auditModel) mayLose(node string) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.atRisk = append(a.atRisk, node)
+}
+
+// check checks invariant 3 against a proof and the ids of the stored requests. No record may look altered,
+// only nodes at risk may have a loss, and each missing request must belong to a reported loss.
+func (a *auditModel) check(proof *collect.Proof, stored map[string]bool) error {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+
+	known, lost := map[string]bool{}, map[string]string{}
+	for _, run := range proof.Runs {
+		known[run.Node] = true
+		for _, f := range run.Findings {
+			if f.Alarming() && !f.Lost {
+				return fmt.Errorf("untouched records do not verify: %s", f)
+			}
+		}
+	}
+	for _, loss := range proof.Losses {
+		lost[loss.Node] = fmt.Sprintf("%+v", loss)
+	}
+	for _, end := range proof.OpenEnds {
+		lost[end.Node] = fmt.Sprintf("%+v", end)
+	}
+
+	if !proof.OK && len(lost) == 0 {
+		return fmt.Errorf("the log fails without naming a loss: %w", proof.Err)
+	}
+	for node, report := range lost {
+		if !slices.Contains(a.atRisk, node) {
+			return fmt.Errorf("a loss is reported for a node that lost nothing: %s", report)
+		}
+	}
+
+	for _, r := range a.requests {
+		// Nothing can name a node if both its join and its whole log were lost.
+		traceless := !known[r.node] && slices.Contains(a.atRisk, r.node)
+		if !stored[r.id] && lost[r.node] == "" && !traceless {
+			return fmt.Errorf("request %s at node %s has no record, and no loss is reported", r.id, r.node)
+		}
+	}
+	return nil
+}
+
+// checkAudit does what `iapmesh audit verify` does, and compares the result with the model.
+func (c *cluster) checkAudit() {
+	client := c.dial()
+	defer client.Close()
+	store := c.machine(aggregator)
+	conn := rpc.Conn(func(ctx context.Context, f rpc.Func) error {
+		return client.CallNode(ctx, store.id(), store.API(), f)
+	})
+
+	c.eventually("audit", func() error {
+		check := collect.Check{
+			Aggregators: []collect.Source{{Node: store.Node(), Client: iapmeshv1.NewAuditServiceClient(conn)}},
+		}
+		c.must(check.AwaitEnds(c.t.Context(), c.mesh.TryStatus))
+		proof := check.Prove(c.t.Context())
+
+		stored := map[string]bool{}
+		for _, found := range store.Records(&iapmeshv1.QueryRequest{Decision: "allow"}) {
+			var record audit.Record
+			c.must(json.Unmarshal(found.Record, &record))
+			stored[record.RequestID] = true
+		}
+		return c.audit.check(proof, stored)
+	})
+}

@@ -1,0 +1,227 @@
+package robustness_test
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/internal/dev/mdm"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/node/secretstore"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const (
+	aggregator = "log"  // the machine that stores the audit log
+	edgeKey    = "edge" // the provisioning key of the proxies
+	ciKey      = "ci"   // a service key
+	laptop     = "laptops/laptop"
+
+	openPath    = "/open"    // for every user
+	managedPath = "/managed" // only from the laptop
+)
+
+var errNoQuorum = errors.New("no quorum")
+
+// cluster is the mesh under test, with its model. It begins with the control nodes, which also serve users,
+// the proxy p1, an aggregator, and a snapshot.
+type cluster struct {
+	t        testing.TB
+	patience time.Duration
+	dir      string
+	mesh     *nodetest.Mesh
+	model    model
+
+	machines   []*machine
+	controls   []*machine // the first of machines
+	controlKey string     // the file with which control nodes and the aggregator join
+	keys       map[string]*key
+	backup     backupState
+	epoch      uint64
+
+	client   *http.Client // without cookies
+	subjects map[string]string
+	browsers map[string]*browser
+	laptop   tls.Certificate
+
+	joinMu sync.Mutex
+	joiner *machine // tries provisioning keys
+
+	audit auditModel
+}
+
+func startCluster(t testing.TB, s sequence, patience time.Duration) *cluster {
+	c := &cluster{t: t, patience: patience, dir: t.TempDir(), epoch: 1, keys: map[string]*key{},
+		subjects: map[string]string{}, browsers: map[string]*browser{}}
+
+	c.startControlNodes(s)
+	c.client = c.mesh.Browser().Client
+	c.client.Jar = nil
+	c.configure()
+
+	c.joiner = &machine{Region: c.mesh.NewNode("joiner", "proxy")}
+	for _, name := range []string{"p1", "p2", "p3"} {
+		c.machines = append(c.machines, &machine{Region: c.mesh.NewNode(name, "proxy")})
+	}
+	c.machines = append(c.machines, &machine{Region: c.mesh.NewNode(aggregator, "aggregator")})
+
+	c.controlKey = c.mesh.IssueKey("infrastructure", func(r *iapmeshv1.IssueKeyRequest) {
+		r.Grants = append(r.Grants, iapmeshv1.Role_ROLE_CONTROL, iapmeshv1.Role_ROLE_AGGREGATOR)
+	}).File
+	c.must(c.provision(c.machine(aggregator), c.controlKey))
+	c.must(c.issueKey([]string{edgeKey}))
+	c.must(c.issueKey([]string{ciKey}))
+	c.must(c.join([]string{"p1"}))
+
+	c.addAccounts()
+	c.addAdmin()
+	c.must(c.snapshot(nil))
+	return c
+}
+
+func (c *cluster) startControlNodes(s sequence) {
+	etcd := ""
+	if s.engine == "etcd" {
+		etcd = startEtcd(c.t)
+	}
+	deviceAddress := nodetest.Addresses(c.t)()
+
+	c.mesh = nodetest.StartWith(c.t, func(config *node.Config) {
+		m := &machine{joined: true, up: true, generation: 1}
+		c.controls = append(c.controls, m)
+		config.Roles = []string{"control", "proxy"}
+
+		if etcd != "" {
+			m.etcd = startRelay(c.t, etcd)
+			config.Store = node.Store{Engine: "etcd", Endpoints: []string{"http://" + m.etcd.address}}
+		}
+		if len(c.controls) == 1 {
+			config.Listen.Device = deviceAddress
+			for _, name := range []string{edgeKey, ciKey} {
+				config.Rotate = append(config.Rotate,
+					node.Rotate{Key: name, SecretStore: secretstore.Config{File: c.keyFile(name)}})
+			}
+		}
+	}, []string{"c1", "c2", "c3"}[:s.controls]...)
+
+	for i, region := range c.mesh.Regions() {
+		c.controls[i].Region = region
+	}
+	c.machines = slices.Clone(c.controls)
+}
+
+func (c *cluster) configure() {
+	authority, err := mdm.New("Laptops")
+	c.must(err)
+	c.laptop, err = authority.Issue(x509.Certificate{Subject: pkix.Name{CommonName: "laptop"}})
+	c.must(err)
+
+	app := c.mesh.Serve(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		fmt.Fprint(w, r.Header.Get("X-Iapmesh-Jwt-Assertion"))
+	}))
+	route := func(path, rule string) string {
+		return fmt.Sprintf("{kind: Route, name: %s, hosts: [%s], path: %s, identity_providers: [dev], "+
+			"upstreams: [{url: %q, ca: %q}], allow: [%s]}",
+			path[1:], nodetest.EchoHost, path, app.URL, c.mesh.CertPEM(), rule)
+	}
+
+	c.mesh.Apply(strings.Join([]string{
+		c.controls[0].DeviceSettings(),
+		fmt.Sprintf("{kind: DeviceAuthority, name: laptops, ca: %q}", authority.PEM()),
+		fmt.Sprintf("{kind: Service, name: %s}", ciKey),
+		route(openPath, "{authenticated: true}"),
+		route(managedPath, "{authenticated: true, devices: [laptops]}"),
+	}, "\n---\n"))
+}
+
+func (c *cluster) machine(name string) *machine {
+	return c.machines[slices.IndexFunc(c.machines, func(m *machine) bool { return m.Name == name })]
+}
+
+func (c *cluster) reachableControls() []*machine {
+	return slices.DeleteFunc(slices.Clone(c.controls), func(m *machine) bool { return !m.reachable() })
+}
+
+// hasQuorum reports whether a leader can be elected. With etcd, one control node is enough.
+func (c *cluster) hasQuorum() bool {
+	reachable := c.reachableControls()
+	return len(reachable) > len(c.controls)/2 || len(reachable) > 0 && reachable[0].etcd != nil
+}
+
+// dial connects the owner to the control nodes on the majority side of any partition.
+func (c *cluster) dial() *profile.Client {
+	owner := c.mesh.Profile()
+	owner.ControlNodes = nil
+	for _, m := range c.reachableControls() {
+		owner.ControlNodes = append(owner.ControlNodes, m.API())
+	}
+
+	client, err := owner.Dial()
+	c.must(err)
+	client.Patience = c.patience
+	return client
+}
+
+// call makes an API call as the owner. It returns an error if there is no quorum or the mesh refuses the
+// call. A mesh that has a quorum must answer.
+func call[S, Req, Resp any](
+	c *cluster, method func(S, context.Context, *Req, ...grpc.CallOption) (Resp, error), req *Req,
+) (resp Resp, err error) {
+	if !c.hasQuorum() {
+		return resp, errNoQuorum
+	}
+
+	client := c.dial()
+	defer client.Close()
+	ctx, cancel := context.WithTimeout(c.t.Context(), c.patience)
+	defer cancel()
+
+	resp, err = profile.Unary(ctx, client, method, req)
+	if fault.Is(err, fault.Unavailable) || fault.Is(err, fault.Internal) {
+		c.t.Fatalf("liveness: %T fails although the mesh has a quorum: %v", req, err)
+	}
+	return resp, err
+}
+
+func (c *cluster) status() *iapmeshv1.Status {
+	resp, err := call(c, iapmeshv1.ClusterServiceClient.GetStatus, &iapmeshv1.GetStatusRequest{})
+	c.must(err)
+	return resp.Status
+}
+
+// eventually waits until check returns nil, and otherwise reports a violation of the invariant.
+func (c *cluster) eventually(invariant string, check func() error) {
+	for began := time.Now(); ; {
+		c.supervise()
+		err := check()
+		if err == nil {
+			return
+		}
+
+		waited := time.Since(began)
+		if waited > c.patience {
+			c.t.Fatalf("%s: after %s: %v", invariant, c.patience, err)
+		}
+		<-time.After(min(max(waited/5, 20*time.Millisecond), time.Second))
+	}
+}
+
+func (c *cluster) must(err error) {
+	if err != nil {
+		c.t.Fatalf("unexpected error: %v", err)
+	}
+}

@@ -1,0 +1,155 @@
+package robustness_test
+
+import (
+	"context"
+	"slices"
+)
+
+type credentialKind string
+
+const (
+	sessionToken    credentialKind = "session"
+	renewalCookie   credentialKind = "renewal cookie"
+	account         credentialKind = "account" // the ability to sign in
+	device          credentialKind = "device"  // the ability to sign in with the laptop's certificate
+	serviceKey      credentialKind = "service key"
+	provisioningKey credentialKind = "provisioning key"
+	adminProfile    credentialKind = "profile"
+)
+
+// credential is something that grants access. The test keeps a copy of every credential, as a thief would.
+type credential struct {
+	kind credentialKind
+	name string
+	// labels say which revocations apply to the credential, such as "user:ana" or "browser:b1".
+	labels []string
+	// try reports whether a node accepts the credential, and otherwise returns the reason.
+	try func(context.Context, *machine) error
+
+	createdAt   int // the index of a step
+	revocations []*revocation
+	// unspecified means that the credential is not required to work. Its revocations still apply.
+	unspecified bool
+}
+
+func (c *credential) String() string { return string(c.kind) + " " + c.name }
+
+func (c *credential) isSession() bool { return c.kind == sessionToken || c.kind == renewalCookie }
+
+// revokedAt returns a revocation that the named node must enforce, or nil.
+func (c *credential) revokedAt(node string) *revocation {
+	for _, r := range c.revocations {
+		if !r.void && r.covers(node) {
+			return r
+		}
+	}
+	return nil
+}
+
+func (c *credential) revoked() bool {
+	return slices.ContainsFunc(c.revocations, func(r *revocation) bool { return !r.void })
+}
+
+// valid reports whether the credential must work once all faults have healed.
+func (c *credential) valid() bool { return !c.unspecified && !c.revoked() }
+
+// coverage says on which nodes, by name, a revocation was reported as in force.
+type coverage func(node string) bool
+
+func everywhere(string) bool { return true }
+func nowhere(string) bool    { return false }
+
+// revocation is anything that ends credentials: a block, a suspension, a sign-out or a restore.
+type revocation struct {
+	covers coverage
+	// holder is a node that accepted the revocation, possibly without a leader, and has to pass it on.
+	holder *machine
+	// liftedBy is the step that lifts the revocation, such as "unblock ana". Empty means that it is final.
+	liftedBy string
+
+	step      string
+	createdAt int
+	void      bool // lifted, or lost in a way that the manual allows
+}
+
+// model tracks which credentials must be refused, and which must work. It does no I/O.
+type model struct {
+	now         int    // the index of the current step
+	step        string // its text
+	credentials []*credential
+}
+
+func (m *model) add(c *credential) *credential {
+	c.createdAt = m.now
+	m.credentials = append(m.credentials, c)
+	return c
+}
+
+func (m *model) filter(keep func(*credential) bool) []*credential {
+	return slices.DeleteFunc(slices.Clone(m.credentials), func(c *credential) bool { return !keep(c) })
+}
+
+func (m *model) labelled(label string) []*credential {
+	return m.filter(func(c *credential) bool { return slices.Contains(c.labels, label) })
+}
+
+func (m *model) revoke(targets []*credential, r revocation) {
+	r.step, r.createdAt = m.step, m.now
+	for _, c := range targets {
+		c.revocations = append(c.revocations, &r)
+	}
+}
+
+// revocations lists the revocations that are in effect and match.
+func (m *model) revocations(match func(*revocation) bool) (out []*revocation) {
+	for _, c := range m.credentials {
+		for _, r := range c.revocations {
+			if !r.void && match(r) && !slices.Contains(out, r) {
+				out = append(out, r)
+			}
+		}
+	}
+	return out
+}
+
+// liftable lists the revocations that the current step would lift.
+func (m *model) liftable() []*revocation {
+	return m.revocations(func(r *revocation) bool { return r.liftedBy == m.step })
+}
+
+func (m *model) lift() {
+	// A revocation that the leader has not received yet may arrive after it was lifted.
+	m.lose(func(r *revocation) bool { return r.liftedBy == m.step && r.holder != nil })
+
+	for _, r := range m.liftable() {
+		r.void = true
+	}
+}
+
+// lose allows the mesh to forget the matching revocations. It does not have to.
+func (m *model) lose(match func(*revocation) bool) {
+	for _, r := range m.revocations(match) {
+		r.void = true
+		unspecify(m.filter(func(c *credential) bool { return slices.Contains(c.revocations, r) }))
+	}
+}
+
+// rewind records that the state went back to a backup. Credentials that are younger than the backup need not
+// work, and revocations that were lifted may be in force again.
+func (m *model) rewind(backupAt int) {
+	m.lose(func(r *revocation) bool { return r.holder != nil })
+	unspecify(m.filter(func(c *credential) bool { return c.createdAt > backupAt || len(c.revocations) > 0 }))
+}
+
+// converge records that every node has learned of every revocation.
+func (m *model) converge() {
+	for _, r := range m.revocations(func(*revocation) bool { return true }) {
+		r.covers, r.holder = everywhere, nil
+	}
+}
+
+func unspecify(credentials []*credential) {
+	for _, c := range credentials {
+		c.unspecified = true
+	}
+}

@@ -1,0 +1,176 @@
+package robustness_test
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/iapmesh/iapmesh/internal/backup"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/bootstrap"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// backupState is the latest backup.
+type backupState struct {
+	at       int // the index of a step
+	snapshot nodetest.Snapshot
+	// disk is an image of the only Raft node at the same time, as a hypervisor would take it. It is nil for
+	// other meshes, and once it was used or a new epoch has begun.
+	disk diskImage
+}
+
+func (c *cluster) snapshot([]string) error {
+	if !c.hasQuorum() {
+		return errNoQuorum
+	}
+
+	c.backup = backupState{at: c.model.now, snapshot: c.mesh.Save(fmt.Sprint("snapshot-", c.model.now))}
+	if len(c.controls) == 1 && c.controls[0].etcd == nil {
+		c.backup.disk = c.readDisk(c.controls[0])
+	}
+	return nil
+}
+
+// rewind records that the state went back to the backup. Proxies that joined later may stop or rejoin.
+func (c *cluster) rewind() {
+	c.model.rewind(c.backup.at)
+	c.backup.disk = nil
+	c.markStale()
+
+	for _, m := range c.machines[len(c.controls):] {
+		if m.joined && (m.joinedAt > c.backup.at || m.optional) {
+			m.optional = true
+			c.distrust(m)
+		}
+	}
+}
+
+// loseState records that the control plane lost everything after the backup. Only the revocations that one
+// of the witnesses enforces have to survive.
+func (c *cluster) loseState(witnesses []string) {
+	c.model.lose(func(r *revocation) bool {
+		return r.createdAt > c.backup.at && !slices.ContainsFunc(witnesses, r.covers)
+	})
+
+	for _, m := range c.controls {
+		c.audit.mayLose(m.id())
+	}
+	for _, m := range c.machines {
+		if m.evicted {
+			m.evicted, m.optional = false, true
+		}
+	}
+	c.rewind()
+}
+
+// restore restores the snapshot into the running mesh. No revocation may be lost.
+func (c *cluster) restore([]string) error {
+	if !c.hasQuorum() {
+		return errNoQuorum
+	}
+	if _, err := c.mesh.TryRestore(c.backup.snapshot); err != nil {
+		return err
+	}
+
+	c.rewind()
+	c.confirm()
+	return nil
+}
+
+// restoreNewMesh destroys all control nodes, and follows "All control nodes are lost" in the runbook. It does
+// not ask the aggregator, so only the proxies remember the revocations after the snapshot.
+func (c *cluster) restoreNewMesh([]string) error {
+	var witnesses []string
+	for _, m := range c.machines[len(c.controls):] {
+		if m.reachable() && m.mustServe() && m.ready() == nil {
+			witnesses = append(witnesses, m.nodeName())
+		}
+	}
+	c.loseState(witnesses)
+
+	for _, m := range c.controls {
+		c.kill(m)
+		m.joined = false
+		if m.etcd != nil {
+			m.Configure(func(config *node.Config) { config.Store.Prefix = fmt.Sprintf("/step-%d/", c.model.now) })
+		}
+	}
+
+	first := c.controls[0]
+	c.wipe(first, "")
+	first.Configure(func(config *node.Config) { config.Join = node.Join{} })
+	_, err := bootstrap.Restore(c.t.Context(), bootstrap.RestoreConfig{
+		Config: first.Config(), Snapshot: c.mesh.Open(c.backup.snapshot), Epoch: c.epoch + 1,
+		Sign: func(s *keyring.RestorationStatement) ([]byte, error) { return backup.Sign(c.mesh.Profile(), s) },
+	})
+	c.must(err)
+	first.joined = true
+	c.must(c.restart([]string{first.Name}))
+
+	// The new control node is a quorum by itself until the others have joined.
+	all := c.controls
+	c.controls = all[:1]
+	c.confirm()
+	for _, m := range all[1:] {
+		c.must(c.provision(m, c.controlKey))
+	}
+	c.controls = all
+
+	c.awaitVoters()
+	return nil
+}
+
+// confirm confirms a restore after every reachable proxy has noticed it. All earlier sessions end.
+func (c *cluster) confirm() {
+	var confirmed *iapmeshv1.ConfirmRestorationResponse
+	c.eventually("liveness", func() error {
+		list := c.mesh.Pending()
+		for _, m := range c.machines[len(c.controls):] {
+			switch {
+			case !m.reachable():
+			case slices.Contains(list.Unreported, m.id()):
+				return fmt.Errorf("%s has not reported to the restored mesh", m.nodeName())
+			case m.Name != aggregator && m.ready() == nil && m.Answer(nodetest.EchoHost, openPath) == "":
+				return fmt.Errorf("%s offers a sign-in before the restore is confirmed", m.nodeName())
+			}
+		}
+
+		var err error
+		confirmed, err = call(c, iapmeshv1.SnapshotServiceClient.ConfirmRestoration,
+			&iapmeshv1.ConfirmRestorationRequest{ListDigest: list.ListDigest, Unreported: true})
+		return err
+	})
+
+	c.epoch = confirmed.Rollout.Revision.Epoch
+	for _, m := range c.machines {
+		m.stale = !m.reachable()
+	}
+	c.model.revoke(c.model.filter((*credential).isSession), revocation{covers: c.awaitRollout(confirmed.Rollout)})
+	c.checkSafety(c.model.credentials)
+}
+
+func (c *cluster) awaitVoters() {
+	c.eventually("liveness", func() error {
+		voters := slices.DeleteFunc(c.status().Nodes, func(n *iapmeshv1.NodeStatus) bool { return !n.Voter })
+		if len(voters) < len(c.controls) {
+			return fmt.Errorf("%d of %d control nodes vote", len(voters), len(c.controls))
+		}
+		return nil
+	})
+}
+
+// loseCommits rolls the disk of the only control node back to the backup. The runbook warns that the
+// revocations since then may be lost, but all later revocations must reach every proxy that still serves.
+func (c *cluster) loseCommits([]string) error {
+	m, disk := c.controls[0], c.backup.disk
+	if disk == nil {
+		return errNotApplicable
+	}
+
+	c.kill(m)
+	c.loseState(nil)
+	c.writeDisk(m, disk)
+	return c.restart([]string{m.Name})
+}

@@ -1,0 +1,348 @@
+package robustness_test
+
+import (
+	"context"
+	"crypto/ed25519"
+	"crypto/x509"
+	"encoding/json"
+	"encoding/pem"
+	"fmt"
+	"net/http"
+	"slices"
+
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/keyring"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const reason = "robustness test"
+
+// awaitRollout waits, like --wait, until the leader reports a change as in force on all reachable nodes. The
+// report covers every node that it does not name.
+func (c *cluster) awaitRollout(rollout *iapmeshv1.Rollout) coverage {
+	var missed []string
+	c.eventually("liveness", func() error {
+		report, err := c.rolloutReport(rollout.GetRevision())
+		if err != nil {
+			return err
+		}
+
+		missed = nil
+		for _, n := range slices.Concat(report.Behind, report.Unconfirmed) {
+			missed = append(missed, n.Name, n.NodeId)
+		}
+		for _, m := range c.machines {
+			if m.reachable() && m.mustServe() && slices.Contains(missed, m.id()) {
+				return fmt.Errorf("%s does not apply the change", m.nodeName())
+			}
+		}
+		return nil
+	})
+
+	for _, m := range c.machines {
+		// The leader cannot name a node that it does not know, and that has not connected yet.
+		if m.joined && slices.Contains(missed, m.id()) || m.optional && m.stale {
+			missed = append(missed, m.nodeName())
+			m.stale = true
+		}
+	}
+	return func(node string) bool { return !slices.Contains(missed, node) }
+}
+
+func (c *cluster) rolloutReport(revision *iapmeshv1.Revision) (report *iapmeshv1.Rollout, err error) {
+	client := c.dial()
+	defer client.Close()
+	ctx, cancel := context.WithTimeout(c.t.Context(), c.patience)
+	defer cancel()
+
+	err = client.Call(ctx, func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		stream, err := iapmeshv1.NewClusterServiceClient(conn).WatchRollout(ctx,
+			&iapmeshv1.WatchRolloutRequest{Revision: revision, AllNodes: true}, o...)
+		if err != nil {
+			return err
+		}
+		first, err := stream.Recv()
+		report = first.GetRollout()
+		return err
+	})
+	return report, err
+}
+
+// revoked records a revocation, and checks at once that it is in force where it was reported to be.
+func (c *cluster) revoked(targets []*credential, r revocation) {
+	c.model.revoke(targets, r)
+	c.checkSafety(targets)
+}
+
+// revokedAt records a revocation that one node accepted. It must enforce the revocation at once, and pass it
+// on as long as it is a member of the mesh.
+func (c *cluster) revokedAt(m *machine, targets []*credential, liftedBy string) {
+	name := m.nodeName()
+	only := func(node string) bool { return node == name }
+	c.revoked(targets, revocation{covers: only, holder: m, liftedBy: liftedBy})
+
+	if !m.mustServe() {
+		c.model.lose(func(r *revocation) bool { return r.holder == m })
+	}
+}
+
+// revoke calls the Revoke RPC, and records that it ends the sessions with a label.
+func (c *cluster) revoke(req *iapmeshv1.RevokeRequest, label string) (coverage, error) {
+	req.Reason = reason
+	resp, err := call(c, iapmeshv1.RevocationServiceClient.Revoke, req)
+	if err != nil {
+		return nil, err
+	}
+
+	covers := c.awaitRollout(resp.Rollout)
+	c.revoked(c.model.labelled(label), revocation{covers: covers})
+	return covers, nil
+}
+
+func (c *cluster) lift(kind iapmeshv1.RevocationKind, value string) error {
+	if len(c.model.liftable()) == 0 {
+		return errNotApplicable
+	}
+	resp, err := call(c, iapmeshv1.RevocationServiceClient.LiftRevocation,
+		&iapmeshv1.LiftRevocationRequest{Kind: kind, Value: value})
+	if err != nil {
+		return err
+	}
+
+	c.model.lift()
+	c.awaitRollout(resp.Rollout)
+	return nil
+}
+
+func (c *cluster) revokeSession(args []string) error {
+	b := c.browsers[args[0]]
+	if b == nil {
+		return errNotApplicable
+	}
+	_, err := c.revoke(&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION,
+		Value: b.sessionID}, "session:"+b.sessionID)
+	return err
+}
+
+func (c *cluster) revokeUser(args []string) error {
+	_, err := c.revoke(&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER,
+		Value: c.subjects[args[0]]}, "user:"+args[0])
+	return err
+}
+
+func (c *cluster) block(args []string) error {
+	user := args[0]
+	covers, err := c.revoke(&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER,
+		Value: c.subjects[user], Block: true}, "user:"+user)
+	if err != nil {
+		return err
+	}
+
+	c.revoked(c.model.labelled("account:"+user), revocation{covers: covers, liftedBy: "unblock " + user})
+	return nil
+}
+
+// blockAt hands a signed denial to one node, as an administrator does in a region without a leader.
+func (c *cluster) blockAt(args []string) error {
+	m, user := c.machine(args[0]), args[1]
+	if !m.mustServe() || m.ready() != nil || c.epoch > 1 { // SignDenial signs for the first epoch
+		return errNotApplicable
+	}
+	denial := keyring.Denial{Kind: keyring.DenySubject, Value: c.subjects[user], Block: true, Reason: reason}
+	if _, err := m.Deny(c.mesh.SignDenial(denial)); err != nil {
+		return err
+	}
+
+	c.markStale()
+	c.revokedAt(m, c.model.labelled("user:"+user), "")
+	c.revokedAt(m, c.model.labelled("account:"+user), "unblock "+user)
+	return nil
+}
+
+func (c *cluster) markStale() {
+	for _, m := range c.machines {
+		m.stale = true
+	}
+}
+
+func (c *cluster) unblock(args []string) error {
+	return c.lift(iapmeshv1.RevocationKind_REVOCATION_KIND_SUBJECT, c.subjects[args[0]])
+}
+
+// deactivate reports by SCIM that an account was disabled. The response names no nodes, so the sessions only
+// have to end eventually.
+func (c *cluster) deactivate(args []string) error {
+	if !c.hasQuorum() {
+		return errNoQuorum
+	}
+	m, user := c.reachableControls()[0], args[0]
+	if err := m.ready(); err != nil {
+		return err
+	}
+
+	var created struct{ ID string }
+	status, body := m.SCIM(http.MethodPost, "Users", `{"userName": "`+user+`@example.com", "active": true}`)
+	if status != http.StatusCreated {
+		return fmt.Errorf("create the user: %d %s", status, body)
+	}
+	c.must(json.Unmarshal([]byte(body), &created))
+
+	c.markStale()
+	unspecify(c.model.labelled("user:" + user))
+	status, body = m.SCIM(http.MethodPatch, "Users/"+created.ID,
+		`{"Operations": [{"op": "replace", "path": "active", "value": false}]}`)
+	if status != http.StatusOK {
+		return fmt.Errorf("deactivate the user: %d %s", status, body)
+	}
+
+	c.revoked(c.model.labelled("user:"+user), revocation{covers: nowhere})
+	return nil
+}
+
+func (c *cluster) blockDevice([]string) error {
+	covers, err := c.revoke(&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_DEVICE,
+		Value: laptop, Block: true}, "on:laptop")
+	if err != nil {
+		return err
+	}
+
+	c.revoked(c.model.labelled("laptop"), revocation{covers: covers, liftedBy: "unblock-device"})
+	return nil
+}
+
+func (c *cluster) unblockDevice([]string) error {
+	return c.lift(iapmeshv1.RevocationKind_REVOCATION_KIND_DEVICE, laptop)
+}
+
+// distrust records that the mesh may no longer listen to a node. What only this node has may be lost.
+func (c *cluster) distrust(m *machine) {
+	m.stale = true
+	unspecify(c.model.labelled("at:" + m.nodeName()))
+	c.model.lose(func(r *revocation) bool { return r.holder == m })
+	c.audit.mayLose(m.id())
+}
+
+// evict records that a node was revoked or quarantined, which ends the sessions that it signed.
+func (c *cluster) evict(m *machine, rollout *iapmeshv1.Rollout, liftedBy string) {
+	m.evicted = true
+	c.distrust(m)
+	c.revoked(c.model.labelled("signed-by:"+m.id()),
+		revocation{covers: c.awaitRollout(rollout), liftedBy: liftedBy})
+}
+
+func (c *cluster) revokeNode(args []string) error {
+	m := c.machine(args[0])
+	if !m.joined || m.optional {
+		return errNotApplicable
+	}
+	resp, err := call(c, iapmeshv1.RevocationServiceClient.Revoke, &iapmeshv1.RevokeRequest{
+		Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: m.id(), Reason: reason})
+	if err != nil {
+		return err
+	}
+
+	c.evict(m, resp.Rollout, "")
+	return nil
+}
+
+func (c *cluster) quarantine(args []string) error {
+	m := c.machine(args[0])
+	if !m.mustServe() {
+		return errNotApplicable
+	}
+	resp, err := call(c, iapmeshv1.NodeServiceClient.QuarantineNode,
+		&iapmeshv1.QuarantineNodeRequest{Node: m.id(), Reason: reason})
+	if err != nil {
+		return err
+	}
+
+	c.evict(m, resp.Rollout, "release "+m.Name)
+	return nil
+}
+
+func (c *cluster) release(args []string) error {
+	m := c.machine(args[0])
+	if !m.joined || m.mustServe() {
+		return errNotApplicable
+	}
+	_, err := call(c, iapmeshv1.NodeServiceClient.ReleaseNode,
+		&iapmeshv1.ReleaseNodeRequest{Node: m.id(), Reason: reason})
+	if err != nil {
+		return err
+	}
+
+	m.evicted, m.optional, m.stale, m.joinedAt = false, false, true, c.model.now
+	c.model.lift()
+	return nil
+}
+
+// revokeSigningKeys revokes all session signing keys of a node.
+func (c *cluster) revokeSigningKeys(args []string) error {
+	m := c.machine(args[0])
+	list, err := call(c, iapmeshv1.KeyServiceClient.ListSigningKeys, &iapmeshv1.ListSigningKeysRequest{})
+	if err != nil || !m.mustServe() || m.stale {
+		return errNotApplicable
+	}
+
+	var rollout *iapmeshv1.Rollout
+	for _, k := range list.Keys {
+		if k.Key.Node != m.id() || k.Key.State == iapmeshv1.SigningKeyState_SIGNING_KEY_STATE_REVOKED {
+			continue
+		}
+		resp, err := call(c, iapmeshv1.RevocationServiceClient.Revoke, &iapmeshv1.RevokeRequest{
+			Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_SIGNING_KEY, Value: k.Key.Kid, Reason: reason})
+		c.must(err)
+		rollout = resp.Rollout
+	}
+	if rollout == nil {
+		return errNotApplicable
+	}
+
+	unspecify(c.model.labelled("at:" + m.nodeName()))
+	c.revoked(c.model.labelled("signed-by:"+m.id()), revocation{covers: c.awaitRollout(rollout)})
+	return nil
+}
+
+// addAdmin issues a profile for a second administrator.
+func (c *cluster) addAdmin() {
+	_, private, err := ed25519.GenerateKey(nil)
+	c.must(err)
+	csr, err := keyring.NewCSR(private)
+	c.must(err)
+	resp, err := call(c, iapmeshv1.AdminServiceClient.IssueAdmin,
+		&iapmeshv1.IssueAdminRequest{Name: "viewer", Csr: csr, Role: iapmeshv1.AdminRole_ADMIN_ROLE_VIEWER})
+	c.must(err)
+
+	viewer := c.mesh.Profile()
+	viewer.Name, viewer.Certificate = "viewer", profile.CertificatePEM(resp.Certificate)
+	der, err := x509.MarshalPKCS8PrivateKey(private)
+	c.must(err)
+	viewer.Key = string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der}))
+
+	c.model.add(&credential{kind: adminProfile, name: resp.Admin.Id, labels: []string{"admin"},
+		try: func(ctx context.Context, m *machine) error {
+			at := *viewer
+			at.ControlNodes = []string{m.API()}
+			client, err := at.Dial()
+			if err != nil {
+				return err
+			}
+			defer client.Close()
+
+			_, err = profile.Unary(ctx, client, iapmeshv1.KeyServiceClient.ListKeys, &iapmeshv1.ListKeysRequest{})
+			return err
+		}})
+}
+
+func (c *cluster) revokeAdmin([]string) error {
+	resp, err := call(c, iapmeshv1.AdminServiceClient.RevokeAdmin,
+		&iapmeshv1.RevokeAdminRequest{Admin: "viewer", Reason: reason})
+	if err != nil {
+		return err
+	}
+
+	c.revoked(c.model.labelled("admin"), revocation{covers: c.awaitRollout(resp.Rollout)})
+	return nil
+}

@@ -1,0 +1,185 @@
+package robustness_test
+
+import (
+	"flag"
+	"fmt"
+	"log/slog"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/nodetest"
+)
+
+var (
+	seedFlag     = flag.Uint64("seed", 0, "play this seed; with -search, begin with it")
+	stepsFlag    = flag.Int("steps", 60, "steps in a sequence, including those that do not apply")
+	searchFlag   = flag.Duration("search", 0, "play new seeds for this long")
+	meshesFlag   = flag.Int("meshes", 4, "with -search: how many meshes run at a time")
+	shrinkFlag   = flag.Duration("shrink", 3*time.Minute, "how long to shorten a sequence that fails")
+	patienceFlag = flag.Duration("patience", nodetest.Patience, "how long a mesh may take to converge")
+	sequenceFlag = flag.String("sequence", "", "the sequence for TestReplay")
+)
+
+func TestMain(m *testing.M) {
+	// The identity provider's library logs each refused request, which would bury a failure's report.
+	slog.SetDefault(slog.New(slog.DiscardHandler))
+	m.Run()
+}
+
+func TestRandomSequences(t *testing.T) {
+	t.Parallel()
+	if *searchFlag > 0 {
+		search(t)
+		return
+	}
+
+	seeds := []uint64{1, 2, 4}
+	switch {
+	case *seedFlag != 0:
+		seeds = []uint64{*seedFlag}
+	case testing.Short():
+		t.Skip("it only tries many cases")
+	}
+
+	for _, seed := range seeds {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			t.Parallel()
+			playSeed(t, seed)
+		})
+	}
+}
+
+// search plays consecutive seeds until its time is over.
+func search(t *testing.T) {
+	var next atomic.Uint64
+	next.Store(*seedFlag)
+	next.CompareAndSwap(0, uint64(time.Now().Unix()))
+	deadline := time.Now().Add(*searchFlag)
+
+	var workers sync.WaitGroup
+	for range *meshesFlag {
+		workers.Go(func() {
+			for time.Now().Before(deadline) {
+				seed := next.Add(1) - 1
+				t.Run(fmt.Sprint(seed), func(t *testing.T) { playSeed(t, seed) })
+			}
+		})
+	}
+	workers.Wait()
+}
+
+func playSeed(t *testing.T, seed uint64) {
+	first := play(t, generate(seed, *stepsFlag), *patienceFlag)
+	if first.failure == "" {
+		t.Logf("seed %d passed: %s", seed, first.played)
+		return
+	}
+	t.Errorf("seed %d failed: %s\n%s", seed, first.failure, strings.Join(first.log, "\n"))
+
+	// Most of the time of a failing run is spent waiting for the mesh to converge, so wait less.
+	last, deadline := first, time.Now().Add(*shrinkFlag)
+	short := shrink(first.played, func(s sequence) bool {
+		if time.Now().After(deadline) {
+			return false
+		}
+		next := play(t, s, min(*patienceFlag, 30*time.Second))
+		if next.invariant() != first.invariant() {
+			return false
+		}
+		last = next
+		return true
+	})
+	t.Errorf("seed %d, shortened to %d steps: %s\nreplay it with: -run TestReplay -sequence '%s'",
+		seed, len(short.steps), last.failure, short)
+}
+
+func TestReplay(t *testing.T) {
+	t.Parallel()
+	if *sequenceFlag == "" {
+		t.Skip("it needs -sequence")
+	}
+
+	got := play(t, parseSequence(t, *sequenceFlag), *patienceFlag)
+	t.Logf("steps:\n%s", strings.Join(got.log, "\n"))
+	if got.failure != "" {
+		t.Error(got.failure)
+	}
+}
+
+// Each sequence is a combination of events that is known to be dangerous.
+func TestKnownSequences(t *testing.T) {
+	t.Parallel()
+	if testing.Short() {
+		t.Skip("it only tries many cases")
+	}
+
+	for name, text := range map[string]string{
+		"key revoked after rotation": "raft 1; rotate-key-by-schedule edge; revoke-key edge keep",
+		"sign-out after step-up":     "raft 1; sign-in p1 b1 ana; step-up p1 b1 bob; sign-out p1 b1",
+		"sign-out without leader":    "raft 1; sign-in p1 b1 ana; partition p1; sign-out p1 b1; crash p1",
+		"restore after CA rotation":  "raft 1; rotate ca; restore-new-mesh; block ana",
+		"block at younger proxy":     "raft 1; leave p1; snapshot; join p2; block ana; restore-new-mesh",
+		"log of younger proxy":       "raft 1; join p2; sign-in p2 b1 ana; leave p2; restore-new-mesh",
+		"forgotten proxy":            "raft 1; join p2; lose-commits; block ana",
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := parseSequence(t, text)
+
+			got := play(t, s, *patienceFlag)
+
+			if got.failure != "" || len(got.played.steps) != len(s.steps) {
+				t.Errorf("a step failed or was skipped: %s\n%s", got.failure, strings.Join(got.log, "\n"))
+			}
+		})
+	}
+}
+
+// result is how a sequence ended.
+type result struct {
+	played  sequence // without the steps that were skipped or not reached
+	log     []string
+	failure string // empty if all invariants held
+}
+
+// invariant is the first part of the failure, such as "safety".
+func (r result) invariant() string {
+	name, _, _ := strings.Cut(r.failure, ":")
+	return name
+}
+
+// play runs a sequence on a new mesh, heals all faults, and checks the invariants.
+func play(t *testing.T, s sequence, patience time.Duration) result {
+	r := result{played: sequence{engine: s.engine, controls: s.controls}}
+	began := time.Now()
+	log := func(text string) { r.log = append(r.log, fmt.Sprintf("%5.1fs %s", time.Since(began).Seconds(), text)) }
+
+	r.failure = failureOf(t, func(t testing.TB) {
+		c := startCluster(t, s, patience)
+
+		for i, step := range s.steps {
+			op, args, _ := s.lookup(step)
+			c.model.now, c.model.step = i+1, step
+			r.played.steps = append(r.played.steps, step)
+			log(step)
+
+			c.supervise()
+			if err := op.play(c, args); err != nil {
+				r.played.steps = r.played.steps[:len(r.played.steps)-1]
+				r.log[len(r.log)-1] += fmt.Sprintf(" (skipped: %v)", err)
+				continue
+			}
+			c.checkSafety(c.model.filter(isBearerToken))
+		}
+
+		log("(heal all faults)")
+		c.must(c.settle(nil))
+		log("(verify the audit log)")
+		c.checkAudit()
+		log("(done)")
+	})
+	return r
+}
