@@ -151,7 +151,8 @@ func (m *Mesh) AwaitVoters() {
 				}
 			}
 		}
-		return voters == controls-1+controls%2
+		// With etcd, control nodes do not vote.
+		return m.In(m.order[0]).config.Store.IsEtcd() || voters == controls-1+controls%2
 	})
 }
 

@@ -118,7 +118,9 @@ func (c *cluster) restoreNewMesh([]string) error {
 	}
 	c.controls = all
 
-	c.awaitVoters()
+	if first.etcd == nil {
+		c.awaitVoters()
+	}
 	return nil
 }
 
