@@ -74,6 +74,9 @@ func PlanRestore(f RestoreFacts) Restored {
 	present := cmp.Or(f.Present, &Contents{})
 	m := &merger{RestoreFacts: f, present: present, denied: map[DenialKind]map[string]Denial{}}
 	for _, d := range f.Denials {
+		if d.isHold() {
+			continue
+		}
 		if m.denied[d.Kind] == nil {
 			m.denied[d.Kind] = map[string]Denial{}
 		}
