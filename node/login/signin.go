@@ -231,7 +231,7 @@ func (v *visit) ownSession(t target) (*session.Session, error) {
 // of that host was revoked. Only a new sign-in helps then. A command line and an MCP client name their host
 // later. A sign-in of the last minute is spared, or the browser would go to the provider again and again.
 func (v *visit) endedFor(t target, s *session.Session) bool {
-	for n := range v.view.RevokedSince(s.SignedInAt) {
+	for n := range v.view.RevokedAfter(s.Minted, s.SignedInAt) {
 		if n.Private && v.cfg.Now().Sub(s.SignedInAt) > keyring.Skew && (v.view.SpeaksFor(n, t.Host) ||
 			t.Host == v.host && (t.path() == PathCommandLine || strings.HasPrefix(t.path(), pathConsent))) {
 			return true

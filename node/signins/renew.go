@@ -104,7 +104,7 @@ func (s *SignIns) renew(ctx context.Context, id, host, secret string) (*iapmeshv
 		}
 		return nil, errors.Join(ErrOver, s.delete(ctx, term, id))
 	}
-	for n := range view.RevokedSince(in.SignedInAt.AsTime()) {
+	for n := range view.RevokedAfter(state.RevisionOf(in.Revision), in.SignedInAt.AsTime()) {
 		if view.SpeaksFor(n, host) { // a private node has seen only the secrets of its own hosts
 			return nil, ErrOver
 		}
@@ -149,7 +149,7 @@ func holds(view *state.View, in *iapmeshv1.SignIn, now time.Time) bool {
 	node := view.Keyring.Nodes[in.NodeId]
 	return node != nil && node.TokensCount() &&
 		now.Before(in.SignedInAt.AsTime().Add(time.Duration(view.Config.Settings.Session.Max))) &&
-		!view.Keyring.Fenced(at) && !revoked(view, in) && !seenByRevoked(view, in.SignedInAt.AsTime()) &&
+		!view.Keyring.Fenced(at) && !revoked(view, in) && !seenByRevoked(view, in) &&
 		deviceHolds(view, IdentityOf(in.Identity).Device, now)
 }
 
@@ -165,8 +165,8 @@ func revoked(view *state.View, in *iapmeshv1.SignIn) bool {
 
 // seenByRevoked reports whether a proxy that users reach was revoked or quarantined since a sign-in. All
 // users go through sign-in again, also those who never came to it: their provider knows them.
-func seenByRevoked(view *state.View, signedIn time.Time) bool {
-	for n := range view.RevokedSince(signedIn) {
+func seenByRevoked(view *state.View, in *iapmeshv1.SignIn) bool {
+	for n := range view.RevokedAfter(state.RevisionOf(in.Revision), in.SignedInAt.AsTime()) {
 		if !n.Private {
 			return true
 		}

@@ -4,6 +4,7 @@ import (
 	"iter"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
@@ -45,12 +46,27 @@ func (v *View) SpeaksFor(n *keyring.Node, host string) bool {
 		func(r *resource.Route) bool { return v.Selects(n, r) && v.Config.Reaches(host, r) })
 }
 
-// RevokedSince yields the proxies that were revoked or quarantined since a sign-in. Whoever took one over may
-// have the renewal cookies of all users who came to it.
+// RevokedSince is RevokedAfter for a sign-in whose revision is not known.
+//
+// Deprecated: Use RevokedAfter, which does not depend on the clocks.
 func (v *View) RevokedSince(signedIn time.Time) iter.Seq[*keyring.Node] {
+	return v.RevokedAfter(revision.Revision{}, signedIn)
+}
+
+// RevokedAfter yields the proxies that were revoked or quarantined after a sign-in. Whoever took one over may
+// have the renewal cookies of all users who came to it. The time of the sign-in decides only if a revision is
+// missing, as in the records of older releases.
+func (v *View) RevokedAfter(at revision.Revision, signedIn time.Time) iter.Seq[*keyring.Node] {
+	after := func(n *keyring.Node) bool {
+		if at.IsZero() || n.StateRevision.IsZero() {
+			return n.StateSince.After(signedIn.Add(-keyring.Skew))
+		}
+		return revision.MayFollow(n.StateRevision, at)
+	}
+
 	return func(yield func(*keyring.Node) bool) {
 		for _, n := range v.Keyring.DistrustedNodes() {
-			if n.HasRole(keyring.RoleProxy) && n.StateSince.After(signedIn.Add(-keyring.Skew)) && !yield(n) {
+			if n.HasRole(keyring.RoleProxy) && after(n) && !yield(n) {
 				return
 			}
 		}
