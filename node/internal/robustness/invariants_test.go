@@ -7,6 +7,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // isBearerToken selects the credentials that are cheap enough to be tried after every step.
@@ -108,19 +110,21 @@ func (c *cluster) settle([]string) error {
 
 // nodesHaveConverged checks that each node either follows the leader or fails its readiness check.
 func (c *cluster) nodesHaveConverged() error {
-	following := map[string]bool{}
+	statuses := map[string]*iapmeshv1.NodeStatus{}
 	for _, n := range c.status().Nodes {
-		following[n.Node.Id] = n.Live && n.Behind == 0
+		statuses[n.Node.Id] = n
 	}
 
 	for _, m := range c.machines {
+		status := statuses[m.id()]
 		switch err := m.ready(); {
 		case err != nil && m.mustServe():
-			return err
+			return fmt.Errorf("%w; its record says %s %q", err, status.GetNode().GetState(),
+				status.GetNode().GetReason())
 		case err != nil:
 		case m.evicted:
 			return fmt.Errorf("%s is ready although it was evicted", m.nodeName())
-		case !following[m.id()]:
+		case !status.GetLive() || status.Behind > 0:
 			return fmt.Errorf("%s is ready, but does not follow the leader", m.nodeName())
 		}
 	}

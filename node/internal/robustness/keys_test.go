@@ -57,7 +57,6 @@ func (c *cluster) tryJoin(id string) error {
 	if err := c.provision(c.joiner, c.keyFile(id)); err != nil {
 		return err
 	}
-	c.audit.mayLose(c.joiner.id()) // a restore may bring the node back, but not its disk
 	c.must(c.retire(c.joiner))
 	return nil
 }
@@ -164,7 +163,8 @@ func (c *cluster) revokeKey(args []string) error {
 // what happens to the proxies of an earlier chain with the same name.
 func (c *cluster) cascade(resp *iapmeshv1.RevokeKeyResponse, quarantine bool) {
 	unspecify(c.model.filter(func(cred *credential) bool { // including the proxies that have left
-		return slices.ContainsFunc(cred.labels, func(l string) bool { return strings.HasPrefix(l, "at:p") })
+		return cred.kind == renewalCookie ||
+			slices.ContainsFunc(cred.labels, func(l string) bool { return strings.HasPrefix(l, "at:p") })
 	}))
 
 	var members []*machine

@@ -12,6 +12,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/nodetest"
@@ -45,7 +46,7 @@ func (m *machine) mustServe() bool  { return m.joined && !m.evicted && !m.option
 
 func (m *machine) ready() error {
 	if status, body := m.Health(); status != http.StatusOK {
-		return fmt.Errorf("%s is not ready: %d %s", m.nodeName(), status, body)
+		return fmt.Errorf("%s is not ready: %d %s", m.nodeName(), status, strings.TrimSpace(body))
 	}
 	return nil
 }
@@ -115,6 +116,7 @@ func (c *cluster) provision(m *machine, keyFile string) error {
 
 // retire stops a node and lets it leave the mesh. If it cannot leave, it remains a stopped node.
 func (c *cluster) retire(m *machine) error {
+	id := m.id()
 	m.Stop()
 	m.up = false
 
@@ -124,6 +126,7 @@ func (c *cluster) retire(m *machine) error {
 		return err
 	}
 	m.joined = false
+	c.backup.departed = append(c.backup.departed, id)
 	return nil
 }
 

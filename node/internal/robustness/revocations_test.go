@@ -220,6 +220,8 @@ func (c *cluster) unblockDevice([]string) error {
 func (c *cluster) distrust(m *machine) {
 	m.stale = true
 	unspecify(c.model.labelled("at:" + m.nodeName()))
+	// The node may have seen any renewal cookie, so they all end (SECURITY.md).
+	unspecify(c.model.filter(func(cred *credential) bool { return cred.kind == renewalCookie }))
 	c.model.lose(func(r *revocation) bool { return r.holder == m })
 	c.audit.mayLose(m.id())
 }
