@@ -186,6 +186,11 @@ func (o *outgoing) until(
 		}
 		held = admit
 		if c.Reset {
+			// The first check may have used a view from before the reset, which Scope has now waited for. If etcd
+			// was restored, the new state may not know this node.
+			if err := o.cfg.Recheck(o.node); err != nil {
+				return after, scope, err
+			}
 			scope = version
 		} else if version != scope {
 			return store.Revision{}, scope, nil
