@@ -28,8 +28,8 @@ func (r *Route) checkOneServer() error {
 }
 
 // mixesUpServers reports whether an SSH route has several host names and upstreams with no host key in
-// common. Users and rules then take each name for one machine, but any name reaches any machine. A pool behind
-// one name, or one server with several addresses, does not have this problem.
+// common. Users and rules then take each name for one machine, but any name reaches any machine. A pool
+// behind one name, or one server with several addresses, does not have this problem.
 func (r *Route) mixesUpServers() bool {
 	if len(r.Hosts) == 1 && !strings.HasPrefix(r.Hosts[0], "*") {
 		return false
