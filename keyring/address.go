@@ -173,7 +173,7 @@ func (s *Snapshot) RevocationOf(who *identity.Identity, id string, minted revisi
 		return r
 	}
 	for _, r := range s.withAddressOf(who) {
-		if (r.Block || minted.Before(r.Revision)) && r.Refuses(who) {
+		if s.ends(r, minted) && r.Refuses(who) {
 			return r
 		}
 	}

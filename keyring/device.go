@@ -41,8 +41,7 @@ func (s *Snapshot) deviceRevocation(d *identity.Device, minted revision.Revision
 	}
 
 	name := strings.ToLower(d.Name())
-	refuses := func(r *Revocation) bool { return r != nil && (r.Block || minted.Before(r.Revision)) }
-	if r := s.Revocations[RevokeDevice][name]; refuses(r) {
+	if r := s.Revocations[RevokeDevice][name]; s.ends(r, minted) {
 		return r
 	}
 	if d.ID != d.Serial { // other ids are compared literally, even if they look like numbers
@@ -50,7 +49,7 @@ func (s *Snapshot) deviceRevocation(d *identity.Device, minted revision.Revision
 	}
 
 	for _, r := range s.bySerial[name] {
-		if refuses(r) {
+		if s.ends(r, minted) {
 			return r
 		}
 	}

@@ -300,7 +300,7 @@ func TestWhatASnapshotRefuses(t *testing.T) {
 		"the session, minted later": {"s1", "okta/c", at(50), true},
 		"a user's before":           {"s2", "okta/a", at(9), true},
 		"a user's since":            {"s2", "okta/a", at(10), false},
-		"a user's next epoch":       {"s2", "okta/a", revision.Revision{Epoch: 2}, false},
+		"of an epoch that was lost": {"s2", "okta/a", revision.Revision{Epoch: 2}, true},
 		"a blocked user's since":    {"s2", "okta/b", at(99), true},
 		"a later leader's":          {"s2", "okta/d", revision.Revision{Epoch: 1, Term: 8, Index: 5}, false},
 		"of commits that were lost": {"s2", "okta/d", revision.Revision{Epoch: 1, Term: 6, Index: 99}, true},

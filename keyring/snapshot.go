@@ -97,10 +97,17 @@ func (s *Snapshot) Revoked(sessionID, subject string, minted revision.Revision) 
 	if r := s.Revocations[RevokeSession][sessionID]; r != nil {
 		return r
 	}
-	if r := s.Revocations[RevokeSubject][subject]; r != nil && (r.Block || minted.Before(r.Revision)) {
+	if r := s.Revocations[RevokeSubject][subject]; s.ends(r, minted) {
 		return r
 	}
 	return nil
+}
+
+// ends reports whether the revocation of a user or device applies to a session minted at a revision. r may be
+// nil. A session from an epoch beyond this state cannot be ordered: the mesh may have lost that epoch, and
+// made the revocation afterwards.
+func (s *Snapshot) ends(r *Revocation, minted revision.Revision) bool {
+	return r != nil && (r.Block || minted.Before(r.Revision) || minted.Epoch > s.Revision.Epoch)
 }
 
 // RevokedService returns the revocation that refuses a token of a service, issued at that time; nil if none

@@ -351,10 +351,9 @@ func TestProxyInLostEpochStops(t *testing.T) {
 	if !slices.ContainsFunc(behind, func(n *iapmeshv1.NodeBehind) bool { return n.Name == "edge-1" }) {
 		t.Errorf("a revocation counts as in force on the proxy; behind: %v", behind)
 	}
-
-	// The session's revision is later than any in this epoch, so only a block of the user ends it.
-	mesh.Block(atControl.Subject)
-	mesh.In("eu-west").EventuallyRefuses(atControl)
+	if atControl.Poll(mesh.In("eu-west"), nodetest.EchoHost, "/whoami") == http.StatusOK {
+		t.Error("a session from the lost epoch outlasts the revocation")
+	}
 }
 
 func TestSurvivingControlNodeReportsAndEndsAfterRestore(t *testing.T) {

@@ -1101,7 +1101,7 @@ type Rollout struct {
 	Behind   []*NodeBehind          `protobuf:"bytes,3,rep,name=behind,proto3" json:"behind,omitempty"`                      // the other nodes that may serve
 	Complete bool                   `protobuf:"varint,4,opt,name=complete,proto3" json:"complete,omitempty"`                 // in force on every node that is awaited
 	AllNodes bool                   `protobuf:"varint,5,opt,name=all_nodes,json=allNodes,proto3" json:"all_nodes,omitempty"` // in force on every node that may serve, except the unconfirmed ones
-	// Nodes that lack the change and may still serve, but that nobody waits for. Their problem is "quarantined" or
+	// Nodes that lack the change and may still serve, but that nobody waits for. Their problem is "quarantined", "revoked" or
 	// "unknown to the mesh", or empty if they have left by their key's leave_after.
 	Unconfirmed     []*NodeBehind `protobuf:"bytes,6,rep,name=unconfirmed,proto3" json:"unconfirmed,omitempty"`
 	MoreBehind      uint32        `protobuf:"varint,7,opt,name=more_behind,json=moreBehind,proto3" json:"more_behind,omitempty"`                // how many nodes a summary leaves out of behind
