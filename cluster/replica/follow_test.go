@@ -368,6 +368,32 @@ func TestARefusedNodeIsCutOff(t *testing.T) {
 	}
 }
 
+// After etcd was restored, the server learns only while it waits in Scope that the node's record is gone.
+func TestForgottenNodeGetsNoReset(t *testing.T) {
+	t.Parallel()
+	s := newStore(t)
+	mustCommit(t, s, put("k", "1"))
+
+	var forgotten atomic.Bool
+	src := serve(t, replica.ServerConfig{Reader: s,
+		Scope: func(_ context.Context, _ string, at store.Revision) (string, func(string) bool, error) {
+			forgotten.CompareAndSwap(false, !at.IsZero())
+			return "v1", func(string) bool { return true }, nil
+		},
+		Recheck: func(node string) error {
+			if forgotten.Load() {
+				return fault.New(fault.Denied, "there is no node %s", node)
+			}
+			return nil
+		}})
+
+	r, _ := open(t, config(t.TempDir(), dial(t, src)))
+	waittest.Eventually(t, "it was cut off and tried again", func() bool { return src.streams.Load() > 2 })
+	if !r.Revision().IsZero() {
+		t.Errorf("a forgotten node received the state at %v", r.Revision())
+	}
+}
+
 func TestPongsTellAgeAndLeader(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
