@@ -251,9 +251,19 @@ func (l *Login) renew(
 	return token, s, err
 }
 
-func (l *Login) askLeaderToRenew(ctx context.Context, key renewing) (*iapmeshv1.RenewSessionResponse, error) {
+func (l *Login) askLeaderToRenew(
+	ctx context.Context, key renewing,
+) (resp *iapmeshv1.RenewSessionResponse, err error) {
+	queued := l.cfg.Outbox.HasSignIn(key.id)
 	if key.open {
-		return l.cfg.RenewOpen(ctx, key.id, key.host)
+		resp, err = l.cfg.RenewOpen(ctx, key.id, key.host)
+	} else {
+		resp, err = l.cfg.Leader.RenewSession(ctx, key.id, key.host, key.secret)
 	}
-	return l.cfg.Leader.RenewSession(ctx, key.id, key.host, key.secret)
+
+	// After an outage, a renewal can overtake its sign-in. The leader then says that the sign-in has ended.
+	if queued && fault.Is(err, fault.Unauthenticated) {
+		return nil, fault.New(fault.Unavailable, "the sign-in has not reached the leader yet")
+	}
+	return resp, err
 }

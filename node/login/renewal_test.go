@@ -103,6 +103,33 @@ func TestWithoutALeaderATokenGetsAShortSuccessor(t *testing.T) {
 	}
 }
 
+func TestRenewalThatOvertakesItsSignInKeepsTheSession(t *testing.T) {
+	t.Parallel()
+	for _, queued := range []bool{true, false} {
+		mesh := newTestMesh(t)
+		mesh.stopClock()
+		eu, view := mesh.regions["eu"], mesh.views.Load()
+		_, have, err := eu.minter.Mint(view, session.Grant{ID: "S1", Host: "billing.localhost",
+			Identity: identity.Identity{Subject: "dev/ana"}})
+		if err == nil && queued {
+			err = eu.outbox.SignIn(t.Context(), &iapmeshv1.SignIn{SessionId: "S1"})
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		// The leader is back, and does not know the sign-in.
+		mesh.clock.Add(55 * 60)
+		mesh.ended.signIn.Store(&iapmeshv1.SignIn{})
+		mesh.ended.late.Store(1)
+		_, _, err = eu.login.Renew(view, "billing.localhost", mesh.renewable(), have).Wait(t.Context())
+
+		if renewed := err == nil; renewed != queued {
+			t.Errorf("sign-in queued: %t, but the renewal returns %v", queued, err)
+		}
+	}
+}
+
 func TestWithoutALeaderAConnectionGetsNoTokenForItsBrowser(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)

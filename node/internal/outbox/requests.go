@@ -119,6 +119,13 @@ func (o *Outbox) SignOut(ctx context.Context, id, subject, token string) Result 
 	return result
 }
 
+// HasSignIn reports whether the sign-in of a session is still waiting for the leader.
+func (o *Outbox) HasSignIn(id string) bool {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return o.queues[kindSignIn].entries[id] != nil
+}
+
 // pendingSignIns returns the session IDs of the pending sign-ins from the same browser as a session.
 func (o *Outbox) pendingSignIns(id string) []string {
 	o.mu.Lock()
