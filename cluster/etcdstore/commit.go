@@ -117,6 +117,9 @@ func (s *Store) commit(
 	if err := s.ended(ctx); err != nil {
 		return nil, err // nothing was sent: not in doubt
 	}
+
+	ctx, cancel := s.withRequestTimeout(ctx)
+	defer cancel()
 	start := time.Now()
 	resp, err := s.client.Txn(ctx).If(conditions...).Then(writes...).Else(reasons...).Commit()
 	if err != nil {
@@ -126,6 +129,12 @@ func (s *Store) commit(
 		s.commitSeconds.Observe(time.Since(start).Seconds())
 	}
 	return resp, nil
+}
+
+// withRequestTimeout bounds a request to etcd, whose client otherwise waits for a connection indefinitely. By
+// then, a leader that cannot reach etcd has lost its lease, and the caller should try the next leader.
+func (s *Store) withRequestTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
+	return context.WithTimeout(ctx, 3*s.cfg.LeaseTTL)
 }
 
 // failure is the error of a transaction that was sent: in doubt, unless etcd said that it refused it.

@@ -7,6 +7,9 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
 // heldLog holds the line that says that a file cannot be written, and so its writer, as a disk that hangs does.
@@ -38,4 +41,26 @@ func TestChangesArriveWhileTheDiskHangs(t *testing.T) {
 	commitAll(t, r, put("k", "v"))
 	<-held
 	mustWait(t, node, commitAll(t, r, put("revocation", "bob")))
+}
+
+// A revocation that reaches a partitioned leader must fail, so that the client can try the next leader.
+func TestRequestsFailWhileEtcdIsUnreachable(t *testing.T) {
+	t.Parallel()
+	link := newWay(t, startEtcd(t))
+	cfg := config(link.addr, "/m/", "control-1")
+	cfg.LeaseTTL = time.Second
+	node := open(t, cfg)
+	link.Cut()
+
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	_, readErr := node.Record(ctx, "sign-in")
+	_, commitErr := node.Commit(ctx, put("revocation", "bob"))
+
+	if ctx.Err() != nil {
+		t.Error("a request waited until the caller's deadline")
+	}
+	if !fault.Is(readErr, fault.Unavailable) || !fault.Is(commitErr, fault.Unavailable) {
+		t.Errorf("read: %v; commit: %v; want Unavailable", readErr, commitErr)
+	}
 }

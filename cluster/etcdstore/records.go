@@ -16,6 +16,9 @@ var _ store.Records = (*Store)(nil)
 
 // Record implements store.Records.
 func (s *Store) Record(ctx context.Context, key string) ([]byte, error) {
+	ctx, cancel := s.withRequestTimeout(ctx)
+	defer cancel()
+
 	resp, err := s.client.Get(ctx, s.keys.records(key))
 	if err != nil {
 		return nil, fault.New(fault.Unavailable, "read record %q: etcd: %w", key, err)
