@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -108,6 +109,8 @@ func (c *cluster) settle([]string) error {
 	return nil
 }
 
+const emptyOutbox = "\niapmesh_outbox_entries 0\n"
+
 // nodesHaveConverged checks that each node either follows the leader or fails its readiness check.
 func (c *cluster) nodesHaveConverged() error {
 	statuses := map[string]*iapmeshv1.NodeStatus{}
@@ -126,6 +129,8 @@ func (c *cluster) nodesHaveConverged() error {
 			return fmt.Errorf("%s is ready although it was evicted", m.nodeName())
 		case !status.GetLive() || status.Behind > 0:
 			return fmt.Errorf("%s is ready, but does not follow the leader", m.nodeName())
+		case m.Name != aggregator && m.mustServe() && !strings.Contains(m.Metrics(), emptyOutbox):
+			return fmt.Errorf("%s has not delivered its outbox", m.nodeName())
 		}
 	}
 	return nil

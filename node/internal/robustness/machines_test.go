@@ -81,6 +81,20 @@ func (c *cluster) supervise() {
 	}
 }
 
+// stop shuts all nodes down, the proxies first. A node may just have exited in order to rejoin.
+func (c *cluster) stop() {
+	for _, m := range slices.Concat(c.machines[len(c.controls):], c.controls) {
+		if !m.up {
+			continue
+		}
+
+		err := m.TryStop()
+		if err != nil && m.mustServe() && !errors.Is(err, context.Canceled) {
+			c.t.Errorf("liveness: %s exited: %v", m.nodeName(), err)
+		}
+	}
+}
+
 // wipe deletes a machine's data, and configures it as a new node that joins with a key.
 func (c *cluster) wipe(m *machine, keyFile string) {
 	c.must(os.RemoveAll(m.DataDir()))

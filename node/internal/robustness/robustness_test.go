@@ -15,7 +15,7 @@ import (
 
 var (
 	seedFlag     = flag.Uint64("seed", 0, "play this seed; with -search, begin with it")
-	stepsFlag    = flag.Int("steps", 60, "steps in a sequence, including those that do not apply")
+	stepsFlag    = flag.Int("steps", 100, "steps in a sequence, including those that do not apply")
 	searchFlag   = flag.Duration("search", 0, "play new seeds for this long")
 	meshesFlag   = flag.Int("meshes", 4, "with -search: how many meshes run at a time")
 	shrinkFlag   = flag.Duration("shrink", 3*time.Minute, "how long to shorten a sequence that fails")
@@ -159,6 +159,7 @@ func play(t *testing.T, s sequence, patience time.Duration) result {
 
 	r.failure = failureOf(t, func(t testing.TB) {
 		c := startCluster(t, s, patience)
+		defer c.stop()
 
 		for i, step := range s.steps {
 			op, args, _ := s.lookup(step)
