@@ -270,8 +270,9 @@ var mayImport = map[string][]string{
 	"internal/surface":         {},
 	"internal/surface/compare": {"internal/surface"},
 
-	"e2e":  {"internal/profile", "internal/dev/...", proto, fault}, // it drives the binary, as a user does
-	"docs": {"node", "node/resource", "policy", fault},             // its tests hold the guides against the code
+	// It drives the binary, as a user does. It parses only the examples of released manuals.
+	"e2e":  {"internal/profile", "internal/dev/...", "node/resource", "policy", proto, fault},
+	"docs": {"node", "node/resource", "policy", fault}, // its tests hold the guides against the code
 	".":    {},
 }
 

@@ -115,11 +115,11 @@ func TestProxiesFollowRestoreAfterRotations(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	running, off := mesh.AddNode("running", "proxy"), mesh.AddNode("off", "proxy")
-	departed := mesh.AddNode("departed", "proxy")
+	gone := mesh.AddNode("gone", "proxy")
 	saved := mesh.Save("mesh.snapshot")
 
-	departed.Remove()
-	departed.AwaitEnd()
+	gone.Remove()
+	gone.AwaitEnd()
 	activateNextCA(mesh)
 	activateNextCA(mesh)
 	rotateOtherKeys(mesh)
@@ -138,7 +138,7 @@ func TestProxiesFollowRestoreAfterRotations(t *testing.T) {
 	awaitStop(t, mesh, running, ana, "the mesh was restored")
 	mesh.Heal("running")
 
-	mesh.Confirm("off-1", "departed-1")
+	mesh.Confirm("off-1", "gone-1")
 	awaitSignIn(mesh, running)
 	blocks(t, mesh, running, "bob@example.com")
 

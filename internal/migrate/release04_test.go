@@ -26,7 +26,7 @@ func (s *sample) checkFeaturesOf04(v *state.View) {
 	}
 
 	if v.Keyring.BlockOf(&identity.Identity{Subject: "idp/new-id", Email: "bob@example.com"}) == nil {
-		t.Error("bob's block does not cover his address")
+		t.Error("the block does not cover bob's address")
 	}
 	if rate := v.Config.Route("code").Rate.String(); rate != "600/m" {
 		t.Errorf("the rate limit is %q", rate)
@@ -133,7 +133,7 @@ func (s *sample) checkRulesOf04(v *state.View) {
 	}
 }
 
-// checkSessionAndGrant checks carl, who has signed in on a managed laptop. He asked for four hours in a
+// checkSessionAndGrant checks carl, who has signed in on a managed laptop, and asked for four hours in a
 // temporary group, and two approvers granted one hour.
 func (s *sample) checkSessionAndGrant(v *state.View) {
 	t := s.t

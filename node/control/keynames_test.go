@@ -62,8 +62,8 @@ func TestRevokeByNameCoversRotationChain(t *testing.T) {
 	early := w.joined(retired, "early", "eu-west")
 	must(t, w.rebind(early, w.issue(nil).ID()))
 	retiring, active, pending := w.longerChain()
-	departed := w.joined(retiring, "departed", "eu-west")
-	w.leaves(departed)
+	gone := w.joined(retiring, "gone", "eu-west")
+	w.leaves(gone)
 	late := w.joined(retiring, "late", "eu-west")
 
 	w.revokeKey("edge", iapmeshv1.Cascade_CASCADE_KEEP)
@@ -81,7 +81,7 @@ func TestRevokeByNameCoversRotationChain(t *testing.T) {
 
 	w.revokeKey("edge", iapmeshv1.Cascade_CASCADE_QUARANTINE)
 	w.wantNodes(keyring.NodeQuarantined, early, late)
-	if w.view().Keyring.SigningKeysOf(departed.id())[0].Verifies() {
+	if w.view().Keyring.SigningKeysOf(gone.id())[0].Verifies() {
 		t.Error("the sessions of the node that has left are still valid")
 	}
 	if k, err := w.view().Keyring.FindKey("edge"); err != nil || k.ID != active.ID() {

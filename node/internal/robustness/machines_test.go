@@ -140,7 +140,7 @@ func (c *cluster) retire(m *machine) error {
 		return err
 	}
 	m.joined = false
-	c.backup.departed = append(c.backup.departed, id)
+	c.backup.left = append(c.backup.left, id)
 	return nil
 }
 

@@ -19,8 +19,8 @@ type backupState struct {
 	// disk is an image of the only Raft node at the same time, as a hypervisor would take it. It is nil for
 	// other meshes, and once it was used or a new epoch has begun.
 	disk diskImage
-	// departed are the ids of the nodes that have left since the backup.
-	departed []string
+	// left are the ids of the nodes that have left since the backup.
+	left []string
 }
 
 func (c *cluster) snapshot([]string) error {
@@ -59,7 +59,7 @@ func (c *cluster) loseState(witnesses []string) {
 	for _, m := range c.controls {
 		c.audit.mayLose(m.id())
 	}
-	for _, id := range c.backup.departed { // the leader's record of the departure may be lost
+	for _, id := range c.backup.left { // the leader's record of the departure may be lost
 		c.audit.mayLose(id)
 	}
 
