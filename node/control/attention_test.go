@@ -75,7 +75,7 @@ func TestTheStatusSaysWhatWantsAnOperatorsEye(t *testing.T) {
 	says("a CA that is being replaced is no warning", overdue)
 	_, _, err = w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
 	must(t, err)
-	says("restored: the key is held back", "restored under epoch 2")
+	says("restored: the key is held back", "restored under epoch 2", "has not confirmed it, and may still serve")
 	w.confirm()
 	says("confirmed", overdue)
 	_, _, _, err = w.Provision.RevokeKey(t.Context(), "admin/ana", revokeKey(scheduled.ID()))

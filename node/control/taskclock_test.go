@@ -11,19 +11,21 @@ import (
 
 // mayReadWallClock lists the functions that tasks of the leader call and that read the wall clock.
 var mayReadWallClock = map[string]string{
-	"Facts":           onlyRunning + "; the overlap of SSH CAs is held against the confirmed time in Readiness",
-	"Force":           onlyRunning,
-	"Live":            onlyRunning,
-	"RecordInForce":   onlyRunning,
-	"conditionOf":     onlyRunning,
-	"promote":         onlyRunning,
-	"keepsQuorum":     onlyRunning,
-	"authorityStatus": "only the API calls it, in a method that has the name of one that a task calls",
-	"mayChange":       onlyRunning,
-	"endIsDue":        "it only writes down what a node has reported",
-	"correctDates":    "it looks for the times of a jump that was taken back",
-	"silentSince":     "it only leaves out a time of a jump that was taken back",
-	"needed":          "it keeps a CA that either time needs",
+	"Facts":            onlyRunning + "; the overlap of SSH CAs is held against the confirmed time in Readiness",
+	"Force":            onlyRunning,
+	"Live":             onlyRunning,
+	"RecordInForce":    onlyRunning,
+	"conditionOf":      onlyRunning,
+	"promote":          onlyRunning,
+	"keepsQuorum":      onlyRunning,
+	"authorityStatus":  "only the API calls it, in a method that has the name of one that a task calls",
+	"unknownNodes":     onlyRunning,
+	"servingOutsiders": "it only decides which nodes a rollout names",
+	"mayChange":        onlyRunning,
+	"endIsDue":         "it only writes down what a node has reported",
+	"correctDates":     "it looks for the times of a jump that was taken back",
+	"silentSince":      "it only leaves out a time of a jump that was taken back",
+	"needed":           "it keeps a CA that either time needs",
 }
 
 const onlyRunning = "it subtracts two readings, which gives running time"

@@ -88,7 +88,8 @@ func TestProbesOverHTTP(t *testing.T) {
 			"POST /b initialize, POST /b server/discover"},
 		{"an old key", tools, []string{"401"}, "failure: it refuses the route's credential", "POST /mcp initialize"},
 		{"a page", tools, []string{"200", "204"}, "unproved: it answers 200", "POST /mcp initialize, DELETE /mcp"},
-		{"nowhere", tools, []string{"404", "404"}, "unproved: it answers 404", "POST /mcp initialize, POST / initialize"},
+		{"nowhere", tools, []string{"404", "404", "404"}, "unproved: it answers 404",
+			"POST /mcp initialize, POST / initialize, POST /mcp/ initialize"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
