@@ -202,8 +202,11 @@ func (s *Store) Sync(ctx context.Context) (store.Revision, error) {
 	if err := s.ended(ctx); err != nil {
 		return store.Revision{}, err
 	}
+
+	request, cancel := s.withRequestTimeout(ctx)
+	defer cancel()
 	seen := s.head.Load()
-	resp, err := s.client.Txn(ctx).Then(clientv3.OpGet(s.keys.epoch()),
+	resp, err := s.client.Txn(request).Then(clientv3.OpGet(s.keys.epoch()),
 		clientv3.OpGet(s.keys.head(), clientv3.WithKeysOnly())).Commit()
 	if err != nil {
 		if ctx.Err() != nil {

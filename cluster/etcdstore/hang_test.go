@@ -54,13 +54,18 @@ func TestRequestsFailWhileEtcdIsUnreachable(t *testing.T) {
 
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	_, readErr := node.Record(ctx, "sign-in")
-	_, commitErr := node.Commit(ctx, put("revocation", "bob"))
 
-	if ctx.Err() != nil {
-		t.Error("a request waited until the caller's deadline")
+	var requests sync.WaitGroup
+	for name, request := range map[string]func() error{
+		"Record": func() error { _, err := node.Record(ctx, "sign-in"); return err },
+		"Commit": func() error { _, err := node.Commit(ctx, put("revocation", "bob")); return err },
+		"Sync":   func() error { _, err := node.Sync(ctx); return err },
+	} {
+		requests.Go(func() {
+			if err := request(); !fault.Is(err, fault.Unavailable) || ctx.Err() != nil {
+				t.Errorf("%s: %v; want Unavailable before the caller's deadline", name, err)
+			}
+		})
 	}
-	if !fault.Is(readErr, fault.Unavailable) || !fault.Is(commitErr, fault.Unavailable) {
-		t.Errorf("read: %v; commit: %v; want Unavailable", readErr, commitErr)
-	}
+	requests.Wait()
 }
