@@ -78,6 +78,23 @@ func (v *visit) account(b *boxes) account {
 	return a
 }
 
+// previousAccount returns the account that a new sign-in continues. The account cookie is unreadable after the
+// hand-off key was replaced, as on a node's revocation. The session cookie then identifies the browser.
+// atStart is the account that the browser had when the sign-in began.
+func (v *visit) previousAccount(b *boxes, atStart account) account {
+	for _, a := range []account{v.account(b), atStart} {
+		if a.Session != "" {
+			return a
+		}
+	}
+
+	s, err := session.Signed(v.view, session.ReadCookie(v.r), v.cfg.Now())
+	if err != nil || s.On(v.host) != nil {
+		return atStart
+	}
+	return account{Session: s.ID, Subject: s.Identity.Subject}
+}
+
 func (v *visit) setAccount(b *boxes, a account) {
 	a.Hint = ""
 	value, err := b.sealJSON(sealedAccount, "", a)

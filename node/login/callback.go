@@ -99,10 +99,7 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string) {
 	// Talking to the provider took time: whoever was blocked, whatever was removed meanwhile, counts.
 	v.refresh()
 	who, noGroups := idpclient.KeepGroups(v.r.Context(), v.view, v.cfg.Logger, found)
-	previous := v.account(b)
-	if previous.Session == "" {
-		previous = a.Old
-	}
+	previous := v.previousAccount(b, a.Old)
 	continued := previous // the sessions that the browser keeps beside the new one
 	if a.Request.Other || v.isSignedOut(previous) {
 		continued = account{}

@@ -50,6 +50,20 @@ func TestSignOutNamesEachAccountOfBrowser(t *testing.T) {
 	}
 }
 
+func TestSignOutCoversStepUpAfterAccountCookieBecameUnreadable(t *testing.T) {
+	t.Parallel()
+	mesh := newTestMesh(t)
+	u := mesh.user()
+	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	mesh.greeted(u.get(mesh.url("eu", "wiki", "/")))
+
+	u.keep(mesh.url("eu", "auth", "/"), session.CookiePrefix+"account", "sealed-with-a-replaced-key")
+	mesh.greeted(u.signIn(mesh.stepUpURL("mfa"), mallory))
+
+	mesh.refused(u.signOut("billing"), http.StatusOK, "ended on every application")
+	u.wantSignedOutAt("billing", "wiki")
+}
+
 func TestSignOutWithExpiredTokenAndNoLeader(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)

@@ -321,11 +321,8 @@ func (v *visit) askProvider(b *boxes, p *idpclient.Provider, asked request, prom
 	sent := http.SameSiteLaxMode
 	if p.SAML != nil {
 		sent = http.SameSiteNoneMode
-		a.Old = v.account(b)
+		a.Old = v.previousAccount(b, account{})
 		a.Old.IDToken = ""
-		if old, err := v.identify(session.ReadCookie(v.r)); err == nil && a.Old.Session == "" {
-			a.Old = account{Session: old.ID, Subject: old.Identity.Subject}
-		}
 	}
 	if err := v.writeAttempt(b, id, a, sent); err != nil {
 		v.failOn(err)
