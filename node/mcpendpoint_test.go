@@ -61,4 +61,18 @@ func TestMCPAtWrongPathNamesRouteAndFix(t *testing.T) {
 
 	apply("/mcp", "groups: [dev/nobody]")
 	want("/mcp/v1", "You do not have access")
+
+	// Without the route for the rest of the host, other paths have no route at all.
+	apply("/mcp", "authenticated: true")
+	mesh.Apply(strings.Replace(mesh.Configuration(), "name: echo\n", "name: echo\npath: /echo\n", 1))
+	for token, hint := range map[string]string{
+		tokens.AccessToken: "not an MCP endpoint of route tickets",
+		"made-up":          "An MCP client needs the full URL",
+	} {
+		resp, got := c.call(px, "/v1/mcp", "Authorization", "Bearer "+token,
+			"Accept", "application/json, text/event-stream")
+		if resp.StatusCode != http.StatusNotFound || !strings.Contains(got, hint) {
+			t.Errorf("outside the route: %s %s, want 404 with %q", resp.Status, got, hint)
+		}
+	}
 }

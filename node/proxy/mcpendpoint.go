@@ -5,12 +5,14 @@ import (
 	"maps"
 	"net/http"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/mcp"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/state"
 	"github.com/iapmesh/iapmesh/policy"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -36,10 +38,45 @@ func checkEventStream(x *exchange, res *http.Response) error {
 	return &refusal{a}
 }
 
-// wrongEndpoint returns the refusal of an MCP request that a tool rule would allow at another path, and
-// remembers the request for the status.
+// wrongEndpoint returns the refusal of an MCP request that a tool rule would allow at another path.
 func (c *mcpCall) wrongEndpoint(x *exchange) answer {
-	route := x.req.Route
+	// A GET for an event stream may be meant for another API, so only a message causes a warning.
+	return x.endpointRefusal(x.req.Route, x.denial.Endpoints, c.Method != "")
+}
+
+// unroutedMCP returns the 404 for a path that no route covers. If the request looks like an MCP message and
+// the host has an MCP route, it adds a hint. Only a caller with a valid token learns the route's name.
+func (x *exchange) unroutedMCP() answer {
+	a, view := notFound, x.req.View
+	if x.in.Method != http.MethodPost || !strings.Contains(x.in.Header.Get("Accept"), "text/event-stream") {
+		return a
+	}
+
+	var meant *resource.Route
+	view.Config.HasRoute(x.req.Host, func(r *resource.Route) bool {
+		if r.MCP == nil {
+			return false
+		}
+
+		a.text = "Check the address. An MCP client needs the full URL of the server's endpoint, including its path."
+		for _, sent := range session.ReadCredentials(x.in) {
+			if s, err := x.p.cfg.Verifier.VerifyBearer(view, r, sent.Token); err == nil && s.On(x.req.Host) == nil {
+				meant = r
+			}
+		}
+		return meant != nil
+	})
+
+	if meant != nil {
+		hint := x.endpointRefusal(meant, meant.Path, true)
+		a.title, a.text = hint.title, hint.text
+	}
+	return a
+}
+
+// endpointRefusal returns a refusal that names a route's endpoints and the fix. With warn, the status reports
+// the request too.
+func (x *exchange) endpointRefusal(route *resource.Route, endpoints string, warn bool) answer {
 	path := phrase.Clip(fmt.Sprintf("%+q", x.req.Path.Clean), maxQuotedPath)
 	fix := "set the route's path to it"
 	if route.MCP.AtRoot {
@@ -49,16 +86,16 @@ func (c *mcpCall) wrongEndpoint(x *exchange) answer {
 		fix += " and adjust upstream_path"
 	}
 
-	if c.Method != "" { // a GET for an event stream may be meant for another API
+	if warn {
 		x.p.misdirected.add(misdirectedCall{route: route, at: x.p.cfg.Now(), text: fmt.Sprintf(
 			"route %s refused MCP messages at %s. If that is the server's endpoint, %s. Otherwise point the "+
-				"client at %s", route.Name, path, fix, x.denial.Endpoints)})
+				"client at %s", route.Name, path, fix, endpoints)})
 	}
 
 	a := denied
 	a.title = "This is not an MCP endpoint of route " + route.Name
 	a.text = fmt.Sprintf("Connect to %s. If the server's endpoint is %s, ask an administrator to %s.",
-		x.denial.Endpoints, path, fix)
+		endpoints, path, fix)
 	return a
 }
 

@@ -52,7 +52,7 @@ func (x *exchange) noRoute() answer {
 	if x.req.View.Config.HasRoute(x.req.Host, func(r *resource.Route) bool { return r.TCPPort() != "" }) {
 		return tcpOnly
 	}
-	return notFound
+	return x.unroutedMCP()
 }
 
 // connect connects the client to the application, until both have sent everything or the permission ends.
