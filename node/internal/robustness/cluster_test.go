@@ -52,6 +52,7 @@ type cluster struct {
 	keys       map[string]*key
 	backup     backupState
 	epoch      uint64
+	rotatedCA  bool
 
 	client   *http.Client // without cookies
 	subjects map[string]string

@@ -104,7 +104,7 @@ func (c *cluster) settle([]string) error {
 
 	c.model.converge()
 	for _, m := range c.machines {
-		m.stale = false
+		m.stale, m.missedNewMesh = false, false
 	}
 	return nil
 }
