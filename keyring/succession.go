@@ -114,7 +114,7 @@ func (s *Snapshot) VerifyRelatedControlNode(
 			active != nil && len(successors([]ed25519.PublicKey{key}, active.Succession)) > 0
 	}
 
-	var err error = fault.New(fault.Unauthenticated, "server: its certificate is not from a CA of this mesh")
+	err := fault.New(fault.Unauthenticated, "server: its certificate is not from a CA of this mesh")
 	for _, root := range chain[:min(len(chain), MaxChain)] {
 		if key, ok := root.PublicKey.(ed25519.PublicKey); !ok || !IsRoot(root) || !related(key) {
 			continue

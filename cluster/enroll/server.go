@@ -67,7 +67,8 @@ type Server struct {
 	CloseLog func(ctx context.Context, node string, source netip.Addr,
 		end *iapmeshv1.AuditLogEnd) (*iapmeshv1.AuditLogEnd, []*iapmeshv1.AggregatorAddress)
 	// AnswerStatus may answer a status request in place of the node's record; otherwise it returns nil. It also
-	// gets the requests of nodes without a record, whose signatures are not verified. Set before Run; may be nil.
+	// gets the requests of nodes without a record, whose signatures are not verified.
+	// Set before Run; may be nil.
 	AnswerStatus func(ctx context.Context, req *iapmeshv1.MembershipStatusRequest,
 		ekm [32]byte) *iapmeshv1.MembershipStatusResponse
 	// UnknownNode returns a node without a record whose certificate has been verified, or nil. It is for the

@@ -166,7 +166,8 @@ func (v *visit) rollout(at revision.Revision) *fill {
 	}
 	f.Heading = fmt.Sprintf("The change is in force on %d of %s", f.Done, count(f.All, "node"))
 	if len(now.Unconfirmed) > 0 {
-		f.Heading += fmt.Sprintf(". It is unconfirmed on %s that the mesh no longer trusts, but that may still serve",
+		f.Heading += fmt.Sprintf(
+			". It is unconfirmed on %s that the mesh no longer trusts, but that may still serve",
 			count(len(now.Unconfirmed), "node"))
 	}
 	return f

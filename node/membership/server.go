@@ -38,7 +38,7 @@ type server struct {
 func newServer(conn *peer.Conn, address string) (_ *server, err error) {
 	defer func() {
 		if err != nil {
-			conn.Close()
+			_ = conn.Close()
 		}
 	}()
 
@@ -64,7 +64,7 @@ func newServer(conn *peer.Conn, address string) (_ *server, err error) {
 
 func (s *server) close() {
 	s.client.Close()
-	s.conn.Close()
+	_ = s.conn.Close()
 }
 
 // knownTo reports whether a view has the server's key as a trusted control node.

@@ -23,7 +23,8 @@ func (s *Service) recordLostFormer(t *txn.Tx, j *joiner, successor *keyring.Node
 		State: keyring.NodeLeft, Reason: "rejoined after the mesh had lost its record",
 		EnrolledAt: t.Now, StateSince: t.Now, CertExpiresAt: successor.CertExpiresAt,
 	}
-	if !successor.OnlyProxy() || former.ID == successor.ID || former.PublicKey.Equal(successor.SessionPublicKey) ||
+	if !successor.OnlyProxy() || former.ID == successor.ID ||
+		former.PublicKey.Equal(successor.SessionPublicKey) ||
 		!former.SignedFor(successor.ID, j.body.FormerSignature) || !mayClaimKey(t.View, claimed, successor) {
 		return nil
 	}

@@ -1,5 +1,5 @@
-// Package robustness is a model-based test of a whole mesh. It plays seeded random sequences of joins, faults,
-// rotations, restores, sign-ins and revocations, and checks three invariants:
+// Package robustness is a model-based test of a whole mesh. It plays seeded random sequences of joins,
+// faults, rotations, restores, sign-ins and revocations, and checks three invariants:
 //
 //  1. Safety: once a revocation is reported as in force, the credential never works again on a node that the
 //     report covered or that joined later, unless an administrator lifts the revocation or confirms its loss
