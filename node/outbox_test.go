@@ -106,20 +106,44 @@ func TestSignOutWithoutLeaderEndsAllSessionsOfBrowser(t *testing.T) {
 	leader.Serves(otherBrowser, http.StatusOK)
 }
 
+func deactivateAna(t *testing.T, leader *nodetest.Region) {
+	t.Helper()
+	var user struct{ ID string }
+	_, created := leader.SCIM(http.MethodPost, "Users", `{"userName": "Ana@example.com"}`)
+	if err := json.Unmarshal([]byte(created), &user); err != nil {
+		t.Fatal(err)
+	}
+	if status, body := leader.SCIM(http.MethodDelete, "Users/"+user.ID, ""); status != http.StatusNoContent {
+		t.Fatalf("deactivate: %d %s", status, body)
+	}
+}
+
+func TestDeactivationEndsSignInAtLostProxy(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	leader, proxy := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
+	earlier := proxy.SignIn("ana@example.com")
+	awaitEmptyOutbox(mesh, proxy)
+	earlier.SignOut(proxy)
+	awaitEmptyOutbox(mesh, proxy)
+
+	mesh.Cut(proxy.Name)
+	ana := proxy.SignIn("ana@example.com")
+	proxy.Stop()
+	leader.EventuallyServes(ana)
+	if got := mesh.SignedIn(); len(got) > 0 {
+		t.Fatalf("the leader knows sessions of %v", got)
+	}
+
+	deactivateAna(t, leader)
+	leader.EventuallyRefuses(ana)
+	leader.EventuallyServes(leader.SignIn("ana@example.com")) // after a reactivation
+}
+
 func TestLateSignInDoesNotUndoRevocation(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	leader, proxy := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
-	deactivateAna := func() {
-		var user struct{ ID string }
-		_, created := leader.SCIM(http.MethodPost, "Users", `{"userName": "Ana@example.com"}`)
-		if err := json.Unmarshal([]byte(created), &user); err != nil {
-			t.Fatal(err)
-		}
-		if status, body := leader.SCIM(http.MethodDelete, "Users/"+user.ID, ""); status != http.StatusNoContent {
-			t.Fatalf("deactivate: %d %s", status, body)
-		}
-	}
 	valid := proxy.SignIn("bob@example.com")
 
 	mesh.Cut(proxy.Name)
@@ -128,7 +152,7 @@ func TestLateSignInDoesNotUndoRevocation(t *testing.T) {
 	proxy.SignIn("bob@example.com")
 	copyOfSession(t, mesh, signedOut.Client(nil).Jar).SignOut(leader)
 	mesh.RevokeWithoutWaiting(revoked)
-	deactivateAna()
+	deactivateAna(t, leader)
 	reactivated := leader.SignIn("ana@example.com")
 	awaitEmptyOutbox(mesh, leader)
 

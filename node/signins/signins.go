@@ -134,6 +134,7 @@ type SignIns struct {
 
 	tombstoneLimit ratelimit.Limiter // by provider or node
 	anonymousLimit ratelimit.Limiter // by provider
+	idleLimit      ratelimit.Limiter // by provider
 
 	mu   sync.Mutex
 	term store.Term // in which what follows was learned; guarded by mu
@@ -150,6 +151,7 @@ type SignIns struct {
 	ended map[ending]map[string]time.Time
 	// By record ID; complete once kept is not nil; guarded by mu.
 	tombstones map[string]revision.Revision
+	recent     *recentUsers // complete once kept is not nil; guarded by mu
 }
 
 // flight is one call of a provider. It does not end with the request that began it.
@@ -164,6 +166,7 @@ func New(cfg Config) *SignIns {
 	s := &SignIns{cfg: cfg, metrics: newMetrics(cfg.Registerer), flights: map[string]*flight{},
 		slots: map[string]chan struct{}{}, counting: make(chan struct{}, 1),
 		tombstoneLimit: ratelimit.Limiter{Rate: rate.Every(tombstoneEvery), Burst: tombstoneBurst},
+		idleLimit:      ratelimit.Limiter{Rate: rate.Every(idleEvery), Burst: idleBurst},
 		anonymousLimit: ratelimit.Limiter{Rate: rate.Every(anonymousEvery), Burst: anonymousBurst}}
 	s.forget(0)
 	return s
@@ -174,6 +177,7 @@ func (s *SignIns) forget(term store.Term) {
 	s.term, s.checked, s.kept = term, map[string]time.Time{}, nil
 	s.failed, s.outages = map[string]failure{}, map[string]outage{}
 	s.tombstones = map[string]revision.Revision{}
+	s.recent = newRecentUsers()
 	s.known, s.ended, s.refused = newIndex(), map[ending]map[string]time.Time{}, map[string]time.Time{}
 }
 
@@ -369,6 +373,7 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 			} else if first { // later ones are noted when they are written
 				last, _ := s.open(view, id, stored) // nil if it cannot be read
 				s.names.note(last)
+				s.loadRecentUser(id, last)
 			}
 			continue
 		}

@@ -3,6 +3,7 @@ package signins
 import (
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -76,7 +77,8 @@ func (who Who) tombstoneNames(provider string) []string {
 }
 
 // EndLateSignIns ends a user's sign-ins that have not reached the leader yet. The names are the same as for
-// Users. Call it first, and then end the sessions of the users that Users finds.
+// Users. Call it first, and then end the sessions of the users that Users finds. It revokes the other
+// users who had one of the names at their last sign-in.
 func (s *SignIns) EndLateSignIns(ctx context.Context, provider string, names ...string) error {
 	signedIn, err := s.Users(ctx, provider, names...)
 	if err != nil {
@@ -89,17 +91,29 @@ func (s *SignIns) EndLateSignIns(ctx context.Context, provider string, names ...
 			all = append(all, subjectName(provider+"/"+name), emailName(provider, name))
 		}
 	}
-	return s.writeProviderTombstones(ctx, provider, all, len(signedIn) > 0)
+	if err := s.writeProviderTombstones(ctx, provider, all, len(signedIn) > 0); err != nil {
+		return err
+	}
+	return s.revokeRecentUsers(ctx, provider, all, signedIn)
 }
 
 // endLateSessions is EndLateSignIns for the report that EndSessions handles.
 func (s *SignIns) endLateSessions(ctx context.Context, provider string, who Who) error {
-	ids, _, _ := s.find(provider, who)
+	ids, revocations, _ := s.find(provider, who)
 	anonymous := len(ids) == 0 && who == Who{Session: who.Session}
 	if anonymous && !s.anonymousLimit.Allow(provider, s.cfg.Now()) {
 		return nil
 	}
-	return s.writeProviderTombstones(ctx, provider, who.tombstoneNames(provider), len(ids) > 0)
+
+	names := who.tombstoneNames(provider)
+	if err := s.writeProviderTombstones(ctx, provider, names, len(ids) > 0); err != nil {
+		return err
+	}
+
+	if who.Session != "" { // the user's other sessions continue
+		return nil
+	}
+	return s.revokeRecentUsers(ctx, provider, names, slices.Collect(maps.Keys(revocations)))
 }
 
 // writeProviderTombstones ends the sign-ins up to the current revision. A commit must follow, so that later

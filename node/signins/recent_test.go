@@ -1,0 +1,80 @@
+package signins_test
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/signins"
+)
+
+func (c *cluster) sweepAfter(d time.Duration) {
+	c.t.Helper()
+	time.Sleep(d)
+	if err := c.present().Sweep(c.t.Context()); err != nil {
+		c.t.Fatal(err)
+	}
+}
+
+func TestReportRevokesIdleUser(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c, ctx := newCluster(t), t.Context()
+		check := func(name string, err error, want ...string) {
+			t.Helper()
+			if err != nil || !slices.Equal(c.revoked, want) {
+				t.Errorf("%s: revoked %v, %v; want %v", name, c.revoked, err, want)
+			}
+			c.revoked = nil
+		}
+		renamed := c.pendingSignIn("ana", "")
+		renamed.Identity.Email = "new@example.com"
+		c.deliver(c.pendingSignIn("ana", ""), renamed, c.pendingSignIn("bob", ""))
+		c.sweepAfter(24 * time.Hour)
+
+		for range 2 {
+			s := c.present()
+			check("old address", s.EndLateSignIns(ctx, "okta", "ana@example.com"))
+			c.reads = 0
+			check("address", s.EndLateSignIns(ctx, "okta", "New@example.com"), ana)
+			check("subject", s.EndLateSignIns(ctx, "okta", "ana"), ana)
+			check("signal", s.EndSessions(ctx, "okta", signins.Who{Email: "new@example.com"}, ""), ana)
+			check("one session", s.EndSessions(ctx, "okta", signins.Who{Session: "s", Subject: ana}, ""))
+			check("another provider", s.EndLateSignIns(ctx, "entra", "ana", "new@example.com"))
+			if c.reads != 0 {
+				t.Errorf("all records were read %d times", c.reads)
+			}
+			c.elect(1)
+		}
+
+		c.sweepAfter(0)
+		c.sweepAfter(signins.KnownFor)
+		check("expired record", c.present().EndLateSignIns(ctx, "okta", "ana"))
+	})
+}
+
+func TestBulkDeactivationOfIdleUsersSucceeds(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const users = 1010
+		c := newCluster(t)
+		for i := range users {
+			c.deliver(c.pendingSignIn(fmt.Sprint("user-", i), ""))
+		}
+		c.sweepAfter(24 * time.Hour)
+
+		for i := range users {
+			if err := c.present().EndLateSignIns(t.Context(), "okta", fmt.Sprint("user-", i)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if len(c.revoked) != 1000 {
+			t.Errorf("%d revocations, want 1000", len(c.revoked))
+		}
+		if err := c.present().EndSessions(t.Context(), "okta", signins.Who{Subject: ana}, ""); err != nil {
+			t.Errorf("a logout after the bulk deactivation: %v", err)
+		}
+	})
+}
