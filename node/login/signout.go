@@ -19,6 +19,8 @@ import (
 
 const endFor = 5 * time.Second
 
+const notSignedOut = "Nothing has been signed out yet. To end your sessions, sign out below."
+
 // signOutNote goes from the host on which a user signed out to the sign-in host, whose cookie goes too. It is
 // sealed, so that nobody can sign a user out by a link.
 type signOutNote struct {
@@ -27,6 +29,8 @@ type signOutNote struct {
 	signOutStatus
 	// Renewal replaces Session if the browser had only a renewal cookie, which the host could not verify.
 	Renewal *renewalClaim `json:"r,omitempty"`
+	// renewalQueued says that the outbox has a sign-out for Renewal. It is not sent to the sign-in host.
+	renewalQueued bool
 }
 
 // renewalClaim is an unverified renewal cookie.
@@ -53,6 +57,13 @@ var signOutPage = page.Parse(`{{define "title"}}Sign out{{end}}
 
 // confirmSignOut shows the form: a link must not sign anybody out.
 func (v *visit) confirmSignOut() {
+	// Without a cookie, this host cannot tell which sessions to end. The sign-in host can.
+	renewal, _ := session.ReadRenewal(v.r)
+	if v.host != v.settings.SignInHost && renewal == "" && session.ReadCookie(v.r) == "" {
+		v.redirect("sign_out", v.signInURL(PathSignOut, nil))
+		return
+	}
+
 	name := ""
 	if s, err := v.identify(session.ReadCookie(v.r)); err == nil {
 		name = cmp.Or(s.Identity.Email, s.Identity.Subject)
@@ -80,10 +91,13 @@ func (v *visit) signOut() {
 	}
 
 	left.At = v.cfg.Now().Unix()
-	var query url.Values
+	query := url.Values{}
+	if left.Queued || left.renewalQueued {
+		query.Set("queued", "true") // for the CLI, which cannot read the note
+	}
 	if boxErr == nil {
 		if note, err := b.sealJSON(sealedSignOut, "", left); err == nil {
-			query = url.Values{"note": {note}}
+			query.Set("note", note)
 		}
 	}
 	code := "signed_out"
@@ -125,10 +139,12 @@ func (v *visit) endOwnSession(b *boxes) (note signOutNote, found bool) {
 	}
 
 	id, secret := session.ReadRenewal(v.r)
+	note = signOutNote{Renewal: &renewalClaim{Session: id, Host: v.host, Secret: secret}, renewalQueued: pending}
 	if fault.Is(renewErr, fault.Unavailable) {
-		v.cfg.Outbox.SignOutUnverified(v.r.Context(), id, v.host, secret)
+		result := v.cfg.Outbox.SignOutUnverified(v.r.Context(), id, v.host, secret)
+		note.renewalQueued = pending || result == outbox.Queued
 	}
-	return signOutNote{Renewal: &renewalClaim{Session: id, Host: v.host, Secret: secret}}, true
+	return note, true
 }
 
 // renewable returns the session that the request's renewal cookie proves. Both are nil if there is no cookie.
@@ -195,6 +211,9 @@ func (v *visit) signedOut() {
 	switch {
 	case own != nil: // of another sign-in, or whoever sent the user here could not prove a sign-out
 		m.Title, m.Text = "You are still signed in here", []string{"On " + v.host + " you have another session."}
+		if !valid {
+			m.Alert, m.Text = notSignedOut, nil
+		}
 		m.Button, m.Links = page.Link{Text: "Sign out", URL: PathSignOut}, v.portalLink()
 	case valid:
 		sayEnded(&m, note.signOutStatus)
@@ -206,6 +225,7 @@ func (v *visit) signedOut() {
 	default:
 		m.Text = []string{"There is no session on this host."}
 		if last.Session != "" && !v.isSignedOut(last) {
+			m.Title, m.Alert = "You may still be signed in", notSignedOut
 			m.Text = append(m.Text, "Other applications may still be open in this browser.")
 			m.Links = []page.Link{{Text: "Sign out of all applications", URL: PathSignOut}}
 		}

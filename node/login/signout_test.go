@@ -70,6 +70,32 @@ func TestSigningOutEndsTheSessionEverywhere(t *testing.T) {
 	mesh.refused(u.signOut("billing"), http.StatusOK, "There is no session on this host")
 }
 
+func TestSignOutAtHostWithoutCookie(t *testing.T) {
+	t.Parallel()
+	mesh := newTestMesh(t)
+	u, billing := mesh.user(), mesh.url("eu", "billing", "/")
+	mesh.greeted(u.signIn(billing, ana))
+
+	u.get(mesh.url("eu", "wiki", signOutPath)) // a link ends nothing
+	mesh.greeted(u.get(billing))
+
+	mesh.refused(u.signOut("wiki"), http.StatusOK, "ended on every application")
+	u.wantSignedOutAt("billing")
+}
+
+func TestSignOutThatEndsNothingSaysSo(t *testing.T) {
+	t.Parallel()
+	mesh := newTestMesh(t)
+	u := mesh.user()
+	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+
+	for range 2 { // with and without a token at the sign-in host
+		u.keep(mesh.url("eu", "wiki", "/"), session.CookieName, "damaged")
+		mesh.refused(u.signOut("wiki"), http.StatusOK, "Nothing has been signed out yet")
+		u.keep(mesh.url("eu", "auth", "/"), session.CookieName, "")
+	}
+}
+
 func TestSigningOutEndsEarlierSessionsOfTheBrowser(t *testing.T) {
 	t.Parallel()
 	for name, at := range map[string]string{"where the new session is": "billing", "where the old one is": "wiki"} {

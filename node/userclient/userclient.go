@@ -311,13 +311,22 @@ func (c Client) doUpTo(limit int64, r *http.Request, into any) error {
 	case err != nil:
 		return fault.New(fault.Unavailable, "ask %s: %w", host, err)
 	case resp.Header.Get(page.ResponseHeader) == login.SignedOutHere:
-		return fault.New(fault.Unavailable, "the mesh cannot end the session in all regions now: try again later")
+		return incompleteSignOut(resp)
 	case into == nil:
 		return nil
 	case json.Unmarshal(body, into) != nil:
 		return fault.New(fault.Invalid, "%s did not answer as a node of iapmesh does", host)
 	}
 	return nil
+}
+
+// incompleteSignOut returns the error for a sign-out that has not reached the leader.
+func incompleteSignOut(resp *http.Response) error {
+	next := "try again later"
+	if to, err := resp.Location(); err == nil && to.Query().Has("queued") {
+		next = "the sign-out is queued until the proxy reaches a leader; to confirm it, " + next
+	}
+	return fault.New(fault.Unavailable, "the mesh cannot end the session in all regions now: %s", next)
 }
 
 // httpClient connects as browsers do: *.localhost is this computer (RFC 6761 §6.3). It follows no redirect.

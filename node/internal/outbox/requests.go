@@ -142,11 +142,13 @@ func (o *Outbox) pendingSignIns(id string) []string {
 
 // SignOutUnverified queues the sign-out of a client that has only a renewal secret. It takes effect when the
 // leader has verified the secret.
-func (o *Outbox) SignOutUnverified(ctx context.Context, id, host, secret string) {
+func (o *Outbox) SignOutUnverified(ctx context.Context, id, host, secret string) Result {
 	req := &iapmeshv1.RenewSessionRequest{SessionId: id, Host: host, Secret: secret}
-	if e, err := o.newEntry(header{Kind: kindUnverifiedSignOut}, req); err == nil {
-		o.post(ctx, e)
+	e, err := o.newEntry(header{Kind: kindUnverifiedSignOut}, req)
+	if err != nil {
+		return Unsaved
 	}
+	return o.post(ctx, e)
 }
 
 // EndConsent disconnects an MCP client, and waits for the leader until ctx ends. If verified is set, the
