@@ -56,7 +56,7 @@ func refusedFirst(err error, blast *iapmeshv1.BlastRadius) error {
 
 // blastTree lists what a revocation ends, or would end, below what is revoked.
 func blastTree(revoked string, b *iapmeshv1.BlastRadius) *branch {
-	root := &branch{text: revoked, style: bold}
+	root := &branch{text: revoked, style: bold, whole: true}
 	if b.GetRefusal() != "" {
 		root.add(red, "REFUSED: the mesh would not commit this: %s", b.Refusal)
 	}

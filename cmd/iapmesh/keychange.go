@@ -155,10 +155,13 @@ func (c *cli) revokeKey(ctx context.Context, req *iapmeshv1.RevokeKeyRequest) er
 	if fault.Is(err, fault.Unavailable) && !req.DryRun && req.Cascade == iapmeshv1.Cascade_CASCADE_KEEP {
 		return c.denyAlone(ctx, keyring.Denial{Kind: keyring.DenyKey, Value: req.Key, Reason: req.Reason}, nil, err)
 	}
+	if !req.DryRun {
+		c.noteLeaderlessRevoke(req.Key, err)
+	}
 	if err != nil {
 		return missing("keys", err)
 	}
-	err = c.changed(ctx, resp, func(t *table) {
+	err = c.changedKeys(ctx, resp, func(t *table) {
 		verb := "revoked"
 		if req.DryRun {
 			verb = "dry run, nothing changed: would revoke"

@@ -1,11 +1,13 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/keyname"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -74,6 +76,26 @@ type keysAnswer interface {
 // furtherKeys returns the keys of an answer after the first.
 func furtherKeys(resp keysAnswer) []*iapmeshv1.ProvisioningKey {
 	return resp.GetKeys()[min(1, len(resp.GetKeys())):]
+}
+
+// changedKeys is like changed, but also prints the answer if the wait fails: the change is committed, and
+// only the answer says which keys the name covered.
+func (c *cli) changedKeys(ctx context.Context, resp answer, about func(*table)) error {
+	waitErr := c.awaitRollout(ctx, resp.GetRollout())
+	return cmp.Or(waitErr, c.print(resp, func(t *table) {
+		about(t)
+		if waitErr == nil {
+			rolloutLines(t, resp.GetRollout())
+		}
+	}))
+}
+
+// noteLeaderlessRevoke says how to stop a key if err may mean that there is no leader.
+func (c *cli) noteLeaderlessRevoke(idOrName string, err error) {
+	if fault.Is(err, fault.Unavailable) {
+		c.note("note: this command needs a leader. Without one, any control node can still revoke the key "+
+			"permanently, while its nodes keep running: iapmesh key revoke %s --cascade keep", idOrName)
+	}
 }
 
 // requireWholeName fails if the leader runs 0.4 or older, where a name means one key, and so has left other

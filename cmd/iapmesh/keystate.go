@@ -8,49 +8,106 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/keyname"
 	"github.com/iapmesh/iapmesh/internal/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 func newKeySuspendCommand(c *cli) *cobra.Command {
-	req, undo := &iapmeshv1.SuspendKeyRequest{}, false
+	req, undo, dryRun := &iapmeshv1.SuspendKeyRequest{}, false, false
 	cmd := c.changes(&cobra.Command{
 		Use: "suspend KEY", Short: "Let nobody use a key until you undo this",
 		Long: `Let nobody use a key until you undo this: no node can join with it, and no service can call. Nodes that have
-joined already keep working. The key still expires at the same time as before.` + coversText,
+joined already keep working. The key still expires at the same time as before.` + coversText + `
+
+With --dry-run, the command lists the keys that would change. It looks only at their states, so the leader
+may still refuse a key, for example because of your role or a restore.`,
 		Example: `  iapmesh key suspend us-east-proxies --reason "image under investigation"
   iapmesh key suspend us-east-proxies --undo`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.Key = args[0]
 			switch {
-			case !undo:
-				return c.suspendKey(cmd.Context(), req)
-			case req.Reason != "":
+			case undo && req.Reason != "":
 				return usagef("--reason does not go with --undo")
+			case dryRun:
+				return c.previewSuspend(cmd.Context(), req, undo)
+			case undo:
+				return c.resumeKey(cmd.Context(), req.Key)
 			}
-			return missing("keys", change(cmd.Context(), c, iapmeshv1.KeyServiceClient.ResumeKey,
-				&iapmeshv1.ResumeKeyRequest{Key: args[0]},
-				resumedLines))
+			return c.suspendKey(cmd.Context(), req)
 		},
 	}, &req.Reason)
 	cmd.Flags().BoolVar(&undo, "undo", false, "let the suspended key work again")
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "list the keys that would change, and change nothing")
 	return cmd
 }
 
 func (c *cli) suspendKey(ctx context.Context, req *iapmeshv1.SuspendKeyRequest) error {
 	resp, err := unary(ctx, c, iapmeshv1.KeyServiceClient.SuspendKey, req)
 	if err != nil {
+		c.noteLeaderlessRevoke(req.Key, err)
 		return missing("keys", err)
 	}
 
-	err = c.changed(ctx, resp, func(t *table) {
+	err = c.changedKeys(ctx, resp, func(t *table) {
 		showKey(t, "suspended", resp.Key)
 		for _, k := range furtherKeys(resp) {
 			t.line("suspended key %s (%s)", k.Id, k.Name)
 		}
 	})
 	return cmp.Or(err, c.requireWholeName(ctx, req.Key, resp, keyring.KeySuspended))
+}
+
+// previewSuspend lists the keys that "key suspend" would change. It needs no leader.
+func (c *cli) previewSuspend(ctx context.Context, req *iapmeshv1.SuspendKeyRequest, undo bool) error {
+	all, err := c.allKeys(ctx)
+	if err != nil {
+		return err
+	}
+	now := time.Now()
+	covered, err := keyname.Covered(all, req.Key, now)
+	if err != nil {
+		return missing("keys", err)
+	}
+
+	verb := "suspend"
+	move := func(k keyring.Key) (keyring.Key, error) { return keyname.Suspend(k, req.Reason, now) }
+	if undo {
+		verb = "resume"
+		move = func(k keyring.Key) (keyring.Key, error) { return keyring.ResumeKey(k, all[k.Predecessor], now) }
+	}
+
+	var keys []*iapmeshv1.ProvisioningKey
+	var conflict error
+	for _, k := range covered {
+		after, err := move(*k)
+		if err != nil {
+			conflict = cmp.Or(conflict, err)
+			continue
+		}
+		keys = append(keys, state.KeyProto(&after))
+	}
+	if len(keys) == 0 {
+		return conflict
+	}
+
+	// ResumeKeyResponse has the same fields.
+	return c.print(&iapmeshv1.SuspendKeyResponse{Key: keys[0], Keys: keys}, func(t *table) {
+		for _, k := range keys {
+			t.line("dry run, nothing changed: would %s key %s (%s): %s → %s", verb, k.Id, k.Name,
+				string(all[k.Id].State), keyState(k))
+		}
+	})
+}
+
+func (c *cli) resumeKey(ctx context.Context, idOrName string) error {
+	resp, err := unary(ctx, c, iapmeshv1.KeyServiceClient.ResumeKey, &iapmeshv1.ResumeKeyRequest{Key: idOrName})
+	if err != nil {
+		return missing("keys", err)
+	}
+	return c.changedKeys(ctx, resp, func(t *table) { resumedLines(t, resp) })
 }
 
 func resumedLines(t *table, resp *iapmeshv1.ResumeKeyResponse) {

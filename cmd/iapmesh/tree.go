@@ -10,6 +10,7 @@ type branch struct {
 	text     string
 	style    style
 	children []*branch
+	whole    bool // on a root: no line of the tree is cut
 }
 
 // add puts a line below b, and returns it.
@@ -20,19 +21,19 @@ func (b *branch) add(s style, format string, args ...any) *branch {
 }
 
 // tree adds a tree to the output, with its root as a line of its own.
-func (t *table) tree(root *branch) { t.branch("", "", root) }
+func (t *table) tree(root *branch) { t.branch("", "", root, root.whole) }
 
-func (t *table) branch(first, below string, b *branch) {
+func (t *table) branch(first, below string, b *branch, whole bool) {
 	text := []rune(printable(b.text))
-	if left := treeWidth - len([]rune(first)); len(text) > left {
+	if left := treeWidth - len([]rune(first)); !whole && len(text) > left {
 		text = append(text[:max(0, left-1)], '…')
 	}
 	t.line("%s", t.paint(dim, first)+t.paint(b.style, string(text)))
 	for i, child := range b.children {
 		if i < len(b.children)-1 {
-			t.branch(below+"├─ ", below+"│  ", child)
+			t.branch(below+"├─ ", below+"│  ", child, whole)
 		} else {
-			t.branch(below+"└─ ", below+"   ", child)
+			t.branch(below+"└─ ", below+"   ", child, whole)
 		}
 	}
 }

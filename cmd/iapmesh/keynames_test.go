@@ -1,0 +1,43 @@
+package main
+
+import (
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/node/nodetest"
+)
+
+func TestKeyCommandsDuringOutage(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	line, name := newCommandLine(t, mesh), strings.Repeat("fleet", 10)
+	expect := func(want int, command string) (stdout, stderr string) {
+		t.Helper()
+		var out, errs strings.Builder
+		args := append([]string{"key", "--profile", line.profile, "--timeout", patience.String()},
+			strings.Fields(command)...)
+		if got := run(t.Context(), append(args, name), strings.NewReader(""), &out, &errs); got != want {
+			t.Fatalf("%s: status %d, want %d: %s", command, got, want, errs.String())
+		}
+		return out.String(), errs.String()
+	}
+	expect(0, "issue --grant proxy --key-out "+filepath.Join(t.TempDir(), "old")+" --name")
+	expect(0, "rotate --key-out "+filepath.Join(t.TempDir(), "new"))
+
+	mesh.Cut(mesh.AddNode("us-east", "proxy").Name)
+	for _, command := range []string{"suspend", "suspend --undo", "revoke --cascade quarantine"} {
+		out, _ := expect(1, command+" --wait --wait-timeout 100ms")
+		if strings.Count(out, "("+name+")") != 2 || strings.Contains(out, "…") {
+			t.Errorf("%s does not list both keys in full: %s", command, out)
+		}
+	}
+
+	mesh.In("eu-west").Stop()
+	for _, command := range []string{"suspend", "revoke --cascade quarantine"} {
+		_, errs := expect(1, command+" --timeout 100ms")
+		if !strings.Contains(errs, "iapmesh key revoke "+name+" --cascade keep") {
+			t.Errorf("%s gives no hint: %s", command, errs)
+		}
+	}
+}
