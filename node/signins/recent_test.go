@@ -10,9 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
-func (c *cluster) sweepAfter(d time.Duration) {
+func (c *cluster) mustSweep() {
 	c.t.Helper()
-	time.Sleep(d)
 	if err := c.present().Sweep(c.t.Context()); err != nil {
 		c.t.Fatal(err)
 	}
@@ -32,7 +31,8 @@ func TestReportRevokesIdleUser(t *testing.T) {
 		renamed := c.pendingSignIn("ana", "")
 		renamed.Identity.Email = "new@example.com"
 		c.deliver(c.pendingSignIn("ana", ""), renamed, c.pendingSignIn("bob", ""))
-		c.sweepAfter(24 * time.Hour)
+		time.Sleep(24 * time.Hour)
+		c.mustSweep()
 
 		for range 2 {
 			s := c.present()
@@ -49,8 +49,9 @@ func TestReportRevokesIdleUser(t *testing.T) {
 			c.elect(1)
 		}
 
-		c.sweepAfter(0)
-		c.sweepAfter(signins.KnownFor)
+		c.mustSweep()
+		time.Sleep(signins.KnownFor)
+		c.mustSweep()
 		check("expired record", c.present().EndLateSignIns(ctx, "okta", "ana"))
 	})
 }
@@ -63,7 +64,8 @@ func TestBulkDeactivationOfIdleUsersSucceeds(t *testing.T) {
 		for i := range users {
 			c.deliver(c.pendingSignIn(fmt.Sprint("user-", i), ""))
 		}
-		c.sweepAfter(24 * time.Hour)
+		time.Sleep(24 * time.Hour)
+		c.mustSweep()
 
 		for i := range users {
 			if err := c.present().EndLateSignIns(t.Context(), "okta", fmt.Sprint("user-", i)); err != nil {
