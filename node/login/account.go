@@ -56,7 +56,9 @@ type account struct {
 	Left  bool   `json:"l,omitempty"`
 	State string `json:"x,omitempty"` // of the way to the provider's end_session_endpoint and back
 	Gone  bool   `json:"g,omitempty"` // the provider has signed them out
-	signOutStatus
+	// The signOutStatus of that sign-out.
+	Ended  bool `json:"e,omitempty"`
+	Queued bool `json:"q,omitempty"`
 }
 
 // account reads the cookie; the zero account if there is none that counts.

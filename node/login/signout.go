@@ -218,7 +218,7 @@ func (v *visit) signedOut() {
 	case valid:
 		sayEnded(&m, note.signOutStatus)
 	case last.returned(v.r):
-		sayEnded(&m, last.signOutStatus)
+		sayEnded(&m, signOutStatus{Ended: last.Ended, Queued: last.Queued})
 		m.Text = append(m.Text, "You are signed out of "+last.Provider+", too.")
 		last.State, last.Gone = "", true
 		v.setAccount(b, last)
@@ -235,7 +235,7 @@ func (v *visit) signedOut() {
 	case last.Left:
 		m.Text = append(m.Text, stillAt(last.Provider))
 	case valid && last.Session == note.Session:
-		last.signOutStatus = note.signOutStatus
+		last.Ended, last.Queued = note.Ended, note.Queued
 		v.leave(b, last, m)
 		return
 	default: // nothing proves that this browser's user wants to leave the provider: they have to say so here
