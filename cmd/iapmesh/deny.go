@@ -145,8 +145,13 @@ func deniedLines(t *table, d *denied, cause error) {
 			t.line("within seconds also refused at %s", strings.Join(d.PassedOn, ", "))
 		}
 	}
+
+	check := "iapmesh get revocations"
+	if d.Kind == keyring.DenyKey {
+		check = "iapmesh get keys"
+	}
 	t.styled(yellow, "Other regions may not know this yet. The mesh commits it as soon as these nodes reach a leader. "+
-		"To check: iapmesh get revocations")
+		"To check: %s", check)
 	if d.Kind == keyring.DenyKey {
 		t.line("Repeat the command when a leader answers: it may have rotated the key meanwhile.")
 	}
