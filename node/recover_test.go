@@ -187,7 +187,7 @@ func TestAMeshIsFoundedAnewFromASnapshot(t *testing.T) {
 	anew.Start()
 	closed(t, mesh, []string{"eu-west"}, ana, bob)
 	if err := mesh.TryConfirm(); !fault.Is(err, fault.Conflict) ||
-		!strings.Contains(err.Error(), "have not reported their denials yet: edge-1") {
+		!strings.Contains(err.Error(), "has not reported its denials yet: edge-1") {
 		t.Errorf("confirmed before the proxy could tell what it remembers: %v", err)
 	}
 	mesh.Heal("edge")

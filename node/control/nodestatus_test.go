@@ -160,6 +160,27 @@ func TestYoungerNodeReportsAreAppliedOrShown(t *testing.T) {
 	w.wantOnlyShown("dev/late")
 }
 
+func TestHoldOfEarlierRestoreIsNotShownAsRevocation(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	held, suspect := w.joined(w.boot, "held", "eu-west"), w.joined(w.boot, "suspect", "eu-west")
+	young := w.lostNode("young")
+	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(w.saved()))
+	must(t, err)
+
+	earlier := keyring.Restoration{Statement: keyring.RestorationStatement{NewEpoch: 1}}
+	quarantined := string(keyring.NodeQuarantined)
+	young.askStatus(true)
+	must(t, young.report(0, true,
+		keyring.Denial{Kind: keyring.DenyNode, Value: held.id(), State: quarantined, Reason: earlier.Reason()},
+		keyring.Denial{Kind: keyring.DenyNode, Value: suspect.id(), State: quarantined, Reason: "ticket 1"}))
+
+	got := strings.Join(w.Restores.Restoration(w.view()).Problems, "\n")
+	if strings.Contains(got, "(held)") || !strings.Contains(got, "(suspect)") {
+		t.Errorf("the owner reads %q, want only the quarantine that an administrator ordered", got)
+	}
+}
+
 func TestUnverifiedReportsAreOnlyShown(t *testing.T) {
 	t.Parallel()
 	w := start(t)

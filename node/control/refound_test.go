@@ -4,6 +4,7 @@ import (
 	"crypto/ed25519"
 	"crypto/sha256"
 	"maps"
+	"strings"
 	"testing"
 
 	"google.golang.org/protobuf/proto"
@@ -136,5 +137,18 @@ func TestWhoIsTrustedNoMoreIsNoWriter(t *testing.T) {
 	want := map[string]bool{"active": true, "expired": true, "proxy": false, "thief": false}
 	if !maps.Equal(got, want) {
 		t.Errorf("%v, want %v", got, want)
+	}
+}
+
+func TestRestoreWarnsOfOldDeviceCRLs(t *testing.T) {
+	t.Parallel()
+	for _, urls := range [][]string{nil, {"http://pki.invalid/a.crl"}} {
+		plan, err := startPKI(t, urls...).survivor().Plan()
+		must(t, err)
+
+		got := strings.Join(plan.Status.Problems, "\n")
+		if strings.Contains(got, "CRLs of DeviceAuthority laptops") != (urls != nil) {
+			t.Errorf("with crl_url %v, the owner reads %q", urls, got)
+		}
 	}
 }

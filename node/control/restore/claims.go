@@ -9,6 +9,7 @@ import (
 	"strings"
 	"sync"
 	"time"
+	"unicode"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/names"
@@ -101,15 +102,24 @@ func (c claim) describe(s *keyring.Contents) string {
 	return text
 }
 
-// claimOf returns false for a denial that only ends sessions, because a restore ends all of them.
+// claimOf returns false for a denial that only ends sessions, because a restore ends all of them, and for
+// the hold of an earlier restore.
 func claimOf(d *keyring.Denial) (claim, bool) {
 	if _, ok := d.Kind.RevocationKind(); ok {
 		return claim{d.Kind, d.Value, "blocked"}, d.Block
 	}
 	if d.State == string(keyring.NodeQuarantined) || d.State == string(keyring.KeySuspended) {
-		return claim{d.Kind, d.Value, d.State}, true
+		return claim{d.Kind, d.Value, d.State}, !isHold(d.Reason)
 	}
 	return claim{d.Kind, d.Value, "revoked"}, true
+}
+
+// isHold reports whether a reason only says that some restore was waiting for its confirmation.
+func isHold(reason string) bool {
+	epoch, err := strconv.ParseUint(strings.TrimFunc(reason, func(r rune) bool { return !unicode.IsDigit(r) }),
+		10, 64)
+	earlier := keyring.Restoration{Statement: keyring.RestorationStatement{NewEpoch: epoch}}
+	return err == nil && reason == earlier.Reason()
 }
 
 // refusesNode reports whether a restore lists a node as revoked or quarantined.

@@ -46,7 +46,35 @@ func (s *Service) Restoration(v *state.View) *iapmeshv1.RestorationStatus {
 
 // Status is the last restore as the state describes it.
 func Status(v *state.View) *iapmeshv1.RestorationStatus {
-	return statusOf(&v.Keyring.Contents, v.Revision)
+	out := statusOf(&v.Keyring.Contents, v.Revision)
+	if text := deviceCRLProblem(v); text != "" {
+		out.Problems = append(out.Problems, text)
+	}
+	return out
+}
+
+// deviceCRLProblem warns that a restore into a new engine has brought back old device CRLs, whose entries
+// nodes do not report. It is empty if no authority has a CRL, and after the confirmation.
+func deviceCRLProblem(v *state.View) string {
+	if r := v.Keyring.Unconfirmed(); r == nil || r.Statement.SeedNode == "" {
+		return ""
+	}
+
+	var names []string
+	for name, a := range v.Config.DeviceAuthorities {
+		if len(a.CRLURL) > 0 {
+			names = append(names, name)
+		}
+	}
+	if len(names) == 0 {
+		return ""
+	}
+
+	slices.Sort(names)
+	return "The restored CRLs of DeviceAuthority " + strings.Join(names, ", ") + " may lack recent " +
+		"revocations. Those devices can sign in until the leader has fetched the CRLs again. Before you " +
+		"confirm, check that the leader can reach each crl_url and its delta CRL, or block the devices " +
+		"(iapmesh revoke device --block)"
 }
 
 func statusOf(c *keyring.Contents, at revision.Revision) *iapmeshv1.RestorationStatus {
@@ -235,6 +263,9 @@ func (s *Service) awaitApproval(
 	names := strings.Join(silent[:min(len(silent), 5)], ", ")
 	if len(silent) > 5 {
 		names += ", …"
+	}
+	if len(silent) == 1 {
+		return fault.New(fault.Conflict, "1 node that would be released has not reported its denials yet: %s", names)
 	}
 	return fault.New(fault.Conflict,
 		"%d nodes that would be released have not reported their denials yet: %s", len(silent), names)
