@@ -8,6 +8,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diskwatch"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/report"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/identity"
@@ -104,7 +105,14 @@ func (a *assembly) leads() bool {
 
 // mayBeFollowed sends the nodes that follow this one elsewhere while its disk hangs: they would get no
 // revocation. A leader has all that was committed, and may be the only control node.
+//
+// It also sends them away once a restore has replaced this node's history, so that they search for the new one.
 func (a *assembly) mayBeFollowed() error {
+	st := a.source.StatusOverride()
+	if st != nil && st.Reason == report.ReasonRestored && st.Epoch >= a.source.Revision().Epoch {
+		return fault.New(fault.Unavailable, "follow another control node: %s", st.Reason)
+	}
+
 	if err := a.disks.trouble(); err != nil && !a.leads() {
 		return fault.New(fault.Unavailable, "follow another control node: %w", err)
 	}

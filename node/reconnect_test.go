@@ -377,6 +377,61 @@ func TestSurvivingControlNodeReportsAndEndsAfterRestore(t *testing.T) {
 	}
 }
 
+func TestOldQuorumStopsAfterRestore(t *testing.T) {
+	t.Parallel()
+	for name, tc := range map[string]struct{ younger, restarted bool }{
+		"restarted":                 {restarted: true},
+		"running":                   {},
+		"younger than the snapshot": {younger: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			mesh := nodetest.Start(t, "eu-west")
+			edge := mesh.AddNode("edge", "proxy")
+			saved := mesh.Save("early.snapshot")
+			old := []*nodetest.Region{
+				mesh.AddNode("us-east", "control", "proxy"), mesh.AddNode("ap-south", "control", "proxy"),
+			}
+			for _, r := range old {
+				mesh.Eventually(r.Name+" votes and leads", func() bool {
+					_, err := mesh.TryTransferLeadership(r.Config().Name)
+					return err == nil
+				})
+			}
+			if !tc.younger {
+				saved = mesh.Save("late.snapshot")
+			}
+			ana := edge.SignIn("ana@example.com")
+			mesh.Block(edge.SignIn("bob@example.com").Subject)
+			awaitAllChanges(mesh)
+
+			var restarted []*nodetest.Region
+			if tc.restarted {
+				restarted = old
+			}
+			for _, r := range restarted {
+				r.Stop()
+			}
+			restoreNewMesh(mesh.In("eu-west"), saved)
+			for _, r := range restarted {
+				r.Start()
+			}
+
+			for _, r := range old {
+				mesh.Eventually(r.Name+" stops serving", func() bool {
+					why := r.Unready()
+					return strings.Contains(why, "restored") || strings.Contains(why, "is left") || !r.Running()
+				})
+			}
+			awaitStop(t, mesh, edge, ana, "the mesh was restored")
+
+			mesh.Confirm()
+			awaitSignIn(mesh, edge)
+			blocks(t, mesh, edge, "bob@example.com")
+		})
+	}
+}
+
 func TestProxyFindsReplacedControlNodesThroughJoinAddresses(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "old")

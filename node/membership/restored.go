@@ -10,9 +10,11 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/report"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -26,6 +28,9 @@ import (
 
 // reportDenialsWithin limits one attempt to report revocations.
 const reportDenialsWithin = 20 * time.Second
+
+// checkRestoreEvery is how often a control node checks whether a restore has replaced one of its peers.
+const checkRestoreEvery = 10 * time.Second
 
 // reportProgress is how many denials of a view a restored mesh has taken.
 type reportProgress struct {
@@ -121,6 +126,42 @@ func (m *Membership) acceptRestore(v *state.View, s *server, trusted bool) error
 	})
 	m.fence(v, report.ReasonRestored)
 	return nil
+}
+
+// watchForRestore lets old control nodes notice a restore even though they have a quorum of their own, and
+// therefore never search.
+func (m *Membership) watchForRestore(ctx context.Context) error {
+	if !m.isControl() {
+		return nil
+	}
+
+	for range wait.Ticks(ctx, checkRestoreEvery) {
+		m.checkForRestore(ctx, checkRestoreEvery)
+	}
+	return nil
+}
+
+// checkForRestore fences this control node if a restored mesh answers at the address of a peer. The fence
+// starts the search, which does the rest. Unlike the search, the check ignores join.addresses and former
+// control nodes: a restore drill at such an address must not stop a working mesh.
+func (m *Membership) checkForRestore(ctx context.Context, timeout time.Duration) {
+	v := m.Source.Load()
+	if v == nil || m.stopped() {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+
+	closeAll := m.contactAll(ctx, m.otherAddresses(leaderclient.ControlNodes(v.Keyring)), func(s *server) {
+		v := m.Source.Load()
+		if !s.isSeed() || !s.announcesRestore(v) {
+			return
+		}
+		if err := m.acceptRestore(v, s, m.verifyRestore(v, s, false) == nil); err != nil {
+			m.Quiet.Warn("found a restore that this node does not accept", "address", s.address, "error", err)
+		}
+	})
+	closeAll()
 }
 
 // reportToRestoredMesh reports the revocations of a control node that the mesh has removed. If a restore was

@@ -148,7 +148,8 @@ func (m *Membership) searchOnce(ctx context.Context) round {
 			m.Quiet.Info("could not reconnect through a control node", "address", s.address, "error", err)
 		}
 	}
-	closeAll := m.contactAll(ctx, func(s *server) {
+	known := m.otherAddresses(slices.Concat(m.Leader.Candidates(), m.Identity.ControlNodes()))
+	closeAll := m.contactAll(ctx, slices.Concat(known, m.JoinAddresses), func(s *server) {
 		v := m.Source.Load()
 		if s.knownTo(v) || s.isSeed() && m.verifyRestore(v, s, false) == nil {
 			visit(s, true)

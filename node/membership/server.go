@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/cluster/enroll"
+	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -98,10 +99,22 @@ func (s *server) controlNodes() (out []*keyring.Node) {
 	return out
 }
 
-// contactAll connects concurrently to join.addresses, the known control nodes, and the addresses that servers
-// name. It calls found for each control node that may belong to this mesh, one at a time. The connections
-// stay open until closeAll.
-func (m *Membership) contactAll(ctx context.Context, found func(*server)) (closeAll func()) {
+// otherAddresses returns the addresses of the given control nodes, except this node's own.
+func (m *Membership) otherAddresses(nodes []leaderclient.ControlNode) (out []string) {
+	for _, n := range nodes {
+		if n.NodeID != m.Identity.NodeID {
+			out = append(out, n.Address)
+		}
+	}
+	return out
+}
+
+// contactAll connects concurrently to the given addresses, and to the addresses that servers name. It calls
+// found for each control node that may belong to this mesh, one at a time. The connections stay open until
+// closeAll.
+func (m *Membership) contactAll(
+	ctx context.Context, addresses []string, found func(*server),
+) (closeAll func()) {
 	type result struct {
 		address string
 		server  *server
@@ -118,12 +131,7 @@ func (m *Membership) contactAll(ctx context.Context, found func(*server)) (close
 			results <- result{address, s, err}
 		}()
 	}
-	for _, n := range slices.Concat(m.Leader.Candidates(), m.Identity.ControlNodes()) {
-		if n.NodeID != m.Identity.NodeID {
-			ask(n.Address)
-		}
-	}
-	for _, address := range m.JoinAddresses {
+	for _, address := range addresses {
 		ask(address)
 	}
 

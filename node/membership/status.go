@@ -154,6 +154,11 @@ func (m *Membership) learnStatus(ctx context.Context) error {
 			answer <- *st
 		}
 	}()
+
+	if m.isControl() { // the leader that answers may belong to a history that a restore has replaced
+		m.checkForRestore(ctx, firstSearch)
+	}
+
 	ticker := time.NewTicker(startLook)
 	defer ticker.Stop()
 	for m.lastTrusted().IsZero() {
@@ -380,6 +385,10 @@ func (m *Membership) clearStatus(st *state.MembershipStatus) {
 	if st == nil || m.Source.StatusOverride() != st || v != nil && awaitsNewEngine(v) {
 		return
 	}
+	if m.isControl() && st.Reason == report.ReasonRestored && st.Epoch >= m.Source.Revision().Epoch {
+		return // only a leader of the replaced history can have answered
+	}
+
 	m.Source.OverrideStatus(nil)
 	path := m.Identity.Path(statusFile)
 	if err := os.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
