@@ -33,7 +33,8 @@ func explainJoin(err error) error {
 	case fault.Unauthenticated:
 		return hint(err,
 			"Either the addresses of --join belong to another mesh than the key, or something on the way there "+
-				"terminates TLS, or the mesh does not know the key.")
+				"terminates TLS, or the mesh does not know the key. If the mesh was restored from a snapshot, "+
+				"it may have lost the key or the CA that the key pins: ask for a new key (iapmesh key issue).")
 	case fault.Unavailable:
 		return hint(err,
 			"Check that a control node listens at the addresses of --join, and that a firewall lets this machine "+

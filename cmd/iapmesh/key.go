@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -219,7 +220,7 @@ func (c *cli) registerKey(
 	if source.out == "" && c.output != "table" {
 		return usagef("-o %s needs --key-out FILE", c.output)
 	}
-	pin, err := c.profilePin()
+	pin, err := c.meshPin(cmd.Context())
 	if err != nil {
 		return err
 	}
@@ -287,6 +288,28 @@ func (c *cli) keyRefused(
 	}
 	return hint(err, "The mesh may have registered key %[1]s, so its file is kept. To see it: iapmesh describe key %[1]s",
 		secret.ID())
+}
+
+// meshPin asks the mesh which CA a new key must pin.
+func (c *cli) meshPin(ctx context.Context) (pin [32]byte, err error) {
+	p, err := c.load()
+	if err != nil {
+		return pin, err
+	}
+	own, err := p.OwnRoot()
+	if err != nil {
+		return pin, err
+	}
+
+	resp, err := unary(ctx, c, iapmeshv1.InternalKeyServiceClient.ListAuthorities, nil)
+	if err != nil {
+		return pin, err
+	}
+	root, err := profile.RootToPin(own, resp.Authorities)
+	if err != nil {
+		return pin, err
+	}
+	return keyring.Pin(root), nil
 }
 
 // profilePin is the pin of the root that issued the administrator's own certificate.

@@ -113,8 +113,8 @@ func (m *keyModel) request(public []byte) (*iapmeshv1.IssueKeyRequest, error) {
 // public returns the public half of the key that the configuration hands over. Without one, a node makes the
 // key that will be used: then this is that of a key whose secret half nobody keeps. Or the key is no secret:
 // then it is made here, and goes into the plan.
-func (r *provisioningKey) public(plan, config *keyModel) ([]byte, error) {
-	root, err := r.mesh.root()
+func (r *provisioningKey) public(ctx context.Context, plan, config *keyModel) ([]byte, error) {
+	root, err := r.mesh.root(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -174,7 +174,7 @@ func (r *provisioningKey) Create(
 func (r *provisioningKey) issue(
 	ctx context.Context, plan, config *keyModel,
 ) (*iapmeshv1.ProvisioningKey, error) {
-	public, err := r.public(plan, config)
+	public, err := r.public(ctx, plan, config)
 	if err != nil {
 		return nil, err
 	}
@@ -314,7 +314,7 @@ func (r *provisioningKey) rotate(
 	ctx context.Context, chain *lineage, plan, config *keyModel, diags *diag.Diagnostics,
 ) (*iapmeshv1.ProvisioningKey, error) {
 	k := chain.current()
-	public, err := r.public(plan, config)
+	public, err := r.public(ctx, plan, config)
 	switch {
 	case err != nil:
 		return nil, err

@@ -3,12 +3,15 @@ package main
 import (
 	"context"
 	"crypto/x509"
+	"time"
 
 	"github.com/hashicorp/terraform-plugin-framework/ephemeral"
 	"github.com/hashicorp/terraform-plugin-framework/ephemeral/schema"
 	"github.com/hashicorp/terraform-plugin-framework/types"
 
+	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/keyring"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // newKey is a key that is made on this machine. No node can join with it until it is registered.
@@ -43,7 +46,7 @@ func (e *newKey) Configure(
 
 // Open implements ephemeral.EphemeralResource.
 func (e *newKey) Open(ctx context.Context, _ ephemeral.OpenRequest, resp *ephemeral.OpenResponse) {
-	root, err := e.mesh.root()
+	root, err := e.root(ctx)
 	if err != nil {
 		resp.Diagnostics.AddError("Cannot make a provisioning key", err.Error())
 		return
@@ -56,8 +59,35 @@ func (e *newKey) Open(ctx context.Context, _ ephemeral.OpenRequest, resp *epheme
 	resp.Diagnostics.Append(resp.Result.Set(ctx, &newKeyModel{types.StringValue(secret.String())})...)
 }
 
-// root is the CA that a new key pins.
-func (m *mesh) root() (*x509.Certificate, error) {
+// root falls back to the profile's CA, so that a plan works without the mesh. The resource checks the pin
+// before it registers the key.
+func (e *newKey) root(ctx context.Context) (*x509.Certificate, error) {
+	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
+	defer cancel()
+
+	if root, err := e.mesh.root(ctx); err == nil {
+		return root, nil
+	}
+	return e.mesh.profileRoot()
+}
+
+// root asks the mesh which CA a new key must pin.
+func (m *mesh) root(ctx context.Context) (*x509.Certificate, error) {
+	own, err := m.profileRoot()
+	if err != nil {
+		return nil, err
+	}
+
+	resp, err := iapmeshv1.NewInternalKeyServiceClient(m).ListAuthorities(ctx,
+		&iapmeshv1.ListAuthoritiesRequest{})
+	if err != nil {
+		return nil, err
+	}
+	return profile.RootToPin(own, resp.Authorities)
+}
+
+// profileRoot is the CA that issued the administrator's certificate.
+func (m *mesh) profileRoot() (*x509.Certificate, error) {
 	c, err := m.connect()
 	if err != nil {
 		return nil, err

@@ -221,7 +221,7 @@ func (p *Profile) RootCertificates() (out []*x509.Certificate) {
 	return out
 }
 
-// OwnRoot is the CA that issued the administrator's certificate. A new provisioning key pins it.
+// OwnRoot is the CA that issued the administrator's certificate. See also [RootToPin].
 func (p *Profile) OwnRoot() (*x509.Certificate, error) {
 	credential, err := p.Credential()
 	if err != nil {
