@@ -51,7 +51,7 @@ func (s *SignIns) EndEarlier(ctx context.Context, id string, revoke func(id stri
 		recheck := time.Duration(view.Config.SessionTimesOf(knownOf(in).provider()).Recheck)
 		now := s.cfg.Now()
 		stale := tokenOf(in) == "" && now.Sub(s.checkedAt(in)) > recheck+keyring.Skew
-		if !holds(view, in, now) || stale && s.hasSuccessor(knownOf(in)) {
+		if endedForGood(view, in, now) || stale && s.hasSuccessor(knownOf(in)) {
 			continue
 		}
 		if failed == nil {

@@ -96,7 +96,8 @@ func (s *SignIns) renew(ctx context.Context, id, host, secret string) (*iapmeshv
 		return nil, ErrOver
 	}
 	if !holds(view, in, s.cfg.Now()) {
-		if holds(view, in, s.cfg.Clock.Confirmed()) { // it counts again if the clock is wrong
+		// Keep the record if the clock may be wrong, or if a sign-out may still have to find the session.
+		if !endedForGood(view, in, s.cfg.Clock.Confirmed()) {
 			return nil, ErrOver
 		}
 		if revoked(view, in) {
@@ -144,13 +145,17 @@ func (s *SignIns) renew(ctx context.Context, id, host, secret string) (*iapmeshv
 
 // holds reports whether a sign-in still counts by what the mesh knows.
 func holds(view *state.View, in *iapmeshv1.SignIn, now time.Time) bool {
-	at := state.RevisionOf(in.Revision)
 	// Like the tokens of its node: a stolen proxy can have kept sign-ins of anybody.
 	node := view.Keyring.Nodes[in.NodeId]
-	return node != nil && node.TokensCount() &&
-		now.Before(in.SignedInAt.AsTime().Add(time.Duration(view.Config.Settings.Session.Max))) &&
-		!view.Keyring.Fenced(at) && !revoked(view, in) && !seenByRevoked(view, in) &&
+	return node != nil && node.TokensCount() && !endedForGood(view, in, now) && !seenByRevoked(view, in) &&
 		deviceHolds(view, IdentityOf(in.Identity).Device, now)
+}
+
+// endedForGood reports whether no token of a sign-in can work again. A sign-in that is merely no longer
+// renewed, as after the revocation of a proxy, still has valid tokens.
+func endedForGood(view *state.View, in *iapmeshv1.SignIn, now time.Time) bool {
+	return !now.Before(in.SignedInAt.AsTime().Add(time.Duration(view.Config.Settings.Session.Max))) ||
+		view.Keyring.Fenced(state.RevisionOf(in.Revision)) || revoked(view, in)
 }
 
 func deviceHolds(view *state.View, d *identity.Device, now time.Time) bool {
