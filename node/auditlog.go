@@ -106,7 +106,8 @@ func (a *assembly) nodeKeyOf(id string) (ed25519.PublicKey, error) {
 
 // writerOf returns what audit records of a node are held against, whatever its state.
 func (a *assembly) writerOf(id string) *audit.Writer {
-	v := a.source.Load()
+	// After a restore, Load also has placeholders for the new control nodes, without their other roles and key.
+	v := a.source.Followed()
 	if v == nil || v.Keyring.Node(id) == nil {
 		return nil
 	}

@@ -1,0 +1,33 @@
+package node
+
+import (
+	"log/slog"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+)
+
+// A new control node can ship its log before the aggregator has the restored state. Judged by its
+// placeholder, the node would seem to forge the records of a proxy.
+func TestAggregatorDoesNotJudgeRecordsByPlaceholder(t *testing.T) {
+	t.Parallel()
+	change := oneChange{Revision: store.Revision{Epoch: 1, Index: 7}, Reset: true,
+		Entries: []store.Entry{state.PutMesh(keyring.Mesh{ID: "m-1"}),
+			state.PutNode(&keyring.Node{ID: "n-old", PublicKey: make([]byte, 32), State: keyring.NodeActive})}}
+	a := &assembly{source: state.NewSource(change, slog.New(slog.DiscardHandler))}
+	if err := a.source.Run(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+
+	a.source.Introduce([]*keyring.Node{{ID: "n-new", Roles: []keyring.Role{keyring.RoleControl},
+		State: keyring.NodeActive}})
+
+	if a.source.Load().Keyring.Node("n-new") == nil {
+		t.Fatal("the view lacks the placeholder")
+	}
+	if writer := a.writerOf("n-new"); writer != nil {
+		t.Errorf("the node's records are judged as %+v", writer)
+	}
+}
