@@ -156,6 +156,10 @@ func (c *cluster) confirm() {
 			}
 		}
 
+		if err := c.listHasRevocations(list); err != nil {
+			return err
+		}
+
 		var err error
 		confirmed, err = call(c, iapmeshv1.SnapshotServiceClient.ConfirmRestoration,
 			&iapmeshv1.ConfirmRestorationRequest{ListDigest: list.ListDigest, Unreported: true})
@@ -168,6 +172,29 @@ func (c *cluster) confirm() {
 	}
 	c.model.revoke(c.model.filter((*credential).isSession), revocation{covers: c.awaitRollout(confirmed.Rollout)})
 	c.checkSafety(c.model.credentials)
+}
+
+// listHasRevocations checks that confirming a restore would lose no revocation that must survive. The list
+// cannot wait for a proxy that joined after the snapshot, so the runbook tells the owner to give it a minute.
+func (c *cluster) listHasRevocations(list *iapmeshv1.RestorationStatus) error {
+	released, blocked := map[string]bool{}, map[string]bool{}
+	for _, k := range list.Keys {
+		released[k.Id] = true
+	}
+	for _, a := range list.Admins {
+		released[a.Id] = true
+	}
+	for _, r := range c.mesh.Revocations() {
+		blocked[r.Revocation.Value] = r.Revocation.Block
+	}
+	blocked[laptop] = blocked[laptop] || blocked[c.subjects["ana"]] // see addAccounts
+
+	for _, cred := range c.model.filter((*credential).revoked) {
+		if released[cred.name] || (cred.kind == account || cred.kind == device) && !blocked[cred.name] {
+			return fmt.Errorf("the restored mesh has not learned that %s is revoked", cred)
+		}
+	}
+	return nil
 }
 
 func (c *cluster) awaitVoters() {

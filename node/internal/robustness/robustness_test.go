@@ -36,7 +36,7 @@ func TestRandomSequences(t *testing.T) {
 		return
 	}
 
-	seeds := []uint64{1, 2, 4}
+	seeds := []uint64{1, 2, 4} // etcd, Raft with three control nodes, and Raft with one
 	switch {
 	case *seedFlag != 0:
 		seeds = []uint64{*seedFlag}
