@@ -85,6 +85,15 @@ func (c *cluster) restore([]string) error {
 
 	c.rewind()
 	c.confirm()
+
+	// With etcd, a restore keeps only the leader. The owner releases the control nodes that the snapshot lacks.
+	for _, m := range c.controls {
+		if m.etcd != nil && m.Node().State == iapmeshv1.NodeState_NODE_STATE_QUARANTINED {
+			_, err := call(c, iapmeshv1.NodeServiceClient.ReleaseNode,
+				&iapmeshv1.ReleaseNodeRequest{Node: m.id(), Reason: reason})
+			c.must(err)
+		}
+	}
 	return nil
 }
 
