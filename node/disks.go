@@ -106,7 +106,8 @@ func (a *assembly) leads() bool {
 // mayBeFollowed sends the nodes that follow this one elsewhere while its disk hangs: they would get no
 // revocation. A leader has all that was committed, and may be the only control node.
 //
-// It also sends them away once a restore has replaced this node's history, so that they search for the new one.
+// It also sends them away once a restore has replaced this node's history, so that they search for the
+// restored mesh.
 func (a *assembly) mayBeFollowed() error {
 	st := a.source.StatusOverride()
 	if st != nil && st.Reason == report.ReasonRestored && st.Epoch >= a.source.Revision().Epoch {

@@ -265,7 +265,8 @@ func (s *Service) awaitApproval(
 		names += ", …"
 	}
 	if len(silent) == 1 {
-		return fault.New(fault.Conflict, "1 node that would be released has not reported its denials yet: %s", names)
+		return fault.New(fault.Conflict,
+			"1 node that would be released has not reported its denials yet: %s", names)
 	}
 	return fault.New(fault.Conflict,
 		"%d nodes that would be released have not reported their denials yet: %s", len(silent), names)
