@@ -172,8 +172,13 @@ func TestProxiesWithoutAnAnswerAreNamedInTime(t *testing.T) {
 	})
 }
 
+// It uses virtual time, because a busy machine can take longer for 11,000 connections than a proxy is given.
 func TestAnswersAreLimitedText(t *testing.T) {
 	t.Parallel()
+	synctest.Test(t, answersAreLimitedText)
+}
+
+func answersAreLimitedText(t *testing.T) {
 	w := newTestMesh(t, strings.Fields("a b c d e f g h i j k")...)
 	w.proxies["a"].has = []*v1.Connection{{Id: "\x1b[2J", Email: strings.Repeat("ü", 5000), Server: "a\u202eb\n",
 		Node: "b", NodeId: "b", Region: "us", StartedAt: &timestamppb.Timestamp{Seconds: 1 << 60}}}
