@@ -142,7 +142,8 @@ func (s *Set) evaluate(r *Request, rt *route) Decision {
 	if len(tmp.candidates) == 0 {
 		return Decision{Reason: defaultDeny}
 	}
-	if only := tmp.candidates[0]; len(tmp.candidates) == 1 && only.allowed != "" { // nothing is left to evaluate
+	only := tmp.candidates[0]
+	if len(tmp.candidates) == 1 && only.allowed != "" && (!only.signedIn || !r.Anonymous) { // no need for Cedar
 		return Decision{Allow: true, Reason: only.allowed, Policies: []string{string(only.id)}}
 	}
 	tmp.entities = entities{set: s, request: r, needs: n, principal: principal, route: &rt.entity,

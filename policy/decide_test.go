@@ -322,3 +322,19 @@ func TestDecideIsSafeForConcurrentUse(t *testing.T) {
 	}
 	wg.Wait()
 }
+
+// Both rules are decided without Cedar, which allocates.
+func TestAuthenticatedRuleCostsNoMoreThanGroupRule(t *testing.T) {
+	if testing.Short() {
+		t.Skip("the race detector, which runs with -short, empties pools at random")
+	}
+	allocations := func(allow string) float64 {
+		s, r := compile(t, wiki(t, allow, `[]`, "")), anaReads()
+		return testing.AllocsPerRun(100, func() { s.Decide(r) })
+	}
+
+	got, want := allocations(`[{authenticated: true}]`), allocations(`[{groups: [okta/eng]}]`)
+	if got > want {
+		t.Errorf("a decision allocates %v times, want at most %v", got, want)
+	}
+}

@@ -2,6 +2,7 @@ package policy
 
 import (
 	"cmp"
+	"reflect"
 	"slices"
 	"sync"
 
@@ -58,7 +59,9 @@ type rule struct {
 	cedar   *cedar.Policy // without its scope and who.anyOf
 	second  *cedar.Policy // its second form, see respeller; nil if it does not read the path
 	like    bool          // the second form compares with patterns or tags
-	allowed string        // the reason of a permit that has no condition beyond who; empty: it is none
+	// The reason of a permit that has no condition beyond who and signedIn; empty for other rules.
+	allowed  string
+	signedIn bool // its only condition is that the caller is not anonymous
 	// Decides instead for a user whose groups are not known; nil: it does not apply to them.
 	blind *rule
 	short bool     // it is of the short form
@@ -96,7 +99,8 @@ func newRule(id, source string, tree *ast.Policy, emails *emailList, actions map
 	for i, name := range actionNames {
 		r.actions[i] = actionMatches(tree.Action, actions[name])
 	}
-	if !r.forbid && len(inner.Conditions) == 0 {
+	r.signedIn = len(inner.Conditions) == 1 && requiresOnlySignIn(inner.Conditions[0])
+	if !r.forbid && (len(inner.Conditions) == 0 || r.signedIn) {
 		r.allowed = allowedBy + id
 	}
 	r.cedar = cedar.NewPolicyFromAST((*publicast.Policy)(&inner))
@@ -142,6 +146,12 @@ func (r *rule) withoutGroups(inner ast.Policy, second *respeller) *rule {
 		second.rule(&out, &inner)
 	}
 	return &out
+}
+
+// requiresOnlySignIn reports whether a clause is the one that `authenticated: true` stands for.
+func requiresOnlySignIn(c ast.ConditionType) bool {
+	signedIn := ast.Principal().Is(typeUser).Or(ast.Principal().Is(typeService))
+	return c.Condition == ast.ConditionWhen && reflect.DeepEqual(c.Body, signedIn.AsIsNode())
 }
 
 // needsGroups reports whether a clause asks for a group, and so says nothing about a user whose groups are
