@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -68,6 +69,8 @@ type Client struct {
 	mu    sync.Mutex
 	conns map[ControlNode]*grpc.ClientConn // guarded by mu
 	last  ControlNode                      // who led when it last answered; guarded by mu
+
+	outage atomic.Pointer[outage] // set while Track finds no leader
 }
 
 // Func is one call. It may be made again, of another control node, after it returned Unavailable.
@@ -99,20 +102,41 @@ func (c *Client) callFor(ctx context.Context, what string, f rpc.Func) error {
 func (c *Client) CallConn(
 	ctx context.Context, f func(context.Context, grpc.ClientConnInterface, ...grpc.CallOption) error,
 ) error {
+	for {
+		if o := c.outage.Load(); o != nil {
+			if err := o.awaitTurn(ctx); err != nil {
+				return err
+			}
+		}
+
+		answered, errs, err := c.round(ctx, func(_ ControlNode, conn *grpc.ClientConn, o grpc.CallOption) error {
+			return f(ctx, conn, o)
+		})
+		if answered {
+			return err
+		}
+		if pause(ctx, RetryEvery, c.jitter(ctx)) != nil {
+			return noLeader(ctx, errs)
+		}
+	}
+}
+
+// round tries a call at each control node until one answers. See Search.round.
+func (c *Client) round(
+	ctx context.Context, try func(ControlNode, *grpc.ClientConn, grpc.CallOption) error,
+) (answered bool, errs []error, answer error) {
 	var decided error // Unavailable, but by the leader's own decision: nobody else is asked
-	err := Search[ControlNode]{
-		Candidates: c.Candidates, Pause: RetryEvery, Jitter: c.jitter(ctx),
-		Ask: func(ctx context.Context, n ControlNode) (leader []ControlNode, err error) {
+	answered, errs, answer = Search[ControlNode]{
+		Candidates: c.Candidates,
+		Ask: func(_ context.Context, n ControlNode) (leader []ControlNode, err error) {
 			conn, err := c.conn(n)
 			if err != nil {
 				return nil, err
 			}
 			var trailer metadata.MD
-			err = fault.FromStatus(f(ctx, conn, grpc.Trailer(&trailer)))
+			err = fault.FromStatus(try(n, conn, grpc.Trailer(&trailer)))
 			if err == nil {
-				c.mu.Lock()
-				defer c.mu.Unlock()
-				c.last = n
+				c.found(n)
 				return nil, nil
 			}
 			if len(trailer.Get(peer.DecidedTrailer)) > 0 {
@@ -124,8 +148,17 @@ func (c *Client) CallConn(
 			}
 			return leader, err
 		},
-	}.Run(ctx)
-	return cmp.Or(decided, err)
+	}.round(ctx)
+	return answered, errs, cmp.Or(decided, answer)
+}
+
+// found notes that a control node has answered as the leader.
+func (c *Client) found(n ControlNode) {
+	c.mu.Lock()
+	c.last = n
+	c.mu.Unlock()
+
+	c.endOutage()
 }
 
 // jitter is zero for a call with a deadline: such calls are few, and a user may wait for one.

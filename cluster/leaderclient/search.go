@@ -32,31 +32,51 @@ const maxCandidates = 32
 // Run returns the first answer that is not Unavailable, or Unavailable once ctx has ended.
 func (s Search[T]) Run(ctx context.Context) error {
 	for {
-		var errs []error
-		queue := s.Candidates()
-		for i := 0; i < len(queue) && (i == 0 || ctx.Err() == nil); i++ {
-			if slices.Contains(queue[:i], queue[i]) {
-				continue
-			}
-			others, err := s.Ask(ctx, queue[i])
-			if !fault.Is(err, fault.Unavailable) {
-				return err
-			}
-			errs = append(errs, err)
-			for _, other := range others {
-				if !slices.Contains(queue[:i+1], other) && len(queue) < maxCandidates {
-					queue = slices.Insert(queue, i+1, other)
-				}
-			}
+		answered, errs, err := s.round(ctx)
+		if answered {
+			return err
 		}
+
 		if s.Failed != nil {
 			if err := s.Failed(errs); err != nil {
 				return err
 			}
 		}
-		if wait.Sleep(ctx, s.Pause+rand.N(s.Jitter+1)) != nil { //nolint:gosec // no secret
-			return fault.New(fault.Unavailable, "no leader answered: %w",
-				errors.Join(append(errs, context.Cause(ctx))...))
+		if pause(ctx, s.Pause, s.Jitter) != nil {
+			return noLeader(ctx, errs)
 		}
 	}
+}
+
+// round asks each candidate once. It returns the first answer that is not Unavailable, or all the errors.
+func (s Search[T]) round(ctx context.Context) (answered bool, errs []error, answer error) {
+	queue := s.Candidates()
+	for i := 0; i < len(queue) && (i == 0 || ctx.Err() == nil); i++ {
+		if slices.Contains(queue[:i], queue[i]) {
+			continue
+		}
+
+		others, err := s.Ask(ctx, queue[i])
+		if !fault.Is(err, fault.Unavailable) {
+			return true, nil, err
+		}
+
+		errs = append(errs, err)
+		for _, other := range others {
+			if !slices.Contains(queue[:i+1], other) && len(queue) < maxCandidates {
+				queue = slices.Insert(queue, i+1, other)
+			}
+		}
+	}
+	return false, errs, nil
+}
+
+func pause(ctx context.Context, d, jitter time.Duration) error {
+	return wait.Sleep(ctx, d+rand.N(jitter+1)) //nolint:gosec // no secret
+}
+
+// noLeader is the error of a search whose context has ended. errs are the errors of its last round.
+func noLeader(ctx context.Context, errs []error) error {
+	return fault.New(fault.Unavailable, "no leader answered: %w",
+		errors.Join(append(slices.Clip(errs), context.Cause(ctx))...))
 }

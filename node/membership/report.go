@@ -41,10 +41,11 @@ func (m *Membership) LastAnswer() time.Time {
 }
 
 // report tells the leader what this node serves, to one leader after another. On control nodes, the answers
-// say how old the view is; other nodes ask the node that they follow.
+// say how old the view is; other nodes ask the node that they follow. This is also the node's shared search
+// for the leader.
 func (m *Membership) report(ctx context.Context) error {
 	for ctx.Err() == nil {
-		err := m.Leader.Call(ctx, "report", m.reportTo)
+		err := m.Leader.Track(ctx, m.reportTo)
 		if ctx.Err() != nil {
 			break
 		}
@@ -66,7 +67,7 @@ func (m *Membership) report(ctx context.Context) error {
 
 // reportTo reports to one leader until the stream breaks, which it always returns as an error.
 func (m *Membership) reportTo(
-	ctx context.Context, c iapmeshv1.MeshServiceClient, o ...grpc.CallOption,
+	ctx context.Context, c iapmeshv1.MeshServiceClient, found func(), o ...grpc.CallOption,
 ) error {
 	saved := time.Now()
 	return report.Reporter{
@@ -75,6 +76,7 @@ func (m *Membership) reportTo(
 		Answered: func(asked time.Time, whole *iapmeshv1.NodeReport, resp *iapmeshv1.ReportResponse) {
 			m.lastReport.Store(whole)
 			m.accept(asked, resp)
+			found()
 			if time.Since(saved) >= saveFreshEvery {
 				saved = time.Now()
 				wait.Signal(m.fresh)
