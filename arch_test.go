@@ -137,6 +137,8 @@ var mayImport = map[string][]string{
 		"internal/fetch", "internal/jwks", "internal/identity", fault},
 	"node/internal/doctor": {"internal/jointoken", "internal/health", "keyring", "node/internal/idpclient", "node/proxy", "node/resource",
 		"node/assertion", "node/state", "node/upstream", "node/internal/gateway/probe", "policy", proto, fault},
+	"node/internal/reachability": {"internal/health", "keyring", proto, fault},
+
 	"node/internal/diskspace": {atomicfile},
 	"internal/reverse":        {"cluster/peer", "internal/entrance", "keyring", "node/resource", "node/state", fault},
 	// Neither node/session nor audit/spool.
@@ -224,7 +226,7 @@ var mayImport = map[string][]string{
 
 	// The whole.
 	"node": {
-		"internal/strictyaml", "internal/action",
+		"internal/strictyaml", "internal/action", "node/internal/reachability",
 		"internal/quietlog", fault, proto, "internal/profile", "keyring", "keyring/kms", "keyring/seal",
 		"audit", "audit/spool", "audit/collect", "audit/export",
 		"cluster/store", "cluster/peer", "cluster/raftstore", "cluster/etcdstore", "cluster/replica",

@@ -103,8 +103,9 @@ func (a *assembly) leads() bool {
 	return term != 0
 }
 
-// mayBeFollowed sends the nodes that follow this one elsewhere while its disk hangs: they would get no
-// revocation. A leader has all that was committed, and may be the only control node.
+// mayBeFollowed sends the nodes that follow this one elsewhere while its disk hangs or the leader cannot
+// reach it: they would get no revocation. A leader has all that was committed, and may be the only control
+// node.
 //
 // It also sends them away once a restore has replaced this node's history, so that they search for the
 // restored mesh.
@@ -114,7 +115,7 @@ func (a *assembly) mayBeFollowed() error {
 		return fault.New(fault.Unavailable, "follow another control node: %s", st.Reason)
 	}
 
-	if err := a.disks.trouble(); err != nil && !a.leads() {
+	if err := cmp.Or(a.disks.trouble(), a.checkReplication()); err != nil && !a.leads() {
 		return fault.New(fault.Unavailable, "follow another control node: %w", err)
 	}
 	return nil

@@ -88,12 +88,14 @@ func (a *assembly) lead(context.Context) error {
 		term, _ := a.control.Leading()
 		return term != 0 && !a.env.PassiveProbes
 	}}
+	monitor, lead := a.monitorReachability()
 	a.control.Tracker.Providers = func() []*iapmeshv1.Warning {
-		return slices.Concat(watch.Warnings(), a.signIns.Warnings(), certificates.Warnings(),
+		return slices.Concat(watch.Warnings(), a.signIns.Warnings(), certificates.Warnings(), monitor.Warnings(),
 			grants.Warnings(a.source.Load()), a.webhooks.Warnings(a.source.Load()),
 			a.control.Restores.RefusalWarnings(a.source.Load()), revocationLists.Warnings(a.source.Load()))
 	}
-	a.base = append(a.base, part{"certificates by ACME", certificates.Run}, part{"leader", a.control.Run},
+	a.base = append(a.base, part{"certificates by ACME", certificates.Run}, part{"leader", lead},
+		part{"reachability of control nodes", monitor.Run},
 		part{"kept sign-ins", a.signIns.Run}, part{"access requests", a.requests.Run},
 		part{"reports of identity providers", reports.Run}, part{"webhooks", a.webhooks.Run},
 		part{"probes of identity providers", watch.Run}, part{"revocation lists of devices", revocationLists.Run})

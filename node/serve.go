@@ -85,6 +85,7 @@ func (a *assembly) serveMesh(context.Context) error {
 		iapmeshv1.RegisterReadingServiceServer(nodeServer, readingsForAggregators{assembly: a})
 		iapmeshv1.RegisterConsentServiceServer(nodeServer, mesh)
 	}
+	iapmeshv1.RegisterReachabilityServiceServer(nodeServer, a.newProber())
 	a.serveDoctor(nodeServer, adminServer)
 	a.serveConnections(nodeServer, adminServer)
 	if err := a.serveJoins(); err != nil {

@@ -58,7 +58,7 @@ func limitOf(call string) (limit callLimit, known bool) {
 		return callLimit{10 * time.Minute, 5}, true
 	case "BeforeVote", "HandIn": // control nodes alone may
 		return callLimit{}, true
-	case "CheckNode", "CheckNetwork": // control nodes alone may; they write nothing
+	case "CheckNode", "CheckNetwork", "ProbeControlNodes": // control nodes alone may; they write nothing
 		return callLimit{}, true
 	case "ListNodeConnections", "EndNodeConnection": // the same
 		return callLimit{}, true

@@ -78,6 +78,8 @@ var decidedForPrivateNodes = map[string]decision{
 	"AuditCopyService/ListRanges": elsewhere, "AuditCopyService/FetchRanges": elsewhere,
 	"RestorationService/AnnounceRestore": elsewhere, "RestorationService/ReportDenials": elsewhere,
 	"NodeCheckService/CheckNode": elsewhere, "NodeCheckService/CheckNetwork": elsewhere,
+	"ReachabilityService/ProbeControlNodes": elsewhere,
+
 	"NodeConnectionService/ListNodeConnections": elsewhere, "NodeConnectionService/EndNodeConnection": elsewhere,
 }
 

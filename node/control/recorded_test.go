@@ -37,7 +37,7 @@ var callsWithoutRecord = map[string]string{
 	"reads": `GetStatus WatchStatus ListMembers WatchRollout ListKeys GetKey ListSigningKeys GetResources
 		ListRevocations ListAdmins ListNodes GetNode GetLineage PreviewNodeRevocation GetLostCommits
 		ListAcceptedLosses ListAuthorities ListRecipientGroups GetGossipRing GetSSHCA GetRestoration ListSessions
-		ListAccess ListMemberships ListLastOpened Diagnose CheckNode CheckNetwork Locate
+		ListAccess ListMemberships ListLastOpened Diagnose CheckNode CheckNetwork ProbeControlNodes Locate
 		AnnounceRestore BeforeVote CheckJoin ListConsents ListConnections ListNodeConnections`,
 	"no call of the leader; TestEndConnection has it": "EndConnection EndNodeConnection",
 	"serves the audit log itself":                     "Ship Query Fetch Summarize CheckIndex ListRanges FetchRanges",

@@ -230,7 +230,7 @@ func (r *Region) ready() bool {
 // Cut separates a region's node from all others, in both directions; its users still reach it.
 func (m *Mesh) Cut(region string) { m.network.cut(m.In(region).config.Listen.Mesh) }
 
-// Heal undoes Cut.
+// Heal undoes Cut and BlockInbound.
 func (m *Mesh) Heal(region string) { m.network.heal(m.In(region).config.Listen.Mesh) }
 
 // SlowDown delays each new connection between a region and the others.

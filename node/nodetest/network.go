@@ -21,6 +21,9 @@ type network struct {
 
 	names map[string]string // host:port → mesh address, for nodes that advertise a name; guarded by mu
 
+	// blocked has the mesh addresses that accept no new connection from other nodes; guarded by mu.
+	blocked map[string]bool
+
 	noSpares sync.Map // by mesh address: see CutSpares
 }
 
@@ -37,10 +40,12 @@ const farAway = 300 * time.Millisecond
 
 func newNetwork() *network {
 	return &network{away: map[string]bool{}, far: map[string]bool{}, conns: map[*link]bool{},
-		names: map[string]string{}}
+		names: map[string]string{}, blocked: map[string]bool{}}
 }
 
-func (n *network) severed(from, to string) bool { return from != to && (n.away[from] || n.away[to]) }
+func (n *network) severed(from, to string) bool {
+	return from != to && (n.away[from] || n.away[to] || n.blocked[to])
+}
 
 // dialFrom dials for the node with that mesh address, from a loopback address where one is given.
 func (n *network) dialFrom(from, source string) func(context.Context, string, string) (net.Conn, error) {
@@ -87,9 +92,31 @@ func (l *link) Close() error {
 func (n *network) cut(addr string) {
 	n.mu.Lock()
 	n.away[addr] = true
+	n.mu.Unlock()
+
+	n.closeLinks(func(l *link) bool { return l.from == addr || l.to == addr })
+}
+
+// BlockInbound makes a region's node refuse connections from other nodes until Heal, as a firewall rule on
+// its mesh port would. The node can still connect to others, and administrators still reach it. With
+// keepEstablished, existing connections keep working.
+func (m *Mesh) BlockInbound(region string, keepEstablished bool) {
+	n, addr := m.network, m.In(region).config.Listen.Mesh
+	n.mu.Lock()
+	n.blocked[addr] = true
+	n.mu.Unlock()
+
+	if !keepEstablished {
+		n.closeLinks(func(l *link) bool { return l.to == addr })
+	}
+}
+
+// closeLinks closes the matching connections, except a node's connections to itself.
+func (n *network) closeLinks(match func(*link) bool) {
+	n.mu.Lock()
 	var dead []*link
 	for l := range n.conns {
-		if n.severed(l.from, l.to) {
+		if l.from != l.to && match(l) {
 			dead = append(dead, l)
 		}
 	}
@@ -109,6 +136,7 @@ func (n *network) heal(addr string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	delete(n.away, addr)
+	delete(n.blocked, addr)
 }
 
 func (n *network) moveAway(addr string) {

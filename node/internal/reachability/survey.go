@@ -1,0 +1,121 @@
+package reachability
+
+import (
+	"slices"
+
+	"github.com/iapmesh/iapmesh/keyring"
+)
+
+// The size of the sample of proxies that act as witnesses.
+const (
+	proxiesPerRegion = 2
+	maxProxies       = 16
+)
+
+// minGain is the weight of the witnesses that a handover must gain. A control node has this weight, and so
+// has the only proxy in the sample. One proxy among several has half of it, so it cannot move the leader.
+const minGain = 2
+
+// witness is a node that probes the control nodes, with its results.
+type witness struct {
+	*keyring.Node
+	weight int
+
+	reached, blocked []string // ids of control nodes
+	canLead          bool
+}
+
+// chooseWitnesses returns the control nodes and a sample of the proxies. The choice depends only on the
+// state, so that the next leader comes to the same conclusion.
+func chooseWitnesses(k *keyring.Snapshot) []*witness {
+	var controls, proxies []*witness
+	for _, n := range k.ControlNodes() {
+		if n.State == keyring.NodeActive {
+			controls = append(controls, &witness{Node: n, weight: minGain})
+		}
+	}
+
+	// Silent proxies come last: most of them are gone, but some may be the ones that cannot reach the leader.
+	var heard, silent []*keyring.Node
+	for _, n := range k.TrustedNodes() {
+		if n.Silent {
+			silent = append(silent, n)
+		} else {
+			heard = append(heard, n)
+		}
+	}
+
+	inRegion := map[string]int{}
+	for _, n := range append(heard, silent...) {
+		// A proxy that dials out may have no direct route to any control node. A private one is trusted less.
+		eligible := n.State == keyring.NodeActive && n.HasRole(keyring.RoleProxy) &&
+			!n.HasRole(keyring.RoleControl) && !n.Private && !n.Addresses.DialOut
+		if eligible && inRegion[n.Region] < proxiesPerRegion && len(proxies) < maxProxies {
+			inRegion[n.Region]++
+			proxies = append(proxies, &witness{Node: n, weight: minGain / 2})
+		}
+	}
+	if len(proxies) == 1 {
+		proxies[0].weight = minGain
+	}
+
+	return append(controls, proxies...)
+}
+
+func (w *witness) reaches(id string) bool     { return slices.Contains(w.reached, id) }
+func (w *witness) blockedFrom(id string) bool { return slices.Contains(w.blocked, id) }
+
+// canWin reports whether the node votes, and can connect to a majority of the voters. Without voters, etcd
+// holds the election.
+func (w *witness) canWin(voters []string) bool {
+	votes := 0
+	for _, id := range voters {
+		if w.reaches(id) {
+			votes++
+		}
+	}
+	return len(voters) == 0 || slices.Contains(voters, w.ID) && 2*votes > len(voters)
+}
+
+// survey lists the witnesses that have answered in one round.
+type survey []*witness
+
+// successor returns the control node that should lead instead of the leader, or nil.
+func (s survey) successor(leader string, voters []string) *keyring.Node {
+	var best *keyring.Node
+	needed := minGain
+	for _, candidate := range s {
+		if !candidate.HasRole(keyring.RoleControl) || !candidate.canLead || !candidate.canWin(voters) {
+			continue
+		}
+		if gain := s.gain(leader, candidate.ID); gain >= needed && candidate.ID != leader {
+			best, needed = candidate.Node, gain+1
+		}
+	}
+	return best
+}
+
+// gain weighs the witnesses that a handover would connect against the witnesses that it could cut off. An
+// inconclusive probe counts in favour of the leader.
+func (s survey) gain(leader, candidate string) int {
+	gain := 0
+	for _, w := range s {
+		switch {
+		case w.blockedFrom(leader) && w.reaches(candidate):
+			gain += w.weight
+		case !w.blockedFrom(leader) && !w.reaches(candidate):
+			gain -= w.weight
+		}
+	}
+	return gain
+}
+
+// blockedFrom returns the names of the witnesses that cannot connect to a control node.
+func (s survey) blockedFrom(id string) (names []string) {
+	for _, w := range s {
+		if w.blockedFrom(id) {
+			names = append(names, w.Name)
+		}
+	}
+	return names
+}
