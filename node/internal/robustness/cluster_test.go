@@ -53,6 +53,7 @@ type cluster struct {
 	backup     backupState
 	epoch      uint64
 	rotatedCA  bool
+	firewalled bool // a leader has been replaced because of a one-way partition
 
 	client   *http.Client // without cookies
 	subjects map[string]string

@@ -43,6 +43,7 @@ func operations(controlNodes int) []operation {
 		op("partition", 5, (*cluster).partition, nodes),
 		op("heal", 16, (*cluster).heal, nodes),
 		op("change-leader", 2, (*cluster).changeLeader),
+		op("firewall-leader", 1, (*cluster).firewallLeader, []string{"all", "new"}, users),
 		op("settle", 2, (*cluster).settle),
 
 		op("rotate", 6, (*cluster).rotate, []string{"ca", "session-keys", "gossip-key", "group"}),
