@@ -39,5 +39,5 @@ func TestLeaderThatRefusesNewConnectionsIsReplaced(t *testing.T) {
 	})
 
 	mesh.RevokeWithoutWaiting(ana)
-	proxy.AwaitRefusal(ana)
+	proxy.EventuallyRefuses(ana)
 }
