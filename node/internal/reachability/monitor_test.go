@@ -229,39 +229,39 @@ func TestLeadershipMovesOnlyToABetterCandidate(t *testing.T) {
 		for _, variant := range []string{"raft drop", "raft reject", "etcd drop", "etcd reject"} {
 			t.Run(name+"/"+variant, func(t *testing.T) {
 				t.Parallel()
-				synctest.Test(t, func(t *testing.T) {
-					checkScenario(t, sc, strings.HasPrefix(variant, "etcd"), strings.HasSuffix(variant, "drop"))
-				})
+				checkScenario(t, sc, strings.HasPrefix(variant, "etcd"), strings.HasSuffix(variant, "drop"))
 			})
 		}
 	}
 }
 
 func checkScenario(t *testing.T, sc scenario, etcd, drop bool) {
-	s := simulate(t, sc, etcd, drop)
-	want := sc.raft
-	if etcd {
-		want = sc.etcd
-	}
-
-	for _, after := range []time.Duration{faultBegins + time.Minute, 5 * time.Minute} {
-		time.Sleep(after)
-		if _, got := s.state(); got != want {
-			t.Fatalf("leaders %q after %s, want %q", got, time.Since(s.began)-faultBegins, want)
+	synctest.Test(t, func(t *testing.T) {
+		s := simulate(t, sc, etcd, drop)
+		want := sc.raft
+		if etcd {
+			want = sc.etcd
 		}
-	}
 
-	leader, _ := s.state()
-	if strings.Contains(sc.blocked, "*>"+leader) {
-		return // nobody can ask for its status
-	}
-	warned := ""
-	for _, w := range s.monitors[leader].Warnings() {
-		warned += w.Subject
-	}
-	if warned != sc.warned {
-		t.Errorf("warnings about %q, want %q", warned, sc.warned)
-	}
+		for _, after := range []time.Duration{faultBegins + time.Minute, 5 * time.Minute} {
+			time.Sleep(after)
+			if _, got := s.state(); got != want {
+				t.Fatalf("leaders %q after %s, want %q", got, time.Since(s.began)-faultBegins, want)
+			}
+		}
+
+		leader, _ := s.state()
+		if strings.Contains(sc.blocked, "*>"+leader) {
+			return // nobody can ask for its status
+		}
+		warned := ""
+		for _, w := range s.monitors[leader].Warnings() {
+			warned += w.Subject
+		}
+		if warned != sc.warned {
+			t.Errorf("warnings about %q, want %q", warned, sc.warned)
+		}
+	})
 }
 
 func TestReelectedNodeHandsOverAgainUpToALimit(t *testing.T) {
