@@ -29,7 +29,7 @@ func TestTheWayOutOfAMeshWhoseSpoolsAreAllFull(t *testing.T) {
 			t.Fatalf("%s: %v", what, err)
 		}
 	}
-	m.Apply("{kind: Route, name: open, hosts: [" + nodetest.EchoHost + "], path: /open, answer: {status: 200}, allow: [{anyone: true}]}")
+	m.Apply("{kind: Route, name: open, hosts: [" + nodetest.EchoHost + "], path: /open, answer: {status: 200}, identity_providers: [dev], allow: [{anyone: true}]}")
 	rest := []*nodetest.Region{m.In("us-east"), m.In("ap-south")}
 	for _, r := range rest {
 		r.Stop()
@@ -37,6 +37,7 @@ func TestTheWayOutOfAMeshWhoseSpoolsAreAllFull(t *testing.T) {
 		r.Start()
 		r.AwaitReady()
 	}
+	user := rest[0].SignIn("ana@example.com")
 	m.In("eu-west").Stop() // the only aggregator
 	client, err := m.Profile().Dial()
 	check("dial", err)
@@ -49,7 +50,7 @@ func TestTheWayOutOfAMeshWhoseSpoolsAreAllFull(t *testing.T) {
 		m.Eventually("that users have filled the spool", func() bool {
 			status := http.StatusOK
 			for i := 0; i < 100 && status == http.StatusOK; i++ {
-				status = r.Visit(nodetest.EchoHost, "/open/"+strings.Repeat("x", 7000)).StatusCode
+				status = user.Poll(r, nodetest.EchoHost, "/open/"+strings.Repeat("x", 7000))
 			}
 			return status == http.StatusServiceUnavailable
 		})

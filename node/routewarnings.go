@@ -24,6 +24,19 @@ func (a *assembly) routeWarnings() []*iapmeshv1.Warning {
 	return a.users.proxy.Warnings()
 }
 
+// anonymousShareWarnings says that this proxy records no more anonymous requests.
+func (a *assembly) anonymousShareWarnings() []*iapmeshv1.Warning {
+	if a.users == nil {
+		return nil
+	}
+	err := a.spool.AdmitsAnonymous()
+	if err == nil {
+		return nil
+	}
+	return []*iapmeshv1.Warning{{Kind: iapmeshv1.WarningKind_WARNING_KIND_AUDIT, Subject: a.id.NodeID,
+		Text: "public routes that require an audit record refuse users who are not signed in: " + err.Error()}}
+}
+
 // describeUpstreams adds to a report the failing upstreams that fit into it, and a warning about the others.
 // Each application is named once before any is named for a second route.
 func describeUpstreams(r *iapmeshv1.NodeReport, failing []proxy.FailingUpstream) {

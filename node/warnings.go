@@ -11,6 +11,7 @@ func (a *assembly) ownWarnings() []*iapmeshv1.Warning {
 	var out []*iapmeshv1.Warning
 	out = append(out, a.hangingAggregator()...)
 	out = append(out, a.routeWarnings()...)
+	out = append(out, a.anonymousShareWarnings()...)
 	out = append(out, a.clockWarnings()...)
 	if a.users != nil {
 		out = append(out, a.users.proxy.LoginWarnings()...)

@@ -52,6 +52,7 @@ func (s *Spool) Acknowledge(run audit.Run, next uint64, root audit.Hash, signed 
 func (s *Spool) settle(run audit.Run, stored ack) error {
 	s.mu.Lock()
 	s.acks[run] = stored
+	s.refundAnonymous()
 	s.waits = time.Time{}
 	if s.depth() > 0 {
 		s.waits = s.cfg.Now()

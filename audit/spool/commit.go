@@ -19,7 +19,7 @@ func (s *Spool) commitLoop(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 			s.mu.Lock()
-			s.flushGaps()
+			s.flushGaps(true)
 			s.closed = true
 			s.mu.Unlock()
 			if err := s.commit(); err != nil {
@@ -64,7 +64,7 @@ func (s *Spool) Hasten() <-chan struct{} {
 // prove commits what is left and signs a checkpoint over it.
 func (s *Spool) prove() {
 	s.mu.Lock()
-	s.flushGaps()
+	s.flushGaps(false)
 	waiting := s.hastening
 	s.hastening = nil
 	s.mu.Unlock()

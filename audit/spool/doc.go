@@ -11,6 +11,7 @@
 // The spool has a maximum size. When it is full, it refuses ordinary records, and has room left for
 // denials, then for the actions of the leader, and last for gap records. Requests that a route serves without
 // a record are counted by Gap, and the count is recorded when there is room again.
+// Anonymous requests get only a share of the spool: see AdmitsAnonymous.
 //
 // The directory has segments of a fixed size, filled with zeros before use, so that a sync writes data and
 // no metadata. A segment begins with the edge of the tree at its first record, so it can be read without

@@ -66,6 +66,6 @@ func scanFile(name string) (*segment, error) {
 	}
 	defer f.Close()
 	seg := &segment{path: name, file: f}
-	_, err = seg.scan()
+	_, err = seg.scan(func(*segment, audit.Frame) {})
 	return seg, err
 }

@@ -34,12 +34,15 @@ func (s *Spool) Gap(route, reason string) {
 }
 
 // flushGaps appends what was counted, as far as there is room; the rest goes on being counted. The caller
-// holds mu.
-func (s *Spool) flushGaps() {
+// holds mu. The final flush postpones nothing.
+func (s *Spool) flushGaps(final bool) {
 	for _, k := range slices.SortedFunc(maps.Keys(s.gaps), func(a, b gapKey) int {
 		return strings.Compare(a.route+"\x00"+a.reason, b.route+"\x00"+b.reason)
 	}) {
 		span := s.gaps[k]
+		if !final && s.postponesGap(span) {
+			continue
+		}
 		if !s.appendLocked(&audit.Record{Kind: audit.KindGap, Time: span.To, Route: span.Route, Gap: span}) {
 			return
 		}

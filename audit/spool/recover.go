@@ -144,7 +144,7 @@ func (s *Spool) loadSegments() (*tailState, error) {
 			return nil, errors.Join(err, f.Close())
 		}
 		seg := &segment{index: index, path: name, file: f, size: info.Size()}
-		state, err := seg.scan()
+		state, err := seg.scan(s.chargeRecovered)
 		if err != nil {
 			return nil, errors.Join(err, f.Close())
 		}
@@ -175,8 +175,8 @@ func (s *Spool) damaged(seg *segment, lost uint64) {
 }
 
 // scan reads the segment's frames, up to where they end or cease to be whole. A nil state: there is not even
-// an edge.
-func (seg *segment) scan() (*tailState, error) {
+// an edge. It calls found for each record.
+func (seg *segment) scan(found func(*segment, audit.Frame)) (*tailState, error) {
 	r := audit.NewFrameReader(io.NewSectionReader(seg.file, 0, 1<<62))
 	var state *tailState
 	for {
@@ -206,6 +206,7 @@ func (seg *segment) scan() (*tailState, error) {
 			break
 		} else if f.Kind == audit.RecordFrame {
 			state.tree.Append(audit.LeafHash(f.Body))
+			found(seg, f)
 		} else {
 			state.noted = f.Seq
 		}

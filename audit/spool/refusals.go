@@ -25,6 +25,7 @@ const (
 // appender is what Refusals needs of a Spool.
 type appender interface {
 	Append(r *audit.Record) (Ticket, error)
+	AdmitsAnonymous() error
 }
 
 // Refusals records refused requests of users who are not authenticated. A flood of them cannot fill the
@@ -71,14 +72,20 @@ func (r *Refusals) Record(source netip.Addr, rec *audit.Record) {
 		}
 		return
 	}
-	if !recorded {
-		cut := rec.Clip()
-		if _, err := r.to.Append(&cut); err != nil {
-			r.Count(source, rec.Route, "the record could not be kept")
-		}
+	if !recorded && r.append(rec) != nil {
+		r.Count(source, rec.Route, "the record could not be kept")
 	}
 	r.logger.Info("request not served", "request_id", rec.RequestID, "status", rec.Status, "host", rec.Host,
 		"reason", rec.Reason)
+}
+
+func (r *Refusals) append(rec *audit.Record) error {
+	if err := r.to.AdmitsAnonymous(); err != nil && rec.Actor.Subject == "" {
+		return err
+	}
+	cut := rec.Clip()
+	_, err := r.to.Append(&cut)
+	return err
 }
 
 // mayLog counts a refusal that is to be logged, and reports whether the limits allow it.
@@ -131,6 +138,10 @@ func (r *Refusals) flush() {
 			cmp.Compare(a.reason, b.reason))
 	})
 	for i, k := range keys {
+		if r.to.AdmitsAnonymous() != nil {
+			r.flushTotal(keys[i:], counts)
+			return
+		}
 		rec := audit.Record{Kind: audit.KindRefusals, Time: counts[k].To, Route: k.route, SourceIP: k.text(),
 			Refusals: counts[k]}
 		if _, err := r.to.Append(&rec); err != nil {
@@ -138,6 +149,23 @@ func (r *Refusals) flush() {
 			r.putBack(keys[i:], counts)
 			return
 		}
+	}
+}
+
+// flushTotal appends one record for many counts, because anonymous requests have used up their share.
+func (r *Refusals) flushTotal(keys []refusal, counts map[refusal]*audit.Span) {
+	now := r.now()
+	total := &audit.Span{Reason: "several", From: now, To: now}
+	for _, k := range keys {
+		total.Count += counts[k].Count
+		if counts[k].From.Before(total.From) {
+			total.From = counts[k].From
+		}
+	}
+
+	if _, err := r.to.Append(&audit.Record{Kind: audit.KindRefusals, Time: now, Refusals: total}); err != nil {
+		r.logger.Warn("refused requests are not recorded yet", "sources", len(keys), "error", err)
+		r.putBack(keys, counts)
 	}
 }
 

@@ -35,6 +35,8 @@ type Spool struct {
 	due     chan struct{} // a checkpoint now
 	prepare chan struct{} // another segment may be needed
 
+	anonymous anonymousBacklog
+
 	mu       sync.Mutex
 	segments []*segment  // oldest first; the last is the tail, to which frames are appended
 	ahead    []*segment  // prepared, to become the tail in turn
@@ -98,6 +100,7 @@ func (s *Spool) Append(r *audit.Record) (Ticket, error) {
 	c := s.place(frame)
 	c.leaves = append(c.leaves, leaf)
 	s.seq++
+	s.chargeAnonymous(charge{c.seg, s.seq, anonymousCost(r, len(frame)-audit.FrameHeader)})
 	s.mu.Unlock()
 	return t, nil
 }

@@ -94,12 +94,13 @@ func copiedProxy(s *scene) breakdown {
 // fullSpool gives the proxy of us-east little room for records.
 func fullSpool(s *scene) breakdown {
 	s.mesh.Apply(s.mesh.Configuration() + "---\n{kind: Route, name: open, hosts: [" + nodetest.EchoHost +
-		"], path: /open, answer: {status: 200}, allow: [{anyone: true}]}")
+		"], path: /open, answer: {status: 200}, identity_providers: [dev], allow: [{anyone: true}]}")
 	far := s.mesh.In("us-east")
 	far.Stop()
 	far.Configure(func(c *node.Config) { c.Audit = node.Audit{SegmentBytes: 300 << 10, MaxBytes: 600 << 10} })
 	far.Start()
 	far.AwaitReady()
+	user := far.SignIn("ana@example.com")
 	return breakdown{
 		served: getsIn(far),
 		breaks: func() {
@@ -107,7 +108,7 @@ func fullSpool(s *scene) breakdown {
 			s.mesh.Eventually("that users have filled the spool", func() bool {
 				status := http.StatusOK
 				for i := 0; i < 100 && status == http.StatusOK; i++ {
-					status = far.Visit(nodetest.EchoHost, "/open/"+strings.Repeat("x", 7000)).StatusCode
+					status = user.Poll(far, nodetest.EchoHost, "/open/"+strings.Repeat("x", 7000))
 				}
 				return status == http.StatusServiceUnavailable
 			})

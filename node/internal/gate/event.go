@@ -42,7 +42,7 @@ func (p *Permit) Record(events ...Event) error {
 		if err := p.writeEvents(events); err != nil && !r.Route.ServeUnrecorded() {
 			return fmt.Errorf("%w: %w", ErrNotRecorded, err)
 		} else if err != nil {
-			p.gate.cfg.Spool.Gap(r.Route.Name, "event")
+			p.gate.cfg.Spool.Gap(r.Route.Name, p.eventGapReason())
 		}
 	}
 	return p.Sync(Outcome{})
@@ -52,6 +52,9 @@ func (p *Permit) writeEvents(events []Event) error {
 	g, r := p.gate, p.request
 	if s, ok := g.cfg.Spool.(interface{ Fullness() float64 }); !ok || s.Fullness() >= maxFullness {
 		return fault.New(fault.Exhausted, "the audit spool is half full, and takes no more events")
+	}
+	if err := g.anonymousRoom(); err != nil && r.Caller.Session == nil {
+		return err
 	}
 	var decision audit.Record
 	g.describe(&decision, r, audit.Allow, g.cfg.Now())

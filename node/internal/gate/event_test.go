@@ -30,6 +30,7 @@ type eventLog struct {
 	run      func()
 	fullness float64
 	gaps     int
+	share    error
 
 	mu      sync.Mutex
 	records []audit.Record
@@ -37,6 +38,8 @@ type eventLog struct {
 
 func (l *eventLog) Fullness() float64  { return l.fullness }
 func (l *eventLog) Gap(string, string) { l.gaps++ }
+
+func (l *eventLog) AdmitsAnonymous() error { return l.share }
 
 func (l *eventLog) Append(r *audit.Record) (spool.Ticket, error) {
 	l.mu.Lock()
@@ -156,5 +159,15 @@ func TestAnEventWaitsForTheDisk(t *testing.T) {
 	p, log := admitEvents(t, "content: true, on_failure: serve", true, time.Millisecond) // and nothing writes
 	if err := p.Record(outputEvent("a")); err != nil || log.gaps != 2 {
 		t.Errorf("%v; %d gaps, want those of the decision and of the event", err, log.gaps)
+	}
+}
+
+func TestAnonymousEventsStopAtTheShare(t *testing.T) {
+	t.Parallel()
+	p, log := admitEvents(t, "content: true", true, 2*time.Minute)
+	log.run()
+	log.share = errors.New("used up")
+	if err := p.Record(outputEvent("a")); !errors.Is(err, gate.ErrNotRecorded) || len(log.records) != 1 {
+		t.Errorf("%v, with the records %+v; want only the decision", err, log.records)
 	}
 }

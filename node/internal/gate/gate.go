@@ -138,6 +138,9 @@ func (g *Gate) Admit(ctx context.Context, r *Request) (*Permit, error) {
 	}
 	p := &Permit{member: memberOf(r, v.held), admitted: now}
 	p.begin(g, r, &v, now)
+	if err := p.checkShare(); err != nil {
+		return nil, err
+	}
 	// Without room for the record, the application must not get the request.
 	if g.cfg.Spool.Healthy() != nil {
 		if err := p.append(); err != nil {
@@ -168,6 +171,9 @@ func (g *Gate) deny(r *Request, v *verdict, now time.Time) error {
 	}
 	d.Ask = g.toAsk(r, v, len(d.StepUps) == 0, now)
 	d.begin(g, r, v, now)
+	if err := d.checkShare(); err != nil {
+		return err
+	}
 	if err := d.sync(g.await); err != nil {
 		return err
 	}

@@ -1,0 +1,94 @@
+package spool_test
+
+import (
+	"context"
+	"log/slog"
+	"net/netip"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/spool"
+	"github.com/iapmesh/iapmesh/internal/fault"
+)
+
+func smallConfig(t *testing.T) spool.Config {
+	cfg, now := config(t.TempDir()), time.Now()
+	cfg.MaxBytes, cfg.Now = 2*segmentBytes, func() time.Time { return now }
+	return cfg
+}
+
+func useAnonymousShare(t *testing.T, s *spool.Spool) {
+	t.Helper()
+	for i := 0; s.AdmitsAnonymous() == nil; i++ {
+		if _, err := s.Append(decision(i)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	<-s.Hasten()
+}
+
+func TestAnonymousShareSurvivesRestartUntilAcknowledged(t *testing.T) {
+	t.Parallel()
+	cfg := smallConfig(t)
+	s, stop := running(t, cfg)
+	useAnonymousShare(t, s)
+	if s.Fullness() > 0.25 || s.Healthy() != nil {
+		t.Errorf("fullness %v, health %v", s.Fullness(), s.Healthy())
+	}
+	name, size := s.RunName(), s.Depth()
+	stop()
+
+	s, _ = running(t, cfg)
+	if err := s.AdmitsAnonymous(); !fault.Is(err, fault.Exhausted) {
+		t.Fatalf("after a restart: %v", err)
+	}
+
+	shipped := read(t, s, nil, name, size)[name]
+	run, _ := audit.ParseRun(name)
+	if err := s.Acknowledge(run, shipped.proved, shipped.root, nil); err != nil {
+		t.Fatal(err)
+	}
+	if err := s.AdmitsAnonymous(); err != nil {
+		t.Errorf("after the acknowledgement: %v", err)
+	}
+}
+
+func TestUsersDoNotUseTheAnonymousShare(t *testing.T) {
+	t.Parallel()
+	cfg := smallConfig(t)
+	s, stop := running(t, cfg)
+	_ = fill(t, s, denial)
+	before := s.AdmitsAnonymous()
+	stop()
+
+	s, _ = running(t, cfg)
+	if after := s.AdmitsAnonymous(); before != nil || after != nil {
+		t.Errorf("%v; after a restart: %v", before, after)
+	}
+}
+
+func TestRefusalsAndGapsBeyondTheShareAreOnlyCounted(t *testing.T) {
+	t.Parallel()
+	cfg := smallConfig(t)
+	s, stop := running(t, cfg)
+	useAnonymousShare(t, s)
+	name, size := s.RunName(), s.Depth()
+
+	refusals := spool.NewRefusals(s, slog.New(slog.DiscardHandler))
+	for i := range 5 {
+		refusals.Record(netip.AddrFrom4([4]byte{192, 0, 2, byte(i)}), decision(i))
+		s.Gap("open", "anonymous")
+		<-s.Hasten()
+	}
+	ended, end := context.WithCancel(t.Context())
+	end()
+	_ = refusals.Run(ended)
+	stop()
+
+	s, _ = running(t, cfg)
+	got := read(t, s, nil, name, size+2)[name].records[size:]
+	if len(got) != 2 || got[0].Refusals == nil || got[0].Refusals.Count != 5 || got[1].Gap.Count != 5 {
+		t.Errorf("%+v, want one count of refusals and one gap", got)
+	}
+}
