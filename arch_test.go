@@ -187,7 +187,9 @@ var mayImport = map[string][]string{
 	"node/internal/grants": {"internal/action", "internal/feature", "node/control/rollout", "node/control/txn", "node/session", "node/state", "node/resource",
 		"node/internal/webhook", "keyring", "audit", "internal/identity", "internal/quietlog", proto, fault},
 	"node/internal/recording": {"node/internal/gate", "audit", fault},
-	"node/proxy": {proto, "internal/health", "node/internal/recording", "node/internal/gateway/mcp", "node/internal/oauth", "node/internal/gate", "node/internal/cookies", "node/internal/stepup", "internal/tunnel", "node/upstream", "node/page", "node/session", "node/service", "node/assertion", "node/state", "node/resource",
+	"node/internal/shed":      {},
+	"internal/proclimit":      {},
+	"node/proxy": {"node/internal/shed", "internal/proclimit", proto, "internal/health", "node/internal/recording", "node/internal/gateway/mcp", "node/internal/oauth", "node/internal/gate", "node/internal/cookies", "node/internal/stepup", "internal/tunnel", "node/upstream", "node/page", "node/session", "node/service", "node/assertion", "node/state", "node/resource",
 		"node/internal/gateway", "node/internal/gateway/kubernetes", "policy",
 		"keyring", "node/tracing", "internal/entrance",
 		"node/internal/gateway/postgres", "node/internal/gateway/mysql", "node/internal/gateway/ssh",
@@ -260,6 +262,7 @@ var mayImport = map[string][]string{
 	// Beside the node, what the command line does by itself, offline: keys, policies, and verifying an audit log
 	// with public keys alone.
 	"cmd/iapmesh": {
+		"internal/proclimit",
 		atomicfile, "internal/fetch", "internal/kubeconfig", "internal/kubesecret", "node/identity", "internal/setup/...", "internal/credential",
 		"internal/health", "internal/pgport", "internal/mysqlport", "internal/jointoken", "internal/strictyaml", "internal/tunnel", "internal/version",
 		"cluster/peer", "node", "node/login", "node/userclient", "node/service", "node/membership", "node/bootstrap", "node/control/restore", "node/resource", "node/state", "keyring",

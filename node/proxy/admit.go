@@ -68,6 +68,8 @@ func (x *exchange) notAdmitted(err error) {
 	own, _ := errors.AsType[*refusal](err)
 	over, _ := errors.AsType[*gate.RateError](err)
 	switch {
+	case errors.Is(err, gate.ErrAnonymous) && x.cameBack():
+		x.refuse(loopDetected)
 	case errors.Is(err, gate.ErrAnonymous):
 		x.askToSignIn()
 	case over != nil:

@@ -390,8 +390,8 @@ func (x *exchange) write(status int, contentType string, body []byte) {
 
 // mark sets what every answer carries, an application's too.
 func (x *exchange) mark(h http.Header) {
-	h[headerRequestID] = []string{x.req.ID}
-	h[headerRegion] = []string{x.p.cfg.Region}
+	values := []string{x.req.ID, x.p.cfg.Region} // one allocation for both
+	h[headerRequestID], h[headerRegion] = values[:1:1], values[1:]
 	if x.plan != nil && x.plan.hsts != "" && h[headerHSTS] == nil && !x.asked() {
 		h[headerHSTS] = []string{x.plan.hsts}
 	}

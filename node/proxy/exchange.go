@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/target"
 	"github.com/iapmesh/iapmesh/node/assertion"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
+	"github.com/iapmesh/iapmesh/node/internal/shed"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -45,6 +46,9 @@ type exchange struct {
 	quota  *gate.Quota  // nil: plain HTTP, or it has not come to the gate
 	permit *gate.Permit // nil unless the request was allowed
 	denial *gate.Denial // nil unless it was denied
+
+	slot shed.Slot // held while the request waits for its upstream
+	hops string    // the value of headerHops for the upstream
 
 	assertion  assertion.Assertion
 	secrets    []header           // for the application

@@ -4,6 +4,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 	"github.com/iapmesh/iapmesh/node/internal/gateway"
+	"github.com/iapmesh/iapmesh/node/internal/shed"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/state"
 )
@@ -18,3 +19,11 @@ func (p *Proxy) OpenQuota(subject string) (*gate.Quota, error) {
 
 // PlanFor returns what stands for the plan of a view.
 func (p *Proxy) PlanFor(view *state.View) *plan { return p.planFor(view) }
+
+// SetLimits replaces the limits of the process, before any request.
+func (p *Proxy) SetLimits(memory, files int64) {
+	p.limiter = shed.New(shed.Config{Memory: memory, Files: files, LiveMemory: func() int64 { return 0 }})
+}
+
+// EarlierHops parses a value of X-Iapmesh-Hops.
+func EarlierHops(value string) []string { return earlierHops(map[string][]string{headerHops: {value}}) }

@@ -29,6 +29,11 @@ func exchangeOf(ctx context.Context) *exchange {
 
 // forward hands the request to the application.
 func (x *exchange) forward(detach func() bool) {
+	if !x.addHop() || !x.acquireSlot() {
+		return
+	}
+	defer x.slot.Release()
+
 	if x.in.ContentLength != 0 && x.in.GetBody == nil {
 		if !x.countUpload() {
 			return
@@ -113,7 +118,7 @@ func (x *exchange) rewrite(out *http.Request) {
 		out.Body = body
 	}
 
-	ours := 9 + len(x.route.requests) + len(x.secrets) + len(x.route.assertions) + len(x.route.claims)
+	ours := 10 + len(x.route.requests) + len(x.secrets) + len(x.route.assertions) + len(x.route.claims)
 	h := out.Header
 	stripIdentity(h, x.route.own)
 	session.StripCookies(h)
@@ -140,6 +145,7 @@ func (x *exchange) rewrite(out *http.Request) {
 	x.locate(set, x.source.forwardedFor(x.in))
 	set(headerRequestID, x.req.ID)
 	set(headerRegion, x.p.cfg.Region)
+	set(headerHops, x.hops)
 	if x.route.kind.assertion {
 		x.introduce(set)
 	}
@@ -231,6 +237,9 @@ func (x *exchange) answered(res *http.Response) error {
 	}
 	if x.endedAtNode(res) {
 		return errEndedAtNode
+	}
+	if err := x.checkLoop(res); err != nil {
+		return err
 	}
 	if err := x.checkLogin(res); err != nil {
 		return err

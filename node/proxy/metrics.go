@@ -19,6 +19,7 @@ type metrics struct {
 	decide   prometheus.Histogram
 	streams  prometheus.Gauge
 	upstream *prometheus.CounterVec // by route and reason
+	shed     *prometheus.CounterVec // by route
 }
 
 func newMetrics(r prometheus.Registerer) *metrics {
@@ -51,6 +52,10 @@ func newMetrics(r prometheus.Registerer) *metrics {
 			Name: "iapmesh_upstream_errors_total",
 			Help: "Requests that an application did not answer, by route and reason.",
 		}, []string{"route", "reason"}),
+		shed: auto.NewCounterVec(prometheus.CounterOpts{
+			Name: "iapmesh_requests_shed_total",
+			Help: "Requests that got 503 because too many were waiting for an upstream, by route.",
+		}, []string{"route"}),
 	}
 }
 

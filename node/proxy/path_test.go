@@ -27,6 +27,7 @@ func TestARequestIsDecidedRecordedAndForwarded(t *testing.T) {
 		t.Fatalf("assertion %q, request id %q", assertion, id)
 	}
 	delete(saw.Headers, "X-Iapmesh-Jwt-Assertion")
+	delete(saw.Headers, "X-Iapmesh-Hops")
 	if diff := cmp.Diff(http.Header{
 		"Accept-Encoding": {"gzip"}, "Cookie": {"theme=dark"}, "User-Agent": {"Go-http-client/1.1"},
 		"Cf-Access-Jwt-Assertion": {assertion}, "X-Forwarded-User": {"ana@example.com"},

@@ -52,6 +52,7 @@ type plan struct {
 type routePlan struct {
 	route      *resource.Route
 	kind       protocolKind
+	load       *routeLoad
 	assertions []string // canonical names for the assertion
 	claims     []claimHeader
 	upstreams  *upstream.Group   // nil: only an ingress forwards its requests
@@ -138,7 +139,7 @@ func (p *Proxy) makePlan(view *state.View) *plan {
 func (p *Proxy) planRoute(n *plan, r *resource.Route) *routePlan {
 	rp := &routePlan{
 		bodyWait: cmp.Or(time.Duration(r.BodyTimeout), defaultBodyWait),
-		route:    r, kind: kindOf(r), assertions: []string{assertion.Header},
+		route:    r, kind: kindOf(r), assertions: []string{assertion.Header}, load: p.loadOf(r.Name),
 		seconds: p.metrics.seconds.WithLabelValues(r.Name),
 		usual:   p.metrics.requests.WithLabelValues(r.Name, "200", "allow"),
 	}

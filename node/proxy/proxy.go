@@ -41,6 +41,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gateway/postgres"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
 	"github.com/iapmesh/iapmesh/node/internal/grace"
+	"github.com/iapmesh/iapmesh/node/internal/shed"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/service"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -155,6 +156,7 @@ func (c *Config) Validate() error {
 type Proxy struct {
 	cfg      Config
 	gate     *gate.Gate
+	limiter  *shed.Limiter
 	metrics  *metrics
 	meter    meter
 	buffers  buffers
@@ -193,7 +195,7 @@ func New(cfg Config) (*Proxy, error) {
 	fallback.Logger(&cfg.Logger)
 	fallback.Clock(&cfg.Now)
 	p := &Proxy{
-		cfg: cfg, metrics: newMetrics(cfg.Registerer), tokens: tokens,
+		cfg: cfg, metrics: newMetrics(cfg.Registerer), tokens: tokens, limiter: newLimiter(),
 		document: assertion.DocumentHandler(cfg.Views.Load), jwks: assertion.JWKSHandler(cfg.Views.Load),
 	}
 	p.gate = gate.New(gate.Config{

@@ -98,6 +98,9 @@ func (x *exchange) forNode(r *http.Request) *http.Request {
 	if chain := x.in.Header["X-Forwarded-For"]; len(chain) > 0 {
 		h["X-Forwarded-For"] = chain
 	}
+	if hops := x.in.Header[headerHops]; len(hops) > 0 { // even if Connection names it
+		h[headerHops] = hops
+	}
 	if h["User-Agent"] == nil {
 		h["User-Agent"] = []string{""} // else net/http sends its own
 	}

@@ -38,6 +38,7 @@ type needs struct {
 
 // Warnings says why this node would refuse the users of some routes now, whether or not any have come: a
 // secret cannot be used, or the audit log takes no records. Routes with the same cause share a warning.
+// It also names the routes whose requests were recently shed, or ran into a loop.
 func (p *Proxy) Warnings() (out []*iapmeshv1.Warning) {
 	view, now, n := p.cfg.Views.Load(), p.cfg.Now(), &p.needs
 	if view == nil {
@@ -69,7 +70,7 @@ func (p *Proxy) Warnings() (out []*iapmeshv1.Warning) {
 		slices.Sort(rest)
 		out = append(out, health.RouteWarning(slices.Compact(rest), "more secrets cannot be used"))
 	}
-	return out
+	return append(out, p.loadWarnings(now)...)
 }
 
 // review opens each secret that a served route needs here, as a request would; needs.mu is held.

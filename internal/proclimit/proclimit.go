@@ -1,0 +1,59 @@
+// Package proclimit finds out how much memory and how many open files this process may use. A limit that
+// cannot be read counts as no limit.
+package proclimit
+
+import (
+	"math"
+	"os"
+	"runtime/debug"
+	"runtime/metrics"
+)
+
+// Unlimited is the value of a limit that is not set.
+const Unlimited int64 = math.MaxInt64
+
+const (
+	// usablePercent of the operating system's limit is for the Go runtime. The rest is for socket buffers,
+	// the program's code and fragmentation.
+	usablePercent = 80
+
+	minMemory     = 32 << 20
+	assumedMemory = 16 << 30 // if not even the physical memory is known
+)
+
+// Memory returns how many bytes of live data the process can hold, by the lowest of GOMEMLIMIT, the limits of
+// its cgroup and the cgroup's parents, RLIMIT_AS, RLIMIT_DATA and physical memory.
+func Memory() int64 { return usable(debug.SetMemoryLimit(-1), systemMemory()) }
+
+func usable(runtimeLimit, systemLimit int64) int64 {
+	switch {
+	case runtimeLimit == Unlimited && systemLimit == Unlimited:
+		return assumedMemory
+	case runtimeLimit > systemLimit:
+		// The garbage collector does not know the limit, and lets the heap grow to twice the live data.
+		return max(minMemory, systemLimit/2)
+	}
+	return max(minMemory, min(runtimeLimit, systemLimit/100*usablePercent))
+}
+
+// SetRuntimeLimit tells the garbage collector the operating system's memory limit, unless GOMEMLIMIT is set.
+// It affects the whole process, so only main calls it.
+func SetRuntimeLimit() {
+	if os.Getenv("GOMEMLIMIT") != "" {
+		return
+	}
+	if limit := systemMemory(); limit != Unlimited {
+		debug.SetMemoryLimit(usable(limit, limit))
+	}
+}
+
+// LiveMemory returns the size of all goroutine stacks, and of the heap after the last garbage collection.
+func LiveMemory() int64 {
+	return runtimeBytes("/gc/heap/live:bytes") + runtimeBytes("/memory/classes/heap/stacks:bytes")
+}
+
+func runtimeBytes(metric string) int64 {
+	sample := []metrics.Sample{{Name: metric}}
+	metrics.Read(sample)
+	return int64(sample[0].Value.Uint64())
+}

@@ -1,0 +1,37 @@
+package proclimit
+
+import (
+	"runtime/debug"
+	"testing"
+)
+
+func TestUsableMemory(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct{ runtime, system, want int64 }{
+		"GOMEMLIMIT is lowest":           {2e8, 1e9, 2e8},
+		"GOMEMLIMIT leaves no margin":    {1e9, 1e9, 8e8},
+		"the collector knows no limit":   {Unlimited, 1e9, 5e8},
+		"nothing is known":               {Unlimited, Unlimited, assumedMemory},
+		"GOMEMLIMIT is too low for work": {0, 1e9, minMemory},
+	} {
+		if got := usable(c.runtime, c.system); got != c.want {
+			t.Errorf("%s: %d, want %d", name, got, c.want)
+		}
+	}
+}
+
+func TestSetRuntimeLimitRespectsGOMEMLIMIT(t *testing.T) {
+	defer debug.SetMemoryLimit(debug.SetMemoryLimit(Unlimited))
+
+	t.Setenv("GOMEMLIMIT", "off")
+	SetRuntimeLimit()
+	if got := debug.SetMemoryLimit(-1); got != Unlimited {
+		t.Errorf("with GOMEMLIMIT=off, the limit is %d", got)
+	}
+
+	t.Setenv("GOMEMLIMIT", "")
+	SetRuntimeLimit()
+	if got, live := debug.SetMemoryLimit(-1), LiveMemory(); got >= systemMemory() || live <= 0 || live > got {
+		t.Errorf("without GOMEMLIMIT, the limit is %d, and %d bytes are live", got, live)
+	}
+}

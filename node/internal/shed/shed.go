@@ -1,0 +1,105 @@
+// Package shed bounds the memory and the sockets of requests that wait for an upstream, for each route and in
+// total (docs/decisions/0101-load-shedding-and-loop-detection.md).
+//
+// A route's limit is proportional to what is still free. So one route can use most of an idle proxy, routes
+// that hang together converge on equal shares, and room remains for a route with few waiting requests.
+package shed
+
+import (
+	"sync/atomic"
+	"time"
+)
+
+const (
+	// A busy route may hold busyFactor times what is free outside the reserve: alone, 3/4 of the memory.
+	busyFactor   = 6
+	reserveShare = 8 // the reserve is the memory divided by this
+
+	// Any route may hold the memory divided by quietShare, even from the reserve, but no more than what is free
+	// divided by quietFreeShare.
+	quietShare     = 64
+	quietFreeShare = 16
+
+	measureEvery = 10 * time.Millisecond
+)
+
+// Config has the limits of the process. All fields are required.
+type Config struct {
+	Memory     int64        // in bytes
+	Files      int64        // open files and sockets
+	LiveMemory func() int64 // measures what the whole process uses
+}
+
+// Limiter admits or sheds requests. It is safe for concurrent use, and takes no lock.
+type Limiter struct {
+	cfg      Config
+	fileCost int64 // the share of the memory that equals one file's share of the files
+	created  time.Time
+
+	total       atomic.Int64
+	live        atomic.Int64
+	nextMeasure atomic.Int64 // as a duration since created
+}
+
+// Route holds the cost of one route's waiting requests. The zero value is ready to use.
+type Route struct{ held atomic.Int64 }
+
+// Slot is the room for one request. The zero value holds nothing.
+type Slot struct {
+	limiter *Limiter
+	route   *Route
+	cost    int64
+}
+
+// New returns a Limiter.
+func New(cfg Config) *Limiter {
+	cfg.Memory = min(cfg.Memory, 1<<50) // no product overflows
+	return &Limiter{cfg: cfg, fileCost: cfg.Memory / max(cfg.Files, 1), created: time.Now()}
+}
+
+// Acquire reserves room for a request that needs so many bytes and sockets. It returns false if the request
+// must be shed.
+func (l *Limiter) Acquire(route *Route, bytes, sockets int64) (Slot, bool) {
+	cost := max(bytes, sockets*l.fileCost)
+	held := route.held.Add(cost) - cost
+
+	// A request that is shed never enters the total, so it cannot displace a request of another route.
+	for total := l.total.Load(); l.admits(held, total+cost); total = l.total.Load() {
+		if l.total.CompareAndSwap(total, total+cost) {
+			return Slot{l, route, cost}, true
+		}
+	}
+
+	route.held.Add(-cost)
+	return Slot{}, false
+}
+
+// admits decides by what the route held before the request, and by the total including the request.
+func (l *Limiter) admits(held, total int64) bool {
+	memory := l.cfg.Memory
+	if held <= memory/quietShare && held*quietFreeShare <= memory-total {
+		return true
+	}
+
+	// Costs are estimates, and the process also needs memory for its state and for open streams.
+	used := max(total, l.liveMemory())
+	return held <= busyFactor*(memory-memory/reserveShare-used)
+}
+
+func (l *Limiter) liveMemory() int64 {
+	now, due := int64(time.Since(l.created)), l.nextMeasure.Load()
+	if now >= due && l.nextMeasure.CompareAndSwap(due, now+int64(measureEvery)) {
+		l.live.Store(l.cfg.LiveMemory())
+	}
+	return l.live.Load()
+}
+
+// Release gives the room back. Further calls do nothing.
+func (s *Slot) Release() {
+	if s.limiter == nil {
+		return
+	}
+	s.route.held.Add(-s.cost)
+	s.limiter.total.Add(-s.cost)
+	*s = Slot{}
+}

@@ -1,0 +1,90 @@
+package shed_test
+
+import (
+	"testing"
+
+	"github.com/iapmesh/iapmesh/node/internal/shed"
+)
+
+// The limiters of these tests have memory for 6,400 requests.
+const cost, room = 1000, 6400
+
+func newLimiter(files, live int64) *shed.Limiter {
+	return shed.New(shed.Config{Memory: room * cost, Files: files, LiveMemory: func() int64 { return live }})
+}
+
+func fill(l *shed.Limiter, route *shed.Route) (slots []shed.Slot) {
+	for range 2 * room {
+		slot, ok := l.Acquire(route, cost, 2)
+		if !ok {
+			break
+		}
+		slots = append(slots, slot)
+	}
+	return slots
+}
+
+func TestLimitOfOneRoute(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		files, live int64
+		want        int
+	}{
+		"three quarters of the memory": {1e6, 0, 4800},
+		"three quarters of the files":  {800, 0, 300},
+		"the memory is in use":         {1e6, room * cost, 101},
+	} {
+		l, route := newLimiter(c.files, c.live), new(shed.Route)
+		for round := range 2 {
+			slots := fill(l, route)
+			if len(slots) != c.want {
+				t.Errorf("%s, round %d: %d requests, want %d", name, round, len(slots), c.want)
+			}
+			for _, slot := range slots {
+				slot.Release()
+				slot.Release()
+			}
+		}
+	}
+}
+
+func TestHangingRoutesLeaveRoomAndStayWithinTheTotal(t *testing.T) {
+	t.Parallel()
+	l, total := newLimiter(1e6, 0), 0
+	for hanging := range 1000 {
+		admitted := len(fill(l, new(shed.Route)))
+		if hanging <= 20 && admitted < 15 {
+			t.Errorf("beside %d hanging routes, there is room for %d requests", hanging, admitted)
+		}
+		total += admitted
+	}
+	if total > room {
+		t.Errorf("%d requests wait, with memory for %d", total, room)
+	}
+}
+
+func TestLateRouteGetsAnEqualShare(t *testing.T) {
+	t.Parallel()
+	l := newLimiter(1e6, 0)
+	var early, late shed.Route
+	var earlyCount, lateCount int
+	for _, slot := range fill(l, &early) {
+		slot.Release() // it has timed out
+		earlyCount += len(fill(l, &early))
+		lateCount += len(fill(l, &late))
+	}
+	if lateCount < earlyCount*9/10 {
+		t.Errorf("the early route has %d requests, and the late route %d", earlyCount, lateCount)
+	}
+}
+
+func TestAcquireDoesNotAllocate(t *testing.T) {
+	l, route := newLimiter(1e6, 0), new(shed.Route)
+	allocations := testing.AllocsPerRun(100, func() {
+		slot, _ := l.Acquire(route, cost, 2)
+		slot.Release()
+	})
+	if allocations != 0 {
+		t.Errorf("%v allocations", allocations)
+	}
+}

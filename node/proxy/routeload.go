@@ -1,0 +1,67 @@
+package proxy
+
+import (
+	"cmp"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/node/internal/shed"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// warnFor is how long a warning remains after the last request that was shed or ran into a loop.
+const warnFor = 45 * time.Second
+
+// routeLoad is the state of a route that outlives configuration changes.
+type routeLoad struct {
+	waiting      shed.Route
+	shed, looped lastSeen
+}
+
+// loadOf returns the state of a route for a new plan. The caller holds p.mu.
+func (p *Proxy) loadOf(route string) *routeLoad {
+	if current := p.plan.Load(); current != nil {
+		if rp := current.routes[current.view.Config.Route(route)]; rp != nil {
+			return rp.load
+		}
+	}
+	return new(routeLoad)
+}
+
+// lastSeen is when something last happened.
+type lastSeen struct{ unixNano atomic.Int64 }
+
+func (l *lastSeen) note(now time.Time) { l.unixNano.Store(now.UnixNano()) }
+
+func (l *lastSeen) recent(now time.Time) bool {
+	at := l.unixNano.Load()
+	return at != 0 && now.Sub(time.Unix(0, at)).Abs() < warnFor
+}
+
+// loadWarnings names the routes whose requests were recently shed, or ran into a loop.
+func (p *Proxy) loadWarnings(now time.Time) (out []*iapmeshv1.Warning) {
+	current := p.plan.Load()
+	if current == nil {
+		return nil
+	}
+
+	for route, rp := range current.routes {
+		switch {
+		case rp.load.looped.recent(now):
+			out = append(out, health.RouteWarning([]string{route.Name}, "its requests run into a forwarding loop, "+
+				"because an upstream leads back to the mesh. Point the upstream at the application itself"))
+		case rp.load.shed.recent(now):
+			out = append(out, &iapmeshv1.Warning{
+				Kind: iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM, Subject: route.Name,
+				Text: "route " + route.Name + " is overloaded: too many requests are waiting for its upstream, and " +
+					"the excess is shed with 503. Check the application. If it is healthy, add proxies, or raise " +
+					"their limits on memory and open files",
+			})
+		}
+	}
+
+	slices.SortFunc(out, func(a, b *iapmeshv1.Warning) int { return cmp.Compare(a.Subject, b.Subject) })
+	return out
+}
