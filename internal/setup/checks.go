@@ -123,6 +123,10 @@ func (p *Plan) reach(ctx context.Context, upstream string) (string, error) {
 	if err != nil {
 		return "", err
 	}
+	if p.isOwnAddress(u) {
+		return "", notYetError{fmt.Errorf("%s is an address of the mesh itself, so requests would run into a "+
+			"forwarding loop: use the application's own address", upstream)}
+	}
 	ctx, cancel := context.WithTimeout(ctx, checkWithin)
 	defer cancel()
 	dial := new(net.Dialer).DialContext
@@ -148,6 +152,22 @@ func (p *Plan) reach(ctx context.Context, upstream string) (string, error) {
 		}
 	}
 	return "the application accepts connections", nil
+}
+
+// isOwnAddress reports whether an upstream names the HTTPS listener of the new node.
+func (p *Plan) isOwnAddress(u *url.URL) bool {
+	if u.Scheme != "https" || cmp.Or(u.Port(), "443") != p.port() {
+		return false
+	}
+
+	host := strings.TrimSuffix(strings.ToLower(u.Hostname()), ".")
+	if host == "localhost" {
+		host = "127.0.0.1"
+	}
+	listen, _, _ := net.SplitHostPort(p.ListenProxy)
+	listensOnAll := listen == "" || net.ParseIP(listen).IsUnspecified()
+	return slices.Contains([]string{p.Host, p.SignInHost, listen}, host) ||
+		listensOnAll && net.ParseIP(host).IsLoopback()
 }
 
 func (in *Interview) checkAllow(ctx context.Context) (string, error) {

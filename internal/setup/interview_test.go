@@ -129,6 +129,12 @@ func TestEachAnswerIsChecked(t *testing.T) {
 			reports: "not checked", doesNotReport: "ok: the provider accepts the secret"},
 		{name: "application is down", change: func(p *setup.Plan) { p.Upstream = down },
 			warns: "http://" + down + " does not answer"},
+		{name: "upstream is the listener", change: func(p *setup.Plan) { p.Upstream = "https://" + p.ListenProxy },
+			warns: "forwarding loop"},
+		{name: "upstream is the host", warns: "forwarding loop", change: func(p *setup.Plan) {
+			_, port, _ := net.SplitHostPort(p.ListenProxy)
+			p.Host, p.Upstream = "app.localhost", "https://app.localhost:"+port
+		}, ignore: true},
 		{name: "password in the upstream", change: func(p *setup.Plan) { p.Upstream = "http://a:the-secret@b" },
 			fails: "without a user and a password"},
 		{name: "group without its prefix", change: func(p *setup.Plan) { p.Allow = "staff" }, fails: "group:NAME"},

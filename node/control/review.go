@@ -20,7 +20,7 @@ func (c *Controller) review(
 	}
 	out.warnings = slices.Concat(out.warnings, blockWarnings(v, out.config, out.changes, now),
 		c.ids.OfChange(ctx, v, out.config, now), regionWarnings(v, out.config, out.changes),
-		entranceWarnings(v, out.config), out.widenings)
+		entranceWarnings(v, out.config), loopWarnings(v, out.config, out.changes), out.widenings)
 	return out, nil
 }
 
