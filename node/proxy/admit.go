@@ -17,6 +17,7 @@ import (
 
 // proceed asks the gate, and serves the request if it is allowed.
 func (x *exchange) proceed() {
+	defer x.slot.Release()
 	detach, ok := x.admit()
 	if !ok || !x.prepare() {
 		return
@@ -43,6 +44,9 @@ func (x *exchange) admit() (detach func() bool, ok bool) {
 	r.TraceID, r.Protocol = x.traceID(), x
 	r.Forwarded = !x.asked() && !x.answersItself()
 	r.Stream = r.Stream && r.Forwarded
+	if r.Forwarded && !x.acquireSlot() {
+		return nil, false
+	}
 	client, socket := x.ctx, r.Stream && x.upgrades()
 	if socket {
 		x.ctx = serverOf(client)
@@ -50,6 +54,7 @@ func (x *exchange) admit() (detach func() bool, ok bool) {
 	}
 	permit, err := x.p.gate.Admit(x.ctx, r)
 	if err != nil {
+		x.slot.Release() // a refused client must not keep it by reading slowly
 		x.notAdmitted(err)
 		return nil, false
 	}

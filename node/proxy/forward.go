@@ -29,11 +29,9 @@ func exchangeOf(ctx context.Context) *exchange {
 
 // forward hands the request to the application.
 func (x *exchange) forward(detach func() bool) {
-	if !x.addHop() || !x.acquireSlot() {
+	if !x.addHop() {
 		return
 	}
-	defer x.slot.Release()
-
 	if x.in.ContentLength != 0 && x.in.GetBody == nil {
 		if !x.countUpload() {
 			return

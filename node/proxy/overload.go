@@ -11,7 +11,7 @@ import (
 
 // Estimates of the memory that a waiting request holds, in bytes.
 const (
-	requestCost    = 36 << 10 // its goroutine, its state and a plain connection to the upstream
+	requestCost    = 44 << 10 // its goroutine, its state and a plain connection to the upstream
 	headerLineCost = 64       // in addition to the line's text
 	maxBodyCost    = 1 << 20  // an HTTP/2 window
 	// An HTTP/1 body only needs a buffer, and a body of unknown length is often an idle gRPC stream. If it takes
@@ -30,6 +30,7 @@ func newLimiter() *shed.Limiter {
 }
 
 // acquireSlot reserves room for the request to wait for its upstream. If it returns false, it has answered.
+// It comes before the decision: shed requests would pile up, too, if each waited for an audit record.
 func (x *exchange) acquireSlot() (ok bool) {
 	x.slot, ok = x.p.limiter.Acquire(&x.route.load.waiting, memoryCost(x.in), x.socketCost())
 	if ok {

@@ -12,6 +12,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/node/proxy"
 )
 
@@ -129,6 +130,9 @@ func TestSheddingIsReportedAndEnds(t *testing.T) {
 	}
 	if got := warningTexts(p); !strings.HasPrefix(got, "slow: route slow is overloaded") {
 		t.Errorf("warnings: %q", got)
+	}
+	if got := len(mesh.kind(audit.KindDecision, 1)); got != 1 {
+		t.Errorf("%d decisions, want none for the shed requests", got)
 	}
 	var shed float64
 	families, _ := registry.Gather()
