@@ -46,11 +46,20 @@ func NewClient(ca string, patience time.Duration) (*http.Client, error) {
 			TLSHandshakeTimeout:    5*time.Second + patience,
 			ResponseHeaderTimeout:  10*time.Second + patience,
 			MaxResponseHeaderBytes: 64 << 10,
-			MaxIdleConnsPerHost:    32, // as many calls as the leader makes at once
+			MaxIdleConnsPerHost:    32,
 			IdleConnTimeout:        30 * time.Second,
 			ForceAttemptHTTP2:      true,
 		}},
 	}, nil
+}
+
+// ForBackground returns a copy of a client of NewClient for many concurrent requests that no user waits for.
+// The copy has its own connections, and waits for each response until the timeout.
+func ForBackground(client *http.Client, timeout time.Duration) *http.Client {
+	transport := client.Transport.(capped).Clone()
+	transport.ResponseHeaderTimeout = timeout
+	transport.MaxIdleConnsPerHost = 512 // as many calls as the leader makes at once
+	return &http.Client{Timeout: timeout, CheckRedirect: client.CheckRedirect, Transport: capped{transport}}
 }
 
 // capped bounds answers: most libraries read all there is.

@@ -88,6 +88,12 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string) {
 	if errors.Is(err, idpclient.ErrNoSuchClass) {
 		return v.providerFellShort(a, noClass(a.Request.stepUp(), err))
 	}
+	if limit, ok := errors.AsType[*idpclient.RateLimitError](err); ok {
+		v.fail(failure{kind: fault.Unavailable, code: "provider_unavailable", retry: limit.RetryAfter(),
+			title: "You cannot sign in at the moment", links: []page.Link{again}, err: err,
+			text: a.Provider + ", which checks who you are, is receiving too many requests. Try again in a minute."})
+		return "provider_unavailable"
+	}
 	if err != nil {
 		v.fail(failure{
 			kind: fault.KindOf(err), title: "You were not signed in",

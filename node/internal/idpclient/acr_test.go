@@ -26,13 +26,19 @@ import (
 
 // classProvider is a provider whose userinfo endpoint always names a class. Its fields are members of JSON
 // objects, each with a comma at its end.
-type classProvider struct{ preset, discovery, idToken string }
+type classProvider struct {
+	preset, discovery, idToken string
+	intercept                  func(http.ResponseWriter, *http.Request) (answered bool) // may be nil
+}
 
 func (c classProvider) start(t *testing.T) (*idpclient.Client, *idpclient.Provider, *state.View) {
 	t.Helper()
 	key := ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))
 	server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("Content-Type", "application/json")
+		if c.intercept != nil && c.intercept(w, r) {
+			return
+		}
 		switch base := "https://" + r.Host; r.URL.Path {
 		case "/keys":
 			_ = json.NewEncoder(w).Encode(jose.JSONWebKeySet{Keys: []jose.JSONWebKey{{Key: key.Public(), KeyID: "k"}}})
@@ -44,7 +50,7 @@ func (c classProvider) start(t *testing.T) (*idpclient.Client, *idpclient.Provid
 			signed, _ := signer.Sign(fmt.Appendf(nil, `{%s"iss":%q,"aud":"iapmesh","sub":"ana","exp":%d}`,
 				c.idToken, base, time.Now().Add(time.Hour).Unix()))
 			token, _ := signed.CompactSerialize()
-			fmt.Fprintf(w, `{"access_token":"a","token_type":"Bearer","id_token":%q}`, token)
+			fmt.Fprintf(w, `{"access_token":"a","token_type":"Bearer","refresh_token":"next","id_token":%q}`, token)
 		default:
 			fmt.Fprintf(w, `{%s"issuer":%q,"authorization_endpoint":"%[2]s/authorize","jwks_uri":"%[2]s/keys",
 				"token_endpoint":"%[2]s/token","userinfo_endpoint":"%[2]s/userinfo",

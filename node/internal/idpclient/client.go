@@ -107,20 +107,28 @@ func (c *Client) Expected(
 	return p, nil
 }
 
-// Exchange changes a code into a verified identity.
+// Exchange changes a code into a verified identity. It retries briefly if the provider is rate limiting
+// requests, and then returns an error that wraps a *RateLimitError.
 func (c *Client) Exchange(
 	ctx context.Context, view *state.View, p *Provider, a Attempt, code string,
 ) (Proof, error) {
-	found, err := c.exchange(ctx, view, p, a, code)
+	watch := &overloadWatch{client: p.HTTP, now: c.now, retries: signInRetries}
+	found, err := c.exchange(ctx, view, watch.attach(p), a, code)
+	if err == nil {
+		err = found.checkAddress(view)
+		// A visitor can cause a withheldError, by asking for fewer scopes.
+		if err != nil && !errors.As(err, new(withheldError)) {
+			c.failed(ctx, view, p.Name, cause{stepUser, certain, err})
+		}
+	}
+
+	if limited, _ := watch.overload(); err != nil && limited != nil {
+		err = fault.New(fault.Unavailable, "provider %s: %w", p.Name, limited)
+	}
 	if err != nil {
 		return Proof{}, err
 	}
-	if err := found.checkAddress(view); err != nil {
-		if !errors.As(err, new(withheldError)) { // a visitor can cause that, by asking for fewer scopes
-			c.failed(ctx, view, p.Name, cause{stepUser, certain, err})
-		}
-		return Proof{}, err
-	}
+
 	c.worked(p.Name, false)
 	return found, nil
 }

@@ -1,6 +1,9 @@
 package idpclient
 
 import (
+	"net/http"
+	"time"
+
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
@@ -13,4 +16,9 @@ func IdentityOf(provider string, spec resource.OIDC, payload []byte) (identity.I
 	}
 	who, _, err := c.identityOf(provider, "", &spec)
 	return who, err
+}
+
+// ParseRetryAfter reads a Retry-After header.
+func ParseRetryAfter(value string) time.Duration {
+	return parseRetryAfter(http.Header{"Retry-After": {value}}, time.Now())
 }

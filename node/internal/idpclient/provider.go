@@ -67,6 +67,8 @@ type Provider struct {
 	Offline      bool // it is asked for offline access
 	fetched      time.Time
 
+	background *http.Client // for refreshes
+
 	endSessionURL *url.URL // nil: the provider has none
 	accountClaims []string // see resource.IdentityProvider.AccountClaims
 }
@@ -151,11 +153,13 @@ func (ps *providers) since(
 		delete(ps.failed, p.Name)
 		if old := ps.known[p.Name]; old != nil {
 			old.HTTP.CloseIdleConnections()
+			old.background.CloseIdleConnections()
 			if old.eitherMethod && found.eitherMethod {
 				found.secretInBody = old.secretInBody
 			}
 		}
 		found.fetched, found.accountClaims = ps.now(), p.AccountClaims()
+		found.background = fetch.ForBackground(found.HTTP, refreshFor+ps.patience)
 		ps.known[p.Name] = found
 		return found, nil
 	})

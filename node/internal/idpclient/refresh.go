@@ -33,9 +33,33 @@ func (c *Client) Refresh(
 	if err != nil {
 		return none, err
 	}
+
+	watch := &overloadWatch{client: p.background, now: c.now}
+	answer, err := c.refresh(ctx, view, watch.attach(p), refreshRequest{subject, token, secret})
+
+	// An overloaded provider is having an outage, even if only a request for groups or the address has failed.
+	// The refresh token may have been rotated before that.
+	rotated := signins.Answer{RefreshToken: answer.RefreshToken}
+	switch limited, timeout := watch.overload(); {
+	case fault.Is(err, fault.Unauthenticated):
+	case limited != nil:
+		return rotated, fault.New(fault.Unavailable, "identity provider %s: %w", name, limited)
+	case timeout != nil && err == nil:
+		return rotated, fault.New(fault.Unavailable, "identity provider %s: %w", name, timeout)
+	}
+	return answer, err
+}
+
+type refreshRequest struct{ subject, token, clientSecret string }
+
+// refresh redeems a refresh token, and reads the user's identity.
+func (c *Client) refresh(
+	ctx context.Context, view *state.View, p *Provider, r refreshRequest,
+) (none signins.Answer, err error) {
+	name, subject, token := p.Name, r.subject, r.token
 	tokens := &oauth2.Token{AccessToken: token}
 	if p.github == "" || isGitHubRefreshToken(token) {
-		tokens, err = p.tokens(ctx, secret, grant{value: token})
+		tokens, err = p.tokens(ctx, r.clientSecret, grant{value: token})
 	}
 	if e, answered := errors.AsType[*tokenError](err); answered && e.refuses() {
 		return none, fault.New(fault.Unauthenticated, "identity provider %s: %w", name, err)

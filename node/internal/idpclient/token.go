@@ -65,6 +65,10 @@ func newTokenError(answer *oauth2.RetrieveError, secrets ...string) *tokenError 
 
 // wrongClient reports whether the provider does not accept our client ID, our secret, or how we sent them.
 func (e *tokenError) wrongClient() bool {
+	if e.status == http.StatusTooManyRequests {
+		return false
+	}
+
 	switch e.code {
 	case "invalid_client", "incorrect_client_credentials": // the second is GitHub's
 		return true

@@ -1,0 +1,155 @@
+package idpclient
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"net"
+	"net/http"
+	"strconv"
+	"sync"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/fetch"
+	"github.com/iapmesh/iapmesh/internal/wait"
+)
+
+const (
+	// refreshFor limits each request of a refresh. It is long because the provider may already have rotated the
+	// token, and no user waits for the answer.
+	refreshFor = time.Minute
+
+	// A sign-in repeats rate-limited requests this often, and waits this long in total.
+	signInRetries = 3
+	signInWait    = 10 * time.Second
+
+	longestRetryAfter = 24 * time.Hour
+)
+
+// RateLimitError says that a provider has answered 429, or 503 with Retry-After.
+type RateLimitError struct {
+	status int
+	delay  time.Duration
+}
+
+func (e *RateLimitError) Error() string {
+	return fmt.Sprintf("it is rate limiting requests (status %d)", e.status)
+}
+
+// RetryAfter returns how long the provider has asked to wait, or 0 if it did not say.
+func (e *RateLimitError) RetryAfter() time.Duration { return e.delay }
+
+// rateLimitOf returns nil unless a response asks to slow down. Its body does not matter.
+func rateLimitOf(r *http.Response, now time.Time) *RateLimitError {
+	delay := parseRetryAfter(r.Header, now)
+	if r.StatusCode == http.StatusTooManyRequests || r.StatusCode == http.StatusServiceUnavailable && delay > 0 {
+		return &RateLimitError{r.StatusCode, delay}
+	}
+	return nil
+}
+
+// parseRetryAfter reads seconds or a date (RFC 9110 §10.2.3). It returns 0 for a missing or malformed header,
+// and otherwise between a second and longestRetryAfter.
+func parseRetryAfter(h http.Header, now time.Time) time.Duration {
+	value := h.Get("Retry-After")
+	seconds, err := strconv.ParseUint(value, 10, 32)
+	delay := time.Duration(seconds) * time.Second
+
+	if err != nil && !errors.Is(err, strconv.ErrRange) {
+		until, err := http.ParseTime(value)
+		if err != nil {
+			return 0
+		}
+		if date, err := http.ParseTime(h.Get("Date")); err == nil {
+			now = date // the provider's clock may differ from ours
+		}
+		delay = until.Sub(now)
+	}
+	return min(max(delay, time.Second), longestRetryAfter)
+}
+
+// overloadWatch sends the requests of one sign-in or refresh, and notices an overloaded provider at any of
+// its endpoints.
+type overloadWatch struct {
+	client *http.Client // each attempt gets this client's full timeout
+	now    func() time.Time
+
+	mu      sync.Mutex
+	retries int           // how many rate-limited requests may still be repeated
+	waited  time.Duration // for retries so far
+	limited *RateLimitError
+	timeout error
+}
+
+// attach returns a copy of a provider whose requests go through w.
+func (w *overloadWatch) attach(p *Provider) *Provider {
+	watched := *p
+	watched.HTTP = &http.Client{Transport: w, CheckRedirect: w.client.CheckRedirect}
+	return &watched
+}
+
+// RoundTrip implements http.RoundTripper. A rate-limited request was not processed, so it can be repeated.
+func (w *overloadWatch) RoundTrip(r *http.Request) (*http.Response, error) {
+	for {
+		response, err := w.client.Do(r)
+		if err != nil {
+			err = fetch.WithoutAddress(err)
+			w.noteError(err)
+			return nil, err
+		}
+
+		delay, retry := w.noteResponse(response)
+		if !retry {
+			return response, nil
+		}
+		_, _ = io.Copy(io.Discard, response.Body) // keeps the connection; the client limits the size
+		response.Body.Close()
+		if err := wait.Sleep(r.Context(), delay); err != nil {
+			return nil, err
+		}
+
+		if r.GetBody != nil {
+			r = r.Clone(r.Context())
+			if r.Body, err = r.GetBody(); err != nil {
+				return nil, err
+			}
+		}
+	}
+}
+
+func (w *overloadWatch) noteError(err error) {
+	if failed, ok := errors.AsType[net.Error](err); ok && failed.Timeout() {
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		w.timeout = err
+	}
+}
+
+// noteResponse reports whether to repeat a request, and when.
+func (w *overloadWatch) noteResponse(r *http.Response) (delay time.Duration, retry bool) {
+	limit := rateLimitOf(r, w.now())
+	if limit == nil {
+		return 0, false
+	}
+
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	delay = cmp.Or(limit.delay, time.Second)
+	if w.retries == 0 || w.waited+delay > signInWait {
+		w.limited = limit
+		return 0, false
+	}
+
+	w.retries--
+	w.waited += delay
+	return delay + rand.N(time.Second/4), true //nolint:gosec // jitter
+}
+
+// overload returns the rate limit and the timeout that requests have run into. Both may be nil.
+func (w *overloadWatch) overload() (limited *RateLimitError, timeout error) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.limited, w.timeout
+}
