@@ -12,97 +12,142 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// ask has the provider confirm a sign-in, together with all who ask at the same time. ErrOver: it says no.
-// errInterrupted, or any other error: it said neither yes nor no.
-func (s *SignIns) ask(ctx context.Context, term store.Term, view *state.View, in *iapmeshv1.SignIn) error {
-	provider := IdentityOf(in.Identity).Provider()
-	s.mu.Lock()
-	f := s.flights[in.SessionId]
-	if f == nil {
-		err := s.paused(provider, in.SessionId)
-		if moving(s.cfg.Views.Load()) { // under mu: Export waits for each call that begins
-			err = errMoving
-		}
-		if err != nil {
-			s.mu.Unlock()
-			return err
-		}
-		f = &flight{done: make(chan struct{})}
-		s.flights[in.SessionId] = f
-		s.calls.Go(func() {
-			ctx := context.WithoutCancel(ctx) // other requests wait for this call, too
-			f.err = s.call(ctx, term, view, provider, in)
-			s.mu.Lock()
-			delete(s.flights, in.SessionId)
-			s.mu.Unlock()
-			close(f.done)
-		})
-	}
-	s.mu.Unlock()
-	select {
-	case <-f.done:
-		return f.err
-	case <-ctx.Done():
-		return fault.New(fault.Unavailable, "ask identity provider %s: %w", provider, context.Cause(ctx))
-	}
-}
+var (
+	errDelayed   = fault.New(fault.Unavailable, "the identity provider has not answered yet")
+	errNewLeader = fault.New(fault.Unavailable, "this node has just begun to lead")
+)
 
-// admitCall waits until fewer than callsAtOnce calls of a provider are under way. The caller calls done when
-// its own call has ended.
-func (s *SignIns) admitCall(ctx context.Context, provider string) (done func(), err error) {
-	s.mu.Lock()
-	if s.slots[provider] == nil {
-		s.slots[provider] = make(chan struct{}, callsAtOnce)
-	}
-	slot := s.slots[provider]
-	s.mu.Unlock()
-	select {
-	case slot <- struct{}{}:
-		return func() { <-slot }, nil
-	case <-ctx.Done():
-		return nil, fault.New(fault.Unavailable, "%d calls of identity provider %s are under way", callsAtOnce,
-			provider)
-	}
-}
-
-// call asks the provider once, and stores what it answers.
-func (s *SignIns) call(
-	ctx context.Context, term store.Term, view *state.View, provider string, in *iapmeshv1.SignIn,
-) error {
-	asking, cancel := context.WithTimeout(ctx, callFor)
-	defer cancel()
-	done, err := s.admitCall(asking, provider)
+// ask has the provider confirm a sign-in. Concurrent callers share one check. It returns ErrOver if the
+// provider says no; after any other error, the provider has said neither yes nor no.
+//
+// If the session can continue unchecked, ask waits only briefly and then returns errDelayed. The check goes
+// on, and a later renewal finds its result.
+func (s *SignIns) ask(ctx context.Context, in *iapmeshv1.SignIn, canContinue bool) error {
+	f, err := s.enqueueCheck(in)
 	if err != nil {
 		return err
 	}
-	defer done()
-	// While it waited, another leader may have begun to ask.
-	if now, _ := s.cfg.Leading(); now != term {
-		return fault.New(fault.Unavailable, "this node does not lead any more")
+
+	var impatient <-chan time.Time
+	if canContinue {
+		patience := f.queue.patience()
+		if deadline, ok := ctx.Deadline(); ok {
+			patience = min(patience, time.Until(deadline)*3/4) // the answer has to reach the proxy in time
+		}
+		impatient = time.After(patience)
 	}
-	// Another call may have ended since the caller read the sign-in, and have used up its refresh token.
-	if in, err = s.read(asking, view, in.SessionId); fault.Is(err, fault.NotFound) {
-		return ErrOver
-	} else if err != nil {
+
+	select {
+	case <-f.done:
+		return f.err
+	case <-impatient:
+		f.queue.noteDelay()
+		return errDelayed
+	case <-s.callContext.Done():
+		return errStopping
+	case <-ctx.Done():
+		f.queue.noteDelay()
+		return fault.New(fault.Unavailable, "ask identity provider %s: %w", f.provider, context.Cause(ctx))
+	}
+}
+
+// enqueueCheck returns the pending check of a sign-in, or queues a new check. The sign-in with the oldest
+// confirmation goes first, because it is closest to the end of session.offline.
+func (s *SignIns) enqueueCheck(in *iapmeshv1.SignIn) (*flight, error) {
+	id, provider, checkedAt := in.SessionId, IdentityOf(in.Identity).Provider(), s.checkedAt(in)
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if f := s.flights[id]; f != nil {
+		return f, nil
+	}
+	if err := s.paused(provider, id); err != nil {
+		return nil, err
+	}
+
+	f := &flight{id: id, provider: provider, queue: s.queueOf(provider), done: make(chan struct{})}
+	err := f.queue.add(job{since: checkedAt, run: func(crowded bool) {
+		f.err = s.call(s.callContext, f, crowded)
+
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		delete(s.flights, id)
+		close(f.done)
+	}})
+	if err != nil {
+		return nil, err
+	}
+
+	s.flights[id] = f
+	return f, nil
+}
+
+// startCheck marks a check as started, unless it must no longer be made after its time in the queue.
+func (s *SignIns) startCheck(f *flight) (store.Term, error) {
+	term, settled, err := s.leading()
+	if err != nil {
+		return 0, err
+	}
+	if !settled {
+		return 0, errNewLeader
+	}
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	f.started = true // under the same lock as the test for a move: Export waits for each started check
+	return term, s.paused(f.provider, f.id)
+}
+
+// refresh calls the provider. The call cannot be repeated, so its deadline begins only here.
+func (s *SignIns) refresh(
+	ctx context.Context, term store.Term, view *state.View, in *iapmeshv1.SignIn,
+) (Answer, error) {
+	ctx, cancel := context.WithTimeout(ctx, callFor)
+	defer cancel()
+
+	s.calls.Go(func() { s.announceCall(ctx, term, in) })
+	return s.cfg.Provider.Refresh(ctx, view, in.Identity.Subject, tokenOf(in))
+}
+
+// call asks the provider once, and stores what it answers.
+func (s *SignIns) call(ctx context.Context, f *flight, crowded bool) error {
+	term, err := s.startCheck(f)
+	if err != nil {
 		return err
 	}
+
+	// Read the sign-in only now: it may have ended, or have a new refresh token.
+	provider, view := f.provider, s.cfg.Views.Load()
+	reading, cancel := context.WithTimeout(ctx, settleFor/2)
+	defer cancel()
+	in, err := s.readToRenew(reading, view, f.id)
+	if err != nil {
+		return err
+	}
+
 	began := s.cfg.Now()
-	answer, err := s.cfg.Provider.Refresh(asking, view, in.Identity.Subject, tokenOf(in))
+	answer, err := s.refresh(ctx, term, view, in)
+	f.queue.observe(callResult{subject: in.Identity.Subject, err: err, took: s.cfg.Now().Sub(began),
+		crowded: crowded, offline: time.Duration(*view.Config.SessionTimesOf(provider).Offline)})
+
 	next := proto.CloneOf(in)
 	if err == nil {
 		err = update(next, answer)
 	}
 	s.metrics.asked(provider, err)
-	s.noteResult(provider, in, err)
+	previous := s.noteResult(provider, in, err)
+
 	if fault.Is(err, fault.Unauthenticated) {
 		s.cfg.Logger.Info("an identity provider ended a sign-in", "provider", provider,
-			"subject", in.Identity.Subject, "session_id", in.SessionId, "reason", err)
-		s.setEnded(ctx, term, in.Identity.Subject, began)
+			"subject", in.Identity.Subject, "session_id", in.SessionId, "reason", err,
+			"after_lost_answer", previous.answerLost)
+		if !previous.answerLost { // a refusal of a used token says nothing about the account
+			s.setEnded(ctx, term, in.Identity.Subject, began)
+		}
 		return errors.Join(ErrOver, s.delete(ctx, term, in.SessionId))
 	}
 	switch { // also after an error: the old token may be used up
@@ -124,7 +169,7 @@ func (s *SignIns) call(
 	case err == nil:
 		next.CheckedAt = state.Stamp(began)
 	}
-	return errors.Join(err, s.storeAnswer(ctx, term, view, next, in.Identity))
+	return errors.Join(err, s.storeAnswer(ctx, term, in, next))
 }
 
 // tokenOf returns the token by which the provider can be asked about a sign-in; empty if there is none.
@@ -165,43 +210,22 @@ func (s *SignIns) revoke(ctx context.Context, view *state.View, in *iapmeshv1.Si
 	if tokenOf(in) == "" {
 		return
 	}
-	s.calls.Go(func() {
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), callFor)
-		defer cancel()
-		provider := IdentityOf(in.Identity).Provider()
-		done, err := s.admitCall(ctx, provider)
-		if err == nil {
-			defer done()
-			err = s.cfg.Provider.Revoke(ctx, view, in.Identity.Subject, tokenOf(in))
-		}
+
+	id, subject, token := in.SessionId, in.Identity.Subject, tokenOf(in)
+	provider := IdentityOf(in.Identity).Provider()
+	logFailure := func(err error) {
 		if err != nil {
 			s.cfg.Logger.Info("a refresh token was not revoked at its identity provider", "provider", provider,
-				"session_id", in.SessionId, "error", err)
-		}
-	})
-}
-
-// storeAnswer writes a refresh token that replaces the last one: if it were lost, the provider would take the
-// old one for stolen. If another node leads by now, it gets the token.
-func (s *SignIns) storeAnswer(
-	ctx context.Context, term store.Term, view *state.View, in *iapmeshv1.SignIn, was *iapmeshv1.UserIdentity,
-) error {
-	ctx, cancel := context.WithTimeout(ctx, handOverFor)
-	defer cancel()
-	for {
-		err := s.write(ctx, term, view, in, was)
-		if err == nil {
-			return nil
-		}
-		if now, _ := s.cfg.Leading(); now != term {
-			if err = s.cfg.HandOver(ctx, in); err == nil {
-				return nil
-			}
-		}
-		if wait.Sleep(ctx, 100*time.Millisecond) != nil {
-			s.cfg.Logger.Warn("a refresh token could not be stored: its user has to sign in again",
-				"session_id", in.SessionId, "error", err)
-			return err
+				"session_id", id, "error", err)
 		}
 	}
+
+	s.mu.Lock()
+	q := s.queueOf(provider)
+	s.mu.Unlock()
+	logFailure(q.add(job{since: s.cfg.Now(), run: func(bool) {
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), drainFor)
+		defer cancel()
+		logFailure(s.cfg.Provider.Revoke(ctx, view, subject, token))
+	}}))
 }

@@ -284,10 +284,9 @@ func (s *SignIns) Warnings() []*iapmeshv1.Warning {
 			Subject: provider, Text: "identity provider " + provider + " " + what})
 	}
 	now := s.cfg.Now()
-	for provider, o := range s.outages {
-		if now.Before(o.until) {
-			add(provider, fmt.Sprintf("does not answer the leader's checks (%.400s): sessions continue for "+
-				"session.offline, and then users must sign in again", o.err))
+	for provider := range s.queues {
+		if trouble := s.providerTrouble(provider); trouble != "" {
+			add(provider, trouble)
 		}
 	}
 	for provider, at := range s.refused {

@@ -27,7 +27,8 @@ func (s *SignIns) Export(ctx context.Context) (iter.Seq2[store.Entry, error], er
 		return nil, fault.New(fault.Conflict, "export sign-ins: the mesh is not moving to another engine")
 	}
 	s.mu.Lock()
-	flights := slices.Collect(maps.Values(s.flights))
+	flights := slices.DeleteFunc(slices.Collect(maps.Values(s.flights)),
+		func(f *flight) bool { return !f.started })
 	s.mu.Unlock()
 	for _, f := range flights {
 		select {

@@ -2,6 +2,7 @@ package signins
 
 import (
 	"errors"
+	"fmt"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -12,6 +13,8 @@ import (
 type failure struct {
 	err   error
 	until time.Time // then it is tried again
+	// answerLost is true if the provider may have rotated the refresh token without our knowledge.
+	answerLost bool
 }
 
 // outage is the last failure of a provider, if it has decided on nobody since.
@@ -23,6 +26,10 @@ type outage struct {
 
 // paused returns why a sign-in is not to be checked now. The caller holds s.mu.
 func (s *SignIns) paused(provider, id string) error {
+	if moving(s.cfg.Views.Load()) {
+		return errMoving
+	}
+
 	now := s.cfg.Now()
 	if f := s.failed[id]; now.Before(f.until) {
 		return f.err
@@ -33,26 +40,62 @@ func (s *SignIns) paused(provider, id string) error {
 	return nil
 }
 
-// noteResult remembers how a check went. An answer pauses only the checks of its own sign-in, whatever it is:
-// else one user could keep the disabled accounts of others from being found.
-func (s *SignIns) noteResult(provider string, in *iapmeshv1.SignIn, err error) {
+// noteResult remembers how a check went, and returns the sign-in's previous failure, if any. An error
+// response pauses only the checks of its own sign-in: otherwise one user could keep the disabled accounts of
+// others from being found. Rate limits are left to the pacer.
+func (s *SignIns) noteResult(provider string, in *iapmeshv1.SignIn, err error) (previous failure) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
+	previous = s.failed[in.SessionId]
 	if err == nil || fault.Is(err, fault.Unauthenticated) {
 		delete(s.failed, in.SessionId)
 		delete(s.outages, provider)
-		return
+		return previous
+	}
+
+	pause, limited := retryAfter(err)
+	if !limited {
+		pause = pauseFor
 	}
 	now, last := s.cfg.Now(), s.outages[provider]
-	f := failure{err, now.Add(pauseFor)}
+	f := failure{err, now.Add(pause), previous.answerLost || errors.Is(err, ErrNoAnswer)}
 	s.failed[in.SessionId] = f
-	if errors.Is(err, errInterrupted) {
-		return
+	if limited && s.queues[provider].paused() || errors.Is(err, errInterrupted) {
+		return previous
 	}
+
 	if !now.Before(last.until) {
 		s.cfg.Logger.Warn("an identity provider does not answer: sessions continue for session.offline",
 			"provider", provider, "error", err)
 	}
 	s.outages[provider] = outage{f, in.Identity.Subject, errors.Is(err, ErrNoAnswer) &&
 		errors.Is(last.err, ErrNoAnswer) && (last.all || last.subject != in.Identity.Subject)}
+	return previous
+}
+
+func (s *SignIns) noteLostAnswer(id string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.failed[id] = failure{answerLost: true}
+}
+
+func (s *SignIns) forgetFailure(id string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.failed, id)
+}
+
+// providerTrouble says why a provider's checks fail or are delayed, or is empty. The caller holds s.mu.
+func (s *SignIns) providerTrouble(provider string) string {
+	const effect = "sessions continue for session.offline, and then users must sign in again"
+
+	if o := s.outages[provider]; s.cfg.Now().Before(o.until) {
+		return fmt.Sprintf("does not answer the leader's checks (%.400s): %s", o.err, effect)
+	}
+	if cause, pending := s.queues[provider].delay(); cause != "" {
+		return fmt.Sprintf("%s, so the leader's checks are delayed (%d pending): unchecked %s. Raise the "+
+			"provider's limits, or session.recheck", cause, pending, effect)
+	}
+	return ""
 }

@@ -57,7 +57,7 @@ func (s *SignIns) RenewOpen(ctx context.Context, id, host string) (*iapmeshv1.Re
 		out.OpenOnly = true
 		return out, nil
 	case errors.Is(err, ErrAskBrowser) && !settled:
-		return nil, fault.New(fault.Unavailable, "this node has just begun to lead")
+		return nil, errNewLeader
 	}
 	return nil, err
 }
@@ -121,9 +121,9 @@ func (s *SignIns) renew(ctx context.Context, id, host, secret string) (*iapmeshv
 	case tokenOf(in) == "":
 		return s.openOnly(ctx, view, in, false)
 	case settled:
-		err = s.ask(ctx, term, view, in)
+		err = s.ask(ctx, in, age+2*answerWithin < recheck+time.Duration(*times.Offline))
 	default:
-		err = fault.New(fault.Unavailable, "this node has just begun to lead")
+		err = errNewLeader
 	}
 	switch {
 	case err == nil:

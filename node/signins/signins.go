@@ -41,12 +41,11 @@ import (
 
 // How providers are asked.
 const (
-	callFor     = 10 * time.Second // one call
-	callsAtOnce = 32               // of one provider
-	pauseFor    = 30 * time.Second // after a check has failed
-	settleFor   = 10 * time.Second // a new leader waits: the old one may still have a call under way
-	// What a former leader has learned from a provider reaches the new one within it.
-	handOverFor  = 30 * time.Second
+	callFor      = 2 * time.Minute  // one check with all its requests, from when it leaves the queue
+	answerWithin = 3 * time.Second  // a renewal waits at most this long for its check
+	drainFor     = 10 * time.Second // running calls may delay a shutdown this long
+	pauseFor     = 30 * time.Second // after a check has failed
+	settleFor    = 10 * time.Second // a new leader waits: the old one may still have a call under way
 	maxPerNode   = 200_000          // sign-ins, and last sign-ins of users, that one node may have kept
 	countEach    = 10 * time.Minute // when sign-ins are counted, and those that are over deleted
 	maxTokenSize = 16 << 10         // bytes of a refresh token
@@ -69,7 +68,8 @@ var ErrNoAnswer = fault.New(fault.Unavailable, "it does not answer")
 type Provider interface {
 	// Refresh uses a refresh token. If the provider's answer cannot be read, the Answer beside the error still
 	// has the next refresh token. An error of kind Unauthenticated says that the sign-in has ended; any other,
-	// that the provider did not answer or could not be asked.
+	// that the provider did not answer or could not be asked. An error with the method
+	// RetryAfter() time.Duration reports a rate limit, and pauses the calls.
 	Refresh(ctx context.Context, view *state.View, subject, refreshToken string) (Answer, error)
 	// Revoke revokes a refresh token, if the provider supports that.
 	Revoke(ctx context.Context, view *state.View, subject, refreshToken string) error
@@ -132,6 +132,11 @@ type SignIns struct {
 	groups   groupWatch
 	names    knownGroups
 
+	// callContext is the context of checks, which outlive the requests that queue them.
+	callContext context.Context
+	abortCalls  context.CancelFunc
+	stopping    bool // Run is ending; guarded by mu
+
 	tombstoneLimit ratelimit.Limiter // by provider or node
 	anonymousLimit ratelimit.Limiter // by provider
 	idleLimit      ratelimit.Limiter // by provider
@@ -140,13 +145,13 @@ type SignIns struct {
 	term store.Term // in which what follows was learned; guarded by mu
 	// By session: when its provider last said yes, if that is not stored; guarded by mu.
 	checked map[string]time.Time
-	flights map[string]*flight       // by session: calls under way; guarded by mu
-	failed  map[string]failure       // by session: its last check, if that failed; guarded by mu
-	outages map[string]outage        // by provider; guarded by mu
-	slots   map[string]chan struct{} // by provider; guarded by mu
-	kept    map[string]int           // by node: sign-ins at the last count, and those kept since; guarded by mu
-	known   *index                   // of all sign-ins, once kept is not nil; guarded by mu
-	refused map[string]time.Time     // by provider: when it had ended too many; guarded by mu
+	flights map[string]*flight   // by session: queued and running checks; guarded by mu
+	failed  map[string]failure   // by session: its last check, if that failed; guarded by mu
+	outages map[string]outage    // by provider; guarded by mu
+	queues  map[string]*queue    // by provider; guarded by mu
+	kept    map[string]int       // by node: sign-ins at the last count, and those kept since; guarded by mu
+	known   *index               // of all sign-ins, once kept is not nil; guarded by mu
+	refused map[string]time.Time // by provider: when it had ended too many; guarded by mu
 	// Users whose sessions ended within limitFor, and when; guarded by mu.
 	ended map[ending]map[string]time.Time
 	// By record ID; complete once kept is not nil; guarded by mu.
@@ -154,20 +159,24 @@ type SignIns struct {
 	recent     *recentUsers // complete once kept is not nil; guarded by mu
 }
 
-// flight is one call of a provider. It does not end with the request that began it.
+// flight is a queued or running check of a sign-in. It does not end with the request that began it.
 type flight struct {
-	done chan struct{}
-	err  error // once done
+	id, provider string
+	queue        *queue
+	started      bool // it has left the queue; guarded by SignIns.mu
+	done         chan struct{}
+	err          error // once done
 }
 
 // New makes SignIns.
 func New(cfg Config) *SignIns {
 	cfg.Clock = clock.Or(cfg.Clock, cfg.Now)
 	s := &SignIns{cfg: cfg, metrics: newMetrics(cfg.Registerer), flights: map[string]*flight{},
-		slots: map[string]chan struct{}{}, counting: make(chan struct{}, 1),
+		queues: map[string]*queue{}, counting: make(chan struct{}, 1),
 		tombstoneLimit: ratelimit.Limiter{Rate: rate.Every(tombstoneEvery), Burst: tombstoneBurst},
 		idleLimit:      ratelimit.Limiter{Rate: rate.Every(idleEvery), Burst: idleBurst},
 		anonymousLimit: ratelimit.Limiter{Rate: rate.Every(anonymousEvery), Burst: anonymousBurst}}
+	s.callContext, s.abortCalls = context.WithCancel(context.Background())
 	s.forget(0)
 	return s
 }
@@ -235,10 +244,10 @@ func (s *SignIns) upsert(
 ) error {
 	old, err := s.read(ctx, view, in.SessionId)
 	switch {
+	case fault.Is(err, fault.NotFound) && handedOver(node, in): // it has ended since, and must not come back
+		return nil
 	case fault.Is(err, fault.NotFound):
-		if !node.HasRole(keyring.RoleControl) || in.NodeId == "" {
-			in.NodeId = node.ID
-		}
+		in.NodeId = node.ID
 		if err := s.admit(in.NodeId); err != nil {
 			return err
 		}
@@ -249,13 +258,21 @@ func (s *SignIns) upsert(
 		subtle.ConstantTimeCompare([]byte(old.RenewalKey), []byte(in.RenewalKey)) != 1,
 		old.GetIdentity().GetSubject() != in.GetIdentity().GetSubject():
 		return fault.New(fault.Denied, "session %s: another sign-in has this id", in.SessionId)
+	case handedOver(node, in) && proto.Equal(in.CheckedAt, old.CheckedAt):
+		s.awaitPreviousLeader(in.SessionId)
+		return nil
 	case !in.CheckedAt.AsTime().After(old.CheckedAt.AsTime()):
 		return nil
 	}
 	was := old.Identity
 	old.Identity, old.CheckedAt, old.RefreshToken = in.Identity, in.CheckedAt, in.RefreshToken
 	old.ApiToken, old.GroupsLost, old.EmailLost = in.ApiToken, in.GroupsLost, in.EmailLost
-	return s.write(ctx, term, view, old, was)
+	if err := s.write(ctx, term, view, old, was); err != nil {
+		return err
+	}
+
+	s.forgetFailure(in.SessionId)
+	return nil
 }
 
 // Lists of sessions have these texts 10,000 times.
@@ -414,7 +431,7 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 // because what a provider has answered must not be lost.
 func (s *SignIns) Run(ctx context.Context) error {
 	swept := s.cfg.Now()
-	defer s.calls.Wait()
+	defer s.drain()
 	for range wait.Ticks(ctx, time.Second) {
 		if _, _, err := s.leading(); err == nil {
 			// With 100,000 sign-ins it takes a second: providers that end sessions should not wait for it.

@@ -44,6 +44,10 @@ type cluster struct {
 	takes   time.Duration // a call of the provider
 	failing error         // what the provider answers instead
 
+	// intercept runs before each call of the provider, and can fail it. It may be nil.
+	intercept     func(subject string) error
+	readOnlyUntil time.Time // commits fail until then
+
 	reading time.Duration // of all records
 	reads   int           // of all records; guarded by mu
 
@@ -104,7 +108,7 @@ func newCluster(t testing.TB) *cluster {
 				killed := c.killed
 				c.mu.Unlock()
 				if killed {
-					return fault.New(fault.Unavailable, "this node is dead")
+					return nil // the answer dies with the process
 				}
 				control := &keyring.Node{ID: fmt.Sprint("ctl-", i), Roles: []keyring.Role{keyring.RoleControl}}
 				return c.present().Keep(ctx, control, in)
@@ -176,6 +180,9 @@ func (c *cluster) WriteRecords(_ context.Context, t store.Txn) error {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	if time.Now().Before(c.readOnlyUntil) {
+		return fault.New(fault.Unavailable, "no quorum")
+	}
 	if t.Term != c.term {
 		return fault.New(fault.Conflict, "another term")
 	}
@@ -188,12 +195,21 @@ func (c *cluster) WriteRecords(_ context.Context, t store.Txn) error {
 	return nil
 }
 
-func (c *cluster) Refresh(_ context.Context, _ *state.View, subject, token string) (signins.Answer, error) {
+func (c *cluster) Refresh(ctx context.Context, _ *state.View, subject, token string) (signins.Answer, error) {
+	if c.intercept != nil {
+		if err := c.intercept(subject); err != nil {
+			return signins.Answer{}, err
+		}
+	}
+
 	c.mu.Lock()
 	c.calls++
 	failing := c.failing
 	c.mu.Unlock()
-	<-time.After(c.takes)
+	select {
+	case <-time.After(c.takes):
+	case <-ctx.Done():
+	}
 	if failing != nil {
 		return signins.Answer{}, failing
 	}
@@ -211,6 +227,9 @@ func (c *cluster) Refresh(_ context.Context, _ *state.View, subject, token strin
 	next := rand.Text()
 	next += strings.Repeat("x", max(0, c.tokenSize-len(next)))
 	c.valid[next] = subject
+	if ctx.Err() != nil { // the token is rotated, but the caller has hung up
+		return signins.Answer{}, signins.ErrNoAnswer
+	}
 	if c.interrupted {
 		return signins.Answer{Identity: identity.Identity{Subject: subject, GroupsUnknown: true}, RefreshToken: next,
 			Interrupted: true}, nil
@@ -351,7 +370,7 @@ func TestAnAnswerThatCannotBeReadCostsNoSignIn(t *testing.T) {
 }
 
 // The provider ends the sign-in of everybody whose refresh token comes twice. A leader that is deposed hands over
-// what it learns; one that is killed cannot, so the users of the 32 calls under way sign in again.
+// what it learns; one that is killed cannot, so the users of the calls under way sign in again.
 func TestALeaderChangeEndsOnlySignInsThatAreBeingAsked(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
@@ -393,8 +412,8 @@ func TestALeaderChangeEndsOnlySignInsThatAreBeingAsked(t *testing.T) {
 				}
 				for round := range 6 {
 					time.Sleep(40 * time.Minute)
-					go func() { // in the middle of the calls
-						time.Sleep(3 * time.Second)
+					go func() { // in the middle of the first 32 calls
+						time.Sleep(time.Second)
 						c.mu.Lock()
 						c.killed = tc.killed
 						c.mu.Unlock()
@@ -405,6 +424,8 @@ func TestALeaderChangeEndsOnlySignInsThatAreBeingAsked(t *testing.T) {
 					c.mu.Lock()
 					c.killed = false // it was started again
 					c.mu.Unlock()
+					renewAll()
+					time.Sleep(time.Minute) // the checks outlast the renewals
 					over = append(over, renewAll()...)
 					if len(over) > tc.most || tc.killed && len(over) == 0 {
 						t.Errorf("round %d: %d sign-ins are over, want %d at most", round, len(over), tc.most)

@@ -1,0 +1,346 @@
+package signins_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/signins"
+)
+
+// rateLimited is a provider's 429 with this Retry-After.
+type rateLimited time.Duration
+
+func (rateLimited) Error() string               { return "429" }
+func (r rateLimited) RetryAfter() time.Duration { return time.Duration(r) }
+
+type renewalCookie struct{ id, secret string }
+
+func (c *cluster) signInCrowd(name string, count int) []renewalCookie {
+	users := make([]renewalCookie, count)
+	for i := range users {
+		users[i].id, users[i].secret = c.signIn(fmt.Sprint("okta/", name, i), true)
+	}
+	return users
+}
+
+// renewAtRate renews each session once, with a proxy's deadline. Every renewal must succeed.
+func (c *cluster) renewAtRate(users []renewalCookie, perSecond int) (unchecked int) {
+	var all sync.WaitGroup
+	var mu sync.Mutex
+	began := time.Now()
+	for i, u := range users {
+		<-time.After(time.Until(began.Add(time.Duration(i) * time.Second / time.Duration(perSecond))))
+		all.Go(func() {
+			ctx, cancel := context.WithTimeout(c.t.Context(), 5*time.Second)
+			defer cancel()
+			got, err := c.present().Renew(ctx, u.id, host, u.secret)
+
+			mu.Lock()
+			defer mu.Unlock()
+			if err != nil && !c.t.Failed() {
+				c.t.Errorf("renewal %d: %v", i, err)
+			}
+			if got.GetUnchecked() {
+				unchecked++
+			}
+		})
+	}
+	all.Wait()
+	return unchecked
+}
+
+func (c *cluster) wantCalls(want int) {
+	c.t.Helper()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.calls != want || c.reused != 0 {
+		c.t.Errorf("%d calls, %d with a used token; want %d and 0", c.calls, c.reused, want)
+	}
+}
+
+func (c *cluster) warnsOf(text string) bool {
+	warnings := c.present().Warnings()
+	return len(warnings) == 1 && strings.Contains(warnings[0].Text, text)
+}
+
+func TestSlowProviderEndsNoSession(t *testing.T) {
+	t.Parallel()
+	for takes, delayed := range map[time.Duration]bool{time.Second: false, 40 * time.Second: true} {
+		synctest.Test(t, func(t *testing.T) {
+			c := newCluster(t)
+			c.takes = takes
+			users := c.signInCrowd("user", 1000)
+			time.Sleep(40 * time.Minute)
+
+			for round := range 2 {
+				if n := c.renewAtRate(users, 250); n > 0 != delayed || c.warnsOf("is slow") != delayed {
+					t.Errorf("%v: %d are unchecked, warnings %v", takes, n, c.present().Warnings())
+				}
+				time.Sleep(40 * time.Minute)
+				c.wantCalls((round + 1) * len(users))
+			}
+			if left := c.present().Warnings(); len(left) > 0 {
+				t.Errorf("warnings remain: %v", left)
+			}
+		})
+	}
+}
+
+func TestRenewalIsAnsweredBeforeItsDeadline(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		c.takes = 5 * time.Second
+		id, secret := c.signIn(ana, true)
+		time.Sleep(40 * time.Minute)
+
+		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
+		defer cancel()
+		if got, err := c.present().Renew(ctx, id, host, secret); !got.GetUnchecked() {
+			t.Errorf("%v, %v", got, err)
+		}
+		time.Sleep(c.takes)
+	})
+}
+
+func TestRenewalsDoNotPileUpAtSaturatedProvider(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		workers := make(chan struct{}, 4) // 40 calls a second
+		c.intercept = func(string) error {
+			workers <- struct{}{}
+			time.Sleep(100 * time.Millisecond)
+			<-workers
+			return nil
+		}
+		users := c.signInCrowd("user", 1500)
+		time.Sleep(40 * time.Minute)
+		c.renewAtRate(users, 1000)
+
+		for range 30 {
+			began := time.Now()
+			c.intercept("a sign-in")
+			if took := time.Since(began); took > 6*time.Second {
+				t.Errorf("a sign-in takes %v", took)
+			}
+		}
+		time.Sleep(time.Minute)
+		c.wantCalls(len(users))
+	})
+}
+
+func TestRateLimitPausesChecksAndOldestResumesFirst(t *testing.T) {
+	t.Parallel()
+	for header, pause := range map[time.Duration]time.Duration{
+		0: 10 * time.Second, 2 * time.Minute: 2 * time.Minute, 24 * time.Hour: 10 * time.Minute,
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			c := newCluster(t)
+			asked := make(chan string, 100)
+			c.intercept = func(subject string) error {
+				if subject == "okta/user0" {
+					return rateLimited(header)
+				}
+				asked <- subject
+				return nil
+			}
+			oldest := c.signInCrowd("oldest", 1)
+			time.Sleep(4 * time.Hour)
+			users := slices.Concat(c.signInCrowd("user", 50), oldest)
+			time.Sleep(40 * time.Minute)
+
+			resumeAt := time.Now().Add(pause)
+			if n := c.renewAtRate(users, 100); n != len(users) || !c.warnsOf("rate limiting") {
+				t.Errorf("%d are unchecked, warnings %v", n, c.present().Warnings())
+			}
+			if first := <-asked; first != "okta/oldest0" || !time.Now().Equal(resumeAt) {
+				t.Errorf("%s is checked first, %v after the pause", first, time.Since(resumeAt))
+			}
+
+			time.Sleep(time.Second)
+			if len(asked) > 3 {
+				t.Errorf("%d more calls in the first second", len(asked))
+			}
+
+			// A limit that applies to one user does not pause the others again.
+			c.renewAtRate(users[:1], 1)
+			time.Sleep(15 * time.Second)
+			c.wantCalls(50)
+		})
+	}
+}
+
+func TestRenewalsLeaveRateLimitToSignIns(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		var mu sync.Mutex
+		used := map[time.Time]int{}
+		c.intercept = func(string) error { // 120 calls in each minute
+			mu.Lock()
+			defer mu.Unlock()
+			window := time.Now().Truncate(time.Minute)
+			used[window]++
+			if used[window] > 120 {
+				return rateLimited(time.Until(window.Add(time.Minute)))
+			}
+			return nil
+		}
+		users := c.signInCrowd("user", 1500)
+		time.Sleep(40 * time.Minute)
+		c.renewAtRate(users, 25)
+
+		refused := 0
+		for range 200 {
+			time.Sleep(6 * time.Second)
+			if wait, ok := errors.AsType[rateLimited](c.intercept("a sign-in")); ok && wait.RetryAfter() > 10*time.Second {
+				refused++
+			}
+		}
+		if refused > 2 {
+			t.Errorf("%d of 200 sign-ins are refused", refused)
+		}
+
+		time.Sleep(5 * time.Minute)
+		if n := c.renewAtRate(users, 100); n > 10 {
+			t.Errorf("%d sessions are still unchecked", n)
+		}
+		time.Sleep(time.Hour)
+	})
+}
+
+func TestRotatedTokenSurvivesTroubleAtLeader(t *testing.T) {
+	t.Parallel()
+	for name, tc := range map[string]struct {
+		readOnly             time.Duration
+		stepDown, unreadable bool
+	}{
+		"commits fail for five minutes":       {readOnly: 5 * time.Minute},
+		"the leader steps down":               {stepDown: true},
+		"it steps down, and userinfo is down": {stepDown: true, unreadable: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				c := newCluster(t)
+				users := c.signInCrowd("user", 1)
+				time.Sleep(40 * time.Minute)
+				c.takes, c.unreadable, c.readOnlyUntil = 40*time.Second, tc.unreadable, time.Now().Add(tc.readOnly)
+
+				c.renewAtRate(users, 1)
+				if tc.stepDown {
+					c.elect(1)
+				}
+				time.Sleep(15 * time.Second)
+				c.renewAtRate(users, 1)
+				c.wantCalls(1)
+
+				time.Sleep(40 * time.Minute)
+				c.renewAtRate(users, 1)
+				time.Sleep(time.Minute)
+				c.wantCalls(2)
+			})
+		})
+	}
+}
+
+func TestLateAnswerDoesNotRestoreEndedSignIn(t *testing.T) {
+	t.Parallel()
+	for _, stepDown := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			c := newCluster(t)
+			c.takes = 40 * time.Second
+			users := c.signInCrowd("user", 1)
+			time.Sleep(40 * time.Minute)
+			c.renewAtRate(users, 1)
+
+			c.mu.Lock()
+			delete(c.records, "sign-in/"+users[0].id)
+			c.mu.Unlock()
+			if stepDown {
+				c.elect(1)
+			}
+			time.Sleep(time.Minute)
+
+			if _, err := c.present().Renew(t.Context(), users[0].id, host, users[0].secret); !errors.Is(err, signins.ErrOver) {
+				t.Errorf("step down %v: %v", stepDown, err)
+			}
+		})
+	}
+}
+
+func TestLostAnswerIsNotBlamedOnAccount(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		c.takes = time.Hour
+		users := c.signInCrowd("user", 1)
+		time.Sleep(40 * time.Minute)
+		for range 2 {
+			c.renewAtRate(users, 1)
+			time.Sleep(5 * time.Minute)
+		}
+
+		if _, err := c.present().Renew(t.Context(), users[0].id, host, users[0].secret); !errors.Is(err, signins.ErrOver) {
+			t.Errorf("after the provider has refused the used token: %v", err)
+		}
+		if all, err := c.present().LastSignIns(t.Context()); err != nil || len(all) != 1 || all[0].ProviderEndedAt != nil {
+			t.Errorf("%v, %v", all, err)
+		}
+	})
+}
+
+func TestShutdownFinishesRunningChecksAndDropsQueuedChecks(t *testing.T) {
+	t.Parallel()
+	for takes, want := range map[time.Duration]time.Duration{8 * time.Second: 5 * time.Second, time.Hour: 10 * time.Second} {
+		synctest.Test(t, func(t *testing.T) {
+			c := newCluster(t)
+			c.takes = takes
+			users := c.signInCrowd("user", 100)
+			time.Sleep(40 * time.Minute)
+			c.renewAtRate(users, 1000)
+
+			ctx, stop := context.WithCancel(t.Context())
+			stop()
+			began := time.Now()
+			if err := c.present().Run(ctx); err != nil || time.Since(began).Round(time.Second) != want {
+				t.Errorf("stopped after %v, want %v: %v", time.Since(began), want, err)
+			}
+			c.wantCalls(32)
+		})
+	}
+}
+
+// BenchmarkRenewals offers 300 renewals a second for 10 s to a leader with 200,000 sign-ins, whose provider takes 1 s
+// and rotates refresh tokens. The provider and the store are in memory. Run it with -benchtime 1x.
+func BenchmarkRenewals(b *testing.B) {
+	c := newCluster(b)
+	c.takes = time.Second
+	due := c.signInCrowd("user", 200_000)[:3000]
+	settings := *c.view.Config.Settings
+	settings.Session.Recheck = 0
+	c.view.Config.Settings = &settings
+
+	checked := 0
+	for b.Loop() {
+		checked += len(due) - c.renewAtRate(due, 300)
+	}
+	rate := float64(checked) / b.Elapsed().Seconds()
+
+	c.renewAtRate(due, 300) // a lost token shows at its next use
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	b.ReportMetric(rate, "renewals/s")
+	b.ReportMetric(float64(c.reused), "lost")
+	if rate < 250 || c.reused > 0 {
+		b.Errorf("%.0f renewals a second and %d lost, want at least 250 and none", rate, c.reused)
+	}
+}
