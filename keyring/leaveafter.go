@@ -82,12 +82,16 @@ func (s *Snapshot) DueToLeave(contacts []Contact) (due []*Node) {
 }
 
 // Prospects returns one for each silent node to which a rule applies. contacts has all trusted nodes.
+//
+// A node whose AuditLogEnd is closed has shut down cleanly. Its silence is no sign of a partition, so it
+// holds no other node, and nothing holds it.
 func (s *Snapshot) Prospects(contacts []Contact) (out []Prospect) {
 	reached := map[string]bool{} // regions
 	steady, beginning := 0, 0
 	var silences []time.Duration
 	for _, c := range contacts {
 		switch {
+		case c.Node.AuditLogEnd.Closed:
 		case !c.Live:
 			silences = append(silences, c.For)
 		case c.For < steadyAfter:
@@ -103,10 +107,14 @@ func (s *Snapshot) Prospects(contacts []Contact) (out []Prospect) {
 		if c.Live || after == 0 || c.Node.State == NodeEnrolled {
 			continue
 		}
-		first, _ := slices.BinarySearch(silences, c.For-togetherWithin)
-		end, _ := slices.BinarySearch(silences, c.For+togetherWithin+1)
-		out = append(out, Prospect{Node: c.Node, DueIn: max(after-c.For, 0),
-			RegionIsSilent: !reached[c.Node.Region], MeshIsSilent: end-first+beginning > steady})
+
+		p := Prospect{Node: c.Node, DueIn: max(after-c.For, 0)}
+		if !c.Node.AuditLogEnd.Closed {
+			first, _ := slices.BinarySearch(silences, c.For-togetherWithin)
+			end, _ := slices.BinarySearch(silences, c.For+togetherWithin+1)
+			p.RegionIsSilent, p.MeshIsSilent = !reached[c.Node.Region], end-first+beginning > steady
+		}
+		out = append(out, p)
 	}
 	return out
 }

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -185,8 +186,13 @@ func rolloutText(r *iapmeshv1.Rollout) string {
 			reasons = append(reasons, cmp.Or(n.Problem, "left after silence"))
 		}
 		slices.Sort(reasons)
+		reasons = slices.Compact(reasons)
+		why := strings.Join(reasons, " or ") + ", and may still serve"
+		if slices.Equal(reasons, []string{health.ShutDown}) {
+			why = "shut down, and not heard from since"
+		}
 		text += "; unconfirmed on " + someNodes(r.Unconfirmed, r.MoreUnconfirmed, (*iapmeshv1.NodeBehind).GetName) +
-			" (" + strings.Join(slices.Compact(reasons), " or ") + ", and may still serve)"
+			" (" + why + ")"
 	}
 	return text
 }

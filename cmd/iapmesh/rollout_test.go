@@ -23,7 +23,11 @@ func TestReceiptTextNamesTheNodesThatAreBehind(t *testing.T) {
 		want    string
 	}{
 		"everywhere": {&iapmeshv1.Rollout{InForce: 8}, "in force on all 8 nodes"},
-		"the only":   {&iapmeshv1.Rollout{InForce: 1}, "in force on 1 node"},
+		"shut down": {
+			&iapmeshv1.Rollout{InForce: 8, Unconfirmed: []*iapmeshv1.NodeBehind{{Name: "a", Problem: "shut down"}}},
+			"in force on all 8 nodes; unconfirmed on a (shut down, and not heard from since)",
+		},
+		"the only": {&iapmeshv1.Rollout{InForce: 1}, "in force on 1 node"},
 		"one behind": {
 			&iapmeshv1.Rollout{InForce: 7, Behind: behind("ctl-2")},
 			"in force on 7 of 8 nodes; waiting for ctl-2",

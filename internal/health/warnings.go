@@ -15,6 +15,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
+// ShutDown is NodeBehind.Problem for an unconfirmed proxy whose last report was a clean shutdown.
+const ShutDown = "shut down"
+
 // Answers reports whether a node works. The leader need not report to itself.
 func Answers(n *iapmeshv1.NodeStatus) bool {
 	return n.Node.GetState() == iapmeshv1.NodeState_NODE_STATE_ACTIVE && (n.Live || n.Leader)

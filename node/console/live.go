@@ -12,6 +12,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/node/page"
@@ -151,9 +152,15 @@ func (v *visit) rollout(at revision.Revision) *fill {
 	for _, n := range now.Behind {
 		behind[n.NodeId] = n
 	}
+	shutDown := map[string]bool{}
+	for _, n := range now.Unconfirmed {
+		if n.Problem == health.ShutDown {
+			shutDown[n.NodeId] = true
+		}
+	}
 	for _, n := range v.view.Keyring.NodesByRegion() {
 		switch b := behind[n.ID]; {
-		case !n.Trusted():
+		case !n.Trusted(), shutDown[n.ID]:
 		case b == nil:
 			f.add(n, filled, "In force")
 		case b.Awaited:
@@ -165,10 +172,13 @@ func (v *visit) rollout(at revision.Revision) *fill {
 		}
 	}
 	f.Heading = fmt.Sprintf("The change is in force on %d of %s", f.Done, count(f.All, "node"))
-	if len(now.Unconfirmed) > 0 {
+	if len(shutDown) > 0 {
+		f.Heading += fmt.Sprintf(". It is unconfirmed on %s that shut down", count(len(shutDown), "node"))
+	}
+	if others := len(now.Unconfirmed) - len(shutDown); others > 0 {
 		f.Heading += fmt.Sprintf(
 			". It is unconfirmed on %s that the mesh no longer trusts, but that may still serve",
-			count(len(now.Unconfirmed), "node"))
+			count(others, "node"))
 	}
 	return f
 }

@@ -26,7 +26,7 @@ const keepEndAfter = 5 * time.Second
 func (s *Service) KeepAuditLogEnds(ctx context.Context, v *state.View) error {
 	var due []string
 	for _, n := range v.Keyring.Nodes {
-		if s.endIsDue(n) {
+		if s.endIsDue(v, n) {
 			due = append(due, n.ID)
 		}
 	}
@@ -49,7 +49,7 @@ func (s *Service) KeepAuditLogEnds(ctx context.Context, v *state.View) error {
 	return errors.Join(errs...)
 }
 
-func (s *Service) endIsDue(n *keyring.Node) bool {
+func (s *Service) endIsDue(v *state.View, n *keyring.Node) bool {
 	end, kept := s.AuditLogEnd(n), n.AuditLogEnd
 	switch {
 	case end.Run == kept.Run && end.Size == kept.Size && end.Stored == kept.Stored && end.Closed == kept.Closed:
@@ -58,6 +58,8 @@ func (s *Service) endIsDue(n *keyring.Node) bool {
 		return true
 	case !end.Closed && s.Reports.Live(n.ID): // an idle node reports only every few seconds
 		return false
+	case end.Closed && v.Keyring.LeaveAfter(n) != 0: // the next leader must not take this for a partition
+		return s.mayChange(n.ID + " audit log")
 	}
 	return s.Now().Sub(end.At) >= keepEndAfter && s.mayChange(n.ID+" audit log")
 }

@@ -46,6 +46,11 @@ func (s *Service) contacts(nodes []*keyring.Node) []keyring.Contact {
 	now := s.Clock.Confirmed()
 	out := make([]keyring.Contact, len(nodes))
 	for i, n := range nodes {
+		if end := s.AuditLogEnd(n); end.Closed != n.AuditLogEnd.Closed { // its record is not updated yet
+			current := *n
+			current.AuditLogEnd = end
+			n = &current
+		}
 		out[i] = keyring.Contact{Node: n, Live: s.Reports.Live(n.ID)}
 		if !out[i].Live {
 			out[i].For = now.Sub(s.silentSince(n, leadingSince))
@@ -86,8 +91,10 @@ func (s *Service) dismiss(ctx context.Context, due []*keyring.Node) error {
 
 // mayServeFor is how long a node that leaves now counts as unconfirmed: until max_staleness has closed all
 // its routes, and at most as long as --wait waits for another silent node. 0: it has said that it stopped.
+// That is not enough if its whole region is silent, because it may have restarted behind a partition.
 func (s *Service) mayServeFor(v *state.View, n *keyring.Node) time.Duration {
-	if n.AuditLogEnd.Closed {
+	running := func(p *keyring.Node) bool { return p.HasRole(keyring.RoleProxy) && s.Reports.Live(p.ID) }
+	if n.AuditLogEnd.Closed && slices.ContainsFunc(v.Keyring.NodesIn(n.Region), running) {
 		return 0
 	}
 	report, heard := s.Reports.Get(n.ID)

@@ -45,6 +45,9 @@ func (s *Service) ExplainLeaving(v *state.View) map[string]string {
 		case report.At.Before(leadingSince) && !p.Node.EnrolledAt.After(leadingSince):
 			text += " (a new leader counts the time anew)"
 		}
+		if end := p.Node.AuditLogEnd; end.Closed {
+			text = "it shut down at " + phrase.Time(end.At) + " and has not reported since; " + text
+		}
 		out[p.Node.ID] = text
 	}
 	return out

@@ -19,6 +19,10 @@ func (r *Reports) HearAuditLogEnd(node string, said *iapmeshv1.AuditLogEnd) {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	if r.ends[node].Closed != end.Closed { // the next leader must know of a shutdown, and of a restart
+		r.heard.News++
+		r.notify()
+	}
 	r.ends[node] = end
 }
 

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -112,6 +113,8 @@ func whyUnconfirmed(n *keyring.Node) string {
 	switch {
 	case n == nil:
 		return "unknown to the mesh"
+	case n.Trusted(), n.LeftByRule() && n.AuditLogEnd.Closed:
+		return health.ShutDown
 	case n.State != keyring.NodeLeft:
 		return string(n.State)
 	}

@@ -31,7 +31,7 @@ type Reports struct {
 // Heard counts the reports that somebody may wait for.
 type Heard struct {
 	Acks uint64 // with another revision
-	News uint64 // the first of a node, or after its silence; with other features or addresses
+	News uint64 // the first of a node, or after its silence; with other features or addresses; its last
 }
 
 // Report is the last one of a node.
@@ -93,9 +93,14 @@ func (r *Reports) Set(node string, report *iapmeshv1.NodeReport) {
 		r.heard.News++
 	}
 	if r.heard != before {
-		close(r.changed)
-		r.changed = make(chan struct{})
+		r.notify()
 	}
+}
+
+// notify wakes the callers of Changed. The caller holds r.mu.
+func (r *Reports) notify() {
+	close(r.changed)
+	r.changed = make(chan struct{})
 }
 
 // Get returns a node's last report.

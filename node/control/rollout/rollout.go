@@ -85,7 +85,7 @@ func (t *Tracker) RecordInForce(ctx context.Context, v *state.View) error {
 	everywhere := v.Revision
 	nodes := 0
 	for _, n := range v.Keyring.Nodes {
-		if !n.Trusted() || v.Keyring.Absent(n) {
+		if !n.Trusted() || v.Keyring.Absent(n) || t.scaledIn(v, n) {
 			continue
 		}
 		nodes++

@@ -18,7 +18,7 @@ const summaryNames = 20
 // Rollout says on which nodes a change is in force, and which are behind. Nodes that may not serve because
 // they left, or are absent, quarantined or revoked, do not count. Nodes that may serve nevertheless are
 // named as unconfirmed: they left by their key's rule, are distrusted or have no record, and have not said
-// that they stopped.
+// that they stopped. A proxy that was scaled in is unconfirmed too, because it may have started again.
 func (t *Tracker) Rollout(at revision.Revision) *iapmeshv1.Rollout {
 	out, _ := t.rollout(at, math.MaxInt)
 	return out
@@ -28,12 +28,22 @@ func (t *Tracker) Rollout(at revision.Revision) *iapmeshv1.Rollout {
 func (t *Tracker) rollout(at revision.Revision, most int) (*iapmeshv1.Rollout, keyring.Readiness) {
 	v := t.Source.Load()
 	facts := t.Facts(v, "")
+
+	var behind, unconfirmed []*keyring.Node
+	facts.Acks = slices.DeleteFunc(facts.Acks, func(a keyring.Ack) bool {
+		n := v.Keyring.Nodes[a.Node]
+		skip := a.Revision.Before(at) && t.scaledIn(v, n)
+		if skip {
+			unconfirmed = append(unconfirmed, n)
+		}
+		return skip
+	})
+
 	r := keyring.InForce(at, facts)
 	out := &iapmeshv1.Rollout{
 		Revision: state.RevisionProto(at), Complete: r.Ready, AllNodes: r.Ready && len(r.Behind) == 0,
 		InForce: uint32(len(facts.Acks) - len(r.Waiting) - len(r.Behind)),
 	}
-	var behind, unconfirmed []*keyring.Node
 	for _, id := range slices.Concat(r.Waiting, r.Behind) {
 		behind = append(behind, v.Keyring.Nodes[id])
 	}

@@ -1,0 +1,80 @@
+package control_test
+
+import (
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/node/control"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// shutDown reports clean shutdowns, and waits until they are committed. The clock does not advance.
+func (w *world) shutDown(nodes ...*joiner) {
+	w.t.Helper()
+	for _, j := range nodes {
+		w.Reports.HearAuditLogEnd(j.id(), &iapmeshv1.AuditLogEnd{Run: audit.Run(5).String(), Closed: true})
+		w.eventually("the shutdown is committed", func() bool { return w.node(j).AuditLogEnd.Closed })
+	}
+}
+
+func TestCleanShutdownsDoNotPauseLeaveAfterUnderNextLeader(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	stop := w.lead(w.Controller)
+	_, nodes := w.fleet("a", 7)
+	stopped, withKilled := nodes[:4], nodes[:5]
+	w.shutDown(stopped...)
+
+	stop()
+	w.configure(func(*control.Config) {})
+	w.start()
+	w.reportFor(leaveAfter+10*time.Second, withKilled...)
+	w.leaveByRule(withKilled...)
+	if got := w.unconfirmed(w.view().Revision); !slices.Equal(got, []string{"a-04"}) {
+		t.Errorf("%v are unconfirmed, want only the killed proxy", got)
+	}
+}
+
+func TestWaitSkipsProxyThatShutDownUntilItReportsAgain(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	_, nodes := w.fleet("a", 2)
+	before := w.view().Revision
+	w.shutDown(nodes[0])
+
+	at, err := w.revoke(user, "okta/ana", true)
+	must(t, err)
+	w.allNodesReport(nodes[0])
+	if r := w.Rollout(at); !r.AllNodes || r.InForce != 2 || len(r.Unconfirmed) != 1 || r.Unconfirmed[0].Problem != "shut down" {
+		t.Errorf("after the shutdown: %v", r)
+	}
+
+	w.says(nodes[0], before)
+	if r := w.Rollout(at); r.AllNodes || len(r.Behind) != 1 || len(r.Unconfirmed) != 0 {
+		t.Errorf("after the restart: %v", r)
+	}
+}
+
+func TestRegionScaledToZeroLeavesButStaysUnconfirmed(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	_, nodes := w.fleet("b", 2)
+	w.shutDown(nodes...)
+	w.reportFor(time.Minute, nodes...)
+
+	status, err := w.Status(t.Context())
+	must(t, err)
+	down := slices.DeleteFunc(status.Warnings, func(w *iapmeshv1.Warning) bool { return !strings.Contains(w.Text, "is down") })
+	if len(down) != 1 || !strings.Contains(down[0].Text, "all its proxies shut down") {
+		t.Errorf("warnings: %v", down)
+	}
+
+	w.reportFor(time.Minute, nodes...)
+	w.leaveByRule(nodes...)
+	if got := w.Rollout(w.view().Revision).Unconfirmed; len(got) != 2 || got[0].Problem != "shut down" {
+		t.Errorf("they may have restarted behind a partition, but unconfirmed are %v", got)
+	}
+}
