@@ -63,14 +63,15 @@ func (a *assembly) scope(
 	version = strings.Join(names, "\n")
 	former := state.GetsFormer(v.Keyring.Nodes[node])
 	if former {
-		version += "\n" + state.PrefixFormer
+		version += "\n" + state.PrefixFormer + "\n" + state.PrefixAuditLoss
 	}
 	return version, func(key string) bool {
-		if strings.HasPrefix(key, state.PrefixFormer) {
+		// Aggregators warn of lost records until they see that an owner has accepted the loss.
+		if strings.HasPrefix(key, state.PrefixFormer) || strings.HasPrefix(key, state.PrefixAuditLoss) {
 			return former
 		}
 		if key == state.PathLostCommits || strings.HasPrefix(key, state.PrefixPastManifest) ||
-			strings.HasPrefix(key, state.PrefixAuditLoss) || strings.HasPrefix(key, state.PrefixAuditPending) {
+			strings.HasPrefix(key, state.PrefixAuditPending) {
 			return false
 		}
 		if name, ok := strings.CutPrefix(key, state.PrefixRecipientGroup); ok {

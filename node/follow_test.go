@@ -75,7 +75,7 @@ func TestOnlyAggregatorsFollowFormerNodes(t *testing.T) {
 			t.Fatal(err)
 		}
 		version, admit, err := a.scope(t.Context(), n.ID, change.Revision)
-		if err != nil || admit(state.FormerPath("n-2")) != want {
+		if err != nil || admit(state.FormerPath("n-2")) != want || admit(state.PrefixAuditLoss+"1") != want {
 			t.Errorf("%s: want %t, and no error: %v", role, want, err)
 		}
 		versions[version] = true
