@@ -18,6 +18,7 @@ import (
 func (a *assembly) scrubRecords() {
 	a.scrubber = a.copier.NewScrubber(collect.ScrubConfig{
 		Whole: a.storesWholeLog, Acknowledged: a.acknowledgedRecords, Accepted: a.acceptedLosses,
+		Unfinished: a.unfinishedLogs,
 	})
 	a.front = append(a.front, part{"audit scrub", func(ctx context.Context) error {
 		if _, err := a.source.Wait(ctx, func(*state.View) bool { return true }); err != nil {
@@ -50,6 +51,16 @@ func (a *assembly) acknowledgedRecords() (ends []audit.ID) {
 		}
 	}
 	return ends
+}
+
+// unfinishedLogs is collect.ScrubConfig.Unfinished.
+func (a *assembly) unfinishedLogs() (nodes []*iapmeshv1.Node) {
+	for n := range a.source.Load().Keyring.AllNodes() {
+		if end := n.AuditLogEnd; n.State.Final() && (!end.Closed || end.Stored < end.Size) {
+			nodes = append(nodes, state.NodeProto(n))
+		}
+	}
+	return nodes
 }
 
 // acceptedLosses reads this node's own copy of the state, so it needs no leader.

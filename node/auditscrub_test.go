@@ -54,3 +54,38 @@ func TestALostAuditLogWarnsUntilAnOwnerAcceptsIt(t *testing.T) {
 	}
 	mesh.Eventually("the warning ends", func() bool { return !warns() })
 }
+
+func TestKilledProxyWarnsUntilItsMissingEndIsAccepted(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	proxy := mesh.AddNode("px", "proxy")
+	id := proxy.NodeID()
+	mesh.Eventually("its log is stored", func() bool { return proxy.Node().AuditLogEnd.GetStored() > 0 })
+	mesh.Cut("px")
+	proxy.Stop()
+	if err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		_, err := iapmeshv1.NewNodeServiceClient(conn).RemoveNode(ctx, &iapmeshv1.RemoveNodeRequest{Node: id}, o...)
+		return err
+	}); err != nil {
+		t.Fatal(err)
+	}
+
+	warns := func() bool {
+		return slices.ContainsFunc(mesh.Status().Warnings, func(w *iapmeshv1.Warning) bool {
+			return strings.Contains(w.Text, "the end of the audit log of px")
+		})
+	}
+	mesh.Eventually("status names the proxy", warns)
+	proof := proveLog(t, mesh, id)
+	if proof.OK || len(proof.MissingEnds) != 1 {
+		t.Fatalf("missing ends %v: %v", proof.MissingEnds, proof.Err)
+	}
+
+	if err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		_, err := iapmeshv1.NewAuditLossServiceClient(conn).AcceptLoss(ctx, proof.AcceptRequests("killed")[0], o...)
+		return err
+	}); err != nil {
+		t.Fatal(err)
+	}
+	mesh.Eventually("the warning ends", func() bool { return !warns() })
+}

@@ -118,6 +118,9 @@ func (s *Scrubber) missing(earlier inventory) ([]audit.Loss, error) {
 	for _, end := range s.cfg.Acknowledged() {
 		wanted.addBefore(end.Node, end.Run, end.Seq)
 	}
+	for id, log := range s.unfinished { // these nodes send nothing more
+		wanted.addBefore(id, log.node.AuditLogEnd.GetRun(), log.node.AuditLogEnd.GetSize())
+	}
 	// A verification may list no loss for these, and then nobody could accept one.
 	maps.DeleteFunc(wanted, func(k runKey, _ ranges) bool {
 		_, unknown := s.a.cfg.NodeKey(k.node)

@@ -132,9 +132,11 @@ func (c *Check) listAcceptances(p *Proof) {
 	}
 }
 
+var errLostRecords = errors.New("the audit log has lost records")
+
 // judgeLoss is the verdict if records are missing, and no aggregator is left that could have them.
 func (p *Proof) judgeLoss(nodes []*iapmeshv1.Node) {
-	p.Err = errors.New("the audit log has lost records")
+	p.Err = errLostRecords
 	open := p.OpenLosses()
 	// Else an aggregator could have the loss of records accepted that the node has yet to write.
 	for _, l := range open {

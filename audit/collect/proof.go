@@ -45,6 +45,8 @@ type Proof struct {
 	// The names, by id, of nodes that a control node has admitted and that the mesh has forgotten in a restore
 	// or with lost commits. They count as having left.
 	Forgotten map[string]string `json:"forgotten_nodes,omitempty"`
+	// The logs that lack only their end, unless an owner has accepted the loss.
+	MissingEnds []MissingEnd `json:"missing_ends,omitempty"`
 
 	Err    error  `json:"-"` // why it is not OK
 	Advice string `json:"-"` // what to do then
@@ -165,6 +167,7 @@ func (c *Check) Prove(ctx context.Context) *Proof {
 	}
 	if slices.Contains(errs, nil) {
 		c.judgeEnds(p)
+		c.listMissingEnds(p)
 	}
 	p.OK = p.Err == nil
 	p.Complete = p.OK && !c.AsOf.IsZero() && len(p.OpenEnds) == 0

@@ -14,7 +14,6 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
-	"github.com/iapmesh/iapmesh/internal/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -42,7 +41,7 @@ const (
 	scrubFile = ".scrub"
 )
 
-// ScrubConfig says what a Scrubber needs to know of the mesh. All functions are required.
+// ScrubConfig says what a Scrubber needs to know of the mesh. All functions but Unfinished are required.
 type ScrubConfig struct {
 	// Whole reports whether this aggregator should have the whole log: it copies, or is the only one.
 	Whole func() bool
@@ -51,6 +50,9 @@ type ScrubConfig struct {
 	Acknowledged func() []audit.ID
 	// Accepted returns all losses that owners have accepted.
 	Accepted func(context.Context) ([]*iapmeshv1.AcceptedLoss, error)
+	// Unfinished returns the nodes that are out of the mesh for good, and that have not reported a clean
+	// shutdown with all their records stored.
+	Unfinished func() []*iapmeshv1.Node
 }
 
 // Scrubber reads the files of an aggregator again and again, at a bounded rate, and repairs those that are
@@ -74,6 +76,9 @@ type Scrubber struct {
 	evidence []string                // names in keptDir
 	unopened error                   // why the store cannot be read at all
 	loggedAt int
+
+	unfinished  map[string]unfinishedLog // by node, as of the last look
+	unknownEnds []string                 // node names
 }
 
 // scrubState is the content of scrubFile.
@@ -146,17 +151,22 @@ func (s *Scrubber) tick(ctx context.Context) error {
 	s.ticks++
 	s.accepted = nil
 	errs := []error{s.goOn(ctx), s.retry(ctx), s.mend(ctx), s.forgetVanished(ctx)}
-	if s.ticks >= s.lookAt {
+	looks := s.ticks >= s.lookAt
+	if looks {
 		s.lookAt = s.ticks + lookTicks*int(s.a.pauseBetweenLooks()/archivePause)
 		_, err := s.a.storedRuns("")
 		s.unopened = nil
 		if unreadable(err) {
 			s.unopened = err
 		}
+		s.findUnfinishedLogs()
 		errs = append(errs, s.findLosses(ctx))
 		s.findEvidence()
 	} else if open, err := s.unaccepted(ctx, s.state.Lost); err == nil {
 		s.noteLost(open)
+	}
+	if looks || len(s.unknownEnds) > 0 {
+		errs = append(errs, s.findUnknownEnds(ctx))
 	}
 	if s.ticks%saveTicks == 0 {
 		s.save()
@@ -399,16 +409,9 @@ func (s *Scrubber) publish() {
 		s.a.metrics.scrubbed.Set(float64(ended.Unix()))
 	}
 	var t Trouble
-	var texts []string
+	texts := s.lossTexts()
 	if len(s.state.Lost) > 0 {
-		var records uint64
-		nodes := map[string]bool{}
-		for _, l := range s.state.Lost {
-			records, nodes[l.Node] = records+l.Count(), true
-		}
 		t.Since = s.state.LostSince
-		texts = append(texts, fmt.Sprintf("the audit log has lost at least %s of %s",
-			phrase.Count(records, "record"), phrase.Count(len(nodes), "node")))
 	}
 	if len(s.evidence) > 0 {
 		texts = append(texts, fmt.Sprintf("somebody has changed audit records, which are repaired: examine and "+

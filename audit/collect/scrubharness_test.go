@@ -31,6 +31,7 @@ type scrubbed struct {
 	down         bool
 	lie          func(n int) []byte // what it sends instead of copies
 	accepted     []*iapmeshv1.AcceptedLoss
+	unfinished   []*iapmeshv1.Node
 	acknowledged []audit.ID
 	end          *iapmeshv1.AuditLogEnd // that the node has reported
 }
@@ -65,6 +66,7 @@ func (s *scrubbed) equip() {
 			return &link{peer: &copying{copier: s.peer.copier}, instead: s.peer.lie}, func() {}, nil
 		}})
 	s.scrubber = s.copier.NewScrubber(collect.ScrubConfig{Whole: func() bool { return true },
+		Unfinished:   func() []*iapmeshv1.Node { return s.unfinished },
 		Acknowledged: func() []audit.ID { return s.acknowledged },
 		Accepted:     func(context.Context) ([]*iapmeshv1.AcceptedLoss, error) { return s.accepted, nil }})
 }

@@ -2,6 +2,7 @@ package main
 
 import (
 	"slices"
+	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
@@ -54,6 +55,22 @@ func endLines(t *table, ends []collect.OpenEnd) {
 		for _, end := range byKind[kind] {
 			t.styled(yellow, "unknown end of %s: %s", end.Name, end)
 		}
+	}
+}
+
+// missingEndLines names the logs that lack only their end, with the time span of each.
+func missingEndLines(t *table, ends []collect.MissingEnd) {
+	for _, end := range ends[:min(len(ends), maxListed)] {
+		records, until := "an unknown number of records, if any", "its removal"
+		if end.Records > 0 {
+			records, until = "at least "+phrase.Count(end.Records, "record"), "its last report"
+		}
+		t.styled(yellow, "missing end of %s: %s, between %s and %s at %s", end.Name, records,
+			end.Since.UTC().Format(time.RFC3339), until, end.Until.UTC().Format(time.RFC3339))
+	}
+
+	if more := len(ends) - maxListed; more > 0 {
+		t.styled(yellow, "missing end of %s: -o json lists all", phrase.Count(more, "more node"))
 	}
 }
 

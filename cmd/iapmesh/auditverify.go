@@ -56,6 +56,9 @@ end of a log is not proved: its node does not report, reaches no aggregator, or 
 having stopped in order. The message says which. An owner can accept a loss, and the unknown end of a node
 that is out of the mesh, with "iapmesh audit accept-loss".
 
+A log that lacks only its last records, as after a node was killed, is listed as a "missing end" with its time
+span ("missing_ends" in JSON). A log with altered records, or without records that were once stored, is not.
+
 Two kinds of unknown end do not fail the check: that of a proxy which left by its key's --leave-after, if all
 records that it reported are stored, and that of a node of 0.3 or older. The output then begins with
 "incomplete" instead of "verified", and "complete" is false in JSON, but the exit status is 0. Many nodes with
@@ -237,6 +240,7 @@ func verifiedTable(t *table, status *iapmeshv1.Status, result *collect.Proof) {
 		t.line("known only from the audit log, after a restore or lost commits: %s (%s)",
 			phrase.Count(len(result.Forgotten), "node"), health.Some(slices.Sorted(maps.Values(result.Forgotten))))
 	}
+	missingEndLines(t, result.MissingEnds)
 	endLines(t, result.OpenEnds)
 	if earlier > 0 {
 		t.styled(yellow, "not read again: %s that earlier checks have covered. A change to them since %s may be "+

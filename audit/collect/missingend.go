@@ -1,0 +1,197 @@
+package collect
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/phrase"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// A node that is killed takes its newest records with it. This file tells that loss apart from the loss of
+// records that were once stored, for a verification and for the Scrubber's warning.
+
+// MissingEnd describes a node that is out of the mesh, and whose log is intact except for its end. Nothing
+// shows that an aggregator ever had the missing records. They are also listed in Proof.Losses.
+type MissingEnd struct {
+	Node string `json:"node"`
+	Name string `json:"name"`
+	// Records is how many records the node has reported beyond its verified log. It may have written more.
+	Records uint64 `json:"records"`
+	// Since is where the verified log ends. Until is the time of the node's last report or, if Records is 0,
+	// when the node left the mesh.
+	Since time.Time `json:"since"`
+	Until time.Time `json:"until"`
+}
+
+// undelivered reports whether a loss lies after everything that aggregators have acknowledged to its node.
+func undelivered(l audit.Loss, end *iapmeshv1.AuditLogEnd) bool {
+	switch {
+	case l.ToRun == audit.EndOfLog:
+		return true
+	case l.Run != l.ToRun: // the records, if any, before a run whose beginning is missing
+		return l.ToRun == end.GetRun() && end.GetStored() == 0
+	}
+	return l.Run == end.GetRun() && l.From >= end.GetStored()
+}
+
+// contradictsCrash reports whether a finding shows more than a crash would: an altered record, or a missing
+// record that a later record, a checkpoint or an earlier verification proves to have been stored.
+func contradictsCrash(f audit.Finding, end *iapmeshv1.AuditLogEnd) bool {
+	if !f.Lost {
+		return f.Alarming()
+	}
+	atEnd := f.Run == end.GetRun() && f.To > end.GetStored() || f.Run > end.GetRun()
+	return atEnd && f.Absent() && !strings.HasPrefix(f.Text, "the node has reported")
+}
+
+// missingEndOf describes a node's open losses, if they are only a missing end.
+func missingEndOf(n *iapmeshv1.Node, runs []audit.RunReport, losses []audit.Loss) (MissingEnd, bool) {
+	end := n.AuditLogEnd
+	out := MissingEnd{Node: n.Id, Name: n.Name, Since: n.EnrolledAt.AsTime(), Until: n.StateSince.AsTime()}
+	for _, l := range losses {
+		if !undelivered(l, end) {
+			return out, false
+		}
+		out.Records += l.Count()
+	}
+	for _, r := range runs {
+		if slices.ContainsFunc(r.Findings, func(f audit.Finding) bool { return contradictsCrash(f, end) }) {
+			return out, false
+		}
+		out.Since = cmp.Or(r.At, out.Since)
+	}
+
+	if out.Records > 0 {
+		out.Until = end.GetAt().AsTime()
+	}
+	if out.Until.Before(out.Since) { // the two times come from different clocks
+		out.Until = out.Since
+	}
+	return out, true
+}
+
+// listMissingEnds fills in MissingEnds, and says so in the verdict if nothing else is lost.
+func (c *Check) listMissingEnds(p *Proof) {
+	if len(p.unread(c.Nodes)) > 0 {
+		return // the records may be at that aggregator
+	}
+
+	runs, losses := map[string][]audit.RunReport{}, map[string][]audit.Loss{}
+	for _, r := range p.Runs {
+		runs[r.Node] = append(runs[r.Node], r)
+	}
+	for _, l := range p.OpenLosses() {
+		losses[l.Node] = append(losses[l.Node], l)
+	}
+	for _, e := range p.OpenEnds {
+		if e.ByRule {
+			delete(losses, e.Node)
+		}
+	}
+
+	var names []string
+	for _, n := range c.Nodes {
+		if !gone(n) || !saysEnd(n) || len(losses[n.Id]) == 0 || !c.roster.inState[n.Id] {
+			continue
+		}
+		if end, ok := missingEndOf(n, runs[n.Id], losses[n.Id]); ok {
+			p.MissingEnds, names = append(p.MissingEnds, end), append(names, n.Name)
+		}
+	}
+
+	if errors.Is(p.Err, errLostRecords) && len(names) > 0 && len(names) == len(losses) {
+		p.Err = fmt.Errorf("%w: only the end of the log of %s is missing", p.Err, firstAndCount(names))
+		p.Advice = "The stored records are intact. This happens when a node is killed before it has sent its " +
+			"last records. If its disk still exists, run iapmesh leave there."
+	}
+}
+
+// firstAndCount returns "px-1", or "px-1 and 2 other nodes".
+func firstAndCount(names []string) string {
+	if len(names) == 1 {
+		return names[0]
+	}
+	return names[0] + " and " + phrase.Count(len(names)-1, "other node")
+}
+
+// findUnfinishedLogs updates the nodes whose logs may lack their end. A node counts only from the second
+// look on, because a node that was just removed may still deliver its log.
+func (s *Scrubber) findUnfinishedLogs() {
+	if s.cfg.Unfinished == nil {
+		return
+	}
+
+	previous := s.unfinished
+	s.unfinished = map[string]unfinishedLog{}
+	for _, n := range s.cfg.Unfinished() {
+		s.unfinished[n.Id] = unfinishedLog{node: n, overdue: previous[n.Id].node != nil}
+	}
+}
+
+type unfinishedLog struct {
+	node    *iapmeshv1.Node
+	overdue bool
+}
+
+// findUnknownEnds lists the proxies that have left, and whose unknown end fails a verification.
+func (s *Scrubber) findUnknownEnds(ctx context.Context) error {
+	var unknown []string
+	for id, log := range s.unfinished {
+		n := log.node
+		if !log.overdue || n.AuditLogEnd.GetClosed() || !saysEnd(n) || vanishedByRule(n, nil) ||
+			n.State != iapmeshv1.NodeState_NODE_STATE_LEFT || !slices.Contains(n.Roles, iapmeshv1.Role_ROLE_PROXY) {
+			continue
+		}
+
+		open, err := s.unaccepted(ctx, []audit.Loss{{Node: id, ToRun: audit.EndOfLog}})
+		if err != nil {
+			return err
+		}
+		if slices.ContainsFunc(open, func(l audit.Loss) bool { return l.ToRun == audit.EndOfLog }) {
+			unknown = append(unknown, n.Name)
+		}
+	}
+
+	slices.Sort(unknown)
+	s.unknownEnds = unknown
+	return nil
+}
+
+// lossTexts describes the lost records for the warning: first the records that were stored, then the ends.
+func (s *Scrubber) lossTexts() (texts []string) {
+	var stored, unsent uint64
+	var names []string
+	nodes := map[string]bool{}
+	for _, l := range s.state.Lost {
+		n := s.unfinished[l.Node].node
+		if n != nil && undelivered(l, n.AuditLogEnd) && l.To == n.AuditLogEnd.GetSize() {
+			unsent, names = unsent+l.Count(), append(names, n.Name)
+		} else {
+			stored, nodes[l.Node] = stored+l.Count(), true
+		}
+	}
+
+	if len(nodes) > 0 {
+		texts = append(texts, fmt.Sprintf("the audit log has lost at least %s of %s",
+			phrase.Count(stored, "record"), phrase.Count(len(nodes), "node")))
+	}
+	if len(names) > 0 {
+		texts = append(texts, fmt.Sprintf("the end of the audit log of %s is missing (at least %s lost)",
+			firstAndCount(names), phrase.Count(unsent, "record")))
+	}
+
+	unknown := slices.DeleteFunc(slices.Clone(s.unknownEnds),
+		func(name string) bool { return slices.Contains(names, name) })
+	if len(unknown) > 0 {
+		texts = append(texts, fmt.Sprintf("the end of the audit log of %s may be missing (no clean shutdown)",
+			firstAndCount(unknown)))
+	}
+	return texts
+}
