@@ -11,6 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
@@ -215,6 +216,79 @@ func TestRenewalsLeaveRateLimitToSignIns(t *testing.T) {
 		}
 		time.Sleep(time.Hour)
 	})
+}
+
+// The provider ends the sign-in of everybody whose refresh token comes twice. A leader that is deposed hands over
+// what it learns; one that is killed cannot, so the users of the calls under way sign in again.
+func TestALeaderChangeEndsOnlySignInsThatAreBeingAsked(t *testing.T) {
+	t.Parallel()
+	for name, tc := range map[string]struct {
+		killed bool
+		most   int // sign-ins that one change may end
+	}{"deposed": {false, 0}, "killed": {true, 32}} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				c := newCluster(t)
+				c.takes = 2 * time.Second
+				ids, secrets := make([]string, 100), make([]string, 100)
+				signIn := func(i int) { ids[i], secrets[i] = c.signIn(fmt.Sprint("okta/user-", i), true) }
+				for i := range ids {
+					signIn(i)
+				}
+				renewAll := func() (over []int) {
+					var all sync.WaitGroup
+					var mu sync.Mutex
+					for i := range ids {
+						all.Go(func() {
+							for { // as a proxy does, at whoever leads
+								_, err := c.present().Renew(t.Context(), ids[i], host, secrets[i])
+								if err == nil {
+									return
+								}
+								if !fault.Is(err, fault.Unavailable) {
+									mu.Lock()
+									defer mu.Unlock()
+									over = append(over, i)
+									return
+								}
+								time.Sleep(time.Second)
+							}
+						})
+					}
+					all.Wait()
+					return over
+				}
+				for round := range 6 {
+					time.Sleep(40 * time.Minute)
+					go func() { // in the middle of the first 32 calls
+						time.Sleep(time.Second)
+						c.mu.Lock()
+						c.killed = tc.killed
+						c.mu.Unlock()
+						c.elect((round + 1) % 3)
+					}()
+					over := renewAll()
+					time.Sleep(time.Minute)
+					c.mu.Lock()
+					c.killed = false // it was started again
+					c.mu.Unlock()
+					renewAll()
+					time.Sleep(time.Minute) // the checks outlast the renewals
+					over = append(over, renewAll()...)
+					if len(over) > tc.most || tc.killed && len(over) == 0 {
+						t.Errorf("round %d: %d sign-ins are over, want %d at most", round, len(over), tc.most)
+					}
+					for _, i := range over {
+						signIn(i)
+					}
+				}
+				if c.reused > 6*tc.most {
+					t.Errorf("%d refresh tokens were used twice", c.reused)
+				}
+			})
+		})
+	}
 }
 
 func TestRotatedTokenSurvivesTroubleAtLeader(t *testing.T) {
