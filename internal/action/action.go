@@ -265,6 +265,8 @@ const (
 	OfWebhooks
 	// A revocation list of devices has only new dates, or its CA is gone.
 	OfDeviceCRLs
+	// A sign-in has ended or changed, so proxies must not renew its older tokens without a leader.
+	OfSignIns
 	// Another commit of the same action has the record: resources before their manifest, a restore's batches.
 	Step
 )

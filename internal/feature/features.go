@@ -80,6 +80,10 @@ const Devices = "devices"
 // ends such a membership on time.
 const ShorterGrants = "shorter-grants"
 
+// OfflineSignIns means that a leader lists the sign-ins that it ends. Nothing switches it on: proxies renew
+// expired tokens without a leader only while every control node has it (docs/decisions/0099).
+const OfflineSignIns = "offline-sign-ins"
+
 // All returns the features of this program. To add one, add a row: docs/adding-a-feature.md. A released row
 // never changes, because nodes report only its name.
 func All() Table {
@@ -139,6 +143,9 @@ func All() Table {
 		{Name: "request-outcomes", Since: "0.4", Optional: []string{"AccessRequest.refusal_reason",
 			"AccessPerson.unverified_email", "WebhookMessage.duration", "WebhookMessage.outcome",
 			"WebhookMessage.answered_by", "WebhookMessage.outcome_at"}},
+		{Name: OfflineSignIns, Since: "0.5", Optional: []string{"sign-in-cutoff/", "SignInCutoffs.shard",
+			"SignInCutoffs.entries", "SignInCutoffs.dropped_until", "SignInCutoffs.incomplete_until",
+			"SignInCutoff.name", "SignInCutoff.checked_until", "SignInCutoff.ended"}},
 		{Name: "mcp", Since: "0.3", Resources: []string{"Route.mcp"}},
 		{Name: Consents, Since: "0.4"},
 		{Name: "mcp-at-root", Since: "0.4", Resources: []string{"Route.mcp.at_root"}},

@@ -90,6 +90,9 @@ type MeshServer struct {
 	SignIns signIns
 	// EndEarlier is signins.SignIns.EndEarlier. Nil: a sign-out ends only the sessions that the proxy names.
 	EndEarlier func(ctx context.Context, id string, revoke func(id string) error) error
+	// RenewUndelivered is signins.SignIns.RenewUndelivered. If it is nil, an unknown sign-in counts as ended.
+	RenewUndelivered func(ctx context.Context, node string, req *iapmeshv1.RenewSessionRequest) (
+		*iapmeshv1.RenewSessionResponse, error)
 	// RenewOpen is signins.SignIns.RenewOpen. Nil: a call ends with its token.
 	RenewOpen func(ctx context.Context, id, host string) (*iapmeshv1.RenewSessionResponse, error)
 	// Grants rotates the refresh tokens of MCP clients. GrantService needs it.
@@ -278,6 +281,9 @@ func (m *MeshServer) RenewSession(
 	}
 	if !m.Controller.Source.Load().SpeaksFor(node, req.Host) {
 		return nil, fault.New(fault.Denied, "node %s is private, and has no route on host %.80q", node.ID, req.Host)
+	}
+	if req.Undelivered != nil && m.RenewUndelivered != nil && !node.Private { // it can cause a revocation
+		return m.RenewUndelivered(ctx, node.ID, req)
 	}
 	if req.ForOpenCall && m.RenewOpen != nil {
 		return m.RenewOpen(ctx, req.SessionId, req.Host)

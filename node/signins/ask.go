@@ -148,7 +148,7 @@ func (s *SignIns) call(ctx context.Context, f *flight, crowded bool) error {
 		if !previous.answerLost { // a refusal of a used token says nothing about the account
 			s.setEnded(ctx, term, in.Identity.Subject, began)
 		}
-		return errors.Join(ErrOver, s.delete(ctx, term, in.SessionId))
+		return errors.Join(ErrOver, s.endSignIn(ctx, term, in))
 	}
 	switch { // also after an error: the old token may be used up
 	case answer.RefreshToken == "":

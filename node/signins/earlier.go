@@ -38,6 +38,11 @@ func (s *SignIns) EndEarlier(ctx context.Context, id string, revoke func(id stri
 		return err
 	}
 
+	// The revocation of a sign-out expires before the browser's tokens stop being renewable without a leader.
+	if err := s.cutOffEnded(ctx, sessionid.Browser(id)); err != nil {
+		return err
+	}
+
 	var ended []string
 	var failed error
 	for _, other := range s.othersOfBrowser(id) {
@@ -46,6 +51,11 @@ func (s *SignIns) EndEarlier(ctx context.Context, id string, revoke func(id stri
 			continue
 		} else if err != nil {
 			return err
+		}
+		if !sessionid.SameBrowser(id, other) {
+			if err := s.cutOffEnded(ctx, other); err != nil {
+				return err
+			}
 		}
 		// One that cannot be checked has no valid token after recheck. Its connections end with its successor.
 		recheck := time.Duration(view.Config.SessionTimesOf(knownOf(in).provider()).Recheck)

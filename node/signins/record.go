@@ -92,6 +92,10 @@ func decodeStored(e store.Entry) (id string, stored *iapmeshv1.StoredSignIn, err
 func (s *SignIns) write(
 	ctx context.Context, term store.Term, view *state.View, in *iapmeshv1.SignIn, was *iapmeshv1.UserIdentity,
 ) error {
+	if err := s.cutOffChanged(ctx, in, was); err != nil {
+		return err
+	}
+
 	session, err := s.seal(view, in, resource.MaxSession)
 	if err != nil {
 		return err

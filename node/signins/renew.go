@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/offline"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -103,7 +104,7 @@ func (s *SignIns) renew(ctx context.Context, id, host, secret string) (*iapmeshv
 		if revoked(view, in) {
 			s.revoke(ctx, view, in)
 		}
-		return nil, errors.Join(ErrOver, s.delete(ctx, term, id))
+		return nil, errors.Join(ErrOver, s.endSignIn(ctx, term, in))
 	}
 	for n := range view.RevokedAfter(state.RevisionOf(in.Revision), in.SignedInAt.AsTime()) {
 		if view.SpeaksFor(n, host) { // a private node has seen only the secrets of its own hosts
@@ -190,7 +191,8 @@ func (s *SignIns) checkedAt(in *iapmeshv1.SignIn) time.Time {
 
 func (s *SignIns) response(in *iapmeshv1.SignIn, unchecked bool) *iapmeshv1.RenewSessionResponse {
 	return &iapmeshv1.RenewSessionResponse{Identity: in.Identity, Revision: in.Revision,
-		SignedInAt: in.SignedInAt, CheckedAt: state.Stamp(s.checkedAt(in)), NodeId: in.NodeId, Unchecked: unchecked}
+		SignedInAt: in.SignedInAt, CheckedAt: state.Stamp(s.checkedAt(in)), NodeId: in.NodeId, Unchecked: unchecked,
+		ProofKey: offline.ProofKey(in.RenewalKey), NoRefreshToken: tokenOf(in) == ""}
 }
 
 // answer allows a new token, unless the provider has left out something that a sign-in would bring back.

@@ -34,6 +34,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/offline"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -111,6 +112,9 @@ type Config struct {
 	// AdvanceRevision makes a commit on behalf of an identity provider, so that later sign-ins can be told from
 	// earlier ones. If it is nil, a provider's report also ends the sign-ins until the next commit.
 	AdvanceRevision func(ctx context.Context, by string) error
+	// CommitCutoff replicates that a sign-in has ended or changed. It may be nil only if no proxy renews
+	// sessions without a leader.
+	CommitCutoff func(context.Context, offline.Cutoff) error
 
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer // nil: no metrics

@@ -34,6 +34,7 @@ type builder struct {
 	requests    *accessRequests
 	webhooks    *webhooks
 	deviceCRLs  map[string]*iapmeshv1.DeviceCRL
+	cutoffs     cutoffShards
 	nameIDs     *iapmeshv1.NameIDDefaults
 	wraps       wrapRecords
 	unusedWraps []WrapPath
@@ -76,6 +77,7 @@ func (b *builder) apply(c store.Change) *View {
 	b.problems = append(b.problems, problems...)
 	b.deviceCRLs, problems = recordsAfter(b.deviceCRLs, c.Entries, PrefixDeviceCRL, (*iapmeshv1.DeviceCRL).GetCa)
 	b.problems = append(b.problems, problems...)
+	b.applyCutoffs(c.Entries)
 	b.snapshot = b.snapshot.Next(c.Revision, b.contents)
 	if regions := b.snapshot.Regions(); !slices.Equal(regions, b.regions) {
 		b.regions, recompile = regions, true
@@ -86,7 +88,8 @@ func (b *builder) apply(c store.Change) *View {
 	return &View{Revision: c.Revision, Keyring: b.snapshot,
 		Config: b.config, Problem: b.problem(), format: b.format, requests: b.requests, nameIDs: b.nameIDs,
 		webhooks: b.webhooks, createdWithFormat: b.format != nil && b.formatAt == b.meshAt,
-		ConfigRevision: b.manifestAt, unusedWraps: new(b.unusedWraps), deviceCRLs: new(b.deviceCRLs)}
+		ConfigRevision: b.manifestAt, unusedWraps: new(b.unusedWraps), deviceCRLs: new(b.deviceCRLs),
+		cutoffs: new(b.cutoffs)}
 }
 
 // recompile puts the manifest in force, or says in configErr why it cannot. Then the configuration before it

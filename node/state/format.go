@@ -87,6 +87,8 @@ func messageAt(key string) proto.Message {
 		return &iapmeshv1.WebhookFailure{}
 	case PrefixDeviceCRL:
 		return &iapmeshv1.DeviceCRL{}
+	case PrefixSignInCutoff:
+		return &iapmeshv1.SignInCutoffs{}
 	case PrefixAuditLoss:
 		return &iapmeshv1.AcceptedLoss{}
 	case PrefixAuditPending:

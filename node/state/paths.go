@@ -28,6 +28,7 @@ const (
 	PrefixWebhookMessage = "webhook-message/"
 	PrefixWebhookFailure = "webhook-failure/"
 	PrefixDeviceCRL      = "device-crl/"
+	PrefixSignInCutoff   = "sign-in-cutoff/"
 	PathManifest         = "manifest"
 	PathMesh             = "meta/mesh"
 	PathFormat           = "meta/format"

@@ -32,6 +32,7 @@ type View struct {
 
 	unusedWraps *[]WrapPath                      // nil: none
 	deviceCRLs  *map[string]*iapmeshv1.DeviceCRL // nil: none
+	cutoffs     *cutoffShards                    // nil: none
 
 	nameIDs *iapmeshv1.NameIDDefaults // nil: no leader after 0.3 has written them yet
 	// createdWithFormat says that one commit wrote meta/format and meta/mesh, as init of 0.3 does.

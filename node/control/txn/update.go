@@ -120,6 +120,9 @@ func (w *Writer) commit(
 			err = t.stampEvents()
 		}
 		if err == nil {
+			err = t.closeCutoffGap()
+		}
+		if err == nil {
 			err = t.keepCompatible(w.Features)
 		}
 		if newest := t.newest(); view.Revision.Before(newest) {

@@ -1,0 +1,27 @@
+package txn
+
+import (
+	"github.com/iapmesh/iapmesh/node/internal/offline"
+	"github.com/iapmesh/iapmesh/node/state"
+)
+
+// closeCutoffGap handles a commit that upgrades or removes a control node of an older release. That node may
+// have led, and ended sign-ins without writing cutoffs. Once its record no longer shows this, another record
+// must keep proxies from renewing earlier tokens without a leader.
+func (t *Tx) closeCutoffGap() error {
+	for _, was := range t.View.Keyring.ControlNodes() {
+		_, written := t.puts[state.NodePath(was.ID)]
+		if !written || !offline.MayLeadUntracked(was) {
+			continue
+		}
+
+		next, err := t.Node(was.ID)
+		if err != nil {
+			return err
+		}
+		if !offline.MayLeadUntracked(next) {
+			t.Put(state.PutSignInCutoffs(offline.IncompleteUntil(t.View.Revision)))
+		}
+	}
+	return nil
+}

@@ -1,0 +1,116 @@
+package offline
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"encoding/binary"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/sessionid"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// The list is sharded, because each change sends a whole record to every node.
+const (
+	shardCount      = 1024
+	maxShardEntries = 256
+	globalShard     = "all"
+	entryLife       = keyring.MaxSession + keyring.Skew
+)
+
+// Cutoff stops offline renewals from the tokens whose last confirmation is not later than CheckedUntil.
+type Cutoff struct {
+	Name         string // a session ID, or its sessionid.Browser part
+	CheckedUntil time.Time
+	Ended        bool // false: the sign-in continues with another identity
+}
+
+// Shard returns the name of the record that stores the cutoff.
+func (c Cutoff) Shard() string { return shardOf(hash(c.Name)) }
+
+// AddTo returns a copy of the cutoff's shard with the cutoff added. old may be nil.
+func (c Cutoff) AddTo(old *iapmeshv1.SignInCutoffs, now time.Time) *iapmeshv1.SignInCutoffs {
+	added := &iapmeshv1.SignInCutoff{Name: hash(c.Name), CheckedUntil: c.CheckedUntil.Unix(), Ended: c.Ended}
+	entries := []*iapmeshv1.SignInCutoff{added}
+	for _, e := range old.GetEntries() {
+		if e.Name != added.Name {
+			entries = append(entries, e)
+			continue
+		}
+		added.CheckedUntil, added.Ended = max(added.CheckedUntil, e.CheckedUntil), added.Ended || e.Ended
+	}
+	slices.SortStableFunc(entries, func(a, b *iapmeshv1.SignInCutoff) int {
+		return cmp.Compare(a.CheckedUntil, b.CheckedUntil)
+	})
+
+	dropped, expired := old.GetDroppedUntil(), now.Add(-entryLife).Unix()
+	for len(entries) > maxShardEntries || len(entries) > 0 && entries[0].CheckedUntil < expired {
+		dropped, entries = max(dropped, entries[0].CheckedUntil), entries[1:]
+	}
+	return &iapmeshv1.SignInCutoffs{Shard: c.Shard(), Entries: entries, DroppedUntil: dropped}
+}
+
+// Status is what the list says about a token.
+type Status int
+
+// The statuses, from best to worst.
+const (
+	Current  Status = iota
+	Outdated        // the identity has changed, or the list no longer reaches back to the token
+	Ended
+)
+
+// StatusOf looks up a token by its session ID and the time of its last confirmation by the provider.
+func StatusOf(view *state.View, id string, checked time.Time) Status {
+	status := Current
+	for _, name := range []uint64{hash(id), hash(sessionid.Browser(id))} {
+		shard := view.SignInCutoffs(shardOf(name))
+		if checked.Unix() <= shard.GetDroppedUntil() {
+			status = Outdated
+		}
+
+		for _, e := range shard.GetEntries() {
+			if e.Name != name || checked.Unix() > e.CheckedUntil {
+				continue
+			}
+			if e.Ended {
+				return Ended
+			}
+			status = Outdated
+		}
+	}
+	return status
+}
+
+// Tracked reports whether the list is complete for a token: every node that may have led since the token's
+// confirmation writes cutoffs, and no recovery may have lost any.
+func Tracked(view *state.View, b Binding) bool {
+	confirmed, err := revision.Parse(b.Revision)
+	return err == nil && confirmed.Epoch == view.Revision.Epoch &&
+		state.RevisionOf(view.SignInCutoffs(globalShard).GetIncompleteUntil()).Before(confirmed) &&
+		!slices.ContainsFunc(view.Keyring.ControlNodes(), MayLeadUntracked)
+}
+
+// MayLeadUntracked reports whether a node can become a leader that writes no cutoffs. n may be nil.
+func MayLeadUntracked(n *keyring.Node) bool {
+	return n != nil && n.Trusted() && n.HasRole(keyring.RoleControl) &&
+		!slices.Contains(n.Features, feature.OfflineSignIns)
+}
+
+// IncompleteUntil returns the record that makes Tracked false for all confirmations up to a revision.
+func IncompleteUntil(at revision.Revision) *iapmeshv1.SignInCutoffs {
+	return &iapmeshv1.SignInCutoffs{Shard: globalShard, IncompleteUntil: state.RevisionProto(at)}
+}
+
+func hash(name string) uint64 {
+	sum := sha256.Sum256([]byte(name))
+	return binary.BigEndian.Uint64(sum[:])
+}
+
+func shardOf(name uint64) string { return fmt.Sprintf("%03x", name%shardCount) }

@@ -1,0 +1,108 @@
+package signins
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/offline"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// Without a leader, proxies renew sessions from the clients' own tokens. So before the leader deletes a
+// sign-in that is not revoked, or changes its identity, it commits a cutoff (docs/decisions/0099).
+
+// endSignIn deletes a sign-in that must not work again.
+func (s *SignIns) endSignIn(ctx context.Context, term store.Term, in *iapmeshv1.SignIn) error {
+	// No setting can revive a sign-in that is older than the longest session.
+	if s.cfg.Clock.Confirmed().Sub(in.SignedInAt.AsTime()) < keyring.MaxSession {
+		if err := s.cutOffEnded(ctx, in.SessionId); err != nil {
+			return err
+		}
+	}
+	return s.delete(ctx, term, in.SessionId)
+}
+
+// cutOffEnded stops all offline renewals for a session ID or a browser.
+func (s *SignIns) cutOffEnded(ctx context.Context, name string) error {
+	until := s.cfg.Now().Add(2 * keyring.Skew) // proxies date a sign-in by their own clocks
+	return s.cutOff(ctx, offline.Cutoff{Name: name, CheckedUntil: until, Ended: true})
+}
+
+// cutOffChanged stops offline renewals with a sign-in's previous identity. An added group counts too, because
+// a deny rule can name it. was is nil for a new sign-in.
+func (s *SignIns) cutOffChanged(
+	ctx context.Context, in *iapmeshv1.SignIn, was *iapmeshv1.UserIdentity,
+) error {
+	if was == nil || proto.Equal(policyInput(was), policyInput(in.Identity)) {
+		return nil
+	}
+
+	until := in.CheckedAt.AsTime().Add(-time.Second)
+	return s.cutOff(ctx, offline.Cutoff{Name: in.SessionId, CheckedUntil: until})
+}
+
+// policyInput returns a copy of an identity without the differences that no policy can see.
+func policyInput(who *iapmeshv1.UserIdentity) *iapmeshv1.UserIdentity {
+	i := IdentityOf(who)
+	i.Name, i.Groups = "", slices.Sorted(slices.Values(i.Groups))
+	return IdentityProto(i)
+}
+
+func (s *SignIns) cutOff(ctx context.Context, c offline.Cutoff) error {
+	// An engine that the mesh is leaving accepts no commits. The next epoch outdates all bindings instead.
+	view := s.cfg.Views.Load()
+	if s.cfg.CommitCutoff == nil || view != nil && moving(view) {
+		return nil
+	}
+
+	if err := s.cfg.CommitCutoff(ctx, c); err != nil {
+		return fmt.Errorf("stop offline renewals of a sign-in: %w", err)
+	}
+	return nil
+}
+
+// RenewUndelivered is Renew for a sign-in that a proxy has verified by itself, and that may still be in the
+// outbox of another proxy. If the leader has neither received nor ended the sign-in, the response has only
+// Undelivered set.
+func (s *SignIns) RenewUndelivered(
+	ctx context.Context, node string, req *iapmeshv1.RenewSessionRequest,
+) (*iapmeshv1.RenewSessionResponse, error) {
+	if _, _, err := s.leading(); err != nil {
+		return nil, err
+	}
+	if err := s.count(ctx); err != nil { // loads the tombstones
+		return nil, err
+	}
+
+	claimed := req.GetUndelivered()
+	in := &iapmeshv1.SignIn{SessionId: req.SessionId, Identity: claimed.GetIdentity(),
+		Revision: claimed.GetRevision()}
+	if keyring.ValidSessionID(in.SessionId) != nil || IdentityOf(in.Identity).Validate() != nil {
+		return nil, ErrOver
+	}
+	if _, err := s.read(ctx, s.cfg.Views.Load(), in.SessionId); !fault.Is(err, fault.NotFound) {
+		return s.Renew(ctx, req.SessionId, req.Host, req.Secret)
+	}
+
+	view := s.cfg.Views.Load() // after the read, so that it has the cutoff of a sign-in that was just deleted
+	status := offline.StatusOf(view, in.SessionId, claimed.GetCheckedAt().AsTime())
+	if status != offline.Current || revoked(view, in) {
+		return nil, ErrOver
+	}
+
+	late, err := s.revokeIfLate(ctx, view, node, in)
+	switch {
+	case late:
+		return nil, ErrOver
+	case err != nil:
+		return nil, err
+	}
+	return &iapmeshv1.RenewSessionResponse{Undelivered: true}, nil
+}

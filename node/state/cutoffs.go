@@ -1,0 +1,39 @@
+package state
+
+import (
+	"math"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+type cutoffShards = map[string]*iapmeshv1.SignInCutoffs
+
+// PutSignInCutoffs encodes one shard of the list of sign-ins that have ended or changed.
+func PutSignInCutoffs(c *iapmeshv1.SignInCutoffs) store.Entry {
+	return put(PrefixSignInCutoff+c.Shard, c)
+}
+
+// SignInCutoffs returns one shard of the list of sign-ins that have ended or changed, or nil if the shard is
+// empty. The caller must not modify it.
+func (v *View) SignInCutoffs(shard string) *iapmeshv1.SignInCutoffs {
+	if v.cutoffs == nil {
+		return nil
+	}
+	return (*v.cutoffs)[shard]
+}
+
+func (b *builder) applyCutoffs(entries []store.Entry) {
+	shards, problems := recordsAfter(b.cutoffs, entries, PrefixSignInCutoff, (*iapmeshv1.SignInCutoffs).GetShard)
+	b.cutoffs, b.problems = shards, append(b.problems, problems...)
+
+	// A shard that cannot be decoded applies to every sign-in that it could have listed.
+	for _, e := range entries {
+		shard, found := strings.CutPrefix(e.Key, PrefixSignInCutoff)
+		if found && !e.Deleted && shards[shard] == nil {
+			shards[shard] = &iapmeshv1.SignInCutoffs{Shard: shard, DroppedUntil: math.MaxInt64,
+				IncompleteUntil: RevisionProto(e.Revision)}
+		}
+	}
+}
