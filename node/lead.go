@@ -59,7 +59,7 @@ func (a *assembly) lead(context.Context) error {
 		Records: a.store, Leading: a.control.Leading, Views: a.source, Secrets: a.member,
 		Provider: refresher, HandOver: announcer{a.link, a.membership.Duplicate}.KeepSignIn,
 		Revoke: a.control.Provision.Revoke, Record: a.recordGroups, AdvanceRevision: a.recordProviderReport,
-		Logger: a.logger, Registerer: a.registry, Now: a.env.Now, Clock: a.clock,
+		Logger: a.logger, Registerer: a.registry, Now: a.env.Now, Clock: a.clock, CommitCutoff: a.commitCutoff,
 	})
 	a.control.KnownUsers = a.signIns.KnownUsers
 	a.control.Provision.SignedInOn = a.signIns.SignedInOn

@@ -71,6 +71,7 @@ func (a *assembly) serveMesh(context.Context) error {
 			Controller: a.control, Caller: callerNode, Source: callerSource, Follower: followers.Follow,
 			QuorumRound: a.store.QuorumRound, SignIns: a.signIns, Grants: a.signIns, Providers: a.providers,
 			EndEarlier: a.signIns.EndEarlier, RenewOpen: a.signIns.RenewOpen, Consents: a.signIns,
+			RenewUndelivered: a.signIns.RenewUndelivered,
 		}
 		if a.raft != nil {
 			mesh.Barrier = a.raft.Barrier

@@ -76,6 +76,8 @@ func (a *assembly) serveUsers(ctx context.Context) error {
 		Requests:  grants.Client{Link: a.link, Views: a.source},
 		ClientIP:  proxy.ClientIP,
 		Age:       a.freshness.Age, Logger: a.logger, Registerer: a.registry, Now: a.env.Now,
+
+		RenewUndelivered: a.renewUndelivered,
 	})
 	if err != nil {
 		return err

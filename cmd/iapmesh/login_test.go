@@ -50,6 +50,11 @@ func TestCLISignOutWithoutLeader(t *testing.T) {
 	runUserScripts(t, nodetest.Start(t, "eu-west", "us-east", "ap-south"), "noleader")
 }
 
+func TestCLIWorksWithoutLeader(t *testing.T) {
+	t.Parallel()
+	runUserScripts(t, nodetest.Start(t, "eu-west", "us-east", "ap-south"), "offline")
+}
+
 func runUserScripts(t *testing.T, mesh *nodetest.Mesh, dir string) {
 	params := scriptParams(t)
 	params.Dir = filepath.Join("testdata", dir)

@@ -2,6 +2,7 @@ package login
 
 import (
 	"cmp"
+	"crypto/rand"
 	"errors"
 	"net/url"
 	"slices"
@@ -11,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
+	"github.com/iapmesh/iapmesh/node/internal/offline"
 	"github.com/iapmesh/iapmesh/node/internal/outbox"
 	"github.com/iapmesh/iapmesh/node/internal/sessionid"
 	"github.com/iapmesh/iapmesh/node/page"
@@ -124,8 +126,12 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string) {
 	if err := checkAuthTime(v.view, a, found, v.cfg.Now()); err != nil {
 		return v.reauthenticate(b, p, a, err)
 	}
-	token, s, err := v.cfg.Minter.Mint(v.view,
-		session.Grant{Identity: who, Host: v.host, ID: sessionid.Next(continued.Session)})
+
+	v.renewal = rand.Text()
+	bound := offline.Binding{Revision: v.view.Revision.Exact(),
+		NoRefreshToken: found.RefreshToken == "" && found.APIToken == ""}
+	token, s, err := v.cfg.Minter.Mint(v.view, session.Grant{Identity: who, Host: v.host,
+		ID: sessionid.Next(continued.Session), Binding: bound.ForSecret(v.renewal)})
 	if errors.Is(err, session.ErrBlocked) {
 		if err := v.recordBlocked(); err != nil {
 			v.failOn(err)

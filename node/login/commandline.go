@@ -15,6 +15,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/wait"
+	"github.com/iapmesh/iapmesh/node/internal/offline"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -57,10 +58,13 @@ type program struct {
 	// It takes the form that the browser brings along with the code. Only then can it get a device: the address
 	// with the code is not enough, so nobody can be talked into copying it for a program elsewhere.
 	readsForm bool
+	// It stores a statement, so it can get tokens without a leader.
+	takesStatement bool
 }
 
 func programOf(query url.Values) (program, error) {
-	p := program{query.Get("port"), query.Get("state"), query.Get("challenge"), query.Has(ParamProof)}
+	p := program{query.Get("port"), query.Get("state"), query.Get("challenge"), query.Has(ParamProof),
+		query.Has(offline.ParamStatement)}
 	port, err := strconv.ParseUint(p.port, 10, 16)
 	listens := err == nil && port >= 1024 && p.port == strconv.FormatUint(port, 10) && isText(p.state)
 	challenge, err := base64.RawURLEncoding.Strict().DecodeString(p.challenge)
@@ -78,6 +82,9 @@ func (p program) query() url.Values {
 	}
 	if p.readsForm {
 		query.Set(ParamProof, "form")
+	}
+	if p.takesStatement {
+		query.Set(offline.ParamStatement, "1")
 	}
 	return query
 }
@@ -190,7 +197,8 @@ func (v *visit) admitCommandLine(p program, s *session.Session, key string) {
 			page.Link{Text: "Try again", URL: PathCommandLine + "?" + p.query().Encode()})
 		return
 	}
-	if err := v.awaitLeader(s, key); err != nil {
+	statement, err := v.confirmSignIn(b, p, s, key)
+	if err != nil {
 		v.fail(failure{kind: fault.Unavailable, title: "The command line cannot be signed in now",
 			text:  "Try again in a few seconds. If that does not help, sign out, and run iapmesh login again.",
 			links: []page.Link{{Text: "Try again", URL: PathCommandLine + "?" + p.query().Encode()}}, err: err})
@@ -209,6 +217,9 @@ func (v *visit) admitCommandLine(p program, s *session.Session, key string) {
 		v.failOn(err)
 		return
 	}
+	if statement != "" {
+		sealed += "." + statement
+	}
 	if p.port == "" {
 		codePage.Write(v.w, http.StatusOK, "command_line", sealed+"@"+v.host+v.port)
 		return
@@ -221,7 +232,34 @@ func (v *visit) admitCommandLine(p program, s *session.Session, key string) {
 	v.redirectWith(status, "command_line", p.address()+"/?"+query.Encode())
 }
 
-// awaitLeader returns nil when the leader knows the sign-in, because a program needs the leader to get tokens.
+// confirmSignIn returns an error unless the program will be able to get tokens. If the leader does not know
+// the sign-in, that takes a statement, which confirmSignIn returns encrypted. Otherwise the code stays short,
+// and the program fetches its statement afterwards.
+func (v *visit) confirmSignIn(
+	b *boxes, p program, s *session.Session, key string,
+) (statement string, err error) {
+	if p.takesStatement {
+		statement, err = v.sealStatement(b, codeContext(v.host, p.challenge, v.form(ParamProof)), s, key)
+		if err != nil {
+			return "", err
+		}
+	}
+	if statement == "" || p.port == "" && len(statement) > maxShownStatement {
+		return "", v.awaitLeader(s, key)
+	}
+
+	own := renewing{host: v.host, id: s.ID, secret: signins.RenewalSecret(key, v.host)}
+	_, err = v.askLeaderToRenew(v.r.Context(), v.view, own, evidence{session: s, proven: true})
+	switch {
+	case err == nil:
+		return "", nil
+	case fault.Is(err, fault.Unavailable):
+		return statement, nil
+	}
+	return "", v.awaitLeader(s, key)
+}
+
+// awaitLeader returns nil when the leader knows the sign-in, which a program without a statement needs.
 // Just after a user has signed in, the leader may not know it yet, and answers as if it were over.
 func (v *visit) awaitLeader(s *session.Session, key string) error {
 	ctx, cancel := context.WithTimeout(v.r.Context(), renewFor)
@@ -246,6 +284,10 @@ func (v *visit) redeemCode() {
 	if err == nil {
 		err = b.openJSON(sealedCode, codeContext(v.host, challenge, v.form(ParamProof)), v.form("code"), &c)
 	}
+	var extras offline.Extras
+	if err == nil {
+		extras, err = v.openStatement(b, codeContext(v.host, challenge, v.form(ParamProof)))
+	}
 	if err == nil && v.cfg.Now().Unix() > c.Expires {
 		err = fault.New(fault.Unauthenticated, "code: it has expired")
 	}
@@ -256,7 +298,10 @@ func (v *visit) redeemCode() {
 		v.failProgram(err, "This code is not valid", "It has expired, or another command line asked for it.")
 		return
 	}
-	v.writeJSON(http.StatusOK, "application/json", c.CommandLineKey)
+	v.writeJSON(http.StatusOK, "application/json", struct {
+		CommandLineKey
+		offline.Extras
+	}{c.CommandLineKey, extras})
 }
 
 // hostToken handles /.iapmesh/token, which gives a program a new token for this host. It ignores cookies:
@@ -275,7 +320,8 @@ func (v *visit) hostToken() {
 		v.failOn(fault.New(fault.Invalid, "token: a session and its secret for this host are required"))
 		return
 	}
-	n, err := v.renewBy(v.r, v.view, v.host, id, secret, nil)
+	key := renewing{host: v.host, id: id, secret: secret}
+	n, err := v.beginRenewal(v.r, v.view, key, v.statementEvidence(key))
 	if fault.Is(err, fault.Exhausted) {
 		v.fail(failure{kind: fault.Exhausted, title: "Too many renewals from this address have failed",
 			text: "Try again in a few seconds.", retry: 5 * time.Second, err: err})
@@ -290,7 +336,10 @@ func (v *visit) hostToken() {
 		v.failProgram(err, "Your sign-in has ended", "It has expired or was revoked, or it is for another mesh.")
 		return
 	}
-	v.writeJSON(http.StatusOK, "application/json", HostToken{token, s.Expires})
+	v.writeJSON(http.StatusOK, "application/json", struct {
+		HostToken
+		offline.Extras
+	}{HostToken{token, s.Expires}, v.nextStatement(s, n.proofKey)})
 }
 
 // failProgram is failOn with words of its own for what the program showed.

@@ -161,23 +161,24 @@ func (v *visit) network() string { return ratelimit.Network(v.cfg.ClientIP(v.r, 
 // useGrant asks the leader. Anybody can make up a token that names any session, so refusals count for the
 // address, and only successes for the sign-in.
 func (v *visit) useGrant(req *oauth.TokenRequest) (*iapmeshv1.UseGrantResponse, error) {
-	source, id := v.network(), req.Says.SessionId
-	if !v.failedGrants.Allow(source, v.cfg.Now()) {
+	id := req.Says.SessionId
+	finish := v.failedGrants.begin(v.network(), v.cfg.Now)
+	if finish == nil {
 		return nil, fault.New(fault.Exhausted, "too many requests for tokens from this address have failed")
 	}
 	if !v.granted.Allow(id, v.cfg.Now()) {
-		v.failedGrants.Refund(source, v.cfg.Now())
+		finish(nil)
 		return nil, fault.New(fault.Exhausted, "the MCP clients of a sign-in ask for tokens too often")
 	}
 	ctx, cancel := context.WithTimeout(v.r.Context(), renewFor)
 	defer cancel()
 	resp, err := v.cfg.Grants.UseGrant(ctx, &iapmeshv1.UseGrantRequest{Token: req.Token, Attempt: rand.Text(),
 		Client: req.Name()})
+	finish(err)
 	if err != nil {
 		v.granted.Refund(id, v.cfg.Now())
 		return nil, err
 	}
-	v.failedGrants.Refund(source, v.cfg.Now())
 	return resp, nil
 }
 

@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/offline"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -47,6 +48,8 @@ type ticket struct {
 	Claims map[string]string `json:"claims,omitempty"`
 	ACR    []string          `json:"acr,omitempty"`
 	Device *identity.Device  `json:"device,omitempty"`
+
+	Binding offline.Binding `json:"bind,omitzero"`
 }
 
 func (t ticket) grant() (session.Grant, error) {
@@ -61,6 +64,7 @@ func (t ticket) grant() (session.Grant, error) {
 			ACR: t.ACR, Device: t.Device,
 		},
 		ID: t.Session, Minted: minted, SignedInAt: time.Unix(t.SignedIn, 0), CheckedAt: time.Unix(t.Checked, 0),
+		Binding: t.Binding,
 	}
 	if t.AuthTime != 0 {
 		g.Identity.AuthTime = time.Unix(t.AuthTime, 0)
@@ -76,8 +80,9 @@ func (v *visit) handOver(b *boxes, s *session.Session, asked request) {
 		Name: s.Identity.Name, Unverified: s.Identity.UnverifiedEmail, Claims: s.Identity.Claims,
 		Groups: s.Identity.Groups, Among: s.Identity.GroupsAmong, AMR: s.Identity.AMR, Session: s.ID,
 		Revision: s.Minted.Exact(), SignedIn: s.SignedInAt.Unix(), Checked: s.CheckedAt.Unix(),
-		Renewal: v.renewalSecret(s.ID, asked.Target.Host), ACR: s.Identity.ACR, Device: s.Identity.Device,
+		ACR: s.Identity.ACR, Device: s.Identity.Device,
 	}
+	body.Renewal, body.Binding = v.renewalFor(s, asked.Target.Host)
 	if body.Groups == nil && !s.Identity.GroupsUnknown {
 		body.Groups = []string{}
 	}
@@ -218,7 +223,7 @@ func (v *visit) redeemToken(t target, token string) error {
 	}
 	v.clearCookie(stateCookie)
 	v.unbind(&body)
-	session.WriteCookie(v.w, minted, s.Expires.Sub(v.cfg.Now()))
+	session.WriteCookie(v.w, minted, s.CookieLife(v.cfg.Now()))
 	if body.Renewal != "" {
 		session.WriteRenewal(v.w, s.ID, body.Renewal,
 			s.SignedInAt.Add(time.Duration(v.settings.Session.Max)).Sub(v.cfg.Now()))

@@ -121,6 +121,10 @@ type Config struct {
 	Consents consents       // nil: a consent ends only with its sign-in
 	// Asks the leader for Login.RenewOpen; nil: a call ends with its token.
 	RenewOpen func(ctx context.Context, sessionID, host string) (*iapmeshv1.RenewSessionResponse, error)
+	// RenewUndelivered calls the leader's RenewSession for a sign-in that may still be in another proxy's
+	// outbox. If it is nil, such a sign-in is not renewed here.
+	RenewUndelivered func(context.Context, *iapmeshv1.RenewSessionRequest) (
+		*iapmeshv1.RenewSessionResponse, error)
 	// Fetches client ID metadata documents, and must not follow redirects; default: with the system's CAs.
 	Documents *http.Client
 
@@ -143,11 +147,12 @@ type Login struct {
 	passLogs rate.Sometimes
 	sources  ratelimit.Limiter // see mayAskLeader
 
-	failedRenewals ratelimit.Limiter // see renewBy
-	consentCalls   ratelimit.Limiter // by user, or by address; see endConsent
-	failedGrants   ratelimit.Limiter // by address; see useGrant
-	granted        ratelimit.Limiter // by session
-	passing        chan struct{}     // limits the requests of providers that wait for the leader
+	failedRenewals  failureLimit      // see admitRenewal
+	sessionRenewals ratelimit.Limiter // see admitRenewal
+	consentCalls    ratelimit.Limiter // by user, or by address; see endConsent
+	failedGrants    failureLimit      // see useGrant
+	granted         ratelimit.Limiter // by session
+	passing         chan struct{}     // limits the requests of providers that wait for the leader
 }
 
 // New makes a Login.
@@ -185,11 +190,10 @@ func New(cfg Config) (*Login, error) {
 		cfg:    cfg, seen: seen.New(maxSeen), metrics: newMetrics(cfg.Registerer),
 		renewals: renewals{of: map[renewing]*renewal{}},
 		passing:  make(chan struct{}, passOnAtOnce), passLogs: rate.Sometimes{Interval: logEach},
-		sources:        ratelimit.Limiter{Rate: rate.Every(passOnEach), Burst: passOnBurst},
-		failedRenewals: ratelimit.Limiter{Rate: rate.Every(passOnEach), Burst: passOnBurst},
-		consentCalls:   ratelimit.Limiter{Rate: rate.Every(grantEach), Burst: grantBurst},
-		failedGrants:   ratelimit.Limiter{Rate: rate.Every(passOnEach), Burst: passOnBurst},
-		granted:        ratelimit.Limiter{Rate: rate.Every(grantEach), Burst: grantBurst},
+		sources:         ratelimit.Limiter{Rate: rate.Every(passOnEach), Burst: passOnBurst},
+		sessionRenewals: ratelimit.Limiter{Rate: rate.Every(passOnEach), Burst: passOnBurst},
+		consentCalls:    ratelimit.Limiter{Rate: rate.Every(grantEach), Burst: grantBurst},
+		granted:         ratelimit.Limiter{Rate: rate.Every(grantEach), Burst: grantBurst},
 	}, nil
 }
 

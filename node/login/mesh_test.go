@@ -138,6 +138,8 @@ type ended struct {
 	kept     chan *iapmeshv1.SignIn           // where a Login runs
 	signIn   atomic.Pointer[iapmeshv1.SignIn] // the one that it renews
 	late     atomic.Int32                     // questions before the leader knows signIn
+
+	beforeRenewal func(context.Context) error // can delay or fail RenewSession; may be nil
 }
 
 func (e *ended) EndSession(_ context.Context, id, _, _ string) error {
@@ -155,7 +157,12 @@ func (e *ended) KeepSignIn(_ context.Context, in *iapmeshv1.SignIn) error {
 
 func (e *ended) Users(context.Context, string, ...string) ([]string, error) { return nil, nil }
 
-func (e *ended) RenewSession(context.Context, string, string, string) (*iapmeshv1.RenewSessionResponse, error) {
+func (e *ended) RenewSession(ctx context.Context, _, _, _ string) (*iapmeshv1.RenewSessionResponse, error) {
+	if e.beforeRenewal != nil {
+		if err := e.beforeRenewal(ctx); err != nil {
+			return nil, err
+		}
+	}
 	in := e.signIn.Load()
 	if in == nil {
 		return nil, fault.New(fault.Unavailable, "no leader")

@@ -2,11 +2,11 @@ package login
 
 import (
 	"context"
-	"crypto/rand"
 	"fmt"
 	"maps"
 	"net/http"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
+	"github.com/iapmesh/iapmesh/node/internal/offline"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/signins"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -30,6 +31,9 @@ const (
 	renewAgain   = 30 * time.Second // after the leader did not answer
 	maxRenewals  = 100_000
 	pruneRenewal = time.Minute
+
+	// Clients without evidence of a sign-in leave room for the others.
+	maxAnonymousRenewals = maxRenewals * 3 / 4
 )
 
 // leader keeps sign-ins, renews their sessions and ends them: MeshService.
@@ -45,7 +49,6 @@ type leader interface {
 // keep gives the browser its renewal cookie, and the leader the sign-in. The user does not wait for the
 // leader: without one, people can still sign in.
 func (v *visit) keep(s *session.Session, found idpclient.Proof, browser string) error {
-	v.renewal = rand.Text()
 	in := &iapmeshv1.SignIn{
 		SessionId: s.ID, RenewalKey: v.renewal, Identity: signins.IdentityProto(s.Identity),
 		Revision: state.RevisionProto(s.Minted), SignedInAt: state.Stamp(s.SignedInAt),
@@ -63,17 +66,21 @@ func (v *visit) keep(s *session.Session, found idpclient.Proof, browser string) 
 	return nil
 }
 
-// renewalSecret is what the renewal cookie on another host is to hold; empty if this browser has none. The
-// cookie of the sign-in host has the key.
-func (v *visit) renewalSecret(sessionID, host string) string {
+// renewalFor returns the secret of the renewal cookie on another host, and the binding of that host's token.
+// The cookie of the sign-in host has the key; without that cookie, the secret is empty.
+func (v *visit) renewalFor(s *session.Session, host string) (secret string, bound offline.Binding) {
 	key := v.renewal
-	if id, own := session.ReadRenewal(v.r); key == "" && id == sessionID {
+	if id, own := session.ReadRenewal(v.r); key == "" && id == s.ID {
 		key = own
 	}
-	if key == "" {
-		return ""
+	if key != "" {
+		secret = signins.RenewalSecret(key, host)
 	}
-	return signins.RenewalSecret(key, host)
+
+	if !s.Binding.Matches(key) { // otherwise, the thief of a token could bind it to a key of their own
+		return secret, offline.Binding{Offline: s.Binding.Offline}
+	}
+	return secret, s.Binding.ForSecret(secret)
 }
 
 // Run delivers the outbox to the leader, and retries failing identity providers, until ctx ends.
@@ -105,7 +112,8 @@ func (l *Login) mint(view *state.View, g session.Grant) (string, *session.Sessio
 
 // renewals are those of all browsers, by cookie and host.
 type renewals struct {
-	calls sync.WaitGroup
+	calls      sync.WaitGroup
+	unanswered atomic.Bool // the last call to the leader got no answer
 
 	mu     sync.Mutex
 	of     map[renewing]*renewal // guarded by mu
@@ -115,6 +123,8 @@ type renewals struct {
 type renewal struct {
 	*session.Renewal
 	until time.Time // then it is forgotten; zero while it is under way; guarded by renewals.mu
+	// proofKey is the leader's offline.ProofKey for the sign-in. Read it only after the renewal has finished.
+	proofKey []byte
 }
 
 // Renew begins a renewal, or returns the one that another request of this browser has begun. have is the
@@ -139,9 +149,12 @@ func (l *Login) RenewOpen(
 	if l.cfg.RenewOpen == nil {
 		return nil
 	}
-	n, _ := l.beginRenewal(r, view, renewing{host: host, id: have.ID, consent: have.Consent, open: true},
-		have) // else the call ends
-	return n
+	n, err := l.beginRenewal(r, view, renewing{host: host, id: have.ID, consent: have.Consent, open: true},
+		evidence{session: have, valid: true})
+	if err != nil {
+		return nil // the call ends
+	}
+	return n.Renewal
 }
 
 // renewing says what a renewal is for. All requests with the same share it.
@@ -149,22 +162,45 @@ type renewing struct {
 	host, id, secret string
 	consent          string // of the calls that are open
 	open             bool   // it is for calls that are open, and has no secret
+	proven           bool   // a request without this evidence must not share the result
 }
 
 // errRenewalLimit is the error for an address from which too many renewals have failed.
 var errRenewalLimit = fault.New(fault.Exhausted, "too many renewals from this address have failed")
 
-// renewBy is Renew for a sign-in that the caller names. Anybody can make up a renewal, so they are limited
-// for each address. Only failures count, because many users may share an address.
+// renewBy is Renew for a sign-in that the caller names.
 func (l *Login) renewBy(
 	r *http.Request, view *state.View, host, id, secret string, have *session.Session,
 ) (*session.Renewal, error) {
-	return l.beginRenewal(r, view, renewing{host: host, id: id, secret: secret}, have)
+	key := renewing{host: host, id: id, secret: secret}
+	n, err := l.beginRenewal(r, view, key, l.cookieEvidence(r, view, key, have))
+	if err != nil {
+		return nil, err
+	}
+	return n.Renewal, nil
 }
 
-func (l *Login) beginRenewal(
-	r *http.Request, view *state.View, key renewing, have *session.Session,
-) (*session.Renewal, error) {
+// admitRenewal limits failed renewals, because anybody can make one up. A client with evidence of its sign-in
+// has its own limit, which strangers at the same address cannot use up. finish is nil if the limit is
+func (l *Login) admitRenewal(r *http.Request, view *state.View, e evidence) (finish func(error)) {
+	source := ratelimit.Network(l.cfg.ClientIP(r, view)).String()
+	if e.session == nil {
+		return l.failedRenewals.begin(source, l.cfg.Now)
+	}
+
+	source += " " + e.session.ID
+	if !l.sessionRenewals.Allow(source, l.cfg.Now()) {
+		return nil
+	}
+	return func(err error) {
+		if err == nil {
+			l.sessionRenewals.Refund(source, l.cfg.Now())
+		}
+	}
+}
+
+func (l *Login) beginRenewal(r *http.Request, view *state.View, key renewing, e evidence) (*renewal, error) {
+	key.proven = e.proven
 	if err := l.checkOutbox(&session.Session{ID: key.id}); err != nil { // a cached renewal has a token
 		return nil, err
 	}
@@ -177,28 +213,30 @@ func (l *Login) beginRenewal(
 		l.renewals.pruned = now
 	}
 	if n := l.renewals.of[key]; n != nil && !n.over(now) {
-		return n.Renewal, nil
+		return n, nil
 	}
-	if len(l.renewals.of) >= maxRenewals {
+
+	if count := len(l.renewals.of); count >= maxRenewals || e.session == nil && count >= maxAnonymousRenewals {
 		return nil, fault.New(fault.Unavailable, "too many renewals at a time")
 	}
-	source := ratelimit.Network(l.cfg.ClientIP(r, view)).String()
-	if have != nil { // strangers at the same address must not end a session
-		source += " " + have.ID
-	}
-	if !l.failedRenewals.Allow(source, now) {
+	finish := l.admitRenewal(r, view, e)
+	if finish == nil {
 		return nil, errRenewalLimit
 	}
+
 	n := &renewal{Renewal: session.NewRenewal()}
 	l.renewals.of[key] = n
 	ctx := context.WithoutCancel(r.Context()) // it is all requests' that come meanwhile
 	l.renewals.calls.Go(func() {
-		ctx, cancel := context.WithTimeout(ctx, renewFor)
-		defer cancel()
-		token, s, err := l.renew(ctx, view, key, have)
+		resp, err := l.askLeaderToRenew(ctx, view, key, e)
+		n.proofKey = resp.GetProofKey()
+		token, s, err := l.renew(view, key, e, leaderAnswer{resp, err})
 		if s != nil {
-			l.failedRenewals.Refund(source, l.cfg.Now())
+			finish(nil)
+		} else {
+			finish(err)
 		}
+
 		lasts := renewedFor
 		if fault.Is(err, fault.Unavailable) {
 			lasts = renewAgain
@@ -208,25 +246,30 @@ func (l *Login) beginRenewal(
 		l.renewals.mu.Unlock()
 		n.Finish(token, s, err)
 	})
-	return n.Renewal, nil
+	return n, nil
 }
 
 func (n *renewal) over(now time.Time) bool {
 	return !n.until.IsZero() && (clock.Elapsed(n.until, now) >= 0 || n.Due(now))
 }
 
-// renew asks the leader, and makes the token. Where no leader answers, a token gets a short successor once
-// that lasts longer.
+type leaderAnswer struct {
+	resp *iapmeshv1.RenewSessionResponse
+	err  error
+}
+
+// renew makes the token that the leader allows or, if the leader has not answered, that the evidence allows.
 func (l *Login) renew(
-	ctx context.Context, view *state.View, key renewing, have *session.Session,
+	view *state.View, key renewing, e evidence, answer leaderAnswer,
 ) (string, *session.Session, error) {
-	resp, err := l.askLeaderToRenew(ctx, key)
+	askedAt := view.Revision
 	if latest := l.cfg.Views.Load(); latest != nil && !latest.Revision.Before(view.Revision) {
 		view = latest
 	}
-	grant := session.Grant{ID: key.id, Host: key.host, Consent: key.consent}
-	switch {
-	case err == nil:
+
+	var grant session.Grant
+	switch resp := answer.resp; {
+	case answer.err == nil:
 		if !l.coversRoutes(view, resp.NodeId) {
 			return "", nil, fault.New(fault.Unauthenticated, "the user signed in at a node with fewer routes")
 		}
@@ -234,15 +277,21 @@ func (l *Login) renew(
 		grant.SignedInAt, grant.CheckedAt = state.Time(resp.SignedInAt), state.Time(resp.CheckedAt)
 		grant.Unchecked = resp.Unchecked
 		grant.Open = session.Open{Only: resp.OpenOnly, Uncheckable: resp.Uncheckable, Successor: resp.Successor}
-	case fault.Is(err, fault.Unavailable) && have != nil &&
-		have.Expires.Before(l.cfg.Now().Add(session.UncheckedLife)) &&
-		// What a private node has signed must not become a token that counts for more routes.
-		(have.MintingNode == l.cfg.Node || !view.Keyring.IsPrivate(have.MintingNode)):
-		grant.Identity, grant.Minted, grant.Open = have.Identity, have.Minted, have.Open
-		grant.SignedInAt, grant.CheckedAt, grant.Unchecked = have.SignedInAt, have.CheckedAt, true
+		if len(resp.ProofKey) > 0 && !resp.OpenOnly { // a leader that sends no key writes no cutoffs either
+			binding := offline.Binding{Revision: askedAt.Exact(), NoRefreshToken: resp.NoRefreshToken}
+			grant.Binding = binding.ForSecret(key.secret)
+		}
+	case !fault.Is(answer.err, fault.Unavailable):
+		return "", nil, answer.err
+	case l.mayRenewOffline(view, key.host, e):
+		grant = offlineGrant(key, e)
+	case e.proven && offline.StatusOf(view, key.id, e.session.CheckedAt) == offline.Ended:
+		return "", nil, signins.ErrOver
 	default:
-		return "", nil, err
+		return "", nil, answer.err
 	}
+
+	grant.ID, grant.Host, grant.Consent = key.id, key.host, key.consent
 	grant.Open.Only = grant.Open.Only || key.open
 	token, s, err := l.mint(view, grant)
 	if err == nil && grant.Open.Only {
@@ -252,18 +301,26 @@ func (l *Login) renew(
 }
 
 func (l *Login) askLeaderToRenew(
-	ctx context.Context, key renewing,
+	ctx context.Context, view *state.View, key renewing, e evidence,
 ) (resp *iapmeshv1.RenewSessionResponse, err error) {
+	asking, cancel := context.WithTimeout(ctx, l.leaderTimeout(view, key.host, e))
+	defer cancel()
+
 	queued := l.cfg.Outbox.HasSignIn(key.id)
 	if key.open {
-		resp, err = l.cfg.RenewOpen(ctx, key.id, key.host)
+		resp, err = l.cfg.RenewOpen(asking, key.id, key.host)
 	} else {
-		resp, err = l.cfg.Leader.RenewSession(ctx, key.id, key.host, key.secret)
+		resp, err = l.cfg.Leader.RenewSession(asking, key.id, key.host, key.secret)
 	}
+	l.renewals.unanswered.Store(fault.Is(err, fault.Unavailable))
 
 	// After an outage, a renewal can overtake its sign-in. The leader then says that the sign-in has ended.
-	if queued && fault.Is(err, fault.Unauthenticated) {
-		return nil, fault.New(fault.Unavailable, "the sign-in has not reached the leader yet")
+	switch {
+	case !fault.Is(err, fault.Unauthenticated):
+	case l.mayBeUndelivered(view, e):
+		return l.askAboutUndelivered(ctx, key, e.session, err)
+	case queued:
+		return nil, errUndelivered
 	}
 	return resp, err
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/offline"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 )
@@ -37,6 +38,10 @@ type Grant struct {
 	// With a Route, the token is no session token, but an access token of this MCP client for that route.
 	Client, Route string
 	Consent       string // see Session.Consent
+
+	// Binding ties the token to the client's renewal secret. With a Key, the token is a statement for the CLI,
+	// which only Renewable accepts.
+	Binding offline.Binding
 }
 
 // UncheckedLife is that of a token made while the provider, or the leader, does not answer.
@@ -124,7 +129,8 @@ func (m *Minter) Mint(view *state.View, g Grant) (string, *Session, error) {
 	if g.CheckedAt.IsZero() {
 		g.CheckedAt = now
 	}
-	expires := g.expires(view.Config.SessionTimesOf(g.Identity.Provider()), now)
+	times := view.Config.SessionTimesOf(g.Identity.Provider())
+	expires := g.expires(times, now)
 	if !expires.After(now) {
 		return "", nil, fmt.Errorf("%w: the user has to sign in again", ErrExpired)
 	}
@@ -133,11 +139,18 @@ func (m *Minter) Mint(view *state.View, g Grant) (string, *Session, error) {
 		MintingKey: node.ProvisioningKey, Open: g.Open, Client: g.Client, Route: g.Route, Consent: g.Consent,
 		IssuedAt: now, Expires: expires, SignedInAt: g.SignedInAt.Truncate(time.Second),
 		CheckedAt: g.CheckedAt.Truncate(time.Second),
-		issuer:    settings.Issuer,
+		issuer:    settings.Issuer, Binding: g.Binding,
 	}
+	if g.Binding.Digest != "" && *times.Offline > 0 {
+		s.renewableUntil = offline.Deadline(times, s.SignedInAt, s.CheckedAt)
+	}
+
 	p := sessions()
-	if g.Route != "" {
+	switch {
+	case g.Route != "":
 		p = access(g.Route)
+	case g.Binding.Key != "":
+		p = statements()
 	}
 	c := claims{
 		registered: registered{settings.Issuer, p.group, s.IssuedAt.Unix(), s.Expires.Unix()},
@@ -145,7 +158,7 @@ func (m *Minter) Mint(view *state.View, g Grant) (string, *Session, error) {
 		Among: g.Identity.GroupsAmong, Unverified: g.Identity.UnverifiedEmail, Claims: g.Identity.Claims,
 		Session: s.ID, Host: s.Host, AMR: g.Identity.AMR, Revision: s.Minted.Exact(),
 		SignedIn: s.SignedInAt.Unix(), Checked: s.CheckedAt.Unix(), Client: g.Client, Consent: g.Consent,
-		ACR: g.Identity.ACR, Device: g.Identity.Device,
+		ACR: g.Identity.ACR, Device: g.Identity.Device, Binding: g.Binding,
 	}
 	if c.Groups == nil && !g.Identity.GroupsUnknown {
 		c.Groups = []string{}

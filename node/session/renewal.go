@@ -77,7 +77,7 @@ func (n *Renewal) WriteCookie(w http.ResponseWriter, now time.Time) {
 	select {
 	case <-n.done:
 		if n.err == nil {
-			WriteCookie(w, n.token, n.session.Expires.Sub(now))
+			WriteCookie(w, n.token, n.session.CookieLife(now))
 		}
 	default:
 	}

@@ -20,6 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/node/internal/offline"
 )
 
 // Session is a verified sign-in. It is shared between requests: read, never change.
@@ -43,7 +44,10 @@ type Session struct {
 	Client, Route string
 	Consent       string // the id by which that client alone is revoked; empty in a session token
 
-	issuer string // empty in a Session that no token carried
+	Binding offline.Binding // lets the client renew the token without a leader; may be zero
+
+	renewableUntil time.Time // only in a Session that Mint returned with a Binding
+	issuer         string    // empty in a Session that no token carried
 }
 
 // Open is what holds for a session that only connections have, which were opened with an earlier token.
@@ -56,6 +60,12 @@ type Open struct {
 
 // Due reports whether the token is past the middle of its life: from then on it is to be renewed.
 func (s *Session) Due(now time.Time) bool { return now.Sub(s.IssuedAt) > s.Expires.Sub(s.IssuedAt)/2 }
+
+// CookieLife returns how long a browser should keep a newly minted token. That can be longer than the token
+// is valid, because a renewal without a leader needs the expired token.
+func (s *Session) CookieLife(now time.Time) time.Duration {
+	return max(s.Expires.Sub(now), s.renewableUntil.Sub(now))
+}
 
 // Ending reports whether the token is in the last tenth of its life.
 func (s *Session) Ending(now time.Time) bool {

@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/offline"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 )
@@ -81,6 +82,8 @@ type claims struct {
 
 	Client  string `json:"client_id,omitempty"` // of an access token
 	Consent string `json:"consent,omitempty"`   // the same
+
+	Binding offline.Binding `json:"bind,omitzero"`
 }
 
 // opened is a token whose signature and purpose hold.
@@ -221,18 +224,24 @@ func membership(
 	case public != nil && !bytes.Equal(key.PublicKey, public):
 		return nil, nil, invalid("signing key %s is another now", kid)
 	}
+	node, err := minterOf(view, key)
+	return key, node, err
+}
+
+// minterOf returns the node of a session key, if that node's tokens are accepted.
+func minterOf(view *state.View, key *keyring.SigningKey) (*keyring.Node, error) {
 	node := view.Keyring.Nodes[key.Node]
 	switch {
 	case node == nil:
-		return nil, nil, invalid("signing key %s: node %s is unknown", kid, key.Node)
+		return nil, invalid("signing key %s: node %s is unknown", key.KID, key.Node)
 	case node.State == keyring.NodeRevoked, node.State == keyring.NodeQuarantined:
-		return nil, nil, revoked("minting node %s is %s", node.ID, node.State)
+		return nil, revoked("minting node %s is %s", node.ID, node.State)
 	case !node.TokensCount():
-		return nil, nil, invalid("minting node %s is %q", node.ID, node.State)
+		return nil, invalid("minting node %s is %q", node.ID, node.State)
 	case !node.HasRole(keyring.RoleProxy):
-		return nil, nil, invalid("minting node %s is no proxy", node.ID)
+		return nil, invalid("minting node %s is no proxy", node.ID)
 	}
-	return key, node, nil
+	return node, nil
 }
 
 // inTime refuses what a node has signed after it left: whatever it kept of its keys, it speaks for the

@@ -20,6 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/internal/tokencache"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/offline"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 )
@@ -215,7 +216,7 @@ func (c *claims) session(kid string) (*Session, error) {
 			GroupsUnknown: c.Groups == nil, GroupsAmong: c.Among, UnverifiedEmail: c.Unverified, Claims: c.Claims,
 			ACR: c.ACR, Device: c.Device,
 		},
-		ID: c.Session, Host: c.Host, Minted: minted, KID: kid, issuer: c.Issuer,
+		ID: c.Session, Host: c.Host, Minted: minted, KID: kid, issuer: c.Issuer, Binding: c.Binding,
 		IssuedAt: time.Unix(c.IssuedAt, 0), Expires: time.Unix(c.Expires, 0),
 		// Tokens of 0.1 have neither.
 		SignedInAt: time.Unix(cmp.Or(c.SignedIn, c.IssuedAt), 0),
@@ -280,6 +281,10 @@ func unrevoked(view *state.View, s *Session) error {
 	}
 	if r != nil {
 		return revoked("%s, at revision %s", r.Kind, r.Revision)
+	}
+	// The minting proxy may have been cut off, and not have known that the sign-in had ended.
+	if s.Binding.Offline && offline.StatusOf(view, s.ID, s.CheckedAt) == offline.Ended {
+		return revoked("the sign-in has ended")
 	}
 	if err := view.DeviceHolds(who.Device); err != nil {
 		return revoked("%v", err)

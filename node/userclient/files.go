@@ -19,6 +19,8 @@ import (
 const (
 	signInFile = "login.json"
 	tokensFile = "tokens.json"
+	// The statement has its own file, because an older CLI would drop it when it rewrites tokensFile.
+	statementFile = "statement.json"
 
 	filesVersion = 1
 )
@@ -40,10 +42,10 @@ func path(name string) (string, error) {
 	return filepath.Join(filepath.Dir(dir), name), err
 }
 
-// checkFormat fails if a newer iapmesh wrote one of the files. They belong together, so neither is used,
+// checkFormat fails if a newer iapmesh wrote one of the files. They belong together, so none is used,
 // replaced or deleted then.
 func checkFormat() error {
-	for _, name := range []string{signInFile, tokensFile} {
+	for _, name := range []string{signInFile, tokensFile, statementFile} {
 		path, err := path(name)
 		if err != nil {
 			return err

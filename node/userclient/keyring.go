@@ -34,9 +34,16 @@ func store(in signIn) (at string, err error) {
 
 // secret proves to a host that it belongs to the sign-in.
 func (c Client) secret(in signIn, host string) (string, error) {
-	host = strings.TrimSuffix(host, ".")
+	key, err := c.renewalKey(in)
+	if err != nil {
+		return "", err
+	}
+	return signins.RenewalSecret(key, strings.TrimSuffix(host, ".")), nil
+}
+
+func (c Client) renewalKey(in signIn) (string, error) {
 	if in.Key != "" {
-		return signins.RenewalSecret(in.Key, host), nil
+		return in.Key, nil
 	}
 	key, err := askKeyring(c.Timeout, func(account string) (string, error) {
 		return keyring.Get(keyringService, account)
@@ -48,7 +55,7 @@ func (c Client) secret(in signIn, host string) (string, error) {
 		return "", fault.New(fault.Unavailable, "read the sign-in from the system's keyring: %w: unlock the "+
 			"keyring, or sign in again", err)
 	}
-	return signins.RenewalSecret(key, host), nil
+	return key, nil
 }
 
 // askKeyring calls f with the name of this configuration's entry, and waits no longer than the time given.

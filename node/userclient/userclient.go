@@ -30,6 +30,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fetch"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/kubernetes"
+	"github.com/iapmesh/iapmesh/node/internal/offline"
 	"github.com/iapmesh/iapmesh/node/login"
 	"github.com/iapmesh/iapmesh/node/page"
 )
@@ -126,19 +127,30 @@ func (c Client) addressFor(host, verifier string, query url.Values) string {
 	if c.StepUp != "" {
 		query.Set(identity.StepUpParameter, c.StepUp)
 	}
+	query.Set(offline.ParamStatement, "1")
 	query.Set("challenge", oauth2.S256ChallengeFromVerifier(verifier))
 	return "https://" + host + login.PathCommandLine + "?" + query.Encode()
 }
 
 // redeem exchanges a code for the key of the browser's sign-in, and stores it.
 func (c Client) redeem(ctx context.Context, from arrival, verifier string) (SignedIn, error) {
-	in := signIn{Version: filesVersion, SignInHost: from.host}
-	form := url.Values{"code": {from.code}, "verifier": {verifier}, login.ParamProof: {from.proof}}
-	if err := c.post(ctx, from.host, login.PathCode, form, nil, &in.CommandLineKey); err != nil {
+	code, sealedStatement, _ := strings.Cut(from.code, ".")
+	form := url.Values{"code": {code}, "verifier": {verifier}, login.ParamProof: {from.proof},
+		offline.ParamStatement: {sealedStatement}}
+	var resp struct {
+		login.CommandLineKey
+		offline.Extras
+	}
+	if err := c.post(ctx, from.host, login.PathCode, form, nil, &resp); err != nil {
 		return SignedIn{}, err
 	}
+
+	in := signIn{Version: filesVersion, SignInHost: from.host, CommandLineKey: resp.CommandLineKey}
 	at, err := store(in)
-	return SignedIn{from.host, at}, err
+	if err != nil {
+		return SignedIn{}, err
+	}
+	return SignedIn{from.host, at}, c.updateStatement(ctx, in, resp.Extras)
 }
 
 // awaitBrowser takes the code, once, from the browser that was sent with this state.
@@ -204,14 +216,6 @@ func (c Client) token(ctx context.Context, in signIn, host string) (login.HostTo
 	return t, write(tokensFile, have)
 }
 
-func (c Client) newToken(ctx context.Context, in signIn, host string) (t login.HostToken, err error) {
-	secret, err := c.secret(in, hostName(host))
-	if err == nil {
-		err = c.post(ctx, host, login.PathToken, url.Values{"session": {in.Session}, "secret": {secret}}, nil, &t)
-	}
-	return t, err
-}
-
 // hostName is a host without its port.
 func hostName(host string) string {
 	if name, _, err := net.SplitHostPort(host); err == nil {
@@ -242,7 +246,7 @@ func (c Client) SignOut(ctx context.Context) error {
 			return "", keyring.Delete(keyringService, account)
 		})
 	}
-	return errors.Join(remove(tokensFile), remove(signInFile))
+	return errors.Join(remove(tokensFile), remove(statementFile), remove(signInFile))
 }
 
 // signOutWithoutLeader has a proxy queue the sign-out. With a stored token, that token's host refuses the

@@ -1,0 +1,87 @@
+package idpsuite_test
+
+import (
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/nodetest"
+)
+
+// postsAt returns the status of a script's POST with the cookies that the user had after the sign-in.
+func (u *user) postsAt(proxy *nodetest.Region, route string) int {
+	u.c.t.Helper()
+	r, _ := http.NewRequestWithContext(u.c.t.Context(), http.MethodPost,
+		proxy.URL(nodetest.EchoHost, u.address(route).Path), strings.NewReader("{}"))
+	r.Header.Set("Accept", "application/json")
+	for _, cookie := range u.cookies {
+		r.AddCookie(cookie)
+	}
+
+	resp, err := u.browser.Client.Transport.RoundTrip(r)
+	if err != nil {
+		u.c.t.Fatalf("%s: %v", u, err)
+	}
+	defer resp.Body.Close()
+	return resp.StatusCode
+}
+
+func TestEndedSignInsStayEndedWithoutLeader(t *testing.T) {
+	t.Parallel()
+	c := newCompany(t, []profile{okta(), google()})
+	signIn := func(name string) *user { return c.signIn(c.servers[0], name, true) }
+	idle, disabled, demoted, signedOut := signIn("idle"), signIn("disabled"), signIn("demoted"), signIn("signed-out")
+	lapsed := c.signIn(c.servers[1], "lapsed", true) // has no refresh token
+
+	signedOut.signOut()
+	c.mesh.Eventually("the sign-out is complete", func() bool { return len(c.mesh.SignedIn()) == 4 })
+	idle.at.change(func() { disabled.disabled, demoted.groups = true, []string{"all"} })
+	c.mesh.Drift(130 * time.Minute)
+	c.mesh.Eventually("the leader has asked the provider, and deleted the sign-out's revocation", func() bool {
+		return idle.fetches("staff") && !disabled.fetches("any") && !demoted.fetches("staff") &&
+			len(c.mesh.Revocations()) == 0
+	})
+
+	proxy := c.mesh.AddNode("us-east", "proxy")
+	c.mesh.Cut(proxy.Name)
+	if status := idle.postsAt(proxy, "mfa12"); status != http.StatusOK {
+		t.Errorf("%s: status %d", idle, status)
+	}
+	if status := idle.postsAt(proxy, "mfa1"); status == http.StatusOK {
+		t.Errorf("%s: the offline renewal has reset the age of the MFA", idle)
+	}
+
+	c.mesh.Drift(time.Minute)
+	for _, u := range []*user{disabled, demoted, signedOut, lapsed} {
+		if status := u.postsAt(proxy, "any"); status != http.StatusUnauthorized {
+			t.Errorf("%s: status %d", u, status)
+		}
+	}
+}
+
+// Each cutoff is a commit that all nodes receive, so a check that changes nothing must not write one.
+func TestProviderCheckKeepsOlderTokensRenewable(t *testing.T) {
+	t.Parallel()
+	c := newCompany(t, []profile{auth0(), authelia(), authentik(), dex(), entra(), gitHub(), googleOffline(),
+		keycloak(), okta()})
+	var users []*user
+	for _, s := range c.servers {
+		users = append(users, c.signIn(s, "ana", true))
+	}
+	for range 4 {
+		c.mesh.Drift(20 * time.Minute)
+		for _, u := range users {
+			u.served("any", u.cookies)
+		}
+	}
+
+	proxy := c.mesh.AddNode("us-east", "proxy")
+	c.mesh.Cut(proxy.Name)
+	c.mesh.Drift(time.Minute)
+	for _, u := range users {
+		if status := u.postsAt(proxy, "any"); status != http.StatusOK {
+			t.Errorf("%s: status %d", u, status)
+		}
+	}
+}

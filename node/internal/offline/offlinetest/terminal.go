@@ -1,0 +1,129 @@
+// Package offlinetest speaks the CLI's sign-in protocol for tests. Unlike node/userclient, it uses no files,
+// environment or clock, so one process can simulate many users.
+package offlinetest
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"regexp"
+	"strings"
+
+	"golang.org/x/oauth2"
+
+	"github.com/iapmesh/iapmesh/internal/dev"
+	"github.com/iapmesh/iapmesh/node/internal/offline"
+	"github.com/iapmesh/iapmesh/node/login"
+	"github.com/iapmesh/iapmesh/node/signins"
+)
+
+// Terminal is a signed-in CLI. It stores no tokens, so each call of Token asks a proxy. A copy of a Terminal
+// keeps its older statement.
+type Terminal struct {
+	login.CommandLineKey
+	Statement string
+	// Legacy makes it behave like a CLI that does not know statements.
+	Legacy bool
+	// Browser confirms the login. Its transport also sends the CLI's requests. Required.
+	Browser *dev.Browser
+}
+
+var shownCode = regexp.MustCompile(`id="copy">([\w-]+)\.?([\w-]*)@`)
+
+// Login runs `iapmesh login --no-browser` at the origin of the sign-in host, such as
+// https://auth.localhost:8443.
+func (t *Terminal) Login(ctx context.Context, origin, user, password string) error {
+	verifier := oauth2.GenerateVerifier()
+	query := url.Values{"challenge": {oauth2.S256ChallengeFromVerifier(verifier)}}
+	if !t.Legacy {
+		query.Set(offline.ParamStatement, "1")
+	}
+	address := origin + login.PathCommandLine + "?" + query.Encode()
+	page, err := t.Browser.SignIn(ctx, address, user, password)
+	if err != nil {
+		return err
+	}
+	page.Body.Close()
+
+	body, err := post(ctx, t.Browser.Client, address, nil)
+	if err != nil {
+		return err
+	}
+	code := shownCode.FindStringSubmatch(string(body))
+	if code == nil {
+		return fmt.Errorf("the page at %s shows no code", origin)
+	}
+
+	resp, err := t.call(ctx, origin+login.PathCode,
+		url.Values{"code": {code[1]}, "verifier": {verifier}, offline.ParamStatement: {code[2]}})
+	if err != nil {
+		return err
+	}
+	t.CommandLineKey, t.Statement = resp.CommandLineKey, resp.Statement
+	if resp.AskSignInHost {
+		_, err = t.Token(ctx, origin)
+	}
+	return err
+}
+
+// Token runs `iapmesh token` for an origin, such as https://echo.localhost:8443.
+func (t *Terminal) Token(ctx context.Context, origin string) (string, error) {
+	u, err := url.Parse(origin)
+	if err != nil {
+		return "", err
+	}
+
+	secret := signins.RenewalSecret(t.Key, u.Hostname())
+	resp, err := t.call(ctx, origin+login.PathToken, url.Values{"session": {t.Session}, "secret": {secret},
+		offline.ParamStatement: {t.Statement}, offline.ParamSignature: {offline.Sign(t.Key, u.Hostname(), secret)}})
+	t.Statement = cmp.Or(resp.Statement, t.Statement)
+	return resp.Token, err
+}
+
+// StatusError is the HTTP status with which a proxy has refused a request.
+type StatusError int
+
+func (e StatusError) Error() string { return fmt.Sprintf("the proxy answered with status %d", int(e)) }
+
+type response struct {
+	login.CommandLineKey
+	login.HostToken
+	offline.Extras
+}
+
+func (t *Terminal) call(ctx context.Context, address string, form url.Values) (resp response, err error) {
+	if t.Legacy {
+		form.Del(offline.ParamStatement)
+		form.Del(offline.ParamSignature)
+	}
+
+	body, err := post(ctx, &http.Client{Transport: t.Browser.Client.Transport}, address, form)
+	if err == nil {
+		err = json.Unmarshal(body, &resp)
+	}
+	return resp, err
+}
+
+func post(ctx context.Context, client *http.Client, address string, form url.Values) ([]byte, error) {
+	r, err := http.NewRequestWithContext(ctx, http.MethodPost, address, strings.NewReader(form.Encode()))
+	if err != nil {
+		return nil, err
+	}
+	r.Header.Set("Content-Type", "application/x-www-form-urlencoded")
+	r.Header.Set("Origin", "https://"+r.URL.Host)
+
+	resp, err := client.Do(r)
+	if err != nil {
+		return nil, err
+	}
+	defer resp.Body.Close()
+
+	if resp.StatusCode != http.StatusOK {
+		return nil, StatusError(resp.StatusCode)
+	}
+	return io.ReadAll(resp.Body)
+}

@@ -1,0 +1,60 @@
+package login
+
+import (
+	"sync"
+	"time"
+
+	"golang.org/x/time/rate"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+)
+
+const (
+	maxPendingPerAddress = 8192
+	maxFailingAddresses  = 10_000
+)
+
+// failureLimit limits the calls to the leader that fail, for each client address. A call that is still
+// pending is no failure, because thousands of valid users may share an address. Instead, refusals beyond the
+// limit become a debt that the address has to wait out. The zero value is ready to use.
+type failureLimit struct {
+	mu        sync.Mutex
+	addresses map[string]*addressBudget // guarded by mu
+}
+
+type addressBudget struct {
+	failures *rate.Limiter
+	pending  int // guarded by failureLimit.mu
+}
+
+// begin admits a call, or returns nil. The caller passes the call's result to finish.
+func (f *failureLimit) begin(address string, now func() time.Time) (finish func(error)) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+
+	b := f.addresses[address]
+	if b == nil {
+		if f.addresses == nil || len(f.addresses) >= maxFailingAddresses {
+			f.addresses = map[string]*addressBudget{}
+		}
+		b = &addressBudget{failures: rate.NewLimiter(rate.Every(passOnEach), passOnBurst)}
+		f.addresses[address] = b
+	}
+	if b.pending >= maxPendingPerAddress || b.failures.TokensAt(now()) < 1 {
+		return nil
+	}
+
+	b.pending++
+	return func(err error) {
+		f.mu.Lock()
+		defer f.mu.Unlock()
+
+		b.pending--
+		switch {
+		case fault.Is(err, fault.Unauthenticated):
+			b.failures.ReserveN(now(), 1)
+		case err != nil: // an outage must leave no debt
+			b.failures.AllowN(now(), 1)
+		}
+	}
+}

@@ -1,0 +1,187 @@
+package login
+
+import (
+	"context"
+	"net/http"
+	"slices"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/offline"
+	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/signins"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// If the leader does not answer, a proxy renews a session from the client's last token (docs/decisions/0099).
+
+const (
+	// slowLeaderAfter is how long a renewal that can do without the leader waits for it.
+	slowLeaderAfter = 2 * time.Second
+	// absentLeaderAfter replaces it while the last call got no answer and the view is older than freshView.
+	absentLeaderAfter = 250 * time.Millisecond
+	freshView         = 3 * time.Second
+)
+
+var errUndelivered = fault.New(fault.Unavailable, "the sign-in has not reached the leader yet")
+
+// evidence is what a client shows about its sign-in, apart from the renewal secret.
+type evidence struct {
+	session *session.Session // nil if there is no evidence
+	valid   bool             // the session is from a token that is valid on this host
+	proven  bool             // the token is bound to the client's renewal secret
+}
+
+// cookieEvidence returns the evidence of a browser. have is its valid session, or nil.
+func (l *Login) cookieEvidence(
+	r *http.Request, view *state.View, key renewing, have *session.Session,
+) evidence {
+	if have != nil {
+		return evidence{session: have, valid: true, proven: have.Binding.Matches(key.secret)}
+	}
+
+	s := l.renewableSession(view, session.ReadCookie(r), key.id)
+	if s == nil || s.Host != key.host || !s.Binding.Matches(key.secret) {
+		return evidence{}
+	}
+	return evidence{session: s, proven: true}
+}
+
+// statementEvidence returns the evidence in the form of a CLI.
+func (v *visit) statementEvidence(key renewing) evidence {
+	s := v.renewableSession(v.view, v.form(offline.ParamStatement), key.id)
+	if s == nil || !s.Binding.Verify(key.host, key.secret, v.form(offline.ParamSignature)) {
+		return evidence{}
+	}
+	return evidence{session: s, proven: true}
+}
+
+// renewableSession returns nil unless the token is for this session, from a node that this node may trust.
+func (l *Login) renewableSession(view *state.View, token, id string) *session.Session {
+	s, err := session.Renewable(view, token, l.cfg.Now())
+	if err != nil || s.ID != id || l.fromOtherPrivateNode(view, s) || !l.coversRoutes(view, s.MintingNode) {
+		return nil
+	}
+	return s
+}
+
+// fromOtherPrivateNode reports whether renewing a token here would make it valid for more routes.
+func (l *Login) fromOtherPrivateNode(view *state.View, s *session.Session) bool {
+	return s.MintingNode != l.cfg.Node && view.Keyring.IsPrivate(s.MintingNode)
+}
+
+// mayRenewOffline reports whether evidence is enough for a new token. Minting the token checks revocations.
+func (l *Login) mayRenewOffline(view *state.View, host string, e evidence) bool {
+	s, now := e.session, l.cfg.Now()
+	if s == nil || view.Config.Settings == nil {
+		return false
+	}
+	if e.valid && !s.Expires.Before(now.Add(session.UncheckedLife)) { // a new token would not last longer
+		return false
+	}
+
+	if l.fromOtherPrivateNode(view, s) || offline.StatusOf(view, s.ID, s.CheckedAt) != offline.Current {
+		return false
+	}
+	for n := range view.RevokedAfter(s.Minted, s.SignedInAt) {
+		if view.SpeaksFor(n, host) { // the revoked proxy may have seen the renewal secret
+			return false
+		}
+	}
+	return e.valid || e.proven && l.mayResume(view, s)
+}
+
+// mayResume has the additional conditions for a client that has no valid token.
+func (l *Login) mayResume(view *state.View, s *session.Session) bool {
+	provider, now := s.Identity.Provider(), l.cfg.Now()
+	times := view.Config.SessionTimesOf(provider)
+	switch {
+	case view.Problem != nil, view.Config.Providers[provider] == nil, !offline.Tracked(view, s.Binding),
+		*times.Offline == 0, !now.Before(offline.Deadline(times, s.SignedInAt, s.CheckedAt)):
+		return false
+	case s.Binding.NoRefreshToken:
+		// Such a sign-in lapses at session.recheck without any record. A later outage must not revive it.
+		age, _ := l.cfg.Age()
+		return now.Add(-age).Before(s.CheckedAt.Add(time.Duration(times.Recheck)))
+	}
+	return true
+}
+
+// offlineGrant continues a session. It keeps the time of the last confirmation, so that no chain of offline
+// renewals extends the deadline.
+func offlineGrant(key renewing, e evidence) session.Grant {
+	g := grantOf(e.session)
+	if e.proven {
+		g.Binding = g.Binding.ForSecret(key.secret)
+	}
+	g.Binding.Offline = true
+	return g
+}
+
+func grantOf(s *session.Session) session.Grant {
+	return session.Grant{ID: s.ID, Identity: s.Identity, Minted: s.Minted, Open: s.Open, Binding: s.Binding,
+		SignedInAt: s.SignedInAt, CheckedAt: s.CheckedAt, Unchecked: true}
+}
+
+// leaderTimeout returns how long to wait for the leader. Clients cannot shorten it by overloading the leader
+// or the provider with renewals, because those do not age the view.
+func (l *Login) leaderTimeout(view *state.View, host string, e evidence) time.Duration {
+	age, known := l.cfg.Age()
+	switch {
+	case e.session != nil && l.renewals.unanswered.Load() && (!known || age > freshView):
+		return absentLeaderAfter
+	case l.mayRenewOffline(view, host, e):
+		return slowLeaderAfter
+	}
+	return renewFor
+}
+
+// mayBeUndelivered reports whether a sign-in that the leader has refused could be waiting in another proxy's
+// outbox. A rotated key does not count here: a stolen old key must be useless while there is a leader.
+func (l *Login) mayBeUndelivered(view *state.View, e evidence) bool {
+	if l.cfg.RenewUndelivered == nil || !e.proven {
+		return false
+	}
+
+	s := e.session
+	key := view.Keyring.SigningKeys[s.KID]
+	return key != nil && key.Verifies() && s.CheckedAt.Equal(s.SignedInAt) && l.mayResume(view, s) &&
+		s.CheckedAt.Sub(s.IssuedAt) <= keyring.Skew && !signerRevokedSince(view, s.SignedInAt.Add(-2*keyring.Skew))
+}
+
+// signerRevokedSince reports whether any proxy or session key was revoked after a time. Its thief could have
+// invented a sign-in, with any revision, and had another proxy sign a token for it.
+func signerRevokedSince(view *state.View, since time.Time) bool {
+	for _, k := range view.Keyring.SigningKeys {
+		if k.Kind == keyring.SigningSession && k.State == keyring.SigningRevoked && k.StateSince.After(since) {
+			return true
+		}
+	}
+	return slices.ContainsFunc(view.Keyring.DistrustedNodes(), func(n *keyring.Node) bool {
+		return n.HasRole(keyring.RoleProxy) && n.StateSince.After(since)
+	})
+}
+
+// askAboutUndelivered returns errUndelivered if the leader has neither received nor ended a sign-in. If the
+// leader gives no such answer, its earlier refusal stands.
+func (l *Login) askAboutUndelivered(
+	ctx context.Context, key renewing, s *session.Session, refusal error,
+) (*iapmeshv1.RenewSessionResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, slowLeaderAfter)
+	defer cancel()
+
+	resp, err := l.cfg.RenewUndelivered(ctx, &iapmeshv1.RenewSessionRequest{
+		SessionId: key.id, Host: key.host, Secret: key.secret,
+		Undelivered: &iapmeshv1.SignIn{Identity: signins.IdentityProto(s.Identity),
+			Revision: state.RevisionProto(s.Minted), CheckedAt: state.Stamp(s.CheckedAt)},
+	})
+	switch {
+	case err != nil:
+		return nil, refusal
+	case resp.Undelivered:
+		return nil, errUndelivered
+	}
+	return resp, nil
+}

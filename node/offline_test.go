@@ -1,0 +1,280 @@
+package node_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"os"
+	"strings"
+	"testing"
+	"time"
+
+	"golang.org/x/oauth2"
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/node/internal/offline/offlinetest"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/node/service"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func tryLogin(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, term *offlinetest.Terminal, user string) error {
+	term.Browser = mesh.Browser()
+	return term.Login(t.Context(), r.URL(nodetest.SignInHost, ""), user, mesh.Password(user))
+}
+
+func loggedIn(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, user string) *offlinetest.Terminal {
+	t.Helper()
+	term := &offlinetest.Terminal{}
+	mesh.Eventually("a login of "+user, func() bool { return tryLogin(t, mesh, r, term, user) == nil })
+	return term
+}
+
+// terminalStatus gets a new token and uses it. It returns the status of the first refusal, or 200.
+func terminalStatus(t *testing.T, term *offlinetest.Terminal, r *nodetest.Region, host string) int {
+	token, err := term.Token(t.Context(), r.URL(host, ""))
+	if err != nil {
+		var status offlinetest.StatusError
+		errors.As(err, &status)
+		return int(status)
+	}
+	return r.Status(token, host, "/whoami")
+}
+
+func awaitTerminalStatus(t *testing.T, mesh *nodetest.Mesh, term *offlinetest.Terminal, r *nodetest.Region, want int) {
+	t.Helper()
+	mesh.Eventually(fmt.Sprintf("status %d for the CLI at %s", want, r.Name), func() bool {
+		return terminalStatus(t, term, r, nodetest.EchoHost) == want
+	})
+}
+
+// addOutageService returns a function that reports whether a service is served with a new token.
+func addOutageService(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region) func() bool {
+	mesh.Apply("kind: Service\nname: ci\n")
+	secret := mesh.NewSecret()
+	mesh.Issue("", secret.PublicKey(), func(r *iapmeshv1.IssueKeyRequest) {
+		r.Service, r.Grants, r.MaxUses, r.RouteSelector = "ci", nil, nil, "echo"
+	})
+
+	works := func() bool {
+		token, err := service.SignToken(secret, nodetest.EchoHost, mesh.Now(), mesh.Now().Add(time.Hour))
+		if err != nil {
+			t.Fatal(err)
+		}
+		return mesh.Program("ci", token).Poll(r, nodetest.EchoHost, "/whoami") == http.StatusOK
+	}
+	mesh.Eventually("the proxy knows the service's key", works)
+	return works
+}
+
+// documentedOutages returns the table in docs/operating.md: for each client, whether it works in each outage.
+func documentedOutages(t *testing.T) map[string][]bool {
+	text, err := os.ReadFile("../docs/operating.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, table, _ := strings.Cut(string(text), "| client | no leader | identity provider down | both |\n|---|---|---|---|\n")
+	table, _, _ = strings.Cut(table, "\n\n")
+
+	rows := map[string][]bool{}
+	for line := range strings.Lines(table) {
+		cells := strings.Split(strings.Trim(line, "| \n"), " | ")
+		for _, cell := range cells[1:] {
+			rows[cells[0]] = append(rows[cells[0]], strings.HasPrefix(cell, "yes"))
+		}
+	}
+	return rows
+}
+
+func TestClientsDuringOutagesAsDocumented(t *testing.T) {
+	t.Parallel()
+	for column, outage := range []string{"no leader", "provider down", "both"} {
+		t.Run(outage, func(t *testing.T) {
+			t.Parallel()
+			const ana = "ana@example.com"
+			mesh := nodetest.Start(t, "eu-west")
+			proxy := mesh.AddNode("us-east", "proxy")
+			server := mesh.Serve(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+				w.Header().Set("Content-Type", "application/json")
+				fmt.Fprint(w, `{"jsonrpc":"2.0","id":1,"result":{}}`)
+			}))
+			mesh.Apply(fmt.Sprintf("{kind: Route, name: mcp, hosts: [%s], path: /mcp, mcp: {}, identity_providers: [dev], "+
+				"allow: [{authenticated: true}], upstreams: [{url: %q, ca: %q}]}", nodetest.EchoHost, server.URL, mesh.CertPEM()))
+
+			serviceWorks := addOutageService(t, mesh, proxy)
+			idle, stream := proxy.SignIn(ana), proxy.Events(proxy.SignIn(ana))
+			term, legacy := loggedIn(t, mesh, proxy, ana), loggedIn(t, mesh, proxy, ana)
+			legacy.Legacy = true
+			mcp := &mcpClient{t, mesh, mesh.Browser(), mesh.Browser().Client, oauth2.GenerateVerifier()}
+			code := mcp.authorize(proxy)
+			tokens := mcp.gets("the code", func() (*oauth2.Token, error) { return mcp.redeem(proxy, code) })
+			awaitEmptyOutbox(mesh, proxy)
+
+			rows := documentedOutages(t)
+			check := func(client string, works func() bool) {
+				t.Helper()
+				switch row := rows[client]; {
+				case row == nil:
+					t.Errorf("the table has no row %q", client)
+				case row[column]:
+					mesh.Eventually(client+" works", works)
+				case works():
+					t.Errorf("%s works, but the table says that it does not", client)
+				}
+				delete(rows, client)
+			}
+
+			mesh.ProviderDown(outage != "no leader")
+			if outage != "provider down" {
+				mesh.In("eu-west").Stop()
+			}
+			check("a new sign-in in a browser", func() bool {
+				resp, err := mesh.Browser().SignIn(t.Context(), proxy.URL(nodetest.EchoHost, "/whoami"), ana, mesh.Password(ana))
+				return err == nil && resp.StatusCode == http.StatusOK
+			})
+			check("a new `iapmesh login`", func() bool {
+				fresh := &offlinetest.Terminal{}
+				return tryLogin(t, mesh, proxy, fresh, ana) == nil &&
+					terminalStatus(t, fresh, proxy, nodetest.EchoHost) == http.StatusOK
+			})
+			check("an MCP client with a valid access token", func() bool {
+				resp, _ := mcp.call(proxy, "/mcp", "Authorization", "Bearer "+tokens.AccessToken)
+				return resp.StatusCode == http.StatusOK
+			})
+
+			for _, minutes := range []time.Duration{50, 10, 10} { // all tokens expire
+				mesh.Drift(minutes * time.Minute)
+				proxy.Sweep()
+			}
+			check("a service", serviceWorks)
+			check("a signed-in browser, busy or idle", func() bool {
+				return idle.Poll(proxy, nodetest.EchoHost, "/whoami") == http.StatusOK
+			})
+			check("`iapmesh token` and `connect`, ssh and kubectl, on any host", func() bool {
+				return terminalStatus(t, term, proxy, nodetest.EchoHost) == http.StatusOK
+			})
+			check("an older CLI that needs a new token", func() bool {
+				return terminalStatus(t, legacy, proxy, nodetest.EchoHost) == http.StatusOK
+			})
+			check("an MCP client that refreshes its token", func() bool {
+				_, err := mcp.refresh(proxy, tokens)
+				return err == nil
+			})
+			check("an open tunnel, WebSocket or stream", func() bool {
+				select {
+				case <-stream:
+					return false
+				default:
+					return true
+				}
+			})
+
+			for client := range rows {
+				t.Errorf("the row %q has no test", client)
+			}
+		})
+	}
+}
+
+func TestOfflineWindowIsTheSameAtEveryProxy(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	mesh.Apply(strings.Replace(mesh.Configuration(), "groups: [dev/finance]", "authenticated: true", 1))
+	proxies := []*nodetest.Region{mesh.AddNode("us-east", "proxy"), mesh.AddNode("ap-south", "proxy")}
+	term, browser := loggedIn(t, mesh, proxies[0], "ana@example.com"), proxies[0].SignIn("ana@example.com")
+	awaitEmptyOutbox(mesh, proxies[0])
+
+	// The provider confirms the CLI's sign-in again after two hours.
+	mesh.Drift(2 * time.Hour)
+	first := term.Statement
+	mesh.Eventually("a newer statement", func() bool {
+		mesh.Drift(time.Second) // a proxy remembers a failed renewal for a while
+		return terminalStatus(t, term, proxies[1], nodetest.EchoHost) == http.StatusOK && term.Statement != first
+	})
+	mesh.In("eu-west").Stop()
+
+	for _, r := range proxies {
+		mesh.Drift(70 * time.Minute)
+		awaitTerminalStatus(t, mesh, term, r, http.StatusOK)
+		r.Serves(browser, http.StatusOK)
+	}
+
+	token, err := term.Token(t.Context(), proxies[0].URL(nodetest.FinanceHost, ""))
+	if got := mesh.Program("ana", token).Poll(proxies[0], nodetest.FinanceHost, "/"); err != nil || got != http.StatusServiceUnavailable {
+		t.Errorf("a route with max_staleness: status %d, %v", got, err)
+	}
+
+	proxies[0].Stop()
+	proxies[0].Start()
+	mesh.Drift(45 * time.Minute) // over five hours after the browser's confirmation
+	awaitTerminalStatus(t, mesh, term, proxies[0], http.StatusOK)
+	proxies[0].Serves(browser, http.StatusUnauthorized)
+
+	mesh.Drift(2 * time.Hour)
+	awaitTerminalStatus(t, mesh, term, proxies[1], http.StatusServiceUnavailable)
+}
+
+func TestLoginWorksElsewhereBeforeItReachesTheLeader(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	leader, proxy := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
+	mesh.Cut(proxy.Name)
+	ana, bob := loggedIn(t, mesh, proxy, "ana@example.com"), loggedIn(t, mesh, proxy, "bob@example.com")
+	awaitTerminalStatus(t, mesh, ana, leader, http.StatusOK)
+
+	deactivateAna(t, leader)
+	mesh.Drift(2 * time.Minute)
+	awaitTerminalStatus(t, mesh, ana, leader, http.StatusUnauthorized)
+	awaitTerminalStatus(t, mesh, bob, leader, http.StatusOK)
+
+	mesh.Heal(proxy.Name)
+	awaitEmptyOutbox(mesh, proxy)
+	mesh.Drift(6 * time.Hour)
+	awaitTerminalStatus(t, mesh, bob, leader, http.StatusOK)
+}
+
+func TestTokenFromCutOffProxyIsRefusedWhereTheEndIsKnown(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	leader, proxy := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
+	term := loggedIn(t, mesh, leader, "ana@example.com")
+	awaitEmptyOutbox(mesh, leader)
+
+	mesh.Cut(proxy.Name)
+	mesh.DisableAccount("ana@example.com")
+	mesh.Drift(2 * time.Hour)
+	awaitTerminalStatus(t, mesh, term, leader, http.StatusUnauthorized)
+
+	token, err := term.Token(t.Context(), proxy.URL(nodetest.EchoHost, ""))
+	if got := leader.Status(token, nodetest.EchoHost, "/whoami"); err != nil || got != http.StatusUnauthorized {
+		t.Errorf("status %d, %v", got, err)
+	}
+}
+
+func TestUndeliveredSignInEndsWithItsSigningKey(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	leader, proxy := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
+	mesh.Cut(proxy.Name)
+	ana := proxy.SignIn("ana@example.com")
+	mesh.Drift(70 * time.Minute)
+	leader.EventuallyServes(ana) // her token now has the leader's signature
+
+	for _, k := range mesh.SigningKeys() {
+		if k.Key.Node != proxy.NodeID() {
+			continue
+		}
+		err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
+			_, err := iapmeshv1.NewRevocationServiceClient(conn).Revoke(ctx, &iapmeshv1.RevokeRequest{
+				Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_SIGNING_KEY, Value: k.Key.Kid}, o...)
+			return err
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	mesh.Drift(20 * time.Minute)
+	leader.Serves(ana, http.StatusUnauthorized)
+}

@@ -1,0 +1,76 @@
+package userclient
+
+import (
+	"context"
+	"net/url"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/internal/offline"
+	"github.com/iapmesh/iapmesh/node/login"
+	"github.com/iapmesh/iapmesh/node/signins"
+)
+
+// statementTimeout limits the extra request for a statement, which the user's command does not depend on.
+const statementTimeout = 3 * time.Second
+
+// storedStatement is the evidence with which proxies issue tokens without a leader. It is useless without the
+// key of the sign-in.
+type storedStatement struct {
+	Version   int    `json:"version"`
+	Session   string `json:"session"`
+	Statement string `json:"statement"`
+}
+
+type tokenResponse struct {
+	login.HostToken
+	offline.Extras
+}
+
+// newToken gets a token for a host, and keeps the statement up to date.
+func (c Client) newToken(ctx context.Context, in signIn, host string) (login.HostToken, error) {
+	resp, err := c.requestToken(ctx, in, host)
+	if err != nil {
+		return login.HostToken{}, err
+	}
+
+	_ = c.updateStatement(ctx, in, resp.Extras) // a full disk must not prevent a sign-out
+	return resp.HostToken, nil
+}
+
+func (c Client) requestToken(ctx context.Context, in signIn, host string) (resp tokenResponse, err error) {
+	key, err := c.renewalKey(in)
+	if err != nil {
+		return resp, err
+	}
+
+	name := strings.TrimSuffix(hostName(host), ".")
+	secret := signins.RenewalSecret(key, name)
+	form := url.Values{"session": {in.Session}, "secret": {secret}, offline.ParamStatement: {""}}
+
+	var stored storedStatement
+	if read(statementFile, &stored) == nil && stored.Session == in.Session {
+		form.Set(offline.ParamStatement, stored.Statement)
+		form.Set(offline.ParamSignature, offline.Sign(key, name, secret))
+	}
+
+	err = c.post(ctx, host, login.PathToken, form, nil, &resp)
+	return resp, err
+}
+
+// updateStatement stores the statement that a response has or points to, if there is one.
+func (c Client) updateStatement(ctx context.Context, in signIn, extras offline.Extras) error {
+	if extras.AskSignInHost {
+		c.Timeout = min(c.Timeout, statementTimeout)
+		resp, _ := c.requestToken(ctx, in, in.SignInHost) // the next token tries again
+		extras = resp.Extras
+	}
+
+	// A late response must not replace the statement of a newer sign-in.
+	var current signIn
+	stillSignedIn := read(signInFile, &current) == nil && current.Session == in.Session
+	if extras.Statement == "" || !stillSignedIn {
+		return nil
+	}
+	return write(statementFile, storedStatement{filesVersion, in.Session, extras.Statement})
+}
