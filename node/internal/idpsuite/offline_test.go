@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/node/session"
 )
 
 // postsAt returns the status of a script's POST with the cookies that the user had after the sign-in.
@@ -32,7 +33,7 @@ func TestEndedSignInsStayEndedWithoutLeader(t *testing.T) {
 	c := newCompany(t, []profile{okta(), google()})
 	signIn := func(name string) *user { return c.signIn(c.servers[0], name, true) }
 	idle, disabled, demoted, signedOut := signIn("idle"), signIn("disabled"), signIn("demoted"), signIn("signed-out")
-	lapsed := c.signIn(c.servers[1], "lapsed", true) // has no refresh token
+	expired := c.signIn(c.servers[1], "expired", true) // has no refresh token
 
 	signedOut.signOut()
 	c.mesh.Eventually("the sign-out is complete", func() bool { return len(c.mesh.SignedIn()) == 4 })
@@ -53,7 +54,7 @@ func TestEndedSignInsStayEndedWithoutLeader(t *testing.T) {
 	}
 
 	c.mesh.Drift(time.Minute)
-	for _, u := range []*user{disabled, demoted, signedOut, lapsed} {
+	for _, u := range []*user{disabled, demoted, signedOut, expired} {
 		if status := u.postsAt(proxy, "any"); status != http.StatusUnauthorized {
 			t.Errorf("%s: status %d", u, status)
 		}
@@ -72,7 +73,11 @@ func TestProviderCheckKeepsOlderTokensRenewable(t *testing.T) {
 	for range 4 {
 		c.mesh.Drift(20 * time.Minute)
 		for _, u := range users {
-			u.served("any", u.cookies)
+			// Without a token, the request waits for the check.
+			renewal, _ := u.browser.Cookie(u.address("any").String(), session.RenewalCookie)
+			if !u.served("any", []*http.Cookie{renewal}) {
+				t.Fatalf("%s: not renewed", u)
+			}
 		}
 	}
 
