@@ -5,6 +5,7 @@ import (
 	"iter"
 	"math"
 	"strings"
+	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
@@ -13,6 +14,9 @@ import (
 )
 
 var _ store.Records = (*Store)(nil)
+
+// recordsPerPage is large because etcd counts all remaining keys of the range for each page.
+const recordsPerPage = 4096
 
 // Record implements store.Records.
 func (s *Store) Record(ctx context.Context, key string) ([]byte, error) {
@@ -35,7 +39,7 @@ func (s *Store) Records(ctx context.Context) iter.Seq2[store.Entry, error] {
 		first := s.keys.records("")
 		from, end := first, clientv3.GetPrefixRangeEnd(first)
 		for more := true; more; {
-			page, err := s.client.Get(ctx, from, clientv3.WithRange(end), clientv3.WithLimit(pageSize))
+			page, err := s.client.Get(ctx, from, clientv3.WithRange(end), clientv3.WithLimit(recordsPerPage))
 			if err != nil {
 				yield(store.Entry{}, fault.New(fault.Unavailable, "read records: etcd: %w", err))
 				return
@@ -72,4 +76,39 @@ func (s *Store) WriteRecords(ctx context.Context, t store.Txn) error {
 		err = fault.New(fault.Conflict, "write records under term %d: another term has begun", t.Term)
 	}
 	return err
+}
+
+// WatchRecords calls changed with the keys of the records that were written or deleted, until ctx ends or the
+// watch fails. Nil keys mean that any record may have changed, as in the first call. changed must not block.
+func (s *Store) WatchRecords(ctx context.Context, changed func(keys []string)) error {
+	ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(ctx))
+	defer cancel()
+
+	first, epoch := s.keys.records(""), s.Revision().Epoch
+	changes := s.client.Watch(ctx, first, clientv3.WithPrefix(), clientv3.WithCreatedNotify())
+	tick := time.NewTicker(checkEvery)
+	defer tick.Stop()
+
+	// After etcd was restored from a backup, the watch would wait for a revision that is far away.
+	for s.Revision().Epoch == epoch {
+		select {
+		case <-tick.C:
+		case resp, open := <-changes:
+			if !open {
+				return fault.New(fault.Unavailable, "watch records: the watch has ended")
+			}
+			if err := resp.Err(); err != nil {
+				return fault.New(fault.Unavailable, "watch records: etcd: %w", err)
+			}
+
+			var keys []string
+			for _, e := range resp.Events {
+				keys = append(keys, strings.TrimPrefix(string(e.Kv.Key), first))
+			}
+			if resp.Created || len(keys) > 0 {
+				changed(keys)
+			}
+		}
+	}
+	return fault.New(fault.Unavailable, "watch records: another epoch has begun")
 }

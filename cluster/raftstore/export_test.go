@@ -48,7 +48,7 @@ func EncodeSnapshot(w io.Writer, s *fsmSnapshot) error { return s.encode(w) }
 func SnapshotOf(applied uint64, at store.Revision, entries ...store.Entry) *fsmSnapshot {
 	txn := statemap.NewTxn()
 	txn.Apply(entries)
-	return &fsmSnapshot{state: txn.Commit(at), records: statemap.NewTxn().Commit(store.Revision{}), applied: applied}
+	return &fsmSnapshot{state: txn.Commit(at), records: newRecordTree(), applied: applied}
 }
 
 // Snapshot takes a snapshot now, beside those that raft takes by itself.

@@ -22,8 +22,8 @@ const firstEpoch = 1
 // (see Open), and raft then replays it again.
 type fsm struct {
 	state   *statemap.Map
-	records atomic.Pointer[statemap.State] // of store.Records; their revisions are not used
-	applied atomic.Uint64                  // index of the last log entry applied
+	records *recordState
+	applied atomic.Uint64 // index of the last log entry applied
 
 	// Called with the last index of each batch from raft, before readers see it.
 	onCommitted func(notice)
@@ -31,9 +31,7 @@ type fsm struct {
 }
 
 func newFSM(historyLimit int) *fsm {
-	f := &fsm{state: statemap.New(store.Revision{Epoch: firstEpoch}, historyLimit)}
-	f.records.Store(statemap.NewTxn().Commit(store.Revision{}))
-	return f
+	return &fsm{state: statemap.New(store.Revision{Epoch: firstEpoch}, historyLimit), records: newRecordState()}
 }
 
 // outcome is what ApplyBatch answers for a commit: its revision, or why it was refused.
@@ -59,7 +57,7 @@ func (f *fsm) ApplyBatch(logs []*raft.Log) []any {
 func (f *fsm) applyAll(logs []*raft.Log, answers []any) {
 	before := f.state.Current()
 	at := before.Revision()
-	txn, records := before.Edit(), f.records.Load().Edit()
+	txn := before.Edit()
 	var changes []store.Change
 	var index uint64
 	for i, log := range logs {
@@ -86,7 +84,7 @@ func (f *fsm) applyAll(logs []*raft.Log, answers []any) {
 		case c.records:
 			answers[i] = outcome{err: fenced(c.txn.Term, log.Term)}
 			if c.txn.Term == store.Term(log.Term) {
-				records.Write(c.txn.Puts, c.txn.Deletes, store.Revision{})
+				f.records.write(c.txn)
 			}
 		default:
 			revision := store.Revision{Epoch: at.Epoch, Term: log.Term, Index: log.Index}
@@ -103,7 +101,7 @@ func (f *fsm) applyAll(logs []*raft.Log, answers []any) {
 	if at != before.Revision() {
 		f.state.Publish(txn.Commit(at), changes)
 	}
-	f.records.Store(records.Commit(store.Revision{}))
+	f.records.flush()
 	if index > 0 {
 		f.applied.Store(index)
 	}
@@ -141,7 +139,7 @@ func written(r store.Revision) string {
 
 // Snapshot implements raft.FSM.
 func (f *fsm) Snapshot() (raft.FSMSnapshot, error) {
-	return &fsmSnapshot{state: f.state.Current(), records: f.records.Load(), applied: f.applied.Load()}, nil
+	return &fsmSnapshot{state: f.state.Current(), records: f.records.load(), applied: f.applied.Load()}, nil
 }
 
 // Restore implements raft.FSM.
@@ -155,7 +153,7 @@ func (f *fsm) Restore(r io.ReadCloser) error {
 		return fmt.Errorf("restore snapshot of index %d, where %d is applied: %w", s.applied, have, ErrRewritten)
 	}
 	f.state.Publish(s.state, nil)
-	f.records.Store(s.records)
+	f.records.replace(s.records)
 	f.applied.Store(s.applied)
 	return nil
 }

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"iter"
 
 	"github.com/hashicorp/raft"
 
@@ -30,8 +31,14 @@ const (
 
 type fsmSnapshot struct {
 	state   *statemap.State
-	records *statemap.State
+	records recordTree
 	applied uint64
+}
+
+// entryList is one of the two lists in a snapshot.
+type entryList interface {
+	Len() int
+	All() iter.Seq[store.Entry]
 }
 
 // Persist implements raft.FSMSnapshot.
@@ -53,7 +60,7 @@ func (s *fsmSnapshot) encode(w io.Writer) error {
 	if _, err := out.Write(b); err != nil {
 		return err
 	}
-	for _, state := range []*statemap.State{s.state, s.records} {
+	for _, state := range []entryList{s.state, s.records} {
 		if _, err := out.Write(binary.AppendUvarint(b[:0], uint64(state.Len()))); err != nil {
 			return err
 		}
@@ -89,9 +96,11 @@ func decodeSnapshot(r io.Reader) (*fsmSnapshot, error) {
 	}
 	s := &fsmSnapshot{applied: in.uvarint()}
 	at := in.revision()
-	s.state, s.records = in.entries(at), statemap.NewTxn().Commit(store.Revision{})
+	txn := statemap.NewTxn()
+	in.entries(txn.Put)
+	s.state, s.records = txn.Commit(at), newRecordTree()
 	if !in.first {
-		s.records = in.entries(store.Revision{})
+		in.entries(s.records.put)
 	}
 	if in.err != nil {
 		return nil, fmt.Errorf("read snapshot: %w", in.err)
@@ -113,8 +122,7 @@ type snapshotReader struct {
 }
 
 // entries reads a number and so many entries.
-func (s *snapshotReader) entries(at store.Revision) *statemap.State {
-	txn := statemap.NewTxn()
+func (s *snapshotReader) entries(put func(store.Entry)) {
 	last := ""
 	for range s.uvarint() {
 		e := store.Entry{Key: string(s.bytes(store.MaxKey)), Value: s.bytes(store.MaxBytes), Revision: s.revision()}
@@ -125,9 +133,8 @@ func (s *snapshotReader) entries(at store.Revision) *statemap.State {
 			break
 		}
 		last = e.Key
-		txn.Put(e)
+		put(e)
 	}
-	return txn.Commit(at)
 }
 
 func (s *snapshotReader) revision() store.Revision {

@@ -26,30 +26,6 @@ func (s *Store) List(ctx context.Context, prefix string) ([]store.Entry, store.R
 	return s.fsm.state.List(ctx, prefix)
 }
 
-// Record implements store.Records.
-func (s *Store) Record(_ context.Context, key string) ([]byte, error) {
-	e, there := s.fsm.records.Load().Get(key)
-	if !there {
-		return nil, fault.New(fault.NotFound, "record %q does not exist", key)
-	}
-	return e.Value, nil
-}
-
-// Records implements store.Records.
-func (s *Store) Records(ctx context.Context) iter.Seq2[store.Entry, error] {
-	return func(yield func(store.Entry, error) bool) {
-		for e := range s.fsm.records.Load().All() {
-			if err := ctx.Err(); err != nil {
-				yield(store.Entry{}, err)
-				return
-			}
-			if !yield(e, nil) {
-				return
-			}
-		}
-	}
-}
-
 // Wait implements store.Reader.
 func (s *Store) Wait(ctx context.Context, at store.Revision) error {
 	if err := s.awaitReadable(ctx); err != nil {

@@ -1,6 +1,7 @@
 package storetest
 
 import (
+	"context"
 	"testing"
 
 	"github.com/google/go-cmp/cmp"
@@ -79,5 +80,39 @@ func testRecords(t *testing.T, h Harness) {
 	again := h.Reopen(t)
 	if diff := cmp.Diff(want, allRecords(t, recordsOf(t, again))); diff != "" {
 		t.Errorf("after a restart: %s", diff)
+	}
+}
+
+func testWatchRecords(t *testing.T, h Harness) {
+	records := recordsOf(t, h.Store)
+	watcher, ok := records.(interface {
+		WatchRecords(ctx context.Context, changed func(keys []string)) error
+	})
+	if !ok {
+		t.Skip("this engine cannot watch records")
+	}
+	term := lead(t, h.Store).term(t)
+
+	ctx, cancel := context.WithCancel(testContext(t))
+	defer cancel()
+	changes := make(chan []string, 2)
+	go func() {
+		defer close(changes)
+		_ = watcher.WatchRecords(ctx, func(keys []string) { changes <- keys })
+	}()
+	if keys, open := <-changes; keys != nil || !open {
+		t.Fatalf("the watch began with %q, or has ended", keys)
+	}
+
+	for _, txn := range []store.Txn{
+		{Term: term, Puts: []store.Entry{{Key: "a", Value: []byte("1")}}},
+		{Term: term, Deletes: []string{"a"}},
+	} {
+		if err := records.WriteRecords(ctx, txn); err != nil {
+			t.Fatal(err)
+		}
+		if diff := cmp.Diff([]string{"a"}, <-changes); diff != "" {
+			t.Error(diff)
+		}
 	}
 }

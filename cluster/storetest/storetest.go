@@ -76,6 +76,7 @@ func Run(t *testing.T, open func(t *testing.T) Harness) {
 		{"lead seeks again when f returns", testLeadSeeksAgain},
 		{"an old term is fenced", testOldTermIsFenced},
 		{"records are kept beside the map", testRecords},
+		{"a watch names the changed records", testWatchRecords},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			t.Parallel()

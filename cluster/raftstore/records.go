@@ -1,0 +1,130 @@
+package raftstore
+
+import (
+	"context"
+	"iter"
+	"sync"
+	"sync/atomic"
+
+	"github.com/google/btree"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fault"
+)
+
+type record struct {
+	key   string
+	value []byte
+}
+
+// recordTree holds the values of store.Records. They can number hundreds of thousands, and a copy-on-write
+// B-tree takes a fraction of the memory that the state's radix tree needs for each key.
+type recordTree struct{ *btree.BTreeG[record] }
+
+func newRecordTree() recordTree {
+	const degree = 16
+	return recordTree{btree.NewG(degree, func(a, b record) bool { return a.key < b.key })}
+}
+
+// All yields the records in key order.
+func (t recordTree) All() iter.Seq[store.Entry] {
+	return func(yield func(store.Entry) bool) {
+		t.Ascend(func(r record) bool { return yield(store.Entry{Key: r.key, Value: r.value}) })
+	}
+}
+
+func (t recordTree) put(e store.Entry) { t.ReplaceOrInsert(record{e.Key, e.Value}) }
+
+// recordState is the state machine's part for store.Records. One goroutine at a time changes it.
+type recordState struct {
+	working   recordTree
+	changed   []string // keys that were written since the last publication
+	published atomic.Pointer[recordTree]
+
+	mu       sync.Mutex
+	watchers map[*func(keys []string)]bool
+}
+
+func newRecordState() *recordState {
+	r := &recordState{watchers: map[*func([]string)]bool{}}
+	r.replace(newRecordTree())
+	return r
+}
+
+// load returns the published records, which never change.
+func (r *recordState) load() recordTree { return *r.published.Load() }
+
+// write applies a transaction. Readers see it after flush.
+func (r *recordState) write(t store.Txn) {
+	for _, e := range t.Puts {
+		r.working.put(e)
+		r.changed = append(r.changed, e.Key)
+	}
+	for _, key := range t.Deletes {
+		r.working.Delete(record{key: key})
+		r.changed = append(r.changed, key)
+	}
+}
+
+func (r *recordState) flush() {
+	if len(r.changed) > 0 {
+		r.publish(r.changed)
+		r.changed = nil
+	}
+}
+
+func (r *recordState) replace(all recordTree) {
+	r.working = all
+	r.publish(nil)
+}
+
+func (r *recordState) publish(keys []string) {
+	r.published.Store(&recordTree{r.working.Clone()})
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for changed := range r.watchers {
+		(*changed)(keys)
+	}
+}
+
+// Record implements store.Records.
+func (s *Store) Record(_ context.Context, key string) ([]byte, error) {
+	r, there := s.fsm.records.load().Get(record{key: key})
+	if !there {
+		return nil, fault.New(fault.NotFound, "record %q does not exist", key)
+	}
+	return r.value, nil
+}
+
+// Records implements store.Records.
+func (s *Store) Records(ctx context.Context) iter.Seq2[store.Entry, error] {
+	return func(yield func(store.Entry, error) bool) {
+		for e := range s.fsm.records.load().All() {
+			if err := ctx.Err(); err != nil {
+				yield(store.Entry{}, err)
+				return
+			}
+			if !yield(e, nil) {
+				return
+			}
+		}
+	}
+}
+
+// WatchRecords calls changed with the keys of the records that were written or deleted, until ctx ends. Nil
+// keys mean that any record may have changed, as in the first call. changed must not block.
+func (s *Store) WatchRecords(ctx context.Context, changed func(keys []string)) error {
+	r := s.fsm.records
+	r.mu.Lock()
+	r.watchers[&changed] = true
+	changed(nil)
+	r.mu.Unlock()
+
+	<-ctx.Done()
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	delete(r.watchers, &changed)
+	return ctx.Err()
+}
