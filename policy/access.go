@@ -234,8 +234,8 @@ func (s *Set) SameAccess(route string, who *identity.Identity) string {
 	for _, part := range s.index.parts(rt, who.Groups) {
 		key += "\v" + part
 	}
-	if rt.personal {
-		key += "\r" + who.Subject + "\r" + who.Email + "\r" + who.UnverifiedEmail
+	for _, b := range rt.buckets {
+		key += "\r" + b.userTests.key(who)
 	}
 	return key + "\f" + rt.emailsKey(who.Email) + "\f" + rt.emailsKey(who.UnverifiedEmail)
 }

@@ -245,8 +245,8 @@ type bucket struct {
 	cedarReadsAccounts bool
 	// One of them is held against the name of a personal account.
 	readsRealNames bool
-	// One of them is personal.
-	personal bool
+	// What the personal ones test.
+	userTests userTests
 	// Being in a group can be the reason for a refusal.
 	refusesGroups bool
 	// What its permits name.
@@ -284,7 +284,9 @@ func (b *bucket) add(r *rule) {
 	b.cedarReadsAccounts = b.cedarReadsAccounts || !r.short && r.needs&needAccount != 0
 	b.readsRealNames = b.readsRealNames || r.readsRealName()
 	b.hasEmails = b.hasEmails || r.emails != nil
-	b.personal = b.personal || r.personal
+	if r.personal {
+		b.userTests.add(r)
+	}
 	b.refusesGroups = b.refusesGroups || r.refusesGroups()
 }
 
@@ -312,8 +314,6 @@ type route struct {
 	// Where these policies are from, and whether one of these buckets has an index.
 	buckets []*bucket
 	indexed bool
-	// One of these policies is personal.
-	personal bool
 	// Being in a group can be the reason for a refusal.
 	refusesGroups bool
 	operations    Operations
@@ -337,7 +337,6 @@ func (rt *route) take(b *bucket) {
 		}
 	}
 	rt.buckets, rt.indexed = append(rt.buckets, b), rt.indexed || b.byWho != nil
-	rt.personal = rt.personal || b.personal
 	rt.refusesGroups = rt.refusesGroups || b.refusesGroups
 	if len(b.groups) > 0 {
 		rt.groups = append(rt.groups, b.groups)
