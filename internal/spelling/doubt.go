@@ -17,6 +17,7 @@ type Known struct {
 	accounts map[string]string // by PROVIDER/ADDRESS in lower case
 	stems    map[string]string // by stemOf: the first group that was added
 	anyCase  []string
+	focus    map[uint64]bool // fingerprints, see NewKnownFor; nil: any name may be asked about
 }
 
 // NewKnown makes an empty set. The groups of the providers in anyCase match in any letter case.
@@ -54,12 +55,16 @@ func (k *Known) sameStem(n Name) string {
 func (k *Known) AddUser(account, email string, groups []string) {
 	provider, _, _ := strings.Cut(account, "/")
 	_, domain, _ := strings.Cut(email, "@")
-	k.Add(User, account)
-	k.Add(Email, email)
 	k.Add(Domain, domain)
 	for _, g := range groups {
 		k.Add(Group, g)
 	}
+	if !k.Concerns(account, email) {
+		return
+	}
+
+	k.Add(User, account)
+	k.Add(Email, email)
 	if email != "" {
 		k.accounts[Lower(provider+"/"+email)] = account
 	}

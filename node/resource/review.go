@@ -44,10 +44,7 @@ type Change struct {
 // ReviewChange is Review, but it refuses a value of a deny or forbid only if the change adds it.
 func (c *Configuration) ReviewChange(ch Change) (warnings []string, err error) {
 	docs, changed, known, wrong := ch.Docs, ch.Changed, ch.Known, map[nameIn]bool{}
-	users, written := spelling.NewKnown(c.AnyCase()...), spelling.NewKnown(c.AnyCase()...)
-	for _, who := range known {
-		users.AddUser(who.Subject, who.Email, who.Groups)
-	}
+	users, written := c.namesOfUsers(known, docs), spelling.NewKnown(c.AnyCase()...)
 	verdicts, groupless := map[spelling.Name]verdict{}, c.groupless()
 	warnings, errs := c.reviewOperations(changed)
 	docs = slices.Clone(docs)
@@ -106,6 +103,26 @@ func (c *Configuration) ReviewChange(ch Change) (warnings []string, err error) {
 	}
 	doubts, refusals := c.reviewSlips(ch, wrong)
 	return append(warnings, doubts...), fault.Wrap(fault.Invalid, errors.Join(append(errs, refusals...)...))
+}
+
+// namesOfUsers returns the users' names, as far as a review of the documents needs them.
+func (c *Configuration) namesOfUsers(users []identity.Identity, docs []Document) *spelling.Known {
+	if len(users) == 0 {
+		return spelling.NewKnown(c.AnyCase()...)
+	}
+
+	var mentioned []spelling.Name
+	for _, d := range docs {
+		for _, m := range mentions(d.Spec) {
+			mentioned = append(mentioned, m.Name)
+		}
+	}
+
+	known := spelling.NewKnownFor(mentioned, c.AnyCase()...)
+	for _, who := range users {
+		known.AddUser(who.Subject, who.Email, who.Groups)
+	}
+	return known
 }
 
 // privateKey finds one in canonical JSON, with the name of its field.

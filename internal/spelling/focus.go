@@ -1,0 +1,80 @@
+package spelling
+
+import (
+	"strings"
+	"unicode/utf8"
+)
+
+// NewKnownFor is NewKnown for a set that will only be asked about the given names. AddUser then skips the
+// accounts and addresses that resemble none of them, which in a large company is nearly all.
+func NewKnownFor(names []Name, anyCase ...string) *Known {
+	k := NewKnown(anyCase...)
+	k.focus = map[uint64]bool{}
+
+	for _, n := range names {
+		if n.Kind != User && n.Kind != Email {
+			continue
+		}
+		sum, letters := fingerprint(n.Text)
+		k.focus[sum] = true
+		for i, present := range letters {
+			if present && n.Kind == Email {
+				k.focus[sum-weight('a'+rune(i))] = true
+			}
+		}
+	}
+	return k
+}
+
+// Concerns reports whether a user's account or address can affect an answer about the names that were given
+// to NewKnownFor. It has false positives, but no false negatives.
+func (k *Known) Concerns(account, email string) bool {
+	if len(k.focus) == 0 {
+		return k.focus == nil
+	}
+
+	provider, _, _ := strings.Cut(account, "/")
+	ofProvider, _ := fingerprint(provider)
+	ofAccount, _ := fingerprint(account)
+	ofEmail, letters := fingerprint(email)
+	if k.focus[ofAccount] || k.focus[ofEmail] || k.focus[ofProvider+ofEmail] {
+		return true
+	}
+
+	// Two addresses that are one typo apart have the same characters once each has lost at most one letter.
+	for i, present := range letters {
+		if present && k.focus[ofEmail-weight('a'+rune(i))] {
+			return true
+		}
+	}
+	return false
+}
+
+// fingerprint hashes the characters of the folded text regardless of their order, and says which of the
+// letters a to z are among them.
+func fingerprint(text string) (sum uint64, letters [26]bool) {
+	if strings.ContainsFunc(text, func(r rune) bool { return r >= utf8.RuneSelf }) {
+		text = Name{Text: text}.folded().Text
+	}
+
+	for _, r := range text {
+		if 'A' <= r && r <= 'Z' {
+			r += 'a' - 'A'
+		}
+		switch {
+		case 'a' <= r && r <= 'z':
+			letters[r-'a'] = true
+			sum += weight(r)
+		case '0' <= r && r <= '9', r >= utf8.RuneSelf:
+			sum += weight(r)
+		}
+	}
+	return sum, letters
+}
+
+// weight scatters a character over 64 bits, so that sums of different characters rarely collide.
+func weight(r rune) uint64 {
+	const goldenRatio = 0x9e3779b97f4a7c15
+	x := uint64(r) * goldenRatio
+	return (x ^ x>>29) * x
+}
