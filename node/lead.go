@@ -62,6 +62,7 @@ func (a *assembly) lead(context.Context) error {
 		Logger: a.logger, Registerer: a.registry, Now: a.env.Now, Clock: a.clock, CommitCutoff: a.commitCutoff,
 	})
 	a.control.KnownUsers = a.signIns.KnownUsers
+	a.control.Provision.RelatedUsers = a.signIns.RelatedUsers
 	a.control.Provision.SignedInOn = a.signIns.SignedInOn
 	a.providers = http.NewServeMux()
 	reports := login.NewReports(login.ReportsConfig{Refresher: refresher, Views: a.source, SignIns: a.signIns,

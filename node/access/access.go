@@ -13,6 +13,7 @@ package access
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"net/http"
 	"net/netip"
 	"slices"
@@ -20,12 +21,11 @@ import (
 	"strings"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/names"
 	"github.com/iapmesh/iapmesh/internal/target"
+	"github.com/iapmesh/iapmesh/node/internal/directory"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/signins"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -71,8 +71,9 @@ func (s *Server) ListAccess(
 	if view == nil {
 		return nil, fault.New(fault.Unavailable, "this node has no view of the mesh yet")
 	}
-	if req.Limit > maxUsersReturned {
-		return nil, fault.New(fault.Invalid, "limit %d is too high: at most %d", req.Limit, maxUsersReturned)
+	p, err := newPage(req)
+	if err != nil {
+		return nil, err
 	}
 	routes := view.Config.Routes
 	if req.Route != "" {
@@ -94,8 +95,9 @@ func (s *Server) ListAccess(
 			return view.Keyring.BlockOf(&identity.Identity{Subject: subject, Email: email}) != nil
 		}}
 	out := &iapmeshv1.ListAccessResponse{At: state.Stamp(now), Since: state.Stamp(now.Add(-signins.KnownFor))}
-	known, err := s.cfg.Users.LastSignIns(ctx)
+	known, err := directory.Load(ctx, s.cfg.Users)
 	if len(req.Groups) > 0 { // the answer needs no users: they only help to find slips
+		known = cmp.Or(known, directory.UsersOf(nil))
 		if out.Warnings, err = reviewNames(view.Config, req, known); err != nil {
 			return nil, err
 		}
@@ -110,36 +112,31 @@ func (s *Server) ListAccess(
 	if err != nil {
 		return nil, err
 	}
+
+	var found []*directory.Entry
 	if req.User != "" {
-		found := slices.DeleteFunc(slices.Clone(known), func(last *iapmeshv1.SignIn) bool {
-			return last.Identity.Subject != req.User && !strings.EqualFold(last.Identity.Email, req.User)
-		})
+		found = known.Find(req.User)
 		if len(found) == 0 {
-			return nil, cmp.Or(otherAccount(view.Config, req, known), unknownUser(view.Config, req.User, known))
+			similar := namesLike(view.Config, known, req.User)
+			return nil, cmp.Or(otherAccount(req, similar), unknownUser(view.Config, req.User, similar))
 		}
-		known = found
-	} else {
-		slices.SortFunc(known, func(x, y *iapmeshv1.SignIn) int {
-			return cmp.Or(cmp.Compare(x.Identity.Email, y.Identity.Email),
-				cmp.Compare(x.Identity.Subject, y.Identity.Subject))
-		})
 	}
-	limit := cmp.Or(int(req.Limit), usersReturned)
+
 	switch {
+	case req.OnlyUsers && req.User == "":
+		a.onlyUsers(out, known.All(), p)
 	case req.OnlyUsers:
-		out.Counted = uint64(len(known))
-		for _, last := range known[:min(len(known), limit)] {
-			if a.fits(last) {
-				out.Users = append(out.Users, a.user(last))
-			}
-		}
-		return out, nil
+		slices.SortFunc(found, func(x, y *directory.Entry) int { return x.Position().Compare(y.Position()) })
+		a.onlyUsers(out, found, p)
 	case req.User != "":
-		return a.ofUsers(out, known[:min(len(known), maxAccounts)], routes), nil
+		return a.ofAccounts(out, found, routes), nil
 	case req.Route == "":
 		return nil, fault.New(fault.Invalid, "name a user, groups or a route")
+	default:
+		a.ofRoute(out, known, routes[0], p)
 	}
-	return a.ofRoute(out, known, routes[0], limit), nil
+	out.NextPageToken, out.Paged = p.nextToken(), req.PageToken != ""
+	return out, nil
 }
 
 // member is somebody who is in these groups, and may never have signed in.
@@ -171,7 +168,6 @@ type asked struct {
 	// hasProxy reports whether a region has a proxy, which decides again. Nil: only one proxy is asked.
 	hasProxy func(region string) bool
 	view     *state.View // for memberships; nil: the identities have them
-	size     int         // of the users in the answer, in bytes
 	// The question is about somebody invented, whose e-mail address is not known.
 	invented bool
 	accounts map[*resource.Route][]string // see accountsOf
@@ -192,10 +188,31 @@ func (a *asked) acrossRegions(route *resource.Route, r policy.Request) policy.De
 	return target.Decide(a.config, route, r, a.hasProxy)
 }
 
-// fits reports whether the answer has room for one more user, and counts them.
-func (a *asked) fits(user proto.Message) bool {
-	a.size += proto.Size(user)
-	return a.size <= maxUsersBytes
+// onlyUsers lists users without deciding anything.
+func (a *asked) onlyUsers(out *iapmeshv1.ListAccessResponse, users []*directory.Entry, p *page) {
+	out.Counted = uint64(len(users))
+	for _, e := range users {
+		if last := p.accept(&p.cursors.Users, len(out.Users), e); last != nil {
+			out.Users = append(out.Users, a.user(last))
+		}
+	}
+}
+
+// ofAccounts is ofUsers for the accounts that share a name. It warns if it leaves some out.
+func (a *asked) ofAccounts(
+	out *iapmeshv1.ListAccessResponse, accounts []*directory.Entry, routes []*resource.Route,
+) *iapmeshv1.ListAccessResponse {
+	if len(accounts) > maxAccounts {
+		out.Warnings = append(out.Warnings, fmt.Sprintf("only %d of the %d accounts with this address are shown: "+
+			"name an account instead", maxAccounts, len(accounts)))
+		accounts = accounts[:maxAccounts]
+	}
+
+	var who []*iapmeshv1.SignIn
+	for _, e := range accounts {
+		who = append(who, e.SignIn())
+	}
+	return a.ofUsers(out, who, routes)
 }
 
 // ofUsers answers what each user may open: first what they may.
@@ -210,28 +227,6 @@ func (a *asked) ofUsers(
 		slices.SortStableFunc(rows, func(x, y *iapmeshv1.Access) int { return cmp.Compare(x.Answer, y.Answer) })
 		out.Users, out.Access = append(out.Users, a.user(last)), append(out.Access, rows...)
 	}
-	return out
-}
-
-// ofRoute answers who may open a route.
-func (a *asked) ofRoute(
-	out *iapmeshv1.ListAccessResponse, known []*iapmeshv1.SignIn, route *resource.Route, limit int,
-) *iapmeshv1.ListAccessResponse {
-	out.Counted, out.Terms = uint64(len(known)), terms(a.config.Policy.Terms(route.Name))
-	allowed := map[string]bool{}
-	for _, last := range known {
-		answer := a.answer(route, a.request(route, last))
-		if len(answer.Allow) == 0 {
-			continue
-		}
-		allowed[last.Identity.Subject] = true
-		out.Allowed++
-		if len(out.Users) < limit && a.fits(last) {
-			out.Users = append(out.Users, a.user(last))
-			out.Access = append(out.Access, a.row(route, last, answer))
-		}
-	}
-	out.OnRequest = a.onRequest(route, known, allowed, limit)
 	return out
 }
 
@@ -252,7 +247,7 @@ func (a *asked) answer(route *resource.Route, r *policy.Request) policy.Access {
 	return answer
 }
 
-// sameAccess is equal for users who have the same access to a route.
+// sameAccess is equal for users who have the same access to a route. What it reads, partition must read too.
 func (a *asked) sameAccess(route string, who *identity.Identity) string {
 	own := ""
 	if r := a.config.Route(route); r != nil && r.HasPersonalAccounts() {

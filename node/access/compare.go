@@ -31,6 +31,7 @@ type comparison struct {
 	affected        map[affectedKey]*Affected
 	accounts        map[[2]*resource.Route][3][]string // see accountLists
 	hosts           map[[2]*resource.Route][3][]string // the same for the hosts of fleets
+	unseenUsers     uint64                             // known users whom an older control node has not listed
 	out             *Preview
 }
 

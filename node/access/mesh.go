@@ -245,13 +245,6 @@ func (p *present) doubted(id string) bool {
 	return s == iapmeshv1.NodeState_NODE_STATE_REVOKED || s == iapmeshv1.NodeState_NODE_STATE_QUARANTINED
 }
 
-// users returns those that a subject or an e-mail address names, or all, as of their last sign-ins.
-func (m *Mesh) users(ctx context.Context, user string) (*iapmeshv1.ListAccessResponse, error) {
-	resp, err := iapmeshv1.NewAccessServiceClient(m.API).ListAccess(ctx,
-		&iapmeshv1.ListAccessRequest{OnlyUsers: true, User: user, Limit: maxUsersReturned})
-	return resp, fault.FromStatus(err)
-}
-
 func identityOf(u *iapmeshv1.AccessUser) identity.Identity {
 	return identity.Identity{Subject: u.Subject, Email: u.Email, Name: u.Name, Groups: u.Groups,
 		Temporary: u.TemporaryGroups, Claims: u.Claims,

@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/names"
 	"github.com/iapmesh/iapmesh/internal/spelling"
+	"github.com/iapmesh/iapmesh/node/internal/directory"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/signins"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -20,11 +21,24 @@ import (
 // maxReviewed bounds the groups of a request that are compared with known ones.
 const maxReviewed = 1000
 
-func namesOf(config *resource.Configuration, users []*iapmeshv1.SignIn) *spelling.Known {
-	known := spelling.NewKnown(config.AnyCase()...)
-	for _, last := range users {
-		who := signins.IdentityOf(last.Identity)
-		known.AddUser(who.Subject, who.Email, who.Groups)
+// namesLike returns the known accounts and addresses that a user's name may be a misspelling of.
+func namesLike(config *resource.Configuration, users *directory.Users, user string) *spelling.Known {
+	if !strings.ContainsAny(user, "/@") {
+		return spelling.NewKnown(config.AnyCase()...)
+	}
+
+	wanted := []spelling.Name{spelling.OfUser(user)}
+	if _, subject, ok := strings.Cut(user, "/"); ok {
+		for provider := range config.Providers {
+			wanted = append(wanted, spelling.OfUser(provider+"/"+subject))
+		}
+	}
+
+	known := spelling.NewKnownFor(wanted, config.AnyCase()...)
+	for _, e := range users.All() {
+		if known.Concerns(e.Subject, e.Email) {
+			known.AddUser(e.Subject, e.Email, nil)
+		}
 	}
 	return known
 }
@@ -32,7 +46,7 @@ func namesOf(config *resource.Configuration, users []*iapmeshv1.SignIn) *spellin
 // reviewNames checks the groups and the user that a request makes up. It refuses what cannot be a name
 // (Invalid), and warns of what is unlikely.
 func reviewNames(
-	config *resource.Configuration, req *iapmeshv1.ListAccessRequest, users []*iapmeshv1.SignIn,
+	config *resource.Configuration, req *iapmeshv1.ListAccessRequest, users *directory.Users,
 ) (warnings []string, err error) {
 	var all []spelling.Name
 	if strings.ContainsAny(req.User, "/@") {
@@ -41,7 +55,10 @@ func reviewNames(
 	for _, g := range req.Groups[:min(len(req.Groups), maxReviewed)] {
 		all = append(all, spelling.Name{Kind: spelling.Group, Text: g})
 	}
-	known := namesOf(config, users)
+	known := namesLike(config, users, req.User)
+	for _, group := range slices.Sorted(maps.Keys(users.Groups())) {
+		known.Add(spelling.Group, group)
+	}
 	for _, n := range all {
 		if err := n.Check(); err != nil && !known.Has(n) {
 			return nil, err
@@ -71,14 +88,12 @@ func missingProvider(config *resource.Configuration, n spelling.Name) string {
 
 // otherAccount is the error for an unknown account if the mesh knows which one is meant: one that is spelt
 // nearly so, or whose address stands in place of the id. It is Invalid, so that "revoke user" refuses it.
-func otherAccount(
-	config *resource.Configuration, req *iapmeshv1.ListAccessRequest, users []*iapmeshv1.SignIn,
-) error {
+func otherAccount(req *iapmeshv1.ListAccessRequest, known *spelling.Known) error {
 	n := spelling.OfUser(req.User)
 	if !req.OnlyUsers || n.Kind != spelling.User {
 		return nil
 	}
-	if known := namesOf(config, users); known.Alike(n) != "" || known.AccountOf(n) != "" {
+	if known.Alike(n) != "" || known.AccountOf(n) != "" {
 		return fault.New(fault.Invalid, "%s", n.Doubt(known))
 	}
 	return nil
@@ -86,12 +101,12 @@ func otherAccount(
 
 // unknownUser is the error for an account or address that none of the users has. It is Invalid if the name is
 // surely misspelt, so that "revoke user" refuses it. Otherwise it is NotFound.
-func unknownUser(config *resource.Configuration, user string, users []*iapmeshv1.SignIn) error {
+func unknownUser(config *resource.Configuration, user string, known *spelling.Known) error {
 	text := fmt.Sprintf("%.80q has not signed in within %d days", user, signins.KnownFor/(24*time.Hour))
 	if !strings.ContainsAny(user, "/@") {
 		return fault.New(fault.NotFound, "%s", text)
 	}
-	n, known := spelling.OfUser(user), namesOf(config, users)
+	n := spelling.OfUser(user)
 	if err := n.Check(); err != nil {
 		return err
 	}

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/internal/directory"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/policy"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -78,35 +79,37 @@ func addsTo(with, without policy.Access) bool {
 	return len(with.Allow) > 0 && (hasMore(with.Allow, without.Allow) || hasMore(without.Deny, with.Deny))
 }
 
-// onRequest answers who can get access to a route. It is nil if its policies name no temporary group. allowed
-// has the subjects of those who may open it now.
-func (a *asked) onRequest(
-	route *resource.Route, known []*iapmeshv1.SignIn, allowed map[string]bool, limit int,
-) *iapmeshv1.AccessOnRequest {
-	out := &iapmeshv1.AccessOnRequest{}
+// temporaryGroups returns the temporary groups that the policies of a route name.
+func (a *asked) temporaryGroups(route *resource.Route) (groups []*iapmeshv1.AccessGroup) {
 	for _, name := range slices.Sorted(maps.Keys(a.config.TemporaryGroups)) {
 		if len(a.config.Policy.Matched(route.Name, []string{identity.TemporaryPrefix + name})) > 0 {
-			out.Groups = append(out.Groups, GroupOf(a.config.TemporaryGroups[name]))
+			groups = append(groups, GroupOf(a.config.TemporaryGroups[name]))
 		}
 	}
-	if len(out.Groups) == 0 {
-		return nil
-	}
-	var takers, askers []*iapmeshv1.AccessRequester
-	for _, last := range known {
-		o, who := a.offers(route, *a.request(route, last)), last.Identity
-		r := &iapmeshv1.AccessRequester{Subject: who.Subject, Email: who.Email, AtOnce: o.atOnce,
-			OnApproval: o.onApproval, HasAccess: allowed[who.Subject], SignedInAt: last.SignedInAt}
-		if len(o.atOnce) > 0 {
-			takers = append(takers, r)
-		} else if len(o.onApproval) > 0 {
-			askers = append(askers, r)
+	return groups
+}
+
+// onRequest answers who can get access to a route: first the users who need no approval.
+func onRequest(users []*directory.Entry, outcomeOf func(int) *outcome, p *page) *iapmeshv1.AccessOnRequest {
+	out := &iapmeshv1.AccessOnRequest{}
+	list := func(cursor *directory.Position, e *directory.Entry, o *outcome) {
+		if last := p.accept(cursor, len(out.Requesters), e); last != nil {
+			out.Requesters = append(out.Requesters, &iapmeshv1.AccessRequester{Subject: e.Subject, Email: e.Email,
+				AtOnce: o.offers.atOnce, OnApproval: o.offers.onApproval, HasAccess: o.allowed(),
+				SignedInAt: last.SignedInAt})
 		}
 	}
-	out.WithoutApproval, out.WithApproval = uint64(len(takers)), uint64(len(askers))
-	for _, r := range append(takers, askers...) {
-		if len(out.Requesters) < limit && a.fits(r) {
-			out.Requesters = append(out.Requesters, r)
+
+	for i, e := range users {
+		if o := outcomeOf(i); len(o.offers.atOnce) > 0 {
+			out.WithoutApproval++
+			list(&p.cursors.AtOnce, e, o)
+		}
+	}
+	for i, e := range users {
+		if o := outcomeOf(i); len(o.offers.atOnce) == 0 && len(o.offers.onApproval) > 0 {
+			out.WithApproval++
+			list(&p.cursors.OnApproval, e, o)
 		}
 	}
 	return out

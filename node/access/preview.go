@@ -142,8 +142,10 @@ func (m *Mesh) Preview(
 		}
 	}
 	if len(routes) > 0 {
-		if more := known.Counted - uint64(len(known.Users)); more > 0 {
-			c.note("Only %d of %d known users were looked at.", len(known.Users), known.Counted)
+		c.unseenUsers = known.Counted - uint64(len(known.Users))
+		if c.unseenUsers > 0 {
+			c.note("Only %d of %d known users were looked at. Upgrade the control nodes to compare all.",
+				len(known.Users), known.Counted)
 		}
 		c.noteCutGroups(known.Users)
 		c.out.How = fmt.Sprintf("Both configurations decided %s at the limits of the policies, for %s and for "+
@@ -326,11 +328,14 @@ func (c *comparison) finish() *Preview {
 	switch {
 	case len(parts) > 0:
 		out.Headline = "This change " + strings.Join(parts, " and ")
-		if len(out.Unjudged) > 0 {
+		if len(out.Unjudged) > 0 || c.unseenUsers > 0 {
 			out.Headline += ", and may change more access"
 		}
 	case len(out.Unjudged) > 0:
 		out.Headline = "This change may give or take access: the preview cannot judge " + some(out.Unjudged)
+	case c.unseenUsers > 0:
+		out.Headline = "This change may give or take access: the preview lacks " +
+			phrase.Count(c.unseenUsers, "known user")
 	case len(out.Unclear) > 0:
 		out.Headline = "Other policies would apply, but no request was found that gets another answer"
 	default:

@@ -222,6 +222,9 @@ func (v *visit) user() (*screen, error) {
 		data.Accounts = append(data.Accounts, v.accountOf(u, resp))
 	}
 	s.Heading = fmt.Sprintf("%s has %d accounts", printable(text), len(data.Accounts))
+	if len(data.Accounts) > 1 && len(resp.Warnings) > 0 {
+		s.Heading, s.Lead = printable(text)+" has many accounts", sentence(resp.Warnings[0])
+	}
 	if only := &data.Accounts[0]; len(data.Accounts) == 1 {
 		s.Heading, s.Lead, only.Heading = only.Heading, only.Lead, ""
 	}
@@ -308,22 +311,23 @@ func (v *visit) groups() []string {
 // similar lists routes, groups and users that have a text in their name.
 func (v *visit) similar(text string) []cell {
 	var out []cell
-	offer := func(kind, name, link string, more ...string) {
-		all := strings.ToLower(name + " " + strings.Join(more, " "))
-		if len(out) < rowsOnPage && strings.Contains(all, strings.ToLower(text)) {
-			out = append(out, cell{Text: printable(name), Link: link, Small: kind})
+	text = strings.ToLower(text)
+	offer := func(kind string, link func(string) string, name, more string) {
+		if len(out) < rowsOnPage && strings.Contains(strings.ToLower(name+" "+more), text) {
+			out = append(out, cell{Text: printable(name), Link: link(name), Small: kind})
 		}
 	}
+
 	for _, r := range v.view.Config.Routes {
-		offer("route", r.Name, routeLink(r.Name), append([]string{r.Title}, r.Hosts...)...)
+		offer("route", routeLink, r.Name, r.Title+" "+strings.Join(r.Hosts, " "))
 	}
 	for _, g := range v.groups() {
-		offer("group", g, userLink(g))
+		offer("group", userLink, g, "")
 	}
-	known, _ := v.LastSignIns(v.r.Context()) // listAccess has reported it
-	for _, last := range known {
-		who := last.Identity
-		offer("user", cmp.Or(who.Email, who.Subject), userLink(cmp.Or(who.Email, who.Subject)), who.Name)
+	if known, err := v.Directory(v.r.Context()); err == nil { // listAccess has reported an error
+		for _, who := range known.All() {
+			offer("user", userLink, cmp.Or(who.Email, who.Subject), who.Name())
+		}
 	}
 	return out
 }

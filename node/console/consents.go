@@ -8,27 +8,21 @@ import (
 
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
-	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// consents lists the MCP clients that users have allowed in some sessions.
-func (v *visit) consents(of []*iapmeshv1.SessionStatus) (*table, error) {
+// consents lists the MCP clients that users have allowed in the sessions that the search finds.
+func (v *visit) consents() (*table, error) {
 	t := &table{ID: "consents", Columns: []string{"User of an MCP client", "Client", "Allowed", "Ends", ""}}
 	if !slices.ContainsFunc(v.view.Config.Routes, func(r *resource.Route) bool { return r.MCP != nil }) {
 		return t, nil
 	}
-	resp, err := v.askForSessions(&iapmeshv1.ListSessionsRequest{Consents: true})
+	resp, pages, err := v.searchSessions("skip-consents", true)
 	if err != nil {
 		return nil, err
 	}
-	wanted := map[string]bool{}
-	for _, s := range of {
-		wanted[s.SessionId] = true
-	}
-	all := slices.DeleteFunc(resp.Consents, func(c *iapmeshv1.Consent) bool { return !wanted[c.SessionId] })
-	all, t.Pages = pageOf(v, "skip-consents", all)
+	t.Pages = pages
 	now := v.cfg.Now()
-	for _, c := range all {
+	for _, c := range resp.Consents {
 		name, end := cmp.Or(c.Email, c.Subject), cell{}
 		if v.may(keyring.Operator) {
 			end.Action = &action{URL: v.link(), Do: "end", Value: c.Id, Class: dangerous, Text: "Disconnect",

@@ -13,7 +13,6 @@ const (
 
 var (
 	HowSignedIn   = howSignedIn
-	SessionHas    = sessionHas
 	NewChart      = newChart
 	OwnPath       = ownPath
 	VerifySession = verifySession

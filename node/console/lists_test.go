@@ -127,14 +127,32 @@ func TestLongListsHavePages(t *testing.T) {
 	}
 }
 
-func TestASessionShowsItsClassAndIsFoundByItsDevice(t *testing.T) {
+func TestASessionShowsItsClassAndDevice(t *testing.T) {
 	t.Parallel()
 	s := &iapmeshv1.SessionStatus{Subject: "okta/ana"}
-	if got := console.HowSignedIn(s); got != "with okta" || console.SessionHas(s, "c02") {
+	if got := console.HowSignedIn(s); got != "with okta" {
 		t.Errorf("without a device: %s", got)
 	}
 	s.Acr, s.Device = []string{"phr"}, &iapmeshv1.Device{Authority: "laptops", Id: "C02XK1"}
-	if got := console.HowSignedIn(s); got != "with okta, acr phr, on laptops/C02XK1" || !console.SessionHas(s, "c02") {
+	if got := console.HowSignedIn(s); got != "with okta, acr phr, on laptops/C02XK1" {
 		t.Errorf("with a device: %s", got)
 	}
+}
+
+func TestFollowerPagesSessionsAndFindsNewUsers(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartWithConsole(t, "eu-west", "us-east", "ap-south")
+	west, a := mesh.In("eu-west"), signIn(t, mesh, mesh.Follower(), ana)
+	a.sees("/access/user?q="+bob, "No user, group or route") // the follower has built its index
+
+	west.SignIn(bob)
+	for range 51 {
+		west.SignIn(mallory)
+	}
+
+	a.sees("/access/user?q="+bob, bob+" may open")
+	a.sees("/sessions?q=mallory", "2 users are signed in", "1 to 50 of 5")
+	a.sees("/sessions?q=mallory&skip=9000", "51 to 5", mallory)
+	a.sees("/sessions?q=BOB@&region=eu-west", bob)
+	a.sees("/sessions?q=BOB@&region=us-east", "No session matches")
 }

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/iapmesh/iapmesh/node/internal/directory"
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -26,7 +27,7 @@ type providersPage struct {
 }
 
 func (v *visit) providers() (*screen, error) {
-	known, err := v.LastSignIns(v.r.Context())
+	known, err := v.Directory(v.r.Context())
 	if err != nil {
 		return nil, err
 	}
@@ -43,7 +44,7 @@ func (v *visit) providers() (*screen, error) {
 	}
 	all, answers, failing := v.view.Config.Providers, v.askProviders(), 0
 	for _, name := range slices.Sorted(maps.Keys(all)) {
-		users, last := signInsWith(name, known)
+		users, last := signInsWith(name, known.All())
 		signedIn := cell{Text: "None in 30 days"}
 		if users > 0 {
 			signedIn.Text = when(last, v.cfg.Now())
@@ -68,13 +69,13 @@ func (v *visit) providers() (*screen, error) {
 }
 
 // signInsWith counts the known users of a provider, and finds their newest sign-in.
-func signInsWith(provider string, known []*iapmeshv1.SignIn) (users int, last time.Time) {
+func signInsWith(provider string, known []*directory.Entry) (users int, last time.Time) {
 	for _, s := range known {
-		if !strings.HasPrefix(s.Identity.GetSubject(), provider+"/") {
+		if !strings.HasPrefix(s.Subject, provider+"/") {
 			continue
 		}
 		users++
-		if at := s.SignedInAt.AsTime(); at.After(last) {
+		if at := s.SignedInAt(); at.After(last) {
 			last = at
 		}
 	}

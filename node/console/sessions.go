@@ -18,6 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
+	"github.com/iapmesh/iapmesh/node/internal/directory"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -46,25 +47,33 @@ func (v *visit) link(pairs ...string) string {
 	return strings.TrimSuffix(v.r.URL.EscapedPath()+"?"+query.Encode(), "?")
 }
 
-// LastSignIns reads the last sign-in of all users once for each page.
-func (v *visit) LastSignIns(ctx context.Context) ([]*iapmeshv1.SignIn, error) {
-	if v.lastSeen == nil {
-		v.lastSeen = sync.OnceValues(func() ([]*iapmeshv1.SignIn, error) {
+// Directory returns the known users. All parts of a page share them.
+func (v *visit) Directory(ctx context.Context) (*directory.Users, error) {
+	if v.users == nil {
+		v.users = sync.OnceValues(func() (*directory.Users, error) {
 			ctx, cancel := context.WithTimeout(ctx, changeWithin) // etcd may not answer
 			defer cancel()
-			return v.cfg.SignIns.LastSignIns(ctx)
+			return directory.Load(ctx, v.cfg.SignIns)
 		})
 	}
-	all, err := v.lastSeen()
-	return slices.Clone(all), err
+	return v.users()
+}
+
+// LastSignIns completes directory.Lister, for package access.
+func (v *visit) LastSignIns(ctx context.Context) ([]*iapmeshv1.SignIn, error) {
+	return v.cfg.SignIns.LastSignIns(ctx)
 }
 
 // userCell names an account. Proxies report its e-mail address, and a stolen one may lie: so the id is shown,
 // too.
 func (v *visit) userCell(subject string) cell {
-	known, _ := v.LastSignIns(v.r.Context()) // the id is enough
-	for _, last := range known {
-		if who := last.Identity; who.Subject == subject && who.Email != "" {
+	known, err := v.Directory(v.r.Context())
+	if err != nil {
+		return cell{Text: subject} // the id is enough
+	}
+
+	for _, who := range known.Find(subject) {
+		if who.Subject == subject && who.Email != "" {
 			return cell{Text: who.Email, Small: subject}
 		}
 	}
@@ -73,19 +82,40 @@ func (v *visit) userCell(subject string) cell {
 
 func userLink(name string) string { return "/access/user?q=" + url.QueryEscape(name) }
 
-// listSessions asks the leader, who knows the newest; without one, this node.
-func (v *visit) listSessions() (*iapmeshv1.ListSessionsResponse, error) {
-	return v.askForSessions(&iapmeshv1.ListSessionsRequest{})
-}
+// listSessions asks the leader, who knows the newest. This node answers if there is no leader, or if the
+// leader has an older release and has ignored the filters.
+func (v *visit) listSessions(req *iapmeshv1.ListSessionsRequest) (*iapmeshv1.ListSessionsResponse, error) {
+	// Sign-ins are known to the second. One that is announced needlessly is better than one that is hidden.
+	req.CountSince = timestamppb.New(cmp.Or(v.loaded(), v.cfg.Now()).Truncate(time.Second))
 
-func (v *visit) askForSessions(req *iapmeshv1.ListSessionsRequest) (*iapmeshv1.ListSessionsResponse, error) {
 	resp, err := ask(v, iapmeshv1.NewSessionServiceClient, iapmeshv1.SessionServiceClient.ListSessions, req)
-	if fault.Is(err, fault.Unavailable) {
+	if fault.Is(err, fault.Unavailable) || err == nil && resp.Counts == nil {
 		ctx, cancel := context.WithTimeout(v.r.Context(), askWithin)
 		defer cancel()
 		return v.cfg.SignIns.ListSessions(ctx, req)
 	}
 	return resp, err
+}
+
+// searchSessions returns the page of sessions or consents that the address asks for. See pageOf.
+func (v *visit) searchSessions(
+	parameter string, consents bool,
+) (*iapmeshv1.ListSessionsResponse, *pager, error) {
+	query := v.r.URL.Query()
+	valid := func(text string) string { return strings.ToValidUTF8(text, "\uFFFD") }
+	req := &iapmeshv1.ListSessionsRequest{Consents: consents, Search: valid(strings.TrimSpace(query.Get("q"))),
+		Region: valid(query.Get("region")), PageSize: rowsOnPage, Skip: uint32(v.skipped(parameter))}
+	resp, err := v.listSessions(req)
+	if err != nil {
+		return nil, nil, err
+	}
+
+	from, pages := v.pagerOf(parameter, int(resp.Total))
+	if from != int(req.Skip) { // the list has become shorter
+		req.Skip = uint32(from)
+		resp, err = v.listSessions(req)
+	}
+	return resp, pages, err
 }
 
 type sessionsPage struct {
@@ -98,57 +128,40 @@ type sessionsPage struct {
 }
 
 func (v *visit) sessions() (*screen, error) {
-	resp, err := v.listSessions()
+	resp, pages, err := v.searchSessions("skip", false)
 	if err != nil {
 		return nil, err
 	}
 	query := v.r.URL.Query()
 	data := sessionsPage{Query: strings.TrimSpace(query.Get("q")), Blocked: v.blockedUsers(),
 		Regions: options(query.Get("region"), "", "All regions"),
-		Sessions: &table{Columns: []string{"User", "Signed in", "From", "Ends", ""},
+		Sessions: &table{Columns: []string{"User", "Signed in", "From", "Ends", ""}, Pages: pages,
 			Empty: "Nobody is signed in. Users appear here as soon as they open an application."}}
 	for _, region := range v.view.Keyring.Regions() {
 		data.Regions = append(data.Regions, options(query.Get("region"), region, region)...)
 	}
-	if len(resp.Sessions) > 0 {
-		data.Sessions.Empty = "No session matches. " + capital(count(len(resp.Sessions), "session")) + " " +
-			agree(len(resp.Sessions), "was", "were") + " searched."
+	all, users := int(resp.Counts.GetSessions()), int(resp.Counts.GetUsers())
+	if all > 0 {
+		data.Sessions.Empty = "No session matches. " + capital(count(all, "session")) + " " +
+			agree(all, "was", "were") + " searched."
 	}
-	var found []*iapmeshv1.SessionStatus
-	users, fresh := map[string]bool{}, 0
-	for _, s := range resp.Sessions {
-		users[s.Subject] = true
-		if !v.matches(s, data.Query, query.Get("region")) {
-			continue
-		}
-		// Sign-ins are known to the second. One that is announced needlessly is better than one that is hidden.
-		if loaded := v.loaded().Truncate(time.Second); !loaded.IsZero() && !s.SignedInAt.AsTime().Before(loaded) {
-			fresh++
-		}
-		found = append(found, s)
-	}
-	if data.Consents, err = v.consents(found); err != nil {
+	if data.Consents, err = v.consents(); err != nil {
 		return nil, err
 	}
-	found, data.Sessions.Pages = pageOf(v, "skip", found)
-	for _, s := range found {
+	for _, s := range resp.Sessions {
 		v.addSession(data.Sessions, s)
 	}
-	if fresh > 0 {
+	if fresh := resp.Counts.GetNewMatches(); fresh > 0 && !v.loaded().IsZero() {
 		data.More = cell{Text: "Show " + count(fresh, "new session"), Link: v.link("skip", "")}
 	}
 	if !v.may(keyring.Operator) {
 		data.Needs = v.needs(keyring.Operator, "end sessions and block users")
 	}
 	s := &screen{Section: "Sessions", Title: "Sessions", Live: true, Data: data, Command: "iapmesh get sessions",
-		Heading: count(len(users), "user") + agree(len(users), " is", " are") + " signed in",
+		Heading: count(users, "user") + agree(users, " is", " are") + " signed in",
 		Lead: fmt.Sprintf("%s in all. Each ends at most %s after its sign-in.",
-			capital(count(resp.Total, "session")),
+			capital(count(all, "session")),
 			span(time.Duration(v.view.Config.Settings.Session.Max)))}
-	if resp.Total > uint64(len(resp.Sessions)) {
-		s.Heading = "More than " + s.Heading
-		s.Lead += " Only the newest " + number(len(resp.Sessions)) + " are listed and searched."
-	}
 	return s, nil
 }
 
@@ -157,16 +170,6 @@ func (v *visit) regionOf(nodeID string) string {
 		return n.Region
 	}
 	return ""
-}
-
-func (v *visit) matches(s *iapmeshv1.SessionStatus, text, region string) bool {
-	return (region == "" || region == v.regionOf(s.NodeId)) && sessionHas(s, text)
-}
-
-func sessionHas(s *iapmeshv1.SessionStatus, text string) bool {
-	fields := []string{s.Email, s.Subject, s.SourceAddress, s.SessionId, access.DeviceName(s.Device)}
-	return slices.ContainsFunc(fields,
-		func(field string) bool { return strings.Contains(strings.ToLower(field), strings.ToLower(text)) })
 }
 
 // howSignedIn names the provider, the class and the device of a session.
@@ -263,18 +266,16 @@ func (c candidate) has(user string) bool {
 	return user != "" && (c.subject == user || strings.EqualFold(c.email, user))
 }
 
-// candidates returns the accounts that have signed in lately. What control nodes have recorded of sign-ins at
-// the console comes before what proxies have reported, which a stolen one may invent.
-func (v *visit) candidates() ([]candidate, error) {
-	known, err := v.LastSignIns(v.r.Context())
+// candidates returns at least the accounts that have signed in lately as this user, or share an address with
+// one of them. What control nodes have recorded of sign-ins at the console comes before what proxies have
+// reported, which a stolen one may invent.
+func (v *visit) candidates(user string) ([]candidate, error) {
+	known, err := v.Directory(v.r.Context())
 	if err != nil {
 		return nil, err
 	}
+
 	now, all := v.cfg.Now(), map[string]candidate{}
-	for _, last := range known {
-		all[last.Identity.Subject] = candidate{last.Identity.Subject, last.Identity.Email,
-			v.nodeName(last.NodeId) + " says that it signed in " + on(last.SignedInAt.AsTime(), now)}
-	}
 	mesh, done := v.searcher(v.view, askWithin)
 	defer done()
 	found, err := mesh.Search(v.r.Context(), &iapmeshv1.QueryRequest{Kind: string(audit.KindAdmin),
@@ -285,6 +286,13 @@ func (v *visit) candidates() ([]candidate, error) {
 				"It signed in at the console " + on(r.Time, now)}
 		}
 	}
+
+	for _, who := range known.Related(user, all[user].email) {
+		if _, recorded := all[who.Subject]; !recorded {
+			all[who.Subject] = candidate{who.Subject, who.Email,
+				v.nodeName(who.NodeID) + " says that it signed in " + on(who.SignedInAt(), now)}
+		}
+	}
 	return slices.SortedFunc(maps.Values(all),
 		func(a, b candidate) int { return cmp.Compare(a.subject, b.subject) }), nil
 }
@@ -292,7 +300,7 @@ func (v *visit) candidates() ([]candidate, error) {
 // waysToBlock has one way for each account of a user: several can have the same e-mail address.
 func (v *visit) waysToBlock() (*screen, error) {
 	user := strings.TrimSpace(v.r.URL.Query().Get("user"))
-	all, err := v.candidates()
+	all, err := v.candidates(user)
 	if err != nil {
 		return nil, err
 	}
@@ -301,15 +309,15 @@ func (v *visit) waysToBlock() (*screen, error) {
 		return nil, fault.New(fault.NotFound, "no account of %.80q has signed in lately. The command line "+
 			"searches the whole audit log: iapmesh revoke user --help", user)
 	}
-	sessions, err := v.listSessions()
-	if err != nil {
-		return nil, err
-	}
 	data := ways{URL: v.link(), Reason: v.reason(), Back: cell{Text: "Change nothing", Link: "/sessions"}}
 	if !v.may(keyring.Operator) {
 		data.Needs = v.needs(keyring.Operator, "block users")
 	}
 	for _, c := range accounts {
+		sessions, err := v.listSessions(&iapmeshv1.ListSessionsRequest{Name: c.subject})
+		if err != nil {
+			return nil, err
+		}
 		w := v.wayToBlock(c, sessions.Sessions)
 		w.Effects = append(w.Effects, c.addressEffects(all)...)
 		for _, w := range v.withApprovals(w, c) {
@@ -377,7 +385,7 @@ func (v *visit) block() (string, error) {
 	req := &iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: account,
 		Block: true, Reason: v.reason()}
 	// The leader does not know those who use only the console. After an error, it adds what it knows.
-	all, _ := v.candidates()
+	all, _ := v.candidates(account)
 	for _, c := range all {
 		if c.subject != req.Value {
 			continue

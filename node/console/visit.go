@@ -18,6 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/rpc"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
+	"github.com/iapmesh/iapmesh/node/internal/directory"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -51,7 +52,7 @@ type visit struct {
 	noLeader  bool              // known is only what this node knows
 	byNode    map[string]*iapmeshv1.NodeStatus
 	upstreams func(*resource.Route) []access.Upstream // by the status
-	lastSeen  func() ([]*iapmeshv1.SignIn, error)     // see LastSignIns
+	users     func() (*directory.Users, error)        // see Directory
 	inactive  map[string]string                       // see whyInactive
 	tried     *screen                                 // by a POST that has a page of its own
 }

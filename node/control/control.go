@@ -115,7 +115,9 @@ func New(cfg Config) *Controller {
 	}
 	c.Provision = provision.New(tracker, keys, provision.Config{Session: cfg.Session,
 		Registerer: cfg.Registerer, KnownUsers: c.knownUsers, CheckCopies: cfg.CheckCopies})
-	c.ids = userids.New(cfg.Store, c.knownUsers)
+	c.ids = userids.New(cfg.Store, func(ctx context.Context, accounts ...string) ([]identity.Identity, error) {
+		return c.Provision.RelatedUsers(ctx, accounts...) // it is replaced after New
+	})
 	tracker.UserIDs = c.userIDWarnings
 	tracker.Silent = c.Provision.SilenceWarnings
 	tracker.Leaving = c.Provision.ExplainLeaving

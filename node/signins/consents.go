@@ -46,10 +46,10 @@ func consentRevoked(view *state.View, sessionID, grantID string) bool {
 
 // consentsEnd is when the last token of the sign-in's MCP clients expires at the latest. They cannot visit
 // the provider, as a browser does.
-func (s *SignIns) consentsEnd(view *state.View, in *iapmeshv1.SignIn) time.Time {
+func (s *SignIns) consentsEnd(view *state.View, in *iapmeshv1.SignIn, checkable bool) time.Time {
 	times := view.Config.SessionTimesOf(knownOf(in).provider())
 	end := in.SignedInAt.AsTime().Add(time.Duration(times.Max))
-	if due := s.checkedAt(in).Add(time.Duration(times.Recheck)); tokenOf(in) == "" && due.Before(end) {
+	if due := s.checkedAt(in).Add(time.Duration(times.Recheck)); !checkable && due.Before(end) {
 		return due
 	}
 	return end
@@ -65,12 +65,21 @@ func (s *SignIns) consentsOf(
 	} else if err != nil {
 		return nil, err
 	}
-	end := s.consentsEnd(view, in)
+	return s.validConsents(view, in, tokenOf(in) != "", all.Grants), nil
+}
+
+// validConsents converts the grants of a sign-in that still count. checkable says whether the sign-in has a
+// token with which its provider can be asked.
+func (s *SignIns) validConsents(
+	view *state.View, in *iapmeshv1.SignIn, checkable bool, grants []*iapmeshv1.StoredGrant,
+) []*iapmeshv1.Consent {
+	end := s.consentsEnd(view, in, checkable)
 	if !s.cfg.Now().Before(end) {
-		return nil, nil
+		return nil
 	}
+
 	var out []*iapmeshv1.Consent
-	for _, g := range all.Grants {
+	for _, g := range grants {
 		if g.Counter == 0 || consentRevoked(view, in.SessionId, g.Id) {
 			continue
 		}
@@ -80,7 +89,7 @@ func (s *SignIns) consentsOf(
 			AllowedAt: state.Stamp(g.CodeExpiresAt.AsTime().Add(-GrantCodeLife)),
 		})
 	}
-	return out, nil
+	return out
 }
 
 func newestConsents(all []*iapmeshv1.Consent) []*iapmeshv1.Consent {
@@ -129,7 +138,7 @@ func (s *SignIns) ListConsents(
 	out := &iapmeshv1.ListConsentsResponse{}
 	for _, in := range signIns {
 		if in.SessionId == req.SessionId {
-			out.SessionEndsAt = state.Stamp(s.consentsEnd(view, in))
+			out.SessionEndsAt = state.Stamp(s.consentsEnd(view, in, tokenOf(in) != ""))
 		}
 		consents, err := s.consentsOf(ctx, view, in)
 		if err != nil {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/node/state"
 )
@@ -16,24 +17,21 @@ func (s *SignIns) SignedInOn(
 	if view.Config.Settings == nil {
 		return nil, nil
 	}
-	for e, err := range s.cfg.Records.Records(ctx) {
-		if err != nil {
-			return nil, err
-		}
-		if strings.HasPrefix(e.Key, prefix+userPrefix) {
+	snapshot, err := s.storedSessions(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	for e := range snapshot.Sessions() {
+		if strings.ToLower(e.DeviceName()) != device {
 			continue
 		}
-		id, stored, err := decodeStored(e)
-		if err != nil {
+		switch in, err := s.read(ctx, view, e.ID); {
+		case fault.Is(err, fault.NotFound):
+		case err != nil:
 			return nil, err
-		}
-		in, err := s.open(view, id, stored)
-		if err != nil {
-			return nil, err
-		}
-		who := IdentityOf(in.GetIdentity())
-		if strings.ToLower(who.Device.Name()) == device && holds(view, in, s.cfg.Now()) {
-			users = append(users, who)
+		case holds(view, in, s.cfg.Now()):
+			users = append(users, IdentityOf(in.Identity))
 		}
 	}
 	return users, nil

@@ -63,4 +63,9 @@ func TestRevokedDeviceEndsOnlyItsSignIns(t *testing.T) {
 	if err != nil || list.Total != 2 {
 		t.Errorf("the sessions are %v, %v, want the two others", list, err)
 	}
+	for _, req := range []*iapmeshv1.ListSessionsRequest{{Name: "laptops/C2"}, {Search: "tops/c"}} {
+		if got := c.listSessions(req).Sessions; len(got) != 1 || got[0].SessionId != "C2" {
+			t.Errorf("%v finds %v", req, got)
+		}
+	}
 }

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/internal/directory"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -70,11 +71,18 @@ func (k known) provider() string {
 // names are the keys of a sign-in in an index. Anybody can make the leader search for a session, so that must
 // be fast.
 func (k known) names(id string) []string {
-	if k.session == "" {
-		return []string{k.subject, browserName(id)}
+	names := []string{k.subject, browserName(id)}
+	if k.session != "" {
+		names = append(names, k.provider()+" "+k.session)
 	}
-	return []string{k.subject, browserName(id), k.provider() + " " + k.session}
+	if k.email != "" {
+		names = append(names, addressKey(k.email))
+	}
+	return names
 }
+
+// addressKey is the key of an e-mail address in an index. No provider's name begins with "@".
+func addressKey(email string) string { return "@" + directory.Fold(email) }
 
 // index finds sign-ins by their names.
 type index struct {
@@ -123,10 +131,7 @@ func (x *index) drop(id string) {
 
 // near returns the sessions that who may name. The caller checks each with isOf.
 func (x *index) near(provider string, who Who) []string {
-	if who.Email != "" {
-		return slices.Collect(maps.Keys(x.of))
-	}
-	ids := slices.Concat(x.ids[provider+" "+who.Session], x.ids[who.Subject])
+	ids := slices.Concat(x.ids[provider+" "+who.Session], x.ids[who.Subject], x.ids[addressKey(who.Email)])
 	slices.Sort(ids)
 	return slices.Compact(ids)
 }
@@ -185,12 +190,12 @@ func (s *SignIns) Users(ctx context.Context, provider string, names ...string) (
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	found := map[string]bool{}
-	for _, k := range s.known.of {
-		subject, ours := strings.CutPrefix(k.subject, provider+"/")
-		if ours && slices.ContainsFunc(names, func(name string) bool {
-			return name != "" && (name == subject || strings.EqualFold(name, k.email))
-		}) {
-			found[k.subject] = true
+	for _, name := range names {
+		who := Who{Subject: provider + "/" + name, Email: name}
+		for _, id := range s.known.near(provider, who) {
+			if k := s.known.of[id]; k.provider() == provider && k.isOf(who) {
+				found[k.subject] = true
+			}
 		}
 	}
 	return slices.Sorted(maps.Keys(found)), nil

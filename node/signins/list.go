@@ -1,65 +1,229 @@
 package signins
 
 import (
+	"cmp"
 	"context"
+	"iter"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/directory"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-const maxListed = 10_000
+const maxListed = 10_000 // on one page
 
 // ListSessions implements SessionService.
 func (s *SignIns) ListSessions(
 	ctx context.Context, req *iapmeshv1.ListSessionsRequest,
 ) (*iapmeshv1.ListSessionsResponse, error) {
+	req = cmp.Or(req, new(iapmeshv1.ListSessionsRequest))
 	view := s.cfg.Views.Load()
 	if view == nil || view.Config.Settings == nil {
-		return nil, fault.New(fault.Unavailable, "this node has no view of the mesh yet")
+		return nil, errNoView
 	}
-	out := &iapmeshv1.ListSessionsResponse{}
-	for e, err := range s.cfg.Records.Records(ctx) {
-		if err != nil {
-			return nil, err
+
+	p, err := newPager(req)
+	if err != nil {
+		return nil, err
+	}
+	snapshot, err := s.storedSessions(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	q := &sessionQuery{SignIns: s, req: req, view: view, snapshot: snapshot, search: strings.ToLower(req.Search)}
+	out := &iapmeshv1.ListSessionsResponse{Paged: req.PageToken != ""}
+	if req.Consents {
+		out.Consents = q.consents(p)
+	} else {
+		out.Sessions = q.sessions(p)
+	}
+	if req.CountSince != nil {
+		out.Counts = q.counts()
+	}
+	out.Total, out.NextPageToken = p.total, p.nextToken
+	return out, nil
+}
+
+// sessionQuery is one call of ListSessions.
+type sessionQuery struct {
+	*SignIns
+	req      *iapmeshv1.ListSessionsRequest
+	view     *state.View
+	snapshot *directory.Snapshot
+	search   string             // in lower case
+	searched []*directory.Entry // see valid
+}
+
+// isConsentID reports whether the request names one consent, which may belong to any session.
+func (q *sessionQuery) isConsentID() bool {
+	name := q.req.Name
+	return q.req.Consents && strings.HasPrefix(name, keyring.ConsentPrefix) && !strings.ContainsAny(name, "@/")
+}
+
+func (q *sessionQuery) usesIndex() bool { return q.req.Name != "" && !q.isConsentID() }
+
+// valid returns the valid sessions that have the request's name, newest first.
+func (q *sessionQuery) valid() []*directory.Entry {
+	if q.searched != nil {
+		return q.searched
+	}
+
+	stored := q.snapshot.Sessions()
+	if q.usesIndex() {
+		stored = q.snapshot.SessionsNamed(q.req.Name)
+	}
+
+	now, scratch := q.cfg.Now(), new(iapmeshv1.SignIn)
+	for e := range stored {
+		if holds(q.view, e.Into(scratch), now) {
+			q.searched = append(q.searched, e)
 		}
-		if strings.HasPrefix(e.Key, prefix+userPrefix) { // grants are read as 0.2 reads them: see grantsPrefix
-			continue
-		}
-		id, stored, err := decodeStored(e)
-		if err != nil {
-			return nil, err
-		}
-		in, err := s.open(view, id, stored)
-		if err != nil {
-			return nil, err
-		}
-		if !holds(view, in, s.cfg.Now()) {
-			continue
-		}
-		if req.GetConsents() {
-			consents, err := s.consentsOf(ctx, view, in)
-			if err != nil {
-				return nil, err
+	}
+	return q.searched
+}
+
+// matching yields the valid sessions that pass all filters.
+func (q *sessionQuery) matching() iter.Seq[*directory.Entry] {
+	return func(yield func(*directory.Entry) bool) {
+		for _, e := range q.valid() {
+			if q.matches(e) && !yield(e) {
+				return
 			}
-			out.Consents = append(out.Consents, consents...)
+		}
+	}
+}
+
+func (q *sessionQuery) matches(e *directory.Entry) bool {
+	if q.req.Region != "" && q.req.Region != q.view.Keyring.Nodes[e.NodeID].Region {
+		return false
+	}
+
+	has := func(field string) bool { return strings.Contains(strings.ToLower(field), q.search) }
+	return q.search == "" || has(e.Email) || has(e.Subject) || has(e.SourceAddress) || has(e.ID) ||
+		has(e.DeviceName())
+}
+
+func (q *sessionQuery) sessions(p *pager) (page []*iapmeshv1.SessionStatus) {
+	for e := range q.matching() {
+		if !p.accept(position{e.SignedInAt().UnixNano(), e.ID}) {
 			continue
 		}
-		out.Sessions = append(out.Sessions, &iapmeshv1.SessionStatus{
-			SessionId: id, Subject: in.Identity.Subject, Email: in.Identity.Email, SignedInAt: in.SignedInAt,
-			CheckedAt: state.Stamp(s.checkedAt(in)), NodeId: in.NodeId, SourceAddress: in.SourceAddress,
-			EndsAt: state.Stamp(in.SignedInAt.AsTime().Add(time.Duration(view.Config.Settings.Session.Max))),
-			Acr:    in.Identity.Acr, Device: in.Identity.Device,
+
+		in := e.SignIn()
+		page = append(page, &iapmeshv1.SessionStatus{
+			SessionId: e.ID, Subject: e.Subject, Email: e.Email, SignedInAt: in.SignedInAt,
+			CheckedAt: state.Stamp(q.checkedAt(in)), NodeId: e.NodeID, SourceAddress: e.SourceAddress,
+			EndsAt: state.Stamp(e.SignedInAt().Add(time.Duration(q.view.Config.Settings.Session.Max))),
+			Acr:    in.Identity.Acr, Device: e.Device,
 		})
 	}
-	slices.SortFunc(out.Sessions, func(a, b *iapmeshv1.SessionStatus) int {
-		return b.SignedInAt.AsTime().Compare(a.SignedInAt.AsTime())
-	})
-	out.Total = uint64(len(out.Sessions) + len(out.Consents))
-	out.Consents = newestConsents(out.Consents)
-	out.Sessions = out.Sessions[:min(len(out.Sessions), maxListed)]
-	return out, nil
+	return page
+}
+
+func (q *sessionQuery) consents(p *pager) (page []*iapmeshv1.Consent) {
+	var grants map[string][]*iapmeshv1.StoredGrant
+	if !q.usesIndex() {
+		grants = q.snapshot.Grants(grantsPrefix)
+	}
+
+	var all []*iapmeshv1.Consent
+	scratch := new(iapmeshv1.SignIn)
+	for e := range q.matching() {
+		if q.usesIndex() {
+			grants = q.snapshot.Grants(grantsPrefix + e.ID)
+		}
+		if own := grants[grantsPrefix+e.ID]; len(own) > 0 {
+			all = append(all, q.validConsents(q.view, e.Into(scratch), e.Checkable, own)...)
+		}
+	}
+	if q.isConsentID() {
+		all = slices.DeleteFunc(all, func(c *iapmeshv1.Consent) bool { return c.Id != q.req.Name })
+	}
+
+	at := func(c *iapmeshv1.Consent) position { return position{c.AllowedAt.AsTime().UnixNano(), c.Id} }
+	slices.SortFunc(all, func(a, b *iapmeshv1.Consent) int { return at(a).compare(at(b)) })
+	for _, c := range all {
+		if p.accept(at(c)) {
+			page = append(page, c)
+		}
+	}
+	return page
+}
+
+func (q *sessionQuery) counts() *iapmeshv1.SessionCounts {
+	valid, since := q.valid(), q.req.CountSince.AsTime()
+	out := &iapmeshv1.SessionCounts{Sessions: uint64(len(valid))}
+
+	users := make(map[string]bool, len(valid))
+	for _, e := range valid {
+		users[e.Subject] = true
+		if !e.SignedInAt().Before(since) && q.matches(e) {
+			out.NewMatches++
+		}
+	}
+	out.Users = uint64(len(users))
+	return out
+}
+
+// position is a place in a list that has the newest first. A page token is the position of the last result,
+// as NANOSECONDS.ID, so it stays valid when sessions begin or end, and under another leader.
+type position struct {
+	at int64
+	id string
+}
+
+func (p position) compare(other position) int {
+	if p.at != other.at {
+		return cmp.Compare(other.at, p.at)
+	}
+	return strings.Compare(p.id, other.id)
+}
+
+// pager selects one page from the results, which it must see in order.
+type pager struct {
+	after      *position
+	skip, room uint32
+	last       position
+
+	total     uint64
+	nextToken string
+}
+
+func newPager(req *iapmeshv1.ListSessionsRequest) (*pager, error) {
+	p := &pager{skip: req.Skip, room: min(cmp.Or(req.PageSize, maxListed), maxListed)}
+	if req.PageToken == "" {
+		return p, nil
+	}
+
+	number, id, _ := strings.Cut(req.PageToken, ".")
+	at, err := strconv.ParseInt(number, 10, 64)
+	if err != nil || id == "" {
+		return nil, fault.New(fault.Invalid, "page_token is not valid: use next_page_token of the previous page")
+	}
+	p.after = &position{at, id}
+	return p, nil
+}
+
+// accept counts a result, and reports whether it is on the page.
+func (p *pager) accept(at position) bool {
+	p.total++
+	switch {
+	case p.after != nil && at.compare(*p.after) <= 0:
+	case p.skip > 0:
+		p.skip--
+	case p.room > 0:
+		p.room--
+		p.last = at
+		return true
+	case p.nextToken == "":
+		p.nextToken = strconv.FormatInt(p.last.at, 10) + "." + p.last.id
+	}
+	return false
 }

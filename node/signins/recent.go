@@ -4,8 +4,10 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
+	"github.com/iapmesh/iapmesh/node/internal/directory"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -20,77 +22,49 @@ const (
 	reasonIdle = "disabled or signed out at the identity provider"
 )
 
-// recentUsers indexes the records of users' last sign-ins, so that a search decrypts nothing.
-type recentUsers struct {
-	byRecord map[string]recentUser
-	byName   map[string][]string // record IDs, by subjectName and emailName
-}
-
-type recentUser struct {
-	subject string
-	names   []string
-}
-
-func newRecentUsers() *recentUsers {
-	return &recentUsers{byRecord: map[string]recentUser{}, byName: map[string][]string{}}
-}
-
-// add indexes a record, unless the index already has it.
-func (x *recentUsers) add(id string, k known) {
-	if _, ok := x.byRecord[id]; ok {
-		return
+// findRecentUsers returns the provider's users whose last sign-in has one of the tombstone names, and whether
+// each of them has a known session.
+func (s *SignIns) findRecentUsers(
+	ctx context.Context, provider string, names []string,
+) (map[string]bool, error) {
+	if len(names) == 0 {
+		return nil, nil
+	}
+	snapshot, err := s.mirror.Snapshot(ctx)
+	if err != nil {
+		return nil, err
 	}
 
-	user := recentUser{subject: k.subject, names: []string{subjectName(k.subject)}}
-	if k.email != "" {
-		user.names = append(user.names, emailName(k.provider(), k.email))
-	}
-
-	x.byRecord[id] = user
-	for _, name := range user.names {
-		x.byName[name] = append(x.byName[name], id)
-	}
-}
-
-func (x *recentUsers) drop(id string) {
-	for _, name := range x.byRecord[id].names {
-		x.byName[name] = slices.DeleteFunc(x.byName[name], func(other string) bool { return other == id })
-		if len(x.byName[name]) == 0 {
-			delete(x.byName, name)
-		}
-	}
-	delete(x.byRecord, id)
-}
-
-// loadRecentUser indexes a record that an earlier leader has stored. last is nil if the record is damaged.
-func (s *SignIns) loadRecentUser(id string, last *iapmeshv1.SignIn) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if last != nil {
-		s.recent.add(id, knownOf(last))
-	}
-}
-
-// findRecentUsers returns the subjects whose last sign-in has one of the names, and whether each of them has
-// a known session.
-func (s *SignIns) findRecentUsers(names []string) map[string]bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-
-	signedIn := map[string]bool{}
+	var found []*directory.Entry
 	for _, name := range names {
-		for _, id := range s.recent.byName[name] {
-			subject := s.recent.byRecord[id].subject
-			signedIn[subject] = len(s.known.ids[subject]) > 0
+		if subject, ok := strings.CutPrefix(name, subjectName("")); ok {
+			found = append(found, snapshot.WithSubject(directory.User, subject)...)
+		}
+		if email, ok := strings.CutPrefix(name, emailName(provider, "")); ok {
+			found = append(found, snapshot.WithAddress(directory.User, email)...)
 		}
 	}
-	return signedIn
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	signedIn := map[string]bool{}
+	for _, e := range found {
+		if strings.HasPrefix(e.Subject, provider+"/") {
+			signedIn[e.Subject] = len(s.known.ids[e.Subject]) > 0
+		}
+	}
+	return signedIn, nil
 }
 
 // revokeRecentUsers revokes the users whose last sign-in has one of the names, except for the subjects that
 // the caller revokes. Idle users over the limit have only their tombstones, so a bulk deactivation succeeds.
 func (s *SignIns) revokeRecentUsers(ctx context.Context, provider string, names, except []string) error {
-	for subject, signedIn := range s.findRecentUsers(names) {
+	users, err := s.findRecentUsers(ctx, provider, names)
+	if err != nil {
+		return fmt.Errorf("find the reported users: %w", err)
+	}
+
+	for subject, signedIn := range users {
 		var err error
 		switch {
 		case slices.Contains(except, subject):

@@ -117,9 +117,6 @@ func (s *SignIns) write(
 	defer s.mu.Unlock()
 	if s.term == term {
 		s.known.put(in.SessionId, knownOf(in))
-		userID := strings.TrimPrefix(user.Key, prefix)
-		s.recent.drop(userID)
-		s.recent.add(userID, knownOf(in))
 	}
 	return nil
 }
@@ -132,7 +129,6 @@ func (s *SignIns) delete(ctx context.Context, term store.Term, ids ...string) er
 		delete(s.failed, id)
 		delete(s.tombstones, id)
 		s.known.drop(id)
-		s.recent.drop(id)
 		t.Deletes = append(t.Deletes, prefix+id, prefix+grantsPrefix+id)
 	}
 	s.mu.Unlock()

@@ -35,6 +35,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/offline"
+	"github.com/iapmesh/iapmesh/node/internal/directory"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -129,6 +130,7 @@ type SignIns struct {
 	metrics *metrics
 	calls   sync.WaitGroup
 	opened  atomic.Pointer[opened]
+	mirror  *directory.Mirror
 	// counting has a place for who counts the sign-ins.
 	counting chan struct{}
 	// One of rotating is held while the grants of a sign-in are read and written.
@@ -160,7 +162,6 @@ type SignIns struct {
 	ended map[ending]map[string]time.Time
 	// By record ID; complete once kept is not nil; guarded by mu.
 	tombstones map[string]revision.Revision
-	recent     *recentUsers // complete once kept is not nil; guarded by mu
 }
 
 // flight is a queued or running check of a sign-in. It does not end with the request that began it.
@@ -182,6 +183,7 @@ func New(cfg Config) *SignIns {
 		anonymousLimit: ratelimit.Limiter{Rate: rate.Every(anonymousEvery), Burst: anonymousBurst}}
 	s.callContext, s.abortCalls = context.WithCancel(context.Background())
 	s.forget(0)
+	s.mirrorRecords()
 	return s
 }
 
@@ -190,7 +192,6 @@ func (s *SignIns) forget(term store.Term) {
 	s.term, s.checked, s.kept = term, map[string]time.Time{}, nil
 	s.failed, s.outages = map[string]failure{}, map[string]outage{}
 	s.tombstones = map[string]revision.Revision{}
-	s.recent = newRecentUsers()
 	s.known, s.ended, s.refused = newIndex(), map[ending]map[string]time.Time{}, map[string]time.Time{}
 }
 
@@ -394,7 +395,6 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 			} else if first { // later ones are noted when they are written
 				last, _ := s.open(view, id, stored) // nil if it cannot be read
 				s.names.note(last)
-				s.loadRecentUser(id, last)
 			}
 			continue
 		}
@@ -406,7 +406,9 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 			continue
 		}
 		kept[stored.NodeId]++
-		found.put(id, knownOf(in))
+		if first {
+			found.put(id, knownOf(in))
+		}
 		s.groups.note(view, in)
 	}
 	for len(over) > 0 {
@@ -436,6 +438,7 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 func (s *SignIns) Run(ctx context.Context) error {
 	swept := s.cfg.Now()
 	defer s.drain()
+	s.calls.Go(func() { s.mirror.Run(ctx) })
 	for range wait.Ticks(ctx, time.Second) {
 		if _, _, err := s.leading(); err == nil {
 			// With 100,000 sign-ins it takes a second: providers that end sessions should not wait for it.

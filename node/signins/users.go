@@ -105,31 +105,14 @@ func (s *SignIns) seal(view *state.View, in *iapmeshv1.SignIn, keep time.Duratio
 // Every control node can answer; only the leader knows the newest. What nodes said that are not trusted any
 // more is left out.
 func (s *SignIns) LastSignIns(ctx context.Context) ([]*iapmeshv1.SignIn, error) {
-	view := s.cfg.Views.Load()
-	if view == nil {
-		return nil, fault.New(fault.Unavailable, "this node has no view of the mesh yet")
+	users, err := s.Directory(ctx)
+	if err != nil {
+		return nil, err
 	}
+
 	var out []*iapmeshv1.SignIn
-	for e, err := range s.cfg.Records.Records(ctx) {
-		if err != nil {
-			return nil, err
-		}
-		if !strings.HasPrefix(e.Key, prefix+userPrefix) {
-			continue
-		}
-		id, stored, err := decodeStored(e)
-		if err != nil {
-			return nil, err
-		}
-		node := view.Keyring.Nodes[stored.NodeId]
-		if !s.cfg.Now().Before(stored.EndsAt.AsTime()) || node != nil && !node.TokensCount() {
-			continue
-		}
-		last, err := s.open(view, id, stored)
-		if err != nil {
-			return nil, err
-		}
-		out = append(out, last)
+	for _, e := range users.All() {
+		out = append(out, e.SignIn())
 	}
 	return out, nil
 }
@@ -153,7 +136,8 @@ func (s *SignIns) Latest(ctx context.Context, subject string) (identity.Identity
 }
 
 // Identities returns, for each subject, who they are in each of their sessions and were at their last
-// sign-in. Sessions can differ: each has the groups of its own last check.
+// sign-in. Sessions can differ: each has the groups of its own last check. It decrypts all records, so
+// prefer IdentitiesOf.
 func (s *SignIns) Identities(ctx context.Context) (map[string][]identity.Identity, error) {
 	view := s.cfg.Views.Load()
 	if view == nil || view.Config.Settings == nil {
@@ -179,12 +163,23 @@ func (s *SignIns) Identities(ctx context.Context) (map[string][]identity.Identit
 	return out, nil
 }
 
-// KnownUsers returns who the users of LastSignIns were.
-func (s *SignIns) KnownUsers(ctx context.Context) ([]identity.Identity, error) {
-	all, err := s.LastSignIns(ctx)
-	users := make([]identity.Identity, len(all))
-	for i, last := range all {
-		users[i] = IdentityOf(last.Identity)
+// IdentitiesOf is Identities for one subject. Only the leader answers.
+func (s *SignIns) IdentitiesOf(ctx context.Context, subject string) ([]identity.Identity, error) {
+	_, sessions, err := s.signInsOf(ctx, subject)
+	if err != nil {
+		return nil, err
 	}
-	return users, err
+
+	var out []identity.Identity
+	for _, in := range sessions {
+		out = append(out, IdentityOf(in.Identity))
+	}
+
+	switch last, err := s.Latest(ctx, subject); {
+	case err == nil:
+		out = append(out, last)
+	case !fault.Is(err, fault.NotFound):
+		return nil, err
+	}
+	return out, nil
 }

@@ -56,14 +56,20 @@ func (s *Service) withAddresses(
 		return nil, nil, err
 	}
 	req = proto.CloneOf(req)
-	known, err := s.knownUsers(ctx)
+
+	// Not by a signed denial that this node holds: that one has not spared anybody yet.
+	earlier := s.Source.Followed().Keyring.BlockOf(&identity.Identity{Subject: req.Value})
+	names := []string{req.Value}
+	for _, a := range wantedAddresses(req, nil, earlier) {
+		names = append(names, a.Email)
+	}
+	known, err := s.RelatedUsers(ctx, names...)
 	if err != nil {
 		req.Addresses = nil
 		return req, []string{"the block gets no address, because it is not known who else has it: " + err.Error()},
 			nil
 	}
-	// Not by a signed denial that this node holds: that one has not spared anybody yet.
-	earlier := s.Source.Followed().Keyring.BlockOf(&identity.Identity{Subject: req.Value})
+
 	var addresses keyring.BlockedAddresses
 	for _, a := range wantedAddresses(req, known, earlier) {
 		for _, who := range known {

@@ -42,6 +42,9 @@ type Service struct {
 	// SignedInOn lists the user of each sign-in that counts by a view and has a device, which is named by its
 	// keyring.DeviceValue; nil: it is not known.
 	SignedInOn func(ctx context.Context, v *state.View, device string) ([]identity.Identity, error)
+	// RelatedUsers returns at least the known users who have one of these subjects or e-mail addresses, and
+	// those who share an address with them. New sets it to return all of Config.KnownUsers.
+	RelatedUsers func(ctx context.Context, names ...string) ([]identity.Identity, error)
 
 	*rollout.Tracker
 	Secrets      *secrets.Service
@@ -55,8 +58,6 @@ type Service struct {
 
 	tokens   jointoken.Verifier
 	refusals ratelimit.Limiter // records of refused joins, by token
-
-	knownUsers func(context.Context) ([]identity.Identity, error)
 }
 
 // New makes a Service.
@@ -64,7 +65,8 @@ func New(t *rollout.Tracker, keys *secrets.Service, cfg Config) *Service {
 	if cfg.KnownUsers == nil {
 		cfg.KnownUsers = func(context.Context) ([]identity.Identity, error) { return nil, nil }
 	}
-	return &Service{Tracker: t, Secrets: keys, session: cfg.Session, knownUsers: cfg.KnownUsers,
+	all := func(ctx context.Context, _ ...string) ([]identity.Identity, error) { return cfg.KnownUsers(ctx) }
+	return &Service{Tracker: t, Secrets: keys, session: cfg.Session, RelatedUsers: all,
 		copies: cfg.CheckCopies, refusals: ratelimit.Limiter{Rate: refusalsOfToken, Burst: refusalBurst},
 		RefusedCalls: promauto.With(cfg.Registerer).NewCounterVec(prometheus.CounterOpts{
 			Name: "iapmesh_control_node_calls_refused_total",

@@ -152,7 +152,7 @@ type Admin struct {
 	Tracker *rollout.Tracker
 	// Users knows their groups. Without it, no member is found who has left the requesters.
 	Users interface {
-		Identities(ctx context.Context) (map[string][]identity.Identity, error)
+		IdentitiesOf(ctx context.Context, subject string) ([]identity.Identity, error)
 	}
 }
 
@@ -172,12 +172,13 @@ func (a Admin) ListMemberships(
 		Inactive: map[string]string{}}
 	inForce := slices.DeleteFunc(slices.Clone(out.Requests),
 		func(r *iapmeshv1.AccessRequest) bool { return !state.IsInForce(r, now) })
-	var known map[string][]identity.Identity
-	if a.Users != nil && len(inForce) > 0 {
-		known, _ = a.Users.Identities(ctx) // without them, a membership counts as active: that is the safe side
-	}
 	for _, r := range inForce {
-		if why := v.WhyInactive(r, known[r.Requester.GetSubject()]...); why != "" {
+		var known []identity.Identity
+		if a.Users != nil {
+			// After an error the membership counts as active, which is the safe side.
+			known, _ = a.Users.IdentitiesOf(ctx, r.Requester.GetSubject())
+		}
+		if why := v.WhyInactive(r, known...); why != "" {
 			out.Inactive[r.Id] = why
 		}
 	}

@@ -28,27 +28,25 @@ const (
 	addressWarnedFor = 30 * 24 * time.Hour
 	// maxNamed bounds the blocks, denies or nodes that one warning names.
 	maxNamed = 5
-	// More known users than manyUsers are read only once in usersKeptFor: each has to be decrypted.
-	manyUsers    = 1000
-	usersKeptFor = time.Minute
 )
+
+// Lookup returns at least the known users who have one of the accounts, or share an address with one.
+type Lookup func(ctx context.Context, accounts ...string) ([]identity.Identity, error)
 
 // Checker finds the warnings. It keeps what it has read of a configuration.
 type Checker struct {
-	store      store.Reader
-	knownUsers func(context.Context) ([]identity.Identity, error)
+	store  store.Reader
+	lookup Lookup
 
 	mu      sync.Mutex
 	config  *resource.Configuration // that denies and history are of; guarded by mu
 	denies  []deny                  // guarded by mu
 	history *history                // nil: not read yet; guarded by mu
-	users   []identity.Identity     // guarded by mu
-	usersAt time.Time               // guarded by mu
 }
 
-// New makes a Checker. knownUsers lists who has signed in lately.
-func New(s store.Reader, knownUsers func(context.Context) ([]identity.Identity, error)) *Checker {
-	return &Checker{store: s, knownUsers: knownUsers}
+// New makes a Checker.
+func New(s store.Reader, lookup Lookup) *Checker {
+	return &Checker{store: s, lookup: lookup}
 }
 
 // Warnings returns those of the configuration in force.
@@ -102,19 +100,19 @@ func (c *Checker) check(ctx context.Context, k *check) []*iapmeshv1.Warning {
 		return nil
 	}
 	slices.SortFunc(k.blocks, func(a, b *keyring.Revocation) int { return cmp.Compare(a.Value, b.Value) })
-	if err := c.readUsers(ctx, k.now); err != nil {
+	users, err := c.lookup(ctx, k.accounts()...)
+	if err != nil {
 		k.warn("", "blocks and denies were not compared with the ids of known users: %v", err)
 	}
-	k.known = make(map[string]*identity.Identity, len(c.users))
-	for i := range c.users {
-		k.known[c.users[i].Subject] = &c.users[i]
+	k.known = make(map[string]*identity.Identity, len(users))
+	for i := range users {
+		k.known[users[i].Subject] = &users[i]
 	}
-	var err error
 	if c.history == nil {
 		c.history, err = readHistory(ctx, c.store, k.view, c.denies)
-	}
-	if err != nil {
-		k.warn("", "it is not known whether a provider has changed since a user was blocked or denied: %v", err)
+		if err != nil {
+			k.warn("", "it is not known whether a provider has changed since a user was blocked or denied: %v", err)
+		}
 	}
 	k.history = cmp.Or(c.history, &history{})
 	k.changedSettings()
@@ -123,12 +121,15 @@ func (c *Checker) check(ctx context.Context, k *check) []*iapmeshv1.Warning {
 	return k.out
 }
 
-func (c *Checker) readUsers(ctx context.Context, now time.Time) (err error) {
-	if len(c.users) <= manyUsers || now.Sub(c.usersAt).Abs() > usersKeptFor {
-		c.users, err = c.knownUsers(ctx)
-		c.usersAt = now
+// accounts lists the blocked and denied accounts.
+func (k *check) accounts() (accounts []string) {
+	for _, r := range k.blocks {
+		accounts = append(accounts, r.Value)
 	}
-	return err
+	for _, d := range k.denies {
+		accounts = append(accounts, d.account)
+	}
+	return accounts
 }
 
 func (k *check) warn(provider, format string, args ...any) {

@@ -139,6 +139,7 @@ type ListAccessRequest struct {
 	Route         string                 `protobuf:"bytes,3,opt,name=route,proto3" json:"route,omitempty"`
 	Limit         uint32                 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`                          // users to return; default 1000, at most 10000
 	OnlyUsers     bool                   `protobuf:"varint,5,opt,name=only_users,json=onlyUsers,proto3" json:"only_users,omitempty"` // decide nothing: return those that user names, or else all known users, by e-mail address
+	PageToken     string                 `protobuf:"bytes,6,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`  // next_page_token of the previous response to the same request; ignored before release 0.5
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -208,6 +209,13 @@ func (x *ListAccessRequest) GetOnlyUsers() bool {
 	return false
 }
 
+func (x *ListAccessRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
 type ListAccessResponse struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Users    []*AccessUser          `protobuf:"bytes,1,rep,name=users,proto3" json:"users,omitempty"`      // to whom the answer is about; for a route, only those who may open it, by e-mail address
@@ -219,9 +227,11 @@ type ListAccessResponse struct {
 	At       *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=at,proto3" json:"at,omitempty"`
 	Warnings []string               `protobuf:"bytes,8,rep,name=warnings,proto3" json:"warnings,omitempty"` // about names in the request that may be misspelt
 	// ListAccess leaves the following unset. The command line and the console set them by the answers of UsageService.
-	LogSince      *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=log_since,json=logSince,proto3" json:"log_since,omitempty"`        // the aggregators have the records from this time on; unset: some may be missing
-	UsageNotes    []string               `protobuf:"bytes,10,rep,name=usage_notes,json=usageNotes,proto3" json:"usage_notes,omitempty"` // sentences that say why Access.used can be unknown
-	OnRequest     *AccessOnRequest       `protobuf:"bytes,11,opt,name=on_request,json=onRequest,proto3" json:"on_request,omitempty"`    // for a route; unset if its policies name no temporary group, and before release 0.4
+	LogSince      *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=log_since,json=logSince,proto3" json:"log_since,omitempty"`                   // the aggregators have the records from this time on; unset: some may be missing
+	UsageNotes    []string               `protobuf:"bytes,10,rep,name=usage_notes,json=usageNotes,proto3" json:"usage_notes,omitempty"`            // sentences that say why Access.used can be unknown
+	OnRequest     *AccessOnRequest       `protobuf:"bytes,11,opt,name=on_request,json=onRequest,proto3" json:"on_request,omitempty"`               // for a route; unset if its policies name no temporary group, and before release 0.4
+	NextPageToken string                 `protobuf:"bytes,12,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"` // for a route, and with only_users: set if more users or requesters follow; never before release 0.5
+	Paged         bool                   `protobuf:"varint,13,opt,name=paged,proto3" json:"paged,omitempty"`                                       // the request had a page_token, and the control node has used it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -331,6 +341,20 @@ func (x *ListAccessResponse) GetOnRequest() *AccessOnRequest {
 		return x.OnRequest
 	}
 	return nil
+}
+
+func (x *ListAccessResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+func (x *ListAccessResponse) GetPaged() bool {
+	if x != nil {
+		return x.Paged
+	}
+	return false
 }
 
 // AccessOnRequest says who can get access to a route, or more of it, by a temporary group.
@@ -1096,14 +1120,16 @@ var File_iapmesh_v1_access_proto protoreflect.FileDescriptor
 const file_iapmesh_v1_access_proto_rawDesc = "" +
 	"\n" +
 	"\x17iapmesh/v1/access.proto\x12\n" +
-	"iapmesh.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17iapmesh/v1/signin.proto\"\x8a\x01\n" +
+	"iapmesh.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17iapmesh/v1/signin.proto\"\xa9\x01\n" +
 	"\x11ListAccessRequest\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x16\n" +
 	"\x06groups\x18\x02 \x03(\tR\x06groups\x12\x14\n" +
 	"\x05route\x18\x03 \x01(\tR\x05route\x12\x14\n" +
 	"\x05limit\x18\x04 \x01(\rR\x05limit\x12\x1d\n" +
 	"\n" +
-	"only_users\x18\x05 \x01(\bR\tonlyUsers\"\xe0\x03\n" +
+	"only_users\x18\x05 \x01(\bR\tonlyUsers\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x06 \x01(\tR\tpageToken\"\x9e\x04\n" +
 	"\x12ListAccessResponse\x12,\n" +
 	"\x05users\x18\x01 \x03(\v2\x16.iapmesh.v1.AccessUserR\x05users\x12*\n" +
 	"\x06access\x18\x02 \x03(\v2\x12.iapmesh.v1.AccessR\x06access\x12,\n" +
@@ -1118,7 +1144,9 @@ const file_iapmesh_v1_access_proto_rawDesc = "" +
 	" \x03(\tR\n" +
 	"usageNotes\x12:\n" +
 	"\n" +
-	"on_request\x18\v \x01(\v2\x1b.iapmesh.v1.AccessOnRequestR\tonRequest\"\xcf\x01\n" +
+	"on_request\x18\v \x01(\v2\x1b.iapmesh.v1.AccessOnRequestR\tonRequest\x12&\n" +
+	"\x0fnext_page_token\x18\f \x01(\tR\rnextPageToken\x12\x14\n" +
+	"\x05paged\x18\r \x01(\bR\x05paged\"\xcf\x01\n" +
 	"\x0fAccessOnRequest\x12/\n" +
 	"\x06groups\x18\x01 \x03(\v2\x17.iapmesh.v1.AccessGroupR\x06groups\x12;\n" +
 	"\n" +

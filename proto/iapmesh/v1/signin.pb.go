@@ -24,9 +24,18 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// ListSessionsRequest selects sessions. Leaders before release 0.5 ignore all fields except consents. So a list is
+// incomplete if total exceeds its length and there is no next_page_token.
 type ListSessionsRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Consents      bool                   `protobuf:"varint,1,opt,name=consents,proto3" json:"consents,omitempty"` // list the consents to MCP clients instead
+	Consents      bool                   `protobuf:"varint,1,opt,name=consents,proto3" json:"consents,omitempty"`                      // list the consents to MCP clients instead
+	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`                               // only this session ID, consent ID, subject, e-mail address (in any letter case) or <authority>/<device>
+	Search        string                 `protobuf:"bytes,3,opt,name=search,proto3" json:"search,omitempty"`                           // only sessions with this text, in any letter case, in their ID, user, source address or device
+	Region        string                 `protobuf:"bytes,4,opt,name=region,proto3" json:"region,omitempty"`                           // only sessions that began in this region
+	PageSize      uint32                 `protobuf:"varint,5,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`      // the default and the maximum are 10,000
+	PageToken     string                 `protobuf:"bytes,6,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`    // next_page_token of the previous response to the same request
+	Skip          uint32                 `protobuf:"varint,7,opt,name=skip,proto3" json:"skip,omitempty"`                              // results to skip before the page begins
+	CountSince    *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=count_since,json=countSince,proto3" json:"count_since,omitempty"` // if set, the response has counts
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -68,11 +77,63 @@ func (x *ListSessionsRequest) GetConsents() bool {
 	return false
 }
 
+func (x *ListSessionsRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ListSessionsRequest) GetSearch() string {
+	if x != nil {
+		return x.Search
+	}
+	return ""
+}
+
+func (x *ListSessionsRequest) GetRegion() string {
+	if x != nil {
+		return x.Region
+	}
+	return ""
+}
+
+func (x *ListSessionsRequest) GetPageSize() uint32 {
+	if x != nil {
+		return x.PageSize
+	}
+	return 0
+}
+
+func (x *ListSessionsRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+func (x *ListSessionsRequest) GetSkip() uint32 {
+	if x != nil {
+		return x.Skip
+	}
+	return 0
+}
+
+func (x *ListSessionsRequest) GetCountSince() *timestamppb.Timestamp {
+	if x != nil {
+		return x.CountSince
+	}
+	return nil
+}
+
 type ListSessionsResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Sessions      []*SessionStatus       `protobuf:"bytes,1,rep,name=sessions,proto3" json:"sessions,omitempty"` // at most 10,000, the newest first
-	Total         uint64                 `protobuf:"varint,2,opt,name=total,proto3" json:"total,omitempty"`
-	Consents      []*Consent             `protobuf:"bytes,3,rep,name=consents,proto3" json:"consents,omitempty"` // instead of sessions, if the request asks for them. A leader of 0.3 has none
+	Sessions      []*SessionStatus       `protobuf:"bytes,1,rep,name=sessions,proto3" json:"sessions,omitempty"`                                  // at most 10,000, the newest first
+	Total         uint64                 `protobuf:"varint,2,opt,name=total,proto3" json:"total,omitempty"`                                       // how many match the request, on all pages
+	Consents      []*Consent             `protobuf:"bytes,3,rep,name=consents,proto3" json:"consents,omitempty"`                                  // instead of sessions, if the request asks for them. A leader of 0.3 has none
+	NextPageToken string                 `protobuf:"bytes,4,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"` // empty on the last page
+	Counts        *SessionCounts         `protobuf:"bytes,5,opt,name=counts,proto3" json:"counts,omitempty"`                                      // only if the request has count_since
+	Paged         bool                   `protobuf:"varint,6,opt,name=paged,proto3" json:"paged,omitempty"`                                       // the request had a page_token, and the leader has used it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -128,6 +189,88 @@ func (x *ListSessionsResponse) GetConsents() []*Consent {
 	return nil
 }
 
+func (x *ListSessionsResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+func (x *ListSessionsResponse) GetCounts() *SessionCounts {
+	if x != nil {
+		return x.Counts
+	}
+	return nil
+}
+
+func (x *ListSessionsResponse) GetPaged() bool {
+	if x != nil {
+		return x.Paged
+	}
+	return false
+}
+
+// SessionCounts summarizes the sessions that a request has searched.
+type SessionCounts struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Sessions      uint64                 `protobuf:"varint,1,opt,name=sessions,proto3" json:"sessions,omitempty"`                       // before search and region are applied
+	Users         uint64                 `protobuf:"varint,2,opt,name=users,proto3" json:"users,omitempty"`                             // of these sessions
+	NewMatches    uint64                 `protobuf:"varint,3,opt,name=new_matches,json=newMatches,proto3" json:"new_matches,omitempty"` // matching sessions that began at count_since or later
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SessionCounts) Reset() {
+	*x = SessionCounts{}
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SessionCounts) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SessionCounts) ProtoMessage() {}
+
+func (x *SessionCounts) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SessionCounts.ProtoReflect.Descriptor instead.
+func (*SessionCounts) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *SessionCounts) GetSessions() uint64 {
+	if x != nil {
+		return x.Sessions
+	}
+	return 0
+}
+
+func (x *SessionCounts) GetUsers() uint64 {
+	if x != nil {
+		return x.Users
+	}
+	return 0
+}
+
+func (x *SessionCounts) GetNewMatches() uint64 {
+	if x != nil {
+		return x.NewMatches
+	}
+	return 0
+}
+
 // Consent is an MCP client that a user has allowed on one route, and that can still get tokens.
 type Consent struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -146,7 +289,7 @@ type Consent struct {
 
 func (x *Consent) Reset() {
 	*x = Consent{}
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[2]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -158,7 +301,7 @@ func (x *Consent) String() string {
 func (*Consent) ProtoMessage() {}
 
 func (x *Consent) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[2]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -171,7 +314,7 @@ func (x *Consent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Consent.ProtoReflect.Descriptor instead.
 func (*Consent) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{2}
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Consent) GetId() string {
@@ -256,7 +399,7 @@ type SessionStatus struct {
 
 func (x *SessionStatus) Reset() {
 	*x = SessionStatus{}
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[3]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -268,7 +411,7 @@ func (x *SessionStatus) String() string {
 func (*SessionStatus) ProtoMessage() {}
 
 func (x *SessionStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[3]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -281,7 +424,7 @@ func (x *SessionStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionStatus.ProtoReflect.Descriptor instead.
 func (*SessionStatus) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{3}
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *SessionStatus) GetSessionId() string {
@@ -375,7 +518,7 @@ type UserIdentity struct {
 
 func (x *UserIdentity) Reset() {
 	*x = UserIdentity{}
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[4]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -387,7 +530,7 @@ func (x *UserIdentity) String() string {
 func (*UserIdentity) ProtoMessage() {}
 
 func (x *UserIdentity) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[4]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -400,7 +543,7 @@ func (x *UserIdentity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UserIdentity.ProtoReflect.Descriptor instead.
 func (*UserIdentity) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{4}
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *UserIdentity) GetSubject() string {
@@ -501,7 +644,7 @@ type Device struct {
 
 func (x *Device) Reset() {
 	*x = Device{}
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[5]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -513,7 +656,7 @@ func (x *Device) String() string {
 func (*Device) ProtoMessage() {}
 
 func (x *Device) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[5]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -526,7 +669,7 @@ func (x *Device) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Device.ProtoReflect.Descriptor instead.
 func (*Device) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{5}
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Device) GetAuthority() string {
@@ -590,7 +733,7 @@ type SignIn struct {
 
 func (x *SignIn) Reset() {
 	*x = SignIn{}
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[6]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -602,7 +745,7 @@ func (x *SignIn) String() string {
 func (*SignIn) ProtoMessage() {}
 
 func (x *SignIn) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[6]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -615,7 +758,7 @@ func (x *SignIn) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignIn.ProtoReflect.Descriptor instead.
 func (*SignIn) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{6}
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *SignIn) GetSessionId() string {
@@ -746,7 +889,7 @@ type StoredGrant struct {
 
 func (x *StoredGrant) Reset() {
 	*x = StoredGrant{}
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[7]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -758,7 +901,7 @@ func (x *StoredGrant) String() string {
 func (*StoredGrant) ProtoMessage() {}
 
 func (x *StoredGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[7]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -771,7 +914,7 @@ func (x *StoredGrant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredGrant.ProtoReflect.Descriptor instead.
 func (*StoredGrant) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{7}
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *StoredGrant) GetId() string {
@@ -835,7 +978,7 @@ type StoredSignIn struct {
 
 func (x *StoredSignIn) Reset() {
 	*x = StoredSignIn{}
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[8]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -847,7 +990,7 @@ func (x *StoredSignIn) String() string {
 func (*StoredSignIn) ProtoMessage() {}
 
 func (x *StoredSignIn) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[8]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -860,7 +1003,7 @@ func (x *StoredSignIn) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredSignIn.ProtoReflect.Descriptor instead.
 func (*StoredSignIn) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{8}
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *StoredSignIn) GetNodeId() string {
@@ -893,7 +1036,7 @@ type KeepSignInRequest struct {
 
 func (x *KeepSignInRequest) Reset() {
 	*x = KeepSignInRequest{}
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[9]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -905,7 +1048,7 @@ func (x *KeepSignInRequest) String() string {
 func (*KeepSignInRequest) ProtoMessage() {}
 
 func (x *KeepSignInRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[9]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -918,7 +1061,7 @@ func (x *KeepSignInRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeepSignInRequest.ProtoReflect.Descriptor instead.
 func (*KeepSignInRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{9}
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *KeepSignInRequest) GetSignIn() *SignIn {
@@ -936,7 +1079,7 @@ type KeepSignInResponse struct {
 
 func (x *KeepSignInResponse) Reset() {
 	*x = KeepSignInResponse{}
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[10]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -948,7 +1091,7 @@ func (x *KeepSignInResponse) String() string {
 func (*KeepSignInResponse) ProtoMessage() {}
 
 func (x *KeepSignInResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[10]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -961,7 +1104,7 @@ func (x *KeepSignInResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeepSignInResponse.ProtoReflect.Descriptor instead.
 func (*KeepSignInResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{10}
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{11}
 }
 
 type RenewSessionRequest struct {
@@ -971,16 +1114,13 @@ type RenewSessionRequest struct {
 	Host          string                 `protobuf:"bytes,3,opt,name=host,proto3" json:"host,omitempty"`                                           // to which the browser sent the cookie: it counts there alone
 	KnowsOpenOnly bool                   `protobuf:"varint,4,opt,name=knows_open_only,json=knowsOpenOnly,proto3" json:"knows_open_only,omitempty"` // the caller understands RenewSessionResponse.open_only
 	ForOpenCall   bool                   `protobuf:"varint,5,opt,name=for_open_call,json=forOpenCall,proto3" json:"for_open_call,omitempty"`       // the caller has no secret, and asks for a call that it has admitted: the response has open_only
-	// The caller has verified the secret, and the sign-in may still be in another proxy's outbox.
-	// Only identity, revision and checked_at are set.
-	Undelivered   *SignIn `protobuf:"bytes,6,opt,name=undelivered,proto3" json:"undelivered,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RenewSessionRequest) Reset() {
 	*x = RenewSessionRequest{}
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[11]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -992,7 +1132,7 @@ func (x *RenewSessionRequest) String() string {
 func (*RenewSessionRequest) ProtoMessage() {}
 
 func (x *RenewSessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[11]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1005,7 +1145,7 @@ func (x *RenewSessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewSessionRequest.ProtoReflect.Descriptor instead.
 func (*RenewSessionRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{11}
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *RenewSessionRequest) GetSessionId() string {
@@ -1043,35 +1183,25 @@ func (x *RenewSessionRequest) GetForOpenCall() bool {
 	return false
 }
 
-func (x *RenewSessionRequest) GetUndelivered() *SignIn {
-	if x != nil {
-		return x.Undelivered
-	}
-	return nil
-}
-
 // RenewSessionResponse says for whom, and until when, a new token may be made. A sign-in that no longer holds is Unauthenticated.
 type RenewSessionResponse struct {
-	state          protoimpl.MessageState `protogen:"open.v1"`
-	Identity       *UserIdentity          `protobuf:"bytes,1,opt,name=identity,proto3" json:"identity,omitempty"`
-	Revision       *Revision              `protobuf:"bytes,2,opt,name=revision,proto3" json:"revision,omitempty"`
-	SignedInAt     *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=signed_in_at,json=signedInAt,proto3" json:"signed_in_at,omitempty"`
-	CheckedAt      *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=checked_at,json=checkedAt,proto3" json:"checked_at,omitempty"`
-	NodeId         string                 `protobuf:"bytes,5,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`                             // that handled the sign-in
-	Unchecked      bool                   `protobuf:"varint,6,opt,name=unchecked,proto3" json:"unchecked,omitempty"`                                    // the provider did not answer: the token is to be short
-	OpenOnly       bool                   `protobuf:"varint,7,opt,name=open_only,json=openOnly,proto3" json:"open_only,omitempty"`                      // only connections that are already open go on: for a token, the browser must ask the provider
-	Uncheckable    bool                   `protobuf:"varint,8,opt,name=uncheckable,proto3" json:"uncheckable,omitempty"`                                // with open_only: only a browser can ask this provider, so session.recheck does not end them
-	Successor      string                 `protobuf:"bytes,9,opt,name=successor,proto3" json:"successor,omitempty"`                                     // with open_only: id of the newest session of the same browser, whose sign-out ends them, too
-	ProofKey       []byte                 `protobuf:"bytes,10,opt,name=proof_key,json=proofKey,proto3" json:"proof_key,omitempty"`                      // Ed25519 public key that derives from the renewal key; it verifies a CLI's proof without a leader
-	NoRefreshToken bool                   `protobuf:"varint,11,opt,name=no_refresh_token,json=noRefreshToken,proto3" json:"no_refresh_token,omitempty"` // only a browser can ask the provider about this sign-in
-	Undelivered    bool                   `protobuf:"varint,12,opt,name=undelivered,proto3" json:"undelivered,omitempty"`                               // the leader has neither received nor ended the request's undelivered sign-in; no other field is set
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Identity      *UserIdentity          `protobuf:"bytes,1,opt,name=identity,proto3" json:"identity,omitempty"`
+	Revision      *Revision              `protobuf:"bytes,2,opt,name=revision,proto3" json:"revision,omitempty"`
+	SignedInAt    *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=signed_in_at,json=signedInAt,proto3" json:"signed_in_at,omitempty"`
+	CheckedAt     *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=checked_at,json=checkedAt,proto3" json:"checked_at,omitempty"`
+	NodeId        string                 `protobuf:"bytes,5,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`        // that handled the sign-in
+	Unchecked     bool                   `protobuf:"varint,6,opt,name=unchecked,proto3" json:"unchecked,omitempty"`               // the provider did not answer: the token is to be short
+	OpenOnly      bool                   `protobuf:"varint,7,opt,name=open_only,json=openOnly,proto3" json:"open_only,omitempty"` // only connections that are already open go on: for a token, the browser must ask the provider
+	Uncheckable   bool                   `protobuf:"varint,8,opt,name=uncheckable,proto3" json:"uncheckable,omitempty"`           // with open_only: only a browser can ask this provider, so session.recheck does not end them
+	Successor     string                 `protobuf:"bytes,9,opt,name=successor,proto3" json:"successor,omitempty"`                // with open_only: id of the newest session of the same browser, whose sign-out ends them, too
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RenewSessionResponse) Reset() {
 	*x = RenewSessionResponse{}
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[12]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1083,7 +1213,7 @@ func (x *RenewSessionResponse) String() string {
 func (*RenewSessionResponse) ProtoMessage() {}
 
 func (x *RenewSessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[12]
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1096,7 +1226,7 @@ func (x *RenewSessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewSessionResponse.ProtoReflect.Descriptor instead.
 func (*RenewSessionResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{12}
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RenewSessionResponse) GetIdentity() *UserIdentity {
@@ -1162,170 +1292,35 @@ func (x *RenewSessionResponse) GetSuccessor() string {
 	return ""
 }
 
-func (x *RenewSessionResponse) GetProofKey() []byte {
-	if x != nil {
-		return x.ProofKey
-	}
-	return nil
-}
-
-func (x *RenewSessionResponse) GetNoRefreshToken() bool {
-	if x != nil {
-		return x.NoRefreshToken
-	}
-	return false
-}
-
-func (x *RenewSessionResponse) GetUndelivered() bool {
-	if x != nil {
-		return x.Undelivered
-	}
-	return false
-}
-
-// SignInCutoffs is stored at sign-in-cutoff/<shard>. It lists the sign-ins that have ended or changed, so that proxies do not
-// renew their older tokens without a leader.
-type SignInCutoffs struct {
-	state           protoimpl.MessageState `protogen:"open.v1"`
-	Shard           string                 `protobuf:"bytes,1,opt,name=shard,proto3" json:"shard,omitempty"`                                            // three hexadecimal digits, or "all"
-	Entries         []*SignInCutoff        `protobuf:"bytes,2,rep,name=entries,proto3" json:"entries,omitempty"`                                        // oldest first
-	DroppedUntil    int64                  `protobuf:"varint,3,opt,name=dropped_until,json=droppedUntil,proto3" json:"dropped_until,omitempty"`         // the latest checked_until of the entries that were dropped; it applies to the whole shard
-	IncompleteUntil *Revision              `protobuf:"bytes,4,opt,name=incomplete_until,json=incompleteUntil,proto3" json:"incomplete_until,omitempty"` // only in "all": up to this revision, a leader may have ended sign-ins without listing them
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
-}
-
-func (x *SignInCutoffs) Reset() {
-	*x = SignInCutoffs{}
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[13]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *SignInCutoffs) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*SignInCutoffs) ProtoMessage() {}
-
-func (x *SignInCutoffs) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[13]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use SignInCutoffs.ProtoReflect.Descriptor instead.
-func (*SignInCutoffs) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{13}
-}
-
-func (x *SignInCutoffs) GetShard() string {
-	if x != nil {
-		return x.Shard
-	}
-	return ""
-}
-
-func (x *SignInCutoffs) GetEntries() []*SignInCutoff {
-	if x != nil {
-		return x.Entries
-	}
-	return nil
-}
-
-func (x *SignInCutoffs) GetDroppedUntil() int64 {
-	if x != nil {
-		return x.DroppedUntil
-	}
-	return 0
-}
-
-func (x *SignInCutoffs) GetIncompleteUntil() *Revision {
-	if x != nil {
-		return x.IncompleteUntil
-	}
-	return nil
-}
-
-// SignInCutoff is one sign-in, or all sign-ins of one browser.
-type SignInCutoff struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          uint64                 `protobuf:"fixed64,1,opt,name=name,proto3" json:"name,omitempty"`                                    // hash of the session ID, or of its browser part
-	CheckedUntil  int64                  `protobuf:"varint,2,opt,name=checked_until,json=checkedUntil,proto3" json:"checked_until,omitempty"` // Unix seconds; it applies to tokens whose last confirmation by the provider is not later
-	Ended         bool                   `protobuf:"varint,3,opt,name=ended,proto3" json:"ended,omitempty"`                                   // false: the sign-in continues with another identity, for example with other groups
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *SignInCutoff) Reset() {
-	*x = SignInCutoff{}
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[14]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *SignInCutoff) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*SignInCutoff) ProtoMessage() {}
-
-func (x *SignInCutoff) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_signin_proto_msgTypes[14]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use SignInCutoff.ProtoReflect.Descriptor instead.
-func (*SignInCutoff) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{14}
-}
-
-func (x *SignInCutoff) GetName() uint64 {
-	if x != nil {
-		return x.Name
-	}
-	return 0
-}
-
-func (x *SignInCutoff) GetCheckedUntil() int64 {
-	if x != nil {
-		return x.CheckedUntil
-	}
-	return 0
-}
-
-func (x *SignInCutoff) GetEnded() bool {
-	if x != nil {
-		return x.Ended
-	}
-	return false
-}
-
 var File_iapmesh_v1_signin_proto protoreflect.FileDescriptor
 
 const file_iapmesh_v1_signin_proto_rawDesc = "" +
 	"\n" +
 	"\x17iapmesh/v1/signin.proto\x12\n" +
-	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16iapmesh/v1/state.proto\"1\n" +
+	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16iapmesh/v1/state.proto\"\x82\x02\n" +
 	"\x13ListSessionsRequest\x12\x1a\n" +
-	"\bconsents\x18\x01 \x01(\bR\bconsents\"\x94\x01\n" +
+	"\bconsents\x18\x01 \x01(\bR\bconsents\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
+	"\x06search\x18\x03 \x01(\tR\x06search\x12\x16\n" +
+	"\x06region\x18\x04 \x01(\tR\x06region\x12\x1b\n" +
+	"\tpage_size\x18\x05 \x01(\rR\bpageSize\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x06 \x01(\tR\tpageToken\x12\x12\n" +
+	"\x04skip\x18\a \x01(\rR\x04skip\x12;\n" +
+	"\vcount_since\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\n" +
+	"countSince\"\x85\x02\n" +
 	"\x14ListSessionsResponse\x125\n" +
 	"\bsessions\x18\x01 \x03(\v2\x19.iapmesh.v1.SessionStatusR\bsessions\x12\x14\n" +
 	"\x05total\x18\x02 \x01(\x04R\x05total\x12/\n" +
-	"\bconsents\x18\x03 \x03(\v2\x13.iapmesh.v1.ConsentR\bconsents\"\xbb\x02\n" +
+	"\bconsents\x18\x03 \x03(\v2\x13.iapmesh.v1.ConsentR\bconsents\x12&\n" +
+	"\x0fnext_page_token\x18\x04 \x01(\tR\rnextPageToken\x121\n" +
+	"\x06counts\x18\x05 \x01(\v2\x19.iapmesh.v1.SessionCountsR\x06counts\x12\x14\n" +
+	"\x05paged\x18\x06 \x01(\bR\x05paged\"b\n" +
+	"\rSessionCounts\x12\x1a\n" +
+	"\bsessions\x18\x01 \x01(\x04R\bsessions\x12\x14\n" +
+	"\x05users\x18\x02 \x01(\x04R\x05users\x12\x1f\n" +
+	"\vnew_matches\x18\x03 \x01(\x04R\n" +
+	"newMatches\"\xbb\x02\n" +
 	"\aConsent\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1d\n" +
 	"\n" +
@@ -1414,15 +1409,14 @@ const file_iapmesh_v1_signin_proto_rawDesc = "" +
 	"\x06sealed\x18\x03 \x01(\fR\x06sealed\"@\n" +
 	"\x11KeepSignInRequest\x12+\n" +
 	"\asign_in\x18\x01 \x01(\v2\x12.iapmesh.v1.SignInR\x06signIn\"\x14\n" +
-	"\x12KeepSignInResponse\"\xe2\x01\n" +
+	"\x12KeepSignInResponse\"\xac\x01\n" +
 	"\x13RenewSessionRequest\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\tR\tsessionId\x12\x16\n" +
 	"\x06secret\x18\x02 \x01(\tR\x06secret\x12\x12\n" +
 	"\x04host\x18\x03 \x01(\tR\x04host\x12&\n" +
 	"\x0fknows_open_only\x18\x04 \x01(\bR\rknowsOpenOnly\x12\"\n" +
-	"\rfor_open_call\x18\x05 \x01(\bR\vforOpenCall\x124\n" +
-	"\vundelivered\x18\x06 \x01(\v2\x12.iapmesh.v1.SignInR\vundelivered\"\xf4\x03\n" +
+	"\rfor_open_call\x18\x05 \x01(\bR\vforOpenCall\"\x8b\x03\n" +
 	"\x14RenewSessionResponse\x124\n" +
 	"\bidentity\x18\x01 \x01(\v2\x18.iapmesh.v1.UserIdentityR\bidentity\x120\n" +
 	"\brevision\x18\x02 \x01(\v2\x14.iapmesh.v1.RevisionR\brevision\x12<\n" +
@@ -1434,20 +1428,7 @@ const file_iapmesh_v1_signin_proto_rawDesc = "" +
 	"\tunchecked\x18\x06 \x01(\bR\tunchecked\x12\x1b\n" +
 	"\topen_only\x18\a \x01(\bR\bopenOnly\x12 \n" +
 	"\vuncheckable\x18\b \x01(\bR\vuncheckable\x12\x1c\n" +
-	"\tsuccessor\x18\t \x01(\tR\tsuccessor\x12\x1b\n" +
-	"\tproof_key\x18\n" +
-	" \x01(\fR\bproofKey\x12(\n" +
-	"\x10no_refresh_token\x18\v \x01(\bR\x0enoRefreshToken\x12 \n" +
-	"\vundelivered\x18\f \x01(\bR\vundelivered\"\xbf\x01\n" +
-	"\rSignInCutoffs\x12\x14\n" +
-	"\x05shard\x18\x01 \x01(\tR\x05shard\x122\n" +
-	"\aentries\x18\x02 \x03(\v2\x18.iapmesh.v1.SignInCutoffR\aentries\x12#\n" +
-	"\rdropped_until\x18\x03 \x01(\x03R\fdroppedUntil\x12?\n" +
-	"\x10incomplete_until\x18\x04 \x01(\v2\x14.iapmesh.v1.RevisionR\x0fincompleteUntil\"]\n" +
-	"\fSignInCutoff\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\x06R\x04name\x12#\n" +
-	"\rchecked_until\x18\x02 \x01(\x03R\fcheckedUntil\x12\x14\n" +
-	"\x05ended\x18\x03 \x01(\bR\x05ended2c\n" +
+	"\tsuccessor\x18\t \x01(\tR\tsuccessor2c\n" +
 	"\x0eSessionService\x12Q\n" +
 	"\fListSessions\x12\x1f.iapmesh.v1.ListSessionsRequest\x1a .iapmesh.v1.ListSessionsResponseB7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"
 
@@ -1463,65 +1444,63 @@ func file_iapmesh_v1_signin_proto_rawDescGZIP() []byte {
 	return file_iapmesh_v1_signin_proto_rawDescData
 }
 
-var file_iapmesh_v1_signin_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_iapmesh_v1_signin_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
 var file_iapmesh_v1_signin_proto_goTypes = []any{
 	(*ListSessionsRequest)(nil),   // 0: iapmesh.v1.ListSessionsRequest
 	(*ListSessionsResponse)(nil),  // 1: iapmesh.v1.ListSessionsResponse
-	(*Consent)(nil),               // 2: iapmesh.v1.Consent
-	(*SessionStatus)(nil),         // 3: iapmesh.v1.SessionStatus
-	(*UserIdentity)(nil),          // 4: iapmesh.v1.UserIdentity
-	(*Device)(nil),                // 5: iapmesh.v1.Device
-	(*SignIn)(nil),                // 6: iapmesh.v1.SignIn
-	(*StoredGrant)(nil),           // 7: iapmesh.v1.StoredGrant
-	(*StoredSignIn)(nil),          // 8: iapmesh.v1.StoredSignIn
-	(*KeepSignInRequest)(nil),     // 9: iapmesh.v1.KeepSignInRequest
-	(*KeepSignInResponse)(nil),    // 10: iapmesh.v1.KeepSignInResponse
-	(*RenewSessionRequest)(nil),   // 11: iapmesh.v1.RenewSessionRequest
-	(*RenewSessionResponse)(nil),  // 12: iapmesh.v1.RenewSessionResponse
-	(*SignInCutoffs)(nil),         // 13: iapmesh.v1.SignInCutoffs
-	(*SignInCutoff)(nil),          // 14: iapmesh.v1.SignInCutoff
-	nil,                           // 15: iapmesh.v1.UserIdentity.ClaimsEntry
-	(*timestamppb.Timestamp)(nil), // 16: google.protobuf.Timestamp
-	(*Revision)(nil),              // 17: iapmesh.v1.Revision
+	(*SessionCounts)(nil),         // 2: iapmesh.v1.SessionCounts
+	(*Consent)(nil),               // 3: iapmesh.v1.Consent
+	(*SessionStatus)(nil),         // 4: iapmesh.v1.SessionStatus
+	(*UserIdentity)(nil),          // 5: iapmesh.v1.UserIdentity
+	(*Device)(nil),                // 6: iapmesh.v1.Device
+	(*SignIn)(nil),                // 7: iapmesh.v1.SignIn
+	(*StoredGrant)(nil),           // 8: iapmesh.v1.StoredGrant
+	(*StoredSignIn)(nil),          // 9: iapmesh.v1.StoredSignIn
+	(*KeepSignInRequest)(nil),     // 10: iapmesh.v1.KeepSignInRequest
+	(*KeepSignInResponse)(nil),    // 11: iapmesh.v1.KeepSignInResponse
+	(*RenewSessionRequest)(nil),   // 12: iapmesh.v1.RenewSessionRequest
+	(*RenewSessionResponse)(nil),  // 13: iapmesh.v1.RenewSessionResponse
+	nil,                           // 14: iapmesh.v1.UserIdentity.ClaimsEntry
+	(*timestamppb.Timestamp)(nil), // 15: google.protobuf.Timestamp
+	(*Revision)(nil),              // 16: iapmesh.v1.Revision
 }
 var file_iapmesh_v1_signin_proto_depIdxs = []int32{
-	3,  // 0: iapmesh.v1.ListSessionsResponse.sessions:type_name -> iapmesh.v1.SessionStatus
-	2,  // 1: iapmesh.v1.ListSessionsResponse.consents:type_name -> iapmesh.v1.Consent
-	16, // 2: iapmesh.v1.Consent.allowed_at:type_name -> google.protobuf.Timestamp
-	16, // 3: iapmesh.v1.Consent.used_at:type_name -> google.protobuf.Timestamp
-	16, // 4: iapmesh.v1.Consent.ends_at:type_name -> google.protobuf.Timestamp
-	16, // 5: iapmesh.v1.SessionStatus.signed_in_at:type_name -> google.protobuf.Timestamp
-	16, // 6: iapmesh.v1.SessionStatus.checked_at:type_name -> google.protobuf.Timestamp
-	16, // 7: iapmesh.v1.SessionStatus.ends_at:type_name -> google.protobuf.Timestamp
-	5,  // 8: iapmesh.v1.SessionStatus.device:type_name -> iapmesh.v1.Device
-	16, // 9: iapmesh.v1.UserIdentity.auth_time:type_name -> google.protobuf.Timestamp
-	15, // 10: iapmesh.v1.UserIdentity.claims:type_name -> iapmesh.v1.UserIdentity.ClaimsEntry
-	5,  // 11: iapmesh.v1.UserIdentity.device:type_name -> iapmesh.v1.Device
-	16, // 12: iapmesh.v1.Device.until:type_name -> google.protobuf.Timestamp
-	4,  // 13: iapmesh.v1.SignIn.identity:type_name -> iapmesh.v1.UserIdentity
-	17, // 14: iapmesh.v1.SignIn.revision:type_name -> iapmesh.v1.Revision
-	16, // 15: iapmesh.v1.SignIn.signed_in_at:type_name -> google.protobuf.Timestamp
-	16, // 16: iapmesh.v1.SignIn.checked_at:type_name -> google.protobuf.Timestamp
-	7,  // 17: iapmesh.v1.SignIn.grants:type_name -> iapmesh.v1.StoredGrant
-	16, // 18: iapmesh.v1.SignIn.provider_ended_at:type_name -> google.protobuf.Timestamp
-	16, // 19: iapmesh.v1.StoredGrant.used_at:type_name -> google.protobuf.Timestamp
-	16, // 20: iapmesh.v1.StoredGrant.code_expires_at:type_name -> google.protobuf.Timestamp
-	16, // 21: iapmesh.v1.StoredSignIn.ends_at:type_name -> google.protobuf.Timestamp
-	6,  // 22: iapmesh.v1.KeepSignInRequest.sign_in:type_name -> iapmesh.v1.SignIn
-	6,  // 23: iapmesh.v1.RenewSessionRequest.undelivered:type_name -> iapmesh.v1.SignIn
-	4,  // 24: iapmesh.v1.RenewSessionResponse.identity:type_name -> iapmesh.v1.UserIdentity
-	17, // 25: iapmesh.v1.RenewSessionResponse.revision:type_name -> iapmesh.v1.Revision
-	16, // 26: iapmesh.v1.RenewSessionResponse.signed_in_at:type_name -> google.protobuf.Timestamp
-	16, // 27: iapmesh.v1.RenewSessionResponse.checked_at:type_name -> google.protobuf.Timestamp
-	14, // 28: iapmesh.v1.SignInCutoffs.entries:type_name -> iapmesh.v1.SignInCutoff
-	17, // 29: iapmesh.v1.SignInCutoffs.incomplete_until:type_name -> iapmesh.v1.Revision
-	0,  // 30: iapmesh.v1.SessionService.ListSessions:input_type -> iapmesh.v1.ListSessionsRequest
-	1,  // 31: iapmesh.v1.SessionService.ListSessions:output_type -> iapmesh.v1.ListSessionsResponse
-	31, // [31:32] is the sub-list for method output_type
-	30, // [30:31] is the sub-list for method input_type
-	30, // [30:30] is the sub-list for extension type_name
-	30, // [30:30] is the sub-list for extension extendee
-	0,  // [0:30] is the sub-list for field type_name
+	15, // 0: iapmesh.v1.ListSessionsRequest.count_since:type_name -> google.protobuf.Timestamp
+	4,  // 1: iapmesh.v1.ListSessionsResponse.sessions:type_name -> iapmesh.v1.SessionStatus
+	3,  // 2: iapmesh.v1.ListSessionsResponse.consents:type_name -> iapmesh.v1.Consent
+	2,  // 3: iapmesh.v1.ListSessionsResponse.counts:type_name -> iapmesh.v1.SessionCounts
+	15, // 4: iapmesh.v1.Consent.allowed_at:type_name -> google.protobuf.Timestamp
+	15, // 5: iapmesh.v1.Consent.used_at:type_name -> google.protobuf.Timestamp
+	15, // 6: iapmesh.v1.Consent.ends_at:type_name -> google.protobuf.Timestamp
+	15, // 7: iapmesh.v1.SessionStatus.signed_in_at:type_name -> google.protobuf.Timestamp
+	15, // 8: iapmesh.v1.SessionStatus.checked_at:type_name -> google.protobuf.Timestamp
+	15, // 9: iapmesh.v1.SessionStatus.ends_at:type_name -> google.protobuf.Timestamp
+	6,  // 10: iapmesh.v1.SessionStatus.device:type_name -> iapmesh.v1.Device
+	15, // 11: iapmesh.v1.UserIdentity.auth_time:type_name -> google.protobuf.Timestamp
+	14, // 12: iapmesh.v1.UserIdentity.claims:type_name -> iapmesh.v1.UserIdentity.ClaimsEntry
+	6,  // 13: iapmesh.v1.UserIdentity.device:type_name -> iapmesh.v1.Device
+	15, // 14: iapmesh.v1.Device.until:type_name -> google.protobuf.Timestamp
+	5,  // 15: iapmesh.v1.SignIn.identity:type_name -> iapmesh.v1.UserIdentity
+	16, // 16: iapmesh.v1.SignIn.revision:type_name -> iapmesh.v1.Revision
+	15, // 17: iapmesh.v1.SignIn.signed_in_at:type_name -> google.protobuf.Timestamp
+	15, // 18: iapmesh.v1.SignIn.checked_at:type_name -> google.protobuf.Timestamp
+	8,  // 19: iapmesh.v1.SignIn.grants:type_name -> iapmesh.v1.StoredGrant
+	15, // 20: iapmesh.v1.SignIn.provider_ended_at:type_name -> google.protobuf.Timestamp
+	15, // 21: iapmesh.v1.StoredGrant.used_at:type_name -> google.protobuf.Timestamp
+	15, // 22: iapmesh.v1.StoredGrant.code_expires_at:type_name -> google.protobuf.Timestamp
+	15, // 23: iapmesh.v1.StoredSignIn.ends_at:type_name -> google.protobuf.Timestamp
+	7,  // 24: iapmesh.v1.KeepSignInRequest.sign_in:type_name -> iapmesh.v1.SignIn
+	5,  // 25: iapmesh.v1.RenewSessionResponse.identity:type_name -> iapmesh.v1.UserIdentity
+	16, // 26: iapmesh.v1.RenewSessionResponse.revision:type_name -> iapmesh.v1.Revision
+	15, // 27: iapmesh.v1.RenewSessionResponse.signed_in_at:type_name -> google.protobuf.Timestamp
+	15, // 28: iapmesh.v1.RenewSessionResponse.checked_at:type_name -> google.protobuf.Timestamp
+	0,  // 29: iapmesh.v1.SessionService.ListSessions:input_type -> iapmesh.v1.ListSessionsRequest
+	1,  // 30: iapmesh.v1.SessionService.ListSessions:output_type -> iapmesh.v1.ListSessionsResponse
+	30, // [30:31] is the sub-list for method output_type
+	29, // [29:30] is the sub-list for method input_type
+	29, // [29:29] is the sub-list for extension type_name
+	29, // [29:29] is the sub-list for extension extendee
+	0,  // [0:29] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_signin_proto_init() }
@@ -1536,7 +1515,7 @@ func file_iapmesh_v1_signin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_signin_proto_rawDesc), len(file_iapmesh_v1_signin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   16,
+			NumMessages:   15,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

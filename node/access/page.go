@@ -1,0 +1,117 @@
+package access
+
+import (
+	"cmp"
+	"context"
+	"encoding/base64"
+	"encoding/json"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/internal/directory"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const maxPageToken = 32 << 10 // bytes
+
+var errPageToken = fault.New(fault.Invalid,
+	"page_token is not valid: use next_page_token of the previous page")
+
+// cursors are the last user returned in each list of an answer. A page token is their JSON in base64, so any
+// control node can continue a list.
+type cursors struct {
+	Users, AtOnce, OnApproval directory.Position
+}
+
+// page selects the users of one answer.
+type page struct {
+	cursors cursors
+	limit   int  // of each list
+	size    int  // of the users so far, in bytes
+	more    bool // a user was left for a later page
+}
+
+func newPage(req *iapmeshv1.ListAccessRequest) (*page, error) {
+	if req.Limit > maxUsersReturned {
+		return nil, fault.New(fault.Invalid, "limit %d is too high: at most %d", req.Limit, maxUsersReturned)
+	}
+	p := &page{limit: cmp.Or(int(req.Limit), usersReturned)}
+	if req.PageToken == "" {
+		return p, nil
+	}
+
+	if len(req.PageToken) > maxPageToken {
+		return nil, errPageToken
+	}
+	text, err := base64.RawURLEncoding.DecodeString(req.PageToken)
+	if err != nil || json.Unmarshal(text, &p.cursors) != nil {
+		return nil, errPageToken
+	}
+	return p, nil
+}
+
+// accept returns a user's last sign-in if the user belongs on this page, and then advances the cursor.
+// listed is the length of the list so far. Users must be offered in order.
+func (p *page) accept(cursor *directory.Position, listed int, e *directory.Entry) *iapmeshv1.SignIn {
+	full := listed >= p.limit || p.size > maxUsersBytes
+	if full && p.more || e.Position().Compare(*cursor) <= 0 {
+		return nil
+	}
+	if full {
+		p.more = true
+		return nil
+	}
+
+	last := e.SignIn()
+	if cursor == &p.cursors.Users {
+		p.size += proto.Size(last)
+	} else { // a requester is listed without groups
+		p.size += len(e.Subject) + len(e.Email)
+	}
+	if p.size > maxUsersBytes {
+		p.more = true
+		return nil
+	}
+
+	*cursor = e.Position()
+	return last
+}
+
+func (p *page) nextToken() string {
+	if !p.more {
+		return ""
+	}
+	text, _ := json.Marshal(p.cursors) // strings always encode
+	return base64.RawURLEncoding.EncodeToString(text)
+}
+
+// users returns the users that a subject or an e-mail address names, or all, as of their last sign-ins.
+// Counted exceeds their number only if a control node before release 0.5 has cut the list.
+func (m *Mesh) users(ctx context.Context, user string) (*iapmeshv1.ListAccessResponse, error) {
+	req := &iapmeshv1.ListAccessRequest{OnlyUsers: true, User: user, Limit: maxUsersReturned}
+	out, seen := new(iapmeshv1.ListAccessResponse), map[string]bool{}
+	for {
+		resp, err := iapmeshv1.NewAccessServiceClient(m.API).ListAccess(ctx, req)
+		if err != nil {
+			return nil, fault.FromStatus(err)
+		}
+
+		for _, u := range resp.Users {
+			if !seen[u.Subject] { // a user whose address changes meanwhile can come twice
+				seen[u.Subject] = true
+				out.Users = append(out.Users, u)
+			}
+		}
+		if resp.NextPageToken != "" && resp.NextPageToken != req.PageToken {
+			req.PageToken = resp.NextPageToken
+			continue
+		}
+
+		out.Counted = uint64(len(out.Users))
+		if !resp.Paged {
+			out.Counted = max(out.Counted, resp.Counted)
+		}
+		return out, nil
+	}
+}

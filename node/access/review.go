@@ -1,0 +1,110 @@
+package access
+
+import (
+	"slices"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/internal/directory"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/policy"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// An access review counts all known users of a route. It first divides them into classes that the route
+// cannot tell apart, and then decides for one user of each class.
+
+// outcome is the result of a review for one class of users.
+type outcome struct {
+	access policy.Access
+	offers offers
+}
+
+func (o *outcome) allowed() bool { return len(o.access.Allow) > 0 }
+
+// ofRoute answers who may open a route, and who can get access to it.
+func (a *asked) ofRoute(
+	out *iapmeshv1.ListAccessResponse, users *directory.Users, route *resource.Route, p *page,
+) {
+	all, temporary := users.All(), a.temporaryGroups(route)
+	outcomeOf := directory.PerClass(a.partition(users, route, temporary), func(user int) outcome {
+		r := a.request(route, all[user].SignIn())
+		return outcome{a.answer(route, r), a.offers(route, *r)}
+	})
+
+	out.Counted, out.Terms = uint64(len(all)), terms(a.config.Policy.Terms(route.Name))
+	for i, e := range all {
+		o := outcomeOf(i)
+		if !o.allowed() {
+			continue
+		}
+		out.Allowed++
+		if last := p.accept(&p.cursors.Users, len(out.Users), e); last != nil {
+			out.Users = append(out.Users, a.user(last))
+			out.Access = append(out.Access, a.row(route, last, o.access))
+		}
+	}
+
+	if len(temporary) > 0 {
+		out.OnRequest = onRequest(all, outcomeOf, p)
+		out.OnRequest.Groups = temporary
+	}
+}
+
+// partition separates any two users for whom request, sameAccess or offers can differ at a route.
+func (a *asked) partition(
+	users *directory.Users, route *resource.Route, temporary []*iapmeshv1.AccessGroup,
+) *directory.Partition {
+	p, audience := users.Partition(), a.config.Policy.Audience(route.Name)
+	if audience.Opaque || route.HasPersonalAccounts() && a.config.Policy.ReadsRealNames(route.Name) {
+		p.Isolate(users.Select("everybody", func(*directory.Entry) bool { return true }))
+		return p
+	}
+
+	for group, members := range users.Groups() {
+		if a.groupMatters(route, temporary, group) {
+			p.Split(members)
+		}
+	}
+
+	p.Isolate(users.SetOf(users.Related(audience.Names...)))
+	for pattern, matches := range audience.Patterns {
+		p.Split(users.Select("address like "+pattern, func(e *directory.Entry) bool { return matches(e.Email) }))
+		p.Split(users.Select("unverified address like "+pattern, func(e *directory.Entry) bool {
+			return matches(e.UnverifiedEmail())
+		}))
+	}
+
+	p.Split(users.Select("blocked", func(e *directory.Entry) bool { return a.blocked(e.Subject, e.Email) }))
+	if len(temporary) > 0 {
+		p.Isolate(a.requesters(users))
+	}
+	if route.HasPersonalAccounts() {
+		p.Split(users.Select("own account at "+route.Name, func(e *directory.Entry) bool {
+			own, _ := route.OwnAccount(&identity.Identity{Subject: e.Subject, Email: e.Email, Claims: e.Claims()})
+			return own != ""
+		}))
+	}
+	return p
+}
+
+// groupMatters reports whether a route's policies name a user's group or a part of it, or whether its members
+// may ask for one of the route's temporary groups.
+func (a *asked) groupMatters(route *resource.Route, temporary []*iapmeshv1.AccessGroup, group string) bool {
+	set, only := a.config.Policy, []string{group}
+	if len(set.Matched(route.Name, only)) > 0 || len(set.Matched(route.Name, set.Parts(group))) > 0 {
+		return true
+	}
+
+	return slices.ContainsFunc(temporary, func(g *iapmeshv1.AccessGroup) bool {
+		return slices.ContainsFunc(g.Requesters, func(named string) bool { return set.InGroup(only, named) })
+	})
+}
+
+// requesters returns the users who have a stored access request, and so may be in a temporary group.
+func (a *asked) requesters(users *directory.Users) directory.Set {
+	subjects := map[string]bool{}
+	for _, r := range a.view.AccessRequests() {
+		subjects[r.Requester.GetSubject()] = true
+	}
+	return users.Select("requesters", func(e *directory.Entry) bool { return subjects[e.Subject] })
+}

@@ -1,0 +1,170 @@
+package access_test
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/access"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// signInVariedUsers signs in two users for each combination of groups and kind of address.
+func (m *mesh) signInVariedUsers() {
+	for _, groups := range [][]string{{"okta/eng"}, {"okta/auditors"}, {"okta/eng", "okta/finance"},
+		{"okta/eng", "okta/x,finance"}, {}, nil} {
+		for kind := range 12 {
+			who := identity.Identity{Subject: fmt.Sprint("okta/u", len(m.who)), Groups: groups, GroupsUnknown: groups == nil}
+			email := fmt.Sprintf("U%d@example.com", len(m.who))
+			switch kind / 2 {
+			case 1:
+				email = strings.Replace(email, ".com", ".org", 1)
+			case 2:
+				email, who.UnverifiedEmail = "", email
+			case 3:
+				email = ""
+			case 4:
+				email = "not valid " + email
+			case 5:
+				who.Subject = fmt.Sprint("google/u", len(m.who))
+			}
+			m.signIn(email, who)
+		}
+	}
+}
+
+// A review decides once for each class of users. A question about one user is decided on its own.
+func TestPagedReviewAgreesWithEachUsersOwnAnswer(t *testing.T) {
+	t.Parallel()
+	const all = "allow: [{authenticated: true}]"
+	forbid := func(test string) string {
+		return reviewed(all, "forbid (principal is User, action, resource) when { principal has email && "+test+" };")
+	}
+	for name, yaml := range map[string]string{
+		"groups":    reviewed("allow: [{groups: [okta/eng]}], deny: [{groups: [okta/finance]}]", ""),
+		"domains":   reviewed("allow: [{domains: [example.org]}]", ""),
+		"emails":    reviewed(all+", deny: [{emails: [u1@example.com, u5@example.com]}]", ""),
+		"users":     reviewed(all+", deny: [{users: [okta/u1, okta/u7]}]", ""),
+		"temporary": reviewed("allow: [{groups: [temporary/fire, temporary/root, okta/finance]}]", ""),
+		"subject":   forbid(`principal == User::"okta/u1"`),
+		"equality":  forbid(`"u1@example.com" == principal.email`),
+		"set":       forbid(`["u1@example.com", "u5@example.com"].contains(principal.email)`),
+		"pattern":   forbid(`principal.email like "*1@*"`),
+		"opaque":    forbid(`[principal.email].contains("u1@example.com")`),
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			m := newMesh(t, yaml, "okta/u13")
+			m.signInVariedUsers()
+
+			var want, got []string
+			for _, last := range m.who {
+				own := m.ask(t, &iapmeshv1.ListAccessRequest{Route: "billing", User: last.Identity.Subject}).Access[0]
+				if own.Answer != iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO {
+					want = append(want, own.Subject+" "+access.Why(own))
+				} else if strings.Contains(own.Reason, "; they ") {
+					want = append(want, fmt.Sprint(own.Subject, " at once: ", strings.Contains(own.Reason, "at once")))
+				}
+			}
+
+			req := &iapmeshv1.ListAccessRequest{Route: "billing", Limit: 4}
+			for more := true; more; more = req.PageToken != "" {
+				resp := m.ask(t, req)
+				for _, row := range resp.Access {
+					got = append(got, row.Subject+" "+access.Why(row))
+				}
+				for _, r := range resp.OnRequest.GetRequesters() {
+					if !r.HasAccess {
+						got = append(got, fmt.Sprint(r.Subject, " at once: ", len(r.AtOnce) > 0))
+					}
+				}
+				req.PageToken = resp.NextPageToken
+			}
+
+			slices.Sort(want)
+			slices.Sort(got)
+			if len(want) == 0 || !slices.Equal(got, want) {
+				t.Errorf("the review has\n%q\nwant\n%q", got, want)
+			}
+		})
+	}
+}
+
+// pagedLeader returns ten users a page. After some pages it answers like release 0.4, which cannot page.
+type pagedLeader struct {
+	*leader
+	pages int
+}
+
+func (l *pagedLeader) Invoke(ctx context.Context, method string, req, resp any, _ ...grpc.CallOption) error {
+	list, ok := req.(*iapmeshv1.ListAccessRequest)
+	if !ok {
+		return l.leader.Invoke(ctx, method, req, resp)
+	}
+
+	small := &iapmeshv1.ListAccessRequest{OnlyUsers: true, Limit: 10, PageToken: list.PageToken}
+	l.pages--
+	if l.pages < 0 {
+		small.PageToken = ""
+		defer func() { resp.(*iapmeshv1.ListAccessResponse).NextPageToken = "" }()
+	}
+	return l.leader.Invoke(ctx, method, small, resp)
+}
+
+func TestPreviewComparesAllUsersOrSaysThatSomeAreMissing(t *testing.T) {
+	t.Parallel()
+	const allow = "allow: [{groups: [okta/eng]}]"
+	l := newLeader(t, reviewed(allow, ""))
+	for i := range 35 {
+		l.signIn(fmt.Sprintf("u%02d@example.com", i),
+			identity.Identity{Subject: fmt.Sprint("okta/u", i), Groups: []string{"okta/eng"}})
+	}
+	change := l.dryRun(t, reviewed(allow+", deny: [{users: [okta/u34]}]", ""))
+
+	for pages, want := range map[int]string{
+		4: "This change takes billing from 1 user",
+		2: "This change may give or take access: the preview lacks 15 known users",
+		0: "This change may give or take access: the preview lacks 25 known users",
+	} {
+		m := l.client()
+		m.API = &pagedLeader{l, pages}
+		p, err := m.Preview(t.Context(), change, 0)
+		if err != nil || p.Headline != want {
+			t.Fatalf("with %d pages: %+v, %v, want %q", pages, p, err, want)
+		}
+		if p.Cases >= 35 {
+			t.Errorf("%d test requests: users whom no rule names were decided one by one", p.Cases)
+		}
+	}
+}
+
+func TestTooManyAccountsOfOneAddressGiveAWarning(t *testing.T) {
+	t.Parallel()
+	m := newMesh(t, routes)
+	for i := range 101 {
+		m.signIn("ana@example.com", identity.Identity{Subject: fmt.Sprint("okta/u", i)})
+	}
+	resp := m.ask(t, &iapmeshv1.ListAccessRequest{User: "ana@example.com", Route: "menu"})
+	if len(resp.Users) != 100 || !strings.Contains(fmt.Sprint(resp.Warnings), "100 of the 101") {
+		t.Errorf("%d users, warnings %q", len(resp.Users), resp.Warnings)
+	}
+}
+
+func FuzzAccessPageToken(f *testing.F) {
+	m := newMesh(f, routes)
+	m.signInVariedUsers()
+	f.Add(m.ask(f, &iapmeshv1.ListAccessRequest{OnlyUsers: true, Limit: 1}).NextPageToken)
+	f.Add("not a token")
+	f.Fuzz(func(t *testing.T, token string) {
+		resp, err := m.server().ListAccess(t.Context(), &iapmeshv1.ListAccessRequest{OnlyUsers: true, PageToken: token})
+		if !fault.Is(err, fault.Invalid) && resp.GetCounted() != uint64(len(m.who)) {
+			t.Errorf("%v, %v", resp, err)
+		}
+	})
+}

@@ -1,0 +1,255 @@
+package directory
+
+import (
+	"context"
+	"hash/maphash"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
+)
+
+const (
+	// maxDirty is the number of changed records beyond which one scan replaces their single reads.
+	maxDirty = 10_000
+	// concurrentReads lets a node keep up with an etcd in another region.
+	concurrentReads = 256
+	// refreshEvery is how often Run catches up, so that questions rarely have to.
+	refreshEvery = time.Second
+)
+
+// watcher is implemented by both storage engines. Nil keys mean that any record may have changed.
+type watcher interface {
+	WatchRecords(ctx context.Context, changed func(keys []string)) error
+}
+
+// Config configures a Mirror. All fields are required.
+type Config struct {
+	Records store.Records
+	Prefix  string // the key of a record is Prefix and its ID
+	// Term is the term in which this node leads, or zero.
+	Term func() store.Term
+	// Decode returns nil for a record that is not to be indexed. After an error of kind Unavailable it is
+	// called again later. Any other error marks the record as damaged.
+	Decode func(store.Entry) (*Entry, error)
+}
+
+// Mirror keeps a directory in step with the stored records. Notifications only mark records as dirty, and
+// Snapshot reads them again, so the order of notifications does not matter.
+type Mirror struct {
+	cfg  Config
+	seed maphash.Seed
+
+	refreshing chan struct{} // a lock that respects contexts; it guards the two snapshots
+	working    *Snapshot
+	published  *Snapshot
+
+	mu       sync.Mutex
+	dirty    map[string]bool // by key; nil: any record may have changed
+	watching bool
+	term     store.Term // of the last refresh
+}
+
+// NewMirror returns a Mirror that has not read any record yet.
+func NewMirror(cfg Config) *Mirror {
+	return &Mirror{cfg: cfg, seed: maphash.MakeSeed(), refreshing: make(chan struct{}, 1), working: newSnapshot()}
+}
+
+// Records returns the store through which this node must write, so that each snapshot has its own writes.
+func (m *Mirror) Records() store.Records { return observed{m.cfg.Records, m} }
+
+type records = store.Records // the name Records would clash with the interface's method
+
+type observed struct {
+	records
+	mirror *Mirror
+}
+
+// WriteRecords also marks the keys after an error, because the write may have been applied.
+func (o observed) WriteRecords(ctx context.Context, t store.Txn) error {
+	keys := append([]string{}, t.Deletes...)
+	for _, e := range t.Puts {
+		keys = append(keys, e.Key)
+	}
+
+	defer o.mirror.markDirty(keys)
+	return o.records.WriteRecords(ctx, t)
+}
+
+// markDirty takes nil for all records.
+func (m *Mirror) markDirty(keys []string) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if keys == nil || m.dirty == nil || len(m.dirty)+len(keys) > maxDirty {
+		m.dirty = nil
+		return
+	}
+
+	for _, key := range keys {
+		m.dirty[key] = true
+	}
+}
+
+// takeDirty returns the keys to read again, or nil for all.
+func (m *Mirror) takeDirty() map[string]bool {
+	term := m.cfg.Term()
+	m.mu.Lock()
+	defer m.mu.Unlock()
+
+	// A new leader's watch may lag behind the last writes of its predecessor. Afterwards it is the only writer.
+	elected, blind := term != 0 && term != m.term, term == 0 && !m.watching
+	dirty := m.dirty
+	m.dirty, m.term = map[string]bool{}, term
+	if elected || blind {
+		return nil
+	}
+	return dirty
+}
+
+// Snapshot returns the directory. On the leader it includes every write that has returned.
+func (m *Mirror) Snapshot(ctx context.Context) (*Snapshot, error) {
+	select {
+	case m.refreshing <- struct{}{}:
+		defer func() { <-m.refreshing }()
+	case <-ctx.Done():
+		return nil, fault.New(fault.Unavailable, "this node is still reading the sign-ins: %w", context.Cause(ctx))
+	}
+
+	dirty := m.takeDirty()
+	if dirty != nil && len(dirty) == 0 {
+		return m.published, nil
+	}
+
+	keys := slices.Collect(maps.Keys(dirty))
+	if err := m.refresh(ctx, keys); err != nil {
+		m.markDirty(keys)
+		return nil, err
+	}
+
+	m.published = m.working.clone()
+	return m.published, nil
+}
+
+// refresh reads some records again, or all if keys is nil.
+func (m *Mirror) refresh(ctx context.Context, keys []string) error {
+	if keys == nil {
+		return m.scan(ctx)
+	}
+
+	for batch := range slices.Chunk(keys, concurrentReads) {
+		values, errs := make([][]byte, len(batch)), make([]error, len(batch))
+		var reads sync.WaitGroup
+		for i, key := range batch {
+			reads.Go(func() { values[i], errs[i] = m.cfg.Records.Record(ctx, key) })
+		}
+		reads.Wait()
+
+		for i, key := range batch {
+			switch {
+			case fault.Is(errs[i], fault.NotFound):
+				delete(m.working.damaged, m.idOf(key))
+				m.working.remove(m.working.get(m.idOf(key)))
+			case errs[i] != nil:
+				return errs[i]
+			default:
+				if err := m.update(store.Entry{Key: key, Value: values[i]}); err != nil {
+					return err
+				}
+			}
+		}
+	}
+	return nil
+}
+
+func (m *Mirror) idOf(key string) string { return strings.TrimPrefix(key, m.cfg.Prefix) }
+
+func (m *Mirror) scan(ctx context.Context) error {
+	clear(m.working.damaged)
+	var stored []string
+	for e, err := range m.cfg.Records.Records(ctx) {
+		if err != nil {
+			return err
+		}
+		if err := m.update(e); err != nil {
+			return err
+		}
+		stored = append(stored, m.idOf(e.Key))
+	}
+
+	slices.Sort(stored)
+	for e := range m.working.clone().all(byID) {
+		if _, found := slices.BinarySearch(stored, e.ID); !found {
+			m.working.remove(e)
+		}
+	}
+	return nil
+}
+
+// update decodes a record only if it has changed, so a repeated or interrupted scan is cheap.
+func (m *Mirror) update(record store.Entry) error {
+	id, checksum := m.idOf(record.Key), maphash.Bytes(m.seed, record.Value)
+	old := m.working.get(id)
+	if old != nil && old.checksum == checksum {
+		return nil
+	}
+
+	e, err := m.cfg.Decode(record)
+	if fault.Is(err, fault.Unavailable) {
+		return err
+	}
+
+	m.working.remove(old)
+	delete(m.working.damaged, id)
+	switch {
+	case err != nil:
+		m.working.damaged[id] = err
+	case e != nil:
+		e.checksum = checksum
+		m.working.insert(e)
+	}
+	return nil
+}
+
+// Run follows the writes of other nodes until ctx ends. While there is no watch, a node that does not lead
+// scans the records for each snapshot.
+func (m *Mirror) Run(ctx context.Context) {
+	w, ok := m.cfg.Records.(watcher)
+	if !ok {
+		return
+	}
+
+	var watch sync.WaitGroup
+	defer watch.Wait()
+	watch.Go(func() {
+		for range wait.NowAndTicks(ctx, refreshEvery) {
+			_ = w.WatchRecords(ctx, func(keys []string) { // the engine logs its own outages
+				m.markDirty(keys)
+				m.setWatching(true)
+			})
+			m.setWatching(false)
+		}
+	})
+
+	for range wait.Ticks(ctx, refreshEvery) {
+		if m.isWatching() {
+			_, _ = m.Snapshot(ctx) // the next question reports the error
+		}
+	}
+}
+
+func (m *Mirror) setWatching(watching bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.watching = watching
+}
+
+func (m *Mirror) isWatching() bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.watching
+}

@@ -1,0 +1,104 @@
+package directory
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// Position is a user's place in lists.
+type Position struct{ Email, Subject string }
+
+// Position returns the place of the entry's user.
+func (e *Entry) Position() Position { return Position{e.Email, e.Subject} }
+
+// Compare orders by e-mail address, then by subject.
+func (p Position) Compare(other Position) int {
+	if c := strings.Compare(p.Email, other.Email); c != 0 {
+		return c
+	}
+	return strings.Compare(p.Subject, other.Subject)
+}
+
+// Users are the known users, as of their last sign-ins. A Users caches what it computes, serves one request,
+// and is not safe for concurrent use.
+type Users struct {
+	snapshot *Snapshot
+	valid    func(*Entry) bool
+
+	all      []*Entry
+	groups   map[string]Set
+	selected map[string]Set
+	origins  *Partition
+}
+
+// Users returns the users whose entries are valid.
+func (s *Snapshot) Users(valid func(*Entry) bool) *Users {
+	return &Users{snapshot: s, valid: valid, selected: map[string]Set{}}
+}
+
+// Lister is the released interface through which other packages learn about users.
+type Lister interface {
+	LastSignIns(ctx context.Context) ([]*iapmeshv1.SignIn, error)
+}
+
+// indexed is a Lister that has a directory, as signins.SignIns does.
+type indexed interface {
+	Directory(ctx context.Context) (*Users, error)
+}
+
+// Load returns the directory of a Lister, or builds one from its list.
+func Load(ctx context.Context, from Lister) (*Users, error) {
+	if x, ok := from.(indexed); ok {
+		return x.Directory(ctx)
+	}
+
+	all, err := from.LastSignIns(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return UsersOf(all), nil
+}
+
+// UsersOf indexes a list of last sign-ins.
+func UsersOf(all []*iapmeshv1.SignIn) *Users {
+	s := newSnapshot()
+	for i, last := range all {
+		s.insert(NewEntry(User, fmt.Sprintf("%010d", i), last))
+	}
+	return s.Users(func(*Entry) bool { return true })
+}
+
+func (u *Users) onlyValid(found []*Entry) []*Entry {
+	return slices.DeleteFunc(found, func(e *Entry) bool { return !u.valid(e) })
+}
+
+// Find returns the users with a subject, or with a verified e-mail address in any letter case.
+func (u *Users) Find(name string) []*Entry { return u.onlyValid(u.snapshot.ofUser(User, name)) }
+
+// Related returns the users with one of these subjects or e-mail addresses, and everybody who shares an
+// address with them. Unverified addresses count too.
+func (u *Users) Related(names ...string) []*Entry {
+	var found []*Entry
+	for _, name := range names {
+		found = append(found, u.snapshot.WithAddress(User, name)...)
+		for _, e := range u.snapshot.WithSubject(User, name) {
+			found = append(append(found, e), u.snapshot.WithAddress(User, e.Email)...)
+		}
+	}
+
+	slices.SortFunc(found, indexes[usersByEmail].order)
+	return u.onlyValid(slices.Compact(found))
+}
+
+// All returns all users in the order of their positions. The caller must not modify the slice.
+func (u *Users) All() []*Entry {
+	if u.all == nil {
+		room := make([]*Entry, 0, u.snapshot.trees[usersByEmail].Len())
+		u.all = u.onlyValid(slices.AppendSeq(room, u.snapshot.all(usersByEmail)))
+	}
+	return u.all
+}

@@ -1,0 +1,111 @@
+package signins
+
+import (
+	"context"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/internal/directory"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// mirrorRecords sets up the directory, and routes all writes of this node through it.
+func (s *SignIns) mirrorRecords() {
+	s.mirror = directory.NewMirror(directory.Config{
+		Records: s.cfg.Records, Prefix: prefix, Decode: s.decodeEntry,
+		Term: func() store.Term {
+			term, _ := s.cfg.Leading()
+			return term
+		},
+	})
+	s.cfg.Records = s.mirror.Records()
+}
+
+func isUserRecord(id string) bool { return strings.HasPrefix(id, userPrefix) }
+
+func (s *SignIns) decodeEntry(e store.Entry) (*directory.Entry, error) {
+	if strings.HasPrefix(e.Key, prefix+tombstonePrefix) {
+		return nil, nil
+	}
+	view := s.cfg.Views.Load()
+	if view == nil {
+		return nil, errNoView
+	}
+
+	id, stored, err := decodeStored(e)
+	if err != nil {
+		return nil, err
+	}
+	in, err := s.open(view, id, stored)
+	if err != nil {
+		return nil, err
+	}
+
+	kind := directory.Session
+	switch {
+	case isUserRecord(id):
+		kind = directory.User
+	case strings.HasPrefix(id, grantsPrefix):
+		kind = directory.Grants
+	}
+	return directory.NewEntry(kind, id, in), nil
+}
+
+// storedSessions returns the directory, or an error if it lacks a session.
+func (s *SignIns) storedSessions(ctx context.Context) (*directory.Snapshot, error) {
+	snapshot, err := s.mirror.Snapshot(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return snapshot, snapshot.Damage(func(id string) bool { return !isUserRecord(id) })
+}
+
+// Directory returns the users of LastSignIns as an index, for the other packages of this module.
+func (s *SignIns) Directory(ctx context.Context) (*directory.Users, error) {
+	view := s.cfg.Views.Load()
+	if view == nil {
+		return nil, errNoView
+	}
+
+	snapshot, err := s.mirror.Snapshot(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if err := snapshot.Damage(isUserRecord); err != nil {
+		return nil, err
+	}
+
+	since := s.cfg.Now().Add(-KnownFor)
+	return snapshot.Users(func(e *directory.Entry) bool {
+		node := view.Keyring.Nodes[e.NodeID]
+		return e.SignedInAt().After(since) && (node == nil || node.TokensCount())
+	}), nil
+}
+
+// KnownUsers returns who the users of LastSignIns were.
+func (s *SignIns) KnownUsers(ctx context.Context) ([]identity.Identity, error) {
+	users, err := s.Directory(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return identitiesOf(users.All()), nil
+}
+
+// RelatedUsers returns the KnownUsers who have one of these subjects or e-mail addresses, and everybody who
+// shares an address with them.
+func (s *SignIns) RelatedUsers(ctx context.Context, names ...string) ([]identity.Identity, error) {
+	users, err := s.Directory(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return identitiesOf(users.Related(names...)), nil
+}
+
+func identitiesOf(users []*directory.Entry) []identity.Identity {
+	out, scratch := make([]identity.Identity, len(users)), new(iapmeshv1.SignIn)
+	for i, e := range users {
+		out[i] = IdentityOf(e.Into(scratch).Identity)
+	}
+	return out
+}

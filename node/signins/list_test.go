@@ -1,0 +1,142 @@
+package signins_test
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func (c *cluster) listSessions(req *iapmeshv1.ListSessionsRequest) *iapmeshv1.ListSessionsResponse {
+	c.t.Helper()
+	resp, err := c.present().ListSessions(c.t.Context(), req)
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	return resp
+}
+
+func TestOldestSessionIsFoundBeyondTheFirstPage(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const others = 10_000
+		c := newCluster(t)
+		oldest, _ := c.signIn(ana, false)
+		time.Sleep(time.Second)
+		for i := range others {
+			c.signIn(fmt.Sprint("okta/u", i), false)
+		}
+
+		c.elect(1)
+		first := c.listSessions(&iapmeshv1.ListSessionsRequest{})
+		if len(first.Sessions) != others || first.Total != others+1 {
+			t.Errorf("without a filter: %d of %d sessions", len(first.Sessions), first.Total)
+		}
+
+		c.reads = 0
+		for _, req := range []*iapmeshv1.ListSessionsRequest{{Name: ana}, {Name: "ANA@example.com"}, {Name: oldest},
+			{Search: "Ana@"}, {PageToken: first.NextPageToken}, {Skip: others}} {
+			got := c.listSessions(req)
+			if len(got.Sessions) != 1 || got.Sessions[0].SessionId != oldest || got.NextPageToken != "" {
+				t.Errorf("%v: %d sessions, next page %q", req, len(got.Sessions), got.NextPageToken)
+			}
+		}
+		if users, err := c.present().RelatedUsers(t.Context(), ana); err != nil || len(users) != 1 || c.reads != 0 {
+			t.Errorf("related users: %v, %v, after %d scans", users, err, c.reads)
+		}
+	})
+}
+
+func TestSessionPagesSurviveChangesAndElections(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		var want, got []string
+		for range 7 {
+			id, _ := c.signIn(ana, false)
+			want = append(want, id)
+		}
+		slices.Sort(want)
+
+		req := &iapmeshv1.ListSessionsRequest{PageSize: 2}
+		for page := range 4 {
+			resp := c.listSessions(req)
+			for _, s := range resp.Sessions {
+				got = append(got, s.SessionId)
+			}
+			req.PageToken = resp.NextPageToken
+
+			time.Sleep(time.Second)
+			c.signIn("okta/bob", false)
+			if err := c.present().End(t.Context(), got[len(got)-1]); err != nil {
+				t.Fatal(err)
+			}
+			c.elect((page + 1) % 2)
+		}
+		if !slices.Equal(got, want) || req.PageToken != "" {
+			t.Errorf("got %v and token %q, want %v", got, req.PageToken, want)
+		}
+
+		counts := c.listSessions(&iapmeshv1.ListSessionsRequest{Search: "bob@", CountSince: state.Stamp(time.Now())}).Counts
+		if counts.Sessions != 7 || counts.Users != 2 || counts.NewMatches != 1 {
+			t.Errorf("counts: %v", counts)
+		}
+		if n := c.listSessions(&iapmeshv1.ListSessionsRequest{Region: "elsewhere"}).Total; n != 0 {
+			t.Errorf("%d sessions in another region", n)
+		}
+	})
+}
+
+func TestConsentsAreFilteredAndPaged(t *testing.T) {
+	t.Parallel()
+	c := newConsenting(t)
+	c.use(c.code())
+	c.use(c.code())
+
+	first := c.listSessions(&iapmeshv1.ListSessionsRequest{Consents: true, PageSize: 1})
+	rest := c.listSessions(&iapmeshv1.ListSessionsRequest{Consents: true, PageToken: first.NextPageToken})
+	if len(first.Consents) != 1 || len(rest.Consents) != 1 || first.Consents[0].Id == rest.Consents[0].Id {
+		t.Fatalf("pages: %v, %v", first, rest)
+	}
+	for name, want := range map[string]int{ana: 2, "okta/bob": 0, rest.Consents[0].Id: 1} {
+		if got := c.listSessions(&iapmeshv1.ListSessionsRequest{Consents: true, Name: name}); len(got.Consents) != want {
+			t.Errorf("%s: %v", name, got)
+		}
+	}
+}
+
+func TestDamagedRecordIsAnErrorNotAnEmptyList(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t)
+	c.signIn(ana, false)
+	for key := range c.records {
+		c.records[key] = []byte("damaged")
+	}
+	c.elect(1)
+
+	if list, err := c.present().ListSessions(t.Context(), &iapmeshv1.ListSessionsRequest{Name: ana}); err == nil {
+		t.Errorf("sessions: %v", list)
+	}
+	if users, err := c.present().KnownUsers(t.Context()); err == nil {
+		t.Errorf("users: %v", users)
+	}
+}
+
+func FuzzSessionPageToken(f *testing.F) {
+	for _, seed := range []string{"1.a", "-9223372036854775808.a", "1.", "x"} {
+		f.Add(seed)
+	}
+	c := newCluster(f)
+	c.signIn(ana, false)
+	f.Fuzz(func(t *testing.T, token string) {
+		resp, err := c.present().ListSessions(t.Context(), &iapmeshv1.ListSessionsRequest{PageToken: token})
+		if !fault.Is(err, fault.Invalid) && resp.GetTotal() != 1 {
+			t.Errorf("%v, %v", resp, err)
+		}
+	})
+}
