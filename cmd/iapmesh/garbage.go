@@ -22,7 +22,7 @@ const (
 // as live memory, and most nodes have little live memory. A busy node uses at most 64 MiB more because of
 // this, an idle one nothing. When the work is over, adjustGC returns unused memory to the system. If the environment
 // variable GOGC is set, it does nothing.
-func adjustGC(ctx context.Context) {
+func adjustGC(ctx context.Context, controlNode bool) {
 	if os.Getenv("GOGC") != "" {
 		return
 	}
@@ -45,7 +45,11 @@ func adjustGC(ctx context.Context) {
 			debug.FreeOSMemory()
 		}
 		before = allocated
-		if next := garbageFor(recent, base); next != percent {
+		next := garbageFor(recent, base)
+		if controlNode {
+			next = min(next, controlNodeGOGC(base))
+		}
+		if next != percent {
 			debug.SetGCPercent(next)
 			percent = next
 		}
@@ -56,4 +60,11 @@ func adjustGC(ctx context.Context) {
 // at most maxGarbage. base is the memory to which GOGC refers.
 func garbageFor(recent, base uint64) int {
 	return max(defaultGOGC, int(100*min(recent, maxGarbage)/max(base, minHeap)))
+}
+
+// controlNodeGOGC returns the highest GOGC for a control node. A large heap there consists mostly of sign-ins,
+// which rarely change, and Go's default would reserve as much memory again for garbage.
+func controlNodeGOGC(base uint64) int {
+	const enoughGarbage, minGOGC = 192 << 20, 30
+	return max(minGOGC, int(100*enoughGarbage/max(base, minHeap)))
 }

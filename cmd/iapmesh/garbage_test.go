@@ -24,3 +24,12 @@ func TestGarbageFor(t *testing.T) {
 		})
 	}
 }
+
+func TestLargeControlNodeLimitsItsGarbage(t *testing.T) {
+	t.Parallel()
+	for base, want := range map[uint64]int{96 << 20: 200, 384 << 20: 50, 4 << 30: 30} {
+		if got := controlNodeGOGC(base); got != want {
+			t.Errorf("%d MiB: GOGC %d, want %d", base>>20, got, want)
+		}
+	}
+}

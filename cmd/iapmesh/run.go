@@ -6,6 +6,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/internal/wait"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node"
 )
 
@@ -37,7 +38,7 @@ that it can try again.`,
 				}
 			}
 			logger := newLogger(c.stderr, config.Log)
-			go adjustGC(ctx)
+			go adjustGC(ctx, config.HasRole(keyring.RoleControl))
 			for {
 				n, err := node.New(ctx, config, logger)
 				if err != nil {
