@@ -53,7 +53,7 @@ missing, they say "not known", and a line below says why.`,
 }
 
 func (c *cli) showAccess(ctx context.Context, req *iapmeshv1.ListAccessRequest) error {
-	resp, err := unary(ctx, c, iapmeshv1.AccessServiceClient.ListAccess, req)
+	resp, err := c.accessPages(ctx, req)
 	switch {
 	case fault.Is(err, fault.NotFound) && strings.Contains(err.Error(), "there is no route"):
 		return hint(err, "iapmesh get routes lists the routes.")

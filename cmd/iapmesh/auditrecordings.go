@@ -70,7 +70,7 @@ func (c *cli) listRecordings(ctx context.Context, f recordings.Filter) error {
 	}
 	if err := c.print(page, func(t *table) {
 		if len(page.Recordings) == 0 {
-			c.note("No recording matches. A new one arrives after some seconds.")
+			c.note("%s", noRecordingText(page))
 			return
 		}
 		t.head("REQUEST", "BEGAN", "USER", "ROUTE", "SERVER", "ACCOUNT", "KIND", "LENGTH")
@@ -94,4 +94,12 @@ func (c *cli) listRecordings(ctx context.Context, f recordings.Filter) error {
 		return fault.New(fault.Unavailable, "the list may be incomplete")
 	}
 	return c.warnOfSilentProxies(status, "")
+}
+
+// noRecordingText explains an empty page, which may cover only a part of the audit log.
+func noRecordingText(page *recordings.Page) string {
+	if !page.Older.IsZero() || len(page.Missing) > 0 {
+		return "Only a part of the audit log was searched, and that part has no matching recording."
+	}
+	return "No recording matches. A new one arrives after some seconds."
 }

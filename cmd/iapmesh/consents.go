@@ -20,7 +20,7 @@ import (
 // listWithin is how long a look at the consents may delay a revocation.
 const listWithin = 2 * time.Second
 
-// listConsents has the form of a method expression, for listBy.
+// listConsents has the form of a method expression, for unary.
 func listConsents(
 	s iapmeshv1.SessionServiceClient, ctx context.Context, req *iapmeshv1.ListSessionsRequest, o ...grpc.CallOption,
 ) (*iapmeshv1.ListSessionsResponse, error) {
@@ -65,7 +65,7 @@ func isConsent(req *iapmeshv1.RevokeRequest) bool {
 func (c *cli) consentIsUnlisted(ctx context.Context, id string) bool {
 	ctx, cancel := context.WithTimeout(ctx, listWithin)
 	defer cancel()
-	resp, err := unary(ctx, c, listConsents, &iapmeshv1.ListSessionsRequest{})
+	resp, err := unary(ctx, c, listConsents, &iapmeshv1.ListSessionsRequest{Name: id})
 	return err == nil && resp.Total == uint64(len(resp.Consents)) &&
 		!slices.ContainsFunc(resp.Consents, func(listed *iapmeshv1.Consent) bool { return listed.Id == id })
 }

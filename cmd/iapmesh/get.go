@@ -32,11 +32,11 @@ func objectTypes() []objectType {
 		{[]string{"keys", "key"}, "provisioning keys, with which nodes join or services call",
 			listBy(iapmeshv1.KeyServiceClient.ListKeys, keysListing), describeKey},
 		{[]string{"sessions", "session"}, "who is signed in, since when, from where",
-			listBy(iapmeshv1.SessionServiceClient.ListSessions, sessionsListing), nil},
+			listSessions(false), nil},
 		{[]string{"connections", "connection"}, "who is connected now by SSH, to a database, to a pod, or through a tunnel",
 			listConnections, nil},
 		{[]string{"consents", "consent"}, "the MCP clients that users have allowed",
-			listBy(listConsents, consentsListing), nil},
+			listSessions(true), nil},
 		{[]string{"memberships", "membership"}, "who is in a temporary group, or has asked for one",
 			listBy(iapmeshv1.MembershipServiceClient.ListMemberships, membershipsListing), nil},
 		{[]string{"session-keys", "session-key"}, "keys that sign sessions, assertions and SSH logins: announced, active, then verify-only",
@@ -103,6 +103,8 @@ func newGetCommand(c *cli) *cobra.Command {
 -o wide shows more columns, -o name only the names. -o yaml of the configuration is a file for "iapmesh
 apply".
 
+"get sessions" and "get consents" list the newest 10,000, unless you give a name or --all.
+
 "get connections" asks all proxies. If one does not answer, or there are too many connections, it shows what
 it has, says what is missing, and ends with exit status 1.`,
 		Example: `  iapmesh get nodes
@@ -137,7 +139,8 @@ it has, says what is missing, and ends with exit status 1.`,
 			return show(cmd.Context())
 		},
 	}
-	cmd.Flags().BoolVar(&all, "all", false, "also nodes that have left or were revoked (-o json always has them)")
+	cmd.Flags().BoolVar(&all, "all", false,
+		"also nodes that have left or were revoked (-o json always has them), and more than 10,000 sessions or consents")
 	cmd.Flags().StringVar(&c.connections.user, "user", "", "only connections of this `USER`: an e-mail address, or PROVIDER/ID")
 	cmd.Flags().StringVar(&c.connections.route, "route", "", "only connections by this `ROUTE`")
 	cmd.Flags().BoolVarP(&watch, "watch", "w", false, "show the list again whenever it changes")
@@ -173,8 +176,9 @@ func newDescribeCommand(c *cli) *cobra.Command {
 
 // list asks for the objects of a type, or those with a name.
 func (c *cli) list(ctx context.Context, t *objectType, name []string, all bool) (*listing, error) {
+	c.scope = listScope{all: all}
 	if len(name) > 0 {
-		c.connections.name = name[0]
+		c.scope.name, c.connections.name = name[0], name[0]
 	}
 	l, err := t.list(ctx, c)
 	if err != nil {
@@ -187,8 +191,8 @@ func (c *cli) list(ctx context.Context, t *objectType, name []string, all bool) 
 				return has == name[0] || isEmail && strings.EqualFold(has, name[0])
 			})
 		})
-		if len(l.items) == 0 && l.incomplete != nil {
-			return nil, l.incomplete
+		if err := cmp.Or(l.incomplete, l.unsearched); len(l.items) == 0 && err != nil {
+			return nil, err
 		}
 		if len(l.items) == 0 {
 			return nil, hint(fault.New(fault.NotFound, "no %s %q", t.names[min(1, len(t.names)-1)], name[0]),
@@ -206,6 +210,9 @@ func (c *cli) list(ctx context.Context, t *objectType, name []string, all bool) 
 		}
 	} else if !all {
 		l.hide(0)
+	}
+	if l.unsearched != nil {
+		c.note("warning: %v", l.unsearched)
 	}
 	return l, nil
 }

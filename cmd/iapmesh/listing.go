@@ -28,6 +28,8 @@ type listing struct {
 	yaml    bool         // with -o yaml, the items are printed as apply reads them
 	// incomplete says that objects may be missing. The command fails with it, after it has shown the others.
 	incomplete error
+	// unsearched says that an older leader has cut the list. It is a warning, unless nothing was found.
+	unsearched error
 
 	now       time.Time
 	nodeNames func() func(id string) string
@@ -52,11 +54,15 @@ func listBy[S, Req, Resp any](
 		if err != nil {
 			return nil, err
 		}
-		l := &listing{answer: resp, now: time.Now(), profile: c.profile,
-			nodeNames: func() func(string) string { return c.nodeNames(ctx) }}
+		l := c.newListing(ctx, resp)
 		fill(l, resp)
 		return l, nil
 	}
+}
+
+func (c *cli) newListing(ctx context.Context, answer any) *listing {
+	return &listing{answer: answer, now: time.Now(), profile: c.profile,
+		nodeNames: func() func(string) string { return c.nodeNames(ctx) }}
 }
 
 // add adds an object by its names and its cells, one for each column.

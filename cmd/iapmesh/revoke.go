@@ -202,7 +202,7 @@ func (c *cli) accountOf(ctx context.Context, email string) (string, error) {
 	if len(accounts) > 0 {
 		return onlyAccount(email, accounts, nil)
 	}
-	signedIn, err := unary(ctx, c, iapmeshv1.SessionServiceClient.ListSessions, nil)
+	signedIn, err := c.sessionPages(ctx, &iapmeshv1.ListSessionsRequest{Name: email}, true)
 	if err != nil {
 		return "", hint(fmt.Errorf("no control node that answers knows %s: %w", email, err), nameTheAccount)
 	}

@@ -33,6 +33,7 @@ type cli struct {
 	skipped []string // what -f has left out of its folders
 
 	connections connectionFilter // of get
+	scope       listScope
 
 	profile *profile.Profile // loaded once it is needed
 	client  *profile.Client
