@@ -292,6 +292,14 @@ bench-audit: build ## searches, disk and memory of an audit log of each size in 
 		IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_OLD=$(abspath $(OLD)) \
 		go test -count=1 -v -timeout=2h -run '^TestAuditScale$$' $(ARGS) ./e2e
 
+USERS ?= 2000 20000 200000
+
+.PHONY: bench-users
+bench-users: build ## CPU time of commands and console pages, and the leader's memory, for each number in USERS; then renewals
+	IAPMESH_USERS='$(USERS)' IAPMESH_BIN=$(CURDIR)/bin/iapmesh \
+		go test -count=1 -v -timeout=1h -run '^TestUserScale$$' $(ARGS) ./e2e
+	go test -run='^$$' -bench='^BenchmarkRenewals$$' -benchtime=1x ./node/signins
+
 NODES ?= 5000
 
 .PHONY: bench-mesh

@@ -51,6 +51,19 @@ func companyRoute(i int) string { return fmt.Sprintf("%s%03d", companyRouteName,
 // startCompany has a program create the mesh and run all nodes, and signs all users in.
 func startCompany(t *testing.T, program string) *company {
 	t.Helper()
+	c := startCompanyNodes(t, program)
+	resources := []string{c.withConsole()}
+	for i := range companyRoutes {
+		resources = append(resources, c.routeThatRefuses(i, http.MethodDelete))
+	}
+	c.run("apply", "-f", c.write("mesh.yaml", strings.Join(resources, "---\n")), "--wait")
+	c.signAllIn()
+	return c
+}
+
+// startCompanyNodes returns a healthy mesh without a configuration.
+func startCompanyNodes(t *testing.T, program string) *company {
+	t.Helper()
 	m := &mixedMesh{commandLine: newCommandLine(t, t.TempDir(), t.TempDir())}
 	m.profile, m.executable = filepath.Join(m.dir, "profile.json"), program
 	var err error
@@ -101,14 +114,13 @@ func startCompany(t *testing.T, program string) *company {
 	}
 	m.run("secret", "set", "provider", "--file", m.write("secret", "of the provider"))
 	m.isHealthy()
-	resources := []string{strings.Replace(m.configuration(), "\nregions:",
-		"\nconsole: {hosts: ["+companyConsole+"], viewers: [dev/staff]}\nregions:", 1)}
-	for i := range companyRoutes {
-		resources = append(resources, c.routeThatRefuses(i, http.MethodDelete))
-	}
-	m.run("apply", "-f", m.write("mesh.yaml", strings.Join(resources, "---\n")), "--wait")
-	c.signAllIn()
 	return c
+}
+
+// withConsole is the first configuration, with a console for dev/staff.
+func (c *company) withConsole() string {
+	return strings.Replace(c.configuration(), "\nregions:",
+		"\nconsole: {hosts: ["+companyConsole+"], viewers: [dev/staff]}\nregions:", 1)
 }
 
 func (c *company) routeThatRefuses(i int, methods string) string {
