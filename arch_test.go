@@ -279,8 +279,9 @@ var mayImport = map[string][]string{
 	"internal/surface":         {},
 	"internal/surface/compare": {"internal/surface"},
 
-	// It drives the binary, as a user does. It parses only the examples of released manuals.
-	"e2e":  {"internal/profile", "internal/dev/...", "node/resource", "policy", proto, fault},
+	// It drives the binary, as a user does. It parses only the examples of released manuals, and a benchmark
+	// seeds sign-ins into a stopped node's store.
+	"e2e":  {"internal/profile", "internal/dev/...", "node/resource", "policy", "cluster/store", "node/state", proto, fault},
 	"docs": {"node", "node/resource", "policy", fault}, // its tests hold the guides against the code
 	".":    {},
 }
