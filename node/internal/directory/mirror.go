@@ -57,7 +57,8 @@ type Mirror struct {
 
 // NewMirror returns a Mirror that has not read any record yet.
 func NewMirror(cfg Config) *Mirror {
-	return &Mirror{cfg: cfg, seed: maphash.MakeSeed(), refreshing: make(chan struct{}, 1), working: newSnapshot()}
+	return &Mirror{cfg: cfg, seed: maphash.MakeSeed(), refreshing: make(chan struct{}, 1),
+		working: newSnapshot()}
 }
 
 // Records returns the store through which this node must write, so that each snapshot has its own writes.

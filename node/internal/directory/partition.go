@@ -64,6 +64,7 @@ func (u *Users) SetOf(entries []*Entry) (set Set) {
 type Partition struct {
 	class   []int32 // by user
 	classes int32   // an upper bound: some are empty
+	movedTo []int32 // by class: where Split last moved some of its users
 }
 
 // Partition returns a new partition. Users share a class if they have the same identity provider and e-mail
@@ -86,9 +87,9 @@ func (u *Users) Partition() *Partition {
 			}
 			classes[i] = class
 		}
-		u.origins = &Partition{classes, int32(len(numbers))}
+		u.origins = &Partition{class: classes, classes: int32(len(numbers))}
 	}
-	return &Partition{slices.Clone(u.origins.class), u.origins.classes}
+	return &Partition{class: slices.Clone(u.origins.class), classes: u.origins.classes}
 }
 
 // domainKey is "@DOMAIN" for an ordinary address. Policies may reject any other, so it gets a key of its own.
@@ -102,15 +103,16 @@ func domainKey(email string) string {
 
 // Split separates the members of a set from the other users of their classes.
 func (p *Partition) Split(members Set) {
-	moved := map[int32]int32{}
+	firstNew := p.classes
+	p.movedTo = append(p.movedTo, make([]int32, int(p.classes)-len(p.movedTo))...)
+
 	for _, i := range members {
-		to, seen := moved[p.class[i]]
-		if !seen {
-			to = p.classes
-			moved[p.class[i]] = to
+		to := &p.movedTo[p.class[i]]
+		if *to < firstNew { // unset, or left from an earlier split
+			*to = p.classes
 			p.classes++
 		}
-		p.class[i] = to
+		p.class[i] = *to
 	}
 }
 
