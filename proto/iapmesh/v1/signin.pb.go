@@ -1114,6 +1114,9 @@ type RenewSessionRequest struct {
 	Host          string                 `protobuf:"bytes,3,opt,name=host,proto3" json:"host,omitempty"`                                           // to which the browser sent the cookie: it counts there alone
 	KnowsOpenOnly bool                   `protobuf:"varint,4,opt,name=knows_open_only,json=knowsOpenOnly,proto3" json:"knows_open_only,omitempty"` // the caller understands RenewSessionResponse.open_only
 	ForOpenCall   bool                   `protobuf:"varint,5,opt,name=for_open_call,json=forOpenCall,proto3" json:"for_open_call,omitempty"`       // the caller has no secret, and asks for a call that it has admitted: the response has open_only
+	// The caller has verified the secret, and the sign-in may still be in another proxy's outbox.
+	// Only identity, revision and checked_at are set.
+	Undelivered   *SignIn `protobuf:"bytes,6,opt,name=undelivered,proto3" json:"undelivered,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1183,20 +1186,30 @@ func (x *RenewSessionRequest) GetForOpenCall() bool {
 	return false
 }
 
+func (x *RenewSessionRequest) GetUndelivered() *SignIn {
+	if x != nil {
+		return x.Undelivered
+	}
+	return nil
+}
+
 // RenewSessionResponse says for whom, and until when, a new token may be made. A sign-in that no longer holds is Unauthenticated.
 type RenewSessionResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Identity      *UserIdentity          `protobuf:"bytes,1,opt,name=identity,proto3" json:"identity,omitempty"`
-	Revision      *Revision              `protobuf:"bytes,2,opt,name=revision,proto3" json:"revision,omitempty"`
-	SignedInAt    *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=signed_in_at,json=signedInAt,proto3" json:"signed_in_at,omitempty"`
-	CheckedAt     *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=checked_at,json=checkedAt,proto3" json:"checked_at,omitempty"`
-	NodeId        string                 `protobuf:"bytes,5,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`        // that handled the sign-in
-	Unchecked     bool                   `protobuf:"varint,6,opt,name=unchecked,proto3" json:"unchecked,omitempty"`               // the provider did not answer: the token is to be short
-	OpenOnly      bool                   `protobuf:"varint,7,opt,name=open_only,json=openOnly,proto3" json:"open_only,omitempty"` // only connections that are already open go on: for a token, the browser must ask the provider
-	Uncheckable   bool                   `protobuf:"varint,8,opt,name=uncheckable,proto3" json:"uncheckable,omitempty"`           // with open_only: only a browser can ask this provider, so session.recheck does not end them
-	Successor     string                 `protobuf:"bytes,9,opt,name=successor,proto3" json:"successor,omitempty"`                // with open_only: id of the newest session of the same browser, whose sign-out ends them, too
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Identity       *UserIdentity          `protobuf:"bytes,1,opt,name=identity,proto3" json:"identity,omitempty"`
+	Revision       *Revision              `protobuf:"bytes,2,opt,name=revision,proto3" json:"revision,omitempty"`
+	SignedInAt     *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=signed_in_at,json=signedInAt,proto3" json:"signed_in_at,omitempty"`
+	CheckedAt      *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=checked_at,json=checkedAt,proto3" json:"checked_at,omitempty"`
+	NodeId         string                 `protobuf:"bytes,5,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`                             // that handled the sign-in
+	Unchecked      bool                   `protobuf:"varint,6,opt,name=unchecked,proto3" json:"unchecked,omitempty"`                                    // the provider did not answer: the token is to be short
+	OpenOnly       bool                   `protobuf:"varint,7,opt,name=open_only,json=openOnly,proto3" json:"open_only,omitempty"`                      // only connections that are already open go on: for a token, the browser must ask the provider
+	Uncheckable    bool                   `protobuf:"varint,8,opt,name=uncheckable,proto3" json:"uncheckable,omitempty"`                                // with open_only: only a browser can ask this provider, so session.recheck does not end them
+	Successor      string                 `protobuf:"bytes,9,opt,name=successor,proto3" json:"successor,omitempty"`                                     // with open_only: id of the newest session of the same browser, whose sign-out ends them, too
+	ProofKey       []byte                 `protobuf:"bytes,10,opt,name=proof_key,json=proofKey,proto3" json:"proof_key,omitempty"`                      // Ed25519 public key that derives from the renewal key; it verifies a CLI's proof without a leader
+	NoRefreshToken bool                   `protobuf:"varint,11,opt,name=no_refresh_token,json=noRefreshToken,proto3" json:"no_refresh_token,omitempty"` // only a browser can ask the provider about this sign-in
+	Undelivered    bool                   `protobuf:"varint,12,opt,name=undelivered,proto3" json:"undelivered,omitempty"`                               // the leader has neither received nor ended the request's undelivered sign-in; no other field is set
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *RenewSessionResponse) Reset() {
@@ -1290,6 +1303,158 @@ func (x *RenewSessionResponse) GetSuccessor() string {
 		return x.Successor
 	}
 	return ""
+}
+
+func (x *RenewSessionResponse) GetProofKey() []byte {
+	if x != nil {
+		return x.ProofKey
+	}
+	return nil
+}
+
+func (x *RenewSessionResponse) GetNoRefreshToken() bool {
+	if x != nil {
+		return x.NoRefreshToken
+	}
+	return false
+}
+
+func (x *RenewSessionResponse) GetUndelivered() bool {
+	if x != nil {
+		return x.Undelivered
+	}
+	return false
+}
+
+// SignInCutoffs is stored at sign-in-cutoff/<shard>. It lists the sign-ins that have ended or changed, so that proxies do not
+// renew their older tokens without a leader.
+type SignInCutoffs struct {
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Shard           string                 `protobuf:"bytes,1,opt,name=shard,proto3" json:"shard,omitempty"`                                            // three hexadecimal digits, or "all"
+	Entries         []*SignInCutoff        `protobuf:"bytes,2,rep,name=entries,proto3" json:"entries,omitempty"`                                        // oldest first
+	DroppedUntil    int64                  `protobuf:"varint,3,opt,name=dropped_until,json=droppedUntil,proto3" json:"dropped_until,omitempty"`         // the latest checked_until of the entries that were dropped; it applies to the whole shard
+	IncompleteUntil *Revision              `protobuf:"bytes,4,opt,name=incomplete_until,json=incompleteUntil,proto3" json:"incomplete_until,omitempty"` // only in "all": up to this revision, a leader may have ended sign-ins without listing them
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *SignInCutoffs) Reset() {
+	*x = SignInCutoffs{}
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SignInCutoffs) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SignInCutoffs) ProtoMessage() {}
+
+func (x *SignInCutoffs) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SignInCutoffs.ProtoReflect.Descriptor instead.
+func (*SignInCutoffs) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *SignInCutoffs) GetShard() string {
+	if x != nil {
+		return x.Shard
+	}
+	return ""
+}
+
+func (x *SignInCutoffs) GetEntries() []*SignInCutoff {
+	if x != nil {
+		return x.Entries
+	}
+	return nil
+}
+
+func (x *SignInCutoffs) GetDroppedUntil() int64 {
+	if x != nil {
+		return x.DroppedUntil
+	}
+	return 0
+}
+
+func (x *SignInCutoffs) GetIncompleteUntil() *Revision {
+	if x != nil {
+		return x.IncompleteUntil
+	}
+	return nil
+}
+
+// SignInCutoff is one sign-in, or all sign-ins of one browser.
+type SignInCutoff struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          uint64                 `protobuf:"fixed64,1,opt,name=name,proto3" json:"name,omitempty"`                                    // hash of the session ID, or of its browser part
+	CheckedUntil  int64                  `protobuf:"varint,2,opt,name=checked_until,json=checkedUntil,proto3" json:"checked_until,omitempty"` // Unix seconds; it applies to tokens whose last confirmation by the provider is not later
+	Ended         bool                   `protobuf:"varint,3,opt,name=ended,proto3" json:"ended,omitempty"`                                   // false: the sign-in continues with another identity, for example with other groups
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SignInCutoff) Reset() {
+	*x = SignInCutoff{}
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SignInCutoff) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SignInCutoff) ProtoMessage() {}
+
+func (x *SignInCutoff) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_signin_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SignInCutoff.ProtoReflect.Descriptor instead.
+func (*SignInCutoff) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_signin_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *SignInCutoff) GetName() uint64 {
+	if x != nil {
+		return x.Name
+	}
+	return 0
+}
+
+func (x *SignInCutoff) GetCheckedUntil() int64 {
+	if x != nil {
+		return x.CheckedUntil
+	}
+	return 0
+}
+
+func (x *SignInCutoff) GetEnded() bool {
+	if x != nil {
+		return x.Ended
+	}
+	return false
 }
 
 var File_iapmesh_v1_signin_proto protoreflect.FileDescriptor
@@ -1409,14 +1574,15 @@ const file_iapmesh_v1_signin_proto_rawDesc = "" +
 	"\x06sealed\x18\x03 \x01(\fR\x06sealed\"@\n" +
 	"\x11KeepSignInRequest\x12+\n" +
 	"\asign_in\x18\x01 \x01(\v2\x12.iapmesh.v1.SignInR\x06signIn\"\x14\n" +
-	"\x12KeepSignInResponse\"\xac\x01\n" +
+	"\x12KeepSignInResponse\"\xe2\x01\n" +
 	"\x13RenewSessionRequest\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\tR\tsessionId\x12\x16\n" +
 	"\x06secret\x18\x02 \x01(\tR\x06secret\x12\x12\n" +
 	"\x04host\x18\x03 \x01(\tR\x04host\x12&\n" +
 	"\x0fknows_open_only\x18\x04 \x01(\bR\rknowsOpenOnly\x12\"\n" +
-	"\rfor_open_call\x18\x05 \x01(\bR\vforOpenCall\"\x8b\x03\n" +
+	"\rfor_open_call\x18\x05 \x01(\bR\vforOpenCall\x124\n" +
+	"\vundelivered\x18\x06 \x01(\v2\x12.iapmesh.v1.SignInR\vundelivered\"\xf4\x03\n" +
 	"\x14RenewSessionResponse\x124\n" +
 	"\bidentity\x18\x01 \x01(\v2\x18.iapmesh.v1.UserIdentityR\bidentity\x120\n" +
 	"\brevision\x18\x02 \x01(\v2\x14.iapmesh.v1.RevisionR\brevision\x12<\n" +
@@ -1428,7 +1594,20 @@ const file_iapmesh_v1_signin_proto_rawDesc = "" +
 	"\tunchecked\x18\x06 \x01(\bR\tunchecked\x12\x1b\n" +
 	"\topen_only\x18\a \x01(\bR\bopenOnly\x12 \n" +
 	"\vuncheckable\x18\b \x01(\bR\vuncheckable\x12\x1c\n" +
-	"\tsuccessor\x18\t \x01(\tR\tsuccessor2c\n" +
+	"\tsuccessor\x18\t \x01(\tR\tsuccessor\x12\x1b\n" +
+	"\tproof_key\x18\n" +
+	" \x01(\fR\bproofKey\x12(\n" +
+	"\x10no_refresh_token\x18\v \x01(\bR\x0enoRefreshToken\x12 \n" +
+	"\vundelivered\x18\f \x01(\bR\vundelivered\"\xbf\x01\n" +
+	"\rSignInCutoffs\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\tR\x05shard\x122\n" +
+	"\aentries\x18\x02 \x03(\v2\x18.iapmesh.v1.SignInCutoffR\aentries\x12#\n" +
+	"\rdropped_until\x18\x03 \x01(\x03R\fdroppedUntil\x12?\n" +
+	"\x10incomplete_until\x18\x04 \x01(\v2\x14.iapmesh.v1.RevisionR\x0fincompleteUntil\"]\n" +
+	"\fSignInCutoff\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\x06R\x04name\x12#\n" +
+	"\rchecked_until\x18\x02 \x01(\x03R\fcheckedUntil\x12\x14\n" +
+	"\x05ended\x18\x03 \x01(\bR\x05ended2c\n" +
 	"\x0eSessionService\x12Q\n" +
 	"\fListSessions\x12\x1f.iapmesh.v1.ListSessionsRequest\x1a .iapmesh.v1.ListSessionsResponseB7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"
 
@@ -1444,7 +1623,7 @@ func file_iapmesh_v1_signin_proto_rawDescGZIP() []byte {
 	return file_iapmesh_v1_signin_proto_rawDescData
 }
 
-var file_iapmesh_v1_signin_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
+var file_iapmesh_v1_signin_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_iapmesh_v1_signin_proto_goTypes = []any{
 	(*ListSessionsRequest)(nil),   // 0: iapmesh.v1.ListSessionsRequest
 	(*ListSessionsResponse)(nil),  // 1: iapmesh.v1.ListSessionsResponse
@@ -1460,47 +1639,52 @@ var file_iapmesh_v1_signin_proto_goTypes = []any{
 	(*KeepSignInResponse)(nil),    // 11: iapmesh.v1.KeepSignInResponse
 	(*RenewSessionRequest)(nil),   // 12: iapmesh.v1.RenewSessionRequest
 	(*RenewSessionResponse)(nil),  // 13: iapmesh.v1.RenewSessionResponse
-	nil,                           // 14: iapmesh.v1.UserIdentity.ClaimsEntry
-	(*timestamppb.Timestamp)(nil), // 15: google.protobuf.Timestamp
-	(*Revision)(nil),              // 16: iapmesh.v1.Revision
+	(*SignInCutoffs)(nil),         // 14: iapmesh.v1.SignInCutoffs
+	(*SignInCutoff)(nil),          // 15: iapmesh.v1.SignInCutoff
+	nil,                           // 16: iapmesh.v1.UserIdentity.ClaimsEntry
+	(*timestamppb.Timestamp)(nil), // 17: google.protobuf.Timestamp
+	(*Revision)(nil),              // 18: iapmesh.v1.Revision
 }
 var file_iapmesh_v1_signin_proto_depIdxs = []int32{
-	15, // 0: iapmesh.v1.ListSessionsRequest.count_since:type_name -> google.protobuf.Timestamp
+	17, // 0: iapmesh.v1.ListSessionsRequest.count_since:type_name -> google.protobuf.Timestamp
 	4,  // 1: iapmesh.v1.ListSessionsResponse.sessions:type_name -> iapmesh.v1.SessionStatus
 	3,  // 2: iapmesh.v1.ListSessionsResponse.consents:type_name -> iapmesh.v1.Consent
 	2,  // 3: iapmesh.v1.ListSessionsResponse.counts:type_name -> iapmesh.v1.SessionCounts
-	15, // 4: iapmesh.v1.Consent.allowed_at:type_name -> google.protobuf.Timestamp
-	15, // 5: iapmesh.v1.Consent.used_at:type_name -> google.protobuf.Timestamp
-	15, // 6: iapmesh.v1.Consent.ends_at:type_name -> google.protobuf.Timestamp
-	15, // 7: iapmesh.v1.SessionStatus.signed_in_at:type_name -> google.protobuf.Timestamp
-	15, // 8: iapmesh.v1.SessionStatus.checked_at:type_name -> google.protobuf.Timestamp
-	15, // 9: iapmesh.v1.SessionStatus.ends_at:type_name -> google.protobuf.Timestamp
+	17, // 4: iapmesh.v1.Consent.allowed_at:type_name -> google.protobuf.Timestamp
+	17, // 5: iapmesh.v1.Consent.used_at:type_name -> google.protobuf.Timestamp
+	17, // 6: iapmesh.v1.Consent.ends_at:type_name -> google.protobuf.Timestamp
+	17, // 7: iapmesh.v1.SessionStatus.signed_in_at:type_name -> google.protobuf.Timestamp
+	17, // 8: iapmesh.v1.SessionStatus.checked_at:type_name -> google.protobuf.Timestamp
+	17, // 9: iapmesh.v1.SessionStatus.ends_at:type_name -> google.protobuf.Timestamp
 	6,  // 10: iapmesh.v1.SessionStatus.device:type_name -> iapmesh.v1.Device
-	15, // 11: iapmesh.v1.UserIdentity.auth_time:type_name -> google.protobuf.Timestamp
-	14, // 12: iapmesh.v1.UserIdentity.claims:type_name -> iapmesh.v1.UserIdentity.ClaimsEntry
+	17, // 11: iapmesh.v1.UserIdentity.auth_time:type_name -> google.protobuf.Timestamp
+	16, // 12: iapmesh.v1.UserIdentity.claims:type_name -> iapmesh.v1.UserIdentity.ClaimsEntry
 	6,  // 13: iapmesh.v1.UserIdentity.device:type_name -> iapmesh.v1.Device
-	15, // 14: iapmesh.v1.Device.until:type_name -> google.protobuf.Timestamp
+	17, // 14: iapmesh.v1.Device.until:type_name -> google.protobuf.Timestamp
 	5,  // 15: iapmesh.v1.SignIn.identity:type_name -> iapmesh.v1.UserIdentity
-	16, // 16: iapmesh.v1.SignIn.revision:type_name -> iapmesh.v1.Revision
-	15, // 17: iapmesh.v1.SignIn.signed_in_at:type_name -> google.protobuf.Timestamp
-	15, // 18: iapmesh.v1.SignIn.checked_at:type_name -> google.protobuf.Timestamp
+	18, // 16: iapmesh.v1.SignIn.revision:type_name -> iapmesh.v1.Revision
+	17, // 17: iapmesh.v1.SignIn.signed_in_at:type_name -> google.protobuf.Timestamp
+	17, // 18: iapmesh.v1.SignIn.checked_at:type_name -> google.protobuf.Timestamp
 	8,  // 19: iapmesh.v1.SignIn.grants:type_name -> iapmesh.v1.StoredGrant
-	15, // 20: iapmesh.v1.SignIn.provider_ended_at:type_name -> google.protobuf.Timestamp
-	15, // 21: iapmesh.v1.StoredGrant.used_at:type_name -> google.protobuf.Timestamp
-	15, // 22: iapmesh.v1.StoredGrant.code_expires_at:type_name -> google.protobuf.Timestamp
-	15, // 23: iapmesh.v1.StoredSignIn.ends_at:type_name -> google.protobuf.Timestamp
+	17, // 20: iapmesh.v1.SignIn.provider_ended_at:type_name -> google.protobuf.Timestamp
+	17, // 21: iapmesh.v1.StoredGrant.used_at:type_name -> google.protobuf.Timestamp
+	17, // 22: iapmesh.v1.StoredGrant.code_expires_at:type_name -> google.protobuf.Timestamp
+	17, // 23: iapmesh.v1.StoredSignIn.ends_at:type_name -> google.protobuf.Timestamp
 	7,  // 24: iapmesh.v1.KeepSignInRequest.sign_in:type_name -> iapmesh.v1.SignIn
-	5,  // 25: iapmesh.v1.RenewSessionResponse.identity:type_name -> iapmesh.v1.UserIdentity
-	16, // 26: iapmesh.v1.RenewSessionResponse.revision:type_name -> iapmesh.v1.Revision
-	15, // 27: iapmesh.v1.RenewSessionResponse.signed_in_at:type_name -> google.protobuf.Timestamp
-	15, // 28: iapmesh.v1.RenewSessionResponse.checked_at:type_name -> google.protobuf.Timestamp
-	0,  // 29: iapmesh.v1.SessionService.ListSessions:input_type -> iapmesh.v1.ListSessionsRequest
-	1,  // 30: iapmesh.v1.SessionService.ListSessions:output_type -> iapmesh.v1.ListSessionsResponse
-	30, // [30:31] is the sub-list for method output_type
-	29, // [29:30] is the sub-list for method input_type
-	29, // [29:29] is the sub-list for extension type_name
-	29, // [29:29] is the sub-list for extension extendee
-	0,  // [0:29] is the sub-list for field type_name
+	7,  // 25: iapmesh.v1.RenewSessionRequest.undelivered:type_name -> iapmesh.v1.SignIn
+	5,  // 26: iapmesh.v1.RenewSessionResponse.identity:type_name -> iapmesh.v1.UserIdentity
+	18, // 27: iapmesh.v1.RenewSessionResponse.revision:type_name -> iapmesh.v1.Revision
+	17, // 28: iapmesh.v1.RenewSessionResponse.signed_in_at:type_name -> google.protobuf.Timestamp
+	17, // 29: iapmesh.v1.RenewSessionResponse.checked_at:type_name -> google.protobuf.Timestamp
+	15, // 30: iapmesh.v1.SignInCutoffs.entries:type_name -> iapmesh.v1.SignInCutoff
+	18, // 31: iapmesh.v1.SignInCutoffs.incomplete_until:type_name -> iapmesh.v1.Revision
+	0,  // 32: iapmesh.v1.SessionService.ListSessions:input_type -> iapmesh.v1.ListSessionsRequest
+	1,  // 33: iapmesh.v1.SessionService.ListSessions:output_type -> iapmesh.v1.ListSessionsResponse
+	33, // [33:34] is the sub-list for method output_type
+	32, // [32:33] is the sub-list for method input_type
+	32, // [32:32] is the sub-list for extension type_name
+	32, // [32:32] is the sub-list for extension extendee
+	0,  // [0:32] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_signin_proto_init() }
@@ -1515,7 +1699,7 @@ func file_iapmesh_v1_signin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_signin_proto_rawDesc), len(file_iapmesh_v1_signin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   15,
+			NumMessages:   17,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
