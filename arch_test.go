@@ -252,7 +252,7 @@ var mayImport = map[string][]string{
 	"node/nodetest": {"internal/auditclient", "node", "node/membership", "node/bootstrap", "node/state", "node/resource", "node/secretstore",
 		"node/tracing", "keyring", "internal/profile", "internal/backup", "internal/snapshotfile", "internal/dev/...", proto, fault},
 	// Only tests: random sequences of events on a whole mesh.
-	"node/internal/robustness": {"node/nodetest"},
+	"node/internal/robustness": {"node/nodetest", "node/internal/offline/offlinetest"},
 	"internal/setup": {atomicfile, "node", "node/bootstrap", "node/login", "node/resource", "internal/fetch",
 		"internal/profile", "cluster/enroll", "keyring", "node/state", proto, fault},
 	"internal/setup/oauth2proxy": {"internal/setup", "node/resource", fault},

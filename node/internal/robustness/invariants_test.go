@@ -59,13 +59,19 @@ func (c *cluster) run(probes []probe, timeout time.Duration) []probe {
 	return probes
 }
 
+const probeTimeout = 2 * time.Second
+
 // checkSafety checks invariant 1: no node accepts a credential whose revocation is in force there.
 func (c *cluster) checkSafety(credentials []*credential) {
+	c.checkSafetyWithin(credentials, probeTimeout)
+}
+
+func (c *cluster) checkSafetyWithin(credentials []*credential, timeout time.Duration) {
 	probes := slices.DeleteFunc(c.probes(credentials), func(p probe) bool {
 		return p.credential.revokedAt(p.machine.nodeName()) == nil
 	})
 
-	for _, p := range c.run(probes, 2*time.Second) {
+	for _, p := range c.run(probes, timeout) {
 		if p.err == nil {
 			r := p.credential.revokedAt(p.machine.nodeName())
 			c.t.Fatalf("safety: %s works after step %d (%s)", p, r.createdAt, r.step)

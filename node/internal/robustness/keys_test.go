@@ -163,7 +163,7 @@ func (c *cluster) revokeKey(args []string) error {
 // what happens to the proxies of an earlier chain with the same name.
 func (c *cluster) cascade(resp *iapmeshv1.RevokeKeyResponse, quarantine bool) {
 	unspecify(c.model.filter(func(cred *credential) bool { // including the proxies that have left
-		return cred.kind == renewalCookie ||
+		return cred.isRenewalSecret() ||
 			slices.ContainsFunc(cred.labels, func(l string) bool { return strings.HasPrefix(l, "at:p") })
 	}))
 

@@ -10,6 +10,7 @@ type credentialKind string
 const (
 	sessionToken    credentialKind = "session"
 	renewalCookie   credentialKind = "renewal cookie"
+	cliLogin        credentialKind = "CLI login"
 	account         credentialKind = "account" // the ability to sign in
 	device          credentialKind = "device"  // the ability to sign in with the laptop's certificate
 	serviceKey      credentialKind = "service key"
@@ -25,6 +26,8 @@ type credential struct {
 	labels []string
 	// try reports whether a node accepts the credential, and otherwise returns the reason.
 	try func(context.Context, *machine) error
+	// signedLike is, for a CLI login, a session token with the same signer as its statement.
+	signedLike *credential
 
 	createdAt   int // the index of a step
 	revocations []*revocation
@@ -34,7 +37,9 @@ type credential struct {
 
 func (c *credential) String() string { return string(c.kind) + " " + c.name }
 
-func (c *credential) isSession() bool { return c.kind == sessionToken || c.kind == renewalCookie }
+func (c *credential) isSession() bool { return c.kind == sessionToken || c.isRenewalSecret() }
+
+func (c *credential) isRenewalSecret() bool { return c.kind == renewalCookie || c.kind == cliLogin }
 
 // revokedAt returns a revocation that the named node must enforce, or nil.
 func (c *credential) revokedAt(node string) *revocation {
@@ -76,6 +81,7 @@ type revocation struct {
 type model struct {
 	now         int    // the index of the current step
 	step        string // its text
+	rewoundAt   int    // the index of the last step that went back to a backup
 	credentials []*credential
 }
 
@@ -137,6 +143,7 @@ func (m *model) lose(match func(*revocation) bool) {
 // rewind records that the state went back to a backup. Credentials that are younger than the backup need not
 // work, and revocations that were lifted may be in force again.
 func (m *model) rewind(backupAt int) {
+	m.rewoundAt = m.now
 	m.lose(func(r *revocation) bool { return r.holder != nil })
 	unspecify(m.filter(func(c *credential) bool { return c.createdAt > backupAt || len(c.revocations) > 0 }))
 }

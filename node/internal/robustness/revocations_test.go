@@ -221,7 +221,7 @@ func (c *cluster) distrust(m *machine) {
 	m.stale = true
 	unspecify(c.model.labelled("at:" + m.nodeName()))
 	// The node may have seen any renewal cookie, so they all end (SECURITY.md).
-	unspecify(c.model.filter(func(cred *credential) bool { return cred.kind == renewalCookie }))
+	unspecify(c.model.filter((*credential).isRenewalSecret))
 	c.model.lose(func(r *revocation) bool { return r.holder == m })
 	c.audit.mayLose(m.id())
 }

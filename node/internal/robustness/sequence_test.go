@@ -60,6 +60,8 @@ func operations(controlNodes int) []operation {
 		op("step-up", 10, (*cluster).stepUp, servers, browsers, users),
 		op("show-device", 3, (*cluster).showDevice, servers, users),
 		op("sign-out", 8, (*cluster).signOut, servers, browsers),
+		op("login", 8, (*cluster).login, browsers),
+		op("work-offline", 3, (*cluster).workOffline, proxies),
 
 		op("revoke-session", 2, (*cluster).revokeSession, browsers),
 		op("revoke-user", 2, (*cluster).revokeUser, users),

@@ -27,10 +27,12 @@ const (
 // browser is one user agent, with the session that it uses now.
 type browser struct {
 	*dev.Browser
-	labels    []string // for each of its sessions
-	user      string
-	sessionID string
-	session   *credential
+	labels     []string // for each of its sessions
+	user       string
+	sessionID  string
+	session    *credential
+	renewal    *credential
+	signedInAt *machine
 }
 
 func (c *cluster) newBrowser(withDevice bool) *browser {
@@ -133,7 +135,7 @@ func (c *cluster) startSession(m *machine, b *browser, path, user string) error 
 	if err != nil {
 		return err
 	}
-	b.user, b.sessionID = user, claims.SessionID
+	b.user, b.sessionID, b.signedInAt = user, claims.SessionID, m
 
 	// A node that has missed a block lets the user in, but no other node may accept the session.
 	inherited := c.model.labelled("account:" + user)[0].revocations
@@ -152,7 +154,7 @@ func (c *cluster) startSession(m *machine, b *browser, path, user string) error 
 		})
 	}
 	b.session = add(sessionToken, session.CookieName, "at:"+m.nodeName(), "signed-by:"+m.id())
-	add(renewalCookie, session.RenewalCookie, "at:"+m.nodeName())
+	b.renewal = add(renewalCookie, session.RenewalCookie, "at:"+m.nodeName())
 	return nil
 }
 
