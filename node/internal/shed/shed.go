@@ -20,6 +20,9 @@ const (
 	quietShare     = 64
 	quietFreeShare = 16
 
+	// reservedFiles are for the node itself: listeners, the audit spool and connections to other nodes.
+	reservedFiles = 128
+
 	measureEvery = 10 * time.Millisecond
 )
 
@@ -54,7 +57,8 @@ type Slot struct {
 // New returns a Limiter.
 func New(cfg Config) *Limiter {
 	cfg.Memory = min(cfg.Memory, 1<<50) // no product overflows
-	return &Limiter{cfg: cfg, fileCost: cfg.Memory / max(cfg.Files, 1), created: time.Now()}
+	files := max(cfg.Files-reservedFiles, cfg.Files/2, 1)
+	return &Limiter{cfg: cfg, fileCost: cfg.Memory / files, created: time.Now()}
 }
 
 // Acquire reserves room for a request that needs so many bytes and sockets. It returns false if the request

@@ -31,7 +31,7 @@ func TestLimitOfOneRoute(t *testing.T) {
 		want        int
 	}{
 		"three quarters of the memory": {1e6, 0, 4800},
-		"three quarters of the files":  {800, 0, 300},
+		"three quarters of the files":  {128 + 800, 0, 300},
 		"the memory is in use":         {1e6, room * cost, 101},
 	} {
 		l, route := newLimiter(c.files, c.live), new(shed.Route)
@@ -60,6 +60,17 @@ func TestHangingRoutesLeaveRoomAndStayWithinTheTotal(t *testing.T) {
 	}
 	if total > room {
 		t.Errorf("%d requests wait, with memory for %d", total, room)
+	}
+}
+
+func TestHangingRoutesLeaveFilesForTheNode(t *testing.T) {
+	t.Parallel()
+	l, sockets := newLimiter(256, 0), 0
+	for range 100 {
+		sockets += 2 * len(fill(l, new(shed.Route)))
+	}
+	if sockets != 128 {
+		t.Errorf("waiting requests hold %d of 256 files, want 128", sockets)
 	}
 }
 
