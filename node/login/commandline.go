@@ -6,6 +6,7 @@ import (
 	"crypto/rand"
 	"encoding/base64"
 	"encoding/json"
+	"errors"
 	"net/http"
 	"net/url"
 	"strconv"
@@ -331,6 +332,13 @@ func (v *visit) hostToken() {
 	var s *session.Session
 	if err == nil {
 		token, s, err = n.Wait(v.r.Context())
+	}
+	unavailable := fault.Is(err, fault.Unavailable) && !errors.Is(err, session.ErrClosed)
+	if unavailable && v.r.PostForm.Has(offline.ParamStatement) {
+		f := v.failureOf(err)
+		f.text += " If the mesh has no leader, run `iapmesh login`: a new login works without one."
+		v.fail(f)
+		return
 	}
 	if err != nil {
 		v.failProgram(err, "Your sign-in has ended", "It has expired or was revoked, or it is for another mesh.")

@@ -182,6 +182,7 @@ func (l *Login) renewBy(
 
 // admitRenewal limits failed renewals, because anybody can make one up. A client with evidence of its sign-in
 // has its own limit, which strangers at the same address cannot use up. finish is nil if the limit is
+// reached.
 func (l *Login) admitRenewal(r *http.Request, view *state.View, e evidence) (finish func(error)) {
 	source := ratelimit.Network(l.cfg.ClientIP(r, view)).String()
 	if e.session == nil {
