@@ -27,7 +27,7 @@ const maxMembershipBytes = 128 << 20
 
 // roster is what one check knows about the nodes whose logs it reads.
 type roster struct {
-	nodes     map[string]*iapmeshv1.Node // those of the state, and the forgotten ones
+	nodes     map[string]*iapmeshv1.Node // the nodes in the state, and the forgotten nodes
 	inState   map[string]bool
 	forgotten []*iapmeshv1.Node // they count as having left
 	searched  bool              // the logs of the control nodes were read
