@@ -148,7 +148,7 @@ func TestClientsDuringOutagesAsDocumented(t *testing.T) {
 				proxy.Sweep()
 			}
 			check("a service", serviceWorks)
-			check("a signed-in browser, busy or idle", func() bool {
+			check("a signed-in browser, busy or idle, on a host that it has used", func() bool {
 				return idle.Poll(proxy, nodetest.EchoHost, "/whoami") == http.StatusOK
 			})
 			check("`iapmesh token` and `connect`, ssh and kubectl, on any host", func() bool {

@@ -1,6 +1,7 @@
 package node_test
 
 import (
+	"net/http"
 	"slices"
 	"testing"
 
@@ -25,7 +26,8 @@ func TestLeaderThatRefusesNewConnectionsIsReplaced(t *testing.T) {
 	})
 	proxy.Start()
 	proxy.AwaitReady()
-	ana := proxy.SignIn("ana@example.com")
+	ana, bob := proxy.SignIn("ana@example.com"), proxy.SignIn("bob@example.com")
+	old.Serves(ana, http.StatusOK)
 
 	mesh.BlockInbound(old.Name, true)
 
@@ -40,4 +42,8 @@ func TestLeaderThatRefusesNewConnectionsIsReplaced(t *testing.T) {
 
 	mesh.RevokeWithoutWaiting(ana)
 	proxy.EventuallyRefuses(ana)
+
+	// Raft no longer reaches the old leader, which also serves users.
+	old.EventuallyRefuses(ana)
+	old.Serves(bob, http.StatusOK)
 }

@@ -117,6 +117,9 @@ func (a *assembly) serveUsers(ctx context.Context) error {
 			u.proxy.Probe(ctx, upstream.Prober{Every: a.env.ProbeEvery, Passive: a.env.PassiveProbes})
 			return nil
 		}})
+	if a.raft != nil {
+		a.base = append(a.base, part{"revocations without Raft", a.catchUpOnRevocations})
+	}
 	a.front = append(a.front, part{"proxy", func(ctx context.Context) error {
 		if err := a.membership.Await(ctx); err != nil { // who calls meanwhile waits in the listener's backlog
 			return err

@@ -44,7 +44,8 @@ type Source struct {
 	// What administrators refuse and the mesh has not committed; guarded by publishing.
 	denied []*keyring.SignedDenial
 
-	introduced []*keyring.Node // see Introduce; guarded by publishing
+	introduced []*keyring.Node   // see Introduce; guarded by publishing
+	adopted    *keyring.Snapshot // see AdoptRevocations; guarded by publishing
 }
 
 // MembershipStatus is the status of a node as a control node has told it. A node that was evicted while it
@@ -264,12 +265,15 @@ func (s *Source) publish(v *View) {
 	s.publishing.Lock()
 	defer s.publishing.Unlock()
 	s.followed = v
+	if s.adopted != nil && !v.Revision.Before(s.adopted.Revision) {
+		s.adopted = nil
+	}
 	s.show()
 }
 
 // show publishes the view that is followed, with what this node knows better; publishing is held.
 func (s *Source) show() {
-	v := s.followed.withIntroduced(s.introduced, s.announced)
+	v := s.followed.withRevocationsOf(s.adopted).withIntroduced(s.introduced, s.announced)
 	if r := s.announced; r != nil && v.Revision.Epoch < r.Statement.NewEpoch {
 		v = v.amended(func(c *keyring.Contents) { c.Restoration = r })
 	}

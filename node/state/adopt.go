@@ -1,0 +1,52 @@
+package state
+
+import (
+	"maps"
+
+	"github.com/iapmesh/iapmesh/keyring"
+)
+
+// AdoptRevocations enforces what a newer view of the same mesh revokes, until the store has caught up with
+// that view. The revision of this Source's views stays the store's, so the node does not acknowledge changes
+// that it would lose in a restart.
+func (s *Source) AdoptRevocations(newer *View) {
+	if newer.Problem != nil { // a revocation may be missing from it
+		return
+	}
+
+	s.publishing.Lock()
+	defer s.publishing.Unlock()
+	s.adopted = newer.Keyring
+	if s.followed != nil {
+		s.show()
+	}
+}
+
+// withRevocationsOf returns v unchanged unless newer, which may be nil, is ahead of it in the same epoch.
+func (v *View) withRevocationsOf(newer *keyring.Snapshot) *View {
+	if newer == nil || newer.Revision.Epoch != v.Revision.Epoch || !v.Revision.Before(newer.Revision) {
+		return v
+	}
+
+	return v.amended(func(c *keyring.Contents) {
+		c.Revocations = newer.Revocations
+		c.Nodes = withEnded(c.Nodes, newer.Nodes, func(n *keyring.Node) bool { return !n.Trusted() })
+		c.Keys = withEnded(c.Keys, newer.Keys, func(k *keyring.Key) bool {
+			return k.State == keyring.KeyRevoked || k.State == keyring.KeySuspended
+		})
+		c.SigningKeys = withEnded(c.SigningKeys, newer.SigningKeys, func(k *keyring.SigningKey) bool {
+			return k.State == keyring.SigningRevoked
+		})
+	})
+}
+
+// withEnded returns a copy of known in which each record that has ended is replaced by its newer version.
+func withEnded[T any](known, newer map[string]*T, ended func(*T) bool) map[string]*T {
+	merged := maps.Clone(known)
+	for id := range known {
+		if record := newer[id]; record != nil && ended(record) {
+			merged[id] = record
+		}
+	}
+	return merged
+}
