@@ -191,7 +191,7 @@ func (a *asked) acrossRegions(route *resource.Route, r policy.Request) policy.De
 // onlyUsers lists users without deciding anything.
 func (a *asked) onlyUsers(out *iapmeshv1.ListAccessResponse, users []*directory.Entry, p *page) {
 	out.Counted = uint64(len(users))
-	for _, e := range users {
+	for _, e := range users[p.start(users):] {
 		if last := p.accept(&p.cursors.Users, len(out.Users), e); last != nil {
 			out.Users = append(out.Users, a.user(last))
 		}

@@ -85,13 +85,17 @@ type finding struct {
 func newComparison(
 	p *present, after *resource.Configuration, users []*iapmeshv1.AccessUser, now time.Time,
 ) *comparison {
-	c := &comparison{present: p, known: map[string]*person{"": {name: anyone, invented: true}},
+	c := &comparison{present: p, known: make(map[string]*person, len(users)),
 		effects: map[effectKey]*effect{}, affected: map[affectedKey]*Affected{}, out: new(Preview),
 		accounts: map[[2]*resource.Route][3][]string{}, hosts: map[[2]*resource.Route][3][]string{}}
+	c.known[""] = &person{name: anyone, invented: true}
+
 	blocked := map[string]bool{}
 	for _, u := range users {
 		c.people = append(c.people, &person{Identity: identityOf(u), name: UserName(u)})
-		blocked[u.Subject] = u.Blocked
+		if u.Blocked {
+			blocked[u.Subject] = true
+		}
 	}
 	services := slices.AppendSeq(slices.Collect(maps.Keys(after.Services)), maps.Keys(p.config.Services))
 	for _, name := range sorted(services) {

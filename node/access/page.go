@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/base64"
 	"encoding/json"
+	"sort"
 
 	"google.golang.org/protobuf/proto"
 
@@ -49,6 +50,11 @@ func newPage(req *iapmeshv1.ListAccessRequest) (*page, error) {
 		return nil, errPageToken
 	}
 	return p, nil
+}
+
+// start returns the index of the first user whom earlier pages have not covered in the list Users.
+func (p *page) start(users []*directory.Entry) int {
+	return sort.Search(len(users), func(i int) bool { return users[i].Position().Compare(p.cursors.Users) > 0 })
 }
 
 // accept returns a user's last sign-in if the user belongs on this page, and then advances the cursor.

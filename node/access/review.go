@@ -32,12 +32,16 @@ func (a *asked) ofRoute(
 	})
 
 	out.Counted, out.Terms = uint64(len(all)), terms(a.config.Policy.Terms(route.Name))
+	start := p.start(all)
 	for i, e := range all {
 		o := outcomeOf(i)
 		if !o.allowed() {
 			continue
 		}
 		out.Allowed++
+		if i < start || p.more {
+			continue
+		}
 		if last := p.accept(&p.cursors.Users, len(out.Users), e); last != nil {
 			out.Users = append(out.Users, a.user(last))
 			out.Access = append(out.Access, a.row(route, last, o.access))
