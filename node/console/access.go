@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
+	"github.com/iapmesh/iapmesh/node/internal/directory"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	"github.com/iapmesh/iapmesh/policy"
@@ -311,9 +312,9 @@ func (v *visit) groups() []string {
 // similar lists routes, groups and users that have a text in their name.
 func (v *visit) similar(text string) []cell {
 	var out []cell
-	text = strings.ToLower(text)
+	search := directory.NewSearch(text)
 	offer := func(kind string, link func(string) string, name, more string) {
-		if len(out) < rowsOnPage && strings.Contains(strings.ToLower(name+" "+more), text) {
+		if len(out) < rowsOnPage && search.In(name, more) {
 			out = append(out, cell{Text: printable(name), Link: link(name), Small: kind})
 		}
 	}

@@ -112,7 +112,7 @@ func (s *SignIns) signInsOf(ctx context.Context, subject string) (*state.View, [
 		return nil, nil, err
 	}
 	s.mu.Lock()
-	ids := slices.Clone(s.known.ids[subject])
+	ids := s.known.ids(subject)
 	s.mu.Unlock()
 	var out []*iapmeshv1.SignIn
 	for _, id := range ids {

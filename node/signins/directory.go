@@ -76,10 +76,14 @@ func (s *SignIns) Directory(ctx context.Context) (*directory.Users, error) {
 		return nil, err
 	}
 
+	distrusted := map[string]bool{} // usually empty, which makes a scan of all users cheap
+	for _, node := range view.Keyring.DistrustedNodes() {
+		distrusted[node.ID] = true
+	}
+
 	since := s.cfg.Now().Add(-KnownFor)
 	return snapshot.Users(func(e *directory.Entry) bool {
-		node := view.Keyring.Nodes[e.NodeID]
-		return e.SignedInAt().After(since) && (node == nil || node.TokensCount())
+		return e.SignedInAt().After(since) && (len(distrusted) == 0 || !distrusted[e.NodeID])
 	}), nil
 }
 

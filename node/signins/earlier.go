@@ -85,11 +85,11 @@ func (s *SignIns) EndEarlier(ctx context.Context, id string, revoke func(id stri
 func (s *SignIns) othersOfBrowser(id string) []string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	ids := slices.Clone(s.known.ids[browserName(id)])
+	ids := s.known.ids(browserName(id))
 
 	// The session IDs of older proxies do not identify the browser. Their sign-ins are linked by SignIn.browser.
 	own := s.known.of[id]
-	for _, other := range s.known.ids[own.subject] {
+	for _, other := range s.known.ids(own.subject) {
 		if k := s.known.of[other]; own.browser != "" && k.browser == own.browser && !k.follows(own) {
 			ids = append(ids, other)
 		}
@@ -103,5 +103,5 @@ func (s *SignIns) othersOfBrowser(id string) []string {
 func (s *SignIns) hasSuccessor(k known) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return slices.ContainsFunc(s.known.ids[k.subject], func(id string) bool { return s.known.of[id].follows(k) })
+	return slices.ContainsFunc(s.known.ids(k.subject), func(id string) bool { return s.known.of[id].follows(k) })
 }

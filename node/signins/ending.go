@@ -4,10 +4,13 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"hash/maphash"
 	"maps"
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/google/btree"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/internal/directory"
@@ -71,7 +74,7 @@ func (k known) provider() string {
 // names are the keys of a sign-in in an index. Anybody can make the leader search for a session, so that must
 // be fast.
 func (k known) names(id string) []string {
-	names := []string{k.subject, browserName(id)}
+	names := append(make([]string, 0, 4), k.subject, browserName(id))
 	if k.session != "" {
 		names = append(names, k.provider()+" "+k.session)
 	}
@@ -86,14 +89,42 @@ func addressKey(email string) string { return "@" + directory.Fold(email) }
 
 // index finds sign-ins by their names.
 type index struct {
-	of        map[string]known    // by session
-	ids       map[string][]string // the sessions of each name
-	count     map[string]int      // by provider
-	checkable map[string]int      // the same of those that are known.checkable
+	of        map[string]known // by session
+	byName    *btree.BTreeG[posting]
+	seed      maphash.Seed
+	count     map[string]int // by provider
+	checkable map[string]int // the same of those that are known.checkable
+}
+
+// posting says that a session has a name. It holds only the name's hash, to save memory.
+type posting struct {
+	hash uint64
+	id   string
+}
+
+func (p posting) less(other posting) bool {
+	return p.hash < other.hash || p.hash == other.hash && p.id < other.id
 }
 
 func newIndex() *index {
-	return &index{map[string]known{}, map[string][]string{}, map[string]int{}, map[string]int{}}
+	const degree = 32
+	return &index{of: map[string]known{}, byName: btree.NewG(degree, posting.less), seed: maphash.MakeSeed(),
+		count: map[string]int{}, checkable: map[string]int{}}
+}
+
+// ids returns the sessions that have a name.
+func (x *index) ids(name string) (found []string) {
+	hash := maphash.String(x.seed, name)
+	x.byName.AscendGreaterOrEqual(posting{hash: hash}, func(p posting) bool {
+		if p.hash != hash {
+			return false
+		}
+		if k := x.of[p.id]; k.subject == name || slices.Contains(k.names(p.id), name) { // hashes can collide
+			found = append(found, p.id)
+		}
+		return true
+	})
+	return found
 }
 
 func (x *index) put(id string, k known) {
@@ -107,7 +138,7 @@ func (x *index) put(id string, k known) {
 		x.checkable[k.provider()]++
 	}
 	for _, name := range k.names(id) {
-		x.ids[name] = append(x.ids[name], id)
+		x.byName.ReplaceOrInsert(posting{maphash.String(x.seed, name), id})
 	}
 }
 
@@ -122,16 +153,13 @@ func (x *index) drop(id string) {
 		x.checkable[k.provider()]--
 	}
 	for _, name := range k.names(id) {
-		x.ids[name] = slices.DeleteFunc(x.ids[name], func(other string) bool { return other == id })
-		if len(x.ids[name]) == 0 {
-			delete(x.ids, name)
-		}
+		x.byName.Delete(posting{maphash.String(x.seed, name), id})
 	}
 }
 
 // near returns the sessions that who may name. The caller checks each with isOf.
 func (x *index) near(provider string, who Who) []string {
-	ids := slices.Concat(x.ids[provider+" "+who.Session], x.ids[who.Subject], x.ids[addressKey(who.Email)])
+	ids := slices.Concat(x.ids(provider+" "+who.Session), x.ids(who.Subject), x.ids(addressKey(who.Email)))
 	slices.Sort(ids)
 	return slices.Compact(ids)
 }
@@ -222,7 +250,7 @@ func (s *SignIns) find(
 			continue
 		}
 		// Earlier sessions of the browser may still have connections, and another id at the provider.
-		for _, other := range s.known.ids[k.subject] {
+		for _, other := range s.known.ids(k.subject) {
 			if other == id || k.follows(s.known.of[other]) {
 				ids = append(ids, other)
 			}

@@ -37,7 +37,8 @@ func (s *SignIns) ListSessions(
 		return nil, err
 	}
 
-	q := &sessionQuery{SignIns: s, req: req, view: view, snapshot: snapshot, search: strings.ToLower(req.Search)}
+	q := &sessionQuery{SignIns: s, req: req, view: view, snapshot: snapshot,
+		search: directory.NewSearch(req.Search)}
 	out := &iapmeshv1.ListSessionsResponse{Paged: req.PageToken != ""}
 	if req.Consents {
 		out.Consents = q.consents(p)
@@ -45,7 +46,7 @@ func (s *SignIns) ListSessions(
 		out.Sessions = q.sessions(p)
 	}
 	if req.CountSince != nil {
-		out.Counts = q.counts()
+		out.Counts = &q.counts
 	}
 	out.Total, out.NextPageToken = p.total, p.nextToken
 	return out, nil
@@ -57,8 +58,8 @@ type sessionQuery struct {
 	req      *iapmeshv1.ListSessionsRequest
 	view     *state.View
 	snapshot *directory.Snapshot
-	search   string             // in lower case
-	searched []*directory.Entry // see valid
+	search   *directory.Search
+	counts   iapmeshv1.SessionCounts // set by matching, if the request has CountSince
 }
 
 // isConsentID reports whether the request names one consent, which may belong to any session.
@@ -69,31 +70,35 @@ func (q *sessionQuery) isConsentID() bool {
 
 func (q *sessionQuery) usesIndex() bool { return q.req.Name != "" && !q.isConsentID() }
 
-// valid returns the valid sessions that have the request's name, newest first.
-func (q *sessionQuery) valid() []*directory.Entry {
-	if q.searched != nil {
-		return q.searched
-	}
-
+// matching yields the valid sessions that pass all filters, newest first. It counts in the same pass.
+func (q *sessionQuery) matching() iter.Seq[*directory.Entry] {
 	stored := q.snapshot.Sessions()
 	if q.usesIndex() {
 		stored = q.snapshot.SessionsNamed(q.req.Name)
 	}
 
-	now, scratch := q.cfg.Now(), new(iapmeshv1.SignIn)
-	for e := range stored {
-		if holds(q.view, e.Into(scratch), now) {
-			q.searched = append(q.searched, e)
-		}
-	}
-	return q.searched
-}
-
-// matching yields the valid sessions that pass all filters.
-func (q *sessionQuery) matching() iter.Seq[*directory.Entry] {
 	return func(yield func(*directory.Entry) bool) {
-		for _, e := range q.valid() {
-			if q.matches(e) && !yield(e) {
+		now, since := q.cfg.Now(), q.req.CountSince.AsTime()
+		scratch, users := new(iapmeshv1.SignIn), map[string]struct{}{}
+		if q.req.CountSince != nil && !q.usesIndex() {
+			users = make(map[string]struct{}, q.snapshot.SessionCount())
+		}
+
+		for e := range stored {
+			if !holds(q.view, e.Into(scratch), now) {
+				continue
+			}
+
+			matches := q.matches(e)
+			if q.req.CountSince != nil {
+				users[e.Subject] = struct{}{}
+				q.counts.Users = uint64(len(users))
+				q.counts.Sessions++
+				if matches && !e.SignedInAt().Before(since) {
+					q.counts.NewMatches++
+				}
+			}
+			if matches && !yield(e) {
 				return
 			}
 		}
@@ -105,9 +110,9 @@ func (q *sessionQuery) matches(e *directory.Entry) bool {
 		return false
 	}
 
-	has := func(field string) bool { return strings.Contains(strings.ToLower(field), q.search) }
-	return q.search == "" || has(e.Email) || has(e.Subject) || has(e.SourceAddress) || has(e.ID) ||
-		has(e.DeviceName())
+	s := q.search
+	return q.req.Search == "" || s.In(e.Email) || s.In(e.Subject) || s.In(e.SourceAddress) || s.In(e.ID) ||
+		s.In(e.DeviceName())
 }
 
 func (q *sessionQuery) sessions(p *pager) (page []*iapmeshv1.SessionStatus) {
@@ -155,21 +160,6 @@ func (q *sessionQuery) consents(p *pager) (page []*iapmeshv1.Consent) {
 		}
 	}
 	return page
-}
-
-func (q *sessionQuery) counts() *iapmeshv1.SessionCounts {
-	valid, since := q.valid(), q.req.CountSince.AsTime()
-	out := &iapmeshv1.SessionCounts{Sessions: uint64(len(valid))}
-
-	users := make(map[string]bool, len(valid))
-	for _, e := range valid {
-		users[e.Subject] = true
-		if !e.SignedInAt().Before(since) && q.matches(e) {
-			out.NewMatches++
-		}
-	}
-	out.Users = uint64(len(users))
-	return out
 }
 
 // position is a place in a list that has the newest first. A page token is the position of the last result,

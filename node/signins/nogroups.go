@@ -62,8 +62,8 @@ func (g *groupWatch) of(view *state.View, provider string) *groupsSeen {
 	return g.providers[provider]
 }
 
-// note takes a sign-in. One that could not be read is nil, and of no provider.
-func (g *groupWatch) note(view *state.View, in *iapmeshv1.SignIn) {
+// note takes a sign-in, and whether its provider has sent groups.
+func (g *groupWatch) note(view *state.View, in *iapmeshv1.SignIn, hasGroups bool) {
 	who := IdentityOf(in.GetIdentity())
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -73,7 +73,7 @@ func (g *groupWatch) note(view *state.View, in *iapmeshv1.SignIn) {
 	}
 	mark := signInMark{who.Subject, in.SignedInAt.AsTime()}
 	switch {
-	case len(who.Groups) == 0 && who.GroupsAmong == "":
+	case !hasGroups:
 		seen.addWithout(mark)
 	case seen.with == nil || mark.at.After(seen.with.at):
 		seen.with = &mark

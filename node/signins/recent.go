@@ -50,7 +50,7 @@ func (s *SignIns) findRecentUsers(
 	signedIn := map[string]bool{}
 	for _, e := range found {
 		if strings.HasPrefix(e.Subject, provider+"/") {
-			signedIn[e.Subject] = len(s.known.ids[e.Subject]) > 0
+			signedIn[e.Subject] = len(s.known.ids(e.Subject)) > 0
 		}
 	}
 	return signedIn, nil

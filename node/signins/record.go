@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/directory"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -111,7 +112,7 @@ func (s *SignIns) write(
 	s.names.note(in)
 	if !proto.Equal(was, in.Identity) {
 		s.recordGroups(in)
-		s.groups.note(view, in)
+		s.groups.note(view, in, directory.HasGroups(in.Identity))
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()

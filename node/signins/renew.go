@@ -218,7 +218,7 @@ func (s *SignIns) openOnly(
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	newest := own
-	for _, id := range s.known.ids[own.subject] {
+	for _, id := range s.known.ids(own.subject) {
 		if k := s.known.of[id]; k.follows(newest) {
 			newest, out.Successor = k, id
 		}

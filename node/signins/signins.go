@@ -358,7 +358,8 @@ func (s *SignIns) counted() bool {
 	return s.kept != nil
 }
 
-// Sweep deletes the sign-ins that are over or revoked, and counts the others.
+// Sweep deletes the sign-ins that are over or revoked, and counts the others. It takes their contents from
+// the directory, which followers keep too, so a new leader does not have to decrypt them.
 func (s *SignIns) Sweep(ctx context.Context) error {
 	term, _, err := s.leading()
 	if err != nil {
@@ -368,6 +369,8 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 	if view == nil {
 		return fault.New(fault.Unavailable, "this node has no view of the mesh yet")
 	}
+
+	in, last := new(iapmeshv1.SignIn), new(iapmeshv1.SignIn)
 	kept, found, over, ended, now := map[string]int{}, newIndex(), []string(nil), 0, s.cfg.Clock.Confirmed()
 	users := map[string]int{} // by node: last sign-ins
 	first := !s.counted()
@@ -393,23 +396,39 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 			if users[stored.NodeId]++; users[stored.NodeId] > maxPerNode {
 				over = append(over, id)
 			} else if first { // later ones are noted when they are written
-				last, _ := s.open(view, id, stored) // nil if it cannot be read
-				s.names.note(last)
+				if user, err := s.mirror.Decode(ctx, e); err == nil {
+					s.names.note(user.Into(last))
+				}
 			}
 			continue
 		}
-		in, err := s.open(view, id, stored)
-		if err == nil && revoked(view, in) && ended < maxEndedAtOnce { // the next sweep takes the rest
+
+		session, err := s.mirror.Decode(ctx, e)
+		if fault.Is(err, fault.Unavailable) {
+			return err
+		}
+		if err != nil { // a damaged record stays until it expires
+			kept[stored.NodeId]++
+			continue
+		}
+
+		session.Into(in)
+		if revoked(view, in) && ended < maxEndedAtOnce { // the next sweep takes the rest
 			ended++
-			s.revoke(ctx, view, in)
+			if withToken, err := s.open(view, id, stored); err == nil {
+				s.revoke(ctx, view, withToken)
+			}
 			over = append(over, id)
 			continue
 		}
+
 		kept[stored.NodeId]++
 		if first {
-			found.put(id, knownOf(in))
+			k := knownOf(in)
+			k.checkable = session.Checkable
+			found.put(session.ID, k)
 		}
-		s.groups.note(view, in)
+		s.groups.note(view, in, session.HasGroups)
 	}
 	for len(over) > 0 {
 		n := min(len(over), store.MaxOps/2) // each with its grants
@@ -441,7 +460,7 @@ func (s *SignIns) Run(ctx context.Context) error {
 	s.calls.Go(func() { s.mirror.Run(ctx) })
 	for range wait.Ticks(ctx, time.Second) {
 		if _, _, err := s.leading(); err == nil {
-			// With 100,000 sign-ins it takes a second: providers that end sessions should not wait for it.
+			// With many sign-ins it takes seconds: providers that end sessions should not wait for it.
 			_ = s.count(ctx) // if it fails, the next tick tries again
 		}
 		if s.cfg.Now().Sub(swept) < countEach {

@@ -163,6 +163,9 @@ func (s *Snapshot) ofUser(kind Kind, name string) []*Entry {
 // Sessions yields all stored sessions, newest first. Some may have ended.
 func (s *Snapshot) Sessions() iter.Seq[*Entry] { return s.all(newestSessions) }
 
+// SessionCount returns the number of stored sessions.
+func (s *Snapshot) SessionCount() int { return s.trees[newestSessions].Len() }
+
 // SessionsNamed is Sessions for one session ID, subject, verified e-mail address or device name.
 func (s *Snapshot) SessionsNamed(name string) iter.Seq[*Entry] {
 	found := s.ofUser(Session, name)

@@ -207,3 +207,55 @@ func TestFoldIgnoresLetterCase(t *testing.T) {
 		}
 	}
 }
+
+func TestDecodeSharesItsWorkWithScans(t *testing.T) {
+	t.Parallel()
+	e := newEngine(t)
+	decode := func(key, subject string) {
+		t.Helper()
+		got, err := e.Decode(t.Context(), store.Entry{Key: key, Value: []byte(subject)})
+		if err != nil || got.Subject != subject {
+			t.Fatalf("got %v, %v, want %s", got, err, subject)
+		}
+	}
+
+	decode("1", "ana")
+	decode("2", "outdated")
+	decode("3", "deleted")
+	e.lists("[ana bob], 1 scans, 4 decoded")
+
+	e.term = 1 // a failover decodes nothing
+	decode("1", "ana")
+	decode("2", "bob")
+	e.lists("[ana bob], 2 scans, 4 decoded")
+
+	decode("1", "outdated")
+	_ = e.Mirror.Records().WriteRecords(t.Context(), store.Txn{Puts: []store.Entry{{Key: "2", Value: []byte("eve")}}})
+	e.lists("[ana eve], 2 scans, 6 decoded")
+}
+
+func TestSessionEntryKeepsTheNamesThatProvidersUse(t *testing.T) {
+	t.Parallel()
+	scratch := new(iapmeshv1.SignIn)
+	for _, want := range []*iapmeshv1.SignIn{
+		{SessionId: "1", ProviderSession: "sid", Browser: "b", Revision: &iapmeshv1.Revision{Epoch: 1, Index: 2},
+			Identity: &iapmeshv1.UserIdentity{Subject: "okta/ana", UnverifiedEmail: "Ana@example.com"}},
+		{SessionId: "2", Revision: &iapmeshv1.Revision{}, Identity: &iapmeshv1.UserIdentity{Subject: "okta/bob"}},
+	} {
+		if got := directory.NewEntry(directory.Session, want.SessionId, want).Into(scratch); !proto.Equal(got, want) {
+			t.Errorf("got %v, want %v", got, want)
+		}
+	}
+}
+
+func TestSearchIgnoresLetterCase(t *testing.T) {
+	t.Parallel()
+	for text, want := range map[string]bool{"": true, "aNA": true, "a öZ": true, "anaö": false, "bob": false} {
+		if got := directory.NewSearch(text).In("Ana", "Öz"); got != want {
+			t.Errorf("%q: got %v", text, got)
+		}
+	}
+	if s := directory.NewSearch("aZ"); !s.In("Diaz") || !s.In("AZ") || s.In("A") {
+		t.Error("wrong result for ASCII")
+	}
+}

@@ -32,19 +32,27 @@ type Entry struct {
 	Device                *iapmeshv1.Device
 	Kind                  Kind
 	Checkable             bool // the session has a token with which its provider can be asked
+	HasGroups             bool // see the function HasGroups
 
 	checksum          uint64 // of the stored record
 	address           string // the folded e-mail address, even if it is not verified
 	signedIn, checked instant
-	revision          revision.Revision
 	acr               []string
-	details           *details // nil for a session
+	session           *sessionDetails // nil unless it is a session
+	details           *details        // nil for a session
+}
+
+// sessionDetails are the fields that only sessions have.
+type sessionDetails struct {
+	revision                                  revision.Revision
+	unverifiedEmail, providerSession, browser string
 }
 
 // details are the fields that sessions do without.
 type details struct {
 	name, unverifiedEmail, groupsAmong string
 	groups                             []unique.Handle[string]
+	origin                             unique.Handle[origin]
 	groupsUnknown                      bool
 	amr                                []string
 	claims                             map[string]string
@@ -52,31 +60,71 @@ type details struct {
 	grants                             []*iapmeshv1.StoredGrant
 }
 
+type withDetails[T sessionDetails | details] struct {
+	entry   Entry
+	details T
+}
+
 // NewEntry copies a decrypted record.
 func NewEntry(kind Kind, id string, in *iapmeshv1.SignIn) *Entry {
 	who, at := in.GetIdentity(), in.GetRevision()
-	e := &Entry{
+	common := Entry{
 		ID: id, Subject: who.GetSubject(), Email: who.GetEmail(), Device: who.GetDevice(), Kind: kind,
 		NodeID: unique.Make(in.NodeId).Value(), SourceAddress: in.SourceAddress, acr: who.GetAcr(),
 		Checkable: in.RefreshToken != "" || in.ApiToken != "",
-		address:   Fold(cmp.Or(who.GetEmail(), who.GetUnverifiedEmail())),
+		HasGroups: HasGroups(who),
 		signedIn:  instantOf(in.SignedInAt), checked: instantOf(in.CheckedAt),
-		revision: revision.Revision{Epoch: at.GetEpoch(), Term: at.GetTerm(), Index: at.GetIndex()},
-	}
-	if kind == Session {
-		return e
 	}
 
-	e.details = &details{
+	// An entry shares one allocation with its details, for the same reason as in pack.
+	var e *Entry
+	if kind == Session {
+		both := &withDetails[sessionDetails]{common, sessionDetails{
+			revision:        revision.Revision{Epoch: at.GetEpoch(), Term: at.GetTerm(), Index: at.GetIndex()},
+			unverifiedEmail: who.GetUnverifiedEmail(), providerSession: in.ProviderSession, browser: in.Browser,
+		}}
+		e, both.entry.session = &both.entry, &both.details
+		pack(&e.Subject, &e.Email, &e.SourceAddress, &e.session.providerSession, &e.session.browser)
+	} else {
+		both := &withDetails[details]{common, detailsOf(in)}
+		e, both.entry.details = &both.entry, &both.details
+		pack(&e.Subject, &e.Email, &e.details.name, &e.SourceAddress)
+	}
+
+	e.address = Fold(cmp.Or(e.Email, who.GetUnverifiedEmail()))
+	return e
+}
+
+// HasGroups reports whether the identity provider has sent groups, even if none of them was kept.
+func HasGroups(who *iapmeshv1.UserIdentity) bool {
+	return len(who.GetGroups()) > 0 || who.GetGroupsAmong() != ""
+}
+
+// pack moves strings into one allocation, which saves cache misses in scans and in garbage collection.
+func pack(texts ...*string) {
+	joined := make([]byte, 0, 256)
+	for _, text := range texts {
+		joined = append(joined, *text...)
+	}
+
+	rest := string(joined)
+	for _, text := range texts {
+		*text, rest = rest[:len(*text)], rest[len(*text):]
+	}
+}
+
+func detailsOf(in *iapmeshv1.SignIn) details {
+	who := in.GetIdentity()
+	d := details{
 		name: who.GetName(), unverifiedEmail: who.GetUnverifiedEmail(), groupsAmong: who.GetGroupsAmong(),
 		groups: make([]unique.Handle[string], len(who.GetGroups())), groupsUnknown: who.GetGroupsUnknown(),
-		amr: who.GetAmr(), claims: who.GetClaims(), grants: in.Grants,
+		amr: who.GetAmr(), claims: who.GetClaims(), grants: in.Grants, origin: originOf(who),
 		authTime: instantOf(who.GetAuthTime()), providerEnded: instantOf(in.ProviderEndedAt),
 	}
 	for i, group := range who.GetGroups() {
-		e.details.groups[i] = unique.Make(group)
+		d.groups[i] = unique.Make(group)
 	}
-	return e
+	return d
 }
 
 // SignedInAt returns the time of the sign-in.
@@ -113,11 +161,12 @@ func (e *Entry) Into(in *iapmeshv1.SignIn) *iapmeshv1.SignIn {
 	in.SessionId, in.NodeId, in.SourceAddress = e.ID, e.NodeID, e.SourceAddress
 	in.SignedInAt, in.CheckedAt = e.signedIn.into(in.SignedInAt), e.checked.into(in.CheckedAt)
 
-	if e.Kind == Session {
+	if s := e.session; s != nil {
 		if in.Revision == nil {
 			in.Revision = new(iapmeshv1.Revision)
 		}
-		in.Revision.Epoch, in.Revision.Term, in.Revision.Index = e.revision.Epoch, e.revision.Term, e.revision.Index
+		in.Revision.Epoch, in.Revision.Term, in.Revision.Index = s.revision.Epoch, s.revision.Term, s.revision.Index
+		who.UnverifiedEmail, in.ProviderSession, in.Browser = s.unverifiedEmail, s.providerSession, s.browser
 		return in
 	}
 

@@ -45,9 +45,10 @@ type Mirror struct {
 	cfg  Config
 	seed maphash.Seed
 
-	refreshing chan struct{} // a lock that respects contexts; it guards the two snapshots
+	refreshing chan struct{} // a lock that respects contexts; it guards the next three fields
 	working    *Snapshot
 	published  *Snapshot
+	probe      Entry // see find
 
 	mu       sync.Mutex
 	dirty    map[string]bool // by key; nil: any record may have changed
@@ -112,14 +113,23 @@ func (m *Mirror) takeDirty() map[string]bool {
 	return dirty
 }
 
-// Snapshot returns the directory. On the leader it includes every write that has returned.
-func (m *Mirror) Snapshot(ctx context.Context) (*Snapshot, error) {
+func (m *Mirror) lock(ctx context.Context) error {
 	select {
 	case m.refreshing <- struct{}{}:
-		defer func() { <-m.refreshing }()
+		return nil
 	case <-ctx.Done():
-		return nil, fault.New(fault.Unavailable, "this node is still reading the sign-ins: %w", context.Cause(ctx))
+		return fault.New(fault.Unavailable, "this node is still reading the sign-ins: %w", context.Cause(ctx))
 	}
+}
+
+func (m *Mirror) unlock() { <-m.refreshing }
+
+// Snapshot returns the directory. On the leader it includes every write that has returned.
+func (m *Mirror) Snapshot(ctx context.Context) (*Snapshot, error) {
+	if err := m.lock(ctx); err != nil {
+		return nil, err
+	}
+	defer m.unlock()
 
 	dirty := m.takeDirty()
 	if dirty != nil && len(dirty) == 0 {
@@ -169,9 +179,16 @@ func (m *Mirror) refresh(ctx context.Context, keys []string) error {
 
 func (m *Mirror) idOf(key string) string { return strings.TrimPrefix(key, m.cfg.Prefix) }
 
+// find is working.get without an allocation, because scans call it for each record.
+func (m *Mirror) find(id string) *Entry {
+	m.probe.ID = id
+	e, _ := m.working.trees[byID].Get(&m.probe)
+	return e
+}
+
 func (m *Mirror) scan(ctx context.Context) error {
 	clear(m.working.damaged)
-	var stored []string
+	stored := make([]string, 0, m.working.trees[byID].Len())
 	for e, err := range m.cfg.Records.Records(ctx) {
 		if err != nil {
 			return err
@@ -184,17 +201,41 @@ func (m *Mirror) scan(ctx context.Context) error {
 
 	slices.Sort(stored)
 	for e := range m.working.clone().all(byID) {
-		if _, found := slices.BinarySearch(stored, e.ID); !found {
+		for len(stored) > 0 && stored[0] < e.ID {
+			stored = stored[1:]
+		}
+		if len(stored) == 0 || stored[0] != e.ID {
 			m.working.remove(e)
 		}
 	}
 	return nil
 }
 
+// Decode returns the entry of a record that the caller has read. It calls Config.Decode only if the directory
+// lacks this version of the record.
+func (m *Mirror) Decode(ctx context.Context, record store.Entry) (*Entry, error) {
+	if err := m.lock(ctx); err != nil {
+		return nil, err
+	}
+	defer m.unlock()
+
+	// The first scan reuses the entry, or corrects it. Later, an outdated record must not replace a newer one.
+	if m.published == nil {
+		if err := m.update(record); err != nil {
+			return nil, err
+		}
+	}
+
+	if e := m.find(m.idOf(record.Key)); e != nil && e.checksum == maphash.Bytes(m.seed, record.Value) {
+		return e, nil
+	}
+	return m.cfg.Decode(record)
+}
+
 // update decodes a record only if it has changed, so a repeated or interrupted scan is cheap.
 func (m *Mirror) update(record store.Entry) error {
 	id, checksum := m.idOf(record.Key), maphash.Bytes(m.seed, record.Value)
-	old := m.working.get(id)
+	old := m.find(id)
 	if old != nil && old.checksum == checksum {
 		return nil
 	}

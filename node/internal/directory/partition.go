@@ -4,6 +4,8 @@ import (
 	"slices"
 	"strings"
 	"unique"
+
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // Set lists some users by their indexes in Users.All, each once.
@@ -70,16 +72,10 @@ type Partition struct {
 // Partition returns a new partition. Users share a class if they have the same identity provider and e-mail
 // domain, and agree in whether their address is verified and whether their groups are known.
 func (u *Users) Partition() *Partition {
-	type origin struct {
-		provider, domain, unverifiedDomain string
-		groupsUnknown                      bool
-	}
-
 	if u.origins == nil {
-		classes, numbers := make([]int32, len(u.All())), map[origin]int32{}
+		classes, numbers := make([]int32, len(u.All())), map[unique.Handle[origin]]int32{}
 		for i, e := range u.All() {
-			provider, _, _ := strings.Cut(e.Subject, "/")
-			key := origin{provider, domainKey(e.Email), domainKey(e.UnverifiedEmail()), e.details.groupsUnknown}
+			key := e.details.origin
 			class, seen := numbers[key]
 			if !seen {
 				class = int32(len(numbers))
@@ -90,6 +86,18 @@ func (u *Users) Partition() *Partition {
 		u.origins = &Partition{class: classes, classes: int32(len(numbers))}
 	}
 	return &Partition{class: slices.Clone(u.origins.class), classes: u.origins.classes}
+}
+
+// origin is what all users of a class have in common before a partition is refined.
+type origin struct {
+	provider, domain, unverifiedDomain string
+	groupsUnknown                      bool
+}
+
+func originOf(who *iapmeshv1.UserIdentity) unique.Handle[origin] {
+	provider, _, _ := strings.Cut(who.GetSubject(), "/")
+	return unique.Make(origin{provider, domainKey(who.GetEmail()), domainKey(who.GetUnverifiedEmail()),
+		who.GetGroupsUnknown()})
 }
 
 // domainKey is "@DOMAIN" for an ordinary address. Policies may reject any other, so it gets a key of its own.
