@@ -77,8 +77,10 @@ func (s *SignIns) Directory(ctx context.Context) (*directory.Users, error) {
 	}
 
 	distrusted := map[string]bool{} // usually empty, which makes a scan of all users cheap
-	for _, node := range view.Keyring.DistrustedNodes() {
-		distrusted[node.ID] = true
+	for id, node := range view.Keyring.Nodes {
+		if !node.TokensCount() {
+			distrusted[id] = true
+		}
 	}
 
 	since := s.cfg.Now().Add(-KnownFor)

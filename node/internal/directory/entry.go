@@ -165,7 +165,8 @@ func (e *Entry) Into(in *iapmeshv1.SignIn) *iapmeshv1.SignIn {
 		if in.Revision == nil {
 			in.Revision = new(iapmeshv1.Revision)
 		}
-		in.Revision.Epoch, in.Revision.Term, in.Revision.Index = s.revision.Epoch, s.revision.Term, s.revision.Index
+		at := in.Revision
+		at.Epoch, at.Term, at.Index = s.revision.Epoch, s.revision.Term, s.revision.Index
 		who.UnverifiedEmail, in.ProviderSession, in.Browser = s.unverifiedEmail, s.providerSession, s.browser
 		return in
 	}
