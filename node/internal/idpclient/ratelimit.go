@@ -86,7 +86,10 @@ type overloadWatch struct {
 // attach returns a copy of a provider whose requests go through w.
 func (w *overloadWatch) attach(p *Provider) *Provider {
 	watched := *p
-	watched.HTTP = &http.Client{Transport: w, CheckRedirect: w.client.CheckRedirect}
+	watched.HTTP = &http.Client{
+		Transport: w, CheckRedirect: w.client.CheckRedirect,
+		Timeout: w.client.Timeout + signInWait, // also bounds all pages of a user's groups
+	}
 	return &watched
 }
 
