@@ -39,7 +39,8 @@ func (a *assembly) catchUpOnRevocations(ctx context.Context) error {
 
 func (a *assembly) followUntilReplicated(ctx context.Context, dir string) error {
 	copied, err := replica.Open(replica.Config{
-		Dir: dir, Seal: a.id.Sealer, MeshID: a.id.MeshID, Dial: a.followAnotherNode, Logger: a.quiet, Now: a.env.Now,
+		Dir: dir, Seal: a.id.Sealer, MeshID: a.id.MeshID, Dial: a.followAnotherNode,
+		Logger: a.quiet, Now: a.env.Now,
 	})
 	if err != nil {
 		return err

@@ -143,8 +143,8 @@ func TestClientsDuringOutagesAsDocumented(t *testing.T) {
 				return resp.StatusCode == http.StatusOK
 			})
 
-			for _, minutes := range []time.Duration{50, 10, 10} { // all tokens expire
-				mesh.Drift(minutes * time.Minute)
+			for _, minutes := range []int{50, 10, 10} { // all tokens expire
+				mesh.Drift(time.Duration(minutes) * time.Minute)
 				proxy.Sweep()
 			}
 			check("a service", serviceWorks)

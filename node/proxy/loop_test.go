@@ -55,7 +55,9 @@ func TestApplicationCallsThroughTheMeshAreNoLoop(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t, options{})
 	// For /a/b/, the application calls /b/ on route a, with all the headers that it got.
-	call := &httputil.ReverseProxy{Director: func(r *http.Request) {
+	call := &httputil.ReverseProxy{Rewrite: func(p *httputil.ProxyRequest) {
+		r := p.Out
+		r.Header = p.In.Header.Clone()
 		route, rest, _ := strings.Cut(r.URL.Path[1:], "/")
 		r.URL, _ = url.Parse(mesh.server.URL + "/" + rest)
 		r.Host = route + ".example.com"
