@@ -78,3 +78,21 @@ func TestRegionScaledToZeroLeavesButStaysUnconfirmed(t *testing.T) {
 		t.Errorf("they may have restarted behind a partition, but unconfirmed are %v", got)
 	}
 }
+
+// Summaries show only the first names, so a large scale-in must not hide a proxy that may still serve.
+func TestProxiesThatMayServeAreListedBeforeStoppedProxies(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	_, nodes := w.fleet("a", 4)
+	stopped, killed := nodes[0], nodes[3]
+	w.reportFor(leaveAfter+10*time.Second, killed)
+	w.leaveByRule(killed)
+	w.shutDown(stopped)
+
+	at, err := w.revoke(user, "okta/ana", true)
+	must(t, err)
+
+	if got, want := w.unconfirmed(at), []string{"a-03", "a-00"}; !slices.Equal(got, want) {
+		t.Errorf("unconfirmed proxies: got %v, want %v", got, want)
+	}
+}

@@ -31,7 +31,9 @@ type Reports struct {
 // Heard counts the reports that somebody may wait for.
 type Heard struct {
 	Acks uint64 // with another revision
-	News uint64 // the first of a node, or after its silence; with other features or addresses; its last
+	// News counts a node's first report, its first after a silence, and reports of a shutdown or of changed
+	// features or addresses.
+	News uint64
 }
 
 // Report is the last one of a node.

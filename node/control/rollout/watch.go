@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -62,11 +63,32 @@ func (t *Tracker) rollout(at revision.Revision, most int) (*iapmeshv1.Rollout, k
 			unconfirmed = append(unconfirmed, n)
 		}
 	}
-	out.Unconfirmed, out.MoreUnconfirmed = t.describeBehind(v, unconfirmed, most)
-	for _, n := range out.Unconfirmed {
+	out.Unconfirmed, out.MoreUnconfirmed = t.describeUnconfirmed(v, unconfirmed, most)
+	return out, r
+}
+
+// describeUnconfirmed is like describeBehind, but lists the proxies that have shut down last. Otherwise, a
+// large scale-in would push the nodes that may still serve out of a summary.
+func (t *Tracker) describeUnconfirmed(
+	v *state.View, nodes []*keyring.Node, most int,
+) ([]*iapmeshv1.NodeBehind, uint32) {
+	var serving, stopped []*keyring.Node
+	for _, n := range nodes {
+		if whyUnconfirmed(v.Keyring.Node(n.ID)) == health.ShutDown {
+			stopped = append(stopped, n)
+		} else {
+			serving = append(serving, n)
+		}
+	}
+
+	listed, moreServing := t.describeBehind(v, serving, most)
+	last, moreStopped := t.describeBehind(v, stopped, most-len(listed))
+	listed = append(listed, last...)
+
+	for _, n := range listed {
 		n.Problem = whyUnconfirmed(v.Keyring.Node(n.NodeId))
 	}
-	return out, r
+	return listed, moreServing + moreStopped
 }
 
 // describeBehind describes the first nodes by region and name, and counts the others.
