@@ -1,0 +1,38 @@
+package state_test
+
+import (
+	"testing"
+
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+)
+
+func TestAdoptedRevocationsApplyUntilTheStoreCatchesUp(t *testing.T) {
+	t.Parallel()
+	behind, ahead := newTestSource(t), newTestSource(t)
+	proxy, younger := node(1, "eu"), node(2, "eu")
+	key := &keyring.Key{ID: "pk-1", PublicKey: public(3), State: keyring.KeyActive}
+	for _, s := range []*testSource{behind, ahead} {
+		s.send(true, state.PutMesh(mesh), state.PutNode(proxy), state.PutKey(key))
+	}
+
+	quarantined, suspended := *proxy, *key
+	quarantined.State, suspended.State = keyring.NodeQuarantined, keyring.KeySuspended
+	newer := ahead.send(false, state.PutNode(&quarantined), state.PutKey(&suspended), state.PutNode(younger))
+	behind.source.AdoptRevocations(newer)
+
+	k := behind.source.Load().Keyring
+	if k.Nodes[proxy.ID].Trusted() || k.Keys[key.ID].State != keyring.KeySuspended {
+		t.Errorf("the node is %s and the key is %s", k.Nodes[proxy.ID].State, k.Keys[key.ID].State)
+	}
+	if k.Nodes[younger.ID] != nil || !behind.source.InForce().Before(newer.Revision) {
+		t.Error("the source has adopted or acknowledged more than the revocations")
+	}
+
+	behind.send(false, state.PutNode(&quarantined))
+	behind.send(false, state.PutNode(proxy))
+	behind.source.AdoptRevocations(newer)
+	if !behind.source.Load().Keyring.Nodes[proxy.ID].Trusted() {
+		t.Error("an outdated view overrides the node's release")
+	}
+}
