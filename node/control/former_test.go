@@ -293,8 +293,15 @@ func (a *autoscaling) day(departures int) {
 	}
 }
 
-// sizes are the bytes of a proxy's state, by kind of record.
+// sizes returns the bytes of a proxy's state, by kind of record, once the leader has cleaned up.
 func (a *autoscaling) sizes() (all int, byKind map[string]int) {
+	// The leader deletes the wraps of replaced keys at most once a second, and the test's clock stands still.
+	a.eventually("the deletion of unused wraps", func() bool {
+		a.clock.advance(time.Second)
+		a.settled()
+		return len(a.view().UnusedWraps()) == 0
+	})
+
 	byKind = map[string]int{}
 	for _, e := range a.ofProxies() {
 		kind, _, _ := strings.Cut(e.Key, "/")
