@@ -22,6 +22,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
+	"github.com/iapmesh/iapmesh/policy"
 )
 
 // classProvider is a provider whose userinfo endpoint always names a class. Its fields are members of JSON
@@ -68,7 +69,8 @@ func (c classProvider) start(t *testing.T) (*idpclient.Client, *idpclient.Provid
 		t.Fatal(err)
 	}
 	return client, p, &state.View{Keyring: &keyring.Snapshot{},
-		Config: &resource.Configuration{Providers: map[string]*resource.IdentityProvider{"sso": spec}}}
+		Config: &resource.Configuration{Policy: &policy.Set{},
+			Providers: map[string]*resource.IdentityProvider{"sso": spec}}}
 }
 
 func TestAuthURLAsksForClasses(t *testing.T) {

@@ -28,7 +28,9 @@ const (
 	longestRetryAfter = 24 * time.Hour
 )
 
-// RateLimitError says that a provider has answered 429, or 503 with Retry-After.
+var errGatewayTimeout = errors.New("a request has timed out at its gateway (status 504)")
+
+// RateLimitError says that a provider has answered 429, or another status whose headers ask to slow down.
 type RateLimitError struct {
 	status int
 	delay  time.Duration
@@ -44,10 +46,20 @@ func (e *RateLimitError) RetryAfter() time.Duration { return e.delay }
 // rateLimitOf returns nil unless a response asks to slow down. Its body does not matter.
 func rateLimitOf(r *http.Response, now time.Time) *RateLimitError {
 	delay := parseRetryAfter(r.Header, now)
-	if r.StatusCode == http.StatusTooManyRequests || r.StatusCode == http.StatusServiceUnavailable && delay > 0 {
-		return &RateLimitError{r.StatusCode, delay}
+	limited := false
+	switch r.StatusCode {
+	case http.StatusTooManyRequests:
+		limited = true
+	case http.StatusServiceUnavailable:
+		limited = delay > 0
+	case http.StatusForbidden: // https://docs.github.com/rest/using-the-rest-api/rate-limits-for-the-rest-api
+		limited = delay > 0 || r.Header.Get("X-Ratelimit-Remaining") == "0"
 	}
-	return nil
+
+	if !limited {
+		return nil
+	}
+	return &RateLimitError{r.StatusCode, delay}
 }
 
 // parseRetryAfter reads seconds or a date (RFC 9110 §10.2.3). It returns 0 for a missing or malformed header,
@@ -132,13 +144,17 @@ func (w *overloadWatch) noteError(err error) {
 
 // noteResponse reports whether to repeat a request, and when.
 func (w *overloadWatch) noteResponse(r *http.Response) (delay time.Duration, retry bool) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if r.StatusCode == http.StatusGatewayTimeout {
+		w.timeout = errGatewayTimeout
+	}
+
 	limit := rateLimitOf(r, w.now())
 	if limit == nil {
 		return 0, false
 	}
 
-	w.mu.Lock()
-	defer w.mu.Unlock()
 	delay = cmp.Or(limit.delay, time.Second)
 	if w.retries == 0 || w.waited+delay > signInWait {
 		w.limited = limit

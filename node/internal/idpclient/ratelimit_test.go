@@ -30,6 +30,8 @@ func TestRefreshReportsRateLimitsAndKeepsRotatedToken(t *testing.T) {
 		"503":         {"/token", 503, "7", 7 * time.Second, ""},
 		"503, absent": {"/token", 503, "", notLimited, ""},
 		"userinfo":    {"/userinfo", 429, "7", 7 * time.Second, "next"},
+		"403":         {"/userinfo", 403, "7", 7 * time.Second, "next"},
+		"504":         {"/userinfo", 504, "", notLimited, "next"},
 		"keys":        {"/keys", 500, "", notLimited, "next"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -52,6 +54,25 @@ func TestRefreshReportsRateLimitsAndKeepsRotatedToken(t *testing.T) {
 				t.Errorf("retry after %v, token %q: %v", got, answer.RefreshToken, err)
 			}
 		})
+	}
+}
+
+func TestExhaustedQuotaAtGitHubIsARateLimit(t *testing.T) {
+	t.Parallel()
+	for remaining, want := range map[string]bool{"0": true, "4999": false} {
+		client, _, view := classProvider{intercept: func(w http.ResponseWriter, r *http.Request) bool {
+			if r.URL.Path == "/userinfo" {
+				w.Header().Set("X-Ratelimit-Remaining", remaining)
+				w.WriteHeader(http.StatusForbidden)
+			}
+			return r.URL.Path == "/userinfo"
+		}}.start(t)
+
+		_, err := client.Refresh(t.Context(), view, "sso/ana", "first")
+
+		if _, limited := errors.AsType[*idpclient.RateLimitError](err); limited != want {
+			t.Errorf("403 with %s requests remaining: %v", remaining, err)
+		}
 	}
 }
 
