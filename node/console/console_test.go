@@ -198,6 +198,7 @@ func TestANodeThatIsCutOffShowsWhatItKnowsAndHowOldThatIs(t *testing.T) {
 	a.sees("/", old, "is not known", "us-east-1 control not known")
 	a.sees("/access", old, "In group dev/finance")
 	a.sees("/access/user?q="+bob, old, "may open 2 of 2 routes", "Not known", "The records of aggregator")
+	a.sees("/sessions/block?user=nobody@example.com", "not all sign-ins at the console could be searched")
 	a.sees("/sessions", old, bob)
 	a.sees("/keys/bootstrap", old, "us-east-1 in us-east")
 	a.sees("/audit", old, "The audit log cannot be read")

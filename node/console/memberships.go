@@ -230,6 +230,7 @@ func (v *visit) onRequest(on *iapmeshv1.AccessOnRequest) *onRequestTables {
 			yesOrNo(r.HasAccess, off), cell{Text: when(r.SignedInAt.AsTime(), v.cfg.Now())})
 	}
 	if more := on.WithoutApproval + on.WithApproval - uint64(len(on.Requesters)); more > 0 {
+		out.Users.Empty = "The answer is too large to list these users."
 		out.More = count(more, "more user") + " can get access. The command line lists more."
 	}
 	return out

@@ -268,11 +268,11 @@ func (c candidate) has(user string) bool {
 
 // candidates returns at least the accounts that have signed in lately as this user, or share an address with
 // one of them. What control nodes have recorded of sign-ins at the console comes before what proxies have
-// reported, which a stolen one may invent.
-func (v *visit) candidates(user string) ([]candidate, error) {
+// reported, which a stolen one may invent. complete is false if some of these records were not searched.
+func (v *visit) candidates(user string) (accounts []candidate, complete bool, err error) {
 	known, err := v.Directory(v.r.Context())
 	if err != nil {
-		return nil, err
+		return nil, false, err
 	}
 
 	now, all := v.cfg.Now(), map[string]candidate{}
@@ -281,6 +281,7 @@ func (v *visit) candidates(user string) ([]candidate, error) {
 	found, err := mesh.Search(v.r.Context(), &iapmeshv1.QueryRequest{Kind: string(audit.KindAdmin),
 		Decision: audit.Allow, From: timestamppb.New(now.Add(-sessionLife)), Limit: 1000})
 	if err == nil { // a block must not wait for an aggregator
+		complete = isWhole(found) && len(found.Missing) == 0
 		for _, r := range found.Records {
 			all[r.Actor.Subject] = candidate{r.Actor.Subject, r.Actor.Email,
 				"It signed in at the console " + on(r.Time, now)}
@@ -294,17 +295,21 @@ func (v *visit) candidates(user string) ([]candidate, error) {
 		}
 	}
 	return slices.SortedFunc(maps.Values(all),
-		func(a, b candidate) int { return cmp.Compare(a.subject, b.subject) }), nil
+		func(a, b candidate) int { return cmp.Compare(a.subject, b.subject) }), complete, nil
 }
 
 // waysToBlock has one way for each account of a user: several can have the same e-mail address.
 func (v *visit) waysToBlock() (*screen, error) {
 	user := strings.TrimSpace(v.r.URL.Query().Get("user"))
-	all, err := v.candidates(user)
+	all, complete, err := v.candidates(user)
 	if err != nil {
 		return nil, err
 	}
 	accounts := slices.DeleteFunc(slices.Clone(all), func(c candidate) bool { return !c.has(user) })
+	if len(accounts) == 0 && !complete {
+		return nil, fault.New(fault.NotFound, "no account of %.80q was found, but not all sign-ins at the console "+
+			"could be searched. Use the command line: iapmesh revoke user --help", user)
+	}
 	if len(accounts) == 0 {
 		return nil, fault.New(fault.NotFound, "no account of %.80q has signed in lately. The command line "+
 			"searches the whole audit log: iapmesh revoke user --help", user)
@@ -385,7 +390,7 @@ func (v *visit) block() (string, error) {
 	req := &iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: account,
 		Block: true, Reason: v.reason()}
 	// The leader does not know those who use only the console. After an error, it adds what it knows.
-	all, _ := v.candidates(account)
+	all, _, _ := v.candidates(account)
 	for _, c := range all {
 		if c.subject != req.Value {
 			continue
