@@ -295,10 +295,10 @@ bench-audit: build ## searches, disk and memory of an audit log of each size in 
 USERS ?= 2000 20000 200000
 
 .PHONY: bench-users
-bench-users: build ## CPU time of commands and console pages, and the leader's memory, for each number in USERS; then renewals
+bench-users: build ## renewals; then CPU time of commands and console pages, and the leader's memory, for each number in USERS
+	go test -run='^$$' -bench='^BenchmarkRenewals$$' -benchtime=1x ./node/signins
 	IAPMESH_USERS='$(USERS)' IAPMESH_BIN=$(CURDIR)/bin/iapmesh \
 		go test -count=1 -v -timeout=1h -run '^TestUserScale$$' $(ARGS) ./e2e
-	go test -run='^$$' -bench='^BenchmarkRenewals$$' -benchtime=1x ./node/signins
 
 NODES ?= 5000
 
