@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/offline"
+	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -33,6 +34,16 @@ func (s *SignIns) endSignIn(ctx context.Context, term store.Term, in *iapmeshv1.
 func (s *SignIns) cutOffEnded(ctx context.Context, name string) error {
 	until := s.cfg.Now().Add(2 * keyring.Skew) // proxies date a sign-in by their own clocks
 	return s.cutOff(ctx, offline.Cutoff{Name: name, CheckedUntil: until, Ended: true})
+}
+
+// cutOffSignedOut completes a sign-out that a leader has left unfinished. The revocation of a sign-out expires
+// before the session's tokens stop being renewable without a leader.
+func (s *SignIns) cutOffSignedOut(ctx context.Context, view *state.View, in *iapmeshv1.SignIn) error {
+	r := view.Keyring.Revocations[keyring.RevokeSession][in.SessionId]
+	if r == nil || !r.ExpiresAt.Before(in.SignedInAt.AsTime().Add(keyring.MaxSession)) {
+		return nil
+	}
+	return s.cutOffEnded(ctx, in.SessionId)
 }
 
 // cutOffChanged stops offline renewals with a sign-in's previous identity. An added group counts too, because

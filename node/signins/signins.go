@@ -415,6 +415,9 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 		session.Into(in)
 		if revoked(view, in) && ended < maxEndedAtOnce { // the next sweep takes the rest
 			ended++
+			if err := s.cutOffSignedOut(ctx, view, in); err != nil {
+				return err
+			}
 			if withToken, err := s.open(view, id, stored); err == nil {
 				s.revoke(ctx, view, withToken)
 			}
@@ -437,6 +440,13 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 		}
 		over = over[n:]
 	}
+	for node, count := range users {
+		if count > maxPerNode {
+			s.cfg.Logger.Warn("too many users have signed in at one proxy: access and diff no longer know all of them",
+				"peer", node, "forgotten", count-maxPerNode)
+		}
+	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.term != term {

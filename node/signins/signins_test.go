@@ -21,6 +21,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/offline"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/signins"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -67,6 +68,7 @@ type cluster struct {
 	reused   int
 	revoked  []string // sessions and users
 	recorded []*audit.Record
+	cutoffs  []offline.Cutoff
 }
 
 func newCluster(t testing.TB) *cluster {
@@ -98,6 +100,12 @@ func newCluster(t testing.TB) *cluster {
 				return c.term, c.since
 			},
 			Revoke: c.revoke,
+			CommitCutoff: func(_ context.Context, cutoff offline.Cutoff) error {
+				c.mu.Lock()
+				defer c.mu.Unlock()
+				c.cutoffs = append(c.cutoffs, cutoff)
+				return nil
+			},
 			Record: func(r *audit.Record) {
 				c.mu.Lock()
 				defer c.mu.Unlock()

@@ -1,0 +1,37 @@
+package signins_test
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+)
+
+// A leader can fail after it has revoked a session, and before it has written the cutoff.
+func TestSweepCutsOffSignInThatOutlastsItsRevocation(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		signedOut, _ := c.signIn(ana, true)
+		revoked, _ := c.signIn("okta/bob", true)
+
+		at, revocations := revision.Revision{Epoch: 1, Index: 9}, map[string]*keyring.Revocation{}
+		for id, lasts := range map[string]time.Duration{signedOut: keyring.SignedOutFor, revoked: keyring.MaxSession} {
+			revocations[id] = &keyring.Revocation{Kind: keyring.RevokeSession, Value: id, Revision: at,
+				ExpiresAt: time.Now().Add(lasts)}
+		}
+		c.view = &state.View{Revision: at, Config: c.view.Config, Keyring: keyring.NewSnapshot(at, keyring.Contents{
+			Nodes:       c.view.Keyring.Nodes,
+			Revocations: map[keyring.RevocationKind]map[string]*keyring.Revocation{keyring.RevokeSession: revocations},
+		})}
+
+		c.mustSweep()
+
+		if c.sessions() != 0 || len(c.cutoffs) != 1 || c.cutoffs[0].Name != signedOut || !c.cutoffs[0].Ended {
+			t.Errorf("%d sessions, cutoffs %+v: want only a cutoff for %s", c.sessions(), c.cutoffs, signedOut)
+		}
+	})
+}
