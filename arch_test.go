@@ -206,7 +206,7 @@ var mayImport = map[string][]string{
 	"node/control/rollout": {"internal/action", "node/internal/sshca", "node/resource", "internal/health", "internal/version", "node/control/txn", "audit", "keyring", "node/state", proto, fault},
 	"node/control/secrets": {"internal/action", "node/control/rollout", "node/control/txn", "audit", "keyring", "keyring/seal",
 		"node/internal/grace", "node/internal/sshca", "node/resource", "node/saml", "node/state", proto, fault},
-	"node/control/provision": {"internal/keyname", "internal/jointoken", "internal/action", "internal/ratelimit", "node/control/rollout", "node/control/secrets", "node/control/txn", "audit",
+	"node/control/provision": {"node/internal/offline", "internal/keyname", "internal/jointoken", "internal/action", "internal/ratelimit", "node/control/rollout", "node/control/secrets", "node/control/txn", "audit",
 		"cluster/store", "keyring", "node/internal/sshca", "node/resource", "node/state", "internal/identity", proto, fault},
 	"node/control/restore": {"internal/action", "node/control/rollout", "node/control/secrets", "node/control/txn", "audit",
 		"cluster/store", "internal/migrate", "internal/snapshotfile", "keyring", "keyring/seal", "node/state", proto, fault},

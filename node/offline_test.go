@@ -6,16 +6,21 @@ import (
 	"fmt"
 	"net/http"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/go-jose/go-jose/v4"
+	"github.com/go-jose/go-jose/v4/jwt"
 	"golang.org/x/oauth2"
 	"google.golang.org/grpc"
 
+	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/node/internal/offline/offlinetest"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	"github.com/iapmesh/iapmesh/node/service"
+	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -177,6 +182,23 @@ func TestClientsDuringOutagesAsDocumented(t *testing.T) {
 	}
 }
 
+// confirmationOf returns when the provider last confirmed the sign-in in a statement, in Unix seconds.
+func confirmationOf(t *testing.T, statement string) int64 {
+	t.Helper()
+	token, err := jwt.ParseSigned(statement, []jose.SignatureAlgorithm{jose.EdDSA})
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	var claims struct {
+		Checked int64 `json:"checked"`
+	}
+	if err := token.UnsafeClaimsWithoutVerification(&claims); err != nil {
+		t.Fatal(err)
+	}
+	return claims.Checked
+}
+
 func TestOfflineWindowIsTheSameAtEveryProxy(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
@@ -187,10 +209,11 @@ func TestOfflineWindowIsTheSameAtEveryProxy(t *testing.T) {
 
 	// The provider confirms the CLI's sign-in again after two hours.
 	mesh.Drift(2 * time.Hour)
-	first := term.Statement
-	mesh.Eventually("a newer statement", func() bool {
-		mesh.Drift(time.Second) // a proxy remembers a failed renewal for a while
-		return terminalStatus(t, term, proxies[1], nodetest.EchoHost) == http.StatusOK && term.Statement != first
+	first := confirmationOf(t, term.Statement)
+	mesh.Eventually("a statement with a newer confirmation", func() bool {
+		mesh.Drift(time.Second) // a proxy remembers a failed or unchecked renewal for a while
+		return terminalStatus(t, term, proxies[1], nodetest.EchoHost) == http.StatusOK &&
+			confirmationOf(t, term.Statement) > first
 	})
 	mesh.In("eu-west").Stop()
 
@@ -256,18 +279,24 @@ func TestUndeliveredSignInEndsWithItsSigningKey(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	leader, proxy := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
+	bystander := mesh.AddNode("ap-south", "proxy")
 	mesh.Cut(proxy.Name)
 	ana := proxy.SignIn("ana@example.com")
 	mesh.Drift(70 * time.Minute)
-	leader.EventuallyServes(ana) // her token now has the leader's signature
+	mesh.Eventually("her token has the leader's signature", func() bool {
+		mesh.Drift(time.Second) // a proxy remembers a failed renewal for a while
+		return ana.Poll(leader, nodetest.EchoHost, "/whoami") == http.StatusOK
+	})
 
+	var revoked revision.Revision
 	for _, k := range mesh.SigningKeys() {
 		if k.Key.Node != proxy.NodeID() {
 			continue
 		}
 		err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
-			_, err := iapmeshv1.NewRevocationServiceClient(conn).Revoke(ctx, &iapmeshv1.RevokeRequest{
+			resp, err := iapmeshv1.NewRevocationServiceClient(conn).Revoke(ctx, &iapmeshv1.RevokeRequest{
 				Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_SIGNING_KEY, Value: k.Key.Kid}, o...)
+			revoked = state.RevisionOf(resp.GetRollout().GetRevision())
 			return err
 		})
 		if err != nil {
@@ -275,6 +304,14 @@ func TestUndeliveredSignInEndsWithItsSigningKey(t *testing.T) {
 		}
 	}
 
+	mesh.Eventually("the other proxy knows the revocation", func() bool {
+		status, _ := mesh.TryStatus()
+		return slices.ContainsFunc(status.GetNodes(), func(n *iapmeshv1.NodeStatus) bool {
+			return n.Node.Id == bystander.NodeID() && !state.RevisionOf(n.GetReport().GetRevision()).Before(revoked)
+		})
+	})
+	mesh.Cut(bystander.Name)
 	mesh.Drift(20 * time.Minute)
+	bystander.Serves(ana, http.StatusUnauthorized) // without a leader
 	leader.Serves(ana, http.StatusUnauthorized)
 }

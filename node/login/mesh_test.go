@@ -2,6 +2,7 @@ package login_test
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/ed25519"
 	"crypto/rand"
@@ -140,6 +141,7 @@ type ended struct {
 	late     atomic.Int32                     // questions before the leader knows signIn
 
 	beforeRenewal func(context.Context) error // can delay or fail RenewSession; may be nil
+	undelivered   error                       // of RenewUndelivered; nil: signins.ErrOver
 }
 
 func (e *ended) EndSession(_ context.Context, id, _, _ string) error {
@@ -433,6 +435,9 @@ func (mesh *testMesh) join(r *region, secrets seal.Member, selector string) {
 		Registerer: r.registry, Logger: slog.New(slog.NewTextHandler(r.log, nil)),
 		RenewOpen: func(ctx context.Context, id, host string) (*iapmeshv1.RenewSessionResponse, error) {
 			return mesh.ended.RenewSession(ctx, id, host, "")
+		},
+		RenewUndelivered: func(context.Context, *iapmeshv1.RenewSessionRequest) (*iapmeshv1.RenewSessionResponse, error) {
+			return nil, cmp.Or(mesh.ended.undelivered, signins.ErrOver)
 		},
 		Grants: mesh.ended, Documents: mesh.user().Client,
 	})

@@ -116,7 +116,7 @@ func offlineGrant(key renewing, e evidence) session.Grant {
 	if e.proven {
 		g.Binding = g.Binding.ForSecret(key.secret)
 	}
-	g.Binding.Offline = true
+	g.Binding.Provisional = true
 	return g
 }
 
@@ -165,9 +165,9 @@ func signerRevokedSince(view *state.View, since time.Time) bool {
 }
 
 // askAboutUndelivered returns errUndelivered if the leader has neither received nor ended a sign-in. If the
-// leader gives no such answer, its earlier refusal stands.
+// leader does not answer, it returns the error unanswered.
 func (l *Login) askAboutUndelivered(
-	ctx context.Context, key renewing, s *session.Session, refusal error,
+	ctx context.Context, key renewing, s *session.Session, unanswered error,
 ) (*iapmeshv1.RenewSessionResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, slowLeaderAfter)
 	defer cancel()
@@ -178,8 +178,10 @@ func (l *Login) askAboutUndelivered(
 			Revision: state.RevisionProto(s.Minted), CheckedAt: state.Stamp(s.CheckedAt)},
 	})
 	switch {
+	case fault.Is(err, fault.Unauthenticated):
+		return nil, err
 	case err != nil:
-		return nil, refusal
+		return nil, unanswered
 	case resp.Undelivered:
 		return nil, errUndelivered
 	}

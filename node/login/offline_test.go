@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/login"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/signins"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // idleBrowser returns a request with a token of the proxy "us" that is bound to a secret. The request's renewal
@@ -100,6 +101,50 @@ func TestExpiredTokenIsRenewedWithoutLeader(t *testing.T) {
 				t.Errorf("want a token: %t, got error %v", tc.want, err)
 			}
 		})
+	}
+}
+
+func TestQueuedSignInSurvivesSlowLeader(t *testing.T) {
+	t.Parallel()
+	for name, tc := range map[string]struct {
+		answer error
+		want   bool
+	}{
+		"slow leader":      {fault.New(fault.Unavailable, "this node still counts the sign-ins"), true},
+		"deactivated user": {signins.ErrOver, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			mesh := newTestMesh(t)
+			mesh.stopClock()
+			r := mesh.idleBrowser("secret")
+			if err := mesh.regions["eu"].outbox.SignIn(t.Context(), &iapmeshv1.SignIn{SessionId: "S1"}); err != nil {
+				t.Fatal(err)
+			}
+
+			mesh.clock.Add(2 * 3600)
+			mesh.ended.beforeRenewal = func(context.Context) error { return signins.ErrOver }
+			mesh.ended.undelivered = tc.answer
+
+			if _, _, err := mesh.resume(r).Wait(t.Context()); (err == nil) != tc.want {
+				t.Errorf("want a token: %t, got error %v", tc.want, err)
+			}
+		})
+	}
+}
+
+func TestProxySignsNoConfirmationAfterItsOwnRevision(t *testing.T) {
+	t.Parallel()
+	mesh := newTestMesh(t)
+	view := mesh.views.Load()
+	future := view.Revision
+	future.Index += 1000
+
+	_, s, err := mesh.regions["eu"].minter.Mint(view, session.Grant{ID: "S1", Host: "billing.localhost",
+		Identity: identity.Identity{Subject: "dev/ana"}, Binding: offline.Binding{Revision: future.Exact()}})
+
+	if err != nil || s.Binding.Revision != view.Revision.Exact() {
+		t.Errorf("session %+v, %v: want the revision %s", s, err, view.Revision)
 	}
 }
 

@@ -78,7 +78,7 @@ func (v *visit) renewalFor(s *session.Session, host string) (secret string, boun
 	}
 
 	if !s.Binding.Matches(key) { // otherwise, the thief of a token could bind it to a key of their own
-		return secret, offline.Binding{Offline: s.Binding.Offline}
+		return secret, offline.Binding{Provisional: s.Binding.Provisional}
 	}
 	return secret, s.Binding.ForSecret(secret)
 }
@@ -279,7 +279,8 @@ func (l *Login) renew(
 		grant.Unchecked = resp.Unchecked
 		grant.Open = session.Open{Only: resp.OpenOnly, Uncheckable: resp.Uncheckable, Successor: resp.Successor}
 		if len(resp.ProofKey) > 0 && !resp.OpenOnly { // a leader that sends no key writes no cutoffs either
-			binding := offline.Binding{Revision: askedAt.Exact(), NoRefreshToken: resp.NoRefreshToken}
+			binding := offline.Binding{Revision: askedAt.Exact(), NoRefreshToken: resp.NoRefreshToken,
+				Provisional: resp.Unchecked}
 			grant.Binding = binding.ForSecret(key.secret)
 		}
 	case !fault.Is(answer.err, fault.Unavailable):
@@ -316,12 +317,14 @@ func (l *Login) askLeaderToRenew(
 	l.renewals.unanswered.Store(fault.Is(err, fault.Unavailable))
 
 	// After an outage, a renewal can overtake its sign-in. The leader then says that the sign-in has ended.
-	switch {
-	case !fault.Is(err, fault.Unauthenticated):
-	case l.mayBeUndelivered(view, e):
-		return l.askAboutUndelivered(ctx, key, e.session, err)
-	case queued:
-		return nil, errUndelivered
+	if !fault.Is(err, fault.Unauthenticated) {
+		return resp, err
 	}
-	return resp, err
+	if queued {
+		err = errUndelivered
+	}
+	if l.mayBeUndelivered(view, e) {
+		return l.askAboutUndelivered(ctx, key, e.session, err)
+	}
+	return nil, err
 }

@@ -95,6 +95,7 @@ func (m *Minter) Mint(view *state.View, g Grant) (string, *Session, error) {
 	if g.Minted.IsZero() {
 		g.Minted = view.Revision
 	}
+	g.Binding = g.Binding.NotAfter(view.Revision)
 	if err := view.Keyring.Closed(); err != nil {
 		return "", nil, fmt.Errorf("%w: %w", ErrClosed, err)
 	}

@@ -282,8 +282,8 @@ func unrevoked(view *state.View, s *Session) error {
 	if r != nil {
 		return revoked("%s, at revision %s", r.Kind, r.Revision)
 	}
-	// The minting proxy may have been cut off, and not have known that the sign-in had ended.
-	if s.Binding.Offline && offline.StatusOf(view, s.ID, s.CheckedAt) == offline.Ended {
+	// The minting proxy may have been cut off, or the provider may have refused the user a moment later.
+	if s.Binding.Provisional && offline.StatusOf(view, s.ID, s.CheckedAt) == offline.Ended {
 		return revoked("the sign-in has ended")
 	}
 	if err := view.DeviceHolds(who.Device); err != nil {

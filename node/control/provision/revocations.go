@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/offline"
 	"github.com/iapmesh/iapmesh/node/internal/sshca"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -301,6 +302,10 @@ func (s *Service) revokeSigningKey(
 			return err
 		}
 		t.Put(state.PutSigningKey(&revoked))
+		if k.Kind == keyring.SigningSession && !t.View.Keyring.IsPrivate(k.Node) {
+			// The key's thief may have invented a sign-in, and had another proxy sign a token for it.
+			t.Put(state.PutSignInCutoffs(offline.IncompleteUntil(t.View.Revision)))
+		}
 		t.Record(record.action, record.by, record.detail)
 		return nil // its holder, or the leader for an assertion key, sees the slot empty and announces the next
 	})

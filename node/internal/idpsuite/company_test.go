@@ -232,12 +232,28 @@ func (u *user) follow(page *http.Response, err error) (status int, text string) 
 // script or a thief has: they never see the provider.
 func (u *user) fetches(route string) bool {
 	u.c.t.Helper()
-	onlyToken := slices.DeleteFunc(slices.Clone(u.cookies),
-		func(c *http.Cookie) bool { return c.Name == session.RenewalCookie })
-	return u.served(route, onlyToken) || u.served(route, u.cookies)
+	switch status, _ := u.request(route, u.cookiesExcept(session.RenewalCookie)); status {
+	case http.StatusOK:
+		return true
+	case http.StatusUnauthorized:
+		// With an expired token, the proxy would wait less for the provider, which is slow on a busy machine.
+		return u.served(route, u.cookiesExcept(session.CookieName))
+	}
+	return u.served(route, u.cookies)
+}
+
+func (u *user) cookiesExcept(name string) []*http.Cookie {
+	return slices.DeleteFunc(slices.Clone(u.cookies), func(c *http.Cookie) bool { return c.Name == name })
 }
 
 func (u *user) served(route string, cookies []*http.Cookie) bool {
+	u.c.t.Helper()
+	status, _ := u.request(route, cookies)
+	return status == http.StatusOK
+}
+
+// request sends a script's GET, and returns the status and the cookies of the response.
+func (u *user) request(route string, cookies []*http.Cookie) (int, []*http.Cookie) {
 	u.c.t.Helper()
 	r, _ := http.NewRequestWithContext(u.c.t.Context(), http.MethodGet, u.address(route).String(), nil)
 	r.Header.Set("Accept", "application/json")
@@ -252,7 +268,7 @@ func (u *user) served(route string, cookies []*http.Cookie) bool {
 	if !slices.Contains([]int{http.StatusOK, http.StatusUnauthorized, http.StatusForbidden}, resp.StatusCode) {
 		u.c.t.Fatalf("%s: %s", u, resp.Status)
 	}
-	return resp.StatusCode == http.StatusOK
+	return resp.StatusCode, resp.Cookies()
 }
 
 func (u *user) signOut() (status int, text string) {

@@ -90,3 +90,22 @@ func TestProviderCheckKeepsOlderTokensRenewable(t *testing.T) {
 		}
 	}
 }
+
+func TestUncheckedTokenEndsWhenSlowProviderRefuses(t *testing.T) {
+	t.Parallel()
+	c := newCompany(t, []profile{okta()})
+	u := c.signIn(c.servers[0], "ana", true)
+	c.mesh.Eventually("the leader has the sign-in", func() bool { return len(c.mesh.SignedIn()) == 1 })
+	c.mesh.Drift(2 * time.Hour)
+
+	var unchecked []*http.Cookie
+	u.at.change(func() { // the provider answers only afterwards
+		u.disabled = true
+		_, unchecked = u.request("any", u.cookies)
+		if !u.served("any", unchecked) {
+			t.Error("the session does not continue while the provider is slow")
+		}
+	})
+
+	c.mesh.Eventually("the unchecked token is refused", func() bool { return !u.served("any", unchecked) })
+}

@@ -15,6 +15,7 @@ import (
 	"encoding/base64"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
@@ -43,8 +44,9 @@ type Binding struct {
 	Revision string `json:"r,omitempty"`
 	// NoRefreshToken says that the leader stops renewing the sign-in after session.recheck.
 	NoRefreshToken bool `json:"n,omitempty"`
-	// Offline says that the token was renewed without the leader.
-	Offline bool `json:"o,omitempty"`
+	// Provisional says that the token was renewed without the leader, or before the provider had answered.
+	// Such a token stops working if the sign-in turns out to have ended.
+	Provisional bool `json:"o,omitempty"`
 }
 
 // ForSecret returns the binding of the same sign-in for a session token.
@@ -57,6 +59,16 @@ func (b Binding) ForSecret(secret string) Binding {
 // ForKey returns the binding of the same sign-in for a statement.
 func (b Binding) ForKey(key ed25519.PublicKey) Binding {
 	b.Digest, b.Key = "", base64.RawURLEncoding.EncodeToString(key)
+	return b
+}
+
+// NotAfter returns the binding with a revision that is not later than the signing proxy's own. Otherwise the
+// thief of a session key could claim a confirmation after the key's revocation, and have a proxy sign that.
+func (b Binding) NotAfter(own revision.Revision) Binding {
+	claimed, err := revision.Parse(b.Revision)
+	if err == nil && claimed.Epoch == own.Epoch && own.Before(claimed) {
+		b.Revision = own.Exact()
+	}
 	return b
 }
 
