@@ -5,6 +5,8 @@ import (
 	"maps"
 	"slices"
 	"time"
+
+	"github.com/iapmesh/iapmesh/internal/revision"
 )
 
 // DenialKind is what a Denial refuses.
@@ -180,6 +182,17 @@ func (m *merger) when(d Denial) time.Time {
 	return d.At
 }
 
+// distrust changes a node's state, and orders the change at the start of the new epoch. No commit adds a
+// revision to the first records of a new mesh, and without one the clocks would decide which sign-ins the
+// node may have seen.
+func (m *merger) distrust(n Node, state NodeState, reason string, at time.Time) Node {
+	n = n.to(state, reason, at)
+	if start := (revision.Revision{Epoch: m.Restoration.Statement.NewEpoch}); n.StateRevision.Before(start) {
+		n.StateRevision = start
+	}
+	return n
+}
+
 func (m *merger) nodes() {
 	m.out.Nodes, m.out.Former = map[string]*Node{}, map[string]*Node{}
 	ids := both(m.present.Nodes, m.Snapshot.Nodes)
@@ -199,7 +212,7 @@ func (m *merger) nodes() {
 				state = NodeState(d.State)
 			}
 			if nodeRank(state) > nodeRank(n.State) || state == NodeQuarantined && m.Restoration.holds(&n) {
-				n, source = n.to(state, d.Reason, m.when(d)), d.Source
+				n, source = m.distrust(n, state, d.Reason, m.when(d)), d.Source
 			}
 		}
 		if s != nil && (s.Trusted() || m.DenyOnly && (nodeRank(n.State) > nodeRank(s.State) ||
@@ -213,9 +226,9 @@ func (m *merger) nodes() {
 		case n.Trusted() && !kept && !m.DenyOnly:
 			if s != nil {
 				m.out.List.Nodes = append(m.out.List.Nodes, HeldNode{ID: id, State: n.State})
-				n = n.to(NodeQuarantined, m.Restoration.Reason(), m.Now)
+				n = m.distrust(n, NodeQuarantined, m.Restoration.Reason(), m.Now)
 			} else {
-				n = n.to(NodeQuarantined, m.Restoration.Unlisted(), m.Now)
+				n = m.distrust(n, NodeQuarantined, m.Restoration.Unlisted(), m.Now)
 				m.refused(Denial{Kind: DenyNode, Value: id, State: string(n.State), Reason: n.Reason, Source: FromState})
 			}
 		}

@@ -124,6 +124,7 @@ func TestKnownSequences(t *testing.T) {
 		"block at younger proxy":     "raft 1; leave p1; snapshot; join p2; block ana; restore-new-mesh",
 		"log of younger proxy":       "raft 1; join p2; sign-in p2 b1 ana; leave p2; restore-new-mesh",
 		"forgotten proxy":            "raft 1; join p2; lose-commits; block ana",
+		"sign-in after a restore":    "raft 1; quarantine p1; restore-new-mesh; sign-in c1 b1 ana",
 		"CLI without leader": "raft 1; sign-in c1 b1 ana; login b1; sign-in c1 b2 bob; login b2; " +
 			"sign-out c1 b2; rotate session-keys; work-offline p1",
 		"sign-out after a proxy's revocation": "raft 1; sign-in c1 b1 ana; step-up c1 b1 ana; " +
