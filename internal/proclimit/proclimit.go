@@ -25,6 +25,14 @@ const (
 // its cgroup and the cgroup's parents, RLIMIT_AS, RLIMIT_DATA and physical memory.
 func Memory() int64 { return usable(debug.SetMemoryLimit(-1), systemMemory()) }
 
+// MaxMemory is Memory, but disregards a GOMEMLIMIT that is far below the operating system's limit. Exceeding
+// such a limit slows the process down, but does not end it.
+func MaxMemory() int64 { return maxUsable(debug.SetMemoryLimit(-1), systemMemory()) }
+
+func maxUsable(runtimeLimit, systemLimit int64) int64 {
+	return max(usable(runtimeLimit, systemLimit), usable(Unlimited, systemLimit))
+}
+
 func usable(runtimeLimit, systemLimit int64) int64 {
 	switch {
 	case runtimeLimit == Unlimited && systemLimit == Unlimited:

@@ -22,7 +22,8 @@ func (p *Proxy) PlanFor(view *state.View) *plan { return p.planFor(view) }
 
 // SetLimits replaces the limits of the process, before any request.
 func (p *Proxy) SetLimits(memory, files int64) {
-	p.limiter = shed.New(shed.Config{Memory: memory, Files: files, LiveMemory: func() int64 { return 0 }})
+	p.limiter = shed.New(shed.Config{Memory: memory, StreamMemory: memory, Files: files,
+		LiveMemory: func() int64 { return 0 }})
 }
 
 // EarlierHops parses a value of X-Iapmesh-Hops.

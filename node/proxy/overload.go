@@ -21,12 +21,12 @@ const (
 
 var overloaded = answer{status: http.StatusServiceUnavailable, code: "overloaded", retry: true,
 	title: "The application is overloaded",
-	text:  "Too many requests are waiting for it, so this request was not sent. Try again in a moment.",
-	err:   fault.New(fault.Exhausted, "the proxy has no room for more waiting requests on this route")}
+	text:  "It has too many waiting requests or open streams, so this request was not sent. Try again soon.",
+	err:   fault.New(fault.Exhausted, "the proxy has no room for more requests on this route")}
 
 func newLimiter() *shed.Limiter {
-	return shed.New(shed.Config{
-		Memory: proclimit.Memory(), Files: proclimit.Files(), LiveMemory: proclimit.LiveMemory})
+	return shed.New(shed.Config{Memory: proclimit.Memory(), StreamMemory: proclimit.MaxMemory(),
+		Files: proclimit.Files(), LiveMemory: proclimit.LiveMemory})
 }
 
 // acquireSlot reserves room for the request to wait for its upstream. If it returns false, it has answered.
@@ -46,12 +46,12 @@ func (x *exchange) acquireSlot() (ok bool) {
 	return false
 }
 
-// releaseSlotOfStream ends the wait if the response opens a stream, or counts against its caller's quota.
-// Other requests keep their slot, because an upstream can also hang in the middle of a response.
-func (x *exchange) releaseSlotOfStream(res *http.Response) {
+// noteStream ends the wait if the response opens a stream, or counts against its caller's quota.
+// Other requests still count as waiting, because an upstream can also hang in the middle of a response.
+func (x *exchange) noteStream(res *http.Response) {
 	if x.req.Stream || x.quota != nil ||
 		res.ContentLength < 0 && strings.HasPrefix(res.Header.Get("Content-Type"), "text/event-stream") {
-		x.slot.Release()
+		x.slot.StartStream()
 	}
 }
 

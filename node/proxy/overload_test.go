@@ -175,6 +175,40 @@ func TestOpenStreamsAndTunnelsAreNotShed(t *testing.T) {
 	}
 }
 
+func TestStreamsAreShedBeforeTheFilesRunOut(t *testing.T) {
+	t.Parallel()
+	events := hangingServer(t, "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n")
+	mesh := newTestMesh(t, options{routes: routesYAML + publicRoute("events", "http://"+events, "")})
+	mesh.proxy.SetLimits(1<<30, 32) // 16 sockets, and two for each stream
+	open := func() (io.Closer, string) {
+		res, err := mesh.server.Client().Do(mesh.request(http.MethodGet, "events.example.com", "/", nil))
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { res.Body.Close() })
+		return res.Body, res.Header.Get("X-Iapmesh-Response")
+	}
+
+	var last io.Closer
+	for i := range 7 {
+		stream, refusal := open()
+		if refusal != "" {
+			t.Fatalf("stream %d: %s", i, refusal)
+		}
+		last = stream
+	}
+	if _, refusal := open(); refusal != "overloaded" {
+		t.Errorf("the eighth stream: %q", refusal)
+	}
+	mesh.get("billing.example.com", "/", mesh.ana()).echo(t)
+
+	last.Close()
+	mesh.eventually("room", func() bool {
+		_, refusal := open()
+		return refusal == ""
+	})
+}
+
 func TestSheddingInAnotherRegionMarksNoProxyAsFailing(t *testing.T) {
 	t.Parallel()
 	slow := publicRoute("slow", "http://"+hangingServer(t, "")+", region: us-east", "")

@@ -53,7 +53,7 @@ func (x *exchange) relay(ctx context.Context) {
 		return
 	}
 	defer res.Body.Close()
-	x.releaseSlotOfStream(res)
+	x.noteStream(res)
 	h := x.w.Header()
 	add(h, res.Header)
 	if h["Content-Type"] == nil {

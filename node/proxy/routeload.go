@@ -55,9 +55,9 @@ func (p *Proxy) loadWarnings(now time.Time) (out []*iapmeshv1.Warning) {
 		case rp.load.shed.recent(now):
 			out = append(out, &iapmeshv1.Warning{
 				Kind: iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM, Subject: route.Name,
-				Text: "route " + route.Name + " is overloaded: too many requests are waiting for its upstream, and " +
-					"the excess is shed with 503. Check the application. If it is healthy, add proxies, or raise " +
-					"their limits on memory and open files",
+				Text: "route " + route.Name + " is overloaded: too many requests are waiting for its upstream, or " +
+					"too many streams are open, and the excess is shed with 503. Check the application. If it is " +
+					"healthy, add proxies, or raise their limits on memory and open files",
 			})
 		}
 	}

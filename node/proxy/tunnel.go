@@ -69,7 +69,7 @@ func (x *exchange) connect(ctx context.Context) {
 		return
 	}
 	defer c.Close()
-	x.slot.Release() // from here on, the caller's quota bounds the tunnel
+	x.slot.StartStream()
 	scheme := x.req.Route.Gateway()
 	serve := x.p.gateways[scheme]
 	if scheme != "" && serve == nil {

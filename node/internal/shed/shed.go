@@ -3,6 +3,7 @@
 //
 // A route's limit is proportional to what is still free. So one route can use most of an idle proxy, routes
 // that hang together converge on equal shares, and room remains for a route with few waiting requests.
+// Open streams have no such share. Their route is refused only when the process is about to run out.
 package shed
 
 import (
@@ -28,9 +29,10 @@ const (
 
 // Config has the limits of the process. All fields are required.
 type Config struct {
-	Memory     int64        // in bytes
-	Files      int64        // open files and sockets
-	LiveMemory func() int64 // measures what the whole process uses
+	Memory       int64        // in bytes
+	StreamMemory int64        // how much live memory open streams may take; at least Memory
+	Files        int64        // open files and sockets
+	LiveMemory   func() int64 // measures what the whole process uses
 }
 
 // Limiter admits or sheds requests. It is safe for concurrent use, and takes no lock.
@@ -39,19 +41,22 @@ type Limiter struct {
 	fileCost int64 // the share of the memory that equals one file's share of the files
 	created  time.Time
 
-	total       atomic.Int64
+	total       atomic.Int64 // the cost of all waiting requests
+	streamFiles atomic.Int64 // the cost of the sockets of all open streams
 	live        atomic.Int64
 	nextMeasure atomic.Int64 // as a duration since created
 }
 
-// Route holds the cost of one route's waiting requests. The zero value is ready to use.
-type Route struct{ held atomic.Int64 }
+// Route holds the cost of one route's waiting requests and open streams. The zero value is ready to use.
+type Route struct{ held, streams atomic.Int64 }
 
 // Slot is the room for one request. The zero value holds nothing.
 type Slot struct {
 	limiter *Limiter
 	route   *Route
 	cost    int64
+	files   int64 // the cost of its sockets alone
+	stream  bool
 }
 
 // New returns a Limiter.
@@ -64,13 +69,18 @@ func New(cfg Config) *Limiter {
 // Acquire reserves room for a request that needs so many bytes and sockets. It returns false if the request
 // must be shed.
 func (l *Limiter) Acquire(route *Route, bytes, sockets int64) (Slot, bool) {
-	cost := max(bytes, sockets*l.fileCost)
+	if streams := route.streams.Load(); streams > 0 && !l.hasRoomForStream(streams) {
+		return Slot{}, false
+	}
+
+	files := sockets * l.fileCost
+	cost := max(bytes, files)
 	held := route.held.Add(cost) - cost
 
 	// A request that is shed never enters the total, so it cannot displace a request of another route.
 	for total := l.total.Load(); l.admits(held, total+cost); total = l.total.Load() {
 		if l.total.CompareAndSwap(total, total+cost) {
-			return Slot{l, route, cost}, true
+			return Slot{limiter: l, route: route, cost: cost, files: files}, true
 		}
 	}
 
@@ -86,8 +96,18 @@ func (l *Limiter) admits(held, total int64) bool {
 	}
 
 	// Costs are estimates, and the process also needs memory for its state and for open streams.
-	used := max(total, l.liveMemory())
+	used := max(total+l.streamFiles.Load(), l.liveMemory())
 	return held <= busyFactor*(memory-memory/reserveShare-used)
+}
+
+// hasRoomForStream decides for a route that has open streams, by their cost. Only the response shows whether
+// a request opens another stream. A route with few streams may use the reserve.
+func (l *Limiter) hasRoomForStream(streams int64) bool {
+	files, memory := l.cfg.Memory, l.cfg.StreamMemory
+	if streams > l.cfg.Memory/quietShare {
+		files, memory = files-files/reserveShare, memory-memory/reserveShare
+	}
+	return l.total.Load()+l.streamFiles.Load() < files && l.liveMemory() < memory
 }
 
 func (l *Limiter) liveMemory() int64 {
@@ -98,12 +118,29 @@ func (l *Limiter) liveMemory() int64 {
 	return l.live.Load()
 }
 
-// Release gives the room back. Further calls do nothing.
-func (s *Slot) Release() {
-	if s.limiter == nil {
+// StartStream ends the wait of a request whose response stays open. Call Release when the stream has ended.
+func (s *Slot) StartStream() {
+	if s.limiter == nil || s.stream {
 		return
 	}
+
+	s.stream = true
+	s.route.streams.Add(s.cost)
+	s.limiter.streamFiles.Add(s.files)
 	s.route.held.Add(-s.cost)
 	s.limiter.total.Add(-s.cost)
+}
+
+// Release gives the room back. Further calls do nothing.
+func (s *Slot) Release() {
+	switch {
+	case s.limiter == nil:
+	case s.stream:
+		s.route.streams.Add(-s.cost)
+		s.limiter.streamFiles.Add(-s.files)
+	default:
+		s.route.held.Add(-s.cost)
+		s.limiter.total.Add(-s.cost)
+	}
 	*s = Slot{}
 }

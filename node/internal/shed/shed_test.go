@@ -10,7 +10,8 @@ import (
 const cost, room = 1000, 6400
 
 func newLimiter(files, live int64) *shed.Limiter {
-	return shed.New(shed.Config{Memory: room * cost, Files: files, LiveMemory: func() int64 { return live }})
+	return shed.New(shed.Config{Memory: room * cost, StreamMemory: 2 * room * cost, Files: files,
+		LiveMemory: func() int64 { return live }})
 }
 
 func fill(l *shed.Limiter, route *shed.Route) (slots []shed.Slot) {
@@ -86,6 +87,40 @@ func TestLateRouteGetsAnEqualShare(t *testing.T) {
 	}
 	if lateCount < earlyCount*9/10 {
 		t.Errorf("the early route has %d requests, and the late route %d", earlyCount, lateCount)
+	}
+}
+
+func TestStreamsAreRefusedOnlyNearTheLimits(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		files, live int64
+		want        int
+	}{
+		"there is room":                {1e6, 0, 2 * room},
+		"above a soft memory limit":    {1e6, room * cost, 2 * room},
+		"seven eighths of the files":   {128 + 800, 0, 350},
+		"only the reserve is left":     {1e6, 2*room*cost - 1, 101},
+		"not even the reserve is left": {1e6, 2 * room * cost, 1},
+	} {
+		l, route := newLimiter(c.files, c.live), new(shed.Route)
+		for round := range 2 {
+			var open []shed.Slot
+			for range 2 * room {
+				if slot, ok := l.Acquire(route, cost, 2); ok {
+					slot.StartStream()
+					open = append(open, slot)
+				}
+			}
+
+			other, served := l.Acquire(new(shed.Route), cost, 2)
+			if len(open) != c.want || !served {
+				t.Errorf("%s, round %d: %d streams, want %d; another route is served: %t", name, round, len(open),
+					c.want, served)
+			}
+			for _, slot := range append(open, other) {
+				slot.Release()
+			}
+		}
 	}
 }
 
