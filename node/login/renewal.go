@@ -26,11 +26,12 @@ import (
 // that the leader keeps and proves that the browser may (docs/decisions/0033).
 
 const (
-	renewFor     = 5 * time.Second
-	renewedFor   = time.Minute      // how long the browser's other requests find a new token
-	renewAgain   = 30 * time.Second // after the leader did not answer
-	maxRenewals  = 100_000
-	pruneRenewal = time.Minute
+	renewFor       = 5 * time.Second
+	renewedFor     = time.Minute      // how long the browser's other requests find a new token
+	renewAgain     = 30 * time.Second // after the leader did not answer
+	renewAgainSoon = 5 * time.Second  // the same, for a client that has no valid token
+	maxRenewals    = 100_000
+	pruneRenewal   = time.Minute
 
 	// Clients without evidence of a sign-in leave room for the others.
 	maxAnonymousRenewals = maxRenewals * 3 / 4
@@ -239,8 +240,11 @@ func (l *Login) beginRenewal(r *http.Request, view *state.View, key renewing, e 
 		}
 
 		lasts := renewedFor
-		if fault.Is(err, fault.Unavailable) {
+		switch unanswered := fault.Is(err, fault.Unavailable); {
+		case unanswered && e.valid:
 			lasts = renewAgain
+		case unanswered:
+			lasts = renewAgainSoon
 		}
 		l.renewals.mu.Lock()
 		n.until = l.cfg.Now().Add(lasts)

@@ -140,6 +140,8 @@ func (s *SignIns) renew(ctx context.Context, id, host, secret string) (*iapmeshv
 		}
 	case age < recheck+time.Duration(*times.Offline):
 		return s.answer(ctx, view, in, true)
+	case errors.Is(err, errNewLeader): // the provider was not asked, and can be in a few seconds
+		return nil, err
 	}
 	return nil, ErrAskBrowser
 }
