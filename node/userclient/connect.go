@@ -159,8 +159,12 @@ func refusal(name string, resp *http.Response) error {
 	case resp.StatusCode >= http.StatusInternalServerError:
 		kind = fault.Unavailable
 	}
-	return fault.New(kind, "%s: %s. %s. Request %s", name, problem.Title,
-		strings.TrimSuffix(problem.Detail, "."), resp.Header.Get("X-Request-Id"))
+
+	text := problem.Title
+	if problem.Detail != "" {
+		text += ". " + strings.TrimSuffix(problem.Detail, ".")
+	}
+	return fault.New(kind, "%s: %s. Request %s", name, text, resp.Header.Get("X-Request-Id"))
 }
 
 // endOf says why a connection ended early. A node gives the reason in the Close frame.

@@ -237,6 +237,10 @@ func (c Client) SignOut(ctx context.Context) error {
 	case fault.Is(err, fault.Unavailable):
 		err = c.signOutWithoutLeader(ctx, in)
 	}
+	if errors.Is(err, errSignOutQueued) {
+		// Other proxies would still issue tokens. The key stays, so that the user can confirm the sign-out.
+		return errors.Join(err, remove(tokensFile), remove(statementFile))
+	}
 	if err != nil && !fault.Is(err, fault.Unauthenticated) { // Unauthenticated: it has ended already
 		return err
 	}
@@ -324,13 +328,17 @@ func (c Client) doUpTo(limit int64, r *http.Request, into any) error {
 	return nil
 }
 
+const notSignedOutEverywhere = "the mesh cannot end the session in all regions now: "
+
+var errSignOutQueued = fault.New(fault.Unavailable, notSignedOutEverywhere+
+	"the sign-out is queued until the proxy reaches a leader; to confirm it, try again later")
+
 // incompleteSignOut returns the error for a sign-out that has not reached the leader.
 func incompleteSignOut(resp *http.Response) error {
-	next := "try again later"
 	if to, err := resp.Location(); err == nil && to.Query().Has("queued") {
-		next = "the sign-out is queued until the proxy reaches a leader; to confirm it, " + next
+		return errSignOutQueued
 	}
-	return fault.New(fault.Unavailable, "the mesh cannot end the session in all regions now: %s", next)
+	return fault.New(fault.Unavailable, notSignedOutEverywhere+"try again later")
 }
 
 // httpClient connects as browsers do: *.localhost is this computer (RFC 6761 §6.3). It follows no redirect.
