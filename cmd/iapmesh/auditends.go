@@ -61,12 +61,13 @@ func endLines(t *table, ends []collect.OpenEnd) {
 // missingEndLines names the logs that lack only their end, with the time span of each.
 func missingEndLines(t *table, ends []collect.MissingEnd) {
 	for _, end := range ends[:min(len(ends), maxListed)] {
-		records, until := "an unknown number of records, if any", "its removal"
+		records, until, later := "an unknown number of records, if any", "its removal", ""
 		if end.Records > 0 {
 			records, until = "at least "+phrase.Count(end.Records, "record"), "its last report"
+			later = ", and any records after that report"
 		}
-		t.styled(yellow, "missing end of %s: %s, between %s and %s at %s", end.Name, records,
-			end.Since.UTC().Format(time.RFC3339), until, end.Until.UTC().Format(time.RFC3339))
+		t.styled(yellow, "missing end of %s: %s, between %s and %s at %s%s", end.Name, records,
+			end.Since.UTC().Format(time.RFC3339), until, end.Until.UTC().Format(time.RFC3339), later)
 	}
 
 	if more := len(ends) - maxListed; more > 0 {

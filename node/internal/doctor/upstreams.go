@@ -70,6 +70,9 @@ func judgeUpstream(
 	case upstream.ServesNobody(status):
 		return area.Finding(object, fmt.Sprintf("it answers %d to a request for /", status),
 			"check the application. If only this path fails, set health in the route")
+	case status == http.StatusLoopDetected:
+		return area.Finding(object, "it answers 508: requests run into a forwarding loop",
+			"point the upstream at the application itself, not at the mesh")
 	case status >= http.StatusInternalServerError && status != http.StatusNotImplemented:
 		return area.NotChecked(object, fmt.Sprintf("it answers %d to HEAD / without a user", status),
 			"set health in the route")
