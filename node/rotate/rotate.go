@@ -148,7 +148,7 @@ type job struct {
 	// Successor whose secret the secret store has taken; after a restart, which may be under another secret
 	// store, it takes it again.
 	stored    string
-	completed string // key whose rotation the leader has completed, whether or not the view shows it
+	completed string // key whose rotation the leader has completed, until the view shows it
 	said      string // last said about why there is nothing to do
 }
 
@@ -259,10 +259,13 @@ func (j *job) step(ctx context.Context) (time.Duration, error) {
 	if err != nil {
 		return 0, &stepError{"find", err}
 	}
-	switch {
-	case k.ID == j.completed:
+
+	if k.ID == j.completed {
 		return lookEvery, nil // the view is behind
-	case !k.Scheduled() || k.Rotator != r.Node:
+	}
+	j.completed = "" // a restore can make that key the current one again
+
+	if !k.Scheduled() || k.Rotator != r.Node {
 		j.say(k)
 		return lookEvery, nil
 	}

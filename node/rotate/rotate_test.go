@@ -211,6 +211,26 @@ func TestAViewThatLagsMakesNoSecondSuccessor(t *testing.T) {
 }
 
 // Somebody may have to agree to a key before it is completed: until then the secret store is left alone.
+func TestKeyIsRotatedAgainAfterARestore(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		mesh := newTestMesh(t)
+		first, backup := mesh.current(), mesh.next
+		defer mesh.start()()
+		time.Sleep(period + 10*time.Minute)
+		lost := mesh.current()
+
+		mesh.mu.Lock()
+		mesh.next = backup
+		mesh.show()
+		mesh.mu.Unlock()
+		time.Sleep(10 * time.Minute)
+
+		if k := mesh.current(); lost.ID == first.ID || k.ID == first.ID || k.ID == lost.ID {
+			t.Errorf("key %s was rotated to %s, and after the restore to %s", first.ID, lost.ID, k.ID)
+		}
+	})
+}
+
 func TestACompletionThatMustWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		mesh := newTestMesh(t)

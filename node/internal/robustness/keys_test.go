@@ -133,7 +133,9 @@ func (c *cluster) rotateKeyBySchedule(args []string) error {
 		text, _ := os.ReadFile(c.keyFile(name)) // missing before the first rotation
 		secret, err := keyring.ParseSecret(strings.TrimSpace(string(text)))
 		if err != nil || c.keys[secret.ID()] != nil {
-			return fmt.Errorf("the rotator has stored no successor of key %s", name)
+			keys, _ := call(c, iapmeshv1.KeyServiceClient.ListKeys, &iapmeshv1.ListKeysRequest{})
+			return fmt.Errorf("the rotator has stored no successor of key %s (%s)\nkeys: %v\nwarnings: %v", name,
+				current.id, keys.GetKeys(), c.status().Warnings)
 		}
 		c.addKey(name, secret, current.chain)
 		return nil
