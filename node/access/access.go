@@ -14,6 +14,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"iter"
 	"net/http"
 	"net/netip"
 	"slices"
@@ -124,10 +125,15 @@ func (s *Server) ListAccess(
 
 	switch {
 	case req.OnlyUsers && req.User == "":
-		a.onlyUsers(out, known.All(), p)
+		if p.cursors.Counted <= 0 {
+			p.cursors.Counted = len(known.All())
+		}
+		a.onlyUsers(out, known.After(p.cursors.Users), p)
+		out.Counted = uint64(p.cursors.Counted)
 	case req.OnlyUsers:
 		slices.SortFunc(found, func(x, y *directory.Entry) int { return x.Position().Compare(y.Position()) })
-		a.onlyUsers(out, found, p)
+		a.onlyUsers(out, slices.Values(found), p)
+		out.Counted = uint64(len(found))
 	case req.User != "":
 		return a.ofAccounts(out, found, routes), nil
 	case req.Route == "":
@@ -189,11 +195,13 @@ func (a *asked) acrossRegions(route *resource.Route, r policy.Request) policy.De
 }
 
 // onlyUsers lists users without deciding anything.
-func (a *asked) onlyUsers(out *iapmeshv1.ListAccessResponse, users []*directory.Entry, p *page) {
-	out.Counted = uint64(len(users))
-	for _, e := range users[p.start(users):] {
+func (a *asked) onlyUsers(out *iapmeshv1.ListAccessResponse, users iter.Seq[*directory.Entry], p *page) {
+	for e := range users {
 		if last := p.accept(&p.cursors.Users, len(out.Users), e); last != nil {
 			out.Users = append(out.Users, a.user(last))
+		}
+		if p.more {
+			return
 		}
 	}
 }

@@ -23,6 +23,7 @@ var errPageToken = fault.New(fault.Invalid,
 // control node can continue a list.
 type cursors struct {
 	Users, AtOnce, OnApproval directory.Position
+	Counted                   int `json:",omitempty"` // of a list of all users, as of its first page
 }
 
 // page selects the users of one answer.

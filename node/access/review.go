@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/directory"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/policy"
@@ -78,7 +79,7 @@ func (a *asked) partition(
 		}))
 	}
 
-	p.Split(users.Select("blocked", func(e *directory.Entry) bool { return a.blocked(e.Subject, e.Email) }))
+	p.Split(users.Cached("blocked", func() directory.Set { return a.blockedUsers(users) }))
 	if len(temporary) > 0 {
 		p.Isolate(a.requesters(users))
 	}
@@ -102,6 +103,23 @@ func (a *asked) groupMatters(route *resource.Route, temporary []*iapmeshv1.Acces
 	return slices.ContainsFunc(temporary, func(g *iapmeshv1.AccessGroup) bool {
 		return slices.ContainsFunc(g.Requesters, func(named string) bool { return set.InGroup(only, named) })
 	})
+}
+
+// blockedUsers looks up the accounts and addresses that blocks name, instead of testing every user.
+func (a *asked) blockedUsers(users *directory.Users) directory.Set {
+	var names []string
+	for subject, r := range a.view.Keyring.Revocations[keyring.RevokeSubject] {
+		if !r.Block {
+			continue
+		}
+		names = append(names, subject)
+		for _, address := range r.Addresses.List() {
+			names = append(names, address.Email)
+		}
+	}
+
+	return users.SetOf(slices.DeleteFunc(users.Related(names...),
+		func(e *directory.Entry) bool { return !a.blocked(e.Subject, e.Email) }))
 }
 
 // requesters returns the users who have a stored access request, and so may be in a temporary group.

@@ -38,17 +38,23 @@ func (u *Users) Groups() map[string]Set {
 
 // Select returns the users who pass a test. The result is cached under the key.
 func (u *Users) Select(key string, test func(*Entry) bool) Set {
-	set, cached := u.selected[key]
-	if cached {
-		return set
-	}
-
-	for i, e := range u.All() {
-		if test(e) {
-			set = append(set, int32(i))
+	return u.Cached(key, func() (set Set) {
+		for i, e := range u.All() {
+			if test(e) {
+				set = append(set, int32(i))
+			}
 		}
+		return set
+	})
+}
+
+// Cached returns the set with a key, and computes it only the first time.
+func (u *Users) Cached(key string, compute func() Set) Set {
+	set, cached := u.selected[key]
+	if !cached {
+		set = compute()
+		u.selected[key] = set
 	}
-	u.selected[key] = set
 	return set
 }
 

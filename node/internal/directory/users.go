@@ -3,6 +3,7 @@ package directory
 import (
 	"context"
 	"fmt"
+	"iter"
 	"slices"
 	"strings"
 
@@ -92,6 +93,16 @@ func (u *Users) Related(names ...string) []*Entry {
 
 	slices.SortFunc(found, indexes[usersByEmail].order)
 	return u.onlyValid(slices.Compact(found))
+}
+
+// After yields the users that follow a position, without reading the others.
+func (u *Users) After(p Position) iter.Seq[*Entry] {
+	return func(yield func(*Entry) bool) {
+		pivot := &Entry{Email: p.Email, Subject: p.Subject}
+		u.snapshot.trees[usersByEmail].AscendGreaterOrEqual(pivot, func(e *Entry) bool {
+			return e.Position() == p || !u.valid(e) || yield(e)
+		})
+	}
 }
 
 // All returns all users in the order of their positions. The caller must not modify the slice.
