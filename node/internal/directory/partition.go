@@ -77,6 +77,7 @@ type Partition struct {
 
 // Partition returns a new partition. Users share a class if they have the same identity provider and e-mail
 // domain, and agree in whether their address is verified and whether their groups are known.
+// It reuses the memory of the previous partition, which must not be used any more.
 func (u *Users) Partition() *Partition {
 	if u.origins == nil {
 		classes, numbers := make([]int32, len(u.All())), map[unique.Handle[origin]]int32{}
@@ -91,7 +92,9 @@ func (u *Users) Partition() *Partition {
 		}
 		u.origins = &Partition{class: classes, classes: int32(len(numbers))}
 	}
-	return &Partition{class: slices.Clone(u.origins.class), classes: u.origins.classes}
+
+	u.classes = append(u.classes[:0], u.origins.class...)
+	return &Partition{class: u.classes, classes: u.origins.classes}
 }
 
 // origin is what all users of a class have in common before a partition is refined.

@@ -34,6 +34,7 @@ type Users struct {
 	groups   map[string]Set
 	selected map[string]Set
 	origins  *Partition
+	classes  []int32 // of the last partition
 }
 
 // Users returns the users whose entries are valid.
