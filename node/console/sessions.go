@@ -307,8 +307,8 @@ func (v *visit) waysToBlock() (*screen, error) {
 	}
 	accounts := slices.DeleteFunc(slices.Clone(all), func(c candidate) bool { return !c.has(user) })
 	if len(accounts) == 0 && !complete {
-		return nil, fault.New(fault.NotFound, "no account of %.80q was found, but not all sign-ins at the console "+
-			"could be searched. Use the command line: iapmesh revoke user --help", user)
+		return nil, fault.New(fault.NotFound, "no account of %.80q was found, but not all sign-ins at the "+
+			"console could be searched. Use the command line: iapmesh revoke user --help", user)
 	}
 	if len(accounts) == 0 {
 		return nil, fault.New(fault.NotFound, "no account of %.80q has signed in lately. The command line "+

@@ -36,8 +36,8 @@ func (s *SignIns) cutOffEnded(ctx context.Context, name string) error {
 	return s.cutOff(ctx, offline.Cutoff{Name: name, CheckedUntil: until, Ended: true})
 }
 
-// cutOffSignedOut completes a sign-out that a leader has left unfinished. The revocation of a sign-out expires
-// before the session's tokens stop being renewable without a leader.
+// cutOffSignedOut completes a sign-out that a leader has left unfinished. The revocation of a sign-out
+// expires before the session's tokens stop being renewable without a leader.
 func (s *SignIns) cutOffSignedOut(ctx context.Context, view *state.View, in *iapmeshv1.SignIn) error {
 	r := view.Keyring.Revocations[keyring.RevokeSession][in.SessionId]
 	if r == nil || !r.ExpiresAt.Before(in.SignedInAt.AsTime().Add(keyring.MaxSession)) {

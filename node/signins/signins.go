@@ -442,7 +442,7 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 	}
 	for node, count := range users {
 		if count > maxPerNode {
-			s.cfg.Logger.Warn("too many users have signed in at one proxy: access and diff no longer know all of them",
+			s.cfg.Logger.Warn("too many users have signed in at one proxy: access and diff do not know all of them",
 				"peer", node, "forgotten", count-maxPerNode)
 		}
 	}
