@@ -270,11 +270,11 @@ func (x *exchange) answered(res *http.Response) error {
 
 var errEndedAtNode = fault.New(fault.Unauthenticated, "the session has ended at the other node")
 
-// endedAtNode reports whether another node has answered 401 to a request that the server may have got. One of
-// release 0.3 does that.
+// endedAtNode reports whether the session has ended at another node. This node then answers by itself: it
+// learns of the end at about the same time, and would cut off the other node's answer. Also, a node of
+// release 0.3 answers 401 to a request that the server may have got.
 func (x *exchange) endedAtNode(res *http.Response) bool {
-	return res.StatusCode == http.StatusUnauthorized && x.upstream.IsNode() &&
-		res.Header.Get(page.ResponseHeader) == sessionEnded.code
+	return x.upstream.IsNode() && res.Header.Get(page.ResponseHeader) == sessionEnded.code
 }
 
 // shortBody is the longest response that is expected to be sent at once.
