@@ -231,6 +231,35 @@ func TestOnlyANodesOwn401ReachesTheUser(t *testing.T) {
 	}
 }
 
+func TestEndAtAnotherNodeIsAnsweredEvenIfItsBodyIsCut(t *testing.T) {
+	t.Parallel()
+	far := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("X-Iapmesh-Response", "session_ended")
+		w.Header().Set("Content-Length", "100") // the body never comes
+		w.WriteHeader(http.StatusForbidden)
+		http.NewResponseController(w).Flush()
+	}))
+	far.Config.Protocols = new(http.Protocols)
+	far.Config.Protocols.SetUnencryptedHTTP2(true)
+	far.Start()
+	t.Cleanup(far.Close)
+
+	mesh := newFarMesh(t, options{routes: clusterYAML}, "us")
+	cfg := mesh.cfg
+	cfg.DialNode = func(context.Context, string) (net.Conn, error) { return net.Dial("tcp", far.Listener.Addr().String()) }
+	near, err := proxy.New(cfg)
+	if err != nil {
+		t.Fatal(err)
+	}
+	mesh.server.Config.Handler = near
+
+	res := mesh.do(clusterMesh{mesh}.kubectl(podsPath, "okta/sre"))
+
+	if res.StatusCode != http.StatusForbidden || !strings.Contains(res.body, "session") {
+		t.Errorf("%d %s", res.StatusCode, res.body)
+	}
+}
+
 func TestTheProbeDecidesWhetherAUsersFailureIsAWarning(t *testing.T) {
 	t.Parallel()
 	const cannot = `{"message":"User \"mesh\" cannot impersonate resource \"users\"","status":{"allowed":false}}`
