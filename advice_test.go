@@ -18,10 +18,10 @@ var widerAdvice = regexp.MustCompile(`(anyone|authenticated)(:| =) true|set self
 
 // notWider says why such a text in a file gives no more access than its reader had, or has asked for.
 var notWider = map[string]string{
-	"audit/spool/metrics.go":             "it describes a metric",
-	"internal/compat/fields.go":          "it is for a deny",
-	"internal/setup/oauth2proxy/rest.go": "it restores what trusted_ips allowed",
-	"internal/setup/render.go":           "it writes the answer everyone into mesh.yaml",
+	"audit/spool/metrics.go":                         "it describes a metric",
+	"internal/compat/fields.go":                      "it is for a deny",
+	"cmd/iapmesh/internal/setup/oauth2proxy/rest.go": "it restores what trusted_ips allowed",
+	"cmd/iapmesh/internal/setup/render.go":           "it writes the answer everyone into mesh.yaml",
 }
 
 // TestNoTextAdvisesAWiderRule reads each text of the commands, the nodes and the Terraform provider. The

@@ -7,11 +7,11 @@ import (
 	"io/fs"
 	"os"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/mysqlport"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/pgport"
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
 	"github.com/iapmesh/iapmesh/internal/credential"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/mysqlport"
-	"github.com/iapmesh/iapmesh/internal/pgport"
 	"github.com/iapmesh/iapmesh/internal/tunnel"
 	"github.com/iapmesh/iapmesh/node/resource"
 )

@@ -12,9 +12,9 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/kubesecret"
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/kubesecret"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/bootstrap"

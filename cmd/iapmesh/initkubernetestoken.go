@@ -7,8 +7,8 @@ import (
 	"os"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/kubesecret"
 	"github.com/iapmesh/iapmesh/internal/fetch"
-	"github.com/iapmesh/iapmesh/internal/kubesecret"
 	"github.com/iapmesh/iapmesh/keyring"
 )
 

@@ -8,7 +8,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/internal/setup"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 

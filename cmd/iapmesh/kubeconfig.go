@@ -12,8 +12,8 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/kubeconfig"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/kubeconfig"
 	"github.com/iapmesh/iapmesh/node/userclient"
 )
 

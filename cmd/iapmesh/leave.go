@@ -6,9 +6,9 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/phrase"
-	"github.com/iapmesh/iapmesh/internal/setup"
 	"github.com/iapmesh/iapmesh/node"
 )
 

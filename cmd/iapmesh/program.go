@@ -16,8 +16,8 @@ import (
 
 	"golang.org/x/term"
 
-	"github.com/iapmesh/iapmesh/internal/mysqlport"
-	"github.com/iapmesh/iapmesh/internal/pgport"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/mysqlport"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/pgport"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 

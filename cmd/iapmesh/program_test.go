@@ -11,7 +11,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/pgport"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/pgport"
 )
 
 // gatewayRoutesYAML has two routes that nobody may use. It takes their ports.

@@ -11,8 +11,8 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/setup"
 )
 
 // joinFlags are those of setup that a first node does not need.

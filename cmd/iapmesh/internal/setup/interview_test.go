@@ -15,9 +15,9 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup"
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 	"github.com/iapmesh/iapmesh/internal/dev/idp"
-	"github.com/iapmesh/iapmesh/internal/setup"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 

@@ -14,7 +14,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"github.com/iapmesh/iapmesh/internal/setup"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup"
 )
 
 func write(t *testing.T, path, content string) {
@@ -39,7 +39,7 @@ func files(t *testing.T, p *setup.Plan) map[string]string {
 
 func writeSample(t *testing.T, p *setup.Plan) string {
 	t.Helper()
-	sample, err := os.ReadFile("../../deploy/package/node.yaml")
+	sample, err := os.ReadFile("../../../../deploy/package/node.yaml")
 	must(t, err)
 	write(t, p.NodeFile(), string(sample))
 	return string(sample)

@@ -15,7 +15,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/setup"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup"
 	"github.com/iapmesh/iapmesh/internal/usertext"
 	"github.com/iapmesh/iapmesh/node/resource"
 )

@@ -12,7 +12,7 @@ import (
 
 	"github.com/cedar-policy/cedar-go/types"
 
-	"github.com/iapmesh/iapmesh/internal/setup"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup"
 	"github.com/iapmesh/iapmesh/internal/usertext"
 )
 

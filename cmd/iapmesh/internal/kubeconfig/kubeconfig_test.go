@@ -7,8 +7,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/kubeconfig"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/kubeconfig"
 	"github.com/iapmesh/iapmesh/internal/system"
 )
 

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"github.com/iapmesh/iapmesh/internal/mysqlport"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/mysqlport"
 	"github.com/iapmesh/iapmesh/internal/mysqlwire"
 	"github.com/iapmesh/iapmesh/internal/tunnel"
 )

@@ -11,7 +11,7 @@ import (
 
 	"github.com/jackc/pgx/v5/pgconn"
 
-	"github.com/iapmesh/iapmesh/internal/pgport"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/pgport"
 )
 
 const kept = "KEPT2FROM3RUN4TO5RUN"

@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/pgport"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/pgport"
 )
 
 // client has sent all that it has to say.

@@ -16,7 +16,7 @@ import (
 	"github.com/go-jose/go-jose/v4"
 	"github.com/go-jose/go-jose/v4/jwt"
 
-	"github.com/iapmesh/iapmesh/internal/kubesecret"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/kubesecret"
 )
 
 // internet answers all requests itself.

@@ -10,7 +10,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"github.com/iapmesh/iapmesh/internal/setup"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup"
 )
 
 func open(t *testing.T, file, address string) (*setup.Opened, error) {
