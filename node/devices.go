@@ -8,7 +8,7 @@ import (
 	"net/http"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/drain"
+	"github.com/iapmesh/iapmesh/node/internal/drain"
 	"github.com/iapmesh/iapmesh/node/login"
 	"github.com/iapmesh/iapmesh/node/proxy"
 )

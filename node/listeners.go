@@ -11,8 +11,8 @@ import (
 
 	"github.com/pires/go-proxyproto"
 
-	"github.com/iapmesh/iapmesh/internal/drain"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/internal/drain"
 )
 
 // listenForUsers takes an address. Who connects from listen.proxy_protocol must begin with a PROXY header, of

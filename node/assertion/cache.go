@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fallback"
-	"github.com/iapmesh/iapmesh/internal/tokencache"
+	"github.com/iapmesh/iapmesh/node/internal/tokencache"
 )
 
 const defaultCacheSize = 1 << 14

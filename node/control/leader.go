@@ -5,7 +5,7 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/quietlog"
+	"github.com/iapmesh/iapmesh/node/internal/quietlog"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 

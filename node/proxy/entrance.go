@@ -9,9 +9,9 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/drain"
 	"github.com/iapmesh/iapmesh/internal/entrance"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/drain"
 )
 
 // Entrance takes the connections of proxies with dial_out that come to the port for users.

@@ -11,11 +11,11 @@ import (
 	"sync"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/batch"
-	"github.com/iapmesh/iapmesh/internal/drain"
 	"github.com/iapmesh/iapmesh/internal/entrance"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/wait"
+	"github.com/iapmesh/iapmesh/node/internal/batch"
+	"github.com/iapmesh/iapmesh/node/internal/drain"
 )
 
 // The bounds of connections. There is none on how long a request or an answer may take: streams are what

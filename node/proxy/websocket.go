@@ -11,8 +11,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/drain"
 	"github.com/iapmesh/iapmesh/internal/wsframe"
+	"github.com/iapmesh/iapmesh/node/internal/drain"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 )
 

@@ -21,8 +21,8 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/action"
-	"github.com/iapmesh/iapmesh/internal/quietlog"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/quietlog"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 )

@@ -4,7 +4,7 @@
 // result touches no disk.
 //
 // It leaves to others what happens on a full disk (audit/spool, audit/collect), and disks that hang
-// (internal/diskwatch).
+// (node/internal/diskwatch).
 package diskspace
 
 import (

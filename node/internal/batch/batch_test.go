@@ -15,7 +15,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/batch"
+	"github.com/iapmesh/iapmesh/node/internal/batch"
 )
 
 // one is a listener that has this connection for everybody.

@@ -10,7 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/diskwatch"
+	"github.com/iapmesh/iapmesh/node/internal/diskwatch"
 )
 
 // run runs a watch until the returned function is called.

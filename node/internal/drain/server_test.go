@@ -12,7 +12,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/drain"
+	"github.com/iapmesh/iapmesh/node/internal/drain"
 )
 
 // pipes is a listener in memory, so that the time of a synctest bubble passes.

@@ -9,7 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/quietlog"
+	"github.com/iapmesh/iapmesh/node/internal/quietlog"
 )
 
 func TestARepeatedMessageIsWrittenOnceAMinute(t *testing.T) {

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/drain"
+	"github.com/iapmesh/iapmesh/node/internal/drain"
 )
 
 // backlogOfOne returns a listener, and a client whose connection waits in its backlog.
