@@ -90,7 +90,7 @@ var mayImport = map[string][]string{
 	"cluster/storetest":               {"cluster/store", fault},
 	"cluster/statemap":                {"cluster/store", fault},
 	"cluster/peer":                    {"keyring", "internal/ratelimit", fault},
-	"internal/entrance":               {"cluster/peer", "keyring", "internal/ratelimit", fault},
+	"internal/nat/entrance":           {"cluster/peer", "keyring", "internal/ratelimit", fault},
 	"cluster/raftstore":               {atomicfile, "cluster/store", "cluster/statemap", fault},
 	"cluster/etcdstore":               {atomicfile, "cluster/store", "cluster/statemap", fault},
 	"cluster/replica":                 {atomicfile, "cluster/store", "cluster/statemap", proto, fault},
@@ -142,7 +142,7 @@ var mayImport = map[string][]string{
 	"node/internal/reachability": {"internal/health", "keyring", proto, fault},
 
 	"node/internal/diskspace": {atomicfile},
-	"internal/reverse":        {"cluster/peer", "internal/entrance", "keyring", "node/resource", "node/state", fault},
+	"internal/nat/reverse":    {"cluster/peer", "internal/nat/entrance", "keyring", "node/resource", "node/state", fault},
 	// Neither node/session nor audit/spool.
 	"node/internal/gateway/mcp": {"internal/identity", "internal/target", "node/resource", "node/internal/gateway/probe"},
 
@@ -195,7 +195,7 @@ var mayImport = map[string][]string{
 	"internal/proclimit":      {},
 	"node/proxy": {"node/internal/shed", "internal/proclimit", proto, "internal/health", "node/internal/recording", "node/internal/gateway/mcp", "node/internal/oauth", "node/internal/gate", "node/internal/cookies", "node/internal/stepup", "internal/tunnel", "node/upstream", "node/page", "node/session", "node/service", "node/assertion", "node/state", "node/resource",
 		"node/internal/gateway", "node/internal/gateway/kubernetes", "policy",
-		"keyring", "node/tracing", "internal/entrance",
+		"keyring", "node/tracing", "internal/nat/entrance",
 		"node/internal/gateway/postgres", "node/internal/gateway/mysql", "node/internal/gateway/ssh",
 		"node/internal/sshca", "node/internal/gateway/probe", "node/internal/grace",
 		"audit", "audit/spool", "node/internal/batch", "node/internal/drain", "internal/identity", "internal/target", fault},
@@ -243,7 +243,7 @@ var mayImport = map[string][]string{
 		"internal/credential", "node/secretstore", "node/rotate", "node/tracing", "internal/version",
 		"internal/migrate", "node/internal/diskwatch", "node/internal/drain", "internal/health", "node/internal/doctor", "node/internal/idpclient",
 		"node/internal/outbox", "node/internal/offline",
-		"internal/reverse", "node/internal/connections", "node/internal/diskspace", "internal/entrance",
+		"internal/nat/reverse", "node/internal/connections", "node/internal/diskspace", "internal/nat/entrance",
 		"node/internal/grants", "node/internal/webhook", "node/internal/devicecrl", "internal/fetch",
 	},
 	"node/bootstrap": {"internal/jointoken", "node", "node/identity", "node/control/...", "node/state", "cluster/leaderclient",
@@ -261,7 +261,7 @@ var mayImport = map[string][]string{
 		"internal/dev/...", proto, fault},
 	// Thousands of proxies in one process, for `make bench-mesh`.
 	"internal/dev/hollow": {"audit", "audit/collect", "audit/spool", "cluster/enroll", "cluster/leaderclient",
-		"cluster/peer", "cluster/replica", "internal/reverse", "internal/version", "keyring", "keyring/seal", "node/identity",
+		"cluster/peer", "cluster/replica", "internal/nat/reverse", "internal/version", "keyring", "keyring/seal", "node/identity",
 		"node/membership", "node/session", "node/state", proto, fault},
 	// Beside the node, what the command line does by itself, offline: keys, policies, and verifying an audit log
 	// with public keys alone.

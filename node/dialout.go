@@ -11,7 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/health"
-	"github.com/iapmesh/iapmesh/internal/reverse"
+	"github.com/iapmesh/iapmesh/internal/nat/reverse"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/upstream"

@@ -23,7 +23,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/enroll"
 	"github.com/iapmesh/iapmesh/cluster/peer"
-	"github.com/iapmesh/iapmesh/internal/entrance"
+	"github.com/iapmesh/iapmesh/internal/nat/entrance"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/identity"
 	"github.com/iapmesh/iapmesh/node/nodetest"

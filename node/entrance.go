@@ -6,9 +6,9 @@ import (
 	"net"
 
 	"github.com/iapmesh/iapmesh/cluster/peer"
-	"github.com/iapmesh/iapmesh/internal/entrance"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/reverse"
+	"github.com/iapmesh/iapmesh/internal/nat/entrance"
+	"github.com/iapmesh/iapmesh/internal/nat/reverse"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 )

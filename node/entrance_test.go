@@ -19,7 +19,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/cluster/peer"
-	"github.com/iapmesh/iapmesh/internal/entrance"
+	"github.com/iapmesh/iapmesh/internal/nat/entrance"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	"github.com/iapmesh/iapmesh/node/resource"

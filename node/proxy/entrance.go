@@ -9,7 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/entrance"
+	"github.com/iapmesh/iapmesh/internal/nat/entrance"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/drain"
 )

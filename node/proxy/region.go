@@ -13,8 +13,8 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/iapmesh/iapmesh/internal/entrance"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/nat/entrance"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/drain"
 	"github.com/iapmesh/iapmesh/node/internal/gate"

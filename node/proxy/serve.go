@@ -11,8 +11,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/entrance"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/nat/entrance"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/node/internal/batch"
 	"github.com/iapmesh/iapmesh/node/internal/drain"

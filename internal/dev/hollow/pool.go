@@ -15,7 +15,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/reverse"
+	"github.com/iapmesh/iapmesh/internal/nat/reverse"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"

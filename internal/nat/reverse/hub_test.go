@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/cluster/peer"
-	"github.com/iapmesh/iapmesh/internal/reverse"
+	"github.com/iapmesh/iapmesh/internal/nat/reverse"
 	"github.com/iapmesh/iapmesh/keyring"
 )
 

@@ -12,7 +12,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/reverse"
+	"github.com/iapmesh/iapmesh/internal/nat/reverse"
 )
 
 func TestDeadNodesAreDialedSeldom(t *testing.T) {

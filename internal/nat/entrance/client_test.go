@@ -13,8 +13,8 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/cluster/peer"
-	"github.com/iapmesh/iapmesh/internal/entrance"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/nat/entrance"
 )
 
 func env(values map[string]string) func(string) string {

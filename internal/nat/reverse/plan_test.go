@@ -10,7 +10,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/iapmesh/iapmesh/internal/feature"
-	"github.com/iapmesh/iapmesh/internal/reverse"
+	"github.com/iapmesh/iapmesh/internal/nat/reverse"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"

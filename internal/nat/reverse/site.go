@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/cluster/peer"
-	"github.com/iapmesh/iapmesh/internal/entrance"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/nat/entrance"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 )

@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/cluster/peer"
-	"github.com/iapmesh/iapmesh/internal/reverse"
+	"github.com/iapmesh/iapmesh/internal/nat/reverse"
 )
 
 // site is a proxy behind NAT, and one node to which it connects. Its servers send the name of their protocol.

@@ -18,8 +18,8 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/cluster/peer"
-	"github.com/iapmesh/iapmesh/internal/entrance"
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/nat/entrance"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 )
