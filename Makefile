@@ -350,7 +350,7 @@ check-proto: $(TOOLS)/.tools
 check-release: $(TOOLS)/.tools ## fail if something that the newest release offers is removed or changed
 	@released=$$(tools/released.sh) || exit; status=0; \
 		$(TOOLS)/buf breaking --against "$$released/src" && echo 'RPCs and messages: compatible' || status=1; \
-		go run ./internal/surface/compare "$$released" $(TOOLS)/apidiff && exit $$status
+		go run ./internal/release/surface/compare "$$released" $(TOOLS)/apidiff && exit $$status
 
 # Without the clouds, which take most of the time. `make e2e-apps` runs the whole program.
 .PHONY: check-windows

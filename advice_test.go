@@ -19,7 +19,7 @@ var widerAdvice = regexp.MustCompile(`(anyone|authenticated)(:| =) true|set self
 // notWider says why such a text in a file gives no more access than its reader had, or has asked for.
 var notWider = map[string]string{
 	"audit/spool/metrics.go":                         "it describes a metric",
-	"internal/compat/fields.go":                      "it is for a deny",
+	"internal/release/compat/fields.go":              "it is for a deny",
 	"cmd/iapmesh/internal/setup/oauth2proxy/rest.go": "it restores what trusted_ips allowed",
 	"cmd/iapmesh/internal/setup/render.go":           "it writes the answer everyone into mesh.yaml",
 }

@@ -36,7 +36,7 @@ var mayImport = map[string][]string{
 	"internal/names":                 {fault},
 	"internal/feature":               {fault},
 	"internal/strictyaml":            {fault},
-	"internal/compat":                {"internal/strictyaml", fault},
+	"internal/release/compat":        {"internal/strictyaml", fault},
 	"internal/credential":            {fault},
 	"internal/usertext":              {fault},
 	"internal/fileformat":            {fault},
@@ -100,7 +100,7 @@ var mayImport = map[string][]string{
 	"internal/dev":                    {"internal/dev/...", fault},
 	"internal/profile":                {atomicfile, "internal/credential", "cluster/leaderclient", "cluster/peer", proto, fault},
 	"client":                          {"internal/profile", proto, fault},
-	"internal/snapshotfile":           {atomicfile, "cluster/store", "internal/migrate", "keyring", "keyring/seal", fault},
+	"internal/snapshotfile":           {atomicfile, "cluster/store", "internal/release/migrate", "keyring", "keyring/seal", fault},
 	"internal/backup": {"internal/auditclient", "internal/profile", "internal/snapshotfile", "keyring", "node/state", "audit",
 		"audit/collect", "internal/identity", proto, fault},
 	"internal/activity":      {proto},
@@ -125,7 +125,7 @@ var mayImport = map[string][]string{
 	"node/state":             {proto, "cluster/store", "keyring", "node/resource", "internal/identity", fault},
 	"node/session": {"node/internal/offline", atomicfile, "node/internal/tokencache", "node/state", "node/resource", "keyring", "internal/identity",
 		fault},
-	"internal/migrate": {atomicfile, "cluster/store", "keyring", "keyring/seal", "node/resource", "node/state", "policy",
+	"internal/release/migrate": {atomicfile, "cluster/store", "keyring", "keyring/seal", "node/resource", "node/state", "policy",
 		proto, fault},
 	"node/service": {"internal/claimrule", "internal/fetch", "node/internal/tokencache", "node/session", "node/state", "node/resource", "keyring",
 		"internal/identity", "internal/jwks", fault},
@@ -209,7 +209,7 @@ var mayImport = map[string][]string{
 	"node/control/provision": {"node/internal/offline", "internal/keyname", "internal/jointoken", "internal/action", "internal/ratelimit", "node/control/rollout", "node/control/secrets", "node/control/txn", "audit",
 		"cluster/store", "keyring", "node/internal/sshca", "node/resource", "node/state", "internal/identity", proto, fault},
 	"node/control/restore": {"internal/action", "node/control/rollout", "node/control/secrets", "node/control/txn", "audit",
-		"cluster/store", "internal/migrate", "internal/snapshotfile", "keyring", "keyring/seal", "node/state", proto, fault},
+		"cluster/store", "internal/release/migrate", "internal/snapshotfile", "keyring", "keyring/seal", "node/state", proto, fault},
 	"node/internal/userids": {"cluster/store", "internal/identity", "keyring", "node/resource", "node/saml",
 		"node/state", proto, fault},
 	"node/control": {"internal/action", "node/internal/grace", "node/internal/report", "node/internal/webhook", "node/internal/devicecrl", "node/internal/userids", "internal/ratelimit", "node/control/...", "node/internal/quietlog", proto, "cluster/peer", "node/state", "node/resource",
@@ -241,14 +241,14 @@ var mayImport = map[string][]string{
 		"node/acme", "node/session", "node/service", "node/signins", "node/assertion",
 		"node/access", "node/console", "node/login", "node/proxy", "node/upstream", "node/control/...",
 		"internal/credential", "node/secretstore", "node/rotate", "node/tracing", "internal/version",
-		"internal/migrate", "node/internal/diskwatch", "node/internal/drain", "internal/health", "node/internal/doctor", "node/internal/idpclient",
+		"internal/release/migrate", "node/internal/diskwatch", "node/internal/drain", "internal/health", "node/internal/doctor", "node/internal/idpclient",
 		"node/internal/outbox", "node/internal/offline",
 		"internal/nat/reverse", "node/internal/connections", "node/internal/diskspace", "internal/nat/entrance",
 		"node/internal/grants", "node/internal/webhook", "node/internal/devicecrl", "internal/fetch",
 	},
 	"node/bootstrap": {"internal/jointoken", "node", "node/identity", "node/control/...", "node/state", "cluster/leaderclient",
 		"cluster/peer", "cluster/store", "cluster/raftstore", "cluster/etcdstore", "keyring", "keyring/seal", atomicfile,
-		"internal/backup", "internal/migrate", "internal/profile", "internal/snapshotfile", proto, fault},
+		"internal/backup", "internal/release/migrate", "internal/profile", "internal/snapshotfile", proto, fault},
 	"node/nodetest": {"internal/auditclient", "node", "node/membership", "node/bootstrap", "node/state", "node/resource", "node/secretstore",
 		"node/tracing", "keyring", "internal/profile", "internal/backup", "internal/snapshotfile", "internal/dev/...", proto, fault},
 	// Only tests: random sequences of events on a whole mesh.
@@ -270,14 +270,14 @@ var mayImport = map[string][]string{
 		atomicfile, "internal/fetch", "cmd/iapmesh/internal/kubeconfig", "cmd/iapmesh/internal/kubesecret", "node/identity", "cmd/iapmesh/internal/setup/...", "internal/credential",
 		"internal/health", "cmd/iapmesh/internal/pgport", "cmd/iapmesh/internal/mysqlport", "internal/jointoken", "internal/strictyaml", "internal/tunnel", "internal/version",
 		"cluster/peer", "node", "node/login", "node/userclient", "node/service", "node/membership", "node/bootstrap", "node/control/restore", "node/resource", "node/state", "keyring",
-		"node/access", "policy", "internal/target", "audit", "audit/collect", "internal/activity", "internal/transcript", "internal/replay", "internal/recordings", "internal/auditclient", "internal/migrate",
+		"node/access", "policy", "internal/target", "audit", "audit/collect", "internal/activity", "internal/transcript", "internal/replay", "internal/recordings", "internal/auditclient", "internal/release/migrate",
 		"internal/auditcsv", "internal/keyname",
 		"internal/profile", "internal/snapshotfile", "internal/backup", "internal/identity", "internal/dev/...",
 		proto, fault,
 	},
 	// The comparison with the newest release.
-	"internal/surface":         {},
-	"internal/surface/compare": {"internal/surface"},
+	"internal/release/surface":         {},
+	"internal/release/surface/compare": {"internal/release/surface"},
 
 	// It drives the binary, as a user does. It parses only the examples of released manuals, and a benchmark
 	// seeds sign-ins into a stopped node's store.
@@ -310,7 +310,7 @@ var importable = []string{
 // people name, the readers of what they write, the check for files of a newer format, the names of older
 // releases, what each release has added, and helpers without state.
 var anyFrom = []string{"internal/revision", "internal/names", "internal/usertext", "internal/fileformat",
-	"internal/compat", "internal/feature", "internal/units", "internal/spelling", "internal/keypair", "internal/wait",
+	"internal/release/compat", "internal/feature", "internal/units", "internal/spelling", "internal/keypair", "internal/wait",
 	"internal/rpc", "internal/phrase", "internal/fallback", "internal/derive", "internal/system", "internal/clock",
 	"internal/scheme", "internal/wsframe", "internal/rendezvous"}
 

@@ -65,9 +65,9 @@ func isLetter(b byte) bool { return 'a' <= b && b <= 'z' || '0' <= b && b <= '9'
 // wordsExcepted are the lines that may have a retired word, by file and a part of the line, with the reason.
 var wordsExcepted = []struct{ file, part, reason string }{
 	{"docs/glossary.md", "| audit log |", "it tells what other products call it"},
-	{"internal/migrate/records.go", "awaits an operator", "0.1 stored this text"},
-	{"internal/migrate/records.go", "string(keyring.Node", "0.1 stored these states"},
-	{"internal/migrate/records_test.go", "// as 0.1 wrote it", "0.1 stored this text"},
+	{"internal/release/migrate/records.go", "awaits an operator", "0.1 stored this text"},
+	{"internal/release/migrate/records.go", "string(keyring.Node", "0.1 stored these states"},
+	{"internal/release/migrate/records_test.go", "// as 0.1 wrote it", "0.1 stored this text"},
 	{"node/control/world_test.go", "type world struct", "all tests of node/control still use it"},
 }
 

@@ -10,13 +10,13 @@ import (
 
 	"go.yaml.in/yaml/v4"
 
-	"github.com/iapmesh/iapmesh/internal/compat"
+	"github.com/iapmesh/iapmesh/internal/release/compat"
 )
 
 func TestEachReleasedMetricIsThereOrHasARow(t *testing.T) {
 	t.Parallel()
 	today := metricNames(t)
-	gone := slices.DeleteFunc(mentioned.FindAllString(page(t, "../internal/compat/testdata/0.1/metrics.txt"), -1),
+	gone := slices.DeleteFunc(mentioned.FindAllString(page(t, "../internal/release/compat/testdata/0.1/metrics.txt"), -1),
 		func(name string) bool { return today[name] })
 	var rows []string
 	want := map[string]string{}

@@ -12,10 +12,10 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/audit/export"
-	"github.com/iapmesh/iapmesh/internal/compat"
 	"github.com/iapmesh/iapmesh/internal/credential"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/internal/release/compat"
 	"github.com/iapmesh/iapmesh/internal/strictyaml"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/acme"

@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/migrate"
+	"github.com/iapmesh/iapmesh/internal/release/migrate"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 

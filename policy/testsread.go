@@ -6,9 +6,9 @@ import (
 	"strings"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/compat"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/internal/release/compat"
 	"github.com/iapmesh/iapmesh/internal/spelling"
 	"github.com/iapmesh/iapmesh/internal/strictyaml"
 	"github.com/iapmesh/iapmesh/internal/units"

@@ -11,10 +11,10 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/iapmesh/iapmesh/internal/compat"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/keypair"
 	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/internal/release/compat"
 	"github.com/iapmesh/iapmesh/internal/strictyaml"
 	"github.com/iapmesh/iapmesh/internal/usertext"
 	"github.com/iapmesh/iapmesh/node"

@@ -13,8 +13,8 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/iapmesh/iapmesh/internal/compat"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/release/compat"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/policy"
@@ -23,7 +23,7 @@ import (
 // released01 returns the lines of a list of what release 0.1 had.
 func released01(t *testing.T, name string) []string {
 	t.Helper()
-	data, err := os.ReadFile(filepath.Join("../../internal/compat/testdata/0.1", name))
+	data, err := os.ReadFile(filepath.Join("../../internal/release/compat/testdata/0.1", name))
 	if err != nil {
 		t.Fatal(err)
 	}

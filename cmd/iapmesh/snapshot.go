@@ -17,8 +17,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/backup"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/fileformat"
-	"github.com/iapmesh/iapmesh/internal/migrate"
 	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/internal/release/migrate"
 	"github.com/iapmesh/iapmesh/internal/snapshotfile"
 	"github.com/iapmesh/iapmesh/node"
 )

@@ -4,7 +4,7 @@ import (
 	"slices"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/migrate"
+	"github.com/iapmesh/iapmesh/internal/release/migrate"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 )

@@ -16,7 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/derive"
 	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/migrate"
+	"github.com/iapmesh/iapmesh/internal/release/migrate"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/internal/snapshotfile"
 	"github.com/iapmesh/iapmesh/keyring"

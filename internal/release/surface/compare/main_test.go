@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/surface"
+	"github.com/iapmesh/iapmesh/internal/release/surface"
 )
 
 func TestReport(t *testing.T) {

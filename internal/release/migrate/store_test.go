@@ -13,7 +13,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/statemap"
 	"github.com/iapmesh/iapmesh/cluster/store"
-	"github.com/iapmesh/iapmesh/internal/migrate"
+	"github.com/iapmesh/iapmesh/internal/release/migrate"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/state"

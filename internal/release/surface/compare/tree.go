@@ -15,7 +15,7 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/internal/surface"
+	"github.com/iapmesh/iapmesh/internal/release/surface"
 )
 
 const module = "github.com/iapmesh/iapmesh"

@@ -18,7 +18,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/iapmesh/iapmesh/internal/surface"
+	"github.com/iapmesh/iapmesh/internal/release/surface"
 )
 
 // edit is one change of a text, and a part of what it must be reported as. Empty: it breaks nothing.
@@ -161,11 +161,11 @@ func histogram(name string, labels []string) { prom.NewHistogramVec(prom.Histogr
 // TestMetricsFindsAllThatAreDocumented fails if metrics are declared in a way that Metrics does not see.
 func TestMetricsFindsAllThatAreDocumented(t *testing.T) {
 	t.Parallel()
-	found, err := surface.Metrics(os.DirFS("../.."))
+	found, err := surface.Metrics(os.DirFS("../../.."))
 	if err != nil {
 		t.Fatal(err)
 	}
-	page, err := os.ReadFile("../../docs/metrics.md")
+	page, err := os.ReadFile("../../../docs/metrics.md")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -17,7 +17,7 @@ import (
 	"os/exec"
 	"path/filepath"
 
-	"github.com/iapmesh/iapmesh/internal/surface"
+	"github.com/iapmesh/iapmesh/internal/release/surface"
 )
 
 func main() {
@@ -47,7 +47,7 @@ func run(ctx context.Context, releasedDir, apidiff string, out io.Writer) error 
 		}
 	}
 	released := &tree{dir: filepath.Join(releasedDir, "src"), programs: filepath.Join(releasedDir, "bin"),
-		work: filepath.Join(work, "released"), surfaceDir: filepath.Join(here, "internal/surface")}
+		work: filepath.Join(work, "released"), surfaceDir: filepath.Join(here, "internal/release/surface")}
 	current := &tree{dir: here, work: filepath.Join(work, "current"), surfaceDir: released.surfaceDir}
 	if err := errors.Join(os.Mkdir(released.work, 0o700), os.Mkdir(current.work, 0o700)); err != nil {
 		return err

@@ -11,7 +11,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/iapmesh/iapmesh/cluster/store"
-	"github.com/iapmesh/iapmesh/internal/migrate"
+	"github.com/iapmesh/iapmesh/internal/release/migrate"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 )

@@ -3,7 +3,7 @@ package compat_test
 import (
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/compat"
+	"github.com/iapmesh/iapmesh/internal/release/compat"
 	"github.com/iapmesh/iapmesh/internal/strictyaml"
 )
 
