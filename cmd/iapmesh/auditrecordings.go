@@ -6,9 +6,9 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/internal/auditread/recordings"
+	"github.com/iapmesh/iapmesh/internal/auditread/replay"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/recordings"
-	"github.com/iapmesh/iapmesh/internal/replay"
 )
 
 // maxRecordings bounds --limit of "audit recordings".

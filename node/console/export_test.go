@@ -3,7 +3,7 @@ package console
 import (
 	"crypto/ed25519"
 
-	"github.com/iapmesh/iapmesh/internal/transcript"
+	"github.com/iapmesh/iapmesh/internal/auditread/transcript"
 )
 
 const (

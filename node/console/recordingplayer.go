@@ -8,9 +8,9 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/auditread/replay"
+	"github.com/iapmesh/iapmesh/internal/auditread/transcript"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/replay"
-	"github.com/iapmesh/iapmesh/internal/transcript"
 )
 
 // Users choose what is recorded, and this process also votes. So a page has only a part of a long recording.

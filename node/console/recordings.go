@@ -9,8 +9,8 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
-	"github.com/iapmesh/iapmesh/internal/recordings"
-	"github.com/iapmesh/iapmesh/internal/replay"
+	"github.com/iapmesh/iapmesh/internal/auditread/recordings"
+	"github.com/iapmesh/iapmesh/internal/auditread/replay"
 	"github.com/iapmesh/iapmesh/internal/units"
 	"github.com/iapmesh/iapmesh/keyring"
 )

@@ -20,8 +20,8 @@ import (
 	"unicode/utf8"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/auditread/transcript"
 	"github.com/iapmesh/iapmesh/internal/phrase"
-	"github.com/iapmesh/iapmesh/internal/transcript"
 )
 
 // Kind says what a line is.

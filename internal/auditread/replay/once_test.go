@@ -8,7 +8,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"github.com/iapmesh/iapmesh/internal/replay"
+	"github.com/iapmesh/iapmesh/internal/auditread/replay"
 )
 
 // shell writes what a line editor would, and knows the transcript.

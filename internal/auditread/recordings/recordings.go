@@ -3,7 +3,7 @@
 // Invariants. It uses only what a viewer may read, and so has no content. A page ends at a time: each
 // recording is on it or before that time. It says which aggregators did not answer.
 //
-// It leaves to internal/transcript how a recording is read.
+// It leaves to internal/auditread/transcript how a recording is read.
 package recordings
 
 import (

@@ -6,7 +6,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"github.com/iapmesh/iapmesh/internal/replay"
+	"github.com/iapmesh/iapmesh/internal/auditread/replay"
 )
 
 // The sequences are those of bash 5.2, on a screen of 10 columns.

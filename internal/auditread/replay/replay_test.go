@@ -16,8 +16,8 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/replay"
-	"github.com/iapmesh/iapmesh/internal/transcript"
+	"github.com/iapmesh/iapmesh/internal/auditread/replay"
+	"github.com/iapmesh/iapmesh/internal/auditread/transcript"
 )
 
 type piece = *transcript.Piece

@@ -13,7 +13,7 @@ import (
 	"github.com/charmbracelet/x/ansi/parser"
 	"github.com/charmbracelet/x/vt"
 
-	"github.com/iapmesh/iapmesh/internal/transcript"
+	"github.com/iapmesh/iapmesh/internal/auditread/transcript"
 )
 
 // The emulator never gets the user's bytes. It blocks when it answers a query, repeats and erases as often as
