@@ -108,7 +108,7 @@ linters:
       - linters: [lll]
         source: '`'
       - linters: [lll]
-        path: _test\.go$|^cmd/iapmesh/|^internal/dev/|^node/(page|login)/|^policy/schema\.go$
+        path: _test\.go$|^cmd/iapmesh/|^internal/(dev|testkit)/|^node/(page|login)/|^policy/schema\.go$
       # A test that forgets to close or to read an error fails by itself or loses nothing; weak randomness and wide file modes
       # in a t.TempDir harm nobody.
       - path: _test\.go$|/nodetest/|/storetest/|/buckettest/

@@ -34,7 +34,7 @@ func TestNoTextAdvisesAWiderRule(t *testing.T) {
 		switch {
 		case err != nil:
 			return err
-		case d.IsDir() && path != "." && (d.Name()[0] == '.' || d.Name() == "nodetest" || path == "internal/dev"):
+		case d.IsDir() && path != "." && (d.Name()[0] == '.' || d.Name() == "nodetest" || path == "internal/dev" || path == "internal/testkit"):
 			return fs.SkipDir
 		case !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") || strings.HasSuffix(path, ".pb.go"):
 			return nil

@@ -110,12 +110,12 @@ var mayImport = map[string][]string{
 	"internal/auditread/replay":     {"audit", "internal/auditread/transcript"},
 	"internal/auditread/recordings": {"audit", "node/access", proto},
 	"internal/dev/ca":               {atomicfile, fault},
-	"internal/dev/clocktest":        {},
+	"internal/testkit/clocktest":    {},
 	"internal/dev/mdm":              {},
-	"internal/dev/otlp":             {},
+	"internal/testkit/otlp":         {},
 	"internal/dev/page":             {},
-	"internal/dev/hosts":            {fault},
-	"internal/dev/dns":              {fault},
+	"internal/testkit/hosts":        {fault},
+	"internal/testkit/dns":          {fault},
 	"internal/dev/app":              {"client", "internal/dev/...", fault},
 	"internal/dev/idp":              {atomicfile, "internal/dev/...", fault},
 	"node/page":                     {},
@@ -225,10 +225,10 @@ var mayImport = map[string][]string{
 	"node/secretstore": {atomicfile, "keyring", "internal/credential", fault},
 	"node/rotate":      {"keyring", "keyring/seal", "node/secretstore", fault},
 
-	"internal/dev/buckettest": {}, // only tests
-	"internal/dev/waittest":   {}, // only tests
+	"internal/testkit/buckettest": {}, // only tests
+	"internal/testkit/waittest":   {}, // only tests
 
-	"internal/dev/platformtest": {}, // only tests
+	"internal/testkit/platformtest": {}, // only tests
 
 	// The whole.
 	"node": {
@@ -250,7 +250,7 @@ var mayImport = map[string][]string{
 		"cluster/peer", "cluster/store", "cluster/raftstore", "cluster/etcdstore", "keyring", "keyring/seal", atomicfile,
 		"internal/backup", "internal/release/migrate", "internal/profile", "internal/snapshotfile", proto, fault},
 	"node/nodetest": {"internal/auditclient", "node", "node/membership", "node/bootstrap", "node/state", "node/resource", "node/secretstore",
-		"node/tracing", "keyring", "internal/profile", "internal/backup", "internal/snapshotfile", "internal/dev/...", proto, fault},
+		"node/tracing", "keyring", "internal/profile", "internal/backup", "internal/snapshotfile", "internal/dev/...", "internal/testkit/clocktest", proto, fault},
 	// Only tests: random sequences of events on a whole mesh.
 	"node/internal/robustness": {"node/nodetest", "node/internal/offline/offlinetest"},
 	"cmd/iapmesh/internal/setup": {atomicfile, "node", "node/bootstrap", "node/login", "node/resource", "internal/fetch",
@@ -260,7 +260,7 @@ var mayImport = map[string][]string{
 	"internal/dev/mesh": {atomicfile, "node", "node/bootstrap", "node/resource", "keyring", "internal/profile",
 		"internal/dev/...", proto, fault},
 	// Thousands of proxies in one process, for `make bench-mesh`.
-	"internal/dev/hollow": {"audit", "audit/collect", "audit/spool", "cluster/enroll", "cluster/leaderclient",
+	"internal/testkit/hollow": {"audit", "audit/collect", "audit/spool", "cluster/enroll", "cluster/leaderclient",
 		"cluster/peer", "cluster/replica", "internal/nat/reverse", "internal/version", "keyring", "keyring/seal", "node/identity",
 		"node/membership", "node/session", "node/state", proto, fault},
 	// Beside the node, what the command line does by itself, offline: keys, policies, and verifying an audit log
@@ -315,7 +315,7 @@ var anyFrom = []string{"internal/revision", "internal/names", "internal/usertext
 	"internal/scheme", "internal/wsframe", "internal/rendezvous"}
 
 // testsFrom may be imported by every test, beside what its package imports and all that lies below that.
-var testsFrom = []string{"internal/action", fault, proto, "internal/identity", "internal/dev/...", "cluster/storetest",
+var testsFrom = []string{"internal/action", fault, proto, "internal/identity", "internal/dev/...", "internal/testkit/...", "cluster/storetest",
 	"cluster/peer", "cluster/raftstore", "node", "node/bootstrap", "node/identity", "node/nodetest",
 	"audit/collect", "audit", "cluster/statemap", "internal/backup", "internal/profile", "internal/snapshotfile",
 	"node/session", "node/access", "node/signins", "audit/spool", "node/internal/grants", "internal/version"}

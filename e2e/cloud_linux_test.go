@@ -31,7 +31,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
-	"github.com/iapmesh/iapmesh/internal/dev/hosts"
+	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
 )
 
 // machineWithin is long, because all machines share the processors of this one.

@@ -11,7 +11,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/dev/hosts"
+	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
 )
 
 // Two sites reach a development mesh at one address. Each box is a network namespace.

@@ -13,7 +13,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/dev/hosts"
+	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
 )
 
 // scenario breaks something for a while, and mends it. Afterwards the cluster must be healthy without any

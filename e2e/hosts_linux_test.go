@@ -20,9 +20,9 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/dev"
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
-	"github.com/iapmesh/iapmesh/internal/dev/hosts"
 	"github.com/iapmesh/iapmesh/internal/dev/idp"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
 )
 
 // Host names of the cluster on hosts. Browsers are steered to one node's address for each of them.

@@ -19,8 +19,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev"
 	"github.com/iapmesh/iapmesh/internal/dev/app"
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
-	"github.com/iapmesh/iapmesh/internal/dev/hosts"
 	"github.com/iapmesh/iapmesh/internal/dev/idp"
+	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
 )
 
 // soonSignedIn is the longest time from the first command of docs/install.md to a user who is signed in.

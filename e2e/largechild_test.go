@@ -10,7 +10,7 @@ import (
 	"os"
 	"runtime/pprof"
 
-	"github.com/iapmesh/iapmesh/internal/dev/hollow"
+	"github.com/iapmesh/iapmesh/internal/testkit/hollow"
 	"github.com/iapmesh/iapmesh/node"
 )
 

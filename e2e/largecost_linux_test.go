@@ -7,7 +7,7 @@ import (
 	"path/filepath"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/dev/hollow"
+	"github.com/iapmesh/iapmesh/internal/testkit/hollow"
 )
 
 // meshCost is what a largeMesh has used while something happened.

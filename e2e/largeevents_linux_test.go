@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/dev"
-	"github.com/iapmesh/iapmesh/internal/dev/hollow"
+	"github.com/iapmesh/iapmesh/internal/testkit/hollow"
 )
 
 // joinOne lets another node join the first region, while all others follow.

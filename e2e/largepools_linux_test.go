@@ -14,8 +14,8 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/dev/hollow"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/testkit/hollow"
 )
 
 const (

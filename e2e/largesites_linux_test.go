@@ -16,7 +16,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/dev"
-	"github.com/iapmesh/iapmesh/internal/dev/hollow"
+	"github.com/iapmesh/iapmesh/internal/testkit/hollow"
 )
 
 // TestLargeMeshSites is `make bench-mesh SITES=n`: see docs/performance.md.

@@ -14,7 +14,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/dev/hosts"
+	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
 )
 
 // plant is a private network with two proxies that dial out, behind a router with NAT that lets nothing in. The

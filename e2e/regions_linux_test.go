@@ -17,8 +17,8 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/dev"
-	"github.com/iapmesh/iapmesh/internal/dev/hosts"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
 )
 
 // threeRegionsHeading begins the part of docs/install.md that goes on from one node.

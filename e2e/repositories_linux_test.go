@@ -13,7 +13,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
-	"github.com/iapmesh/iapmesh/internal/dev/hosts"
+	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
 )
 
 const (

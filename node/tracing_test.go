@@ -17,7 +17,7 @@ import (
 	"go.opentelemetry.io/otel/propagation"
 	sdk "go.opentelemetry.io/otel/sdk/trace"
 
-	"github.com/iapmesh/iapmesh/internal/dev/otlp"
+	"github.com/iapmesh/iapmesh/internal/testkit/otlp"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	"github.com/iapmesh/iapmesh/node/tracing"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"

@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/audit/internal/objects"
-	"github.com/iapmesh/iapmesh/internal/dev/buckettest"
+	"github.com/iapmesh/iapmesh/internal/testkit/buckettest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 

@@ -16,7 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/clock"
-	"github.com/iapmesh/iapmesh/internal/dev/clocktest"
+	"github.com/iapmesh/iapmesh/internal/testkit/clocktest"
 )
 
 const day = 24 * time.Hour

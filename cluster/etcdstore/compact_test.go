@@ -13,7 +13,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/etcdstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
-	"github.com/iapmesh/iapmesh/internal/dev/waittest"
+	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
 // writesMuch lets a store lead, and write a history that counts as long.

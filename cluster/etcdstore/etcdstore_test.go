@@ -15,8 +15,8 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/etcdstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/cluster/storetest"
-	"github.com/iapmesh/iapmesh/internal/dev/waittest"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
 func TestConformance(t *testing.T) {

@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/cluster/store"
-	"github.com/iapmesh/iapmesh/internal/dev/waittest"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
 // restorable is an etcd whose machine can be put back, and the ways of two control nodes to it.

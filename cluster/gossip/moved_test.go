@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/cluster/gossip"
-	"github.com/iapmesh/iapmesh/internal/dev/waittest"
+	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
 // The name that a node advertises leads to another address while the node runs: the others follow.

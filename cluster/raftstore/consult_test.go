@@ -13,7 +13,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
-	"github.com/iapmesh/iapmesh/internal/dev/waittest"
+	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
 // consultation is a group of three whose members ask each other before they take part.

@@ -8,7 +8,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
-	"github.com/iapmesh/iapmesh/internal/dev/waittest"
+	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
 // holding makes a group whose members' writes wait, from a call of hold until the end of the test.

@@ -7,7 +7,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
-	"github.com/iapmesh/iapmesh/internal/dev/waittest"
+	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
 // The third member is added while the second is cut off; then the leader fails.

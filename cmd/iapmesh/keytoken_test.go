@@ -9,7 +9,7 @@ import (
 
 	"github.com/rogpeppe/go-internal/testscript"
 
-	"github.com/iapmesh/iapmesh/internal/dev/platformtest"
+	"github.com/iapmesh/iapmesh/internal/testkit/platformtest"
 )
 
 // TestKeysThatDemandAToken has two more commands: "token FILE KEY-NAME SUBJECT", and "hides FILE", which

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/clock"
-	"github.com/iapmesh/iapmesh/internal/dev/clocktest"
+	"github.com/iapmesh/iapmesh/internal/testkit/clocktest"
 )
 
 const day = 24 * time.Hour

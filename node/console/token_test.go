@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/dev/platformtest"
+	"github.com/iapmesh/iapmesh/internal/testkit/platformtest"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"

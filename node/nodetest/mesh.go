@@ -24,8 +24,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/dev/clocktest"
 	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/internal/testkit/clocktest"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/bootstrap"

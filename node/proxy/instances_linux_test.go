@@ -17,7 +17,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/dev/dns"
+	"github.com/iapmesh/iapmesh/internal/testkit/dns"
 )
 
 // instanceAddress has this binary be an instance of an application that listens there.

@@ -11,7 +11,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/dev/otlp"
+	"github.com/iapmesh/iapmesh/internal/testkit/otlp"
 	"github.com/iapmesh/iapmesh/node/tracing"
 )
 

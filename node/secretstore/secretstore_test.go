@@ -18,8 +18,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/dev/waittest"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/secretstore"
 )

@@ -6,8 +6,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/dev/clocktest"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/testkit/clocktest"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 

@@ -19,7 +19,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/iapmesh/iapmesh/internal/dev/otlp"
+	"github.com/iapmesh/iapmesh/internal/testkit/otlp"
 	"github.com/iapmesh/iapmesh/node/tracing"
 )
 

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/dev/dns"
+	"github.com/iapmesh/iapmesh/internal/testkit/dns"
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 

@@ -4,7 +4,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/dev/platformtest"
+	"github.com/iapmesh/iapmesh/internal/testkit/platformtest"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )

@@ -12,8 +12,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/dev/hosts"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
 )
 
 func TestHostsReachEachOtherUntilTheNetworkIsBroken(t *testing.T) {
