@@ -30,15 +30,15 @@ var mayImport = map[string][]string{
 	"internal/identity":              {fault},
 	"internal/claimrule":             {},
 	"internal/revision":              {fault},
-	"internal/units":                 {fault},
-	"internal/spelling":              {fault},
+	"internal/text/units":            {fault},
+	"internal/text/spelling":         {fault},
 	"internal/keypair":               {fault},
-	"internal/names":                 {fault},
+	"internal/text/names":            {fault},
 	"internal/feature":               {fault},
-	"internal/strictyaml":            {fault},
-	"internal/release/compat":        {"internal/strictyaml", fault},
+	"internal/text/strictyaml":       {fault},
+	"internal/release/compat":        {"internal/text/strictyaml", fault},
 	"internal/credential":            {fault},
-	"internal/usertext":              {fault},
+	"internal/text/usertext":         {fault},
 	"internal/fileformat":            {fault},
 	proto:                            {},
 	"keyring":                        {fault, "internal/claimrule", "internal/identity"},
@@ -62,14 +62,14 @@ var mayImport = map[string][]string{
 	"internal/derive":                {},
 	"internal/rendezvous":            {},
 	"internal/fallback":              {},
-	"internal/phrase":                {},
+	"internal/text/phrase":           {},
 	"internal/scheme":                {},
 	"internal/wsframe":               {},
 	"internal/rpc":                   {},
 	"node/internal/report":           {fault, proto},
 	"internal/system":                {},
 	"keyring/seal":                   {"keyring", "internal/credential", atomicfile, fault},
-	"policy":                         {"internal/strictyaml", fault, "internal/identity"},
+	"policy":                         {"internal/text/strictyaml", fault, "internal/identity"},
 	"audit":                          {fault},
 
 	// Adapters: disks, wires, engines.
@@ -119,7 +119,7 @@ var mayImport = map[string][]string{
 	"internal/dev/app":              {"client", "internal/dev/...", fault},
 	"internal/dev/idp":              {atomicfile, "internal/dev/...", fault},
 	"node/page":                     {},
-	"node/resource":                 {"internal/claimrule", "internal/strictyaml", "policy", fault, "internal/identity"},
+	"node/resource":                 {"internal/claimrule", "internal/text/strictyaml", "policy", fault, "internal/identity"},
 	"internal/target":               {"node/resource", "policy", "internal/identity", fault},
 	"node/saml":                     {"node/resource", fault},
 	"node/state":                    {proto, "cluster/store", "keyring", "node/resource", "internal/identity", fault},
@@ -232,7 +232,7 @@ var mayImport = map[string][]string{
 
 	// The whole.
 	"node": {
-		"internal/strictyaml", "internal/action", "node/internal/reachability",
+		"internal/text/strictyaml", "internal/action", "node/internal/reachability",
 		"node/internal/quietlog", fault, proto, "internal/profile", "keyring", "keyring/kms", "keyring/seal",
 		"audit", "audit/spool", "audit/collect", "audit/export",
 		"cluster/store", "cluster/peer", "cluster/raftstore", "cluster/etcdstore", "cluster/replica",
@@ -268,7 +268,7 @@ var mayImport = map[string][]string{
 	"cmd/iapmesh": {
 		"internal/proclimit",
 		atomicfile, "internal/fetch", "cmd/iapmesh/internal/kubeconfig", "cmd/iapmesh/internal/kubesecret", "node/identity", "cmd/iapmesh/internal/setup/...", "internal/credential",
-		"internal/health", "cmd/iapmesh/internal/pgport", "cmd/iapmesh/internal/mysqlport", "internal/jointoken", "internal/strictyaml", "internal/tunnel", "internal/version",
+		"internal/health", "cmd/iapmesh/internal/pgport", "cmd/iapmesh/internal/mysqlport", "internal/jointoken", "internal/text/strictyaml", "internal/tunnel", "internal/version",
 		"cluster/peer", "node", "node/login", "node/userclient", "node/service", "node/membership", "node/bootstrap", "node/control/restore", "node/resource", "node/state", "keyring",
 		"node/access", "policy", "internal/target", "audit", "audit/collect", "internal/activity", "internal/auditread/transcript", "internal/auditread/replay", "internal/auditread/recordings", "internal/auditclient", "internal/release/migrate",
 		"internal/auditcsv", "internal/keyname",
@@ -309,9 +309,9 @@ var importable = []string{
 // anyFrom may be imported by every package: the type that names a state of the mesh, the rules for what
 // people name, the readers of what they write, the check for files of a newer format, the names of older
 // releases, what each release has added, and helpers without state.
-var anyFrom = []string{"internal/revision", "internal/names", "internal/usertext", "internal/fileformat",
-	"internal/release/compat", "internal/feature", "internal/units", "internal/spelling", "internal/keypair", "internal/wait",
-	"internal/rpc", "internal/phrase", "internal/fallback", "internal/derive", "internal/system", "internal/clock",
+var anyFrom = []string{"internal/revision", "internal/text/names", "internal/text/usertext", "internal/fileformat",
+	"internal/release/compat", "internal/feature", "internal/text/units", "internal/text/spelling", "internal/keypair", "internal/wait",
+	"internal/rpc", "internal/text/phrase", "internal/fallback", "internal/derive", "internal/system", "internal/clock",
 	"internal/scheme", "internal/wsframe", "internal/rendezvous"}
 
 // testsFrom may be imported by every test, beside what its package imports and all that lies below that.

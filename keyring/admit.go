@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
 // JoinFacts are what a key's scope is held against when a node asks to join.

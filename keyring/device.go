@@ -5,8 +5,8 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/internal/names"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
 // DeviceValue returns the value of the revocation of a device that is named AUTHORITY/ID. It is in lower

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
 // NodeID names the node that holds a certificate key: "n-" and 16 characters of a-z and 2-7, a DNS label. A

@@ -4,7 +4,7 @@ import (
 	"cmp"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
 // SecretHandoff names the secret of recipient group proxies from which nodes derive the keys that protect

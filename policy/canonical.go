@@ -5,7 +5,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/spelling"
+	"github.com/iapmesh/iapmesh/internal/text/spelling"
 )
 
 const (

@@ -10,7 +10,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/internal/strictyaml"
+	"github.com/iapmesh/iapmesh/internal/text/strictyaml"
 	"github.com/iapmesh/iapmesh/policy"
 )
 

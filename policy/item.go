@@ -4,7 +4,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/units"
+	"github.com/iapmesh/iapmesh/internal/text/units"
 )
 
 // Item is one line of the short form: who (exactly one of the first seven keys in an allow, at most one in a

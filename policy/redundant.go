@@ -5,7 +5,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
 // redundant reports whether a value that matches no request is a precaution rather than a mistake. It is a

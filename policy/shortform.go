@@ -13,7 +13,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
 // shortForm compiles one item. It collects every problem; the policy is used only if there is none.

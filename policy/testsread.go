@@ -7,11 +7,11 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/names"
 	"github.com/iapmesh/iapmesh/internal/release/compat"
-	"github.com/iapmesh/iapmesh/internal/spelling"
-	"github.com/iapmesh/iapmesh/internal/strictyaml"
-	"github.com/iapmesh/iapmesh/internal/units"
+	"github.com/iapmesh/iapmesh/internal/text/names"
+	"github.com/iapmesh/iapmesh/internal/text/spelling"
+	"github.com/iapmesh/iapmesh/internal/text/strictyaml"
+	"github.com/iapmesh/iapmesh/internal/text/units"
 )
 
 const maxTestsText = 1 << 20

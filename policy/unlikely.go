@@ -8,7 +8,7 @@ import (
 
 	"github.com/cedar-policy/cedar-go/types"
 
-	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
 // The mesh cannot know the tools and pages of an application, nor what an identity provider sends. Any such

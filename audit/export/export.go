@@ -14,9 +14,9 @@ import (
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/credential"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/names"
 	"github.com/iapmesh/iapmesh/internal/receiver"
 	"github.com/iapmesh/iapmesh/internal/system"
+	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
 // Config says where an aggregator sends all records that it stores: exactly one of the fields File to OTLP.

@@ -17,7 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/activity"
 	"github.com/iapmesh/iapmesh/internal/auditclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 

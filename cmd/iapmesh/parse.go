@@ -6,7 +6,7 @@ import (
 
 	"github.com/spf13/pflag"
 
-	"github.com/iapmesh/iapmesh/internal/units"
+	"github.com/iapmesh/iapmesh/internal/text/units"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 

@@ -17,7 +17,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/types"
 	"github.com/hashicorp/terraform-plugin-go/tftypes"
 
-	"github.com/iapmesh/iapmesh/internal/units"
+	"github.com/iapmesh/iapmesh/internal/text/units"
 	"github.com/iapmesh/iapmesh/keyring"
 )
 

@@ -14,7 +14,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-go/tftypes"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/strictyaml"
+	"github.com/iapmesh/iapmesh/internal/text/strictyaml"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 

@@ -12,7 +12,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/system"
-	"github.com/iapmesh/iapmesh/internal/usertext"
+	"github.com/iapmesh/iapmesh/internal/text/usertext"
 )
 
 // Credential says where a secret is read from: exactly one of these.

@@ -13,7 +13,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/usertext"
+	"github.com/iapmesh/iapmesh/internal/text/usertext"
 )
 
 // Pair is a certificate with its chain and its key. It has a Leaf.

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/credential"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/keypair"
-	"github.com/iapmesh/iapmesh/internal/usertext"
+	"github.com/iapmesh/iapmesh/internal/text/usertext"
 )
 
 // TLS is how a receiver and the node prove to each other who they are. The files are PEM.

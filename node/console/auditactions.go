@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 // actionSentence says what an action on the access of one user was; nothing for other actions.

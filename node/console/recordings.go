@@ -11,7 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/auditread/recordings"
 	"github.com/iapmesh/iapmesh/internal/auditread/replay"
-	"github.com/iapmesh/iapmesh/internal/units"
+	"github.com/iapmesh/iapmesh/internal/text/units"
 	"github.com/iapmesh/iapmesh/keyring"
 )
 

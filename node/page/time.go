@@ -9,7 +9,7 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 // A node writes all times in UTC. A page that has an element <time datetime="RFC 3339"> gets time.js, which

@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 )
 

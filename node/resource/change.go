@@ -10,8 +10,8 @@ import (
 	"github.com/rogpeppe/go-internal/diff"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/strictyaml"
-	"github.com/iapmesh/iapmesh/internal/usertext"
+	"github.com/iapmesh/iapmesh/internal/text/strictyaml"
+	"github.com/iapmesh/iapmesh/internal/text/usertext"
 )
 
 // BasePrefix begins the comment in which a file names the hash of a resource as its writer read it.

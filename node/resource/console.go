@@ -7,7 +7,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
 // Console says where administrators open the web console, and which groups (<idp>/<group>) have which role

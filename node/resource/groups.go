@@ -7,7 +7,7 @@ import (
 	"unicode"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/spelling"
+	"github.com/iapmesh/iapmesh/internal/text/spelling"
 )
 
 const maxSeparator = 8 // bytes

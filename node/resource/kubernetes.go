@@ -7,7 +7,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
 // Kubernetes makes a route one to the API server of a cluster, which impersonates the caller there.

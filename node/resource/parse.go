@@ -7,7 +7,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/release/compat"
-	"github.com/iapmesh/iapmesh/internal/strictyaml"
+	"github.com/iapmesh/iapmesh/internal/text/strictyaml"
 )
 
 // ErrNoResource is in the error of Parse for a file that is empty or has only comments.

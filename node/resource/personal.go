@@ -9,8 +9,8 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/internal/names"
-	"github.com/iapmesh/iapmesh/internal/spelling"
+	"github.com/iapmesh/iapmesh/internal/text/names"
+	"github.com/iapmesh/iapmesh/internal/text/spelling"
 	"github.com/iapmesh/iapmesh/policy"
 )
 

@@ -18,8 +18,8 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/names"
-	"github.com/iapmesh/iapmesh/internal/units"
+	"github.com/iapmesh/iapmesh/internal/text/names"
+	"github.com/iapmesh/iapmesh/internal/text/units"
 )
 
 // MaxSpec bounds one resource's canonical JSON, and MaxFile one mesh.yaml. A route may list all staff, so it

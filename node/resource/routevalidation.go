@@ -14,8 +14,8 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/internal/names"
 	"github.com/iapmesh/iapmesh/internal/scheme"
+	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
 func validHost(h string) error {

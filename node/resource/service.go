@@ -15,7 +15,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/claimrule"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
 // Service is a program that calls applications by itself: a job, or a part of another application.

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 // Text writes a transcript for a terminal. What follows the time says whose line it is:

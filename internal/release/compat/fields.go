@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/strictyaml"
-	"github.com/iapmesh/iapmesh/internal/usertext"
+	"github.com/iapmesh/iapmesh/internal/text/strictyaml"
+	"github.com/iapmesh/iapmesh/internal/text/usertext"
 )
 
 // File is a type of configuration file.

@@ -4,7 +4,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/release/compat"
-	"github.com/iapmesh/iapmesh/internal/strictyaml"
+	"github.com/iapmesh/iapmesh/internal/text/strictyaml"
 )
 
 // Whatever the document looks like, an old field is never dropped without its successor or an error.

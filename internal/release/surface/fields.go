@@ -7,7 +7,7 @@ import (
 	"strings"
 )
 
-// Fields lists the fields of YAML files as internal/strictyaml reads them into these types, by the name of
+// Fields lists the fields of YAML files as internal/text/strictyaml reads them into these types, by the name of
 // each file. It also lists the names that the fields have in JSON, in which resources are stored.
 func Fields(files map[string]reflect.Type) Surface {
 	s := New()

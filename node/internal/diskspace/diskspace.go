@@ -17,7 +17,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
-	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 

@@ -14,7 +14,7 @@ import (
 	"time"
 	"unicode"
 
-	"github.com/iapmesh/iapmesh/internal/phrase"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 const (

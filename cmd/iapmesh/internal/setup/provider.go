@@ -8,7 +8,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/internal/text/names"
 	"github.com/iapmesh/iapmesh/node/login"
 	"github.com/iapmesh/iapmesh/node/resource"
 )

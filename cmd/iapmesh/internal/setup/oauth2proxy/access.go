@@ -13,7 +13,7 @@ import (
 	"github.com/cedar-policy/cedar-go/types"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup"
-	"github.com/iapmesh/iapmesh/internal/usertext"
+	"github.com/iapmesh/iapmesh/internal/text/usertext"
 )
 
 var (

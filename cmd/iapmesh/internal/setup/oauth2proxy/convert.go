@@ -16,7 +16,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup"
-	"github.com/iapmesh/iapmesh/internal/usertext"
+	"github.com/iapmesh/iapmesh/internal/text/usertext"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 

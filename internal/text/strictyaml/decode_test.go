@@ -7,7 +7,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/strictyaml"
+	"github.com/iapmesh/iapmesh/internal/text/strictyaml"
 )
 
 type config struct {

@@ -3,7 +3,7 @@ package spelling_test
 import (
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/spelling"
+	"github.com/iapmesh/iapmesh/internal/text/spelling"
 )
 
 func FuzzFocusChangesNoAnswer(f *testing.F) {

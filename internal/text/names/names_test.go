@@ -4,7 +4,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/names"
+	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
 func TestValidRegion(t *testing.T) {

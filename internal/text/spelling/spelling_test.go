@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/spelling"
+	"github.com/iapmesh/iapmesh/internal/text/spelling"
 )
 
 func knownNames() *spelling.Known {

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/units"
+	"github.com/iapmesh/iapmesh/internal/text/units"
 )
 
 func TestDurationsSizesAndTimes(t *testing.T) {
