@@ -12,8 +12,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/claimrule"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/token/claimrule"
 )
 
 // A key with a TokenRule is no secret. A node that joins with it must also show an OpenID Connect token of

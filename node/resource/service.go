@@ -13,9 +13,9 @@ import (
 	"github.com/spiffe/go-spiffe/v2/bundle/spiffebundle"
 	"github.com/spiffe/go-spiffe/v2/spiffeid"
 
-	"github.com/iapmesh/iapmesh/internal/claimrule"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/names"
+	"github.com/iapmesh/iapmesh/internal/token/claimrule"
 )
 
 // Service is a program that calls applications by itself: a job, or a part of another application.

@@ -10,8 +10,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/internal/jointoken"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
+	"github.com/iapmesh/iapmesh/internal/token/jointoken"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
 	"github.com/iapmesh/iapmesh/node/state"

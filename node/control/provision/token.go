@@ -6,7 +6,7 @@ import (
 	"fmt"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/jointoken"
+	"github.com/iapmesh/iapmesh/internal/token/jointoken"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"

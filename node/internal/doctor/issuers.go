@@ -6,7 +6,7 @@ import (
 	"slices"
 
 	"github.com/iapmesh/iapmesh/internal/health"
-	"github.com/iapmesh/iapmesh/internal/jointoken"
+	"github.com/iapmesh/iapmesh/internal/token/jointoken"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"

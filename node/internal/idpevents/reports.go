@@ -15,7 +15,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/jwks"
+	"github.com/iapmesh/iapmesh/internal/token/jwks"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
 	"github.com/iapmesh/iapmesh/node/internal/seen"

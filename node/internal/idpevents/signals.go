@@ -16,7 +16,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/fetch"
-	"github.com/iapmesh/iapmesh/internal/jwks"
+	"github.com/iapmesh/iapmesh/internal/token/jwks"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/signins"

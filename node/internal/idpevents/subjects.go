@@ -8,7 +8,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/internal/jwks"
+	"github.com/iapmesh/iapmesh/internal/token/jwks"
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
 	"github.com/iapmesh/iapmesh/node/signins"
 )

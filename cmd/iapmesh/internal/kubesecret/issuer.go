@@ -13,7 +13,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/fetch"
-	"github.com/iapmesh/iapmesh/internal/jwks"
+	"github.com/iapmesh/iapmesh/internal/token/jwks"
 )
 
 // Issuer says how to verify the tokens of the cluster's service accounts.

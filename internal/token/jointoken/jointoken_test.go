@@ -14,8 +14,8 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/jointoken"
 	"github.com/iapmesh/iapmesh/internal/testkit/platformtest"
+	"github.com/iapmesh/iapmesh/internal/token/jointoken"
 	"github.com/iapmesh/iapmesh/keyring"
 )
 

@@ -25,9 +25,9 @@ import (
 	"github.com/go-jose/go-jose/v4/json" // it refuses duplicate names, and does not fold their case
 	"github.com/go-jose/go-jose/v4/jwt"
 
-	"github.com/iapmesh/iapmesh/internal/claimrule"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/jwks"
+	"github.com/iapmesh/iapmesh/internal/token/claimrule"
+	"github.com/iapmesh/iapmesh/internal/token/jwks"
 	"github.com/iapmesh/iapmesh/keyring"
 )
 

@@ -14,7 +14,7 @@ import (
 	"github.com/go-jose/go-jose/v4"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/jwks"
+	"github.com/iapmesh/iapmesh/internal/token/jwks"
 )
 
 // unusable are entries that cannot verify a token.
