@@ -48,10 +48,10 @@ var mayImport = map[string][]string{
 	"internal/clock":                 {atomicfile},
 	"node/internal/quietlog":         {},
 	"internal/tunnel":                {},
-	"internal/mysqlwire":             {},
-	"cmd/iapmesh/internal/mysqlport": {"internal/mysqlwire", "internal/tunnel"},
-	"internal/pgwire":                {},
-	"cmd/iapmesh/internal/pgport":    {"internal/pgwire", "internal/tunnel"},
+	"internal/wire/mysqlwire":        {},
+	"cmd/iapmesh/internal/mysqlport": {"internal/wire/mysqlwire", "internal/tunnel"},
+	"internal/wire/pgwire":           {},
+	"cmd/iapmesh/internal/pgport":    {"internal/wire/pgwire", "internal/tunnel"},
 	"node/internal/batch":            {},
 	"node/internal/diskwatch":        {fault},
 	"node/internal/drain":            {},
@@ -63,8 +63,8 @@ var mayImport = map[string][]string{
 	"internal/rendezvous":            {},
 	"internal/fallback":              {},
 	"internal/text/phrase":           {},
-	"internal/scheme":                {},
-	"internal/wsframe":               {},
+	"internal/wire/scheme":           {},
+	"internal/wire/wsframe":          {},
 	"internal/rpc":                   {},
 	"node/internal/report":           {fault, proto},
 	"internal/system":                {},
@@ -151,9 +151,9 @@ var mayImport = map[string][]string{
 	"node/internal/gateway/ssh": {"node/internal/gateway/probe", "node/resource", "node/internal/gateway", "node/internal/recording", "audit", "keyring", "policy"},
 
 	"node/internal/gateway/postgres": {"node/internal/gateway/probe", "node/internal/gateway", "node/internal/recording", "audit", "policy",
-		"internal/pgwire", "node/internal/gateway/sqllog"},
+		"internal/wire/pgwire", "node/internal/gateway/sqllog"},
 	"node/internal/gateway/mysql": {"node/internal/gateway/probe", "node/internal/gateway", "node/internal/recording", "audit", "policy",
-		"internal/mysqlwire", "node/internal/gateway/sqllog"},
+		"internal/wire/mysqlwire", "node/internal/gateway/sqllog"},
 	"node/internal/gateway/sqllog": {"node/internal/recording", "audit"},
 
 	"node/internal/webhook": {"audit", "internal/action", "internal/fetch", "internal/identity", "node/internal/quietlog", "keyring",
@@ -185,7 +185,7 @@ var mayImport = map[string][]string{
 	"node/upstream": {},
 	"node/tracing":  {"internal/credential", "internal/receiver", fault},
 	"node/internal/gate": {"node/session", "node/service", "node/state", "node/resource", "policy", "keyring",
-		"audit", "audit/spool", "internal/identity", "internal/ratelimit", "internal/scheme", "internal/target", proto, fault},
+		"audit", "audit/spool", "internal/identity", "internal/ratelimit", "internal/wire/scheme", "internal/target", proto, fault},
 	"node/internal/connections": {"audit", "internal/action", "internal/health", "node/control/txn", "node/state", "keyring", proto, fault},
 	"node/internal/gateway":     {"node/internal/gateway/probe", "node/internal/gate", "node/resource", "policy"},
 	"node/internal/grants": {"internal/action", "internal/feature", "node/control/rollout", "node/control/txn", "node/session", "node/state", "node/resource",
@@ -312,7 +312,7 @@ var importable = []string{
 var anyFrom = []string{"internal/revision", "internal/text/names", "internal/text/usertext", "internal/fileformat",
 	"internal/release/compat", "internal/feature", "internal/text/units", "internal/text/spelling", "internal/keypair", "internal/wait",
 	"internal/rpc", "internal/text/phrase", "internal/fallback", "internal/derive", "internal/system", "internal/clock",
-	"internal/scheme", "internal/wsframe", "internal/rendezvous"}
+	"internal/wire/scheme", "internal/wire/wsframe", "internal/rendezvous"}
 
 // testsFrom may be imported by every test, beside what its package imports and all that lies below that.
 var testsFrom = []string{"internal/action", fault, proto, "internal/identity", "internal/dev/...", "internal/testkit/...", "cluster/storetest",

@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	actions "github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/revision"
-	"github.com/iapmesh/iapmesh/internal/scheme"
+	"github.com/iapmesh/iapmesh/internal/wire/scheme"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/resource"

@@ -10,8 +10,8 @@ import (
 
 	"github.com/coder/websocket"
 
-	"github.com/iapmesh/iapmesh/internal/pgwire"
 	"github.com/iapmesh/iapmesh/internal/tunnel"
+	"github.com/iapmesh/iapmesh/internal/wire/pgwire"
 )
 
 func TestACancelRequestFindsTheProxyOfItsConnection(t *testing.T) {

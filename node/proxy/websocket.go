@@ -11,7 +11,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/wsframe"
+	"github.com/iapmesh/iapmesh/internal/wire/wsframe"
 	"github.com/iapmesh/iapmesh/node/internal/drain"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 )

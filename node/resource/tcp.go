@@ -8,7 +8,7 @@ import (
 	"slices"
 	"strconv"
 
-	"github.com/iapmesh/iapmesh/internal/scheme"
+	"github.com/iapmesh/iapmesh/internal/wire/scheme"
 )
 
 // TunnelPrefix begins the path at which a node connects to a TCP application; the port follows.

@@ -15,7 +15,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/scheme"
+	"github.com/iapmesh/iapmesh/internal/wire/scheme"
 )
 
 // DialError says that there was no connection to an upstream. It has got nothing of the request.

@@ -4,7 +4,7 @@ import (
 	"context"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/internal/scheme"
+	"github.com/iapmesh/iapmesh/internal/wire/scheme"
 )
 
 // Try asks an upstream once, over a new connection, and changes nothing that requests use. It sends the

@@ -17,8 +17,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/mysqlwire"
 	"github.com/iapmesh/iapmesh/internal/tunnel"
+	"github.com/iapmesh/iapmesh/internal/wire/mysqlwire"
 )
 
 const loginWait = time.Minute

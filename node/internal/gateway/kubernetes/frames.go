@@ -2,7 +2,7 @@ package kubernetes
 
 import (
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/wsframe"
+	"github.com/iapmesh/iapmesh/internal/wire/wsframe"
 )
 
 // frames reads one direction of a WebSocket (RFC 6455 §5.2) in which the first byte of each message names

@@ -6,7 +6,7 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/iapmesh/iapmesh/internal/wsframe"
+	"github.com/iapmesh/iapmesh/internal/wire/wsframe"
 )
 
 // Terminal is the user's side of a Readable WebSocket of an exec or attach with a TTY. It can put a line of

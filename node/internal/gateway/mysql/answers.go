@@ -8,7 +8,7 @@ import (
 	"io"
 	"strconv"
 
-	"github.com/iapmesh/iapmesh/internal/mysqlwire"
+	"github.com/iapmesh/iapmesh/internal/wire/mysqlwire"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/sqllog"
 	"github.com/iapmesh/iapmesh/node/internal/recording"
 )

@@ -5,7 +5,7 @@ import (
 	"strconv"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/mysqlwire"
+	"github.com/iapmesh/iapmesh/internal/wire/mysqlwire"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/sqllog"
 	"github.com/iapmesh/iapmesh/node/internal/recording"
 )

@@ -8,7 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/mysqlwire"
+	"github.com/iapmesh/iapmesh/internal/wire/mysqlwire"
 )
 
 func parseLogin(t *testing.T, packet string) *mysqlwire.Login {

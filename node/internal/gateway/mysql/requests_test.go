@@ -9,7 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/mysqlwire"
+	"github.com/iapmesh/iapmesh/internal/wire/mysqlwire"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 )
 

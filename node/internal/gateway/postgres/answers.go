@@ -5,7 +5,7 @@ import (
 	"io"
 	"net"
 
-	"github.com/iapmesh/iapmesh/internal/pgwire"
+	"github.com/iapmesh/iapmesh/internal/wire/pgwire"
 )
 
 // answers passes the database's messages to the user.

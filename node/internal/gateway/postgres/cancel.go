@@ -7,7 +7,7 @@ import (
 	"strconv"
 	"sync"
 
-	"github.com/iapmesh/iapmesh/internal/pgwire"
+	"github.com/iapmesh/iapmesh/internal/wire/pgwire"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/sqllog"
 )
 

@@ -7,7 +7,7 @@ import (
 	"fmt"
 	"io"
 
-	"github.com/iapmesh/iapmesh/internal/pgwire"
+	"github.com/iapmesh/iapmesh/internal/wire/pgwire"
 )
 
 const (

@@ -5,7 +5,7 @@ import (
 	"errors"
 	"io"
 
-	"github.com/iapmesh/iapmesh/internal/pgwire"
+	"github.com/iapmesh/iapmesh/internal/wire/pgwire"
 )
 
 // maxHeld is how much shares one sync, if more is there already. It is also how much is held of a message

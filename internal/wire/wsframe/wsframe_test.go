@@ -3,7 +3,7 @@ package wsframe_test
 import (
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/wsframe"
+	"github.com/iapmesh/iapmesh/internal/wire/wsframe"
 )
 
 // The first five are the examples of RFC 6455 §5.7.

@@ -7,7 +7,7 @@ import (
 
 	"github.com/jackc/pgx/v5/pgproto3"
 
-	"github.com/iapmesh/iapmesh/internal/pgwire"
+	"github.com/iapmesh/iapmesh/internal/wire/pgwire"
 )
 
 func TestPgxReadsAFatalError(t *testing.T) {

@@ -3,7 +3,7 @@ package scheme_test
 import (
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/scheme"
+	"github.com/iapmesh/iapmesh/internal/wire/scheme"
 )
 
 func TestLookups(t *testing.T) {
