@@ -31,7 +31,7 @@ func metricNames(t *testing.T) map[string]bool {
 			return err
 		case d.IsDir() && (strings.HasPrefix(d.Name(), "_") || len(d.Name()) > 2 && d.Name()[0] == '.'):
 			return fs.SkipDir
-		case path == filepath.Join("..", "internal", "compat"): // it names those that are gone
+		case path == filepath.Join("..", "internal", "release", "compat"): // it names those that are gone
 			return fs.SkipDir
 		case !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go"):
 			return nil
