@@ -91,7 +91,7 @@ may not write). Events, such as the pieces of a recording, are shown only with -
 				text := fmt.Sprintf("Only the newest %d records are shown. --limit 0 shows all.", shown)
 				c.note("%s", text)
 				if c.output == "csv" {
-					return auditcsv.WriteIncomplete(c.stdout, time.Now(), text)
+					return auditcsv.WriteCSVIncomplete(c.stdout, time.Now(), text)
 				}
 			}
 			return err
@@ -192,7 +192,7 @@ func (c *cli) queryAudit(ctx context.Context, f *auditFilter) (shown int, err er
 		return records.print(r)
 	})
 	if err != nil && c.output == "csv" { // the file outlasts the message and the exit status
-		err = errors.Join(err, auditcsv.WriteIncomplete(c.stdout, now, err.Error()))
+		err = errors.Join(err, auditcsv.WriteCSVIncomplete(c.stdout, now, err.Error()))
 	}
 	if explains {
 		err = errors.Join(records.explain(request), err)
@@ -322,7 +322,7 @@ type recordPrinter struct {
 func (c *cli) newRecordPrinter(asked *iapmeshv1.QueryRequest, status *iapmeshv1.Status) (*recordPrinter, error) {
 	p := &recordPrinter{c: c, asked: asked, name: namesOf(status), paint: painter(terminal(c.stdout))}
 	if c.output == "csv" {
-		return p, auditcsv.WriteHeader(c.stdout)
+		return p, auditcsv.WriteCSVHeader(c.stdout)
 	}
 	return p, nil
 }
@@ -340,7 +340,7 @@ func (p *recordPrinter) print(r *iapmeshv1.QueryResponse) error {
 		return err
 	}
 	if p.c.output == "csv" {
-		return auditcsv.Write(p.c.stdout, r.Id, p.name(record.Node), &record)
+		return auditcsv.WriteCSV(p.c.stdout, r.Id, p.name(record.Node), &record)
 	}
 	if !record.HasOutcome() {
 		_, err = fmt.Fprintln(p.c.stdout, p.line(&record))

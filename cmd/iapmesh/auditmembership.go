@@ -70,7 +70,7 @@ func (c *cli) queryMembership(ctx context.Context, cmd *cobra.Command, f *auditF
 		}
 	}
 	if incomplete != nil && c.output == "csv" { // the file outlasts the message and the exit status
-		incomplete = errors.Join(incomplete, auditcsv.WriteIncomplete(c.stdout, time.Now(), incomplete.Error()))
+		incomplete = errors.Join(incomplete, auditcsv.WriteCSVIncomplete(c.stdout, time.Now(), incomplete.Error()))
 	}
 	return len(found), errors.Join(incomplete, c.warnOfSilentProxies(status, ""))
 }

@@ -24,7 +24,7 @@ func (c *cli) warnOfSilentProxies(status *iapmeshv1.Status, only string) error {
 	text := "no answer from " + health.Some(names) + ": the newest records from there may be missing"
 	c.note("warning: %s", text)
 	if c.output == "csv" { // the file outlasts the message
-		return auditcsv.WriteIncomplete(c.stdout, time.Now(), text)
+		return auditcsv.WriteCSVIncomplete(c.stdout, time.Now(), text)
 	}
 	return nil
 }

@@ -180,7 +180,7 @@ func TestWhatSeveralAggregatorsCountIsAdded(t *testing.T) {
 	billing := func(decision string, records uint64) *iapmeshv1.DecisionCount {
 		return &iapmeshv1.DecisionCount{Route: "billing", Decision: decision, By: "both", Records: records}
 	}
-	var answers []activity.Answer
+	var answers []activity.Summary
 	for _, k := range []*iapmeshv1.KeyActivity{
 		{ProvisioningKey: "k1", SignIns: 1, Subjects: []string{"a", "c"},
 			Decisions: []*iapmeshv1.DecisionCount{billing("allow", 2)}},
@@ -188,12 +188,12 @@ func TestWhatSeveralAggregatorsCountIsAdded(t *testing.T) {
 			Decisions: []*iapmeshv1.DecisionCount{billing("allow", 3), billing("deny", 1)}},
 	} {
 		counts := &iapmeshv1.SummarizeResponse{Keys: []*iapmeshv1.KeyActivity{k}}
-		answers = append(answers, activity.Answer{FirstHand: counts, WithCopies: counts})
+		answers = append(answers, activity.Summary{FirstHand: counts, WithCopies: counts})
 	}
 	want := &iapmeshv1.KeyActivity{ProvisioningKey: "k1", SignIns: 3, SignInsRefused: 1,
 		Subjects: []string{"a", "b", "c"}, MoreSubjects: true,
 		Decisions: []*iapmeshv1.DecisionCount{billing("allow", 5), billing("deny", 1)}}
-	if diff := cmp.Diff(want, activity.Total(answers)["k1"], protocmp.Transform()); diff != "" {
+	if diff := cmp.Diff(want, activity.TotalActivity(answers)["k1"], protocmp.Transform()); diff != "" {
 		t.Error(diff)
 	}
 }

@@ -14,8 +14,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Answer is what one aggregator counts. The zero value counts nothing.
-type Answer struct {
+// Summary is what one aggregator counts. The zero value counts nothing.
+type Summary struct {
 	FirstHand, WithCopies *iapmeshv1.SummarizeResponse
 }
 
@@ -23,26 +23,26 @@ type Answer struct {
 type Summarize func(context.Context, *iapmeshv1.SummarizeRequest,
 	...grpc.CallOption) (*iapmeshv1.SummarizeResponse, error)
 
-// Ask has one of so many aggregators count. Its errors are those of summarize.
-func Ask(
+// AskSummary has one of so many aggregators count. Its errors are those of summarize.
+func AskSummary(
 	ctx context.Context, summarize Summarize, req *iapmeshv1.SummarizeRequest, aggregators int,
 	opts ...grpc.CallOption,
-) (a Answer, err error) {
+) (a Summary, err error) {
 	if aggregators > 1 {
 		if a.FirstHand, err = summarize(ctx, req, opts...); err != nil {
-			return Answer{}, err
+			return Summary{}, err
 		}
 	}
 	req = proto.CloneOf(req)
 	req.Copies = true
 	if a.WithCopies, err = summarize(ctx, req, opts...); err != nil {
-		return Answer{}, err
+		return Summary{}, err
 	}
 	return a, nil
 }
 
-// Total returns the counts of the whole mesh, by the id of the key.
-func Total(answers []Answer) map[string]*iapmeshv1.KeyActivity {
+// TotalActivity returns the counts of the whole mesh, by the id of the key.
+func TotalActivity(answers []Summary) map[string]*iapmeshv1.KeyActivity {
 	total := map[string]*iapmeshv1.KeyActivity{}
 	of := func(key string) *iapmeshv1.KeyActivity {
 		if total[key] == nil {
@@ -52,21 +52,21 @@ func Total(answers []Answer) map[string]*iapmeshv1.KeyActivity {
 	}
 	for _, a := range answers {
 		for _, k := range a.FirstHand.GetKeys() {
-			Add(of(k.ProvisioningKey), k)
+			AddActivity(of(k.ProvisioningKey), k)
 		}
 	}
 	for _, a := range answers {
 		for _, k := range a.WithCopies.GetKeys() {
-			merge(of(k.ProvisioningKey), k, func(x, y uint64) uint64 { return max(x, y) })
+			mergeActivity(of(k.ProvisioningKey), k, func(x, y uint64) uint64 { return max(x, y) })
 		}
 	}
 	return total
 }
 
-// Add adds the counts of other records. more may be nil.
-func Add(to, more *iapmeshv1.KeyActivity) { merge(to, more, func(x, y uint64) uint64 { return x + y }) }
+// AddActivity adds the counts of other records. more may be nil.
+func AddActivity(to, more *iapmeshv1.KeyActivity) { mergeActivity(to, more, func(x, y uint64) uint64 { return x + y }) }
 
-func merge(to, more *iapmeshv1.KeyActivity, both func(x, y uint64) uint64) {
+func mergeActivity(to, more *iapmeshv1.KeyActivity, both func(x, y uint64) uint64) {
 	to.SignIns = both(to.SignIns, more.GetSignIns())
 	to.SignInsRefused = both(to.SignInsRefused, more.GetSignInsRefused())
 	to.Subjects = slices.Compact(slices.Sorted(slices.Values(slices.Concat(to.Subjects, more.GetSubjects()))))
@@ -86,7 +86,7 @@ func merge(to, more *iapmeshv1.KeyActivity, both func(x, y uint64) uint64) {
 }
 
 // Refusals returns the refused requests of the whole mesh, from answers to a request for them.
-func Refusals(answers []Answer) (counts []*iapmeshv1.RefusalCount, total uint64) {
+func Refusals(answers []Summary) (counts []*iapmeshv1.RefusalCount, total uint64) {
 	sum := func(counts []*iapmeshv1.RefusalCount) (n uint64) {
 		for _, c := range counts {
 			n += c.Records

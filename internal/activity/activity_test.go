@@ -34,9 +34,9 @@ func TestEachRecordCountsOnce(t *testing.T) {
 		"the other one is lost":        {{7, 3}},
 		"its replacement still copies": {{7, 3}, {0, 5}},
 	} {
-		var answers []activity.Answer
+		var answers []activity.Summary
 		for _, a := range aggregators {
-			answer, err := activity.Ask(t.Context(), a.summarize, &iapmeshv1.SummarizeRequest{}, len(aggregators))
+			answer, err := activity.AskSummary(t.Context(), a.summarize, &iapmeshv1.SummarizeRequest{}, len(aggregators))
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -45,7 +45,7 @@ func TestEachRecordCountsOnce(t *testing.T) {
 		if _, n := activity.Refusals(answers); n != 10 {
 			t.Errorf("%s: %d refusals, want 10", name, n)
 		}
-		if k := activity.Total(answers)["k"]; k.SignIns != 10 || len(k.Decisions) != 1 ||
+		if k := activity.TotalActivity(answers)["k"]; k.SignIns != 10 || len(k.Decisions) != 1 ||
 			k.Decisions[0].Records != 10 {
 			t.Errorf("%s: %v, want 10 of each", name, k)
 		}

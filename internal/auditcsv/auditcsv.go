@@ -3,7 +3,7 @@
 // Invariants. Each cell goes through writeRow, and no spreadsheet reads a part of one as a formula. A record
 // is one line.
 //
-// It leaves to the caller which records a file has, and to say by WriteIncomplete that it lacks some.
+// It leaves to the caller which records a file has, and to say by WriteCSVIncomplete that it lacks some.
 package auditcsv
 
 import (
@@ -65,8 +65,8 @@ func cells(id, nodeName string, r *audit.Record) []cell {
 	}
 }
 
-// WriteHeader writes the names of the columns.
-func WriteHeader(w io.Writer) error {
+// WriteCSVHeader writes the names of the columns.
+func WriteCSVHeader(w io.Writer) error {
 	var row []string
 	for _, c := range cells("", "", &audit.Record{}) {
 		row = append(row, c.column)
@@ -74,8 +74,8 @@ func WriteHeader(w io.Writer) error {
 	return writeRow(w, row)
 }
 
-// Write writes the row of a record.
-func Write(w io.Writer, id, nodeName string, r *audit.Record) error {
+// WriteCSV writes the row of a record.
+func WriteCSV(w io.Writer, id, nodeName string, r *audit.Record) error {
 	var row []string
 	for _, c := range cells(id, nodeName, r) {
 		row = append(row, c.text)
@@ -83,10 +83,10 @@ func Write(w io.Writer, id, nodeName string, r *audit.Record) error {
 	return writeRow(w, row)
 }
 
-// WriteIncomplete writes a row of the kind INCOMPLETE, whose reason says what the file lacks. It has no
+// WriteCSVIncomplete writes a row of the kind INCOMPLETE, whose reason says what the file lacks. It has no
 // record_id, unlike all records.
-func WriteIncomplete(w io.Writer, now time.Time, why string) error {
-	return Write(w, "", "", &audit.Record{Kind: "INCOMPLETE", Time: now, Reason: why})
+func WriteCSVIncomplete(w io.Writer, now time.Time, why string) error {
+	return WriteCSV(w, "", "", &audit.Record{Kind: "INCOMPLETE", Time: now, Reason: why})
 }
 
 // writeRow writes a row at once: --follow must not hold it back, and the screen takes only whole lines.

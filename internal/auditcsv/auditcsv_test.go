@@ -17,7 +17,7 @@ import (
 func csvRowOf(t *testing.T, id string, r *audit.Record) string {
 	t.Helper()
 	var out bytes.Buffer
-	if err := auditcsv.Write(&out, id, r.Node, r); err != nil {
+	if err := auditcsv.WriteCSV(&out, id, r.Node, r); err != nil {
 		t.Fatal(err)
 	}
 	return out.String()
@@ -83,7 +83,7 @@ func FuzzNoCellIsAFormula(f *testing.F) {
 	formula := regexp.MustCompile("^[\\s\\pZ\\p{Cc}\\p{Cf}\"]*[-=+@＝＋－＠]")
 	f.Fuzz(func(t *testing.T, text string) {
 		var file bytes.Buffer
-		err := errors.Join(auditcsv.WriteHeader(&file), auditcsv.WriteIncomplete(&file, time.Time{}, text))
+		err := errors.Join(auditcsv.WriteCSVHeader(&file), auditcsv.WriteCSVIncomplete(&file, time.Time{}, text))
 		if err != nil {
 			t.Fatal(err)
 		}

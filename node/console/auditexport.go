@@ -62,14 +62,14 @@ func (v *visit) writeExport(found *access.Found, lacks []string, command string)
 	// out keeps its first error.
 	write := func(out io.Writer) {
 		_, _ = io.WriteString(out, "\uFEFF") // without it, Excel does not read UTF-8
-		_ = auditcsv.WriteHeader(out)
+		_ = auditcsv.WriteCSVHeader(out)
 		for _, why := range lacks {
-			_ = auditcsv.WriteIncomplete(out, v.cfg.Now(), why)
+			_ = auditcsv.WriteCSVIncomplete(out, v.cfg.Now(), why)
 		}
 		for i := range found.Records {
 			r := &found.Records[i]
 			if !access.OfTerminal(&r.Record) {
-				_ = auditcsv.Write(out, r.ID, v.nodeName(r.Node), &r.Record)
+				_ = auditcsv.WriteCSV(out, r.ID, v.nodeName(r.Node), &r.Record)
 			}
 		}
 	}

@@ -215,7 +215,7 @@ func (c *Console) readActivity(
 	}
 	answers, errs := summarize(ctx, all, req)
 	decisions, signIns := map[string]uint64{}, uint64(0)
-	for _, k := range activity.Total(answers) {
+	for _, k := range activity.TotalActivity(answers) {
 		signIns += k.SignIns
 		for _, d := range k.Decisions {
 			decisions[d.Decision] += d.Records
@@ -231,9 +231,9 @@ func (c *Console) readActivity(
 // summarize asks all aggregators at once.
 func summarize(
 	ctx context.Context, all []collect.Source, req *iapmeshv1.SummarizeRequest,
-) ([]activity.Answer, []error) {
-	return auditclient.AskAll(all, func(a collect.Source) (activity.Answer, error) {
-		answer, err := activity.Ask(ctx, a.Client.Summarize, req, len(all))
+) ([]activity.Summary, []error) {
+	return auditclient.AskAll(all, func(a collect.Source) (activity.Summary, error) {
+		answer, err := activity.AskSummary(ctx, a.Client.Summarize, req, len(all))
 		if err != nil {
 			err = fmt.Errorf("aggregator %s: %w", a.Node.Name, fault.FromStatus(err))
 		}
