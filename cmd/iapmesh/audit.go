@@ -17,8 +17,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
-	"github.com/iapmesh/iapmesh/internal/auditclient"
-	"github.com/iapmesh/iapmesh/internal/auditcsv"
+	"github.com/iapmesh/iapmesh/internal/auditread"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/spelling"
 	"github.com/iapmesh/iapmesh/internal/text/units"
@@ -91,7 +90,7 @@ may not write). Events, such as the pieces of a recording, are shown only with -
 				text := fmt.Sprintf("Only the newest %d records are shown. --limit 0 shows all.", shown)
 				c.note("%s", text)
 				if c.output == "csv" {
-					return auditcsv.WriteCSVIncomplete(c.stdout, time.Now(), text)
+					return auditread.WriteCSVIncomplete(c.stdout, time.Now(), text)
 				}
 			}
 			return err
@@ -192,7 +191,7 @@ func (c *cli) queryAudit(ctx context.Context, f *auditFilter) (shown int, err er
 		return records.print(r)
 	})
 	if err != nil && c.output == "csv" { // the file outlasts the message and the exit status
-		err = errors.Join(err, auditcsv.WriteCSVIncomplete(c.stdout, now, err.Error()))
+		err = errors.Join(err, auditread.WriteCSVIncomplete(c.stdout, now, err.Error()))
 	}
 	if explains {
 		err = errors.Join(records.explain(request), err)
@@ -246,8 +245,8 @@ func pickAggregators(s *iapmeshv1.Status, ref string) ([]*iapmeshv1.Node, error)
 }
 
 // askAggregator streams the answer of one aggregator.
-func (c *cli) askAggregator(ctx context.Context, n *iapmeshv1.Node, req *iapmeshv1.QueryRequest, each auditclient.Each) error {
-	err := c.client.CallNode(ctx, n.Id, n.Addresses.Mesh, auditclient.QueryCall(req, each))
+func (c *cli) askAggregator(ctx context.Context, n *iapmeshv1.Node, req *iapmeshv1.QueryRequest, each auditread.Each) error {
+	err := c.client.CallNode(ctx, n.Id, n.Addresses.Mesh, auditread.QueryCall(req, each))
 	if err != nil {
 		err = fmt.Errorf("aggregator %s (%s): %w", n.Name, n.Addresses.Mesh, err)
 		if fault.Is(err, fault.Unavailable) {
@@ -270,9 +269,9 @@ func (c *cli) askAggregators(
 		at time.Time
 	}
 	var all []timed
-	take, merge := auditclient.Once(each), len(nodes) > 1 && !req.Follow
+	take, merge := auditread.Once(each), len(nodes) > 1 && !req.Follow
 	if merge {
-		take = auditclient.Once(func(r *iapmeshv1.QueryResponse) error {
+		take = auditread.Once(func(r *iapmeshv1.QueryResponse) error {
 			var head struct{ Time time.Time }
 			if err := json.Unmarshal(r.Record, &head); err != nil {
 				return fault.New(fault.Internal, "record %s: %w", r.Id, err)
@@ -284,7 +283,7 @@ func (c *cli) askAggregators(
 	waiting := c.await("the aggregators")
 	defer waiting.stop()
 	var mu sync.Mutex
-	_, errs := auditclient.AskAll(nodes, func(n *iapmeshv1.Node) (struct{}, error) {
+	_, errs := auditread.AskAll(nodes, func(n *iapmeshv1.Node) (struct{}, error) {
 		return struct{}{}, c.askAggregator(ctx, n, req, func(r *iapmeshv1.QueryResponse) error {
 			mu.Lock()
 			defer mu.Unlock()
@@ -298,7 +297,7 @@ func (c *cli) askAggregators(
 	if req.Follow && ctx.Err() != nil {
 		return nil // to follow ends by being interrupted
 	}
-	all = auditclient.Merge(all, func(t timed) time.Time { return t.at }, func(t timed) string { return t.r.Id })
+	all = auditread.Merge(all, func(t timed) time.Time { return t.at }, func(t timed) string { return t.r.Id })
 	if limit := int(req.Limit); limit > 0 && len(all) > limit {
 		all = all[len(all)-limit:]
 	}
@@ -322,7 +321,7 @@ type recordPrinter struct {
 func (c *cli) newRecordPrinter(asked *iapmeshv1.QueryRequest, status *iapmeshv1.Status) (*recordPrinter, error) {
 	p := &recordPrinter{c: c, asked: asked, name: namesOf(status), paint: painter(terminal(c.stdout))}
 	if c.output == "csv" {
-		return p, auditcsv.WriteCSVHeader(c.stdout)
+		return p, auditread.WriteCSVHeader(c.stdout)
 	}
 	return p, nil
 }
@@ -340,7 +339,7 @@ func (p *recordPrinter) print(r *iapmeshv1.QueryResponse) error {
 		return err
 	}
 	if p.c.output == "csv" {
-		return auditcsv.WriteCSV(p.c.stdout, r.Id, p.name(record.Node), &record)
+		return auditread.WriteCSV(p.c.stdout, r.Id, p.name(record.Node), &record)
 	}
 	if !record.HasOutcome() {
 		_, err = fmt.Fprintln(p.c.stdout, p.line(&record))

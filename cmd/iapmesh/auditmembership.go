@@ -10,7 +10,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/auditcsv"
+	"github.com/iapmesh/iapmesh/internal/auditread"
 	"github.com/iapmesh/iapmesh/node/access"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -70,7 +70,7 @@ func (c *cli) queryMembership(ctx context.Context, cmd *cobra.Command, f *auditF
 		}
 	}
 	if incomplete != nil && c.output == "csv" { // the file outlasts the message and the exit status
-		incomplete = errors.Join(incomplete, auditcsv.WriteCSVIncomplete(c.stdout, time.Now(), incomplete.Error()))
+		incomplete = errors.Join(incomplete, auditread.WriteCSVIncomplete(c.stdout, time.Now(), incomplete.Error()))
 	}
 	return len(found), errors.Join(incomplete, c.warnOfSilentProxies(status, ""))
 }

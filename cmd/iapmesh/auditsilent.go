@@ -3,7 +3,7 @@ package main
 import (
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/auditcsv"
+	"github.com/iapmesh/iapmesh/internal/auditread"
 	"github.com/iapmesh/iapmesh/internal/health"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -24,7 +24,7 @@ func (c *cli) warnOfSilentProxies(status *iapmeshv1.Status, only string) error {
 	text := "no answer from " + health.Some(names) + ": the newest records from there may be missing"
 	c.note("warning: %s", text)
 	if c.output == "csv" { // the file outlasts the message
-		return auditcsv.WriteCSVIncomplete(c.stdout, time.Now(), text)
+		return auditread.WriteCSVIncomplete(c.stdout, time.Now(), text)
 	}
 	return nil
 }

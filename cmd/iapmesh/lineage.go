@@ -14,8 +14,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/activity"
-	"github.com/iapmesh/iapmesh/internal/auditclient"
+	"github.com/iapmesh/iapmesh/internal/auditread"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -114,11 +113,11 @@ func (u *keyUse) ask(ctx context.Context, c *cli) error {
 	}
 	u.newest = map[string]time.Time{}
 	aggregators := slices.DeleteFunc(slices.Clone(u.lineage.Nodes), func(n *iapmeshv1.Node) bool { return !collects(n) })
-	answers, errs := auditclient.AskAll(aggregators, func(n *iapmeshv1.Node) (parts []activity.Summary, _ error) {
-		for part := range slices.Chunk(keys, auditclient.MaxKeys) {
+	answers, errs := auditread.AskAll(aggregators, func(n *iapmeshv1.Node) (parts []auditread.Summary, _ error) {
+		for part := range slices.Chunk(keys, auditread.MaxKeys) {
 			req := &iapmeshv1.SummarizeRequest{
 				ProvisioningKeys: part, From: timestamppb.New(u.From), To: timestamppb.New(u.To)}
-			a, err := activity.AskSummary(ctx, iapmeshv1.NewAuditServiceClient(c.nodeConn(n)).Summarize, req, len(aggregators))
+			a, err := auditread.AskSummary(ctx, iapmeshv1.NewAuditServiceClient(c.nodeConn(n)).Summarize, req, len(aggregators))
 			if err != nil {
 				return parts, err
 			}
@@ -134,7 +133,7 @@ func (u *keyUse) ask(ctx context.Context, c *cli) error {
 			errs[i] = fmt.Errorf("aggregator %s: %w", n.Name, errs[i])
 		}
 	}
-	u.activity = activity.TotalActivity(slices.Concat(answers...))
+	u.activity = auditread.TotalActivity(slices.Concat(answers...))
 	u.Logs = verifyLogs(u.lineage.Nodes, u.newest, u.From, u.To)
 	return errors.Join(errs...)
 }
@@ -232,7 +231,7 @@ func (u *keyUse) table(t *table) {
 			asked, service = k.Key.Name, k.Key.Service
 		}
 		nodes += len(k.Nodes)
-		activity.AddActivity(users, u.activity[k.Key.Id])
+		auditread.AddActivity(users, u.activity[k.Key.Id])
 		// A key that is rotated each day has hundreds of predecessors.
 		if len(k.Nodes) > 0 || u.activity[k.Key.Id] != nil || k.Key.Id == u.lineage.Key {
 			keys = append(keys, u.key(k))

@@ -13,7 +13,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/activity"
+	"github.com/iapmesh/iapmesh/internal/auditread"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -180,7 +180,7 @@ func TestWhatSeveralAggregatorsCountIsAdded(t *testing.T) {
 	billing := func(decision string, records uint64) *iapmeshv1.DecisionCount {
 		return &iapmeshv1.DecisionCount{Route: "billing", Decision: decision, By: "both", Records: records}
 	}
-	var answers []activity.Summary
+	var answers []auditread.Summary
 	for _, k := range []*iapmeshv1.KeyActivity{
 		{ProvisioningKey: "k1", SignIns: 1, Subjects: []string{"a", "c"},
 			Decisions: []*iapmeshv1.DecisionCount{billing("allow", 2)}},
@@ -188,12 +188,12 @@ func TestWhatSeveralAggregatorsCountIsAdded(t *testing.T) {
 			Decisions: []*iapmeshv1.DecisionCount{billing("allow", 3), billing("deny", 1)}},
 	} {
 		counts := &iapmeshv1.SummarizeResponse{Keys: []*iapmeshv1.KeyActivity{k}}
-		answers = append(answers, activity.Summary{FirstHand: counts, WithCopies: counts})
+		answers = append(answers, auditread.Summary{FirstHand: counts, WithCopies: counts})
 	}
 	want := &iapmeshv1.KeyActivity{ProvisioningKey: "k1", SignIns: 3, SignInsRefused: 1,
 		Subjects: []string{"a", "b", "c"}, MoreSubjects: true,
 		Decisions: []*iapmeshv1.DecisionCount{billing("allow", 5), billing("deny", 1)}}
-	if diff := cmp.Diff(want, activity.TotalActivity(answers)["k1"], protocmp.Transform()); diff != "" {
+	if diff := cmp.Diff(want, auditread.TotalActivity(answers)["k1"], protocmp.Transform()); diff != "" {
 		t.Error(diff)
 	}
 }

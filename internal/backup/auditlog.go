@@ -14,7 +14,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
-	"github.com/iapmesh/iapmesh/internal/auditclient"
+	"github.com/iapmesh/iapmesh/internal/auditread"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -252,7 +252,7 @@ func Reported(ctx context.Context, client *profile.Client, t AuditLog) (out []ke
 	}
 	for _, node := range slices.Sorted(maps.Keys(t.Aggregators)) {
 		for _, kind := range kinds {
-			query := auditclient.QueryCall(
+			query := auditread.QueryCall(
 				&iapmeshv1.QueryRequest{Kind: string(kind), From: timestamppb.New(from)}, decode)
 			errs = errors.Join(errs, client.CallNode(asking, node, t.Aggregators[node], query))
 		}

@@ -12,7 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/auditclient"
+	"github.com/iapmesh/iapmesh/internal/auditread"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -74,7 +74,7 @@ func (m *Mesh) Search(ctx context.Context, req *iapmeshv1.QueryRequest) (*Found,
 	req.Limit, req.Newest, req.Follow = cmp.Or(req.Limit, recordsFound), true, false
 	ctx, cancel := context.WithTimeout(ctx, cmp.Or(m.Patience, 30*time.Second))
 	defer cancel()
-	parts, errs := auditclient.AskAll(m.Aggregators,
+	parts, errs := auditread.AskAll(m.Aggregators,
 		func(a Aggregator) (answer, error) { return a.search(ctx, req) })
 	out, missing := new(Found), "The records of aggregator %s are missing: %v."
 	if slices.ContainsFunc(parts, func(a answer) bool { return a.copies > 0 }) {
@@ -94,8 +94,8 @@ func (m *Mesh) Search(ctx context.Context, req *iapmeshv1.QueryRequest) (*Found,
 	if len(out.Missing) == len(errs) {
 		return nil, errors.Join(errs...)
 	}
-	out.Records = auditclient.Merge(out.Records, func(r Record) time.Time { return r.Time },
-		func(r Record) string { return auditclient.IdentityOf(r.ID, r.Record) })
+	out.Records = auditread.Merge(out.Records, func(r Record) time.Time { return r.Time },
+		func(r Record) string { return auditread.IdentityOf(r.ID, r.Record) })
 	out.Matches = matchesOf(parts, uint64(len(out.Records)))
 	out.Records = out.Records[max(0, len(out.Records)-int(req.Limit)):]
 	return out, nil
@@ -122,7 +122,7 @@ func matchesOf(answers []answer, distinct uint64) uint64 {
 func (a Aggregator) search(ctx context.Context, req *iapmeshv1.QueryRequest) (out answer, err error) {
 	var newest []*iapmeshv1.QueryResponse
 	size, count := 0, uint32(0)
-	err = auditclient.Query(ctx, a.Client, req, func(resp *iapmeshv1.QueryResponse) error {
+	err = auditread.Query(ctx, a.Client, req, func(resp *iapmeshv1.QueryResponse) error {
 		if count++; count > req.Limit {
 			return fault.New(fault.Exhausted, "its answer is too large")
 		}

@@ -9,7 +9,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/auditclient"
+	"github.com/iapmesh/iapmesh/internal/auditread"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -107,8 +107,8 @@ func (t *Trail) Select(found []Record) []Record {
 			out = append(out, r)
 		}
 	}
-	return auditclient.Merge(out, func(r Record) time.Time { return r.Time },
-		func(r Record) string { return auditclient.IdentityOf(r.ID, r.Record) })
+	return auditread.Merge(out, func(r Record) time.Time { return r.Time },
+		func(r Record) string { return auditread.IdentityOf(r.ID, r.Record) })
 }
 
 // OfTerminal reports whether a record is an event that means something only in a recording.

@@ -8,7 +8,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/auditclient"
+	"github.com/iapmesh/iapmesh/internal/auditread"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -126,7 +126,7 @@ func (u *usage) ask(
 		u.missing = append(u.missing, "The mesh has no aggregator.")
 	}
 	var mu sync.Mutex
-	auditclient.AskAll(active, func(n *iapmeshv1.Node) (resp *iapmeshv1.ListLastOpenedResponse, err error) {
+	auditread.AskAll(active, func(n *iapmeshv1.Node) (resp *iapmeshv1.ListLastOpenedResponse, err error) {
 		for i := 0; i < len(requests) && err == nil; i++ {
 			resp, err = ask(ctx, n, requests[i])
 			mu.Lock()

@@ -7,7 +7,7 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/auditcsv"
+	"github.com/iapmesh/iapmesh/internal/auditread"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/access"
 )
@@ -62,14 +62,14 @@ func (v *visit) writeExport(found *access.Found, lacks []string, command string)
 	// out keeps its first error.
 	write := func(out io.Writer) {
 		_, _ = io.WriteString(out, "\uFEFF") // without it, Excel does not read UTF-8
-		_ = auditcsv.WriteCSVHeader(out)
+		_ = auditread.WriteCSVHeader(out)
 		for _, why := range lacks {
-			_ = auditcsv.WriteCSVIncomplete(out, v.cfg.Now(), why)
+			_ = auditread.WriteCSVIncomplete(out, v.cfg.Now(), why)
 		}
 		for i := range found.Records {
 			r := &found.Records[i]
 			if !access.OfTerminal(&r.Record) {
-				_ = auditcsv.WriteCSV(out, r.ID, v.nodeName(r.Node), &r.Record)
+				_ = auditread.WriteCSV(out, r.ID, v.nodeName(r.Node), &r.Record)
 			}
 		}
 	}

@@ -18,8 +18,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
-	"github.com/iapmesh/iapmesh/internal/activity"
-	"github.com/iapmesh/iapmesh/internal/auditclient"
+	"github.com/iapmesh/iapmesh/internal/auditread"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
@@ -113,7 +112,7 @@ func (c *Console) countedRefusals(ctx context.Context, view *state.View, from ti
 	if len(all) == 0 || errors.Join(errs...) != nil {
 		return nil
 	}
-	counts, total := activity.Refusals(answers)
+	counts, total := auditread.Refusals(answers)
 	return showRefusals(counts, total, from)
 }
 
@@ -178,8 +177,8 @@ func (v *visit) activity(chain []keyring.Branch) []cell {
 	req := &iapmeshv1.SummarizeRequest{From: timestamppb.New(v.cfg.Now().Add(-24 * time.Hour))}
 	for i, b := range slices.Backward(chain) {
 		// Records name the key with which a node joined, however old it is.
-		if len(req.ProvisioningKeys) < auditclient.MaxKeys &&
-			(len(b.Nodes) > 0 || i >= len(chain)-auditclient.MaxKeys/2) {
+		if len(req.ProvisioningKeys) < auditread.MaxKeys &&
+			(len(b.Nodes) > 0 || i >= len(chain)-auditread.MaxKeys/2) {
 			req.ProvisioningKeys = append(req.ProvisioningKeys, b.Key.ID)
 		}
 	}
@@ -215,7 +214,7 @@ func (c *Console) readActivity(
 	}
 	answers, errs := summarize(ctx, all, req)
 	decisions, signIns := map[string]uint64{}, uint64(0)
-	for _, k := range activity.TotalActivity(answers) {
+	for _, k := range auditread.TotalActivity(answers) {
 		signIns += k.SignIns
 		for _, d := range k.Decisions {
 			decisions[d.Decision] += d.Records
@@ -231,9 +230,9 @@ func (c *Console) readActivity(
 // summarize asks all aggregators at once.
 func summarize(
 	ctx context.Context, all []collect.Source, req *iapmeshv1.SummarizeRequest,
-) ([]activity.Summary, []error) {
-	return auditclient.AskAll(all, func(a collect.Source) (activity.Summary, error) {
-		answer, err := activity.AskSummary(ctx, a.Client.Summarize, req, len(all))
+) ([]auditread.Summary, []error) {
+	return auditread.AskAll(all, func(a collect.Source) (auditread.Summary, error) {
+		answer, err := auditread.AskSummary(ctx, a.Client.Summarize, req, len(all))
 		if err != nil {
 			err = fmt.Errorf("aggregator %s: %w", a.Node.Name, fault.FromStatus(err))
 		}

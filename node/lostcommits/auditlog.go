@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/action"
-	"github.com/iapmesh/iapmesh/internal/auditclient"
+	"github.com/iapmesh/iapmesh/internal/auditread"
 	"github.com/iapmesh/iapmesh/internal/backup"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
@@ -182,7 +182,7 @@ func (f *forgottenRecords) query(
 	req := &iapmeshv1.QueryRequest{
 		Node: node, Kind: string(kind), From: timestamppb.New(f.began.Latest.Add(-restoreDenialsBack)),
 	}
-	return fault.FromStatus(auditclient.Query(ctx, client, req, func(resp *iapmeshv1.QueryResponse) error {
+	return fault.FromStatus(auditread.Query(ctx, client, req, func(resp *iapmeshv1.QueryResponse) error {
 		if id, err := audit.ParseID(resp.Id); err == nil && id.Node == node {
 			if r, err := audit.Decode(resp.Record); err == nil {
 				f.take(id, r)

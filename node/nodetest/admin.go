@@ -7,7 +7,7 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/iapmesh/iapmesh/internal/auditclient"
+	"github.com/iapmesh/iapmesh/internal/auditread"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/internal/rpc"
@@ -296,7 +296,7 @@ func (r *Region) records(id string, query *iapmeshv1.QueryRequest) []*iapmeshv1.
 	r.mesh.callNode("query the audit log", id, r.config.Listen.Mesh,
 		func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 			out = nil
-			return auditclient.Query(ctx, iapmeshv1.NewAuditServiceClient(conn), query,
+			return auditread.Query(ctx, iapmeshv1.NewAuditServiceClient(conn), query,
 				func(resp *iapmeshv1.QueryResponse) error { out = append(out, resp); return nil }, o...)
 		})
 	return out

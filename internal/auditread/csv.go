@@ -4,7 +4,7 @@
 // is one line.
 //
 // It leaves to the caller which records a file has, and to say by WriteCSVIncomplete that it lacks some.
-package auditcsv
+package auditread
 
 import (
 	"bytes"

@@ -2,7 +2,7 @@
 // that their nodes sent to it, and may have copies of some or all of the others'. The sum over the first kind
 // misses what a lost aggregator had, and one aggregator's count with copies misses what it has not copied
 // yet. Neither counts a copy twice, so the larger one is taken.
-package activity
+package auditread
 
 import (
 	"context"

@@ -1,7 +1,7 @@
 // Package auditclient asks the aggregators of a mesh and merges their records. Aggregators have copies of
 // each other's records, so a record can come more than once. Package activity adds up their counts. What an
 // aggregator that does not answer means is left to the caller.
-package auditclient
+package auditread
 
 import (
 	"bytes"

@@ -1,4 +1,4 @@
-package activity_test
+package auditread_test
 
 import (
 	"context"
@@ -6,7 +6,7 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/iapmesh/iapmesh/internal/activity"
+	"github.com/iapmesh/iapmesh/internal/auditread"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -34,18 +34,18 @@ func TestEachRecordCountsOnce(t *testing.T) {
 		"the other one is lost":        {{7, 3}},
 		"its replacement still copies": {{7, 3}, {0, 5}},
 	} {
-		var answers []activity.Summary
+		var answers []auditread.Summary
 		for _, a := range aggregators {
-			answer, err := activity.AskSummary(t.Context(), a.summarize, &iapmeshv1.SummarizeRequest{}, len(aggregators))
+			answer, err := auditread.AskSummary(t.Context(), a.summarize, &iapmeshv1.SummarizeRequest{}, len(aggregators))
 			if err != nil {
 				t.Fatal(err)
 			}
 			answers = append(answers, answer)
 		}
-		if _, n := activity.Refusals(answers); n != 10 {
+		if _, n := auditread.Refusals(answers); n != 10 {
 			t.Errorf("%s: %d refusals, want 10", name, n)
 		}
-		if k := activity.TotalActivity(answers)["k"]; k.SignIns != 10 || len(k.Decisions) != 1 ||
+		if k := auditread.TotalActivity(answers)["k"]; k.SignIns != 10 || len(k.Decisions) != 1 ||
 			k.Decisions[0].Records != 10 {
 			t.Errorf("%s: %v, want 10 of each", name, k)
 		}

@@ -1,4 +1,4 @@
-package auditcsv_test
+package auditread_test
 
 import (
 	"bytes"
@@ -11,13 +11,13 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/auditcsv"
+	"github.com/iapmesh/iapmesh/internal/auditread"
 )
 
 func csvRowOf(t *testing.T, id string, r *audit.Record) string {
 	t.Helper()
 	var out bytes.Buffer
-	if err := auditcsv.WriteCSV(&out, id, r.Node, r); err != nil {
+	if err := auditread.WriteCSV(&out, id, r.Node, r); err != nil {
 		t.Fatal(err)
 	}
 	return out.String()
@@ -83,7 +83,7 @@ func FuzzNoCellIsAFormula(f *testing.F) {
 	formula := regexp.MustCompile("^[\\s\\pZ\\p{Cc}\\p{Cf}\"]*[-=+@＝＋－＠]")
 	f.Fuzz(func(t *testing.T, text string) {
 		var file bytes.Buffer
-		err := errors.Join(auditcsv.WriteCSVHeader(&file), auditcsv.WriteCSVIncomplete(&file, time.Time{}, text))
+		err := errors.Join(auditread.WriteCSVHeader(&file), auditread.WriteCSVIncomplete(&file, time.Time{}, text))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -1,4 +1,4 @@
-package auditclient_test
+package auditread_test
 
 import (
 	"errors"
@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/auditclient"
+	"github.com/iapmesh/iapmesh/internal/auditread"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -17,7 +17,7 @@ func TestAskAllAsksAtOnceAndKeepsTheOrder(t *testing.T) {
 	t.Parallel()
 	var asked sync.WaitGroup
 	asked.Add(3)
-	answers, errs := auditclient.AskAll([]string{"1", "x", "3"}, func(a string) (int, error) {
+	answers, errs := auditread.AskAll([]string{"1", "x", "3"}, func(a string) (int, error) {
 		asked.Done()
 		asked.Wait() // nobody answers before all are asked
 		return strconv.Atoi(a)
@@ -30,7 +30,7 @@ func TestAskAllAsksAtOnceAndKeepsTheOrder(t *testing.T) {
 func TestMergeSortsAndDropsCopies(t *testing.T) {
 	t.Parallel()
 	second := map[string]int64{"a": 2, "b": 1, "c": 2}
-	got := auditclient.Merge([]string{"c", "a", "b", "c", "a"},
+	got := auditread.Merge([]string{"c", "a", "b", "c", "a"},
 		func(id string) time.Time { return time.Unix(second[id], 0) }, func(id string) string { return id })
 	if want := []string{"b", "a", "c"}; !slices.Equal(got, want) {
 		t.Errorf("got %v, want %v", got, want)
@@ -41,7 +41,7 @@ func TestARecordThatTwoAggregatorsHoldIsShownOnce(t *testing.T) {
 	t.Parallel()
 	const maxOnce = 100_000 // how many it remembers
 	shown := 0
-	each := auditclient.Once(func(*iapmeshv1.QueryResponse) error { shown++; return nil })
+	each := auditread.Once(func(*iapmeshv1.QueryResponse) error { shown++; return nil })
 	for i := range 2 * maxOnce { // the second aggregator is a thousand records behind
 		for _, id := range []int{i, i - 1000} {
 			if err := each(&iapmeshv1.QueryResponse{Id: strconv.Itoa(max(id, 0))}); err != nil {
@@ -62,7 +62,7 @@ func TestARecordThatTwoLeadersHaveWrittenIsShownOnce(t *testing.T) {
 	again.Node, again.Region = "b", "us"
 	again.Revision = audit.Revision{Epoch: 1, Term: 2, Index: 7}
 	var shown []string
-	once := auditclient.Once(func(r *iapmeshv1.QueryResponse) error { shown = append(shown, r.Id); return nil })
+	once := auditread.Once(func(r *iapmeshv1.QueryResponse) error { shown = append(shown, r.Id); return nil })
 	for i, r := range []audit.Record{first, again, first.With("revision", "1.8"), again.With("reason", "another")} {
 		if err := once(&iapmeshv1.QueryResponse{Id: strconv.Itoa(i), Record: r.AppendJSON(nil)}); err != nil {
 			t.Fatal(err)
