@@ -1,7 +1,3 @@
-// Package activity adds up what several aggregators count of provisioning keys. An aggregator has the records
-// that their nodes sent to it, and may have copies of some or all of the others'. The sum over the first kind
-// misses what a lost aggregator had, and one aggregator's count with copies misses what it has not copied
-// yet. Neither counts a copy twice, so the larger one is taken.
 package auditread
 
 import (
@@ -13,6 +9,10 @@ import (
 
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
+
+// An aggregator has the records that nodes sent to it, and may have copies of other aggregators' records. The
+// sum of the first-hand counts misses what a lost aggregator had, and one aggregator's count with copies
+// misses what it has not copied yet. Neither counts a copy twice, so the larger count is used.
 
 // Summary is what one aggregator counts. The zero value counts nothing.
 type Summary struct {

@@ -1,9 +1,3 @@
-// Package auditcsv writes audit records as CSV, for the command line and the console.
-//
-// Invariants. Each cell goes through writeRow, and no spreadsheet reads a part of one as a formula. A record
-// is one line.
-//
-// It leaves to the caller which records a file has, and to say by WriteCSVIncomplete that it lacks some.
 package auditread
 
 import (
@@ -21,6 +15,9 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 )
+
+// In CSV, a record is one line. Each cell goes through writeRow, so that no spreadsheet reads a part of a
+// cell as a formula. The caller chooses the records, and calls WriteCSVIncomplete if some are missing.
 
 // cell is a text with the name of its column.
 type cell struct{ column, text string }

@@ -1,6 +1,8 @@
-// Package auditclient asks the aggregators of a mesh and merges their records. Aggregators have copies of
-// each other's records, so a record can come more than once. Package activity adds up their counts. What an
-// aggregator that does not answer means is left to the caller.
+// Package auditread reads the audit log from the aggregators of a mesh, for the CLI and the console. It
+// merges their records, adds up their counts and writes CSV. The packages below it read session recordings.
+//
+// Aggregators have copies of each other's records, so a record can arrive more than once. The caller decides
+// what it means if an aggregator does not answer.
 package auditread
 
 import (
