@@ -98,7 +98,7 @@ func (c *cli) recoverOwnerToStdout(
 	if err != nil {
 		return hint(err, lostOwnerHint, req.Name)
 	}
-	t := &table{paint: painter(terminal(c.stderr))}
+	t := newTable(c.stderr)
 	recoveredLines(t, admin, "on standard output")
 	return t.flush(c.stderr)
 }

@@ -128,22 +128,22 @@ type applyRun struct {
 func (c *cli) apply(
 	ctx context.Context, a *applyRun, ask func(string, bool) (string, error),
 ) (*iapmeshv1.ApplyResponse, error) {
-	docs, bases, err := c.readResources(a.files)
+	in, err := c.readResources(a.files)
 	if err != nil {
 		return nil, err
 	}
 	req := a.req
-	for _, d := range docs {
+	for _, d := range in.docs {
 		ref := d.Ref()
 		req.Resources = append(req.Resources, &iapmeshv1.Resource{Kind: ref.Kind, Name: ref.Name, Spec: d.JSON,
 			Source: d.Source})
 	}
-	req.Base, req.FromFiles, a.warned = bases, true, map[string]bool{}
+	req.Base, req.FromFiles, a.warned = in.bases, true, map[string]bool{}
 	if err := canonicalRefs(req.Delete); err != nil {
 		return nil, err
 	}
 	if a.prune {
-		if err := c.addPruned(ctx, a); err != nil {
+		if err := c.addPruned(ctx, a, in.skipped); err != nil {
 			return nil, err
 		}
 	}
@@ -213,26 +213,34 @@ func (c *cli) checkLeaderDeletes(ctx context.Context, req *iapmeshv1.ApplyReques
 	return nil
 }
 
+// resourceFiles is the content of the files and folders that -f names.
+type resourceFiles struct {
+	docs    []resource.Document
+	bases   map[string][]byte
+	skipped []string // paths in the folders that were not read
+}
+
 // readResources reads files, and those of directories, and the bases that they name.
-func (c *cli) readResources(names []string) ([]resource.Document, map[string][]byte, error) {
-	var docs []resource.Document
-	bases := map[string][]byte{}
+func (c *cli) readResources(names []string) (*resourceFiles, error) {
+	in := &resourceFiles{bases: map[string][]byte{}}
 	sources := map[resource.Ref]string{}
 	for _, name := range names {
-		files, folder, before := []string{name}, isFolder(name), len(docs)
+		files, folder, before := []string{name}, isFolder(name), len(in.docs)
 		if folder {
-			var err error
-			if files, err = c.yamlFiles(name); err != nil {
-				return nil, nil, err
+			found, skipped, err := c.yamlFiles(name)
+			if err != nil {
+				return nil, err
 			}
+			files, in.skipped = found, append(in.skipped, skipped...)
 		}
+
 		for _, file := range files {
 			data, err := c.readInput(file, resource.MaxFile)
 			if errors.Is(err, usertext.TooLargeError(resource.MaxFile)) {
 				err = hint(err, "Divide it into several files, and give their folder to -f.")
 			}
 			if err != nil {
-				return nil, nil, err
+				return nil, err
 			}
 			title := file
 			if file == "-" {
@@ -243,31 +251,31 @@ func (c *cli) readResources(names []string) ([]resource.Document, map[string][]b
 				continue
 			}
 			if err != nil {
-				return nil, nil, err
+				return nil, err
 			}
 			c.hintOldFields(compat.MeshFile, title, data)
 			named, err := resource.Bases(title, data, read)
 			if err != nil {
-				return nil, nil, err
+				return nil, err
 			}
-			maps.Copy(bases, named)
+			maps.Copy(in.bases, named)
 			for _, d := range read {
 				if first, twice := sources[d.Ref()]; twice {
-					return nil, nil, fault.New(fault.Invalid, "%s: duplicate %s: the other one is at %s", d.Source,
+					return nil, fault.New(fault.Invalid, "%s: duplicate %s: the other one is at %s", d.Source,
 						d.Ref(), first)
 				}
 				sources[d.Ref()] = d.Source
 			}
-			docs = append(docs, read...)
-			if err := resource.CheckCount(len(docs)); err != nil {
-				return nil, nil, fmt.Errorf("%s: %w", title, err)
+			in.docs = append(in.docs, read...)
+			if err := resource.CheckCount(len(in.docs)); err != nil {
+				return nil, fmt.Errorf("%s: %w", title, err)
 			}
 		}
-		if len(docs) == before {
-			return nil, nil, fault.New(fault.Invalid, "%s: %w", name, resource.ErrNoResource)
+		if len(in.docs) == before {
+			return nil, fault.New(fault.Invalid, "%s: %w", name, resource.ErrNoResource)
 		}
 	}
-	return docs, bases, nil
+	return in, nil
 }
 
 // changedResource is a ResourceChange with its specs as they are.
@@ -322,7 +330,7 @@ func changeRows(t *table, changes []*iapmeshv1.ResourceChange) {
 
 // printDiff shows changes as a unified diff of YAML.
 func (c *cli) printDiff(changes []*iapmeshv1.ResourceChange) error {
-	t := c.newTable()
+	t := c.stdoutTable()
 	for _, ch := range changes {
 		lines, err := resource.Diff(ch.Before, ch.After)
 		if err != nil {

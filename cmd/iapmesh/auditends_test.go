@@ -3,6 +3,7 @@ package main
 import (
 	"errors"
 	"fmt"
+	"io"
 	"strings"
 	"testing"
 
@@ -32,7 +33,7 @@ func vanish(p *collect.Proof, prefix string, count int, end collect.OpenEnd, los
 
 func drawn(t *testing.T, draw func(*table)) string {
 	t.Helper()
-	table := &table{paint: painter(false)}
+	table := newTable(io.Discard)
 	draw(table)
 	var out strings.Builder
 	if err := table.flush(&out); err != nil {

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"io"
 	"strings"
 	"testing"
 
@@ -11,7 +12,7 @@ import (
 
 func TestVerifyReportsGapsAndRecordsThatWait(t *testing.T) {
 	t.Parallel()
-	table := &table{paint: painter(false)}
+	table := newTable(io.Discard)
 	verifiedTable(table, &iapmeshv1.Status{
 		Nodes:    []*iapmeshv1.NodeStatus{{Node: &iapmeshv1.Node{Id: "n-1", Name: "ctl-1"}}},
 		Warnings: []*iapmeshv1.Warning{{Kind: iapmeshv1.WarningKind_WARNING_KIND_AUDIT, Text: "records wait"}},

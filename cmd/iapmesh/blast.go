@@ -26,7 +26,7 @@ func (c *cli) previewNode(ctx context.Context, req *iapmeshv1.PreviewNodeRevocat
 		}
 	}
 	err = c.print(resp, func(t *table) {
-		t.tree(blastTree("dry run, nothing changed: would "+verb+" node "+req.Node, resp.Blast))
+		blastTree("dry run, nothing changed: would "+verb+" node "+req.Node, resp.Blast).draw(t)
 		if len(changes) > 0 && resp.Blast.Refusal == "" && health.SignInsThatEnd(changes...) != "" &&
 			changes[0].Before != iapmeshv1.NodeState_NODE_STATE_LEFT &&
 			changes[0].Before != iapmeshv1.NodeState_NODE_STATE_QUARANTINED {

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"io"
 	"strings"
 	"testing"
 
@@ -14,7 +15,7 @@ import (
 func printed(t *testing.T, draw func(*table)) string {
 	t.Helper()
 	var out strings.Builder
-	table := &table{paint: painter(false)}
+	table := newTable(io.Discard)
 	draw(table)
 	if err := table.flush(&out); err != nil {
 		t.Fatal(err)
@@ -58,7 +59,7 @@ func TestWhatARevocationEnds(t *testing.T) {
 └─ proxies that do not report: 2; sessions that only these have seen are not counted
 `},
 	} {
-		got := printed(t, func(table *table) { table.tree(blastTree("revoked", tc.blast)) })
+		got := printed(t, blastTree("revoked", tc.blast).draw)
 		if diff := cmp.Diff(tc.want, got); diff != "" {
 			t.Errorf("%s: %s", name, diff)
 		}

@@ -18,12 +18,6 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// connectionFilter says which connections get lists. The proxies apply it, because their answers are limited.
-type connectionFilter struct {
-	user, route string
-	name        string // the argument: an id, or a user
-}
-
 // maxUnansweredLines is how many proxies without an answer a table names. -o wide and -o json name all.
 const maxUnansweredLines = 20
 
@@ -42,13 +36,14 @@ func askConnections[Req, Resp any](
 	}, req)
 }
 
-func listConnections(ctx context.Context, c *cli) (*listing, error) {
-	f := c.connections
+// listConnections sends the filter to the proxies, because their answers are limited. The name in the filter is
+// the id of a connection, or a user.
+func listConnections(ctx context.Context, c *cli, f listFilter) (*listing, error) {
 	req := &iapmeshv1.ListConnectionsRequest{User: f.user, Route: f.route}
-	if strings.ContainsAny(f.name, "@/") {
-		req.User = cmp.Or(req.User, f.name)
+	if strings.ContainsAny(f.name(), "@/") {
+		req.User = cmp.Or(req.User, f.name())
 	} else {
-		req.Id = f.name
+		req.Id = f.name()
 	}
 	resp, err := askConnections(ctx, c, iapmeshv1.ConnectionServiceClient.ListConnections, req)
 	if err != nil {

@@ -227,7 +227,7 @@ func (c *cli) idOf(ctx context.Context, d keyring.Denial, anywhere bool) (string
 	if err != nil {
 		return "", err
 	}
-	l, err := c.list(ctx, t, []string{d.Value}, true)
+	l, err := c.list(ctx, t, listFilter{names: []string{d.Value}, all: true})
 	if err != nil {
 		return "", hint(err, "Give its id (%s…).", prefix)
 	}

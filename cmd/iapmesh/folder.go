@@ -18,13 +18,18 @@ var (
 	configurationName = regexp.MustCompile(`(?i)\.ya?ml|\.(json|cedar)$`)
 )
 
-// yamlFiles lists the files to read in a folder and below it, each once. It warns of what it skips and may
-// be meant as configuration.
-func (c *cli) yamlFiles(dir string) ([]string, error) {
-	var files, hidden []string
+// yamlFiles lists the files to read in a folder and below it, each once. It also returns, and warns about, the
+// skipped paths that may be meant as configuration.
+func (c *cli) yamlFiles(dir string) (files, skipped []string, err error) {
+	skip := func(path, why string) {
+		skipped = append(skipped, path)
+		c.note("warning: skipped %s: %s", path, why)
+	}
+
+	var hidden []string
 	listed := map[string]bool{}
 	root := dir + string(filepath.Separator) // so that a link to a folder is followed
-	err := filepath.WalkDir(root, func(path string, d fs.DirEntry, err error) error {
+	err = filepath.WalkDir(root, func(path string, d fs.DirEntry, err error) error {
 		below, _ := filepath.Rel(dir, path) // the walk began there
 		switch {
 		case below != "." && strings.Contains("/"+filepath.ToSlash(below), "/."):
@@ -34,33 +39,29 @@ func (c *cli) yamlFiles(dir string) ([]string, error) {
 		case err != nil || d.IsDir():
 			return err
 		case isFolder(path):
-			c.skip(path, "it is a link to a folder; to read it, add -f "+path)
+			skip(path, "it is a link to a folder; to read it, add -f "+path)
 		case yamlName.MatchString(path):
 			if target := linkTarget(path); !listed[target] {
 				files, listed[target] = append(files, path), true
 			}
 		case configurationName.MatchString(d.Name()):
-			c.skip(path, "its name does not end with .yaml or .yml")
+			skip(path, "its name does not end with .yaml or .yml")
 		}
 		return nil
 	})
 	if err != nil {
-		return nil, fault.New(fault.Invalid, "read %s: %w", dir, err)
+		return nil, nil, fault.New(fault.Invalid, "read %s: %w", dir, err)
 	}
+
 	for _, path := range hidden {
 		if !listed[linkTarget(path)] && hasResources(path) {
-			c.skip(path, "it is hidden; to read it, add -f "+path)
+			skip(path, "it is hidden; to read it, add -f "+path)
 		}
 	}
 	if len(files) == 0 {
-		return nil, fault.New(fault.Invalid, "%s: holds no .yaml or .yml file", dir)
+		return nil, nil, fault.New(fault.Invalid, "%s: holds no .yaml or .yml file", dir)
 	}
-	return files, nil
-}
-
-func (c *cli) skip(path, why string) {
-	c.skipped = append(c.skipped, path)
-	c.note("warning: skipped %s: %s", path, why)
+	return files, skipped, nil
 }
 
 func isFolder(path string) bool {

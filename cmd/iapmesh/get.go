@@ -17,7 +17,7 @@ import (
 type objectType struct {
 	names []string // as people may write it; get lists the first one
 	about string
-	list  func(context.Context, *cli) (*listing, error)
+	list  lister
 	// describe shows more of one object than its columns. Nil: the columns are all.
 	describe func(ctx context.Context, c *cli, name string) (answer any, table func(*table), err error)
 }
@@ -95,7 +95,8 @@ func typesTable(t *table) {
 }
 
 func newGetCommand(c *cli) *cobra.Command {
-	all, watch := false, false
+	var filter listFilter
+	watch := false
 	cmd := &cobra.Command{
 		Use: "get [TYPE [NAME]]", Short: "List objects: nodes, keys, routes and others",
 		Long: `List the objects of a type, or one of them. Without a type, list the types.
@@ -119,11 +120,13 @@ it has, says what is missing, and ends with exit status 1.`,
 			if err != nil {
 				return err
 			}
-			if f := c.connections; t.names[0] != "connections" && (f.user != "" || f.route != "") {
+			if t.names[0] != "connections" && (filter.user != "" || filter.route != "") {
 				return usagef("--user and --route go only with connections")
 			}
+
+			filter.names = args[1:]
 			show := func(ctx context.Context) error {
-				l, err := c.list(ctx, t, args[1:], all)
+				l, err := c.list(ctx, t, filter)
 				if err != nil {
 					return err
 				}
@@ -139,10 +142,10 @@ it has, says what is missing, and ends with exit status 1.`,
 			return show(cmd.Context())
 		},
 	}
-	cmd.Flags().BoolVar(&all, "all", false,
+	cmd.Flags().BoolVar(&filter.all, "all", false,
 		"also nodes that have left or were revoked (-o json always has them), and more than 10,000 sessions or consents")
-	cmd.Flags().StringVar(&c.connections.user, "user", "", "only connections of this `USER`: an e-mail address, or PROVIDER/ID")
-	cmd.Flags().StringVar(&c.connections.route, "route", "", "only connections by this `ROUTE`")
+	cmd.Flags().StringVar(&filter.user, "user", "", "only connections of this `USER`: an e-mail address, or PROVIDER/ID")
+	cmd.Flags().StringVar(&filter.route, "route", "", "only connections by this `ROUTE`")
 	cmd.Flags().BoolVarP(&watch, "watch", "w", false, "show the list again whenever it changes")
 	return cmd
 }
@@ -165,7 +168,7 @@ func newDescribeCommand(c *cli) *cobra.Command {
 				}
 				return c.print(answer, table)
 			}
-			l, err := c.list(cmd.Context(), t, args[1:], true)
+			l, err := c.list(cmd.Context(), t, listFilter{names: args[1:], all: true})
 			if err != nil {
 				return err
 			}
@@ -175,27 +178,24 @@ func newDescribeCommand(c *cli) *cobra.Command {
 }
 
 // list asks for the objects of a type, or those with a name.
-func (c *cli) list(ctx context.Context, t *objectType, name []string, all bool) (*listing, error) {
-	c.scope = listScope{all: all}
-	if len(name) > 0 {
-		c.scope.name, c.connections.name = name[0], name[0]
-	}
-	l, err := t.list(ctx, c)
+func (c *cli) list(ctx context.Context, t *objectType, f listFilter) (*listing, error) {
+	l, err := t.list(ctx, c, f)
 	if err != nil {
 		return nil, err
 	}
-	if len(name) > 0 {
+
+	if len(f.names) > 0 {
 		l.items = slices.DeleteFunc(l.items, func(i *item) bool {
 			return !slices.ContainsFunc(i.names, func(has string) bool {
 				isEmail := strings.Contains(has, "@") && !strings.Contains(has, "/")
-				return has == name[0] || isEmail && strings.EqualFold(has, name[0])
+				return has == f.name() || isEmail && strings.EqualFold(has, f.name())
 			})
 		})
 		if err := cmp.Or(l.incomplete, l.unsearched); len(l.items) == 0 && err != nil {
 			return nil, err
 		}
 		if len(l.items) == 0 {
-			return nil, hint(fault.New(fault.NotFound, "no %s %q", t.names[min(1, len(t.names)-1)], name[0]),
+			return nil, hint(fault.New(fault.NotFound, "no %s %q", t.names[min(1, len(t.names)-1)], f.name()),
 				"iapmesh get %s lists what there is.", t.names[0])
 		}
 		if l.incomplete == nil {
@@ -208,7 +208,7 @@ func (c *cli) list(ctx context.Context, t *objectType, name []string, all bool) 
 			}
 			l.answer = all
 		}
-	} else if !all {
+	} else if !f.all {
 		l.hide(0)
 	}
 	if l.unsearched != nil {

@@ -23,7 +23,7 @@ func (c *cli) handOver(
 	if c.output != "table" {
 		return c.print(answer, nil)
 	}
-	t := &table{paint: painter(terminal(c.stderr))}
+	t := newTable(c.stderr)
 	about(t)
 	if file != nil {
 		t.line("the key is in %s", file.f.Name())
@@ -166,8 +166,8 @@ func (c *cli) revokeKey(ctx context.Context, req *iapmeshv1.RevokeKeyRequest) er
 		if req.DryRun {
 			verb = "dry run, nothing changed: would revoke"
 		}
-		t.tree(blastTree(fmt.Sprintf("%s key %s (%s), cascade %s: %s change", verb, resp.Key.Id, resp.Key.Name,
-			enumText(resp.Key.Cascade), phrase.Count(len(resp.Blast.GetNodes()), "node")), resp.Blast))
+		blastTree(fmt.Sprintf("%s key %s (%s), cascade %s: %s change", verb, resp.Key.Id, resp.Key.Name,
+			enumText(resp.Key.Cascade), phrase.Count(len(resp.Blast.GetNodes()), "node")), resp.Blast).draw(t)
 		for _, k := range furtherKeys(resp) {
 			t.line("%s key %s (%s), cascade %s", verb, k.Id, k.Name, enumText(k.Cascade))
 		}

@@ -251,7 +251,7 @@ func (u *keyUse) table(t *table) {
 		t.styled(yellow, silentProxies, n)
 	}
 	for _, k := range keys {
-		t.tree(k)
+		k.draw(t)
 	}
 	if n := len(u.lineage.Keys) - len(keys); n > 0 {
 		t.styled(dim, "not shown: %s of this rotation, without nodes and decisions", phrase.Count(n, "other key"))

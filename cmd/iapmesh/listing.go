@@ -44,12 +44,29 @@ type item struct {
 	gone   bool // listed with --all only
 }
 
+// listFilter is what "get" or "describe" was asked for. The server applies it for the types that it pages.
+type listFilter struct {
+	names       []string // none, or the one object to show
+	all         bool
+	user, route string // only for connections
+}
+
+func (f listFilter) name() string {
+	if len(f.names) == 0 {
+		return ""
+	}
+	return f.names[0]
+}
+
+// lister asks the mesh for the objects of one type.
+type lister func(context.Context, *cli, listFilter) (*listing, error)
+
 // listBy makes a listing of what a method of the API answers.
 func listBy[S, Req, Resp any](
 	method func(S, context.Context, *Req, ...grpc.CallOption) (*Resp, error),
 	fill func(*listing, *Resp),
-) func(context.Context, *cli) (*listing, error) {
-	return func(ctx context.Context, c *cli) (*listing, error) {
+) lister {
+	return func(ctx context.Context, c *cli, _ listFilter) (*listing, error) {
 		resp, err := unary(ctx, c, method, new(Req))
 		if err != nil {
 			return nil, err

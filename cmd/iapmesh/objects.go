@@ -54,14 +54,14 @@ func keysListing(l *listing, resp *iapmeshv1.ListKeysResponse) {
 }
 
 // listSessionKeys asks for a summary where the output does not show all nodes that lack a key.
-func listSessionKeys(ctx context.Context, c *cli) (*listing, error) {
+func listSessionKeys(ctx context.Context, c *cli, _ listFilter) (*listing, error) {
 	list := func(s iapmeshv1.KeyServiceClient, ctx context.Context, req *iapmeshv1.ListSigningKeysRequest,
 		o ...grpc.CallOption,
 	) (*iapmeshv1.ListSigningKeysResponse, error) {
 		req.Summary = c.output == "table"
 		return s.ListSigningKeys(ctx, req, o...)
 	}
-	return listBy(list, sessionKeysListing)(ctx, c)
+	return listBy(list, sessionKeysListing)(ctx, c, listFilter{})
 }
 
 func sessionKeysListing(l *listing, resp *iapmeshv1.ListSigningKeysResponse) {
@@ -227,8 +227,8 @@ type fetched struct {
 }
 
 // listResources lists the configuration's resources of a kind, or all.
-func listResources(kind string) func(context.Context, *cli) (*listing, error) {
-	return func(ctx context.Context, c *cli) (*listing, error) {
+func listResources(kind string) lister {
+	return func(ctx context.Context, c *cli, _ listFilter) (*listing, error) {
 		resp, err := unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
 			&iapmeshv1.GetResourcesRequest{Kind: kind})
 		if err != nil {

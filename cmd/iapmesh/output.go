@@ -27,7 +27,7 @@ import (
 // people.
 func (c *cli) print(answer any, table func(*table)) error {
 	if c.output == "table" {
-		t := c.newTable()
+		t := c.stdoutTable()
 		table(t)
 		return t.flush(c.stdout)
 	}
@@ -133,7 +133,15 @@ type cell struct {
 	line  bool
 }
 
-func (c *cli) newTable() *table { return &table{paint: painter(terminal(c.stdout)), wide: c.wide} }
+// stdoutTable returns an empty table for standard output, which follows -o wide.
+func (c *cli) stdoutTable() *table {
+	t := newTable(c.stdout)
+	t.wide = c.wide
+	return t
+}
+
+// newTable returns an empty table that will be written to w. It uses colours if w is a terminal.
+func newTable(w io.Writer) *table { return &table{paint: painter(terminal(w))} }
 
 // line adds a line; it begins a new block of columns.
 func (t *table) line(format string, args ...any) {

@@ -15,17 +15,11 @@ const maxAccessPage = 10_000
 var errNoPaging = fault.New(fault.Conflict,
 	"a control node of an older release has answered, and cannot continue the list: upgrade it")
 
-// listScope is what "get" was asked for, for the types that the server filters and pages.
-type listScope struct {
-	name string
-	all  bool
-}
-
 // listSessions lists sessions or consents. Without a name or --all, it lists only the first page.
-func listSessions(consents bool) func(context.Context, *cli) (*listing, error) {
-	return func(ctx context.Context, c *cli) (*listing, error) {
-		whole := c.scope.all || c.scope.name != ""
-		req := &iapmeshv1.ListSessionsRequest{Consents: consents, Name: c.scope.name}
+func listSessions(consents bool) lister {
+	return func(ctx context.Context, c *cli, f listFilter) (*listing, error) {
+		whole := f.all || f.name() != ""
+		req := &iapmeshv1.ListSessionsRequest{Consents: consents, Name: f.name()}
 		resp, err := c.sessionPages(ctx, req, whole)
 		if err != nil {
 			return nil, err

@@ -36,10 +36,12 @@ const regionsUsage = "`REGIONS` of the mesh, beside those that the file names"
 
 // compile reads and compiles mesh.yaml files as a mesh would that does not have their resources yet.
 func (c *cli) compile(files, regions []string) (*resource.Configuration, error) {
-	docs, _, err := c.readResources(files)
+	in, err := c.readResources(files)
 	if err != nil {
 		return nil, err
 	}
+
+	docs := in.docs
 	for i, d := range docs {
 		docs[i] = d.Replacing(resource.Document{})
 	}

@@ -27,9 +27,9 @@ func pruneFlag(cmd *cobra.Command, into *bool) {
 
 // addPruned adds to the request the deletion of each resource in force that the files do not have. It also
 // makes the request fail if somebody changes any of the resources in between.
-func (c *cli) addPruned(ctx context.Context, a *applyRun) error {
+func (c *cli) addPruned(ctx context.Context, a *applyRun, skipped []string) error {
 	req := a.req
-	for _, path := range c.skipped {
+	for _, path := range skipped {
 		given := slices.ContainsFunc(a.files, func(file string) bool { return linkTarget(file) == linkTarget(path) })
 		if !given && (isFolder(path) || hasResources(path)) {
 			return hint(fault.New(fault.Invalid, "--prune: %s was skipped, so its resources would be deleted", path),
@@ -99,7 +99,7 @@ func (c *cli) confirmPrune(ctx context.Context, a *applyRun, ask func(string, bo
 	if err != nil {
 		return hint(fmt.Errorf("find who gains and loses access: %w", err), "Nothing was applied.")
 	}
-	count, t := phrase.Count(len(a.pruned), "resource"), c.newTable()
+	count, t := phrase.Count(len(a.pruned), "resource"), c.stdoutTable()
 	t.line("--prune deletes %s:", count)
 	for _, r := range a.pruned {
 		t.row("  "+refOf(r), r.Source)

@@ -30,11 +30,6 @@ type cli struct {
 	mayQuarantine bool     // proxies that lack a feature that the change uses
 	quarantined   []string // their ids
 
-	skipped []string // what -f has left out of its folders
-
-	connections connectionFilter // of get
-	scope       listScope
-
 	profile *profile.Profile // loaded once it is needed
 	client  *profile.Client
 
@@ -59,43 +54,9 @@ func newRootCommand(c *cli) *cobra.Command {
 	} else {
 		addAllCommands(root, c)
 	}
-	checkAllNeeds(root)
+
 	root.Version = versionOfFlag()
-	root.SilenceErrors, root.SilenceUsage = true, true
-	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
-		if words := cmd.Flags().Args(); cmd.HasSubCommands() && len(words) > 0 {
-			return noCommand(cmd, words) // the flag is probably one of the command that was meant
-		}
-		return usageError{err}
-	})
-	f := root.PersistentFlags()
-	f.StringVar(&c.profileRef, "profile", "",
-		"profile, `FILE|NAME`: which mesh, and who you are (default $IAPMESH_PROFILE, or \"default\")")
-	f.StringVarP(&c.output, "output", "o", "table",
-		"output `FORMAT`: table, wide, json or yaml; of get, also name; of audit query, also csv")
-	durationVar(f, &c.timeout, "timeout", 10*time.Second, "how long to wait for an answer")
-	root.PersistentPreRunE = func(cmd *cobra.Command, _ []string) error {
-		switch c.output {
-		case "table", "json", "yaml":
-		case "wide":
-			c.output, c.wide = "table", true
-		case "name":
-			if cmd.Name() != "get" {
-				return usagef("-o name: only \"iapmesh get TYPE\" prints names: use table, wide, json or yaml here")
-			}
-			c.output, c.names = "table", true
-		case "csv":
-			if cmd.CommandPath() != "iapmesh audit query" {
-				return usagef("-o csv: only \"iapmesh audit query\" prints CSV: use table, wide, json or yaml here")
-			}
-		default:
-			return usagef("-o %.40q: want table, wide, json, yaml or name", c.output)
-		}
-		if c.timeout <= 0 {
-			return usagef("--timeout %v: want a time above zero", c.timeout)
-		}
-		return nil
-	}
+	c.configure(root)
 	return root
 }
 
@@ -208,4 +169,48 @@ func meantCommand(root *cobra.Command, words []string) string {
 		return ""
 	}
 	return line
+}
+
+// configure completes a command tree: it adds the global flags, and makes every command check its arguments.
+func (c *cli) configure(root *cobra.Command) {
+	checkAllNeeds(root)
+	root.SilenceErrors, root.SilenceUsage = true, true
+	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
+		if words := cmd.Flags().Args(); cmd.HasSubCommands() && len(words) > 0 {
+			return noCommand(cmd, words) // the flag is probably one of the command that was meant
+		}
+		return usageError{err}
+	})
+
+	f := root.PersistentFlags()
+	f.StringVar(&c.profileRef, "profile", "",
+		"profile, `FILE|NAME`: which mesh, and who you are (default $IAPMESH_PROFILE, or \"default\")")
+	f.StringVarP(&c.output, "output", "o", "table",
+		"output `FORMAT`: table, wide, json or yaml; of get, also name; of audit query, also csv")
+	durationVar(f, &c.timeout, "timeout", 10*time.Second, "how long to wait for an answer")
+	root.PersistentPreRunE = c.checkGlobalFlags
+}
+
+func (c *cli) checkGlobalFlags(cmd *cobra.Command, _ []string) error {
+	switch c.output {
+	case "table", "json", "yaml":
+	case "wide":
+		c.output, c.wide = "table", true
+	case "name":
+		if cmd.Name() != "get" {
+			return usagef("-o name: only \"iapmesh get TYPE\" prints names: use table, wide, json or yaml here")
+		}
+		c.output, c.names = "table", true
+	case "csv":
+		if cmd.CommandPath() != "iapmesh audit query" {
+			return usagef("-o csv: only \"iapmesh audit query\" prints CSV: use table, wide, json or yaml here")
+		}
+	default:
+		return usagef("-o %.40q: want table, wide, json, yaml or name", c.output)
+	}
+
+	if c.timeout <= 0 {
+		return usagef("--timeout %v: want a time above zero", c.timeout)
+	}
+	return nil
 }

@@ -6,10 +6,10 @@ import (
 	"io/fs"
 	"os"
 
+	"github.com/iapmesh/iapmesh/internal/credential"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node"
 )
 
 // secretFile is a new file, mode 0600, that takes a provisioning key; nil where the key is printed instead.
@@ -62,7 +62,7 @@ func (c *cli) readKey(path string) (keyring.ProvisioningSecret, error) {
 		text = string(data)
 	} else {
 		var err error
-		if text, err = (node.Credential{File: path}).Read(); err != nil {
+		if text, err = (credential.Credential{File: path}).Read(); err != nil {
 			return keyring.ProvisioningSecret{}, err
 		}
 	}

@@ -20,10 +20,10 @@ func (b *branch) add(s style, format string, args ...any) *branch {
 	return child
 }
 
-// tree adds a tree to the output, with its root as a line of its own.
-func (t *table) tree(root *branch) { t.branch("", "", root, root.whole) }
+// draw adds the tree to the output, with its root as a line of its own.
+func (b *branch) draw(t *table) { b.drawLines(t, "", "", b.whole) }
 
-func (t *table) branch(first, below string, b *branch, whole bool) {
+func (b *branch) drawLines(t *table, first, below string, whole bool) {
 	text := []rune(printable(b.text))
 	if left := treeWidth - len([]rune(first)); !whole && len(text) > left {
 		text = append(text[:max(0, left-1)], '…')
@@ -31,9 +31,9 @@ func (t *table) branch(first, below string, b *branch, whole bool) {
 	t.line("%s", t.paint(dim, first)+t.paint(b.style, string(text)))
 	for i, child := range b.children {
 		if i < len(b.children)-1 {
-			t.branch(below+"├─ ", below+"│  ", child, whole)
+			child.drawLines(t, below+"├─ ", below+"│  ", whole)
 		} else {
-			t.branch(below+"└─ ", below+"   ", child, whole)
+			child.drawLines(t, below+"└─ ", below+"   ", whole)
 		}
 	}
 }
