@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
@@ -227,4 +228,48 @@ func answerCell(a iapmeshv1.AccessAnswer) cell {
 	return cell{text: enumText(a), style: map[iapmeshv1.AccessAnswer]style{
 		iapmeshv1.AccessAnswer_ACCESS_ANSWER_YES: green, iapmeshv1.AccessAnswer_ACCESS_ANSWER_DEPENDS: yellow,
 		iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO: dim}[a]}
+}
+
+// maxAccessPage is the largest ListAccessRequest.limit.
+const maxAccessPage = 10_000
+
+// accessPages calls ListAccess until each list has req.Limit users, or ends.
+func (c *cli) accessPages(ctx context.Context, req *iapmeshv1.ListAccessRequest) (*iapmeshv1.ListAccessResponse, error) {
+	limit := uint64(req.Limit)
+	req = proto.CloneOf(req)
+	req.Limit = min(req.Limit, maxAccessPage)
+	out, err := unary(ctx, c, iapmeshv1.AccessServiceClient.ListAccess, req)
+	if err != nil {
+		return nil, err
+	}
+
+	on := out.OnRequest
+	for out.NextPageToken != "" && (lacks(out.Users, out.Allowed, limit) ||
+		lacks(on.GetRequesters(), on.GetWithoutApproval()+on.GetWithApproval(), limit)) {
+		req.PageToken = out.NextPageToken
+		page, err := unary(ctx, c, iapmeshv1.AccessServiceClient.ListAccess, req)
+		if err != nil {
+			return nil, err
+		}
+		if !page.Paged {
+			return nil, errNoPaging
+		}
+
+		out.Users, out.Access = appendUpTo(out.Users, page.Users, limit), appendUpTo(out.Access, page.Access, limit)
+		out.Allowed, out.NextPageToken = max(page.Allowed, uint64(len(out.Users))), page.NextPageToken
+		if on != nil {
+			on.Requesters = appendUpTo(on.Requesters, page.OnRequest.GetRequesters(),
+				min(limit, on.WithoutApproval+on.WithApproval))
+		}
+	}
+
+	out.NextPageToken = "" // it belongs to the last page, which may have been cut
+	return out, nil
+}
+
+func lacks[T any](list []T, total, limit uint64) bool { return uint64(len(list)) < min(total, limit) }
+
+func appendUpTo[T any](list, more []T, limit uint64) []T {
+	list = append(list, more...)
+	return list[:min(uint64(len(list)), limit)]
 }

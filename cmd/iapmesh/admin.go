@@ -2,10 +2,6 @@ package main
 
 import (
 	"context"
-	"crypto/ed25519"
-	"crypto/rand"
-	"crypto/x509"
-	"encoding/pem"
 	"slices"
 	"time"
 
@@ -141,30 +137,6 @@ func (c *cli) issueAdmin(ctx context.Context, name, role, out string) error {
 	return c.changed(ctx, resp, func(t *table) {
 		t.line("administrator %s (%s): profile %s, valid until %s, role %s", name, resp.Admin.GetId(), path, until, role)
 	})
-}
-
-// newAdminKey puts a new key into a profile and returns the request for its certificate.
-func newAdminKey(p *profile.Profile) ([]byte, error) {
-	_, key, err := ed25519.GenerateKey(rand.Reader)
-	if err != nil {
-		return nil, fault.New(fault.Internal, "make the administrator's key: %w", err)
-	}
-	pkcs8, err := x509.MarshalPKCS8PrivateKey(key)
-	if err != nil {
-		return nil, fault.New(fault.Internal, "encode the administrator's key: %w", err)
-	}
-	p.Key = string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: pkcs8}))
-	return keyring.NewCSR(key)
-}
-
-func adminState(a *iapmeshv1.Admin, now time.Time) string {
-	switch {
-	case a.RevokedAt != nil:
-		return "revoked"
-	case a.ExpiresAt == nil || !now.Before(a.ExpiresAt.AsTime()):
-		return "expired"
-	}
-	return "active"
 }
 
 func newAdminRevokeCommand(c *cli) *cobra.Command {

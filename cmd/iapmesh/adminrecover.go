@@ -18,10 +18,6 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// recoverProfileHint ends the advice for somebody without a profile that works.
-const recoverProfileHint = "If no owner has a profile that works, run as root on a control node: " +
-	"iapmesh admin recover NAME"
-
 const lostOwnerHint = "The key of the new owner is lost. Repeat the command with another NAME, " +
 	"then revoke %s."
 

@@ -9,21 +9,17 @@ import (
 	"maps"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
-	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/auditread"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/text/spelling"
-	"github.com/iapmesh/iapmesh/internal/text/units"
-	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
-	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -117,21 +113,6 @@ may not write). Events, such as the pieces of a recording, are shown only with -
 	return cmd
 }
 
-// parseTime reads a moment: a time, a date, or how long before now.
-func parseTime(flag, text string, now time.Time) (*timestamppb.Timestamp, error) {
-	if text == "" {
-		return nil, nil
-	}
-	if at, err := units.Time(text, time.Local); err == nil {
-		return timestamppb.New(at), nil
-	}
-	if ago, err := units.Duration(text); err == nil && ago >= 0 {
-		return timestamppb.New(now.Add(-ago)), nil
-	}
-	return nil, usagef("--%s %.40q: want a time such as 2026-11-24T09:00:00Z, or how long ago, such as 15m",
-		flag, text)
-}
-
 // queryAudit prints the records that match, and returns how many.
 func (c *cli) queryAudit(ctx context.Context, f *auditFilter) (shown int, err error) {
 	if d := f.req.Decision; d != "" && d != audit.Allow && d != audit.Deny {
@@ -203,110 +184,6 @@ func (c *cli) queryAudit(ctx context.Context, f *auditFilter) (shown int, err er
 		err = noRequest(f.req.RequestId)
 	}
 	return shown, err
-}
-
-func hasRole(n *iapmeshv1.Node, role iapmeshv1.Role) bool { return slices.Contains(n.Roles, role) }
-
-func trusted(n *iapmeshv1.Node) bool {
-	return (&keyring.Node{State: state.NodeStateOf(n.State)}).Trusted()
-}
-
-// collects reports whether a node is an aggregator that can be asked.
-func collects(n *iapmeshv1.Node) bool {
-	return hasRole(n, iapmeshv1.Role_ROLE_AGGREGATOR) && n.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE &&
-		n.Addresses.GetMesh() != ""
-}
-
-// pickAggregators are the nodes that store audit logs: the named one, or all that are trusted.
-func pickAggregators(s *iapmeshv1.Status, ref string) ([]*iapmeshv1.Node, error) {
-	if ref != "" {
-		n := findNode(s, ref)
-		if n == nil || !hasRole(n.Node, iapmeshv1.Role_ROLE_AGGREGATOR) {
-			return nil, fault.New(fault.NotFound, "no aggregator %q", ref)
-		}
-		if !trusted(n.Node) {
-			return nil, fault.New(fault.Denied, "aggregator %s is %s: it is not asked", n.Node.Name,
-				enumText(n.Node.State))
-		}
-		return []*iapmeshv1.Node{n.Node}, nil
-	}
-	var out []*iapmeshv1.Node
-	for _, n := range s.Nodes {
-		if collects(n.Node) {
-			out = append(out, n.Node)
-		}
-	}
-	if len(out) == 0 {
-		return nil, hint(fault.New(fault.NotFound, "the mesh has no aggregator"),
-			"Nodes keep their audit logs until there is one. Give a node this role: iapmesh node add-role NODE "+
-				"aggregator. Or run a new node with --roles aggregator.")
-	}
-	return out, nil
-}
-
-// askAggregator streams the answer of one aggregator.
-func (c *cli) askAggregator(ctx context.Context, n *iapmeshv1.Node, req *iapmeshv1.QueryRequest, each auditread.Each) error {
-	err := c.client.CallNode(ctx, n.Id, n.Addresses.Mesh, auditread.QueryCall(req, each))
-	if err != nil {
-		err = fmt.Errorf("aggregator %s (%s): %w", n.Name, n.Addresses.Mesh, err)
-		if fault.Is(err, fault.Unavailable) {
-			return hint(err, "iapmesh status says whether the aggregator is down or has a damaged file. "+
-				"While it is down, nodes keep their records.")
-		}
-		return err
-	}
-	return nil
-}
-
-// askAggregators asks all aggregators at once, and hands over each record once: as it comes while it follows
-// or asks only one, else in the order of time.
-func (c *cli) askAggregators(
-	ctx context.Context, nodes []*iapmeshv1.Node, req *iapmeshv1.QueryRequest,
-	each func(*iapmeshv1.QueryResponse) error,
-) error {
-	type timed struct {
-		r  *iapmeshv1.QueryResponse
-		at time.Time
-	}
-	var all []timed
-	take, merge := auditread.Once(each), len(nodes) > 1 && !req.Follow
-	if merge {
-		take = auditread.Once(func(r *iapmeshv1.QueryResponse) error {
-			var head struct{ Time time.Time }
-			if err := json.Unmarshal(r.Record, &head); err != nil {
-				return fault.New(fault.Internal, "record %s: %w", r.Id, err)
-			}
-			all = append(all, timed{r, head.Time})
-			return nil
-		})
-	}
-	waiting := c.await("the aggregators")
-	defer waiting.stop()
-	var mu sync.Mutex
-	_, errs := auditread.AskAll(nodes, func(n *iapmeshv1.Node) (struct{}, error) {
-		return struct{}{}, c.askAggregator(ctx, n, req, func(r *iapmeshv1.QueryResponse) error {
-			mu.Lock()
-			defer mu.Unlock()
-			if !merge {
-				waiting.stop()
-			}
-			return take(r)
-		})
-	})
-	waiting.stop()
-	if req.Follow && ctx.Err() != nil {
-		return nil // to follow ends by being interrupted
-	}
-	all = auditread.Merge(all, func(t timed) time.Time { return t.at }, func(t timed) string { return t.r.Id })
-	if limit := int(req.Limit); limit > 0 && len(all) > limit {
-		all = all[len(all)-limit:]
-	}
-	for _, t := range all {
-		if err := each(t.r); err != nil {
-			return err
-		}
-	}
-	return errors.Join(errs...)
 }
 
 // recordPrinter prints records, one a line; that of a short request as a decision and an outcome.
@@ -411,4 +288,23 @@ func (p *recordPrinter) line(r *audit.Record) string {
 	}
 	add(dim, "at "+p.name(r.Node)+" ("+r.Region+")")
 	return strings.Join(parts, "  ")
+}
+
+// logOf returns the id of the node whose audit log --node means. It says if other logs have the same name.
+func (c *cli) logOf(s *iapmeshv1.Status, ref string) (id string, err error) {
+	found := findNode(s, ref)
+	if found == nil {
+		return "", hint(fault.New(fault.NotFound, "no node %q", ref), "iapmesh status lists the nodes.")
+	}
+	others := 0
+	for _, n := range s.Nodes {
+		if n != found && n.Node.Name == ref {
+			others++
+		}
+	}
+	if others > 0 {
+		c.note("This covers only node %s, not %s with the same name. \"iapmesh get nodes --all -o json\" has their ids.",
+			found.Node.Id, phrase.Count(others, "other node"))
+	}
+	return found.Node.Id, nil
 }

@@ -11,10 +11,6 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// maxListed is how many nodes with the same trouble get a line each. More share one line, and -o json has
-// them all: with autoscaling, there are more each day.
-const maxListed = 10
-
 // vanishedNodes are the nodes whose logs have no known end because they are out of the mesh, accepted or not.
 // It is empty if they are few enough to be listed.
 func vanishedNodes(losses []audit.Loss) map[string]bool {

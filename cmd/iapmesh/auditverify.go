@@ -3,7 +3,6 @@ package main
 import (
 	"cmp"
 	"context"
-	"crypto/ed25519"
 	"errors"
 	"fmt"
 	"io"
@@ -18,7 +17,6 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
-	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -200,14 +198,6 @@ func (m *verifyMeter) end() {
 	if m.inPlace && !m.shownAt.IsZero() {
 		steer(m.stderr, "\r\x1b[K")
 	}
-}
-
-func nodeKey(nodes []*iapmeshv1.Node, id string) (ed25519.PublicKey, error) {
-	at := slices.IndexFunc(nodes, func(n *iapmeshv1.Node) bool { return n.Id == id })
-	if at < 0 {
-		return nil, fault.New(fault.NotFound, "the mesh has no node %s", id)
-	}
-	return nodes[at].PublicKey, nil
 }
 
 func verifiedTable(t *table, status *iapmeshv1.Status, result *collect.Proof) {

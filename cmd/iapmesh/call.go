@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/internal/rpc"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // load reads the profile, once.
@@ -178,4 +179,24 @@ func (w *waitNotice) because(err error) {
 func (w *waitNotice) stop() {
 	w.once.Do(func() { close(w.cancel) })
 	<-w.ended
+}
+
+// leaderConn makes unary calls of the leader, as unary does.
+func (c *cli) leaderConn() rpc.Conn {
+	return func(ctx context.Context, f rpc.Func) error {
+		client, err := c.connect()
+		if err != nil {
+			return err
+		}
+		ctx, cancel := context.WithTimeout(ctx, c.timeout)
+		defer cancel()
+		return client.Call(ctx, f)
+	}
+}
+
+// nodeConn calls one node. The command must have connected before.
+func (c *cli) nodeConn(n *iapmeshv1.Node) rpc.Conn {
+	return func(ctx context.Context, f rpc.Func) error {
+		return c.client.CallNode(ctx, n.Id, n.Addresses.GetMesh(), f)
+	}
 }

@@ -2,9 +2,9 @@ package main
 
 import (
 	"context"
+	"crypto/x509"
 	"errors"
 	"fmt"
-	"os"
 	"slices"
 	"strings"
 	"time"
@@ -16,7 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/release/compat"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/text/strictyaml"
-	"github.com/iapmesh/iapmesh/internal/text/usertext"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/identity"
 )
@@ -200,27 +200,48 @@ func (c *cli) check(name string) (*checkedConfig, error) {
 	return out, nil
 }
 
-// readInput reads the text of a file that an argument names, - for standard input, up to a size.
-func (c *cli) readInput(name string, limit int) ([]byte, error) {
-	data, err := c.readBytes(name, limit)
+func (c *cli) checkKey(file string) error {
+	key, err := c.readKey(file)
 	if err != nil {
-		return nil, err
+		return err
 	}
-	if data, err = usertext.Decode(data); err != nil {
-		return nil, fault.New(fault.Invalid, "%s: %w", name, err)
+	out := infoOfKey(key)
+	if p, err := c.load(); err == nil {
+		matches := slices.ContainsFunc(p.RootCertificates(), func(root *x509.Certificate) bool { return keyring.Pin(root) == key.Pin() })
+		out.Mesh, out.Matches = p.Mesh, &matches
+	} else if c.profileRef != "" {
+		return err
 	}
-	return data, nil
+	err = c.print(out, func(t *table) {
+		t.row("id", out.ID)
+		t.row("public key", out.PublicKey)
+		t.row("pin", out.Pin)
+		switch {
+		case out.Matches == nil:
+		case *out.Matches:
+			t.row("mesh", cell{text: out.Mesh + ": the pin is its root's", style: green})
+		default:
+			t.row("mesh", cell{text: "another than the profile's " + out.Mesh + ": no root of it has this pin",
+				style: yellow})
+		}
+	})
+	if err == nil && c.profileRef != "" && !*out.Matches {
+		return errReported
+	}
+	return err
 }
 
-// readBytes is readInput for what may be binary.
-func (c *cli) readBytes(name string, limit int) ([]byte, error) {
-	if name == "-" {
-		return usertext.ReadBytes(name, c.stdin, limit)
+// showSeal is the part of "check" that tries the key providers. "check --config" would pass where it finds no
+// data directory.
+func (c *cli) showSeal(cmd *cobra.Command) error {
+	value := func(name string) string { return cmd.Flags().Lookup(name).Value.String() }
+	d := nodeDir{file: value("config"), dir: value("data-dir")}
+	if (d.file == "") == (d.dir == "") || value("key-file")+value("snapshot") != "" {
+		return usagef("want one of --config and --data-dir")
 	}
-	f, err := os.Open(name)
+	config, err := d.config(c)
 	if err != nil {
-		return nil, fault.New(fault.Invalid, "read %s: %w", name, err)
+		return err
 	}
-	defer f.Close()
-	return usertext.ReadBytes(name, f, limit)
+	return c.checkSeal(cmd.Context(), config.DataDir, config.Seal)
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -81,4 +82,19 @@ func (c *cli) deleteNodes(ctx context.Context, like *iapmeshv1.RemoveNodeRequest
 func notRemoved(name, what string, why error) removal {
 	return removal{Name: name, Error: what + ": " + why.Error(),
 		line: cell{text: fmt.Sprintf("node %s %s: %v", name, what, why), style: red}}
+}
+
+// requireControlNode keeps "control remove" from deleting any other node, as its successor would.
+func (c *cli) requireControlNode(cmd *cobra.Command, args []string) error {
+	resp, err := unary(cmd.Context(), c, iapmeshv1.NodeServiceClient.GetNode,
+		&iapmeshv1.GetNodeRequest{Node: args[1]})
+	if err != nil {
+		return missing("nodes --all", err)
+	}
+	if !hasRole(resp.Node.Node, iapmeshv1.Role_ROLE_CONTROL) {
+		return hint(fault.New(fault.Invalid, "%s is no control node", args[1]),
+			"To delete it anyway: iapmesh delete node %s", args[1])
+	}
+	args[1] = resp.Node.Node.Id // the same node, also if another one takes its name meanwhile
+	return nil
 }

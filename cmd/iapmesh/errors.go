@@ -4,11 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
-	"github.com/spf13/pflag"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/profile"
@@ -124,48 +122,12 @@ func (c *cli) remedy(cmd *cobra.Command, err error) string {
 // refusesProfile recognizes all that a node says of a certificate that it refuses.
 func refusesProfile(err error) bool { return strings.Contains(err.Error(), "tls: bad certificate") }
 
-// needs reads from a command's Use line what it must be given: arguments, which are optional in brackets, and
-// flags. What follows a brace is for the command to check.
-func needs(cmd *cobra.Command) (arguments []string, flags []*pflag.Flag) {
-	words := strings.Fields(cmd.Use)
-	for i := 1; i < len(words) && words[i][0] != '{' && words[i] != "[--"; i++ {
-		name := strings.TrimLeft(words[i], "-")
-		if name == words[i] {
-			arguments = append(arguments, name)
-			continue
-		}
-		f := cmd.Flags().Lookup(name)
-		if len(name) == 1 {
-			f = cmd.Flags().ShorthandLookup(name)
-		}
-		flags = append(flags, f)
-		i++ // its value
-	}
-	return arguments, flags
-}
+// recoverProfileHint ends the advice for somebody without a profile that works.
+const recoverProfileHint = "If no owner has a profile that works, run as root on a control node: " +
+	"iapmesh admin recover NAME"
 
-// checkNeeds refuses a command line that lacks what the command needs, or has more.
-func checkNeeds(cmd *cobra.Command, args []string) error {
-	arguments, flags := needs(cmd)
-	if dash := cmd.ArgsLenAtDash(); dash >= 0 && strings.Contains(cmd.Use, "[--") { // the rest is a program
-		args = args[:min(len(args), max(dash, len(arguments)))]
-	} else if strings.HasSuffix(cmd.Use, "...") {
-		args = args[:min(len(args), len(arguments))]
-	}
-	dryRun, _ := cmd.Flags().GetBool("dry-run") // it records nothing, so it needs no reason
-	missing := slices.IndexFunc(flags, func(f *pflag.Flag) bool {
-		return (f.Value.String() == "" || f.Value.String() == "[]") && (!dryRun || f.Name != "reason")
-	})
-	switch {
-	case len(args) < len(arguments) && arguments[len(args)][0] != '[':
-		return usagef("%s is missing", strings.TrimSuffix(arguments[len(args)], "..."))
-	case len(args) > len(arguments) && missing >= 0:
-		extra := args[len(arguments)]
-		return usagef("unexpected argument %q: did you mean --%s %s?", extra, flags[missing].Name, extra)
-	case len(args) > len(arguments):
-		return usagef("unexpected argument %q", args[len(arguments)])
-	case missing >= 0:
-		return usagef("--%s is required", flags[missing].Name)
-	}
-	return nil
-}
+// exitStatus is that of a program which a command has run. The program has said what is wrong.
+type exitStatus int
+
+var errNoPaging = fault.New(fault.Conflict,
+	"a control node of an older release has answered, and cannot continue the list: upgrade it")

@@ -11,7 +11,6 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/rpc"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/access"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -175,42 +174,5 @@ func previewRows(t *table, p *access.Preview) {
 	}
 	for _, note := range p.Notes {
 		t.styled(yellow, "%s", note)
-	}
-}
-
-// mesh is the mesh of the profile, as package access asks it.
-func (c *cli) mesh(ctx context.Context, patience time.Duration) (*access.Mesh, error) {
-	status, err := c.summary(ctx)
-	if err != nil {
-		return nil, err
-	}
-	mesh := &access.Mesh{API: c.leaderConn(), Patience: max(patience, c.timeout)}
-	for _, n := range status.Nodes {
-		if collects(n.Node) {
-			mesh.Aggregators = append(mesh.Aggregators,
-				access.Aggregator{Name: n.Node.Name,
-					Client: iapmeshv1.NewAuditServiceClient(c.nodeConn(n.Node))})
-		}
-	}
-	return mesh, nil
-}
-
-// leaderConn makes unary calls of the leader, as unary does.
-func (c *cli) leaderConn() rpc.Conn {
-	return func(ctx context.Context, f rpc.Func) error {
-		client, err := c.connect()
-		if err != nil {
-			return err
-		}
-		ctx, cancel := context.WithTimeout(ctx, c.timeout)
-		defer cancel()
-		return client.Call(ctx, f)
-	}
-}
-
-// nodeConn calls one node. The command must have connected before.
-func (c *cli) nodeConn(n *iapmeshv1.Node) rpc.Conn {
-	return func(ctx context.Context, f rpc.Func) error {
-		return c.client.CallNode(ctx, n.Id, n.Addresses.GetMesh(), f)
 	}
 }

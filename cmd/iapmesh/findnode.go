@@ -1,8 +1,13 @@
 package main
 
 import (
-	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"cmp"
+	"context"
+	"slices"
+
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -23,21 +28,39 @@ func findNode(s *iapmeshv1.Status, ref string) (found *iapmeshv1.NodeStatus) {
 	return found
 }
 
-// logOf returns the id of the node whose audit log --node means. It says if other logs have the same name.
-func (c *cli) logOf(s *iapmeshv1.Status, ref string) (id string, err error) {
-	found := findNode(s, ref)
-	if found == nil {
-		return "", hint(fault.New(fault.NotFound, "no node %q", ref), "iapmesh status lists the nodes.")
+// status has every node that has ever joined.
+func (c *cli) status(ctx context.Context) (*iapmeshv1.Status, error) {
+	return c.statusFor(ctx, &iapmeshv1.GetStatusRequest{})
+}
+
+// summary has the control nodes and aggregators of now, but may lack other nodes.
+func (c *cli) summary(ctx context.Context) (*iapmeshv1.Status, error) {
+	return c.statusFor(ctx, &iapmeshv1.GetStatusRequest{Summary: true})
+}
+
+func (c *cli) statusFor(ctx context.Context, req *iapmeshv1.GetStatusRequest) (*iapmeshv1.Status, error) {
+	resp, err := unary(ctx, c, iapmeshv1.ClusterServiceClient.GetStatus, req)
+	health.Complete(resp.GetStatus())
+	return resp.GetStatus(), err
+}
+
+// namesOf returns how people call a node; its id if that is not known.
+func namesOf(s *iapmeshv1.Status) func(string) string {
+	names := map[string]string{}
+	for _, n := range s.GetNodes() {
+		names[n.Node.Id] = n.Node.Name
 	}
-	others := 0
-	for _, n := range s.Nodes {
-		if n != found && n.Node.Name == ref {
-			others++
-		}
-	}
-	if others > 0 {
-		c.note("This covers only node %s, not %s with the same name. \"iapmesh get nodes --all -o json\" has their ids.",
-			found.Node.Id, phrase.Count(others, "other node"))
-	}
-	return found.Node.Id, nil
+	return func(id string) string { return cmp.Or(names[id], id) }
+}
+
+func hasRole(n *iapmeshv1.Node, role iapmeshv1.Role) bool { return slices.Contains(n.Roles, role) }
+
+func trusted(n *iapmeshv1.Node) bool {
+	return (&keyring.Node{State: state.NodeStateOf(n.State)}).Trusted()
+}
+
+// collects reports whether a node is an aggregator that can be asked.
+func collects(n *iapmeshv1.Node) bool {
+	return hasRole(n, iapmeshv1.Role_ROLE_AGGREGATOR) && n.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE &&
+		n.Addresses.GetMesh() != ""
 }

@@ -4,12 +4,10 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"os"
 
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/bootstrap"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -130,21 +128,4 @@ func (c *cli) init(ctx context.Context, f *initFlags) error {
 		t.line("Administrator %s: profile %s", f.admin, path)
 		showKey(t, "Bootstrap", state.KeyProto(&made.Key))
 	})
-}
-
-// freeProfile is where a new profile may be written.
-func (c *cli) freeProfile(ref string) (string, error) {
-	path, err := profile.Path(ref)
-	if err != nil {
-		return "", err
-	}
-	if _, err := os.Lstat(path); err == nil {
-		return "", hint(fault.New(fault.Conflict, "profile %s is there already", path),
-			"Give another --profile-out. The existing profile may be the only one for its mesh.")
-	}
-
-	if ref == "-" {
-		c.note(`warning: "-" is the name of a profile here, not standard output. The profile goes to %s`, path)
-	}
-	return path, nil
 }

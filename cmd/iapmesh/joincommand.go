@@ -4,23 +4,12 @@ import (
 	"context"
 	"encoding/json"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
-
-var plainShellWord = regexp.MustCompile(`^[A-Za-z0-9_./:@,+-]+$`)
-
-// shellWord quotes a text so that a POSIX shell reads it as one word, and expands nothing in it.
-func shellWord(text string) string {
-	if plainShellWord.MatchString(text) {
-		return text
-	}
-	return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
-}
 
 // joinAddresses are the control nodes as the leader has named them, or else as the profile has them. Those on
 // loopback count only if there are no others.

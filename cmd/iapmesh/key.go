@@ -4,9 +4,6 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
-	"crypto/x509"
-	"encoding/hex"
-	"fmt"
 	"slices"
 	"strings"
 	"time"
@@ -323,93 +320,6 @@ func (c *cli) profilePin() (pin [32]byte, err error) {
 		return pin, err
 	}
 	return keyring.Pin(root), nil
-}
-
-func (c *cli) getKey(ctx context.Context, ref string) (*iapmeshv1.GetKeyResponse, error) {
-	resp, err := unary(ctx, c, iapmeshv1.KeyServiceClient.GetKey,
-		&iapmeshv1.GetKeyRequest{Key: ref})
-	return resp, missing("keys", err)
-}
-
-// keyInfo is what a key says of itself, as -o json shows it.
-type keyInfo struct {
-	ID        string `json:"id"`
-	PublicKey string `json:"public_key"`     // hex
-	Pin       string `json:"pin"`            // hex, of the mesh's root
-	File      string `json:"file,omitempty"` // that was made for the secret half
-	Mesh      string `json:"mesh,omitempty"`
-	Matches   *bool  `json:"matches_profile,omitempty"` // unset: no profile to compare with
-}
-
-func infoOfKey(key keyring.ProvisioningSecret) keyInfo {
-	pin := key.Pin()
-	return keyInfo{ID: key.ID(), PublicKey: hex.EncodeToString(key.PublicKey()), Pin: hex.EncodeToString(pin[:])}
-}
-
-func (c *cli) checkKey(file string) error {
-	key, err := c.readKey(file)
-	if err != nil {
-		return err
-	}
-	out := infoOfKey(key)
-	if p, err := c.load(); err == nil {
-		matches := slices.ContainsFunc(p.RootCertificates(), func(root *x509.Certificate) bool { return keyring.Pin(root) == key.Pin() })
-		out.Mesh, out.Matches = p.Mesh, &matches
-	} else if c.profileRef != "" {
-		return err
-	}
-	err = c.print(out, func(t *table) {
-		t.row("id", out.ID)
-		t.row("public key", out.PublicKey)
-		t.row("pin", out.Pin)
-		switch {
-		case out.Matches == nil:
-		case *out.Matches:
-			t.row("mesh", cell{text: out.Mesh + ": the pin is its root's", style: green})
-		default:
-			t.row("mesh", cell{text: "another than the profile's " + out.Mesh + ": no root of it has this pin",
-				style: yellow})
-		}
-	})
-	if err == nil && c.profileRef != "" && !*out.Matches {
-		return errReported
-	}
-	return err
-}
-
-// keyLines describes a key, after the words that say what has happened to it.
-func keyLines(what string, k *iapmeshv1.ProvisioningKey) []string {
-	lines := []string{fmt.Sprintf("%s key %s (%s): %s, until %s", what, k.Id, k.Name, scopeText(k),
-		k.ExpiresAt.AsTime().Format("2006-01-02 15:04 MST"))}
-	lines = append(lines, ruleLines(k.TokenRule)...)
-	if awaitsApproval(k) {
-		lines = append(lines, "It does not work until another administrator approves it: iapmesh key approve "+k.Id)
-	}
-	return lines
-}
-
-func showKey(t *table, what string, k *iapmeshv1.ProvisioningKey) {
-	for _, line := range keyLines(what, k) {
-		t.line("%s", line)
-	}
-}
-
-// scopeText says what a key is for: nodes, or a service.
-func scopeText(k *iapmeshv1.ProvisioningKey) string {
-	if k.Service != "" {
-		return "for service " + k.Service
-	}
-	return "grants " + grantsText(k) + ", uses " + usesText(k)
-}
-
-func usesText(k *iapmeshv1.ProvisioningKey) string {
-	if k.Service != "" {
-		return ""
-	}
-	if k.MaxUses == 0 {
-		return fmt.Sprintf("%d, no limit", k.Uses)
-	}
-	return fmt.Sprintf("%d/%d", k.Uses, k.MaxUses)
 }
 
 // keyState is a key's state. An active key that has expired is shown as expired, also before the leader has

@@ -15,37 +15,6 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// handOver prints what became of a new key: the record where -o asks for it, else the secret alone on stdout
-// and the rest beside it.
-func (c *cli) handOver(
-	secret keyring.ProvisioningSecret, file *secretFile, answer any, about func(*table),
-) error {
-	if c.output != "table" {
-		return c.print(answer, nil)
-	}
-	t := newTable(c.stderr)
-	about(t)
-	if file != nil {
-		t.line("the key is in %s", file.f.Name())
-	}
-	if err := t.flush(c.stderr); err != nil {
-		return err
-	}
-	if file != nil {
-		return nil
-	}
-	if _, err := fmt.Fprintln(c.stdout, secret.String()); err != nil {
-		return hint(err, "Nobody has the key now. Revoke it and issue another: iapmesh key revoke %s --cascade keep",
-			secret.ID())
-	}
-	if secret.IsPublic() {
-		c.note("It is not shown again. It is no secret: without a token, it admits nobody.")
-		return nil
-	}
-	c.note("It is not shown again. Keep it in a secret manager, or a file of mode 0600.")
-	return nil
-}
-
 func newKeyRotateCommand(c *cli) *cobra.Command {
 	var grace time.Duration
 	var ttl lifetime

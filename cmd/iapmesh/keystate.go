@@ -171,8 +171,3 @@ func retiringUntil(k *iapmeshv1.ProvisioningKey, now time.Time, format func(time
 	}
 	return "works until " + format(end)
 }
-
-// awaitsApproval is keyring's Key.AwaitsApproval, of a message.
-func awaitsApproval(k *iapmeshv1.ProvisioningKey) bool {
-	return k.State == iapmeshv1.KeyState_KEY_STATE_PENDING && k.NeedsApproval && k.ApprovedAt == nil
-}

@@ -3,6 +3,7 @@ package main
 import (
 	"cmp"
 	"context"
+	"crypto/ed25519"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -365,5 +366,10 @@ func usersText(a *iapmeshv1.KeyActivity) string {
 	return phrase.Count(len(a.Subjects), "user")
 }
 
-// clockText is a moment, to the second.
-func clockText(t time.Time) string { return t.UTC().Format("2006-01-02T15:04:05Z") }
+func nodeKey(nodes []*iapmeshv1.Node, id string) (ed25519.PublicKey, error) {
+	at := slices.IndexFunc(nodes, func(n *iapmeshv1.Node) bool { return n.Id == id })
+	if at < 0 {
+		return nil, fault.New(fault.NotFound, "the mesh has no node %s", id)
+	}
+	return nodes[at].PublicKey, nil
+}

@@ -317,12 +317,3 @@ func (c *cli) nodeNames(ctx context.Context) func(string) string {
 	status, _ := c.status(ctx)
 	return namesOf(status)
 }
-
-// namesOf returns how people call a node; its id if that is not known.
-func namesOf(s *iapmeshv1.Status) func(string) string {
-	names := map[string]string{}
-	for _, n := range s.GetNodes() {
-		names[n.Node.Id] = n.Node.Name
-	}
-	return func(id string) string { return cmp.Or(names[id], id) }
-}

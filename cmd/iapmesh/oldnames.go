@@ -8,9 +8,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/release/compat"
-	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // acceptOldNames prepares root for a command line that may have names of release 0.1, and returns the line to
@@ -155,41 +153,4 @@ func oldArguments(cmd *cobra.Command, old compat.Command, args []string) ([]stri
 		return []string{args[0], args[2]}, nil
 	}
 	return args, nil
-}
-
-// requireControlNode keeps "control remove" from deleting any other node, as its successor would.
-func (c *cli) requireControlNode(cmd *cobra.Command, args []string) error {
-	resp, err := unary(cmd.Context(), c, iapmeshv1.NodeServiceClient.GetNode,
-		&iapmeshv1.GetNodeRequest{Node: args[1]})
-	if err != nil {
-		return missing("nodes --all", err)
-	}
-	if !hasRole(resp.Node.Node, iapmeshv1.Role_ROLE_CONTROL) {
-		return hint(fault.New(fault.Invalid, "%s is no control node", args[1]),
-			"To delete it anyway: iapmesh delete node %s", args[1])
-	}
-	args[1] = resp.Node.Node.Id // the same node, also if another one takes its name meanwhile
-	return nil
-}
-
-// showSeal is the part of "check" that tries the key providers. "check --config" would pass where it finds no
-// data directory.
-func (c *cli) showSeal(cmd *cobra.Command) error {
-	value := func(name string) string { return cmd.Flags().Lookup(name).Value.String() }
-	d := nodeDir{file: value("config"), dir: value("data-dir")}
-	if (d.file == "") == (d.dir == "") || value("key-file")+value("snapshot") != "" {
-		return usagef("want one of --config and --data-dir")
-	}
-	config, err := d.config(c)
-	if err != nil {
-		return err
-	}
-	return c.checkSeal(cmd.Context(), config.DataDir, config.Seal)
-}
-
-// hintOldFields says which fields of 0.1 a file has.
-func (c *cli) hintOldFields(file compat.File, name string, data []byte) {
-	for _, line := range compat.Hints(file, name, data) {
-		c.note("hint: %s", line)
-	}
 }

@@ -7,7 +7,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/iapmesh/iapmesh/internal/feature"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -42,13 +41,4 @@ func (c *cli) quarantineOutdated(ctx context.Context, nodes []string, refusal er
 			resp.GetNode().GetName())
 	}
 	return nil
-}
-
-// downgradeText says whether nodes can go back one release.
-func downgradeText(c *iapmeshv1.Compatibility) string {
-	if len(c.DowngradeBlockers) > 0 {
-		return fmt.Sprintf("nodes cannot go back to %s: the mesh uses %s", c.PreviousRelease,
-			feature.Text(c.DowngradeBlockers))
-	}
-	return "nodes can go back to " + c.PreviousRelease
 }

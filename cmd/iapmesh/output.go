@@ -8,19 +8,13 @@ import (
 	"io"
 	"slices"
 	"strings"
-	"time"
 	"unicode/utf8"
 
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
-	"google.golang.org/protobuf/reflect/protoreflect"
-	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/revision"
-	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/text/strictyaml"
-	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // print writes an answer as -o says: a message of the API, or what encodes as JSON. table writes it for
@@ -235,81 +229,4 @@ func (t *table) flush(w io.Writer) error {
 	}
 	_, err := io.WriteString(w, out.String())
 	return err
-}
-
-func revisionText(r *iapmeshv1.Revision) string {
-	if r == nil {
-		return "-"
-	}
-	return revision.Revision{Epoch: r.Epoch, Index: r.Index}.String()
-}
-
-// enumText is an enum's value as the command line writes it: ROLE_CONTROL is control,
-// SIGNING_KEY_STATE_VERIFY_ONLY verify-only.
-func enumText(value protoreflect.Enum) string {
-	names := value.Descriptor().Values()
-	prefix, _ := strings.CutSuffix(string(names.ByNumber(0).Name()), "UNSPECIFIED")
-	name := names.ByNumber(value.Number())
-	if name == nil || value.Number() == 0 {
-		return "-"
-	}
-	return strings.ToLower(strings.ReplaceAll(strings.TrimPrefix(string(name.Name()), prefix), "_", "-"))
-}
-
-// stateCell shows a state in its colour.
-func stateCell(state string) cell {
-	switch state {
-	case "active", "alive", "steady":
-		return cell{text: state, style: green}
-	case "quarantined", "revoked":
-		return cell{text: state, style: red}
-	case "announced", "install", "pending approval", "prepared", "retiring", "suspended", "use":
-		return cell{text: state, style: yellow}
-	}
-	return cell{text: state, style: dim}
-}
-
-func rolesText(roles []iapmeshv1.Role) string {
-	var words []string
-	for _, r := range roles {
-		words = append(words, enumText(r))
-	}
-	return strings.Join(words, ",")
-}
-
-// privateProxy stands for the roles of a private node, and the grants of its key. It is one word in a table.
-const privateProxy = "proxy(private)"
-
-func nodeRolesText(n *iapmeshv1.Node) string {
-	if n.Private {
-		return privateProxy
-	}
-	return rolesText(n.Roles)
-}
-
-func grantsText(k *iapmeshv1.ProvisioningKey) string {
-	if k.Private {
-		return privateProxy
-	}
-	return rolesText(k.Grants)
-}
-
-// stampText is a time for people: how long ago, or until when.
-func stampText(s *timestamppb.Timestamp, now time.Time) string {
-	if s == nil {
-		return "-"
-	}
-	if d := now.Sub(s.AsTime()); d >= 0 {
-		return spanText(d) + " ago"
-	}
-	return "in " + spanText(s.AsTime().Sub(now))
-}
-
-// spanText is a span in its largest unit.
-func spanText(d time.Duration) string {
-	if d < time.Second {
-		return fmt.Sprintf("%d ms", d.Milliseconds())
-	}
-	n, _, symbol := phrase.LargestUnit(d)
-	return fmt.Sprintf("%d %s", n, symbol)
 }

@@ -1,10 +1,13 @@
 package main
 
 import (
+	"encoding/base64"
+	"encoding/hex"
 	"strings"
 	"time"
 
 	"github.com/spf13/pflag"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/internal/text/units"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -89,4 +92,29 @@ func (d *durationValue) Set(s string) error {
 	v, err := units.Duration(s)
 	*d = durationValue(v)
 	return err
+}
+
+// parseTime reads a moment: a time, a date, or how long before now.
+func parseTime(flag, text string, now time.Time) (*timestamppb.Timestamp, error) {
+	if text == "" {
+		return nil, nil
+	}
+	if at, err := units.Time(text, time.Local); err == nil {
+		return timestamppb.New(at), nil
+	}
+	if ago, err := units.Duration(text); err == nil && ago >= 0 {
+		return timestamppb.New(now.Add(-ago)), nil
+	}
+	return nil, usagef("--%s %.40q: want a time such as 2026-11-24T09:00:00Z, or how long ago, such as 15m",
+		flag, text)
+}
+
+// parseDigest reads a digest as a table shows it, or as JSON has it.
+func parseDigest(flag, s string) ([32]byte, error) {
+	for _, decode := range []func(string) ([]byte, error){hex.DecodeString, base64.StdEncoding.DecodeString} {
+		if b, err := decode(s); err == nil && len(b) == 32 {
+			return [32]byte(b), nil
+		}
+	}
+	return [32]byte{}, usagef("--%s: want 64 hexadecimal digits", flag)
 }

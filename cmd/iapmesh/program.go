@@ -21,9 +21,6 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// exitStatus is that of a program which a command has run. The program has said what is wrong.
-type exitStatus int
-
 func (s exitStatus) Error() string { return "exit status " + strconv.Itoa(int(s)) }
 
 // runProgram serves the port as long as a program runs. Signals are for the program: Ctrl-C in psql cancels a

@@ -8,18 +8,9 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/access"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
-
-// noRequest is the error for a request id without a record.
-func noRequest(id string) error {
-	return hint(fault.New(fault.NotFound, "no record has the request id %.64q", id),
-		"A record arrives some seconds after the request. Nodes only count a 401 for a program that is not signed "+
-			"in: the answer itself says why. They also only count what they refuse beyond 60 requests a minute "+
-			"from one address, and repeated refusals by a route's rate. To see the counts: iapmesh audit query --kind refusals")
-}
 
 // explain prints a summary of a request, and then its records.
 func (p *recordPrinter) explain(answers []*iapmeshv1.QueryResponse) error {

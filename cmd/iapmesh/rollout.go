@@ -15,8 +15,6 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/health"
-	"github.com/iapmesh/iapmesh/internal/revision"
-	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -245,30 +243,4 @@ func (c *cli) printRollout(ctx context.Context, r *iapmeshv1.Rollout) error {
 		c.note("%s", rolloutText(r))
 	}
 	return err
-}
-
-// showChange says on which nodes the change of a revision is in force.
-func (c *cli) showChange(ctx context.Context, text string) error {
-	at, err := revision.Parse(text)
-	if err != nil {
-		return usageError{err}
-	}
-	r := &iapmeshv1.Rollout{Revision: state.RevisionProto(at)}
-	if err := c.watchRollout(ctx, r, false); err != nil {
-		return err
-	}
-	return c.print(r, func(t *table) {
-		t.line("revision %s: %s", revisionText(r.Revision), rolloutText(r))
-		if len(r.Behind)+len(r.Unconfirmed) == 0 {
-			return
-		}
-		now := time.Now()
-		t.head("REGION", "NODE", "BEHIND SINCE", "LAST CONTACT")
-		for _, n := range r.Behind {
-			t.row(n.Region, n.Name, stampText(n.Since, now), stampText(n.LastContact, now))
-		}
-		for _, n := range r.Unconfirmed {
-			t.row(n.Region, n.Name+" (unconfirmed)", stampText(n.Since, now), stampText(n.LastContact, now))
-		}
-	})
 }

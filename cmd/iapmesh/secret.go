@@ -14,8 +14,6 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-const maxSecret = 64 << 10
-
 func newSecretCommand(c *cli) *cobra.Command {
 	return group("secret", "Secrets that the configuration refers to by name", newSecretSetCommand(c),
 		newSecretDeleteCommand(c))

@@ -1,7 +1,10 @@
 package main
 
 import (
+	"context"
+	"encoding/hex"
 	"errors"
+	"fmt"
 	"io"
 	"io/fs"
 	"os"
@@ -10,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
 	"github.com/iapmesh/iapmesh/keyring"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // secretFile is a new file, mode 0600, that takes a provisioning key; nil where the key is printed instead.
@@ -72,4 +76,73 @@ func (c *cli) readKey(path string) (keyring.ProvisioningSecret, error) {
 			"A key is iapk_<16 characters>_<96 characters>, whole and on one line. One that demands a token begins with iapj_.")
 	}
 	return key, nil
+}
+
+// handOver prints what became of a new key: the record where -o asks for it, else the secret alone on stdout
+// and the rest beside it.
+func (c *cli) handOver(
+	secret keyring.ProvisioningSecret, file *secretFile, answer any, about func(*table),
+) error {
+	if c.output != "table" {
+		return c.print(answer, nil)
+	}
+	t := newTable(c.stderr)
+	about(t)
+	if file != nil {
+		t.line("the key is in %s", file.f.Name())
+	}
+	if err := t.flush(c.stderr); err != nil {
+		return err
+	}
+	if file != nil {
+		return nil
+	}
+	if _, err := fmt.Fprintln(c.stdout, secret.String()); err != nil {
+		return hint(err, "Nobody has the key now. Revoke it and issue another: iapmesh key revoke %s --cascade keep",
+			secret.ID())
+	}
+	if secret.IsPublic() {
+		c.note("It is not shown again. It is no secret: without a token, it admits nobody.")
+		return nil
+	}
+	c.note("It is not shown again. Keep it in a secret manager, or a file of mode 0600.")
+	return nil
+}
+
+func showKey(t *table, what string, k *iapmeshv1.ProvisioningKey) {
+	for _, line := range keyLines(what, k) {
+		t.line("%s", line)
+	}
+}
+
+// keyLines describes a key, after the words that say what has happened to it.
+func keyLines(what string, k *iapmeshv1.ProvisioningKey) []string {
+	lines := []string{fmt.Sprintf("%s key %s (%s): %s, until %s", what, k.Id, k.Name, scopeText(k),
+		k.ExpiresAt.AsTime().Format("2006-01-02 15:04 MST"))}
+	lines = append(lines, ruleLines(k.TokenRule)...)
+	if awaitsApproval(k) {
+		lines = append(lines, "It does not work until another administrator approves it: iapmesh key approve "+k.Id)
+	}
+	return lines
+}
+
+func (c *cli) getKey(ctx context.Context, ref string) (*iapmeshv1.GetKeyResponse, error) {
+	resp, err := unary(ctx, c, iapmeshv1.KeyServiceClient.GetKey,
+		&iapmeshv1.GetKeyRequest{Key: ref})
+	return resp, missing("keys", err)
+}
+
+// keyInfo is what a key says of itself, as -o json shows it.
+type keyInfo struct {
+	ID        string `json:"id"`
+	PublicKey string `json:"public_key"`     // hex
+	Pin       string `json:"pin"`            // hex, of the mesh's root
+	File      string `json:"file,omitempty"` // that was made for the secret half
+	Mesh      string `json:"mesh,omitempty"`
+	Matches   *bool  `json:"matches_profile,omitempty"` // unset: no profile to compare with
+}
+
+func infoOfKey(key keyring.ProvisioningSecret) keyInfo {
+	pin := key.Pin()
+	return keyInfo{ID: key.ID(), PublicKey: hex.EncodeToString(key.PublicKey()), Pin: hex.EncodeToString(pin[:])}
 }

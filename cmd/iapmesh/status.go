@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"fmt"
-	"slices"
 	"strings"
 	"time"
 
@@ -11,7 +10,9 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -54,22 +55,6 @@ all, and --region those of one region. -o json always has all nodes, or all of t
 	cmd.Flags().BoolVar(&f.nodes, "nodes", false, "list each node, also in a large mesh")
 	cmd.Flags().StringVar(&f.region, "region", "", "list only the nodes of this `REGION`")
 	return cmd
-}
-
-// status has every node that has ever joined.
-func (c *cli) status(ctx context.Context) (*iapmeshv1.Status, error) {
-	return c.statusFor(ctx, &iapmeshv1.GetStatusRequest{})
-}
-
-// summary has the control nodes and aggregators of now, but may lack other nodes.
-func (c *cli) summary(ctx context.Context) (*iapmeshv1.Status, error) {
-	return c.statusFor(ctx, &iapmeshv1.GetStatusRequest{Summary: true})
-}
-
-func (c *cli) statusFor(ctx context.Context, req *iapmeshv1.GetStatusRequest) (*iapmeshv1.Status, error) {
-	resp, err := unary(ctx, c, iapmeshv1.ClusterServiceClient.GetStatus, req)
-	health.Complete(resp.GetStatus())
-	return resp.GetStatus(), err
 }
 
 func (c *cli) watchStatus(ctx context.Context, f statusFlags) error {
@@ -182,10 +167,6 @@ func oneCopyText(s *iapmeshv1.Status) string {
 	return ""
 }
 
-func usesAuditStore(s *iapmeshv1.Status) bool {
-	return slices.Contains(s.Compatibility.GetFeaturesInUse(), feature.AuditStore)
-}
-
 // quorumLine says how many control nodes the mesh can lose.
 func quorumLine(s *iapmeshv1.Status) cell {
 	if e := s.Engine; e != nil && e.Name != "raft" {
@@ -241,4 +222,39 @@ func membershipCell(n *iapmeshv1.NodeStatus, now time.Time) cell {
 		state = cell{text: state.text + ", out of reach", style: red}
 	}
 	return state
+}
+
+// showChange says on which nodes the change of a revision is in force.
+func (c *cli) showChange(ctx context.Context, text string) error {
+	at, err := revision.Parse(text)
+	if err != nil {
+		return usageError{err}
+	}
+	r := &iapmeshv1.Rollout{Revision: state.RevisionProto(at)}
+	if err := c.watchRollout(ctx, r, false); err != nil {
+		return err
+	}
+	return c.print(r, func(t *table) {
+		t.line("revision %s: %s", revisionText(r.Revision), rolloutText(r))
+		if len(r.Behind)+len(r.Unconfirmed) == 0 {
+			return
+		}
+		now := time.Now()
+		t.head("REGION", "NODE", "BEHIND SINCE", "LAST CONTACT")
+		for _, n := range r.Behind {
+			t.row(n.Region, n.Name, stampText(n.Since, now), stampText(n.LastContact, now))
+		}
+		for _, n := range r.Unconfirmed {
+			t.row(n.Region, n.Name+" (unconfirmed)", stampText(n.Since, now), stampText(n.LastContact, now))
+		}
+	})
+}
+
+// downgradeText says whether nodes can go back one release.
+func downgradeText(c *iapmeshv1.Compatibility) string {
+	if len(c.DowngradeBlockers) > 0 {
+		return fmt.Sprintf("nodes cannot go back to %s: the mesh uses %s", c.PreviousRelease,
+			feature.Text(c.DowngradeBlockers))
+	}
+	return "nodes can go back to " + c.PreviousRelease
 }

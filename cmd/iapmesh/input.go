@@ -1,0 +1,43 @@
+package main
+
+import (
+	"os"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/release/compat"
+	"github.com/iapmesh/iapmesh/internal/text/usertext"
+)
+
+const maxSecret = 64 << 10
+
+// readInput reads the text of a file that an argument names, - for standard input, up to a size.
+func (c *cli) readInput(name string, limit int) ([]byte, error) {
+	data, err := c.readBytes(name, limit)
+	if err != nil {
+		return nil, err
+	}
+	if data, err = usertext.Decode(data); err != nil {
+		return nil, fault.New(fault.Invalid, "%s: %w", name, err)
+	}
+	return data, nil
+}
+
+// readBytes is readInput for what may be binary.
+func (c *cli) readBytes(name string, limit int) ([]byte, error) {
+	if name == "-" {
+		return usertext.ReadBytes(name, c.stdin, limit)
+	}
+	f, err := os.Open(name)
+	if err != nil {
+		return nil, fault.New(fault.Invalid, "read %s: %w", name, err)
+	}
+	defer f.Close()
+	return usertext.ReadBytes(name, f, limit)
+}
+
+// hintOldFields says which fields of 0.1 a file has.
+func (c *cli) hintOldFields(file compat.File, name string, data []byte) {
+	for _, line := range compat.Hints(file, name, data) {
+		c.note("hint: %s", line)
+	}
+}
