@@ -42,7 +42,7 @@ missing, they say "not known", and a line below says why.`,
 			if req.User == "" && req.Route == "" && len(req.Groups) == 0 {
 				return usagef("name a user, or use --route or --group")
 			}
-			return c.showAccess(cmd.Context(), req)
+			return showAccess(cmd.Context(), c, req)
 		},
 	}
 	f := cmd.Flags()
@@ -53,8 +53,8 @@ missing, they say "not known", and a line below says why.`,
 	return cmd
 }
 
-func (c *cli) showAccess(ctx context.Context, req *iapmeshv1.ListAccessRequest) error {
-	resp, err := c.accessPages(ctx, req)
+func showAccess(ctx context.Context, c *cli, req *iapmeshv1.ListAccessRequest) error {
+	resp, err := accessPages(ctx, c, req)
 	switch {
 	case fault.Is(err, fault.NotFound) && strings.Contains(err.Error(), "there is no route"):
 		return hint(err, "iapmesh get routes lists the routes.")
@@ -67,7 +67,7 @@ func (c *cli) showAccess(ctx context.Context, req *iapmeshv1.ListAccessRequest) 
 		c.note("warning: %s", text)
 	}
 	if len(req.Groups) == 0 {
-		c.addUsage(ctx, resp, req.Route)
+		addUsage(ctx, c, resp, req.Route)
 	}
 	return c.print(resp, func(t *table) {
 		if req.User != "" || len(req.Groups) > 0 {
@@ -86,7 +86,7 @@ func (c *cli) showAccess(ctx context.Context, req *iapmeshv1.ListAccessRequest) 
 }
 
 // addUsage asks the aggregators which access is used. The answer is still shown if they do not answer.
-func (c *cli) addUsage(ctx context.Context, resp *iapmeshv1.ListAccessResponse, route string) {
+func addUsage(ctx context.Context, c *cli, resp *iapmeshv1.ListAccessResponse, route string) {
 	var status *iapmeshv1.Status
 	if !c.withoutLeader.Load() { // else it would wait in vain
 		status, _ = c.summary(ctx) // AddUsage says that it is missing
@@ -234,7 +234,7 @@ func answerCell(a iapmeshv1.AccessAnswer) cell {
 const maxAccessPage = 10_000
 
 // accessPages calls ListAccess until each list has req.Limit users, or ends.
-func (c *cli) accessPages(ctx context.Context, req *iapmeshv1.ListAccessRequest) (*iapmeshv1.ListAccessResponse, error) {
+func accessPages(ctx context.Context, c *cli, req *iapmeshv1.ListAccessRequest) (*iapmeshv1.ListAccessResponse, error) {
 	limit := uint64(req.Limit)
 	req = proto.CloneOf(req)
 	req.Limit = min(req.Limit, maxAccessPage)

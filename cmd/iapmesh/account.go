@@ -21,8 +21,8 @@ const othersWithin = 500 * time.Millisecond
 
 // askForUser asks all control nodes at once for the users of 30 days that have an address or an account. It
 // needs no leader. Each node has an answer or an error.
-func (c *cli) askForUser(
-	ctx context.Context, user string,
+func askForUser(
+	ctx context.Context, c *cli, user string,
 ) (answers []*iapmeshv1.ListAccessResponse, errs []error, _ error) {
 	client, err := c.connect()
 	if err != nil {
@@ -53,8 +53,8 @@ func (c *cli) askForUser(
 
 // knownAccounts says which accounts have signed in with an e-mail address within 30 days, and when they did
 // so last. A node that does not answer knows nobody.
-func (c *cli) knownAccounts(ctx context.Context, email string) (map[string]time.Time, error) {
-	answers, _, err := c.askForUser(ctx, email)
+func knownAccounts(ctx context.Context, c *cli, email string) (map[string]time.Time, error) {
+	answers, _, err := askForUser(ctx, c, email)
 	if err != nil {
 		return nil, err
 	}
@@ -72,11 +72,11 @@ func (c *cli) knownAccounts(ctx context.Context, email string) (map[string]time.
 // checkAccount refuses an account that is misspelt, because its revocation would keep nobody out. It warns of
 // one that is only unknown: a block may come before the first sign-in. With ask, it takes any name that the
 // control nodes know, however odd.
-func (c *cli) checkAccount(ctx context.Context, account string, ask bool) error {
+func checkAccount(ctx context.Context, c *cli, account string, ask bool) error {
 	var errs []error
 	if ask && !strings.HasPrefix(account, identity.ServiceProvider+"/") {
 		var err error
-		if _, errs, err = c.askForUser(ctx, account); err != nil {
+		if _, errs, err = askForUser(ctx, c, account); err != nil {
 			return err
 		}
 		if slices.Contains(errs, nil) {
@@ -99,7 +99,7 @@ func (c *cli) checkAccount(ctx context.Context, account string, ask bool) error 
 }
 
 // warnOfUnknownService is for a block, which the mesh also takes before the service exists.
-func (c *cli) warnOfUnknownService(ctx context.Context, name string) {
+func warnOfUnknownService(ctx context.Context, c *cli, name string) {
 	_, err := unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
 		&iapmeshv1.GetResourcesRequest{Kind: "Service", Name: name})
 	if fault.Is(err, fault.NotFound) {

@@ -25,11 +25,11 @@ func newAdminRenewCommand(c *cli) *cobra.Command {
 control nodes in the profile. If the certificate has expired, another administrator must issue a new profile
 for you. If there is none: "iapmesh admin recover".`,
 		Example: "  iapmesh admin renew",
-		RunE:    func(cmd *cobra.Command, _ []string) error { return c.renewAdmin(cmd.Context()) },
+		RunE:    func(cmd *cobra.Command, _ []string) error { return renewAdmin(cmd.Context(), c) },
 	}
 }
 
-func (c *cli) renewAdmin(ctx context.Context) error {
+func renewAdmin(ctx context.Context, c *cli) error {
 	p, err := c.load()
 	if err != nil {
 		return err
@@ -48,7 +48,7 @@ func (c *cli) renewAdmin(ctx context.Context) error {
 		return err
 	}
 	renewed := *p
-	path, until, err := c.saveProfile(ctx, &renewed, c.profileRef, resp.Certificate, resp.Bundle)
+	path, until, err := saveProfile(ctx, c, &renewed, c.profileRef, resp.Certificate, resp.Bundle)
 	if err != nil {
 		return hint(err, "The old certificate still works. Make sure that the profile can be written, and repeat the command.")
 	}
@@ -58,8 +58,8 @@ func (c *cli) renewAdmin(ctx context.Context) error {
 }
 
 // saveProfile saves a profile with a new certificate, and all that the mesh says of itself now.
-func (c *cli) saveProfile(
-	ctx context.Context, p *profile.Profile, ref string, certificate []byte, roots [][]byte,
+func saveProfile(
+	ctx context.Context, c *cli, p *profile.Profile, ref string, certificate []byte, roots [][]byte,
 ) (path, until string, err error) {
 	p.Certificate, p.Revoked = profile.CertificatePEM(certificate), c.client.Last()
 	if len(roots) > 0 {
@@ -96,7 +96,7 @@ A viewer can read everything, and change nothing. An operator can also end sessi
 and do what can be undone: suspend keys, quarantine nodes. An owner can do everything that you can.`,
 		Example: "  iapmesh admin issue bob --role operator --profile-out bob.json",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return c.issueAdmin(cmd.Context(), args[0], role, out)
+			return issueAdmin(cmd.Context(), c, args[0], role, out)
 		},
 	}, nil)
 	cmd.Flags().StringVar(&out, "profile-out", "", "`FILE|NAME` of the new profile")
@@ -104,7 +104,7 @@ and do what can be undone: suspend keys, quarantine nodes. An owner can do every
 	return cmd
 }
 
-func (c *cli) issueAdmin(ctx context.Context, name, role, out string) error {
+func issueAdmin(ctx context.Context, c *cli, name, role, out string) error {
 	wanted, err := parseAdminRole(role)
 	if err != nil {
 		return err
@@ -128,7 +128,7 @@ func (c *cli) issueAdmin(ctx context.Context, name, role, out string) error {
 	if err != nil {
 		return err
 	}
-	_, until, err := c.saveProfile(ctx, &made, path, resp.Certificate, resp.Bundle)
+	_, until, err := saveProfile(ctx, c, &made, path, resp.Certificate, resp.Bundle)
 	if err != nil {
 		return hint(err,
 			"The new administrator's key is lost. Revoke it (iapmesh admin revoke %s), make sure that the profile can be "+
@@ -149,15 +149,15 @@ it; if there is none, issue one first.`,
 		Example: "  iapmesh admin revoke bob --reason \"left the company\" --wait",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.Admin = args[0]
-			return c.revokeAdmin(cmd.Context(), req)
+			return revokeAdmin(cmd.Context(), c, req)
 		},
 	}, &req.Reason)
 }
 
-func (c *cli) revokeAdmin(ctx context.Context, req *iapmeshv1.RevokeAdminRequest) error {
+func revokeAdmin(ctx context.Context, c *cli, req *iapmeshv1.RevokeAdminRequest) error {
 	resp, err := unary(ctx, c, iapmeshv1.AdminServiceClient.RevokeAdmin, req)
 	if fault.Is(err, fault.Unavailable) {
-		return c.denyAlone(ctx, keyring.Denial{Kind: keyring.DenyAdmin, Value: req.Admin, Reason: req.Reason},
+		return denyAlone(ctx, c, keyring.Denial{Kind: keyring.DenyAdmin, Value: req.Admin, Reason: req.Reason},
 			nil, err)
 	}
 	if err != nil {

@@ -42,9 +42,9 @@ With --profile-out -, the profile goes to standard output and no file is written
 		RunE: dir.run(c, func(ctx context.Context, config node.Config, args []string) error {
 			req.Name = args[0]
 			if out == "-" {
-				return c.recoverOwnerToStdout(ctx, config, req)
+				return recoverOwnerToStdout(ctx, c, config, req)
 			}
-			return c.recoverOwnerToFile(ctx, config, req, cmp.Or(out, c.profileRef))
+			return recoverOwnerToFile(ctx, c, config, req, cmp.Or(out, c.profileRef))
 		}),
 	}
 	dir.register(cmd)
@@ -54,8 +54,8 @@ With --profile-out -, the profile goes to standard output and no file is written
 	return cmd
 }
 
-func (c *cli) recoverOwnerToFile(
-	ctx context.Context, config node.Config, req *iapmeshv1.RecoverOwnerRequest, out string,
+func recoverOwnerToFile(
+	ctx context.Context, c *cli, config node.Config, req *iapmeshv1.RecoverOwnerRequest, out string,
 ) error {
 	path, err := c.freeProfile(out)
 	if err != nil {
@@ -64,7 +64,7 @@ func (c *cli) recoverOwnerToFile(
 	if err := canWrite(path); err != nil { // before an owner exists whose key would be lost
 		return fault.New(fault.Invalid, "profile %s cannot be written: %w", path, err)
 	}
-	made, admin, err := c.recoverOwner(ctx, config, req)
+	made, admin, err := recoverOwner(ctx, c, config, req)
 	if err != nil {
 		return err
 	}
@@ -75,15 +75,15 @@ func (c *cli) recoverOwnerToFile(
 }
 
 // recoverOwnerToStdout prints only the profile, whatever -o says, and the rest on stderr.
-func (c *cli) recoverOwnerToStdout(
-	ctx context.Context, config node.Config, req *iapmeshv1.RecoverOwnerRequest,
+func recoverOwnerToStdout(
+	ctx context.Context, c *cli, config node.Config, req *iapmeshv1.RecoverOwnerRequest,
 ) error {
 	// The terminal of "kubectl exec -t" would also mix stderr into the profile.
 	if f, ok := beneath(c.stdout).(*os.File); ok && term.IsTerminal(int(f.Fd())) {
 		return usagef("--profile-out - does not print a private key on a terminal: redirect the output to " +
 			"a file, and run kubectl exec or docker exec without -t")
 	}
-	made, admin, err := c.recoverOwner(ctx, config, req)
+	made, admin, err := recoverOwner(ctx, c, config, req)
 	if err != nil {
 		return err
 	}
@@ -100,8 +100,8 @@ func (c *cli) recoverOwnerToStdout(
 }
 
 // recoverOwner creates the owner. Only the profile that it returns has their key.
-func (c *cli) recoverOwner(
-	ctx context.Context, config node.Config, req *iapmeshv1.RecoverOwnerRequest,
+func recoverOwner(
+	ctx context.Context, c *cli, config node.Config, req *iapmeshv1.RecoverOwnerRequest,
 ) (_ *profile.Profile, _ *iapmeshv1.Admin, err error) {
 	var key profile.Profile
 	if req.Csr, err = newAdminKey(&key); err != nil {

@@ -52,14 +52,14 @@ since then, nothing is applied.`,
 			if a.yes && !a.prune {
 				return usagef("--yes goes only with --prune")
 			}
-			resp, err := c.apply(cmd.Context(), a, c.prompter(cmd.Context()))
+			resp, err := runApply(cmd.Context(), c, a, c.prompter(cmd.Context()))
 			if err != nil {
 				return err
 			}
 			if err := c.awaitRollout(cmd.Context(), resp.Rollout); err != nil {
 				return err
 			}
-			return c.printChanges(resp, nil, func(t *table) {
+			return printChanges(c, resp, nil, func(t *table) {
 				changeRows(t, resp.Changes)
 				rolloutLines(t, resp.Rollout)
 			})
@@ -90,23 +90,23 @@ of their last sign-in. -o wide lists all of them.`,
 			if requests > access.MaxRequestsDecided {
 				return usagef("--requests %d: at most %d", requests, access.MaxRequestsDecided)
 			}
-			resp, err := c.apply(cmd.Context(), a, nil)
+			resp, err := runApply(cmd.Context(), c, a, nil)
 			if err != nil {
 				return err
 			}
 			if c.output == "table" { // first, because the rest can take a while
-				if err := c.printDiff(resp.Changes); err != nil {
+				if err := printDiff(c, resp.Changes); err != nil {
 					return err
 				}
 			}
-			preview, err := c.preview(cmd.Context(), resp, requests)
+			preview, err := previewApply(cmd.Context(), c, resp, requests)
 			if err != nil {
 				return fmt.Errorf("find who gains and loses access: %w", err)
 			}
-			return c.printChanges(resp, preview, func(t *table) { previewRows(t, preview) })
+			return printChanges(c, resp, preview, func(t *table) { previewRows(t, preview) })
 		},
 	}
-	cmd.RunE = c.withinTimeout(cmd.RunE)
+	cmd.RunE = withinTimeout(c, cmd.RunE)
 	cmd.Flags().Uint32Var(&requests, "requests", access.RequestsDecided,
 		"decide at most this many recorded requests again; 0: do not read the audit log")
 	filesFlag(cmd, &a.files)
@@ -124,11 +124,11 @@ type applyRun struct {
 	warned     map[string]bool       // the warnings that were shown
 }
 
-// apply sends the files to the leader. ask is nil without a terminal.
-func (c *cli) apply(
-	ctx context.Context, a *applyRun, ask func(string, bool) (string, error),
+// runApply sends the files to the leader. ask is nil without a terminal.
+func runApply(
+	ctx context.Context, c *cli, a *applyRun, ask func(string, bool) (string, error),
 ) (*iapmeshv1.ApplyResponse, error) {
-	in, err := c.readResources(a.files)
+	in, err := readResources(c, a.files)
 	if err != nil {
 		return nil, err
 	}
@@ -143,23 +143,23 @@ func (c *cli) apply(
 		return nil, err
 	}
 	if a.prune {
-		if err := c.addPruned(ctx, a, in.skipped); err != nil {
+		if err := addPruned(ctx, c, a, in.skipped); err != nil {
 			return nil, err
 		}
 	}
-	if err := c.checkLeaderDeletes(ctx, req); err != nil {
+	if err := checkLeaderDeletes(ctx, c, req); err != nil {
 		return nil, err
 	}
 	if len(a.pruned) > 0 && !req.DryRun {
-		if err := c.confirmPrune(ctx, a, ask); err != nil {
+		if err := confirmPrune(ctx, c, a, ask); err != nil {
 			return nil, err
 		}
 	}
-	return c.send(ctx, a, req)
+	return sendApply(ctx, c, a, req)
 }
 
-// send makes one call, and shows the warnings that are new.
-func (c *cli) send(ctx context.Context, a *applyRun, req *iapmeshv1.ApplyRequest) (*iapmeshv1.ApplyResponse, error) {
+// sendApply makes one call, and shows the warnings that are new.
+func sendApply(ctx context.Context, c *cli, a *applyRun, req *iapmeshv1.ApplyRequest) (*iapmeshv1.ApplyResponse, error) {
 	resp, err := unary(ctx, c, iapmeshv1.ConfigServiceClient.Apply, req)
 	switch {
 	case fault.Is(err, fault.Conflict) && a.prune:
@@ -196,7 +196,7 @@ func canonicalRefs(refs []string) error {
 
 // checkLeaderDeletes wants a dry run to show the deletions: a leader of 0.2 would apply the rest and delete
 // nothing.
-func (c *cli) checkLeaderDeletes(ctx context.Context, req *iapmeshv1.ApplyRequest) error {
+func checkLeaderDeletes(ctx context.Context, c *cli, req *iapmeshv1.ApplyRequest) error {
 	if len(req.Delete) == 0 {
 		return nil
 	}
@@ -221,13 +221,13 @@ type resourceFiles struct {
 }
 
 // readResources reads files, and those of directories, and the bases that they name.
-func (c *cli) readResources(names []string) (*resourceFiles, error) {
+func readResources(c *cli, names []string) (*resourceFiles, error) {
 	in := &resourceFiles{bases: map[string][]byte{}}
 	sources := map[resource.Ref]string{}
 	for _, name := range names {
 		files, folder, before := []string{name}, isFolder(name), len(in.docs)
 		if folder {
-			found, skipped, err := c.yamlFiles(name)
+			found, skipped, err := yamlFiles(c, name)
 			if err != nil {
 				return nil, err
 			}
@@ -287,7 +287,7 @@ type changedResource struct {
 	After  json.RawMessage `json:"after,omitempty"`
 }
 
-func (c *cli) printChanges(resp *iapmeshv1.ApplyResponse, preview *access.Preview, table func(*table)) error {
+func printChanges(c *cli, resp *iapmeshv1.ApplyResponse, preview *access.Preview, table func(*table)) error {
 	out := struct {
 		Changes        []changedResource `json:"changes"`
 		ManifestDigest string            `json:"manifest_digest"`
@@ -329,7 +329,7 @@ func changeRows(t *table, changes []*iapmeshv1.ResourceChange) {
 }
 
 // printDiff shows changes as a unified diff of YAML.
-func (c *cli) printDiff(changes []*iapmeshv1.ResourceChange) error {
+func printDiff(c *cli, changes []*iapmeshv1.ResourceChange) error {
 	t := c.stdoutTable()
 	for _, ch := range changes {
 		lines, err := resource.Diff(ch.Before, ch.After)

@@ -122,14 +122,14 @@ approvers, the access begins with the second approval, and the shorter of the tw
 			if cmd.Flags().Changed("for") && duration <= 0 {
 				return usagef("--for: want a time above zero")
 			}
-			return signInFirst(c.approveRequest(cmd.Context(), args[0], time.Duration(duration)))
+			return signInFirst(approveRequest(cmd.Context(), c, args[0], time.Duration(duration)))
 		},
 	}
 	cmd.Flags().Var(&duration, "for", "grant only so much time (default: all that was asked for)")
 	return cmd
 }
 
-func (c *cli) approveRequest(ctx context.Context, id string, d time.Duration) error {
+func approveRequest(ctx context.Context, c *cli, id string, d time.Duration) error {
 	client := userclient.Client{Timeout: c.timeout}
 	asked, err := client.RequestDetails(ctx, id)
 	if err != nil {

@@ -20,8 +20,8 @@ import (
 
 // followApprovals comes after the revocation of a user. It names the memberships that they approved, which
 // outlast it, or ends them. The rollout of resp is then that of the last change.
-func (c *cli) followApprovals(
-	ctx context.Context, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse, end bool,
+func followApprovals(
+	ctx context.Context, c *cli, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse, end bool,
 ) (lines []string, _ error) {
 	account := cmp.Or(resp.Resolved, req.Value)
 	list, err := unary(ctx, c, iapmeshv1.MembershipServiceClient.ListMemberships, nil)

@@ -66,11 +66,13 @@ may not write). Events, such as the pieces of a recording, are shown only with -
 				f.req.Text = args[0]
 			}
 			f.req.Newest = f.req.Limit > 0
-			query := c.queryAudit
+			query := queryAudit
 			if cmd.Flags().Changed("membership") {
-				query = func(ctx context.Context, f *auditFilter) (int, error) { return c.queryMembership(ctx, cmd, f) }
+				query = func(ctx context.Context, c *cli, f *auditFilter) (int, error) {
+					return queryMembership(ctx, c, cmd, f)
+				}
 			}
-			shown, err := query(cmd.Context(), &f)
+			shown, err := query(cmd.Context(), c, &f)
 			if err == nil && shown == 0 && c.output == "table" && !f.req.Follow {
 				c.note("No record matches. A new record arrives after some seconds.")
 				if f.req.Text != "" && f.req.Kind == "" {
@@ -114,7 +116,7 @@ may not write). Events, such as the pieces of a recording, are shown only with -
 }
 
 // queryAudit prints the records that match, and returns how many.
-func (c *cli) queryAudit(ctx context.Context, f *auditFilter) (shown int, err error) {
+func queryAudit(ctx context.Context, c *cli, f *auditFilter) (shown int, err error) {
 	if d := f.req.Decision; d != "" && d != audit.Allow && d != audit.Deny {
 		return 0, usagef("--decision %.40q: want allow or deny", d)
 	}
@@ -146,7 +148,7 @@ func (c *cli) queryAudit(ctx context.Context, f *auditFilter) (shown int, err er
 		return 0, err
 	}
 	if f.node != "" {
-		if f.req.Node, err = c.logOf(status, f.node); err != nil {
+		if f.req.Node, err = logOf(c, status, f.node); err != nil {
 			return 0, err
 		}
 	}
@@ -157,7 +159,7 @@ func (c *cli) queryAudit(ctx context.Context, f *auditFilter) (shown int, err er
 		}
 		f.req.ProvisioningKey = key.Key.Id
 	}
-	records, err := c.newRecordPrinter(&f.req, status)
+	records, err := newRecordPrinter(c, &f.req, status)
 	if err != nil {
 		return 0, err
 	}
@@ -178,7 +180,7 @@ func (c *cli) queryAudit(ctx context.Context, f *auditFilter) (shown int, err er
 		err = errors.Join(records.explain(request), err)
 	}
 	if err == nil && !f.req.Follow {
-		err = c.warnOfSilentProxies(status, f.req.Node)
+		err = warnOfSilentProxies(c, status, f.req.Node)
 	}
 	if err == nil && shown == 0 && f.req.RequestId != "" {
 		err = noRequest(f.req.RequestId)
@@ -195,7 +197,7 @@ type recordPrinter struct {
 }
 
 // newRecordPrinter prints what comes before the records.
-func (c *cli) newRecordPrinter(asked *iapmeshv1.QueryRequest, status *iapmeshv1.Status) (*recordPrinter, error) {
+func newRecordPrinter(c *cli, asked *iapmeshv1.QueryRequest, status *iapmeshv1.Status) (*recordPrinter, error) {
 	p := &recordPrinter{c: c, asked: asked, name: namesOf(status), paint: painter(terminal(c.stdout))}
 	if c.output == "csv" {
 		return p, auditread.WriteCSVHeader(c.stdout)
@@ -291,7 +293,7 @@ func (p *recordPrinter) line(r *audit.Record) string {
 }
 
 // logOf returns the id of the node whose audit log --node means. It says if other logs have the same name.
-func (c *cli) logOf(s *iapmeshv1.Status, ref string) (id string, err error) {
+func logOf(c *cli, s *iapmeshv1.Status, ref string) (id string, err error) {
 	found := findNode(s, ref)
 	if found == nil {
 		return "", hint(fault.New(fault.NotFound, "no node %q", ref), "iapmesh status lists the nodes.")

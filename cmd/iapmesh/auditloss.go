@@ -33,7 +33,7 @@ listing them, and fails only for new damage. An acceptance cannot be taken back.
 			if strings.TrimSpace(reason) == "" {
 				return hint(fault.New(fault.Invalid, "--reason is required"), "Say how the records were lost.")
 			}
-			return c.acceptLoss(cmd.Context(), f, args[0], reason)
+			return acceptLoss(cmd.Context(), c, f, args[0], reason)
 		},
 	}
 	cmd.Flags().StringVar(&reason, "reason", "", "`TEXT` for the audit log: how the records were lost (required)")
@@ -42,8 +42,8 @@ listing them, and fails only for new damage. An acceptance cannot be taken back.
 	return cmd
 }
 
-func (c *cli) acceptLoss(ctx context.Context, f verifyFlags, id, reason string) error {
-	proof, status, err := c.proveAudit(ctx, f)
+func acceptLoss(ctx context.Context, c *cli, f verifyFlags, id, reason string) error {
+	proof, status, err := proveAudit(ctx, c, f)
 	switch {
 	case err != nil:
 		return err
@@ -85,7 +85,7 @@ func (c *cli) acceptLoss(ctx context.Context, f verifyFlags, id, reason string) 
 }
 
 // acceptedLosses asks the leader for them.
-func (c *cli) acceptedLosses(ctx context.Context) ([]*iapmeshv1.AcceptedLoss, error) {
+func acceptedLosses(ctx context.Context, c *cli) ([]*iapmeshv1.AcceptedLoss, error) {
 	return unary(ctx, c, func(leader iapmeshv1.AuditLossServiceClient, ctx context.Context, _ *struct{},
 		opts ...grpc.CallOption) ([]*iapmeshv1.AcceptedLoss, error) {
 		return collect.AcceptedLosses(ctx, leader, opts...)

@@ -17,7 +17,7 @@ import (
 
 // queryMembership prints the steps of a request for a temporary group, and all that its user did as a member.
 // It returns how many records that were.
-func (c *cli) queryMembership(ctx context.Context, cmd *cobra.Command, f *auditFilter) (int, error) {
+func queryMembership(ctx context.Context, c *cli, cmd *cobra.Command, f *auditFilter) (int, error) {
 	if other := otherFilter(cmd, f); other != "" {
 		return 0, usagef("--membership shows all that was done under a request: remove %s", other)
 	}
@@ -60,7 +60,7 @@ func (c *cli) queryMembership(ctx context.Context, cmd *cobra.Command, f *auditF
 	if limit := int(f.req.Limit); limit > 0 && len(found) > limit {
 		found = found[len(found)-limit:]
 	}
-	printer, err := c.newRecordPrinter(&f.req, status)
+	printer, err := newRecordPrinter(c, &f.req, status)
 	if err != nil {
 		return 0, err
 	}
@@ -72,7 +72,7 @@ func (c *cli) queryMembership(ctx context.Context, cmd *cobra.Command, f *auditF
 	if incomplete != nil && c.output == "csv" { // the file outlasts the message and the exit status
 		incomplete = errors.Join(incomplete, auditread.WriteCSVIncomplete(c.stdout, time.Now(), incomplete.Error()))
 	}
-	return len(found), errors.Join(incomplete, c.warnOfSilentProxies(status, ""))
+	return len(found), errors.Join(incomplete, warnOfSilentProxies(c, status, ""))
 }
 
 // otherFilter names something on the command line that --membership would ignore; empty if there is none.

@@ -48,7 +48,7 @@ fails.`,
 			if form.erased && !form.screen {
 				return usagef("--erased needs --screen")
 			}
-			return c.writeRecording(cmd.Context(), strings.ToLower(args[0]), node, form)
+			return writeRecording(cmd.Context(), c, strings.ToLower(args[0]), node, form)
 		},
 	}
 	cmd.Flags().BoolVar(&form.text, "text", false, "write escaped text instead of asciicast")
@@ -67,7 +67,7 @@ type recordingWriter interface {
 	Finish(notes []string) error
 }
 
-func (c *cli) newRecordingWriter(ctx context.Context, w io.Writer, form recordingForm) recordingWriter {
+func newRecordingWriter(ctx context.Context, c *cli, w io.Writer, form recordingForm) recordingWriter {
 	switch {
 	case form.screen:
 		s := &screenWriter{c: c, text: replay.Text{To: w, Erased: form.erased}}
@@ -132,7 +132,7 @@ func (w *screenWriter) Finish(notes []string) error {
 	return w.text.Finish(w.renderer.Elapsed(), notes)
 }
 
-func (c *cli) writeRecording(ctx context.Context, id, node string, form recordingForm) error {
+func writeRecording(ctx context.Context, c *cli, id, node string, form recordingForm) error {
 	if err := collect.CheckRequestID(id); err != nil {
 		return hint(err, "iapmesh audit recordings lists the ids.")
 	}
@@ -156,10 +156,10 @@ func (c *cli) writeRecording(ctx context.Context, id, node string, form recordin
 			Client: iapmeshv1.NewRecordingServiceClient(c.nodeConn(n))})
 	}
 	buffered := bufio.NewWriter(c.stdout)
-	out := c.newRecordingWriter(ctx, buffered, form)
+	out := newRecordingWriter(ctx, c, buffered, form)
 	result, err := transcript.Read(ctx, sources, req, out.Add)
 	if fault.Is(err, fault.NotFound) {
-		err = errors.Join(err, c.warnOfSilentProxies(status, req.Node))
+		err = errors.Join(err, warnOfSilentProxies(c, status, req.Node))
 		return hint(err, "Records arrive after some seconds. To see which requests have a recording: "+
 			"iapmesh audit recordings")
 	}

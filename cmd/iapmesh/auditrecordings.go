@@ -41,7 +41,7 @@ the command lists what the others have, and then fails.`,
 			if f.From != nil && f.To != nil && !f.From.AsTime().Before(f.To.AsTime()) {
 				return usagef("--since must be before --until: no time is between them")
 			}
-			return c.listRecordings(cmd.Context(), f)
+			return listRecordings(cmd.Context(), c, f)
 		},
 	}
 	flags := cmd.Flags()
@@ -55,7 +55,7 @@ the command lists what the others have, and then fails.`,
 	return cmd
 }
 
-func (c *cli) listRecordings(ctx context.Context, f recordings.Filter) error {
+func listRecordings(ctx context.Context, c *cli, f recordings.Filter) error {
 	mesh, err := c.mesh(ctx, time.Minute)
 	if err != nil {
 		return err
@@ -93,7 +93,7 @@ func (c *cli) listRecordings(ctx context.Context, f recordings.Filter) error {
 	if len(page.Missing) > 0 {
 		return fault.New(fault.Unavailable, "the list may be incomplete")
 	}
-	return c.warnOfSilentProxies(status, "")
+	return warnOfSilentProxies(c, status, "")
 }
 
 // noRecordingText explains an empty page, which may cover only a part of the audit log.

@@ -10,7 +10,7 @@ import (
 
 // warnOfSilentProxies names the proxies whose newest records may not have reached an aggregator. only is the
 // id of the one node that was searched, or empty. It is no failure: a proxy can be off for weeks.
-func (c *cli) warnOfSilentProxies(status *iapmeshv1.Status, only string) error {
+func warnOfSilentProxies(c *cli, status *iapmeshv1.Status, only string) error {
 	var names []string
 	for _, n := range status.Nodes {
 		searched := only == "" || only == n.Node.Id

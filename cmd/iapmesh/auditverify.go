@@ -75,7 +75,7 @@ once if the records have a copy.`,
 		Example: "  iapmesh audit verify\n  iapmesh audit verify --node px-1 -o json\n" +
 			"  iapmesh audit verify --continue verified.json\n  iapmesh audit verify --continue verified.json --full",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			proof, status, err := c.proveAudit(cmd.Context(), f)
+			proof, status, err := proveAudit(cmd.Context(), c, f)
 			if err != nil {
 				return err
 			}
@@ -95,7 +95,7 @@ once if the records have a copy.`,
 }
 
 // proveAudit verifies the audit log. A proof that fails is no error.
-func (c *cli) proveAudit(ctx context.Context, f verifyFlags) (*collect.Proof, *iapmeshv1.Status, error) {
+func proveAudit(ctx context.Context, c *cli, f verifyFlags) (*collect.Proof, *iapmeshv1.Status, error) {
 	status, err := c.status(ctx)
 	if err != nil {
 		return nil, nil, err
@@ -110,13 +110,13 @@ func (c *cli) proveAudit(ctx context.Context, f verifyFlags) (*collect.Proof, *i
 	check.Copies = usesAuditStore(status)
 	var unknownNode error
 	if f.node != "" {
-		check.Only, unknownNode = c.logOf(status, f.node)
+		check.Only, unknownNode = logOf(c, status, f.node)
 		if unknownNode != nil && !strings.HasPrefix(f.node, "n-") { // a forgotten node is found only by id
 			return nil, nil, unknownNode
 		}
 		check.Only = cmp.Or(check.Only, f.node)
 	}
-	if check.Accepted, err = c.acceptedLosses(ctx); err != nil {
+	if check.Accepted, err = acceptedLosses(ctx, c); err != nil {
 		return nil, nil, err
 	}
 	err = check.AwaitEnds(ctx, func() (_ *iapmeshv1.Status, err error) {

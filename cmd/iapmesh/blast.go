@@ -12,7 +12,7 @@ import (
 )
 
 // previewNode says what the revocation or the quarantine of a node would end.
-func (c *cli) previewNode(ctx context.Context, req *iapmeshv1.PreviewNodeRevocationRequest) error {
+func previewNode(ctx context.Context, c *cli, req *iapmeshv1.PreviewNodeRevocationRequest) error {
 	resp, err := unary(ctx, c, iapmeshv1.LineageServiceClient.PreviewNodeRevocation, req)
 	if err != nil {
 		return err

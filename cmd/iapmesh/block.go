@@ -83,8 +83,8 @@ func addressText(account string, a keyring.BlockedAddress) string {
 
 // blockedUser is changed for the block of a user. It adds what became of the address, and fails if the flags
 // asked for more than the block has.
-func (c *cli) blockedUser(
-	ctx context.Context, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse, about func(*table),
+func blockedUser(
+	ctx context.Context, c *cli, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse, about func(*table),
 ) error {
 	addresses := state.BlockedAddressesOf(req.Value, resp.Addresses)
 	if addresses == "" && !req.AccountOnly && len(resp.Warnings) == 0 {
@@ -92,7 +92,7 @@ func (c *cli) blockedUser(
 			"To add one, repeat the command with --email ADDRESS")
 	}
 	if !req.AccountOnly {
-		switch old, err := c.nodesWithout(ctx, feature.BlockAddress); {
+		switch old, err := nodesWithout(ctx, c, feature.BlockAddress); {
 		case err != nil:
 			resp.Warnings = append(resp.Warnings, fmt.Sprintf("it is not known whether all nodes check the address: %v", err))
 		case len(old) > 0:
@@ -130,7 +130,7 @@ func lacksAddress(req *iapmeshv1.RevokeRequest, has keyring.BlockedAddresses) bo
 }
 
 // addKnownAddresses does for a block what the leader would do, by what the control nodes know that answer.
-func (c *cli) addKnownAddresses(ctx context.Context, req *iapmeshv1.RevokeRequest) {
+func addKnownAddresses(ctx context.Context, c *cli, req *iapmeshv1.RevokeRequest) {
 	if req.Target != iapmeshv1.RevokeTarget_REVOKE_TARGET_USER || !req.Block || req.AccountOnly ||
 		isService(req.Value) {
 		return
@@ -140,7 +140,7 @@ func (c *cli) addKnownAddresses(ctx context.Context, req *iapmeshv1.RevokeReques
 	for _, a := range req.Addresses {
 		emails[strings.ToLower(a.Email)] = true
 	}
-	answers, _, _ := c.askForUser(ctx, req.Value) // without an answer, the account is still refused
+	answers, _, _ := askForUser(ctx, c, req.Value) // without an answer, the account is still refused
 	for _, answer := range answers {
 		for _, u := range answer.GetUsers() {
 			emails[strings.ToLower(u.Email)] = true
@@ -149,7 +149,7 @@ func (c *cli) addKnownAddresses(ctx context.Context, req *iapmeshv1.RevokeReques
 	delete(emails, "")
 	req.Addresses = nil
 	for _, email := range slices.Sorted(maps.Keys(emails)) {
-		others, _ := c.knownAccounts(ctx, email) // the leader spares those that are missing here
+		others, _ := knownAccounts(ctx, c, email) // the leader spares those that are missing here
 		delete(others, req.Value)
 		req.Addresses = append(req.Addresses,
 			&iapmeshv1.BlockedAddress{Email: email, AllProviders: everywhere, Spared: slices.Sorted(maps.Keys(others))})

@@ -40,13 +40,13 @@ What a later step may supply, such as "iapmesh init" or the file of join.key, is
 			case len(given) != 1:
 				return usagef("want one of --config, --data-dir, --key-file and --snapshot")
 			case config != "":
-				return c.checkConfig(cmd.Context(), config)
+				return checkConfig(cmd.Context(), c, config)
 			case dir != "":
-				return c.checkSeal(cmd.Context(), dir, nil)
+				return checkSeal(cmd.Context(), c, dir, nil)
 			case key != "":
-				return c.checkKey(key)
+				return checkKey(c, key)
 			}
-			return c.checkSnapshot(cmd.Context(), snapshot, providers)
+			return checkSnapshot(cmd.Context(), c, snapshot, providers)
 		},
 	}
 	f := cmd.Flags()
@@ -60,8 +60,8 @@ What a later step may supply, such as "iapmesh init" or the file of join.key, is
 	return cmd
 }
 
-func (c *cli) checkConfig(ctx context.Context, file string) error {
-	checked, err := c.check(file)
+func checkConfig(ctx context.Context, c *cli, file string) error {
+	checked, err := runCheck(c, file)
 	if err != nil {
 		return err
 	}
@@ -71,7 +71,7 @@ func (c *cli) checkConfig(ctx context.Context, file string) error {
 	if len(checked.problems) > 0 {
 		return fmt.Errorf("%s: %s", file, phrase.Count(len(checked.problems), "problem"))
 	}
-	err = c.checkSeal(ctx, checked.config.DataDir, checked.config.Seal)
+	err = checkSeal(ctx, c, checked.config.DataDir, checked.config.Seal)
 	if fault.Is(err, fault.NotFound) || fault.Is(err, fault.Denied) { // the file may be for another machine
 		fmt.Fprintf(c.stdout, "seal: not tried: %v\n", err)
 		err = nil
@@ -87,9 +87,9 @@ func (c *cli) checkConfig(ctx context.Context, file string) error {
 	return nil
 }
 
-// preflight returns what run would refuse. What a later step may supply is only a warning, and counts as
+// runPreflight returns what run would refuse. What a later step may supply is only a warning, and counts as
 // pending: the scripts that install a machine check its node.yaml first.
-func (c *cli) preflight(file string, config *node.Config) (errs []error, pending bool) {
+func runPreflight(c *cli, file string, config *node.Config) (errs []error, pending bool) {
 	for _, err := range fault.List(config.Preflight(file == "-")) {
 		if later, ok := errors.AsType[*node.PendingError](err); ok {
 			c.note("warning: %s: not checked: %v", later.Field, later.Err)
@@ -101,14 +101,14 @@ func (c *cli) preflight(file string, config *node.Config) (errs []error, pending
 	if config.Validate() != nil {
 		return errs, pending
 	}
-	c.warnOfCertificates(config)
-	c.noteAddedRole(config)
+	warnOfCertificates(c, config)
+	noteAddedRole(c, config)
 	return append(errs, fault.List(config.Check())...), pending
 }
 
 // warnOfCertificates names those that have expired. That is no problem of the file: the node starts with
 // them, and the systemd unit runs this command first.
-func (c *cli) warnOfCertificates(config *node.Config) {
+func warnOfCertificates(c *cli, config *node.Config) {
 	for _, f := range config.TLS.Certificates {
 		pair, err := keypair.Load(f.CertFile, f.KeyFile)
 		if err != nil {
@@ -120,7 +120,7 @@ func (c *cli) warnOfCertificates(config *node.Config) {
 	}
 }
 
-func (c *cli) noteAddedRole(config *node.Config) {
+func noteAddedRole(c *cli, config *node.Config) {
 	have, err := identity.ReadPublic(config.DataDir)
 	if err == nil && have.Matches(config.IdentityConfig()) == nil && len(config.Roles) > len(have.Roles) {
 		c.note("roles: this node joined without aggregator. It gets audit records only if an owner has granted the "+
@@ -129,7 +129,7 @@ func (c *cli) noteAddedRole(config *node.Config) {
 }
 
 // checkSeal says which key providers open a data directory, and fails if none does.
-func (c *cli) checkSeal(ctx context.Context, dir string, urls []string) error {
+func checkSeal(ctx context.Context, c *cli, dir string, urls []string) error {
 	wraps, err := node.SealedDirectory(dir, urls, c.timeout).Wraps(ctx)
 	if err != nil {
 		return err
@@ -157,8 +157,8 @@ type checkedConfig struct {
 	pending  bool // see preflight
 }
 
-// check reads a node.yaml. The error says that there is nothing to check.
-func (c *cli) check(name string) (*checkedConfig, error) {
+// runCheck reads a node.yaml. The error says that there is nothing to check.
+func runCheck(c *cli, name string) (*checkedConfig, error) {
 	out := &checkedConfig{config: node.DefaultConfig()}
 	data, err := c.readInput(name, node.MaxConfig)
 	if err != nil {
@@ -191,7 +191,7 @@ func (c *cli) check(name string) (*checkedConfig, error) {
 	c.hintOldFields(compat.NodeFile, name, data)
 	add(fault.List(compat.Decode(compat.NodeFile, doc, &out.config)))
 	var refused []error
-	refused, out.pending = c.preflight(name, &out.config)
+	refused, out.pending = runPreflight(c, name, &out.config)
 	add(refused)
 	slices.SortStableFunc(problems, func(a, b *strictyaml.Problem) int { return a.Line - b.Line })
 	for _, p := range problems {
@@ -200,7 +200,7 @@ func (c *cli) check(name string) (*checkedConfig, error) {
 	return out, nil
 }
 
-func (c *cli) checkKey(file string) error {
+func checkKey(c *cli, file string) error {
 	key, err := c.readKey(file)
 	if err != nil {
 		return err
@@ -233,7 +233,7 @@ func (c *cli) checkKey(file string) error {
 
 // showSeal is the part of "check" that tries the key providers. "check --config" would pass where it finds no
 // data directory.
-func (c *cli) showSeal(cmd *cobra.Command) error {
+func showSeal(c *cli, cmd *cobra.Command) error {
 	value := func(name string) string { return cmd.Flags().Lookup(name).Value.String() }
 	d := nodeDir{file: value("config"), dir: value("data-dir")}
 	if (d.file == "") == (d.dir == "") || value("key-file")+value("snapshot") != "" {
@@ -243,5 +243,5 @@ func (c *cli) showSeal(cmd *cobra.Command) error {
 	if err != nil {
 		return err
 	}
-	return c.checkSeal(cmd.Context(), config.DataDir, config.Seal)
+	return checkSeal(cmd.Context(), c, config.DataDir, config.Seal)
 }

@@ -92,7 +92,7 @@ func userOfConnection(c *iapmeshv1.Connection) string {
 	return cmp.Or(c.GetEmail(), c.GetSubject(), "anonymous")
 }
 
-func (c *cli) endConnection(cmd *cobra.Command, id, reason string) error {
+func endConnection(c *cli, cmd *cobra.Command, id, reason string) error {
 	if strings.TrimSpace(reason) == "" {
 		return usagef("--reason is required: the user of the connection reads it")
 	}
@@ -107,10 +107,10 @@ func (c *cli) endConnection(cmd *cobra.Command, id, reason string) error {
 	if err != nil {
 		return missing("connections", err)
 	}
-	return c.printEnded(resp)
+	return printEnded(c, resp)
 }
 
-func (c *cli) printEnded(resp *iapmeshv1.EndConnectionResponse) error {
+func printEnded(c *cli, resp *iapmeshv1.EndConnectionResponse) error {
 	var silent []string
 	for _, n := range resp.Unanswered {
 		silent = append(silent, n.Node)

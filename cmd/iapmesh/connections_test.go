@@ -86,7 +86,7 @@ func TestTheEndOfAConnectionNamesProxiesWithoutAnAnswer(t *testing.T) {
 	var out, errs strings.Builder
 	c := newCLI(nil, &out, &errs)
 	c.output = "table"
-	err := c.printEnded(&iapmeshv1.EndConnectionResponse{
+	err := printEnded(c, &iapmeshv1.EndConnectionResponse{
 		Unanswered: []*iapmeshv1.UnansweredNode{{Node: "px-2"}}})
 	if err != nil || !strings.Contains(errs.String(), "warning: no answer from px-2") {
 		t.Errorf("%v: %s", err, errs.String())

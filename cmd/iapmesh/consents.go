@@ -62,7 +62,7 @@ func isConsent(req *iapmeshv1.RevokeRequest) bool {
 
 // consentIsUnlisted reports whether the leader lists all consents, and this is none of them. It is revoked
 // all the same: one that can get no more tokens may still have a valid one.
-func (c *cli) consentIsUnlisted(ctx context.Context, id string) bool {
+func consentIsUnlisted(ctx context.Context, c *cli, id string) bool {
 	ctx, cancel := context.WithTimeout(ctx, listWithin)
 	defer cancel()
 	resp, err := unary(ctx, c, listConsents, &iapmeshv1.ListSessionsRequest{Name: id})
@@ -71,11 +71,11 @@ func (c *cli) consentIsUnlisted(ctx context.Context, id string) bool {
 }
 
 // revokedConsent is changed for a consent. It fails if a node may still let the client in.
-func (c *cli) revokedConsent(ctx context.Context, resp answer, about func(*table)) error {
+func revokedConsent(ctx context.Context, c *cli, resp answer, about func(*table)) error {
 	if err := c.changed(ctx, resp, about); err != nil {
 		return err
 	}
-	old, err := c.nodesWithout(ctx, feature.Consents)
+	old, err := nodesWithout(ctx, c, feature.Consents)
 	if err != nil {
 		return fmt.Errorf("the consent is revoked, but it is not known whether all nodes refuse its client: %w", err)
 	}

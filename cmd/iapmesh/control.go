@@ -26,12 +26,12 @@ Of two control nodes only the leader votes. The vote then moves to the other one
 			if len(args) == 1 {
 				to = args[0]
 			}
-			return c.transferLeadership(cmd.Context(), to)
+			return transferLeadership(cmd.Context(), c, to)
 		},
 	}
 }
 
-func (c *cli) transferLeadership(ctx context.Context, to string) error {
+func transferLeadership(ctx context.Context, c *cli, to string) error {
 	before, err := c.summary(ctx)
 	if err != nil {
 		return err

@@ -53,7 +53,7 @@ You can name several nodes. The command says what became of each, and fails if i
 				if kind != "node" {
 					return usagef("unexpected argument %q: only nodes can be deleted several at once", args[2])
 				}
-				return c.deleteNodes(cmd.Context(), node, args[1:])
+				return deleteNodes(cmd.Context(), c, node, args[1:])
 			}
 			if kind == "node" {
 				node.Node = args[1]
@@ -63,23 +63,23 @@ You can name several nodes. The command says what became of each, and fails if i
 				return usagef("--accept-loss goes only with a node")
 			}
 			if kind == "membership" {
-				return c.deleteMembership(cmd.Context(), args[1], node.Reason)
+				return deleteMembership(cmd.Context(), c, args[1], node.Reason)
 			}
 			if kind == "connection" {
-				return c.endConnection(cmd, args[1], node.Reason)
+				return endConnection(c, cmd, args[1], node.Reason)
 			}
 			if node.Reason != "" {
 				return usagef("--reason goes only with a node, a membership or a connection")
 			}
 			if kind == "revocation" {
-				return c.deleteRevocation(cmd, args[1])
+				return deleteRevocation(c, cmd, args[1])
 			}
 			kind, err := resource.CanonicalKind(args[0])
 			if err != nil {
 				return hint(usageError{err}, "Keys, sessions and administrators are revoked: iapmesh key revoke, "+
 					"iapmesh revoke session, iapmesh admin revoke")
 			}
-			return missing(args[0], c.deleteResource(cmd.Context(), resource.Ref{Kind: kind, Name: args[1]}))
+			return missing(args[0], deleteResource(cmd.Context(), c, resource.Ref{Kind: kind, Name: args[1]}))
 		},
 	}, &node.Reason)
 	cmd.Flags().BoolVar(&node.AcceptLoss, "accept-loss", false,
@@ -87,7 +87,7 @@ You can name several nodes. The command says what became of each, and fails if i
 	return cmd
 }
 
-func (c *cli) deleteResource(ctx context.Context, ref resource.Ref) error {
+func deleteResource(ctx context.Context, c *cli, ref resource.Ref) error {
 	resp, err := unary(ctx, c, iapmeshv1.ConfigServiceClient.DeleteResource,
 		&iapmeshv1.DeleteResourceRequest{Kind: ref.Kind, Name: ref.Name})
 	if err != nil {
@@ -100,16 +100,16 @@ func (c *cli) deleteResource(ctx context.Context, ref resource.Ref) error {
 }
 
 // deleteRevocation lifts the revocation of a user or a device. An account has a slash, and an address an @.
-func (c *cli) deleteRevocation(cmd *cobra.Command, value string) error {
+func deleteRevocation(c *cli, cmd *cobra.Command, value string) error {
 	if strings.Contains(value, "@") && !strings.Contains(value, "/") {
-		account, err := c.accountOf(cmd.Context(), value)
+		account, err := accountOf(cmd.Context(), c, value)
 		if err != nil {
 			return err
 		}
 		value = "user:" + account
 	}
 	if strings.Contains(value, "/") {
-		return missing("revocations", c.liftAccountOrDevice(cmd.Context(), value))
+		return missing("revocations", liftAccountOrDevice(cmd.Context(), c, value))
 	}
 	// No leader is asked: one of 0.2 would make the session valid again.
 	return hint(keyring.ErrSessionStaysEnded, "To lift the block of a user, give their e-mail address or "+
@@ -118,7 +118,7 @@ func (c *cli) deleteRevocation(cmd *cobra.Command, value string) error {
 
 // liftAccount lifts the revocation of a user or a service. A leader of 0.2 makes their old sessions valid
 // again by that, so the command ends them with a second commit.
-func (c *cli) liftAccount(ctx context.Context, account string) error {
+func liftAccount(ctx context.Context, c *cli, account string) error {
 	resp, err := unary(ctx, c, iapmeshv1.RevocationServiceClient.LiftRevocation,
 		&iapmeshv1.LiftRevocationRequest{Value: account, Kind: iapmeshv1.RevocationKind_REVOCATION_KIND_SUBJECT})
 	if err != nil {

@@ -25,7 +25,7 @@ type removal struct {
 
 // deleteNodes removes one node after the other. It goes on after the refusal of one, and stops if the mesh does
 // not answer or refuses the profile.
-func (c *cli) deleteNodes(ctx context.Context, like *iapmeshv1.RemoveNodeRequest, names []string) error {
+func deleteNodes(ctx context.Context, c *cli, like *iapmeshv1.RemoveNodeRequest, names []string) error {
 	var out struct {
 		Nodes   []removal    `json:"nodes"`
 		Rollout *jsonMessage `json:"rollout,omitempty"`
@@ -85,7 +85,7 @@ func notRemoved(name, what string, why error) removal {
 }
 
 // requireControlNode keeps "control remove" from deleting any other node, as its successor would.
-func (c *cli) requireControlNode(cmd *cobra.Command, args []string) error {
+func requireControlNode(c *cli, cmd *cobra.Command, args []string) error {
 	resp, err := unary(cmd.Context(), c, iapmeshv1.NodeServiceClient.GetNode,
 		&iapmeshv1.GetNodeRequest{Node: args[1]})
 	if err != nil {

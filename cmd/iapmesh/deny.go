@@ -49,19 +49,19 @@ func denialOf(req *iapmeshv1.RevokeRequest) keyring.SignedDenial {
 // denyAlone signs a denial and gives it to the control nodes that can be reached, or to whichever nodes
 // answer at the addresses. It is for where no leader can be reached; cause says so, if that was tried. It
 // ends with errNotCommitted at best: a script must not take that for done.
-func (c *cli) denyAlone(ctx context.Context, d keyring.Denial, addresses []string, cause error) error {
-	return c.denySigned(ctx, keyring.SignedDenial{Denial: d}, addresses, cause)
+func denyAlone(ctx context.Context, c *cli, d keyring.Denial, addresses []string, cause error) error {
+	return denySigned(ctx, c, keyring.SignedDenial{Denial: d}, addresses, cause)
 }
 
 // denySigned is denyAlone for a denial that has more to say to the leader.
-func (c *cli) denySigned(ctx context.Context, d keyring.SignedDenial, addresses []string, cause error) error {
+func denySigned(ctx context.Context, c *cli, d keyring.SignedDenial, addresses []string, cause error) error {
 	client, err := c.connect()
 	if err != nil {
 		return err
 	}
 	p := c.profile
 	anywhere := len(addresses) > 0
-	ids, err := c.idsOf(ctx, d.Denial, anywhere)
+	ids, err := idsOf(ctx, c, d.Denial, anywhere)
 	if err != nil {
 		return errors.Join(cause, err)
 	}
@@ -202,18 +202,18 @@ func signDenial(p *profile.Profile, d keyring.SignedDenial, epoch uint64) ([]byt
 }
 
 // idsOf is idOf for every kind of denial: the name of a key can cover several keys.
-func (c *cli) idsOf(ctx context.Context, d keyring.Denial, anywhere bool) ([]string, error) {
+func idsOf(ctx context.Context, c *cli, d keyring.Denial, anywhere bool) ([]string, error) {
 	if d.Kind == keyring.DenyKey {
-		return c.keysToDeny(ctx, d.Value)
+		return keysToDeny(ctx, c, d.Value)
 	}
 
-	id, err := c.idOf(ctx, d, anywhere)
+	id, err := idToDeny(ctx, c, d, anywhere)
 	return []string{id}, err
 }
 
-// idOf is the id of what a person names, as any control node knows it: a signature is for one thing, and
+// idToDeny is the id of what a person names, as any control node knows it: a signature is for one thing, and
 // names change hands.
-func (c *cli) idOf(ctx context.Context, d keyring.Denial, anywhere bool) (string, error) {
+func idToDeny(ctx context.Context, c *cli, d keyring.Denial, anywhere bool) (string, error) {
 	prefix, isID := map[keyring.DenialKind]string{keyring.DenyNode: "n-", keyring.DenyAdmin: "u-"}[d.Kind]
 	switch {
 	case !isID, strings.HasPrefix(d.Value, prefix):
@@ -227,7 +227,7 @@ func (c *cli) idOf(ctx context.Context, d keyring.Denial, anywhere bool) (string
 	if err != nil {
 		return "", err
 	}
-	l, err := c.list(ctx, t, listFilter{names: []string{d.Value}, all: true})
+	l, err := listObjects(ctx, c, t, listFilter{names: []string{d.Value}, all: true})
 	if err != nil {
 		return "", hint(err, "Give its id (%s…).", prefix)
 	}

@@ -40,7 +40,7 @@ also lists what is OK. The command needs the role operator, and takes at most 15
 there is a finding.`,
 		Example: "  iapmesh doctor\n  iapmesh doctor -o json",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			checks, err := c.diagnose(cmd.Context(), cmd.Flags().Changed("timeout"))
+			checks, err := diagnose(cmd.Context(), c, cmd.Flags().Changed("timeout"))
 			if err != nil {
 				return err
 			}
@@ -57,7 +57,7 @@ there is a finding.`,
 }
 
 // diagnose asks for the status and for the checks at once: the second needs no leader.
-func (c *cli) diagnose(parent context.Context, ownTimeout bool) ([]*iapmeshv1.Check, error) {
+func diagnose(parent context.Context, c *cli, ownTimeout bool) ([]*iapmeshv1.Check, error) {
 	client, err := c.connect()
 	if err != nil {
 		return nil, err
@@ -95,7 +95,7 @@ func (c *cli) diagnose(parent context.Context, ownTimeout bool) ([]*iapmeshv1.Ch
 		health.Complete(resp.Status)
 		checks = slices.Concat(checkStatus(resp.Status), withoutRepeats(checks, resp.Status.Warnings))
 	}
-	checks = c.withOwnProfile(checks)
+	checks = withOwnProfile(c, checks)
 	slices.SortStableFunc(checks, func(a, b *iapmeshv1.Check) int {
 		return cmp.Compare(slices.Index(health.Areas(), health.Area(a.Area)),
 			slices.Index(health.Areas(), health.Area(b.Area)))
@@ -104,7 +104,7 @@ func (c *cli) diagnose(parent context.Context, ownTimeout bool) ([]*iapmeshv1.Ch
 }
 
 // withOwnProfile adds the profile of this command. A copy may expire before the one that the mesh knows.
-func (c *cli) withOwnProfile(checks []*iapmeshv1.Check) []*iapmeshv1.Check {
+func withOwnProfile(c *cli, checks []*iapmeshv1.Check) []*iapmeshv1.Check {
 	own, err := c.profile.Credential()
 	if err != nil || own.Leaf == nil {
 		return checks

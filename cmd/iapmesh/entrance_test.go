@@ -34,7 +34,7 @@ func TestLeaveTakesTheEntranceOnlyFromTheFileOfItsNode(t *testing.T) {
 	for _, row := range []struct{ dataDir, file, want string }{
 		{"/srv/plant/", file, "sites.example.com"}, {"/srv/other", file, ""}, {"/srv/plant", file + ".none", ""},
 	} {
-		if got := c.entranceOf(row.dataDir, row.file); got != row.want {
+		if got := entranceOf(c, row.dataDir, row.file); got != row.want {
 			t.Errorf("%+v: %q", row, got)
 		}
 	}

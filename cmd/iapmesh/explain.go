@@ -100,9 +100,9 @@ func yesCell(yes bool) cell {
 	return cell{text: "no", style: red}
 }
 
-// preview says who gains and loses by a dry run; nil if it changes nothing.
-func (c *cli) preview(
-	ctx context.Context, dryRun *iapmeshv1.ApplyResponse, requests uint32,
+// previewApply says who gains and loses by a dry run; nil if it changes nothing.
+func previewApply(
+	ctx context.Context, c *cli, dryRun *iapmeshv1.ApplyResponse, requests uint32,
 ) (*access.Preview, error) {
 	if !slices.ContainsFunc(dryRun.Changes,
 		func(ch *iapmeshv1.ResourceChange) bool { return ch.Action != "unchanged" }) {
@@ -118,7 +118,7 @@ func (c *cli) preview(
 }
 
 // withinTimeout lets --timeout limit all of a command, and not only each of its calls, if the flag is given.
-func (c *cli) withinTimeout(run func(*cobra.Command, []string) error) func(*cobra.Command, []string) error {
+func withinTimeout(c *cli, run func(*cobra.Command, []string) error) func(*cobra.Command, []string) error {
 	return func(cmd *cobra.Command, args []string) error {
 		if !cmd.Flags().Changed("timeout") {
 			return run(cmd, args)

@@ -41,7 +41,7 @@ These are the features, each with the release that added it:
 				return usageError{err}
 			}
 			if !yes {
-				if err := c.confirmFeature(cmd.Context(), req.Name, c.prompter(cmd.Context())); err != nil {
+				if err := confirmFeature(cmd.Context(), c, req.Name, c.prompter(cmd.Context())); err != nil {
 					return err
 				}
 			}
@@ -65,7 +65,7 @@ These are the features, each with the release that added it:
 
 // confirmFeature asks whether the mesh shall use a feature, unless it does already. ask is nil without a
 // terminal.
-func (c *cli) confirmFeature(ctx context.Context, name string, ask func(string, bool) (string, error)) error {
+func confirmFeature(ctx context.Context, c *cli, name string, ask func(string, bool) (string, error)) error {
 	status, err := c.summary(ctx)
 	if err != nil || slices.Contains(status.Compatibility.GetFeaturesInUse(), name) {
 		return err

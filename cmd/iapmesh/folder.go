@@ -20,7 +20,7 @@ var (
 
 // yamlFiles lists the files to read in a folder and below it, each once. It also returns, and warns about, the
 // skipped paths that may be meant as configuration.
-func (c *cli) yamlFiles(dir string) (files, skipped []string, err error) {
+func yamlFiles(c *cli, dir string) (files, skipped []string, err error) {
 	skip := func(path, why string) {
 		skipped = append(skipped, path)
 		c.note("warning: skipped %s: %s", path, why)

@@ -126,11 +126,11 @@ it has, says what is missing, and ends with exit status 1.`,
 
 			filter.names = args[1:]
 			show := func(ctx context.Context) error {
-				l, err := c.list(ctx, t, filter)
+				l, err := listObjects(ctx, c, t, filter)
 				if err != nil {
 					return err
 				}
-				err = c.printListing(l)
+				err = printListing(c, l)
 				if err != nil || watch {
 					return err
 				}
@@ -168,7 +168,7 @@ func newDescribeCommand(c *cli) *cobra.Command {
 				}
 				return c.print(answer, table)
 			}
-			l, err := c.list(cmd.Context(), t, listFilter{names: args[1:], all: true})
+			l, err := listObjects(cmd.Context(), c, t, listFilter{names: args[1:], all: true})
 			if err != nil {
 				return err
 			}
@@ -177,8 +177,8 @@ func newDescribeCommand(c *cli) *cobra.Command {
 	}
 }
 
-// list asks for the objects of a type, or those with a name.
-func (c *cli) list(ctx context.Context, t *objectType, f listFilter) (*listing, error) {
+// listObjects asks for the objects of a type, or those with a name.
+func listObjects(ctx context.Context, c *cli, t *objectType, f listFilter) (*listing, error) {
 	l, err := t.list(ctx, c, f)
 	if err != nil {
 		return nil, err

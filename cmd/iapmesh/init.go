@@ -38,7 +38,7 @@ Your administrator's profile is written to --profile-out. There is no other copy
     --trust-domain mesh.example.com --bootstrap-key-file bootstrap.key
   iapmesh init --config node.yaml --trust-domain mesh.example.com --profile-out prod`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return c.init(cmd.Context(), &f)
+			return initMesh(cmd.Context(), c, &f)
 		},
 	}
 	f.flags.register(cmd)
@@ -68,7 +68,7 @@ type created struct {
 	Profile      string `json:"profile"`
 }
 
-func (c *cli) init(ctx context.Context, f *initFlags) error {
+func initMesh(ctx context.Context, c *cli, f *initFlags) error {
 	config, err := f.flags.config(c)
 	if err != nil {
 		return err
@@ -100,7 +100,7 @@ func (c *cli) init(ctx context.Context, f *initFlags) error {
 	waiting := c.await("the new mesh")
 	made, err := bootstrap.Init(ctx, bootstrap.InitConfig{
 		Config: config, TrustDomain: f.trustDomain, Admin: f.admin, Grants: grants,
-		Logger: c.errorLogger(config), WithoutFeatures: f.without, Token: rule,
+		Logger: errorLogger(c, config), WithoutFeatures: f.without, Token: rule,
 	})
 	waiting.stop()
 	if err != nil {

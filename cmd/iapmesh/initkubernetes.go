@@ -177,7 +177,7 @@ func (k *kubernetesInit) create(ctx context.Context, c *cli) error {
 	slices.Sort(grants)
 	regions, unlimited := []string{k.config.Region}, new(uint32)
 	made, err := bootstrap.Init(ctx, bootstrap.InitConfig{
-		Config: k.config, TrustDomain: k.trustDomain, Admin: "admin", Logger: c.errorLogger(k.config),
+		Config: k.config, TrustDomain: k.trustDomain, Admin: "admin", Logger: errorLogger(c, k.config),
 		Keys: []keyring.KeyRequest{
 			{Name: joinKeyName, Grants: slices.Compact(grants), Regions: regions, TTL: k.keyTTL,
 				MaxUses: unlimited, LeaveAfter: time.Duration(k.leaveAfter),

@@ -13,7 +13,7 @@ import (
 
 // joinAddresses are the control nodes as the leader has named them, or else as the profile has them. Those on
 // loopback count only if there are no others.
-func (c *cli) joinAddresses() (addresses []string, loopback bool) {
+func joinAddresses(c *cli) (addresses []string, loopback bool) {
 	addresses = c.profile.Learned
 	if named := c.controlNodes.Load(); named != nil {
 		addresses = *named
@@ -28,7 +28,7 @@ func (c *cli) joinAddresses() (addresses []string, loopback bool) {
 }
 
 // entranceFor is the mesh's entrance, if it has one and the key is only for proxies.
-func (c *cli) entranceFor(ctx context.Context, key *iapmeshv1.ProvisioningKey) string {
+func entranceFor(ctx context.Context, c *cli, key *iapmeshv1.ProvisioningKey) string {
 	if !slices.Equal(key.Grants, []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}) {
 		return ""
 	}
@@ -45,7 +45,7 @@ func (c *cli) entranceFor(ctx context.Context, key *iapmeshv1.ProvisioningKey) s
 }
 
 // noteJoinCommand says how a machine joins with a new key. The mesh tells setup all else that the key allows.
-func (c *cli) noteJoinCommand(ctx context.Context, key *iapmeshv1.ProvisioningKey, source keySource) {
+func noteJoinCommand(ctx context.Context, c *cli, key *iapmeshv1.ProvisioningKey, source keySource) {
 	keyFile := ""
 	switch {
 	case source.out != "":
@@ -57,9 +57,9 @@ func (c *cli) noteJoinCommand(ctx context.Context, key *iapmeshv1.ProvisioningKe
 	default:
 		c.note("On the new machine, run this and paste the key:")
 	}
-	entrance := c.entranceFor(ctx, key)
+	entrance := entranceFor(ctx, c, key)
 	if entrance == "" || !key.Private {
-		addresses, loopback := c.joinAddresses()
+		addresses, loopback := joinAddresses(c)
 		c.note("  iapmesh setup --join %s%s", shellWord(strings.Join(addresses, ",")), keyFile)
 		if loopback {
 			c.note("Other machines cannot connect to this address. To change that, run iapmesh setup --open HOST " +

@@ -84,9 +84,9 @@ No other key that can be used may have the same name.`,
 			}
 			req.TokenRule, source.demandsToken = state.TokenRuleProto(rule), rule != nil
 			var resp *iapmeshv1.IssueKeyResponse
-			err = c.registerKey(cmd, source, func(publicKey []byte) (_ answer, err error) {
+			err = registerKey(c, cmd, source, func(publicKey []byte) (_ answer, err error) {
 				req.PublicKey = publicKey
-				resp, err = c.issueKey(cmd.Context(), req, cmd.Flags().Changed("public-key"))
+				resp, err = issueKey(cmd.Context(), c, req, cmd.Flags().Changed("public-key"))
 				const unknown = "warning: the key has no %s, because the leader's release does not know it. " +
 					"Upgrade all nodes, and issue another key."
 				if err == nil && req.ReplaceAfter != nil && resp.Key.ReplaceAfter == nil {
@@ -103,7 +103,7 @@ No other key that can be used may have the same name.`,
 				return resp, err
 			}, func(t *table) { showKey(t, "issued", resp.Key) })
 			if err == nil && resp.Key.Service == "" {
-				c.noteJoinCommand(cmd.Context(), resp.Key, source)
+				noteJoinCommand(cmd.Context(), c, resp.Key, source)
 			}
 			return err
 		},
@@ -156,8 +156,8 @@ func checkPrivate(req *iapmeshv1.IssueKeyRequest) error {
 
 // issueKey registers a key. If it was made here, it is new: a conflict then means that the answer to a first
 // try was lost.
-func (c *cli) issueKey(
-	ctx context.Context, req *iapmeshv1.IssueKeyRequest, elsewhere bool,
+func issueKey(
+	ctx context.Context, c *cli, req *iapmeshv1.IssueKeyRequest, elsewhere bool,
 ) (*iapmeshv1.IssueKeyResponse, error) {
 	id := keyring.KeyID(req.PublicKey)
 	if req.TokenRule != nil { // as IssueKeyRequest demands
@@ -197,14 +197,14 @@ func (k *keySource) register(cmd *cobra.Command) {
 }
 
 // registerKey makes a key and hands it over, or reads the public half of one that was made elsewhere.
-func (c *cli) registerKey(
-	cmd *cobra.Command, source keySource, register func(publicKey []byte) (answer, error), about func(*table),
+func registerKey(
+	c *cli, cmd *cobra.Command, source keySource, register func(publicKey []byte) (answer, error), about func(*table),
 ) error {
 	if cmd.Flags().Changed("public-key") { // also if it is empty by mistake: else a key would be made here
 		if source.out != "" {
 			return usagef("--key-out does not go with --public-key: the key stays where it was made")
 		}
-		publicKey, err := c.readPublicKey(source.public)
+		publicKey, err := readPublicKey(c, source.public)
 		if err != nil {
 			return err
 		}
@@ -217,7 +217,7 @@ func (c *cli) registerKey(
 	if source.out == "" && c.output != "table" {
 		return usagef("-o %s needs --key-out FILE", c.output)
 	}
-	pin, err := c.meshPin(cmd.Context())
+	pin, err := meshPin(cmd.Context(), c)
 	if err != nil {
 		return err
 	}
@@ -227,7 +227,7 @@ func (c *cli) registerKey(
 	}
 	resp, err := register(secret.PublicKey())
 	if err != nil {
-		return c.keyRefused(cmd.Context(), file, secret, err)
+		return keyRefused(cmd.Context(), c, file, secret, err)
 	}
 	if err := c.handOver(secret, file, resp, about); err != nil {
 		return err
@@ -268,8 +268,8 @@ func (k *keySource) newKey(pin [32]byte) (keyring.ProvisioningSecret, *secretFil
 
 // keyRefused takes the key's file away again, unless the mesh has taken the key, or may have: a refusal may
 // be of the second try, and the first has succeeded.
-func (c *cli) keyRefused(
-	ctx context.Context, file *secretFile, secret keyring.ProvisioningSecret, err error,
+func keyRefused(
+	ctx context.Context, c *cli, file *secretFile, secret keyring.ProvisioningSecret, err error,
 ) error {
 	if file == nil {
 		return err
@@ -288,7 +288,7 @@ func (c *cli) keyRefused(
 }
 
 // meshPin asks the mesh which CA a new key must pin.
-func (c *cli) meshPin(ctx context.Context) (pin [32]byte, err error) {
+func meshPin(ctx context.Context, c *cli) (pin [32]byte, err error) {
 	p, err := c.load()
 	if err != nil {
 		return pin, err
@@ -310,7 +310,7 @@ func (c *cli) meshPin(ctx context.Context) (pin [32]byte, err error) {
 }
 
 // profilePin is the pin of the root that issued the administrator's own certificate.
-func (c *cli) profilePin() (pin [32]byte, err error) {
+func profilePin(c *cli) (pin [32]byte, err error) {
 	p, err := c.load()
 	if err != nil {
 		return pin, err

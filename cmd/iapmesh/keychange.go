@@ -39,7 +39,7 @@ If another administrator must approve the new key, the old one stays as it is un
 						return usagef("--%s does not go with --by-rotator: the key's schedule says this", other)
 					}
 				}
-				return c.rotateByRotator(cmd.Context(), args[0])
+				return rotateByRotator(cmd.Context(), c, args[0])
 			}
 			req := &iapmeshv1.RotateKeyRequest{Key: args[0], Grace: durationpb.New(grace)}
 			if ttl != 0 {
@@ -52,7 +52,7 @@ If another administrator must approve the new key, the old one stays as it is un
 				return err
 			}
 			var resp *iapmeshv1.RotateKeyResponse
-			return missing("keys", c.registerKey(cmd, source, func(publicKey []byte) (_ answer, err error) {
+			return missing("keys", registerKey(c, cmd, source, func(publicKey []byte) (_ answer, err error) {
 				req.SuccessorPublicKey = publicKey
 				resp, err = unary(cmd.Context(), c, iapmeshv1.KeyServiceClient.RotateKey, req)
 				return resp, err
@@ -101,7 +101,7 @@ status is 1 if the mesh would refuse the revocation, for example because too few
   iapmesh key revoke us-east-proxies --cascade quarantine --reason "key found in a public repository" --wait`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if !cmd.Flags().Changed("cascade") { // no node joins with the key of a service
-				if keys, err := c.coveredKeys(cmd.Context(), args[0]); err == nil && keys[0].Service != "" {
+				if keys, err := coveredKeys(cmd.Context(), c, args[0]); err == nil && keys[0].Service != "" {
 					cascade = "keep"
 				}
 			}
@@ -110,7 +110,7 @@ status is 1 if the mesh would refuse the revocation, for example because too few
 				return err
 			}
 			req.Key = args[0]
-			return c.revokeKey(cmd.Context(), req)
+			return revokeKey(cmd.Context(), c, req)
 		},
 	}, &req.Reason)
 	cmd.Flags().StringVar(&cascade, "cascade", "",
@@ -119,18 +119,18 @@ status is 1 if the mesh would refuse the revocation, for example because too few
 	return cmd
 }
 
-func (c *cli) revokeKey(ctx context.Context, req *iapmeshv1.RevokeKeyRequest) error {
+func revokeKey(ctx context.Context, c *cli, req *iapmeshv1.RevokeKeyRequest) error {
 	resp, err := unary(ctx, c, iapmeshv1.KeyServiceClient.RevokeKey, req)
 	if fault.Is(err, fault.Unavailable) && !req.DryRun && req.Cascade == iapmeshv1.Cascade_CASCADE_KEEP {
-		return c.denyAlone(ctx, keyring.Denial{Kind: keyring.DenyKey, Value: req.Key, Reason: req.Reason}, nil, err)
+		return denyAlone(ctx, c, keyring.Denial{Kind: keyring.DenyKey, Value: req.Key, Reason: req.Reason}, nil, err)
 	}
 	if !req.DryRun {
-		c.noteLeaderlessRevoke(req.Key, err)
+		noteLeaderlessRevoke(c, req.Key, err)
 	}
 	if err != nil {
 		return missing("keys", err)
 	}
-	err = c.changedKeys(ctx, resp, func(t *table) {
+	err = changedKeys(ctx, c, resp, func(t *table) {
 		verb := "revoked"
 		if req.DryRun {
 			verb = "dry run, nothing changed: would revoke"
@@ -142,10 +142,10 @@ func (c *cli) revokeKey(ctx context.Context, req *iapmeshv1.RevokeKeyRequest) er
 		}
 	})
 	if req.Cascade == iapmeshv1.Cascade_CASCADE_QUARANTINE { // also without nodes: a thief's may have left
-		c.warnOfKeptSSHCAs(ctx, "--cascade kill")
+		warnOfKeptSSHCAs(ctx, c, "--cascade kill")
 	}
 	if req.Cascade != iapmeshv1.Cascade_CASCADE_KEEP && req.Key != resp.Key.GetId() {
-		c.noteKeysOutsideCascade(ctx, req.Key, resp)
+		noteKeysOutsideCascade(ctx, c, req.Key, resp)
 	}
-	return cmp.Or(refusedFirst(err, resp.Blast), c.requireWholeName(ctx, req.Key, resp, keyring.KeyRevoked))
+	return cmp.Or(refusedFirst(err, resp.Blast), requireWholeName(ctx, c, req.Key, resp, keyring.KeyRevoked))
 }

@@ -33,7 +33,7 @@ func TestAKeysFileIsKeptWhereTheMeshHasTheKey(t *testing.T) {
 				t.Fatal(out)
 			}
 		}
-		err = c.keyRefused(t.Context(), file, secret, fault.New(fault.Conflict, "it has a successor"))
+		err = keyRefused(t.Context(), c, file, secret, fault.New(fault.Conflict, "it has a successor"))
 		if !fault.Is(err, fault.Conflict) {
 			t.Errorf("%s: %v", name, err)
 		}

@@ -22,7 +22,7 @@ An id means one key. A name covers its whole rotation chain, including pending s
 key of that name that can still be used. The output lists the keys.`
 
 // allKeys returns the provisioning keys by id. It needs no leader.
-func (c *cli) allKeys(ctx context.Context) (map[string]*keyring.Key, error) {
+func allKeys(ctx context.Context, c *cli) (map[string]*keyring.Key, error) {
 	resp, err := unary(ctx, c, iapmeshv1.KeyServiceClient.ListKeys, nil)
 	if err != nil {
 		return nil, err
@@ -38,8 +38,8 @@ func (c *cli) allKeys(ctx context.Context) (map[string]*keyring.Key, error) {
 }
 
 // coveredKeys returns the keys that an id or a name covers, the current one first.
-func (c *cli) coveredKeys(ctx context.Context, idOrName string) ([]*keyring.Key, error) {
-	all, err := c.allKeys(ctx)
+func coveredKeys(ctx context.Context, c *cli, idOrName string) ([]*keyring.Key, error) {
+	all, err := allKeys(ctx, c)
 	if err != nil {
 		return nil, err
 	}
@@ -50,8 +50,8 @@ func (c *cli) coveredKeys(ctx context.Context, idOrName string) ([]*keyring.Key,
 
 // keysToDeny returns the ids of the keys to revoke without a leader. Nodes hold only a limited number of
 // signed denials, so it leaves out the keys that have ended.
-func (c *cli) keysToDeny(ctx context.Context, idOrName string) (ids []string, _ error) {
-	keys, err := c.coveredKeys(ctx, idOrName)
+func keysToDeny(ctx context.Context, c *cli, idOrName string) (ids []string, _ error) {
+	keys, err := coveredKeys(ctx, c, idOrName)
 	if err != nil {
 		return nil, err
 	}
@@ -80,7 +80,7 @@ func furtherKeys(resp keysAnswer) []*iapmeshv1.ProvisioningKey {
 
 // changedKeys is like changed, but also prints the answer if the wait fails: the change is committed, and
 // only the answer says which keys the name covered.
-func (c *cli) changedKeys(ctx context.Context, resp answer, about func(*table)) error {
+func changedKeys(ctx context.Context, c *cli, resp answer, about func(*table)) error {
 	waitErr := c.awaitRollout(ctx, resp.GetRollout())
 	return cmp.Or(waitErr, c.print(resp, func(t *table) {
 		about(t)
@@ -91,7 +91,7 @@ func (c *cli) changedKeys(ctx context.Context, resp answer, about func(*table)) 
 }
 
 // noteLeaderlessRevoke says how to stop a key if err may mean that there is no leader.
-func (c *cli) noteLeaderlessRevoke(idOrName string, err error) {
+func noteLeaderlessRevoke(c *cli, idOrName string, err error) {
 	if fault.Is(err, fault.Unavailable) {
 		c.note("note: this command needs a leader. Without one, any control node can still revoke the key "+
 			"permanently, while its nodes keep running: iapmesh key revoke %s --cascade keep", idOrName)
@@ -100,14 +100,14 @@ func (c *cli) noteLeaderlessRevoke(idOrName string, err error) {
 
 // requireWholeName fails if the leader runs 0.4 or older, where a name means one key, and so has left other
 // keys usable. wanted is the state that they should have.
-func (c *cli) requireWholeName(
-	ctx context.Context, ref string, resp keysAnswer, wanted keyring.KeyState,
+func requireWholeName(
+	ctx context.Context, c *cli, ref string, resp keysAnswer, wanted keyring.KeyState,
 ) error {
 	if len(resp.GetKeys()) > 0 || resp.GetKey().GetId() == ref {
 		return nil
 	}
 
-	keys, err := c.coveredKeys(ctx, ref)
+	keys, err := coveredKeys(ctx, c, ref)
 	if err != nil {
 		return fmt.Errorf("look for other keys named %s: %w", ref, err)
 	}
@@ -115,8 +115,8 @@ func (c *cli) requireWholeName(
 }
 
 // noteKeysOutsideCascade names the keys that have the same name and have admitted nodes, but are not covered.
-func (c *cli) noteKeysOutsideCascade(ctx context.Context, name string, resp keysAnswer) {
-	all, _ := c.allKeys(ctx) // the revocation stands without this note
+func noteKeysOutsideCascade(ctx context.Context, c *cli, name string, resp keysAnswer) {
+	all, _ := allKeys(ctx, c) // the revocation stands without this note
 	for _, k := range append(furtherKeys(resp), resp.GetKey()) {
 		delete(all, k.GetId())
 	}

@@ -35,7 +35,7 @@ nobody can change it on its way: a new node trusts whatever mesh has this pin.`,
 					return usagef("--%s: is empty", name)
 				}
 			}
-			p, err := c.choosePin(pin, root)
+			p, err := choosePin(c, pin, root)
 			if err != nil {
 				return err
 			}
@@ -64,21 +64,21 @@ nobody can change it on its way: a new node trusts whatever mesh has this pin.`,
 }
 
 // choosePin is the pin that is given, that of a certificate, or that of the profile's mesh.
-func (c *cli) choosePin(pin, root string) ([32]byte, error) {
+func choosePin(c *cli, pin, root string) ([32]byte, error) {
 	switch {
 	case pin != "" && root != "":
 		return [32]byte{}, usagef("use --pin or --root, not both")
 	case pin != "":
 		return parseDigest("pin", pin)
 	case root != "":
-		return c.pinOfFile(root)
+		return pinOfFile(c, root)
 	}
-	own, err := c.profilePin()
+	own, err := profilePin(c)
 	return own, hint(err,
 		"Without a profile, name the mesh by --pin or --root; iapmesh describe ca shows the pin to administrators")
 }
 
-func (c *cli) pinOfFile(name string) ([32]byte, error) {
+func pinOfFile(c *cli, name string) ([32]byte, error) {
 	data, err := c.readInput(name, maxPublicInput)
 	if err != nil {
 		return [32]byte{}, err
@@ -98,7 +98,7 @@ func (c *cli) pinOfFile(name string) ([32]byte, error) {
 }
 
 // readPublicKey reads the public half of a key: itself, or from a file after @.
-func (c *cli) readPublicKey(value string) ([]byte, error) {
+func readPublicKey(c *cli, value string) ([]byte, error) {
 	name, isFile := strings.CutPrefix(value, "@")
 	if isFile {
 		data, err := c.readInput(name, maxPublicInput)

@@ -66,7 +66,7 @@ func scheduleText(k *iapmeshv1.ProvisioningKey) string {
 }
 
 // rotateByRotator asks the node that a key's schedule names for a successor.
-func (c *cli) rotateByRotator(ctx context.Context, key string) error {
+func rotateByRotator(ctx context.Context, c *cli, key string) error {
 	resp, err := unary(ctx, c, iapmeshv1.RotationServiceClient.RequestKeyRotation,
 		&iapmeshv1.RequestKeyRotationRequest{Key: key})
 	if fault.Is(err, fault.Conflict) {

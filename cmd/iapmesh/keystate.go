@@ -32,11 +32,11 @@ may still refuse a key, for example because of your role or a restore.`,
 			case undo && req.Reason != "":
 				return usagef("--reason does not go with --undo")
 			case dryRun:
-				return c.previewSuspend(cmd.Context(), req, undo)
+				return previewSuspend(cmd.Context(), c, req, undo)
 			case undo:
-				return c.resumeKey(cmd.Context(), req.Key)
+				return resumeKey(cmd.Context(), c, req.Key)
 			}
-			return c.suspendKey(cmd.Context(), req)
+			return suspendKey(cmd.Context(), c, req)
 		},
 	}, &req.Reason)
 	cmd.Flags().BoolVar(&undo, "undo", false, "let the suspended key work again")
@@ -44,25 +44,25 @@ may still refuse a key, for example because of your role or a restore.`,
 	return cmd
 }
 
-func (c *cli) suspendKey(ctx context.Context, req *iapmeshv1.SuspendKeyRequest) error {
+func suspendKey(ctx context.Context, c *cli, req *iapmeshv1.SuspendKeyRequest) error {
 	resp, err := unary(ctx, c, iapmeshv1.KeyServiceClient.SuspendKey, req)
 	if err != nil {
-		c.noteLeaderlessRevoke(req.Key, err)
+		noteLeaderlessRevoke(c, req.Key, err)
 		return missing("keys", err)
 	}
 
-	err = c.changedKeys(ctx, resp, func(t *table) {
+	err = changedKeys(ctx, c, resp, func(t *table) {
 		showKey(t, "suspended", resp.Key)
 		for _, k := range furtherKeys(resp) {
 			t.line("suspended key %s (%s)", k.Id, k.Name)
 		}
 	})
-	return cmp.Or(err, c.requireWholeName(ctx, req.Key, resp, keyring.KeySuspended))
+	return cmp.Or(err, requireWholeName(ctx, c, req.Key, resp, keyring.KeySuspended))
 }
 
 // previewSuspend lists the keys that "key suspend" would change. It needs no leader.
-func (c *cli) previewSuspend(ctx context.Context, req *iapmeshv1.SuspendKeyRequest, undo bool) error {
-	all, err := c.allKeys(ctx)
+func previewSuspend(ctx context.Context, c *cli, req *iapmeshv1.SuspendKeyRequest, undo bool) error {
+	all, err := allKeys(ctx, c)
 	if err != nil {
 		return err
 	}
@@ -102,12 +102,12 @@ func (c *cli) previewSuspend(ctx context.Context, req *iapmeshv1.SuspendKeyReque
 	})
 }
 
-func (c *cli) resumeKey(ctx context.Context, idOrName string) error {
+func resumeKey(ctx context.Context, c *cli, idOrName string) error {
 	resp, err := unary(ctx, c, iapmeshv1.KeyServiceClient.ResumeKey, &iapmeshv1.ResumeKeyRequest{Key: idOrName})
 	if err != nil {
 		return missing("keys", err)
 	}
-	return c.changedKeys(ctx, resp, func(t *table) { resumedLines(t, resp) })
+	return changedKeys(ctx, c, resp, func(t *table) { resumedLines(t, resp) })
 }
 
 func resumedLines(t *table, resp *iapmeshv1.ResumeKeyResponse) {

@@ -68,18 +68,18 @@ With --key-file, they act as the service whose key this is ("iapmesh key issue -
 			case !all && len(args) == 0:
 				return usagef("HOST is missing: name a cluster, or use --all")
 			}
-			hosts, err := c.clusterHosts(cmd.Context(), args)
+			hosts, err := clusterHosts(cmd.Context(), c, args)
 			if err != nil {
 				return err
 			}
-			files, err := c.kubeconfigs(hosts, keyFile)
+			files, err := kubeconfigs(c, hosts, keyFile)
 			if err != nil {
 				return err
 			}
 			if merge {
-				return c.mergeKubeconfigs(hosts, files)
+				return mergeKubeconfigs(c, hosts, files)
 			}
-			return c.printKubeconfigs(files)
+			return printKubeconfigs(c, files)
 		},
 	}
 	cmd.Flags().StringVar(&keyFile, "key-file", "", "`FILE` with the key of a service; kubectl reads it each time")
@@ -89,7 +89,7 @@ With --key-file, they act as the service whose key this is ("iapmesh key issue -
 }
 
 // clusterHosts returns the host in args, or else all that the user may open. It returns at least one.
-func (c *cli) clusterHosts(ctx context.Context, args []string) ([]string, error) {
+func clusterHosts(ctx context.Context, c *cli, args []string) ([]string, error) {
 	if len(args) > 0 {
 		host, err := userclient.ParseHost(args[0])
 		if err != nil {
@@ -108,7 +108,7 @@ func (c *cli) clusterHosts(ctx context.Context, args []string) ([]string, error)
 }
 
 // kubeconfigs returns one for each host.
-func (c *cli) kubeconfigs(hosts []string, keyFile string) ([][]byte, error) {
+func kubeconfigs(c *cli, hosts []string, keyFile string) ([][]byte, error) {
 	program, flags := "iapmesh", []string{kubeconfig.PluginFlag}
 	_, err := exec.LookPath(program)
 	if err != nil {
@@ -138,7 +138,7 @@ func (c *cli) kubeconfigs(hosts []string, keyFile string) ([][]byte, error) {
 	return files, nil
 }
 
-func (c *cli) printKubeconfigs(files [][]byte) (err error) {
+func printKubeconfigs(c *cli, files [][]byte) (err error) {
 	text := files[0]
 	if len(files) > 1 {
 		if text, err = kubeconfig.Merge(nil, files...); err != nil {
@@ -149,7 +149,7 @@ func (c *cli) printKubeconfigs(files [][]byte) (err error) {
 	return err
 }
 
-func (c *cli) mergeKubeconfigs(hosts []string, files [][]byte) error {
+func mergeKubeconfigs(c *cli, hosts []string, files [][]byte) error {
 	own, err := kubeconfig.Find()
 	if err != nil {
 		return fmt.Errorf("find your kubeconfig: %w", err)
@@ -168,7 +168,7 @@ func asJSON[T string | []string](v T) []byte {
 	return text
 }
 
-func (c *cli) userExecCredential(ctx context.Context, host string) error {
+func userExecCredential(ctx context.Context, c *cli, host string) error {
 	t, err := userclient.Client{Timeout: c.timeout}.KubernetesToken(ctx, host)
 	if fault.Is(err, fault.Unauthenticated) {
 		return hint(err, "Sign in: iapmesh login %s", host)
@@ -176,11 +176,11 @@ func (c *cli) userExecCredential(ctx context.Context, host string) error {
 	if err != nil {
 		return err
 	}
-	return c.printExecCredential(t.Token, t.Expires)
+	return printExecCredential(c, t.Token, t.Expires)
 }
 
 // printExecCredential gives kubectl a token. It asks again when that one expires.
-func (c *cli) printExecCredential(token string, expires time.Time) error {
+func printExecCredential(c *cli, token string, expires time.Time) error {
 	_, err := fmt.Fprintf(c.stdout, `{"apiVersion": %q, "kind": "ExecCredential", "status": {"token": %s, `+
 		`"expirationTimestamp": %q}}`+"\n", execCredentialVersion, asJSON(token), expires.UTC().Format(time.RFC3339))
 	return err

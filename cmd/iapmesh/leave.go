@@ -36,9 +36,9 @@ has copied them. Or an owner accepts the loss, with "iapmesh delete node --accep
   iapmesh leave --config /etc/iapmesh/node.yaml --timeout 1m`,
 		RunE: dir.run(c, func(ctx context.Context, config node.Config, _ []string) error {
 			if dir.file == "" {
-				config.Entrance = c.entranceOf(config.DataDir, filepath.Join(setup.DefaultConfigDir, "node.yaml"))
+				config.Entrance = entranceOf(c, config.DataDir, filepath.Join(setup.DefaultConfigDir, "node.yaml"))
 			}
-			return c.leave(ctx, config)
+			return leaveMesh(ctx, c, config)
 		}),
 	}
 	dir.register(cmd)
@@ -46,19 +46,19 @@ has copied them. Or an owner accepts the loss, with "iapmesh delete node --accep
 }
 
 // entranceOf is the entrance in a node.yaml, if that is the file of the node with this data directory.
-func (c *cli) entranceOf(dataDir, file string) string {
-	config, err := c.readConfig(file)
+func entranceOf(c *cli, dataDir, file string) string {
+	config, err := readConfig(c, file)
 	if err != nil || filepath.Clean(config.DataDir) != filepath.Clean(dataDir) {
 		return ""
 	}
 	return config.Entrance
 }
 
-func (c *cli) leave(ctx context.Context, config node.Config) error {
+func leaveMesh(ctx context.Context, c *cli, config node.Config) error {
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
 	waiting := c.await("the mesh")
-	gone, err := node.Leave(ctx, config, node.Env{Logger: c.errorLogger(config)})
+	gone, err := node.Leave(ctx, config, node.Env{Logger: errorLogger(c, config)})
 	waiting.stop()
 	if fault.Is(err, fault.Unavailable) && config.Entrance != "" {
 		return hint(err, "If the node has HTTPS_PROXY, give this command the same. Then repeat; --timeout waits longer.")

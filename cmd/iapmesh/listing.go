@@ -70,15 +70,15 @@ func listBy[S, Req, Resp any](
 		if err != nil {
 			return nil, err
 		}
-		l := c.newListing(ctx, resp)
+		l := newListing(ctx, c, resp)
 		fill(l, resp)
 		return l, nil
 	}
 }
 
-func (c *cli) newListing(ctx context.Context, answer any) *listing {
+func newListing(ctx context.Context, c *cli, answer any) *listing {
 	return &listing{answer: answer, now: time.Now(), profile: c.profile,
-		nodeNames: func() func(string) string { return c.nodeNames(ctx) }}
+		nodeNames: func() func(string) string { return nodeNames(ctx, c) }}
 }
 
 // add adds an object by its names and its cells, one for each column.
@@ -147,7 +147,7 @@ func (l *listing) details(t *table) {
 }
 
 // printListing writes a list as -o says.
-func (c *cli) printListing(l *listing) error {
+func printListing(c *cli, l *listing) error {
 	separator := ""
 	for _, i := range l.items {
 		text := ""

@@ -43,7 +43,7 @@ command to administer the mesh: they have a profile.`,
 			case signOut && len(args) > 0:
 				return usagef("--sign-out takes no HOST")
 			case signOut:
-				return c.signOutUser(cmd.Context())
+				return signOutUser(cmd.Context(), c)
 			case len(args) == 0:
 				return usagef("HOST is missing")
 			}
@@ -58,7 +58,7 @@ command to administer the mesh: they have a profile.`,
 				return usagef("a managed device counts only with a browser on this computer: run the command on " +
 					"the device itself, without --no-browser (if it has no display variable, add --no-browser=false)")
 			}
-			return c.signInUser(cmd.Context(), args[0], noBrowser, way)
+			return signInUser(cmd.Context(), c, args[0], noBrowser, way)
 		},
 	}
 	cmd.Flags().BoolVar(&signOut, "sign-out", false, "end the session, in every region and in your browser")
@@ -76,7 +76,7 @@ func hasBrowser() bool {
 	return os.Getenv("DISPLAY")+os.Getenv("WAYLAND_DISPLAY") != ""
 }
 
-func (c *cli) signInUser(ctx context.Context, application string, elsewhere bool, way identity.StepUp) error {
+func signInUser(ctx context.Context, c *cli, application string, elsewhere bool, way identity.StepUp) error {
 	host, err := userclient.ParseHost(application)
 	if err != nil {
 		return usageError{err}
@@ -86,7 +86,7 @@ func (c *cli) signInUser(ctx context.Context, application string, elsewhere bool
 		in, err = client.SignInElsewhere(ctx, host, func(address string) (string, error) {
 			c.note("Open this address in a browser on any computer, and confirm:\n  %s\nPaste the code from the page here:",
 				address)
-			return c.readLine(ctx)
+			return readLine(ctx, c)
 		})
 	} else {
 		in, err = client.SignIn(ctx, host, func(address string) {
@@ -102,7 +102,7 @@ func (c *cli) signInUser(ctx context.Context, application string, elsewhere bool
 }
 
 // readLine reads what the user enters; nothing if they cannot.
-func (c *cli) readLine(ctx context.Context) (string, error) {
+func readLine(ctx context.Context, c *cli) (string, error) {
 	entered := make(chan string, 1)
 	go func() { // nothing can interrupt it; it ends with the process
 		line, _ := bufio.NewReader(io.LimitReader(c.stdin, 4<<10)).ReadString('\n')
@@ -131,7 +131,7 @@ func openBrowser(ctx context.Context, address string) {
 	}
 }
 
-func (c *cli) signOutUser(ctx context.Context) error {
+func signOutUser(ctx context.Context, c *cli) error {
 	if err := (userclient.Client{Timeout: c.timeout}).SignOut(ctx); err != nil {
 		return signInFirst(err)
 	}
@@ -159,11 +159,11 @@ lasts longer with --ttl. It ends with the key at the latest.`,
 			}
 			switch {
 			case keyFile != "":
-				return c.signToken(host, keyFile, time.Duration(ttl), forKubectl)
+				return signToken(c, host, keyFile, time.Duration(ttl), forKubectl)
 			case cmd.Flags().Changed("ttl"):
 				return usagef("--ttl needs --key-file: the mesh says how long a user's token lasts")
 			case forKubectl:
-				return c.userExecCredential(cmd.Context(), host)
+				return userExecCredential(cmd.Context(), c, host)
 			}
 			token, err := userclient.Client{Timeout: c.timeout}.Token(cmd.Context(), host)
 			if err != nil {

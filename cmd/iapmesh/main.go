@@ -33,7 +33,7 @@ func run(ctx context.Context, args []string, stdin io.Reader, stdout, stderr io.
 	cmd, err := noSecrets(root, args)
 	if err == nil {
 		cmd = root
-		args, err = c.acceptOldNames(root, args)
+		args, err = acceptOldNames(c, root, args)
 	}
 	if err == nil {
 		root.SetArgs(args)

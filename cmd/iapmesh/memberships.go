@@ -57,7 +57,7 @@ func membershipState(r *iapmeshv1.AccessRequest, resp *iapmeshv1.ListMemberships
 }
 
 // deleteMembership takes an id, whole or as get shows it.
-func (c *cli) deleteMembership(ctx context.Context, id, reason string) error {
+func deleteMembership(ctx context.Context, c *cli, id, reason string) error {
 	list, err := unary(ctx, c, iapmeshv1.MembershipServiceClient.ListMemberships, nil)
 	if err != nil {
 		return err

@@ -63,7 +63,7 @@ new key. If its provisioning key was revoked, bind the node to another one with 
 				return usagef("--dry-run does not go with --undo")
 			}
 			if dryRun {
-				return c.previewNode(cmd.Context(), &iapmeshv1.PreviewNodeRevocationRequest{Node: req.Node, Quarantine: true})
+				return previewNode(cmd.Context(), c, &iapmeshv1.PreviewNodeRevocationRequest{Node: req.Node, Quarantine: true})
 			}
 			if undo {
 				return changeNode(cmd, c, iapmeshv1.NodeServiceClient.ReleaseNode,
@@ -72,7 +72,7 @@ new key. If its provisioning key was revoked, bind the node to another one with 
 			err := changeNode(cmd, c, iapmeshv1.NodeServiceClient.QuarantineNode, req, req.Node,
 				"is quarantined; to undo this: iapmesh node quarantine "+req.Node+" --undo --reason …")
 			if err == nil {
-				c.warnOfKeptSSHCAs(cmd.Context(), "iapmesh node revoke "+req.Node)
+				warnOfKeptSSHCAs(cmd.Context(), c, "iapmesh node revoke "+req.Node)
 			}
 			return err
 		},
@@ -147,7 +147,7 @@ refuse the revocation.` +
 		Example: "  iapmesh node revoke px-1 --dry-run\n  iapmesh node revoke px-1 --reason stolen --wait",
 	}, func(cmd *cobra.Command, req *iapmeshv1.RevokeRequest) (bool, error) {
 		if dryRun {
-			return true, c.previewNode(cmd.Context(), &iapmeshv1.PreviewNodeRevocationRequest{Node: req.Value})
+			return true, previewNode(cmd.Context(), c, &iapmeshv1.PreviewNodeRevocationRequest{Node: req.Value})
 		}
 		return false, nil
 	})

@@ -79,7 +79,7 @@ func (n *nodeFlags) config(cli *cli) (node.Config, error) {
 	c := node.DefaultConfig()
 	if n.file != "" {
 		var err error
-		if c, err = cli.readConfig(n.file); err != nil {
+		if c, err = readConfig(cli, n.file); err != nil {
 			return c, err
 		}
 	}
@@ -128,7 +128,7 @@ func (d *nodeDir) register(cmd *cobra.Command) {
 func (d *nodeDir) config(c *cli) (config node.Config, err error) {
 	config = node.DefaultConfig()
 	if d.file != "" {
-		config, err = c.readConfig(d.file)
+		config, err = readConfig(c, d.file)
 	}
 	if d.dir != "" {
 		config.DataDir = d.dir
@@ -148,7 +148,7 @@ func (d *nodeDir) run(c *cli, f func(context.Context, node.Config, []string) err
 }
 
 // readConfig reads a node.yaml by name.
-func (c *cli) readConfig(name string) (node.Config, error) {
+func readConfig(c *cli, name string) (node.Config, error) {
 	r := c.stdin
 	if name == "-" {
 		name = "standard input"
@@ -182,7 +182,7 @@ func newLogger(w io.Writer, c node.Log) *slog.Logger {
 }
 
 // errorLogger is for what a command does in place of a node: it logs only what goes wrong.
-func (c *cli) errorLogger(config node.Config) *slog.Logger {
+func errorLogger(c *cli, config node.Config) *slog.Logger {
 	return newLogger(c.stderr, node.Log{Level: "error", Format: config.Log.Format})
 }
 

@@ -242,7 +242,7 @@ func listResources(kind string) lister {
 		var routes map[string]access.Route
 		if kind == "Route" {
 			l.columns = routeColumns()
-			if routes, err = c.routes(ctx); err != nil {
+			if routes, err = fetchRoutes(ctx, c); err != nil {
 				return nil, err
 			}
 		}
@@ -313,7 +313,7 @@ func nodesBehind(r *iapmeshv1.Rollout) []string {
 }
 
 // nodeNames is namesOf the present status; ids where that cannot be learned.
-func (c *cli) nodeNames(ctx context.Context) func(string) string {
+func nodeNames(ctx context.Context, c *cli) func(string) string {
 	status, _ := c.status(ctx)
 	return namesOf(status)
 }

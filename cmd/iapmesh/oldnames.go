@@ -13,7 +13,7 @@ import (
 
 // acceptOldNames prepares root for a command line that may have names of release 0.1, and returns the line to
 // run. Old commands never become part of root, so no help, completion or manual shows them.
-func (c *cli) acceptOldNames(root *cobra.Command, args []string) ([]string, error) {
+func acceptOldNames(c *cli, root *cobra.Command, args []string) ([]string, error) {
 	old, args := compat.FindCommand(args)
 	if old.Instead != "" {
 		return nil, usageError{hint(usagef("the command %q was removed", old.Old), "Instead: %s.", old.Instead)}
@@ -38,7 +38,7 @@ func (c *cli) acceptOldNames(root *cobra.Command, args []string) ([]string, erro
 	check, run := cmd.Args, cmd.RunE
 	var translated []string
 	cmd.Args = func(cmd *cobra.Command, args []string) (err error) { // the flags are parsed by now
-		if err := c.applyOldFlags(cmd.Flags(), flags, old.Default); err != nil {
+		if err := applyOldFlags(c, cmd.Flags(), flags, old.Default); err != nil {
 			return err
 		}
 		if translated, err = oldArguments(cmd, old, args); err != nil {
@@ -49,9 +49,9 @@ func (c *cli) acceptOldNames(root *cobra.Command, args []string) ([]string, erro
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		switch old.Old {
 		case compat.SealShow:
-			return c.showSeal(cmd)
+			return showSeal(c, cmd)
 		case compat.ControlRemove:
-			if err := c.requireControlNode(cmd, translated); err != nil {
+			if err := requireControlNode(c, cmd, translated); err != nil {
 				return err
 			}
 		}
@@ -106,7 +106,7 @@ func (s oldSwitch) Set(text string) error {
 }
 
 // applyOldFlags gives the values of old flags to their successors, and then sets the defaults of 0.1.
-func (c *cli) applyOldFlags(flags *pflag.FlagSet, all []*oldFlag, commandDefault string) error {
+func applyOldFlags(c *cli, flags *pflag.FlagSet, all []*oldFlag, commandDefault string) error {
 	defaults := []string{commandDefault}
 	for _, old := range all {
 		successor := strings.TrimLeft(old.New, "-")

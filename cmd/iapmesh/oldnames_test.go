@@ -60,7 +60,7 @@ func understand(t *testing.T, args ...string) (got, stderr string) {
 	stub(root)
 	root.SetOut(io.Discard)
 	cmd := root
-	args, err := c.acceptOldNames(root, args)
+	args, err := acceptOldNames(c, root, args)
 	if err == nil {
 		root.SetArgs(args)
 		cmd, err = root.ExecuteContextC(t.Context())

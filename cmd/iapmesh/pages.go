@@ -12,12 +12,12 @@ func listSessions(consents bool) lister {
 	return func(ctx context.Context, c *cli, f listFilter) (*listing, error) {
 		whole := f.all || f.name() != ""
 		req := &iapmeshv1.ListSessionsRequest{Consents: consents, Name: f.name()}
-		resp, err := c.sessionPages(ctx, req, whole)
+		resp, err := sessionPages(ctx, c, req, whole)
 		if err != nil {
 			return nil, err
 		}
 
-		l := c.newListing(ctx, resp)
+		l := newListing(ctx, c, resp)
 		if consents {
 			consentsListing(l, resp)
 		} else {
@@ -31,8 +31,8 @@ func listSessions(consents bool) lister {
 }
 
 // sessionPages returns the first page, or all pages as one response.
-func (c *cli) sessionPages(
-	ctx context.Context, req *iapmeshv1.ListSessionsRequest, whole bool,
+func sessionPages(
+	ctx context.Context, c *cli, req *iapmeshv1.ListSessionsRequest, whole bool,
 ) (*iapmeshv1.ListSessionsResponse, error) {
 	method := iapmeshv1.SessionServiceClient.ListSessions
 	if req.Consents {

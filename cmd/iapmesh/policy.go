@@ -34,9 +34,9 @@ func newPolicyCommand(c *cli) *cobra.Command {
 
 const regionsUsage = "`REGIONS` of the mesh, beside those that the file names"
 
-// compile reads and compiles mesh.yaml files as a mesh would that does not have their resources yet.
-func (c *cli) compile(files, regions []string) (*resource.Configuration, error) {
-	in, err := c.readResources(files)
+// compileFiles reads and compiles mesh.yaml files as a mesh would that does not have their resources yet.
+func compileFiles(c *cli, files, regions []string) (*resource.Configuration, error) {
+	in, err := readResources(c, files)
 	if err != nil {
 		return nil, err
 	}
@@ -64,7 +64,7 @@ func newPolicyTestCommand(c *cli) *cobra.Command {
 		Use: "test -f FILE -t TESTS", Short: "Hold policies against their tests",
 		Example: "  iapmesh policy test -f mesh.yaml -t tests.yaml",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			config, err := c.compile(files, regions)
+			config, err := compileFiles(c, files, regions)
 			if err != nil {
 				return err
 			}
@@ -82,16 +82,16 @@ func newPolicyTestCommand(c *cli) *cobra.Command {
 			c.hintOldFields(compat.TestsFile, tests, text)
 			for _, name := range slices.Sorted(maps.Keys(parsed.Users)) {
 				u := parsed.Users[name]
-				c.doubtNames(config, tests+": users."+name+": ", userNames(u.Subject, u.Email, u.Groups))
+				doubtNames(c, config, tests+": users."+name+": ", userNames(u.Subject, u.Email, u.Groups))
 				for _, text := range access.VoidMemberships(config, new(identity.Identity{Groups: u.Groups}.AsMember())) {
 					c.note("warning: %s: users.%s: %s", tests, name, text)
 				}
 			}
-			results, err := c.runTests(config, regions, parsed)
+			results, err := runTests(c, config, regions, parsed)
 			if err != nil {
 				return err
 			}
-			return c.reportTests(tests, results)
+			return reportTests(c, tests, results)
 		},
 	}
 	filesFlag(cmd, &files)
@@ -102,8 +102,8 @@ func newPolicyTestCommand(c *cli) *cobra.Command {
 
 // runTests runs policy tests. Files do not show whether an MCP route without a path was stored by an older
 // release, so a suite that passes only for such a route still passes, with a warning.
-func (c *cli) runTests(
-	config *resource.Configuration, regions []string, tests policy.Tests,
+func runTests(
+	c *cli, config *resource.Configuration, regions []string, tests policy.Tests,
 ) ([]policy.TestResult, error) {
 	failed := func(r policy.TestResult) bool { return !r.Pass }
 	results := config.Policy.RunTestsBy(tests, target.ForTests(config))
@@ -149,7 +149,7 @@ func userNames(subject, email string, groups []string) []spelling.Name {
 }
 
 // doubtNames warns of unlikely names. A made-up user with one is denied for the wrong reason.
-func (c *cli) doubtNames(config *resource.Configuration, where string, all []spelling.Name) {
+func doubtNames(c *cli, config *resource.Configuration, where string, all []spelling.Name) {
 	written := spelling.NewKnown(config.AnyCase()...)
 	for _, r := range config.Routes {
 		for _, item := range slices.Concat(r.Allow, r.Deny) {
@@ -175,7 +175,7 @@ func (c *cli) doubtNames(config *resource.Configuration, where string, all []spe
 	}
 }
 
-func (c *cli) reportTests(file string, results []policy.TestResult) error {
+func reportTests(c *cli, file string, results []policy.TestResult) error {
 	failed := 0
 	for _, r := range results {
 		if !r.Pass {
@@ -224,7 +224,7 @@ func newPolicyExplainCommand(c *cli) *cobra.Command {
 			if q.region != "" {
 				regions[0] = q.region
 			}
-			config, err := c.compile(files, regions)
+			config, err := compileFiles(c, files, regions)
 			if err != nil {
 				return err
 			}
@@ -234,7 +234,7 @@ func newPolicyExplainCommand(c *cli) *cobra.Command {
 					return usageError{err}
 				}
 			}
-			c.doubtNames(config, "", asked)
+			doubtNames(c, config, "", asked)
 			if q.operation.Tool != "" && !cmd.Flags().Changed("method") {
 				q.method = http.MethodPost
 			}
@@ -256,7 +256,7 @@ func newPolicyExplainCommand(c *cli) *cobra.Command {
 				return err
 			}
 			why.Decision = got.Decision
-			return c.printExplanation(&got.Request, why)
+			return printExplanation(c, &got.Request, why)
 		},
 	}
 	f := cmd.Flags()
@@ -393,7 +393,7 @@ func firstRegion(config *resource.Configuration, route *resource.Route) string {
 	return ""
 }
 
-func (c *cli) printExplanation(r *policy.Request, why policy.Explanation) error {
+func printExplanation(c *cli, r *policy.Request, why policy.Explanation) error {
 	return c.print(why, func(t *table) {
 		permission := t.paint(red, "deny")
 		if why.Decision.Allow {

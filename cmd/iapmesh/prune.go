@@ -27,7 +27,7 @@ func pruneFlag(cmd *cobra.Command, into *bool) {
 
 // addPruned adds to the request the deletion of each resource in force that the files do not have. It also
 // makes the request fail if somebody changes any of the resources in between.
-func (c *cli) addPruned(ctx context.Context, a *applyRun, skipped []string) error {
+func addPruned(ctx context.Context, c *cli, a *applyRun, skipped []string) error {
 	req := a.req
 	for _, path := range skipped {
 		given := slices.ContainsFunc(a.files, func(file string) bool { return linkTarget(file) == linkTarget(path) })
@@ -87,15 +87,15 @@ func refOf(r *iapmeshv1.Resource) string { return r.Kind + "/" + r.Name }
 
 // confirmPrune shows on stderr what a request would delete and who would gain access. Unless the user has
 // said yes already, it then asks them. ask is nil without a terminal.
-func (c *cli) confirmPrune(ctx context.Context, a *applyRun, ask func(string, bool) (string, error)) error {
+func confirmPrune(ctx context.Context, c *cli, a *applyRun, ask func(string, bool) (string, error)) error {
 	dryRun := proto.CloneOf(a.req)
 	dryRun.DryRun = true
-	resp, err := c.send(ctx, a, dryRun)
+	resp, err := sendApply(ctx, c, a, dryRun)
 	if err != nil {
 		return err
 	}
 	// Also an older leader, which warns of nothing, must not lift a forbid in silence.
-	preview, err := c.preview(ctx, resp, 0)
+	preview, err := previewApply(ctx, c, resp, 0)
 	if err != nil {
 		return hint(fmt.Errorf("find who gains and loses access: %w", err), "Nothing was applied.")
 	}

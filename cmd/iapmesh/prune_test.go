@@ -100,7 +100,7 @@ func TestPruneChangesNothingAfterANoOrAConcurrentEdit(t *testing.T) {
 		c := &cli{stdin: strings.NewReader(mesh.Configuration() + "\n" + keptRoute + "title: New\n"), stdout: &out,
 			stderr: &out, profileRef: line.profile, output: "table", timeout: patience}
 		defer func() { c.client.Close() }()
-		_, err := c.apply(t.Context(), &applyRun{files: []string{"-"}, prune: true, req: &iapmeshv1.ApplyRequest{}},
+		_, err := runApply(t.Context(), c, &applyRun{files: []string{"-"}, prune: true, req: &iapmeshv1.ApplyRequest{}},
 			func(string, bool) (string, error) {
 				if meanwhile != "" {
 					mesh.Apply(meanwhile)
@@ -136,7 +136,7 @@ func TestANoToAFeatureIsNoBug(t *testing.T) {
 	var out strings.Builder
 	c := &cli{stdout: &out, stderr: &out, profileRef: line.profile, output: "table", timeout: patience}
 	defer func() { c.client.Close() }()
-	err := c.confirmFeature(t.Context(), "new", func(string, bool) (string, error) { return "n", nil })
+	err := confirmFeature(t.Context(), c, "new", func(string, bool) (string, error) { return "n", nil })
 	if err == nil || !strings.Contains(err.Error(), "nothing was changed") || c.remedy(nil, err) != "" {
 		t.Errorf("%v: %s", err, c.remedy(nil, err))
 	}

@@ -18,14 +18,14 @@ import (
 
 // nextSignIn says what the next sign-in of a revoked user needs. certain is false if a browser that is still
 // signed in at the provider may get in.
-func (c *cli) nextSignIn(ctx context.Context, account string) (text string, certain bool) {
+func nextSignIn(ctx context.Context, c *cli, account string) (text string, certain bool) {
 	list, _ := unary(ctx, c, iapmeshv1.RevocationServiceClient.ListRevocations, nil) // else the next call fails
 	if slices.ContainsFunc(list.GetRevocations(), func(s *iapmeshv1.RevocationStatus) bool {
 		return s.Revocation.Value == account && s.Revocation.Block
 	}) {
 		return "the user stays blocked. To let them sign in again: iapmesh delete revocation " + account, true
 	}
-	obstacle, err := c.reauthenticationObstacle(ctx, account)
+	obstacle, err := reauthenticationObstacle(ctx, c, account)
 	if err != nil {
 		obstacle = fmt.Sprintf("it is not known whether the mesh asks for credentials (%s)", err)
 	}
@@ -41,8 +41,8 @@ func nextSignInText(account, obstacle string) (text string, certain bool) {
 }
 
 // reauthenticationObstacle says why the mesh cannot make a user authenticate again; empty if it can.
-func (c *cli) reauthenticationObstacle(ctx context.Context, account string) (string, error) {
-	old, err := c.nodesWithout(ctx, feature.Reauthentication)
+func reauthenticationObstacle(ctx context.Context, c *cli, account string) (string, error) {
+	old, err := nodesWithout(ctx, c, feature.Reauthentication)
 	if err != nil {
 		return "", err
 	}
@@ -62,7 +62,7 @@ func (c *cli) reauthenticationObstacle(ctx context.Context, account string) (str
 }
 
 // nodesWithout names the nodes that let users in, and lack a feature.
-func (c *cli) nodesWithout(ctx context.Context, name string) (old []string, err error) {
+func nodesWithout(ctx context.Context, c *cli, name string) (old []string, err error) {
 	nodes, err := unary(ctx, c, iapmeshv1.NodeServiceClient.ListNodes, &iapmeshv1.ListNodesRequest{OmitGone: true})
 	if err != nil {
 		return nil, err
@@ -94,11 +94,11 @@ func providerObstacle(ref resource.Ref, spec []byte) (string, error) {
 
 // changedUser is changed for a command that leaves a revocation without block. It adds what that means for
 // the next sign-in, unless the account is a service.
-func (c *cli) changedUser(ctx context.Context, resp answer, account string, about func(*table)) error {
+func changedUser(ctx context.Context, c *cli, resp answer, account string, about func(*table)) error {
 	if isService(account) {
 		return c.changed(ctx, resp, about)
 	}
-	text, certain := c.nextSignIn(ctx, account)
+	text, certain := nextSignIn(ctx, c, account)
 	printed := false
 	err := c.changed(ctx, resp, func(t *table) {
 		about(t)

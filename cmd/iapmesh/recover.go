@@ -33,7 +33,7 @@ last metrics). What only another one knows is lost.`,
 		Example: `  iapmesh recover --data-dir /var/lib/iapmesh
   iapmesh recover --config /etc/iapmesh/node.yaml --profile prod`,
 		RunE: dir.run(c, func(ctx context.Context, config node.Config, _ []string) error {
-			return c.recover(ctx, config, epoch, noAuditLog)
+			return recoverMesh(ctx, c, config, epoch, noAuditLog)
 		}),
 	}
 	dir.register(cmd)
@@ -44,19 +44,19 @@ last metrics). What only another one knows is lost.`,
 	return cmd
 }
 
-func (c *cli) recover(ctx context.Context, config node.Config, epoch uint64, noAuditLog bool) error {
+func recoverMesh(ctx context.Context, c *cli, config node.Config, epoch uint64, noAuditLog bool) error {
 	p, err := c.load()
 	if err != nil {
 		return err
 	}
 	waiting := c.await("the mesh to be recovered")
 	made, err := bootstrap.Recover(ctx, bootstrap.RecoverConfig{
-		Config: config, Epoch: c.nextEpoch(p, epoch),
+		Config: config, Epoch: nextEpoch(c, p, epoch),
 		Sign: func(s *keyring.RestorationStatement) ([]byte, error) { return backup.Sign(p, s) },
 		Ask: func(ctx context.Context, q restore.Question) []keyring.Denial {
-			return c.reported(ctx, q, noAuditLog)
+			return reportedDenials(ctx, c, q, noAuditLog)
 		},
-		Logger: c.errorLogger(config),
+		Logger: errorLogger(c, config),
 	})
 	waiting.stop()
 	if err == nil && p.Revoked != nil {
@@ -77,5 +77,5 @@ func (c *cli) recover(ctx context.Context, config node.Config, epoch uint64, noA
   3. Read the list of what comes back, and confirm it: iapmesh get restore, then iapmesh snapshot confirm.
   4. Let two new control nodes join: iapmesh key issue --name control --grant control --max-uses 2`)
 	made.Status.ListDigest = nil // no node has reported its denials yet
-	return c.printStatus(made.Status, false)
+	return printStatus(c, made.Status, false)
 }

@@ -47,12 +47,12 @@ Approvers use "iapmesh approval".`,
 				r, err = client.RequestAccess(ctx, group, reason, time.Duration(duration))
 			}
 			if err == nil && !noWait && r.State == login.RequestOpen {
-				r, err = c.awaitAnswer(ctx, client, r)
+				r, err = awaitAnswer(ctx, c, client, r)
 			}
 			if err != nil {
 				return signInFirst(err)
 			}
-			return c.printRequest(r, withdraw)
+			return printRequest(c, r, withdraw)
 		},
 	}
 	cmd.Flags().StringVar(&reason, "reason", "", "why you need access; approvers read this `TEXT`, and the audit log keeps it")
@@ -63,8 +63,8 @@ Approvers use "iapmesh approval".`,
 }
 
 // awaitAnswer shows for how long it has waited: each second on a terminal, and otherwise each minute.
-func (c *cli) awaitAnswer(
-	ctx context.Context, client userclient.Client, r login.AccessRequest,
+func awaitAnswer(
+	ctx context.Context, c *cli, client userclient.Client, r login.AccessRequest,
 ) (login.AccessRequest, error) {
 	c.note("You have asked for %s for %s. An approver can answer here:\n  %s", r.Group, secondsText(r.Seconds),
 		r.URL)
@@ -105,7 +105,7 @@ func lessTime(r login.AccessRequest) string {
 }
 
 // printRequest fails unless the request is as the user wanted it. Scripts get the request in any case.
-func (c *cli) printRequest(r login.AccessRequest, withdrawn bool) error {
+func printRequest(c *cli, r login.AccessRequest, withdrawn bool) error {
 	if r.Inactive != "" {
 		c.note("warning: the membership gives no access, because %s", r.Inactive)
 	}

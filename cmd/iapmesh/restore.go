@@ -54,7 +54,7 @@ init". Never start the old control nodes again; let new ones join with empty dat
 					return usagef(
 						"--dry-run does not go with --new-mesh: to try it, use another --data-dir")
 				}
-				return c.rebootstrap(cmd.Context(), args[0], &r)
+				return rebootstrap(cmd.Context(), c, args[0], &r)
 			}
 			var err error
 			cmd.LocalFlags().VisitAll(func(f *pflag.Flag) {
@@ -65,7 +65,7 @@ init". Never start the old control nodes again; let new ones join with empty dat
 			if err != nil {
 				return err
 			}
-			return c.restore(cmd.Context(), args[0], &r)
+			return restoreSnapshot(cmd.Context(), c, args[0], &r)
 		},
 	}
 	r.flags.register(cmd)
@@ -81,8 +81,8 @@ init". Never start the old control nodes again; let new ones join with empty dat
 	return cmd
 }
 
-func (c *cli) restore(ctx context.Context, file string, r *restoring) error {
-	s, err := c.openSnapshot(ctx, file, r.providers)
+func restoreSnapshot(ctx context.Context, c *cli, file string, r *restoring) error {
+	s, err := openSnapshot(ctx, c, file, r.providers)
 	if err != nil {
 		return err
 	}
@@ -120,7 +120,7 @@ func (c *cli) restore(ctx context.Context, file string, r *restoring) error {
 	}
 	waiting := c.await("the mesh to be restored")
 	resp, err := backup.Restore(ctx, client, backup.Restoring{
-		Snapshot: s, Statement: statement, Signature: signature, Reported: c.reported(ctx, question, r.noAuditLog),
+		Snapshot: s, Statement: statement, Signature: signature, Reported: reportedDenials(ctx, c, question, r.noAuditLog),
 	})
 	waiting.stop()
 	if fault.Is(err, fault.Unavailable) {
@@ -130,12 +130,12 @@ func (c *cli) restore(ctx context.Context, file string, r *restoring) error {
 	if err != nil {
 		return err
 	}
-	return c.printStatus(resp.Status, r.dryRun)
+	return printStatus(c, resp.Status, r.dryRun)
 }
 
-// reported asks the audit log what was revoked since. What cannot be asked is said: the present state counts in
+// reportedDenials asks the audit log what was revoked since. What cannot be asked is said: the present state counts in
 // any case.
-func (c *cli) reported(ctx context.Context, q restore.Question, noAuditLog bool) []keyring.Denial {
+func reportedDenials(ctx context.Context, c *cli, q restore.Question, noAuditLog bool) []keyring.Denial {
 	if noAuditLog {
 		return nil
 	}
@@ -161,7 +161,7 @@ func (c *cli) reported(ctx context.Context, q restore.Question, noAuditLog bool)
 	return out
 }
 
-func (c *cli) rebootstrap(ctx context.Context, file string, r *restoring) error {
+func rebootstrap(ctx context.Context, c *cli, file string, r *restoring) error {
 	config, err := r.flags.config(c)
 	if err != nil {
 		return err
@@ -169,7 +169,7 @@ func (c *cli) rebootstrap(ctx context.Context, file string, r *restoring) error 
 	if !r.flags.flags.Changed("roles") && r.flags.file == "" {
 		config.Roles = []string{string(keyring.RoleControl)}
 	}
-	s, err := c.openSnapshot(ctx, file, r.providers)
+	s, err := openSnapshot(ctx, c, file, r.providers)
 	if err != nil {
 		return err
 	}
@@ -181,9 +181,9 @@ func (c *cli) rebootstrap(ctx context.Context, file string, r *restoring) error 
 	made, err := bootstrap.Restore(ctx, bootstrap.RestoreConfig{
 		Config: config, Snapshot: s,
 		Sign:     func(st *keyring.RestorationStatement) ([]byte, error) { return backup.Sign(p, st) },
-		Epoch:    c.nextEpoch(p, r.epoch),
-		Reported: c.reported(ctx, questionOf(s), r.noAuditLog),
-		Logger:   c.errorLogger(config),
+		Epoch:    nextEpoch(c, p, r.epoch),
+		Reported: reportedDenials(ctx, c, questionOf(s), r.noAuditLog),
+		Logger:   errorLogger(c, config),
 	})
 	waiting.stop()
 	if err != nil {
@@ -200,12 +200,12 @@ func (c *cli) rebootstrap(ctx context.Context, file string, r *restoring) error 
 		made.MeshID, config.DataDir, made.NodeID, path, made.Address)
 	c.note("Next: \"iapmesh run\" with the same --config or flags, then \"iapmesh get restore\".")
 	made.Status.ListDigest = nil // no node has reported its denials yet
-	return c.printStatus(made.Status, false)
+	return printStatus(c, made.Status, false)
 }
 
 // nextEpoch is the least epoch in which a mesh can begin again, as far as the profile knows: nodes follow only
 // into an epoch that is later than their own.
-func (c *cli) nextEpoch(p *profile.Profile, wanted uint64) uint64 {
+func nextEpoch(c *cli, p *profile.Profile, wanted uint64) uint64 {
 	if wanted != 0 && wanted <= p.Epoch() {
 		c.note("--epoch %d is too low: your profile has seen the mesh in epoch %d. A later one is used.",
 			wanted, p.Epoch())
@@ -290,6 +290,6 @@ shows the warning.`,
 }
 
 // printStatus shows a restoration.
-func (c *cli) printStatus(s *iapmeshv1.RestorationStatus, dryRun bool) error {
+func printStatus(c *cli, s *iapmeshv1.RestorationStatus, dryRun bool) error {
 	return c.print(s, func(t *table) { restoreTable(t, s, dryRun) })
 }

@@ -58,10 +58,10 @@ func newRevokeTargetCommand(
 			}
 		}
 		if len(addresses) > 0 {
-			return c.denySigned(cmd.Context(), denialOf(req), addresses, nil)
+			return denySigned(cmd.Context(), c, denialOf(req), addresses, nil)
 		}
 		endApproved, _ := cmd.Flags().GetBool(endApprovedFlag) // only "revoke user" has it
-		return c.revoke(cmd.Context(), req, endApproved)
+		return runRevoke(cmd.Context(), c, req, endApproved)
 	}
 	cmd.Flags().StringSliceVar(&addresses, "address", nil,
 		"if no leader can be reached: give the signed revocation to the node at this `HOST:PORT`")
@@ -70,22 +70,22 @@ func newRevokeTargetCommand(
 
 const endApprovedFlag = "end-approved"
 
-func (c *cli) revoke(ctx context.Context, req *iapmeshv1.RevokeRequest, endApproved bool) (err error) {
-	unlisted := isConsent(req) && c.consentIsUnlisted(ctx, req.Value)
+func runRevoke(ctx context.Context, c *cli, req *iapmeshv1.RevokeRequest, endApproved bool) (err error) {
+	unlisted := isConsent(req) && consentIsUnlisted(ctx, c, req.Value)
 	resp, err := unary(ctx, c, iapmeshv1.RevocationServiceClient.Revoke,
 		req)
 	if fault.Is(err, fault.Unavailable) {
-		c.addKnownAddresses(ctx, req)
+		addKnownAddresses(ctx, c, req)
 		if endApproved {
 			defer c.note("warning: no membership was ended, because that needs the leader. Revoke the members, too.")
 		}
-		return c.denySigned(ctx, denialOf(req), nil, err)
+		return denySigned(ctx, c, denialOf(req), nil, err)
 	}
 	if err != nil {
 		return err
 	}
 	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_USER && !isService(req.Value) {
-		lines, failed := c.followApprovals(ctx, req, resp, endApproved)
+		lines, failed := followApprovals(ctx, c, req, resp, endApproved)
 		defer func() {
 			for _, line := range lines {
 				c.note("%s", line)
@@ -94,10 +94,10 @@ func (c *cli) revoke(ctx context.Context, req *iapmeshv1.RevokeRequest, endAppro
 		}()
 	}
 	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_DEVICE {
-		return c.revokedDevice(ctx, req, resp)
+		return revokedDevice(ctx, c, req, resp)
 	}
 	if service, ok := strings.CutPrefix(req.Value, identity.ServiceProvider+"/"); ok && req.Block {
-		c.warnOfUnknownService(ctx, service)
+		warnOfUnknownService(ctx, c, service)
 	}
 	if unlisted {
 		c.note("warning: \"iapmesh get consents\" did not list this id: if it is misspelt, no client is disconnected")
@@ -126,13 +126,13 @@ func (c *cli) revoke(ctx context.Context, req *iapmeshv1.RevokeRequest, endAppro
 		}
 	}
 	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_USER && !req.Block {
-		return c.changedUser(ctx, resp, resp.Resolved, about)
+		return changedUser(ctx, c, resp, resp.Resolved, about)
 	}
 	if req.Block && !isService(req.Value) {
-		return c.blockedUser(ctx, req, resp, about)
+		return blockedUser(ctx, c, req, resp, about)
 	}
 	if isConsent(req) {
-		return c.revokedConsent(ctx, resp, about)
+		return revokedConsent(ctx, c, resp, about)
 	}
 	return c.changed(ctx, resp, about)
 }
@@ -174,7 +174,7 @@ later ones are refused, too. To end only one of its keys, use "iapmesh key revok
 			err = usagef("--end-approved needs the leader, and --address does without one: remove one of them")
 		case strings.Contains(req.Value, "/"):
 			if !force {
-				err = c.checkAccount(cmd.Context(), req.Value, !cmd.Flags().Changed("address"))
+				err = checkAccount(cmd.Context(), c, req.Value, !cmd.Flags().Changed("address"))
 			}
 		case !strings.Contains(req.Value, "@"):
 			err = usagef("%q: want an e-mail address, or PROVIDER/SUBJECT such as okta/00u1x2, or service/NAME", req.Value)
@@ -182,7 +182,7 @@ later ones are refused, too. To end only one of its keys, use "iapmesh key revok
 			err = usagef("%q: with --address, want PROVIDER/SUBJECT such as okta/00u1x2", req.Value)
 		default:
 			block.addEmail(req, req.Value) // the leader does not know it if only the audit log has it
-			req.Value, err = c.accountOf(cmd.Context(), req.Value)
+			req.Value, err = accountOf(cmd.Context(), c, req.Value)
 		}
 		return false, err
 	})
@@ -194,15 +194,15 @@ later ones are refused, too. To end only one of its keys, use "iapmesh key revok
 
 // accountOf finds the account that has signed in with an e-mail address. If the control nodes know nobody, it
 // looks among the present sessions, and in the audit log, which has a new sign-in only after a moment.
-func (c *cli) accountOf(ctx context.Context, email string) (string, error) {
-	accounts, err := c.knownAccounts(ctx, email)
+func accountOf(ctx context.Context, c *cli, email string) (string, error) {
+	accounts, err := knownAccounts(ctx, c, email)
 	if err != nil {
 		return "", err
 	}
 	if len(accounts) > 0 {
 		return onlyAccount(email, accounts, nil)
 	}
-	signedIn, err := c.sessionPages(ctx, &iapmeshv1.ListSessionsRequest{Name: email}, true)
+	signedIn, err := sessionPages(ctx, c, &iapmeshv1.ListSessionsRequest{Name: email}, true)
 	if err != nil {
 		return "", hint(fmt.Errorf("no control node that answers knows %s: %w", email, err), nameTheAccount)
 	}

@@ -51,8 +51,8 @@ func joinSerialLines(device string) string {
 }
 
 // revokedDevice is changed for the revocation of a device.
-func (c *cli) revokedDevice(
-	ctx context.Context, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse,
+func revokedDevice(
+	ctx context.Context, c *cli, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse,
 ) error {
 	for _, text := range resp.Warnings {
 		c.note("warning: %s", text)
@@ -79,12 +79,12 @@ func (c *cli) revokedDevice(
 
 // liftAccountOrDevice lifts the revocation of PROVIDER/SUBJECT or AUTHORITY/ID, whichever the mesh has.
 // "user:" or "device:" before the name says which.
-func (c *cli) liftAccountOrDevice(ctx context.Context, name string) error {
+func liftAccountOrDevice(ctx context.Context, c *cli, name string) error {
 	if account, ok := strings.CutPrefix(name, "user:"); ok {
-		return c.liftAccount(ctx, account)
+		return liftAccount(ctx, c, account)
 	}
 	if device, ok := strings.CutPrefix(name, "device:"); ok {
-		return c.liftDevice(ctx, device)
+		return liftDevice(ctx, c, device)
 	}
 	list, err := unary(ctx, c, iapmeshv1.RevocationServiceClient.ListRevocations, nil)
 	if err != nil {
@@ -104,12 +104,12 @@ func (c *cli) liftAccountOrDevice(ctx context.Context, name string) error {
 	case isUser && isDevice:
 		return usagef("a user and a device of this name are revoked: write user:%s or device:%s", name, name)
 	case isDevice, isSerial && !isUser:
-		return c.liftDevice(ctx, name)
+		return liftDevice(ctx, c, name)
 	}
-	return c.liftAccount(ctx, name)
+	return liftAccount(ctx, c, name)
 }
 
-func (c *cli) liftDevice(ctx context.Context, device string) error {
+func liftDevice(ctx context.Context, c *cli, device string) error {
 	resp, err := unary(ctx, c, iapmeshv1.RevocationServiceClient.LiftRevocation,
 		&iapmeshv1.LiftRevocationRequest{Value: device, Kind: iapmeshv1.RevocationKind_REVOCATION_KIND_DEVICE})
 	if err != nil {

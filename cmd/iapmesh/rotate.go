@@ -146,7 +146,7 @@ If a key is stolen, revoke it as well: iapmesh revoke session-key.`,
 			if err != nil {
 				return err
 			}
-			names := c.nodeNames(cmd.Context())
+			names := nodeNames(cmd.Context(), c)
 			return c.follow(cmd.Context(), resp, "iapmesh get session-keys",
 				func(ctx context.Context) ([]string, bool, error) {
 					now, err := unary(ctx, c, iapmeshv1.KeyServiceClient.ListSigningKeys,

@@ -13,9 +13,9 @@ func routeColumns() []string {
 	return []string{"NAME", "HOSTS", "UPSTREAMS", "HEALTH", "WHO MAY OPEN IT", "+SOURCE", "+HASH"}
 }
 
-// routes returns the routes by name. If this program cannot read the configuration, there are none: it can
+// fetchRoutes returns the routes by name. If this program cannot read the configuration, there are none: it can
 // still print the resources.
-func (c *cli) routes(ctx context.Context) (map[string]access.Route, error) {
+func fetchRoutes(ctx context.Context, c *cli) (map[string]access.Route, error) {
 	routes, err := (&access.Mesh{API: c.leaderConn()}).Routes(ctx)
 	if fault.Is(err, fault.Invalid) {
 		c.note("warning: %s", err)

@@ -31,7 +31,7 @@ the old key, this does not help: revoke the node, and let a new one join with an
 		Example: `  iapmesh seal rotate --config /etc/iapmesh/node.yaml
   iapmesh seal rotate --config /etc/iapmesh/node.yaml --to 'awskms://alias/iapmesh?region=eu-west-1' --to file:///mnt/recovery/seal.key`,
 		RunE: dir.run(c, func(ctx context.Context, config node.Config, _ []string) error {
-			return c.rotateSeal(ctx, config, to)
+			return rotateSeal(ctx, c, config, to)
 		}),
 	}
 	dir.register(cmd)
@@ -40,7 +40,7 @@ the old key, this does not help: revoke the node, and let a new one join with an
 	return cmd
 }
 
-func (c *cli) rotateSeal(ctx context.Context, config node.Config, to []string) error {
+func rotateSeal(ctx context.Context, c *cli, config node.Config, to []string) error {
 	for _, raw := range to {
 		if strings.HasPrefix(raw, "base64key:") { // arguments are for all to see
 			return usagef(

@@ -47,7 +47,7 @@ it. Proxies that have a route selector need --routes, too.`,
 				return err
 			}
 			if !binary {
-				if value, err = c.secretValue(file, value); err != nil {
+				if value, err = secretValue(c, file, value); err != nil {
 					return err
 				}
 			}
@@ -123,7 +123,7 @@ func secretsToReplace(known []*iapmeshv1.RegionSecret) (lines []string) {
 }
 
 // secretValue is what a file means as a secret.
-func (c *cli) secretValue(file string, data []byte) ([]byte, error) {
+func secretValue(c *cli, file string, data []byte) ([]byte, error) {
 	if text, ok := usertext.Secret(data); ok {
 		return bytes.TrimSpace(text), nil
 	}

@@ -60,11 +60,11 @@ nothing else. Afterwards, restart the node.`,
 			case err != nil:
 				return err
 			case mode == "join":
-				return c.setupJoin(cmd, &f)
+				return setupJoin(c, cmd, &f)
 			case mode == "open":
-				return c.setupOpen(cmd, &f)
+				return setupOpen(c, cmd, &f)
 			}
-			return c.setup(cmd.Context(), &f)
+			return runSetup(cmd.Context(), c, &f)
 		},
 	}
 	p, flags := &f.plan, cmd.Flags()
@@ -105,7 +105,7 @@ nothing else. Afterwards, restart the node.`,
 	return cmd
 }
 
-func (c *cli) interview(ctx context.Context, f *setupFlags) *setup.Interview {
+func runInterview(ctx context.Context, c *cli, f *setupFlags) *setup.Interview {
 	return &setup.Interview{Ask: c.prompter(ctx), IgnoreChecks: f.ignoreChecks,
 		Say: func(line string) { fmt.Fprintln(c.stderr, line) }}
 }
@@ -125,9 +125,9 @@ type setupResult struct {
 	NotCarried []oauth2proxy.Note `json:"not_carried_over,omitempty"`
 }
 
-func (c *cli) setup(ctx context.Context, f *setupFlags) error {
+func runSetup(ctx context.Context, c *cli, f *setupFlags) error {
 	p := &f.plan
-	err := c.readSetupFlags(f)
+	err := readSetupFlags(c, f)
 	if err == nil && !f.dryRun {
 		err = setup.Prepare(ctx, p)
 	}
@@ -136,12 +136,12 @@ func (c *cli) setup(ctx context.Context, f *setupFlags) error {
 	}
 	var out setupResult
 	if f.oauth2File != "" {
-		if out.NotCarried, err = c.fromOAuth2Proxy(f.oauth2File, p); err != nil {
+		if out.NotCarried, err = fromOAuth2Proxy(c, f.oauth2File, p); err != nil {
 			return err
 		}
 	}
 	p.ListenProxy = cmp.Or(p.ListenProxy, setup.DefaultListenProxy)
-	out.Warnings, err = c.interview(ctx, f).Complete(ctx, p)
+	out.Warnings, err = runInterview(ctx, c, f).Complete(ctx, p)
 	if errors.As(err, new(*setup.MissingError)) {
 		return usageError{err}
 	} else if err != nil {
@@ -158,7 +158,7 @@ func (c *cli) setup(ctx context.Context, f *setupFlags) error {
 		return err
 	}
 	waiting := c.await("the new mesh")
-	made, err := setup.Create(ctx, p, c.errorLogger(node.Config{}))
+	made, err := setup.Create(ctx, p, errorLogger(c, node.Config{}))
 	waiting.stop()
 	if err != nil {
 		return err
@@ -190,7 +190,7 @@ func (f *setupFlags) readNodeFlags() (err error) {
 	return nil
 }
 
-func (c *cli) readSetupFlags(f *setupFlags) (err error) {
+func readSetupFlags(c *cli, f *setupFlags) (err error) {
 	p := &f.plan
 	p.Allow = strings.Join(f.allow, ",")
 	if err := f.readNodeFlags(); err != nil {
@@ -221,7 +221,7 @@ func (c *cli) readSetupFlags(f *setupFlags) (err error) {
 }
 
 // fromOAuth2Proxy fills the plan from a file, and names what it leaves out.
-func (c *cli) fromOAuth2Proxy(file string, p *setup.Plan) ([]oauth2proxy.Note, error) {
+func fromOAuth2Proxy(c *cli, file string, p *setup.Plan) ([]oauth2proxy.Note, error) {
 	data, err := c.readInput(file, oauth2proxy.MaxFile)
 	if err != nil {
 		return nil, err

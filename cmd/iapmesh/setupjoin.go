@@ -104,7 +104,7 @@ type joinResult struct {
 	Warnings []string `json:"warnings,omitempty"`
 }
 
-func (c *cli) readJoinFlags(cmd *cobra.Command, f *setupFlags) (j *setup.Joining, err error) {
+func readJoinFlags(c *cli, cmd *cobra.Command, f *setupFlags) (j *setup.Joining, err error) {
 	if err := f.readNodeFlags(); err != nil {
 		return nil, err
 	}
@@ -138,16 +138,16 @@ func (c *cli) readJoinFlags(cmd *cobra.Command, f *setupFlags) (j *setup.Joining
 	return j, err
 }
 
-func (c *cli) setupJoin(cmd *cobra.Command, f *setupFlags) error {
+func setupJoin(c *cli, cmd *cobra.Command, f *setupFlags) error {
 	ctx := cmd.Context()
-	j, err := c.readJoinFlags(cmd, f)
+	j, err := readJoinFlags(c, cmd, f)
 	if err == nil && !f.dryRun {
 		err = setup.PrepareJoin(j)
 	}
 	if err != nil {
 		return err
 	}
-	warnings, err := c.interview(ctx, f).CompleteJoin(ctx, j)
+	warnings, err := runInterview(ctx, c, f).CompleteJoin(ctx, j)
 	if errors.As(err, new(*setup.MissingError)) {
 		return usageError{err}
 	} else if err != nil {
@@ -156,7 +156,7 @@ func (c *cli) setupJoin(cmd *cobra.Command, f *setupFlags) error {
 	out := joinResult{Name: j.Name, Region: j.Region, Roles: j.Roles, DialOut: j.DialsOut(), Warnings: warnings}
 	if f.dryRun {
 		out.NodeYAML = j.NodeYAML()
-		return c.printFile(out, j.NodeFile(), out.NodeYAML)
+		return printFile(c, out, j.NodeFile(), out.NodeYAML)
 	}
 	written, err := setup.WriteJoin(ctx, j)
 	if err != nil {
@@ -184,7 +184,7 @@ func explainDryRun(err error, entrance string) error {
 }
 
 // printFile prints the file of a dry run, or the result that has it.
-func (c *cli) printFile(result any, path, content string) error {
+func printFile(c *cli, result any, path, content string) error {
 	if c.output != "table" {
 		return c.print(result, nil)
 	}
@@ -225,12 +225,12 @@ type openResult struct {
 	Warnings []string       `json:"warnings,omitempty"`
 }
 
-func (c *cli) setupOpen(cmd *cobra.Command, f *setupFlags) error {
+func setupOpen(c *cli, cmd *cobra.Command, f *setupFlags) error {
 	if err := f.readNodeFlags(); err != nil {
 		return err
 	}
 	p := &f.plan
-	opened, err := c.interview(cmd.Context(), f).Open(cmd.Context(), setup.Opening{File: p.NodeFile(),
+	opened, err := runInterview(cmd.Context(), c, f).Open(cmd.Context(), setup.Opening{File: p.NodeFile(),
 		Address: f.join.open, ListenMesh: flagValue(cmd, "listen-mesh"), ListenGossip: f.join.listenGossip, DryRun: f.dryRun})
 	if err != nil {
 		return err
@@ -239,7 +239,7 @@ func (c *cli) setupOpen(cmd *cobra.Command, f *setupFlags) error {
 		Warnings: opened.Warnings}
 	if f.dryRun {
 		out.NodeYAML = opened.NodeYAML
-		return c.printFile(out, out.NodeFile, out.NodeYAML)
+		return printFile(c, out, out.NodeFile, out.NodeYAML)
 	}
 	p.DataDir = opened.DataDir
 	restart := "stop it, and run " + startCommand(p, opened.Owner)

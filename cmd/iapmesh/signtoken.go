@@ -10,7 +10,7 @@ import (
 )
 
 // signToken prints a token that a service's key signs here. address is HOST or HOST:PORT.
-func (c *cli) signToken(address, keyFile string, ttl time.Duration, forKubectl bool) error {
+func signToken(c *cli, address, keyFile string, ttl time.Duration, forKubectl bool) error {
 	if ttl > keyring.MaxKeyTTL {
 		return usagef("--ttl: no key lasts longer than %d days", keyring.MaxKeyTTL/(24*time.Hour))
 	}
@@ -24,7 +24,7 @@ func (c *cli) signToken(address, keyFile string, ttl time.Duration, forKubectl b
 		return err
 	}
 	if forKubectl {
-		return c.printExecCredential(token, now.Add(ttl))
+		return printExecCredential(c, token, now.Add(ttl))
 	}
 	_, err = fmt.Fprintln(c.stdout, token)
 	return err

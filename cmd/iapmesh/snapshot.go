@@ -46,7 +46,7 @@ func checkKeyProviders(providers []string) error {
 }
 
 // defaultKeyProvider is the key file beside the profile.
-func (c *cli) defaultKeyProvider() (url, path string, err error) {
+func defaultKeyProvider(c *cli) (url, path string, err error) {
 	path, err = profile.Path(c.profileRef)
 	if err != nil {
 		return "", "", err
@@ -71,7 +71,7 @@ file apart from the snapshots: whoever has both has the mesh's CA.`,
 		Example: "  iapmesh snapshot save --out mesh-2026-11-25.snapshot\n  iapmesh snapshot save --out " +
 			"mesh.snapshot --seal file:///mnt/vault/snapshot.key",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return c.saveSnapshot(cmd.Context(), out, providers)
+			return saveSnapshot(cmd.Context(), c, out, providers)
 		},
 	}
 	cmd.Flags().StringVar(&out, "out", "", "write the snapshot into this new `FILE`")
@@ -119,7 +119,7 @@ func (i snapshotInfo) table(t *table) {
 	}
 }
 
-func (c *cli) saveSnapshot(ctx context.Context, out string, providers []string) error {
+func saveSnapshot(ctx context.Context, c *cli, out string, providers []string) error {
 	if err := checkKeyProviders(providers); err != nil {
 		return err
 	}
@@ -132,7 +132,7 @@ func (c *cli) saveSnapshot(ctx context.Context, out string, providers []string) 
 		return err
 	}
 	if len(providers) == 0 {
-		url, path, err := c.defaultKeyProvider()
+		url, path, err := defaultKeyProvider(c)
 		if err != nil {
 			return err
 		}
@@ -156,8 +156,8 @@ func (c *cli) saveSnapshot(ctx context.Context, out string, providers []string) 
 	return c.print(info, info.table)
 }
 
-func (c *cli) checkSnapshot(ctx context.Context, file string, providers []string) error {
-	s, err := c.openSnapshot(ctx, file, providers)
+func checkSnapshot(ctx context.Context, c *cli, file string, providers []string) error {
+	s, err := openSnapshot(ctx, c, file, providers)
 	if err != nil {
 		return err
 	}
@@ -165,13 +165,13 @@ func (c *cli) checkSnapshot(ctx context.Context, file string, providers []string
 	return c.print(info, info.table)
 }
 
-func (c *cli) openSnapshot(
-	ctx context.Context, file string, providers []string,
+func openSnapshot(
+	ctx context.Context, c *cli, file string, providers []string,
 ) (*snapshotfile.Snapshot, error) {
 	if err := checkKeyProviders(providers); err != nil {
 		return nil, err
 	}
-	if url, path, err := c.defaultKeyProvider(); err == nil {
+	if url, path, err := defaultKeyProvider(c); err == nil {
 		if _, err := os.Lstat(path); err == nil {
 			providers = append(providers, url)
 		}

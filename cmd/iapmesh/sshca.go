@@ -85,7 +85,7 @@ func serversToUpdate(routes []string) []string {
 }
 
 // warnOfKeptSSHCAs says what a quarantine does not end, if the mesh has an SSH CA.
-func (c *cli) warnOfKeptSSHCAs(ctx context.Context, cure string) {
+func warnOfKeptSSHCAs(ctx context.Context, c *cli, cure string) {
 	resp, _ := unary(ctx, c, iapmeshv1.KeyServiceClient.ListSigningKeys, // the quarantine stands without it
 		&iapmeshv1.ListSigningKeysRequest{Summary: true})
 	if slices.ContainsFunc(resp.GetKeys(), func(k *iapmeshv1.SigningKeyStatus) bool {

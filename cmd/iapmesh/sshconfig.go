@@ -52,7 +52,7 @@ With --token-file, ssh acts as the service whose token this is.`,
 			}
 			var all strings.Builder // a part would end up in the user's file
 			for _, arg := range args {
-				lines, err := c.sshConfigOf(cmd.Context(), arg, command)
+				lines, err := sshConfigOf(cmd.Context(), c, arg, command)
 				if err != nil {
 					return signInFirst(err)
 				}
@@ -69,7 +69,7 @@ With --token-file, ssh acts as the service whose token this is.`,
 
 var sshHostRule = regexp.MustCompile(`^([a-z0-9*][a-z0-9*.-]*)(?::([1-9][0-9]{0,4}))?$`)
 
-func (c *cli) sshConfigOf(ctx context.Context, arg, command string) (string, error) {
+func sshConfigOf(ctx context.Context, c *cli, arg, command string) (string, error) {
 	parts := sshHostRule.FindStringSubmatch(strings.ToLower(arg))
 	if parts == nil || !strings.Contains(parts[1], ".") {
 		return "", usagef("%.100q: want the host of a server, such as build.ssh.example.com", arg)

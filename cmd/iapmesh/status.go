@@ -38,16 +38,16 @@ all, and --region those of one region. -o json always has all nodes, or all of t
 				return usagef("--change goes without --nodes and --region")
 			}
 			if revision != "" {
-				return c.showChange(cmd.Context(), revision)
+				return showChange(cmd.Context(), c, revision)
 			}
 			if watch {
-				return c.watchStatus(cmd.Context(), f)
+				return watchStatus(cmd.Context(), c, f)
 			}
-			status, err := c.statusFor(cmd.Context(), c.statusRequest(f))
+			status, err := c.statusFor(cmd.Context(), statusRequest(c, f))
 			if err != nil {
 				return err
 			}
-			return c.showStatus(status, f)
+			return showStatus(c, status, f)
 		},
 	}, nil)
 	cmd.Flags().BoolVarP(&watch, "watch", "w", false, "show the status again whenever it changes")
@@ -57,12 +57,12 @@ all, and --region those of one region. -o json always has all nodes, or all of t
 	return cmd
 }
 
-func (c *cli) watchStatus(ctx context.Context, f statusFlags) error {
+func watchStatus(ctx context.Context, c *cli, f statusFlags) error {
 	last := ""
 	err := stream(ctx, c, iapmeshv1.ClusterServiceClient.WatchStatus,
-		&iapmeshv1.WatchStatusRequest{Status: c.statusRequest(f)}, func(m *iapmeshv1.WatchStatusResponse) (err error) {
+		&iapmeshv1.WatchStatusRequest{Status: statusRequest(c, f)}, func(m *iapmeshv1.WatchStatusResponse) (err error) {
 			health.Complete(m.Status)
-			last, err = c.turn(last, func() error { return c.showStatus(m.Status, f) })
+			last, err = c.turn(last, func() error { return showStatus(c, m.Status, f) })
 			return err
 		})
 	if ctx.Err() != nil {
@@ -71,7 +71,7 @@ func (c *cli) watchStatus(ctx context.Context, f statusFlags) error {
 	return err
 }
 
-func (c *cli) listStatus(s *iapmeshv1.Status) *listing {
+func listStatus(c *cli, s *iapmeshv1.Status) *listing {
 	now, leader, active, up := s.At.AsTime(), s.Leader, 0, 0
 	l := &listing{answer: s, columns: []string{"NAME", "CONTROL", "ROLES", "STATE", "REGION", "BEHIND", "SESSIONS",
 		"REQUESTS/S", "+VIEW AGE", "+REVISION", "+CERTIFICATE", "+VERSION", "+ADDRESS", "+ID"}}
@@ -225,7 +225,7 @@ func membershipCell(n *iapmeshv1.NodeStatus, now time.Time) cell {
 }
 
 // showChange says on which nodes the change of a revision is in force.
-func (c *cli) showChange(ctx context.Context, text string) error {
+func showChange(ctx context.Context, c *cli, text string) error {
 	at, err := revision.Parse(text)
 	if err != nil {
 		return usageError{err}

@@ -21,7 +21,7 @@ type statusFlags struct {
 }
 
 // statusRequest asks for no more than the output shows. JSON and -o wide are complete.
-func (c *cli) statusRequest(f statusFlags) *iapmeshv1.GetStatusRequest {
+func statusRequest(c *cli, f statusFlags) *iapmeshv1.GetStatusRequest {
 	if c.output != "table" || c.wide {
 		return &iapmeshv1.GetStatusRequest{}
 	}
@@ -30,8 +30,8 @@ func (c *cli) statusRequest(f statusFlags) *iapmeshv1.GetStatusRequest {
 }
 
 // showStatus prints a status with the nodes that the flags choose.
-func (c *cli) showStatus(s *iapmeshv1.Status, f statusFlags) error {
-	l := c.listStatus(s)
+func showStatus(c *cli, s *iapmeshv1.Status, f statusFlags) error {
+	l := listStatus(c, s)
 	switch {
 	case f.region != "":
 		l.items = slices.DeleteFunc(l.items, func(i *item) bool { return statusIn(i).Node.Region != f.region })
@@ -44,7 +44,7 @@ func (c *cli) showStatus(s *iapmeshv1.Status, f statusFlags) error {
 	case len(s.Regions) > 0:
 		sumUp(l, s)
 	}
-	return c.printListing(l)
+	return printListing(c, l)
 }
 
 func statusIn(i *item) *iapmeshv1.NodeStatus {

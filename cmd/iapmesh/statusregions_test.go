@@ -35,7 +35,7 @@ func shownStatus(f statusFlags) (string, error) {
 	var out strings.Builder
 	c := newCLI(nil, &out, nil)
 	c.output = "table"
-	err := c.showStatus(largeSummary(), f)
+	err := showStatus(c, largeSummary(), f)
 	return out.String(), err
 }
 

@@ -31,11 +31,11 @@ If the command fails, repeat it, or let the mesh stay with its engine: --cancel.
 		Example: `  iapmesh store migrate --config /etc/iapmesh/node.yaml
   iapmesh store migrate --config /etc/iapmesh/node.yaml --cancel`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			config, err := c.readConfig(file)
+			config, err := readConfig(c, file)
 			if err != nil {
 				return err
 			}
-			return c.migrateStore(cmd.Context(), config, cancel)
+			return migrateStore(cmd.Context(), c, config, cancel)
 		},
 	}
 	cmd.Flags().StringVar(&file, "config", "",
@@ -45,7 +45,7 @@ If the command fails, repeat it, or let the mesh stay with its engine: --cancel.
 	return cmd
 }
 
-func (c *cli) migrateStore(ctx context.Context, config node.Config, cancel bool) error {
+func migrateStore(ctx context.Context, c *cli, config node.Config, cancel bool) error {
 	client, err := c.connect()
 	if err != nil {
 		return err
@@ -53,7 +53,7 @@ func (c *cli) migrateStore(ctx context.Context, config node.Config, cancel bool)
 	waiting := c.await("the mesh to move")
 	made, err := bootstrap.Migrate(ctx, bootstrap.MigrateConfig{
 		Config: config, Client: client, Cancel: cancel,
-		Logger: c.errorLogger(config),
+		Logger: errorLogger(c, config),
 	})
 	waiting.stop()
 	if err != nil {

@@ -14,7 +14,7 @@ func TestSecretValue(t *testing.T) {
 		"\xff\xfea\x00b\x00\r\x00\n\x00": "ab",
 		"\x80\x01 \r\n":                  "\x80\x01 \r\n",
 	} {
-		if got, err := c.secretValue("f", []byte(file)); err != nil || string(got) != want {
+		if got, err := secretValue(c, "f", []byte(file)); err != nil || string(got) != want {
 			t.Errorf("%q is stored as %q, %v; want %q", file, got, err, want)
 		}
 	}

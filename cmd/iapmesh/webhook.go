@@ -31,12 +31,12 @@ Microsoft Teams accepts a message before its workflow runs, also one in the wron
 			if !cmd.Flags().Changed("timeout") {
 				c.timeout = 30 * time.Second // longer than the leader waits for the receiver
 			}
-			return c.testWebhook(cmd.Context(), strings.TrimPrefix(args[0], identity.TemporaryPrefix))
+			return testWebhook(cmd.Context(), c, strings.TrimPrefix(args[0], identity.TemporaryPrefix))
 		},
 	})
 }
 
-func (c *cli) testWebhook(ctx context.Context, name string) error {
+func testWebhook(ctx context.Context, c *cli, name string) error {
 	resp, err := unary(ctx, c, func(leader iapmeshv1.WebhookServiceClient, ctx context.Context,
 		req *iapmeshv1.TestWebhookRequest, opts ...grpc.CallOption) (*iapmeshv1.TestWebhookResponse, error) {
 		resp, err := leader.TestWebhook(ctx, req, opts...)
