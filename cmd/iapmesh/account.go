@@ -22,18 +22,18 @@ const othersWithin = 500 * time.Millisecond
 // askForUser asks all control nodes at once for the users of 30 days that have an address or an account. It
 // needs no leader. Each node has an answer or an error.
 func askForUser(
-	ctx context.Context, c *cli, user string,
+	ctx context.Context, c *Context, user string,
 ) (answers []*iapmeshv1.ListAccessResponse, errs []error, _ error) {
-	client, err := c.connect()
+	client, err := c.Connect()
 	if err != nil {
 		return nil, nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, min(c.timeout, denyWithin))
+	ctx, cancel := context.WithTimeout(ctx, min(c.Timeout, denyWithin))
 	defer cancel()
-	answers = make([]*iapmeshv1.ListAccessResponse, len(c.profile.ControlNodes))
+	answers = make([]*iapmeshv1.ListAccessResponse, len(c.Profile.ControlNodes))
 	errs = make([]error, len(answers))
 	var group sync.WaitGroup
-	for i, address := range c.profile.ControlNodes {
+	for i, address := range c.Profile.ControlNodes {
 		group.Go(func() {
 			errs[i] = client.CallNode(ctx, "", address,
 				func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) (err error) {
@@ -53,7 +53,7 @@ func askForUser(
 
 // knownAccounts says which accounts have signed in with an e-mail address within 30 days, and when they did
 // so last. A node that does not answer knows nobody.
-func knownAccounts(ctx context.Context, c *cli, email string) (map[string]time.Time, error) {
+func knownAccounts(ctx context.Context, c *Context, email string) (map[string]time.Time, error) {
 	answers, _, err := askForUser(ctx, c, email)
 	if err != nil {
 		return nil, err
@@ -72,7 +72,7 @@ func knownAccounts(ctx context.Context, c *cli, email string) (map[string]time.T
 // checkAccount refuses an account that is misspelt, because its revocation would keep nobody out. It warns of
 // one that is only unknown: a block may come before the first sign-in. With ask, it takes any name that the
 // control nodes know, however odd.
-func checkAccount(ctx context.Context, c *cli, account string, ask bool) error {
+func checkAccount(ctx context.Context, c *Context, account string, ask bool) error {
 	var errs []error
 	if ask && !strings.HasPrefix(account, identity.ServiceProvider+"/") {
 		var err error
@@ -90,19 +90,19 @@ func checkAccount(ctx context.Context, c *cli, account string, ask bool) error {
 		return nil
 	}
 	if err := cmp.Or(spelling.OfUser(account).Check(), first(fault.Invalid)); err != nil {
-		return hint(err, "Nothing was changed. If the account is right as you wrote it, add --force.")
+		return Hint(err, "Nothing was changed. If the account is right as you wrote it, add --force.")
 	}
 	if err := first(fault.NotFound); err != nil {
-		c.note("warning: if the account is misspelt, this keeps nobody out: %v", err)
+		c.Note("warning: if the account is misspelt, this keeps nobody out: %v", err)
 	}
 	return nil
 }
 
 // warnOfUnknownService is for a block, which the mesh also takes before the service exists.
-func warnOfUnknownService(ctx context.Context, c *cli, name string) {
-	_, err := unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
+func warnOfUnknownService(ctx context.Context, c *Context, name string) {
+	_, err := Unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
 		&iapmeshv1.GetResourcesRequest{Kind: "Service", Name: name})
 	if fault.Is(err, fault.NotFound) {
-		c.note("warning: there is no service %.80q: if the name is misspelt, this keeps nobody out", name)
+		c.Note("warning: there is no service %.80q: if the name is misspelt, this keeps nobody out", name)
 	}
 }

@@ -13,12 +13,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func newAdminCommand(c *cli) *cobra.Command {
-	return group("admin", "Issue, renew, revoke and recover the profiles of administrators",
-		newAdminIssueCommand(c), newAdminRevokeCommand(c), newAdminRenewCommand(c), newAdminRecoverCommand(c))
+// NewAdminCommand returns the command "iapmesh admin".
+func NewAdminCommand(c *Context) *cobra.Command {
+	return Group("admin", "Issue, renew, revoke and recover the profiles of administrators",
+		newAdminIssueCommand(c), newAdminRevokeCommand(c), newAdminRenewCommand(c))
 }
 
-func newAdminRenewCommand(c *cli) *cobra.Command {
+func newAdminRenewCommand(c *Context) *cobra.Command {
 	return &cobra.Command{
 		Use: "renew", Short: "Renew the certificate of your profile for 90 days",
 		Long: `Renew the certificate of your profile for 90 days. This also updates the mesh's CAs and the addresses of its
@@ -29,8 +30,8 @@ for you. If there is none: "iapmesh admin recover".`,
 	}
 }
 
-func renewAdmin(ctx context.Context, c *cli) error {
-	p, err := c.load()
+func renewAdmin(ctx context.Context, c *Context) error {
+	p, err := c.LoadProfile()
 	if err != nil {
 		return err
 	}
@@ -42,26 +43,26 @@ func renewAdmin(ctx context.Context, c *cli) error {
 	if err != nil {
 		return err
 	}
-	resp, err := unary(ctx, c, iapmeshv1.AdminServiceClient.RenewAdmin,
+	resp, err := Unary(ctx, c, iapmeshv1.AdminServiceClient.RenewAdmin,
 		&iapmeshv1.RenewAdminRequest{Csr: csr})
 	if err != nil {
 		return err
 	}
 	renewed := *p
-	path, until, err := saveProfile(ctx, c, &renewed, c.profileRef, resp.Certificate, resp.Bundle)
+	path, until, err := saveProfile(ctx, c, &renewed, c.ProfileRef, resp.Certificate, resp.Bundle)
 	if err != nil {
-		return hint(err, "The old certificate still works. Make sure that the profile can be written, and repeat the command.")
+		return Hint(err, "The old certificate still works. Make sure that the profile can be written, and repeat the command.")
 	}
-	return c.print(resp, func(t *table) {
-		t.line("administrator %s: certificate renewed until %s, in %s", p.Name, until, path)
+	return c.Print(resp, func(t *Table) {
+		t.Line("administrator %s: certificate renewed until %s, in %s", p.Name, until, path)
 	})
 }
 
 // saveProfile saves a profile with a new certificate, and all that the mesh says of itself now.
 func saveProfile(
-	ctx context.Context, c *cli, p *profile.Profile, ref string, certificate []byte, roots [][]byte,
+	ctx context.Context, c *Context, p *profile.Profile, ref string, certificate []byte, roots [][]byte,
 ) (path, until string, err error) {
-	p.Certificate, p.Revoked = profile.CertificatePEM(certificate), c.client.Last()
+	p.Certificate, p.Revoked = profile.CertificatePEM(certificate), c.Client.Last()
 	if len(roots) > 0 {
 		p.Roots = profile.CertificatePEM(roots...)
 	}
@@ -69,10 +70,10 @@ func saveProfile(
 	if err != nil {
 		return "", "", fault.New(fault.Internal, "the certificate that came back is not for this profile's key: %w", err)
 	}
-	status, _ := c.summary(ctx)
+	status, _ := c.StatusSummary(ctx)
 	var addresses []string
 	for _, n := range status.GetNodes() {
-		if hasRole(n.Node, iapmeshv1.Role_ROLE_CONTROL) && n.Node.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE &&
+		if HasRole(n.Node, iapmeshv1.Role_ROLE_CONTROL) && n.Node.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE &&
 			n.Node.Addresses.GetMesh() != "" {
 			addresses = append(addresses, n.Node.Addresses.Mesh)
 		}
@@ -84,9 +85,9 @@ func saveProfile(
 	return path, credential.Leaf.NotAfter.UTC().Format(time.RFC3339), err
 }
 
-func newAdminIssueCommand(c *cli) *cobra.Command {
+func newAdminIssueCommand(c *Context) *cobra.Command {
 	var out, role string
-	cmd := c.changes(&cobra.Command{
+	cmd := c.AddChangeFlags(&cobra.Command{
 		Use: "issue NAME --profile-out FILE", Short: "Create another administrator, and write their profile",
 		Long: `Create another administrator, and write their profile to a new file that only you can read. Send it to them
 in a secure way: whoever has the file is that administrator. It expires after 90 days unless they run
@@ -104,44 +105,44 @@ and do what can be undone: suspend keys, quarantine nodes. An owner can do every
 	return cmd
 }
 
-func issueAdmin(ctx context.Context, c *cli, name, role, out string) error {
-	wanted, err := parseAdminRole(role)
+func issueAdmin(ctx context.Context, c *Context, name, role, out string) error {
+	wanted, err := ParseAdminRole(role)
 	if err != nil {
 		return err
 	}
-	own, err := c.load()
+	own, err := c.LoadProfile()
 	if err != nil {
 		return err
 	}
-	path, err := c.freeProfile(out)
+	path, err := c.NewProfilePath(out)
 	if err != nil {
 		return err
 	}
 	made := profile.Profile{Mesh: own.Mesh, TrustDomain: own.TrustDomain, Name: name,
 		ControlNodes: own.ControlNodes, Learned: own.Learned}
-	csr, err := newAdminKey(&made)
+	csr, err := NewAdminKey(&made)
 	if err != nil {
 		return err
 	}
-	resp, err := unary(ctx, c, iapmeshv1.AdminServiceClient.IssueAdmin,
+	resp, err := Unary(ctx, c, iapmeshv1.AdminServiceClient.IssueAdmin,
 		&iapmeshv1.IssueAdminRequest{Name: name, Csr: csr, Role: wanted})
 	if err != nil {
 		return err
 	}
 	_, until, err := saveProfile(ctx, c, &made, path, resp.Certificate, resp.Bundle)
 	if err != nil {
-		return hint(err,
+		return Hint(err,
 			"The new administrator's key is lost. Revoke it (iapmesh admin revoke %s), make sure that the profile can be "+
 				"written, and repeat the command.", name)
 	}
-	return c.changed(ctx, resp, func(t *table) {
-		t.line("administrator %s (%s): profile %s, valid until %s, role %s", name, resp.Admin.GetId(), path, until, role)
+	return c.PrintChange(ctx, resp, func(t *Table) {
+		t.Line("administrator %s (%s): profile %s, valid until %s, role %s", name, resp.Admin.GetId(), path, until, role)
 	})
 }
 
-func newAdminRevokeCommand(c *cli) *cobra.Command {
+func newAdminRevokeCommand(c *Context) *cobra.Command {
 	req := &iapmeshv1.RevokeAdminRequest{}
-	return c.changes(&cobra.Command{
+	return c.AddChangeFlags(&cobra.Command{
 		Use: "revoke ADMIN", Short: "Revoke an administrator permanently",
 		Long: `Revoke an administrator permanently, by name or id. Their open connections end, too. You can give the name to
 somebody else. You cannot revoke your own access. If your profile was stolen, another administrator must do
@@ -154,16 +155,16 @@ it; if there is none, issue one first.`,
 	}, &req.Reason)
 }
 
-func revokeAdmin(ctx context.Context, c *cli, req *iapmeshv1.RevokeAdminRequest) error {
-	resp, err := unary(ctx, c, iapmeshv1.AdminServiceClient.RevokeAdmin, req)
+func revokeAdmin(ctx context.Context, c *Context, req *iapmeshv1.RevokeAdminRequest) error {
+	resp, err := Unary(ctx, c, iapmeshv1.AdminServiceClient.RevokeAdmin, req)
 	if fault.Is(err, fault.Unavailable) {
 		return denyAlone(ctx, c, keyring.Denial{Kind: keyring.DenyAdmin, Value: req.Admin, Reason: req.Reason},
 			nil, err)
 	}
 	if err != nil {
-		return missing("admins", err)
+		return HintNotFound("admins", err)
 	}
-	return c.changed(ctx, resp, func(t *table) {
-		t.line("revoked administrator %s (%s)", resp.Admin.GetName(), resp.Admin.GetId())
+	return c.PrintChange(ctx, resp, func(t *Table) {
+		t.Line("revoked administrator %s (%s)", resp.Admin.GetName(), resp.Admin.GetId())
 	})
 }

@@ -21,7 +21,8 @@ import (
 const lostOwnerHint = "The key of the new owner is lost. Repeat the command with another NAME, " +
 	"then revoke %s."
 
-func newAdminRecoverCommand(c *cli) *cobra.Command {
+// NewAdminRecoverCommand returns the command "iapmesh admin recover".
+func NewAdminRecoverCommand(c *Context) *cobra.Command {
 	var dir nodeDir
 	var out string
 	req := &iapmeshv1.RecoverOwnerRequest{}
@@ -44,7 +45,7 @@ With --profile-out -, the profile goes to standard output and no file is written
 			if out == "-" {
 				return recoverOwnerToStdout(ctx, c, config, req)
 			}
-			return recoverOwnerToFile(ctx, c, config, req, cmp.Or(out, c.profileRef))
+			return recoverOwnerToFile(ctx, c, config, req, cmp.Or(out, c.ProfileRef))
 		}),
 	}
 	dir.register(cmd)
@@ -55,9 +56,9 @@ With --profile-out -, the profile goes to standard output and no file is written
 }
 
 func recoverOwnerToFile(
-	ctx context.Context, c *cli, config node.Config, req *iapmeshv1.RecoverOwnerRequest, out string,
+	ctx context.Context, c *Context, config node.Config, req *iapmeshv1.RecoverOwnerRequest, out string,
 ) error {
-	path, err := c.freeProfile(out)
+	path, err := c.NewProfilePath(out)
 	if err != nil {
 		return err
 	}
@@ -69,18 +70,18 @@ func recoverOwnerToFile(
 		return err
 	}
 	if _, err := made.Save(path); err != nil {
-		return hint(err, lostOwnerHint, req.Name)
+		return Hint(err, lostOwnerHint, req.Name)
 	}
-	return c.print(admin, func(t *table) { recoveredLines(t, admin, path) })
+	return c.Print(admin, func(t *Table) { recoveredLines(t, admin, path) })
 }
 
 // recoverOwnerToStdout prints only the profile, whatever -o says, and the rest on stderr.
 func recoverOwnerToStdout(
-	ctx context.Context, c *cli, config node.Config, req *iapmeshv1.RecoverOwnerRequest,
+	ctx context.Context, c *Context, config node.Config, req *iapmeshv1.RecoverOwnerRequest,
 ) error {
 	// The terminal of "kubectl exec -t" would also mix stderr into the profile.
-	if f, ok := beneath(c.stdout).(*os.File); ok && term.IsTerminal(int(f.Fd())) {
-		return usagef("--profile-out - does not print a private key on a terminal: redirect the output to " +
+	if f, ok := Underlying(c.Stdout).(*os.File); ok && term.IsTerminal(int(f.Fd())) {
+		return Usagef("--profile-out - does not print a private key on a terminal: redirect the output to " +
 			"a file, and run kubectl exec or docker exec without -t")
 	}
 	made, admin, err := recoverOwner(ctx, c, config, req)
@@ -89,35 +90,35 @@ func recoverOwnerToStdout(
 	}
 	data, err := made.Encode()
 	if err == nil {
-		_, err = c.stdout.Write(data)
+		_, err = c.Stdout.Write(data)
 	}
 	if err != nil {
-		return hint(err, lostOwnerHint, req.Name)
+		return Hint(err, lostOwnerHint, req.Name)
 	}
-	t := newTable(c.stderr)
+	t := NewTable(c.Stderr)
 	recoveredLines(t, admin, "on standard output")
-	return t.flush(c.stderr)
+	return t.Flush(c.Stderr)
 }
 
 // recoverOwner creates the owner. Only the profile that it returns has their key.
 func recoverOwner(
-	ctx context.Context, c *cli, config node.Config, req *iapmeshv1.RecoverOwnerRequest,
+	ctx context.Context, c *Context, config node.Config, req *iapmeshv1.RecoverOwnerRequest,
 ) (_ *profile.Profile, _ *iapmeshv1.Admin, err error) {
 	var key profile.Profile
-	if req.Csr, err = newAdminKey(&key); err != nil {
+	if req.Csr, err = NewAdminKey(&key); err != nil {
 		return nil, nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, c.timeout)
+	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
-	waiting := c.await("the mesh")
+	waiting := c.Await("the mesh")
 	made, admin, err := bootstrap.RecoverOwner(ctx, config, req)
-	waiting.stop()
+	waiting.Stop()
 	switch {
 	case fault.Is(err, fault.Unavailable):
-		return nil, nil, hint(err,
+		return nil, nil, Hint(err,
 			"The mesh needs a leader for this. Start the control nodes, then repeat; --timeout waits longer.")
 	case fault.Is(err, fault.Conflict):
-		return nil, nil, hint(err,
+		return nil, nil, Hint(err,
 			"Repeat the command with a new NAME. With the new profile you can revoke the old administrator.")
 	case err != nil:
 		return nil, nil, err
@@ -126,10 +127,10 @@ func recoverOwner(
 	return made, admin, nil
 }
 
-func recoveredLines(t *table, admin *iapmeshv1.Admin, where string) {
-	t.line("administrator %s (%s): profile %s, valid until %s, role owner", admin.Name, admin.Id, where,
+func recoveredLines(t *Table, admin *iapmeshv1.Admin, where string) {
+	t.Line("administrator %s (%s): profile %s, valid until %s, role owner", admin.Name, admin.Id, where,
 		admin.ExpiresAt.AsTime().UTC().Format(time.RFC3339))
-	t.line("Next: find the lost profile in \"iapmesh get admins\", and end it with \"iapmesh admin revoke\".")
+	t.Line("Next: find the lost profile in \"iapmesh get admins\", and end it with \"iapmesh admin revoke\".")
 }
 
 // canWrite makes the directory of a new file, and tries to write there.

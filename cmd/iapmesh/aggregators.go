@@ -17,53 +17,53 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// mesh is the mesh of the profile, as package access asks it.
-func (c *cli) mesh(ctx context.Context, patience time.Duration) (*access.Mesh, error) {
-	status, err := c.summary(ctx)
+// AccessMesh returns the mesh of the profile in the form that package access queries.
+func (c *Context) AccessMesh(ctx context.Context, patience time.Duration) (*access.Mesh, error) {
+	status, err := c.StatusSummary(ctx)
 	if err != nil {
 		return nil, err
 	}
-	mesh := &access.Mesh{API: c.leaderConn(), Patience: max(patience, c.timeout)}
+	mesh := &access.Mesh{API: c.LeaderConn(), Patience: max(patience, c.Timeout)}
 	for _, n := range status.Nodes {
-		if collects(n.Node) {
+		if IsActiveAggregator(n.Node) {
 			mesh.Aggregators = append(mesh.Aggregators,
 				access.Aggregator{Name: n.Node.Name,
-					Client: iapmeshv1.NewAuditServiceClient(c.nodeConn(n.Node))})
+					Client: iapmeshv1.NewAuditServiceClient(c.NodeConn(n.Node))})
 		}
 	}
 	return mesh, nil
 }
 
-// pickAggregators are the nodes that store audit logs: the named one, or all that are trusted.
-func pickAggregators(s *iapmeshv1.Status, ref string) ([]*iapmeshv1.Node, error) {
+// PickAggregators are the nodes that store audit logs: the named one, or all that are trusted.
+func PickAggregators(s *iapmeshv1.Status, ref string) ([]*iapmeshv1.Node, error) {
 	if ref != "" {
-		n := findNode(s, ref)
-		if n == nil || !hasRole(n.Node, iapmeshv1.Role_ROLE_AGGREGATOR) {
+		n := FindNode(s, ref)
+		if n == nil || !HasRole(n.Node, iapmeshv1.Role_ROLE_AGGREGATOR) {
 			return nil, fault.New(fault.NotFound, "no aggregator %q", ref)
 		}
-		if !trusted(n.Node) {
+		if !IsTrusted(n.Node) {
 			return nil, fault.New(fault.Denied, "aggregator %s is %s: it is not asked", n.Node.Name,
-				enumText(n.Node.State))
+				EnumText(n.Node.State))
 		}
 		return []*iapmeshv1.Node{n.Node}, nil
 	}
 	var out []*iapmeshv1.Node
 	for _, n := range s.Nodes {
-		if collects(n.Node) {
+		if IsActiveAggregator(n.Node) {
 			out = append(out, n.Node)
 		}
 	}
 	if len(out) == 0 {
-		return nil, hint(fault.New(fault.NotFound, "the mesh has no aggregator"),
+		return nil, Hint(fault.New(fault.NotFound, "the mesh has no aggregator"),
 			"Nodes keep their audit logs until there is one. Give a node this role: iapmesh node add-role NODE "+
 				"aggregator. Or run a new node with --roles aggregator.")
 	}
 	return out, nil
 }
 
-// askAggregators asks all aggregators at once, and hands over each record once: as it comes while it follows
+// AskAggregators asks all aggregators at once, and hands over each record once: as it comes while it follows
 // or asks only one, else in the order of time.
-func (c *cli) askAggregators(
+func (c *Context) AskAggregators(
 	ctx context.Context, nodes []*iapmeshv1.Node, req *iapmeshv1.QueryRequest,
 	each func(*iapmeshv1.QueryResponse) error,
 ) error {
@@ -83,20 +83,20 @@ func (c *cli) askAggregators(
 			return nil
 		})
 	}
-	waiting := c.await("the aggregators")
-	defer waiting.stop()
+	waiting := c.Await("the aggregators")
+	defer waiting.Stop()
 	var mu sync.Mutex
 	_, errs := auditread.AskAll(nodes, func(n *iapmeshv1.Node) (struct{}, error) {
 		return struct{}{}, c.askAggregator(ctx, n, req, func(r *iapmeshv1.QueryResponse) error {
 			mu.Lock()
 			defer mu.Unlock()
 			if !merge {
-				waiting.stop()
+				waiting.Stop()
 			}
 			return take(r)
 		})
 	})
-	waiting.stop()
+	waiting.Stop()
 	if req.Follow && ctx.Err() != nil {
 		return nil // to follow ends by being interrupted
 	}
@@ -113,12 +113,12 @@ func (c *cli) askAggregators(
 }
 
 // askAggregator streams the answer of one aggregator.
-func (c *cli) askAggregator(ctx context.Context, n *iapmeshv1.Node, req *iapmeshv1.QueryRequest, each auditread.Each) error {
-	err := c.client.CallNode(ctx, n.Id, n.Addresses.Mesh, auditread.QueryCall(req, each))
+func (c *Context) askAggregator(ctx context.Context, n *iapmeshv1.Node, req *iapmeshv1.QueryRequest, each auditread.Each) error {
+	err := c.Client.CallNode(ctx, n.Id, n.Addresses.Mesh, auditread.QueryCall(req, each))
 	if err != nil {
 		err = fmt.Errorf("aggregator %s (%s): %w", n.Name, n.Addresses.Mesh, err)
 		if fault.Is(err, fault.Unavailable) {
-			return hint(err, "iapmesh status says whether the aggregator is down or has a damaged file. "+
+			return Hint(err, "iapmesh status says whether the aggregator is down or has a damaged file. "+
 				"While it is down, nodes keep their records.")
 		}
 		return err
@@ -126,12 +126,13 @@ func (c *cli) askAggregator(ctx context.Context, n *iapmeshv1.Node, req *iapmesh
 	return nil
 }
 
-func usesAuditStore(s *iapmeshv1.Status) bool {
+// UsesAuditStore reports whether the mesh uses the audit store feature, with which aggregators copy records.
+func UsesAuditStore(s *iapmeshv1.Status) bool {
 	return slices.Contains(s.Compatibility.GetFeaturesInUse(), feature.AuditStore)
 }
 
-// filterHints says what may be wrong with --user and --route, after they have matched nothing.
-func (c *cli) filterHints(ctx context.Context, user, route string) (hints []string) {
+// FilterHints says what may be wrong with --user and --route, after they have matched nothing.
+func (c *Context) FilterHints(ctx context.Context, user, route string) (hints []string) {
 	if user != "" && !strings.ContainsAny(user, "@/") {
 		hints = append(hints, fmt.Sprintf("--user %.64q: give the whole e-mail address, or PROVIDER/ID.", user))
 	}
@@ -140,7 +141,7 @@ func (c *cli) filterHints(ctx context.Context, user, route string) (hints []stri
 	}
 	ctx, cancel := context.WithTimeout(ctx, 3*time.Second) // a hint is not worth the wait for a leader
 	defer cancel()
-	resp, err := unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
+	resp, err := Unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
 		&iapmeshv1.GetResourcesRequest{Kind: "Route", Name: route})
 	if fault.Is(err, fault.NotFound) || err == nil && len(resp.Resources) == 0 {
 		hints = append(hints,
@@ -149,9 +150,9 @@ func (c *cli) filterHints(ctx context.Context, user, route string) (hints []stri
 	return hints
 }
 
-// noRequest is the error for a request id without a record.
-func noRequest(id string) error {
-	return hint(fault.New(fault.NotFound, "no record has the request id %.64q", id),
+// RequestNotFound is the error for a request id without a record.
+func RequestNotFound(id string) error {
+	return Hint(fault.New(fault.NotFound, "no record has the request id %.64q", id),
 		"A record arrives some seconds after the request. Nodes only count a 401 for a program that is not signed "+
 			"in: the answer itself says why. They also only count what they refuse beyond 60 requests a minute "+
 			"from one address, and repeated refusals by a route's rate. To see the counts: iapmesh audit query --kind refusals")

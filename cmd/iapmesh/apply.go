@@ -30,9 +30,10 @@ func deleteFlag(cmd *cobra.Command, into *[]string) {
 		"`TYPE/NAME` of a resource to delete in the same change, such as route/old; may be repeated")
 }
 
-func newApplyCommand(c *cli) *cobra.Command {
+// NewApplyCommand returns the command "iapmesh apply".
+func NewApplyCommand(c *Context) *cobra.Command {
 	a := &applyRun{req: new(iapmeshv1.ApplyRequest)}
-	cmd := c.changes(&cobra.Command{
+	cmd := c.AddChangeFlags(&cobra.Command{
 		Use: "apply -f FILE", Short: "Apply files to the configuration: all of it, or nothing",
 		Long: `Apply files to the configuration: all of it, or nothing if there is an error. Resources that the files do not
 mention stay as they are. --delete removes one in the same change, so a route can get a new name without an
@@ -50,18 +51,18 @@ since then, nothing is applied.`,
 			"mesh.yaml\n  iapmesh apply -f config/ --prune",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if a.yes && !a.prune {
-				return usagef("--yes goes only with --prune")
+				return Usagef("--yes goes only with --prune")
 			}
-			resp, err := runApply(cmd.Context(), c, a, c.prompter(cmd.Context()))
+			resp, err := runApply(cmd.Context(), c, a, c.Prompter(cmd.Context()))
 			if err != nil {
 				return err
 			}
-			if err := c.awaitRollout(cmd.Context(), resp.Rollout); err != nil {
+			if err := c.AwaitRollout(cmd.Context(), resp.Rollout); err != nil {
 				return err
 			}
-			return printChanges(c, resp, nil, func(t *table) {
+			return printChanges(c, resp, nil, func(t *Table) {
 				changeRows(t, resp.Changes)
-				rolloutLines(t, resp.Rollout)
+				RolloutLines(t, resp.Rollout)
 			})
 		},
 	}, &a.req.Reason)
@@ -69,11 +70,12 @@ since then, nothing is applied.`,
 	deleteFlag(cmd, &a.req.Delete)
 	pruneFlag(cmd, &a.prune)
 	cmd.Flags().BoolVar(&a.yes, "yes", false, "with --prune: do not ask for confirmation")
-	cmd.Flags().Lookup(outdatedFlag).Hidden = false
+	cmd.Flags().Lookup(OutdatedFlag).Hidden = false
 	return cmd
 }
 
-func newDiffCommand(c *cli) *cobra.Command {
+// NewDiffCommand returns the command "iapmesh diff".
+func NewDiffCommand(c *Context) *cobra.Command {
 	var requests uint32
 	a := &applyRun{req: &iapmeshv1.ApplyRequest{DryRun: true}}
 	cmd := &cobra.Command{
@@ -88,13 +90,13 @@ of their last sign-in. -o wide lists all of them.`,
 			"  iapmesh diff -f config/ --prune",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if requests > access.MaxRequestsDecided {
-				return usagef("--requests %d: at most %d", requests, access.MaxRequestsDecided)
+				return Usagef("--requests %d: at most %d", requests, access.MaxRequestsDecided)
 			}
 			resp, err := runApply(cmd.Context(), c, a, nil)
 			if err != nil {
 				return err
 			}
-			if c.output == "table" { // first, because the rest can take a while
+			if c.Output == "table" { // first, because the rest can take a while
 				if err := printDiff(c, resp.Changes); err != nil {
 					return err
 				}
@@ -103,7 +105,7 @@ of their last sign-in. -o wide lists all of them.`,
 			if err != nil {
 				return fmt.Errorf("find who gains and loses access: %w", err)
 			}
-			return printChanges(c, resp, preview, func(t *table) { previewRows(t, preview) })
+			return printChanges(c, resp, preview, func(t *Table) { previewRows(t, preview) })
 		},
 	}
 	cmd.RunE = withinTimeout(c, cmd.RunE)
@@ -126,7 +128,7 @@ type applyRun struct {
 
 // runApply sends the files to the leader. ask is nil without a terminal.
 func runApply(
-	ctx context.Context, c *cli, a *applyRun, ask func(string, bool) (string, error),
+	ctx context.Context, c *Context, a *applyRun, ask func(string, bool) (string, error),
 ) (*iapmeshv1.ApplyResponse, error) {
 	in, err := readResources(c, a.files)
 	if err != nil {
@@ -159,22 +161,22 @@ func runApply(
 }
 
 // sendApply makes one call, and shows the warnings that are new.
-func sendApply(ctx context.Context, c *cli, a *applyRun, req *iapmeshv1.ApplyRequest) (*iapmeshv1.ApplyResponse, error) {
-	resp, err := unary(ctx, c, iapmeshv1.ConfigServiceClient.Apply, req)
+func sendApply(ctx context.Context, c *Context, a *applyRun, req *iapmeshv1.ApplyRequest) (*iapmeshv1.ApplyResponse, error) {
+	resp, err := Unary(ctx, c, iapmeshv1.ConfigServiceClient.Apply, req)
 	switch {
 	case fault.Is(err, fault.Conflict) && a.prune:
-		return nil, hint(err, "Nothing was applied. Run the command again. If your file has a \"# base:\" line for "+
+		return nil, Hint(err, "Nothing was applied. Run the command again. If your file has a \"# base:\" line for "+
 			"this resource, first merge with what is there now.")
 	case fault.Is(err, fault.Conflict) && len(req.Base) > 0:
-		return nil, hint(err,
+		return nil, Hint(err,
 			"Nothing was applied. Merge with what is there now; then put its new \"# base:\" line above your "+
 				"document, or take the line away to replace it regardless.")
 	case fault.Is(err, fault.Invalid):
-		return nil, hint(err, "Nothing was applied.")
+		return nil, Hint(err, "Nothing was applied.")
 	}
 	for _, text := range resp.GetWarnings() {
 		if !a.warned[text] {
-			c.note("warning: %s", text)
+			c.Note("warning: %s", text)
 		}
 		a.warned[text] = true
 	}
@@ -187,7 +189,7 @@ func canonicalRefs(refs []string) error {
 		kind, name, _ := strings.Cut(text, "/")
 		kind, err := resource.CanonicalKind(kind)
 		if err != nil || name == "" {
-			return usagef("--delete %.80q: want TYPE/NAME, such as route/old", text)
+			return Usagef("--delete %.80q: want TYPE/NAME, such as route/old", text)
 		}
 		refs[i] = kind + "/" + name
 	}
@@ -196,18 +198,18 @@ func canonicalRefs(refs []string) error {
 
 // checkLeaderDeletes wants a dry run to show the deletions: a leader of 0.2 would apply the rest and delete
 // nothing.
-func checkLeaderDeletes(ctx context.Context, c *cli, req *iapmeshv1.ApplyRequest) error {
+func checkLeaderDeletes(ctx context.Context, c *Context, req *iapmeshv1.ApplyRequest) error {
 	if len(req.Delete) == 0 {
 		return nil
 	}
-	dryRun, err := unary(ctx, c, iapmeshv1.ConfigServiceClient.Apply,
+	dryRun, err := Unary(ctx, c, iapmeshv1.ConfigServiceClient.Apply,
 		&iapmeshv1.ApplyRequest{Resources: req.Resources, Delete: req.Delete, DryRun: true})
 	if err != nil {
-		return hint(err, "Nothing was applied.")
+		return Hint(err, "Nothing was applied.")
 	}
 	if !slices.ContainsFunc(dryRun.Changes,
 		func(ch *iapmeshv1.ResourceChange) bool { return ch.Action == "delete" }) {
-		return hint(fault.New(fault.Invalid, "the leader does not know --delete and --prune"),
+		return Hint(fault.New(fault.Invalid, "the leader does not know --delete and --prune"),
 			"Nothing was applied. Upgrade the control nodes, or use \"iapmesh delete\".")
 	}
 	return nil
@@ -221,7 +223,7 @@ type resourceFiles struct {
 }
 
 // readResources reads files, and those of directories, and the bases that they name.
-func readResources(c *cli, names []string) (*resourceFiles, error) {
+func readResources(c *Context, names []string) (*resourceFiles, error) {
 	in := &resourceFiles{bases: map[string][]byte{}}
 	sources := map[resource.Ref]string{}
 	for _, name := range names {
@@ -235,9 +237,9 @@ func readResources(c *cli, names []string) (*resourceFiles, error) {
 		}
 
 		for _, file := range files {
-			data, err := c.readInput(file, resource.MaxFile)
+			data, err := c.ReadInput(file, resource.MaxFile)
 			if errors.Is(err, usertext.TooLargeError(resource.MaxFile)) {
-				err = hint(err, "Divide it into several files, and give their folder to -f.")
+				err = Hint(err, "Divide it into several files, and give their folder to -f.")
 			}
 			if err != nil {
 				return nil, err
@@ -253,7 +255,7 @@ func readResources(c *cli, names []string) (*resourceFiles, error) {
 			if err != nil {
 				return nil, err
 			}
-			c.hintOldFields(compat.MeshFile, title, data)
+			c.HintOldFields(compat.MeshFile, title, data)
 			named, err := resource.Bases(title, data, read)
 			if err != nil {
 				return nil, err
@@ -287,7 +289,7 @@ type changedResource struct {
 	After  json.RawMessage `json:"after,omitempty"`
 }
 
-func printChanges(c *cli, resp *iapmeshv1.ApplyResponse, preview *access.Preview, table func(*table)) error {
+func printChanges(c *Context, resp *iapmeshv1.ApplyResponse, preview *access.Preview, table func(*Table)) error {
 	out := struct {
 		Changes        []changedResource `json:"changes"`
 		ManifestDigest string            `json:"manifest_digest"`
@@ -301,48 +303,48 @@ func printChanges(c *cli, resp *iapmeshv1.ApplyResponse, preview *access.Preview
 	}
 	if resp.Rollout != nil {
 		var err error
-		if out.Rollout, err = encodeJSON(resp.Rollout); err != nil {
+		if out.Rollout, err = EncodeJSON(resp.Rollout); err != nil {
 			return err
 		}
 	}
-	return c.print(out, table)
+	return c.Print(out, table)
 }
 
-func changeRows(t *table, changes []*iapmeshv1.ResourceChange) {
+func changeRows(t *Table, changes []*iapmeshv1.ResourceChange) {
 	unchanged := 0
 	for _, ch := range changes {
-		style := green
+		style := Green
 		switch ch.Action {
 		case "unchanged":
 			unchanged++
 			continue
 		case "update":
-			style = yellow
+			style = Yellow
 		case "delete":
-			style = red
+			style = Red
 		}
-		t.row(cell{text: ch.Action, style: style}, ch.Kind+"/"+ch.Name)
+		t.Row(Cell{Text: ch.Action, Style: style}, ch.Kind+"/"+ch.Name)
 	}
 	if unchanged > 0 {
-		t.line("%d unchanged", unchanged)
+		t.Line("%d unchanged", unchanged)
 	}
 }
 
 // printDiff shows changes as a unified diff of YAML.
-func printDiff(c *cli, changes []*iapmeshv1.ResourceChange) error {
-	t := c.stdoutTable()
+func printDiff(c *Context, changes []*iapmeshv1.ResourceChange) error {
+	t := c.StdoutTable()
 	for _, ch := range changes {
 		lines, err := resource.Diff(ch.Before, ch.After)
 		if err != nil {
 			return err
 		}
 		if len(lines) > 0 {
-			t.styled(bold, "--- in force: %s/%s", ch.Kind, ch.Name)
-			t.styled(bold, "+++ new: %s/%s", ch.Kind, ch.Name)
+			t.Styled(Bold, "--- in force: %s/%s", ch.Kind, ch.Name)
+			t.Styled(Bold, "+++ new: %s/%s", ch.Kind, ch.Name)
 		}
 		for _, line := range lines {
-			t.styled(map[byte]style{'@': cyan, '-': red, '+': green}[line[0]], "%s", line)
+			t.Styled(map[byte]Style{'@': Cyan, '-': Red, '+': Green}[line[0]], "%s", line)
 		}
 	}
-	return t.flush(c.stdout)
+	return t.Flush(c.Stdout)
 }

@@ -14,8 +14,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/userclient"
 )
 
-func newApprovalCommand(c *cli) *cobra.Command {
-	cmd := group("approval", "Approve or refuse requests for temporary access", newApprovalListCommand(c),
+// NewApprovalCommand returns the command "iapmesh approval".
+func NewApprovalCommand(c *Context) *cobra.Command {
+	cmd := Group("approval", "Approve or refuse requests for temporary access", newApprovalListCommand(c),
 		newApprovalShowCommand(c), newApproveCommand(c), newRefuseCommand(c))
 	cmd.Long = `Approve or refuse requests for temporary groups, as the user who has signed in with
 "iapmesh login". You must be among the approvers of the group. You need no administrator's profile.`
@@ -25,33 +26,33 @@ func newApprovalCommand(c *cli) *cobra.Command {
 	return cmd
 }
 
-func newApprovalListCommand(c *cli) *cobra.Command {
+func newApprovalListCommand(c *Context) *cobra.Command {
 	return &cobra.Command{
 		Use: "list", Short: "List the requests that wait for your answer",
 		Example: `  iapmesh approval list
   iapmesh approval list -o json`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			list, err := userclient.Client{Timeout: c.timeout}.WaitingRequests(cmd.Context())
+			list, err := userclient.Client{Timeout: c.Timeout}.WaitingRequests(cmd.Context())
 			if err != nil {
 				return signInFirst(err)
 			}
-			return c.print(list, func(t *table) { waitingTable(t, list) })
+			return c.Print(list, func(t *Table) { waitingTable(t, list) })
 		},
 	}
 }
 
-func waitingTable(t *table, list login.WaitingRequests) {
+func waitingTable(t *Table, list login.WaitingRequests) {
 	if len(list.Requests) == 0 {
-		t.line("no request waits for your answer")
+		t.Line("no request waits for your answer")
 		return
 	}
-	t.head("ID", "USER", "GROUP", "DURATION", "ASKED", "APPROVED BY", "REASON", "+ACCOUNT")
+	t.Head("ID", "USER", "GROUP", "DURATION", "ASKED", "APPROVED BY", "REASON", "+ACCOUNT")
 	for _, r := range list.Requests {
-		t.row(r.ID[:min(len(r.ID), audit.ShortID)], r.Requester, r.Group, durationToGrant(r.AccessRequest),
-			spanText(time.Since(r.AskedAt))+" ago", r.FirstApprover, r.Reason, r.Account)
+		t.Row(r.ID[:min(len(r.ID), audit.ShortID)], r.Requester, r.Group, durationToGrant(r.AccessRequest),
+			SpanText(time.Since(r.AskedAt))+" ago", r.FirstApprover, r.Reason, r.Account)
 	}
 	if list.Omitted > 0 {
-		t.line("and %s: the portal lists all", phrase.Count(list.Omitted, "older request"))
+		t.Line("and %s: the portal lists all", phrase.Count(list.Omitted, "older request"))
 	}
 }
 
@@ -63,55 +64,55 @@ func durationToGrant(r login.AccessRequest) string {
 	return secondsText(r.FirstSeconds) + " (asked for " + secondsText(r.Seconds) + ")"
 }
 
-func newApprovalShowCommand(c *cli) *cobra.Command {
+func newApprovalShowCommand(c *Context) *cobra.Command {
 	return &cobra.Command{
 		Use: "show ID", Short: "Show a request, and what its group opens",
 		Example: `  iapmesh approval show 3f9c21ab`,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			r, err := userclient.Client{Timeout: c.timeout}.RequestDetails(cmd.Context(), args[0])
+			r, err := userclient.Client{Timeout: c.Timeout}.RequestDetails(cmd.Context(), args[0])
 			if err != nil {
 				return signInFirst(err)
 			}
-			return c.print(r, func(t *table) { requestTable(t, r) })
+			return c.Print(r, func(t *Table) { requestTable(t, r) })
 		},
 	}
 }
 
-func requestTable(t *table, r login.RequestDetails) {
-	t.fields("Request", r.ID, "State", r.State, "Requester", r.Requester, "Account", r.Account,
+func requestTable(t *Table, r login.RequestDetails) {
+	t.Fields("Request", r.ID, "State", r.State, "Requester", r.Requester, "Account", r.Account,
 		"Reason", r.Reason, "Group", r.Group, "Purpose", r.Description, "Duration", durationToGrant(r.AccessRequest),
 		"Asked", phrase.Time(r.AskedAt))
 	if !r.Extends.IsZero() {
-		t.fields("Extends", "the access that ends "+phrase.Time(r.Extends))
+		t.Fields("Extends", "the access that ends "+phrase.Time(r.Extends))
 	}
 	if r.SelfApproved {
-		t.fields("Approved by", "nobody: emergency access")
+		t.Fields("Approved by", "nobody: emergency access")
 	} else {
-		t.fields("Approved by", r.Approvers()+lessTime(r.AccessRequest))
+		t.Fields("Approved by", r.Approvers()+lessTime(r.AccessRequest))
 	}
 	switch {
 	case r.State == login.RequestOpen && r.Approvals > 1:
-		t.fields("Needs", "two approvers")
+		t.Fields("Needs", "two approvers")
 	case r.State == login.RequestApproved:
-		t.fields("Until", phrase.Time(r.Ends), "Inactive because", r.Inactive)
+		t.Fields("Until", phrase.Time(r.Ends), "Inactive because", r.Inactive)
 	case r.State == login.RequestRefused:
-		t.fields("Refused by", r.AnsweredBy, "Refused because", r.RefusalReason)
+		t.Fields("Refused by", r.AnsweredBy, "Refused because", r.RefusalReason)
 	}
-	t.fields("Page", r.URL)
+	t.Fields("Page", r.URL)
 	if len(r.Opens) == 0 {
 		return
 	}
-	t.line("")
-	t.head("OPENS", "WITH")
+	t.Line("")
+	t.Head("OPENS", "WITH")
 	for _, opened := range r.Opens {
 		for _, right := range opened.Rights {
-			t.row(opened.Title, right)
+			t.Row(opened.Title, right)
 		}
 	}
 }
 
-func newApproveCommand(c *cli) *cobra.Command {
-	var duration lifetime
+func newApproveCommand(c *Context) *cobra.Command {
+	var duration Lifetime
 	cmd := &cobra.Command{
 		Use: "approve ID", Short: "Approve a request, for its whole time or for less",
 		Long: `Approve a request. "iapmesh approval show" says what its group opens. If the group demands two
@@ -120,7 +121,7 @@ approvers, the access begins with the second approval, and the shorter of the tw
   iapmesh approval approve 3f9c21ab --for 30m`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if cmd.Flags().Changed("for") && duration <= 0 {
-				return usagef("--for: want a time above zero")
+				return Usagef("--for: want a time above zero")
 			}
 			return signInFirst(approveRequest(cmd.Context(), c, args[0], time.Duration(duration)))
 		},
@@ -129,8 +130,8 @@ approvers, the access begins with the second approval, and the shorter of the tw
 	return cmd
 }
 
-func approveRequest(ctx context.Context, c *cli, id string, d time.Duration) error {
-	client := userclient.Client{Timeout: c.timeout}
+func approveRequest(ctx context.Context, c *Context, id string, d time.Duration) error {
+	client := userclient.Client{Timeout: c.Timeout}
 	asked, err := client.RequestDetails(ctx, id)
 	if err != nil {
 		return err
@@ -143,15 +144,15 @@ func approveRequest(ctx context.Context, c *cli, id string, d time.Duration) err
 		return err
 	}
 	if asked.State == login.RequestApproved {
-		c.note("You had approved it already, so nothing has changed. For more time, the user must ask again.")
+		c.Note("You had approved it already, so nothing has changed. For more time, the user must ask again.")
 	}
-	return c.print(r, func(t *table) {
+	return c.Print(r, func(t *Table) {
 		if r.State == login.RequestOpen {
-			t.line("approved, 1 of 2: %s gets %s for %s when another person approves, too", asked.Requester, r.Group,
+			t.Line("approved, 1 of 2: %s gets %s for %s when another person approves, too", asked.Requester, r.Group,
 				durationToGrant(r))
 			return
 		}
-		t.line("approved%s: %s has %s until %s", lessTime(r), asked.Requester, r.Group, phrase.Time(r.Ends))
+		t.Line("approved%s: %s has %s until %s", lessTime(r), asked.Requester, r.Group, phrase.Time(r.Ends))
 	})
 }
 
@@ -161,17 +162,17 @@ func needsFactor(r login.RequestDetails) error {
 	if err != nil {
 		return fault.New(fault.Invalid, "the address of the request: %w", err)
 	}
-	return hint(fault.New(fault.Denied, "to approve a request for %s, you need a fresh second factor", r.Group),
+	return Hint(fault.New(fault.Denied, "to approve a request for %s, you need a fresh second factor", r.Group),
 		"Confirm that it is you, and then approve again: iapmesh login %s --step-up fresh,mfa", page.Host)
 }
 
-func newRefuseCommand(c *cli) *cobra.Command {
+func newRefuseCommand(c *Context) *cobra.Command {
 	var reason string
 	cmd := &cobra.Command{
 		Use: "refuse ID", Short: "Refuse a request, and say why",
 		Example: `  iapmesh approval refuse 3f9c21ab --reason "use the read-only group"`,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			client := userclient.Client{Timeout: c.timeout}
+			client := userclient.Client{Timeout: c.Timeout}
 			asked, err := client.RequestDetails(cmd.Context(), args[0])
 			if err != nil {
 				return signInFirst(err)
@@ -181,9 +182,9 @@ func newRefuseCommand(c *cli) *cobra.Command {
 				return signInFirst(err)
 			}
 			if reason != "" && r.RefusalReason == "" {
-				c.note("The mesh has not stored your reason. Tell it to the requester yourself.")
+				c.Note("The mesh has not stored your reason. Tell it to the requester yourself.")
 			}
-			return c.print(r, func(t *table) { t.line("refused: %s does not get %s", asked.Requester, r.Group) })
+			return c.Print(r, func(t *Table) { t.Line("refused: %s does not get %s", asked.Requester, r.Group) })
 		},
 	}
 	cmd.Flags().StringVar(&reason, "reason", "", "the requester reads this `TEXT`, and the audit log keeps it")

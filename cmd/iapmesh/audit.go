@@ -23,8 +23,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func newAuditCommand(c *cli) *cobra.Command {
-	return group("audit", "Read and verify the audit log", newAuditQueryCommand(c), newAuditVerifyCommand(c),
+// NewAuditCommand returns the command "iapmesh audit".
+func NewAuditCommand(c *Context) *cobra.Command {
+	return Group("audit", "Read and verify the audit log", newAuditQueryCommand(c), newAuditVerifyCommand(c),
 		newAuditAcceptLossCommand(c), newAuditRecordingCommand(c), newAuditRecordingsCommand(c))
 }
 
@@ -37,7 +38,7 @@ type auditFilter struct {
 	membership   string
 }
 
-func newAuditQueryCommand(c *cli) *cobra.Command {
+func newAuditQueryCommand(c *Context) *cobra.Command {
 	var f auditFilter
 	cmd := &cobra.Command{
 		Use: "query [TEXT]", Short: "Show decisions, sign-ins and changes, the newest last",
@@ -68,27 +69,27 @@ may not write). Events, such as the pieces of a recording, are shown only with -
 			f.req.Newest = f.req.Limit > 0
 			query := queryAudit
 			if cmd.Flags().Changed("membership") {
-				query = func(ctx context.Context, c *cli, f *auditFilter) (int, error) {
+				query = func(ctx context.Context, c *Context, f *auditFilter) (int, error) {
 					return queryMembership(ctx, c, cmd, f)
 				}
 			}
 			shown, err := query(cmd.Context(), c, &f)
-			if err == nil && shown == 0 && c.output == "table" && !f.req.Follow {
-				c.note("No record matches. A new record arrives after some seconds.")
+			if err == nil && shown == 0 && c.Output == "table" && !f.req.Follow {
+				c.Note("No record matches. A new record arrives after some seconds.")
 				if f.req.Text != "" && f.req.Kind == "" {
-					c.note("To search statements and commands, add --kind event.")
+					c.Note("To search statements and commands, add --kind event.")
 				}
 			}
 			if err == nil && shown == 0 && !f.req.Follow {
-				for _, text := range c.filterHints(cmd.Context(), f.req.User, f.req.Route) {
-					c.note("%s", text)
+				for _, text := range c.FilterHints(cmd.Context(), f.req.User, f.req.Route) {
+					c.Note("%s", text)
 				}
 			}
 			if err == nil && shown == int(f.req.Limit) && f.req.Newest && !cmd.Flags().Changed("limit") {
 				text := fmt.Sprintf("Only the newest %d records are shown. --limit 0 shows all.", shown)
-				c.note("%s", text)
-				if c.output == "csv" {
-					return auditread.WriteCSVIncomplete(c.stdout, time.Now(), text)
+				c.Note("%s", text)
+				if c.Output == "csv" {
+					return auditread.WriteCSVIncomplete(c.Stdout, time.Now(), text)
 				}
 			}
 			return err
@@ -116,34 +117,34 @@ may not write). Events, such as the pieces of a recording, are shown only with -
 }
 
 // queryAudit prints the records that match, and returns how many.
-func queryAudit(ctx context.Context, c *cli, f *auditFilter) (shown int, err error) {
+func queryAudit(ctx context.Context, c *Context, f *auditFilter) (shown int, err error) {
 	if d := f.req.Decision; d != "" && d != audit.Allow && d != audit.Deny {
-		return 0, usagef("--decision %.40q: want allow or deny", d)
+		return 0, Usagef("--decision %.40q: want allow or deny", d)
 	}
 	for flag, id := range map[string]string{"request": f.req.RequestId, "session": f.req.SessionId} {
 		if id != "" && len(id) < audit.ShortID {
-			return 0, usagef("--%s %q: give at least the first %d characters", flag, id, audit.ShortID)
+			return 0, Usagef("--%s %q: give at least the first %d characters", flag, id, audit.ShortID)
 		}
 	}
 	if err := spelling.OfUser(f.req.User).Check(); err != nil && strings.ContainsAny(f.req.User, "/@") {
-		c.note("warning: --user: %v", err) // a record may still have such a name
+		c.Note("warning: --user: %v", err) // a record may still have such a name
 	}
 	now := time.Now()
-	if f.req.From, err = parseTime("since", f.since, now); err != nil {
+	if f.req.From, err = ParseTime("since", f.since, now); err != nil {
 		return 0, err
 	}
-	if f.req.To, err = parseTime("until", f.until, now); err != nil {
+	if f.req.To, err = ParseTime("until", f.until, now); err != nil {
 		return 0, err
 	}
 	if f.req.From != nil && f.req.To != nil && !f.req.From.AsTime().Before(f.req.To.AsTime()) {
-		c.note("warning: the range is empty, because --until is not later than --since. --until excludes its " +
+		c.Note("warning: the range is empty, because --until is not later than --since. --until excludes its " +
 			"own time: for one whole day, give it the next day.")
 	}
-	status, err := c.status(ctx)
+	status, err := c.Status(ctx)
 	if err != nil {
 		return 0, err
 	}
-	aggregators, err := pickAggregators(status, f.aggregator)
+	aggregators, err := PickAggregators(status, f.aggregator)
 	if err != nil {
 		return 0, err
 	}
@@ -153,7 +154,7 @@ func queryAudit(ctx context.Context, c *cli, f *auditFilter) (shown int, err err
 		}
 	}
 	if f.key != "" {
-		key, err := c.getKey(ctx, f.key)
+		key, err := c.GetKey(ctx, f.key)
 		if err != nil {
 			return 0, err
 		}
@@ -164,8 +165,8 @@ func queryAudit(ctx context.Context, c *cli, f *auditFilter) (shown int, err err
 		return 0, err
 	}
 	var request []*iapmeshv1.QueryResponse
-	explains := f.req.RequestId != "" && c.output == "table" && !f.req.Follow
-	err = c.askAggregators(ctx, aggregators, &f.req, func(r *iapmeshv1.QueryResponse) error {
+	explains := f.req.RequestId != "" && c.Output == "table" && !f.req.Follow
+	err = c.AskAggregators(ctx, aggregators, &f.req, func(r *iapmeshv1.QueryResponse) error {
 		shown++
 		if explains {
 			request = append(request, r)
@@ -173,8 +174,8 @@ func queryAudit(ctx context.Context, c *cli, f *auditFilter) (shown int, err err
 		}
 		return records.print(r)
 	})
-	if err != nil && c.output == "csv" { // the file outlasts the message and the exit status
-		err = errors.Join(err, auditread.WriteCSVIncomplete(c.stdout, now, err.Error()))
+	if err != nil && c.Output == "csv" { // the file outlasts the message and the exit status
+		err = errors.Join(err, auditread.WriteCSVIncomplete(c.Stdout, now, err.Error()))
 	}
 	if explains {
 		err = errors.Join(records.explain(request), err)
@@ -183,32 +184,32 @@ func queryAudit(ctx context.Context, c *cli, f *auditFilter) (shown int, err err
 		err = warnOfSilentProxies(c, status, f.req.Node)
 	}
 	if err == nil && shown == 0 && f.req.RequestId != "" {
-		err = noRequest(f.req.RequestId)
+		err = RequestNotFound(f.req.RequestId)
 	}
 	return shown, err
 }
 
 // recordPrinter prints records, one a line; that of a short request as a decision and an outcome.
 type recordPrinter struct {
-	c     *cli
+	c     *Context
 	asked *iapmeshv1.QueryRequest
 	name  func(node string) string
-	paint func(style, string) string
+	paint func(Style, string) string
 }
 
 // newRecordPrinter prints what comes before the records.
-func newRecordPrinter(c *cli, asked *iapmeshv1.QueryRequest, status *iapmeshv1.Status) (*recordPrinter, error) {
-	p := &recordPrinter{c: c, asked: asked, name: namesOf(status), paint: painter(terminal(c.stdout))}
-	if c.output == "csv" {
-		return p, auditread.WriteCSVHeader(c.stdout)
+func newRecordPrinter(c *Context, asked *iapmeshv1.QueryRequest, status *iapmeshv1.Status) (*recordPrinter, error) {
+	p := &recordPrinter{c: c, asked: asked, name: NodeNames(status), paint: Painter(IsTerminal(c.Stdout))}
+	if c.Output == "csv" {
+		return p, auditread.WriteCSVHeader(c.Stdout)
 	}
 	return p, nil
 }
 
 func (p *recordPrinter) print(r *iapmeshv1.QueryResponse) error {
-	if c := p.c; c.output != "table" && c.output != "csv" {
-		c.watching = true
-		return c.print(struct {
+	if c := p.c; c.Output != "table" && c.Output != "csv" {
+		c.Watching = true
+		return c.Print(struct {
 			ID     string          `json:"id"`
 			Record json.RawMessage `json:"record"`
 		}{r.Id, r.Record}, nil)
@@ -217,11 +218,11 @@ func (p *recordPrinter) print(r *iapmeshv1.QueryResponse) error {
 	if err != nil {
 		return err
 	}
-	if p.c.output == "csv" {
-		return auditread.WriteCSV(p.c.stdout, r.Id, p.name(record.Node), &record)
+	if p.c.Output == "csv" {
+		return auditread.WriteCSV(p.c.Stdout, r.Id, p.name(record.Node), &record)
 	}
 	if !record.HasOutcome() {
-		_, err = fmt.Fprintln(p.c.stdout, p.line(&record))
+		_, err = fmt.Fprintln(p.c.Stdout, p.line(&record))
 		return err
 	}
 	outcome := audit.Record{
@@ -238,7 +239,7 @@ func (p *recordPrinter) print(r *iapmeshv1.QueryResponse) error {
 		p.asked.SessionId+p.asked.SourceAddress+p.asked.Path+p.asked.Text == "" {
 		lines += p.line(&outcome) + "\n"
 	}
-	_, err = fmt.Fprint(p.c.stdout, lines)
+	_, err = fmt.Fprint(p.c.Stdout, lines)
 	return err
 }
 
@@ -248,55 +249,55 @@ func (p *recordPrinter) line(r *audit.Record) string {
 		kind = collect.Events
 	}
 	parts := []string{r.Time.UTC().Format("2006-01-02T15:04:05.000Z"), fmt.Sprintf("%-10s", kind)}
-	add := func(s style, text string) {
+	add := func(s Style, text string) {
 		if text != "" {
-			parts = append(parts, p.paint(s, printable(text)))
+			parts = append(parts, p.paint(s, Printable(text)))
 		}
 	}
 	switch r.Decision {
 	case audit.Allow:
-		add(green, audit.Allow)
+		add(Green, audit.Allow)
 	case audit.Deny:
-		add(red, audit.Deny)
+		add(Red, audit.Deny)
 	}
-	add(bold, cmp.Or(r.Actor.Email, r.Actor.Subject))
-	add(plain, strings.TrimSpace(r.Method+" "+r.Host+r.Path))
+	add(Bold, cmp.Or(r.Actor.Email, r.Actor.Subject))
+	add(Plain, strings.TrimSpace(r.Method+" "+r.Host+r.Path))
 	if r.Kind == audit.KindOutcome {
-		add(dim, "of request "+r.RequestID)
+		add(Dim, "of request "+r.RequestID)
 	}
 	if r.Status != 0 {
 		text := fmt.Sprint(r.Status)
 		if r.Kind == audit.KindOutcome {
 			text += fmt.Sprintf(" in %.1f ms", r.DurationMS)
 		}
-		add(plain, text)
+		add(Plain, text)
 	}
-	add(plain, r.Reason)
+	add(Plain, r.Reason)
 	if r.Kind == audit.KindGroups && r.Detail["groups"] == "" {
-		add(plain, "groups="+access.GroupsText(r.Actor.Groups))
+		add(Plain, "groups="+access.GroupsText(r.Actor.Groups))
 	}
 	for _, key := range slices.Sorted(maps.Keys(r.Detail)) {
 		if key != "nearest_policy" && key != "missing" { // the reason has them
-			add(plain, key+"="+r.Detail[key])
+			add(Plain, key+"="+r.Detail[key])
 		}
 	}
 	if r.ContentHash != "" {
-		add(dim, fmt.Sprintf("content_sha256=%.16s…", r.ContentHash))
+		add(Dim, fmt.Sprintf("content_sha256=%.16s…", r.ContentHash))
 	}
 	for _, span := range []*audit.Span{r.Gap, r.Refusals} {
 		if span != nil {
-			add(yellow, fmt.Sprintf("%d times: %s", span.Count, span.Reason))
+			add(Yellow, fmt.Sprintf("%d times: %s", span.Count, span.Reason))
 		}
 	}
-	add(dim, "at "+p.name(r.Node)+" ("+r.Region+")")
+	add(Dim, "at "+p.name(r.Node)+" ("+r.Region+")")
 	return strings.Join(parts, "  ")
 }
 
 // logOf returns the id of the node whose audit log --node means. It says if other logs have the same name.
-func logOf(c *cli, s *iapmeshv1.Status, ref string) (id string, err error) {
-	found := findNode(s, ref)
+func logOf(c *Context, s *iapmeshv1.Status, ref string) (id string, err error) {
+	found := FindNode(s, ref)
 	if found == nil {
-		return "", hint(fault.New(fault.NotFound, "no node %q", ref), "iapmesh status lists the nodes.")
+		return "", Hint(fault.New(fault.NotFound, "no node %q", ref), "iapmesh status lists the nodes.")
 	}
 	others := 0
 	for _, n := range s.Nodes {
@@ -305,7 +306,7 @@ func logOf(c *cli, s *iapmeshv1.Status, ref string) (id string, err error) {
 		}
 	}
 	if others > 0 {
-		c.note("This covers only node %s, not %s with the same name. \"iapmesh get nodes --all -o json\" has their ids.",
+		c.Note("This covers only node %s, not %s with the same name. \"iapmesh get nodes --all -o json\" has their ids.",
 			found.Node.Id, phrase.Count(others, "other node"))
 	}
 	return found.Node.Id, nil

@@ -33,9 +33,9 @@ func TestTheRecordOfAShortRequestIsShownAsTwo(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			var out bytes.Buffer
-			c := newCLI(nil, &out, nil)
-			c.output = "table"
-			p := recordPrinter{c: c, asked: tc.asked, name: func(id string) string { return id }, paint: painter(false)}
+			c := New(nil, &out, nil)
+			c.Output = "table"
+			p := recordPrinter{c: c, asked: tc.asked, name: func(id string) string { return id }, paint: Painter(false)}
 			if err := p.print(&iapmeshv1.QueryResponse{Record: record}); err != nil || out.String() != tc.want {
 				t.Errorf("%v\n%s", err, out.String())
 			}

@@ -20,7 +20,7 @@ func vanishedNodes(losses []audit.Loss) map[string]bool {
 			nodes[l.Node] = true
 		}
 	}
-	if len(nodes) <= maxListed {
+	if len(nodes) <= MaxListed {
 		return nil
 	}
 	return nodes
@@ -28,7 +28,7 @@ func vanishedNodes(losses []audit.Loss) map[string]bool {
 
 // endLines names the logs that may go on after what was proved. Those that fail no check come last, and share
 // a line as soon as there are two.
-func endLines(t *table, ends []collect.OpenEnd) {
+func endLines(t *Table, ends []collect.OpenEnd) {
 	var kinds []collect.OpenEnd
 	byKind := map[collect.OpenEnd][]collect.OpenEnd{}
 	for _, end := range ends {
@@ -43,31 +43,31 @@ func endLines(t *table, ends []collect.OpenEnd) {
 		for _, end := range byKind[kind] {
 			names = append(names, end.Name)
 		}
-		if len(names) > maxListed || kind.ByRule && len(names) > 1 {
-			t.styled(yellow, "unknown end of %s (%s). For each: %s", phrase.Count(len(names), "node"),
+		if len(names) > MaxListed || kind.ByRule && len(names) > 1 {
+			t.Styled(Yellow, "unknown end of %s (%s). For each: %s", phrase.Count(len(names), "node"),
 				health.Some(names), kind)
 			continue
 		}
 		for _, end := range byKind[kind] {
-			t.styled(yellow, "unknown end of %s: %s", end.Name, end)
+			t.Styled(Yellow, "unknown end of %s: %s", end.Name, end)
 		}
 	}
 }
 
 // missingEndLines names the logs that lack only their end, with the time span of each.
-func missingEndLines(t *table, ends []collect.MissingEnd) {
-	for _, end := range ends[:min(len(ends), maxListed)] {
+func missingEndLines(t *Table, ends []collect.MissingEnd) {
+	for _, end := range ends[:min(len(ends), MaxListed)] {
 		records, until, later := "an unknown number of records, if any", "its removal", ""
 		if end.Records > 0 {
 			records, until = "at least "+phrase.Count(end.Records, "record"), "its last report"
 			later = ", and any records after that report"
 		}
-		t.styled(yellow, "missing end of %s: %s, between %s and %s at %s%s", end.Name, records,
+		t.Styled(Yellow, "missing end of %s: %s, between %s and %s at %s%s", end.Name, records,
 			end.Since.UTC().Format(time.RFC3339), until, end.Until.UTC().Format(time.RFC3339), later)
 	}
 
-	if more := len(ends) - maxListed; more > 0 {
-		t.styled(yellow, "missing end of %s: -o json lists all", phrase.Count(more, "more node"))
+	if more := len(ends) - MaxListed; more > 0 {
+		t.Styled(Yellow, "missing end of %s: -o json lists all", phrase.Count(more, "more node"))
 	}
 }
 
@@ -81,16 +81,16 @@ func unexpectedLosses(p *collect.Proof) []audit.Loss {
 }
 
 // lossLines lists losses, which are all open or all accepted. Those of vanished nodes share a line.
-func lossLines(t *table, status *iapmeshv1.Status, losses []audit.Loss, vanished map[string]bool) {
-	name, style := namesOf(status), dim
+func lossLines(t *Table, status *iapmeshv1.Status, losses []audit.Loss, vanished map[string]bool) {
+	name, style := NodeNames(status), Dim
 	if slices.ContainsFunc(losses, audit.Loss.Open) {
-		style = red
+		style = Red
 	}
 	var shared []audit.Loss
 	var names []string
 	for _, l := range losses {
 		if !vanished[l.Node] {
-			t.line("  %s", t.paint(style, name(l.Node)+": "+l.String()))
+			t.Line("  %s", t.Paint(style, name(l.Node)+": "+l.String()))
 			continue
 		}
 		if len(shared) == 0 || shared[len(shared)-1].Node != l.Node { // losses are sorted by node
@@ -99,7 +99,7 @@ func lossLines(t *table, status *iapmeshv1.Status, losses []audit.Loss, vanished
 		shared = append(shared, l)
 	}
 	if len(shared) > 0 {
-		t.line("  %s", t.paint(style, health.Some(names)+", out of the mesh: "+lostText(shared)))
+		t.Line("  %s", t.Paint(style, health.Some(names)+", out of the mesh: "+lostText(shared)))
 	}
 }
 

@@ -3,7 +3,6 @@ package main
 import (
 	"errors"
 	"fmt"
-	"io"
 	"strings"
 	"testing"
 
@@ -31,20 +30,9 @@ func vanish(p *collect.Proof, prefix string, count int, end collect.OpenEnd, los
 	}
 }
 
-func drawn(t *testing.T, draw func(*table)) string {
-	t.Helper()
-	table := newTable(io.Discard)
-	draw(table)
-	var out strings.Builder
-	if err := table.flush(&out); err != nil {
-		t.Fatal(err)
-	}
-	return out.String()
-}
-
 func verifiedText(t *testing.T, p *collect.Proof) string {
 	t.Helper()
-	return drawn(t, func(table *table) { verifiedTable(table, &iapmeshv1.Status{}, p) })
+	return Render(t, func(table *Table) { verifiedTable(table, &iapmeshv1.Status{}, p) })
 }
 
 func TestProxiesThatLeftByRuleShareOneLine(t *testing.T) {
@@ -71,7 +59,7 @@ func TestTheOutputOfVerifyDoesNotGrowWithVanishedProxies(t *testing.T) {
 		p.Runs[1].Findings[0].Kind, p.Runs[1].Findings[0].Text = audit.FindingForged, "a forgery"
 		return verifiedText(t, p)
 	}
-	few, many := output(maxListed+1), output(100)
+	few, many := output(MaxListed+1), output(100)
 	if strings.Count(few, "\n") != strings.Count(many, "\n") {
 		t.Errorf("it grows from\n%s\nto\n%s", few, many)
 	}
@@ -85,14 +73,5 @@ func TestTheOutputOfVerifyDoesNotGrowWithVanishedProxies(t *testing.T) {
 		if !strings.Contains(many, want) {
 			t.Errorf("no %q in\n%s", want, many)
 		}
-	}
-}
-
-func TestLineageNamesOnlySomeLogsThatAreBehind(t *testing.T) {
-	t.Parallel()
-	u := &keyUse{lineage: &iapmeshv1.Lineage{}}
-	u.Logs.Behind = make([]logBehind, 62)
-	if got := drawn(t, u.logs); strings.Count(got, "missing:") != maxListed || !strings.Contains(got, "and 52 more nodes") {
-		t.Error(got)
 	}
 }

@@ -8,17 +8,17 @@ import (
 
 // gapLines says what an intact audit log does not hold: the records that nodes could not keep, and those
 // that still wait for room.
-func gapLines(t *table, status *iapmeshv1.Status, runs []audit.RunReport) {
-	name := namesOf(status)
+func gapLines(t *Table, status *iapmeshv1.Status, runs []audit.RunReport) {
+	name := NodeNames(status)
 	for _, run := range runs {
 		if run.Gaps > 0 {
-			t.styled(yellow, "gap: %s could not keep %s in run %s: see iapmesh audit query --kind gap",
+			t.Styled(Yellow, "gap: %s could not keep %s in run %s: see iapmesh audit query --kind gap",
 				name(run.Node), phrase.Count(run.Gaps, "record"), run.Run)
 		}
 	}
 	for _, w := range status.GetWarnings() {
 		if w.Kind == iapmeshv1.WarningKind_WARNING_KIND_AUDIT {
-			t.styled(yellow, "warning: %s", w.Text)
+			t.Styled(Yellow, "warning: %s", w.Text)
 		}
 	}
 }

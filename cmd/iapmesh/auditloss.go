@@ -17,7 +17,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func newAuditAcceptLossCommand(c *cli) *cobra.Command {
+func newAuditAcceptLossCommand(c *Context) *cobra.Command {
 	var f verifyFlags
 	var reason string
 	cmd := &cobra.Command{
@@ -31,7 +31,7 @@ listing them, and fails only for new damage. An acceptance cannot be taken back.
 		Example: `  iapmesh audit accept-loss 5f2c9a1e07b3d846 --reason "the disk of agg-1 failed"`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if strings.TrimSpace(reason) == "" {
-				return hint(fault.New(fault.Invalid, "--reason is required"), "Say how the records were lost.")
+				return Hint(fault.New(fault.Invalid, "--reason is required"), "Say how the records were lost.")
 			}
 			return acceptLoss(cmd.Context(), c, f, args[0], reason)
 		},
@@ -42,7 +42,7 @@ listing them, and fails only for new damage. An acceptance cannot be taken back.
 	return cmd
 }
 
-func acceptLoss(ctx context.Context, c *cli, f verifyFlags, id, reason string) error {
+func acceptLoss(ctx context.Context, c *Context, f verifyFlags, id, reason string) error {
 	proof, status, err := proveAudit(ctx, c, f)
 	switch {
 	case err != nil:
@@ -52,14 +52,14 @@ func acceptLoss(ctx context.Context, c *cli, f verifyFlags, id, reason string) e
 	case proof.OK && proof.LossID == "":
 		return fault.New(fault.NotFound, "there is no loss to accept")
 	case proof.LossID == "":
-		return hint(fmt.Errorf("nothing was accepted: %w", proof.Err), "%s", proof.Advice)
+		return Hint(fmt.Errorf("nothing was accepted: %w", proof.Err), "%s", proof.Advice)
 	case proof.LossID != id:
-		return hint(fault.New(fault.Conflict, "nothing was accepted: what is lost now does not have the id %q", id),
+		return Hint(fault.New(fault.Conflict, "nothing was accepted: what is lost now does not have the id %q", id),
 			"Read the list again: iapmesh audit verify%s", f.same())
 	}
 	var accepted []collect.Acceptance
 	for _, req := range proof.AcceptRequests(reason) {
-		resp, err := unary(ctx, c, func(leader iapmeshv1.AuditLossServiceClient, ctx context.Context,
+		resp, err := Unary(ctx, c, func(leader iapmeshv1.AuditLossServiceClient, ctx context.Context,
 			req *iapmeshv1.AcceptLossRequest, opts ...grpc.CallOption) (*iapmeshv1.AcceptLossResponse, error) {
 			resp, err := leader.AcceptLoss(ctx, req, opts...)
 			if grpcstatus.Code(err) == codes.Unimplemented {
@@ -75,18 +75,18 @@ func acceptLoss(ctx context.Context, c *cli, f verifyFlags, id, reason string) e
 			collect.Acceptance{ID: l.GetId(), By: l.GetBy(), At: l.GetAt().AsTime(), Reason: l.GetReason()})
 	}
 	open := proof.OpenLosses()
-	return c.print(struct {
+	return c.Print(struct {
 		Acceptances []collect.Acceptance `json:"acceptances"`
 		Losses      []audit.Loss         `json:"losses"`
-	}{accepted, open}, func(t *table) {
-		t.line("accepted as lost: %s", lostText(open))
+	}{accepted, open}, func(t *Table) {
+		t.Line("accepted as lost: %s", lostText(open))
 		lossLines(t, status, open, vanishedNodes(open))
 	})
 }
 
 // acceptedLosses asks the leader for them.
-func acceptedLosses(ctx context.Context, c *cli) ([]*iapmeshv1.AcceptedLoss, error) {
-	return unary(ctx, c, func(leader iapmeshv1.AuditLossServiceClient, ctx context.Context, _ *struct{},
+func acceptedLosses(ctx context.Context, c *Context) ([]*iapmeshv1.AcceptedLoss, error) {
+	return Unary(ctx, c, func(leader iapmeshv1.AuditLossServiceClient, ctx context.Context, _ *struct{},
 		opts ...grpc.CallOption) ([]*iapmeshv1.AcceptedLoss, error) {
 		return collect.AcceptedLosses(ctx, leader, opts...)
 	}, nil)
@@ -118,10 +118,10 @@ func lostText(losses []audit.Loss) string {
 }
 
 // lossTable lists what is lost: first what is new, then what owners have accepted.
-func lossTable(t *table, status *iapmeshv1.Status, p *collect.Proof) {
+func lossTable(t *Table, status *iapmeshv1.Status, p *collect.Proof) {
 	vanished := vanishedNodes(p.Losses)
 	if open := unexpectedLosses(p); len(open) > 0 {
-		t.line("missing: %s", lostText(open))
+		t.Line("missing: %s", lostText(open))
 		lossLines(t, status, open, vanished)
 	}
 	for _, a := range p.Acceptances {
@@ -131,18 +131,18 @@ func lossTable(t *table, status *iapmeshv1.Status, p *collect.Proof) {
 				losses = append(losses, l)
 			}
 		}
-		t.line("accepted as lost: %s, by %s at %s: %s", lostText(losses), a.By, clockText(a.At), a.Reason)
+		t.Line("accepted as lost: %s, by %s at %s: %s", lostText(losses), a.By, ClockText(a.At), a.Reason)
 		lossLines(t, status, losses, vanished)
 	}
 	if len(p.WithoutRecords) > 0 {
 		var names []string
 		for _, id := range p.WithoutRecords[:min(len(p.WithoutRecords), 10)] {
-			names = append(names, namesOf(status)(id))
+			names = append(names, NodeNames(status)(id))
 		}
 		if len(names) < len(p.WithoutRecords) {
 			names = append(names, "…")
 		}
-		t.styled(yellow, "no record is stored of %s (%s): if any were written, they are lost",
+		t.Styled(Yellow, "no record is stored of %s (%s): if any were written, they are lost",
 			phrase.Count(len(p.WithoutRecords), "former node"), strings.Join(names, ", "))
 	}
 }
@@ -150,9 +150,9 @@ func lossTable(t *table, status *iapmeshv1.Status, p *collect.Proof) {
 // proofError is why a proof fails, with what to do.
 func proofError(p *collect.Proof, f verifyFlags) error {
 	if p.LossID == "" {
-		return hint(p.Err, "%s", p.Advice)
+		return Hint(p.Err, "%s", p.Advice)
 	}
-	return hint(p.Err, "%s\n%s", p.Advice, acceptAdvice(p, f))
+	return Hint(p.Err, "%s\n%s", p.Advice, acceptAdvice(p, f))
 }
 
 func acceptAdvice(p *collect.Proof, f verifyFlags) string {

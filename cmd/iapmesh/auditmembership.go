@@ -17,30 +17,30 @@ import (
 
 // queryMembership prints the steps of a request for a temporary group, and all that its user did as a member.
 // It returns how many records that were.
-func queryMembership(ctx context.Context, c *cli, cmd *cobra.Command, f *auditFilter) (int, error) {
+func queryMembership(ctx context.Context, c *Context, cmd *cobra.Command, f *auditFilter) (int, error) {
 	if other := otherFilter(cmd, f); other != "" {
-		return 0, usagef("--membership shows all that was done under a request: remove %s", other)
+		return 0, Usagef("--membership shows all that was done under a request: remove %s", other)
 	}
-	mesh, err := c.mesh(ctx, 0)
+	mesh, err := c.AccessMesh(ctx, 0)
 	if err != nil {
 		return 0, err
 	}
 	trail, err := mesh.Trail(ctx, f.membership)
 	if err != nil {
-		return 0, hint(err, "iapmesh get memberships lists the recent ones, and iapmesh audit query --kind admin all.")
+		return 0, Hint(err, "iapmesh get memberships lists the recent ones, and iapmesh audit query --kind admin all.")
 	}
-	status, err := c.status(ctx)
+	status, err := c.Status(ctx)
 	if err != nil {
 		return 0, err
 	}
-	aggregators, err := pickAggregators(status, "")
+	aggregators, err := PickAggregators(status, "")
 	if err != nil {
 		return 0, err
 	}
 	var found []access.Record
 	var incomplete error
 	for _, req := range trail.Queries() {
-		err := c.askAggregators(ctx, aggregators, req, func(r *iapmeshv1.QueryResponse) error {
+		err := c.AskAggregators(ctx, aggregators, req, func(r *iapmeshv1.QueryResponse) error {
 			record, err := audit.Decode(r.Record)
 			if err == nil && !access.OfTerminal(&record) {
 				found = append(found, access.Record{ID: r.Id, Record: record})
@@ -69,8 +69,8 @@ func queryMembership(ctx context.Context, c *cli, cmd *cobra.Command, f *auditFi
 			return 0, err
 		}
 	}
-	if incomplete != nil && c.output == "csv" { // the file outlasts the message and the exit status
-		incomplete = errors.Join(incomplete, auditread.WriteCSVIncomplete(c.stdout, time.Now(), incomplete.Error()))
+	if incomplete != nil && c.Output == "csv" { // the file outlasts the message and the exit status
+		incomplete = errors.Join(incomplete, auditread.WriteCSVIncomplete(c.Stdout, time.Now(), incomplete.Error()))
 	}
 	return len(found), errors.Join(incomplete, warnOfSilentProxies(c, status, ""))
 }

@@ -19,7 +19,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func newAuditRecordingCommand(c *cli) *cobra.Command {
+func newAuditRecordingCommand(c *Context) *cobra.Command {
 	var node string
 	var form recordingForm
 	cmd := &cobra.Command{
@@ -43,10 +43,10 @@ fails.`,
   iapmesh audit recording 4f1c20b7 --text`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if form.text && form.screen {
-				return usagef("give either --text or --screen")
+				return Usagef("give either --text or --screen")
 			}
 			if form.erased && !form.screen {
-				return usagef("--erased needs --screen")
+				return Usagef("--erased needs --screen")
 			}
 			return writeRecording(cmd.Context(), c, strings.ToLower(args[0]), node, form)
 		},
@@ -67,14 +67,14 @@ type recordingWriter interface {
 	Finish(notes []string) error
 }
 
-func newRecordingWriter(ctx context.Context, c *cli, w io.Writer, form recordingForm) recordingWriter {
+func newRecordingWriter(ctx context.Context, c *Context, w io.Writer, form recordingForm) recordingWriter {
 	switch {
 	case form.screen:
 		s := &screenWriter{c: c, text: replay.Text{To: w, Erased: form.erased}}
 		s.renderer = replay.New(s.line, nil)
 		s.renderer.Halt = func() bool { return ctx.Err() != nil }
 		return s
-	case c.output != "table":
+	case c.Output != "table":
 		return eventWriter{c}
 	case form.text:
 		return transcript.NewText(w)
@@ -83,7 +83,7 @@ func newRecordingWriter(ctx context.Context, c *cli, w io.Writer, form recording
 }
 
 // eventWriter writes each event as JSON.
-type eventWriter struct{ c *cli }
+type eventWriter struct{ c *Context }
 
 func (w eventWriter) Add(p *transcript.Piece) error {
 	records := recordPrinter{c: w.c}
@@ -94,14 +94,14 @@ func (eventWriter) Finish([]string) error { return nil }
 
 // screenWriter writes the transcript that the console shows.
 type screenWriter struct {
-	c        *cli
+	c        *Context
 	renderer *replay.Renderer
 	text     replay.Text
 	err      error // of JSON
 }
 
 func (w *screenWriter) line(l replay.Line) {
-	if w.c.output == "table" {
+	if w.c.Output == "table" {
 		w.text.Add(l)
 		return
 	}
@@ -112,12 +112,12 @@ func (w *screenWriter) line(l replay.Line) {
 	}{w.renderer.Begin().Add(l.At).UTC(), l.Kind, l.Text})
 	w.err = cmp.Or(w.err, err)
 	if w.err == nil {
-		w.err = w.c.printJSONLine(data)
+		w.err = w.c.PrintJSONLine(data)
 	}
 }
 
 func (w *screenWriter) Add(p *transcript.Piece) error {
-	if w.renderer.Begin().IsZero() && w.c.output == "table" {
+	if w.renderer.Begin().IsZero() && w.c.Output == "table" {
 		w.text.Add(replay.Line{Kind: replay.Note, Text: "began " + p.Record.Time.UTC().Format(time.RFC3339)})
 	}
 	w.renderer.Add(p)
@@ -126,41 +126,41 @@ func (w *screenWriter) Add(p *transcript.Piece) error {
 
 func (w *screenWriter) Finish(notes []string) error {
 	w.renderer.Finish()
-	if w.c.output != "table" {
+	if w.c.Output != "table" {
 		return w.err
 	}
 	return w.text.Finish(w.renderer.Elapsed(), notes)
 }
 
-func writeRecording(ctx context.Context, c *cli, id, node string, form recordingForm) error {
+func writeRecording(ctx context.Context, c *Context, id, node string, form recordingForm) error {
 	if err := collect.CheckRequestID(id); err != nil {
-		return hint(err, "iapmesh audit recordings lists the ids.")
+		return Hint(err, "iapmesh audit recordings lists the ids.")
 	}
-	status, err := c.status(ctx)
+	status, err := c.Status(ctx)
 	if err != nil {
 		return err
 	}
-	aggregators, err := pickAggregators(status, "")
+	aggregators, err := PickAggregators(status, "")
 	if err != nil {
 		return err
 	}
 	req := &iapmeshv1.ReadRecordingRequest{RequestId: id}
-	if n := findNode(status, node); n != nil {
+	if n := FindNode(status, node); n != nil {
 		req.Node = n.Node.Id
 	} else if node != "" {
-		return hint(fault.New(fault.NotFound, "no node %q", node), "iapmesh status lists the nodes.")
+		return Hint(fault.New(fault.NotFound, "no node %q", node), "iapmesh status lists the nodes.")
 	}
 	var sources []transcript.Source
 	for _, n := range aggregators {
 		sources = append(sources, transcript.Source{Name: n.Name,
-			Client: iapmeshv1.NewRecordingServiceClient(c.nodeConn(n))})
+			Client: iapmeshv1.NewRecordingServiceClient(c.NodeConn(n))})
 	}
-	buffered := bufio.NewWriter(c.stdout)
+	buffered := bufio.NewWriter(c.Stdout)
 	out := newRecordingWriter(ctx, c, buffered, form)
 	result, err := transcript.Read(ctx, sources, req, out.Add)
 	if fault.Is(err, fault.NotFound) {
 		err = errors.Join(err, warnOfSilentProxies(c, status, req.Node))
-		return hint(err, "Records arrive after some seconds. To see which requests have a recording: "+
+		return Hint(err, "Records arrive after some seconds. To see which requests have a recording: "+
 			"iapmesh audit recordings")
 	}
 	if err == nil {
@@ -170,10 +170,10 @@ func writeRecording(ctx context.Context, c *cli, id, node string, form recording
 		return err
 	}
 	for _, text := range result.Notes {
-		c.note("%s", text)
+		c.Note("%s", text)
 	}
 	if result.Incomplete {
-		return hint(fault.New(fault.NotFound, "pieces of the recording are missing"),
+		return Hint(fault.New(fault.NotFound, "pieces of the recording are missing"),
 			"iapmesh audit verify says whether records were lost or deleted.")
 	}
 	return nil

@@ -14,7 +14,7 @@ import (
 // maxRecordings bounds --limit of "audit recordings".
 const maxRecordings = 2000
 
-func newAuditRecordingsCommand(c *cli) *cobra.Command {
+func newAuditRecordingsCommand(c *Context) *cobra.Command {
 	var f recordings.Filter
 	var since, until string
 	cmd := &cobra.Command{
@@ -29,17 +29,17 @@ the command lists what the others have, and then fails.`,
   iapmesh audit recordings --route fleet --server web-1 -o json`,
 		RunE: func(cmd *cobra.Command, _ []string) (err error) {
 			if f.Limit < 1 || f.Limit > maxRecordings {
-				return usagef("--limit %d: want 1 to %d", f.Limit, maxRecordings)
+				return Usagef("--limit %d: want 1 to %d", f.Limit, maxRecordings)
 			}
 			now := time.Now()
-			if f.From, err = parseTime("since", since, now); err != nil {
+			if f.From, err = ParseTime("since", since, now); err != nil {
 				return err
 			}
-			if f.To, err = parseTime("until", until, now); err != nil {
+			if f.To, err = ParseTime("until", until, now); err != nil {
 				return err
 			}
 			if f.From != nil && f.To != nil && !f.From.AsTime().Before(f.To.AsTime()) {
-				return usagef("--since must be before --until: no time is between them")
+				return Usagef("--since must be before --until: no time is between them")
 			}
 			return listRecordings(cmd.Context(), c, f)
 		},
@@ -55,12 +55,12 @@ the command lists what the others have, and then fails.`,
 	return cmd
 }
 
-func listRecordings(ctx context.Context, c *cli, f recordings.Filter) error {
-	mesh, err := c.mesh(ctx, time.Minute)
+func listRecordings(ctx context.Context, c *Context, f recordings.Filter) error {
+	mesh, err := c.AccessMesh(ctx, time.Minute)
 	if err != nil {
 		return err
 	}
-	status, err := c.status(ctx)
+	status, err := c.Status(ctx)
 	if err != nil {
 		return err
 	}
@@ -68,27 +68,27 @@ func listRecordings(ctx context.Context, c *cli, f recordings.Filter) error {
 	if err != nil {
 		return err
 	}
-	if err := c.print(page, func(t *table) {
+	if err := c.Print(page, func(t *Table) {
 		if len(page.Recordings) == 0 {
-			c.note("%s", noRecordingText(page))
+			c.Note("%s", noRecordingText(page))
 			return
 		}
-		t.head("REQUEST", "BEGAN", "USER", "ROUTE", "SERVER", "ACCOUNT", "KIND", "LENGTH")
+		t.Head("REQUEST", "BEGAN", "USER", "ROUTE", "SERVER", "ACCOUNT", "KIND", "LENGTH")
 		for _, r := range page.Recordings {
 			length := ""
 			if r.DurationMS > 0 {
 				length = replay.Clock(time.Duration(r.DurationMS) * time.Millisecond)
 			}
-			t.row(r.RequestID, r.Time.UTC().Format(time.RFC3339), r.User, r.Route, r.Server, r.Account, r.Kind, length)
+			t.Row(r.RequestID, r.Time.UTC().Format(time.RFC3339), r.User, r.Route, r.Server, r.Account, r.Kind, length)
 		}
 	}); err != nil {
 		return err
 	}
 	if !page.Older.IsZero() {
-		c.note("Older recordings may match. To go on, add --until %s", page.Older.UTC().Format(time.RFC3339Nano))
+		c.Note("Older recordings may match. To go on, add --until %s", page.Older.UTC().Format(time.RFC3339Nano))
 	}
 	for _, text := range page.Missing {
-		c.note("%s", text)
+		c.Note("%s", text)
 	}
 	if len(page.Missing) > 0 {
 		return fault.New(fault.Unavailable, "the list may be incomplete")

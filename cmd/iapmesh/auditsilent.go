@@ -10,11 +10,11 @@ import (
 
 // warnOfSilentProxies names the proxies whose newest records may not have reached an aggregator. only is the
 // id of the one node that was searched, or empty. It is no failure: a proxy can be off for weeks.
-func warnOfSilentProxies(c *cli, status *iapmeshv1.Status, only string) error {
+func warnOfSilentProxies(c *Context, status *iapmeshv1.Status, only string) error {
 	var names []string
 	for _, n := range status.Nodes {
 		searched := only == "" || only == n.Node.Id
-		if searched && trusted(n.Node) && hasRole(n.Node, iapmeshv1.Role_ROLE_PROXY) && !n.Live && !n.Leader {
+		if searched && IsTrusted(n.Node) && HasRole(n.Node, iapmeshv1.Role_ROLE_PROXY) && !n.Live && !n.Leader {
 			names = append(names, n.Node.Name)
 		}
 	}
@@ -22,9 +22,9 @@ func warnOfSilentProxies(c *cli, status *iapmeshv1.Status, only string) error {
 		return nil
 	}
 	text := "no answer from " + health.Some(names) + ": the newest records from there may be missing"
-	c.note("warning: %s", text)
-	if c.output == "csv" { // the file outlasts the message
-		return auditread.WriteCSVIncomplete(c.stdout, time.Now(), text)
+	c.Note("warning: %s", text)
+	if c.Output == "csv" { // the file outlasts the message
+		return auditread.WriteCSVIncomplete(c.Stdout, time.Now(), text)
 	}
 	return nil
 }

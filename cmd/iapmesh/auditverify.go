@@ -40,7 +40,7 @@ func (f verifyFlags) same() (flags string) {
 	return flags
 }
 
-func newAuditVerifyCommand(c *cli) *cobra.Command {
+func newAuditVerifyCommand(c *Context) *cobra.Command {
 	var f verifyFlags
 	cmd := &cobra.Command{
 		Use: "verify", Short: "Check that no record of the audit log is missing or was changed",
@@ -79,9 +79,9 @@ once if the records have a copy.`,
 			if err != nil {
 				return err
 			}
-			err = c.print(proof, func(t *table) { verifiedTable(t, status, proof) })
+			err = c.Print(proof, func(t *Table) { verifiedTable(t, status, proof) })
 			if proof.OK && proof.LossID != "" && len(unexpectedLosses(proof)) > 0 {
-				c.note("%s", acceptAdvice(proof, f))
+				c.Note("%s", acceptAdvice(proof, f))
 			}
 			return errors.Join(err, proofError(proof, f))
 		},
@@ -95,19 +95,19 @@ once if the records have a copy.`,
 }
 
 // proveAudit verifies the audit log. A proof that fails is no error.
-func proveAudit(ctx context.Context, c *cli, f verifyFlags) (*collect.Proof, *iapmeshv1.Status, error) {
-	status, err := c.status(ctx)
+func proveAudit(ctx context.Context, c *Context, f verifyFlags) (*collect.Proof, *iapmeshv1.Status, error) {
+	status, err := c.Status(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
-	aggregators, err := pickAggregators(status, f.aggregator)
+	aggregators, err := PickAggregators(status, f.aggregator)
 	if err != nil {
 		return nil, nil, err
 	}
 	check := collect.Check{Full: f.full, Index: func(n *iapmeshv1.Node) iapmeshv1.AuditIndexServiceClient {
-		return iapmeshv1.NewAuditIndexServiceClient(c.nodeConn(n))
+		return iapmeshv1.NewAuditIndexServiceClient(c.NodeConn(n))
 	}}
-	check.Copies = usesAuditStore(status)
+	check.Copies = UsesAuditStore(status)
 	var unknownNode error
 	if f.node != "" {
 		check.Only, unknownNode = logOf(c, status, f.node)
@@ -120,7 +120,7 @@ func proveAudit(ctx context.Context, c *cli, f verifyFlags) (*collect.Proof, *ia
 		return nil, nil, err
 	}
 	err = check.AwaitEnds(ctx, func() (_ *iapmeshv1.Status, err error) {
-		status, err = c.status(ctx)
+		status, err = c.Status(ctx)
 		return status, err
 	})
 	if err != nil {
@@ -128,7 +128,7 @@ func proveAudit(ctx context.Context, c *cli, f verifyFlags) (*collect.Proof, *ia
 	}
 	for _, n := range aggregators {
 		check.Aggregators = append(check.Aggregators,
-			collect.Source{Node: n, Client: iapmeshv1.NewAuditServiceClient(c.nodeConn(n))})
+			collect.Source{Node: n, Client: iapmeshv1.NewAuditServiceClient(c.NodeConn(n))})
 	}
 	if f.bookmarks != "" {
 		// Else a second check could overwrite what this one has found.
@@ -141,8 +141,8 @@ func proveAudit(ctx context.Context, c *cli, f verifyFlags) (*collect.Proof, *ia
 			return nil, nil, err
 		}
 	}
-	waiting := c.await("the audit logs")
-	meter := &verifyMeter{stderr: c.stderr, inPlace: terminal(c.stderr), waiting: waiting, name: namesOf(status)}
+	waiting := c.Await("the audit logs")
+	meter := &verifyMeter{stderr: c.Stderr, inPlace: IsTerminal(c.Stderr), waiting: waiting, name: NodeNames(status)}
 	check.Progress = meter.show
 	proof := check.Prove(ctx)
 	meter.end()
@@ -157,7 +157,7 @@ func proveAudit(ctx context.Context, c *cli, f verifyFlags) (*collect.Proof, *ia
 			proof.OK, proof.Complete = false, false
 			proof.Err, proof.Advice = err, "The log has passed, but the next check cannot go on from here."
 		} else if err != nil {
-			c.note("warning: %s", err)
+			c.Note("warning: %s", err)
 		}
 	}
 	return proof, status, err
@@ -167,7 +167,7 @@ func proveAudit(ctx context.Context, c *cli, f verifyFlags) (*collect.Proof, *ia
 type verifyMeter struct {
 	stderr  io.Writer
 	inPlace bool
-	waiting *waitNotice
+	waiting *WaitNotice
 	name    func(id string) string
 	shownAt time.Time
 }
@@ -185,22 +185,22 @@ func (m *verifyMeter) show(p collect.Progress) {
 		text = fmt.Sprintf("checking the index of %.30s: %d of %d files", m.name(p.Aggregator), p.Done, p.Of)
 	}
 	if !m.inPlace {
-		m.waiting.because(errors.New(text))
+		m.waiting.SetCause(errors.New(text))
 		return
 	}
-	m.waiting.stop()
-	steer(m.stderr, "\r\x1b[K")
+	m.waiting.Stop()
+	ControlTerminal(m.stderr, "\r\x1b[K")
 	fmt.Fprint(m.stderr, text)
 }
 
 func (m *verifyMeter) end() {
-	m.waiting.stop()
+	m.waiting.Stop()
 	if m.inPlace && !m.shownAt.IsZero() {
-		steer(m.stderr, "\r\x1b[K")
+		ControlTerminal(m.stderr, "\r\x1b[K")
 	}
 }
 
-func verifiedTable(t *table, status *iapmeshv1.Status, result *collect.Proof) {
+func verifiedTable(t *Table, status *iapmeshv1.Status, result *collect.Proof) {
 	records, earlier, nodes := uint64(0), uint64(0), map[string]bool{}
 	var stores []string
 	for _, a := range result.Aggregators {
@@ -220,28 +220,28 @@ func verifiedTable(t *table, status *iapmeshv1.Status, result *collect.Proof) {
 		strings.Join(stores, ", "))
 	switch {
 	case result.Complete:
-		t.styled(green, "verified: %s", stored)
+		t.Styled(Green, "verified: %s", stored)
 	case result.OK:
-		t.styled(yellow, "incomplete: %s. Unchanged: %s", collect.EndsText(result.OpenEnds), stored)
+		t.Styled(Yellow, "incomplete: %s. Unchanged: %s", collect.EndsText(result.OpenEnds), stored)
 	default:
-		t.styled(red, "NOT VERIFIED: %s", result.Err)
+		t.Styled(Red, "NOT VERIFIED: %s", result.Err)
 	}
 	if len(result.Forgotten) > 0 {
-		t.line("known only from the audit log, after a restore or lost commits: %s (%s)",
+		t.Line("known only from the audit log, after a restore or lost commits: %s (%s)",
 			phrase.Count(len(result.Forgotten), "node"), health.Some(slices.Sorted(maps.Values(result.Forgotten))))
 	}
 	missingEndLines(t, result.MissingEnds)
 	endLines(t, result.OpenEnds)
 	if earlier > 0 {
-		t.styled(yellow, "not read again: %s that earlier checks have covered. A change to them since %s may be "+
-			"unnoticed", phrase.Count(earlier, "older record"), clockText(result.ReadAt))
+		t.Styled(Yellow, "not read again: %s that earlier checks have covered. A change to them since %s may be "+
+			"unnoticed", phrase.Count(earlier, "older record"), ClockText(result.ReadAt))
 	}
 	for _, a := range result.Aggregators {
 		if a.Error != "" {
-			t.styled(yellow, "%s", a.Error)
+			t.Styled(Yellow, "%s", a.Error)
 		}
-		if a.Lacks > 0 && usesAuditStore(status) {
-			t.styled(yellow, "%s lacks %s that another aggregator has. Unless it is still copying, its store is "+
+		if a.Lacks > 0 && UsesAuditStore(status) {
+			t.Styled(Yellow, "%s lacks %s that another aggregator has. Unless it is still copying, its store is "+
 				"damaged: see iapmesh audit verify --aggregator %[1]s", a.Name, phrase.Count(a.Lacks, "record"))
 		}
 	}
@@ -250,36 +250,36 @@ func verifiedTable(t *table, status *iapmeshv1.Status, result *collect.Proof) {
 		if f.Lost {
 			continue
 		}
-		style := dim
+		style := Dim
 		if f.Alarming() {
-			style = red
+			style = Red
 		}
-		t.line("  %s", t.paint(style, f.String()))
+		t.Line("  %s", t.Paint(style, f.String()))
 	}
 	gapLines(t, status, result.Runs)
 	lossTable(t, status, result)
 	for _, s := range result.Searches {
-		t.line("%s: checked the index of %s, and searched for %s", s.Name, phrase.Count(s.Files, "file"),
+		t.Line("%s: checked the index of %s, and searched for %s", s.Name, phrase.Count(s.Files, "file"),
 			phrase.Count(s.Searched, "record"))
 		for _, name := range s.Wrong {
-			t.styled(red, "  the index of %s was wrong", name)
+			t.Styled(Red, "  the index of %s was wrong", name)
 		}
 		for _, id := range s.Hidden {
-			t.styled(red, "  a search did not show %s", id)
+			t.Styled(Red, "  a search did not show %s", id)
 		}
 	}
 	if n := len(result.Runs) - len(runs); n > 0 {
-		t.styled(dim, "not shown: %s of nodes that are out of the mesh. -o json has all runs, ends and losses",
+		t.Styled(Dim, "not shown: %s of nodes that are out of the mesh. -o json has all runs, ends and losses",
 			phrase.Count(n, "run"))
 	}
-	t.line("")
-	t.head("NODE", "RUN", "RECORDS", "VERIFIED", "FINDINGS", "+COUNTERSIGNED", "+GAPS")
-	name := namesOf(status)
+	t.Line("")
+	t.Head("NODE", "RUN", "RECORDS", "VERIFIED", "FINDINGS", "+COUNTERSIGNED", "+GAPS")
+	name := NodeNames(status)
 	for _, run := range runs {
-		findings := cell{text: "none", style: green}
+		findings := Cell{Text: "none", Style: Green}
 		if len(run.Findings) > 0 {
-			findings = cell{text: fmt.Sprint(len(run.Findings)), style: yellow}
+			findings = Cell{Text: fmt.Sprint(len(run.Findings)), Style: Yellow}
 		}
-		t.row(name(run.Node), run.Run, run.Records, run.Proved, findings, run.Countersigned, run.Gaps)
+		t.Row(name(run.Node), run.Run, run.Records, run.Proved, findings, run.Countersigned, run.Gaps)
 	}
 }

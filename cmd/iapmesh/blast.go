@@ -12,8 +12,8 @@ import (
 )
 
 // previewNode says what the revocation or the quarantine of a node would end.
-func previewNode(ctx context.Context, c *cli, req *iapmeshv1.PreviewNodeRevocationRequest) error {
-	resp, err := unary(ctx, c, iapmeshv1.LineageServiceClient.PreviewNodeRevocation, req)
+func previewNode(ctx context.Context, c *Context, req *iapmeshv1.PreviewNodeRevocationRequest) error {
+	resp, err := Unary(ctx, c, iapmeshv1.LineageServiceClient.PreviewNodeRevocation, req)
 	if err != nil {
 		return err
 	}
@@ -21,16 +21,16 @@ func previewNode(ctx context.Context, c *cli, req *iapmeshv1.PreviewNodeRevocati
 	if req.Quarantine {
 		verb = "quarantine"
 		if len(changes) > 0 && changes[0].Node.GetState() != iapmeshv1.NodeState_NODE_STATE_QUARANTINED {
-			return hint(errors.New("the leader's release cannot preview a quarantine"),
+			return Hint(errors.New("the leader's release cannot preview a quarantine"),
 				"Nothing was changed. A revocation ends the same sessions: iapmesh node revoke %s --dry-run", req.Node)
 		}
 	}
-	err = c.print(resp, func(t *table) {
+	err = c.Print(resp, func(t *Table) {
 		blastTree("dry run, nothing changed: would "+verb+" node "+req.Node, resp.Blast).draw(t)
 		if len(changes) > 0 && resp.Blast.Refusal == "" && health.SignInsThatEnd(changes...) != "" &&
 			changes[0].Before != iapmeshv1.NodeState_NODE_STATE_LEFT &&
 			changes[0].Before != iapmeshv1.NodeState_NODE_STATE_QUARANTINED {
-			t.line(onlyRetire, req.Node)
+			t.Line(onlyRetire, req.Node)
 		}
 	})
 	return refusedFirst(err, resp.Blast)
@@ -39,54 +39,54 @@ func previewNode(ctx context.Context, c *cli, req *iapmeshv1.PreviewNodeRevocati
 const onlyRetire = "To only retire a proxy, which ends no sign-in: iapmesh delete node %s"
 
 // signInLines say who must sign in again, now that a node is revoked or quarantined. n may be nil.
-func signInLines(t *table, n *iapmeshv1.Node) {
+func signInLines(t *Table, n *iapmeshv1.Node) {
 	if text := health.SignInsThatEnd(&iapmeshv1.NodeChange{Node: n}); text != "" {
-		t.styled(yellow, "%s", text)
-		t.line(onlyRetire, "NODE")
+		t.Styled(Yellow, "%s", text)
+		t.Line(onlyRetire, "NODE")
 	}
 }
 
 // refusedFirst fails a dry run whose output has said that the mesh would refuse.
 func refusedFirst(err error, blast *iapmeshv1.BlastRadius) error {
 	if err == nil && blast.GetRefusal() != "" {
-		return errReported
+		return ErrReported
 	}
 	return err
 }
 
 // blastTree lists what a revocation ends, or would end, below what is revoked.
 func blastTree(revoked string, b *iapmeshv1.BlastRadius) *branch {
-	root := &branch{text: revoked, style: bold, whole: true}
+	root := &branch{text: revoked, style: Bold, whole: true}
 	if b.GetRefusal() != "" {
-		root.add(red, "REFUSED: the mesh would not commit this: %s", b.Refusal)
+		root.add(Red, "REFUSED: the mesh would not commit this: %s", b.Refusal)
 	}
 	names := map[string]string{}
 	for _, n := range b.GetNodes() {
 		names[n.Node.Id] = n.Node.Name
-		root.add(red, "node %s (%s): %s → %s", n.Node.Name, n.Node.Region,
-			enumText(n.Before), enumText(n.Node.State))
+		root.add(Red, "node %s (%s): %s → %s", n.Node.Name, n.Node.Region,
+			EnumText(n.Before), EnumText(n.Node.State))
 	}
 	for _, k := range b.GetSigningKeys() {
 		owner := cmp.Or(names[k.Node], k.Node, k.Region)
-		root.add(red, "%s key %s of %s: %s → revoked", enumText(k.Kind), k.Kid, owner,
-			enumText(k.State))
+		root.add(Red, "%s key %s of %s: %s → revoked", EnumText(k.Kind), k.Kid, owner,
+			EnumText(k.State))
 	}
 	for _, r := range b.GetRoutes() {
-		root.add(red, "route %s has no proxy left in %s", r.Route, r.Region)
+		root.add(Red, "route %s has no proxy left in %s", r.Route, r.Region)
 	}
 	if b.GetSessions().GetAtMost() > 0 {
-		root.add(red, "%s end", liveText(b.Sessions))
+		root.add(Red, "%s end", liveText(b.Sessions))
 	}
 	if text := health.SignInsThatEnd(b.GetNodes()...); text != "" {
-		root.add(red, "%s", text)
+		root.add(Red, "%s", text)
 	}
 	for _, line := range append(serversToUpdate(b.GetSshRoutes()), secretsToReplace(b.GetRegionSecrets())...) {
-		root.add(yellow, "%s", line)
+		root.add(Yellow, "%s", line)
 	}
 	if len(root.children) == 0 {
-		root.add(dim, "nothing else changes")
+		root.add(Dim, "nothing else changes")
 	} else if n := b.GetSessions().GetSilent(); n > 0 {
-		root.add(yellow, silentProxies, n)
+		root.add(Yellow, silentProxies, n)
 	}
 	return root
 }

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"io"
 	"strings"
 	"testing"
 
@@ -10,18 +9,6 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
-
-// printed is a tree as people see it.
-func printed(t *testing.T, draw func(*table)) string {
-	t.Helper()
-	var out strings.Builder
-	table := newTable(io.Discard)
-	draw(table)
-	if err := table.flush(&out); err != nil {
-		t.Fatal(err)
-	}
-	return out.String()
-}
 
 func TestWhatARevocationEnds(t *testing.T) {
 	t.Parallel()
@@ -59,7 +46,7 @@ func TestWhatARevocationEnds(t *testing.T) {
 └─ proxies that do not report: 2; sessions that only these have seen are not counted
 `},
 	} {
-		got := printed(t, blastTree("revoked", tc.blast).draw)
+		got := Render(t, blastTree("revoked", tc.blast).draw)
 		if diff := cmp.Diff(tc.want, got); diff != "" {
 			t.Errorf("%s: %s", name, diff)
 		}
@@ -69,7 +56,7 @@ func TestWhatARevocationEnds(t *testing.T) {
 func TestASignedRevocationOfANodeMentionsSSHServers(t *testing.T) {
 	t.Parallel()
 	for kind, want := range map[keyring.DenialKind]bool{keyring.DenyNode: true, keyring.DenySubject: false} {
-		got := printed(t, func(table *table) { deniedLines(table, &denied{Kind: kind}, nil) })
+		got := Render(t, func(table *Table) { deniedLines(table, &denied{Kind: kind}, nil) })
 		if strings.Contains(got, "ssh://") != want {
 			t.Errorf("%s: %s", kind, got)
 		}

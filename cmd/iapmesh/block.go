@@ -37,15 +37,15 @@ func (f *blockFlags) fill(req *iapmeshv1.RevokeRequest) error {
 	byAddress := f.allProviders || f.email != ""
 	switch {
 	case (byAddress || f.accountOnly) && !f.block:
-		return usagef("--all-providers, --email and --account-only need --block")
+		return Usagef("--all-providers, --email and --account-only need --block")
 	case byAddress && f.accountOnly:
-		return usagef("--account-only blocks no address: remove it, or --all-providers and --email")
+		return Usagef("--account-only blocks no address: remove it, or --all-providers and --email")
 	case byAddress && isService(req.Value):
-		return usagef("a service has no e-mail address: remove --all-providers and --email")
+		return Usagef("a service has no e-mail address: remove --all-providers and --email")
 	}
 	if f.email != "" {
 		if err := (spelling.Name{Kind: spelling.Email, Text: f.email}).Check(); err != nil {
-			return usagef("--email: %v", err)
+			return Usagef("--email: %v", err)
 		}
 	}
 	req.Block, req.AccountOnly = f.block, f.accountOnly
@@ -84,7 +84,7 @@ func addressText(account string, a keyring.BlockedAddress) string {
 // blockedUser is changed for the block of a user. It adds what became of the address, and fails if the flags
 // asked for more than the block has.
 func blockedUser(
-	ctx context.Context, c *cli, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse, about func(*table),
+	ctx context.Context, c *Context, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse, about func(*Table),
 ) error {
 	addresses := state.BlockedAddressesOf(req.Value, resp.Addresses)
 	if addresses == "" && !req.AccountOnly && len(resp.Warnings) == 0 {
@@ -107,15 +107,15 @@ func blockedUser(
 	for _, text := range resp.Warnings {
 		lines = append(lines, "warning: "+text)
 	}
-	err := c.changed(ctx, resp, func(t *table) {
+	err := c.PrintChange(ctx, resp, func(t *Table) {
 		about(t)
 		for _, line := range lines {
-			t.line("%s", line)
+			t.Line("%s", line)
 		}
 		lines = nil
 	})
 	for _, line := range lines { // with -o json, or after --wait has failed
-		c.note("%s", line)
+		c.Note("%s", line)
 	}
 	if err == nil && lacksAddress(req, addresses) {
 		return fault.New(fault.Conflict, "%s is blocked, but not its address as you asked: see the warning above", req.Value)
@@ -130,7 +130,7 @@ func lacksAddress(req *iapmeshv1.RevokeRequest, has keyring.BlockedAddresses) bo
 }
 
 // addKnownAddresses does for a block what the leader would do, by what the control nodes know that answer.
-func addKnownAddresses(ctx context.Context, c *cli, req *iapmeshv1.RevokeRequest) {
+func addKnownAddresses(ctx context.Context, c *Context, req *iapmeshv1.RevokeRequest) {
 	if req.Target != iapmeshv1.RevokeTarget_REVOKE_TARGET_USER || !req.Block || req.AccountOnly ||
 		isService(req.Value) {
 		return
@@ -157,15 +157,15 @@ func addKnownAddresses(ctx context.Context, c *cli, req *iapmeshv1.RevokeRequest
 }
 
 // signedAddressLines says what a signed block does with the user's address.
-func signedAddressLines(t *table, d *keyring.SignedDenial) {
+func signedAddressLines(t *Table, d *keyring.SignedDenial) {
 	for _, a := range d.Addresses.List() {
-		t.line("%s", addressText(d.Value, a))
+		t.Line("%s", addressText(d.Value, a))
 	}
 	switch {
 	case d.Addresses != "":
-		t.line("Nodes before 0.4 refuse only the account.")
+		t.Line("Nodes before 0.4 refuse only the account.")
 	case !d.AccountOnly && !isService(d.Value):
-		t.styled(yellow, "Only the account is refused now. The leader will add its address, at the same provider, if it "+
+		t.Styled(Yellow, "Only the account is refused now. The leader will add its address, at the same provider, if it "+
 			"knows one. To give it now, repeat the command with --email ADDRESS.")
 	}
 }

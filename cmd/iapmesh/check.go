@@ -21,7 +21,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/identity"
 )
 
-func newCheckCommand(c *cli) *cobra.Command {
+// NewCheckCommand returns the command "iapmesh check".
+func NewCheckCommand(c *Context) *cobra.Command {
 	var config, dir, key, snapshot string
 	var providers []string
 	cmd := &cobra.Command{
@@ -38,7 +39,7 @@ What a later step may supply, such as "iapmesh init" or the file of join.key, is
 			given := slices.DeleteFunc([]string{config, dir, key, snapshot}, func(s string) bool { return s == "" })
 			switch {
 			case len(given) != 1:
-				return usagef("want one of --config, --data-dir, --key-file and --snapshot")
+				return Usagef("want one of --config, --data-dir, --key-file and --snapshot")
 			case config != "":
 				return checkConfig(cmd.Context(), c, config)
 			case dir != "":
@@ -60,39 +61,39 @@ What a later step may supply, such as "iapmesh init" or the file of join.key, is
 	return cmd
 }
 
-func checkConfig(ctx context.Context, c *cli, file string) error {
+func checkConfig(ctx context.Context, c *Context, file string) error {
 	checked, err := runCheck(c, file)
 	if err != nil {
 		return err
 	}
 	for _, p := range checked.problems {
-		c.note("%s", p)
+		c.Note("%s", p)
 	}
 	if len(checked.problems) > 0 {
 		return fmt.Errorf("%s: %s", file, phrase.Count(len(checked.problems), "problem"))
 	}
 	err = checkSeal(ctx, c, checked.config.DataDir, checked.config.Seal)
 	if fault.Is(err, fault.NotFound) || fault.Is(err, fault.Denied) { // the file may be for another machine
-		fmt.Fprintf(c.stdout, "seal: not tried: %v\n", err)
+		fmt.Fprintf(c.Stdout, "seal: not tried: %v\n", err)
 		err = nil
 	}
 	switch {
 	case err != nil:
 		return err
 	case checked.pending:
-		fmt.Fprintf(c.stdout, "%s: OK so far, but the node starts only with what the warnings name\n", file)
+		fmt.Fprintf(c.Stdout, "%s: OK so far, but the node starts only with what the warnings name\n", file)
 	default:
-		fmt.Fprintf(c.stdout, "%s: OK\n", file)
+		fmt.Fprintf(c.Stdout, "%s: OK\n", file)
 	}
 	return nil
 }
 
 // runPreflight returns what run would refuse. What a later step may supply is only a warning, and counts as
 // pending: the scripts that install a machine check its node.yaml first.
-func runPreflight(c *cli, file string, config *node.Config) (errs []error, pending bool) {
+func runPreflight(c *Context, file string, config *node.Config) (errs []error, pending bool) {
 	for _, err := range fault.List(config.Preflight(file == "-")) {
 		if later, ok := errors.AsType[*node.PendingError](err); ok {
-			c.note("warning: %s: not checked: %v", later.Field, later.Err)
+			c.Note("warning: %s: not checked: %v", later.Field, later.Err)
 			pending = true
 		} else {
 			errs = append(errs, err)
@@ -108,29 +109,29 @@ func runPreflight(c *cli, file string, config *node.Config) (errs []error, pendi
 
 // warnOfCertificates names those that have expired. That is no problem of the file: the node starts with
 // them, and the systemd unit runs this command first.
-func warnOfCertificates(c *cli, config *node.Config) {
+func warnOfCertificates(c *Context, config *node.Config) {
 	for _, f := range config.TLS.Certificates {
 		pair, err := keypair.Load(f.CertFile, f.KeyFile)
 		if err != nil {
 			continue // Preflight has said so, if the node needs it
 		}
 		if why := pair.Problem(time.Now()); why != "" {
-			c.note("warning: browsers may refuse certificate %s: %s", f.CertFile, why)
+			c.Note("warning: browsers may refuse certificate %s: %s", f.CertFile, why)
 		}
 	}
 }
 
-func noteAddedRole(c *cli, config *node.Config) {
+func noteAddedRole(c *Context, config *node.Config) {
 	have, err := identity.ReadPublic(config.DataDir)
 	if err == nil && have.Matches(config.IdentityConfig()) == nil && len(config.Roles) > len(have.Roles) {
-		c.note("roles: this node joined without aggregator. It gets audit records only if an owner has granted the "+
+		c.Note("roles: this node joined without aggregator. It gets audit records only if an owner has granted the "+
 			"role, which is not checked here: iapmesh node add-role %s aggregator", have.Name)
 	}
 }
 
 // checkSeal says which key providers open a data directory, and fails if none does.
-func checkSeal(ctx context.Context, c *cli, dir string, urls []string) error {
-	wraps, err := node.SealedDirectory(dir, urls, c.timeout).Wraps(ctx)
+func checkSeal(ctx context.Context, c *Context, dir string, urls []string) error {
+	wraps, err := node.SealedDirectory(dir, urls, c.Timeout).Wraps(ctx)
 	if err != nil {
 		return err
 	}
@@ -138,9 +139,9 @@ func checkSeal(ctx context.Context, c *cli, dir string, urls []string) error {
 	for _, w := range wraps {
 		if w.Err == nil {
 			opens = true
-			fmt.Fprintf(c.stdout, "seal: %s opens %s\n", w.URL, dir)
+			fmt.Fprintf(c.Stdout, "seal: %s opens %s\n", w.URL, dir)
 		} else {
-			fmt.Fprintf(c.stdout, "seal: %s does not open %s now: %s\n", w.URL, dir,
+			fmt.Fprintf(c.Stdout, "seal: %s does not open %s now: %s\n", w.URL, dir,
 				strings.Join(strings.Fields(w.Err.Error()), " "))
 		}
 	}
@@ -158,9 +159,9 @@ type checkedConfig struct {
 }
 
 // runCheck reads a node.yaml. The error says that there is nothing to check.
-func runCheck(c *cli, name string) (*checkedConfig, error) {
+func runCheck(c *Context, name string) (*checkedConfig, error) {
 	out := &checkedConfig{config: node.DefaultConfig()}
-	data, err := c.readInput(name, node.MaxConfig)
+	data, err := c.ReadInput(name, node.MaxConfig)
 	if err != nil {
 		return nil, err
 	}
@@ -188,7 +189,7 @@ func runCheck(c *cli, name string) (*checkedConfig, error) {
 		second := &strictyaml.Problem{File: name, Line: docs[1].Line, Text: "a second document: a node has one"}
 		problems = append(problems, second)
 	}
-	c.hintOldFields(compat.NodeFile, name, data)
+	c.HintOldFields(compat.NodeFile, name, data)
 	add(fault.List(compat.Decode(compat.NodeFile, doc, &out.config)))
 	var refused []error
 	refused, out.pending = runPreflight(c, name, &out.config)
@@ -200,44 +201,44 @@ func runCheck(c *cli, name string) (*checkedConfig, error) {
 	return out, nil
 }
 
-func checkKey(c *cli, file string) error {
-	key, err := c.readKey(file)
+func checkKey(c *Context, file string) error {
+	key, err := c.ReadKey(file)
 	if err != nil {
 		return err
 	}
-	out := infoOfKey(key)
-	if p, err := c.load(); err == nil {
+	out := InfoOfKey(key)
+	if p, err := c.LoadProfile(); err == nil {
 		matches := slices.ContainsFunc(p.RootCertificates(), func(root *x509.Certificate) bool { return keyring.Pin(root) == key.Pin() })
 		out.Mesh, out.Matches = p.Mesh, &matches
-	} else if c.profileRef != "" {
+	} else if c.ProfileRef != "" {
 		return err
 	}
-	err = c.print(out, func(t *table) {
-		t.row("id", out.ID)
-		t.row("public key", out.PublicKey)
-		t.row("pin", out.Pin)
+	err = c.Print(out, func(t *Table) {
+		t.Row("id", out.ID)
+		t.Row("public key", out.PublicKey)
+		t.Row("pin", out.Pin)
 		switch {
 		case out.Matches == nil:
 		case *out.Matches:
-			t.row("mesh", cell{text: out.Mesh + ": the pin is its root's", style: green})
+			t.Row("mesh", Cell{Text: out.Mesh + ": the pin is its root's", Style: Green})
 		default:
-			t.row("mesh", cell{text: "another than the profile's " + out.Mesh + ": no root of it has this pin",
-				style: yellow})
+			t.Row("mesh", Cell{Text: "another than the profile's " + out.Mesh + ": no root of it has this pin",
+				Style: Yellow})
 		}
 	})
-	if err == nil && c.profileRef != "" && !*out.Matches {
-		return errReported
+	if err == nil && c.ProfileRef != "" && !*out.Matches {
+		return ErrReported
 	}
 	return err
 }
 
-// showSeal is the part of "check" that tries the key providers. "check --config" would pass where it finds no
+// ShowSeal is the part of "check" that tries the key providers. "check --config" would pass where it finds no
 // data directory.
-func showSeal(c *cli, cmd *cobra.Command) error {
+func ShowSeal(c *Context, cmd *cobra.Command) error {
 	value := func(name string) string { return cmd.Flags().Lookup(name).Value.String() }
 	d := nodeDir{file: value("config"), dir: value("data-dir")}
 	if (d.file == "") == (d.dir == "") || value("key-file")+value("snapshot") != "" {
-		return usagef("want one of --config and --data-dir")
+		return Usagef("want one of --config and --data-dir")
 	}
 	config, err := d.config(c)
 	if err != nil {

@@ -8,8 +8,8 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// group is a command that only holds others.
-func group(use, short string, commands ...*cobra.Command) *cobra.Command {
+// Group returns a command that only holds other commands.
+func Group(use, short string, commands ...*cobra.Command) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: use, Short: short,
 		Args: cobra.ArbitraryArgs, // else cobra answers for the root in words of its own
@@ -29,12 +29,12 @@ func group(use, short string, commands ...*cobra.Command) *cobra.Command {
 func noCommand(parent *cobra.Command, words []string) error {
 	typed := append(strings.Fields(parent.CommandPath())[1:], words...)
 	if line := meantCommand(parent.Root(), typed); line != "" {
-		return usagef("no command %q: did you mean \"iapmesh %s\"?", words[0], line)
+		return Usagef("no command %q: did you mean \"iapmesh %s\"?", words[0], line)
 	}
 	if near := parent.SuggestionsFor(words[0]); len(near) > 0 {
-		return usagef("no command %q: did you mean %q?", words[0], near[0])
+		return Usagef("no command %q: did you mean %q?", words[0], near[0])
 	}
-	return usagef("no command %q", words[0])
+	return Usagef("no command %q", words[0])
 }
 
 // meantCommand finds the command that has the first two words in the other order, or that other programs
@@ -103,14 +103,14 @@ func checkNeeds(cmd *cobra.Command, args []string) error {
 	})
 	switch {
 	case len(args) < len(arguments) && arguments[len(args)][0] != '[':
-		return usagef("%s is missing", strings.TrimSuffix(arguments[len(args)], "..."))
+		return Usagef("%s is missing", strings.TrimSuffix(arguments[len(args)], "..."))
 	case len(args) > len(arguments) && missing >= 0:
 		extra := args[len(arguments)]
-		return usagef("unexpected argument %q: did you mean --%s %s?", extra, flags[missing].Name, extra)
+		return Usagef("unexpected argument %q: did you mean --%s %s?", extra, flags[missing].Name, extra)
 	case len(args) > len(arguments):
-		return usagef("unexpected argument %q", args[len(arguments)])
+		return Usagef("unexpected argument %q", args[len(arguments)])
 	case missing >= 0:
-		return usagef("--%s is required", flags[missing].Name)
+		return Usagef("--%s is required", flags[missing].Name)
 	}
 	return nil
 }

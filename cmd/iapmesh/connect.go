@@ -19,7 +19,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/userclient"
 )
 
-func newConnectCommand(c *cli) *cobra.Command {
+// NewConnectCommand returns the command "iapmesh connect".
+func NewConnectCommand(c *Context) *cobra.Command {
 	var listen, tokenFile, passwordFile string
 	cmd := &cobra.Command{
 		Use: "connect HOST:PORT [-- PROGRAM [ARGUMENTS]]", DisableFlagsInUseLine: true,
@@ -62,12 +63,12 @@ With --token-file, a service connects. Its connection ends with its token.`,
 				host, err = userclient.ParseHost(strings.TrimSuffix(host, "."))
 			}
 			if err != nil || port == "" {
-				return usagef("%.100q: want the host and port of an application, such as db.example.com:5432", args[0])
+				return Usagef("%.100q: want the host and port of an application, such as db.example.com:5432", args[0])
 			}
 			to := application{c, userclient.Application{Host: host, Port: port, TokenFile: tokenFile}, passwordFile}
 			if listen == "" && len(args) == 1 {
 				if passwordFile != "" {
-					return usagef("--password-file needs --listen or a program")
+					return Usagef("--password-file needs --listen or a program")
 				}
 				return to.connectStreams(cmd.Context())
 			}
@@ -84,13 +85,13 @@ With --token-file, a service connects. Its connection ends with its token.`,
 
 // application is a TCP application to which a command line connects.
 type application struct {
-	*cli
+	*Context
 	userclient.Application
 	passwordFile string // empty: a port gets a new password
 }
 
 func (a application) connect(ctx context.Context, conn tunnel.Conn) error {
-	err := userclient.Client{Timeout: a.timeout}.Connect(ctx, a.Application, conn)
+	err := userclient.Client{Timeout: a.Timeout}.Connect(ctx, a.Application, conn)
 	if a.TokenFile != "" {
 		return err
 	}
@@ -107,7 +108,7 @@ type streams struct {
 }
 
 // TakeNote implements tunnel.NoteTaker. ssh may have made the terminal raw, so the line needs its \r.
-func (s streams) TakeNote(line string) { fmt.Fprint(s.notes, printable(line), "\r\n") }
+func (s streams) TakeNote(line string) { fmt.Fprint(s.notes, Printable(line), "\r\n") }
 
 func (s streams) CloseWrite() error { return s.input.Close() }
 
@@ -115,10 +116,10 @@ func (a application) connectStreams(ctx context.Context) error {
 	a.Gateways = strings.Join(scheme.Gateways(), ", ") // nobody else can use these streams
 	reader, writer := io.Pipe()
 	go func() { // until the process ends: a read of standard input cannot be interrupted
-		_, err := io.Copy(writer, a.stdin)
+		_, err := io.Copy(writer, a.Stdin)
 		_ = writer.CloseWithError(err)
 	}()
-	return a.connect(ctx, streams{reader, beneath(a.stdout), writer, beneath(a.stderr)})
+	return a.connect(ctx, streams{reader, Underlying(a.Stdout), writer, Underlying(a.Stderr)})
 }
 
 // localPort is where programs on this computer connect to an application.
@@ -132,23 +133,23 @@ type localPort struct {
 func (a application) listen(ctx context.Context, address string, program []string) error {
 	at, err := netip.ParseAddrPort(strings.Replace(address, "localhost:", "127.0.0.1:", 1))
 	if err != nil || !at.Addr().IsLoopback() {
-		return usagef("--listen %.100q: want an address of this computer alone, such as 127.0.0.1:%s: others could "+
+		return Usagef("--listen %.100q: want an address of this computer alone, such as 127.0.0.1:%s: others could "+
 			"connect in your name", address, a.Port)
 	}
 	if err := a.HasCredential(); err != nil {
 		return signInFirst(err)
 	}
 	p := &localPort{application: a}
-	switch scheme, err := (userclient.Client{Timeout: a.timeout}).Gateway(ctx, a.Application); {
+	switch scheme, err := (userclient.Client{Timeout: a.Timeout}).Gateway(ctx, a.Application); {
 	case err != nil && (len(program) > 0 || a.passwordFile != ""):
 		return err
 	case a.passwordFile != "" && scheme != resource.SchemePostgres && scheme != resource.SchemeMySQL:
-		return usagef("--password-file is for a route with postgres:// or mysql://, and %s is none", a.Application)
+		return Usagef("--password-file is for a route with postgres:// or mysql://, and %s is none", a.Application)
 	case err != nil: // the mesh may be reachable later. A node then refuses all but tcp://
 	case scheme == resource.SchemeSSH:
-		return usageError{hint(fmt.Errorf("%s is an SSH server, and gets no port: all users of this computer could "+
+		return Usage(Hint(fmt.Errorf("%s is an SSH server, and gets no port: all users of this computer could "+
 			"log in there in your name", a.Application), "Let ssh start this command: iapmesh ssh-config %s",
-			a.Application)}
+			a.Application))
 	case scheme == resource.SchemePostgres, scheme == resource.SchemeMySQL:
 		p.Gateways = scheme
 		p.guard, err = a.guardOf(scheme)
@@ -170,11 +171,11 @@ func (a application) listen(ctx context.Context, address string, program []strin
 		}
 		defer stop()
 	}
-	a.note("%s is at %s until Ctrl-C.", a.Application, p.listener.Addr())
+	a.Note("%s is at %s until Ctrl-C.", a.Application, p.listener.Addr())
 	if a.passwordFile != "" { // it outlasts the command, so it must not reach a log
-		a.note("The password is in %s.", a.passwordFile)
+		a.Note("The password is in %s.", a.passwordFile)
 	} else if p.guard != nil {
-		a.note("%s", p.guard.Credentials())
+		a.Note("%s", p.guard.Credentials())
 	}
 	return p.serve(ctx)
 }
@@ -194,14 +195,14 @@ func (p *localPort) serveOtherLocalhost(ctx context.Context) (stop func(), _ err
 	free.Close()
 	other := *p
 	if other.listener, err = new(net.ListenConfig).Listen(ctx, "tcp", net.JoinHostPort(host, port)); err != nil {
-		return nil, hint(err, "A program that connects to localhost could send the password there. Choose another "+
+		return nil, Hint(err, "A program that connects to localhost could send the password there. Choose another "+
 			"port.")
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	var serving sync.WaitGroup
 	serving.Go(func() {
 		if err := other.serve(ctx); err != nil {
-			p.note("%s", err)
+			p.Note("%s", err)
 		}
 	})
 	return func() {
@@ -226,7 +227,7 @@ func (p *localPort) serve(ctx context.Context) error {
 		open.Go(func() {
 			defer context.AfterFunc(ctx, func() { conn.Close() })()
 			if err := p.take(ctx, conn); err != nil && ctx.Err() == nil {
-				p.note("%s", err)
+				p.Note("%s", err)
 			}
 		})
 	}
@@ -249,8 +250,8 @@ func (p *localPort) take(ctx context.Context, conn net.Conn) error {
 }
 
 func withHint(err error) error {
-	if h := (hintedError{}); errors.As(err, &h) {
-		return fmt.Errorf("%w. %s", err, h.hint)
+	if advice := HintOf(err); advice != "" {
+		return fmt.Errorf("%w. %s", err, advice)
 	}
 	return err
 }

@@ -23,10 +23,10 @@ const maxUnansweredLines = 20
 
 // askConnections makes a call of ConnectionService.
 func askConnections[Req, Resp any](
-	ctx context.Context, c *cli,
+	ctx context.Context, c *Context,
 	method func(iapmeshv1.ConnectionServiceClient, context.Context, *Req, ...grpc.CallOption) (*Resp, error), req *Req,
 ) (*Resp, error) {
-	return unary(ctx, c, func(s iapmeshv1.ConnectionServiceClient, ctx context.Context, req *Req,
+	return Unary(ctx, c, func(s iapmeshv1.ConnectionServiceClient, ctx context.Context, req *Req,
 		o ...grpc.CallOption) (*Resp, error) {
 		resp, err := method(s, ctx, req, o...)
 		if grpcstatus.Code(err) == codes.Unimplemented {
@@ -38,7 +38,7 @@ func askConnections[Req, Resp any](
 
 // listConnections sends the filter to the proxies, because their answers are limited. The name in the filter is
 // the id of a connection, or a user.
-func listConnections(ctx context.Context, c *cli, f listFilter) (*listing, error) {
+func listConnections(ctx context.Context, c *Context, f listFilter) (*listing, error) {
 	req := &iapmeshv1.ListConnectionsRequest{User: f.user, Route: f.route}
 	if strings.ContainsAny(f.name(), "@/") {
 		req.User = cmp.Or(req.User, f.name())
@@ -59,30 +59,30 @@ func listConnections(ctx context.Context, c *cli, f listFilter) (*listing, error
 		l.add(o, names, o.Id, userOfConnection(o), o.Protocol, cmp.Or(o.Account, "-"),
 			cmp.Or(o.Server, "-"), o.Route, l.time(o.StartedAt), o.Node, o.Region, o.SourceAddress, o.Subject, o.SessionId)
 	}
-	if len(resp.Connections) == 0 && c.output == "table" {
-		l.below = c.filterHints(ctx, req.User, req.Route)
+	if len(resp.Connections) == 0 && c.Output == "table" {
+		l.below = c.FilterHints(ctx, req.User, req.Route)
 	}
 	if resp.Complete {
 		return l, nil
 	}
-	l.above = []cell{{text: "This list is not complete.", style: yellow}}
+	l.above = []Cell{{Text: "This list is not complete.", Style: Yellow}}
 	var names []string
 	for i, n := range resp.Unanswered {
 		names = append(names, n.Node)
-		if c.wide || i < maxUnansweredLines {
+		if c.Wide || i < maxUnansweredLines {
 			l.below = append(l.below, fmt.Sprintf("no answer from %s (%s): %s", n.Node, n.Region, n.Reason))
 		}
 	}
-	if more := len(names) - maxUnansweredLines; more > 0 && !c.wide {
+	if more := len(names) - maxUnansweredLines; more > 0 && !c.Wide {
 		l.below = append(l.below, fmt.Sprintf("no answer from %s more: -o wide names all", phrase.Count(more, "node")))
 	}
 	if resp.Truncated {
 		l.below = append(l.below, "not shown: older connections. Use --user or --route")
-		l.incomplete = hint(fault.New(fault.Conflict, "there are more connections than one list can have"),
+		l.incomplete = Hint(fault.New(fault.Conflict, "there are more connections than one list can have"),
 			"Use --user or --route.")
 	}
 	if len(names) > 0 {
-		l.incomplete = hint(fault.New(fault.Conflict, "connections may be missing: no answer from %s", health.Some(names)),
+		l.incomplete = Hint(fault.New(fault.Conflict, "connections may be missing: no answer from %s", health.Some(names)),
 			"To see which nodes are down or old: iapmesh get nodes")
 	}
 	return l, nil
@@ -92,37 +92,37 @@ func userOfConnection(c *iapmeshv1.Connection) string {
 	return cmp.Or(c.GetEmail(), c.GetSubject(), "anonymous")
 }
 
-func endConnection(c *cli, cmd *cobra.Command, id, reason string) error {
+func endConnection(c *Context, cmd *cobra.Command, id, reason string) error {
 	if strings.TrimSpace(reason) == "" {
-		return usagef("--reason is required: the user of the connection reads it")
+		return Usagef("--reason is required: the user of the connection reads it")
 	}
 	if !cmd.Flags().Changed("timeout") {
-		c.timeout = 30 * time.Second // longer than the control node waits for proxies
+		c.Timeout = 30 * time.Second // longer than the control node waits for proxies
 	}
 	resp, err := askConnections(cmd.Context(), c, iapmeshv1.ConnectionServiceClient.EndConnection,
 		&iapmeshv1.EndConnectionRequest{Id: id, Reason: reason})
 	if fault.Is(err, fault.Conflict) {
-		return hint(err, "To end all connections of a user, on each node as soon as it is back: iapmesh revoke user USER")
+		return Hint(err, "To end all connections of a user, on each node as soon as it is back: iapmesh revoke user USER")
 	}
 	if err != nil {
-		return missing("connections", err)
+		return HintNotFound("connections", err)
 	}
 	return printEnded(c, resp)
 }
 
-func printEnded(c *cli, resp *iapmeshv1.EndConnectionResponse) error {
+func printEnded(c *Context, resp *iapmeshv1.EndConnectionResponse) error {
 	var silent []string
 	for _, n := range resp.Unanswered {
 		silent = append(silent, n.Node)
 	}
 	if len(silent) > 0 {
-		c.note("warning: no answer from %s. If the connection also ran through there, that part may still be open.",
+		c.Note("warning: no answer from %s. If the connection also ran through there, that part may still be open.",
 			health.Some(silent))
 	}
-	return c.print(resp, func(t *table) {
+	return c.Print(resp, func(t *Table) {
 		o := resp.Connection
-		t.line("ended the %s connection of %s to %s; confirmed by %s", o.GetProtocol(), userOfConnection(o), o.GetRoute(),
+		t.Line("ended the %s connection of %s to %s; confirmed by %s", o.GetProtocol(), userOfConnection(o), o.GetRoute(),
 			strings.Join(resp.ConfirmedBy, " and "))
-		t.line("They can connect again. To prevent that: iapmesh revoke user --help")
+		t.Line("They can connect again. To prevent that: iapmesh revoke user --help")
 	})
 }

@@ -10,7 +10,6 @@ import (
 	"github.com/coder/websocket"
 
 	"github.com/iapmesh/iapmesh/node/nodetest"
-	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 func TestConnectionsBehindNAT(t *testing.T) {
@@ -79,16 +78,4 @@ func TestConnectionsBehindNAT(t *testing.T) {
 
 	plant.Stop()
 	line.says(1, "no answer from plant-1 (plant)", "", "get", "connections")
-}
-
-func TestTheEndOfAConnectionNamesProxiesWithoutAnAnswer(t *testing.T) {
-	t.Parallel()
-	var out, errs strings.Builder
-	c := newCLI(nil, &out, &errs)
-	c.output = "table"
-	err := printEnded(c, &iapmeshv1.EndConnectionResponse{
-		Unanswered: []*iapmeshv1.UnansweredNode{{Node: "px-2"}}})
-	if err != nil || !strings.Contains(errs.String(), "warning: no answer from px-2") {
-		t.Errorf("%v: %s", err, errs.String())
-	}
 }

@@ -45,7 +45,7 @@ func (a application) postgresPort() (*pgport.Port, error) {
 	}
 	port, err := pgport.Keep(password)
 	if err != nil {
-		return nil, hint(fault.New(fault.Invalid, "--password-file %s: %w", a.passwordFile, err),
+		return nil, Hint(fault.New(fault.Invalid, "--password-file %s: %w", a.passwordFile, err),
 			"Name a file that does not exist, and the command makes a password.")
 	}
 	return port, nil

@@ -10,17 +10,18 @@ import (
 	"github.com/iapmesh/iapmesh/internal/profile"
 )
 
-// cli is what all commands share: where they read and write, and the global flags.
-type cli struct {
-	stdin          io.Reader
-	stdout, stderr io.Writer
+// Context holds what all commands share: their input and output, the global flags, and the connection to
+// the mesh.
+type Context struct {
+	Stdin          io.Reader
+	Stdout, Stderr io.Writer
 
-	profileRef string
-	output     string // table, json, yaml or csv
-	wide       bool   // -o wide: a table with all columns
-	names      bool   // -o name
-	watching   bool   // the output is one of a series
-	timeout    time.Duration
+	ProfileRef string
+	Output     string // table, json, yaml or csv
+	Wide       bool   // -o wide: a table with all columns
+	NamesOnly  bool   // -o name
+	Watching   bool   // the output is one of a series
+	Timeout    time.Duration
 
 	wait        bool // of commands that change something: until every node has it
 	waitTimeout time.Duration
@@ -28,25 +29,27 @@ type cli struct {
 	mayQuarantine bool     // proxies that lack a feature that the change uses
 	quarantined   []string // their ids
 
-	profile *profile.Profile // loaded once it is needed
-	client  *profile.Client
+	Profile *profile.Profile // loaded once it is needed
+	Client  *profile.Client
 
-	withoutLeader atomic.Bool              // a node has answered that knows no leader
-	controlNodes  atomic.Pointer[[]string] // as the leader has named them; nil: as the profile has learned
+	WithoutLeader atomic.Bool              // a node has answered that knows no leader
+	ControlNodes  atomic.Pointer[[]string] // as the leader has named them; nil: as the profile has learned
 }
 
-func newCLI(stdin io.Reader, stdout, stderr io.Writer) *cli {
-	return &cli{stdin: stdin, stdout: stdout, stderr: stderr}
+// New returns the context for one command line. [Context.Configure] binds the global flags to it.
+func New(stdin io.Reader, stdout, stderr io.Writer) *Context {
+	return &Context{Stdin: stdin, Stdout: stdout, Stderr: stderr}
 }
 
-func (c *cli) close() {
-	if c.client != nil {
-		_ = c.client.Close() // nothing is lost with it
+// Close closes the connection to the mesh, if a command has opened one.
+func (c *Context) Close() {
+	if c.Client != nil {
+		_ = c.Client.Close() // nothing is lost with it
 	}
 }
 
-// configure completes a command tree: it adds the global flags, and makes every command check its arguments.
-func (c *cli) configure(root *cobra.Command) {
+// Configure completes a command tree: it adds the global flags, and makes every command check its arguments.
+func (c *Context) Configure(root *cobra.Command) {
 	checkAllNeeds(root)
 	root.SilenceErrors, root.SilenceUsage = true, true
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
@@ -57,34 +60,34 @@ func (c *cli) configure(root *cobra.Command) {
 	})
 
 	f := root.PersistentFlags()
-	f.StringVar(&c.profileRef, "profile", "",
+	f.StringVar(&c.ProfileRef, "profile", "",
 		"profile, `FILE|NAME`: which mesh, and who you are (default $IAPMESH_PROFILE, or \"default\")")
-	f.StringVarP(&c.output, "output", "o", "table",
+	f.StringVarP(&c.Output, "output", "o", "table",
 		"output `FORMAT`: table, wide, json or yaml; of get, also name; of audit query, also csv")
-	durationVar(f, &c.timeout, "timeout", 10*time.Second, "how long to wait for an answer")
+	DurationVar(f, &c.Timeout, "timeout", 10*time.Second, "how long to wait for an answer")
 	root.PersistentPreRunE = c.checkGlobalFlags
 }
 
-func (c *cli) checkGlobalFlags(cmd *cobra.Command, _ []string) error {
-	switch c.output {
+func (c *Context) checkGlobalFlags(cmd *cobra.Command, _ []string) error {
+	switch c.Output {
 	case "table", "json", "yaml":
 	case "wide":
-		c.output, c.wide = "table", true
+		c.Output, c.Wide = "table", true
 	case "name":
 		if cmd.Name() != "get" {
-			return usagef("-o name: only \"iapmesh get TYPE\" prints names: use table, wide, json or yaml here")
+			return Usagef("-o name: only \"iapmesh get TYPE\" prints names: use table, wide, json or yaml here")
 		}
-		c.output, c.names = "table", true
+		c.Output, c.NamesOnly = "table", true
 	case "csv":
 		if cmd.CommandPath() != "iapmesh audit query" {
-			return usagef("-o csv: only \"iapmesh audit query\" prints CSV: use table, wide, json or yaml here")
+			return Usagef("-o csv: only \"iapmesh audit query\" prints CSV: use table, wide, json or yaml here")
 		}
 	default:
-		return usagef("-o %.40q: want table, wide, json, yaml or name", c.output)
+		return Usagef("-o %.40q: want table, wide, json, yaml or name", c.Output)
 	}
 
-	if c.timeout <= 0 {
-		return usagef("--timeout %v: want a time above zero", c.timeout)
+	if c.Timeout <= 0 {
+		return Usagef("--timeout %v: want a time above zero", c.Timeout)
 	}
 	return nil
 }

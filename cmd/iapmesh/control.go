@@ -9,11 +9,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func newControlCommand(c *cli) *cobra.Command {
-	return group("control", "Change which control node is the leader", newControlTransferCommand(c))
+// NewControlCommand returns the command "iapmesh control".
+func NewControlCommand(c *Context) *cobra.Command {
+	return Group("control", "Change which control node is the leader", newControlTransferCommand(c))
 }
 
-func newControlTransferCommand(c *cli) *cobra.Command {
+func newControlTransferCommand(c *Context) *cobra.Command {
 	return &cobra.Command{
 		Use: "transfer [NODE]", Short: "Make another control node the leader",
 		Long: `Make another control node the leader: the one that you name, or the one that is most up to date. Users notice
@@ -31,30 +32,30 @@ Of two control nodes only the leader votes. The vote then moves to the other one
 	}
 }
 
-func transferLeadership(ctx context.Context, c *cli, to string) error {
-	before, err := c.summary(ctx)
+func transferLeadership(ctx context.Context, c *Context, to string) error {
+	before, err := c.StatusSummary(ctx)
 	if err != nil {
 		return err
 	}
 	req := &iapmeshv1.TransferLeadershipRequest{To: to, From: before.Leader}
-	resp, err := unary(ctx, c, iapmeshv1.ControlServiceClient.TransferLeadership, req)
+	resp, err := Unary(ctx, c, iapmeshv1.ControlServiceClient.TransferLeadership, req)
 	if fault.Is(err, fault.NotFound) || fault.Is(err, fault.Conflict) {
-		return hint(err, "To see which control nodes can vote: iapmesh status")
+		return Hint(err, "To see which control nodes can vote: iapmesh status")
 	}
 	if err != nil {
 		return err
 	}
-	return c.print(resp, func(t *table) {
+	return c.Print(resp, func(t *Table) {
 		name := func(id string) string {
-			if n := findNode(before, id); n != nil {
+			if n := FindNode(before, id); n != nil {
 				return n.Node.Name + " (" + n.Node.Region + ")"
 			}
 			return id
 		}
 		if resp.Leader == resp.From {
-			t.line("%s is already the leader", name(resp.Leader))
+			t.Line("%s is already the leader", name(resp.Leader))
 			return
 		}
-		t.line("%s is now the leader, instead of %s", name(resp.Leader), name(resp.From))
+		t.Line("%s is now the leader, instead of %s", name(resp.Leader), name(resp.From))
 	})
 }

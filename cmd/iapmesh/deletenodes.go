@@ -17,18 +17,18 @@ import (
 // removal is what became of one of several nodes.
 type removal struct {
 	Name  string       `json:"name"` // as it was given
-	Node  *jsonMessage `json:"node,omitempty"`
+	Node  *JSONMessage `json:"node,omitempty"`
 	Error string       `json:"error,omitempty"`
 
-	line cell
+	line Cell
 }
 
 // deleteNodes removes one node after the other. It goes on after the refusal of one, and stops if the mesh does
 // not answer or refuses the profile.
-func deleteNodes(ctx context.Context, c *cli, like *iapmeshv1.RemoveNodeRequest, names []string) error {
+func deleteNodes(ctx context.Context, c *Context, like *iapmeshv1.RemoveNodeRequest, names []string) error {
 	var out struct {
 		Nodes   []removal    `json:"nodes"`
-		Rollout *jsonMessage `json:"rollout,omitempty"`
+		Rollout *JSONMessage `json:"rollout,omitempty"`
 	}
 	var last *iapmeshv1.Rollout
 	var failed []string
@@ -44,14 +44,14 @@ func deleteNodes(ctx context.Context, c *cli, like *iapmeshv1.RemoveNodeRequest,
 		}
 		req := proto.CloneOf(like)
 		req.Node = name
-		resp, err := unary(ctx, c, iapmeshv1.NodeServiceClient.RemoveNode, req)
+		resp, err := Unary(ctx, c, iapmeshv1.NodeServiceClient.RemoveNode, req)
 		switch {
 		case err == nil:
 			last = resp.Rollout
-			out.Nodes = append(out.Nodes, removal{Name: name, Node: &jsonMessage{resp.Node},
-				line: cell{text: fmt.Sprintf("node %s (%s) is removed", resp.Node.GetName(), resp.Node.GetId())}})
+			out.Nodes = append(out.Nodes, removal{Name: name, Node: &JSONMessage{Message: resp.Node},
+				line: Cell{Text: fmt.Sprintf("node %s (%s) is removed", resp.Node.GetName(), resp.Node.GetId())}})
 			continue
-		case fault.Is(err, fault.Unavailable), fault.Is(err, fault.Unauthenticated), ctx.Err() != nil, c.client == nil:
+		case fault.Is(err, fault.Unavailable), fault.Is(err, fault.Unauthenticated), ctx.Err() != nil, c.Client == nil:
 			stopped = err
 			out.Nodes = append(out.Nodes, notRemoved(name, "may not be removed", err))
 		default:
@@ -61,19 +61,19 @@ func deleteNodes(ctx context.Context, c *cli, like *iapmeshv1.RemoveNodeRequest,
 	}
 	var late error
 	if last != nil && stopped == nil { // it includes the changes before it
-		late = c.awaitRollout(ctx, last)
-		out.Rollout = &jsonMessage{last}
+		late = c.AwaitRollout(ctx, last)
+		out.Rollout = &JSONMessage{Message: last}
 	}
-	err := c.print(out, func(t *table) {
+	err := c.Print(out, func(t *Table) {
 		for _, r := range out.Nodes {
-			t.styled(r.line.style, "%s", r.line.text)
+			t.Styled(r.line.Style, "%s", r.line.Text)
 		}
 		if out.Rollout != nil && late == nil {
-			rolloutLines(t, last)
+			RolloutLines(t, last)
 		}
 	})
 	if len(failed) > 0 {
-		err = errors.Join(hint(fmt.Errorf("it failed for %d of %d nodes: %s", len(failed), len(out.Nodes),
+		err = errors.Join(Hint(fmt.Errorf("it failed for %d of %d nodes: %s", len(failed), len(out.Nodes),
 			health.Some(failed)), "You can repeat the command: it does not change the nodes that are removed."), err)
 	}
 	return errors.Join(err, late)
@@ -81,18 +81,18 @@ func deleteNodes(ctx context.Context, c *cli, like *iapmeshv1.RemoveNodeRequest,
 
 func notRemoved(name, what string, why error) removal {
 	return removal{Name: name, Error: what + ": " + why.Error(),
-		line: cell{text: fmt.Sprintf("node %s %s: %v", name, what, why), style: red}}
+		line: Cell{Text: fmt.Sprintf("node %s %s: %v", name, what, why), Style: Red}}
 }
 
-// requireControlNode keeps "control remove" from deleting any other node, as its successor would.
-func requireControlNode(c *cli, cmd *cobra.Command, args []string) error {
-	resp, err := unary(cmd.Context(), c, iapmeshv1.NodeServiceClient.GetNode,
+// RequireControlNode keeps "control remove" from deleting any other node, as its successor would.
+func RequireControlNode(c *Context, cmd *cobra.Command, args []string) error {
+	resp, err := Unary(cmd.Context(), c, iapmeshv1.NodeServiceClient.GetNode,
 		&iapmeshv1.GetNodeRequest{Node: args[1]})
 	if err != nil {
-		return missing("nodes --all", err)
+		return HintNotFound("nodes --all", err)
 	}
-	if !hasRole(resp.Node.Node, iapmeshv1.Role_ROLE_CONTROL) {
-		return hint(fault.New(fault.Invalid, "%s is no control node", args[1]),
+	if !HasRole(resp.Node.Node, iapmeshv1.Role_ROLE_CONTROL) {
+		return Hint(fault.New(fault.Invalid, "%s is no control node", args[1]),
 			"To delete it anyway: iapmesh delete node %s", args[1])
 	}
 	args[1] = resp.Node.Node.Id // the same node, also if another one takes its name meanwhile

@@ -49,17 +49,17 @@ func denialOf(req *iapmeshv1.RevokeRequest) keyring.SignedDenial {
 // denyAlone signs a denial and gives it to the control nodes that can be reached, or to whichever nodes
 // answer at the addresses. It is for where no leader can be reached; cause says so, if that was tried. It
 // ends with errNotCommitted at best: a script must not take that for done.
-func denyAlone(ctx context.Context, c *cli, d keyring.Denial, addresses []string, cause error) error {
+func denyAlone(ctx context.Context, c *Context, d keyring.Denial, addresses []string, cause error) error {
 	return denySigned(ctx, c, keyring.SignedDenial{Denial: d}, addresses, cause)
 }
 
 // denySigned is denyAlone for a denial that has more to say to the leader.
-func denySigned(ctx context.Context, c *cli, d keyring.SignedDenial, addresses []string, cause error) error {
-	client, err := c.connect()
+func denySigned(ctx context.Context, c *Context, d keyring.SignedDenial, addresses []string, cause error) error {
+	client, err := c.Connect()
 	if err != nil {
 		return err
 	}
-	p := c.profile
+	p := c.Profile
 	anywhere := len(addresses) > 0
 	ids, err := idsOf(ctx, c, d.Denial, anywhere)
 	if err != nil {
@@ -71,7 +71,7 @@ func denySigned(ctx context.Context, c *cli, d keyring.SignedDenial, addresses [
 		d.Value = id
 		denials[i], err = signDenial(p, d, client.Epoch())
 		if err != nil && d.Addresses != "" { // the account must be refused all the same
-			c.note("warning: the address does not fit into a signed revocation, and is left out")
+			c.Note("warning: the address does not fit into a signed revocation, and is left out")
 			d.Addresses = ""
 			denials[i], err = signDenial(p, d, client.Epoch())
 		}
@@ -103,11 +103,11 @@ func denySigned(ctx context.Context, c *cli, d keyring.SignedDenial, addresses [
 		}
 	}
 	if len(out.RefusedAt) == 0 && len(out.Keys) > 1 {
-		return hint(errors.Join(append([]error{cause}, failed...)...),
+		return Hint(errors.Join(append([]error{cause}, failed...)...),
 			"Some or all of these keys are not revoked: %s. Repeat the command.", strings.Join(out.Keys, ", "))
 	}
 	if len(out.RefusedAt)+len(out.GivenTo) == 0 {
-		return hint(errors.Join(append([]error{cause}, failed...)...),
+		return Hint(errors.Join(append([]error{cause}, failed...)...),
 			"Nothing is revoked. In a region that has no control node, repeat the command with --address HOST:PORT "+
 				"of any node there.")
 	}
@@ -115,7 +115,7 @@ func denySigned(ctx context.Context, c *cli, d keyring.SignedDenial, addresses [
 	slices.Sort(out.PassedOn)
 	out.PassedOn = slices.DeleteFunc(slices.Compact(out.PassedOn),
 		func(name string) bool { return slices.Contains(out.RefusedAt, name) })
-	if err := c.print(out, func(t *table) {
+	if err := c.Print(out, func(t *Table) {
 		deniedLines(t, &out, cause)
 		if d.Block && d.Kind == keyring.DenySubject {
 			signedAddressLines(t, &d)
@@ -123,26 +123,26 @@ func denySigned(ctx context.Context, c *cli, d keyring.SignedDenial, addresses [
 	}); err != nil {
 		return err
 	}
-	return errNotCommitted
+	return ErrNotCommitted
 }
 
-func deniedLines(t *table, d *denied, cause error) {
+func deniedLines(t *Table, d *denied, cause error) {
 	what := string(d.Kind) + " " + d.Value
 	if cause != nil {
-		t.styled(yellow, "The mesh cannot commit this now: %s", cause)
+		t.Styled(Yellow, "The mesh cannot commit this now: %s", cause)
 	}
 	if len(d.GivenTo) > 0 {
-		t.line("%s: the signed revocation was given to %s", what, strings.Join(d.GivenTo, ", "))
-		t.line(
+		t.Line("%s: the signed revocation was given to %s", what, strings.Join(d.GivenTo, ", "))
+		t.Line(
 			"The command cannot check which node this is, or whether it accepted the revocation. If it did, the nodes " +
 				"of its region refuse it within seconds.")
 	} else {
-		t.line("%s is refused now at %s", what, strings.Join(d.RefusedAt, ", "))
+		t.Line("%s is refused now at %s", what, strings.Join(d.RefusedAt, ", "))
 		for _, id := range d.Keys[min(1, len(d.Keys)):] {
-			t.line("key %s is refused there, too", id)
+			t.Line("key %s is refused there, too", id)
 		}
 		if len(d.PassedOn) > 0 {
-			t.line("within seconds also refused at %s", strings.Join(d.PassedOn, ", "))
+			t.Line("within seconds also refused at %s", strings.Join(d.PassedOn, ", "))
 		}
 	}
 
@@ -150,13 +150,13 @@ func deniedLines(t *table, d *denied, cause error) {
 	if d.Kind == keyring.DenyKey {
 		check = "iapmesh get keys"
 	}
-	t.styled(yellow, "Other regions may not know this yet. The mesh commits it as soon as these nodes reach a leader. "+
+	t.Styled(Yellow, "Other regions may not know this yet. The mesh commits it as soon as these nodes reach a leader. "+
 		"To check: %s", check)
 	if d.Kind == keyring.DenyKey {
-		t.line("Repeat the command when a leader answers: it may have rotated the key meanwhile.")
+		t.Line("Repeat the command when a leader answers: it may have rotated the key meanwhile.")
 	}
 	if d.Kind == keyring.DenyNode {
-		t.line("If you have ssh:// routes, their servers may need a new file after that: iapmesh status then names them.")
+		t.Line("If you have ssh:// routes, their servers may need a new file after that: iapmesh status then names them.")
 	}
 }
 
@@ -202,7 +202,7 @@ func signDenial(p *profile.Profile, d keyring.SignedDenial, epoch uint64) ([]byt
 }
 
 // idsOf is idOf for every kind of denial: the name of a key can cover several keys.
-func idsOf(ctx context.Context, c *cli, d keyring.Denial, anywhere bool) ([]string, error) {
+func idsOf(ctx context.Context, c *Context, d keyring.Denial, anywhere bool) ([]string, error) {
 	if d.Kind == keyring.DenyKey {
 		return keysToDeny(ctx, c, d.Value)
 	}
@@ -213,13 +213,13 @@ func idsOf(ctx context.Context, c *cli, d keyring.Denial, anywhere bool) ([]stri
 
 // idToDeny is the id of what a person names, as any control node knows it: a signature is for one thing, and
 // names change hands.
-func idToDeny(ctx context.Context, c *cli, d keyring.Denial, anywhere bool) (string, error) {
+func idToDeny(ctx context.Context, c *Context, d keyring.Denial, anywhere bool) (string, error) {
 	prefix, isID := map[keyring.DenialKind]string{keyring.DenyNode: "n-", keyring.DenyAdmin: "u-"}[d.Kind]
 	switch {
 	case !isID, strings.HasPrefix(d.Value, prefix):
 		return d.Value, nil
 	case anywhere:
-		return "", usagef(
+		return "", Usagef(
 			"%q: with --address, give the %s's id (%s…), not its name",
 			d.Value, d.Kind, prefix)
 	}
@@ -229,7 +229,7 @@ func idToDeny(ctx context.Context, c *cli, d keyring.Denial, anywhere bool) (str
 	}
 	l, err := listObjects(ctx, c, t, listFilter{names: []string{d.Value}, all: true})
 	if err != nil {
-		return "", hint(err, "Give its id (%s…).", prefix)
+		return "", Hint(err, "Give its id (%s…).", prefix)
 	}
 	return l.items[0].names[1], nil // administrators that are revoked come last
 }

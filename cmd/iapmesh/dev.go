@@ -13,7 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-func newDevCommand(c *cli) *cobra.Command {
+// NewDevCommand returns the command "iapmesh dev".
+func NewDevCommand(c *Context) *cobra.Command {
 	var config mesh.Config
 	cmd := &cobra.Command{
 		Use: "dev", Short: "Run a mesh of three regions on this machine, to try things out",
@@ -39,9 +40,9 @@ to /etc/hosts:
 					return err
 				}
 			}
-			config.Out, config.Log = c.stdout, c.stderr
-			paint := painter(terminal(c.stdout))
-			config.Paint = func(code, text string) string { return paint(style(code), text) }
+			config.Out, config.Log = c.Stdout, c.Stderr
+			paint := Painter(IsTerminal(c.Stdout))
+			config.Paint = func(code, text string) string { return paint(Style(code), text) }
 			// The provider's library logs each refusal there, also that of the invalid code which apply sends.
 			slog.SetDefault(slog.New(slog.DiscardHandler))
 			m, err := mesh.New(config)

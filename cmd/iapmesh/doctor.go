@@ -25,7 +25,8 @@ import (
 // doctorLimit is how long doctor waits for the mesh. The rest of its 15 seconds is for starting and printing.
 const doctorLimit = 14 * time.Second
 
-func newDoctorCommand(c *cli) *cobra.Command {
+// NewDoctorCommand returns the command "iapmesh doctor".
+func NewDoctorCommand(c *Context) *cobra.Command {
 	return &cobra.Command{
 		Use: "doctor", Short: "Check the whole way of a user from each region, and say what to repair",
 		Long: `Check the whole way of a user: where DNS leads, the ports for users and gossip, certificates, identity
@@ -45,11 +46,11 @@ there is a finding.`,
 				return err
 			}
 			answer := &iapmeshv1.DiagnoseResponse{Checks: checks}
-			if err := c.print(answer, func(t *table) { drawChecks(t, checks) }); err != nil {
+			if err := c.Print(answer, func(t *Table) { drawChecks(t, checks) }); err != nil {
 				return err
 			}
 			if len(withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_FINDING)) > 0 {
-				return errReported
+				return ErrReported
 			}
 			return nil
 		},
@@ -57,19 +58,19 @@ there is a finding.`,
 }
 
 // diagnose asks for the status and for the checks at once: the second needs no leader.
-func diagnose(parent context.Context, c *cli, ownTimeout bool) ([]*iapmeshv1.Check, error) {
-	client, err := c.connect()
+func diagnose(parent context.Context, c *Context, ownTimeout bool) ([]*iapmeshv1.Check, error) {
+	client, err := c.Connect()
 	if err != nil {
 		return nil, err
 	}
 	limit := doctorLimit
 	if ownTimeout {
-		limit = c.timeout
+		limit = c.Timeout
 	}
 	ctx, cancel := context.WithTimeout(parent, limit)
 	defer cancel()
-	waiting := c.await("the checks")
-	defer waiting.stop()
+	waiting := c.Await("the checks")
+	defer waiting.Stop()
 	var resp *iapmeshv1.GetStatusResponse
 	var noStatus error
 	var both sync.WaitGroup
@@ -83,7 +84,7 @@ func diagnose(parent context.Context, c *cli, ownTimeout bool) ([]*iapmeshv1.Che
 	case parent.Err() != nil:
 		return nil, parent.Err()
 	case noChecks == nil:
-	case !fault.Is(noChecks, fault.Unavailable) || refusesProfile(noChecks): // that says nothing about the mesh
+	case !fault.Is(noChecks, fault.Unavailable) || RefusesProfile(noChecks): // that says nothing about the mesh
 		return nil, noChecks
 	default:
 		checks = notAsked("no control node has run the checks: "+noChecks.Error(),
@@ -104,12 +105,12 @@ func diagnose(parent context.Context, c *cli, ownTimeout bool) ([]*iapmeshv1.Che
 }
 
 // withOwnProfile adds the profile of this command. A copy may expire before the one that the mesh knows.
-func withOwnProfile(c *cli, checks []*iapmeshv1.Check) []*iapmeshv1.Check {
-	own, err := c.profile.Credential()
+func withOwnProfile(c *Context, checks []*iapmeshv1.Check) []*iapmeshv1.Check {
+	own, err := c.Profile.Credential()
 	if err != nil || own.Leaf == nil {
 		return checks
 	}
-	check := health.CheckProfile("profile of "+c.profile.Name, own.Leaf.NotAfter, time.Now())
+	check := health.CheckProfile("profile of "+c.Profile.Name, own.Leaf.NotAfter, time.Now())
 	if slices.ContainsFunc(checks, func(o *iapmeshv1.Check) bool {
 		return o.Object == check.Object && o.Result == check.Result
 	}) {
@@ -191,10 +192,10 @@ func checkStatus(s *iapmeshv1.Status) (out []*iapmeshv1.Check) {
 	if len(s.Warnings) == 0 {
 		out = append(out, health.AreaWarnings.OK("the mesh", "the leader has no warning"))
 	}
-	if line := quorumLine(s); line.style == plain {
-		out = append(out, health.AreaQuorum.OK("control nodes", "%s", line.text))
+	if line := quorumLine(s); line.Style == Plain {
+		out = append(out, health.AreaQuorum.OK("control nodes", "%s", line.Text))
 	} else {
-		out = append(out, health.AreaQuorum.Finding("control nodes", line.text,
+		out = append(out, health.AreaQuorum.Finding("control nodes", line.Text,
 			"start those that are down, or remove those that are gone for good"))
 	}
 	var parts []string
@@ -239,51 +240,51 @@ func withResult(checks []*iapmeshv1.Check, result iapmeshv1.CheckResult) (out []
 }
 
 // drawChecks shows a line for each area, then the details, and the sum at the end.
-func drawChecks(t *table, checks []*iapmeshv1.Check) {
+func drawChecks(t *Table, checks []*iapmeshv1.Check) {
 	for _, area := range health.Areas() {
-		t.row(string(area), sumUpChecks(slices.DeleteFunc(slices.Clone(checks), func(c *iapmeshv1.Check) bool {
+		t.Row(string(area), sumUpChecks(slices.DeleteFunc(slices.Clone(checks), func(c *iapmeshv1.Check) bool {
 			return c.Area != string(area)
 		})))
 	}
-	if t.wide {
-		drawDetails(t, withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_OK), cell{text: "OK", style: green})
+	if t.Wide {
+		drawDetails(t, withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_OK), Cell{Text: "OK", Style: Green})
 	}
 	drawDetails(t, withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED),
-		cell{text: "not checked", style: yellow})
+		Cell{Text: "not checked", Style: Yellow})
 	drawDetails(t, withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_FINDING),
-		cell{text: "FINDING", style: red})
+		Cell{Text: "FINDING", Style: Red})
 	sum := sumUpChecks(checks)
-	if sum.style != red {
-		sum.text = "no findings, " + sum.text
+	if sum.Style != Red {
+		sum.Text = "no findings, " + sum.Text
 	}
-	t.line("")
-	t.styled(sum.style, "%s", sum.text)
+	t.Line("")
+	t.Styled(sum.Style, "%s", sum.Text)
 }
 
-func sumUpChecks(checks []*iapmeshv1.Check) cell {
+func sumUpChecks(checks []*iapmeshv1.Check) Cell {
 	var parts []string
-	look := green
+	look := Green
 	if n := len(withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_OK)); n > 0 {
 		parts = append(parts, fmt.Sprintf("%d OK", n))
 	}
 	if n := len(withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED)); n > 0 {
-		parts, look = append(parts, fmt.Sprintf("%d not checked", n)), yellow
+		parts, look = append(parts, fmt.Sprintf("%d not checked", n)), Yellow
 	}
 	if n := len(withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_FINDING)); n > 0 {
-		parts, look = append(parts, phrase.Count(n, "finding")), red
+		parts, look = append(parts, phrase.Count(n, "finding")), Red
 	}
 	if len(parts) == 0 {
-		return cell{text: "nothing to check", style: dim}
+		return Cell{Text: "nothing to check", Style: Dim}
 	}
 	slices.Reverse(parts)
-	return cell{text: strings.Join(parts, ", "), style: look}
+	return Cell{Text: strings.Join(parts, ", "), Style: look}
 }
 
 // maxDetails is how many checks of one area and result are shown without -o wide.
 const maxDetails = 20
 
 // drawDetails shows checks that differ only in their areas as one.
-func drawDetails(t *table, checks []*iapmeshv1.Check, result cell) {
+func drawDetails(t *Table, checks []*iapmeshv1.Check, result Cell) {
 	type same struct{ object, cause, nodes string }
 	var first []*iapmeshv1.Check
 	areas, shown, hidden := map[same][]string{}, map[string]int{}, 0
@@ -295,7 +296,7 @@ func drawDetails(t *table, checks []*iapmeshv1.Check, result cell) {
 		areas[keyOf(c)] = append(areas[keyOf(c)], c.Area)
 	}
 	for i, c := range first {
-		if shown[c.Area]++; shown[c.Area] > maxDetails && !t.wide {
+		if shown[c.Area]++; shown[c.Area] > maxDetails && !t.Wide {
 			hidden++
 			continue
 		}
@@ -304,18 +305,18 @@ func drawDetails(t *table, checks []*iapmeshv1.Check, result cell) {
 			head += ", from " + health.Some(c.Nodes)
 		}
 		if c.Remedy != "" || i == 0 {
-			t.line("")
+			t.Line("")
 		}
 		if c.Remedy == "" {
-			t.line("%s: %s: %s", t.paint(result.style, result.text), printable(head), printable(c.Cause))
+			t.Line("%s: %s: %s", t.Paint(result.Style, result.Text), Printable(head), Printable(c.Cause))
 			continue
 		}
-		t.line("%s: %s", t.paint(result.style, result.text), printable(head))
-		t.line("  cause:  %s", printable(c.Cause))
-		t.line("  remedy: %s", printable(c.Remedy))
+		t.Line("%s: %s", t.Paint(result.Style, result.Text), Printable(head))
+		t.Line("  cause:  %s", Printable(c.Cause))
+		t.Line("  remedy: %s", Printable(c.Remedy))
 	}
 	if hidden > 0 {
-		t.line("")
-		t.styled(result.style, "%s: %d more. -o wide shows all.", result.text, hidden)
+		t.Line("")
+		t.Styled(result.Style, "%s: %d more. -o wide shows all.", result.Text, hidden)
 	}
 }

@@ -32,7 +32,7 @@ func (c *commandLine) doctorSays(status int, want ...string) (got string) {
 		}
 		got = ""
 		for _, check := range answer.Checks {
-			got += fmt.Sprintf("%s %s %s %v %s\n", enumText(check.Result), check.Area, check.Object, check.Nodes, check.Cause)
+			got += fmt.Sprintf("%s %s %s %v %s\n", EnumText(check.Result), check.Area, check.Object, check.Nodes, check.Cause)
 		}
 		for _, line := range want {
 			if !strings.Contains(got, line) {
@@ -104,26 +104,4 @@ func TestDoctorWithADeadRegion(t *testing.T) {
 	mesh.OutlastSilence()
 	cli.doctorSays(1, "finding warnings us-east [] region us-east is down", "not-checked upstreams region us-east",
 		"not-checked certificates node us-east-1", "not-checked versions node us-east-1")
-}
-
-func TestDoctorShowsEachFindingWithItsRemedy(t *testing.T) {
-	t.Parallel()
-	status := &iapmeshv1.Status{Engine: &iapmeshv1.EngineStatus{Name: "etcd", Members: 3, Answering: 2,
-		Problems: []string{"a does not\nanswer"}}}
-	for _, version := range []string{"v0.2.0", "v0.3.0"} {
-		status.Nodes = append(status.Nodes, &iapmeshv1.NodeStatus{Live: true, Report: &iapmeshv1.NodeReport{Version: version},
-			Node: &iapmeshv1.Node{Name: "n" + version[3:4], State: iapmeshv1.NodeState_NODE_STATE_ACTIVE}})
-	}
-	checks := append(checkStatus(status), notAsked("it is old", "upgrade it")...)
-	out := printed(t, func(t *table) { drawChecks(t, checks) })
-	for _, want := range []string{
-		"\ndns                 1 not checked\n",
-		"\nnot checked: the mesh (nodes, clocks, dns,",
-		"\nFINDING: control nodes (quorum)\n  cause:  2 of 3 members of etcd answer; a does not\\u000aanswer\n  remedy:",
-		"different versions: v0.2.0 on n2; v0.3.0 on n3\n", "\n2 findings, 9 not checked, 1 OK\n",
-	} {
-		if !strings.Contains(out, want) {
-			t.Errorf("want %q in\n%s", want, out)
-		}
-	}
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strconv"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -19,7 +20,11 @@ type usageError struct{ err error }
 func (e usageError) Error() string { return e.err.Error() }
 func (e usageError) Unwrap() error { return e.err }
 
-func usagef(format string, args ...any) error { return usageError{fmt.Errorf(format, args...)} }
+// Usage marks an error as a mistake in the command line, for exit status 2.
+func Usage(err error) error { return usageError{err} }
+
+// Usagef is [Usage] for a new error.
+func Usagef(format string, args ...any) error { return usageError{fmt.Errorf(format, args...)} }
 
 // hintedError knows better than its kind what to do about it.
 type hintedError struct {
@@ -30,51 +35,58 @@ type hintedError struct {
 func (e hintedError) Error() string { return e.err.Error() }
 func (e hintedError) Unwrap() error { return e.err }
 
-func hint(err error, format string, args ...any) error {
+// Hint adds advice to an error, which is printed on a line of its own. It returns nil if err is nil.
+func Hint(err error, format string, args ...any) error {
 	if err == nil {
 		return nil
 	}
-	return hintedError{err, lineText(format, args...)}
+	return hintedError{err, LineText(format, args...)}
 }
 
-// missing says where to look for what was not found.
-func missing(types string, err error) error {
+// HintOf returns the advice that Hint has added to an error, or "".
+func HintOf(err error) string {
+	h, _ := errors.AsType[hintedError](err)
+	return h.hint
+}
+
+// HintNotFound tells the user how to list the objects of a type, if err is of kind NotFound.
+func HintNotFound(types string, err error) error {
 	if fault.Is(err, fault.NotFound) {
-		return hint(err, "To see what there is: iapmesh get %s", types)
+		return Hint(err, "To see what there is: iapmesh get %s", types)
 	}
 	return err
 }
 
-// errReported fails a command whose output has said why.
-var errReported = errors.New("reported")
+// ErrReported fails a command whose output has said why.
+var ErrReported = errors.New("reported")
 
-// errNotCommitted ends a command with exit status 4: what it revoked is refused in a region that reaches no
+// ErrNotCommitted ends a command with exit status 4: what it revoked is refused in a region that reaches no
 // leader, and the output has said so.
-var errNotCommitted = errors.New("not committed")
+var ErrNotCommitted = errors.New("not committed")
 
-// explain prints what was being done, why not, and what to do, and returns the exit status.
-func (c *cli) explain(ctx context.Context, cmd *cobra.Command, err error) int {
+// Report prints the error of a command with advice, and returns the exit status.
+func (c *Context) Report(ctx context.Context, cmd *cobra.Command, err error) int {
 	if err == nil {
 		return 0
 	}
-	if errors.Is(err, errReported) {
+	if errors.Is(err, ErrReported) {
 		return 1
 	}
-	if errors.Is(err, errNotCommitted) {
+	if errors.Is(err, ErrNotCommitted) {
 		return 4
 	}
-	if status, ok := errors.AsType[exitStatus](err); ok {
+	if status, ok := errors.AsType[ExitStatus](err); ok {
 		return int(status)
 	}
 	if ctx.Err() != nil {
-		c.note("%s: interrupted", cmd.CommandPath())
+		c.Note("%s: interrupted", cmd.CommandPath())
 		return 1
 	}
 	// An error may have several lines, also of others. None of them looks like the beginning of another error.
 	text := strings.ReplaceAll(strings.TrimRight(err.Error(), "\n"), "\n", "\n  ")
-	fmt.Fprintf(c.stderr, "%s %s: %s\n", painter(terminal(c.stderr))(red, "error:"), cmd.CommandPath(), text)
-	if help := c.remedy(cmd, err); help != "" {
-		fmt.Fprintln(c.stderr, help)
+	fmt.Fprintf(c.Stderr, "%s %s: %s\n", Painter(IsTerminal(c.Stderr))(Red, "error:"), cmd.CommandPath(), text)
+	if help := c.Remedy(cmd, err); help != "" {
+		fmt.Fprintln(c.Stderr, help)
 	}
 	if errors.As(err, new(usageError)) {
 		return 2
@@ -85,25 +97,25 @@ func (c *cli) explain(ctx context.Context, cmd *cobra.Command, err error) int {
 	return 1
 }
 
-// remedy says what to do about an error.
-func (c *cli) remedy(cmd *cobra.Command, err error) string {
+// Remedy returns the advice for an error, or "".
+func (c *Context) Remedy(cmd *cobra.Command, err error) string {
 	var h hintedError
 	switch {
 	case errors.As(err, &h):
 		return h.hint
 	case errors.As(err, new(usageError)):
 		return fmt.Sprintf("Run \"%s --help\".", cmd.CommandPath())
-	case c.client == nil:
+	case c.Client == nil:
 		return "" // it never came to ask the mesh, and the error names what is wrong
 	}
 	if strings.Contains(err.Error(), profile.ServerNotTrusted) {
 		return "Nothing was sent there. The server at this address is not a control node of your mesh, or it was " +
 			"revoked. Check control_nodes in the profile, or ask another administrator for a new profile."
 	}
-	asked := strings.Join(c.profile.ControlNodes, ", ")
+	asked := strings.Join(c.Profile.ControlNodes, ", ")
 	switch fault.KindOf(err) {
 	case fault.Unavailable:
-		if refusesProfile(err) {
+		if RefusesProfile(err) {
 			return asked + " refuses this profile. It was revoked, or it is for another mesh. Another administrator can " +
 				"look: iapmesh get admins. " + recoverProfileHint
 		}
@@ -119,15 +131,18 @@ func (c *cli) remedy(cmd *cobra.Command, err error) string {
 	return ""
 }
 
-// refusesProfile recognizes all that a node says of a certificate that it refuses.
-func refusesProfile(err error) bool { return strings.Contains(err.Error(), "tls: bad certificate") }
+// RefusesProfile reports whether a node has rejected the certificate of the profile.
+func RefusesProfile(err error) bool { return strings.Contains(err.Error(), "tls: bad certificate") }
 
 // recoverProfileHint ends the advice for somebody without a profile that works.
 const recoverProfileHint = "If no owner has a profile that works, run as root on a control node: " +
 	"iapmesh admin recover NAME"
 
-// exitStatus is that of a program which a command has run. The program has said what is wrong.
-type exitStatus int
+// ExitStatus is the exit status of a program that a command has run. It is passed on without a message.
+type ExitStatus int
 
-var errNoPaging = fault.New(fault.Conflict,
+func (s ExitStatus) Error() string { return "exit status " + strconv.Itoa(int(s)) }
+
+// ErrNoPaging means that a control node of an older release answered a request for a further page.
+var ErrNoPaging = fault.New(fault.Conflict,
 	"a control node of an older release has answered, and cannot continue the list: upgrade it")

@@ -12,14 +12,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func newFeatureCommand(c *cli) *cobra.Command {
-	return group("feature", "Enable a feature in a mesh that an older release has created",
+// NewFeatureCommand returns the command "iapmesh feature".
+func NewFeatureCommand(c *Context) *cobra.Command {
+	return Group("feature", "Enable a feature in a mesh that an older release has created",
 		newFeatureEnableCommand(c))
 }
 
-func newFeatureEnableCommand(c *cli) *cobra.Command {
+func newFeatureEnableCommand(c *Context) *cobra.Command {
 	req, yes := &iapmeshv1.EnableFeatureRequest{}, false
-	cmd := c.changes(&cobra.Command{
+	cmd := c.AddChangeFlags(&cobra.Command{
 		Use: "enable FEATURE", Short: "Begin to use a feature, which ends the way back to the previous release",
 		Long: `Begin to use a feature that a new mesh has from its start. Only an owner can do this, and only when every
 trusted node has been upgraded. You cannot undo it: nodes of the previous release can then neither start nor
@@ -38,23 +39,23 @@ These are the features, each with the release that added it:
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.Name = args[0]
 			if err := feature.All().CheckExplicit(req.Name); err != nil {
-				return usageError{err}
+				return Usage(err)
 			}
 			if !yes {
-				if err := confirmFeature(cmd.Context(), c, req.Name, c.prompter(cmd.Context())); err != nil {
+				if err := confirmFeature(cmd.Context(), c, req.Name, c.Prompter(cmd.Context())); err != nil {
 					return err
 				}
 			}
-			err := change(cmd.Context(), c, iapmeshv1.FeatureServiceClient.EnableFeature, req,
-				func(t *table, resp *iapmeshv1.EnableFeatureResponse) {
+			err := Change(cmd.Context(), c, iapmeshv1.FeatureServiceClient.EnableFeature, req,
+				func(t *Table, resp *iapmeshv1.EnableFeatureResponse) {
 					if resp.Changed {
-						t.line("the mesh now uses feature %s", req.Name)
+						t.Line("the mesh now uses feature %s", req.Name)
 					} else {
-						t.line("the mesh already uses feature %s", req.Name)
+						t.Line("the mesh already uses feature %s", req.Name)
 					}
 				})
 			if err != nil && strings.Contains(err.Error(), "unknown service") {
-				return hint(err, "A control node is too old for this: upgrade all nodes first.")
+				return Hint(err, "A control node is too old for this: upgrade all nodes first.")
 			}
 			return err
 		},
@@ -65,23 +66,23 @@ These are the features, each with the release that added it:
 
 // confirmFeature asks whether the mesh shall use a feature, unless it does already. ask is nil without a
 // terminal.
-func confirmFeature(ctx context.Context, c *cli, name string, ask func(string, bool) (string, error)) error {
-	status, err := c.summary(ctx)
+func confirmFeature(ctx context.Context, c *Context, name string, ask func(string, bool) (string, error)) error {
+	status, err := c.StatusSummary(ctx)
 	if err != nil || slices.Contains(status.Compatibility.GetFeaturesInUse(), name) {
 		return err
 	}
 	const consequence = "You cannot undo this: nodes of the previous release can then neither start nor join."
 	if ask == nil {
-		return hint(errors.New("feature "+name+" is not enabled: it needs your confirmation"),
+		return Hint(errors.New("feature "+name+" is not enabled: it needs your confirmation"),
 			"%s To confirm, repeat the command with --yes.", consequence)
 	}
-	c.note("%s", consequence)
+	c.Note("%s", consequence)
 	answer, err := ask("Enable feature "+name+" in "+status.TrustDomain+"? Type yes: ", false)
-	if err != nil && !errors.Is(err, errNoAnswer) {
+	if err != nil && !errors.Is(err, ErrNoAnswer) {
 		return err
 	}
 	if !strings.EqualFold(strings.TrimSpace(answer), "yes") {
-		return errDeclined
+		return ErrDeclined
 	}
 	return nil
 }

@@ -11,41 +11,42 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// findNode finds a node by id or name. Of several with one name, it is the one that is trusted, or else the
+// FindNode finds a node by id or name. Of several with one name, it is the one that is trusted, or else the
 // one that joined last.
-func findNode(s *iapmeshv1.Status, ref string) (found *iapmeshv1.NodeStatus) {
+func FindNode(s *iapmeshv1.Status, ref string) (found *iapmeshv1.NodeStatus) {
 	for _, n := range s.Nodes {
 		switch {
 		case n.Node.Id == ref:
 			return n
 		case n.Node.Name != ref:
-		case found == nil || trusted(n.Node):
+		case found == nil || IsTrusted(n.Node):
 			found = n
-		case !trusted(found.Node) && n.Node.EnrolledAt.AsTime().After(found.Node.EnrolledAt.AsTime()):
+		case !IsTrusted(found.Node) && n.Node.EnrolledAt.AsTime().After(found.Node.EnrolledAt.AsTime()):
 			found = n
 		}
 	}
 	return found
 }
 
-// status has every node that has ever joined.
-func (c *cli) status(ctx context.Context) (*iapmeshv1.Status, error) {
-	return c.statusFor(ctx, &iapmeshv1.GetStatusRequest{})
+// Status returns the status of the mesh, with every node that has ever joined.
+func (c *Context) Status(ctx context.Context) (*iapmeshv1.Status, error) {
+	return c.StatusFor(ctx, &iapmeshv1.GetStatusRequest{})
 }
 
-// summary has the control nodes and aggregators of now, but may lack other nodes.
-func (c *cli) summary(ctx context.Context) (*iapmeshv1.Status, error) {
-	return c.statusFor(ctx, &iapmeshv1.GetStatusRequest{Summary: true})
+// StatusSummary returns a status that has the current control nodes and aggregators, but may lack other nodes.
+func (c *Context) StatusSummary(ctx context.Context) (*iapmeshv1.Status, error) {
+	return c.StatusFor(ctx, &iapmeshv1.GetStatusRequest{Summary: true})
 }
 
-func (c *cli) statusFor(ctx context.Context, req *iapmeshv1.GetStatusRequest) (*iapmeshv1.Status, error) {
-	resp, err := unary(ctx, c, iapmeshv1.ClusterServiceClient.GetStatus, req)
+// StatusFor asks the mesh for its status.
+func (c *Context) StatusFor(ctx context.Context, req *iapmeshv1.GetStatusRequest) (*iapmeshv1.Status, error) {
+	resp, err := Unary(ctx, c, iapmeshv1.ClusterServiceClient.GetStatus, req)
 	health.Complete(resp.GetStatus())
 	return resp.GetStatus(), err
 }
 
-// namesOf returns how people call a node; its id if that is not known.
-func namesOf(s *iapmeshv1.Status) func(string) string {
+// NodeNames returns a function that maps the id of a node to its name, or to the id if the node is unknown.
+func NodeNames(s *iapmeshv1.Status) func(string) string {
 	names := map[string]string{}
 	for _, n := range s.GetNodes() {
 		names[n.Node.Id] = n.Node.Name
@@ -53,14 +54,16 @@ func namesOf(s *iapmeshv1.Status) func(string) string {
 	return func(id string) string { return cmp.Or(names[id], id) }
 }
 
-func hasRole(n *iapmeshv1.Node, role iapmeshv1.Role) bool { return slices.Contains(n.Roles, role) }
+// HasRole reports whether a node has a role.
+func HasRole(n *iapmeshv1.Node, role iapmeshv1.Role) bool { return slices.Contains(n.Roles, role) }
 
-func trusted(n *iapmeshv1.Node) bool {
+// IsTrusted reports whether the mesh trusts a node in its current state.
+func IsTrusted(n *iapmeshv1.Node) bool {
 	return (&keyring.Node{State: state.NodeStateOf(n.State)}).Trusted()
 }
 
-// collects reports whether a node is an aggregator that can be asked.
-func collects(n *iapmeshv1.Node) bool {
-	return hasRole(n, iapmeshv1.Role_ROLE_AGGREGATOR) && n.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE &&
+// IsActiveAggregator reports whether a node is an aggregator that can be asked.
+func IsActiveAggregator(n *iapmeshv1.Node) bool {
+	return HasRole(n, iapmeshv1.Role_ROLE_AGGREGATOR) && n.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE &&
 		n.Addresses.GetMesh() != ""
 }

@@ -20,10 +20,10 @@ var (
 
 // yamlFiles lists the files to read in a folder and below it, each once. It also returns, and warns about, the
 // skipped paths that may be meant as configuration.
-func yamlFiles(c *cli, dir string) (files, skipped []string, err error) {
+func yamlFiles(c *Context, dir string) (files, skipped []string, err error) {
 	skip := func(path, why string) {
 		skipped = append(skipped, path)
-		c.note("warning: skipped %s: %s", path, why)
+		c.Note("warning: skipped %s: %s", path, why)
 	}
 
 	var hidden []string

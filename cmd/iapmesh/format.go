@@ -14,16 +14,17 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func revisionText(r *iapmeshv1.Revision) string {
+// RevisionText formats a revision, or returns "-" for nil.
+func RevisionText(r *iapmeshv1.Revision) string {
 	if r == nil {
 		return "-"
 	}
 	return revision.Revision{Epoch: r.Epoch, Index: r.Index}.String()
 }
 
-// enumText is an enum's value as the command line writes it: ROLE_CONTROL is control,
+// EnumText is an enum's value as the command line writes it: ROLE_CONTROL is control,
 // SIGNING_KEY_STATE_VERIFY_ONLY verify-only.
-func enumText(value protoreflect.Enum) string {
+func EnumText(value protoreflect.Enum) string {
 	names := value.Descriptor().Values()
 	prefix, _ := strings.CutSuffix(string(names.ByNumber(0).Name()), "UNSPECIFIED")
 	name := names.ByNumber(value.Number())
@@ -33,23 +34,24 @@ func enumText(value protoreflect.Enum) string {
 	return strings.ToLower(strings.ReplaceAll(strings.TrimPrefix(string(name.Name()), prefix), "_", "-"))
 }
 
-// stateCell shows a state in its colour.
-func stateCell(state string) cell {
+// StateCell shows a state in its colour.
+func StateCell(state string) Cell {
 	switch state {
 	case "active", "alive", "steady":
-		return cell{text: state, style: green}
+		return Cell{Text: state, Style: Green}
 	case "quarantined", "revoked":
-		return cell{text: state, style: red}
+		return Cell{Text: state, Style: Red}
 	case "announced", "install", "pending approval", "prepared", "retiring", "suspended", "use":
-		return cell{text: state, style: yellow}
+		return Cell{Text: state, Style: Yellow}
 	}
-	return cell{text: state, style: dim}
+	return Cell{Text: state, Style: Dim}
 }
 
-func rolesText(roles []iapmeshv1.Role) string {
+// RolesText formats roles as one word, such as "control,proxy".
+func RolesText(roles []iapmeshv1.Role) string {
 	var words []string
 	for _, r := range roles {
-		words = append(words, enumText(r))
+		words = append(words, EnumText(r))
 	}
 	return strings.Join(words, ",")
 }
@@ -57,18 +59,20 @@ func rolesText(roles []iapmeshv1.Role) string {
 // privateProxy stands for the roles of a private node, and the grants of its key. It is one word in a table.
 const privateProxy = "proxy(private)"
 
-func nodeRolesText(n *iapmeshv1.Node) string {
+// NodeRolesText formats the roles of a node.
+func NodeRolesText(n *iapmeshv1.Node) string {
 	if n.Private {
 		return privateProxy
 	}
-	return rolesText(n.Roles)
+	return RolesText(n.Roles)
 }
 
-func grantsText(k *iapmeshv1.ProvisioningKey) string {
+// GrantsText formats the roles that a provisioning key grants.
+func GrantsText(k *iapmeshv1.ProvisioningKey) string {
 	if k.Private {
 		return privateProxy
 	}
-	return rolesText(k.Grants)
+	return RolesText(k.Grants)
 }
 
 // scopeText says what a key is for: nodes, or a service.
@@ -76,10 +80,11 @@ func scopeText(k *iapmeshv1.ProvisioningKey) string {
 	if k.Service != "" {
 		return "for service " + k.Service
 	}
-	return "grants " + grantsText(k) + ", uses " + usesText(k)
+	return "grants " + GrantsText(k) + ", uses " + UsesText(k)
 }
 
-func usesText(k *iapmeshv1.ProvisioningKey) string {
+// UsesText formats how often a provisioning key has been used.
+func UsesText(k *iapmeshv1.ProvisioningKey) string {
 	if k.Service != "" {
 		return ""
 	}
@@ -89,7 +94,8 @@ func usesText(k *iapmeshv1.ProvisioningKey) string {
 	return fmt.Sprintf("%d/%d", k.Uses, k.MaxUses)
 }
 
-func adminState(a *iapmeshv1.Admin, now time.Time) string {
+// AdminState returns "active", "expired" or "revoked".
+func AdminState(a *iapmeshv1.Admin, now time.Time) string {
 	switch {
 	case a.RevokedAt != nil:
 		return "revoked"
@@ -99,19 +105,19 @@ func adminState(a *iapmeshv1.Admin, now time.Time) string {
 	return "active"
 }
 
-// stampText is a time for people: how long ago, or until when.
-func stampText(s *timestamppb.Timestamp, now time.Time) string {
+// StampText is a time for people: how long ago, or until when.
+func StampText(s *timestamppb.Timestamp, now time.Time) string {
 	if s == nil {
 		return "-"
 	}
 	if d := now.Sub(s.AsTime()); d >= 0 {
-		return spanText(d) + " ago"
+		return SpanText(d) + " ago"
 	}
-	return "in " + spanText(s.AsTime().Sub(now))
+	return "in " + SpanText(s.AsTime().Sub(now))
 }
 
-// spanText is a span in its largest unit.
-func spanText(d time.Duration) string {
+// SpanText is a span in its largest unit.
+func SpanText(d time.Duration) string {
 	if d < time.Second {
 		return fmt.Sprintf("%d ms", d.Milliseconds())
 	}
@@ -119,15 +125,15 @@ func spanText(d time.Duration) string {
 	return fmt.Sprintf("%d %s", n, symbol)
 }
 
-// clockText is a moment, to the second.
-func clockText(t time.Time) string { return t.UTC().Format("2006-01-02T15:04:05Z") }
+// ClockText is a moment, to the second.
+func ClockText(t time.Time) string { return t.UTC().Format("2006-01-02T15:04:05Z") }
 
-// maxListed is how many nodes with the same trouble get a line each. More share one line, and -o json has
+// MaxListed is how many nodes with the same trouble get a line each. More share one line, and -o json has
 // them all: with autoscaling, there are more each day.
-const maxListed = 10
+const MaxListed = 10
 
-// shellWord quotes a text so that a POSIX shell reads it as one word, and expands nothing in it.
-func shellWord(text string) string {
+// ShellWord quotes a text so that a POSIX shell reads it as one word, and expands nothing in it.
+func ShellWord(text string) string {
 	if plainShellWord.MatchString(text) {
 		return text
 	}
@@ -136,7 +142,7 @@ func shellWord(text string) string {
 
 var plainShellWord = regexp.MustCompile(`^[A-Za-z0-9_./:@,+-]+$`)
 
-// awaitsApproval is keyring's Key.AwaitsApproval, of a message.
-func awaitsApproval(k *iapmeshv1.ProvisioningKey) bool {
+// AwaitsApproval is keyring's Key.AwaitsApproval, of a message.
+func AwaitsApproval(k *iapmeshv1.ProvisioningKey) bool {
 	return k.State == iapmeshv1.KeyState_KEY_STATE_PENDING && k.NeedsApproval && k.ApprovedAt == nil
 }

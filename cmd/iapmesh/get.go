@@ -13,18 +13,18 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// objectType is one type of what get and describe show.
-type objectType struct {
-	names []string // as people may write it; get lists the first one
+// ObjectType is a type of object that get and describe show.
+type ObjectType struct {
+	Names []string // as people may write it; get lists the first one
 	about string
 	list  lister
 	// describe shows more of one object than its columns. Nil: the columns are all.
-	describe func(ctx context.Context, c *cli, name string) (answer any, table func(*table), err error)
+	Describe func(ctx context.Context, c *Context, name string) (answer any, table func(*Table), err error)
 }
 
-// objectTypes are all types, in the order in which get lists them.
-func objectTypes() []objectType {
-	types := []objectType{
+// ObjectTypes are all types, in the order in which get lists them.
+func ObjectTypes() []ObjectType {
+	types := []ObjectType{
 		{[]string{"nodes", "node"}, "the nodes of the mesh",
 			listBy(iapmeshv1.NodeServiceClient.ListNodes, nodesListing), describeNode},
 		{[]string{"members", "member"}, "the nodes as gossip sees them; also works without a leader",
@@ -67,34 +67,35 @@ func objectTypes() []objectType {
 		if strings.HasSuffix(one, "y") {
 			many = strings.TrimSuffix(one, "y") + "ies"
 		}
-		types = append(types, objectType{[]string{many, one}, "configuration: " + kind, listResources(kind), nil})
+		types = append(types, ObjectType{[]string{many, one}, "configuration: " + kind, listResources(kind), nil})
 	}
 	return types
 }
 
-func findType(name string) (*objectType, error) {
-	for _, t := range objectTypes() {
-		if slices.Contains(t.names, strings.ToLower(name)) {
+func findType(name string) (*ObjectType, error) {
+	for _, t := range ObjectTypes() {
+		if slices.Contains(t.Names, strings.ToLower(name)) {
 			return &t, nil
 		}
 	}
-	for _, t := range objectTypes() {
-		if len(name) > 2 && strings.HasPrefix(t.names[0], strings.ToLower(name)) {
-			return nil, usagef("no type %q: did you mean %q?", name, t.names[0])
+	for _, t := range ObjectTypes() {
+		if len(name) > 2 && strings.HasPrefix(t.Names[0], strings.ToLower(name)) {
+			return nil, Usagef("no type %q: did you mean %q?", name, t.Names[0])
 		}
 	}
-	return nil, usagef("no type %.40q: iapmesh get lists the types", name)
+	return nil, Usagef("no type %.40q: iapmesh get lists the types", name)
 }
 
 // typesTable is what get shows without a type.
-func typesTable(t *table) {
-	t.head("TYPE", "WHAT IT SHOWS")
-	for _, o := range objectTypes() {
-		t.row(o.names[0], o.about)
+func typesTable(t *Table) {
+	t.Head("TYPE", "WHAT IT SHOWS")
+	for _, o := range ObjectTypes() {
+		t.Row(o.Names[0], o.about)
 	}
 }
 
-func newGetCommand(c *cli) *cobra.Command {
+// NewGetCommand returns the command "iapmesh get".
+func NewGetCommand(c *Context) *cobra.Command {
 	var filter listFilter
 	watch := false
 	cmd := &cobra.Command{
@@ -114,14 +115,14 @@ it has, says what is missing, and ends with exit status 1.`,
   iapmesh get all -o yaml > mesh.yaml`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if len(args) == 0 {
-				return c.print(nil, typesTable)
+				return c.Print(nil, typesTable)
 			}
 			t, err := findType(args[0])
 			if err != nil {
 				return err
 			}
-			if t.names[0] != "connections" && (filter.user != "" || filter.route != "") {
-				return usagef("--user and --route go only with connections")
+			if t.Names[0] != "connections" && (filter.user != "" || filter.route != "") {
+				return Usagef("--user and --route go only with connections")
 			}
 
 			filter.names = args[1:]
@@ -137,7 +138,7 @@ it has, says what is missing, and ends with exit status 1.`,
 				return l.incomplete
 			}
 			if watch {
-				return c.watch(cmd.Context(), show)
+				return c.Watch(cmd.Context(), show)
 			}
 			return show(cmd.Context())
 		},
@@ -150,7 +151,8 @@ it has, says what is missing, and ends with exit status 1.`,
 	return cmd
 }
 
-func newDescribeCommand(c *cli) *cobra.Command {
+// NewDescribeCommand returns the command "iapmesh describe".
+func NewDescribeCommand(c *Context) *cobra.Command {
 	return &cobra.Command{
 		Use: "describe TYPE [NAME]", Short: "Show all details of an object",
 		Long: "Show all details of an object, or of all objects of a type. \"iapmesh get\" lists the types.",
@@ -161,24 +163,24 @@ func newDescribeCommand(c *cli) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			if t.describe != nil && len(args) > 1 {
-				answer, table, err := t.describe(cmd.Context(), c, args[1])
+			if t.Describe != nil && len(args) > 1 {
+				answer, table, err := t.Describe(cmd.Context(), c, args[1])
 				if err != nil {
 					return err
 				}
-				return c.print(answer, table)
+				return c.Print(answer, table)
 			}
 			l, err := listObjects(cmd.Context(), c, t, listFilter{names: args[1:], all: true})
 			if err != nil {
 				return err
 			}
-			return cmp.Or(c.print(l.answer, l.details), l.incomplete)
+			return cmp.Or(c.Print(l.answer, l.details), l.incomplete)
 		},
 	}
 }
 
 // listObjects asks for the objects of a type, or those with a name.
-func listObjects(ctx context.Context, c *cli, t *objectType, f listFilter) (*listing, error) {
+func listObjects(ctx context.Context, c *Context, t *ObjectType, f listFilter) (*listing, error) {
 	l, err := t.list(ctx, c, f)
 	if err != nil {
 		return nil, err
@@ -195,8 +197,8 @@ func listObjects(ctx context.Context, c *cli, t *objectType, f listFilter) (*lis
 			return nil, err
 		}
 		if len(l.items) == 0 {
-			return nil, hint(fault.New(fault.NotFound, "no %s %q", t.names[min(1, len(t.names)-1)], f.name()),
-				"iapmesh get %s lists what there is.", t.names[0])
+			return nil, Hint(fault.New(fault.NotFound, "no %s %q", t.Names[min(1, len(t.Names)-1)], f.name()),
+				"iapmesh get %s lists what there is.", t.Names[0])
 		}
 		if l.incomplete == nil {
 			l.above, l.below, l.table = nil, nil, nil
@@ -212,7 +214,7 @@ func listObjects(ctx context.Context, c *cli, t *objectType, f listFilter) (*lis
 		l.hide(0)
 	}
 	if l.unsearched != nil {
-		c.note("warning: %v", l.unsearched)
+		c.Note("warning: %v", l.unsearched)
 	}
 	return l, nil
 }

@@ -22,10 +22,11 @@ type initFlags struct {
 	profileOut  string
 	grants      []string
 	without     []string // features
-	token       tokenFlags
+	token       TokenFlags
 }
 
-func newInitCommand(c *cli) *cobra.Command {
+// NewInitCommand returns the command "iapmesh init".
+func NewInitCommand(c *Context) *cobra.Command {
 	var f initFlags
 	cmd := &cobra.Command{
 		Use: "init --trust-domain DOMAIN", Short: "Create a mesh: its first control node, an administrator and a bootstrap key",
@@ -53,7 +54,7 @@ Your administrator's profile is written to --profile-out. There is no other copy
 		"`ROLES` that the bootstrap key grants (default control,proxy)")
 	cmd.Flags().StringSliceVar(&f.without, "without-feature", nil,
 		"begin without this `FEATURE` (see \"feature enable\"), so that nodes of an older release can join")
-	f.token.register(cmd, "the bootstrap key")
+	f.token.Register(cmd, "the bootstrap key")
 	return cmd
 }
 
@@ -68,7 +69,7 @@ type created struct {
 	Profile      string `json:"profile"`
 }
 
-func initMesh(ctx context.Context, c *cli, f *initFlags) error {
+func initMesh(ctx context.Context, c *Context, f *initFlags) error {
 	config, err := f.flags.config(c)
 	if err != nil {
 		return err
@@ -78,43 +79,43 @@ func initMesh(ctx context.Context, c *cli, f *initFlags) error {
 	}
 	var grants []keyring.Role
 	for _, g := range f.grants {
-		if _, err := parseRole(g); err != nil {
+		if _, err := ParseRole(g); err != nil {
 			return err
 		}
 		grants = append(grants, keyring.Role(g))
 	}
-	rule, err := f.token.rule(c)
+	rule, err := f.token.Rule(c)
 	if err != nil {
 		return err
 	}
-	f.profileOut = cmp.Or(f.profileOut, c.profileRef)
+	f.profileOut = cmp.Or(f.profileOut, c.ProfileRef)
 	// What takes the secrets is made first: a mesh whose keys were lost would be no use.
-	path, err := c.freeProfile(f.profileOut)
+	path, err := c.NewProfilePath(f.profileOut)
 	if err != nil {
 		return err
 	}
-	keyFile, err := createSecretFile(f.keyFile)
+	keyFile, err := CreateSecretFile(f.keyFile)
 	if err != nil {
 		return err
 	}
-	waiting := c.await("the new mesh")
+	waiting := c.Await("the new mesh")
 	made, err := bootstrap.Init(ctx, bootstrap.InitConfig{
 		Config: config, TrustDomain: f.trustDomain, Admin: f.admin, Grants: grants,
 		Logger: errorLogger(c, config), WithoutFeatures: f.without, Token: rule,
 	})
-	waiting.stop()
+	waiting.Stop()
 	if err != nil {
-		keyFile.discard()
+		keyFile.Discard()
 		if fault.Is(err, fault.Conflict) {
-			return hint(err, "To create another mesh, use an empty --data-dir. To run this node: iapmesh run\n"+
+			return Hint(err, "To create another mesh, use an empty --data-dir. To run this node: iapmesh run\n"+
 				"If its administrator's profile is lost, run the node, then: iapmesh admin recover NAME")
 		}
 		return err
 	}
-	errKey := keyFile.write(made.Bootstrap)
+	errKey := keyFile.Write(made.Bootstrap)
 	_, errProfile := made.Profile.Save(path)
 	if err := errors.Join(errKey, errProfile); err != nil {
-		return hint(err, "The mesh was created, but its keys could not be written. Delete %s and repeat the command.",
+		return Hint(err, "The mesh was created, but its keys could not be written. Delete %s and repeat the command.",
 			config.DataDir)
 	}
 	out := created{Mesh: made.MeshID, TrustDomain: f.trustDomain, Node: made.NodeID, Key: made.Key.ID,
@@ -122,10 +123,10 @@ func initMesh(ctx context.Context, c *cli, f *initFlags) error {
 	if f.keyFile == "" {
 		out.BootstrapKey = made.Bootstrap.String()
 	}
-	return c.handOver(made.Bootstrap, keyFile, out, func(t *table) {
-		t.line("Mesh %s (%s) is created; this is its node %s.", out.Mesh, out.TrustDomain, out.Node)
-		t.line("Next: \"iapmesh run\" with the same --config or flags.")
-		t.line("Administrator %s: profile %s", f.admin, path)
-		showKey(t, "Bootstrap", state.KeyProto(&made.Key))
+	return c.PrintNewKey(made.Bootstrap, keyFile, out, func(t *Table) {
+		t.Line("Mesh %s (%s) is created; this is its node %s.", out.Mesh, out.TrustDomain, out.Node)
+		t.Line("Next: \"iapmesh run\" with the same --config or flags.")
+		t.Line("Administrator %s: profile %s", f.admin, path)
+		ShowKey(t, "Bootstrap", state.KeyProto(&made.Key))
 	})
 }

@@ -49,7 +49,7 @@ func (k *kubernetesInit) findTokens(ctx context.Context) (podTokens, error) {
 		t.HoldsKeys = t.issuer.Keys != nil
 		return t, nil
 	case k.requireToken || ctx.Err() != nil:
-		return t, hint(fmt.Errorf("the keys cannot demand a token: %w", err),
+		return t, Hint(fmt.Errorf("the keys cannot demand a token: %w", err),
 			"No mesh was created. With create.token: auto, the Job stores keys that need none.")
 	}
 	return podTokens{NoToken: err.Error()}, nil
@@ -78,15 +78,15 @@ func (t *podTokens) secret(key []byte, audience string, accounts []string) map[s
 }
 
 // explain says what a copy of the keys is worth.
-func (t *podTokens) explain(c *cli) {
+func (t *podTokens) explain(c *Context) {
 	if len(t.JoinAccounts) == 0 {
-		c.note("Whoever copies these keys can join the mesh. They demand no token: %s", t.NoToken)
+		c.Note("Whoever copies these keys can join the mesh. They demand no token: %s", t.NoToken)
 		return
 	}
-	c.note("The keys admit only pods with a token of this cluster, of the service accounts %s.",
+	c.Note("The keys admit only pods with a token of this cluster, of the service accounts %s.",
 		strings.Join(t.JoinAccounts, ", "))
 	if t.HoldsKeys {
-		c.note("They hold the cluster's public signing keys. When you rotate those, see \"Replace a key\" in the " +
+		c.Note("They hold the cluster's public signing keys. When you rotate those, see \"Replace a key\" in the " +
 			"chart's README.md.")
 	}
 }

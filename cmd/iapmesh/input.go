@@ -8,11 +8,12 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
 )
 
-const maxSecret = 64 << 10
+// MaxSecretBytes is the largest secret that a command reads.
+const MaxSecretBytes = 64 << 10
 
-// readInput reads the text of a file that an argument names, - for standard input, up to a size.
-func (c *cli) readInput(name string, limit int) ([]byte, error) {
-	data, err := c.readBytes(name, limit)
+// ReadInput reads the text of a file that an argument names, - for standard input, up to a size.
+func (c *Context) ReadInput(name string, limit int) ([]byte, error) {
+	data, err := c.ReadBytes(name, limit)
 	if err != nil {
 		return nil, err
 	}
@@ -22,10 +23,10 @@ func (c *cli) readInput(name string, limit int) ([]byte, error) {
 	return data, nil
 }
 
-// readBytes is readInput for what may be binary.
-func (c *cli) readBytes(name string, limit int) ([]byte, error) {
+// ReadBytes is readInput for what may be binary.
+func (c *Context) ReadBytes(name string, limit int) ([]byte, error) {
 	if name == "-" {
-		return usertext.ReadBytes(name, c.stdin, limit)
+		return usertext.ReadBytes(name, c.Stdin, limit)
 	}
 	f, err := os.Open(name)
 	if err != nil {
@@ -35,9 +36,9 @@ func (c *cli) readBytes(name string, limit int) ([]byte, error) {
 	return usertext.ReadBytes(name, f, limit)
 }
 
-// hintOldFields says which fields of 0.1 a file has.
-func (c *cli) hintOldFields(file compat.File, name string, data []byte) {
+// HintOldFields says which fields of 0.1 a file has.
+func (c *Context) HintOldFields(file compat.File, name string, data []byte) {
 	for _, line := range compat.Hints(file, name, data) {
-		c.note("hint: %s", line)
+		c.Note("hint: %s", line)
 	}
 }

@@ -13,13 +13,13 @@ import (
 
 // joinAddresses are the control nodes as the leader has named them, or else as the profile has them. Those on
 // loopback count only if there are no others.
-func joinAddresses(c *cli) (addresses []string, loopback bool) {
-	addresses = c.profile.Learned
-	if named := c.controlNodes.Load(); named != nil {
+func joinAddresses(c *Context) (addresses []string, loopback bool) {
+	addresses = c.Profile.Learned
+	if named := c.ControlNodes.Load(); named != nil {
 		addresses = *named
 	}
 	if len(addresses) == 0 {
-		addresses = c.profile.ControlNodes
+		addresses = c.Profile.ControlNodes
 	}
 	if others := slices.DeleteFunc(slices.Clone(addresses), setup.IsLoopback); len(others) > 0 {
 		return others, false
@@ -28,12 +28,12 @@ func joinAddresses(c *cli) (addresses []string, loopback bool) {
 }
 
 // entranceFor is the mesh's entrance, if it has one and the key is only for proxies.
-func entranceFor(ctx context.Context, c *cli, key *iapmeshv1.ProvisioningKey) string {
+func entranceFor(ctx context.Context, c *Context, key *iapmeshv1.ProvisioningKey) string {
 	if !slices.Equal(key.Grants, []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}) {
 		return ""
 	}
 	// The key is issued, so an error must not fail the command. setup learns of the entrance by itself, too.
-	resp, _ := callOnce(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
+	resp, _ := UnaryOnce(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
 		&iapmeshv1.GetResourcesRequest{Kind: "Settings"})
 	var settings struct {
 		Entrance string `json:"entrance"`
@@ -45,34 +45,34 @@ func entranceFor(ctx context.Context, c *cli, key *iapmeshv1.ProvisioningKey) st
 }
 
 // noteJoinCommand says how a machine joins with a new key. The mesh tells setup all else that the key allows.
-func noteJoinCommand(ctx context.Context, c *cli, key *iapmeshv1.ProvisioningKey, source keySource) {
+func noteJoinCommand(ctx context.Context, c *Context, key *iapmeshv1.ProvisioningKey, source keySource) {
 	keyFile := ""
 	switch {
 	case source.out != "":
-		c.note("Copy the key's file to the new machine, and run there:")
-		keyFile = " --key-file " + shellWord("./"+filepath.Base(source.out))
+		c.Note("Copy the key's file to the new machine, and run there:")
+		keyFile = " --key-file " + ShellWord("./"+filepath.Base(source.out))
 	case source.public != "":
-		c.note("On the new machine, run this with the file of \"iapmesh key generate\":")
+		c.Note("On the new machine, run this with the file of \"iapmesh key generate\":")
 		keyFile = " --key-file FILE"
 	default:
-		c.note("On the new machine, run this and paste the key:")
+		c.Note("On the new machine, run this and paste the key:")
 	}
 	entrance := entranceFor(ctx, c, key)
 	if entrance == "" || !key.Private {
 		addresses, loopback := joinAddresses(c)
-		c.note("  iapmesh setup --join %s%s", shellWord(strings.Join(addresses, ",")), keyFile)
+		c.Note("  iapmesh setup --join %s%s", ShellWord(strings.Join(addresses, ",")), keyFile)
 		if loopback {
-			c.note("Other machines cannot connect to this address. To change that, run iapmesh setup --open HOST " +
+			c.Note("Other machines cannot connect to this address. To change that, run iapmesh setup --open HOST " +
 				"on the control node, and restart it.")
 		}
 	}
 	if entrance != "" {
 		if !key.Private {
-			c.note("Or, behind NAT:")
+			c.Note("Or, behind NAT:")
 		}
-		c.note("  iapmesh setup --join %s --entrance%s", shellWord(entrance), keyFile)
+		c.Note("  iapmesh setup --join %s --entrance%s", ShellWord(entrance), keyFile)
 	}
 	if key.TokenRule != nil {
-		c.note("Add --token-file FILE or --token-command COMMAND, for the token of that machine.")
+		c.Note("Add --token-file FILE or --token-command COMMAND, for the token of that machine.")
 	}
 }

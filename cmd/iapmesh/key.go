@@ -18,20 +18,21 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func newKeyCommand(c *cli) *cobra.Command {
-	return group("key", "Provisioning keys, with which nodes join or services call applications",
+// NewKeyCommand returns the command "iapmesh key".
+func NewKeyCommand(c *Context) *cobra.Command {
+	return Group("key", "Provisioning keys, with which nodes join or services call applications",
 		newKeyIssueCommand(c), newKeyGenerateCommand(c), newKeyApproveCommand(c), newKeyRotateCommand(c),
 		newKeyScheduleCommand(c), newKeySuspendCommand(c), newKeyRevokeCommand(c), newKeyLineageCommand(c))
 }
 
-func newKeyIssueCommand(c *cli) *cobra.Command {
+func newKeyIssueCommand(c *Context) *cobra.Command {
 	var grants []string
-	var ttl, replaceAfter, leaveAfter lifetime
+	var ttl, replaceAfter, leaveAfter Lifetime
 	var uses uint32
 	var source keySource
-	var token tokenFlags
+	var token TokenFlags
 	req := &iapmeshv1.IssueKeyRequest{}
-	cmd := c.changes(&cobra.Command{
+	cmd := c.AddChangeFlags(&cobra.Command{
 		Use:   "issue {--name NAME --grant ROLES | --name NAME --private | --service SERVICE}",
 		Short: "Issue a key with which new nodes can join, or a service can call applications",
 		Long: `Issue a key with which new nodes can join. The key is printed once on standard output, or written to the new
@@ -60,7 +61,7 @@ No other key that can be used may have the same name.`,
   iapmesh key issue --service ci-shop --routes shop,tag:env=test --cidr 10.0.0.0/8 --ttl 30d --key-out ci-shop.key`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			var err error
-			if req.Grants, err = parseRoles(grants); err != nil {
+			if req.Grants, err = ParseRoles(grants); err != nil {
 				return err
 			}
 			if err := checkPrivate(req); err != nil {
@@ -78,30 +79,30 @@ No other key that can be used may have the same name.`,
 			if leaveAfter != 0 {
 				req.LeaveAfter = durationpb.New(time.Duration(leaveAfter))
 			}
-			rule, err := token.rule(c)
+			rule, err := token.Rule(c)
 			if err != nil {
 				return err
 			}
 			req.TokenRule, source.demandsToken = state.TokenRuleProto(rule), rule != nil
 			var resp *iapmeshv1.IssueKeyResponse
-			err = registerKey(c, cmd, source, func(publicKey []byte) (_ answer, err error) {
+			err = registerKey(c, cmd, source, func(publicKey []byte) (_ ChangeResponse, err error) {
 				req.PublicKey = publicKey
 				resp, err = issueKey(cmd.Context(), c, req, cmd.Flags().Changed("public-key"))
 				const unknown = "warning: the key has no %s, because the leader's release does not know it. " +
 					"Upgrade all nodes, and issue another key."
 				if err == nil && req.ReplaceAfter != nil && resp.Key.ReplaceAfter == nil {
-					c.note(unknown, "--replace-after")
+					c.Note(unknown, "--replace-after")
 				}
 				if err == nil && req.LeaveAfter != nil && resp.Key.LeaveAfter == nil {
-					c.note(unknown, "--leave-after")
+					c.Note(unknown, "--leave-after")
 				}
 				if k := resp.GetKey(); k.GetLeaveAfter() != nil && k.MaxUses == 1 &&
 					k.LeaveAfter.AsDuration() <= keyring.MaxLeaveAfter {
-					c.note("warning: the key has one use, so a proxy that has left by --leave-after cannot join anew " +
+					c.Note("warning: the key has one use, so a proxy that has left by --leave-after cannot join anew " +
 						"with it. For that, issue a key with --max-uses 0.")
 				}
 				return resp, err
-			}, func(t *table) { showKey(t, "issued", resp.Key) })
+			}, func(t *Table) { ShowKey(t, "issued", resp.Key) })
 			if err == nil && resp.Key.Service == "" {
 				noteJoinCommand(cmd.Context(), c, resp.Key, source)
 			}
@@ -126,16 +127,16 @@ No other key that can be used may have the same name.`,
 	f.Uint32Var(&uses, "max-uses", 1, "how many nodes can join with it; 0: no limit")
 	f.Uint32Var(&req.MaxActive, "max-active", 0,
 		"how many of its nodes can be active at the same time; 0: no limit")
-	f.Var(silence{&replaceAfter}, "replace-after",
+	f.Var(Silence{Lifetime: &replaceAfter}, "replace-after",
 		"a node that joins replaces a node of this key with the same name and region that has been silent for "+
 			"this time, such as 5m (default: never)")
-	f.Var(silence{&leaveAfter}, "leave-after",
+	f.Var(Silence{Lifetime: &leaveAfter}, "leave-after",
 		"a node of this key whose only role is proxy leaves the mesh when it has been silent for this time: "+
 			"such as 10m for autoscaling, or 120d with --private (default: after seven days)")
 	f.BoolVar(&req.NeedsApproval, "needs-approval", false,
 		"another administrator must approve the key before it works")
 	source.register(cmd)
-	token.register(cmd, "the key")
+	token.Register(cmd, "the key")
 	return cmd
 }
 
@@ -146,9 +147,9 @@ func checkPrivate(req *iapmeshv1.IssueKeyRequest) error {
 		return nil
 	case req.Service != "" ||
 		slices.ContainsFunc(req.Grants, func(r iapmeshv1.Role) bool { return r != iapmeshv1.Role_ROLE_PROXY }):
-		return usagef("--private is only for proxies: leave out --grant and --service")
+		return Usagef("--private is only for proxies: leave out --grant and --service")
 	case req.RouteSelector == "" || len(req.Regions) == 0:
-		return usagef("--private needs --region and --routes")
+		return Usagef("--private needs --region and --routes")
 	}
 	req.Grants = nil
 	return nil
@@ -157,13 +158,13 @@ func checkPrivate(req *iapmeshv1.IssueKeyRequest) error {
 // issueKey registers a key. If it was made here, it is new: a conflict then means that the answer to a first
 // try was lost.
 func issueKey(
-	ctx context.Context, c *cli, req *iapmeshv1.IssueKeyRequest, elsewhere bool,
+	ctx context.Context, c *Context, req *iapmeshv1.IssueKeyRequest, elsewhere bool,
 ) (*iapmeshv1.IssueKeyResponse, error) {
 	id := keyring.KeyID(req.PublicKey)
 	if req.TokenRule != nil { // as IssueKeyRequest demands
 		req.PublicKey, req.TokenPublicKey = nil, req.PublicKey
 	}
-	resp, err := unary(ctx, c, iapmeshv1.KeyServiceClient.IssueKey, req)
+	resp, err := Unary(ctx, c, iapmeshv1.KeyServiceClient.IssueKey, req)
 	if req.TokenRule != nil && fault.Is(err, fault.Invalid) && strings.Contains(err.Error(), "public_key: it has 0") {
 		return nil, fault.New(fault.Denied, "the leader's release does not know --issuer: upgrade all nodes first")
 	}
@@ -173,12 +174,12 @@ func issueKey(
 	if !fault.Is(err, fault.Conflict) {
 		return resp, err
 	}
-	have, errGet := c.getKey(ctx, id)
+	have, errGet := c.GetKey(ctx, id)
 	switch {
 	case errGet != nil:
 		return nil, nameTaken(err, cmp.Or(req.Name, req.Service))
 	case elsewhere:
-		return nil, hint(err, "To see the key that is there: iapmesh describe key %s", have.Key.Id)
+		return nil, Hint(err, "To see the key that is there: iapmesh describe key %s", have.Key.Id)
 	}
 	return &iapmeshv1.IssueKeyResponse{Key: have.Key}, nil
 }
@@ -198,11 +199,11 @@ func (k *keySource) register(cmd *cobra.Command) {
 
 // registerKey makes a key and hands it over, or reads the public half of one that was made elsewhere.
 func registerKey(
-	c *cli, cmd *cobra.Command, source keySource, register func(publicKey []byte) (answer, error), about func(*table),
+	c *Context, cmd *cobra.Command, source keySource, register func(publicKey []byte) (ChangeResponse, error), about func(*Table),
 ) error {
 	if cmd.Flags().Changed("public-key") { // also if it is empty by mistake: else a key would be made here
 		if source.out != "" {
-			return usagef("--key-out does not go with --public-key: the key stays where it was made")
+			return Usagef("--key-out does not go with --public-key: the key stays where it was made")
 		}
 		publicKey, err := readPublicKey(c, source.public)
 		if err != nil {
@@ -212,10 +213,10 @@ func registerKey(
 		if err != nil {
 			return err
 		}
-		return c.changed(cmd.Context(), resp, about)
+		return c.PrintChange(cmd.Context(), resp, about)
 	}
-	if source.out == "" && c.output != "table" {
-		return usagef("-o %s needs --key-out FILE", c.output)
+	if source.out == "" && c.Output != "table" {
+		return Usagef("-o %s needs --key-out FILE", c.Output)
 	}
 	pin, err := meshPin(cmd.Context(), c)
 	if err != nil {
@@ -229,24 +230,24 @@ func registerKey(
 	if err != nil {
 		return keyRefused(cmd.Context(), c, file, secret, err)
 	}
-	if err := c.handOver(secret, file, resp, about); err != nil {
+	if err := c.PrintNewKey(secret, file, resp, about); err != nil {
 		return err
 	}
-	return c.printRollout(cmd.Context(), resp.GetRollout())
+	return c.PrintRollout(cmd.Context(), resp.GetRollout())
 }
 
 // nameTaken says what to do about a name that a key has already.
 func nameTaken(err error, name string) error {
-	return hint(err, "To replace the key that has this name: iapmesh key rotate %s. To see it: iapmesh describe key %s\n"+
+	return Hint(err, "To replace the key that has this name: iapmesh key rotate %s. To see it: iapmesh describe key %s\n"+
 		"To issue one more key, give it another name: --name NAME", name, name)
 }
 
 // newKey makes a key for the mesh with a pin, and what takes it.
-func newKey(pin [32]byte, out string) (keyring.ProvisioningSecret, *secretFile, error) {
+func newKey(pin [32]byte, out string) (keyring.ProvisioningSecret, *SecretFile, error) {
 	return (&keySource{out: out}).newKey(pin)
 }
 
-func (k *keySource) newKey(pin [32]byte) (keyring.ProvisioningSecret, *secretFile, error) {
+func (k *keySource) newKey(pin [32]byte) (keyring.ProvisioningSecret, *SecretFile, error) {
 	secret, err := keyring.GenerateKey(pin, rand.Reader)
 	if err != nil {
 		return secret, nil, err
@@ -254,13 +255,13 @@ func (k *keySource) newKey(pin [32]byte) (keyring.ProvisioningSecret, *secretFil
 	if k.demandsToken {
 		secret = secret.AsPublic()
 	}
-	file, err := createSecretFile(k.out)
+	file, err := CreateSecretFile(k.out)
 	if err != nil {
 		return secret, nil, err
 	}
 	// Before the mesh learns of it: afterwards there would be no second copy.
-	if err := file.write(secret); err != nil {
-		file.discard()
+	if err := file.Write(secret); err != nil {
+		file.Discard()
 		return secret, nil, err
 	}
 	return secret, file, nil
@@ -269,27 +270,27 @@ func (k *keySource) newKey(pin [32]byte) (keyring.ProvisioningSecret, *secretFil
 // keyRefused takes the key's file away again, unless the mesh has taken the key, or may have: a refusal may
 // be of the second try, and the first has succeeded.
 func keyRefused(
-	ctx context.Context, c *cli, file *secretFile, secret keyring.ProvisioningSecret, err error,
+	ctx context.Context, c *Context, file *SecretFile, secret keyring.ProvisioningSecret, err error,
 ) error {
 	if file == nil {
 		return err
 	}
 	kept := fault.Is(err, fault.Unavailable)
 	if fault.Is(err, fault.Conflict) {
-		_, unknown := c.getKey(ctx, secret.ID())
+		_, unknown := c.GetKey(ctx, secret.ID())
 		kept = unknown == nil
 	}
 	if !kept {
-		file.discard()
+		file.Discard()
 		return err
 	}
-	return hint(err, "The mesh may have registered key %[1]s, so its file is kept. To see it: iapmesh describe key %[1]s",
+	return Hint(err, "The mesh may have registered key %[1]s, so its file is kept. To see it: iapmesh describe key %[1]s",
 		secret.ID())
 }
 
 // meshPin asks the mesh which CA a new key must pin.
-func meshPin(ctx context.Context, c *cli) (pin [32]byte, err error) {
-	p, err := c.load()
+func meshPin(ctx context.Context, c *Context) (pin [32]byte, err error) {
+	p, err := c.LoadProfile()
 	if err != nil {
 		return pin, err
 	}
@@ -298,7 +299,7 @@ func meshPin(ctx context.Context, c *cli) (pin [32]byte, err error) {
 		return pin, err
 	}
 
-	resp, err := unary(ctx, c, iapmeshv1.InternalKeyServiceClient.ListAuthorities, nil)
+	resp, err := Unary(ctx, c, iapmeshv1.InternalKeyServiceClient.ListAuthorities, nil)
 	if err != nil {
 		return pin, err
 	}
@@ -310,8 +311,8 @@ func meshPin(ctx context.Context, c *cli) (pin [32]byte, err error) {
 }
 
 // profilePin is the pin of the root that issued the administrator's own certificate.
-func profilePin(c *cli) (pin [32]byte, err error) {
-	p, err := c.load()
+func profilePin(c *Context) (pin [32]byte, err error) {
+	p, err := c.LoadProfile()
 	if err != nil {
 		return pin, err
 	}
@@ -329,8 +330,8 @@ func keyState(k *iapmeshv1.ProvisioningKey) string {
 	case k.State == iapmeshv1.KeyState_KEY_STATE_ACTIVE && k.ExpiresAt != nil &&
 		time.Now().After(k.ExpiresAt.AsTime().Add(keyring.Skew)):
 		return "expired"
-	case awaitsApproval(k):
+	case AwaitsApproval(k):
 		return "pending approval"
 	}
-	return enumText(k.State)
+	return EnumText(k.State)
 }

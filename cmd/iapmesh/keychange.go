@@ -15,12 +15,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func newKeyRotateCommand(c *cli) *cobra.Command {
+func newKeyRotateCommand(c *Context) *cobra.Command {
 	var grace time.Duration
-	var ttl lifetime
+	var ttl Lifetime
 	var source keySource
 	byRotator := false
-	cmd := c.changes(&cobra.Command{
+	cmd := c.AddChangeFlags(&cobra.Command{
 		Use: "rotate KEY", Short: "Replace a key by a new one with the same scope",
 		Long: `Replace a key by a new one with the same scope. Both can be used until the grace period ends. The mesh binds
 the nodes of the old key to the new one by itself.
@@ -36,7 +36,7 @@ If another administrator must approve the new key, the old one stays as it is un
 			if byRotator {
 				for _, other := range []string{"grace", "ttl", "key-out", "public-key"} {
 					if cmd.Flags().Changed(other) {
-						return usagef("--%s does not go with --by-rotator: the key's schedule says this", other)
+						return Usagef("--%s does not go with --by-rotator: the key's schedule says this", other)
 					}
 				}
 				return rotateByRotator(cmd.Context(), c, args[0])
@@ -46,20 +46,20 @@ If another administrator must approve the new key, the old one stays as it is un
 				req.Ttl = durationpb.New(time.Duration(ttl))
 			}
 			// By its id, so that it is this key's rule that the successor inherits.
-			if k, err := c.getKey(cmd.Context(), req.Key); err == nil && k.Key.TokenRule != nil {
+			if k, err := c.GetKey(cmd.Context(), req.Key); err == nil && k.Key.TokenRule != nil {
 				req.Key, source.demandsToken = k.Key.Id, true
 			} else if fault.Is(err, fault.Unavailable) {
 				return err
 			}
 			var resp *iapmeshv1.RotateKeyResponse
-			return missing("keys", registerKey(c, cmd, source, func(publicKey []byte) (_ answer, err error) {
+			return HintNotFound("keys", registerKey(c, cmd, source, func(publicKey []byte) (_ ChangeResponse, err error) {
 				req.SuccessorPublicKey = publicKey
-				resp, err = unary(cmd.Context(), c, iapmeshv1.KeyServiceClient.RotateKey, req)
+				resp, err = Unary(cmd.Context(), c, iapmeshv1.KeyServiceClient.RotateKey, req)
 				return resp, err
-			}, func(t *table) { rotatedLines(t, resp) }))
+			}, func(t *Table) { rotatedLines(t, resp) }))
 		},
 	}, nil)
-	durationVar(cmd.Flags(), &grace, "grace", time.Hour, "for how long the old key can still be used")
+	DurationVar(cmd.Flags(), &grace, "grace", time.Hour, "for how long the old key can still be used")
 	cmd.Flags().Var(&ttl, "ttl", "for how long the new key can be used, such as 8h or 30d (default: as the old one)")
 	source.register(cmd)
 	cmd.Flags().BoolVar(&byRotator, "by-rotator", false,
@@ -67,24 +67,24 @@ If another administrator must approve the new key, the old one stays as it is un
 	return cmd
 }
 
-func rotatedLines(t *table, resp *iapmeshv1.RotateKeyResponse) {
-	if awaitsApproval(resp.Successor) {
-		t.line("the old key %s stays as it is until the new one is approved", resp.Predecessor.Id)
+func rotatedLines(t *Table, resp *iapmeshv1.RotateKeyResponse) {
+	if AwaitsApproval(resp.Successor) {
+		t.Line("the old key %s stays as it is until the new one is approved", resp.Predecessor.Id)
 	} else {
-		t.line("%s", retiringLine(resp.Predecessor))
+		t.Line("%s", retiringLine(resp.Predecessor))
 	}
-	showKey(t, "new", resp.Successor)
+	ShowKey(t, "new", resp.Successor)
 	if resp.Successor.Rotator != "" {
-		t.line("note: node %s rotates this key by schedule, and still stores the old one until the next rotation; "+
+		t.Line("note: node %s rotates this key by schedule, and still stores the old one until the next rotation; "+
 			"to store a new one there now: iapmesh key rotate %s --by-rotator", resp.Successor.Rotator,
 			resp.Successor.Name)
 	}
 }
 
-func newKeyRevokeCommand(c *cli) *cobra.Command {
+func newKeyRevokeCommand(c *Context) *cobra.Command {
 	req := &iapmeshv1.RevokeKeyRequest{}
 	cascade := ""
-	cmd := c.changes(&cobra.Command{
+	cmd := c.AddChangeFlags(&cobra.Command{
 		Use: "revoke KEY [--cascade WHAT]", Short: "Revoke a key permanently and, if you say so, the nodes that joined with it",
 		Long: `Revoke a key permanently. No node can join with it any more. --cascade says what happens to the nodes that
 have joined with it:
@@ -106,7 +106,7 @@ status is 1 if the mesh would refuse the revocation, for example because too few
 				}
 			}
 			var err error
-			if req.Cascade, err = parseCascade(cascade); err != nil {
+			if req.Cascade, err = ParseCascade(cascade); err != nil {
 				return err
 			}
 			req.Key = args[0]
@@ -119,8 +119,8 @@ status is 1 if the mesh would refuse the revocation, for example because too few
 	return cmd
 }
 
-func revokeKey(ctx context.Context, c *cli, req *iapmeshv1.RevokeKeyRequest) error {
-	resp, err := unary(ctx, c, iapmeshv1.KeyServiceClient.RevokeKey, req)
+func revokeKey(ctx context.Context, c *Context, req *iapmeshv1.RevokeKeyRequest) error {
+	resp, err := Unary(ctx, c, iapmeshv1.KeyServiceClient.RevokeKey, req)
 	if fault.Is(err, fault.Unavailable) && !req.DryRun && req.Cascade == iapmeshv1.Cascade_CASCADE_KEEP {
 		return denyAlone(ctx, c, keyring.Denial{Kind: keyring.DenyKey, Value: req.Key, Reason: req.Reason}, nil, err)
 	}
@@ -128,17 +128,17 @@ func revokeKey(ctx context.Context, c *cli, req *iapmeshv1.RevokeKeyRequest) err
 		noteLeaderlessRevoke(c, req.Key, err)
 	}
 	if err != nil {
-		return missing("keys", err)
+		return HintNotFound("keys", err)
 	}
-	err = changedKeys(ctx, c, resp, func(t *table) {
+	err = changedKeys(ctx, c, resp, func(t *Table) {
 		verb := "revoked"
 		if req.DryRun {
 			verb = "dry run, nothing changed: would revoke"
 		}
 		blastTree(fmt.Sprintf("%s key %s (%s), cascade %s: %s change", verb, resp.Key.Id, resp.Key.Name,
-			enumText(resp.Key.Cascade), phrase.Count(len(resp.Blast.GetNodes()), "node")), resp.Blast).draw(t)
+			EnumText(resp.Key.Cascade), phrase.Count(len(resp.Blast.GetNodes()), "node")), resp.Blast).draw(t)
 		for _, k := range furtherKeys(resp) {
-			t.line("%s key %s (%s), cascade %s", verb, k.Id, k.Name, enumText(k.Cascade))
+			t.Line("%s key %s (%s), cascade %s", verb, k.Id, k.Name, EnumText(k.Cascade))
 		}
 	})
 	if req.Cascade == iapmeshv1.Cascade_CASCADE_QUARANTINE { // also without nodes: a thief's may have left

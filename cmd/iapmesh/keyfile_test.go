@@ -1,14 +1,11 @@
 package main
 
 import (
-	"bytes"
 	"os"
 	"path/filepath"
-	"strings"
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
@@ -17,10 +14,7 @@ import (
 func TestAKeysFileIsKeptWhereTheMeshHasTheKey(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
-	line := newCommandLine(t, mesh)
-	c := newCLI(strings.NewReader(""), &bytes.Buffer{}, &bytes.Buffer{})
-	c.profileRef, c.timeout = line.profile, nodetest.Patience
-	defer c.close()
+	c := NewContext(t, mesh.Profile(), "")
 	for name, kept := range map[string]bool{"taken": true, "refused": false} {
 		path := filepath.Join(t.TempDir(), name+".key")
 		secret, file, err := newKey([32]byte{}, path)
@@ -28,10 +22,7 @@ func TestAKeysFileIsKeptWhereTheMeshHasTheKey(t *testing.T) {
 			t.Fatal(err)
 		}
 		if kept {
-			if out, status := line.run("key", "issue", "--name", name, "--grant", "proxy", "--public-key",
-				keyring.PublicKeyText(secret.PublicKey())); status != 0 {
-				t.Fatal(out)
-			}
+			mesh.Issue(name, secret.PublicKey(), nil)
 		}
 		err = keyRefused(t.Context(), c, file, secret, fault.New(fault.Conflict, "it has a successor"))
 		if !fault.Is(err, fault.Conflict) {

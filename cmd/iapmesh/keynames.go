@@ -22,8 +22,8 @@ An id means one key. A name covers its whole rotation chain, including pending s
 key of that name that can still be used. The output lists the keys.`
 
 // allKeys returns the provisioning keys by id. It needs no leader.
-func allKeys(ctx context.Context, c *cli) (map[string]*keyring.Key, error) {
-	resp, err := unary(ctx, c, iapmeshv1.KeyServiceClient.ListKeys, nil)
+func allKeys(ctx context.Context, c *Context) (map[string]*keyring.Key, error) {
+	resp, err := Unary(ctx, c, iapmeshv1.KeyServiceClient.ListKeys, nil)
 	if err != nil {
 		return nil, err
 	}
@@ -38,19 +38,19 @@ func allKeys(ctx context.Context, c *cli) (map[string]*keyring.Key, error) {
 }
 
 // coveredKeys returns the keys that an id or a name covers, the current one first.
-func coveredKeys(ctx context.Context, c *cli, idOrName string) ([]*keyring.Key, error) {
+func coveredKeys(ctx context.Context, c *Context, idOrName string) ([]*keyring.Key, error) {
 	all, err := allKeys(ctx, c)
 	if err != nil {
 		return nil, err
 	}
 
 	keys, err := keyname.Covered(all, idOrName, time.Now())
-	return keys, missing("keys", err)
+	return keys, HintNotFound("keys", err)
 }
 
 // keysToDeny returns the ids of the keys to revoke without a leader. Nodes hold only a limited number of
 // signed denials, so it leaves out the keys that have ended.
-func keysToDeny(ctx context.Context, c *cli, idOrName string) (ids []string, _ error) {
+func keysToDeny(ctx context.Context, c *Context, idOrName string) (ids []string, _ error) {
 	keys, err := coveredKeys(ctx, c, idOrName)
 	if err != nil {
 		return nil, err
@@ -80,20 +80,20 @@ func furtherKeys(resp keysAnswer) []*iapmeshv1.ProvisioningKey {
 
 // changedKeys is like changed, but also prints the answer if the wait fails: the change is committed, and
 // only the answer says which keys the name covered.
-func changedKeys(ctx context.Context, c *cli, resp answer, about func(*table)) error {
-	waitErr := c.awaitRollout(ctx, resp.GetRollout())
-	return cmp.Or(waitErr, c.print(resp, func(t *table) {
+func changedKeys(ctx context.Context, c *Context, resp ChangeResponse, about func(*Table)) error {
+	waitErr := c.AwaitRollout(ctx, resp.GetRollout())
+	return cmp.Or(waitErr, c.Print(resp, func(t *Table) {
 		about(t)
 		if waitErr == nil {
-			rolloutLines(t, resp.GetRollout())
+			RolloutLines(t, resp.GetRollout())
 		}
 	}))
 }
 
 // noteLeaderlessRevoke says how to stop a key if err may mean that there is no leader.
-func noteLeaderlessRevoke(c *cli, idOrName string, err error) {
+func noteLeaderlessRevoke(c *Context, idOrName string, err error) {
 	if fault.Is(err, fault.Unavailable) {
-		c.note("note: this command needs a leader. Without one, any control node can still revoke the key "+
+		c.Note("note: this command needs a leader. Without one, any control node can still revoke the key "+
 			"permanently, while its nodes keep running: iapmesh key revoke %s --cascade keep", idOrName)
 	}
 }
@@ -101,7 +101,7 @@ func noteLeaderlessRevoke(c *cli, idOrName string, err error) {
 // requireWholeName fails if the leader runs 0.4 or older, where a name means one key, and so has left other
 // keys usable. wanted is the state that they should have.
 func requireWholeName(
-	ctx context.Context, c *cli, ref string, resp keysAnswer, wanted keyring.KeyState,
+	ctx context.Context, c *Context, ref string, resp keysAnswer, wanted keyring.KeyState,
 ) error {
 	if len(resp.GetKeys()) > 0 || resp.GetKey().GetId() == ref {
 		return nil
@@ -115,7 +115,7 @@ func requireWholeName(
 }
 
 // noteKeysOutsideCascade names the keys that have the same name and have admitted nodes, but are not covered.
-func noteKeysOutsideCascade(ctx context.Context, c *cli, name string, resp keysAnswer) {
+func noteKeysOutsideCascade(ctx context.Context, c *Context, name string, resp keysAnswer) {
 	all, _ := allKeys(ctx, c) // the revocation stands without this note
 	for _, k := range append(furtherKeys(resp), resp.GetKey()) {
 		delete(all, k.GetId())
@@ -129,7 +129,7 @@ func noteKeysOutsideCascade(ctx context.Context, c *cli, name string, resp keysA
 	}
 	if len(ids) > 0 {
 		slices.Sort(ids)
-		c.note("note: the cascade does not cover earlier keys named %s (%s). To stop their nodes, "+
+		c.Note("note: the cascade does not cover earlier keys named %s (%s). To stop their nodes, "+
 			"revoke them by id.", name, health.Some(ids))
 	}
 }

@@ -14,7 +14,7 @@ import (
 
 const maxPublicInput = 64 << 10 // of files that hold a certificate or a public key
 
-func newKeyGenerateCommand(c *cli) *cobra.Command {
+func newKeyGenerateCommand(c *Context) *cobra.Command {
 	var pin, root, out string
 	cmd := &cobra.Command{
 		Use:   "generate --key-out FILE",
@@ -32,7 +32,7 @@ nobody can change it on its way: a new node trusts whatever mesh has this pin.`,
 			for name, value := range map[string]string{"pin": pin, "root": root} {
 				// Else the profile's mesh would be taken for the one that was meant.
 				if value == "" && cmd.Flags().Changed(name) {
-					return usagef("--%s: is empty", name)
+					return Usagef("--%s: is empty", name)
 				}
 			}
 			p, err := choosePin(c, pin, root)
@@ -43,15 +43,15 @@ nobody can change it on its way: a new node trusts whatever mesh has this pin.`,
 			if err != nil {
 				return err
 			}
-			if c.output != "table" {
-				info := infoOfKey(secret)
+			if c.Output != "table" {
+				info := InfoOfKey(secret)
 				info.File = out
-				return c.print(info, nil)
+				return c.Print(info, nil)
 			}
-			if _, err := fmt.Fprintln(c.stdout, keyring.PublicKeyText(secret.PublicKey())); err != nil {
+			if _, err := fmt.Fprintln(c.Stdout, keyring.PublicKeyText(secret.PublicKey())); err != nil {
 				return err
 			}
-			c.note("The key is in %s, and stays there. Its id and public half are above; an administrator registers them:\n"+
+			c.Note("The key is in %s, and stays there. Its id and public half are above; an administrator registers them:\n"+
 				"  iapmesh key issue --name NAME --grant proxy --public-key %x", out, secret.PublicKey())
 			return nil
 		},
@@ -64,22 +64,22 @@ nobody can change it on its way: a new node trusts whatever mesh has this pin.`,
 }
 
 // choosePin is the pin that is given, that of a certificate, or that of the profile's mesh.
-func choosePin(c *cli, pin, root string) ([32]byte, error) {
+func choosePin(c *Context, pin, root string) ([32]byte, error) {
 	switch {
 	case pin != "" && root != "":
-		return [32]byte{}, usagef("use --pin or --root, not both")
+		return [32]byte{}, Usagef("use --pin or --root, not both")
 	case pin != "":
-		return parseDigest("pin", pin)
+		return ParseDigest("pin", pin)
 	case root != "":
 		return pinOfFile(c, root)
 	}
 	own, err := profilePin(c)
-	return own, hint(err,
+	return own, Hint(err,
 		"Without a profile, name the mesh by --pin or --root; iapmesh describe ca shows the pin to administrators")
 }
 
-func pinOfFile(c *cli, name string) ([32]byte, error) {
-	data, err := c.readInput(name, maxPublicInput)
+func pinOfFile(c *Context, name string) ([32]byte, error) {
+	data, err := c.ReadInput(name, maxPublicInput)
 	if err != nil {
 		return [32]byte{}, err
 	}
@@ -98,10 +98,10 @@ func pinOfFile(c *cli, name string) ([32]byte, error) {
 }
 
 // readPublicKey reads the public half of a key: itself, or from a file after @.
-func readPublicKey(c *cli, value string) ([]byte, error) {
+func readPublicKey(c *Context, value string) ([]byte, error) {
 	name, isFile := strings.CutPrefix(value, "@")
 	if isFile {
-		data, err := c.readInput(name, maxPublicInput)
+		data, err := c.ReadInput(name, maxPublicInput)
 		if err != nil {
 			return nil, err
 		}
@@ -109,7 +109,7 @@ func readPublicKey(c *cli, value string) ([]byte, error) {
 	}
 	pub, err := keyring.ParsePublicKey(value)
 	if err != nil {
-		return nil, hint(fmt.Errorf("--public-key: %w", err),
+		return nil, Hint(fmt.Errorf("--public-key: %w", err),
 			"iapmesh key generate prints it, on the machine that holds the key.")
 	}
 	return pub, nil

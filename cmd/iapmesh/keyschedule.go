@@ -12,10 +12,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func newKeyScheduleCommand(c *cli) *cobra.Command {
+func newKeyScheduleCommand(c *Context) *cobra.Command {
 	var every, grace time.Duration
 	rotator, off := "", false
-	cmd := c.changes(&cobra.Command{
+	cmd := c.AddChangeFlags(&cobra.Command{
 		Use: "schedule KEY", Short: "Let a node rotate a key by schedule",
 		Long: `Let a node rotate a key by schedule, and always before the key expires. The node makes the new key and stores
 it where its own node.yaml says (rotate:). Nodes can join with the old key until the grace period ends.
@@ -28,25 +28,25 @@ schedule.`,
 			req := &iapmeshv1.ScheduleKeyRequest{Key: args[0]}
 			switch given := every != 0 || rotator != "" || cmd.Flags().Changed("grace"); {
 			case off == given, given && (every == 0 || rotator == ""):
-				return usagef("want --rotate-every and --rotator, or --off")
+				return Usagef("want --rotate-every and --rotator, or --off")
 			case given:
 				req.RotateEvery, req.RotateGrace, req.Rotator = durationpb.New(every), durationpb.New(grace), rotator
 			}
-			return missing("keys", change(cmd.Context(), c, iapmeshv1.RotationServiceClient.ScheduleKey, req,
-				func(t *table, resp *iapmeshv1.ScheduleKeyResponse) {
+			return HintNotFound("keys", Change(cmd.Context(), c, iapmeshv1.RotationServiceClient.ScheduleKey, req,
+				func(t *Table, resp *iapmeshv1.ScheduleKeyResponse) {
 					if off {
-						t.line("key %s (%s) is no longer rotated by a node", resp.Key.Id, resp.Key.Name)
+						t.Line("key %s (%s) is no longer rotated by a node", resp.Key.Id, resp.Key.Name)
 						return
 					}
-					t.line("key %s (%s): %s", resp.Key.Id, resp.Key.Name, scheduleText(resp.Key))
-					t.line("that node's node.yaml must say where to store the new keys: rotate: [{key: %s, secret_store: …}]",
+					t.Line("key %s (%s): %s", resp.Key.Id, resp.Key.Name, scheduleText(resp.Key))
+					t.Line("that node's node.yaml must say where to store the new keys: rotate: [{key: %s, secret_store: …}]",
 						resp.Key.Name)
 				}))
 		},
 	}, nil)
 	f := cmd.Flags()
-	durationVar(f, &every, "rotate-every", 0, "how often the --rotator replaces the key")
-	durationVar(f, &grace, "grace", 24*time.Hour, "how long nodes can still join with the old key")
+	DurationVar(f, &every, "rotate-every", 0, "how often the --rotator replaces the key")
+	DurationVar(f, &grace, "grace", 24*time.Hour, "how long nodes can still join with the old key")
 	f.StringVar(&rotator, "rotator", "", "`NODE` that makes the new keys, by id or name")
 	f.BoolVar(&off, "off", false, "remove the schedule")
 	return cmd
@@ -57,8 +57,8 @@ func scheduleText(k *iapmeshv1.ProvisioningKey) string {
 	if k.RotateEvery == nil {
 		return ""
 	}
-	text := fmt.Sprintf("every %s by %s, grace %s", spanText(k.RotateEvery.AsDuration()), k.Rotator,
-		spanText(k.RotateGrace.AsDuration()))
+	text := fmt.Sprintf("every %s by %s, grace %s", SpanText(k.RotateEvery.AsDuration()), k.Rotator,
+		SpanText(k.RotateGrace.AsDuration()))
 	if k.RotateRequested {
 		text += "; asked to rotate now"
 	}
@@ -66,25 +66,25 @@ func scheduleText(k *iapmeshv1.ProvisioningKey) string {
 }
 
 // rotateByRotator asks the node that a key's schedule names for a successor.
-func rotateByRotator(ctx context.Context, c *cli, key string) error {
-	resp, err := unary(ctx, c, iapmeshv1.RotationServiceClient.RequestKeyRotation,
+func rotateByRotator(ctx context.Context, c *Context, key string) error {
+	resp, err := Unary(ctx, c, iapmeshv1.RotationServiceClient.RequestKeyRotation,
 		&iapmeshv1.RequestKeyRotationRequest{Key: key})
 	if fault.Is(err, fault.Conflict) {
-		err = hint(err, "To give it a schedule: iapmesh key schedule %s --rotate-every … --rotator NODE", key)
+		err = Hint(err, "To give it a schedule: iapmesh key schedule %s --rotate-every … --rotator NODE", key)
 	}
 	if err != nil {
-		return missing("keys", err)
+		return HintNotFound("keys", err)
 	}
 	old := resp.Key.Id
-	return c.follow(ctx, resp, "iapmesh get keys, and the log of node "+resp.Key.Rotator,
+	return c.FollowRotation(ctx, resp, "iapmesh get keys, and the log of node "+resp.Key.Rotator,
 		func(ctx context.Context) ([]string, bool, error) {
-			now, err := unary(ctx, c, iapmeshv1.KeyServiceClient.ListKeys, nil)
+			now, err := Unary(ctx, c, iapmeshv1.KeyServiceClient.ListKeys, nil)
 			line := "asked node " + resp.Key.Rotator + " to rotate key " + old
 			for _, k := range now.GetKeys() {
 				switch {
 				case k.Predecessor == old && k.State == iapmeshv1.KeyState_KEY_STATE_ACTIVE:
 					resp.Key = k
-					return keyLines("rotated "+old+"; new", k), true, nil
+					return KeyLines("rotated "+old+"; new", k), true, nil
 				case k.Id == old && k.Successor == "" &&
 					(k.State == iapmeshv1.KeyState_KEY_STATE_REVOKED || k.RotateEvery == nil):
 					return nil, false, fault.New(fault.Conflict,

@@ -15,9 +15,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func newKeySuspendCommand(c *cli) *cobra.Command {
+func newKeySuspendCommand(c *Context) *cobra.Command {
 	req, undo, dryRun := &iapmeshv1.SuspendKeyRequest{}, false, false
-	cmd := c.changes(&cobra.Command{
+	cmd := c.AddChangeFlags(&cobra.Command{
 		Use: "suspend KEY", Short: "Let nobody use a key until you undo this",
 		Long: `Let nobody use a key until you undo this: no node can join with it, and no service can call. Nodes that have
 joined already keep working. The key still expires at the same time as before.` + coversText + `
@@ -30,7 +30,7 @@ may still refuse a key, for example because of your role or a restore.`,
 			req.Key = args[0]
 			switch {
 			case undo && req.Reason != "":
-				return usagef("--reason does not go with --undo")
+				return Usagef("--reason does not go with --undo")
 			case dryRun:
 				return previewSuspend(cmd.Context(), c, req, undo)
 			case undo:
@@ -44,24 +44,24 @@ may still refuse a key, for example because of your role or a restore.`,
 	return cmd
 }
 
-func suspendKey(ctx context.Context, c *cli, req *iapmeshv1.SuspendKeyRequest) error {
-	resp, err := unary(ctx, c, iapmeshv1.KeyServiceClient.SuspendKey, req)
+func suspendKey(ctx context.Context, c *Context, req *iapmeshv1.SuspendKeyRequest) error {
+	resp, err := Unary(ctx, c, iapmeshv1.KeyServiceClient.SuspendKey, req)
 	if err != nil {
 		noteLeaderlessRevoke(c, req.Key, err)
-		return missing("keys", err)
+		return HintNotFound("keys", err)
 	}
 
-	err = changedKeys(ctx, c, resp, func(t *table) {
-		showKey(t, "suspended", resp.Key)
+	err = changedKeys(ctx, c, resp, func(t *Table) {
+		ShowKey(t, "suspended", resp.Key)
 		for _, k := range furtherKeys(resp) {
-			t.line("suspended key %s (%s)", k.Id, k.Name)
+			t.Line("suspended key %s (%s)", k.Id, k.Name)
 		}
 	})
 	return cmp.Or(err, requireWholeName(ctx, c, req.Key, resp, keyring.KeySuspended))
 }
 
 // previewSuspend lists the keys that "key suspend" would change. It needs no leader.
-func previewSuspend(ctx context.Context, c *cli, req *iapmeshv1.SuspendKeyRequest, undo bool) error {
+func previewSuspend(ctx context.Context, c *Context, req *iapmeshv1.SuspendKeyRequest, undo bool) error {
 	all, err := allKeys(ctx, c)
 	if err != nil {
 		return err
@@ -69,7 +69,7 @@ func previewSuspend(ctx context.Context, c *cli, req *iapmeshv1.SuspendKeyReques
 	now := time.Now()
 	covered, err := keyname.Covered(all, req.Key, now)
 	if err != nil {
-		return missing("keys", err)
+		return HintNotFound("keys", err)
 	}
 
 	verb := "suspend"
@@ -94,37 +94,37 @@ func previewSuspend(ctx context.Context, c *cli, req *iapmeshv1.SuspendKeyReques
 	}
 
 	// ResumeKeyResponse has the same fields.
-	return c.print(&iapmeshv1.SuspendKeyResponse{Key: keys[0], Keys: keys}, func(t *table) {
+	return c.Print(&iapmeshv1.SuspendKeyResponse{Key: keys[0], Keys: keys}, func(t *Table) {
 		for _, k := range keys {
-			t.line("dry run, nothing changed: would %s key %s (%s): %s → %s", verb, k.Id, k.Name,
+			t.Line("dry run, nothing changed: would %s key %s (%s): %s → %s", verb, k.Id, k.Name,
 				string(all[k.Id].State), keyState(k))
 		}
 	})
 }
 
-func resumeKey(ctx context.Context, c *cli, idOrName string) error {
-	resp, err := unary(ctx, c, iapmeshv1.KeyServiceClient.ResumeKey, &iapmeshv1.ResumeKeyRequest{Key: idOrName})
+func resumeKey(ctx context.Context, c *Context, idOrName string) error {
+	resp, err := Unary(ctx, c, iapmeshv1.KeyServiceClient.ResumeKey, &iapmeshv1.ResumeKeyRequest{Key: idOrName})
 	if err != nil {
-		return missing("keys", err)
+		return HintNotFound("keys", err)
 	}
-	return changedKeys(ctx, c, resp, func(t *table) { resumedLines(t, resp) })
+	return changedKeys(ctx, c, resp, func(t *Table) { resumedLines(t, resp) })
 }
 
-func resumedLines(t *table, resp *iapmeshv1.ResumeKeyResponse) {
-	showKey(t, "no longer suspended:", resp.Key)
+func resumedLines(t *Table, resp *iapmeshv1.ResumeKeyResponse) {
+	ShowKey(t, "no longer suspended:", resp.Key)
 	if resp.Key.State == iapmeshv1.KeyState_KEY_STATE_RETIRING {
-		t.line("%s", retiringLine(resp.Key))
+		t.Line("%s", retiringLine(resp.Key))
 	} else if resp.Key.State != iapmeshv1.KeyState_KEY_STATE_ACTIVE {
-		t.line("it does not work: it is %s now", enumText(resp.Key.State))
+		t.Line("it does not work: it is %s now", EnumText(resp.Key.State))
 	}
 
 	for _, k := range furtherKeys(resp) {
-		t.line("no longer suspended: key %s (%s), now %s", k.Id, k.Name, keyState(k))
+		t.Line("no longer suspended: key %s (%s), now %s", k.Id, k.Name, keyState(k))
 	}
 }
 
-func newKeyApproveCommand(c *cli) *cobra.Command {
-	return c.changes(&cobra.Command{
+func newKeyApproveCommand(c *Context) *cobra.Command {
+	return c.AddChangeFlags(&cobra.Command{
 		Use: "approve KEY", Short: "Approve a key that another administrator has issued",
 		Long: `Approve a key that another administrator has issued. Until then, it does not work. First check what
 the key allows, then give its id: a name may mean another key by now.
@@ -134,17 +134,17 @@ mesh's settings say control_key_approval. If the key replaces another one, the o
 period that was asked for.`,
 		Example: "  iapmesh describe key control-nodes\n  iapmesh key approve kzdvvj2umnduyauf",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			err := change(cmd.Context(), c, iapmeshv1.KeyServiceClient.ApproveKey,
-				&iapmeshv1.ApproveKeyRequest{Key: args[0]}, func(t *table, resp *iapmeshv1.ApproveKeyResponse) {
-					showKey(t, "approved", resp.Key)
+			err := Change(cmd.Context(), c, iapmeshv1.KeyServiceClient.ApproveKey,
+				&iapmeshv1.ApproveKeyRequest{Key: args[0]}, func(t *Table, resp *iapmeshv1.ApproveKeyResponse) {
+					ShowKey(t, "approved", resp.Key)
 					if resp.Predecessor != nil {
-						t.line("%s", retiringLine(resp.Predecessor))
+						t.Line("%s", retiringLine(resp.Predecessor))
 					}
 				})
 			if fault.Is(err, fault.Denied) {
-				return hint(err, "Ask another administrator to approve it: iapmesh get admins")
+				return Hint(err, "Ask another administrator to approve it: iapmesh get admins")
 			}
-			return missing("keys", err)
+			return HintNotFound("keys", err)
 		},
 	}, nil)
 }

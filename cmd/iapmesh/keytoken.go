@@ -13,14 +13,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// tokenFlags say which tokens of a platform a new key demands.
-type tokenFlags struct {
+// TokenFlags say which tokens of a platform a new key demands.
+type TokenFlags struct {
 	issuer, keysFile, caFile string
 	claims                   []string
 	flags                    *pflag.FlagSet
 }
 
-func (t *tokenFlags) register(cmd *cobra.Command, key string) {
+// Register adds the flags to a command.
+func (t *TokenFlags) Register(cmd *cobra.Command, key string) {
 	t.flags = cmd.Flags()
 	t.flags.StringVar(&t.issuer, "issuer", "",
 		key+" admits only nodes with a token of this OpenID Connect issuer, an https `URL`; needs --claim")
@@ -32,21 +33,21 @@ func (t *tokenFlags) register(cmd *cobra.Command, key string) {
 		"PEM `FILE` with the CA of the issuer's server (default: the system's CAs)")
 }
 
-// rule returns nil if none of the flags is given. A flag that is empty by mistake must not yield a key that
+// Rule returns nil if none of the flags is given. A flag that is empty by mistake must not yield a key that
 // admits everybody who reads it.
-func (t *tokenFlags) rule(c *cli) (*keyring.TokenRule, error) {
+func (t *TokenFlags) Rule(c *Context) (*keyring.TokenRule, error) {
 	given := t.flags.Changed
 	if !given("issuer") && !given("claim") && !given("jwks-file") && !given("issuer-ca") {
 		return nil, nil
 	}
 	if t.issuer == "" || len(t.claims) == 0 || !utf8.ValidString(t.issuer) {
-		return nil, usagef("a key that demands a token needs --issuer URL and --claim NAME=VALUE")
+		return nil, Usagef("a key that demands a token needs --issuer URL and --claim NAME=VALUE")
 	}
 	rule := &keyring.TokenRule{Issuer: t.issuer, Claims: map[string][]string{}}
 	for _, claim := range t.claims {
 		name, value, _ := strings.Cut(claim, "=")
 		if name == "" || value == "" || !utf8.ValidString(claim) {
-			return nil, usagef("--claim %.80q: want NAME=VALUE", claim)
+			return nil, Usagef("--claim %.80q: want NAME=VALUE", claim)
 		}
 		rule.Claims[name] = append(rule.Claims[name], value)
 	}
@@ -57,27 +58,28 @@ func (t *tokenFlags) rule(c *cli) (*keyring.TokenRule, error) {
 		if !given(f.flag) {
 			continue
 		}
-		data, err := c.readInput(f.file, keyring.MaxIssuerKeys)
+		data, err := c.ReadInput(f.file, keyring.MaxIssuerKeys)
 		if err != nil {
 			return nil, err
 		}
 		if len(data) == 0 {
-			return nil, usagef("--%s: the file is empty", f.flag)
+			return nil, Usagef("--%s: the file is empty", f.flag)
 		}
 		*f.into = string(data)
 	}
 	return rule, jointoken.CheckRule(rule) // before a private key would leave this machine
 }
 
-// issuerText also says where the public keys come from: they decide who can sign tokens.
-func issuerText(r *iapmeshv1.TokenRule) string {
+// IssuerText also says where the public keys come from: they decide who can sign tokens.
+func IssuerText(r *iapmeshv1.TokenRule) string {
 	if r.GetKeys() != "" || r.GetCa() != "" {
 		return r.Issuer + ", " + state.TokenRuleOf(r).TrustText()
 	}
 	return r.GetIssuer()
 }
 
-func claimsText(r *iapmeshv1.TokenRule) string {
+// ClaimsText formats the claims that a token must have.
+func ClaimsText(r *iapmeshv1.TokenRule) string {
 	if r == nil {
 		return ""
 	}
@@ -89,6 +91,6 @@ func ruleLines(r *iapmeshv1.TokenRule) []string {
 	if r == nil {
 		return nil
 	}
-	return []string{"It demands a token of " + issuerText(r), "  claims:   " + claimsText(r),
+	return []string{"It demands a token of " + IssuerText(r), "  claims:   " + ClaimsText(r),
 		"  audience: " + r.Audience}
 }

@@ -41,7 +41,8 @@ users:
         interactiveMode: Never
 `
 
-func newKubeconfigCommand(c *cli) *cobra.Command {
+// NewKubeconfigCommand returns the command "iapmesh kubeconfig".
+func NewKubeconfigCommand(c *Context) *cobra.Command {
 	var keyFile string
 	var all, merge bool
 	cmd := &cobra.Command{
@@ -64,9 +65,9 @@ With --key-file, they act as the service whose key this is ("iapmesh key issue -
 		RunE: func(cmd *cobra.Command, args []string) error {
 			switch {
 			case all && (len(args) > 0 || keyFile != ""):
-				return usagef("--all is for the clusters of a user: leave out HOST and --key-file")
+				return Usagef("--all is for the clusters of a user: leave out HOST and --key-file")
 			case !all && len(args) == 0:
-				return usagef("HOST is missing: name a cluster, or use --all")
+				return Usagef("HOST is missing: name a cluster, or use --all")
 			}
 			hosts, err := clusterHosts(cmd.Context(), c, args)
 			if err != nil {
@@ -89,18 +90,18 @@ With --key-file, they act as the service whose key this is ("iapmesh key issue -
 }
 
 // clusterHosts returns the host in args, or else all that the user may open. It returns at least one.
-func clusterHosts(ctx context.Context, c *cli, args []string) ([]string, error) {
+func clusterHosts(ctx context.Context, c *Context, args []string) ([]string, error) {
 	if len(args) > 0 {
 		host, err := userclient.ParseHost(args[0])
 		if err != nil {
-			return nil, usageError{err}
+			return nil, Usage(err)
 		}
 		return []string{host}, nil
 	}
-	hosts, err := userclient.Client{Timeout: c.timeout}.Clusters(ctx)
+	hosts, err := userclient.Client{Timeout: c.Timeout}.Clusters(ctx)
 	switch {
 	case fault.Is(err, fault.Unauthenticated):
-		return nil, hint(err, "Sign in: iapmesh login HOST")
+		return nil, Hint(err, "Sign in: iapmesh login HOST")
 	case err == nil && len(hosts) == 0:
 		return nil, fault.New(fault.NotFound, "there is no cluster that you may open now: ask an administrator")
 	}
@@ -108,7 +109,7 @@ func clusterHosts(ctx context.Context, c *cli, args []string) ([]string, error) 
 }
 
 // kubeconfigs returns one for each host.
-func kubeconfigs(c *cli, hosts []string, keyFile string) ([][]byte, error) {
+func kubeconfigs(c *Context, hosts []string, keyFile string) ([][]byte, error) {
 	program, flags := "iapmesh", []string{kubeconfig.PluginFlag}
 	_, err := exec.LookPath(program)
 	if err != nil {
@@ -118,9 +119,9 @@ func kubeconfigs(c *cli, hosts []string, keyFile string) ([][]byte, error) {
 	}
 	switch {
 	case keyFile == "-":
-		return nil, usagef("--key-file: want a file, because kubectl needs the key each time")
+		return nil, Usagef("--key-file: want a file, because kubectl needs the key each time")
 	case keyFile != "":
-		if _, err = c.readKey(keyFile); err == nil {
+		if _, err = c.ReadKey(keyFile); err == nil {
 			keyFile, err = filepath.Abs(keyFile)
 		}
 		if err != nil {
@@ -128,7 +129,7 @@ func kubeconfigs(c *cli, hosts []string, keyFile string) ([][]byte, error) {
 		}
 		flags = append(flags, "--key-file", keyFile)
 	case fault.Is(userclient.Application{}.HasCredential(), fault.Unauthenticated):
-		c.note("Before you use the file, sign in: iapmesh login %s", hosts[0])
+		c.Note("Before you use the file, sign in: iapmesh login %s", hosts[0])
 	}
 	var files [][]byte
 	for _, host := range hosts {
@@ -138,18 +139,18 @@ func kubeconfigs(c *cli, hosts []string, keyFile string) ([][]byte, error) {
 	return files, nil
 }
 
-func printKubeconfigs(c *cli, files [][]byte) (err error) {
+func printKubeconfigs(c *Context, files [][]byte) (err error) {
 	text := files[0]
 	if len(files) > 1 {
 		if text, err = kubeconfig.Merge(nil, files...); err != nil {
 			return err
 		}
 	}
-	_, err = c.stdout.Write(text)
+	_, err = c.Stdout.Write(text)
 	return err
 }
 
-func mergeKubeconfigs(c *cli, hosts []string, files [][]byte) error {
+func mergeKubeconfigs(c *Context, hosts []string, files [][]byte) error {
 	own, err := kubeconfig.Find()
 	if err != nil {
 		return fmt.Errorf("find your kubeconfig: %w", err)
@@ -158,8 +159,8 @@ func mergeKubeconfigs(c *cli, hosts []string, files [][]byte) error {
 		return fmt.Errorf("add to %s: %w", own.Path, err)
 	}
 	all := strings.Join(append([]string{own.Path}, own.Later...), string(os.PathListSeparator))
-	_, err = fmt.Fprintf(c.stdout, "%s has these contexts of the mesh:\n  %s\n", all, strings.Join(hosts, "\n  "))
-	c.note("To choose one: kubectl config use-context %s", hosts[0])
+	_, err = fmt.Fprintf(c.Stdout, "%s has these contexts of the mesh:\n  %s\n", all, strings.Join(hosts, "\n  "))
+	c.Note("To choose one: kubectl config use-context %s", hosts[0])
 	return err
 }
 
@@ -168,10 +169,10 @@ func asJSON[T string | []string](v T) []byte {
 	return text
 }
 
-func userExecCredential(ctx context.Context, c *cli, host string) error {
-	t, err := userclient.Client{Timeout: c.timeout}.KubernetesToken(ctx, host)
+func userExecCredential(ctx context.Context, c *Context, host string) error {
+	t, err := userclient.Client{Timeout: c.Timeout}.KubernetesToken(ctx, host)
 	if fault.Is(err, fault.Unauthenticated) {
-		return hint(err, "Sign in: iapmesh login %s", host)
+		return Hint(err, "Sign in: iapmesh login %s", host)
 	}
 	if err != nil {
 		return err
@@ -180,8 +181,8 @@ func userExecCredential(ctx context.Context, c *cli, host string) error {
 }
 
 // printExecCredential gives kubectl a token. It asks again when that one expires.
-func printExecCredential(c *cli, token string, expires time.Time) error {
-	_, err := fmt.Fprintf(c.stdout, `{"apiVersion": %q, "kind": "ExecCredential", "status": {"token": %s, `+
+func printExecCredential(c *Context, token string, expires time.Time) error {
+	_, err := fmt.Fprintf(c.Stdout, `{"apiVersion": %q, "kind": "ExecCredential", "status": {"token": %s, `+
 		`"expirationTimestamp": %q}}`+"\n", execCredentialVersion, asJSON(token), expires.UTC().Format(time.RFC3339))
 	return err
 }

@@ -12,7 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/node"
 )
 
-func newLeaveCommand(c *cli) *cobra.Command {
+// NewLeaveCommand returns the command "iapmesh leave".
+func NewLeaveCommand(c *Context) *cobra.Command {
 	var dir nodeDir
 	cmd := &cobra.Command{
 		Use: "leave", Short: "Let the node on this machine leave the mesh permanently",
@@ -46,7 +47,7 @@ has copied them. Or an owner accepts the loss, with "iapmesh delete node --accep
 }
 
 // entranceOf is the entrance in a node.yaml, if that is the file of the node with this data directory.
-func entranceOf(c *cli, dataDir, file string) string {
+func entranceOf(c *Context, dataDir, file string) string {
 	config, err := readConfig(c, file)
 	if err != nil || filepath.Clean(config.DataDir) != filepath.Clean(dataDir) {
 		return ""
@@ -54,17 +55,17 @@ func entranceOf(c *cli, dataDir, file string) string {
 	return config.Entrance
 }
 
-func leaveMesh(ctx context.Context, c *cli, config node.Config) error {
-	ctx, cancel := context.WithTimeout(ctx, c.timeout)
+func leaveMesh(ctx context.Context, c *Context, config node.Config) error {
+	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
-	waiting := c.await("the mesh")
+	waiting := c.Await("the mesh")
 	gone, err := node.Leave(ctx, config, node.Env{Logger: errorLogger(c, config)})
-	waiting.stop()
+	waiting.Stop()
 	if fault.Is(err, fault.Unavailable) && config.Entrance != "" {
-		return hint(err, "If the node has HTTPS_PROXY, give this command the same. Then repeat; --timeout waits longer.")
+		return Hint(err, "If the node has HTTPS_PROXY, give this command the same. Then repeat; --timeout waits longer.")
 	}
 	if fault.Is(err, fault.Unavailable) {
-		return hint(err, "Check that control nodes run and can be reached, then repeat; --timeout waits longer.\n"+
+		return Hint(err, "Check that control nodes run and can be reached, then repeat; --timeout waits longer.\n"+
 			"If this node uses the mesh's entrance, give its node.yaml as --config.\n"+
 			"If this node was the leader of two control nodes, start it, run \"iapmesh control transfer\", and stop it again.")
 	}
@@ -72,20 +73,20 @@ func leaveMesh(ctx context.Context, c *cli, config node.Config) error {
 		return err
 	}
 	if gone.Unsent > 0 {
-		c.note("warning: no aggregator has the last %s of this node. Repeat the command when an aggregator "+
+		c.Note("warning: no aggregator has the last %s of this node. Repeat the command when an aggregator "+
 			"runs, before you delete the data directory. If the control nodes run 0.3 or older, start the node once "+
 			"more instead: it uploads them, and ends", phrase.Count(gone.Unsent, "audit record"))
 	}
 	if gone.EndUnknown {
-		c.note("warning: the mesh has not confirmed where the audit log of this node ends. Repeat the command when " +
+		c.Note("warning: the mesh has not confirmed where the audit log of this node ends. Repeat the command when " +
 			"the mesh has a leader. If that does not help, the spool is damaged or an old copy, or the leader runs " +
 			"0.3 or older: \"iapmesh audit verify\" then names the node, and an owner can accept the unknown end")
 	}
-	return c.print(gone, func(t *table) {
+	return c.Print(gone, func(t *Table) {
 		if gone.Revision.IsZero() {
-			t.line("node %s (%s) has already left mesh %s", gone.Name, gone.NodeID, gone.MeshID)
+			t.Line("node %s (%s) has already left mesh %s", gone.Name, gone.NodeID, gone.MeshID)
 			return
 		}
-		t.line("node %s (%s) has left mesh %s", gone.Name, gone.NodeID, gone.MeshID)
+		t.Line("node %s (%s) has left mesh %s", gone.Name, gone.NodeID, gone.MeshID)
 	})
 }

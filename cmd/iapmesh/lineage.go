@@ -21,7 +21,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func newKeyLineageCommand(c *cli) *cobra.Command {
+func newKeyLineageCommand(c *Context) *cobra.Command {
 	since, until := "", ""
 	cmd := &cobra.Command{
 		Use: "lineage KEY", Short: "Show what was done with a key: its nodes, live sessions and decisions",
@@ -36,10 +36,10 @@ A time is written like 2026-11-24T09:00:00Z, or as how long ago: 15m, 36h.`,
   iapmesh key lineage us-east-proxies --since 72h
   iapmesh key lineage us-east-proxies --since 2026-11-24T09:00:00Z --until 2026-11-24T12:00:00Z -o json`,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			resp, err := unary(cmd.Context(), c, iapmeshv1.LineageServiceClient.GetLineage,
+			resp, err := Unary(cmd.Context(), c, iapmeshv1.LineageServiceClient.GetLineage,
 				&iapmeshv1.GetLineageRequest{Key: args[0]})
 			if err != nil {
-				return missing("keys", err)
+				return HintNotFound("keys", err)
 			}
 			u := &keyUse{lineage: resp.Lineage}
 			if u.From, u.To, err = timeSpan(since, until, resp.Lineage.At.AsTime()); err != nil {
@@ -49,7 +49,7 @@ A time is written like 2026-11-24T09:00:00Z, or as how long ago: 15m, 36h.`,
 			if cmd.Context().Err() != nil {
 				return cmd.Context().Err()
 			}
-			return errors.Join(c.print(u, u.table), unanswered)
+			return errors.Join(c.Print(u, u.table), unanswered)
 		},
 	}
 	cmd.Flags().StringVar(&since, "since", "24h", "count decisions from this `TIME` on")
@@ -59,11 +59,11 @@ A time is written like 2026-11-24T09:00:00Z, or as how long ago: 15m, 36h.`,
 
 // timeSpan is the time from since until until; now is the leader's clock, which counts for the mesh.
 func timeSpan(since, until string, now time.Time) (from, to time.Time, err error) {
-	start, err := parseTime("since", since, now)
+	start, err := ParseTime("since", since, now)
 	if err != nil {
 		return from, to, err
 	}
-	end, err := parseTime("until", until, now)
+	end, err := ParseTime("until", until, now)
 	if err != nil {
 		return from, to, err
 	}
@@ -72,7 +72,7 @@ func timeSpan(since, until string, now time.Time) (from, to time.Time, err error
 		to = end.AsTime()
 	}
 	if !from.Before(to) {
-		return from, to, usagef("--since %s is not before --until %s", clockText(from), clockText(to))
+		return from, to, Usagef("--since %s is not before --until %s", ClockText(from), ClockText(to))
 	}
 	return from, to, nil
 }
@@ -98,27 +98,27 @@ func (u *keyUse) MarshalJSON() ([]byte, error) {
 	return json.Marshal(struct {
 		From     time.Time    `json:"from"`
 		To       time.Time    `json:"to"`
-		Lineage  jsonMessage  `json:"lineage"`
-		Activity jsonMessage  `json:"activity"`
+		Lineage  JSONMessage  `json:"lineage"`
+		Activity JSONMessage  `json:"activity"`
 		Logs     logsVerified `json:"logs"`
-	}{u.From, u.To, jsonMessage{u.lineage}, jsonMessage{counts}, u.Logs})
+	}{u.From, u.To, JSONMessage{Message: u.lineage}, JSONMessage{Message: counts}, u.Logs})
 }
 
 // ask has every aggregator count. The error names those that did not answer.
-func (u *keyUse) ask(ctx context.Context, c *cli) error {
-	waiting := c.await("the aggregators")
-	defer waiting.stop()
+func (u *keyUse) ask(ctx context.Context, c *Context) error {
+	waiting := c.Await("the aggregators")
+	defer waiting.Stop()
 	var keys []string
 	for _, k := range u.lineage.Keys {
 		keys = append(keys, k.Key.Id)
 	}
 	u.newest = map[string]time.Time{}
-	aggregators := slices.DeleteFunc(slices.Clone(u.lineage.Nodes), func(n *iapmeshv1.Node) bool { return !collects(n) })
+	aggregators := slices.DeleteFunc(slices.Clone(u.lineage.Nodes), func(n *iapmeshv1.Node) bool { return !IsActiveAggregator(n) })
 	answers, errs := auditread.AskAll(aggregators, func(n *iapmeshv1.Node) (parts []auditread.Summary, _ error) {
 		for part := range slices.Chunk(keys, auditread.MaxKeys) {
 			req := &iapmeshv1.SummarizeRequest{
 				ProvisioningKeys: part, From: timestamppb.New(u.From), To: timestamppb.New(u.To)}
-			a, err := auditread.AskSummary(ctx, iapmeshv1.NewAuditServiceClient(c.nodeConn(n)).Summarize, req, len(aggregators))
+			a, err := auditread.AskSummary(ctx, iapmeshv1.NewAuditServiceClient(c.NodeConn(n)).Summarize, req, len(aggregators))
 			if err != nil {
 				return parts, err
 			}
@@ -160,7 +160,7 @@ func (u *keyUse) addCheckpoints(aggregator *iapmeshv1.Node, s *iapmeshv1.Summari
 		}
 		errs = append(errs, err)
 	}
-	return hint(errors.Join(errs...),
+	return Hint(errors.Join(errs...),
 		"The aggregator shows what its nodes did not sign. iapmesh audit verify says more.")
 }
 
@@ -168,7 +168,7 @@ func (u *keyUse) addCheckpoints(aggregator *iapmeshv1.Node, s *iapmeshv1.Summari
 func (u *keyUse) countersigned(signed []byte, aggregator *iapmeshv1.Node) error {
 	_, err := audit.VerifyCountersignature(signed, aggregator.Id, aggregator.PublicKey)
 	if err != nil && slices.ContainsFunc(u.lineage.Nodes, func(n *iapmeshv1.Node) bool {
-		if !hasRole(n, iapmeshv1.Role_ROLE_AGGREGATOR) {
+		if !HasRole(n, iapmeshv1.Role_ROLE_AGGREGATOR) {
 			return false
 		}
 		_, err := audit.VerifyCountersignature(signed, n.Id, n.PublicKey)
@@ -202,10 +202,10 @@ func verifyLogs(nodes []*iapmeshv1.Node, newest map[string]time.Time, from, to t
 	out := logsVerified{Until: to}
 	for _, n := range nodes {
 		end := to
-		if !trusted(n) && n.StateSince.AsTime().Before(to) {
+		if !IsTrusted(n) && n.StateSince.AsTime().Before(to) {
 			end = n.StateSince.AsTime()
 		}
-		if !hasRole(n, iapmeshv1.Role_ROLE_PROXY) || !n.EnrolledAt.AsTime().Before(end) || !from.Before(end) {
+		if !HasRole(n, iapmeshv1.Role_ROLE_PROXY) || !n.EnrolledAt.AsTime().Before(end) || !from.Before(end) {
 			continue
 		}
 		out.Nodes++
@@ -223,7 +223,7 @@ func verifyLogs(nodes []*iapmeshv1.Node, newest map[string]time.Time, from, to t
 }
 
 // table prints what a key touched: first in numbers, then how much of that is known, then key by key.
-func (u *keyUse) table(t *table) {
+func (u *keyUse) table(t *Table) {
 	asked, service, nodes := u.lineage.Key, "", 0
 	users := &iapmeshv1.KeyActivity{}
 	var keys []*branch
@@ -246,70 +246,70 @@ func (u *keyUse) table(t *table) {
 		}
 		touched = phrase.Count(calls, "call") + " by service " + service
 	}
-	t.styled(bold, "key %s: %s from %s to %s", asked, touched, clockText(u.From), clockText(u.To))
+	t.Styled(Bold, "key %s: %s from %s to %s", asked, touched, ClockText(u.From), ClockText(u.To))
 	u.logs(t)
 	if n := u.lineage.Sessions.GetSilent(); n > 0 && service == "" {
-		t.styled(yellow, silentProxies, n)
+		t.Styled(Yellow, silentProxies, n)
 	}
 	for _, k := range keys {
 		k.draw(t)
 	}
 	if n := len(u.lineage.Keys) - len(keys); n > 0 {
-		t.styled(dim, "not shown: %s of this rotation, without nodes and decisions", phrase.Count(n, "other key"))
+		t.Styled(Dim, "not shown: %s of this rotation, without nodes and decisions", phrase.Count(n, "other key"))
 	}
 }
 
 // logs says whose audit logs the aggregators have.
-func (u *keyUse) logs(t *table) {
-	style := green
+func (u *keyUse) logs(t *Table) {
+	style := Green
 	if u.Logs.Verified < u.Logs.Nodes {
-		style = yellow
+		style = Yellow
 	}
-	t.styled(style, "logs of %d of %s verified until %s", u.Logs.Verified, phrase.Count(u.Logs.Nodes, "node"),
-		clockText(u.Logs.Until))
-	for _, b := range u.Logs.Behind[:min(len(u.Logs.Behind), maxListed)] {
+	t.Styled(style, "logs of %d of %s verified until %s", u.Logs.Verified, phrase.Count(u.Logs.Nodes, "node"),
+		ClockText(u.Logs.Until))
+	for _, b := range u.Logs.Behind[:min(len(u.Logs.Behind), MaxListed)] {
 		name := b.Node
 		if i := slices.IndexFunc(u.lineage.Nodes, func(n *iapmeshv1.Node) bool { return n.Id == b.Node }); i >= 0 {
 			name = u.lineage.Nodes[i].Name
 		}
-		what := "nothing after " + clockText(b.Until)
+		what := "nothing after " + ClockText(b.Until)
 		if b.Until.IsZero() {
 			what = "nothing"
 		}
-		t.line("  missing: %s: %s", printable(name), what)
+		t.Line("  missing: %s: %s", Printable(name), what)
 	}
-	if more := len(u.Logs.Behind) - maxListed; more > 0 {
-		t.line("  and %s: -o json has them all", phrase.Count(more, "more node"))
+	if more := len(u.Logs.Behind) - MaxListed; more > 0 {
+		t.Line("  and %s: -o json has them all", phrase.Count(more, "more node"))
 	}
 }
 
 func (u *keyUse) key(k *iapmeshv1.KeyLineage) *branch {
-	now, state := u.lineage.At.AsTime(), stateCell(keyState(k.Key))
-	text := fmt.Sprintf("key %s %s: %s", k.Key.Id, k.Key.Name, state.text)
+	now, state := u.lineage.At.AsTime(), StateCell(keyState(k.Key))
+	text := fmt.Sprintf("key %s %s: %s", k.Key.Id, k.Key.Name, state.Text)
 	if k.Key.Service == "" {
-		text += ", used " + usesText(k.Key)
+		text += ", used " + UsesText(k.Key)
 	}
 	if k.Key.State == iapmeshv1.KeyState_KEY_STATE_RETIRING && k.Key.GraceUntil != nil {
-		text += ", " + retiringUntil(k.Key, now, clockText)
+		text += ", " + retiringUntil(k.Key, now, ClockText)
 	}
 	if k.Key.RevokedAt != nil {
-		text += ", revoked " + stampText(k.Key.RevokedAt, now)
+		text += ", revoked " + StampText(k.Key.RevokedAt, now)
 	}
 	if k.Key.Reason != "" {
 		text += ": " + k.Key.Reason
 	}
-	out := &branch{text: text, style: state.style}
+	out := &branch{text: text, style: state.Style}
 	for _, n := range k.Nodes {
 		state := nodeStateCell(n.Node.State, n.Live)
-		text := fmt.Sprintf("node %s (%s): %s, %s, seen %s", n.Node.Name, n.Node.Region, nodeRolesText(n.Node),
-			state.text, stampText(n.LastSeen, now))
+		text := fmt.Sprintf("node %s (%s): %s, %s, seen %s", n.Node.Name, n.Node.Region, NodeRolesText(n.Node),
+			state.Text, StampText(n.LastSeen, now))
 		if n.Sessions.GetAtMost() > 0 {
 			text += ", " + liveText(n.Sessions)
 		}
 		if n.Node.ProvisioningKey != k.Key.Id {
 			text += ", joined with key " + n.Node.ProvisioningKey
 		}
-		out.add(state.style, "%s", text)
+		out.add(state.Style, "%s", text)
 	}
 	if a := u.activity[k.Key.Id]; a != nil {
 		activityBranches(out, a, k.Key.Service != "")
@@ -348,14 +348,14 @@ func activityBranches(key *branch, a *iapmeshv1.KeyActivity, service bool) {
 		if r.elsewhere > 0 && !service {
 			text += fmt.Sprintf("; %d of them at nodes of other keys, with sessions of this one", r.elsewhere)
 		}
-		key.add(plain, "%s", text)
+		key.add(Plain, "%s", text)
 	}
 	if service {
 		return
 	}
-	key.add(plain, "%s, %d refused", phrase.Count(a.SignIns, "sign-in"), a.SignInsRefused)
+	key.add(Plain, "%s, %d refused", phrase.Count(a.SignIns, "sign-in"), a.SignInsRefused)
 	if len(a.Subjects) > 0 {
-		key.add(plain, "%s: %s", usersText(a), strings.Join(a.Subjects, " "))
+		key.add(Plain, "%s: %s", usersText(a), strings.Join(a.Subjects, " "))
 	}
 }
 

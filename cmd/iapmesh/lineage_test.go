@@ -61,9 +61,12 @@ func (c *commandLine) eventually(want []string, args ...string) (stdout string) 
 // told is what -o json says.
 type told struct {
 	Lineage, Activity json.RawMessage
-	Logs              logsVerified
-	lineage           iapmeshv1.Lineage
-	activity          iapmeshv1.SummarizeResponse
+	Logs              struct {
+		Nodes, Verified int
+		Behind          []json.RawMessage
+	}
+	lineage  iapmeshv1.Lineage
+	activity iapmeshv1.SummarizeResponse
 }
 
 func (c *commandLine) lineage(key string, args ...string) *told {

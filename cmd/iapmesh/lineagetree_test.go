@@ -7,10 +7,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/google/go-cmp/cmp"
 	"google.golang.org/protobuf/testing/protocmp"
 	"google.golang.org/protobuf/types/known/timestamppb"
-
-	"github.com/google/go-cmp/cmp"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/auditread"
@@ -73,7 +72,7 @@ key k2 fleet: active, used 0/3
 └─ more than 2 users: dev/anaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaan…
 not shown: 1 other key of this rotation, without nodes and decisions
 `
-	if diff := cmp.Diff(want, printed(t, u.table)); diff != "" {
+	if diff := cmp.Diff(want, Render(t, u.table)); diff != "" {
 		t.Error(diff)
 	}
 }
@@ -88,7 +87,7 @@ func TestALineageShowsASilentNodeAsSilent(t *testing.T) {
 			Nodes: []*iapmeshv1.NodeLineage{{Node: web, LastSeen: ago(2 * time.Hour)}}}},
 	}}
 	const want = "node web-1 (eu-west): proxy, silent, seen 2 h ago\n"
-	if got := printed(t, u.table); !strings.HasSuffix(got, want) {
+	if got := Render(t, u.table); !strings.HasSuffix(got, want) {
 		t.Errorf("got:\n%swant at its end: %s", got, want)
 	}
 }
@@ -118,7 +117,7 @@ key k1 ci: retiring, works until 2026-11-24T12:00:00Z
 key k2 ci: active
 └─ route shop: 0 allowed, 1 denied
 `
-	if diff := cmp.Diff(want, printed(t, u.table)); diff != "" {
+	if diff := cmp.Diff(want, Render(t, u.table)); diff != "" {
 		t.Error(diff)
 	}
 }
@@ -235,5 +234,14 @@ func TestOnlySignedCheckpointsCount(t *testing.T) {
 		if (err == nil) != tc.counts || u.newest["n-1"].Equal(lineageNow) != tc.counts {
 			t.Errorf("%s: log until %v, %v", name, u.newest["n-1"], err)
 		}
+	}
+}
+
+func TestLineageNamesOnlySomeLogsThatAreBehind(t *testing.T) {
+	t.Parallel()
+	u := &keyUse{lineage: &iapmeshv1.Lineage{}}
+	u.Logs.Behind = make([]logBehind, 62)
+	if got := Render(t, u.logs); strings.Count(got, "missing:") != MaxListed || !strings.Contains(got, "and 52 more nodes") {
+		t.Error(got)
 	}
 }

@@ -19,11 +19,11 @@ import (
 // listing is a list of objects: as the mesh answered, for scripts, and as a table, for people.
 type listing struct {
 	answer  any    // a message, or what encodes as JSON
-	above   []cell // lines
+	above   []Cell // lines
 	below   []string
 	columns []string // as table.head takes them
 	items   []*item
-	table   func(*table) // instead of columns
+	table   func(*Table) // instead of columns
 	yaml    bool         // with -o yaml, the items are printed as apply reads them
 	// incomplete says that objects may be missing. The command fails with it, after it has shown the others.
 	incomplete error
@@ -58,15 +58,15 @@ func (f listFilter) name() string {
 }
 
 // lister asks the mesh for the objects of one type.
-type lister func(context.Context, *cli, listFilter) (*listing, error)
+type lister func(context.Context, *Context, listFilter) (*listing, error)
 
 // listBy makes a listing of what a method of the API answers.
 func listBy[S, Req, Resp any](
 	method func(S, context.Context, *Req, ...grpc.CallOption) (*Resp, error),
 	fill func(*listing, *Resp),
 ) lister {
-	return func(ctx context.Context, c *cli, _ listFilter) (*listing, error) {
-		resp, err := unary(ctx, c, method, new(Req))
+	return func(ctx context.Context, c *Context, _ listFilter) (*listing, error) {
+		resp, err := Unary(ctx, c, method, new(Req))
 		if err != nil {
 			return nil, err
 		}
@@ -76,22 +76,22 @@ func listBy[S, Req, Resp any](
 	}
 }
 
-func newListing(ctx context.Context, c *cli, answer any) *listing {
-	return &listing{answer: answer, now: time.Now(), profile: c.profile,
+func newListing(ctx context.Context, c *Context, answer any) *listing {
+	return &listing{answer: answer, now: time.Now(), profile: c.Profile,
 		nodeNames: func() func(string) string { return nodeNames(ctx, c) }}
 }
 
 // add adds an object by its names and its cells, one for each column.
 func (l *listing) add(answer any, names []string, cells ...any) *item {
 	if m, ok := answer.(proto.Message); ok {
-		answer = jsonMessage{m}
+		answer = JSONMessage{Message: m}
 	}
 	i := &item{names: names, answer: answer, cells: cells}
 	l.items = append(l.items, i)
 	return i
 }
 
-func (l *listing) time(at *timestamppb.Timestamp) string { return stampText(at, l.now) }
+func (l *listing) time(at *timestamppb.Timestamp) string { return StampText(at, l.now) }
 
 // hide leaves out what is gone, and says so. omitted is how many the leader has left out already.
 func (l *listing) hide(omitted int) {
@@ -103,66 +103,66 @@ func (l *listing) hide(omitted int) {
 	}
 }
 
-func (l *listing) draw(t *table) {
+func (l *listing) draw(t *Table) {
 	if l.table != nil {
 		l.table(t)
 		return
 	}
 	for _, line := range l.above {
-		t.styled(line.style, "%s", line.text)
+		t.Styled(line.Style, "%s", line.Text)
 	}
 	if len(l.items) > 0 {
-		t.head(l.columns...)
+		t.Head(l.columns...)
 	} else if len(l.above) == 0 {
-		t.line("none")
+		t.Line("none")
 	}
 	for _, i := range l.items {
-		t.row(i.cells...)
+		t.Row(i.cells...)
 	}
 	for _, line := range l.below {
-		t.styled(dim, "%s", line)
+		t.Styled(Dim, "%s", line)
 	}
 }
 
 // details shows each object alone, with a column on each line.
-func (l *listing) details(t *table) {
+func (l *listing) details(t *Table) {
 	if l.table != nil {
 		l.table(t)
 		return
 	}
 	for n, i := range l.items {
 		if n > 0 {
-			t.line("")
+			t.Line("")
 		}
 		if i.yaml != "" {
 			for line := range strings.Lines(i.yaml) {
-				t.line("%s", strings.TrimSuffix(line, "\n"))
+				t.Line("%s", strings.TrimSuffix(line, "\n"))
 			}
 			continue
 		}
 		for n, column := range l.columns {
-			t.row(strings.ToLower(strings.TrimPrefix(column, "+")), i.cells[n])
+			t.Row(strings.ToLower(strings.TrimPrefix(column, "+")), i.cells[n])
 		}
 	}
 }
 
 // printListing writes a list as -o says.
-func printListing(c *cli, l *listing) error {
+func printListing(c *Context, l *listing) error {
 	separator := ""
 	for _, i := range l.items {
 		text := ""
 		switch {
-		case c.names:
-			text = printable(i.names[0]) + "\n"
-		case c.output == "yaml" && l.yaml:
+		case c.NamesOnly:
+			text = Printable(i.names[0]) + "\n"
+		case c.Output == "yaml" && l.yaml:
 			text, separator = separator+i.yaml, "---\n"
 		}
-		if _, err := io.WriteString(c.stdout, text); err != nil {
+		if _, err := io.WriteString(c.Stdout, text); err != nil {
 			return err
 		}
 	}
-	if c.names || c.output == "yaml" && l.yaml {
+	if c.NamesOnly || c.Output == "yaml" && l.yaml {
 		return nil
 	}
-	return c.print(l.answer, l.draw)
+	return c.Print(l.answer, l.draw)
 }

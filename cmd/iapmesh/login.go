@@ -17,7 +17,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/userclient"
 )
 
-func newLoginCommand(c *cli) *cobra.Command {
+// NewLoginCommand returns the command "iapmesh login".
+func NewLoginCommand(c *Context) *cobra.Command {
 	var signOut, noBrowser bool
 	var stepUp string
 	cmd := &cobra.Command{
@@ -41,11 +42,11 @@ command to administer the mesh: they have a profile.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			switch {
 			case signOut && len(args) > 0:
-				return usagef("--sign-out takes no HOST")
+				return Usagef("--sign-out takes no HOST")
 			case signOut:
 				return signOutUser(cmd.Context(), c)
 			case len(args) == 0:
-				return usagef("HOST is missing")
+				return Usagef("HOST is missing")
 			}
 			if !cmd.Flags().Changed("no-browser") {
 				noBrowser = !hasBrowser()
@@ -53,9 +54,9 @@ command to administer the mesh: they have a profile.`,
 			way, err := identity.ParseStepUp(stepUp)
 			switch {
 			case err != nil:
-				return usageError{err}
+				return Usage(err)
 			case noBrowser && len(way.Devices) > 0:
-				return usagef("a managed device counts only with a browser on this computer: run the command on " +
+				return Usagef("a managed device counts only with a browser on this computer: run the command on " +
 					"the device itself, without --no-browser (if it has no display variable, add --no-browser=false)")
 			}
 			return signInUser(cmd.Context(), c, args[0], noBrowser, way)
@@ -76,36 +77,36 @@ func hasBrowser() bool {
 	return os.Getenv("DISPLAY")+os.Getenv("WAYLAND_DISPLAY") != ""
 }
 
-func signInUser(ctx context.Context, c *cli, application string, elsewhere bool, way identity.StepUp) error {
+func signInUser(ctx context.Context, c *Context, application string, elsewhere bool, way identity.StepUp) error {
 	host, err := userclient.ParseHost(application)
 	if err != nil {
-		return usageError{err}
+		return Usage(err)
 	}
-	client, in := userclient.Client{Timeout: c.timeout, StepUp: way.String()}, userclient.SignedIn{}
+	client, in := userclient.Client{Timeout: c.Timeout, StepUp: way.String()}, userclient.SignedIn{}
 	if elsewhere {
 		in, err = client.SignInElsewhere(ctx, host, func(address string) (string, error) {
-			c.note("Open this address in a browser on any computer, and confirm:\n  %s\nPaste the code from the page here:",
+			c.Note("Open this address in a browser on any computer, and confirm:\n  %s\nPaste the code from the page here:",
 				address)
 			return readLine(ctx, c)
 		})
 	} else {
 		in, err = client.SignIn(ctx, host, func(address string) {
-			c.note("Sign in and confirm in your browser, on this computer:\n  %s", address)
+			c.Note("Sign in and confirm in your browser, on this computer:\n  %s", address)
 			openBrowser(ctx, address)
 		})
 	}
 	if err != nil {
 		return err
 	}
-	fmt.Fprintf(c.stdout, "signed in at %s; the credential is in %s\n", in.Host, in.StoredIn)
+	fmt.Fprintf(c.Stdout, "signed in at %s; the credential is in %s\n", in.Host, in.StoredIn)
 	return nil
 }
 
 // readLine reads what the user enters; nothing if they cannot.
-func readLine(ctx context.Context, c *cli) (string, error) {
+func readLine(ctx context.Context, c *Context) (string, error) {
 	entered := make(chan string, 1)
 	go func() { // nothing can interrupt it; it ends with the process
-		line, _ := bufio.NewReader(io.LimitReader(c.stdin, 4<<10)).ReadString('\n')
+		line, _ := bufio.NewReader(io.LimitReader(c.Stdin, 4<<10)).ReadString('\n')
 		entered <- line
 	}()
 	select {
@@ -131,16 +132,17 @@ func openBrowser(ctx context.Context, address string) {
 	}
 }
 
-func signOutUser(ctx context.Context, c *cli) error {
-	if err := (userclient.Client{Timeout: c.timeout}).SignOut(ctx); err != nil {
+func signOutUser(ctx context.Context, c *Context) error {
+	if err := (userclient.Client{Timeout: c.Timeout}).SignOut(ctx); err != nil {
 		return signInFirst(err)
 	}
-	fmt.Fprintln(c.stdout, "signed out")
+	fmt.Fprintln(c.Stdout, "signed out")
 	return nil
 }
 
-func newTokenCommand(c *cli) *cobra.Command {
-	keyFile, ttl, forKubectl := "", lifetime(time.Hour), false
+// NewTokenCommand returns the command "iapmesh token".
+func NewTokenCommand(c *Context) *cobra.Command {
+	keyFile, ttl, forKubectl := "", Lifetime(time.Hour), false
 	cmd := &cobra.Command{
 		Use: "token HOST", Short: "Print a token, to open an application from the command line",
 		Long: `Print a token, to open an application from the command line, as the user who has signed in with "iapmesh
@@ -155,21 +157,21 @@ lasts longer with --ttl. It ends with the key at the latest.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			host, err := userclient.ParseHost(args[0])
 			if err != nil {
-				return usageError{err}
+				return Usage(err)
 			}
 			switch {
 			case keyFile != "":
 				return signToken(c, host, keyFile, time.Duration(ttl), forKubectl)
 			case cmd.Flags().Changed("ttl"):
-				return usagef("--ttl needs --key-file: the mesh says how long a user's token lasts")
+				return Usagef("--ttl needs --key-file: the mesh says how long a user's token lasts")
 			case forKubectl:
 				return userExecCredential(cmd.Context(), c, host)
 			}
-			token, err := userclient.Client{Timeout: c.timeout}.Token(cmd.Context(), host)
+			token, err := userclient.Client{Timeout: c.Timeout}.Token(cmd.Context(), host)
 			if err != nil {
 				return signInFirst(err)
 			}
-			fmt.Fprintln(c.stdout, token)
+			fmt.Fprintln(c.Stdout, token)
 			return nil
 		},
 	}
@@ -182,7 +184,7 @@ lasts longer with --ttl. It ends with the key at the latest.`,
 
 func signInFirst(err error) error {
 	if fault.Is(err, fault.Unauthenticated) {
-		return hint(err, "Sign in: iapmesh login HOST, with the host of any application.")
+		return Hint(err, "Sign in: iapmesh login HOST, with the host of any application.")
 	}
 	return err
 }

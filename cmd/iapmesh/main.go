@@ -24,13 +24,13 @@ func main() {
 // run runs one command line and returns its exit status: 0 ok, 1 failed, 2 usage, 3 a node that need not be
 // started again.
 func run(ctx context.Context, args []string, stdin io.Reader, stdout, stderr io.Writer) int {
-	stdout, stderr = screen{stdout}, redactor{screen{stderr}}
-	c := newCLI(stdin, stdout, stderr)
+	stdout, stderr = SafeOutput(stdout, stderr)
+	c := New(stdin, stdout, stderr)
 	root := newRootCommand(c)
 	root.SetIn(stdin)
 	root.SetOut(stdout)
 	root.SetErr(stderr)
-	cmd, err := noSecrets(root, args)
+	cmd, err := RefuseSecrets(root, args)
 	if err == nil {
 		cmd = root
 		args, err = acceptOldNames(c, root, args)
@@ -39,6 +39,6 @@ func run(ctx context.Context, args []string, stdin io.Reader, stdout, stderr io.
 		root.SetArgs(args)
 		cmd, err = root.ExecuteContextC(ctx)
 	}
-	c.close()
-	return c.explain(ctx, cmd, err)
+	c.Close()
+	return c.Report(ctx, cmd, err)
 }

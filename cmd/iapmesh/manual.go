@@ -11,7 +11,7 @@ import (
 )
 
 // newManualCommand prints the manual page: the help of every command. `make release` calls it.
-func newManualCommand(c *cli) *cobra.Command {
+func newManualCommand(c *Context) *cobra.Command {
 	return &cobra.Command{
 		Use: "manual", Short: "Print the manual page", Hidden: true,
 		Example: "  iapmesh manual > iapmesh.1",
@@ -19,7 +19,7 @@ func newManualCommand(c *cli) *cobra.Command {
 			root := cmd.Root()
 			page := fmt.Sprintf(".TH IAPMESH 1 \"\" %q\n.SH NAME\niapmesh \\- %s\n.SH DESCRIPTION\n%s.SH COMMANDS\n",
 				"iapmesh "+node.Version(), roff(root.Short), preformatted(root.Long))
-			_, err := fmt.Fprint(c.stdout, page+manualOf(root))
+			_, err := fmt.Fprint(c.Stdout, page+manualOf(root))
 			return err
 		},
 	}

@@ -42,23 +42,23 @@ func grantedText(r *iapmeshv1.AccessRequest) string {
 	return state.Granted(r).String()
 }
 
-func membershipState(r *iapmeshv1.AccessRequest, resp *iapmeshv1.ListMembershipsResponse) cell {
+func membershipState(r *iapmeshv1.AccessRequest, resp *iapmeshv1.ListMembershipsResponse) Cell {
 	switch now := state.Time(resp.At); {
 	case resp.Inactive[r.Id] != "":
-		return cell{text: "inactive", style: yellow}
+		return Cell{Text: "inactive", Style: Yellow}
 	case state.IsInForce(r, now):
-		return stateCell("active")
+		return StateCell("active")
 	case r.State == iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_APPROVED:
-		return cell{text: "ended"}
+		return Cell{Text: "ended"}
 	case r.State == iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_OPEN && !state.IsOpen(r, now):
-		return cell{text: "expired"}
+		return Cell{Text: "expired"}
 	}
-	return cell{text: enumText(r.State)}
+	return Cell{Text: EnumText(r.State)}
 }
 
 // deleteMembership takes an id, whole or as get shows it.
-func deleteMembership(ctx context.Context, c *cli, id, reason string) error {
-	list, err := unary(ctx, c, iapmeshv1.MembershipServiceClient.ListMemberships, nil)
+func deleteMembership(ctx context.Context, c *Context, id, reason string) error {
+	list, err := Unary(ctx, c, iapmeshv1.MembershipServiceClient.ListMemberships, nil)
 	if err != nil {
 		return err
 	}
@@ -66,16 +66,16 @@ func deleteMembership(ctx context.Context, c *cli, id, reason string) error {
 		return len(id) < audit.ShortID || !strings.HasPrefix(r.Id, id)
 	})
 	if len(found) != 1 {
-		return hint(fault.New(fault.NotFound, "%.64q is not the id of one membership", id),
+		return Hint(fault.New(fault.NotFound, "%.64q is not the id of one membership", id),
 			"iapmesh get memberships lists them, and with -o name their whole ids.")
 	}
-	return change(ctx, c, iapmeshv1.MembershipServiceClient.DeleteMembership,
+	return Change(ctx, c, iapmeshv1.MembershipServiceClient.DeleteMembership,
 		&iapmeshv1.DeleteMembershipRequest{Id: found[0].Id, Reason: reason},
-		func(t *table, _ *iapmeshv1.DeleteMembershipResponse) {
+		func(t *Table, _ *iapmeshv1.DeleteMembershipResponse) {
 			what := "ended the membership of %s in %s"
 			if found[0].Approver == nil {
 				what = "withdrew the request of %s for %s"
 			}
-			t.line(what, personText(found[0].Requester), identity.TemporaryPrefix+found[0].Group)
+			t.Line(what, personText(found[0].Requester), identity.TemporaryPrefix+found[0].Group)
 		})
 }

@@ -12,25 +12,25 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// freeProfile is where a new profile may be written.
-func (c *cli) freeProfile(ref string) (string, error) {
+// NewProfilePath returns the path for a new profile, and fails if the profile exists.
+func (c *Context) NewProfilePath(ref string) (string, error) {
 	path, err := profile.Path(ref)
 	if err != nil {
 		return "", err
 	}
 	if _, err := os.Lstat(path); err == nil {
-		return "", hint(fault.New(fault.Conflict, "profile %s is there already", path),
+		return "", Hint(fault.New(fault.Conflict, "profile %s is there already", path),
 			"Give another --profile-out. The existing profile may be the only one for its mesh.")
 	}
 
 	if ref == "-" {
-		c.note(`warning: "-" is the name of a profile here, not standard output. The profile goes to %s`, path)
+		c.Note(`warning: "-" is the name of a profile here, not standard output. The profile goes to %s`, path)
 	}
 	return path, nil
 }
 
-// newAdminKey puts a new key into a profile and returns the request for its certificate.
-func newAdminKey(p *profile.Profile) ([]byte, error) {
+// NewAdminKey puts a new key into a profile and returns the request for its certificate.
+func NewAdminKey(p *profile.Profile) ([]byte, error) {
 	_, key, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
 		return nil, fault.New(fault.Internal, "make the administrator's key: %w", err)

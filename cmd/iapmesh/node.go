@@ -11,8 +11,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func newNodeCommand(c *cli) *cobra.Command {
-	cmd := group("node", "Quarantine, rebind or revoke a node, or add a role to it",
+// NewNodeCommand returns the command "iapmesh node".
+func NewNodeCommand(c *Context) *cobra.Command {
+	cmd := Group("node", "Quarantine, rebind or revoke a node, or add a role to it",
 		newNodeQuarantineCommand(c), newNodeRebindCommand(c), newNodeRevokeCommand(c), newNodeAddRoleCommand(c))
 	cmd.Long = `Quarantine, rebind or revoke a node, or add a role to it. To run one on this machine: "iapmesh run".`
 	return cmd
@@ -20,31 +21,31 @@ func newNodeCommand(c *cli) *cobra.Command {
 
 // changeNode makes a change to a node, and says what the node is now.
 func changeNode[Req any, Resp interface {
-	answer
+	ChangeResponse
 	GetNode() *iapmeshv1.Node
 }](
-	cmd *cobra.Command, c *cli,
+	cmd *cobra.Command, c *Context,
 	method func(iapmeshv1.NodeServiceClient, context.Context, *Req, ...grpc.CallOption) (Resp, error),
 	req *Req, node, now string,
 ) error {
-	err := change(cmd.Context(), c, method, req, func(t *table, resp Resp) {
-		t.line("node %s (%s) %s", resp.GetNode().GetName(), resp.GetNode().GetId(), now)
+	err := Change(cmd.Context(), c, method, req, func(t *Table, resp Resp) {
+		t.Line("node %s (%s) %s", resp.GetNode().GetName(), resp.GetNode().GetId(), now)
 		if _, quarantined := any(resp).(*iapmeshv1.QuarantineNodeResponse); quarantined {
 			signInLines(t, resp.GetNode())
 		}
 	})
 	if fault.Is(err, fault.Conflict) {
-		return hint(err, "To see what it is now: iapmesh describe node %s", node)
+		return Hint(err, "To see what it is now: iapmesh describe node %s", node)
 	}
-	return missing("nodes --all", err) // the error itself names a key that is not there
+	return HintNotFound("nodes --all", err) // the error itself names a key that is not there
 }
 
 const signInsEnd = `If the node is a proxy, all users must sign in again; if it is a private one, only on the hosts of its routes.
 To only retire a proxy, use "iapmesh delete node", which ends no sign-in.`
 
-func newNodeQuarantineCommand(c *cli) *cobra.Command {
+func newNodeQuarantineCommand(c *Context) *cobra.Command {
 	req, undo, dryRun := &iapmeshv1.QuarantineNodeRequest{}, false, false
-	cmd := c.changes(&cobra.Command{
+	cmd := c.AddChangeFlags(&cobra.Command{
 		Use: "quarantine NODE --reason TEXT", Short: "Stop trusting a node until you undo this",
 		Long: `Stop trusting a node until you undo this. The other nodes refuse its connections and the sessions that it
 signed, and it cannot decrypt new secrets. Its process keeps running and waits.
@@ -60,7 +61,7 @@ new key. If its provisioning key was revoked, bind the node to another one with 
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.Node = args[0]
 			if dryRun && undo {
-				return usagef("--dry-run does not go with --undo")
+				return Usagef("--dry-run does not go with --undo")
 			}
 			if dryRun {
 				return previewNode(cmd.Context(), c, &iapmeshv1.PreviewNodeRevocationRequest{Node: req.Node, Quarantine: true})
@@ -82,9 +83,9 @@ new key. If its provisioning key was revoked, bind the node to another one with 
 	return cmd
 }
 
-func newNodeRebindCommand(c *cli) *cobra.Command {
+func newNodeRebindCommand(c *Context) *cobra.Command {
 	req := &iapmeshv1.RebindNodeRequest{}
-	cmd := c.changes(&cobra.Command{
+	cmd := c.AddChangeFlags(&cobra.Command{
 		Use: "rebind NODE --to KEY --reason TEXT", Short: "Bind a node to another provisioning key",
 		Long: `Bind a node to another provisioning key, after its own key was revoked. Check the node first. After "iapmesh
 key rotate" you need not do this: the mesh binds all nodes of the old key to the new one.
@@ -101,9 +102,9 @@ The new key must be active and must allow the node's roles, region, routes and n
 	return cmd
 }
 
-func newNodeAddRoleCommand(c *cli) *cobra.Command {
+func newNodeAddRoleCommand(c *Context) *cobra.Command {
 	req := &iapmeshv1.AddNodeRoleRequest{}
-	return c.changes(&cobra.Command{
+	return c.AddChangeFlags(&cobra.Command{
 		Use: "add-role NODE ROLE", Short: "Grant the role aggregator to a node that has joined without it",
 		Long: `Grant the role aggregator to a node that has joined without it. Then add aggregator to roles in its node.yaml,
 and restart it. It keeps its data directory. Only an owner can do this, because an aggregator reads the audit
@@ -113,25 +114,25 @@ You cannot add the roles control and proxy, nor remove a role. For that, let the
 data directory and a key that grants the roles.`,
 		Example: "  iapmesh node add-role ctl-1 aggregator --reason \"keep an audit log\"",
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
-			if req.Role, err = parseRole(args[1]); err != nil {
+			if req.Role, err = ParseRole(args[1]); err != nil {
 				return err
 			}
 			req.Node = args[0]
-			err = change(cmd.Context(), c, iapmeshv1.NodeRoleServiceClient.AddNodeRole, req,
-				func(t *table, resp *iapmeshv1.AddNodeRoleResponse) {
-					t.line("node %s (%s) has the roles %s", resp.Node.GetName(), resp.Node.GetId(),
-						rolesText(resp.Node.GetRoles()))
-					t.line("Next: if roles in its node.yaml lacks aggregator, add it and restart the node.")
+			err = Change(cmd.Context(), c, iapmeshv1.NodeRoleServiceClient.AddNodeRole, req,
+				func(t *Table, resp *iapmeshv1.AddNodeRoleResponse) {
+					t.Line("node %s (%s) has the roles %s", resp.Node.GetName(), resp.Node.GetId(),
+						RolesText(resp.Node.GetRoles()))
+					t.Line("Next: if roles in its node.yaml lacks aggregator, add it and restart the node.")
 				})
 			if err != nil && strings.Contains(err.Error(), "unknown service") {
-				return hint(err, "A control node is too old for this: upgrade the control nodes.")
+				return Hint(err, "A control node is too old for this: upgrade the control nodes.")
 			}
-			return missing("nodes --all", err)
+			return HintNotFound("nodes --all", err)
 		},
 	}, &req.Reason)
 }
 
-func newNodeRevokeCommand(c *cli) *cobra.Command {
+func newNodeRevokeCommand(c *Context) *cobra.Command {
 	dryRun := false
 	cmd := newRevokeTargetCommand(c, iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, &cobra.Command{
 		Use: "revoke NODE", Short: "Revoke a node permanently, with all sessions that it signed",

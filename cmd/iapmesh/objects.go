@@ -27,7 +27,7 @@ func nodesListing(l *listing, resp *iapmeshv1.ListNodesResponse) {
 		"+JOINED WITH", "+ID"}
 	for _, s := range resp.Nodes {
 		n := s.Node
-		l.add(s, []string{n.Name, n.Id}, n.Name, n.Region, nodeRolesText(n), membershipCell(s, l.now),
+		l.add(s, []string{n.Name, n.Id}, n.Name, n.Region, NodeRolesText(n), membershipCell(s, l.now),
 			l.time(s.ReportedAt), cmp.Or(s.Leaving, n.Reason), l.time(n.StateSince), l.time(n.CertificateExpiresAt), n.BoundKey,
 			n.ProvisioningKey, n.Id).gone = gone(n)
 	}
@@ -36,7 +36,7 @@ func nodesListing(l *listing, resp *iapmeshv1.ListNodesResponse) {
 func membersListing(l *listing, resp *iapmeshv1.ListMembersResponse) {
 	l.columns = []string{"NAME", "STATE", "REGION", "ROLES", "ADDRESS", "POOL", "+VERSION", "+ID"}
 	for _, m := range resp.Members {
-		l.add(m, []string{m.Name, m.NodeId}, m.Name, stateCell(m.State), m.Region, rolesText(m.Roles), m.Address, m.Pool, m.Version,
+		l.add(m, []string{m.Name, m.NodeId}, m.Name, StateCell(m.State), m.Region, RolesText(m.Roles), m.Address, m.Pool, m.Version,
 			m.NodeId)
 	}
 }
@@ -44,21 +44,21 @@ func membersListing(l *listing, resp *iapmeshv1.ListMembersResponse) {
 func keysListing(l *listing, resp *iapmeshv1.ListKeysResponse) {
 	l.columns = []string{"NAME", "STATE", "GRANTS", "USES", "EXPIRES", "ID", "+REGIONS", "+CREATED", "+CREATED BY"}
 	for _, k := range resp.Keys {
-		grants := grantsText(k)
+		grants := GrantsText(k)
 		if k.Service != "" {
 			grants = "service " + k.Service
 		}
-		l.add(k, []string{k.Id, k.Name}, k.Name, stateCell(keyState(k)), grants, usesText(k), l.time(k.ExpiresAt),
+		l.add(k, []string{k.Id, k.Name}, k.Name, StateCell(keyState(k)), grants, UsesText(k), l.time(k.ExpiresAt),
 			k.Id, strings.Join(k.Regions, ","), l.time(k.CreatedAt), k.CreatedBy)
 	}
 }
 
 // listSessionKeys asks for a summary where the output does not show all nodes that lack a key.
-func listSessionKeys(ctx context.Context, c *cli, _ listFilter) (*listing, error) {
+func listSessionKeys(ctx context.Context, c *Context, _ listFilter) (*listing, error) {
 	list := func(s iapmeshv1.KeyServiceClient, ctx context.Context, req *iapmeshv1.ListSigningKeysRequest,
 		o ...grpc.CallOption,
 	) (*iapmeshv1.ListSigningKeysResponse, error) {
-		req.Summary = c.output == "table"
+		req.Summary = c.Output == "table"
 		return s.ListSigningKeys(ctx, req, o...)
 	}
 	return listBy(list, sessionKeysListing)(ctx, c, listFilter{})
@@ -73,11 +73,11 @@ func sessionKeysListing(l *listing, resp *iapmeshv1.ListSigningKeysResponse) {
 		if k.Node != "" {
 			owner += "/" + names(k.Node)
 		}
-		state := stateCell(enumText(k.State))
+		state := StateCell(EnumText(k.State))
 		if k.RotateRequested {
-			state.text += ", rotating"
+			state.Text += ", rotating"
 		}
-		l.add(s, []string{k.Kid}, k.Kid, enumText(k.Kind), state, owner, inForceOn(s.Rollout),
+		l.add(s, []string{k.Kid}, k.Kid, EnumText(k.Kind), state, owner, inForceOn(s.Rollout),
 			l.time(k.StateSince), strings.Join(nodesBehind(s.Rollout), ","), k.RouteSelector)
 	}
 }
@@ -86,7 +86,7 @@ func authoritiesListing(l *listing, resp *iapmeshv1.ListAuthoritiesResponse) {
 	l.columns = []string{"SERIAL", "STATE", "IN FORCE ON", "EXPIRES", "STILL USED BY", "+WAITING FOR", "+SINCE", "+PIN"}
 	for _, s := range resp.Authorities {
 		a := s.Authority
-		l.add(s, []string{a.GetSerial()}, a.GetSerial(), stateCell(enumText(a.GetState())), inForceOn(s.Rollout),
+		l.add(s, []string{a.GetSerial()}, a.GetSerial(), StateCell(EnumText(a.GetState())), inForceOn(s.Rollout),
 			l.time(s.ExpiresAt), holdsText(s.Holds, l.now), strings.Join(nodesBehind(s.Rollout), ","),
 			l.time(authoritySince(a)), hex.EncodeToString(s.Pin))
 	}
@@ -114,7 +114,7 @@ func groupsListing(l *listing, resp *iapmeshv1.ListRecipientGroupsResponse) {
 
 func gossipKeyListing(l *listing, resp *iapmeshv1.GetGossipRingResponse) {
 	l.columns = []string{"PHASE", "SINCE", "NEWEST KEY", "IN FORCE ON", "NEXT ROTATION", "+WAITING FOR"}
-	l.add(resp, []string{"gossip-key"}, stateCell(enumText(resp.Ring.GetPhase())), l.time(resp.Ring.GetSince()),
+	l.add(resp, []string{"gossip-key"}, StateCell(EnumText(resp.Ring.GetPhase())), l.time(resp.Ring.GetSince()),
 		l.time(resp.Ring.GetBegunAt()), inForceOn(resp.Rollout), l.time(resp.NextRotation),
 		strings.Join(nodesBehind(resp.Rollout), ","))
 }
@@ -123,11 +123,11 @@ func adminsListing(l *listing, resp *iapmeshv1.ListAdminsResponse) {
 	l.columns = []string{"NAME", "STATE", "ROLE", "EXPIRES", "REASON", "+CREATED", "+ID"}
 	key, _ := l.profile.PrivateKey() // it has served to ask
 	for _, a := range resp.Admins {
-		state := stateCell(adminState(a, l.now))
+		state := StateCell(AdminState(a, l.now))
 		if bytes.Equal(a.PublicKey, key.Public().(ed25519.PublicKey)) {
-			state.text += ", you"
+			state.Text += ", you"
 		}
-		l.add(a, []string{a.Name, a.Id}, a.Name, state, enumText(a.Role), l.time(a.ExpiresAt),
+		l.add(a, []string{a.Name, a.Id}, a.Name, state, EnumText(a.Role), l.time(a.ExpiresAt),
 			strings.TrimSpace(a.Reason), l.time(a.CreatedAt), a.Id)
 	}
 }
@@ -154,17 +154,17 @@ func revocationsListing(l *listing, resp *iapmeshv1.ListRevocationsResponse) {
 	l.columns = []string{"TYPE", "ID", "STATE", "SINCE", "UNTIL", "BY", "REASON", "+REVISION"}
 	for _, s := range resp.Revocations {
 		r := s.Revocation
-		state, until := cell{text: "revoked"}, l.time(r.ExpiresAt)
+		state, until := Cell{Text: "revoked"}, l.time(r.ExpiresAt)
 		if r.Block {
-			state.text, until = "blocked", "you delete it"
+			state.Text, until = "blocked", "you delete it"
 			for _, a := range addressesOf(r.Value, r.Addresses) {
 				l.below = append(l.below, addressText(r.Value, a))
 			}
 		}
 		if s.Revision == nil {
-			state = cell{text: state.text + ", not committed yet", style: yellow}
+			state = Cell{Text: state.Text + ", not committed yet", Style: Yellow}
 		}
-		l.add(s, []string{r.Value}, kindText(r.Kind), r.Value, state, l.time(r.At), until, r.By, r.Reason, revisionText(s.Revision))
+		l.add(s, []string{r.Value}, kindText(r.Kind), r.Value, state, l.time(r.At), until, r.By, r.Reason, RevisionText(s.Revision))
 	}
 }
 
@@ -173,17 +173,17 @@ func kindText(k iapmeshv1.RevocationKind) string {
 	if k == iapmeshv1.RevocationKind_REVOCATION_KIND_SUBJECT {
 		return "user"
 	}
-	return enumText(k)
+	return EnumText(k)
 }
 
 func restoreListing(l *listing, resp *iapmeshv1.GetRestorationResponse) {
-	l.answer, l.table = resp.Status, func(t *table) { restoreTable(t, resp.Status, false) }
+	l.answer, l.table = resp.Status, func(t *Table) { RestoreTable(t, resp.Status, false) }
 }
 
 func lostChangesListing(l *listing, resp *iapmeshv1.GetLostCommitsResponse) {
 	l.columns = []string{"CHANGE", "OBJECT", "NOW", "AT", "BY"}
 	say := func(format string, args ...any) {
-		l.above = append(l.above, cell{text: fmt.Sprintf(format, args...)})
+		l.above = append(l.above, Cell{Text: fmt.Sprintf(format, args...)})
 	}
 	lost := resp.Lost
 	if lost == nil {
@@ -192,19 +192,19 @@ func lostChangesListing(l *listing, resp *iapmeshv1.GetLostCommitsResponse) {
 	}
 	if lost.After == nil {
 		say("commits may be lost: a node has seen revision %s, which the leader does not have; noticed %s",
-			revisionText(lost.Until), l.time(lost.NoticedAt))
+			RevisionText(lost.Until), l.time(lost.NoticedAt))
 		say("revocations among them are not in force: follow the runbook docs/runbooks/lost-commits.md")
 	} else {
-		say("control nodes forgot the changes after revision %s, up to %s; noticed %s", revisionText(lost.After),
-			revisionText(lost.Until), l.time(lost.NoticedAt))
+		say("control nodes forgot the changes after revision %s, up to %s; noticed %s", RevisionText(lost.After),
+			RevisionText(lost.Until), l.time(lost.NoticedAt))
 	}
 	say("for other changes that were lost, see iapmesh audit query --kind admin")
 	say("when you have read the list: iapmesh snapshot confirm --lost-changes")
 	say("")
 	for _, d := range lost.Denials {
-		now := cell{text: "in force again", style: green}
+		now := Cell{Text: "in force again", Style: Green}
 		if d.Problem != "" {
-			now = cell{text: "not in force: " + d.Problem, style: yellow}
+			now = Cell{Text: "not in force: " + d.Problem, Style: Yellow}
 		}
 		change := cmp.Or(d.State, "revoked")
 		if d.Block {
@@ -228,8 +228,8 @@ type fetched struct {
 
 // listResources lists the configuration's resources of a kind, or all.
 func listResources(kind string) lister {
-	return func(ctx context.Context, c *cli, _ listFilter) (*listing, error) {
-		resp, err := unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
+	return func(ctx context.Context, c *Context, _ listFilter) (*listing, error) {
+		resp, err := Unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
 			&iapmeshv1.GetResourcesRequest{Kind: kind})
 		if err != nil {
 			return nil, err
@@ -295,7 +295,7 @@ func holdsText(holds []*iapmeshv1.AuthorityHold, now time.Time) string {
 			out = append(out, fmt.Sprintf("%d more", len(holds)-shown))
 			break
 		}
-		out = append(out, fmt.Sprintf("%s %s (%s)", h.Kind, h.Name, stampText(h.Until, now)))
+		out = append(out, fmt.Sprintf("%s %s (%s)", h.Kind, h.Name, StampText(h.Until, now)))
 	}
 	return strings.Join(out, ", ")
 }
@@ -313,7 +313,7 @@ func nodesBehind(r *iapmeshv1.Rollout) []string {
 }
 
 // nodeNames is namesOf the present status; ids where that cannot be learned.
-func nodeNames(ctx context.Context, c *cli) func(string) string {
-	status, _ := c.status(ctx)
-	return namesOf(status)
+func nodeNames(ctx context.Context, c *Context) func(string) string {
+	status, _ := c.Status(ctx)
+	return NodeNames(status)
 }

@@ -36,7 +36,7 @@ func released01(t *testing.T, name string) []string {
 func understand(t *testing.T, args ...string) (got, stderr string) {
 	t.Helper()
 	var out, errs bytes.Buffer
-	c := newCLI(nil, &out, &errs)
+	c := New(nil, &out, &errs)
 	root := newRootCommand(c)
 	var stub func(*cobra.Command)
 	stub = func(cmd *cobra.Command) {
@@ -65,7 +65,7 @@ func understand(t *testing.T, args ...string) (got, stderr string) {
 		root.SetArgs(args)
 		cmd, err = root.ExecuteContextC(t.Context())
 	}
-	c.explain(t.Context(), cmd, err)
+	c.Report(t.Context(), cmd, err)
 	if out.Len() > 0 {
 		t.Errorf("%v: standard output has %q", args, out.String())
 	}
@@ -205,12 +205,11 @@ func TestAdviceNamesTodaysCommands(t *testing.T) {
 		advice += `"` + m.Instead + "\"\n"
 	}
 	for _, match := range regexp.MustCompile(`"iapmesh ([^"]+)"`).FindAllStringSubmatch(advice, -1) {
-		cmd, rest, _ := newRootCommand(newCLI(nil, nil, nil)).Find(strings.Fields(match[1]))
+		cmd, rest, _ := newRootCommand(New(nil, nil, nil)).Find(strings.Fields(match[1]))
 		cmd.InitDefaultHelpFlag()
 		bad := cmd.HasSubCommands() && len(rest) > 0
 		if cmd.Name() == "get" || cmd.Name() == "describe" {
-			_, err := findType(rest[0])
-			bad = err != nil
+			bad = !slices.ContainsFunc(ObjectTypes(), func(o ObjectType) bool { return slices.Contains(o.Names, rest[0]) })
 		}
 		for _, word := range rest {
 			name, isFlag := strings.CutPrefix(word, "--")

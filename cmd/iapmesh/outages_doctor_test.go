@@ -2,14 +2,8 @@ package main
 
 import (
 	"strings"
-	"testing"
-	"time"
 
-	"google.golang.org/protobuf/types/known/timestamppb"
-
-	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/node/nodetest"
-	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 func groupOutages() []outage {
@@ -57,35 +51,4 @@ func (s *scene) misconfigured(served func() bool, right, wrong string) breakdown
 	config := s.mesh.Configuration()
 	return breakdown{served, func() { s.mesh.Apply(strings.Replace(config, right, wrong, 1)) },
 		func() { s.mesh.Apply(config) }}
-}
-
-func TestDoctorSaysOnceWhatStatusAndApplyBothWarnOf(t *testing.T) {
-	t.Parallel()
-	long := "Route/a: deny[0]: " + strings.Repeat("x", 1000)
-	left := withoutRepeats([]*iapmeshv1.Check{
-		health.AreaWarnings.Finding("Route/a", long, "correct it"),
-		health.AreaWarnings.Finding("Route/b", "Route/b: only apply knows", "correct it"),
-		health.AreaKeys.Finding("key ci", "join key ci expired", "rotate it"),
-	}, []*iapmeshv1.Warning{{Text: long}, {Text: "join key ci expired"}})
-	if len(left) != 1 || left[0].Object != "Route/b" {
-		t.Error(left)
-	}
-}
-
-func TestTheGraceOfARotationDoesNotProlongAKey(t *testing.T) {
-	t.Parallel()
-	now := time.Now()
-	for left, want := range map[time.Duration]string{
-		-time.Minute: "expired at -1m0s", time.Minute: "works until 1m0s", 2 * time.Hour: "works until 1h0m0s",
-	} {
-		k := &iapmeshv1.ProvisioningKey{GraceUntil: timestamppb.New(now.Add(time.Hour)),
-			ExpiresAt: timestamppb.New(now.Add(left))}
-		if got := retiringUntil(k, now, func(at time.Time) string { return at.Sub(now).String() }); got != want {
-			t.Errorf("%q, want %q", got, want)
-		}
-	}
-	usedUp := &iapmeshv1.ProvisioningKey{GraceUntil: timestamppb.New(now.Add(time.Hour)), MaxUses: 1, Uses: 1}
-	if got := retiringUntil(usedUp, now, time.Time.String); got != "has no uses left" {
-		t.Errorf("a key that is used up %s", got)
-	}
 }

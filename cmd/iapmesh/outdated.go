@@ -10,34 +10,35 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-const outdatedFlag = "quarantine-outdated"
+// OutdatedFlag is the name of the flag that lets a change quarantine outdated proxies.
+const OutdatedFlag = "quarantine-outdated"
 
 // outdatedFlag adds the flag to a command that changes something. Few changes use a feature, so the help hides
 // it, and the refusal names it.
-func (c *cli) outdatedFlag(cmd *cobra.Command) {
-	cmd.Flags().BoolVar(&c.mayQuarantine, outdatedFlag, false,
+func (c *Context) outdatedFlag(cmd *cobra.Command) {
+	cmd.Flags().BoolVar(&c.mayQuarantine, OutdatedFlag, false,
 		"quarantine the proxies that lack a feature that the change uses, and make the change")
-	cmd.Flags().Lookup(outdatedFlag).Hidden = true
+	cmd.Flags().Lookup(OutdatedFlag).Hidden = true
 }
 
 // quarantineOutdated quarantines the proxies that a refusal names, if the command line allows it. Otherwise it
 // returns the refusal.
-func (c *cli) quarantineOutdated(ctx context.Context, nodes []string, refusal error) error {
+func (c *Context) quarantineOutdated(ctx context.Context, nodes []string, refusal error) error {
 	if !c.mayQuarantine {
-		return hint(refusal, "Nothing was changed. To quarantine these proxies and make the change, run it with --%s. "+
-			"Users who signed in at them must sign in again.", outdatedFlag)
+		return Hint(refusal, "Nothing was changed. To quarantine these proxies and make the change, run it with --%s. "+
+			"Users who signed in at them must sign in again.", OutdatedFlag)
 	}
 	for _, id := range nodes {
 		if slices.Contains(c.quarantined, id) { // somebody releases it again and again
 			return refusal
 		}
-		resp, err := callOnce(ctx, c, iapmeshv1.NodeServiceClient.QuarantineNode, &iapmeshv1.QuarantineNodeRequest{
+		resp, err := UnaryOnce(ctx, c, iapmeshv1.NodeServiceClient.QuarantineNode, &iapmeshv1.QuarantineNodeRequest{
 			Node: id, Reason: "it lacks a feature that a change uses: upgrade iapmesh on it, then release it"})
 		if err != nil {
 			return fmt.Errorf("the change was not made: %w", err)
 		}
 		c.quarantined = append(c.quarantined, id)
-		c.note("quarantined node %s. Upgrade it, then: iapmesh node quarantine %[1]s --undo --reason upgraded",
+		c.Note("quarantined node %s. Upgrade it, then: iapmesh node quarantine %[1]s --undo --reason upgraded",
 			resp.GetNode().GetName())
 	}
 	return nil

@@ -17,36 +17,36 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/strictyaml"
 )
 
-// print writes an answer as -o says: a message of the API, or what encodes as JSON. table writes it for
+// Print writes an answer as -o says: a message of the API, or what encodes as JSON. table writes it for
 // people.
-func (c *cli) print(answer any, table func(*table)) error {
-	if c.output == "table" {
-		t := c.stdoutTable()
+func (c *Context) Print(answer any, table func(*Table)) error {
+	if c.Output == "table" {
+		t := c.StdoutTable()
 		table(t)
-		return t.flush(c.stdout)
+		return t.Flush(c.Stdout)
 	}
-	data, err := encodeJSON(answer)
+	data, err := EncodeJSON(answer)
 	if err != nil {
 		return err
 	}
-	if c.watching {
-		return c.printJSONLine(data)
+	if c.Watching {
+		return c.PrintJSONLine(data)
 	}
 	return c.printJSON(data)
 }
 
-// jsonMessage is a message of the API as scripts see it: names as in the .proto file, what is unset left out.
-type jsonMessage struct{ proto.Message }
+// JSONMessage is a message of the API as scripts see it: names as in the .proto file, what is unset left out.
+type JSONMessage struct{ proto.Message }
 
 // MarshalJSON implements json.Marshaler.
-func (m jsonMessage) MarshalJSON() ([]byte, error) {
+func (m JSONMessage) MarshalJSON() ([]byte, error) {
 	return protojson.MarshalOptions{UseProtoNames: true}.Marshal(m.Message)
 }
 
-// encodeJSON encodes an answer without white space.
-func encodeJSON(answer any) ([]byte, error) {
+// EncodeJSON encodes an answer without white space.
+func EncodeJSON(answer any) ([]byte, error) {
 	if m, ok := answer.(proto.Message); ok {
-		answer = jsonMessage{m}
+		answer = JSONMessage{m}
 	}
 	var out bytes.Buffer
 	encoder := json.NewEncoder(&out)
@@ -57,21 +57,21 @@ func encodeJSON(answer any) ([]byte, error) {
 	return bytes.TrimSpace(out.Bytes()), nil
 }
 
-// printJSONLine writes one of a series: JSON on one line, or a YAML document.
-func (c *cli) printJSONLine(data []byte) error {
-	if c.output == "yaml" {
-		if _, err := fmt.Fprintln(c.stdout, "---"); err != nil {
+// PrintJSONLine writes one of a series: JSON on one line, or a YAML document.
+func (c *Context) PrintJSONLine(data []byte) error {
+	if c.Output == "yaml" {
+		if _, err := fmt.Fprintln(c.Stdout, "---"); err != nil {
 			return err
 		}
 		return c.printJSON(data)
 	}
-	_, err := c.stdout.Write(append(data, '\n'))
+	_, err := c.Stdout.Write(append(data, '\n'))
 	return err
 }
 
-func (c *cli) printJSON(data []byte) error {
+func (c *Context) printJSON(data []byte) error {
 	var out bytes.Buffer
-	if c.output == "yaml" {
+	if c.Output == "yaml" {
 		text, err := strictyaml.FromJSON(data)
 		if err != nil {
 			return err
@@ -83,73 +83,75 @@ func (c *cli) printJSON(data []byte) error {
 		}
 		out.WriteByte('\n')
 	}
-	_, err := c.stdout.Write(out.Bytes())
+	_, err := c.Stdout.Write(out.Bytes())
 	return err
 }
 
-// Styles of text on a terminal.
-type style string
+// Style is the colour or weight of text on a terminal.
+type Style string
 
+// The styles.
 const (
-	plain  style = ""
-	bold   style = "1"
-	dim    style = "2"
-	red    style = "31"
-	green  style = "32"
-	yellow style = "33"
-	cyan   style = "36"
+	Plain  Style = ""
+	Bold   Style = "1"
+	Dim    Style = "2"
+	Red    Style = "31"
+	Green  Style = "32"
+	Yellow Style = "33"
+	Cyan   Style = "36"
 )
 
-// painter colours text, which is one line, where colour is on.
-func painter(on bool) func(style, string) string {
-	return func(s style, text string) string {
-		if s == plain || text == "" {
+// Painter colours text, which is one line, where colour is on.
+func Painter(on bool) func(Style, string) string {
+	return func(s Style, text string) string {
+		if s == Plain || text == "" {
 			return text
 		}
-		if text = printable(text); !on {
+		if text = Printable(text); !on {
 			return text
 		}
 		return ours + "[" + string(s) + "m" + text + ours + "[0m"
 	}
 }
 
-// table is rows of aligned columns, with lines between them.
-type table struct {
-	paint  func(style, string) string
-	wide   bool
+// Table is rows of aligned columns, with lines between them.
+type Table struct {
+	Paint  func(Style, string) string
+	Wide   bool
 	hidden []bool   // columns, since the last head
-	rows   [][]cell // a row of one cell and no column is a line
+	rows   [][]Cell // a row of one cell and no column is a line
 }
 
-type cell struct {
-	text  string
-	style style
+// Cell is a text in a table, with its style.
+type Cell struct {
+	Text  string
+	Style Style
 	line  bool
 }
 
-// stdoutTable returns an empty table for standard output, which follows -o wide.
-func (c *cli) stdoutTable() *table {
-	t := newTable(c.stdout)
-	t.wide = c.wide
+// StdoutTable returns an empty table for standard output, which follows -o wide.
+func (c *Context) StdoutTable() *Table {
+	t := NewTable(c.Stdout)
+	t.Wide = c.Wide
 	return t
 }
 
-// newTable returns an empty table that will be written to w. It uses colours if w is a terminal.
-func newTable(w io.Writer) *table { return &table{paint: painter(terminal(w))} }
+// NewTable returns an empty table that will be written to w. It uses colours if w is a terminal.
+func NewTable(w io.Writer) *Table { return &Table{Paint: Painter(IsTerminal(w))} }
 
-// line adds a line; it begins a new block of columns.
-func (t *table) line(format string, args ...any) {
+// Line adds a line; it begins a new block of columns.
+func (t *Table) Line(format string, args ...any) {
 	t.hidden = nil
-	t.rows = append(t.rows, []cell{{text: lineText(format, args...), line: true}})
+	t.rows = append(t.rows, []Cell{{Text: LineText(format, args...), line: true}})
 }
 
-// styled adds a line in a colour.
-func (t *table) styled(s style, format string, args ...any) {
-	t.line("%s", t.paint(s, lineText(format, args...)))
+// Styled adds a line in a colour.
+func (t *Table) Styled(s Style, format string, args ...any) {
+	t.Line("%s", t.Paint(s, LineText(format, args...)))
 }
 
-// lineText is a line for people. No argument, which others may have written, begins another line.
-func lineText(format string, args ...any) string {
+// LineText is a line for people. No argument, which others may have written, begins another line.
+func LineText(format string, args ...any) string {
 	for i, arg := range args {
 		switch arg := arg.(type) {
 		case string:
@@ -161,49 +163,49 @@ func lineText(format string, args ...any) string {
 	return fmt.Sprintf(format, args...)
 }
 
-// note says something beside the output. If nobody can read it, nothing is lost.
-func (c *cli) note(format string, args ...any) { fmt.Fprintln(c.stderr, lineText(format, args...)) }
+// Note says something beside the output. If nobody can read it, nothing is lost.
+func (c *Context) Note(format string, args ...any) { fmt.Fprintln(c.Stderr, LineText(format, args...)) }
 
-// head begins columns. One that is written +COLUMN is shown with -o wide only.
-func (t *table) head(columns ...string) {
+// Head begins columns. One that is written +COLUMN is shown with -o wide only.
+func (t *Table) Head(columns ...string) {
 	t.hidden = nil
 	row, hidden := make([]any, len(columns)), make([]bool, len(columns))
 	for i, c := range columns {
 		name, wide := strings.CutPrefix(c, "+")
-		row[i], hidden[i] = cell{text: name, style: dim}, wide && !t.wide
+		row[i], hidden[i] = Cell{Text: name, Style: Dim}, wide && !t.Wide
 	}
 	t.hidden = hidden
-	t.row(row...)
+	t.Row(row...)
 }
 
-// row adds a row: strings, or cells where one is to be coloured.
-func (t *table) row(columns ...any) {
-	var row []cell
+// Row adds a row: strings, or cells where one is to be coloured.
+func (t *Table) Row(columns ...any) {
+	var row []Cell
 	for i, column := range columns {
 		if i < len(t.hidden) && t.hidden[i] {
 			continue
 		}
-		c, ok := column.(cell)
+		c, ok := column.(Cell)
 		if !ok {
-			c = cell{text: fmt.Sprint(column)}
+			c = Cell{Text: fmt.Sprint(column)}
 		}
-		c.text = cmp.Or(printable(c.text), "-")
+		c.Text = cmp.Or(Printable(c.Text), "-")
 		row = append(row, c)
 	}
 	t.rows = append(t.rows, row)
 }
 
-// fields adds a row for each name and its value, but not for empty values.
-func (t *table) fields(pairs ...any) {
+// Fields adds a row for each name and its value, but not for empty values.
+func (t *Table) Fields(pairs ...any) {
 	for pair := range slices.Chunk(pairs, 2) {
-		if pair[1] != "" && pair[1] != (cell{}) {
-			t.row(pair...)
+		if pair[1] != "" && pair[1] != (Cell{}) {
+			t.Row(pair...)
 		}
 	}
 }
 
-// flush writes the table. The columns between two lines are as wide as their longest cell.
-func (t *table) flush(w io.Writer) error {
+// Flush writes the table. The columns between two lines are as wide as their longest cell.
+func (t *Table) Flush(w io.Writer) error {
 	var out strings.Builder
 	var widths []int
 	for at, row := range t.rows {
@@ -215,14 +217,14 @@ func (t *table) flush(w io.Writer) error {
 				}
 				for i, c := range r {
 					widths = append(widths, make([]int, max(0, i+1-len(widths)))...)
-					widths[i] = max(widths[i], utf8.RuneCountInString(c.text))
+					widths[i] = max(widths[i], utf8.RuneCountInString(c.Text))
 				}
 			}
 		}
 		for i, c := range row {
-			out.WriteString(t.paint(c.style, c.text))
+			out.WriteString(t.Paint(c.Style, c.Text))
 			if i < len(row)-1 {
-				out.WriteString(strings.Repeat(" ", widths[i]-utf8.RuneCountInString(c.text)+2))
+				out.WriteString(strings.Repeat(" ", widths[i]-utf8.RuneCountInString(c.Text)+2))
 			}
 		}
 		out.WriteByte('\n')

@@ -5,12 +5,10 @@ import (
 	"cmp"
 	"strings"
 	"testing"
-	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/emptypb"
 
-	"github.com/iapmesh/iapmesh/internal/auditread/recordings"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -80,17 +78,6 @@ func TestListsArePagedOrCalledIncomplete(t *testing.T) {
 		status := run(t.Context(), args, strings.NewReader(""), &stdout, &stderr)
 		if out := stdout.String() + stderr.String(); !strings.Contains(out, tc.want) || (status != 0) != tc.fails {
 			t.Errorf("%s (older leader: %v): status %d, want %q in:\n%s", tc.command, tc.profile == older, status, tc.want, out)
-		}
-	}
-}
-
-func TestPartialSearchDoesNotRuleOutRecordings(t *testing.T) {
-	t.Parallel()
-	for page, partial := range map[*recordings.Page]bool{
-		{}: false, {Older: time.Now()}: true, {Missing: []string{"agg-1 did not answer."}}: true,
-	} {
-		if text := noRecordingText(page); strings.HasPrefix(text, "No recording matches") == partial {
-			t.Errorf("%+v: %s", page, text)
 		}
 	}
 }

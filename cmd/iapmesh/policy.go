@@ -25,8 +25,9 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-func newPolicyCommand(c *cli) *cobra.Command {
-	cmd := group("policy", "Try policies, without a mesh", newPolicyTestCommand(c), newPolicyExplainCommand(c))
+// NewPolicyCommand returns the command "iapmesh policy".
+func NewPolicyCommand(c *Context) *cobra.Command {
+	cmd := Group("policy", "Try policies, without a mesh", newPolicyTestCommand(c), newPolicyExplainCommand(c))
 	cmd.Long = "Try the policies of a mesh.yaml as a node would decide by them, on this machine and without a " +
 		"mesh."
 	return cmd
@@ -35,7 +36,7 @@ func newPolicyCommand(c *cli) *cobra.Command {
 const regionsUsage = "`REGIONS` of the mesh, beside those that the file names"
 
 // compileFiles reads and compiles mesh.yaml files as a mesh would that does not have their resources yet.
-func compileFiles(c *cli, files, regions []string) (*resource.Configuration, error) {
+func compileFiles(c *Context, files, regions []string) (*resource.Configuration, error) {
 	in, err := readResources(c, files)
 	if err != nil {
 		return nil, err
@@ -49,15 +50,15 @@ func compileFiles(c *cli, files, regions []string) (*resource.Configuration, err
 	if err == nil { // only the mesh knows which resources are changed, so here every mistake is a warning
 		warnings, err := config.Review(docs, func(resource.Ref) bool { return false }, nil)
 		for _, text := range warnings {
-			c.note("warning: %s", text)
+			c.Note("warning: %s", text)
 		}
 		return config, err
 	}
-	return config, hint(err, "The files must contain the whole configuration. To write the present one to a file: "+
+	return config, Hint(err, "The files must contain the whole configuration. To write the present one to a file: "+
 		"iapmesh get all -o yaml > all.yaml")
 }
 
-func newPolicyTestCommand(c *cli) *cobra.Command {
+func newPolicyTestCommand(c *Context) *cobra.Command {
 	var files, regions []string
 	var tests string
 	cmd := &cobra.Command{
@@ -68,7 +69,7 @@ func newPolicyTestCommand(c *cli) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			text, err := c.readInput(tests, resource.MaxFile)
+			text, err := c.ReadInput(tests, resource.MaxFile)
 			if err != nil {
 				return err
 			}
@@ -79,12 +80,12 @@ func newPolicyTestCommand(c *cli) *cobra.Command {
 			if len(parsed.Tests)+len(parsed.Never) == 0 {
 				return fault.New(fault.Invalid, "%s: there is no test in it: write some under tests or never", tests)
 			}
-			c.hintOldFields(compat.TestsFile, tests, text)
+			c.HintOldFields(compat.TestsFile, tests, text)
 			for _, name := range slices.Sorted(maps.Keys(parsed.Users)) {
 				u := parsed.Users[name]
 				doubtNames(c, config, tests+": users."+name+": ", userNames(u.Subject, u.Email, u.Groups))
 				for _, text := range access.VoidMemberships(config, new(identity.Identity{Groups: u.Groups}.AsMember())) {
-					c.note("warning: %s: users.%s: %s", tests, name, text)
+					c.Note("warning: %s: users.%s: %s", tests, name, text)
 				}
 			}
 			results, err := runTests(c, config, regions, parsed)
@@ -103,7 +104,7 @@ func newPolicyTestCommand(c *cli) *cobra.Command {
 // runTests runs policy tests. Files do not show whether an MCP route without a path was stored by an older
 // release, so a suite that passes only for such a route still passes, with a warning.
 func runTests(
-	c *cli, config *resource.Configuration, regions []string, tests policy.Tests,
+	c *Context, config *resource.Configuration, regions []string, tests policy.Tests,
 ) ([]policy.TestResult, error) {
 	failed := func(r policy.TestResult) bool { return !r.Pass }
 	results := config.Policy.RunTestsBy(tests, target.ForTests(config))
@@ -131,10 +132,10 @@ func runTests(
 	switch failsNew, failsStored := slices.ContainsFunc(results, failed),
 		slices.ContainsFunc(storedResults, failed); {
 	case failsNew && !failsStored:
-		c.note(warning, "pass only", strings.Join(routes, " or "))
+		c.Note(warning, "pass only", strings.Join(routes, " or "))
 		return storedResults, nil
 	case failsStored && !failsNew:
-		c.note(warning, "would fail", strings.Join(routes, " or "))
+		c.Note(warning, "would fail", strings.Join(routes, " or "))
 	}
 	return results, nil
 }
@@ -149,7 +150,7 @@ func userNames(subject, email string, groups []string) []spelling.Name {
 }
 
 // doubtNames warns of unlikely names. A made-up user with one is denied for the wrong reason.
-func doubtNames(c *cli, config *resource.Configuration, where string, all []spelling.Name) {
+func doubtNames(c *Context, config *resource.Configuration, where string, all []spelling.Name) {
 	written := spelling.NewKnown(config.AnyCase()...)
 	for _, r := range config.Routes {
 		for _, item := range slices.Concat(r.Allow, r.Deny) {
@@ -163,38 +164,38 @@ func doubtNames(c *cli, config *resource.Configuration, where string, all []spel
 		switch alike := written.Alike(n); {
 		case n.Kind == spelling.Group && config.IsTemporary(n.Text):
 			if err := config.CheckTemporary(n.Text); err != nil {
-				c.note("warning: %s%s: %v", where, n, err)
+				c.Note("warning: %s%s: %v", where, n, err)
 			}
 		case n.Kind != spelling.Email && qualified && provider != identity.ServiceProvider &&
 			config.Providers[provider] == nil:
-			c.note("warning: %s%s: there is no IdentityProvider %.80q%s", where, n, provider,
+			c.Note("warning: %s%s: there is no IdentityProvider %.80q%s", where, n, provider,
 				names.Suggest(provider, slices.Sorted(maps.Keys(config.Providers))))
 		case alike != "" && !written.Has(n):
-			c.note("warning: %s%s: no route names it: did you mean %+.120q?", where, n, alike)
+			c.Note("warning: %s%s: no route names it: did you mean %+.120q?", where, n, alike)
 		}
 	}
 }
 
-func reportTests(c *cli, file string, results []policy.TestResult) error {
+func reportTests(c *Context, file string, results []policy.TestResult) error {
 	failed := 0
 	for _, r := range results {
 		if !r.Pass {
 			failed++
 		}
 		if r.Warning != "" {
-			c.note("warning: %s:%d: %s: %s", file, r.Line, r.Name, r.Warning)
+			c.Note("warning: %s:%d: %s: %s", file, r.Line, r.Name, r.Warning)
 		}
 	}
-	err := c.print(results, func(t *table) {
+	err := c.Print(results, func(t *Table) {
 		for _, r := range results {
 			if !r.Pass {
-				t.line("%s %s:%d: %s: %s", t.paint(red, "FAIL"), file, r.Line, r.Name, r.Problem)
+				t.Line("%s %s:%d: %s: %s", t.Paint(Red, "FAIL"), file, r.Line, r.Name, r.Problem)
 			}
 		}
-		t.line("%d of %d passed", len(results)-failed, len(results))
+		t.Line("%d of %d passed", len(results)-failed, len(results))
 	})
 	if err == nil && failed > 0 {
-		return errReported
+		return ErrReported
 	}
 	return err
 }
@@ -210,7 +211,7 @@ type question struct {
 	operation                                   policy.Operation
 }
 
-func newPolicyExplainCommand(c *cli) *cobra.Command {
+func newPolicyExplainCommand(c *Context) *cobra.Command {
 	var files []string
 	var q question
 	cmd := &cobra.Command{
@@ -231,7 +232,7 @@ func newPolicyExplainCommand(c *cli) *cobra.Command {
 			asked := userNames(q.subject, q.email, q.groups)
 			for _, n := range asked {
 				if err := n.Check(); err != nil {
-					return usageError{err}
+					return Usage(err)
 				}
 			}
 			doubtNames(c, config, "", asked)
@@ -243,13 +244,13 @@ func newPolicyExplainCommand(c *cli) *cobra.Command {
 				return err
 			}
 			for _, text := range access.VoidMemberships(config, new(q.user())) {
-				c.note("warning: %s", text)
+				c.Note("warning: %s", text)
 			}
 			if got.Allow && got.Route.Gateway() != "" && q.operation.Account == "" {
-				c.note("This is only the start of a connection. To ask about a login, add --account.")
+				c.Note("This is only the start of a connection. To ask about a login, add --account.")
 			}
 			if text := stepUpText(config, got); text != "" {
-				c.note("%s", text)
+				c.Note("%s", text)
 			}
 			why, err := config.Policy.Explain(&got.Request)
 			if err != nil {
@@ -274,8 +275,8 @@ func newPolicyExplainCommand(c *cli) *cobra.Command {
 	f.StringSliceVar(&q.amr, "amr", nil, "`HOW` they signed in (RFC 8176), such as mfa")
 	f.StringSliceVar(&q.acr, "acr", nil, "`CLASS` of their authentication, such as phr")
 	f.StringVar(&q.device, "device", "", "DeviceAuthority `NAME` of the managed device that they use")
-	durationVar(f, &q.authAge, "auth-age", 0, "how long ago they signed in")
-	durationVar(f, &q.keyringAge, "keyring-age", 0, "how old the node's view is")
+	DurationVar(f, &q.authAge, "auth-age", 0, "how long ago they signed in")
+	DurationVar(f, &q.keyringAge, "keyring-age", 0, "how old the node's view is")
 	f.StringVar(&q.ip, "ip", "192.0.2.1", "`ADDRESS` that the request comes from")
 	f.StringVar(&q.region, "region", "", "`REGION` that the user reaches (default: the route's or mesh's first)")
 	f.StringVar(&q.at, "at", "", "`TIME` of the request, such as 2026-12-25T09:00Z (default: now)")
@@ -288,20 +289,20 @@ func (q *question) parseURL() (*url.URL, error) {
 	u, err := url.Parse(q.url)
 	if err != nil || u.Host == "" {
 		if strings.Contains(q.url, "@") { // it may have a password
-			return nil, usagef("--url: %s", want)
+			return nil, Usagef("--url: %s", want)
 		}
-		return nil, usagef("--url %.80q: %s", q.url, want)
+		return nil, Usagef("--url %.80q: %s", q.url, want)
 	}
 	tunnel := scheme.OfClient(u.Scheme).Tunnel()
 	switch {
 	case !tunnel && u.Scheme != "https" && u.Scheme != "http" && u.Scheme != "wss" && u.Scheme != "":
-		return nil, usagef("--url: unknown scheme %.20q: %s", u.Scheme, want)
+		return nil, Usagef("--url: unknown scheme %.20q: %s", u.Scheme, want)
 	case !tunnel && u.User != nil:
-		return nil, usagef("--url: a node does not read the user in an address: say who asks with --subject")
+		return nil, Usagef("--url: a node does not read the user in an address: say who asks with --subject")
 	}
 	q.operation, err = q.operation.WithAccountOf(u)
 	if err != nil {
-		return nil, usagef("--url: %v", err)
+		return nil, Usagef("--url: %v", err)
 	}
 	return u, nil
 }
@@ -313,16 +314,16 @@ func (q *question) decide(config *resource.Configuration, otherwise string) (*ta
 	}
 	ip, err := netip.ParseAddr(q.ip)
 	if err != nil {
-		return nil, usagef("--ip %.60q: want an address", q.ip)
+		return nil, Usagef("--ip %.60q: want an address", q.ip)
 	}
 	now := time.Now()
 	if q.at != "" {
 		if now, err = units.Time(q.at, time.Local); err != nil {
-			return nil, usagef("--at %.40q: want a time such as 2026-11-24T09:00:00Z", q.at)
+			return nil, Usagef("--at %.40q: want a time such as 2026-11-24T09:00:00Z", q.at)
 		}
 	}
 	if q.method != strings.ToUpper(q.method) {
-		return nil, usagef("--method %.40q: write it in capital letters; a node answers 405 to others", q.method)
+		return nil, Usagef("--method %.40q: write it in capital letters; a node answers 405 to others", q.method)
 	}
 	path, method := cmp.Or(u.EscapedPath(), "/"), q.method
 	if s := scheme.OfClient(u.Scheme); s.Tunnel() {
@@ -334,7 +335,7 @@ func (q *question) decide(config *resource.Configuration, otherwise string) (*ta
 		return nil, err
 	}
 	if err := route.Operations().Check(route.Name, q.operation); err != nil {
-		return nil, usageError{err}
+		return nil, Usage(err)
 	}
 	region := cmp.Or(q.region, firstRegion(config, route), otherwise)
 	r := policy.Request{
@@ -343,23 +344,23 @@ func (q *question) decide(config *resource.Configuration, otherwise string) (*ta
 	}
 	if service, ok := strings.CutPrefix(q.subject, identity.ServiceProvider+"/"); ok {
 		if len(q.groups) > 0 || len(q.amr) > 0 || q.email != "" || q.groupsUnknown {
-			return nil, usagef("--group, --groups-unknown, --email and --amr are for users, not for services")
+			return nil, Usagef("--group, --groups-unknown, --email and --amr are for users, not for services")
 		}
 		if r.Principal, err = config.Policy.Service(service); err != nil {
-			return nil, usageError{err}
+			return nil, Usage(err)
 		}
 		r.Principal.AuthTime = now.Add(-q.authAge)
 	} else if q.subject != "" {
 		r.Principal = q.user()
 		r.Principal.AuthTime = now.Add(-q.authAge)
 		if err := r.Principal.Validate(); err != nil {
-			return nil, usageError{err}
+			return nil, Usage(err)
 		}
 	} else if len(q.groups) > 0 || q.email != "" || q.groupsUnknown {
-		return nil, usagef("--group, --groups-unknown and --email need --subject")
+		return nil, Usagef("--group, --groups-unknown and --email need --subject")
 	}
 	if err := config.Policy.Assume(&r, q.acr, q.device); err != nil {
-		return nil, usageError{err}
+		return nil, Usage(err)
 	}
 	return target.Predict(config, r, path, target.EveryRegion)
 }
@@ -393,13 +394,13 @@ func firstRegion(config *resource.Configuration, route *resource.Route) string {
 	return ""
 }
 
-func printExplanation(c *cli, r *policy.Request, why policy.Explanation) error {
-	return c.print(why, func(t *table) {
-		permission := t.paint(red, "deny")
+func printExplanation(c *Context, r *policy.Request, why policy.Explanation) error {
+	return c.Print(why, func(t *Table) {
+		permission := t.Paint(Red, "deny")
 		if why.Decision.Allow {
-			permission = t.paint(green, "allow")
+			permission = t.Paint(Green, "allow")
 		}
-		t.line("%s on route %s: %s", permission, r.Route, why.Decision.Reason)
+		t.Line("%s on route %s: %s", permission, r.Route, why.Decision.Reason)
 		for _, check := range why.Checks {
 			effect, applies := "permit", "applies"
 			if check.Policy.Forbid {
@@ -408,10 +409,10 @@ func printExplanation(c *cli, r *policy.Request, why policy.Explanation) error {
 			if !check.Applies {
 				applies = "would apply " + strings.Join(check.Failed, " and ")
 			}
-			t.row(effect, check.Policy.ID, check.Policy.Source, applies)
+			t.Row(effect, check.Policy.ID, check.Policy.Source, applies)
 		}
 		for _, problem := range why.Decision.Errors {
-			t.line("error: %s", problem)
+			t.Line("error: %s", problem)
 		}
 	})
 }

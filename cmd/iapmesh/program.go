@@ -21,8 +21,6 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-func (s exitStatus) Error() string { return "exit status " + strconv.Itoa(int(s)) }
-
 // runProgram serves the port as long as a program runs. Signals are for the program: Ctrl-C in psql cancels a
 // statement, and needs the port for that.
 func (p *localPort) runProgram(ctx context.Context, args []string) error {
@@ -39,7 +37,7 @@ func (p *localPort) runProgram(ctx context.Context, args []string) error {
 	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	defer cancel()
 	program := exec.CommandContext(ctx, args[0], args[1:]...)
-	program.Stdin, program.Stdout, program.Stderr = p.stdin, beneath(p.stdout), beneath(p.stderr)
+	program.Stdin, program.Stdout, program.Stderr = p.Stdin, Underlying(p.Stdout), Underlying(p.Stderr)
 	program.Env = p.environment(os.Environ())
 	if err := program.Start(); err != nil {
 		return fmt.Errorf("start the program: %w", err)
@@ -48,7 +46,7 @@ func (p *localPort) runProgram(ctx context.Context, args []string) error {
 	go func() {
 		defer close(served)
 		if err := p.serve(ctx); err != nil {
-			p.note("%s", err)
+			p.Note("%s", err)
 		}
 	}()
 	go func() { exited <- program.Wait() }()
@@ -63,7 +61,7 @@ func (p *localPort) runProgram(ctx context.Context, args []string) error {
 			select { // what the program has sent last may still be on its way
 			case <-served:
 			case <-signals:
-			case <-time.After(p.timeout):
+			case <-time.After(p.Timeout):
 			}
 			cancel()
 			<-served
@@ -86,9 +84,9 @@ func statusOf(err error) error {
 		return err
 	}
 	if status, ok := exit.Sys().(syscall.WaitStatus); ok && status.Signaled() {
-		return exitStatus(128 + int(status.Signal()))
+		return ExitStatus(128 + int(status.Signal()))
 	}
-	return exitStatus(exit.ExitCode())
+	return ExitStatus(exit.ExitCode())
 }
 
 // environment adds the connection to an environment.

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"errors"
 	"fmt"
 	"io"
 	"log"
@@ -9,9 +8,6 @@ import (
 	"os"
 	"os/signal"
 	"syscall"
-	"testing"
-
-	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/pgport"
 )
 
 // gatewayRoutesYAML has two routes that nobody may use. It takes their ports.
@@ -58,25 +54,3 @@ func pgClient() {
 	all, _ := io.ReadAll(c)
 	fmt.Printf("%q\n", all)
 }
-
-func TestNobodyElseGetsThePasswordAtLocalhost(t *testing.T) {
-	t.Parallel()
-	thief, err := net.Listen("tcp", "[::1]:0")
-	if err != nil {
-		t.Skip("this computer has no IPv6")
-	}
-	defer thief.Close()
-	// Only the address of the first listener counts.
-	at := &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: thief.Addr().(*net.TCPAddr).Port}
-	p := &localPort{listener: listenerAt{at: at}, guard: pgport.New()}
-	if _, err := p.serveOtherLocalhost(t.Context()); !errors.Is(err, syscall.EADDRINUSE) {
-		t.Errorf("beside another listener: %v", err)
-	}
-}
-
-type listenerAt struct {
-	net.Listener
-	at net.Addr
-}
-
-func (l listenerAt) Addr() net.Addr { return l.at }

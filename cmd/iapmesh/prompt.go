@@ -13,13 +13,13 @@ import (
 
 // The user has stopped a command at a question. Without a kind, that would be reported as a bug.
 var (
-	errNoAnswer = fault.New(fault.Invalid, "stopped: nothing was created")
-	errDeclined = fault.New(fault.Invalid, "stopped: nothing was changed")
+	ErrNoAnswer = fault.New(fault.Invalid, "stopped: nothing was created")
+	ErrDeclined = fault.New(fault.Invalid, "stopped: nothing was changed")
 )
 
-// prompter returns a function that asks at the terminal, with line editing; nil if there is no terminal.
-func (c *cli) prompter(ctx context.Context) func(prompt string, secret bool) (string, error) {
-	in, ok := c.stdin.(*os.File)
+// Prompter returns a function that asks at the terminal, with line editing; nil if there is no terminal.
+func (c *Context) Prompter(ctx context.Context) func(prompt string, secret bool) (string, error) {
+	in, ok := c.Stdin.(*os.File)
 	if !ok || !term.IsTerminal(int(in.Fd())) {
 		return nil
 	}
@@ -27,7 +27,7 @@ func (c *cli) prompter(ctx context.Context) func(prompt string, secret bool) (st
 	t := term.NewTerminal(struct {
 		io.Reader
 		io.Writer
-	}{in, beneath(c.stderr)}, "")
+	}{in, Underlying(c.Stderr)}, "")
 	return func(prompt string, secret bool) (string, error) {
 		before, err := term.MakeRaw(fd)
 		if err != nil {
@@ -44,8 +44,8 @@ func (c *cli) prompter(ctx context.Context) func(prompt string, secret bool) (st
 		done := make(chan answer, 1)
 		go func() { // after a signal it stays in the read, until the process ends
 			var a answer
-			if t.SetPrompt(printable(prompt)); secret {
-				a.line, a.err = t.ReadPassword(printable(prompt))
+			if t.SetPrompt(Printable(prompt)); secret {
+				a.line, a.err = t.ReadPassword(Printable(prompt))
 			} else {
 				a.line, a.err = t.ReadLine()
 			}
@@ -56,8 +56,8 @@ func (c *cli) prompter(ctx context.Context) func(prompt string, secret bool) (st
 			return "", ctx.Err()
 		case a := <-done:
 			if errors.Is(a.err, io.EOF) { // Ctrl-C or Ctrl-D
-				steer(c.stderr, "\r\n")
-				return "", errNoAnswer
+				ControlTerminal(c.Stderr, "\r\n")
+				return "", ErrNoAnswer
 			}
 			return a.line, a.err
 		}

@@ -27,16 +27,16 @@ func pruneFlag(cmd *cobra.Command, into *bool) {
 
 // addPruned adds to the request the deletion of each resource in force that the files do not have. It also
 // makes the request fail if somebody changes any of the resources in between.
-func addPruned(ctx context.Context, c *cli, a *applyRun, skipped []string) error {
+func addPruned(ctx context.Context, c *Context, a *applyRun, skipped []string) error {
 	req := a.req
 	for _, path := range skipped {
 		given := slices.ContainsFunc(a.files, func(file string) bool { return linkTarget(file) == linkTarget(path) })
 		if !given && (isFolder(path) || hasResources(path)) {
-			return hint(fault.New(fault.Invalid, "--prune: %s was skipped, so its resources would be deleted", path),
+			return Hint(fault.New(fault.Invalid, "--prune: %s was skipped, so its resources would be deleted", path),
 				"Nothing was applied. Give it to -f, too, or move it out of the folder.")
 		}
 	}
-	inForce, err := unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources, &iapmeshv1.GetResourcesRequest{})
+	inForce, err := Unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources, &iapmeshv1.GetResourcesRequest{})
 	if err != nil {
 		return err
 	}
@@ -58,9 +58,9 @@ func addPruned(ctx context.Context, c *cli, a *applyRun, skipped []string) error
 		switch {
 		case mentioned[refOf(r)]:
 		case r.Source == terraformSource:
-			c.note("--prune keeps %s, because Terraform has written it", refOf(r))
+			c.Note("--prune keeps %s, because Terraform has written it", refOf(r))
 		case !kinds[r.Kind] && (r.Kind == "Settings" || r.Kind == "Route"):
-			return hint(fault.New(fault.Invalid, "--prune: the files have no %s, so they seem to be only a part "+
+			return Hint(fault.New(fault.Invalid, "--prune: the files have no %s, so they seem to be only a part "+
 				"of the configuration", r.Kind), "Nothing was applied. Give all files to -f, or name what to delete "+
 				"with --delete.")
 		default:
@@ -68,7 +68,7 @@ func addPruned(ctx context.Context, c *cli, a *applyRun, skipped []string) error
 		}
 	}
 	if n := routesIn(a.pruned); a.yes && n >= manyRoutes && n > routesIn(req.Resources) {
-		return hint(fault.New(fault.Invalid, "--prune: it would delete %d routes, more than the files have", n),
+		return Hint(fault.New(fault.Invalid, "--prune: it would delete %d routes, more than the files have", n),
 			"Nothing was applied. If no file is missing, confirm this at a terminal, without --yes, or use --delete.")
 	}
 	return nil
@@ -87,7 +87,7 @@ func refOf(r *iapmeshv1.Resource) string { return r.Kind + "/" + r.Name }
 
 // confirmPrune shows on stderr what a request would delete and who would gain access. Unless the user has
 // said yes already, it then asks them. ask is nil without a terminal.
-func confirmPrune(ctx context.Context, c *cli, a *applyRun, ask func(string, bool) (string, error)) error {
+func confirmPrune(ctx context.Context, c *Context, a *applyRun, ask func(string, bool) (string, error)) error {
 	dryRun := proto.CloneOf(a.req)
 	dryRun.DryRun = true
 	resp, err := sendApply(ctx, c, a, dryRun)
@@ -97,27 +97,27 @@ func confirmPrune(ctx context.Context, c *cli, a *applyRun, ask func(string, boo
 	// Also an older leader, which warns of nothing, must not lift a forbid in silence.
 	preview, err := previewApply(ctx, c, resp, 0)
 	if err != nil {
-		return hint(fmt.Errorf("find who gains and loses access: %w", err), "Nothing was applied.")
+		return Hint(fmt.Errorf("find who gains and loses access: %w", err), "Nothing was applied.")
 	}
-	count, t := phrase.Count(len(a.pruned), "resource"), c.stdoutTable()
-	t.line("--prune deletes %s:", count)
+	count, t := phrase.Count(len(a.pruned), "resource"), c.StdoutTable()
+	t.Line("--prune deletes %s:", count)
 	for _, r := range a.pruned {
-		t.row("  "+refOf(r), r.Source)
+		t.Row("  "+refOf(r), r.Source)
 	}
 	previewRows(t, preview)
-	if err := t.flush(c.stderr); err != nil || a.yes {
+	if err := t.Flush(c.Stderr); err != nil || a.yes {
 		return err
 	}
 	if ask == nil {
-		return hint(errors.New("--prune needs your confirmation"),
+		return Hint(errors.New("--prune needs your confirmation"),
 			"Nothing was applied. To confirm, repeat the command with --yes.")
 	}
 	answer, err := ask("Apply the files and delete "+count+"? Type yes: ", false)
-	if err != nil && !errors.Is(err, errNoAnswer) {
+	if err != nil && !errors.Is(err, ErrNoAnswer) {
 		return err
 	}
 	if !strings.EqualFold(strings.TrimSpace(answer), "yes") {
-		return errDeclined
+		return ErrDeclined
 	}
 	return nil
 }

@@ -49,7 +49,7 @@ func TestPruneShowsWhatItDeletesAndNeedsAConfirmation(t *testing.T) {
 	line.says(0, "create", files+oldForbid, "apply", "-f", "-")
 	err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 		_, err := iapmeshv1.NewConfigServiceClient(conn).Apply(ctx, &iapmeshv1.ApplyRequest{Resources: []*iapmeshv1.Resource{
-			{Kind: "Zone", Name: "theirs", Spec: []byte(`{"kind":"Zone","name":"theirs"}`), Source: terraformSource}}}, o...)
+			{Kind: "Zone", Name: "theirs", Spec: []byte(`{"kind":"Zone","name":"theirs"}`), Source: "terraform"}}}, o...)
 		return err
 	})
 	folder := t.TempDir()
@@ -83,61 +83,9 @@ func TestPruneShowsWhatItDeletesAndNeedsAConfirmation(t *testing.T) {
 	line.says(0, "keeps Zone/theirs", files, prune...) // nothing to confirm
 
 	var many strings.Builder
-	for i := range manyRoutes {
+	for i := range 10 { // from this number on, a script may not prune most routes
 		many.WriteString(strings.ReplaceAll(keptRoute, "kept", "r"+strconv.Itoa(i)))
 	}
 	mesh.Apply(many.String())
 	line.says(1, "10 routes, more than the files have", files, confirmed...)
-}
-
-func TestPruneChangesNothingAfterANoOrAConcurrentEdit(t *testing.T) {
-	t.Parallel()
-	mesh := nodetest.Start(t, "eu-west")
-	line := newCommandLine(t, mesh)
-	mesh.Apply(keptRoute + oldPermit)
-	prune := func(answer, meanwhile string) error {
-		var out strings.Builder
-		c := &cli{stdin: strings.NewReader(mesh.Configuration() + "\n" + keptRoute + "title: New\n"), stdout: &out,
-			stderr: &out, profileRef: line.profile, output: "table", timeout: patience}
-		defer func() { c.client.Close() }()
-		_, err := runApply(t.Context(), c, &applyRun{files: []string{"-"}, prune: true, req: &iapmeshv1.ApplyRequest{}},
-			func(string, bool) (string, error) {
-				if meanwhile != "" {
-					mesh.Apply(meanwhile)
-				}
-				return answer, nil
-			})
-		if err != nil && strings.Contains(c.remedy(nil, err), "bug") {
-			t.Errorf("answer %q: %v is called a bug", answer, err)
-		}
-		return err
-	}
-	for _, c := range []struct{ answer, meanwhile, want string }{
-		{"", "", "nothing was changed"},
-		{"no", "", "nothing was changed"},
-		{"yes", strings.Replace(oldPermit, "permit", "forbid", 1), "Policy/old-rule: somebody changed it"},
-		{"yes", keptRoute + "title: Theirs\n", "Route/kept: somebody changed it"},
-	} {
-		if err := prune(c.answer, c.meanwhile); err == nil || !strings.Contains(err.Error(), c.want) {
-			t.Errorf("%+v: %v", c, err)
-		}
-		line.says(0, "old-rule", "", "get", "policy", "old-rule")
-	}
-	if err := prune("yes", ""); err != nil {
-		t.Fatal(err)
-	}
-	line.says(1, "old-rule", "", "get", "policy", "old-rule")
-	line.says(0, "title: New", "", "get", "route", "kept", "-o", "yaml")
-}
-
-func TestANoToAFeatureIsNoBug(t *testing.T) {
-	t.Parallel()
-	line := newCommandLine(t, nodetest.Start(t, "eu-west"))
-	var out strings.Builder
-	c := &cli{stdout: &out, stderr: &out, profileRef: line.profile, output: "table", timeout: patience}
-	defer func() { c.client.Close() }()
-	err := confirmFeature(t.Context(), c, "new", func(string, bool) (string, error) { return "n", nil })
-	if err == nil || !strings.Contains(err.Error(), "nothing was changed") || c.remedy(nil, err) != "" {
-		t.Errorf("%v: %s", err, c.remedy(nil, err))
-	}
 }

@@ -13,7 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/restore"
 )
 
-func newRecoverCommand(c *cli) *cobra.Command {
+// NewRecoverCommand returns the command "iapmesh recover".
+func NewRecoverCommand(c *Context) *cobra.Command {
 	var dir nodeDir
 	var epoch uint64
 	var noAuditLog bool
@@ -44,12 +45,12 @@ last metrics). What only another one knows is lost.`,
 	return cmd
 }
 
-func recoverMesh(ctx context.Context, c *cli, config node.Config, epoch uint64, noAuditLog bool) error {
-	p, err := c.load()
+func recoverMesh(ctx context.Context, c *Context, config node.Config, epoch uint64, noAuditLog bool) error {
+	p, err := c.LoadProfile()
 	if err != nil {
 		return err
 	}
-	waiting := c.await("the mesh to be recovered")
+	waiting := c.Await("the mesh to be recovered")
 	made, err := bootstrap.Recover(ctx, bootstrap.RecoverConfig{
 		Config: config, Epoch: nextEpoch(c, p, epoch),
 		Sign: func(s *keyring.RestorationStatement) ([]byte, error) { return backup.Sign(p, s) },
@@ -58,20 +59,20 @@ func recoverMesh(ctx context.Context, c *cli, config node.Config, epoch uint64, 
 		},
 		Logger: errorLogger(c, config),
 	})
-	waiting.stop()
+	waiting.Stop()
 	if err == nil && p.Revoked != nil {
 		p.ForgetRevoked()
-		c.keepRevoked(p, p.Revoked)
+		c.KeepRevoked(p, p.Revoked)
 	}
 	if fault.Is(err, fault.Denied) {
-		return hint(err, "Use the profile of an administrator whom this node knows, and who is not revoked or expired.")
+		return Hint(err, "Use the profile of an administrator whom this node knows, and who is not revoked or expired.")
 	}
 	if err != nil {
 		return err
 	}
-	c.note("Mesh %s works again: node %s at %s is its only control node. The old state is in %s.", made.MeshID,
+	c.Note("Mesh %s works again: node %s at %s is its only control node. The old state is in %s.", made.MeshID,
 		made.NodeID, made.Address, made.Before)
-	c.note(`Next:
+	c.Note(`Next:
   1. Keep the other old control nodes stopped, and delete their data directories.
   2. Start this node as before: iapmesh run
   3. Read the list of what comes back, and confirm it: iapmesh get restore, then iapmesh snapshot confirm.

@@ -10,6 +10,12 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
+// SafeOutput wraps the output of a process. Text from others cannot control the terminal through the returned
+// writers, and provisioning keys are hidden on standard error.
+func SafeOutput(stdout, stderr io.Writer) (safeStdout, safeStderr io.Writer) {
+	return screen{stdout}, redactor{screen{stderr}}
+}
+
 // redactor is where all goes that a process says beside its output: errors, findings of a check, the log. No
 // provisioning key stands in it, wherever it came from: a configuration, a variable, an answer.
 type redactor struct{ w io.Writer }
@@ -26,9 +32,9 @@ func (r redactor) Write(p []byte) (int, error) {
 	return r.w.Write(p)
 }
 
-// noSecrets refuses a command line that holds a provisioning key, or a piece of one, before anything of it is
+// RefuseSecrets refuses a command line that holds a provisioning key, or a piece of one, before anything of it is
 // understood, said or sent.
-func noSecrets(root *cobra.Command, args []string) (*cobra.Command, error) {
+func RefuseSecrets(root *cobra.Command, args []string) (*cobra.Command, error) {
 	id, found := keyring.FindSecret(strings.Join(args, "\n"))
 	if !found {
 		return nil, nil
@@ -42,7 +48,7 @@ func noSecrets(root *cobra.Command, args []string) (*cobra.Command, error) {
 	if flag := keyFileFlag(cmd); flag != "" {
 		instead = fmt.Sprintf("To use the key itself, write it into a file (mode 0600): --%s FILE. %s", flag, instead)
 	}
-	return cmd, usageError{hint(
+	return cmd, usageError{Hint(
 		fmt.Errorf(
 			"the command line holds provisioning key%s itself, or a part of it: it is now in your shell's history, "+
 				"and other users of this machine could read it", which),

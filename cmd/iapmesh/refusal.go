@@ -26,11 +26,11 @@ func (p *recordPrinter) explain(answers []*iapmeshv1.QueryResponse) error {
 	}
 	several := slices.ContainsFunc(records, func(r audit.Record) bool { return r.RequestID != records[0].RequestID })
 	if text := summaryOf(records); text != "" && !several {
-		lines := p.paint(bold, printable(text)) + "\n"
+		lines := p.paint(Bold, Printable(text)) + "\n"
 		if known := userFacts(records); known != "" {
-			lines += printable(known) + "\n"
+			lines += Printable(known) + "\n"
 		}
-		if _, err := fmt.Fprintln(p.c.stdout, lines); err != nil {
+		if _, err := fmt.Fprintln(p.c.Stdout, lines); err != nil {
 			return err
 		}
 	}
@@ -40,7 +40,7 @@ func (p *recordPrinter) explain(answers []*iapmeshv1.QueryResponse) error {
 		}
 	}
 	if len(records) > 0 && !several && strings.HasPrefix(records[0].Detail["action"], "access.") {
-		p.c.note("To see all that was done under it: iapmesh audit query --membership %s", records[0].RequestID)
+		p.c.Note("To see all that was done under it: iapmesh audit query --membership %s", records[0].RequestID)
 	}
 	return nil
 }

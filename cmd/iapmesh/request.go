@@ -15,10 +15,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/userclient"
 )
 
-func newRequestCommand(c *cli) *cobra.Command {
+// NewRequestCommand returns the command "iapmesh request".
+func NewRequestCommand(c *Context) *cobra.Command {
 	var (
 		reason           string
-		duration         lifetime
+		duration         Lifetime
 		noWait, withdraw bool
 	)
 	cmd := &cobra.Command{
@@ -33,16 +34,16 @@ Approvers use "iapmesh approval".`,
   iapmesh request prod-admin --reason "release 4.2" --no-wait -o json
   iapmesh request prod-admin --withdraw`,
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
-			ctx, client := cmd.Context(), userclient.Client{Timeout: c.timeout}
+			ctx, client := cmd.Context(), userclient.Client{Timeout: c.Timeout}
 			group := strings.TrimPrefix(args[0], identity.TemporaryPrefix)
 			var r login.AccessRequest
 			switch {
 			case withdraw && (reason != "" || duration != 0 || noWait):
-				return usagef("--withdraw takes no --reason, --for and --no-wait")
+				return Usagef("--withdraw takes no --reason, --for and --no-wait")
 			case withdraw:
 				r, err = client.WithdrawAccess(ctx, group)
 			case reason == "":
-				return usagef("--reason is missing: tell the approvers why you need access")
+				return Usagef("--reason is missing: tell the approvers why you need access")
 			default:
 				r, err = client.RequestAccess(ctx, group, reason, time.Duration(duration))
 			}
@@ -64,12 +65,12 @@ Approvers use "iapmesh approval".`,
 
 // awaitAnswer shows for how long it has waited: each second on a terminal, and otherwise each minute.
 func awaitAnswer(
-	ctx context.Context, c *cli, client userclient.Client, r login.AccessRequest,
+	ctx context.Context, c *Context, client userclient.Client, r login.AccessRequest,
 ) (login.AccessRequest, error) {
-	c.note("You have asked for %s for %s. An approver can answer here:\n  %s", r.Group, secondsText(r.Seconds),
+	c.Note("You have asked for %s for %s. An approver can answer here:\n  %s", r.Group, secondsText(r.Seconds),
 		r.URL)
 	if r.Approvals > 1 {
-		c.note("Two people must approve it.")
+		c.Note("Two people must approve it.")
 	}
 	waiting, stop := context.WithCancel(ctx)
 	stopped := make(chan struct{})
@@ -80,15 +81,15 @@ func awaitAnswer(
 	go func() {
 		defer close(stopped)
 		began, each := time.Now(), time.Minute
-		if terminal(c.stderr) {
+		if IsTerminal(c.Stderr) {
 			each = time.Second
 		}
-		c.note("Waiting for an approver. Ctrl-C leaves the request open.")
+		c.Note("Waiting for an approver. Ctrl-C leaves the request open.")
 		for range wait.Ticks(waiting, each) {
-			if terminal(c.stderr) {
-				steer(c.stderr, "\x1b[1A\x1b[2K")
+			if IsTerminal(c.Stderr) {
+				ControlTerminal(c.Stderr, "\x1b[1A\x1b[2K")
 			}
-			c.note("Waiting for an approver (%s). Ctrl-C leaves the request open.", time.Since(began).Round(each))
+			c.Note("Waiting for an approver (%s). Ctrl-C leaves the request open.", time.Since(began).Round(each))
 		}
 	}()
 	return client.AwaitAnswer(ctx, r)
@@ -105,22 +106,22 @@ func lessTime(r login.AccessRequest) string {
 }
 
 // printRequest fails unless the request is as the user wanted it. Scripts get the request in any case.
-func printRequest(c *cli, r login.AccessRequest, withdrawn bool) error {
+func printRequest(c *Context, r login.AccessRequest, withdrawn bool) error {
 	if r.Inactive != "" {
-		c.note("warning: the membership gives no access, because %s", r.Inactive)
+		c.Note("warning: the membership gives no access, because %s", r.Inactive)
 	}
 	var failed error
 	text := ""
 	switch {
 	case withdrawn:
-		text = lineText("withdrawn: you have no request for %s, and are no member", r.Group)
+		text = LineText("withdrawn: you have no request for %s, and are no member", r.Group)
 	case r.State == login.RequestOpen:
-		text = lineText("asked for %s; an approver can answer at %s", r.Group, r.URL)
+		text = LineText("asked for %s; an approver can answer at %s", r.Group, r.URL)
 	case r.State == login.RequestApproved && r.SelfApproved:
-		text = lineText("emergency access: you have %s until %s. Your team and the administrators are told", r.Group,
+		text = LineText("emergency access: you have %s until %s. Your team and the administrators are told", r.Group,
 			phrase.Time(r.Ends))
 	case r.State == login.RequestApproved:
-		text = lineText("approved by %s%s: you have %s until %s", r.Approvers(), lessTime(r), r.Group,
+		text = LineText("approved by %s%s: you have %s until %s", r.Approvers(), lessTime(r), r.Group,
 			phrase.Time(r.Ends))
 	case r.State == login.RequestRefused && r.RefusalReason != "":
 		failed = fault.New(fault.Denied, "%s has refused your request for %s: %s", r.AnsweredBy, r.Group,
@@ -130,9 +131,9 @@ func printRequest(c *cli, r login.AccessRequest, withdrawn bool) error {
 	default:
 		failed = fault.New(fault.Denied, "you do not have %s: the request is %s", r.Group, r.State)
 	}
-	if err := c.print(r, func(t *table) {
+	if err := c.Print(r, func(t *Table) {
 		if failed == nil {
-			t.line("%s", text)
+			t.Line("%s", text)
 		}
 	}); err != nil {
 		return err

@@ -6,13 +6,11 @@ import (
 	"net/http"
 	"regexp"
 	"strings"
-	"testing"
 	"time"
 
 	"github.com/rogpeppe/go-internal/testscript"
 
 	"github.com/iapmesh/iapmesh/internal/dev"
-	"github.com/iapmesh/iapmesh/node/login"
 )
 
 var waitingRequest = regexp.MustCompile(`href="(https://[^"]*/requests/\w+)"`)
@@ -43,13 +41,4 @@ func answerRequest(ts *testscript.TestScript, neg bool, args []string) {
 		}
 	}
 	ts.Fatalf("bob could not answer a request")
-}
-
-func TestTheSecondApproverReadsWhatTheFirstHasGranted(t *testing.T) {
-	t.Parallel()
-	for first, want := range map[int64]string{0: "2 hours", 7200: "2 hours", 1800: "30 minutes (asked for 2 hours)"} {
-		if got := durationToGrant(login.AccessRequest{State: login.RequestOpen, Seconds: 7200, FirstSeconds: first}); got != want {
-			t.Errorf("%q, want %q", got, want)
-		}
-	}
 }

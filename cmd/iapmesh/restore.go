@@ -30,7 +30,7 @@ type restoring struct {
 	flags      nodeFlags
 }
 
-func newSnapshotRestoreCommand(c *cli) *cobra.Command {
+func newSnapshotRestoreCommand(c *Context) *cobra.Command {
 	var r restoring
 	cmd := &cobra.Command{
 		Use: "restore FILE", Short: "Restore a snapshot, into the running mesh or into a new one",
@@ -51,7 +51,7 @@ init". Never start the old control nodes again; let new ones join with empty dat
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if r.found {
 				if r.dryRun {
-					return usagef(
+					return Usagef(
 						"--dry-run does not go with --new-mesh: to try it, use another --data-dir")
 				}
 				return rebootstrap(cmd.Context(), c, args[0], &r)
@@ -59,7 +59,7 @@ init". Never start the old control nodes again; let new ones join with empty dat
 			var err error
 			cmd.LocalFlags().VisitAll(func(f *pflag.Flag) {
 				if f.Changed && f.Name != "dry-run" && f.Name != "without-audit-log" && f.Name != "seal" {
-					err = usagef("--%s goes only with --new-mesh", f.Name)
+					err = Usagef("--%s goes only with --new-mesh", f.Name)
 				}
 			})
 			if err != nil {
@@ -81,12 +81,12 @@ init". Never start the old control nodes again; let new ones join with empty dat
 	return cmd
 }
 
-func restoreSnapshot(ctx context.Context, c *cli, file string, r *restoring) error {
+func restoreSnapshot(ctx context.Context, c *Context, file string, r *restoring) error {
 	s, err := openSnapshot(ctx, c, file, r.providers)
 	if err != nil {
 		return err
 	}
-	client, err := c.connect()
+	client, err := c.Connect()
 	if err != nil {
 		return err
 	}
@@ -99,32 +99,32 @@ func restoreSnapshot(ctx context.Context, c *cli, file string, r *restoring) err
 		return err
 	}
 	statement.DryRun = r.dryRun
-	signature, err := backup.Sign(c.profile, statement)
+	signature, err := backup.Sign(c.Profile, statement)
 	if err != nil {
 		return err
 	}
 	question := questionOf(s)
 	question.Aggregators = map[string]string{} // those of the mesh that runs, instead
-	if status, err := c.status(ctx); err == nil {
+	if status, err := c.Status(ctx); err == nil {
 		for _, n := range status.Nodes {
-			switch control := hasRole(n.Node, iapmeshv1.Role_ROLE_CONTROL); {
-			case !control, trusted(n.Node):
+			switch control := HasRole(n.Node, iapmeshv1.Role_ROLE_CONTROL); {
+			case !control, IsTrusted(n.Node):
 				question.Control[n.Node.Id] = control
 			default: // also where the snapshot trusts it still
 				delete(question.Control, n.Node.Id)
 			}
-			if hasRole(n.Node, iapmeshv1.Role_ROLE_AGGREGATOR) && trusted(n.Node) && n.Live {
+			if HasRole(n.Node, iapmeshv1.Role_ROLE_AGGREGATOR) && IsTrusted(n.Node) && n.Live {
 				question.Aggregators[n.Node.Id] = n.Node.Addresses.GetMesh()
 			}
 		}
 	}
-	waiting := c.await("the mesh to be restored")
+	waiting := c.Await("the mesh to be restored")
 	resp, err := backup.Restore(ctx, client, backup.Restoring{
 		Snapshot: s, Statement: statement, Signature: signature, Reported: reportedDenials(ctx, c, question, r.noAuditLog),
 	})
-	waiting.stop()
+	waiting.Stop()
 	if fault.Is(err, fault.Unavailable) {
-		return hint(err,
+		return Hint(err,
 			"The restore has begun, and nobody can sign in until it ends. Repeat the command with the same file.")
 	}
 	if err != nil {
@@ -135,33 +135,33 @@ func restoreSnapshot(ctx context.Context, c *cli, file string, r *restoring) err
 
 // reportedDenials asks the audit log what was revoked since. What cannot be asked is said: the present state counts in
 // any case.
-func reportedDenials(ctx context.Context, c *cli, q restore.Question, noAuditLog bool) []keyring.Denial {
+func reportedDenials(ctx context.Context, c *Context, q restore.Question, noAuditLog bool) []keyring.Denial {
 	if noAuditLog {
 		return nil
 	}
 	if len(q.Aggregators) == 0 && q.Store == "" {
-		c.note("No aggregator is known, so revocations that only the audit log has are not taken into account.")
+		c.Note("No aggregator is known, so revocations that only the audit log has are not taken into account.")
 		return nil
 	}
-	auditLog := backup.AuditLog{Aggregators: q.Aggregators, Within: c.timeout, Store: q.Store, Since: q.Since,
+	auditLog := backup.AuditLog{Aggregators: q.Aggregators, Within: c.Timeout, Store: q.Store, Since: q.Since,
 		Writers: q.Control}
 	var client *profile.Client
 	var unknown error
 	if len(q.Aggregators) > 0 {
 		// The administrator's certificate may have ended while nobody could renew it.
-		if client, unknown = c.connect(); unknown != nil {
+		if client, unknown = c.Connect(); unknown != nil {
 			auditLog.Aggregators = nil
 		}
 	}
 	out, err := backup.Reported(ctx, client, auditLog)
 	if err = errors.Join(unknown, err); err != nil {
-		c.note("A part of the audit log could not be read (%s). Revocations that only this part has are not taken into account.",
+		c.Note("A part of the audit log could not be read (%s). Revocations that only this part has are not taken into account.",
 			strings.ReplaceAll(err.Error(), "\n", "; "))
 	}
 	return out
 }
 
-func rebootstrap(ctx context.Context, c *cli, file string, r *restoring) error {
+func rebootstrap(ctx context.Context, c *Context, file string, r *restoring) error {
 	config, err := r.flags.config(c)
 	if err != nil {
 		return err
@@ -173,11 +173,11 @@ func rebootstrap(ctx context.Context, c *cli, file string, r *restoring) error {
 	if err != nil {
 		return err
 	}
-	p, err := c.load()
+	p, err := c.LoadProfile()
 	if err != nil {
 		return err
 	}
-	waiting := c.await("the new mesh")
+	waiting := c.Await("the new mesh")
 	made, err := bootstrap.Restore(ctx, bootstrap.RestoreConfig{
 		Config: config, Snapshot: s,
 		Sign:     func(st *keyring.RestorationStatement) ([]byte, error) { return backup.Sign(p, st) },
@@ -185,29 +185,29 @@ func rebootstrap(ctx context.Context, c *cli, file string, r *restoring) error {
 		Reported: reportedDenials(ctx, c, questionOf(s), r.noAuditLog),
 		Logger:   errorLogger(c, config),
 	})
-	waiting.stop()
+	waiting.Stop()
 	if err != nil {
 		return err
 	}
 	moved := *p
 	moved.ControlNodes, moved.Learned = []string{made.Address}, []string{made.Address}
 	moved.ForgetRevoked()
-	path, err := moved.Save(c.profileRef)
+	path, err := moved.Save(c.ProfileRef)
 	if err != nil {
-		return hint(err, "The mesh is created again. Write %s into control_nodes of your profile.", made.Address)
+		return Hint(err, "The mesh is created again. Write %s into control_nodes of your profile.", made.Address)
 	}
-	c.note("Mesh %s is created again in %s; this is its node %s. Profile %s now has only the address %s.",
+	c.Note("Mesh %s is created again in %s; this is its node %s. Profile %s now has only the address %s.",
 		made.MeshID, config.DataDir, made.NodeID, path, made.Address)
-	c.note("Next: \"iapmesh run\" with the same --config or flags, then \"iapmesh get restore\".")
+	c.Note("Next: \"iapmesh run\" with the same --config or flags, then \"iapmesh get restore\".")
 	made.Status.ListDigest = nil // no node has reported its denials yet
 	return printStatus(c, made.Status, false)
 }
 
 // nextEpoch is the least epoch in which a mesh can begin again, as far as the profile knows: nodes follow only
 // into an epoch that is later than their own.
-func nextEpoch(c *cli, p *profile.Profile, wanted uint64) uint64 {
+func nextEpoch(c *Context, p *profile.Profile, wanted uint64) uint64 {
 	if wanted != 0 && wanted <= p.Epoch() {
-		c.note("--epoch %d is too low: your profile has seen the mesh in epoch %d. A later one is used.",
+		c.Note("--epoch %d is too low: your profile has seen the mesh in epoch %d. A later one is used.",
 			wanted, p.Epoch())
 	}
 	return max(wanted, p.Epoch()+1)
@@ -229,11 +229,11 @@ func questionOf(s *snapshotfile.Snapshot) restore.Question {
 	return out
 }
 
-func newSnapshotConfirmCommand(c *cli) *cobra.Command {
+func newSnapshotConfirmCommand(c *Context) *cobra.Command {
 	var list string
 	var except []string
 	var unreported, lostChanges bool
-	cmd := c.changes(&cobra.Command{
+	cmd := c.AddChangeFlags(&cobra.Command{
 		Use:   "confirm {--list DIGEST | --lost-changes}",
 		Short: "Confirm what a restore brings back, and open the mesh for users",
 		Long: `Confirm the list that "iapmesh get restore" shows, by its digest. The keys and nodes of the list work again,
@@ -251,30 +251,30 @@ shows the warning.`,
   iapmesh snapshot confirm --lost-changes`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if lostChanges {
-				resp, err := unary(cmd.Context(), c, iapmeshv1.HistoryServiceClient.SettleLostCommits, nil)
+				resp, err := Unary(cmd.Context(), c, iapmeshv1.HistoryServiceClient.SettleLostCommits, nil)
 				if err != nil {
 					return err
 				}
-				return c.print(resp, func(t *table) { t.line("the list of lost changes is removed") })
+				return c.Print(resp, func(t *Table) { t.Line("the list of lost changes is removed") })
 			}
-			digest, err := parseDigest("list", list)
+			digest, err := ParseDigest("list", list)
 			if err != nil {
 				return err
 			}
-			resp, err := unary(cmd.Context(), c, iapmeshv1.SnapshotServiceClient.ConfirmRestoration,
+			resp, err := Unary(cmd.Context(), c, iapmeshv1.SnapshotServiceClient.ConfirmRestoration,
 				&iapmeshv1.ConfirmRestorationRequest{ListDigest: digest[:], Except: except, Unreported: unreported})
 			if fault.Is(err, fault.Conflict) {
-				return hint(err,
+				return Hint(err,
 					"Read the list again: iapmesh get restore. If a node will not come back, exclude it with --except.")
 			}
 			if err != nil {
 				return err
 			}
-			return c.changed(cmd.Context(), resp, func(t *table) {
-				t.line("the restore is confirmed (epoch %d): users can sign in",
+			return c.PrintChange(cmd.Context(), resp, func(t *Table) {
+				t.Line("the restore is confirmed (epoch %d): users can sign in",
 					resp.Status.Restoration.Statement.GetNewEpoch())
 				if held := resp.Status.Restoration.Except; len(held) > 0 {
-					t.line("still suspended or quarantined: %s", strings.Join(held, " "))
+					t.Line("still suspended or quarantined: %s", strings.Join(held, " "))
 				}
 			})
 		},
@@ -290,6 +290,6 @@ shows the warning.`,
 }
 
 // printStatus shows a restoration.
-func printStatus(c *cli, s *iapmeshv1.RestorationStatus, dryRun bool) error {
-	return c.print(s, func(t *table) { restoreTable(t, s, dryRun) })
+func printStatus(c *Context, s *iapmeshv1.RestorationStatus, dryRun bool) error {
+	return c.Print(s, func(t *Table) { RestoreTable(t, s, dryRun) })
 }

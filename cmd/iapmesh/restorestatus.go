@@ -12,23 +12,24 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func restoreTable(t *table, s *iapmeshv1.RestorationStatus, dryRun bool) {
+// RestoreTable shows the state of a restore, and what confirming it brings back.
+func RestoreTable(t *Table, s *iapmeshv1.RestorationStatus, dryRun bool) {
 	r := s.Restoration
 	if r == nil {
-		t.line("nothing to confirm: mesh %s was never restored", s.MeshId)
+		t.Line("nothing to confirm: mesh %s was never restored", s.MeshId)
 		return
 	}
 	now := time.Now()
-	what := enumText(r.Phase)
+	what := EnumText(r.Phase)
 	if dryRun {
 		what = "dry run, nothing changed: " + phrase.Count(s.Writes, "record") + " and the configuration would change"
 	}
-	t.line("mesh %s, epoch %d: %s", s.MeshId, r.Statement.GetNewEpoch(), what)
-	t.line("%s of revision %s, taken %s, signed by %s", enumText(r.Statement.GetKind()),
-		revisionText(r.Statement.GetSnapshotRevision()),
-		stampText(r.Statement.GetSnapshotTime(), now), r.ByName)
+	t.Line("mesh %s, epoch %d: %s", s.MeshId, r.Statement.GetNewEpoch(), what)
+	t.Line("%s of revision %s, taken %s, signed by %s", EnumText(r.Statement.GetKind()),
+		RevisionText(r.Statement.GetSnapshotRevision()),
+		StampText(r.Statement.GetSnapshotTime(), now), r.ByName)
 	if r.Phase == iapmeshv1.RestorationPhase_RESTORATION_PHASE_CONFIRMED {
-		t.line("confirmed by %s; still suspended or quarantined: %s", r.ConfirmedBy,
+		t.Line("confirmed by %s; still suspended or quarantined: %s", r.ConfirmedBy,
 			cmp.Or(strings.Join(r.Except, " "), "nothing"))
 		problemLines(t, s)
 		return
@@ -36,31 +37,31 @@ func restoreTable(t *table, s *iapmeshv1.RestorationStatus, dryRun bool) {
 	pendingTable(t, s, now)
 	problemLines(t, s)
 	if len(s.Unreported) > 0 {
-		t.line("")
-		t.line(
+		t.Line("")
+		t.Line(
 			"Not reported yet: %s. Such a node may be the only one that knows a revocation. Wait for it, or exclude it "+
 				"with --except. If it runs and does not report within a minute, read its log.",
 			strings.Join(unreportedNames(s), ", "))
 	}
 	if len(s.ListDigest) > 0 {
-		t.line("")
-		t.line("If this is right:  iapmesh snapshot confirm --list %s", hex.EncodeToString(s.ListDigest))
+		t.Line("")
+		t.Line("If this is right:  iapmesh snapshot confirm --list %s", hex.EncodeToString(s.ListDigest))
 	}
 }
 
-func pendingTable(t *table, s *iapmeshv1.RestorationStatus, now time.Time) {
-	t.line("")
-	t.line("This comes back when you confirm it:")
-	t.head("", "ID", "NAME", "BECOMES", "DETAIL")
+func pendingTable(t *Table, s *iapmeshv1.RestorationStatus, now time.Time) {
+	t.Line("")
+	t.Line("This comes back when you confirm it:")
+	t.Head("", "ID", "NAME", "BECOMES", "DETAIL")
 	for _, k := range s.Keys {
-		t.row("key", k.Id, k.Name, enumText(k.State), fmt.Sprintf("%s, expires %s", scopeText(k),
-			stampText(k.ExpiresAt, now)))
+		t.Row("key", k.Id, k.Name, EnumText(k.State), fmt.Sprintf("%s, expires %s", scopeText(k),
+			StampText(k.ExpiresAt, now)))
 	}
 	for _, n := range s.Nodes {
-		t.row("node", n.Id, n.Name, enumText(n.State), rolesText(n.Roles)+" in "+n.Region)
+		t.Row("node", n.Id, n.Name, EnumText(n.State), RolesText(n.Roles)+" in "+n.Region)
 	}
 	for _, a := range s.Admins {
-		t.row("admin", a.Id, a.Name, adminState(a, now), "expires "+stampText(a.ExpiresAt, now))
+		t.Row("admin", a.Id, a.Name, AdminState(a, now), "expires "+StampText(a.ExpiresAt, now))
 	}
 	refusedTable(t, s)
 	if r := s.Revoked; r.GetKeys()+r.GetNodes()+r.GetAdmins()+r.GetUsers()+r.GetDevices() > 0 {
@@ -68,19 +69,19 @@ func pendingTable(t *table, s *iapmeshv1.RestorationStatus, now time.Time) {
 		if r.Devices > 0 {
 			blocked += ", " + phrase.Count(r.Devices, "blocked device")
 		}
-		t.line("")
-		t.line("Revoked in total, and stays revoked: %s, %s, %s, %s.", phrase.Count(r.Keys, "key"),
+		t.Line("")
+		t.Line("Revoked in total, and stays revoked: %s, %s, %s, %s.", phrase.Count(r.Keys, "key"),
 			phrase.Count(r.Nodes, "node"), blocked, phrase.Count(r.Admins, "administrator"))
 	}
 }
 
-func refusedTable(t *table, s *iapmeshv1.RestorationStatus) {
+func refusedTable(t *Table, s *iapmeshv1.RestorationStatus) {
 	if len(s.Refused) == 0 {
 		return
 	}
-	t.line("")
-	t.line("This stays revoked, although the snapshot does not know it:")
-	t.head("", "WHAT", "HOW", "KNOWN FROM", "REASON")
+	t.Line("")
+	t.Line("This stays revoked, although the snapshot does not know it:")
+	t.Head("", "WHAT", "HOW", "KNOWN FROM", "REASON")
 	for _, d := range s.Refused {
 		how := d.State
 		switch {
@@ -89,14 +90,14 @@ func refusedTable(t *table, s *iapmeshv1.RestorationStatus) {
 		case how == "":
 			how = "revoked"
 		}
-		t.row(d.Kind, d.Value, how, d.Source, d.Reason)
+		t.Row(d.Kind, d.Value, how, d.Source, d.Reason)
 	}
 }
 
-func problemLines(t *table, s *iapmeshv1.RestorationStatus) {
+func problemLines(t *Table, s *iapmeshv1.RestorationStatus) {
 	for _, problem := range s.Problems {
-		t.line("")
-		t.line("%s.", problem)
+		t.Line("")
+		t.Line("%s.", problem)
 	}
 }
 

@@ -18,8 +18,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func newRevokeCommand(c *cli) *cobra.Command {
-	cmd := group("revoke", "Revoke a user's sessions, one session, a device, an MCP client, or a session key",
+// NewRevokeCommand returns the command "iapmesh revoke".
+func NewRevokeCommand(c *Context) *cobra.Command {
+	cmd := Group("revoke", "Revoke a user's sessions, one session, a device, an MCP client, or a session key",
 		newRevokeUserCommand(c), newRevokeDeviceCommand(c), newRevokeConsentCommand(c),
 		newRevokeTargetCommand(c, iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, &cobra.Command{
 			Use: "session SESSION", Short: "End one session of a user",
@@ -45,7 +46,7 @@ any node there. The exit status is then 4: not yet in force in other regions.`
 // newRevokeTargetCommand completes a command that revokes its argument. If prepare is not nil, it may change
 // the request, or do something else and return done.
 func newRevokeTargetCommand(
-	c *cli, target iapmeshv1.RevokeTarget, cmd *cobra.Command,
+	c *Context, target iapmeshv1.RevokeTarget, cmd *cobra.Command,
 	prepare func(*cobra.Command, *iapmeshv1.RevokeRequest) (done bool, err error),
 ) *cobra.Command {
 	req := &iapmeshv1.RevokeRequest{Target: target}
@@ -65,19 +66,19 @@ func newRevokeTargetCommand(
 	}
 	cmd.Flags().StringSliceVar(&addresses, "address", nil,
 		"if no leader can be reached: give the signed revocation to the node at this `HOST:PORT`")
-	return c.changes(cmd, &req.Reason)
+	return c.AddChangeFlags(cmd, &req.Reason)
 }
 
 const endApprovedFlag = "end-approved"
 
-func runRevoke(ctx context.Context, c *cli, req *iapmeshv1.RevokeRequest, endApproved bool) (err error) {
+func runRevoke(ctx context.Context, c *Context, req *iapmeshv1.RevokeRequest, endApproved bool) (err error) {
 	unlisted := isConsent(req) && consentIsUnlisted(ctx, c, req.Value)
-	resp, err := unary(ctx, c, iapmeshv1.RevocationServiceClient.Revoke,
+	resp, err := Unary(ctx, c, iapmeshv1.RevocationServiceClient.Revoke,
 		req)
 	if fault.Is(err, fault.Unavailable) {
 		addKnownAddresses(ctx, c, req)
 		if endApproved {
-			defer c.note("warning: no membership was ended, because that needs the leader. Revoke the members, too.")
+			defer c.Note("warning: no membership was ended, because that needs the leader. Revoke the members, too.")
 		}
 		return denySigned(ctx, c, denialOf(req), nil, err)
 	}
@@ -88,7 +89,7 @@ func runRevoke(ctx context.Context, c *cli, req *iapmeshv1.RevokeRequest, endApp
 		lines, failed := followApprovals(ctx, c, req, resp, endApproved)
 		defer func() {
 			for _, line := range lines {
-				c.note("%s", line)
+				c.Note("%s", line)
 			}
 			err = cmp.Or(failed, err)
 		}()
@@ -100,14 +101,14 @@ func runRevoke(ctx context.Context, c *cli, req *iapmeshv1.RevokeRequest, endApp
 		warnOfUnknownService(ctx, c, service)
 	}
 	if unlisted {
-		c.note("warning: \"iapmesh get consents\" did not list this id: if it is misspelt, no client is disconnected")
+		c.Note("warning: \"iapmesh get consents\" did not list this id: if it is misspelt, no client is disconnected")
 	}
 	var node *iapmeshv1.GetNodeResponse
-	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE && c.output == "table" { // the revocation stands without it
-		node, _ = unary(ctx, c, iapmeshv1.NodeServiceClient.GetNode, &iapmeshv1.GetNodeRequest{Node: resp.Resolved})
+	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE && c.Output == "table" { // the revocation stands without it
+		node, _ = Unary(ctx, c, iapmeshv1.NodeServiceClient.GetNode, &iapmeshv1.GetNodeRequest{Node: resp.Resolved})
 	}
-	about := func(t *table) {
-		what := strings.Replace(enumText(req.Target), "signing-key", "session key", 1)
+	about := func(t *Table) {
+		what := strings.Replace(EnumText(req.Target), "signing-key", "session key", 1)
 		if isConsent(req) {
 			what = "consent"
 		}
@@ -119,10 +120,10 @@ func runRevoke(ctx context.Context, c *cli, req *iapmeshv1.RevokeRequest, endApp
 		if req.Block {
 			done = "blocked"
 		}
-		t.line("%s %s %s", done, what, name)
+		t.Line("%s %s %s", done, what, name)
 		signInLines(t, node.GetNode().GetNode())
 		for _, line := range append(serversToUpdate(resp.SshRoutes), secretsToReplace(resp.RegionSecrets)...) {
-			t.line("%s", line)
+			t.Line("%s", line)
 		}
 	}
 	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_USER && !req.Block {
@@ -134,10 +135,10 @@ func runRevoke(ctx context.Context, c *cli, req *iapmeshv1.RevokeRequest, endApp
 	if isConsent(req) {
 		return revokedConsent(ctx, c, resp, about)
 	}
-	return c.changed(ctx, resp, about)
+	return c.PrintChange(ctx, resp, about)
 }
 
-func newRevokeUserCommand(c *cli) *cobra.Command {
+func newRevokeUserCommand(c *Context) *cobra.Command {
 	var block blockFlags
 	force := false
 	cmd := newRevokeTargetCommand(c, iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, &cobra.Command{
@@ -171,15 +172,15 @@ later ones are refused, too. To end only one of its keys, use "iapmesh key revok
 		}
 		switch {
 		case cmd.Flags().Changed(endApprovedFlag) && cmd.Flags().Changed("address"):
-			err = usagef("--end-approved needs the leader, and --address does without one: remove one of them")
+			err = Usagef("--end-approved needs the leader, and --address does without one: remove one of them")
 		case strings.Contains(req.Value, "/"):
 			if !force {
 				err = checkAccount(cmd.Context(), c, req.Value, !cmd.Flags().Changed("address"))
 			}
 		case !strings.Contains(req.Value, "@"):
-			err = usagef("%q: want an e-mail address, or PROVIDER/SUBJECT such as okta/00u1x2, or service/NAME", req.Value)
+			err = Usagef("%q: want an e-mail address, or PROVIDER/SUBJECT such as okta/00u1x2, or service/NAME", req.Value)
 		case cmd.Flags().Changed("address"):
-			err = usagef("%q: with --address, want PROVIDER/SUBJECT such as okta/00u1x2", req.Value)
+			err = Usagef("%q: with --address, want PROVIDER/SUBJECT such as okta/00u1x2", req.Value)
 		default:
 			block.addEmail(req, req.Value) // the leader does not know it if only the audit log has it
 			req.Value, err = accountOf(cmd.Context(), c, req.Value)
@@ -194,7 +195,7 @@ later ones are refused, too. To end only one of its keys, use "iapmesh key revok
 
 // accountOf finds the account that has signed in with an e-mail address. If the control nodes know nobody, it
 // looks among the present sessions, and in the audit log, which has a new sign-in only after a moment.
-func accountOf(ctx context.Context, c *cli, email string) (string, error) {
+func accountOf(ctx context.Context, c *Context, email string) (string, error) {
 	accounts, err := knownAccounts(ctx, c, email)
 	if err != nil {
 		return "", err
@@ -204,7 +205,7 @@ func accountOf(ctx context.Context, c *cli, email string) (string, error) {
 	}
 	signedIn, err := sessionPages(ctx, c, &iapmeshv1.ListSessionsRequest{Name: email}, true)
 	if err != nil {
-		return "", hint(fmt.Errorf("no control node that answers knows %s: %w", email, err), nameTheAccount)
+		return "", Hint(fmt.Errorf("no control node that answers knows %s: %w", email, err), nameTheAccount)
 	}
 	note := func(subject string, at time.Time) {
 		if at.After(accounts[subject]) {
@@ -216,17 +217,17 @@ func accountOf(ctx context.Context, c *cli, email string) (string, error) {
 			note(s.Subject, s.SignedInAt.AsTime())
 		}
 	}
-	status, err := c.summary(ctx)
+	status, err := c.StatusSummary(ctx)
 	var aggregators []*iapmeshv1.Node
 	if err == nil {
-		aggregators, err = pickAggregators(status, "")
+		aggregators, err = PickAggregators(status, "")
 	}
 	if err != nil {
 		return onlyAccount(email, accounts, err)
 	}
 	// Sign-ins at the console are of kind admin. No proxy can write or hide these.
 	for _, kind := range []audit.Kind{audit.KindSignIn, audit.KindAdmin} {
-		err = cmp.Or(err, c.askAggregators(ctx, aggregators,
+		err = cmp.Or(err, c.AskAggregators(ctx, aggregators,
 			&iapmeshv1.QueryRequest{User: email, Kind: string(kind)}, func(r *iapmeshv1.QueryResponse) error {
 				record, err := audit.Decode(r.Record)
 				if err != nil || !strings.EqualFold(record.Actor.Email, email) {
@@ -259,7 +260,7 @@ func onlyAccount(email string, accounts map[string]time.Time, incomplete error) 
 	default:
 		err = fault.New(fault.Conflict, "%d accounts have signed in as %s:%s", len(names), email, list)
 	}
-	return "", hint(err, nameTheAccount)
+	return "", Hint(err, nameTheAccount)
 }
 
 const nameTheAccount = "Nothing was changed. Name the account instead: PROVIDER/SUBJECT, such as okta/00u1x2"

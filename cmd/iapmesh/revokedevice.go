@@ -12,7 +12,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func newRevokeDeviceCommand(c *cli) *cobra.Command {
+func newRevokeDeviceCommand(c *Context) *cobra.Command {
 	block := false
 	cmd := newRevokeTargetCommand(c, iapmeshv1.RevokeTarget_REVOKE_TARGET_DEVICE, &cobra.Command{
 		Use:   "device AUTHORITY/ID",
@@ -30,7 +30,7 @@ for routes that demand no device. If the device is stolen, also use "iapmesh rev
 	}, func(_ *cobra.Command, req *iapmeshv1.RevokeRequest) (bool, error) {
 		value, err := keyring.DeviceValue(joinSerialLines(req.Value))
 		if err != nil {
-			return false, usageError{err}
+			return false, Usage(err)
 		}
 		req.Value, req.Block = value, block
 		return false, nil
@@ -52,10 +52,10 @@ func joinSerialLines(device string) string {
 
 // revokedDevice is changed for the revocation of a device.
 func revokedDevice(
-	ctx context.Context, c *cli, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse,
+	ctx context.Context, c *Context, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse,
 ) error {
 	for _, text := range resp.Warnings {
-		c.note("warning: %s", text)
+		c.Note("warning: %s", text)
 	}
 	lines := []string{"revoked device " + resp.Resolved}
 	if req.Block {
@@ -66,27 +66,27 @@ func revokedDevice(
 			"sessions that did not show its certificate go on, also on this device; if it is lost, run iapmesh "+
 				"revoke user")
 	}
-	err := c.changed(ctx, resp, func(t *table) {
+	err := c.PrintChange(ctx, resp, func(t *Table) {
 		for _, line := range lines {
-			t.line("%s", line)
+			t.Line("%s", line)
 		}
 	})
 	if err != nil { // --wait has failed, and the revocation holds all the same
-		c.note("%s", strings.Join(lines, "; "))
+		c.Note("%s", strings.Join(lines, "; "))
 	}
 	return err
 }
 
 // liftAccountOrDevice lifts the revocation of PROVIDER/SUBJECT or AUTHORITY/ID, whichever the mesh has.
 // "user:" or "device:" before the name says which.
-func liftAccountOrDevice(ctx context.Context, c *cli, name string) error {
+func liftAccountOrDevice(ctx context.Context, c *Context, name string) error {
 	if account, ok := strings.CutPrefix(name, "user:"); ok {
 		return liftAccount(ctx, c, account)
 	}
 	if device, ok := strings.CutPrefix(name, "device:"); ok {
 		return liftDevice(ctx, c, device)
 	}
-	list, err := unary(ctx, c, iapmeshv1.RevocationServiceClient.ListRevocations, nil)
+	list, err := Unary(ctx, c, iapmeshv1.RevocationServiceClient.ListRevocations, nil)
 	if err != nil {
 		return err
 	}
@@ -102,20 +102,20 @@ func liftAccountOrDevice(ctx context.Context, c *cli, name string) error {
 	}
 	switch {
 	case isUser && isDevice:
-		return usagef("a user and a device of this name are revoked: write user:%s or device:%s", name, name)
+		return Usagef("a user and a device of this name are revoked: write user:%s or device:%s", name, name)
 	case isDevice, isSerial && !isUser:
 		return liftDevice(ctx, c, name)
 	}
 	return liftAccount(ctx, c, name)
 }
 
-func liftDevice(ctx context.Context, c *cli, device string) error {
-	resp, err := unary(ctx, c, iapmeshv1.RevocationServiceClient.LiftRevocation,
+func liftDevice(ctx context.Context, c *Context, device string) error {
+	resp, err := Unary(ctx, c, iapmeshv1.RevocationServiceClient.LiftRevocation,
 		&iapmeshv1.LiftRevocationRequest{Value: device, Kind: iapmeshv1.RevocationKind_REVOCATION_KIND_DEVICE})
 	if err != nil {
 		return err
 	}
-	return c.changed(ctx, resp, func(t *table) {
-		t.line("deleted the revocation of device %s; sessions from before stay ended", device)
+	return c.PrintChange(ctx, resp, func(t *Table) {
+		t.Line("deleted the revocation of device %s; sessions from before stay ended", device)
 	})
 }

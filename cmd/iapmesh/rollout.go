@@ -18,42 +18,42 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// answer is what the mesh answers to a change.
-type answer interface {
+// ChangeResponse is the response to a change of the mesh.
+type ChangeResponse interface {
 	proto.Message
 	GetRollout() *iapmeshv1.Rollout
 }
 
-// change asks the leader for a change, follows it, and prints the answer; about says what was changed.
-func change[S, Req any, Resp answer](
-	ctx context.Context, c *cli,
-	method func(S, context.Context, *Req, ...grpc.CallOption) (Resp, error), req *Req, about func(*table, Resp),
+// Change asks the leader for a change, follows it, and prints the answer; about says what was changed.
+func Change[S, Req any, Resp ChangeResponse](
+	ctx context.Context, c *Context,
+	method func(S, context.Context, *Req, ...grpc.CallOption) (Resp, error), req *Req, about func(*Table, Resp),
 ) error {
-	resp, err := unary(ctx, c, method, req)
+	resp, err := Unary(ctx, c, method, req)
 	if err != nil {
 		return err
 	}
-	return c.changed(ctx, resp, func(t *table) { about(t, resp) })
+	return c.PrintChange(ctx, resp, func(t *Table) { about(t, resp) })
 }
 
-// changed is the second half of change, for commands that do something else between the two.
-func (c *cli) changed(ctx context.Context, resp answer, about func(*table)) error {
-	if err := c.awaitRollout(ctx, resp.GetRollout()); err != nil {
+// PrintChange waits for the rollout of a change, and prints the response. It is the second half of [Change].
+func (c *Context) PrintChange(ctx context.Context, resp ChangeResponse, about func(*Table)) error {
+	if err := c.AwaitRollout(ctx, resp.GetRollout()); err != nil {
 		return err
 	}
-	return c.print(resp, func(t *table) {
+	return c.Print(resp, func(t *Table) {
 		about(t)
-		rolloutLines(t, resp.GetRollout())
+		RolloutLines(t, resp.GetRollout())
 	})
 }
 
-// changes adds the flags of a command that changes something. It has no --reason if the request has none.
-func (c *cli) changes(cmd *cobra.Command, reason *string) *cobra.Command {
+// AddChangeFlags adds the flags of a command that changes something. It has no --reason if the request has none.
+func (c *Context) AddChangeFlags(cmd *cobra.Command, reason *string) *cobra.Command {
 	if reason != nil {
 		cmd.Flags().StringVar(reason, "reason", "", "`TEXT` for the audit log")
 	}
 	cmd.Flags().BoolVar(&c.wait, "wait", false, "wait until the change is in force on every node")
-	durationVar(cmd.Flags(), &c.waitTimeout, "wait-timeout", 5*time.Minute,
+	DurationVar(cmd.Flags(), &c.waitTimeout, "wait-timeout", 5*time.Minute,
 		"with --wait: stop waiting after this time, with exit status 1")
 	c.outdatedFlag(cmd)
 	return cmd
@@ -63,25 +63,25 @@ func (c *cli) changes(cmd *cobra.Command, reason *string) *cobra.Command {
 const glance = 2 * time.Second
 
 // patience is how long this command may follow its change.
-func (c *cli) patience() time.Duration {
+func (c *Context) patience() time.Duration {
 	if c.wait {
 		return c.waitTimeout
 	}
 	return glance
 }
 
-// awaitRollout follows a change until it is in force on every node, and fails if that takes too long. Without
+// AwaitRollout follows a change until it is in force on every node, and fails if that takes too long. Without
 // --wait it follows the change for two seconds at most. It keeps in r how far the change is.
-func (c *cli) awaitRollout(ctx context.Context, r *iapmeshv1.Rollout) error {
-	return c.watchRollout(ctx, r, c.output == "table") // -o json and yaml have all nodes
+func (c *Context) AwaitRollout(ctx context.Context, r *iapmeshv1.Rollout) error {
+	return c.WatchRollout(ctx, r, c.Output == "table") // -o json and yaml have all nodes
 }
 
-// watchRollout is awaitRollout. With summary, r may name only some of the nodes.
-func (c *cli) watchRollout(ctx context.Context, r *iapmeshv1.Rollout, summary bool) error {
+// WatchRollout is awaitRollout. With summary, r may name only some of the nodes.
+func (c *Context) WatchRollout(ctx context.Context, r *iapmeshv1.Rollout, summary bool) error {
 	if r == nil || r.AllNodes || r.Complete && !c.wait {
 		return nil
 	}
-	client, err := c.connect()
+	client, err := c.Connect()
 	if err != nil {
 		return err
 	}
@@ -91,13 +91,13 @@ func (c *cli) watchRollout(ctx context.Context, r *iapmeshv1.Rollout, summary bo
 	defer cancel()
 	shown := ""
 	req := &iapmeshv1.WatchRolloutRequest{Revision: r.Revision, AllNodes: c.wait, Summary: summary}
-	err = stream(ctx, c, iapmeshv1.ClusterServiceClient.WatchRollout,
+	err = Stream(ctx, c, iapmeshv1.ClusterServiceClient.WatchRollout,
 		req, func(m *iapmeshv1.WatchRolloutResponse) error {
 			proto.Reset(r)
 			proto.Merge(r, m.Rollout)
-			if text := rolloutText(r); c.wait && text != shown && len(r.Behind) > 0 {
+			if text := RolloutText(r); c.wait && text != shown && len(r.Behind) > 0 {
 				shown = text
-				c.note("%s", text)
+				c.Note("%s", text)
 			}
 			return nil
 		})
@@ -109,17 +109,17 @@ func (c *cli) watchRollout(ctx context.Context, r *iapmeshv1.Rollout, summary bo
 	case !c.wait && answered && (late || fault.Is(err, fault.Unavailable)):
 		return nil
 	case late, err == nil && c.wait && !r.AllNodes:
-		err = fault.New(fault.Unavailable, "not in force on every node within %v: %s", c.patience(), rolloutText(r))
-		return hint(err,
+		err = fault.New(fault.Unavailable, "not in force on every node within %v: %s", c.patience(), RolloutText(r))
+		return Hint(err,
 			"The change is made. The other nodes get it as soon as they can be reached. To see how far it is: "+
-				"iapmesh status --change %s", revisionText(r.Revision))
+				"iapmesh status --change %s", RevisionText(r.Revision))
 	}
 	return err
 }
 
-// follow looks twice a second how far a rotation is, until it is done, and prints that. With --wait it shows each
+// FollowRotation looks twice a second how far a rotation is, until it is done, and prints that. With --wait it shows each
 // new line, and fails if that takes too long; without, it ends after two seconds and says where to see more.
-func (c *cli) follow(
+func (c *Context) FollowRotation(
 	ctx context.Context, resp proto.Message, see string,
 	look func(context.Context) (lines []string, done bool, err error),
 ) error {
@@ -142,7 +142,7 @@ func (c *cli) follow(
 		// The last line sums up. The others are printed once, at the end.
 		if n := len(last); c.wait && n > 0 && !slices.Contains(shown, last[n-1]) {
 			shown = append(shown, last[n-1])
-			c.note("%s", last[n-1])
+			c.Note("%s", last[n-1])
 		}
 		select {
 		case <-ticker.C:
@@ -153,21 +153,21 @@ func (c *cli) follow(
 			return ctx.Err()
 		}
 		if c.wait {
-			return hint(fault.New(fault.Unavailable, "wait for the rotation: not within %v: %s", c.waitTimeout,
+			return Hint(fault.New(fault.Unavailable, "wait for the rotation: not within %v: %s", c.waitTimeout,
 				strings.Join(last, "; ")), "The rotation continues. To see how far it is: %s", see)
 		}
 		last = append(last, "to see how far it is: "+see)
 		break
 	}
-	return c.print(resp, func(t *table) {
+	return c.Print(resp, func(t *Table) {
 		for _, line := range last {
-			t.line("%s", line)
+			t.Line("%s", line)
 		}
 	})
 }
 
-// rolloutText says on how many nodes a change is in force, and names the others.
-func rolloutText(r *iapmeshv1.Rollout) string {
+// RolloutText says on how many nodes a change is in force, and names the others.
+func RolloutText(r *iapmeshv1.Rollout) string {
 	all, text := int(r.InForce)+len(r.Behind)+int(r.MoreBehind), ""
 	switch {
 	case len(r.Behind) > 0:
@@ -220,27 +220,27 @@ func behindText(n *iapmeshv1.NodeBehind) string {
 	return n.Name + " (last contact " + n.LastContact.AsTime().Format(time.RFC3339) + ")"
 }
 
-// rolloutLines is how a command ends that made a change.
-func rolloutLines(t *table, r *iapmeshv1.Rollout) {
+// RolloutLines is how a command ends that made a change.
+func RolloutLines(t *Table, r *iapmeshv1.Rollout) {
 	if r == nil {
 		return
 	}
-	line := cell{text: printable(rolloutText(r)), line: true, style: green}
+	line := Cell{Text: Printable(RolloutText(r)), line: true, Style: Green}
 	open := len(r.Behind)+len(r.Unconfirmed) > 0
 	if open {
-		line.style = yellow
+		line.Style = Yellow
 	}
-	t.rows = append(t.rows, []cell{line})
+	t.rows = append(t.rows, []Cell{line})
 	if open {
-		t.line("to see how far it is: iapmesh status --change %s", revisionText(r.Revision))
+		t.Line("to see how far it is: iapmesh status --change %s", RevisionText(r.Revision))
 	}
 }
 
-// printRollout is for a command that has printed a new key first, since a wait may be interrupted.
-func (c *cli) printRollout(ctx context.Context, r *iapmeshv1.Rollout) error {
-	err := c.awaitRollout(ctx, r)
+// PrintRollout is for a command that has printed a new key first, since a wait may be interrupted.
+func (c *Context) PrintRollout(ctx context.Context, r *iapmeshv1.Rollout) error {
+	err := c.AwaitRollout(ctx, r)
 	if err == nil && r != nil {
-		c.note("%s", rolloutText(r))
+		c.Note("%s", RolloutText(r))
 	}
 	return err
 }

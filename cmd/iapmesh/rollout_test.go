@@ -56,7 +56,7 @@ func TestReceiptTextNamesTheNodesThatAreBehind(t *testing.T) {
 			"in force on 1 of 3 nodes; waiting for px-1 (last contact 2026-03-01T12:00:00Z), px-2 (no contact)",
 		},
 	} {
-		if got := rolloutText(tc.rollout); got != tc.want {
+		if got := RolloutText(tc.rollout); got != tc.want {
 			t.Errorf("%s: %q, want %q", name, got, tc.want)
 		}
 	}

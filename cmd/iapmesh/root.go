@@ -6,8 +6,8 @@ import (
 	"github.com/spf13/cobra"
 )
 
-func newRootCommand(c *cli) *cobra.Command {
-	root := group("iapmesh", "Run and administer an identity-aware proxy mesh")
+func newRootCommand(c *Context) *cobra.Command {
+	root := Group("iapmesh", "Run and administer an identity-aware proxy mesh")
 	if runtime.GOOS == "windows" {
 		addUserCommands(root, c)
 	} else {
@@ -15,17 +15,17 @@ func newRootCommand(c *cli) *cobra.Command {
 	}
 
 	root.Version = versionOfFlag()
-	c.configure(root)
+	c.Configure(root)
 	return root
 }
 
-func userCommands(c *cli) []*cobra.Command {
-	return []*cobra.Command{newLoginCommand(c), newTokenCommand(c), newConnectCommand(c), newKubeconfigCommand(c),
-		newSSHConfigCommand(c), newRequestCommand(c), newApprovalCommand(c)}
+func userCommands(c *Context) []*cobra.Command {
+	return []*cobra.Command{NewLoginCommand(c), NewTokenCommand(c), NewConnectCommand(c), NewKubeconfigCommand(c),
+		NewSSHConfigCommand(c), NewRequestCommand(c), NewApprovalCommand(c)}
 }
 
 // addUserCommands makes the program for Windows, which has no node and no commands of administrators.
-func addUserCommands(root *cobra.Command, c *cli) {
+func addUserCommands(root *cobra.Command, c *Context) {
 	root.AddCommand(append(userCommands(c), newVersionCommand(c))...)
 	root.Short = "Open applications behind an identity-aware proxy mesh"
 	root.Long = `iapmesh signs you in to an identity-aware proxy mesh, and connects your programs to its applications.
@@ -34,21 +34,24 @@ To run or administer a mesh, use the program for Linux.`
   iapmesh connect db.example.com:5432 -- psql -U reader orders`
 }
 
-func addAllCommands(root *cobra.Command, c *cli) {
+func addAllCommands(root *cobra.Command, c *Context) {
+	admin := NewAdminCommand(c)
+	admin.AddCommand(NewAdminRecoverCommand(c)) // it reads the data directory of a node
+
 	for _, g := range []struct {
 		title    string
 		commands []*cobra.Command
 	}{
-		{"Look at the mesh:", []*cobra.Command{newStatusCommand(c), newDoctorCommand(c), newGetCommand(c),
-			newDescribeCommand(c), newAccessCommand(c), newExplainCommand(c), newAuditCommand(c),
-			newSSHCACommand(c)}},
-		{"Change the mesh:", []*cobra.Command{newApplyCommand(c), newDiffCommand(c), newDeleteCommand(c),
-			newPolicyCommand(c), newSecretCommand(c), newRevokeCommand(c), newRotateCommand(c), newKeyCommand(c),
-			newNodeCommand(c), newControlCommand(c), newAdminCommand(c), newSnapshotCommand(c),
-			newFeatureCommand(c), newWebhookCommand(c)}},
+		{"Look at the mesh:", []*cobra.Command{NewStatusCommand(c), NewDoctorCommand(c), NewGetCommand(c),
+			NewDescribeCommand(c), NewAccessCommand(c), NewExplainCommand(c), NewAuditCommand(c),
+			NewSSHCACommand(c)}},
+		{"Change the mesh:", []*cobra.Command{NewApplyCommand(c), NewDiffCommand(c), NewDeleteCommand(c),
+			NewPolicyCommand(c), NewSecretCommand(c), NewRevokeCommand(c), NewRotateCommand(c), NewKeyCommand(c),
+			NewNodeCommand(c), NewControlCommand(c), admin, NewSnapshotCommand(c),
+			NewFeatureCommand(c), NewWebhookCommand(c)}},
 		{"Open applications:", userCommands(c)},
-		{"Run nodes:", []*cobra.Command{newSetupCommand(c), newInitCommand(c), newRunCommand(c), newCheckCommand(c),
-			newLeaveCommand(c), newRecoverCommand(c), newSealCommand(c), newStoreCommand(c), newDevCommand(c),
+		{"Run nodes:", []*cobra.Command{NewSetupCommand(c), NewInitCommand(c), NewRunCommand(c), NewCheckCommand(c),
+			NewLeaveCommand(c), NewRecoverCommand(c), NewSealCommand(c), NewStoreCommand(c), NewDevCommand(c),
 			newVersionCommand(c), newManualCommand(c)}},
 	} {
 		root.AddGroup(&cobra.Group{ID: g.title, Title: g.title})
@@ -57,7 +60,7 @@ func addAllCommands(root *cobra.Command, c *cli) {
 			root.AddCommand(cmd)
 		}
 	}
-	root.AddCommand(newInitKubernetesCommand(c))
+	root.AddCommand(NewInitKubernetesCommand(c))
 	root.Long = `iapmesh is an identity-aware proxy mesh. Its nodes check in every region who a user is and what they may
 open, and write each decision to the audit log.
 

@@ -13,8 +13,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func newRotateCommand(c *cli) *cobra.Command {
-	cmd := group("rotate", "Replace one of the mesh's own keys: CA, gossip key, session keys, group key, SSH CA",
+// NewRotateCommand returns the command "iapmesh rotate".
+func NewRotateCommand(c *Context) *cobra.Command {
+	cmd := Group("rotate", "Replace one of the mesh's own keys: CA, gossip key, session keys, group key, SSH CA",
 		newRotateCACommand(c), newRotateGossipKeyCommand(c), newRotateSessionKeysCommand(c),
 		newRotateGroupCommand(c), newRotateSSHCACommand(c))
 	cmd.Long = `Replace one of the mesh's own keys while the mesh runs. Users notice nothing. All these keys also rotate by
@@ -32,9 +33,9 @@ func force(cmd *cobra.Command, into *bool) *cobra.Command {
 	return cmd
 }
 
-func newRotateCACommand(c *cli) *cobra.Command {
+func newRotateCACommand(c *Context) *cobra.Command {
 	req := &iapmeshv1.RotateAuthorityRequest{}
-	return force(c.changes(&cobra.Command{
+	return force(c.AddChangeFlags(&cobra.Command{
 		Use: "ca", Short: "Replace the certificate authority (CA) of the mesh",
 		Long: `Replace the certificate authority (CA) of the mesh. The new CA issues certificates as soon as every live node
 knows it. Then nodes replace their certificates within seconds.
@@ -43,27 +44,27 @@ Existing provisioning keys and administrator profiles still work: the mesh keeps
 depends on it, at most 4 CAs at a time. Each administrator gets the new CA with "iapmesh admin renew".`,
 		Example: "  iapmesh rotate ca --wait",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			resp, err := unary(cmd.Context(), c, iapmeshv1.InternalKeyServiceClient.RotateAuthority, req)
+			resp, err := Unary(cmd.Context(), c, iapmeshv1.InternalKeyServiceClient.RotateAuthority, req)
 			switch {
 			case fault.Is(err, fault.Conflict):
-				return hint(err, "To see how far the last rotation is: iapmesh get authorities")
+				return Hint(err, "To see how far the last rotation is: iapmesh get authorities")
 			case fault.Is(err, fault.Exhausted):
-				return hint(err, "To see everything that depends on the old CAs: iapmesh get authorities. Administrators run "+
+				return Hint(err, "To see everything that depends on the old CAs: iapmesh get authorities. Administrators run "+
 					"\"iapmesh admin renew\"; provisioning keys must expire or be revoked.")
 			case err != nil:
 				return err
 			}
-			return c.follow(cmd.Context(), resp, "iapmesh get authorities",
+			return c.FollowRotation(cmd.Context(), resp, "iapmesh get authorities",
 				func(ctx context.Context) ([]string, bool, error) {
-					now, err := unary(ctx, c, iapmeshv1.InternalKeyServiceClient.ListAuthorities, nil)
+					now, err := Unary(ctx, c, iapmeshv1.InternalKeyServiceClient.ListAuthorities, nil)
 					for _, a := range now.GetAuthorities() {
 						if a.Authority.GetSerial() == resp.Authority.Authority.GetSerial() {
 							resp.Authority = a
 						}
 					}
 					a, state := resp.Authority, resp.Authority.Authority.GetState()
-					line := fmt.Sprintf("CA %s is %s (pin %.8x), %s", a.Authority.GetSerial(), enumText(state), a.Pin,
-						rolloutText(a.Rollout))
+					line := fmt.Sprintf("CA %s is %s (pin %.8x), %s", a.Authority.GetSerial(), EnumText(state), a.Pin,
+						RolloutText(a.Rollout))
 					return []string{line}, a.Rollout.GetComplete() &&
 						state != iapmeshv1.AuthorityState_AUTHORITY_STATE_PREPARED, err
 				})
@@ -71,61 +72,61 @@ depends on it, at most 4 CAs at a time. Each administrator gets the new CA with 
 	}, nil), &req.Force)
 }
 
-func newRotateGossipKeyCommand(c *cli) *cobra.Command {
+func newRotateGossipKeyCommand(c *Context) *cobra.Command {
 	req := &iapmeshv1.RotateGossipKeyRequest{}
-	return force(c.changes(&cobra.Command{
+	return force(c.AddChangeFlags(&cobra.Command{
 		Use: "gossip-key", Short: "Replace the key that encrypts gossip between nodes",
 		Long: `Replace the key that encrypts gossip between nodes. First all nodes learn the new key, then they use it, then
 they forget the old one. The mesh also does this by itself whenever a node leaves or is revoked.`,
 		Example: "  iapmesh rotate gossip-key --wait",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			resp, err := unary(cmd.Context(), c, iapmeshv1.InternalKeyServiceClient.RotateGossipKey, req)
+			resp, err := Unary(cmd.Context(), c, iapmeshv1.InternalKeyServiceClient.RotateGossipKey, req)
 			if fault.Is(err, fault.Conflict) {
-				return hint(err, "To see how far the last rotation is: iapmesh describe gossip-key")
+				return Hint(err, "To see how far the last rotation is: iapmesh describe gossip-key")
 			}
 			if err != nil {
 				return err
 			}
-			return c.follow(cmd.Context(), resp, "iapmesh describe gossip-key",
+			return c.FollowRotation(cmd.Context(), resp, "iapmesh describe gossip-key",
 				func(ctx context.Context) ([]string, bool, error) {
-					now, err := unary(ctx, c, iapmeshv1.InternalKeyServiceClient.GetGossipRing, nil)
+					now, err := Unary(ctx, c, iapmeshv1.InternalKeyServiceClient.GetGossipRing, nil)
 					if err != nil {
 						return nil, false, err
 					}
 					resp.Ring, resp.Rollout = now.Ring, now.Rollout
 					if now.Rollout.GetComplete() && now.Ring.GetPhase() == iapmeshv1.GossipRingPhase_GOSSIP_RING_PHASE_STEADY {
-						return []string{"the gossip key is replaced, " + rolloutText(now.Rollout)}, true, nil
+						return []string{"the gossip key is replaced, " + RolloutText(now.Rollout)}, true, nil
 					}
-					return []string{fmt.Sprintf("the gossip key is being replaced (%s), %s", enumText(now.Ring.GetPhase()),
-						rolloutText(now.Rollout))}, false, nil
+					return []string{fmt.Sprintf("the gossip key is being replaced (%s), %s", EnumText(now.Ring.GetPhase()),
+						RolloutText(now.Rollout))}, false, nil
 				})
 		},
 	}, nil), &req.Force)
 }
 
-func newRotateGroupCommand(c *cli) *cobra.Command {
-	return c.changes(&cobra.Command{
+func newRotateGroupCommand(c *Context) *cobra.Command {
+	return c.AddChangeFlags(&cobra.Command{
 		Use: "group NAME", Short: "Replace the key of a recipient group, and encrypt its secrets again",
 		Long: `Replace the key of a recipient group, the nodes that can decrypt certain shared secrets, and encrypt these
 secrets again. The secrets themselves do not change. To replace a secret, use "iapmesh secret set". The mesh
 also does this by itself whenever a node leaves the group.`,
 		Example: "  iapmesh rotate group proxies --wait",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return missing("groups", change(cmd.Context(), c, iapmeshv1.InternalKeyServiceClient.RotateRecipientGroup,
+			return HintNotFound("groups", Change(cmd.Context(), c, iapmeshv1.InternalKeyServiceClient.RotateRecipientGroup,
 				&iapmeshv1.RotateRecipientGroupRequest{Name: args[0]},
-				func(t *table, resp *iapmeshv1.RotateRecipientGroupResponse) {
+				func(t *Table, resp *iapmeshv1.RotateRecipientGroupResponse) {
 					g := resp.RecipientGroup
-					t.line("group %s has a new key (version %d) for %s", g.GetName(), g.GetVersion(),
+					t.Line("group %s has a new key (version %d) for %s", g.GetName(), g.GetVersion(),
 						phrase.Count(len(g.GetMembers()), "node"))
 				}))
 		},
 	}, nil)
 }
 
-func newRotateSessionKeysCommand(c *cli) *cobra.Command {
+func newRotateSessionKeysCommand(c *Context) *cobra.Command {
 	req := &iapmeshv1.RotateSigningKeysRequest{}
 	kind := ""
-	cmd := force(c.changes(&cobra.Command{
+	cmd := force(c.AddChangeFlags(&cobra.Command{
 		Use: "session-keys", Short: "Replace the keys that sign sessions and assertions",
 		Long: `Replace the keys that sign sessions and assertions: all of them, or those of one kind, node or region. A new
 key signs as soon as every live node can verify it. Nobody is signed out.
@@ -140,16 +141,16 @@ If a key is stolen, revoke it as well: iapmesh revoke session-key.`,
 			case "assertion":
 				req.Kind = iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_ASSERTION
 			default:
-				return usagef("--kind %.40q: want session or assertion", kind)
+				return Usagef("--kind %.40q: want session or assertion", kind)
 			}
-			resp, err := unary(cmd.Context(), c, iapmeshv1.KeyServiceClient.RotateSigningKeys, req)
+			resp, err := Unary(cmd.Context(), c, iapmeshv1.KeyServiceClient.RotateSigningKeys, req)
 			if err != nil {
 				return err
 			}
 			names := nodeNames(cmd.Context(), c)
-			return c.follow(cmd.Context(), resp, "iapmesh get session-keys",
+			return c.FollowRotation(cmd.Context(), resp, "iapmesh get session-keys",
 				func(ctx context.Context) ([]string, bool, error) {
-					now, err := unary(ctx, c, iapmeshv1.KeyServiceClient.ListSigningKeys,
+					now, err := Unary(ctx, c, iapmeshv1.KeyServiceClient.ListSigningKeys,
 						&iapmeshv1.ListSigningKeysRequest{Summary: true})
 					lines, done := successors(now.GetKeys(), resp.Rotating, names)
 					return lines, done, err
@@ -191,11 +192,11 @@ func successors(
 		}
 		next := newest[slot(s.Key)]
 		line := fmt.Sprintf("%s %s key: ", strings.TrimSuffix(s.Key.Region+"/"+names(s.Key.Node), "/"),
-			enumText(s.Key.Kind))
+			EnumText(s.Key.Kind))
 		switch {
 		case later(next, s):
-			line += fmt.Sprintf("%s %s, %s", next.Key.Kid, enumText(next.Key.State),
-				rolloutText(next.Rollout))
+			line += fmt.Sprintf("%s %s, %s", next.Key.Kid, EnumText(next.Key.State),
+				RolloutText(next.Rollout))
 			if s.Key.State != iapmeshv1.SigningKeyState_SIGNING_KEY_STATE_ACTIVE &&
 				next.Key.State == iapmeshv1.SigningKeyState_SIGNING_KEY_STATE_ACTIVE && next.Rollout.GetComplete() {
 				replaced++

@@ -15,10 +15,10 @@ func routeColumns() []string {
 
 // fetchRoutes returns the routes by name. If this program cannot read the configuration, there are none: it can
 // still print the resources.
-func fetchRoutes(ctx context.Context, c *cli) (map[string]access.Route, error) {
-	routes, err := (&access.Mesh{API: c.leaderConn()}).Routes(ctx)
+func fetchRoutes(ctx context.Context, c *Context) (map[string]access.Route, error) {
+	routes, err := (&access.Mesh{API: c.LeaderConn()}).Routes(ctx)
 	if fault.Is(err, fault.Invalid) {
-		c.note("warning: %s", err)
+		c.Note("warning: %s", err)
 	} else if err != nil {
 		return nil, err
 	}
@@ -38,7 +38,7 @@ func routeCells(r *fetched, addresses []string) []any {
 		urls = []string{phrase.Count(len(urls), "server")}
 	}
 	state, health := access.Health(r.Upstreams)
-	colour := map[string]style{access.Healthy: green, access.Failing: yellow, access.Unreported: dim}[state]
-	return []any{r.Name, strings.Join(addresses, ","), strings.Join(urls, ","), cell{text: health, style: colour},
+	colour := map[string]Style{access.Healthy: Green, access.Failing: Yellow, access.Unreported: Dim}[state]
+	return []any{r.Name, strings.Join(addresses, ","), strings.Join(urls, ","), Cell{Text: health, Style: colour},
 		r.Who, r.Source, r.Hash}
 }

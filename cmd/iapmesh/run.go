@@ -10,7 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/node"
 )
 
-func newRunCommand(c *cli) *cobra.Command {
+// NewRunCommand returns the command "iapmesh run".
+func NewRunCommand(c *Context) *cobra.Command {
 	flags := nodeFlags{joins: true}
 	parent := -1
 	cmd := &cobra.Command{
@@ -37,7 +38,7 @@ that it can try again.`,
 					return err
 				}
 			}
-			logger := newLogger(c.stderr, config.Log)
+			logger := newLogger(c.Stderr, config.Log)
 			go adjustGC(ctx, config.HasRole(keyring.RoleControl))
 			for {
 				n, err := node.New(ctx, config, logger)

@@ -31,7 +31,7 @@ func (s screen) Write(p []byte) (int, error) {
 		if next == nil {
 			next = []int{len(rest), len(rest)}
 		}
-		out.WriteString(printable(rest[:next[0]]))
+		out.WriteString(Printable(rest[:next[0]]))
 		out.WriteString(strings.Replace(rest[next[0]:next[1]], ours, "\x1b", 1))
 		rest = rest[next[1]:]
 	}
@@ -41,9 +41,9 @@ func (s screen) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// printable replaces what steers a terminal by \u and four digits: control characters, also those from 0x80
+// Printable replaces what steers a terminal by \u and four digits: control characters, also those from 0x80
 // to 0x9f, and marks that turn the direction of text. In JSON, that means the same character.
-func printable(text string) string {
+func Printable(text string) string {
 	steers := func(r rune) bool {
 		return r != '\t' && unicode.IsControl(r) || unicode.Is(unicode.Bidi_Control, r) || r == '\u2028' ||
 			r == '\u2029'
@@ -62,8 +62,8 @@ func printable(text string) string {
 	return out.String()
 }
 
-// beneath is what a command's output is written to in the end.
-func beneath(w io.Writer) io.Writer {
+// Underlying returns the writer that [SafeOutput] has wrapped.
+func Underlying(w io.Writer) io.Writer {
 	if r, ok := w.(redactor); ok {
 		w = r.w
 	}
@@ -76,13 +76,13 @@ func beneath(w io.Writer) io.Writer {
 	return w
 }
 
-// terminal reports whether w is one that may be coloured and overwritten.
-func terminal(w io.Writer) bool {
-	f, ok := beneath(w).(*os.File)
+// IsTerminal reports whether w is a terminal that may be coloured and overwritten.
+func IsTerminal(w io.Writer) bool {
+	f, ok := Underlying(w).(*os.File)
 	return ok && os.Getenv("NO_COLOR") == "" && os.Getenv("TERM") != "dumb" && term.IsTerminal(int(f.Fd()))
 }
 
-// steer moves the cursor of a terminal, or clears a part of it.
-func steer(terminal io.Writer, codes string, args ...any) {
-	fmt.Fprintf(beneath(terminal), codes, args...)
+// ControlTerminal moves the cursor of a terminal, or clears a part of it.
+func ControlTerminal(terminal io.Writer, codes string, args ...any) {
+	fmt.Fprintf(Underlying(terminal), codes, args...)
 }

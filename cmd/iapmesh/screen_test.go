@@ -41,10 +41,10 @@ func TestNoAnswerSteersTheTerminal(t *testing.T) {
 	asksNobody := regexp.MustCompile(`^iapmesh (check|connect|dev|get|describe|init|leave|login|manual|recover|run|seal|store)\b|` +
 		`-out |-f |--file |key (generate|issue)|admin renew|snapshot restore`)
 	var lines []string
-	for _, o := range objectTypes() {
-		lines = append(lines, "iapmesh get "+o.names[0], "iapmesh describe "+o.names[0])
-		if o.describe != nil {
-			lines = append(lines, "iapmesh describe "+o.names[0]+" x")
+	for _, o := range ObjectTypes() {
+		lines = append(lines, "iapmesh get "+o.Names[0], "iapmesh describe "+o.Names[0])
+		if o.Describe != nil {
+			lines = append(lines, "iapmesh describe "+o.Names[0]+" x")
 		}
 	}
 	var visit func(*cobra.Command)
@@ -57,7 +57,7 @@ func TestNoAnswerSteersTheTerminal(t *testing.T) {
 			lines = append(lines, line)
 		}
 	}
-	visit(newRootCommand(newCLI(nil, nil, nil)))
+	visit(newRootCommand(New(nil, nil, nil)))
 	if len(lines) < 50 {
 		t.Errorf("only %d commands", len(lines))
 	}
@@ -87,23 +87,6 @@ func TestNoAnswerSteersTheTerminal(t *testing.T) {
 					}
 				}
 			})
-		}
-	}
-}
-
-func TestAScreenShowsTextAndColours(t *testing.T) {
-	t.Parallel()
-	for text, want := range map[string]string{
-		"Ana Çelik, 東京\tok\n":                   "Ana Çelik, 東京\tok\n",
-		painter(true)(red, "red\x1b[0m") + "\n": "\x1b[31mred\\u001b[0m\x1b[0m\n",
-		"\x1b[31mred\x1b[0m\n":                  `\u001b[31mred\u001b[0m` + "\n",
-		"\x1b[8mhidden\x1b]0;title":             `\u001b[8mhidden\u001b]0;title`,
-		"a\u009b2J\r\u202eb":                    `a\u009b2J\u000d\u202eb`,
-		"\x9b2J":                                "\ufffd2J",
-	} {
-		var out bytes.Buffer
-		if n, err := (screen{&out}).Write([]byte(text)); n != len(text) || err != nil || out.String() != want {
-			t.Errorf("%q is shown as %q (%d, %v), want %q", text, out.String(), n, err, want)
 		}
 	}
 }

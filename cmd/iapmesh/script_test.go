@@ -243,5 +243,5 @@ func TestEveryCommandHelps(t *testing.T) {
 			visit(sub)
 		}
 	}
-	visit(newRootCommand(newCLI(nil, nil, nil)))
+	visit(newRootCommand(New(nil, nil, nil)))
 }

@@ -11,12 +11,13 @@ import (
 	"github.com/iapmesh/iapmesh/node"
 )
 
-func newSealCommand(c *cli) *cobra.Command {
-	return group("seal", "The encryption of a node's data directory, and the key providers that open it",
+// NewSealCommand returns the command "iapmesh seal".
+func NewSealCommand(c *Context) *cobra.Command {
+	return Group("seal", "The encryption of a node's data directory, and the key providers that open it",
 		newSealRotateCommand(c))
 }
 
-func newSealRotateCommand(c *cli) *cobra.Command {
+func newSealRotateCommand(c *Context) *cobra.Command {
 	var dir nodeDir
 	var to []string
 	cmd := &cobra.Command{
@@ -40,30 +41,30 @@ the old key, this does not help: revoke the node, and let a new one join with an
 	return cmd
 }
 
-func rotateSeal(ctx context.Context, c *cli, config node.Config, to []string) error {
+func rotateSeal(ctx context.Context, c *Context, config node.Config, to []string) error {
 	for _, raw := range to {
 		if strings.HasPrefix(raw, "base64key:") { // arguments are for all to see
-			return usagef(
+			return Usagef(
 				"--to base64key://…: others could read the key on the command line; write it into \"seal\" of node.yaml, and " +
 					"omit --to")
 		}
 	}
-	r, err := node.SealedDirectory(config.DataDir, config.Seal, c.timeout).Rotate(ctx, to)
+	r, err := node.SealedDirectory(config.DataDir, config.Seal, c.Timeout).Rotate(ctx, to)
 	if r == nil {
 		if fault.Is(err, fault.Unavailable) {
-			return hint(err,
+			return Hint(err,
 				"All key providers must answer for this. The old ones still work. Repeat the command; --timeout waits longer.")
 		}
 		return err
 	}
-	return errors.Join(c.print(r, func(t *table) {
+	return errors.Join(c.Print(r, func(t *Table) {
 		for _, list := range []struct {
 			what  string
 			items []string
 		}{{"opened by:", r.Wraps}, {"no longer opened by:", r.Dropped}, {"new key in:", r.Replaced},
 			{"removed:", r.Removed}, {"no longer needed here:", r.Left}} {
 			for _, item := range list.items {
-				t.line("%s %s", list.what, item)
+				t.Line("%s %s", list.what, item)
 			}
 		}
 	}), err)

@@ -14,16 +14,17 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func newSecretCommand(c *cli) *cobra.Command {
-	return group("secret", "Secrets that the configuration refers to by name", newSecretSetCommand(c),
+// NewSecretCommand returns the command "iapmesh secret".
+func NewSecretCommand(c *Context) *cobra.Command {
+	return Group("secret", "Secrets that the configuration refers to by name", newSecretSetCommand(c),
 		newSecretDeleteCommand(c))
 }
 
-func newSecretSetCommand(c *cli) *cobra.Command {
+func newSecretSetCommand(c *Context) *cobra.Command {
 	var file string
 	var binary bool
 	var where *regionFlags
-	cmd := c.changes(&cobra.Command{
+	cmd := c.AddChangeFlags(&cobra.Command{
 		Use: "set NAME --file FILE", Short: "Set a secret that the configuration refers to by name",
 		Long: `Set a secret that the configuration refers to by name, such as the client secret of an identity provider. The
 value comes from a file or from standard input. Nobody can read it back.
@@ -42,7 +43,7 @@ it. Proxies that have a route selector need --routes, too.`,
 			if err != nil {
 				return err
 			}
-			value, err := c.readBytes(file, maxSecret)
+			value, err := c.ReadBytes(file, MaxSecretBytes)
 			if err != nil {
 				return err
 			}
@@ -52,22 +53,22 @@ it. Proxies that have a route selector need --routes, too.`,
 				}
 			}
 			if len(value) == 0 {
-				return usagef("--file %s: is empty", file)
+				return Usagef("--file %s: is empty", file)
 			}
-			done := func(t *table, warnings []string) {
-				t.line("set secret %s%s", args[0], regionText(secret))
+			done := func(t *Table, warnings []string) {
+				t.Line("set secret %s%s", args[0], regionText(secret))
 				for _, w := range warnings {
-					c.note("warning: %s", w)
+					c.Note("warning: %s", w)
 				}
 			}
 			if secret != nil {
-				return needsNewLeader(change(cmd.Context(), c, iapmeshv1.RegionSecretServiceClient.SetRegionSecret,
+				return needsNewLeader(Change(cmd.Context(), c, iapmeshv1.RegionSecretServiceClient.SetRegionSecret,
 					&iapmeshv1.SetRegionSecretRequest{Secret: secret, Value: value},
-					func(t *table, resp *iapmeshv1.SetRegionSecretResponse) { done(t, resp.Warnings) }))
+					func(t *Table, resp *iapmeshv1.SetRegionSecretResponse) { done(t, resp.Warnings) }))
 			}
-			return change(cmd.Context(), c, iapmeshv1.ConfigServiceClient.SetSecret,
+			return Change(cmd.Context(), c, iapmeshv1.ConfigServiceClient.SetSecret,
 				&iapmeshv1.SetSecretRequest{Name: args[0], Value: value},
-				func(t *table, resp *iapmeshv1.SetSecretResponse) { done(t, resp.Warnings) })
+				func(t *Table, resp *iapmeshv1.SetSecretResponse) { done(t, resp.Warnings) })
 		},
 	}, nil)
 	cmd.Flags().StringVar(&file, "file", "", "`FILE` that holds the secret; - for standard input")
@@ -94,7 +95,7 @@ func (f *regionFlags) secret(cmd *cobra.Command, name string) (*iapmeshv1.Region
 		return nil, nil
 	}
 	if _, err := keyring.RegionGroup(f.region, f.selector); err != nil {
-		return nil, usagef("%v", err)
+		return nil, Usagef("%v", err)
 	}
 	return &iapmeshv1.RegionSecret{Name: name, Region: f.region, RouteSelector: f.selector}, nil
 }
@@ -105,7 +106,7 @@ func regionText(s *iapmeshv1.RegionSecret) string {
 
 func needsNewLeader(err error) error {
 	if err != nil && strings.Contains(err.Error(), "unknown service") {
-		return hint(err, "Nothing was changed. A control node is too old for --region: upgrade all nodes.")
+		return Hint(err, "Nothing was changed. A control node is too old for --region: upgrade all nodes.")
 	}
 	return err
 }
@@ -123,20 +124,20 @@ func secretsToReplace(known []*iapmeshv1.RegionSecret) (lines []string) {
 }
 
 // secretValue is what a file means as a secret.
-func secretValue(c *cli, file string, data []byte) ([]byte, error) {
+func secretValue(c *Context, file string, data []byte) ([]byte, error) {
 	if text, ok := usertext.Secret(data); ok {
 		return bytes.TrimSpace(text), nil
 	}
 	if _, err := usertext.Decode(data); err != nil {
-		return nil, hint(fault.New(fault.Invalid, "%s: %w", file, err), "If it is not text, add --binary.")
+		return nil, Hint(fault.New(fault.Invalid, "%s: %w", file, err), "If it is not text, add --binary.")
 	}
-	c.note("warning: %s is not text in UTF-8 or UTF-16: it is stored byte for byte", file)
+	c.Note("warning: %s is not text in UTF-8 or UTF-16: it is stored byte for byte", file)
 	return data, nil
 }
 
-func newSecretDeleteCommand(c *cli) *cobra.Command {
+func newSecretDeleteCommand(c *Context) *cobra.Command {
 	var where *regionFlags
-	cmd := c.changes(&cobra.Command{
+	cmd := c.AddChangeFlags(&cobra.Command{
 		Use: "delete NAME", Short: "Delete a secret that the configuration does not refer to",
 		Long: `Delete a secret. The mesh refuses this while a resource of the configuration refers to it,
 unless all proxies that need it have another secret of this name. Without --region, the command deletes the
@@ -148,15 +149,15 @@ secret for all regions.`,
 				return err
 			}
 			if secret != nil {
-				return needsNewLeader(change(cmd.Context(), c, iapmeshv1.RegionSecretServiceClient.DeleteRegionSecret,
+				return needsNewLeader(Change(cmd.Context(), c, iapmeshv1.RegionSecretServiceClient.DeleteRegionSecret,
 					&iapmeshv1.DeleteRegionSecretRequest{Secret: secret},
-					func(t *table, _ *iapmeshv1.DeleteRegionSecretResponse) {
-						t.line("deleted secret %s%s", args[0], regionText(secret))
+					func(t *Table, _ *iapmeshv1.DeleteRegionSecretResponse) {
+						t.Line("deleted secret %s%s", args[0], regionText(secret))
 					}))
 			}
-			return change(cmd.Context(), c, iapmeshv1.ConfigServiceClient.DeleteSecret,
+			return Change(cmd.Context(), c, iapmeshv1.ConfigServiceClient.DeleteSecret,
 				&iapmeshv1.DeleteSecretRequest{Name: args[0]},
-				func(t *table, _ *iapmeshv1.DeleteSecretResponse) { t.line("deleted secret %s", args[0]) })
+				func(t *Table, _ *iapmeshv1.DeleteSecretResponse) { t.Line("deleted secret %s", args[0]) })
 		},
 	}, nil)
 	where = newRegionFlags(cmd)

@@ -16,27 +16,27 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// secretFile is a new file, mode 0600, that takes a provisioning key; nil where the key is printed instead.
-type secretFile struct{ f *os.File }
+// SecretFile is a new file, mode 0600, that takes a provisioning key; nil where the key is printed instead.
+type SecretFile struct{ f *os.File }
 
-// createSecretFile makes the file before the key is registered; it replaces nothing.
-func createSecretFile(path string) (*secretFile, error) {
+// CreateSecretFile makes the file before the key is registered; it replaces nothing.
+func CreateSecretFile(path string) (*SecretFile, error) {
 	if path == "" {
 		return nil, nil
 	}
 	f, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if errors.Is(err, fs.ErrExist) {
-		return nil, hint(fault.New(fault.Conflict, "%s is there already", path),
+		return nil, Hint(fault.New(fault.Conflict, "%s is there already", path),
 			"Give the name of a new file.")
 	}
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "create the key file: %w", err)
 	}
-	return &secretFile{f}, nil
+	return &SecretFile{f}, nil
 }
 
-// write stores the key durably.
-func (s *secretFile) write(key keyring.ProvisioningSecret) error {
+// Write stores the key durably.
+func (s *SecretFile) Write(key keyring.ProvisioningSecret) error {
 	if s == nil {
 		return nil
 	}
@@ -47,19 +47,19 @@ func (s *secretFile) write(key keyring.ProvisioningSecret) error {
 	return nil
 }
 
-// discard takes the file away again, of a key that the mesh did not take.
-func (s *secretFile) discard() {
+// Discard takes the file away again, of a key that the mesh did not take.
+func (s *SecretFile) Discard() {
 	if s != nil {
 		_ = s.f.Close() // whether or not it was written
 		_ = os.Remove(s.f.Name())
 	}
 }
 
-// readKey reads a provisioning key from a file that only its owner may read, or from stdin.
-func (c *cli) readKey(path string) (keyring.ProvisioningSecret, error) {
+// ReadKey reads a provisioning key from a file that only its owner may read, or from stdin.
+func (c *Context) ReadKey(path string) (keyring.ProvisioningSecret, error) {
 	text := ""
 	if path == "-" {
-		data, err := usertext.Read("standard input", c.stdin, 4<<10)
+		data, err := usertext.Read("standard input", c.Stdin, 4<<10)
 		if err != nil {
 			return keyring.ProvisioningSecret{}, fault.New(fault.Invalid, "read the key: %w", err)
 		}
@@ -72,68 +72,70 @@ func (c *cli) readKey(path string) (keyring.ProvisioningSecret, error) {
 	}
 	key, err := keyring.ParseSecret(text)
 	if err != nil {
-		return keyring.ProvisioningSecret{}, hint(err,
+		return keyring.ProvisioningSecret{}, Hint(err,
 			"A key is iapk_<16 characters>_<96 characters>, whole and on one line. One that demands a token begins with iapj_.")
 	}
 	return key, nil
 }
 
-// handOver prints what became of a new key: the record where -o asks for it, else the secret alone on stdout
-// and the rest beside it.
-func (c *cli) handOver(
-	secret keyring.ProvisioningSecret, file *secretFile, answer any, about func(*table),
+// PrintNewKey prints the result of issuing a key. In a table format, only the secret goes to standard
+// output, and the rest goes to standard error.
+func (c *Context) PrintNewKey(
+	secret keyring.ProvisioningSecret, file *SecretFile, answer any, about func(*Table),
 ) error {
-	if c.output != "table" {
-		return c.print(answer, nil)
+	if c.Output != "table" {
+		return c.Print(answer, nil)
 	}
-	t := newTable(c.stderr)
+	t := NewTable(c.Stderr)
 	about(t)
 	if file != nil {
-		t.line("the key is in %s", file.f.Name())
+		t.Line("the key is in %s", file.f.Name())
 	}
-	if err := t.flush(c.stderr); err != nil {
+	if err := t.Flush(c.Stderr); err != nil {
 		return err
 	}
 	if file != nil {
 		return nil
 	}
-	if _, err := fmt.Fprintln(c.stdout, secret.String()); err != nil {
-		return hint(err, "Nobody has the key now. Revoke it and issue another: iapmesh key revoke %s --cascade keep",
+	if _, err := fmt.Fprintln(c.Stdout, secret.String()); err != nil {
+		return Hint(err, "Nobody has the key now. Revoke it and issue another: iapmesh key revoke %s --cascade keep",
 			secret.ID())
 	}
 	if secret.IsPublic() {
-		c.note("It is not shown again. It is no secret: without a token, it admits nobody.")
+		c.Note("It is not shown again. It is no secret: without a token, it admits nobody.")
 		return nil
 	}
-	c.note("It is not shown again. Keep it in a secret manager, or a file of mode 0600.")
+	c.Note("It is not shown again. Keep it in a secret manager, or a file of mode 0600.")
 	return nil
 }
 
-func showKey(t *table, what string, k *iapmeshv1.ProvisioningKey) {
-	for _, line := range keyLines(what, k) {
-		t.line("%s", line)
+// ShowKey adds [KeyLines] to a table.
+func ShowKey(t *Table, what string, k *iapmeshv1.ProvisioningKey) {
+	for _, line := range KeyLines(what, k) {
+		t.Line("%s", line)
 	}
 }
 
-// keyLines describes a key, after the words that say what has happened to it.
-func keyLines(what string, k *iapmeshv1.ProvisioningKey) []string {
+// KeyLines describes a key, after the words that say what has happened to it.
+func KeyLines(what string, k *iapmeshv1.ProvisioningKey) []string {
 	lines := []string{fmt.Sprintf("%s key %s (%s): %s, until %s", what, k.Id, k.Name, scopeText(k),
 		k.ExpiresAt.AsTime().Format("2006-01-02 15:04 MST"))}
 	lines = append(lines, ruleLines(k.TokenRule)...)
-	if awaitsApproval(k) {
+	if AwaitsApproval(k) {
 		lines = append(lines, "It does not work until another administrator approves it: iapmesh key approve "+k.Id)
 	}
 	return lines
 }
 
-func (c *cli) getKey(ctx context.Context, ref string) (*iapmeshv1.GetKeyResponse, error) {
-	resp, err := unary(ctx, c, iapmeshv1.KeyServiceClient.GetKey,
+// GetKey looks up a provisioning key by id or name.
+func (c *Context) GetKey(ctx context.Context, ref string) (*iapmeshv1.GetKeyResponse, error) {
+	resp, err := Unary(ctx, c, iapmeshv1.KeyServiceClient.GetKey,
 		&iapmeshv1.GetKeyRequest{Key: ref})
-	return resp, missing("keys", err)
+	return resp, HintNotFound("keys", err)
 }
 
-// keyInfo is what a key says of itself, as -o json shows it.
-type keyInfo struct {
+// KeyInfo is what a key says of itself, as -o json shows it.
+type KeyInfo struct {
 	ID        string `json:"id"`
 	PublicKey string `json:"public_key"`     // hex
 	Pin       string `json:"pin"`            // hex, of the mesh's root
@@ -142,7 +144,8 @@ type keyInfo struct {
 	Matches   *bool  `json:"matches_profile,omitempty"` // unset: no profile to compare with
 }
 
-func infoOfKey(key keyring.ProvisioningSecret) keyInfo {
+// InfoOfKey returns the public facts of a provisioning key.
+func InfoOfKey(key keyring.ProvisioningSecret) KeyInfo {
 	pin := key.Pin()
-	return keyInfo{ID: key.ID(), PublicKey: hex.EncodeToString(key.PublicKey()), Pin: hex.EncodeToString(pin[:])}
+	return KeyInfo{ID: key.ID(), PublicKey: hex.EncodeToString(key.PublicKey()), Pin: hex.EncodeToString(pin[:])}
 }

@@ -30,7 +30,8 @@ type setupFlags struct {
 	join                           joinFlags
 }
 
-func newSetupCommand(c *cli) *cobra.Command {
+// NewSetupCommand returns the command "iapmesh setup".
+func NewSetupCommand(c *Context) *cobra.Command {
 	var f setupFlags
 	cmd := &cobra.Command{
 		Use: "setup", Short: "Set up a first node for one application, or a node that joins, by a few questions",
@@ -105,9 +106,9 @@ nothing else. Afterwards, restart the node.`,
 	return cmd
 }
 
-func runInterview(ctx context.Context, c *cli, f *setupFlags) *setup.Interview {
-	return &setup.Interview{Ask: c.prompter(ctx), IgnoreChecks: f.ignoreChecks,
-		Say: func(line string) { fmt.Fprintln(c.stderr, line) }}
+func runInterview(ctx context.Context, c *Context, f *setupFlags) *setup.Interview {
+	return &setup.Interview{Ask: c.Prompter(ctx), IgnoreChecks: f.ignoreChecks,
+		Say: func(line string) { fmt.Fprintln(c.Stderr, line) }}
 }
 
 // setupResult is what setup prints with -o json.
@@ -125,7 +126,7 @@ type setupResult struct {
 	NotCarried []oauth2proxy.Note `json:"not_carried_over,omitempty"`
 }
 
-func runSetup(ctx context.Context, c *cli, f *setupFlags) error {
+func runSetup(ctx context.Context, c *Context, f *setupFlags) error {
 	p := &f.plan
 	err := readSetupFlags(c, f)
 	if err == nil && !f.dryRun {
@@ -143,7 +144,7 @@ func runSetup(ctx context.Context, c *cli, f *setupFlags) error {
 	p.ListenProxy = cmp.Or(p.ListenProxy, setup.DefaultListenProxy)
 	out.Warnings, err = runInterview(ctx, c, f).Complete(ctx, p)
 	if errors.As(err, new(*setup.MissingError)) {
-		return usageError{err}
+		return Usage(err)
 	} else if err != nil {
 		return err
 	}
@@ -151,21 +152,21 @@ func runSetup(ctx context.Context, c *cli, f *setupFlags) error {
 	if f.dryRun {
 		out.NodeYAML = p.NodeYAML()
 		out.MeshYAML, _ = p.MeshYAML() // Complete has compiled it
-		if c.output != "table" {
-			return c.print(out, nil)
+		if c.Output != "table" {
+			return c.Print(out, nil)
 		}
-		_, err := fmt.Fprintf(c.stdout, "# %s\n%s\n# %s\n%s", p.NodeFile(), out.NodeYAML, p.MeshFile(), out.MeshYAML)
+		_, err := fmt.Fprintf(c.Stdout, "# %s\n%s\n# %s\n%s", p.NodeFile(), out.NodeYAML, p.MeshFile(), out.MeshYAML)
 		return err
 	}
-	waiting := c.await("the new mesh")
+	waiting := c.Await("the new mesh")
 	made, err := setup.Create(ctx, p, errorLogger(c, node.Config{}))
-	waiting.stop()
+	waiting.Stop()
 	if err != nil {
 		return err
 	}
 	out.Mesh, out.Node, out.Start = made.Mesh, made.Node, startCommand(p, made.Owner)
 	out.NodeFile, out.MeshFile, out.Profile = p.NodeFile(), p.MeshFile(), p.Profile
-	return c.print(out, func(t *table) { setupLines(t, p, made, &out) })
+	return c.Print(out, func(t *Table) { setupLines(t, p, made, &out) })
 }
 
 // readNodeFlags reads those that every node has.
@@ -173,14 +174,14 @@ func (f *setupFlags) readNodeFlags() (err error) {
 	p := &f.plan
 	if f.acme || p.ACMEEmail+p.ACMEDirectory != "" {
 		if p.CertFile+p.KeyFile != "" {
-			return usagef("give either --tls-cert and --tls-key, or the flags for ACME")
+			return Usagef("give either --tls-cert and --tls-key, or the flags for ACME")
 		}
 		if f.acme {
 			p.CertFile = setup.ACME
 		}
 	}
 	if p.ConfigDir == "" || p.DataDir == "" {
-		return usagef("--config-dir and --data-dir must not be empty")
+		return Usagef("--config-dir and --data-dir must not be empty")
 	}
 	for _, path := range []*string{&p.ConfigDir, &p.DataDir} {
 		if *path, err = filepath.Abs(*path); err != nil {
@@ -190,13 +191,13 @@ func (f *setupFlags) readNodeFlags() (err error) {
 	return nil
 }
 
-func readSetupFlags(c *cli, f *setupFlags) (err error) {
+func readSetupFlags(c *Context, f *setupFlags) (err error) {
 	p := &f.plan
 	p.Allow = strings.Join(f.allow, ",")
 	if err := f.readNodeFlags(); err != nil {
 		return err
 	}
-	if p.Profile, err = profile.Path(cmp.Or(p.Profile, c.profileRef)); err != nil {
+	if p.Profile, err = profile.Path(cmp.Or(p.Profile, c.ProfileRef)); err != nil {
 		return err
 	}
 	if p.Profile, err = filepath.Abs(p.Profile); err != nil {
@@ -210,19 +211,19 @@ func readSetupFlags(c *cli, f *setupFlags) (err error) {
 	if f.secretFile == "" {
 		return nil
 	}
-	secret, err := c.readInput(f.secretFile, maxSecret)
+	secret, err := c.ReadInput(f.secretFile, MaxSecretBytes)
 	if errors.Is(err, os.ErrNotExist) { // the error would repeat a secret that was given in place of its file
-		return usagef("--client-secret-file: there is no such file")
+		return Usagef("--client-secret-file: there is no such file")
 	}
 	if p.ClientSecret = strings.TrimSpace(string(secret)); err == nil && p.ClientSecret == "" {
-		return usagef("--client-secret-file %s: is empty", f.secretFile)
+		return Usagef("--client-secret-file %s: is empty", f.secretFile)
 	}
 	return err
 }
 
 // fromOAuth2Proxy fills the plan from a file, and names what it leaves out.
-func fromOAuth2Proxy(c *cli, file string, p *setup.Plan) ([]oauth2proxy.Note, error) {
-	data, err := c.readInput(file, oauth2proxy.MaxFile)
+func fromOAuth2Proxy(c *Context, file string, p *setup.Plan) ([]oauth2proxy.Note, error) {
+	data, err := c.ReadInput(file, oauth2proxy.MaxFile)
 	if err != nil {
 		return nil, err
 	}
@@ -230,21 +231,21 @@ func fromOAuth2Proxy(c *cli, file string, p *setup.Plan) ([]oauth2proxy.Note, er
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "%s: %w", file, err)
 	}
-	c.note("Only %s was read. If oauth2-proxy also has flags or variables, write them into a copy of it.", file)
+	c.Note("Only %s was read. If oauth2-proxy also has flags or variables, write them into a copy of it.", file)
 	if len(notes) > 0 {
-		c.note("Not carried over, or not unchanged:")
+		c.Note("Not carried over, or not unchanged:")
 	}
 	var restrictions []string
 	for _, n := range notes {
-		if c.note("  %s: %s", n.Option, n.Why); n.Restricts {
+		if c.Note("  %s: %s", n.Option, n.Why); n.Restricts {
 			restrictions = append(restrictions, n.Option)
 		}
 	}
 	switch {
 	case p.Allow != "":
-		c.note("--allow replaces the file's rule of who may open the application.")
+		c.Note("--allow replaces the file's rule of who may open the application.")
 	case len(restrictions) > 0:
-		c.note("Because of %s, the file's rule could let more users in than before. So you must say who may open the "+
+		c.Note("Because of %s, the file's rule could let more users in than before. So you must say who may open the "+
 			"application.",
 			strings.Join(restrictions, ", "))
 	}
@@ -262,45 +263,45 @@ func startCommand(p *setup.Plan, owner string) string {
 		}
 	}
 	if owner != "" { // as root, it would write files that their owner cannot read
-		return "runuser -u " + owner + " -- iapmesh run --config " + shellWord(p.NodeFile())
+		return "runuser -u " + owner + " -- iapmesh run --config " + ShellWord(p.NodeFile())
 	}
-	return "iapmesh run --config " + shellWord(p.NodeFile())
+	return "iapmesh run --config " + ShellWord(p.NodeFile())
 }
 
-func setupLines(t *table, p *setup.Plan, made *setup.Created, out *setupResult) {
-	t.line("")
-	t.line("Mesh %s is created.", out.Mesh)
-	t.row("  "+out.NodeFile, "this node")
-	t.row("  "+out.MeshFile, "the provider, the application and who may open it; already applied")
+func setupLines(t *Table, p *setup.Plan, made *setup.Created, out *setupResult) {
+	t.Line("")
+	t.Line("Mesh %s is created.", out.Mesh)
+	t.Row("  "+out.NodeFile, "this node")
+	t.Row("  "+out.MeshFile, "the provider, the application and who may open it; already applied")
 	if cert, _ := p.Certificate(); p.CertFile != setup.ACME {
-		t.row("  "+cert, "the certificate, beside its key. Nothing renews them: copy both here after each renewal")
+		t.Row("  "+cert, "the certificate, beside its key. Nothing renews them: copy both here after each renewal")
 	}
-	t.row("  "+out.Profile, fmt.Sprintf("your key as administrator: keep it safe, and within %d days run "+
+	t.Row("  "+out.Profile, fmt.Sprintf("your key as administrator: keep it safe, and within %d days run "+
 		"iapmesh admin renew", keyring.AdminLife/(24*time.Hour)))
 	if made.Example != "" {
-		t.row("  "+made.Example, "the package's sample")
+		t.Row("  "+made.Example, "the package's sample")
 	}
 	setupWarnings(t, "Users may not get in", out.Warnings)
-	t.line("")
-	t.line("Start the node:  %s", out.Start)
+	t.Line("")
+	t.Line("Start the node:  %s", out.Start)
 	if p.CertFile == setup.ACME {
-		t.line("                 It then obtains the certificates, which can take a minute.")
+		t.Line("                 It then obtains the certificates, which can take a minute.")
 	}
-	t.line("Then open:       %s", out.URL)
+	t.Line("Then open:       %s", out.URL)
 	flag := ""
 	if usual, _ := profile.Path(""); usual != p.Profile {
 		flag = " --profile " + p.Profile
 	}
-	t.line("If it fails:     iapmesh doctor%s", flag)
-	t.line("To add nodes:    iapmesh setup --open HOST%s", configDirFlag(p))
+	t.Line("If it fails:     iapmesh doctor%s", flag)
+	t.Line("To add nodes:    iapmesh setup --open HOST%s", configDirFlag(p))
 }
 
-func setupWarnings(t *table, danger string, warnings []string) {
+func setupWarnings(t *Table, danger string, warnings []string) {
 	if len(warnings) > 0 {
-		t.line("")
-		t.styled(yellow, "%s until you have seen to this:", danger)
+		t.Line("")
+		t.Styled(Yellow, "%s until you have seen to this:", danger)
 	}
 	for _, w := range warnings {
-		t.line("  - %s", w)
+		t.Line("  - %s", w)
 	}
 }

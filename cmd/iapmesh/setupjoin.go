@@ -59,10 +59,10 @@ func setupMode(flags *pflag.FlagSet) (mode string, err error) {
 	flags.Visit(func(f *pflag.Flag) {
 		switch {
 		case mode == "" && among(f, flagsOfJoin):
-			err = usagef("--%s needs --join", f.Name)
+			err = Usagef("--%s needs --join", f.Name)
 		case mode == "join" && !among(f, flagsOfAll, flagsOfNewNode, flagsOfJoin),
 			mode == "open" && !among(f, flagsOfAll, flagsOfOpen):
-			err = usagef("--%s does not go with --%s", f.Name, mode)
+			err = Usagef("--%s does not go with --%s", f.Name, mode)
 		}
 	})
 	return mode, err
@@ -88,7 +88,7 @@ func configDirFlag(p *setup.Plan) string {
 	if p.ConfigDir == setup.DefaultConfigDir {
 		return ""
 	}
-	return " --config-dir " + shellWord(p.ConfigDir)
+	return " --config-dir " + ShellWord(p.ConfigDir)
 }
 
 // joinResult is what setup --join prints with -o json.
@@ -104,20 +104,20 @@ type joinResult struct {
 	Warnings []string `json:"warnings,omitempty"`
 }
 
-func readJoinFlags(c *cli, cmd *cobra.Command, f *setupFlags) (j *setup.Joining, err error) {
+func readJoinFlags(c *Context, cmd *cobra.Command, f *setupFlags) (j *setup.Joining, err error) {
 	if err := f.readNodeFlags(); err != nil {
 		return nil, err
 	}
-	j = &setup.Joining{Plan: f.plan, Roles: f.join.roles, Address: f.join.address, Patience: c.timeout,
+	j = &setup.Joining{Plan: f.plan, Roles: f.join.roles, Address: f.join.address, Patience: c.Timeout,
 		ListenGossip: cmp.Or(f.join.listenGossip, setup.DefaultListenGossip)}
 	j.Name, j.Region = flagValue(cmd, "name"), flagValue(cmd, "region")
 	j.ListenMesh = cmp.Or(flagValue(cmd, "listen-mesh"), setup.DefaultListenMesh)
 	j.ListenProxy = cmp.Or(j.ListenProxy, setup.DefaultListenProxy)
 	switch mesh := f.join.mesh; {
 	case len(mesh) == 0 || slices.Contains(mesh, "") || f.join.entrance && len(mesh) > 1:
-		return nil, usagef("--join needs the addresses of nodes, or one entrance, as \"iapmesh key issue\" prints them")
+		return nil, Usagef("--join needs the addresses of nodes, or one entrance, as \"iapmesh key issue\" prints them")
 	case strings.Contains(strings.Join(mesh, ","), "/"):
-		return nil, usagef("--join takes HOST or HOST:PORT, and no URL")
+		return nil, Usagef("--join takes HOST or HOST:PORT, and no URL")
 	case f.join.entrance:
 		j.Entrance = mesh[0]
 	default:
@@ -128,17 +128,17 @@ func readJoinFlags(c *cli, cmd *cobra.Command, f *setupFlags) (j *setup.Joining,
 	j.Token.File = f.join.tokenFile
 	if f.join.tokenCommand != "" {
 		if j.Token.File != "" {
-			return nil, usagef("give either --token-file or --token-command")
+			return nil, Usagef("give either --token-file or --token-command")
 		}
 		j.Token.Command = []string{"sh", "-c", f.join.tokenCommand}
 	}
 	if f.join.keyFile != "" {
-		j.Key, err = c.readKey(f.join.keyFile)
+		j.Key, err = c.ReadKey(f.join.keyFile)
 	}
 	return j, err
 }
 
-func setupJoin(c *cli, cmd *cobra.Command, f *setupFlags) error {
+func setupJoin(c *Context, cmd *cobra.Command, f *setupFlags) error {
 	ctx := cmd.Context()
 	j, err := readJoinFlags(c, cmd, f)
 	if err == nil && !f.dryRun {
@@ -149,7 +149,7 @@ func setupJoin(c *cli, cmd *cobra.Command, f *setupFlags) error {
 	}
 	warnings, err := runInterview(ctx, c, f).CompleteJoin(ctx, j)
 	if errors.As(err, new(*setup.MissingError)) {
-		return usageError{err}
+		return Usage(err)
 	} else if err != nil {
 		return explainDryRun(err, j.Entrance)
 	}
@@ -163,57 +163,57 @@ func setupJoin(c *cli, cmd *cobra.Command, f *setupFlags) error {
 		return err
 	}
 	out.NodeFile, out.KeyFile, out.Start = j.NodeFile(), j.KeyPath(), startCommand(&j.Plan, written.Owner)
-	return c.print(out, func(t *table) { joinLines(t, j, written, &out) })
+	return c.Print(out, func(t *Table) { joinLines(t, j, written, &out) })
 }
 
 func explainDryRun(err error, entrance string) error {
 	unreached := fault.Is(err, fault.Unavailable) && strings.HasPrefix(err.Error(), "join")
 	switch {
 	case unreached && entrance != "":
-		return hint(err, "This machine must reach the entrance, directly or by the proxy that HTTPS_PROXY names.")
+		return Hint(err, "This machine must reach the entrance, directly or by the proxy that HTTPS_PROXY names.")
 	case unreached && strings.Contains(err.Error(), "no application protocol"):
-		return hint(err, "That port is not for nodes. If it is the mesh's entrance, add --entrance. Otherwise give the "+
+		return Hint(err, "That port is not for nodes. If it is the mesh's entrance, add --entrance. Otherwise give the "+
 			"port of listen.mesh, usually 7443.")
 	case unreached:
-		return hint(err, "Check the address of --join, and the firewalls. A first node lets other machines connect only "+
+		return Hint(err, "Check the address of --join, and the firewalls. A first node lets other machines connect only "+
 			"after \"iapmesh setup --open HOST\" and a restart.")
 	case strings.Contains(err.Error(), "set join.token"):
-		return hint(err, "Give --token-file or --token-command.")
+		return Hint(err, "Give --token-file or --token-command.")
 	}
 	return explainJoin(err)
 }
 
 // printFile prints the file of a dry run, or the result that has it.
-func printFile(c *cli, result any, path, content string) error {
-	if c.output != "table" {
-		return c.print(result, nil)
+func printFile(c *Context, result any, path, content string) error {
+	if c.Output != "table" {
+		return c.Print(result, nil)
 	}
-	_, err := fmt.Fprintf(c.stdout, "# %s\n%s", path, content)
+	_, err := fmt.Fprintf(c.Stdout, "# %s\n%s", path, content)
 	return err
 }
 
-func joinLines(t *table, j *setup.Joining, written *setup.Written, out *joinResult) {
-	t.line("")
-	t.line("Node %s is set up. It joins the mesh when it starts.", j.Name)
-	t.row("  "+out.NodeFile, "this node")
+func joinLines(t *Table, j *setup.Joining, written *setup.Written, out *joinResult) {
+	t.Line("")
+	t.Line("Node %s is set up. It joins the mesh when it starts.", j.Name)
+	t.Row("  "+out.NodeFile, "this node")
 	if out.KeyFile != "" {
-		t.row("  "+out.KeyFile, "the provisioning key. Delete it, and your own copy, once the node has joined")
+		t.Row("  "+out.KeyFile, "the provisioning key. Delete it, and your own copy, once the node has joined")
 	}
 	if cert, _ := j.Certificate(); j.HasCertificate() {
-		t.row("  "+cert, "the certificate, beside its key. Nothing renews them: copy both here after each renewal")
+		t.Row("  "+cert, "the certificate, beside its key. Nothing renews them: copy both here after each renewal")
 	}
 	if written.Example != "" {
-		t.row("  "+written.Example, "the package's sample")
+		t.Row("  "+written.Example, "the package's sample")
 	}
 	setupWarnings(t, "The node may not work", out.Warnings)
-	t.line("")
-	t.line("Start the node:  %s", out.Start)
-	t.line("Then check it:   iapmesh doctor, on a machine with your profile")
+	t.Line("")
+	t.Line("Start the node:  %s", out.Start)
+	t.Line("Then check it:   iapmesh doctor, on a machine with your profile")
 	switch {
 	case j.DialsOut():
-		t.line("To use it:       give the upstreams in this network \"region: %s\" in mesh.yaml", j.Region)
+		t.Line("To use it:       give the upstreams in this network \"region: %s\" in mesh.yaml", j.Region)
 	case j.ServesUsers():
-		t.line("To use it:       add this machine to the DNS records of your hosts, or to their load balancer")
+		t.Line("To use it:       add this machine to the DNS records of your hosts, or to their load balancer")
 	}
 }
 
@@ -225,7 +225,7 @@ type openResult struct {
 	Warnings []string       `json:"warnings,omitempty"`
 }
 
-func setupOpen(c *cli, cmd *cobra.Command, f *setupFlags) error {
+func setupOpen(c *Context, cmd *cobra.Command, f *setupFlags) error {
 	if err := f.readNodeFlags(); err != nil {
 		return err
 	}
@@ -246,19 +246,19 @@ func setupOpen(c *cli, cmd *cobra.Command, f *setupFlags) error {
 	if strings.HasSuffix(restart, startService) {
 		restart = "systemctl restart iapmesh"
 	}
-	return c.print(out, func(t *table) {
+	return c.Print(out, func(t *Table) {
 		if len(out.Changes) == 0 {
-			t.line("%s has these addresses already.", out.NodeFile)
+			t.Line("%s has these addresses already.", out.NodeFile)
 		} else {
-			t.line("Changed in %s:", out.NodeFile)
+			t.Line("Changed in %s:", out.NodeFile)
 		}
 		for _, change := range out.Changes {
-			t.row("  "+change.Field, change.After, "was "+cmp.Or(change.Before, "not set"))
+			t.Row("  "+change.Field, change.After, "was "+cmp.Or(change.Before, "not set"))
 		}
 		setupWarnings(t, "Other nodes may not get in", out.Warnings)
-		t.line("")
-		t.line("Allow in firewalls:  %s (TCP) and %s (TCP and UDP), from other nodes", opened.Mesh, opened.Gossip)
-		t.line("Restart the node:    %s", restart)
-		t.line("Then issue a key:    iapmesh key issue --name NAME --grant proxy --region REGION")
+		t.Line("")
+		t.Line("Allow in firewalls:  %s (TCP) and %s (TCP and UDP), from other nodes", opened.Mesh, opened.Gossip)
+		t.Line("Restart the node:    %s", restart)
+		t.Line("Then issue a key:    iapmesh key issue --name NAME --grant proxy --region REGION")
 	})
 }

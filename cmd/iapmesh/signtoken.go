@@ -10,11 +10,11 @@ import (
 )
 
 // signToken prints a token that a service's key signs here. address is HOST or HOST:PORT.
-func signToken(c *cli, address, keyFile string, ttl time.Duration, forKubectl bool) error {
+func signToken(c *Context, address, keyFile string, ttl time.Duration, forKubectl bool) error {
 	if ttl > keyring.MaxKeyTTL {
-		return usagef("--ttl: no key lasts longer than %d days", keyring.MaxKeyTTL/(24*time.Hour))
+		return Usagef("--ttl: no key lasts longer than %d days", keyring.MaxKeyTTL/(24*time.Hour))
 	}
-	key, err := c.readKey(keyFile)
+	key, err := c.ReadKey(keyFile)
 	if err != nil {
 		return err
 	}
@@ -26,6 +26,6 @@ func signToken(c *cli, address, keyFile string, ttl time.Duration, forKubectl bo
 	if forKubectl {
 		return printExecCredential(c, token, now.Add(ttl))
 	}
-	_, err = fmt.Fprintln(c.stdout, token)
+	_, err = fmt.Fprintln(c.Stdout, token)
 	return err
 }

@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -18,14 +19,14 @@ func TestASilentNodeIsShownAsSilentAndSaysWhenItLeaves(t *testing.T) {
 	s, l := silentProxy("px"), &listing{}
 	nodesListing(l, &iapmeshv1.ListNodesResponse{Nodes: []*iapmeshv1.NodeStatus{s}})
 	for _, got := range []string{
-		printed(t, l.draw),
-		printed(t, func(t *table) { nodeTable(t, &iapmeshv1.GetNodeResponse{Node: s}) }),
+		Render(t, l.draw),
+		Render(t, func(t *Table) { nodeTable(t, &iapmeshv1.GetNodeResponse{Node: s}) }),
 	} {
 		if !strings.Contains(got, "silent") || !strings.Contains(got, s.Leaving) {
 			t.Error(got)
 		}
 	}
-	if got := printed(t, func(t *table) { nodeRows(t, []*iapmeshv1.Node{s.Node}) }); !strings.Contains(got, "silent") {
+	if got := Render(t, func(t *Table) { nodeRows(t, []*iapmeshv1.Node{s.Node}) }); !strings.Contains(got, "silent") {
 		t.Error(got)
 	}
 }
@@ -51,8 +52,18 @@ func TestWhoseSignInsEndDependsOnTheNode(t *testing.T) {
 		private:                "Users must sign in again only on the hosts of the private proxy's routes",
 		{Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL}}: "",
 	} {
-		if got := printed(t, func(t *table) { signInLines(t, n) }); !strings.HasPrefix(got, want) || want == "" && got != "" {
+		if got := Render(t, func(t *Table) { signInLines(t, n) }); !strings.HasPrefix(got, want) || want == "" && got != "" {
 			t.Errorf("%q, want %q", got, want)
 		}
+	}
+}
+
+func TestDescribeNodeNamesTheEntrance(t *testing.T) {
+	t.Parallel()
+	s := &iapmeshv1.NodeStatus{Node: &iapmeshv1.Node{Name: "plant-1"},
+		Report: &iapmeshv1.NodeReport{DialOut: &iapmeshv1.DialOutReport{Entrance: "sites.example.com:443"}}}
+	got := Render(t, func(t *Table) { nodeTable(t, &iapmeshv1.GetNodeResponse{Node: s}) })
+	if !regexp.MustCompile(`(?i)entrance:? +sites.example.com:443`).MatchString(got) {
+		t.Error(got)
 	}
 }

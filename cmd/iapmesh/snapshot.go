@@ -23,8 +23,9 @@ import (
 	"github.com/iapmesh/iapmesh/node"
 )
 
-func newSnapshotCommand(c *cli) *cobra.Command {
-	return group("snapshot", "Save the state of the mesh, and restore it",
+// NewSnapshotCommand returns the command "iapmesh snapshot".
+func NewSnapshotCommand(c *Context) *cobra.Command {
+	return Group("snapshot", "Save the state of the mesh, and restore it",
 		newSnapshotSaveCommand(c), newSnapshotRestoreCommand(c), newSnapshotConfirmCommand(c))
 }
 
@@ -37,7 +38,7 @@ func providerURLs(cmd *cobra.Command, into *[]string, usage string) {
 func checkKeyProviders(providers []string) error {
 	for _, k := range providers {
 		if strings.HasPrefix(k, "base64key://") {
-			return usagef(
+			return Usagef(
 				"--seal base64key://: others could read the key on the command line; write its 32 bytes into a file of mode " +
 					"0600, and use file://…")
 		}
@@ -46,8 +47,8 @@ func checkKeyProviders(providers []string) error {
 }
 
 // defaultKeyProvider is the key file beside the profile.
-func defaultKeyProvider(c *cli) (url, path string, err error) {
-	path, err = profile.Path(c.profileRef)
+func defaultKeyProvider(c *Context) (url, path string, err error) {
+	path, err = profile.Path(c.ProfileRef)
 	if err != nil {
 		return "", "", err
 	}
@@ -57,7 +58,7 @@ func defaultKeyProvider(c *cli) (url, path string, err error) {
 	return "file://" + path, path, nil
 }
 
-func newSnapshotSaveCommand(c *cli) *cobra.Command {
+func newSnapshotSaveCommand(c *Context) *cobra.Command {
 	var out string
 	var providers []string
 	cmd := &cobra.Command{
@@ -107,27 +108,27 @@ func infoOf(file string, s *snapshotfile.Snapshot) snapshotInfo {
 	return out
 }
 
-func (i snapshotInfo) table(t *table) {
-	t.row("file", i.File)
-	t.row("sha256", i.SHA256)
-	t.row("mesh", i.Mesh+" ("+i.TrustDomain+")")
-	t.row("revision", i.Revision)
-	t.row("taken", i.TakenAt.Format(time.RFC3339)+" by "+i.By)
-	t.row("records", i.Records)
+func (i snapshotInfo) table(t *Table) {
+	t.Row("file", i.File)
+	t.Row("sha256", i.SHA256)
+	t.Row("mesh", i.Mesh+" ("+i.TrustDomain+")")
+	t.Row("revision", i.Revision)
+	t.Row("taken", i.TakenAt.Format(time.RFC3339)+" by "+i.By)
+	t.Row("records", i.Records)
 	for _, kind := range slices.Sorted(maps.Keys(i.Kinds)) {
-		t.row("  "+kind, i.Kinds[kind])
+		t.Row("  "+kind, i.Kinds[kind])
 	}
 }
 
-func saveSnapshot(ctx context.Context, c *cli, out string, providers []string) error {
+func saveSnapshot(ctx context.Context, c *Context, out string, providers []string) error {
 	if err := checkKeyProviders(providers); err != nil {
 		return err
 	}
 	if _, err := os.Lstat(out); err == nil {
-		return hint(fault.New(fault.Conflict, "%s is there already", out),
+		return Hint(fault.New(fault.Conflict, "%s is there already", out),
 			"Give the name of a new file.")
 	}
-	client, err := c.connect()
+	client, err := c.Connect()
 	if err != nil {
 		return err
 	}
@@ -137,36 +138,36 @@ func saveSnapshot(ctx context.Context, c *cli, out string, providers []string) e
 			return err
 		}
 		if _, err := os.Lstat(path); os.IsNotExist(err) {
-			c.note("Your snapshots are encrypted with this new key file: %s\n"+
+			c.Note("Your snapshots are encrypted with this new key file: %s\n"+
 				"Keep a copy of it, apart from the snapshots. Without it you cannot open them.", path)
 		}
 		providers = []string{url}
 	}
-	waiting := c.await("the snapshot")
+	waiting := c.Await("the snapshot")
 	s, err := backup.Save(ctx, client)
-	waiting.stop()
+	waiting.Stop()
 	if err != nil {
 		return err
 	}
-	if err := snapshotfile.Create(ctx, out, node.SealedDirectory("", providers, c.timeout), s); err != nil {
+	if err := snapshotfile.Create(ctx, out, node.SealedDirectory("", providers, c.Timeout), s); err != nil {
 		return err
 	}
 	info := infoOf(out, s)
 	info.KeyProviders = providers
-	return c.print(info, info.table)
+	return c.Print(info, info.table)
 }
 
-func checkSnapshot(ctx context.Context, c *cli, file string, providers []string) error {
+func checkSnapshot(ctx context.Context, c *Context, file string, providers []string) error {
 	s, err := openSnapshot(ctx, c, file, providers)
 	if err != nil {
 		return err
 	}
 	info := infoOf(file, s)
-	return c.print(info, info.table)
+	return c.Print(info, info.table)
 }
 
 func openSnapshot(
-	ctx context.Context, c *cli, file string, providers []string,
+	ctx context.Context, c *Context, file string, providers []string,
 ) (*snapshotfile.Snapshot, error) {
 	if err := checkKeyProviders(providers); err != nil {
 		return nil, err
@@ -176,19 +177,19 @@ func openSnapshot(
 			providers = append(providers, url)
 		}
 	}
-	s, err := snapshotfile.Open(ctx, file, node.SealedDirectory("", providers, c.timeout))
+	s, err := snapshotfile.Open(ctx, file, node.SealedDirectory("", providers, c.Timeout))
 	switch {
 	case fault.Is(err, fault.Unavailable):
-		return nil, hint(err, "If its key is somewhere else now, give that with --seal.")
+		return nil, Hint(err, "If its key is somewhere else now, give that with --seal.")
 	case errors.Is(err, fs.ErrNotExist), errors.Is(err, fs.ErrPermission), errors.Is(err, fileformat.ErrNewer):
 		return nil, err
 	case errors.Is(err, migrate.ErrRefused):
-		return nil, hint(err, "Correct this in a mesh that runs 0.1, and save another snapshot there.")
+		return nil, Hint(err, "Correct this in a mesh that runs 0.1, and save another snapshot there.")
 	case err != nil:
-		return nil, hint(err, "Use another copy of the file.")
+		return nil, Hint(err, "Use another copy of the file.")
 	}
 	for _, note := range s.Notes {
-		c.note("Migrated from 0.1: %s", note)
+		c.Note("Migrated from 0.1: %s", note)
 	}
 	return s, nil
 }

@@ -13,7 +13,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func newSSHCACommand(c *cli) *cobra.Command {
+// NewSSHCACommand returns the command "iapmesh ssh-ca".
+func NewSSHCACommand(c *Context) *cobra.Command {
 	return &cobra.Command{
 		Use: "ssh-ca ROUTE", Short: "Print the file that the SSH servers of a route trust",
 		Long: `Print the public keys of the certificate authorities (CAs) with which proxies log in to the servers of an
@@ -23,29 +24,29 @@ The file stays the same when proxies join or leave. It changes after "iapmesh ro
 a node that has one of the CAs, and when the route gets another region or proxies with another --routes.`,
 		Example: "  iapmesh ssh-ca build > iapmesh_ca.pub",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			resp, err := unary(cmd.Context(), c, iapmeshv1.SSHServiceClient.GetSSHCA,
+			resp, err := Unary(cmd.Context(), c, iapmeshv1.SSHServiceClient.GetSSHCA,
 				&iapmeshv1.GetSSHCARequest{Route: args[0]})
 			if err != nil {
-				return missing("routes", err)
+				return HintNotFound("routes", err)
 			}
-			if err := c.awaitRollout(cmd.Context(), resp.Rollout); err != nil {
+			if err := c.AwaitRollout(cmd.Context(), resp.Rollout); err != nil {
 				return err
 			}
 			for _, w := range resp.Warnings {
-				c.note("warning: %s", w)
+				c.Note("warning: %s", w)
 			}
-			if c.output != "table" {
-				return c.print(resp, nil)
+			if c.Output != "table" {
+				return c.Print(resp, nil)
 			}
-			_, err = io.WriteString(c.stdout, resp.TrustedUserCaKeys)
+			_, err = io.WriteString(c.Stdout, resp.TrustedUserCaKeys)
 			return err
 		},
 	}
 }
 
-func newRotateSSHCACommand(c *cli) *cobra.Command {
+func newRotateSSHCACommand(c *Context) *cobra.Command {
 	req := &iapmeshv1.RotateSSHCARequest{}
-	cmd := c.changes(&cobra.Command{
+	cmd := c.AddChangeFlags(&cobra.Command{
 		Use: "ssh-ca", Short: "Replace the certificate authorities (CAs) that SSH servers trust",
 		Long: `Replace the certificate authorities (CAs) that the servers of ssh:// routes trust. The new CAs are in
 the file of "iapmesh ssh-ca" at once, and sign a day later. Give the servers the new file within that day, or
@@ -55,17 +56,17 @@ nobody can log in to them. An hour after that, the file no longer has the old CA
 replaces all CAs that it has, also the next ones.`,
 		Example: "  iapmesh rotate ssh-ca --region eu-west",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return change(cmd.Context(), c, iapmeshv1.SSHServiceClient.RotateSSHCA, req,
-				func(t *table, resp *iapmeshv1.RotateSSHCAResponse) {
+			return Change(cmd.Context(), c, iapmeshv1.SSHServiceClient.RotateSSHCA, req,
+				func(t *Table, resp *iapmeshv1.RotateSSHCAResponse) {
 					for _, k := range resp.Keys {
 						when := "now"
 						if k.ActiveAt == nil {
 							when = "from " + k.AnnouncedAt.AsTime().Add(keyring.SSHOverlap).Format(time.RFC3339)
 						}
-						t.line("SSH CA %s of %s signs %s", k.Kid, k.Region, when)
+						t.Line("SSH CA %s of %s signs %s", k.Kid, k.Region, when)
 					}
 					for _, line := range serversToUpdate(resp.Routes) {
-						t.line("%s", line)
+						t.Line("%s", line)
 					}
 				})
 		},
@@ -85,13 +86,13 @@ func serversToUpdate(routes []string) []string {
 }
 
 // warnOfKeptSSHCAs says what a quarantine does not end, if the mesh has an SSH CA.
-func warnOfKeptSSHCAs(ctx context.Context, c *cli, cure string) {
-	resp, _ := unary(ctx, c, iapmeshv1.KeyServiceClient.ListSigningKeys, // the quarantine stands without it
+func warnOfKeptSSHCAs(ctx context.Context, c *Context, cure string) {
+	resp, _ := Unary(ctx, c, iapmeshv1.KeyServiceClient.ListSigningKeys, // the quarantine stands without it
 		&iapmeshv1.ListSigningKeysRequest{Summary: true})
 	if slices.ContainsFunc(resp.GetKeys(), func(k *iapmeshv1.SigningKeyStatus) bool {
 		return k.Key.GetKind() == iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SSH
 	}) {
-		c.note("warning: a quarantine does not replace the SSH CAs. A thief of a proxy or control node can still log "+
+		c.Note("warning: a quarantine does not replace the SSH CAs. A thief of a proxy or control node can still log "+
 			"in to the servers of its ssh:// routes. To end that, use %s", cure)
 	}
 }

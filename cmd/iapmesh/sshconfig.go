@@ -28,7 +28,8 @@ Host %s
   UpdateHostKeys no
 `
 
-func newSSHConfigCommand(c *cli) *cobra.Command {
+// NewSSHConfigCommand returns the command "iapmesh ssh-config".
+func NewSSHConfigCommand(c *Context) *cobra.Command {
 	var tokenFile string
 	cmd := &cobra.Command{
 		Use: "ssh-config HOST...", Short: "Print lines for ~/.ssh/config, to use ssh through the mesh",
@@ -58,7 +59,7 @@ With --token-file, ssh acts as the service whose token this is.`,
 				}
 				all.WriteString(lines)
 			}
-			_, err = fmt.Fprint(c.stdout, all.String())
+			_, err = fmt.Fprint(c.Stdout, all.String())
 			return err
 		},
 	}
@@ -69,12 +70,12 @@ With --token-file, ssh acts as the service whose token this is.`,
 
 var sshHostRule = regexp.MustCompile(`^([a-z0-9*][a-z0-9*.-]*)(?::([1-9][0-9]{0,4}))?$`)
 
-func sshConfigOf(ctx context.Context, c *cli, arg, command string) (string, error) {
+func sshConfigOf(ctx context.Context, c *Context, arg, command string) (string, error) {
 	parts := sshHostRule.FindStringSubmatch(strings.ToLower(arg))
 	if parts == nil || !strings.Contains(parts[1], ".") {
-		return "", usagef("%.100q: want the host of a server, such as build.ssh.example.com", arg)
+		return "", Usagef("%.100q: want the host of a server, such as build.ssh.example.com", arg)
 	}
-	to, client := userclient.Application{Host: parts[1], Port: parts[2]}, userclient.Client{Timeout: c.timeout}
+	to, client := userclient.Application{Host: parts[1], Port: parts[2]}, userclient.Client{Timeout: c.Timeout}
 	if to.Port == "" {
 		to.Port = "22"
 	}
@@ -82,7 +83,7 @@ func sshConfigOf(ctx context.Context, c *cli, arg, command string) (string, erro
 		if scheme, err := client.Gateway(ctx, to); err != nil {
 			return "", err
 		} else if scheme != resource.SchemeSSH {
-			return "", hint(fault.New(fault.Invalid, "the route of %s has no ssh:// upstreams", to),
+			return "", Hint(fault.New(fault.Invalid, "the route of %s has no ssh:// upstreams", to),
 				"For SSH over tcp://, this line is enough: ProxyCommand %s", command)
 		}
 	}
@@ -113,7 +114,7 @@ func proxyCommand(tokenFile string) (string, error) {
 // quoteForSSH writes a path so that ssh, a shell and Windows all read the same.
 func quoteForSSH(path string) (string, error) {
 	path, err := filepath.Abs(path)
-	if path = filepath.ToSlash(path); err == nil && (strings.ContainsAny(path, "\"$`\\%\n") || path != printable(path)) {
+	if path = filepath.ToSlash(path); err == nil && (strings.ContainsAny(path, "\"$`\\%\n") || path != Printable(path)) {
 		err = fault.New(fault.Invalid, "%q: ssh's configuration cannot have this path: use one without \" $ ` \\ %%",
 			path)
 	}

@@ -16,9 +16,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func newStatusCommand(c *cli) *cobra.Command {
+// NewStatusCommand returns the command "iapmesh status".
+func NewStatusCommand(c *Context) *cobra.Command {
 	watch, revision, f := false, "", statusFlags{}
-	cmd := c.changes(&cobra.Command{
+	cmd := c.AddChangeFlags(&cobra.Command{
 		Use: "status", Short: "Show whether the mesh is healthy, its warnings and its nodes",
 		Long: `Show whether the mesh is healthy. The first line says how many nodes work. Then come the warnings, each with
 the command that tells more, the control nodes that vote, whether nodes can go back to the previous release,
@@ -35,7 +36,7 @@ all, and --region those of one region. -o json always has all nodes, or all of t
   iapmesh status --change 1.42 --wait`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if revision != "" && f != (statusFlags{}) {
-				return usagef("--change goes without --nodes and --region")
+				return Usagef("--change goes without --nodes and --region")
 			}
 			if revision != "" {
 				return showChange(cmd.Context(), c, revision)
@@ -43,7 +44,7 @@ all, and --region those of one region. -o json always has all nodes, or all of t
 			if watch {
 				return watchStatus(cmd.Context(), c, f)
 			}
-			status, err := c.statusFor(cmd.Context(), statusRequest(c, f))
+			status, err := c.StatusFor(cmd.Context(), statusRequest(c, f))
 			if err != nil {
 				return err
 			}
@@ -57,12 +58,12 @@ all, and --region those of one region. -o json always has all nodes, or all of t
 	return cmd
 }
 
-func watchStatus(ctx context.Context, c *cli, f statusFlags) error {
+func watchStatus(ctx context.Context, c *Context, f statusFlags) error {
 	last := ""
-	err := stream(ctx, c, iapmeshv1.ClusterServiceClient.WatchStatus,
+	err := Stream(ctx, c, iapmeshv1.ClusterServiceClient.WatchStatus,
 		&iapmeshv1.WatchStatusRequest{Status: statusRequest(c, f)}, func(m *iapmeshv1.WatchStatusResponse) (err error) {
 			health.Complete(m.Status)
-			last, err = c.turn(last, func() error { return showStatus(c, m.Status, f) })
+			last, err = c.Redraw(last, func() error { return showStatus(c, m.Status, f) })
 			return err
 		})
 	if ctx.Err() != nil {
@@ -71,7 +72,7 @@ func watchStatus(ctx context.Context, c *cli, f statusFlags) error {
 	return err
 }
 
-func listStatus(c *cli, s *iapmeshv1.Status) *listing {
+func listStatus(c *Context, s *iapmeshv1.Status) *listing {
 	now, leader, active, up := s.At.AsTime(), s.Leader, 0, 0
 	l := &listing{answer: s, columns: []string{"NAME", "CONTROL", "ROLES", "STATE", "REGION", "BEHIND", "SESSIONS",
 		"REQUESTS/S", "+VIEW AGE", "+REVISION", "+CERTIFICATE", "+VERSION", "+ADDRESS", "+ID"}}
@@ -89,17 +90,17 @@ func listStatus(c *cli, s *iapmeshv1.Status) *listing {
 				up++
 			}
 		}
-		behind, sessions, load, age, expires := cell{}, "", "", "", n.Node.CertificateExpiresAt
+		behind, sessions, load, age, expires := Cell{}, "", "", "", n.Node.CertificateExpiresAt
 		if r := n.Report; r != nil {
-			behind.text, sessions = fmt.Sprint(n.Behind), fmt.Sprint(r.Sessions)
-			load, age = fmt.Sprintf("%.1f", r.RequestsPerSecond), spanText(time.Duration(r.ViewAgeMs)*time.Millisecond)
+			behind.Text, sessions = fmt.Sprint(n.Behind), fmt.Sprint(r.Sessions)
+			load, age = fmt.Sprintf("%.1f", r.RequestsPerSecond), SpanText(time.Duration(r.ViewAgeMs)*time.Millisecond)
 			expires = r.CertificateExpiresAt
 		}
 		if n.Behind > 0 {
-			behind.style = yellow
+			behind.Style = Yellow
 		}
-		l.add(n, []string{n.Node.Name}, n.Node.Name, part, nodeRolesText(n.Node), membershipCell(n, now), n.Node.Region,
-			behind, sessions, load, age, revisionText(n.Report.GetRevision()), stampText(expires, now),
+		l.add(n, []string{n.Node.Name}, n.Node.Name, part, NodeRolesText(n.Node), membershipCell(n, now), n.Node.Region,
+			behind, sessions, load, age, RevisionText(n.Report.GetRevision()), StampText(expires, now),
 			n.Report.GetVersion(), n.Node.Addresses.GetMesh(), n.Node.Id).gone = gone(n.Node)
 	}
 	if len(s.Regions) > 0 { // then not all nodes are listed
@@ -108,41 +109,41 @@ func listStatus(c *cli, s *iapmeshv1.Status) *listing {
 	for _, r := range s.Regions {
 		active, up = active+int(r.Active), up+int(r.Up)
 	}
-	summary := cell{text: fmt.Sprintf("%s: %d of %d nodes up, %s", s.TrustDomain, up, active,
-		phrase.Count(len(s.Warnings), "warning")), style: green}
+	summary := Cell{Text: fmt.Sprintf("%s: %d of %d nodes up, %s", s.TrustDomain, up, active,
+		phrase.Count(len(s.Warnings), "warning")), Style: Green}
 	if up < active || len(s.Warnings) > 0 {
-		summary.style = yellow
+		summary.Style = Yellow
 	}
-	l.above = []cell{summary}
+	l.above = []Cell{summary}
 	for _, w := range s.Warnings {
 		text := w.Text
 		if w.Command != "" {
 			text += " (" + w.Command + ")"
 		}
-		l.above = append(l.above, cell{text: text, style: yellow})
+		l.above = append(l.above, Cell{Text: text, Style: Yellow})
 	}
 	l.above = append(l.above, quorumLine(s))
 	if text := oneCopyText(s); text != "" {
-		l.above = append(l.above, cell{text: text})
+		l.above = append(l.above, Cell{Text: text})
 	}
 	for _, n := range s.Nodes {
 		if r := n.Report.GetDialOut(); r != nil && health.Answers(n) && len(s.Regions) == 0 {
-			l.above = append(l.above, cell{text: n.Node.Name + " dials out: " + health.Connected(r)})
+			l.above = append(l.above, Cell{Text: n.Node.Name + " dials out: " + health.Connected(r)})
 		}
 	}
 	if s.Compatibility != nil {
-		l.above = append(l.above, cell{text: downgradeText(s.Compatibility)})
+		l.above = append(l.above, Cell{Text: downgradeText(s.Compatibility)})
 		for _, name := range s.Compatibility.FeaturesToEnable {
-			l.above = append(l.above, cell{text: enableAdvice(name)})
+			l.above = append(l.above, Cell{Text: enableAdvice(name)})
 		}
 	}
-	if c.wide {
-		l.above = append(l.above, cell{text: fmt.Sprintf("mesh %s, leader %s, revision %s, engine %s", s.MeshId, leader,
-			revisionText(s.Revision), s.Engine.GetName())})
+	if c.Wide {
+		l.above = append(l.above, Cell{Text: fmt.Sprintf("mesh %s, leader %s, revision %s, engine %s", s.MeshId, leader,
+			RevisionText(s.Revision), s.Engine.GetName())})
 	} else {
 		l.hide(int(s.NodesGone))
 	}
-	l.above = append(l.above, cell{})
+	l.above = append(l.above, Cell{})
 	return l
 }
 
@@ -151,34 +152,34 @@ func listStatus(c *cli, s *iapmeshv1.Status) *listing {
 func oneCopyText(s *iapmeshv1.Status) string {
 	var names []string
 	for _, n := range s.Nodes {
-		if hasRole(n.Node, iapmeshv1.Role_ROLE_AGGREGATOR) && trusted(n.Node) {
+		if HasRole(n.Node, iapmeshv1.Role_ROLE_AGGREGATOR) && IsTrusted(n.Node) {
 			names = append(names, n.Node.Name)
 		}
 	}
 	switch {
-	case len(names) == 1 && usesAuditStore(s): // the status does not tell whether there is a bucket
+	case len(names) == 1 && UsesAuditStore(s): // the status does not tell whether there is a bucket
 		return "audit records have one copy only: " + names[0] + " is the only aggregator (with audit.bucket, " +
 			"this concerns only the records that it has not uploaded yet)"
 	case len(names) == 1:
 		return "audit records have one copy only: " + names[0] + " is the only aggregator"
-	case len(names) > 1 && !usesAuditStore(s):
+	case len(names) > 1 && !UsesAuditStore(s):
 		return "audit records have one copy only: the mesh does not use feature " + feature.AuditStore
 	}
 	return ""
 }
 
 // quorumLine says how many control nodes the mesh can lose.
-func quorumLine(s *iapmeshv1.Status) cell {
+func quorumLine(s *iapmeshv1.Status) Cell {
 	if e := s.Engine; e != nil && e.Name != "raft" {
-		out := cell{text: fmt.Sprintf("%d of %d members of %s answer", e.Answering, e.Members, e.Name)}
+		out := Cell{Text: fmt.Sprintf("%d of %d members of %s answer", e.Answering, e.Members, e.Name)}
 		if len(e.Problems) > 0 {
-			out = cell{text: out.text + "; " + strings.Join(e.Problems, "; "), style: yellow}
+			out = Cell{Text: out.Text + "; " + strings.Join(e.Problems, "; "), Style: Yellow}
 		}
 		return out
 	}
 	all, voters, live, unreached := 0, 0, 0, 0
 	for _, n := range s.Nodes {
-		if !hasRole(n.Node, iapmeshv1.Role_ROLE_CONTROL) || gone(n.Node) {
+		if !HasRole(n.Node, iapmeshv1.Role_ROLE_CONTROL) || gone(n.Node) {
 			continue
 		}
 		all++
@@ -193,59 +194,59 @@ func quorumLine(s *iapmeshv1.Status) cell {
 			unreached++
 		}
 	}
-	out := cell{text: fmt.Sprintf("%d of %d control nodes vote", live, all)}
+	out := Cell{Text: fmt.Sprintf("%d of %d control nodes vote", live, all)}
 	if silent := voters - live - unreached; silent > 0 {
-		out = cell{text: out.text + fmt.Sprintf(", %d silent", silent), style: yellow}
+		out = Cell{Text: out.Text + fmt.Sprintf(", %d silent", silent), Style: Yellow}
 	}
 	if unreached > 0 {
-		out = cell{text: out.text + fmt.Sprintf(", %d out of reach", unreached), style: yellow}
+		out = Cell{Text: out.Text + fmt.Sprintf(", %d out of reach", unreached), Style: Yellow}
 	}
 	// The majority of all who have a vote must stay.
-	out.text += fmt.Sprintf("; the mesh can lose %d more", max(live-voters/2-1, 0))
+	out.Text += fmt.Sprintf("; the mesh can lose %d more", max(live-voters/2-1, 0))
 	if all == 2 {
-		out.text += ". Two cannot replace their leader: that needs three"
+		out.Text += ". Two cannot replace their leader: that needs three"
 	}
 	return out
 }
 
 // membershipCell is a node's state and, of one that is active and does not report, for how long it has not.
-func membershipCell(n *iapmeshv1.NodeStatus, now time.Time) cell {
-	state := stateCell(enumText(n.Node.State))
+func membershipCell(n *iapmeshv1.NodeStatus, now time.Time) Cell {
+	state := StateCell(EnumText(n.Node.State))
 	switch {
 	case n.Node.State != iapmeshv1.NodeState_NODE_STATE_ACTIVE:
 	case !n.Live && !n.Leader: // who leads need not tell itself
-		state = cell{text: state.text + ", silent", style: red}
+		state = Cell{Text: state.Text + ", silent", Style: Red}
 		if n.ReportedAt != nil {
-			state.text = "silent for " + spanText(now.Sub(n.ReportedAt.AsTime()))
+			state.Text = "silent for " + SpanText(now.Sub(n.ReportedAt.AsTime()))
 		}
 	case n.Unreached:
-		state = cell{text: state.text + ", out of reach", style: red}
+		state = Cell{Text: state.Text + ", out of reach", Style: Red}
 	}
 	return state
 }
 
 // showChange says on which nodes the change of a revision is in force.
-func showChange(ctx context.Context, c *cli, text string) error {
+func showChange(ctx context.Context, c *Context, text string) error {
 	at, err := revision.Parse(text)
 	if err != nil {
-		return usageError{err}
+		return Usage(err)
 	}
 	r := &iapmeshv1.Rollout{Revision: state.RevisionProto(at)}
-	if err := c.watchRollout(ctx, r, false); err != nil {
+	if err := c.WatchRollout(ctx, r, false); err != nil {
 		return err
 	}
-	return c.print(r, func(t *table) {
-		t.line("revision %s: %s", revisionText(r.Revision), rolloutText(r))
+	return c.Print(r, func(t *Table) {
+		t.Line("revision %s: %s", RevisionText(r.Revision), RolloutText(r))
 		if len(r.Behind)+len(r.Unconfirmed) == 0 {
 			return
 		}
 		now := time.Now()
-		t.head("REGION", "NODE", "BEHIND SINCE", "LAST CONTACT")
+		t.Head("REGION", "NODE", "BEHIND SINCE", "LAST CONTACT")
 		for _, n := range r.Behind {
-			t.row(n.Region, n.Name, stampText(n.Since, now), stampText(n.LastContact, now))
+			t.Row(n.Region, n.Name, StampText(n.Since, now), StampText(n.LastContact, now))
 		}
 		for _, n := range r.Unconfirmed {
-			t.row(n.Region, n.Name+" (unconfirmed)", stampText(n.Since, now), stampText(n.LastContact, now))
+			t.Row(n.Region, n.Name+" (unconfirmed)", StampText(n.Since, now), StampText(n.LastContact, now))
 		}
 	})
 }

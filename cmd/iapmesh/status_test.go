@@ -55,7 +55,7 @@ func TestStatusCountsLiveVotersAlone(t *testing.T) {
 			}
 			status.Nodes = append(status.Nodes, n)
 		}
-		out := printed(t, listStatus(newCLI(nil, nil, nil), status).draw)
+		out := Render(t, listStatus(New(nil, nil, nil), status).draw)
 		for _, says := range tc.says {
 			if !strings.Contains(out, says) {
 				t.Errorf("%s: want %q in\n%s", name, says, out)

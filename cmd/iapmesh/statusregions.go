@@ -21,8 +21,8 @@ type statusFlags struct {
 }
 
 // statusRequest asks for no more than the output shows. JSON and -o wide are complete.
-func statusRequest(c *cli, f statusFlags) *iapmeshv1.GetStatusRequest {
-	if c.output != "table" || c.wide {
+func statusRequest(c *Context, f statusFlags) *iapmeshv1.GetStatusRequest {
+	if c.Output != "table" || c.Wide {
 		return &iapmeshv1.GetStatusRequest{}
 	}
 	return &iapmeshv1.GetStatusRequest{OmitGone: true, Region: f.region,
@@ -30,7 +30,7 @@ func statusRequest(c *cli, f statusFlags) *iapmeshv1.GetStatusRequest {
 }
 
 // showStatus prints a status with the nodes that the flags choose.
-func showStatus(c *cli, s *iapmeshv1.Status, f statusFlags) error {
+func showStatus(c *Context, s *iapmeshv1.Status, f statusFlags) error {
 	l := listStatus(c, s)
 	switch {
 	case f.region != "":
@@ -38,7 +38,7 @@ func showStatus(c *cli, s *iapmeshv1.Status, f statusFlags) error {
 		s.Nodes = slices.DeleteFunc(s.Nodes, func(n *iapmeshv1.NodeStatus) bool { return n.Node.Region != f.region })
 		l.below = nil
 		if len(s.Nodes) == 0 {
-			return hint(fault.New(fault.NotFound, "region %q has no nodes", f.region),
+			return Hint(fault.New(fault.NotFound, "region %q has no nodes", f.region),
 				"To see the regions: iapmesh status")
 		}
 	case len(s.Regions) > 0:
@@ -48,7 +48,7 @@ func showStatus(c *cli, s *iapmeshv1.Status, f statusFlags) error {
 }
 
 func statusIn(i *item) *iapmeshv1.NodeStatus {
-	return i.answer.(jsonMessage).Message.(*iapmeshv1.NodeStatus)
+	return i.answer.(JSONMessage).Message.(*iapmeshv1.NodeStatus)
 }
 
 // sumUp shortens the list of nodes, and adds that of the regions. In both, what is wrong comes first.
@@ -65,15 +65,15 @@ func sumUp(l *listing, s *iapmeshv1.Status) {
 	nodes, below := *l, l.below
 	nodes.below = []string{fmt.Sprintf("not shown: %s (iapmesh status --nodes, or --region REGION)",
 		phrase.Count(others, "other node")), ""}
-	l.table = func(t *table) {
+	l.table = func(t *Table) {
 		nodes.draw(t)
-		t.head("REGION", "STATE", "NODES UP", "BEHIND", "SESSIONS", "REQUESTS/S")
+		t.Head("REGION", "STATE", "NODES UP", "BEHIND", "SESSIONS", "REQUESTS/S")
 		for _, r := range regions {
-			t.row(r.Name, regionCell(r), fmt.Sprintf("%d of %d", r.Up, r.Nodes), r.Behind, r.Sessions,
+			t.Row(r.Name, regionCell(r), fmt.Sprintf("%d of %d", r.Up, r.Nodes), r.Behind, r.Sessions,
 				fmt.Sprintf("%.1f", r.RequestsPerSecond))
 		}
 		for _, line := range below {
-			t.styled(dim, "%s", line)
+			t.Styled(Dim, "%s", line)
 		}
 	}
 }
@@ -83,20 +83,20 @@ func nodeRank(n *iapmeshv1.NodeStatus) (rank int) {
 	if health.Answers(n) && !n.Unreached {
 		rank = 2
 	}
-	if !hasRole(n.Node, iapmeshv1.Role_ROLE_CONTROL) && !hasRole(n.Node, iapmeshv1.Role_ROLE_AGGREGATOR) {
+	if !HasRole(n.Node, iapmeshv1.Role_ROLE_CONTROL) && !HasRole(n.Node, iapmeshv1.Role_ROLE_AGGREGATOR) {
 		rank++
 	}
 	return rank
 }
 
-func regionCell(r *iapmeshv1.RegionStatus) cell {
+func regionCell(r *iapmeshv1.RegionStatus) Cell {
 	switch {
 	case r.Proxies == 0:
-		return cell{text: "no proxy"}
+		return Cell{Text: "no proxy"}
 	case r.Serving == 0:
-		return cell{text: "down", style: red}
+		return Cell{Text: "down", Style: Red}
 	case r.Serving < r.Proxies:
-		return cell{text: fmt.Sprintf("%d of %d proxies serve", r.Serving, r.Proxies), style: yellow}
+		return Cell{Text: fmt.Sprintf("%d of %d proxies serve", r.Serving, r.Proxies), Style: Yellow}
 	}
-	return cell{text: "serves", style: green}
+	return Cell{Text: "serves", Style: Green}
 }

@@ -33,8 +33,8 @@ func largeSummary() *iapmeshv1.Status {
 
 func shownStatus(f statusFlags) (string, error) {
 	var out strings.Builder
-	c := newCLI(nil, &out, nil)
-	c.output = "table"
+	c := New(nil, &out, nil)
+	c.Output = "table"
 	err := showStatus(c, largeSummary(), f)
 	return out.String(), err
 }

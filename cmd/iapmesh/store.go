@@ -9,12 +9,13 @@ import (
 	"github.com/iapmesh/iapmesh/node/bootstrap"
 )
 
-func newStoreCommand(c *cli) *cobra.Command {
-	return group("store", "Manage the engine that stores the replicated state: embedded Raft or etcd",
+// NewStoreCommand returns the command "iapmesh store".
+func NewStoreCommand(c *Context) *cobra.Command {
+	return Group("store", "Manage the engine that stores the replicated state: embedded Raft or etcd",
 		newStoreMigrateCommand(c))
 }
 
-func newStoreMigrateCommand(c *cli) *cobra.Command {
+func newStoreMigrateCommand(c *Context) *cobra.Command {
 	var file string
 	var cancel bool
 	cmd := &cobra.Command{
@@ -45,29 +46,29 @@ If the command fails, repeat it, or let the mesh stay with its engine: --cancel.
 	return cmd
 }
 
-func migrateStore(ctx context.Context, c *cli, config node.Config, cancel bool) error {
-	client, err := c.connect()
+func migrateStore(ctx context.Context, c *Context, config node.Config, cancel bool) error {
+	client, err := c.Connect()
 	if err != nil {
 		return err
 	}
-	waiting := c.await("the mesh to move")
+	waiting := c.Await("the mesh to move")
 	made, err := bootstrap.Migrate(ctx, bootstrap.MigrateConfig{
 		Config: config, Client: client, Cancel: cancel,
 		Logger: errorLogger(c, config),
 	})
-	waiting.stop()
+	waiting.Stop()
 	if err != nil {
 		return err
 	}
 	if cancel {
-		c.note("The mesh stays with its engine, and takes changes again.")
+		c.Note("The mesh stays with its engine, and takes changes again.")
 		return nil
 	}
 	if made.SignInsLeft {
-		c.note("warning: a control node is too old to hand over who is signed in. Users will have to sign in again " +
+		c.Note("warning: a control node is too old to hand over who is signed in. Users will have to sign in again " +
 			"when their session is next renewed.")
 	}
-	c.note("Copied and verified %d records. The mesh continues in epoch %d.\n"+
+	c.Note("Copied and verified %d records. The mesh continues in epoch %d.\n"+
 		"Next: restart every control node with the new node.yaml, this one first. \"iapmesh status -o wide\" then names "+
 		"the new engine.", made.Records, made.Epoch)
 	return nil

@@ -8,7 +8,7 @@ import (
 
 func TestSecretValue(t *testing.T) {
 	t.Parallel()
-	c := newCLI(strings.NewReader(""), io.Discard, io.Discard)
+	c := New(strings.NewReader(""), io.Discard, io.Discard)
 	for file, want := range map[string]string{
 		"\uFEFFa b \r\n":                 "a b",
 		"\xff\xfea\x00b\x00\r\x00\n\x00": "ab",

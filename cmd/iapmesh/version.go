@@ -32,7 +32,7 @@ func versionOfFlag() string {
 	return v.Version + " commit " + v.Commit
 }
 
-func newVersionCommand(c *cli) *cobra.Command {
+func newVersionCommand(c *Context) *cobra.Command {
 	return &cobra.Command{
 		Use: "version", Short: "Print the version and the commit of this program",
 		Long: `Print the version and the commit of this program. "iapmesh status -o wide" shows the versions of nodes.
@@ -43,8 +43,8 @@ not in a git repository.`,
 		Example: "  iapmesh version\n  iapmesh version -o json",
 		RunE: func(*cobra.Command, []string) error {
 			v := thisProgram()
-			return c.print(v, func(t *table) {
-				t.line("iapmesh %s (%s, %s/%s) commit %s", v.Version, v.Go, v.OS, v.Arch, v.Commit)
+			return c.Print(v, func(t *Table) {
+				t.Line("iapmesh %s (%s, %s/%s) commit %s", v.Version, v.Go, v.OS, v.Arch, v.Commit)
 			})
 		},
 	}

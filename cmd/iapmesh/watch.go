@@ -15,32 +15,32 @@ type page struct {
 	under io.Writer
 }
 
-// turn shows a page, in place of the last one where that is possible, and returns it.
-func (c *cli) turn(last string, show func() error) (string, error) {
-	p := &page{under: c.stdout}
-	c.stdout, c.watching = p, true
+// Redraw shows the output of show in place of the last output, if the two differ. It returns the new output.
+func (c *Context) Redraw(last string, show func() error) (string, error) {
+	p := &page{under: c.Stdout}
+	c.Stdout, c.Watching = p, true
 	err := show()
-	c.stdout = p.under
+	c.Stdout = p.under
 	text := p.String()
 	if err != nil || text == last {
 		return text, err
 	}
 	switch {
-	case terminal(c.stdout):
-		steer(c.stdout, "\x1b[H\x1b[2J")
-	case last != "" && c.output == "table":
+	case IsTerminal(c.Stdout):
+		ControlTerminal(c.Stdout, "\x1b[H\x1b[2J")
+	case last != "" && c.Output == "table":
 		text = "\n" + text
 	}
-	_, err = io.WriteString(c.stdout, text)
+	_, err = io.WriteString(c.Stdout, text)
 	return p.String(), err
 }
 
-// watch asks again each second, until it is interrupted.
-func (c *cli) watch(ctx context.Context, show func(context.Context) error) error {
+// Watch asks again each second, until it is interrupted.
+func (c *Context) Watch(ctx context.Context, show func(context.Context) error) error {
 	last := ""
 	for range wait.NowAndTicks(ctx, time.Second) {
 		var err error
-		last, err = c.turn(last, func() error { return show(ctx) })
+		last, err = c.Redraw(last, func() error { return show(ctx) })
 		if ctx.Err() != nil {
 			return nil
 		}

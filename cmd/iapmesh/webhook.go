@@ -18,8 +18,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func newWebhookCommand(c *cli) *cobra.Command {
-	return group("webhook", "Test the webhook of a temporary group", &cobra.Command{
+// NewWebhookCommand returns the command "iapmesh webhook".
+func NewWebhookCommand(c *Context) *cobra.Command {
+	return Group("webhook", "Test the webhook of a temporary group", &cobra.Command{
 		Use: "test GROUP", Short: "Send a test message to the webhook of a temporary group",
 		Long: `Have the leader post one test message to the webhook of a temporary group. It needs the role operator.
 
@@ -29,15 +30,15 @@ Microsoft Teams accepts a message before its workflow runs, also one in the wron
 		Example: `  iapmesh webhook test prod-admin`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if !cmd.Flags().Changed("timeout") {
-				c.timeout = 30 * time.Second // longer than the leader waits for the receiver
+				c.Timeout = 30 * time.Second // longer than the leader waits for the receiver
 			}
 			return testWebhook(cmd.Context(), c, strings.TrimPrefix(args[0], identity.TemporaryPrefix))
 		},
 	})
 }
 
-func testWebhook(ctx context.Context, c *cli, name string) error {
-	resp, err := unary(ctx, c, func(leader iapmeshv1.WebhookServiceClient, ctx context.Context,
+func testWebhook(ctx context.Context, c *Context, name string) error {
+	resp, err := Unary(ctx, c, func(leader iapmeshv1.WebhookServiceClient, ctx context.Context,
 		req *iapmeshv1.TestWebhookRequest, opts ...grpc.CallOption) (*iapmeshv1.TestWebhookResponse, error) {
 		resp, err := leader.TestWebhook(ctx, req, opts...)
 		if grpcstatus.Code(err) == codes.Unimplemented {
@@ -48,22 +49,22 @@ func testWebhook(ctx context.Context, c *cli, name string) error {
 	if err != nil {
 		return err
 	}
-	err = c.print(resp, func(t *table) {
+	err = c.Print(resp, func(t *Table) {
 		if !resp.Accepted {
 			return
 		}
-		t.line("the webhook of %s has accepted a test message in the format %s (status %d)", name, resp.Format,
+		t.Line("the webhook of %s has accepted a test message in the format %s (status %d)", name, resp.Format,
 			resp.Status)
-		t.line("Check that the channel shows it.")
+		t.Line("Check that the channel shows it.")
 		if resp.Format == resource.WebhookTeams || resp.Status == http.StatusAccepted {
-			t.line("Teams accepts a message before its workflow runs. If none appears, read the run history of the " +
+			t.Line("Teams accepts a message before its workflow runs. If none appears, read the run history of the " +
 				"workflow, and check that the group has \"format: teams\".")
 		}
 	})
 	if err != nil || resp.Accepted {
 		return err
 	}
-	return hint(fault.New(fault.Conflict, "the webhook of %s has not accepted the test message: %s", name, resp.Reason),
+	return Hint(fault.New(fault.Conflict, "the webhook of %s has not accepted the test message: %s", name, resp.Reason),
 		"Check the channel, and that control nodes can reach it. To store a new URL: %s",
 		phrase.SetSecret("NAME"))
 }

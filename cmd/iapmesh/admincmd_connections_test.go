@@ -1,0 +1,20 @@
+package main
+
+import (
+	"strings"
+	"testing"
+
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func TestTheEndOfAConnectionNamesProxiesWithoutAnAnswer(t *testing.T) {
+	t.Parallel()
+	var out, errs strings.Builder
+	c := New(nil, &out, &errs)
+	c.Output = "table"
+	err := printEnded(c, &iapmeshv1.EndConnectionResponse{
+		Unanswered: []*iapmeshv1.UnansweredNode{{Node: "px-2"}}})
+	if err != nil || !strings.Contains(errs.String(), "warning: no answer from px-2") {
+		t.Errorf("%v: %s", err, errs.String())
+	}
+}

@@ -1,0 +1,17 @@
+package main
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/node/nodetest"
+)
+
+func TestANoToAFeatureIsNoBug(t *testing.T) {
+	t.Parallel()
+	c := NewContext(t, nodetest.Start(t, "eu-west").Profile(), "")
+	err := confirmFeature(t.Context(), c, "new", func(string, bool) (string, error) { return "n", nil })
+	if err == nil || !strings.Contains(err.Error(), "nothing was changed") || c.Remedy(nil, err) != "" {
+		t.Errorf("%v: %s", err, c.Remedy(nil, err))
+	}
+}

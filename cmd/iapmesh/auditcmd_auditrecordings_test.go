@@ -1,0 +1,20 @@
+package main
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/auditread/recordings"
+)
+
+func TestPartialSearchDoesNotRuleOutRecordings(t *testing.T) {
+	t.Parallel()
+	for page, partial := range map[*recordings.Page]bool{
+		{}: false, {Older: time.Now()}: true, {Missing: []string{"agg-1 did not answer."}}: true,
+	} {
+		if text := noRecordingText(page); strings.HasPrefix(text, "No recording matches") == partial {
+			t.Errorf("%+v: %s", page, text)
+		}
+	}
+}

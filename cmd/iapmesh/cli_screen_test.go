@@ -1,0 +1,23 @@
+package main
+
+import (
+	"bytes"
+	"testing"
+)
+
+func TestAScreenShowsTextAndColours(t *testing.T) {
+	t.Parallel()
+	for text, want := range map[string]string{
+		"Ana Çelik, 東京\tok\n":                   "Ana Çelik, 東京\tok\n",
+		Painter(true)(Red, "red\x1b[0m") + "\n": "\x1b[31mred\\u001b[0m\x1b[0m\n",
+		"\x1b[31mred\x1b[0m\n":                  `\u001b[31mred\u001b[0m` + "\n",
+		"\x1b[8mhidden\x1b]0;title":             `\u001b[8mhidden\u001b]0;title`,
+		"a\u009b2J\r\u202eb":                    `a\u009b2J\u000d\u202eb`,
+		"\x9b2J":                                "\ufffd2J",
+	} {
+		var out bytes.Buffer
+		if n, err := (screen{&out}).Write([]byte(text)); n != len(text) || err != nil || out.String() != want {
+			t.Errorf("%q is shown as %q (%d, %v), want %q", text, out.String(), n, err, want)
+		}
+	}
+}

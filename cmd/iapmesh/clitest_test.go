@@ -1,0 +1,36 @@
+package main
+
+import (
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/profile"
+)
+
+// Render returns a table as a user sees it, without colours.
+func Render(t *testing.T, draw func(*Table)) string {
+	t.Helper()
+	var out strings.Builder
+	table := NewTable(&out)
+	draw(table)
+	if err := table.Flush(&out); err != nil {
+		t.Fatal(err)
+	}
+	return out.String()
+}
+
+// NewContext returns the context of a command that uses a profile, reads stdin and logs its output.
+func NewContext(t *testing.T, p *profile.Profile, stdin string) *Context {
+	t.Helper()
+	path, err := p.Save(filepath.Join(t.TempDir(), "admin.json"))
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	c := New(strings.NewReader(stdin), t.Output(), t.Output())
+	c.ProfileRef, c.Output, c.Timeout = path, "table", 3*time.Minute
+	t.Cleanup(c.Close)
+	return c
+}

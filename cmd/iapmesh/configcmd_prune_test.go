@@ -1,0 +1,68 @@
+package main
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func TestPruneChangesNothingAfterANoOrAConcurrentEdit(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	const (
+		keptRoute = "---\nkind: Route\nname: kept\nhosts: [kept.localhost]\nanswer: {status: 200}\n"
+		oldPermit = "---\nkind: Policy\nname: old-rule\ncedar: '@id(\"old\") permit (principal, action, " +
+			"resource == Route::\"kept\");'\n"
+	)
+	mesh.Apply(keptRoute + oldPermit)
+
+	admin := NewContext(t, mesh.Profile(), "")
+	stored := func(kind, name string) string {
+		resp, err := Unary(t.Context(), admin, iapmeshv1.ConfigServiceClient.GetResources, &iapmeshv1.GetResourcesRequest{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, r := range resp.Resources {
+			if r.Kind == kind && r.Name == name {
+				return string(r.Spec)
+			}
+		}
+		return ""
+	}
+	prune := func(answer, meanwhile string) error {
+		c := NewContext(t, mesh.Profile(), mesh.Configuration()+"\n"+keptRoute+"title: New\n")
+		_, err := runApply(t.Context(), c, &applyRun{files: []string{"-"}, prune: true, req: &iapmeshv1.ApplyRequest{}},
+			func(string, bool) (string, error) {
+				if meanwhile != "" {
+					mesh.Apply(meanwhile)
+				}
+				return answer, nil
+			})
+		if err != nil && strings.Contains(c.Remedy(nil, err), "bug") {
+			t.Errorf("answer %q: %v is called a bug", answer, err)
+		}
+		return err
+	}
+	for _, c := range []struct{ answer, meanwhile, want string }{
+		{"", "", "nothing was changed"},
+		{"no", "", "nothing was changed"},
+		{"yes", strings.Replace(oldPermit, "permit", "forbid", 1), "Policy/old-rule: somebody changed it"},
+		{"yes", keptRoute + "title: Theirs\n", "Route/kept: somebody changed it"},
+	} {
+		if err := prune(c.answer, c.meanwhile); err == nil || !strings.Contains(err.Error(), c.want) {
+			t.Errorf("%+v: %v", c, err)
+		}
+		if stored("Policy", "old-rule") == "" {
+			t.Errorf("%+v: the policy was pruned", c)
+		}
+	}
+
+	if err := prune("yes", ""); err != nil {
+		t.Fatal(err)
+	}
+	if policy, route := stored("Policy", "old-rule"), stored("Route", "kept"); policy != "" || !strings.Contains(route, `"New"`) {
+		t.Errorf("after a confirmed prune, the policy is %q and the route is %s", policy, route)
+	}
+}

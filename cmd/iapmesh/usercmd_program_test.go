@@ -1,0 +1,32 @@
+package main
+
+import (
+	"errors"
+	"net"
+	"syscall"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/pgport"
+)
+
+func TestNobodyElseGetsThePasswordAtLocalhost(t *testing.T) {
+	t.Parallel()
+	thief, err := net.Listen("tcp", "[::1]:0")
+	if err != nil {
+		t.Skip("this computer has no IPv6")
+	}
+	defer thief.Close()
+	// Only the address of the first listener counts.
+	at := &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: thief.Addr().(*net.TCPAddr).Port}
+	p := &localPort{listener: listenerAt{at: at}, guard: pgport.New()}
+	if _, err := p.serveOtherLocalhost(t.Context()); !errors.Is(err, syscall.EADDRINUSE) {
+		t.Errorf("beside another listener: %v", err)
+	}
+}
+
+type listenerAt struct {
+	net.Listener
+	at net.Addr
+}
+
+func (l listenerAt) Addr() net.Addr { return l.at }
