@@ -264,6 +264,8 @@ var mayImport = map[string][]string{
 	// Beside the node, what the command line does by itself, offline: keys, policies, and verifying an audit log
 	// with public keys alone.
 	"cmd/iapmesh": {
+		"cmd/iapmesh/internal/cli/clitest",
+		"cmd/iapmesh/internal/cli",
 		"internal/proclimit",
 		atomicfile, "internal/fetch", "cmd/iapmesh/internal/kubeconfig", "cmd/iapmesh/internal/kubesecret", "node/identity", "cmd/iapmesh/internal/setup/...", "internal/credential",
 		"internal/health", "cmd/iapmesh/internal/pgport", "cmd/iapmesh/internal/mysqlport", "internal/token/jointoken", "internal/text/strictyaml", "internal/tunnel", "internal/version",
@@ -273,6 +275,8 @@ var mayImport = map[string][]string{
 		"internal/profile", "internal/snapshotfile", "internal/backup", "internal/identity", "internal/dev/...",
 		proto, fault,
 	},
+	"cmd/iapmesh/internal/cli":         {"cluster/peer", "internal/auditread", "internal/credential", "internal/fault", "internal/feature", "internal/health", "internal/profile", "internal/release/compat", "internal/revision", "internal/rpc", "internal/text/phrase", "internal/text/strictyaml", "internal/text/units", "internal/text/usertext", "internal/token/jointoken", "internal/wait", "keyring", "node/access", "node/membership", "node/state", "proto/iapmesh/v1"},
+	"cmd/iapmesh/internal/cli/clitest": {"cmd/iapmesh/internal/cli", "internal/profile"},
 	// The comparison with the newest release.
 	"internal/release/surface":         {},
 	"internal/release/surface/compare": {"internal/release/surface"},

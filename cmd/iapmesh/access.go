@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
@@ -18,7 +19,7 @@ import (
 )
 
 // NewAccessCommand returns the command "iapmesh access".
-func NewAccessCommand(c *Context) *cobra.Command {
+func NewAccessCommand(c *cli.Context) *cobra.Command {
 	req := new(iapmeshv1.ListAccessRequest)
 	cmd := &cobra.Command{
 		Use: "access [USER]", Short: "Show who may open what, and why not",
@@ -41,7 +42,7 @@ missing, they say "not known", and a line below says why.`,
 				req.User = args[0]
 			}
 			if req.User == "" && req.Route == "" && len(req.Groups) == 0 {
-				return Usagef("name a user, or use --route or --group")
+				return cli.Usagef("name a user, or use --route or --group")
 			}
 			return showAccess(cmd.Context(), c, req)
 		},
@@ -54,13 +55,13 @@ missing, they say "not known", and a line below says why.`,
 	return cmd
 }
 
-func showAccess(ctx context.Context, c *Context, req *iapmeshv1.ListAccessRequest) error {
+func showAccess(ctx context.Context, c *cli.Context, req *iapmeshv1.ListAccessRequest) error {
 	resp, err := accessPages(ctx, c, req)
 	switch {
 	case fault.Is(err, fault.NotFound) && strings.Contains(err.Error(), "there is no route"):
-		return Hint(err, "iapmesh get routes lists the routes.")
+		return cli.Hint(err, "iapmesh get routes lists the routes.")
 	case fault.Is(err, fault.NotFound):
-		return Hint(err, "The mesh does not know their groups. Name them: iapmesh access --group IDP/GROUP")
+		return cli.Hint(err, "The mesh does not know their groups. Name them: iapmesh access --group IDP/GROUP")
 	case err != nil:
 		return err
 	}
@@ -70,7 +71,7 @@ func showAccess(ctx context.Context, c *Context, req *iapmeshv1.ListAccessReques
 	if len(req.Groups) == 0 {
 		addUsage(ctx, c, resp, req.Route)
 	}
-	return c.Print(resp, func(t *Table) {
+	return c.Print(resp, func(t *cli.Table) {
 		if req.User != "" || len(req.Groups) > 0 {
 			accessOfUsers(t, resp)
 		} else {
@@ -81,13 +82,13 @@ func showAccess(ctx context.Context, c *Context, req *iapmeshv1.ListAccessReques
 			t.Line("")
 		}
 		for _, text := range resp.UsageNotes {
-			t.Styled(Dim, "%s", text)
+			t.Styled(cli.Dim, "%s", text)
 		}
 	})
 }
 
 // addUsage asks the aggregators which access is used. The answer is still shown if they do not answer.
-func addUsage(ctx context.Context, c *Context, resp *iapmeshv1.ListAccessResponse, route string) {
+func addUsage(ctx context.Context, c *cli.Context, resp *iapmeshv1.ListAccessResponse, route string) {
 	var status *iapmeshv1.Status
 	if !c.WithoutLeader.Load() { // else it would wait in vain
 		status, _ = c.StatusSummary(ctx) // AddUsage says that it is missing
@@ -104,28 +105,28 @@ func addUsage(ctx context.Context, c *Context, resp *iapmeshv1.ListAccessRespons
 }
 
 // usageCells are LAST OPENED and USED IN 30 DAYS. They are empty where there is no access and no use.
-func usageCells(resp *iapmeshv1.ListAccessResponse, a *iapmeshv1.Access) (last, used Cell) {
+func usageCells(resp *iapmeshv1.ListAccessResponse, a *iapmeshv1.Access) (last, used cli.Cell) {
 	switch {
 	case a.LastOpenedAt != nil:
-		last.Text = StampText(a.LastOpenedAt, time.Now())
+		last.Text = cli.StampText(a.LastOpenedAt, time.Now())
 	case a.Answer == iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO:
 		return last, used
 	case resp.LogSince != nil:
 		last.Text = "not since " + resp.LogSince.AsTime().Format(time.DateOnly)
 	default:
-		last = Cell{Text: "not known", Style: Dim}
+		last = cli.Cell{Text: "not known", Style: cli.Dim}
 	}
 	switch a.Used {
 	case iapmeshv1.AccessUsed_ACCESS_USED_YES:
-		return last, Cell{Text: "yes"}
+		return last, cli.Cell{Text: "yes"}
 	case iapmeshv1.AccessUsed_ACCESS_USED_NO:
-		return last, Cell{Text: "no", Style: Yellow}
+		return last, cli.Cell{Text: "no", Style: cli.Yellow}
 	}
-	return last, Cell{Text: "not known", Style: Dim}
+	return last, cli.Cell{Text: "not known", Style: cli.Dim}
 }
 
 // accessOfUsers shows what each user may open. Several can have the same e-mail address.
-func accessOfUsers(t *Table, resp *iapmeshv1.ListAccessResponse) {
+func accessOfUsers(t *cli.Table, resp *iapmeshv1.ListAccessResponse) {
 	for i, u := range resp.Users {
 		if i > 0 {
 			t.Line("")
@@ -136,7 +137,7 @@ func accessOfUsers(t *Table, resp *iapmeshv1.ListAccessResponse) {
 				rows = append(rows, a)
 			}
 		}
-		t.Styled(Bold, "%s %s", access.UserName(u), access.MayOpenText(u, rows))
+		t.Styled(cli.Bold, "%s %s", access.UserName(u), access.MayOpenText(u, rows))
 		t.Line("%s", access.SignInText(u))
 		if unused := access.Unused(rows); unused > 0 {
 			t.Line("They have not opened %d of these routes in 30 days.", unused)
@@ -155,16 +156,16 @@ func accessOfUsers(t *Table, resp *iapmeshv1.ListAccessResponse) {
 }
 
 // accessToRoute shows the policies of a route, and who may open it.
-func accessToRoute(t *Table, route string, resp *iapmeshv1.ListAccessResponse) {
-	t.Styled(Bold, "%s", access.RouteHeadline(route, resp))
+func accessToRoute(t *cli.Table, route string, resp *iapmeshv1.ListAccessResponse) {
+	t.Styled(cli.Bold, "%s", access.RouteHeadline(route, resp))
 	t.Line("Users who have not signed in since %s are not known, but the policies hold for them, too.",
 		resp.Since.AsTime().Format(time.DateOnly))
 	t.Line("")
 	t.Head("POLICY", "EFFECT", "WHO", "WHEN")
 	for _, term := range resp.Terms {
-		effect := Cell{Text: "allow", Style: Green}
+		effect := cli.Cell{Text: "allow", Style: cli.Green}
 		if term.Deny {
-			effect = Cell{Text: "deny", Style: Red}
+			effect = cli.Cell{Text: "deny", Style: cli.Red}
 		}
 		t.Row(term.Policy, effect, term.Who, cmp.Or(strings.Join(term.When, " and "), "always"))
 	}
@@ -179,31 +180,31 @@ func accessToRoute(t *Table, route string, resp *iapmeshv1.ListAccessResponse) {
 	for i, u := range resp.Users {
 		last, used := usageCells(resp, resp.Access[i])
 		t.Row(access.UserName(u), answerCell(resp.Access[i].Answer), access.Why(resp.Access[i]),
-			StampText(u.SignedInAt, resp.At.AsTime()), u.Subject, last, used)
+			cli.StampText(u.SignedInAt, resp.At.AsTime()), u.Subject, last, used)
 	}
 	if more := resp.Allowed - uint64(len(resp.Users)); more > 0 {
-		t.Styled(Dim, "not shown: %d more (--limit)", more)
+		t.Styled(cli.Dim, "not shown: %d more (--limit)", more)
 	}
 }
 
 // accessOnRequest shows the temporary groups of a route, and who can get them.
-func accessOnRequest(t *Table, resp *iapmeshv1.ListAccessResponse) {
+func accessOnRequest(t *cli.Table, resp *iapmeshv1.ListAccessResponse) {
 	on := resp.OnRequest
 	if on == nil {
 		if slices.ContainsFunc(resp.Terms, func(term *iapmeshv1.AccessTerm) bool {
 			return strings.Contains(term.Who, "group "+identity.TemporaryPrefix)
 		}) {
 			t.Line("")
-			t.Styled(Yellow, "If this is a temporary group, more users can get it: the control node did not say who.")
+			t.Styled(cli.Yellow, "If this is a temporary group, more users can get it: the control node did not say who.")
 		}
 		return
 	}
 	t.Line("")
 	t.Head("TEMPORARY GROUP", "WHO MAY ASK", "WHO MUST APPROVE", "FOR AT MOST")
 	for _, g := range on.Groups {
-		approval := Cell{Text: access.ApprovalText(g)}
+		approval := cli.Cell{Text: access.ApprovalText(g)}
 		if g.Approvals == 0 {
-			approval.Style = Yellow
+			approval.Style = cli.Yellow
 		}
 		t.Row(g.Name, strings.Join(g.Requesters, ", "), approval, phrase.Duration(g.Max.AsDuration()))
 	}
@@ -217,29 +218,29 @@ func accessOnRequest(t *Table, resp *iapmeshv1.ListAccessResponse) {
 		if r.HasAccess {
 			has = "yes"
 		}
-		t.Row(cmp.Or(r.Email, r.Subject), Cell{Text: strings.Join(r.AtOnce, ", "), Style: Yellow},
-			strings.Join(r.OnApproval, ", "), has, StampText(r.SignedInAt, resp.At.AsTime()), r.Subject)
+		t.Row(cmp.Or(r.Email, r.Subject), cli.Cell{Text: strings.Join(r.AtOnce, ", "), Style: cli.Yellow},
+			strings.Join(r.OnApproval, ", "), has, cli.StampText(r.SignedInAt, resp.At.AsTime()), r.Subject)
 	}
 	if more := on.WithoutApproval + on.WithApproval - uint64(len(on.Requesters)); more > 0 {
-		t.Styled(Dim, "not shown: %d more (--limit)", more)
+		t.Styled(cli.Dim, "not shown: %d more (--limit)", more)
 	}
 }
 
-func answerCell(a iapmeshv1.AccessAnswer) Cell {
-	return Cell{Text: EnumText(a), Style: map[iapmeshv1.AccessAnswer]Style{
-		iapmeshv1.AccessAnswer_ACCESS_ANSWER_YES: Green, iapmeshv1.AccessAnswer_ACCESS_ANSWER_DEPENDS: Yellow,
-		iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO: Dim}[a]}
+func answerCell(a iapmeshv1.AccessAnswer) cli.Cell {
+	return cli.Cell{Text: cli.EnumText(a), Style: map[iapmeshv1.AccessAnswer]cli.Style{
+		iapmeshv1.AccessAnswer_ACCESS_ANSWER_YES: cli.Green, iapmeshv1.AccessAnswer_ACCESS_ANSWER_DEPENDS: cli.Yellow,
+		iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO: cli.Dim}[a]}
 }
 
 // maxAccessPage is the largest ListAccessRequest.limit.
 const maxAccessPage = 10_000
 
 // accessPages calls ListAccess until each list has req.Limit users, or ends.
-func accessPages(ctx context.Context, c *Context, req *iapmeshv1.ListAccessRequest) (*iapmeshv1.ListAccessResponse, error) {
+func accessPages(ctx context.Context, c *cli.Context, req *iapmeshv1.ListAccessRequest) (*iapmeshv1.ListAccessResponse, error) {
 	limit := uint64(req.Limit)
 	req = proto.CloneOf(req)
 	req.Limit = min(req.Limit, maxAccessPage)
-	out, err := Unary(ctx, c, iapmeshv1.AccessServiceClient.ListAccess, req)
+	out, err := cli.Unary(ctx, c, iapmeshv1.AccessServiceClient.ListAccess, req)
 	if err != nil {
 		return nil, err
 	}
@@ -248,12 +249,12 @@ func accessPages(ctx context.Context, c *Context, req *iapmeshv1.ListAccessReque
 	for out.NextPageToken != "" && (lacks(out.Users, out.Allowed, limit) ||
 		lacks(on.GetRequesters(), on.GetWithoutApproval()+on.GetWithApproval(), limit)) {
 		req.PageToken = out.NextPageToken
-		page, err := Unary(ctx, c, iapmeshv1.AccessServiceClient.ListAccess, req)
+		page, err := cli.Unary(ctx, c, iapmeshv1.AccessServiceClient.ListAccess, req)
 		if err != nil {
 			return nil, err
 		}
 		if !page.Paged {
-			return nil, ErrNoPaging
+			return nil, cli.ErrNoPaging
 		}
 
 		out.Users, out.Access = appendUpTo(out.Users, page.Users, limit), appendUpTo(out.Access, page.Access, limit)

@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/text/spelling"
@@ -22,7 +23,7 @@ const othersWithin = 500 * time.Millisecond
 // askForUser asks all control nodes at once for the users of 30 days that have an address or an account. It
 // needs no leader. Each node has an answer or an error.
 func askForUser(
-	ctx context.Context, c *Context, user string,
+	ctx context.Context, c *cli.Context, user string,
 ) (answers []*iapmeshv1.ListAccessResponse, errs []error, _ error) {
 	client, err := c.Connect()
 	if err != nil {
@@ -53,7 +54,7 @@ func askForUser(
 
 // knownAccounts says which accounts have signed in with an e-mail address within 30 days, and when they did
 // so last. A node that does not answer knows nobody.
-func knownAccounts(ctx context.Context, c *Context, email string) (map[string]time.Time, error) {
+func knownAccounts(ctx context.Context, c *cli.Context, email string) (map[string]time.Time, error) {
 	answers, _, err := askForUser(ctx, c, email)
 	if err != nil {
 		return nil, err
@@ -72,7 +73,7 @@ func knownAccounts(ctx context.Context, c *Context, email string) (map[string]ti
 // checkAccount refuses an account that is misspelt, because its revocation would keep nobody out. It warns of
 // one that is only unknown: a block may come before the first sign-in. With ask, it takes any name that the
 // control nodes know, however odd.
-func checkAccount(ctx context.Context, c *Context, account string, ask bool) error {
+func checkAccount(ctx context.Context, c *cli.Context, account string, ask bool) error {
 	var errs []error
 	if ask && !strings.HasPrefix(account, identity.ServiceProvider+"/") {
 		var err error
@@ -90,7 +91,7 @@ func checkAccount(ctx context.Context, c *Context, account string, ask bool) err
 		return nil
 	}
 	if err := cmp.Or(spelling.OfUser(account).Check(), first(fault.Invalid)); err != nil {
-		return Hint(err, "Nothing was changed. If the account is right as you wrote it, add --force.")
+		return cli.Hint(err, "Nothing was changed. If the account is right as you wrote it, add --force.")
 	}
 	if err := first(fault.NotFound); err != nil {
 		c.Note("warning: if the account is misspelt, this keeps nobody out: %v", err)
@@ -99,8 +100,8 @@ func checkAccount(ctx context.Context, c *Context, account string, ask bool) err
 }
 
 // warnOfUnknownService is for a block, which the mesh also takes before the service exists.
-func warnOfUnknownService(ctx context.Context, c *Context, name string) {
-	_, err := Unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
+func warnOfUnknownService(ctx context.Context, c *cli.Context, name string) {
+	_, err := cli.Unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
 		&iapmeshv1.GetResourcesRequest{Kind: "Service", Name: name})
 	if fault.Is(err, fault.NotFound) {
 		c.Note("warning: there is no service %.80q: if the name is misspelt, this keeps nobody out", name)

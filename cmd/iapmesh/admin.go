@@ -7,6 +7,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -14,12 +15,12 @@ import (
 )
 
 // NewAdminCommand returns the command "iapmesh admin".
-func NewAdminCommand(c *Context) *cobra.Command {
-	return Group("admin", "Issue, renew, revoke and recover the profiles of administrators",
+func NewAdminCommand(c *cli.Context) *cobra.Command {
+	return cli.Group("admin", "Issue, renew, revoke and recover the profiles of administrators",
 		newAdminIssueCommand(c), newAdminRevokeCommand(c), newAdminRenewCommand(c))
 }
 
-func newAdminRenewCommand(c *Context) *cobra.Command {
+func newAdminRenewCommand(c *cli.Context) *cobra.Command {
 	return &cobra.Command{
 		Use: "renew", Short: "Renew the certificate of your profile for 90 days",
 		Long: `Renew the certificate of your profile for 90 days. This also updates the mesh's CAs and the addresses of its
@@ -30,7 +31,7 @@ for you. If there is none: "iapmesh admin recover".`,
 	}
 }
 
-func renewAdmin(ctx context.Context, c *Context) error {
+func renewAdmin(ctx context.Context, c *cli.Context) error {
 	p, err := c.LoadProfile()
 	if err != nil {
 		return err
@@ -43,7 +44,7 @@ func renewAdmin(ctx context.Context, c *Context) error {
 	if err != nil {
 		return err
 	}
-	resp, err := Unary(ctx, c, iapmeshv1.AdminServiceClient.RenewAdmin,
+	resp, err := cli.Unary(ctx, c, iapmeshv1.AdminServiceClient.RenewAdmin,
 		&iapmeshv1.RenewAdminRequest{Csr: csr})
 	if err != nil {
 		return err
@@ -51,16 +52,16 @@ func renewAdmin(ctx context.Context, c *Context) error {
 	renewed := *p
 	path, until, err := saveProfile(ctx, c, &renewed, c.ProfileRef, resp.Certificate, resp.Bundle)
 	if err != nil {
-		return Hint(err, "The old certificate still works. Make sure that the profile can be written, and repeat the command.")
+		return cli.Hint(err, "The old certificate still works. Make sure that the profile can be written, and repeat the command.")
 	}
-	return c.Print(resp, func(t *Table) {
+	return c.Print(resp, func(t *cli.Table) {
 		t.Line("administrator %s: certificate renewed until %s, in %s", p.Name, until, path)
 	})
 }
 
 // saveProfile saves a profile with a new certificate, and all that the mesh says of itself now.
 func saveProfile(
-	ctx context.Context, c *Context, p *profile.Profile, ref string, certificate []byte, roots [][]byte,
+	ctx context.Context, c *cli.Context, p *profile.Profile, ref string, certificate []byte, roots [][]byte,
 ) (path, until string, err error) {
 	p.Certificate, p.Revoked = profile.CertificatePEM(certificate), c.Client.Last()
 	if len(roots) > 0 {
@@ -73,7 +74,7 @@ func saveProfile(
 	status, _ := c.StatusSummary(ctx)
 	var addresses []string
 	for _, n := range status.GetNodes() {
-		if HasRole(n.Node, iapmeshv1.Role_ROLE_CONTROL) && n.Node.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE &&
+		if cli.HasRole(n.Node, iapmeshv1.Role_ROLE_CONTROL) && n.Node.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE &&
 			n.Node.Addresses.GetMesh() != "" {
 			addresses = append(addresses, n.Node.Addresses.Mesh)
 		}
@@ -85,7 +86,7 @@ func saveProfile(
 	return path, credential.Leaf.NotAfter.UTC().Format(time.RFC3339), err
 }
 
-func newAdminIssueCommand(c *Context) *cobra.Command {
+func newAdminIssueCommand(c *cli.Context) *cobra.Command {
 	var out, role string
 	cmd := c.AddChangeFlags(&cobra.Command{
 		Use: "issue NAME --profile-out FILE", Short: "Create another administrator, and write their profile",
@@ -105,8 +106,8 @@ and do what can be undone: suspend keys, quarantine nodes. An owner can do every
 	return cmd
 }
 
-func issueAdmin(ctx context.Context, c *Context, name, role, out string) error {
-	wanted, err := ParseAdminRole(role)
+func issueAdmin(ctx context.Context, c *cli.Context, name, role, out string) error {
+	wanted, err := cli.ParseAdminRole(role)
 	if err != nil {
 		return err
 	}
@@ -120,27 +121,27 @@ func issueAdmin(ctx context.Context, c *Context, name, role, out string) error {
 	}
 	made := profile.Profile{Mesh: own.Mesh, TrustDomain: own.TrustDomain, Name: name,
 		ControlNodes: own.ControlNodes, Learned: own.Learned}
-	csr, err := NewAdminKey(&made)
+	csr, err := cli.NewAdminKey(&made)
 	if err != nil {
 		return err
 	}
-	resp, err := Unary(ctx, c, iapmeshv1.AdminServiceClient.IssueAdmin,
+	resp, err := cli.Unary(ctx, c, iapmeshv1.AdminServiceClient.IssueAdmin,
 		&iapmeshv1.IssueAdminRequest{Name: name, Csr: csr, Role: wanted})
 	if err != nil {
 		return err
 	}
 	_, until, err := saveProfile(ctx, c, &made, path, resp.Certificate, resp.Bundle)
 	if err != nil {
-		return Hint(err,
+		return cli.Hint(err,
 			"The new administrator's key is lost. Revoke it (iapmesh admin revoke %s), make sure that the profile can be "+
 				"written, and repeat the command.", name)
 	}
-	return c.PrintChange(ctx, resp, func(t *Table) {
+	return c.PrintChange(ctx, resp, func(t *cli.Table) {
 		t.Line("administrator %s (%s): profile %s, valid until %s, role %s", name, resp.Admin.GetId(), path, until, role)
 	})
 }
 
-func newAdminRevokeCommand(c *Context) *cobra.Command {
+func newAdminRevokeCommand(c *cli.Context) *cobra.Command {
 	req := &iapmeshv1.RevokeAdminRequest{}
 	return c.AddChangeFlags(&cobra.Command{
 		Use: "revoke ADMIN", Short: "Revoke an administrator permanently",
@@ -155,16 +156,16 @@ it; if there is none, issue one first.`,
 	}, &req.Reason)
 }
 
-func revokeAdmin(ctx context.Context, c *Context, req *iapmeshv1.RevokeAdminRequest) error {
-	resp, err := Unary(ctx, c, iapmeshv1.AdminServiceClient.RevokeAdmin, req)
+func revokeAdmin(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeAdminRequest) error {
+	resp, err := cli.Unary(ctx, c, iapmeshv1.AdminServiceClient.RevokeAdmin, req)
 	if fault.Is(err, fault.Unavailable) {
 		return denyAlone(ctx, c, keyring.Denial{Kind: keyring.DenyAdmin, Value: req.Admin, Reason: req.Reason},
 			nil, err)
 	}
 	if err != nil {
-		return HintNotFound("admins", err)
+		return cli.HintNotFound("admins", err)
 	}
-	return c.PrintChange(ctx, resp, func(t *Table) {
+	return c.PrintChange(ctx, resp, func(t *cli.Table) {
 		t.Line("revoked administrator %s (%s)", resp.Admin.GetName(), resp.Admin.GetId())
 	})
 }

@@ -7,6 +7,8 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli/clitest"
 	"github.com/iapmesh/iapmesh/internal/health"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -51,7 +53,7 @@ func TestDoctorShowsEachFindingWithItsRemedy(t *testing.T) {
 			Node: &iapmeshv1.Node{Name: "n" + version[3:4], State: iapmeshv1.NodeState_NODE_STATE_ACTIVE}})
 	}
 	checks := append(checkStatus(status), notAsked("it is old", "upgrade it")...)
-	out := Render(t, func(t *Table) { drawChecks(t, checks) })
+	out := clitest.Render(t, func(t *cli.Table) { drawChecks(t, checks) })
 	for _, want := range []string{
 		"\ndns                 1 not checked\n",
 		"\nnot checked: the mesh (nodes, clocks, dns,",

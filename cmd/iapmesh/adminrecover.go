@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/term"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/profile"
@@ -22,7 +23,7 @@ const lostOwnerHint = "The key of the new owner is lost. Repeat the command with
 	"then revoke %s."
 
 // NewAdminRecoverCommand returns the command "iapmesh admin recover".
-func NewAdminRecoverCommand(c *Context) *cobra.Command {
+func NewAdminRecoverCommand(c *cli.Context) *cobra.Command {
 	var dir nodeDir
 	var out string
 	req := &iapmeshv1.RecoverOwnerRequest{}
@@ -56,7 +57,7 @@ With --profile-out -, the profile goes to standard output and no file is written
 }
 
 func recoverOwnerToFile(
-	ctx context.Context, c *Context, config node.Config, req *iapmeshv1.RecoverOwnerRequest, out string,
+	ctx context.Context, c *cli.Context, config node.Config, req *iapmeshv1.RecoverOwnerRequest, out string,
 ) error {
 	path, err := c.NewProfilePath(out)
 	if err != nil {
@@ -70,18 +71,18 @@ func recoverOwnerToFile(
 		return err
 	}
 	if _, err := made.Save(path); err != nil {
-		return Hint(err, lostOwnerHint, req.Name)
+		return cli.Hint(err, lostOwnerHint, req.Name)
 	}
-	return c.Print(admin, func(t *Table) { recoveredLines(t, admin, path) })
+	return c.Print(admin, func(t *cli.Table) { recoveredLines(t, admin, path) })
 }
 
 // recoverOwnerToStdout prints only the profile, whatever -o says, and the rest on stderr.
 func recoverOwnerToStdout(
-	ctx context.Context, c *Context, config node.Config, req *iapmeshv1.RecoverOwnerRequest,
+	ctx context.Context, c *cli.Context, config node.Config, req *iapmeshv1.RecoverOwnerRequest,
 ) error {
 	// The terminal of "kubectl exec -t" would also mix stderr into the profile.
-	if f, ok := Underlying(c.Stdout).(*os.File); ok && term.IsTerminal(int(f.Fd())) {
-		return Usagef("--profile-out - does not print a private key on a terminal: redirect the output to " +
+	if f, ok := cli.Underlying(c.Stdout).(*os.File); ok && term.IsTerminal(int(f.Fd())) {
+		return cli.Usagef("--profile-out - does not print a private key on a terminal: redirect the output to " +
 			"a file, and run kubectl exec or docker exec without -t")
 	}
 	made, admin, err := recoverOwner(ctx, c, config, req)
@@ -93,19 +94,19 @@ func recoverOwnerToStdout(
 		_, err = c.Stdout.Write(data)
 	}
 	if err != nil {
-		return Hint(err, lostOwnerHint, req.Name)
+		return cli.Hint(err, lostOwnerHint, req.Name)
 	}
-	t := NewTable(c.Stderr)
+	t := cli.NewTable(c.Stderr)
 	recoveredLines(t, admin, "on standard output")
 	return t.Flush(c.Stderr)
 }
 
 // recoverOwner creates the owner. Only the profile that it returns has their key.
 func recoverOwner(
-	ctx context.Context, c *Context, config node.Config, req *iapmeshv1.RecoverOwnerRequest,
+	ctx context.Context, c *cli.Context, config node.Config, req *iapmeshv1.RecoverOwnerRequest,
 ) (_ *profile.Profile, _ *iapmeshv1.Admin, err error) {
 	var key profile.Profile
-	if req.Csr, err = NewAdminKey(&key); err != nil {
+	if req.Csr, err = cli.NewAdminKey(&key); err != nil {
 		return nil, nil, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
@@ -115,10 +116,10 @@ func recoverOwner(
 	waiting.Stop()
 	switch {
 	case fault.Is(err, fault.Unavailable):
-		return nil, nil, Hint(err,
+		return nil, nil, cli.Hint(err,
 			"The mesh needs a leader for this. Start the control nodes, then repeat; --timeout waits longer.")
 	case fault.Is(err, fault.Conflict):
-		return nil, nil, Hint(err,
+		return nil, nil, cli.Hint(err,
 			"Repeat the command with a new NAME. With the new profile you can revoke the old administrator.")
 	case err != nil:
 		return nil, nil, err
@@ -127,7 +128,7 @@ func recoverOwner(
 	return made, admin, nil
 }
 
-func recoveredLines(t *Table, admin *iapmeshv1.Admin, where string) {
+func recoveredLines(t *cli.Table, admin *iapmeshv1.Admin, where string) {
 	t.Line("administrator %s (%s): profile %s, valid until %s, role owner", admin.Name, admin.Id, where,
 		admin.ExpiresAt.AsTime().UTC().Format(time.RFC3339))
 	t.Line("Next: find the lost profile in \"iapmesh get admins\", and end it with \"iapmesh admin revoke\".")

@@ -12,6 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/release/compat"
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
@@ -31,7 +32,7 @@ func deleteFlag(cmd *cobra.Command, into *[]string) {
 }
 
 // NewApplyCommand returns the command "iapmesh apply".
-func NewApplyCommand(c *Context) *cobra.Command {
+func NewApplyCommand(c *cli.Context) *cobra.Command {
 	a := &applyRun{req: new(iapmeshv1.ApplyRequest)}
 	cmd := c.AddChangeFlags(&cobra.Command{
 		Use: "apply -f FILE", Short: "Apply files to the configuration: all of it, or nothing",
@@ -51,7 +52,7 @@ since then, nothing is applied.`,
 			"mesh.yaml\n  iapmesh apply -f config/ --prune",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if a.yes && !a.prune {
-				return Usagef("--yes goes only with --prune")
+				return cli.Usagef("--yes goes only with --prune")
 			}
 			resp, err := runApply(cmd.Context(), c, a, c.Prompter(cmd.Context()))
 			if err != nil {
@@ -60,9 +61,9 @@ since then, nothing is applied.`,
 			if err := c.AwaitRollout(cmd.Context(), resp.Rollout); err != nil {
 				return err
 			}
-			return printChanges(c, resp, nil, func(t *Table) {
+			return printChanges(c, resp, nil, func(t *cli.Table) {
 				changeRows(t, resp.Changes)
-				RolloutLines(t, resp.Rollout)
+				cli.RolloutLines(t, resp.Rollout)
 			})
 		},
 	}, &a.req.Reason)
@@ -70,12 +71,12 @@ since then, nothing is applied.`,
 	deleteFlag(cmd, &a.req.Delete)
 	pruneFlag(cmd, &a.prune)
 	cmd.Flags().BoolVar(&a.yes, "yes", false, "with --prune: do not ask for confirmation")
-	cmd.Flags().Lookup(OutdatedFlag).Hidden = false
+	cmd.Flags().Lookup(cli.OutdatedFlag).Hidden = false
 	return cmd
 }
 
 // NewDiffCommand returns the command "iapmesh diff".
-func NewDiffCommand(c *Context) *cobra.Command {
+func NewDiffCommand(c *cli.Context) *cobra.Command {
 	var requests uint32
 	a := &applyRun{req: &iapmeshv1.ApplyRequest{DryRun: true}}
 	cmd := &cobra.Command{
@@ -90,7 +91,7 @@ of their last sign-in. -o wide lists all of them.`,
 			"  iapmesh diff -f config/ --prune",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if requests > access.MaxRequestsDecided {
-				return Usagef("--requests %d: at most %d", requests, access.MaxRequestsDecided)
+				return cli.Usagef("--requests %d: at most %d", requests, access.MaxRequestsDecided)
 			}
 			resp, err := runApply(cmd.Context(), c, a, nil)
 			if err != nil {
@@ -105,7 +106,7 @@ of their last sign-in. -o wide lists all of them.`,
 			if err != nil {
 				return fmt.Errorf("find who gains and loses access: %w", err)
 			}
-			return printChanges(c, resp, preview, func(t *Table) { previewRows(t, preview) })
+			return printChanges(c, resp, preview, func(t *cli.Table) { previewRows(t, preview) })
 		},
 	}
 	cmd.RunE = withinTimeout(c, cmd.RunE)
@@ -128,7 +129,7 @@ type applyRun struct {
 
 // runApply sends the files to the leader. ask is nil without a terminal.
 func runApply(
-	ctx context.Context, c *Context, a *applyRun, ask func(string, bool) (string, error),
+	ctx context.Context, c *cli.Context, a *applyRun, ask func(string, bool) (string, error),
 ) (*iapmeshv1.ApplyResponse, error) {
 	in, err := readResources(c, a.files)
 	if err != nil {
@@ -161,18 +162,18 @@ func runApply(
 }
 
 // sendApply makes one call, and shows the warnings that are new.
-func sendApply(ctx context.Context, c *Context, a *applyRun, req *iapmeshv1.ApplyRequest) (*iapmeshv1.ApplyResponse, error) {
-	resp, err := Unary(ctx, c, iapmeshv1.ConfigServiceClient.Apply, req)
+func sendApply(ctx context.Context, c *cli.Context, a *applyRun, req *iapmeshv1.ApplyRequest) (*iapmeshv1.ApplyResponse, error) {
+	resp, err := cli.Unary(ctx, c, iapmeshv1.ConfigServiceClient.Apply, req)
 	switch {
 	case fault.Is(err, fault.Conflict) && a.prune:
-		return nil, Hint(err, "Nothing was applied. Run the command again. If your file has a \"# base:\" line for "+
+		return nil, cli.Hint(err, "Nothing was applied. Run the command again. If your file has a \"# base:\" line for "+
 			"this resource, first merge with what is there now.")
 	case fault.Is(err, fault.Conflict) && len(req.Base) > 0:
-		return nil, Hint(err,
+		return nil, cli.Hint(err,
 			"Nothing was applied. Merge with what is there now; then put its new \"# base:\" line above your "+
 				"document, or take the line away to replace it regardless.")
 	case fault.Is(err, fault.Invalid):
-		return nil, Hint(err, "Nothing was applied.")
+		return nil, cli.Hint(err, "Nothing was applied.")
 	}
 	for _, text := range resp.GetWarnings() {
 		if !a.warned[text] {
@@ -189,7 +190,7 @@ func canonicalRefs(refs []string) error {
 		kind, name, _ := strings.Cut(text, "/")
 		kind, err := resource.CanonicalKind(kind)
 		if err != nil || name == "" {
-			return Usagef("--delete %.80q: want TYPE/NAME, such as route/old", text)
+			return cli.Usagef("--delete %.80q: want TYPE/NAME, such as route/old", text)
 		}
 		refs[i] = kind + "/" + name
 	}
@@ -198,18 +199,18 @@ func canonicalRefs(refs []string) error {
 
 // checkLeaderDeletes wants a dry run to show the deletions: a leader of 0.2 would apply the rest and delete
 // nothing.
-func checkLeaderDeletes(ctx context.Context, c *Context, req *iapmeshv1.ApplyRequest) error {
+func checkLeaderDeletes(ctx context.Context, c *cli.Context, req *iapmeshv1.ApplyRequest) error {
 	if len(req.Delete) == 0 {
 		return nil
 	}
-	dryRun, err := Unary(ctx, c, iapmeshv1.ConfigServiceClient.Apply,
+	dryRun, err := cli.Unary(ctx, c, iapmeshv1.ConfigServiceClient.Apply,
 		&iapmeshv1.ApplyRequest{Resources: req.Resources, Delete: req.Delete, DryRun: true})
 	if err != nil {
-		return Hint(err, "Nothing was applied.")
+		return cli.Hint(err, "Nothing was applied.")
 	}
 	if !slices.ContainsFunc(dryRun.Changes,
 		func(ch *iapmeshv1.ResourceChange) bool { return ch.Action == "delete" }) {
-		return Hint(fault.New(fault.Invalid, "the leader does not know --delete and --prune"),
+		return cli.Hint(fault.New(fault.Invalid, "the leader does not know --delete and --prune"),
 			"Nothing was applied. Upgrade the control nodes, or use \"iapmesh delete\".")
 	}
 	return nil
@@ -223,7 +224,7 @@ type resourceFiles struct {
 }
 
 // readResources reads files, and those of directories, and the bases that they name.
-func readResources(c *Context, names []string) (*resourceFiles, error) {
+func readResources(c *cli.Context, names []string) (*resourceFiles, error) {
 	in := &resourceFiles{bases: map[string][]byte{}}
 	sources := map[resource.Ref]string{}
 	for _, name := range names {
@@ -239,7 +240,7 @@ func readResources(c *Context, names []string) (*resourceFiles, error) {
 		for _, file := range files {
 			data, err := c.ReadInput(file, resource.MaxFile)
 			if errors.Is(err, usertext.TooLargeError(resource.MaxFile)) {
-				err = Hint(err, "Divide it into several files, and give their folder to -f.")
+				err = cli.Hint(err, "Divide it into several files, and give their folder to -f.")
 			}
 			if err != nil {
 				return nil, err
@@ -289,7 +290,7 @@ type changedResource struct {
 	After  json.RawMessage `json:"after,omitempty"`
 }
 
-func printChanges(c *Context, resp *iapmeshv1.ApplyResponse, preview *access.Preview, table func(*Table)) error {
+func printChanges(c *cli.Context, resp *iapmeshv1.ApplyResponse, preview *access.Preview, table func(*cli.Table)) error {
 	out := struct {
 		Changes        []changedResource `json:"changes"`
 		ManifestDigest string            `json:"manifest_digest"`
@@ -303,27 +304,27 @@ func printChanges(c *Context, resp *iapmeshv1.ApplyResponse, preview *access.Pre
 	}
 	if resp.Rollout != nil {
 		var err error
-		if out.Rollout, err = EncodeJSON(resp.Rollout); err != nil {
+		if out.Rollout, err = cli.EncodeJSON(resp.Rollout); err != nil {
 			return err
 		}
 	}
 	return c.Print(out, table)
 }
 
-func changeRows(t *Table, changes []*iapmeshv1.ResourceChange) {
+func changeRows(t *cli.Table, changes []*iapmeshv1.ResourceChange) {
 	unchanged := 0
 	for _, ch := range changes {
-		style := Green
+		style := cli.Green
 		switch ch.Action {
 		case "unchanged":
 			unchanged++
 			continue
 		case "update":
-			style = Yellow
+			style = cli.Yellow
 		case "delete":
-			style = Red
+			style = cli.Red
 		}
-		t.Row(Cell{Text: ch.Action, Style: style}, ch.Kind+"/"+ch.Name)
+		t.Row(cli.Cell{Text: ch.Action, Style: style}, ch.Kind+"/"+ch.Name)
 	}
 	if unchanged > 0 {
 		t.Line("%d unchanged", unchanged)
@@ -331,7 +332,7 @@ func changeRows(t *Table, changes []*iapmeshv1.ResourceChange) {
 }
 
 // printDiff shows changes as a unified diff of YAML.
-func printDiff(c *Context, changes []*iapmeshv1.ResourceChange) error {
+func printDiff(c *cli.Context, changes []*iapmeshv1.ResourceChange) error {
 	t := c.StdoutTable()
 	for _, ch := range changes {
 		lines, err := resource.Diff(ch.Before, ch.After)
@@ -339,11 +340,11 @@ func printDiff(c *Context, changes []*iapmeshv1.ResourceChange) error {
 			return err
 		}
 		if len(lines) > 0 {
-			t.Styled(Bold, "--- in force: %s/%s", ch.Kind, ch.Name)
-			t.Styled(Bold, "+++ new: %s/%s", ch.Kind, ch.Name)
+			t.Styled(cli.Bold, "--- in force: %s/%s", ch.Kind, ch.Name)
+			t.Styled(cli.Bold, "+++ new: %s/%s", ch.Kind, ch.Name)
 		}
 		for _, line := range lines {
-			t.Styled(map[byte]Style{'@': Cyan, '-': Red, '+': Green}[line[0]], "%s", line)
+			t.Styled(map[byte]cli.Style{'@': cli.Cyan, '-': cli.Red, '+': cli.Green}[line[0]], "%s", line)
 		}
 	}
 	return t.Flush(c.Stdout)

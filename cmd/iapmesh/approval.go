@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/login"
@@ -15,8 +16,8 @@ import (
 )
 
 // NewApprovalCommand returns the command "iapmesh approval".
-func NewApprovalCommand(c *Context) *cobra.Command {
-	cmd := Group("approval", "Approve or refuse requests for temporary access", newApprovalListCommand(c),
+func NewApprovalCommand(c *cli.Context) *cobra.Command {
+	cmd := cli.Group("approval", "Approve or refuse requests for temporary access", newApprovalListCommand(c),
 		newApprovalShowCommand(c), newApproveCommand(c), newRefuseCommand(c))
 	cmd.Long = `Approve or refuse requests for temporary groups, as the user who has signed in with
 "iapmesh login". You must be among the approvers of the group. You need no administrator's profile.`
@@ -26,7 +27,7 @@ func NewApprovalCommand(c *Context) *cobra.Command {
 	return cmd
 }
 
-func newApprovalListCommand(c *Context) *cobra.Command {
+func newApprovalListCommand(c *cli.Context) *cobra.Command {
 	return &cobra.Command{
 		Use: "list", Short: "List the requests that wait for your answer",
 		Example: `  iapmesh approval list
@@ -36,12 +37,12 @@ func newApprovalListCommand(c *Context) *cobra.Command {
 			if err != nil {
 				return signInFirst(err)
 			}
-			return c.Print(list, func(t *Table) { waitingTable(t, list) })
+			return c.Print(list, func(t *cli.Table) { waitingTable(t, list) })
 		},
 	}
 }
 
-func waitingTable(t *Table, list login.WaitingRequests) {
+func waitingTable(t *cli.Table, list login.WaitingRequests) {
 	if len(list.Requests) == 0 {
 		t.Line("no request waits for your answer")
 		return
@@ -49,7 +50,7 @@ func waitingTable(t *Table, list login.WaitingRequests) {
 	t.Head("ID", "USER", "GROUP", "DURATION", "ASKED", "APPROVED BY", "REASON", "+ACCOUNT")
 	for _, r := range list.Requests {
 		t.Row(r.ID[:min(len(r.ID), audit.ShortID)], r.Requester, r.Group, durationToGrant(r.AccessRequest),
-			SpanText(time.Since(r.AskedAt))+" ago", r.FirstApprover, r.Reason, r.Account)
+			cli.SpanText(time.Since(r.AskedAt))+" ago", r.FirstApprover, r.Reason, r.Account)
 	}
 	if list.Omitted > 0 {
 		t.Line("and %s: the portal lists all", phrase.Count(list.Omitted, "older request"))
@@ -64,7 +65,7 @@ func durationToGrant(r login.AccessRequest) string {
 	return secondsText(r.FirstSeconds) + " (asked for " + secondsText(r.Seconds) + ")"
 }
 
-func newApprovalShowCommand(c *Context) *cobra.Command {
+func newApprovalShowCommand(c *cli.Context) *cobra.Command {
 	return &cobra.Command{
 		Use: "show ID", Short: "Show a request, and what its group opens",
 		Example: `  iapmesh approval show 3f9c21ab`,
@@ -73,12 +74,12 @@ func newApprovalShowCommand(c *Context) *cobra.Command {
 			if err != nil {
 				return signInFirst(err)
 			}
-			return c.Print(r, func(t *Table) { requestTable(t, r) })
+			return c.Print(r, func(t *cli.Table) { requestTable(t, r) })
 		},
 	}
 }
 
-func requestTable(t *Table, r login.RequestDetails) {
+func requestTable(t *cli.Table, r login.RequestDetails) {
 	t.Fields("Request", r.ID, "State", r.State, "Requester", r.Requester, "Account", r.Account,
 		"Reason", r.Reason, "Group", r.Group, "Purpose", r.Description, "Duration", durationToGrant(r.AccessRequest),
 		"Asked", phrase.Time(r.AskedAt))
@@ -111,8 +112,8 @@ func requestTable(t *Table, r login.RequestDetails) {
 	}
 }
 
-func newApproveCommand(c *Context) *cobra.Command {
-	var duration Lifetime
+func newApproveCommand(c *cli.Context) *cobra.Command {
+	var duration cli.Lifetime
 	cmd := &cobra.Command{
 		Use: "approve ID", Short: "Approve a request, for its whole time or for less",
 		Long: `Approve a request. "iapmesh approval show" says what its group opens. If the group demands two
@@ -121,7 +122,7 @@ approvers, the access begins with the second approval, and the shorter of the tw
   iapmesh approval approve 3f9c21ab --for 30m`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if cmd.Flags().Changed("for") && duration <= 0 {
-				return Usagef("--for: want a time above zero")
+				return cli.Usagef("--for: want a time above zero")
 			}
 			return signInFirst(approveRequest(cmd.Context(), c, args[0], time.Duration(duration)))
 		},
@@ -130,7 +131,7 @@ approvers, the access begins with the second approval, and the shorter of the tw
 	return cmd
 }
 
-func approveRequest(ctx context.Context, c *Context, id string, d time.Duration) error {
+func approveRequest(ctx context.Context, c *cli.Context, id string, d time.Duration) error {
 	client := userclient.Client{Timeout: c.Timeout}
 	asked, err := client.RequestDetails(ctx, id)
 	if err != nil {
@@ -146,7 +147,7 @@ func approveRequest(ctx context.Context, c *Context, id string, d time.Duration)
 	if asked.State == login.RequestApproved {
 		c.Note("You had approved it already, so nothing has changed. For more time, the user must ask again.")
 	}
-	return c.Print(r, func(t *Table) {
+	return c.Print(r, func(t *cli.Table) {
 		if r.State == login.RequestOpen {
 			t.Line("approved, 1 of 2: %s gets %s for %s when another person approves, too", asked.Requester, r.Group,
 				durationToGrant(r))
@@ -162,11 +163,11 @@ func needsFactor(r login.RequestDetails) error {
 	if err != nil {
 		return fault.New(fault.Invalid, "the address of the request: %w", err)
 	}
-	return Hint(fault.New(fault.Denied, "to approve a request for %s, you need a fresh second factor", r.Group),
+	return cli.Hint(fault.New(fault.Denied, "to approve a request for %s, you need a fresh second factor", r.Group),
 		"Confirm that it is you, and then approve again: iapmesh login %s --step-up fresh,mfa", page.Host)
 }
 
-func newRefuseCommand(c *Context) *cobra.Command {
+func newRefuseCommand(c *cli.Context) *cobra.Command {
 	var reason string
 	cmd := &cobra.Command{
 		Use: "refuse ID", Short: "Refuse a request, and say why",
@@ -184,7 +185,7 @@ func newRefuseCommand(c *Context) *cobra.Command {
 			if reason != "" && r.RefusalReason == "" {
 				c.Note("The mesh has not stored your reason. Tell it to the requester yourself.")
 			}
-			return c.Print(r, func(t *Table) { t.Line("refused: %s does not get %s", asked.Requester, r.Group) })
+			return c.Print(r, func(t *cli.Table) { t.Line("refused: %s does not get %s", asked.Requester, r.Group) })
 		},
 	}
 	cmd.Flags().StringVar(&reason, "reason", "", "the requester reads this `TEXT`, and the audit log keeps it")

@@ -10,6 +10,7 @@ import (
 	grpcstatus "google.golang.org/grpc/status"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
@@ -21,10 +22,10 @@ import (
 // followApprovals comes after the revocation of a user. It names the memberships that they approved, which
 // outlast it, or ends them. The rollout of resp is then that of the last change.
 func followApprovals(
-	ctx context.Context, c *Context, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse, end bool,
+	ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse, end bool,
 ) (lines []string, _ error) {
 	account := cmp.Or(resp.Resolved, req.Value)
-	list, err := Unary(ctx, c, iapmeshv1.MembershipServiceClient.ListMemberships, nil)
+	list, err := cli.Unary(ctx, c, iapmeshv1.MembershipServiceClient.ListMemberships, nil)
 	switch {
 	case err != nil && end:
 		return nil, notEnded(account, err)
@@ -48,7 +49,7 @@ func followApprovals(
 				phrase.Time(state.Time(r.EndsAt))))
 			continue
 		}
-		ended, err := Unary(ctx, c, iapmeshv1.MembershipServiceClient.DeleteMembership,
+		ended, err := cli.Unary(ctx, c, iapmeshv1.MembershipServiceClient.DeleteMembership,
 			&iapmeshv1.DeleteMembershipRequest{Id: r.Id, Reason: "one of its approvers, " + account + ", was revoked"})
 		if fault.Is(err, fault.Conflict) { // its time has just run out
 			continue
@@ -69,6 +70,6 @@ func followApprovals(
 }
 
 func notEnded(account string, err error) error {
-	return Hint(fmt.Errorf("memberships that %s approved may still be in force: %w", account, err),
+	return cli.Hint(fmt.Errorf("memberships that %s approved may still be in force: %w", account, err),
 		"That needs the leader. Repeat the command later, or revoke the members, too.")
 }

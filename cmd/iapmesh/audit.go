@@ -15,6 +15,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/auditread"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
@@ -24,8 +25,8 @@ import (
 )
 
 // NewAuditCommand returns the command "iapmesh audit".
-func NewAuditCommand(c *Context) *cobra.Command {
-	return Group("audit", "Read and verify the audit log", newAuditQueryCommand(c), newAuditVerifyCommand(c),
+func NewAuditCommand(c *cli.Context) *cobra.Command {
+	return cli.Group("audit", "Read and verify the audit log", newAuditQueryCommand(c), newAuditVerifyCommand(c),
 		newAuditAcceptLossCommand(c), newAuditRecordingCommand(c), newAuditRecordingsCommand(c))
 }
 
@@ -38,7 +39,7 @@ type auditFilter struct {
 	membership   string
 }
 
-func newAuditQueryCommand(c *Context) *cobra.Command {
+func newAuditQueryCommand(c *cli.Context) *cobra.Command {
 	var f auditFilter
 	cmd := &cobra.Command{
 		Use: "query [TEXT]", Short: "Show decisions, sign-ins and changes, the newest last",
@@ -69,7 +70,7 @@ may not write). Events, such as the pieces of a recording, are shown only with -
 			f.req.Newest = f.req.Limit > 0
 			query := queryAudit
 			if cmd.Flags().Changed("membership") {
-				query = func(ctx context.Context, c *Context, f *auditFilter) (int, error) {
+				query = func(ctx context.Context, c *cli.Context, f *auditFilter) (int, error) {
 					return queryMembership(ctx, c, cmd, f)
 				}
 			}
@@ -117,23 +118,23 @@ may not write). Events, such as the pieces of a recording, are shown only with -
 }
 
 // queryAudit prints the records that match, and returns how many.
-func queryAudit(ctx context.Context, c *Context, f *auditFilter) (shown int, err error) {
+func queryAudit(ctx context.Context, c *cli.Context, f *auditFilter) (shown int, err error) {
 	if d := f.req.Decision; d != "" && d != audit.Allow && d != audit.Deny {
-		return 0, Usagef("--decision %.40q: want allow or deny", d)
+		return 0, cli.Usagef("--decision %.40q: want allow or deny", d)
 	}
 	for flag, id := range map[string]string{"request": f.req.RequestId, "session": f.req.SessionId} {
 		if id != "" && len(id) < audit.ShortID {
-			return 0, Usagef("--%s %q: give at least the first %d characters", flag, id, audit.ShortID)
+			return 0, cli.Usagef("--%s %q: give at least the first %d characters", flag, id, audit.ShortID)
 		}
 	}
 	if err := spelling.OfUser(f.req.User).Check(); err != nil && strings.ContainsAny(f.req.User, "/@") {
 		c.Note("warning: --user: %v", err) // a record may still have such a name
 	}
 	now := time.Now()
-	if f.req.From, err = ParseTime("since", f.since, now); err != nil {
+	if f.req.From, err = cli.ParseTime("since", f.since, now); err != nil {
 		return 0, err
 	}
-	if f.req.To, err = ParseTime("until", f.until, now); err != nil {
+	if f.req.To, err = cli.ParseTime("until", f.until, now); err != nil {
 		return 0, err
 	}
 	if f.req.From != nil && f.req.To != nil && !f.req.From.AsTime().Before(f.req.To.AsTime()) {
@@ -144,7 +145,7 @@ func queryAudit(ctx context.Context, c *Context, f *auditFilter) (shown int, err
 	if err != nil {
 		return 0, err
 	}
-	aggregators, err := PickAggregators(status, f.aggregator)
+	aggregators, err := cli.PickAggregators(status, f.aggregator)
 	if err != nil {
 		return 0, err
 	}
@@ -184,22 +185,22 @@ func queryAudit(ctx context.Context, c *Context, f *auditFilter) (shown int, err
 		err = warnOfSilentProxies(c, status, f.req.Node)
 	}
 	if err == nil && shown == 0 && f.req.RequestId != "" {
-		err = RequestNotFound(f.req.RequestId)
+		err = cli.RequestNotFound(f.req.RequestId)
 	}
 	return shown, err
 }
 
 // recordPrinter prints records, one a line; that of a short request as a decision and an outcome.
 type recordPrinter struct {
-	c     *Context
+	c     *cli.Context
 	asked *iapmeshv1.QueryRequest
 	name  func(node string) string
-	paint func(Style, string) string
+	paint func(cli.Style, string) string
 }
 
 // newRecordPrinter prints what comes before the records.
-func newRecordPrinter(c *Context, asked *iapmeshv1.QueryRequest, status *iapmeshv1.Status) (*recordPrinter, error) {
-	p := &recordPrinter{c: c, asked: asked, name: NodeNames(status), paint: Painter(IsTerminal(c.Stdout))}
+func newRecordPrinter(c *cli.Context, asked *iapmeshv1.QueryRequest, status *iapmeshv1.Status) (*recordPrinter, error) {
+	p := &recordPrinter{c: c, asked: asked, name: cli.NodeNames(status), paint: cli.Painter(cli.IsTerminal(c.Stdout))}
 	if c.Output == "csv" {
 		return p, auditread.WriteCSVHeader(c.Stdout)
 	}
@@ -249,55 +250,55 @@ func (p *recordPrinter) line(r *audit.Record) string {
 		kind = collect.Events
 	}
 	parts := []string{r.Time.UTC().Format("2006-01-02T15:04:05.000Z"), fmt.Sprintf("%-10s", kind)}
-	add := func(s Style, text string) {
+	add := func(s cli.Style, text string) {
 		if text != "" {
-			parts = append(parts, p.paint(s, Printable(text)))
+			parts = append(parts, p.paint(s, cli.Printable(text)))
 		}
 	}
 	switch r.Decision {
 	case audit.Allow:
-		add(Green, audit.Allow)
+		add(cli.Green, audit.Allow)
 	case audit.Deny:
-		add(Red, audit.Deny)
+		add(cli.Red, audit.Deny)
 	}
-	add(Bold, cmp.Or(r.Actor.Email, r.Actor.Subject))
-	add(Plain, strings.TrimSpace(r.Method+" "+r.Host+r.Path))
+	add(cli.Bold, cmp.Or(r.Actor.Email, r.Actor.Subject))
+	add(cli.Plain, strings.TrimSpace(r.Method+" "+r.Host+r.Path))
 	if r.Kind == audit.KindOutcome {
-		add(Dim, "of request "+r.RequestID)
+		add(cli.Dim, "of request "+r.RequestID)
 	}
 	if r.Status != 0 {
 		text := fmt.Sprint(r.Status)
 		if r.Kind == audit.KindOutcome {
 			text += fmt.Sprintf(" in %.1f ms", r.DurationMS)
 		}
-		add(Plain, text)
+		add(cli.Plain, text)
 	}
-	add(Plain, r.Reason)
+	add(cli.Plain, r.Reason)
 	if r.Kind == audit.KindGroups && r.Detail["groups"] == "" {
-		add(Plain, "groups="+access.GroupsText(r.Actor.Groups))
+		add(cli.Plain, "groups="+access.GroupsText(r.Actor.Groups))
 	}
 	for _, key := range slices.Sorted(maps.Keys(r.Detail)) {
 		if key != "nearest_policy" && key != "missing" { // the reason has them
-			add(Plain, key+"="+r.Detail[key])
+			add(cli.Plain, key+"="+r.Detail[key])
 		}
 	}
 	if r.ContentHash != "" {
-		add(Dim, fmt.Sprintf("content_sha256=%.16s…", r.ContentHash))
+		add(cli.Dim, fmt.Sprintf("content_sha256=%.16s…", r.ContentHash))
 	}
 	for _, span := range []*audit.Span{r.Gap, r.Refusals} {
 		if span != nil {
-			add(Yellow, fmt.Sprintf("%d times: %s", span.Count, span.Reason))
+			add(cli.Yellow, fmt.Sprintf("%d times: %s", span.Count, span.Reason))
 		}
 	}
-	add(Dim, "at "+p.name(r.Node)+" ("+r.Region+")")
+	add(cli.Dim, "at "+p.name(r.Node)+" ("+r.Region+")")
 	return strings.Join(parts, "  ")
 }
 
 // logOf returns the id of the node whose audit log --node means. It says if other logs have the same name.
-func logOf(c *Context, s *iapmeshv1.Status, ref string) (id string, err error) {
-	found := FindNode(s, ref)
+func logOf(c *cli.Context, s *iapmeshv1.Status, ref string) (id string, err error) {
+	found := cli.FindNode(s, ref)
 	if found == nil {
-		return "", Hint(fault.New(fault.NotFound, "no node %q", ref), "iapmesh status lists the nodes.")
+		return "", cli.Hint(fault.New(fault.NotFound, "no node %q", ref), "iapmesh status lists the nodes.")
 	}
 	others := 0
 	for _, n := range s.Nodes {

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -33,9 +34,9 @@ func TestTheRecordOfAShortRequestIsShownAsTwo(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			var out bytes.Buffer
-			c := New(nil, &out, nil)
+			c := cli.New(nil, &out, nil)
 			c.Output = "table"
-			p := recordPrinter{c: c, asked: tc.asked, name: func(id string) string { return id }, paint: Painter(false)}
+			p := recordPrinter{c: c, asked: tc.asked, name: func(id string) string { return id }, paint: cli.Painter(false)}
 			if err := p.print(&iapmeshv1.QueryResponse{Record: record}); err != nil || out.String() != tc.want {
 				t.Errorf("%v\n%s", err, out.String())
 			}

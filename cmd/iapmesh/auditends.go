@@ -6,6 +6,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -20,7 +21,7 @@ func vanishedNodes(losses []audit.Loss) map[string]bool {
 			nodes[l.Node] = true
 		}
 	}
-	if len(nodes) <= MaxListed {
+	if len(nodes) <= cli.MaxListed {
 		return nil
 	}
 	return nodes
@@ -28,7 +29,7 @@ func vanishedNodes(losses []audit.Loss) map[string]bool {
 
 // endLines names the logs that may go on after what was proved. Those that fail no check come last, and share
 // a line as soon as there are two.
-func endLines(t *Table, ends []collect.OpenEnd) {
+func endLines(t *cli.Table, ends []collect.OpenEnd) {
 	var kinds []collect.OpenEnd
 	byKind := map[collect.OpenEnd][]collect.OpenEnd{}
 	for _, end := range ends {
@@ -43,31 +44,31 @@ func endLines(t *Table, ends []collect.OpenEnd) {
 		for _, end := range byKind[kind] {
 			names = append(names, end.Name)
 		}
-		if len(names) > MaxListed || kind.ByRule && len(names) > 1 {
-			t.Styled(Yellow, "unknown end of %s (%s). For each: %s", phrase.Count(len(names), "node"),
+		if len(names) > cli.MaxListed || kind.ByRule && len(names) > 1 {
+			t.Styled(cli.Yellow, "unknown end of %s (%s). For each: %s", phrase.Count(len(names), "node"),
 				health.Some(names), kind)
 			continue
 		}
 		for _, end := range byKind[kind] {
-			t.Styled(Yellow, "unknown end of %s: %s", end.Name, end)
+			t.Styled(cli.Yellow, "unknown end of %s: %s", end.Name, end)
 		}
 	}
 }
 
 // missingEndLines names the logs that lack only their end, with the time span of each.
-func missingEndLines(t *Table, ends []collect.MissingEnd) {
-	for _, end := range ends[:min(len(ends), MaxListed)] {
+func missingEndLines(t *cli.Table, ends []collect.MissingEnd) {
+	for _, end := range ends[:min(len(ends), cli.MaxListed)] {
 		records, until, later := "an unknown number of records, if any", "its removal", ""
 		if end.Records > 0 {
 			records, until = "at least "+phrase.Count(end.Records, "record"), "its last report"
 			later = ", and any records after that report"
 		}
-		t.Styled(Yellow, "missing end of %s: %s, between %s and %s at %s%s", end.Name, records,
+		t.Styled(cli.Yellow, "missing end of %s: %s, between %s and %s at %s%s", end.Name, records,
 			end.Since.UTC().Format(time.RFC3339), until, end.Until.UTC().Format(time.RFC3339), later)
 	}
 
-	if more := len(ends) - MaxListed; more > 0 {
-		t.Styled(Yellow, "missing end of %s: -o json lists all", phrase.Count(more, "more node"))
+	if more := len(ends) - cli.MaxListed; more > 0 {
+		t.Styled(cli.Yellow, "missing end of %s: -o json lists all", phrase.Count(more, "more node"))
 	}
 }
 
@@ -81,10 +82,10 @@ func unexpectedLosses(p *collect.Proof) []audit.Loss {
 }
 
 // lossLines lists losses, which are all open or all accepted. Those of vanished nodes share a line.
-func lossLines(t *Table, status *iapmeshv1.Status, losses []audit.Loss, vanished map[string]bool) {
-	name, style := NodeNames(status), Dim
+func lossLines(t *cli.Table, status *iapmeshv1.Status, losses []audit.Loss, vanished map[string]bool) {
+	name, style := cli.NodeNames(status), cli.Dim
 	if slices.ContainsFunc(losses, audit.Loss.Open) {
-		style = Red
+		style = cli.Red
 	}
 	var shared []audit.Loss
 	var names []string

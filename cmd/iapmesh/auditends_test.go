@@ -8,6 +8,8 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli/clitest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -32,7 +34,7 @@ func vanish(p *collect.Proof, prefix string, count int, end collect.OpenEnd, los
 
 func verifiedText(t *testing.T, p *collect.Proof) string {
 	t.Helper()
-	return Render(t, func(table *Table) { verifiedTable(table, &iapmeshv1.Status{}, p) })
+	return clitest.Render(t, func(table *cli.Table) { verifiedTable(table, &iapmeshv1.Status{}, p) })
 }
 
 func TestProxiesThatLeftByRuleShareOneLine(t *testing.T) {
@@ -59,7 +61,7 @@ func TestTheOutputOfVerifyDoesNotGrowWithVanishedProxies(t *testing.T) {
 		p.Runs[1].Findings[0].Kind, p.Runs[1].Findings[0].Text = audit.FindingForged, "a forgery"
 		return verifiedText(t, p)
 	}
-	few, many := output(MaxListed+1), output(100)
+	few, many := output(cli.MaxListed+1), output(100)
 	if strings.Count(few, "\n") != strings.Count(many, "\n") {
 		t.Errorf("it grows from\n%s\nto\n%s", few, many)
 	}

@@ -2,23 +2,24 @@ package main
 
 import (
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // gapLines says what an intact audit log does not hold: the records that nodes could not keep, and those
 // that still wait for room.
-func gapLines(t *Table, status *iapmeshv1.Status, runs []audit.RunReport) {
-	name := NodeNames(status)
+func gapLines(t *cli.Table, status *iapmeshv1.Status, runs []audit.RunReport) {
+	name := cli.NodeNames(status)
 	for _, run := range runs {
 		if run.Gaps > 0 {
-			t.Styled(Yellow, "gap: %s could not keep %s in run %s: see iapmesh audit query --kind gap",
+			t.Styled(cli.Yellow, "gap: %s could not keep %s in run %s: see iapmesh audit query --kind gap",
 				name(run.Node), phrase.Count(run.Gaps, "record"), run.Run)
 		}
 	}
 	for _, w := range status.GetWarnings() {
 		if w.Kind == iapmeshv1.WarningKind_WARNING_KIND_AUDIT {
-			t.Styled(Yellow, "warning: %s", w.Text)
+			t.Styled(cli.Yellow, "warning: %s", w.Text)
 		}
 	}
 }

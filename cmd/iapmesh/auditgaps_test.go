@@ -7,12 +7,13 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 func TestVerifyReportsGapsAndRecordsThatWait(t *testing.T) {
 	t.Parallel()
-	table := NewTable(io.Discard)
+	table := cli.NewTable(io.Discard)
 	verifiedTable(table, &iapmeshv1.Status{
 		Nodes:    []*iapmeshv1.NodeStatus{{Node: &iapmeshv1.Node{Id: "n-1", Name: "ctl-1"}}},
 		Warnings: []*iapmeshv1.Warning{{Kind: iapmeshv1.WarningKind_WARNING_KIND_AUDIT, Text: "records wait"}},

@@ -12,12 +12,13 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func newAuditAcceptLossCommand(c *Context) *cobra.Command {
+func newAuditAcceptLossCommand(c *cli.Context) *cobra.Command {
 	var f verifyFlags
 	var reason string
 	cmd := &cobra.Command{
@@ -31,7 +32,7 @@ listing them, and fails only for new damage. An acceptance cannot be taken back.
 		Example: `  iapmesh audit accept-loss 5f2c9a1e07b3d846 --reason "the disk of agg-1 failed"`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if strings.TrimSpace(reason) == "" {
-				return Hint(fault.New(fault.Invalid, "--reason is required"), "Say how the records were lost.")
+				return cli.Hint(fault.New(fault.Invalid, "--reason is required"), "Say how the records were lost.")
 			}
 			return acceptLoss(cmd.Context(), c, f, args[0], reason)
 		},
@@ -42,7 +43,7 @@ listing them, and fails only for new damage. An acceptance cannot be taken back.
 	return cmd
 }
 
-func acceptLoss(ctx context.Context, c *Context, f verifyFlags, id, reason string) error {
+func acceptLoss(ctx context.Context, c *cli.Context, f verifyFlags, id, reason string) error {
 	proof, status, err := proveAudit(ctx, c, f)
 	switch {
 	case err != nil:
@@ -52,14 +53,14 @@ func acceptLoss(ctx context.Context, c *Context, f verifyFlags, id, reason strin
 	case proof.OK && proof.LossID == "":
 		return fault.New(fault.NotFound, "there is no loss to accept")
 	case proof.LossID == "":
-		return Hint(fmt.Errorf("nothing was accepted: %w", proof.Err), "%s", proof.Advice)
+		return cli.Hint(fmt.Errorf("nothing was accepted: %w", proof.Err), "%s", proof.Advice)
 	case proof.LossID != id:
-		return Hint(fault.New(fault.Conflict, "nothing was accepted: what is lost now does not have the id %q", id),
+		return cli.Hint(fault.New(fault.Conflict, "nothing was accepted: what is lost now does not have the id %q", id),
 			"Read the list again: iapmesh audit verify%s", f.same())
 	}
 	var accepted []collect.Acceptance
 	for _, req := range proof.AcceptRequests(reason) {
-		resp, err := Unary(ctx, c, func(leader iapmeshv1.AuditLossServiceClient, ctx context.Context,
+		resp, err := cli.Unary(ctx, c, func(leader iapmeshv1.AuditLossServiceClient, ctx context.Context,
 			req *iapmeshv1.AcceptLossRequest, opts ...grpc.CallOption) (*iapmeshv1.AcceptLossResponse, error) {
 			resp, err := leader.AcceptLoss(ctx, req, opts...)
 			if grpcstatus.Code(err) == codes.Unimplemented {
@@ -78,15 +79,15 @@ func acceptLoss(ctx context.Context, c *Context, f verifyFlags, id, reason strin
 	return c.Print(struct {
 		Acceptances []collect.Acceptance `json:"acceptances"`
 		Losses      []audit.Loss         `json:"losses"`
-	}{accepted, open}, func(t *Table) {
+	}{accepted, open}, func(t *cli.Table) {
 		t.Line("accepted as lost: %s", lostText(open))
 		lossLines(t, status, open, vanishedNodes(open))
 	})
 }
 
 // acceptedLosses asks the leader for them.
-func acceptedLosses(ctx context.Context, c *Context) ([]*iapmeshv1.AcceptedLoss, error) {
-	return Unary(ctx, c, func(leader iapmeshv1.AuditLossServiceClient, ctx context.Context, _ *struct{},
+func acceptedLosses(ctx context.Context, c *cli.Context) ([]*iapmeshv1.AcceptedLoss, error) {
+	return cli.Unary(ctx, c, func(leader iapmeshv1.AuditLossServiceClient, ctx context.Context, _ *struct{},
 		opts ...grpc.CallOption) ([]*iapmeshv1.AcceptedLoss, error) {
 		return collect.AcceptedLosses(ctx, leader, opts...)
 	}, nil)
@@ -118,7 +119,7 @@ func lostText(losses []audit.Loss) string {
 }
 
 // lossTable lists what is lost: first what is new, then what owners have accepted.
-func lossTable(t *Table, status *iapmeshv1.Status, p *collect.Proof) {
+func lossTable(t *cli.Table, status *iapmeshv1.Status, p *collect.Proof) {
 	vanished := vanishedNodes(p.Losses)
 	if open := unexpectedLosses(p); len(open) > 0 {
 		t.Line("missing: %s", lostText(open))
@@ -131,18 +132,18 @@ func lossTable(t *Table, status *iapmeshv1.Status, p *collect.Proof) {
 				losses = append(losses, l)
 			}
 		}
-		t.Line("accepted as lost: %s, by %s at %s: %s", lostText(losses), a.By, ClockText(a.At), a.Reason)
+		t.Line("accepted as lost: %s, by %s at %s: %s", lostText(losses), a.By, cli.ClockText(a.At), a.Reason)
 		lossLines(t, status, losses, vanished)
 	}
 	if len(p.WithoutRecords) > 0 {
 		var names []string
 		for _, id := range p.WithoutRecords[:min(len(p.WithoutRecords), 10)] {
-			names = append(names, NodeNames(status)(id))
+			names = append(names, cli.NodeNames(status)(id))
 		}
 		if len(names) < len(p.WithoutRecords) {
 			names = append(names, "…")
 		}
-		t.Styled(Yellow, "no record is stored of %s (%s): if any were written, they are lost",
+		t.Styled(cli.Yellow, "no record is stored of %s (%s): if any were written, they are lost",
 			phrase.Count(len(p.WithoutRecords), "former node"), strings.Join(names, ", "))
 	}
 }
@@ -150,9 +151,9 @@ func lossTable(t *Table, status *iapmeshv1.Status, p *collect.Proof) {
 // proofError is why a proof fails, with what to do.
 func proofError(p *collect.Proof, f verifyFlags) error {
 	if p.LossID == "" {
-		return Hint(p.Err, "%s", p.Advice)
+		return cli.Hint(p.Err, "%s", p.Advice)
 	}
-	return Hint(p.Err, "%s\n%s", p.Advice, acceptAdvice(p, f))
+	return cli.Hint(p.Err, "%s\n%s", p.Advice, acceptAdvice(p, f))
 }
 
 func acceptAdvice(p *collect.Proof, f verifyFlags) string {

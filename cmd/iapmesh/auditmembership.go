@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/auditread"
 	"github.com/iapmesh/iapmesh/node/access"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -17,9 +18,9 @@ import (
 
 // queryMembership prints the steps of a request for a temporary group, and all that its user did as a member.
 // It returns how many records that were.
-func queryMembership(ctx context.Context, c *Context, cmd *cobra.Command, f *auditFilter) (int, error) {
+func queryMembership(ctx context.Context, c *cli.Context, cmd *cobra.Command, f *auditFilter) (int, error) {
 	if other := otherFilter(cmd, f); other != "" {
-		return 0, Usagef("--membership shows all that was done under a request: remove %s", other)
+		return 0, cli.Usagef("--membership shows all that was done under a request: remove %s", other)
 	}
 	mesh, err := c.AccessMesh(ctx, 0)
 	if err != nil {
@@ -27,13 +28,13 @@ func queryMembership(ctx context.Context, c *Context, cmd *cobra.Command, f *aud
 	}
 	trail, err := mesh.Trail(ctx, f.membership)
 	if err != nil {
-		return 0, Hint(err, "iapmesh get memberships lists the recent ones, and iapmesh audit query --kind admin all.")
+		return 0, cli.Hint(err, "iapmesh get memberships lists the recent ones, and iapmesh audit query --kind admin all.")
 	}
 	status, err := c.Status(ctx)
 	if err != nil {
 		return 0, err
 	}
-	aggregators, err := PickAggregators(status, "")
+	aggregators, err := cli.PickAggregators(status, "")
 	if err != nil {
 		return 0, err
 	}

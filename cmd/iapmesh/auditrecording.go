@@ -13,13 +13,14 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/auditread/replay"
 	"github.com/iapmesh/iapmesh/internal/auditread/transcript"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func newAuditRecordingCommand(c *Context) *cobra.Command {
+func newAuditRecordingCommand(c *cli.Context) *cobra.Command {
 	var node string
 	var form recordingForm
 	cmd := &cobra.Command{
@@ -43,10 +44,10 @@ fails.`,
   iapmesh audit recording 4f1c20b7 --text`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if form.text && form.screen {
-				return Usagef("give either --text or --screen")
+				return cli.Usagef("give either --text or --screen")
 			}
 			if form.erased && !form.screen {
-				return Usagef("--erased needs --screen")
+				return cli.Usagef("--erased needs --screen")
 			}
 			return writeRecording(cmd.Context(), c, strings.ToLower(args[0]), node, form)
 		},
@@ -67,7 +68,7 @@ type recordingWriter interface {
 	Finish(notes []string) error
 }
 
-func newRecordingWriter(ctx context.Context, c *Context, w io.Writer, form recordingForm) recordingWriter {
+func newRecordingWriter(ctx context.Context, c *cli.Context, w io.Writer, form recordingForm) recordingWriter {
 	switch {
 	case form.screen:
 		s := &screenWriter{c: c, text: replay.Text{To: w, Erased: form.erased}}
@@ -83,7 +84,7 @@ func newRecordingWriter(ctx context.Context, c *Context, w io.Writer, form recor
 }
 
 // eventWriter writes each event as JSON.
-type eventWriter struct{ c *Context }
+type eventWriter struct{ c *cli.Context }
 
 func (w eventWriter) Add(p *transcript.Piece) error {
 	records := recordPrinter{c: w.c}
@@ -94,7 +95,7 @@ func (eventWriter) Finish([]string) error { return nil }
 
 // screenWriter writes the transcript that the console shows.
 type screenWriter struct {
-	c        *Context
+	c        *cli.Context
 	renderer *replay.Renderer
 	text     replay.Text
 	err      error // of JSON
@@ -132,23 +133,23 @@ func (w *screenWriter) Finish(notes []string) error {
 	return w.text.Finish(w.renderer.Elapsed(), notes)
 }
 
-func writeRecording(ctx context.Context, c *Context, id, node string, form recordingForm) error {
+func writeRecording(ctx context.Context, c *cli.Context, id, node string, form recordingForm) error {
 	if err := collect.CheckRequestID(id); err != nil {
-		return Hint(err, "iapmesh audit recordings lists the ids.")
+		return cli.Hint(err, "iapmesh audit recordings lists the ids.")
 	}
 	status, err := c.Status(ctx)
 	if err != nil {
 		return err
 	}
-	aggregators, err := PickAggregators(status, "")
+	aggregators, err := cli.PickAggregators(status, "")
 	if err != nil {
 		return err
 	}
 	req := &iapmeshv1.ReadRecordingRequest{RequestId: id}
-	if n := FindNode(status, node); n != nil {
+	if n := cli.FindNode(status, node); n != nil {
 		req.Node = n.Node.Id
 	} else if node != "" {
-		return Hint(fault.New(fault.NotFound, "no node %q", node), "iapmesh status lists the nodes.")
+		return cli.Hint(fault.New(fault.NotFound, "no node %q", node), "iapmesh status lists the nodes.")
 	}
 	var sources []transcript.Source
 	for _, n := range aggregators {
@@ -160,7 +161,7 @@ func writeRecording(ctx context.Context, c *Context, id, node string, form recor
 	result, err := transcript.Read(ctx, sources, req, out.Add)
 	if fault.Is(err, fault.NotFound) {
 		err = errors.Join(err, warnOfSilentProxies(c, status, req.Node))
-		return Hint(err, "Records arrive after some seconds. To see which requests have a recording: "+
+		return cli.Hint(err, "Records arrive after some seconds. To see which requests have a recording: "+
 			"iapmesh audit recordings")
 	}
 	if err == nil {
@@ -173,7 +174,7 @@ func writeRecording(ctx context.Context, c *Context, id, node string, form recor
 		c.Note("%s", text)
 	}
 	if result.Incomplete {
-		return Hint(fault.New(fault.NotFound, "pieces of the recording are missing"),
+		return cli.Hint(fault.New(fault.NotFound, "pieces of the recording are missing"),
 			"iapmesh audit verify says whether records were lost or deleted.")
 	}
 	return nil

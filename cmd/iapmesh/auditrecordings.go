@@ -6,6 +6,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/auditread/recordings"
 	"github.com/iapmesh/iapmesh/internal/auditread/replay"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -14,7 +15,7 @@ import (
 // maxRecordings bounds --limit of "audit recordings".
 const maxRecordings = 2000
 
-func newAuditRecordingsCommand(c *Context) *cobra.Command {
+func newAuditRecordingsCommand(c *cli.Context) *cobra.Command {
 	var f recordings.Filter
 	var since, until string
 	cmd := &cobra.Command{
@@ -29,17 +30,17 @@ the command lists what the others have, and then fails.`,
   iapmesh audit recordings --route fleet --server web-1 -o json`,
 		RunE: func(cmd *cobra.Command, _ []string) (err error) {
 			if f.Limit < 1 || f.Limit > maxRecordings {
-				return Usagef("--limit %d: want 1 to %d", f.Limit, maxRecordings)
+				return cli.Usagef("--limit %d: want 1 to %d", f.Limit, maxRecordings)
 			}
 			now := time.Now()
-			if f.From, err = ParseTime("since", since, now); err != nil {
+			if f.From, err = cli.ParseTime("since", since, now); err != nil {
 				return err
 			}
-			if f.To, err = ParseTime("until", until, now); err != nil {
+			if f.To, err = cli.ParseTime("until", until, now); err != nil {
 				return err
 			}
 			if f.From != nil && f.To != nil && !f.From.AsTime().Before(f.To.AsTime()) {
-				return Usagef("--since must be before --until: no time is between them")
+				return cli.Usagef("--since must be before --until: no time is between them")
 			}
 			return listRecordings(cmd.Context(), c, f)
 		},
@@ -55,7 +56,7 @@ the command lists what the others have, and then fails.`,
 	return cmd
 }
 
-func listRecordings(ctx context.Context, c *Context, f recordings.Filter) error {
+func listRecordings(ctx context.Context, c *cli.Context, f recordings.Filter) error {
 	mesh, err := c.AccessMesh(ctx, time.Minute)
 	if err != nil {
 		return err
@@ -68,7 +69,7 @@ func listRecordings(ctx context.Context, c *Context, f recordings.Filter) error 
 	if err != nil {
 		return err
 	}
-	if err := c.Print(page, func(t *Table) {
+	if err := c.Print(page, func(t *cli.Table) {
 		if len(page.Recordings) == 0 {
 			c.Note("%s", noRecordingText(page))
 			return

@@ -3,6 +3,7 @@ package main
 import (
 	"time"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/auditread"
 	"github.com/iapmesh/iapmesh/internal/health"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -10,11 +11,11 @@ import (
 
 // warnOfSilentProxies names the proxies whose newest records may not have reached an aggregator. only is the
 // id of the one node that was searched, or empty. It is no failure: a proxy can be off for weeks.
-func warnOfSilentProxies(c *Context, status *iapmeshv1.Status, only string) error {
+func warnOfSilentProxies(c *cli.Context, status *iapmeshv1.Status, only string) error {
 	var names []string
 	for _, n := range status.Nodes {
 		searched := only == "" || only == n.Node.Id
-		if searched && IsTrusted(n.Node) && HasRole(n.Node, iapmeshv1.Role_ROLE_PROXY) && !n.Live && !n.Leader {
+		if searched && cli.IsTrusted(n.Node) && cli.HasRole(n.Node, iapmeshv1.Role_ROLE_PROXY) && !n.Live && !n.Leader {
 			names = append(names, n.Node.Name)
 		}
 	}

@@ -16,6 +16,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
@@ -40,7 +41,7 @@ func (f verifyFlags) same() (flags string) {
 	return flags
 }
 
-func newAuditVerifyCommand(c *Context) *cobra.Command {
+func newAuditVerifyCommand(c *cli.Context) *cobra.Command {
 	var f verifyFlags
 	cmd := &cobra.Command{
 		Use: "verify", Short: "Check that no record of the audit log is missing or was changed",
@@ -79,7 +80,7 @@ once if the records have a copy.`,
 			if err != nil {
 				return err
 			}
-			err = c.Print(proof, func(t *Table) { verifiedTable(t, status, proof) })
+			err = c.Print(proof, func(t *cli.Table) { verifiedTable(t, status, proof) })
 			if proof.OK && proof.LossID != "" && len(unexpectedLosses(proof)) > 0 {
 				c.Note("%s", acceptAdvice(proof, f))
 			}
@@ -95,19 +96,19 @@ once if the records have a copy.`,
 }
 
 // proveAudit verifies the audit log. A proof that fails is no error.
-func proveAudit(ctx context.Context, c *Context, f verifyFlags) (*collect.Proof, *iapmeshv1.Status, error) {
+func proveAudit(ctx context.Context, c *cli.Context, f verifyFlags) (*collect.Proof, *iapmeshv1.Status, error) {
 	status, err := c.Status(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
-	aggregators, err := PickAggregators(status, f.aggregator)
+	aggregators, err := cli.PickAggregators(status, f.aggregator)
 	if err != nil {
 		return nil, nil, err
 	}
 	check := collect.Check{Full: f.full, Index: func(n *iapmeshv1.Node) iapmeshv1.AuditIndexServiceClient {
 		return iapmeshv1.NewAuditIndexServiceClient(c.NodeConn(n))
 	}}
-	check.Copies = UsesAuditStore(status)
+	check.Copies = cli.UsesAuditStore(status)
 	var unknownNode error
 	if f.node != "" {
 		check.Only, unknownNode = logOf(c, status, f.node)
@@ -142,7 +143,7 @@ func proveAudit(ctx context.Context, c *Context, f verifyFlags) (*collect.Proof,
 		}
 	}
 	waiting := c.Await("the audit logs")
-	meter := &verifyMeter{stderr: c.Stderr, inPlace: IsTerminal(c.Stderr), waiting: waiting, name: NodeNames(status)}
+	meter := &verifyMeter{stderr: c.Stderr, inPlace: cli.IsTerminal(c.Stderr), waiting: waiting, name: cli.NodeNames(status)}
 	check.Progress = meter.show
 	proof := check.Prove(ctx)
 	meter.end()
@@ -167,7 +168,7 @@ func proveAudit(ctx context.Context, c *Context, f verifyFlags) (*collect.Proof,
 type verifyMeter struct {
 	stderr  io.Writer
 	inPlace bool
-	waiting *WaitNotice
+	waiting *cli.WaitNotice
 	name    func(id string) string
 	shownAt time.Time
 }
@@ -189,18 +190,18 @@ func (m *verifyMeter) show(p collect.Progress) {
 		return
 	}
 	m.waiting.Stop()
-	ControlTerminal(m.stderr, "\r\x1b[K")
+	cli.ControlTerminal(m.stderr, "\r\x1b[K")
 	fmt.Fprint(m.stderr, text)
 }
 
 func (m *verifyMeter) end() {
 	m.waiting.Stop()
 	if m.inPlace && !m.shownAt.IsZero() {
-		ControlTerminal(m.stderr, "\r\x1b[K")
+		cli.ControlTerminal(m.stderr, "\r\x1b[K")
 	}
 }
 
-func verifiedTable(t *Table, status *iapmeshv1.Status, result *collect.Proof) {
+func verifiedTable(t *cli.Table, status *iapmeshv1.Status, result *collect.Proof) {
 	records, earlier, nodes := uint64(0), uint64(0), map[string]bool{}
 	var stores []string
 	for _, a := range result.Aggregators {
@@ -220,11 +221,11 @@ func verifiedTable(t *Table, status *iapmeshv1.Status, result *collect.Proof) {
 		strings.Join(stores, ", "))
 	switch {
 	case result.Complete:
-		t.Styled(Green, "verified: %s", stored)
+		t.Styled(cli.Green, "verified: %s", stored)
 	case result.OK:
-		t.Styled(Yellow, "incomplete: %s. Unchanged: %s", collect.EndsText(result.OpenEnds), stored)
+		t.Styled(cli.Yellow, "incomplete: %s. Unchanged: %s", collect.EndsText(result.OpenEnds), stored)
 	default:
-		t.Styled(Red, "NOT VERIFIED: %s", result.Err)
+		t.Styled(cli.Red, "NOT VERIFIED: %s", result.Err)
 	}
 	if len(result.Forgotten) > 0 {
 		t.Line("known only from the audit log, after a restore or lost commits: %s (%s)",
@@ -233,15 +234,15 @@ func verifiedTable(t *Table, status *iapmeshv1.Status, result *collect.Proof) {
 	missingEndLines(t, result.MissingEnds)
 	endLines(t, result.OpenEnds)
 	if earlier > 0 {
-		t.Styled(Yellow, "not read again: %s that earlier checks have covered. A change to them since %s may be "+
-			"unnoticed", phrase.Count(earlier, "older record"), ClockText(result.ReadAt))
+		t.Styled(cli.Yellow, "not read again: %s that earlier checks have covered. A change to them since %s may be "+
+			"unnoticed", phrase.Count(earlier, "older record"), cli.ClockText(result.ReadAt))
 	}
 	for _, a := range result.Aggregators {
 		if a.Error != "" {
-			t.Styled(Yellow, "%s", a.Error)
+			t.Styled(cli.Yellow, "%s", a.Error)
 		}
-		if a.Lacks > 0 && UsesAuditStore(status) {
-			t.Styled(Yellow, "%s lacks %s that another aggregator has. Unless it is still copying, its store is "+
+		if a.Lacks > 0 && cli.UsesAuditStore(status) {
+			t.Styled(cli.Yellow, "%s lacks %s that another aggregator has. Unless it is still copying, its store is "+
 				"damaged: see iapmesh audit verify --aggregator %[1]s", a.Name, phrase.Count(a.Lacks, "record"))
 		}
 	}
@@ -250,9 +251,9 @@ func verifiedTable(t *Table, status *iapmeshv1.Status, result *collect.Proof) {
 		if f.Lost {
 			continue
 		}
-		style := Dim
+		style := cli.Dim
 		if f.Alarming() {
-			style = Red
+			style = cli.Red
 		}
 		t.Line("  %s", t.Paint(style, f.String()))
 	}
@@ -262,23 +263,23 @@ func verifiedTable(t *Table, status *iapmeshv1.Status, result *collect.Proof) {
 		t.Line("%s: checked the index of %s, and searched for %s", s.Name, phrase.Count(s.Files, "file"),
 			phrase.Count(s.Searched, "record"))
 		for _, name := range s.Wrong {
-			t.Styled(Red, "  the index of %s was wrong", name)
+			t.Styled(cli.Red, "  the index of %s was wrong", name)
 		}
 		for _, id := range s.Hidden {
-			t.Styled(Red, "  a search did not show %s", id)
+			t.Styled(cli.Red, "  a search did not show %s", id)
 		}
 	}
 	if n := len(result.Runs) - len(runs); n > 0 {
-		t.Styled(Dim, "not shown: %s of nodes that are out of the mesh. -o json has all runs, ends and losses",
+		t.Styled(cli.Dim, "not shown: %s of nodes that are out of the mesh. -o json has all runs, ends and losses",
 			phrase.Count(n, "run"))
 	}
 	t.Line("")
 	t.Head("NODE", "RUN", "RECORDS", "VERIFIED", "FINDINGS", "+COUNTERSIGNED", "+GAPS")
-	name := NodeNames(status)
+	name := cli.NodeNames(status)
 	for _, run := range runs {
-		findings := Cell{Text: "none", Style: Green}
+		findings := cli.Cell{Text: "none", Style: cli.Green}
 		if len(run.Findings) > 0 {
-			findings = Cell{Text: fmt.Sprint(len(run.Findings)), Style: Yellow}
+			findings = cli.Cell{Text: fmt.Sprint(len(run.Findings)), Style: cli.Yellow}
 		}
 		t.Row(name(run.Node), run.Run, run.Records, run.Proved, findings, run.Countersigned, run.Gaps)
 	}

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 )
 
 func TestVerifyShowsItsProgressInOneLineOfATerminal(t *testing.T) {
@@ -12,7 +13,7 @@ func TestVerifyShowsItsProgressInOneLineOfATerminal(t *testing.T) {
 	for inPlace, want := range map[bool]string{true: "\r\x1b[K512 records read, now of PX-1\r\x1b[K", false: ""} {
 		var out strings.Builder
 		m := &verifyMeter{stderr: &out, inPlace: inPlace, name: strings.ToUpper,
-			waiting: New(nil, nil, &strings.Builder{}).Await("the audit logs")}
+			waiting: cli.New(nil, nil, &strings.Builder{}).Await("the audit logs")}
 		m.show(collect.Progress{Node: "px-1", Records: 512})
 		if m.end(); out.String() != want {
 			t.Errorf("on a terminal: %t: %q, want %q", inPlace, out.String(), want)

@@ -6,14 +6,15 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // previewNode says what the revocation or the quarantine of a node would end.
-func previewNode(ctx context.Context, c *Context, req *iapmeshv1.PreviewNodeRevocationRequest) error {
-	resp, err := Unary(ctx, c, iapmeshv1.LineageServiceClient.PreviewNodeRevocation, req)
+func previewNode(ctx context.Context, c *cli.Context, req *iapmeshv1.PreviewNodeRevocationRequest) error {
+	resp, err := cli.Unary(ctx, c, iapmeshv1.LineageServiceClient.PreviewNodeRevocation, req)
 	if err != nil {
 		return err
 	}
@@ -21,11 +22,11 @@ func previewNode(ctx context.Context, c *Context, req *iapmeshv1.PreviewNodeRevo
 	if req.Quarantine {
 		verb = "quarantine"
 		if len(changes) > 0 && changes[0].Node.GetState() != iapmeshv1.NodeState_NODE_STATE_QUARANTINED {
-			return Hint(errors.New("the leader's release cannot preview a quarantine"),
+			return cli.Hint(errors.New("the leader's release cannot preview a quarantine"),
 				"Nothing was changed. A revocation ends the same sessions: iapmesh node revoke %s --dry-run", req.Node)
 		}
 	}
-	err = c.Print(resp, func(t *Table) {
+	err = c.Print(resp, func(t *cli.Table) {
 		blastTree("dry run, nothing changed: would "+verb+" node "+req.Node, resp.Blast).draw(t)
 		if len(changes) > 0 && resp.Blast.Refusal == "" && health.SignInsThatEnd(changes...) != "" &&
 			changes[0].Before != iapmeshv1.NodeState_NODE_STATE_LEFT &&
@@ -39,9 +40,9 @@ func previewNode(ctx context.Context, c *Context, req *iapmeshv1.PreviewNodeRevo
 const onlyRetire = "To only retire a proxy, which ends no sign-in: iapmesh delete node %s"
 
 // signInLines say who must sign in again, now that a node is revoked or quarantined. n may be nil.
-func signInLines(t *Table, n *iapmeshv1.Node) {
+func signInLines(t *cli.Table, n *iapmeshv1.Node) {
 	if text := health.SignInsThatEnd(&iapmeshv1.NodeChange{Node: n}); text != "" {
-		t.Styled(Yellow, "%s", text)
+		t.Styled(cli.Yellow, "%s", text)
 		t.Line(onlyRetire, "NODE")
 	}
 }
@@ -49,44 +50,44 @@ func signInLines(t *Table, n *iapmeshv1.Node) {
 // refusedFirst fails a dry run whose output has said that the mesh would refuse.
 func refusedFirst(err error, blast *iapmeshv1.BlastRadius) error {
 	if err == nil && blast.GetRefusal() != "" {
-		return ErrReported
+		return cli.ErrReported
 	}
 	return err
 }
 
 // blastTree lists what a revocation ends, or would end, below what is revoked.
 func blastTree(revoked string, b *iapmeshv1.BlastRadius) *branch {
-	root := &branch{text: revoked, style: Bold, whole: true}
+	root := &branch{text: revoked, style: cli.Bold, whole: true}
 	if b.GetRefusal() != "" {
-		root.add(Red, "REFUSED: the mesh would not commit this: %s", b.Refusal)
+		root.add(cli.Red, "REFUSED: the mesh would not commit this: %s", b.Refusal)
 	}
 	names := map[string]string{}
 	for _, n := range b.GetNodes() {
 		names[n.Node.Id] = n.Node.Name
-		root.add(Red, "node %s (%s): %s → %s", n.Node.Name, n.Node.Region,
-			EnumText(n.Before), EnumText(n.Node.State))
+		root.add(cli.Red, "node %s (%s): %s → %s", n.Node.Name, n.Node.Region,
+			cli.EnumText(n.Before), cli.EnumText(n.Node.State))
 	}
 	for _, k := range b.GetSigningKeys() {
 		owner := cmp.Or(names[k.Node], k.Node, k.Region)
-		root.add(Red, "%s key %s of %s: %s → revoked", EnumText(k.Kind), k.Kid, owner,
-			EnumText(k.State))
+		root.add(cli.Red, "%s key %s of %s: %s → revoked", cli.EnumText(k.Kind), k.Kid, owner,
+			cli.EnumText(k.State))
 	}
 	for _, r := range b.GetRoutes() {
-		root.add(Red, "route %s has no proxy left in %s", r.Route, r.Region)
+		root.add(cli.Red, "route %s has no proxy left in %s", r.Route, r.Region)
 	}
 	if b.GetSessions().GetAtMost() > 0 {
-		root.add(Red, "%s end", liveText(b.Sessions))
+		root.add(cli.Red, "%s end", liveText(b.Sessions))
 	}
 	if text := health.SignInsThatEnd(b.GetNodes()...); text != "" {
-		root.add(Red, "%s", text)
+		root.add(cli.Red, "%s", text)
 	}
 	for _, line := range append(serversToUpdate(b.GetSshRoutes()), secretsToReplace(b.GetRegionSecrets())...) {
-		root.add(Yellow, "%s", line)
+		root.add(cli.Yellow, "%s", line)
 	}
 	if len(root.children) == 0 {
-		root.add(Dim, "nothing else changes")
+		root.add(cli.Dim, "nothing else changes")
 	} else if n := b.GetSessions().GetSilent(); n > 0 {
-		root.add(Yellow, silentProxies, n)
+		root.add(cli.Yellow, silentProxies, n)
 	}
 	return root
 }

@@ -6,6 +6,8 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli/clitest"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -46,7 +48,7 @@ func TestWhatARevocationEnds(t *testing.T) {
 └─ proxies that do not report: 2; sessions that only these have seen are not counted
 `},
 	} {
-		got := Render(t, blastTree("revoked", tc.blast).draw)
+		got := clitest.Render(t, blastTree("revoked", tc.blast).draw)
 		if diff := cmp.Diff(tc.want, got); diff != "" {
 			t.Errorf("%s: %s", name, diff)
 		}
@@ -56,7 +58,7 @@ func TestWhatARevocationEnds(t *testing.T) {
 func TestASignedRevocationOfANodeMentionsSSHServers(t *testing.T) {
 	t.Parallel()
 	for kind, want := range map[keyring.DenialKind]bool{keyring.DenyNode: true, keyring.DenySubject: false} {
-		got := Render(t, func(table *Table) { deniedLines(table, &denied{Kind: kind}, nil) })
+		got := clitest.Render(t, func(table *cli.Table) { deniedLines(table, &denied{Kind: kind}, nil) })
 		if strings.Contains(got, "ssh://") != want {
 			t.Errorf("%s: %s", kind, got)
 		}

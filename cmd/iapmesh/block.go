@@ -9,6 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/identity"
@@ -37,15 +38,15 @@ func (f *blockFlags) fill(req *iapmeshv1.RevokeRequest) error {
 	byAddress := f.allProviders || f.email != ""
 	switch {
 	case (byAddress || f.accountOnly) && !f.block:
-		return Usagef("--all-providers, --email and --account-only need --block")
+		return cli.Usagef("--all-providers, --email and --account-only need --block")
 	case byAddress && f.accountOnly:
-		return Usagef("--account-only blocks no address: remove it, or --all-providers and --email")
+		return cli.Usagef("--account-only blocks no address: remove it, or --all-providers and --email")
 	case byAddress && isService(req.Value):
-		return Usagef("a service has no e-mail address: remove --all-providers and --email")
+		return cli.Usagef("a service has no e-mail address: remove --all-providers and --email")
 	}
 	if f.email != "" {
 		if err := (spelling.Name{Kind: spelling.Email, Text: f.email}).Check(); err != nil {
-			return Usagef("--email: %v", err)
+			return cli.Usagef("--email: %v", err)
 		}
 	}
 	req.Block, req.AccountOnly = f.block, f.accountOnly
@@ -84,7 +85,7 @@ func addressText(account string, a keyring.BlockedAddress) string {
 // blockedUser is changed for the block of a user. It adds what became of the address, and fails if the flags
 // asked for more than the block has.
 func blockedUser(
-	ctx context.Context, c *Context, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse, about func(*Table),
+	ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse, about func(*cli.Table),
 ) error {
 	addresses := state.BlockedAddressesOf(req.Value, resp.Addresses)
 	if addresses == "" && !req.AccountOnly && len(resp.Warnings) == 0 {
@@ -107,7 +108,7 @@ func blockedUser(
 	for _, text := range resp.Warnings {
 		lines = append(lines, "warning: "+text)
 	}
-	err := c.PrintChange(ctx, resp, func(t *Table) {
+	err := c.PrintChange(ctx, resp, func(t *cli.Table) {
 		about(t)
 		for _, line := range lines {
 			t.Line("%s", line)
@@ -130,7 +131,7 @@ func lacksAddress(req *iapmeshv1.RevokeRequest, has keyring.BlockedAddresses) bo
 }
 
 // addKnownAddresses does for a block what the leader would do, by what the control nodes know that answer.
-func addKnownAddresses(ctx context.Context, c *Context, req *iapmeshv1.RevokeRequest) {
+func addKnownAddresses(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest) {
 	if req.Target != iapmeshv1.RevokeTarget_REVOKE_TARGET_USER || !req.Block || req.AccountOnly ||
 		isService(req.Value) {
 		return
@@ -157,7 +158,7 @@ func addKnownAddresses(ctx context.Context, c *Context, req *iapmeshv1.RevokeReq
 }
 
 // signedAddressLines says what a signed block does with the user's address.
-func signedAddressLines(t *Table, d *keyring.SignedDenial) {
+func signedAddressLines(t *cli.Table, d *keyring.SignedDenial) {
 	for _, a := range d.Addresses.List() {
 		t.Line("%s", addressText(d.Value, a))
 	}
@@ -165,7 +166,7 @@ func signedAddressLines(t *Table, d *keyring.SignedDenial) {
 	case d.Addresses != "":
 		t.Line("Nodes before 0.4 refuse only the account.")
 	case !d.AccountOnly && !isService(d.Value):
-		t.Styled(Yellow, "Only the account is refused now. The leader will add its address, at the same provider, if it "+
+		t.Styled(cli.Yellow, "Only the account is refused now. The leader will add its address, at the same provider, if it "+
 			"knows one. To give it now, repeat the command with --email ADDRESS.")
 	}
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/keypair"
 	"github.com/iapmesh/iapmesh/internal/release/compat"
@@ -22,7 +23,7 @@ import (
 )
 
 // NewCheckCommand returns the command "iapmesh check".
-func NewCheckCommand(c *Context) *cobra.Command {
+func NewCheckCommand(c *cli.Context) *cobra.Command {
 	var config, dir, key, snapshot string
 	var providers []string
 	cmd := &cobra.Command{
@@ -39,7 +40,7 @@ What a later step may supply, such as "iapmesh init" or the file of join.key, is
 			given := slices.DeleteFunc([]string{config, dir, key, snapshot}, func(s string) bool { return s == "" })
 			switch {
 			case len(given) != 1:
-				return Usagef("want one of --config, --data-dir, --key-file and --snapshot")
+				return cli.Usagef("want one of --config, --data-dir, --key-file and --snapshot")
 			case config != "":
 				return checkConfig(cmd.Context(), c, config)
 			case dir != "":
@@ -61,7 +62,7 @@ What a later step may supply, such as "iapmesh init" or the file of join.key, is
 	return cmd
 }
 
-func checkConfig(ctx context.Context, c *Context, file string) error {
+func checkConfig(ctx context.Context, c *cli.Context, file string) error {
 	checked, err := runCheck(c, file)
 	if err != nil {
 		return err
@@ -90,7 +91,7 @@ func checkConfig(ctx context.Context, c *Context, file string) error {
 
 // runPreflight returns what run would refuse. What a later step may supply is only a warning, and counts as
 // pending: the scripts that install a machine check its node.yaml first.
-func runPreflight(c *Context, file string, config *node.Config) (errs []error, pending bool) {
+func runPreflight(c *cli.Context, file string, config *node.Config) (errs []error, pending bool) {
 	for _, err := range fault.List(config.Preflight(file == "-")) {
 		if later, ok := errors.AsType[*node.PendingError](err); ok {
 			c.Note("warning: %s: not checked: %v", later.Field, later.Err)
@@ -109,7 +110,7 @@ func runPreflight(c *Context, file string, config *node.Config) (errs []error, p
 
 // warnOfCertificates names those that have expired. That is no problem of the file: the node starts with
 // them, and the systemd unit runs this command first.
-func warnOfCertificates(c *Context, config *node.Config) {
+func warnOfCertificates(c *cli.Context, config *node.Config) {
 	for _, f := range config.TLS.Certificates {
 		pair, err := keypair.Load(f.CertFile, f.KeyFile)
 		if err != nil {
@@ -121,7 +122,7 @@ func warnOfCertificates(c *Context, config *node.Config) {
 	}
 }
 
-func noteAddedRole(c *Context, config *node.Config) {
+func noteAddedRole(c *cli.Context, config *node.Config) {
 	have, err := identity.ReadPublic(config.DataDir)
 	if err == nil && have.Matches(config.IdentityConfig()) == nil && len(config.Roles) > len(have.Roles) {
 		c.Note("roles: this node joined without aggregator. It gets audit records only if an owner has granted the "+
@@ -130,7 +131,7 @@ func noteAddedRole(c *Context, config *node.Config) {
 }
 
 // checkSeal says which key providers open a data directory, and fails if none does.
-func checkSeal(ctx context.Context, c *Context, dir string, urls []string) error {
+func checkSeal(ctx context.Context, c *cli.Context, dir string, urls []string) error {
 	wraps, err := node.SealedDirectory(dir, urls, c.Timeout).Wraps(ctx)
 	if err != nil {
 		return err
@@ -159,7 +160,7 @@ type checkedConfig struct {
 }
 
 // runCheck reads a node.yaml. The error says that there is nothing to check.
-func runCheck(c *Context, name string) (*checkedConfig, error) {
+func runCheck(c *cli.Context, name string) (*checkedConfig, error) {
 	out := &checkedConfig{config: node.DefaultConfig()}
 	data, err := c.ReadInput(name, node.MaxConfig)
 	if err != nil {
@@ -201,44 +202,44 @@ func runCheck(c *Context, name string) (*checkedConfig, error) {
 	return out, nil
 }
 
-func checkKey(c *Context, file string) error {
+func checkKey(c *cli.Context, file string) error {
 	key, err := c.ReadKey(file)
 	if err != nil {
 		return err
 	}
-	out := InfoOfKey(key)
+	out := cli.InfoOfKey(key)
 	if p, err := c.LoadProfile(); err == nil {
 		matches := slices.ContainsFunc(p.RootCertificates(), func(root *x509.Certificate) bool { return keyring.Pin(root) == key.Pin() })
 		out.Mesh, out.Matches = p.Mesh, &matches
 	} else if c.ProfileRef != "" {
 		return err
 	}
-	err = c.Print(out, func(t *Table) {
+	err = c.Print(out, func(t *cli.Table) {
 		t.Row("id", out.ID)
 		t.Row("public key", out.PublicKey)
 		t.Row("pin", out.Pin)
 		switch {
 		case out.Matches == nil:
 		case *out.Matches:
-			t.Row("mesh", Cell{Text: out.Mesh + ": the pin is its root's", Style: Green})
+			t.Row("mesh", cli.Cell{Text: out.Mesh + ": the pin is its root's", Style: cli.Green})
 		default:
-			t.Row("mesh", Cell{Text: "another than the profile's " + out.Mesh + ": no root of it has this pin",
-				Style: Yellow})
+			t.Row("mesh", cli.Cell{Text: "another than the profile's " + out.Mesh + ": no root of it has this pin",
+				Style: cli.Yellow})
 		}
 	})
 	if err == nil && c.ProfileRef != "" && !*out.Matches {
-		return ErrReported
+		return cli.ErrReported
 	}
 	return err
 }
 
 // ShowSeal is the part of "check" that tries the key providers. "check --config" would pass where it finds no
 // data directory.
-func ShowSeal(c *Context, cmd *cobra.Command) error {
+func ShowSeal(c *cli.Context, cmd *cobra.Command) error {
 	value := func(name string) string { return cmd.Flags().Lookup(name).Value.String() }
 	d := nodeDir{file: value("config"), dir: value("data-dir")}
 	if (d.file == "") == (d.dir == "") || value("key-file")+value("snapshot") != "" {
-		return Usagef("want one of --config and --data-dir")
+		return cli.Usagef("want one of --config and --data-dir")
 	}
 	config, err := d.config(c)
 	if err != nil {

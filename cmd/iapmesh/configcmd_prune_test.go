@@ -4,6 +4,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli/clitest"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -18,9 +20,9 @@ func TestPruneChangesNothingAfterANoOrAConcurrentEdit(t *testing.T) {
 	)
 	mesh.Apply(keptRoute + oldPermit)
 
-	admin := NewContext(t, mesh.Profile(), "")
+	admin := clitest.NewContext(t, mesh.Profile(), "")
 	stored := func(kind, name string) string {
-		resp, err := Unary(t.Context(), admin, iapmeshv1.ConfigServiceClient.GetResources, &iapmeshv1.GetResourcesRequest{})
+		resp, err := cli.Unary(t.Context(), admin, iapmeshv1.ConfigServiceClient.GetResources, &iapmeshv1.GetResourcesRequest{})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -32,7 +34,7 @@ func TestPruneChangesNothingAfterANoOrAConcurrentEdit(t *testing.T) {
 		return ""
 	}
 	prune := func(answer, meanwhile string) error {
-		c := NewContext(t, mesh.Profile(), mesh.Configuration()+"\n"+keptRoute+"title: New\n")
+		c := clitest.NewContext(t, mesh.Profile(), mesh.Configuration()+"\n"+keptRoute+"title: New\n")
 		_, err := runApply(t.Context(), c, &applyRun{files: []string{"-"}, prune: true, req: &iapmeshv1.ApplyRequest{}},
 			func(string, bool) (string, error) {
 				if meanwhile != "" {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/tunnel"
 	"github.com/iapmesh/iapmesh/internal/wire/scheme"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -20,7 +21,7 @@ import (
 )
 
 // NewConnectCommand returns the command "iapmesh connect".
-func NewConnectCommand(c *Context) *cobra.Command {
+func NewConnectCommand(c *cli.Context) *cobra.Command {
 	var listen, tokenFile, passwordFile string
 	cmd := &cobra.Command{
 		Use: "connect HOST:PORT [-- PROGRAM [ARGUMENTS]]", DisableFlagsInUseLine: true,
@@ -63,12 +64,12 @@ With --token-file, a service connects. Its connection ends with its token.`,
 				host, err = userclient.ParseHost(strings.TrimSuffix(host, "."))
 			}
 			if err != nil || port == "" {
-				return Usagef("%.100q: want the host and port of an application, such as db.example.com:5432", args[0])
+				return cli.Usagef("%.100q: want the host and port of an application, such as db.example.com:5432", args[0])
 			}
 			to := application{c, userclient.Application{Host: host, Port: port, TokenFile: tokenFile}, passwordFile}
 			if listen == "" && len(args) == 1 {
 				if passwordFile != "" {
-					return Usagef("--password-file needs --listen or a program")
+					return cli.Usagef("--password-file needs --listen or a program")
 				}
 				return to.connectStreams(cmd.Context())
 			}
@@ -85,7 +86,7 @@ With --token-file, a service connects. Its connection ends with its token.`,
 
 // application is a TCP application to which a command line connects.
 type application struct {
-	*Context
+	*cli.Context
 	userclient.Application
 	passwordFile string // empty: a port gets a new password
 }
@@ -108,7 +109,7 @@ type streams struct {
 }
 
 // TakeNote implements tunnel.NoteTaker. ssh may have made the terminal raw, so the line needs its \r.
-func (s streams) TakeNote(line string) { fmt.Fprint(s.notes, Printable(line), "\r\n") }
+func (s streams) TakeNote(line string) { fmt.Fprint(s.notes, cli.Printable(line), "\r\n") }
 
 func (s streams) CloseWrite() error { return s.input.Close() }
 
@@ -119,7 +120,7 @@ func (a application) connectStreams(ctx context.Context) error {
 		_, err := io.Copy(writer, a.Stdin)
 		_ = writer.CloseWithError(err)
 	}()
-	return a.connect(ctx, streams{reader, Underlying(a.Stdout), writer, Underlying(a.Stderr)})
+	return a.connect(ctx, streams{reader, cli.Underlying(a.Stdout), writer, cli.Underlying(a.Stderr)})
 }
 
 // localPort is where programs on this computer connect to an application.
@@ -133,7 +134,7 @@ type localPort struct {
 func (a application) listen(ctx context.Context, address string, program []string) error {
 	at, err := netip.ParseAddrPort(strings.Replace(address, "localhost:", "127.0.0.1:", 1))
 	if err != nil || !at.Addr().IsLoopback() {
-		return Usagef("--listen %.100q: want an address of this computer alone, such as 127.0.0.1:%s: others could "+
+		return cli.Usagef("--listen %.100q: want an address of this computer alone, such as 127.0.0.1:%s: others could "+
 			"connect in your name", address, a.Port)
 	}
 	if err := a.HasCredential(); err != nil {
@@ -144,10 +145,10 @@ func (a application) listen(ctx context.Context, address string, program []strin
 	case err != nil && (len(program) > 0 || a.passwordFile != ""):
 		return err
 	case a.passwordFile != "" && scheme != resource.SchemePostgres && scheme != resource.SchemeMySQL:
-		return Usagef("--password-file is for a route with postgres:// or mysql://, and %s is none", a.Application)
+		return cli.Usagef("--password-file is for a route with postgres:// or mysql://, and %s is none", a.Application)
 	case err != nil: // the mesh may be reachable later. A node then refuses all but tcp://
 	case scheme == resource.SchemeSSH:
-		return Usage(Hint(fmt.Errorf("%s is an SSH server, and gets no port: all users of this computer could "+
+		return cli.Usage(cli.Hint(fmt.Errorf("%s is an SSH server, and gets no port: all users of this computer could "+
 			"log in there in your name", a.Application), "Let ssh start this command: iapmesh ssh-config %s",
 			a.Application))
 	case scheme == resource.SchemePostgres, scheme == resource.SchemeMySQL:
@@ -195,7 +196,7 @@ func (p *localPort) serveOtherLocalhost(ctx context.Context) (stop func(), _ err
 	free.Close()
 	other := *p
 	if other.listener, err = new(net.ListenConfig).Listen(ctx, "tcp", net.JoinHostPort(host, port)); err != nil {
-		return nil, Hint(err, "A program that connects to localhost could send the password there. Choose another "+
+		return nil, cli.Hint(err, "A program that connects to localhost could send the password there. Choose another "+
 			"port.")
 	}
 	ctx, cancel := context.WithCancel(ctx)
@@ -250,7 +251,7 @@ func (p *localPort) take(ctx context.Context, conn net.Conn) error {
 }
 
 func withHint(err error) error {
-	if advice := HintOf(err); advice != "" {
+	if advice := cli.HintOf(err); advice != "" {
 		return fmt.Errorf("%w. %s", err, advice)
 	}
 	return err

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/codes"
 	grpcstatus "google.golang.org/grpc/status"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
@@ -23,10 +24,10 @@ const maxUnansweredLines = 20
 
 // askConnections makes a call of ConnectionService.
 func askConnections[Req, Resp any](
-	ctx context.Context, c *Context,
+	ctx context.Context, c *cli.Context,
 	method func(iapmeshv1.ConnectionServiceClient, context.Context, *Req, ...grpc.CallOption) (*Resp, error), req *Req,
 ) (*Resp, error) {
-	return Unary(ctx, c, func(s iapmeshv1.ConnectionServiceClient, ctx context.Context, req *Req,
+	return cli.Unary(ctx, c, func(s iapmeshv1.ConnectionServiceClient, ctx context.Context, req *Req,
 		o ...grpc.CallOption) (*Resp, error) {
 		resp, err := method(s, ctx, req, o...)
 		if grpcstatus.Code(err) == codes.Unimplemented {
@@ -38,7 +39,7 @@ func askConnections[Req, Resp any](
 
 // listConnections sends the filter to the proxies, because their answers are limited. The name in the filter is
 // the id of a connection, or a user.
-func listConnections(ctx context.Context, c *Context, f listFilter) (*listing, error) {
+func listConnections(ctx context.Context, c *cli.Context, f listFilter) (*listing, error) {
 	req := &iapmeshv1.ListConnectionsRequest{User: f.user, Route: f.route}
 	if strings.ContainsAny(f.name(), "@/") {
 		req.User = cmp.Or(req.User, f.name())
@@ -65,7 +66,7 @@ func listConnections(ctx context.Context, c *Context, f listFilter) (*listing, e
 	if resp.Complete {
 		return l, nil
 	}
-	l.above = []Cell{{Text: "This list is not complete.", Style: Yellow}}
+	l.above = []cli.Cell{{Text: "This list is not complete.", Style: cli.Yellow}}
 	var names []string
 	for i, n := range resp.Unanswered {
 		names = append(names, n.Node)
@@ -78,11 +79,11 @@ func listConnections(ctx context.Context, c *Context, f listFilter) (*listing, e
 	}
 	if resp.Truncated {
 		l.below = append(l.below, "not shown: older connections. Use --user or --route")
-		l.incomplete = Hint(fault.New(fault.Conflict, "there are more connections than one list can have"),
+		l.incomplete = cli.Hint(fault.New(fault.Conflict, "there are more connections than one list can have"),
 			"Use --user or --route.")
 	}
 	if len(names) > 0 {
-		l.incomplete = Hint(fault.New(fault.Conflict, "connections may be missing: no answer from %s", health.Some(names)),
+		l.incomplete = cli.Hint(fault.New(fault.Conflict, "connections may be missing: no answer from %s", health.Some(names)),
 			"To see which nodes are down or old: iapmesh get nodes")
 	}
 	return l, nil
@@ -92,9 +93,9 @@ func userOfConnection(c *iapmeshv1.Connection) string {
 	return cmp.Or(c.GetEmail(), c.GetSubject(), "anonymous")
 }
 
-func endConnection(c *Context, cmd *cobra.Command, id, reason string) error {
+func endConnection(c *cli.Context, cmd *cobra.Command, id, reason string) error {
 	if strings.TrimSpace(reason) == "" {
-		return Usagef("--reason is required: the user of the connection reads it")
+		return cli.Usagef("--reason is required: the user of the connection reads it")
 	}
 	if !cmd.Flags().Changed("timeout") {
 		c.Timeout = 30 * time.Second // longer than the control node waits for proxies
@@ -102,15 +103,15 @@ func endConnection(c *Context, cmd *cobra.Command, id, reason string) error {
 	resp, err := askConnections(cmd.Context(), c, iapmeshv1.ConnectionServiceClient.EndConnection,
 		&iapmeshv1.EndConnectionRequest{Id: id, Reason: reason})
 	if fault.Is(err, fault.Conflict) {
-		return Hint(err, "To end all connections of a user, on each node as soon as it is back: iapmesh revoke user USER")
+		return cli.Hint(err, "To end all connections of a user, on each node as soon as it is back: iapmesh revoke user USER")
 	}
 	if err != nil {
-		return HintNotFound("connections", err)
+		return cli.HintNotFound("connections", err)
 	}
 	return printEnded(c, resp)
 }
 
-func printEnded(c *Context, resp *iapmeshv1.EndConnectionResponse) error {
+func printEnded(c *cli.Context, resp *iapmeshv1.EndConnectionResponse) error {
 	var silent []string
 	for _, n := range resp.Unanswered {
 		silent = append(silent, n.Node)
@@ -119,7 +120,7 @@ func printEnded(c *Context, resp *iapmeshv1.EndConnectionResponse) error {
 		c.Note("warning: no answer from %s. If the connection also ran through there, that part may still be open.",
 			health.Some(silent))
 	}
-	return c.Print(resp, func(t *Table) {
+	return c.Print(resp, func(t *cli.Table) {
 		o := resp.Connection
 		t.Line("ended the %s connection of %s to %s; confirmed by %s", o.GetProtocol(), userOfConnection(o), o.GetRoute(),
 			strings.Join(resp.ConfirmedBy, " and "))

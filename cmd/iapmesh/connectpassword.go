@@ -7,6 +7,7 @@ import (
 	"io/fs"
 	"os"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/mysqlport"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/pgport"
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
@@ -45,7 +46,7 @@ func (a application) postgresPort() (*pgport.Port, error) {
 	}
 	port, err := pgport.Keep(password)
 	if err != nil {
-		return nil, Hint(fault.New(fault.Invalid, "--password-file %s: %w", a.passwordFile, err),
+		return nil, cli.Hint(fault.New(fault.Invalid, "--password-file %s: %w", a.passwordFile, err),
 			"Name a file that does not exist, and the command makes a password.")
 	}
 	return port, nil

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -43,7 +44,7 @@ func consentsListing(l *listing, resp *iapmeshv1.ListSessionsResponse) {
 	}
 }
 
-func newRevokeConsentCommand(c *Context) *cobra.Command {
+func newRevokeConsentCommand(c *cli.Context) *cobra.Command {
 	return newRevokeTargetCommand(c, iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, &cobra.Command{
 		Use: "consent CONSENT", Short: "Disconnect one MCP client of a user",
 		Example: "  iapmesh revoke consent mcp-4f1c… --reason \"token leaked\" --wait",
@@ -62,16 +63,16 @@ func isConsent(req *iapmeshv1.RevokeRequest) bool {
 
 // consentIsUnlisted reports whether the leader lists all consents, and this is none of them. It is revoked
 // all the same: one that can get no more tokens may still have a valid one.
-func consentIsUnlisted(ctx context.Context, c *Context, id string) bool {
+func consentIsUnlisted(ctx context.Context, c *cli.Context, id string) bool {
 	ctx, cancel := context.WithTimeout(ctx, listWithin)
 	defer cancel()
-	resp, err := Unary(ctx, c, listConsents, &iapmeshv1.ListSessionsRequest{Name: id})
+	resp, err := cli.Unary(ctx, c, listConsents, &iapmeshv1.ListSessionsRequest{Name: id})
 	return err == nil && resp.Total == uint64(len(resp.Consents)) &&
 		!slices.ContainsFunc(resp.Consents, func(listed *iapmeshv1.Consent) bool { return listed.Id == id })
 }
 
 // revokedConsent is changed for a consent. It fails if a node may still let the client in.
-func revokedConsent(ctx context.Context, c *Context, resp ChangeResponse, about func(*Table)) error {
+func revokedConsent(ctx context.Context, c *cli.Context, resp cli.ChangeResponse, about func(*cli.Table)) error {
 	if err := c.PrintChange(ctx, resp, about); err != nil {
 		return err
 	}
@@ -82,7 +83,7 @@ func revokedConsent(ctx context.Context, c *Context, resp ChangeResponse, about 
 	if len(old) > 0 {
 		err = fault.New(fault.Conflict, "the consent is revoked, but these nodes are too old to refuse its client: %s",
 			strings.Join(old, ", "))
-		return Hint(err, "To stop the client now, revoke its session: iapmesh revoke session SID")
+		return cli.Hint(err, "To stop the client now, revoke its session: iapmesh revoke session SID")
 	}
 	return nil
 }

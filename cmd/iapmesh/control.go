@@ -5,16 +5,17 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // NewControlCommand returns the command "iapmesh control".
-func NewControlCommand(c *Context) *cobra.Command {
-	return Group("control", "Change which control node is the leader", newControlTransferCommand(c))
+func NewControlCommand(c *cli.Context) *cobra.Command {
+	return cli.Group("control", "Change which control node is the leader", newControlTransferCommand(c))
 }
 
-func newControlTransferCommand(c *Context) *cobra.Command {
+func newControlTransferCommand(c *cli.Context) *cobra.Command {
 	return &cobra.Command{
 		Use: "transfer [NODE]", Short: "Make another control node the leader",
 		Long: `Make another control node the leader: the one that you name, or the one that is most up to date. Users notice
@@ -32,22 +33,22 @@ Of two control nodes only the leader votes. The vote then moves to the other one
 	}
 }
 
-func transferLeadership(ctx context.Context, c *Context, to string) error {
+func transferLeadership(ctx context.Context, c *cli.Context, to string) error {
 	before, err := c.StatusSummary(ctx)
 	if err != nil {
 		return err
 	}
 	req := &iapmeshv1.TransferLeadershipRequest{To: to, From: before.Leader}
-	resp, err := Unary(ctx, c, iapmeshv1.ControlServiceClient.TransferLeadership, req)
+	resp, err := cli.Unary(ctx, c, iapmeshv1.ControlServiceClient.TransferLeadership, req)
 	if fault.Is(err, fault.NotFound) || fault.Is(err, fault.Conflict) {
-		return Hint(err, "To see which control nodes can vote: iapmesh status")
+		return cli.Hint(err, "To see which control nodes can vote: iapmesh status")
 	}
 	if err != nil {
 		return err
 	}
-	return c.Print(resp, func(t *Table) {
+	return c.Print(resp, func(t *cli.Table) {
 		name := func(id string) string {
-			if n := FindNode(before, id); n != nil {
+			if n := cli.FindNode(before, id); n != nil {
 				return n.Node.Name + " (" + n.Node.Region + ")"
 			}
 			return id

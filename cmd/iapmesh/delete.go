@@ -7,6 +7,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -14,7 +15,7 @@ import (
 )
 
 // NewDeleteCommand returns the command "iapmesh delete".
-func NewDeleteCommand(c *Context) *cobra.Command {
+func NewDeleteCommand(c *cli.Context) *cobra.Command {
 	node := &iapmeshv1.RemoveNodeRequest{}
 	cmd := c.AddChangeFlags(&cobra.Command{
 		Use:   "delete TYPE NAME...",
@@ -52,7 +53,7 @@ You can name several nodes. The command says what became of each, and fails if i
 			kind := strings.TrimSuffix(strings.ToLower(args[0]), "s")
 			if len(args) > 2 {
 				if kind != "node" {
-					return Usagef("unexpected argument %q: only nodes can be deleted several at once", args[2])
+					return cli.Usagef("unexpected argument %q: only nodes can be deleted several at once", args[2])
 				}
 				return deleteNodes(cmd.Context(), c, node, args[1:])
 			}
@@ -61,7 +62,7 @@ You can name several nodes. The command says what became of each, and fails if i
 				return changeNode(cmd, c, iapmeshv1.NodeServiceClient.RemoveNode, node, node.Node, "is removed")
 			}
 			if node.AcceptLoss {
-				return Usagef("--accept-loss goes only with a node")
+				return cli.Usagef("--accept-loss goes only with a node")
 			}
 			if kind == "membership" {
 				return deleteMembership(cmd.Context(), c, args[1], node.Reason)
@@ -70,17 +71,17 @@ You can name several nodes. The command says what became of each, and fails if i
 				return endConnection(c, cmd, args[1], node.Reason)
 			}
 			if node.Reason != "" {
-				return Usagef("--reason goes only with a node, a membership or a connection")
+				return cli.Usagef("--reason goes only with a node, a membership or a connection")
 			}
 			if kind == "revocation" {
 				return deleteRevocation(c, cmd, args[1])
 			}
 			kind, err := resource.CanonicalKind(args[0])
 			if err != nil {
-				return Hint(Usage(err), "Keys, sessions and administrators are revoked: iapmesh key revoke, "+
+				return cli.Hint(cli.Usage(err), "Keys, sessions and administrators are revoked: iapmesh key revoke, "+
 					"iapmesh revoke session, iapmesh admin revoke")
 			}
-			return HintNotFound(args[0], deleteResource(cmd.Context(), c, resource.Ref{Kind: kind, Name: args[1]}))
+			return cli.HintNotFound(args[0], deleteResource(cmd.Context(), c, resource.Ref{Kind: kind, Name: args[1]}))
 		},
 	}, &node.Reason)
 	cmd.Flags().BoolVar(&node.AcceptLoss, "accept-loss", false,
@@ -88,8 +89,8 @@ You can name several nodes. The command says what became of each, and fails if i
 	return cmd
 }
 
-func deleteResource(ctx context.Context, c *Context, ref resource.Ref) error {
-	resp, err := Unary(ctx, c, iapmeshv1.ConfigServiceClient.DeleteResource,
+func deleteResource(ctx context.Context, c *cli.Context, ref resource.Ref) error {
+	resp, err := cli.Unary(ctx, c, iapmeshv1.ConfigServiceClient.DeleteResource,
 		&iapmeshv1.DeleteResourceRequest{Kind: ref.Kind, Name: ref.Name})
 	if err != nil {
 		return err
@@ -97,11 +98,11 @@ func deleteResource(ctx context.Context, c *Context, ref resource.Ref) error {
 	for _, text := range resp.Warnings {
 		c.Note("warning: %s", text)
 	}
-	return c.PrintChange(ctx, resp, func(t *Table) { t.Line("deleted %s", ref) })
+	return c.PrintChange(ctx, resp, func(t *cli.Table) { t.Line("deleted %s", ref) })
 }
 
 // deleteRevocation lifts the revocation of a user or a device. An account has a slash, and an address an @.
-func deleteRevocation(c *Context, cmd *cobra.Command, value string) error {
+func deleteRevocation(c *cli.Context, cmd *cobra.Command, value string) error {
 	if strings.Contains(value, "@") && !strings.Contains(value, "/") {
 		account, err := accountOf(cmd.Context(), c, value)
 		if err != nil {
@@ -110,33 +111,33 @@ func deleteRevocation(c *Context, cmd *cobra.Command, value string) error {
 		value = "user:" + account
 	}
 	if strings.Contains(value, "/") {
-		return HintNotFound("revocations", liftAccountOrDevice(cmd.Context(), c, value))
+		return cli.HintNotFound("revocations", liftAccountOrDevice(cmd.Context(), c, value))
 	}
 	// No leader is asked: one of 0.2 would make the session valid again.
-	return Hint(keyring.ErrSessionStaysEnded, "To lift the block of a user, give their e-mail address or "+
+	return cli.Hint(keyring.ErrSessionStaysEnded, "To lift the block of a user, give their e-mail address or "+
 		"PROVIDER/SUBJECT.")
 }
 
 // liftAccount lifts the revocation of a user or a service. A leader of 0.2 makes their old sessions valid
 // again by that, so the command ends them with a second commit.
-func liftAccount(ctx context.Context, c *Context, account string) error {
-	resp, err := Unary(ctx, c, iapmeshv1.RevocationServiceClient.LiftRevocation,
+func liftAccount(ctx context.Context, c *cli.Context, account string) error {
+	resp, err := cli.Unary(ctx, c, iapmeshv1.RevocationServiceClient.LiftRevocation,
 		&iapmeshv1.LiftRevocationRequest{Value: account, Kind: iapmeshv1.RevocationKind_REVOCATION_KIND_SUBJECT})
 	if err != nil {
 		return err
 	}
-	list, _ := Unary(ctx, c, iapmeshv1.RevocationServiceClient.ListRevocations, nil) // else it is revoked again
+	list, _ := cli.Unary(ctx, c, iapmeshv1.RevocationServiceClient.ListRevocations, nil) // else it is revoked again
 	if !slices.ContainsFunc(list.GetRevocations(),
 		func(s *iapmeshv1.RevocationStatus) bool { return s.Revocation.Value == account }) {
-		again, err := Unary(ctx, c, iapmeshv1.RevocationServiceClient.Revoke, &iapmeshv1.RevokeRequest{
+		again, err := cli.Unary(ctx, c, iapmeshv1.RevocationServiceClient.Revoke, &iapmeshv1.RevokeRequest{
 			Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: account, Reason: "older sessions stay ended"})
 		if err != nil {
-			return Hint(err, "The revocation is deleted, and older sessions may work again. To end them: "+
+			return cli.Hint(err, "The revocation is deleted, and older sessions may work again. To end them: "+
 				"iapmesh revoke user %s", account)
 		}
 		resp.Rollout = again.Rollout
 	}
-	return c.PrintChange(ctx, resp, func(t *Table) {
+	return c.PrintChange(ctx, resp, func(t *cli.Table) {
 		t.Line("deleted the revocation of user %s; sessions and tokens from before stay ended", account)
 		if strings.HasPrefix(account, identity.ServiceProvider+"/") {
 			t.Line("tokens that are issued a minute from now or later are accepted")

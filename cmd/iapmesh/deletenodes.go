@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/health"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -16,19 +17,19 @@ import (
 
 // removal is what became of one of several nodes.
 type removal struct {
-	Name  string       `json:"name"` // as it was given
-	Node  *JSONMessage `json:"node,omitempty"`
-	Error string       `json:"error,omitempty"`
+	Name  string           `json:"name"` // as it was given
+	Node  *cli.JSONMessage `json:"node,omitempty"`
+	Error string           `json:"error,omitempty"`
 
-	line Cell
+	line cli.Cell
 }
 
 // deleteNodes removes one node after the other. It goes on after the refusal of one, and stops if the mesh does
 // not answer or refuses the profile.
-func deleteNodes(ctx context.Context, c *Context, like *iapmeshv1.RemoveNodeRequest, names []string) error {
+func deleteNodes(ctx context.Context, c *cli.Context, like *iapmeshv1.RemoveNodeRequest, names []string) error {
 	var out struct {
-		Nodes   []removal    `json:"nodes"`
-		Rollout *JSONMessage `json:"rollout,omitempty"`
+		Nodes   []removal        `json:"nodes"`
+		Rollout *cli.JSONMessage `json:"rollout,omitempty"`
 	}
 	var last *iapmeshv1.Rollout
 	var failed []string
@@ -44,12 +45,12 @@ func deleteNodes(ctx context.Context, c *Context, like *iapmeshv1.RemoveNodeRequ
 		}
 		req := proto.CloneOf(like)
 		req.Node = name
-		resp, err := Unary(ctx, c, iapmeshv1.NodeServiceClient.RemoveNode, req)
+		resp, err := cli.Unary(ctx, c, iapmeshv1.NodeServiceClient.RemoveNode, req)
 		switch {
 		case err == nil:
 			last = resp.Rollout
-			out.Nodes = append(out.Nodes, removal{Name: name, Node: &JSONMessage{Message: resp.Node},
-				line: Cell{Text: fmt.Sprintf("node %s (%s) is removed", resp.Node.GetName(), resp.Node.GetId())}})
+			out.Nodes = append(out.Nodes, removal{Name: name, Node: &cli.JSONMessage{Message: resp.Node},
+				line: cli.Cell{Text: fmt.Sprintf("node %s (%s) is removed", resp.Node.GetName(), resp.Node.GetId())}})
 			continue
 		case fault.Is(err, fault.Unavailable), fault.Is(err, fault.Unauthenticated), ctx.Err() != nil, c.Client == nil:
 			stopped = err
@@ -62,18 +63,18 @@ func deleteNodes(ctx context.Context, c *Context, like *iapmeshv1.RemoveNodeRequ
 	var late error
 	if last != nil && stopped == nil { // it includes the changes before it
 		late = c.AwaitRollout(ctx, last)
-		out.Rollout = &JSONMessage{Message: last}
+		out.Rollout = &cli.JSONMessage{Message: last}
 	}
-	err := c.Print(out, func(t *Table) {
+	err := c.Print(out, func(t *cli.Table) {
 		for _, r := range out.Nodes {
 			t.Styled(r.line.Style, "%s", r.line.Text)
 		}
 		if out.Rollout != nil && late == nil {
-			RolloutLines(t, last)
+			cli.RolloutLines(t, last)
 		}
 	})
 	if len(failed) > 0 {
-		err = errors.Join(Hint(fmt.Errorf("it failed for %d of %d nodes: %s", len(failed), len(out.Nodes),
+		err = errors.Join(cli.Hint(fmt.Errorf("it failed for %d of %d nodes: %s", len(failed), len(out.Nodes),
 			health.Some(failed)), "You can repeat the command: it does not change the nodes that are removed."), err)
 	}
 	return errors.Join(err, late)
@@ -81,18 +82,18 @@ func deleteNodes(ctx context.Context, c *Context, like *iapmeshv1.RemoveNodeRequ
 
 func notRemoved(name, what string, why error) removal {
 	return removal{Name: name, Error: what + ": " + why.Error(),
-		line: Cell{Text: fmt.Sprintf("node %s %s: %v", name, what, why), Style: Red}}
+		line: cli.Cell{Text: fmt.Sprintf("node %s %s: %v", name, what, why), Style: cli.Red}}
 }
 
 // RequireControlNode keeps "control remove" from deleting any other node, as its successor would.
-func RequireControlNode(c *Context, cmd *cobra.Command, args []string) error {
-	resp, err := Unary(cmd.Context(), c, iapmeshv1.NodeServiceClient.GetNode,
+func RequireControlNode(c *cli.Context, cmd *cobra.Command, args []string) error {
+	resp, err := cli.Unary(cmd.Context(), c, iapmeshv1.NodeServiceClient.GetNode,
 		&iapmeshv1.GetNodeRequest{Node: args[1]})
 	if err != nil {
-		return HintNotFound("nodes --all", err)
+		return cli.HintNotFound("nodes --all", err)
 	}
-	if !HasRole(resp.Node.Node, iapmeshv1.Role_ROLE_CONTROL) {
-		return Hint(fault.New(fault.Invalid, "%s is no control node", args[1]),
+	if !cli.HasRole(resp.Node.Node, iapmeshv1.Role_ROLE_CONTROL) {
+		return cli.Hint(fault.New(fault.Invalid, "%s is no control node", args[1]),
 			"To delete it anyway: iapmesh delete node %s", args[1])
 	}
 	args[1] = resp.Node.Node.Id // the same node, also if another one takes its name meanwhile

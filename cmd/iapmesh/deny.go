@@ -12,6 +12,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/derive"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -49,12 +50,12 @@ func denialOf(req *iapmeshv1.RevokeRequest) keyring.SignedDenial {
 // denyAlone signs a denial and gives it to the control nodes that can be reached, or to whichever nodes
 // answer at the addresses. It is for where no leader can be reached; cause says so, if that was tried. It
 // ends with errNotCommitted at best: a script must not take that for done.
-func denyAlone(ctx context.Context, c *Context, d keyring.Denial, addresses []string, cause error) error {
+func denyAlone(ctx context.Context, c *cli.Context, d keyring.Denial, addresses []string, cause error) error {
 	return denySigned(ctx, c, keyring.SignedDenial{Denial: d}, addresses, cause)
 }
 
 // denySigned is denyAlone for a denial that has more to say to the leader.
-func denySigned(ctx context.Context, c *Context, d keyring.SignedDenial, addresses []string, cause error) error {
+func denySigned(ctx context.Context, c *cli.Context, d keyring.SignedDenial, addresses []string, cause error) error {
 	client, err := c.Connect()
 	if err != nil {
 		return err
@@ -103,11 +104,11 @@ func denySigned(ctx context.Context, c *Context, d keyring.SignedDenial, address
 		}
 	}
 	if len(out.RefusedAt) == 0 && len(out.Keys) > 1 {
-		return Hint(errors.Join(append([]error{cause}, failed...)...),
+		return cli.Hint(errors.Join(append([]error{cause}, failed...)...),
 			"Some or all of these keys are not revoked: %s. Repeat the command.", strings.Join(out.Keys, ", "))
 	}
 	if len(out.RefusedAt)+len(out.GivenTo) == 0 {
-		return Hint(errors.Join(append([]error{cause}, failed...)...),
+		return cli.Hint(errors.Join(append([]error{cause}, failed...)...),
 			"Nothing is revoked. In a region that has no control node, repeat the command with --address HOST:PORT "+
 				"of any node there.")
 	}
@@ -115,7 +116,7 @@ func denySigned(ctx context.Context, c *Context, d keyring.SignedDenial, address
 	slices.Sort(out.PassedOn)
 	out.PassedOn = slices.DeleteFunc(slices.Compact(out.PassedOn),
 		func(name string) bool { return slices.Contains(out.RefusedAt, name) })
-	if err := c.Print(out, func(t *Table) {
+	if err := c.Print(out, func(t *cli.Table) {
 		deniedLines(t, &out, cause)
 		if d.Block && d.Kind == keyring.DenySubject {
 			signedAddressLines(t, &d)
@@ -123,13 +124,13 @@ func denySigned(ctx context.Context, c *Context, d keyring.SignedDenial, address
 	}); err != nil {
 		return err
 	}
-	return ErrNotCommitted
+	return cli.ErrNotCommitted
 }
 
-func deniedLines(t *Table, d *denied, cause error) {
+func deniedLines(t *cli.Table, d *denied, cause error) {
 	what := string(d.Kind) + " " + d.Value
 	if cause != nil {
-		t.Styled(Yellow, "The mesh cannot commit this now: %s", cause)
+		t.Styled(cli.Yellow, "The mesh cannot commit this now: %s", cause)
 	}
 	if len(d.GivenTo) > 0 {
 		t.Line("%s: the signed revocation was given to %s", what, strings.Join(d.GivenTo, ", "))
@@ -150,7 +151,7 @@ func deniedLines(t *Table, d *denied, cause error) {
 	if d.Kind == keyring.DenyKey {
 		check = "iapmesh get keys"
 	}
-	t.Styled(Yellow, "Other regions may not know this yet. The mesh commits it as soon as these nodes reach a leader. "+
+	t.Styled(cli.Yellow, "Other regions may not know this yet. The mesh commits it as soon as these nodes reach a leader. "+
 		"To check: %s", check)
 	if d.Kind == keyring.DenyKey {
 		t.Line("Repeat the command when a leader answers: it may have rotated the key meanwhile.")
@@ -202,7 +203,7 @@ func signDenial(p *profile.Profile, d keyring.SignedDenial, epoch uint64) ([]byt
 }
 
 // idsOf is idOf for every kind of denial: the name of a key can cover several keys.
-func idsOf(ctx context.Context, c *Context, d keyring.Denial, anywhere bool) ([]string, error) {
+func idsOf(ctx context.Context, c *cli.Context, d keyring.Denial, anywhere bool) ([]string, error) {
 	if d.Kind == keyring.DenyKey {
 		return keysToDeny(ctx, c, d.Value)
 	}
@@ -213,13 +214,13 @@ func idsOf(ctx context.Context, c *Context, d keyring.Denial, anywhere bool) ([]
 
 // idToDeny is the id of what a person names, as any control node knows it: a signature is for one thing, and
 // names change hands.
-func idToDeny(ctx context.Context, c *Context, d keyring.Denial, anywhere bool) (string, error) {
+func idToDeny(ctx context.Context, c *cli.Context, d keyring.Denial, anywhere bool) (string, error) {
 	prefix, isID := map[keyring.DenialKind]string{keyring.DenyNode: "n-", keyring.DenyAdmin: "u-"}[d.Kind]
 	switch {
 	case !isID, strings.HasPrefix(d.Value, prefix):
 		return d.Value, nil
 	case anywhere:
-		return "", Usagef(
+		return "", cli.Usagef(
 			"%q: with --address, give the %s's id (%s…), not its name",
 			d.Value, d.Kind, prefix)
 	}
@@ -229,7 +230,7 @@ func idToDeny(ctx context.Context, c *Context, d keyring.Denial, anywhere bool) 
 	}
 	l, err := listObjects(ctx, c, t, listFilter{names: []string{d.Value}, all: true})
 	if err != nil {
-		return "", Hint(err, "Give its id (%s…).", prefix)
+		return "", cli.Hint(err, "Give its id (%s…).", prefix)
 	}
 	return l.items[0].names[1], nil // administrators that are revoked come last
 }

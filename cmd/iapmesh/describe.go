@@ -7,21 +7,22 @@ import (
 	"strings"
 	"time"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func describeNode(ctx context.Context, c *Context, name string) (any, func(*Table), error) {
-	resp, err := Unary(ctx, c, iapmeshv1.NodeServiceClient.GetNode,
+func describeNode(ctx context.Context, c *cli.Context, name string) (any, func(*cli.Table), error) {
+	resp, err := cli.Unary(ctx, c, iapmeshv1.NodeServiceClient.GetNode,
 		&iapmeshv1.GetNodeRequest{Node: name})
-	return resp, func(t *Table) { nodeTable(t, resp) }, HintNotFound("nodes --all", err)
+	return resp, func(t *cli.Table) { nodeTable(t, resp) }, cli.HintNotFound("nodes --all", err)
 }
 
-func describeKey(ctx context.Context, c *Context, name string) (any, func(*Table), error) {
+func describeKey(ctx context.Context, c *cli.Context, name string) (any, func(*cli.Table), error) {
 	resp, err := c.GetKey(ctx, name)
-	return resp, func(t *Table) { keyTable(t, resp) }, err
+	return resp, func(t *cli.Table) { keyTable(t, resp) }, err
 }
 
 func gone(n *iapmeshv1.Node) bool {
@@ -29,22 +30,22 @@ func gone(n *iapmeshv1.Node) bool {
 }
 
 // nodeStateCell is a node's state, or "silent" for an active one that does not report.
-func nodeStateCell(s iapmeshv1.NodeState, live bool) Cell {
+func nodeStateCell(s iapmeshv1.NodeState, live bool) cli.Cell {
 	if s == iapmeshv1.NodeState_NODE_STATE_ACTIVE && !live {
-		return Cell{Text: "silent", Style: Red}
+		return cli.Cell{Text: "silent", Style: cli.Red}
 	}
-	return StateCell(EnumText(s))
+	return cli.StateCell(cli.EnumText(s))
 }
 
-func nodeTable(t *Table, resp *iapmeshv1.GetNodeResponse) {
+func nodeTable(t *cli.Table, resp *iapmeshv1.GetNodeResponse) {
 	n, now := resp.Node.Node, time.Now()
-	t.Fields("id", n.Id, "name", n.Name, "region", n.Region, "roles", NodeRolesText(n), "routes", n.RouteSelector,
-		"state", membershipCell(resp.Node, now), "since", StampText(n.StateSince, now), "reason", n.Reason,
+	t.Fields("id", n.Id, "name", n.Name, "region", n.Region, "roles", cli.NodeRolesText(n), "routes", n.RouteSelector,
+		"state", membershipCell(resp.Node, now), "since", cli.StampText(n.StateSince, now), "reason", n.Reason,
 		"leaving", resp.Node.Leaving,
 		"joined with", keyText(resp.Parent, n.ProvisioningKey), "bound to", keyText(resp.Bound, n.BoundKey),
 		"vouched by", n.Voucher.GetIssuer(), "vouched for", n.Voucher.GetSubject(),
-		"joined", StampText(n.EnrolledAt, now), "last seen", StampText(resp.Node.ReportedAt, now),
-		"certificate", StampText(n.CertificateExpiresAt, now), "version", resp.Node.Report.GetVersion(),
+		"joined", cli.StampText(n.EnrolledAt, now), "last seen", cli.StampText(resp.Node.ReportedAt, now),
+		"certificate", cli.StampText(n.CertificateExpiresAt, now), "version", resp.Node.Report.GetVersion(),
 		"features", strings.Join(n.Features, ", "),
 		"mesh address", n.Addresses.GetMesh(), "gossip address", n.Addresses.GetGossip(),
 		"proxy address", n.Addresses.GetProxy(), "dials out", dialOutText(resp.Node),
@@ -53,13 +54,13 @@ func nodeTable(t *Table, resp *iapmeshv1.GetNodeResponse) {
 		t.Line("")
 		t.Head("CONNECTION TO", "SINCE", "STATE")
 		for _, l := range links {
-			state := Cell{Text: "open", Style: Green}
+			state := cli.Cell{Text: "open", Style: cli.Green}
 			if l.Relayed {
-				state = Cell{Text: "none, it uses a relay: " + l.Error}
+				state = cli.Cell{Text: "none, it uses a relay: " + l.Error}
 			} else if l.Error != "" {
-				state = Cell{Text: l.Error, Style: Yellow}
+				state = cli.Cell{Text: l.Error, Style: cli.Yellow}
 			}
-			t.Row(cmp.Or(l.NodeName, l.NodeId), StampText(l.Since, now), state)
+			t.Row(cmp.Or(l.NodeName, l.NodeId), cli.StampText(l.Since, now), state)
 		}
 	}
 }
@@ -79,40 +80,40 @@ func keyText(k *iapmeshv1.ProvisioningKey, id string) string {
 	if k == nil {
 		return id
 	}
-	return id + " (" + k.Name + ", " + EnumText(k.State) + ")"
+	return id + " (" + k.Name + ", " + cli.EnumText(k.State) + ")"
 }
 
-func nodeRows(t *Table, nodes []*iapmeshv1.Node) {
+func nodeRows(t *cli.Table, nodes []*iapmeshv1.Node) {
 	t.Head("NODE", "REGION", "ROLES", "STATE", "JOINED", "JOINED WITH", "KEY", "ID")
 	now := time.Now()
 	for _, n := range nodes {
-		state := EnumText(n.State)
+		state := cli.EnumText(n.State)
 		if n.Silent && n.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE {
 			state += ", silent"
 		}
-		t.Row(n.Name, n.Region, NodeRolesText(n), state, StampText(n.EnrolledAt, now),
+		t.Row(n.Name, n.Region, cli.NodeRolesText(n), state, cli.StampText(n.EnrolledAt, now),
 			n.ProvisioningKey, n.BoundKey, n.Id)
 	}
 }
 
-func keyTable(t *Table, resp *iapmeshv1.GetKeyResponse) {
+func keyTable(t *cli.Table, resp *iapmeshv1.GetKeyResponse) {
 	k, now := resp.Key, time.Now()
-	approval, grace, revoked := Cell{}, "", ""
+	approval, grace, revoked := cli.Cell{}, "", ""
 	switch {
-	case AwaitsApproval(k):
-		approval = Cell{Text: "awaited, by another administrator than " + k.CreatedBy, Style: Yellow}
+	case cli.AwaitsApproval(k):
+		approval = cli.Cell{Text: "awaited, by another administrator than " + k.CreatedBy, Style: cli.Yellow}
 		if k.Predecessor != "" {
-			grace = k.Predecessor + " retires " + SpanText(k.ApprovalGrace.AsDuration()) + " after the approval"
+			grace = k.Predecessor + " retires " + cli.SpanText(k.ApprovalGrace.AsDuration()) + " after the approval"
 		}
 	case k.ApprovedAt != nil:
-		approval.Text = StampText(k.ApprovedAt, now) + " by " + k.ApprovedBy
+		approval.Text = cli.StampText(k.ApprovedAt, now) + " by " + k.ApprovedBy
 	}
 	if k.GraceUntil != nil {
-		grace = "ends " + StampText(k.GraceUntil, now)
+		grace = "ends " + cli.StampText(k.GraceUntil, now)
 	}
 	if k.RevokedAt != nil {
-		revoked = StampText(k.RevokedAt, now) + " by " + cmp.Or(k.RevokedBy, "the mesh") + ", cascade " +
-			EnumText(k.Cascade)
+		revoked = cli.StampText(k.RevokedAt, now) + " by " + cmp.Or(k.RevokedBy, "the mesh") + ", cascade " +
+			cli.EnumText(k.Cascade)
 	}
 	active := ""
 	if k.MaxActive > 0 {
@@ -129,12 +130,12 @@ func keyTable(t *Table, resp *iapmeshv1.GetKeyResponse) {
 			leave = "after " + phrase.Duration(k.LeaveAfter.AsDuration()) + " of silence"
 		}
 	}
-	t.Fields("id", k.Id, "name", k.Name, "state", StateCell(keyState(k)), "reason", k.Reason, "grants", GrantsText(k),
+	t.Fields("id", k.Id, "name", k.Name, "state", cli.StateCell(keyState(k)), "reason", k.Reason, "grants", cli.GrantsText(k),
 		"service", k.Service, "regions", strings.Join(k.Regions, ", "), "routes", k.RouteSelector, "networks", strings.Join(k.SourceCidrs, ", "),
-		"token issuer", IssuerText(k.TokenRule), "token claims", ClaimsText(k.TokenRule), "token audience", k.TokenRule.GetAudience(),
-		"uses", UsesText(k), "active at once", active, "replaces", replaces, "proxies leave", leave,
-		"created", StampText(k.CreatedAt, now)+" by "+k.CreatedBy,
-		"approval", approval, "expires", StampText(k.ExpiresAt, now), "rotation", scheduleText(k),
+		"token issuer", cli.IssuerText(k.TokenRule), "token claims", cli.ClaimsText(k.TokenRule), "token audience", k.TokenRule.GetAudience(),
+		"uses", cli.UsesText(k), "active at once", active, "replaces", replaces, "proxies leave", leave,
+		"created", cli.StampText(k.CreatedAt, now)+" by "+k.CreatedBy,
+		"approval", approval, "expires", cli.StampText(k.ExpiresAt, now), "rotation", scheduleText(k),
 		"made by", k.ProposedBy, "predecessor", k.Predecessor, "successor", k.Successor, "grace period", grace,
 		"revoked", revoked)
 	if len(resp.Nodes) > 0 {

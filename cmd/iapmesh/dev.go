@@ -9,12 +9,13 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/dev/mesh"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
 // NewDevCommand returns the command "iapmesh dev".
-func NewDevCommand(c *Context) *cobra.Command {
+func NewDevCommand(c *cli.Context) *cobra.Command {
 	var config mesh.Config
 	cmd := &cobra.Command{
 		Use: "dev", Short: "Run a mesh of three regions on this machine, to try things out",
@@ -41,8 +42,8 @@ to /etc/hosts:
 				}
 			}
 			config.Out, config.Log = c.Stdout, c.Stderr
-			paint := Painter(IsTerminal(c.Stdout))
-			config.Paint = func(code, text string) string { return paint(Style(code), text) }
+			paint := cli.Painter(cli.IsTerminal(c.Stdout))
+			config.Paint = func(code, text string) string { return paint(cli.Style(code), text) }
 			// The provider's library logs each refusal there, also that of the invalid code which apply sends.
 			slog.SetDefault(slog.New(slog.DiscardHandler))
 			m, err := mesh.New(config)

@@ -6,13 +6,14 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/dev/mesh"
 )
 
 func TestTheHelpOfDevNamesTheLastPort(t *testing.T) {
 	t.Parallel()
 	const last = 3029
-	usage := NewDevCommand(New(nil, io.Discard, io.Discard)).Flag("base-port").Usage
+	usage := NewDevCommand(cli.New(nil, io.Discard, io.Discard)).Flag("base-port").Usage
 	_, err := mesh.New(mesh.Config{BasePort: 65535, Binary: "x", CADir: "x", Out: io.Discard, Log: io.Discard})
 	if !strings.Contains(usage, fmt.Sprint("PORT+", last)) ||
 		!strings.Contains(fmt.Sprint(err), fmt.Sprint(65535-last)) {

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/codes"
 	grpcstatus "google.golang.org/grpc/status"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/profile"
@@ -26,7 +27,7 @@ import (
 const doctorLimit = 14 * time.Second
 
 // NewDoctorCommand returns the command "iapmesh doctor".
-func NewDoctorCommand(c *Context) *cobra.Command {
+func NewDoctorCommand(c *cli.Context) *cobra.Command {
 	return &cobra.Command{
 		Use: "doctor", Short: "Check the whole way of a user from each region, and say what to repair",
 		Long: `Check the whole way of a user: where DNS leads, the ports for users and gossip, certificates, identity
@@ -46,11 +47,11 @@ there is a finding.`,
 				return err
 			}
 			answer := &iapmeshv1.DiagnoseResponse{Checks: checks}
-			if err := c.Print(answer, func(t *Table) { drawChecks(t, checks) }); err != nil {
+			if err := c.Print(answer, func(t *cli.Table) { drawChecks(t, checks) }); err != nil {
 				return err
 			}
 			if len(withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_FINDING)) > 0 {
-				return ErrReported
+				return cli.ErrReported
 			}
 			return nil
 		},
@@ -58,7 +59,7 @@ there is a finding.`,
 }
 
 // diagnose asks for the status and for the checks at once: the second needs no leader.
-func diagnose(parent context.Context, c *Context, ownTimeout bool) ([]*iapmeshv1.Check, error) {
+func diagnose(parent context.Context, c *cli.Context, ownTimeout bool) ([]*iapmeshv1.Check, error) {
 	client, err := c.Connect()
 	if err != nil {
 		return nil, err
@@ -84,7 +85,7 @@ func diagnose(parent context.Context, c *Context, ownTimeout bool) ([]*iapmeshv1
 	case parent.Err() != nil:
 		return nil, parent.Err()
 	case noChecks == nil:
-	case !fault.Is(noChecks, fault.Unavailable) || RefusesProfile(noChecks): // that says nothing about the mesh
+	case !fault.Is(noChecks, fault.Unavailable) || cli.RefusesProfile(noChecks): // that says nothing about the mesh
 		return nil, noChecks
 	default:
 		checks = notAsked("no control node has run the checks: "+noChecks.Error(),
@@ -105,7 +106,7 @@ func diagnose(parent context.Context, c *Context, ownTimeout bool) ([]*iapmeshv1
 }
 
 // withOwnProfile adds the profile of this command. A copy may expire before the one that the mesh knows.
-func withOwnProfile(c *Context, checks []*iapmeshv1.Check) []*iapmeshv1.Check {
+func withOwnProfile(c *cli.Context, checks []*iapmeshv1.Check) []*iapmeshv1.Check {
 	own, err := c.Profile.Credential()
 	if err != nil || own.Leaf == nil {
 		return checks
@@ -192,7 +193,7 @@ func checkStatus(s *iapmeshv1.Status) (out []*iapmeshv1.Check) {
 	if len(s.Warnings) == 0 {
 		out = append(out, health.AreaWarnings.OK("the mesh", "the leader has no warning"))
 	}
-	if line := quorumLine(s); line.Style == Plain {
+	if line := quorumLine(s); line.Style == cli.Plain {
 		out = append(out, health.AreaQuorum.OK("control nodes", "%s", line.Text))
 	} else {
 		out = append(out, health.AreaQuorum.Finding("control nodes", line.Text,
@@ -240,51 +241,51 @@ func withResult(checks []*iapmeshv1.Check, result iapmeshv1.CheckResult) (out []
 }
 
 // drawChecks shows a line for each area, then the details, and the sum at the end.
-func drawChecks(t *Table, checks []*iapmeshv1.Check) {
+func drawChecks(t *cli.Table, checks []*iapmeshv1.Check) {
 	for _, area := range health.Areas() {
 		t.Row(string(area), sumUpChecks(slices.DeleteFunc(slices.Clone(checks), func(c *iapmeshv1.Check) bool {
 			return c.Area != string(area)
 		})))
 	}
 	if t.Wide {
-		drawDetails(t, withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_OK), Cell{Text: "OK", Style: Green})
+		drawDetails(t, withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_OK), cli.Cell{Text: "OK", Style: cli.Green})
 	}
 	drawDetails(t, withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED),
-		Cell{Text: "not checked", Style: Yellow})
+		cli.Cell{Text: "not checked", Style: cli.Yellow})
 	drawDetails(t, withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_FINDING),
-		Cell{Text: "FINDING", Style: Red})
+		cli.Cell{Text: "FINDING", Style: cli.Red})
 	sum := sumUpChecks(checks)
-	if sum.Style != Red {
+	if sum.Style != cli.Red {
 		sum.Text = "no findings, " + sum.Text
 	}
 	t.Line("")
 	t.Styled(sum.Style, "%s", sum.Text)
 }
 
-func sumUpChecks(checks []*iapmeshv1.Check) Cell {
+func sumUpChecks(checks []*iapmeshv1.Check) cli.Cell {
 	var parts []string
-	look := Green
+	look := cli.Green
 	if n := len(withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_OK)); n > 0 {
 		parts = append(parts, fmt.Sprintf("%d OK", n))
 	}
 	if n := len(withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED)); n > 0 {
-		parts, look = append(parts, fmt.Sprintf("%d not checked", n)), Yellow
+		parts, look = append(parts, fmt.Sprintf("%d not checked", n)), cli.Yellow
 	}
 	if n := len(withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_FINDING)); n > 0 {
-		parts, look = append(parts, phrase.Count(n, "finding")), Red
+		parts, look = append(parts, phrase.Count(n, "finding")), cli.Red
 	}
 	if len(parts) == 0 {
-		return Cell{Text: "nothing to check", Style: Dim}
+		return cli.Cell{Text: "nothing to check", Style: cli.Dim}
 	}
 	slices.Reverse(parts)
-	return Cell{Text: strings.Join(parts, ", "), Style: look}
+	return cli.Cell{Text: strings.Join(parts, ", "), Style: look}
 }
 
 // maxDetails is how many checks of one area and result are shown without -o wide.
 const maxDetails = 20
 
 // drawDetails shows checks that differ only in their areas as one.
-func drawDetails(t *Table, checks []*iapmeshv1.Check, result Cell) {
+func drawDetails(t *cli.Table, checks []*iapmeshv1.Check, result cli.Cell) {
 	type same struct{ object, cause, nodes string }
 	var first []*iapmeshv1.Check
 	areas, shown, hidden := map[same][]string{}, map[string]int{}, 0
@@ -308,12 +309,12 @@ func drawDetails(t *Table, checks []*iapmeshv1.Check, result Cell) {
 			t.Line("")
 		}
 		if c.Remedy == "" {
-			t.Line("%s: %s: %s", t.Paint(result.Style, result.Text), Printable(head), Printable(c.Cause))
+			t.Line("%s: %s: %s", t.Paint(result.Style, result.Text), cli.Printable(head), cli.Printable(c.Cause))
 			continue
 		}
-		t.Line("%s: %s", t.Paint(result.Style, result.Text), Printable(head))
-		t.Line("  cause:  %s", Printable(c.Cause))
-		t.Line("  remedy: %s", Printable(c.Remedy))
+		t.Line("%s: %s", t.Paint(result.Style, result.Text), cli.Printable(head))
+		t.Line("  cause:  %s", cli.Printable(c.Cause))
+		t.Line("  remedy: %s", cli.Printable(c.Remedy))
 	}
 	if hidden > 0 {
 		t.Line("")

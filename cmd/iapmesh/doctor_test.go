@@ -11,6 +11,7 @@ import (
 
 	"google.golang.org/protobuf/encoding/protojson"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -32,7 +33,7 @@ func (c *commandLine) doctorSays(status int, want ...string) (got string) {
 		}
 		got = ""
 		for _, check := range answer.Checks {
-			got += fmt.Sprintf("%s %s %s %v %s\n", EnumText(check.Result), check.Area, check.Object, check.Nodes, check.Cause)
+			got += fmt.Sprintf("%s %s %s %v %s\n", cli.EnumText(check.Result), check.Area, check.Object, check.Nodes, check.Cause)
 		}
 		for _, line := range want {
 			if !strings.Contains(got, line) {

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
@@ -17,7 +18,7 @@ func TestLeaveTakesTheEntranceOnlyFromTheFileOfItsNode(t *testing.T) {
 	if err := os.WriteFile(file, []byte(yaml), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	c := New(nil, nil, io.Discard)
+	c := cli.New(nil, nil, io.Discard)
 	for _, row := range []struct{ dataDir, file, want string }{
 		{"/srv/plant/", file, "sites.example.com"}, {"/srv/other", file, ""}, {"/srv/plant", file + ".none", ""},
 	} {
@@ -35,7 +36,7 @@ func TestTheHintAfterAFailedDryRunFitsTheWayIn(t *testing.T) {
 		{"sites.example.com", "connection refused", "HTTPS_PROXY"},
 	} {
 		err := explainDryRun(fault.New(fault.Unavailable, "join: %s", c.cause), c.entrance)
-		if got := HintOf(err); !strings.Contains(got, c.want) {
+		if got := cli.HintOf(err); !strings.Contains(got, c.want) {
 			t.Errorf("%+v: %q", c, got)
 		}
 	}

@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/access"
@@ -24,7 +25,7 @@ const (
 )
 
 // NewExplainCommand returns the command "iapmesh explain".
-func NewExplainCommand(c *Context) *cobra.Command {
+func NewExplainCommand(c *cli.Context) *cobra.Command {
 	return &cobra.Command{
 		Use: "explain REQUEST-ID", Short: "Say why a request was allowed or refused",
 		Long: `Find a request in the audit log, and say why it was allowed or refused. It is decided again with the
@@ -36,7 +37,7 @@ a request that nobody has sent, use "iapmesh access" or "iapmesh policy explain"
   iapmesh explain 4f1c20b7a9d34e5f8a6b7c8d9e0f1a2b -o json`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if len(args[0]) < audit.ShortID {
-				return Usagef("request id %q: give at least its first %d characters", args[0], audit.ShortID)
+				return cli.Usagef("request id %q: give at least its first %d characters", args[0], audit.ShortID)
 			}
 			mesh, err := c.AccessMesh(cmd.Context(), searchForExplanation)
 			if err != nil {
@@ -46,27 +47,27 @@ a request that nobody has sent, use "iapmesh access" or "iapmesh policy explain"
 			e, err := mesh.Explain(cmd.Context(), args[0])
 			waiting.Stop()
 			if fault.Is(err, fault.NotFound) {
-				return RequestNotFound(args[0])
+				return cli.RequestNotFound(args[0])
 			}
 			if err != nil {
 				return err
 			}
-			return c.Print(e, func(t *Table) { explanationRows(t, e) })
+			return c.Print(e, func(t *cli.Table) { explanationRows(t, e) })
 		},
 	}
 }
 
-func explanationRows(t *Table, e *access.Explanation) {
-	t.Styled(Bold, "%s", e.Headline)
+func explanationRows(t *cli.Table, e *access.Explanation) {
+	t.Styled(cli.Bold, "%s", e.Headline)
 	t.Line("%s at %s", e.Request, e.Record.Time.UTC().Format(time.RFC3339))
 	t.Line("")
-	t.Styled(map[access.Result]Style{access.Different: Red, access.Unknown: Yellow}[e.Again.Result], "%s",
+	t.Styled(map[access.Result]cli.Style{access.Different: cli.Red, access.Unknown: cli.Yellow}[e.Again.Result], "%s",
 		e.Again.Text)
 	if e.Today.Text != "" {
 		t.Line("%s", e.Today.Text)
 	}
 	for _, note := range e.Notes {
-		t.Styled(Yellow, "%s", note)
+		t.Styled(cli.Yellow, "%s", note)
 	}
 	if len(e.Rules) > 0 && len(e.Rules[0].Conditions) > 0 {
 		t.Line("")
@@ -84,7 +85,7 @@ func explanationRows(t *Table, e *access.Explanation) {
 	}
 	t.Line("")
 	for _, f := range e.Facts {
-		t.Row(Cell{Text: f.Name, Style: Dim}, f.Value)
+		t.Row(cli.Cell{Text: f.Name, Style: cli.Dim}, f.Value)
 	}
 	for i, advice := range e.Advice {
 		if i == 0 {
@@ -94,16 +95,16 @@ func explanationRows(t *Table, e *access.Explanation) {
 	}
 }
 
-func yesCell(yes bool) Cell {
+func yesCell(yes bool) cli.Cell {
 	if yes {
-		return Cell{Text: "yes", Style: Green}
+		return cli.Cell{Text: "yes", Style: cli.Green}
 	}
-	return Cell{Text: "no", Style: Red}
+	return cli.Cell{Text: "no", Style: cli.Red}
 }
 
 // previewApply says who gains and loses by a dry run; nil if it changes nothing.
 func previewApply(
-	ctx context.Context, c *Context, dryRun *iapmeshv1.ApplyResponse, requests uint32,
+	ctx context.Context, c *cli.Context, dryRun *iapmeshv1.ApplyResponse, requests uint32,
 ) (*access.Preview, error) {
 	if !slices.ContainsFunc(dryRun.Changes,
 		func(ch *iapmeshv1.ResourceChange) bool { return ch.Action != "unchanged" }) {
@@ -119,7 +120,7 @@ func previewApply(
 }
 
 // withinTimeout lets --timeout limit all of a command, and not only each of its calls, if the flag is given.
-func withinTimeout(c *Context, run func(*cobra.Command, []string) error) func(*cobra.Command, []string) error {
+func withinTimeout(c *cli.Context, run func(*cobra.Command, []string) error) func(*cobra.Command, []string) error {
 	return func(cmd *cobra.Command, args []string) error {
 		if !cmd.Flags().Changed("timeout") {
 			return run(cmd, args)
@@ -129,7 +130,7 @@ func withinTimeout(c *Context, run func(*cobra.Command, []string) error) func(*c
 		cmd.SetContext(ctx)
 		err := run(cmd, args)
 		if fault.Is(err, fault.Unavailable) && errors.Is(ctx.Err(), context.DeadlineExceeded) {
-			return Hint(fmt.Errorf("not finished within %s: %w", c.Timeout, err), "Give a longer --timeout.")
+			return cli.Hint(fmt.Errorf("not finished within %s: %w", c.Timeout, err), "Give a longer --timeout.")
 		}
 		return err
 	}
@@ -138,17 +139,17 @@ func withinTimeout(c *Context, run func(*cobra.Command, []string) error) func(*c
 // usersShown is how many users of one effect a table lists, unless it is wide.
 const usersShown = 10
 
-func previewRows(t *Table, p *access.Preview) {
+func previewRows(t *cli.Table, p *access.Preview) {
 	if p == nil {
 		return
 	}
 	t.Line("")
-	t.Styled(Bold, "%s", p.Headline)
+	t.Styled(cli.Bold, "%s", p.Headline)
 	for _, list := range []struct {
 		title   string
-		style   Style
+		style   cli.Style
 		effects []access.Effect
-	}{{"Who gains", Green, p.Gains}, {"Who loses", Red, p.Losses}, {"Who may gain or lose", Yellow, p.Unclear}} {
+	}{{"Who gains", cli.Green, p.Gains}, {"Who loses", cli.Red, p.Losses}, {"Who may gain or lose", cli.Yellow, p.Unclear}} {
 		for _, e := range list.effects {
 			t.Line("")
 			t.Styled(list.style, "%s access to %s", list.title, e.Route)
@@ -158,7 +159,7 @@ func previewRows(t *Table, p *access.Preview) {
 			}
 			for i, u := range e.Users {
 				if i == usersShown && !t.Wide {
-					t.Row("  who", Cell{Text: fmt.Sprintf("%d others (-o wide)", len(e.Users)-i), Style: Dim})
+					t.Row("  who", cli.Cell{Text: fmt.Sprintf("%d others (-o wide)", len(e.Users)-i), Style: cli.Dim})
 					break
 				}
 				if u.Requests > 0 {
@@ -171,9 +172,9 @@ func previewRows(t *Table, p *access.Preview) {
 	}
 	if p.How != "" {
 		t.Line("")
-		t.Styled(Dim, "%s", p.How)
+		t.Styled(cli.Dim, "%s", p.How)
 	}
 	for _, note := range p.Notes {
-		t.Styled(Yellow, "%s", note)
+		t.Styled(cli.Yellow, "%s", note)
 	}
 }

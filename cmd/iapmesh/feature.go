@@ -8,17 +8,18 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // NewFeatureCommand returns the command "iapmesh feature".
-func NewFeatureCommand(c *Context) *cobra.Command {
-	return Group("feature", "Enable a feature in a mesh that an older release has created",
+func NewFeatureCommand(c *cli.Context) *cobra.Command {
+	return cli.Group("feature", "Enable a feature in a mesh that an older release has created",
 		newFeatureEnableCommand(c))
 }
 
-func newFeatureEnableCommand(c *Context) *cobra.Command {
+func newFeatureEnableCommand(c *cli.Context) *cobra.Command {
 	req, yes := &iapmeshv1.EnableFeatureRequest{}, false
 	cmd := c.AddChangeFlags(&cobra.Command{
 		Use: "enable FEATURE", Short: "Begin to use a feature, which ends the way back to the previous release",
@@ -39,15 +40,15 @@ These are the features, each with the release that added it:
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.Name = args[0]
 			if err := feature.All().CheckExplicit(req.Name); err != nil {
-				return Usage(err)
+				return cli.Usage(err)
 			}
 			if !yes {
 				if err := confirmFeature(cmd.Context(), c, req.Name, c.Prompter(cmd.Context())); err != nil {
 					return err
 				}
 			}
-			err := Change(cmd.Context(), c, iapmeshv1.FeatureServiceClient.EnableFeature, req,
-				func(t *Table, resp *iapmeshv1.EnableFeatureResponse) {
+			err := cli.Change(cmd.Context(), c, iapmeshv1.FeatureServiceClient.EnableFeature, req,
+				func(t *cli.Table, resp *iapmeshv1.EnableFeatureResponse) {
 					if resp.Changed {
 						t.Line("the mesh now uses feature %s", req.Name)
 					} else {
@@ -55,7 +56,7 @@ These are the features, each with the release that added it:
 					}
 				})
 			if err != nil && strings.Contains(err.Error(), "unknown service") {
-				return Hint(err, "A control node is too old for this: upgrade all nodes first.")
+				return cli.Hint(err, "A control node is too old for this: upgrade all nodes first.")
 			}
 			return err
 		},
@@ -66,23 +67,23 @@ These are the features, each with the release that added it:
 
 // confirmFeature asks whether the mesh shall use a feature, unless it does already. ask is nil without a
 // terminal.
-func confirmFeature(ctx context.Context, c *Context, name string, ask func(string, bool) (string, error)) error {
+func confirmFeature(ctx context.Context, c *cli.Context, name string, ask func(string, bool) (string, error)) error {
 	status, err := c.StatusSummary(ctx)
 	if err != nil || slices.Contains(status.Compatibility.GetFeaturesInUse(), name) {
 		return err
 	}
 	const consequence = "You cannot undo this: nodes of the previous release can then neither start nor join."
 	if ask == nil {
-		return Hint(errors.New("feature "+name+" is not enabled: it needs your confirmation"),
+		return cli.Hint(errors.New("feature "+name+" is not enabled: it needs your confirmation"),
 			"%s To confirm, repeat the command with --yes.", consequence)
 	}
 	c.Note("%s", consequence)
 	answer, err := ask("Enable feature "+name+" in "+status.TrustDomain+"? Type yes: ", false)
-	if err != nil && !errors.Is(err, ErrNoAnswer) {
+	if err != nil && !errors.Is(err, cli.ErrNoAnswer) {
 		return err
 	}
 	if !strings.EqualFold(strings.TrimSpace(answer), "yes") {
-		return ErrDeclined
+		return cli.ErrDeclined
 	}
 	return nil
 }

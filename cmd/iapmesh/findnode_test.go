@@ -7,6 +7,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -26,7 +27,7 @@ func TestANameMeansItsPresentNodeAndNotAFormerOne(t *testing.T) {
 	add("n-f", "old", left, 2)
 	for ref, want := range map[string]string{"px": "n-b", "old": "n-e", "n-a": "n-a"} {
 		var stderr strings.Builder
-		got, err := logOf(New(nil, nil, &stderr), status, ref)
+		got, err := logOf(cli.New(nil, nil, &stderr), status, ref)
 		if err != nil || got != want || strings.Contains(stderr.String(), "not 2 other nodes") != (ref != want) {
 			t.Errorf("%s: %s, %v: %s", ref, got, err, &stderr)
 		}

@@ -7,6 +7,7 @@ import (
 	"regexp"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -20,7 +21,7 @@ var (
 
 // yamlFiles lists the files to read in a folder and below it, each once. It also returns, and warns about, the
 // skipped paths that may be meant as configuration.
-func yamlFiles(c *Context, dir string) (files, skipped []string, err error) {
+func yamlFiles(c *cli.Context, dir string) (files, skipped []string, err error) {
 	skip := func(path, why string) {
 		skipped = append(skipped, path)
 		c.Note("warning: skipped %s: %s", path, why)

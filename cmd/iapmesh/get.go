@@ -8,6 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -19,7 +20,7 @@ type ObjectType struct {
 	about string
 	list  lister
 	// describe shows more of one object than its columns. Nil: the columns are all.
-	Describe func(ctx context.Context, c *Context, name string) (answer any, table func(*Table), err error)
+	Describe func(ctx context.Context, c *cli.Context, name string) (answer any, table func(*cli.Table), err error)
 }
 
 // ObjectTypes are all types, in the order in which get lists them.
@@ -80,14 +81,14 @@ func findType(name string) (*ObjectType, error) {
 	}
 	for _, t := range ObjectTypes() {
 		if len(name) > 2 && strings.HasPrefix(t.Names[0], strings.ToLower(name)) {
-			return nil, Usagef("no type %q: did you mean %q?", name, t.Names[0])
+			return nil, cli.Usagef("no type %q: did you mean %q?", name, t.Names[0])
 		}
 	}
-	return nil, Usagef("no type %.40q: iapmesh get lists the types", name)
+	return nil, cli.Usagef("no type %.40q: iapmesh get lists the types", name)
 }
 
 // typesTable is what get shows without a type.
-func typesTable(t *Table) {
+func typesTable(t *cli.Table) {
 	t.Head("TYPE", "WHAT IT SHOWS")
 	for _, o := range ObjectTypes() {
 		t.Row(o.Names[0], o.about)
@@ -95,7 +96,7 @@ func typesTable(t *Table) {
 }
 
 // NewGetCommand returns the command "iapmesh get".
-func NewGetCommand(c *Context) *cobra.Command {
+func NewGetCommand(c *cli.Context) *cobra.Command {
 	var filter listFilter
 	watch := false
 	cmd := &cobra.Command{
@@ -122,7 +123,7 @@ it has, says what is missing, and ends with exit status 1.`,
 				return err
 			}
 			if t.Names[0] != "connections" && (filter.user != "" || filter.route != "") {
-				return Usagef("--user and --route go only with connections")
+				return cli.Usagef("--user and --route go only with connections")
 			}
 
 			filter.names = args[1:]
@@ -152,7 +153,7 @@ it has, says what is missing, and ends with exit status 1.`,
 }
 
 // NewDescribeCommand returns the command "iapmesh describe".
-func NewDescribeCommand(c *Context) *cobra.Command {
+func NewDescribeCommand(c *cli.Context) *cobra.Command {
 	return &cobra.Command{
 		Use: "describe TYPE [NAME]", Short: "Show all details of an object",
 		Long: "Show all details of an object, or of all objects of a type. \"iapmesh get\" lists the types.",
@@ -180,7 +181,7 @@ func NewDescribeCommand(c *Context) *cobra.Command {
 }
 
 // listObjects asks for the objects of a type, or those with a name.
-func listObjects(ctx context.Context, c *Context, t *ObjectType, f listFilter) (*listing, error) {
+func listObjects(ctx context.Context, c *cli.Context, t *ObjectType, f listFilter) (*listing, error) {
 	l, err := t.list(ctx, c, f)
 	if err != nil {
 		return nil, err
@@ -197,7 +198,7 @@ func listObjects(ctx context.Context, c *Context, t *ObjectType, f listFilter) (
 			return nil, err
 		}
 		if len(l.items) == 0 {
-			return nil, Hint(fault.New(fault.NotFound, "no %s %q", t.Names[min(1, len(t.Names)-1)], f.name()),
+			return nil, cli.Hint(fault.New(fault.NotFound, "no %s %q", t.Names[min(1, len(t.Names)-1)], f.name()),
 				"iapmesh get %s lists what there is.", t.Names[0])
 		}
 		if l.incomplete == nil {

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/node"
 )
 
@@ -16,7 +17,7 @@ func TestNoKeyStandsInTheLog(t *testing.T) {
 		"003xQ7xWKNOY14pFaYCAx5XGzSaWZKQFo2yih8X4q8FInNnxLvcjLd9aoDMYFEWx0IEKat8fRAFCZzg8bl7xNGu09n4HP7Vl"
 	for _, format := range []string{"text", "json"} {
 		var out bytes.Buffer
-		_, stderr := SafeOutput(io.Discard, &out)
+		_, stderr := cli.SafeOutput(io.Discard, &out)
 		newLogger(stderr, node.Log{Format: format}).Warn("join put off", "error",
 			"open iapk_"+id+"_"+body+": no such file")
 		if got := out.String(); strings.Contains(got, body[:16]) ||

@@ -7,6 +7,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/bootstrap"
@@ -22,11 +23,11 @@ type initFlags struct {
 	profileOut  string
 	grants      []string
 	without     []string // features
-	token       TokenFlags
+	token       cli.TokenFlags
 }
 
 // NewInitCommand returns the command "iapmesh init".
-func NewInitCommand(c *Context) *cobra.Command {
+func NewInitCommand(c *cli.Context) *cobra.Command {
 	var f initFlags
 	cmd := &cobra.Command{
 		Use: "init --trust-domain DOMAIN", Short: "Create a mesh: its first control node, an administrator and a bootstrap key",
@@ -69,7 +70,7 @@ type created struct {
 	Profile      string `json:"profile"`
 }
 
-func initMesh(ctx context.Context, c *Context, f *initFlags) error {
+func initMesh(ctx context.Context, c *cli.Context, f *initFlags) error {
 	config, err := f.flags.config(c)
 	if err != nil {
 		return err
@@ -79,7 +80,7 @@ func initMesh(ctx context.Context, c *Context, f *initFlags) error {
 	}
 	var grants []keyring.Role
 	for _, g := range f.grants {
-		if _, err := ParseRole(g); err != nil {
+		if _, err := cli.ParseRole(g); err != nil {
 			return err
 		}
 		grants = append(grants, keyring.Role(g))
@@ -94,7 +95,7 @@ func initMesh(ctx context.Context, c *Context, f *initFlags) error {
 	if err != nil {
 		return err
 	}
-	keyFile, err := CreateSecretFile(f.keyFile)
+	keyFile, err := cli.CreateSecretFile(f.keyFile)
 	if err != nil {
 		return err
 	}
@@ -107,7 +108,7 @@ func initMesh(ctx context.Context, c *Context, f *initFlags) error {
 	if err != nil {
 		keyFile.Discard()
 		if fault.Is(err, fault.Conflict) {
-			return Hint(err, "To create another mesh, use an empty --data-dir. To run this node: iapmesh run\n"+
+			return cli.Hint(err, "To create another mesh, use an empty --data-dir. To run this node: iapmesh run\n"+
 				"If its administrator's profile is lost, run the node, then: iapmesh admin recover NAME")
 		}
 		return err
@@ -115,7 +116,7 @@ func initMesh(ctx context.Context, c *Context, f *initFlags) error {
 	errKey := keyFile.Write(made.Bootstrap)
 	_, errProfile := made.Profile.Save(path)
 	if err := errors.Join(errKey, errProfile); err != nil {
-		return Hint(err, "The mesh was created, but its keys could not be written. Delete %s and repeat the command.",
+		return cli.Hint(err, "The mesh was created, but its keys could not be written. Delete %s and repeat the command.",
 			config.DataDir)
 	}
 	out := created{Mesh: made.MeshID, TrustDomain: f.trustDomain, Node: made.NodeID, Key: made.Key.ID,
@@ -123,10 +124,10 @@ func initMesh(ctx context.Context, c *Context, f *initFlags) error {
 	if f.keyFile == "" {
 		out.BootstrapKey = made.Bootstrap.String()
 	}
-	return c.PrintNewKey(made.Bootstrap, keyFile, out, func(t *Table) {
+	return c.PrintNewKey(made.Bootstrap, keyFile, out, func(t *cli.Table) {
 		t.Line("Mesh %s (%s) is created; this is its node %s.", out.Mesh, out.TrustDomain, out.Node)
 		t.Line("Next: \"iapmesh run\" with the same --config or flags.")
 		t.Line("Administrator %s: profile %s", f.admin, path)
-		ShowKey(t, "Bootstrap", state.KeyProto(&made.Key))
+		cli.ShowKey(t, "Bootstrap", state.KeyProto(&made.Key))
 	})
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/kubesecret"
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -32,7 +33,7 @@ type kubernetesInit struct {
 	accountDir   string
 	controlNodes []string
 	keyTTL       time.Duration
-	leaveAfter   Lifetime
+	leaveAfter   cli.Lifetime
 	requireToken bool
 
 	meshSecret, profileSecret, joinSecret, aggregatorSecret string
@@ -51,7 +52,7 @@ type handover struct {
 }
 
 // NewInitKubernetesCommand returns the command "iapmesh init-kubernetes".
-func NewInitKubernetesCommand(c *Context) *cobra.Command {
+func NewInitKubernetesCommand(c *cli.Context) *cobra.Command {
 	var k kubernetesInit
 	cmd := &cobra.Command{
 		Use: "init-kubernetes --trust-domain DOMAIN --mesh-secret NAME --profile-secret NAME --join-secret NAME " +
@@ -76,9 +77,9 @@ the mesh can verify the tokens of this cluster.`,
 		"`DIR` with ca.crt, namespace and token")
 	f.StringSliceVar(&k.controlNodes, "control-nodes", nil,
 		"`HOST:PORT` of all control nodes, for the profile")
-	DurationVar(f, &k.keyTTL, "key-ttl", keyring.DefaultKeyTTL,
+	cli.DurationVar(f, &k.keyTTL, "key-ttl", keyring.DefaultKeyTTL,
 		"for how long nodes can join with the two keys")
-	f.Var(Silence{Lifetime: &k.leaveAfter}, "leave-after", "as for key issue, for the key of control nodes and proxies")
+	f.Var(cli.Silence{Lifetime: &k.leaveAfter}, "leave-after", "as for key issue, for the key of control nodes and proxies")
 	f.BoolVar(&k.requireToken, "require-token", false, "fail if the keys cannot demand a token")
 	f.StringVar(&k.meshSecret, "mesh-secret", "", "`NAME` of the Secret that says that the mesh exists")
 	f.StringVar(&k.profileSecret, "profile-secret", "",
@@ -90,13 +91,13 @@ the mesh can verify the tokens of this cluster.`,
 	return cmd
 }
 
-func (k *kubernetesInit) run(ctx context.Context, c *Context) (err error) {
+func (k *kubernetesInit) run(ctx context.Context, c *cli.Context) (err error) {
 	if k.config, err = k.flags.config(c); err != nil {
 		return err
 	}
 	host, port := os.Getenv("KUBERNETES_SERVICE_HOST"), os.Getenv("KUBERNETES_SERVICE_PORT")
 	if host == "" || port == "" {
-		return Usagef("KUBERNETES_SERVICE_HOST or KUBERNETES_SERVICE_PORT is not set: run this command in a pod")
+		return cli.Usagef("KUBERNETES_SERVICE_HOST or KUBERNETES_SERVICE_PORT is not set: run this command in a pod")
 	}
 	if k.secrets, err = kubesecret.New(net.JoinHostPort(host, port), k.accountDir); err != nil {
 		return err
@@ -127,7 +128,7 @@ func (k *kubernetesInit) run(ctx context.Context, c *Context) (err error) {
 }
 
 // report says which mesh exists. It fails if that is not the one that was asked for.
-func (k *kubernetesInit) report(c *Context, mesh, trustDomain string) error {
+func (k *kubernetesInit) report(c *cli.Context, mesh, trustDomain string) error {
 	if trustDomain != k.trustDomain {
 		return fault.New(fault.Conflict, "mesh %s exists, and has the trust domain %q. It cannot change to %q",
 			mesh, trustDomain, k.trustDomain)
@@ -135,7 +136,7 @@ func (k *kubernetesInit) report(c *Context, mesh, trustDomain string) error {
 	return c.Print(struct {
 		Mesh        string `json:"mesh"`
 		TrustDomain string `json:"trust_domain"`
-	}{mesh, trustDomain}, func(t *Table) { t.Line("Mesh %s (%s) exists.", mesh, trustDomain) })
+	}{mesh, trustDomain}, func(t *cli.Table) { t.Line("Mesh %s (%s) exists.", mesh, trustDomain) })
 }
 
 func (k *kubernetesInit) handoverFile() string { return k.config.DataDir + ".handover" }
@@ -145,7 +146,7 @@ func (k *kubernetesInit) checkNoMesh(ctx context.Context) error {
 	const advice = "No mesh was created. If you have one, leave create.trustDomain out, so that the pods join it."
 	for _, name := range []string{k.profileSecret, k.joinSecret, k.aggregatorSecret} {
 		if _, err := k.secrets.Get(ctx, name); err == nil {
-			return Hint(fault.New(fault.Conflict, "the Secret %s exists already", name),
+			return cli.Hint(fault.New(fault.Conflict, "the Secret %s exists already", name),
 				advice+" If not, delete the Secret.")
 		} else if !fault.Is(err, fault.NotFound) {
 			return err
@@ -155,14 +156,14 @@ func (k *kubernetesInit) checkNoMesh(ctx context.Context) error {
 	for _, address := range slices.Concat(k.controlNodes, k.config.Join.Addresses) {
 		if conn, err := dialer.DialContext(ctx, "tcp", address); err == nil {
 			conn.Close()
-			return Hint(fault.New(fault.Conflict, "a node runs at %s already", address), advice)
+			return cli.Hint(fault.New(fault.Conflict, "a node runs at %s already", address), advice)
 		}
 	}
 	return ctx.Err()
 }
 
 // create creates the mesh on the disk, and writes the handover beside it.
-func (k *kubernetesInit) create(ctx context.Context, c *Context) error {
+func (k *kubernetesInit) create(ctx context.Context, c *cli.Context) error {
 	if err := k.checkNoMesh(ctx); err != nil {
 		return err
 	}
@@ -202,7 +203,7 @@ func (k *kubernetesInit) create(ctx context.Context, c *Context) error {
 }
 
 // store moves the handover, if there is one, into its Secrets. Then it records that the mesh exists.
-func (k *kubernetesInit) store(ctx context.Context, c *Context, mesh string) error {
+func (k *kubernetesInit) store(ctx context.Context, c *cli.Context, mesh string) error {
 	data, err := os.ReadFile(k.handoverFile())
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fault.New(fault.Internal, "read the keys of the new mesh: %w", err)
@@ -210,7 +211,7 @@ func (k *kubernetesInit) store(ctx context.Context, c *Context, mesh string) err
 	if err == nil {
 		var h handover
 		if json.Unmarshal(data, &h) != nil {
-			return Hint(fault.New(fault.Internal, "mesh %s was created, but its keys were not saved", mesh),
+			return cli.Hint(fault.New(fault.Internal, "mesh %s was created, but its keys were not saved", mesh),
 				"Uninstall the release, delete the disk of %s, and install it again.", k.config.Name)
 		}
 		if err := errors.Join(

@@ -7,6 +7,7 @@ import (
 	"os"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/kubesecret"
 	"github.com/iapmesh/iapmesh/internal/fetch"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -49,7 +50,7 @@ func (k *kubernetesInit) findTokens(ctx context.Context) (podTokens, error) {
 		t.HoldsKeys = t.issuer.Keys != nil
 		return t, nil
 	case k.requireToken || ctx.Err() != nil:
-		return t, Hint(fmt.Errorf("the keys cannot demand a token: %w", err),
+		return t, cli.Hint(fmt.Errorf("the keys cannot demand a token: %w", err),
 			"No mesh was created. With create.token: auto, the Job stores keys that need none.")
 	}
 	return podTokens{NoToken: err.Error()}, nil
@@ -78,7 +79,7 @@ func (t *podTokens) secret(key []byte, audience string, accounts []string) map[s
 }
 
 // explain says what a copy of the keys is worth.
-func (t *podTokens) explain(c *Context) {
+func (t *podTokens) explain(c *cli.Context) {
 	if len(t.JoinAccounts) == 0 {
 		c.Note("Whoever copies these keys can join the mesh. They demand no token: %s", t.NoToken)
 		return

@@ -7,13 +7,14 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // joinAddresses are the control nodes as the leader has named them, or else as the profile has them. Those on
 // loopback count only if there are no others.
-func joinAddresses(c *Context) (addresses []string, loopback bool) {
+func joinAddresses(c *cli.Context) (addresses []string, loopback bool) {
 	addresses = c.Profile.Learned
 	if named := c.ControlNodes.Load(); named != nil {
 		addresses = *named
@@ -28,12 +29,12 @@ func joinAddresses(c *Context) (addresses []string, loopback bool) {
 }
 
 // entranceFor is the mesh's entrance, if it has one and the key is only for proxies.
-func entranceFor(ctx context.Context, c *Context, key *iapmeshv1.ProvisioningKey) string {
+func entranceFor(ctx context.Context, c *cli.Context, key *iapmeshv1.ProvisioningKey) string {
 	if !slices.Equal(key.Grants, []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}) {
 		return ""
 	}
 	// The key is issued, so an error must not fail the command. setup learns of the entrance by itself, too.
-	resp, _ := UnaryOnce(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
+	resp, _ := cli.UnaryOnce(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
 		&iapmeshv1.GetResourcesRequest{Kind: "Settings"})
 	var settings struct {
 		Entrance string `json:"entrance"`
@@ -45,12 +46,12 @@ func entranceFor(ctx context.Context, c *Context, key *iapmeshv1.ProvisioningKey
 }
 
 // noteJoinCommand says how a machine joins with a new key. The mesh tells setup all else that the key allows.
-func noteJoinCommand(ctx context.Context, c *Context, key *iapmeshv1.ProvisioningKey, source keySource) {
+func noteJoinCommand(ctx context.Context, c *cli.Context, key *iapmeshv1.ProvisioningKey, source keySource) {
 	keyFile := ""
 	switch {
 	case source.out != "":
 		c.Note("Copy the key's file to the new machine, and run there:")
-		keyFile = " --key-file " + ShellWord("./"+filepath.Base(source.out))
+		keyFile = " --key-file " + cli.ShellWord("./"+filepath.Base(source.out))
 	case source.public != "":
 		c.Note("On the new machine, run this with the file of \"iapmesh key generate\":")
 		keyFile = " --key-file FILE"
@@ -60,7 +61,7 @@ func noteJoinCommand(ctx context.Context, c *Context, key *iapmeshv1.Provisionin
 	entrance := entranceFor(ctx, c, key)
 	if entrance == "" || !key.Private {
 		addresses, loopback := joinAddresses(c)
-		c.Note("  iapmesh setup --join %s%s", ShellWord(strings.Join(addresses, ",")), keyFile)
+		c.Note("  iapmesh setup --join %s%s", cli.ShellWord(strings.Join(addresses, ",")), keyFile)
 		if loopback {
 			c.Note("Other machines cannot connect to this address. To change that, run iapmesh setup --open HOST " +
 				"on the control node, and restart it.")
@@ -70,7 +71,7 @@ func noteJoinCommand(ctx context.Context, c *Context, key *iapmeshv1.Provisionin
 		if !key.Private {
 			c.Note("Or, behind NAT:")
 		}
-		c.Note("  iapmesh setup --join %s --entrance%s", ShellWord(entrance), keyFile)
+		c.Note("  iapmesh setup --join %s --entrance%s", cli.ShellWord(entrance), keyFile)
 	}
 	if key.TokenRule != nil {
 		c.Note("Add --token-file FILE or --token-command COMMAND, for the token of that machine.")

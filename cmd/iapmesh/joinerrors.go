@@ -4,6 +4,7 @@ import (
 	"errors"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 )
@@ -15,28 +16,28 @@ func explainJoin(err error) error {
 	case err == nil:
 		return nil
 	case errors.As(err, &format):
-		return Hint(err,
+		return cli.Hint(err,
 			"The file does not hold a complete key. To check it: iapmesh check --key-file FILE")
 	case !strings.HasPrefix(err.Error(), "join"):
 		return err
 	}
 	switch fault.KindOf(err) {
 	case fault.Exhausted:
-		return Hint(err, "Ask an administrator for another key: iapmesh key issue")
+		return cli.Hint(err, "Ask an administrator for another key: iapmesh key issue")
 	case fault.Denied:
 		if strings.Contains(err.Error(), "awaits the approval of another administrator") {
-			return Hint(err,
+			return cli.Hint(err,
 				"Ask another administrator to check the key and approve it (iapmesh key approve), then start this node again.")
 		}
-		return Hint(err,
+		return cli.Hint(err,
 			"Ask an administrator what the key allows (iapmesh describe key ID), or for another key (iapmesh key issue).")
 	case fault.Unauthenticated:
-		return Hint(err,
+		return cli.Hint(err,
 			"Either the addresses of --join belong to another mesh than the key, or something on the way there "+
 				"terminates TLS, or the mesh does not know the key. If the mesh was restored from a snapshot, "+
 				"it may have lost the key or the CA that the key pins: ask for a new key (iapmesh key issue).")
 	case fault.Unavailable:
-		return Hint(err,
+		return cli.Hint(err,
 			"Check that a control node listens at the addresses of --join, and that a firewall lets this machine "+
 				"through.")
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -19,18 +20,18 @@ import (
 )
 
 // NewKeyCommand returns the command "iapmesh key".
-func NewKeyCommand(c *Context) *cobra.Command {
-	return Group("key", "Provisioning keys, with which nodes join or services call applications",
+func NewKeyCommand(c *cli.Context) *cobra.Command {
+	return cli.Group("key", "Provisioning keys, with which nodes join or services call applications",
 		newKeyIssueCommand(c), newKeyGenerateCommand(c), newKeyApproveCommand(c), newKeyRotateCommand(c),
 		newKeyScheduleCommand(c), newKeySuspendCommand(c), newKeyRevokeCommand(c), newKeyLineageCommand(c))
 }
 
-func newKeyIssueCommand(c *Context) *cobra.Command {
+func newKeyIssueCommand(c *cli.Context) *cobra.Command {
 	var grants []string
-	var ttl, replaceAfter, leaveAfter Lifetime
+	var ttl, replaceAfter, leaveAfter cli.Lifetime
 	var uses uint32
 	var source keySource
-	var token TokenFlags
+	var token cli.TokenFlags
 	req := &iapmeshv1.IssueKeyRequest{}
 	cmd := c.AddChangeFlags(&cobra.Command{
 		Use:   "issue {--name NAME --grant ROLES | --name NAME --private | --service SERVICE}",
@@ -61,7 +62,7 @@ No other key that can be used may have the same name.`,
   iapmesh key issue --service ci-shop --routes shop,tag:env=test --cidr 10.0.0.0/8 --ttl 30d --key-out ci-shop.key`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			var err error
-			if req.Grants, err = ParseRoles(grants); err != nil {
+			if req.Grants, err = cli.ParseRoles(grants); err != nil {
 				return err
 			}
 			if err := checkPrivate(req); err != nil {
@@ -85,7 +86,7 @@ No other key that can be used may have the same name.`,
 			}
 			req.TokenRule, source.demandsToken = state.TokenRuleProto(rule), rule != nil
 			var resp *iapmeshv1.IssueKeyResponse
-			err = registerKey(c, cmd, source, func(publicKey []byte) (_ ChangeResponse, err error) {
+			err = registerKey(c, cmd, source, func(publicKey []byte) (_ cli.ChangeResponse, err error) {
 				req.PublicKey = publicKey
 				resp, err = issueKey(cmd.Context(), c, req, cmd.Flags().Changed("public-key"))
 				const unknown = "warning: the key has no %s, because the leader's release does not know it. " +
@@ -102,7 +103,7 @@ No other key that can be used may have the same name.`,
 						"with it. For that, issue a key with --max-uses 0.")
 				}
 				return resp, err
-			}, func(t *Table) { ShowKey(t, "issued", resp.Key) })
+			}, func(t *cli.Table) { cli.ShowKey(t, "issued", resp.Key) })
 			if err == nil && resp.Key.Service == "" {
 				noteJoinCommand(cmd.Context(), c, resp.Key, source)
 			}
@@ -127,10 +128,10 @@ No other key that can be used may have the same name.`,
 	f.Uint32Var(&uses, "max-uses", 1, "how many nodes can join with it; 0: no limit")
 	f.Uint32Var(&req.MaxActive, "max-active", 0,
 		"how many of its nodes can be active at the same time; 0: no limit")
-	f.Var(Silence{Lifetime: &replaceAfter}, "replace-after",
+	f.Var(cli.Silence{Lifetime: &replaceAfter}, "replace-after",
 		"a node that joins replaces a node of this key with the same name and region that has been silent for "+
 			"this time, such as 5m (default: never)")
-	f.Var(Silence{Lifetime: &leaveAfter}, "leave-after",
+	f.Var(cli.Silence{Lifetime: &leaveAfter}, "leave-after",
 		"a node of this key whose only role is proxy leaves the mesh when it has been silent for this time: "+
 			"such as 10m for autoscaling, or 120d with --private (default: after seven days)")
 	f.BoolVar(&req.NeedsApproval, "needs-approval", false,
@@ -147,9 +148,9 @@ func checkPrivate(req *iapmeshv1.IssueKeyRequest) error {
 		return nil
 	case req.Service != "" ||
 		slices.ContainsFunc(req.Grants, func(r iapmeshv1.Role) bool { return r != iapmeshv1.Role_ROLE_PROXY }):
-		return Usagef("--private is only for proxies: leave out --grant and --service")
+		return cli.Usagef("--private is only for proxies: leave out --grant and --service")
 	case req.RouteSelector == "" || len(req.Regions) == 0:
-		return Usagef("--private needs --region and --routes")
+		return cli.Usagef("--private needs --region and --routes")
 	}
 	req.Grants = nil
 	return nil
@@ -158,13 +159,13 @@ func checkPrivate(req *iapmeshv1.IssueKeyRequest) error {
 // issueKey registers a key. If it was made here, it is new: a conflict then means that the answer to a first
 // try was lost.
 func issueKey(
-	ctx context.Context, c *Context, req *iapmeshv1.IssueKeyRequest, elsewhere bool,
+	ctx context.Context, c *cli.Context, req *iapmeshv1.IssueKeyRequest, elsewhere bool,
 ) (*iapmeshv1.IssueKeyResponse, error) {
 	id := keyring.KeyID(req.PublicKey)
 	if req.TokenRule != nil { // as IssueKeyRequest demands
 		req.PublicKey, req.TokenPublicKey = nil, req.PublicKey
 	}
-	resp, err := Unary(ctx, c, iapmeshv1.KeyServiceClient.IssueKey, req)
+	resp, err := cli.Unary(ctx, c, iapmeshv1.KeyServiceClient.IssueKey, req)
 	if req.TokenRule != nil && fault.Is(err, fault.Invalid) && strings.Contains(err.Error(), "public_key: it has 0") {
 		return nil, fault.New(fault.Denied, "the leader's release does not know --issuer: upgrade all nodes first")
 	}
@@ -179,7 +180,7 @@ func issueKey(
 	case errGet != nil:
 		return nil, nameTaken(err, cmp.Or(req.Name, req.Service))
 	case elsewhere:
-		return nil, Hint(err, "To see the key that is there: iapmesh describe key %s", have.Key.Id)
+		return nil, cli.Hint(err, "To see the key that is there: iapmesh describe key %s", have.Key.Id)
 	}
 	return &iapmeshv1.IssueKeyResponse{Key: have.Key}, nil
 }
@@ -199,11 +200,11 @@ func (k *keySource) register(cmd *cobra.Command) {
 
 // registerKey makes a key and hands it over, or reads the public half of one that was made elsewhere.
 func registerKey(
-	c *Context, cmd *cobra.Command, source keySource, register func(publicKey []byte) (ChangeResponse, error), about func(*Table),
+	c *cli.Context, cmd *cobra.Command, source keySource, register func(publicKey []byte) (cli.ChangeResponse, error), about func(*cli.Table),
 ) error {
 	if cmd.Flags().Changed("public-key") { // also if it is empty by mistake: else a key would be made here
 		if source.out != "" {
-			return Usagef("--key-out does not go with --public-key: the key stays where it was made")
+			return cli.Usagef("--key-out does not go with --public-key: the key stays where it was made")
 		}
 		publicKey, err := readPublicKey(c, source.public)
 		if err != nil {
@@ -216,7 +217,7 @@ func registerKey(
 		return c.PrintChange(cmd.Context(), resp, about)
 	}
 	if source.out == "" && c.Output != "table" {
-		return Usagef("-o %s needs --key-out FILE", c.Output)
+		return cli.Usagef("-o %s needs --key-out FILE", c.Output)
 	}
 	pin, err := meshPin(cmd.Context(), c)
 	if err != nil {
@@ -238,16 +239,16 @@ func registerKey(
 
 // nameTaken says what to do about a name that a key has already.
 func nameTaken(err error, name string) error {
-	return Hint(err, "To replace the key that has this name: iapmesh key rotate %s. To see it: iapmesh describe key %s\n"+
+	return cli.Hint(err, "To replace the key that has this name: iapmesh key rotate %s. To see it: iapmesh describe key %s\n"+
 		"To issue one more key, give it another name: --name NAME", name, name)
 }
 
 // newKey makes a key for the mesh with a pin, and what takes it.
-func newKey(pin [32]byte, out string) (keyring.ProvisioningSecret, *SecretFile, error) {
+func newKey(pin [32]byte, out string) (keyring.ProvisioningSecret, *cli.SecretFile, error) {
 	return (&keySource{out: out}).newKey(pin)
 }
 
-func (k *keySource) newKey(pin [32]byte) (keyring.ProvisioningSecret, *SecretFile, error) {
+func (k *keySource) newKey(pin [32]byte) (keyring.ProvisioningSecret, *cli.SecretFile, error) {
 	secret, err := keyring.GenerateKey(pin, rand.Reader)
 	if err != nil {
 		return secret, nil, err
@@ -255,7 +256,7 @@ func (k *keySource) newKey(pin [32]byte) (keyring.ProvisioningSecret, *SecretFil
 	if k.demandsToken {
 		secret = secret.AsPublic()
 	}
-	file, err := CreateSecretFile(k.out)
+	file, err := cli.CreateSecretFile(k.out)
 	if err != nil {
 		return secret, nil, err
 	}
@@ -270,7 +271,7 @@ func (k *keySource) newKey(pin [32]byte) (keyring.ProvisioningSecret, *SecretFil
 // keyRefused takes the key's file away again, unless the mesh has taken the key, or may have: a refusal may
 // be of the second try, and the first has succeeded.
 func keyRefused(
-	ctx context.Context, c *Context, file *SecretFile, secret keyring.ProvisioningSecret, err error,
+	ctx context.Context, c *cli.Context, file *cli.SecretFile, secret keyring.ProvisioningSecret, err error,
 ) error {
 	if file == nil {
 		return err
@@ -284,12 +285,12 @@ func keyRefused(
 		file.Discard()
 		return err
 	}
-	return Hint(err, "The mesh may have registered key %[1]s, so its file is kept. To see it: iapmesh describe key %[1]s",
+	return cli.Hint(err, "The mesh may have registered key %[1]s, so its file is kept. To see it: iapmesh describe key %[1]s",
 		secret.ID())
 }
 
 // meshPin asks the mesh which CA a new key must pin.
-func meshPin(ctx context.Context, c *Context) (pin [32]byte, err error) {
+func meshPin(ctx context.Context, c *cli.Context) (pin [32]byte, err error) {
 	p, err := c.LoadProfile()
 	if err != nil {
 		return pin, err
@@ -299,7 +300,7 @@ func meshPin(ctx context.Context, c *Context) (pin [32]byte, err error) {
 		return pin, err
 	}
 
-	resp, err := Unary(ctx, c, iapmeshv1.InternalKeyServiceClient.ListAuthorities, nil)
+	resp, err := cli.Unary(ctx, c, iapmeshv1.InternalKeyServiceClient.ListAuthorities, nil)
 	if err != nil {
 		return pin, err
 	}
@@ -311,7 +312,7 @@ func meshPin(ctx context.Context, c *Context) (pin [32]byte, err error) {
 }
 
 // profilePin is the pin of the root that issued the administrator's own certificate.
-func profilePin(c *Context) (pin [32]byte, err error) {
+func profilePin(c *cli.Context) (pin [32]byte, err error) {
 	p, err := c.LoadProfile()
 	if err != nil {
 		return pin, err
@@ -330,8 +331,8 @@ func keyState(k *iapmeshv1.ProvisioningKey) string {
 	case k.State == iapmeshv1.KeyState_KEY_STATE_ACTIVE && k.ExpiresAt != nil &&
 		time.Now().After(k.ExpiresAt.AsTime().Add(keyring.Skew)):
 		return "expired"
-	case AwaitsApproval(k):
+	case cli.AwaitsApproval(k):
 		return "pending approval"
 	}
-	return EnumText(k.State)
+	return cli.EnumText(k.State)
 }

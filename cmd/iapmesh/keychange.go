@@ -9,15 +9,16 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func newKeyRotateCommand(c *Context) *cobra.Command {
+func newKeyRotateCommand(c *cli.Context) *cobra.Command {
 	var grace time.Duration
-	var ttl Lifetime
+	var ttl cli.Lifetime
 	var source keySource
 	byRotator := false
 	cmd := c.AddChangeFlags(&cobra.Command{
@@ -36,7 +37,7 @@ If another administrator must approve the new key, the old one stays as it is un
 			if byRotator {
 				for _, other := range []string{"grace", "ttl", "key-out", "public-key"} {
 					if cmd.Flags().Changed(other) {
-						return Usagef("--%s does not go with --by-rotator: the key's schedule says this", other)
+						return cli.Usagef("--%s does not go with --by-rotator: the key's schedule says this", other)
 					}
 				}
 				return rotateByRotator(cmd.Context(), c, args[0])
@@ -52,14 +53,14 @@ If another administrator must approve the new key, the old one stays as it is un
 				return err
 			}
 			var resp *iapmeshv1.RotateKeyResponse
-			return HintNotFound("keys", registerKey(c, cmd, source, func(publicKey []byte) (_ ChangeResponse, err error) {
+			return cli.HintNotFound("keys", registerKey(c, cmd, source, func(publicKey []byte) (_ cli.ChangeResponse, err error) {
 				req.SuccessorPublicKey = publicKey
-				resp, err = Unary(cmd.Context(), c, iapmeshv1.KeyServiceClient.RotateKey, req)
+				resp, err = cli.Unary(cmd.Context(), c, iapmeshv1.KeyServiceClient.RotateKey, req)
 				return resp, err
-			}, func(t *Table) { rotatedLines(t, resp) }))
+			}, func(t *cli.Table) { rotatedLines(t, resp) }))
 		},
 	}, nil)
-	DurationVar(cmd.Flags(), &grace, "grace", time.Hour, "for how long the old key can still be used")
+	cli.DurationVar(cmd.Flags(), &grace, "grace", time.Hour, "for how long the old key can still be used")
 	cmd.Flags().Var(&ttl, "ttl", "for how long the new key can be used, such as 8h or 30d (default: as the old one)")
 	source.register(cmd)
 	cmd.Flags().BoolVar(&byRotator, "by-rotator", false,
@@ -67,13 +68,13 @@ If another administrator must approve the new key, the old one stays as it is un
 	return cmd
 }
 
-func rotatedLines(t *Table, resp *iapmeshv1.RotateKeyResponse) {
-	if AwaitsApproval(resp.Successor) {
+func rotatedLines(t *cli.Table, resp *iapmeshv1.RotateKeyResponse) {
+	if cli.AwaitsApproval(resp.Successor) {
 		t.Line("the old key %s stays as it is until the new one is approved", resp.Predecessor.Id)
 	} else {
 		t.Line("%s", retiringLine(resp.Predecessor))
 	}
-	ShowKey(t, "new", resp.Successor)
+	cli.ShowKey(t, "new", resp.Successor)
 	if resp.Successor.Rotator != "" {
 		t.Line("note: node %s rotates this key by schedule, and still stores the old one until the next rotation; "+
 			"to store a new one there now: iapmesh key rotate %s --by-rotator", resp.Successor.Rotator,
@@ -81,7 +82,7 @@ func rotatedLines(t *Table, resp *iapmeshv1.RotateKeyResponse) {
 	}
 }
 
-func newKeyRevokeCommand(c *Context) *cobra.Command {
+func newKeyRevokeCommand(c *cli.Context) *cobra.Command {
 	req := &iapmeshv1.RevokeKeyRequest{}
 	cascade := ""
 	cmd := c.AddChangeFlags(&cobra.Command{
@@ -106,7 +107,7 @@ status is 1 if the mesh would refuse the revocation, for example because too few
 				}
 			}
 			var err error
-			if req.Cascade, err = ParseCascade(cascade); err != nil {
+			if req.Cascade, err = cli.ParseCascade(cascade); err != nil {
 				return err
 			}
 			req.Key = args[0]
@@ -119,8 +120,8 @@ status is 1 if the mesh would refuse the revocation, for example because too few
 	return cmd
 }
 
-func revokeKey(ctx context.Context, c *Context, req *iapmeshv1.RevokeKeyRequest) error {
-	resp, err := Unary(ctx, c, iapmeshv1.KeyServiceClient.RevokeKey, req)
+func revokeKey(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeKeyRequest) error {
+	resp, err := cli.Unary(ctx, c, iapmeshv1.KeyServiceClient.RevokeKey, req)
 	if fault.Is(err, fault.Unavailable) && !req.DryRun && req.Cascade == iapmeshv1.Cascade_CASCADE_KEEP {
 		return denyAlone(ctx, c, keyring.Denial{Kind: keyring.DenyKey, Value: req.Key, Reason: req.Reason}, nil, err)
 	}
@@ -128,17 +129,17 @@ func revokeKey(ctx context.Context, c *Context, req *iapmeshv1.RevokeKeyRequest)
 		noteLeaderlessRevoke(c, req.Key, err)
 	}
 	if err != nil {
-		return HintNotFound("keys", err)
+		return cli.HintNotFound("keys", err)
 	}
-	err = changedKeys(ctx, c, resp, func(t *Table) {
+	err = changedKeys(ctx, c, resp, func(t *cli.Table) {
 		verb := "revoked"
 		if req.DryRun {
 			verb = "dry run, nothing changed: would revoke"
 		}
 		blastTree(fmt.Sprintf("%s key %s (%s), cascade %s: %s change", verb, resp.Key.Id, resp.Key.Name,
-			EnumText(resp.Key.Cascade), phrase.Count(len(resp.Blast.GetNodes()), "node")), resp.Blast).draw(t)
+			cli.EnumText(resp.Key.Cascade), phrase.Count(len(resp.Blast.GetNodes()), "node")), resp.Blast).draw(t)
 		for _, k := range furtherKeys(resp) {
-			t.Line("%s key %s (%s), cascade %s", verb, k.Id, k.Name, EnumText(k.Cascade))
+			t.Line("%s key %s (%s), cascade %s", verb, k.Id, k.Name, cli.EnumText(k.Cascade))
 		}
 	})
 	if req.Cascade == iapmeshv1.Cascade_CASCADE_QUARANTINE { // also without nodes: a thief's may have left

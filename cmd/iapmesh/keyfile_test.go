@@ -5,6 +5,7 @@ import (
 	"path/filepath"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli/clitest"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
@@ -14,7 +15,7 @@ import (
 func TestAKeysFileIsKeptWhereTheMeshHasTheKey(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
-	c := NewContext(t, mesh.Profile(), "")
+	c := clitest.NewContext(t, mesh.Profile(), "")
 	for name, kept := range map[string]bool{"taken": true, "refused": false} {
 		path := filepath.Join(t.TempDir(), name+".key")
 		secret, file, err := newKey([32]byte{}, path)

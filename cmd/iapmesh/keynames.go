@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/keyname"
@@ -22,8 +23,8 @@ An id means one key. A name covers its whole rotation chain, including pending s
 key of that name that can still be used. The output lists the keys.`
 
 // allKeys returns the provisioning keys by id. It needs no leader.
-func allKeys(ctx context.Context, c *Context) (map[string]*keyring.Key, error) {
-	resp, err := Unary(ctx, c, iapmeshv1.KeyServiceClient.ListKeys, nil)
+func allKeys(ctx context.Context, c *cli.Context) (map[string]*keyring.Key, error) {
+	resp, err := cli.Unary(ctx, c, iapmeshv1.KeyServiceClient.ListKeys, nil)
 	if err != nil {
 		return nil, err
 	}
@@ -38,19 +39,19 @@ func allKeys(ctx context.Context, c *Context) (map[string]*keyring.Key, error) {
 }
 
 // coveredKeys returns the keys that an id or a name covers, the current one first.
-func coveredKeys(ctx context.Context, c *Context, idOrName string) ([]*keyring.Key, error) {
+func coveredKeys(ctx context.Context, c *cli.Context, idOrName string) ([]*keyring.Key, error) {
 	all, err := allKeys(ctx, c)
 	if err != nil {
 		return nil, err
 	}
 
 	keys, err := keyname.Covered(all, idOrName, time.Now())
-	return keys, HintNotFound("keys", err)
+	return keys, cli.HintNotFound("keys", err)
 }
 
 // keysToDeny returns the ids of the keys to revoke without a leader. Nodes hold only a limited number of
 // signed denials, so it leaves out the keys that have ended.
-func keysToDeny(ctx context.Context, c *Context, idOrName string) (ids []string, _ error) {
+func keysToDeny(ctx context.Context, c *cli.Context, idOrName string) (ids []string, _ error) {
 	keys, err := coveredKeys(ctx, c, idOrName)
 	if err != nil {
 		return nil, err
@@ -80,18 +81,18 @@ func furtherKeys(resp keysAnswer) []*iapmeshv1.ProvisioningKey {
 
 // changedKeys is like changed, but also prints the answer if the wait fails: the change is committed, and
 // only the answer says which keys the name covered.
-func changedKeys(ctx context.Context, c *Context, resp ChangeResponse, about func(*Table)) error {
+func changedKeys(ctx context.Context, c *cli.Context, resp cli.ChangeResponse, about func(*cli.Table)) error {
 	waitErr := c.AwaitRollout(ctx, resp.GetRollout())
-	return cmp.Or(waitErr, c.Print(resp, func(t *Table) {
+	return cmp.Or(waitErr, c.Print(resp, func(t *cli.Table) {
 		about(t)
 		if waitErr == nil {
-			RolloutLines(t, resp.GetRollout())
+			cli.RolloutLines(t, resp.GetRollout())
 		}
 	}))
 }
 
 // noteLeaderlessRevoke says how to stop a key if err may mean that there is no leader.
-func noteLeaderlessRevoke(c *Context, idOrName string, err error) {
+func noteLeaderlessRevoke(c *cli.Context, idOrName string, err error) {
 	if fault.Is(err, fault.Unavailable) {
 		c.Note("note: this command needs a leader. Without one, any control node can still revoke the key "+
 			"permanently, while its nodes keep running: iapmesh key revoke %s --cascade keep", idOrName)
@@ -101,7 +102,7 @@ func noteLeaderlessRevoke(c *Context, idOrName string, err error) {
 // requireWholeName fails if the leader runs 0.4 or older, where a name means one key, and so has left other
 // keys usable. wanted is the state that they should have.
 func requireWholeName(
-	ctx context.Context, c *Context, ref string, resp keysAnswer, wanted keyring.KeyState,
+	ctx context.Context, c *cli.Context, ref string, resp keysAnswer, wanted keyring.KeyState,
 ) error {
 	if len(resp.GetKeys()) > 0 || resp.GetKey().GetId() == ref {
 		return nil
@@ -115,7 +116,7 @@ func requireWholeName(
 }
 
 // noteKeysOutsideCascade names the keys that have the same name and have admitted nodes, but are not covered.
-func noteKeysOutsideCascade(ctx context.Context, c *Context, name string, resp keysAnswer) {
+func noteKeysOutsideCascade(ctx context.Context, c *cli.Context, name string, resp keysAnswer) {
 	all, _ := allKeys(ctx, c) // the revocation stands without this note
 	for _, k := range append(furtherKeys(resp), resp.GetKey()) {
 		delete(all, k.GetId())

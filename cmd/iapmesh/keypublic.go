@@ -8,13 +8,14 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
 const maxPublicInput = 64 << 10 // of files that hold a certificate or a public key
 
-func newKeyGenerateCommand(c *Context) *cobra.Command {
+func newKeyGenerateCommand(c *cli.Context) *cobra.Command {
 	var pin, root, out string
 	cmd := &cobra.Command{
 		Use:   "generate --key-out FILE",
@@ -32,7 +33,7 @@ nobody can change it on its way: a new node trusts whatever mesh has this pin.`,
 			for name, value := range map[string]string{"pin": pin, "root": root} {
 				// Else the profile's mesh would be taken for the one that was meant.
 				if value == "" && cmd.Flags().Changed(name) {
-					return Usagef("--%s: is empty", name)
+					return cli.Usagef("--%s: is empty", name)
 				}
 			}
 			p, err := choosePin(c, pin, root)
@@ -44,7 +45,7 @@ nobody can change it on its way: a new node trusts whatever mesh has this pin.`,
 				return err
 			}
 			if c.Output != "table" {
-				info := InfoOfKey(secret)
+				info := cli.InfoOfKey(secret)
 				info.File = out
 				return c.Print(info, nil)
 			}
@@ -64,21 +65,21 @@ nobody can change it on its way: a new node trusts whatever mesh has this pin.`,
 }
 
 // choosePin is the pin that is given, that of a certificate, or that of the profile's mesh.
-func choosePin(c *Context, pin, root string) ([32]byte, error) {
+func choosePin(c *cli.Context, pin, root string) ([32]byte, error) {
 	switch {
 	case pin != "" && root != "":
-		return [32]byte{}, Usagef("use --pin or --root, not both")
+		return [32]byte{}, cli.Usagef("use --pin or --root, not both")
 	case pin != "":
-		return ParseDigest("pin", pin)
+		return cli.ParseDigest("pin", pin)
 	case root != "":
 		return pinOfFile(c, root)
 	}
 	own, err := profilePin(c)
-	return own, Hint(err,
+	return own, cli.Hint(err,
 		"Without a profile, name the mesh by --pin or --root; iapmesh describe ca shows the pin to administrators")
 }
 
-func pinOfFile(c *Context, name string) ([32]byte, error) {
+func pinOfFile(c *cli.Context, name string) ([32]byte, error) {
 	data, err := c.ReadInput(name, maxPublicInput)
 	if err != nil {
 		return [32]byte{}, err
@@ -98,7 +99,7 @@ func pinOfFile(c *Context, name string) ([32]byte, error) {
 }
 
 // readPublicKey reads the public half of a key: itself, or from a file after @.
-func readPublicKey(c *Context, value string) ([]byte, error) {
+func readPublicKey(c *cli.Context, value string) ([]byte, error) {
 	name, isFile := strings.CutPrefix(value, "@")
 	if isFile {
 		data, err := c.ReadInput(name, maxPublicInput)
@@ -109,7 +110,7 @@ func readPublicKey(c *Context, value string) ([]byte, error) {
 	}
 	pub, err := keyring.ParsePublicKey(value)
 	if err != nil {
-		return nil, Hint(fmt.Errorf("--public-key: %w", err),
+		return nil, cli.Hint(fmt.Errorf("--public-key: %w", err),
 			"iapmesh key generate prints it, on the machine that holds the key.")
 	}
 	return pub, nil

@@ -8,11 +8,12 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func newKeyScheduleCommand(c *Context) *cobra.Command {
+func newKeyScheduleCommand(c *cli.Context) *cobra.Command {
 	var every, grace time.Duration
 	rotator, off := "", false
 	cmd := c.AddChangeFlags(&cobra.Command{
@@ -28,12 +29,12 @@ schedule.`,
 			req := &iapmeshv1.ScheduleKeyRequest{Key: args[0]}
 			switch given := every != 0 || rotator != "" || cmd.Flags().Changed("grace"); {
 			case off == given, given && (every == 0 || rotator == ""):
-				return Usagef("want --rotate-every and --rotator, or --off")
+				return cli.Usagef("want --rotate-every and --rotator, or --off")
 			case given:
 				req.RotateEvery, req.RotateGrace, req.Rotator = durationpb.New(every), durationpb.New(grace), rotator
 			}
-			return HintNotFound("keys", Change(cmd.Context(), c, iapmeshv1.RotationServiceClient.ScheduleKey, req,
-				func(t *Table, resp *iapmeshv1.ScheduleKeyResponse) {
+			return cli.HintNotFound("keys", cli.Change(cmd.Context(), c, iapmeshv1.RotationServiceClient.ScheduleKey, req,
+				func(t *cli.Table, resp *iapmeshv1.ScheduleKeyResponse) {
 					if off {
 						t.Line("key %s (%s) is no longer rotated by a node", resp.Key.Id, resp.Key.Name)
 						return
@@ -45,8 +46,8 @@ schedule.`,
 		},
 	}, nil)
 	f := cmd.Flags()
-	DurationVar(f, &every, "rotate-every", 0, "how often the --rotator replaces the key")
-	DurationVar(f, &grace, "grace", 24*time.Hour, "how long nodes can still join with the old key")
+	cli.DurationVar(f, &every, "rotate-every", 0, "how often the --rotator replaces the key")
+	cli.DurationVar(f, &grace, "grace", 24*time.Hour, "how long nodes can still join with the old key")
 	f.StringVar(&rotator, "rotator", "", "`NODE` that makes the new keys, by id or name")
 	f.BoolVar(&off, "off", false, "remove the schedule")
 	return cmd
@@ -57,8 +58,8 @@ func scheduleText(k *iapmeshv1.ProvisioningKey) string {
 	if k.RotateEvery == nil {
 		return ""
 	}
-	text := fmt.Sprintf("every %s by %s, grace %s", SpanText(k.RotateEvery.AsDuration()), k.Rotator,
-		SpanText(k.RotateGrace.AsDuration()))
+	text := fmt.Sprintf("every %s by %s, grace %s", cli.SpanText(k.RotateEvery.AsDuration()), k.Rotator,
+		cli.SpanText(k.RotateGrace.AsDuration()))
 	if k.RotateRequested {
 		text += "; asked to rotate now"
 	}
@@ -66,25 +67,25 @@ func scheduleText(k *iapmeshv1.ProvisioningKey) string {
 }
 
 // rotateByRotator asks the node that a key's schedule names for a successor.
-func rotateByRotator(ctx context.Context, c *Context, key string) error {
-	resp, err := Unary(ctx, c, iapmeshv1.RotationServiceClient.RequestKeyRotation,
+func rotateByRotator(ctx context.Context, c *cli.Context, key string) error {
+	resp, err := cli.Unary(ctx, c, iapmeshv1.RotationServiceClient.RequestKeyRotation,
 		&iapmeshv1.RequestKeyRotationRequest{Key: key})
 	if fault.Is(err, fault.Conflict) {
-		err = Hint(err, "To give it a schedule: iapmesh key schedule %s --rotate-every … --rotator NODE", key)
+		err = cli.Hint(err, "To give it a schedule: iapmesh key schedule %s --rotate-every … --rotator NODE", key)
 	}
 	if err != nil {
-		return HintNotFound("keys", err)
+		return cli.HintNotFound("keys", err)
 	}
 	old := resp.Key.Id
 	return c.FollowRotation(ctx, resp, "iapmesh get keys, and the log of node "+resp.Key.Rotator,
 		func(ctx context.Context) ([]string, bool, error) {
-			now, err := Unary(ctx, c, iapmeshv1.KeyServiceClient.ListKeys, nil)
+			now, err := cli.Unary(ctx, c, iapmeshv1.KeyServiceClient.ListKeys, nil)
 			line := "asked node " + resp.Key.Rotator + " to rotate key " + old
 			for _, k := range now.GetKeys() {
 				switch {
 				case k.Predecessor == old && k.State == iapmeshv1.KeyState_KEY_STATE_ACTIVE:
 					resp.Key = k
-					return KeyLines("rotated "+old+"; new", k), true, nil
+					return cli.KeyLines("rotated "+old+"; new", k), true, nil
 				case k.Id == old && k.Successor == "" &&
 					(k.State == iapmeshv1.KeyState_KEY_STATE_REVOKED || k.RotateEvery == nil):
 					return nil, false, fault.New(fault.Conflict,

@@ -7,6 +7,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/keyname"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
@@ -15,7 +16,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func newKeySuspendCommand(c *Context) *cobra.Command {
+func newKeySuspendCommand(c *cli.Context) *cobra.Command {
 	req, undo, dryRun := &iapmeshv1.SuspendKeyRequest{}, false, false
 	cmd := c.AddChangeFlags(&cobra.Command{
 		Use: "suspend KEY", Short: "Let nobody use a key until you undo this",
@@ -30,7 +31,7 @@ may still refuse a key, for example because of your role or a restore.`,
 			req.Key = args[0]
 			switch {
 			case undo && req.Reason != "":
-				return Usagef("--reason does not go with --undo")
+				return cli.Usagef("--reason does not go with --undo")
 			case dryRun:
 				return previewSuspend(cmd.Context(), c, req, undo)
 			case undo:
@@ -44,15 +45,15 @@ may still refuse a key, for example because of your role or a restore.`,
 	return cmd
 }
 
-func suspendKey(ctx context.Context, c *Context, req *iapmeshv1.SuspendKeyRequest) error {
-	resp, err := Unary(ctx, c, iapmeshv1.KeyServiceClient.SuspendKey, req)
+func suspendKey(ctx context.Context, c *cli.Context, req *iapmeshv1.SuspendKeyRequest) error {
+	resp, err := cli.Unary(ctx, c, iapmeshv1.KeyServiceClient.SuspendKey, req)
 	if err != nil {
 		noteLeaderlessRevoke(c, req.Key, err)
-		return HintNotFound("keys", err)
+		return cli.HintNotFound("keys", err)
 	}
 
-	err = changedKeys(ctx, c, resp, func(t *Table) {
-		ShowKey(t, "suspended", resp.Key)
+	err = changedKeys(ctx, c, resp, func(t *cli.Table) {
+		cli.ShowKey(t, "suspended", resp.Key)
 		for _, k := range furtherKeys(resp) {
 			t.Line("suspended key %s (%s)", k.Id, k.Name)
 		}
@@ -61,7 +62,7 @@ func suspendKey(ctx context.Context, c *Context, req *iapmeshv1.SuspendKeyReques
 }
 
 // previewSuspend lists the keys that "key suspend" would change. It needs no leader.
-func previewSuspend(ctx context.Context, c *Context, req *iapmeshv1.SuspendKeyRequest, undo bool) error {
+func previewSuspend(ctx context.Context, c *cli.Context, req *iapmeshv1.SuspendKeyRequest, undo bool) error {
 	all, err := allKeys(ctx, c)
 	if err != nil {
 		return err
@@ -69,7 +70,7 @@ func previewSuspend(ctx context.Context, c *Context, req *iapmeshv1.SuspendKeyRe
 	now := time.Now()
 	covered, err := keyname.Covered(all, req.Key, now)
 	if err != nil {
-		return HintNotFound("keys", err)
+		return cli.HintNotFound("keys", err)
 	}
 
 	verb := "suspend"
@@ -94,7 +95,7 @@ func previewSuspend(ctx context.Context, c *Context, req *iapmeshv1.SuspendKeyRe
 	}
 
 	// ResumeKeyResponse has the same fields.
-	return c.Print(&iapmeshv1.SuspendKeyResponse{Key: keys[0], Keys: keys}, func(t *Table) {
+	return c.Print(&iapmeshv1.SuspendKeyResponse{Key: keys[0], Keys: keys}, func(t *cli.Table) {
 		for _, k := range keys {
 			t.Line("dry run, nothing changed: would %s key %s (%s): %s → %s", verb, k.Id, k.Name,
 				string(all[k.Id].State), keyState(k))
@@ -102,20 +103,20 @@ func previewSuspend(ctx context.Context, c *Context, req *iapmeshv1.SuspendKeyRe
 	})
 }
 
-func resumeKey(ctx context.Context, c *Context, idOrName string) error {
-	resp, err := Unary(ctx, c, iapmeshv1.KeyServiceClient.ResumeKey, &iapmeshv1.ResumeKeyRequest{Key: idOrName})
+func resumeKey(ctx context.Context, c *cli.Context, idOrName string) error {
+	resp, err := cli.Unary(ctx, c, iapmeshv1.KeyServiceClient.ResumeKey, &iapmeshv1.ResumeKeyRequest{Key: idOrName})
 	if err != nil {
-		return HintNotFound("keys", err)
+		return cli.HintNotFound("keys", err)
 	}
-	return changedKeys(ctx, c, resp, func(t *Table) { resumedLines(t, resp) })
+	return changedKeys(ctx, c, resp, func(t *cli.Table) { resumedLines(t, resp) })
 }
 
-func resumedLines(t *Table, resp *iapmeshv1.ResumeKeyResponse) {
-	ShowKey(t, "no longer suspended:", resp.Key)
+func resumedLines(t *cli.Table, resp *iapmeshv1.ResumeKeyResponse) {
+	cli.ShowKey(t, "no longer suspended:", resp.Key)
 	if resp.Key.State == iapmeshv1.KeyState_KEY_STATE_RETIRING {
 		t.Line("%s", retiringLine(resp.Key))
 	} else if resp.Key.State != iapmeshv1.KeyState_KEY_STATE_ACTIVE {
-		t.Line("it does not work: it is %s now", EnumText(resp.Key.State))
+		t.Line("it does not work: it is %s now", cli.EnumText(resp.Key.State))
 	}
 
 	for _, k := range furtherKeys(resp) {
@@ -123,7 +124,7 @@ func resumedLines(t *Table, resp *iapmeshv1.ResumeKeyResponse) {
 	}
 }
 
-func newKeyApproveCommand(c *Context) *cobra.Command {
+func newKeyApproveCommand(c *cli.Context) *cobra.Command {
 	return c.AddChangeFlags(&cobra.Command{
 		Use: "approve KEY", Short: "Approve a key that another administrator has issued",
 		Long: `Approve a key that another administrator has issued. Until then, it does not work. First check what
@@ -134,17 +135,17 @@ mesh's settings say control_key_approval. If the key replaces another one, the o
 period that was asked for.`,
 		Example: "  iapmesh describe key control-nodes\n  iapmesh key approve kzdvvj2umnduyauf",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			err := Change(cmd.Context(), c, iapmeshv1.KeyServiceClient.ApproveKey,
-				&iapmeshv1.ApproveKeyRequest{Key: args[0]}, func(t *Table, resp *iapmeshv1.ApproveKeyResponse) {
-					ShowKey(t, "approved", resp.Key)
+			err := cli.Change(cmd.Context(), c, iapmeshv1.KeyServiceClient.ApproveKey,
+				&iapmeshv1.ApproveKeyRequest{Key: args[0]}, func(t *cli.Table, resp *iapmeshv1.ApproveKeyResponse) {
+					cli.ShowKey(t, "approved", resp.Key)
 					if resp.Predecessor != nil {
 						t.Line("%s", retiringLine(resp.Predecessor))
 					}
 				})
 			if fault.Is(err, fault.Denied) {
-				return Hint(err, "Ask another administrator to approve it: iapmesh get admins")
+				return cli.Hint(err, "Ask another administrator to approve it: iapmesh get admins")
 			}
-			return HintNotFound("keys", err)
+			return cli.HintNotFound("keys", err)
 		},
 	}, nil)
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/kubeconfig"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/userclient"
@@ -42,7 +43,7 @@ users:
 `
 
 // NewKubeconfigCommand returns the command "iapmesh kubeconfig".
-func NewKubeconfigCommand(c *Context) *cobra.Command {
+func NewKubeconfigCommand(c *cli.Context) *cobra.Command {
 	var keyFile string
 	var all, merge bool
 	cmd := &cobra.Command{
@@ -65,9 +66,9 @@ With --key-file, they act as the service whose key this is ("iapmesh key issue -
 		RunE: func(cmd *cobra.Command, args []string) error {
 			switch {
 			case all && (len(args) > 0 || keyFile != ""):
-				return Usagef("--all is for the clusters of a user: leave out HOST and --key-file")
+				return cli.Usagef("--all is for the clusters of a user: leave out HOST and --key-file")
 			case !all && len(args) == 0:
-				return Usagef("HOST is missing: name a cluster, or use --all")
+				return cli.Usagef("HOST is missing: name a cluster, or use --all")
 			}
 			hosts, err := clusterHosts(cmd.Context(), c, args)
 			if err != nil {
@@ -90,18 +91,18 @@ With --key-file, they act as the service whose key this is ("iapmesh key issue -
 }
 
 // clusterHosts returns the host in args, or else all that the user may open. It returns at least one.
-func clusterHosts(ctx context.Context, c *Context, args []string) ([]string, error) {
+func clusterHosts(ctx context.Context, c *cli.Context, args []string) ([]string, error) {
 	if len(args) > 0 {
 		host, err := userclient.ParseHost(args[0])
 		if err != nil {
-			return nil, Usage(err)
+			return nil, cli.Usage(err)
 		}
 		return []string{host}, nil
 	}
 	hosts, err := userclient.Client{Timeout: c.Timeout}.Clusters(ctx)
 	switch {
 	case fault.Is(err, fault.Unauthenticated):
-		return nil, Hint(err, "Sign in: iapmesh login HOST")
+		return nil, cli.Hint(err, "Sign in: iapmesh login HOST")
 	case err == nil && len(hosts) == 0:
 		return nil, fault.New(fault.NotFound, "there is no cluster that you may open now: ask an administrator")
 	}
@@ -109,7 +110,7 @@ func clusterHosts(ctx context.Context, c *Context, args []string) ([]string, err
 }
 
 // kubeconfigs returns one for each host.
-func kubeconfigs(c *Context, hosts []string, keyFile string) ([][]byte, error) {
+func kubeconfigs(c *cli.Context, hosts []string, keyFile string) ([][]byte, error) {
 	program, flags := "iapmesh", []string{kubeconfig.PluginFlag}
 	_, err := exec.LookPath(program)
 	if err != nil {
@@ -119,7 +120,7 @@ func kubeconfigs(c *Context, hosts []string, keyFile string) ([][]byte, error) {
 	}
 	switch {
 	case keyFile == "-":
-		return nil, Usagef("--key-file: want a file, because kubectl needs the key each time")
+		return nil, cli.Usagef("--key-file: want a file, because kubectl needs the key each time")
 	case keyFile != "":
 		if _, err = c.ReadKey(keyFile); err == nil {
 			keyFile, err = filepath.Abs(keyFile)
@@ -139,7 +140,7 @@ func kubeconfigs(c *Context, hosts []string, keyFile string) ([][]byte, error) {
 	return files, nil
 }
 
-func printKubeconfigs(c *Context, files [][]byte) (err error) {
+func printKubeconfigs(c *cli.Context, files [][]byte) (err error) {
 	text := files[0]
 	if len(files) > 1 {
 		if text, err = kubeconfig.Merge(nil, files...); err != nil {
@@ -150,7 +151,7 @@ func printKubeconfigs(c *Context, files [][]byte) (err error) {
 	return err
 }
 
-func mergeKubeconfigs(c *Context, hosts []string, files [][]byte) error {
+func mergeKubeconfigs(c *cli.Context, hosts []string, files [][]byte) error {
 	own, err := kubeconfig.Find()
 	if err != nil {
 		return fmt.Errorf("find your kubeconfig: %w", err)
@@ -169,10 +170,10 @@ func asJSON[T string | []string](v T) []byte {
 	return text
 }
 
-func userExecCredential(ctx context.Context, c *Context, host string) error {
+func userExecCredential(ctx context.Context, c *cli.Context, host string) error {
 	t, err := userclient.Client{Timeout: c.Timeout}.KubernetesToken(ctx, host)
 	if fault.Is(err, fault.Unauthenticated) {
-		return Hint(err, "Sign in: iapmesh login %s", host)
+		return cli.Hint(err, "Sign in: iapmesh login %s", host)
 	}
 	if err != nil {
 		return err
@@ -181,7 +182,7 @@ func userExecCredential(ctx context.Context, c *Context, host string) error {
 }
 
 // printExecCredential gives kubectl a token. It asks again when that one expires.
-func printExecCredential(c *Context, token string, expires time.Time) error {
+func printExecCredential(c *cli.Context, token string, expires time.Time) error {
 	_, err := fmt.Fprintf(c.Stdout, `{"apiVersion": %q, "kind": "ExecCredential", "status": {"token": %s, `+
 		`"expirationTimestamp": %q}}`+"\n", execCredentialVersion, asJSON(token), expires.UTC().Format(time.RFC3339))
 	return err

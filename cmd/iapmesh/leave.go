@@ -6,6 +6,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
@@ -13,7 +14,7 @@ import (
 )
 
 // NewLeaveCommand returns the command "iapmesh leave".
-func NewLeaveCommand(c *Context) *cobra.Command {
+func NewLeaveCommand(c *cli.Context) *cobra.Command {
 	var dir nodeDir
 	cmd := &cobra.Command{
 		Use: "leave", Short: "Let the node on this machine leave the mesh permanently",
@@ -47,7 +48,7 @@ has copied them. Or an owner accepts the loss, with "iapmesh delete node --accep
 }
 
 // entranceOf is the entrance in a node.yaml, if that is the file of the node with this data directory.
-func entranceOf(c *Context, dataDir, file string) string {
+func entranceOf(c *cli.Context, dataDir, file string) string {
 	config, err := readConfig(c, file)
 	if err != nil || filepath.Clean(config.DataDir) != filepath.Clean(dataDir) {
 		return ""
@@ -55,17 +56,17 @@ func entranceOf(c *Context, dataDir, file string) string {
 	return config.Entrance
 }
 
-func leaveMesh(ctx context.Context, c *Context, config node.Config) error {
+func leaveMesh(ctx context.Context, c *cli.Context, config node.Config) error {
 	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
 	waiting := c.Await("the mesh")
 	gone, err := node.Leave(ctx, config, node.Env{Logger: errorLogger(c, config)})
 	waiting.Stop()
 	if fault.Is(err, fault.Unavailable) && config.Entrance != "" {
-		return Hint(err, "If the node has HTTPS_PROXY, give this command the same. Then repeat; --timeout waits longer.")
+		return cli.Hint(err, "If the node has HTTPS_PROXY, give this command the same. Then repeat; --timeout waits longer.")
 	}
 	if fault.Is(err, fault.Unavailable) {
-		return Hint(err, "Check that control nodes run and can be reached, then repeat; --timeout waits longer.\n"+
+		return cli.Hint(err, "Check that control nodes run and can be reached, then repeat; --timeout waits longer.\n"+
 			"If this node uses the mesh's entrance, give its node.yaml as --config.\n"+
 			"If this node was the leader of two control nodes, start it, run \"iapmesh control transfer\", and stop it again.")
 	}
@@ -82,7 +83,7 @@ func leaveMesh(ctx context.Context, c *Context, config node.Config) error {
 			"the mesh has a leader. If that does not help, the spool is damaged or an old copy, or the leader runs " +
 			"0.3 or older: \"iapmesh audit verify\" then names the node, and an owner can accept the unknown end")
 	}
-	return c.Print(gone, func(t *Table) {
+	return c.Print(gone, func(t *cli.Table) {
 		if gone.Revision.IsZero() {
 			t.Line("node %s (%s) has already left mesh %s", gone.Name, gone.NodeID, gone.MeshID)
 			return

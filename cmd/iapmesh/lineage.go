@@ -15,13 +15,14 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/auditread"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func newKeyLineageCommand(c *Context) *cobra.Command {
+func newKeyLineageCommand(c *cli.Context) *cobra.Command {
 	since, until := "", ""
 	cmd := &cobra.Command{
 		Use: "lineage KEY", Short: "Show what was done with a key: its nodes, live sessions and decisions",
@@ -36,10 +37,10 @@ A time is written like 2026-11-24T09:00:00Z, or as how long ago: 15m, 36h.`,
   iapmesh key lineage us-east-proxies --since 72h
   iapmesh key lineage us-east-proxies --since 2026-11-24T09:00:00Z --until 2026-11-24T12:00:00Z -o json`,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			resp, err := Unary(cmd.Context(), c, iapmeshv1.LineageServiceClient.GetLineage,
+			resp, err := cli.Unary(cmd.Context(), c, iapmeshv1.LineageServiceClient.GetLineage,
 				&iapmeshv1.GetLineageRequest{Key: args[0]})
 			if err != nil {
-				return HintNotFound("keys", err)
+				return cli.HintNotFound("keys", err)
 			}
 			u := &keyUse{lineage: resp.Lineage}
 			if u.From, u.To, err = timeSpan(since, until, resp.Lineage.At.AsTime()); err != nil {
@@ -59,11 +60,11 @@ A time is written like 2026-11-24T09:00:00Z, or as how long ago: 15m, 36h.`,
 
 // timeSpan is the time from since until until; now is the leader's clock, which counts for the mesh.
 func timeSpan(since, until string, now time.Time) (from, to time.Time, err error) {
-	start, err := ParseTime("since", since, now)
+	start, err := cli.ParseTime("since", since, now)
 	if err != nil {
 		return from, to, err
 	}
-	end, err := ParseTime("until", until, now)
+	end, err := cli.ParseTime("until", until, now)
 	if err != nil {
 		return from, to, err
 	}
@@ -72,7 +73,7 @@ func timeSpan(since, until string, now time.Time) (from, to time.Time, err error
 		to = end.AsTime()
 	}
 	if !from.Before(to) {
-		return from, to, Usagef("--since %s is not before --until %s", ClockText(from), ClockText(to))
+		return from, to, cli.Usagef("--since %s is not before --until %s", cli.ClockText(from), cli.ClockText(to))
 	}
 	return from, to, nil
 }
@@ -96,16 +97,16 @@ func (u *keyUse) MarshalJSON() ([]byte, error) {
 		}
 	}
 	return json.Marshal(struct {
-		From     time.Time    `json:"from"`
-		To       time.Time    `json:"to"`
-		Lineage  JSONMessage  `json:"lineage"`
-		Activity JSONMessage  `json:"activity"`
-		Logs     logsVerified `json:"logs"`
-	}{u.From, u.To, JSONMessage{Message: u.lineage}, JSONMessage{Message: counts}, u.Logs})
+		From     time.Time       `json:"from"`
+		To       time.Time       `json:"to"`
+		Lineage  cli.JSONMessage `json:"lineage"`
+		Activity cli.JSONMessage `json:"activity"`
+		Logs     logsVerified    `json:"logs"`
+	}{u.From, u.To, cli.JSONMessage{Message: u.lineage}, cli.JSONMessage{Message: counts}, u.Logs})
 }
 
 // ask has every aggregator count. The error names those that did not answer.
-func (u *keyUse) ask(ctx context.Context, c *Context) error {
+func (u *keyUse) ask(ctx context.Context, c *cli.Context) error {
 	waiting := c.Await("the aggregators")
 	defer waiting.Stop()
 	var keys []string
@@ -113,7 +114,7 @@ func (u *keyUse) ask(ctx context.Context, c *Context) error {
 		keys = append(keys, k.Key.Id)
 	}
 	u.newest = map[string]time.Time{}
-	aggregators := slices.DeleteFunc(slices.Clone(u.lineage.Nodes), func(n *iapmeshv1.Node) bool { return !IsActiveAggregator(n) })
+	aggregators := slices.DeleteFunc(slices.Clone(u.lineage.Nodes), func(n *iapmeshv1.Node) bool { return !cli.IsActiveAggregator(n) })
 	answers, errs := auditread.AskAll(aggregators, func(n *iapmeshv1.Node) (parts []auditread.Summary, _ error) {
 		for part := range slices.Chunk(keys, auditread.MaxKeys) {
 			req := &iapmeshv1.SummarizeRequest{
@@ -160,7 +161,7 @@ func (u *keyUse) addCheckpoints(aggregator *iapmeshv1.Node, s *iapmeshv1.Summari
 		}
 		errs = append(errs, err)
 	}
-	return Hint(errors.Join(errs...),
+	return cli.Hint(errors.Join(errs...),
 		"The aggregator shows what its nodes did not sign. iapmesh audit verify says more.")
 }
 
@@ -168,7 +169,7 @@ func (u *keyUse) addCheckpoints(aggregator *iapmeshv1.Node, s *iapmeshv1.Summari
 func (u *keyUse) countersigned(signed []byte, aggregator *iapmeshv1.Node) error {
 	_, err := audit.VerifyCountersignature(signed, aggregator.Id, aggregator.PublicKey)
 	if err != nil && slices.ContainsFunc(u.lineage.Nodes, func(n *iapmeshv1.Node) bool {
-		if !HasRole(n, iapmeshv1.Role_ROLE_AGGREGATOR) {
+		if !cli.HasRole(n, iapmeshv1.Role_ROLE_AGGREGATOR) {
 			return false
 		}
 		_, err := audit.VerifyCountersignature(signed, n.Id, n.PublicKey)
@@ -202,10 +203,10 @@ func verifyLogs(nodes []*iapmeshv1.Node, newest map[string]time.Time, from, to t
 	out := logsVerified{Until: to}
 	for _, n := range nodes {
 		end := to
-		if !IsTrusted(n) && n.StateSince.AsTime().Before(to) {
+		if !cli.IsTrusted(n) && n.StateSince.AsTime().Before(to) {
 			end = n.StateSince.AsTime()
 		}
-		if !HasRole(n, iapmeshv1.Role_ROLE_PROXY) || !n.EnrolledAt.AsTime().Before(end) || !from.Before(end) {
+		if !cli.HasRole(n, iapmeshv1.Role_ROLE_PROXY) || !n.EnrolledAt.AsTime().Before(end) || !from.Before(end) {
 			continue
 		}
 		out.Nodes++
@@ -223,7 +224,7 @@ func verifyLogs(nodes []*iapmeshv1.Node, newest map[string]time.Time, from, to t
 }
 
 // table prints what a key touched: first in numbers, then how much of that is known, then key by key.
-func (u *keyUse) table(t *Table) {
+func (u *keyUse) table(t *cli.Table) {
 	asked, service, nodes := u.lineage.Key, "", 0
 	users := &iapmeshv1.KeyActivity{}
 	var keys []*branch
@@ -246,54 +247,54 @@ func (u *keyUse) table(t *Table) {
 		}
 		touched = phrase.Count(calls, "call") + " by service " + service
 	}
-	t.Styled(Bold, "key %s: %s from %s to %s", asked, touched, ClockText(u.From), ClockText(u.To))
+	t.Styled(cli.Bold, "key %s: %s from %s to %s", asked, touched, cli.ClockText(u.From), cli.ClockText(u.To))
 	u.logs(t)
 	if n := u.lineage.Sessions.GetSilent(); n > 0 && service == "" {
-		t.Styled(Yellow, silentProxies, n)
+		t.Styled(cli.Yellow, silentProxies, n)
 	}
 	for _, k := range keys {
 		k.draw(t)
 	}
 	if n := len(u.lineage.Keys) - len(keys); n > 0 {
-		t.Styled(Dim, "not shown: %s of this rotation, without nodes and decisions", phrase.Count(n, "other key"))
+		t.Styled(cli.Dim, "not shown: %s of this rotation, without nodes and decisions", phrase.Count(n, "other key"))
 	}
 }
 
 // logs says whose audit logs the aggregators have.
-func (u *keyUse) logs(t *Table) {
-	style := Green
+func (u *keyUse) logs(t *cli.Table) {
+	style := cli.Green
 	if u.Logs.Verified < u.Logs.Nodes {
-		style = Yellow
+		style = cli.Yellow
 	}
 	t.Styled(style, "logs of %d of %s verified until %s", u.Logs.Verified, phrase.Count(u.Logs.Nodes, "node"),
-		ClockText(u.Logs.Until))
-	for _, b := range u.Logs.Behind[:min(len(u.Logs.Behind), MaxListed)] {
+		cli.ClockText(u.Logs.Until))
+	for _, b := range u.Logs.Behind[:min(len(u.Logs.Behind), cli.MaxListed)] {
 		name := b.Node
 		if i := slices.IndexFunc(u.lineage.Nodes, func(n *iapmeshv1.Node) bool { return n.Id == b.Node }); i >= 0 {
 			name = u.lineage.Nodes[i].Name
 		}
-		what := "nothing after " + ClockText(b.Until)
+		what := "nothing after " + cli.ClockText(b.Until)
 		if b.Until.IsZero() {
 			what = "nothing"
 		}
-		t.Line("  missing: %s: %s", Printable(name), what)
+		t.Line("  missing: %s: %s", cli.Printable(name), what)
 	}
-	if more := len(u.Logs.Behind) - MaxListed; more > 0 {
+	if more := len(u.Logs.Behind) - cli.MaxListed; more > 0 {
 		t.Line("  and %s: -o json has them all", phrase.Count(more, "more node"))
 	}
 }
 
 func (u *keyUse) key(k *iapmeshv1.KeyLineage) *branch {
-	now, state := u.lineage.At.AsTime(), StateCell(keyState(k.Key))
+	now, state := u.lineage.At.AsTime(), cli.StateCell(keyState(k.Key))
 	text := fmt.Sprintf("key %s %s: %s", k.Key.Id, k.Key.Name, state.Text)
 	if k.Key.Service == "" {
-		text += ", used " + UsesText(k.Key)
+		text += ", used " + cli.UsesText(k.Key)
 	}
 	if k.Key.State == iapmeshv1.KeyState_KEY_STATE_RETIRING && k.Key.GraceUntil != nil {
-		text += ", " + retiringUntil(k.Key, now, ClockText)
+		text += ", " + retiringUntil(k.Key, now, cli.ClockText)
 	}
 	if k.Key.RevokedAt != nil {
-		text += ", revoked " + StampText(k.Key.RevokedAt, now)
+		text += ", revoked " + cli.StampText(k.Key.RevokedAt, now)
 	}
 	if k.Key.Reason != "" {
 		text += ": " + k.Key.Reason
@@ -301,8 +302,8 @@ func (u *keyUse) key(k *iapmeshv1.KeyLineage) *branch {
 	out := &branch{text: text, style: state.Style}
 	for _, n := range k.Nodes {
 		state := nodeStateCell(n.Node.State, n.Live)
-		text := fmt.Sprintf("node %s (%s): %s, %s, seen %s", n.Node.Name, n.Node.Region, NodeRolesText(n.Node),
-			state.Text, StampText(n.LastSeen, now))
+		text := fmt.Sprintf("node %s (%s): %s, %s, seen %s", n.Node.Name, n.Node.Region, cli.NodeRolesText(n.Node),
+			state.Text, cli.StampText(n.LastSeen, now))
 		if n.Sessions.GetAtMost() > 0 {
 			text += ", " + liveText(n.Sessions)
 		}
@@ -348,14 +349,14 @@ func activityBranches(key *branch, a *iapmeshv1.KeyActivity, service bool) {
 		if r.elsewhere > 0 && !service {
 			text += fmt.Sprintf("; %d of them at nodes of other keys, with sessions of this one", r.elsewhere)
 		}
-		key.add(Plain, "%s", text)
+		key.add(cli.Plain, "%s", text)
 	}
 	if service {
 		return
 	}
-	key.add(Plain, "%s, %d refused", phrase.Count(a.SignIns, "sign-in"), a.SignInsRefused)
+	key.add(cli.Plain, "%s, %d refused", phrase.Count(a.SignIns, "sign-in"), a.SignInsRefused)
 	if len(a.Subjects) > 0 {
-		key.add(Plain, "%s: %s", usersText(a), strings.Join(a.Subjects, " "))
+		key.add(cli.Plain, "%s: %s", usersText(a), strings.Join(a.Subjects, " "))
 	}
 }
 

@@ -12,6 +12,8 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli/clitest"
 	"github.com/iapmesh/iapmesh/internal/auditread"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -72,7 +74,7 @@ key k2 fleet: active, used 0/3
 └─ more than 2 users: dev/anaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaan…
 not shown: 1 other key of this rotation, without nodes and decisions
 `
-	if diff := cmp.Diff(want, Render(t, u.table)); diff != "" {
+	if diff := cmp.Diff(want, clitest.Render(t, u.table)); diff != "" {
 		t.Error(diff)
 	}
 }
@@ -87,7 +89,7 @@ func TestALineageShowsASilentNodeAsSilent(t *testing.T) {
 			Nodes: []*iapmeshv1.NodeLineage{{Node: web, LastSeen: ago(2 * time.Hour)}}}},
 	}}
 	const want = "node web-1 (eu-west): proxy, silent, seen 2 h ago\n"
-	if got := Render(t, u.table); !strings.HasSuffix(got, want) {
+	if got := clitest.Render(t, u.table); !strings.HasSuffix(got, want) {
 		t.Errorf("got:\n%swant at its end: %s", got, want)
 	}
 }
@@ -117,7 +119,7 @@ key k1 ci: retiring, works until 2026-11-24T12:00:00Z
 key k2 ci: active
 └─ route shop: 0 allowed, 1 denied
 `
-	if diff := cmp.Diff(want, Render(t, u.table)); diff != "" {
+	if diff := cmp.Diff(want, clitest.Render(t, u.table)); diff != "" {
 		t.Error(diff)
 	}
 }
@@ -241,7 +243,7 @@ func TestLineageNamesOnlySomeLogsThatAreBehind(t *testing.T) {
 	t.Parallel()
 	u := &keyUse{lineage: &iapmeshv1.Lineage{}}
 	u.Logs.Behind = make([]logBehind, 62)
-	if got := Render(t, u.logs); strings.Count(got, "missing:") != MaxListed || !strings.Contains(got, "and 52 more nodes") {
+	if got := clitest.Render(t, u.logs); strings.Count(got, "missing:") != cli.MaxListed || !strings.Contains(got, "and 52 more nodes") {
 		t.Error(got)
 	}
 }

@@ -12,19 +12,20 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 // listing is a list of objects: as the mesh answered, for scripts, and as a table, for people.
 type listing struct {
-	answer  any    // a message, or what encodes as JSON
-	above   []Cell // lines
+	answer  any        // a message, or what encodes as JSON
+	above   []cli.Cell // lines
 	below   []string
 	columns []string // as table.head takes them
 	items   []*item
-	table   func(*Table) // instead of columns
-	yaml    bool         // with -o yaml, the items are printed as apply reads them
+	table   func(*cli.Table) // instead of columns
+	yaml    bool             // with -o yaml, the items are printed as apply reads them
 	// incomplete says that objects may be missing. The command fails with it, after it has shown the others.
 	incomplete error
 	// unsearched says that an older leader has cut the list. It is a warning, unless nothing was found.
@@ -58,15 +59,15 @@ func (f listFilter) name() string {
 }
 
 // lister asks the mesh for the objects of one type.
-type lister func(context.Context, *Context, listFilter) (*listing, error)
+type lister func(context.Context, *cli.Context, listFilter) (*listing, error)
 
 // listBy makes a listing of what a method of the API answers.
 func listBy[S, Req, Resp any](
 	method func(S, context.Context, *Req, ...grpc.CallOption) (*Resp, error),
 	fill func(*listing, *Resp),
 ) lister {
-	return func(ctx context.Context, c *Context, _ listFilter) (*listing, error) {
-		resp, err := Unary(ctx, c, method, new(Req))
+	return func(ctx context.Context, c *cli.Context, _ listFilter) (*listing, error) {
+		resp, err := cli.Unary(ctx, c, method, new(Req))
 		if err != nil {
 			return nil, err
 		}
@@ -76,7 +77,7 @@ func listBy[S, Req, Resp any](
 	}
 }
 
-func newListing(ctx context.Context, c *Context, answer any) *listing {
+func newListing(ctx context.Context, c *cli.Context, answer any) *listing {
 	return &listing{answer: answer, now: time.Now(), profile: c.Profile,
 		nodeNames: func() func(string) string { return nodeNames(ctx, c) }}
 }
@@ -84,14 +85,14 @@ func newListing(ctx context.Context, c *Context, answer any) *listing {
 // add adds an object by its names and its cells, one for each column.
 func (l *listing) add(answer any, names []string, cells ...any) *item {
 	if m, ok := answer.(proto.Message); ok {
-		answer = JSONMessage{Message: m}
+		answer = cli.JSONMessage{Message: m}
 	}
 	i := &item{names: names, answer: answer, cells: cells}
 	l.items = append(l.items, i)
 	return i
 }
 
-func (l *listing) time(at *timestamppb.Timestamp) string { return StampText(at, l.now) }
+func (l *listing) time(at *timestamppb.Timestamp) string { return cli.StampText(at, l.now) }
 
 // hide leaves out what is gone, and says so. omitted is how many the leader has left out already.
 func (l *listing) hide(omitted int) {
@@ -103,7 +104,7 @@ func (l *listing) hide(omitted int) {
 	}
 }
 
-func (l *listing) draw(t *Table) {
+func (l *listing) draw(t *cli.Table) {
 	if l.table != nil {
 		l.table(t)
 		return
@@ -120,12 +121,12 @@ func (l *listing) draw(t *Table) {
 		t.Row(i.cells...)
 	}
 	for _, line := range l.below {
-		t.Styled(Dim, "%s", line)
+		t.Styled(cli.Dim, "%s", line)
 	}
 }
 
 // details shows each object alone, with a column on each line.
-func (l *listing) details(t *Table) {
+func (l *listing) details(t *cli.Table) {
 	if l.table != nil {
 		l.table(t)
 		return
@@ -147,13 +148,13 @@ func (l *listing) details(t *Table) {
 }
 
 // printListing writes a list as -o says.
-func printListing(c *Context, l *listing) error {
+func printListing(c *cli.Context, l *listing) error {
 	separator := ""
 	for _, i := range l.items {
 		text := ""
 		switch {
 		case c.NamesOnly:
-			text = Printable(i.names[0]) + "\n"
+			text = cli.Printable(i.names[0]) + "\n"
 		case c.Output == "yaml" && l.yaml:
 			text, separator = separator+i.yaml, "---\n"
 		}

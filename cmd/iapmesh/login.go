@@ -12,13 +12,14 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/node/userclient"
 )
 
 // NewLoginCommand returns the command "iapmesh login".
-func NewLoginCommand(c *Context) *cobra.Command {
+func NewLoginCommand(c *cli.Context) *cobra.Command {
 	var signOut, noBrowser bool
 	var stepUp string
 	cmd := &cobra.Command{
@@ -42,11 +43,11 @@ command to administer the mesh: they have a profile.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			switch {
 			case signOut && len(args) > 0:
-				return Usagef("--sign-out takes no HOST")
+				return cli.Usagef("--sign-out takes no HOST")
 			case signOut:
 				return signOutUser(cmd.Context(), c)
 			case len(args) == 0:
-				return Usagef("HOST is missing")
+				return cli.Usagef("HOST is missing")
 			}
 			if !cmd.Flags().Changed("no-browser") {
 				noBrowser = !hasBrowser()
@@ -54,9 +55,9 @@ command to administer the mesh: they have a profile.`,
 			way, err := identity.ParseStepUp(stepUp)
 			switch {
 			case err != nil:
-				return Usage(err)
+				return cli.Usage(err)
 			case noBrowser && len(way.Devices) > 0:
-				return Usagef("a managed device counts only with a browser on this computer: run the command on " +
+				return cli.Usagef("a managed device counts only with a browser on this computer: run the command on " +
 					"the device itself, without --no-browser (if it has no display variable, add --no-browser=false)")
 			}
 			return signInUser(cmd.Context(), c, args[0], noBrowser, way)
@@ -77,10 +78,10 @@ func hasBrowser() bool {
 	return os.Getenv("DISPLAY")+os.Getenv("WAYLAND_DISPLAY") != ""
 }
 
-func signInUser(ctx context.Context, c *Context, application string, elsewhere bool, way identity.StepUp) error {
+func signInUser(ctx context.Context, c *cli.Context, application string, elsewhere bool, way identity.StepUp) error {
 	host, err := userclient.ParseHost(application)
 	if err != nil {
-		return Usage(err)
+		return cli.Usage(err)
 	}
 	client, in := userclient.Client{Timeout: c.Timeout, StepUp: way.String()}, userclient.SignedIn{}
 	if elsewhere {
@@ -103,7 +104,7 @@ func signInUser(ctx context.Context, c *Context, application string, elsewhere b
 }
 
 // readLine reads what the user enters; nothing if they cannot.
-func readLine(ctx context.Context, c *Context) (string, error) {
+func readLine(ctx context.Context, c *cli.Context) (string, error) {
 	entered := make(chan string, 1)
 	go func() { // nothing can interrupt it; it ends with the process
 		line, _ := bufio.NewReader(io.LimitReader(c.Stdin, 4<<10)).ReadString('\n')
@@ -132,7 +133,7 @@ func openBrowser(ctx context.Context, address string) {
 	}
 }
 
-func signOutUser(ctx context.Context, c *Context) error {
+func signOutUser(ctx context.Context, c *cli.Context) error {
 	if err := (userclient.Client{Timeout: c.Timeout}).SignOut(ctx); err != nil {
 		return signInFirst(err)
 	}
@@ -141,8 +142,8 @@ func signOutUser(ctx context.Context, c *Context) error {
 }
 
 // NewTokenCommand returns the command "iapmesh token".
-func NewTokenCommand(c *Context) *cobra.Command {
-	keyFile, ttl, forKubectl := "", Lifetime(time.Hour), false
+func NewTokenCommand(c *cli.Context) *cobra.Command {
+	keyFile, ttl, forKubectl := "", cli.Lifetime(time.Hour), false
 	cmd := &cobra.Command{
 		Use: "token HOST", Short: "Print a token, to open an application from the command line",
 		Long: `Print a token, to open an application from the command line, as the user who has signed in with "iapmesh
@@ -157,13 +158,13 @@ lasts longer with --ttl. It ends with the key at the latest.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			host, err := userclient.ParseHost(args[0])
 			if err != nil {
-				return Usage(err)
+				return cli.Usage(err)
 			}
 			switch {
 			case keyFile != "":
 				return signToken(c, host, keyFile, time.Duration(ttl), forKubectl)
 			case cmd.Flags().Changed("ttl"):
-				return Usagef("--ttl needs --key-file: the mesh says how long a user's token lasts")
+				return cli.Usagef("--ttl needs --key-file: the mesh says how long a user's token lasts")
 			case forKubectl:
 				return userExecCredential(cmd.Context(), c, host)
 			}
@@ -184,7 +185,7 @@ lasts longer with --ttl. It ends with the key at the latest.`,
 
 func signInFirst(err error) error {
 	if fault.Is(err, fault.Unauthenticated) {
-		return Hint(err, "Sign in: iapmesh login HOST, with the host of any application.")
+		return cli.Hint(err, "Sign in: iapmesh login HOST, with the host of any application.")
 	}
 	return err
 }

@@ -11,6 +11,7 @@ import (
 	"os/signal"
 	"syscall"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/proclimit"
 )
 
@@ -24,13 +25,13 @@ func main() {
 // run runs one command line and returns its exit status: 0 ok, 1 failed, 2 usage, 3 a node that need not be
 // started again.
 func run(ctx context.Context, args []string, stdin io.Reader, stdout, stderr io.Writer) int {
-	stdout, stderr = SafeOutput(stdout, stderr)
-	c := New(stdin, stdout, stderr)
+	stdout, stderr = cli.SafeOutput(stdout, stderr)
+	c := cli.New(stdin, stdout, stderr)
 	root := newRootCommand(c)
 	root.SetIn(stdin)
 	root.SetOut(stdout)
 	root.SetErr(stderr)
-	cmd, err := RefuseSecrets(root, args)
+	cmd, err := cli.RefuseSecrets(root, args)
 	if err == nil {
 		cmd = root
 		args, err = acceptOldNames(c, root, args)

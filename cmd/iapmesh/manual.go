@@ -7,11 +7,12 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/node"
 )
 
 // newManualCommand prints the manual page: the help of every command. `make release` calls it.
-func newManualCommand(c *Context) *cobra.Command {
+func newManualCommand(c *cli.Context) *cobra.Command {
 	return &cobra.Command{
 		Use: "manual", Short: "Print the manual page", Hidden: true,
 		Example: "  iapmesh manual > iapmesh.1",

@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -42,23 +43,23 @@ func grantedText(r *iapmeshv1.AccessRequest) string {
 	return state.Granted(r).String()
 }
 
-func membershipState(r *iapmeshv1.AccessRequest, resp *iapmeshv1.ListMembershipsResponse) Cell {
+func membershipState(r *iapmeshv1.AccessRequest, resp *iapmeshv1.ListMembershipsResponse) cli.Cell {
 	switch now := state.Time(resp.At); {
 	case resp.Inactive[r.Id] != "":
-		return Cell{Text: "inactive", Style: Yellow}
+		return cli.Cell{Text: "inactive", Style: cli.Yellow}
 	case state.IsInForce(r, now):
-		return StateCell("active")
+		return cli.StateCell("active")
 	case r.State == iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_APPROVED:
-		return Cell{Text: "ended"}
+		return cli.Cell{Text: "ended"}
 	case r.State == iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_OPEN && !state.IsOpen(r, now):
-		return Cell{Text: "expired"}
+		return cli.Cell{Text: "expired"}
 	}
-	return Cell{Text: EnumText(r.State)}
+	return cli.Cell{Text: cli.EnumText(r.State)}
 }
 
 // deleteMembership takes an id, whole or as get shows it.
-func deleteMembership(ctx context.Context, c *Context, id, reason string) error {
-	list, err := Unary(ctx, c, iapmeshv1.MembershipServiceClient.ListMemberships, nil)
+func deleteMembership(ctx context.Context, c *cli.Context, id, reason string) error {
+	list, err := cli.Unary(ctx, c, iapmeshv1.MembershipServiceClient.ListMemberships, nil)
 	if err != nil {
 		return err
 	}
@@ -66,12 +67,12 @@ func deleteMembership(ctx context.Context, c *Context, id, reason string) error 
 		return len(id) < audit.ShortID || !strings.HasPrefix(r.Id, id)
 	})
 	if len(found) != 1 {
-		return Hint(fault.New(fault.NotFound, "%.64q is not the id of one membership", id),
+		return cli.Hint(fault.New(fault.NotFound, "%.64q is not the id of one membership", id),
 			"iapmesh get memberships lists them, and with -o name their whole ids.")
 	}
-	return Change(ctx, c, iapmeshv1.MembershipServiceClient.DeleteMembership,
+	return cli.Change(ctx, c, iapmeshv1.MembershipServiceClient.DeleteMembership,
 		&iapmeshv1.DeleteMembershipRequest{Id: found[0].Id, Reason: reason},
-		func(t *Table, _ *iapmeshv1.DeleteMembershipResponse) {
+		func(t *cli.Table, _ *iapmeshv1.DeleteMembershipResponse) {
 			what := "ended the membership of %s in %s"
 			if found[0].Approver == nil {
 				what = "withdrew the request of %s for %s"

@@ -7,13 +7,14 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // NewNodeCommand returns the command "iapmesh node".
-func NewNodeCommand(c *Context) *cobra.Command {
-	cmd := Group("node", "Quarantine, rebind or revoke a node, or add a role to it",
+func NewNodeCommand(c *cli.Context) *cobra.Command {
+	cmd := cli.Group("node", "Quarantine, rebind or revoke a node, or add a role to it",
 		newNodeQuarantineCommand(c), newNodeRebindCommand(c), newNodeRevokeCommand(c), newNodeAddRoleCommand(c))
 	cmd.Long = `Quarantine, rebind or revoke a node, or add a role to it. To run one on this machine: "iapmesh run".`
 	return cmd
@@ -21,29 +22,29 @@ func NewNodeCommand(c *Context) *cobra.Command {
 
 // changeNode makes a change to a node, and says what the node is now.
 func changeNode[Req any, Resp interface {
-	ChangeResponse
+	cli.ChangeResponse
 	GetNode() *iapmeshv1.Node
 }](
-	cmd *cobra.Command, c *Context,
+	cmd *cobra.Command, c *cli.Context,
 	method func(iapmeshv1.NodeServiceClient, context.Context, *Req, ...grpc.CallOption) (Resp, error),
 	req *Req, node, now string,
 ) error {
-	err := Change(cmd.Context(), c, method, req, func(t *Table, resp Resp) {
+	err := cli.Change(cmd.Context(), c, method, req, func(t *cli.Table, resp Resp) {
 		t.Line("node %s (%s) %s", resp.GetNode().GetName(), resp.GetNode().GetId(), now)
 		if _, quarantined := any(resp).(*iapmeshv1.QuarantineNodeResponse); quarantined {
 			signInLines(t, resp.GetNode())
 		}
 	})
 	if fault.Is(err, fault.Conflict) {
-		return Hint(err, "To see what it is now: iapmesh describe node %s", node)
+		return cli.Hint(err, "To see what it is now: iapmesh describe node %s", node)
 	}
-	return HintNotFound("nodes --all", err) // the error itself names a key that is not there
+	return cli.HintNotFound("nodes --all", err) // the error itself names a key that is not there
 }
 
 const signInsEnd = `If the node is a proxy, all users must sign in again; if it is a private one, only on the hosts of its routes.
 To only retire a proxy, use "iapmesh delete node", which ends no sign-in.`
 
-func newNodeQuarantineCommand(c *Context) *cobra.Command {
+func newNodeQuarantineCommand(c *cli.Context) *cobra.Command {
 	req, undo, dryRun := &iapmeshv1.QuarantineNodeRequest{}, false, false
 	cmd := c.AddChangeFlags(&cobra.Command{
 		Use: "quarantine NODE --reason TEXT", Short: "Stop trusting a node until you undo this",
@@ -61,7 +62,7 @@ new key. If its provisioning key was revoked, bind the node to another one with 
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.Node = args[0]
 			if dryRun && undo {
-				return Usagef("--dry-run does not go with --undo")
+				return cli.Usagef("--dry-run does not go with --undo")
 			}
 			if dryRun {
 				return previewNode(cmd.Context(), c, &iapmeshv1.PreviewNodeRevocationRequest{Node: req.Node, Quarantine: true})
@@ -83,7 +84,7 @@ new key. If its provisioning key was revoked, bind the node to another one with 
 	return cmd
 }
 
-func newNodeRebindCommand(c *Context) *cobra.Command {
+func newNodeRebindCommand(c *cli.Context) *cobra.Command {
 	req := &iapmeshv1.RebindNodeRequest{}
 	cmd := c.AddChangeFlags(&cobra.Command{
 		Use: "rebind NODE --to KEY --reason TEXT", Short: "Bind a node to another provisioning key",
@@ -102,7 +103,7 @@ The new key must be active and must allow the node's roles, region, routes and n
 	return cmd
 }
 
-func newNodeAddRoleCommand(c *Context) *cobra.Command {
+func newNodeAddRoleCommand(c *cli.Context) *cobra.Command {
 	req := &iapmeshv1.AddNodeRoleRequest{}
 	return c.AddChangeFlags(&cobra.Command{
 		Use: "add-role NODE ROLE", Short: "Grant the role aggregator to a node that has joined without it",
@@ -114,25 +115,25 @@ You cannot add the roles control and proxy, nor remove a role. For that, let the
 data directory and a key that grants the roles.`,
 		Example: "  iapmesh node add-role ctl-1 aggregator --reason \"keep an audit log\"",
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
-			if req.Role, err = ParseRole(args[1]); err != nil {
+			if req.Role, err = cli.ParseRole(args[1]); err != nil {
 				return err
 			}
 			req.Node = args[0]
-			err = Change(cmd.Context(), c, iapmeshv1.NodeRoleServiceClient.AddNodeRole, req,
-				func(t *Table, resp *iapmeshv1.AddNodeRoleResponse) {
+			err = cli.Change(cmd.Context(), c, iapmeshv1.NodeRoleServiceClient.AddNodeRole, req,
+				func(t *cli.Table, resp *iapmeshv1.AddNodeRoleResponse) {
 					t.Line("node %s (%s) has the roles %s", resp.Node.GetName(), resp.Node.GetId(),
-						RolesText(resp.Node.GetRoles()))
+						cli.RolesText(resp.Node.GetRoles()))
 					t.Line("Next: if roles in its node.yaml lacks aggregator, add it and restart the node.")
 				})
 			if err != nil && strings.Contains(err.Error(), "unknown service") {
-				return Hint(err, "A control node is too old for this: upgrade the control nodes.")
+				return cli.Hint(err, "A control node is too old for this: upgrade the control nodes.")
 			}
-			return HintNotFound("nodes --all", err)
+			return cli.HintNotFound("nodes --all", err)
 		},
 	}, &req.Reason)
 }
 
-func newNodeRevokeCommand(c *Context) *cobra.Command {
+func newNodeRevokeCommand(c *cli.Context) *cobra.Command {
 	dryRun := false
 	cmd := newRevokeTargetCommand(c, iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, &cobra.Command{
 		Use: "revoke NODE", Short: "Revoke a node permanently, with all sessions that it signed",

@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/release/compat"
 	"github.com/iapmesh/iapmesh/node"
@@ -60,7 +61,7 @@ func (n *nodeFlags) bind(f *pflag.FlagSet, c *node.Config) {
 	if !n.joins {
 		return
 	}
-	DurationVar(f, (*time.Duration)(&c.StopDelay), "stop-delay", time.Duration(c.StopDelay),
+	cli.DurationVar(f, (*time.Duration)(&c.StopDelay), "stop-delay", time.Duration(c.StopDelay),
 		"for how long to serve users after the signal to stop, while /readyz answers 503 (default 10s)")
 	f.StringSliceVar(&c.Join.Addresses, "join", c.Join.Addresses,
 		"`HOST:PORT` of a control node to join at; may be repeated")
@@ -70,12 +71,12 @@ func (n *nodeFlags) bind(f *pflag.FlagSet, c *node.Config) {
 	text(&c.Join.Key.Credential, "join-key-credential", "`NAME` of the systemd credential with the provisioning key")
 	text(&c.Join.Token.File, "join-token-file", "`FILE` with the platform's token, if the provisioning key demands one "+
 		"(default $"+tokenFileVariable+")")
-	DurationVar(f, (*time.Duration)(&c.Join.Timeout), "join-timeout", time.Duration(c.Join.Timeout),
+	cli.DurationVar(f, (*time.Duration)(&c.Join.Timeout), "join-timeout", time.Duration(c.Join.Timeout),
 		"give up to join after this time (default: never)")
 }
 
 // config is the file with the flags on top; it is not validated.
-func (n *nodeFlags) config(cli *Context) (node.Config, error) {
+func (n *nodeFlags) config(cli *cli.Context) (node.Config, error) {
 	c := node.DefaultConfig()
 	if n.file != "" {
 		var err error
@@ -125,7 +126,7 @@ func (d *nodeDir) register(cmd *cobra.Command) {
 	cmd.Flags().StringVar(&d.dir, "data-dir", "", "`DIR` of the node's keys and state (default /var/lib/iapmesh)")
 }
 
-func (d *nodeDir) config(c *Context) (config node.Config, err error) {
+func (d *nodeDir) config(c *cli.Context) (config node.Config, err error) {
 	config = node.DefaultConfig()
 	if d.file != "" {
 		config, err = readConfig(c, d.file)
@@ -137,7 +138,7 @@ func (d *nodeDir) config(c *Context) (config node.Config, err error) {
 }
 
 // run makes the RunE of a command that needs the node's configuration.
-func (d *nodeDir) run(c *Context, f func(context.Context, node.Config, []string) error) func(*cobra.Command, []string) error {
+func (d *nodeDir) run(c *cli.Context, f func(context.Context, node.Config, []string) error) func(*cobra.Command, []string) error {
 	return func(cmd *cobra.Command, args []string) error {
 		config, err := d.config(c)
 		if err != nil {
@@ -148,7 +149,7 @@ func (d *nodeDir) run(c *Context, f func(context.Context, node.Config, []string)
 }
 
 // readConfig reads a node.yaml by name.
-func readConfig(c *Context, name string) (node.Config, error) {
+func readConfig(c *cli.Context, name string) (node.Config, error) {
 	r := c.Stdin
 	if name == "-" {
 		name = "standard input"
@@ -182,7 +183,7 @@ func newLogger(w io.Writer, c node.Log) *slog.Logger {
 }
 
 // errorLogger is for what a command does in place of a node: it logs only what goes wrong.
-func errorLogger(c *Context, config node.Config) *slog.Logger {
+func errorLogger(c *cli.Context, config node.Config) *slog.Logger {
 	return newLogger(c.Stderr, node.Log{Level: "error", Format: config.Log.Format})
 }
 
@@ -190,10 +191,10 @@ func errorLogger(c *Context, config node.Config) *slog.Logger {
 func untilEOF(ctx context.Context, fd int) (context.Context, error) {
 	f := os.NewFile(uintptr(fd), "parent")
 	if f == nil {
-		return nil, Usagef("--parent-fd %d: not open", fd)
+		return nil, cli.Usagef("--parent-fd %d: not open", fd)
 	}
 	if _, err := f.Stat(); err != nil {
-		return nil, Usagef("--parent-fd %d: %v", fd, err)
+		return nil, cli.Usagef("--parent-fd %d: %v", fd, err)
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	go func() {

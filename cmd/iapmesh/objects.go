@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/text/strictyaml"
 	"github.com/iapmesh/iapmesh/node/access"
@@ -27,7 +28,7 @@ func nodesListing(l *listing, resp *iapmeshv1.ListNodesResponse) {
 		"+JOINED WITH", "+ID"}
 	for _, s := range resp.Nodes {
 		n := s.Node
-		l.add(s, []string{n.Name, n.Id}, n.Name, n.Region, NodeRolesText(n), membershipCell(s, l.now),
+		l.add(s, []string{n.Name, n.Id}, n.Name, n.Region, cli.NodeRolesText(n), membershipCell(s, l.now),
 			l.time(s.ReportedAt), cmp.Or(s.Leaving, n.Reason), l.time(n.StateSince), l.time(n.CertificateExpiresAt), n.BoundKey,
 			n.ProvisioningKey, n.Id).gone = gone(n)
 	}
@@ -36,7 +37,7 @@ func nodesListing(l *listing, resp *iapmeshv1.ListNodesResponse) {
 func membersListing(l *listing, resp *iapmeshv1.ListMembersResponse) {
 	l.columns = []string{"NAME", "STATE", "REGION", "ROLES", "ADDRESS", "POOL", "+VERSION", "+ID"}
 	for _, m := range resp.Members {
-		l.add(m, []string{m.Name, m.NodeId}, m.Name, StateCell(m.State), m.Region, RolesText(m.Roles), m.Address, m.Pool, m.Version,
+		l.add(m, []string{m.Name, m.NodeId}, m.Name, cli.StateCell(m.State), m.Region, cli.RolesText(m.Roles), m.Address, m.Pool, m.Version,
 			m.NodeId)
 	}
 }
@@ -44,17 +45,17 @@ func membersListing(l *listing, resp *iapmeshv1.ListMembersResponse) {
 func keysListing(l *listing, resp *iapmeshv1.ListKeysResponse) {
 	l.columns = []string{"NAME", "STATE", "GRANTS", "USES", "EXPIRES", "ID", "+REGIONS", "+CREATED", "+CREATED BY"}
 	for _, k := range resp.Keys {
-		grants := GrantsText(k)
+		grants := cli.GrantsText(k)
 		if k.Service != "" {
 			grants = "service " + k.Service
 		}
-		l.add(k, []string{k.Id, k.Name}, k.Name, StateCell(keyState(k)), grants, UsesText(k), l.time(k.ExpiresAt),
+		l.add(k, []string{k.Id, k.Name}, k.Name, cli.StateCell(keyState(k)), grants, cli.UsesText(k), l.time(k.ExpiresAt),
 			k.Id, strings.Join(k.Regions, ","), l.time(k.CreatedAt), k.CreatedBy)
 	}
 }
 
 // listSessionKeys asks for a summary where the output does not show all nodes that lack a key.
-func listSessionKeys(ctx context.Context, c *Context, _ listFilter) (*listing, error) {
+func listSessionKeys(ctx context.Context, c *cli.Context, _ listFilter) (*listing, error) {
 	list := func(s iapmeshv1.KeyServiceClient, ctx context.Context, req *iapmeshv1.ListSigningKeysRequest,
 		o ...grpc.CallOption,
 	) (*iapmeshv1.ListSigningKeysResponse, error) {
@@ -73,11 +74,11 @@ func sessionKeysListing(l *listing, resp *iapmeshv1.ListSigningKeysResponse) {
 		if k.Node != "" {
 			owner += "/" + names(k.Node)
 		}
-		state := StateCell(EnumText(k.State))
+		state := cli.StateCell(cli.EnumText(k.State))
 		if k.RotateRequested {
 			state.Text += ", rotating"
 		}
-		l.add(s, []string{k.Kid}, k.Kid, EnumText(k.Kind), state, owner, inForceOn(s.Rollout),
+		l.add(s, []string{k.Kid}, k.Kid, cli.EnumText(k.Kind), state, owner, inForceOn(s.Rollout),
 			l.time(k.StateSince), strings.Join(nodesBehind(s.Rollout), ","), k.RouteSelector)
 	}
 }
@@ -86,7 +87,7 @@ func authoritiesListing(l *listing, resp *iapmeshv1.ListAuthoritiesResponse) {
 	l.columns = []string{"SERIAL", "STATE", "IN FORCE ON", "EXPIRES", "STILL USED BY", "+WAITING FOR", "+SINCE", "+PIN"}
 	for _, s := range resp.Authorities {
 		a := s.Authority
-		l.add(s, []string{a.GetSerial()}, a.GetSerial(), StateCell(EnumText(a.GetState())), inForceOn(s.Rollout),
+		l.add(s, []string{a.GetSerial()}, a.GetSerial(), cli.StateCell(cli.EnumText(a.GetState())), inForceOn(s.Rollout),
 			l.time(s.ExpiresAt), holdsText(s.Holds, l.now), strings.Join(nodesBehind(s.Rollout), ","),
 			l.time(authoritySince(a)), hex.EncodeToString(s.Pin))
 	}
@@ -114,7 +115,7 @@ func groupsListing(l *listing, resp *iapmeshv1.ListRecipientGroupsResponse) {
 
 func gossipKeyListing(l *listing, resp *iapmeshv1.GetGossipRingResponse) {
 	l.columns = []string{"PHASE", "SINCE", "NEWEST KEY", "IN FORCE ON", "NEXT ROTATION", "+WAITING FOR"}
-	l.add(resp, []string{"gossip-key"}, StateCell(EnumText(resp.Ring.GetPhase())), l.time(resp.Ring.GetSince()),
+	l.add(resp, []string{"gossip-key"}, cli.StateCell(cli.EnumText(resp.Ring.GetPhase())), l.time(resp.Ring.GetSince()),
 		l.time(resp.Ring.GetBegunAt()), inForceOn(resp.Rollout), l.time(resp.NextRotation),
 		strings.Join(nodesBehind(resp.Rollout), ","))
 }
@@ -123,11 +124,11 @@ func adminsListing(l *listing, resp *iapmeshv1.ListAdminsResponse) {
 	l.columns = []string{"NAME", "STATE", "ROLE", "EXPIRES", "REASON", "+CREATED", "+ID"}
 	key, _ := l.profile.PrivateKey() // it has served to ask
 	for _, a := range resp.Admins {
-		state := StateCell(AdminState(a, l.now))
+		state := cli.StateCell(cli.AdminState(a, l.now))
 		if bytes.Equal(a.PublicKey, key.Public().(ed25519.PublicKey)) {
 			state.Text += ", you"
 		}
-		l.add(a, []string{a.Name, a.Id}, a.Name, state, EnumText(a.Role), l.time(a.ExpiresAt),
+		l.add(a, []string{a.Name, a.Id}, a.Name, state, cli.EnumText(a.Role), l.time(a.ExpiresAt),
 			strings.TrimSpace(a.Reason), l.time(a.CreatedAt), a.Id)
 	}
 }
@@ -154,7 +155,7 @@ func revocationsListing(l *listing, resp *iapmeshv1.ListRevocationsResponse) {
 	l.columns = []string{"TYPE", "ID", "STATE", "SINCE", "UNTIL", "BY", "REASON", "+REVISION"}
 	for _, s := range resp.Revocations {
 		r := s.Revocation
-		state, until := Cell{Text: "revoked"}, l.time(r.ExpiresAt)
+		state, until := cli.Cell{Text: "revoked"}, l.time(r.ExpiresAt)
 		if r.Block {
 			state.Text, until = "blocked", "you delete it"
 			for _, a := range addressesOf(r.Value, r.Addresses) {
@@ -162,9 +163,9 @@ func revocationsListing(l *listing, resp *iapmeshv1.ListRevocationsResponse) {
 			}
 		}
 		if s.Revision == nil {
-			state = Cell{Text: state.Text + ", not committed yet", Style: Yellow}
+			state = cli.Cell{Text: state.Text + ", not committed yet", Style: cli.Yellow}
 		}
-		l.add(s, []string{r.Value}, kindText(r.Kind), r.Value, state, l.time(r.At), until, r.By, r.Reason, RevisionText(s.Revision))
+		l.add(s, []string{r.Value}, kindText(r.Kind), r.Value, state, l.time(r.At), until, r.By, r.Reason, cli.RevisionText(s.Revision))
 	}
 }
 
@@ -173,17 +174,17 @@ func kindText(k iapmeshv1.RevocationKind) string {
 	if k == iapmeshv1.RevocationKind_REVOCATION_KIND_SUBJECT {
 		return "user"
 	}
-	return EnumText(k)
+	return cli.EnumText(k)
 }
 
 func restoreListing(l *listing, resp *iapmeshv1.GetRestorationResponse) {
-	l.answer, l.table = resp.Status, func(t *Table) { RestoreTable(t, resp.Status, false) }
+	l.answer, l.table = resp.Status, func(t *cli.Table) { cli.RestoreTable(t, resp.Status, false) }
 }
 
 func lostChangesListing(l *listing, resp *iapmeshv1.GetLostCommitsResponse) {
 	l.columns = []string{"CHANGE", "OBJECT", "NOW", "AT", "BY"}
 	say := func(format string, args ...any) {
-		l.above = append(l.above, Cell{Text: fmt.Sprintf(format, args...)})
+		l.above = append(l.above, cli.Cell{Text: fmt.Sprintf(format, args...)})
 	}
 	lost := resp.Lost
 	if lost == nil {
@@ -192,19 +193,19 @@ func lostChangesListing(l *listing, resp *iapmeshv1.GetLostCommitsResponse) {
 	}
 	if lost.After == nil {
 		say("commits may be lost: a node has seen revision %s, which the leader does not have; noticed %s",
-			RevisionText(lost.Until), l.time(lost.NoticedAt))
+			cli.RevisionText(lost.Until), l.time(lost.NoticedAt))
 		say("revocations among them are not in force: follow the runbook docs/runbooks/lost-commits.md")
 	} else {
-		say("control nodes forgot the changes after revision %s, up to %s; noticed %s", RevisionText(lost.After),
-			RevisionText(lost.Until), l.time(lost.NoticedAt))
+		say("control nodes forgot the changes after revision %s, up to %s; noticed %s", cli.RevisionText(lost.After),
+			cli.RevisionText(lost.Until), l.time(lost.NoticedAt))
 	}
 	say("for other changes that were lost, see iapmesh audit query --kind admin")
 	say("when you have read the list: iapmesh snapshot confirm --lost-changes")
 	say("")
 	for _, d := range lost.Denials {
-		now := Cell{Text: "in force again", Style: Green}
+		now := cli.Cell{Text: "in force again", Style: cli.Green}
 		if d.Problem != "" {
-			now = Cell{Text: "not in force: " + d.Problem, Style: Yellow}
+			now = cli.Cell{Text: "not in force: " + d.Problem, Style: cli.Yellow}
 		}
 		change := cmp.Or(d.State, "revoked")
 		if d.Block {
@@ -228,8 +229,8 @@ type fetched struct {
 
 // listResources lists the configuration's resources of a kind, or all.
 func listResources(kind string) lister {
-	return func(ctx context.Context, c *Context, _ listFilter) (*listing, error) {
-		resp, err := Unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
+	return func(ctx context.Context, c *cli.Context, _ listFilter) (*listing, error) {
+		resp, err := cli.Unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
 			&iapmeshv1.GetResourcesRequest{Kind: kind})
 		if err != nil {
 			return nil, err
@@ -295,7 +296,7 @@ func holdsText(holds []*iapmeshv1.AuthorityHold, now time.Time) string {
 			out = append(out, fmt.Sprintf("%d more", len(holds)-shown))
 			break
 		}
-		out = append(out, fmt.Sprintf("%s %s (%s)", h.Kind, h.Name, StampText(h.Until, now)))
+		out = append(out, fmt.Sprintf("%s %s (%s)", h.Kind, h.Name, cli.StampText(h.Until, now)))
 	}
 	return strings.Join(out, ", ")
 }
@@ -313,7 +314,7 @@ func nodesBehind(r *iapmeshv1.Rollout) []string {
 }
 
 // nodeNames is namesOf the present status; ids where that cannot be learned.
-func nodeNames(ctx context.Context, c *Context) func(string) string {
+func nodeNames(ctx context.Context, c *cli.Context) func(string) string {
 	status, _ := c.Status(ctx)
-	return NodeNames(status)
+	return cli.NodeNames(status)
 }

@@ -8,15 +8,16 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/release/compat"
 )
 
 // acceptOldNames prepares root for a command line that may have names of release 0.1, and returns the line to
 // run. Old commands never become part of root, so no help, completion or manual shows them.
-func acceptOldNames(c *Context, root *cobra.Command, args []string) ([]string, error) {
+func acceptOldNames(c *cli.Context, root *cobra.Command, args []string) ([]string, error) {
 	old, args := compat.FindCommand(args)
 	if old.Instead != "" {
-		return nil, Usage(Hint(Usagef("the command %q was removed", old.Old), "Instead: %s.", old.Instead))
+		return nil, cli.Usage(cli.Hint(cli.Usagef("the command %q was removed", old.Old), "Instead: %s.", old.Instead))
 	}
 	if old.New != "" {
 		c.Note("hint: iapmesh %s: %s", old.Old, compat.Renamed(`"iapmesh `+old.New+`"`, ""))
@@ -106,7 +107,7 @@ func (s oldSwitch) Set(text string) error {
 }
 
 // applyOldFlags gives the values of old flags to their successors, and then sets the defaults of 0.1.
-func applyOldFlags(c *Context, flags *pflag.FlagSet, all []*oldFlag, commandDefault string) error {
+func applyOldFlags(c *cli.Context, flags *pflag.FlagSet, all []*oldFlag, commandDefault string) error {
 	defaults := []string{commandDefault}
 	for _, old := range all {
 		successor := strings.TrimLeft(old.New, "-")
@@ -114,14 +115,14 @@ func applyOldFlags(c *Context, flags *pflag.FlagSet, all []*oldFlag, commandDefa
 		case len(old.values) == 0:
 			continue
 		case old.New == "":
-			return Usage(Hint(Usagef("the flag %s was removed", old.Old), "Instead: %s.", old.Instead))
+			return cli.Usage(cli.Hint(cli.Usagef("the flag %s was removed", old.Old), "Instead: %s.", old.Instead))
 		case flags.Changed(successor) && !strings.Contains(old.Old, "="):
-			return Usagef("%s is the old name of %s: give only %s", old.Old, old.New, old.New)
+			return cli.Usagef("%s is the old name of %s: give only %s", old.Old, old.New, old.New)
 		}
 		c.Note("hint: %s: %s", old.Old, compat.Renamed(old.New, old.Note))
 		for _, value := range old.values {
 			if err := flags.Set(successor, value); err != nil {
-				return Usage(err)
+				return cli.Usage(err)
 			}
 		}
 		defaults = append(defaults, old.Default)
@@ -141,14 +142,14 @@ func oldArguments(cmd *cobra.Command, old compat.Command, args []string) ([]stri
 	switch old.Old {
 	case compat.SnapshotInspect:
 		if len(args) == 0 || cmd.Flags().Changed("snapshot") {
-			return nil, Usagef("give the snapshot as --snapshot FILE to \"iapmesh check\"")
+			return nil, cli.Usagef("give the snapshot as --snapshot FILE to \"iapmesh check\"")
 		}
 		return args[1:], cmd.Flags().Set("snapshot", args[0])
 	case compat.RevocationsLift: // args[0] is the type that the successor has added
 		// The successor tells the kind by the value. It must not lift another kind than the one that was named.
 		if len(args) != 3 || !(args[1] == "session" && !strings.ContainsAny(args[2], "/@") ||
 			(args[1] == "user" || args[1] == "subject") && strings.Contains(args[2], "/")) {
-			return nil, Usagef("want \"session ID\" or \"user PROVIDER/SUBJECT\"")
+			return nil, cli.Usagef("want \"session ID\" or \"user PROVIDER/SUBJECT\"")
 		}
 		return []string{args[0], args[2]}, nil
 	}

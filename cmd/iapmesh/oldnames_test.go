@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/release/compat"
 	"github.com/iapmesh/iapmesh/node"
@@ -36,7 +37,7 @@ func released01(t *testing.T, name string) []string {
 func understand(t *testing.T, args ...string) (got, stderr string) {
 	t.Helper()
 	var out, errs bytes.Buffer
-	c := New(nil, &out, &errs)
+	c := cli.New(nil, &out, &errs)
 	root := newRootCommand(c)
 	var stub func(*cobra.Command)
 	stub = func(cmd *cobra.Command) {
@@ -205,7 +206,7 @@ func TestAdviceNamesTodaysCommands(t *testing.T) {
 		advice += `"` + m.Instead + "\"\n"
 	}
 	for _, match := range regexp.MustCompile(`"iapmesh ([^"]+)"`).FindAllStringSubmatch(advice, -1) {
-		cmd, rest, _ := newRootCommand(New(nil, nil, nil)).Find(strings.Fields(match[1]))
+		cmd, rest, _ := newRootCommand(cli.New(nil, nil, nil)).Find(strings.Fields(match[1]))
 		cmd.InitDefaultHelpFlag()
 		bad := cmd.HasSubCommands() && len(rest) > 0
 		if cmd.Name() == "get" || cmd.Name() == "describe" {

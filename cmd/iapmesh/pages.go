@@ -3,13 +3,14 @@ package main
 import (
 	"context"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // listSessions lists sessions or consents. Without a name or --all, it lists only the first page.
 func listSessions(consents bool) lister {
-	return func(ctx context.Context, c *Context, f listFilter) (*listing, error) {
+	return func(ctx context.Context, c *cli.Context, f listFilter) (*listing, error) {
 		whole := f.all || f.name() != ""
 		req := &iapmeshv1.ListSessionsRequest{Consents: consents, Name: f.name()}
 		resp, err := sessionPages(ctx, c, req, whole)
@@ -32,25 +33,25 @@ func listSessions(consents bool) lister {
 
 // sessionPages returns the first page, or all pages as one response.
 func sessionPages(
-	ctx context.Context, c *Context, req *iapmeshv1.ListSessionsRequest, whole bool,
+	ctx context.Context, c *cli.Context, req *iapmeshv1.ListSessionsRequest, whole bool,
 ) (*iapmeshv1.ListSessionsResponse, error) {
 	method := iapmeshv1.SessionServiceClient.ListSessions
 	if req.Consents {
 		method = listConsents
 	}
-	out, err := Unary(ctx, c, method, req)
+	out, err := cli.Unary(ctx, c, method, req)
 	if err != nil {
 		return nil, err
 	}
 
 	for whole && out.NextPageToken != "" {
 		req.PageToken = out.NextPageToken
-		page, err := Unary(ctx, c, method, req)
+		page, err := cli.Unary(ctx, c, method, req)
 		if err != nil {
 			return nil, err
 		}
 		if !page.Paged {
-			return nil, ErrNoPaging
+			return nil, cli.ErrNoPaging
 		}
 
 		out.Sessions, out.Consents = append(out.Sessions, page.Sessions...), append(out.Consents, page.Consents...)

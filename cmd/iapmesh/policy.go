@@ -12,6 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/release/compat"
@@ -26,8 +27,8 @@ import (
 )
 
 // NewPolicyCommand returns the command "iapmesh policy".
-func NewPolicyCommand(c *Context) *cobra.Command {
-	cmd := Group("policy", "Try policies, without a mesh", newPolicyTestCommand(c), newPolicyExplainCommand(c))
+func NewPolicyCommand(c *cli.Context) *cobra.Command {
+	cmd := cli.Group("policy", "Try policies, without a mesh", newPolicyTestCommand(c), newPolicyExplainCommand(c))
 	cmd.Long = "Try the policies of a mesh.yaml as a node would decide by them, on this machine and without a " +
 		"mesh."
 	return cmd
@@ -36,7 +37,7 @@ func NewPolicyCommand(c *Context) *cobra.Command {
 const regionsUsage = "`REGIONS` of the mesh, beside those that the file names"
 
 // compileFiles reads and compiles mesh.yaml files as a mesh would that does not have their resources yet.
-func compileFiles(c *Context, files, regions []string) (*resource.Configuration, error) {
+func compileFiles(c *cli.Context, files, regions []string) (*resource.Configuration, error) {
 	in, err := readResources(c, files)
 	if err != nil {
 		return nil, err
@@ -54,11 +55,11 @@ func compileFiles(c *Context, files, regions []string) (*resource.Configuration,
 		}
 		return config, err
 	}
-	return config, Hint(err, "The files must contain the whole configuration. To write the present one to a file: "+
+	return config, cli.Hint(err, "The files must contain the whole configuration. To write the present one to a file: "+
 		"iapmesh get all -o yaml > all.yaml")
 }
 
-func newPolicyTestCommand(c *Context) *cobra.Command {
+func newPolicyTestCommand(c *cli.Context) *cobra.Command {
 	var files, regions []string
 	var tests string
 	cmd := &cobra.Command{
@@ -104,7 +105,7 @@ func newPolicyTestCommand(c *Context) *cobra.Command {
 // runTests runs policy tests. Files do not show whether an MCP route without a path was stored by an older
 // release, so a suite that passes only for such a route still passes, with a warning.
 func runTests(
-	c *Context, config *resource.Configuration, regions []string, tests policy.Tests,
+	c *cli.Context, config *resource.Configuration, regions []string, tests policy.Tests,
 ) ([]policy.TestResult, error) {
 	failed := func(r policy.TestResult) bool { return !r.Pass }
 	results := config.Policy.RunTestsBy(tests, target.ForTests(config))
@@ -150,7 +151,7 @@ func userNames(subject, email string, groups []string) []spelling.Name {
 }
 
 // doubtNames warns of unlikely names. A made-up user with one is denied for the wrong reason.
-func doubtNames(c *Context, config *resource.Configuration, where string, all []spelling.Name) {
+func doubtNames(c *cli.Context, config *resource.Configuration, where string, all []spelling.Name) {
 	written := spelling.NewKnown(config.AnyCase()...)
 	for _, r := range config.Routes {
 		for _, item := range slices.Concat(r.Allow, r.Deny) {
@@ -176,7 +177,7 @@ func doubtNames(c *Context, config *resource.Configuration, where string, all []
 	}
 }
 
-func reportTests(c *Context, file string, results []policy.TestResult) error {
+func reportTests(c *cli.Context, file string, results []policy.TestResult) error {
 	failed := 0
 	for _, r := range results {
 		if !r.Pass {
@@ -186,16 +187,16 @@ func reportTests(c *Context, file string, results []policy.TestResult) error {
 			c.Note("warning: %s:%d: %s: %s", file, r.Line, r.Name, r.Warning)
 		}
 	}
-	err := c.Print(results, func(t *Table) {
+	err := c.Print(results, func(t *cli.Table) {
 		for _, r := range results {
 			if !r.Pass {
-				t.Line("%s %s:%d: %s: %s", t.Paint(Red, "FAIL"), file, r.Line, r.Name, r.Problem)
+				t.Line("%s %s:%d: %s: %s", t.Paint(cli.Red, "FAIL"), file, r.Line, r.Name, r.Problem)
 			}
 		}
 		t.Line("%d of %d passed", len(results)-failed, len(results))
 	})
 	if err == nil && failed > 0 {
-		return ErrReported
+		return cli.ErrReported
 	}
 	return err
 }
@@ -211,7 +212,7 @@ type question struct {
 	operation                                   policy.Operation
 }
 
-func newPolicyExplainCommand(c *Context) *cobra.Command {
+func newPolicyExplainCommand(c *cli.Context) *cobra.Command {
 	var files []string
 	var q question
 	cmd := &cobra.Command{
@@ -232,7 +233,7 @@ func newPolicyExplainCommand(c *Context) *cobra.Command {
 			asked := userNames(q.subject, q.email, q.groups)
 			for _, n := range asked {
 				if err := n.Check(); err != nil {
-					return Usage(err)
+					return cli.Usage(err)
 				}
 			}
 			doubtNames(c, config, "", asked)
@@ -275,8 +276,8 @@ func newPolicyExplainCommand(c *Context) *cobra.Command {
 	f.StringSliceVar(&q.amr, "amr", nil, "`HOW` they signed in (RFC 8176), such as mfa")
 	f.StringSliceVar(&q.acr, "acr", nil, "`CLASS` of their authentication, such as phr")
 	f.StringVar(&q.device, "device", "", "DeviceAuthority `NAME` of the managed device that they use")
-	DurationVar(f, &q.authAge, "auth-age", 0, "how long ago they signed in")
-	DurationVar(f, &q.keyringAge, "keyring-age", 0, "how old the node's view is")
+	cli.DurationVar(f, &q.authAge, "auth-age", 0, "how long ago they signed in")
+	cli.DurationVar(f, &q.keyringAge, "keyring-age", 0, "how old the node's view is")
 	f.StringVar(&q.ip, "ip", "192.0.2.1", "`ADDRESS` that the request comes from")
 	f.StringVar(&q.region, "region", "", "`REGION` that the user reaches (default: the route's or mesh's first)")
 	f.StringVar(&q.at, "at", "", "`TIME` of the request, such as 2026-12-25T09:00Z (default: now)")
@@ -289,20 +290,20 @@ func (q *question) parseURL() (*url.URL, error) {
 	u, err := url.Parse(q.url)
 	if err != nil || u.Host == "" {
 		if strings.Contains(q.url, "@") { // it may have a password
-			return nil, Usagef("--url: %s", want)
+			return nil, cli.Usagef("--url: %s", want)
 		}
-		return nil, Usagef("--url %.80q: %s", q.url, want)
+		return nil, cli.Usagef("--url %.80q: %s", q.url, want)
 	}
 	tunnel := scheme.OfClient(u.Scheme).Tunnel()
 	switch {
 	case !tunnel && u.Scheme != "https" && u.Scheme != "http" && u.Scheme != "wss" && u.Scheme != "":
-		return nil, Usagef("--url: unknown scheme %.20q: %s", u.Scheme, want)
+		return nil, cli.Usagef("--url: unknown scheme %.20q: %s", u.Scheme, want)
 	case !tunnel && u.User != nil:
-		return nil, Usagef("--url: a node does not read the user in an address: say who asks with --subject")
+		return nil, cli.Usagef("--url: a node does not read the user in an address: say who asks with --subject")
 	}
 	q.operation, err = q.operation.WithAccountOf(u)
 	if err != nil {
-		return nil, Usagef("--url: %v", err)
+		return nil, cli.Usagef("--url: %v", err)
 	}
 	return u, nil
 }
@@ -314,16 +315,16 @@ func (q *question) decide(config *resource.Configuration, otherwise string) (*ta
 	}
 	ip, err := netip.ParseAddr(q.ip)
 	if err != nil {
-		return nil, Usagef("--ip %.60q: want an address", q.ip)
+		return nil, cli.Usagef("--ip %.60q: want an address", q.ip)
 	}
 	now := time.Now()
 	if q.at != "" {
 		if now, err = units.Time(q.at, time.Local); err != nil {
-			return nil, Usagef("--at %.40q: want a time such as 2026-11-24T09:00:00Z", q.at)
+			return nil, cli.Usagef("--at %.40q: want a time such as 2026-11-24T09:00:00Z", q.at)
 		}
 	}
 	if q.method != strings.ToUpper(q.method) {
-		return nil, Usagef("--method %.40q: write it in capital letters; a node answers 405 to others", q.method)
+		return nil, cli.Usagef("--method %.40q: write it in capital letters; a node answers 405 to others", q.method)
 	}
 	path, method := cmp.Or(u.EscapedPath(), "/"), q.method
 	if s := scheme.OfClient(u.Scheme); s.Tunnel() {
@@ -335,7 +336,7 @@ func (q *question) decide(config *resource.Configuration, otherwise string) (*ta
 		return nil, err
 	}
 	if err := route.Operations().Check(route.Name, q.operation); err != nil {
-		return nil, Usage(err)
+		return nil, cli.Usage(err)
 	}
 	region := cmp.Or(q.region, firstRegion(config, route), otherwise)
 	r := policy.Request{
@@ -344,23 +345,23 @@ func (q *question) decide(config *resource.Configuration, otherwise string) (*ta
 	}
 	if service, ok := strings.CutPrefix(q.subject, identity.ServiceProvider+"/"); ok {
 		if len(q.groups) > 0 || len(q.amr) > 0 || q.email != "" || q.groupsUnknown {
-			return nil, Usagef("--group, --groups-unknown, --email and --amr are for users, not for services")
+			return nil, cli.Usagef("--group, --groups-unknown, --email and --amr are for users, not for services")
 		}
 		if r.Principal, err = config.Policy.Service(service); err != nil {
-			return nil, Usage(err)
+			return nil, cli.Usage(err)
 		}
 		r.Principal.AuthTime = now.Add(-q.authAge)
 	} else if q.subject != "" {
 		r.Principal = q.user()
 		r.Principal.AuthTime = now.Add(-q.authAge)
 		if err := r.Principal.Validate(); err != nil {
-			return nil, Usage(err)
+			return nil, cli.Usage(err)
 		}
 	} else if len(q.groups) > 0 || q.email != "" || q.groupsUnknown {
-		return nil, Usagef("--group, --groups-unknown and --email need --subject")
+		return nil, cli.Usagef("--group, --groups-unknown and --email need --subject")
 	}
 	if err := config.Policy.Assume(&r, q.acr, q.device); err != nil {
-		return nil, Usage(err)
+		return nil, cli.Usage(err)
 	}
 	return target.Predict(config, r, path, target.EveryRegion)
 }
@@ -394,11 +395,11 @@ func firstRegion(config *resource.Configuration, route *resource.Route) string {
 	return ""
 }
 
-func printExplanation(c *Context, r *policy.Request, why policy.Explanation) error {
-	return c.Print(why, func(t *Table) {
-		permission := t.Paint(Red, "deny")
+func printExplanation(c *cli.Context, r *policy.Request, why policy.Explanation) error {
+	return c.Print(why, func(t *cli.Table) {
+		permission := t.Paint(cli.Red, "deny")
 		if why.Decision.Allow {
-			permission = t.Paint(Green, "allow")
+			permission = t.Paint(cli.Green, "allow")
 		}
 		t.Line("%s on route %s: %s", permission, r.Route, why.Decision.Reason)
 		for _, check := range why.Checks {

@@ -16,6 +16,7 @@ import (
 
 	"golang.org/x/term"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/mysqlport"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/pgport"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -37,7 +38,7 @@ func (p *localPort) runProgram(ctx context.Context, args []string) error {
 	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	defer cancel()
 	program := exec.CommandContext(ctx, args[0], args[1:]...)
-	program.Stdin, program.Stdout, program.Stderr = p.Stdin, Underlying(p.Stdout), Underlying(p.Stderr)
+	program.Stdin, program.Stdout, program.Stderr = p.Stdin, cli.Underlying(p.Stdout), cli.Underlying(p.Stderr)
 	program.Env = p.environment(os.Environ())
 	if err := program.Start(); err != nil {
 		return fmt.Errorf("start the program: %w", err)
@@ -84,9 +85,9 @@ func statusOf(err error) error {
 		return err
 	}
 	if status, ok := exit.Sys().(syscall.WaitStatus); ok && status.Signaled() {
-		return ExitStatus(128 + int(status.Signal()))
+		return cli.ExitStatus(128 + int(status.Signal()))
 	}
-	return ExitStatus(exit.ExitCode())
+	return cli.ExitStatus(exit.ExitCode())
 }
 
 // environment adds the connection to an environment.

@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -27,16 +28,16 @@ func pruneFlag(cmd *cobra.Command, into *bool) {
 
 // addPruned adds to the request the deletion of each resource in force that the files do not have. It also
 // makes the request fail if somebody changes any of the resources in between.
-func addPruned(ctx context.Context, c *Context, a *applyRun, skipped []string) error {
+func addPruned(ctx context.Context, c *cli.Context, a *applyRun, skipped []string) error {
 	req := a.req
 	for _, path := range skipped {
 		given := slices.ContainsFunc(a.files, func(file string) bool { return linkTarget(file) == linkTarget(path) })
 		if !given && (isFolder(path) || hasResources(path)) {
-			return Hint(fault.New(fault.Invalid, "--prune: %s was skipped, so its resources would be deleted", path),
+			return cli.Hint(fault.New(fault.Invalid, "--prune: %s was skipped, so its resources would be deleted", path),
 				"Nothing was applied. Give it to -f, too, or move it out of the folder.")
 		}
 	}
-	inForce, err := Unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources, &iapmeshv1.GetResourcesRequest{})
+	inForce, err := cli.Unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources, &iapmeshv1.GetResourcesRequest{})
 	if err != nil {
 		return err
 	}
@@ -60,7 +61,7 @@ func addPruned(ctx context.Context, c *Context, a *applyRun, skipped []string) e
 		case r.Source == terraformSource:
 			c.Note("--prune keeps %s, because Terraform has written it", refOf(r))
 		case !kinds[r.Kind] && (r.Kind == "Settings" || r.Kind == "Route"):
-			return Hint(fault.New(fault.Invalid, "--prune: the files have no %s, so they seem to be only a part "+
+			return cli.Hint(fault.New(fault.Invalid, "--prune: the files have no %s, so they seem to be only a part "+
 				"of the configuration", r.Kind), "Nothing was applied. Give all files to -f, or name what to delete "+
 				"with --delete.")
 		default:
@@ -68,7 +69,7 @@ func addPruned(ctx context.Context, c *Context, a *applyRun, skipped []string) e
 		}
 	}
 	if n := routesIn(a.pruned); a.yes && n >= manyRoutes && n > routesIn(req.Resources) {
-		return Hint(fault.New(fault.Invalid, "--prune: it would delete %d routes, more than the files have", n),
+		return cli.Hint(fault.New(fault.Invalid, "--prune: it would delete %d routes, more than the files have", n),
 			"Nothing was applied. If no file is missing, confirm this at a terminal, without --yes, or use --delete.")
 	}
 	return nil
@@ -87,7 +88,7 @@ func refOf(r *iapmeshv1.Resource) string { return r.Kind + "/" + r.Name }
 
 // confirmPrune shows on stderr what a request would delete and who would gain access. Unless the user has
 // said yes already, it then asks them. ask is nil without a terminal.
-func confirmPrune(ctx context.Context, c *Context, a *applyRun, ask func(string, bool) (string, error)) error {
+func confirmPrune(ctx context.Context, c *cli.Context, a *applyRun, ask func(string, bool) (string, error)) error {
 	dryRun := proto.CloneOf(a.req)
 	dryRun.DryRun = true
 	resp, err := sendApply(ctx, c, a, dryRun)
@@ -97,7 +98,7 @@ func confirmPrune(ctx context.Context, c *Context, a *applyRun, ask func(string,
 	// Also an older leader, which warns of nothing, must not lift a forbid in silence.
 	preview, err := previewApply(ctx, c, resp, 0)
 	if err != nil {
-		return Hint(fmt.Errorf("find who gains and loses access: %w", err), "Nothing was applied.")
+		return cli.Hint(fmt.Errorf("find who gains and loses access: %w", err), "Nothing was applied.")
 	}
 	count, t := phrase.Count(len(a.pruned), "resource"), c.StdoutTable()
 	t.Line("--prune deletes %s:", count)
@@ -109,15 +110,15 @@ func confirmPrune(ctx context.Context, c *Context, a *applyRun, ask func(string,
 		return err
 	}
 	if ask == nil {
-		return Hint(errors.New("--prune needs your confirmation"),
+		return cli.Hint(errors.New("--prune needs your confirmation"),
 			"Nothing was applied. To confirm, repeat the command with --yes.")
 	}
 	answer, err := ask("Apply the files and delete "+count+"? Type yes: ", false)
-	if err != nil && !errors.Is(err, ErrNoAnswer) {
+	if err != nil && !errors.Is(err, cli.ErrNoAnswer) {
 		return err
 	}
 	if !strings.EqualFold(strings.TrimSpace(answer), "yes") {
-		return ErrDeclined
+		return cli.ErrDeclined
 	}
 	return nil
 }

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/identity"
@@ -18,8 +19,8 @@ import (
 
 // nextSignIn says what the next sign-in of a revoked user needs. certain is false if a browser that is still
 // signed in at the provider may get in.
-func nextSignIn(ctx context.Context, c *Context, account string) (text string, certain bool) {
-	list, _ := Unary(ctx, c, iapmeshv1.RevocationServiceClient.ListRevocations, nil) // else the next call fails
+func nextSignIn(ctx context.Context, c *cli.Context, account string) (text string, certain bool) {
+	list, _ := cli.Unary(ctx, c, iapmeshv1.RevocationServiceClient.ListRevocations, nil) // else the next call fails
 	if slices.ContainsFunc(list.GetRevocations(), func(s *iapmeshv1.RevocationStatus) bool {
 		return s.Revocation.Value == account && s.Revocation.Block
 	}) {
@@ -41,7 +42,7 @@ func nextSignInText(account, obstacle string) (text string, certain bool) {
 }
 
 // reauthenticationObstacle says why the mesh cannot make a user authenticate again; empty if it can.
-func reauthenticationObstacle(ctx context.Context, c *Context, account string) (string, error) {
+func reauthenticationObstacle(ctx context.Context, c *cli.Context, account string) (string, error) {
 	old, err := nodesWithout(ctx, c, feature.Reauthentication)
 	if err != nil {
 		return "", err
@@ -50,7 +51,7 @@ func reauthenticationObstacle(ctx context.Context, c *Context, account string) (
 		return "these nodes are too old to ask a revoked user for credentials: " + strings.Join(old, ", "), nil
 	}
 	ref := resource.Ref{Kind: "IdentityProvider", Name: identity.Identity{Subject: account}.Provider()}
-	found, err := Unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
+	found, err := cli.Unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
 		&iapmeshv1.GetResourcesRequest{Kind: ref.Kind, Name: ref.Name})
 	if fault.Is(err, fault.NotFound) || err == nil && len(found.Resources) == 0 {
 		return "", fault.New(fault.NotFound, "there is no identity provider %q", ref.Name)
@@ -62,8 +63,8 @@ func reauthenticationObstacle(ctx context.Context, c *Context, account string) (
 }
 
 // nodesWithout names the nodes that let users in, and lack a feature.
-func nodesWithout(ctx context.Context, c *Context, name string) (old []string, err error) {
-	nodes, err := Unary(ctx, c, iapmeshv1.NodeServiceClient.ListNodes, &iapmeshv1.ListNodesRequest{OmitGone: true})
+func nodesWithout(ctx context.Context, c *cli.Context, name string) (old []string, err error) {
+	nodes, err := cli.Unary(ctx, c, iapmeshv1.NodeServiceClient.ListNodes, &iapmeshv1.ListNodesRequest{OmitGone: true})
 	if err != nil {
 		return nil, err
 	}
@@ -94,13 +95,13 @@ func providerObstacle(ref resource.Ref, spec []byte) (string, error) {
 
 // changedUser is changed for a command that leaves a revocation without block. It adds what that means for
 // the next sign-in, unless the account is a service.
-func changedUser(ctx context.Context, c *Context, resp ChangeResponse, account string, about func(*Table)) error {
+func changedUser(ctx context.Context, c *cli.Context, resp cli.ChangeResponse, account string, about func(*cli.Table)) error {
 	if isService(account) {
 		return c.PrintChange(ctx, resp, about)
 	}
 	text, certain := nextSignIn(ctx, c, account)
 	printed := false
-	err := c.PrintChange(ctx, resp, func(t *Table) {
+	err := c.PrintChange(ctx, resp, func(t *cli.Table) {
 		about(t)
 		t.Line("%s", text)
 		printed = true

@@ -5,6 +5,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/backup"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -14,7 +15,7 @@ import (
 )
 
 // NewRecoverCommand returns the command "iapmesh recover".
-func NewRecoverCommand(c *Context) *cobra.Command {
+func NewRecoverCommand(c *cli.Context) *cobra.Command {
 	var dir nodeDir
 	var epoch uint64
 	var noAuditLog bool
@@ -45,7 +46,7 @@ last metrics). What only another one knows is lost.`,
 	return cmd
 }
 
-func recoverMesh(ctx context.Context, c *Context, config node.Config, epoch uint64, noAuditLog bool) error {
+func recoverMesh(ctx context.Context, c *cli.Context, config node.Config, epoch uint64, noAuditLog bool) error {
 	p, err := c.LoadProfile()
 	if err != nil {
 		return err
@@ -65,7 +66,7 @@ func recoverMesh(ctx context.Context, c *Context, config node.Config, epoch uint
 		c.KeepRevoked(p, p.Revoked)
 	}
 	if fault.Is(err, fault.Denied) {
-		return Hint(err, "Use the profile of an administrator whom this node knows, and who is not revoked or expired.")
+		return cli.Hint(err, "Use the profile of an administrator whom this node knows, and who is not revoked or expired.")
 	}
 	if err != nil {
 		return err

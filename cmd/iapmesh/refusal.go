@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/node/access"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -26,9 +27,9 @@ func (p *recordPrinter) explain(answers []*iapmeshv1.QueryResponse) error {
 	}
 	several := slices.ContainsFunc(records, func(r audit.Record) bool { return r.RequestID != records[0].RequestID })
 	if text := summaryOf(records); text != "" && !several {
-		lines := p.paint(Bold, Printable(text)) + "\n"
+		lines := p.paint(cli.Bold, cli.Printable(text)) + "\n"
 		if known := userFacts(records); known != "" {
-			lines += Printable(known) + "\n"
+			lines += cli.Printable(known) + "\n"
 		}
 		if _, err := fmt.Fprintln(p.c.Stdout, lines); err != nil {
 			return err

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/nodetest"
@@ -18,7 +19,7 @@ func TestTheAdvisedSecretSetRuns(t *testing.T) {
 	for _, where := range [][2]string{{}, {"eu-west"}, {"plant", "plant-*,tag:env=prod"}} {
 		advice := phrase.SetSecret("token" + keyring.RegionFlags(where[0], where[1]))
 		words := strings.Fields(strings.ReplaceAll(advice, "'", ""))
-		cmd, rest, err := newRootCommand(New(nil, nil, nil)).Find(words[1:])
+		cmd, rest, err := newRootCommand(cli.New(nil, nil, nil)).Find(words[1:])
 		if err != nil || cmd.CommandPath() != "iapmesh secret set" {
 			t.Fatalf("%s: %v", advice, err)
 		}

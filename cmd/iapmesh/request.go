@@ -7,6 +7,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
@@ -16,10 +17,10 @@ import (
 )
 
 // NewRequestCommand returns the command "iapmesh request".
-func NewRequestCommand(c *Context) *cobra.Command {
+func NewRequestCommand(c *cli.Context) *cobra.Command {
 	var (
 		reason           string
-		duration         Lifetime
+		duration         cli.Lifetime
 		noWait, withdraw bool
 	)
 	cmd := &cobra.Command{
@@ -39,11 +40,11 @@ Approvers use "iapmesh approval".`,
 			var r login.AccessRequest
 			switch {
 			case withdraw && (reason != "" || duration != 0 || noWait):
-				return Usagef("--withdraw takes no --reason, --for and --no-wait")
+				return cli.Usagef("--withdraw takes no --reason, --for and --no-wait")
 			case withdraw:
 				r, err = client.WithdrawAccess(ctx, group)
 			case reason == "":
-				return Usagef("--reason is missing: tell the approvers why you need access")
+				return cli.Usagef("--reason is missing: tell the approvers why you need access")
 			default:
 				r, err = client.RequestAccess(ctx, group, reason, time.Duration(duration))
 			}
@@ -65,7 +66,7 @@ Approvers use "iapmesh approval".`,
 
 // awaitAnswer shows for how long it has waited: each second on a terminal, and otherwise each minute.
 func awaitAnswer(
-	ctx context.Context, c *Context, client userclient.Client, r login.AccessRequest,
+	ctx context.Context, c *cli.Context, client userclient.Client, r login.AccessRequest,
 ) (login.AccessRequest, error) {
 	c.Note("You have asked for %s for %s. An approver can answer here:\n  %s", r.Group, secondsText(r.Seconds),
 		r.URL)
@@ -81,13 +82,13 @@ func awaitAnswer(
 	go func() {
 		defer close(stopped)
 		began, each := time.Now(), time.Minute
-		if IsTerminal(c.Stderr) {
+		if cli.IsTerminal(c.Stderr) {
 			each = time.Second
 		}
 		c.Note("Waiting for an approver. Ctrl-C leaves the request open.")
 		for range wait.Ticks(waiting, each) {
-			if IsTerminal(c.Stderr) {
-				ControlTerminal(c.Stderr, "\x1b[1A\x1b[2K")
+			if cli.IsTerminal(c.Stderr) {
+				cli.ControlTerminal(c.Stderr, "\x1b[1A\x1b[2K")
 			}
 			c.Note("Waiting for an approver (%s). Ctrl-C leaves the request open.", time.Since(began).Round(each))
 		}
@@ -106,7 +107,7 @@ func lessTime(r login.AccessRequest) string {
 }
 
 // printRequest fails unless the request is as the user wanted it. Scripts get the request in any case.
-func printRequest(c *Context, r login.AccessRequest, withdrawn bool) error {
+func printRequest(c *cli.Context, r login.AccessRequest, withdrawn bool) error {
 	if r.Inactive != "" {
 		c.Note("warning: the membership gives no access, because %s", r.Inactive)
 	}
@@ -114,14 +115,14 @@ func printRequest(c *Context, r login.AccessRequest, withdrawn bool) error {
 	text := ""
 	switch {
 	case withdrawn:
-		text = LineText("withdrawn: you have no request for %s, and are no member", r.Group)
+		text = cli.LineText("withdrawn: you have no request for %s, and are no member", r.Group)
 	case r.State == login.RequestOpen:
-		text = LineText("asked for %s; an approver can answer at %s", r.Group, r.URL)
+		text = cli.LineText("asked for %s; an approver can answer at %s", r.Group, r.URL)
 	case r.State == login.RequestApproved && r.SelfApproved:
-		text = LineText("emergency access: you have %s until %s. Your team and the administrators are told", r.Group,
+		text = cli.LineText("emergency access: you have %s until %s. Your team and the administrators are told", r.Group,
 			phrase.Time(r.Ends))
 	case r.State == login.RequestApproved:
-		text = LineText("approved by %s%s: you have %s until %s", r.Approvers(), lessTime(r), r.Group,
+		text = cli.LineText("approved by %s%s: you have %s until %s", r.Approvers(), lessTime(r), r.Group,
 			phrase.Time(r.Ends))
 	case r.State == login.RequestRefused && r.RefusalReason != "":
 		failed = fault.New(fault.Denied, "%s has refused your request for %s: %s", r.AnsweredBy, r.Group,
@@ -131,7 +132,7 @@ func printRequest(c *Context, r login.AccessRequest, withdrawn bool) error {
 	default:
 		failed = fault.New(fault.Denied, "you do not have %s: the request is %s", r.Group, r.State)
 	}
-	if err := c.Print(r, func(t *Table) {
+	if err := c.Print(r, func(t *cli.Table) {
 		if failed == nil {
 			t.Line("%s", text)
 		}

@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/backup"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/profile"
@@ -30,7 +31,7 @@ type restoring struct {
 	flags      nodeFlags
 }
 
-func newSnapshotRestoreCommand(c *Context) *cobra.Command {
+func newSnapshotRestoreCommand(c *cli.Context) *cobra.Command {
 	var r restoring
 	cmd := &cobra.Command{
 		Use: "restore FILE", Short: "Restore a snapshot, into the running mesh or into a new one",
@@ -51,7 +52,7 @@ init". Never start the old control nodes again; let new ones join with empty dat
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if r.found {
 				if r.dryRun {
-					return Usagef(
+					return cli.Usagef(
 						"--dry-run does not go with --new-mesh: to try it, use another --data-dir")
 				}
 				return rebootstrap(cmd.Context(), c, args[0], &r)
@@ -59,7 +60,7 @@ init". Never start the old control nodes again; let new ones join with empty dat
 			var err error
 			cmd.LocalFlags().VisitAll(func(f *pflag.Flag) {
 				if f.Changed && f.Name != "dry-run" && f.Name != "without-audit-log" && f.Name != "seal" {
-					err = Usagef("--%s goes only with --new-mesh", f.Name)
+					err = cli.Usagef("--%s goes only with --new-mesh", f.Name)
 				}
 			})
 			if err != nil {
@@ -81,7 +82,7 @@ init". Never start the old control nodes again; let new ones join with empty dat
 	return cmd
 }
 
-func restoreSnapshot(ctx context.Context, c *Context, file string, r *restoring) error {
+func restoreSnapshot(ctx context.Context, c *cli.Context, file string, r *restoring) error {
 	s, err := openSnapshot(ctx, c, file, r.providers)
 	if err != nil {
 		return err
@@ -107,13 +108,13 @@ func restoreSnapshot(ctx context.Context, c *Context, file string, r *restoring)
 	question.Aggregators = map[string]string{} // those of the mesh that runs, instead
 	if status, err := c.Status(ctx); err == nil {
 		for _, n := range status.Nodes {
-			switch control := HasRole(n.Node, iapmeshv1.Role_ROLE_CONTROL); {
-			case !control, IsTrusted(n.Node):
+			switch control := cli.HasRole(n.Node, iapmeshv1.Role_ROLE_CONTROL); {
+			case !control, cli.IsTrusted(n.Node):
 				question.Control[n.Node.Id] = control
 			default: // also where the snapshot trusts it still
 				delete(question.Control, n.Node.Id)
 			}
-			if HasRole(n.Node, iapmeshv1.Role_ROLE_AGGREGATOR) && IsTrusted(n.Node) && n.Live {
+			if cli.HasRole(n.Node, iapmeshv1.Role_ROLE_AGGREGATOR) && cli.IsTrusted(n.Node) && n.Live {
 				question.Aggregators[n.Node.Id] = n.Node.Addresses.GetMesh()
 			}
 		}
@@ -124,7 +125,7 @@ func restoreSnapshot(ctx context.Context, c *Context, file string, r *restoring)
 	})
 	waiting.Stop()
 	if fault.Is(err, fault.Unavailable) {
-		return Hint(err,
+		return cli.Hint(err,
 			"The restore has begun, and nobody can sign in until it ends. Repeat the command with the same file.")
 	}
 	if err != nil {
@@ -135,7 +136,7 @@ func restoreSnapshot(ctx context.Context, c *Context, file string, r *restoring)
 
 // reportedDenials asks the audit log what was revoked since. What cannot be asked is said: the present state counts in
 // any case.
-func reportedDenials(ctx context.Context, c *Context, q restore.Question, noAuditLog bool) []keyring.Denial {
+func reportedDenials(ctx context.Context, c *cli.Context, q restore.Question, noAuditLog bool) []keyring.Denial {
 	if noAuditLog {
 		return nil
 	}
@@ -161,7 +162,7 @@ func reportedDenials(ctx context.Context, c *Context, q restore.Question, noAudi
 	return out
 }
 
-func rebootstrap(ctx context.Context, c *Context, file string, r *restoring) error {
+func rebootstrap(ctx context.Context, c *cli.Context, file string, r *restoring) error {
 	config, err := r.flags.config(c)
 	if err != nil {
 		return err
@@ -194,7 +195,7 @@ func rebootstrap(ctx context.Context, c *Context, file string, r *restoring) err
 	moved.ForgetRevoked()
 	path, err := moved.Save(c.ProfileRef)
 	if err != nil {
-		return Hint(err, "The mesh is created again. Write %s into control_nodes of your profile.", made.Address)
+		return cli.Hint(err, "The mesh is created again. Write %s into control_nodes of your profile.", made.Address)
 	}
 	c.Note("Mesh %s is created again in %s; this is its node %s. Profile %s now has only the address %s.",
 		made.MeshID, config.DataDir, made.NodeID, path, made.Address)
@@ -205,7 +206,7 @@ func rebootstrap(ctx context.Context, c *Context, file string, r *restoring) err
 
 // nextEpoch is the least epoch in which a mesh can begin again, as far as the profile knows: nodes follow only
 // into an epoch that is later than their own.
-func nextEpoch(c *Context, p *profile.Profile, wanted uint64) uint64 {
+func nextEpoch(c *cli.Context, p *profile.Profile, wanted uint64) uint64 {
 	if wanted != 0 && wanted <= p.Epoch() {
 		c.Note("--epoch %d is too low: your profile has seen the mesh in epoch %d. A later one is used.",
 			wanted, p.Epoch())
@@ -229,7 +230,7 @@ func questionOf(s *snapshotfile.Snapshot) restore.Question {
 	return out
 }
 
-func newSnapshotConfirmCommand(c *Context) *cobra.Command {
+func newSnapshotConfirmCommand(c *cli.Context) *cobra.Command {
 	var list string
 	var except []string
 	var unreported, lostChanges bool
@@ -251,26 +252,26 @@ shows the warning.`,
   iapmesh snapshot confirm --lost-changes`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if lostChanges {
-				resp, err := Unary(cmd.Context(), c, iapmeshv1.HistoryServiceClient.SettleLostCommits, nil)
+				resp, err := cli.Unary(cmd.Context(), c, iapmeshv1.HistoryServiceClient.SettleLostCommits, nil)
 				if err != nil {
 					return err
 				}
-				return c.Print(resp, func(t *Table) { t.Line("the list of lost changes is removed") })
+				return c.Print(resp, func(t *cli.Table) { t.Line("the list of lost changes is removed") })
 			}
-			digest, err := ParseDigest("list", list)
+			digest, err := cli.ParseDigest("list", list)
 			if err != nil {
 				return err
 			}
-			resp, err := Unary(cmd.Context(), c, iapmeshv1.SnapshotServiceClient.ConfirmRestoration,
+			resp, err := cli.Unary(cmd.Context(), c, iapmeshv1.SnapshotServiceClient.ConfirmRestoration,
 				&iapmeshv1.ConfirmRestorationRequest{ListDigest: digest[:], Except: except, Unreported: unreported})
 			if fault.Is(err, fault.Conflict) {
-				return Hint(err,
+				return cli.Hint(err,
 					"Read the list again: iapmesh get restore. If a node will not come back, exclude it with --except.")
 			}
 			if err != nil {
 				return err
 			}
-			return c.PrintChange(cmd.Context(), resp, func(t *Table) {
+			return c.PrintChange(cmd.Context(), resp, func(t *cli.Table) {
 				t.Line("the restore is confirmed (epoch %d): users can sign in",
 					resp.Status.Restoration.Statement.GetNewEpoch())
 				if held := resp.Status.Restoration.Except; len(held) > 0 {
@@ -290,6 +291,6 @@ shows the warning.`,
 }
 
 // printStatus shows a restoration.
-func printStatus(c *Context, s *iapmeshv1.RestorationStatus, dryRun bool) error {
-	return c.Print(s, func(t *Table) { RestoreTable(t, s, dryRun) })
+func printStatus(c *cli.Context, s *iapmeshv1.RestorationStatus, dryRun bool) error {
+	return c.Print(s, func(t *cli.Table) { cli.RestoreTable(t, s, dryRun) })
 }

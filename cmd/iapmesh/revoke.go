@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/text/spelling"
@@ -19,8 +20,8 @@ import (
 )
 
 // NewRevokeCommand returns the command "iapmesh revoke".
-func NewRevokeCommand(c *Context) *cobra.Command {
-	cmd := Group("revoke", "Revoke a user's sessions, one session, a device, an MCP client, or a session key",
+func NewRevokeCommand(c *cli.Context) *cobra.Command {
+	cmd := cli.Group("revoke", "Revoke a user's sessions, one session, a device, an MCP client, or a session key",
 		newRevokeUserCommand(c), newRevokeDeviceCommand(c), newRevokeConsentCommand(c),
 		newRevokeTargetCommand(c, iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, &cobra.Command{
 			Use: "session SESSION", Short: "End one session of a user",
@@ -46,7 +47,7 @@ any node there. The exit status is then 4: not yet in force in other regions.`
 // newRevokeTargetCommand completes a command that revokes its argument. If prepare is not nil, it may change
 // the request, or do something else and return done.
 func newRevokeTargetCommand(
-	c *Context, target iapmeshv1.RevokeTarget, cmd *cobra.Command,
+	c *cli.Context, target iapmeshv1.RevokeTarget, cmd *cobra.Command,
 	prepare func(*cobra.Command, *iapmeshv1.RevokeRequest) (done bool, err error),
 ) *cobra.Command {
 	req := &iapmeshv1.RevokeRequest{Target: target}
@@ -71,9 +72,9 @@ func newRevokeTargetCommand(
 
 const endApprovedFlag = "end-approved"
 
-func runRevoke(ctx context.Context, c *Context, req *iapmeshv1.RevokeRequest, endApproved bool) (err error) {
+func runRevoke(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest, endApproved bool) (err error) {
 	unlisted := isConsent(req) && consentIsUnlisted(ctx, c, req.Value)
-	resp, err := Unary(ctx, c, iapmeshv1.RevocationServiceClient.Revoke,
+	resp, err := cli.Unary(ctx, c, iapmeshv1.RevocationServiceClient.Revoke,
 		req)
 	if fault.Is(err, fault.Unavailable) {
 		addKnownAddresses(ctx, c, req)
@@ -105,10 +106,10 @@ func runRevoke(ctx context.Context, c *Context, req *iapmeshv1.RevokeRequest, en
 	}
 	var node *iapmeshv1.GetNodeResponse
 	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE && c.Output == "table" { // the revocation stands without it
-		node, _ = Unary(ctx, c, iapmeshv1.NodeServiceClient.GetNode, &iapmeshv1.GetNodeRequest{Node: resp.Resolved})
+		node, _ = cli.Unary(ctx, c, iapmeshv1.NodeServiceClient.GetNode, &iapmeshv1.GetNodeRequest{Node: resp.Resolved})
 	}
-	about := func(t *Table) {
-		what := strings.Replace(EnumText(req.Target), "signing-key", "session key", 1)
+	about := func(t *cli.Table) {
+		what := strings.Replace(cli.EnumText(req.Target), "signing-key", "session key", 1)
 		if isConsent(req) {
 			what = "consent"
 		}
@@ -138,7 +139,7 @@ func runRevoke(ctx context.Context, c *Context, req *iapmeshv1.RevokeRequest, en
 	return c.PrintChange(ctx, resp, about)
 }
 
-func newRevokeUserCommand(c *Context) *cobra.Command {
+func newRevokeUserCommand(c *cli.Context) *cobra.Command {
 	var block blockFlags
 	force := false
 	cmd := newRevokeTargetCommand(c, iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, &cobra.Command{
@@ -172,15 +173,15 @@ later ones are refused, too. To end only one of its keys, use "iapmesh key revok
 		}
 		switch {
 		case cmd.Flags().Changed(endApprovedFlag) && cmd.Flags().Changed("address"):
-			err = Usagef("--end-approved needs the leader, and --address does without one: remove one of them")
+			err = cli.Usagef("--end-approved needs the leader, and --address does without one: remove one of them")
 		case strings.Contains(req.Value, "/"):
 			if !force {
 				err = checkAccount(cmd.Context(), c, req.Value, !cmd.Flags().Changed("address"))
 			}
 		case !strings.Contains(req.Value, "@"):
-			err = Usagef("%q: want an e-mail address, or PROVIDER/SUBJECT such as okta/00u1x2, or service/NAME", req.Value)
+			err = cli.Usagef("%q: want an e-mail address, or PROVIDER/SUBJECT such as okta/00u1x2, or service/NAME", req.Value)
 		case cmd.Flags().Changed("address"):
-			err = Usagef("%q: with --address, want PROVIDER/SUBJECT such as okta/00u1x2", req.Value)
+			err = cli.Usagef("%q: with --address, want PROVIDER/SUBJECT such as okta/00u1x2", req.Value)
 		default:
 			block.addEmail(req, req.Value) // the leader does not know it if only the audit log has it
 			req.Value, err = accountOf(cmd.Context(), c, req.Value)
@@ -195,7 +196,7 @@ later ones are refused, too. To end only one of its keys, use "iapmesh key revok
 
 // accountOf finds the account that has signed in with an e-mail address. If the control nodes know nobody, it
 // looks among the present sessions, and in the audit log, which has a new sign-in only after a moment.
-func accountOf(ctx context.Context, c *Context, email string) (string, error) {
+func accountOf(ctx context.Context, c *cli.Context, email string) (string, error) {
 	accounts, err := knownAccounts(ctx, c, email)
 	if err != nil {
 		return "", err
@@ -205,7 +206,7 @@ func accountOf(ctx context.Context, c *Context, email string) (string, error) {
 	}
 	signedIn, err := sessionPages(ctx, c, &iapmeshv1.ListSessionsRequest{Name: email}, true)
 	if err != nil {
-		return "", Hint(fmt.Errorf("no control node that answers knows %s: %w", email, err), nameTheAccount)
+		return "", cli.Hint(fmt.Errorf("no control node that answers knows %s: %w", email, err), nameTheAccount)
 	}
 	note := func(subject string, at time.Time) {
 		if at.After(accounts[subject]) {
@@ -220,7 +221,7 @@ func accountOf(ctx context.Context, c *Context, email string) (string, error) {
 	status, err := c.StatusSummary(ctx)
 	var aggregators []*iapmeshv1.Node
 	if err == nil {
-		aggregators, err = PickAggregators(status, "")
+		aggregators, err = cli.PickAggregators(status, "")
 	}
 	if err != nil {
 		return onlyAccount(email, accounts, err)
@@ -260,7 +261,7 @@ func onlyAccount(email string, accounts map[string]time.Time, incomplete error) 
 	default:
 		err = fault.New(fault.Conflict, "%d accounts have signed in as %s:%s", len(names), email, list)
 	}
-	return "", Hint(err, nameTheAccount)
+	return "", cli.Hint(err, nameTheAccount)
 }
 
 const nameTheAccount = "Nothing was changed. Name the account instead: PROVIDER/SUBJECT, such as okta/00u1x2"

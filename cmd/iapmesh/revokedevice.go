@@ -6,13 +6,14 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func newRevokeDeviceCommand(c *Context) *cobra.Command {
+func newRevokeDeviceCommand(c *cli.Context) *cobra.Command {
 	block := false
 	cmd := newRevokeTargetCommand(c, iapmeshv1.RevokeTarget_REVOKE_TARGET_DEVICE, &cobra.Command{
 		Use:   "device AUTHORITY/ID",
@@ -30,7 +31,7 @@ for routes that demand no device. If the device is stolen, also use "iapmesh rev
 	}, func(_ *cobra.Command, req *iapmeshv1.RevokeRequest) (bool, error) {
 		value, err := keyring.DeviceValue(joinSerialLines(req.Value))
 		if err != nil {
-			return false, Usage(err)
+			return false, cli.Usage(err)
 		}
 		req.Value, req.Block = value, block
 		return false, nil
@@ -52,7 +53,7 @@ func joinSerialLines(device string) string {
 
 // revokedDevice is changed for the revocation of a device.
 func revokedDevice(
-	ctx context.Context, c *Context, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse,
+	ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse,
 ) error {
 	for _, text := range resp.Warnings {
 		c.Note("warning: %s", text)
@@ -66,7 +67,7 @@ func revokedDevice(
 			"sessions that did not show its certificate go on, also on this device; if it is lost, run iapmesh "+
 				"revoke user")
 	}
-	err := c.PrintChange(ctx, resp, func(t *Table) {
+	err := c.PrintChange(ctx, resp, func(t *cli.Table) {
 		for _, line := range lines {
 			t.Line("%s", line)
 		}
@@ -79,14 +80,14 @@ func revokedDevice(
 
 // liftAccountOrDevice lifts the revocation of PROVIDER/SUBJECT or AUTHORITY/ID, whichever the mesh has.
 // "user:" or "device:" before the name says which.
-func liftAccountOrDevice(ctx context.Context, c *Context, name string) error {
+func liftAccountOrDevice(ctx context.Context, c *cli.Context, name string) error {
 	if account, ok := strings.CutPrefix(name, "user:"); ok {
 		return liftAccount(ctx, c, account)
 	}
 	if device, ok := strings.CutPrefix(name, "device:"); ok {
 		return liftDevice(ctx, c, device)
 	}
-	list, err := Unary(ctx, c, iapmeshv1.RevocationServiceClient.ListRevocations, nil)
+	list, err := cli.Unary(ctx, c, iapmeshv1.RevocationServiceClient.ListRevocations, nil)
 	if err != nil {
 		return err
 	}
@@ -102,20 +103,20 @@ func liftAccountOrDevice(ctx context.Context, c *Context, name string) error {
 	}
 	switch {
 	case isUser && isDevice:
-		return Usagef("a user and a device of this name are revoked: write user:%s or device:%s", name, name)
+		return cli.Usagef("a user and a device of this name are revoked: write user:%s or device:%s", name, name)
 	case isDevice, isSerial && !isUser:
 		return liftDevice(ctx, c, name)
 	}
 	return liftAccount(ctx, c, name)
 }
 
-func liftDevice(ctx context.Context, c *Context, device string) error {
-	resp, err := Unary(ctx, c, iapmeshv1.RevocationServiceClient.LiftRevocation,
+func liftDevice(ctx context.Context, c *cli.Context, device string) error {
+	resp, err := cli.Unary(ctx, c, iapmeshv1.RevocationServiceClient.LiftRevocation,
 		&iapmeshv1.LiftRevocationRequest{Value: device, Kind: iapmeshv1.RevocationKind_REVOCATION_KIND_DEVICE})
 	if err != nil {
 		return err
 	}
-	return c.PrintChange(ctx, resp, func(t *Table) {
+	return c.PrintChange(ctx, resp, func(t *cli.Table) {
 		t.Line("deleted the revocation of device %s; sessions from before stay ended", device)
 	})
 }

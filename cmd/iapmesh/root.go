@@ -4,10 +4,12 @@ import (
 	"runtime"
 
 	"github.com/spf13/cobra"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 )
 
-func newRootCommand(c *Context) *cobra.Command {
-	root := Group("iapmesh", "Run and administer an identity-aware proxy mesh")
+func newRootCommand(c *cli.Context) *cobra.Command {
+	root := cli.Group("iapmesh", "Run and administer an identity-aware proxy mesh")
 	if runtime.GOOS == "windows" {
 		addUserCommands(root, c)
 	} else {
@@ -19,13 +21,13 @@ func newRootCommand(c *Context) *cobra.Command {
 	return root
 }
 
-func userCommands(c *Context) []*cobra.Command {
+func userCommands(c *cli.Context) []*cobra.Command {
 	return []*cobra.Command{NewLoginCommand(c), NewTokenCommand(c), NewConnectCommand(c), NewKubeconfigCommand(c),
 		NewSSHConfigCommand(c), NewRequestCommand(c), NewApprovalCommand(c)}
 }
 
 // addUserCommands makes the program for Windows, which has no node and no commands of administrators.
-func addUserCommands(root *cobra.Command, c *Context) {
+func addUserCommands(root *cobra.Command, c *cli.Context) {
 	root.AddCommand(append(userCommands(c), newVersionCommand(c))...)
 	root.Short = "Open applications behind an identity-aware proxy mesh"
 	root.Long = `iapmesh signs you in to an identity-aware proxy mesh, and connects your programs to its applications.
@@ -34,7 +36,7 @@ To run or administer a mesh, use the program for Linux.`
   iapmesh connect db.example.com:5432 -- psql -U reader orders`
 }
 
-func addAllCommands(root *cobra.Command, c *Context) {
+func addAllCommands(root *cobra.Command, c *cli.Context) {
 	admin := NewAdminCommand(c)
 	admin.AddCommand(NewAdminRecoverCommand(c)) // it reads the data directory of a node
 

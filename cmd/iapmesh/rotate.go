@@ -8,14 +8,15 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // NewRotateCommand returns the command "iapmesh rotate".
-func NewRotateCommand(c *Context) *cobra.Command {
-	cmd := Group("rotate", "Replace one of the mesh's own keys: CA, gossip key, session keys, group key, SSH CA",
+func NewRotateCommand(c *cli.Context) *cobra.Command {
+	cmd := cli.Group("rotate", "Replace one of the mesh's own keys: CA, gossip key, session keys, group key, SSH CA",
 		newRotateCACommand(c), newRotateGossipKeyCommand(c), newRotateSessionKeysCommand(c),
 		newRotateGroupCommand(c), newRotateSSHCACommand(c))
 	cmd.Long = `Replace one of the mesh's own keys while the mesh runs. Users notice nothing. All these keys also rotate by
@@ -33,7 +34,7 @@ func force(cmd *cobra.Command, into *bool) *cobra.Command {
 	return cmd
 }
 
-func newRotateCACommand(c *Context) *cobra.Command {
+func newRotateCACommand(c *cli.Context) *cobra.Command {
 	req := &iapmeshv1.RotateAuthorityRequest{}
 	return force(c.AddChangeFlags(&cobra.Command{
 		Use: "ca", Short: "Replace the certificate authority (CA) of the mesh",
@@ -44,27 +45,27 @@ Existing provisioning keys and administrator profiles still work: the mesh keeps
 depends on it, at most 4 CAs at a time. Each administrator gets the new CA with "iapmesh admin renew".`,
 		Example: "  iapmesh rotate ca --wait",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			resp, err := Unary(cmd.Context(), c, iapmeshv1.InternalKeyServiceClient.RotateAuthority, req)
+			resp, err := cli.Unary(cmd.Context(), c, iapmeshv1.InternalKeyServiceClient.RotateAuthority, req)
 			switch {
 			case fault.Is(err, fault.Conflict):
-				return Hint(err, "To see how far the last rotation is: iapmesh get authorities")
+				return cli.Hint(err, "To see how far the last rotation is: iapmesh get authorities")
 			case fault.Is(err, fault.Exhausted):
-				return Hint(err, "To see everything that depends on the old CAs: iapmesh get authorities. Administrators run "+
+				return cli.Hint(err, "To see everything that depends on the old CAs: iapmesh get authorities. Administrators run "+
 					"\"iapmesh admin renew\"; provisioning keys must expire or be revoked.")
 			case err != nil:
 				return err
 			}
 			return c.FollowRotation(cmd.Context(), resp, "iapmesh get authorities",
 				func(ctx context.Context) ([]string, bool, error) {
-					now, err := Unary(ctx, c, iapmeshv1.InternalKeyServiceClient.ListAuthorities, nil)
+					now, err := cli.Unary(ctx, c, iapmeshv1.InternalKeyServiceClient.ListAuthorities, nil)
 					for _, a := range now.GetAuthorities() {
 						if a.Authority.GetSerial() == resp.Authority.Authority.GetSerial() {
 							resp.Authority = a
 						}
 					}
 					a, state := resp.Authority, resp.Authority.Authority.GetState()
-					line := fmt.Sprintf("CA %s is %s (pin %.8x), %s", a.Authority.GetSerial(), EnumText(state), a.Pin,
-						RolloutText(a.Rollout))
+					line := fmt.Sprintf("CA %s is %s (pin %.8x), %s", a.Authority.GetSerial(), cli.EnumText(state), a.Pin,
+						cli.RolloutText(a.Rollout))
 					return []string{line}, a.Rollout.GetComplete() &&
 						state != iapmeshv1.AuthorityState_AUTHORITY_STATE_PREPARED, err
 				})
@@ -72,7 +73,7 @@ depends on it, at most 4 CAs at a time. Each administrator gets the new CA with 
 	}, nil), &req.Force)
 }
 
-func newRotateGossipKeyCommand(c *Context) *cobra.Command {
+func newRotateGossipKeyCommand(c *cli.Context) *cobra.Command {
 	req := &iapmeshv1.RotateGossipKeyRequest{}
 	return force(c.AddChangeFlags(&cobra.Command{
 		Use: "gossip-key", Short: "Replace the key that encrypts gossip between nodes",
@@ -80,31 +81,31 @@ func newRotateGossipKeyCommand(c *Context) *cobra.Command {
 they forget the old one. The mesh also does this by itself whenever a node leaves or is revoked.`,
 		Example: "  iapmesh rotate gossip-key --wait",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			resp, err := Unary(cmd.Context(), c, iapmeshv1.InternalKeyServiceClient.RotateGossipKey, req)
+			resp, err := cli.Unary(cmd.Context(), c, iapmeshv1.InternalKeyServiceClient.RotateGossipKey, req)
 			if fault.Is(err, fault.Conflict) {
-				return Hint(err, "To see how far the last rotation is: iapmesh describe gossip-key")
+				return cli.Hint(err, "To see how far the last rotation is: iapmesh describe gossip-key")
 			}
 			if err != nil {
 				return err
 			}
 			return c.FollowRotation(cmd.Context(), resp, "iapmesh describe gossip-key",
 				func(ctx context.Context) ([]string, bool, error) {
-					now, err := Unary(ctx, c, iapmeshv1.InternalKeyServiceClient.GetGossipRing, nil)
+					now, err := cli.Unary(ctx, c, iapmeshv1.InternalKeyServiceClient.GetGossipRing, nil)
 					if err != nil {
 						return nil, false, err
 					}
 					resp.Ring, resp.Rollout = now.Ring, now.Rollout
 					if now.Rollout.GetComplete() && now.Ring.GetPhase() == iapmeshv1.GossipRingPhase_GOSSIP_RING_PHASE_STEADY {
-						return []string{"the gossip key is replaced, " + RolloutText(now.Rollout)}, true, nil
+						return []string{"the gossip key is replaced, " + cli.RolloutText(now.Rollout)}, true, nil
 					}
-					return []string{fmt.Sprintf("the gossip key is being replaced (%s), %s", EnumText(now.Ring.GetPhase()),
-						RolloutText(now.Rollout))}, false, nil
+					return []string{fmt.Sprintf("the gossip key is being replaced (%s), %s", cli.EnumText(now.Ring.GetPhase()),
+						cli.RolloutText(now.Rollout))}, false, nil
 				})
 		},
 	}, nil), &req.Force)
 }
 
-func newRotateGroupCommand(c *Context) *cobra.Command {
+func newRotateGroupCommand(c *cli.Context) *cobra.Command {
 	return c.AddChangeFlags(&cobra.Command{
 		Use: "group NAME", Short: "Replace the key of a recipient group, and encrypt its secrets again",
 		Long: `Replace the key of a recipient group, the nodes that can decrypt certain shared secrets, and encrypt these
@@ -112,9 +113,9 @@ secrets again. The secrets themselves do not change. To replace a secret, use "i
 also does this by itself whenever a node leaves the group.`,
 		Example: "  iapmesh rotate group proxies --wait",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return HintNotFound("groups", Change(cmd.Context(), c, iapmeshv1.InternalKeyServiceClient.RotateRecipientGroup,
+			return cli.HintNotFound("groups", cli.Change(cmd.Context(), c, iapmeshv1.InternalKeyServiceClient.RotateRecipientGroup,
 				&iapmeshv1.RotateRecipientGroupRequest{Name: args[0]},
-				func(t *Table, resp *iapmeshv1.RotateRecipientGroupResponse) {
+				func(t *cli.Table, resp *iapmeshv1.RotateRecipientGroupResponse) {
 					g := resp.RecipientGroup
 					t.Line("group %s has a new key (version %d) for %s", g.GetName(), g.GetVersion(),
 						phrase.Count(len(g.GetMembers()), "node"))
@@ -123,7 +124,7 @@ also does this by itself whenever a node leaves the group.`,
 	}, nil)
 }
 
-func newRotateSessionKeysCommand(c *Context) *cobra.Command {
+func newRotateSessionKeysCommand(c *cli.Context) *cobra.Command {
 	req := &iapmeshv1.RotateSigningKeysRequest{}
 	kind := ""
 	cmd := force(c.AddChangeFlags(&cobra.Command{
@@ -141,16 +142,16 @@ If a key is stolen, revoke it as well: iapmesh revoke session-key.`,
 			case "assertion":
 				req.Kind = iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_ASSERTION
 			default:
-				return Usagef("--kind %.40q: want session or assertion", kind)
+				return cli.Usagef("--kind %.40q: want session or assertion", kind)
 			}
-			resp, err := Unary(cmd.Context(), c, iapmeshv1.KeyServiceClient.RotateSigningKeys, req)
+			resp, err := cli.Unary(cmd.Context(), c, iapmeshv1.KeyServiceClient.RotateSigningKeys, req)
 			if err != nil {
 				return err
 			}
 			names := nodeNames(cmd.Context(), c)
 			return c.FollowRotation(cmd.Context(), resp, "iapmesh get session-keys",
 				func(ctx context.Context) ([]string, bool, error) {
-					now, err := Unary(ctx, c, iapmeshv1.KeyServiceClient.ListSigningKeys,
+					now, err := cli.Unary(ctx, c, iapmeshv1.KeyServiceClient.ListSigningKeys,
 						&iapmeshv1.ListSigningKeysRequest{Summary: true})
 					lines, done := successors(now.GetKeys(), resp.Rotating, names)
 					return lines, done, err
@@ -192,11 +193,11 @@ func successors(
 		}
 		next := newest[slot(s.Key)]
 		line := fmt.Sprintf("%s %s key: ", strings.TrimSuffix(s.Key.Region+"/"+names(s.Key.Node), "/"),
-			EnumText(s.Key.Kind))
+			cli.EnumText(s.Key.Kind))
 		switch {
 		case later(next, s):
-			line += fmt.Sprintf("%s %s, %s", next.Key.Kid, EnumText(next.Key.State),
-				RolloutText(next.Rollout))
+			line += fmt.Sprintf("%s %s, %s", next.Key.Kid, cli.EnumText(next.Key.State),
+				cli.RolloutText(next.Rollout))
 			if s.Key.State != iapmeshv1.SigningKeyState_SIGNING_KEY_STATE_ACTIVE &&
 				next.Key.State == iapmeshv1.SigningKeyState_SIGNING_KEY_STATE_ACTIVE && next.Rollout.GetComplete() {
 				replaced++

@@ -4,6 +4,7 @@ import (
 	"context"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/access"
@@ -15,7 +16,7 @@ func routeColumns() []string {
 
 // fetchRoutes returns the routes by name. If this program cannot read the configuration, there are none: it can
 // still print the resources.
-func fetchRoutes(ctx context.Context, c *Context) (map[string]access.Route, error) {
+func fetchRoutes(ctx context.Context, c *cli.Context) (map[string]access.Route, error) {
 	routes, err := (&access.Mesh{API: c.LeaderConn()}).Routes(ctx)
 	if fault.Is(err, fault.Invalid) {
 		c.Note("warning: %s", err)
@@ -38,7 +39,7 @@ func routeCells(r *fetched, addresses []string) []any {
 		urls = []string{phrase.Count(len(urls), "server")}
 	}
 	state, health := access.Health(r.Upstreams)
-	colour := map[string]Style{access.Healthy: Green, access.Failing: Yellow, access.Unreported: Dim}[state]
-	return []any{r.Name, strings.Join(addresses, ","), strings.Join(urls, ","), Cell{Text: health, Style: colour},
+	colour := map[string]cli.Style{access.Healthy: cli.Green, access.Failing: cli.Yellow, access.Unreported: cli.Dim}[state]
+	return []any{r.Name, strings.Join(addresses, ","), strings.Join(urls, ","), cli.Cell{Text: health, Style: colour},
 		r.Who, r.Source, r.Hash}
 }

@@ -5,13 +5,14 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node"
 )
 
 // NewRunCommand returns the command "iapmesh run".
-func NewRunCommand(c *Context) *cobra.Command {
+func NewRunCommand(c *cli.Context) *cobra.Command {
 	flags := nodeFlags{joins: true}
 	parent := -1
 	cmd := &cobra.Command{

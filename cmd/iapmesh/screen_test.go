@@ -25,6 +25,7 @@ import (
 	"google.golang.org/protobuf/types/dynamicpb"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/keyring"
 )
@@ -57,7 +58,7 @@ func TestNoAnswerSteersTheTerminal(t *testing.T) {
 			lines = append(lines, line)
 		}
 	}
-	visit(newRootCommand(New(nil, nil, nil)))
+	visit(newRootCommand(cli.New(nil, nil, nil)))
 	if len(lines) < 50 {
 		t.Errorf("only %d commands", len(lines))
 	}

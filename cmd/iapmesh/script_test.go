@@ -26,6 +26,7 @@ import (
 	"github.com/rogpeppe/go-internal/testscript"
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
@@ -243,5 +244,5 @@ func TestEveryCommandHelps(t *testing.T) {
 			visit(sub)
 		}
 	}
-	visit(newRootCommand(New(nil, nil, nil)))
+	visit(newRootCommand(cli.New(nil, nil, nil)))
 }

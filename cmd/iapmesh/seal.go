@@ -7,17 +7,18 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node"
 )
 
 // NewSealCommand returns the command "iapmesh seal".
-func NewSealCommand(c *Context) *cobra.Command {
-	return Group("seal", "The encryption of a node's data directory, and the key providers that open it",
+func NewSealCommand(c *cli.Context) *cobra.Command {
+	return cli.Group("seal", "The encryption of a node's data directory, and the key providers that open it",
 		newSealRotateCommand(c))
 }
 
-func newSealRotateCommand(c *Context) *cobra.Command {
+func newSealRotateCommand(c *cli.Context) *cobra.Command {
 	var dir nodeDir
 	var to []string
 	cmd := &cobra.Command{
@@ -41,10 +42,10 @@ the old key, this does not help: revoke the node, and let a new one join with an
 	return cmd
 }
 
-func rotateSeal(ctx context.Context, c *Context, config node.Config, to []string) error {
+func rotateSeal(ctx context.Context, c *cli.Context, config node.Config, to []string) error {
 	for _, raw := range to {
 		if strings.HasPrefix(raw, "base64key:") { // arguments are for all to see
-			return Usagef(
+			return cli.Usagef(
 				"--to base64key://…: others could read the key on the command line; write it into \"seal\" of node.yaml, and " +
 					"omit --to")
 		}
@@ -52,12 +53,12 @@ func rotateSeal(ctx context.Context, c *Context, config node.Config, to []string
 	r, err := node.SealedDirectory(config.DataDir, config.Seal, c.Timeout).Rotate(ctx, to)
 	if r == nil {
 		if fault.Is(err, fault.Unavailable) {
-			return Hint(err,
+			return cli.Hint(err,
 				"All key providers must answer for this. The old ones still work. Repeat the command; --timeout waits longer.")
 		}
 		return err
 	}
-	return errors.Join(c.Print(r, func(t *Table) {
+	return errors.Join(c.Print(r, func(t *cli.Table) {
 		for _, list := range []struct {
 			what  string
 			items []string

@@ -8,6 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -15,12 +16,12 @@ import (
 )
 
 // NewSecretCommand returns the command "iapmesh secret".
-func NewSecretCommand(c *Context) *cobra.Command {
-	return Group("secret", "Secrets that the configuration refers to by name", newSecretSetCommand(c),
+func NewSecretCommand(c *cli.Context) *cobra.Command {
+	return cli.Group("secret", "Secrets that the configuration refers to by name", newSecretSetCommand(c),
 		newSecretDeleteCommand(c))
 }
 
-func newSecretSetCommand(c *Context) *cobra.Command {
+func newSecretSetCommand(c *cli.Context) *cobra.Command {
 	var file string
 	var binary bool
 	var where *regionFlags
@@ -43,7 +44,7 @@ it. Proxies that have a route selector need --routes, too.`,
 			if err != nil {
 				return err
 			}
-			value, err := c.ReadBytes(file, MaxSecretBytes)
+			value, err := c.ReadBytes(file, cli.MaxSecretBytes)
 			if err != nil {
 				return err
 			}
@@ -53,22 +54,22 @@ it. Proxies that have a route selector need --routes, too.`,
 				}
 			}
 			if len(value) == 0 {
-				return Usagef("--file %s: is empty", file)
+				return cli.Usagef("--file %s: is empty", file)
 			}
-			done := func(t *Table, warnings []string) {
+			done := func(t *cli.Table, warnings []string) {
 				t.Line("set secret %s%s", args[0], regionText(secret))
 				for _, w := range warnings {
 					c.Note("warning: %s", w)
 				}
 			}
 			if secret != nil {
-				return needsNewLeader(Change(cmd.Context(), c, iapmeshv1.RegionSecretServiceClient.SetRegionSecret,
+				return needsNewLeader(cli.Change(cmd.Context(), c, iapmeshv1.RegionSecretServiceClient.SetRegionSecret,
 					&iapmeshv1.SetRegionSecretRequest{Secret: secret, Value: value},
-					func(t *Table, resp *iapmeshv1.SetRegionSecretResponse) { done(t, resp.Warnings) }))
+					func(t *cli.Table, resp *iapmeshv1.SetRegionSecretResponse) { done(t, resp.Warnings) }))
 			}
-			return Change(cmd.Context(), c, iapmeshv1.ConfigServiceClient.SetSecret,
+			return cli.Change(cmd.Context(), c, iapmeshv1.ConfigServiceClient.SetSecret,
 				&iapmeshv1.SetSecretRequest{Name: args[0], Value: value},
-				func(t *Table, resp *iapmeshv1.SetSecretResponse) { done(t, resp.Warnings) })
+				func(t *cli.Table, resp *iapmeshv1.SetSecretResponse) { done(t, resp.Warnings) })
 		},
 	}, nil)
 	cmd.Flags().StringVar(&file, "file", "", "`FILE` that holds the secret; - for standard input")
@@ -95,7 +96,7 @@ func (f *regionFlags) secret(cmd *cobra.Command, name string) (*iapmeshv1.Region
 		return nil, nil
 	}
 	if _, err := keyring.RegionGroup(f.region, f.selector); err != nil {
-		return nil, Usagef("%v", err)
+		return nil, cli.Usagef("%v", err)
 	}
 	return &iapmeshv1.RegionSecret{Name: name, Region: f.region, RouteSelector: f.selector}, nil
 }
@@ -106,7 +107,7 @@ func regionText(s *iapmeshv1.RegionSecret) string {
 
 func needsNewLeader(err error) error {
 	if err != nil && strings.Contains(err.Error(), "unknown service") {
-		return Hint(err, "Nothing was changed. A control node is too old for --region: upgrade all nodes.")
+		return cli.Hint(err, "Nothing was changed. A control node is too old for --region: upgrade all nodes.")
 	}
 	return err
 }
@@ -124,18 +125,18 @@ func secretsToReplace(known []*iapmeshv1.RegionSecret) (lines []string) {
 }
 
 // secretValue is what a file means as a secret.
-func secretValue(c *Context, file string, data []byte) ([]byte, error) {
+func secretValue(c *cli.Context, file string, data []byte) ([]byte, error) {
 	if text, ok := usertext.Secret(data); ok {
 		return bytes.TrimSpace(text), nil
 	}
 	if _, err := usertext.Decode(data); err != nil {
-		return nil, Hint(fault.New(fault.Invalid, "%s: %w", file, err), "If it is not text, add --binary.")
+		return nil, cli.Hint(fault.New(fault.Invalid, "%s: %w", file, err), "If it is not text, add --binary.")
 	}
 	c.Note("warning: %s is not text in UTF-8 or UTF-16: it is stored byte for byte", file)
 	return data, nil
 }
 
-func newSecretDeleteCommand(c *Context) *cobra.Command {
+func newSecretDeleteCommand(c *cli.Context) *cobra.Command {
 	var where *regionFlags
 	cmd := c.AddChangeFlags(&cobra.Command{
 		Use: "delete NAME", Short: "Delete a secret that the configuration does not refer to",
@@ -149,15 +150,15 @@ secret for all regions.`,
 				return err
 			}
 			if secret != nil {
-				return needsNewLeader(Change(cmd.Context(), c, iapmeshv1.RegionSecretServiceClient.DeleteRegionSecret,
+				return needsNewLeader(cli.Change(cmd.Context(), c, iapmeshv1.RegionSecretServiceClient.DeleteRegionSecret,
 					&iapmeshv1.DeleteRegionSecretRequest{Secret: secret},
-					func(t *Table, _ *iapmeshv1.DeleteRegionSecretResponse) {
+					func(t *cli.Table, _ *iapmeshv1.DeleteRegionSecretResponse) {
 						t.Line("deleted secret %s%s", args[0], regionText(secret))
 					}))
 			}
-			return Change(cmd.Context(), c, iapmeshv1.ConfigServiceClient.DeleteSecret,
+			return cli.Change(cmd.Context(), c, iapmeshv1.ConfigServiceClient.DeleteSecret,
 				&iapmeshv1.DeleteSecretRequest{Name: args[0]},
-				func(t *Table, _ *iapmeshv1.DeleteSecretResponse) { t.Line("deleted secret %s", args[0]) })
+				func(t *cli.Table, _ *iapmeshv1.DeleteSecretResponse) { t.Line("deleted secret %s", args[0]) })
 		},
 	}, nil)
 	where = newRegionFlags(cmd)

@@ -12,6 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup/oauth2proxy"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -31,7 +32,7 @@ type setupFlags struct {
 }
 
 // NewSetupCommand returns the command "iapmesh setup".
-func NewSetupCommand(c *Context) *cobra.Command {
+func NewSetupCommand(c *cli.Context) *cobra.Command {
 	var f setupFlags
 	cmd := &cobra.Command{
 		Use: "setup", Short: "Set up a first node for one application, or a node that joins, by a few questions",
@@ -106,7 +107,7 @@ nothing else. Afterwards, restart the node.`,
 	return cmd
 }
 
-func runInterview(ctx context.Context, c *Context, f *setupFlags) *setup.Interview {
+func runInterview(ctx context.Context, c *cli.Context, f *setupFlags) *setup.Interview {
 	return &setup.Interview{Ask: c.Prompter(ctx), IgnoreChecks: f.ignoreChecks,
 		Say: func(line string) { fmt.Fprintln(c.Stderr, line) }}
 }
@@ -126,7 +127,7 @@ type setupResult struct {
 	NotCarried []oauth2proxy.Note `json:"not_carried_over,omitempty"`
 }
 
-func runSetup(ctx context.Context, c *Context, f *setupFlags) error {
+func runSetup(ctx context.Context, c *cli.Context, f *setupFlags) error {
 	p := &f.plan
 	err := readSetupFlags(c, f)
 	if err == nil && !f.dryRun {
@@ -144,7 +145,7 @@ func runSetup(ctx context.Context, c *Context, f *setupFlags) error {
 	p.ListenProxy = cmp.Or(p.ListenProxy, setup.DefaultListenProxy)
 	out.Warnings, err = runInterview(ctx, c, f).Complete(ctx, p)
 	if errors.As(err, new(*setup.MissingError)) {
-		return Usage(err)
+		return cli.Usage(err)
 	} else if err != nil {
 		return err
 	}
@@ -166,7 +167,7 @@ func runSetup(ctx context.Context, c *Context, f *setupFlags) error {
 	}
 	out.Mesh, out.Node, out.Start = made.Mesh, made.Node, startCommand(p, made.Owner)
 	out.NodeFile, out.MeshFile, out.Profile = p.NodeFile(), p.MeshFile(), p.Profile
-	return c.Print(out, func(t *Table) { setupLines(t, p, made, &out) })
+	return c.Print(out, func(t *cli.Table) { setupLines(t, p, made, &out) })
 }
 
 // readNodeFlags reads those that every node has.
@@ -174,14 +175,14 @@ func (f *setupFlags) readNodeFlags() (err error) {
 	p := &f.plan
 	if f.acme || p.ACMEEmail+p.ACMEDirectory != "" {
 		if p.CertFile+p.KeyFile != "" {
-			return Usagef("give either --tls-cert and --tls-key, or the flags for ACME")
+			return cli.Usagef("give either --tls-cert and --tls-key, or the flags for ACME")
 		}
 		if f.acme {
 			p.CertFile = setup.ACME
 		}
 	}
 	if p.ConfigDir == "" || p.DataDir == "" {
-		return Usagef("--config-dir and --data-dir must not be empty")
+		return cli.Usagef("--config-dir and --data-dir must not be empty")
 	}
 	for _, path := range []*string{&p.ConfigDir, &p.DataDir} {
 		if *path, err = filepath.Abs(*path); err != nil {
@@ -191,7 +192,7 @@ func (f *setupFlags) readNodeFlags() (err error) {
 	return nil
 }
 
-func readSetupFlags(c *Context, f *setupFlags) (err error) {
+func readSetupFlags(c *cli.Context, f *setupFlags) (err error) {
 	p := &f.plan
 	p.Allow = strings.Join(f.allow, ",")
 	if err := f.readNodeFlags(); err != nil {
@@ -211,18 +212,18 @@ func readSetupFlags(c *Context, f *setupFlags) (err error) {
 	if f.secretFile == "" {
 		return nil
 	}
-	secret, err := c.ReadInput(f.secretFile, MaxSecretBytes)
+	secret, err := c.ReadInput(f.secretFile, cli.MaxSecretBytes)
 	if errors.Is(err, os.ErrNotExist) { // the error would repeat a secret that was given in place of its file
-		return Usagef("--client-secret-file: there is no such file")
+		return cli.Usagef("--client-secret-file: there is no such file")
 	}
 	if p.ClientSecret = strings.TrimSpace(string(secret)); err == nil && p.ClientSecret == "" {
-		return Usagef("--client-secret-file %s: is empty", f.secretFile)
+		return cli.Usagef("--client-secret-file %s: is empty", f.secretFile)
 	}
 	return err
 }
 
 // fromOAuth2Proxy fills the plan from a file, and names what it leaves out.
-func fromOAuth2Proxy(c *Context, file string, p *setup.Plan) ([]oauth2proxy.Note, error) {
+func fromOAuth2Proxy(c *cli.Context, file string, p *setup.Plan) ([]oauth2proxy.Note, error) {
 	data, err := c.ReadInput(file, oauth2proxy.MaxFile)
 	if err != nil {
 		return nil, err
@@ -263,12 +264,12 @@ func startCommand(p *setup.Plan, owner string) string {
 		}
 	}
 	if owner != "" { // as root, it would write files that their owner cannot read
-		return "runuser -u " + owner + " -- iapmesh run --config " + ShellWord(p.NodeFile())
+		return "runuser -u " + owner + " -- iapmesh run --config " + cli.ShellWord(p.NodeFile())
 	}
-	return "iapmesh run --config " + ShellWord(p.NodeFile())
+	return "iapmesh run --config " + cli.ShellWord(p.NodeFile())
 }
 
-func setupLines(t *Table, p *setup.Plan, made *setup.Created, out *setupResult) {
+func setupLines(t *cli.Table, p *setup.Plan, made *setup.Created, out *setupResult) {
 	t.Line("")
 	t.Line("Mesh %s is created.", out.Mesh)
 	t.Row("  "+out.NodeFile, "this node")
@@ -296,10 +297,10 @@ func setupLines(t *Table, p *setup.Plan, made *setup.Created, out *setupResult) 
 	t.Line("To add nodes:    iapmesh setup --open HOST%s", configDirFlag(p))
 }
 
-func setupWarnings(t *Table, danger string, warnings []string) {
+func setupWarnings(t *cli.Table, danger string, warnings []string) {
 	if len(warnings) > 0 {
 		t.Line("")
-		t.Styled(Yellow, "%s until you have seen to this:", danger)
+		t.Styled(cli.Yellow, "%s until you have seen to this:", danger)
 	}
 	for _, w := range warnings {
 		t.Line("  - %s", w)

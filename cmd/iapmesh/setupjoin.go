@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup"
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
@@ -59,10 +60,10 @@ func setupMode(flags *pflag.FlagSet) (mode string, err error) {
 	flags.Visit(func(f *pflag.Flag) {
 		switch {
 		case mode == "" && among(f, flagsOfJoin):
-			err = Usagef("--%s needs --join", f.Name)
+			err = cli.Usagef("--%s needs --join", f.Name)
 		case mode == "join" && !among(f, flagsOfAll, flagsOfNewNode, flagsOfJoin),
 			mode == "open" && !among(f, flagsOfAll, flagsOfOpen):
-			err = Usagef("--%s does not go with --%s", f.Name, mode)
+			err = cli.Usagef("--%s does not go with --%s", f.Name, mode)
 		}
 	})
 	return mode, err
@@ -88,7 +89,7 @@ func configDirFlag(p *setup.Plan) string {
 	if p.ConfigDir == setup.DefaultConfigDir {
 		return ""
 	}
-	return " --config-dir " + ShellWord(p.ConfigDir)
+	return " --config-dir " + cli.ShellWord(p.ConfigDir)
 }
 
 // joinResult is what setup --join prints with -o json.
@@ -104,7 +105,7 @@ type joinResult struct {
 	Warnings []string `json:"warnings,omitempty"`
 }
 
-func readJoinFlags(c *Context, cmd *cobra.Command, f *setupFlags) (j *setup.Joining, err error) {
+func readJoinFlags(c *cli.Context, cmd *cobra.Command, f *setupFlags) (j *setup.Joining, err error) {
 	if err := f.readNodeFlags(); err != nil {
 		return nil, err
 	}
@@ -115,9 +116,9 @@ func readJoinFlags(c *Context, cmd *cobra.Command, f *setupFlags) (j *setup.Join
 	j.ListenProxy = cmp.Or(j.ListenProxy, setup.DefaultListenProxy)
 	switch mesh := f.join.mesh; {
 	case len(mesh) == 0 || slices.Contains(mesh, "") || f.join.entrance && len(mesh) > 1:
-		return nil, Usagef("--join needs the addresses of nodes, or one entrance, as \"iapmesh key issue\" prints them")
+		return nil, cli.Usagef("--join needs the addresses of nodes, or one entrance, as \"iapmesh key issue\" prints them")
 	case strings.Contains(strings.Join(mesh, ","), "/"):
-		return nil, Usagef("--join takes HOST or HOST:PORT, and no URL")
+		return nil, cli.Usagef("--join takes HOST or HOST:PORT, and no URL")
 	case f.join.entrance:
 		j.Entrance = mesh[0]
 	default:
@@ -128,7 +129,7 @@ func readJoinFlags(c *Context, cmd *cobra.Command, f *setupFlags) (j *setup.Join
 	j.Token.File = f.join.tokenFile
 	if f.join.tokenCommand != "" {
 		if j.Token.File != "" {
-			return nil, Usagef("give either --token-file or --token-command")
+			return nil, cli.Usagef("give either --token-file or --token-command")
 		}
 		j.Token.Command = []string{"sh", "-c", f.join.tokenCommand}
 	}
@@ -138,7 +139,7 @@ func readJoinFlags(c *Context, cmd *cobra.Command, f *setupFlags) (j *setup.Join
 	return j, err
 }
 
-func setupJoin(c *Context, cmd *cobra.Command, f *setupFlags) error {
+func setupJoin(c *cli.Context, cmd *cobra.Command, f *setupFlags) error {
 	ctx := cmd.Context()
 	j, err := readJoinFlags(c, cmd, f)
 	if err == nil && !f.dryRun {
@@ -149,7 +150,7 @@ func setupJoin(c *Context, cmd *cobra.Command, f *setupFlags) error {
 	}
 	warnings, err := runInterview(ctx, c, f).CompleteJoin(ctx, j)
 	if errors.As(err, new(*setup.MissingError)) {
-		return Usage(err)
+		return cli.Usage(err)
 	} else if err != nil {
 		return explainDryRun(err, j.Entrance)
 	}
@@ -163,28 +164,28 @@ func setupJoin(c *Context, cmd *cobra.Command, f *setupFlags) error {
 		return err
 	}
 	out.NodeFile, out.KeyFile, out.Start = j.NodeFile(), j.KeyPath(), startCommand(&j.Plan, written.Owner)
-	return c.Print(out, func(t *Table) { joinLines(t, j, written, &out) })
+	return c.Print(out, func(t *cli.Table) { joinLines(t, j, written, &out) })
 }
 
 func explainDryRun(err error, entrance string) error {
 	unreached := fault.Is(err, fault.Unavailable) && strings.HasPrefix(err.Error(), "join")
 	switch {
 	case unreached && entrance != "":
-		return Hint(err, "This machine must reach the entrance, directly or by the proxy that HTTPS_PROXY names.")
+		return cli.Hint(err, "This machine must reach the entrance, directly or by the proxy that HTTPS_PROXY names.")
 	case unreached && strings.Contains(err.Error(), "no application protocol"):
-		return Hint(err, "That port is not for nodes. If it is the mesh's entrance, add --entrance. Otherwise give the "+
+		return cli.Hint(err, "That port is not for nodes. If it is the mesh's entrance, add --entrance. Otherwise give the "+
 			"port of listen.mesh, usually 7443.")
 	case unreached:
-		return Hint(err, "Check the address of --join, and the firewalls. A first node lets other machines connect only "+
+		return cli.Hint(err, "Check the address of --join, and the firewalls. A first node lets other machines connect only "+
 			"after \"iapmesh setup --open HOST\" and a restart.")
 	case strings.Contains(err.Error(), "set join.token"):
-		return Hint(err, "Give --token-file or --token-command.")
+		return cli.Hint(err, "Give --token-file or --token-command.")
 	}
 	return explainJoin(err)
 }
 
 // printFile prints the file of a dry run, or the result that has it.
-func printFile(c *Context, result any, path, content string) error {
+func printFile(c *cli.Context, result any, path, content string) error {
 	if c.Output != "table" {
 		return c.Print(result, nil)
 	}
@@ -192,7 +193,7 @@ func printFile(c *Context, result any, path, content string) error {
 	return err
 }
 
-func joinLines(t *Table, j *setup.Joining, written *setup.Written, out *joinResult) {
+func joinLines(t *cli.Table, j *setup.Joining, written *setup.Written, out *joinResult) {
 	t.Line("")
 	t.Line("Node %s is set up. It joins the mesh when it starts.", j.Name)
 	t.Row("  "+out.NodeFile, "this node")
@@ -225,7 +226,7 @@ type openResult struct {
 	Warnings []string       `json:"warnings,omitempty"`
 }
 
-func setupOpen(c *Context, cmd *cobra.Command, f *setupFlags) error {
+func setupOpen(c *cli.Context, cmd *cobra.Command, f *setupFlags) error {
 	if err := f.readNodeFlags(); err != nil {
 		return err
 	}
@@ -246,7 +247,7 @@ func setupOpen(c *Context, cmd *cobra.Command, f *setupFlags) error {
 	if strings.HasSuffix(restart, startService) {
 		restart = "systemctl restart iapmesh"
 	}
-	return c.Print(out, func(t *Table) {
+	return c.Print(out, func(t *cli.Table) {
 		if len(out.Changes) == 0 {
 			t.Line("%s has these addresses already.", out.NodeFile)
 		} else {

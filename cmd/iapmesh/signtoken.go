@@ -5,14 +5,15 @@ import (
 	"net/url"
 	"time"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/service"
 )
 
 // signToken prints a token that a service's key signs here. address is HOST or HOST:PORT.
-func signToken(c *Context, address, keyFile string, ttl time.Duration, forKubectl bool) error {
+func signToken(c *cli.Context, address, keyFile string, ttl time.Duration, forKubectl bool) error {
 	if ttl > keyring.MaxKeyTTL {
-		return Usagef("--ttl: no key lasts longer than %d days", keyring.MaxKeyTTL/(24*time.Hour))
+		return cli.Usagef("--ttl: no key lasts longer than %d days", keyring.MaxKeyTTL/(24*time.Hour))
 	}
 	key, err := c.ReadKey(keyFile)
 	if err != nil {

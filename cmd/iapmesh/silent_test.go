@@ -6,6 +6,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli/clitest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -19,14 +21,14 @@ func TestASilentNodeIsShownAsSilentAndSaysWhenItLeaves(t *testing.T) {
 	s, l := silentProxy("px"), &listing{}
 	nodesListing(l, &iapmeshv1.ListNodesResponse{Nodes: []*iapmeshv1.NodeStatus{s}})
 	for _, got := range []string{
-		Render(t, l.draw),
-		Render(t, func(t *Table) { nodeTable(t, &iapmeshv1.GetNodeResponse{Node: s}) }),
+		clitest.Render(t, l.draw),
+		clitest.Render(t, func(t *cli.Table) { nodeTable(t, &iapmeshv1.GetNodeResponse{Node: s}) }),
 	} {
 		if !strings.Contains(got, "silent") || !strings.Contains(got, s.Leaving) {
 			t.Error(got)
 		}
 	}
-	if got := Render(t, func(t *Table) { nodeRows(t, []*iapmeshv1.Node{s.Node}) }); !strings.Contains(got, "silent") {
+	if got := clitest.Render(t, func(t *cli.Table) { nodeRows(t, []*iapmeshv1.Node{s.Node}) }); !strings.Contains(got, "silent") {
 		t.Error(got)
 	}
 }
@@ -52,7 +54,7 @@ func TestWhoseSignInsEndDependsOnTheNode(t *testing.T) {
 		private:                "Users must sign in again only on the hosts of the private proxy's routes",
 		{Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL}}: "",
 	} {
-		if got := Render(t, func(t *Table) { signInLines(t, n) }); !strings.HasPrefix(got, want) || want == "" && got != "" {
+		if got := clitest.Render(t, func(t *cli.Table) { signInLines(t, n) }); !strings.HasPrefix(got, want) || want == "" && got != "" {
 			t.Errorf("%q, want %q", got, want)
 		}
 	}
@@ -62,7 +64,7 @@ func TestDescribeNodeNamesTheEntrance(t *testing.T) {
 	t.Parallel()
 	s := &iapmeshv1.NodeStatus{Node: &iapmeshv1.Node{Name: "plant-1"},
 		Report: &iapmeshv1.NodeReport{DialOut: &iapmeshv1.DialOutReport{Entrance: "sites.example.com:443"}}}
-	got := Render(t, func(t *Table) { nodeTable(t, &iapmeshv1.GetNodeResponse{Node: s}) })
+	got := clitest.Render(t, func(t *cli.Table) { nodeTable(t, &iapmeshv1.GetNodeResponse{Node: s}) })
 	if !regexp.MustCompile(`(?i)entrance:? +sites.example.com:443`).MatchString(got) {
 		t.Error(got)
 	}

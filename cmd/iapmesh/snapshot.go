@@ -14,6 +14,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/backup"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/fileformat"
@@ -24,8 +25,8 @@ import (
 )
 
 // NewSnapshotCommand returns the command "iapmesh snapshot".
-func NewSnapshotCommand(c *Context) *cobra.Command {
-	return Group("snapshot", "Save the state of the mesh, and restore it",
+func NewSnapshotCommand(c *cli.Context) *cobra.Command {
+	return cli.Group("snapshot", "Save the state of the mesh, and restore it",
 		newSnapshotSaveCommand(c), newSnapshotRestoreCommand(c), newSnapshotConfirmCommand(c))
 }
 
@@ -38,7 +39,7 @@ func providerURLs(cmd *cobra.Command, into *[]string, usage string) {
 func checkKeyProviders(providers []string) error {
 	for _, k := range providers {
 		if strings.HasPrefix(k, "base64key://") {
-			return Usagef(
+			return cli.Usagef(
 				"--seal base64key://: others could read the key on the command line; write its 32 bytes into a file of mode " +
 					"0600, and use file://…")
 		}
@@ -47,7 +48,7 @@ func checkKeyProviders(providers []string) error {
 }
 
 // defaultKeyProvider is the key file beside the profile.
-func defaultKeyProvider(c *Context) (url, path string, err error) {
+func defaultKeyProvider(c *cli.Context) (url, path string, err error) {
 	path, err = profile.Path(c.ProfileRef)
 	if err != nil {
 		return "", "", err
@@ -58,7 +59,7 @@ func defaultKeyProvider(c *Context) (url, path string, err error) {
 	return "file://" + path, path, nil
 }
 
-func newSnapshotSaveCommand(c *Context) *cobra.Command {
+func newSnapshotSaveCommand(c *cli.Context) *cobra.Command {
 	var out string
 	var providers []string
 	cmd := &cobra.Command{
@@ -108,7 +109,7 @@ func infoOf(file string, s *snapshotfile.Snapshot) snapshotInfo {
 	return out
 }
 
-func (i snapshotInfo) table(t *Table) {
+func (i snapshotInfo) table(t *cli.Table) {
 	t.Row("file", i.File)
 	t.Row("sha256", i.SHA256)
 	t.Row("mesh", i.Mesh+" ("+i.TrustDomain+")")
@@ -120,12 +121,12 @@ func (i snapshotInfo) table(t *Table) {
 	}
 }
 
-func saveSnapshot(ctx context.Context, c *Context, out string, providers []string) error {
+func saveSnapshot(ctx context.Context, c *cli.Context, out string, providers []string) error {
 	if err := checkKeyProviders(providers); err != nil {
 		return err
 	}
 	if _, err := os.Lstat(out); err == nil {
-		return Hint(fault.New(fault.Conflict, "%s is there already", out),
+		return cli.Hint(fault.New(fault.Conflict, "%s is there already", out),
 			"Give the name of a new file.")
 	}
 	client, err := c.Connect()
@@ -157,7 +158,7 @@ func saveSnapshot(ctx context.Context, c *Context, out string, providers []strin
 	return c.Print(info, info.table)
 }
 
-func checkSnapshot(ctx context.Context, c *Context, file string, providers []string) error {
+func checkSnapshot(ctx context.Context, c *cli.Context, file string, providers []string) error {
 	s, err := openSnapshot(ctx, c, file, providers)
 	if err != nil {
 		return err
@@ -167,7 +168,7 @@ func checkSnapshot(ctx context.Context, c *Context, file string, providers []str
 }
 
 func openSnapshot(
-	ctx context.Context, c *Context, file string, providers []string,
+	ctx context.Context, c *cli.Context, file string, providers []string,
 ) (*snapshotfile.Snapshot, error) {
 	if err := checkKeyProviders(providers); err != nil {
 		return nil, err
@@ -180,13 +181,13 @@ func openSnapshot(
 	s, err := snapshotfile.Open(ctx, file, node.SealedDirectory("", providers, c.Timeout))
 	switch {
 	case fault.Is(err, fault.Unavailable):
-		return nil, Hint(err, "If its key is somewhere else now, give that with --seal.")
+		return nil, cli.Hint(err, "If its key is somewhere else now, give that with --seal.")
 	case errors.Is(err, fs.ErrNotExist), errors.Is(err, fs.ErrPermission), errors.Is(err, fileformat.ErrNewer):
 		return nil, err
 	case errors.Is(err, migrate.ErrRefused):
-		return nil, Hint(err, "Correct this in a mesh that runs 0.1, and save another snapshot there.")
+		return nil, cli.Hint(err, "Correct this in a mesh that runs 0.1, and save another snapshot there.")
 	case err != nil:
-		return nil, Hint(err, "Use another copy of the file.")
+		return nil, cli.Hint(err, "Use another copy of the file.")
 	}
 	for _, note := range s.Notes {
 		c.Note("Migrated from 0.1: %s", note)

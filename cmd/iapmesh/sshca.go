@@ -9,12 +9,13 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // NewSSHCACommand returns the command "iapmesh ssh-ca".
-func NewSSHCACommand(c *Context) *cobra.Command {
+func NewSSHCACommand(c *cli.Context) *cobra.Command {
 	return &cobra.Command{
 		Use: "ssh-ca ROUTE", Short: "Print the file that the SSH servers of a route trust",
 		Long: `Print the public keys of the certificate authorities (CAs) with which proxies log in to the servers of an
@@ -24,10 +25,10 @@ The file stays the same when proxies join or leave. It changes after "iapmesh ro
 a node that has one of the CAs, and when the route gets another region or proxies with another --routes.`,
 		Example: "  iapmesh ssh-ca build > iapmesh_ca.pub",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			resp, err := Unary(cmd.Context(), c, iapmeshv1.SSHServiceClient.GetSSHCA,
+			resp, err := cli.Unary(cmd.Context(), c, iapmeshv1.SSHServiceClient.GetSSHCA,
 				&iapmeshv1.GetSSHCARequest{Route: args[0]})
 			if err != nil {
-				return HintNotFound("routes", err)
+				return cli.HintNotFound("routes", err)
 			}
 			if err := c.AwaitRollout(cmd.Context(), resp.Rollout); err != nil {
 				return err
@@ -44,7 +45,7 @@ a node that has one of the CAs, and when the route gets another region or proxie
 	}
 }
 
-func newRotateSSHCACommand(c *Context) *cobra.Command {
+func newRotateSSHCACommand(c *cli.Context) *cobra.Command {
 	req := &iapmeshv1.RotateSSHCARequest{}
 	cmd := c.AddChangeFlags(&cobra.Command{
 		Use: "ssh-ca", Short: "Replace the certificate authorities (CAs) that SSH servers trust",
@@ -56,8 +57,8 @@ nobody can log in to them. An hour after that, the file no longer has the old CA
 replaces all CAs that it has, also the next ones.`,
 		Example: "  iapmesh rotate ssh-ca --region eu-west",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return Change(cmd.Context(), c, iapmeshv1.SSHServiceClient.RotateSSHCA, req,
-				func(t *Table, resp *iapmeshv1.RotateSSHCAResponse) {
+			return cli.Change(cmd.Context(), c, iapmeshv1.SSHServiceClient.RotateSSHCA, req,
+				func(t *cli.Table, resp *iapmeshv1.RotateSSHCAResponse) {
 					for _, k := range resp.Keys {
 						when := "now"
 						if k.ActiveAt == nil {
@@ -86,8 +87,8 @@ func serversToUpdate(routes []string) []string {
 }
 
 // warnOfKeptSSHCAs says what a quarantine does not end, if the mesh has an SSH CA.
-func warnOfKeptSSHCAs(ctx context.Context, c *Context, cure string) {
-	resp, _ := Unary(ctx, c, iapmeshv1.KeyServiceClient.ListSigningKeys, // the quarantine stands without it
+func warnOfKeptSSHCAs(ctx context.Context, c *cli.Context, cure string) {
+	resp, _ := cli.Unary(ctx, c, iapmeshv1.KeyServiceClient.ListSigningKeys, // the quarantine stands without it
 		&iapmeshv1.ListSigningKeysRequest{Summary: true})
 	if slices.ContainsFunc(resp.GetKeys(), func(k *iapmeshv1.SigningKeyStatus) bool {
 		return k.Key.GetKind() == iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SSH

@@ -11,6 +11,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/userclient"
@@ -29,7 +30,7 @@ Host %s
 `
 
 // NewSSHConfigCommand returns the command "iapmesh ssh-config".
-func NewSSHConfigCommand(c *Context) *cobra.Command {
+func NewSSHConfigCommand(c *cli.Context) *cobra.Command {
 	var tokenFile string
 	cmd := &cobra.Command{
 		Use: "ssh-config HOST...", Short: "Print lines for ~/.ssh/config, to use ssh through the mesh",
@@ -70,10 +71,10 @@ With --token-file, ssh acts as the service whose token this is.`,
 
 var sshHostRule = regexp.MustCompile(`^([a-z0-9*][a-z0-9*.-]*)(?::([1-9][0-9]{0,4}))?$`)
 
-func sshConfigOf(ctx context.Context, c *Context, arg, command string) (string, error) {
+func sshConfigOf(ctx context.Context, c *cli.Context, arg, command string) (string, error) {
 	parts := sshHostRule.FindStringSubmatch(strings.ToLower(arg))
 	if parts == nil || !strings.Contains(parts[1], ".") {
-		return "", Usagef("%.100q: want the host of a server, such as build.ssh.example.com", arg)
+		return "", cli.Usagef("%.100q: want the host of a server, such as build.ssh.example.com", arg)
 	}
 	to, client := userclient.Application{Host: parts[1], Port: parts[2]}, userclient.Client{Timeout: c.Timeout}
 	if to.Port == "" {
@@ -83,7 +84,7 @@ func sshConfigOf(ctx context.Context, c *Context, arg, command string) (string, 
 		if scheme, err := client.Gateway(ctx, to); err != nil {
 			return "", err
 		} else if scheme != resource.SchemeSSH {
-			return "", Hint(fault.New(fault.Invalid, "the route of %s has no ssh:// upstreams", to),
+			return "", cli.Hint(fault.New(fault.Invalid, "the route of %s has no ssh:// upstreams", to),
 				"For SSH over tcp://, this line is enough: ProxyCommand %s", command)
 		}
 	}
@@ -114,7 +115,7 @@ func proxyCommand(tokenFile string) (string, error) {
 // quoteForSSH writes a path so that ssh, a shell and Windows all read the same.
 func quoteForSSH(path string) (string, error) {
 	path, err := filepath.Abs(path)
-	if path = filepath.ToSlash(path); err == nil && (strings.ContainsAny(path, "\"$`\\%\n") || path != Printable(path)) {
+	if path = filepath.ToSlash(path); err == nil && (strings.ContainsAny(path, "\"$`\\%\n") || path != cli.Printable(path)) {
 		err = fault.New(fault.Invalid, "%q: ssh's configuration cannot have this path: use one without \" $ ` \\ %%",
 			path)
 	}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/revision"
@@ -17,7 +18,7 @@ import (
 )
 
 // NewStatusCommand returns the command "iapmesh status".
-func NewStatusCommand(c *Context) *cobra.Command {
+func NewStatusCommand(c *cli.Context) *cobra.Command {
 	watch, revision, f := false, "", statusFlags{}
 	cmd := c.AddChangeFlags(&cobra.Command{
 		Use: "status", Short: "Show whether the mesh is healthy, its warnings and its nodes",
@@ -36,7 +37,7 @@ all, and --region those of one region. -o json always has all nodes, or all of t
   iapmesh status --change 1.42 --wait`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if revision != "" && f != (statusFlags{}) {
-				return Usagef("--change goes without --nodes and --region")
+				return cli.Usagef("--change goes without --nodes and --region")
 			}
 			if revision != "" {
 				return showChange(cmd.Context(), c, revision)
@@ -58,9 +59,9 @@ all, and --region those of one region. -o json always has all nodes, or all of t
 	return cmd
 }
 
-func watchStatus(ctx context.Context, c *Context, f statusFlags) error {
+func watchStatus(ctx context.Context, c *cli.Context, f statusFlags) error {
 	last := ""
-	err := Stream(ctx, c, iapmeshv1.ClusterServiceClient.WatchStatus,
+	err := cli.Stream(ctx, c, iapmeshv1.ClusterServiceClient.WatchStatus,
 		&iapmeshv1.WatchStatusRequest{Status: statusRequest(c, f)}, func(m *iapmeshv1.WatchStatusResponse) (err error) {
 			health.Complete(m.Status)
 			last, err = c.Redraw(last, func() error { return showStatus(c, m.Status, f) })
@@ -72,7 +73,7 @@ func watchStatus(ctx context.Context, c *Context, f statusFlags) error {
 	return err
 }
 
-func listStatus(c *Context, s *iapmeshv1.Status) *listing {
+func listStatus(c *cli.Context, s *iapmeshv1.Status) *listing {
 	now, leader, active, up := s.At.AsTime(), s.Leader, 0, 0
 	l := &listing{answer: s, columns: []string{"NAME", "CONTROL", "ROLES", "STATE", "REGION", "BEHIND", "SESSIONS",
 		"REQUESTS/S", "+VIEW AGE", "+REVISION", "+CERTIFICATE", "+VERSION", "+ADDRESS", "+ID"}}
@@ -90,17 +91,17 @@ func listStatus(c *Context, s *iapmeshv1.Status) *listing {
 				up++
 			}
 		}
-		behind, sessions, load, age, expires := Cell{}, "", "", "", n.Node.CertificateExpiresAt
+		behind, sessions, load, age, expires := cli.Cell{}, "", "", "", n.Node.CertificateExpiresAt
 		if r := n.Report; r != nil {
 			behind.Text, sessions = fmt.Sprint(n.Behind), fmt.Sprint(r.Sessions)
-			load, age = fmt.Sprintf("%.1f", r.RequestsPerSecond), SpanText(time.Duration(r.ViewAgeMs)*time.Millisecond)
+			load, age = fmt.Sprintf("%.1f", r.RequestsPerSecond), cli.SpanText(time.Duration(r.ViewAgeMs)*time.Millisecond)
 			expires = r.CertificateExpiresAt
 		}
 		if n.Behind > 0 {
-			behind.Style = Yellow
+			behind.Style = cli.Yellow
 		}
-		l.add(n, []string{n.Node.Name}, n.Node.Name, part, NodeRolesText(n.Node), membershipCell(n, now), n.Node.Region,
-			behind, sessions, load, age, RevisionText(n.Report.GetRevision()), StampText(expires, now),
+		l.add(n, []string{n.Node.Name}, n.Node.Name, part, cli.NodeRolesText(n.Node), membershipCell(n, now), n.Node.Region,
+			behind, sessions, load, age, cli.RevisionText(n.Report.GetRevision()), cli.StampText(expires, now),
 			n.Report.GetVersion(), n.Node.Addresses.GetMesh(), n.Node.Id).gone = gone(n.Node)
 	}
 	if len(s.Regions) > 0 { // then not all nodes are listed
@@ -109,41 +110,41 @@ func listStatus(c *Context, s *iapmeshv1.Status) *listing {
 	for _, r := range s.Regions {
 		active, up = active+int(r.Active), up+int(r.Up)
 	}
-	summary := Cell{Text: fmt.Sprintf("%s: %d of %d nodes up, %s", s.TrustDomain, up, active,
-		phrase.Count(len(s.Warnings), "warning")), Style: Green}
+	summary := cli.Cell{Text: fmt.Sprintf("%s: %d of %d nodes up, %s", s.TrustDomain, up, active,
+		phrase.Count(len(s.Warnings), "warning")), Style: cli.Green}
 	if up < active || len(s.Warnings) > 0 {
-		summary.Style = Yellow
+		summary.Style = cli.Yellow
 	}
-	l.above = []Cell{summary}
+	l.above = []cli.Cell{summary}
 	for _, w := range s.Warnings {
 		text := w.Text
 		if w.Command != "" {
 			text += " (" + w.Command + ")"
 		}
-		l.above = append(l.above, Cell{Text: text, Style: Yellow})
+		l.above = append(l.above, cli.Cell{Text: text, Style: cli.Yellow})
 	}
 	l.above = append(l.above, quorumLine(s))
 	if text := oneCopyText(s); text != "" {
-		l.above = append(l.above, Cell{Text: text})
+		l.above = append(l.above, cli.Cell{Text: text})
 	}
 	for _, n := range s.Nodes {
 		if r := n.Report.GetDialOut(); r != nil && health.Answers(n) && len(s.Regions) == 0 {
-			l.above = append(l.above, Cell{Text: n.Node.Name + " dials out: " + health.Connected(r)})
+			l.above = append(l.above, cli.Cell{Text: n.Node.Name + " dials out: " + health.Connected(r)})
 		}
 	}
 	if s.Compatibility != nil {
-		l.above = append(l.above, Cell{Text: downgradeText(s.Compatibility)})
+		l.above = append(l.above, cli.Cell{Text: downgradeText(s.Compatibility)})
 		for _, name := range s.Compatibility.FeaturesToEnable {
-			l.above = append(l.above, Cell{Text: enableAdvice(name)})
+			l.above = append(l.above, cli.Cell{Text: enableAdvice(name)})
 		}
 	}
 	if c.Wide {
-		l.above = append(l.above, Cell{Text: fmt.Sprintf("mesh %s, leader %s, revision %s, engine %s", s.MeshId, leader,
-			RevisionText(s.Revision), s.Engine.GetName())})
+		l.above = append(l.above, cli.Cell{Text: fmt.Sprintf("mesh %s, leader %s, revision %s, engine %s", s.MeshId, leader,
+			cli.RevisionText(s.Revision), s.Engine.GetName())})
 	} else {
 		l.hide(int(s.NodesGone))
 	}
-	l.above = append(l.above, Cell{})
+	l.above = append(l.above, cli.Cell{})
 	return l
 }
 
@@ -152,34 +153,34 @@ func listStatus(c *Context, s *iapmeshv1.Status) *listing {
 func oneCopyText(s *iapmeshv1.Status) string {
 	var names []string
 	for _, n := range s.Nodes {
-		if HasRole(n.Node, iapmeshv1.Role_ROLE_AGGREGATOR) && IsTrusted(n.Node) {
+		if cli.HasRole(n.Node, iapmeshv1.Role_ROLE_AGGREGATOR) && cli.IsTrusted(n.Node) {
 			names = append(names, n.Node.Name)
 		}
 	}
 	switch {
-	case len(names) == 1 && UsesAuditStore(s): // the status does not tell whether there is a bucket
+	case len(names) == 1 && cli.UsesAuditStore(s): // the status does not tell whether there is a bucket
 		return "audit records have one copy only: " + names[0] + " is the only aggregator (with audit.bucket, " +
 			"this concerns only the records that it has not uploaded yet)"
 	case len(names) == 1:
 		return "audit records have one copy only: " + names[0] + " is the only aggregator"
-	case len(names) > 1 && !UsesAuditStore(s):
+	case len(names) > 1 && !cli.UsesAuditStore(s):
 		return "audit records have one copy only: the mesh does not use feature " + feature.AuditStore
 	}
 	return ""
 }
 
 // quorumLine says how many control nodes the mesh can lose.
-func quorumLine(s *iapmeshv1.Status) Cell {
+func quorumLine(s *iapmeshv1.Status) cli.Cell {
 	if e := s.Engine; e != nil && e.Name != "raft" {
-		out := Cell{Text: fmt.Sprintf("%d of %d members of %s answer", e.Answering, e.Members, e.Name)}
+		out := cli.Cell{Text: fmt.Sprintf("%d of %d members of %s answer", e.Answering, e.Members, e.Name)}
 		if len(e.Problems) > 0 {
-			out = Cell{Text: out.Text + "; " + strings.Join(e.Problems, "; "), Style: Yellow}
+			out = cli.Cell{Text: out.Text + "; " + strings.Join(e.Problems, "; "), Style: cli.Yellow}
 		}
 		return out
 	}
 	all, voters, live, unreached := 0, 0, 0, 0
 	for _, n := range s.Nodes {
-		if !HasRole(n.Node, iapmeshv1.Role_ROLE_CONTROL) || gone(n.Node) {
+		if !cli.HasRole(n.Node, iapmeshv1.Role_ROLE_CONTROL) || gone(n.Node) {
 			continue
 		}
 		all++
@@ -194,12 +195,12 @@ func quorumLine(s *iapmeshv1.Status) Cell {
 			unreached++
 		}
 	}
-	out := Cell{Text: fmt.Sprintf("%d of %d control nodes vote", live, all)}
+	out := cli.Cell{Text: fmt.Sprintf("%d of %d control nodes vote", live, all)}
 	if silent := voters - live - unreached; silent > 0 {
-		out = Cell{Text: out.Text + fmt.Sprintf(", %d silent", silent), Style: Yellow}
+		out = cli.Cell{Text: out.Text + fmt.Sprintf(", %d silent", silent), Style: cli.Yellow}
 	}
 	if unreached > 0 {
-		out = Cell{Text: out.Text + fmt.Sprintf(", %d out of reach", unreached), Style: Yellow}
+		out = cli.Cell{Text: out.Text + fmt.Sprintf(", %d out of reach", unreached), Style: cli.Yellow}
 	}
 	// The majority of all who have a vote must stay.
 	out.Text += fmt.Sprintf("; the mesh can lose %d more", max(live-voters/2-1, 0))
@@ -210,43 +211,43 @@ func quorumLine(s *iapmeshv1.Status) Cell {
 }
 
 // membershipCell is a node's state and, of one that is active and does not report, for how long it has not.
-func membershipCell(n *iapmeshv1.NodeStatus, now time.Time) Cell {
-	state := StateCell(EnumText(n.Node.State))
+func membershipCell(n *iapmeshv1.NodeStatus, now time.Time) cli.Cell {
+	state := cli.StateCell(cli.EnumText(n.Node.State))
 	switch {
 	case n.Node.State != iapmeshv1.NodeState_NODE_STATE_ACTIVE:
 	case !n.Live && !n.Leader: // who leads need not tell itself
-		state = Cell{Text: state.Text + ", silent", Style: Red}
+		state = cli.Cell{Text: state.Text + ", silent", Style: cli.Red}
 		if n.ReportedAt != nil {
-			state.Text = "silent for " + SpanText(now.Sub(n.ReportedAt.AsTime()))
+			state.Text = "silent for " + cli.SpanText(now.Sub(n.ReportedAt.AsTime()))
 		}
 	case n.Unreached:
-		state = Cell{Text: state.Text + ", out of reach", Style: Red}
+		state = cli.Cell{Text: state.Text + ", out of reach", Style: cli.Red}
 	}
 	return state
 }
 
 // showChange says on which nodes the change of a revision is in force.
-func showChange(ctx context.Context, c *Context, text string) error {
+func showChange(ctx context.Context, c *cli.Context, text string) error {
 	at, err := revision.Parse(text)
 	if err != nil {
-		return Usage(err)
+		return cli.Usage(err)
 	}
 	r := &iapmeshv1.Rollout{Revision: state.RevisionProto(at)}
 	if err := c.WatchRollout(ctx, r, false); err != nil {
 		return err
 	}
-	return c.Print(r, func(t *Table) {
-		t.Line("revision %s: %s", RevisionText(r.Revision), RolloutText(r))
+	return c.Print(r, func(t *cli.Table) {
+		t.Line("revision %s: %s", cli.RevisionText(r.Revision), cli.RolloutText(r))
 		if len(r.Behind)+len(r.Unconfirmed) == 0 {
 			return
 		}
 		now := time.Now()
 		t.Head("REGION", "NODE", "BEHIND SINCE", "LAST CONTACT")
 		for _, n := range r.Behind {
-			t.Row(n.Region, n.Name, StampText(n.Since, now), StampText(n.LastContact, now))
+			t.Row(n.Region, n.Name, cli.StampText(n.Since, now), cli.StampText(n.LastContact, now))
 		}
 		for _, n := range r.Unconfirmed {
-			t.Row(n.Region, n.Name+" (unconfirmed)", StampText(n.Since, now), StampText(n.LastContact, now))
+			t.Row(n.Region, n.Name+" (unconfirmed)", cli.StampText(n.Since, now), cli.StampText(n.LastContact, now))
 		}
 	})
 }

@@ -7,6 +7,8 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli/clitest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -55,7 +57,7 @@ func TestStatusCountsLiveVotersAlone(t *testing.T) {
 			}
 			status.Nodes = append(status.Nodes, n)
 		}
-		out := Render(t, listStatus(New(nil, nil, nil), status).draw)
+		out := clitest.Render(t, listStatus(cli.New(nil, nil, nil), status).draw)
 		for _, says := range tc.says {
 			if !strings.Contains(out, says) {
 				t.Errorf("%s: want %q in\n%s", name, says, out)

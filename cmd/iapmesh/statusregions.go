@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
@@ -21,7 +22,7 @@ type statusFlags struct {
 }
 
 // statusRequest asks for no more than the output shows. JSON and -o wide are complete.
-func statusRequest(c *Context, f statusFlags) *iapmeshv1.GetStatusRequest {
+func statusRequest(c *cli.Context, f statusFlags) *iapmeshv1.GetStatusRequest {
 	if c.Output != "table" || c.Wide {
 		return &iapmeshv1.GetStatusRequest{}
 	}
@@ -30,7 +31,7 @@ func statusRequest(c *Context, f statusFlags) *iapmeshv1.GetStatusRequest {
 }
 
 // showStatus prints a status with the nodes that the flags choose.
-func showStatus(c *Context, s *iapmeshv1.Status, f statusFlags) error {
+func showStatus(c *cli.Context, s *iapmeshv1.Status, f statusFlags) error {
 	l := listStatus(c, s)
 	switch {
 	case f.region != "":
@@ -38,7 +39,7 @@ func showStatus(c *Context, s *iapmeshv1.Status, f statusFlags) error {
 		s.Nodes = slices.DeleteFunc(s.Nodes, func(n *iapmeshv1.NodeStatus) bool { return n.Node.Region != f.region })
 		l.below = nil
 		if len(s.Nodes) == 0 {
-			return Hint(fault.New(fault.NotFound, "region %q has no nodes", f.region),
+			return cli.Hint(fault.New(fault.NotFound, "region %q has no nodes", f.region),
 				"To see the regions: iapmesh status")
 		}
 	case len(s.Regions) > 0:
@@ -48,7 +49,7 @@ func showStatus(c *Context, s *iapmeshv1.Status, f statusFlags) error {
 }
 
 func statusIn(i *item) *iapmeshv1.NodeStatus {
-	return i.answer.(JSONMessage).Message.(*iapmeshv1.NodeStatus)
+	return i.answer.(cli.JSONMessage).Message.(*iapmeshv1.NodeStatus)
 }
 
 // sumUp shortens the list of nodes, and adds that of the regions. In both, what is wrong comes first.
@@ -65,7 +66,7 @@ func sumUp(l *listing, s *iapmeshv1.Status) {
 	nodes, below := *l, l.below
 	nodes.below = []string{fmt.Sprintf("not shown: %s (iapmesh status --nodes, or --region REGION)",
 		phrase.Count(others, "other node")), ""}
-	l.table = func(t *Table) {
+	l.table = func(t *cli.Table) {
 		nodes.draw(t)
 		t.Head("REGION", "STATE", "NODES UP", "BEHIND", "SESSIONS", "REQUESTS/S")
 		for _, r := range regions {
@@ -73,7 +74,7 @@ func sumUp(l *listing, s *iapmeshv1.Status) {
 				fmt.Sprintf("%.1f", r.RequestsPerSecond))
 		}
 		for _, line := range below {
-			t.Styled(Dim, "%s", line)
+			t.Styled(cli.Dim, "%s", line)
 		}
 	}
 }
@@ -83,20 +84,20 @@ func nodeRank(n *iapmeshv1.NodeStatus) (rank int) {
 	if health.Answers(n) && !n.Unreached {
 		rank = 2
 	}
-	if !HasRole(n.Node, iapmeshv1.Role_ROLE_CONTROL) && !HasRole(n.Node, iapmeshv1.Role_ROLE_AGGREGATOR) {
+	if !cli.HasRole(n.Node, iapmeshv1.Role_ROLE_CONTROL) && !cli.HasRole(n.Node, iapmeshv1.Role_ROLE_AGGREGATOR) {
 		rank++
 	}
 	return rank
 }
 
-func regionCell(r *iapmeshv1.RegionStatus) Cell {
+func regionCell(r *iapmeshv1.RegionStatus) cli.Cell {
 	switch {
 	case r.Proxies == 0:
-		return Cell{Text: "no proxy"}
+		return cli.Cell{Text: "no proxy"}
 	case r.Serving == 0:
-		return Cell{Text: "down", Style: Red}
+		return cli.Cell{Text: "down", Style: cli.Red}
 	case r.Serving < r.Proxies:
-		return Cell{Text: fmt.Sprintf("%d of %d proxies serve", r.Serving, r.Proxies), Style: Yellow}
+		return cli.Cell{Text: fmt.Sprintf("%d of %d proxies serve", r.Serving, r.Proxies), Style: cli.Yellow}
 	}
-	return Cell{Text: "serves", Style: Green}
+	return cli.Cell{Text: "serves", Style: cli.Green}
 }

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -33,7 +34,7 @@ func largeSummary() *iapmeshv1.Status {
 
 func shownStatus(f statusFlags) (string, error) {
 	var out strings.Builder
-	c := New(nil, &out, nil)
+	c := cli.New(nil, &out, nil)
 	c.Output = "table"
 	err := showStatus(c, largeSummary(), f)
 	return out.String(), err

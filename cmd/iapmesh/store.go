@@ -5,17 +5,18 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/bootstrap"
 )
 
 // NewStoreCommand returns the command "iapmesh store".
-func NewStoreCommand(c *Context) *cobra.Command {
-	return Group("store", "Manage the engine that stores the replicated state: embedded Raft or etcd",
+func NewStoreCommand(c *cli.Context) *cobra.Command {
+	return cli.Group("store", "Manage the engine that stores the replicated state: embedded Raft or etcd",
 		newStoreMigrateCommand(c))
 }
 
-func newStoreMigrateCommand(c *Context) *cobra.Command {
+func newStoreMigrateCommand(c *cli.Context) *cobra.Command {
 	var file string
 	var cancel bool
 	cmd := &cobra.Command{
@@ -46,7 +47,7 @@ If the command fails, repeat it, or let the mesh stay with its engine: --cancel.
 	return cmd
 }
 
-func migrateStore(ctx context.Context, c *Context, config node.Config, cancel bool) error {
+func migrateStore(ctx context.Context, c *cli.Context, config node.Config, cancel bool) error {
 	client, err := c.Connect()
 	if err != nil {
 		return err

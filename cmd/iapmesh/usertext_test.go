@@ -4,11 +4,13 @@ import (
 	"io"
 	"strings"
 	"testing"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 )
 
 func TestSecretValue(t *testing.T) {
 	t.Parallel()
-	c := New(strings.NewReader(""), io.Discard, io.Discard)
+	c := cli.New(strings.NewReader(""), io.Discard, io.Discard)
 	for file, want := range map[string]string{
 		"\uFEFFa b \r\n":                 "a b",
 		"\xff\xfea\x00b\x00\r\x00\n\x00": "ab",

@@ -6,6 +6,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/version"
 )
 
@@ -32,7 +33,7 @@ func versionOfFlag() string {
 	return v.Version + " commit " + v.Commit
 }
 
-func newVersionCommand(c *Context) *cobra.Command {
+func newVersionCommand(c *cli.Context) *cobra.Command {
 	return &cobra.Command{
 		Use: "version", Short: "Print the version and the commit of this program",
 		Long: `Print the version and the commit of this program. "iapmesh status -o wide" shows the versions of nodes.
@@ -43,7 +44,7 @@ not in a git repository.`,
 		Example: "  iapmesh version\n  iapmesh version -o json",
 		RunE: func(*cobra.Command, []string) error {
 			v := thisProgram()
-			return c.Print(v, func(t *Table) {
+			return c.Print(v, func(t *cli.Table) {
 				t.Line("iapmesh %s (%s, %s/%s) commit %s", v.Version, v.Go, v.OS, v.Arch, v.Commit)
 			})
 		},

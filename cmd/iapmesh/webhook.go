@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/codes"
 	grpcstatus "google.golang.org/grpc/status"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
@@ -19,8 +20,8 @@ import (
 )
 
 // NewWebhookCommand returns the command "iapmesh webhook".
-func NewWebhookCommand(c *Context) *cobra.Command {
-	return Group("webhook", "Test the webhook of a temporary group", &cobra.Command{
+func NewWebhookCommand(c *cli.Context) *cobra.Command {
+	return cli.Group("webhook", "Test the webhook of a temporary group", &cobra.Command{
 		Use: "test GROUP", Short: "Send a test message to the webhook of a temporary group",
 		Long: `Have the leader post one test message to the webhook of a temporary group. It needs the role operator.
 
@@ -37,8 +38,8 @@ Microsoft Teams accepts a message before its workflow runs, also one in the wron
 	})
 }
 
-func testWebhook(ctx context.Context, c *Context, name string) error {
-	resp, err := Unary(ctx, c, func(leader iapmeshv1.WebhookServiceClient, ctx context.Context,
+func testWebhook(ctx context.Context, c *cli.Context, name string) error {
+	resp, err := cli.Unary(ctx, c, func(leader iapmeshv1.WebhookServiceClient, ctx context.Context,
 		req *iapmeshv1.TestWebhookRequest, opts ...grpc.CallOption) (*iapmeshv1.TestWebhookResponse, error) {
 		resp, err := leader.TestWebhook(ctx, req, opts...)
 		if grpcstatus.Code(err) == codes.Unimplemented {
@@ -49,7 +50,7 @@ func testWebhook(ctx context.Context, c *Context, name string) error {
 	if err != nil {
 		return err
 	}
-	err = c.Print(resp, func(t *Table) {
+	err = c.Print(resp, func(t *cli.Table) {
 		if !resp.Accepted {
 			return
 		}
@@ -64,7 +65,7 @@ func testWebhook(ctx context.Context, c *Context, name string) error {
 	if err != nil || resp.Accepted {
 		return err
 	}
-	return Hint(fault.New(fault.Conflict, "the webhook of %s has not accepted the test message: %s", name, resp.Reason),
+	return cli.Hint(fault.New(fault.Conflict, "the webhook of %s has not accepted the test message: %s", name, resp.Reason),
 		"Check the channel, and that control nodes can reach it. To store a new URL: %s",
 		phrase.SetSecret("NAME"))
 }

@@ -1,4 +1,4 @@
-package main
+package clitest
 
 import (
 	"path/filepath"
@@ -6,14 +6,15 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/profile"
 )
 
 // Render returns a table as a user sees it, without colours.
-func Render(t *testing.T, draw func(*Table)) string {
+func Render(t *testing.T, draw func(*cli.Table)) string {
 	t.Helper()
 	var out strings.Builder
-	table := NewTable(&out)
+	table := cli.NewTable(&out)
 	draw(table)
 	if err := table.Flush(&out); err != nil {
 		t.Fatal(err)
@@ -22,14 +23,14 @@ func Render(t *testing.T, draw func(*Table)) string {
 }
 
 // NewContext returns the context of a command that uses a profile, reads stdin and logs its output.
-func NewContext(t *testing.T, p *profile.Profile, stdin string) *Context {
+func NewContext(t *testing.T, p *profile.Profile, stdin string) *cli.Context {
 	t.Helper()
 	path, err := p.Save(filepath.Join(t.TempDir(), "admin.json"))
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	c := New(strings.NewReader(stdin), t.Output(), t.Output())
+	c := cli.New(strings.NewReader(stdin), t.Output(), t.Output())
 	c.ProfileRef, c.Output, c.Timeout = path, "table", 3*time.Minute
 	t.Cleanup(c.Close)
 	return c
