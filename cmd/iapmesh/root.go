@@ -6,6 +6,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/usercmd"
 )
 
 func newRootCommand(c *cli.Context) *cobra.Command {
@@ -22,8 +23,8 @@ func newRootCommand(c *cli.Context) *cobra.Command {
 }
 
 func userCommands(c *cli.Context) []*cobra.Command {
-	return []*cobra.Command{NewLoginCommand(c), NewTokenCommand(c), NewConnectCommand(c), NewKubeconfigCommand(c),
-		NewSSHConfigCommand(c), NewRequestCommand(c), NewApprovalCommand(c)}
+	return []*cobra.Command{usercmd.NewLoginCommand(c), usercmd.NewTokenCommand(c), usercmd.NewConnectCommand(c), usercmd.NewKubeconfigCommand(c),
+		usercmd.NewSSHConfigCommand(c), usercmd.NewRequestCommand(c), usercmd.NewApprovalCommand(c)}
 }
 
 // addUserCommands makes the program for Windows, which has no node and no commands of administrators.
