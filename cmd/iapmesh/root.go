@@ -6,6 +6,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/configcmd"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/usercmd"
 )
 
@@ -46,10 +47,10 @@ func addAllCommands(root *cobra.Command, c *cli.Context) {
 		commands []*cobra.Command
 	}{
 		{"Look at the mesh:", []*cobra.Command{NewStatusCommand(c), NewDoctorCommand(c), NewGetCommand(c),
-			NewDescribeCommand(c), NewAccessCommand(c), NewExplainCommand(c), NewAuditCommand(c),
+			NewDescribeCommand(c), configcmd.NewAccessCommand(c), configcmd.NewExplainCommand(c), NewAuditCommand(c),
 			NewSSHCACommand(c)}},
-		{"Change the mesh:", []*cobra.Command{NewApplyCommand(c), NewDiffCommand(c), NewDeleteCommand(c),
-			NewPolicyCommand(c), NewSecretCommand(c), NewRevokeCommand(c), NewRotateCommand(c), NewKeyCommand(c),
+		{"Change the mesh:", []*cobra.Command{configcmd.NewApplyCommand(c), configcmd.NewDiffCommand(c), NewDeleteCommand(c),
+			configcmd.NewPolicyCommand(c), NewSecretCommand(c), NewRevokeCommand(c), NewRotateCommand(c), NewKeyCommand(c),
 			NewNodeCommand(c), NewControlCommand(c), admin, NewSnapshotCommand(c),
 			NewFeatureCommand(c), NewWebhookCommand(c)}},
 		{"Open applications:", userCommands(c)},
