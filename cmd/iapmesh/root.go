@@ -5,6 +5,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/auditcmd"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/configcmd"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/usercmd"
@@ -47,7 +48,7 @@ func addAllCommands(root *cobra.Command, c *cli.Context) {
 		commands []*cobra.Command
 	}{
 		{"Look at the mesh:", []*cobra.Command{NewStatusCommand(c), NewDoctorCommand(c), NewGetCommand(c),
-			NewDescribeCommand(c), configcmd.NewAccessCommand(c), configcmd.NewExplainCommand(c), NewAuditCommand(c),
+			NewDescribeCommand(c), configcmd.NewAccessCommand(c), configcmd.NewExplainCommand(c), auditcmd.NewAuditCommand(c),
 			NewSSHCACommand(c)}},
 		{"Change the mesh:", []*cobra.Command{configcmd.NewApplyCommand(c), configcmd.NewDiffCommand(c), NewDeleteCommand(c),
 			configcmd.NewPolicyCommand(c), NewSecretCommand(c), NewRevokeCommand(c), NewRotateCommand(c), NewKeyCommand(c),
