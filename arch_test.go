@@ -264,6 +264,7 @@ var mayImport = map[string][]string{
 	// Beside the node, what the command line does by itself, offline: keys, policies, and verifying an audit log
 	// with public keys alone.
 	"cmd/iapmesh": {
+		"cmd/iapmesh/internal/hostcmd",
 		"cmd/iapmesh/internal/auditcmd",
 		"cmd/iapmesh/internal/configcmd",
 		"cmd/iapmesh/internal/usercmd",
@@ -283,6 +284,7 @@ var mayImport = map[string][]string{
 	"cmd/iapmesh/internal/usercmd":     {"audit", "cmd/iapmesh/internal/cli", "cmd/iapmesh/internal/kubeconfig", "cmd/iapmesh/internal/mysqlport", "cmd/iapmesh/internal/pgport", "internal/atomicfile", "internal/credential", "internal/fault", "internal/identity", "internal/text/phrase", "internal/tunnel", "internal/wait", "internal/wire/scheme", "keyring", "node/login", "node/resource", "node/service", "node/userclient"},
 	"cmd/iapmesh/internal/configcmd":   {"audit", "cmd/iapmesh/internal/cli", "cmd/iapmesh/internal/cli/clitest", "internal/fault", "internal/identity", "internal/release/compat", "internal/target", "internal/text/names", "internal/text/phrase", "internal/text/spelling", "internal/text/units", "internal/text/usertext", "internal/wire/scheme", "node/access", "node/nodetest", "node/resource", "policy", "proto/iapmesh/v1"},
 	"cmd/iapmesh/internal/auditcmd":    {"audit", "audit/collect", "cmd/iapmesh/internal/cli", "cmd/iapmesh/internal/cli/clitest", "internal/atomicfile", "internal/auditread", "internal/auditread/recordings", "internal/auditread/replay", "internal/auditread/transcript", "internal/fault", "internal/health", "internal/text/phrase", "internal/text/spelling", "node/access", "proto/iapmesh/v1"},
+	"cmd/iapmesh/internal/hostcmd":     {"cmd/iapmesh/internal/cli", "cmd/iapmesh/internal/kubesecret", "cmd/iapmesh/internal/setup", "cmd/iapmesh/internal/setup/oauth2proxy", "internal/atomicfile", "internal/backup", "internal/dev/mesh", "internal/fault", "internal/fetch", "internal/fileformat", "internal/keypair", "internal/profile", "internal/release/compat", "internal/release/migrate", "internal/snapshotfile", "internal/text/phrase", "internal/text/strictyaml", "internal/wait", "keyring", "node", "node/bootstrap", "node/control/restore", "node/identity", "node/resource", "node/state", "proto/iapmesh/v1"},
 	// The comparison with the newest release.
 	"internal/release/surface":         {},
 	"internal/release/surface/compare": {"internal/release/surface"},

@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/hostcmd"
 	"github.com/iapmesh/iapmesh/internal/release/compat"
 )
 
@@ -50,7 +51,7 @@ func acceptOldNames(c *cli.Context, root *cobra.Command, args []string) ([]strin
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		switch old.Old {
 		case compat.SealShow:
-			return ShowSeal(c, cmd)
+			return hostcmd.ShowSeal(c, cmd)
 		case compat.ControlRemove:
 			if err := RequireControlNode(c, cmd, translated); err != nil {
 				return err

@@ -8,6 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/auditcmd"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/configcmd"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/hostcmd"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/usercmd"
 )
 
@@ -41,7 +42,7 @@ To run or administer a mesh, use the program for Linux.`
 
 func addAllCommands(root *cobra.Command, c *cli.Context) {
 	admin := NewAdminCommand(c)
-	admin.AddCommand(NewAdminRecoverCommand(c)) // it reads the data directory of a node
+	admin.AddCommand(hostcmd.NewAdminRecoverCommand(c)) // it reads the data directory of a node
 
 	for _, g := range []struct {
 		title    string
@@ -52,11 +53,11 @@ func addAllCommands(root *cobra.Command, c *cli.Context) {
 			NewSSHCACommand(c)}},
 		{"Change the mesh:", []*cobra.Command{configcmd.NewApplyCommand(c), configcmd.NewDiffCommand(c), NewDeleteCommand(c),
 			configcmd.NewPolicyCommand(c), NewSecretCommand(c), NewRevokeCommand(c), NewRotateCommand(c), NewKeyCommand(c),
-			NewNodeCommand(c), NewControlCommand(c), admin, NewSnapshotCommand(c),
+			NewNodeCommand(c), NewControlCommand(c), admin, hostcmd.NewSnapshotCommand(c),
 			NewFeatureCommand(c), NewWebhookCommand(c)}},
 		{"Open applications:", userCommands(c)},
-		{"Run nodes:", []*cobra.Command{NewSetupCommand(c), NewInitCommand(c), NewRunCommand(c), NewCheckCommand(c),
-			NewLeaveCommand(c), NewRecoverCommand(c), NewSealCommand(c), NewStoreCommand(c), NewDevCommand(c),
+		{"Run nodes:", []*cobra.Command{hostcmd.NewSetupCommand(c), hostcmd.NewInitCommand(c), hostcmd.NewRunCommand(c), hostcmd.NewCheckCommand(c),
+			hostcmd.NewLeaveCommand(c), hostcmd.NewRecoverCommand(c), hostcmd.NewSealCommand(c), hostcmd.NewStoreCommand(c), hostcmd.NewDevCommand(c),
 			newVersionCommand(c), newManualCommand(c)}},
 	} {
 		root.AddGroup(&cobra.Group{ID: g.title, Title: g.title})
@@ -65,7 +66,7 @@ func addAllCommands(root *cobra.Command, c *cli.Context) {
 			root.AddCommand(cmd)
 		}
 	}
-	root.AddCommand(NewInitKubernetesCommand(c))
+	root.AddCommand(hostcmd.NewInitKubernetesCommand(c))
 	root.Long = `iapmesh is an identity-aware proxy mesh. Its nodes check in every region who a user is and what they may
 open, and write each decision to the audit log.
 
