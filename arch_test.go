@@ -264,6 +264,7 @@ var mayImport = map[string][]string{
 	// Beside the node, what the command line does by itself, offline: keys, policies, and verifying an audit log
 	// with public keys alone.
 	"cmd/iapmesh": {
+		"cmd/iapmesh/internal/admincmd",
 		"cmd/iapmesh/internal/hostcmd",
 		"cmd/iapmesh/internal/auditcmd",
 		"cmd/iapmesh/internal/configcmd",
@@ -285,6 +286,7 @@ var mayImport = map[string][]string{
 	"cmd/iapmesh/internal/configcmd":   {"audit", "cmd/iapmesh/internal/cli", "cmd/iapmesh/internal/cli/clitest", "internal/fault", "internal/identity", "internal/release/compat", "internal/target", "internal/text/names", "internal/text/phrase", "internal/text/spelling", "internal/text/units", "internal/text/usertext", "internal/wire/scheme", "node/access", "node/nodetest", "node/resource", "policy", "proto/iapmesh/v1"},
 	"cmd/iapmesh/internal/auditcmd":    {"audit", "audit/collect", "cmd/iapmesh/internal/cli", "cmd/iapmesh/internal/cli/clitest", "internal/atomicfile", "internal/auditread", "internal/auditread/recordings", "internal/auditread/replay", "internal/auditread/transcript", "internal/fault", "internal/health", "internal/text/phrase", "internal/text/spelling", "node/access", "proto/iapmesh/v1"},
 	"cmd/iapmesh/internal/hostcmd":     {"cmd/iapmesh/internal/cli", "cmd/iapmesh/internal/kubesecret", "cmd/iapmesh/internal/setup", "cmd/iapmesh/internal/setup/oauth2proxy", "internal/atomicfile", "internal/backup", "internal/dev/mesh", "internal/fault", "internal/fetch", "internal/fileformat", "internal/keypair", "internal/profile", "internal/release/compat", "internal/release/migrate", "internal/snapshotfile", "internal/text/phrase", "internal/text/strictyaml", "internal/wait", "keyring", "node", "node/bootstrap", "node/control/restore", "node/identity", "node/resource", "node/state", "proto/iapmesh/v1"},
+	"cmd/iapmesh/internal/admincmd":    {"audit", "cmd/iapmesh/internal/cli", "cmd/iapmesh/internal/cli/clitest", "cmd/iapmesh/internal/setup", "internal/auditread", "internal/derive", "internal/fault", "internal/feature", "internal/health", "internal/identity", "internal/keyname", "internal/profile", "internal/revision", "internal/text/phrase", "internal/text/spelling", "internal/text/strictyaml", "internal/text/usertext", "keyring", "node/access", "node/nodetest", "node/resource", "node/state", "proto/iapmesh/v1"},
 	// The comparison with the newest release.
 	"internal/release/surface":         {},
 	"internal/release/surface/compare": {"internal/release/surface"},

@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/admincmd"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/hostcmd"
 	"github.com/iapmesh/iapmesh/internal/release/compat"
@@ -53,7 +54,7 @@ func acceptOldNames(c *cli.Context, root *cobra.Command, args []string) ([]strin
 		case compat.SealShow:
 			return hostcmd.ShowSeal(c, cmd)
 		case compat.ControlRemove:
-			if err := RequireControlNode(c, cmd, translated); err != nil {
+			if err := admincmd.RequireControlNode(c, cmd, translated); err != nil {
 				return err
 			}
 		}

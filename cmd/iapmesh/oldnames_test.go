@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/admincmd"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/release/compat"
@@ -210,7 +211,7 @@ func TestAdviceNamesTodaysCommands(t *testing.T) {
 		cmd.InitDefaultHelpFlag()
 		bad := cmd.HasSubCommands() && len(rest) > 0
 		if cmd.Name() == "get" || cmd.Name() == "describe" {
-			bad = !slices.ContainsFunc(ObjectTypes(), func(o ObjectType) bool { return slices.Contains(o.Names, rest[0]) })
+			bad = !slices.ContainsFunc(admincmd.ObjectTypes(), func(o admincmd.ObjectType) bool { return slices.Contains(o.Names, rest[0]) })
 		}
 		for _, word := range rest {
 			name, isFlag := strings.CutPrefix(word, "--")

@@ -5,6 +5,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/admincmd"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/auditcmd"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/configcmd"
@@ -41,20 +42,20 @@ To run or administer a mesh, use the program for Linux.`
 }
 
 func addAllCommands(root *cobra.Command, c *cli.Context) {
-	admin := NewAdminCommand(c)
+	admin := admincmd.NewAdminCommand(c)
 	admin.AddCommand(hostcmd.NewAdminRecoverCommand(c)) // it reads the data directory of a node
 
 	for _, g := range []struct {
 		title    string
 		commands []*cobra.Command
 	}{
-		{"Look at the mesh:", []*cobra.Command{NewStatusCommand(c), NewDoctorCommand(c), NewGetCommand(c),
-			NewDescribeCommand(c), configcmd.NewAccessCommand(c), configcmd.NewExplainCommand(c), auditcmd.NewAuditCommand(c),
-			NewSSHCACommand(c)}},
-		{"Change the mesh:", []*cobra.Command{configcmd.NewApplyCommand(c), configcmd.NewDiffCommand(c), NewDeleteCommand(c),
-			configcmd.NewPolicyCommand(c), NewSecretCommand(c), NewRevokeCommand(c), NewRotateCommand(c), NewKeyCommand(c),
-			NewNodeCommand(c), NewControlCommand(c), admin, hostcmd.NewSnapshotCommand(c),
-			NewFeatureCommand(c), NewWebhookCommand(c)}},
+		{"Look at the mesh:", []*cobra.Command{admincmd.NewStatusCommand(c), admincmd.NewDoctorCommand(c), admincmd.NewGetCommand(c),
+			admincmd.NewDescribeCommand(c), configcmd.NewAccessCommand(c), configcmd.NewExplainCommand(c), auditcmd.NewAuditCommand(c),
+			admincmd.NewSSHCACommand(c)}},
+		{"Change the mesh:", []*cobra.Command{configcmd.NewApplyCommand(c), configcmd.NewDiffCommand(c), admincmd.NewDeleteCommand(c),
+			configcmd.NewPolicyCommand(c), admincmd.NewSecretCommand(c), admincmd.NewRevokeCommand(c), admincmd.NewRotateCommand(c), admincmd.NewKeyCommand(c),
+			admincmd.NewNodeCommand(c), admincmd.NewControlCommand(c), admin, hostcmd.NewSnapshotCommand(c),
+			admincmd.NewFeatureCommand(c), admincmd.NewWebhookCommand(c)}},
 		{"Open applications:", userCommands(c)},
 		{"Run nodes:", []*cobra.Command{hostcmd.NewSetupCommand(c), hostcmd.NewInitCommand(c), hostcmd.NewRunCommand(c), hostcmd.NewCheckCommand(c),
 			hostcmd.NewLeaveCommand(c), hostcmd.NewRecoverCommand(c), hostcmd.NewSealCommand(c), hostcmd.NewStoreCommand(c), hostcmd.NewDevCommand(c),

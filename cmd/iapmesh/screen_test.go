@@ -25,6 +25,7 @@ import (
 	"google.golang.org/protobuf/types/dynamicpb"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/admincmd"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -42,7 +43,7 @@ func TestNoAnswerSteersTheTerminal(t *testing.T) {
 	asksNobody := regexp.MustCompile(`^iapmesh (check|connect|dev|get|describe|init|leave|login|manual|recover|run|seal|store)\b|` +
 		`-out |-f |--file |key (generate|issue)|admin renew|snapshot restore`)
 	var lines []string
-	for _, o := range ObjectTypes() {
+	for _, o := range admincmd.ObjectTypes() {
 		lines = append(lines, "iapmesh get "+o.Names[0], "iapmesh describe "+o.Names[0])
 		if o.Describe != nil {
 			lines = append(lines, "iapmesh describe "+o.Names[0]+" x")

@@ -1,0 +1,109 @@
+package admincmd
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/spelling"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// othersWithin is how long the other control nodes may take after the first one has answered.
+const othersWithin = 500 * time.Millisecond
+
+// askForUser asks all control nodes at once for the users of 30 days that have an address or an account. It
+// needs no leader. Each node has an answer or an error.
+func askForUser(
+	ctx context.Context, c *cli.Context, user string,
+) (answers []*iapmeshv1.ListAccessResponse, errs []error, _ error) {
+	client, err := c.Connect()
+	if err != nil {
+		return nil, nil, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, min(c.Timeout, denyWithin))
+	defer cancel()
+	answers = make([]*iapmeshv1.ListAccessResponse, len(c.Profile.ControlNodes))
+	errs = make([]error, len(answers))
+	var group sync.WaitGroup
+	for i, address := range c.Profile.ControlNodes {
+		group.Go(func() {
+			errs[i] = client.CallNode(ctx, "", address,
+				func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) (err error) {
+					answers[i], err = iapmeshv1.NewAccessServiceClient(conn).ListAccess(ctx,
+						&iapmeshv1.ListAccessRequest{User: user, OnlyUsers: true}, o...)
+					return err
+				})
+			// An account needs no lookup, so its revocation must not wait for a node that is away.
+			if errs[i] == nil || strings.Contains(user, "/") && !fault.Is(errs[i], fault.Unavailable) {
+				time.AfterFunc(othersWithin, cancel)
+			}
+		})
+	}
+	group.Wait()
+	return answers, errs, nil
+}
+
+// knownAccounts says which accounts have signed in with an e-mail address within 30 days, and when they did
+// so last. A node that does not answer knows nobody.
+func knownAccounts(ctx context.Context, c *cli.Context, email string) (map[string]time.Time, error) {
+	answers, _, err := askForUser(ctx, c, email)
+	if err != nil {
+		return nil, err
+	}
+	accounts := map[string]time.Time{}
+	for _, answer := range answers {
+		for _, u := range answer.GetUsers() {
+			if at := u.SignedInAt.AsTime(); at.After(accounts[u.Subject]) {
+				accounts[u.Subject] = at
+			}
+		}
+	}
+	return accounts, nil
+}
+
+// checkAccount refuses an account that is misspelt, because its revocation would keep nobody out. It warns of
+// one that is only unknown: a block may come before the first sign-in. With ask, it takes any name that the
+// control nodes know, however odd.
+func checkAccount(ctx context.Context, c *cli.Context, account string, ask bool) error {
+	var errs []error
+	if ask && !strings.HasPrefix(account, identity.ServiceProvider+"/") {
+		var err error
+		if _, errs, err = askForUser(ctx, c, account); err != nil {
+			return err
+		}
+		if slices.Contains(errs, nil) {
+			return nil
+		}
+	}
+	first := func(kind fault.Kind) error {
+		if i := slices.IndexFunc(errs, func(err error) bool { return fault.Is(err, kind) }); i >= 0 {
+			return errs[i]
+		}
+		return nil
+	}
+	if err := cmp.Or(spelling.OfUser(account).Check(), first(fault.Invalid)); err != nil {
+		return cli.Hint(err, "Nothing was changed. If the account is right as you wrote it, add --force.")
+	}
+	if err := first(fault.NotFound); err != nil {
+		c.Note("warning: if the account is misspelt, this keeps nobody out: %v", err)
+	}
+	return nil
+}
+
+// warnOfUnknownService is for a block, which the mesh also takes before the service exists.
+func warnOfUnknownService(ctx context.Context, c *cli.Context, name string) {
+	_, err := cli.Unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
+		&iapmeshv1.GetResourcesRequest{Kind: "Service", Name: name})
+	if fault.Is(err, fault.NotFound) {
+		c.Note("warning: there is no service %.80q: if the name is misspelt, this keeps nobody out", name)
+	}
+}

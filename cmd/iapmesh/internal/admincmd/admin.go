@@ -1,0 +1,171 @@
+package admincmd
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/keyring"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// NewAdminCommand returns the command "iapmesh admin".
+func NewAdminCommand(c *cli.Context) *cobra.Command {
+	return cli.Group("admin", "Issue, renew, revoke and recover the profiles of administrators",
+		newAdminIssueCommand(c), newAdminRevokeCommand(c), newAdminRenewCommand(c))
+}
+
+func newAdminRenewCommand(c *cli.Context) *cobra.Command {
+	return &cobra.Command{
+		Use: "renew", Short: "Renew the certificate of your profile for 90 days",
+		Long: `Renew the certificate of your profile for 90 days. This also updates the mesh's CAs and the addresses of its
+control nodes in the profile. If the certificate has expired, another administrator must issue a new profile
+for you. If there is none: "iapmesh admin recover".`,
+		Example: "  iapmesh admin renew",
+		RunE:    func(cmd *cobra.Command, _ []string) error { return renewAdmin(cmd.Context(), c) },
+	}
+}
+
+func renewAdmin(ctx context.Context, c *cli.Context) error {
+	p, err := c.LoadProfile()
+	if err != nil {
+		return err
+	}
+	key, err := p.PrivateKey()
+	if err != nil {
+		return err
+	}
+	csr, err := keyring.NewCSR(key)
+	if err != nil {
+		return err
+	}
+	resp, err := cli.Unary(ctx, c, iapmeshv1.AdminServiceClient.RenewAdmin,
+		&iapmeshv1.RenewAdminRequest{Csr: csr})
+	if err != nil {
+		return err
+	}
+	renewed := *p
+	path, until, err := saveProfile(ctx, c, &renewed, c.ProfileRef, resp.Certificate, resp.Bundle)
+	if err != nil {
+		return cli.Hint(err, "The old certificate still works. Make sure that the profile can be written, and repeat the command.")
+	}
+	return c.Print(resp, func(t *cli.Table) {
+		t.Line("administrator %s: certificate renewed until %s, in %s", p.Name, until, path)
+	})
+}
+
+// saveProfile saves a profile with a new certificate, and all that the mesh says of itself now.
+func saveProfile(
+	ctx context.Context, c *cli.Context, p *profile.Profile, ref string, certificate []byte, roots [][]byte,
+) (path, until string, err error) {
+	p.Certificate, p.Revoked = profile.CertificatePEM(certificate), c.Client.Last()
+	if len(roots) > 0 {
+		p.Roots = profile.CertificatePEM(roots...)
+	}
+	credential, err := p.Credential()
+	if err != nil {
+		return "", "", fault.New(fault.Internal, "the certificate that came back is not for this profile's key: %w", err)
+	}
+	status, _ := c.StatusSummary(ctx)
+	var addresses []string
+	for _, n := range status.GetNodes() {
+		if cli.HasRole(n.Node, iapmeshv1.Role_ROLE_CONTROL) && n.Node.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE &&
+			n.Node.Addresses.GetMesh() != "" {
+			addresses = append(addresses, n.Node.Addresses.Mesh)
+		}
+	}
+	if len(addresses) > 0 { // else the old ones have served until now
+		p.ControlNodes, p.Learned = addresses, slices.Sorted(slices.Values(addresses))
+	}
+	path, err = p.Save(ref)
+	return path, credential.Leaf.NotAfter.UTC().Format(time.RFC3339), err
+}
+
+func newAdminIssueCommand(c *cli.Context) *cobra.Command {
+	var out, role string
+	cmd := c.AddChangeFlags(&cobra.Command{
+		Use: "issue NAME --profile-out FILE", Short: "Create another administrator, and write their profile",
+		Long: `Create another administrator, and write their profile to a new file that only you can read. Send it to them
+in a secure way: whoever has the file is that administrator. It expires after 90 days unless they run
+"iapmesh admin renew".
+
+A viewer can read everything, and change nothing. An operator can also end sessions, block users and devices,
+and do what can be undone: suspend keys, quarantine nodes. An owner can do everything that you can.`,
+		Example: "  iapmesh admin issue bob --role operator --profile-out bob.json",
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return issueAdmin(cmd.Context(), c, args[0], role, out)
+		},
+	}, nil)
+	cmd.Flags().StringVar(&out, "profile-out", "", "`FILE|NAME` of the new profile")
+	cmd.Flags().StringVar(&role, "role", string(keyring.Owner), "what they can do: viewer, operator or owner")
+	return cmd
+}
+
+func issueAdmin(ctx context.Context, c *cli.Context, name, role, out string) error {
+	wanted, err := cli.ParseAdminRole(role)
+	if err != nil {
+		return err
+	}
+	own, err := c.LoadProfile()
+	if err != nil {
+		return err
+	}
+	path, err := c.NewProfilePath(out)
+	if err != nil {
+		return err
+	}
+	made := profile.Profile{Mesh: own.Mesh, TrustDomain: own.TrustDomain, Name: name,
+		ControlNodes: own.ControlNodes, Learned: own.Learned}
+	csr, err := cli.NewAdminKey(&made)
+	if err != nil {
+		return err
+	}
+	resp, err := cli.Unary(ctx, c, iapmeshv1.AdminServiceClient.IssueAdmin,
+		&iapmeshv1.IssueAdminRequest{Name: name, Csr: csr, Role: wanted})
+	if err != nil {
+		return err
+	}
+	_, until, err := saveProfile(ctx, c, &made, path, resp.Certificate, resp.Bundle)
+	if err != nil {
+		return cli.Hint(err,
+			"The new administrator's key is lost. Revoke it (iapmesh admin revoke %s), make sure that the profile can be "+
+				"written, and repeat the command.", name)
+	}
+	return c.PrintChange(ctx, resp, func(t *cli.Table) {
+		t.Line("administrator %s (%s): profile %s, valid until %s, role %s", name, resp.Admin.GetId(), path, until, role)
+	})
+}
+
+func newAdminRevokeCommand(c *cli.Context) *cobra.Command {
+	req := &iapmeshv1.RevokeAdminRequest{}
+	return c.AddChangeFlags(&cobra.Command{
+		Use: "revoke ADMIN", Short: "Revoke an administrator permanently",
+		Long: `Revoke an administrator permanently, by name or id. Their open connections end, too. You can give the name to
+somebody else. You cannot revoke your own access. If your profile was stolen, another administrator must do
+it; if there is none, issue one first.`,
+		Example: "  iapmesh admin revoke bob --reason \"left the company\" --wait",
+		RunE: func(cmd *cobra.Command, args []string) error {
+			req.Admin = args[0]
+			return revokeAdmin(cmd.Context(), c, req)
+		},
+	}, &req.Reason)
+}
+
+func revokeAdmin(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeAdminRequest) error {
+	resp, err := cli.Unary(ctx, c, iapmeshv1.AdminServiceClient.RevokeAdmin, req)
+	if fault.Is(err, fault.Unavailable) {
+		return denyAlone(ctx, c, keyring.Denial{Kind: keyring.DenyAdmin, Value: req.Admin, Reason: req.Reason},
+			nil, err)
+	}
+	if err != nil {
+		return cli.HintNotFound("admins", err)
+	}
+	return c.PrintChange(ctx, resp, func(t *cli.Table) {
+		t.Line("revoked administrator %s (%s)", resp.Admin.GetName(), resp.Admin.GetId())
+	})
+}

@@ -1,0 +1,75 @@
+package admincmd
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+
+	"google.golang.org/grpc/codes"
+	grpcstatus "google.golang.org/grpc/status"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// followApprovals comes after the revocation of a user. It names the memberships that they approved, which
+// outlast it, or ends them. The rollout of resp is then that of the last change.
+func followApprovals(
+	ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse, end bool,
+) (lines []string, _ error) {
+	account := cmp.Or(resp.Resolved, req.Value)
+	list, err := cli.Unary(ctx, c, iapmeshv1.MembershipServiceClient.ListMemberships, nil)
+	switch {
+	case err != nil && end:
+		return nil, notEnded(account, err)
+	case grpcstatus.Code(err) == codes.Unimplemented: // such a leader has no temporary groups
+		return nil, nil
+	case err != nil:
+		return []string{fmt.Sprintf("warning: it is not known whether they have approved memberships: %v", err)}, nil
+	}
+	addresses := addressesOf(account, resp.Addresses)
+	approved := state.ApprovedBy(list.Requests, state.Time(list.At), func(p *iapmeshv1.AccessPerson) bool {
+		who := &identity.Identity{Subject: p.GetSubject(), Email: p.GetEmail()}
+		return who.Subject == account ||
+			slices.ContainsFunc(addresses, func(a keyring.BlockedAddress) bool { return a.Matches(account, who) })
+	})
+	var failed error
+	for _, r := range approved {
+		what := fmt.Sprintf("the membership %.*s of %s in %s%s", audit.ShortID, r.Id, personText(r.Requester),
+			identity.TemporaryPrefix, r.Group)
+		if !end {
+			lines = append(lines, fmt.Sprintf("warning: they approved or extended %s, which stays until %s", what,
+				phrase.Time(state.Time(r.EndsAt))))
+			continue
+		}
+		ended, err := cli.Unary(ctx, c, iapmeshv1.MembershipServiceClient.DeleteMembership,
+			&iapmeshv1.DeleteMembershipRequest{Id: r.Id, Reason: "one of its approvers, " + account + ", was revoked"})
+		if fault.Is(err, fault.Conflict) { // its time has just run out
+			continue
+		}
+		if err != nil {
+			failed = cmp.Or(failed, notEnded(account, fmt.Errorf("end %s: %w", what, err)))
+			continue
+		}
+		resp.Rollout, lines = ended.Rollout, append(lines, "ended "+what+", which they approved or extended")
+	}
+	switch {
+	case end && len(approved) == 0:
+		lines = []string{"no membership that they approved is in force"}
+	case len(approved) > 0 && !end:
+		lines = append(lines, "To end what they approved, repeat the command with --end-approved.")
+	}
+	return lines, failed
+}
+
+func notEnded(account string, err error) error {
+	return cli.Hint(fmt.Errorf("memberships that %s approved may still be in force: %w", account, err),
+		"That needs the leader. Repeat the command later, or revoke the members, too.")
+}

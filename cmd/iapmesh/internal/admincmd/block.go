@@ -1,0 +1,172 @@
+package admincmd
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/spelling"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// blockFlags are those of "revoke user" that say whom a block refuses.
+type blockFlags struct {
+	block, allProviders, accountOnly bool
+	email                            string
+}
+
+func (f *blockFlags) add(cmd *cobra.Command) {
+	flags := cmd.Flags()
+	flags.BoolVar(&f.block, "block", false, "also refuse new sign-ins until the revocation is deleted")
+	flags.BoolVar(&f.allProviders, "all-providers", false, "with --block: refuse the user's address at all identity providers")
+	flags.BoolVar(&f.accountOnly, "account-only", false, "with --block: do not refuse the user's address")
+	flags.StringVar(&f.email, "email", "", "with --block: the user's e-mail `ADDRESS`, if the mesh does not know it")
+}
+
+// fill puts the flags into a request, which has its value.
+func (f *blockFlags) fill(req *iapmeshv1.RevokeRequest) error {
+	byAddress := f.allProviders || f.email != ""
+	switch {
+	case (byAddress || f.accountOnly) && !f.block:
+		return cli.Usagef("--all-providers, --email and --account-only need --block")
+	case byAddress && f.accountOnly:
+		return cli.Usagef("--account-only blocks no address: remove it, or --all-providers and --email")
+	case byAddress && isService(req.Value):
+		return cli.Usagef("a service has no e-mail address: remove --all-providers and --email")
+	}
+	if f.email != "" {
+		if err := (spelling.Name{Kind: spelling.Email, Text: f.email}).Check(); err != nil {
+			return cli.Usagef("--email: %v", err)
+		}
+	}
+	req.Block, req.AccountOnly = f.block, f.accountOnly
+	if byAddress {
+		f.addEmail(req, f.email)
+	}
+	return nil
+}
+
+// addEmail adds an address to a block. An empty one stands for that of the user's last sign-in.
+func (f *blockFlags) addEmail(req *iapmeshv1.RevokeRequest, email string) {
+	if f.block && !f.accountOnly {
+		req.Addresses = append(req.Addresses, &iapmeshv1.BlockedAddress{Email: email, AllProviders: f.allProviders})
+	}
+}
+
+func isService(account string) bool { return strings.HasPrefix(account, identity.ServiceProvider+"/") }
+
+func addressesOf(account string, ps []*iapmeshv1.BlockedAddress) []keyring.BlockedAddress {
+	return state.BlockedAddressesOf(account, ps).List()
+}
+
+// addressText says whom an address in the block of an account refuses.
+func addressText(account string, a keyring.BlockedAddress) string {
+	where := identity.Identity{Subject: account}.Provider()
+	if a.AllProviders {
+		where = "all providers"
+	}
+	text := fmt.Sprintf("the block of %s also holds for the address %s at %s", account, a.Email, where)
+	if len(a.Spared) > 0 {
+		text += ". It spares the other accounts that are known with it: " + strings.Join(a.Spared, ", ")
+	}
+	return text
+}
+
+// blockedUser is changed for the block of a user. It adds what became of the address, and fails if the flags
+// asked for more than the block has.
+func blockedUser(
+	ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse, about func(*cli.Table),
+) error {
+	addresses := state.BlockedAddressesOf(req.Value, resp.Addresses)
+	if addresses == "" && !req.AccountOnly && len(resp.Warnings) == 0 {
+		resp.Warnings = append(resp.Warnings, "the block has no address, so with another id the user gets in again. "+
+			"To add one, repeat the command with --email ADDRESS")
+	}
+	if !req.AccountOnly {
+		switch old, err := nodesWithout(ctx, c, feature.BlockAddress); {
+		case err != nil:
+			resp.Warnings = append(resp.Warnings, fmt.Sprintf("it is not known whether all nodes check the address: %v", err))
+		case len(old) > 0:
+			resp.Warnings = append(resp.Warnings, "these nodes are too old to check or store the address, and refuse "+
+				"only the account: "+strings.Join(old, ", ")+". Upgrade them, and repeat the command")
+		}
+	}
+	var lines []string
+	for _, a := range addresses.List() {
+		lines = append(lines, addressText(req.Value, a))
+	}
+	for _, text := range resp.Warnings {
+		lines = append(lines, "warning: "+text)
+	}
+	err := c.PrintChange(ctx, resp, func(t *cli.Table) {
+		about(t)
+		for _, line := range lines {
+			t.Line("%s", line)
+		}
+		lines = nil
+	})
+	for _, line := range lines { // with -o json, or after --wait has failed
+		c.Note("%s", line)
+	}
+	if err == nil && lacksAddress(req, addresses) {
+		return fault.New(fault.Conflict, "%s is blocked, but not its address as you asked: see the warning above", req.Value)
+	}
+	return err
+}
+
+// lacksAddress reports whether a block lacks what --all-providers asked for.
+func lacksAddress(req *iapmeshv1.RevokeRequest, has keyring.BlockedAddresses) bool {
+	return slices.ContainsFunc(req.Addresses, (*iapmeshv1.BlockedAddress).GetAllProviders) &&
+		!slices.ContainsFunc(has.List(), func(a keyring.BlockedAddress) bool { return a.AllProviders })
+}
+
+// addKnownAddresses does for a block what the leader would do, by what the control nodes know that answer.
+func addKnownAddresses(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest) {
+	if req.Target != iapmeshv1.RevokeTarget_REVOKE_TARGET_USER || !req.Block || req.AccountOnly ||
+		isService(req.Value) {
+		return
+	}
+	everywhere := slices.ContainsFunc(req.Addresses, (*iapmeshv1.BlockedAddress).GetAllProviders)
+	emails := map[string]bool{}
+	for _, a := range req.Addresses {
+		emails[strings.ToLower(a.Email)] = true
+	}
+	answers, _, _ := askForUser(ctx, c, req.Value) // without an answer, the account is still refused
+	for _, answer := range answers {
+		for _, u := range answer.GetUsers() {
+			emails[strings.ToLower(u.Email)] = true
+		}
+	}
+	delete(emails, "")
+	req.Addresses = nil
+	for _, email := range slices.Sorted(maps.Keys(emails)) {
+		others, _ := knownAccounts(ctx, c, email) // the leader spares those that are missing here
+		delete(others, req.Value)
+		req.Addresses = append(req.Addresses,
+			&iapmeshv1.BlockedAddress{Email: email, AllProviders: everywhere, Spared: slices.Sorted(maps.Keys(others))})
+	}
+}
+
+// signedAddressLines says what a signed block does with the user's address.
+func signedAddressLines(t *cli.Table, d *keyring.SignedDenial) {
+	for _, a := range d.Addresses.List() {
+		t.Line("%s", addressText(d.Value, a))
+	}
+	switch {
+	case d.Addresses != "":
+		t.Line("Nodes before 0.4 refuse only the account.")
+	case !d.AccountOnly && !isService(d.Value):
+		t.Styled(cli.Yellow, "Only the account is refused now. The leader will add its address, at the same provider, if it "+
+			"knows one. To give it now, repeat the command with --email ADDRESS.")
+	}
+}

@@ -1,0 +1,129 @@
+package admincmd
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	grpcstatus "google.golang.org/grpc/status"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// maxUnansweredLines is how many proxies without an answer a table names. -o wide and -o json name all.
+const maxUnansweredLines = 20
+
+// askConnections makes a call of ConnectionService.
+func askConnections[Req, Resp any](
+	ctx context.Context, c *cli.Context,
+	method func(iapmeshv1.ConnectionServiceClient, context.Context, *Req, ...grpc.CallOption) (*Resp, error), req *Req,
+) (*Resp, error) {
+	return cli.Unary(ctx, c, func(s iapmeshv1.ConnectionServiceClient, ctx context.Context, req *Req,
+		o ...grpc.CallOption) (*Resp, error) {
+		resp, err := method(s, ctx, req, o...)
+		if grpcstatus.Code(err) == codes.Unimplemented {
+			err = fault.New(fault.Conflict, "the control node runs an older release: upgrade the control nodes first")
+		}
+		return resp, err
+	}, req)
+}
+
+// listConnections sends the filter to the proxies, because their answers are limited. The name in the filter is
+// the id of a connection, or a user.
+func listConnections(ctx context.Context, c *cli.Context, f listFilter) (*listing, error) {
+	req := &iapmeshv1.ListConnectionsRequest{User: f.user, Route: f.route}
+	if strings.ContainsAny(f.name(), "@/") {
+		req.User = cmp.Or(req.User, f.name())
+	} else {
+		req.Id = f.name()
+	}
+	resp, err := askConnections(ctx, c, iapmeshv1.ConnectionServiceClient.ListConnections, req)
+	if err != nil {
+		return nil, err
+	}
+	l := &listing{answer: resp, now: time.Now(), columns: []string{"CONNECTION", "USER", "PROTOCOL", "ACCOUNT",
+		"SERVER", "ROUTE", "STARTED", "NODE", "+REGION", "+FROM", "+SUBJECT", "+SESSION"}}
+	for _, o := range resp.Connections {
+		names := []string{o.Id, o.Email, o.Subject}
+		if req.Id != "" { // the control node has found it by this
+			names = append(names, req.Id)
+		}
+		l.add(o, names, o.Id, userOfConnection(o), o.Protocol, cmp.Or(o.Account, "-"),
+			cmp.Or(o.Server, "-"), o.Route, l.time(o.StartedAt), o.Node, o.Region, o.SourceAddress, o.Subject, o.SessionId)
+	}
+	if len(resp.Connections) == 0 && c.Output == "table" {
+		l.below = c.FilterHints(ctx, req.User, req.Route)
+	}
+	if resp.Complete {
+		return l, nil
+	}
+	l.above = []cli.Cell{{Text: "This list is not complete.", Style: cli.Yellow}}
+	var names []string
+	for i, n := range resp.Unanswered {
+		names = append(names, n.Node)
+		if c.Wide || i < maxUnansweredLines {
+			l.below = append(l.below, fmt.Sprintf("no answer from %s (%s): %s", n.Node, n.Region, n.Reason))
+		}
+	}
+	if more := len(names) - maxUnansweredLines; more > 0 && !c.Wide {
+		l.below = append(l.below, fmt.Sprintf("no answer from %s more: -o wide names all", phrase.Count(more, "node")))
+	}
+	if resp.Truncated {
+		l.below = append(l.below, "not shown: older connections. Use --user or --route")
+		l.incomplete = cli.Hint(fault.New(fault.Conflict, "there are more connections than one list can have"),
+			"Use --user or --route.")
+	}
+	if len(names) > 0 {
+		l.incomplete = cli.Hint(fault.New(fault.Conflict, "connections may be missing: no answer from %s", health.Some(names)),
+			"To see which nodes are down or old: iapmesh get nodes")
+	}
+	return l, nil
+}
+
+func userOfConnection(c *iapmeshv1.Connection) string {
+	return cmp.Or(c.GetEmail(), c.GetSubject(), "anonymous")
+}
+
+func endConnection(c *cli.Context, cmd *cobra.Command, id, reason string) error {
+	if strings.TrimSpace(reason) == "" {
+		return cli.Usagef("--reason is required: the user of the connection reads it")
+	}
+	if !cmd.Flags().Changed("timeout") {
+		c.Timeout = 30 * time.Second // longer than the control node waits for proxies
+	}
+	resp, err := askConnections(cmd.Context(), c, iapmeshv1.ConnectionServiceClient.EndConnection,
+		&iapmeshv1.EndConnectionRequest{Id: id, Reason: reason})
+	if fault.Is(err, fault.Conflict) {
+		return cli.Hint(err, "To end all connections of a user, on each node as soon as it is back: iapmesh revoke user USER")
+	}
+	if err != nil {
+		return cli.HintNotFound("connections", err)
+	}
+	return printEnded(c, resp)
+}
+
+func printEnded(c *cli.Context, resp *iapmeshv1.EndConnectionResponse) error {
+	var silent []string
+	for _, n := range resp.Unanswered {
+		silent = append(silent, n.Node)
+	}
+	if len(silent) > 0 {
+		c.Note("warning: no answer from %s. If the connection also ran through there, that part may still be open.",
+			health.Some(silent))
+	}
+	return c.Print(resp, func(t *cli.Table) {
+		o := resp.Connection
+		t.Line("ended the %s connection of %s to %s; confirmed by %s", o.GetProtocol(), userOfConnection(o), o.GetRoute(),
+			strings.Join(resp.ConfirmedBy, " and "))
+		t.Line("They can connect again. To prevent that: iapmesh revoke user --help")
+	})
+}

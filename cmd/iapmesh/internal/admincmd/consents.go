@@ -1,0 +1,89 @@
+package admincmd
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/keyring"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// listWithin is how long a look at the consents may delay a revocation.
+const listWithin = 2 * time.Second
+
+// listConsents has the form of a method expression, for unary.
+func listConsents(
+	s iapmeshv1.SessionServiceClient, ctx context.Context, req *iapmeshv1.ListSessionsRequest, o ...grpc.CallOption,
+) (*iapmeshv1.ListSessionsResponse, error) {
+	req.Consents = true
+	resp, err := s.ListSessions(ctx, req, o...)
+	if len(resp.GetSessions()) > 0 {
+		return nil, fault.New(fault.Conflict, "the leader has a release that cannot list consents: upgrade it")
+	}
+	return resp, err
+}
+
+func consentsListing(l *listing, resp *iapmeshv1.ListSessionsResponse) {
+	l.columns = []string{"USER", "CONSENT", "ROUTE", "CLIENT", "ALLOWED", "ENDS", "+LAST TOKEN", "+SESSION", "+ACCOUNT"}
+	for _, c := range resp.Consents {
+		l.add(c, []string{c.Id, c.Email, c.Subject}, cmp.Or(c.Email, c.Subject), c.Id, c.Route, c.Client,
+			l.time(c.AllowedAt), l.time(c.EndsAt), l.time(c.UsedAt), c.SessionId, c.Subject)
+	}
+	if more := resp.Total - uint64(len(resp.Consents)); more > 0 {
+		l.below = append(l.below, fmt.Sprintf("not shown: %d older ones", more))
+	}
+}
+
+func newRevokeConsentCommand(c *cli.Context) *cobra.Command {
+	return newRevokeTargetCommand(c, iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, &cobra.Command{
+		Use: "consent CONSENT", Short: "Disconnect one MCP client of a user",
+		Example: "  iapmesh revoke consent mcp-4f1c… --reason \"token leaked\" --wait",
+	}, func(_ *cobra.Command, req *iapmeshv1.RevokeRequest) (bool, error) {
+		if !strings.HasPrefix(req.Value, keyring.ConsentPrefix) {
+			return false, fault.New(fault.Invalid, "%.40q is not the id of a consent: see iapmesh get consents", req.Value)
+		}
+		return false, nil
+	})
+}
+
+func isConsent(req *iapmeshv1.RevokeRequest) bool {
+	return req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION &&
+		strings.HasPrefix(req.Value, keyring.ConsentPrefix)
+}
+
+// consentIsUnlisted reports whether the leader lists all consents, and this is none of them. It is revoked
+// all the same: one that can get no more tokens may still have a valid one.
+func consentIsUnlisted(ctx context.Context, c *cli.Context, id string) bool {
+	ctx, cancel := context.WithTimeout(ctx, listWithin)
+	defer cancel()
+	resp, err := cli.Unary(ctx, c, listConsents, &iapmeshv1.ListSessionsRequest{Name: id})
+	return err == nil && resp.Total == uint64(len(resp.Consents)) &&
+		!slices.ContainsFunc(resp.Consents, func(listed *iapmeshv1.Consent) bool { return listed.Id == id })
+}
+
+// revokedConsent is changed for a consent. It fails if a node may still let the client in.
+func revokedConsent(ctx context.Context, c *cli.Context, resp cli.ChangeResponse, about func(*cli.Table)) error {
+	if err := c.PrintChange(ctx, resp, about); err != nil {
+		return err
+	}
+	old, err := nodesWithout(ctx, c, feature.Consents)
+	if err != nil {
+		return fmt.Errorf("the consent is revoked, but it is not known whether all nodes refuse its client: %w", err)
+	}
+	if len(old) > 0 {
+		err = fault.New(fault.Conflict, "the consent is revoked, but these nodes are too old to refuse its client: %s",
+			strings.Join(old, ", "))
+		return cli.Hint(err, "To stop the client now, revoke its session: iapmesh revoke session SID")
+	}
+	return nil
+}

@@ -1,0 +1,62 @@
+package admincmd
+
+import (
+	"context"
+
+	"github.com/spf13/cobra"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// NewControlCommand returns the command "iapmesh control".
+func NewControlCommand(c *cli.Context) *cobra.Command {
+	return cli.Group("control", "Change which control node is the leader", newControlTransferCommand(c))
+}
+
+func newControlTransferCommand(c *cli.Context) *cobra.Command {
+	return &cobra.Command{
+		Use: "transfer [NODE]", Short: "Make another control node the leader",
+		Long: `Make another control node the leader: the one that you name, or the one that is most up to date. Users notice
+nothing. Do this before you stop the leader's machine, or quarantine, remove or revoke its node.
+
+Of two control nodes only the leader votes. The vote then moves to the other one, too.`,
+		Example: "  iapmesh control transfer\n  iapmesh control transfer ctl-us-1",
+		RunE: func(cmd *cobra.Command, args []string) error {
+			to := ""
+			if len(args) == 1 {
+				to = args[0]
+			}
+			return transferLeadership(cmd.Context(), c, to)
+		},
+	}
+}
+
+func transferLeadership(ctx context.Context, c *cli.Context, to string) error {
+	before, err := c.StatusSummary(ctx)
+	if err != nil {
+		return err
+	}
+	req := &iapmeshv1.TransferLeadershipRequest{To: to, From: before.Leader}
+	resp, err := cli.Unary(ctx, c, iapmeshv1.ControlServiceClient.TransferLeadership, req)
+	if fault.Is(err, fault.NotFound) || fault.Is(err, fault.Conflict) {
+		return cli.Hint(err, "To see which control nodes can vote: iapmesh status")
+	}
+	if err != nil {
+		return err
+	}
+	return c.Print(resp, func(t *cli.Table) {
+		name := func(id string) string {
+			if n := cli.FindNode(before, id); n != nil {
+				return n.Node.Name + " (" + n.Node.Region + ")"
+			}
+			return id
+		}
+		if resp.Leader == resp.From {
+			t.Line("%s is already the leader", name(resp.Leader))
+			return
+		}
+		t.Line("%s is now the leader, instead of %s", name(resp.Leader), name(resp.From))
+	})
+}

@@ -1,0 +1,101 @@
+package admincmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/health"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// removal is what became of one of several nodes.
+type removal struct {
+	Name  string           `json:"name"` // as it was given
+	Node  *cli.JSONMessage `json:"node,omitempty"`
+	Error string           `json:"error,omitempty"`
+
+	line cli.Cell
+}
+
+// deleteNodes removes one node after the other. It goes on after the refusal of one, and stops if the mesh does
+// not answer or refuses the profile.
+func deleteNodes(ctx context.Context, c *cli.Context, like *iapmeshv1.RemoveNodeRequest, names []string) error {
+	var out struct {
+		Nodes   []removal        `json:"nodes"`
+		Rollout *cli.JSONMessage `json:"rollout,omitempty"`
+	}
+	var last *iapmeshv1.Rollout
+	var failed []string
+	var stopped error
+	for i, name := range names {
+		if slices.Contains(names[:i], name) {
+			continue
+		}
+		if stopped != nil {
+			failed = append(failed, name)
+			out.Nodes = append(out.Nodes, notRemoved(name, "was not tried", stopped))
+			continue
+		}
+		req := proto.CloneOf(like)
+		req.Node = name
+		resp, err := cli.Unary(ctx, c, iapmeshv1.NodeServiceClient.RemoveNode, req)
+		switch {
+		case err == nil:
+			last = resp.Rollout
+			out.Nodes = append(out.Nodes, removal{Name: name, Node: &cli.JSONMessage{Message: resp.Node},
+				line: cli.Cell{Text: fmt.Sprintf("node %s (%s) is removed", resp.Node.GetName(), resp.Node.GetId())}})
+			continue
+		case fault.Is(err, fault.Unavailable), fault.Is(err, fault.Unauthenticated), ctx.Err() != nil, c.Client == nil:
+			stopped = err
+			out.Nodes = append(out.Nodes, notRemoved(name, "may not be removed", err))
+		default:
+			out.Nodes = append(out.Nodes, notRemoved(name, "is not removed", err))
+		}
+		failed = append(failed, name)
+	}
+	var late error
+	if last != nil && stopped == nil { // it includes the changes before it
+		late = c.AwaitRollout(ctx, last)
+		out.Rollout = &cli.JSONMessage{Message: last}
+	}
+	err := c.Print(out, func(t *cli.Table) {
+		for _, r := range out.Nodes {
+			t.Styled(r.line.Style, "%s", r.line.Text)
+		}
+		if out.Rollout != nil && late == nil {
+			cli.RolloutLines(t, last)
+		}
+	})
+	if len(failed) > 0 {
+		err = errors.Join(cli.Hint(fmt.Errorf("it failed for %d of %d nodes: %s", len(failed), len(out.Nodes),
+			health.Some(failed)), "You can repeat the command: it does not change the nodes that are removed."), err)
+	}
+	return errors.Join(err, late)
+}
+
+func notRemoved(name, what string, why error) removal {
+	return removal{Name: name, Error: what + ": " + why.Error(),
+		line: cli.Cell{Text: fmt.Sprintf("node %s %s: %v", name, what, why), Style: cli.Red}}
+}
+
+// RequireControlNode keeps "control remove" from deleting any other node, as its successor would.
+func RequireControlNode(c *cli.Context, cmd *cobra.Command, args []string) error {
+	resp, err := cli.Unary(cmd.Context(), c, iapmeshv1.NodeServiceClient.GetNode,
+		&iapmeshv1.GetNodeRequest{Node: args[1]})
+	if err != nil {
+		return cli.HintNotFound("nodes --all", err)
+	}
+	if !cli.HasRole(resp.Node.Node, iapmeshv1.Role_ROLE_CONTROL) {
+		return cli.Hint(fault.New(fault.Invalid, "%s is no control node", args[1]),
+			"To delete it anyway: iapmesh delete node %s", args[1])
+	}
+	args[1] = resp.Node.Node.Id // the same node, also if another one takes its name meanwhile
+	return nil
+}

@@ -1,0 +1,236 @@
+package admincmd
+
+import (
+	"context"
+	"crypto/ed25519"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/derive"
+	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// denyWithin bounds how long one node may take for a signed denial.
+const denyWithin = 5 * time.Second
+
+// denied is what became of a signed denial, as -o json shows it.
+type denied struct {
+	Kind      keyring.DenialKind `json:"kind"`
+	Value     string             `json:"value"`
+	RefusedAt []string           `json:"refused_at,omitempty"` // control nodes that refuse it now
+	PassedOn  []string           `json:"passed_on,omitempty"`  // nodes that their gossip reaches
+	GivenTo   []string           `json:"given_to,omitempty"`   // addresses where any node may have answered
+
+	Addresses []keyring.BlockedAddress `json:"addresses,omitempty"` // of a blocked user
+	Keys      []string                 `json:"keys,omitempty"`      // all provisioning keys, starting with Value
+}
+
+func denialOf(req *iapmeshv1.RevokeRequest) keyring.SignedDenial {
+	kind := map[iapmeshv1.RevokeTarget]keyring.DenialKind{
+		iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION:     keyring.DenySession,
+		iapmeshv1.RevokeTarget_REVOKE_TARGET_USER:        keyring.DenySubject,
+		iapmeshv1.RevokeTarget_REVOKE_TARGET_DEVICE:      keyring.DenyDevice,
+		iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE:        keyring.DenyNode,
+		iapmeshv1.RevokeTarget_REVOKE_TARGET_SIGNING_KEY: keyring.DenySigningKey,
+	}[req.Target]
+	return keyring.SignedDenial{AccountOnly: req.AccountOnly, Denial: keyring.Denial{Kind: kind, Value: req.Value,
+		Block: req.Block, Reason: req.Reason, Addresses: state.BlockedAddressesOf(req.Value, req.Addresses)}}
+}
+
+// denyAlone signs a denial and gives it to the control nodes that can be reached, or to whichever nodes
+// answer at the addresses. It is for where no leader can be reached; cause says so, if that was tried. It
+// ends with errNotCommitted at best: a script must not take that for done.
+func denyAlone(ctx context.Context, c *cli.Context, d keyring.Denial, addresses []string, cause error) error {
+	return denySigned(ctx, c, keyring.SignedDenial{Denial: d}, addresses, cause)
+}
+
+// denySigned is denyAlone for a denial that has more to say to the leader.
+func denySigned(ctx context.Context, c *cli.Context, d keyring.SignedDenial, addresses []string, cause error) error {
+	client, err := c.Connect()
+	if err != nil {
+		return err
+	}
+	p := c.Profile
+	anywhere := len(addresses) > 0
+	ids, err := idsOf(ctx, c, d.Denial, anywhere)
+	if err != nil {
+		return errors.Join(cause, err)
+	}
+
+	denials := make([][]byte, len(ids))
+	for i, id := range ids {
+		d.Value = id
+		denials[i], err = signDenial(p, d, client.Epoch())
+		if err != nil && d.Addresses != "" { // the account must be refused all the same
+			c.Note("warning: the address does not fit into a signed revocation, and is left out")
+			d.Addresses = ""
+			denials[i], err = signDenial(p, d, client.Epoch())
+		}
+		if err != nil {
+			return err
+		}
+	}
+
+	if !anywhere {
+		addresses = p.ControlNodes
+	}
+	answers, errs := giveDenial(ctx, client, addresses, anywhere, denials)
+	out := denied{Kind: d.Kind, Value: ids[0], Addresses: d.Addresses.List()}
+	if d.Kind == keyring.DenyKey {
+		out.Keys = ids
+	}
+	var failed []error
+	for i, answer := range answers {
+		switch {
+		case errs[i] != nil:
+			failed = append(failed, fmt.Errorf("%s: %w", addresses[i], errs[i]))
+		case anywhere: // nothing that it says is believed
+			out.GivenTo = append(out.GivenTo, addresses[i])
+		default:
+			out.RefusedAt = append(out.RefusedAt, answer.NodeName+" ("+answer.Region+")")
+			for _, name := range answer.PassedOn {
+				out.PassedOn = append(out.PassedOn, name+" ("+answer.Region+")")
+			}
+		}
+	}
+	if len(out.RefusedAt) == 0 && len(out.Keys) > 1 {
+		return cli.Hint(errors.Join(append([]error{cause}, failed...)...),
+			"Some or all of these keys are not revoked: %s. Repeat the command.", strings.Join(out.Keys, ", "))
+	}
+	if len(out.RefusedAt)+len(out.GivenTo) == 0 {
+		return cli.Hint(errors.Join(append([]error{cause}, failed...)...),
+			"Nothing is revoked. In a region that has no control node, repeat the command with --address HOST:PORT "+
+				"of any node there.")
+	}
+	slices.Sort(out.RefusedAt)
+	slices.Sort(out.PassedOn)
+	out.PassedOn = slices.DeleteFunc(slices.Compact(out.PassedOn),
+		func(name string) bool { return slices.Contains(out.RefusedAt, name) })
+	if err := c.Print(out, func(t *cli.Table) {
+		deniedLines(t, &out, cause)
+		if d.Block && d.Kind == keyring.DenySubject {
+			signedAddressLines(t, &d)
+		}
+	}); err != nil {
+		return err
+	}
+	return cli.ErrNotCommitted
+}
+
+func deniedLines(t *cli.Table, d *denied, cause error) {
+	what := string(d.Kind) + " " + d.Value
+	if cause != nil {
+		t.Styled(cli.Yellow, "The mesh cannot commit this now: %s", cause)
+	}
+	if len(d.GivenTo) > 0 {
+		t.Line("%s: the signed revocation was given to %s", what, strings.Join(d.GivenTo, ", "))
+		t.Line(
+			"The command cannot check which node this is, or whether it accepted the revocation. If it did, the nodes " +
+				"of its region refuse it within seconds.")
+	} else {
+		t.Line("%s is refused now at %s", what, strings.Join(d.RefusedAt, ", "))
+		for _, id := range d.Keys[min(1, len(d.Keys)):] {
+			t.Line("key %s is refused there, too", id)
+		}
+		if len(d.PassedOn) > 0 {
+			t.Line("within seconds also refused at %s", strings.Join(d.PassedOn, ", "))
+		}
+	}
+
+	check := "iapmesh get revocations"
+	if d.Kind == keyring.DenyKey {
+		check = "iapmesh get keys"
+	}
+	t.Styled(cli.Yellow, "Other regions may not know this yet. The mesh commits it as soon as these nodes reach a leader. "+
+		"To check: %s", check)
+	if d.Kind == keyring.DenyKey {
+		t.Line("Repeat the command when a leader answers: it may have rotated the key meanwhile.")
+	}
+	if d.Kind == keyring.DenyNode {
+		t.Line("If you have ssh:// routes, their servers may need a new file after that: iapmesh status then names them.")
+	}
+}
+
+// giveDenial gives denials to the nodes at all addresses at once. A node must accept all of them.
+func giveDenial(
+	ctx context.Context, client *profile.Client, addresses []string, anywhere bool, denials [][]byte,
+) ([]*iapmeshv1.DenyResponse, []error) {
+	answers, errs := make([]*iapmeshv1.DenyResponse, len(addresses)), make([]error, len(addresses))
+	var group sync.WaitGroup
+	for i, address := range addresses {
+		group.Go(func() {
+			ctx, cancel := context.WithTimeout(ctx, denyWithin)
+			defer cancel()
+			give := func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) (err error) {
+				for _, raw := range denials {
+					answers[i], err = iapmeshv1.NewRevocationServiceClient(conn).Deny(ctx,
+						&iapmeshv1.DenyRequest{Denial: raw}, o...)
+					if err != nil {
+						return err
+					}
+				}
+				return nil
+			}
+			if anywhere {
+				errs[i] = client.CallAnyNode(ctx, address, give)
+			} else {
+				errs[i] = client.CallNode(ctx, "", address, give)
+			}
+		})
+	}
+	group.Wait()
+	return answers, errs
+}
+
+func signDenial(p *profile.Profile, d keyring.SignedDenial, epoch uint64) ([]byte, error) {
+	key, err := p.PrivateKey()
+	if err != nil {
+		return nil, err
+	}
+	d.By, d.At = keyring.AdminID(key.Public().(ed25519.PublicKey)), time.Now()
+	d.Mesh, d.Epoch, d.Nonce = p.Mesh, epoch, derive.Random(16)
+	return state.SignDenial(d, key)
+}
+
+// idsOf is idOf for every kind of denial: the name of a key can cover several keys.
+func idsOf(ctx context.Context, c *cli.Context, d keyring.Denial, anywhere bool) ([]string, error) {
+	if d.Kind == keyring.DenyKey {
+		return keysToDeny(ctx, c, d.Value)
+	}
+
+	id, err := idToDeny(ctx, c, d, anywhere)
+	return []string{id}, err
+}
+
+// idToDeny is the id of what a person names, as any control node knows it: a signature is for one thing, and
+// names change hands.
+func idToDeny(ctx context.Context, c *cli.Context, d keyring.Denial, anywhere bool) (string, error) {
+	prefix, isID := map[keyring.DenialKind]string{keyring.DenyNode: "n-", keyring.DenyAdmin: "u-"}[d.Kind]
+	switch {
+	case !isID, strings.HasPrefix(d.Value, prefix):
+		return d.Value, nil
+	case anywhere:
+		return "", cli.Usagef(
+			"%q: with --address, give the %s's id (%s…), not its name",
+			d.Value, d.Kind, prefix)
+	}
+	t, err := findType(map[keyring.DenialKind]string{keyring.DenyNode: "members", keyring.DenyAdmin: "admins"}[d.Kind])
+	if err != nil {
+		return "", err
+	}
+	l, err := listObjects(ctx, c, t, listFilter{names: []string{d.Value}, all: true})
+	if err != nil {
+		return "", cli.Hint(err, "Give its id (%s…).", prefix)
+	}
+	return l.items[0].names[1], nil // administrators that are revoked come last
+}

@@ -1,0 +1,323 @@
+package admincmd
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	grpcstatus "google.golang.org/grpc/status"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// doctorLimit is how long doctor waits for the mesh. The rest of its 15 seconds is for starting and printing.
+const doctorLimit = 14 * time.Second
+
+// NewDoctorCommand returns the command "iapmesh doctor".
+func NewDoctorCommand(c *cli.Context) *cobra.Command {
+	return &cobra.Command{
+		Use: "doctor", Short: "Check the whole way of a user from each region, and say what to repair",
+		Long: `Check the whole way of a user: where DNS leads, the ports for users and gossip, certificates, identity
+providers, upstreams, aggregators, clocks, the quorum, versions, and keys and profiles that expire. The
+warnings of "iapmesh status" and "iapmesh apply" are findings, too.
+
+The checks run on the nodes, and contact only addresses of the configuration and of the nodes. At SSH,
+database, Kubernetes and MCP servers they log in, run nothing, and leave an audit record.
+
+Each finding names the object, the cause and the remedy. What could not be proved is "not checked". -o wide
+also lists what is OK. The command needs the role operator, and takes at most 15 seconds. It exits with 1 if
+there is a finding.`,
+		Example: "  iapmesh doctor\n  iapmesh doctor -o json",
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			checks, err := diagnose(cmd.Context(), c, cmd.Flags().Changed("timeout"))
+			if err != nil {
+				return err
+			}
+			answer := &iapmeshv1.DiagnoseResponse{Checks: checks}
+			if err := c.Print(answer, func(t *cli.Table) { drawChecks(t, checks) }); err != nil {
+				return err
+			}
+			if len(withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_FINDING)) > 0 {
+				return cli.ErrReported
+			}
+			return nil
+		},
+	}
+}
+
+// diagnose asks for the status and for the checks at once: the second needs no leader.
+func diagnose(parent context.Context, c *cli.Context, ownTimeout bool) ([]*iapmeshv1.Check, error) {
+	client, err := c.Connect()
+	if err != nil {
+		return nil, err
+	}
+	limit := doctorLimit
+	if ownTimeout {
+		limit = c.Timeout
+	}
+	ctx, cancel := context.WithTimeout(parent, limit)
+	defer cancel()
+	waiting := c.Await("the checks")
+	defer waiting.Stop()
+	var resp *iapmeshv1.GetStatusResponse
+	var noStatus error
+	var both sync.WaitGroup
+	both.Go(func() {
+		resp, noStatus = profile.Unary(ctx, client, iapmeshv1.ClusterServiceClient.GetStatus,
+			&iapmeshv1.GetStatusRequest{OmitGone: true})
+	})
+	checks, noChecks := askForChecks(ctx, client)
+	both.Wait()
+	switch {
+	case parent.Err() != nil:
+		return nil, parent.Err()
+	case noChecks == nil:
+	case !fault.Is(noChecks, fault.Unavailable) || cli.RefusesProfile(noChecks): // that says nothing about the mesh
+		return nil, noChecks
+	default:
+		checks = notAsked("no control node has run the checks: "+noChecks.Error(),
+			"check that control nodes run and can be reached, and try again")
+	}
+	if noStatus != nil {
+		checks = append(checks, withoutStatus(noStatus)...)
+	} else {
+		health.Complete(resp.Status)
+		checks = slices.Concat(checkStatus(resp.Status), withoutRepeats(checks, resp.Status.Warnings))
+	}
+	checks = withOwnProfile(c, checks)
+	slices.SortStableFunc(checks, func(a, b *iapmeshv1.Check) int {
+		return cmp.Compare(slices.Index(health.Areas(), health.Area(a.Area)),
+			slices.Index(health.Areas(), health.Area(b.Area)))
+	})
+	return checks, nil
+}
+
+// withOwnProfile adds the profile of this command. A copy may expire before the one that the mesh knows.
+func withOwnProfile(c *cli.Context, checks []*iapmeshv1.Check) []*iapmeshv1.Check {
+	own, err := c.Profile.Credential()
+	if err != nil || own.Leaf == nil {
+		return checks
+	}
+	check := health.CheckProfile("profile of "+c.Profile.Name, own.Leaf.NotAfter, time.Now())
+	if slices.ContainsFunc(checks, func(o *iapmeshv1.Check) bool {
+		return o.Object == check.Object && o.Result == check.Result
+	}) {
+		return checks
+	}
+	return append(checks, check)
+}
+
+func askForChecks(ctx context.Context, client *profile.Client) (checks []*iapmeshv1.Check, err error) {
+	err = client.Call(ctx, func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		resp, err := iapmeshv1.NewDoctorServiceClient(conn).Diagnose(ctx, &iapmeshv1.DiagnoseRequest{}, o...)
+		checks = resp.GetChecks()
+		if grpcstatus.Code(err) == codes.Unimplemented {
+			checks, err = notAsked("the control node that answered runs a release without these checks",
+				"upgrade the control nodes"), nil
+		}
+		return err
+	})
+	return checks, err
+}
+
+// notAsked is all that the nodes would have checked.
+func notAsked(cause, remedy string) (out []*iapmeshv1.Check) {
+	for _, area := range health.Areas() {
+		if area != health.AreaWarnings && area != health.AreaQuorum && area != health.AreaVersions {
+			out = append(out, area.NotChecked("the mesh", cause, remedy))
+		}
+	}
+	return out
+}
+
+func withoutStatus(err error) []*iapmeshv1.Check {
+	const why, first = "only the leader knows them", "repair the quorum first"
+	return []*iapmeshv1.Check{
+		health.AreaQuorum.Finding("control nodes", "no leader answers: "+err.Error(), "start the control nodes "+
+			"that are down, and check the network to them. If most are lost for good: iapmesh recover --help"),
+		health.AreaWarnings.NotChecked("the mesh", why, first),
+		health.AreaVersions.NotChecked("the mesh", why, first),
+	}
+}
+
+// withoutRepeats leaves out the findings that a warning has in the same words.
+func withoutRepeats(checks []*iapmeshv1.Check, warnings []*iapmeshv1.Warning) []*iapmeshv1.Check {
+	shared := []health.Area{health.AreaWarnings, health.AreaCertificates, health.AreaKeys}
+	return slices.DeleteFunc(checks, func(c *iapmeshv1.Check) bool {
+		cause := strings.TrimSuffix(c.Cause, "…") // a check has less room than a warning
+		// Apply writes the resource before its text. A warning may have it as its subject instead.
+		text := strings.TrimPrefix(cause, c.Object+": ")
+		same := func(w *iapmeshv1.Warning) bool {
+			about := c.Object == w.Subject || c.Object == "Route/"+w.Subject
+			return strings.Contains(w.Text, cause) || about && strings.Contains(w.Text, text)
+		}
+		return slices.Contains(shared, health.Area(c.Area)) &&
+			c.Result == iapmeshv1.CheckResult_CHECK_RESULT_FINDING && slices.ContainsFunc(warnings, same)
+	})
+}
+
+// checkStatus has the warnings as findings, the quorum and the versions.
+func checkStatus(s *iapmeshv1.Status) (out []*iapmeshv1.Check) {
+	objects, versions := map[string]string{}, map[string][]string{}
+	var silent []string
+	for _, n := range s.Nodes {
+		objects[n.Node.Id] = "node " + n.Node.Name
+		if version := n.Report.GetVersion(); version != "" && health.Answers(n) {
+			versions[version] = append(versions[version], n.Node.Name)
+		} else if n.Node.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE {
+			silent = append(silent, n.Node.Name)
+		}
+	}
+	out = unknownVersions(silent)
+	for _, w := range s.Warnings {
+		remedy := strings.TrimSuffix(health.AdviceFor(w.Kind).Do, ".")
+		if w.Command != "" {
+			remedy += " (" + w.Command + ")"
+		}
+		object := cmp.Or(objects[w.Subject], w.Subject, "the mesh")
+		out = append(out, health.AreaWarnings.Finding(object, w.Text, remedy))
+	}
+	if len(s.Warnings) == 0 {
+		out = append(out, health.AreaWarnings.OK("the mesh", "the leader has no warning"))
+	}
+	if line := quorumLine(s); line.Style == cli.Plain {
+		out = append(out, health.AreaQuorum.OK("control nodes", "%s", line.Text))
+	} else {
+		out = append(out, health.AreaQuorum.Finding("control nodes", line.Text,
+			"start those that are down, or remove those that are gone for good"))
+	}
+	var parts []string
+	for _, version := range slices.Sorted(maps.Keys(versions)) {
+		parts = append(parts, version+" on "+health.Some(versions[version]))
+	}
+	if len(parts) > 1 {
+		out = append(out, health.AreaVersions.Finding("the mesh", "its nodes run different versions: "+
+			strings.Join(parts, "; "), "finish the upgrade"))
+	} else if len(parts) == 1 {
+		out = append(out, health.AreaVersions.OK("the mesh", "%s", parts[0]))
+	}
+	return out
+}
+
+// unknownVersions is about the nodes that do not report.
+func unknownVersions(names []string) (out []*iapmeshv1.Check) {
+	if len(names) > health.MaxOfKind {
+		return append(out, health.AreaVersions.NotChecked(health.SubjectManyNodes,
+			fmt.Sprintf("%d nodes do not report to the leader: %s", len(names), health.Some(names)),
+			"start them, and try again"))
+	}
+	for _, name := range names {
+		out = append(out, health.AreaVersions.NotChecked("node "+name, "it does not report to the leader",
+			"start it, and try again"))
+	}
+	return out
+}
+
+// withResult returns the checks with a result. One that this program does not know counts as not checked.
+func withResult(checks []*iapmeshv1.Check, result iapmeshv1.CheckResult) (out []*iapmeshv1.Check) {
+	for _, c := range checks {
+		r := c.Result
+		if r != iapmeshv1.CheckResult_CHECK_RESULT_OK && r != iapmeshv1.CheckResult_CHECK_RESULT_FINDING {
+			r = iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED
+		}
+		if r == result {
+			out = append(out, c)
+		}
+	}
+	return out
+}
+
+// drawChecks shows a line for each area, then the details, and the sum at the end.
+func drawChecks(t *cli.Table, checks []*iapmeshv1.Check) {
+	for _, area := range health.Areas() {
+		t.Row(string(area), sumUpChecks(slices.DeleteFunc(slices.Clone(checks), func(c *iapmeshv1.Check) bool {
+			return c.Area != string(area)
+		})))
+	}
+	if t.Wide {
+		drawDetails(t, withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_OK), cli.Cell{Text: "OK", Style: cli.Green})
+	}
+	drawDetails(t, withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED),
+		cli.Cell{Text: "not checked", Style: cli.Yellow})
+	drawDetails(t, withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_FINDING),
+		cli.Cell{Text: "FINDING", Style: cli.Red})
+	sum := sumUpChecks(checks)
+	if sum.Style != cli.Red {
+		sum.Text = "no findings, " + sum.Text
+	}
+	t.Line("")
+	t.Styled(sum.Style, "%s", sum.Text)
+}
+
+func sumUpChecks(checks []*iapmeshv1.Check) cli.Cell {
+	var parts []string
+	look := cli.Green
+	if n := len(withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_OK)); n > 0 {
+		parts = append(parts, fmt.Sprintf("%d OK", n))
+	}
+	if n := len(withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED)); n > 0 {
+		parts, look = append(parts, fmt.Sprintf("%d not checked", n)), cli.Yellow
+	}
+	if n := len(withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_FINDING)); n > 0 {
+		parts, look = append(parts, phrase.Count(n, "finding")), cli.Red
+	}
+	if len(parts) == 0 {
+		return cli.Cell{Text: "nothing to check", Style: cli.Dim}
+	}
+	slices.Reverse(parts)
+	return cli.Cell{Text: strings.Join(parts, ", "), Style: look}
+}
+
+// maxDetails is how many checks of one area and result are shown without -o wide.
+const maxDetails = 20
+
+// drawDetails shows checks that differ only in their areas as one.
+func drawDetails(t *cli.Table, checks []*iapmeshv1.Check, result cli.Cell) {
+	type same struct{ object, cause, nodes string }
+	var first []*iapmeshv1.Check
+	areas, shown, hidden := map[same][]string{}, map[string]int{}, 0
+	keyOf := func(c *iapmeshv1.Check) same { return same{c.Object, c.Cause, strings.Join(c.Nodes, " ")} }
+	for _, c := range checks {
+		if areas[keyOf(c)] == nil {
+			first = append(first, c)
+		}
+		areas[keyOf(c)] = append(areas[keyOf(c)], c.Area)
+	}
+	for i, c := range first {
+		if shown[c.Area]++; shown[c.Area] > maxDetails && !t.Wide {
+			hidden++
+			continue
+		}
+		head := fmt.Sprintf("%s (%s)", c.Object, strings.Join(areas[keyOf(c)], ", "))
+		if len(c.Nodes) > 0 {
+			head += ", from " + health.Some(c.Nodes)
+		}
+		if c.Remedy != "" || i == 0 {
+			t.Line("")
+		}
+		if c.Remedy == "" {
+			t.Line("%s: %s: %s", t.Paint(result.Style, result.Text), cli.Printable(head), cli.Printable(c.Cause))
+			continue
+		}
+		t.Line("%s: %s", t.Paint(result.Style, result.Text), cli.Printable(head))
+		t.Line("  cause:  %s", cli.Printable(c.Cause))
+		t.Line("  remedy: %s", cli.Printable(c.Remedy))
+	}
+	if hidden > 0 {
+		t.Line("")
+		t.Styled(result.Style, "%s: %d more. -o wide shows all.", result.Text, hidden)
+	}
+}

@@ -1,0 +1,79 @@
+package admincmd
+
+import (
+	"context"
+	"encoding/json"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// joinAddresses are the control nodes as the leader has named them, or else as the profile has them. Those on
+// loopback count only if there are no others.
+func joinAddresses(c *cli.Context) (addresses []string, loopback bool) {
+	addresses = c.Profile.Learned
+	if named := c.ControlNodes.Load(); named != nil {
+		addresses = *named
+	}
+	if len(addresses) == 0 {
+		addresses = c.Profile.ControlNodes
+	}
+	if others := slices.DeleteFunc(slices.Clone(addresses), setup.IsLoopback); len(others) > 0 {
+		return others, false
+	}
+	return addresses, true
+}
+
+// entranceFor is the mesh's entrance, if it has one and the key is only for proxies.
+func entranceFor(ctx context.Context, c *cli.Context, key *iapmeshv1.ProvisioningKey) string {
+	if !slices.Equal(key.Grants, []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}) {
+		return ""
+	}
+	// The key is issued, so an error must not fail the command. setup learns of the entrance by itself, too.
+	resp, _ := cli.UnaryOnce(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
+		&iapmeshv1.GetResourcesRequest{Kind: "Settings"})
+	var settings struct {
+		Entrance string `json:"entrance"`
+	}
+	if found := resp.GetResources(); len(found) == 0 || json.Unmarshal(found[0].Spec, &settings) != nil {
+		return ""
+	}
+	return settings.Entrance
+}
+
+// noteJoinCommand says how a machine joins with a new key. The mesh tells setup all else that the key allows.
+func noteJoinCommand(ctx context.Context, c *cli.Context, key *iapmeshv1.ProvisioningKey, source keySource) {
+	keyFile := ""
+	switch {
+	case source.out != "":
+		c.Note("Copy the key's file to the new machine, and run there:")
+		keyFile = " --key-file " + cli.ShellWord("./"+filepath.Base(source.out))
+	case source.public != "":
+		c.Note("On the new machine, run this with the file of \"iapmesh key generate\":")
+		keyFile = " --key-file FILE"
+	default:
+		c.Note("On the new machine, run this and paste the key:")
+	}
+	entrance := entranceFor(ctx, c, key)
+	if entrance == "" || !key.Private {
+		addresses, loopback := joinAddresses(c)
+		c.Note("  iapmesh setup --join %s%s", cli.ShellWord(strings.Join(addresses, ",")), keyFile)
+		if loopback {
+			c.Note("Other machines cannot connect to this address. To change that, run iapmesh setup --open HOST " +
+				"on the control node, and restart it.")
+		}
+	}
+	if entrance != "" {
+		if !key.Private {
+			c.Note("Or, behind NAT:")
+		}
+		c.Note("  iapmesh setup --join %s --entrance%s", cli.ShellWord(entrance), keyFile)
+	}
+	if key.TokenRule != nil {
+		c.Note("Add --token-file FILE or --token-command COMMAND, for the token of that machine.")
+	}
+}

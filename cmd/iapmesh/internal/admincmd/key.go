@@ -1,0 +1,338 @@
+package admincmd
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// NewKeyCommand returns the command "iapmesh key".
+func NewKeyCommand(c *cli.Context) *cobra.Command {
+	return cli.Group("key", "Provisioning keys, with which nodes join or services call applications",
+		newKeyIssueCommand(c), newKeyGenerateCommand(c), newKeyApproveCommand(c), newKeyRotateCommand(c),
+		newKeyScheduleCommand(c), newKeySuspendCommand(c), newKeyRevokeCommand(c), newKeyLineageCommand(c))
+}
+
+func newKeyIssueCommand(c *cli.Context) *cobra.Command {
+	var grants []string
+	var ttl, replaceAfter, leaveAfter cli.Lifetime
+	var uses uint32
+	var source keySource
+	var token cli.TokenFlags
+	req := &iapmeshv1.IssueKeyRequest{}
+	cmd := c.AddChangeFlags(&cobra.Command{
+		Use:   "issue {--name NAME --grant ROLES | --name NAME --private | --service SERVICE}",
+		Short: "Issue a key with which new nodes can join, or a service can call applications",
+		Long: `Issue a key with which new nodes can join. The key is printed once on standard output, or written to the new
+file --key-out, which only you can read. With -o json or yaml you must use --key-out. Standard error has the
+command for the new machine, "iapmesh setup --join".
+
+With --service, the key is for a service of the configuration, such as a CI job. With it, the service can call
+applications ("iapmesh token --key-file"), and no node can join.
+
+With --private, the key is for proxies in a place that you trust less. They serve only the applications of
+their --region that --routes names, and get only the secrets of that region. The region stays private for
+good.
+
+With --issuer and --claim, a node also needs a token of its platform, such as Kubernetes, GCP or AWS. The key
+alone admits nobody, so it is no secret. It begins with iapj_, and may stand in node.yaml as join.key.text.
+
+If the key was made on the machine that will use it (iapmesh key generate), give its --public-key.
+
+No other key that can be used may have the same name.`,
+		Example: `  iapmesh key issue --name us-east-proxies --grant proxy --region us-east --max-uses 10 --ttl 72h --key-out us-east.key
+  iapmesh key issue --name one-node --grant proxy --cidr 10.1.0.0/16 | vault kv put secret/iapmesh key=-
+  iapmesh key issue --name fleet --grant proxy --max-uses 0 --ttl 30d --leave-after 10m --key-out fleet.key
+  iapmesh key issue --name pods --grant proxy --max-uses 0 --ttl 365d --issuer https://oidc.example.com --claim sub=system:serviceaccount:mesh:iapmesh
+  iapmesh key issue --name px-1 --grant proxy --public-key 5c0e…
+  iapmesh key issue --name plant --private --region plant --routes 'plant-*' --key-out plant.key
+  iapmesh key issue --service ci-shop --routes shop,tag:env=test --cidr 10.0.0.0/8 --ttl 30d --key-out ci-shop.key`,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			var err error
+			if req.Grants, err = cli.ParseRoles(grants); err != nil {
+				return err
+			}
+			if err := checkPrivate(req); err != nil {
+				return err
+			}
+			if cmd.Flags().Changed("max-uses") {
+				req.MaxUses = &uses
+			}
+			if ttl != 0 {
+				req.Ttl = durationpb.New(time.Duration(ttl))
+			}
+			if replaceAfter != 0 {
+				req.ReplaceAfter = durationpb.New(time.Duration(replaceAfter))
+			}
+			if leaveAfter != 0 {
+				req.LeaveAfter = durationpb.New(time.Duration(leaveAfter))
+			}
+			rule, err := token.Rule(c)
+			if err != nil {
+				return err
+			}
+			req.TokenRule, source.demandsToken = state.TokenRuleProto(rule), rule != nil
+			var resp *iapmeshv1.IssueKeyResponse
+			err = registerKey(c, cmd, source, func(publicKey []byte) (_ cli.ChangeResponse, err error) {
+				req.PublicKey = publicKey
+				resp, err = issueKey(cmd.Context(), c, req, cmd.Flags().Changed("public-key"))
+				const unknown = "warning: the key has no %s, because the leader's release does not know it. " +
+					"Upgrade all nodes, and issue another key."
+				if err == nil && req.ReplaceAfter != nil && resp.Key.ReplaceAfter == nil {
+					c.Note(unknown, "--replace-after")
+				}
+				if err == nil && req.LeaveAfter != nil && resp.Key.LeaveAfter == nil {
+					c.Note(unknown, "--leave-after")
+				}
+				if k := resp.GetKey(); k.GetLeaveAfter() != nil && k.MaxUses == 1 &&
+					k.LeaveAfter.AsDuration() <= keyring.MaxLeaveAfter {
+					c.Note("warning: the key has one use, so a proxy that has left by --leave-after cannot join anew " +
+						"with it. For that, issue a key with --max-uses 0.")
+				}
+				return resp, err
+			}, func(t *cli.Table) { cli.ShowKey(t, "issued", resp.Key) })
+			if err == nil && resp.Key.Service == "" {
+				noteJoinCommand(cmd.Context(), c, resp.Key, source)
+			}
+			return err
+		},
+	}, nil)
+	f := cmd.Flags()
+	f.StringVar(&req.Name, "name", "", "`NAME` of the key (default with --service: the service's name)")
+	f.StringSliceVar(&grants, "grant", nil,
+		"`ROLES` that its nodes may have: control, proxy, aggregator")
+	f.StringVar(&req.Service, "service", "", "`SERVICE` that can call applications with it")
+	f.StringSliceVar(&req.Regions, "region", nil,
+		"`REGIONS` that its nodes may be in, or whose nodes its service may call (default: any)")
+	f.StringVar(&req.RouteSelector, "routes", "",
+		"`ROUTES` that its nodes may serve, or its service may call: names, prefixes ending in *, tag:KEY=VALUE "+
+			"(default: all)")
+	f.BoolVar(&req.Private, "private", false,
+		"its nodes are proxies that get only the secrets of their region; needs --region and --routes")
+	f.StringSliceVar(&req.SourceCidrs, "cidr", nil,
+		"`NETWORKS` that its nodes may join from, or its service may call from (default: any)")
+	f.Var(&ttl, "ttl", "for how long it can be used, such as 8h or 30d (default 24h; with --service, 90d)")
+	f.Uint32Var(&uses, "max-uses", 1, "how many nodes can join with it; 0: no limit")
+	f.Uint32Var(&req.MaxActive, "max-active", 0,
+		"how many of its nodes can be active at the same time; 0: no limit")
+	f.Var(cli.Silence{Lifetime: &replaceAfter}, "replace-after",
+		"a node that joins replaces a node of this key with the same name and region that has been silent for "+
+			"this time, such as 5m (default: never)")
+	f.Var(cli.Silence{Lifetime: &leaveAfter}, "leave-after",
+		"a node of this key whose only role is proxy leaves the mesh when it has been silent for this time: "+
+			"such as 10m for autoscaling, or 120d with --private (default: after seven days)")
+	f.BoolVar(&req.NeedsApproval, "needs-approval", false,
+		"another administrator must approve the key before it works")
+	source.register(cmd)
+	token.Register(cmd, "the key")
+	return cmd
+}
+
+// checkPrivate checks the flags of a private key, and removes its grants, as IssueKeyRequest demands.
+func checkPrivate(req *iapmeshv1.IssueKeyRequest) error {
+	switch {
+	case !req.Private:
+		return nil
+	case req.Service != "" ||
+		slices.ContainsFunc(req.Grants, func(r iapmeshv1.Role) bool { return r != iapmeshv1.Role_ROLE_PROXY }):
+		return cli.Usagef("--private is only for proxies: leave out --grant and --service")
+	case req.RouteSelector == "" || len(req.Regions) == 0:
+		return cli.Usagef("--private needs --region and --routes")
+	}
+	req.Grants = nil
+	return nil
+}
+
+// issueKey registers a key. If it was made here, it is new: a conflict then means that the answer to a first
+// try was lost.
+func issueKey(
+	ctx context.Context, c *cli.Context, req *iapmeshv1.IssueKeyRequest, elsewhere bool,
+) (*iapmeshv1.IssueKeyResponse, error) {
+	id := keyring.KeyID(req.PublicKey)
+	if req.TokenRule != nil { // as IssueKeyRequest demands
+		req.PublicKey, req.TokenPublicKey = nil, req.PublicKey
+	}
+	resp, err := cli.Unary(ctx, c, iapmeshv1.KeyServiceClient.IssueKey, req)
+	if req.TokenRule != nil && fault.Is(err, fault.Invalid) && strings.Contains(err.Error(), "public_key: it has 0") {
+		return nil, fault.New(fault.Denied, "the leader's release does not know --issuer: upgrade all nodes first")
+	}
+	if req.Private && fault.Is(err, fault.Invalid) && strings.Contains(err.Error(), "grants: at least one") {
+		return nil, fault.New(fault.Denied, "the leader's release does not know --private: upgrade all nodes first")
+	}
+	if !fault.Is(err, fault.Conflict) {
+		return resp, err
+	}
+	have, errGet := c.GetKey(ctx, id)
+	switch {
+	case errGet != nil:
+		return nil, nameTaken(err, cmp.Or(req.Name, req.Service))
+	case elsewhere:
+		return nil, cli.Hint(err, "To see the key that is there: iapmesh describe key %s", have.Key.Id)
+	}
+	return &iapmeshv1.IssueKeyResponse{Key: have.Key}, nil
+}
+
+// keySource says where a new key comes from: this command makes it, or it was made elsewhere.
+type keySource struct {
+	out, public  string
+	demandsToken bool // it is certain that its record will have a rule for tokens
+}
+
+func (k *keySource) register(cmd *cobra.Command) {
+	cmd.Flags().StringVar(&k.out, "key-out", "",
+		"write the new key to this new `FILE`, with mode 0600, instead of printing it")
+	cmd.Flags().StringVar(&k.public, "public-key", "",
+		"public half, `HEX|@FILE`, of a key from \"iapmesh key generate\"; @- reads standard input")
+}
+
+// registerKey makes a key and hands it over, or reads the public half of one that was made elsewhere.
+func registerKey(
+	c *cli.Context, cmd *cobra.Command, source keySource, register func(publicKey []byte) (cli.ChangeResponse, error), about func(*cli.Table),
+) error {
+	if cmd.Flags().Changed("public-key") { // also if it is empty by mistake: else a key would be made here
+		if source.out != "" {
+			return cli.Usagef("--key-out does not go with --public-key: the key stays where it was made")
+		}
+		publicKey, err := readPublicKey(c, source.public)
+		if err != nil {
+			return err
+		}
+		resp, err := register(publicKey)
+		if err != nil {
+			return err
+		}
+		return c.PrintChange(cmd.Context(), resp, about)
+	}
+	if source.out == "" && c.Output != "table" {
+		return cli.Usagef("-o %s needs --key-out FILE", c.Output)
+	}
+	pin, err := meshPin(cmd.Context(), c)
+	if err != nil {
+		return err
+	}
+	secret, file, err := source.newKey(pin)
+	if err != nil {
+		return err
+	}
+	resp, err := register(secret.PublicKey())
+	if err != nil {
+		return keyRefused(cmd.Context(), c, file, secret, err)
+	}
+	if err := c.PrintNewKey(secret, file, resp, about); err != nil {
+		return err
+	}
+	return c.PrintRollout(cmd.Context(), resp.GetRollout())
+}
+
+// nameTaken says what to do about a name that a key has already.
+func nameTaken(err error, name string) error {
+	return cli.Hint(err, "To replace the key that has this name: iapmesh key rotate %s. To see it: iapmesh describe key %s\n"+
+		"To issue one more key, give it another name: --name NAME", name, name)
+}
+
+// newKey makes a key for the mesh with a pin, and what takes it.
+func newKey(pin [32]byte, out string) (keyring.ProvisioningSecret, *cli.SecretFile, error) {
+	return (&keySource{out: out}).newKey(pin)
+}
+
+func (k *keySource) newKey(pin [32]byte) (keyring.ProvisioningSecret, *cli.SecretFile, error) {
+	secret, err := keyring.GenerateKey(pin, rand.Reader)
+	if err != nil {
+		return secret, nil, err
+	}
+	if k.demandsToken {
+		secret = secret.AsPublic()
+	}
+	file, err := cli.CreateSecretFile(k.out)
+	if err != nil {
+		return secret, nil, err
+	}
+	// Before the mesh learns of it: afterwards there would be no second copy.
+	if err := file.Write(secret); err != nil {
+		file.Discard()
+		return secret, nil, err
+	}
+	return secret, file, nil
+}
+
+// keyRefused takes the key's file away again, unless the mesh has taken the key, or may have: a refusal may
+// be of the second try, and the first has succeeded.
+func keyRefused(
+	ctx context.Context, c *cli.Context, file *cli.SecretFile, secret keyring.ProvisioningSecret, err error,
+) error {
+	if file == nil {
+		return err
+	}
+	kept := fault.Is(err, fault.Unavailable)
+	if fault.Is(err, fault.Conflict) {
+		_, unknown := c.GetKey(ctx, secret.ID())
+		kept = unknown == nil
+	}
+	if !kept {
+		file.Discard()
+		return err
+	}
+	return cli.Hint(err, "The mesh may have registered key %[1]s, so its file is kept. To see it: iapmesh describe key %[1]s",
+		secret.ID())
+}
+
+// meshPin asks the mesh which CA a new key must pin.
+func meshPin(ctx context.Context, c *cli.Context) (pin [32]byte, err error) {
+	p, err := c.LoadProfile()
+	if err != nil {
+		return pin, err
+	}
+	own, err := p.OwnRoot()
+	if err != nil {
+		return pin, err
+	}
+
+	resp, err := cli.Unary(ctx, c, iapmeshv1.InternalKeyServiceClient.ListAuthorities, nil)
+	if err != nil {
+		return pin, err
+	}
+	root, err := profile.RootToPin(own, resp.Authorities)
+	if err != nil {
+		return pin, err
+	}
+	return keyring.Pin(root), nil
+}
+
+// profilePin is the pin of the root that issued the administrator's own certificate.
+func profilePin(c *cli.Context) (pin [32]byte, err error) {
+	p, err := c.LoadProfile()
+	if err != nil {
+		return pin, err
+	}
+	root, err := p.OwnRoot()
+	if err != nil {
+		return pin, err
+	}
+	return keyring.Pin(root), nil
+}
+
+// keyState is a key's state. An active key that has expired is shown as expired, also before the leader has
+// written that state.
+func keyState(k *iapmeshv1.ProvisioningKey) string {
+	switch {
+	case k.State == iapmeshv1.KeyState_KEY_STATE_ACTIVE && k.ExpiresAt != nil &&
+		time.Now().After(k.ExpiresAt.AsTime().Add(keyring.Skew)):
+		return "expired"
+	case cli.AwaitsApproval(k):
+		return "pending approval"
+	}
+	return cli.EnumText(k.State)
+}

@@ -1,0 +1,136 @@
+package admincmd
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/keyname"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// coversText is part of the help of the commands that stop keys.
+const coversText = `
+
+An id means one key. A name covers its whole rotation chain, including pending successors, and every other
+key of that name that can still be used. The output lists the keys.`
+
+// allKeys returns the provisioning keys by id. It needs no leader.
+func allKeys(ctx context.Context, c *cli.Context) (map[string]*keyring.Key, error) {
+	resp, err := cli.Unary(ctx, c, iapmeshv1.KeyServiceClient.ListKeys, nil)
+	if err != nil {
+		return nil, err
+	}
+
+	all := map[string]*keyring.Key{}
+	for _, k := range resp.Keys {
+		if all[k.Id], err = state.KeyOf(k); err != nil {
+			return nil, err
+		}
+	}
+	return all, nil
+}
+
+// coveredKeys returns the keys that an id or a name covers, the current one first.
+func coveredKeys(ctx context.Context, c *cli.Context, idOrName string) ([]*keyring.Key, error) {
+	all, err := allKeys(ctx, c)
+	if err != nil {
+		return nil, err
+	}
+
+	keys, err := keyname.Covered(all, idOrName, time.Now())
+	return keys, cli.HintNotFound("keys", err)
+}
+
+// keysToDeny returns the ids of the keys to revoke without a leader. Nodes hold only a limited number of
+// signed denials, so it leaves out the keys that have ended.
+func keysToDeny(ctx context.Context, c *cli.Context, idOrName string) (ids []string, _ error) {
+	keys, err := coveredKeys(ctx, c, idOrName)
+	if err != nil {
+		return nil, err
+	}
+
+	for _, k := range keys {
+		if keyname.Usable(k, time.Now()) {
+			ids = append(ids, k.ID)
+		}
+	}
+	if len(ids) == 0 {
+		ids = append(ids, keys[0].ID)
+	}
+	return ids, nil
+}
+
+// keysAnswer is the leader's answer to a revocation or a suspension.
+type keysAnswer interface {
+	GetKey() *iapmeshv1.ProvisioningKey
+	GetKeys() []*iapmeshv1.ProvisioningKey
+}
+
+// furtherKeys returns the keys of an answer after the first.
+func furtherKeys(resp keysAnswer) []*iapmeshv1.ProvisioningKey {
+	return resp.GetKeys()[min(1, len(resp.GetKeys())):]
+}
+
+// changedKeys is like changed, but also prints the answer if the wait fails: the change is committed, and
+// only the answer says which keys the name covered.
+func changedKeys(ctx context.Context, c *cli.Context, resp cli.ChangeResponse, about func(*cli.Table)) error {
+	waitErr := c.AwaitRollout(ctx, resp.GetRollout())
+	return cmp.Or(waitErr, c.Print(resp, func(t *cli.Table) {
+		about(t)
+		if waitErr == nil {
+			cli.RolloutLines(t, resp.GetRollout())
+		}
+	}))
+}
+
+// noteLeaderlessRevoke says how to stop a key if err may mean that there is no leader.
+func noteLeaderlessRevoke(c *cli.Context, idOrName string, err error) {
+	if fault.Is(err, fault.Unavailable) {
+		c.Note("note: this command needs a leader. Without one, any control node can still revoke the key "+
+			"permanently, while its nodes keep running: iapmesh key revoke %s --cascade keep", idOrName)
+	}
+}
+
+// requireWholeName fails if the leader runs 0.4 or older, where a name means one key, and so has left other
+// keys usable. wanted is the state that they should have.
+func requireWholeName(
+	ctx context.Context, c *cli.Context, ref string, resp keysAnswer, wanted keyring.KeyState,
+) error {
+	if len(resp.GetKeys()) > 0 || resp.GetKey().GetId() == ref {
+		return nil
+	}
+
+	keys, err := coveredKeys(ctx, c, ref)
+	if err != nil {
+		return fmt.Errorf("look for other keys named %s: %w", ref, err)
+	}
+	return keyname.Missed(keys, resp.GetKey().GetId(), wanted, time.Now())
+}
+
+// noteKeysOutsideCascade names the keys that have the same name and have admitted nodes, but are not covered.
+func noteKeysOutsideCascade(ctx context.Context, c *cli.Context, name string, resp keysAnswer) {
+	all, _ := allKeys(ctx, c) // the revocation stands without this note
+	for _, k := range append(furtherKeys(resp), resp.GetKey()) {
+		delete(all, k.GetId())
+	}
+
+	var ids []string
+	for _, k := range all {
+		if k.Name == name && k.Uses > 0 && k.Cascade != keyring.CascadeKill {
+			ids = append(ids, k.ID)
+		}
+	}
+	if len(ids) > 0 {
+		slices.Sort(ids)
+		c.Note("note: the cascade does not cover earlier keys named %s (%s). To stop their nodes, "+
+			"revoke them by id.", name, health.Some(ids))
+	}
+}

@@ -1,0 +1,117 @@
+package admincmd
+
+import (
+	"crypto/x509"
+	"encoding/pem"
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+)
+
+const maxPublicInput = 64 << 10 // of files that hold a certificate or a public key
+
+func newKeyGenerateCommand(c *cli.Context) *cobra.Command {
+	var pin, root, out string
+	cmd := &cobra.Command{
+		Use:   "generate --key-out FILE",
+		Short: "Make a key on the machine that will use it",
+		Long: `Make a key on the machine that will use it, so that the secret half never leaves it. The command prints the
+key's id and public half. An administrator then registers the key with "iapmesh key issue --public-key";
+before that, no node can join with it.
+
+The key is only for one mesh. Name the mesh by --pin, which "iapmesh describe ca" shows to administrators, or
+by --root. If you have a profile on this machine, you need neither. The pin is not secret, but make sure that
+nobody can change it on its way: a new node trusts whatever mesh has this pin.`,
+		Example: `  iapmesh key generate --pin 3f5c… --key-out /etc/iapmesh/join.key
+  ssh px-1 iapmesh key generate --pin 3f5c… --key-out join.key | iapmesh key issue --name px-1 --grant proxy --public-key @-`,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			for name, value := range map[string]string{"pin": pin, "root": root} {
+				// Else the profile's mesh would be taken for the one that was meant.
+				if value == "" && cmd.Flags().Changed(name) {
+					return cli.Usagef("--%s: is empty", name)
+				}
+			}
+			p, err := choosePin(c, pin, root)
+			if err != nil {
+				return err
+			}
+			secret, _, err := newKey(p, out)
+			if err != nil {
+				return err
+			}
+			if c.Output != "table" {
+				info := cli.InfoOfKey(secret)
+				info.File = out
+				return c.Print(info, nil)
+			}
+			if _, err := fmt.Fprintln(c.Stdout, keyring.PublicKeyText(secret.PublicKey())); err != nil {
+				return err
+			}
+			c.Note("The key is in %s, and stays there. Its id and public half are above; an administrator registers them:\n"+
+				"  iapmesh key issue --name NAME --grant proxy --public-key %x", out, secret.PublicKey())
+			return nil
+		},
+	}
+	cmd.Flags().StringVar(&pin, "pin", "", "the mesh's pin, in `HEX`")
+	cmd.Flags().StringVar(&root, "root", "",
+		"`FILE` that holds the mesh's root certificate, PEM, instead of --pin")
+	cmd.Flags().StringVar(&out, "key-out", "", "write the key to this new `FILE`, mode 0600")
+	return cmd
+}
+
+// choosePin is the pin that is given, that of a certificate, or that of the profile's mesh.
+func choosePin(c *cli.Context, pin, root string) ([32]byte, error) {
+	switch {
+	case pin != "" && root != "":
+		return [32]byte{}, cli.Usagef("use --pin or --root, not both")
+	case pin != "":
+		return cli.ParseDigest("pin", pin)
+	case root != "":
+		return pinOfFile(c, root)
+	}
+	own, err := profilePin(c)
+	return own, cli.Hint(err,
+		"Without a profile, name the mesh by --pin or --root; iapmesh describe ca shows the pin to administrators")
+}
+
+func pinOfFile(c *cli.Context, name string) ([32]byte, error) {
+	data, err := c.ReadInput(name, maxPublicInput)
+	if err != nil {
+		return [32]byte{}, err
+	}
+	block, rest := pem.Decode(data)
+	if block == nil || block.Type != "CERTIFICATE" || strings.TrimSpace(string(rest)) != "" {
+		return [32]byte{}, fault.New(fault.Invalid, "%s: want one certificate, PEM", name)
+	}
+	cert, err := x509.ParseCertificate(block.Bytes)
+	if err != nil {
+		return [32]byte{}, fault.New(fault.Invalid, "%s: %w", name, err)
+	}
+	if !cert.IsCA || cert.CheckSignatureFrom(cert) != nil {
+		return [32]byte{}, fault.New(fault.Invalid, "%s: is not a root certificate", name)
+	}
+	return keyring.Pin(cert), nil
+}
+
+// readPublicKey reads the public half of a key: itself, or from a file after @.
+func readPublicKey(c *cli.Context, value string) ([]byte, error) {
+	name, isFile := strings.CutPrefix(value, "@")
+	if isFile {
+		data, err := c.ReadInput(name, maxPublicInput)
+		if err != nil {
+			return nil, err
+		}
+		value = string(data)
+	}
+	pub, err := keyring.ParsePublicKey(value)
+	if err != nil {
+		return nil, cli.Hint(fmt.Errorf("--public-key: %w", err),
+			"iapmesh key generate prints it, on the machine that holds the key.")
+	}
+	return pub, nil
+}

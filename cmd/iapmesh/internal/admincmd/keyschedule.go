@@ -1,0 +1,99 @@
+package admincmd
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func newKeyScheduleCommand(c *cli.Context) *cobra.Command {
+	var every, grace time.Duration
+	rotator, off := "", false
+	cmd := c.AddChangeFlags(&cobra.Command{
+		Use: "schedule KEY", Short: "Let a node rotate a key by schedule",
+		Long: `Let a node rotate a key by schedule, and always before the key expires. The node makes the new key and stores
+it where its own node.yaml says (rotate:). Nodes can join with the old key until the grace period ends.
+
+Choose a node that you trust: it can make keys that allow everything that this key allows. --off removes the
+schedule.`,
+		Example: `  iapmesh key schedule us-east-proxies --rotate-every 168h --grace 24h --rotator px-1
+  iapmesh key schedule us-east-proxies --off`,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			req := &iapmeshv1.ScheduleKeyRequest{Key: args[0]}
+			switch given := every != 0 || rotator != "" || cmd.Flags().Changed("grace"); {
+			case off == given, given && (every == 0 || rotator == ""):
+				return cli.Usagef("want --rotate-every and --rotator, or --off")
+			case given:
+				req.RotateEvery, req.RotateGrace, req.Rotator = durationpb.New(every), durationpb.New(grace), rotator
+			}
+			return cli.HintNotFound("keys", cli.Change(cmd.Context(), c, iapmeshv1.RotationServiceClient.ScheduleKey, req,
+				func(t *cli.Table, resp *iapmeshv1.ScheduleKeyResponse) {
+					if off {
+						t.Line("key %s (%s) is no longer rotated by a node", resp.Key.Id, resp.Key.Name)
+						return
+					}
+					t.Line("key %s (%s): %s", resp.Key.Id, resp.Key.Name, scheduleText(resp.Key))
+					t.Line("that node's node.yaml must say where to store the new keys: rotate: [{key: %s, secret_store: …}]",
+						resp.Key.Name)
+				}))
+		},
+	}, nil)
+	f := cmd.Flags()
+	cli.DurationVar(f, &every, "rotate-every", 0, "how often the --rotator replaces the key")
+	cli.DurationVar(f, &grace, "grace", 24*time.Hour, "how long nodes can still join with the old key")
+	f.StringVar(&rotator, "rotator", "", "`NODE` that makes the new keys, by id or name")
+	f.BoolVar(&off, "off", false, "remove the schedule")
+	return cmd
+}
+
+// scheduleText says how a key is rotated; empty if it has no schedule.
+func scheduleText(k *iapmeshv1.ProvisioningKey) string {
+	if k.RotateEvery == nil {
+		return ""
+	}
+	text := fmt.Sprintf("every %s by %s, grace %s", cli.SpanText(k.RotateEvery.AsDuration()), k.Rotator,
+		cli.SpanText(k.RotateGrace.AsDuration()))
+	if k.RotateRequested {
+		text += "; asked to rotate now"
+	}
+	return text
+}
+
+// rotateByRotator asks the node that a key's schedule names for a successor.
+func rotateByRotator(ctx context.Context, c *cli.Context, key string) error {
+	resp, err := cli.Unary(ctx, c, iapmeshv1.RotationServiceClient.RequestKeyRotation,
+		&iapmeshv1.RequestKeyRotationRequest{Key: key})
+	if fault.Is(err, fault.Conflict) {
+		err = cli.Hint(err, "To give it a schedule: iapmesh key schedule %s --rotate-every … --rotator NODE", key)
+	}
+	if err != nil {
+		return cli.HintNotFound("keys", err)
+	}
+	old := resp.Key.Id
+	return c.FollowRotation(ctx, resp, "iapmesh get keys, and the log of node "+resp.Key.Rotator,
+		func(ctx context.Context) ([]string, bool, error) {
+			now, err := cli.Unary(ctx, c, iapmeshv1.KeyServiceClient.ListKeys, nil)
+			line := "asked node " + resp.Key.Rotator + " to rotate key " + old
+			for _, k := range now.GetKeys() {
+				switch {
+				case k.Predecessor == old && k.State == iapmeshv1.KeyState_KEY_STATE_ACTIVE:
+					resp.Key = k
+					return cli.KeyLines("rotated "+old+"; new", k), true, nil
+				case k.Id == old && k.Successor == "" &&
+					(k.State == iapmeshv1.KeyState_KEY_STATE_REVOKED || k.RotateEvery == nil):
+					return nil, false, fault.New(fault.Conflict,
+						"key %s will not be rotated: it was revoked, or has no schedule any more", old)
+				case k.Predecessor == old && k.ProposedBy != "" && k.State == iapmeshv1.KeyState_KEY_STATE_PENDING:
+					line = fmt.Sprintf("successor %s is proposed: its secret is on the way to where it is kept", k.Id)
+				}
+			}
+			return []string{line}, false, err
+		})
+}

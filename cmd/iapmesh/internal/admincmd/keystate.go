@@ -1,0 +1,174 @@
+package admincmd
+
+import (
+	"cmp"
+	"context"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/keyname"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func newKeySuspendCommand(c *cli.Context) *cobra.Command {
+	req, undo, dryRun := &iapmeshv1.SuspendKeyRequest{}, false, false
+	cmd := c.AddChangeFlags(&cobra.Command{
+		Use: "suspend KEY", Short: "Let nobody use a key until you undo this",
+		Long: `Let nobody use a key until you undo this: no node can join with it, and no service can call. Nodes that have
+joined already keep working. The key still expires at the same time as before.` + coversText + `
+
+With --dry-run, the command lists the keys that would change. It looks only at their states, so the leader
+may still refuse a key, for example because of your role or a restore.`,
+		Example: `  iapmesh key suspend us-east-proxies --reason "image under investigation"
+  iapmesh key suspend us-east-proxies --undo`,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			req.Key = args[0]
+			switch {
+			case undo && req.Reason != "":
+				return cli.Usagef("--reason does not go with --undo")
+			case dryRun:
+				return previewSuspend(cmd.Context(), c, req, undo)
+			case undo:
+				return resumeKey(cmd.Context(), c, req.Key)
+			}
+			return suspendKey(cmd.Context(), c, req)
+		},
+	}, &req.Reason)
+	cmd.Flags().BoolVar(&undo, "undo", false, "let the suspended key work again")
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "list the keys that would change, and change nothing")
+	return cmd
+}
+
+func suspendKey(ctx context.Context, c *cli.Context, req *iapmeshv1.SuspendKeyRequest) error {
+	resp, err := cli.Unary(ctx, c, iapmeshv1.KeyServiceClient.SuspendKey, req)
+	if err != nil {
+		noteLeaderlessRevoke(c, req.Key, err)
+		return cli.HintNotFound("keys", err)
+	}
+
+	err = changedKeys(ctx, c, resp, func(t *cli.Table) {
+		cli.ShowKey(t, "suspended", resp.Key)
+		for _, k := range furtherKeys(resp) {
+			t.Line("suspended key %s (%s)", k.Id, k.Name)
+		}
+	})
+	return cmp.Or(err, requireWholeName(ctx, c, req.Key, resp, keyring.KeySuspended))
+}
+
+// previewSuspend lists the keys that "key suspend" would change. It needs no leader.
+func previewSuspend(ctx context.Context, c *cli.Context, req *iapmeshv1.SuspendKeyRequest, undo bool) error {
+	all, err := allKeys(ctx, c)
+	if err != nil {
+		return err
+	}
+	now := time.Now()
+	covered, err := keyname.Covered(all, req.Key, now)
+	if err != nil {
+		return cli.HintNotFound("keys", err)
+	}
+
+	verb := "suspend"
+	move := func(k keyring.Key) (keyring.Key, error) { return keyname.Suspend(k, req.Reason, now) }
+	if undo {
+		verb = "resume"
+		move = func(k keyring.Key) (keyring.Key, error) { return keyring.ResumeKey(k, all[k.Predecessor], now) }
+	}
+
+	var keys []*iapmeshv1.ProvisioningKey
+	var conflict error
+	for _, k := range covered {
+		after, err := move(*k)
+		if err != nil {
+			conflict = cmp.Or(conflict, err)
+			continue
+		}
+		keys = append(keys, state.KeyProto(&after))
+	}
+	if len(keys) == 0 {
+		return conflict
+	}
+
+	// ResumeKeyResponse has the same fields.
+	return c.Print(&iapmeshv1.SuspendKeyResponse{Key: keys[0], Keys: keys}, func(t *cli.Table) {
+		for _, k := range keys {
+			t.Line("dry run, nothing changed: would %s key %s (%s): %s → %s", verb, k.Id, k.Name,
+				string(all[k.Id].State), keyState(k))
+		}
+	})
+}
+
+func resumeKey(ctx context.Context, c *cli.Context, idOrName string) error {
+	resp, err := cli.Unary(ctx, c, iapmeshv1.KeyServiceClient.ResumeKey, &iapmeshv1.ResumeKeyRequest{Key: idOrName})
+	if err != nil {
+		return cli.HintNotFound("keys", err)
+	}
+	return changedKeys(ctx, c, resp, func(t *cli.Table) { resumedLines(t, resp) })
+}
+
+func resumedLines(t *cli.Table, resp *iapmeshv1.ResumeKeyResponse) {
+	cli.ShowKey(t, "no longer suspended:", resp.Key)
+	if resp.Key.State == iapmeshv1.KeyState_KEY_STATE_RETIRING {
+		t.Line("%s", retiringLine(resp.Key))
+	} else if resp.Key.State != iapmeshv1.KeyState_KEY_STATE_ACTIVE {
+		t.Line("it does not work: it is %s now", cli.EnumText(resp.Key.State))
+	}
+
+	for _, k := range furtherKeys(resp) {
+		t.Line("no longer suspended: key %s (%s), now %s", k.Id, k.Name, keyState(k))
+	}
+}
+
+func newKeyApproveCommand(c *cli.Context) *cobra.Command {
+	return c.AddChangeFlags(&cobra.Command{
+		Use: "approve KEY", Short: "Approve a key that another administrator has issued",
+		Long: `Approve a key that another administrator has issued. Until then, it does not work. First check what
+the key allows, then give its id: a name may mean another key by now.
+
+Keys need an approval if they were issued with --needs-approval, or if they grant the role control and the
+mesh's settings say control_key_approval. If the key replaces another one, the old one retires after the grace
+period that was asked for.`,
+		Example: "  iapmesh describe key control-nodes\n  iapmesh key approve kzdvvj2umnduyauf",
+		RunE: func(cmd *cobra.Command, args []string) error {
+			err := cli.Change(cmd.Context(), c, iapmeshv1.KeyServiceClient.ApproveKey,
+				&iapmeshv1.ApproveKeyRequest{Key: args[0]}, func(t *cli.Table, resp *iapmeshv1.ApproveKeyResponse) {
+					cli.ShowKey(t, "approved", resp.Key)
+					if resp.Predecessor != nil {
+						t.Line("%s", retiringLine(resp.Predecessor))
+					}
+				})
+			if fault.Is(err, fault.Denied) {
+				return cli.Hint(err, "Ask another administrator to approve it: iapmesh get admins")
+			}
+			return cli.HintNotFound("keys", err)
+		},
+	}, nil)
+}
+
+// retiringLine says of a key that has a successor for how long it still works.
+func retiringLine(k *iapmeshv1.ProvisioningKey) string {
+	if k.State == iapmeshv1.KeyState_KEY_STATE_RETIRED {
+		return "the old key " + k.Id + " is retired and does not work any more"
+	}
+	return "the old key " + k.Id + " is retiring and " + retiringUntil(k, time.Now(), phrase.Time)
+}
+
+// retiringUntil says for how long a key in its grace period works. The grace does not prolong it.
+func retiringUntil(k *iapmeshv1.ProvisioningKey, now time.Time, format func(time.Time) string) string {
+	end := k.GraceUntil.AsTime()
+	if k.ExpiresAt != nil && k.ExpiresAt.AsTime().Before(end) {
+		end = k.ExpiresAt.AsTime()
+		if !now.Before(end) {
+			return "expired at " + format(end)
+		}
+	}
+	if k.MaxUses > 0 && k.Uses >= k.MaxUses {
+		return "has no uses left"
+	}
+	return "works until " + format(end)
+}

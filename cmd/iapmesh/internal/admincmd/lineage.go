@@ -1,0 +1,376 @@
+package admincmd
+
+import (
+	"cmp"
+	"context"
+	"crypto/ed25519"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/auditread"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func newKeyLineageCommand(c *cli.Context) *cobra.Command {
+	since, until := "", ""
+	cmd := &cobra.Command{
+		Use: "lineage KEY", Short: "Show what was done with a key: its nodes, live sessions and decisions",
+		Long: `Show what was done with a key: the keys before and after it, the nodes that joined with each, the live
+sessions that these nodes signed, and the decisions on each route.
+
+The second line says until when the audit logs are complete: the aggregators must have the log of every
+proxy. Their signatures are checked here; "iapmesh audit verify" checks every record.
+
+A time is written like 2026-11-24T09:00:00Z, or as how long ago: 15m, 36h.`,
+		Example: `  iapmesh key lineage us-east-proxies
+  iapmesh key lineage us-east-proxies --since 72h
+  iapmesh key lineage us-east-proxies --since 2026-11-24T09:00:00Z --until 2026-11-24T12:00:00Z -o json`,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			resp, err := cli.Unary(cmd.Context(), c, iapmeshv1.LineageServiceClient.GetLineage,
+				&iapmeshv1.GetLineageRequest{Key: args[0]})
+			if err != nil {
+				return cli.HintNotFound("keys", err)
+			}
+			u := &keyUse{lineage: resp.Lineage}
+			if u.From, u.To, err = timeSpan(since, until, resp.Lineage.At.AsTime()); err != nil {
+				return err
+			}
+			unanswered := u.ask(cmd.Context(), c)
+			if cmd.Context().Err() != nil {
+				return cmd.Context().Err()
+			}
+			return errors.Join(c.Print(u, u.table), unanswered)
+		},
+	}
+	cmd.Flags().StringVar(&since, "since", "24h", "count decisions from this `TIME` on")
+	cmd.Flags().StringVar(&until, "until", "", "count decisions before this `TIME` (default: now)")
+	return cmd
+}
+
+// timeSpan is the time from since until until; now is the leader's clock, which counts for the mesh.
+func timeSpan(since, until string, now time.Time) (from, to time.Time, err error) {
+	start, err := cli.ParseTime("since", since, now)
+	if err != nil {
+		return from, to, err
+	}
+	end, err := cli.ParseTime("until", until, now)
+	if err != nil {
+		return from, to, err
+	}
+	from, to = start.AsTime(), now
+	if end != nil && end.AsTime().Before(now) {
+		to = end.AsTime()
+	}
+	if !from.Before(to) {
+		return from, to, cli.Usagef("--since %s is not before --until %s", cli.ClockText(from), cli.ClockText(to))
+	}
+	return from, to, nil
+}
+
+// keyUse is what was done under the keys of a lineage in a span of time, and how much of that is known.
+type keyUse struct {
+	lineage  *iapmeshv1.Lineage
+	activity map[string]*iapmeshv1.KeyActivity // by key id
+	newest   map[string]time.Time              // by node id: until when its log is stored and signed
+
+	From, To time.Time
+	Logs     logsVerified
+}
+
+// MarshalJSON is what scripts get.
+func (u *keyUse) MarshalJSON() ([]byte, error) {
+	counts := &iapmeshv1.SummarizeResponse{}
+	for _, k := range u.lineage.Keys {
+		if a := u.activity[k.Key.Id]; a != nil {
+			counts.Keys = append(counts.Keys, a)
+		}
+	}
+	return json.Marshal(struct {
+		From     time.Time       `json:"from"`
+		To       time.Time       `json:"to"`
+		Lineage  cli.JSONMessage `json:"lineage"`
+		Activity cli.JSONMessage `json:"activity"`
+		Logs     logsVerified    `json:"logs"`
+	}{u.From, u.To, cli.JSONMessage{Message: u.lineage}, cli.JSONMessage{Message: counts}, u.Logs})
+}
+
+// ask has every aggregator count. The error names those that did not answer.
+func (u *keyUse) ask(ctx context.Context, c *cli.Context) error {
+	waiting := c.Await("the aggregators")
+	defer waiting.Stop()
+	var keys []string
+	for _, k := range u.lineage.Keys {
+		keys = append(keys, k.Key.Id)
+	}
+	u.newest = map[string]time.Time{}
+	aggregators := slices.DeleteFunc(slices.Clone(u.lineage.Nodes), func(n *iapmeshv1.Node) bool { return !cli.IsActiveAggregator(n) })
+	answers, errs := auditread.AskAll(aggregators, func(n *iapmeshv1.Node) (parts []auditread.Summary, _ error) {
+		for part := range slices.Chunk(keys, auditread.MaxKeys) {
+			req := &iapmeshv1.SummarizeRequest{
+				ProvisioningKeys: part, From: timestamppb.New(u.From), To: timestamppb.New(u.To)}
+			a, err := auditread.AskSummary(ctx, iapmeshv1.NewAuditServiceClient(c.NodeConn(n)).Summarize, req, len(aggregators))
+			if err != nil {
+				return parts, err
+			}
+			parts = append(parts, a)
+		}
+		return parts, nil
+	})
+	for i, n := range aggregators {
+		for _, a := range answers[i] {
+			errs[i] = cmp.Or(errs[i], u.addCheckpoints(n, a.WithCopies), u.addCheckpoints(n, a.FirstHand))
+		}
+		if errs[i] != nil {
+			errs[i] = fmt.Errorf("aggregator %s: %w", n.Name, errs[i])
+		}
+	}
+	u.activity = auditread.TotalActivity(slices.Concat(answers...))
+	u.Logs = verifyLogs(u.lineage.Nodes, u.newest, u.From, u.To)
+	return errors.Join(errs...)
+}
+
+// addCheckpoints takes those of an aggregator's answer, which may be nil. They count once their signatures
+// have been verified.
+func (u *keyUse) addCheckpoints(aggregator *iapmeshv1.Node, s *iapmeshv1.SummarizeResponse) error {
+	var errs []error
+	for node, signed := range s.GetCheckpoints() {
+		key, err := nodeKey(u.lineage.Nodes, node)
+		if err != nil {
+			continue // the mesh has forgotten it
+		}
+		checkpoint, err := audit.OpenCheckpoint(signed, node, key)
+		if err == nil {
+			err = u.countersigned(signed, aggregator)
+		}
+		if err == nil && checkpoint.Mesh != u.lineage.MeshId {
+			err = fault.New(fault.Denied, "checkpoint of node %s is of mesh %s", node, checkpoint.Mesh)
+		}
+		if err == nil && checkpoint.Time.After(u.newest[node]) {
+			u.newest[node] = checkpoint.Time
+		}
+		errs = append(errs, err)
+	}
+	return cli.Hint(errors.Join(errs...),
+		"The aggregator shows what its nodes did not sign. iapmesh audit verify says more.")
+}
+
+// countersigned checks that the aggregator has countersigned a checkpoint, or, of a copy, another one.
+func (u *keyUse) countersigned(signed []byte, aggregator *iapmeshv1.Node) error {
+	_, err := audit.VerifyCountersignature(signed, aggregator.Id, aggregator.PublicKey)
+	if err != nil && slices.ContainsFunc(u.lineage.Nodes, func(n *iapmeshv1.Node) bool {
+		if !cli.HasRole(n, iapmeshv1.Role_ROLE_AGGREGATOR) {
+			return false
+		}
+		_, err := audit.VerifyCountersignature(signed, n.Id, n.PublicKey)
+		return err == nil
+	}) {
+		return nil
+	}
+	return err
+}
+
+// logsVerified says how many nodes could decide something in a span of time, and whose audit logs are stored.
+type logsVerified struct {
+	Nodes    int         `json:"nodes"`
+	Verified int         `json:"verified"`
+	Until    time.Time   `json:"until"` // until when all verified logs are there
+	Behind   []logBehind `json:"behind,omitempty"`
+}
+
+type logBehind struct {
+	Node  string    `json:"node"`
+	Until time.Time `json:"until,omitzero"` // zero: nothing of its log is stored
+}
+
+// logDelay is how far behind the end of the span the newest checkpoint of a complete log may be. While a node
+// is idle, an aggregator keeps one checkpoint a minute.
+const logDelay = 90 * time.Second
+
+// verifyLogs compares until when the logs of the proxies are stored with the time that they could decide in.
+// For a node that has left or was evicted, that is when this happened.
+func verifyLogs(nodes []*iapmeshv1.Node, newest map[string]time.Time, from, to time.Time) logsVerified {
+	out := logsVerified{Until: to}
+	for _, n := range nodes {
+		end := to
+		if !cli.IsTrusted(n) && n.StateSince.AsTime().Before(to) {
+			end = n.StateSince.AsTime()
+		}
+		if !cli.HasRole(n, iapmeshv1.Role_ROLE_PROXY) || !n.EnrolledAt.AsTime().Before(end) || !from.Before(end) {
+			continue
+		}
+		out.Nodes++
+		stored := newest[n.Id]
+		if stored.Add(logDelay).Before(end) {
+			out.Behind = append(out.Behind, logBehind{n.Id, stored})
+			continue
+		}
+		out.Verified++
+		if end.Equal(to) && stored.Before(out.Until) {
+			out.Until = stored
+		}
+	}
+	return out
+}
+
+// table prints what a key touched: first in numbers, then how much of that is known, then key by key.
+func (u *keyUse) table(t *cli.Table) {
+	asked, service, nodes := u.lineage.Key, "", 0
+	users := &iapmeshv1.KeyActivity{}
+	var keys []*branch
+	for _, k := range u.lineage.Keys {
+		if k.Key.Id == u.lineage.Key {
+			asked, service = k.Key.Name, k.Key.Service
+		}
+		nodes += len(k.Nodes)
+		auditread.AddActivity(users, u.activity[k.Key.Id])
+		// A key that is rotated each day has hundreds of predecessors.
+		if len(k.Nodes) > 0 || u.activity[k.Key.Id] != nil || k.Key.Id == u.lineage.Key {
+			keys = append(keys, u.key(k))
+		}
+	}
+	touched := fmt.Sprintf("%s, %s, %s", phrase.Count(nodes, "node"), liveText(u.lineage.Sessions), usersText(users))
+	if service != "" {
+		calls := uint64(0)
+		for _, d := range users.Decisions {
+			calls += d.Records
+		}
+		touched = phrase.Count(calls, "call") + " by service " + service
+	}
+	t.Styled(cli.Bold, "key %s: %s from %s to %s", asked, touched, cli.ClockText(u.From), cli.ClockText(u.To))
+	u.logs(t)
+	if n := u.lineage.Sessions.GetSilent(); n > 0 && service == "" {
+		t.Styled(cli.Yellow, silentProxies, n)
+	}
+	for _, k := range keys {
+		k.draw(t)
+	}
+	if n := len(u.lineage.Keys) - len(keys); n > 0 {
+		t.Styled(cli.Dim, "not shown: %s of this rotation, without nodes and decisions", phrase.Count(n, "other key"))
+	}
+}
+
+// logs says whose audit logs the aggregators have.
+func (u *keyUse) logs(t *cli.Table) {
+	style := cli.Green
+	if u.Logs.Verified < u.Logs.Nodes {
+		style = cli.Yellow
+	}
+	t.Styled(style, "logs of %d of %s verified until %s", u.Logs.Verified, phrase.Count(u.Logs.Nodes, "node"),
+		cli.ClockText(u.Logs.Until))
+	for _, b := range u.Logs.Behind[:min(len(u.Logs.Behind), cli.MaxListed)] {
+		name := b.Node
+		if i := slices.IndexFunc(u.lineage.Nodes, func(n *iapmeshv1.Node) bool { return n.Id == b.Node }); i >= 0 {
+			name = u.lineage.Nodes[i].Name
+		}
+		what := "nothing after " + cli.ClockText(b.Until)
+		if b.Until.IsZero() {
+			what = "nothing"
+		}
+		t.Line("  missing: %s: %s", cli.Printable(name), what)
+	}
+	if more := len(u.Logs.Behind) - cli.MaxListed; more > 0 {
+		t.Line("  and %s: -o json has them all", phrase.Count(more, "more node"))
+	}
+}
+
+func (u *keyUse) key(k *iapmeshv1.KeyLineage) *branch {
+	now, state := u.lineage.At.AsTime(), cli.StateCell(keyState(k.Key))
+	text := fmt.Sprintf("key %s %s: %s", k.Key.Id, k.Key.Name, state.Text)
+	if k.Key.Service == "" {
+		text += ", used " + cli.UsesText(k.Key)
+	}
+	if k.Key.State == iapmeshv1.KeyState_KEY_STATE_RETIRING && k.Key.GraceUntil != nil {
+		text += ", " + retiringUntil(k.Key, now, cli.ClockText)
+	}
+	if k.Key.RevokedAt != nil {
+		text += ", revoked " + cli.StampText(k.Key.RevokedAt, now)
+	}
+	if k.Key.Reason != "" {
+		text += ": " + k.Key.Reason
+	}
+	out := &branch{text: text, style: state.Style}
+	for _, n := range k.Nodes {
+		state := nodeStateCell(n.Node.State, n.Live)
+		text := fmt.Sprintf("node %s (%s): %s, %s, seen %s", n.Node.Name, n.Node.Region, cli.NodeRolesText(n.Node),
+			state.Text, cli.StampText(n.LastSeen, now))
+		if n.Sessions.GetAtMost() > 0 {
+			text += ", " + liveText(n.Sessions)
+		}
+		if n.Node.ProvisioningKey != k.Key.Id {
+			text += ", joined with key " + n.Node.ProvisioningKey
+		}
+		out.add(state.Style, "%s", text)
+	}
+	if a := u.activity[k.Key.Id]; a != nil {
+		activityBranches(out, a, k.Key.Service != "")
+	}
+	return out
+}
+
+// activityBranches puts below a key what the audit log says of it: a line a route, and the users; a service has
+// none.
+func activityBranches(key *branch, a *iapmeshv1.KeyActivity, service bool) {
+	type counts struct{ allowed, denied, elsewhere uint64 }
+	var order []string
+	routes := map[string]*counts{}
+	for _, d := range a.Decisions {
+		r := routes[d.Route]
+		if r == nil {
+			r = &counts{}
+			routes[d.Route] = r
+			order = append(order, d.Route)
+		}
+		if d.Decision == "deny" {
+			r.denied += d.Records
+		} else {
+			r.allowed += d.Records
+		}
+		if d.By == "minting" {
+			r.elsewhere += d.Records
+		}
+	}
+	for _, name := range order {
+		r := routes[name]
+		text := fmt.Sprintf("route %s: %d allowed, %d denied", name, r.allowed, r.denied)
+		if name == "" {
+			text = fmt.Sprintf("other routes: %d decisions", r.allowed+r.denied)
+		}
+		if r.elsewhere > 0 && !service {
+			text += fmt.Sprintf("; %d of them at nodes of other keys, with sessions of this one", r.elsewhere)
+		}
+		key.add(cli.Plain, "%s", text)
+	}
+	if service {
+		return
+	}
+	key.add(cli.Plain, "%s, %d refused", phrase.Count(a.SignIns, "sign-in"), a.SignInsRefused)
+	if len(a.Subjects) > 0 {
+		key.add(cli.Plain, "%s: %s", usersText(a), strings.Join(a.Subjects, " "))
+	}
+}
+
+func usersText(a *iapmeshv1.KeyActivity) string {
+	if a.MoreSubjects {
+		return "more than " + phrase.Count(len(a.Subjects), "user")
+	}
+	return phrase.Count(len(a.Subjects), "user")
+}
+
+func nodeKey(nodes []*iapmeshv1.Node, id string) (ed25519.PublicKey, error) {
+	at := slices.IndexFunc(nodes, func(n *iapmeshv1.Node) bool { return n.Id == id })
+	if at < 0 {
+		return nil, fault.New(fault.NotFound, "the mesh has no node %s", id)
+	}
+	return nodes[at].PublicKey, nil
+}

@@ -1,0 +1,158 @@
+package admincmd
+
+import (
+	"context"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// NewNodeCommand returns the command "iapmesh node".
+func NewNodeCommand(c *cli.Context) *cobra.Command {
+	cmd := cli.Group("node", "Quarantine, rebind or revoke a node, or add a role to it",
+		newNodeQuarantineCommand(c), newNodeRebindCommand(c), newNodeRevokeCommand(c), newNodeAddRoleCommand(c))
+	cmd.Long = `Quarantine, rebind or revoke a node, or add a role to it. To run one on this machine: "iapmesh run".`
+	return cmd
+}
+
+// changeNode makes a change to a node, and says what the node is now.
+func changeNode[Req any, Resp interface {
+	cli.ChangeResponse
+	GetNode() *iapmeshv1.Node
+}](
+	cmd *cobra.Command, c *cli.Context,
+	method func(iapmeshv1.NodeServiceClient, context.Context, *Req, ...grpc.CallOption) (Resp, error),
+	req *Req, node, now string,
+) error {
+	err := cli.Change(cmd.Context(), c, method, req, func(t *cli.Table, resp Resp) {
+		t.Line("node %s (%s) %s", resp.GetNode().GetName(), resp.GetNode().GetId(), now)
+		if _, quarantined := any(resp).(*iapmeshv1.QuarantineNodeResponse); quarantined {
+			signInLines(t, resp.GetNode())
+		}
+	})
+	if fault.Is(err, fault.Conflict) {
+		return cli.Hint(err, "To see what it is now: iapmesh describe node %s", node)
+	}
+	return cli.HintNotFound("nodes --all", err) // the error itself names a key that is not there
+}
+
+const signInsEnd = `If the node is a proxy, all users must sign in again; if it is a private one, only on the hosts of its routes.
+To only retire a proxy, use "iapmesh delete node", which ends no sign-in.`
+
+func newNodeQuarantineCommand(c *cli.Context) *cobra.Command {
+	req, undo, dryRun := &iapmeshv1.QuarantineNodeRequest{}, false, false
+	cmd := c.AddChangeFlags(&cobra.Command{
+		Use: "quarantine NODE --reason TEXT", Short: "Stop trusting a node until you undo this",
+		Long: `Stop trusting a node until you undo this. The other nodes refuse its connections and the sessions that it
+signed, and it cannot decrypt new secrets. Its process keeps running and waits.
+
+` + signInsEnd + `
+
+With --dry-run, the command shows what would end, changes nothing, and needs no --reason.
+
+With --undo, the node is trusted again. It continues by itself, without a restart, and signs sessions with a
+new key. If its provisioning key was revoked, bind the node to another one with "iapmesh node rebind".`,
+		Example: `  iapmesh node quarantine px-1 --reason "odd traffic since Monday" --wait
+  iapmesh node quarantine px-1 --undo --reason "disk examined"`,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			req.Node = args[0]
+			if dryRun && undo {
+				return cli.Usagef("--dry-run does not go with --undo")
+			}
+			if dryRun {
+				return previewNode(cmd.Context(), c, &iapmeshv1.PreviewNodeRevocationRequest{Node: req.Node, Quarantine: true})
+			}
+			if undo {
+				return changeNode(cmd, c, iapmeshv1.NodeServiceClient.ReleaseNode,
+					&iapmeshv1.ReleaseNodeRequest{Node: req.Node, Reason: req.Reason}, req.Node, "is trusted again")
+			}
+			err := changeNode(cmd, c, iapmeshv1.NodeServiceClient.QuarantineNode, req, req.Node,
+				"is quarantined; to undo this: iapmesh node quarantine "+req.Node+" --undo --reason …")
+			if err == nil {
+				warnOfKeptSSHCAs(cmd.Context(), c, "iapmesh node revoke "+req.Node)
+			}
+			return err
+		},
+	}, &req.Reason)
+	cmd.Flags().BoolVar(&undo, "undo", false, "trust the quarantined node again")
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show what would end, and change nothing")
+	return cmd
+}
+
+func newNodeRebindCommand(c *cli.Context) *cobra.Command {
+	req := &iapmeshv1.RebindNodeRequest{}
+	cmd := c.AddChangeFlags(&cobra.Command{
+		Use: "rebind NODE --to KEY --reason TEXT", Short: "Bind a node to another provisioning key",
+		Long: `Bind a node to another provisioning key, after its own key was revoked. Check the node first. After "iapmesh
+key rotate" you need not do this: the mesh binds all nodes of the old key to the new one.
+
+The new key must be active and must allow the node's roles, region, routes and network.`,
+		Example: "  iapmesh node rebind px-1 --to us-east-2 --reason \"examined, clean\" --wait",
+		RunE: func(cmd *cobra.Command, args []string) error {
+			req.Node = args[0]
+			return changeNode(cmd, c, iapmeshv1.NodeServiceClient.RebindNode, req, req.Node,
+				"is bound to key "+req.Key)
+		},
+	}, &req.Reason)
+	cmd.Flags().StringVar(&req.Key, "to", "", "the new `KEY`, by id or name")
+	return cmd
+}
+
+func newNodeAddRoleCommand(c *cli.Context) *cobra.Command {
+	req := &iapmeshv1.AddNodeRoleRequest{}
+	return c.AddChangeFlags(&cobra.Command{
+		Use: "add-role NODE ROLE", Short: "Grant the role aggregator to a node that has joined without it",
+		Long: `Grant the role aggregator to a node that has joined without it. Then add aggregator to roles in its node.yaml,
+and restart it. It keeps its data directory. Only an owner can do this, because an aggregator reads the audit
+logs of all nodes.
+
+You cannot add the roles control and proxy, nor remove a role. For that, let the node join again with an empty
+data directory and a key that grants the roles.`,
+		Example: "  iapmesh node add-role ctl-1 aggregator --reason \"keep an audit log\"",
+		RunE: func(cmd *cobra.Command, args []string) (err error) {
+			if req.Role, err = cli.ParseRole(args[1]); err != nil {
+				return err
+			}
+			req.Node = args[0]
+			err = cli.Change(cmd.Context(), c, iapmeshv1.NodeRoleServiceClient.AddNodeRole, req,
+				func(t *cli.Table, resp *iapmeshv1.AddNodeRoleResponse) {
+					t.Line("node %s (%s) has the roles %s", resp.Node.GetName(), resp.Node.GetId(),
+						cli.RolesText(resp.Node.GetRoles()))
+					t.Line("Next: if roles in its node.yaml lacks aggregator, add it and restart the node.")
+				})
+			if err != nil && strings.Contains(err.Error(), "unknown service") {
+				return cli.Hint(err, "A control node is too old for this: upgrade the control nodes.")
+			}
+			return cli.HintNotFound("nodes --all", err)
+		},
+	}, &req.Reason)
+}
+
+func newNodeRevokeCommand(c *cli.Context) *cobra.Command {
+	dryRun := false
+	cmd := newRevokeTargetCommand(c, iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, &cobra.Command{
+		Use: "revoke NODE", Short: "Revoke a node permanently, with all sessions that it signed",
+		Long: `Revoke a node permanently, for example because its machine was stolen. All other nodes refuse its connections
+and the sessions that it signed, and the secrets that it could decrypt are encrypted again. If you may trust
+it again later, use "iapmesh node quarantine".
+
+` + signInsEnd + `
+
+With --dry-run, the command shows what would end, and changes nothing. The exit status is 1 if the mesh would
+refuse the revocation.` +
+			withoutLeader,
+		Example: "  iapmesh node revoke px-1 --dry-run\n  iapmesh node revoke px-1 --reason stolen --wait",
+	}, func(cmd *cobra.Command, req *iapmeshv1.RevokeRequest) (bool, error) {
+		if dryRun {
+			return true, previewNode(cmd.Context(), c, &iapmeshv1.PreviewNodeRevocationRequest{Node: req.Value})
+		}
+		return false, nil
+	})
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show what would end, and change nothing")
+	return cmd
+}

@@ -1,0 +1,34 @@
+package admincmd
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/google/go-cmp/cmp"
+
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func TestSessionsShowTheirDevicesIfThereAreAny(t *testing.T) {
+	t.Parallel()
+	list := func(s *iapmeshv1.SessionStatus) *listing {
+		l := &listing{nodeNames: func() func(string) string { return func(id string) string { return id } }}
+		sessionsListing(l, &iapmeshv1.ListSessionsResponse{Sessions: []*iapmeshv1.SessionStatus{s}, Total: 1})
+		return l
+	}
+	if l := list(&iapmeshv1.SessionStatus{Subject: "okta/ana"}); slices.Contains(l.columns, "DEVICE") {
+		t.Errorf("without a device, the columns are %q", l.columns)
+	}
+	l := list(&iapmeshv1.SessionStatus{Subject: "okta/ana", Acr: []string{"phr"},
+		Device: &iapmeshv1.Device{Authority: "laptops", Id: "C02XK1", Serial: "1f"}})
+	got := map[string]any{}
+	for i := slices.Index(l.columns, "+ACR"); i < len(l.columns); i++ {
+		got[l.columns[i]] = l.items[0].cells[i]
+	}
+	if diff := cmp.Diff(map[string]any{"+ACR": "phr", "DEVICE": "laptops/C02XK1", "+SERIAL": "1f"}, got); diff != "" {
+		t.Error(diff)
+	}
+	if !slices.Contains(l.items[0].names, "laptops/C02XK1") {
+		t.Errorf("get finds it only by %q", l.items[0].names)
+	}
+}

@@ -1,0 +1,71 @@
+package admincmd
+
+import (
+	"context"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// listSessions lists sessions or consents. Without a name or --all, it lists only the first page.
+func listSessions(consents bool) lister {
+	return func(ctx context.Context, c *cli.Context, f listFilter) (*listing, error) {
+		whole := f.all || f.name() != ""
+		req := &iapmeshv1.ListSessionsRequest{Consents: consents, Name: f.name()}
+		resp, err := sessionPages(ctx, c, req, whole)
+		if err != nil {
+			return nil, err
+		}
+
+		l := newListing(ctx, c, resp)
+		if consents {
+			consentsListing(l, resp)
+		} else {
+			sessionsListing(l, resp)
+		}
+		if whole {
+			l.unsearched = unsearched(resp)
+		}
+		return l, nil
+	}
+}
+
+// sessionPages returns the first page, or all pages as one response.
+func sessionPages(
+	ctx context.Context, c *cli.Context, req *iapmeshv1.ListSessionsRequest, whole bool,
+) (*iapmeshv1.ListSessionsResponse, error) {
+	method := iapmeshv1.SessionServiceClient.ListSessions
+	if req.Consents {
+		method = listConsents
+	}
+	out, err := cli.Unary(ctx, c, method, req)
+	if err != nil {
+		return nil, err
+	}
+
+	for whole && out.NextPageToken != "" {
+		req.PageToken = out.NextPageToken
+		page, err := cli.Unary(ctx, c, method, req)
+		if err != nil {
+			return nil, err
+		}
+		if !page.Paged {
+			return nil, cli.ErrNoPaging
+		}
+
+		out.Sessions, out.Consents = append(out.Sessions, page.Sessions...), append(out.Consents, page.Consents...)
+		out.Total, out.NextPageToken = uint64(len(out.Sessions)+len(out.Consents)), page.NextPageToken
+	}
+	return out, nil
+}
+
+// unsearched returns an error if a leader that cannot filter or page has cut a list.
+func unsearched(resp *iapmeshv1.ListSessionsResponse) error {
+	listed := uint64(len(resp.Sessions) + len(resp.Consents))
+	if resp.Total <= listed {
+		return nil
+	}
+	return fault.New(fault.Conflict, "the list is incomplete: the leader has an older release, which returns "+
+		"only the newest %d of %d. Upgrade the control nodes", listed, resp.Total)
+}

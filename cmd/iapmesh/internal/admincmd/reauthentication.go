@@ -1,0 +1,113 @@
+package admincmd
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// nextSignIn says what the next sign-in of a revoked user needs. certain is false if a browser that is still
+// signed in at the provider may get in.
+func nextSignIn(ctx context.Context, c *cli.Context, account string) (text string, certain bool) {
+	list, _ := cli.Unary(ctx, c, iapmeshv1.RevocationServiceClient.ListRevocations, nil) // else the next call fails
+	if slices.ContainsFunc(list.GetRevocations(), func(s *iapmeshv1.RevocationStatus) bool {
+		return s.Revocation.Value == account && s.Revocation.Block
+	}) {
+		return "the user stays blocked. To let them sign in again: iapmesh delete revocation " + account, true
+	}
+	obstacle, err := reauthenticationObstacle(ctx, c, account)
+	if err != nil {
+		obstacle = fmt.Sprintf("it is not known whether the mesh asks for credentials (%s)", err)
+	}
+	return nextSignInText(account, obstacle)
+}
+
+func nextSignInText(account, obstacle string) (text string, certain bool) {
+	if obstacle == "" {
+		return "the user can sign in again, but must authenticate anew at the identity provider", true
+	}
+	return fmt.Sprintf("warning: %s. A browser that is still signed in at the provider can sign in again without "+
+		"credentials. To keep it out: iapmesh revoke user %s --block", obstacle, account), false
+}
+
+// reauthenticationObstacle says why the mesh cannot make a user authenticate again; empty if it can.
+func reauthenticationObstacle(ctx context.Context, c *cli.Context, account string) (string, error) {
+	old, err := nodesWithout(ctx, c, feature.Reauthentication)
+	if err != nil {
+		return "", err
+	}
+	if len(old) > 0 {
+		return "these nodes are too old to ask a revoked user for credentials: " + strings.Join(old, ", "), nil
+	}
+	ref := resource.Ref{Kind: "IdentityProvider", Name: identity.Identity{Subject: account}.Provider()}
+	found, err := cli.Unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
+		&iapmeshv1.GetResourcesRequest{Kind: ref.Kind, Name: ref.Name})
+	if fault.Is(err, fault.NotFound) || err == nil && len(found.Resources) == 0 {
+		return "", fault.New(fault.NotFound, "there is no identity provider %q", ref.Name)
+	}
+	if err != nil {
+		return "", err
+	}
+	return providerObstacle(ref, found.Resources[0].Spec)
+}
+
+// nodesWithout names the nodes that let users in, and lack a feature.
+func nodesWithout(ctx context.Context, c *cli.Context, name string) (old []string, err error) {
+	nodes, err := cli.Unary(ctx, c, iapmeshv1.NodeServiceClient.ListNodes, &iapmeshv1.ListNodesRequest{OmitGone: true})
+	if err != nil {
+		return nil, err
+	}
+	for _, n := range nodes.Nodes {
+		record, err := state.NodeOf(n.Node)
+		if err != nil {
+			return nil, err
+		}
+		if record.Trusted() && (record.HasRole(keyring.RoleProxy) || record.HasRole(keyring.RoleControl)) &&
+			!slices.Contains(record.Features, name) {
+			old = append(old, record.Name)
+		}
+	}
+	return old, nil
+}
+
+// providerObstacle is reauthenticationObstacle for an identity provider as it is stored.
+func providerObstacle(ref resource.Ref, spec []byte) (string, error) {
+	var provider resource.IdentityProvider
+	if err := json.Unmarshal(spec, &provider); err != nil {
+		return "", fault.New(fault.Internal, "read %s: %w", ref, err)
+	}
+	if !provider.CanReauthenticate() {
+		return "identity provider " + ref.Name + " cannot prove that a user has authenticated again", nil
+	}
+	return "", nil
+}
+
+// changedUser is changed for a command that leaves a revocation without block. It adds what that means for
+// the next sign-in, unless the account is a service.
+func changedUser(ctx context.Context, c *cli.Context, resp cli.ChangeResponse, account string, about func(*cli.Table)) error {
+	if isService(account) {
+		return c.PrintChange(ctx, resp, about)
+	}
+	text, certain := nextSignIn(ctx, c, account)
+	printed := false
+	err := c.PrintChange(ctx, resp, func(t *cli.Table) {
+		about(t)
+		t.Line("%s", text)
+		printed = true
+	})
+	if !certain && !printed { // with -o json, or after --wait has failed
+		c.Note("%s", text)
+	}
+	return err
+}

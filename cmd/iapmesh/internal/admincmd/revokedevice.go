@@ -1,0 +1,122 @@
+package admincmd
+
+import (
+	"context"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/keyring"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func newRevokeDeviceCommand(c *cli.Context) *cobra.Command {
+	block := false
+	cmd := newRevokeTargetCommand(c, iapmeshv1.RevokeTarget_REVOKE_TARGET_DEVICE, &cobra.Command{
+		Use:   "device AUTHORITY/ID",
+		Short: "End all sessions of a managed device; with --block, also refuse new ones",
+		Long: `End all sessions that have shown the certificate of a managed device, and their open connections,
+in all regions. The user's other sessions stay, also those on this device that did not show it. AUTHORITY is
+the name of the DeviceAuthority. "iapmesh get sessions" shows the ID; its case does not matter. The command
+says whose sessions have ended, and warns if there were none. If the authority has "id: serial", you can
+paste the serial number as OpenSSL, Vault or Windows prints it.
+
+Without --block, the device passes its next check. With --block, it passes none, also with a new certificate,
+until you undo this with "iapmesh delete revocation". Users can still sign in there without its certificate,
+for routes that demand no device. If the device is stolen, also use "iapmesh revoke user".` + withoutLeader,
+		Example: "  iapmesh revoke device laptops/C02XK1 --block --reason \"laptop lost\" --wait",
+	}, func(_ *cobra.Command, req *iapmeshv1.RevokeRequest) (bool, error) {
+		value, err := keyring.DeviceValue(joinSerialLines(req.Value))
+		if err != nil {
+			return false, cli.Usage(err)
+		}
+		req.Value, req.Block = value, block
+		return false, nil
+	})
+	cmd.Flags().BoolVar(&block, "block", false,
+		"also refuse new sign-ins with this device, until you delete the revocation")
+	return cmd
+}
+
+// joinSerialLines replaces the tabs and line breaks in a pasted serial number, which no id may contain.
+func joinSerialLines(device string) string {
+	if !strings.ContainsAny(device, "\t\r\n") || identity.SerialName(device) == "" {
+		return device
+	}
+
+	authority, id, _ := strings.Cut(device, "/")
+	return authority + "/" + strings.Join(strings.Fields(id), " ")
+}
+
+// revokedDevice is changed for the revocation of a device.
+func revokedDevice(
+	ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse,
+) error {
+	for _, text := range resp.Warnings {
+		c.Note("warning: %s", text)
+	}
+	lines := []string{"revoked device " + resp.Resolved}
+	if req.Block {
+		lines[0] = "blocked device " + resp.Resolved
+	}
+	if ended := resp.Ended; ended.GetCount() > 0 {
+		lines = append(lines, "ended "+phrase.Count(ended.Count, "session")+" of "+strings.Join(ended.Users, ", "),
+			"sessions that did not show its certificate go on, also on this device; if it is lost, run iapmesh "+
+				"revoke user")
+	}
+	err := c.PrintChange(ctx, resp, func(t *cli.Table) {
+		for _, line := range lines {
+			t.Line("%s", line)
+		}
+	})
+	if err != nil { // --wait has failed, and the revocation holds all the same
+		c.Note("%s", strings.Join(lines, "; "))
+	}
+	return err
+}
+
+// liftAccountOrDevice lifts the revocation of PROVIDER/SUBJECT or AUTHORITY/ID, whichever the mesh has.
+// "user:" or "device:" before the name says which.
+func liftAccountOrDevice(ctx context.Context, c *cli.Context, name string) error {
+	if account, ok := strings.CutPrefix(name, "user:"); ok {
+		return liftAccount(ctx, c, account)
+	}
+	if device, ok := strings.CutPrefix(name, "device:"); ok {
+		return liftDevice(ctx, c, device)
+	}
+	list, err := cli.Unary(ctx, c, iapmeshv1.RevocationServiceClient.ListRevocations, nil)
+	if err != nil {
+		return err
+	}
+	serial := identity.SerialName(name)
+	isUser, isDevice, isSerial := false, false, false
+	for _, s := range list.Revocations {
+		r := s.Revocation
+		isUser = isUser || r.Kind == iapmeshv1.RevocationKind_REVOCATION_KIND_SUBJECT && r.Value == name
+		if r.Kind == iapmeshv1.RevocationKind_REVOCATION_KIND_DEVICE {
+			isDevice = isDevice || r.Value == strings.ToLower(name)
+			isSerial = isSerial || serial != "" && identity.SerialName(r.Value) == serial
+		}
+	}
+	switch {
+	case isUser && isDevice:
+		return cli.Usagef("a user and a device of this name are revoked: write user:%s or device:%s", name, name)
+	case isDevice, isSerial && !isUser:
+		return liftDevice(ctx, c, name)
+	}
+	return liftAccount(ctx, c, name)
+}
+
+func liftDevice(ctx context.Context, c *cli.Context, device string) error {
+	resp, err := cli.Unary(ctx, c, iapmeshv1.RevocationServiceClient.LiftRevocation,
+		&iapmeshv1.LiftRevocationRequest{Value: device, Kind: iapmeshv1.RevocationKind_REVOCATION_KIND_DEVICE})
+	if err != nil {
+		return err
+	}
+	return c.PrintChange(ctx, resp, func(t *cli.Table) {
+		t.Line("deleted the revocation of device %s; sessions from before stay ended", device)
+	})
+}

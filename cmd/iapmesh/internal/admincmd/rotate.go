@@ -1,0 +1,221 @@
+package admincmd
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// NewRotateCommand returns the command "iapmesh rotate".
+func NewRotateCommand(c *cli.Context) *cobra.Command {
+	cmd := cli.Group("rotate", "Replace one of the mesh's own keys: CA, gossip key, session keys, group key, SSH CA",
+		newRotateCACommand(c), newRotateGossipKeyCommand(c), newRotateSessionKeysCommand(c),
+		newRotateGroupCommand(c), newRotateSSHCACommand(c))
+	cmd.Long = `Replace one of the mesh's own keys while the mesh runs. Users notice nothing. All these keys also rotate by
+schedule, so you need these commands only if a key may be stolen, or to try a rotation. The SSH CA is
+an exception: it has no schedule by default, because your servers need its new file.
+
+To replace the key by which nodes join, use "iapmesh key rotate".`
+	return cmd
+}
+
+// force adds --force, which skips the steps that make a rotation safe.
+func force(cmd *cobra.Command, into *bool) *cobra.Command {
+	cmd.Flags().BoolVar(into, "force", false,
+		"use the new key at once, before all nodes know it; only if the old key is stolen")
+	return cmd
+}
+
+func newRotateCACommand(c *cli.Context) *cobra.Command {
+	req := &iapmeshv1.RotateAuthorityRequest{}
+	return force(c.AddChangeFlags(&cobra.Command{
+		Use: "ca", Short: "Replace the certificate authority (CA) of the mesh",
+		Long: `Replace the certificate authority (CA) of the mesh. The new CA issues certificates as soon as every live node
+knows it. Then nodes replace their certificates within seconds.
+
+Existing provisioning keys and administrator profiles still work: the mesh keeps the old CA until nothing
+depends on it, at most 4 CAs at a time. Each administrator gets the new CA with "iapmesh admin renew".`,
+		Example: "  iapmesh rotate ca --wait",
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			resp, err := cli.Unary(cmd.Context(), c, iapmeshv1.InternalKeyServiceClient.RotateAuthority, req)
+			switch {
+			case fault.Is(err, fault.Conflict):
+				return cli.Hint(err, "To see how far the last rotation is: iapmesh get authorities")
+			case fault.Is(err, fault.Exhausted):
+				return cli.Hint(err, "To see everything that depends on the old CAs: iapmesh get authorities. Administrators run "+
+					"\"iapmesh admin renew\"; provisioning keys must expire or be revoked.")
+			case err != nil:
+				return err
+			}
+			return c.FollowRotation(cmd.Context(), resp, "iapmesh get authorities",
+				func(ctx context.Context) ([]string, bool, error) {
+					now, err := cli.Unary(ctx, c, iapmeshv1.InternalKeyServiceClient.ListAuthorities, nil)
+					for _, a := range now.GetAuthorities() {
+						if a.Authority.GetSerial() == resp.Authority.Authority.GetSerial() {
+							resp.Authority = a
+						}
+					}
+					a, state := resp.Authority, resp.Authority.Authority.GetState()
+					line := fmt.Sprintf("CA %s is %s (pin %.8x), %s", a.Authority.GetSerial(), cli.EnumText(state), a.Pin,
+						cli.RolloutText(a.Rollout))
+					return []string{line}, a.Rollout.GetComplete() &&
+						state != iapmeshv1.AuthorityState_AUTHORITY_STATE_PREPARED, err
+				})
+		},
+	}, nil), &req.Force)
+}
+
+func newRotateGossipKeyCommand(c *cli.Context) *cobra.Command {
+	req := &iapmeshv1.RotateGossipKeyRequest{}
+	return force(c.AddChangeFlags(&cobra.Command{
+		Use: "gossip-key", Short: "Replace the key that encrypts gossip between nodes",
+		Long: `Replace the key that encrypts gossip between nodes. First all nodes learn the new key, then they use it, then
+they forget the old one. The mesh also does this by itself whenever a node leaves or is revoked.`,
+		Example: "  iapmesh rotate gossip-key --wait",
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			resp, err := cli.Unary(cmd.Context(), c, iapmeshv1.InternalKeyServiceClient.RotateGossipKey, req)
+			if fault.Is(err, fault.Conflict) {
+				return cli.Hint(err, "To see how far the last rotation is: iapmesh describe gossip-key")
+			}
+			if err != nil {
+				return err
+			}
+			return c.FollowRotation(cmd.Context(), resp, "iapmesh describe gossip-key",
+				func(ctx context.Context) ([]string, bool, error) {
+					now, err := cli.Unary(ctx, c, iapmeshv1.InternalKeyServiceClient.GetGossipRing, nil)
+					if err != nil {
+						return nil, false, err
+					}
+					resp.Ring, resp.Rollout = now.Ring, now.Rollout
+					if now.Rollout.GetComplete() && now.Ring.GetPhase() == iapmeshv1.GossipRingPhase_GOSSIP_RING_PHASE_STEADY {
+						return []string{"the gossip key is replaced, " + cli.RolloutText(now.Rollout)}, true, nil
+					}
+					return []string{fmt.Sprintf("the gossip key is being replaced (%s), %s", cli.EnumText(now.Ring.GetPhase()),
+						cli.RolloutText(now.Rollout))}, false, nil
+				})
+		},
+	}, nil), &req.Force)
+}
+
+func newRotateGroupCommand(c *cli.Context) *cobra.Command {
+	return c.AddChangeFlags(&cobra.Command{
+		Use: "group NAME", Short: "Replace the key of a recipient group, and encrypt its secrets again",
+		Long: `Replace the key of a recipient group, the nodes that can decrypt certain shared secrets, and encrypt these
+secrets again. The secrets themselves do not change. To replace a secret, use "iapmesh secret set". The mesh
+also does this by itself whenever a node leaves the group.`,
+		Example: "  iapmesh rotate group proxies --wait",
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return cli.HintNotFound("groups", cli.Change(cmd.Context(), c, iapmeshv1.InternalKeyServiceClient.RotateRecipientGroup,
+				&iapmeshv1.RotateRecipientGroupRequest{Name: args[0]},
+				func(t *cli.Table, resp *iapmeshv1.RotateRecipientGroupResponse) {
+					g := resp.RecipientGroup
+					t.Line("group %s has a new key (version %d) for %s", g.GetName(), g.GetVersion(),
+						phrase.Count(len(g.GetMembers()), "node"))
+				}))
+		},
+	}, nil)
+}
+
+func newRotateSessionKeysCommand(c *cli.Context) *cobra.Command {
+	req := &iapmeshv1.RotateSigningKeysRequest{}
+	kind := ""
+	cmd := force(c.AddChangeFlags(&cobra.Command{
+		Use: "session-keys", Short: "Replace the keys that sign sessions and assertions",
+		Long: `Replace the keys that sign sessions and assertions: all of them, or those of one kind, node or region. A new
+key signs as soon as every live node can verify it. Nobody is signed out.
+
+If a key is stolen, revoke it as well: iapmesh revoke session-key.`,
+		Example: "  iapmesh rotate session-keys --wait\n  iapmesh rotate session-keys --kind session --node px-1",
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			switch kind {
+			case "":
+			case "session":
+				req.Kind = iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SESSION
+			case "assertion":
+				req.Kind = iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_ASSERTION
+			default:
+				return cli.Usagef("--kind %.40q: want session or assertion", kind)
+			}
+			resp, err := cli.Unary(cmd.Context(), c, iapmeshv1.KeyServiceClient.RotateSigningKeys, req)
+			if err != nil {
+				return err
+			}
+			names := nodeNames(cmd.Context(), c)
+			return c.FollowRotation(cmd.Context(), resp, "iapmesh get session-keys",
+				func(ctx context.Context) ([]string, bool, error) {
+					now, err := cli.Unary(ctx, c, iapmeshv1.KeyServiceClient.ListSigningKeys,
+						&iapmeshv1.ListSigningKeysRequest{Summary: true})
+					lines, done := successors(now.GetKeys(), resp.Rotating, names)
+					return lines, done, err
+				})
+		},
+	}, nil), &req.Force)
+	f := cmd.Flags()
+	f.StringVar(&req.Node, "node", "", "only session keys of this `NODE`, by id or name")
+	f.StringVar(&req.Region, "region", "", "only keys of this `REGION`")
+	f.StringVar(&kind, "kind", "", "only this `KIND`: session or assertion")
+	return cmd
+}
+
+// successors says how far the successor of each old key is, and whether every live node knows that they sign.
+// The last line counts them.
+func successors(
+	keys []*iapmeshv1.SigningKeyStatus, old []string, names func(string) string,
+) (lines []string, done bool) {
+	slot := func(k *iapmeshv1.SigningKey) [4]string {
+		return [4]string{k.Kind.String(), k.Node, k.Region, k.RouteSelector}
+	}
+	rotating, newest := map[string]bool{}, map[[4]string]*iapmeshv1.SigningKeyStatus{}
+	for _, kid := range old {
+		rotating[kid] = true
+	}
+	later := func(a, b *iapmeshv1.SigningKeyStatus) bool {
+		return b == nil || a.Key.AnnouncedAt.AsTime().After(b.Key.AnnouncedAt.AsTime())
+	}
+	for _, s := range keys {
+		if later(s, newest[slot(s.Key)]) {
+			newest[slot(s.Key)] = s
+		}
+	}
+	done = true
+	replaced := 0
+	for _, s := range keys {
+		if !rotating[s.Key.Kid] {
+			continue
+		}
+		next := newest[slot(s.Key)]
+		line := fmt.Sprintf("%s %s key: ", strings.TrimSuffix(s.Key.Region+"/"+names(s.Key.Node), "/"),
+			cli.EnumText(s.Key.Kind))
+		switch {
+		case later(next, s):
+			line += fmt.Sprintf("%s %s, %s", next.Key.Kid, cli.EnumText(next.Key.State),
+				cli.RolloutText(next.Rollout))
+			if s.Key.State != iapmeshv1.SigningKeyState_SIGNING_KEY_STATE_ACTIVE &&
+				next.Key.State == iapmeshv1.SigningKeyState_SIGNING_KEY_STATE_ACTIVE && next.Rollout.GetComplete() {
+				replaced++
+			} else {
+				done = false
+			}
+		case slices.ContainsFunc(s.Rollout.GetBehind(), // only this node can make its successor
+			func(n *iapmeshv1.NodeBehind) bool { return n.NodeId == s.Key.Node && !n.Awaited }):
+			line += "its node does not answer, and makes a new one when it is back"
+		default:
+			line += "waiting for the successor of " + s.Key.Kid
+			done = false
+		}
+		lines = append(lines, line)
+	}
+	sum := fmt.Sprintf("replaced %d of %s", replaced, phrase.Count(len(lines), "key"))
+	if !done {
+		sum += " so far"
+	}
+	return append(lines, sum), done
+}

@@ -1,0 +1,195 @@
+package admincmd
+
+import (
+	"bytes"
+	"cmp"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/usertext"
+	"github.com/iapmesh/iapmesh/keyring"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// NewSecretCommand returns the command "iapmesh secret".
+func NewSecretCommand(c *cli.Context) *cobra.Command {
+	return cli.Group("secret", "Secrets that the configuration refers to by name", newSecretSetCommand(c),
+		newSecretDeleteCommand(c))
+}
+
+func newSecretSetCommand(c *cli.Context) *cobra.Command {
+	var file string
+	var binary bool
+	var where *regionFlags
+	cmd := c.AddChangeFlags(&cobra.Command{
+		Use: "set NAME --file FILE", Short: "Set a secret that the configuration refers to by name",
+		Long: `Set a secret that the configuration refers to by name, such as the client secret of an identity provider. The
+value comes from a file or from standard input. Nobody can read it back.
+
+Text is stored as UTF-8, without a byte order mark and without white space around it. Anything else, and any
+file with --binary, is stored byte for byte.
+
+Every proxy can decrypt the secret. With --region, only the proxies of that region can, and control nodes. Use
+it for the secret_headers and client_certificate of an application in that region; a database requires
+it. Proxies that have a route selector need --routes, too.`,
+		Example: "  iapmesh secret set okta-client --file okta-client.txt\n  vault kv get -field=secret okta | " +
+			"iapmesh secret set okta-client --file -\n" +
+			"  iapmesh secret set orders-token --region eu-west --file token.txt",
+		RunE: func(cmd *cobra.Command, args []string) error {
+			secret, err := where.secret(cmd, args[0])
+			if err != nil {
+				return err
+			}
+			value, err := c.ReadBytes(file, cli.MaxSecretBytes)
+			if err != nil {
+				return err
+			}
+			if !binary {
+				if value, err = secretValue(c, file, value); err != nil {
+					return err
+				}
+			}
+			if len(value) == 0 {
+				return cli.Usagef("--file %s: is empty", file)
+			}
+			done := func(t *cli.Table, warnings []string) {
+				t.Line("set secret %s%s", args[0], regionText(secret))
+				for _, w := range warnings {
+					c.Note("warning: %s", w)
+				}
+			}
+			if secret != nil {
+				return needsNewLeader(cli.Change(cmd.Context(), c, iapmeshv1.RegionSecretServiceClient.SetRegionSecret,
+					&iapmeshv1.SetRegionSecretRequest{Secret: secret, Value: value},
+					func(t *cli.Table, resp *iapmeshv1.SetRegionSecretResponse) { done(t, resp.Warnings) }))
+			}
+			return cli.Change(cmd.Context(), c, iapmeshv1.ConfigServiceClient.SetSecret,
+				&iapmeshv1.SetSecretRequest{Name: args[0], Value: value},
+				func(t *cli.Table, resp *iapmeshv1.SetSecretResponse) { done(t, resp.Warnings) })
+		},
+	}, nil)
+	cmd.Flags().StringVar(&file, "file", "", "`FILE` that holds the secret; - for standard input")
+	cmd.Flags().BoolVar(&binary, "binary", false, "store the bytes of the file as they are")
+	where = newRegionFlags(cmd)
+	return cmd
+}
+
+// regionFlags say which proxies a secret is for.
+type regionFlags struct{ region, selector string }
+
+func newRegionFlags(cmd *cobra.Command) *regionFlags {
+	f := &regionFlags{}
+	cmd.Flags().StringVar(&f.region, "region", "", "the secret is only for the proxies of this `REGION`")
+	cmd.Flags().StringVar(&f.selector, "routes", "",
+		"with --region: for the proxies with this route `SELECTOR`, exactly as in their provisioning key")
+	return f
+}
+
+// secret is nil if the secret is for all regions. An empty --region, as by a variable that is not set, never
+// means that.
+func (f *regionFlags) secret(cmd *cobra.Command, name string) (*iapmeshv1.RegionSecret, error) {
+	if !cmd.Flags().Changed("region") && !cmd.Flags().Changed("routes") {
+		return nil, nil
+	}
+	if _, err := keyring.RegionGroup(f.region, f.selector); err != nil {
+		return nil, cli.Usagef("%v", err)
+	}
+	return &iapmeshv1.RegionSecret{Name: name, Region: f.region, RouteSelector: f.selector}, nil
+}
+
+func regionText(s *iapmeshv1.RegionSecret) string {
+	return keyring.RegionFlags(s.GetRegion(), s.GetRouteSelector())
+}
+
+func needsNewLeader(err error) error {
+	if err != nil && strings.Contains(err.Error(), "unknown service") {
+		return cli.Hint(err, "Nothing was changed. A control node is too old for --region: upgrade all nodes.")
+	}
+	return err
+}
+
+// secretsToReplace are lines about the secrets of regions that revoked nodes could decrypt.
+func secretsToReplace(known []*iapmeshv1.RegionSecret) (lines []string) {
+	for _, s := range known {
+		lines = append(lines, "replace secret "+s.Name+regionText(s)+": a revoked node can have read it")
+	}
+	if len(lines) > 0 {
+		lines = append(lines, "also replace the secrets for all regions: iapmesh get secrets. A private node "+
+			"never had those")
+	}
+	return lines
+}
+
+// secretValue is what a file means as a secret.
+func secretValue(c *cli.Context, file string, data []byte) ([]byte, error) {
+	if text, ok := usertext.Secret(data); ok {
+		return bytes.TrimSpace(text), nil
+	}
+	if _, err := usertext.Decode(data); err != nil {
+		return nil, cli.Hint(fault.New(fault.Invalid, "%s: %w", file, err), "If it is not text, add --binary.")
+	}
+	c.Note("warning: %s is not text in UTF-8 or UTF-16: it is stored byte for byte", file)
+	return data, nil
+}
+
+func newSecretDeleteCommand(c *cli.Context) *cobra.Command {
+	var where *regionFlags
+	cmd := c.AddChangeFlags(&cobra.Command{
+		Use: "delete NAME", Short: "Delete a secret that the configuration does not refer to",
+		Long: `Delete a secret. The mesh refuses this while a resource of the configuration refers to it,
+unless all proxies that need it have another secret of this name. Without --region, the command deletes the
+secret for all regions.`,
+		Example: "  iapmesh secret delete okta-client\n  iapmesh secret delete orders-token --region eu-west",
+		RunE: func(cmd *cobra.Command, args []string) error {
+			secret, err := where.secret(cmd, args[0])
+			if err != nil {
+				return err
+			}
+			if secret != nil {
+				return needsNewLeader(cli.Change(cmd.Context(), c, iapmeshv1.RegionSecretServiceClient.DeleteRegionSecret,
+					&iapmeshv1.DeleteRegionSecretRequest{Secret: secret},
+					func(t *cli.Table, _ *iapmeshv1.DeleteRegionSecretResponse) {
+						t.Line("deleted secret %s%s", args[0], regionText(secret))
+					}))
+			}
+			return cli.Change(cmd.Context(), c, iapmeshv1.ConfigServiceClient.DeleteSecret,
+				&iapmeshv1.DeleteSecretRequest{Name: args[0]},
+				func(t *cli.Table, _ *iapmeshv1.DeleteSecretResponse) { t.Line("deleted secret %s", args[0]) })
+		},
+	}, nil)
+	where = newRegionFlags(cmd)
+	return cmd
+}
+
+func secretsListing(l *listing, resp *iapmeshv1.ListRecipientGroupsResponse) {
+	type secret struct {
+		Name     string `json:"name"`
+		Region   string `json:"region,omitempty"`
+		Selector string `json:"route_selector,omitempty"`
+	}
+	all := []secret{}
+	for _, g := range resp.RecipientGroups {
+		region, selector := keyring.RegionOfGroup(g.Name)
+		for _, stored := range g.Secrets {
+			if name, ok := strings.CutPrefix(stored, keyring.UserSecret("")); ok {
+				all = append(all, secret{name, region, selector})
+			}
+		}
+	}
+	slices.SortStableFunc(all, func(a, b secret) int {
+		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.Region, b.Region))
+	})
+	l.columns = []string{"NAME", "REGION", "ROUTES"}
+	for i, s := range all {
+		l.add(s, []string{s.Name}, s.Name, cmp.Or(s.Region, "(all)"), s.Selector)
+		if i > 0 && all[i-1] == (secret{Name: s.Name}) {
+			l.below = append(l.below, "warning: "+s.Name+" is also set for all regions, and every proxy can decrypt "+
+				"that copy: iapmesh secret delete "+s.Name)
+		}
+	}
+	l.answer = map[string][]secret{"secrets": all}
+}

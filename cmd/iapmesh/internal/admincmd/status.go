@@ -1,0 +1,262 @@
+package admincmd
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// NewStatusCommand returns the command "iapmesh status".
+func NewStatusCommand(c *cli.Context) *cobra.Command {
+	watch, revision, f := false, "", statusFlags{}
+	cmd := c.AddChangeFlags(&cobra.Command{
+		Use: "status", Short: "Show whether the mesh is healthy, its warnings and its nodes",
+		Long: `Show whether the mesh is healthy. The first line says how many nodes work. Then come the warnings, each with
+the command that tells more, the control nodes that vote, whether nodes can go back to the previous release,
+and the nodes. BEHIND is the number of changes that are not yet in force on a node.
+
+With more than 50 nodes, it shows those that do not work, and sums up the others by region. --nodes lists them
+all, and --region those of one region. -o json always has all nodes, or all of the region.
+
+-o wide also shows the leader, the revision, addresses, versions, certificates, and nodes that have left.
+--change shows on which nodes a change is in force. "iapmesh doctor" also tries the way of a user.`,
+		Example: `  iapmesh status
+  iapmesh status --watch
+  iapmesh status --region eu-west
+  iapmesh status --change 1.42 --wait`,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			if revision != "" && f != (statusFlags{}) {
+				return cli.Usagef("--change goes without --nodes and --region")
+			}
+			if revision != "" {
+				return showChange(cmd.Context(), c, revision)
+			}
+			if watch {
+				return watchStatus(cmd.Context(), c, f)
+			}
+			status, err := c.StatusFor(cmd.Context(), statusRequest(c, f))
+			if err != nil {
+				return err
+			}
+			return showStatus(c, status, f)
+		},
+	}, nil)
+	cmd.Flags().BoolVarP(&watch, "watch", "w", false, "show the status again whenever it changes")
+	cmd.Flags().StringVar(&revision, "change", "", "show on which nodes the change of this `REVISION` is in force")
+	cmd.Flags().BoolVar(&f.nodes, "nodes", false, "list each node, also in a large mesh")
+	cmd.Flags().StringVar(&f.region, "region", "", "list only the nodes of this `REGION`")
+	return cmd
+}
+
+func watchStatus(ctx context.Context, c *cli.Context, f statusFlags) error {
+	last := ""
+	err := cli.Stream(ctx, c, iapmeshv1.ClusterServiceClient.WatchStatus,
+		&iapmeshv1.WatchStatusRequest{Status: statusRequest(c, f)}, func(m *iapmeshv1.WatchStatusResponse) (err error) {
+			health.Complete(m.Status)
+			last, err = c.Redraw(last, func() error { return showStatus(c, m.Status, f) })
+			return err
+		})
+	if ctx.Err() != nil {
+		return nil // a watch ends by being interrupted
+	}
+	return err
+}
+
+func listStatus(c *cli.Context, s *iapmeshv1.Status) *listing {
+	now, leader, active, up := s.At.AsTime(), s.Leader, 0, 0
+	l := &listing{answer: s, columns: []string{"NAME", "CONTROL", "ROLES", "STATE", "REGION", "BEHIND", "SESSIONS",
+		"REQUESTS/S", "+VIEW AGE", "+REVISION", "+CERTIFICATE", "+VERSION", "+ADDRESS", "+ID"}}
+	for _, n := range s.Nodes {
+		part := ""
+		switch {
+		case n.Leader:
+			part, leader = "leader", n.Node.Name+" ("+n.Node.Region+")"
+		case n.Voter:
+			part = "voter"
+		}
+		if n.Node.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE {
+			active++
+			if n.Leader || n.Live && !n.Unreached {
+				up++
+			}
+		}
+		behind, sessions, load, age, expires := cli.Cell{}, "", "", "", n.Node.CertificateExpiresAt
+		if r := n.Report; r != nil {
+			behind.Text, sessions = fmt.Sprint(n.Behind), fmt.Sprint(r.Sessions)
+			load, age = fmt.Sprintf("%.1f", r.RequestsPerSecond), cli.SpanText(time.Duration(r.ViewAgeMs)*time.Millisecond)
+			expires = r.CertificateExpiresAt
+		}
+		if n.Behind > 0 {
+			behind.Style = cli.Yellow
+		}
+		l.add(n, []string{n.Node.Name}, n.Node.Name, part, cli.NodeRolesText(n.Node), membershipCell(n, now), n.Node.Region,
+			behind, sessions, load, age, cli.RevisionText(n.Report.GetRevision()), cli.StampText(expires, now),
+			n.Report.GetVersion(), n.Node.Addresses.GetMesh(), n.Node.Id).gone = gone(n.Node)
+	}
+	if len(s.Regions) > 0 { // then not all nodes are listed
+		active, up = 0, 0
+	}
+	for _, r := range s.Regions {
+		active, up = active+int(r.Active), up+int(r.Up)
+	}
+	summary := cli.Cell{Text: fmt.Sprintf("%s: %d of %d nodes up, %s", s.TrustDomain, up, active,
+		phrase.Count(len(s.Warnings), "warning")), Style: cli.Green}
+	if up < active || len(s.Warnings) > 0 {
+		summary.Style = cli.Yellow
+	}
+	l.above = []cli.Cell{summary}
+	for _, w := range s.Warnings {
+		text := w.Text
+		if w.Command != "" {
+			text += " (" + w.Command + ")"
+		}
+		l.above = append(l.above, cli.Cell{Text: text, Style: cli.Yellow})
+	}
+	l.above = append(l.above, quorumLine(s))
+	if text := oneCopyText(s); text != "" {
+		l.above = append(l.above, cli.Cell{Text: text})
+	}
+	for _, n := range s.Nodes {
+		if r := n.Report.GetDialOut(); r != nil && health.Answers(n) && len(s.Regions) == 0 {
+			l.above = append(l.above, cli.Cell{Text: n.Node.Name + " dials out: " + health.Connected(r)})
+		}
+	}
+	if s.Compatibility != nil {
+		l.above = append(l.above, cli.Cell{Text: downgradeText(s.Compatibility)})
+		for _, name := range s.Compatibility.FeaturesToEnable {
+			l.above = append(l.above, cli.Cell{Text: enableAdvice(name)})
+		}
+	}
+	if c.Wide {
+		l.above = append(l.above, cli.Cell{Text: fmt.Sprintf("mesh %s, leader %s, revision %s, engine %s", s.MeshId, leader,
+			cli.RevisionText(s.Revision), s.Engine.GetName())})
+	} else {
+		l.hide(int(s.NodesGone))
+	}
+	l.above = append(l.above, cli.Cell{})
+	return l
+}
+
+// oneCopyText says that the mesh has just one aggregator, or several that do not copy from each other; else it
+// is empty. It is no warning, because an owner may want it so.
+func oneCopyText(s *iapmeshv1.Status) string {
+	var names []string
+	for _, n := range s.Nodes {
+		if cli.HasRole(n.Node, iapmeshv1.Role_ROLE_AGGREGATOR) && cli.IsTrusted(n.Node) {
+			names = append(names, n.Node.Name)
+		}
+	}
+	switch {
+	case len(names) == 1 && cli.UsesAuditStore(s): // the status does not tell whether there is a bucket
+		return "audit records have one copy only: " + names[0] + " is the only aggregator (with audit.bucket, " +
+			"this concerns only the records that it has not uploaded yet)"
+	case len(names) == 1:
+		return "audit records have one copy only: " + names[0] + " is the only aggregator"
+	case len(names) > 1 && !cli.UsesAuditStore(s):
+		return "audit records have one copy only: the mesh does not use feature " + feature.AuditStore
+	}
+	return ""
+}
+
+// quorumLine says how many control nodes the mesh can lose.
+func quorumLine(s *iapmeshv1.Status) cli.Cell {
+	if e := s.Engine; e != nil && e.Name != "raft" {
+		out := cli.Cell{Text: fmt.Sprintf("%d of %d members of %s answer", e.Answering, e.Members, e.Name)}
+		if len(e.Problems) > 0 {
+			out = cli.Cell{Text: out.Text + "; " + strings.Join(e.Problems, "; "), Style: cli.Yellow}
+		}
+		return out
+	}
+	all, voters, live, unreached := 0, 0, 0, 0
+	for _, n := range s.Nodes {
+		if !cli.HasRole(n.Node, iapmeshv1.Role_ROLE_CONTROL) || gone(n.Node) {
+			continue
+		}
+		all++
+		if !n.Voter {
+			continue
+		}
+		voters++
+		switch {
+		case n.Node.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE && (n.Live && !n.Unreached || n.Leader):
+			live++
+		case n.Unreached && n.Live:
+			unreached++
+		}
+	}
+	out := cli.Cell{Text: fmt.Sprintf("%d of %d control nodes vote", live, all)}
+	if silent := voters - live - unreached; silent > 0 {
+		out = cli.Cell{Text: out.Text + fmt.Sprintf(", %d silent", silent), Style: cli.Yellow}
+	}
+	if unreached > 0 {
+		out = cli.Cell{Text: out.Text + fmt.Sprintf(", %d out of reach", unreached), Style: cli.Yellow}
+	}
+	// The majority of all who have a vote must stay.
+	out.Text += fmt.Sprintf("; the mesh can lose %d more", max(live-voters/2-1, 0))
+	if all == 2 {
+		out.Text += ". Two cannot replace their leader: that needs three"
+	}
+	return out
+}
+
+// membershipCell is a node's state and, of one that is active and does not report, for how long it has not.
+func membershipCell(n *iapmeshv1.NodeStatus, now time.Time) cli.Cell {
+	state := cli.StateCell(cli.EnumText(n.Node.State))
+	switch {
+	case n.Node.State != iapmeshv1.NodeState_NODE_STATE_ACTIVE:
+	case !n.Live && !n.Leader: // who leads need not tell itself
+		state = cli.Cell{Text: state.Text + ", silent", Style: cli.Red}
+		if n.ReportedAt != nil {
+			state.Text = "silent for " + cli.SpanText(now.Sub(n.ReportedAt.AsTime()))
+		}
+	case n.Unreached:
+		state = cli.Cell{Text: state.Text + ", out of reach", Style: cli.Red}
+	}
+	return state
+}
+
+// showChange says on which nodes the change of a revision is in force.
+func showChange(ctx context.Context, c *cli.Context, text string) error {
+	at, err := revision.Parse(text)
+	if err != nil {
+		return cli.Usage(err)
+	}
+	r := &iapmeshv1.Rollout{Revision: state.RevisionProto(at)}
+	if err := c.WatchRollout(ctx, r, false); err != nil {
+		return err
+	}
+	return c.Print(r, func(t *cli.Table) {
+		t.Line("revision %s: %s", cli.RevisionText(r.Revision), cli.RolloutText(r))
+		if len(r.Behind)+len(r.Unconfirmed) == 0 {
+			return
+		}
+		now := time.Now()
+		t.Head("REGION", "NODE", "BEHIND SINCE", "LAST CONTACT")
+		for _, n := range r.Behind {
+			t.Row(n.Region, n.Name, cli.StampText(n.Since, now), cli.StampText(n.LastContact, now))
+		}
+		for _, n := range r.Unconfirmed {
+			t.Row(n.Region, n.Name+" (unconfirmed)", cli.StampText(n.Since, now), cli.StampText(n.LastContact, now))
+		}
+	})
+}
+
+// downgradeText says whether nodes can go back one release.
+func downgradeText(c *iapmeshv1.Compatibility) string {
+	if len(c.DowngradeBlockers) > 0 {
+		return fmt.Sprintf("nodes cannot go back to %s: the mesh uses %s", c.PreviousRelease,
+			feature.Text(c.DowngradeBlockers))
+	}
+	return "nodes can go back to " + c.PreviousRelease
+}

@@ -1,0 +1,70 @@
+package admincmd
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli/clitest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func TestStatusCountsLiveVotersAlone(t *testing.T) {
+	t.Parallel()
+	now := time.Date(2026, 11, 24, 12, 0, 0, 0, time.UTC)
+	for name, tc := range map[string]struct {
+		// L: leads, v: votes and is live, s: silent, n: not heard by this leader, l: expired, u: reports but is out
+		// of reach, f: follows, d: left.
+		nodes string
+		says  []string
+	}{
+		"all three": {"Lvv", []string{"3 of 3 control nodes vote; the mesh can lose 1 more"}},
+		"one silent": {"Lvs",
+			[]string{"2 of 3 control nodes vote, 1 silent; the mesh can lose 0 more",
+				"silent for 60 s"}},
+		"one not heard": {"Lvn", []string{"1 silent; the mesh can lose 0 more",
+			"active, silent"}},
+		"one expired": {"Lvl", []string{"1 silent; the mesh can lose 0 more", "expired"}},
+		"one of five silent": {"Lvvvs",
+			[]string{"4 of 5 control nodes vote, 1 silent; the mesh can lose 1 more"}},
+		"one out of reach": {"Lvu",
+			[]string{"2 of 3 control nodes vote, 1 out of reach; the mesh can lose 0 more",
+				"active, out of reach"}},
+		"one of each": {"Lvvsu",
+			[]string{"3 of 5 control nodes vote, 1 silent, 1 out of reach; the mesh can lose 0 more"}},
+		"two, and a follower": {"Lvf", []string{"2 of 3 control nodes vote; the mesh can lose 0 more"}},
+		"two":                 {"Lf", []string{"1 of 2 control nodes vote; the mesh can lose 0 more. Two cannot replace their leader"}},
+		"alone":               {"Ld", []string{"1 of 1 control nodes vote; the mesh can lose 0 more"}},
+	} {
+		status := &iapmeshv1.Status{At: timestamppb.New(now)}
+		for _, c := range tc.nodes {
+			n := &iapmeshv1.NodeStatus{
+				Node: &iapmeshv1.Node{Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL},
+					State: iapmeshv1.NodeState_NODE_STATE_ACTIVE},
+				Voter: !strings.ContainsRune("fd", c), Leader: c == 'L', Live: strings.ContainsRune("vfu", c),
+				Unreached: c == 'u',
+			}
+			switch c {
+			case 's':
+				n.ReportedAt = timestamppb.New(now.Add(-time.Minute))
+			case 'l':
+				n.Node.State = iapmeshv1.NodeState_NODE_STATE_EXPIRED
+			case 'd':
+				n.Node.State = iapmeshv1.NodeState_NODE_STATE_LEFT
+			}
+			status.Nodes = append(status.Nodes, n)
+		}
+		out := clitest.Render(t, listStatus(cli.New(nil, nil, nil), status).draw)
+		for _, says := range tc.says {
+			if !strings.Contains(out, says) {
+				t.Errorf("%s: want %q in\n%s", name, says, out)
+			}
+		}
+		if strings.Contains(out, "silent") != strings.ContainsAny(tc.nodes, "snl") {
+			t.Errorf("%s: who is silent?\n%s", name, out)
+		}
+	}
+}

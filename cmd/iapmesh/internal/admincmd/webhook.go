@@ -1,0 +1,71 @@
+package admincmd
+
+import (
+	"context"
+	"net/http"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	grpcstatus "google.golang.org/grpc/status"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/node/resource"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// NewWebhookCommand returns the command "iapmesh webhook".
+func NewWebhookCommand(c *cli.Context) *cobra.Command {
+	return cli.Group("webhook", "Test the webhook of a temporary group", &cobra.Command{
+		Use: "test GROUP", Short: "Send a test message to the webhook of a temporary group",
+		Long: `Have the leader post one test message to the webhook of a temporary group. It needs the role operator.
+
+If the receiver accepts the message, a warning about this webhook ends. If not, the command fails with the
+receiver's reason, and "iapmesh status" warns. Only a look at the channel shows that the message has arrived:
+Microsoft Teams accepts a message before its workflow runs, also one in the wrong format.`,
+		Example: `  iapmesh webhook test prod-admin`,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if !cmd.Flags().Changed("timeout") {
+				c.Timeout = 30 * time.Second // longer than the leader waits for the receiver
+			}
+			return testWebhook(cmd.Context(), c, strings.TrimPrefix(args[0], identity.TemporaryPrefix))
+		},
+	})
+}
+
+func testWebhook(ctx context.Context, c *cli.Context, name string) error {
+	resp, err := cli.Unary(ctx, c, func(leader iapmeshv1.WebhookServiceClient, ctx context.Context,
+		req *iapmeshv1.TestWebhookRequest, opts ...grpc.CallOption) (*iapmeshv1.TestWebhookResponse, error) {
+		resp, err := leader.TestWebhook(ctx, req, opts...)
+		if grpcstatus.Code(err) == codes.Unimplemented {
+			err = fault.New(fault.Conflict, "the leader runs an older release: upgrade the control nodes first")
+		}
+		return resp, err
+	}, &iapmeshv1.TestWebhookRequest{Group: name})
+	if err != nil {
+		return err
+	}
+	err = c.Print(resp, func(t *cli.Table) {
+		if !resp.Accepted {
+			return
+		}
+		t.Line("the webhook of %s has accepted a test message in the format %s (status %d)", name, resp.Format,
+			resp.Status)
+		t.Line("Check that the channel shows it.")
+		if resp.Format == resource.WebhookTeams || resp.Status == http.StatusAccepted {
+			t.Line("Teams accepts a message before its workflow runs. If none appears, read the run history of the " +
+				"workflow, and check that the group has \"format: teams\".")
+		}
+	})
+	if err != nil || resp.Accepted {
+		return err
+	}
+	return cli.Hint(fault.New(fault.Conflict, "the webhook of %s has not accepted the test message: %s", name, resp.Reason),
+		"Check the channel, and that control nodes can reach it. To store a new URL: %s",
+		phrase.SetSecret("NAME"))
+}
