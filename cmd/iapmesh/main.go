@@ -1,7 +1,6 @@
-// Command iapmesh is the one binary of the mesh: a node, the development mesh, and the command line of
-// administrators. Each command has a file of its own; root.go lists them. The command line holds no state but
-// the profile (internal/profile), and what it prints with -o json are messages of proto/iapmesh/v1 as they
-// came.
+// Command iapmesh is the one binary of the mesh: a node, the development mesh, and the CLI for administrators
+// and users. root.go lists the commands, and each group of commands has a package below internal/. The CLI
+// stores nothing but profiles and logins. With -o json it prints the messages of proto/iapmesh/v1 unchanged.
 package main
 
 import (

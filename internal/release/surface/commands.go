@@ -47,3 +47,14 @@ func (s Surface) addCommand(path string, cmd *cobra.Command, needs Needs) {
 		}
 	}
 }
+
+// OfferObjectType adds the names of a type that "iapmesh get" lists. described says whether "iapmesh
+// describe" shows more than the columns of the list.
+func (s Surface) OfferObjectType(names []string, described bool) {
+	for _, name := range names {
+		s.Offers["iapmesh get "+name] = ""
+		if described {
+			s.Offers["iapmesh describe "+name] = ""
+		}
+	}
+}

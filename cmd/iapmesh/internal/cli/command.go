@@ -63,15 +63,15 @@ func checkAllNeeds(cmd *cobra.Command) {
 		return
 	}
 	cmd.Args = checkNeeds
-	_, flags := needs(cmd)
+	_, flags := Needs(cmd)
 	for _, f := range flags {
 		f.Usage += " (required)"
 	}
 }
 
-// needs reads from a command's Use line what it must be given: arguments, which are optional in brackets, and
+// Needs reads from a command's Use line what it must be given: arguments, which are optional in brackets, and
 // flags. What follows a brace is for the command to check.
-func needs(cmd *cobra.Command) (arguments []string, flags []*pflag.Flag) {
+func Needs(cmd *cobra.Command) (arguments []string, flags []*pflag.Flag) {
 	words := strings.Fields(cmd.Use)
 	for i := 1; i < len(words) && words[i][0] != '{' && words[i] != "[--"; i++ {
 		name := strings.TrimLeft(words[i], "-")
@@ -91,7 +91,7 @@ func needs(cmd *cobra.Command) (arguments []string, flags []*pflag.Flag) {
 
 // checkNeeds refuses a command line that lacks what the command needs, or has more.
 func checkNeeds(cmd *cobra.Command, args []string) error {
-	arguments, flags := needs(cmd)
+	arguments, flags := Needs(cmd)
 	if dash := cmd.ArgsLenAtDash(); dash >= 0 && strings.Contains(cmd.Use, "[--") { // the rest is a program
 		args = args[:min(len(args), max(dash, len(arguments)))]
 	} else if strings.HasSuffix(cmd.Use, "...") {

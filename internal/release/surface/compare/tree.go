@@ -83,12 +83,11 @@ func (t *tree) exposedTypes(ctx context.Context) (surface.Surface, error) {
 }
 
 // probe is compiled into cmd/iapmesh, and prints a [probed] before main can run. It must compile with the
-// release and with the current source.
+// release and with the current source, each together with its adapter.
 const probe = `package main
 
 import (
 	"encoding/json"
-	"io"
 	"os"
 	"reflect"
 
@@ -99,15 +98,7 @@ import (
 )
 
 func init() {
-	commands := surface.Commands(newRootCommand(newCLI(os.Stdin, io.Discard, io.Discard)), needs)
-	for _, t := range objectTypes() {
-		for _, name := range t.names {
-			commands.Offers["iapmesh get "+name] = ""
-			if t.describe != nil {
-				commands.Offers["iapmesh describe "+name] = ""
-			}
-		}
-	}
+	commands := probeCommands()
 	files := map[string]reflect.Type{
 		"node.yaml": reflect.TypeFor[node.Config](), "policy tests": reflect.TypeFor[policy.Tests](),
 	}
@@ -126,6 +117,38 @@ func init() {
 }
 `
 
+// adapter lists the commands and the object types for the probe.
+const adapter = `package main
+
+import (
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/admincmd"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	surface "github.com/iapmesh/iapmesh/internal/probe"
+)
+
+func probeCommands() surface.Surface {
+	commands := surface.Commands(newRootCommand(cli.New(nil, nil, nil)), cli.Needs)
+	for _, t := range admincmd.ObjectTypes() {
+		commands.OfferObjectType(t.Names, t.Describe != nil)
+	}
+	return commands
+}
+`
+
+// adapter04 is the adapter for release 0.4, whose commands are all in package main.
+const adapter04 = `package main
+
+import surface "github.com/iapmesh/iapmesh/internal/probe"
+
+func probeCommands() surface.Surface {
+	commands := surface.Commands(newRootCommand(newCLI(nil, nil, nil)), needs)
+	for _, t := range objectTypes() {
+		commands.OfferObjectType(t.names, t.describe != nil)
+	}
+	return commands
+}
+`
+
 type probed struct{ Commands, Fields surface.Surface }
 
 // probe asks the program itself, which also knows what its help hides.
@@ -133,16 +156,8 @@ func (t *tree) probe(ctx context.Context) (probed, error) {
 	if t.probed != nil {
 		return *t.probed, nil
 	}
-	source, overlay := filepath.Join(t.work, "probe.go"), filepath.Join(t.work, "overlay.json")
-	added := map[string]string{"cmd/iapmesh/probe_of_compare.go": source}
-	for _, name := range []string{"surface.go", "commands.go", "fields.go"} {
-		added["internal/probe/"+name] = filepath.Join(t.surfaceDir, name)
-	}
-	text, err := json.Marshal(struct{ Replace map[string]string }{added})
-	if err != nil {
-		return probed{}, err
-	}
-	err = errors.Join(os.WriteFile(source, []byte(probe), 0o600), os.WriteFile(overlay, text, 0o600))
+
+	overlay, err := t.writeOverlay()
 	if err != nil {
 		return probed{}, err
 	}
@@ -156,6 +171,33 @@ func (t *tree) probe(ctx context.Context) (probed, error) {
 	}
 	t.probed = &p
 	return p, nil
+}
+
+// writeOverlay writes the file for go's -overlay flag that adds the probe to the tree, and returns its path.
+func (t *tree) writeOverlay() (string, error) {
+	sources := map[string]string{"probe_main.go": probe, "probe_adapter.go": adapter}
+	if _, err := os.Stat(filepath.Join(t.dir, "cmd/iapmesh/internal/cli")); err != nil {
+		sources["probe_adapter.go"] = adapter04
+	}
+
+	added := map[string]string{}
+	for name, source := range sources {
+		path := filepath.Join(t.work, name)
+		if err := os.WriteFile(path, []byte(source), 0o600); err != nil {
+			return "", err
+		}
+		added["cmd/iapmesh/"+name] = path
+	}
+	for _, name := range []string{"surface.go", "commands.go", "fields.go"} {
+		added["internal/probe/"+name] = filepath.Join(t.surfaceDir, name)
+	}
+
+	text, err := json.Marshal(struct{ Replace map[string]string }{added})
+	if err != nil {
+		return "", err
+	}
+	overlay := filepath.Join(t.work, "overlay.json")
+	return overlay, os.WriteFile(overlay, text, 0o600)
 }
 
 func (t *tree) commands(ctx context.Context) (surface.Surface, error) {

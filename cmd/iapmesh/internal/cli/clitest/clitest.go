@@ -1,3 +1,4 @@
+// Package clitest helps to test a group of commands without the root command.
 package clitest
 
 import (
