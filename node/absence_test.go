@@ -42,7 +42,7 @@ func TestAPrivateProxyReturnsAfter90DaysToOtherControlNodes(t *testing.T) {
 	mesh := nodetest.Start(t, "old")
 	old, front := mesh.In("old"), mesh.AddNode("front", "proxy")
 	entrance := front.Config().Listen.Proxy
-	config := strings.Replace(withEntrance(mesh, entrance), "authenticated: true", "anyone: true", 1)
+	config := strings.Replace(WithEntrance(mesh, entrance), "authenticated: true", "anyone: true", 1)
 	mesh.Apply(config)
 	site := func(name, entrance string) *nodetest.Region {
 		return mesh.AddNodeWith(name, nodetest.NodeOptions{DialOut: true, Entrance: entrance,
@@ -134,7 +134,7 @@ func TestAPrivateProxyReturnsAfter90DaysToOtherControlNodes(t *testing.T) {
 	mesh.Eventually("its spooled record arrives", func() bool {
 		return slices.ContainsFunc(next.Records(&iapmeshv1.QueryRequest{Node: id, Kind: "decision", Limit: 1000}),
 			func(r *iapmeshv1.QueryResponse) bool {
-				d := decided(t, r)
+				d := Decode(t, r)
 				return d.Decision == audit.Allow && d.Path == "/whoami/spooled"
 			})
 	})
@@ -190,7 +190,7 @@ func TestAPrivateProxyThatWasRemovedWhileOffDoesNotReturn(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	eu := mesh.In("eu-west")
 	entrance := eu.Config().Listen.Proxy
-	mesh.Apply(strings.Replace(withEntrance(mesh, entrance), "authenticated: true", "anyone: true", 1))
+	mesh.Apply(strings.Replace(WithEntrance(mesh, entrance), "authenticated: true", "anyone: true", 1))
 	site := func(name string, leaveAfter time.Duration) *nodetest.Region {
 		// The key stays valid, so that only the node's state keeps it out.
 		key := mesh.IssueKey(name, func(r *iapmeshv1.IssueKeyRequest) {

@@ -52,21 +52,3 @@ func TestBucketHasTheLogAndItsOutageRefusesNoUser(t *testing.T) {
 	})
 	eu.Serves(ana, http.StatusOK)
 }
-
-func TestCheckReadsTheFilesOfTheBucket(t *testing.T) {
-	t.Parallel()
-	key := node.Credential{File: buckettest.File(t, "key")}
-	var c node.Config
-	c.Audit.Bucket = collect.Bucket{URL: "s3://logs", Endpoint: "https://127.0.0.1:1", AccessKeyID: key,
-		SecretAccessKey: key}
-	if err := c.Check(); err != nil {
-		t.Fatal(err)
-	}
-	c.Audit.Bucket.SecretAccessKey.File += ".missing"
-	c.Audit.Bucket.CAFile = key.File
-	for _, want := range []string{"audit.bucket.secret_access_key", "no PEM certificate"} {
-		if err := c.Check(); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("got %v, want %q", err, want)
-		}
-	}
-}

@@ -76,7 +76,7 @@ func TestKilledProxyWarnsUntilItsMissingEndIsAccepted(t *testing.T) {
 		})
 	}
 	mesh.Eventually("status names the proxy", warns)
-	proof := proveLog(t, mesh, id)
+	proof := ProveLog(t, mesh, id)
 	if proof.OK || len(proof.MissingEnds) != 1 {
 		t.Fatalf("missing ends %v: %v", proof.MissingEnds, proof.Err)
 	}

@@ -143,7 +143,7 @@ func TestMCPConsents(t *testing.T) {
 	mesh.Eventually("the leader has recorded the disconnections", func() bool {
 		n := 0
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{Kind: string(audit.KindRevocation)}) {
-			if text, _ := json.Marshal(decided(t, r)); strings.Contains(string(text), "MCP client disconnected") {
+			if text, _ := json.Marshal(Decode(t, r)); strings.Contains(string(text), "MCP client disconnected") {
 				n++
 			}
 		}

@@ -54,7 +54,7 @@ func TestDeviceIsShownOnceAndCountsInEveryRegion(t *testing.T) {
 	m.Eventually("the records of the sign-in and of a decision name the device", func() bool {
 		kinds := map[string]bool{}
 		for _, found := range m.Records(&iapmeshv1.QueryRequest{}) {
-			if r := decided(t, found); r.Detail["device"] == "laptops/C02XK1" && r.Detail["device_serial"] != "" {
+			if r := Decode(t, found); r.Detail["device"] == "laptops/C02XK1" && r.Detail["device_serial"] != "" {
 				kinds[string(r.Kind)] = true
 			}
 		}

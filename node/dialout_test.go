@@ -21,26 +21,6 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestDialOutExcludesListenersAndOtherRoles(t *testing.T) {
-	t.Parallel()
-	for more, want := range map[string]string{
-		"listen: {ops: '127.0.0.1:9464'}":     "",
-		"roles: [proxy, aggregator]":          "dial_out: roles must be [proxy]",
-		"listen: {mesh: '127.0.0.1:7443'}":    "listen.mesh: remove it",
-		"listen: {gossip: '127.0.0.1:7946'}":  "listen.gossip: remove it",
-		"listen: {proxy: '127.0.0.1:443'}":    "listen.proxy: remove it",
-		"advertise: {mesh: 'plant.test:443'}": "advertise.mesh: remove it",
-	} {
-		c, err := node.ReadConfig("node.yaml", strings.NewReader("name: a\nregion: plant\ndial_out: true\n"+more))
-		if err != nil {
-			t.Fatal(err)
-		}
-		if err := c.Validate(); (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
-			t.Errorf("%s: %v, want %q", more, err, want)
-		}
-	}
-}
-
 func diagnose(t *testing.T, mesh *nodetest.Mesh) (checks []*iapmeshv1.Check) {
 	t.Helper()
 	if err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
@@ -81,7 +61,7 @@ func TestAProxyThatDialsOutServesItsRegion(t *testing.T) {
 	mesh.Eventually("it has decided again", func() bool {
 		return slices.ContainsFunc(mesh.Records(&iapmeshv1.QueryRequest{User: ana.Subject, Kind: "decision"}),
 			func(r *iapmeshv1.QueryResponse) bool {
-				d := decided(t, r)
+				d := Decode(t, r)
 				return d.Region == "plant" && d.Detail["from_node"] == "us-east-1"
 			})
 	})

@@ -94,7 +94,7 @@ func TestTheEntranceAcceptsOnlyWhatASiteNeeds(t *testing.T) {
 	eu, us := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
 	private := mesh.AddNodeWith("vpn", nodetest.NodeOptions{Key: mesh.IssuePrivateKey("vpn", "echo")})
 	name, control := eu.Config().Listen.Proxy, eu.NodeID()
-	mesh.Apply(withEntrance(mesh, name))
+	mesh.Apply(WithEntrance(mesh, name))
 	plant := mesh.AddNodeWith("plant", nodetest.NodeOptions{DialOut: true, Entrance: name})
 	plant.Stop()
 	client, err := entrance.NewClient(entrance.ClientConfig{Address: name})

@@ -26,44 +26,6 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestEntranceInNodeYAML(t *testing.T) {
-	t.Parallel()
-	for more, want := range map[string]string{
-		"dial_out: true\nentrance: sites.example.com":         "",
-		"dial_out: true\nentrance: '[2001:db8::1]:8443'":      "",
-		"dial_out: true\nentrance: https://sites.example.com": "want a host name",
-		"dial_out: true\nentrance: '*.example.com'":           "want a host name",
-		"dial_out: true\nentrance: sites.example.com:0":       "want a host name",
-		"entrance: sites.example.com":                         "only a proxy with dial_out",
-	} {
-		c, err := node.ReadConfig("node.yaml", strings.NewReader("name: a\nregion: plant\n"+more))
-		if err != nil {
-			t.Fatal(err)
-		}
-		if err := c.Validate(); (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
-			t.Errorf("%s: %v, want %q", more, err, want)
-		}
-	}
-}
-
-func TestEntranceInSettings(t *testing.T) {
-	t.Parallel()
-	for name, valid := range map[string]bool{"sites.example.com": true, "sites.example.com:443": true,
-		"https://sites.example.com": false, "0.0.0.0:443": false} {
-		_, err := resource.Parse("mesh.yaml", []byte("{kind: Settings, name: mesh, issuer: 'https://a.example.com', "+
-			"sign_in_host: a.example.com, entrance: '"+name+"'}"))
-		if (err == nil) != valid {
-			t.Errorf("%s: %v", name, err)
-		}
-	}
-}
-
-// withEntrance is the mesh's configuration with the entrance on, and the applications in the region plant.
-func withEntrance(mesh *nodetest.Mesh, name string) string {
-	return strings.NewReplacer("name: mesh\n", "name: mesh\nentrance: "+name+"\n",
-		"upstreams: [{", "upstreams: [{region: plant, ").Replace(mesh.Configuration())
-}
-
 // joinConns passes bytes until one side ends.
 func joinConns(a, b net.Conn) {
 	go func() {
@@ -132,7 +94,7 @@ func TestASiteNeedsOneName(t *testing.T) {
 		r.Private, r.Grants, r.Regions, r.RouteSelector = true, nil, []string{"plant"}, "echo"
 		r.SourceCidrs = []string{"203.0.113.0/24"}
 	})
-	config := withEntrance(mesh, eu.Config().Listen.Proxy) // a site may know another name
+	config := WithEntrance(mesh, eu.Config().Listen.Proxy) // a site may know another name
 	mesh.Apply(config)
 	if used := mesh.Status().Compatibility.String(); !strings.Contains(used, `"entrance"`) {
 		t.Errorf("the feature is not in use: %s", used)
@@ -152,7 +114,7 @@ func TestASiteNeedsOneName(t *testing.T) {
 	mesh.Eventually("the aggregator has the site's decision, and its join with its address", func() bool {
 		var decision, join bool
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{}) {
-			d := decided(t, r)
+			d := Decode(t, r)
 			decision = decision || d.Region == "plant" && d.Detail["from_node"] != ""
 			join = join || d.Detail["name"] == "plant-1" && d.Detail["source"] == "203.0.113.7"
 		}
@@ -241,11 +203,11 @@ func TestSwitchingTheEntranceOffEndsItsConnections(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	eu := mesh.In("eu-west")
 	name := eu.Config().Listen.Proxy
-	config := withEntrance(mesh, name)
+	config := WithEntrance(mesh, name)
 	for address, want := range map[string]iapmeshv1.CheckResult{name: iapmeshv1.CheckResult_CHECK_RESULT_OK,
 		mesh.Serve(nil).Listener.Addr().String(): iapmeshv1.CheckResult_CHECK_RESULT_FINDING,
 		nodetest.Addresses(t)():                  iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED} {
-		mesh.Apply(withEntrance(mesh, address))
+		mesh.Apply(WithEntrance(mesh, address))
 		mesh.Eventually(fmt.Sprintf("doctor says %s before there is a site", want), func() bool {
 			return slices.ContainsFunc(diagnose(t, mesh), func(c *iapmeshv1.Check) bool {
 				return c.Object == "entrance "+address && c.Result == want
@@ -283,7 +245,7 @@ func TestRateLimitsAtTheEntranceCountEachCaller(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	front := mesh.AddNode("front", "proxy")
 	balance, name := behindBalancer(front), front.Config().Listen.Proxy
-	mesh.Apply(withEntrance(mesh, name))
+	mesh.Apply(WithEntrance(mesh, name))
 	from := func(address string) (locate func() error) {
 		client, err := entrance.NewClient(entrance.ClientConfig{Address: name,
 			NetDial: func(context.Context, string, string) (net.Conn, error) { return balance(address) }})

@@ -5,7 +5,6 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -20,7 +19,7 @@ func TestAStolenProxyCannotFillTheReplicatedState(t *testing.T) {
 	ana.SignOut(edge)
 	mesh.Eventually("the record of the sign-out, which names the user of the session's token", func() bool {
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{Kind: "revocation"}) {
-			if d := decided(t, r).Detail; d["action"] == "revoke.session" && d["reason"] == "signed out" &&
+			if d := Decode(t, r).Detail; d["action"] == "revoke.session" && d["reason"] == "signed out" &&
 				d["user"] == ana.Subject {
 				return true
 			}
@@ -30,7 +29,7 @@ func TestAStolenProxyCannotFillTheReplicatedState(t *testing.T) {
 
 	edge.Stop()
 	taken := 0
-	err := node.Call(t.Context(), edge.DataDir(),
+	err := callAs(t.Context(), edge.DataDir(),
 		func(ctx context.Context, c iapmeshv1.MeshServiceClient) error {
 			for ; taken < 1000; taken++ {
 				if _, err := c.Confirm(ctx, &iapmeshv1.ConfirmRequest{}); err != nil {

@@ -98,7 +98,7 @@ func TestTheLogOfAFormerNodeIsProvedExportedAndOutlivesTheMesh(t *testing.T) {
 	// The aggregator of eu-west has only copies.
 	proved := func(when string) {
 		mesh.Eventually("the proof "+when, func() bool {
-			proof := proveLog(t, mesh, id)
+			proof := ProveLog(t, mesh, id)
 			return proof.Complete && len(proof.Runs) > 0 && proof.Runs[0].Proved > 1
 		})
 	}
@@ -109,7 +109,7 @@ func TestTheLogOfAFormerNodeIsProvedExportedAndOutlivesTheMesh(t *testing.T) {
 	aggregator.Start()
 	aggregator.AwaitReady()
 	records := aggregator.Records(&iapmeshv1.QueryRequest{Node: id, Limit: 100})
-	at := slices.IndexFunc(records, func(r *iapmeshv1.QueryResponse) bool { return decided(t, r).Decision == audit.Allow })
+	at := slices.IndexFunc(records, func(r *iapmeshv1.QueryResponse) bool { return Decode(t, r).Decision == audit.Allow })
 	if at < 0 {
 		t.Fatalf("a search finds no decision: %v", records)
 	}

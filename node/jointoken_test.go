@@ -18,7 +18,6 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/enroll"
 	"github.com/iapmesh/iapmesh/cluster/peer"
-	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/nat/entrance"
 	"github.com/iapmesh/iapmesh/internal/testkit/platformtest"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -82,64 +81,12 @@ func (f onLimit) Write(line []byte) (int, error) {
 	return len(line), nil
 }
 
-func TestOnlyAKeyThatIsNoSecretStandsInNodeYAML(t *testing.T) {
-	t.Parallel()
-	secret, err := keyring.GenerateKey([32]byte{}, nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	public := secret.AsPublic().String()
-	for yaml, says := range map[string]string{
-		"join: {key: {text: " + public + "}, token: {file: t}}":                      "",
-		"join: {key: {text: " + secret.String() + "}}":                               "begins with iapj_",
-		"join: {key: {text: " + public + ", file: k}}":                               "exactly one of text",
-		"join: {token: {file: t, command: [c]}}":                                     "not both",
-		"tracing: {otlp: 'https://otlp.example.com', token: {text: " + public + "}}": "must not stand in this file",
-	} {
-		c, err := node.ReadConfig("node.yaml", strings.NewReader(
-			"name: px\nregion: eu\nlisten: {mesh: '127.0.0.1:1', proxy: '127.0.0.1:2'}\n"+yaml))
-		if err == nil {
-			err = c.Validate()
-		}
-		if got := fmt.Sprint(err); (err == nil) != (says == "") || !strings.Contains(got, says) ||
-			strings.Contains(got, secret.String()) {
-			t.Errorf("%s: %v, want %q", yaml, err, says)
-		}
-	}
-}
-
-func TestAFailureToGetATokenQuotesNothing(t *testing.T) {
-	t.Parallel()
-	const token = "eyJoZWFk.cGF5bG9hZA.c2lnbmF0dXJl"
-	file := filepath.Join(t.TempDir(), "token")
-	if err := os.WriteFile(file, []byte(token+"\n"), 0o644); err != nil {
-		t.Fatal(err)
-	}
-	sh := func(script string) node.JoinToken { return node.JoinToken{Command: []string{"sh", "-c", script, file}} }
-	for _, from := range []node.JoinToken{{File: file}, sh("cat $0")} {
-		if got, err := from.Read(t.Context()); got != token || err != nil {
-			t.Errorf("%v: %q, %v", from, got, err)
-		}
-	}
-	for says, from := range map[string]node.JoinToken{
-		"no such file":           {File: file + "2"},
-		"exit status 3":          sh("cat $0; cat $0 >&2; exit 3"),
-		"not one JSON Web Token": sh("echo token: $(cat $0)"),
-		"more than 8192 bytes":   sh("cat $0; printf %09000d 0"),
-	} {
-		_, err := from.Read(t.Context())
-		if !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), says) || strings.Contains(err.Error(), "cGF5") {
-			t.Errorf("%v, want %q", err, says)
-		}
-	}
-}
-
 func TestAJoinOverTheEntranceNeedsTheTokenAndTheAddress(t *testing.T) {
 	t.Parallel()
 	mesh, platform := nodetest.Start(t, "eu-west"), platformtest.Start(t)
 	eu, front := mesh.In("eu-west"), mesh.AddNode("front", "proxy")
 	balance, name := behindBalancer(front), front.Config().Listen.Proxy
-	mesh.Apply(withEntrance(mesh, name))
+	mesh.Apply(WithEntrance(mesh, name))
 	secret := mesh.NewSecret().AsPublic()
 	rule := mesh.Issue("plant", secret.PublicKey(), func(r *iapmeshv1.IssueKeyRequest) {
 		r.Private, r.Grants, r.Regions, r.RouteSelector = true, nil, []string{"plant"}, "echo"

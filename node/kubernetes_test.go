@@ -12,7 +12,6 @@ import (
 
 	"github.com/coder/websocket"
 
-	"github.com/iapmesh/iapmesh/node/internal/gateway/kubernetes"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	"github.com/iapmesh/iapmesh/node/session"
 )
@@ -58,7 +57,7 @@ func TestKubernetesStreamsLastAWorkingDay(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 2*nodetest.Patience)
 	defer cancel()
 	token := cookies[session.CookieName]
-	plugin := http.Header{"Authorization": {"Bearer " + kubernetes.Credential(token, cookies[session.RenewalCookie])}}
+	plugin := http.Header{"Authorization": {"Bearer " + token + "~" + cookies[session.RenewalCookie]}}
 	exec := func(h http.Header) net.Conn {
 		c, _, err := websocket.Dial(ctx, pods+"/web/exec?command=cat", &websocket.DialOptions{HTTPClient: client,
 			HTTPHeader: h})

@@ -13,7 +13,6 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -194,7 +193,7 @@ func TestEveryDecisionIsReadBack(t *testing.T) {
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{User: ana.Subject, Kind: "decision",
 			Route: "echo"}) {
 			node, _, _ := cut(r.Id)
-			seen[nodes[node]] = append(seen[nodes[node]], decided(t, r).RequestID)
+			seen[nodes[node]] = append(seen[nodes[node]], Decode(t, r).RequestID)
 		}
 		for _, region := range mesh.Regions() {
 			if !readBack(ana.Answers(region), seen[region.Name]) {
@@ -203,15 +202,6 @@ func TestEveryDecisionIsReadBack(t *testing.T) {
 		}
 		return len(seen) == 3
 	})
-}
-
-func decided(t *testing.T, r *iapmeshv1.QueryResponse) audit.Record {
-	t.Helper()
-	record, err := audit.Decode(r.Record)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return record
 }
 
 // readBack reports whether the audit log has the decision on each request that was answered 200, once, and

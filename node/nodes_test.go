@@ -212,7 +212,7 @@ func TestANodeThatIsPutOutHandsInItsTrail(t *testing.T) {
 		allowed := map[string][]string{}
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{From: timestamppb.New(since)}) {
 			id, _, _ := cut(r.Id)
-			record := decided(t, r)
+			record := Decode(t, r)
 			if record.Kind == audit.KindDecision && record.Decision == audit.Allow && record.Route == "echo" {
 				allowed[id] = append(allowed[id], record.RequestID)
 			}

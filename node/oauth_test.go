@@ -258,7 +258,7 @@ func TestMCPAuthorization(t *testing.T) {
 	mesh.Eventually("consents, grants and calls are on record with their client", func() bool {
 		seen := map[string]bool{}
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{Route: "mcp"}) {
-			if d := decided(t, r); d.Detail["client"] == "http://127.0.0.1/callback" && d.Actor.SessionID != "" {
+			if d := Decode(t, r); d.Detail["client"] == "http://127.0.0.1/callback" && d.Actor.SessionID != "" {
 				subject = d.Actor.Subject
 				seen[d.Decision+" "+d.Detail["by"]+d.Detail["from_node"]] = true
 			}

@@ -114,7 +114,7 @@ func TestClientsDuringOutagesAsDocumented(t *testing.T) {
 			mcp := &mcpClient{t, mesh, mesh.Browser(), mesh.Browser().Client, oauth2.GenerateVerifier()}
 			code := mcp.authorize(proxy)
 			tokens := mcp.gets("the code", func() (*oauth2.Token, error) { return mcp.redeem(proxy, code) })
-			awaitEmptyOutbox(mesh, proxy)
+			AwaitEmptyOutbox(mesh, proxy)
 
 			rows := documentedOutages(t)
 			check := func(client string, works func() bool) {
@@ -205,7 +205,7 @@ func TestOfflineWindowIsTheSameAtEveryProxy(t *testing.T) {
 	mesh.Apply(strings.Replace(mesh.Configuration(), "groups: [dev/finance]", "authenticated: true", 1))
 	proxies := []*nodetest.Region{mesh.AddNode("us-east", "proxy"), mesh.AddNode("ap-south", "proxy")}
 	term, browser := loggedIn(t, mesh, proxies[0], "ana@example.com"), proxies[0].SignIn("ana@example.com")
-	awaitEmptyOutbox(mesh, proxies[0])
+	AwaitEmptyOutbox(mesh, proxies[0])
 
 	// The provider confirms the CLI's sign-in again after two hours.
 	mesh.Drift(2 * time.Hour)
@@ -252,7 +252,7 @@ func TestLoginWorksElsewhereBeforeItReachesTheLeader(t *testing.T) {
 	awaitTerminalStatus(t, mesh, bob, leader, http.StatusOK)
 
 	mesh.Heal(proxy.Name)
-	awaitEmptyOutbox(mesh, proxy)
+	AwaitEmptyOutbox(mesh, proxy)
 	mesh.Drift(6 * time.Hour)
 	awaitTerminalStatus(t, mesh, bob, leader, http.StatusOK)
 }
@@ -262,7 +262,7 @@ func TestTokenFromCutOffProxyIsRefusedWhereTheEndIsKnown(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	leader, proxy := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
 	term := loggedIn(t, mesh, leader, "ana@example.com")
-	awaitEmptyOutbox(mesh, leader)
+	AwaitEmptyOutbox(mesh, leader)
 
 	mesh.Cut(proxy.Name)
 	mesh.DisableAccount("ana@example.com")

@@ -6,11 +6,7 @@ import (
 	"io"
 	"net/http"
 	"net/url"
-	"os"
-	"path/filepath"
 	"slices"
-	"strconv"
-	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -20,36 +16,9 @@ import (
 
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node"
-	"github.com/iapmesh/iapmesh/node/identity"
-	"github.com/iapmesh/iapmesh/node/internal/outbox"
 	"github.com/iapmesh/iapmesh/node/nodetest"
-	"github.com/iapmesh/iapmesh/node/session"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
-
-func awaitEmptyOutbox(mesh *nodetest.Mesh, r *nodetest.Region) {
-	mesh.Eventually("the outbox of "+r.Name+" is empty", func() bool {
-		files, err := os.ReadDir(filepath.Join(r.DataDir(), "outbox"))
-		return err == nil && len(files) == 0
-	})
-}
-
-// copyOfSession returns a client that keeps using a browser's current cookies, even after a sign-out.
-func copyOfSession(t *testing.T, mesh *nodetest.Mesh, jar http.CookieJar) *nodetest.Session {
-	t.Helper()
-	echo := &url.URL{Scheme: "https", Host: nodetest.EchoHost, Path: "/"}
-	cookies := jar.Cookies(echo)
-	if !slices.ContainsFunc(cookies, func(c *http.Cookie) bool { return c.Name == session.CookieName }) {
-		t.Fatal("the browser has no session")
-	}
-
-	for _, c := range cookies {
-		c.Path, c.Secure = "/", true
-	}
-	s := mesh.Program("a copy of the cookies", "")
-	s.Client(nil).Jar.SetCookies(echo, cookies)
-	return s
-}
 
 // stepUps signs one browser in many times with alternating accounts, and returns a copy of each session.
 func stepUps(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region) (sessions []*nodetest.Session) {
@@ -61,7 +30,7 @@ func stepUps(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region) (sessions []
 				mesh.Password(user))
 			return err == nil && resp.StatusCode == http.StatusOK
 		})
-		sessions = append(sessions, copyOfSession(t, mesh, browser.Client.Jar))
+		sessions = append(sessions, CopyOfSession(t, mesh, browser.Client.Jar))
 	}
 
 	for _, s := range sessions {
@@ -76,10 +45,10 @@ func TestSignOutWithoutLeaderEndsAllSessionsOfBrowser(t *testing.T) {
 	leader, proxy := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
 	sessions, otherBrowser := stepUps(t, mesh, proxy), proxy.SignIn("ana@example.com")
 	stream := proxy.Events(sessions[0])
-	awaitEmptyOutbox(mesh, proxy)
+	AwaitEmptyOutbox(mesh, proxy)
 
 	mesh.Cut(proxy.Name)
-	copyOfSession(t, mesh, sessions[5].Client(nil).Jar).SignOut(proxy)
+	CopyOfSession(t, mesh, sessions[5].Client(nil).Jar).SignOut(proxy)
 	for _, s := range sessions {
 		proxy.Serves(s, http.StatusUnauthorized)
 	}
@@ -98,7 +67,7 @@ func TestSignOutWithoutLeaderEndsAllSessionsOfBrowser(t *testing.T) {
 	leader.Serves(sessions[0], http.StatusOK)
 
 	mesh.Heal(proxy.Name)
-	awaitEmptyOutbox(mesh, proxy)
+	AwaitEmptyOutbox(mesh, proxy)
 	for _, s := range sessions {
 		proxy.Serves(s, http.StatusUnauthorized)
 		leader.EventuallyRefuses(s)
@@ -123,9 +92,9 @@ func TestDeactivationEndsSignInAtLostProxy(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	leader, proxy := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
 	earlier := proxy.SignIn("ana@example.com")
-	awaitEmptyOutbox(mesh, proxy)
+	AwaitEmptyOutbox(mesh, proxy)
 	earlier.SignOut(proxy)
-	awaitEmptyOutbox(mesh, proxy)
+	AwaitEmptyOutbox(mesh, proxy)
 
 	mesh.Cut(proxy.Name)
 	ana := proxy.SignIn("ana@example.com")
@@ -150,11 +119,11 @@ func TestLateSignInDoesNotUndoRevocation(t *testing.T) {
 	deactivated, signedOut := proxy.SignIn("ana@example.com"), proxy.SignIn("bob@example.com")
 	revoked := proxy.SignIn("mallory@example.com")
 	proxy.SignIn("bob@example.com")
-	copyOfSession(t, mesh, signedOut.Client(nil).Jar).SignOut(leader)
+	CopyOfSession(t, mesh, signedOut.Client(nil).Jar).SignOut(leader)
 	mesh.RevokeWithoutWaiting(revoked)
 	deactivateAna(t, leader)
 	reactivated := leader.SignIn("ana@example.com")
-	awaitEmptyOutbox(mesh, leader)
+	AwaitEmptyOutbox(mesh, leader)
 
 	// A new leader must find the tombstones, even after their key was rotated.
 	mesh.RotateGroup(keyring.GroupControl)
@@ -163,7 +132,7 @@ func TestLateSignInDoesNotUndoRevocation(t *testing.T) {
 	leader.AwaitReady()
 
 	mesh.Heal(proxy.Name)
-	awaitEmptyOutbox(mesh, proxy)
+	AwaitEmptyOutbox(mesh, proxy)
 	for _, r := range mesh.Regions() {
 		for _, s := range []*nodetest.Session{deactivated, signedOut, revoked} {
 			r.EventuallyRefuses(s)
@@ -209,7 +178,7 @@ func TestLogoutsAndTokenRevocationsWaitForLeader(t *testing.T) {
 	}
 	byAccess, byRefresh, kept := connect(), connect(), connect()
 	backChannel, frontChannel := proxy.SignIn("bob@example.com"), proxy.SignIn("mallory@example.com")
-	awaitEmptyOutbox(mesh, proxy)
+	AwaitEmptyOutbox(mesh, proxy)
 
 	mesh.Cut(proxy.Name)
 	var requests sync.WaitGroup // each waits some seconds for the leader
@@ -245,7 +214,7 @@ func TestOutboxIsDeliveredWhenProxyLeavesOrRejoins(t *testing.T) {
 			}
 		},
 		"rejoin": func(t *testing.T, mesh *nodetest.Mesh, proxy *nodetest.Region) {
-			outlastLeaveAfter(mesh, 1)
+			OutlastLeaveAfter(mesh, 1)
 			proxy.Start()
 			if err := proxy.AwaitEnd(); !node.StartsAnew(err) {
 				t.Fatalf("the proxy did not rejoin: %v", err)
@@ -263,7 +232,7 @@ func TestOutboxIsDeliveredWhenProxyLeavesOrRejoins(t *testing.T) {
 			ana, bob := leader.SignIn("ana@example.com"), leader.SignIn("bob@example.com")
 
 			mesh.Cut(proxy.Name)
-			copyOfSession(t, mesh, ana.Client(nil).Jar).SignOut(proxy)
+			CopyOfSession(t, mesh, ana.Client(nil).Jar).SignOut(proxy)
 			proxy.Stop()
 			mesh.Heal(proxy.Name)
 			leader.Serves(ana, http.StatusOK)
@@ -287,52 +256,9 @@ func TestPendingSignInDoesNotSurviveRestore(t *testing.T) {
 	mesh.Heal(proxy.Name)
 	mesh.Confirm()
 
-	awaitEmptyOutbox(mesh, proxy)
+	AwaitEmptyOutbox(mesh, proxy)
 	proxy.EventuallyRefuses(ana)
 	if got := mesh.SignedIn(); len(got) > 0 {
 		t.Errorf("signed in after the restore: %v", got)
 	}
-}
-
-func TestFullOutboxRefusesSignInsAndWarns(t *testing.T) {
-	t.Parallel()
-	mesh := nodetest.Start(t, "eu-west")
-	proxy := mesh.In("eu-west")
-	ana := proxy.SignIn("ana@example.com")
-	awaitEmptyOutbox(mesh, proxy)
-
-	// Fill the outbox with sign-ins that the leader rejects.
-	proxy.Stop()
-	config := proxy.Config()
-	id, err := identity.Read(t.Context(), config.SealedDirectory())
-	if err != nil {
-		t.Fatal(err)
-	}
-	box, err := outbox.Open(outbox.Config{Dir: id.Path("outbox"), Sealer: id.Sealer})
-	token := strings.Repeat("x", 1_000_000)
-	for i := 0; err == nil && !box.Full(); i++ {
-		err = box.SignIn(t.Context(), &iapmeshv1.SignIn{SessionId: strconv.Itoa(i), RefreshToken: token})
-	}
-	if err != nil {
-		t.Fatal(err)
-	}
-	proxy.Start()
-	proxy.AwaitReady()
-
-	proxy.EventuallyServes(ana)
-	if resp := proxy.TrySignIn("bob@example.com"); resp.StatusCode != http.StatusServiceUnavailable {
-		t.Errorf("a new sign-in gets %s, want 503", resp.Status)
-	}
-	if !strings.Contains(proxy.Metrics(), "iapmesh_outbox_fullness_ratio 1") {
-		t.Error("the metrics do not show a full outbox")
-	}
-	mesh.Eventually("the status warns", func() bool {
-		return slices.ContainsFunc(mesh.Status().Warnings, func(w *iapmeshv1.Warning) bool {
-			return w.Kind == iapmeshv1.WarningKind_WARNING_KIND_OUTBOX
-		})
-	})
-
-	copyOfSession(t, mesh, ana.Client(nil).Jar).SignOut(proxy)
-	proxy.Serves(ana, http.StatusUnauthorized)
-	mesh.Eventually("the leader has the sign-out", func() bool { return len(mesh.SignedIn()) == 0 })
 }

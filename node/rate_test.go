@@ -184,7 +184,7 @@ func TestRateLimitHoldsForEveryProtocol(t *testing.T) {
 	mesh.Eventually("each route has the record of a refusal, which names the user", func() bool {
 		routes := map[string]bool{}
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{User: anaSession.Subject, Kind: "decision"}) {
-			if d := decided(t, r); d.Decision == audit.Deny && d.Reason == "over the route's rate limit of 2/h" {
+			if d := Decode(t, r); d.Decision == audit.Deny && d.Reason == "over the route's rate limit of 2/h" {
 				routes[d.Route] = true
 			}
 		}

@@ -244,7 +244,7 @@ func TestForgottenProxiesStopOrRejoinAfterLostCommits(t *testing.T) {
 		_, err := os.Stat(filepath.Join(young.DataDir(), "spool", "former", former))
 		return os.IsNotExist(err)
 	})
-	if proof := proveLog(t, mesh, former); !proof.Complete {
+	if proof := ProveLog(t, mesh, former); !proof.Complete {
 		t.Errorf("the former audit log: %v, %v", proof.Err, proof.OpenEnds)
 	}
 

@@ -33,7 +33,7 @@ func TestAnApplicationOfOneRegionIsServedInAll(t *testing.T) {
 	mesh.Eventually("both nodes have a record of each request, and name each other", func() bool {
 		sent, received := map[string]bool{}, map[string]bool{}
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{User: ana.Subject, Kind: "decision", Route: "echo"}) {
-			switch d := decided(t, r); {
+			switch d := Decode(t, r); {
 			case d.Destination == "node://us-east-1":
 				sent[d.RequestID] = true
 			case d.Detail["from_node"] == "eu-west-1" && d.Region == there.Name && d.Decision == audit.Allow:

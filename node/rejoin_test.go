@@ -1,68 +1,22 @@
 package node_test
 
 import (
-	"context"
 	"errors"
 	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"testing"
-	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/membership"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
-
-// outlastLeaveAfter moves the clocks until so many nodes have left, in steps that are no gap in the reports of
-// the others.
-func outlastLeaveAfter(mesh *nodetest.Mesh, leaving int) {
-	step, moved := 0, time.Time{}
-	mesh.Eventually("the silent proxies leave", func() bool {
-		left, reported, nodes := 0, 0, mesh.Status().Nodes
-		for _, n := range nodes {
-			if n.Node.Reason == keyring.ReasonLeaveAfter {
-				left++
-			} else if n.ReportedAt.AsTime().After(moved) {
-				reported++
-			}
-		}
-		if left < leaving && reported >= len(nodes)-leaving {
-			mesh.Drift(keyring.LiveWithin / 2)
-			moved = mesh.Now()
-			step++
-			mesh.IssueKey("step-"+strconv.Itoa(step), nil) // nodes report a change at once
-		}
-		return left == leaving
-	})
-}
-
-// proveLog verifies the whole audit log of a node that is gone.
-func proveLog(t *testing.T, mesh *nodetest.Mesh, id string) (proof *collect.Proof) {
-	t.Helper()
-	check := collect.Check{Only: id, Full: true}
-	if err := check.AwaitEnds(t.Context(), mesh.TryStatus); err != nil {
-		t.Fatal(err)
-	}
-	aggregator := mesh.Regions()[0].Node()
-	if err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, _ ...grpc.CallOption) error {
-		check.Aggregators = []collect.Source{{Node: aggregator, Client: iapmeshv1.NewAuditServiceClient(conn)}}
-		proof = check.Prove(ctx)
-		return nil
-	}); err != nil {
-		t.Fatal(err)
-	}
-	return proof
-}
 
 func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
 	t.Parallel()
@@ -85,13 +39,13 @@ func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
 	unsent.EventuallyServes(ana)
 	unsent.Stop()
 	mesh.Heal("unsent")
-	outlastLeaveAfter(mesh, 2)
+	OutlastLeaveAfter(mesh, 2)
 	change := mesh.Apply(mesh.Configuration() + "---\n{kind: Zone, name: later}\n")
 	if len(change.Unconfirmed) != 2 || mesh.WatchRollout(change, true) != nil {
 		t.Fatalf("a change after they have left: %v", change)
 	}
 
-	if proof := proveLog(t, mesh, former[told]); !proof.OK || proof.Complete {
+	if proof := ProveLog(t, mesh, former[told]); !proof.OK || proof.Complete {
 		t.Errorf("only its end should be unknown: %v, %v", proof.Err, proof.Losses)
 	}
 
@@ -127,7 +81,7 @@ func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if proveLog(t, mesh, former[unsent]).OK {
+	if ProveLog(t, mesh, former[unsent]).OK {
 		t.Error("its log verifies before its last records have arrived")
 	}
 
@@ -139,14 +93,47 @@ func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
 			_, err := os.Stat(filepath.Join(r.DataDir(), "spool", "former", id))
 			return os.IsNotExist(err)
 		})
-		if proof := proveLog(t, mesh, id); r.NodeID() == id || !proof.Complete {
+		if proof := ProveLog(t, mesh, id); r.NodeID() == id || !proof.Complete {
 			t.Errorf("%s was %s, and is %s: %v, %v", r.Name, id, r.NodeID(), proof.Err, proof.OpenEnds)
 		}
 	}
 	records := mesh.Records(&iapmeshv1.QueryRequest{Node: former[unsent], Limit: 100})
 	if !slices.ContainsFunc(records, func(r *iapmeshv1.QueryResponse) bool {
-		return decided(t, r).Decision == audit.Allow
+		return Decode(t, r).Decision == audit.Allow
 	}) {
 		t.Error("the aggregator lacks what it decided while it was cut off")
+	}
+}
+
+func TestASiteJoinsAnewAtTheEntranceWithItsAuditLog(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	name := mesh.In("eu-west").Config().Listen.Proxy
+	mesh.Apply(WithEntrance(mesh, name))
+	key := mesh.IssueKey("plant", func(r *iapmeshv1.IssueKeyRequest) {
+		r.LeaveAfter = durationpb.New(keyring.MinLeaveAfter)
+	})
+	plant := mesh.AddNodeWith("plant", nodetest.NodeOptions{Key: key, Region: "eu-west", DialOut: true,
+		Entrance: name})
+	former := plant.NodeID()
+	mesh.Cut("plant") // its last records stay in the spool
+	plant.Stop()
+	mesh.Heal("plant")
+	OutlastLeaveAfter(mesh, 1)
+	n, err := node.NewIn(t.Context(), plant.Config(), node.Env{Now: mesh.Now})
+	if err == nil {
+		err = n.JoinAnew(t.Context())
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	plant.Start()
+	plant.AwaitReady()
+	mesh.Eventually("the earlier log is deleted", func() bool {
+		_, err := os.Stat(filepath.Join(plant.DataDir(), "spool", "former", former))
+		return os.IsNotExist(err)
+	})
+	if proof := ProveLog(t, mesh, former); plant.NodeID() == former || !proof.Complete {
+		t.Errorf("it was %s, and is %s: %v, %v", former, plant.NodeID(), proof.Err, proof.OpenEnds)
 	}
 }

@@ -94,7 +94,7 @@ func TestAProxyThatASiteCannotReachUsesARelay(t *testing.T) {
 	m.Eventually("the site has decided by the real caller", func() bool {
 		return slices.ContainsFunc(m.Records(&iapmeshv1.QueryRequest{User: ana.Subject, Kind: "decision"}),
 			func(r *iapmeshv1.QueryResponse) bool {
-				d := decided(t, r)
+				d := Decode(t, r)
 				return d.Region == "plant" && d.Detail["from_node"] == "eu-west-1"
 			})
 	})

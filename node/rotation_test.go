@@ -10,7 +10,6 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -71,27 +70,33 @@ func TestOnlyTheRotatorMakesSuccessors(t *testing.T) {
 	first := mesh.IssueScheduled("edge", mesh.NewSecret().PublicKey(), 4*time.Second, rotator)
 	ctx, cancel := context.WithTimeout(t.Context(), 3*nodetest.Patience)
 	defer cancel()
+	propose := func(from *nodetest.Region, next keyring.ProvisioningSecret) error {
+		return callAs(ctx, from.DataDir(), func(ctx context.Context, c iapmeshv1.MeshServiceClient) error {
+			_, err := c.ProposeSuccessor(ctx,
+				&iapmeshv1.ProposeSuccessorRequest{KeyId: first.Id, SuccessorPublicKey: next.PublicKey()})
+			return err
+		})
+	}
+	complete := func(from *nodetest.Region, next keyring.ProvisioningSecret) error {
+		return callAs(ctx, from.DataDir(), func(ctx context.Context, c iapmeshv1.MeshServiceClient) error {
+			_, err := c.CompleteRotation(ctx, &iapmeshv1.CompleteRotationRequest{KeyId: first.Id, SuccessorId: next.ID()})
+			return err
+		})
+	}
+
 	for _, region := range []*nodetest.Region{mesh.In("eu-west"), mesh.In("ap-south"), rotator} {
-		leader, err := node.RotationLeader(ctx, region.DataDir())
-		if err != nil {
-			t.Fatal(err)
-		}
 		next := mesh.NewSecret()
 		if region != rotator {
-			if err := leader.ProposeSuccessor(ctx, first.Id, next.PublicKey()); !fault.Is(err, fault.Denied) ||
+			if err := propose(region, next); !fault.Is(err, fault.Denied) ||
 				!strings.Contains(err.Error(), "not its rotator") {
 				t.Errorf("%s proposes: %v, want denied", region.Name, err)
 			}
 			continue
 		}
 		mesh.Eventually("the key is due",
-			func() bool { return leader.ProposeSuccessor(ctx, first.Id, next.PublicKey()) == nil })
+			func() bool { return propose(region, next) == nil })
 		for _, other := range []*nodetest.Region{mesh.In("eu-west"), mesh.In("ap-south")} {
-			leader, err := node.RotationLeader(ctx, other.DataDir())
-			if err != nil {
-				t.Fatal(err)
-			}
-			if err := leader.CompleteRotation(ctx, first.Id, next.ID()); !fault.Is(err, fault.Denied) {
+			if err := complete(other, next); !fault.Is(err, fault.Denied) {
 				t.Errorf("%s completes: %v, want denied", other.Name, err)
 			}
 		}
@@ -110,7 +115,7 @@ func TestOnlyTheRotatorMakesSuccessors(t *testing.T) {
 		before := retryAfter()
 		early := mesh.StartNodeByKey(file, "edge", "proxy")
 		mesh.Eventually("it is told to come again", func() bool { return retryAfter() != before })
-		if err := leader.CompleteRotation(ctx, first.Id, next.ID()); err != nil {
+		if err := complete(region, next); err != nil {
 			t.Errorf("the rotator completes: %v", err)
 		}
 		early.AwaitReady()

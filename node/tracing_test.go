@@ -119,7 +119,7 @@ func TestATraceGoesThroughNodesAndApplication(t *testing.T) {
 		mesh.Eventually("the audit record of each node has the trace", func() bool {
 			n := 0
 			for _, r := range mesh.Records(&iapmeshv1.QueryRequest{RequestId: id, Kind: "decision"}) {
-				if decided(t, r).TraceID == span.Trace {
+				if Decode(t, r).TraceID == span.Trace {
 					n++
 				}
 			}

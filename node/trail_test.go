@@ -38,7 +38,7 @@ func TestNoRecordIsLostWithTheDiskOfAnAggregator(t *testing.T) {
 		mesh.Eventually(aggregator.Name+" has each decision", func() bool {
 			var allowed []string
 			for _, r := range aggregator.Records(query) {
-				if record := decided(t, r); record.Kind == audit.KindDecision && record.Decision == audit.Allow {
+				if record := Decode(t, r); record.Kind == audit.KindDecision && record.Decision == audit.Allow {
 					allowed, copies = append(allowed, record.RequestID), r.CopiedMatches
 				}
 			}
@@ -62,7 +62,7 @@ func TestNoRecordIsLostWithTheDiskOfAnAggregator(t *testing.T) {
 	}
 
 	near.Stop()
-	if err := node.ListRanges(t.Context(), near.DataDir(), far.Node()); err != nil {
+	if err := listRangesAs(t.Context(), near.DataDir(), far.Node()); err != nil {
 		t.Errorf("an aggregator asks for copies: %v", err)
 	}
 	mesh.Drift(time.Minute)
@@ -74,7 +74,7 @@ func TestNoRecordIsLostWithTheDiskOfAnAggregator(t *testing.T) {
 	mesh.RevokeNodeWithoutWaiting(near.Config().Name)
 	for _, r := range []*nodetest.Region{proxy, near} {
 		mesh.Eventually(r.Name+" gets no copies", func() bool {
-			err := node.ListRanges(t.Context(), r.DataDir(), far.Node())
+			err := listRangesAs(t.Context(), r.DataDir(), far.Node())
 			return err != nil && strings.Contains(err.Error(), "may not copy the audit log")
 		})
 	}
@@ -116,7 +116,7 @@ func TestOneOfTwoMachinesWithOneIdentityServes(t *testing.T) {
 	mesh.Eventually("the aggregator has each decision of both", func() bool {
 		var allowed []string
 		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{From: timestamppb.New(since), Node: id}) {
-			if record := decided(t, r); record.Kind == audit.KindDecision && record.Decision == audit.Allow {
+			if record := Decode(t, r); record.Kind == audit.KindDecision && record.Decision == audit.Allow {
 				allowed = append(allowed, record.RequestID)
 			}
 		}

@@ -5,6 +5,10 @@ package offlinetest
 import (
 	"cmp"
 	"context"
+	"crypto/ed25519"
+	"crypto/hmac"
+	"crypto/sha256"
+	"encoding/base64"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -16,7 +20,6 @@ import (
 	"golang.org/x/oauth2"
 
 	"github.com/iapmesh/iapmesh/internal/dev"
-	"github.com/iapmesh/iapmesh/node/internal/offline"
 	"github.com/iapmesh/iapmesh/node/login"
 	"github.com/iapmesh/iapmesh/node/signins"
 )
@@ -32,6 +35,21 @@ type Terminal struct {
 	Browser *dev.Browser
 }
 
+// The parameters and the signature are written out here, as an installed CLI has them. A change to the protocol
+// therefore fails the tests.
+const (
+	paramStatement = "statement"
+	paramSignature = "signature"
+)
+
+func sign(renewalKey, host, secret string) string {
+	mac := hmac.New(sha256.New, []byte(renewalKey))
+	mac.Write([]byte("iapmesh/proof-key/v1"))
+
+	signature := ed25519.Sign(ed25519.NewKeyFromSeed(mac.Sum(nil)), []byte("iapmesh/proof/v1 "+host+" "+secret))
+	return base64.RawURLEncoding.EncodeToString(signature)
+}
+
 var shownCode = regexp.MustCompile(`id="copy">([\w-]+)\.?([\w-]*)@`)
 
 // Login runs `iapmesh login --no-browser` at the origin of the sign-in host, such as
@@ -40,7 +58,7 @@ func (t *Terminal) Login(ctx context.Context, origin, user, password string) err
 	verifier := oauth2.GenerateVerifier()
 	query := url.Values{"challenge": {oauth2.S256ChallengeFromVerifier(verifier)}}
 	if !t.Legacy {
-		query.Set(offline.ParamStatement, "1")
+		query.Set(paramStatement, "1")
 	}
 	address := origin + login.PathCommandLine + "?" + query.Encode()
 	page, err := t.Browser.SignIn(ctx, address, user, password)
@@ -59,7 +77,7 @@ func (t *Terminal) Login(ctx context.Context, origin, user, password string) err
 	}
 
 	resp, err := t.call(ctx, origin+login.PathCode,
-		url.Values{"code": {code[1]}, "verifier": {verifier}, offline.ParamStatement: {code[2]}})
+		url.Values{"code": {code[1]}, "verifier": {verifier}, paramStatement: {code[2]}})
 	if err != nil {
 		return err
 	}
@@ -79,7 +97,7 @@ func (t *Terminal) Token(ctx context.Context, origin string) (string, error) {
 
 	secret := signins.RenewalSecret(t.Key, u.Hostname())
 	resp, err := t.call(ctx, origin+login.PathToken, url.Values{"session": {t.Session}, "secret": {secret},
-		offline.ParamStatement: {t.Statement}, offline.ParamSignature: {offline.Sign(t.Key, u.Hostname(), secret)}})
+		paramStatement: {t.Statement}, paramSignature: {sign(t.Key, u.Hostname(), secret)}})
 	t.Statement = cmp.Or(resp.Statement, t.Statement)
 	return resp.Token, err
 }
@@ -92,13 +110,14 @@ func (e StatusError) Error() string { return fmt.Sprintf("the proxy answered wit
 type response struct {
 	login.CommandLineKey
 	login.HostToken
-	offline.Extras
+	Statement     string `json:"statement"`
+	AskSignInHost bool   `json:"ask_sign_in_host"`
 }
 
 func (t *Terminal) call(ctx context.Context, address string, form url.Values) (resp response, err error) {
 	if t.Legacy {
-		form.Del(offline.ParamStatement)
-		form.Del(offline.ParamSignature)
+		form.Del(paramStatement)
+		form.Del(paramSignature)
 	}
 
 	body, err := post(ctx, &http.Client{Transport: t.Browser.Client.Transport}, address, form)

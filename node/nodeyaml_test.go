@@ -1,0 +1,212 @@
+package node_test
+
+import (
+	"bytes"
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/pem"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/internal/testkit/buckettest"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/proxy"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+func TestCheckReadsTheFilesOfTheBucket(t *testing.T) {
+	t.Parallel()
+	key := node.Credential{File: buckettest.File(t, "key")}
+	var c node.Config
+	c.Audit.Bucket = collect.Bucket{URL: "s3://logs", Endpoint: "https://127.0.0.1:1", AccessKeyID: key,
+		SecretAccessKey: key}
+	if err := c.Check(); err != nil {
+		t.Fatal(err)
+	}
+	c.Audit.Bucket.SecretAccessKey.File += ".missing"
+	c.Audit.Bucket.CAFile = key.File
+	for _, want := range []string{"audit.bucket.secret_access_key", "no PEM certificate"} {
+		if err := c.Check(); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("got %v, want %q", err, want)
+		}
+	}
+}
+
+func TestDialOutExcludesListenersAndOtherRoles(t *testing.T) {
+	t.Parallel()
+	for more, want := range map[string]string{
+		"listen: {ops: '127.0.0.1:9464'}":     "",
+		"roles: [proxy, aggregator]":          "dial_out: roles must be [proxy]",
+		"listen: {mesh: '127.0.0.1:7443'}":    "listen.mesh: remove it",
+		"listen: {gossip: '127.0.0.1:7946'}":  "listen.gossip: remove it",
+		"listen: {proxy: '127.0.0.1:443'}":    "listen.proxy: remove it",
+		"advertise: {mesh: 'plant.test:443'}": "advertise.mesh: remove it",
+	} {
+		c, err := node.ReadConfig("node.yaml", strings.NewReader("name: a\nregion: plant\ndial_out: true\n"+more))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := c.Validate(); (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
+			t.Errorf("%s: %v, want %q", more, err, want)
+		}
+	}
+}
+
+func TestEntranceInNodeYAML(t *testing.T) {
+	t.Parallel()
+	for more, want := range map[string]string{
+		"dial_out: true\nentrance: sites.example.com":         "",
+		"dial_out: true\nentrance: '[2001:db8::1]:8443'":      "",
+		"dial_out: true\nentrance: https://sites.example.com": "want a host name",
+		"dial_out: true\nentrance: '*.example.com'":           "want a host name",
+		"dial_out: true\nentrance: sites.example.com:0":       "want a host name",
+		"entrance: sites.example.com":                         "only a proxy with dial_out",
+	} {
+		c, err := node.ReadConfig("node.yaml", strings.NewReader("name: a\nregion: plant\n"+more))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := c.Validate(); (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
+			t.Errorf("%s: %v, want %q", more, err, want)
+		}
+	}
+}
+
+func TestEntranceInSettings(t *testing.T) {
+	t.Parallel()
+	for name, valid := range map[string]bool{"sites.example.com": true, "sites.example.com:443": true,
+		"https://sites.example.com": false, "0.0.0.0:443": false} {
+		_, err := resource.Parse("mesh.yaml", []byte("{kind: Settings, name: mesh, issuer: 'https://a.example.com', "+
+			"sign_in_host: a.example.com, entrance: '"+name+"'}"))
+		if (err == nil) != valid {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+}
+
+func TestOnlyAKeyThatIsNoSecretStandsInNodeYAML(t *testing.T) {
+	t.Parallel()
+	secret, err := keyring.GenerateKey([32]byte{}, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	public := secret.AsPublic().String()
+	for yaml, says := range map[string]string{
+		"join: {key: {text: " + public + "}, token: {file: t}}":                      "",
+		"join: {key: {text: " + secret.String() + "}}":                               "begins with iapj_",
+		"join: {key: {text: " + public + ", file: k}}":                               "exactly one of text",
+		"join: {token: {file: t, command: [c]}}":                                     "not both",
+		"tracing: {otlp: 'https://otlp.example.com', token: {text: " + public + "}}": "must not stand in this file",
+	} {
+		c, err := node.ReadConfig("node.yaml", strings.NewReader(
+			"name: px\nregion: eu\nlisten: {mesh: '127.0.0.1:1', proxy: '127.0.0.1:2'}\n"+yaml))
+		if err == nil {
+			err = c.Validate()
+		}
+		if got := fmt.Sprint(err); (err == nil) != (says == "") || !strings.Contains(got, says) ||
+			strings.Contains(got, secret.String()) {
+			t.Errorf("%s: %v, want %q", yaml, err, says)
+		}
+	}
+}
+
+func TestAFailureToGetATokenQuotesNothing(t *testing.T) {
+	t.Parallel()
+	const token = "eyJoZWFk.cGF5bG9hZA.c2lnbmF0dXJl"
+	file := filepath.Join(t.TempDir(), "token")
+	if err := os.WriteFile(file, []byte(token+"\n"), 0o644); err != nil {
+		t.Fatal(err)
+	}
+	sh := func(script string) node.JoinToken { return node.JoinToken{Command: []string{"sh", "-c", script, file}} }
+	for _, from := range []node.JoinToken{{File: file}, sh("cat $0")} {
+		if got, err := from.Read(t.Context()); got != token || err != nil {
+			t.Errorf("%v: %q, %v", from, got, err)
+		}
+	}
+	for says, from := range map[string]node.JoinToken{
+		"no such file":           {File: file + "2"},
+		"exit status 3":          sh("cat $0; cat $0 >&2; exit 3"),
+		"not one JSON Web Token": sh("echo token: $(cat $0)"),
+		"more than 8192 bytes":   sh("cat $0; printf %09000d 0"),
+	} {
+		_, err := from.Read(t.Context())
+		if !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), says) || strings.Contains(err.Error(), "cGF5") {
+			t.Errorf("%v, want %q", err, says)
+		}
+	}
+}
+
+func TestFilesFromWindows(t *testing.T) {
+	t.Parallel()
+	public, private, _ := ed25519.GenerateKey(nil)
+	template := &x509.Certificate{DNSNames: []string{"a.example.com"}}
+	der, err := x509.CreateCertificate(rand.Reader, template, template, public, private)
+	if err != nil {
+		t.Fatal(err)
+	}
+	cert := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
+	der, _ = x509.MarshalPKCS8PrivateKey(private)
+	key := pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der})
+	for name, save := range map[string]func([]byte) []byte{
+		"BOM": func(text []byte) []byte { return slices.Concat([]byte("\uFEFF"), text) },
+		"UTF-16": func(text []byte) []byte {
+			return slices.Concat([]byte{0xff, 0xfe}, bytes.Join(bytes.Split(text, nil), []byte{0}), []byte{0})
+		},
+	} {
+		file := func(joined ...[]byte) string {
+			var data []byte
+			for _, text := range joined {
+				data = append(data, save(text)...)
+			}
+			path := filepath.Join(t.TempDir(), "file")
+			if err := os.WriteFile(path, data, 0o600); err != nil {
+				t.Fatal(err)
+			}
+			return path
+		}
+		files := []proxy.CertificateFiles{{CertFile: file(cert, cert), KeyFile: file(key)}}
+		loaded, err := proxy.LoadCertificates(files, nil, nil)
+		if err != nil {
+			t.Fatalf("%s: %v", name, err)
+		}
+		chain, err := loaded.GetCertificate(&tls.ClientHelloInfo{ServerName: "a.example.com"})
+		if err != nil || len(chain.Certificate) != 2 {
+			t.Errorf("%s: want a chain of two certificates: %v", name, err)
+		}
+		store := node.Store{Endpoints: []string{"https://127.0.0.1:2379"}}
+		store.TLS.CAFile, store.TLS.CertFile, store.TLS.KeyFile = file(cert), file(cert), file(key)
+		if _, err := store.EtcdConfig("n", "127.0.0.1:1"); err != nil {
+			t.Errorf("%s: %v", name, err)
+		}
+		if got, err := (node.Credential{File: file([]byte("token\r\n"))}).Read(); got != "token" {
+			t.Errorf("%s: credential %q, %v", name, got, err)
+		}
+		if got, err := node.ReadConfig("f", bytes.NewReader(save([]byte("name: n\r\n")))); got.Name != "n" {
+			t.Errorf("%s: node.yaml has the name %q, %v", name, got.Name, err)
+		}
+		if got, err := profile.Parse(save([]byte(`{"roots": "r"}`))); err != nil || got.Roots != "r" {
+			t.Errorf("%s: profile: %v", name, err)
+		}
+	}
+}
+
+func TestUnitsInNodeYAML(t *testing.T) {
+	t.Parallel()
+	c, err := node.ReadConfig("f", strings.NewReader(
+		"name: n\naudit: {segment_bytes: 64MiB, max_bytes: 1GiB, keep_bytes: 100GB, keep: 90d}\n"))
+	if a := c.Audit; err != nil || a.SegmentBytes != 64<<20 || a.MaxBytes != 1<<30 || a.KeepBytes != 1e11 ||
+		time.Duration(a.Keep) != 90*24*time.Hour {
+		t.Errorf("%+v, %v", a, err)
+	}
+}
