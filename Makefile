@@ -20,7 +20,7 @@ UNOPTIMISED = $(foreach pattern,$(1),-gcflags='$(pattern)=-N -l -dwarf=false')
 
 # e2e has its own target: it wants a browser and Terraform, and under CI=true it fails where it lacks them. go test
 # takes packages in this order, so those that take longest come first.
-LONGEST = ./node ./cmd/iapmesh ./cluster/raftstore
+LONGEST = ./integration ./cmd/iapmesh ./cluster/raftstore
 PACKAGES = $(LONGEST) $$(go list ./... | grep -v '/e2e')
 
 ##@ Work
@@ -185,7 +185,7 @@ e2e-apps: build mcp $(MCP_CLIENTS)/.installed $(APPS)/.installed $(KUBERNETES)/.
 		go test -count=1 -timeout 60m -v -run '^Test(MCPByOthers|WorkingDay|SAMLByOthers|IngressesByOthers|DevicesByOthers|TCPByOthers|SSHByOthers|PostgresByOthers|PostgresSpeed|MySQLByOthers|MySQLSpeed|WindowsByOthers|ClientsByOthers|LargeFiles|StalledWatches|PagesByOthers)' $(ARGS) ./e2e
 	IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_APPS=$(CURDIR)/$(APPS) IAPMESH_KUBERNETES=$(KUBERNETES) CI=true \
 		go test -count=1 -timeout 30m -v -run '^Test(KubectlWithPods|BehindNAT.+)$$' $(ARGS) ./e2e
-	CGO_ENABLED=0 IAPMESH_APPS=$(CURDIR)/$(APPS) go test -count=1 -timeout 30m -v -run '^Test(Stores|Bucket)' ./audit/... ./node
+	CGO_ENABLED=0 IAPMESH_APPS=$(CURDIR)/$(APPS) go test -count=1 -timeout 30m -v -run '^Test(Stores|Bucket)' ./audit/... ./integration
 
 $(APPS)/.installed: e2e/apps/package.json e2e/apps/package-lock.json
 	@command -v npm >/dev/null || { echo 'make e2e-apps needs npm: on Debian, apt-get install npm'; exit 1; }
@@ -234,7 +234,7 @@ ROBUSTNESS ?= 30m
 
 .PHONY: robustness
 robustness: ## check random sequences of faults, rotations, restores and revocations against a model, on both engines, for ROBUSTNESS (30m); SEED=n plays one
-	go test -vet=off -count=1 -timeout 0 -v -run '^TestRandomSequences$$' ./node/internal/robustness \
+	go test -vet=off -count=1 -timeout 0 -v -run '^TestRandomSequences$$' ./integration/robustness \
 		$(if $(SEED),-seed $(SEED),-search $(ROBUSTNESS)) $(ARGS)
 
 CHAOS ?= 30m

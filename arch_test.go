@@ -160,16 +160,16 @@ var mayImport = map[string][]string{
 	"node/internal/devicecrl": {"internal/action", "internal/fetch", "internal/identity", "node/internal/quietlog",
 		"node/control/txn", "node/resource", "node/state", proto, fault},
 
-	"node/internal/cookies":  {},
-	"node/internal/seen":     {fault},
-	"node/internal/stepup":   {"internal/identity", "node/page"},
-	"node/internal/idpsuite": {"node/resource", "node/saml"}, // only tests
-	"node/internal/oauth":    {"internal/fetch", "internal/target", "node/resource", "node/signins", proto, fault},
+	"node/internal/cookies": {},
+	"node/internal/seen":    {fault},
+	"node/internal/stepup":  {"internal/identity", "node/page"},
+	"integration/idpsuite":  {"node/resource", "node/saml"}, // only tests
+	"node/internal/oauth":   {"internal/fetch", "internal/target", "node/resource", "node/signins", proto, fault},
 	"node/internal/outbox": {"node/internal/idpevents", "node/internal/sessionid", "node/session", "keyring",
 		"keyring/seal", "internal/atomicfile", proto, fault},
-	"node/internal/offline/offlinetest": {"internal/dev", "node/internal/offline", "node/login", "node/signins"},
-	"node/internal/sessionid":           {},
-	"node/internal/offline":             {"node/internal/sessionid", "internal/feature", "node/resource", "node/state", "keyring", proto},
+	"internal/testkit/offlinetest": {"internal/dev", "node/internal/offline", "node/login", "node/signins"},
+	"node/internal/sessionid":      {},
+	"node/internal/offline":        {"node/internal/sessionid", "internal/feature", "node/resource", "node/state", "keyring", proto},
 	"node/internal/idpevents": {"node/internal/idpclient", "node/internal/seen", "node/saml", "node/signins",
 		"node/state", "node/resource", "keyring", "internal/fetch", "internal/token/jwks", fault},
 	"node/login": {"node/internal/...", "node/saml", "node/signins", proto, "node/page", "node/session", "node/state", "node/resource", "keyring", "keyring/seal",
@@ -250,7 +250,7 @@ var mayImport = map[string][]string{
 	"node/nodetest": {"internal/auditread", "node", "node/membership", "node/bootstrap", "node/state", "node/resource", "node/secretstore",
 		"node/tracing", "keyring", "internal/profile", "internal/backup", "internal/snapshotfile", "internal/dev/...", "internal/testkit/clocktest", proto, fault},
 	// Only tests: random sequences of events on a whole mesh.
-	"node/internal/robustness": {"node/nodetest", "node/internal/offline/offlinetest"},
+	"integration/robustness": {"node/nodetest", "internal/testkit/offlinetest"},
 	"cmd/iapmesh/internal/setup": {atomicfile, "node", "node/bootstrap", "node/login", "node/resource", "internal/fetch",
 		"internal/profile", "cluster/enroll", "keyring", "node/state", proto, fault},
 	"cmd/iapmesh/internal/setup/oauth2proxy": {"cmd/iapmesh/internal/setup", "node/resource", fault},

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/testkit/scenario"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -29,19 +30,19 @@ func TestLeaveUploadsAndClosesTheLogOfADeletedNode(t *testing.T) {
 	wantDecision := func(id string) {
 		t.Helper()
 		if !slices.ContainsFunc(mesh.Records(&iapmeshv1.QueryRequest{Node: id, Limit: 100}),
-			func(r *iapmeshv1.QueryResponse) bool { return Decode(t, r).Decision == audit.Allow }) {
+			func(r *iapmeshv1.QueryResponse) bool { return scenario.Decode(t, r).Decision == audit.Allow }) {
 			t.Error("the aggregator lacks what it decided while it was cut off")
 		}
 	}
 	proxy, id := deletedWithRecords(mesh, "px")
-	if ProveLog(t, mesh, id).OK {
+	if scenario.ProveLog(t, mesh, id).OK {
 		t.Fatal("its log verifies before its end is known")
 	}
 	left, err := node.Leave(t.Context(), proxy.Config(), env)
 	if err != nil || left.Unsent != 0 || left.EndUnknown {
 		t.Fatalf("%+v, %v", left, err)
 	}
-	if proof := ProveLog(t, mesh, id); !proof.Complete {
+	if proof := scenario.ProveLog(t, mesh, id); !proof.Complete {
 		t.Errorf("%v, %v", proof.Err, proof.OpenEnds)
 	}
 	wantDecision(id)

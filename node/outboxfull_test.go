@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/internal/testkit/scenario"
 	"github.com/iapmesh/iapmesh/node/identity"
 	"github.com/iapmesh/iapmesh/node/internal/outbox"
 	"github.com/iapmesh/iapmesh/node/nodetest"
@@ -18,7 +19,7 @@ func TestFullOutboxRefusesSignInsAndWarns(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	proxy := mesh.In("eu-west")
 	ana := proxy.SignIn("ana@example.com")
-	AwaitEmptyOutbox(mesh, proxy)
+	scenario.AwaitEmptyOutbox(mesh, proxy)
 
 	// Fill the outbox with sign-ins that the leader rejects.
 	proxy.Stop()
@@ -51,7 +52,7 @@ func TestFullOutboxRefusesSignInsAndWarns(t *testing.T) {
 		})
 	})
 
-	CopyOfSession(t, mesh, ana.Client(nil).Jar).SignOut(proxy)
+	scenario.CopyOfSession(t, mesh, ana.Client(nil).Jar).SignOut(proxy)
 	proxy.Serves(ana, http.StatusUnauthorized)
 	mesh.Eventually("the leader has the sign-out", func() bool { return len(mesh.SignedIn()) == 0 })
 }

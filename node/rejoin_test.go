@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/testkit/scenario"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/membership"
@@ -39,13 +40,13 @@ func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
 	unsent.EventuallyServes(ana)
 	unsent.Stop()
 	mesh.Heal("unsent")
-	OutlastLeaveAfter(mesh, 2)
+	scenario.OutlastLeaveAfter(mesh, 2)
 	change := mesh.Apply(mesh.Configuration() + "---\n{kind: Zone, name: later}\n")
 	if len(change.Unconfirmed) != 2 || mesh.WatchRollout(change, true) != nil {
 		t.Fatalf("a change after they have left: %v", change)
 	}
 
-	if proof := ProveLog(t, mesh, former[told]); !proof.OK || proof.Complete {
+	if proof := scenario.ProveLog(t, mesh, former[told]); !proof.OK || proof.Complete {
 		t.Errorf("only its end should be unknown: %v, %v", proof.Err, proof.Losses)
 	}
 
@@ -81,7 +82,7 @@ func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if ProveLog(t, mesh, former[unsent]).OK {
+	if scenario.ProveLog(t, mesh, former[unsent]).OK {
 		t.Error("its log verifies before its last records have arrived")
 	}
 
@@ -93,13 +94,13 @@ func TestAProxyThatLeftByRuleStopsAndJoinsAnewWithItsAuditLog(t *testing.T) {
 			_, err := os.Stat(filepath.Join(r.DataDir(), "spool", "former", id))
 			return os.IsNotExist(err)
 		})
-		if proof := ProveLog(t, mesh, id); r.NodeID() == id || !proof.Complete {
+		if proof := scenario.ProveLog(t, mesh, id); r.NodeID() == id || !proof.Complete {
 			t.Errorf("%s was %s, and is %s: %v, %v", r.Name, id, r.NodeID(), proof.Err, proof.OpenEnds)
 		}
 	}
 	records := mesh.Records(&iapmeshv1.QueryRequest{Node: former[unsent], Limit: 100})
 	if !slices.ContainsFunc(records, func(r *iapmeshv1.QueryResponse) bool {
-		return Decode(t, r).Decision == audit.Allow
+		return scenario.Decode(t, r).Decision == audit.Allow
 	}) {
 		t.Error("the aggregator lacks what it decided while it was cut off")
 	}
@@ -109,7 +110,7 @@ func TestASiteJoinsAnewAtTheEntranceWithItsAuditLog(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	name := mesh.In("eu-west").Config().Listen.Proxy
-	mesh.Apply(WithEntrance(mesh, name))
+	mesh.Apply(scenario.WithEntrance(mesh, name))
 	key := mesh.IssueKey("plant", func(r *iapmeshv1.IssueKeyRequest) {
 		r.LeaveAfter = durationpb.New(keyring.MinLeaveAfter)
 	})
@@ -119,7 +120,7 @@ func TestASiteJoinsAnewAtTheEntranceWithItsAuditLog(t *testing.T) {
 	mesh.Cut("plant") // its last records stay in the spool
 	plant.Stop()
 	mesh.Heal("plant")
-	OutlastLeaveAfter(mesh, 1)
+	scenario.OutlastLeaveAfter(mesh, 1)
 	n, err := node.NewIn(t.Context(), plant.Config(), node.Env{Now: mesh.Now})
 	if err == nil {
 		err = n.JoinAnew(t.Context())
@@ -133,7 +134,7 @@ func TestASiteJoinsAnewAtTheEntranceWithItsAuditLog(t *testing.T) {
 		_, err := os.Stat(filepath.Join(plant.DataDir(), "spool", "former", former))
 		return os.IsNotExist(err)
 	})
-	if proof := ProveLog(t, mesh, former); plant.NodeID() == former || !proof.Complete {
+	if proof := scenario.ProveLog(t, mesh, former); plant.NodeID() == former || !proof.Complete {
 		t.Errorf("it was %s, and is %s: %v, %v", former, plant.NodeID(), proof.Err, proof.OpenEnds)
 	}
 }

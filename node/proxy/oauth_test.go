@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-// node/oauth_test.go has the way of a user's client.
+// integration/oauth_test.go has the way of a user's client.
 func TestMCPRoutesTakeServicesAndNoIngress(t *testing.T) {
 	t.Parallel()
 	const host = "other.example.com"

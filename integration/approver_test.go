@@ -1,0 +1,38 @@
+package integration_test
+
+import (
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/nodetest"
+)
+
+func TestAnApproverConfirmsThatItIsThem(t *testing.T) {
+	t.Parallel()
+	const approver, confirm = "bob@example.com", "Confirm that it is you"
+	mesh := nodetest.Start(t, "eu-west")
+	mesh.Apply(`{kind: TemporaryGroup, name: root, requesters: [dev/engineering], approvers: [dev/finance],
+ approver_mfa: 1m, max: 2h}
+---
+{kind: Route, name: admin, hosts: [echo.localhost], path: /admin, identity_providers: [dev],
+ answer: {status: 200, text: welcome}, allow: [{groups: [temporary/root]}]}`)
+	ana, bob := newAsker(t, mesh, "ana@example.com"), newAsker(t, mesh, approver)
+	form := ana.at.URL(nodetest.SignInHost, "/.iapmesh/access/root")
+	request := ana.posts(form, "reason=x").is(200, "Your request waits", "!"+confirm).Request.URL.String()
+
+	link := bob.opens(request).is(200, "at most 1 minute old", "Refuse", "!Approve for").link(confirm)
+	bob.posts(request, "answer=approve").is(403, confirm)
+	bob.posts(request, "answer=approve", "Accept", "*/*").is(403, "!<a")
+
+	back, err := bob.browser.SignIn(t.Context(), link, approver, mesh.Password(approver))
+	if err != nil || back.Request.URL.String() != request {
+		t.Fatalf("the button leads to %v: %v", back, err)
+	}
+	bob.opens(request).is(200, "Approve for", "!"+confirm)
+	bob.posts(request, "answer=approve").is(200, "The request of ana@example.com is approved")
+
+	next := ana.posts(form, "reason=longer").is(200, "Your request waits").Request.URL.String()
+	mesh.Drift(2 * time.Minute)
+	bob.posts(next, "answer=approve").is(403, confirm)
+	bob.posts(next, "answer=refuse").is(200, "was refused")
+}

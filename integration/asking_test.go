@@ -1,0 +1,276 @@
+package integration_test
+
+import (
+	"context"
+	"fmt"
+	"html"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"net/url"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/node/session"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// askingYAML makes ana an approver, too, and has a route of each kind that only the group opens.
+const askingYAML = `
+{kind: TemporaryGroup, name: root, requesters: [dev/engineering], approvers: [dev/finance, dev/engineering],
+ max: 2h, webhook: {secret: chat}}
+---
+{kind: TemporaryGroup, name: fire, requesters: [dev/finance], self_approval: true, max: 5m, webhook: {secret: chat}}
+---
+{kind: TemporaryGroup, name: flood, requesters: [dev/finance, dev/engineering], self_approval: true, max: 5m,
+ webhook: {secret: chat}}
+---
+{kind: TemporaryGroup, name: pair, requesters: [dev/engineering], approvers: [dev/finance], approvals: 2, max: 2h}
+---
+{kind: Route, name: admin, hosts: [echo.localhost], path: /admin, identity_providers: [dev],
+ answer: {status: 200, text: welcome}, allow: [{groups: [temporary/root]}]}
+---
+{kind: Route, name: tools, hosts: [echo.localhost], path: /mcp, mcp: {}, identity_providers: [dev],
+ upstreams: [{url: "http://127.0.0.1:1"}], allow: [{groups: [temporary/root], tools: [restart]},
+ {groups: [temporary/fire, temporary/flood], tools: [douse]}]}
+`
+
+// asker is a user with a browser.
+type asker struct {
+	*mcpClient
+	at *nodetest.Region
+}
+
+// seen is a response, after its redirects.
+type seen struct {
+	*http.Response
+	t    *testing.T
+	text string
+}
+
+func newAsker(t *testing.T, mesh *nodetest.Mesh, user string) asker {
+	t.Helper()
+	a := asker{&mcpClient{t: t, mesh: mesh, browser: mesh.Browser()}, mesh.In("eu-west")}
+	mesh.Eventually(user+" signs in", func() bool {
+		page, err := a.browser.SignIn(t.Context(), a.at.URL(nodetest.EchoHost, "/"), user, mesh.Password(user))
+		return err == nil && page.StatusCode == http.StatusOK
+	})
+	return a
+}
+
+func (a asker) opens(address string, headers ...string) seen {
+	a.t.Helper()
+	resp, text := a.send(a.browser.Client, http.MethodGet, address, "",
+		append([]string{"Accept", "text/html"}, headers...)...)
+	return seen{resp, a.t, text}
+}
+
+func (a asker) posts(address, form string, headers ...string) seen {
+	a.t.Helper()
+	resp, text := a.send(a.browser.Client, http.MethodPost, address, form, append([]string{"Accept", "text/html",
+		"Origin", a.at.URL(nodetest.SignInHost, ""), "Content-Type", "application/x-www-form-urlencoded"},
+		headers...)...)
+	return seen{resp, a.t, text}
+}
+
+// is demands a status and texts. A text that begins with ! must be missing.
+func (s seen) is(status int, texts ...string) seen {
+	s.t.Helper()
+	_, body, found := strings.Cut(s.text, "</style>")
+	if !found {
+		body = s.text
+	}
+	if s.StatusCode != status {
+		s.t.Fatalf("%s: %s, want %d: %s", s.Request.URL, s.Status, status, body)
+	}
+	for _, text := range texts {
+		if text, missing := strings.CutPrefix(text, "!"); strings.Contains(body, text) == missing {
+			s.t.Fatalf("%s: want %q (missing: %t) in %s", s.Request.URL, text, missing, body)
+		}
+	}
+	return s
+}
+
+func (s seen) link(text string) string {
+	s.t.Helper()
+	found := regexp.MustCompile(`href="([^"]*)">` + text).FindStringSubmatch(s.is(s.StatusCode, text).text)
+	to, err := s.Request.URL.Parse(html.UnescapeString(found[1]))
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	return to.String()
+}
+
+func setWebhook(t *testing.T, mesh *nodetest.Mesh, address string) {
+	t.Helper()
+	err := mesh.Try(func(ctx context.Context, c grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		_, err := iapmeshv1.NewConfigServiceClient(c).SetSecret(ctx,
+			&iapmeshv1.SetSecretRequest{Name: "chat", Value: []byte(address)}, o...)
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestAccessRequestPages(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	messages := make(chan string, 100)
+	chat := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path != "/hook" {
+			http.NotFound(w, r)
+			return
+		}
+		text, _ := io.ReadAll(r.Body)
+		messages <- string(text)
+	}))
+	t.Cleanup(chat.Close)
+	told := func(text string) (message string) {
+		t.Helper()
+		mesh.Eventually("the chat is told "+text, func() bool {
+			if len(messages) > 0 {
+				message = <-messages
+			}
+			return strings.Contains(message, text)
+		})
+		return message
+	}
+	setWebhook(t, mesh, chat.URL+"/hook")
+	mesh.Apply(askingYAML)
+	ana, bob := newAsker(t, mesh, "ana@example.com"), newAsker(t, mesh, "bob@example.com")
+	mallory := newAsker(t, mesh, "mallory@example.com")
+	admin, own := ana.at.URL(nodetest.EchoHost, "/admin/x?a=1&b=%2F"), ana.at.URL(nodetest.SignInHost, "/.iapmesh/")
+	form, portal := own+"access/root", own+"routes"
+
+	// Only who may ask gets the link, and only where the group would help.
+	link := ana.opens(admin).is(403).link("Ask for temporary access")
+	ana.opens(admin, "Accept", "*/*").is(403, `"request_access":"`+form+`"`)
+	ana.opens(admin, "User-Agent", "kubectl/v1").is(403, `"kind":"Status"`, "Open "+form+" to ask")
+	ana.callsTool("restart").is(200, "Open "+form+" to ask")
+	ana.callsTool("other").is(200, "You do not have access", "!"+form)
+	ana.opens(portal+"?q=admin").is(200, "Ask for temporary access")
+	ana.opens(portal+"?q=billing").is(200, "You may not open", "!Ask for temporary access")
+	ana.opens(portal).is(200, "Ask for root", "!fire")
+	mallory.opens(admin).is(403, "!"+form)
+	mallory.opens(portal).is(200, "!Access on request")
+	mallory.opens(form).is(403, "You may not ask")
+	mallory.posts(form, "reason=x").is(403, "You may not ask")
+
+	ana.opens(link).is(200, "15 minutes", `selected>1 hour`, "2 hours", "!4 hours")
+	ana.posts(link, "reason=x", "Origin", ana.at.URL(nodetest.EchoHost, "")).is(403, "another site")
+	ana.posts(link, "reason=%22kept&duration=3h").is(400, `role="alert"`, `value="&#34;kept"`)
+	waits := ana.posts(link, "reason=<b>confidential&duration=90m").is(200, "Your request waits", "!Approve for")
+	request, back := own+strings.TrimPrefix(waits.Request.URL.Path, "/.iapmesh/"), waits.Request.URL.String()
+	ana.opens(link).is(200, "Your request waits")
+	if message := told(waits.Request.URL.Path); strings.Contains(message, "confidential") {
+		t.Errorf("the chat is told the reason: %s", message)
+	}
+
+	// Only another approver can answer, and only on the page.
+	ana.opens(portal).is(200, "Your request waits", "!wait for your answer")
+	ana.posts(request, "answer=approve").is(403)
+	mallory.opens(request).is(404, "!ana@")
+	mallory.opens(request, "Accept", "*/*").is(404)
+	mallory.posts(request, "answer=approve").is(404)
+	bob.posts(request, "answer=approve", "Origin", ana.at.URL(nodetest.EchoHost, "")).is(403, "another site")
+	bob.posts(strings.Replace(request, "auth.", "echo.", 1), "answer=approve").is(405)
+	bob.opens(portal).is(200, "wait for your answer", request, "!confidential")
+	page := bob.opens(request+"?answer=approve").is(200, "&lt;b&gt;confidential", "Approve for 1 hour 30 minutes",
+		"The tools restart", `value="approve-for-15m0s"`)
+	if policy := page.Header.Get("Content-Security-Policy"); !strings.Contains(policy, "frame-ancestors 'none'") {
+		t.Errorf("other pages can show the buttons in a frame: %s", policy)
+	}
+	bob.posts(request, "answer=approve").is(200, "The request of ana@example.com is approved")
+	bob.posts(request, "answer=refuse").is(409)
+
+	// Her page leads back to the application, and nowhere else.
+	if to := ana.opens(back).is(200, "You have access").Header.Get("Refresh"); to != "1; url="+admin {
+		t.Errorf("the page leads to %q, want %s", to, admin)
+	}
+	for _, rd := range []string{"https://evil.example/", "//evil.example/", "https://echo.localhost@evil.example/",
+		`https://echo.localhost/\evil.example`, "javascript:evil", "/evil"} {
+		page := ana.opens(request+"?rd="+url.QueryEscape(rd)).is(200, "You have access", "!evil")
+		if to := page.Header.Get("Refresh"); to != "" {
+			t.Errorf("rd=%s leads to %s", rd, to)
+		}
+	}
+	ana.opens(admin).is(200, "welcome")
+	ana.posts(request, "answer=withdraw").is(200, "This request was withdrawn")
+	ana.opens(admin).is(403)
+
+	bob.opens(own+"access/fire").is(200, "This is for emergencies", "selected>5 minutes")
+	bob.posts(own+"access/fire", "reason=smoke").is(200, "You have access", "nobody: emergency access")
+	told("EMERGENCY ACCESS: bob")
+
+	// Those whom an emergency alarms can read it, and no more. Others do not learn whether it exists.
+	flood := bob.posts(own+"access/flood", "reason=water").is(200, "End this access").Request.URL.String()
+	ana.opens(flood).is(200, "water", "!End this access")
+	ana.posts(flood, "answer=withdraw").is(403, "only read")
+	for _, address := range []string{flood, flood[:len(flood)-24], own + "requests/" + strings.Repeat("0", 32)} {
+		mallory.opens(address).is(404, "all who may ask for the group", "in the console", "!water", "!flood")
+	}
+	bob.opens(flood[:len(flood)-24]).is(200, "You have access")
+
+	// The first of two approvals gives nothing, and its time stands.
+	pair := ana.posts(own+"access/pair", "reason=both").is(200, "Two people must").Request.URL.String()
+	bob.posts(pair, "answer=approve-for-15m0s").is(200, "You have approved", "!Approve for")
+	bob.posts(pair, "answer=approve").is(200, "For 15 minutes. It needs one more")
+	bob.opens(portal).is(200, "!wait for your answer")
+	ana.opens(pair).is(200, "waits for a second approver")
+	bob.posts(pair, "answer=refuse&reason=<i>later").is(200)
+	ana.opens(pair).is(200, "This request was refused", "&lt;i&gt;later")
+
+	// A webhook that fails does not lose the request.
+	setWebhook(t, mesh, chat.URL+"/gone")
+	second := ana.posts(form, "reason=again").is(200, "Your request waits").Request.URL.String()
+	mesh.Eventually("status warns", func() bool {
+		return slices.ContainsFunc(mesh.Status().Warnings, func(w *iapmeshv1.Warning) bool {
+			return w.Kind == iapmeshv1.WarningKind_WARNING_KIND_WEBHOOK && strings.Contains(w.Text, "404")
+		})
+	})
+	bob.posts(second, "answer=refuse").is(200, "This request was refused")
+}
+
+// callsTool sends the token of the browser's session, as a script would.
+func (a asker) callsTool(name string) seen {
+	a.t.Helper()
+	address := a.at.URL(nodetest.EchoHost, "/mcp")
+	cookie, _ := a.browser.Cookie(address, session.CookieName)
+	resp, text := a.send(a.mesh.Browser().Client, http.MethodPost, address,
+		fmt.Sprintf(`{"jsonrpc":"2.0","id":1,"method":"tools/call","params":{"name":%q}}`, name),
+		"Content-Type", "application/json", "Authorization", "Bearer "+cookie.Value)
+	return seen{resp, a.t, text}
+}
+
+// A leader that loses its quorum may have the approval in its log, and commit it when the others return.
+func TestAnUnconfirmedApprovalIsNotCalledAFailure(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
+	mesh.Apply(`{kind: TemporaryGroup, name: root, requesters: [dev/engineering], approvers: [dev/finance], max: 2h}`)
+	ana, bob := newAsker(t, mesh, "ana@example.com"), newAsker(t, mesh, "bob@example.com")
+	form := ana.at.URL(nodetest.SignInHost, "/.iapmesh/access/root")
+	request := ana.posts(form, "reason=x").is(200, "Your request waits").Request.URL.String()
+	bob.opens(request).is(200, "Approve for")
+	mesh.In("us-east").Stop()
+	mesh.In("ap-south").Stop()
+
+	req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, request, strings.NewReader("answer=approve"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	req.Header.Set("Origin", bob.at.URL(nodetest.SignInHost, ""))
+	req.Header.Set("Content-Type", "application/x-www-form-urlencoded")
+	resp, err := bob.browser.Client.Do(req) // bob.posts would try again
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer resp.Body.Close()
+	text, _ := io.ReadAll(resp.Body)
+	seen{resp, t, string(text)}.is(503, "not known if this worked", "may still take effect", "!did not work")
+}

@@ -1,0 +1,81 @@
+package integration_test
+
+import (
+	"context"
+	"net/http"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/rpc"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func TestAuditLogOfYoungerNodesVerifiesAfterRestore(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	key := mesh.IssueKey("archive", func(r *iapmeshv1.IssueKeyRequest) {
+		r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR}
+	})
+	control, archive := mesh.In("eu-west"), mesh.AddNodeWithKey(key.File, "archive", "aggregator")
+	client, err := mesh.Profile().Dial()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer client.Close()
+	client.Patience = nodetest.Patience
+	leader := rpc.Conn(func(ctx context.Context, f rpc.Func) error { return client.Call(ctx, f) })
+	source := func(n *iapmeshv1.Node) collect.Source {
+		return collect.Source{Node: n, Client: iapmeshv1.NewAuditServiceClient(rpc.Conn(
+			func(ctx context.Context, f rpc.Func) error { return client.CallNode(ctx, n.Id, n.Addresses.Mesh, f) }))}
+	}
+	check := collect.Check{Aggregators: []collect.Source{source(archive.Node())}, Full: true}
+	prove := func() *collect.Proof {
+		if err := check.AwaitEnds(t.Context(), mesh.TryStatus); err != nil {
+			t.Fatal(err)
+		}
+		return check.Prove(t.Context())
+	}
+
+	saved := mesh.Save("mesh.snapshot")
+	left, stopped := mesh.AddNode("left", "proxy"), mesh.AddNode("stopped", "proxy")
+	leftID, stoppedID := left.NodeID(), stopped.NodeID()
+	for _, r := range []*nodetest.Region{left, stopped} {
+		r.Serves(r.SignIn("ana@example.com"), http.StatusOK)
+		r.Stop()
+	}
+	if err := left.Leave(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	mesh.Eventually("the archive has all records", func() bool { return prove().OK })
+
+	control.Stop()
+	control.Rebootstrap(saved)
+	control.Start()
+	mesh.Eventually("the restore is confirmed", func() bool { return mesh.TryConfirm() == nil })
+	check.Aggregators = append(check.Aggregators, source(control.Node()))
+
+	var proof *collect.Proof
+	mesh.Eventually("the log verifies once unknown ends are accepted", func() bool {
+		proof = prove()
+		t.Log(proof.Err)
+		for _, req := range proof.AcceptRequests("restored") {
+			resp, err := iapmeshv1.NewAuditLossServiceClient(leader).AcceptLoss(t.Context(), req)
+			if err != nil {
+				t.Fatal(err)
+			}
+			check.Accepted = append(check.Accepted, resp.Loss)
+		}
+		return proof.OK
+	})
+
+	if proof.Forgotten[leftID] != "left-1" || proof.Forgotten[stoppedID] != "stopped-1" {
+		t.Errorf("forgotten nodes: %v", proof.Forgotten)
+	}
+	for _, l := range proof.Losses {
+		if l.Node == leftID || l.Node == stoppedID && l.ToRun != audit.EndOfLog {
+			t.Errorf("%s has lost %v", proof.Forgotten[l.Node], l)
+		}
+	}
+}

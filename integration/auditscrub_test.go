@@ -1,0 +1,92 @@
+package integration_test
+
+import (
+	"context"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/testkit/scenario"
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func TestALostAuditLogWarnsUntilAnOwnerAcceptsIt(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	only := mesh.In("eu-west")
+	only.SignIn("ana@example.com")
+	mesh.Eventually("the sign-in is stored", func() bool {
+		return len(mesh.Records(&iapmeshv1.QueryRequest{Kind: "sign_in"})) > 0
+	})
+	mesh.Eventually("the node knows that", func() bool { return only.Node().AuditLogEnd.GetStored() > 0 })
+	only.Stop()
+	if err := os.RemoveAll(filepath.Join(only.DataDir(), node.CollectDir)); err != nil {
+		t.Fatal(err)
+	}
+	only.Start()
+	only.AwaitReady()
+	n := only.Node()
+	warns := func() bool {
+		return slices.ContainsFunc(mesh.Status().Warnings, func(w *iapmeshv1.Warning) bool {
+			return w.Kind == iapmeshv1.WarningKind_WARNING_KIND_AUDIT_DAMAGE && w.Subject == n.Id &&
+				strings.Contains(w.Text, "has lost at least") && w.Command == "iapmesh audit verify"
+		})
+	}
+	mesh.Eventually("status names the loss", warns)
+
+	if err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		p := collect.Prove(ctx, []*iapmeshv1.Node{n},
+			[]collect.Source{{Node: n, Client: iapmeshv1.NewAuditServiceClient(conn)}}, "")
+		for _, req := range p.AcceptRequests("the disk failed") {
+			if _, err := iapmeshv1.NewAuditLossServiceClient(conn).AcceptLoss(ctx, req, o...); err != nil {
+				return err
+			}
+		}
+		return nil
+	}); err != nil {
+		t.Fatal(err)
+	}
+	mesh.Eventually("the warning ends", func() bool { return !warns() })
+}
+
+func TestKilledProxyWarnsUntilItsMissingEndIsAccepted(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	proxy := mesh.AddNode("px", "proxy")
+	id := proxy.NodeID()
+	mesh.Eventually("its log is stored", func() bool { return proxy.Node().AuditLogEnd.GetStored() > 0 })
+	mesh.Cut("px")
+	proxy.Stop()
+	if err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		_, err := iapmeshv1.NewNodeServiceClient(conn).RemoveNode(ctx, &iapmeshv1.RemoveNodeRequest{Node: id}, o...)
+		return err
+	}); err != nil {
+		t.Fatal(err)
+	}
+
+	warns := func() bool {
+		return slices.ContainsFunc(mesh.Status().Warnings, func(w *iapmeshv1.Warning) bool {
+			return strings.Contains(w.Text, "the end of the audit log of px")
+		})
+	}
+	mesh.Eventually("status names the proxy", warns)
+	proof := scenario.ProveLog(t, mesh, id)
+	if proof.OK || len(proof.MissingEnds) != 1 {
+		t.Fatalf("missing ends %v: %v", proof.MissingEnds, proof.Err)
+	}
+
+	if err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		_, err := iapmeshv1.NewAuditLossServiceClient(conn).AcceptLoss(ctx, proof.AcceptRequests("killed")[0], o...)
+		return err
+	}); err != nil {
+		t.Fatal(err)
+	}
+	mesh.Eventually("the warning ends", func() bool { return !warns() })
+}

@@ -1,0 +1,50 @@
+package integration_test
+
+import (
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// A leader whose clock is wrong lets another node lead. It says that it is not ready and why, and no session
+// ends by it.
+func TestALeaderWithAWrongClockGivesUp(t *testing.T) {
+	t.Parallel()
+	for name, off := range map[string]time.Duration{"ahead": 30 * time.Hour, "behind": -3 * time.Hour} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
+			wrong := mesh.Leader()
+			ana := wrong.SignIn("ana@example.com")
+			bob := wrong.SignIn("bob@example.com")
+			mesh.Revoke(bob)
+
+			wrong.Drift(off)
+
+			mesh.Eventually("another node leads, and says whose clock is wrong", func() bool {
+				status, err := mesh.TryStatus()
+				return err == nil && slices.ContainsFunc(status.Warnings, func(a *iapmeshv1.Warning) bool {
+					return a.Kind == iapmeshv1.WarningKind_WARNING_KIND_CLOCK && a.Subject == wrong.NodeID()
+				})
+			})
+			if leader := mesh.Leader(); leader == wrong {
+				t.Errorf("%s still leads", wrong.Name)
+			}
+			mesh.Eventually("it is not ready", func() bool { return strings.Contains(wrong.Unready(), "clock") })
+			ana.Get(wrong, nodetest.EchoHost, "/whoami") // it may refuse them, and must not sign them out
+
+			wrong.Drift(-off)
+
+			wrong.AwaitReady()
+			for _, r := range mesh.Regions() {
+				r.Serves(ana, http.StatusOK)
+				r.Serves(bob, http.StatusUnauthorized)
+			}
+		})
+	}
+}

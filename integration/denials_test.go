@@ -1,0 +1,89 @@
+package integration_test
+
+import (
+	"errors"
+	"net/http"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/membership"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func TestAUserAndANodeAreRefusedWhereNoLeaderIsReached(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
+	edge := mesh.AddNodeWith("edge", nodetest.NodeOptions{Region: "ap-south"})
+	ana, bob := mesh.In("eu-west").SignIn("ana@example.com"), mesh.In("eu-west").SignIn("bob@example.com")
+	edge.EventuallyServes(ana)
+	all := mesh.Regions()
+	stolen := mesh.AddNodeWith("stolen", nodetest.NodeOptions{Region: "ap-south"})
+	stolenID := stolen.NodeID()
+	stolen.EventuallyServes(bob)
+	for _, region := range mesh.Regions() {
+		mesh.Cut(region.Name)
+	}
+	denial := mesh.SignDenial(keyring.Denial{Kind: keyring.DenySubject, Value: ana.Subject, Block: true,
+		Reason: "left"})
+	if _, err := edge.Deny(append([]byte{1}, denial[1:]...)); !fault.Is(err, fault.Unauthenticated) {
+		t.Errorf("a forged denial: %v", err)
+	}
+	got, err := edge.Deny(denial) // a proxy: there need be no control node
+	if err != nil {
+		t.Fatal(err)
+	}
+	edge.Serves(ana, http.StatusUnauthorized) // at once
+	if got.NodeName != "edge-1" || got.Region != "ap-south" {
+		t.Errorf("taken by %v", got)
+	}
+	mesh.In("ap-south").EventuallyRefuses(ana) // by gossip alone
+	if _, err := edge.Deny(mesh.SignDenial(keyring.Denial{Kind: keyring.DenyNode, Value: stolenID,
+		Reason: "stolen"})); err != nil {
+		t.Fatal(err)
+	}
+	mesh.Eventually("the stolen node serves nobody", func() bool {
+		return bob.Poll(stolen, nodetest.EchoHost, "/whoami") == http.StatusMisdirectedRequest
+	})
+	if !stolen.Running() {
+		t.Error("it has ended before the mesh has revoked it")
+	}
+	edge.Serves(bob, http.StatusOK)
+	edge.Stop()
+	edge.Start()
+	edge.AwaitReady()
+	edge.Serves(ana, http.StatusUnauthorized)
+	for _, region := range mesh.Regions() {
+		mesh.Heal(region.Name)
+	}
+	var removed *membership.RemovedError
+	if err := stolen.AwaitEnd(); !errors.As(err, &removed) || removed.State != keyring.NodeRevoked {
+		t.Errorf("the stolen node ended with %v, want that it was revoked", err)
+	}
+	var committed *iapmeshv1.Revocation
+	mesh.Eventually("the mesh has committed it", func() bool {
+		for _, r := range mesh.Revocations() {
+			if r.Revocation.Value == ana.Subject && r.Revision != nil {
+				committed = r.Revocation
+			}
+		}
+		return committed != nil
+	})
+	if !committed.Block || committed.By != "admin/root" || committed.Reason != "left" {
+		t.Errorf("committed: %v", committed)
+	}
+	for _, region := range all {
+		region.EventuallyRefuses(ana)
+		mesh.Eventually(region.Name+" holds no denial any more", func() bool {
+			return strings.Contains(region.Metrics(), "iapmesh_denials_held 0")
+		})
+	}
+	mesh.Unblock(ana.Subject)
+	mesh.Eventually("the same denial serves for nothing once the block was lifted", func() bool {
+		_, err := edge.Deny(denial)
+		return fault.Is(err, fault.Conflict) && strings.Contains(err.Error(), keyring.ErrLifted.Error())
+	})
+	edge.EventuallyServes(edge.SignIn("ana@example.com"))
+}

@@ -1,0 +1,64 @@
+package integration_test
+
+import (
+	"context"
+	"net/http"
+	"testing"
+
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/internal/dev"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func TestASignInSurvivesADepartureButNoRevocation(t *testing.T) {
+	t.Parallel()
+	const ana = "ana@example.com"
+	mesh := nodetest.Start(t, "eu-west")
+	edge, unused := mesh.AddNode("edge", "proxy"), mesh.AddNode("unused", "proxy")
+	// The rotation comes now, and not after an hour.
+	rotate := func() {
+		var resp *iapmeshv1.RotateRecipientGroupResponse
+		if err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, opts ...grpc.CallOption) (err error) {
+			resp, err = iapmeshv1.NewInternalKeyServiceClient(conn).RotateRecipientGroup(ctx,
+				&iapmeshv1.RotateRecipientGroupRequest{Name: keyring.GroupProxies}, opts...)
+			return err
+		}); err != nil {
+			t.Fatal(err)
+		}
+		mesh.AwaitRollout(resp.Rollout)
+	}
+	openForm := func() (submit func() int) {
+		browser := mesh.Browser()
+		var page *http.Response
+		var forms []dev.Form
+		mesh.Eventually("the password form", func() bool {
+			var err error
+			if page, err = browser.Get(t.Context(), edge.URL(nodetest.EchoHost, "/whoami")); err == nil {
+				forms, _ = dev.Forms(page)
+			}
+			return len(forms) > 0
+		})
+		return func() int {
+			arrived, err := browser.Submit(t.Context(), page, forms[0],
+				map[string]string{"username": ana, "password": mesh.Password(ana)})
+			if err != nil {
+				t.Fatal(err)
+			}
+			return arrived.StatusCode
+		}
+	}
+	first, second := openForm(), openForm()
+	unused.Stop()
+	unused.Remove()
+	rotate()
+	if got := first(); got != http.StatusOK {
+		t.Errorf("after a departure, the sign-in ends with %d", got)
+	}
+	mesh.RevokeNode("unused-1")
+	if got := second(); got != http.StatusBadRequest {
+		t.Errorf("after the revocation of the proxy that left, the sign-in ends with %d", got)
+	}
+}

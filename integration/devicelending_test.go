@@ -1,0 +1,196 @@
+package integration_test
+
+import (
+	"net/http"
+	"net/url"
+	"regexp"
+	"strings"
+	"testing"
+
+	"golang.org/x/oauth2"
+
+	"github.com/iapmesh/iapmesh/node/login"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/node/signins"
+)
+
+func TestLinkLendsNoDevice(t *testing.T) {
+	t.Parallel()
+	m := startDeviceMesh(t, "eu-west")
+	laptop, private := m.computer(m.issue(m.laptops, "C1")), m.computer(nil)
+	start := m.home.URL(nodetest.EchoHost, "/managed")
+	const over = "cannot be finished"
+
+	// The laptop follows the link of the other computer. It ends at an address without the result, and what
+	// its history has of that is used up.
+	result := laptop.until("result=", private.until(login.PathDevice, start))
+	page := laptop.open(result)
+	m.wants("the laptop", page, http.StatusBadRequest, over)
+	if query := page.Request.URL.RawQuery; query != "" {
+		t.Errorf("the address bar shows %s", query)
+	}
+	m.wants("the other computer with that result", private.open(result), http.StatusBadRequest, over)
+
+	// The result of the laptop's own sign-in fits no other attempt.
+	own, err := url.Parse(laptop.until("result=", start))
+	if err != nil {
+		t.Fatal(err)
+	}
+	other, err := url.Parse(private.until("result=", start))
+	if err != nil {
+		t.Fatal(err)
+	}
+	other.RawQuery = url.Values{"state": other.Query()["state"], "result": own.Query()["result"]}.Encode()
+	m.wants("a result in another attempt", private.open(other.String()), http.StatusBadRequest, over)
+
+	// The provider's address, which comes after the check, has no device either.
+	private = m.computer(nil)
+	m.wants("the laptop's way to the provider", private.open(laptop.until("client_id=", start)),
+		http.StatusBadRequest, over)
+	m.wants("in the end, the other computer", private.visit("/managed"), http.StatusForbidden, needsDevice)
+}
+
+// commandLine is the address that "iapmesh login" opens.
+func (m *deviceMesh) commandLine(verifier, more string) string {
+	return m.home.URL(nodetest.EchoHost, login.PathCommandLine+"?challenge="+
+		oauth2.S256ChallengeFromVerifier(verifier)+more)
+}
+
+// redeem is what "iapmesh login" and "iapmesh token" do with a code. It returns the status that /managed has
+// for their token; 0 if the code is refused.
+func (m *deviceMesh) redeem(code, verifier, proof string) int {
+	m.t.Helper()
+	var key, token map[string]string
+	form := url.Values{"code": {code}, "verifier": {verifier}, login.ParamProof: {proof}}
+	if m.post(nodetest.SignInHost, login.PathCode, form, &key) != http.StatusOK {
+		return 0
+	}
+	form = url.Values{"session": {key["session"]}, "secret": {signins.RenewalSecret(key["key"], nodetest.EchoHost)}}
+	if status := m.post(nodetest.EchoHost, login.PathToken, form, &token); status != http.StatusOK {
+		m.t.Fatalf("a token: %d", status)
+	}
+	return m.Program("the command line", token["token"]).Get(m.home, nodetest.EchoHost, "/managed").StatusCode
+}
+
+func TestCommandLineGetsTheDeviceOnlyOnIt(t *testing.T) {
+	t.Parallel()
+	m := startDeviceMesh(t, "eu-west")
+	laptop := m.computer(m.issue(m.laptops, "C1"))
+	const loopback = "&port=40404&state=ABCDEFGHIJKLMNOPQRSTUVWXYZ"
+	codeOf := func(answer shown) string {
+		to, err := answer.Location()
+		if err != nil {
+			t.Fatalf("%s: %s", answer.Status, answer.text)
+		}
+		return to.Query().Get("code")
+	}
+
+	verifier := oauth2.GenerateVerifier()
+	page := laptop.open(m.commandLine(verifier, loopback+"&proof=form&step_up=device%3Dlaptops"))
+	m.wants("the confirmation", page, http.StatusOK, "laptops/C1")
+	answer, form := laptop.submit(page, nil)
+	if answer.StatusCode != http.StatusTemporaryRedirect {
+		t.Fatalf("%s: the browser would not bring the form to the program", answer.Status)
+	}
+	if got := m.redeem(codeOf(answer), verifier, ""); got != 0 {
+		t.Errorf("who has only the address with the code gets %d", got)
+	}
+	if got := m.redeem(codeOf(answer), verifier, form.Fields[login.ParamProof]); got != http.StatusOK {
+		t.Errorf("the program on the device gets %d", got)
+	}
+	answer, _ = laptop.submit(page, map[string]string{login.ParamProof: ""})
+	m.wants("a form without the proof", answer, http.StatusBadRequest, "cannot be finished")
+
+	// The browser's session has the device, and programs that could be elsewhere get another one.
+	withDevice := func() {
+		m.wants("the browser", laptop.open(m.home.URL(nodetest.EchoHost,
+			"/.iapmesh/sign_in?rd=/managed&step_up=device%3Dlaptops")), http.StatusOK, served)
+	}
+	withDevice()
+	verifier = oauth2.GenerateVerifier()
+	answer, _ = laptop.submit(laptop.open(m.commandLine(verifier, loopback)), nil)
+	if got := m.redeem(codeOf(answer), verifier, ""); got != http.StatusForbidden {
+		t.Errorf("a program that takes no form gets %d", got)
+	}
+
+	withDevice()
+	verifier = oauth2.GenerateVerifier()
+	page = laptop.open(m.commandLine(verifier, ""))
+	answer, _ = laptop.submit(page, nil)
+	pasted := regexp.MustCompile(`id="copy">([^@<]*)@`).FindStringSubmatch(answer.text)
+	if pasted == nil {
+		t.Fatalf("no code: %s", answer.text)
+	}
+	if got := m.redeem(pasted[1], verifier, ""); got != http.StatusForbidden {
+		t.Errorf("a program with a pasted code gets %d", got)
+	}
+	m.wants("the browser after that", laptop.visit("/managed"), http.StatusOK, served)
+
+	withDevice() // in another tab, while the page for the pasted code is open
+	answer, _ = laptop.submit(page, map[string]string{login.ParamProof: strings.Repeat("A", 26)})
+	m.wants("the old page", answer, http.StatusForbidden, "was not signed in")
+	m.wants("a pasted code that asks for the device", laptop.open(m.commandLine(verifier,
+		"&step_up=device%3Dlaptops")), http.StatusForbidden, "cannot use your device")
+	m.wants("a pasted code that claims to take a form", laptop.open(m.commandLine(verifier, "&proof=form")),
+		http.StatusBadRequest, "not valid")
+}
+
+// fromAddress says, as a load balancer does, that requests come from an address.
+type fromAddress struct {
+	http.RoundTripper
+	address string
+}
+
+func (f fromAddress) RoundTrip(r *http.Request) (*http.Response, error) {
+	r = r.Clone(r.Context())
+	r.Header.Set("X-Forwarded-For", f.address)
+	return f.RoundTripper.RoundTrip(r)
+}
+
+func TestMCPClientGetsTheDeviceOnlyOnIt(t *testing.T) {
+	t.Parallel()
+	m := startDeviceMesh(t, "eu-west")
+	m.Apply(strings.Replace(m.home.DeviceSettings(), "name: mesh\n", "name: mesh\ntrusted_proxies: [127.0.0.0/8]\n", 1))
+	laptop := m.computer(m.issue(m.laptops, "C1"))
+	c := &mcpClient{t: t, mesh: m.Mesh, http: m.Browser().Client, verifier: oauth2.GenerateVerifier()}
+	consent := func(config *oauth2.Config, says string) func() (*oauth2.Token, error) {
+		page := laptop.open(config.AuthCodeURL("s", oauth2.S256ChallengeOption(c.verifier),
+			oauth2.SetAuthURLParam("resource", m.home.URL(nodetest.EchoHost, "/mcp"))))
+		m.wants("the consent page", page, http.StatusOK, says)
+		answer, _ := laptop.submit(page, map[string]string{"answer": "allow"})
+		to, err := answer.Location()
+		if err != nil {
+			t.Fatalf("%s: %s", answer.Status, answer.text)
+		}
+		return func() (*oauth2.Token, error) {
+			return config.Exchange(c.context(), to.Query().Get("code"), oauth2.VerifierOption(c.verifier))
+		}
+	}
+	calls := func(what string, tokens *oauth2.Token, want string) {
+		t.Helper()
+		if _, text := c.call(m.home, "/mcp", "Authorization", "Bearer "+tokens.AccessToken); !strings.Contains(text,
+			want) {
+			t.Errorf("%s: want %q: %s", what, want, text)
+		}
+	}
+	refreshed := func(old *oauth2.Token) *oauth2.Token {
+		return c.gets("a refresh", func() (*oauth2.Token, error) { return c.refresh(m.home, old) })
+	}
+
+	redeem := consent(c.at(m.home), "counts as the managed device <strong>laptops/C1")
+	own := c.http.Transport
+	c.http.Transport = fromAddress{own, "203.0.113.9"}
+	c.isRefused("the code at another address", redeem)
+	c.http.Transport = own
+	tokens := c.gets("the code on the device", redeem)
+	calls("a local client", tokens, served)
+	c.http.Transport = fromAddress{own, "203.0.113.9"} // the laptop has moved
+	calls("a local client after a refresh", refreshed(tokens), served)
+	c.http.Transport = own
+
+	hosted := c.at(m.home)
+	hosted.RedirectURL = "https://agent.example/callback"
+	tokens = c.gets("the code of a hosted client", consent(hosted, "It will be refused"))
+	calls("a hosted client", tokens, needsDevice)
+	calls("a hosted client after a refresh", refreshed(tokens), needsDevice)
+}

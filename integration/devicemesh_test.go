@@ -1,0 +1,224 @@
+package integration_test
+
+import (
+	"crypto/tls"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/json"
+	"fmt"
+	"html"
+	"io"
+	"net/http"
+	"net/url"
+	"regexp"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/dev"
+	"github.com/iapmesh/iapmesh/internal/dev/mdm"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+)
+
+// deviceMesh has the authorities laptops and phones, and these paths of nodetest.EchoHost:
+//
+//	/whoami   for everybody
+//	/managed  from a laptop
+//	/both     from a laptop, with a fresh second factor
+//	/mcp      an MCP server, from a laptop
+type deviceMesh struct {
+	*nodetest.Mesh
+	t               *testing.T
+	home            *nodetest.Region // where device_url leads
+	laptops, phones *mdm.CA
+	app             string
+}
+
+func startDeviceMesh(t *testing.T, regions ...string) *deviceMesh {
+	t.Helper()
+	m := &deviceMesh{Mesh: nodetest.StartWithDevices(t, regions...), t: t, laptops: newMDM(t, "Laptops"),
+		phones: newMDM(t, "Phones")}
+	m.home = m.In(regions[0])
+	m.app = m.Serve(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		w.Header().Set("Content-Type", "application/json")
+		fmt.Fprintf(w, `{"jsonrpc":"2.0","id":1,"result":{"served":%q}}`, r.URL.RequestURI())
+	})).URL
+	m.trust(m.laptops, "")
+	return m
+}
+
+func newMDM(t *testing.T, name string) *mdm.CA {
+	t.Helper()
+	ca, err := mdm.New(name)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return ca
+}
+
+// trust applies the configuration, with this CA and these further fields for laptops.
+func (m *deviceMesh) trust(laptops *mdm.CA, fields string) {
+	m.t.Helper()
+	config := m.home.DeviceSettings() + fmt.Sprintf("---\n{kind: DeviceAuthority, name: laptops, ca: %q, %s}\n"+
+		"---\n{kind: DeviceAuthority, name: phones, ca: %q}\n", laptops.PEM(), fields, m.phones.PEM())
+	for name, more := range map[string]string{
+		"managed": "allow: [{authenticated: true, devices: [laptops]}]",
+		"both":    "allow: [{authenticated: true, devices: [laptops], mfa: 1h}]",
+		"mcp": "allow: [{authenticated: true, devices: [laptops]}], " +
+			"mcp: {redirect_uris: ['https://agent.example/callback']}",
+	} {
+		config += fmt.Sprintf("---\n{kind: Route, name: %s, hosts: [%s], path: /%[1]s, identity_providers: [dev], "+
+			"upstreams: [{url: %[3]q, ca: %[4]q}], %[5]s}\n", name, nodetest.EchoHost, m.app, m.CertPEM(), more)
+	}
+	m.Apply(config)
+}
+
+func (m *deviceMesh) issue(ca *mdm.CA, name string, change ...func(*x509.Certificate)) *tls.Certificate {
+	m.t.Helper()
+	template := x509.Certificate{Subject: pkix.Name{CommonName: name}}
+	for _, f := range change {
+		f(&template)
+	}
+	c, err := ca.Issue(template)
+	if err != nil {
+		m.t.Fatal(err)
+	}
+	return &c
+}
+
+// computer is a browser of ana, which shows its certificate to every server that asks.
+type computer struct {
+	*dev.Browser
+	mesh    *deviceMesh
+	prompts atomic.Int32 // how often a server has asked
+	stopAt  string       // it follows no redirect to an address with this text
+}
+
+func (m *deviceMesh) computer(certificate *tls.Certificate) *computer {
+	c := &computer{Browser: m.Browser(), mesh: m}
+	config := c.Client.Transport.(*http.Transport).TLSClientConfig
+	config.ClientSessionCache = tls.NewLRUClientSessionCache(8)
+	config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+		c.prompts.Add(1)
+		if certificate == nil {
+			return &tls.Certificate{}, nil
+		}
+		return certificate, nil
+	}
+	rules := c.Client.CheckRedirect
+	c.Client.CheckRedirect = func(r *http.Request, via []*http.Request) error {
+		if c.stopAt != "" && strings.Contains(r.URL.String(), c.stopAt) {
+			return http.ErrUseLastResponse
+		}
+		return rules(r, via)
+	}
+	return c
+}
+
+// shown is a page that a computer has reached.
+type shown struct {
+	*http.Response
+	text string
+}
+
+// open goes to an address, and signs ana in if it is asked to. It tries again while a node cannot answer yet.
+func (c *computer) open(address string) (page shown) {
+	c.mesh.t.Helper()
+	c.mesh.Eventually("an answer from "+address, func() bool {
+		const user = "ana@example.com"
+		resp, err := c.SignIn(c.mesh.t.Context(), address, user, c.mesh.Password(user))
+		if err != nil {
+			c.mesh.t.Log(err)
+			return false
+		}
+		page = readPage(resp)
+		return resp.StatusCode < http.StatusInternalServerError
+	})
+	return page
+}
+
+func readPage(resp *http.Response) shown {
+	text, _ := io.ReadAll(resp.Body) // it is in memory
+	resp.Body = io.NopCloser(strings.NewReader(string(text)))
+	_, words, _ := strings.Cut(string(text), "</style>")
+	if words == "" {
+		words = string(text)
+	}
+	return shown{resp, html.UnescapeString(words)}
+}
+
+func (c *computer) visit(path string) shown {
+	c.mesh.t.Helper()
+	return c.open(c.mesh.home.URL(nodetest.EchoHost, path))
+}
+
+var confirmLink = regexp.MustCompile(`href="([^"]*)">Confirm that it is you`)
+
+// confirm presses the button of a step-up.
+func (c *computer) confirm(page shown) shown {
+	c.mesh.t.Helper()
+	link := confirmLink.FindStringSubmatch(page.text)
+	if link == nil {
+		c.mesh.t.Fatalf("%s at %s has no button: %s", page.Status, page.Request.URL, page.text)
+	}
+	to, err := page.Request.URL.Parse(link[1])
+	if err != nil {
+		c.mesh.t.Fatal(err)
+	}
+	return c.open(to.String())
+}
+
+// until goes to an address, and returns the first one with this text to which it is redirected.
+func (c *computer) until(text, address string) string {
+	c.mesh.t.Helper()
+	c.stopAt = text
+	defer func() { c.stopAt = "" }()
+	page := c.open(address)
+	to, err := page.Location()
+	if err != nil {
+		c.mesh.t.Fatalf("%s does not lead to %s: %s: %s", address, text, page.Status, page.text)
+	}
+	return to.String()
+}
+
+// submit sends the form of a page. It follows no redirect to a program.
+func (c *computer) submit(page shown, fields map[string]string) (answer shown, sent dev.Form) {
+	c.mesh.t.Helper()
+	forms, err := dev.Forms(page.Response)
+	if err != nil || len(forms) != 1 {
+		c.mesh.t.Fatalf("%s: %d forms: %v: %s", page.Request.URL, len(forms), err, page.text)
+	}
+	c.stopAt = "code="
+	defer func() { c.stopAt = "" }()
+	c.mesh.Eventually("the form is taken", func() bool {
+		resp, err := c.Submit(c.mesh.t.Context(), page.Response, forms[0], fields)
+		if err != nil {
+			return false
+		}
+		answer = readPage(resp)
+		return resp.StatusCode < http.StatusInternalServerError
+	})
+	return answer, forms[0]
+}
+
+func (m *deviceMesh) wants(what string, page shown, status int, text string) {
+	m.t.Helper()
+	if page.StatusCode != status || !strings.Contains(page.text, text) {
+		m.t.Errorf("%s: want %d with %q, got %s at %s: %s", what, status, text, page.Status, page.Request.URL.Path,
+			page.text)
+	}
+}
+
+// post sends the form of a program, and decodes the answer if it is a yes.
+func (m *deviceMesh) post(host, path string, form url.Values, into *map[string]string) (status int) {
+	m.t.Helper()
+	program := &mcpClient{t: m.t, mesh: m.Mesh}
+	resp, text := program.send(m.Browser().Client, http.MethodPost, m.home.URL(host, path), form.Encode(),
+		"Content-Type", "application/x-www-form-urlencoded")
+	if resp.StatusCode == http.StatusOK {
+		if err := json.Unmarshal([]byte(text), into); err != nil {
+			m.t.Fatalf("%s: %v", text, err)
+		}
+	}
+	return resp.StatusCode
+}

@@ -1,0 +1,281 @@
+package integration_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/nat/entrance"
+	"github.com/iapmesh/iapmesh/internal/testkit/scenario"
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/node/resource"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// joinConns passes bytes until one side ends.
+func joinConns(a, b net.Conn) {
+	go func() {
+		_, _ = io.Copy(a, b)
+		a.Close()
+	}()
+	_, _ = io.Copy(b, a)
+	b.Close()
+}
+
+// behindBalancer returns how a load balancer at 127.0.0.9 connects to a proxy for a client.
+func behindBalancer(r *nodetest.Region) func(client string) (net.Conn, error) {
+	r.Stop()
+	r.Configure(func(c *node.Config) { c.Listen.ProxyProtocol = []string{"127.0.0.9/32"} })
+	r.Start()
+	r.AwaitReady()
+	balancer, backend := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 9)}}, r.Config().Listen.Proxy
+	return func(client string) (net.Conn, error) {
+		c, err := balancer.Dial("tcp", backend)
+		if err == nil {
+			fmt.Fprintf(c, "PROXY TCP4 %s 192.0.2.1 50000 443\r\n", client)
+		}
+		return c, err
+	}
+}
+
+// startWayOut is an HTTP proxy for sites.test:443, and the load balancer behind it. That one names
+// 203.0.113.7 as the client, and takes the first proxy that accepts.
+func startWayOut(t *testing.T, proxies ...*nodetest.Region) (url string) {
+	var backends []func(string) (net.Conn, error)
+	for _, r := range proxies {
+		backends = append(backends, behindBalancer(r))
+	}
+	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Method != http.MethodConnect || r.Host != "sites.test:443" {
+			t.Errorf("the HTTP proxy got %s %s", r.Method, r.Host)
+			return
+		}
+		for _, backend := range backends {
+			to, err := backend("203.0.113.7")
+			if err != nil {
+				continue
+			}
+			from, _, _ := http.NewResponseController(w).Hijack()
+			fmt.Fprint(from, "HTTP/1.1 200 OK\r\n\r\n")
+			joinConns(from, to)
+			return
+		}
+		w.WriteHeader(http.StatusServiceUnavailable)
+	}))
+	t.Cleanup(s.Close)
+	return s.URL
+}
+
+func TestASiteNeedsOneName(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	eu, first, second := mesh.In("eu-west"), mesh.AddNode("first", "proxy"), mesh.AddNode("second", "proxy")
+	way := startWayOut(t, first, second)
+	env := node.Env{Getenv: func(name string) string { return map[string]string{"HTTPS_PROXY": way}[name] }}
+	check := func(pin [32]byte) error { return node.CheckEntrance(t.Context(), "sites.test", pin, env) }
+	if err := check(mesh.BootstrapPin()); err == nil || !strings.Contains(err.Error(), "it is off") {
+		t.Errorf("before Settings name it: %v", err)
+	}
+	key := mesh.IssueKey("plant", func(r *iapmeshv1.IssueKeyRequest) {
+		r.Private, r.Grants, r.Regions, r.RouteSelector = true, nil, []string{"plant"}, "echo"
+		r.SourceCidrs = []string{"203.0.113.0/24"}
+	})
+	config := scenario.WithEntrance(mesh, eu.Config().Listen.Proxy) // a site may know another name
+	mesh.Apply(config)
+	if used := mesh.Status().Compatibility.String(); !strings.Contains(used, `"entrance"`) {
+		t.Errorf("the feature is not in use: %s", used)
+	}
+	if right, other := check(mesh.BootstrapPin()), check([32]byte{1}); right != nil || other == nil {
+		t.Errorf("with a key of this mesh: %v; of another: %v", right, other)
+	}
+
+	plant := mesh.AddNodeWith("plant", nodetest.NodeOptions{Key: key, DialOut: true, Entrance: "sites.test",
+		HTTPSProxy: way})
+	ana := eu.SignIn("ana@example.com")
+	for _, region := range []*nodetest.Region{eu, first, second} {
+		if echo := region.EventuallyServes(ana); echo.ServedBy != "plant" {
+			t.Errorf("%s: a node of region %q has connected to the application", region.Name, echo.ServedBy)
+		}
+	}
+	mesh.Eventually("the aggregator has the site's decision, and its join with its address", func() bool {
+		var decision, join bool
+		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{}) {
+			d := scenario.Decode(t, r)
+			decision = decision || d.Region == "plant" && d.Detail["from_node"] != ""
+			join = join || d.Detail["name"] == "plant-1" && d.Detail["source"] == "203.0.113.7"
+		}
+		return decision && join
+	})
+	if got := mesh.Node("plant-1").Report.GetDialOut().GetEntrance(); got != "sites.test:443" {
+		t.Errorf("it reports the entrance %q", got)
+	}
+	if got := first.Metrics(); !regexp.MustCompile(`iapmesh_entrance_connections\{caller="site"\} [1-9]`).MatchString(got) {
+		t.Error("the proxy at the entrance counts no connection of a site")
+	}
+	mesh.Eventually("doctor has checked the entrance from the site", func() bool {
+		return slices.ContainsFunc(diagnose(t, mesh), func(c *iapmeshv1.Check) bool {
+			return c.Object == "entrance sites.test:443" && c.Result == iapmeshv1.CheckResult_CHECK_RESULT_OK
+		})
+	})
+
+	// A request passes through the first proxy when that one stops. It ends once the site has moved.
+	arrived, release := make(chan struct{}), make(chan struct{})
+	var calls atomic.Int32
+	slow := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodPost && calls.Add(1) == 1 {
+			close(arrived)
+			<-release
+		}
+	}))
+	defer slow.Close()
+	free := sync.OnceFunc(func() { close(release) })
+	defer free()
+	mesh.Apply(regexp.MustCompile(`url: http[^}]*`).ReplaceAllString(config, "url: "+slow.URL))
+	var running sync.WaitGroup
+	running.Go(func() {
+		req, _ := http.NewRequest(http.MethodPost, eu.URL(nodetest.EchoHost, "/"), nil)
+		resp, err := ana.Client(func(context.Context) (net.Conn, error) {
+			return net.Dial("tcp", eu.Config().Listen.Proxy)
+		}).Do(req)
+		if err != nil || resp.StatusCode != http.StatusOK {
+			t.Errorf("the request that passed through the proxy: %v, %v", resp, err)
+		}
+	})
+	<-arrived
+	running.Go(first.Stop)
+	mesh.Eventually("the site has come to the second proxy", func() bool {
+		return strings.Contains(second.Metrics(), `iapmesh_entrance_connections{caller="site"}`)
+	})
+	free()
+	running.Wait()
+	if calls.Load() != 1 {
+		t.Errorf("the application got the request %d times", calls.Load())
+	}
+	mesh.ApplyWithoutWaiting(config) // for the proxy that has stopped
+
+	mesh.RotateAuthority()
+	plant.Stop()
+	plant.Start()
+	plant.AwaitReport()
+	eu.EventuallyServes(ana)
+
+	plant.Stop()
+	if err := plant.Leave(t.Context()); err != nil {
+		t.Errorf("leave: %v", err)
+	}
+}
+
+// warningsOf returns those of a dry run.
+func warningsOf(t *testing.T, mesh *nodetest.Mesh, yaml string) (warnings string) {
+	t.Helper()
+	docs, err := resource.Parse("mesh.yaml", []byte(yaml))
+	req := &iapmeshv1.ApplyRequest{DryRun: true}
+	for _, d := range docs {
+		req.Resources = append(req.Resources, &iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name, Spec: d.JSON})
+	}
+	err = errors.Join(err, mesh.Try(func(ctx context.Context, c grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		resp, err := iapmeshv1.NewConfigServiceClient(c).Apply(ctx, req, o...)
+		warnings = strings.Join(resp.GetWarnings(), "\n")
+		return err
+	}))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return warnings
+}
+
+func TestSwitchingTheEntranceOffEndsItsConnections(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	eu := mesh.In("eu-west")
+	name := eu.Config().Listen.Proxy
+	config := scenario.WithEntrance(mesh, name)
+	for address, want := range map[string]iapmeshv1.CheckResult{name: iapmeshv1.CheckResult_CHECK_RESULT_OK,
+		mesh.Serve(nil).Listener.Addr().String(): iapmeshv1.CheckResult_CHECK_RESULT_FINDING,
+		nodetest.Addresses(t)():                  iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED} {
+		mesh.Apply(scenario.WithEntrance(mesh, address))
+		mesh.Eventually(fmt.Sprintf("doctor says %s before there is a site", want), func() bool {
+			return slices.ContainsFunc(diagnose(t, mesh), func(c *iapmeshv1.Check) bool {
+				return c.Object == "entrance "+address && c.Result == want
+			})
+		})
+	}
+	mesh.Apply(config)
+	mesh.AddNodeWith("plant", nodetest.NodeOptions{DialOut: true, Entrance: name})
+	ana := eu.SignIn("ana@example.com")
+	eu.EventuallyServes(ana)
+	stream := eu.Stream(ana)
+	without := strings.Replace(config, "entrance: "+name+"\n", "", 1)
+	for yaml, warns := range map[string]bool{config: false, without: true} {
+		if got := warningsOf(t, mesh, yaml); strings.Contains(got, "These dial out: plant") != warns {
+			t.Errorf("want a warning of the site only without the entrance: %q", got)
+		}
+	}
+	mesh.ApplyWithoutWaiting(without)
+	select {
+	case <-stream:
+	case <-time.After(nodetest.Patience):
+		t.Error("the stream goes on")
+	}
+	mesh.Eventually("status names the cause", func() bool {
+		mesh.Drift(time.Second)
+		status, _ := mesh.TryStatus()
+		return slices.ContainsFunc(status.GetWarnings(), func(w *iapmeshv1.Warning) bool {
+			return strings.Contains(w.Text, "node plant") && strings.Contains(w.Text, "the entrance, which is off")
+		})
+	})
+}
+
+func TestRateLimitsAtTheEntranceCountEachCaller(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	front := mesh.AddNode("front", "proxy")
+	balance, name := behindBalancer(front), front.Config().Listen.Proxy
+	mesh.Apply(scenario.WithEntrance(mesh, name))
+	from := func(address string) (locate func() error) {
+		client, err := entrance.NewClient(entrance.ClientConfig{Address: name,
+			NetDial: func(context.Context, string, string) (net.Conn, error) { return balance(address) }})
+		if err != nil {
+			t.Fatal(err)
+		}
+		c, err := peer.Pinned{Pin: mesh.BootstrapPin(), Via: client.Dial}.Dial(t.Context(), name)
+		if err != nil {
+			t.Fatal(err)
+		}
+		conn, _ := grpc.NewClient("passthrough:///x", c.DialOptions()...)
+		t.Cleanup(func() { conn.Close() })
+		return func() error {
+			_, err := iapmeshv1.NewEnrollServiceClient(conn).Locate(t.Context(), &iapmeshv1.LocateRequest{})
+			return err
+		}
+	}
+	eager := from("203.0.113.7")
+	var err error
+	for i := 0; i < 1000 && err == nil; i++ {
+		err = eager()
+	}
+	if err == nil || !strings.Contains(err.Error(), "too many attempts") {
+		t.Fatalf("a caller that asks without a pause: %v", err)
+	}
+	other := from("198.51.100.7")
+	for i := range 20 { // the whole burst
+		if err := other(); err != nil {
+			t.Fatalf("call %d of another caller at the same proxy: %v", i+1, err)
+		}
+	}
+}

@@ -1,0 +1,24 @@
+package integration_test
+
+import (
+	"net/http"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/testkit/scenario"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+)
+
+func TestASiteFindsARestoredMeshAtTheEntrance(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	eu := mesh.In("eu-west")
+	name := eu.Config().Listen.Proxy
+	mesh.Apply(scenario.WithEntrance(mesh, name))
+	mesh.AddNodeWith("plant", nodetest.NodeOptions{DialOut: true, Entrance: name})
+	saved := mesh.Save("mesh.snapshot")
+	eu.Stop()
+	eu.Rebootstrap(saved)
+	eu.Start()
+	mesh.Confirm() // it waits until the site has reported its denials
+	mesh.Eventually("the site serves", func() bool { return eu.TrySignIn("ana@example.com").StatusCode == http.StatusOK })
+}

@@ -1,0 +1,45 @@
+package integration_test
+
+import (
+	"context"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/scenario"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// A user's sign-out proves that there was a session. A stolen proxy that makes a call again and again is soon
+// refused: every node holds what it writes.
+func TestAStolenProxyCannotFillTheReplicatedState(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	edge := mesh.AddNode("edge", "proxy")
+	ana := edge.SignIn("ana@example.com")
+	ana.SignOut(edge)
+	mesh.Eventually("the record of the sign-out, which names the user of the session's token", func() bool {
+		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{Kind: "revocation"}) {
+			if d := scenario.Decode(t, r).Detail; d["action"] == "revoke.session" && d["reason"] == "signed out" &&
+				d["user"] == ana.Subject {
+				return true
+			}
+		}
+		return false
+	})
+
+	edge.Stop()
+	taken := 0
+	err := callAs(t.Context(), edge.DataDir(),
+		func(ctx context.Context, c iapmeshv1.MeshServiceClient) error {
+			for ; taken < 1000; taken++ {
+				if _, err := c.Confirm(ctx, &iapmeshv1.ConfirmRequest{}); err != nil {
+					return err
+				}
+			}
+			return nil
+		})
+	if !fault.Is(err, fault.Exhausted) {
+		t.Errorf("%d calls were taken, then %v", taken, err)
+	}
+}

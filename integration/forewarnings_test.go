@@ -1,0 +1,36 @@
+package integration_test
+
+import (
+	"testing"
+
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+)
+
+func TestAFullDiskIsAWarningUntilThereIsRoom(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	home := mesh.In("eu-west")
+	home.Stop()
+	home.ShowDiskAsFilled(99)
+	home.Start()
+	awaitWarnings(t, mesh, "disk on eu-west-1, the disk of "+home.DataDir()+" is nearly full: 100.0 MiB of")
+	home.ShowDiskAsFilled(50)
+	awaitWarnings(t, mesh)
+}
+
+func TestANodeWithoutGossipIsAWarningUntilItHasIt(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	second := mesh.AddNodeWith("second", nodetest.NodeOptions{Region: "eu-west"})
+	restartWith := func(gossip string) {
+		second.Stop()
+		second.Configure(func(c *node.Config) { c.Listen.Gossip = gossip })
+		second.Start()
+	}
+	address := second.Config().Listen.Gossip
+	restartWith("")
+	awaitWarnings(t, mesh, "gossip in region eu-west, there is no gossip on second-1")
+	restartWith(address)
+	awaitWarnings(t, mesh)
+}

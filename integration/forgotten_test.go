@@ -1,0 +1,147 @@
+package integration_test
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/cluster/raftstore"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// forget lets a mesh of three control nodes forget what is committed in do: one's log is put back, one was
+// away, and the one that is ahead is stopped.
+func forget(t *testing.T, ahead, putBack, away *nodetest.Region, do func()) {
+	t.Helper()
+	log, copied := filepath.Join(putBack.DataDir(), "raft"), filepath.Join(t.TempDir(), "raft")
+	putBack.Stop()
+	if err := os.CopyFS(copied, os.DirFS(log)); err != nil {
+		t.Fatal(err)
+	}
+	away.Stop()
+	putBack.Start()
+	do()
+	ahead.Stop()
+	putBack.Stop()
+	if err := errors.Join(os.RemoveAll(log), os.CopyFS(log, os.DirFS(copied))); err != nil {
+		t.Fatal(err)
+	}
+	putBack.Start()
+	away.Start()
+}
+
+// One control node's disk is put back while another is away, so that the mesh forgets whom it had blocked.
+// The third still knows.
+func TestWhoWasBlockedByForgottenCommitsIsBlockedAgain(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
+	ahead, away := mesh.In("eu-west"), mesh.In("ap-south")
+	proxy := mesh.AddNode("edge", "proxy")
+	ana, mallory := ahead.SignIn("ana@example.com"), ahead.SignIn("mallory@example.com")
+	var term uint64
+	forget(t, ahead, mesh.In("us-east"), away, func() {
+		elsewhere, atProxy := ahead.SignIn("mallory@example.com"), ahead.SignIn("mallory@example.com")
+		mesh.Block(mallory.Subject)
+		ahead.EventuallyRefuses(elsewhere) // a browser forgets a session that is refused
+		proxy.EventuallyRefuses(atProxy)   // it may have followed a node that was just stopped
+		term = mesh.Status().Term
+		proxy.Stop()
+	})
+	away.EventuallyServes(mallory) // nobody whom the mesh can ask knows better
+	warns := func(text string) {
+		t.Helper()
+		mesh.Eventually("status says: "+text, func() bool {
+			status, _ := mesh.TryStatus() // it fails while nobody leads
+			return slices.ContainsFunc(status.GetWarnings(),
+				func(w *iapmeshv1.Warning) bool { return strings.Contains(w.Text, text) })
+		})
+	}
+	proxy.Start()
+	warns("which the leader does not have. Follow the runbook docs/runbooks/lost-commits.md")
+	mesh.Eventually("a term that the forgotten commits do not know", func() bool {
+		status, err := mesh.TryStatus()
+		if err == nil && status.Term > term+2 { // the two that stopped may each have begun one
+			return true
+		}
+		_, _ = mesh.TryTransferLeadership("") // it fails while nobody leads
+		return false
+	})
+	warns("commits may be lost") // also under another leader
+
+	ahead.Start()
+	if err := ahead.AwaitEnd(); !errors.Is(err, raftstore.ErrRewritten) {
+		t.Fatalf("the control node that was ahead ended with %v", err)
+	}
+	ahead.Start()
+	for _, region := range mesh.Regions() {
+		region.EventuallyRefuses(mallory)
+		region.EventuallyServes(ana)
+	}
+	warns("denials are in force again")
+}
+
+// The control node that was ahead never comes back. The audit log knows whom it had blocked.
+func TestWhoWasBlockedByForgottenCommitsIsBlockedByTheTrail(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
+	archive, away := mesh.In("eu-west"), mesh.In("ap-south")
+	ana, mallory := archive.SignIn("ana@example.com"), archive.SignIn("mallory@example.com")
+	forget(t, mesh.In("us-east"), archive, away, func() {
+		mesh.Block(mallory.Subject)
+		mesh.Eventually("the audit log has it", func() bool {
+			return slices.ContainsFunc(mesh.AuditLog(time.Now().Add(-time.Hour)), func(d keyring.Denial) bool {
+				return d.Value == mallory.Subject
+			})
+		})
+	})
+	away.EventuallyRefuses(mallory)
+	away.EventuallyServes(ana)
+}
+
+// The first leader after the loss reaches no audit log, and uses the indexes of the lost commits again.
+func TestALaterLeaderFindsForgottenCommitsInTheAuditLog(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
+	archive, away := mesh.In("eu-west"), mesh.In("ap-south")
+	ana, mallory := archive.SignIn("ana@example.com"), archive.SignIn("mallory@example.com")
+	mesh.UseKey("vault", iapmeshv1.Role_ROLE_AGGREGATOR)
+	copies := mesh.AddNode("vault", "aggregator")
+	var lostUntil uint64
+	forget(t, archive, mesh.In("us-east"), away, func() {
+		mesh.Block(mallory.Subject)
+		lostUntil = mesh.Status().Revision.Index
+		mesh.Eventually("the second aggregator has it", func() bool {
+			return slices.ContainsFunc(copies.AuditLog(time.Now().Add(-time.Hour)), func(d keyring.Denial) bool {
+				return d.Value == mallory.Subject
+			})
+		})
+		copies.Stop()
+	})
+	away.EventuallyServes(mallory) // nobody whom the mesh can ask knows better
+	for i := 0; mesh.Status().Revision.Index <= lostUntil; i++ {
+		mesh.Block(fmt.Sprint(mallory.Subject, i))
+	}
+	first := mesh.Status().Term
+	mesh.Eventually("another leader", func() bool {
+		_, _ = mesh.TryTransferLeadership("") // it fails while nobody leads
+		status, err := mesh.TryStatus()
+		return err == nil && status.Term > first
+	})
+	mesh.Block(mallory.Subject + "-last") // it has begun to lead
+
+	copies.Start()
+	away.EventuallyRefuses(mallory)
+	away.EventuallyServes(ana)
+	mesh.Eventually("status says so", func() bool {
+		return slices.ContainsFunc(mesh.Status().Warnings, func(w *iapmeshv1.Warning) bool {
+			return strings.Contains(w.Text, "denials are in force again")
+		})
+	})
+}

@@ -1,0 +1,59 @@
+package integration_test
+
+import (
+	"crypto/rand"
+	"errors"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/snapshotfile"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/membership"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// savedAt reports whether a snapshot of now has a record.
+func savedAt(mesh *nodetest.Mesh, path string) bool {
+	return slices.ContainsFunc(mesh.Open(mesh.Save(rand.Text())).Entries,
+		func(e snapshotfile.Entry) bool { return e.Key == path })
+}
+
+// awaitFormer moves the clocks until the records of proxies that have left are among the former nodes.
+func awaitFormer(mesh *nodetest.Mesh, ids ...string) {
+	for range 3 { // no node that runs expires meanwhile
+		mesh.Drift(10 * time.Hour)
+		mesh.OutlastSilence()
+	}
+	for _, id := range ids {
+		mesh.Eventually("the move of the record", func() bool { return savedAt(mesh, state.FormerPath(id)) })
+	}
+}
+
+// The aggregator is no control node: it has the record only if its stream carries it.
+func TestAnAggregatorStillTakesTheRecordsOfAFormerNode(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	aggregator := mesh.AddNodeWith("agg", nodetest.NodeOptions{Region: "us", Roles: []string{"aggregator"},
+		Key: mesh.IssueKey("agg", func(r *iapmeshv1.IssueKeyRequest) {
+			r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR}
+		})})
+	mesh.AddNodeWith("stays", nodetest.NodeOptions{Region: "us"})
+	gone := mesh.AddNodeWith("gone", nodetest.NodeOptions{Region: "us"})
+	id := gone.NodeID()
+	gone.Stop()
+	gone.Remove()
+	awaitFormer(mesh, id)
+
+	since := mesh.Now()
+	mesh.Eventually("a late record", func() bool { // the node may learn what it is before it has sent one
+		gone.Start()
+		var removed *membership.RemovedError
+		if err := gone.AwaitEnd(); !errors.As(err, &removed) || removed.State != keyring.NodeLeft {
+			t.Fatalf("it ended by %v", err)
+		}
+		return len(aggregator.Records(&iapmeshv1.QueryRequest{Node: id, From: state.Stamp(since)})) > 0
+	})
+}

@@ -1,0 +1,39 @@
+package integration_test
+
+import (
+	"context"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// One field of a report that changes by itself would make every node report each second.
+func TestAnIdleProxyLeavesReportsOut(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	mesh.AddNode("px", "proxy")
+	err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, _ ...grpc.CallOption) error {
+		ctx, cancel := context.WithCancel(ctx)
+		defer cancel()
+		watch, err := iapmeshv1.NewClusterServiceClient(conn).WatchStatus(ctx, // GetStatus would prompt it
+			&iapmeshv1.WatchStatusRequest{Interval: durationpb.New(200 * time.Millisecond)})
+		for err == nil {
+			var resp *iapmeshv1.WatchStatusResponse
+			resp, err = watch.Recv()
+			for _, n := range resp.GetStatus().GetNodes() {
+				if n.Node.Name == "px-1" && n.Live && resp.Status.At.AsTime().Sub(n.ReportedAt.AsTime()) > 3*time.Second {
+					return nil
+				}
+			}
+		}
+		return err
+	})
+	if err != nil {
+		t.Errorf("it never pauses for 3 s: %v", err)
+	}
+}

@@ -1,0 +1,208 @@
+package integration_test
+
+import (
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/clock"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/node/resource"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const oneDay = 24 * time.Hour
+
+func certificateEnd(r *nodetest.Region) time.Time {
+	_, line, _ := strings.Cut(r.Metrics(), "\niapmesh_certificate_expiry_timestamp_seconds ")
+	value, _, _ := strings.Cut(line, "\n")
+	seconds, _ := strconv.ParseFloat(value, 64)
+	return time.Unix(int64(seconds), 0)
+}
+
+// awaitCertificate waits until the node has a certificate that was issued at the right time plus off.
+func awaitCertificate(mesh *nodetest.Mesh, r *nodetest.Region, off time.Duration) {
+	mesh.Eventually("a certificate by the new time", func() bool {
+		left := certificateEnd(r).Sub(mesh.Now().Add(off))
+		return left > keyring.NodeCertLife-time.Hour && left < keyring.NodeCertLife+time.Hour
+	})
+}
+
+// awaitJumpWarning waits until status answers, and warns of a jump in these words; empty: of none.
+func awaitJumpWarning(mesh *nodetest.Mesh, text string) {
+	mesh.Eventually("the warning of a jump: "+text, func() bool {
+		status, err := mesh.TryStatus()
+		warns := slices.ContainsFunc(status.GetWarnings(), func(w *iapmeshv1.Warning) bool {
+			return w.Kind == iapmeshv1.WarningKind_WARNING_KIND_CLOCK_STEP && strings.Contains(w.Text, text)
+		})
+		return err == nil && warns == (text != "")
+	})
+}
+
+// keepingAMonth gives the first node a retention.
+func keepingAMonth(mesh *nodetest.Mesh) *nodetest.Region {
+	r := mesh.In("eu-west")
+	r.Stop()
+	r.Configure(func(c *node.Config) { c.Audit.Keep = resource.Duration(30 * oneDay) })
+	r.Start()
+	r.AwaitReady()
+	r.AwaitReport()
+	return r
+}
+
+func signInRecords(mesh *nodetest.Mesh) int {
+	return len(mesh.Records(&iapmeshv1.QueryRequest{Kind: "sign_in"}))
+}
+
+func TestALoneNodeRecoversFromAWrongClock(t *testing.T) {
+	t.Parallel()
+	running := (*nodetest.Region).Jump
+	stopped := func(r *nodetest.Region, d time.Duration) {
+		r.Stop()
+		r.Jump(d)
+		r.Start()
+	}
+	for name, tc := range map[string]struct {
+		off        time.Duration
+		begin, end func(*nodetest.Region, time.Duration)
+	}{
+		"a day ahead":                        {oneDay, running, running},
+		"45 days ahead at boot":              {45 * oneDay, stopped, running},
+		"400 days ahead, right after a boot": {400 * oneDay, running, stopped},
+		"a day behind":                       {-oneDay, running, running},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			mesh := nodetest.Start(t, "eu-west")
+			eu := keepingAMonth(mesh)
+			ana, bob := eu.SignIn("ana@example.com"), eu.SignIn("bob@example.com")
+			mesh.Revoke(bob)
+			ca := mesh.Authorities()[0].Authority.Serial
+			mesh.Eventually("that the sign-ins are stored", func() bool { return signInRecords(mesh) >= 2 })
+
+			tc.begin(eu, tc.off)
+			switch {
+			case tc.off < 0:
+				awaitJumpWarning(mesh, "jumped back")
+			case tc.off < keyring.AdminLife:
+				awaitCertificate(mesh, eu, tc.off)
+				awaitJumpWarning(mesh, "wait until 2")
+			default: // the administrator's credential has expired by that clock
+				awaitCertificate(mesh, eu, tc.off)
+				mesh.Eventually("that /readyz warns", func() bool {
+					_, body := eu.Health()
+					return strings.Contains(body, "the clock has jumped forward")
+				})
+			}
+			if status := ana.Poll(eu, nodetest.EchoHost, "/whoami"); status == http.StatusOK {
+				t.Error("a session counts that is not valid by the node's clock")
+			}
+
+			tc.end(eu, -tc.off)
+			awaitCertificate(mesh, eu, 0)
+			awaitJumpWarning(mesh, "")
+			eu.AwaitReady()
+			eu.Serves(ana, http.StatusOK)
+			eu.Serves(bob, http.StatusUnauthorized)
+			if all := mesh.Authorities(); len(all) != 1 || all[0].Authority.Serial != ca {
+				t.Errorf("the CAs: %v", all)
+			}
+			if n := signInRecords(mesh); n < 2 {
+				t.Errorf("the audit log has %d sign-ins", n)
+			}
+			if signedIn := mesh.SignedIn(); !slices.ContainsFunc(signedIn, func(s string) bool { return strings.Contains(s, "ana") }) {
+				t.Errorf("signed in: %v", signedIn)
+			}
+		})
+	}
+}
+
+func TestAMachineThatHasSleptRenewsAtOnceAndDeletesLater(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	mesh.In("eu-west").SignIn("ana@example.com")
+	mesh.Eventually("that the sign-in is stored", func() bool { return signInRecords(mesh) > 0 })
+	eu := keepingAMonth(mesh)
+	eu.Jump(45 * oneDay)
+	awaitCertificate(mesh, eu, 45*oneDay)
+	awaitJumpWarning(mesh, "jumped forward")
+	mesh.Drift(clock.Hold)
+	awaitJumpWarning(mesh, "")
+	mesh.Eventually("that old records are deleted", func() bool {
+		markers, _ := filepath.Glob(filepath.Join(eu.DataDir(), node.CollectDir, "*", "*", "*.deleted.segment"))
+		return len(markers) > 0
+	})
+}
+
+// Without its file, the node knows by its certificate that a long time has passed.
+func TestAMeshThatWasOffFor500DaysStarts(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	eu := mesh.In("eu-west")
+	eu.Stop()
+	if err := os.Remove(filepath.Join(eu.DataDir(), "clock.json")); err != nil {
+		t.Fatal(err)
+	}
+	eu.Jump(500 * oneDay)
+	eu.Start()
+	awaitCertificate(mesh, eu, 500*oneDay)
+	eu.AwaitReady()
+	eu.Jump(-500 * oneDay) // so that the administrator's credential counts again
+	awaitJumpWarning(mesh, "")
+	if all := mesh.Authorities(); len(all) != 1 {
+		t.Errorf("the CA was rotated by a time that nothing has confirmed: %v", all)
+	}
+}
+
+func TestAControlNodeThatCommandsRefuseIsNotReady(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	second := mesh.AddNode("second", "control")
+	mesh.In("eu-west").Stop()
+	second.Jump(2 * oneDay)
+	mesh.Eventually("that it says why", func() bool {
+		return strings.Contains(second.Unready(), "commands cannot use this node")
+	})
+}
+
+func TestAProxyWithAWrongClockKeepsItsCertificate(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	ana := mesh.In("eu-west").SignIn("ana@example.com")
+	edge := mesh.AddNode("edge", "proxy")
+	end, keys := certificateEnd(edge), len(mesh.SigningKeys())
+	edge.Jump(400 * oneDay)
+	mesh.Eventually("that it is not ready", func() bool { return strings.Contains(edge.Unready(), "clock") })
+	mesh.Revoke(mesh.In("eu-west").SignIn("bob@example.com")) // with each new view, it looks what is due
+	edge.Jump(-400 * oneDay)
+	edge.AwaitReady()
+	edge.Serves(ana, http.StatusOK)
+	if !certificateEnd(edge).Equal(end) || len(mesh.SigningKeys()) != keys {
+		t.Errorf("its certificate ends at %s, and ended at %s; keys: %v", certificateEnd(edge), end, mesh.SigningKeys())
+	}
+}
+
+func TestASignedDenialOutlastsAWrongClock(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	edge := mesh.AddNode("edge", "proxy")
+	bob := edge.SignIn("bob@example.com")
+	denial := mesh.SignDenial(keyring.Denial{Kind: keyring.DenySubject, Value: bob.Subject})
+	mesh.In("eu-west").Stop()
+	if _, err := edge.Deny(denial); err != nil {
+		t.Fatal(err)
+	}
+	edge.Stop()
+	edge.Jump(oneDay)
+	edge.Start()
+	edge.AwaitReady()
+	edge.Jump(-oneDay)
+	edge.Serves(bob, http.StatusUnauthorized)
+}

@@ -1,0 +1,86 @@
+package integration_test
+
+import (
+	"context"
+	"net"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+)
+
+// admittedConn calls admitted when the server has answered the client's certificate, before gRPC sends a call.
+type admittedConn struct {
+	net.Conn
+	admitted func()
+	writes   atomic.Int32
+}
+
+func (c *admittedConn) Write(p []byte) (int, error) {
+	c.writes.Add(1)
+	return c.Conn.Write(p)
+}
+
+func (c *admittedConn) Read(p []byte) (int, error) {
+	n, err := c.Conn.Read(p)
+	if c.writes.Load() > 1 { // the first one is the ClientHello
+		c.admitted()
+	}
+	return n, err
+}
+
+// leaveAfter lets a stopped node leave. Between the handshake and the request, it calls meanwhile.
+func leaveAfter(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region, meanwhile func()) error {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), nodetest.Patience)
+	defer cancel()
+	connected := make(chan struct{})
+	paused, resume := context.WithCancel(ctx)
+	defer resume()
+	admitted := sync.OnceFunc(func() {
+		close(connected)
+		<-paused.Done()
+	})
+	dial := func(ctx context.Context, network, address string) (net.Conn, error) {
+		conn, err := new(net.Dialer).DialContext(ctx, network, address)
+		if err != nil {
+			return nil, err
+		}
+		return &admittedConn{Conn: conn, admitted: admitted}, nil
+	}
+	done := make(chan error, 1)
+	go func() {
+		_, err := node.Leave(ctx, r.Config(), node.Env{Now: mesh.Now, NetDial: dial})
+		done <- err
+	}()
+	select {
+	case <-connected:
+	case err := <-done:
+		t.Fatalf("Leave ended before it was connected: %v", err)
+	}
+	meanwhile()
+	resume()
+	return <-done
+}
+
+// The leader refuses a node that has left. That also happens if the answer to its first request is lost.
+func TestLeaveFindsOutWhyTheLeaderRefusesIt(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	gone := mesh.AddNode("gone", "proxy")
+	gone.Stop()
+	if err := leaveAfter(t, mesh, gone, gone.Remove); err != nil {
+		t.Errorf("a node that has left: %v", err)
+	}
+
+	revoked := mesh.AddNode("revoked", "proxy")
+	revoked.Stop()
+	err := leaveAfter(t, mesh, revoked, func() { mesh.RevokeNodeWithoutWaiting(revoked.Config().Name) })
+	if !fault.Is(err, fault.Denied) || !strings.Contains(err.Error(), "was revoked at") {
+		t.Errorf("a revoked node: %v", err)
+	}
+}

@@ -1,0 +1,121 @@
+package integration_test
+
+import (
+	"context"
+	"net/http"
+	"net/http/httptest"
+	"net/url"
+	"path"
+	"strings"
+	"testing"
+
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const overseenYAML = `
+{kind: TemporaryGroup, name: root, requesters: [dev/engineering], approvers: [dev/finance], max: 2h}
+---
+{kind: TemporaryGroup, name: fire, requesters: [dev/engineering], self_approval: true, max: 1h, webhook: {secret: chat}}
+---
+{kind: Route, name: admin, hosts: [echo.localhost], path: /admin, identity_providers: [dev],
+ answer: {status: 200, text: welcome}, allow: [{groups: [temporary/root, temporary/fire]}]}`
+
+// atConsole signs a user in there.
+func (a asker) atConsole(user string) {
+	a.mesh.Eventually(user+" signs in at the console", func() bool {
+		page, err := a.browser.SignIn(a.t.Context(), a.at.Console("/keys"), user, a.mesh.Password(user))
+		return err == nil && page.StatusCode == http.StatusOK
+	})
+}
+
+// awaits loads a page until it has the first text, and then demands the others, as seen.is does.
+func (a asker) awaits(address string, texts ...string) (page seen) {
+	a.t.Helper()
+	a.mesh.Eventually(address+" says "+texts[0], func() bool {
+		page = a.opens(address)
+		return strings.Contains(page.text, texts[0])
+	})
+	return page.is(http.StatusOK, texts...)
+}
+
+func inactiveMemberships(t *testing.T, mesh *nodetest.Mesh) map[string]string {
+	t.Helper()
+	var list *iapmeshv1.ListMembershipsResponse
+	err := mesh.Try(func(ctx context.Context, c grpc.ClientConnInterface, o ...grpc.CallOption) (err error) {
+		list, err = iapmeshv1.NewMembershipServiceClient(c).ListMemberships(ctx,
+			&iapmeshv1.ListMembershipsRequest{}, o...)
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return list.Inactive
+}
+
+func TestAnAdministratorOverseesTemporaryAccess(t *testing.T) {
+	t.Parallel()
+	chat := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
+	t.Cleanup(chat.Close)
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	setWebhook(t, mesh, chat.URL)
+	mesh.Apply(overseenYAML)
+	ana, bob := newAsker(t, mesh, "ana@example.com"), newAsker(t, mesh, "bob@example.com")
+	ana.atConsole("ana@example.com")
+	console, own := ana.at.Console, ana.at.URL(nodetest.SignInHost, "/.iapmesh/")
+	app := func(path string) string { return ana.at.URL(nodetest.EchoHost, path) }
+
+	// A review counts who can take access.
+	ana.awaits(console("/access/route/admin"), "0 of 2 known users may open admin. 1 can take temporary access at once",
+		"Nobody: the user takes it", "1 of dev/finance")
+	ana.opens(console("/access")).is(http.StatusOK, "1 can take access")
+	ana.opens(console("/access/requests")).is(http.StatusOK, "0 users have temporary access", "temporary/fire")
+
+	// The alarm of an emergency has its reason, and leads to all that was done.
+	ana.opens(app("/before")).is(http.StatusOK)
+	fire := path.Base(ana.posts(own+"access/fire", "reason=<i>smoke&duration=5m").is(http.StatusOK).Request.URL.Path)
+	ana.awaits(app("/admin/during"), "welcome")
+	link := ana.awaits(console("/"), "&lt;i&gt;smoke").link("Show the request, and what was done")
+	ana.awaits(link, "/admin/during", "&lt;i&gt;smoke", "taken without approval", "!/before")
+	ana.posts(link, "do=end-membership&value="+fire, "Origin", console("")).is(http.StatusOK, "Withdrawn")
+	ana.opens(app("/afterwards")).is(http.StatusOK)
+	ana.awaits(console("/audit"), "/afterwards")
+	ana.opens(link).is(http.StatusOK, "/admin/during", "!/afterwards")
+	again := ana.posts(own+"access/fire", "reason=more+smoke&duration=5m").is(http.StatusOK).Request.URL.String()
+	ana.awaits(console("/"), "They did so 2 times", "more smoke")
+	ana.posts(again, "answer=withdraw").is(http.StatusOK)
+	ana.awaits(console("/access/providers"), "Answers", "1 identity provider")
+
+	// A membership that gives no access is not active, for anybody who looks.
+	id := approved(ana, bob, "1h")
+	extension := approved(ana, bob, "5m")
+	ana.awaits(console("/access/requests"), "1 user has temporary access", "approved by bob@example.com", "!Inactive")
+	for yaml, why := range map[string]string{
+		strings.Replace(overseenYAML, "[dev/engineering]", "[dev/nobody]", 1): "no longer among",
+		strings.Replace(overseenYAML, "temporary/root, ", "", 1):              "no route names the group",
+	} {
+		mesh.Apply(yaml)
+		ana.awaits(console("/access/requests"), why, "Inactive", "0 users have temporary access")
+		if got := inactiveMemberships(t, mesh); !strings.Contains(got[id], why) || got[extension] != got[id] || len(got) != 2 {
+			t.Errorf("the inactive memberships: %q, want %q", got, why)
+		}
+		ana.opens(own+"requests/"+id).is(http.StatusOK, why, "gives you no access", "!You have access")
+		bob.opens(own+"requests/"+id).is(http.StatusOK, "!has access")
+		ana.opens(own+"routes").is(http.StatusOK, "!You have it until")
+	}
+	mesh.Apply(overseenYAML)
+	ana.awaits(app("/admin"), "welcome")
+
+	// The block of an approver names what they approved, and can end it.
+	block := console("/sessions/block?user=bob@example.com")
+	ways := ana.opens(block).is(http.StatusOK, "1 membership that it approved or extended stays: ana@example.com in temporary/root")
+	_, account, _ := strings.Cut(ways.text, `value="end-approved:`)
+	account, _, _ = strings.Cut(account, `"`)
+	ana.posts(block, "reason=lost&do="+url.QueryEscape(account), "Origin", console("")).is(http.StatusOK)
+	ana.opens(console("/access/requests")).is(http.StatusOK, "1 user has temporary access", "bob@example.com (now blocked)")
+	ana.posts(block, "reason=lost&do=end-approved:"+url.QueryEscape(account), "Origin", console("")).
+		is(http.StatusOK, "0 users have temporary access")
+	ana.opens(app("/admin")).is(http.StatusForbidden)
+}

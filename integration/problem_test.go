@@ -1,0 +1,168 @@
+package integration_test
+
+import (
+	"context"
+	"errors"
+	"net"
+	"net/http"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/cluster/raftstore"
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/identity"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// unconnected is the transport of an engine without other members.
+type unconnected struct{ net.Listener }
+
+func (unconnected) Dial(string, string, time.Duration) (net.Conn, error) {
+	return nil, errors.New("there is no other member")
+}
+
+// commitOffline restarts the only control node of a mesh, and meanwhile makes a commit that this release would
+// not make.
+func commitOffline(t *testing.T, r *nodetest.Region, change func(store.Reader) store.Txn) (at store.Revision) {
+	t.Helper()
+	r.Stop()
+	defer r.Start()
+	config := r.Config()
+	id, err := identity.Read(t.Context(), config.SealedDirectory())
+	if err != nil {
+		t.Fatal(err)
+	}
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	engine, err := raftstore.Open(raftstore.Config{Dir: filepath.Join(r.DataDir(), node.RaftDir), NodeID: id.NodeID,
+		Seal: id.Sealer, Transport: unconnected{l}, DiskStall: time.Hour})
+	if err != nil {
+		t.Fatal(err)
+	}
+	ctx, stop := context.WithTimeout(t.Context(), nodetest.Patience)
+	ended := make(chan error, 1)
+	go func() { ended <- engine.Run(ctx) }()
+	err = errors.New("the engine does not lead")
+	_ = engine.RunAsLeader(ctx, func(ctx context.Context, _ store.Term) error {
+		defer stop()
+		at, err = engine.Commit(ctx, change(engine))
+		return err
+	})
+	<-ended
+	if err != nil {
+		t.Fatal(err)
+	}
+	return at
+}
+
+// awaitProblem waits until /readyz, the metrics and status all name the node's problem.
+func awaitProblem(mesh *nodetest.Mesh, r *nodetest.Region, cause, says string) {
+	mesh.Eventually(r.Name+" is not ready: "+says, func() bool {
+		code, body := r.Health()
+		return code == http.StatusServiceUnavailable && strings.Contains(body, says) &&
+			strings.Contains(r.Metrics(), `iapmesh_node_problem{cause="`+cause+`"} 1`)
+	})
+	mesh.Eventually("status names "+r.Name, func() bool {
+		status, _ := mesh.TryStatus()
+		return slices.ContainsFunc(status.GetWarnings(), func(w *iapmeshv1.Warning) bool {
+			return strings.HasPrefix(w.Text, "node "+r.Config().Name+" is not ready") && strings.Contains(w.Text, says)
+		})
+	})
+}
+
+func rolloutOf(t *testing.T, mesh *nodetest.Mesh, at store.Revision) (rollout *iapmeshv1.Rollout) {
+	t.Helper()
+	err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		s, err := iapmeshv1.NewClusterServiceClient(conn).WatchRollout(ctx,
+			&iapmeshv1.WatchRolloutRequest{Revision: state.RevisionProto(at)}, o...)
+		if err == nil {
+			var first *iapmeshv1.WatchRolloutResponse
+			first, err = s.Recv()
+			rollout = first.GetRollout()
+		}
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return rollout
+}
+
+func TestANodeThatDoesNotUnderstandTheStateServesNobody(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	control, proxy := mesh.In("eu-west"), mesh.AddNode("px", "proxy")
+	ana := proxy.SignIn("ana@example.com")
+	wantRefusal := func(at store.Revision, cause, says string) {
+		t.Helper()
+		awaitProblem(mesh, proxy, cause, says)
+		awaitProblem(mesh, control, cause, says)
+		resp, err := ana.Try(proxy, nodetest.EchoHost, "/whoami")
+		if err != nil || resp.StatusCode != http.StatusServiceUnavailable {
+			t.Errorf("%s: a request: %v, %v", cause, resp, err)
+		}
+		if r := rolloutOf(t, mesh, at); r.InForce != 0 || r.Complete || !strings.Contains(r.Behind[0].Problem, says) {
+			t.Errorf("%s: rollout: %v", cause, r)
+		}
+	}
+
+	stream := proxy.Stream(ana)
+	revocation := state.PutRevocation(&keyring.Revocation{Kind: "email", Value: "ana@example.com"})
+	at := commitOffline(t, control, func(store.Reader) store.Txn { return store.Txn{Puts: []store.Entry{revocation}} })
+	wantRefusal(at, "revocation", "a revocation of kind")
+	select {
+	case <-stream:
+	case <-time.After(nodetest.Patience):
+		t.Error("an open stream goes on")
+	}
+
+	ref, spec := resource.Ref{Kind: "Zone", Name: "new"}, []byte(`{"kind":"Zone","name":"new","planet":"mars"}`)
+	hash := resource.HashOf(ref, spec)
+	at = commitOffline(t, control, func(store.Reader) store.Txn {
+		return store.Txn{Deletes: []string{revocation.Key}, Puts: []store.Entry{
+			state.PutBlob(hash, &iapmeshv1.Resource{Kind: ref.Kind, Name: ref.Name, Spec: spec}),
+			state.PutManifest(&iapmeshv1.Manifest{
+				Entries: []*iapmeshv1.ManifestEntry{{Kind: ref.Kind, Name: ref.Name, Hash: hash[:]}}})}}
+	})
+	wantRefusal(at, "configuration", "Zone/new: json: unknown field")
+
+	// An administrator can replace what the leader cannot read.
+	mesh.AwaitRollout(mesh.Apply(mesh.Configuration() + "\n---\nkind: Zone\nname: new\n"))
+	proxy.EventuallyServes(ana)
+}
+
+func TestALostGroupKeyIsNotReplaced(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	control := mesh.In("eu-west")
+	ana := control.SignIn("ana@example.com")
+	path := state.RecipientGroupPath(keyring.GroupControl)
+	var group store.Entry
+	commitOffline(t, control, func(s store.Reader) store.Txn {
+		group, _ = s.Get(t.Context(), path)
+		return store.Txn{Deletes: []string{path}}
+	})
+	awaitProblem(mesh, control, "secrets", "this node cannot decrypt its secrets: secret control/")
+	mesh.RotateSigningKeys() // the leader has run its tasks since
+
+	commitOffline(t, control, func(s store.Reader) store.Txn {
+		if _, err := s.Get(t.Context(), path); err == nil {
+			t.Error("the leader has made a new key for the group")
+		}
+		return store.Txn{Puts: []store.Entry{group}}
+	})
+	control.AwaitReady()
+	mesh.AddNode("px", "proxy").EventuallyServes(ana) // the CA's key is still there
+}

@@ -1,0 +1,71 @@
+package integration_test
+
+import (
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/testkit/scenario"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// onlyIn says that the applications can be reached in one region alone. The header X-Iapmesh-Region tells them
+// which region's node has connected to them.
+func onlyIn(mesh *nodetest.Mesh, region string) {
+	mesh.Apply(strings.ReplaceAll(mesh.Configuration(), "upstreams: [{", "upstreams: [{region: "+region+", "))
+}
+
+func TestAnApplicationOfOneRegionIsServedInAll(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	here, there := mesh.In("eu-west"), mesh.AddNode("us-east", "proxy")
+	onlyIn(mesh, there.Name)
+	ana := here.SignIn("ana@example.com")
+	for _, region := range mesh.Regions() {
+		if echo := region.Verifies(ana); echo.ServedBy != there.Name {
+			t.Errorf("%s: node of region %q has connected to the application", region.Name, echo.ServedBy)
+		}
+	}
+	stream := here.Stream(ana)
+
+	mesh.Eventually("both nodes have a record of each request, and name each other", func() bool {
+		sent, received := map[string]bool{}, map[string]bool{}
+		for _, r := range mesh.Records(&iapmeshv1.QueryRequest{User: ana.Subject, Kind: "decision", Route: "echo"}) {
+			switch d := scenario.Decode(t, r); {
+			case d.Destination == "node://us-east-1":
+				sent[d.RequestID] = true
+			case d.Detail["from_node"] == "eu-west-1" && d.Region == there.Name && d.Decision == audit.Allow:
+				received[d.RequestID] = true
+			}
+		}
+		for _, a := range ana.Answers(here) {
+			if a.Status == http.StatusOK && (!sent[a.Request] || !received[a.Request]) {
+				return false
+			}
+		}
+		return len(sent) > 1
+	})
+
+	mesh.Revoke(ana)
+	select {
+	case <-stream:
+	case <-time.After(nodetest.Patience):
+		t.Error("the stream goes on after the revocation")
+	}
+	here.EventuallyRefuses(ana)
+
+	bob := here.SignIn("bob@example.com")
+	stream = here.Stream(bob)
+	mesh.RevokeNode("us-east-1")
+	select {
+	case <-stream:
+	case <-time.After(nodetest.Patience):
+		t.Error("the stream goes on after the revocation of the node that has connected to the application")
+	}
+	mesh.Eventually("nobody else connects to the application", func() bool {
+		return bob.Poll(here, nodetest.EchoHost, "/") == http.StatusBadGateway
+	})
+}

@@ -1,0 +1,244 @@
+package integration_test
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/testkit/scenario"
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// relayed is a mesh whose site reaches only the proxies that are meant as relays.
+type relayed struct {
+	*nodetest.Mesh
+	home, plant *nodetest.Region
+	relays      []*nodetest.Region
+}
+
+func startRelayed(t testing.TB, relays int) *relayed {
+	m := &relayed{Mesh: nodetest.Start(t, "eu-west")}
+	m.home = m.In("eu-west")
+	for i := range relays {
+		m.relays = append(m.relays, m.AddNode(fmt.Sprint("relay", i), "proxy"))
+	}
+	m.plant = m.AddNodeWith("plant", nodetest.NodeOptions{DialOut: true, Key: m.IssuePrivateKey("plant", "echo,billing,plant-*")})
+	return m
+}
+
+// cutsHome returns when the site reaches all proxies but the first.
+func (m *relayed) cutsHome() {
+	m.home.CutSpares()
+	m.Eventually("the site is connected to its relays alone", func() bool {
+		r := m.Node("plant-1").GetReport().GetDialOut()
+		return int(r.GetConnected()) == len(m.relays) && r.Links[0].Relayed && r.Links[0].NodeName == "eu-west-1"
+	})
+}
+
+func isRelaying(r *nodetest.Region) bool {
+	return !strings.Contains(r.Metrics(), "\niapmesh_relay_connections 0\n")
+}
+
+// inUse removes the first relay that has a connection from the list, and returns it.
+func (m *relayed) inUse() (r *nodetest.Region) {
+	m.Eventually("a proxy relays", func() bool {
+		i := slices.IndexFunc(m.relays, isRelaying)
+		if i >= 0 {
+			r = m.relays[i]
+			m.relays = slices.Delete(m.relays, i, i+1)
+		}
+		return i >= 0
+	})
+	return r
+}
+
+func routeInto(region, name, url string) string {
+	return fmt.Sprintf("---\nkind: Route\nname: %s\nhosts: [%s]\npath: /%[1]s\nidentity_providers: [dev]\n"+
+		"upstreams: [{url: '%[3]s', region: %[4]s}]\nallow: [{authenticated: true}]\n", name, nodetest.EchoHost, url, region)
+}
+
+func clientAt(user *nodetest.Session, address string) *http.Client {
+	return user.Client(func(ctx context.Context) (net.Conn, error) {
+		return new(net.Dialer).DialContext(ctx, "tcp", address)
+	})
+}
+
+func awaitEnd(t *testing.T, stream <-chan struct{}, what string) {
+	t.Helper()
+	select {
+	case <-stream:
+	case <-time.After(nodetest.Patience):
+		t.Error(what + " has not ended")
+	}
+}
+
+func TestAProxyThatASiteCannotReachUsesARelay(t *testing.T) {
+	t.Parallel()
+	m := startRelayed(t, 1)
+	ana := m.home.SignIn("ana@example.com")
+	onlyIn(m.Mesh, "plant")
+	m.cutsHome()
+	if echo := m.home.EventuallyServes(ana); echo.ServedBy != "plant" {
+		t.Errorf("a node of region %q has connected to the application", echo.ServedBy)
+	}
+	m.Eventually("the site has decided by the real caller", func() bool {
+		return slices.ContainsFunc(m.Records(&iapmeshv1.QueryRequest{User: ana.Subject, Kind: "decision"}),
+			func(r *iapmeshv1.QueryResponse) bool {
+				d := scenario.Decode(t, r)
+				return d.Region == "plant" && d.Detail["from_node"] == "eu-west-1"
+			})
+	})
+	m.Eventually("doctor has asked the site through the relay", func() bool {
+		return slices.ContainsFunc(diagnose(t, m.Mesh), func(c *iapmeshv1.Check) bool {
+			return slices.Contains(c.Nodes, "plant/plant-1") && c.Object == "connection to node eu-west-1" &&
+				c.Result == iapmeshv1.CheckResult_CHECK_RESULT_OK
+		})
+	})
+	relay := m.inUse()
+	if metrics := relay.Metrics(); !strings.Contains(metrics, `iapmesh_relay_requests_total{result="ok"}`) ||
+		strings.Contains(metrics, "\niapmesh_relay_bytes_total 0\n") {
+		t.Error("the relay has counted nothing")
+	}
+	m.Drift(20 * time.Second)
+	m.plant.AwaitReport()
+	awaitWarnings(t, m.Mesh)
+
+	stream := m.home.Stream(ana)
+	m.RevokeNode(relay.Config().Name)
+	awaitEnd(t, stream, "a stream through a revoked relay")
+	_ = relay.AwaitEnd()
+	m.Eventually("there is a warning, now that no relay is left", func() bool {
+		return strings.Contains(fmt.Sprint(m.Status().Warnings), "node plant-1 cannot connect to eu-west-1")
+	})
+}
+
+// orders is an application at the site, and a user who sends it POSTs, which nobody repeats.
+type orders struct {
+	t                *testing.T
+	app              *httptest.Server
+	client           *http.Client
+	url              string
+	arrived, release chan struct{}
+	got, sent        atomic.Int64
+}
+
+func startOrders(t *testing.T) *orders {
+	o := &orders{t: t, arrived: make(chan struct{}, 2), release: make(chan struct{})}
+	o.app = httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		io.Copy(io.Discard, r.Body)
+		o.got.Add(1)
+		if r.URL.RawQuery == "slow" {
+			o.arrived <- struct{}{}
+			select {
+			case <-o.release:
+			case <-t.Context().Done():
+			}
+		}
+	}))
+	t.Cleanup(o.app.Close)
+	return o
+}
+
+func (o *orders) comeTo(m *nodetest.Mesh, r *nodetest.Region) {
+	o.client = clientAt(r.SignIn("ana@example.com"), r.Config().Listen.Proxy)
+	o.url = r.URL(nodetest.EchoHost, "/plant-orders")
+	m.Eventually("the site serves", func() bool { return o.post("", 1) == nil })
+}
+
+func (o *orders) post(query string, size int) error {
+	res, err := o.client.Post(o.url+query, "text/plain", strings.NewReader(strings.Repeat("x", size)))
+	if err != nil {
+		return err
+	}
+	defer res.Body.Close()
+	if text, _ := io.ReadAll(res.Body); res.StatusCode != http.StatusOK {
+		return fmt.Errorf("%s: %.200s", res.Status, text)
+	}
+	o.sent.Add(1)
+	return nil
+}
+
+// survive has requests under way while a node stops, and sends more. Those end when moved returns.
+func (o *orders) survive(stopping func() *nodetest.Region, moved func()) {
+	var users, stop sync.WaitGroup
+	var over atomic.Bool
+	for _, size := range []int{10, 100 << 10} { // over the shared connection, and over one of its own
+		users.Go(func() {
+			if err := o.post("?slow", size); err != nil {
+				o.t.Errorf("a request of %d bytes that was under way: %v", size, err)
+			}
+		})
+		users.Go(func() {
+			for !over.Load() {
+				if err := o.post("", size); err != nil {
+					o.t.Errorf("a request of %d bytes: %v", size, err)
+					return
+				}
+			}
+		})
+		awaitEnd(o.t, o.arrived, "the way of a slow request")
+	}
+	stop.Go(stopping().Stop)
+	moved()
+	close(o.release)
+	stop.Wait()
+	over.Store(true)
+	users.Wait()
+	if o.got.Load() != o.sent.Load() {
+		o.t.Errorf("the application has got %d of %d requests", o.got.Load(), o.sent.Load())
+	}
+}
+
+func TestNoRequestFailsWhenARelayStops(t *testing.T) {
+	t.Parallel()
+	m, o := startRelayed(t, 3), startOrders(t)
+	m.Apply(m.Configuration() + routeInto("plant", "plant-orders", o.app.URL))
+	m.cutsHome()
+	o.comeTo(m.Mesh, m.home)
+	o.survive(m.inUse, func() {
+		m.Eventually("new requests take another relay", func() bool { return slices.ContainsFunc(m.relays, isRelaying) })
+	})
+
+	second := m.inUse()
+	m.Cut(second.Name) // as in a crash
+	m.Eventually("its connections have ended", func() bool { return !isRelaying(second) })
+	if err := o.post("", 10); err != nil {
+		t.Errorf("the first request after a crash: %v", err)
+	}
+	m.Heal(second.Name)
+}
+
+func TestNoRelayedRequestFailsWhenTheEntranceStops(t *testing.T) {
+	t.Parallel()
+	m, o := nodetest.Start(t, "eu-west"), startOrders(t)
+	first, far := m.AddNode("first", "proxy"), m.AddNode("far", "proxy")
+	far.Stop()
+	far.AdvertiseUnusedAddress()
+	far.Configure(func(c *node.Config) { c.Listen.Mesh = "127.0.0.1:0" })
+	far.Start()
+	second := m.AddNode("second", "proxy")
+	way := startWayOut(t, first, second)
+	m.Apply(strings.Replace(m.Configuration(), "name: mesh\n", "name: mesh\nentrance: sites.test\n", 1) +
+		routeInto("plant", "plant-orders", o.app.URL))
+	m.AddNodeWith("plant", nodetest.NodeOptions{DialOut: true, Entrance: "sites.test", HTTPSProxy: way})
+	o.comeTo(m, far)
+	if !slices.ContainsFunc([]*nodetest.Region{m.In("eu-west"), first, second}, isRelaying) {
+		t.Fatal("no proxy relays")
+	}
+	o.survive(func() *nodetest.Region { return first }, func() {
+		m.Eventually("the site has come to the second proxy", func() bool {
+			return strings.Contains(second.Metrics(), `iapmesh_entrance_connections{caller="site"}`)
+		})
+	})
+}

@@ -1,0 +1,189 @@
+package integration_test
+
+import (
+	"encoding/json"
+	"net/http"
+	"net/url"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/dev/idp"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+)
+
+// The identity provider says that a user has signed out, or is disabled: it tells one region, and the user's
+// sessions and streams end in all of them.
+func TestAProviderEndsSessionsInEveryRegion(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
+	eu, us, ap := mesh.In("eu-west"), mesh.In("us-east"), mesh.In("ap-south")
+	first, bob := eu.SignIn("ana@example.com"), us.SignIn("bob@example.com")
+	second := ap.SignIn("ana@example.com")
+	mesh.Eventually("the leader knows who is signed in", func() bool { return len(mesh.SignedIn()) == 3 })
+	stream := us.Stream(second)
+
+	other, err := idp.New(idp.Config{Issuer: "https://other.example.com", ClientID: "iapmesh", ClientSecret: "x"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	claim := func(name string, value any) func(map[string]any) {
+		return func(claims map[string]any) { claims[name] = value }
+	}
+	valid := mesh.LogoutToken(first.Subject, "", nil)
+	header, rest, _ := strings.Cut(valid, ".")
+	payload, signature, _ := strings.Cut(rest, ".")
+	foreign, err := other.SignReport(map[string]any{"iss": "https://other.example.com"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for name, token := range map[string]string{
+		"no token":            "",
+		"no JWT":              "x",
+		"too long":            strings.Repeat("x", 100_000),
+		"algorithm none":      "eyJhbGciOiJub25lIn0." + payload + ".",
+		"changed":             header + "." + payload[:len(payload)-4] + "fQ" + "." + signature,
+		"another's key":       foreign,
+		"of another issuer":   mesh.LogoutToken(first.Subject, "", claim("iss", "https://other.example.com")),
+		"for another client":  mesh.LogoutToken(first.Subject, "", claim("aud", []string{"wiki"})),
+		"with a nonce":        mesh.LogoutToken(first.Subject, "", claim("nonce", "n")),
+		"with an empty nonce": mesh.LogoutToken(first.Subject, "", claim("nonce", "")),
+		"without an event":    mesh.LogoutToken(first.Subject, "", claim("events", struct{}{})),
+		"with another event":  mesh.LogoutToken(first.Subject, "", claim("events", map[string]any{"x": struct{}{}})),
+		"without jti":         mesh.LogoutToken(first.Subject, "", claim("jti", nil)),
+		"expired":             mesh.LogoutToken(first.Subject, "", claim("exp", time.Now().Add(-time.Hour).Unix())),
+		"of tomorrow":         mesh.LogoutToken(first.Subject, "", claim("iat", time.Now().Add(24*time.Hour).Unix())),
+		"of nobody":           mesh.LogoutToken("", "", nil),
+	} {
+		if status, body := eu.ReportLogout(token); status != http.StatusBadRequest {
+			t.Errorf("%s: %d %s", name, status, body)
+		}
+	}
+	eu.Serves(first, http.StatusOK)
+
+	// One session of the provider: that of the second browser.
+	if status, body := eu.ReportLogout(mesh.LogoutToken(first.Subject, mesh.ProviderSessions("ana@example.com")[0],
+		nil)); status != http.StatusOK {
+		t.Fatalf("%d %s", status, body)
+	}
+	began := time.Now()
+	<-stream
+	for _, r := range mesh.Regions() {
+		r.EventuallyRefuses(second)
+	}
+	t.Logf("in every region after %s", time.Since(began))
+	us.Serves(first, http.StatusOK)
+
+	// All of the user's.
+	if status, body := us.ReportLogout(valid); status != http.StatusOK {
+		t.Fatalf("%d %s", status, body)
+	}
+	for _, r := range mesh.Regions() {
+		r.EventuallyRefuses(first)
+		r.Serves(bob, http.StatusOK)
+	}
+	again := eu.SignIn("ana@example.com")
+	mesh.Eventually("the leader knows this sign-in",
+		func() bool { return slices.Contains(mesh.SignedIn(), "ana@example.com") })
+	if status, body := us.ReportLogout(valid); status != http.StatusOK {
+		t.Errorf("again: %d %s", status, body)
+	}
+	eu.Serves(again, http.StatusOK)
+
+	// The provider reports by SCIM that the account is disabled.
+	status, created := us.SCIM(http.MethodPost, "Users", `{"userName": "Ana@example.com", "active": true}`)
+	var user struct{ ID string }
+	if err := json.Unmarshal([]byte(created), &user); err != nil || status != http.StatusCreated {
+		t.Fatalf("%d %s: %v", status, created, err)
+	}
+	eu.Serves(again, http.StatusOK)
+	if status, body := ap.SCIM(http.MethodPatch, "Users/"+user.ID,
+		`{"Operations": [{"op": "Replace", "path": "active", "value": "False"}]}`); status != http.StatusOK {
+		t.Errorf("%d %s", status, body)
+	}
+	for _, r := range mesh.Regions() {
+		r.EventuallyRefuses(again)
+		r.Serves(bob, http.StatusOK)
+	}
+
+	mesh.Cut("eu-west")
+	mesh.Cut("us-east")
+	if status, body := ap.ReportLogout(mesh.LogoutToken(again.Subject, "", nil)); status != http.StatusServiceUnavailable {
+		t.Errorf("without a leader: %d %s", status, body)
+	}
+}
+
+// The same by shared signals, which the provider sends or the leader fetches, and by a frame in the browser.
+func TestSharedSignalsEndSessions(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
+	eu, us := mesh.In("eu-west"), mesh.In("us-east")
+	mesh.ShareSignals()
+	const revoked, disabled, changed = "caep/event-type/session-revoked", "risc/event-type/account-disabled",
+		"caep/event-type/credential-change"
+	ana, bob := eu.SignIn("ana@example.com"), us.SignIn("bob@example.com")
+	mesh.Eventually("the leader knows who is signed in", func() bool { return len(mesh.SignedIn()) == 2 })
+	_, sub, _ := strings.Cut(ana.Subject, "/")
+	byAddress := map[string]any{"format": "email", "email": "ana@example.com"}
+	issuer := mesh.ProviderIssuer()
+	bySubject := map[string]any{"format": "iss_sub", "iss": issuer, "sub": sub}
+	claim := func(name string, value any) func(map[string]any) {
+		return func(claims map[string]any) { claims[name] = value }
+	}
+
+	for name, tc := range map[string]struct {
+		bearer, token string
+		status        int
+		answer        string
+	}{
+		"without the bearer token": {"", mesh.Signal(revoked, byAddress, nil), 400, "authentication_failed"},
+		"no token":                 {nodetest.SignalToken, "x", 400, "invalid_request"},
+		"of another issuer": {nodetest.SignalToken, mesh.Signal(revoked, byAddress, claim("iss", "https://x.example")), 400,
+			"invalid_issuer"},
+		"for another audience": {nodetest.SignalToken, mesh.Signal(revoked, byAddress, claim("aud", "iapmesh")), 400,
+			"invalid_audience"},
+		"a verification": {nodetest.SignalToken, mesh.Signal("ssf/event-type/verification", map[string]any{
+			"format": "opaque", "id": "stream"}, nil), 202, ""},
+		"of a user of another issuer": {nodetest.SignalToken, mesh.Signal(revoked, map[string]any{"format": "iss_sub",
+			"iss": "https://x.example", "sub": sub}, nil), 202, ""},
+		"of yesterday": {nodetest.SignalToken, mesh.Signal(revoked, byAddress, claim("iat",
+			time.Now().Add(-13*time.Hour).Unix())), 202, ""},
+		"a new credential": {nodetest.SignalToken, mesh.Signal(changed, byAddress, claim("events", map[string]any{
+			"https://schemas.openid.net/secevent/" + changed: map[string]any{"change_type": "create"}})), 202, ""},
+	} {
+		if status, body := eu.SendSignal(tc.bearer, tc.token); status != tc.status || !strings.Contains(body, tc.answer) {
+			t.Errorf("%s: %d %s", name, status, body)
+		}
+	}
+	eu.Serves(ana, http.StatusOK)
+
+	for name, end := range map[string]func(){
+		"sent, by address": func() {
+			if status, body := us.SendSignal(nodetest.SignalToken, mesh.Signal(disabled, byAddress, nil)); status != 202 {
+				t.Errorf("%d %s", status, body)
+			}
+		},
+		"fetched, by subject, with a device": func() {
+			mesh.FetchSignal(mesh.Signal(revoked, map[string]any{"format": "complex", "user": bySubject,
+				"device": map[string]any{"format": "opaque", "id": "laptop"}}, nil))
+		},
+		"in a frame": func() {
+			query := url.Values{"iss": {issuer}, "sid": {mesh.ProviderSessions("ana@example.com")[0]}}
+			resp := bob.Get(eu, nodetest.SignInHost, "/.iapmesh/providers/dev/frontchannel_logout?"+query.Encode())
+			if resp.StatusCode != http.StatusOK || resp.Header.Get("X-Frame-Options") != "" {
+				t.Errorf("%s: %v", resp.Status, resp.Header)
+			}
+		},
+	} {
+		before := len(mesh.SignedIn()) // an earlier sign-in of hers may still hold
+		ana := eu.SignIn("ana@example.com")
+		mesh.Eventually("the leader knows this sign-in", func() bool { return len(mesh.SignedIn()) > before })
+		end()
+		for _, r := range mesh.Regions() {
+			r.EventuallyRefuses(ana)
+			r.Serves(bob, http.StatusOK)
+		}
+		t.Log(name)
+	}
+}

@@ -1,0 +1,109 @@
+package integration_test
+
+import (
+	"context"
+	"io"
+	"net"
+	"net/http"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+)
+
+// Users notice nothing of an upgrade, one node at a time.
+func TestUsersAreServedWhileNodesRestart(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	mesh.AddNode("edge", "proxy")
+	ana := mesh.In("eu-west").SignIn("ana@example.com")
+	for _, r := range mesh.Regions() {
+		r.Stop()
+		r.Configure(func(c *node.Config) { c.StopDelay = node.Duration(time.Second) })
+		r.Start()
+		r.AwaitReady()
+	}
+	dial := func(ctx context.Context) (c net.Conn, err error) { // as if DNS had both addresses
+		for _, r := range mesh.Regions() {
+			if c, err = new(net.Dialer).DialContext(ctx, "tcp", r.Config().Listen.Proxy); err == nil {
+				return c, nil
+			}
+		}
+		return nil, err
+	}
+	var served atomic.Int64
+	var over, failed atomic.Bool
+	var pages sync.WaitGroup
+	for range 3 {
+		client := ana.Client(dial)
+		pages.Go(func() {
+			for !over.Load() && !failed.Load() {
+				res, err := client.Get(mesh.In("eu-west").URL(nodetest.EchoHost, "/whoami"))
+				if err != nil {
+					failed.Store(true)
+					t.Error(err)
+					return
+				}
+				if text, err := io.ReadAll(res.Body); err != nil || res.StatusCode != http.StatusOK {
+					failed.Store(true)
+					t.Errorf("%s %.200s: %v", res.Status, text, err)
+				}
+				res.Body.Close()
+				served.Add(1)
+			}
+		})
+	}
+	for _, r := range mesh.Regions() {
+		enough := served.Load() + 20
+		mesh.Eventually("pages are served", func() bool { return served.Load() > enough || failed.Load() })
+		stopped := make(chan struct{})
+		go func() {
+			defer close(stopped)
+			r.Stop()
+		}()
+		mesh.Eventually("load balancers can notice", func() bool {
+			status, why := r.Health()
+			return status == http.StatusServiceUnavailable && strings.Contains(why, "this node is stopping")
+		})
+		<-stopped
+		r.Start()
+		r.AwaitReady()
+	}
+	over.Store(true)
+	pages.Wait()
+}
+
+func TestAStoppingNodeStillRedirectsToHTTPS(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	eu := mesh.In("eu-west")
+	eu.Stop()
+	eu.Configure(func(c *node.Config) { c.Listen.HTTP = nodetest.Addresses(t)() })
+	eu.Start()
+	eu.AwaitReady()
+	address := eu.Config().Listen.HTTP
+	c, err := new(net.Dialer).DialContext(t.Context(), "tcp", address)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer c.Close()
+
+	var stopping sync.WaitGroup
+	defer stopping.Wait()
+	stopping.Go(eu.Stop)
+	mesh.Eventually("the node refuses connections", func() bool {
+		other, err := new(net.Dialer).DialContext(t.Context(), "tcp", address)
+		if err == nil {
+			other.Close()
+		}
+		return err != nil
+	})
+	_, _ = io.WriteString(c, "GET / HTTP/1.1\r\nHost: echo.example.com\r\n\r\n") // the answer shows it
+	if text, err := io.ReadAll(c); !strings.HasPrefix(string(text), "HTTP/1.1 308") {
+		t.Errorf("a client that has connected before gets %q, %v", text, err)
+	}
+}

@@ -1,0 +1,20 @@
+// Package robustness_test is a model-based test of a whole mesh. It plays seeded random sequences of joins,
+// faults, rotations, restores, sign-ins and revocations, and checks three invariants:
+//
+//  1. Safety: once a revocation is reported as in force, the credential never works again on a node that the
+//     report covered or that joined later, unless an administrator lifts the revocation or confirms its loss
+//     in a restore.
+//  2. Liveness: every other valid credential works once the faults have healed, except for sessions that a
+//     documented operation ends.
+//  3. Audit: the audit log verifies, or reports exactly what was lost.
+//
+// A failure prints its seed and a shortened sequence, which can be replayed:
+//
+//	go test ./integration/robustness -run TestRandomSequences -seed 42
+//	go test ./integration/robustness -run TestReplay -sequence 'raft 1; rotate-key edge; suspend-key edge'
+//
+// The seed determines the steps, but not the scheduling of the nodes' goroutines, so a race may need several
+// runs. `make robustness` plays new seeds on both engines.
+//
+// Start with model_test.go, and with the list of operations in sequence_test.go.
+package robustness_test

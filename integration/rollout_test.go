@@ -1,0 +1,37 @@
+package integration_test
+
+import (
+	"net/http"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/node/nodetest"
+)
+
+// What `revoke --wait` promises.
+func TestARevocationIsSaidToBeInForceEverywhereOnlyWhenEveryNodeRefusesTheUser(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
+	away := mesh.Follower()
+	ana := away.SignIn("ana@example.com")
+	mesh.Cut(away.Name)
+	mesh.OutlastSilence()
+	rollout := mesh.RevokeWithoutWaiting(ana)
+	everywhere := make(chan error, 1)
+	go func() { everywhere <- mesh.WatchRollout(rollout, true) }()
+
+	away.Serves(ana, http.StatusOK) // it cannot know
+	mesh.AwaitRollout(rollout)      // the others have it, and the region is silent
+	select {
+	case err := <-everywhere:
+		t.Fatalf("said to be in force everywhere while %s is cut off: %v", away.Name, err)
+	default:
+	}
+
+	mesh.Heal(away.Name)
+	if err := <-everywhere; err != nil {
+		t.Fatal(err)
+	}
+	for _, region := range mesh.Regions() {
+		region.Serves(ana, http.StatusUnauthorized)
+	}
+}

@@ -1,0 +1,80 @@
+package integration_test
+
+import (
+	"context"
+	"slices"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// leaves stops a node and lets it leave.
+func leaves(t *testing.T, r *nodetest.Region) {
+	t.Helper()
+	r.Stop()
+	ctx, cancel := context.WithTimeout(t.Context(), nodetest.Patience)
+	defer cancel()
+	if err := r.Leave(ctx); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// makeLeader returns when a node leads.
+func makeLeader(mesh *nodetest.Mesh, r *nodetest.Region) {
+	mesh.Eventually(r.Name+" leads", func() bool {
+		if _, err := mesh.TryTransferLeadership(r.Config().Name); err != nil {
+			return false
+		}
+		mesh.AwaitVoters() // while two vote, a busy machine may elect the other one again
+		return mesh.Leader() == r
+	})
+}
+
+// twoOfThree is a mesh whose leader has left. Of the others, the aggregator is the one that does not vote.
+func twoOfThree(t *testing.T) (mesh *nodetest.Mesh, voter, follower *nodetest.Region) {
+	t.Helper()
+	mesh = nodetest.Start(t, "eu-west", "us-east", "ap-south")
+	makeLeader(mesh, mesh.In("us-east"))
+	leaves(t, mesh.In("us-east"))
+	mesh.AwaitVoters()
+	makeLeader(mesh, mesh.In("ap-south"))
+	return mesh, mesh.In("ap-south"), mesh.In("eu-west")
+}
+
+func TestThreeControlNodesBecomeOneAndThreeAgain(t *testing.T) {
+	t.Parallel()
+	mesh, voter, last := twoOfThree(t)
+	makeLeader(mesh, last)
+	leaves(t, voter)
+	last.Stop()
+	last.Start()
+	mesh.IssueKey("by-one-vote", nil)
+
+	for _, name := range []string{"second", "third"} {
+		mesh.AddNodeBy(last, name, "control")
+	}
+	mesh.AwaitVoters()
+	last.Stop()
+	mesh.IssueKey("by-the-new-votes", nil)
+}
+
+func TestRecoverFromTheControlNodeThatDoesNotVote(t *testing.T) {
+	t.Parallel()
+	mesh, voter, survivor := twoOfThree(t)
+	bob := survivor.SignIn("bob@example.com")
+	mesh.Block(bob.Subject)
+	survivor.EventuallyRefuses(bob)
+	voter.Stop()
+	survivor.Stop()
+	if _, err := survivor.Recover(); err != nil {
+		t.Fatal(err)
+	}
+	survivor.Start()
+	mesh.Confirm()
+	if !slices.ContainsFunc(mesh.Revocations(), func(r *iapmeshv1.RevocationStatus) bool {
+		return r.Revocation.Value == bob.Subject
+	}) {
+		t.Error("the block is lost")
+	}
+}

@@ -1,0 +1,133 @@
+package integration_test
+
+import (
+	"context"
+	"net/http"
+	"net/http/httptest"
+	"path"
+	"slices"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/dev/app"
+	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// membersYAML opens /admin only to the group, and tells the group to the application at /sse.
+func membersYAML(application string) string {
+	return `
+{kind: TemporaryGroup, name: root, requesters: [dev/engineering], approvers: [dev/finance], max: 2h}
+---
+{kind: Route, name: admin, hosts: [echo.localhost], path: /admin, identity_providers: [dev],
+ answer: {status: 200, text: welcome}, allow: [{groups: [temporary/root]}]}
+---
+{kind: Route, name: events, hosts: [echo.localhost], path: /sse, identity_providers: [dev],
+ upstreams: [{url: "` + application + `"}], allow: [{groups: [temporary/root]}, {authenticated: true}]}`
+}
+
+// approved has ana ask and bob approve, and returns the id of the request.
+func approved(ana, bob asker, duration string) string {
+	ana.t.Helper()
+	form := ana.at.URL(nodetest.SignInHost, "/.iapmesh/access/root")
+	request := ana.posts(form, "reason=full+disk&duration="+duration).is(http.StatusOK).Request.URL
+	bob.posts(request.String(), "answer=approve").is(http.StatusOK)
+	return path.Base(request.Path)
+}
+
+func awaitAdmin(mesh *nodetest.Mesh, s *nodetest.Session, at *nodetest.Region, status int) {
+	mesh.Eventually("/admin answers "+http.StatusText(status)+" at "+at.Name, func() bool {
+		return s.Poll(at, nodetest.EchoHost, "/admin") == status
+	})
+}
+
+func TestAMembershipEndsOnTimeInARegionThatIsCutOff(t *testing.T) {
+	t.Parallel()
+	application := httptest.NewServer(app.NewEcho(app.Config{}))
+	t.Cleanup(application.Close)
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	edge := mesh.AddNode("edge", "proxy")
+	mesh.Apply(membersYAML(application.URL))
+	ana, bob := newAsker(t, mesh, "ana@example.com"), newAsker(t, mesh, "bob@example.com")
+	there := edge.SignIn("ana@example.com")
+	awaitAdmin(mesh, there, edge, http.StatusForbidden)
+
+	// An owner ends the first one at the console.
+	id := approved(ana, bob, "1h")
+	awaitAdmin(mesh, there, edge, http.StatusOK)
+	stream, sessions := edge.Stream(there), ana.at.Console("/sessions")
+	ana.atConsole("ana@example.com")
+	ana.opens(ana.at.Console("/access/requests")).is(http.StatusOK, "temporary/root", "full disk", "approved by bob@example.com", id)
+	ana.opens(ana.at.Console("/access/user?q=ana@example.com")).is(http.StatusOK, "temporary/root")
+	ana.posts(sessions, "do=end-membership&value="+id, "Origin", ana.at.Console("")).is(http.StatusOK)
+	<-stream
+	awaitAdmin(mesh, there, edge, http.StatusForbidden)
+
+	id = approved(ana, bob, "5m")
+	awaitAdmin(mesh, there, edge, http.StatusOK)
+	stream = edge.Stream(there)
+	mesh.Eventually("a decision names the request", func() bool {
+		return slices.ContainsFunc(mesh.Records(&iapmeshv1.QueryRequest{Route: "events"}), func(r *iapmeshv1.QueryResponse) bool {
+			record, _ := audit.Decode(r.Record)
+			return record.Detail["access_requests"] == id
+		})
+	})
+	mesh.Cut("edge")
+	mesh.Drift(5 * time.Minute)
+	edge.Sweep()
+	<-stream
+	awaitAdmin(mesh, there, edge, http.StatusForbidden)
+}
+
+// No other node has seen the withdrawal, and no revocation is lost with it: only the audit log knows.
+func TestALostWithdrawalDoesNotBringAMembershipBack(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
+	archive, away := mesh.In("eu-west"), mesh.In("ap-south")
+	mesh.Apply(membersYAML("http://127.0.0.1:1"))
+	ana := archive.SignIn("ana@example.com")
+	id := approved(newAsker(t, mesh, "ana@example.com"), newAsker(t, mesh, "bob@example.com"), "1h")
+	awaitAdmin(mesh, ana, away, http.StatusOK)
+	key := mesh.IssueKey("spare", nil)
+	commit := func(denials int, f profile.Func) {
+		mesh.Eventually("the audit log has the change", func() bool {
+			_ = mesh.Try(f) // it fails while nobody leads, and may fail if it is repeated
+			return len(mesh.AuditLog(time.Now().Add(-time.Hour))) == denials
+		})
+	}
+	suspend := func(ctx context.Context, c grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		_, err := iapmeshv1.NewKeyServiceClient(c).SuspendKey(ctx, &iapmeshv1.SuspendKeyRequest{Key: key.ID}, o...)
+		return err
+	}
+	resume := func(ctx context.Context, c grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		_, err := iapmeshv1.NewKeyServiceClient(c).ResumeKey(ctx, &iapmeshv1.ResumeKeyRequest{Key: key.ID}, o...)
+		return err
+	}
+	forget(t, mesh.In("us-east"), archive, away, func() {
+		mesh.Eventually("there is a leader again", func() bool {
+			_ = mesh.Try(suspend) // it may be committed although it fails
+			return mesh.Try(resume) == nil
+		})
+		// When a later denial is signed and stored, so is the withdrawal. It is undone, so that none is lost.
+		mesh.Eventually("the membership is deleted", func() bool {
+			return mesh.Try(func(ctx context.Context, c grpc.ClientConnInterface, o ...grpc.CallOption) error {
+				_, err := iapmeshv1.NewMembershipServiceClient(c).DeleteMembership(ctx,
+					&iapmeshv1.DeleteMembershipRequest{Id: id}, o...)
+				return err
+			}) == nil
+		})
+		mesh.Eventually("the audit log has the withdrawal", func() bool {
+			return slices.ContainsFunc(mesh.Records(&iapmeshv1.QueryRequest{RequestId: id}), func(r *iapmeshv1.QueryResponse) bool {
+				record, _ := audit.Decode(r.Record)
+				return record.Detail["action"] == "access.withdraw"
+			})
+		})
+		commit(1, suspend)
+		commit(0, resume)
+	})
+	awaitAdmin(mesh, ana, away, http.StatusForbidden)
+}

@@ -1,0 +1,103 @@
+package scenario
+
+import (
+	"context"
+	"net/http"
+	"net/url"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/node/session"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// WithEntrance is the mesh's configuration with the entrance on, and the applications in the region plant.
+func WithEntrance(mesh *nodetest.Mesh, name string) string {
+	return strings.NewReplacer("name: mesh\n", "name: mesh\nentrance: "+name+"\n",
+		"upstreams: [{", "upstreams: [{region: plant, ").Replace(mesh.Configuration())
+}
+
+func Decode(t *testing.T, r *iapmeshv1.QueryResponse) audit.Record {
+	t.Helper()
+	record, err := audit.Decode(r.Record)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return record
+}
+
+func AwaitEmptyOutbox(mesh *nodetest.Mesh, r *nodetest.Region) {
+	mesh.Eventually("the outbox of "+r.Name+" is empty", func() bool {
+		files, err := os.ReadDir(filepath.Join(r.DataDir(), "outbox"))
+		return err == nil && len(files) == 0
+	})
+}
+
+// CopyOfSession returns a client that keeps using a browser's current cookies, even after a sign-out.
+func CopyOfSession(t *testing.T, mesh *nodetest.Mesh, jar http.CookieJar) *nodetest.Session {
+	t.Helper()
+	echo := &url.URL{Scheme: "https", Host: nodetest.EchoHost, Path: "/"}
+	cookies := jar.Cookies(echo)
+	if !slices.ContainsFunc(cookies, func(c *http.Cookie) bool { return c.Name == session.CookieName }) {
+		t.Fatal("the browser has no session")
+	}
+
+	for _, c := range cookies {
+		c.Path, c.Secure = "/", true
+	}
+	s := mesh.Program("a copy of the cookies", "")
+	s.Client(nil).Jar.SetCookies(echo, cookies)
+	return s
+}
+
+// OutlastLeaveAfter moves the clocks until so many nodes have left, in steps that are no gap in the reports of
+// the others.
+func OutlastLeaveAfter(mesh *nodetest.Mesh, leaving int) {
+	step, moved := 0, time.Time{}
+	mesh.Eventually("the silent proxies leave", func() bool {
+		left, reported, nodes := 0, 0, mesh.Status().Nodes
+		for _, n := range nodes {
+			if n.Node.Reason == keyring.ReasonLeaveAfter {
+				left++
+			} else if n.ReportedAt.AsTime().After(moved) {
+				reported++
+			}
+		}
+		if left < leaving && reported >= len(nodes)-leaving {
+			mesh.Drift(keyring.LiveWithin / 2)
+			moved = mesh.Now()
+			step++
+			mesh.IssueKey("step-"+strconv.Itoa(step), nil) // nodes report a change at once
+		}
+		return left == leaving
+	})
+}
+
+// ProveLog verifies the whole audit log of a node that is gone.
+func ProveLog(t *testing.T, mesh *nodetest.Mesh, id string) (proof *collect.Proof) {
+	t.Helper()
+	check := collect.Check{Only: id, Full: true}
+	if err := check.AwaitEnds(t.Context(), mesh.TryStatus); err != nil {
+		t.Fatal(err)
+	}
+	aggregator := mesh.Regions()[0].Node()
+	if err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, _ ...grpc.CallOption) error {
+		check.Aggregators = []collect.Source{{Node: aggregator, Client: iapmeshv1.NewAuditServiceClient(conn)}}
+		proof = check.Prove(ctx)
+		return nil
+	}); err != nil {
+		t.Fatal(err)
+	}
+	return proof
+}
