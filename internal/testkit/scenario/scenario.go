@@ -1,3 +1,5 @@
+// Package scenario has steps that mesh tests of several packages share. They are not in node/nodetest because
+// every name there is frozen by a release.
 package scenario
 
 import (
@@ -28,6 +30,7 @@ func WithEntrance(mesh *nodetest.Mesh, name string) string {
 		"upstreams: [{", "upstreams: [{region: plant, ").Replace(mesh.Configuration())
 }
 
+// Decode returns the audit record in a response.
 func Decode(t *testing.T, r *iapmeshv1.QueryResponse) audit.Record {
 	t.Helper()
 	record, err := audit.Decode(r.Record)
@@ -37,6 +40,7 @@ func Decode(t *testing.T, r *iapmeshv1.QueryResponse) audit.Record {
 	return record
 }
 
+// AwaitEmptyOutbox waits until a proxy has delivered its sign-ins and sign-outs to the leader.
 func AwaitEmptyOutbox(mesh *nodetest.Mesh, r *nodetest.Region) {
 	mesh.Eventually("the outbox of "+r.Name+" is empty", func() bool {
 		files, err := os.ReadDir(filepath.Join(r.DataDir(), "outbox"))
