@@ -45,8 +45,8 @@ func TestClientsByOthers(t *testing.T) {
 	}
 	m := startMesh(t)
 	west := m.In("eu-west")
-	m.servePrograms(apps)
-	c := m.programs()
+	servePrograms(m, apps)
+	c := newPrograms(m)
 	c.grpcurl = filepath.Join(apps, "grpcurl/bin/grpcurl")
 	c.signsIn(west)
 
@@ -70,7 +70,7 @@ type programs struct {
 	tokens  map[string]string
 }
 
-func (m *devMesh) programs() *programs {
+func newPrograms(m *devMesh) *programs {
 	m.t.Helper()
 	b := balancer{}
 	for _, r := range m.Regions {
@@ -390,7 +390,7 @@ func usesCurl(t *testing.T, c *programs, _ bool) {
 }
 
 // servePrograms starts applications for programs behind the mesh.
-func (m *devMesh) servePrograms(apps string) {
+func servePrograms(m *devMesh, apps string) {
 	t := m.t
 	t.Helper()
 	var routes strings.Builder
@@ -414,7 +414,7 @@ func (m *devMesh) servePrograms(apps string) {
 	}
 	backend := &cgi.Handler{Path: filepath.Join(strings.TrimSpace(string(git)), "git-http-backend"),
 		Env: []string{"GIT_PROJECT_ROOT=" + repositories, "GIT_HTTP_EXPORT_ALL=1"}}
-	route("git", m.serves(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	route("git", startUpstream(m, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		r.TransferEncoding = nil // Handler refuses requests of unknown length, which git-http-backend reads to their end
 		backend.ServeHTTP(w, r)
 	})), "}]")
@@ -425,7 +425,7 @@ func (m *devMesh) servePrograms(apps string) {
 	}
 	index := http.NewServeMux()
 	index.Handle("/simple/shop/", http.StripPrefix("/simple/shop/", http.FileServer(http.Dir(wheel))))
-	route("pip", m.serves(index), "}]")
+	route("pip", startUpstream(m, index), "}]")
 
 	authority, err := ca.Open(filepath.Dir(m.CAFile))
 	if err != nil {
@@ -480,7 +480,7 @@ func (m *devMesh) servePrograms(apps string) {
 	m.run("key", "issue", "--service", "job", "--key-out", "job.key", "--wait")
 }
 
-func (m *devMesh) serves(h http.Handler) string {
+func startUpstream(m *devMesh, h http.Handler) string {
 	s := httptest.NewServer(h)
 	m.t.Cleanup(s.Close)
 	return s.URL

@@ -31,7 +31,7 @@ func TestConnectInATerminal(t *testing.T) {
 		"upstreams: [{url: 'tcp://%s'}], identity_providers: [dev], allow: [{authenticated: true}]}", l.Addr()))
 	m.run("apply", "-f", "tcp.yaml", "--wait")
 	env := append(slices.Clone(m.env), "SSL_CERT_FILE="+m.CAFile)
-	m.person("ana").signsInCommandLine(m.In("eu-west"), "echo.localhost", env)
+	signsInCommandLine(m.person("ana"), m.In("eu-west"), "echo.localhost", env)
 
 	cmd := exec.Command(binary(t), "connect", "echo.localhost:"+port, "--", "bash", "-c", `
 		trap 'n=$((n + 1))' INT

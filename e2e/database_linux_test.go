@@ -95,7 +95,7 @@ func (s *databaseStory) signsIn(name string, env ...string) *databaseUser {
 	u := &databaseUser{db: s, person: s.mesh.person(name), home: s.t.TempDir()}
 	u.env = slices.Concat(s.mesh.env, []string{"HOME=" + u.home, "XDG_CONFIG_HOME=" + u.home,
 		"SSL_CERT_FILE=" + s.mesh.CAFile, "PATH=" + s.programs + ":" + os.Getenv("PATH")}, env)
-	u.person.signsInCommandLine(s.mesh.In("eu-west"), databaseHost, u.env)
+	signsInCommandLine(u.person, s.mesh.In("eu-west"), databaseHost, u.env)
 	return u
 }
 

@@ -58,10 +58,10 @@ func TestMeshMovesToEtcdAndBack(t *testing.T) {
 	}
 	members, client, config := startEtcd(t, program)
 
-	m.moves(config, writes)
+	movesToEngine(m, config, writes)
 	isWhole("3 of 3 members of etcd answer")
-	m.revokesWhileEtcdIsFull(client)
-	m.replacesLeaderWhoseDiskHangs(t)
+	revokesWhileEtcdIsFull(m, client)
+	replacesLeaderWhoseDiskHangs(t, m)
 
 	stop := writes.always(t)
 	writes.writesMore(t)
@@ -73,7 +73,7 @@ func TestMeshMovesToEtcdAndBack(t *testing.T) {
 	stop()
 	isWhole("2 of 3 members of etcd answer")
 
-	m.moves("", writes)
+	movesToEngine(m, "", writes)
 	isWhole("3 of 3 control nodes vote")
 	m.verifiesAuditLog()
 }
@@ -82,7 +82,7 @@ func TestMeshMovesToEtcdAndBack(t *testing.T) {
 const etcdQuota = 8 << 20
 
 // revokesWhileEtcdIsFull uses up the quota of etcd, blocks a user by their e-mail address, and makes room.
-func (m *devMesh) revokesWhileEtcdIsFull(etcd *clientv3.Client) {
+func revokesWhileEtcdIsFull(m *devMesh, etcd *clientv3.Client) {
 	t, ctx := m.t, m.t.Context()
 	t.Helper()
 	must := func(_ any, err error) {
@@ -142,8 +142,8 @@ func (m *devMesh) revokesWhileEtcdIsFull(etcd *clientv3.Client) {
 	})
 }
 
-// moves takes the mesh to the engine that store names in node.yaml, under load, and starts it again.
-func (m *devMesh) moves(store string, writes *writer) {
+// movesToEngine takes the mesh to the engine that store names in node.yaml, under load, and starts it again.
+func movesToEngine(m *devMesh, store string, writes *writer) {
 	m.t.Helper()
 	stop := writes.always(m.t)
 	writes.writesMore(m.t)

@@ -23,7 +23,6 @@ const (
 	visitors   = 3                     // in each region
 	thinkTime  = 25 * time.Millisecond // between one visitor's requests
 	writeEvery = 20 * time.Millisecond
-	loadWithin = 90 * time.Second
 	leadWithin = time.Minute // the budget is 1.5 s; a busy machine takes longer, and the log says what it took
 )
 

@@ -63,7 +63,7 @@ func says(c *commandLine, fails bool, text string, args ...string) {
 }
 
 // neverServes asks a node for a user until the node says that it is quarantined.
-func (n *mixedNode) neverServes(u member) {
+func neverServes(n *mixedNode, u member) {
 	t := n.mesh.t
 	t.Helper()
 	c := dev.Client(n.mesh.clientConfig(n.dial))
@@ -119,11 +119,11 @@ func TestFeatureGate(t *testing.T) {
 		}
 		return nil
 	})
-	proxy.neverServes(ana)
+	neverServes(proxy, ana)
 
 	t.Log("a node that was away returns with the release")
 	control.start(old)
-	control.neverServes(ana)
+	neverServes(control, ana)
 	says(admin, false, "node ctl-ap is quarantined, and lacks feature posture", "status")
 
 	t.Log("the release cannot join")

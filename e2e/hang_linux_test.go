@@ -183,7 +183,7 @@ func nameOf(s *iapmeshv1.Status, id string) string {
 }
 
 // replacesLeaderWhoseDiskHangs is for a mesh in etcd, where the leader needs its disk for no commit.
-func (m *devMesh) replacesLeaderWhoseDiskHangs(t *testing.T) {
+func replacesLeaderWhoseDiskHangs(t *testing.T, m *devMesh) {
 	t.Helper()
 	old := m.leader(t)
 	repair := delaySyncs(t, old.PID, forever)

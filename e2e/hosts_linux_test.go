@@ -30,7 +30,6 @@ const (
 	appHost    = "app.mesh.test"
 	signInHost = "auth.mesh.test"
 	idpAddress = "10.9.0.1"
-	userSecret = "the password of every user"
 )
 
 // server is one node: a process on a host of its own.

@@ -33,7 +33,7 @@ func TestIngressesByOthers(t *testing.T) {
 	}
 	m := startMesh(t)
 	west, east, south := m.In("eu-west"), m.In("us-east"), m.In("ap-south")
-	application := m.ingressForwardsEcho()
+	application := ingressForwardsEcho(m)
 	authority, err := ca.Open(filepath.Dir(m.CAFile))
 	if err != nil {
 		t.Fatal(err)
@@ -42,7 +42,7 @@ func TestIngressesByOthers(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	roots := m.sendsTwoIntermediates("open.localhost")
+	roots := sendsTwoIntermediates(m, "open.localhost")
 	if err := os.MkdirAll(filepath.Join(m.dir, "var/tmp/nginx"), 0o700); err != nil { // for conda-forge's nginx
 		t.Fatal(err)
 	}
@@ -139,14 +139,14 @@ func TestIngressesByOthers(t *testing.T) {
 				t.Error("only there, the application is told all that it is told by a node")
 			}
 			ana.opensWebSocket(in)
-			ana.reachesTCP(in, application)
+			reachesTCP(ana, in, application)
 			ana.asks(in, m.Hosts.Echo, "/private/x", http.StatusForbidden)
 			for _, path := range []string{"/oauth2/auth", "/envoy.service.auth.v3.Authorization/Check"} {
 				ana.asks(in, m.Hosts.SignIn, path, http.StatusNotFound)
 			}
-			ana.isRenewed(in)
-			ana.hasATokenForPrograms(in)
-			ana.cannotSpeakForOthers(in)
+			isRenewed(ana, in)
+			hasATokenForPrograms(ana, in)
+			cannotSpeakForOthers(ana, in)
 
 			var own struct{ SID string }
 			if err := json.Unmarshal(ana.asks(in, m.Hosts.Echo, "/.iapmesh/user", http.StatusOK).Body, &own); err != nil {
@@ -180,9 +180,9 @@ func TestIngressesByOthers(t *testing.T) {
 	}
 }
 
-// requests sends a request as a program with more headers; host is the one in the request, and the address is
+// sendsRequest sends a request as a program with more headers; host is the one in the request, and the address is
 // echo's.
-func (p *person) requests(in region, method, host, path string, body []byte, headers http.Header) (answer, http.Header) {
+func sendsRequest(p *person, in region, method, host, path string, body []byte, headers http.Header) (answer, http.Header) {
 	p.t.Helper()
 	r, err := http.NewRequestWithContext(p.t.Context(), method, in.url(p.mesh.Hosts.Echo, path), bytes.NewReader(body))
 	if err != nil {
@@ -202,14 +202,14 @@ func (p *person) requests(in region, method, host, path string, body []byte, hea
 }
 
 // isRenewed gets a new session by the cookie that renews it.
-func (p *person) isRenewed(in region) {
+func isRenewed(p *person, in region) {
 	p.t.Helper()
 	c, ok := p.browser.Cookie(in.url(p.mesh.Hosts.Echo, "/"), "__Host-iapmesh_renewal")
 	if !ok {
 		p.t.Fatalf("%s has no cookie that renews the session", p.Username)
 	}
 	other := p.mesh.person("ana") // another browser
-	a, h := other.requests(in, http.MethodGet, "", "/hello", nil, http.Header{"Cookie": {c.Name + "=" + c.Value}})
+	a, h := sendsRequest(other, in, http.MethodGet, "", "/hello", nil, http.Header{"Cookie": {c.Name + "=" + c.Value}})
 	if got := h["Set-Cookie"]; a.Status != http.StatusOK || len(got) != 1 ||
 		!strings.HasPrefix(got[0], "__Host-iapmesh_session=") {
 		p.t.Errorf("without a session, but with %s: %d, cookies %q", c.Name, a.Status, got)
@@ -217,16 +217,16 @@ func (p *person) isRenewed(in region) {
 }
 
 // hasATokenForPrograms sends the session's token as programs do that need Authorization for the application.
-func (p *person) hasATokenForPrograms(in region) {
+func hasATokenForPrograms(p *person, in region) {
 	p.t.Helper()
 	program := p.mesh.person("ana") // without cookies
-	a, h := program.requests(in, http.MethodGet, "", "/hello", nil, http.Header{"User-Agent": {"git/2.39.5"}})
+	a, h := sendsRequest(program, in, http.MethodGet, "", "/hello", nil, http.Header{"User-Agent": {"git/2.39.5"}})
 	if got := strings.Join(h["Www-Authenticate"], ", "); a.Status != http.StatusUnauthorized ||
 		!strings.HasPrefix(got, `Basic realm="iapmesh"`) {
 		p.t.Errorf("git is not asked for a password: %d, %q", a.Status, got)
 	}
 	c, _ := p.browser.Cookie(in.url(p.mesh.Hosts.Echo, "/"), "__Host-iapmesh_session")
-	a, _ = program.requests(in, http.MethodGet, "", "/hello", nil, http.Header{
+	a, _ = sendsRequest(program, in, http.MethodGet, "", "/hello", nil, http.Header{
 		"Proxy-Authorization": {"Bearer " + c.Value}, "Authorization": {"Basic YTpi"}})
 	var e app.Echo
 	if err := json.Unmarshal(a.Body, &e); err != nil || !e.Verified || e.Headers.Get("Authorization") != "Basic YTpi" ||
@@ -236,9 +236,9 @@ func (p *person) hasATokenForPrograms(in region) {
 }
 
 // cannotSpeakForOthers tries to mislead the ingress, the node and the application by headers.
-func (p *person) cannotSpeakForOthers(in region) {
+func cannotSpeakForOthers(p *person, in region) {
 	p.t.Helper()
-	a, _ := p.requests(in, http.MethodPost, "", "/hello", make([]byte, 300_000), http.Header{
+	a, _ := sendsRequest(p, in, http.MethodPost, "", "/hello", make([]byte, 300_000), http.Header{
 		"X-Iapmesh-Jwt-Assertion": {"forged", "forged"}, "Proxy-Authorization": {"Basic YTpi"},
 		"Cookie": {"a=1"}, "Authorization": {"Basic YTpi"}, "X_Iapmesh_Jwt-Assertion": {"forged"},
 		"X-Forwarded-For": {"192.0.2.1"}, "X-Real-Ip": {"192.0.2.1"}, "Forwarded": {"for=192.0.2.1"}, // which may not
@@ -259,7 +259,7 @@ func (p *person) cannotSpeakForOthers(in region) {
 	}
 
 	// Over another protocol, the application would get requests that nobody has decided on.
-	a, _ = p.requests(in, http.MethodGet, "", "/hello", nil, http.Header{"Connection": {"Upgrade"},
+	a, _ = sendsRequest(p, in, http.MethodGet, "", "/hello", nil, http.Header{"Connection": {"Upgrade"},
 		"Upgrade": {"h2c"}, "Http2-Settings": {"AAMAAABkAAQAoAAAAAIAAAAA"}})
 	e = app.Echo{}
 	if err := json.Unmarshal(a.Body, &e); a.Status == http.StatusOK && (err != nil || len(e.Headers["Upgrade"]) > 0) ||
@@ -267,7 +267,7 @@ func (p *person) cannotSpeakForOthers(in region) {
 		p.t.Errorf("the application was asked for another protocol: %d %+v", a.Status, e)
 	}
 
-	a, _ = p.requests(in, http.MethodGet, "", "/hello", nil, http.Header{"Connection": {"X-Iapmesh-Jwt-Assertion"}})
+	a, _ = sendsRequest(p, in, http.MethodGet, "", "/hello", nil, http.Header{"Connection": {"X-Iapmesh-Jwt-Assertion"}})
 	e = app.Echo{}
 	if err := json.Unmarshal(a.Body, &e); err != nil || len(e.Headers["X-Iapmesh-Jwt-Assertion"]) != 1 {
 		p.t.Errorf("the user has named the assertion away: %d %s", a.Status, a.Body)
@@ -278,23 +278,23 @@ func (p *person) cannotSpeakForOthers(in region) {
 		for i := range n {
 			many.Set(fmt.Sprintf("X-Iapmesh-%d", i), "x")
 		}
-		if a, _ := p.requests(in, http.MethodGet, "", "/private/x", nil, many); a.Status < http.StatusBadRequest {
+		if a, _ := sendsRequest(p, in, http.MethodGet, "", "/private/x", nil, many); a.Status < http.StatusBadRequest {
 			p.t.Errorf("with %d headers: %d %s", n, a.Status, a.Body)
 		}
-		if a, _ := p.requests(in, http.MethodGet, "", "/hello", nil, many); n < 64 && a.Status != http.StatusOK {
+		if a, _ := sendsRequest(p, in, http.MethodGet, "", "/hello", nil, many); n < 64 && a.Status != http.StatusOK {
 			p.t.Errorf("with %d headers: %d %s", n, a.Status, a.Body)
 		}
 	}
 
 	for _, path := range []string{"//private/x", "/x/../private/x", "/./private/x", "/%70rivate/x", "/private%2fx",
 		"/%2fprivate/x", "/private;a/x", "/PRIVATE/x", "/.iapmesh/../private/x", "/.iapmesh/%2e%2e/private/x"} {
-		if a, _ := p.requests(in, http.MethodGet, "", path, nil, http.Header{}); a.Status < http.StatusBadRequest {
+		if a, _ := sendsRequest(p, in, http.MethodGet, "", path, nil, http.Header{}); a.Status < http.StatusBadRequest {
 			p.t.Errorf("%s: %d %s", path, a.Status, a.Body)
 		}
 	}
 
 	// By the form that the ingress does not use, users can only harm themselves.
-	if a, _ := p.requests(in, http.MethodGet, "", "/private/x", nil, http.Header{
+	if a, _ := sendsRequest(p, in, http.MethodGet, "", "/private/x", nil, http.Header{
 		"X-Original-Url": {"https://" + p.mesh.Hosts.Echo + "/"}, "X-Original-Method": {"GET"},
 		"X-Forwarded-Uri": {"/"}, "X-Forwarded-Method": {"GET"},
 	}); a.Status != http.StatusBadRequest && a.Status != http.StatusForbidden {
@@ -303,7 +303,7 @@ func (p *person) cannotSpeakForOthers(in region) {
 
 	// Nor by naming a host that is open to everybody, which the ingress does not serve.
 	_, port, _ := net.SplitHostPort(in.Proxy)
-	if a, _ := p.requests(in, http.MethodGet, "open.localhost:"+port, "/private/x", nil, nil); a.Status == http.StatusOK &&
+	if a, _ := sendsRequest(p, in, http.MethodGet, "open.localhost:"+port, "/private/x", nil, nil); a.Status == http.StatusOK &&
 		len(a.Body) > 0 {
 		p.t.Errorf("as another host: %d %s", a.Status, a.Body)
 	}
@@ -312,7 +312,7 @@ func (p *person) cannotSpeakForOthers(in region) {
 // ingressForwardsEcho takes the upstreams from the route echo, for an ingress forwards to it, and returns the
 // application's address. Nobody may open its /private/, or come from
 // 192.0.2.1.
-func (m *devMesh) ingressForwardsEcho() string {
+func ingressForwardsEcho(m *devMesh) string {
 	m.t.Helper()
 	text, err := os.ReadFile(m.MeshYAML)
 	if err != nil {
@@ -396,7 +396,7 @@ func writeJoined(t testing.TB, path string, parts ...string) {
 }
 
 // reachesTCP connects to an application as iapmesh connect does, and speaks HTTP with it.
-func (p *person) reachesTCP(in region, application string) {
+func reachesTCP(p *person, in region, application string) {
 	p.t.Helper()
 	ctx, cancel := context.WithTimeout(p.t.Context(), requestWithin)
 	defer cancel()

@@ -18,7 +18,7 @@ import (
 // sendsTwoIntermediates gives the nodes a chain like that of Let's Encrypt: the mesh's development CA is
 // cross-signed by another one, which a root has signed. It returns the file of this root. newHost is
 // the last one that a route has got: dev replaces the chain for it.
-func (m *devMesh) sendsTwoIntermediates(newHost string) (roots string) {
+func sendsTwoIntermediates(m *devMesh, newHost string) (roots string) {
 	t := m.t
 	t.Helper()
 	file := filepath.Join(m.dir, "tls.pem")

@@ -42,9 +42,9 @@ func TestKubectl(t *testing.T) {
 	s.usesTheTokenOfAProxy()
 	watch := s.opens("kubectl get pods --watch -o name", "pod/web")
 	s.revokes(watch)
-	s.mesh.doctorSays("it accepts a request with the route's headers")
+	doctorSays(s.mesh, "it accepts a request with the route's headers")
 	cluster.does("kubectl delete clusterrolebinding iapmesh-gateway")
-	s.mesh.doctorSays("it does not let the route's credential impersonate users")
+	doctorSays(s.mesh, "it does not let the route's credential impersonate users")
 }
 
 const onlySPDY = "export KUBECTL_REMOTE_COMMAND_WEBSOCKETS=false KUBECTL_PORT_FORWARD_WEBSOCKETS=false; "
@@ -159,15 +159,15 @@ func startKubectlStory(t *testing.T, cluster *kubeCluster, awaitToken func()) *k
 	m := startMesh(t)
 	s := &kubectlStory{t: t, mesh: m, cluster: cluster}
 	for _, r := range m.Regions {
-		cluster.letsOut(r.API)
-		cluster.letsOut(r.Proxy)
+		forwardOutOfCluster(cluster, r.API)
+		forwardOutOfCluster(cluster, r.Proxy)
 	}
 	cluster.does("echo 127.0.0.1 " + kubeHost + " >>/etc/hosts\n" + guideBlock(t, "Set up the cluster", 0))
 	awaitToken()
 	cluster.does("export IAPMESH_PROFILE=" + m.profile + "\n" +
 		strings.Replace(guideBlock(t, "Set up the cluster", 1), "eu-west", "us-east", 1))
 
-	upstream := fmt.Sprintf(`"https://%s", server_name: %s, ca: %q, region: us-east`, cluster.letsIn(kubeAddress+":6443"),
+	upstream := fmt.Sprintf(`"https://%s", server_name: %s, ca: %q, region: us-east`, forwardIntoCluster(cluster, kubeAddress+":6443"),
 		kubeAddress, cluster.does("cat ca.crt"))
 	cluster.write("route.yaml", strings.NewReplacer(`"https://10.0.0.2:6443", region: eu-west`, upstream,
 		"prod.k8s.example.com", kubeHost).Replace(guideBlock(t, "Add the route", 0))+"audit: {content: true}\n")
@@ -184,15 +184,15 @@ func startKubectlStory(t *testing.T, cluster *kubeCluster, awaitToken func()) *k
 		if name == "ana" {
 			u.refuses("kubectl get --raw /version", "Sign in: iapmesh login "+kubeHost)
 		}
-		m.person(name).signsInCommandLine(here, kubeHost, slices.Concat(m.env, own))
+		signsInCommandLine(m.person(name), here, kubeHost, slices.Concat(m.env, own))
 		return &u
 	}
 	s.ana, s.bob = user("ana"), user("bob")
 	return s
 }
 
-// letsOut has an address of the machine's loopback lead to the same address of the test's.
-func (k *kubeCluster) letsOut(address string) {
+// forwardOutOfCluster has an address of the machine's loopback lead to the same address of the test's.
+func forwardOutOfCluster(k *kubeCluster, address string) {
 	k.t.Helper()
 	var l net.Listener
 	if err := k.inNetwork(func() (err error) {
@@ -204,8 +204,8 @@ func (k *kubeCluster) letsOut(address string) {
 	joinAll(k.t, l, func() (net.Conn, error) { return net.Dial("tcp", address) })
 }
 
-// letsIn returns an address of the test's loopback that leads to an address of the machine.
-func (k *kubeCluster) letsIn(address string) string {
+// forwardIntoCluster returns an address of the test's loopback that leads to an address of the machine.
+func forwardIntoCluster(k *kubeCluster, address string) string {
 	k.t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

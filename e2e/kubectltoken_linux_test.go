@@ -21,7 +21,7 @@ func (s *kubectlStory) usesTheTokenOfAProxy() {
 	k.write("own-node.yaml", fmt.Sprintf("kubernetes_tokens: [{name: own, url: %q, ca_file: %q, token_file: %q}]",
 		server.URL, k.dir+"/front.crt", k.dir+"/own.token"))
 	inside := joinFourthNode(s.t, s.mesh, "--config", k.dir+"/own-node.yaml")
-	k.letsOut(inside.Proxy)
+	forwardOutOfCluster(k, inside.Proxy)
 	k.write("own-route.yaml", fmt.Sprintf("{kind: Route, name: own, hosts: [%s], kubernetes: {proxy_token: own}, "+
 		"upstreams: [{url: %q, region: eu-west}], identity_providers: [dev], allow: [{groups: [dev/engineering]}]}",
 		host, server.URL))
@@ -33,11 +33,11 @@ func (s *kubectlStory) usesTheTokenOfAProxy() {
 	s.ana.await("the proxies have a certificate for the new host", whoami+
 		"; iapmesh token "+s.mesh.In("eu-west").url(host, ""))
 	s.ana.refuses("kubectl --kubeconfig other.yaml get --raw /version", "iapmesh:")
-	s.mesh.doctorSays("has no token own in kubernetes_tokens")
+	doctorSays(s.mesh, "has no token own in kubernetes_tokens")
 
 	k.write("own.token", "expired")
 	s.ana.refuses("kubectl --kubeconfig own.yaml get --raw /version", "The server has refused the mesh")
-	s.mesh.warnsOfLogin("own", "it refuses the proxy's token")
+	warnsOfLogin(s.mesh, "own", "it refuses the proxy's token")
 	k.does("kubectl -n kube-system create token iapmesh-gateway >own.token")
 	s.ana.does(whoami)
 	s.mesh.run("delete", "route", "own", "--wait")
@@ -47,7 +47,7 @@ func (s *kubectlStory) usesTheTokenOfAProxy() {
 func (s *kubectlStory) frontOfCluster() *httptest.Server {
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM([]byte(s.cluster.does("cat ca.crt")))
-	front := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "https", Host: s.cluster.letsIn(kubeAddress + ":6443")})
+	front := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "https", Host: forwardIntoCluster(s.cluster, kubeAddress+":6443")})
 	front.Transport = &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots, ServerName: kubeAddress}}
 	server := httptest.NewTLSServer(front)
 	s.t.Cleanup(server.Close)

@@ -43,26 +43,26 @@ func TestLeakedKeyStaysRevoked(t *testing.T) {
 		"--key-out", "autoscaling.key")
 
 	t.Log("after the snapshot, a proxy of ours and a proxy of the thief join")
-	m.followsRunbook("restore.md", "## Save one every night")
-	ours, stolen := m.addProxy(t, "px-new", "autoscaling.key"), m.addProxy(t, "px-1", leakedKeyFile)
+	followsRunbook(m, "restore.md", "## Save one every night")
+	ours, stolen := addMixedProxy(t, m, "px-new", "autoscaling.key"), addMixedProxy(t, m, "px-1", leakedKeyFile)
 	serving = append(serving, ours)
 	m.isHealthy()
 	ana := serving[0].signsIn()
 	stolen.answers(ana, "/", http.StatusOK)
 
-	m.followsRunbook("leaked-key.md", "## 1.")
-	m.refusesLeakedKeys(t, "early")
-	m.followsRunbook("leaked-key.md", "## 2.", "## 3.")
-	stolen.neverServes(ana)
-	m.followsRunbook("leaked-key.md", "## 4.", "## 5.")
+	followsRunbook(m, "leaked-key.md", "## 1.")
+	refusesLeakedKeys(t, m, "early")
+	followsRunbook(m, "leaked-key.md", "## 2.", "## 3.")
+	neverServes(stolen, ana)
+	followsRunbook(m, "leaked-key.md", "## 4.", "## 5.")
 	stolen.exitCode()
 	for _, n := range serving {
 		n.answers(ana, "/", http.StatusOK)
 	}
 
-	m.followsRunbook("restore.md", "## Restore into the running mesh")
+	followsRunbook(m, "restore.md", "## Restore into the running mesh")
 	m.run("node", "quarantine", ours.name, "--undo", "--reason", "ours", "--wait")
-	m.refusesLeakedKeys(t, "late")
+	refusesLeakedKeys(t, m, "late")
 	says(&m.commandLine, false, "revoked", "describe", "node", stolen.name)
 	for _, n := range serving {
 		n.isReady()
@@ -72,8 +72,8 @@ func TestLeakedKeyStaysRevoked(t *testing.T) {
 	}
 }
 
-// addProxy starts a new proxy that joins with a key. It does not wait for the result.
-func (m *mixedMesh) addProxy(t *testing.T, name, keyFile string) *mixedNode {
+// addMixedProxy starts a new proxy that joins with a key. It does not wait for the result.
+func addMixedProxy(t *testing.T, m *mixedMesh, name, keyFile string) *mixedNode {
 	t.Helper()
 	n := &mixedNode{name: name, region: farRegion, roles: "proxy"}
 	m.configure(n, nodetest.Addresses(t), filepath.Join(m.dir, keyFile))
@@ -83,10 +83,10 @@ func (m *mixedMesh) addProxy(t *testing.T, name, keyFile string) *mixedNode {
 }
 
 // refusesLeakedKeys checks that no proxy can join with the leaked key, or with its successor.
-func (m *mixedMesh) refusesLeakedKeys(t *testing.T, namePrefix string) {
+func refusesLeakedKeys(t *testing.T, m *mixedMesh, namePrefix string) {
 	t.Helper()
 	for i, file := range []string{leakedKeyFile, rotatedKeyFile} {
-		n := m.addProxy(t, fmt.Sprint(namePrefix, "-", i), file)
+		n := addMixedProxy(t, m, fmt.Sprint(namePrefix, "-", i), file)
 		eventually(t, readyWithin, "the key in "+file+" is refused", func() error {
 			if n.readyz() == nil {
 				t.Fatalf("%s has joined with the key in %s", n.name, file)
@@ -100,7 +100,7 @@ var shellExample = regexp.MustCompile("(?ms)^```sh\n(.*?)^```$")
 
 // followsRunbook runs the commands in some sections of a runbook in a shell. Only /etc/iapmesh is replaced,
 // by the test's directory.
-func (m *mixedMesh) followsRunbook(name string, headings ...string) {
+func followsRunbook(m *mixedMesh, name string, headings ...string) {
 	m.t.Helper()
 	page, err := os.ReadFile(filepath.Join("../docs/runbooks", name))
 	if err != nil {

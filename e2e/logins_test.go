@@ -7,7 +7,7 @@ import (
 )
 
 // doctorSays runs doctor until it has all these texts, in checks of any result.
-func (m *devMesh) doctorSays(texts ...string) {
+func doctorSays(m *devMesh, texts ...string) {
 	m.t.Helper()
 	eventually(m.t, doneWithin, "doctor has checked the logins", func() error {
 		out, _ := m.try("doctor", "-o", "wide") // it fails if there is a finding
@@ -20,7 +20,7 @@ func (m *devMesh) doctorSays(texts ...string) {
 }
 
 // warnsOfLogin waits until status has this cause for the route. Empty: until it has none.
-func (m *devMesh) warnsOfLogin(route, cause string) {
+func warnsOfLogin(m *devMesh, route, cause string) {
 	m.t.Helper()
 	warning := regexp.MustCompile(`cannot log in at upstream \S+ of route ` + route + `: .*`)
 	eventually(m.t, doneWithin, "status says whether the mesh can log in", func() error {

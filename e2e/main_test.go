@@ -19,13 +19,15 @@ const (
 	sharedDir   = "IAPMESH_E2E_DIR" // a directory for what is built once for all tests
 )
 
-func TestMain(m *testing.M) { os.Exit(testMain(m)) }
-
-func testMain(m *testing.M) int {
+func TestMain(m *testing.M) {
 	if address := os.Getenv(childAddress); address != "" {
 		fmt.Fprintln(os.Stderr, "e2e:", runChild(address, os.Args[1:]))
-		return 1
+		os.Exit(1)
 	}
+	os.Exit(testMain(m))
+}
+
+func testMain(m *testing.M) int {
 	dir, err := os.MkdirTemp("", "iapmesh-e2e-")
 	if err == nil {
 		err = os.Setenv(sharedDir, dir)

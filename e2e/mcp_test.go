@@ -98,7 +98,7 @@ func TestMCPByOthers(t *testing.T) {
 	})
 	t.Run("records", m.recordsCalls)
 	for _, route := range []string{"go", "everything"} {
-		m.doctorSays("of route " + route + " (upstreams), from us-east/us-east-1: it accepts a request")
+		doctorSays(m.devMesh, "of route "+route+" (upstreams), from us-east/us-east-1: it accepts a request")
 	}
 }
 

@@ -280,3 +280,6 @@ func tail(text string, n int) string {
 	lines := strings.Split(text, "\n")
 	return strings.Join(lines[max(0, len(lines)-n):], "\n")
 }
+
+// loadWithin is how long a mesh under load may take for one step.
+const loadWithin = 90 * time.Second

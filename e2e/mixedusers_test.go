@@ -159,7 +159,7 @@ type visitor struct {
 
 // startLoad opens an HTTP/1.1 and an HTTP/2 connection to each node. Over each, one user must be served and
 // the other one refused. A client does not send a POST again if its connection breaks.
-func (m *mixedMesh) startLoad(served, blocked member) *load {
+func startLoad(m *mixedMesh, served, blocked member) *load {
 	l := &load{mesh: m}
 	ctx, cancel := context.WithCancel(m.t.Context())
 	var running sync.WaitGroup
@@ -251,3 +251,6 @@ func (l *load) rounds() (sum int64) {
 	}
 	return sum
 }
+
+// userSecret is the password of the users that userName names.
+const userSecret = "the password of every user"

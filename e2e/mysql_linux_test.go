@@ -73,7 +73,7 @@ func (s *mysqlStory) choosesTheAccount() {
 	s.bob.isRefused(databaseHost, "mysql -u root -e ''", `1045 .*iapmesh: You may not use this account`)
 	s.ana.isRefused(databaseHost, "mysql -u reader -p"+s.password+" -e ''", `1045 .*iapmesh: wrong password`)
 	s.ana.isRefused(databaseHost, "mysql -u reader mysql -e ''", `1044 .*to database 'mysql'`)
-	s.ana.person.signsInCommandLine(s.mesh.In("eu-west"), "other.localhost", s.ana.env)
+	signsInCommandLine(s.ana.person, s.mesh.In("eu-west"), "other.localhost", s.ana.env)
 	s.ana.isRefused("other.localhost", "mysql -u reader -e ''", `iapmesh: .*set-up is at fault`)
 	writeFile(s.t, s.mesh.dir+"/open.yaml", strings.Replace(s.route, "groups: [dev/finance]", "anyone: true", 1))
 	if out, err := s.mesh.try("apply", "-f", "open.yaml"); err == nil || !strings.Contains(fmt.Sprint(out, err), "anyone: not possible") {
@@ -128,14 +128,14 @@ func (s *mysqlStory) servesGo() {
 // certificate is wrong.
 func (s *mysqlStory) isCheckedByDoctor() {
 	s.t.Helper()
-	s.mesh.warnsOfLogin("other", "TLS fails: tls: failed to verify certificate")
-	s.mesh.doctorSays("the mesh can log in as reader", "the mesh can log in as owner", "TLS fails")
+	warnsOfLogin(s.mesh, "other", "TLS fails: tls: failed to verify certificate")
+	doctorSays(s.mesh, "the mesh can log in as reader", "the mesh can log in as owner", "TLS fails")
 	s.sql("ALTER USER reader IDENTIFIED BY 'another'")
 	s.ana.isRefused(databaseHost, "mysql -u reader -e ''", `iapmesh: .*set-up is at fault`)
-	s.mesh.warnsOfLogin("orders", "it refuses the password of the account reader, from the secret shop-reader")
+	warnsOfLogin(s.mesh, "orders", "it refuses the password of the account reader, from the secret shop-reader")
 	s.sql("ALTER USER reader IDENTIFIED BY '" + s.password + "'")
 	s.ana.prints("mysql -u reader -Nse 'SELECT 1'", "1")
-	s.mesh.warnsOfLogin("orders", "")
+	warnsOfLogin(s.mesh, "orders", "")
 }
 
 // logsInWithoutTLS has a cold cache, so MySQL wants the password itself.
@@ -195,7 +195,7 @@ func TestMySQLSpeed(t *testing.T) {
 	}
 	s, megabytes := startMySQLStory(t, mariaDB(t)), cmp.Or(os.Getenv("IAPMESH_DUMP_MB"), "1000")
 	node := s.mesh.In("us-east")
-	s.bob.person.signsInCommandLine(s.mesh.In("eu-west"), "tcp.localhost", s.bob.env)
+	signsInCommandLine(s.bob.person, s.mesh.In("eu-west"), "tcp.localhost", s.bob.env)
 	s.sql("CREATE TABLE shop.orders ENGINE=MyISAM AS SELECT seq, CAST(REPEAT(MD5(seq), 31) AS CHAR(1000)) AS text " +
 		"FROM shop.seq_1_to_2000000 WHERE seq <= 1000 * " + megabytes)
 	run := func(host, script string) (out string, took time.Duration, grown int64) {

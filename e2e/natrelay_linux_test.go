@@ -15,7 +15,7 @@ func TestBehindNATThroughARelay(t *testing.T) {
 		return
 	}
 	s := startNATStory(t)
-	s.ana.signsInCommandLine(s.In("us-east"), "tcp.localhost", s.userEnv)
+	signsInCommandLine(s.ana, s.In("us-east"), "tcp.localhost", s.userEnv)
 	s.needsRelayIn("us-east") // the aggregator is in eu-west
 	s.servesAgain(doneWithin)
 	s.servesAllProtocols(s.In("us-east"))

@@ -150,7 +150,7 @@ func startNATStory(t *testing.T) *natStory {
 	}
 	writeFile(t, filepath.Join(s.dir, "plant.yaml"), routes.String())
 	s.run("apply", "-f", "plant.yaml", "--wait")
-	s.ana.signsInCommandLine(here, "tcp.localhost", s.userEnv)
+	signsInCommandLine(s.ana, here, "tcp.localhost", s.userEnv)
 	s.ana.signsIn(here, s.Hosts.Echo)
 
 	if c, err := net.DialTimeout("tcp", web.Listener.Addr().String(), 300*time.Millisecond); err == nil {

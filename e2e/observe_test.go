@@ -29,8 +29,8 @@ func TestAlerts(t *testing.T) {
 	}
 }
 
-// watch starts a Prometheus that scrapes every node, and returns its address; "" if this machine has none.
-func (m *devMesh) watch() string {
+// startPrometheus starts a Prometheus that scrapes every node, and returns its address; "" if this machine has none.
+func startPrometheus(m *devMesh) string {
 	m.t.Helper()
 	program, err := exec.LookPath("prometheus")
 	if err != nil {

@@ -45,8 +45,8 @@ func startPeers(t *testing.T, list, application string) []*peer {
 		}
 	}
 	others := map[string]func(*devMesh, string) *peer{
-		"haproxy": (*devMesh).startHAProxy, "nginx": (*devMesh).startNginx,
-		"oauth2-proxy": (*devMesh).startOAuth2Proxy, "reverseproxy": (*devMesh).startReverseProxy,
+		"haproxy": startHAProxy, "nginx": startNginx,
+		"oauth2-proxy": startOAuth2Proxy, "reverseproxy": startReverseProxy,
 	}
 	nodes := map[string]string{"new": binary(t), "copy": binary(t), "after_answer": binary(t) + ":after_answer",
 		"old": old}
@@ -63,7 +63,7 @@ func startPeers(t *testing.T, list, application string) []*peer {
 				"old (with OLD), or the absolute path of a binary", name)
 		}
 		m = startMeshOf(t, program)
-		peers[i] = m.nodeAsPeer(application, durable)
+		peers[i] = nodeAsPeer(m, application, durable)
 	}
 	if m == nil {
 		t.Fatal("PEERS names no node: the others need its certificate")
@@ -87,7 +87,7 @@ func needsProgram(t testing.TB, name, from string) {
 
 // nodeAsPeer has a node forward to the application. The first node is the aggregator too, which stores what
 // all others send: the last one is measured.
-func (m *devMesh) nodeAsPeer(application, durable string) *peer {
+func nodeAsPeer(m *devMesh, application, durable string) *peer {
 	m.t.Helper()
 	file := filepath.Join(m.t.TempDir(), "bench.yaml")
 	route := fmt.Sprintf("kind: Route\nname: bench\nhosts: [%s]\npath: /bench\nidentity_providers: [dev]\n"+
@@ -121,7 +121,7 @@ func (m *devMesh) nodeAsPeer(application, durable string) *peer {
 		cookie: strings.Join(cookies, "; ")}
 }
 
-func (m *devMesh) startHAProxy(application string) *peer {
+func startHAProxy(m *devMesh, application string) *peer {
 	m.t.Helper()
 	needsProgram(m.t, "haproxy", "Debian's haproxy")
 	dir := m.t.TempDir()
@@ -145,7 +145,7 @@ func (m *devMesh) startHAProxy(application string) *peer {
 	if err != nil {
 		m.t.Fatal(err)
 	}
-	p := m.startPeer("haproxy", dir, `global
+	p := startPeer(m, "haproxy", dir, `global
   nbthread PROCESSORS
 defaults
   mode http
@@ -164,10 +164,10 @@ backend b
 	return p
 }
 
-func (m *devMesh) startNginx(application string) *peer {
+func startNginx(m *devMesh, application string) *peer {
 	m.t.Helper()
 	needsProgram(m.t, "nginx", "Debian's nginx-light")
-	p := m.startPeer("nginx", m.t.TempDir(), `daemon off;
+	p := startPeer(m, "nginx", m.t.TempDir(), `daemon off;
 pid DIR/pid;
 error_log stderr error;
 worker_processes PROCESSORS;
@@ -204,7 +204,7 @@ http {
 }
 
 // startOAuth2Proxy signs in with a password, which needs no provider and gives the smallest cookie.
-func (m *devMesh) startOAuth2Proxy(application string) *peer {
+func startOAuth2Proxy(m *devMesh, application string) *peer {
 	m.t.Helper()
 	needsProgram(m.t, "oauth2-proxy", "conda-forge's oauth2-proxy")
 	dir, password := m.t.TempDir(), rand.Text()
@@ -215,7 +215,7 @@ func (m *devMesh) startOAuth2Proxy(application string) *peer {
 	if err := os.WriteFile(filepath.Join(dir, "users"), fmt.Appendf(nil, "ana:%s\n", hash), 0o600); err != nil {
 		m.t.Fatal(err)
 	}
-	p := m.startPeer("oauth2-proxy", dir, `http_address = "127.0.0.1:0"
+	p := startPeer(m, "oauth2-proxy", dir, `http_address = "127.0.0.1:0"
 https_address = "ADDRESS"
 tls_cert_file = "DIR/tls.pem"
 tls_key_file = "DIR/tls.pem"
@@ -255,9 +255,9 @@ redeem_url = "http://127.0.0.1:0"
 }
 
 // startReverseProxy runs TestBareReverseProxy in a process of its own.
-func (m *devMesh) startReverseProxy(application string) *peer {
+func startReverseProxy(m *devMesh, application string) *peer {
 	m.t.Helper()
-	p := m.startPeer("reverseproxy", m.t.TempDir(), "ADDRESS\nDIR/tls.pem\n"+application,
+	p := startPeer(m, "reverseproxy", m.t.TempDir(), "ADDRESS\nDIR/tls.pem\n"+application,
 		os.Args[0], "-test.run=^TestBareReverseProxy$")
 	p.cookie = unusedCookie
 	return p
@@ -300,7 +300,7 @@ func (c *copyBuffers) Put(b []byte) { c.pool.Put((*copyBuffer)(b)) }
 var unusedCookie = "none=" + strings.Repeat("x", 500)
 
 // startPeer starts a proxy with the mesh's own certificate; its last argument is the configuration.
-func (m *devMesh) startPeer(name, dir, config string, command ...string) *peer {
+func startPeer(m *devMesh, name, dir, config string, command ...string) *peer {
 	m.t.Helper()
 	writeJoined(m.t, filepath.Join(dir, "tls.pem"), filepath.Join(m.dir, "tls.pem"),
 		filepath.Join(m.dir, "tls-key.pem"))

@@ -78,7 +78,7 @@ func (s *postgresStory) choosesTheRole() {
 	s.ana.isRefused(postgresHost, "psql -X -U owner -c ''", `FATAL: +iapmesh: .*/.iapmesh/access/owner to ask`)
 	s.bob.isRefused(postgresHost, "psql -X -U postgres -c ''", `FATAL: +iapmesh: .*access`)
 	s.ana.isRefused(postgresHost, "psql -X -U reader absent -c ''", `database "absent" does not exist`)
-	s.ana.person.signsInCommandLine(s.mesh.In("eu-west"), "other.localhost", s.ana.env)
+	signsInCommandLine(s.ana.person, s.mesh.In("eu-west"), "other.localhost", s.ana.env)
 	s.ana.isRefused("other.localhost", "psql -X -U reader -c ''", `FATAL: +iapmesh: .*set-up is at fault`)
 	eventually(s.t, doneWithin, "the audit log says why", func() error {
 		if out, err := s.mesh.try("audit", "query", "--route", "other"); !strings.Contains(out, "verify certificate") {
@@ -115,13 +115,13 @@ func (s *postgresStory) findsWhoDroppedATable() {
 // the route whose certificate is wrong.
 func (s *postgresStory) isCheckedByDoctor() {
 	s.t.Helper()
-	s.mesh.warnsOfLogin("other", "TLS fails: tls: failed to verify certificate")
+	warnsOfLogin(s.mesh, "other", "TLS fails: tls: failed to verify certificate")
 	s.sql("ALTER ROLE reader PASSWORD 'another'")
 	s.ana.isRefused(postgresHost, "psql -X -U reader -c ''", `FATAL: +iapmesh: .*set-up is at fault`)
-	s.mesh.warnsOfLogin("orders", "it refuses the password of the role reader, from the secret orders-reader")
+	warnsOfLogin(s.mesh, "orders", "it refuses the password of the role reader, from the secret orders-reader")
 	s.sql("ALTER ROLE reader PASSWORD '" + s.password + "'")
-	s.mesh.doctorSays("the mesh can log in as reader", "the mesh can log in as owner", "TLS fails")
-	s.mesh.warnsOfLogin("orders", "")
+	doctorSays(s.mesh, "the mesh can log in as reader", "the mesh can log in as owner", "TLS fails")
+	warnsOfLogin(s.mesh, "orders", "")
 }
 
 // interrupts presses Ctrl-C in psql.
@@ -268,7 +268,7 @@ func TestPostgresSpeed(t *testing.T) {
 	}
 	s := startPostgresStory(t, debianPostgres(t))
 	node := s.mesh.In("us-east")
-	s.bob.person.signsInCommandLine(s.mesh.In("eu-west"), "tcp.localhost", s.bob.env)
+	signsInCommandLine(s.bob.person, s.mesh.In("eu-west"), "tcp.localhost", s.bob.env)
 	s.sql("SET ROLE owner; CREATE UNLOGGED TABLE orders AS SELECT i, repeat(md5(i::text), 31) AS text " +
 		"FROM generate_series(1, 1010 * " + cmp.Or(os.Getenv("IAPMESH_DUMP_MB"), "1000") + ") AS i")
 	s.sql("VACUUM orders") // or the first dump would write hint bits
@@ -306,9 +306,9 @@ func TestPostgresSpeed(t *testing.T) {
 			return numberAfter(t, out, "latency average = ") - numberAfter(t, out, "schedule lag: avg ")
 		}
 		out, _, _ := run("tcp.localhost", script)
-		plain, syncs := latency(out), node.syncs()
+		plain, syncs := latency(out), auditSyncs(node)
 		out, took, _ := run(postgresHost, script)
-		syncs = node.syncs() - syncs
+		syncs = auditSyncs(node) - syncs
 		t.Logf("%s: tcp:// %.2f ms, postgres:// %.2f ms; %.0f syncs for %d statements in %.1f s", mode, plain, latency(out),
 			syncs, statements, took.Seconds())
 		// The connection has some records of its own, and the node writes a checkpoint each second.
@@ -318,8 +318,8 @@ func TestPostgresSpeed(t *testing.T) {
 	}
 }
 
-// syncs is how often the node has synced its audit log.
-func (r region) syncs() float64 {
+// auditSyncs is how often the node has synced its audit log.
+func auditSyncs(r region) float64 {
 	r.mesh.t.Helper()
 	answer, err := http.Get("http://" + r.Ops + "/metrics")
 	if err != nil {

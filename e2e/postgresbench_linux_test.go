@@ -29,7 +29,7 @@ type importPort struct{ port, password string }
 // ratio is the median of the iterations. Budget: twice as long.
 func BenchmarkPostgresImport(b *testing.B) {
 	s := startPostgresStory(b, debianPostgres(b))
-	s.bob.person.signsInCommandLine(s.mesh.In("eu-west"), "tcp.localhost", s.bob.env)
+	signsInCommandLine(s.bob.person, s.mesh.In("eu-west"), "tcp.localhost", s.bob.env)
 	var ports [2]importPort // tcp://, postgres://
 	_, port, _ := s.bob.opensPort("tcp.localhost", `is at`)
 	ports[0] = importPort{delayedPort(b, port, importRoundTrip/2), s.password}

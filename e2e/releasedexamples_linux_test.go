@@ -52,7 +52,7 @@ func TestExamplesOfReleasedManuals(t *testing.T) {
 			applied := 0
 			for name, page := range manualAt(t, release[2]) {
 				if resources := readExamples(t, name, page); resources != "" {
-					m.appliesExamples(name, resources)
+					appliesExamples(m, name, resources)
 					applied++
 				}
 			}
@@ -120,7 +120,7 @@ func readExamples(t *testing.T, name, page string) string {
 
 // appliesExamples creates the resources of a page, and deletes them again: apply checks new resources more
 // strictly than stored ones, so each page must start with an empty mesh.
-func (m *mixedMesh) appliesExamples(page, text string) {
+func appliesExamples(m *mixedMesh, page, text string) {
 	m.t.Helper()
 	docs, err := resource.Parse(page, []byte(text))
 	if err != nil {

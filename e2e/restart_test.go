@@ -41,7 +41,7 @@ func TestDevRestart(t *testing.T) {
 	if after := m.run("get", "Route", "billing", "-o", "json"); after != before {
 		t.Errorf("the route billing was %s and is %s", before, after)
 	}
-	if used := m.featuresInUse(); len(used) > 0 {
+	if used := featuresInUse(m); len(used) > 0 {
 		t.Errorf("the restart has enabled %v", used)
 	}
 	m.verifiesAuditLog()

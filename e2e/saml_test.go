@@ -37,7 +37,7 @@ func TestSAMLByOthers(t *testing.T) {
 	m := startMesh(t)
 	west := m.In("eu-west")
 	client := filepath.Join(m.dir, "client.pem")
-	provider := m.startSAML(apps, client, west)
+	provider := startSAML(m, apps, client, west)
 	text, err := os.ReadFile(m.MeshYAML)
 	if err != nil {
 		t.Fatal(err)
@@ -137,7 +137,7 @@ func (p *person) sends(page *http.Response) *http.Response {
 }
 
 // startSAML starts the provider, and returns its address. client is where it will find the mesh's certificate.
-func (m *devMesh) startSAML(apps, client string, users region) string {
+func startSAML(m *devMesh, apps, client string, users region) string {
 	m.t.Helper()
 	authority, err := ca.Open(filepath.Dir(m.CAFile))
 	if err != nil {

@@ -144,16 +144,16 @@ func (s *sshStory) servesParamiko() {
 // isCheckedByDoctor has a server that does not trust the CA for a while.
 func (s *sshStory) isCheckedByDoctor() {
 	s.t.Helper()
-	s.doctorSays("the mesh can log in as deploy", "the mesh can log in as root")
+	doctorSays(s.devMesh, "the mesh can log in as deploy", "the mesh can log in as root")
 	says(&s.commandLine, false, "login_check=doctor", "audit", "query", "--route", "build")
 	if err := has(s.sshd.String(), " login check (serial 0)"); err != nil {
 		s.t.Errorf("the log of sshd: %v", err)
 	}
 	s.does("mv iapmesh_ca.pub kept.pub; touch iapmesh_ca.pub") // sshd reads it for each login
 	s.fails("ssh "+deploy+" true", "iapmesh ssh-ca build")
-	s.warnsOfLogin("build", "does not accept the certificate for the account deploy")
+	warnsOfLogin(s.devMesh, "build", "does not accept the certificate for the account deploy")
 	s.does("mv kept.pub iapmesh_ca.pub; ssh " + deploy + " true")
-	s.warnsOfLogin("build", "")
+	warnsOfLogin(s.devMesh, "build", "")
 }
 
 // ends runs a command of the administrator, which must end the terminal. It returns the request's id.

@@ -84,7 +84,7 @@ func startSSHStoryIn(t testing.TB, mesh func(testing.TB) *devMesh, more string) 
 		}
 	})
 	eventually(t, readyWithin, "sshd listens", func() error { return has(s.sshd.String(), "Server listening") })
-	s.person("ana").signsInCommandLine(s.In("eu-west"), sshHost, s.env)
+	signsInCommandLine(s.person("ana"), s.In("eu-west"), sshHost, s.env)
 	s.does("iapmesh ssh-config " + net.JoinHostPort(sshHost, s.port) + " >>config")
 	return s
 }

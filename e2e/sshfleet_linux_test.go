@@ -55,6 +55,6 @@ func (s *sshStory) usesAFleet() {
 
 	applies(strings.Replace(derived, "domain: example.com", "claim: sub", 1), ca)
 	s.fails("ssh ana"+web, "You may not use this account")
-	s.person("ana").signsInCommandLine(s.In("eu-west"), sshHost, s.env)
+	signsInCommandLine(s.person("ana"), s.In("eu-west"), sshHost, s.env)
 	s.prints("ssh "+subject+web, subject)
 }

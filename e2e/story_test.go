@@ -35,10 +35,10 @@ func TestStory(t *testing.T) {
 	if out := m.runByDefault("status"); !strings.Contains(out, "ap-south") {
 		t.Errorf("without a profile named, status says:\n%s", out)
 	}
-	if off := feature.Missing(feature.All().Explicit(), m.featuresInUse()); len(off) > 0 {
+	if off := feature.Missing(feature.All().Explicit(), featuresInUse(m)); len(off) > 0 {
 		t.Errorf("a new development mesh lacks %v", off)
 	}
-	prometheus := m.watch()
+	prometheus := startPrometheus(m)
 	west, east, south := m.In("eu-west"), m.In("us-east"), m.In("ap-south")
 	all := []region{west, east, south}
 
@@ -82,7 +82,7 @@ func TestStory(t *testing.T) {
 	t.Run("dashboard", func(t *testing.T) { fillsDashboard(t, prometheus) })
 }
 
-func (m *devMesh) featuresInUse() []string {
+func featuresInUse(m *devMesh) []string {
 	m.t.Helper()
 	status, err := m.status()
 	if err != nil {
@@ -154,7 +154,7 @@ func rotateSigningKeys(t *testing.T, m *devMesh, ana *person, all []region) {
 	}
 	for _, r := range all {
 		served := jwks(t, ana, r)
-		for _, k := range m.signingKeys(t) {
+		for _, k := range signingKeys(t, m) {
 			wanted := k.Kind == iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_ASSERTION &&
 				k.State == iapmeshv1.SigningKeyState_SIGNING_KEY_STATE_ACTIVE
 			if wanted && !slices.Contains(served, k.Kid) {
@@ -177,7 +177,7 @@ func rotateSigningKeys(t *testing.T, m *devMesh, ana *person, all []region) {
 	}
 }
 
-func (m *devMesh) signingKeys(t *testing.T) []*iapmeshv1.SigningKey {
+func signingKeys(t *testing.T, m *devMesh) []*iapmeshv1.SigningKey {
 	t.Helper()
 	list := &iapmeshv1.ListSigningKeysResponse{}
 	if err := m.ask(list, "get", "session-keys"); err != nil {
@@ -193,7 +193,7 @@ func (m *devMesh) signingKeys(t *testing.T) []*iapmeshv1.SigningKey {
 func activeKIDs(t *testing.T, m *devMesh) []string {
 	t.Helper()
 	var kids []string
-	for _, k := range m.signingKeys(t) {
+	for _, k := range signingKeys(t, m) {
 		if k.State == iapmeshv1.SigningKeyState_SIGNING_KEY_STATE_ACTIVE {
 			kids = append(kids, k.Kid)
 		}

@@ -48,7 +48,7 @@ func TestTCPByOthers(t *testing.T) {
 	t.Setenv(environment, buildSkewable(t))
 	s := &tcpStory{t: t, workday: &workday{devMesh: startMesh(t), clock: clock}}
 	s.startServers()
-	s.person("ana").signsInCommandLine(s.In("eu-west"), "db.localhost", s.env)
+	signsInCommandLine(s.person("ana"), s.In("eu-west"), "db.localhost", s.env)
 
 	forward := s.forwards()
 	if out := s.asUser("psql", append(s.database(), "-Atc", "select 6 * 7")...); out != "42\n" {
@@ -188,7 +188,7 @@ func (s *tcpStory) asUser(name string, args ...string) string {
 }
 
 // signsInCommandLine runs iapmesh login in an environment, and confirms in the person's browser.
-func (p *person) signsInCommandLine(here region, host string, env []string) {
+func signsInCommandLine(p *person, here region, host string, env []string) {
 	p.t.Helper()
 	eventually(p.t, doneWithin, "the certificate names the new hosts", func() error {
 		_, err := p.tries(here, host, "/")

@@ -42,7 +42,7 @@ func upgradesAndGoesBack(t *testing.T, old, release string) {
 		says(u.by(u.current), true, "the leader's release does not know --private",
 			"key", "issue", "--name", "plant", "--private", "--grant", "proxy", "--region", "plant", "--routes", "app")
 	}
-	u.load = u.startLoad(ana, bob)
+	u.load = startLoad(u.mixedMesh, ana, bob)
 
 	// The command lines take turns, so that each meets leaders of both programs.
 	admins := []*commandLine{u.by(old), u.by(u.current)}

@@ -21,7 +21,7 @@ func TestWindowsByOthers(t *testing.T) {
 		host := strings.TrimPrefix(here.url(sshHost, ""), "https://")
 		s.fails(windows+" status", `no command "status"`)
 		s.fails(windows+" token "+host, "iapmesh login")
-		s.person("ana").signsInCommandLine(here, sshHost, s.env)
+		signsInCommandLine(s.person("ana"), here, sshHost, s.env)
 		for command, want := range map[string]string{
 			"token " + host:                        `^[\w-]+\.[\w-]+\.[\w-]+$`,
 			"kubeconfig " + host:                   `command: "Z:\\\\.*\\\\iapmesh.exe"`,
