@@ -116,45 +116,45 @@ func (unsynced) Sync() error { return nil }
 // takeOver runs the spool and the shipper of a stopped proxy, with its key and certificate, until ctx ends.
 // A proxy that shipped portions itself would begin a run for each, and leave as many open segments.
 func (c *company) takeOver(
-	ctx context.Context, running *errgroup.Group, n *mixedNode, now func() time.Time,
+	ctx context.Context, running *errgroup.Group, n *MixedNode, now func() time.Time,
 ) *spool.Spool {
-	c.t.Helper()
-	aggregator, err := identity.ReadPublic(c.aggregator.data)
+	c.T.Helper()
+	aggregator, err := identity.ReadPublic(c.aggregator.Data)
 	if err != nil {
-		c.t.Fatal(err)
+		c.T.Fatal(err)
 	}
-	id, err := identity.Read(ctx, node.SealedDirectory(n.data, nil, 0))
+	id, err := identity.Read(ctx, node.SealedDirectory(n.Data, nil, 0))
 	if err != nil {
-		c.t.Fatal(err)
+		c.T.Fatal(err)
 	}
 	certificate, err := id.Present()
 	if err != nil {
-		c.t.Fatal(err)
+		c.T.Fatal(err)
 	}
 	roots, err := id.Bundle()
 	if err != nil {
-		c.t.Fatal(err)
+		c.T.Fatal(err)
 	}
 	roots.Node = aggregator.NodeID
 	dialer, err := meshpeer.NewDialer(meshpeer.DialConfig{Identity: certificate,
 		Bundle: func() *meshpeer.Bundle { return roots }})
 	if err != nil {
-		c.t.Fatal(err)
+		c.T.Fatal(err)
 	}
-	s, err := spool.Open(spool.Config{Dir: id.Path(identity.SpoolDir), Node: id.NodeID, Region: n.region,
+	s, err := spool.Open(spool.Config{Dir: id.Path(identity.SpoolDir), Node: id.NodeID, Region: n.Region,
 		Mesh: id.MeshID, Signer: audit.SignWith(id.NodeKey()), SegmentBytes: companySegments, Now: now,
 		OpenFile: func(path string, flag int) (spool.File, error) {
 			f, err := os.OpenFile(path, flag, 0o600)
 			return unsynced{f}, err
 		}})
 	if err != nil {
-		c.t.Fatal(err)
+		c.T.Fatal(err)
 	}
-	shipper := collect.NewShipper(collect.ShipperConfig{Spool: s, StallAfter: doneWithin,
-		Logger:      slog.New(slog.NewTextHandler(c.t.Output(), nil)),
+	shipper := collect.NewShipper(collect.ShipperConfig{Spool: s, StallAfter: DoneWithin,
+		Logger:      slog.New(slog.NewTextHandler(c.T.Output(), nil)),
 		Aggregators: func(context.Context) ([]string, error) { return []string{aggregator.NodeID}, nil },
 		Connect: func(_ context.Context, name string) (iapmeshv1.AuditIngestServiceClient, func(), error) {
-			conn, err := grpc.NewClient("passthrough:///"+c.aggregator.api,
+			conn, err := grpc.NewClient("passthrough:///"+c.aggregator.API,
 				dialer.DialOptions(meshpeer.ProtoAudit, name)...)
 			return iapmeshv1.NewAuditIngestServiceClient(conn), func() { _ = conn.Close() }, err
 		}})
@@ -177,19 +177,19 @@ func checkpointEvery(t testing.TB) time.Duration {
 // feed sends records through the spools of the stopped proxies, and returns their mean size. They are dated
 // as 10 million a day, the last one now.
 func (c *company) feed(records int) (size float64) {
-	c.t.Helper()
-	began, source, perCheckpoint := time.Now(), newRequestSource(c), int(checkpointEvery(c.t)/betweenRequests)
+	c.T.Helper()
+	began, source, perCheckpoint := time.Now(), newRequestSource(c), int(checkpointEvery(c.T)/betweenRequests)
 	dateOf := func(i int) time.Time {
 		return began.Add(time.Since(began) - time.Duration(records-i)*betweenRequests).UTC()
 	}
 	var date atomic.Int64
 	date.Store(dateOf(0).UnixNano())
-	ctx, stop := context.WithCancel(c.t.Context())
+	ctx, stop := context.WithCancel(c.T.Context())
 	var running errgroup.Group
 	defer func() {
 		stop()
 		if err := running.Wait(); err != nil {
-			c.t.Error(err)
+			c.T.Error(err)
 		}
 	}()
 	var spools []*spool.Spool
@@ -199,7 +199,7 @@ func (c *company) feed(records int) (size float64) {
 	checkpoint := func(mayHold uint64) {
 		for _, s := range spools {
 			<-s.Hasten()
-			eventually(c.t, readyWithin, "the aggregator takes records", func() error {
+			Eventually(c.T, ReadyWithin, "the aggregator takes records", func() error {
 				if n := s.Depth(); n > mayHold {
 					return fmt.Errorf("%d wait", n)
 				}
@@ -219,7 +219,7 @@ func (c *company) feed(records int) (size float64) {
 		q, r := source.next(dateOf(i).Add(time.Duration(source.Int64N(int64(betweenRequests - time.Millisecond)))))
 		date.Store(q.at)
 		if _, err := spools[int(q.user)%len(spools)].Append(&r); err != nil {
-			c.t.Fatal(err)
+			c.T.Fatal(err)
 		}
 		if c.ledger = append(c.ledger, q); i%sampleEvery == 0 {
 			size += float64(audit.FrameHeader + len(r.AppendJSON(nil)))
@@ -231,8 +231,8 @@ func (c *company) feed(records int) (size float64) {
 
 // convertsUntil waits until at most so many bytes are left to convert.
 func (c *company) convertsUntil(left float64) {
-	c.t.Helper()
-	eventually(c.t, 10*time.Minute, "the aggregator has converted its segments", func() error {
+	c.T.Helper()
+	Eventually(c.T, 10*time.Minute, "the aggregator has converted its segments", func() error {
 		if n := c.unconverted(); n > left {
 			return fmt.Errorf("%.0f bytes wait", n)
 		}
@@ -242,8 +242,8 @@ func (c *company) convertsUntil(left float64) {
 
 // settles waits until the aggregator has converted and merged all that it will.
 func (c *company) settles() {
-	c.t.Helper()
-	eventually(c.t, 10*time.Minute, "the aggregator is idle", func() error {
+	c.T.Helper()
+	Eventually(c.T, 10*time.Minute, "the aggregator is idle", func() error {
 		c.convertsUntil(0)
 		if use := c.idleUse(); use.aggregator > 0.03 || c.unconverted() > 0 {
 			return fmt.Errorf("it uses %.0f %% of a core", 100*use.aggregator)
@@ -257,8 +257,8 @@ type cores struct{ aggregator, control float64 }
 
 // idleUse watches the nodes for longer than the aggregator pauses between two looks at its store.
 func (c *company) idleUse() cores {
-	began, aggregator, control := time.Now(), c.aggregator.cpu(), c.control.cpu()
+	began, aggregator, control := time.Now(), c.aggregator.CPU(), c.control.CPU()
 	<-time.After(3 * time.Second)
 	took := float64(time.Since(began))
-	return cores{float64(c.aggregator.cpu()-aggregator) / took, float64(c.control.cpu()-control) / took}
+	return cores{float64(c.aggregator.CPU()-aggregator) / took, float64(c.control.CPU()-control) / took}
 }

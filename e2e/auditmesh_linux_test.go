@@ -12,9 +12,6 @@ import (
 	"strconv"
 	"strings"
 	"testing"
-	"time"
-
-	"golang.org/x/sys/unix"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/dev"
@@ -35,9 +32,9 @@ const (
 // company is the mesh of TestAuditScale: a control node with the console, an aggregator and three proxies,
 // each in a process of its own.
 type company struct {
-	*mixedMesh
-	control, aggregator *mixedNode
-	proxies             []*mixedNode
+	*MixedMesh
+	control, aggregator *MixedNode
+	proxies             []*MixedNode
 	console             string // its address
 
 	actors           []audit.Actor  // of the users' real sessions
@@ -56,7 +53,7 @@ func startCompany(t *testing.T, program string) *company {
 	for i := range companyRoutes {
 		resources = append(resources, c.routeThatRefuses(i, http.MethodDelete))
 	}
-	c.run("apply", "-f", c.write("mesh.yaml", strings.Join(resources, "---\n")), "--wait")
+	c.Run("apply", "-f", c.Write("mesh.yaml", strings.Join(resources, "---\n")), "--wait")
 	c.signAllIn()
 	return c
 }
@@ -64,123 +61,123 @@ func startCompany(t *testing.T, program string) *company {
 // startCompanyNodes returns a healthy mesh without a configuration.
 func startCompanyNodes(t *testing.T, program string) *company {
 	t.Helper()
-	m := &mixedMesh{commandLine: newCommandLine(t, t.TempDir(), t.TempDir())}
-	m.profile, m.executable = filepath.Join(m.dir, "profile.json"), program
+	m := &MixedMesh{CommandLine: NewCommandLine(t, t.TempDir(), t.TempDir())}
+	m.Profile, m.Executable = filepath.Join(m.Dir, "profile.json"), program
 	var err error
-	if m.ca, err = ca.Open(filepath.Join(m.dir, "ca")); err != nil {
+	if m.CA, err = ca.Open(filepath.Join(m.Dir, "ca")); err != nil {
 		t.Fatal(err)
 	}
-	cert, key, err := m.ca.WriteLeaf(filepath.Join(m.dir, "ca"), "all", mixedAppHost, mixedSignInHost,
+	cert, key, err := m.CA.WriteLeaf(filepath.Join(m.Dir, "ca"), "all", MixedAppHost, MixedSignInHost,
 		companyConsole, "127.0.0.1")
 	if err != nil {
 		t.Fatal(err)
 	}
-	m.nodes = []*mixedNode{
-		{name: "control", region: "eu", roles: "control"},
-		{name: "aggregator", region: "eu", roles: "aggregator"},
-		{name: "px-eu", region: "eu", roles: "proxy"},
-		{name: "px-us", region: farRegion, roles: "proxy"},
-		{name: "px-ap", region: "ap", roles: "proxy"},
+	m.Nodes = []*MixedNode{
+		{Name: "control", Region: "eu", Roles: "control"},
+		{Name: "aggregator", Region: "eu", Roles: "aggregator"},
+		{Name: "px-eu", Region: "eu", Roles: "proxy"},
+		{Name: "px-us", Region: FarRegion, Roles: "proxy"},
+		{Name: "px-ap", Region: "ap", Roles: "proxy"},
 	}
-	address, bootstrapKey := nodetest.Addresses(t), filepath.Join(m.dir, "bootstrap.key")
-	c := &company{mixedMesh: m, control: m.nodes[0], aggregator: m.nodes[1], proxies: m.nodes[2:],
+	address, bootstrapKey := nodetest.Addresses(t), filepath.Join(m.Dir, "bootstrap.key")
+	c := &company{MixedMesh: m, control: m.Nodes[0], aggregator: m.Nodes[1], proxies: m.Nodes[2:],
 		console: address()}
-	for _, n := range m.nodes {
-		n.mesh, n.out, n.data = m, &output{}, filepath.Join(m.dir, n.name)
-		n.api, n.gossip, n.proxy, n.ops = address(), address(), address(), address()
+	for _, n := range m.Nodes {
+		n.Mesh, n.Out, n.Data = m, &Output{}, filepath.Join(m.Dir, n.Name)
+		n.API, n.Gossip, n.Proxy, n.Ops = address(), address(), address(), address()
 		text := fmt.Sprintf("name: %s\nregion: %s\nroles: [%s]\ndata_dir: %s\naudit: {segment_bytes: %d}\n"+
 			"stop_delay: 300ms\nlisten:\n  mesh: '%s'\n  gossip: '%s'\n  ops: '%s'\n",
-			n.name, n.region, n.roles, n.data, companySegments, n.api, n.gossip, n.ops)
+			n.Name, n.Region, n.Roles, n.Data, companySegments, n.API, n.Gossip, n.Ops)
 		tls := fmt.Sprintf("tls: {certificates: [{cert_file: %s, key_file: %s}]}\n", cert, key)
-		join := fmt.Sprintf("join: {addresses: ['%s'], key: {file: %s}}\n", c.control.api, bootstrapKey)
+		join := fmt.Sprintf("join: {addresses: ['%s'], key: {file: %s}}\n", c.control.API, bootstrapKey)
 		switch n {
 		case c.control:
 			text += "  console: '" + c.console + "'\n" + tls
 		case c.aggregator:
 			text += join
 		default:
-			text += "  proxy: '" + n.proxy + "'\n" + tls + join
+			text += "  proxy: '" + n.Proxy + "'\n" + tls + join
 		}
-		n.config = m.write(n.name+".yaml", text)
+		n.Config = m.Write(n.Name+".yaml", text)
 	}
 	c.serveOthers(cert, key)
-	m.run("init", "--config", c.control.config, "--trust-domain", "mesh.test", "--bootstrap-key-file",
-		bootstrapKey, "--bootstrap-grants", "proxy,aggregator", "--profile-out", m.profile)
-	t.Cleanup(m.end)
-	c.control.start(program)
-	c.control.isReady()
-	for _, n := range m.nodes[1:] {
-		n.start(program)
+	m.Run("init", "--config", c.control.Config, "--trust-domain", "mesh.test", "--bootstrap-key-file",
+		bootstrapKey, "--bootstrap-grants", "proxy,aggregator", "--profile-out", m.Profile)
+	t.Cleanup(m.End)
+	c.control.Start(program)
+	c.control.IsReady()
+	for _, n := range m.Nodes[1:] {
+		n.Start(program)
 	}
-	m.run("secret", "set", "provider", "--file", m.write("secret", "of the provider"))
-	m.isHealthy()
+	m.Run("secret", "set", "provider", "--file", m.Write("secret", "of the provider"))
+	m.IsHealthy()
 	return c
 }
 
 // withConsole is the first configuration, with a console for dev/staff.
 func (c *company) withConsole() string {
-	return strings.Replace(c.configuration(), "\nregions:",
+	return strings.Replace(c.Configuration(), "\nregions:",
 		"\nconsole: {hosts: ["+companyConsole+"], viewers: [dev/staff]}\nregions:", 1)
 }
 
 func (c *company) routeThatRefuses(i int, methods string) string {
-	return c.route(companyRoute(i), "/"+companyRoute(i), "") + "deny: [{methods: [" + methods + "]}]\n"
+	return c.Route(companyRoute(i), "/"+companyRoute(i), "") + "deny: [{methods: [" + methods + "]}]\n"
 }
 
 // serveOthers runs the identity provider and an application.
 func (c *company) serveOthers(cert, key string) {
-	c.t.Helper()
+	c.T.Helper()
 	application := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
-	c.t.Cleanup(application.Close)
+	c.T.Cleanup(application.Close)
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
-		c.t.Fatal(err)
+		c.T.Fatal(err)
 	}
-	c.provider, c.app = "https://"+l.Addr().String(), application.URL
+	c.Provider, c.App = "https://"+l.Addr().String(), application.URL
 	var people []idp.User
 	for i := range companyUsers {
-		people = append(people, idp.User{Username: userName(i) + "@example.com", Subject: userName(i),
-			Password: userSecret, Groups: []string{"staff"}})
+		people = append(people, idp.User{Username: UserName(i) + "@example.com", Subject: UserName(i),
+			Password: UserSecret, Groups: []string{"staff"}})
 	}
 	const callback = "/.iapmesh/callback"
-	p, err := idp.New(idp.Config{Issuer: c.provider, ClientID: "iapmesh", ClientSecret: "of the provider",
+	p, err := idp.New(idp.Config{Issuer: c.Provider, ClientID: "iapmesh", ClientSecret: "of the provider",
 		Users:        people,
-		RedirectURIs: []string{"https://" + mixedSignInHost + callback, "https://" + companyConsole + callback}})
+		RedirectURIs: []string{"https://" + MixedSignInHost + callback, "https://" + companyConsole + callback}})
 	if err != nil {
-		c.t.Fatal(err)
+		c.T.Fatal(err)
 	}
 	provider := &http.Server{Handler: p.Handler()}
-	c.t.Cleanup(func() { _ = provider.Close() })
+	c.T.Cleanup(func() { _ = provider.Close() })
 	go func() { _ = provider.ServeTLS(l, cert, key) }()
 }
 
 // signAllIn gives each user a real session, because `diff` skips the requests of unknown users and `explain`
 // reads the groups of a session. It keeps the records after which others are made.
 func (c *company) signAllIn() {
-	c.t.Helper()
-	var last member
+	c.T.Helper()
+	var last Member
 	for i := range companyUsers {
-		last = c.proxies[i%len(c.proxies)].signsIn()
+		last = c.proxies[i%len(c.proxies)].SignsIn()
 	}
-	client := dev.Client(c.clientConfig(c.proxies[0].dial))
+	client := dev.Client(c.ClientConfig(c.proxies[0].Dial))
 	defer client.CloseIdleConnections()
 	for _, method := range []string{http.MethodGet, http.MethodDelete} {
-		r, err := http.NewRequest(method, "https://"+mixedAppHost+"/"+companyRoute(0), nil)
+		r, err := http.NewRequest(method, "https://"+MixedAppHost+"/"+companyRoute(0), nil)
 		if err != nil {
-			c.t.Fatal(err)
+			c.T.Fatal(err)
 		}
-		r.AddCookie(last.cookie)
+		r.AddCookie(last.Cookie)
 		response, err := client.Do(r)
 		if err != nil {
-			c.t.Fatal(err)
+			c.T.Fatal(err)
 		}
 		response.Body.Close()
 	}
 	for _, n := range c.proxies {
-		n.stop()
+		n.Stop()
 	}
-	eventually(c.t, doneWithin, "the aggregator has the real requests", func() error {
-		c.early, c.actors = recordsIn(c.t, c.run("audit", "query", "--limit", "0", "-o", "json")), nil
+	Eventually(c.T, DoneWithin, "the aggregator has the real requests", func() error {
+		c.early, c.actors = recordsIn(c.T, c.Run("audit", "query", "--limit", "0", "-o", "json")), nil
 		sessions := map[string]audit.Actor{}
 		for _, r := range c.early {
 			switch {
@@ -194,9 +191,9 @@ func (c *company) signAllIn() {
 			}
 		}
 		for i := range companyUsers {
-			actor, found := sessions["dev/"+userName(i)]
+			actor, found := sessions["dev/"+UserName(i)]
 			if !found {
-				return fmt.Errorf("none of %s", userName(i))
+				return fmt.Errorf("none of %s", UserName(i))
 			}
 			c.actors = append(c.actors, actor)
 		}
@@ -222,53 +219,53 @@ func recordsIn(t testing.TB, out string) (all []audit.Record) {
 
 // openConsole signs in at a page that does not read the audit log.
 func (c *company) openConsole() *dev.Browser {
-	c.t.Helper()
-	browser := dev.NewBrowser(c.clientConfig(func(ctx context.Context) (net.Conn, error) {
+	c.T.Helper()
+	browser := dev.NewBrowser(c.ClientConfig(func(ctx context.Context) (net.Conn, error) {
 		return new(net.Dialer).DialContext(ctx, "tcp", c.console)
 	}))
-	c.t.Cleanup(browser.Client.CloseIdleConnections)
-	c.bodyOf(browser.SignIn(c.t.Context(), "https://"+companyConsole+"/keys", c.actors[0].Email, userSecret))
+	c.T.Cleanup(browser.Client.CloseIdleConnections)
+	c.bodyOf(browser.SignIn(c.T.Context(), "https://"+companyConsole+"/keys", c.actors[0].Email, UserSecret))
 	return browser
 }
 
 // bodyOf reads a response, whose status must be 200.
 func (c *company) bodyOf(response *http.Response, err error) string {
-	c.t.Helper()
+	c.T.Helper()
 	if err != nil {
-		c.t.Fatal(err)
+		c.T.Fatal(err)
 	}
 	defer response.Body.Close()
-	a, err := read(response)
+	a, err := ReadAnswer(response)
 	if err != nil || a.Status != http.StatusOK {
-		c.t.Fatalf("%s: status %d, %v: %s", a.URL, a.Status, err, tail(string(a.Body), 12))
+		c.T.Fatalf("%s: status %d, %v: %s", a.URL, a.Status, err, Tail(string(a.Body), 12))
 	}
 	return string(a.Body)
 }
 
 // unconverted is how many bytes wait to be converted. Release 0.2 lacks the metric, and converts nothing.
 func (c *company) unconverted() float64 {
-	c.t.Helper()
-	client := dev.Client(dev.Config{Timeout: requestWithin})
+	c.T.Helper()
+	client := dev.Client(dev.Config{Timeout: RequestWithin})
 	defer client.CloseIdleConnections()
-	for line := range strings.Lines(c.bodyOf(client.Get("http://" + c.aggregator.ops + "/metrics"))) {
+	for line := range strings.Lines(c.bodyOf(client.Get("http://" + c.aggregator.Ops + "/metrics"))) {
 		if value, ok := strings.CutPrefix(line, "iapmesh_audit_aggregator_unconverted_bytes "); ok {
 			n, err := strconv.ParseFloat(strings.TrimSpace(value), 64)
 			if err != nil {
-				c.t.Fatal(err)
+				c.T.Fatal(err)
 			}
 			return n
 		}
 	}
-	if c.executable == binary(c.t) {
-		c.t.Fatal("the aggregator does not say how much waits to be converted")
+	if c.Executable == Binary(c.T) {
+		c.T.Fatal("the aggregator does not say how much waits to be converted")
 	}
 	return 0
 }
 
 // stored is the size of the aggregator's store, and of the part that is converted, with its index.
 func (c *company) stored() (all, archive float64) {
-	c.t.Helper()
-	dir := filepath.Join(c.aggregator.data, node.CollectDir)
+	c.T.Helper()
+	dir := filepath.Join(c.aggregator.Data, node.CollectDir)
 	err := filepath.Walk(dir, func(path string, info fs.FileInfo, err error) error {
 		if err == nil && !info.IsDir() {
 			if all += float64(info.Size()); strings.HasPrefix(path, filepath.Join(dir, "archive")) {
@@ -278,18 +275,7 @@ func (c *company) stored() (all, archive float64) {
 		return err
 	})
 	if err != nil {
-		c.t.Fatal(err)
+		c.T.Fatal(err)
 	}
 	return all, archive
-}
-
-// cpu is the CPU time that all threads of the node have used, in nanoseconds: see clock_getcpuclockid(3).
-func (n *mixedNode) cpu() time.Duration {
-	n.mesh.t.Helper()
-	const scheduler = 2 // CPUCLOCK_SCHED
-	var used unix.Timespec
-	if err := unix.ClockGettime(int32(^n.cmd.Process.Pid<<3|scheduler), &used); err != nil {
-		n.mesh.t.Fatalf("read the CPU time of %s: %v", n.name, err)
-	}
-	return time.Duration(used.Nano())
 }

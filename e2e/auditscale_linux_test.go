@@ -64,15 +64,15 @@ type auditFigures struct {
 
 // store feeds the log, and returns the aggregator's CPU time for a record, in µs.
 func (c *company) store(records int) float64 {
-	began, before, own := time.Now(), c.aggregator.cpu(), processCPU(c.t, os.Getpid())
+	began, before, own := time.Now(), c.aggregator.CPU(), ProcessCPU(c.T, os.Getpid())
 	size := c.feed(records)
 	fed := time.Since(began)
 	c.settles()
-	each := (c.aggregator.cpu() - before).Seconds() * 1e6 / float64(records)
-	c.t.Logf("%d records of %.0f bytes: stored after %.0f s, idle after %.0f s", records, size, fed.Seconds(),
+	each := (c.aggregator.CPU() - before).Seconds() * 1e6 / float64(records)
+	c.T.Logf("%d records of %.0f bytes: stored after %.0f s, idle after %.0f s", records, size, fed.Seconds(),
 		time.Since(began).Seconds())
-	c.t.Logf("CPU time for a record: %.1f µs in the aggregator, %.1f µs to make and ship it", each,
-		(processCPU(c.t, os.Getpid())-own).Seconds()*1e6/float64(records))
+	c.T.Logf("CPU time for a record: %.1f µs in the aggregator, %.1f µs to make and ship it", each,
+		(ProcessCPU(c.T, os.Getpid())-own).Seconds()*1e6/float64(records))
 	return each
 }
 
@@ -81,7 +81,7 @@ func (c *company) store(records int) float64 {
 func compareStoring(t *testing.T, program string, atMost int) float64 {
 	t.Helper()
 	const turns, warmUp, segmentBytes = 5, 5000, 64 << 20
-	old, current := startCompany(t, program), startCompany(t, binary(t))
+	old, current := startCompany(t, program), startCompany(t, Binary(t))
 	old.feed(warmUp)
 	size := current.feed(warmUp)
 	current.settles()
@@ -104,20 +104,20 @@ func compareStoring(t *testing.T, program string, atMost int) float64 {
 	if t.Logf("%.0f %% of the records are converted", 100*max(converted, 0)); records < atMost && converted < 0.9 {
 		t.Error("the turns do not show what it costs to convert")
 	}
-	return median(ratios)
+	return Median(ratios)
 }
 
 func measureAuditLog(t *testing.T, records int) auditFigures {
 	t.Helper()
-	c := startCompany(t, binary(t))
-	peak := func() float64 { return processStatus(t, c.aggregator.cmd.Process.Pid, "VmHWM") * 1024 / 1e6 }
+	c := startCompany(t, Binary(t))
+	peak := func() float64 { return ProcessStatus(t, c.aggregator.Cmd.Process.Pid, "VmHWM") * 1024 / 1e6 }
 	f := auditFigures{records: records, searches: map[string][]cost{}, storing: c.store(records)}
 	f.memoryStoring = peak()
 	indexDeleted := time.Now().Add(time.Minute) // files that were merged stay so long
 	for _, n := range c.proxies {
-		n.start(binary(t))
+		n.Start(Binary(t))
 	}
-	c.isHealthy()
+	c.IsHealthy()
 	a := &auditor{company: c, random: rand.New(rand.NewPCG(3, 4)), browser: c.openConsole(), idle: c.idleUse()}
 	t.Logf("idle, the aggregator uses %.1f %% of a core", 100*a.idle.aggregator)
 	for _, s := range auditSearches() {
@@ -156,11 +156,11 @@ func reportAuditFigures(t *testing.T, all []auditFigures, timesOld float64) {
 		}
 		aggregator := func(c cost) float64 { return c.aggregator }
 		rows = append(rows, auditRow{s.name + ", ms",
-			func(f auditFigures) float64 { return median(each(f, aggregator)) },
+			func(f auditFigures) float64 { return Median(each(f, aggregator)) },
 			s.aim.Seconds() * 1e3, aimGrowth,
 			fmt.Sprintf("%.0f\t%.0f\t%.0f", slices.Max(each(last, aggregator)),
-				median(each(last, func(c cost) float64 { return c.control })),
-				median(each(last, func(c cost) float64 { return c.command })))})
+				Median(each(last, func(c cost) float64 { return c.control })),
+				Median(each(last, func(c cost) float64 { return c.command })))})
 	}
 	rows = append(rows,
 		auditRow{name: "disk, bytes a record", figure: func(f auditFigures) float64 { return f.disk }, aim: aimDisk},

@@ -58,35 +58,35 @@ type auditor struct {
 
 // measure notes the cost of f, which returns the CPU time of its command.
 func (a *auditor) measure(f func() time.Duration) {
-	began, aggregator, control := time.Now(), a.aggregator.cpu(), a.control.cpu()
+	began, aggregator, control := time.Now(), a.aggregator.CPU(), a.control.CPU()
 	command := f()
 	<-time.After(50 * time.Millisecond) // for garbage collection and closing connections
 	took := float64(time.Since(began))
 	ms := func(used time.Duration, idle float64) float64 { return max(float64(used)-idle*took, 0) / 1e6 }
-	a.costs = append(a.costs, cost{ms(a.aggregator.cpu()-aggregator, a.idle.aggregator),
-		ms(a.control.cpu()-control, a.idle.control), ms(command, 0)})
+	a.costs = append(a.costs, cost{ms(a.aggregator.CPU()-aggregator, a.idle.aggregator),
+		ms(a.control.CPU()-control, a.idle.control), ms(command, 0)})
 }
 
 // command measures a command, and returns its output.
 func (a *auditor) command(args ...string) (out string) {
-	a.t.Helper()
+	a.T.Helper()
 	var started *exec.Cmd
-	admin := a.commandLine
-	admin.start = func(cmd *exec.Cmd) error {
+	admin := a.CommandLine
+	admin.Start = func(cmd *exec.Cmd) error {
 		started = cmd
 		return cmd.Start()
 	}
 	a.measure(func() time.Duration {
-		out = admin.run(append(args, "-o", "json")...)
+		out = admin.Run(append(args, "-o", "json")...)
 		return started.ProcessState.UserTime() + started.ProcessState.SystemTime()
 	})
 	return out
 }
 
 func (a *auditor) decode(out string, into any) {
-	a.t.Helper()
+	a.T.Helper()
 	if err := json.Unmarshal([]byte(out), into); err != nil {
-		a.t.Fatalf("%v: %.500s", err, out)
+		a.T.Fatalf("%v: %.500s", err, out)
 	}
 }
 
@@ -105,8 +105,8 @@ func (a *auditor) count(fits func(request) bool) (n int) {
 // query wants the newest requests that fit: all, or so many that the answer is full. The mesh's own records,
 // such as sign-ins, can be among them.
 func (a *auditor) query(limit int, fits func(request) bool, args ...string) {
-	a.t.Helper()
-	found := recordsIn(a.t, a.command(append([]string{"audit", "query", "-n", strconv.Itoa(limit)}, args...)...))
+	a.T.Helper()
+	found := recordsIn(a.T, a.command(append([]string{"audit", "query", "-n", strconv.Itoa(limit)}, args...)...))
 	slices.SortFunc(found, func(x, y audit.Record) int { return x.Time.Compare(y.Time) })
 	var got, want []string
 	for _, r := range slices.Backward(found) {
@@ -123,7 +123,7 @@ func (a *auditor) query(limit int, fits func(request) bool, args ...string) {
 		}
 	}
 	if len(got) == 0 || !slices.Equal(got, want) {
-		a.t.Errorf("audit query %s: of %d records, %d were fed, want %d:\n%.400s\nwant\n%.400s", args, len(found),
+		a.T.Errorf("audit query %s: of %d records, %d were fed, want %d:\n%.400s\nwant\n%.400s", args, len(found),
 			len(got), len(want), strings.Join(got, " "), strings.Join(want, " "))
 	}
 }
@@ -173,7 +173,7 @@ func (a *auditor) explain(round int) {
 	out := a.command("explain", q.requestID())
 	if a.decode(out, &e); e.Record.RequestID != q.requestID() || e.Allowed == q.refused ||
 		e.Again.Result != access.Same {
-		a.t.Errorf("explain %+v: %s", q, out)
+		a.T.Errorf("explain %+v: %s", q, out)
 	}
 }
 
@@ -213,18 +213,18 @@ func (a *auditor) lineage(since time.Duration) {
 		}
 	}
 	if got != want {
-		a.t.Errorf("key lineage from %s counts %d decisions, want %d", use.From, got, want)
+		a.T.Errorf("key lineage from %s counts %d decisions, want %d", use.From, got, want)
 	}
 }
 
 func (a *auditor) diff(round int) {
 	methods := []string{http.MethodPost, http.MethodGet, "GET, POST"}[round%3]
 	var result struct{ Access access.Preview }
-	a.decode(a.command("diff", "-f", a.write("change.yaml", a.routeThatRefuses(0, "DELETE, "+methods))), &result)
+	a.decode(a.command("diff", "-f", a.Write("change.yaml", a.routeThatRefuses(0, "DELETE, "+methods))), &result)
 	want := min(access.RequestsDecided, 2+a.count(func(r request) bool { return r.route == 0 }))
 	if p := result.Access; p.Requests != want || len(p.Losses) == 0 || len(p.Losses[0].Users) == 0 ||
 		p.Losses[0].Users[0].Requests == 0 {
-		a.t.Errorf("diff has decided %d requests, want %d, and users who lose some: %s %s", p.Requests, want,
+		a.T.Errorf("diff has decided %d requests, want %d, and users who lose some: %s %s", p.Requests, want,
 			p.Headline, p.Notes)
 	}
 }
@@ -232,15 +232,15 @@ func (a *auditor) diff(round int) {
 // page measures a page of the console, which must say how many records of the last hour fit. early says the
 // same of the mesh's own records, of which there may be some more by now.
 func (a *auditor) page(path, heading string, fits func(request) bool, early func(audit.Record) bool) string {
-	a.t.Helper()
+	a.T.Helper()
 	var text string
 	var figure []string
 	began, pattern := time.Now(), regexp.MustCompile(`([\d,]+) `+heading)
 	a.measure(func() time.Duration {
-		eventually(a.t, doneWithin, path+" has its figures", func() error {
-			text = a.bodyOf(a.browser.Get(a.t.Context(), "https://"+companyConsole+path))
+		Eventually(a.T, DoneWithin, path+" has its figures", func() error {
+			text = a.bodyOf(a.browser.Get(a.T.Context(), "https://"+companyConsole+path))
 			if figure = pattern.FindStringSubmatch(text); figure == nil {
-				return fmt.Errorf("no %q in %s", heading, tail(text, 40))
+				return fmt.Errorf("no %q in %s", heading, Tail(text, 40))
 			}
 			return nil
 		})
@@ -262,7 +262,7 @@ func (a *auditor) page(path, heading string, fits func(request) bool, early func
 		most += 50 // starts of nodes, the sign-in at the console, and the like
 	}
 	if n, err := strconv.Atoi(strings.ReplaceAll(figure[1], ",", "")); err != nil || n < least || n > most {
-		a.t.Errorf("%s says %q, want %d to %d", path, figure[0], least, most)
+		a.T.Errorf("%s says %q, want %d to %d", path, figure[0], least, most)
 	}
 	return text
 }
@@ -294,7 +294,7 @@ func (a *auditor) auditPage(round int) {
 	for _, r := range slices.Backward(a.ledger) {
 		if fits(r) {
 			if !strings.Contains(text, "/requests/"+r.requestID()) {
-				a.t.Errorf("%s lacks the newest request, %s", path, r.requestID())
+				a.T.Errorf("%s lacks the newest request, %s", path, r.requestID())
 			}
 			return
 		}

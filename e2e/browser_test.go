@@ -35,15 +35,15 @@ func TestBrowser(t *testing.T) {
 	t.Parallel()
 	path, err := exec.LookPath("chromium-headless-shell")
 	if err != nil {
-		lacks(t, "chromium-headless-shell")
+		Lacks(t, "chromium-headless-shell")
 	}
-	m := startMesh(t)
+	m := StartMesh(t)
 	b := openBrowser(t, m, path)
 	west, east, south := m.In("eu-west"), m.In("us-east"), m.In("ap-south")
-	ana := m.user("ana")
+	ana := m.User("ana")
 
 	// She asks for an application, and is led to the provider's form.
-	b.visits(west.url(m.Hosts.Echo, "/"))
+	b.visits(west.URL(m.Hosts.Echo, "/"))
 	b.isAt(m.Provider.Issuer)
 	b.does("fill in the form",
 		chromedp.SendKeys(`input[name="username"]`, ana.Username),
@@ -51,20 +51,20 @@ func TestBrowser(t *testing.T) {
 	)
 	b.shot("1-sign-in-form")
 	b.does("send the form", chromedp.Click(`button[type="submit"]`))
-	b.arrives(west.url(m.Hosts.Echo, "/"))
+	b.arrives(west.URL(m.Hosts.Echo, "/"))
 	b.reads("Hello, "+ana.Name, ana.Username, "verified")
 	b.shot("2-echo-in-eu-west")
 
 	// The other regions know her.
-	for _, r := range []region{east, south} {
-		b.visits(r.url(m.Hosts.Echo, "/"))
-		b.isAt(r.url(m.Hosts.Echo, "/"))
+	for _, r := range []Region{east, south} {
+		b.visits(r.URL(m.Hosts.Echo, "/"))
+		b.isAt(r.URL(m.Hosts.Echo, "/"))
 		b.reads("Hello, "+ana.Name, r.Name)
 	}
 	b.shot("3-echo-in-ap-south")
 
 	// The browser itself opens connections that stay, and sends forms in the background.
-	b.visits(west.url(m.Hosts.Echo, "/page"))
+	b.visits(west.URL(m.Hosts.Echo, "/page"))
 	if got := b.script(`(async () => {
 		const socket = new WebSocket("wss://" + location.host + "/ws"), events = new EventSource("/sse?interval=10ms")
 		socket.onopen = () => socket.send("a message")
@@ -81,26 +81,26 @@ func TestBrowser(t *testing.T) {
 	b.signsInACommandLine(west)
 
 	// Billing is finance's. The page says who she is and gives an id to ask about.
-	b.visits(west.url(m.Hosts.Billing, "/"))
-	b.isAt(west.url(m.Hosts.Billing, "/"))
+	b.visits(west.URL(m.Hosts.Billing, "/"))
+	b.isAt(west.URL(m.Hosts.Billing, "/"))
 	b.reads(ana.Username, "Use another account")
 	b.shot("4-denied-at-billing")
 
 	// She signs out. Whoever had copied her session cannot use it, in any region.
-	copied := b.session(west.url(m.Hosts.Echo, "/"))
-	copied.isServed(south)
-	b.visits(west.url(m.Hosts.Echo, "/.iapmesh/sign_out"))
+	copied := b.session(west.URL(m.Hosts.Echo, "/"))
+	copied.IsServed(south)
+	b.visits(west.URL(m.Hosts.Echo, "/.iapmesh/sign_out"))
 	b.reads(ana.Username)
 	b.shot("5-sign-out")
 	b.does("confirm", chromedp.Click(`form button`))
-	b.arrives(west.url(m.Hosts.SignIn, "/.iapmesh/sign_out/complete"))
+	b.arrives(west.URL(m.Hosts.SignIn, "/.iapmesh/sign_out/complete"))
 	b.reads("You are signed out", "in every region", "signed out of dev, too")
 	b.shot("6-signed-out")
-	b.visits(west.url(m.Hosts.Echo, "/"))
+	b.visits(west.URL(m.Hosts.Echo, "/"))
 	b.isAt(m.Provider.Issuer)                       // the next person is asked who they are
-	for _, r := range []region{west, east, south} { // it is committed; each hears it a moment later
-		eventually(t, doneWithin, "the session is refused in "+r.Name, func() error {
-			a, err := copied.tries(r, m.Hosts.Echo, "/hello")
+	for _, r := range []Region{west, east, south} { // it is committed; each hears it a moment later
+		Eventually(t, DoneWithin, "the session is refused in "+r.Name, func() error {
+			a, err := copied.Tries(r, m.Hosts.Echo, "/hello")
 			if err == nil && a.Status != http.StatusUnauthorized {
 				err = fmt.Errorf("status %d", a.Status)
 			}
@@ -116,11 +116,11 @@ func TestBrowserKeepsTheAddress(t *testing.T) {
 	t.Parallel()
 	path, err := exec.LookPath("chromium-headless-shell")
 	if err != nil {
-		lacks(t, "chromium-headless-shell")
+		Lacks(t, "chromium-headless-shell")
 	}
-	m := startMesh(t)
+	m := StartMesh(t)
 	b := openBrowser(t, m, path)
-	in, ana := m.In("eu-west"), m.user("ana")
+	in, ana := m.In("eu-west"), m.User("ana")
 	const fragment = "#/view/1?a=%20&b=(c:'d')"
 	for _, tc := range []struct {
 		uri, fragment string
@@ -131,7 +131,7 @@ func TestBrowserKeepsTheAddress(t *testing.T) {
 		{longAddress("/?q="), fragment + strings.Repeat("x", 10_000), true},
 		{longAddress("/?q="), "", false},
 	} {
-		link := in.url(m.Hosts.Echo, tc.uri) + tc.fragment
+		link := in.URL(m.Hosts.Echo, tc.uri) + tc.fragment
 		b.visits("about:blank")
 		b.forgetsCookies(tc.scripts)
 		b.visits(link)
@@ -173,14 +173,14 @@ func (b *browser) forgetsCookies(scripts bool) {
 }
 
 // signsInACommandLine copies a code from the page into a terminal on another computer.
-func (b *browser) signsInACommandLine(in region) {
+func (b *browser) signsInACommandLine(in Region) {
 	b.t.Helper()
-	terminal := newCommandLine(b.t, b.mesh.dir, b.t.TempDir())
+	terminal := NewCommandLine(b.t, b.mesh.Dir, b.t.TempDir())
 	ctx, cancel := context.WithTimeout(b.ctx, 2*pageWithin)
 	defer cancel()
-	host := strings.TrimPrefix(in.url(b.mesh.Hosts.Echo, ""), "https://")
-	cmd := exec.CommandContext(ctx, binary(b.t), "login", host, "--no-browser")
-	cmd.Env = append(terminal.env, "SSL_CERT_FILE="+b.mesh.CAFile)
+	host := strings.TrimPrefix(in.URL(b.mesh.Hosts.Echo, ""), "https://")
+	cmd := exec.CommandContext(ctx, Binary(b.t), "login", host, "--no-browser")
+	cmd.Env = append(terminal.Env, "SSL_CERT_FILE="+b.mesh.CAFile)
 	keys, err := cmd.StdinPipe()
 	if err != nil {
 		b.t.Fatal(err)
@@ -201,7 +201,7 @@ func (b *browser) signsInACommandLine(in region) {
 	b.does("confirm", chromedp.Click(`form button`))
 	b.reads("Paste this code")
 	b.reads("Do not give it to anybody")
-	eventually(b.t, pageWithin, "the button copies the code", func() error {
+	Eventually(b.t, pageWithin, "the button copies the code", func() error {
 		said, err := chromedp.Run(ctx, chromedp.Evaluate[string](
 			`(b => (b.click(), b.textContent))(document.querySelector("main button"))`,
 			func(p *runtime.EvaluateParams) { p.UserGesture = new(true) }))
@@ -224,10 +224,10 @@ func (b *browser) signsInACommandLine(in region) {
 
 // signsInElsewhere opens an application in another domain than the sign-in host's. It has an API on a host of
 // its own, and one sign-in is enough for both.
-func (b *browser) signsInElsewhere(in region) {
+func (b *browser) signsInElsewhere(in Region) {
 	b.t.Helper()
 	const shop, api = "echo.shop.localhost", "api.shop.localhost"
-	file := filepath.Join(b.mesh.dir, "mesh.yaml")
+	file := filepath.Join(b.mesh.Dir, "mesh.yaml")
 	text, err := os.ReadFile(file)
 	if err != nil {
 		b.t.Fatal(err)
@@ -241,20 +241,20 @@ func (b *browser) signsInElsewhere(in region) {
 	if err := os.WriteFile(file, []byte(changed), 0o600); err != nil {
 		b.t.Fatal(err)
 	}
-	b.mesh.run("apply", "-f", file, "--wait")
-	ana := b.mesh.user("ana")
-	b.visits(in.url(shop, "/"))
+	b.mesh.Run("apply", "-f", file, "--wait")
+	ana := b.mesh.User("ana")
+	b.visits(in.URL(shop, "/"))
 	b.isAt(b.mesh.Provider.Issuer)
 	b.does("sign in",
 		chromedp.SendKeys(`input[name="username"]`, ana.Username),
 		chromedp.SendKeys(`input[name="password"]`, ana.Password),
 		chromedp.Click(`button[type="submit"]`),
 	)
-	b.arrives(in.url(shop, "/"))
+	b.arrives(in.URL(shop, "/"))
 	b.reads("Hello, "+ana.Name, ana.Username, "verified")
-	copied := b.session(in.url(api, "/"))
-	eventually(b.t, doneWithin, "the API serves her at once", func() error {
-		a, err := copied.tries(in, api, "/hello") // fails until the certificate names the host
+	copied := b.session(in.URL(api, "/"))
+	Eventually(b.t, DoneWithin, "the API serves her at once", func() error {
+		a, err := copied.Tries(in, api, "/hello") // fails until the certificate names the host
 		if err == nil && a.Status != http.StatusOK {
 			err = fmt.Errorf("status %d", a.Status)
 		}
@@ -263,16 +263,16 @@ func (b *browser) signsInElsewhere(in region) {
 }
 
 // opensAFrame opens a page of another site that shows an application. The user signs in beside it.
-func (b *browser) opensAFrame(in region) {
+func (b *browser) opensAFrame(in Region) {
 	b.t.Helper()
-	file := filepath.Join(b.mesh.dir, "mesh.yaml")
+	file := filepath.Join(b.mesh.Dir, "mesh.yaml")
 	text, err := os.ReadFile(file)
 	if err != nil {
 		b.t.Fatal(err)
 	}
 	const portal = "127.0.0.1" // all names in localhost are one site
-	echo := in.url(b.mesh.Hosts.Echo, "/")
-	changed := strings.Replace(string(text), "assertion: {", "frame_origins: ['"+in.url(portal, "")+
+	echo := in.URL(b.mesh.Hosts.Echo, "/")
+	changed := strings.Replace(string(text), "assertion: {", "frame_origins: ['"+in.URL(portal, "")+
 		"']\nresponse_headers: {Content-Security-Policy: ''}\nassertion: {", 1) + `
 ---
 kind: Route
@@ -284,14 +284,14 @@ allow: [{anyone: true}]
 	if err := os.WriteFile(file, []byte(changed), 0o600); err != nil {
 		b.t.Fatal(err)
 	}
-	b.mesh.run("apply", "-f", file, "--wait")
-	b.visits(in.url(portal, "/"))
+	b.mesh.Run("apply", "-f", file, "--wait")
+	b.visits(in.URL(portal, "/"))
 	b.frame().reads("Sign in first", "Sign in in a new tab")
 	b.shot("frame-1-sign-in")
 	b.visits(echo + ".iapmesh/sign_in")
 	b.arrives(echo)
-	b.visits(in.url(portal, "/"))
-	b.frame().reads("Hello, " + b.mesh.user("ana").Name)
+	b.visits(in.URL(portal, "/"))
+	b.frame().reads("Hello, " + b.mesh.User("ana").Name)
 	b.shot("frame-2-signed-in")
 }
 
@@ -299,7 +299,7 @@ allow: [{anyone: true}]
 func (b *browser) frame() *browser {
 	b.t.Helper()
 	frame := *b
-	eventually(b.t, pageWithin, "the page has a frame", func() error {
+	Eventually(b.t, pageWithin, "the page has a frame", func() error {
 		targets, err := chromedp.Targets(b.ctx)
 		for _, t := range targets {
 			if t.Type == "iframe" {
@@ -315,7 +315,7 @@ func (b *browser) frame() *browser {
 }
 
 // session copies the browser's session at a page into a client of ours.
-func (b *browser) session(page string) *person {
+func (b *browser) session(page string) *Person {
 	b.t.Helper()
 	ctx, cancel := context.WithTimeout(b.ctx, pageWithin)
 	defer cancel()
@@ -327,13 +327,13 @@ func (b *browser) session(page string) *person {
 	if err != nil {
 		b.t.Fatal(err)
 	}
-	p := b.mesh.person("ana")
+	p := b.mesh.Person("ana")
 	for _, c := range found.Cookies {
 		if strings.HasPrefix(c.Name, "__Host-iapmesh_session") {
 			if !c.HTTPOnly || !c.Secure || c.SameSite != network.CookieSameSiteLax {
 				b.t.Errorf("cookie %s: HttpOnly %v, Secure %v, SameSite %s", c.Name, c.HTTPOnly, c.Secure, c.SameSite)
 			}
-			p.api.Jar.SetCookies(at,
+			p.API.Jar.SetCookies(at,
 				[]*http.Cookie{{Name: c.Name, Value: c.Value, Path: "/", Secure: true, HttpOnly: true}})
 		}
 	}
@@ -343,12 +343,12 @@ func (b *browser) session(page string) *person {
 // browser is a real one.
 type browser struct {
 	t    *testing.T
-	mesh *devMesh
+	mesh *DevMesh
 	ctx  context.Context
 	dir  string // of screenshots
 }
 
-func openBrowser(t *testing.T, m *devMesh, path string) *browser {
+func openBrowser(t *testing.T, m *DevMesh, path string) *browser {
 	t.Helper()
 	allocator, cancel := chromedp.NewExecAllocator(context.Background(),
 		chromedp.ExecPath(path), chromedp.NoSandbox, chromedp.NoFirstRun, chromedp.DisableGPU, chromedp.Headless,
@@ -452,7 +452,7 @@ func (b *browser) isAt(prefix string) {
 // arrives waits until redirects have led to a page, whatever its query.
 func (b *browser) arrives(page string) {
 	b.t.Helper()
-	eventually(b.t, pageWithin, "the browser is at "+page, func() error {
+	Eventually(b.t, pageWithin, "the browser is at "+page, func() error {
 		if at, _, _ := strings.Cut(b.location(), "?"); at != page {
 			return fmt.Errorf("it is at %s", at)
 		}
@@ -469,7 +469,7 @@ func (b *browser) reads(words ...string) {
 			b.shot("unexpected")
 		}
 	}()
-	eventually(b.t, pageWithin, "the page says what it should", func() error {
+	Eventually(b.t, pageWithin, "the page says what it should", func() error {
 		ctx, cancel := context.WithTimeout(b.ctx, pageWithin)
 		defer cancel()
 		text, err := chromedp.Run(ctx, chromedp.Text("body"))

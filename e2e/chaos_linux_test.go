@@ -128,20 +128,20 @@ func (p plan) rounds(all []scenario) (next func() (round, bool)) {
 func (tr *traffic) plays(visitor *user, f round) {
 	w, began := tr.cluster, time.Now()
 	defer func() {
-		if w.t.Failed() {
-			w.t.Logf("FAILED: SCENARIO=%q LASTS=%s, from %s", f.name, f.lasts, began.Format(time.TimeOnly))
+		if w.T.Failed() {
+			w.T.Logf("FAILED: SCENARIO=%q LASTS=%s, from %s", f.name, f.lasts, began.Format(time.TimeOnly))
 		}
 	}()
 	controls := w.controls()
 	if err := tr.blocks(tr.signsIn(controls[len(controls)-1])); err != nil {
-		w.t.Errorf("before the fault: %v", err)
+		w.T.Errorf("before the fault: %v", err)
 	}
 	tr.during(visitor, func() { f.does(tr, f.lasts) })
 	broken := time.Since(began)
 	tr.promisesHold(visitor)
-	if w.t.Failed() {
-		w.t.FailNow()
+	if w.T.Failed() {
+		w.T.FailNow()
 	}
-	w.t.Logf("PASSED: %s: %s broken, %s until all was proved", f.name, broken.Round(time.Second),
+	w.T.Logf("PASSED: %s: %s broken, %s until all was proved", f.name, broken.Round(time.Second),
 		(time.Since(began) - broken).Round(time.Second))
 }

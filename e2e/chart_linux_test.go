@@ -42,18 +42,6 @@ networkPolicy: {metricsFrom: [{namespaceSelector: {matchLabels: {name: monitorin
 
 const officeAddress = "10.1.0.100" // of users and the application
 
-func needsReleaseTools(t *testing.T, names ...string) {
-	t.Helper()
-	if os.Getenv("IAPMESH_RELEASE") == "" {
-		t.Skip("make e2e-release runs this test")
-	}
-	for _, name := range names {
-		if _, err := exec.LookPath(name); err != nil {
-			lacks(t, name)
-		}
-	}
-}
-
 func chartExample(t *testing.T, after, language string) string {
 	t.Helper()
 	return readmeExample(t, chart, after, language)
@@ -79,19 +67,19 @@ func pageExample(t *testing.T, name, after, language string) string {
 
 // TestChart gives the chart to a real API server. TestReleaseChartRuns runs its pods.
 func TestChart(t *testing.T) {
-	cluster := startKubeAPI(t)
-	run := func(name string, test func(*kubeCluster)) {
+	cluster := StartKubeAPI(t)
+	run := func(name string, test func(*KubeCluster)) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			test(cluster.newNamespace(t))
+			test(cluster.NewNamespace(t))
 		})
 	}
 	run("the Terraform module", kubernetesModuleCreatesOrJoins)
 	run("upgrades", chartUpgrades)
-	run("an upgrade from the newest release", func(k *kubeCluster) {
-		chartUpgradesFrom(k, released(k.t), "iapj_")
+	run("an upgrade from the newest release", func(k *KubeCluster) {
+		chartUpgradesFrom(k, Released(k.T), "iapj_")
 	})
-	run("an upgrade from 0.3", func(k *kubeCluster) { chartUpgradesFrom(k, release03(k.t), "iapk_") })
+	run("an upgrade from 0.3", func(k *KubeCluster) { chartUpgradesFrom(k, Release03(k.T), "iapk_") })
 	run("the Job creates one mesh", chartCreatesOneMesh)
 	run("its keys admit only its pods", chartAdmitsOnlyItsPods)
 	run("tokens cannot be verified", chartSaysThatKeysNeedNoToken)
@@ -133,85 +121,85 @@ func TestChart(t *testing.T) {
 			"networkPolicy: {consoleFrom: [{ipBlock: {cidr: 10.0.0.0/8}}]}", "mesh",
 			[]string{"cidr: 10.0.0.0/8"}},
 	} {
-		run(form.name, func(k *kubeCluster) {
-			k.write("values.yaml", form.values)
-			manifest := k.does("helm install mesh -o json -f values.yaml " + chart + " | jq -r .manifest")
+		run(form.name, func(k *KubeCluster) {
+			k.Write("values.yaml", form.values)
+			manifest := k.Does("helm install mesh -o json -f values.yaml " + chart + " | jq -r .manifest")
 			if got := acceptedWorkloads(k); got != form.workloads {
-				k.t.Errorf("the release has %s, want %s", got, form.workloads)
+				k.T.Errorf("the release has %s, want %s", got, form.workloads)
 			}
 			for _, text := range form.has {
 				if !strings.Contains(manifest, text) {
-					k.t.Errorf("the release lacks %q", text)
+					k.T.Errorf("the release lacks %q", text)
 				}
 			}
 		})
 	}
 }
 
-func chartOffersTheEntrance(k *kubeCluster) {
-	k.write("values.yaml", createValues+"entrance: sites.example.com:443\nservice: {externalTrafficPolicy: Cluster, "+
+func chartOffersTheEntrance(k *KubeCluster) {
+	k.Write("values.yaml", createValues+"entrance: sites.example.com:443\nservice: {externalTrafficPolicy: Cluster, "+
 		"annotations: {external-dns.kubernetes.io/hostname: apps.example.com}}")
-	if notes := k.does("helm install mesh -f values.yaml " + chart); !strings.Contains(notes, "does not see their addresses") {
-		k.t.Errorf("helm does not warn that the Service hides the addresses of sites: %s", notes)
+	if notes := k.Does("helm install mesh -f values.yaml " + chart); !strings.Contains(notes, "does not see their addresses") {
+		k.T.Errorf("helm does not warn that the Service hides the addresses of sites: %s", notes)
 	}
-	got := k.does(`kubectl get services,networkpolicies,configmaps -o json | jq -r '.items[] | .metadata.name as $name |
+	got := k.Does(`kubectl get services,networkpolicies,configmaps -o json | jq -r '.items[] | .metadata.name as $name |
 		(.metadata.annotations["external-dns.kubernetes.io/hostname"] | values | "\($name) \(.)"),
 		(.spec.ingress[]? | select(.from == null).ports[].port | select(. == (443, 7443)) | "\($name) \(.)"),
 		(.data["node.yaml"] | values | select(test("entrance")))'`)
 	if want := "mesh apps.example.com,sites.example.com\nmesh 7443\nmesh 443\nmesh-aggregator 7443"; got != want {
-		k.t.Errorf("names and open ports:\n%s\nwant:\n%s", got, want)
+		k.T.Errorf("names and open ports:\n%s\nwant:\n%s", got, want)
 	}
 }
 
-func chartGivesProxiesAToken(k *kubeCluster) {
-	k.write("values.yaml", createValues+chartExample(k.t, "## kubectl", "yaml"))
-	k.does("helm install mesh -f values.yaml " + chart + "; kubectl create token mesh-gateway >token")
+func chartGivesProxiesAToken(k *KubeCluster) {
+	k.Write("values.yaml", createValues+chartExample(k.T, "## kubectl", "yaml"))
+	k.Does("helm install mesh -f values.yaml " + chart + "; kubectl create token mesh-gateway >token")
 	acceptedWorkloads(k)
-	got := k.does(`jq -r '.items[] | select(.spec.template.spec | .serviceAccountName == "mesh-gateway" or
+	got := k.Does(`jq -r '.items[] | select(.spec.template.spec | .serviceAccountName == "mesh-gateway" or
 		any(.volumes[]?.projected.sources[]?.serviceAccountToken; . and (.audience | not))) | .metadata.name' all.json
 		jq -r '.items[] | select(.data["node.yaml"] // "" | test("kubernetes_tokens")) | .metadata.name' all.json`)
 	if got != "mesh\nmesh" {
-		k.t.Errorf("the token is in %q, want the proxies and their node.yaml", got)
+		k.T.Errorf("the token is in %q, want the proxies and their node.yaml", got)
 	}
 	const as = "kubectl --as system:serviceaccount:$(kubectl get serviceaccount mesh-gateway " +
 		"-o jsonpath={.metadata.namespace}):mesh-gateway auth can-i "
-	k.await("the account impersonates", as+"impersonate groups/iapmesh:okta/sre")
-	k.does("! " + as + "impersonate groups/system:masters && ! " + as + "get secrets")
-	k.does("helm upgrade mesh -f values.yaml --set-json 'kubernetesAccess.groups=[]' " + chart)
-	k.await("no groups are not all groups", "! "+as+"impersonate groups/iapmesh:okta/sre")
+	k.Await("the account impersonates", as+"impersonate groups/iapmesh:okta/sre")
+	k.Does("! " + as + "impersonate groups/system:masters && ! " + as + "get secrets")
+	k.Does("helm upgrade mesh -f values.yaml --set-json 'kubernetesAccess.groups=[]' " + chart)
+	k.Await("no groups are not all groups", "! "+as+"impersonate groups/iapmesh:okta/sre")
 }
 
 // chartUpgradesFrom upgrades from the chart of a released program, whose Job stores keys with keyPrefix.
-func chartUpgradesFrom(k *kubeCluster, program, keyPrefix string) {
-	k.write("values.yaml", releasedValues)
-	k.does("helm install mesh -f values.yaml " + filepath.Join(program, "../../src", chart))
-	k.does("helm upgrade mesh --reuse-values " + chart + "; helm upgrade mesh -f values.yaml " + chart)
+func chartUpgradesFrom(k *KubeCluster, program, keyPrefix string) {
+	k.Write("values.yaml", releasedValues)
+	k.Does("helm install mesh -f values.yaml " + filepath.Join(program, "../../src", chart))
+	k.Does("helm upgrade mesh --reuse-values " + chart + "; helm upgrade mesh -f values.yaml " + chart)
 	if got := acceptedWorkloads(k); got != "mesh" {
-		k.t.Errorf("the release has %s", got)
+		k.T.Errorf("the release has %s", got)
 	}
 	// The values still name the old image, which must understand what the chart gives it.
-	k.write("values.yaml", controlValues+"create: {trustDomain: mesh.example.com}")
-	k.does(asKubelet + "helm uninstall mesh; helm install mesh -f values.yaml " + chart +
+	k.Write("values.yaml", controlValues+"create: {trustDomain: mesh.example.com}")
+	k.Does(asKubelet + "helm uninstall mesh; helm install mesh -f values.yaml " + chart +
 		"; PATH=" + filepath.Dir(program) + ":$PATH; job; secret iapmesh-join key | grep ^" + keyPrefix)
 }
 
-func kubernetesModuleCreatesOrJoins(k *kubeCluster) {
+func kubernetesModuleCreatesOrJoins(k *KubeCluster) {
 	appliesKubernetesModule(k, false)
-	k.does(`sed -i '/trust_domain/d' main.tf`)
-	k.refuses("terraform plan -no-color", "Set exactly one")
-	k.write("join.txt", kubernetesModuleExample(k.t, 2))
-	k.does(`sed -i '/tls_secrets/r join.txt' main.tf; terraform apply -no-color -auto-approve
+	k.Does(`sed -i '/trust_domain/d' main.tf`)
+	k.Refuses("terraform plan -no-color", "Set exactly one")
+	k.Write("join.txt", kubernetesModuleExample(k.T, 2))
+	k.Does(`sed -i '/tls_secrets/r join.txt' main.tf; terraform apply -no-color -auto-approve
 		kubectl get configmap mesh-us -o yaml | grep control.mesh.example.com:7443`)
 	if got := acceptedWorkloads(k); got != "mesh-us" {
-		k.t.Errorf("the release has %s", got)
+		k.T.Errorf("the release has %s", got)
 	}
 }
 
 // acceptedWorkloads lists the StatefulSets and Jobs. The API server must accept their pods, which it checks
 // more strictly than templates, and iapmesh must accept their node.yaml. Each Job must have a deadline.
-func acceptedWorkloads(k *kubeCluster) string {
-	k.t.Helper()
-	return k.does(`kubectl get statefulsets,jobs,configmaps -o json >all.json
+func acceptedWorkloads(k *KubeCluster) string {
+	k.T.Helper()
+	return k.Does(`kubectl get statefulsets,jobs,configmaps -o json >all.json
 		jq -e 'all(.items[] | select(.kind == "Job"); .spec.activeDeadlineSeconds > 0)' all.json >&2
 		jq '.items[] | select(.spec.template) | {apiVersion: "v1", kind: "Pod", metadata: {name: .metadata.name},
 			spec: (.spec.template.spec + {volumes: (.spec.template.spec.volumes +
@@ -227,9 +215,9 @@ func acceptedWorkloads(k *kubeCluster) string {
 		jq -r '[.items[] | select(.spec.template) | if .kind == "Job" then .kind else .metadata.name end] | join(" ")' all.json`)
 }
 
-func chartRefusesWrongValues(k *kubeCluster) {
-	k.write("values.yaml", chartValues)
-	k.does("helm lint --strict -f values.yaml --set create.trustDomain=mesh.example.com " + chart)
+func chartRefusesWrongValues(k *KubeCluster) {
+	k.Write("values.yaml", chartValues)
+	k.Does("helm lint --strict -f values.yaml --set create.trustDomain=mesh.example.com " + chart)
 	for set, why := range map[string]string{
 		"replica=3": "'replica' not allowed",
 		"roles={proxy},create.trustDomain=mesh.example.com": "add control to roles",
@@ -249,21 +237,21 @@ func chartRefusesWrongValues(k *kubeCluster) {
 		"config.audit.keep=90d":                             "this release has none",
 		"config.audit.bucket.url=s3://logs":                 "this release has none",
 	} {
-		k.refuses("helm template mesh -f values.yaml --set '"+set+"' "+chart, why)
+		k.Refuses("helm template mesh -f values.yaml --set '"+set+"' "+chart, why)
 	}
-	k.refuses("helm template mesh --set image=iapmesh,region=eu-west "+chart, "/tlsSecrets")
+	k.Refuses("helm template mesh --set image=iapmesh,region=eu-west "+chart, "/tlsSecrets")
 }
 
 // chartCreatesOneMesh runs the Job's command with the Job's service account.
-func chartCreatesOneMesh(k *kubeCluster) {
-	k.write("values.yaml", createValues)
-	k.does("helm install mesh -f values.yaml " + chart + `
+func chartCreatesOneMesh(k *KubeCluster) {
+	k.Write("values.yaml", createValues)
+	k.Does("helm install mesh -f values.yaml " + chart + `
 		mkdir account && cp ca.crt account && kubectl create token mesh-create >account/token
 		kubectl get configmap mesh -o json >config.json
 		jq -r .metadata.namespace config.json >account/namespace; jq -r '.data["node.yaml"]' config.json >node.yaml
 		kubectl get jobs -o json | jq -r '.items[0].spec.template.spec.containers[0].args[]' >args`)
 	job := func(disk string) string {
-		return "mkdir -p " + disk + "; KUBERNETES_SERVICE_HOST=" + kubeAddress +
+		return "mkdir -p " + disk + "; KUBERNETES_SERVICE_HOST=" + KubeAddress +
 			" KUBERNETES_SERVICE_PORT=6443 " +
 			"iapmesh $(cat args) --config=node.yaml --service-account-dir=account --data-dir=" + disk +
 			"/node"
@@ -271,43 +259,43 @@ func chartCreatesOneMesh(k *kubeCluster) {
 	const secrets = "kubectl get secrets --field-selector type=Opaque -o jsonpath='{.items[*].data}'"
 	for _, command := range []string{"get secrets", "get secret apps", "create secret generic other",
 		"delete secret mesh-created"} {
-		k.refuses("kubectl --token=$(cat account/token) "+command, "forbidden")
+		k.Refuses("kubectl --token=$(cat account/token) "+command, "forbidden")
 	}
 
 	// The first attempt cannot store all keys. The second goes on with the same mesh.
-	k.does("kubectl create quota two --hard=secrets=2; kubectl patch quota two --subresource=status " +
+	k.Does("kubectl create quota two --hard=secrets=2; kubectl patch quota two --subresource=status " +
 		`-p '{"status": {"hard": {"secrets": "2"}, "used": {"secrets": "1"}}}'`)
-	k.refuses(job("disk"), "exceeded quota")
-	k.refuses("kubectl get secret mesh-created", "not found")
-	mesh := k.does(`kubectl delete quota two >&2
+	k.Refuses(job("disk"), "exceeded quota")
+	k.Refuses("kubectl get secret mesh-created", "not found")
+	mesh := k.Does(`kubectl delete quota two >&2
 		kubectl get secret mesh-admin -o jsonpath='{.data.admin\.json}' | base64 -d >admin.json; jq -r .mesh admin.json`)
-	k.await("the Job succeeds", job("disk")+" | grep "+mesh)
-	k.does(`chmod 600 admin.json; [ "$(ls disk)" = node ]; jq -e '.control_nodes | length == 3' admin.json
+	k.Await("the Job succeeds", job("disk")+" | grep "+mesh)
+	k.Does(`chmod 600 admin.json; [ "$(ls disk)" = node ]; jq -e '.control_nodes | length == 3' admin.json
 		for name in iapmesh-join mesh-aggregator-join; do
 			kubectl get secret $name -o jsonpath='{.data.key}' | base64 -d | iapmesh check --key-file - --profile ./admin.json
 		done`)
-	before := k.does(secrets)
+	before := k.Does(secrets)
 
-	k.does(job("disk") + "; " + job("lost"))
-	k.refuses(job("disk")+" --trust-domain=other.example.com", "cannot change")
-	k.does("kubectl delete secret mesh-created")
-	k.refuses(job("lost"), "the Secret mesh-admin exists already")
-	k.does(job("disk"))
-	if k.does(secrets) != before {
-		k.t.Error("the Secrets have changed")
+	k.Does(job("disk") + "; " + job("lost"))
+	k.Refuses(job("disk")+" --trust-domain=other.example.com", "cannot change")
+	k.Does("kubectl delete secret mesh-created")
+	k.Refuses(job("lost"), "the Secret mesh-admin exists already")
+	k.Does(job("disk"))
+	if k.Does(secrets) != before {
+		k.T.Error("the Secrets have changed")
 	}
-	k.does("kubectl delete secret mesh-created mesh-admin iapmesh-join mesh-aggregator-join")
-	k.refuses(job("lost")+" --control-nodes="+kubeAddress+":6443", "a node runs at")
-	k.refuses(`sed -i 's/addresses: \[/&"`+kubeAddress+`:6443",/' node.yaml; `+job("lost"), "a node runs at")
-	if left := k.does("ls lost; " + secrets); left != "" {
-		k.t.Errorf("a second mesh: %s", left)
+	k.Does("kubectl delete secret mesh-created mesh-admin iapmesh-join mesh-aggregator-join")
+	k.Refuses(job("lost")+" --control-nodes="+KubeAddress+":6443", "a node runs at")
+	k.Refuses(`sed -i 's/addresses: \[/&"`+KubeAddress+`:6443",/' node.yaml; `+job("lost"), "a node runs at")
+	if left := k.Does("ls lost; " + secrets); left != "" {
+		k.T.Errorf("a second mesh: %s", left)
 	}
 }
 
-func chartUpgrades(k *kubeCluster) {
+func chartUpgrades(k *KubeCluster) {
 	const upgrade = "helm upgrade mesh -f values.yaml " + chart
-	k.write("values.yaml", createValues)
-	k.does("helm install mesh -f values.yaml --set image=misspelt,region=misspelt " + chart + "; " + upgrade)
+	k.Write("values.yaml", createValues)
+	k.Does("helm install mesh -f values.yaml --set image=misspelt,region=misspelt " + chart + "; " + upgrade)
 	for _, step := range []struct{ script, workloads string }{
 		{"kubectl get jobs -o yaml | grep registry.example.com/iapmesh", "mesh mesh-aggregator Job"},
 		{upgrade + " --set create.job=false", "mesh mesh-aggregator"},
@@ -317,18 +305,18 @@ func chartUpgrades(k *kubeCluster) {
 		{upgrade + " --set create.trustDomain=", "mesh mesh-aggregator"},
 		{"helm rollback mesh 2", "mesh mesh-aggregator Job"},
 	} {
-		k.does(step.script)
+		k.Does(step.script)
 		if got := acceptedWorkloads(k); got != step.workloads {
-			k.t.Errorf("after %s, the release has %s, want %s", step.script, got, step.workloads)
+			k.T.Errorf("after %s, the release has %s, want %s", step.script, got, step.workloads)
 		}
 	}
-	k.refuses(upgrade+" --set create.trustDomain=other.example.com", "cannot change")
-	k.refuses(upgrade+" --set storage.size=20Gi", "Larger disks")
-	k.refuses(upgrade+" --set replicas=1", "can lose its quorum")
-	k.refuses(upgrade+" --set replicas=1,create.trustDomain=", "can lose its quorum")
-	k.refuses(upgrade+" --set replicas=5", "create the Secret iapmesh-join first")
-	k.does("kubectl create secret generic iapmesh-join; " + upgrade + " --set replicas=5")
-	k.does("helm uninstall mesh; kubectl get secret mesh-created iapmesh-join")
+	k.Refuses(upgrade+" --set create.trustDomain=other.example.com", "cannot change")
+	k.Refuses(upgrade+" --set storage.size=20Gi", "Larger disks")
+	k.Refuses(upgrade+" --set replicas=1", "can lose its quorum")
+	k.Refuses(upgrade+" --set replicas=1,create.trustDomain=", "can lose its quorum")
+	k.Refuses(upgrade+" --set replicas=5", "create the Secret iapmesh-join first")
+	k.Does("kubectl create secret generic iapmesh-join; " + upgrade + " --set replicas=5")
+	k.Does("helm uninstall mesh; kubectl get secret mesh-created iapmesh-join")
 }
 
 // kubernetesModuleExample returns an example of the module's README. The first is 1.
@@ -344,21 +332,21 @@ func kubernetesModuleExample(t *testing.T, n int) string {
 }
 
 // appliesKubernetesModule applies the first example of the module's README. It leaves the release installed.
-func appliesKubernetesModule(k *kubeCluster, wait bool) {
-	k.t.Helper()
+func appliesKubernetesModule(k *KubeCluster, wait bool) {
+	k.T.Helper()
 	if _, err := exec.LookPath("terraform"); err != nil {
-		lacks(k.t, "terraform")
+		Lacks(k.T, "terraform")
 	}
-	namespace := k.does("kubectl config view -o jsonpath='{.contexts[0].context.namespace}'")
-	k.write("main.tf", strings.NewReplacer("~/.kube/config", k.dir+"/kubeconfig", `"iapmesh"`,
+	namespace := k.Does("kubectl config view -o jsonpath='{.contexts[0].context.namespace}'")
+	k.Write("main.tf", strings.NewReplacer("~/.kube/config", k.Dir+"/kubeconfig", `"iapmesh"`,
 		`"`+namespace+`"`,
 		"LoadBalancer", "NodePort", "  trust_domain", fmt.Sprintf("  wait = %t\n  trust_domain", wait),
-	).Replace(kubernetesModuleExample(k.t, 1)))
-	k.env = append(k.env, "TF_CLI_CONFIG_FILE="+k.dir+"/terraformrc")
-	k.write("terraformrc", fmt.Sprintf("provider_installation {\n filesystem_mirror { path = %q }\n}\n",
-		k.programs+"/plugins"))
-	k.does("terraform init -no-color; terraform apply -no-color -auto-approve; terraform plan -no-color -detailed-exitcode")
+	).Replace(kubernetesModuleExample(k.T, 1)))
+	k.Env = append(k.Env, "TF_CLI_CONFIG_FILE="+k.Dir+"/terraformrc")
+	k.Write("terraformrc", fmt.Sprintf("provider_installation {\n filesystem_mirror { path = %q }\n}\n",
+		k.Programs+"/plugins"))
+	k.Does("terraform init -no-color; terraform apply -no-color -auto-approve; terraform plan -no-color -detailed-exitcode")
 	if got := acceptedWorkloads(k); got != "mesh mesh-aggregator Job" {
-		k.t.Errorf("the release has %s", got)
+		k.T.Errorf("the release has %s", got)
 	}
 }

@@ -30,9 +30,9 @@ const chartUpgrade = "helm upgrade mesh -f values.yaml " + chart
 // TestReleaseChartValues needs only an API server, as TestChart does, but takes too long for make e2e.
 func TestReleaseChartValues(t *testing.T) {
 	t.Parallel()
-	needsReleaseTools(t)
-	cluster := startKubeAPI(t)
-	for name, test := range map[string]func(*kubeCluster){
+	NeedsReleaseTools(t)
+	cluster := StartKubeAPI(t)
+	for name, test := range map[string]func(*KubeCluster){
 		"the usual values":                      chartTakesTheUsualValues,
 		"upgrades keep the quorum":              chartKeepsTheQuorum,
 		"upgrades keep disks and the audit log": chartKeepsDisksAndAuditLog,
@@ -40,42 +40,42 @@ func TestReleaseChartValues(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			test(cluster.newNamespace(t))
+			test(cluster.NewNamespace(t))
 		})
 	}
 }
 
 // installsCreatedMesh installs a release whose Job has done its work.
-func installsCreatedMesh(k *kubeCluster, values string) {
-	k.t.Helper()
-	k.write("values.yaml", values)
-	k.does(`kubectl create secret generic mesh-created --from-literal=trust_domain=mesh.example.com
+func installsCreatedMesh(k *KubeCluster, values string) {
+	k.T.Helper()
+	k.Write("values.yaml", values)
+	k.Does(`kubectl create secret generic mesh-created --from-literal=trust_domain=mesh.example.com
 		kubectl create secret generic iapmesh-join
 		helm install mesh -f values.yaml ` + chart)
 }
 
 // refusesUpgrade wants each of the reasons, and no other, for values that are written as for --set.
-func refusesUpgrade(k *kubeCluster, set string, reasons ...string) {
-	k.t.Helper()
-	out, err := k.try(chartUpgrade + " --set '" + set + "' 2>&1")
+func refusesUpgrade(k *KubeCluster, set string, reasons ...string) {
+	k.T.Helper()
+	out, err := k.Try(chartUpgrade + " --set '" + set + "' 2>&1")
 	if err == nil {
-		k.t.Fatalf("%s: the chart accepts this", set)
+		k.T.Fatalf("%s: the chart accepts this", set)
 	}
 	if strings.Count(out, "\n- ") != len(reasons) {
-		k.t.Errorf("%s: want %d reasons: %s", set, len(reasons), out)
+		k.T.Errorf("%s: want %d reasons: %s", set, len(reasons), out)
 	}
 	for _, reason := range reasons {
 		if !strings.Contains(out, reason) {
-			k.t.Errorf("%s: want %q: %s", set, reason, out)
+			k.T.Errorf("%s: want %q: %s", set, reason, out)
 		}
 	}
 }
 
-func chartKeepsDisksAndAuditLog(k *kubeCluster) {
+func chartKeepsDisksAndAuditLog(k *KubeCluster) {
 	installsCreatedMesh(k, createValues+`aggregator: {replicas: 2}
 config: {audit: {bucket: {url: "s3://logs", region: eu-west-1}}}`)
 	const objects = "kubectl get statefulsets,configmaps -o jsonpath='{.items[*].metadata.resourceVersion}'"
-	before := k.does(objects)
+	before := k.Does(objects)
 	for set, reasons := range map[string][]string{
 		"aggregator.enabled=false,roles={control,proxy,aggregator}": {"mesh-aggregator would stop"},
 		"aggregator.replicas=1":                {"only copy of audit records"},
@@ -90,59 +90,59 @@ config: {audit: {bucket: {url: "s3://logs", region: eu-west-1}}}`)
 	} {
 		refusesUpgrade(k, set, reasons...)
 	}
-	if k.does(objects) != before {
-		k.t.Error("a refused upgrade has changed objects")
+	if k.Does(objects) != before {
+		k.T.Error("a refused upgrade has changed objects")
 	}
-	k.does(chartUpgrade + " --set 'roles={proxy,control,aggregator}," +
+	k.Does(chartUpgrade + " --set 'roles={proxy,control,aggregator}," +
 		"config.seal={awskms://alias/a,file:///var/lib/iapmesh/node/seal.key}'")
 	refusesUpgrade(k, "roles={control,proxy}", "the only copy of the audit log", "mesh has the audit log in")
 
 	// The error says how to accept. Values that still have this number accept nothing later.
-	out, _ := k.try(chartUpgrade + " 2>&1")
+	out, _ := k.Try(chartUpgrade + " 2>&1")
 	_, accept, _ := strings.Cut(out, "for this upgrade only: ")
-	k.does(chartUpgrade + " " + accept)
-	k.refuses(chartUpgrade+" --reuse-values --set aggregator.replicas=1", "acceptRisksOfRevision=4")
-	k.does("helm uninstall mesh")
+	k.Does(chartUpgrade + " " + accept)
+	k.Refuses(chartUpgrade+" --reuse-values --set aggregator.replicas=1", "acceptRisksOfRevision=4")
+	k.Does("helm uninstall mesh")
 }
 
-func chartKeepsEtcdAndSites(k *kubeCluster) {
+func chartKeepsEtcdAndSites(k *KubeCluster) {
 	installsCreatedMesh(k, chartValues+"config: {store: {engine: etcd, endpoints: [a, b]}}")
 	refusesUpgrade(k, "config.store.endpoints={c}", "store migrate")
 	refusesUpgrade(k, "config.store.prefix=/other/", "store migrate")
-	k.does(chartUpgrade + " --set 'replicas=1,config.store.endpoints={b,c}'; helm uninstall mesh")
+	k.Does(chartUpgrade + " --set 'replicas=1,config.store.endpoints={b,c}'; helm uninstall mesh")
 
-	k.write("values.yaml", "{image: iapmesh, region: plant, roles: [proxy], entrance: sites.example.com}")
-	k.does("helm install mesh -f values.yaml --set dialOut=true " + chart)
+	k.Write("values.yaml", "{image: iapmesh, region: plant, roles: [proxy], entrance: sites.example.com}")
+	k.Does("helm install mesh -f values.yaml --set dialOut=true " + chart)
 	refusesUpgrade(k, "acme.enabled=true", "dialOut: it cannot change")
-	k.does(chartUpgrade + " --set dialOut=true,replicas=1")
+	k.Does(chartUpgrade + " --set dialOut=true,replicas=1")
 }
 
-func chartKeepsTheQuorum(k *kubeCluster) {
+func chartKeepsTheQuorum(k *KubeCluster) {
 	// A release that joins cannot know that other regions have enough control nodes.
 	installsCreatedMesh(k, chartValues+"join: {addresses: ['control.mesh.example.com:7443']}")
 	allows := func(set string) {
-		k.t.Helper()
-		k.does(chartUpgrade + " --dry-run=server --set " + set)
+		k.T.Helper()
+		k.Does(chartUpgrade + " --dry-run=server --set " + set)
 	}
 	refusesUpgrade(k, "replicas=1", "without 2 of its 3 control nodes")
 	allows("image=next") // no pod is ready, so this may be the repair
 
-	k.does(withPods + "ready mesh-0 mesh-1 mesh-2")
+	k.Does(withPods + "ready mesh-0 mesh-1 mesh-2")
 	allows("image=next")
 	allows("replicas=2")
 	refusesUpgrade(k, "replicas=2,image=next", "an upgrade that changes nothing else")
 
-	k.does("kubectl delete pod mesh-2")
+	k.Does("kubectl delete pod mesh-2")
 	allows("image=next") // Kubernetes begins with the pod that is down
 
-	k.does(withPods + "ready mesh-1 mesh-2")
+	k.Does(withPods + "ready mesh-1 mesh-2")
 	refusesUpgrade(k, "image=next", "First repair mesh-0")
 	refusesUpgrade(k, "replicas=2", "First repair mesh-0")
 	allows("replicas=5,service.type=NodePort") // no pod restarts
 
-	k.does(withPods + "ready; claim mesh-3; claim mesh-4")
+	k.Does(withPods + "ready; claim mesh-3; claim mesh-4")
 	refusesUpgrade(k, "replicas=2", "This counts mesh-3, mesh-4")
-	k.does("kubectl delete pvc --all --wait=false; " + chartUpgrade + " --set replicas=2")
+	k.Does("kubectl delete pvc --all --wait=false; " + chartUpgrade + " --set replicas=2")
 	refusesUpgrade(k, "replicas=1", "iapmesh control transfer mesh-0")
-	k.does(chartUpgrade + " --set replicas=1,acceptRisksOfRevision=3")
+	k.Does(chartUpgrade + " --set replicas=1,acceptRisksOfRevision=3")
 }

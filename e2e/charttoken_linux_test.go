@@ -14,92 +14,92 @@ replicas: 3
 `
 
 // chartAdmitsOnlyItsPods lets nodes join with the Job's keys and tokens of the real API server.
-func chartAdmitsOnlyItsPods(k *kubeCluster) {
-	k.write("values.yaml", controlValues+"create: {trustDomain: mesh.example.com, leaveAfter: 10m}")
-	log := k.does(asKubelet + "helm install mesh -f values.yaml " + chart + ` >&2
+func chartAdmitsOnlyItsPods(k *KubeCluster) {
+	k.Write("values.yaml", controlValues+"create: {trustDomain: mesh.example.com, leaveAfter: 10m}")
+	log := k.Does(asKubelet + "helm install mesh -f values.yaml " + chart + ` >&2
 		printf '%s\n' "127.0.1.1 mesh-nodes.$namespace.svc mesh-0.mesh-nodes.$namespace.svc" \
 			"127.0.1.2 mesh-1.mesh-nodes.$namespace.svc" "127.0.1.3 mesh-2.mesh-nodes.$namespace.svc" \
 			"127.0.1.4 mesh-aggregator-0.mesh-aggregator-nodes.$namespace.svc" >>/etc/hosts
 		job`)
 	if !strings.Contains(log, "admit only pods with a token") || !strings.Contains(log, "signing keys") {
-		k.t.Errorf("the Job does not say what its keys demand: %s", log)
+		k.T.Errorf("the Job does not say what its keys demand: %s", log)
 	}
 	starts := func(pod, address string) {
-		k.t.Helper()
-		k.does(asKubelet + "pod " + pod + " " + address + " >" + pod + ".log 2>&1 </dev/null & echo $! >>pids")
-		k.await(pod+" is a member", asKubelet+"iapmesh describe node "+pod+" --timeout 5s | grep -E 'state +active'")
+		k.T.Helper()
+		k.Does(asKubelet + "pod " + pod + " " + address + " >" + pod + ".log 2>&1 </dev/null & echo $! >>pids")
+		k.Await(pod+" is a member", asKubelet+"iapmesh describe node "+pod+" --timeout 5s | grep -E 'state +active'")
 	}
-	k.t.Cleanup(func() {
-		logs, _ := k.try("kill -KILL $(cat pids); tail -n 10 *.log")
-		if k.t.Failed() {
-			k.t.Log(logs)
+	k.T.Cleanup(func() {
+		logs, _ := k.Try("kill -KILL $(cat pids); tail -n 10 *.log")
+		if k.T.Failed() {
+			k.T.Log(logs)
 		}
 	})
 	starts("mesh-0", "127.0.1.1")
-	k.does(asKubelet + `iapmesh describe key bootstrap >bootstrap; iapmesh describe key bootstrap-aggregator >aggregator
+	k.Does(asKubelet + `iapmesh describe key bootstrap >bootstrap; iapmesh describe key bootstrap-aggregator >aggregator
 		[ "$(grep -lE 'proxies leave .*10' bootstrap aggregator)" = bootstrap ]`)
 
-	k.does(asKubelet + `project mesh-aggregator-0 --bound-object-kind Pod --bound-object-name $(kubectl create -o jsonpath={.metadata.name} -f <(
+	k.Does(asKubelet + `project mesh-aggregator-0 --bound-object-kind Pod --bound-object-name $(kubectl create -o jsonpath={.metadata.name} -f <(
 		object StatefulSet mesh-aggregator '{apiVersion: "v1", kind: "Pod", metadata: {name: "mesh-aggregator-0"},
 			spec: (.spec.template.spec | .volumes += [{name: "data", emptyDir: {}}])}'))`)
 	starts("mesh-aggregator-0", "127.0.1.4")
-	k.does(asKubelet + `iapmesh describe node mesh-aggregator-0 | grep -E "vouched for +system:serviceaccount:$namespace:default"`)
+	k.Does(asKubelet + `iapmesh describe node mesh-aggregator-0 | grep -E "vouched for +system:serviceaccount:$namespace:default"`)
 
 	const joins = "; pod mesh-1 127.0.1.2 --join-timeout=1m"
 	const notForKey = "audience or claims are not those"
-	k.refuses(asKubelet+"sed -i s/IAPMESH_JOIN_TOKEN_FILE/UNUSED/ objects.json"+joins, "demands a token")
-	k.does(asKubelet + "read_objects")
-	k.refuses(asKubelet+"ACCOUNT=iapmesh project mesh-1"+joins, notForKey)
-	k.refuses(asKubelet+"AUDIENCE=https://kubernetes.default.svc project mesh-1"+joins, notForKey)
-	k.refuses(asKubelet+"AUDIENCE=$(secret mesh-aggregator-join audience) project mesh-1"+joins, notForKey)
-	k.refuses(asKubelet+"project mesh-1 --duration 2h"+joins, "valid for more than an hour")
-	k.refuses(asKubelet+"cp mesh-aggregator-0.token mesh-aggregator-1.token; pod mesh-aggregator-1 127.0.1.5 --join-timeout=1m",
+	k.Refuses(asKubelet+"sed -i s/IAPMESH_JOIN_TOKEN_FILE/UNUSED/ objects.json"+joins, "demands a token")
+	k.Does(asKubelet + "read_objects")
+	k.Refuses(asKubelet+"ACCOUNT=iapmesh project mesh-1"+joins, notForKey)
+	k.Refuses(asKubelet+"AUDIENCE=https://kubernetes.default.svc project mesh-1"+joins, notForKey)
+	k.Refuses(asKubelet+"AUDIENCE=$(secret mesh-aggregator-join audience) project mesh-1"+joins, notForKey)
+	k.Refuses(asKubelet+"project mesh-1 --duration 2h"+joins, "valid for more than an hour")
+	k.Refuses(asKubelet+"cp mesh-aggregator-0.token mesh-aggregator-1.token; pod mesh-aggregator-1 127.0.1.5 --join-timeout=1m",
 		"has admitted another node")
-	if nodes := k.does(asKubelet + "iapmesh status -o json | jq '.nodes | length'"); nodes != "2" {
-		k.t.Errorf("the mesh has %s nodes, want 2", nodes)
+	if nodes := k.Does(asKubelet + "iapmesh status -o json | jq '.nodes | length'"); nodes != "2" {
+		k.T.Errorf("the mesh has %s nodes, want 2", nodes)
 	}
-	k.does(asKubelet + "project mesh-1")
+	k.Does(asKubelet + "project mesh-1")
 	starts("mesh-1", "127.0.1.2")
 
 	const upgrade = "helm upgrade mesh -f values.yaml " + chart
-	k.refuses(upgrade+" --set serviceAccountName=iapmesh", "admits pods of the service accounts")
-	k.does(asKubelet + strings.ReplaceAll(chartExample(k.t, "### Replace a key", "sh"), "serviceaccount:default:",
+	k.Refuses(upgrade+" --set serviceAccountName=iapmesh", "admits pods of the service accounts")
+	k.Does(asKubelet + strings.ReplaceAll(chartExample(k.T, "### Replace a key", "sh"), "serviceaccount:default:",
 		"serviceaccount:$namespace:") + upgrade + " --set create.trustDomain=; read_objects; project mesh-2")
 	starts("mesh-2", "127.0.1.3")
 
 	// A second release finds the audience in the Secret.
-	got := k.does("helm install edge --dry-run=server --set image=iapmesh,region=eu-west,roles={proxy},acme.enabled=true " + chart)
+	got := k.Does("helm install edge --dry-run=server --set image=iapmesh,region=eu-west,roles={proxy},acme.enabled=true " + chart)
 	if !strings.Contains(got, `audience: "iapmesh:join:bootstrap@mesh.example.com"`) {
-		k.t.Errorf("the pods of a second release get no token:\n%s", got)
+		k.T.Errorf("the pods of a second release get no token:\n%s", got)
 	}
 }
 
 // chartSaysThatKeysNeedNoToken runs the Job in a cluster whose tokens it cannot verify.
-func chartSaysThatKeysNeedNoToken(k *kubeCluster) {
-	k.write("values.yaml", controlValues+"create: {trustDomain: mesh.example.com}")
+func chartSaysThatKeysNeedNoToken(k *KubeCluster) {
+	k.Write("values.yaml", controlValues+"create: {trustDomain: mesh.example.com}")
 	// The API server of this machine also accepts static tokens, which are no JWTs.
 	const job = asKubelet + `kubectl() {
 			if [ "$*" = "create token mesh-create" ]; then sed -n 's/.*token: "\(.*\)".*/\1/p' kubeconfig; else command kubectl "$@"; fi
 		}
 		job`
 	const upgrade = "helm upgrade --install mesh -f values.yaml " + chart
-	never := k.does("helm template mesh -f values.yaml --set create.token=never " + chart)
+	never := k.Does("helm template mesh -f values.yaml --set create.token=never " + chart)
 	if strings.Contains(never, "_ACCOUNTS") || strings.Contains(never, "serviceAccountToken:") {
-		k.t.Errorf("with create.token: never, the release uses tokens:\n%s", never)
+		k.T.Errorf("with create.token: never, the release uses tokens:\n%s", never)
 	}
-	k.does(upgrade + " --set create.token=always")
-	k.refuses(job, "No mesh was created")
-	k.does(upgrade)
+	k.Does(upgrade + " --set create.token=always")
+	k.Refuses(job, "No mesh was created")
+	k.Does(upgrade)
 	const why = "no signed JWT"
-	if log := k.does(job); !strings.Contains(log, "Whoever copies these keys can join") || !strings.Contains(log, why) {
-		k.t.Errorf("the Job does not say that its keys need no token: %s", log)
+	if log := k.Does(job); !strings.Contains(log, "Whoever copies these keys can join") || !strings.Contains(log, why) {
+		k.T.Errorf("the Job does not say that its keys need no token: %s", log)
 	}
-	k.does(asKubelet + "secret iapmesh-join key | grep ^iapk_; secret mesh-aggregator-join key | grep ^iapk_")
-	if notes := k.does(upgrade + " --set serviceAccountName=iapmesh"); !strings.Contains(notes, why) {
-		k.t.Errorf("helm does not say that the keys need no token: %s", notes)
+	k.Does(asKubelet + "secret iapmesh-join key | grep ^iapk_; secret mesh-aggregator-join key | grep ^iapk_")
+	if notes := k.Does(upgrade + " --set serviceAccountName=iapmesh"); !strings.Contains(notes, why) {
+		k.T.Errorf("helm does not say that the keys need no token: %s", notes)
 	}
-	k.does(`kubectl patch secret iapmesh-join -p '{"data": {"no_token": null}}'`)
-	if notes := k.does(upgrade + " --set create.token=always"); !strings.Contains(notes, "Its key demands no token.") {
-		k.t.Errorf("helm does not say it of a key that 0.3 has stored: %s", notes)
+	k.Does(`kubectl patch secret iapmesh-join -p '{"data": {"no_token": null}}'`)
+	if notes := k.Does(upgrade + " --set create.token=always"); !strings.Contains(notes, "Its key demands no token.") {
+		k.T.Errorf("helm does not say it of a key that 0.3 has stored: %s", notes)
 	}
 }

@@ -37,17 +37,17 @@ const podMonitorDefinition = `---
   versions: [{name: v1, served: true, storage: true,
    schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}}]}}`
 
-func chartTakesTheUsualValues(k *kubeCluster) {
-	k.write("definition.yaml", podMonitorDefinition)
-	k.write("values.yaml", createValues+usualValues+chartExample(k.t, "**OpenShift**", "yaml")+
-		chartExample(k.t, "**Prometheus**", "yaml"))
+func chartTakesTheUsualValues(k *KubeCluster) {
+	k.Write("definition.yaml", podMonitorDefinition)
+	k.Write("values.yaml", createValues+usualValues+chartExample(k.T, "**OpenShift**", "yaml")+
+		chartExample(k.T, "**Prometheus**", "yaml"))
 	// The nulls must also hold in an upgrade that is not given them again.
-	k.does(`kubectl create -f definition.yaml; kubectl wait --for=condition=Established -f definition.yaml
+	k.Does(`kubectl create -f definition.yaml; kubectl wait --for=condition=Established -f definition.yaml
 		helm install mesh -f values.yaml ` + chart + "; helm upgrade mesh --reuse-values " + chart)
 	if got := acceptedWorkloads(k); got != "mesh mesh-aggregator Job" {
-		k.t.Errorf("the release has %s", got)
+		k.T.Errorf("the release has %s", got)
 	}
-	k.does("helm get manifest mesh | kubectl get -f - -o json >release.json")
+	k.Does("helm get manifest mesh | kubectl get -f - -o json >release.json")
 	const (
 		pods      = ".spec.template | values | "
 		balancers = `select(.spec.type == "LoadBalancer").spec | `
@@ -78,8 +78,8 @@ func chartTakesTheUsualValues(k *kubeCluster) {
 			`(.spec.podMetricsEndpoints[] | .port, .relabelings[0].replacement)]`: `` +
 			`[["prometheus","mesh","mesh-aggregator","ops","iapmesh"]]`,
 	} {
-		if got := k.does("jq -c '[.items[] | " + filter + "] | unique' release.json"); got != want {
-			k.t.Errorf("%s: %s, want %s", filter, got, want)
+		if got := k.Does("jq -c '[.items[] | " + filter + "] | unique' release.json"); got != want {
+			k.T.Errorf("%s: %s, want %s", filter, got, want)
 		}
 	}
 }
@@ -88,32 +88,32 @@ func chartTakesTheUsualValues(k *kubeCluster) {
 // each other through their own Services.
 func TestReleaseChartRecoversAProfile(t *testing.T) {
 	t.Parallel()
-	k := startKubernetes(t)
+	k := StartKubernetes(t)
 	createsCertificateSecret(k)
-	k.write("values.yaml", chartExample(t, "## Prepare", "yaml")+`
+	k.Write("values.yaml", chartExample(t, "## Prepare", "yaml")+`
 service: {type: NodePort}
 podService: {enabled: true, type: ClusterIP}
 nodesDomain: pods.example.com
 podSecurityContext: {runAsUser: 1000680000, runAsGroup: 0, fsGroup: 1000680000}
 `)
 	// A Job whose pod cannot start ends, and the next upgrade starts another.
-	k.does("helm install mesh -f values.yaml --set create.activeDeadlineSeconds=5,nodeSelector.pool=none " +
+	k.Does("helm install mesh -f values.yaml --set create.activeDeadlineSeconds=5,nodeSelector.pool=none " +
 		chart + `
 		kubectl wait jobs --all --timeout 5m --for=jsonpath='{.status.conditions[0].reason}'=DeadlineExceeded`)
-	k.does(chartUpgrade + "; kubectl delete pods -l app.kubernetes.io/name=iapmesh")
-	k.does("kubectl rollout status statefulsets --timeout 10m")
+	k.Does(chartUpgrade + "; kubectl delete pods -l app.kubernetes.io/name=iapmesh")
+	k.Does("kubectl rollout status statefulsets --timeout 10m")
 
 	runbook := pageExample(t, "docs/runbooks/lost-profile.md", "## In Kubernetes", "bash")
-	k.refuses(`script -qec "kubectl exec -it mesh-0 -- iapmesh admin recover ana `+
+	k.Refuses(`script -qec "kubectl exec -it mesh-0 -- iapmesh admin recover ana `+
 		`--config /etc/iapmesh/node.yaml --profile-out -" /dev/null`, "on a terminal")
-	k.does(runbook)
-	k.await("the new owner sees a sound mesh",
+	k.Does(runbook)
+	k.Await("the new owner sees a sound mesh",
 		"iapmesh status --profile ./ana.json | grep '3 of 3 control nodes vote'")
-	k.does("iapmesh get admins --profile ./ana.json | grep -E 'admin +revoked'")
-	k.await("the audit log has it",
+	k.Does("iapmesh get admins --profile ./ana.json | grep -E 'admin +revoked'")
+	k.Await("the audit log has it",
 		"iapmesh audit query --kind admin --profile ./ana.json | grep admin.recover")
-	k.refuses("kubectl get secret mesh-admin", "not found")
-	if status := k.does("iapmesh status --profile ./ana.json"); strings.Contains(status, "gossip") {
+	k.Refuses("kubectl get secret mesh-admin", "not found")
+	if status := k.Does("iapmesh status --profile ./ana.json"); strings.Contains(status, "gossip") {
 		t.Errorf("gossip does not pass the Services: %s", status)
 	}
 }

@@ -40,10 +40,10 @@ func TestClientsByOthers(t *testing.T) {
 	}
 	for _, program := range []string{"git", "curl", "docker-registry", "skopeo", "npm", "pip3", "rclone"} {
 		if _, err := exec.LookPath(program); err != nil {
-			lacks(t, program)
+			Lacks(t, program)
 		}
 	}
-	m := startMesh(t)
+	m := StartMesh(t)
 	west := m.In("eu-west")
 	servePrograms(m, apps)
 	c := newPrograms(m)
@@ -57,7 +57,7 @@ func TestClientsByOthers(t *testing.T) {
 	for name, use := range uses {
 		t.Run(name, func(t *testing.T) { use(t, c, true) })
 	}
-	west.kill()
+	west.Kill()
 	for name, use := range uses {
 		t.Run(name+" after its node was killed", func(t *testing.T) { use(t, c, false) })
 	}
@@ -65,20 +65,20 @@ func TestClientsByOthers(t *testing.T) {
 
 // programs are a user's, on a computer of their own. They reach the mesh through a load balancer.
 type programs struct {
-	*devMesh
+	*DevMesh
 	grpcurl string // the program
 	tokens  map[string]string
 }
 
-func newPrograms(m *devMesh) *programs {
-	m.t.Helper()
+func newPrograms(m *DevMesh) *programs {
+	m.T.Helper()
 	b := balancer{}
 	for _, r := range m.Regions {
 		b = append(b, r.Proxy)
 	}
-	at := b.serve(m.t)
-	c := &programs{devMesh: m, tokens: map[string]string{}}
-	c.env = append(withProxy(c.env, "http://"+at), "SSL_CERT_FILE="+m.CAFile,
+	at := b.serve(m.T)
+	c := &programs{DevMesh: m, tokens: map[string]string{}}
+	c.Env = append(WithProxy(c.Env, "http://"+at), "SSL_CERT_FILE="+m.CAFile,
 		"GIT_SSL_CAINFO="+m.CAFile, "CURL_CA_BUNDLE="+m.CAFile, "NODE_EXTRA_CA_CERTS="+m.CAFile,
 		"REQUESTS_CA_BUNDLE="+m.CAFile,
 		"GIT_TERMINAL_PROMPT=0", "GIT_CONFIG_NOSYSTEM=1", "DISPLAY=:0")
@@ -130,27 +130,27 @@ func join(a, b net.Conn) {
 }
 
 // signsIn runs iapmesh login, and confirms in a browser.
-func (c *programs) signsIn(in region) {
-	c.t.Helper()
-	ctx, cancel := context.WithTimeout(c.t.Context(), requestWithin)
+func (c *programs) signsIn(in Region) {
+	c.T.Helper()
+	ctx, cancel := context.WithTimeout(c.T.Context(), RequestWithin)
 	defer cancel()
-	cmd := exec.CommandContext(ctx, binary(c.t), "login", strings.TrimPrefix(in.url(c.Hosts.Echo, ""),
+	cmd := exec.CommandContext(ctx, Binary(c.T), "login", strings.TrimPrefix(in.URL(c.Hosts.Echo, ""),
 		"https://"))
-	said := &output{}
-	cmd.Env, cmd.Dir, cmd.Stdout, cmd.Stderr = c.env, c.dir, said, said
+	said := &Output{}
+	cmd.Env, cmd.Dir, cmd.Stdout, cmd.Stderr = c.Env, c.Dir, said, said
 	if err := cmd.Start(); err != nil {
-		c.t.Fatal(err)
+		c.T.Fatal(err)
 	}
 	var address string
-	eventually(c.t, readyWithin, "login prints an address", func() error {
+	Eventually(c.T, ReadyWithin, "login prints an address", func() error {
 		if address = regexp.MustCompile(`https://\S+`).FindString(said.String()); address == "" {
 			return errors.New(said.String())
 		}
 		return nil
 	})
-	ana := c.person("ana")
-	eventually(c.t, doneWithin, "the browser confirms", func() error {
-		page, err := ana.browser.SignIn(c.t.Context(), address, ana.Username, ana.Password)
+	ana := c.Person("ana")
+	Eventually(c.T, DoneWithin, "the browser confirms", func() error {
+		page, err := ana.Browser.SignIn(c.T.Context(), address, ana.Username, ana.Password)
 		if err != nil {
 			return err
 		}
@@ -158,13 +158,13 @@ func (c *programs) signsIn(in region) {
 		if err != nil || len(forms) != 1 {
 			return fmt.Errorf("%d forms: %w", len(forms), err)
 		}
-		if page, err = ana.browser.Submit(c.t.Context(), page, forms[0], nil); err == nil && page.StatusCode != http.StatusOK {
+		if page, err = ana.Browser.Submit(c.T.Context(), page, forms[0], nil); err == nil && page.StatusCode != http.StatusOK {
 			err = errors.New(page.Status) // the sign-in is not yet in the replicated state
 		}
 		return err
 	})
 	if err := cmd.Wait(); err != nil {
-		c.t.Fatalf("%v: %s", err, said)
+		c.T.Fatalf("%v: %s", err, said)
 	}
 }
 
@@ -172,8 +172,8 @@ func (c *programs) signsIn(in region) {
 func (c *programs) token(t *testing.T, host string) string {
 	t.Helper()
 	if c.tokens[host] == "" {
-		eventually(t, doneWithin, "there is a token for "+host, func() error {
-			out, err := c.try("token", host)
+		Eventually(t, DoneWithin, "there is a token for "+host, func() error {
+			out, err := c.Try("token", host)
 			c.tokens[host] = strings.TrimSpace(out)
 			return err
 		})
@@ -192,10 +192,10 @@ func (c *programs) does(t *testing.T, text, name string, args ...string) string 
 }
 
 func (c *programs) tries(t *testing.T, text, name string, args ...string) (string, error) {
-	ctx, cancel := context.WithTimeout(t.Context(), requestWithin)
+	ctx, cancel := context.WithTimeout(t.Context(), RequestWithin)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, name, args...)
-	cmd.Env, cmd.Dir, cmd.Stdin = c.env, c.dir, strings.NewReader(text)
+	cmd.Env, cmd.Dir, cmd.Stdin = c.Env, c.Dir, strings.NewReader(text)
 	out, err := cmd.CombinedOutput()
 	return string(out), err
 }
@@ -227,7 +227,7 @@ func usesGit(t *testing.T, c *programs, before bool) {
 	if before {
 		file = randomBytes(100 << 20)
 	}
-	if err := os.WriteFile(filepath.Join(c.dir, "shop", name), file, 0o600); err != nil {
+	if err := os.WriteFile(filepath.Join(c.Dir, "shop", name), file, 0o600); err != nil {
 		t.Fatal(err)
 	}
 	git("-C", "shop", "add", ".")
@@ -235,13 +235,13 @@ func usesGit(t *testing.T, c *programs, before bool) {
 	git("-C", "shop", "push", "origin", "HEAD")
 	if before {
 		git("clone", at, "clone")
-		if got, err := os.ReadFile(filepath.Join(c.dir, "clone", name)); err != nil || !bytes.Equal(got, file) {
+		if got, err := os.ReadFile(filepath.Join(c.Dir, "clone", name)); err != nil || !bytes.Equal(got, file) {
 			t.Errorf("of %d bytes, %d came back: %v", len(file), len(got), err)
 		}
 	}
 
 	// A job reads with the key of its service, and cannot push.
-	token := strings.TrimSpace(c.run("token", "git.localhost", "--key-file", "job.key"))
+	token := strings.TrimSpace(c.Run("token", "git.localhost", "--key-file", "job.key"))
 	if out, err := as(token, "ls-remote", at); err != nil || !strings.Contains(out, "refs/heads/") {
 		t.Errorf("a service sees %s, %v", out, err)
 	}
@@ -252,7 +252,7 @@ func usesGit(t *testing.T, c *programs, before bool) {
 }
 
 func usesRegistry(t *testing.T, c *programs, before bool) {
-	auth := filepath.Join(c.dir, "registry.json")
+	auth := filepath.Join(c.Dir, "registry.json")
 	skopeo := func(text string, args ...string) string {
 		return c.does(t, text, "skopeo", append([]string{"--insecure-policy"}, args...)...)
 	}
@@ -260,7 +260,7 @@ func usesRegistry(t *testing.T, c *programs, before bool) {
 		skopeo("", "copy", "--src-authfile", auth, "docker://registry.localhost/shop:1", "dir:"+t.TempDir())
 		return
 	}
-	layer := filepath.Join(c.dir, "layer.tar")
+	layer := filepath.Join(c.Dir, "layer.tar")
 	var files bytes.Buffer
 	w := tar.NewWriter(&files)
 	const size = 300 << 20
@@ -286,14 +286,14 @@ func write(w io.Writer, text string) error {
 }
 
 func usesNPM(t *testing.T, c *programs, before bool) {
-	config := filepath.Join(c.dir, "npmrc")
+	config := filepath.Join(c.Dir, "npmrc")
 	npm := func(dir string, args ...string) {
 		t.Helper()
-		c.does(t, "", "npm", append(args, "--prefix", dir, "--userconfig", config, "--cache", filepath.Join(c.dir, "npm"),
+		c.does(t, "", "npm", append(args, "--prefix", dir, "--userconfig", config, "--cache", filepath.Join(c.Dir, "npm"),
 			"--no-audit", "--no-fund", "--no-update-notifier")...)
 	}
 	if before {
-		lib := filepath.Join(c.dir, "lib")
+		lib := filepath.Join(c.Dir, "lib")
 		if err := errors.Join(os.Mkdir(lib, 0o700),
 			os.WriteFile(filepath.Join(lib, "package.json"), []byte(`{"name": "@shop/lib", "version": "1.0.0"}`), 0o600),
 			os.WriteFile(config, []byte("registry=https://npm.localhost/\n//npm.localhost/:_authToken="+
@@ -314,13 +314,13 @@ func usesPip(t *testing.T, c *programs, _ bool) {
 func usesRclone(t *testing.T, c *programs, before bool) {
 	rclone := func(args ...string) string {
 		t.Helper()
-		return c.does(t, "", "rclone", append([]string{"--config", filepath.Join(c.dir, "rclone.conf"), "--retries=1"},
+		return c.does(t, "", "rclone", append([]string{"--config", filepath.Join(c.Dir, "rclone.conf"), "--retries=1"},
 			args...)...)
 	}
 	if before {
 		c.token(t, "files.localhost") // the node serves the host by now
 		rclone("config", "create", "files", "webdav", "url=https://files.localhost/",
-			"bearer_token_command="+binary(t)+" token files.localhost")
+			"bearer_token_command="+Binary(t)+" token files.localhost")
 		rclone("config", "create", "team", "webdav", "url=https://team.localhost/team/", "user=any", "--obscure",
 			"pass="+c.token(t, "team.localhost"))
 	}
@@ -390,8 +390,8 @@ func usesCurl(t *testing.T, c *programs, _ bool) {
 }
 
 // servePrograms starts applications for programs behind the mesh.
-func servePrograms(m *devMesh, apps string) {
-	t := m.t
+func servePrograms(m *DevMesh, apps string) {
+	t := m.T
 	t.Helper()
 	var routes strings.Builder
 	routes.WriteString("---\nkind: Service\nname: job\n")
@@ -447,25 +447,25 @@ func servePrograms(m *devMesh, apps string) {
 	_, port, _ := net.SplitHostPort(l.Addr().String())
 	route("grpc", "https://localhost:"+port, fmt.Sprintf(", ca: %q}]", authority.CertPEM()))
 
-	files, team := freeAddress(t), freeAddress(t)
-	startProcess(t, m, "rclone", "serve", "webdav", t.TempDir(), "--addr", files)
-	startProcess(t, m, "rclone", "serve", "webdav", t.TempDir(), "--addr", team, "--baseurl", "/team")
+	files, team := FreeAddress(t), FreeAddress(t)
+	StartProcess(t, m, "rclone", "serve", "webdav", t.TempDir(), "--addr", files)
+	StartProcess(t, m, "rclone", "serve", "webdav", t.TempDir(), "--addr", team, "--baseurl", "/team")
 	route("files", "http://"+files, "}]\nallow_paths: [semicolon]")
 	route("team", "http://"+team, "}]\nallow_paths: [semicolon]\npath: /team")
 
-	registry, npm := freeAddress(t), freeAddress(t)
+	registry, npm := FreeAddress(t), FreeAddress(t)
 	for name, text := range map[string]string{
 		"registry.yml": "version: 0.1\nstorage: {filesystem: {rootdir: " + t.TempDir() + "}}\nhttp: {addr: '" + registry + "'}\n",
 		"npm.yml": "storage: " + t.TempDir() + "\nlisten: http://" + npm + "\nuplinks: {}\n" +
 			"packages: {'**': {access: $all, publish: $all}}\nlog: {type: stdout, format: pretty, level: warn}\n",
 	} {
-		if err := os.WriteFile(filepath.Join(m.dir, name), []byte(text), 0o600); err != nil {
+		if err := os.WriteFile(filepath.Join(m.Dir, name), []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
 	}
-	startProcess(t, m, "docker-registry", "serve", "registry.yml")
-	startProcess(t, m, "node", filepath.Join(apps, "node_modules/verdaccio/bin/verdaccio"), "--config", "npm.yml")
-	listensOn(t, files, team, registry, npm)
+	StartProcess(t, m, "docker-registry", "serve", "registry.yml")
+	StartProcess(t, m, "node", filepath.Join(apps, "node_modules/verdaccio/bin/verdaccio"), "--config", "npm.yml")
+	ListensOn(t, files, team, registry, npm)
 	route("registry", "http://"+registry, "}]")
 	route("npm", "http://"+npm, "}]\nallow_paths: [encoded_slash]")
 
@@ -476,13 +476,13 @@ func servePrograms(m *devMesh, apps string) {
 	if err := os.WriteFile(m.MeshYAML, append(text, routes.String()...), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	m.run("apply", "-f", m.MeshYAML, "--wait")
-	m.run("key", "issue", "--service", "job", "--key-out", "job.key", "--wait")
+	m.Run("apply", "-f", m.MeshYAML, "--wait")
+	m.Run("key", "issue", "--service", "job", "--key-out", "job.key", "--wait")
 }
 
-func startUpstream(m *devMesh, h http.Handler) string {
+func startUpstream(m *DevMesh, h http.Handler) string {
 	s := httptest.NewServer(h)
-	m.t.Cleanup(s.Close)
+	m.T.Cleanup(s.Close)
 	return s.URL
 }
 

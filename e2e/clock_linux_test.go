@@ -78,7 +78,7 @@ func buildSkewable(t testing.TB) string {
 	t.Helper()
 	buildingSkewable.Lock()
 	defer buildingSkewable.Unlock()
-	program := filepath.Join(os.Getenv(sharedDir), "iapmesh-skewable")
+	program := filepath.Join(os.Getenv(SharedDirVariable), "iapmesh-skewable")
 	if _, err := os.Stat(program); err == nil {
 		return program
 	}
@@ -122,9 +122,9 @@ func buildSkewable(t testing.TB) string {
 
 // misleads steps the clock of a node that runs, and steps it back after a while.
 func (tr *traffic) misleads(long, wrong time.Duration, s *server) {
-	tr.cluster.t.Helper()
-	skewed := buildSkewable(tr.cluster.t)
-	c := newClock(tr.cluster.t)
+	tr.cluster.T.Helper()
+	skewed := buildSkewable(tr.cluster.T)
+	c := newClock(tr.cluster.T)
 	s.stop()
 	s.program, s.env = skewed, []string{"CLOCK_SKEW=" + c.file}
 	s.starts()

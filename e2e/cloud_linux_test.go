@@ -41,7 +41,7 @@ const machineWithin = 10 * time.Minute
 // containers, and disks are files. The rest is here: instance metadata, IAM, DNS, autoscaling. Nothing leaves the
 // test's own network.
 type cloud struct {
-	commandLine // of the administrator, in the directory of Terraform
+	CommandLine // of the administrator, in the directory of Terraform
 	t           *testing.T
 	network     *hosts.Network
 	office      *hosts.Host // of the administrator, AWS's API and the application
@@ -91,13 +91,13 @@ var awsNames = []string{"downloads.example.com", "kms.eu-west-1.amazonaws.com", 
 
 func newCloud(t *testing.T) *cloud {
 	t.Helper()
-	c := &cloud{commandLine: newCommandLine(t, t.TempDir(), t.TempDir()), t: t, image: t.TempDir(), disks: t.TempDir(),
+	c := &cloud{CommandLine: NewCommandLine(t, t.TempDir(), t.TempDir()), t: t, image: t.TempDir(), disks: t.TempDir(),
 		names: filepath.Join(t.TempDir(), "hosts")}
 	var err error
 	c.authority, err = ca.Open(t.TempDir(), "example.com", "amazonaws.com")
 	c.must(err)
 	c.connectHosts()
-	c.must(does("tar", "-C", c.image, "-xf", os.Getenv("IAPMESH_DEBIAN_CLOUD")))
+	c.must(Exec("tar", "-C", c.image, "-xf", os.Getenv("IAPMESH_DEBIAN_CLOUD")))
 	for name, text := range map[string]string{
 		"etc/apt/sources.list":              "",
 		"etc/ssl/certs/ca-certificates.crt": string(c.authority.CertPEM()),
@@ -112,20 +112,20 @@ func newCloud(t *testing.T) *cloud {
 	release, tools, bin := os.Getenv("IAPMESH_RELEASE"), os.Getenv("IAPMESH_AWS"), t.TempDir()
 	deb := c.only(release + "/*_amd64.deb")
 	content, err := os.ReadFile(deb)
-	c.must(errors.Join(err, os.CopyFS(filepath.Join(c.dir, "modules"), os.DirFS("../deploy/terraform/modules")),
-		does("cp", "testdata/aws.tf", c.dir), os.Symlink(binary(t), filepath.Join(bin, "iapmesh"))))
+	c.must(errors.Join(err, os.CopyFS(filepath.Join(c.Dir, "modules"), os.DirFS("../deploy/terraform/modules")),
+		Exec("cp", "testdata/aws.tf", c.Dir), os.Symlink(Binary(t), filepath.Join(bin, "iapmesh"))))
 	// With a mirror, each command would first compute the checksum of more than a gigabyte.
-	writeFile(t, filepath.Join(bin, "terraformrc"), fmt.Sprintf(
+	WriteFile(t, filepath.Join(bin, "terraformrc"), fmt.Sprintf(
 		"provider_installation {\n dev_overrides {\n \"hashicorp/aws\" = %q\n \"iapmesh/iapmesh\" = %q\n }\n}\n",
 		c.only(tools+"/plugins/*/hashicorp/aws/*/linux_amd64"), c.only(release+"/terraform/*/iapmesh/iapmesh/*/linux_amd64")))
 	const unasked = "-auto-approve -input=false -no-color -parallelism=50"
 	home := t.TempDir()
-	c.env = []string{"PATH=" + bin + ":" + os.Getenv("PATH"), "HOME=" + home, "XDG_CONFIG_HOME=" + home,
+	c.Env = []string{"PATH=" + bin + ":" + os.Getenv("PATH"), "HOME=" + home, "XDG_CONFIG_HOME=" + home,
 		"DBUS_SESSION_BUS_ADDRESS=none:", "AWS_ENDPOINT_URL=http://127.0.0.1:5000", "AWS_DEFAULT_REGION=eu-west-1",
 		"AWS_ACCESS_KEY_ID=administrator", "AWS_SECRET_ACCESS_KEY=none", "AWS_CA_BUNDLE=" + c.authority.CertFile(),
 		"CHECKPOINT_DISABLE=1", "TF_CLI_CONFIG_FILE=" + filepath.Join(bin, "terraformrc"), "TF_CLI_ARGS_apply=" + unasked,
 		"TF_CLI_ARGS_destroy=" + unasked, "TF_CLI_ARGS_plan=-no-color", fmt.Sprintf("TF_VAR_package_sha256=%x", sha256.Sum256(content))}
-	c.start = func(cmd *exec.Cmd) error { // with the cloud's DNS
+	c.Start = func(cmd *exec.Cmd) error { // with the cloud's DNS
 		cmd.Args = append([]string{"unshare", "--mount", "sh", "-ec", `mount --bind "$0" /etc/hosts; exec "$@"`, c.names,
 			cmd.Path}, cmd.Args[1:]...)
 		cmd.Path = "/usr/bin/unshare"
@@ -191,7 +191,7 @@ func (c *cloud) connectHosts() {
 // routeAll lets a host reach addresses outside of its own network.
 func (c *cloud) routeAll(host *hosts.Host) {
 	c.t.Helper()
-	c.must(host.Do(func() error { return does("ip", "route", "add", "default", "dev", "wan0") }))
+	c.must(host.Do(func() error { return Exec("ip", "route", "add", "default", "dev", "wan0") }))
 }
 
 // serve serves HTTP, or HTTPS for some names.
@@ -214,13 +214,13 @@ func (c *cloud) does(script string) string {
 	c.t.Helper()
 	var stdout, stderr bytes.Buffer
 	cmd := exec.CommandContext(c.t.Context(), "bash", "-eo", "pipefail", "-c", script)
-	cmd.Dir, cmd.Env, cmd.Stdout, cmd.Stderr = c.dir, c.env, &stdout, &stderr
-	err := c.start(cmd)
+	cmd.Dir, cmd.Env, cmd.Stdout, cmd.Stderr = c.Dir, c.Env, &stdout, &stderr
+	err := c.Start(cmd)
 	if err == nil {
 		err = cmd.Wait()
 	}
 	if err != nil {
-		c.t.Fatalf("%s: %v\n%s\n%s", script, err, tail(stdout.String(), 100), &stderr)
+		c.t.Fatalf("%s: %v\n%s\n%s", script, err, Tail(stdout.String(), 100), &stderr)
 	}
 	return strings.TrimSpace(stdout.String())
 }
@@ -270,11 +270,11 @@ func (c *cloud) bootControl(name string) *instance {
 	r := c.find("aws_instance", "iapmesh-"+name)
 	volume := c.find("aws_volume_attachment", r.ID).VolumeID
 	file := filepath.Join(c.disks, volume)
-	c.must(does("truncate", "--size=50G", file))
+	c.must(Exec("truncate", "--size=50G", file))
 	out, err := exec.Command("losetup", "--find", "--show", file).Output()
 	c.must(err)
 	device := strings.TrimSpace(string(out))
-	c.t.Cleanup(func() { c.must(does("losetup", "--detach", device)) })
+	c.t.Cleanup(func() { c.must(Exec("losetup", "--detach", device)) })
 	return c.boot(&instance{id: r.ID, region: r.Region, role: "iapmesh-" + r.Region + "-control", userData: r.UserData},
 		c.find("aws_network_interface", "iapmesh-"+name).PrivateIP,
 		"--bind="+device, "--bind="+device+`:/dev/block/7\:`+strings.TrimPrefix(device, "/dev/loop"), // as udev names it
@@ -317,13 +317,13 @@ func (c *cloud) boot(m *instance, address string, flags ...string) *instance {
 		"--volatile=overlay", "--machine", cgroup, "--hostname", m.id, "--boot", "--register=no", "--keep-unit",
 		"--quiet", "--console=pipe", "--resolv-conf=off", "--link-journal=no",
 		"--bind-ro=" + c.names + ":/etc/hosts"}, flags...)...)
-	console := &output{}
+	console := &Output{}
 	nspawn.Stdout, nspawn.Stderr = console, console
 	c.must(m.host.Start(nspawn))
 	m.stop = sync.OnceFunc(func() {
 		_ = nspawn.Process.Signal(syscall.SIGTERM) // like the power button
 		_ = nspawn.Wait()
-		_ = does("sh", "-c", `find /sys/fs/cgroup/"$0" /sys/fs/cgroup/*/"$0" -depth -type d -delete`, cgroup)
+		_ = Exec("sh", "-c", `find /sys/fs/cgroup/"$0" /sys/fs/cgroup/*/"$0" -depth -type d -delete`, cgroup)
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		m.stopped = true
@@ -339,7 +339,7 @@ func (c *cloud) boot(m *instance, address string, flags ...string) *instance {
 		}
 		m.stop()
 	})
-	eventually(c.t, machineWithin, m.id+" boots", func() error {
+	Eventually(c.t, machineWithin, m.id+" boots", func() error {
 		pid, err := exec.Command("pgrep", "-x", "-P", strconv.Itoa(nspawn.Process.Pid), "systemd").Output()
 		m.init = strings.TrimSpace(string(pid))
 		return err
@@ -363,7 +363,7 @@ func (c *cloud) awaitMachines() {
 		}
 		m.checked = true
 		var result struct{ V1 struct{ Errors []string } }
-		eventually(c.t, machineWithin, "cloud-init has ended on "+m.id, func() error {
+		Eventually(c.t, machineWithin, "cloud-init has ended on "+m.id, func() error {
 			text, err := os.ReadFile("/proc/" + m.init + "/root/var/lib/cloud/data/result.json")
 			return errors.Join(err, json.Unmarshal(text, &result))
 		})
@@ -384,7 +384,7 @@ func (c *cloud) awaitMachines() {
 		if !inService {
 			c.t.Fatalf("%s has not told its group that it is ready", m.id)
 		}
-		eventually(c.t, time.Minute, m.id+" passes the health check", func() error { return c.checkHealth(m) })
+		Eventually(c.t, time.Minute, m.id+" passes the health check", func() error { return c.checkHealth(m) })
 		c.balancerUses(m, true)
 	}
 }

@@ -19,71 +19,71 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// commandLine runs the binary as an administrator does.
-type commandLine struct {
-	t       testing.TB
-	dir     string // where commands run
-	env     []string
-	profile string                // a file
-	start   func(*exec.Cmd) error // on the host of the administrator
+// CommandLine runs the binary as an administrator does.
+type CommandLine struct {
+	T       testing.TB
+	Dir     string // where commands run
+	Env     []string
+	Profile string                // a file
+	Start   func(*exec.Cmd) error // on the host of the administrator
 
-	executable string // another binary than the one under test, if not empty
+	Executable string // another binary than the one under test, if not empty
 }
 
-// by is the same administrator with another binary.
-func (c *commandLine) by(program string) *commandLine {
+// By is the same administrator with another binary.
+func (c *CommandLine) By(program string) *CommandLine {
 	other := *c
-	other.executable = program
+	other.Executable = program
 	return &other
 }
 
-// newCommandLine keeps the user's own configuration out of the test: config is another.
+// NewCommandLine keeps the user's own configuration out of the test: config is another.
 //
 // Examples name real hosts, such as identity providers, which a leader would contact. So HTTP for any host but
 // this one goes to a proxy at port 0, where nothing can listen.
-func newCommandLine(t testing.TB, dir, config string) commandLine {
+func NewCommandLine(t testing.TB, dir, config string) CommandLine {
 	const nowhere, loopback = "http://127.0.0.1:0", "localhost,.localhost,127.0.0.1,127.0.0.0/8,::1"
-	return commandLine{
-		t: t, dir: dir, start: (*exec.Cmd).Start,
-		env: append(os.Environ(), "XDG_CONFIG_HOME="+config, "HOME="+config, "IAPMESH_PROFILE=", "NO_COLOR=1",
+	return CommandLine{
+		T: t, Dir: dir, Start: (*exec.Cmd).Start,
+		Env: append(os.Environ(), "XDG_CONFIG_HOME="+config, "HOME="+config, "IAPMESH_PROFILE=", "NO_COLOR=1",
 			"HTTPS_PROXY="+nowhere, "HTTP_PROXY="+nowhere, "NO_PROXY="+loopback,
 			"DBUS_SESSION_BUS_ADDRESS=none:"), // the keyring of whoever runs this is not for tests
 	}
 }
 
-// withProxy returns the environment with another proxy for all HTTPS. It is empty for programs in network
+// WithProxy returns the environment with another proxy for all HTTPS. It is empty for programs in network
 // namespaces, from which there is no way out.
-func withProxy(env []string, proxy string) []string {
+func WithProxy(env []string, proxy string) []string {
 	return append(slices.Clone(env), "HTTPS_PROXY="+proxy, "https_proxy="+proxy, "HTTP_PROXY=", "NO_PROXY=",
 		"no_proxy=")
 }
 
-// try runs a command line of the administrator.
-func (c *commandLine) try(args ...string) (string, error) {
-	return c.tryAs("IAPMESH_PROFILE="+c.profile, args...)
+// Try runs a command line of the administrator.
+func (c *CommandLine) Try(args ...string) (string, error) {
+	return c.tryAs("IAPMESH_PROFILE="+c.Profile, args...)
 }
 
-// runByDefault names no profile.
-func (c *commandLine) runByDefault(args ...string) string {
-	c.t.Helper()
+// RunByDefault names no profile.
+func (c *CommandLine) RunByDefault(args ...string) string {
+	c.T.Helper()
 	out, err := c.tryAs("IAPMESH_PROFILE=", args...)
 	if err != nil {
-		c.t.Fatal(err)
+		c.T.Fatal(err)
 	}
 	return out
 }
 
-func (c *commandLine) tryAs(profile string, args ...string) (string, error) {
-	ctx, cancel := context.WithTimeout(c.t.Context(), 5*time.Minute)
+func (c *CommandLine) tryAs(profile string, args ...string) (string, error) {
+	ctx, cancel := context.WithTimeout(c.T.Context(), 5*time.Minute)
 	defer cancel()
 	// Any process of the mesh may stop for seconds.
-	cmd := exec.CommandContext(ctx, cmp.Or(c.executable, binary(c.t)),
+	cmd := exec.CommandContext(ctx, cmp.Or(c.Executable, Binary(c.T)),
 		append([]string{"--timeout=2m"}, args...)...)
-	cmd.Env = append(slices.Clone(c.env), profile)
-	cmd.Dir = c.dir
+	cmd.Env = append(slices.Clone(c.Env), profile)
+	cmd.Dir = c.Dir
 	var stdout, stderr bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &stdout, &stderr
-	err := c.start(cmd)
+	err := c.Start(cmd)
 	if err == nil {
 		err = cmd.Wait()
 	}
@@ -94,34 +94,34 @@ func (c *commandLine) tryAs(profile string, args ...string) (string, error) {
 	return stdout.String(), nil
 }
 
-// run is try, and must succeed.
-func (c *commandLine) run(args ...string) string {
-	c.t.Helper()
-	out, err := c.try(args...)
+// Run is try, and must succeed.
+func (c *CommandLine) Run(args ...string) string {
+	c.T.Helper()
+	out, err := c.Try(args...)
 	if err != nil {
-		c.t.Fatal(err)
+		c.T.Fatal(err)
 	}
 	return out
 }
 
-// verifiesAuditLog has the audit log prove itself, and returns what was said. An aggregator that is slow to
+// VerifiesAuditLog has the audit log prove itself, and returns what was said. An aggregator that is slow to
 // answer is asked again.
-func (c *commandLine) verifiesAuditLog() string {
-	c.t.Helper()
+func (c *CommandLine) VerifiesAuditLog() string {
+	c.T.Helper()
 	var out string
-	eventually(c.t, doneWithin, "the audit log is proved", func() (err error) {
-		if out, err = c.try("audit", "verify"); err != nil &&
+	Eventually(c.T, DoneWithin, "the audit log is proved", func() (err error) {
+		if out, err = c.Try("audit", "verify"); err != nil &&
 			strings.Contains(err.Error(), "is not what the nodes wrote") {
-			c.t.Fatalf("%v\n%s", err, out)
+			c.T.Fatalf("%v\n%s", err, out)
 		}
 		return err
 	})
 	return out
 }
 
-// ask runs a command and reads its message.
-func (c *commandLine) ask(into proto.Message, args ...string) error {
-	out, err := c.try(append(args, "-o", "json")...)
+// Ask runs a command and reads its message.
+func (c *CommandLine) Ask(into proto.Message, args ...string) error {
+	out, err := c.Try(append(args, "-o", "json")...)
 	if err != nil {
 		return err
 	}
@@ -131,20 +131,21 @@ func (c *commandLine) ask(into proto.Message, args ...string) error {
 	return nil
 }
 
-func (c *commandLine) status() (*iapmeshv1.Status, error) {
+// Status returns the status of the mesh.
+func (c *CommandLine) Status() (*iapmeshv1.Status, error) {
 	s := &iapmeshv1.Status{}
-	return s, c.ask(s, "status")
+	return s, c.Ask(s, "status")
 }
 
-// audit asks the audit log.
-func (c *commandLine) audit(args ...string) ([]record, error) {
-	out, err := c.try(append([]string{"audit", "query", "--limit", "0", "-o", "json"}, args...)...)
+// Audit asks the audit log.
+func (c *CommandLine) Audit(args ...string) ([]Record, error) {
+	out, err := c.Try(append([]string{"audit", "query", "--limit", "0", "-o", "json"}, args...)...)
 	if err != nil {
 		return nil, err
 	}
-	var all []record
+	var all []Record
 	for line := range strings.Lines(out) {
-		var r struct{ Record record }
+		var r struct{ Record Record }
 		if err := json.Unmarshal([]byte(line), &r); err != nil {
 			return nil, fmt.Errorf("audit query: %w: %s", err, line)
 		}
@@ -153,8 +154,8 @@ func (c *commandLine) audit(args ...string) ([]record, error) {
 	return all, nil
 }
 
-// missing are the requests that were answered and are not in the audit log.
-func missing(records []record, ids []string) []string {
+// MissingRecords are the requests that were answered and are not in the audit log.
+func MissingRecords(records []Record, ids []string) []string {
 	have := map[string]bool{}
 	for _, r := range records {
 		if r.Kind == "decision" {
@@ -168,4 +169,57 @@ func missing(records []record, ids []string) []string {
 		}
 	}
 	return gone
+}
+
+// Record is what the audit log says, as far as these tests read it.
+type Record struct {
+	Kind      string `json:"kind"`
+	RequestID string `json:"request_id"`
+	Route     string `json:"route"`
+	Decision  string `json:"decision"`
+	Region    string `json:"region"`
+	Actor     struct {
+		Subject         string `json:"subject"`
+		Email           string `json:"email"`
+		ProvisioningKey string `json:"provisioning_key"`
+	} `json:"actor"`
+	Detail struct {
+		FromNode string `json:"from_node"`
+	} `json:"detail"`
+}
+
+// Says runs a command until what it prints has a text. fails is whether it must end with an error.
+func Says(c *CommandLine, fails bool, text string, args ...string) {
+	c.T.Helper()
+	Eventually(c.T, DoneWithin, "iapmesh "+strings.Join(args, " "), func() error {
+		out, err := c.Try(args...)
+		if all := fmt.Sprint(out, err); (err != nil) != fails || !strings.Contains(all, text) {
+			return fmt.Errorf("want %q: %s", text, all)
+		}
+		return nil
+	})
+}
+
+// WarnsOf is nil if one warning has all these words.
+func (c *CommandLine) WarnsOf(words ...string) error {
+	status, err := c.QuickStatus()
+	if err != nil {
+		return err
+	}
+	for _, warning := range status.Warnings {
+		has := true
+		for _, word := range words {
+			has = has && strings.Contains(warning.Text, word)
+		}
+		if has {
+			return nil
+		}
+	}
+	return fmt.Errorf("the warnings are %v", status.Warnings)
+}
+
+// QuickStatus is status where no leader may answer.
+func (c *CommandLine) QuickStatus() (*iapmeshv1.Status, error) {
+	s := &iapmeshv1.Status{}
+	return s, c.Ask(s, "status", "--timeout=5s")
 }

@@ -14,7 +14,7 @@ import (
 // nodes do not know the question for a route's scheme.
 func TestConnectInATerminal(t *testing.T) {
 	t.Parallel()
-	m := startMeshOf(t, release02(t))
+	m := StartMeshOf(t, Release02(t))
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -27,21 +27,21 @@ func TestConnectInATerminal(t *testing.T) {
 		}
 	}()
 	_, port, _ := net.SplitHostPort(l.Addr().String())
-	writeFile(t, m.dir+"/tcp.yaml", fmt.Sprintf("{kind: Route, name: tcp, hosts: [echo.localhost], "+
+	WriteFile(t, m.Dir+"/tcp.yaml", fmt.Sprintf("{kind: Route, name: tcp, hosts: [echo.localhost], "+
 		"upstreams: [{url: 'tcp://%s'}], identity_providers: [dev], allow: [{authenticated: true}]}", l.Addr()))
-	m.run("apply", "-f", "tcp.yaml", "--wait")
-	env := append(slices.Clone(m.env), "SSL_CERT_FILE="+m.CAFile)
-	signsInCommandLine(m.person("ana"), m.In("eu-west"), "echo.localhost", env)
+	m.Run("apply", "-f", "tcp.yaml", "--wait")
+	env := append(slices.Clone(m.Env), "SSL_CERT_FILE="+m.CAFile)
+	signsInCommandLine(m.Person("ana"), m.In("eu-west"), "echo.localhost", env)
 
-	cmd := exec.Command(binary(t), "connect", "echo.localhost:"+port, "--", "bash", "-c", `
+	cmd := exec.Command(Binary(t), "connect", "echo.localhost:"+port, "--", "bash", "-c", `
 		trap 'n=$((n + 1))' INT
 		sh -c 'printf "Press: "; read -r line'
 		echo "$(cat </dev/tcp/$IAPMESH_CONNECT_HOST/$IAPMESH_CONNECT_PORT) after $n"; exit 7`)
 	cmd.Env = env
-	term := openTerminal(t, cmd)
-	term.awaits("Press")
-	term.types("\x03")
-	if shown := term.ends(7); !strings.Contains(shown, "hello after 1") {
+	term := OpenTerminal(t, cmd)
+	term.Awaits("Press")
+	term.Types("\x03")
+	if shown := term.Ends(7); !strings.Contains(shown, "hello after 1") {
 		t.Errorf("the terminal shows %q", shown)
 	}
 }

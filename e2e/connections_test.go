@@ -16,17 +16,17 @@ func (b *checkedBrowser) endsAConnection() {
 	west, server := b.mesh.In("eu-west"), httptest.NewServer(http.NotFoundHandler())
 	b.t.Cleanup(server.Close)
 	address, route := server.Listener.Addr().String(), filepath.Join(b.t.TempDir(), "route.yaml")
-	writeFile(b.t, route, `{kind: Route, name: cache, hosts: [`+b.mesh.Hosts.Echo+`], identity_providers: [dev],
+	WriteFile(b.t, route, `{kind: Route, name: cache, hosts: [`+b.mesh.Hosts.Echo+`], identity_providers: [dev],
  upstreams: [{url: "tcp://`+address+`", region: us-east}], allow: [{authenticated: true}]}`)
-	b.mesh.run("apply", "-f", route, "--wait")
+	b.mesh.Run("apply", "-f", route, "--wait")
 	b.visits(west.Console + "/connections")
 	b.reads("Nobody is connected")
 	ended := make(chan error, 2)
 	for _, name := range []string{"ana", "bob"} {
-		user := b.mesh.person(name)
-		user.signsIn(west, b.mesh.Hosts.Echo)
-		ws, _, err := websocket.Dial(b.t.Context(), west.url(b.mesh.Hosts.Echo, "/.iapmesh/tcp/"+port(address)),
-			&websocket.DialOptions{HTTPClient: user.streams})
+		user := b.mesh.Person(name)
+		user.SignsIn(west, b.mesh.Hosts.Echo)
+		ws, _, err := websocket.Dial(b.t.Context(), west.URL(b.mesh.Hosts.Echo, "/.iapmesh/tcp/"+port(address)),
+			&websocket.DialOptions{HTTPClient: user.Streams})
 		if err != nil {
 			b.t.Fatal(err)
 		}

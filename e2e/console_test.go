@@ -27,11 +27,11 @@ func TestConsole(t *testing.T) {
 	b := openCheckedBrowser(t)
 	m := b.mesh
 	west, south := m.In("eu-west"), m.In("ap-south")
-	ana, bob := m.person("ana"), m.person("bob")
-	ana.signsIn(west, m.Hosts.Echo)
-	refused := ana.signsIn(south, m.Hosts.Billing)
-	bob.signsIn(west, m.Hosts.Billing)
-	m.run("key", "issue", "--name", "edge", "--grant", "proxy", "--region", "eu-west", "--key-out", "edge.key")
+	ana, bob := m.Person("ana"), m.Person("bob")
+	ana.SignsIn(west, m.Hosts.Echo)
+	refused := ana.SignsIn(south, m.Hosts.Billing)
+	bob.SignsIn(west, m.Hosts.Billing)
+	m.Run("key", "issue", "--name", "edge", "--grant", "proxy", "--region", "eu-west", "--key-out", "edge.key")
 
 	b.signsInAs("mallory", west.Console+"/")
 	b.checks("no-role", "You may not open the console")
@@ -44,7 +44,7 @@ func TestConsole(t *testing.T) {
 
 	b.seesWhoMayOpenWhat(refused.ID)
 	b.appliesAChange()
-	ana.asks(south, m.Hosts.Billing, "/", http.StatusOK)
+	ana.Asks(south, m.Hosts.Billing, "/", http.StatusOK)
 	b.endsASession(bob)
 	b.handlesKeys()
 	b.provesTheAuditLog()
@@ -101,18 +101,18 @@ func (b *checkedBrowser) appliesAChange() {
 	b.checks("changed", "The change is in force on 3 of 3 nodes", "In group dev/engineering")
 }
 
-func (b *checkedBrowser) endsASession(bob *person) {
+func (b *checkedBrowser) endsASession(bob *Person) {
 	west := b.mesh.In("eu-west")
 	b.clicks("Sessions")
 	b.checks("sessions", "2 users are signed in", "Live.")
-	b.mesh.person("mallory").signsIn(west, b.mesh.Hosts.Echo)
+	b.mesh.Person("mallory").SignsIn(west, b.mesh.Hosts.Echo)
 	b.reads("3 users are signed in", "Show 1 new session")
 	if rows := b.script(`String(document.querySelectorAll("tbody tr").length)`); rows != "2" {
 		b.t.Errorf("%s rows: a new one must wait behind its button", rows)
 	}
 	b.clicks("End session of bob@example.com")
 	b.reads("The change is in force on 3 of 3 nodes")
-	bob.asks(b.mesh.In("us-east"), b.mesh.Hosts.Billing, "/", http.StatusUnauthorized)
+	bob.Asks(b.mesh.In("us-east"), b.mesh.Hosts.Billing, "/", http.StatusUnauthorized)
 
 	b.does("name the user", chromedp.SendKeys("#user", "mallory@example.com"+kb.Enter))
 	b.checks("block", "Block mallory@example.com?")
@@ -124,10 +124,10 @@ func (b *checkedBrowser) handlesKeys() {
 	b.clicks("Keys")
 	b.checks("keys", "2 provisioning keys work", "proxies, in eu-west")
 	b.clicks("Show and rotate the session keys")
-	before := b.mesh.run("get", "session-keys")
+	before := b.mesh.Run("get", "session-keys")
 	b.clicks("Rotate the keys of 3 proxies now")
 	b.checks("session-keys", "3 of 3 proxies sign with the newest key")
-	if b.mesh.run("get", "session-keys") == before {
+	if b.mesh.Run("get", "session-keys") == before {
 		b.t.Error("the session keys are the same as before")
 	}
 	b.clicks("Keys")
@@ -149,9 +149,9 @@ func (b *checkedBrowser) provesTheAuditLog() {
 	b.readsTimesInTheOwnZone()
 	b.does("search", chromedp.SendKeys("#q", "/later"+kb.Enter))
 	b.checks("audit-nothing", "No entry for “/later”", "Live.")
-	ana := b.mesh.person("ana")
-	ana.signsIn(b.mesh.In("us-east"), b.mesh.Hosts.Echo)
-	ana.asks(b.mesh.In("us-east"), b.mesh.Hosts.Echo, "/later", http.StatusOK)
+	ana := b.mesh.Person("ana")
+	ana.SignsIn(b.mesh.In("us-east"), b.mesh.Hosts.Echo)
+	ana.Asks(b.mesh.In("us-east"), b.mesh.Hosts.Echo, "/later", http.StatusOK)
 	b.clicks("Show 1 new entry")
 	b.reads("GET echo.localhost/later")
 	b.searchesDays()
@@ -168,14 +168,14 @@ func (b *checkedBrowser) seesThePagesOfUsers() {
 	}
 	const image = `'<svg xmlns="http://www.w3.org/2000/svg" width="9" height="9"><circle r="9"/></svg>'`
 	branded := filepath.Join(b.t.TempDir(), "mesh.yaml")
-	writeFile(b.t, branded, strings.NewReplacer(
+	WriteFile(b.t, branded, strings.NewReplacer(
 		"\nconsole:", "\norganization: {name: Example Company, logo: "+image+"}\nconsole:",
 		"\ntitle: Echo", "\ntitle: Echo\nicon: "+image,
 	).Replace(string(original))+`
 ---
 {kind: Route, name: tunnel, hosts: [tunnel.localhost], identity_providers: [dev],
  upstreams: [{url: "tcp://`+west.Proxy+`"}], allow: [{authenticated: true}]}`)
-	b.mesh.run("apply", "-f", branded, "--wait")
+	b.mesh.Run("apply", "-f", branded, "--wait")
 	b.clicks("Your applications")
 	b.checks("portal", "Example Company", "Echo", "iapmesh connect tunnel.localhost:")
 	if drawn := b.script(`String([...document.images].filter(i => i.naturalWidth > 0).length)`); drawn != "2" {
@@ -184,19 +184,19 @@ func (b *checkedBrowser) seesThePagesOfUsers() {
 	if copied := b.copies(); !strings.HasPrefix(copied, "iapmesh login auth.localhost:") {
 		b.t.Errorf("the button copies %q", copied)
 	}
-	b.visits(west.url(b.mesh.Hosts.SignIn, "/.iapmesh/routes?q=nothing"))
+	b.visits(west.URL(b.mesh.Hosts.SignIn, "/.iapmesh/routes?q=nothing"))
 	b.does("search", chromedp.SetValue("#q", "bill"), chromedp.SendKeys("#q", kb.End+"ing"+kb.Enter))
 	b.checks("portal-why", "finance-systems@example.com")
-	b.visits(west.url(b.mesh.Hosts.Billing, "/"))
+	b.visits(west.URL(b.mesh.Hosts.Billing, "/"))
 	b.checks("denied", "finance-systems@example.com", "Example Company")
 	b.seesTheLogo()
 	if copied := b.copies(); len(copied) != 32 {
 		b.t.Errorf("the button copies %q, want a request ID", copied)
 	}
-	b.visits(west.url(b.mesh.Hosts.Billing, "/.iapmesh/sign_out"))
+	b.visits(west.URL(b.mesh.Hosts.Billing, "/.iapmesh/sign_out"))
 	b.checks("sign-out", "Sign out?")
 	b.seesTheLogo()
-	b.visits(west.url(b.mesh.Hosts.SignIn, "/.iapmesh/callback"))
+	b.visits(west.URL(b.mesh.Hosts.SignIn, "/.iapmesh/callback"))
 	b.checks("sign-in-failed", "This sign-in cannot be finished")
 	b.visits(west.Console + "/sessions")
 	b.checks("console-logo", "signed in")
@@ -206,15 +206,15 @@ func (b *checkedBrowser) seesThePagesOfUsers() {
 // connectsAnMCPClient finds the sample server in the portal, and answers a client on this computer.
 func (b *checkedBrowser) connectsAnMCPClient() {
 	west := b.mesh.In("eu-west")
-	b.mesh.run("apply", "-f", "mcp.yaml", "--wait")
-	address := west.url("localhost", "/mcp")
-	b.visits(west.url(b.mesh.Hosts.SignIn, "/.iapmesh/routes"))
+	b.mesh.Run("apply", "-f", "mcp.yaml", "--wait")
+	address := west.URL("localhost", "/mcp")
+	b.visits(west.URL(b.mesh.Hosts.SignIn, "/.iapmesh/routes"))
 	b.checks("portal-mcp", "MCP servers", address)
 
 	verifier := oauth2.GenerateVerifier()
 	client := &oauth2.Config{ClientID: "iapmesh", Endpoint: oauth2.Endpoint{
-		AuthURL:  west.url("localhost", "/.iapmesh/oauth/authorize"),
-		TokenURL: west.url("localhost", "/.iapmesh/oauth/token")}}
+		AuthURL:  west.URL("localhost", "/.iapmesh/oauth/authorize"),
+		TokenURL: west.URL("localhost", "/.iapmesh/oauth/token")}}
 	callback := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprintf(w, "The client got error=%s.", r.FormValue("error"))
 	}))
@@ -229,7 +229,7 @@ func (b *checkedBrowser) connectsAnMCPClient() {
 	b.clicks("Allow")
 	b.arrives(client.RedirectURL)
 	code := b.script(`new URLSearchParams(location.search).get("code") ?? ""`)
-	ctx := context.WithValue(b.t.Context(), oauth2.HTTPClient, b.mesh.person("ana").api)
+	ctx := context.WithValue(b.t.Context(), oauth2.HTTPClient, b.mesh.Person("ana").API)
 	if _, err := client.Exchange(ctx, code, oauth2.VerifierOption(verifier)); err != nil {
 		b.t.Errorf("the code that the browser brought: %v", err)
 	}
@@ -239,7 +239,7 @@ func (b *checkedBrowser) connectsAnMCPClient() {
 func (b *checkedBrowser) seesNodesFail() {
 	b.visits(b.mesh.In("eu-west").Console + "/")
 	b.reads("Nothing to do.", "Live.")
-	b.mesh.In("ap-south").kill()
+	b.mesh.In("ap-south").Kill()
 	b.checks("overview-problem", "2 of 3 regions serve users", "No other proxy serves ap-south", "What to do:")
 	b.clicks("Show ap-south-1")
 	b.checks("node", "ap-south-1 has not answered", "What this means", "If one more control node stops")
@@ -250,7 +250,7 @@ func (b *checkedBrowser) seesNodesFail() {
 	b.checks("connections-incomplete", "This list is not complete", "ap-south-1", "It cannot be reached")
 	b.clicks("Overview")
 	b.reads("Live.")
-	b.mesh.In("us-east").kill()
+	b.mesh.In("us-east").Kill()
 	b.checks("overview-no-leader", "The state of the mesh is not known", "This page shows what it knew")
 	b.clicks("Access")
 	b.reads("This page shows what it knew", "In group dev/finance")
@@ -267,13 +267,13 @@ func openCheckedBrowser(t *testing.T) *checkedBrowser {
 	t.Helper()
 	path, err := exec.LookPath("chromium-headless-shell")
 	if err != nil {
-		lacks(t, "chromium-headless-shell")
+		Lacks(t, "chromium-headless-shell")
 	}
 	axe, err := os.ReadFile(os.Getenv("IAPMESH_AXE"))
 	if err != nil {
-		lacks(t, "axe-core, which make e2e installs with npm")
+		Lacks(t, "axe-core, which make e2e installs with npm")
 	}
-	return (&checkedBrowser{&browser{t: t, mesh: startMesh(t)}, path, string(axe)}).beside()
+	return (&checkedBrowser{&browser{t: t, mesh: StartMesh(t)}, path, string(axe)}).beside()
 }
 
 // beside starts another browser, for another person.
@@ -302,7 +302,7 @@ func (b *checkedBrowser) signsInAs(name, page string) {
 
 func (b *checkedBrowser) fillsInTheFormAs(name string) {
 	b.t.Helper()
-	user := b.mesh.user(name)
+	user := b.mesh.User(name)
 	b.does("sign in", chromedp.SendKeys(`input[name="username"]`, user.Username),
 		chromedp.SendKeys(`input[name="password"]`, user.Password+kb.Enter))
 }
@@ -312,7 +312,7 @@ func (b *checkedBrowser) clicks(text string) {
 	b.t.Helper()
 	ask := func(what, script string) {
 		b.t.Helper()
-		eventually(b.t, pageWithin, what, func() error {
+		Eventually(b.t, pageWithin, what, func() error {
 			ctx, cancel := context.WithTimeout(b.ctx, pageWithin)
 			defer cancel()
 			ok, err := chromedp.Run(ctx, chromedp.Evaluate[bool](script))

@@ -23,7 +23,7 @@ import (
 // databaseStory is what the stories of PostgreSQL and MySQL share. Their route is called orders.
 type databaseStory struct {
 	t         testing.TB
-	mesh      *devMesh
+	mesh      *DevMesh
 	programs  string // of the server, and of the users
 	dir       string // of the server
 	port      string
@@ -36,7 +36,7 @@ const databaseHost = "db.localhost"
 
 func newDatabaseStory(t testing.TB, programs string) *databaseStory {
 	t.Helper()
-	s := &databaseStory{t: t, programs: programs, port: freePort(t), password: rand.Text()}
+	s := &databaseStory{t: t, programs: programs, port: FreePort(t), password: rand.Text()}
 	authority, err := ca.Open(t.TempDir(), "127.0.0.0/8")
 	if err == nil {
 		s.dir, err = os.MkdirTemp("", "iapmesh-database-") // the server cannot enter that of the test
@@ -57,7 +57,7 @@ func (s *databaseStory) runsServer(server *exec.Cmd, end syscall.Signal) {
 	s.t.Helper()
 	owner, err := accounts.Lookup("nobody")
 	if err != nil {
-		lacks(s.t, "the user nobody")
+		Lacks(s.t, "the user nobody")
 	}
 	uid, err1 := strconv.Atoi(owner.Uid)
 	gid, err2 := strconv.Atoi(owner.Gid)
@@ -65,7 +65,7 @@ func (s *databaseStory) runsServer(server *exec.Cmd, end syscall.Signal) {
 	for _, name := range append(files, s.dir) {
 		err = errors.Join(err, os.Chown(name, uid, gid))
 	}
-	out := &output{}
+	out := &Output{}
 	server.Dir, server.Stdout, server.Stderr = s.dir, out, out
 	server.SysProcAttr = &syscall.SysProcAttr{
 		Credential: &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}, Pdeathsig: end,
@@ -76,7 +76,7 @@ func (s *databaseStory) runsServer(server *exec.Cmd, end syscall.Signal) {
 	s.t.Cleanup(func() {
 		_ = server.Process.Signal(end)
 		if err := server.Wait(); s.t.Failed() {
-			s.t.Logf("the database ended with %v, after\n%s", err, tail(out.String(), 30))
+			s.t.Logf("the database ended with %v, after\n%s", err, Tail(out.String(), 30))
 		}
 	})
 }
@@ -84,7 +84,7 @@ func (s *databaseStory) runsServer(server *exec.Cmd, end syscall.Signal) {
 // databaseUser is a user who has signed in on the command line.
 type databaseUser struct {
 	db     *databaseStory
-	person *person
+	person *Person
 	home   string
 	env    []string
 	flags  []string // of connect with a program
@@ -92,8 +92,8 @@ type databaseUser struct {
 
 func (s *databaseStory) signsIn(name string, env ...string) *databaseUser {
 	s.t.Helper()
-	u := &databaseUser{db: s, person: s.mesh.person(name), home: s.t.TempDir()}
-	u.env = slices.Concat(s.mesh.env, []string{"HOME=" + u.home, "XDG_CONFIG_HOME=" + u.home,
+	u := &databaseUser{db: s, person: s.mesh.Person(name), home: s.t.TempDir()}
+	u.env = slices.Concat(s.mesh.Env, []string{"HOME=" + u.home, "XDG_CONFIG_HOME=" + u.home,
 		"SSL_CERT_FILE=" + s.mesh.CAFile, "PATH=" + s.programs + ":" + os.Getenv("PATH")}, env)
 	signsInCommandLine(u.person, s.mesh.In("eu-west"), databaseHost, u.env)
 	return u
@@ -102,7 +102,7 @@ func (s *databaseStory) signsIn(name string, env ...string) *databaseUser {
 // command is a script that runs under iapmesh connect.
 func (u *databaseUser) command(host, script string) *exec.Cmd {
 	args := slices.Concat([]string{"connect", host + ":" + u.db.port}, u.flags, []string{"--", "bash", "-eo", "pipefail", "-c", script})
-	cmd := exec.CommandContext(u.db.t.Context(), binary(u.db.t), args...)
+	cmd := exec.CommandContext(u.db.t.Context(), Binary(u.db.t), args...)
 	cmd.Dir, cmd.Env = u.home, u.env
 	return cmd
 }
@@ -127,14 +127,14 @@ func (u *databaseUser) isRefused(host, script, why string) {
 // opensPort runs iapmesh connect --listen, and waits until what that prints matches a pattern.
 func (u *databaseUser) opensPort(host, pattern string) (_ *os.Process, port string, match []string) {
 	u.db.t.Helper()
-	port, out := freePort(u.db.t), &output{}
-	cmd := exec.CommandContext(u.db.t.Context(), binary(u.db.t), "connect", host+":"+u.db.port, "--listen", "127.0.0.1:"+port)
+	port, out := FreePort(u.db.t), &Output{}
+	cmd := exec.CommandContext(u.db.t.Context(), Binary(u.db.t), "connect", host+":"+u.db.port, "--listen", "127.0.0.1:"+port)
 	cmd.Env, cmd.Stderr = u.env, out
 	if err := cmd.Start(); err != nil {
 		u.db.t.Fatal(err)
 	}
 	u.db.t.Cleanup(func() { _ = cmd.Wait() })
-	eventually(u.db.t, readyWithin, "connect listens", func() error {
+	Eventually(u.db.t, ReadyWithin, "connect listens", func() error {
 		match = regexp.MustCompile(pattern).FindStringSubmatch(out.String())
 		if match == nil {
 			return errors.New(out.String())
@@ -148,8 +148,8 @@ func (u *databaseUser) opensPort(host, pattern string) (_ *os.Process, port stri
 // spaces between them. It returns the request id of the first.
 func (u *databaseUser) hasRecorded(patterns ...string) (id string) {
 	u.db.t.Helper()
-	eventually(u.db.t, doneWithin, "the statements are in the audit log", func() error {
-		out, err := u.db.mesh.try("audit", "query", "--kind", "event", "--route", "orders", "--user", u.person.Username,
+	Eventually(u.db.t, DoneWithin, "the statements are in the audit log", func() error {
+		out, err := u.db.mesh.Try("audit", "query", "--kind", "event", "--route", "orders", "--user", u.person.Username,
 			"--limit", "0", "-o", "json")
 		if strings.Contains(out, u.db.password) || strings.Contains(out, "top-secret") {
 			u.db.t.Fatal("the audit log has a secret")
@@ -173,7 +173,7 @@ func (u *databaseUser) hasRecorded(patterns ...string) (id string) {
 		for _, pattern := range slices.Backward(patterns) {
 			i := slices.IndexFunc(lines, regexp.MustCompile(pattern).MatchString)
 			if i < 0 {
-				return errors.Join(err, fmt.Errorf("none matches %s; the last are\n%s", pattern, tail(strings.Join(lines, "\n"), 40)))
+				return errors.Join(err, fmt.Errorf("none matches %s; the last are\n%s", pattern, Tail(strings.Join(lines, "\n"), 40)))
 			}
 			id = ids[i]
 		}

@@ -29,16 +29,16 @@ const (
 func TestDeviceInChromium(t *testing.T) {
 	t.Parallel()
 	program(t, "chromium", "debian")
-	m := startMesh(t)
+	m := StartMesh(t)
 	west := m.In("eu-west")
-	m.run("apply", "-f", "devices.yaml", "--wait")
+	m.Run("apply", "-f", "devices.yaml", "--wait")
 	deviceURL := "https://" + m.Hosts.SignIn + ":" + portAfter(t, west.Proxy, 20)
-	l := startChromium(t, m, enrolment{deviceURL, "iapmesh development MDM", filepath.Join(m.dir, "laptop.p12")})
-	l.stepsUp(west.url(m.Hosts.Echo, ""))
-	terminal := l.signsInACommandLine(west.url(m.Hosts.Echo, ""), "laptops/dev-laptop")
-	terminal.asks(m.In("us-east").url(m.Hosts.Echo, "/strong/device"), http.StatusOK)
-	eventually(t, doneWithin, "doctor has no finding, and so no warning", func() error {
-		out, err := m.try("doctor", "-o", "wide")
+	l := startChromium(t, m, enrolment{deviceURL, "iapmesh development MDM", filepath.Join(m.Dir, "laptop.p12")})
+	l.stepsUp(west.URL(m.Hosts.Echo, ""))
+	terminal := l.signsInACommandLine(west.URL(m.Hosts.Echo, ""), "laptops/dev-laptop")
+	terminal.asks(m.In("us-east").URL(m.Hosts.Echo, "/strong/device"), http.StatusOK)
+	Eventually(t, DoneWithin, "doctor has no finding, and so no warning", func() error {
+		out, err := m.Try("doctor", "-o", "wide")
 		if err != nil || !strings.Contains(out, "OK: device_url "+deviceURL) {
 			return errors.Join(err, errors.New(out))
 		}
@@ -65,18 +65,18 @@ func TestDevicesByOthers(t *testing.T) {
 	t.Run("nginx gives the status of a refusal", c.refusesByNginx)
 	for _, b := range []struct {
 		name  string
-		start func(*testing.T, *devMesh, enrolment) *laptop
+		start func(*testing.T, *DevMesh, enrolment) *laptop
 	}{{"chromium", startChromium}, {"firefox", startFirefox}} {
 		managed, other := enrolment{c.deviceURL, "MDM", c.laptop}, enrolment{c.deviceURL, "MDM", ""}
 		t.Run(b.name+"/managed", func(t *testing.T) {
-			l, origin := b.start(t, c.devMesh, managed), c.balancer.url(laptopsHost, "")
+			l, origin := b.start(t, c.DevMesh, managed), c.balancer.URL(laptopsHost, "")
 			l.visits(origin + "/hello" + queryAndFragment)
 			l.signsIn()
 			l.isServedAt(origin + "/hello" + queryAndFragment)
 			before := c.misdirected()
 			l.visits(c.deviceURL) // on the connection to the application, which is still open
 			l.reads("This is a managed device", "laptops/C02XK1")
-			eventually(t, doneWithin, "the node has counted a 421", func() error {
+			Eventually(t, DoneWithin, "the node has counted a 421", func() error {
 				if c.misdirected() == before {
 					return errors.New("the browser has reused no connection")
 				}
@@ -96,20 +96,20 @@ func TestDevicesByOthers(t *testing.T) {
 			}
 		})
 		t.Run(b.name+"/unmanaged", func(t *testing.T) {
-			l := b.start(t, c.devMesh, other)
-			l.visits(c.balancer.url(laptopsHost, "/hello"))
+			l := b.start(t, c.DevMesh, other)
+			l.visits(c.balancer.URL(laptopsHost, "/hello"))
 			l.signsIn()
 			l.presses(confirm, "a managed device")
 			l.presses("Try again", "This is no managed device")
 			l.reads("This is no managed device")
-			l.visits(c.balancer.url(mixedHost, "/strong/open"))
-			l.isServedAt(c.balancer.url(mixedHost, "/strong/open"))
+			l.visits(c.balancer.URL(mixedHost, "/strong/open"))
+			l.isServedAt(c.balancer.URL(mixedHost, "/strong/open"))
 		})
 		t.Run(b.name+"/step-up", func(t *testing.T) {
-			b.start(t, c.devMesh, managed).stepsUp(c.balancer.url(mixedHost, ""))
+			b.start(t, c.DevMesh, managed).stepsUp(c.balancer.URL(mixedHost, ""))
 		})
 		t.Run(b.name+"/step-up behind nginx", func(t *testing.T) {
-			b.start(t, c.devMesh, managed).stepsUp(c.nginx.url(nginxHost, ""))
+			b.start(t, c.DevMesh, managed).stepsUp(c.nginx.URL(nginxHost, ""))
 		})
 	}
 }
@@ -136,21 +136,21 @@ func (l *laptop) stepsUp(origin string) {
 
 // userTerminal runs the commands of a user who has signed in at a host.
 type userTerminal struct {
-	commandLine
-	mesh *devMesh
+	CommandLine
+	mesh *DevMesh
 	host string // with its port
 }
 
 // logsIn runs `iapmesh login`. inBrowser gets the address that it prints, and returns what to enter.
 func (l *laptop) logsIn(origin string, flags []string, inBrowser func(address string) string) *userTerminal {
 	l.t.Helper()
-	u := &userTerminal{commandLine: newCommandLine(l.t, l.mesh.dir, l.t.TempDir()), mesh: l.mesh,
+	u := &userTerminal{CommandLine: NewCommandLine(l.t, l.mesh.Dir, l.t.TempDir()), mesh: l.mesh,
 		host: strings.TrimPrefix(origin, "https://")}
-	u.env = append(u.env, "SSL_CERT_FILE="+l.mesh.CAFile, "PATH=") // it finds no browser to open
+	u.Env = append(u.Env, "SSL_CERT_FILE="+l.mesh.CAFile, "PATH=") // it finds no browser to open
 	ctx, cancel := context.WithTimeout(l.t.Context(), 3*pageWithin)
 	defer cancel()
-	cmd := exec.CommandContext(ctx, binary(l.t), append([]string{"login", u.host}, flags...)...)
-	cmd.Env = u.env
+	cmd := exec.CommandContext(ctx, Binary(l.t), append([]string{"login", u.host}, flags...)...)
+	cmd.Env = u.Env
 	keys, err := cmd.StdinPipe()
 	if err != nil {
 		l.t.Fatal(err)
@@ -200,11 +200,11 @@ func (l *laptop) pastesTheCode(origin string) *userTerminal {
 
 // asks sends a request with the token of the command line.
 func (u *userTerminal) asks(address string, want int) {
-	u.t.Helper()
-	token := strings.TrimSpace(u.runByDefault("token", u.host))
-	a, _ := u.mesh.person("ana").gets(address, http.Header{"Authorization": {"Bearer " + token}})
+	u.T.Helper()
+	token := strings.TrimSpace(u.RunByDefault("token", u.host))
+	a, _ := u.mesh.Person("ana").Gets(address, http.Header{"Authorization": {"Bearer " + token}})
 	if a.Status != want {
-		u.t.Errorf("%s with the token of the command line: %d, want %d: %s", address, a.Status, want, a.Body)
+		u.T.Errorf("%s with the token of the command line: %d, want %d: %s", address, a.Status, want, a.Body)
 	}
 }
 
@@ -212,32 +212,12 @@ func (u *userTerminal) asks(address string, want int) {
 func (u *userTerminal) connects(application string) (string, error) {
 	host, _, _ := net.SplitHostPort(u.host)
 	_, port, _ := net.SplitHostPort(application)
-	ctx, cancel := context.WithTimeout(u.t.Context(), requestWithin)
+	ctx, cancel := context.WithTimeout(u.T.Context(), RequestWithin)
 	defer cancel()
-	cmd := exec.CommandContext(ctx, binary(u.t), "connect", net.JoinHostPort(host, port))
-	cmd.Env, cmd.Stdin = u.env, strings.NewReader("GET /hello HTTP/1.0\r\n\r\n")
+	cmd := exec.CommandContext(ctx, Binary(u.T), "connect", net.JoinHostPort(host, port))
+	cmd.Env, cmd.Stdin = u.Env, strings.NewReader("GET /hello HTTP/1.0\r\n\r\n")
 	out, err := cmd.CombinedOutput()
 	return string(out), err
-}
-
-// gets sends a request with these headers, and follows no redirect. They may name another Host.
-func (p *person) gets(address string, headers http.Header) (answer, http.Header) {
-	p.t.Helper()
-	r, err := http.NewRequestWithContext(p.t.Context(), http.MethodGet, address, nil)
-	if err != nil {
-		p.t.Fatal(err)
-	}
-	r.Host, r.Header = headers.Get("Host"), headers
-	res, err := p.api.Do(r)
-	if err != nil {
-		p.t.Fatal(err)
-	}
-	defer res.Body.Close()
-	a, err := read(res)
-	if err != nil {
-		p.t.Fatal(err)
-	}
-	return a, res.Header
 }
 
 // portAfter counts from the port of an address, as internal/dev/mesh/ports.go does.
@@ -253,8 +233,8 @@ func portAfter(t *testing.T, address string, offset int) string {
 
 // deviceMesh is a mesh with a CA for devices, a load balancer and an ingress.
 type deviceMesh struct {
-	*devMesh
-	balancer, nginx region
+	*DevMesh
+	balancer, nginx Region
 	deviceURL       string
 	laptop          string // PKCS #12
 	application     string // address
@@ -337,13 +317,13 @@ backend devices
 
 func startDeviceMesh(t *testing.T) *deviceMesh {
 	t.Helper()
-	m := startMesh(t)
+	m := StartMesh(t)
 	west, east := m.In("eu-west"), m.In("us-east")
-	c := &deviceMesh{devMesh: m, balancer: west, nginx: west, laptop: filepath.Join(m.dir, "C02XK1.p12")}
+	c := &deviceMesh{DevMesh: m, balancer: west, nginx: west, laptop: filepath.Join(m.Dir, "C02XK1.p12")}
 	// The provider knows ten ports where users come back to; the nodes have the first three.
 	c.balancer.Proxy = "127.0.0.1:" + portAfter(t, west.Proxy, 4)
 	c.nginx.Proxy = "127.0.0.1:" + portAfter(t, west.Proxy, 5)
-	c.deviceURL = c.balancer.url(deviceHost, "")
+	c.deviceURL = c.balancer.URL(deviceHost, "")
 
 	for _, line := range []string{
 		"req -x509 -newkey rsa:2048 -noenc -subj /O=Example/CN=MDM -keyout mdm.key -out mdm.crt",
@@ -351,28 +331,28 @@ func startDeviceMesh(t *testing.T) *deviceMesh {
 			"-CAkey mdm.key -addext basicConstraints=CA:FALSE -addext extendedKeyUsage=clientAuth",
 		"pkcs12 -export -in C02XK1.crt -inkey C02XK1.key -passout pass:laptop -out C02XK1.p12",
 	} {
-		runsIn(t, m.dir, "openssl", strings.Fields(line)...)
+		runsIn(t, m.Dir, "openssl", strings.Fields(line)...)
 	}
 	text := textOf(t, m.MeshYAML)
 	c.application = regexp.MustCompile(`http://([^, ]+), region: eu-west`).FindStringSubmatch(text)[1]
 	text = regexp.MustCompile(`device_url: \S+`).ReplaceAllString(text,
 		"ingresses: [127.0.0.0/8]\ndevice_url: "+c.deviceURL)
-	writeFile(t, m.MeshYAML, text+strings.NewReplacer("APPLICATION", c.application,
-		"AUTHORITY", strconv.Quote(textOf(t, filepath.Join(m.dir, "mdm.crt")))).Replace(deviceResources))
-	m.run("apply", "-f", m.MeshYAML, "--wait")
+	WriteFile(t, m.MeshYAML, text+strings.NewReplacer("APPLICATION", c.application,
+		"AUTHORITY", strconv.Quote(textOf(t, filepath.Join(m.Dir, "mdm.crt")))).Replace(deviceResources))
+	m.Run("apply", "-f", m.MeshYAML, "--wait")
 
 	// One region asks for the certificate, and another one signs the user in.
-	writeFile(t, filepath.Join(m.dir, "haproxy.cfg"), strings.NewReplacer("ADDRESS", c.balancer.Proxy,
+	WriteFile(t, filepath.Join(m.Dir, "haproxy.cfg"), strings.NewReplacer("ADDRESS", c.balancer.Proxy,
 		"PROXY", west.Proxy, "DEVICE", "127.0.0.1:"+portAfter(t, east.Proxy, 20)).Replace(passThrough))
-	startProcess(t, m, program(t, "haproxy", "debian"), "-db", "-f", "haproxy.cfg")
+	StartProcess(t, m, program(t, "haproxy", "debian"), "-db", "-f", "haproxy.cfg")
 	for _, host := range []string{deviceHost, laptopsHost} {
-		eventually(t, doneWithin, "the certificate covers "+host, func() error {
+		Eventually(t, DoneWithin, "the certificate covers "+host, func() error {
 			_, err := c.wantsCertificate(t.Context(), host)
 			return err
 		})
 	}
 
-	cert, key := filepath.Join(m.dir, "tls.pem"), filepath.Join(m.dir, "tls-key.pem")
+	cert, key := filepath.Join(m.Dir, "tls.pem"), filepath.Join(m.Dir, "tls-key.pem")
 	servers := strings.NewReplacer("listen 443", "listen "+c.nginx.Proxy, "10.0.0.11:443", west.Proxy,
 		"10.0.0.12:443", east.Proxy, "10.0.0.5:8080", c.application,
 		"/etc/nginx/tls/apps.crt", cert, "/etc/nginx/tls/apps.key", key,
@@ -380,10 +360,10 @@ func startDeviceMesh(t *testing.T) *deviceMesh {
 		"/etc/ssl/certs/ca-certificates.crt", m.CAFile,
 		"billing.example.com", nginxHost, "auth.example.com", m.Hosts.SignIn,
 	).Replace(strings.Join(examples(t, textOf(t, "../docs/ingress.md"), "nginx"), "\n"))
-	writeFile(t, filepath.Join(m.dir, "nginx.conf"),
+	WriteFile(t, filepath.Join(m.Dir, "nginx.conf"),
 		"daemon off;\nuser root;\npid nginx.pid;\nevents {}\nhttp {\naccess_log off;\n"+servers+"}\n")
-	startProcess(t, m, program(t, "nginx", "debian"), "-p", m.dir, "-e", "stderr", "-c", "nginx.conf")
-	listensOn(t, c.nginx.Proxy)
+	StartProcess(t, m, program(t, "nginx", "debian"), "-p", m.Dir, "-e", "stderr", "-c", "nginx.conf")
+	ListensOn(t, c.nginx.Proxy)
 	return c
 }
 
@@ -398,7 +378,7 @@ func textOf(t *testing.T, file string) string {
 
 // wantsCertificate reports whether a host behind the load balancer asks for one.
 func (c *deviceMesh) wantsCertificate(ctx context.Context, host string) (asked bool, err error) {
-	dialer := tls.Dialer{Config: &tls.Config{ServerName: host, RootCAs: c.roots,
+	dialer := tls.Dialer{Config: &tls.Config{ServerName: host, RootCAs: c.Roots,
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 			asked = true
 			return &tls.Certificate{}, nil
@@ -419,7 +399,7 @@ func (c *deviceMesh) asksForCertificates(t *testing.T) {
 	// A browser may use the connection to one host for all that its certificate covers.
 	reused := http.Header{"Host": {strings.TrimPrefix(c.deviceURL, "https://")}}
 	for _, path := range []string{"/.iapmesh/device", "/"} {
-		a, _ := c.person("ana").gets(c.balancer.url(mixedHost, path), reused)
+		a, _ := c.Person("ana").Gets(c.balancer.URL(mixedHost, path), reused)
 		if a.Status != http.StatusMisdirectedRequest {
 			t.Errorf("%s on the connection to another host: %d %s", path, a.Status, a.Body)
 		}
@@ -428,17 +408,17 @@ func (c *deviceMesh) asksForCertificates(t *testing.T) {
 
 // misdirected returns the metric that counts the 421s of the node behind the load balancer.
 func (c *deviceMesh) misdirected() string {
-	a, _ := c.person("ana").gets("http://"+c.balancer.Ops+"/metrics", http.Header{})
+	a, _ := c.Person("ana").Gets("http://"+c.balancer.Ops+"/metrics", http.Header{})
 	return regexp.MustCompile(`.*reason="not_here".*`).FindString(string(a.Body))
 }
 
 func (c *deviceMesh) refusesByNginx(t *testing.T) {
-	bob := c.person("bob")
-	if a := bob.signsInAt(c.nginx.url(nginxHost, "/limited")); a.Status != http.StatusOK {
+	bob := c.Person("bob")
+	if a := bob.SignsInAt(c.nginx.URL(nginxHost, "/limited")); a.Status != http.StatusOK {
 		t.Fatalf("the first request: %d %s", a.Status, a.Body)
 	}
 	for range 2 { // each node counts for itself, and nginx asks its two in turn
-		bob.gets(c.nginx.url(nginxHost, "/limited"), http.Header{})
+		bob.Gets(c.nginx.URL(nginxHost, "/limited"), http.Header{})
 	}
 	page := http.Header{"Accept": {"text/html"}, "Sec-Fetch-Mode": {"navigate"}, "Sec-Fetch-Dest": {"document"}}
 	for _, tc := range []struct {
@@ -452,7 +432,7 @@ func (c *deviceMesh) refusesByNginx(t *testing.T) {
 		{"/strong/mfa", http.Header{"Accept": {"application/json"}}, http.StatusForbidden, nil},
 		{"/for-nobody", page, http.StatusForbidden, nil},
 	} {
-		a, h := bob.gets(c.nginx.url(nginxHost, tc.path), tc.headers)
+		a, h := bob.Gets(c.nginx.URL(nginxHost, tc.path), tc.headers)
 		lacks := func(name string) bool { return h.Get(name) == "" }
 		has := slices.DeleteFunc([]string{"Location", "Retry-After"}, lacks)
 		if got, want := fmt.Sprint(a.Status, has), fmt.Sprint(tc.status, tc.has); got != want {

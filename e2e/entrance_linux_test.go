@@ -30,10 +30,10 @@ const (
 )
 
 type sitesStory struct {
-	*devMesh
+	*DevMesh
 	t               *testing.T
 	natted, proxied *plant
-	ana             *person
+	ana             *Person
 	ssh             *sshStory
 	postgres        *postgresStory
 }
@@ -41,24 +41,24 @@ type sitesStory struct {
 func TestSitesBehindNATAndSquid(t *testing.T) {
 	t.Parallel()
 	if _, err := os.Stat(squidProgram); err != nil {
-		lacks(t, "squid")
+		Lacks(t, "squid")
 	}
-	old, programs := release03(t), debianPostgres(t)
-	if !inOwnNetwork(t) {
+	old, programs := Release03(t), debianPostgres(t)
+	if !InOwnNetwork(t) {
 		return
 	}
-	s := &sitesStory{devMesh: startMeshOf(t, binary(t), joinableBy("0.3")), t: t}
-	s.ana = s.person("ana")
+	s := &sitesStory{DevMesh: StartMeshOf(t, Binary(t), JoinableBy("0.3")), t: t}
+	s.ana = s.Person("ana")
 	s.buildNetwork()
 	squidLog := s.startSquid()
 
 	t.Log("a site of 0.3 holds the entrance back, and keeps working")
-	here, err := hosts.Open(fmt.Sprintf("/proc/%d/ns/net", s.cmd.Process.Pid))
+	here, err := hosts.Open(fmt.Sprintf("/proc/%d/ns/net", s.Cmd.Process.Pid))
 	if err != nil {
 		t.Fatal(err)
 	}
-	direct := &plant{devMesh: s.devMesh, t: t, machine: here}
-	s.run("key", "issue", "--name", "direct", "--private", "--region", "direct", "--routes", "direct-*", "--key-out", "direct.key")
+	direct := &plant{DevMesh: s.DevMesh, t: t, machine: here}
+	s.Run("key", "issue", "--name", "direct", "--private", "--region", "direct", "--routes", "direct-*", "--key-out", "direct.key")
 	legacy := s.startSite(&plantProxy{plant: direct, name: "direct", program: old},
 		"region: direct, join: {addresses: ['"+s.Regions[0].API+"'], key: {file: direct.key}}")
 	s.offersHTTP("direct", "direct", direct)
@@ -67,23 +67,23 @@ func TestSitesBehindNATAndSquid(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	writeFile(t, s.MeshYAML, strings.Replace(string(meshYAML), "\nname: mesh\n", "\nname: mesh\nentrance: "+entranceIP+"\n", 1))
-	if _, err := s.try("apply", "-f", s.MeshYAML); err == nil || !strings.Contains(err.Error(), "these nodes lack: direct.") {
+	WriteFile(t, s.MeshYAML, strings.Replace(string(meshYAML), "\nname: mesh\n", "\nname: mesh\nentrance: "+entranceIP+"\n", 1))
+	if _, err := s.Try("apply", "-f", s.MeshYAML); err == nil || !strings.Contains(err.Error(), "these nodes lack: direct.") {
 		t.Fatalf("the entrance beside an old site: %v", err)
 	}
 	s.isServedBy("direct", "direct")
 	legacy.ends(syscall.SIGTERM)
 	legacy.program = ""
 	legacy.starts()
-	eventually(t, doneWithin, "the entrance is on", func() error {
-		_, err := s.try("apply", "-f", s.MeshYAML, "--wait")
+	Eventually(t, DoneWithin, "the entrance is on", func() error {
+		_, err := s.Try("apply", "-f", s.MeshYAML, "--wait")
 		return err
 	})
 
-	same := func(testing.TB) *devMesh { return s.devMesh }
+	same := func(testing.TB) *DevMesh { return s.DevMesh }
 	s.ssh, s.postgres = startSSHStoryIn(t, same, ""), startPostgresStoryIn(t, same, programs)
 	for name, cidrs := range map[string]string{"outer": outerAddress + "/32", "inner": "192.168.0.0/16,127.0.0.0/8," + entranceIP + "/32"} {
-		s.run("key", "issue", "--name", name, "--private", "--region", "plant", "--routes", plantRoutes, "--max-uses", "2",
+		s.Run("key", "issue", "--name", name, "--private", "--region", "plant", "--routes", plantRoutes, "--max-uses", "2",
 			"--cidr", cidrs, "--key-out", name+".key")
 	}
 	for i, way := range []struct {
@@ -95,12 +95,12 @@ func TestSitesBehindNATAndSquid(t *testing.T) {
 	} {
 		t.Log("a site on " + way.name)
 		start := func(name, key string) *plantProxy {
-			return s.startSite(&plantProxy{plant: way.at, name: name, moreEnv: withProxy(nil, way.proxy)},
+			return s.startSite(&plantProxy{plant: way.at, name: name, moreEnv: WithProxy(nil, way.proxy)},
 				"region: plant, entrance: "+way.entrance+", join: {key: {file: "+key+".key}}")
 		}
 		refused := start(way.name+"-refused", "inner")
-		eventually(t, doneWithin, "--cidr sees the outer address", func() error {
-			return has(refused.out.String(), "source_cidrs: "+outerAddress+" is in none of")
+		Eventually(t, DoneWithin, "--cidr sees the outer address", func() error {
+			return Contains(refused.out.String(), "source_cidrs: "+outerAddress+" is in none of")
 		})
 		refused.ends(syscall.SIGKILL)
 		site := start(way.name, "outer")
@@ -108,12 +108,12 @@ func TestSitesBehindNATAndSquid(t *testing.T) {
 		s.isServedBy("plant", way.name)
 		s.servesGateways(way.at, way.name, i == 0)
 		site.ends(syscall.SIGTERM)
-		s.run("delete", "node", way.name)
+		s.Run("delete", "node", way.name)
 	}
 	s.isServedBy("direct", "direct") // with the node.yaml of 0.3
-	s.verifiesAuditLog()
+	s.VerifiesAuditLog()
 
-	joins := s.run("audit", "query", "--kind", "join", "--limit", "0", "-o", "json")
+	joins := s.Run("audit", "query", "--kind", "join", "--limit", "0", "-o", "json")
 	for _, name := range []string{"natted", "proxied"} {
 		if !hasLineWith(joins, `"name":"`+name+`"`, `"source":"`+outerAddress+`"`) {
 			t.Errorf("no record says that %s has joined from %s:\n%s", name, outerAddress, joins)
@@ -122,14 +122,14 @@ func TestSitesBehindNATAndSquid(t *testing.T) {
 	if out := s.natted.on(nil, "nft list table ip t"); strings.Contains(out, "packets 0 ") {
 		t.Errorf("the load balancer has not used both proxies:\n%s", out)
 	}
-	eventually(t, doneWithin, "Squid has logged its tunnels", func() error {
+	Eventually(t, DoneWithin, "Squid has logged its tunnels", func() error {
 		log, _ := os.ReadFile(squidLog)
 		for line := range strings.Lines(string(log)) {
 			if !strings.Contains(line, " CONNECT "+entranceName+":443 ") && strings.HasSuffix(line, "\n") {
 				t.Fatalf("Squid got more than connections to the entrance: %s", line)
 			}
 		}
-		return has(string(log), "TCP_TUNNEL/200")
+		return Contains(string(log), "TCP_TUNNEL/200")
 	})
 }
 
@@ -144,7 +144,7 @@ func hasLineWith(text, first, second string) bool {
 
 func (s *sitesStory) buildNetwork() {
 	s.t.Helper()
-	p, q := &plant{devMesh: s.devMesh, t: s.t}, &plant{devMesh: s.devMesh, t: s.t}
+	p, q := &plant{DevMesh: s.DevMesh, t: s.t}, &plant{DevMesh: s.DevMesh, t: s.t}
 	s.natted, s.proxied = p, q
 	var router, natted, proxied int
 	p.router, router = p.newHost()
@@ -185,8 +185,8 @@ func (s *sitesStory) startSquid() (log string) {
 	if err != nil {
 		s.t.Fatal(err)
 	}
-	writeFile(s.t, dir+"/hosts", entranceIP+" "+entranceName+"\n")
-	writeFile(s.t, dir+"/squid.conf", strings.NewReplacer(
+	WriteFile(s.t, dir+"/hosts", entranceIP+" "+entranceName+"\n")
+	WriteFile(s.t, dir+"/squid.conf", strings.NewReplacer(
 		"\nhttp_port 3128\n", "\nhttp_port "+squidAddress+"\n",
 		"\ninclude /etc/squid/conf.d/*.conf\n", "\nhttp_access allow localnet\n",
 	).Replace(string(debian))+strings.ReplaceAll(`
@@ -204,28 +204,28 @@ func (s *sitesStory) startSquid() (log string) {
 	// Squid gives up root, and with that the signal at its parent's death. So a shell stays, and the namespace ends with it.
 	cmd := exec.CommandContext(s.t.Context(), "unshare", "--mount", "--pid", "--kill-child", "sh", "-ec",
 		`chown -R proxy .; mount -t tmpfs none /dev/shm; "$0" -N -d 1 -f "$PWD/squid.conf"; exit`, squidProgram)
-	out := &output{}
+	out := &Output{}
 	cmd.Dir, cmd.Stdout, cmd.Stderr = dir, out, out
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	if err := s.natted.machine.Start(cmd); err != nil {
 		s.t.Fatal(err)
 	}
 	s.t.Cleanup(func() { _ = cmd.Wait() })
-	eventually(s.t, doneWithin, "Squid listens", func() error { return has(out.String(), "Accepting HTTP Socket connections") })
+	Eventually(s.t, DoneWithin, "Squid listens", func() error { return Contains(out.String(), "Accepting HTTP Socket connections") })
 	return filepath.Join(dir, "access.log")
 }
 
 // startSite starts a proxy that dials out, with more fields of node.yaml.
 func (s *sitesStory) startSite(p *plantProxy, fields string) *plantProxy {
 	s.t.Helper()
-	writeFile(s.t, filepath.Join(s.dir, p.name+".yaml"),
+	WriteFile(s.t, filepath.Join(s.Dir, p.name+".yaml"),
 		fmt.Sprintf("{name: %s, data_dir: %[1]s, dial_out: true, stop_delay: 0s, %s}", p.name, fields))
-	p.out = &output{}
+	p.out = &Output{}
 	p.starts()
 	s.t.Cleanup(func() {
 		p.ends(syscall.SIGKILL)
-		if healthy(s.t, p.out.String()); s.t.Failed() {
-			s.t.Logf("the last of what %s printed:\n%s", p.name, tail(p.out.String(), 30))
+		if Healthy(s.t, p.out.String()); s.t.Failed() {
+			s.t.Logf("the last of what %s printed:\n%s", p.name, Tail(p.out.String(), 30))
 		}
 	})
 	return p
@@ -240,21 +240,21 @@ func (s *sitesStory) offersHTTP(region, text string, at *plant) {
 	app.Listener = at.listenAt(siteApp)
 	app.Start()
 	s.t.Cleanup(app.Close)
-	writeFile(s.t, filepath.Join(s.dir, "app.yaml"), fmt.Sprintf("{kind: Route, name: %s-app, hosts: [%[1]s.localhost], "+
+	WriteFile(s.t, filepath.Join(s.Dir, "app.yaml"), fmt.Sprintf("{kind: Route, name: %s-app, hosts: [%[1]s.localhost], "+
 		"upstreams: [{url: '%s', region: %[1]s}], identity_providers: [dev], allow: [{emails: [ana@example.com]}]}", region, app.URL))
-	s.run("apply", "-f", "app.yaml", "--wait")
+	s.Run("apply", "-f", "app.yaml", "--wait")
 }
 
 // isServedBy asks in all regions, also in that whose proxy is not behind the load balancer. The site must record it.
 func (s *sitesStory) isServedBy(region, text string) {
 	s.t.Helper()
 	host := region + ".localhost"
-	var last answer
+	var last Answer
 	for _, r := range s.Regions {
 		in := s.In(r.Name)
-		eventually(s.t, doneWithin, text+" serves in "+r.Name, func() (err error) {
-			if last, err = s.ana.tries(in, host, "/"); err == nil && last.Status == http.StatusUnauthorized {
-				s.ana.signsInAt(in.url(host, "/"))
+		Eventually(s.t, DoneWithin, text+" serves in "+r.Name, func() (err error) {
+			if last, err = s.ana.Tries(in, host, "/"); err == nil && last.Status == http.StatusUnauthorized {
+				s.ana.SignsInAt(in.URL(host, "/"))
 			}
 			if err == nil && string(last.Body) != text {
 				err = fmt.Errorf("status %d: %s", last.Status, last.Body)
@@ -262,16 +262,16 @@ func (s *sitesStory) isServedBy(region, text string) {
 			return err
 		})
 	}
-	eventually(s.t, doneWithin, "the record of "+text+" arrives", func() error {
-		out, _ := s.try("audit", "query", "--request", last.ID, "-o", "json")
-		return has(out, `"region":"`+region+`"`)
+	Eventually(s.t, DoneWithin, "the record of "+text+" arrives", func() error {
+		out, _ := s.Try("audit", "query", "--request", last.ID, "-o", "json")
+		return Contains(out, `"region":"`+region+`"`)
 	})
 }
 
 // servesGateways uses SSH and PostgreSQL at a site. The first one takes their routes over.
 func (s *sitesStory) servesGateways(p *plant, name string, first bool) {
 	s.t.Helper()
-	routes := []string{s.ssh.dir + "/route.yaml", s.dir + "/orders.yaml"}
+	routes := []string{s.ssh.dir + "/route.yaml", s.Dir + "/orders.yaml"}
 	if first {
 		p.setsSecret("orders-reader", s.postgres.password)
 		p.setsSecret("orders-owner", s.postgres.password)

@@ -33,25 +33,25 @@ import (
 func TestMeshMovesToEtcdAndBack(t *testing.T) {
 	program, err := exec.LookPath("etcd")
 	if err != nil {
-		lacks(t, "etcd (Debian's package etcd-server)")
+		Lacks(t, "etcd (Debian's package etcd-server)")
 	}
-	m := startMesh(t)
-	ana, bob := m.person("ana"), m.person("bob")
-	ana.signsIn(m.In("eu-west"), m.Hosts.Echo)
-	bob.signsIn(m.In("us-east"), m.Hosts.Echo)
-	m.run("revoke", "user", "dev/"+bob.Subject, "--block", "--wait")
-	admin := m.administrator(t)
+	m := StartMesh(t)
+	ana, bob := m.Person("ana"), m.Person("bob")
+	ana.SignsIn(m.In("eu-west"), m.Hosts.Echo)
+	bob.SignsIn(m.In("us-east"), m.Hosts.Echo)
+	m.Run("revoke", "user", "dev/"+bob.Subject, "--block", "--wait")
+	admin := m.Administrator(t)
 	writes := &writer{client: admin, addresses: []string{m.Regions[0].API, m.Regions[1].API, m.Regions[2].API}}
 	isWhole := func(engine string) {
 		t.Helper()
-		if out := m.run("status"); !strings.Contains(out, engine) {
+		if out := m.Run("status"); !strings.Contains(out, engine) {
 			t.Errorf("status does not say %q:\n%s", engine, out)
 		}
 		for _, r := range m.Regions {
-			ana.isServed(m.In(r.Name))
-			bob.asks(m.In(r.Name), m.Hosts.Echo, "/hello", http.StatusUnauthorized)
+			ana.IsServed(m.In(r.Name))
+			bob.Asks(m.In(r.Name), m.Hosts.Echo, "/hello", http.StatusUnauthorized)
 		}
-		if out := m.run("get", "sessions"); !strings.Contains(out, ana.Username) {
+		if out := m.Run("get", "sessions"); !strings.Contains(out, ana.Username) {
 			t.Errorf("the new engine does not know that ana is signed in:\n%s", out)
 		}
 		writes.check(t)
@@ -68,22 +68,22 @@ func TestMeshMovesToEtcdAndBack(t *testing.T) {
 	if err := members[0].Process.Kill(); err != nil {
 		t.Fatal(err)
 	}
-	ana.isServed(m.In("eu-west"))
+	ana.IsServed(m.In("eu-west"))
 	writes.writesMore(t)
 	stop()
 	isWhole("2 of 3 members of etcd answer")
 
 	movesToEngine(m, "", writes)
 	isWhole("3 of 3 control nodes vote")
-	m.verifiesAuditLog()
+	m.VerifiesAuditLog()
 }
 
 // etcdQuota is how many bytes a member stores.
 const etcdQuota = 8 << 20
 
 // revokesWhileEtcdIsFull uses up the quota of etcd, blocks a user by their e-mail address, and makes room.
-func revokesWhileEtcdIsFull(m *devMesh, etcd *clientv3.Client) {
-	t, ctx := m.t, m.t.Context()
+func revokesWhileEtcdIsFull(m *DevMesh, etcd *clientv3.Client) {
+	t, ctx := m.T, m.T.Context()
 	t.Helper()
 	must := func(_ any, err error) {
 		t.Helper()
@@ -91,13 +91,13 @@ func revokesWhileEtcdIsFull(m *devMesh, etcd *clientv3.Client) {
 			t.Fatal(err)
 		}
 	}
-	mallory := m.person("mallory")
-	mallory.signsIn(m.In("eu-west"), m.Hosts.Echo)
-	eventually(t, doneWithin, "the control nodes know mallory", func() error {
-		_, err := m.try("access", mallory.Username)
+	mallory := m.Person("mallory")
+	mallory.SignsIn(m.In("eu-west"), m.Hosts.Echo)
+	Eventually(t, DoneWithin, "the control nodes know mallory", func() error {
+		_, err := m.Try("access", mallory.Username)
 		return err
 	})
-	eventually(t, loadWithin, "etcd is full", func() error {
+	Eventually(t, LoadWithin, "etcd is full", func() error {
 		for range etcdQuota >> 19 {
 			if _, err := etcd.Put(ctx, "ballast", strings.Repeat("x", 1<<20)); errors.Is(err, rpctypes.ErrNoSpace) {
 				return nil
@@ -105,15 +105,15 @@ func revokesWhileEtcdIsFull(m *devMesh, etcd *clientv3.Client) {
 		}
 		return errors.New("it takes more")
 	})
-	out, err := m.try("revoke", "user", mallory.Username, "--block", "--timeout", "2s")
+	out, err := m.Try("revoke", "user", mallory.Username, "--block", "--timeout", "2s")
 	var exit *exec.ExitError
 	if !errors.As(err, &exit) || exit.ExitCode() != 4 || !strings.Contains(out, mallory.Subject+" is refused now") {
 		t.Fatalf("want exit status 4, and that the user is refused: %v\n%s", err, out)
 	}
 	t.Log(out)
 	for _, r := range m.Regions {
-		eventually(t, doneWithin, r.Name+" refuses mallory", func() error {
-			a, err := mallory.tries(m.In(r.Name), m.Hosts.Echo, "/hello")
+		Eventually(t, DoneWithin, r.Name+" refuses mallory", func() error {
+			a, err := mallory.Tries(m.In(r.Name), m.Hosts.Echo, "/hello")
 			if err == nil && a.Status != http.StatusUnauthorized {
 				err = fmt.Errorf("status %d", a.Status)
 			}
@@ -128,7 +128,7 @@ func revokesWhileEtcdIsFull(m *devMesh, etcd *clientv3.Client) {
 		must(etcd.Defragment(ctx, member))
 	}
 	must(etcd.AlarmDisarm(ctx, &clientv3.AlarmMember{}))
-	eventually(t, doneWithin, "the block is committed", func() error {
+	Eventually(t, DoneWithin, "the block is committed", func() error {
 		found, err := etcd.Get(ctx, "", clientv3.WithFromKey(), clientv3.WithKeysOnly())
 		if err != nil {
 			return err
@@ -143,36 +143,36 @@ func revokesWhileEtcdIsFull(m *devMesh, etcd *clientv3.Client) {
 }
 
 // movesToEngine takes the mesh to the engine that store names in node.yaml, under load, and starts it again.
-func movesToEngine(m *devMesh, store string, writes *writer) {
-	m.t.Helper()
-	stop := writes.always(m.t)
-	writes.writesMore(m.t)
+func movesToEngine(m *DevMesh, store string, writes *writer) {
+	m.T.Helper()
+	stop := writes.always(m.T)
+	writes.writesMore(m.T)
 	first := ""
 	for _, r := range m.Regions {
-		file := filepath.Join(m.dir, r.Name, "node.yaml")
+		file := filepath.Join(m.Dir, r.Name, "node.yaml")
 		old, err := os.ReadFile(file)
 		if err != nil {
-			m.t.Fatal(err)
+			m.T.Fatal(err)
 		}
 		text, _, _ := strings.Cut(string(old), "\nstore:")
 		if err := os.WriteFile(file, []byte(text+"\n"+store), 0o600); err != nil {
-			m.t.Fatal(err)
+			m.T.Fatal(err)
 		}
 		if first == "" {
 			first = file
 		}
 	}
-	m.run("store", "migrate", "--config", first)
+	m.Run("store", "migrate", "--config", first)
 	stop()
-	m.stop()
-	m.start()
+	m.Stop()
+	m.Start()
 }
 
 // always writes until stop.
 func (w *writer) always(t testing.TB) (stop func()) {
 	ctx, cancel := context.WithCancel(t.Context())
 	var load sync.WaitGroup
-	load.Go(func() { every(ctx, writeEvery, func() { w.revoke(ctx) }) })
+	load.Go(func() { Every(ctx, writeEvery, func() { w.revoke(ctx) }) })
 	return func() {
 		cancel()
 		load.Wait()
@@ -183,7 +183,7 @@ func (w *writer) always(t testing.TB) (stop func()) {
 func (w *writer) writesMore(t testing.TB) {
 	t.Helper()
 	before := w.count()
-	eventually(t, loadWithin, "administrators write", func() error {
+	Eventually(t, LoadWithin, "administrators write", func() error {
 		if n := w.count() - before; n < 20 {
 			return fmt.Errorf("%d writes, want 20", n)
 		}
@@ -198,11 +198,11 @@ func startEtcd(t *testing.T, program string) (members []*exec.Cmd, client *clien
 	cert, key := writeEtcdCertificate(t, dir)
 	var urls, peers, cluster []string
 	for i := range 3 {
-		urls, peers = append(urls, "https://"+freeAddress(t)), append(peers, "https://"+freeAddress(t))
+		urls, peers = append(urls, "https://"+FreeAddress(t)), append(peers, "https://"+FreeAddress(t))
 		cluster = append(cluster, fmt.Sprintf("etcd-%d=%s", i, peers[i]))
 	}
 	for i := range 3 {
-		name, out := fmt.Sprintf("etcd-%d", i), &output{}
+		name, out := fmt.Sprintf("etcd-%d", i), &Output{}
 		cmd := exec.Command(program, "--name="+name, "--data-dir="+filepath.Join(dir, name),
 			"--initial-cluster="+strings.Join(cluster, ","), fmt.Sprint("--quota-backend-bytes=", etcdQuota),
 			"--listen-client-urls="+urls[i], "--advertise-client-urls="+urls[i], "--listen-peer-urls="+peers[i],
@@ -220,7 +220,7 @@ func startEtcd(t *testing.T, program string) (members []*exec.Cmd, client *clien
 			_ = cmd.Process.Kill() // one was killed before
 			_ = cmd.Wait()
 			if t.Failed() {
-				t.Logf("the last of what %s printed:\n%s", name, tail(out.String(), 20))
+				t.Logf("the last of what %s printed:\n%s", name, Tail(out.String(), 20))
 			}
 		})
 	}

@@ -29,10 +29,10 @@ const (
 // TestLeaderKilledUnderLoad kills the leader's process without a word while users browse and administrators
 // write.
 func TestLeaderKilledUnderLoad(t *testing.T) {
-	m := startMesh(t)
-	leader := m.leader(t)
+	m := StartMesh(t)
+	leader := m.Leader(t)
 	t.Logf("the leader is in %s", leader.Name)
-	var survivors []region
+	var survivors []Region
 	for _, r := range m.Regions {
 		if r.Name != leader.Name {
 			survivors = append(survivors, m.In(r.Name))
@@ -43,16 +43,16 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 	ctx, stop := context.WithCancel(t.Context())
 	var load sync.WaitGroup
 	var killed atomic.Bool
-	var users []*person
+	var users []*Person
 	for _, r := range append(slices.Clone(survivors), leader) {
 		for i := range visitors {
-			p := m.person([]string{"ana", "bob", "mallory"}[i%3])
-			in := []region{leader, survivors[0], survivors[1]}[i%3]
-			p.signsIn(in, m.Hosts.Echo)
+			p := m.Person([]string{"ana", "bob", "mallory"}[i%3])
+			in := []Region{leader, survivors[0], survivors[1]}[i%3]
+			p.SignsIn(in, m.Hosts.Echo)
 			users = append(users, p)
 			load.Go(func() {
-				every(ctx, thinkTime, func() {
-					a, err := p.tries(r, m.Hosts.Echo, "/hello")
+				Every(ctx, thinkTime, func() {
+					a, err := p.Tries(r, m.Hosts.Echo, "/hello")
 					switch {
 					case err == nil && a.Status == http.StatusOK:
 					case ctx.Err() != nil, r.Name == leader.Name && killed.Load():
@@ -65,21 +65,21 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 	}
 
 	// Administrators: each write that was acknowledged must be there in the end.
-	admin := m.administrator(t)
+	admin := m.Administrator(t)
 	writes := &writer{client: admin, addresses: []string{survivors[0].API, survivors[1].API, leader.API}}
-	load.Go(func() { every(ctx, writeEvery, func() { writes.revoke(ctx) }) })
-	load.Go(func() { every(ctx, 5*writeEvery, func() { writes.apply(ctx) }) })
+	load.Go(func() { Every(ctx, writeEvery, func() { writes.revoke(ctx) }) })
+	load.Go(func() { Every(ctx, 5*writeEvery, func() { writes.apply(ctx) }) })
 
-	underLoad := func(who []*person, requests, more int) {
+	underLoad := func(who []*Person, requests, more int) {
 		t.Helper()
 		asked := make([]int, len(who))
 		for i, p := range who {
-			asked[i] = p.answered()
+			asked[i] = p.Answered()
 		}
 		written := writes.count()
-		eventually(t, loadWithin, "users browse and administrators write", func() error {
+		Eventually(t, LoadWithin, "users browse and administrators write", func() error {
 			for i, p := range who {
-				if n := p.answered() - asked[i]; n < requests {
+				if n := p.Answered() - asked[i]; n < requests {
 					return fmt.Errorf("%s was answered %d times, want %d", p.Username, n, requests)
 				}
 			}
@@ -91,8 +91,8 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 	}
 	underLoad(users, 30, 40)
 	// On a busy machine another may have been elected meanwhile.
-	eventually(t, leadWithin, "the same node leads", func() error {
-		_, err := m.try("control", "transfer", leader.Name+"-1")
+	Eventually(t, leadWithin, "the same node leads", func() error {
+		_, err := m.Try("control", "transfer", leader.Name+"-1")
 		return err
 	})
 	victim := leader.PID
@@ -101,7 +101,7 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 	if err := syscall.Kill(victim, syscall.SIGKILL); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, leadWithin, "a write is committed again", func() error {
+	Eventually(t, leadWithin, "a write is committed again", func() error {
 		if last := writes.last(); last.Before(at) {
 			return fmt.Errorf("none began since %s", time.Since(at).Round(time.Millisecond))
 		}
@@ -115,9 +115,9 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 
 	// The killed node comes back by the line that dev prints.
 	again := time.Now()
-	startProcess(t, m, binary(t), "run", "--config", filepath.Join(m.dir, leader.Name, "node.yaml"))
-	eventually(t, doneWithin, "the killed node is live again", func() error {
-		s, err := m.status()
+	StartProcess(t, m, Binary(t), "run", "--config", filepath.Join(m.Dir, leader.Name, "node.yaml"))
+	Eventually(t, DoneWithin, "the killed node is live again", func() error {
+		s, err := m.Status()
 		if err != nil {
 			return err
 		}
@@ -132,58 +132,23 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 
 	writes.check(t)
 	answered := 0
-	eventually(t, doneWithin, "every acknowledged decision is in the audit log", func() error {
-		records, err := m.audit("--kind", "decision")
+	Eventually(t, DoneWithin, "every acknowledged decision is in the audit log", func() error {
+		records, err := m.Audit("--kind", "decision")
 		if err != nil {
 			return err
 		}
 		answered = 0
 		for _, p := range users {
-			answered += len(p.answers)
-			if gone := missing(records, p.answers); len(gone) > 0 {
-				return fmt.Errorf("%d of %d of one user are missing in %d records", len(gone), len(p.answers),
+			answered += len(p.Answers)
+			if gone := MissingRecords(records, p.Answers); len(gone) > 0 {
+				return fmt.Errorf("%d of %d of one user are missing in %d records", len(gone), len(p.Answers),
 					len(records))
 			}
 		}
 		return nil
 	})
 	t.Logf("%d requests were answered, and all are in the audit log", answered)
-	m.verifiesAuditLog()
-}
-
-// leader is the region whose node leads.
-func (m *devMesh) leader(t *testing.T) region {
-	t.Helper()
-	s, err := m.status()
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, n := range s.Nodes {
-		if n.Node.Id == s.Leader {
-			return m.In(n.Node.Region)
-		}
-	}
-	t.Fatal("nobody leads")
-	panic("unreachable")
-}
-
-// administrator speaks the API as dev's administrator.
-func (m *devMesh) administrator(t *testing.T) *profile.Client {
-	t.Helper()
-	p, err := profile.Load(m.AdminProfile)
-	if err != nil {
-		t.Fatal(err)
-	}
-	client, err := p.Dial()
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() {
-		if err := client.Close(); err != nil {
-			t.Error(err)
-		}
-	})
-	return client
+	m.VerifiesAuditLog()
 }
 
 // writer writes, asking whoever leads, and remembers what was acknowledged.
@@ -325,18 +290,4 @@ func (w *writer) check(t *testing.T) {
 		}
 	}
 	t.Logf("%d writes were acknowledged, and all are there", len(all))
-}
-
-// every calls f, and again so long after it returned, until ctx ends.
-func every(ctx context.Context, pause time.Duration, f func()) {
-	ticker := time.NewTicker(pause)
-	defer ticker.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-ticker.C:
-			f()
-		}
-	}
 }

@@ -212,50 +212,50 @@ func (tr *traffic) vanishes(long time.Duration, places ...string) {
 // at once, and everywhere once the region is back.
 func (tr *traffic) refusesAlone(time.Duration) {
 	w := tr.cluster
-	w.t.Helper()
+	w.T.Helper()
 	proxy, control := w.named("px-us"), w.named("ctl-us")
 	u, other := tr.signsIn(proxy), tr.signsIn(proxy)
 	w.network.Break(hosts.Cut("us", "eu"), hosts.Cut("us", "ap"))
-	there := w.commandLine
-	there.start = w.network.Host("spare").Start
-	if _, err := there.try("revoke", "user", "dev/"+u.name, "--block", "--address",
+	there := w.CommandLine
+	there.Start = w.network.Host("spare").Start
+	if _, err := there.Try("revoke", "user", "dev/"+u.name, "--block", "--address",
 		proxy.host.Address().String()+":7443"); err == nil || !strings.Contains(err.Error(), "exit status 4") {
-		w.t.Errorf("a block without a leader: %v, want exit status 4", err)
+		w.T.Errorf("a block without a leader: %v, want exit status 4", err)
 	}
 	for _, s := range []*server{proxy, control} {
 		refused, served := w.client("spare", s, u.to[s].Jar), w.client("spare", s, other.to[s].Jar)
-		eventually(w.t, doneWithin, s.name+" refuses the user", func() error {
-			status, err := tr.opens(w.t.Context(), refused, "/always")
+		Eventually(w.T, DoneWithin, s.name+" refuses the user", func() error {
+			status, err := tr.opens(w.T.Context(), refused, "/always")
 			if err == nil && status == http.StatusOK {
 				err = errors.New("it serves")
 			}
 			return err
 		})
-		if status, err := tr.opens(w.t.Context(), served, "/always"); err != nil || status != http.StatusOK {
-			w.t.Errorf("%s answers another user with status %d, %v", s.name, status, err)
+		if status, err := tr.opens(w.T.Context(), served, "/always"); err != nil || status != http.StatusOK {
+			w.T.Errorf("%s answers another user with status %d, %v", s.name, status, err)
 		}
 	}
 	w.network.Break()
-	eventually(w.t, doneWithin, "the block is committed", func() error {
-		list, err := w.try("get", "revocations", "-o", "json")
+	Eventually(w.T, DoneWithin, "the block is committed", func() error {
+		list, err := w.Try("get", "revocations", "-o", "json")
 		if err == nil && !strings.Contains(list, u.name) {
 			err = errors.New("it is not in the list")
 		}
 		return err
 	})
-	eventually(w.t, doneWithin, "the block is in force everywhere", func() error { return tr.blocks(u) })
+	Eventually(w.T, DoneWithin, "the block is in force everywhere", func() error { return tr.blocks(u) })
 }
 
 // crossesRegions has users of all regions open an application that only the nodes of one region can reach.
 func (tr *traffic) crossesRegions(time.Duration) {
 	w := tr.cluster
-	w.t.Helper()
+	w.T.Helper()
 	w.network.Break(hosts.Cut("eu", "app-us"), hosts.Cut("ap", "app-us"))
 	defer w.network.Break()
 	u := tr.signsIn(w.named("ctl-ap"))
 	for s, c := range u.to {
-		eventually(w.t, doneWithin, s.name+" serves an application of another region", func() error {
-			status, err := tr.opens(w.t.Context(), c, "/far")
+		Eventually(w.T, DoneWithin, s.name+" serves an application of another region", func() error {
+			status, err := tr.opens(w.T.Context(), c, "/far")
 			if err == nil && status != http.StatusOK {
 				err = fmt.Errorf("status %d", status)
 			}
@@ -266,9 +266,9 @@ func (tr *traffic) crossesRegions(time.Duration) {
 
 // copied copies the data directory of a node that is stopped for it, as a snapshot of its disk would.
 func (s *server) copied() string {
-	s.cluster.t.Helper()
+	s.cluster.T.Helper()
 	s.stop()
-	to := filepath.Join(s.cluster.t.TempDir(), s.name)
+	to := filepath.Join(s.cluster.T.TempDir(), s.name)
 	s.cluster.files("cp", "-a", s.data, to)
 	s.starts()
 	s.isReady()
@@ -277,15 +277,15 @@ func (s *server) copied() string {
 
 // putBack replaces the data directory of a node that is not running.
 func (s *server) putBack(copied string) {
-	s.cluster.t.Helper()
+	s.cluster.T.Helper()
 	s.cluster.files("rm", "-rf", s.data)
 	s.cluster.files("mv", copied, s.data)
 }
 
 func (w *wideCluster) files(name string, args ...string) {
-	w.t.Helper()
+	w.T.Helper()
 	if out, err := exec.Command(name, args...).CombinedOutput(); err != nil {
-		w.t.Fatalf("%s %v: %v: %s", name, args, err, out)
+		w.T.Fatalf("%s %v: %v: %s", name, args, err, out)
 	}
 }
 
@@ -301,13 +301,13 @@ func (tr *traffic) putsBack(after time.Duration, s *server) {
 // of what was committed meanwhile. Two of three are a majority that never heard of it.
 func (tr *traffic) forgets(time.Duration) {
 	w := tr.cluster
-	w.t.Helper()
+	w.T.Helper()
 	reports, others := w.leads(), w.follows()
 	forgets, away := others[0], others[1]
 	old := forgets.copied()
 	away.stop()
 	u := tr.signsIn(reports)
-	eventually(w.t, doneWithin, u.name+" is blocked on every node that lives",
+	Eventually(w.T, DoneWithin, u.name+" is blocked on every node that lives",
 		func() error { return tr.blocksWhereAlive(u) })
 	reports.kill()
 	forgets.stop() // see putsBack
@@ -334,13 +334,13 @@ func (tr *traffic) moves(nodes ...*server) {
 		a := old.As4()
 		a[2]++
 		if err := s.host.Move(netip.AddrFrom4(a)); err != nil {
-			w.t.Fatal(err)
+			w.T.Fatal(err)
 		}
 		corrected = append(corrected, old.String()+":", netip.AddrFrom4(a).String()+":")
 	}
-	files := []string{w.profile}
+	files := []string{w.Profile}
 	for _, s := range w.servers {
-		files = append(files, filepath.Join(w.dir, s.name+".yaml"))
+		files = append(files, filepath.Join(w.Dir, s.name+".yaml"))
 	}
 	for _, file := range files {
 		text, err := os.ReadFile(file)
@@ -348,7 +348,7 @@ func (tr *traffic) moves(nodes ...*server) {
 			err = os.WriteFile(file, []byte(strings.NewReplacer(corrected...).Replace(string(text))), 0o600)
 		}
 		if err != nil {
-			w.t.Fatal(err)
+			w.T.Fatal(err)
 		}
 	}
 	for _, s := range nodes {
@@ -359,19 +359,19 @@ func (tr *traffic) moves(nodes ...*server) {
 // copies runs a second machine with a copy of a node's data directory.
 func (tr *traffic) copies(long time.Duration, s *server) {
 	w := tr.cluster
-	w.t.Helper()
+	w.T.Helper()
 	second := &server{name: s.name, region: s.region, roles: s.roles, cluster: w, host: w.network.Host("spare"),
-		out: &output{}, data: filepath.Join(w.t.TempDir(), "copy")}
+		out: &Output{}, data: filepath.Join(w.T.TempDir(), "copy")}
 	_ = s.cmd.Process.Signal(syscall.SIGSTOP) // a snapshot is of one moment
 	w.files("cp", "-a", s.data, second.data)
 	_ = s.cmd.Process.Signal(syscall.SIGCONT)
 	second.launch("--data-dir", second.data)
 	defer func() {
 		second.kill()
-		healthy(w.t, second.out.String())
+		Healthy(w.T, second.out.String())
 	}()
 	lasts(long)
-	eventually(w.t, doneWithin, "one of the two does not call itself ready", func() error {
+	Eventually(w.T, DoneWithin, "one of the two does not call itself ready", func() error {
 		if first, other := s.readyz(), second.readyz(); first == nil && other == nil {
 			return fmt.Errorf("both are ready")
 		}
@@ -382,7 +382,7 @@ func (tr *traffic) copies(long time.Duration, s *server) {
 // fills moves a node's data directory to a small disk of its own, and fills that.
 func (tr *traffic) fills(long time.Duration, s *server) {
 	w := tr.cluster
-	w.t.Helper()
+	w.T.Helper()
 	s.stop()
 	kept := s.data + ".kept"
 	w.files("mv", s.data, kept)
@@ -402,7 +402,7 @@ func (tr *traffic) fills(long time.Duration, s *server) {
 	_ = exec.Command("dd", "if=/dev/zero", "of="+filler, "bs=4k").Run() // ends when the disk is full
 	lasts(long)
 	if err := os.Remove(filler); err != nil {
-		w.t.Error(err)
+		w.T.Error(err)
 	}
 	select { // a node may end itself when it can write no more; a supervisor starts it again
 	case <-s.ended:

@@ -50,28 +50,16 @@ func buildNextRelease(t *testing.T) string {
 	return program
 }
 
-// says runs a command until what it prints has a text. fails is whether it must end with an error.
-func says(c *commandLine, fails bool, text string, args ...string) {
-	c.t.Helper()
-	eventually(c.t, doneWithin, "iapmesh "+strings.Join(args, " "), func() error {
-		out, err := c.try(args...)
-		if all := fmt.Sprint(out, err); (err != nil) != fails || !strings.Contains(all, text) {
-			return fmt.Errorf("want %q: %s", text, all)
-		}
-		return nil
-	})
-}
-
 // neverServes asks a node for a user until the node says that it is quarantined.
-func neverServes(n *mixedNode, u member) {
-	t := n.mesh.t
+func neverServes(n *MixedNode, u Member) {
+	t := n.Mesh.T
 	t.Helper()
-	c := dev.Client(n.mesh.clientConfig(n.dial))
+	c := dev.Client(n.Mesh.ClientConfig(n.Dial))
 	defer c.CloseIdleConnections()
-	eventually(t, readyWithin, n.name+" knows of its quarantine", func() error {
-		ready := n.readyz()
-		if _, err := u.asks(c, http.MethodGet, "/", http.StatusOK); err == nil {
-			t.Fatalf("%s serves %s", n.name, u.email)
+	Eventually(t, ReadyWithin, n.Name+" knows of its quarantine", func() error {
+		ready := n.Readyz()
+		if _, err := u.Asks(c, http.MethodGet, "/", http.StatusOK); err == nil {
+			t.Fatalf("%s serves %s", n.Name, u.Email)
 		}
 		if ready == nil || !strings.Contains(ready.Error(), "this node is quarantined") {
 			return fmt.Errorf("/readyz: %w", ready)
@@ -83,38 +71,38 @@ func neverServes(n *mixedNode, u member) {
 // TestFeatureGate runs the newest release and this program beside a next one, whose routes have a new field.
 // Each change also denies ana, whom a node that ignores it would serve.
 func TestFeatureGate(t *testing.T) {
-	old, next := released(t), buildNextRelease(t) // before the parallel tests, whose time it would take
+	old, next := Released(t), buildNextRelease(t) // before the parallel tests, whose time it would take
 	t.Parallel()
-	m := startMixedMesh(t, next, joinableBy(version.PreviousRelease))
-	admin, proxy, control := m.by(next), m.named("px-us"), m.named("ctl-ap")
-	ana := m.named("ctl-eu").signsIn()
+	m := StartMixedMesh(t, next, JoinableBy(version.PreviousRelease))
+	admin, proxy, control := m.By(next), m.Named("px-us"), m.Named("ctl-ap")
+	ana := m.Named("ctl-eu").SignsIn()
 	denyWith := func(field string) string {
-		return m.write(field+".yaml", m.route("app", "/", "")+field+": true\ndeny: [{users: ["+ana.subject+"]}]\n")
+		return m.Write(field+".yaml", m.Route("app", "/", "")+field+": true\ndeny: [{users: ["+ana.Subject+"]}]\n")
 	}
 
 	t.Log("a node that cannot read a change does not count, and serves nobody")
-	proxy.restart(binary(t))
-	says(admin, true, `in force on 3 of 4 nodes; waiting for px-us (the newest configuration is not in force: `+
+	proxy.Restart(Binary(t))
+	Says(admin, true, `in force on 3 of 4 nodes; waiting for px-us (the newest configuration is not in force: `+
 		`Route/app: json: unknown field "forgotten"`, "apply", "-f", denyWith("forgotten"), "--wait", "--wait-timeout=2s")
-	proxy.answers(ana, "/", http.StatusServiceUnavailable)
-	admin.run("apply", "-f", m.write("plain.yaml", m.route("app", "/", "")), "--wait")
+	proxy.Answers(ana, "/", http.StatusServiceUnavailable)
+	admin.Run("apply", "-f", m.Write("plain.yaml", m.Route("app", "/", "")), "--wait")
 
 	t.Log("a feature waits for a node of the release")
-	proxy.restart(old)
-	m.isHealthy()
+	proxy.Restart(old)
+	m.IsHealthy()
 	change := denyWith("require_device")
-	says(admin, true, "uses feature posture, which these nodes lack: px-us.", "diff", "-f", change)
-	says(admin, true, "--quarantine-outdated", "apply", "-f", change)
-	says(admin, false, "nodes can go back to", "status")
-	proxy.answers(ana, "/", http.StatusOK)
+	Says(admin, true, "uses feature posture, which these nodes lack: px-us.", "diff", "-f", change)
+	Says(admin, true, "--quarantine-outdated", "apply", "-f", change)
+	Says(admin, false, "nodes can go back to", "status")
+	proxy.Answers(ana, "/", http.StatusOK)
 
 	t.Log("one flag quarantines it")
-	control.stop()
-	says(admin, false, "update", "apply", "-f", change, "--quarantine-outdated")
-	says(admin, false, "node px-us is quarantined, and lacks feature posture", "status")
-	says(admin, false, "nodes cannot go back to", "status")
-	eventually(t, readyWithin, "px-us is not ready", func() error {
-		if proxy.readyz() == nil {
+	control.Stop()
+	Says(admin, false, "update", "apply", "-f", change, "--quarantine-outdated")
+	Says(admin, false, "node px-us is quarantined, and lacks feature posture", "status")
+	Says(admin, false, "nodes cannot go back to", "status")
+	Eventually(t, ReadyWithin, "px-us is not ready", func() error {
+		if proxy.Readyz() == nil {
 			return errors.New("it is")
 		}
 		return nil
@@ -122,29 +110,29 @@ func TestFeatureGate(t *testing.T) {
 	neverServes(proxy, ana)
 
 	t.Log("a node that was away returns with the release")
-	control.start(old)
+	control.Start(old)
 	neverServes(control, ana)
-	says(admin, false, "node ctl-ap is quarantined, and lacks feature posture", "status")
+	Says(admin, false, "node ctl-ap is quarantined, and lacks feature posture", "status")
 
 	t.Log("the release cannot join")
 	address := nodetest.Addresses(t)
-	says(m.by(old), true, "the mesh uses feature posture, which this node lacks", "run", "--config",
-		m.write("late.yaml", fmt.Sprintf("name: late\nregion: eu\nroles: [aggregator]\ndata_dir: %s\n"+
+	Says(m.By(old), true, "the mesh uses feature posture, which this node lacks", "run", "--config",
+		m.Write("late.yaml", fmt.Sprintf("name: late\nregion: eu\nroles: [aggregator]\ndata_dir: %s\n"+
 			"listen: {mesh: '%s', gossip: '%s', ops: '%s'}\njoin: {addresses: ['%s'], key: {file: %s}}\n",
-			t.TempDir(), address(), address(), address(), m.nodes[0].api, filepath.Join(m.dir, "bootstrap.key"))))
+			t.TempDir(), address(), address(), address(), m.Nodes[0].API, filepath.Join(m.Dir, "bootstrap.key"))))
 
 	t.Log("after its upgrade, a node is released and decides by the change")
-	proxy.stop()
-	proxy.start(next)
+	proxy.Stop()
+	proxy.Start(next)
 	const release = "node quarantine px-us --undo --reason upgraded"
-	says(admin, false, "(iapmesh "+release+")", "status")
-	says(admin, false, "px-us", strings.Fields(release)...)
-	admin.run("apply", "-f", m.write("far.yaml", m.route("far", "/farther", farRegion)), "--wait")
-	proxy.isReady()
-	proxy.answers(ana, "/", http.StatusForbidden)
+	Says(admin, false, "(iapmesh "+release+")", "status")
+	Says(admin, false, "px-us", strings.Fields(release)...)
+	admin.Run("apply", "-f", m.Write("far.yaml", m.Route("far", "/farther", FarRegion)), "--wait")
+	proxy.IsReady()
+	proxy.Answers(ana, "/", http.StatusForbidden)
 
 	t.Log("older programs do not start on its data")
-	proxy.stop()
-	says(m.by(old), true, proxy.data, "run", "--config", proxy.config)
-	says(m.by(binary(t)), true, "its mesh uses feature posture, which this program lacks", "run", "--config", proxy.config)
+	proxy.Stop()
+	Says(m.By(old), true, proxy.Data, "run", "--config", proxy.Config)
+	Says(m.By(Binary(t)), true, "its mesh uses feature posture, which this program lacks", "run", "--config", proxy.Config)
 }

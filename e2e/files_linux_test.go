@@ -32,7 +32,7 @@ func TestLargeFiles(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") != "" {
 		size = 2 << 30
 	}
-	m := startMesh(t)
+	m := StartMesh(t)
 	s := &fileStory{t: t, goOn: make(chan struct{})}
 	in := m.In("us-east") // the first node also collects records
 	applications, routes := map[string]string{}, ""
@@ -52,19 +52,19 @@ func TestLargeFiles(t *testing.T) {
 	if err := os.WriteFile(config, []byte(routes), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	m.run("apply", "-f", config, "--wait")
-	ana := m.person("ana")
-	ana.signsIn(in, m.Hosts.Echo)
+	m.Run("apply", "-f", config, "--wait")
+	ana := m.Person("ana")
+	ana.SignsIn(in, m.Hosts.Echo)
 
 	up, down := s.passes(http.DefaultClient, applications["http"], size)
 	t.Logf("without the mesh: %.0f MB/s up, %.0f MB/s down", up, down)
 	for _, scheme := range []string{"http", "h2c"} {
 		t.Run(scheme, func(t *testing.T) {
 			s.t = t
-			c := dev.Client(dev.Config{CA: m.roots, NoHTTP2: scheme == "http"})
-			c.Jar = ana.browser.Client.Jar
+			c := dev.Client(dev.Config{CA: m.Roots, NoHTTP2: scheme == "http"})
+			c.Jar = ana.Browser.Client.Jar
 			defer c.CloseIdleConnections()
-			at := in.url(m.Hosts.Echo, "/"+scheme)
+			at := in.URL(m.Hosts.Echo, "/"+scheme)
 			s.passes(c, at, 8<<20) // what a node needs once
 			before := resetPeak(t, in.PID)
 			up, down := s.passes(c, at, size)
@@ -223,7 +223,7 @@ func (s *fileStory) waits(c *http.Client, url string, n int) {
 	defer all.Wait()
 	defer close(s.goOn)
 	last, still := int64(0), 0
-	eventually(s.t, doneWithin, "nothing moves", func() error {
+	Eventually(s.t, DoneWithin, "nothing moves", func() error {
 		if now := s.moved.Load(); now != last {
 			last, still = now, 0
 		} else if still++; still == 20 {

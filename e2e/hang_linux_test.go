@@ -29,14 +29,14 @@ func delaySyncs(t testing.TB, pid int, delay time.Duration, files ...string) (re
 	t.Helper()
 	program, err := exec.LookPath("strace")
 	if err != nil {
-		lacks(t, "strace")
+		Lacks(t, "strace")
 	}
 	args := []string{"-f", "-qq", "-o", os.DevNull, "-p", strconv.Itoa(pid), "-e", "trace=fsync,fdatasync",
 		"-e", fmt.Sprintf("inject=fsync,fdatasync:delay_enter=%dms", delay.Milliseconds())}
 	for _, file := range files {
 		args = append(args, "-P", file)
 	}
-	cmd, out := exec.Command(program, args...), &output{}
+	cmd, out := exec.Command(program, args...), &Output{}
 	cmd.Stderr, cmd.SysProcAttr = out, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
@@ -46,12 +46,12 @@ func delaySyncs(t testing.TB, pid int, delay time.Duration, files ...string) (re
 		_ = cmd.Wait()
 	})
 	t.Cleanup(repair)
-	eventually(t, doneWithin, "strace has attached", func() error {
+	Eventually(t, DoneWithin, "strace has attached", func() error {
 		threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/status", pid))
 		for _, file := range threads {
 			if text, _ := os.ReadFile(file); strings.Contains(string(text), "TracerPid:\t0\n") {
 				if strings.Contains(out.String(), "Operation not permitted") {
-					lacks(t, "the permission to trace a process")
+					Lacks(t, "the permission to trace a process")
 				}
 				return fmt.Errorf("not to %s: %s", file, out)
 			}
@@ -63,7 +63,7 @@ func delaySyncs(t testing.TB, pid int, delay time.Duration, files ...string) (re
 
 // hangs holds the syncs of a node: all, or those of the files in one folder of its data directory.
 func (tr *traffic) hangs(long time.Duration, s *server, folder string) {
-	w, t := tr.cluster, tr.cluster.t
+	w, t := tr.cluster, tr.cluster.T
 	t.Helper()
 	var files []string
 	if folder != "" {
@@ -76,8 +76,8 @@ func (tr *traffic) hangs(long time.Duration, s *server, folder string) {
 	began := time.Now()
 
 	if replaced {
-		eventually(t, replacedWithin, "another node leads", func() error {
-			status, err := w.quickStatus()
+		Eventually(t, replacedWithin, "another node leads", func() error {
+			status, err := w.QuickStatus()
 			if err == nil && nameOf(status, status.Leader) == s.name {
 				err = errors.New("it is still " + s.name)
 			}
@@ -85,7 +85,7 @@ func (tr *traffic) hangs(long time.Duration, s *server, folder string) {
 		})
 		t.Logf("another node leads after %s", time.Since(began).Round(time.Second))
 	}
-	eventually(t, doneWithin, s.name+" logs that its disk hangs, and is not ready", func() error {
+	Eventually(t, DoneWithin, s.name+" logs that its disk hangs, and is not ready", func() error {
 		if !strings.Contains(s.out.String()[logged:], "dir="+filepath.Join(s.data, folder)) {
 			return errors.New("no line names the directory")
 		}
@@ -94,16 +94,16 @@ func (tr *traffic) hangs(long time.Duration, s *server, folder string) {
 		}
 		return nil
 	})
-	eventually(t, doneWithin, "status names "+s.name+" and its disk", func() error {
+	Eventually(t, DoneWithin, "status names "+s.name+" and its disk", func() error {
 		if replaced && strings.Contains(s.out.String()[logged:], "has stopped leading, and ends") {
 			return nil // it can tell nobody
 		}
-		return w.warnsOf(s.name, s.data)
+		return w.WarnsOf(s.name, s.data)
 	})
 	if len(controls) > 1 || s != controls[0] { // else nothing can be committed
-		w.run("revoke", "user", "dev/"+u.name, "--block")
+		w.Run("revoke", "user", "dev/"+u.name, "--block")
 		for proxy := range u.to {
-			eventually(t, doneWithin, proxy.name+" does not serve a blocked user", func() error {
+			Eventually(t, DoneWithin, proxy.name+" does not serve a blocked user", func() error {
 				if status, _ := tr.opens(t.Context(), u.to[proxy], "/always"); status == http.StatusOK {
 					return errors.New("it does")
 				}
@@ -119,7 +119,7 @@ func (tr *traffic) hangs(long time.Duration, s *server, folder string) {
 
 // crawls makes each sync of a node take seconds, as on an overloaded machine. That must not end it.
 func (tr *traffic) crawls(long time.Duration, s *server) {
-	t := tr.cluster.t
+	t := tr.cluster.T
 	t.Helper()
 	defer delaySyncs(t, s.cmd.Process.Pid, 7*time.Second)()
 	lasts(long)
@@ -130,7 +130,7 @@ func (tr *traffic) crawls(long time.Duration, s *server) {
 
 // stopsWhileHanging tells a node whose disk hangs to stop. It must end before its supervisor kills it.
 func (tr *traffic) stopsWhileHanging(s *server) {
-	t := tr.cluster.t
+	t := tr.cluster.T
 	t.Helper()
 	repair := delaySyncs(t, s.cmd.Process.Pid, forever)
 	defer repair()
@@ -138,7 +138,7 @@ func (tr *traffic) stopsWhileHanging(s *server) {
 	lasts(5 * time.Second) // until writes wait
 	_ = s.cmd.Process.Signal(syscall.SIGTERM)
 	// Its last words, since strace may keep the process itself, as a real disk does.
-	eventually(t, 20*time.Second, s.name+" ends", func() error {
+	Eventually(t, 20*time.Second, s.name+" ends", func() error {
 		if !strings.Contains(s.out.String()[logged:], "iapmesh run: interrupted") {
 			return errors.New("it still waits")
 		}
@@ -147,30 +147,6 @@ func (tr *traffic) stopsWhileHanging(s *server) {
 	repair()
 	<-s.ended
 	s.starts()
-}
-
-// warnsOf is nil if one warning has all these words.
-func (c *commandLine) warnsOf(words ...string) error {
-	status, err := c.quickStatus()
-	if err != nil {
-		return err
-	}
-	for _, warning := range status.Warnings {
-		has := true
-		for _, word := range words {
-			has = has && strings.Contains(warning.Text, word)
-		}
-		if has {
-			return nil
-		}
-	}
-	return fmt.Errorf("the warnings are %v", status.Warnings)
-}
-
-// quickStatus is status where no leader may answer.
-func (c *commandLine) quickStatus() (*iapmeshv1.Status, error) {
-	s := &iapmeshv1.Status{}
-	return s, c.ask(s, "status", "--timeout=5s")
 }
 
 func nameOf(s *iapmeshv1.Status, id string) string {
@@ -183,20 +159,20 @@ func nameOf(s *iapmeshv1.Status, id string) string {
 }
 
 // replacesLeaderWhoseDiskHangs is for a mesh in etcd, where the leader needs its disk for no commit.
-func replacesLeaderWhoseDiskHangs(t *testing.T, m *devMesh) {
+func replacesLeaderWhoseDiskHangs(t *testing.T, m *DevMesh) {
 	t.Helper()
-	old := m.leader(t)
+	old := m.Leader(t)
 	repair := delaySyncs(t, old.PID, forever)
-	eventually(t, doneWithin, "another node leads, and names the disk of "+old.Name, func() error {
-		status, err := m.quickStatus()
+	Eventually(t, DoneWithin, "another node leads, and names the disk of "+old.Name, func() error {
+		status, err := m.QuickStatus()
 		if err == nil && nameOf(status, status.Leader) == old.Name+"-1" {
 			err = errors.New("it still leads")
 		}
-		return errors.Join(err, m.warnsOf(old.Name+"-1", "hangs"))
+		return errors.Join(err, m.WarnsOf(old.Name+"-1", "hangs"))
 	})
 	repair()
-	eventually(t, doneWithin, old.Name+" is back", func() error {
-		status, err := m.status()
+	Eventually(t, DoneWithin, old.Name+" is back", func() error {
+		status, err := m.Status()
 		for _, n := range status.Nodes {
 			if !n.Live || n.Report.GetProblem() != "" {
 				return fmt.Errorf("%s: live %v, %s", n.Node.Name, n.Live, n.Report.GetProblem())

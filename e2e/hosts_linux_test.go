@@ -43,7 +43,7 @@ type server struct {
 	cluster *wideCluster
 	host    *hosts.Host
 	cmd     *exec.Cmd
-	out     *output       // of all its processes
+	out     *Output       // of all its processes
 	ended   chan struct{} // closed when the process has ended
 }
 
@@ -51,7 +51,7 @@ type server struct {
 // in each region, and an office from where an administrator and the users ask. A test may break the network
 // between them, and each host.
 type wideCluster struct {
-	commandLine
+	CommandLine
 	network *hosts.Network
 	ca      *ca.Authority
 	servers []*server
@@ -79,9 +79,9 @@ func oneControlNode() []*server {
 // startWideCluster skips where this machine cannot make hosts.
 func startWideCluster(t *testing.T, servers []*server) *wideCluster {
 	t.Helper()
-	w := &wideCluster{commandLine: newCommandLine(t, t.TempDir(), t.TempDir())}
-	w.env = withProxy(w.env, "")
-	w.profile = filepath.Join(w.dir, "profile.json")
+	w := &wideCluster{CommandLine: NewCommandLine(t, t.TempDir(), t.TempDir())}
+	w.Env = WithProxy(w.Env, "")
+	w.Profile = filepath.Join(w.Dir, "profile.json")
 	places := []hosts.Place{
 		{Name: "office", Region: "eu", Address: netip.MustParseAddr("10.1.0.100")},
 		{Name: "provider", Region: "eu", Address: netip.MustParseAddr(idpAddress)},
@@ -93,13 +93,13 @@ func startWideCluster(t *testing.T, servers []*server) *wideCluster {
 			Address: netip.AddrFrom4([4]byte{10, byte(i + 1), 0, 80})})
 	}
 	for _, s := range servers {
-		s.cluster, s.out, s.data = w, &output{}, filepath.Join(w.dir, s.name)
+		s.cluster, s.out, s.data = w, &Output{}, filepath.Join(w.Dir, s.name)
 		w.servers = append(w.servers, s)
 		places = append(places, hosts.Place{Name: s.name, Region: s.region, Address: s.address})
 	}
 	var err error
 	if w.network, err = hosts.New(places...); fault.Is(err, fault.Unavailable) {
-		lacks(t, "root and /dev/net/tun, for hosts of their own: "+err.Error())
+		Lacks(t, "root and /dev/net/tun, for hosts of their own: "+err.Error())
 	}
 	if err != nil {
 		t.Fatal(err)
@@ -114,7 +114,7 @@ func startWideCluster(t *testing.T, servers []*server) *wideCluster {
 		stop()
 		<-carried
 	})
-	w.start = w.network.Host("office").Start
+	w.Start = w.network.Host("office").Start
 	w.serveApplications()
 	w.found()
 	return w
@@ -122,26 +122,26 @@ func startWideCluster(t *testing.T, servers []*server) *wideCluster {
 
 // serveApplications runs the identity provider, and an application in each region, on their hosts.
 func (w *wideCluster) serveApplications() {
-	w.t.Helper()
+	w.T.Helper()
 	var err error
-	if w.ca, err = ca.Open(filepath.Join(w.dir, "ca"), "mesh.test", "10.0.0.0/8"); err != nil {
-		w.t.Fatal(err)
+	if w.ca, err = ca.Open(filepath.Join(w.Dir, "ca"), "mesh.test", "10.0.0.0/8"); err != nil {
+		w.T.Fatal(err)
 	}
 	var people []idp.User
 	for i := range 200 {
-		people = append(people, idp.User{Username: userName(i) + "@example.com", Subject: userName(i),
-			Password: userSecret, Groups: []string{"staff"}})
+		people = append(people, idp.User{Username: UserName(i) + "@example.com", Subject: UserName(i),
+			Password: UserSecret, Groups: []string{"staff"}})
 	}
 	provider, err := idp.New(idp.Config{
 		Issuer: "https://" + idpAddress, ClientID: "iapmesh", ClientSecret: "of the provider", Users: people,
 		RedirectURIs: []string{"https://" + signInHost + "/.iapmesh/callback"},
 	})
 	if err != nil {
-		w.t.Fatal(err)
+		w.T.Fatal(err)
 	}
-	cert, key, err := w.ca.WriteLeaf(filepath.Join(w.dir, "ca"), "provider", idpAddress)
+	cert, key, err := w.ca.WriteLeaf(filepath.Join(w.Dir, "ca"), "provider", idpAddress)
 	if err != nil {
-		w.t.Fatal(err)
+		w.T.Fatal(err)
 	}
 	w.serve("provider", 443, provider.Handler(),
 		func(s *http.Server, l net.Listener) error { return s.ServeTLS(l, cert, key) })
@@ -157,27 +157,27 @@ func (w *wideCluster) serveApplications() {
 func (w *wideCluster) serve(
 	host string, port int, h http.Handler, serve func(*http.Server, net.Listener) error,
 ) {
-	w.t.Helper()
+	w.T.Helper()
 	l, err := w.network.Host(host).Listen(port)
 	if err != nil {
-		w.t.Fatal(err)
+		w.T.Fatal(err)
 	}
 	s := &http.Server{Handler: h}
 	go func() { _ = serve(s, l) }()
-	w.t.Cleanup(func() { _ = s.Close() })
+	w.T.Cleanup(func() { _ = s.Close() })
 }
 
 // found creates the mesh, lets all join, and applies its configuration.
 func (w *wideCluster) found() {
-	w.t.Helper()
-	cert, key, err := w.ca.WriteLeaf(filepath.Join(w.dir, "ca"), "users", appHost, signInHost)
+	w.T.Helper()
+	cert, key, err := w.ca.WriteLeaf(filepath.Join(w.Dir, "ca"), "users", appHost, signInHost)
 	if err != nil {
-		w.t.Fatal(err)
+		w.T.Fatal(err)
 	}
 	write := func(name, text string) string {
-		path := filepath.Join(w.dir, name)
+		path := filepath.Join(w.Dir, name)
 		if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
-			w.t.Fatal(err)
+			w.T.Fatal(err)
 		}
 		return path
 	}
@@ -203,23 +203,23 @@ func (w *wideCluster) found() {
 		}
 		if s != w.servers[0] {
 			y += fmt.Sprintf("join: {addresses: [%s], key: {file: %s}}\n", strings.Join(controls, ", "),
-				filepath.Join(w.dir, "bootstrap.key"))
+				filepath.Join(w.Dir, "bootstrap.key"))
 		}
 		write(s.name+".yaml", y)
 		s.host = w.network.Host(s.name)
 	}
 	first := w.servers[0]
-	init := exec.Command(binary(w.t), slices.Concat([]string{"init", "--config",
-		filepath.Join(w.dir, first.name+".yaml"), "--trust-domain", "mesh.test",
-		"--bootstrap-grants", "control,proxy,aggregator", "--bootstrap-key-file", filepath.Join(w.dir,
-			"bootstrap.key"), "--profile-out", w.profile}, first.advertise())...)
-	out := &output{}
-	init.Env, init.Dir, init.Stdout, init.Stderr = w.env, w.dir, out, out
+	init := exec.Command(Binary(w.T), slices.Concat([]string{"init", "--config",
+		filepath.Join(w.Dir, first.name+".yaml"), "--trust-domain", "mesh.test",
+		"--bootstrap-grants", "control,proxy,aggregator", "--bootstrap-key-file", filepath.Join(w.Dir,
+			"bootstrap.key"), "--profile-out", w.Profile}, first.advertise())...)
+	out := &Output{}
+	init.Env, init.Dir, init.Stdout, init.Stderr = w.Env, w.Dir, out, out
 	if err := first.host.Start(init); err != nil {
-		w.t.Fatal(err)
+		w.T.Fatal(err)
 	}
 	if err := init.Wait(); err != nil {
-		w.t.Fatalf("init: %v\n%s", err, out)
+		w.T.Fatalf("init: %v\n%s", err, out)
 	}
 	for _, s := range w.servers {
 		s.starts()
@@ -228,10 +228,10 @@ func (w *wideCluster) found() {
 			s.isReady()
 		}
 	}
-	w.run("secret", "set", "provider", "--file", write("secret", "of the provider"))
-	w.run("apply", "-f", write("mesh.yaml", w.configuration()), "--wait")
+	w.Run("secret", "set", "provider", "--file", write("secret", "of the provider"))
+	w.Run("apply", "-f", write("mesh.yaml", w.configuration()), "--wait")
 	w.isHealthy()
-	w.run("admin", "renew") // from now on the profile names all control nodes
+	w.Run("admin", "renew") // from now on the profile names all control nodes
 }
 
 // configuration has a route that no node serves by a view older than 10 s: so a node that is cut off refuses
@@ -286,8 +286,6 @@ upstreams:
 `
 }
 
-func userName(i int) string { return fmt.Sprintf("user-%03d", i) }
-
 func (s *server) isProxy() bool { return strings.Contains(s.roles, "proxy") }
 
 // advertise is for the addresses that the host has now.
@@ -304,28 +302,28 @@ func (s *server) advertise() []string {
 func (s *server) starts() { s.launch() }
 
 func (s *server) endsWithTheTest() {
-	s.cluster.t.Cleanup(func() {
+	s.cluster.T.Cleanup(func() {
 		s.stop()
-		healthy(s.cluster.t, s.out.String())
-		if s.cluster.t.Failed() {
-			s.cluster.t.Logf("the last of what %s printed:\n%s", s.name, tail(s.out.String(), 30))
-			if err := os.WriteFile(filepath.Join(s.cluster.t.ArtifactDir(), s.name+".log"), []byte(s.out.String()),
+		Healthy(s.cluster.T, s.out.String())
+		if s.cluster.T.Failed() {
+			s.cluster.T.Logf("the last of what %s printed:\n%s", s.name, Tail(s.out.String(), 30))
+			if err := os.WriteFile(filepath.Join(s.cluster.T.ArtifactDir(), s.name+".log"), []byte(s.out.String()),
 				0o600); err != nil {
-				s.cluster.t.Error(err)
+				s.cluster.T.Error(err)
 			}
 		}
 	})
 }
 
 func (s *server) launch(flags ...string) {
-	s.cluster.t.Helper()
-	config := filepath.Join(s.cluster.dir, s.name+".yaml")
-	cmd := exec.Command(cmp.Or(s.program, binary(s.cluster.t)),
+	s.cluster.T.Helper()
+	config := filepath.Join(s.cluster.Dir, s.name+".yaml")
+	cmd := exec.Command(cmp.Or(s.program, Binary(s.cluster.T)),
 		slices.Concat([]string{"run", "--config", config}, s.advertise(), flags)...)
-	cmd.Env, cmd.Dir, cmd.Stdout, cmd.Stderr = slices.Concat(s.cluster.env, s.env), s.cluster.dir, s.out, s.out
+	cmd.Env, cmd.Dir, cmd.Stdout, cmd.Stderr = slices.Concat(s.cluster.Env, s.env), s.cluster.Dir, s.out, s.out
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL} // no node outlives a test that is killed
 	if err := s.host.Start(cmd); err != nil {
-		s.cluster.t.Fatal(err)
+		s.cluster.T.Fatal(err)
 	}
 	ended := make(chan struct{})
 	s.cmd, s.ended = cmd, ended
@@ -351,13 +349,13 @@ func (s *server) stop() { s.end(syscall.SIGTERM) }
 func (s *server) kill() { s.end(syscall.SIGKILL) }
 
 func (s *server) end(by syscall.Signal) {
-	s.cluster.t.Helper()
+	s.cluster.T.Helper()
 	_ = s.cmd.Process.Signal(syscall.SIGCONT) // it may have been paused, or have ended
 	_ = s.cmd.Process.Signal(by)
 	select {
 	case <-s.ended:
-	case <-time.After(endWithin):
-		s.cluster.t.Errorf("%s does not end", s.name)
+	case <-time.After(EndWithin):
+		s.cluster.T.Errorf("%s does not end", s.name)
 		_ = s.cmd.Process.Kill()
 		<-s.ended
 	}
@@ -380,8 +378,8 @@ func (s *server) readyz() error {
 }
 
 func (s *server) isReady() {
-	s.cluster.t.Helper()
-	eventually(s.cluster.t, readyWithin, s.name+" is ready", s.readyz)
+	s.cluster.T.Helper()
+	Eventually(s.cluster.T, ReadyWithin, s.name+" is ready", s.readyz)
 }
 
 // named finds a node.
@@ -398,8 +396,8 @@ func (w *wideCluster) controls() []*server {
 // isHealthy waits until every node is ready, follows the leader closely, and all control nodes vote. Nobody
 // helps.
 func (w *wideCluster) isHealthy() {
-	w.t.Helper()
-	eventually(w.t, readyWithin, "the cluster is healthy", func() error {
+	w.T.Helper()
+	Eventually(w.T, ReadyWithin, "the cluster is healthy", func() error {
 		for _, s := range w.servers {
 			if !s.runs() {
 				s.starts() // as a service manager does
@@ -408,7 +406,7 @@ func (w *wideCluster) isHealthy() {
 				return err
 			}
 		}
-		status, err := w.status()
+		status, err := w.Status()
 		if err != nil {
 			return err
 		}
@@ -432,10 +430,10 @@ func (w *wideCluster) isHealthy() {
 
 // leads is the node that leads.
 func (w *wideCluster) leads() *server {
-	w.t.Helper()
+	w.T.Helper()
 	var name string
-	eventually(w.t, leadWithin, "a node leads", func() error {
-		status, err := w.status()
+	Eventually(w.T, leadWithin, "a node leads", func() error {
+		status, err := w.Status()
 		if err != nil {
 			return err
 		}

@@ -26,7 +26,7 @@ func TestHTTP2ByH2spec(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := os.Stat(program); err != nil {
-		lacks(t, "h2spec: make check builds it")
+		Lacks(t, "h2spec: make check builds it")
 	}
 	named, err := os.ReadFile("../docs/protocols.md")
 	if err != nil {
@@ -42,14 +42,14 @@ func TestHTTP2ByH2spec(t *testing.T) {
 	plain.StartTLS()
 	t.Cleanup(plain.Close)
 
-	m := startMesh(t)
+	m := StartMesh(t)
 	in := m.In("eu-west")
-	file := filepath.Join(m.dir, "http2.yaml")
+	file := filepath.Join(m.Dir, "http2.yaml")
 	if err := os.WriteFile(file, []byte("kind: Route\nname: http2\nhosts: [localhost]\nupstreams: [{url: "+
 		application.URL+"}]\nallow: [{anyone: true}]\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	m.run("apply", "-f", file, "--wait")
+	m.Run("apply", "-f", file, "--wait")
 
 	var ofNode, ofServer []string
 	var both sync.WaitGroup

@@ -31,23 +31,23 @@ func TestIngressesByOthers(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	m := startMesh(t)
+	m := StartMesh(t)
 	west, east, south := m.In("eu-west"), m.In("us-east"), m.In("ap-south")
 	application := ingressForwardsEcho(m)
 	authority, err := ca.Open(filepath.Dir(m.CAFile))
 	if err != nil {
 		t.Fatal(err)
 	}
-	cert, key, err := authority.WriteLeaf(m.dir, "ingress", m.Hosts.Echo, m.Hosts.SignIn)
+	cert, key, err := authority.WriteLeaf(m.Dir, "ingress", m.Hosts.Echo, m.Hosts.SignIn)
 	if err != nil {
 		t.Fatal(err)
 	}
 	roots := sendsTwoIntermediates(m, "open.localhost")
-	if err := os.MkdirAll(filepath.Join(m.dir, "var/tmp/nginx"), 0o700); err != nil { // for conda-forge's nginx
+	if err := os.MkdirAll(filepath.Join(m.Dir, "var/tmp/nginx"), 0o700); err != nil { // for conda-forge's nginx
 		t.Fatal(err)
 	}
-	both := filepath.Join(m.dir, "ingress-both.pem")
-	writeJoined(t, both, cert, key)
+	both := filepath.Join(m.Dir, "ingress-both.pem")
+	WriteJoined(t, both, cert, key)
 	script, err := filepath.Abs("../deploy/haproxy/iapmesh.lua")
 	if err != nil {
 		t.Fatal(err)
@@ -62,10 +62,10 @@ func TestIngressesByOthers(t *testing.T) {
 		t.Fatal(err)
 	}
 	all := t // the ingresses stay until the end
-	ingresses := map[string]region{}
+	ingresses := map[string]Region{}
 	type example struct {
 		name          string
-		first, second region // the nodes that it asks
+		first, second Region // the nodes that it asks
 		before, after string
 		replace       []string
 		args          []string
@@ -78,7 +78,7 @@ func TestIngressesByOthers(t *testing.T) {
 				"/etc/nginx/tls/apps.crt", cert, "/etc/nginx/tls/apps.key", key,
 				"/etc/nginx/tls/auth.crt", cert, "/etc/nginx/tls/auth.key", key,
 				"/etc/ssl/certs/ca-certificates.crt", roots,
-			}, []string{"-p", m.dir, "-e", "stderr", "-c", "CONFIG"}},
+			}, []string{"-p", m.Dir, "-e", "stderr", "-c", "CONFIG"}},
 		{"caddy", west, east, "{\n\tadmin off\n\tauto_https disable_redirects\n}\n", "",
 			[]string{
 				"\nbilling.example.com {", "\nhttps://" + m.Hosts.Echo + ":PORT {\n\ttls " + cert + " " + key,
@@ -109,7 +109,7 @@ func TestIngressesByOthers(t *testing.T) {
 			in.Proxy, in.Name = net.JoinHostPort(host, at), ""
 			text := tc.before + strings.Join(examples(t, string(guide), tc.name), "\n") + tc.after
 			text = strings.NewReplacer(append(tc.replace, "10.0.0.5:8080", application)...).Replace(text)
-			config := filepath.Join(m.dir, "ingress-"+build+".yml")
+			config := filepath.Join(m.Dir, "ingress-"+build+".yml")
 			here := strings.NewReplacer("ADDRESS", in.Proxy, "PORT", at, "FIRST", tc.first.Proxy, "SECOND", tc.second.Proxy, "CONFIG", config,
 				"nginx.pid", build+".pid",
 				"billing.example.com", m.Hosts.Echo, "auth.example.com", m.Hosts.SignIn)
@@ -120,61 +120,61 @@ func TestIngressesByOthers(t *testing.T) {
 			for _, arg := range tc.args {
 				args = append(args, here.Replace(arg))
 			}
-			startProcess(all, m, "env", args...)
-			ana := m.person("ana")
-			eventually(t, readyWithin, tc.name+" answers", func() error {
-				if a, err := ana.tries(in, m.Hosts.Echo, "/hello"); err != nil || a.Status != http.StatusUnauthorized {
+			StartProcess(all, m, "env", args...)
+			ana := m.Person("ana")
+			Eventually(t, ReadyWithin, tc.name+" answers", func() error {
+				if a, err := ana.Tries(in, m.Hosts.Echo, "/hello"); err != nil || a.Status != http.StatusUnauthorized {
 					return fmt.Errorf("%w: %d %s", err, a.Status, a.Body)
 				}
 				return nil
 			})
-			if a := ana.signsIn(in, m.Hosts.Echo); a.Status != http.StatusOK || a.URL != in.url(m.Hosts.Echo, "/") {
+			if a := ana.SignsIn(in, m.Hosts.Echo); a.Status != http.StatusOK || a.URL != in.URL(m.Hosts.Echo, "/") {
 				t.Fatalf("arrived at %s: %d %s", a.URL, a.Status, a.Body)
 			}
 			long := longAddress("/hello?q=")
-			if a := m.person("ana").signsInAt(in.url(m.Hosts.Echo, long)); a.URL != in.url(m.Hosts.Echo, long) {
+			if a := m.Person("ana").SignsInAt(in.URL(m.Hosts.Echo, long)); a.URL != in.URL(m.Hosts.Echo, long) {
 				t.Errorf("a long address: arrived at %.80s: %d %.200s", a.URL, a.Status, a.Body)
 			}
-			if e := ana.isServed(in); tc.name == "haproxy" && e.ServedBy == "" {
+			if e := ana.IsServed(in); tc.name == "haproxy" && e.ServedBy == "" {
 				t.Error("only there, the application is told all that it is told by a node")
 			}
-			ana.opensWebSocket(in)
+			ana.OpensWebSocket(in)
 			reachesTCP(ana, in, application)
-			ana.asks(in, m.Hosts.Echo, "/private/x", http.StatusForbidden)
+			ana.Asks(in, m.Hosts.Echo, "/private/x", http.StatusForbidden)
 			for _, path := range []string{"/oauth2/auth", "/envoy.service.auth.v3.Authorization/Check"} {
-				ana.asks(in, m.Hosts.SignIn, path, http.StatusNotFound)
+				ana.Asks(in, m.Hosts.SignIn, path, http.StatusNotFound)
 			}
 			isRenewed(ana, in)
 			hasATokenForPrograms(ana, in)
 			cannotSpeakForOthers(ana, in)
 
 			var own struct{ SID string }
-			if err := json.Unmarshal(ana.asks(in, m.Hosts.Echo, "/.iapmesh/user", http.StatusOK).Body, &own); err != nil {
+			if err := json.Unmarshal(ana.Asks(in, m.Hosts.Echo, "/.iapmesh/user", http.StatusOK).Body, &own); err != nil {
 				t.Fatal(err)
 			}
-			m.run("revoke", "session", own.SID, "--wait")
-			ana.asks(in, m.Hosts.Echo, "/hello", http.StatusUnauthorized)
+			m.Run("revoke", "session", own.SID, "--wait")
+			ana.Asks(in, m.Hosts.Echo, "/hello", http.StatusUnauthorized)
 			ingresses[build] = in
 		})
 	}
 
 	// A user who signed in at one ingress is signed in at all of them, also when nodes die.
-	ana := m.person("ana")
+	ana := m.Person("ana")
 	for _, in := range ingresses {
-		ana.signsIn(in, m.Hosts.Echo)
+		ana.SignsIn(in, m.Hosts.Echo)
 		break
 	}
-	east.kill()
+	east.Kill()
 	for range 3 {
 		for _, in := range ingresses {
-			ana.isServed(in)
+			ana.IsServed(in)
 		}
 	}
-	west.kill()
+	west.Kill()
 	for name, in := range ingresses {
 		if name == "haproxy-debian" { // it also asks a third node
-			ana.isServed(in)
-		} else if a, err := ana.tries(in, m.Hosts.Echo, "/hello"); err != nil || a.Status < http.StatusInternalServerError {
+			ana.IsServed(in)
+		} else if a, err := ana.Tries(in, m.Hosts.Echo, "/hello"); err != nil || a.Status < http.StatusInternalServerError {
 			t.Errorf("%s has no node that answers: %d %s, %v", name, a.Status, a.Body, err)
 		}
 	}
@@ -182,62 +182,62 @@ func TestIngressesByOthers(t *testing.T) {
 
 // sendsRequest sends a request as a program with more headers; host is the one in the request, and the address is
 // echo's.
-func sendsRequest(p *person, in region, method, host, path string, body []byte, headers http.Header) (answer, http.Header) {
-	p.t.Helper()
-	r, err := http.NewRequestWithContext(p.t.Context(), method, in.url(p.mesh.Hosts.Echo, path), bytes.NewReader(body))
+func sendsRequest(p *Person, in Region, method, host, path string, body []byte, headers http.Header) (Answer, http.Header) {
+	p.T.Helper()
+	r, err := http.NewRequestWithContext(p.T.Context(), method, in.URL(p.Mesh.Hosts.Echo, path), bytes.NewReader(body))
 	if err != nil {
-		p.t.Fatal(err)
+		p.T.Fatal(err)
 	}
 	r.Host, r.Header = host, headers
-	res, err := p.streams.Do(r)
+	res, err := p.Streams.Do(r)
 	if err != nil {
-		p.t.Fatal(err)
+		p.T.Fatal(err)
 	}
 	defer res.Body.Close()
-	a, err := read(res)
+	a, err := ReadAnswer(res)
 	if err != nil {
-		p.t.Fatal(err)
+		p.T.Fatal(err)
 	}
 	return a, res.Header
 }
 
 // isRenewed gets a new session by the cookie that renews it.
-func isRenewed(p *person, in region) {
-	p.t.Helper()
-	c, ok := p.browser.Cookie(in.url(p.mesh.Hosts.Echo, "/"), "__Host-iapmesh_renewal")
+func isRenewed(p *Person, in Region) {
+	p.T.Helper()
+	c, ok := p.Browser.Cookie(in.URL(p.Mesh.Hosts.Echo, "/"), "__Host-iapmesh_renewal")
 	if !ok {
-		p.t.Fatalf("%s has no cookie that renews the session", p.Username)
+		p.T.Fatalf("%s has no cookie that renews the session", p.Username)
 	}
-	other := p.mesh.person("ana") // another browser
+	other := p.Mesh.Person("ana") // another browser
 	a, h := sendsRequest(other, in, http.MethodGet, "", "/hello", nil, http.Header{"Cookie": {c.Name + "=" + c.Value}})
 	if got := h["Set-Cookie"]; a.Status != http.StatusOK || len(got) != 1 ||
 		!strings.HasPrefix(got[0], "__Host-iapmesh_session=") {
-		p.t.Errorf("without a session, but with %s: %d, cookies %q", c.Name, a.Status, got)
+		p.T.Errorf("without a session, but with %s: %d, cookies %q", c.Name, a.Status, got)
 	}
 }
 
 // hasATokenForPrograms sends the session's token as programs do that need Authorization for the application.
-func hasATokenForPrograms(p *person, in region) {
-	p.t.Helper()
-	program := p.mesh.person("ana") // without cookies
+func hasATokenForPrograms(p *Person, in Region) {
+	p.T.Helper()
+	program := p.Mesh.Person("ana") // without cookies
 	a, h := sendsRequest(program, in, http.MethodGet, "", "/hello", nil, http.Header{"User-Agent": {"git/2.39.5"}})
 	if got := strings.Join(h["Www-Authenticate"], ", "); a.Status != http.StatusUnauthorized ||
 		!strings.HasPrefix(got, `Basic realm="iapmesh"`) {
-		p.t.Errorf("git is not asked for a password: %d, %q", a.Status, got)
+		p.T.Errorf("git is not asked for a password: %d, %q", a.Status, got)
 	}
-	c, _ := p.browser.Cookie(in.url(p.mesh.Hosts.Echo, "/"), "__Host-iapmesh_session")
+	c, _ := p.Browser.Cookie(in.URL(p.Mesh.Hosts.Echo, "/"), "__Host-iapmesh_session")
 	a, _ = sendsRequest(program, in, http.MethodGet, "", "/hello", nil, http.Header{
 		"Proxy-Authorization": {"Bearer " + c.Value}, "Authorization": {"Basic YTpi"}})
 	var e app.Echo
 	if err := json.Unmarshal(a.Body, &e); err != nil || !e.Verified || e.Headers.Get("Authorization") != "Basic YTpi" ||
 		len(e.Headers["Proxy-Authorization"]) > 0 {
-		p.t.Errorf("with a token in Proxy-Authorization: %d %s, %v", a.Status, a.Body, err)
+		p.T.Errorf("with a token in Proxy-Authorization: %d %s, %v", a.Status, a.Body, err)
 	}
 }
 
 // cannotSpeakForOthers tries to mislead the ingress, the node and the application by headers.
-func cannotSpeakForOthers(p *person, in region) {
-	p.t.Helper()
+func cannotSpeakForOthers(p *Person, in Region) {
+	p.T.Helper()
 	a, _ := sendsRequest(p, in, http.MethodPost, "", "/hello", make([]byte, 300_000), http.Header{
 		"X-Iapmesh-Jwt-Assertion": {"forged", "forged"}, "Proxy-Authorization": {"Basic YTpi"},
 		"Cookie": {"a=1"}, "Authorization": {"Basic YTpi"}, "X_Iapmesh_Jwt-Assertion": {"forged"},
@@ -245,17 +245,17 @@ func cannotSpeakForOthers(p *person, in region) {
 	})
 	var e app.Echo
 	if err := json.Unmarshal(a.Body, &e); err != nil || a.Status != http.StatusOK {
-		p.t.Fatalf("a form with forged headers: %d %s, %v", a.Status, a.Body, err)
+		p.T.Fatalf("a form with forged headers: %d %s, %v", a.Status, a.Body, err)
 	}
 	for name, values := range e.Headers {
 		if strings.Contains(name, "_") && values[0] != "" {
-			p.t.Errorf("the application got %s: %q, which it may read with dashes", name, values)
+			p.T.Errorf("the application got %s: %q, which it may read with dashes", name, values)
 		}
 	}
 	if !e.Verified || e.Claims.Email != p.Username || e.BodyBytes != 300_000 || len(e.Headers[app.AssertionHeader]) != 1 ||
 		len(e.Headers["Proxy-Authorization"])+len(e.Headers["Upgrade"]) > 0 ||
 		e.Headers.Get("Cookie") != "a=1" || e.Headers.Get("Authorization") != "Basic YTpi" {
-		p.t.Errorf("the application saw %+v", e)
+		p.T.Errorf("the application saw %+v", e)
 	}
 
 	// Over another protocol, the application would get requests that nobody has decided on.
@@ -264,13 +264,13 @@ func cannotSpeakForOthers(p *person, in region) {
 	e = app.Echo{}
 	if err := json.Unmarshal(a.Body, &e); a.Status == http.StatusOK && (err != nil || len(e.Headers["Upgrade"]) > 0) ||
 		a.Status == http.StatusSwitchingProtocols {
-		p.t.Errorf("the application was asked for another protocol: %d %+v", a.Status, e)
+		p.T.Errorf("the application was asked for another protocol: %d %+v", a.Status, e)
 	}
 
 	a, _ = sendsRequest(p, in, http.MethodGet, "", "/hello", nil, http.Header{"Connection": {"X-Iapmesh-Jwt-Assertion"}})
 	e = app.Echo{}
 	if err := json.Unmarshal(a.Body, &e); err != nil || len(e.Headers["X-Iapmesh-Jwt-Assertion"]) != 1 {
-		p.t.Errorf("the user has named the assertion away: %d %s", a.Status, a.Body)
+		p.T.Errorf("the user has named the assertion away: %d %s", a.Status, a.Body)
 	}
 
 	for _, n := range []int{50, 64, 75, 95} { // the answer to the ingress names them all
@@ -279,50 +279,50 @@ func cannotSpeakForOthers(p *person, in region) {
 			many.Set(fmt.Sprintf("X-Iapmesh-%d", i), "x")
 		}
 		if a, _ := sendsRequest(p, in, http.MethodGet, "", "/private/x", nil, many); a.Status < http.StatusBadRequest {
-			p.t.Errorf("with %d headers: %d %s", n, a.Status, a.Body)
+			p.T.Errorf("with %d headers: %d %s", n, a.Status, a.Body)
 		}
 		if a, _ := sendsRequest(p, in, http.MethodGet, "", "/hello", nil, many); n < 64 && a.Status != http.StatusOK {
-			p.t.Errorf("with %d headers: %d %s", n, a.Status, a.Body)
+			p.T.Errorf("with %d headers: %d %s", n, a.Status, a.Body)
 		}
 	}
 
 	for _, path := range []string{"//private/x", "/x/../private/x", "/./private/x", "/%70rivate/x", "/private%2fx",
 		"/%2fprivate/x", "/private;a/x", "/PRIVATE/x", "/.iapmesh/../private/x", "/.iapmesh/%2e%2e/private/x"} {
 		if a, _ := sendsRequest(p, in, http.MethodGet, "", path, nil, http.Header{}); a.Status < http.StatusBadRequest {
-			p.t.Errorf("%s: %d %s", path, a.Status, a.Body)
+			p.T.Errorf("%s: %d %s", path, a.Status, a.Body)
 		}
 	}
 
 	// By the form that the ingress does not use, users can only harm themselves.
 	if a, _ := sendsRequest(p, in, http.MethodGet, "", "/private/x", nil, http.Header{
-		"X-Original-Url": {"https://" + p.mesh.Hosts.Echo + "/"}, "X-Original-Method": {"GET"},
+		"X-Original-Url": {"https://" + p.Mesh.Hosts.Echo + "/"}, "X-Original-Method": {"GET"},
 		"X-Forwarded-Uri": {"/"}, "X-Forwarded-Method": {"GET"},
 	}); a.Status != http.StatusBadRequest && a.Status != http.StatusForbidden {
-		p.t.Errorf("with a forged address: %d %s", a.Status, a.Body)
+		p.T.Errorf("with a forged address: %d %s", a.Status, a.Body)
 	}
 
 	// Nor by naming a host that is open to everybody, which the ingress does not serve.
 	_, port, _ := net.SplitHostPort(in.Proxy)
 	if a, _ := sendsRequest(p, in, http.MethodGet, "open.localhost:"+port, "/private/x", nil, nil); a.Status == http.StatusOK &&
 		len(a.Body) > 0 {
-		p.t.Errorf("as another host: %d %s", a.Status, a.Body)
+		p.T.Errorf("as another host: %d %s", a.Status, a.Body)
 	}
 }
 
 // ingressForwardsEcho takes the upstreams from the route echo, for an ingress forwards to it, and returns the
 // application's address. Nobody may open its /private/, or come from
 // 192.0.2.1.
-func ingressForwardsEcho(m *devMesh) string {
-	m.t.Helper()
+func ingressForwardsEcho(m *DevMesh) string {
+	m.T.Helper()
 	text, err := os.ReadFile(m.MeshYAML)
 	if err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 	upstreams := regexp.MustCompile(`upstreams:\n(?:- \{url: http://(\S+), region: .*\n)+`)
 	found := upstreams.FindString(string(text))
 	application := regexp.MustCompile(`http://([^, ]+), region: eu-west`).FindStringSubmatch(found)
 	if application == nil {
-		m.t.Fatalf("no upstream of echo in\n%s", text)
+		m.T.Fatalf("no upstream of echo in\n%s", text)
 	}
 	changed := strings.NewReplacer(found, "deny: [{anyone: true, paths: [/private/]}, {anyone: true, ips: [192.0.2.1/32]}]\n",
 		"name: mesh\n", "name: mesh\ningresses: [127.0.0.0/8]\n").Replace(string(text)) + `
@@ -340,9 +340,9 @@ identity_providers: [dev]
 allow: [{authenticated: true}]
 `
 	if err := os.WriteFile(m.MeshYAML, []byte(changed), 0o600); err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
-	m.run("apply", "-f", m.MeshYAML, "--wait")
+	m.Run("apply", "-f", m.MeshYAML, "--wait")
 	return application[1]
 }
 
@@ -352,7 +352,7 @@ func program(t *testing.T, name, from string) string {
 	if from == "debian" {
 		path, err := exec.LookPath(name)
 		if err != nil {
-			lacks(t, name)
+			Lacks(t, name)
 		}
 		return path
 	}
@@ -379,38 +379,22 @@ func examples(t *testing.T, guide, name string) []string {
 	return found
 }
 
-// writeJoined writes one file with the content of others.
-func writeJoined(t testing.TB, path string, parts ...string) {
-	t.Helper()
-	var all []byte
-	for _, part := range parts {
-		data, err := os.ReadFile(part)
-		if err != nil {
-			t.Fatal(err)
-		}
-		all = append(all, data...)
-	}
-	if err := os.WriteFile(path, all, 0o600); err != nil {
-		t.Fatal(err)
-	}
-}
-
 // reachesTCP connects to an application as iapmesh connect does, and speaks HTTP with it.
-func reachesTCP(p *person, in region, application string) {
-	p.t.Helper()
-	ctx, cancel := context.WithTimeout(p.t.Context(), requestWithin)
+func reachesTCP(p *Person, in Region, application string) {
+	p.T.Helper()
+	ctx, cancel := context.WithTimeout(p.T.Context(), RequestWithin)
 	defer cancel()
 	_, port, _ := net.SplitHostPort(application)
-	c, _, err := websocket.Dial(ctx, in.url(p.mesh.Hosts.Echo, "/.iapmesh/tcp/"+port), &websocket.DialOptions{
-		HTTPClient: p.streams})
+	c, _, err := websocket.Dial(ctx, in.URL(p.Mesh.Hosts.Echo, "/.iapmesh/tcp/"+port), &websocket.DialOptions{
+		HTTPClient: p.Streams})
 	if err != nil {
-		p.t.Fatalf("connect to %s: %v", application, err)
+		p.T.Fatalf("connect to %s: %v", application, err)
 	}
 	defer c.CloseNow()
 	if err := c.Write(ctx, websocket.MessageBinary, []byte("GET /hello HTTP/1.0\r\n\r\n")); err != nil {
-		p.t.Fatal(err)
+		p.T.Fatal(err)
 	}
 	if _, got, err := c.Read(ctx); !strings.HasPrefix(string(got), "HTTP/1.") {
-		p.t.Errorf("%s answers %q, %v", application, got, err)
+		p.T.Errorf("%s answers %q, %v", application, got, err)
 	}
 }

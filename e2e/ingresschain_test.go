@@ -18,13 +18,13 @@ import (
 // sendsTwoIntermediates gives the nodes a chain like that of Let's Encrypt: the mesh's development CA is
 // cross-signed by another one, which a root has signed. It returns the file of this root. newHost is
 // the last one that a route has got: dev replaces the chain for it.
-func sendsTwoIntermediates(m *devMesh, newHost string) (roots string) {
-	t := m.t
+func sendsTwoIntermediates(m *DevMesh, newHost string) (roots string) {
+	t := m.T
 	t.Helper()
-	file := filepath.Join(m.dir, "tls.pem")
+	file := filepath.Join(m.Dir, "tls.pem")
 	var pair tls.Certificate
-	eventually(t, doneWithin, "dev has issued a certificate for "+newHost, func() (err error) {
-		if pair, err = tls.LoadX509KeyPair(file, filepath.Join(m.dir, "tls-key.pem")); err != nil {
+	Eventually(t, DoneWithin, "dev has issued a certificate for "+newHost, func() (err error) {
+		if pair, err = tls.LoadX509KeyPair(file, filepath.Join(m.Dir, "tls-key.pem")); err != nil {
 			return err
 		}
 		return pair.Leaf.VerifyHostname(newHost)
@@ -51,12 +51,12 @@ func sendsTwoIntermediates(m *devMesh, newHost string) (roots string) {
 		}
 		return text
 	}
-	roots, pool := filepath.Join(m.dir, "ingress-roots.pem"), x509.NewCertPool()
+	roots, pool := filepath.Join(m.Dir, "ingress-roots.pem"), x509.NewCertPool()
 	pool.AppendCertsFromPEM(write(roots, sign(root, root, rootKey)))
 	write(file, pair.Certificate[0], sign(own, middle, middleKey), sign(middle, root, rootKey))
 	dialer := tls.Dialer{Config: &tls.Config{ServerName: m.Hosts.SignIn, RootCAs: pool}}
 	for _, r := range m.Regions {
-		eventually(t, doneWithin, r.Name+" sends the longer chain", func() error {
+		Eventually(t, DoneWithin, r.Name+" sends the longer chain", func() error {
 			c, err := dialer.DialContext(t.Context(), "tcp", r.Proxy)
 			if err != nil {
 				return err

@@ -18,9 +18,9 @@ import (
 // only the nodes' ports lead out.
 type kubectlStory struct {
 	t        *testing.T
-	mesh     *devMesh
-	cluster  *kubeCluster // as its administrator, without the mesh
-	ana, bob *kubeCluster // ana may write, and bob only read
+	mesh     *DevMesh
+	cluster  *KubeCluster // as its administrator, without the mesh
+	ana, bob *KubeCluster // ana may write, and bob only read
 }
 
 const kubeHost = "prod.localhost"
@@ -28,10 +28,10 @@ const kubeHost = "prod.localhost"
 // TestKubectl has only an API server. TestKubectlWithPods has the rest.
 func TestKubectl(t *testing.T) {
 	t.Parallel()
-	cluster := startKubeAPI(t)
-	s := startKubectlStory(t, cluster, cluster.makesToken)
+	cluster := StartKubeAPI(t)
+	s := startKubectlStory(t, cluster, cluster.MakesToken)
 	s.actsAsTheUser()
-	s.ana.does("kubectl run web --image registry.example.com/pause:1")
+	s.ana.Does("kubectl run web --image registry.example.com/pause:1")
 	s.readsOnly("exec web -- true", "get --raw /api/v1/namespaces/default/pods/web/proxy/", "delete pod web")
 	s.prints(s.bob, `export KUBECONFIG=$PWD/own.yaml; kubectl config set-context mine >&2
 		iapmesh kubeconfig --all --merge >&2; kubectl config get-contexts mine -o name
@@ -43,7 +43,7 @@ func TestKubectl(t *testing.T) {
 	watch := s.opens("kubectl get pods --watch -o name", "pod/web")
 	s.revokes(watch)
 	doctorSays(s.mesh, "it accepts a request with the route's headers")
-	cluster.does("kubectl delete clusterrolebinding iapmesh-gateway")
+	cluster.Does("kubectl delete clusterrolebinding iapmesh-gateway")
 	doctorSays(s.mesh, "it does not let the route's credential impersonate users")
 }
 
@@ -52,57 +52,50 @@ const onlySPDY = "export KUBECTL_REMOTE_COMMAND_WEBSOCKETS=false KUBECTL_PORT_FO
 // refusesUnrecordedSPDY needs a pod that has a machine, but no kubelet.
 func (s *kubectlStory) refusesUnrecordedSPDY() {
 	s.t.Helper()
-	s.cluster.does(`echo '{apiVersion: v1, kind: Node, metadata: {name: absent},
+	s.cluster.Does(`echo '{apiVersion: v1, kind: Node, metadata: {name: absent},
 		status: {addresses: [{type: InternalIP, address: 127.0.0.1}]}}' | tr -d '\t' | kubectl create -f -
 		kubectl run placed --image registry.example.com/pause:1 --overrides '{"spec": {"nodeName": "absent"}}'`)
-	s.ana.refuses(onlySPDY+"kubectl exec placed -- true", "iapmesh: This route records the output of commands")
+	s.ana.Refuses(onlySPDY+"kubectl exec placed -- true", "iapmesh: This route records the output of commands")
 }
 
 // runsCommandsBySPDY has the route record no content for a while.
 func (s *kubectlStory) runsCommandsBySPDY() {
 	s.t.Helper()
-	route := s.cluster.dir + "/route.yaml"
-	replace(s.t, route, "content: true", "content: false")
-	s.mesh.run("apply", "-f", route, "--wait")
+	route := s.cluster.Dir + "/route.yaml"
+	ReplaceInFile(s.t, route, "content: true", "content: false")
+	s.mesh.Run("apply", "-f", route, "--wait")
 	s.prints(s.ana, onlySPDY+"echo by SPDY | kubectl exec -i web -- sh -c 'cat; exit 3' || echo $?", "by SPDY\n3")
-	replace(s.t, route, "content: false", "content: true")
-	s.mesh.run("apply", "-f", route, "--wait")
+	ReplaceInFile(s.t, route, "content: false", "content: true")
+	s.mesh.Run("apply", "-f", route, "--wait")
 }
 
 // watchesByWebSocket is what a dashboard of a reader does.
 func (s *kubectlStory) watchesByWebSocket() {
 	s.t.Helper()
-	url := s.mesh.In("eu-west").url(kubeHost, "")
+	url := s.mesh.In("eu-west").URL(kubeHost, "")
 	s.prints(s.bob, `curl -si --http1.1 -m 2 -o answer --cacert "$SSL_CERT_FILE" -H "Origin: http://localhost:4466" \
 		-H "Authorization: Bearer $(iapmesh token `+url+`)" -H "Connection: Upgrade" -H "Upgrade: websocket" \
 		-H "Sec-WebSocket-Version: 13" -H "Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==" \
 		"`+strings.TrimSuffix(url, "/")+`/api/v1/pods?watch=1" || true; head -c 12 answer`, "HTTP/1.1 101")
 }
 
-// makesToken does what the controller manager would do.
-func (k *kubeCluster) makesToken() {
-	k.does(`kubectl create serviceaccount default
-		kubectl -n kube-system patch secret iapmesh-gateway \
-			-p "{\"stringData\": {\"token\": \"$(kubectl -n kube-system create token iapmesh-gateway)\"}}"`)
-}
-
 func TestKubectlWithPods(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}
-	cluster := startKubeMachine(t, newKubeCgroups(t))
-	cluster.await("the machine is ready",
+	cluster := StartKubeMachine(t, NewKubeCgroups(t))
+	cluster.Await("the machine is ready",
 		"kubectl wait --for=condition=Ready node/node && kubectl get serviceaccount default")
-	cluster.does("sh images.sh")
+	cluster.Does("sh images.sh")
 	s := startKubectlStory(t, cluster, func() {
-		cluster.await("the Secret has a token",
+		cluster.Await("the Secret has a token",
 			"kubectl -n kube-system get secret iapmesh-gateway -o jsonpath={.data.token} | grep .")
 	})
-	s.bob.does("kubectl get pods") // by the guide's role alone
+	s.bob.Does("kubectl get pods") // by the guide's role alone
 	s.actsAsTheUser()
 
-	s.ana.write("web/Chart.yaml", "{apiVersion: v2, name: web, version: 1.0.0}")
-	s.ana.write("web/templates/pod.yaml", `---
+	s.ana.Write("web/Chart.yaml", "{apiVersion: v2, name: web, version: 1.0.0}")
+	s.ana.Write("web/templates/pod.yaml", `---
 {apiVersion: v1, kind: Pod, metadata: {name: web}, spec: {terminationGracePeriodSeconds: 1, containers: [
  {name: web, image: "registry.example.com/pause:1", stdin: true, command: [/bin/sh, -c,
   'echo served >/tmp/index.html; httpd -p 8080 -h /tmp; echo started; while read -r l; do echo "got $l"; done']}]}}`)
@@ -112,12 +105,12 @@ func TestKubectlWithPods(t *testing.T) {
 	// At the end of its input, script would type a character, which the terminal echoes.
 	s.prints(s.ana, `mkfifo keys; script <>keys -qec 'stty cols 132 rows 43
 		kubectl exec -it web -- sh -c "test -t 1 && echo in a termi\\nal"' /dev/null`, "in a terminal")
-	s.ana.does(`head -c 20M /dev/urandom >up; kubectl cp up web:/tmp/file; kubectl cp web:/tmp/file down; cmp up down`)
+	s.ana.Does(`head -c 20M /dev/urandom >up; kubectl cp up web:/tmp/file; kubectl cp web:/tmp/file down; cmp up down`)
 	s.prints(s.ana, "kubectl get --raw /api/v1/namespaces/default/pods/web:8080/proxy/", "served")
 	s.readsOnly("exec web -- true", "attach web", "port-forward web 18081:8080", "cp web:/tmp/file other",
 		"get --raw /api/v1/namespaces/default/pods/web:8080/proxy/")
-	s.ana.does("cp -r web other; sed -i 's/{name: web}/{name: other}/' other/templates/pod.yaml")
-	s.ana.does("helm install other ./other; helm upgrade other ./other; helm uninstall other --wait")
+	s.ana.Does("cp -r web other; sed -i 's/{name: web}/{name: other}/' other/templates/pod.yaml")
+	s.ana.Does("helm install other ./other; helm upgrade other ./other; helm uninstall other --wait")
 	s.servesAService()
 	s.runsCommandsBySPDY()
 
@@ -154,37 +147,37 @@ func guideBlock(t *testing.T, heading string, n int) string {
 }
 
 // startKubectlStory follows the guide. awaitToken returns when the Secret of the mesh has its token.
-func startKubectlStory(t *testing.T, cluster *kubeCluster, awaitToken func()) *kubectlStory {
+func startKubectlStory(t *testing.T, cluster *KubeCluster, awaitToken func()) *kubectlStory {
 	t.Helper()
-	m := startMesh(t)
+	m := StartMesh(t)
 	s := &kubectlStory{t: t, mesh: m, cluster: cluster}
 	for _, r := range m.Regions {
 		forwardOutOfCluster(cluster, r.API)
 		forwardOutOfCluster(cluster, r.Proxy)
 	}
-	cluster.does("echo 127.0.0.1 " + kubeHost + " >>/etc/hosts\n" + guideBlock(t, "Set up the cluster", 0))
+	cluster.Does("echo 127.0.0.1 " + kubeHost + " >>/etc/hosts\n" + guideBlock(t, "Set up the cluster", 0))
 	awaitToken()
-	cluster.does("export IAPMESH_PROFILE=" + m.profile + "\n" +
+	cluster.Does("export IAPMESH_PROFILE=" + m.Profile + "\n" +
 		strings.Replace(guideBlock(t, "Set up the cluster", 1), "eu-west", "us-east", 1))
 
-	upstream := fmt.Sprintf(`"https://%s", server_name: %s, ca: %q, region: us-east`, forwardIntoCluster(cluster, kubeAddress+":6443"),
-		kubeAddress, cluster.does("cat ca.crt"))
-	cluster.write("route.yaml", strings.NewReplacer(`"https://10.0.0.2:6443", region: eu-west`, upstream,
+	upstream := fmt.Sprintf(`"https://%s", server_name: %s, ca: %q, region: us-east`, forwardIntoCluster(cluster, KubeAddress+":6443"),
+		KubeAddress, cluster.Does("cat ca.crt"))
+	cluster.Write("route.yaml", strings.NewReplacer(`"https://10.0.0.2:6443", region: eu-west`, upstream,
 		"prod.k8s.example.com", kubeHost).Replace(guideBlock(t, "Add the route", 0))+"audit: {content: true}\n")
-	m.run("apply", "-f", cluster.dir+"/route.yaml", "--wait")
+	m.Run("apply", "-f", cluster.Dir+"/route.yaml", "--wait")
 
 	here := m.In("eu-west")
-	user := func(name string) *kubeCluster {
+	user := func(name string) *KubeCluster {
 		u := *cluster
-		u.dir = t.TempDir()
-		own := []string{"HOME=" + u.dir, "XDG_CONFIG_HOME=" + u.dir, "SSL_CERT_FILE=" + m.CAFile,
-			"KUBECONFIG=" + u.dir + "/prod.yaml", "DBUS_SESSION_BUS_ADDRESS=none:"}
-		u.env = slices.Concat(cluster.env, own)
-		u.does("iapmesh kubeconfig " + here.url(kubeHost, "") + " >prod.yaml")
+		u.Dir = t.TempDir()
+		own := []string{"HOME=" + u.Dir, "XDG_CONFIG_HOME=" + u.Dir, "SSL_CERT_FILE=" + m.CAFile,
+			"KUBECONFIG=" + u.Dir + "/prod.yaml", "DBUS_SESSION_BUS_ADDRESS=none:"}
+		u.Env = slices.Concat(cluster.Env, own)
+		u.Does("iapmesh kubeconfig " + here.URL(kubeHost, "") + " >prod.yaml")
 		if name == "ana" {
-			u.refuses("kubectl get --raw /version", "Sign in: iapmesh login "+kubeHost)
+			u.Refuses("kubectl get --raw /version", "Sign in: iapmesh login "+kubeHost)
 		}
-		signsInCommandLine(m.person(name), here, kubeHost, slices.Concat(m.env, own))
+		signsInCommandLine(m.Person(name), here, kubeHost, slices.Concat(m.Env, own))
 		return &u
 	}
 	s.ana, s.bob = user("ana"), user("bob")
@@ -192,27 +185,27 @@ func startKubectlStory(t *testing.T, cluster *kubeCluster, awaitToken func()) *k
 }
 
 // forwardOutOfCluster has an address of the machine's loopback lead to the same address of the test's.
-func forwardOutOfCluster(k *kubeCluster, address string) {
-	k.t.Helper()
+func forwardOutOfCluster(k *KubeCluster, address string) {
+	k.T.Helper()
 	var l net.Listener
-	if err := k.inNetwork(func() (err error) {
+	if err := k.InNetwork(func() (err error) {
 		l, err = net.Listen("tcp", address)
 		return err
 	}); err != nil {
-		k.t.Fatal(err)
+		k.T.Fatal(err)
 	}
-	joinAll(k.t, l, func() (net.Conn, error) { return net.Dial("tcp", address) })
+	joinAll(k.T, l, func() (net.Conn, error) { return net.Dial("tcp", address) })
 }
 
 // forwardIntoCluster returns an address of the test's loopback that leads to an address of the machine.
-func forwardIntoCluster(k *kubeCluster, address string) string {
-	k.t.Helper()
+func forwardIntoCluster(k *KubeCluster, address string) string {
+	k.T.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
-		k.t.Fatal(err)
+		k.T.Fatal(err)
 	}
-	joinAll(k.t, l, func() (conn net.Conn, err error) {
-		err = k.inNetwork(func() (err error) {
+	joinAll(k.T, l, func() (conn net.Conn, err error) {
+		err = k.InNetwork(func() (err error) {
 			conn, err = net.Dial("tcp", address)
 			return err
 		})
@@ -245,17 +238,17 @@ func joinAll(t *testing.T, l net.Listener, dial func() (net.Conn, error)) {
 	}()
 }
 
-func (s *kubectlStory) prints(user *kubeCluster, script, want string) {
+func (s *kubectlStory) prints(user *KubeCluster, script, want string) {
 	s.t.Helper()
-	if got := user.does(script); got != want {
+	if got := user.Does(script); got != want {
 		s.t.Errorf("%s: %q, want %q", script, got, want)
 	}
 }
 
 // isRefused runs kubectl, which must print a sentence of the mesh. It returns the request's id.
-func (s *kubectlStory) isRefused(user *kubeCluster, args, why string) string {
+func (s *kubectlStory) isRefused(user *KubeCluster, args, why string) string {
 	s.t.Helper()
-	out, err := user.try("exec 2>&1; kubectl " + args)
+	out, err := user.Try("exec 2>&1; kubectl " + args)
 	found := regexp.MustCompile(`iapmesh: .*` + why + `.* Request ([0-9a-f]{32})`).FindStringSubmatch(out)
 	if err == nil || found == nil {
 		s.t.Fatalf("kubectl %s: want a refusal with %q, got %v: %s", args, why, err == nil, out)
@@ -268,7 +261,7 @@ func (s *kubectlStory) isRefused(user *kubeCluster, args, why string) string {
 
 func (s *kubectlStory) actsAsTheUser() {
 	s.t.Helper()
-	who := s.ana.does("kubectl auth whoami")
+	who := s.ana.Does("kubectl auth whoami")
 	for _, want := range []string{`Username +iapmesh:dev/\S+`, `Groups +\[iapmesh:dev/engineering system:authenticated]`,
 		`Extra: email +\[ana@example.com]`, `Extra: request-id +\[[0-9a-f]{32}]`} {
 		if !regexp.MustCompile(want).MatchString(who) {
@@ -276,18 +269,18 @@ func (s *kubectlStory) actsAsTheUser() {
 		}
 	}
 	s.isRefused(s.bob, "get secrets --as bob --as-group system:masters", "--as")
-	s.bob.refuses("kubectl get secrets", `User "iapmesh:dev/`) // by RBAC
+	s.bob.Refuses("kubectl get secrets", `User "iapmesh:dev/`) // by RBAC
 }
 
 // readsOnly has the mesh refuse bob what the cluster would allow.
 func (s *kubectlStory) readsOnly(commands ...string) {
 	s.t.Helper()
-	s.cluster.does("kubectl create clusterrolebinding all --clusterrole cluster-admin --group iapmesh:dev/finance")
-	s.bob.await("bob reads everything", "kubectl get secrets")
+	s.cluster.Does("kubectl create clusterrolebinding all --clusterrole cluster-admin --group iapmesh:dev/finance")
+	s.bob.Await("bob reads everything", "kubectl get secrets")
 	for _, args := range commands {
 		id := s.isRefused(s.bob, args, "You do not have access")
 		if strings.HasPrefix(args, "get") {
-			says(&s.mesh.commandLine, false, "POST", "explain", id)
+			Says(&s.mesh.CommandLine, false, "POST", "explain", id)
 		}
 	}
 }
@@ -297,10 +290,10 @@ func (s *kubectlStory) opens(script, text string) <-chan time.Time {
 	s.t.Helper()
 	file, ended := filepath.Join(s.t.TempDir(), "out"), make(chan time.Time, 1)
 	go func() { // it ends with the machine at the latest
-		_, _ = s.ana.try("exec >" + file + " 2>&1; " + script)
+		_, _ = s.ana.Try("exec >" + file + " 2>&1; " + script)
 		ended <- time.Now()
 	}()
-	eventually(s.t, doneWithin, script+" prints "+text, func() error {
+	Eventually(s.t, DoneWithin, script+" prints "+text, func() error {
 		if out, err := os.ReadFile(file); !strings.Contains(string(out), text) {
 			return fmt.Errorf("%q, %w", out, err)
 		}
@@ -317,13 +310,13 @@ func (s *kubectlStory) revokes(streams ...<-chan time.Time) (longest time.Durati
 			s.t.Fatalf("stream %d has ended too early", i)
 		}
 	}
-	s.mesh.run("revoke", "user", "ana@example.com", "--wait")
+	s.mesh.Run("revoke", "user", "ana@example.com", "--wait")
 	revoked := time.Now()
 	for i, ended := range streams {
 		select {
 		case at := <-ended:
 			longest = max(longest, at.Sub(revoked))
-		case <-time.After(endWithin):
+		case <-time.After(EndWithin):
 			s.t.Fatalf("stream %d outlasts the revocation", i)
 		}
 	}
@@ -335,12 +328,12 @@ func (s *kubectlStory) revokes(streams ...<-chan time.Time) (longest time.Durati
 // servesAService lets a service in by its key.
 func (s *kubectlStory) servesAService() {
 	s.t.Helper()
-	route, key := s.cluster.dir+"/route.yaml", s.cluster.dir+"/ci.key"
-	replace(s.t, route, "allow:\n", "allow:\n  - {services: [ci]}\n")
-	s.cluster.does(`printf -- '---\n{kind: Service, name: ci}' >>route.yaml`)
-	s.mesh.run("apply", "-f", route, "--wait")
-	s.mesh.run("key", "issue", "--service", "ci", "--key-out", key, "--wait")
-	s.prints(s.bob, "iapmesh kubeconfig "+s.mesh.In("eu-west").url(kubeHost, "")+" --key-file "+key+" >ci.yaml\n"+
+	route, key := s.cluster.Dir+"/route.yaml", s.cluster.Dir+"/ci.key"
+	ReplaceInFile(s.t, route, "allow:\n", "allow:\n  - {services: [ci]}\n")
+	s.cluster.Does(`printf -- '---\n{kind: Service, name: ci}' >>route.yaml`)
+	s.mesh.Run("apply", "-f", route, "--wait")
+	s.mesh.Run("key", "issue", "--service", "ci", "--key-out", key, "--wait")
+	s.prints(s.bob, "iapmesh kubeconfig "+s.mesh.In("eu-west").URL(kubeHost, "")+" --key-file "+key+" >ci.yaml\n"+
 		"kubectl --kubeconfig ci.yaml auth whoami -o jsonpath={.status.userInfo.username}", "iapmesh:service/ci")
 }
 
@@ -348,8 +341,8 @@ func (s *kubectlStory) servesAService() {
 func (s *kubectlStory) isRecorded() {
 	s.t.Helper()
 	id := ""
-	eventually(s.t, doneWithin, "the command is in the audit log", func() error {
-		out, err := s.mesh.try("audit", "query", "--route", "prod", "--limit", "0", "-o", "json")
+	Eventually(s.t, DoneWithin, "the command is in the audit log", func() error {
+		out, err := s.mesh.Try("audit", "query", "--route", "prod", "--limit", "0", "-o", "json")
 		for line := range strings.Lines(out) {
 			if strings.Contains(line, `"command":"sh -c \"test -t 1 `) {
 				id = regexp.MustCompile(`"request_id":"(\w+)"`).FindStringSubmatch(line)[1]
@@ -358,9 +351,9 @@ func (s *kubectlStory) isRecorded() {
 		}
 		return fmt.Errorf("not among %d bytes: %w", len(out), err)
 	})
-	says(&s.mesh.commandLine, false, "in a terminal", "audit", "recording", id)
-	if cast := s.mesh.run("audit", "recording", id); !regexp.MustCompile(`132x43|"width": ?132`).MatchString(cast) {
+	Says(&s.mesh.CommandLine, false, "in a terminal", "audit", "recording", id)
+	if cast := s.mesh.Run("audit", "recording", id); !regexp.MustCompile(`132x43|"width": ?132`).MatchString(cast) {
 		s.t.Errorf("the recording lacks the size of the terminal: %s", cast)
 	}
-	s.mesh.verifiesAuditLog()
+	s.mesh.VerifiesAuditLog()
 }

@@ -26,61 +26,62 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
+// The machine that runs Kubernetes.
 const (
-	kubeAddress = "10.0.0.5" // of the machine, as testdata/kubernetes says it
+	KubeAddress = "10.0.0.5" // of the machine, as testdata/kubernetes says it
 	kubeWithin  = 10 * time.Minute
 )
 
-// kubeCluster is a real Kubernetes on one machine, from the programs that `make kubernetes` installs. The
+// KubeCluster is a real Kubernetes on one machine, from the programs that `make kubernetes` installs. The
 // machine has its own network, mounts, processes and cgroups, and no route out.
-type kubeCluster struct {
-	t        *testing.T
-	dir      string // where commands run; it has a link to deploy/
-	programs string
-	env      []string
-	pid      int // of the machine's first process
+type KubeCluster struct {
+	T        *testing.T
+	Dir      string // where commands run; it has a link to deploy/
+	Programs string
+	Env      []string
+	PID      int // of the machine's first process
 	input    io.Writer
 	replies  *bufio.Reader
 }
 
-// startKubeAPI starts only the API server. It checks and stores objects, and runs nothing.
-func startKubeAPI(t *testing.T) *kubeCluster {
+// StartKubeAPI starts only the API server. It checks and stores objects, and runs nothing.
+func StartKubeAPI(t *testing.T) *KubeCluster {
 	t.Helper()
-	return startKubeMachine(t, nil)
+	return StartKubeMachine(t, nil)
 }
 
-// startKubernetes also runs pods. It has the released image as registry.example.com/iapmesh:1.2.3, and ten
+// StartKubernetes also runs pods. It has the released image as registry.example.com/iapmesh:1.2.3, and ten
 // disks.
-func startKubernetes(t *testing.T) *kubeCluster {
+func StartKubernetes(t *testing.T) *KubeCluster {
 	t.Helper()
-	needsReleaseTools(t, "nft")
+	NeedsReleaseTools(t, "nft")
 	images, err := filepath.Glob(filepath.Join(os.Getenv("IAPMESH_RELEASE"), "*.oci.tar"))
 	if err != nil || len(images) != 1 {
 		t.Fatalf("images %q, %v", images, err)
 	}
-	k := startKubeMachine(t, newKubeCgroups(t))
+	k := StartKubeMachine(t, NewKubeCgroups(t))
 	k.tell("services")
-	k.await("the machine is ready", "kubectl wait --for=condition=Ready node/node && kubectl get serviceaccount default")
-	k.does("sh images.sh " + images[0])
+	k.Await("the machine is ready", "kubectl wait --for=condition=Ready node/node && kubectl get serviceaccount default")
+	k.Does("sh images.sh " + images[0])
 	var disks strings.Builder
 	for i := range 10 {
 		fmt.Fprintf(&disks, `---
 {apiVersion: v1, kind: PersistentVolume, metadata: {name: disk%[1]d}, spec: {capacity: {storage: 100Gi},
  accessModes: [ReadWriteOnce], local: {path: %[2]s/disk%[1]d}, nodeAffinity: {required: {nodeSelectorTerms: [
   {matchExpressions: [{key: kubernetes.io/hostname, operator: Exists}]}]}}}}
-`, i, k.dir)
+`, i, k.Dir)
 	}
-	k.write("disks.yaml", disks.String())
-	k.does("mkdir disk{0..9} && kubectl create -f disks.yaml")
+	k.Write("disks.yaml", disks.String())
+	k.Does("mkdir disk{0..9} && kubectl create -f disks.yaml")
 	return k
 }
 
-// newKubeCgroups makes a cgroup below that of the test in each hierarchy, and returns their directories.
-func newKubeCgroups(t *testing.T) map[string]string {
+// NewKubeCgroups makes a cgroup below that of the test in each hierarchy, and returns their directories.
+func NewKubeCgroups(t *testing.T) map[string]string {
 	t.Helper()
 	own, err := os.ReadFile("/proc/self/cgroup")
 	if err != nil || !bytes.Contains(own, []byte(":memory:")) {
-		lacks(t, "cgroup v1")
+		Lacks(t, "cgroup v1")
 	}
 	name, dirs := "iapmesh-e2e-"+rand.Text(), map[string]string{}
 	for line := range strings.Lines(string(own)) {
@@ -91,19 +92,19 @@ func newKubeCgroups(t *testing.T) map[string]string {
 		}
 		dir := filepath.Join("/sys/fs/cgroup", strings.TrimPrefix(hierarchy, "name="), fields[2], name)
 		if err := os.Mkdir(dir, 0o755); err != nil {
-			lacks(t, "the right to make cgroups: "+err.Error())
+			Lacks(t, "the right to make cgroups: "+err.Error())
 		}
 		t.Cleanup(func() {
-			eventually(t, time.Minute, dir+" is removed",
+			Eventually(t, time.Minute, dir+" is removed",
 				func() error { return removeCgroup(dir) })
 		})
 		dirs[hierarchy] = dir
 		// Beside the machines of other tests, pods would get too little time to hold an election.
 		if slices.Contains(strings.Split(hierarchy, ","), "cpu") {
-			writeFile(t, dir+"/cpu.shares", "4096")
+			WriteFile(t, dir+"/cpu.shares", "4096")
 		}
 		if hierarchy == "cpuset" { // a new one has no processors
-			if err := does("sh", "-ec", `cd "$0"; cat ../cpuset.cpus >cpuset.cpus; cat ../cpuset.mems >cpuset.mems
+			if err := Exec("sh", "-ec", `cd "$0"; cat ../cpuset.cpus >cpuset.cpus; cat ../cpuset.mems >cpuset.mems
 				echo 1 >cgroup.clone_children`, dir); err != nil {
 				t.Fatal(err)
 			}
@@ -122,23 +123,23 @@ func removeCgroup(dir string) error {
 	return errors.Join(err, os.Remove(dir))
 }
 
-// startKubeMachine starts the API server, and all that pods need if there are cgroups for them.
-func startKubeMachine(t *testing.T, cgroups map[string]string) *kubeCluster {
+// StartKubeMachine starts the API server, and all that pods need if there are cgroups for them.
+func StartKubeMachine(t *testing.T, cgroups map[string]string) *KubeCluster {
 	t.Helper()
-	k := &kubeCluster{t: t, dir: t.TempDir(), programs: os.Getenv("IAPMESH_KUBERNETES")}
-	for _, name := range []string{filepath.Join(k.programs, "bin/kube-apiserver"), "etcd", "ip"} {
+	k := &KubeCluster{T: t, Dir: t.TempDir(), Programs: os.Getenv("IAPMESH_KUBERNETES")}
+	for _, name := range []string{filepath.Join(k.Programs, "bin/kube-apiserver"), "etcd", "ip"} {
 		if _, err := exec.LookPath(name); err != nil {
-			lacks(t, name+" (make kubernetes, and Debian's etcd-server and iproute2)")
+			Lacks(t, name+" (make kubernetes, and Debian's etcd-server and iproute2)")
 		}
 	}
-	k.env = []string{"HOME=" + k.dir, "KUBECONFIG=" + k.dir + "/kubeconfig", "CHECKPOINT_DISABLE=1",
+	k.Env = []string{"HOME=" + k.Dir, "KUBECONFIG=" + k.Dir + "/kubeconfig", "CHECKPOINT_DISABLE=1",
 		fmt.Sprintf("PATH=%[1]s/bin:%[2]s/bin:%[2]s/debian/usr/bin:%[2]s/debian/usr/sbin:%[3]s:%[2]s/debian/bin",
-			k.dir, k.programs, os.Getenv("PATH"))}
+			k.Dir, k.Programs, os.Getenv("PATH"))}
 	k.writeFiles()
 
 	// The namespace for cgroups begins where the process is, so it waits until it was moved.
-	first, log := exec.Command("sh", "-c", "read -r _ && exec unshare --cgroup sh machine.sh"), &output{}
-	first.Dir, first.Env, first.Stderr = k.dir, k.env, log
+	first, log := exec.Command("sh", "-c", "read -r _ && exec unshare --cgroup sh machine.sh"), &Output{}
+	first.Dir, first.Env, first.Stderr = k.Dir, k.Env, log
 	first.SysProcAttr = &syscall.SysProcAttr{
 		Cloneflags:   unix.CLONE_NEWNET | unix.CLONE_NEWPID | unix.CLONE_NEWUTS | unix.CLONE_NEWIPC,
 		Unshareflags: unix.CLONE_NEWNS, // Go then makes all mounts private
@@ -146,12 +147,12 @@ func startKubeMachine(t *testing.T, cgroups map[string]string) *kubeCluster {
 	input, err1 := first.StdinPipe()
 	replies, err2 := first.StdoutPipe()
 	if err := errors.Join(err1, err2, first.Start()); err != nil {
-		lacks(t, "the right to make namespaces: "+err.Error())
+		Lacks(t, "the right to make namespaces: "+err.Error())
 	}
-	k.pid, k.input, k.replies = first.Process.Pid, input, bufio.NewReader(replies)
+	k.PID, k.input, k.replies = first.Process.Pid, input, bufio.NewReader(replies)
 	t.Cleanup(func() {
 		if t.Failed() {
-			state, _ := k.try(`exec 2>&1; set +e; tail -n 5 log/*.log; k='kubectl --request-timeout=20s'; $k get pods,pvc
+			state, _ := k.Try(`exec 2>&1; set +e; tail -n 5 log/*.log; k='kubectl --request-timeout=20s'; $k get pods,pvc
 				$k get events | tail -n 30; tail -n 15 log/pods/*/*/*.log; true`)
 			t.Logf("%s\n%s", log, state)
 		}
@@ -161,87 +162,88 @@ func startKubeMachine(t *testing.T, cgroups map[string]string) *kubeCluster {
 	pods := "pods"
 	for hierarchy, dir := range cgroups {
 		pods += " " + hierarchy
-		if err := os.WriteFile(dir+"/cgroup.procs", []byte(strconv.Itoa(k.pid)), 0o600); err != nil {
+		if err := os.WriteFile(dir+"/cgroup.procs", []byte(strconv.Itoa(k.PID)), 0o600); err != nil {
 			t.Fatal(err)
 		}
 	}
 	k.tell("begin\napi_server")
-	k.await("the API server is ready", "kubectl get --raw /readyz")
+	k.Await("the API server is ready", "kubectl get --raw /readyz")
 	if cgroups != nil {
 		k.tell(pods)
 	}
 	return k
 }
 
-func (k *kubeCluster) writeFiles() {
-	k.t.Helper()
-	authority, err := ca.Open(k.t.TempDir(), "10.0.0.0/8", "svc")
+func (k *KubeCluster) writeFiles() {
+	k.T.Helper()
+	authority, err := ca.Open(k.T.TempDir(), "10.0.0.0/8", "svc")
 	if err != nil {
-		k.t.Fatal(err)
+		k.T.Fatal(err)
 	}
-	k.write("ca.crt", string(authority.CertPEM()))
-	_, _, err1 := authority.WriteLeaf(k.dir, "node", kubeAddress, "10.96.0.1", "kubernetes.default.svc")
+	k.Write("ca.crt", string(authority.CertPEM()))
+	_, _, err1 := authority.WriteLeaf(k.Dir, "node", KubeAddress, "10.96.0.1", "kubernetes.default.svc")
 	deploy, err2 := filepath.Abs("../deploy")
 	files, err3 := fs.Glob(os.DirFS("testdata/kubernetes"), "*")
-	if err := errors.Join(err1, err2, err3, os.Symlink(deploy, k.dir+"/deploy"), os.Mkdir(k.dir+"/bin",
+	if err := errors.Join(err1, err2, err3, os.Symlink(deploy, k.Dir+"/deploy"), os.Mkdir(k.Dir+"/bin",
 		0o755),
-		os.Symlink(binary(k.t), k.dir+"/bin/iapmesh")); err != nil {
-		k.t.Fatal(err)
+		os.Symlink(Binary(k.T), k.Dir+"/bin/iapmesh")); err != nil {
+		k.T.Fatal(err)
 	}
-	variables := strings.NewReplacer("$DIR", k.dir, "$PROGRAMS", k.programs, "$TOKEN", rand.Text())
+	variables := strings.NewReplacer("$DIR", k.Dir, "$PROGRAMS", k.Programs, "$TOKEN", rand.Text())
 	for _, name := range files {
 		text, err := os.ReadFile(filepath.Join("testdata/kubernetes", name))
 		if err != nil {
-			k.t.Fatal(err)
+			k.T.Fatal(err)
 		}
-		k.write(name, variables.Replace(string(text)))
+		k.Write(name, variables.Replace(string(text)))
 	}
 }
 
-// newNamespace returns the cluster for a subtest, with a directory and a namespace of its own. The namespace
+// NewNamespace returns the cluster for a subtest, with a directory and a namespace of its own. The namespace
 // admits only pods of the Pod Security Standard "restricted", and has the service accounts default and
 // iapmesh.
-func (k *kubeCluster) newNamespace(t *testing.T) *kubeCluster {
+func (k *KubeCluster) NewNamespace(t *testing.T) *KubeCluster {
 	t.Helper()
 	sub, name := *k, "test-"+strings.ToLower(rand.Text())
-	sub.t, sub.dir = t, t.TempDir()
-	sub.env = slices.Concat(k.env, []string{"KUBECONFIG=" + sub.dir + "/kubeconfig"})
-	sub.write("namespace.yaml", fmt.Sprintf(`---
+	sub.T, sub.Dir = t, t.TempDir()
+	sub.Env = slices.Concat(k.Env, []string{"KUBECONFIG=" + sub.Dir + "/kubeconfig"})
+	sub.Write("namespace.yaml", fmt.Sprintf(`---
 {apiVersion: v1, kind: Namespace, metadata: {name: %s, labels: {pod-security.kubernetes.io/enforce: restricted}}}
 ---
 {apiVersion: v1, kind: ServiceAccount, metadata: {name: default}}
 ---
 {apiVersion: v1, kind: ServiceAccount, metadata: {name: iapmesh}}`, name))
-	sub.does(fmt.Sprintf(`cp -P %[1]s/{deploy,ca.crt,pods.sh} .; sed 's/namespace: default/namespace: %[2]s/' %[1]s/kubeconfig >kubeconfig
-		kubectl create --validate=false -f namespace.yaml`, k.dir, name))
+	sub.Does(fmt.Sprintf(`cp -P %[1]s/{deploy,ca.crt,pods.sh} .; sed 's/namespace: default/namespace: %[2]s/' %[1]s/kubeconfig >kubeconfig
+		kubectl create --validate=false -f namespace.yaml`, k.Dir, name))
 	return &sub
 }
 
 // tell has the first process call a function of machine.sh.
-func (k *kubeCluster) tell(line string) {
-	k.t.Helper()
+func (k *KubeCluster) tell(line string) {
+	k.T.Helper()
 	_, err := fmt.Fprintln(k.input, line)
 	if err == nil {
 		_, err = k.replies.ReadString('\n')
 	}
 	if err != nil {
-		k.t.Fatalf("machine.sh: %s: %v", line, err)
+		k.T.Fatalf("machine.sh: %s: %v", line, err)
 	}
 }
 
-func (k *kubeCluster) write(name, text string) {
-	k.t.Helper()
-	path := filepath.Join(k.dir, name)
+// Write writes a file into the directory where commands run.
+func (k *KubeCluster) Write(name, text string) {
+	k.T.Helper()
+	path := filepath.Join(k.Dir, name)
 	if err := errors.Join(os.MkdirAll(filepath.Dir(path), 0o700), os.WriteFile(path, []byte(text),
 		0o600)); err != nil {
-		k.t.Fatal(err)
+		k.T.Fatal(err)
 	}
 }
 
-// try runs a script on the machine, as the cluster's administrator, and returns its standard output.
-func (k *kubeCluster) try(script string) (string, error) {
-	cmd := exec.Command("nsenter", slices.Concat([]string{"-t", strconv.Itoa(k.pid), "-n", "-m", "-p", "-u",
-		"env", "-i", "-C", k.dir}, k.env, []string{"bash", "-eo", "pipefail", "-c", script})...)
+// Try runs a script on the machine, as the cluster's administrator, and returns its standard output.
+func (k *KubeCluster) Try(script string) (string, error) {
+	cmd := exec.Command("nsenter", slices.Concat([]string{"-t", strconv.Itoa(k.PID), "-n", "-m", "-p", "-u",
+		"env", "-i", "-C", k.Dir}, k.Env, []string{"bash", "-eo", "pipefail", "-c", script})...)
 	var stderr bytes.Buffer
 	cmd.Stderr = &stderr
 	out, err := cmd.Output()
@@ -251,40 +253,41 @@ func (k *kubeCluster) try(script string) (string, error) {
 	return strings.TrimSpace(string(out)), err
 }
 
-func (k *kubeCluster) does(script string) string {
-	k.t.Helper()
-	out, err := k.try(script)
+// Does runs a script on the machine and returns its output. The script must succeed.
+func (k *KubeCluster) Does(script string) string {
+	k.T.Helper()
+	out, err := k.Try(script)
 	if err != nil {
-		k.t.Fatal(err)
+		k.T.Fatal(err)
 	}
 	return out
 }
 
-// refuses runs a script that must fail and say why.
-func (k *kubeCluster) refuses(script, why string) {
-	k.t.Helper()
-	if out, err := k.try("exec 2>&1; " + script); err == nil || !strings.Contains(out, why) {
-		k.t.Errorf("%s: want a failure with %q, got %v: %s", script, why, err == nil, out)
+// Refuses runs a script that must fail and say why.
+func (k *KubeCluster) Refuses(script, why string) {
+	k.T.Helper()
+	if out, err := k.Try("exec 2>&1; " + script); err == nil || !strings.Contains(out, why) {
+		k.T.Errorf("%s: want a failure with %q, got %v: %s", script, why, err == nil, out)
 	}
 }
 
-// await repeats a script until it succeeds; only once a second, because kubectl takes much processor time.
-func (k *kubeCluster) await(what, script string) {
-	k.t.Helper()
+// Await repeats a script until it succeeds; only once a second, because kubectl takes much processor time.
+func (k *KubeCluster) Await(what, script string) {
+	k.T.Helper()
 	ticker := time.NewTicker(time.Second)
 	defer ticker.Stop()
-	eventually(k.t, kubeWithin/2, what, func() error {
+	Eventually(k.T, kubeWithin/2, what, func() error {
 		<-ticker.C
-		if names, err := os.ReadFile(k.dir + "/ended"); err == nil {
-			k.t.Fatalf("programs of Kubernetes have ended: %s", names)
+		if names, err := os.ReadFile(k.Dir + "/ended"); err == nil {
+			k.T.Fatalf("programs of Kubernetes have ended: %s", names)
 		}
-		_, err := k.try(script)
+		_, err := k.Try(script)
 		return err
 	})
 }
 
-// inNetwork calls f in the machine's network. The sockets that f opens stay there.
-func (k *kubeCluster) inNetwork(f func() error) error {
+// InNetwork calls f in the machine's network. The sockets that f opens stay there.
+func (k *KubeCluster) InNetwork(f func() error) error {
 	done := make(chan error)
 	go func() {
 		runtime.LockOSThread()
@@ -295,7 +298,7 @@ func (k *kubeCluster) inNetwork(f func() error) error {
 			return
 		}
 		defer own.Close()
-		network, err := os.Open(fmt.Sprintf("/proc/%d/ns/net", k.pid))
+		network, err := os.Open(fmt.Sprintf("/proc/%d/ns/net", k.PID))
 		if err == nil {
 			err = errors.Join(unix.Setns(int(network.Fd()), unix.CLONE_NEWNET), network.Close())
 		}
@@ -311,15 +314,22 @@ func (k *kubeCluster) inNetwork(f func() error) error {
 	return <-done
 }
 
-// dialService returns a function that connects to a port of a Service, whatever address it is given.
-func (k *kubeCluster) dialService(name, port string) func(context.Context, string, string) (net.Conn, error) {
-	k.t.Helper()
-	address := k.does("kubectl get service "+name+" -o jsonpath={.spec.clusterIP}") + ":" + port
+// DialService returns a function that connects to a port of a Service, whatever address it is given.
+func (k *KubeCluster) DialService(name, port string) func(context.Context, string, string) (net.Conn, error) {
+	k.T.Helper()
+	address := k.Does("kubectl get service "+name+" -o jsonpath={.spec.clusterIP}") + ":" + port
 	return func(ctx context.Context, network, _ string) (conn net.Conn, err error) {
-		err = k.inNetwork(func() (err error) {
+		err = k.InNetwork(func() (err error) {
 			conn, err = new(net.Dialer).DialContext(ctx, network, address)
 			return err
 		})
 		return conn, err
 	}
+}
+
+// MakesToken does what the controller manager would do.
+func (k *KubeCluster) MakesToken() {
+	k.Does(`kubectl create serviceaccount default
+		kubectl -n kube-system patch secret iapmesh-gateway \
+			-p "{\"stringData\": {\"token\": \"$(kubectl -n kube-system create token iapmesh-gateway)\"}}"`)
 }

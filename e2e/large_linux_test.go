@@ -8,7 +8,7 @@ import (
 
 // TestLargeMesh is the short form of TestLargeMeshCosts. It checks bytes, commits and results, and no time.
 func TestLargeMesh(t *testing.T) {
-	if !inOwnNetwork(t) {
+	if !InOwnNetwork(t) {
 		return
 	}
 	const size = 200
@@ -52,7 +52,7 @@ func TestLargeMesh(t *testing.T) {
 	m.say("all follow the new leader")
 
 	must("the leader's status", m.await("the leader hears all nodes", m.allAreLive))
-	m.verifiesAuditLog()
+	m.VerifiesAuditLog()
 	m.hasFewConnectionsToSites()
 	must("requests of users", m.visitors.failed())
 }

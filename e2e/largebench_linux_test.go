@@ -46,7 +46,7 @@ func TestLargeMeshCosts(t *testing.T) {
 	if err != nil {
 		t.Fatalf("ROWS: %v", err)
 	}
-	if !inOwnNetworkFor(t, 2*time.Hour, os.Stdout) {
+	if !InOwnNetworkFor(t, 2*time.Hour, os.Stdout) {
 		return
 	}
 	config := largeConfig{size: size, calm: time.Second, patience: 10 * time.Minute,
@@ -91,7 +91,7 @@ func (b *largeBench) row(names string, measure func() error) {
 	}
 	if err := measure(); err != nil {
 		b.say("FAILED: %s: %v", names, err)
-		b.t.Fail()
+		b.T.Fail()
 	}
 }
 
@@ -196,14 +196,14 @@ func (b *largeBench) measureSmall() (err error) {
 
 // measureIdle uses the same minute to let four proxies vanish.
 func (b *largeBench) measureIdle() error {
-	var gone []*mixedNode
+	var gone []*MixedNode
 	if b.rows.MatchString("vanish") {
 		gone = b.startMoreProxies()
 		b.visitors.near.Store(true) // their requests would show the entry proxy which ones have vanished
 		if err := errors.Join(b.settle(2*b.calm), vanish(gone)); err != nil {
 			return err
 		}
-		b.say("four of the five proxies in %s have vanished", farRegion)
+		b.say("four of the five proxies in %s have vanished", FarRegion)
 	}
 	idle, err := b.idleMinute(b.size)
 	if err != nil {
@@ -214,8 +214,8 @@ func (b *largeBench) measureIdle() error {
 	b.atMost("idle leader", idle.cores().leader, 0.7, "cores", b.doubtOfIdle(idle))
 	b.atMost("idle aggregator", idle.cores().aggregator, 0.2, "cores", b.doubtOfIdle(idle))
 	b.say("  memory (RssAnon): the leader %.0f MB, the aggregator %.0f, a real proxy %.0f, the first of %d pools %.0f",
-		b.memory(b.leader().cmd.Process.Pid), b.memory(b.aggregator.cmd.Process.Pid),
-		b.memory(b.proxies[0].cmd.Process.Pid), len(b.pools), b.memory(b.pools[0].pid))
+		b.memory(b.leader().Cmd.Process.Pid), b.memory(b.aggregator.Cmd.Process.Pid),
+		b.memory(b.proxies[0].Cmd.Process.Pid), len(b.pools), b.memory(b.pools[0].pid))
 	if gone == nil {
 		return nil
 	}
@@ -225,14 +225,14 @@ func (b *largeBench) measureIdle() error {
 		"0", bad == 0)
 	defer b.visitors.near.Store(false)
 	for _, n := range gone { // --wait would wait for them
-		if _, err := b.try("delete", "node", n.name); err != nil {
+		if _, err := b.Try("delete", "node", n.Name); err != nil {
 			return err
 		}
 	}
 	return b.settle(3 * b.calm)
 }
 
-func (b *largeBench) memory(pid int) float64 { return processStatus(b.t, pid, "RssAnon") / 1024 }
+func (b *largeBench) memory(pid int) float64 { return ProcessStatus(b.T, pid, "RssAnon") / 1024 }
 
 func (b *largeBench) measureJoin() error {
 	c, err := b.mean(b.full, "join", b.joinOne)
@@ -337,7 +337,7 @@ func (b *largeBench) measureElection() error {
 	b.result("a leader is killed: requests of users that fail",
 		fmt.Sprintf("%d of %d", failed-failedBefore, sent-sentBefore), "0", failed == failedBefore)
 	b.startReal(killed)
-	killed.isReady()
+	killed.IsReady()
 	if err = errors.Join(err, b.settle(3*b.calm)); err != nil {
 		return err
 	}

@@ -52,14 +52,14 @@ func (c meshCost) each(events int, idle meshCost) meshCost {
 	return c
 }
 
-func (m *largeMesh) cpuTimes(leader *mixedNode) cpuTimes {
-	c := cpuTimes{leader: leader.cpu().Seconds(), aggregator: m.aggregator.cpu().Seconds(),
-		proxy: m.proxies[0].cpu().Seconds()}
+func (m *largeMesh) cpuTimes(leader *MixedNode) cpuTimes {
+	c := cpuTimes{leader: leader.CPU().Seconds(), aggregator: m.aggregator.CPU().Seconds(),
+		proxy: m.proxies[0].CPU().Seconds()}
 	for _, n := range m.controls {
-		c.controls += n.cpu().Seconds()
+		c.controls += n.CPU().Seconds()
 	}
 	for _, p := range m.pools {
-		c.hollow += processCPU(m.t, p.pid).Seconds()
+		c.hollow += ProcessCPU(m.T, p.pid).Seconds()
 	}
 	return c
 }
@@ -124,7 +124,7 @@ func (m *largeMesh) idle(name string, lasts time.Duration) (meshCost, error) {
 }
 
 // startProfiles has the leader, the aggregator and one pool write CPU profiles, if that was asked for.
-func (m *largeMesh) startProfiles(name string, leader *mixedNode) (stop func() error, err error) {
+func (m *largeMesh) startProfiles(name string, leader *MixedNode) (stop func() error, err error) {
 	var started []*rpc.Client
 	stop = func() error {
 		var errs []error
@@ -136,7 +136,7 @@ func (m *largeMesh) startProfiles(name string, leader *mixedNode) (stop func() e
 	if m.profiles == "" {
 		return stop, nil
 	}
-	for who, host := range map[string]string{"leader": leader.host(), "aggregator": m.aggregator.host(),
+	for who, host := range map[string]string{"leader": leader.Host(), "aggregator": m.aggregator.Host(),
 		"hollow": poolHost(0)} {
 		c, err := rpc.Dial("tcp", host+childPort)
 		if err == nil {

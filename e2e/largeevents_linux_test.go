@@ -42,21 +42,21 @@ func (m *largeMesh) revokeNode() error {
 	if err := pool.Call("Hollow.Forget", name, new(Nothing)); err != nil {
 		return err
 	}
-	_, err := m.try("node", "revoke", name, "--wait")
+	_, err := m.Try("node", "revoke", name, "--wait")
 	return err
 }
 
 // revokeUser signs a new user in, and returns what revokes them. All real proxies must then refuse the user.
 func (m *largeMesh) revokeUser() func() error {
-	user := m.proxies[0].signsIn()
+	user := m.proxies[0].SignsIn()
 	return func() error {
-		if _, err := m.try("revoke", "user", user.subject, "--wait"); err != nil {
+		if _, err := m.Try("revoke", "user", user.Subject, "--wait"); err != nil {
 			return err
 		}
 		var errs []error
 		for _, n := range m.proxies {
-			client := dev.Client(m.clientConfig(n.dial))
-			_, err := user.asks(client, http.MethodGet, "/", http.StatusUnauthorized)
+			client := dev.Client(m.ClientConfig(n.Dial))
+			_, err := user.Asks(client, http.MethodGet, "/", http.StatusUnauthorized)
 			client.CloseIdleConnections()
 			errs = append(errs, err)
 		}
@@ -70,7 +70,7 @@ func (m *largeMesh) rotateSessionKeys() error {
 	for _, s := range m.hollowNodes() {
 		old[s.Name] = s.SessionKey
 	}
-	if _, err := m.try("--timeout", m.patience.String(), "rotate", "session-keys", "--kind", "session"); err != nil {
+	if _, err := m.Try("--timeout", m.patience.String(), "rotate", "session-keys", "--kind", "session"); err != nil {
 		return err
 	}
 	return m.awaitAll("all have a new session key",
@@ -78,19 +78,19 @@ func (m *largeMesh) rotateSessionKeys() error {
 }
 
 // leader is the control node that leads.
-func (m *largeMesh) leader() (leader *mixedNode) {
-	m.t.Helper()
-	eventually(m.t, m.patience, "a control node leads", func() error {
+func (m *largeMesh) leader() (leader *MixedNode) {
+	m.T.Helper()
+	Eventually(m.T, m.patience, "a control node leads", func() error {
 		id := newest(m.hollowNodes()).Leader
 		if id == "" {
-			status, err := m.status()
+			status, err := m.Status()
 			if err != nil {
 				return err
 			}
 			id = status.Leader
 		}
 		for _, n := range m.controls {
-			if m.ids[n.name] == id {
+			if m.ids[n.Name] == id {
 				leader = n
 				return nil
 			}
@@ -102,25 +102,25 @@ func (m *largeMesh) leader() (leader *mixedNode) {
 
 // killLeader returns once all hollow nodes report to another leader and have a change that it has made. Users
 // have sent some requests by then. The caller starts the killed node again.
-func (m *largeMesh) killLeader() (old *mixedNode, err error) {
+func (m *largeMesh) killLeader() (old *MixedNode, err error) {
 	if err := m.tellAll("Hollow.LetAsk", true); err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, m.tellAll("Hollow.LetAsk", false)) }()
 	old = m.leader()
 	before := newest(m.hollowNodes()).Revision
-	if err := old.cmd.Process.Kill(); err != nil {
+	if err := old.Cmd.Process.Kill(); err != nil {
 		return nil, err
 	}
-	old.exitCode()
+	old.ExitCode()
 	killed := time.Now()
 	sent, _ := m.visitors.count()
 	err = m.awaitAll("all report to the new leader", func(s hollow.Status) bool {
-		return s.Leader != m.ids[old.name] && s.Answered.After(killed.Add(time.Second))
+		return s.Leader != m.ids[old.Name] && s.Answered.After(killed.Add(time.Second))
 	})
 	if err == nil {
 		err = m.await("the new leader makes a change", func() error {
-			_, err := m.try("secret", "set", "after-election", "--file", m.write("another-secret", killed.String()))
+			_, err := m.Try("secret", "set", "after-election", "--file", m.Write("another-secret", killed.String()))
 			return err
 		})
 	}
@@ -140,43 +140,43 @@ func (m *largeMesh) killLeader() (old *mixedNode, err error) {
 
 // startMoreProxies gives the region of the application at /far four more real proxies, and sends requests
 // over them.
-func (m *largeMesh) startMoreProxies() (more []*mixedNode) {
-	m.t.Helper()
+func (m *largeMesh) startMoreProxies() (more []*MixedNode) {
+	m.T.Helper()
 	for i := range 4 {
-		n := m.configure(fmt.Sprintf("px-%s-%d", farRegion, i+2), farRegion, "proxy")
+		n := m.configure(fmt.Sprintf("px-%s-%d", FarRegion, i+2), FarRegion, "proxy")
 		m.startReal(n)
 		more = append(more, n)
 	}
 	for _, n := range more {
-		n.isReady()
+		n.IsReady()
 	}
 	for range 20 {
-		m.proxies[0].answers(m.visitors.signedIn[0], "/far", http.StatusOK)
+		m.proxies[0].Answers(m.visitors.signedIn[0], "/far", http.StatusOK)
 	}
 	return more
 }
 
 // vanish does to nodes what a cloud does when it deletes their machines: they close no connection, and all
 // packets for them are dropped.
-func vanish(nodes []*mixedNode) error {
+func vanish(nodes []*MixedNode) error {
 	var hosts []string
 	var errs []error
 	for _, n := range nodes {
-		hosts = append(hosts, n.host())
-		errs = append(errs, n.cmd.Process.Signal(syscall.SIGSTOP))
+		hosts = append(hosts, n.Host())
+		errs = append(errs, n.Cmd.Process.Signal(syscall.SIGSTOP))
 	}
-	return errors.Join(append(errs, does("nft", "table ip vanish { chain in { type filter hook input priority 0; "+
+	return errors.Join(append(errs, Exec("nft", "table ip vanish { chain in { type filter hook input priority 0; "+
 		"ip daddr { "+strings.Join(hosts, ", ")+" } drop; }; }"))...)
 }
 
 // badRequests sends a request each second from another region to the application at /far. It counts those
 // that fail or wait for a second.
 func (m *largeMesh) badRequests(requests int) (bad int) {
-	client := dev.Client(m.clientConfig(m.proxies[0].dial))
+	client := dev.Client(m.ClientConfig(m.proxies[0].Dial))
 	defer client.CloseIdleConnections()
 	for range requests {
 		next, began := time.After(time.Second), time.Now()
-		_, err := m.visitors.signedIn[0].asks(client, http.MethodGet, "/far", http.StatusOK)
+		_, err := m.visitors.signedIn[0].Asks(client, http.MethodGet, "/far", http.StatusOK)
 		if took := time.Since(began); err != nil || took >= time.Second {
 			bad++
 			m.say("  a request took %s: %v", took.Round(time.Millisecond), err)
@@ -188,7 +188,7 @@ func (m *largeMesh) badRequests(requests int) (bad int) {
 
 // allAreLive asks the leader whether all nodes report, and have the newest revision.
 func (m *largeMesh) allAreLive() error {
-	status, err := m.status()
+	status, err := m.Status()
 	if err != nil {
 		return err
 	}
@@ -198,7 +198,7 @@ func (m *largeMesh) allAreLive() error {
 			live++
 		}
 	}
-	if want := len(m.nodes) + len(m.poolOf); live < want {
+	if want := len(m.Nodes) + len(m.poolOf); live < want {
 		return fmt.Errorf("%d of %d", live, want)
 	}
 	return nil

@@ -21,10 +21,10 @@ import (
 // largeMesh has three control nodes, an aggregator and three proxies, which are real processes, and any number
 // of hollow nodes. It needs inOwnNetwork: all its addresses and ports are fixed.
 type largeMesh struct {
-	*mixedMesh
+	*MixedMesh
 	largeConfig
-	proxies, controls []*mixedNode
-	aggregator        *mixedNode
+	proxies, controls []*MixedNode
+	aggregator        *MixedNode
 	ids               map[string]string // of the real nodes, by name
 	cert, key         string            // files
 
@@ -47,19 +47,19 @@ type largeConfig struct {
 
 func startLargeMesh(t *testing.T, config largeConfig) *largeMesh {
 	t.Helper()
-	m := &largeMesh{mixedMesh: &mixedMesh{commandLine: newCommandLine(t, t.TempDir(), t.TempDir())},
+	m := &largeMesh{MixedMesh: &MixedMesh{CommandLine: NewCommandLine(t, t.TempDir(), t.TempDir())},
 		largeConfig: config, poolOf: map[string]*hollowPool{}, ids: map[string]string{}, began: time.Now()}
-	m.profile = filepath.Join(m.dir, "profile.json")
-	m.env = slices.DeleteFunc(m.env, func(v string) bool { return strings.HasPrefix(v, "GOGC=") })
+	m.Profile = filepath.Join(m.Dir, "profile.json")
+	m.Env = slices.DeleteFunc(m.Env, func(v string) bool { return strings.HasPrefix(v, "GOGC=") })
 	var err error
-	if m.ca, err = ca.Open(filepath.Join(m.dir, "ca")); err != nil {
+	if m.CA, err = ca.Open(filepath.Join(m.Dir, "ca")); err != nil {
 		t.Fatal(err)
 	}
-	m.cert, m.key, err = m.ca.WriteLeaf(filepath.Join(m.dir, "ca"), "all", mixedAppHost, mixedSignInHost, "127.0.0.1")
+	m.cert, m.key, err = m.CA.WriteLeaf(filepath.Join(m.Dir, "ca"), "all", MixedAppHost, MixedSignInHost, "127.0.0.1")
 	if err != nil {
 		t.Fatal(err)
 	}
-	regions := []string{"eu", farRegion, "ap"}
+	regions := []string{"eu", FarRegion, "ap"}
 	for _, region := range regions {
 		m.proxies = append(m.proxies, m.configure("px-"+region, region, "proxy"))
 	}
@@ -67,22 +67,22 @@ func startLargeMesh(t *testing.T, config largeConfig) *largeMesh {
 		m.controls = append(m.controls, m.configure("ctl-"+region, region, "control"))
 	}
 	m.aggregator = m.configure("aggregator", "eu", "aggregator")
-	m.serveApplications(m.cert, m.key)
-	m.run("init", "--config", m.controls[0].config, "--trust-domain", "mesh.test", "--bootstrap-key-file",
-		m.bootstrapKey(), "--bootstrap-grants", "control,proxy,aggregator", "--profile-out", m.profile)
-	t.Cleanup(m.end)
+	m.ServeApplications(m.cert, m.key)
+	m.Run("init", "--config", m.controls[0].Config, "--trust-domain", "mesh.test", "--bootstrap-key-file",
+		m.bootstrapKey(), "--bootstrap-grants", "control,proxy,aggregator", "--profile-out", m.Profile)
+	t.Cleanup(m.End)
 	m.startReal(m.controls[0])
-	m.controls[0].isReady()
-	for _, n := range m.nodes {
+	m.controls[0].IsReady()
+	for _, n := range m.Nodes {
 		if n != m.controls[0] {
 			m.startReal(n)
 		}
 	}
-	m.run("secret", "set", "provider", "--file", m.write("secret", "of the provider"))
-	m.isHealthy()
-	m.run("apply", "-f", m.write("mesh.yaml", m.configuration()), "--wait")
-	m.run("admin", "renew") // from now on the profile names all control nodes
-	status, err := m.status()
+	m.Run("secret", "set", "provider", "--file", m.Write("secret", "of the provider"))
+	m.IsHealthy()
+	m.Run("apply", "-f", m.Write("mesh.yaml", m.Configuration()), "--wait")
+	m.Run("admin", "renew") // from now on the profile names all control nodes
+	status, err := m.Status()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -94,55 +94,50 @@ func startLargeMesh(t *testing.T, config largeConfig) *largeMesh {
 	return m
 }
 
-func (m *largeMesh) bootstrapKey() string { return filepath.Join(m.dir, "bootstrap.key") }
+func (m *largeMesh) bootstrapKey() string { return filepath.Join(m.Dir, "bootstrap.key") }
 
 // configure writes the node.yaml of another real node, which gets an address of its own.
-func (m *largeMesh) configure(name, region, role string) *mixedNode {
-	host := fmt.Sprintf("127.0.1.%d", len(m.nodes)+1)
-	n := &mixedNode{name: name, region: region, roles: role, mesh: m.mixedMesh, out: &output{},
-		data: filepath.Join(m.dir, name),
-		api:  host + ":7443", gossip: host + ":7946", proxy: host + ":8443", ops: host + ":9090"}
+func (m *largeMesh) configure(name, region, role string) *MixedNode {
+	host := fmt.Sprintf("127.0.1.%d", len(m.Nodes)+1)
+	n := &MixedNode{Name: name, Region: region, Roles: role, Mesh: m.MixedMesh, Out: &Output{},
+		Data: filepath.Join(m.Dir, name),
+		API:  host + ":7443", Gossip: host + ":7946", Proxy: host + ":8443", Ops: host + ":9090"}
 	text := fmt.Sprintf("name: %s\nregion: %s\nroles: [%s]\ndata_dir: %s\naudit: {segment_bytes: 4194304}\n"+
 		"control: {promote_after: 1s}\nstop_delay: 0s\nlisten:\n  mesh: '%s'\n  gossip: '%s'\n  ops: '%s'\n",
-		name, region, role, n.data, n.api, n.gossip, n.ops)
+		name, region, role, n.Data, n.API, n.Gossip, n.Ops)
 	if role == "proxy" {
-		text += fmt.Sprintf("  proxy: '%s'\ntls: {certificates: [{cert_file: %s, key_file: %s}]}\n", n.proxy, m.cert,
+		text += fmt.Sprintf("  proxy: '%s'\ntls: {certificates: [{cert_file: %s, key_file: %s}]}\n", n.Proxy, m.cert,
 			m.key)
 	}
 	if name != "ctl-eu" {
 		text += fmt.Sprintf("join: {addresses: ['127.0.1.4:7443', '127.0.1.5:7443'], key: {file: %s}}\n",
 			m.bootstrapKey())
 	}
-	n.config = m.write(name+".yaml", text)
-	m.nodes = append(m.nodes, n)
+	n.Config = m.Write(name+".yaml", text)
+	m.Nodes = append(m.Nodes, n)
 	return n
 }
 
-func (n *mixedNode) host() string {
-	host, _, _ := strings.Cut(n.api, ":")
-	return host
-}
-
 // profiled reports whether a node runs in the program of the tests, which has a profiler.
-func (m *largeMesh) profiled(n *mixedNode) bool { return m.profiles != "" && n.roles != "proxy" }
+func (m *largeMesh) profiled(n *MixedNode) bool { return m.profiles != "" && n.Roles != "proxy" }
 
-func (m *largeMesh) startReal(n *mixedNode) {
-	m.t.Helper()
+func (m *largeMesh) startReal(n *MixedNode) {
+	m.T.Helper()
 	if !m.profiled(n) {
-		n.start(binary(m.t))
+		n.Start(Binary(m.T))
 		return
 	}
-	env := m.env
-	m.env = append(slices.Clone(env), childAddress+"="+n.host()+childPort)
-	n.start(m.ownProgram())
-	m.env = env
+	env := m.Env
+	m.Env = append(slices.Clone(env), childAddress+"="+n.Host()+childPort)
+	n.Start(m.ownProgram())
+	m.Env = env
 }
 
 func (m *largeMesh) ownProgram() string {
-	m.t.Helper()
+	m.T.Helper()
 	program, err := os.Executable()
 	if err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 	return program
 }
@@ -160,19 +155,19 @@ func (m *largeMesh) await(what string, missing func() error) error {
 		switch {
 		case err == nil:
 			return nil
-		case time.Since(began) > m.patience || m.t.Context().Err() != nil:
+		case time.Since(began) > m.patience || m.T.Context().Err() != nil:
 			return fmt.Errorf("wait until %s: %w", what, err)
 		case time.Since(said) > 10*time.Second:
 			said = time.Now()
 			m.say("  waiting until %s: %v", what, err)
 		}
-		<-time.After(pollEvery + time.Duration(m.made)*50*time.Microsecond) // a poll takes time for each node
+		<-time.After(PollEvery + time.Duration(m.made)*50*time.Microsecond) // a poll takes time for each node
 	}
 }
 
 // largeUsers are one user at each real proxy, who sends two requests a second.
 type largeUsers struct {
-	signedIn []member
+	signedIn []Member
 	near     atomic.Bool // they do not use the application in farRegion
 	served   atomic.Int64
 
@@ -182,19 +177,19 @@ type largeUsers struct {
 
 func (m *largeMesh) startUsers() {
 	u := &m.visitors
-	ctx, cancel := context.WithCancel(m.t.Context())
+	ctx, cancel := context.WithCancel(m.T.Context())
 	var running sync.WaitGroup
-	m.t.Cleanup(func() {
+	m.T.Cleanup(func() {
 		cancel()
 		running.Wait()
 	})
 	for i, n := range m.proxies {
-		user := m.proxies[(i+1)%len(m.proxies)].signsIn() // in another region
+		user := m.proxies[(i+1)%len(m.proxies)].SignsIn() // in another region
 		u.signedIn = append(u.signedIn, user)
-		client := dev.Client(m.clientConfig(n.dial))
+		client := dev.Client(m.ClientConfig(n.Dial))
 		running.Go(func() {
 			defer client.CloseIdleConnections()
-			every(ctx, time.Second, func() {
+			Every(ctx, time.Second, func() {
 				u.ask(user, client, "/")
 				if !u.near.Load() {
 					u.ask(user, client, "/far")
@@ -204,8 +199,8 @@ func (m *largeMesh) startUsers() {
 	}
 }
 
-func (u *largeUsers) ask(user member, client *http.Client, path string) {
-	_, err := user.asks(client, http.MethodPost, path, http.StatusOK) // a client does not repeat a POST
+func (u *largeUsers) ask(user Member, client *http.Client, path string) {
+	_, err := user.Asks(client, http.MethodPost, path, http.StatusOK) // a client does not repeat a POST
 	if err == nil {
 		u.served.Add(1)
 		return

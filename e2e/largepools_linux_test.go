@@ -33,14 +33,14 @@ type hollowPool struct {
 
 // startPools starts as few processes as the limit on open files allows.
 func (m *largeMesh) startPools() {
-	m.t.Helper()
+	m.T.Helper()
 	var limit syscall.Rlimit
 	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit); err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 	files := int(min(limit.Max, 1<<20))
 	if need := 3*m.size + 200; files < need { // an aggregator has a connection and files for each node
-		lacks(m.t, fmt.Sprintf("a limit of %d open files (ulimit -Hn)", need))
+		Lacks(m.T, fmt.Sprintf("a limit of %d open files (ulimit -Hn)", need))
 	}
 	for i := range (m.size+spareNodes)*hollow.FilesPerNode/files + 1 {
 		m.pools = append(m.pools, m.startPool(i))
@@ -52,26 +52,26 @@ func poolHost(i int) string { return fmt.Sprintf("127.0.2.%d", i+1) }
 // startPool gives the process a file system in memory, which ends with it. The process has a low priority:
 // in a real mesh, proxies take no CPU time from control nodes.
 func (m *largeMesh) startPool(i int) *hollowPool {
-	m.t.Helper()
-	address, out := poolHost(i)+childPort, &output{}
+	m.T.Helper()
+	address, out := poolHost(i)+childPort, &Output{}
 	cmd := exec.Command("sh", "-c", `mount -t tmpfs hollow "$1" && exec nice -n 8 "$0" hollow "$1"`,
-		m.ownProgram(), m.t.TempDir())
-	cmd.Env = append(slices.Clone(m.env), childAddress+"="+address, "GOMAXPROCS=1", "GOGC=300") // less CPU time
+		m.ownProgram(), m.T.TempDir())
+	cmd.Env = append(slices.Clone(m.Env), childAddress+"="+address, "GOMAXPROCS=1", "GOGC=300") // less CPU time
 	cmd.Stdout, cmd.Stderr = out, out
 	cmd.SysProcAttr = &syscall.SysProcAttr{Unshareflags: syscall.CLONE_NEWNS, Pdeathsig: syscall.SIGKILL}
 	if err := cmd.Start(); err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 	p := &hollowPool{name: fmt.Sprintf("hollow-%d", i+1), pid: cmd.Process.Pid}
-	m.t.Cleanup(func() {
+	m.T.Cleanup(func() {
 		_ = cmd.Process.Kill() // it may have ended
 		_ = cmd.Wait()         // it was killed
-		healthy(m.t, out.String())
-		if m.t.Failed() {
-			m.t.Logf("the last of what %s printed:\n%s", p.name, tail(out.String(), 20))
+		Healthy(m.T, out.String())
+		if m.T.Failed() {
+			m.T.Logf("the last of what %s printed:\n%s", p.name, Tail(out.String(), 20))
 		}
 	})
-	eventually(m.t, readyWithin, p.name+" takes calls", func() (err error) {
+	Eventually(m.T, ReadyWithin, p.name+" takes calls", func() (err error) {
 		p.Client, err = rpc.Dial("tcp", address)
 		return err
 	})
@@ -127,7 +127,7 @@ func (m *largeMesh) runHollow() error {
 }
 
 func (m *largeMesh) noneIsSilent() error {
-	status, err := m.status()
+	status, err := m.Status()
 	if err != nil {
 		return err
 	}
@@ -144,14 +144,14 @@ func (m *largeMesh) stopHollow() error { return m.tellAll("Hollow.Stop", Nothing
 
 // regionKey is the provisioning key of a region of hollow nodes. As with autoscaling groups, each has its own.
 func (m *largeMesh) regionKey(region int) string {
-	m.t.Helper()
+	m.T.Helper()
 	for len(m.regionKeys) <= region {
 		name := hollowRegion(len(m.regionKeys))
-		file := filepath.Join(m.dir, name+".key")
-		m.run("key", "issue", "--name", name, "--grant", "proxy", "--region", name, "--max-uses", "0", "--key-out", file)
+		file := filepath.Join(m.Dir, name+".key")
+		m.Run("key", "issue", "--name", name, "--grant", "proxy", "--region", name, "--max-uses", "0", "--key-out", file)
 		key, err := os.ReadFile(file)
 		if err != nil {
-			m.t.Fatal(err)
+			m.T.Fatal(err)
 		}
 		m.regionKeys = append(m.regionKeys, strings.TrimSpace(string(key)))
 	}
@@ -173,9 +173,9 @@ func (m *largeMesh) newHollow(region int) (hollow.Spec, *hollowPool) {
 }
 
 func (m *largeMesh) joining(specs []hollow.Spec) Joining {
-	j := Joining{Mesh: hollow.Mesh{Aggregator: m.ids[m.aggregator.name]}, Specs: specs}
+	j := Joining{Mesh: hollow.Mesh{Aggregator: m.ids[m.aggregator.Name]}, Specs: specs}
 	for _, n := range m.controls {
-		j.Mesh.ControlNodes = append(j.Mesh.ControlNodes, n.api)
+		j.Mesh.ControlNodes = append(j.Mesh.ControlNodes, n.API)
 	}
 	return j
 }
@@ -225,11 +225,11 @@ func (m *largeMesh) joinUntil(size int) error {
 
 // hollowNodes are those that run.
 func (m *largeMesh) hollowNodes() (all []hollow.Status) {
-	m.t.Helper()
+	m.T.Helper()
 	for _, p := range m.pools {
 		var some []hollow.Status
 		if err := p.Call("Hollow.Statuses", Nothing(false), &some); err != nil {
-			m.t.Fatalf("%s: %v", p.name, err)
+			m.T.Fatalf("%s: %v", p.name, err)
 		}
 		all = append(all, some...)
 	}

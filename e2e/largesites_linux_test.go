@@ -29,7 +29,7 @@ func TestLargeMeshSites(t *testing.T) {
 	if err != nil || other != nil || sites < 1 || proxies < nodesPerRegion || sites+proxies > 50_000 {
 		t.Fatalf("SITES must be at least 1, NODES at least %d, and both together at most 50000", nodesPerRegion)
 	}
-	if !inOwnNetworkFor(t, 2*time.Hour, os.Stdout) {
+	if !InOwnNetworkFor(t, 2*time.Hour, os.Stdout) {
 		return
 	}
 	b := &largeBench{largeMesh: startLargeMesh(t, largeConfig{size: proxies + sites, calm: time.Second,
@@ -56,53 +56,53 @@ func siteRegion(site int) string { return fmt.Sprintf("site-%03d", site/nodesPer
 
 // routesToSites issues a private key for each region of sites, and gives it a route that all proxies serve.
 func (m *largeMesh) routesToSites(sites int) {
-	m.t.Helper()
-	config := strings.Replace(m.configuration(), "regions: [eu, us, ap]\n", "", 1)
+	m.T.Helper()
+	config := strings.Replace(m.Configuration(), "regions: [eu, us, ap]\n", "", 1)
 	for i := 0; i < sites; i += nodesPerRegion {
 		name := siteRegion(i)
-		m.run("key", "issue", "--name", name, "--private", "--region", name, "--routes", name, "--max-uses", "0",
-			"--key-out", filepath.Join(m.dir, name+".key"))
-		config += "---\n" + m.route(name, "/"+name, name)
+		m.Run("key", "issue", "--name", name, "--private", "--region", name, "--routes", name, "--max-uses", "0",
+			"--key-out", filepath.Join(m.Dir, name+".key"))
+		config += "---\n" + m.Route(name, "/"+name, name)
 	}
-	m.run("apply", "-f", m.write("mesh.yaml", config), "--wait")
+	m.Run("apply", "-f", m.Write("mesh.yaml", config), "--wait")
 }
 
 // countSpares counts the spare connections of all sites, while no hollow node does anything else. If they
 // followed, nodes that wait for a core would be marked as silent, and each mark would make sites choose other
 // relays, whose handshakes make more nodes wait.
 func (m *largeMesh) countSpares(sites map[netip.Addr]bool) connections {
-	m.t.Helper()
+	m.T.Helper()
 	if err := m.runHollow(); err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 	if err := m.tellAll("Hollow.Freeze", Nothing(false)); err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 	c := m.connectSites(sites, 20*time.Second) // in which each spare connection answers four pings
 	if err := m.stopHollow(); err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 	return c
 }
 
 // countPoolByPool adds up the connections over which nodes follow, report and ship their audit logs.
 func (m *largeMesh) countPoolByPool(sites map[netip.Addr]bool) (sum connections) {
-	m.t.Helper()
+	m.T.Helper()
 	all := m.pools
 	defer func() { m.pools = all }()
 	for _, pool := range all {
 		m.pools = []*hollowPool{pool}
 		if err := m.startHollow(); err != nil {
-			m.t.Fatal(err)
+			m.T.Fatal(err)
 		}
 		shipped := m.awaitAll("the aggregator has the audit logs", func(s hollow.Status) bool { return s.Shipped })
 		running := len(m.hollowNodes())
 		c, err := countConnections(sites)
 		if err := errors.Join(shipped, err, m.stopHollow()); err != nil {
-			m.t.Fatal(err)
+			m.T.Fatal(err)
 		}
 		if c.all < 2*running {
-			m.t.Fatalf("%d nodes have only %s: each needs a control node and the aggregator", running, c)
+			m.T.Fatalf("%d nodes have only %s: each needs a control node and the aggregator", running, c)
 		}
 		m.say("  %s, with %d nodes: %s", pool.name, running, c)
 		sum = sum.plus(c)
@@ -112,14 +112,14 @@ func (m *largeMesh) countPoolByPool(sites map[netip.Addr]bool) (sum connections)
 
 // connectSites lets the sites connect to their relays, and counts after some time.
 func (m *largeMesh) connectSites(addresses map[netip.Addr]bool, after time.Duration) (c connections) {
-	m.t.Helper()
+	m.T.Helper()
 	progress := func() string {
 		c, err := countConnections(addresses)
 		return fmt.Sprint("sites are connecting: ", c, err)
 	}
 	for _, method := range []string{"Hollow.HoldSpares", "Hollow.KeepSpares"} {
 		if err := m.inAllPools(method, func(*hollowPool) any { return Nothing(false) }, progress); err != nil {
-			m.t.Fatal(err)
+			m.T.Fatal(err)
 		}
 	}
 	<-time.After(after)
@@ -130,7 +130,7 @@ func (m *largeMesh) connectSites(addresses map[netip.Addr]bool, after time.Durat
 		c, err = countConnections(addresses)
 		return err
 	}); err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 	return c
 }
@@ -147,7 +147,7 @@ func (m *largeMesh) joinSites(sites int) (map[netip.Addr]bool, error) {
 		add(pool, func(s *hollow.Spec) { s.WholeView = true })
 	}
 	for i := range sites {
-		key, err := os.ReadFile(filepath.Join(m.dir, siteRegion(i)+".key"))
+		key, err := os.ReadFile(filepath.Join(m.Dir, siteRegion(i)+".key"))
 		if err != nil {
 			return nil, err
 		}
@@ -198,34 +198,34 @@ func countConnections(sites map[netip.Addr]bool) (c connections, err error) {
 
 // hasFewConnectionsToSites is the part of TestLargeMesh.
 func (m *largeMesh) hasFewConnectionsToSites() {
-	m.t.Helper()
+	m.T.Helper()
 	const sites = 4
 	m.routesToSites(sites)
 	addresses, err := m.joinSites(sites)
 	if err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 	if err := m.startHollow(); err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 	if err := m.settle(m.calm); err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 	c := m.connectSites(addresses, 0)
 	for i, n := range m.proxies {
-		client := dev.Client(m.clientConfig(n.dial))
+		client := dev.Client(m.ClientConfig(n.Dial))
 		defer client.CloseIdleConnections()
-		if err := m.await(n.name+" reaches a site", func() error {
-			_, err := m.visitors.signedIn[i].asks(client, http.MethodPost, "/"+siteRegion(0), http.StatusNoContent)
+		if err := m.await(n.Name+" reaches a site", func() error {
+			_, err := m.visitors.signedIn[i].Asks(client, http.MethodPost, "/"+siteRegion(0), http.StatusNoContent)
 			return err
 		}); err != nil {
-			m.t.Error(err)
+			m.T.Error(err)
 		}
 	}
 	m.say("%d sites: %s", sites, c)
 	// Each has two to each of 16 relays, and a few of its own. Two to each proxy would be 400.
 	if c.ofSites < sites*16 || c.ofSites > sites*60 {
-		m.t.Errorf("%d sites have %d connections", sites, c.ofSites)
+		m.T.Errorf("%d sites have %d connections", sites, c.ofSites)
 	}
 }
 

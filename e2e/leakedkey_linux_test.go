@@ -27,71 +27,71 @@ const rotatedKeyFile = "rotated.key"
 // restores a snapshot in which the key still works, and which lacks the newest proxies.
 func TestLeakedKeyStaysRevoked(t *testing.T) {
 	t.Parallel()
-	m := startMixedMesh(t, binary(t))
-	serving := slices.Clone(m.nodes)
+	m := StartMixedMesh(t, Binary(t))
+	serving := slices.Clone(m.Nodes)
 
 	t.Log("a scheduled rotation leaves the leaked key in its grace period")
-	rotator := m.named("px-us")
-	replace(t, rotator.config, "stop_delay:", fmt.Sprintf("rotate: [{key: %s, secret_store: {file: %s}}]\nstop_delay:",
-		leakedKeyName, filepath.Join(m.dir, rotatedKeyFile)))
-	rotator.restart(binary(t))
-	m.run("key", "issue", "--name", leakedKeyName, "--grant", "proxy", "--ttl", "720h", "--max-uses", "0",
+	rotator := m.Named("px-us")
+	ReplaceInFile(t, rotator.Config, "stop_delay:", fmt.Sprintf("rotate: [{key: %s, secret_store: {file: %s}}]\nstop_delay:",
+		leakedKeyName, filepath.Join(m.Dir, rotatedKeyFile)))
+	rotator.Restart(Binary(t))
+	m.Run("key", "issue", "--name", leakedKeyName, "--grant", "proxy", "--ttl", "720h", "--max-uses", "0",
 		"--key-out", leakedKeyFile)
-	m.run("key", "schedule", leakedKeyName, "--rotate-every", "72h", "--grace", "12h", "--rotator", rotator.name)
-	m.run("key", "rotate", leakedKeyName, "--by-rotator", "--wait") // the shortest period is a minute
-	m.run("key", "issue", "--name", "autoscaling", "--grant", "proxy", "--max-uses", "0",
+	m.Run("key", "schedule", leakedKeyName, "--rotate-every", "72h", "--grace", "12h", "--rotator", rotator.Name)
+	m.Run("key", "rotate", leakedKeyName, "--by-rotator", "--wait") // the shortest period is a minute
+	m.Run("key", "issue", "--name", "autoscaling", "--grant", "proxy", "--max-uses", "0",
 		"--key-out", "autoscaling.key")
 
 	t.Log("after the snapshot, a proxy of ours and a proxy of the thief join")
 	followsRunbook(m, "restore.md", "## Save one every night")
 	ours, stolen := addMixedProxy(t, m, "px-new", "autoscaling.key"), addMixedProxy(t, m, "px-1", leakedKeyFile)
 	serving = append(serving, ours)
-	m.isHealthy()
-	ana := serving[0].signsIn()
-	stolen.answers(ana, "/", http.StatusOK)
+	m.IsHealthy()
+	ana := serving[0].SignsIn()
+	stolen.Answers(ana, "/", http.StatusOK)
 
 	followsRunbook(m, "leaked-key.md", "## 1.")
 	refusesLeakedKeys(t, m, "early")
 	followsRunbook(m, "leaked-key.md", "## 2.", "## 3.")
 	neverServes(stolen, ana)
 	followsRunbook(m, "leaked-key.md", "## 4.", "## 5.")
-	stolen.exitCode()
+	stolen.ExitCode()
 	for _, n := range serving {
-		n.answers(ana, "/", http.StatusOK)
+		n.Answers(ana, "/", http.StatusOK)
 	}
 
 	followsRunbook(m, "restore.md", "## Restore into the running mesh")
-	m.run("node", "quarantine", ours.name, "--undo", "--reason", "ours", "--wait")
+	m.Run("node", "quarantine", ours.Name, "--undo", "--reason", "ours", "--wait")
 	refusesLeakedKeys(t, m, "late")
-	says(&m.commandLine, false, "revoked", "describe", "node", stolen.name)
+	Says(&m.CommandLine, false, "revoked", "describe", "node", stolen.Name)
 	for _, n := range serving {
-		n.isReady()
+		n.IsReady()
 	}
 	for _, n := range serving {
-		n.answers(n.signsIn(), "/far", http.StatusOK)
+		n.Answers(n.SignsIn(), "/far", http.StatusOK)
 	}
 }
 
 // addMixedProxy starts a new proxy that joins with a key. It does not wait for the result.
-func addMixedProxy(t *testing.T, m *mixedMesh, name, keyFile string) *mixedNode {
+func addMixedProxy(t *testing.T, m *MixedMesh, name, keyFile string) *MixedNode {
 	t.Helper()
-	n := &mixedNode{name: name, region: farRegion, roles: "proxy"}
-	m.configure(n, nodetest.Addresses(t), filepath.Join(m.dir, keyFile))
-	m.nodes = append(m.nodes, n)
-	n.start(binary(t))
+	n := &MixedNode{Name: name, Region: FarRegion, Roles: "proxy"}
+	m.Configure(n, nodetest.Addresses(t), filepath.Join(m.Dir, keyFile))
+	m.Nodes = append(m.Nodes, n)
+	n.Start(Binary(t))
 	return n
 }
 
 // refusesLeakedKeys checks that no proxy can join with the leaked key, or with its successor.
-func refusesLeakedKeys(t *testing.T, m *mixedMesh, namePrefix string) {
+func refusesLeakedKeys(t *testing.T, m *MixedMesh, namePrefix string) {
 	t.Helper()
 	for i, file := range []string{leakedKeyFile, rotatedKeyFile} {
 		n := addMixedProxy(t, m, fmt.Sprint(namePrefix, "-", i), file)
-		eventually(t, readyWithin, "the key in "+file+" is refused", func() error {
-			if n.readyz() == nil {
-				t.Fatalf("%s has joined with the key in %s", n.name, file)
+		Eventually(t, ReadyWithin, "the key in "+file+" is refused", func() error {
+			if n.Readyz() == nil {
+				t.Fatalf("%s has joined with the key in %s", n.Name, file)
 			}
-			return has(n.out.String(), "revoked")
+			return Contains(n.Out.String(), "revoked")
 		})
 	}
 }
@@ -100,11 +100,11 @@ var shellExample = regexp.MustCompile("(?ms)^```sh\n(.*?)^```$")
 
 // followsRunbook runs the commands in some sections of a runbook in a shell. Only /etc/iapmesh is replaced,
 // by the test's directory.
-func followsRunbook(m *mixedMesh, name string, headings ...string) {
-	m.t.Helper()
+func followsRunbook(m *MixedMesh, name string, headings ...string) {
+	m.T.Helper()
 	page, err := os.ReadFile(filepath.Join("../docs/runbooks", name))
 	if err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 
 	for _, heading := range headings {
@@ -112,19 +112,19 @@ func followsRunbook(m *mixedMesh, name string, headings ...string) {
 		section, _, _ = strings.Cut(section, "\n## ")
 		examples := shellExample.FindAllStringSubmatch(section, -1)
 		if len(examples) == 0 {
-			m.t.Fatalf("%s has no commands under %q", name, heading)
+			m.T.Fatalf("%s has no commands under %q", name, heading)
 		}
 
 		for _, example := range examples {
 			const program = `iapmesh() { "$0" --timeout=2m "$@"; }` + "\n" // a busy machine can stall for seconds
-			script := program + strings.ReplaceAll(example[1], "/etc/iapmesh", m.dir)
-			cmd := exec.CommandContext(m.t.Context(), "bash", "-ec", script, binary(m.t))
-			cmd.Dir, cmd.Env = m.dir, append(slices.Clone(m.env), "IAPMESH_PROFILE="+m.profile)
+			script := program + strings.ReplaceAll(example[1], "/etc/iapmesh", m.Dir)
+			cmd := exec.CommandContext(m.T.Context(), "bash", "-ec", script, Binary(m.T))
+			cmd.Dir, cmd.Env = m.Dir, append(slices.Clone(m.Env), "IAPMESH_PROFILE="+m.Profile)
 
 			out, err := cmd.CombinedOutput()
-			m.t.Logf("%s%s", example[1], out)
+			m.T.Logf("%s%s", example[1], out)
 			if err != nil {
-				m.t.Fatalf("%s, %s: %v", name, heading, err)
+				m.T.Fatalf("%s, %s: %v", name, heading, err)
 			}
 		}
 	}

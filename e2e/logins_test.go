@@ -7,24 +7,24 @@ import (
 )
 
 // doctorSays runs doctor until it has all these texts, in checks of any result.
-func doctorSays(m *devMesh, texts ...string) {
-	m.t.Helper()
-	eventually(m.t, doneWithin, "doctor has checked the logins", func() error {
-		out, _ := m.try("doctor", "-o", "wide") // it fails if there is a finding
+func doctorSays(m *DevMesh, texts ...string) {
+	m.T.Helper()
+	Eventually(m.T, DoneWithin, "doctor has checked the logins", func() error {
+		out, _ := m.Try("doctor", "-o", "wide") // it fails if there is a finding
 		var missing error
 		for _, text := range texts {
-			missing = errors.Join(missing, has(out, text))
+			missing = errors.Join(missing, Contains(out, text))
 		}
 		return missing
 	})
 }
 
 // warnsOfLogin waits until status has this cause for the route. Empty: until it has none.
-func warnsOfLogin(m *devMesh, route, cause string) {
-	m.t.Helper()
+func warnsOfLogin(m *DevMesh, route, cause string) {
+	m.T.Helper()
 	warning := regexp.MustCompile(`cannot log in at upstream \S+ of route ` + route + `: .*`)
-	eventually(m.t, doneWithin, "status says whether the mesh can log in", func() error {
-		out, err := m.try("status", "-o", "json")
+	Eventually(m.T, DoneWithin, "status says whether the mesh can log in", func() error {
+		out, err := m.Try("status", "-o", "json")
 		if got := warning.FindString(out); err == nil && ((got == "") != (cause == "") || !strings.Contains(got, cause)) {
 			err = errors.New("it says: " + got)
 		}

@@ -15,29 +15,22 @@ import (
 
 // Variables of the environment. TestMain alone sets them, before any test runs.
 const (
-	environment = "IAPMESH_BIN"     // the binary for the tests
-	sharedDir   = "IAPMESH_E2E_DIR" // a directory for what is built once for all tests
+	BinaryVariable    = "IAPMESH_BIN"     // the binary for the tests
+	SharedDirVariable = "IAPMESH_E2E_DIR" // a directory for what is built once for all tests
 )
 
-func TestMain(m *testing.M) {
-	if address := os.Getenv(childAddress); address != "" {
-		fmt.Fprintln(os.Stderr, "e2e:", runChild(address, os.Args[1:]))
-		os.Exit(1)
-	}
-	os.Exit(testMain(m))
-}
-
-func testMain(m *testing.M) int {
+// Main prepares the environment of a suite, runs its tests, and returns the exit status for TestMain.
+func Main(m *testing.M) int {
 	dir, err := os.MkdirTemp("", "iapmesh-e2e-")
 	if err == nil {
-		err = os.Setenv(sharedDir, dir)
+		err = os.Setenv(SharedDirVariable, dir)
 	}
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "e2e:", err)
 		return 1
 	}
 	defer os.RemoveAll(dir)
-	if os.Getenv(environment) != "" {
+	if os.Getenv(BinaryVariable) != "" {
 		return m.Run()
 	}
 	binary := filepath.Join(dir, "iapmesh")
@@ -47,36 +40,37 @@ func testMain(m *testing.M) int {
 		fmt.Fprintf(os.Stderr, "e2e: build iapmesh: %v\n%s", err, out)
 		return 1
 	}
-	if err := os.Setenv(environment, binary); err != nil {
+	if err := os.Setenv(BinaryVariable, binary); err != nil {
 		fmt.Fprintln(os.Stderr, "e2e:", err)
 		return 1
 	}
 	return m.Run()
 }
 
-func binary(t testing.TB) string {
+// Binary returns the path of the binary under test.
+func Binary(t testing.TB) string {
 	t.Helper()
-	path, err := filepath.Abs(os.Getenv(environment))
+	path, err := filepath.Abs(os.Getenv(BinaryVariable))
 	if err != nil {
 		t.Fatal(err)
 	}
 	return path
 }
 
-// released is the binary of the newest release. `make e2e` builds it.
-func released(t *testing.T) string {
+// Released is the binary of the newest release. `make e2e` builds it.
+func Released(t *testing.T) string {
 	t.Helper()
 	return releaseIn(t, "IAPMESH_RELEASED")
 }
 
-// release02 is the binary of 0.2, the oldest release whose programs and Terraform states must keep working.
-func release02(t *testing.T) string {
+// Release02 is the binary of 0.2, the oldest release whose programs and Terraform states must keep working.
+func Release02(t *testing.T) string {
 	t.Helper()
 	return releaseIn(t, "IAPMESH_RELEASE_02")
 }
 
-// release03 is the binary of 0.3, for tests that need a node without the features of 0.4.
-func release03(t *testing.T) string {
+// Release03 is the binary of 0.3, for tests that need a node without the features of 0.4.
+func Release03(t *testing.T) string {
 	t.Helper()
 	return releaseIn(t, "IAPMESH_RELEASE_03")
 }
@@ -88,16 +82,29 @@ func releaseIn(t *testing.T, variable string) string {
 		path, err = filepath.Abs(path)
 	}
 	if err != nil {
-		lacks(t, "the binary of a release in "+variable+", which `make e2e` sets: "+err.Error())
+		Lacks(t, "the binary of a release in "+variable+", which `make e2e` sets: "+err.Error())
 	}
 	return path
 }
 
-// lacks skips for want of something on this machine, except in CI, which has it.
-func lacks(t testing.TB, what string) {
+// Lacks skips for want of something on this machine, except in CI, which has it.
+func Lacks(t testing.TB, what string) {
 	t.Helper()
 	if os.Getenv("CI") == "true" {
 		t.Fatalf("CI lacks %s", what)
 	}
 	t.Skipf("this machine lacks %s", what)
+}
+
+// NeedsReleaseTools skips the test outside `make e2e-release`, or if one of the named programs is missing.
+func NeedsReleaseTools(t *testing.T, names ...string) {
+	t.Helper()
+	if os.Getenv("IAPMESH_RELEASE") == "" {
+		t.Skip("make e2e-release runs this test")
+	}
+	for _, name := range names {
+		if _, err := exec.LookPath(name); err != nil {
+			Lacks(t, name)
+		}
+	}
 }

@@ -28,9 +28,9 @@ func browserFor(t *testing.T, variable, target string) (*checkedBrowser, string)
 	}
 	path, err := exec.LookPath("chromium-headless-shell")
 	if err != nil {
-		lacks(t, "chromium-headless-shell")
+		Lacks(t, "chromium-headless-shell")
 	}
-	return &checkedBrowser{browser: openBrowser(t, startMesh(t), path)}, value
+	return &checkedBrowser{browser: openBrowser(t, StartMesh(t), path)}, value
 }
 
 // TestManualSite searches the site that `make docs` has built.
@@ -66,8 +66,8 @@ func TestPictures(t *testing.T) {
 	b, dir := browserFor(t, "IAPMESH_PICTURES", "docs-pictures")
 	m, west := b.mesh, b.mesh.In("eu-west")
 	b.does("resize", chromedp.EmulateViewport(1200, 700))
-	m.person("ana").signsIn(west, m.Hosts.Billing) // a refusal, for the chart
-	writeFile(t, filepath.Join(m.dir, "more.yaml"), `
+	m.Person("ana").SignsIn(west, m.Hosts.Billing) // a refusal, for the chart
+	WriteFile(t, filepath.Join(m.Dir, "more.yaml"), `
 {kind: Route, name: wiki, title: Wiki, description: How we work, hosts: [wiki.localhost], health: passive,
  upstreams: [{url: "http://127.0.0.1:8080"}], identity_providers: [dev], allow: [{authenticated: true}]}
 ---
@@ -77,15 +77,15 @@ func TestPictures(t *testing.T) {
 {kind: Route, name: orders, title: Orders database, hosts: [orders.localhost], health: passive,
  upstreams: [{url: "tcp://127.0.0.1:5432"}], identity_providers: [dev], allow: [{authenticated: true}]}`)
 	for _, file := range []string{"more.yaml", "mcp.yaml", "request.yaml"} {
-		m.run("apply", "-f", file, "--wait")
+		m.Run("apply", "-f", file, "--wait")
 	}
-	b.signsInAs("ana", west.url(m.Hosts.SignIn, "/"))
+	b.signsInAs("ana", west.URL(m.Hosts.SignIn, "/"))
 	b.reads("Your applications", "Orders database")
 	b.picture(filepath.Join(dir, "portal.png"))
 
 	b.picturesARecording(filepath.Join(dir, "recording.png"))
 
-	m.In("us-east").kill()
+	m.In("us-east").Kill()
 	b.visits(west.Console + "/")
 	b.reads("2 of 3 regions serve users", "Live.")
 	b.picture(filepath.Join(dir, "console.png"))
@@ -117,5 +117,5 @@ func (b *browser) picture(file string) {
 	if err := (&png.Encoder{CompressionLevel: png.BestCompression}).Encode(&out, small); err != nil {
 		b.t.Fatal(err)
 	}
-	writeFile(b.t, file, out.String())
+	WriteFile(b.t, file, out.String())
 }

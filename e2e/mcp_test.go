@@ -27,10 +27,10 @@ import (
 
 // mcpMesh is a development mesh with MCP servers by others. They are in us-east, and clients ask eu-west.
 type mcpMesh struct {
-	*devMesh
+	*DevMesh
 	programs string // the directory that `make mcp` fills
 	direct   map[string]string
-	ana      *person
+	ana      *Person
 }
 
 // mcpUse is what a client sees that lists the tools, and calls a refused and an allowed one.
@@ -90,22 +90,22 @@ func TestMCPByOthers(t *testing.T) {
 	}
 	t.Run("conformance of authorization", func(t *testing.T) {
 		out, err := m.node(t, m.installed("conformance"), "authorization", "--client-id", "iapmesh",
-			"--port", freePort(t),
-			"--url", m.In("eu-west").url("go.localhost", ""), "--resource", m.address("go.localhost"))
+			"--port", FreePort(t),
+			"--url", m.In("eu-west").URL("go.localhost", ""), "--resource", m.address("go.localhost"))
 		if results := mcpResults(out); err != nil || len(results) < 2 || !strings.Contains(out, " passed, 0 failed") {
 			t.Errorf("%v\n%s", err, out)
 		}
 	})
 	t.Run("records", m.recordsCalls)
 	for _, route := range []string{"go", "everything"} {
-		doctorSays(m.devMesh, "of route "+route+" (upstreams), from us-east/us-east-1: it accepts a request")
+		doctorSays(m.DevMesh, "of route "+route+" (upstreams), from us-east/us-east-1: it accepts a request")
 	}
 }
 
 func (m *mcpMesh) recordsCalls(t *testing.T) {
 	m.useByGo(t, "2025-11-25", m.address("everything.localhost"), "echo", "get-sum")
-	eventually(t, doneWithin, "both nodes have recorded user, client and tool", func() error {
-		out, err := m.try("audit", "query", "--limit", "0", "--user", m.ana.Username, "-o", "json")
+	Eventually(t, DoneWithin, "both nodes have recorded user, client and tool", func() error {
+		out, err := m.Try("audit", "query", "--limit", "0", "--user", m.ana.Username, "-o", "json")
 		regions := map[string]bool{}
 		for line := range strings.Lines(out) {
 			var r struct {
@@ -128,20 +128,20 @@ func (m *mcpMesh) recordsCalls(t *testing.T) {
 func startMCPMesh(t *testing.T) *mcpMesh {
 	m := &mcpMesh{programs: os.Getenv("IAPMESH_MCP")}
 	if _, err := os.Stat(m.installed("conformance")); err != nil {
-		lacks(t, "the programs of MCP, which `make mcp` installs")
+		Lacks(t, "the programs of MCP, which `make mcp` installs")
 	}
 	server := filepath.Join(t.TempDir(), "server")
 	if out, err := exec.CommandContext(t.Context(), "go", "build", "-ldflags=-s -w", "-o", server,
 		"github.com/modelcontextprotocol/go-sdk/conformance/everything-server").CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
-	m.devMesh = startMesh(t)
-	m.ana, m.direct = m.person("ana"), map[string]string{"go": freeAddress(t), "everything": freeAddress(t)}
+	m.DevMesh = StartMesh(t)
+	m.ana, m.direct = m.Person("ana"), map[string]string{"go": FreeAddress(t), "everything": FreeAddress(t)}
 	_, port, _ := net.SplitHostPort(m.direct["everything"])
-	startProcess(t, m.devMesh, server, "-http", m.direct["go"])
-	startProcess(t, m.devMesh, "env", "-i", "PORT="+port, filepath.Join(m.programs, "node/bin/node"),
+	StartProcess(t, m.DevMesh, server, "-http", m.direct["go"])
+	StartProcess(t, m.DevMesh, "env", "-i", "PORT="+port, filepath.Join(m.programs, "node/bin/node"),
 		"--import", m.script("loopback.mjs"), m.installed("server-everything"), "streamableHttp")
-	listensOn(t, m.direct["go"], m.direct["everything"])
+	ListensOn(t, m.direct["go"], m.direct["everything"])
 
 	var routes strings.Builder
 	for name, tool := range map[string]string{"go": "test_simple_text", "everything": "echo"} {
@@ -150,14 +150,14 @@ func startMCPMesh(t *testing.T) *mcpMesh {
 		fmt.Fprintf(&routes, route, name, m.direct[name], "{emails: [ana@example.com], tools: ["+tool+"]}")
 		fmt.Fprintf(&routes, route, "open-"+name, m.direct[name], "{anyone: true}") // the suite has no token
 	}
-	if err := os.WriteFile(filepath.Join(m.dir, "others.yaml"), []byte(routes.String()), 0o600); err != nil {
+	if err := os.WriteFile(filepath.Join(m.Dir, "others.yaml"), []byte(routes.String()), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	m.run("apply", "-f", "mcp.yaml") // as the summary of dev says
-	m.run("apply", "-f", "others.yaml", "--wait")
+	m.Run("apply", "-f", "mcp.yaml") // as the summary of dev says
+	m.Run("apply", "-f", "others.yaml", "--wait")
 	for _, host := range []string{"open-go.localhost", "open-everything.localhost"} {
-		eventually(t, readyWithin, host+" has a certificate and a server", func() error {
-			res, err := m.ana.browser.Get(t.Context(), m.address(host))
+		Eventually(t, ReadyWithin, host+" has a certificate and a server", func() error {
+			res, err := m.ana.Browser.Get(t.Context(), m.address(host))
 			if err == nil && res.StatusCode >= http.StatusInternalServerError {
 				err = errors.New(res.Status)
 			}
@@ -167,7 +167,7 @@ func startMCPMesh(t *testing.T) *mcpMesh {
 	return m
 }
 
-func (m *mcpMesh) address(host string) string { return m.In("eu-west").url(host, "/mcp") }
+func (m *mcpMesh) address(host string) string { return m.In("eu-west").URL(host, "/mcp") }
 
 func (m *mcpMesh) installed(name string) string {
 	return filepath.Join(m.programs, "node_modules/@modelcontextprotocol", name, "dist/index.js")
@@ -181,18 +181,18 @@ func (m *mcpMesh) script(name string) string {
 		err = os.WriteFile(path, text, 0o600)
 	}
 	if err != nil {
-		m.t.Error(err)
+		m.T.Error(err)
 	}
 	return path
 }
 
 // node runs a program, and returns what it has printed. Ana opens each address at which it wants her consent.
 func (m *mcpMesh) node(t *testing.T, args ...string) (string, error) {
-	ctx, cancel := context.WithTimeout(t.Context(), readyWithin)
+	ctx, cancel := context.WithTimeout(t.Context(), ReadyWithin)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, filepath.Join(m.programs, "node/bin/node"),
 		append([]string{"--import", m.script("loopback.mjs")}, args...)...)
-	said := &output{}
+	said := &Output{}
 	cmd.Env, cmd.Dir, cmd.Stderr = []string{"NODE_EXTRA_CA_CERTS=" + m.CAFile, "NO_COLOR=1"}, t.TempDir(), said
 	stdout, _ := cmd.StdoutPipe()
 	if err := cmd.Start(); err != nil {
@@ -216,24 +216,24 @@ func (m *mcpMesh) node(t *testing.T, args ...string) (string, error) {
 func (m *mcpMesh) allows(ctx context.Context, address string) error {
 	back, err := m.consents(ctx, address)
 	if err == nil {
-		err = awaitListener(ctx, back.Host) // the conformance suite prints the address before it listens
+		err = AwaitListener(ctx, back.Host) // the conformance suite prints the address before it listens
 	}
 	if err == nil {
-		_, err = m.ana.browser.Get(ctx, back.String())
+		_, err = m.ana.Browser.Get(ctx, back.String())
 	}
 	return err
 }
 
 // consents signs ana in and lets her allow the client. It returns where her browser is sent then.
 func (m *mcpMesh) consents(ctx context.Context, address string) (*url.URL, error) {
-	page, err := m.ana.browser.SignIn(ctx, address, m.ana.Username, m.ana.Password)
+	page, err := m.ana.Browser.SignIn(ctx, address, m.ana.Username, m.ana.Password)
 	if err != nil {
 		return nil, err
 	}
 	at := page.Request.URL
 	r, _ := http.NewRequestWithContext(ctx, http.MethodPost, at.String(), strings.NewReader("answer=allow"))
 	r.Header = http.Header{"Origin": {"https://" + at.Host}, "Content-Type": {"application/x-www-form-urlencoded"}}
-	res, err := m.ana.api.Do(r)
+	res, err := m.ana.API.Do(r)
 	if err != nil {
 		return nil, err
 	}
@@ -245,9 +245,9 @@ func (m *mcpMesh) consents(ctx context.Context, address string) (*url.URL, error
 }
 
 func (m *mcpMesh) useByGo(t *testing.T, revision, address, allowed, refused string) mcpUse {
-	ctx, cancel := context.WithTimeout(t.Context(), requestWithin)
+	ctx, cancel := context.WithTimeout(t.Context(), RequestWithin)
 	defer cancel()
-	client := dev.Client(dev.Config{CA: m.roots})
+	client := dev.Client(dev.Config{CA: m.Roots})
 	defer client.CloseIdleConnections()
 	handler, err := auth.NewAuthorizationCodeHandler(&auth.AuthorizationCodeHandlerConfig{
 		Client: client,
@@ -303,7 +303,7 @@ func (m *mcpMesh) conforms(t *testing.T, server string, flags ...string) {
 		results := mcpResults(out)
 		// It is for servers on localhost without TLS. The tests of node/proxy send a wrong Host and a wrong Origin.
 		delete(results, "dns-rebinding-protection")
-		return results, tail(out, 100)
+		return results, Tail(out, 100)
 	}
 	want, said := run("http://" + m.direct[server] + "/mcp")
 	if !strings.HasSuffix(want["tools-list"], " passed, 0 failed") {

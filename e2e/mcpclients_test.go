@@ -26,12 +26,12 @@ func TestMCPByOthersWithARule(t *testing.T) {
 	route := "{kind: Route, name: few, hosts: [few.localhost], path: /mcp, mcp: {}, host: upstream, " +
 		"identity_providers: [dev], upstreams: [{url: 'http://" + m.direct["everything"] + "', region: us-east}], " +
 		"allow: [{emails: [ana@example.com], tools: [echo, simulate-research-query]}]}"
-	if err := os.WriteFile(filepath.Join(m.dir, "few.yaml"), []byte(route), 0o600); err != nil {
+	if err := os.WriteFile(filepath.Join(m.Dir, "few.yaml"), []byte(route), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	m.run("apply", "-f", "few.yaml", "--wait")
-	eventually(t, readyWithin, "the host has a certificate", func() error {
-		_, err := m.ana.browser.Get(t.Context(), m.address("few.localhost"))
+	m.Run("apply", "-f", "few.yaml", "--wait")
+	Eventually(t, ReadyWithin, "the host has a certificate", func() error {
+		_, err := m.ana.Browser.Get(t.Context(), m.address("few.localhost"))
 		return err
 	})
 	t.Run("Inspector", func(t *testing.T) {
@@ -42,7 +42,7 @@ func TestMCPByOthersWithARule(t *testing.T) {
 
 // program is a client with a home of its own, which opens no browser.
 func (m *mcpMesh) program(t *testing.T, args ...string) *exec.Cmd {
-	ctx, cancel := context.WithTimeout(t.Context(), readyWithin)
+	ctx, cancel := context.WithTimeout(t.Context(), ReadyWithin)
 	t.Cleanup(cancel)
 	cmd := exec.CommandContext(ctx, filepath.Join(m.programs, "node/bin/node"),
 		append([]string{"--import", m.script("loopback.mjs")}, args...)...)
@@ -54,7 +54,7 @@ func (m *mcpMesh) program(t *testing.T, args ...string) *exec.Cmd {
 
 // inspects gives the Inspector a token, because its command line signs in only at a terminal.
 func (m *mcpMesh) inspects(t *testing.T, inspector string) {
-	at, verifier := m.In("eu-west").url("few.localhost", "/.iapmesh/oauth/"), oauth2.GenerateVerifier()
+	at, verifier := m.In("eu-west").URL("few.localhost", "/.iapmesh/oauth/"), oauth2.GenerateVerifier()
 	c := oauth2.Config{ClientID: "iapmesh", RedirectURL: "http://127.0.0.1:3000/callback",
 		Endpoint: oauth2.Endpoint{AuthURL: at + "authorize", TokenURL: at + "token"}}
 	back, err := m.consents(t.Context(), c.AuthCodeURL("s", oauth2.S256ChallengeOption(verifier),
@@ -62,7 +62,7 @@ func (m *mcpMesh) inspects(t *testing.T, inspector string) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	tokens, err := c.Exchange(context.WithValue(t.Context(), oauth2.HTTPClient, m.ana.api), back.Query().Get("code"),
+	tokens, err := c.Exchange(context.WithValue(t.Context(), oauth2.HTTPClient, m.ana.API), back.Query().Get("code"),
 		oauth2.VerifierOption(verifier))
 	if err != nil {
 		t.Fatal(err)
@@ -87,7 +87,7 @@ func (m *mcpMesh) inspects(t *testing.T, inspector string) {
 
 // bridges lets mcp-remote sign in, and speaks to it as a desktop application does.
 func (m *mcpMesh) bridges(t *testing.T, remote string) {
-	cmd, said := m.program(t, remote, m.address("few.localhost"), freePort(t), "--host", "127.0.0.1"), &output{}
+	cmd, said := m.program(t, remote, m.address("few.localhost"), FreePort(t), "--host", "127.0.0.1"), &Output{}
 	stdin, _ := cmd.StdinPipe()
 	stdout, _ := cmd.StdoutPipe()
 	stderr, _ := cmd.StderrPipe()

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -19,44 +20,19 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev"
 	"github.com/iapmesh/iapmesh/internal/dev/mesh"
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/profile"
 )
 
-// How long things may take on a machine that is busy with others; what was measured is logged.
-const (
-	readyWithin = 2 * time.Minute // longer than dev waits itself: it says what is missing
-	endWithin   = time.Minute
-	doneWithin  = 90 * time.Second
-	pollEvery   = 50 * time.Millisecond
-)
-
-// devMesh is a running `iapmesh dev`.
-type devMesh struct {
+// DevMesh is a running `iapmesh dev`.
+type DevMesh struct {
 	*mesh.Description
-	commandLine // in --data-dir
+	CommandLine // in --data-dir
 	program     string
-	cmd         *exec.Cmd
-	out         *output
-	exited      chan struct{}
+	Cmd         *exec.Cmd
+	Out         *Output
+	Exited      chan struct{}
 	err         error // of the process; after exited
-	roots       *x509.CertPool
-}
-
-// output collects what a process prints.
-type output struct {
-	mu   sync.Mutex
-	text bytes.Buffer
-}
-
-func (o *output) Write(p []byte) (int, error) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return o.text.Write(p)
-}
-
-func (o *output) String() string {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return o.text.String()
+	Roots       *x509.CertPool
 }
 
 // basePorts are those of the meshes of tests that run. That nobody listens on a port is not enough: a mesh may
@@ -94,111 +70,111 @@ func reserveBasePort(t testing.TB) int {
 	}
 }
 
-// startMesh starts a mesh in a new directory, on free ports, and waits until it is ready.
-func startMesh(t testing.TB) *devMesh {
+// StartMesh starts a mesh in a new directory, on free ports, and waits until it is ready.
+func StartMesh(t testing.TB) *DevMesh {
 	t.Helper()
-	return startMeshOf(t, binary(t))
+	return StartMeshOf(t, Binary(t))
 }
 
-// startMeshOf starts a mesh of another binary.
-func startMeshOf(t testing.TB, program string, flags ...string) *devMesh {
+// StartMeshOf starts a mesh of another binary.
+func StartMeshOf(t testing.TB, program string, flags ...string) *DevMesh {
 	t.Helper()
 	base, config := reserveBasePort(t), t.TempDir()
-	m := &devMesh{commandLine: newCommandLine(t, t.TempDir(), config), program: program}
-	m.start(append([]string{"--base-port", fmt.Sprint(base)}, flags...)...)
+	m := &DevMesh{CommandLine: NewCommandLine(t, t.TempDir(), config), program: program}
+	m.Start(append([]string{"--base-port", fmt.Sprint(base)}, flags...)...)
 	return m
 }
 
-// joinableBy returns the flag of init and dev that lets nodes of a release join the new mesh.
-func joinableBy(release string) string {
+// JoinableBy returns the flag of init and dev that lets nodes of a release join the new mesh.
+func JoinableBy(release string) string {
 	newer := feature.Missing(feature.All().Explicit(), feature.All().Of(release))
 	return "--without-feature=" + strings.Join(newer, ",")
 }
 
-// start runs dev and waits for dev.json.
-func (m *devMesh) start(args ...string) {
-	m.t.Helper()
-	m.out, m.exited = &output{}, make(chan struct{})
-	m.cmd = exec.Command(m.program, append([]string{"dev", "--data-dir", m.dir}, args...)...)
-	m.cmd.Env, m.cmd.Dir = m.env, m.dir
-	m.cmd.Stdout, m.cmd.Stderr = m.out, m.out
-	m.cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL} // nothing outlives a test that is killed
-	if err := m.cmd.Start(); err != nil {
-		m.t.Fatal(err)
+// Start runs dev and waits for dev.json.
+func (m *DevMesh) Start(args ...string) {
+	m.T.Helper()
+	m.Out, m.Exited = &Output{}, make(chan struct{})
+	m.Cmd = exec.Command(m.program, append([]string{"dev", "--data-dir", m.Dir}, args...)...)
+	m.Cmd.Env, m.Cmd.Dir = m.Env, m.Dir
+	m.Cmd.Stdout, m.Cmd.Stderr = m.Out, m.Out
+	m.Cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL} // nothing outlives a test that is killed
+	if err := m.Cmd.Start(); err != nil {
+		m.T.Fatal(err)
 	}
-	exited, cmd, out := m.exited, m.cmd, m.out
+	exited, cmd, out := m.Exited, m.Cmd, m.Out
 	go func() {
 		m.err = cmd.Wait()
 		close(exited)
 	}()
-	m.t.Cleanup(func() {
-		m.stop()
-		healthy(m.t, out.String())
-		if m.t.Failed() {
-			m.t.Logf("the last of what dev printed:\n%s", tail(out.String(), 40))
+	m.T.Cleanup(func() {
+		m.Stop()
+		Healthy(m.T, out.String())
+		if m.T.Failed() {
+			m.T.Logf("the last of what dev printed:\n%s", Tail(out.String(), 40))
 		}
 	})
-	file := filepath.Join(m.dir, "dev.json")
-	eventually(m.t, readyWithin, "the mesh is ready", func() error {
+	file := filepath.Join(m.Dir, "dev.json")
+	Eventually(m.T, ReadyWithin, "the mesh is ready", func() error {
 		select {
-		case <-m.exited:
-			m.t.Fatalf("dev ended: %v", m.err)
+		case <-m.Exited:
+			m.T.Fatalf("dev ended: %v", m.err)
 		default:
 		}
 		var err error
 		m.Description, err = mesh.Read(file)
 		return err
 	})
-	m.profile = m.AdminProfile
+	m.Profile = m.AdminProfile
 	ca, err := os.ReadFile(m.CAFile)
 	if err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
-	m.roots = x509.NewCertPool()
-	if !m.roots.AppendCertsFromPEM(ca) {
-		m.t.Fatalf("%s holds no certificate", m.CAFile)
+	m.Roots = x509.NewCertPool()
+	if !m.Roots.AppendCertsFromPEM(ca) {
+		m.T.Fatalf("%s holds no certificate", m.CAFile)
 	}
 }
 
-// stop ends dev as Ctrl-C does; its nodes end with it.
-func (m *devMesh) stop() {
-	m.t.Helper()
+// Stop ends dev as Ctrl-C does; its nodes end with it.
+func (m *DevMesh) Stop() {
+	m.T.Helper()
 	select {
-	case <-m.exited:
+	case <-m.Exited:
 		return
 	default:
 	}
-	if err := m.cmd.Process.Signal(os.Interrupt); err != nil {
-		m.t.Error(err)
+	if err := m.Cmd.Process.Signal(os.Interrupt); err != nil {
+		m.T.Error(err)
 	}
 	select {
-	case <-m.exited:
-	case <-time.After(endWithin):
-		m.t.Errorf("dev did not end within %s", endWithin)
-		_ = m.cmd.Process.Kill()
-		<-m.exited
+	case <-m.Exited:
+	case <-time.After(EndWithin):
+		m.T.Errorf("dev did not end within %s", EndWithin)
+		_ = m.Cmd.Process.Kill()
+		<-m.Exited
 	}
 	if m.err != nil {
-		m.t.Errorf("dev ended with %v", m.err)
+		m.T.Errorf("dev ended with %v", m.err)
 	}
-	if _, err := os.Stat(filepath.Join(m.dir, "dev.json")); !errors.Is(err, fs.ErrNotExist) {
-		m.t.Errorf("dev has ended and dev.json is still there (%v)", err)
+	if _, err := os.Stat(filepath.Join(m.Dir, "dev.json")); !errors.Is(err, fs.ErrNotExist) {
+		m.T.Errorf("dev has ended and dev.json is still there (%v)", err)
 	}
-	m.nodesEnd()
+	m.NodesEnd()
 }
 
-// nodesEnd waits until no process of a node is left.
-func (m *devMesh) nodesEnd() {
-	m.t.Helper()
+// NodesEnd waits until no process of a node is left.
+func (m *DevMesh) NodesEnd() {
+	m.T.Helper()
 	for _, r := range m.Regions {
 		m.In(r.Name).ends()
 	}
 }
 
 // ends waits until the node's process is gone.
-func (r region) ends() {
-	r.mesh.t.Helper()
-	eventually(r.mesh.t, endWithin, "the node of "+r.Name+" ends", func() error {
+func (r Region) ends() {
+	r.Mesh.T.Helper()
+	Eventually(r.Mesh.T, EndWithin, "the node of "+r.Name+" ends", func() error {
 		if err := syscall.Kill(r.PID, 0); !errors.Is(err, syscall.ESRCH) && !zombie(r.PID) {
 			return fmt.Errorf("process %d is still there", r.PID)
 		}
@@ -206,11 +182,11 @@ func (r region) ends() {
 	})
 }
 
-// kill ends the node as a crash does. Until its process is gone, it may accept connections.
-func (r region) kill() {
-	r.mesh.t.Helper()
+// Kill ends the node as a crash does. Until its process is gone, it may accept connections.
+func (r Region) Kill() {
+	r.Mesh.T.Helper()
 	if err := syscall.Kill(r.PID, syscall.SIGKILL); err != nil {
-		r.mesh.t.Fatal(err)
+		r.Mesh.T.Fatal(err)
 	}
 	r.ends()
 }
@@ -223,50 +199,32 @@ func zombie(pid int) bool {
 }
 
 // In names one region.
-func (m *devMesh) In(name string) region {
-	m.t.Helper()
+func (m *DevMesh) In(name string) Region {
+	m.T.Helper()
 	for i, r := range m.Regions {
 		if r.Name == name {
-			return region{mesh: m, Region: m.Regions[i]}
+			return Region{Mesh: m, Region: m.Regions[i]}
 		}
 	}
-	m.t.Fatalf("no region %q", name)
+	m.T.Fatalf("no region %q", name)
 	panic("unreachable")
 }
 
-// user finds one of the provider's users by the name before the @.
-func (m *devMesh) user(name string) dev.User {
-	m.t.Helper()
+// User finds one of the provider's users by the name before the @.
+func (m *DevMesh) User(name string) dev.User {
+	m.T.Helper()
 	for _, u := range m.Provider.Users {
 		if strings.HasPrefix(u.Username, name+"@") {
 			return u
 		}
 	}
-	m.t.Fatalf("no user %q", name)
+	m.T.Fatalf("no user %q", name)
 	panic("unreachable")
 }
 
-// eventually tries until it works; the last try says what was missing. It pauses for a tenth of the time that
-// it has waited: a try often starts a process, and takes processor time from what it waits for.
-func eventually(t testing.TB, within time.Duration, what string, try func() error) {
-	t.Helper()
-	began, deadline := time.Now(), time.After(within)
-	for {
-		err := try()
-		if err == nil {
-			return
-		}
-		select {
-		case <-deadline:
-			t.Fatalf("wait until %s: %v", what, err)
-		case <-time.After(min(max(time.Since(began)/10, pollEvery), 10*pollEvery)):
-		}
-	}
-}
-
-// healthy finds in what processes printed that one of them went wrong, however well the mesh went on without
+// Healthy finds in what processes printed that one of them went wrong, however well the mesh went on without
 // it. Data races are found in a binary that was built with -race.
-func healthy(t testing.TB, text string) {
+func Healthy(t testing.TB, text string) {
 	t.Helper()
 	for _, sign := range []string{"DATA RACE", "panic: ", "fatal error: "} {
 		if at := strings.Index(text, sign); at >= 0 {
@@ -276,10 +234,88 @@ func healthy(t testing.TB, text string) {
 	}
 }
 
-func tail(text string, n int) string {
-	lines := strings.Split(text, "\n")
-	return strings.Join(lines[max(0, len(lines)-n):], "\n")
+// Leader is the region whose node leads.
+func (m *DevMesh) Leader(t *testing.T) Region {
+	t.Helper()
+	s, err := m.Status()
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, n := range s.Nodes {
+		if n.Node.Id == s.Leader {
+			return m.In(n.Node.Region)
+		}
+	}
+	t.Fatal("nobody leads")
+	panic("unreachable")
 }
 
-// loadWithin is how long a mesh under load may take for one step.
-const loadWithin = 90 * time.Second
+// Administrator speaks the API as dev's administrator.
+func (m *DevMesh) Administrator(t *testing.T) *profile.Client {
+	t.Helper()
+	p, err := profile.Load(m.AdminProfile)
+	if err != nil {
+		t.Fatal(err)
+	}
+	client, err := p.Dial()
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		if err := client.Close(); err != nil {
+			t.Error(err)
+		}
+	})
+	return client
+}
+
+// BootstrapKey is the id of the key that dev hands out.
+func (m *DevMesh) BootstrapKey(t *testing.T) string {
+	t.Helper()
+	secret, err := os.ReadFile(m.BootstrapKeyFile)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return strings.Split(string(secret), "_")[1]
+}
+
+// JoinFourthNode runs the line that dev prints, as it stands.
+func JoinFourthNode(t *testing.T, m *DevMesh, flags ...string) Region {
+	t.Helper()
+	var line string
+	for l := range strings.Lines(m.Out.String()) {
+		if strings.Contains(l, " run --name ") {
+			line = strings.TrimSpace(l)
+		}
+	}
+	if line == "" {
+		t.Fatal("dev prints no line that adds a node")
+	}
+	started := time.Now()
+	StartProcess(t, m, "sh", "-c", "exec "+line+" "+strings.Join(flags, " "))
+	flag := func(name string) string {
+		_, rest, found := strings.Cut(line, " --"+name+" ")
+		if !found {
+			t.Fatalf("%s: no --%s", line, name)
+		}
+		value, _, _ := strings.Cut(rest, " ")
+		return value
+	}
+	r := Region{Mesh: m, Region: mesh.Region{Name: flag("region"), Proxy: flag("listen-proxy"),
+		Ops: flag("listen-ops"), API: flag("listen-mesh")}}
+	Eventually(t, DoneWithin, "the fourth node is ready", func() error {
+		answer, err := http.Get("http://" + r.Ops + "/readyz")
+		if err != nil {
+			return err
+		}
+		defer answer.Body.Close()
+		if answer.StatusCode != http.StatusOK {
+			var why bytes.Buffer
+			_, _ = why.ReadFrom(answer.Body)
+			return fmt.Errorf("/readyz: %s", why.String())
+		}
+		return nil
+	})
+	t.Logf("a fourth node from start to ready: %.2f s", time.Since(started).Seconds())
+	return r
+}

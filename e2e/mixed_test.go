@@ -25,88 +25,88 @@ import (
 
 // Hosts of a mixedMesh.
 const (
-	mixedAppHost    = "app.localhost"
-	mixedSignInHost = "auth.localhost"
+	MixedAppHost    = "app.localhost"
+	MixedSignInHost = "auth.localhost"
 )
 
-// farRegion is the only region that reaches the application at /far.
-const farRegion = "us"
+// FarRegion is the only region that reaches the application at /far.
+const FarRegion = "us"
 
-// mixedMesh is a mesh on this machine in which each node can run another program: the control nodes ctl-eu,
+// MixedMesh is a mesh on this machine in which each node can run another program: the control nodes ctl-eu,
 // ctl-us and ctl-ap, which are proxies too, and the proxy px-us. Its commands run the program under test;
 // by(program) runs another.
-type mixedMesh struct {
-	commandLine
-	nodes     []*mixedNode
-	ca        *ca.Authority
+type MixedMesh struct {
+	CommandLine
+	Nodes     []*MixedNode
+	CA        *ca.Authority
 	cert, key string // files, for all hosts
-	provider  string // its issuer
-	app       string // its URL
-	users     int    // that have signed in so far
+	Provider  string // its issuer
+	App       string // its URL
+	Users     int    // that have signed in so far
 }
 
-// mixedNode is one node: its files, its addresses, and the process that runs it now.
-type mixedNode struct {
-	name, region, roles     string
-	api, gossip, proxy, ops string
-	config, data            string // its node.yaml and its data directory
+// MixedNode is one node: its files, its addresses, and the process that runs it now.
+type MixedNode struct {
+	Name, Region, Roles     string
+	API, Gossip, Proxy, Ops string
+	Config, Data            string // its node.yaml and its data directory
 
-	mesh    *mixedMesh
-	program string
-	cmd     *exec.Cmd
-	out     *output       // of all its processes
+	Mesh    *MixedMesh
+	Program string
+	Cmd     *exec.Cmd
+	Out     *Output       // of all its processes
 	ended   chan struct{} // closed when the process has ended
-	drained atomic.Bool   // an operator has taken it out of the load balancer
+	Drained atomic.Bool   // an operator has taken it out of the load balancer
 }
 
-// startMixedMesh has a program create the mesh, and run all nodes.
-func startMixedMesh(t *testing.T, program string, initFlags ...string) *mixedMesh {
+// StartMixedMesh has a program create the mesh, and run all nodes.
+func StartMixedMesh(t *testing.T, program string, initFlags ...string) *MixedMesh {
 	t.Helper()
-	m := &mixedMesh{commandLine: newCommandLine(t, t.TempDir(), t.TempDir())}
-	m.profile = filepath.Join(m.dir, "profile.json")
+	m := &MixedMesh{CommandLine: NewCommandLine(t, t.TempDir(), t.TempDir())}
+	m.Profile = filepath.Join(m.Dir, "profile.json")
 	var err error
-	if m.ca, err = ca.Open(filepath.Join(m.dir, "ca")); err != nil {
+	if m.CA, err = ca.Open(filepath.Join(m.Dir, "ca")); err != nil {
 		t.Fatal(err)
 	}
-	m.cert, m.key, err = m.ca.WriteLeaf(filepath.Join(m.dir, "ca"), "all",
-		mixedAppHost, mixedSignInHost, "127.0.0.1")
+	m.cert, m.key, err = m.CA.WriteLeaf(filepath.Join(m.Dir, "ca"), "all",
+		MixedAppHost, MixedSignInHost, "127.0.0.1")
 	if err != nil {
 		t.Fatal(err)
 	}
-	m.nodes = []*mixedNode{
-		{name: "ctl-eu", region: "eu", roles: "control, proxy, aggregator"},
-		{name: "ctl-us", region: farRegion, roles: "control, proxy"},
-		{name: "ctl-ap", region: "ap", roles: "control, proxy"},
-		{name: "px-us", region: farRegion, roles: "proxy"},
+	m.Nodes = []*MixedNode{
+		{Name: "ctl-eu", Region: "eu", Roles: "control, proxy, aggregator"},
+		{Name: "ctl-us", Region: FarRegion, Roles: "control, proxy"},
+		{Name: "ctl-ap", Region: "ap", Roles: "control, proxy"},
+		{Name: "px-us", Region: FarRegion, Roles: "proxy"},
 	}
 	address := nodetest.Addresses(t) // they stay free while a node is down
-	first, bootstrapKey := m.nodes[0], filepath.Join(m.dir, "bootstrap.key")
-	for _, n := range m.nodes {
-		m.configure(n, address, bootstrapKey)
+	first, bootstrapKey := m.Nodes[0], filepath.Join(m.Dir, "bootstrap.key")
+	for _, n := range m.Nodes {
+		m.Configure(n, address, bootstrapKey)
 	}
-	m.serveApplications(m.cert, m.key)
+	m.ServeApplications(m.cert, m.key)
 
-	admin := m.by(program)
-	admin.run(append([]string{"init", "--config", first.config, "--trust-domain", "mesh.test",
-		"--bootstrap-key-file", bootstrapKey, "--profile-out", m.profile}, initFlags...)...)
-	t.Cleanup(m.end)
-	first.start(program)
-	first.isReady()
-	for _, n := range m.nodes[1:] {
-		n.start(program)
+	admin := m.By(program)
+	admin.Run(append([]string{"init", "--config", first.Config, "--trust-domain", "mesh.test",
+		"--bootstrap-key-file", bootstrapKey, "--profile-out", m.Profile}, initFlags...)...)
+	t.Cleanup(m.End)
+	first.Start(program)
+	first.IsReady()
+	for _, n := range m.Nodes[1:] {
+		n.Start(program)
 	}
-	admin.run("secret", "set", "provider", "--file", m.write("secret", "of the provider"))
-	m.isHealthy()
-	admin.run("apply", "-f", m.write("mesh.yaml", m.configuration()), "--wait")
-	admin.run("admin", "renew") // from now on the profile names all control nodes
+	admin.Run("secret", "set", "provider", "--file", m.Write("secret", "of the provider"))
+	m.IsHealthy()
+	admin.Run("apply", "-f", m.Write("mesh.yaml", m.Configuration()), "--wait")
+	admin.Run("admin", "renew") // from now on the profile names all control nodes
 	return m
 }
 
-// configure gives a node its addresses and writes its node.yaml. All nodes but the first join with keyFile.
-func (m *mixedMesh) configure(n *mixedNode, address func() string, keyFile string) {
-	m.t.Helper()
-	n.mesh, n.out, n.data = m, &output{}, filepath.Join(m.dir, n.name)
-	n.api, n.gossip, n.proxy, n.ops = address(), address(), address(), address()
+// Configure gives a node its addresses and writes its node.yaml. All nodes but the first join with keyFile.
+func (m *MixedMesh) Configure(n *MixedNode, address func() string, keyFile string) {
+	m.T.Helper()
+	n.Mesh, n.Out, n.Data = m, &Output{}, filepath.Join(m.Dir, n.Name)
+	n.API, n.Gossip, n.Proxy, n.Ops = address(), address(), address(), address()
 	text := fmt.Sprintf(`name: %s
 region: %s
 roles: [%s]
@@ -116,80 +116,81 @@ tls: {certificates: [{cert_file: %s, key_file: %s}]}
 audit: {segment_bytes: 4194304}
 control: {promote_after: 1s}
 stop_delay: 300ms
-`, n.name, n.region, n.roles, n.data, n.api, n.gossip, n.proxy, n.ops, m.cert, m.key)
-	if first := m.nodes[0]; n != first {
-		text += fmt.Sprintf("join: {addresses: ['%s'], key: {file: %s}}\n", first.api, keyFile)
+`, n.Name, n.Region, n.Roles, n.Data, n.API, n.Gossip, n.Proxy, n.Ops, m.cert, m.key)
+	if first := m.Nodes[0]; n != first {
+		text += fmt.Sprintf("join: {addresses: ['%s'], key: {file: %s}}\n", first.API, keyFile)
 	}
-	n.config = m.write(n.name+".yaml", text)
+	n.Config = m.Write(n.Name+".yaml", text)
 }
 
-// write writes a file of the administrator, and returns its path.
-func (m *mixedMesh) write(name, text string) string {
-	m.t.Helper()
-	path := filepath.Join(m.dir, name)
+// Write writes a file of the administrator, and returns its path.
+func (m *MixedMesh) Write(name, text string) string {
+	m.T.Helper()
+	path := filepath.Join(m.Dir, name)
 	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 	return path
 }
 
-// serveApplications runs the identity provider, and the application echo, which verifies assertions.
-func (m *mixedMesh) serveApplications(cert, key string) {
-	m.t.Helper()
+// ServeApplications runs the identity provider, and the application echo, which verifies assertions.
+func (m *MixedMesh) ServeApplications(cert, key string) {
+	m.T.Helper()
 	listen := func() (net.Listener, *http.Server) {
 		l, err := net.Listen("tcp", "127.0.0.1:0")
 		if err != nil {
-			m.t.Fatal(err)
+			m.T.Fatal(err)
 		}
 		s := &http.Server{}
-		m.t.Cleanup(func() { _ = s.Close() })
+		m.T.Cleanup(func() { _ = s.Close() })
 		return l, s
 	}
 	forProvider, provider := listen()
 	forEcho, echo := listen()
-	m.provider, m.app = "https://"+forProvider.Addr().String(), "http://"+forEcho.Addr().String()
+	m.Provider, m.App = "https://"+forProvider.Addr().String(), "http://"+forEcho.Addr().String()
 	var people []idp.User
 	for i := range 200 {
-		people = append(people, idp.User{Username: userName(i) + "@example.com", Subject: userName(i),
-			Password: userSecret, Groups: []string{"staff"}})
+		people = append(people, idp.User{Username: UserName(i) + "@example.com", Subject: UserName(i),
+			Password: UserSecret, Groups: []string{"staff"}})
 	}
-	p, err := idp.New(idp.Config{Issuer: m.provider, ClientID: "iapmesh", ClientSecret: "of the provider",
-		Users: people, RedirectURIs: []string{"https://" + mixedSignInHost + "/.iapmesh/callback"}})
+	p, err := idp.New(idp.Config{Issuer: m.Provider, ClientID: "iapmesh", ClientSecret: "of the provider",
+		Users: people, RedirectURIs: []string{"https://" + MixedSignInHost + "/.iapmesh/callback"}})
 	if err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 	provider.Handler = p.Handler()
-	echo.Handler = app.NewEcho(app.Config{Issuer: "https://" + mixedSignInHost, Audience: mixedAppHost,
-		JWKS:   []string{"https://" + mixedAppHost + "/.well-known/iapmesh/jwks.json"},
-		Client: dev.Client(m.clientConfig(m.balanced(m.nodes[0])))})
+	echo.Handler = app.NewEcho(app.Config{Issuer: "https://" + MixedSignInHost, Audience: MixedAppHost,
+		JWKS:   []string{"https://" + MixedAppHost + "/.well-known/iapmesh/jwks.json"},
+		Client: dev.Client(m.ClientConfig(m.Balanced(m.Nodes[0])))})
 	go func() { _ = provider.ServeTLS(forProvider, cert, key) }()
 	go func() { _ = echo.Serve(forEcho) }()
 }
 
-func (m *mixedMesh) configuration() string {
+// Configuration returns the mesh's mesh.yaml.
+func (m *MixedMesh) Configuration() string {
 	return `kind: Settings
 name: mesh
-issuer: https://` + mixedSignInHost + `
-sign_in_host: ` + mixedSignInHost + `
+issuer: https://` + MixedSignInHost + `
+sign_in_host: ` + MixedSignInHost + `
 regions: [eu, us, ap]
 jwks_max_age: 2s # a rotation waits for it; echo fetches keys at most once in a second
 ---
 kind: IdentityProvider
 name: dev
 oidc:
-  issuer: ` + m.provider + `
+  issuer: ` + m.Provider + `
   client_id: iapmesh
   client_secret: {secret: provider}
   scopes: [openid, email, profile, groups]
   groups_claim: groups
   ca: |
-    ` + strings.ReplaceAll(strings.TrimSpace(string(m.ca.CertPEM())), "\n", "\n    ") + `
+    ` + strings.ReplaceAll(strings.TrimSpace(string(m.CA.CertPEM())), "\n", "\n    ") + `
 ---
-` + m.route("app", "/", "") + "---\n" + m.route("far", "/far", farRegion)
+` + m.Route("app", "/", "") + "---\n" + m.Route("far", "/far", FarRegion)
 }
 
-// route is a route to echo for all users. More fields can be appended to it.
-func (m *mixedMesh) route(name, path, region string) string {
+// Route is a route to echo for all users. More fields can be appended to it.
+func (m *MixedMesh) Route(name, path, region string) string {
 	return fmt.Sprintf(`kind: Route
 name: %s
 hosts: [%s]
@@ -197,30 +198,30 @@ path: %s
 identity_providers: [dev]
 allow: [{groups: [dev/staff]}]
 upstreams: [{url: '%s', region: '%s'}]
-`, name, mixedAppHost, path, m.app, region)
+`, name, MixedAppHost, path, m.App, region)
 }
 
-// named finds a node.
-func (m *mixedMesh) named(name string) *mixedNode {
-	return m.nodes[slices.IndexFunc(m.nodes, func(n *mixedNode) bool { return n.name == name })]
+// Named finds a node.
+func (m *MixedMesh) Named(name string) *MixedNode {
+	return m.Nodes[slices.IndexFunc(m.Nodes, func(n *MixedNode) bool { return n.Name == name })]
 }
 
-// isHealthy waits until every node is ready and up to date, and all control nodes vote.
-func (m *mixedMesh) isHealthy() {
-	m.t.Helper()
-	for _, n := range m.nodes {
-		n.isReady()
+// IsHealthy waits until every node is ready and up to date, and all control nodes vote.
+func (m *MixedMesh) IsHealthy() {
+	m.T.Helper()
+	for _, n := range m.Nodes {
+		n.IsReady()
 	}
-	eventually(m.t, doneWithin, "the mesh is healthy", func() error {
-		status, err := m.status()
+	Eventually(m.T, DoneWithin, "the mesh is healthy", func() error {
+		status, err := m.Status()
 		if err != nil {
 			return err
 		}
-		if len(status.Nodes) != len(m.nodes) {
-			return fmt.Errorf("%d nodes, want %d", len(status.Nodes), len(m.nodes))
+		if len(status.Nodes) != len(m.Nodes) {
+			return fmt.Errorf("%d nodes, want %d", len(status.Nodes), len(m.Nodes))
 		}
 		for _, n := range status.Nodes {
-			mustVote := m.named(n.Node.Name).isControl()
+			mustVote := m.Named(n.Node.Name).IsControl()
 			if !n.Live || n.Behind > 0 || mustVote && !n.Voter {
 				return fmt.Errorf("%s: live %v, votes %v, %d changes behind", n.Node.Name, n.Live, n.Voter, n.Behind)
 			}
@@ -229,24 +230,24 @@ func (m *mixedMesh) isHealthy() {
 	})
 }
 
-// ledBy makes a node the leader and calls f. On a busy machine another one may be elected meanwhile; then it
+// LedBy makes a node the leader and calls f. On a busy machine another one may be elected meanwhile; then it
 // starts again.
-func (m *mixedMesh) ledBy(n *mixedNode, f func()) {
-	m.t.Helper()
+func (m *MixedMesh) LedBy(n *MixedNode, f func()) {
+	m.T.Helper()
 	term := func() (uint64, error) {
-		status, err := m.status()
+		status, err := m.Status()
 		if err != nil {
 			return 0, err
 		}
 		for _, s := range status.Nodes {
-			if s.Leader && s.Node.Name == n.name {
+			if s.Leader && s.Node.Name == n.Name {
 				return status.Term, nil
 			}
 		}
 		return 0, errors.New("another node leads")
 	}
-	eventually(m.t, readyWithin, n.name+" leads", func() error {
-		if _, err := m.try("control", "transfer", n.name); err != nil {
+	Eventually(m.T, ReadyWithin, n.Name+" leads", func() error {
+		if _, err := m.Try("control", "transfer", n.Name); err != nil {
 			return err
 		}
 		before, err := term()
@@ -262,94 +263,120 @@ func (m *mixedMesh) ledBy(n *mixedNode, f func()) {
 	})
 }
 
-// end kills the nodes, and looks at what they have printed.
-func (m *mixedMesh) end() {
-	for _, n := range m.nodes {
-		if n.cmd == nil {
+// End kills the nodes, and looks at what they have printed.
+func (m *MixedMesh) End() {
+	for _, n := range m.Nodes {
+		if n.Cmd == nil {
 			continue
 		}
-		_ = n.cmd.Process.Kill() // it may have ended
+		_ = n.Cmd.Process.Kill() // it may have ended
 		<-n.ended
-		healthy(m.t, n.out.String())
-		if m.t.Failed() {
-			m.t.Logf("the last of what %s printed:\n%s", n.name, tail(n.out.String(), 30))
+		Healthy(m.T, n.Out.String())
+		if m.T.Failed() {
+			m.T.Logf("the last of what %s printed:\n%s", n.Name, Tail(n.Out.String(), 30))
 		}
 	}
 }
 
-func (n *mixedNode) isControl() bool { return strings.Contains(n.roles, "control") }
+// IsControl reports whether the node is a control node.
+func (n *MixedNode) IsControl() bool { return strings.Contains(n.Roles, "control") }
 
-// start runs the node with a program, and does not wait until it is ready.
-func (n *mixedNode) start(program string) {
-	n.mesh.t.Helper()
-	fmt.Fprintf(n.out, "--- %s run\n", program)
-	cmd, ended := exec.Command(program, "run", "--config", n.config), make(chan struct{})
-	cmd.Env, cmd.Dir, cmd.Stdout, cmd.Stderr = n.mesh.env, n.mesh.dir, n.out, n.out
+// Start runs the node with a program, and does not wait until it is ready.
+func (n *MixedNode) Start(program string) {
+	n.Mesh.T.Helper()
+	fmt.Fprintf(n.Out, "--- %s run\n", program)
+	cmd, ended := exec.Command(program, "run", "--config", n.Config), make(chan struct{})
+	cmd.Env, cmd.Dir, cmd.Stdout, cmd.Stderr = n.Mesh.Env, n.Mesh.Dir, n.Out, n.Out
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL} // no node outlives a test that is killed
 	if err := cmd.Start(); err != nil {
-		n.mesh.t.Fatal(err)
+		n.Mesh.T.Fatal(err)
 	}
-	n.program, n.cmd, n.ended = program, cmd, ended
+	n.Program, n.Cmd, n.ended = program, cmd, ended
 	go func() {
 		_ = cmd.Wait() // exitCode has it
 		close(ended)
 	}()
 }
 
-// stop ends the node as an init system does.
-func (n *mixedNode) stop() {
-	n.mesh.t.Helper()
-	if err := n.cmd.Process.Signal(syscall.SIGTERM); err != nil {
-		n.mesh.t.Fatalf("stop %s: %v", n.name, err)
+// Stop ends the node as an init system does.
+func (n *MixedNode) Stop() {
+	n.Mesh.T.Helper()
+	if err := n.Cmd.Process.Signal(syscall.SIGTERM); err != nil {
+		n.Mesh.T.Fatalf("stop %s: %v", n.Name, err)
 	}
-	if code := n.exitCode(); code != 0 {
-		n.mesh.t.Fatalf("%s has stopped with exit code %d", n.name, code)
+	if code := n.ExitCode(); code != 0 {
+		n.Mesh.T.Fatalf("%s has stopped with exit code %d", n.Name, code)
 	}
 }
 
-// exitCode waits until the node's process ends.
-func (n *mixedNode) exitCode() int {
-	n.mesh.t.Helper()
+// ExitCode waits until the node's process ends.
+func (n *MixedNode) ExitCode() int {
+	n.Mesh.T.Helper()
 	select {
 	case <-n.ended:
-	case <-time.After(endWithin):
-		n.mesh.t.Fatalf("%s does not end", n.name)
+	case <-time.After(EndWithin):
+		n.Mesh.T.Fatalf("%s does not end", n.Name)
 	}
-	return n.cmd.ProcessState.ExitCode()
+	return n.Cmd.ProcessState.ExitCode()
 }
 
-// restart stops the node, starts it with a program, and waits until it is ready.
-func (n *mixedNode) restart(program string) {
-	n.mesh.t.Helper()
-	n.stop()
-	n.start(program)
-	n.isReady()
+// Restart stops the node, starts it with a program, and waits until it is ready.
+func (n *MixedNode) Restart(program string) {
+	n.Mesh.T.Helper()
+	n.Stop()
+	n.Start(program)
+	n.IsReady()
 }
 
-// readyz is nil if the node says that it is ready.
-func (n *mixedNode) readyz() error {
-	c := dev.Client(dev.Config{Timeout: requestWithin})
+// Readyz is nil if the node says that it is ready.
+func (n *MixedNode) Readyz() error {
+	c := dev.Client(dev.Config{Timeout: RequestWithin})
 	defer c.CloseIdleConnections()
-	answer, err := c.Get("http://" + n.ops + "/readyz")
+	answer, err := c.Get("http://" + n.Ops + "/readyz")
 	if err != nil {
-		return fmt.Errorf("%s: %w", n.name, err)
+		return fmt.Errorf("%s: %w", n.Name, err)
 	}
 	defer answer.Body.Close()
 	if answer.StatusCode != http.StatusOK {
 		why, _ := io.ReadAll(answer.Body)
-		return fmt.Errorf("%s: /readyz: %s", n.name, why)
+		return fmt.Errorf("%s: /readyz: %s", n.Name, why)
 	}
 	return nil
 }
 
-func (n *mixedNode) isReady() {
-	n.mesh.t.Helper()
-	eventually(n.mesh.t, readyWithin, n.name+" is ready", func() error {
+// IsReady waits until the node is ready, and fails the test if it has ended.
+func (n *MixedNode) IsReady() {
+	n.Mesh.T.Helper()
+	Eventually(n.Mesh.T, ReadyWithin, n.Name+" is ready", func() error {
 		select {
 		case <-n.ended:
-			n.mesh.t.Fatalf("%s has ended: %v", n.name, n.cmd.ProcessState)
+			n.Mesh.T.Fatalf("%s has ended: %v", n.Name, n.Cmd.ProcessState)
 		default:
 		}
-		return n.readyz()
+		return n.Readyz()
 	})
+}
+
+// Host returns the host of the node's API address.
+func (n *MixedNode) Host() string {
+	host, _, _ := strings.Cut(n.API, ":")
+	return host
+}
+
+// StartControlNode creates a mesh of one node with a program, and runs it.
+func StartControlNode(t *testing.T, program string, initFlags ...string) (*MixedMesh, *MixedNode) {
+	t.Helper()
+	m := &MixedMesh{CommandLine: NewCommandLine(t, t.TempDir(), t.TempDir())}
+	m.Profile = filepath.Join(m.Dir, "profile.json")
+	address := nodetest.Addresses(t)
+	n := &MixedNode{Mesh: m, Name: "ctl", Out: &Output{}, Data: filepath.Join(m.Dir, "ctl"), API: address(), Ops: address()}
+	n.Config = m.Write("ctl.yaml", fmt.Sprintf("name: ctl\nregion: eu\nroles: [control]\ndata_dir: %s\n"+
+		"listen: {mesh: '%s', ops: '%s'}\naudit: {segment_bytes: 1048576}\n", n.Data, n.API, n.Ops))
+	m.Nodes = []*MixedNode{n}
+	m.By(program).Run(append([]string{"init", "--config", n.Config, "--trust-domain", "mesh.test",
+		"--bootstrap-key-file", filepath.Join(m.Dir, "bootstrap.key"), "--profile-out", m.Profile}, initFlags...)...)
+	t.Cleanup(m.End)
+	n.Start(program)
+	n.IsReady()
+	return m, n
 }

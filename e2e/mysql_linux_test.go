@@ -36,7 +36,7 @@ func TestMySQLByOthers(t *testing.T) {
 	newest := filepath.Join(apps, "mysql/bin")
 	for _, name := range []string{mariaJDBC, newest, "/usr/bin/sysbench"} {
 		if _, missing := os.Stat(name); missing != nil || err != nil {
-			lacks(t, name+" (libmariadb-java, sysbench, and conda-forge's mysql-server and mysql-client)")
+			Lacks(t, name+" (libmariadb-java, sysbench, and conda-forge's mysql-server and mysql-client)")
 		}
 	}
 	mysqld := newest + `/mysqld "$@" --mysqlx=OFF --skip-log-bin`
@@ -75,8 +75,8 @@ func (s *mysqlStory) choosesTheAccount() {
 	s.ana.isRefused(databaseHost, "mysql -u reader mysql -e ''", `1044 .*to database 'mysql'`)
 	signsInCommandLine(s.ana.person, s.mesh.In("eu-west"), "other.localhost", s.ana.env)
 	s.ana.isRefused("other.localhost", "mysql -u reader -e ''", `iapmesh: .*set-up is at fault`)
-	writeFile(s.t, s.mesh.dir+"/open.yaml", strings.Replace(s.route, "groups: [dev/finance]", "anyone: true", 1))
-	if out, err := s.mesh.try("apply", "-f", "open.yaml"); err == nil || !strings.Contains(fmt.Sprint(out, err), "anyone: not possible") {
+	WriteFile(s.t, s.mesh.Dir+"/open.yaml", strings.Replace(s.route, "groups: [dev/finance]", "anyone: true", 1))
+	if out, err := s.mesh.Try("apply", "-f", "open.yaml"); err == nil || !strings.Contains(fmt.Sprint(out, err), "anyone: not possible") {
 		s.t.Errorf("apply with anyone: %v: %s", err, out)
 	}
 }
@@ -93,11 +93,11 @@ func (s *mysqlStory) servesTools() {
 		"FF00\nrefused\nno file")
 	s.bob.hasRecorded(`sql=CREATE USER eve IDENTIFIED BY '\*+'`, `event=result .*rows=2 sql=INSERT INTO invoices`,
 		`event=statement .*quoted=true sql="INSERT INTO .invoices.`, `errno=1064 error=42000 event=result`)
-	eventually(s.t, doneWithin, "a search finds the statement", func() error {
-		out, err := s.mesh.try("audit", "query", "--kind", "event", "drop table INVOICES")
-		return errors.Join(err, has(out, "sql=DROP TABLE invoices"), has(out, s.bob.person.Username))
+	Eventually(s.t, DoneWithin, "a search finds the statement", func() error {
+		out, err := s.mesh.Try("audit", "query", "--kind", "event", "drop table INVOICES")
+		return errors.Join(err, Contains(out, "sql=DROP TABLE invoices"), Contains(out, s.bob.person.Username))
 	})
-	s.mesh.consoleFinds("q=drop+table+invoices&answer=event", "<code>DROP TABLE invoices", s.bob.person.Username)
+	s.mesh.ConsoleFinds("q=drop+table+invoices&answer=event", "<code>DROP TABLE invoices", s.bob.person.Username)
 }
 
 // servesGo has the port of a GUI, and a row, a parameter and a statement of more than one packet.
@@ -121,7 +121,7 @@ func (s *mysqlStory) servesGo() {
 	if err := db.QueryRow("SELECT ?", "a parameter").Scan(&back); err != nil {
 		s.t.Error(err)
 	}
-	says(&s.mesh.commandLine, false, `$1 = "a parameter"`, "audit", "recording", s.bob.hasRecorded(`prepared_by=\d+ sql=SELECT \? `), "--text")
+	Says(&s.mesh.CommandLine, false, `$1 = "a parameter"`, "audit", "recording", s.bob.hasRecorded(`prepared_by=\d+ sql=SELECT \? `), "--text")
 }
 
 // isCheckedByDoctor has a password that is changed at the database. A user has failed at the route whose
@@ -148,9 +148,9 @@ func (s *mysqlStory) logsInWithoutTLS() {
 }
 
 // runsEndless returns once the statement runs. The script goes on after a line on its input.
-func (s *mysqlStory) runsEndless(program, then string) (cmd *exec.Cmd, goOn func(), out *output) {
+func (s *mysqlStory) runsEndless(program, then string) (cmd *exec.Cmd, goOn func(), out *Output) {
 	s.t.Helper()
-	cmd, out = s.ana.command(databaseHost, "set -m; "+program+" -u reader -e '"+endlessSQL+"' & "+then+" wait"), &output{}
+	cmd, out = s.ana.command(databaseHost, "set -m; "+program+" -u reader -e '"+endlessSQL+"' & "+then+" wait"), &Output{}
 	cmd.Stdout, cmd.Stderr = out, out
 	input, err := cmd.StdinPipe()
 	if err = errors.Join(err, cmd.Start()); err != nil {
@@ -179,10 +179,10 @@ func (s *mysqlStory) endsStatements() {
 	_ = cmd.Wait() // it was killed
 
 	cmd, _, out := s.runsEndless("mysql", "")
-	s.mesh.run("revoke", "user", s.ana.person.Username, "--wait")
+	s.mesh.Run("revoke", "user", s.ana.person.Username, "--wait")
 	s.awaitEndless(0)
 	_ = cmd.Wait() // its output says more
-	if err := has(out.String(), "iapmesh: The connection was closed, because your session has ended"); err != nil {
+	if err := Contains(out.String(), "iapmesh: The connection was closed, because your session has ended"); err != nil {
 		s.t.Error(err)
 	}
 	s.ana.hasRecorded(`error=interrupted event=result .*sql=SELECT BENCHMARK`, `event=cancel .*process=\d+`)
@@ -231,8 +231,8 @@ func TestMySQLSpeed(t *testing.T) {
 	if err := s.direct.QueryRow("SELECT LEFT(text, 32) FROM shop.orders ORDER BY seq DESC LIMIT 1").Scan(&last); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, 5*time.Minute, "the last row is in the audit log", func() error {
-		out, err := s.mesh.try("audit", "query", "--kind", "event", "--limit", "1", last)
-		return errors.Join(err, has(out, s.bob.person.Username))
+	Eventually(t, 5*time.Minute, "the last row is in the audit log", func() error {
+		out, err := s.mesh.Try("audit", "query", "--kind", "event", "--limit", "1", last)
+		return errors.Join(err, Contains(out, s.bob.person.Username))
 	})
 }

@@ -30,7 +30,7 @@ type mysqlServer struct{ install, run string }
 func mariaDB(t testing.TB) mysqlServer {
 	t.Helper()
 	if _, err := os.Stat("/usr/sbin/mariadbd"); err != nil || os.Getuid() != 0 {
-		lacks(t, "mariadb-server, or root")
+		Lacks(t, "mariadb-server, or root")
 	}
 	return mysqlServer{`mariadb-install-db "$@" --auth-root-authentication-method=normal --skip-test-db`, `/usr/sbin/mariadbd "$@"`}
 }
@@ -42,13 +42,13 @@ func startMySQLStory(t testing.TB, server mysqlServer) *mysqlStory {
 		"--datadir="+s.dir+"/data", "--socket="+s.dir+"/socket", "--tmpdir="+s.dir, "--bind-address=127.0.0.1", "--port="+s.port,
 		"--ssl-cert="+s.cert, "--ssl-key="+s.key, "--skip-name-resolve", "--max-allowed-packet=100M",
 		"--innodb-flush-log-at-trx-commit=0"), syscall.SIGKILL)
-	s.mesh = startMesh(t)
+	s.mesh = StartMesh(t)
 	var err error
 	if s.direct, err = sql.Open("mysql", "root@unix("+s.dir+"/socket)/?multiStatements=true"); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { s.direct.Close() })
-	eventually(t, 3*readyWithin, "the database answers", s.direct.Ping)
+	Eventually(t, 3*ReadyWithin, "the database answers", s.direct.Ping)
 
 	page, err := os.ReadFile("../docs/mysql.md")
 	if err != nil {
@@ -62,8 +62,8 @@ func startMySQLStory(t testing.TB, server mysqlServer) *mysqlStory {
 		"GRANT ALL ON shop.* TO owner; GRANT CREATE USER ON *.* TO owner")
 	for line := range strings.Lines(guide[1][1]) {
 		args := strings.Fields(line)[1:]
-		writeFile(t, filepath.Join(s.mesh.dir, args[len(args)-1]), s.password+"\n")
-		s.mesh.run(args...)
+		WriteFile(t, filepath.Join(s.mesh.Dir, args[len(args)-1]), s.password+"\n")
+		s.mesh.Run(args...)
 	}
 	s.route = guide[2][1] + "audit: {content: true}\n"
 	unverified := strings.NewReplacer("name: orders", "name: other", databaseHost, "other.localhost",
@@ -76,8 +76,8 @@ func startMySQLStory(t testing.TB, server mysqlServer) *mysqlStory {
 
 func (s *mysqlStory) applies(resources string) {
 	s.t.Helper()
-	writeFile(s.t, s.mesh.dir+"/orders.yaml", resources)
-	s.mesh.run("apply", "-f", "orders.yaml", "--wait")
+	WriteFile(s.t, s.mesh.Dir+"/orders.yaml", resources)
+	s.mesh.Run("apply", "-f", "orders.yaml", "--wait")
 }
 
 func (s *mysqlStory) sql(text string) {
@@ -93,7 +93,7 @@ const endlessSQL = "SELECT BENCHMARK(1000000000000, SHA2(RAND(), 256))"
 // awaitEndless waits until so many of them run.
 func (s *mysqlStory) awaitEndless(want int) {
 	s.t.Helper()
-	eventually(s.t, doneWithin, fmt.Sprint(want, " statements run"), func() error {
+	Eventually(s.t, DoneWithin, fmt.Sprint(want, " statements run"), func() error {
 		var n int
 		err := s.direct.QueryRow("SELECT COUNT(*) FROM information_schema.processlist WHERE info LIKE 'SELECT BENCH%'").Scan(&n)
 		if err == nil && n != want {

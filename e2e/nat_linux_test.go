@@ -3,9 +3,7 @@ package e2e_test
 import (
 	"cmp"
 	"fmt"
-	"io"
 	"net"
-	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
@@ -24,7 +22,7 @@ import (
 //
 // The nodes of the mesh advertise 127.0.0.1, so both ends translate that address. No program stands in between.
 type plant struct {
-	*devMesh
+	*DevMesh
 	t               *testing.T
 	router, machine *hosts.Host
 	proxies         []*plantProxy
@@ -36,51 +34,10 @@ const (
 	plantRoutes  = "plant-*,prod,build,orders"
 )
 
-// inOwnNetwork runs the test again in a process with an empty network namespace. It returns true there.
-func inOwnNetwork(t *testing.T) bool {
-	t.Helper()
-	return inOwnNetworkFor(t, 20*time.Minute, nil)
-}
-
-// inOwnNetworkFor has a time limit of the caller's. If live is not nil, it gets the output at once.
-func inOwnNetworkFor(t *testing.T, limit time.Duration, live io.Writer) bool {
-	t.Helper()
-	const variable = "IAPMESH_OWN_NETWORK"
-	if os.Getenv(variable) == t.Name() {
-		if err := does("ip", "link", "set", "lo", "up"); err != nil {
-			t.Fatal(err)
-		}
-		return true
-	}
-	if _, err := exec.LookPath("nft"); err != nil || os.Getuid() != 0 {
-		lacks(t, "root and nftables")
-	}
-	if end, ok := t.Deadline(); ok { // it ends first, so that its goroutines are shown
-		limit = min(limit, time.Until(end)*9/10)
-	}
-	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.v", "-test.timeout="+limit.String(), "-test.run=^"+t.Name()+"$")
-	cmd.Env = append(os.Environ(), variable+"="+t.Name())
-	cmd.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWNET, Pdeathsig: syscall.SIGKILL}
-	out := &output{}
-	cmd.Stdout = out
-	if live != nil {
-		cmd.Stdout = io.MultiWriter(out, live)
-	}
-	cmd.Stderr = cmd.Stdout
-	err := cmd.Run()
-	if live == nil {
-		t.Logf("%s", out)
-	}
-	if err != nil || !strings.Contains(out.String(), "--- PASS: "+t.Name()+" ") {
-		t.Errorf("in its own network: %v", err)
-	}
-	return false
-}
-
 // startPlant joins a plant to a mesh. It needs inOwnNetwork.
-func startPlant(t *testing.T, m *devMesh) *plant {
+func startPlant(t *testing.T, m *DevMesh) *plant {
 	t.Helper()
-	p := &plant{devMesh: m, t: t}
+	p := &plant{DevMesh: m, t: t}
 	var router, machine int
 	p.router, router = p.newHost()
 	p.machine, machine = p.newHost()
@@ -109,20 +66,20 @@ func startPlant(t *testing.T, m *devMesh) *plant {
 			chain out { type nat hook output priority -100
 				ip daddr 127.0.0.1 tcp dport {`+strings.Join(ports, ",")+`} dnat to 198.51.100.1; }; }'`)
 
-	key := filepath.Join(p.dir, "plant.key")
-	p.run("key", "issue", "--name", "plant", "--private", "--region", "plant", "--routes", plantRoutes, "--max-uses", "2",
+	key := filepath.Join(p.Dir, "plant.key")
+	p.Run("key", "issue", "--name", "plant", "--private", "--region", "plant", "--routes", plantRoutes, "--max-uses", "2",
 		"--key-out", key)
 	for i := range 2 {
-		proxy := &plantProxy{plant: p, name: fmt.Sprintf("plant-%d", i+1), out: &output{}}
-		writeFile(t, filepath.Join(p.dir, proxy.name+".yaml"), fmt.Sprintf("{name: %s, region: plant, dial_out: true, "+
+		proxy := &plantProxy{plant: p, name: fmt.Sprintf("plant-%d", i+1), out: &Output{}}
+		WriteFile(t, filepath.Join(p.Dir, proxy.name+".yaml"), fmt.Sprintf("{name: %s, region: plant, dial_out: true, "+
 			"data_dir: %[1]s, stop_delay: 1s, join: {addresses: ['%s'], key: {file: %s}}}", proxy.name,
 			strings.Join(addresses, "', '"), key))
 		p.proxies = append(p.proxies, proxy)
 		proxy.starts()
 		t.Cleanup(func() {
 			proxy.ends(syscall.SIGKILL)
-			if healthy(t, proxy.out.String()); t.Failed() {
-				t.Logf("the last of what %s printed:\n%s", proxy.name, tail(proxy.out.String(), 30))
+			if Healthy(t, proxy.out.String()); t.Failed() {
+				t.Logf("the last of what %s printed:\n%s", proxy.name, Tail(proxy.out.String(), 30))
 			}
 		})
 	}
@@ -149,7 +106,7 @@ func (p *plant) newHost() (_ *hosts.Host, pid int) {
 // on runs a script on a host; nil is that of the test.
 func (p *plant) on(h *hosts.Host, script string) string {
 	p.t.Helper()
-	cmd, out, start := exec.Command("sh", "-ec", script), &output{}, (*exec.Cmd).Start
+	cmd, out, start := exec.Command("sh", "-ec", script), &Output{}, (*exec.Cmd).Start
 	if cmd.Stdout, cmd.Stderr = out, out; h != nil {
 		start = h.Start
 	}
@@ -189,8 +146,8 @@ func (p *plant) listenAt(address string) (l net.Listener) {
 func (p *plant) isConnected(proxies ...*plantProxy) {
 	p.t.Helper()
 	asked := time.Now()
-	eventually(p.t, doneWithin, "the proxies are connected", func() error {
-		status, err := p.status()
+	Eventually(p.t, DoneWithin, "the proxies are connected", func() error {
+		status, err := p.Status()
 		connected := map[string]bool{}
 		for _, n := range status.Nodes {
 			connected[n.Node.Name] = n.ReportedAt.AsTime().After(asked) &&
@@ -211,13 +168,13 @@ type plantProxy struct {
 	program string // another binary than the one under test, if not empty
 	moreEnv []string
 	process *exec.Cmd
-	out     *output
+	out     *Output
 }
 
 func (p *plantProxy) starts() {
 	p.t.Helper()
-	p.process = exec.Command(cmp.Or(p.program, binary(p.t)), "run", "--config", p.name+".yaml")
-	p.process.Dir, p.process.Env, p.process.Stdout, p.process.Stderr = p.dir, slices.Concat(p.env, p.moreEnv), p.out, p.out
+	p.process = exec.Command(cmp.Or(p.program, Binary(p.t)), "run", "--config", p.name+".yaml")
+	p.process.Dir, p.process.Env, p.process.Stdout, p.process.Stderr = p.Dir, slices.Concat(p.Env, p.moreEnv), p.out, p.out
 	p.process.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	if err := p.machine.Start(p.process); err != nil {
 		p.t.Fatal(err)

@@ -17,20 +17,20 @@ func longInOwnNetwork(t *testing.T) bool {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}
-	return inOwnNetwork(t)
+	return InOwnNetwork(t)
 }
 
 func TestBehindNATWithKubectl(t *testing.T) {
 	if !longInOwnNetwork(t) {
 		return
 	}
-	cluster := startKubeAPI(t)
-	s := startKubectlStory(t, cluster, cluster.makesToken)
+	cluster := StartKubeAPI(t)
+	s := startKubectlStory(t, cluster, cluster.MakesToken)
 	p := startPlant(t, s.mesh)
-	p.setsSecret("prod-token", "Bearer "+cluster.does("kubectl -n kube-system create token iapmesh-gateway"))
-	p.takesOver(cluster.dir + "/route.yaml")
+	p.setsSecret("prod-token", "Bearer "+cluster.Does("kubectl -n kube-system create token iapmesh-gateway"))
+	p.takesOver(cluster.Dir + "/route.yaml")
 	s.actsAsTheUser()
-	s.ana.does("kubectl run web --image registry.example.com/pause:1")
+	s.ana.Does("kubectl run web --image registry.example.com/pause:1")
 	s.readsOnly("delete pod web")
 	s.revokes(s.opens("kubectl get pods --watch -o name", "pod/web"))
 	p.hasRecorded("prod", "decision", "pods")
@@ -41,7 +41,7 @@ func TestBehindNATWithSSH(t *testing.T) {
 		return
 	}
 	s := startSSHStory(t, "")
-	p := startPlant(t, s.devMesh)
+	p := startPlant(t, s.DevMesh)
 	p.takesOver(s.dir + "/route.yaml")
 	s.does(s.guide("Set up the server", 0)) // the plant has a CA of its own
 	s.prints("ssh "+deploy+" 'id -un'", "deploy")
@@ -60,7 +60,7 @@ func TestBehindNATWithPostgres(t *testing.T) {
 	p := startPlant(t, s.mesh)
 	p.setsSecret("orders-reader", s.password)
 	p.setsSecret("orders-owner", s.password)
-	p.takesOver(s.mesh.dir + "/orders.yaml")
+	p.takesOver(s.mesh.Dir + "/orders.yaml")
 	s.ana.prints("psql -XAt -U reader -c 'select 6 * 7'", "42")
 	s.ana.isRefused(postgresHost, "psql -X -U owner -c 'select 1'", "may not use this account")
 	p.hasRecorded("orders", "event", "select 6 * 7")
@@ -71,16 +71,16 @@ func TestBehindNATWithPostgres(t *testing.T) {
 
 func (p *plant) setsSecret(name, value string) {
 	p.t.Helper()
-	writeFile(p.t, filepath.Join(p.dir, "secret"), value)
-	p.run("secret", "set", name, "--region", "plant", "--routes", plantRoutes, "--file", "secret")
+	WriteFile(p.t, filepath.Join(p.Dir, "secret"), value)
+	p.Run("secret", "set", name, "--region", "plant", "--routes", plantRoutes, "--file", "secret")
 }
 
 // takesOver moves the upstream of the first route of a file into the plant. There, the same loopback address
 // leads to its server.
 func (p *plant) takesOver(file string) {
 	p.t.Helper()
-	writeFile(p.t, file, strings.Replace(p.reaches(file), "region: us-east", "region: plant", 1))
-	p.run("apply", "-f", file, "--wait")
+	WriteFile(p.t, file, strings.Replace(p.reaches(file), "region: us-east", "region: plant", 1))
+	p.Run("apply", "-f", file, "--wait")
 }
 
 // reaches lets the first loopback address of a file lead from the plant to its server, and returns the file's text.
@@ -98,13 +98,13 @@ func (p *plant) reaches(file string) string {
 // hasRecorded waits for a record of the plant with a text.
 func (p *plant) hasRecorded(route, kind, text string) {
 	p.t.Helper()
-	eventually(p.t, doneWithin, "the plant has recorded "+text, func() error {
-		out, _ := p.try("audit", "query", "--route", route, "--kind", kind, "--limit", "0", "-o", "json")
+	Eventually(p.t, DoneWithin, "the plant has recorded "+text, func() error {
+		out, _ := p.Try("audit", "query", "--route", route, "--kind", kind, "--limit", "0", "-o", "json")
 		for line := range strings.Lines(out) {
 			if strings.Contains(line, `"region":"plant"`) && strings.Contains(line, text) {
 				return nil
 			}
 		}
-		return errors.New(tail(out, 5))
+		return errors.New(Tail(out, 5))
 	})
 }

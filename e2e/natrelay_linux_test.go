@@ -17,7 +17,7 @@ func TestBehindNATThroughARelay(t *testing.T) {
 	s := startNATStory(t)
 	signsInCommandLine(s.ana, s.In("us-east"), "tcp.localhost", s.userEnv)
 	s.needsRelayIn("us-east") // the aggregator is in eu-west
-	s.servesAgain(doneWithin)
+	s.servesAgain(DoneWithin)
 	s.servesAllProtocols(s.In("us-east"))
 	s.hasRecorded("plant-tcp", "decision", "us-east-1")
 }
@@ -29,14 +29,14 @@ func (p *plant) needsRelayIn(region string) {
 		proxy.ends(syscall.SIGTERM)
 	}
 	_, port, _ := net.SplitHostPort(p.In(region).API)
-	if p.leader(p.t).Name == region {
-		p.run("control", "transfer")
+	if p.Leader(p.t).Name == region {
+		p.Run("control", "transfer")
 	}
 	p.forgets("tcp dport " + port + " reject with tcp reset")
 	p.proxies[0].starts()
 	started := time.Now()
-	eventually(p.t, doneWithin, region+" needs a relay", func() error {
-		status, err := p.status()
+	Eventually(p.t, DoneWithin, region+" needs a relay", func() error {
+		status, err := p.Status()
 		for _, n := range status.Nodes {
 			if links := n.Report.GetDialOut().GetLinks(); n.Node.Name == p.proxies[0].name && len(links) > 0 &&
 				links[0].Relayed && n.ReportedAt.AsTime().After(started) {

@@ -36,7 +36,7 @@ import (
 // natStory is a user of the applications of a plant.
 type natStory struct {
 	*plant
-	ana     *person
+	ana     *Person
 	userEnv []string
 	tcp     net.Listener // its connections are the test's
 }
@@ -44,7 +44,7 @@ type natStory struct {
 // TestBehindNAT is the short form of TestBehindNATForLong.
 func TestBehindNAT(t *testing.T) {
 	t.Parallel()
-	if !inOwnNetwork(t) {
+	if !InOwnNetwork(t) {
 		return
 	}
 	s := startNATStory(t)
@@ -53,7 +53,7 @@ func TestBehindNAT(t *testing.T) {
 	stop := s.sendsRequests()
 	s.proxies[0].ends(syscall.SIGTERM)
 	stop()
-	s.replacesDroppedConnections(doneWithin) // a kernel alone needs 150 s or more
+	s.replacesDroppedConnections(DoneWithin) // a kernel alone needs 150 s or more
 }
 
 func TestBehindNATForLong(t *testing.T) {
@@ -61,7 +61,7 @@ func TestBehindNATForLong(t *testing.T) {
 		return
 	}
 	s := startNATStory(t)
-	s.servesAgain(doneWithin) // each region loads the certificate for the new hosts by itself
+	s.servesAgain(DoneWithin) // each region loads the certificate for the new hosts by itself
 	for _, r := range s.Regions {
 		s.servesAllProtocols(s.In(r.Name))
 	}
@@ -81,7 +81,7 @@ func TestBehindNATForLong(t *testing.T) {
 
 	t.Log("the NAT drops all connections in silence")
 	// Its window is full. How soon TCP asks then depends on the kernel, so the short form leaves it out.
-	s.replacesDroppedConnections(30*time.Second, s.ana.uploads(s.In("us-east")))
+	s.replacesDroppedConnections(30*time.Second, s.ana.Uploads(s.In("us-east")))
 	s.keepsAReaderWhoPauses()
 
 	t.Log("the NAT resets all connections")
@@ -92,32 +92,32 @@ func TestBehindNATForLong(t *testing.T) {
 	_, port, _ := net.SplitHostPort(s.In("us-east").API)
 	s.forgets("tcp dport " + port + " drop")
 	s.prints("none, it uses a relay", "describe", "node", "plant-2")
-	s.servesAgain(doneWithin)
+	s.servesAgain(DoneWithin)
 	s.forgets("")
-	s.servesAgain(doneWithin)
+	s.servesAgain(DoneWithin)
 
 	t.Log("all nodes of the other regions restart")
-	s.stop()
-	s.devMesh.start()
+	s.Stop()
+	s.DevMesh.Start()
 	s.Hosts.Echo = "plant.localhost"
 	s.servesAgain(30 * time.Second)
 
 	t.Log("the proxy is revoked")
-	open := s.ana.opensWebSocket(s.In("eu-west"))
-	s.run("node", "revoke", "plant-2", "--reason", "stolen")
-	s.endsWithin(open.ended, doneWithin, open.name)
-	s.ana.asks(s.In("eu-west"), s.Hosts.Echo, "/", http.StatusBadGateway)
+	open := s.ana.OpensWebSocket(s.In("eu-west"))
+	s.Run("node", "revoke", "plant-2", "--reason", "stolen")
+	s.endsWithin(open.Ended, DoneWithin, open.Name)
+	s.ana.Asks(s.In("eu-west"), s.Hosts.Echo, "/", http.StatusBadGateway)
 }
 
 func startNATStory(t *testing.T) *natStory {
 	t.Helper()
-	s := &natStory{plant: startPlant(t, startMesh(t))}
-	s.ana, s.tcp, s.userEnv = s.person("ana"), s.listen(), append(slices.Clone(s.env), "SSL_CERT_FILE="+s.CAFile)
+	s := &natStory{plant: startPlant(t, StartMesh(t))}
+	s.ana, s.tcp, s.userEnv = s.Person("ana"), s.listen(), append(slices.Clone(s.Env), "SSL_CERT_FILE="+s.CAFile)
 	s.Hosts.Echo = "plant.localhost"
 	here := s.In("eu-west")
 	trusts := func(audience string) app.Config {
-		return app.Config{JWKS: []string{here.url(audience, "/.well-known/iapmesh/jwks.json")},
-			Issuer: here.url(s.Hosts.SignIn, ""), Audience: audience, Client: dev.Client(dev.Config{CA: s.roots})}
+		return app.Config{JWKS: []string{here.URL(audience, "/.well-known/iapmesh/jwks.json")},
+			Issuer: here.URL(s.Hosts.SignIn, ""), Audience: audience, Client: dev.Client(dev.Config{CA: s.Roots})}
 	}
 	serve := func(h http.Handler, start func(*httptest.Server)) *httptest.Server {
 		server := &httptest.Server{Listener: s.listen(), Config: &http.Server{Handler: h}}
@@ -148,10 +148,10 @@ func startNATStory(t *testing.T) *natStory {
 		fmt.Fprintf(&routes, "---\nkind: Route\nname: plant-%s\nhosts: [%[1]s.localhost]\nupstreams: [{%s, region: plant}]\n%s"+
 			"identity_providers: [dev]\nallow: [{emails: [ana@example.com]%s}]\n", host, fields[0], fields[1], fields[2])
 	}
-	writeFile(t, filepath.Join(s.dir, "plant.yaml"), routes.String())
-	s.run("apply", "-f", "plant.yaml", "--wait")
+	WriteFile(t, filepath.Join(s.Dir, "plant.yaml"), routes.String())
+	s.Run("apply", "-f", "plant.yaml", "--wait")
 	signsInCommandLine(s.ana, here, "tcp.localhost", s.userEnv)
-	s.ana.signsIn(here, s.Hosts.Echo)
+	s.ana.SignsIn(here, s.Hosts.Echo)
 
 	if c, err := net.DialTimeout("tcp", web.Listener.Addr().String(), 300*time.Millisecond); err == nil {
 		c.Close()
@@ -165,29 +165,29 @@ func startNATStory(t *testing.T) *natStory {
 
 // asAna is a command line of the user.
 func (s *natStory) asAna(args ...string) *exec.Cmd {
-	cmd := exec.CommandContext(s.t.Context(), binary(s.t), args...)
-	cmd.Dir, cmd.Env, cmd.Stderr = s.dir, s.userEnv, os.Stderr
+	cmd := exec.CommandContext(s.t.Context(), Binary(s.t), args...)
+	cmd.Dir, cmd.Env, cmd.Stderr = s.Dir, s.userEnv, os.Stderr
 	return cmd
 }
 
-func (s *natStory) bearer(in region, host string) string {
+func (s *natStory) bearer(in Region, host string) string {
 	s.t.Helper()
-	token, err := s.asAna("token", in.url(host, "")).Output()
+	token, err := s.asAna("token", in.URL(host, "")).Output()
 	if err != nil {
 		s.t.Fatal(err)
 	}
 	return "Bearer " + strings.TrimSpace(string(token))
 }
 
-func (s *natStory) servesAllProtocols(in region) {
+func (s *natStory) servesAllProtocols(in Region) {
 	s.t.Helper()
 	through := in
 	through.Name = "plant" // which connects to the application
-	s.ana.isServed(through)
-	s.ana.opensWebSocket(in)
+	s.ana.IsServed(through)
+	s.ana.OpensWebSocket(in)
 
-	conn, err := grpc.NewClient(in.Proxy, grpc.WithNoProxy(), grpc.WithAuthority(strings.TrimPrefix(in.url("grpc.localhost", ""), "https://")),
-		grpc.WithTransportCredentials(credentials.NewTLS(&tls.Config{RootCAs: s.roots})))
+	conn, err := grpc.NewClient(in.Proxy, grpc.WithNoProxy(), grpc.WithAuthority(strings.TrimPrefix(in.URL("grpc.localhost", ""), "https://")),
+		grpc.WithTransportCredentials(credentials.NewTLS(&tls.Config{RootCAs: s.Roots})))
 	if err != nil {
 		s.t.Fatal(err)
 	}
@@ -197,17 +197,17 @@ func (s *natStory) servesAllProtocols(in region) {
 		s.t.Errorf("gRPC in %s: %v", in.Name, err)
 	}
 
-	r, _ := http.NewRequest(http.MethodGet, in.url("cluster.localhost", "/api/v1/pods"), nil)
+	r, _ := http.NewRequest(http.MethodGet, in.URL("cluster.localhost", "/api/v1/pods"), nil)
 	r.Header.Set("Authorization", s.bearer(in, "cluster.localhost"))
-	res, err := s.ana.api.Do(r)
+	res, err := s.ana.API.Do(r)
 	if err != nil {
 		s.t.Fatal(err)
 	}
-	if a, _ := read(res); !bytes.HasPrefix(a.Body, []byte("Bearer of-the-plant iapmesh:dev/")) {
+	if a, _ := ReadAnswer(res); !bytes.HasPrefix(a.Body, []byte("Bearer of-the-plant iapmesh:dev/")) {
 		s.t.Errorf("Kubernetes in %s: %d %s", in.Name, a.Status, a.Body)
 	}
 
-	use := (&mcpMesh{devMesh: s.devMesh, ana: s.ana}).useByGo(s.t, "2025-11-25", in.url("tools.localhost", "/mcp"),
+	use := (&mcpMesh{DevMesh: s.DevMesh, ana: s.ana}).useByGo(s.t, "2025-11-25", in.URL("tools.localhost", "/mcp"),
 		"whoami", "get_invoice")
 	if !strings.Contains(use.Allowed, s.ana.Username) || !strings.Contains(use.Refused, "do not have access") {
 		s.t.Errorf("MCP in %s: %+v", in.Name, use)
@@ -228,7 +228,7 @@ func (s *natStory) connects() (application net.Conn, user io.Reader) {
 	cmd := s.asAna("connect", "tcp.localhost:"+port)
 	user, err := cmd.StdoutPipe()
 	in, inErr := cmd.StdinPipe()
-	if err := cmp.Or(err, inErr, cmd.Start(), s.tcp.(*net.TCPListener).SetDeadline(time.Now().Add(doneWithin))); err != nil {
+	if err := cmp.Or(err, inErr, cmd.Start(), s.tcp.(*net.TCPListener).SetDeadline(time.Now().Add(DoneWithin))); err != nil {
 		s.t.Fatal(err)
 	}
 	s.t.Cleanup(func() { _ = cmd.Wait() })
@@ -252,29 +252,29 @@ func (s *natStory) sendsRequests() (stop func()) {
 	running, cancel := context.WithCancel(s.t.Context())
 	for _, r := range s.Regions {
 		in := s.In(r.Name)
-		origin := http.Header{"Origin": {in.url(s.Hosts.Echo, "")}}
+		origin := http.Header{"Origin": {in.URL(s.Hosts.Echo, "")}}
 		post := func(size int) error {
-			r, _ := http.NewRequest(http.MethodPost, in.url(s.Hosts.Echo, "/upload"), bytes.NewReader(make([]byte, size)))
+			r, _ := http.NewRequest(http.MethodPost, in.URL(s.Hosts.Echo, "/upload"), bytes.NewReader(make([]byte, size)))
 			r.Header = origin.Clone()
-			res, err := s.ana.api.Do(r)
+			res, err := s.ana.API.Do(r)
 			if err != nil {
 				return err
 			}
-			if a, err := read(res); err != nil || a.Status != http.StatusOK {
+			if a, err := ReadAnswer(res); err != nil || a.Status != http.StatusOK {
 				return fmt.Errorf("POST of %d bytes: status %d: %w", size, a.Status, err)
 			}
 			return nil
 		}
 		open := func() error {
-			c, _, err := websocket.Dial(s.t.Context(), in.url(s.Hosts.Echo, "/ws"),
-				&websocket.DialOptions{HTTPClient: s.ana.streams, HTTPHeader: origin.Clone()})
+			c, _, err := websocket.Dial(s.t.Context(), in.URL(s.Hosts.Echo, "/ws"),
+				&websocket.DialOptions{HTTPClient: s.ana.Streams, HTTPHeader: origin.Clone()})
 			if err == nil {
 				_ = c.CloseNow()
 			}
 			return err
 		}
 		users.Go(func() {
-			for ; running.Err() == nil; <-time.After(pollEvery) {
+			for ; running.Err() == nil; <-time.After(PollEvery) {
 				if err := cmp.Or(post(100), post(100<<10), open()); err != nil {
 					s.t.Errorf("in %s: %v", in.Name, err)
 				}
@@ -284,7 +284,7 @@ func (s *natStory) sendsRequests() (stop func()) {
 	}
 	more := func() {
 		before := served.Load()
-		eventually(s.t, doneWithin, "requests are served", func() error {
+		Eventually(s.t, DoneWithin, "requests are served", func() error {
 			if served.Load() < before+12 {
 				return fmt.Errorf("only %d", served.Load()-before)
 			}
@@ -309,11 +309,11 @@ func (s *natStory) endsWithin(ended <-chan struct{}, d time.Duration, what strin
 }
 
 // replacesDroppedConnections has idle and busy connections dropped. Both of their ends must notice.
-func (s *natStory) replacesDroppedConnections(within time.Duration, more ...*stream) {
+func (s *natStory) replacesDroppedConnections(within time.Duration, more ...*Stream) {
 	s.t.Helper()
 	ends := map[string]chan struct{}{}
-	for _, open := range append(more, s.ana.opensWebSocket(s.In("eu-west"))) {
-		ends[open.name] = open.ended
+	for _, open := range append(more, s.ana.OpensWebSocket(s.In("eu-west"))) {
+		ends[open.Name] = open.Ended
 	}
 	drains := func(what string, r io.Reader) {
 		ended := make(chan struct{})
@@ -352,21 +352,21 @@ func (s *natStory) replacesDroppedConnections(within time.Duration, more ...*str
 func (s *natStory) servesAgain(within time.Duration) {
 	s.t.Helper()
 	began := time.Now()
-	var last answer
+	var last Answer
 	for _, r := range s.Regions {
-		eventually(s.t, within, "the plant serves in "+r.Name, func() (err error) {
-			if last, err = s.ana.tries(s.In(r.Name), s.Hosts.Echo, "/"); err == nil && last.Status != http.StatusOK {
+		Eventually(s.t, within, "the plant serves in "+r.Name, func() (err error) {
+			if last, err = s.ana.Tries(s.In(r.Name), s.Hosts.Echo, "/"); err == nil && last.Status != http.StatusOK {
 				err = fmt.Errorf("status %d", last.Status)
 			}
 			return err
 		})
-		s.ana.opensWebSocket(s.In(r.Name))
+		s.ana.OpensWebSocket(s.In(r.Name))
 	}
 	if took := time.Since(began); took > within {
 		s.t.Errorf("it serves again after %s", took)
 	}
-	eventually(s.t, doneWithin, "the plant's record of the last request is in the audit log", func() error {
-		out, err := s.try("audit", "query", "--request", last.ID, "-o", "json")
+	Eventually(s.t, DoneWithin, "the plant's record of the last request is in the audit log", func() error {
+		out, err := s.Try("audit", "query", "--request", last.ID, "-o", "json")
 		if !strings.Contains(out, `"plant"`) {
 			return cmp.Or(err, fmt.Errorf("it has %s", out))
 		}
@@ -391,8 +391,8 @@ func (s *natStory) keepsAReaderWhoPauses() {
 
 func (s *natStory) prints(want string, args ...string) {
 	s.t.Helper()
-	eventually(s.t, doneWithin, "iapmesh "+args[0]+" prints "+want, func() error {
-		if out, err := s.try(args...); !strings.Contains(out, want) {
+	Eventually(s.t, DoneWithin, "iapmesh "+args[0]+" prints "+want, func() error {
+		if out, err := s.Try(args...); !strings.Contains(out, want) {
 			return fmt.Errorf("%w\n%s", err, out)
 		}
 		return nil
@@ -405,7 +405,7 @@ func (s *natStory) showsConnections() {
 	s.prints("plant-1 dials out: connected to 3 of 3 nodes", "status")
 	s.prints("CONNECTION TO", "describe", "node", "plant-1")
 	s.prints("of route plant-plant (upstreams), from plant/plant-", "doctor", "-o", "wide")
-	if page := s.ana.signsInAt(s.In("eu-west").Console + "/nodes/plant-1"); !bytes.Contains(page.Body,
+	if page := s.ana.SignsInAt(s.In("eu-west").Console + "/nodes/plant-1"); !bytes.Contains(page.Body,
 		[]byte("connected to 3 of 3 nodes")) || !bytes.Contains(page.Body, []byte("To us-east")) {
 		s.t.Errorf("the console shows %s", page.Body)
 	}

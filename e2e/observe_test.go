@@ -17,7 +17,7 @@ import (
 func TestAlerts(t *testing.T) {
 	t.Parallel()
 	if _, err := exec.LookPath("promtool"); err != nil {
-		lacks(t, "promtool, which is in Debian's package prometheus")
+		Lacks(t, "promtool, which is in Debian's package prometheus")
 	}
 	for _, args := range [][]string{{"check", "rules", "alerts.yaml", "old-names.yaml"},
 		{"test", "rules", "alerts_test.yaml", "old-names_test.yaml"}} {
@@ -30,8 +30,8 @@ func TestAlerts(t *testing.T) {
 }
 
 // startPrometheus starts a Prometheus that scrapes every node, and returns its address; "" if this machine has none.
-func startPrometheus(m *devMesh) string {
-	m.t.Helper()
+func startPrometheus(m *DevMesh) string {
+	m.T.Helper()
 	program, err := exec.LookPath("prometheus")
 	if err != nil {
 		return ""
@@ -42,18 +42,18 @@ func startPrometheus(m *devMesh) string {
 	}
 	rules, err := filepath.Abs("../deploy/prometheus/alerts.yaml")
 	if err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
-	dir, address := m.t.TempDir(), freeAddress(m.t)
+	dir, address := m.T.TempDir(), FreeAddress(m.T)
 	config := filepath.Join(dir, "prometheus.yml")
 	text := fmt.Sprintf("global: {scrape_interval: 1s}\nrule_files: [%q]\nscrape_configs:\n"+
 		"- {job_name: iapmesh, static_configs: [{targets: [%s]}]}\n", rules, strings.Join(nodes, ", "))
 	if err := os.WriteFile(config, []byte(text), 0o600); err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
-	startProcess(m.t, m, program, "--config.file="+config, "--storage.tsdb.path="+dir,
+	StartProcess(m.T, m, program, "--config.file="+config, "--storage.tsdb.path="+dir,
 		"--web.listen-address="+address)
-	listensOn(m.t, address)
+	ListensOn(m.T, address)
 	return address
 }
 
@@ -61,7 +61,7 @@ func startPrometheus(m *devMesh) string {
 // guide lists every metric that a node has.
 func fillsDashboard(t *testing.T, prometheus string) {
 	if prometheus == "" {
-		lacks(t, "prometheus")
+		Lacks(t, "prometheus")
 	}
 	ask := func(path string, query url.Values, into any) error {
 		answer, err := http.Get("http://" + prometheus + "/api/v1/" + path + "?" + query.Encode())
@@ -95,7 +95,7 @@ func fillsDashboard(t *testing.T, prometheus string) {
 	for _, p := range dashboard.Panels {
 		for _, target := range p.Targets {
 			queries++
-			eventually(t, doneWithin, p.Title+" has data", func() error {
+			Eventually(t, DoneWithin, p.Title+" has data", func() error {
 				var found struct {
 					Error string
 					Data  struct{ Result []struct{ Value [2]any } }

@@ -24,19 +24,19 @@ func TestPagesByOthers(t *testing.T) {
 	}
 	path, err := exec.LookPath("chromium-headless-shell")
 	if err != nil {
-		lacks(t, "chromium-headless-shell")
+		Lacks(t, "chromium-headless-shell")
 	}
 	guide, err := os.ReadFile("../docs/applications.md")
 	if err != nil {
 		t.Fatal(err)
 	}
-	m := startMesh(t)
+	m := StartMesh(t)
 	config, err := os.ReadFile(m.MeshYAML)
 	if err != nil {
 		t.Fatal(err)
 	}
 	west := m.In("eu-west")
-	b, ana := openBrowser(t, m, path), m.user("ana")
+	b, ana := openBrowser(t, m, path), m.User("ana")
 
 	pages := []*page{
 		{name: "code-server", use: usesCodeServer},
@@ -51,9 +51,9 @@ func TestPagesByOthers(t *testing.T) {
 	}
 	for i, p := range pages {
 		host := fmt.Sprintf("app-%d.localhost", i)
-		p.apps, p.dir, p.url = apps, t.TempDir(), west.url(host, p.path+"/")
+		p.apps, p.dir, p.url = apps, t.TempDir(), west.URL(host, p.path+"/")
 		for range max(1, p.instances) {
-			p.upstreams = append(p.upstreams, freeAddress(t))
+			p.upstreams = append(p.upstreams, FreeAddress(t))
 		}
 		row := regexp.MustCompile(`(?m)^\| ` + regexp.QuoteMeta(p.name) + `[^|]*\|([^|]*)\|`).FindSubmatch(guide)
 		if row == nil {
@@ -69,15 +69,15 @@ func TestPagesByOthers(t *testing.T) {
 	if err := os.WriteFile(m.MeshYAML, config, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	m.run("apply", "-f", m.MeshYAML, "--wait")
+	m.Run("apply", "-f", m.MeshYAML, "--wait")
 
-	b.visits(west.url(m.Hosts.Echo, "/"))
+	b.visits(west.URL(m.Hosts.Echo, "/"))
 	b.does("sign in",
 		chromedp.SendKeys(`input[name="username"]`, ana.Username),
 		chromedp.SendKeys(`input[name="password"]`, ana.Password),
 		chromedp.Click(`button[type="submit"]`),
 	)
-	b.arrives(west.url(m.Hosts.Echo, "/"))
+	b.arrives(west.URL(m.Hosts.Echo, "/"))
 	for _, p := range pages {
 		t.Run(p.name, func(t *testing.T) {
 			t.Parallel()
@@ -118,10 +118,10 @@ func (p *page) conda(name, program string) string {
 }
 
 // opens starts an application, waits until it listens, and opens its page. It returns what the application prints.
-func (p *page) opens(program string, args ...string) *output {
+func (p *page) opens(program string, args ...string) *Output {
 	p.t.Helper()
-	out := startProcess(p.t, p.mesh, program, args...).Stdout.(*output)
-	listensOn(p.t, p.upstreams...)
+	out := StartProcess(p.t, p.mesh, program, args...).Stdout.(*Output)
+	ListensOn(p.t, p.upstreams...)
 	p.visits(p.url)
 	return out
 }
@@ -153,9 +153,9 @@ func usesCodeServer(p *page) {
 		"--disable-update-check", "--disable-workspace-trust", "--user-data-dir", filepath.Join(p.dir, "data"), p.dir)
 	p.reads("Hello-from-a-file")
 	p.visits("about:blank") // the editor has a process for each page, which ends a second later
-	eventually(p.t, pageWithin, "the page's process ends", func() error {
+	Eventually(p.t, pageWithin, "the page's process ends", func() error {
 		if text := out.String(); !strings.Contains(text, "Extension Host Process exited") {
-			return errors.New(tail(text, 5))
+			return errors.New(Tail(text, 5))
 		}
 		return nil
 	})
@@ -198,7 +198,7 @@ func (p *page) opensPrometheus(args ...string) {
 	p.t.Helper()
 	program, err := exec.LookPath("prometheus")
 	if err != nil {
-		lacks(p.t, "prometheus")
+		Lacks(p.t, "prometheus")
 	}
 	p.opens(program, append(args, "--config.file="+p.writes("prometheus.yml", ""), "--storage.tsdb.path="+p.dir,
 		"--web.listen-address="+p.upstreams[0])...)
@@ -220,7 +220,7 @@ func usesPrometheus(p *page, args ...string) {
 
 func usesSocketIO(p *page) {
 	program := filepath.Join(p.apps, "chat.mjs")
-	startProcess(p.t, p.mesh, "node", program, port(p.upstreams[1]))
+	StartProcess(p.t, p.mesh, "node", program, port(p.upstreams[1]))
 	p.opens("node", program, port(p.upstreams[0]))
 	p.says("websocket", `const socket = io()
 	const upgraded = new Promise(done => socket.io.engine.on('upgrade', t => done(t.name)))
@@ -239,7 +239,7 @@ import.meta.hot.accept('./text.js', changed => show(changed.default))`)
 		"--port", port(p.upstreams[0]), "--strictPort")
 	p.reads("before")
 	p.says("", `window.opened = 'once'; return ''`)
-	eventually(p.t, pageWithin, "the page changes with the file", func() error {
+	Eventually(p.t, pageWithin, "the page changes with the file", func() error {
 		p.writes("text.js", `export default 'after'`) // again, until the page listens
 		if got := p.script("document.body.textContent"); got != "after" {
 			return errors.New(got)

@@ -115,8 +115,6 @@ func printFigures(t *testing.T, table io.Writer, load string, all []*measured) {
 	}
 }
 
-func median(of []float64) float64 { return slices.Sorted(slices.Values(of))[len(of)/2] }
-
 // benchApplication answers /bench/N with N bytes, and accepts WebSockets.
 func benchApplication(w http.ResponseWriter, r *http.Request) {
 	if r.Header.Get("Upgrade") == "" {
@@ -185,7 +183,7 @@ func processCPUSeconds(t testing.TB, pid int) float64 {
 	return time.Duration(used.Nano()).Seconds()
 }
 
-func processMemory(t testing.TB, pid int) float64 { return processStatus(t, pid, "RssAnon") }
+func processMemory(t testing.TB, pid int) float64 { return ProcessStatus(t, pid, "RssAnon") }
 
 // peerConn is a connection of a user.
 type peerConn struct {

@@ -44,15 +44,15 @@ func startPeers(t *testing.T, list, application string) []*peer {
 			list += ",old"
 		}
 	}
-	others := map[string]func(*devMesh, string) *peer{
+	others := map[string]func(*DevMesh, string) *peer{
 		"haproxy": startHAProxy, "nginx": startNginx,
 		"oauth2-proxy": startOAuth2Proxy, "reverseproxy": startReverseProxy,
 	}
-	nodes := map[string]string{"new": binary(t), "copy": binary(t), "after_answer": binary(t) + ":after_answer",
+	nodes := map[string]string{"new": Binary(t), "copy": Binary(t), "after_answer": Binary(t) + ":after_answer",
 		"old": old}
 	names := strings.Split(list, ",")
 	peers := make([]*peer, len(names))
-	var m *devMesh
+	var m *DevMesh
 	for i, name := range names {
 		if others[name] != nil {
 			continue
@@ -62,7 +62,7 @@ func startPeers(t *testing.T, list, application string) []*peer {
 			t.Fatalf("PEERS has %q: want haproxy, nginx, oauth2-proxy, reverseproxy, new, copy, after_answer, "+
 				"old (with OLD), or the absolute path of a binary", name)
 		}
-		m = startMeshOf(t, program)
+		m = StartMeshOf(t, program)
 		peers[i] = nodeAsPeer(m, application, durable)
 	}
 	if m == nil {
@@ -87,55 +87,55 @@ func needsProgram(t testing.TB, name, from string) {
 
 // nodeAsPeer has a node forward to the application. The first node is the aggregator too, which stores what
 // all others send: the last one is measured.
-func nodeAsPeer(m *devMesh, application, durable string) *peer {
-	m.t.Helper()
-	file := filepath.Join(m.t.TempDir(), "bench.yaml")
+func nodeAsPeer(m *DevMesh, application, durable string) *peer {
+	m.T.Helper()
+	file := filepath.Join(m.T.TempDir(), "bench.yaml")
 	route := fmt.Sprintf("kind: Route\nname: bench\nhosts: [%s]\npath: /bench\nidentity_providers: [dev]\n"+
 		"upstreams: [{url: http://%s}]\nallow: [{authenticated: true}]\n", m.Hosts.Echo, application)
 	if durable != "" {
 		route += "audit: {durable: " + durable + "}\n"
 	}
 	if err := os.WriteFile(file, []byte(route), 0o600); err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
-	m.run("apply", "-f", file)
+	m.Run("apply", "-f", file)
 	in := m.In(m.Regions[len(m.Regions)-1].Name)
-	ana := m.person("ana")
-	ana.signsIn(in, m.Hosts.Echo)
-	eventually(m.t, loadWithin, "the new route serves", func() error {
-		a, err := ana.tries(in, m.Hosts.Echo, "/bench/64")
+	ana := m.Person("ana")
+	ana.SignsIn(in, m.Hosts.Echo)
+	Eventually(m.T, LoadWithin, "the new route serves", func() error {
+		a, err := ana.Tries(in, m.Hosts.Echo, "/bench/64")
 		if err == nil && a.Status != http.StatusOK {
 			err = fmt.Errorf("%s: status %d", a.URL, a.Status)
 		}
 		return err
 	})
-	page, err := url.Parse(in.url(m.Hosts.Echo, "/bench/"))
+	page, err := url.Parse(in.URL(m.Hosts.Echo, "/bench/"))
 	if err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 	var cookies []string
-	for _, c := range ana.api.Jar.Cookies(page) {
+	for _, c := range ana.API.Jar.Cookies(page) {
 		cookies = append(cookies, c.Name+"="+c.Value)
 	}
-	return &peer{node: true, pid: in.PID, address: in.Proxy, host: page.Host, roots: m.roots,
+	return &peer{node: true, pid: in.PID, address: in.Proxy, host: page.Host, roots: m.Roots,
 		cookie: strings.Join(cookies, "; ")}
 }
 
-func startHAProxy(m *devMesh, application string) *peer {
-	m.t.Helper()
-	needsProgram(m.t, "haproxy", "Debian's haproxy")
-	dir := m.t.TempDir()
+func startHAProxy(m *DevMesh, application string) *peer {
+	m.T.Helper()
+	needsProgram(m.T, "haproxy", "Debian's haproxy")
+	dir := m.T.TempDir()
 	key, err := rsa.GenerateKey(rand.Reader, 2048)
 	if err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 	public, err := x509.MarshalPKIXPublicKey(key.Public())
 	if err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 	text := pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: public})
 	if err := os.WriteFile(filepath.Join(dir, "key.pem"), text, 0o600); err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 	encode := base64.RawURLEncoding.EncodeToString
 	token := encode([]byte(`{"alg":"RS256","typ":"JWT"}`)) + "." +
@@ -143,7 +143,7 @@ func startHAProxy(m *devMesh, application string) *peer {
 	sum := sha256.Sum256([]byte(token))
 	signature, err := rsa.SignPKCS1v15(rand.Reader, key, crypto.SHA256, sum[:])
 	if err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 	p := startPeer(m, "haproxy", dir, `global
   nbthread PROCESSORS
@@ -164,10 +164,10 @@ backend b
 	return p
 }
 
-func startNginx(m *devMesh, application string) *peer {
-	m.t.Helper()
-	needsProgram(m.t, "nginx", "Debian's nginx-light")
-	p := startPeer(m, "nginx", m.t.TempDir(), `daemon off;
+func startNginx(m *DevMesh, application string) *peer {
+	m.T.Helper()
+	needsProgram(m.T, "nginx", "Debian's nginx-light")
+	p := startPeer(m, "nginx", m.T.TempDir(), `daemon off;
 pid DIR/pid;
 error_log stderr error;
 worker_processes PROCESSORS;
@@ -204,16 +204,16 @@ http {
 }
 
 // startOAuth2Proxy signs in with a password, which needs no provider and gives the smallest cookie.
-func startOAuth2Proxy(m *devMesh, application string) *peer {
-	m.t.Helper()
-	needsProgram(m.t, "oauth2-proxy", "conda-forge's oauth2-proxy")
-	dir, password := m.t.TempDir(), rand.Text()
+func startOAuth2Proxy(m *DevMesh, application string) *peer {
+	m.T.Helper()
+	needsProgram(m.T, "oauth2-proxy", "conda-forge's oauth2-proxy")
+	dir, password := m.T.TempDir(), rand.Text()
 	hash, err := bcrypt.GenerateFromPassword([]byte(password), bcrypt.MinCost)
 	if err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 	if err := os.WriteFile(filepath.Join(dir, "users"), fmt.Appendf(nil, "ana:%s\n", hash), 0o600); err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 	p := startPeer(m, "oauth2-proxy", dir, `http_address = "127.0.0.1:0"
 https_address = "ADDRESS"
@@ -235,29 +235,29 @@ redeem_url = "http://127.0.0.1:0"
 `, "oauth2-proxy", "--config")
 	p.onlyHTTP1 = true
 	form := "username=ana&password=" + password
-	c, err := p.dial(m.t)
+	c, err := p.dial(m.T)
 	if err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 	defer c.Close()
 	fmt.Fprintf(c, "POST /oauth2/sign_in HTTP/1.1\r\nHost: %s\r\nContent-Length: %d\r\n"+
 		"Content-Type: application/x-www-form-urlencoded\r\n\r\n%s", p.host, len(form), form)
 	r, err := http.ReadResponse(bufio.NewReader(c), nil)
 	if err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 	defer r.Body.Close()
 	if len(r.Cookies()) != 1 {
-		m.t.Fatalf("sign in at oauth2-proxy: status %d with %d cookies, want one", r.StatusCode, len(r.Cookies()))
+		m.T.Fatalf("sign in at oauth2-proxy: status %d with %d cookies, want one", r.StatusCode, len(r.Cookies()))
 	}
 	p.cookie = r.Cookies()[0].Name + "=" + r.Cookies()[0].Value
 	return p
 }
 
 // startReverseProxy runs TestBareReverseProxy in a process of its own.
-func startReverseProxy(m *devMesh, application string) *peer {
-	m.t.Helper()
-	p := startPeer(m, "reverseproxy", m.t.TempDir(), "ADDRESS\nDIR/tls.pem\n"+application,
+func startReverseProxy(m *DevMesh, application string) *peer {
+	m.T.Helper()
+	p := startPeer(m, "reverseproxy", m.T.TempDir(), "ADDRESS\nDIR/tls.pem\n"+application,
 		os.Args[0], "-test.run=^TestBareReverseProxy$")
 	p.cookie = unusedCookie
 	return p
@@ -300,28 +300,28 @@ func (c *copyBuffers) Put(b []byte) { c.pool.Put((*copyBuffer)(b)) }
 var unusedCookie = "none=" + strings.Repeat("x", 500)
 
 // startPeer starts a proxy with the mesh's own certificate; its last argument is the configuration.
-func startPeer(m *devMesh, name, dir, config string, command ...string) *peer {
-	m.t.Helper()
-	writeJoined(m.t, filepath.Join(dir, "tls.pem"), filepath.Join(m.dir, "tls.pem"),
-		filepath.Join(m.dir, "tls-key.pem"))
-	address := freeAddress(m.t)
+func startPeer(m *DevMesh, name, dir, config string, command ...string) *peer {
+	m.T.Helper()
+	WriteJoined(m.T, filepath.Join(dir, "tls.pem"), filepath.Join(m.Dir, "tls.pem"),
+		filepath.Join(m.Dir, "tls-key.pem"))
+	address := FreeAddress(m.T)
 	file := filepath.Join(dir, "peer.conf")
 	config = strings.NewReplacer("DIR", dir, "ADDRESS", address, "PROCESSORS", strconv.Itoa(runtime.NumCPU())).
 		Replace(config)
 	if err := os.WriteFile(file, []byte(config), 0o600); err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
-	out := &output{}
+	out := &Output{}
 	cmd := exec.Command(command[0], append(command[1:], file)...)
 	cmd.Stdout, cmd.Stderr = out, out
 	if err := cmd.Start(); err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
-	m.t.Cleanup(func() {
+	m.T.Cleanup(func() {
 		_ = cmd.Process.Signal(syscall.SIGTERM)
 		_ = cmd.Wait() // it says that it was told to end
 	})
-	eventually(m.t, loadWithin, name+" listens", func() error {
+	Eventually(m.T, LoadWithin, name+" listens", func() error {
 		c, err := net.Dial("tcp", address)
 		if err != nil {
 			return fmt.Errorf("%w: %s", err, out)
@@ -329,5 +329,5 @@ func startPeer(m *devMesh, name, dir, config string, command ...string) *peer {
 		return c.Close()
 	})
 	_, port, _ := net.SplitHostPort(address)
-	return &peer{pid: cmd.Process.Pid, address: address, host: m.Hosts.Echo + ":" + port, roots: m.roots}
+	return &peer{pid: cmd.Process.Pid, address: address, host: m.Hosts.Echo + ":" + port, roots: m.Roots}
 }

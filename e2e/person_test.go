@@ -22,186 +22,192 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/mesh"
 )
 
-const requestWithin = time.Minute
+// RequestWithin is the timeout of a request.
+const RequestWithin = time.Minute
 
-// region is one region's node as users reach it.
-type region struct {
+// Region is one region's node as users reach it.
+type Region struct {
 	mesh.Region
-	mesh *devMesh
+	Mesh *DevMesh
 }
 
-// url is a page of a host, on this region's port.
-func (r region) url(host, path string) string {
+// URL is a page of a host, on this region's port.
+func (r Region) URL(host, path string) string {
 	_, port, err := net.SplitHostPort(r.Proxy)
 	if err != nil {
-		r.mesh.t.Fatal(err)
+		r.Mesh.T.Fatal(err)
 	}
 	return "https://" + host + ":" + port + path
 }
 
-// person is somebody with a browser.
-type person struct {
+// Person is somebody with a browser.
+type Person struct {
 	dev.User
-	t       testing.TB
-	mesh    *devMesh
-	browser *dev.Browser
-	api     *http.Client // the browser's cookies, no redirects
-	streams *http.Client // the same over HTTP/1.1, as WebSockets want
+	T       testing.TB
+	Mesh    *DevMesh
+	Browser *dev.Browser
+	API     *http.Client // the browser's cookies, no redirects
+	Streams *http.Client // the same over HTTP/1.1, as WebSockets want
 
 	mu      sync.Mutex
-	answers []string // ids of all requests that were answered by a decision
+	Answers []string // ids of all requests that were answered by a decision
 }
 
-// person gives a user a new browser, without cookies.
-func (m *devMesh) person(name string) *person {
-	m.t.Helper()
-	return m.personOf(m.user(name))
+// Person gives a user a new browser, without cookies.
+func (m *DevMesh) Person(name string) *Person {
+	m.T.Helper()
+	return m.PersonOf(m.User(name))
 }
 
-func (m *devMesh) personOf(user dev.User) *person {
-	p := &person{User: user, t: m.t, mesh: m,
-		browser: dev.NewBrowser(dev.Config{CA: m.roots, Timeout: requestWithin})}
-	p.api = dev.Client(dev.Config{CA: m.roots, Timeout: requestWithin, NoRedirects: true})
-	p.streams = dev.Client(dev.Config{CA: m.roots, NoHTTP2: true, NoRedirects: true})
-	p.api.Jar, p.streams.Jar = p.browser.Client.Jar, p.browser.Client.Jar
-	m.t.Cleanup(func() {
-		for _, c := range []*http.Client{p.browser.Client, p.api, p.streams} {
+// PersonOf returns a person with a new browser for a user of the identity provider.
+func (m *DevMesh) PersonOf(user dev.User) *Person {
+	p := &Person{User: user, T: m.T, Mesh: m,
+		Browser: dev.NewBrowser(dev.Config{CA: m.Roots, Timeout: RequestWithin})}
+	p.API = dev.Client(dev.Config{CA: m.Roots, Timeout: RequestWithin, NoRedirects: true})
+	p.Streams = dev.Client(dev.Config{CA: m.Roots, NoHTTP2: true, NoRedirects: true})
+	p.API.Jar, p.Streams.Jar = p.Browser.Client.Jar, p.Browser.Client.Jar
+	m.T.Cleanup(func() {
+		for _, c := range []*http.Client{p.Browser.Client, p.API, p.Streams} {
 			c.CloseIdleConnections()
 		}
 	})
 	return p
 }
 
-// answer is what came back, read whole.
-type answer struct {
+// Answer is what came back, read whole.
+type Answer struct {
 	Status int
 	URL    string // where it was found
 	ID     string // of the request
 	Body   []byte
 }
 
-func read(r *http.Response) (answer, error) {
+// ReadAnswer reads a whole response.
+func ReadAnswer(r *http.Response) (Answer, error) {
 	body, err := io.ReadAll(r.Body)
-	return answer{Status: r.StatusCode, URL: r.Request.URL.String(), ID: r.Header.Get("X-Request-Id"),
+	return Answer{Status: r.StatusCode, URL: r.Request.URL.String(), ID: r.Header.Get("X-Request-Id"),
 		Body: body}, err
 }
 
-// signsIn opens a page of a host in a region as a browser does, filling in the form if one is shown.
-func (p *person) signsIn(in region, host string) answer {
-	p.t.Helper()
-	return p.signsInAt(in.url(host, "/"))
+// SignsIn opens a page of a host in a region as a browser does, filling in the form if one is shown.
+func (p *Person) SignsIn(in Region, host string) Answer {
+	p.T.Helper()
+	return p.SignsInAt(in.URL(host, "/"))
 }
 
-func (p *person) signsInAt(address string) answer {
-	p.t.Helper()
-	page, err := p.browser.SignIn(p.t.Context(), address, p.Username, p.Password)
+// SignsInAt opens an address, signs in, and returns the final page.
+func (p *Person) SignsInAt(address string) Answer {
+	p.T.Helper()
+	page, err := p.Browser.SignIn(p.T.Context(), address, p.Username, p.Password)
 	if err != nil {
-		p.t.Fatal(err)
+		p.T.Fatal(err)
 	}
-	a, err := read(page)
+	a, err := ReadAnswer(page)
 	if err != nil {
-		p.t.Fatal(err)
+		p.T.Fatal(err)
 	}
 	return a
 }
 
-// consoleFinds waits until a search of the audit log in the console shows all these texts.
-func (m *devMesh) consoleFinds(query string, texts ...string) {
-	m.t.Helper()
-	owner := m.person("ana")
-	eventually(m.t, doneWithin, "the console finds "+query, func() error {
-		page := html.UnescapeString(string(owner.signsInAt(strings.TrimSuffix(m.Regions[0].Console, "/") + "/audit?" + query).Body))
+// ConsoleFinds waits until a search of the audit log in the console shows all these texts.
+func (m *DevMesh) ConsoleFinds(query string, texts ...string) {
+	m.T.Helper()
+	owner := m.Person("ana")
+	Eventually(m.T, DoneWithin, "the console finds "+query, func() error {
+		page := html.UnescapeString(string(owner.SignsInAt(strings.TrimSuffix(m.Regions[0].Console, "/") + "/audit?" + query).Body))
 		for _, text := range texts {
 			if !strings.Contains(page, text) {
-				return fmt.Errorf("no %q in %s", text, tail(page, 60))
+				return fmt.Errorf("no %q in %s", text, Tail(page, 60))
 			}
 		}
 		return nil
 	})
 }
 
-// tries asks for a path as a program with the browser's cookies does.
-func (p *person) tries(in region, host, path string) (answer, error) {
-	r, err := http.NewRequestWithContext(p.t.Context(), http.MethodGet, in.url(host, path), nil)
+// Tries asks for a path as a program with the browser's cookies does.
+func (p *Person) Tries(in Region, host, path string) (Answer, error) {
+	r, err := http.NewRequestWithContext(p.T.Context(), http.MethodGet, in.URL(host, path), nil)
 	if err != nil {
-		return answer{}, err
+		return Answer{}, err
 	}
 	r.Header.Set("Accept", "application/json")
-	response, err := p.api.Do(r)
+	response, err := p.API.Do(r)
 	if err != nil {
-		return answer{}, err
+		return Answer{}, err
 	}
 	defer response.Body.Close()
-	a, err := read(response)
+	a, err := ReadAnswer(response)
 	if err == nil && (a.Status == http.StatusOK || a.Status == http.StatusForbidden) {
 		p.mu.Lock()
-		p.answers = append(p.answers, a.ID)
+		p.Answers = append(p.Answers, a.ID)
 		p.mu.Unlock()
 	}
 	return a, err
 }
 
-func (p *person) answered() int {
+// Answered returns how many requests a proxy has decided for the person.
+func (p *Person) Answered() int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return len(p.answers)
+	return len(p.Answers)
 }
 
-// asks is tries, and must get an answer of that status.
-func (p *person) asks(in region, host, path string, want int) answer {
-	p.t.Helper()
-	a, err := p.tries(in, host, path)
+// Asks is tries, and must get an answer of that status.
+func (p *Person) Asks(in Region, host, path string, want int) Answer {
+	p.T.Helper()
+	a, err := p.Tries(in, host, path)
 	if err != nil {
-		p.t.Fatal(err)
+		p.T.Fatal(err)
 	}
 	if a.Status != want {
-		p.t.Fatalf("%s asks %s%s in %s: status %d, want %d: %s", p.Username, host, path, in.Name, a.Status,
-			want, tail(string(a.Body), 20))
+		p.T.Fatalf("%s asks %s%s in %s: status %d, want %d: %s", p.Username, host, path, in.Name, a.Status,
+			want, Tail(string(a.Body), 20))
 	}
 	return a
 }
 
-// isServed asks echo, which must see this person by a verified assertion, from this region.
-func (p *person) isServed(in region) app.Echo {
-	p.t.Helper()
-	a := p.asks(in, p.mesh.Hosts.Echo, "/hello", http.StatusOK)
+// IsServed asks echo, which must see this person by a verified assertion, from this region.
+func (p *Person) IsServed(in Region) app.Echo {
+	p.T.Helper()
+	a := p.Asks(in, p.Mesh.Hosts.Echo, "/hello", http.StatusOK)
 	var e app.Echo
 	if err := json.Unmarshal(a.Body, &e); err != nil {
-		p.t.Fatalf("echo answers %s: %v", a.Body, err)
+		p.T.Fatalf("echo answers %s: %v", a.Body, err)
 	}
 	switch {
 	case !e.Verified:
-		p.t.Fatalf("echo could not verify %s in %s: %s", p.Username, in.Name, e.Reason)
+		p.T.Fatalf("echo could not verify %s in %s: %s", p.Username, in.Name, e.Reason)
 	case e.Claims.Email != p.Username:
-		p.t.Fatalf("echo sees %s in %s, want %s", e.Claims.Email, in.Name, p.Username)
+		p.T.Fatalf("echo sees %s in %s, want %s", e.Claims.Email, in.Name, p.Username)
 	case in.Name != "" && e.ServedBy != in.Name:
-		p.t.Fatalf("echo was served by %q, want %q", e.ServedBy, in.Name)
+		p.T.Fatalf("echo was served by %q, want %q", e.ServedBy, in.Name)
 	}
 	for name, values := range e.Headers {
 		if strings.Contains(strings.Join(values, " "), "__Host-iapmesh") {
-			p.t.Fatalf("echo got our cookie in %s", name)
+			p.T.Fatalf("echo got our cookie in %s", name)
 		}
 	}
 	return e
 }
 
-// sessionKID is the id of the key that signed the browser's session at echo.
-func (p *person) sessionKID(in region) string {
-	p.t.Helper()
-	c, ok := p.browser.Cookie(in.url(p.mesh.Hosts.Echo, "/"), "__Host-iapmesh_session")
+// SessionKID is the id of the key that signed the browser's session at echo.
+func (p *Person) SessionKID(in Region) string {
+	p.T.Helper()
+	c, ok := p.Browser.Cookie(in.URL(p.Mesh.Hosts.Echo, "/"), "__Host-iapmesh_session")
 	if !ok {
-		p.t.Fatalf("%s has no session cookie", p.Username)
+		p.T.Fatalf("%s has no session cookie", p.Username)
 	}
-	return kidOf(p.t, c.Value)
+	return KIDOf(p.T, c.Value)
 }
 
-// assertionKID is the id of the key that signed what echo was told.
-func assertionKID(t *testing.T, e app.Echo) string {
+// AssertionKID is the id of the key that signed what echo was told.
+func AssertionKID(t *testing.T, e app.Echo) string {
 	t.Helper()
-	return kidOf(t, e.Headers.Get(app.AssertionHeader))
+	return KIDOf(t, e.Headers.Get(app.AssertionHeader))
 }
 
-func kidOf(t testing.TB, token string) string {
+// KIDOf returns the key id in a token's header.
+func KIDOf(t testing.TB, token string) string {
 	t.Helper()
 	head, _, _ := strings.Cut(token, ".")
 	data, err := base64.RawURLEncoding.DecodeString(head)
@@ -217,79 +223,80 @@ func kidOf(t testing.TB, token string) string {
 	return header.KID
 }
 
-// stream is something that stays open.
-type stream struct {
-	name  string
-	ended chan struct{} // closed when it ends
-	at    time.Time     // when; after ended
+// Stream is something that stays open.
+type Stream struct {
+	Name  string
+	Ended chan struct{} // closed when it ends
+	At    time.Time     // when; after ended
 	err   error         // how
 }
 
-func (s *stream) end(err error) {
-	s.at, s.err = time.Now(), err
-	close(s.ended)
+func (s *Stream) end(err error) {
+	s.At, s.err = time.Now(), err
+	close(s.Ended)
 }
 
-func (s *stream) isOpen(t *testing.T) {
+// IsOpen fails the test if the stream has ended.
+func (s *Stream) IsOpen(t *testing.T) {
 	t.Helper()
 	select {
-	case <-s.ended:
-		t.Fatalf("%s has ended: %v", s.name, s.err)
+	case <-s.Ended:
+		t.Fatalf("%s has ended: %v", s.Name, s.err)
 	default:
 	}
 }
 
-// opensWebSocket opens one at echo, proves that it echoes, and watches it.
-func (p *person) opensWebSocket(in region) *stream {
-	p.t.Helper()
-	ctx, cancel := context.WithTimeout(p.t.Context(), requestWithin)
+// OpensWebSocket opens one at echo, proves that it echoes, and watches it.
+func (p *Person) OpensWebSocket(in Region) *Stream {
+	p.T.Helper()
+	ctx, cancel := context.WithTimeout(p.T.Context(), RequestWithin)
 	defer cancel()
-	target := in.url(p.mesh.Hosts.Echo, "/ws")
+	target := in.URL(p.Mesh.Hosts.Echo, "/ws")
 	conn, _, err := websocket.Dial(ctx, target, &websocket.DialOptions{
-		HTTPClient: p.streams, HTTPHeader: http.Header{"Origin": {in.url(p.mesh.Hosts.Echo, "")}},
+		HTTPClient: p.Streams, HTTPHeader: http.Header{"Origin": {in.URL(p.Mesh.Hosts.Echo, "")}},
 	})
 	if err != nil {
-		p.t.Fatalf("WebSocket in %s: %v", in.Name, err)
+		p.T.Fatalf("WebSocket in %s: %v", in.Name, err)
 	}
-	p.t.Cleanup(func() { _ = conn.CloseNow() })
+	p.T.Cleanup(func() { _ = conn.CloseNow() })
 	if err := conn.Write(ctx, websocket.MessageText, []byte("hello")); err != nil {
-		p.t.Fatalf("WebSocket in %s: %v", in.Name, err)
+		p.T.Fatalf("WebSocket in %s: %v", in.Name, err)
 	}
 	if _, got, err := conn.Read(ctx); err != nil || string(got) != "hello" {
-		p.t.Fatalf("WebSocket in %s: %q, %v", in.Name, got, err)
+		p.T.Fatalf("WebSocket in %s: %q, %v", in.Name, got, err)
 	}
-	s := &stream{name: "the WebSocket in " + in.Name, ended: make(chan struct{})}
+	s := &Stream{Name: "the WebSocket in " + in.Name, Ended: make(chan struct{})}
 	go func() {
-		_, _, err := conn.Read(context.WithoutCancel(p.t.Context()))
+		_, _, err := conn.Read(context.WithoutCancel(p.T.Context()))
 		s.end(err)
 	}()
 	return s
 }
 
-// opensEvents opens echo's server-sent events, waits for the first, and watches the rest.
-func (p *person) opensEvents(in region) *stream {
-	p.t.Helper()
-	ctx, cancel := context.WithCancel(context.WithoutCancel(p.t.Context()))
-	p.t.Cleanup(cancel)
-	r, err := http.NewRequestWithContext(ctx, http.MethodGet, in.url(p.mesh.Hosts.Echo, "/sse?interval=100ms"),
+// OpensEvents opens echo's server-sent events, waits for the first, and watches the rest.
+func (p *Person) OpensEvents(in Region) *Stream {
+	p.T.Helper()
+	ctx, cancel := context.WithCancel(context.WithoutCancel(p.T.Context()))
+	p.T.Cleanup(cancel)
+	r, err := http.NewRequestWithContext(ctx, http.MethodGet, in.URL(p.Mesh.Hosts.Echo, "/sse?interval=100ms"),
 		nil)
 	if err != nil {
-		p.t.Fatal(err)
+		p.T.Fatal(err)
 	}
 	r.Header.Set("Accept", "text/event-stream")
-	response, err := p.streams.Do(r)
+	response, err := p.Streams.Do(r)
 	if err != nil {
-		p.t.Fatal(err)
+		p.T.Fatal(err)
 	}
 	if response.StatusCode != http.StatusOK {
 		response.Body.Close()
-		p.t.Fatalf("events in %s: status %d", in.Name, response.StatusCode)
+		p.T.Fatalf("events in %s: status %d", in.Name, response.StatusCode)
 	}
 	lines := bufio.NewScanner(response.Body)
 	if !lines.Scan() {
-		p.t.Fatalf("events in %s: %v", in.Name, lines.Err())
+		p.T.Fatalf("events in %s: %v", in.Name, lines.Err())
 	}
-	s := &stream{name: "the events in " + in.Name, ended: make(chan struct{})}
+	s := &Stream{Name: "the events in " + in.Name, Ended: make(chan struct{})}
 	go func() {
 		defer response.Body.Close()
 		for lines.Scan() {
@@ -299,17 +306,17 @@ func (p *person) opensEvents(in region) *stream {
 	return s
 }
 
-// uploads sends a body without end to echo, waits until echo says that it reads, and watches.
-func (p *person) uploads(in region) *stream {
-	p.t.Helper()
-	ctx, cancel := context.WithCancel(context.WithoutCancel(p.t.Context()))
-	p.t.Cleanup(cancel)
+// Uploads sends a body without end to echo, waits until echo says that it reads, and watches.
+func (p *Person) Uploads(in Region) *Stream {
+	p.T.Helper()
+	ctx, cancel := context.WithCancel(context.WithoutCancel(p.T.Context()))
+	p.T.Cleanup(cancel)
 	body, send := io.Pipe()
-	p.t.Cleanup(func() { _ = send.Close() })
+	p.T.Cleanup(func() { _ = send.Close() })
 	r, err := http.NewRequestWithContext(ctx, http.MethodPost,
-		in.url(p.mesh.Hosts.Echo, "/upload?progress=1000&rate=200000"), body)
+		in.URL(p.Mesh.Hosts.Echo, "/upload?progress=1000&rate=200000"), body)
 	if err != nil {
-		p.t.Fatal(err)
+		p.T.Fatal(err)
 	}
 	go func() {
 		for piece := make([]byte, 4000); ; {
@@ -319,19 +326,19 @@ func (p *person) uploads(in region) *stream {
 		}
 	}()
 	r.Header.Set("Accept", "application/json")
-	response, err := p.api.Do(r) // HTTP/2: the answer begins while the body goes on
+	response, err := p.API.Do(r) // HTTP/2: the answer begins while the body goes on
 	if err != nil {
-		p.t.Fatalf("upload in %s: %v", in.Name, err)
+		p.T.Fatalf("upload in %s: %v", in.Name, err)
 	}
 	if response.StatusCode != http.StatusOK {
 		response.Body.Close()
-		p.t.Fatalf("upload in %s: status %d", in.Name, response.StatusCode)
+		p.T.Fatalf("upload in %s: status %d", in.Name, response.StatusCode)
 	}
 	lines := bufio.NewScanner(response.Body)
 	if !lines.Scan() {
-		p.t.Fatalf("upload in %s: %v", in.Name, lines.Err())
+		p.T.Fatalf("upload in %s: %v", in.Name, lines.Err())
 	}
-	s := &stream{name: "the upload in " + in.Name, ended: make(chan struct{})}
+	s := &Stream{Name: "the upload in " + in.Name, Ended: make(chan struct{})}
 	go func() {
 		defer response.Body.Close()
 		for lines.Scan() {
@@ -346,4 +353,49 @@ func errOr(err, otherwise error) error {
 		return otherwise
 	}
 	return err
+}
+
+// Gets sends a request with these headers, and follows no redirect. They may name another Host.
+func (p *Person) Gets(address string, headers http.Header) (Answer, http.Header) {
+	p.T.Helper()
+	r, err := http.NewRequestWithContext(p.T.Context(), http.MethodGet, address, nil)
+	if err != nil {
+		p.T.Fatal(err)
+	}
+	r.Host, r.Header = headers.Get("Host"), headers
+	res, err := p.API.Do(r)
+	if err != nil {
+		p.T.Fatal(err)
+	}
+	defer res.Body.Close()
+	a, err := ReadAnswer(res)
+	if err != nil {
+		p.T.Fatal(err)
+	}
+	return a, res.Header
+}
+
+// Opens opens an address in the person's browser.
+func (p *Person) Opens(address string) *http.Response {
+	p.T.Helper()
+	page, err := p.Browser.Get(p.T.Context(), address)
+	if err != nil {
+		p.T.Fatal(err)
+	}
+	return page
+}
+
+// Sends the form of a page, as its script or the user would.
+func (p *Person) Sends(page *http.Response) *http.Response {
+	p.T.Helper()
+	forms, err := dev.Forms(page)
+	if err != nil || len(forms) != 1 {
+		a, _ := ReadAnswer(page)
+		p.T.Fatalf("%s answers %d with %d forms: %v: %s", page.Request.URL, page.StatusCode, len(forms), err, a.Body)
+	}
+	next, err := p.Browser.Submit(p.T.Context(), page, forms[0], nil)
+	if err != nil {
+		p.T.Fatal(err)
+	}
+	return next
 }

@@ -13,7 +13,7 @@ import (
 
 // playsARecording has ana work in a real terminal, and then finds and plays that, with the keyboard.
 func (b *checkedBrowser) playsARecording() {
-	s := startSSHStoryIn(b.t, func(testing.TB) *devMesh { return b.mesh }, recordsContent)
+	s := startSSHStoryIn(b.t, func(testing.TB) *DevMesh { return b.mesh }, recordsContent)
 	s.does("mkdir home/docs; touch home/notes.txt; ssh " + deploy + " uname")
 	term := s.opensTerminal("env TERM=xterm ssh -t " + deploy + " PS1='$\\ ' bash --norc")
 	term.shows("$ ")
@@ -26,12 +26,12 @@ func (b *checkedBrowser) playsARecording() {
 	term.types("exit", "closed")
 
 	b.visits(b.mesh.In("eu-west").Console + "/recordings")
-	eventually(b.t, doneWithin, "both recordings have ended", func() error {
+	Eventually(b.t, DoneWithin, "both recordings have ended", func() error {
 		b.visits(b.location())
 		if text := b.script("document.body.innerText"); strings.Contains(text, "not stored yet") {
 			return errors.New(text)
 		}
-		return has(b.script("document.body.innerText"), "2 recordings")
+		return Contains(b.script("document.body.innerText"), "2 recordings")
 	})
 	b.does("search", chromedp.SendKeys("#server", "build"+kb.Enter))
 	b.checks("recordings", "audit recordings --server build", "2 recordings", "ana@example.com", "as deploy")
@@ -51,13 +51,13 @@ func (b *checkedBrowser) playsARecording() {
 	b.clicks("Read")
 	b.checks("recording-command", "uname", "Linux", "nothing to play")
 
-	says(&s.commandLine, false, id, "audit", "recordings", "--server", "build", "--user", "ana@example.com")
-	if text := s.run("audit", "recording", id, "--screen"); !strings.Contains(text, "| $ echo hello world\n") ||
+	Says(&s.CommandLine, false, id, "audit", "recordings", "--server", "build", "--user", "ana@example.com")
+	if text := s.Run("audit", "recording", id, "--screen"); !strings.Contains(text, "| $ echo hello world\n") ||
 		strings.Contains(text, "helo") || !strings.Contains(text, "erased line") {
 		b.t.Errorf("--screen: %s", text)
 	}
-	says(&s.commandLine, false, "~ secret\n", "audit", "recording", id, "--screen", "--erased")
-	says(&s.commandLine, false, `"kind":"erased","text":"secret"`, "audit", "recording", id, "--screen", "-o", "json")
+	Says(&s.CommandLine, false, "~ secret\n", "audit", "recording", id, "--screen", "--erased")
+	Says(&s.CommandLine, false, `"kind":"erased","text":"secret"`, "audit", "recording", id, "--screen", "-o", "json")
 }
 
 // usesThePlayer moves the player's clock itself, so that no result depends on the speed of the machine.

@@ -25,7 +25,7 @@ func TestPostgres(t *testing.T) {
 	t.Parallel()
 	s := startPostgresStory(t, debianPostgres(t))
 	s.choosesTheRole()
-	s.mesh.consoleFinds("q=ana@example.com&answer=event", "<code>SELECT current_user, ", "1 row in ")
+	s.mesh.ConsoleFinds("q=ana@example.com&answer=event", "<code>SELECT current_user, ", "1 row in ")
 	s.findsWhoDroppedATable()
 	s.isCheckedByDoctor()
 	s.servesTools()
@@ -43,7 +43,7 @@ func TestPostgresByOthers(t *testing.T) {
 	source, err := filepath.Abs("testdata/postgres/Orders.java")
 	for _, name := range []string{jdbcDriver, newest} {
 		if _, missing := os.Stat(name); missing != nil || err != nil {
-			lacks(t, name+" (libpostgresql-jdbc-java, and conda-forge's postgresql)")
+			Lacks(t, name+" (libpostgresql-jdbc-java, and conda-forge's postgresql)")
 		}
 	}
 	for version, programs := range map[string]string{"3.0": debianPostgres(t), "3.2": newest} {
@@ -80,8 +80,8 @@ func (s *postgresStory) choosesTheRole() {
 	s.ana.isRefused(postgresHost, "psql -X -U reader absent -c ''", `database "absent" does not exist`)
 	signsInCommandLine(s.ana.person, s.mesh.In("eu-west"), "other.localhost", s.ana.env)
 	s.ana.isRefused("other.localhost", "psql -X -U reader -c ''", `FATAL: +iapmesh: .*set-up is at fault`)
-	eventually(s.t, doneWithin, "the audit log says why", func() error {
-		if out, err := s.mesh.try("audit", "query", "--route", "other"); !strings.Contains(out, "verify certificate") {
+	Eventually(s.t, DoneWithin, "the audit log says why", func() error {
+		if out, err := s.mesh.Try("audit", "query", "--route", "other"); !strings.Contains(out, "verify certificate") {
 			return fmt.Errorf("%s: %w", out, err)
 		}
 		return nil
@@ -98,17 +98,17 @@ func (s *postgresStory) findsWhoDroppedATable() {
 	for text, want := range map[string]string{
 		"drop table INVOICES": "sql=DROP TABLE invoices_2025", strings.TrimSpace(string(out)): "event=logged_in",
 	} {
-		eventually(s.t, doneWithin, "a search finds "+text, func() error {
-			out, err := s.mesh.try("audit", "query", "--kind", "event", text)
+		Eventually(s.t, DoneWithin, "a search finds "+text, func() error {
+			out, err := s.mesh.Try("audit", "query", "--kind", "event", text)
 			if !strings.Contains(out, want) || !strings.Contains(out, s.bob.person.Username) {
 				return fmt.Errorf("%s: %w", out, err)
 			}
 			return nil
 		})
 	}
-	s.mesh.consoleFinds("q=ana@example.com", "PostgreSQL as ", " statement")
-	s.mesh.consoleFinds("q=drop+table&answer=event", "<code>DROP TABLE invoices_2025", s.bob.person.Username)
-	s.mesh.consoleFinds("user=ana@example.com&answer=event", "<code>SELECT current_user, ", "--user ana@example.com")
+	s.mesh.ConsoleFinds("q=ana@example.com", "PostgreSQL as ", " statement")
+	s.mesh.ConsoleFinds("q=drop+table&answer=event", "<code>DROP TABLE invoices_2025", s.bob.person.Username)
+	s.mesh.ConsoleFinds("user=ana@example.com&answer=event", "<code>SELECT current_user, ", "--user ana@example.com")
 }
 
 // isCheckedByDoctor has a password that is changed at the database, and set back there. A user has failed at
@@ -127,7 +127,7 @@ func (s *postgresStory) isCheckedByDoctor() {
 // interrupts presses Ctrl-C in psql.
 func (u *postgresUser) interrupts(psql string) {
 	u.t.Helper()
-	cmd, out := u.command(postgresHost, psql+`-c 'SELECT pg_sleep(1000)' & read -r; kill -INT $!; wait`), &output{}
+	cmd, out := u.command(postgresHost, psql+`-c 'SELECT pg_sleep(1000)' & read -r; kill -INT $!; wait`), &Output{}
 	cmd.Stderr = out
 	press, err := cmd.StdinPipe()
 	if err = errors.Join(err, cmd.Start()); err != nil {
@@ -228,7 +228,7 @@ func (s *postgresStory) servesPgx() {
 		`command=UPDATE 2 .*rows=2`, `error=23505 .*message=duplicate key.* sql=INSERT INTO pgx VALUES`,
 		`error=skipped .*sql=DELETE FROM pgx`, `command=COPY 1 .*sql=COPY pgx \(n\)`, `error=42601 .*sql=nonsense`,
 		`event=statement .*sql=INSERT INTO pgx \(n\) .* times=5`, `error=23505 .*rows=4 .* succeeded=4`)
-	if text := s.mesh.run("audit", "recording", id, "--text"); !strings.Contains(text, `$1 = "top-secret"`) {
+	if text := s.mesh.Run("audit", "recording", id, "--text"); !strings.Contains(text, `$1 = "top-secret"`) {
 		s.t.Errorf("the recording lacks the parameter:\n%s", text)
 	}
 }
@@ -253,11 +253,11 @@ func (s *postgresStory) endsStatements() {
 	}
 	s.awaitSleepers(0)
 	sleeps()
-	s.mesh.run("revoke", "user", s.bob.person.Username, "--wait")
+	s.mesh.Run("revoke", "user", s.bob.person.Username, "--wait")
 	s.awaitSleepers(0)
 	s.bob.hasRecorded(`error=interrupted .*sql=SELECT pg_sleep`)
 	s.sql("CREATE TABLE too_late ()") // it fails if theirs has run
-	s.mesh.verifiesAuditLog()
+	s.mesh.VerifiesAuditLog()
 }
 
 // TestPostgresSpeed compares a postgres:// route with a tcp:// route, across two regions. Only the first has TLS
@@ -276,12 +276,12 @@ func TestPostgresSpeed(t *testing.T) {
 		if host != postgresHost {
 			script = "export PGHOST=127.0.0.1 PGPORT=$IAPMESH_CONNECT_PORT PGSSLMODE=disable PGPASSWORD=" + s.password + "; " + script
 		}
-		began, before := time.Now(), processCPU(t, node.PID)
+		began, before := time.Now(), ProcessCPU(t, node.PID)
 		text, err := s.bob.command(host, "export PGUSER=owner; "+script).CombinedOutput()
 		if err != nil {
 			t.Fatalf("%s: %v\n%s", script, err, text)
 		}
-		return strings.TrimSpace(string(text)), time.Since(began), processCPU(t, node.PID) - before
+		return strings.TrimSpace(string(text)), time.Since(began), ProcessCPU(t, node.PID) - before
 	}
 
 	want, plain, plainCPU := run("tcp.localhost", "pg_dump | wc -c")
@@ -319,15 +319,15 @@ func TestPostgresSpeed(t *testing.T) {
 }
 
 // auditSyncs is how often the node has synced its audit log.
-func auditSyncs(r region) float64 {
-	r.mesh.t.Helper()
+func auditSyncs(r Region) float64 {
+	r.Mesh.T.Helper()
 	answer, err := http.Get("http://" + r.Ops + "/metrics")
 	if err != nil {
-		r.mesh.t.Fatal(err)
+		r.Mesh.T.Fatal(err)
 	}
 	defer answer.Body.Close()
 	text, _ := io.ReadAll(answer.Body) // a part lacks the number
-	return numberAfter(r.mesh.t, string(text), "\niapmesh_audit_spool_fsync_seconds_count ")
+	return numberAfter(r.Mesh.T, string(text), "\niapmesh_audit_spool_fsync_seconds_count ")
 }
 
 func numberAfter(t testing.TB, text, label string) float64 {
@@ -335,7 +335,7 @@ func numberAfter(t testing.TB, text, label string) float64 {
 	_, rest, _ := strings.Cut(text, label)
 	n, err := strconv.ParseFloat(regexp.MustCompile(`^[\d.]*`).FindString(rest), 64)
 	if err != nil {
-		t.Fatalf("no number after %q in %s", label, tail(text, 30))
+		t.Fatalf("no number after %q in %s", label, Tail(text, 30))
 	}
 	return n
 }

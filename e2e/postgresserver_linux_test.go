@@ -28,22 +28,22 @@ func debianPostgres(t testing.TB) string {
 	t.Helper()
 	found, _ := filepath.Glob("/usr/lib/postgresql/*/bin/postgres") // the pattern is valid
 	if len(found) == 0 || os.Getuid() != 0 {
-		lacks(t, "postgresql, or root")
+		Lacks(t, "postgresql, or root")
 	}
 	return filepath.Dir(found[0])
 }
 
 func startPostgresStory(t testing.TB, programs string) *postgresStory {
 	t.Helper()
-	return startPostgresStoryIn(t, startMesh, programs)
+	return startPostgresStoryIn(t, StartMesh, programs)
 }
 
-func startPostgresStoryIn(t testing.TB, mesh func(testing.TB) *devMesh, programs string) *postgresStory {
+func startPostgresStoryIn(t testing.TB, mesh func(testing.TB) *DevMesh, programs string) *postgresStory {
 	t.Helper()
 	s := &postgresStory{databaseStory: newDatabaseStory(t, programs)}
 	s.startServer()
 	s.mesh = mesh(t)
-	eventually(t, readyWithin, "the database answers", func() (err error) {
+	Eventually(t, ReadyWithin, "the database answers", func() (err error) {
 		s.direct, err = pgx.Connect(t.Context(), "host="+s.dir+" port="+s.port+" user=postgres")
 		return err
 	})
@@ -60,18 +60,18 @@ func startPostgresStoryIn(t testing.TB, mesh func(testing.TB) *devMesh, programs
 	s.sql(guide[0][1] + "CREATE ROLE owner LOGIN CREATEROLE PASSWORD '" + s.password + "'; GRANT ALL ON SCHEMA public TO owner")
 	for line := range strings.Lines(guide[1][1]) {
 		args := strings.Fields(line)[1:]
-		writeFile(t, filepath.Join(s.mesh.dir, args[len(args)-1]), s.password+"\n")
-		s.mesh.run(args...)
+		WriteFile(t, filepath.Join(s.mesh.Dir, args[len(args)-1]), s.password+"\n")
+		s.mesh.Run(args...)
 	}
 	route := guide[2][1] + "audit: {content: true}\n"
 	unverified := strings.NewReplacer("name: orders", "name: other", postgresHost, "other.localhost",
 		"ca: ", "server_name: other.example.com, ca: ").Replace(route)
 	route = strings.Replace(route, "[reader]}", "[reader]}\n  - {groups: [temporary/owner], accounts: [owner]}", 1) +
 		"---\n{kind: TemporaryGroup, name: owner, requesters: [dev/engineering], approvers: [dev/finance], max: 1h}\n"
-	writeFile(t, s.mesh.dir+"/orders.yaml", route+"---\n"+unverified+fmt.Sprintf("---\n{kind: Route, name: tcp, "+
+	WriteFile(t, s.mesh.Dir+"/orders.yaml", route+"---\n"+unverified+fmt.Sprintf("---\n{kind: Route, name: tcp, "+
 		"hosts: [tcp.localhost], upstreams: [{url: 'tcp://127.0.0.1:%s', region: us-east}], identity_providers: [dev], "+
 		"allow: [{groups: [dev/finance]}]}", s.port))
-	s.mesh.run("apply", "-f", "orders.yaml", "--wait")
+	s.mesh.Run("apply", "-f", "orders.yaml", "--wait")
 	const database = "PGDATABASE=postgres"
 	s.ana, s.bob = &postgresUser{s, s.signsIn("ana", database)}, &postgresUser{s, s.signsIn("bob", database)}
 	return s
@@ -81,7 +81,7 @@ func startPostgresStoryIn(t testing.TB, mesh func(testing.TB) *devMesh, programs
 // wants TLS, too.
 func (s *postgresStory) startServer() {
 	s.t.Helper()
-	writeFile(s.t, s.dir+"/hba", "local all postgres trust\nhost all owner 127.0.0.1/32 scram-sha-256\n"+
+	WriteFile(s.t, s.dir+"/hba", "local all postgres trust\nhost all owner 127.0.0.1/32 scram-sha-256\n"+
 		"hostssl all reader 127.0.0.1/32 scram-sha-256\n")
 	server := exec.Command("sh", "-ec", `"$0/initdb" -D data -U postgres -E UTF8 --locale C --no-sync; exec "$0/postgres" "$@"`,
 		s.programs, "-D", "data", "-k", s.dir, "-p", s.port, "--listen_addresses=127.0.0.1", "--fsync=off", "--ssl=on",
@@ -99,7 +99,7 @@ func (s *postgresStory) sql(text string) {
 // awaitSleepers waits until so many statements are in pg_sleep.
 func (s *postgresStory) awaitSleepers(want int) {
 	s.t.Helper()
-	eventually(s.t, doneWithin, fmt.Sprint(want, " statements sleep"), func() error {
+	Eventually(s.t, DoneWithin, fmt.Sprint(want, " statements sleep"), func() error {
 		var n int
 		err := s.direct.QueryRow(s.t.Context(), "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'").Scan(&n)
 		if err == nil && n != want {

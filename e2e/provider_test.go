@@ -28,7 +28,7 @@ type terraform struct {
 
 // providerMirror builds the provider once, into a directory in which Terraform finds it.
 var providerMirror = sync.OnceValues(func() (string, error) {
-	mirror := filepath.Join(os.Getenv(sharedDir), "mirror")
+	mirror := filepath.Join(os.Getenv(SharedDirVariable), "mirror")
 	file := filepath.Join(mirror, "registry.terraform.io/iapmesh/iapmesh/0.0.1", runtime.GOOS+"_"+runtime.GOARCH,
 		"terraform-provider-iapmesh_v0.0.1")
 	build := exec.Command("go", "build", "-buildvcs=false", "-trimpath", "-ldflags=-s -w", "-o", file, ".")
@@ -44,23 +44,16 @@ func newTerraform(t *testing.T, env []string) *terraform {
 	t.Helper()
 	program, err := exec.LookPath("terraform")
 	if err != nil {
-		lacks(t, "terraform")
+		Lacks(t, "terraform")
 	}
 	mirror, err := providerMirror()
 	if err != nil {
 		t.Fatal(err)
 	}
 	rc := filepath.Join(t.TempDir(), "terraformrc")
-	writeFile(t, rc, fmt.Sprintf("provider_installation {\n  filesystem_mirror { path = %q }\n}\n", mirror))
+	WriteFile(t, rc, fmt.Sprintf("provider_installation {\n  filesystem_mirror { path = %q }\n}\n", mirror))
 	return &terraform{t: t, dir: t.TempDir(), program: program, env: append(slices.Clone(env),
 		"TF_CLI_CONFIG_FILE="+rc, "TF_IN_AUTOMATION=1", "CHECKPOINT_DISABLE=1")}
-}
-
-func writeFile(t testing.TB, name, content string) {
-	t.Helper()
-	if err := os.WriteFile(name, []byte(content), 0o600); err != nil {
-		t.Fatal(err)
-	}
 }
 
 func (tf *terraform) try(args ...string) (string, error) {
@@ -117,7 +110,7 @@ func (tf *terraform) addExamples(name string) (files []string) {
 			tf.t.Fatal(err)
 		}
 		to := filepath.Join(tf.dir, filepath.Base(filepath.Dir(from))+"-"+name)
-		writeFile(tf.t, to, withOwnUpstreams(tf.t, string(text)))
+		WriteFile(tf.t, to, withOwnUpstreams(tf.t, string(text)))
 		files = append(files, to)
 	}
 	return files
@@ -126,22 +119,22 @@ func (tf *terraform) addExamples(name string) (files []string) {
 // withOwnUpstreams replaces the addresses in an example that are not the test's, because nodes probe them.
 func withOwnUpstreams(t testing.TB, example string) string {
 	return regexp.MustCompile(`://(10\.[0-9.]+:[0-9]+|127\.0\.0\.1:[0-9]\b)`).ReplaceAllStringFunc(example,
-		func(string) string { return "://" + freeAddress(t) })
+		func(string) string { return "://" + FreeAddress(t) })
 }
 
 // TestTerraformProvider applies all examples of the provider's documentation together, and then does to them
 // what happens in the life of a mesh.
 func TestTerraformProvider(t *testing.T) {
 	t.Parallel()
-	m := startMesh(t)
-	tf := newTerraform(t, m.env)
-	m.run("admin", "issue", "terraform", "--profile-out", "production") // the name in the examples
-	m.run("delete", "route", "billing")                                 // of the development mesh: an example has the same name
+	m := StartMesh(t)
+	tf := newTerraform(t, m.Env)
+	m.Run("admin", "issue", "terraform", "--profile-out", "production") // the name in the examples
+	m.Run("delete", "route", "billing")                                 // of the development mesh: an example has the same name
 	text, err := os.ReadFile(filepath.Join(providerDir, "examples/provider/provider.tf"))
 	if err != nil {
 		t.Fatal(err)
 	}
-	writeFile(t, filepath.Join(tf.dir, "provider.tf"), string(text))
+	WriteFile(t, filepath.Join(tf.dir, "provider.tf"), string(text))
 	tf.addExamples("resource.tf")
 	tf.run("init")
 
@@ -154,12 +147,12 @@ func TestTerraformProvider(t *testing.T) {
 
 	// Somebody changes a route while a plan waits to be applied. Their change is not lost by it, but by the next.
 	route := filepath.Join(tf.dir, "iapmesh_route-resource.tf")
-	replace(t, route, `"30s"`, "\"60s\"\n  api = false\n  tags = {}")
+	ReplaceInFile(t, route, `"30s"`, "\"60s\"\n  api = false\n  tags = {}")
 	tf.run("plan -out=old")
 	changed := filepath.Join(t.TempDir(), "billing.yaml")
-	writeFile(t, changed, m.run("get", "route", "billing", "-o", "yaml"))
-	replace(t, changed, "max_staleness: 30s", "timeout: 90s")
-	m.run("apply", "-f", changed)
+	WriteFile(t, changed, m.Run("get", "route", "billing", "-o", "yaml"))
+	ReplaceInFile(t, changed, "max_staleness: 30s", "timeout: 90s")
+	m.Run("apply", "-f", changed)
 	tf.refuses("apply old", "somebody changed it")
 	tf.run("apply -auto-approve", `- timeout = "1m30s" -> null`, `+ max_staleness = "60s"`, "0 added, 1 changed")
 
@@ -171,12 +164,12 @@ func TestTerraformProvider(t *testing.T) {
 	tf.run("apply -auto-approve", fmt.Sprintf("%d imported, 0 added, 0 changed", len(imports)))
 	tf.run("plan -detailed-exitcode", "No changes")
 
-	replace(t, route, `["okta/finance"]`, `[]`)
+	ReplaceInFile(t, route, `["okta/finance"]`, `[]`)
 	nights := filepath.Join(tf.dir, "iapmesh_policy-resource.tf")
-	replace(t, nights, "time.active", "time.activ")
+	ReplaceInFile(t, nights, "time.active", "time.activ")
 	tf.refuses("plan", "allow[0].groups: must not be an empty list", "attribute `activ`")
-	replace(t, route, `groups = []`, `groups = ["okta/finance"]`)
-	replace(t, nights, "time.activ", "time.active")
+	ReplaceInFile(t, route, `groups = []`, `groups = ["okta/finance"]`)
+	ReplaceInFile(t, nights, "time.activ", "time.active")
 
 	tf.run("state rm iapmesh_settings.mesh") // the routes of the development mesh need it
 	for _, file := range imports {
@@ -185,7 +178,7 @@ func TestTerraformProvider(t *testing.T) {
 		}
 	}
 	// The identity provider names this secret without a reference, so Terraform deletes them at the same time.
-	writeFile(t, filepath.Join(tf.dir, "secret.tf"), `resource "iapmesh_secret" "okta" {
+	WriteFile(t, filepath.Join(tf.dir, "secret.tf"), `resource "iapmesh_secret" "okta" {
 		name             = "okta-client"
 		value_wo         = "s3cret"
 		value_wo_version = 1
@@ -206,15 +199,6 @@ func TestTerraformProvider(t *testing.T) {
 	// The file for SSH servers can be read in the run that makes their route.
 	tf.addExamples("data-source-route.tf")
 	tf.run("apply -auto-approve -target=data.iapmesh_ssh_ca.build", "1 added")
-	tf.run("output iapmesh_ca_pub", strings.TrimSpace(m.run("ssh-ca", "build")))
+	tf.run("output iapmesh_ca_pub", strings.TrimSpace(m.Run("ssh-ca", "build")))
 	tf.run("destroy -auto-approve", "11 destroyed")
-}
-
-func replace(t *testing.T, file, old, with string) {
-	t.Helper()
-	text, err := os.ReadFile(file)
-	if err != nil || !strings.Contains(string(text), old) {
-		t.Fatalf("%s has no %s: %v", file, old, err)
-	}
-	writeFile(t, file, strings.Replace(string(text), old, with, 1))
 }

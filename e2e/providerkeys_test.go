@@ -89,17 +89,17 @@ import {
 // are rotated and revoked. Terraform changes nothing by itself, and keeps no secret.
 func TestTerraformProvisioningKeys(t *testing.T) {
 	t.Parallel()
-	m := startMesh(t)
+	m := StartMesh(t)
 	const shop = "s3cret of the shop"
-	tf := newTerraform(t, append(m.env, "IAPMESH_PROFILE="+m.profile, "TF_VAR_shop_client_secret="+shop))
+	tf := newTerraform(t, append(m.Env, "IAPMESH_PROFILE="+m.Profile, "TF_VAR_shop_client_secret="+shop))
 	tf.addExamples("data-source.tf")
 	tf.addExamples("resource-variable.tf")
 	tf.addExamples("ephemeral-resource.tf")
-	writeFile(t, filepath.Join(tf.dir, "keys.tf"), keysOfTerraform)
+	WriteFile(t, filepath.Join(tf.dir, "keys.tf"), keysOfTerraform)
 	tf.secrets = []string{shop, "iapk_"} // all keys begin so
 	hand := func(version int) (file string) {
-		file = filepath.Join(m.dir, fmt.Sprintf("%d.key", version))
-		m.run("key", "generate", "--key-out", file)
+		file = filepath.Join(m.Dir, fmt.Sprintf("%d.key", version))
+		m.Run("key", "generate", "--key-out", file)
 		secret, err := os.ReadFile(file)
 		if err != nil {
 			t.Fatal(err)
@@ -114,36 +114,36 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 	tf.run("plan -out=first.plan")
 	tf.run("apply first.plan", "4 added", "https://billing.example.com/.well-known/iapmesh/jwks.json", "eu-west-1")
 	expiring := time.After(time.Minute) // the mesh adds this to the life of each key, because clocks may differ
-	stored, rotate := filepath.Join(m.dir, "stored.key"), filepath.Join(m.dir, "rotate.yaml")
-	writeFile(t, rotate, fmt.Sprintf("rotate: [{key: eu-west-proxies, secret_store: {file: %q}}]\n", stored))
-	joinFourthNode(t, m, "--join-key-file", first, "--config", rotate)
+	stored, rotate := filepath.Join(m.Dir, "stored.key"), filepath.Join(m.Dir, "rotate.yaml")
+	WriteFile(t, rotate, fmt.Sprintf("rotate: [{key: eu-west-proxies, secret_store: {file: %q}}]\n", stored))
+	JoinFourthNode(t, m, "--join-key-file", first, "--config", rotate)
 	rotated := tf.addExamples("resource-rotated.tf")[0]
-	replace(t, rotated, `"ctl-1"`, `"eu-west-2"`)
+	ReplaceInFile(t, rotated, `"ctl-1"`, `"eu-west-2"`)
 	tf.run("apply -auto-approve", "1 added, 0 changed")
-	m.run("check", "--key-file", stored)
+	m.Run("check", "--key-file", stored)
 
 	// One key is used up, one has expired, and one is rotated. Terraform also has another profile now.
 	<-expiring
-	eventually(t, readyWithin, "a key has expired", func() error {
-		if keys := m.run("get", "keys", "--all"); !regexp.MustCompile(`\bshort\b.* expired\b`).MatchString(keys) {
+	Eventually(t, ReadyWithin, "a key has expired", func() error {
+		if keys := m.Run("get", "keys", "--all"); !regexp.MustCompile(`\bshort\b.* expired\b`).MatchString(keys) {
 			return errors.New(keys)
 		}
 		return nil
 	})
-	profile := filepath.Join(m.dir, "terraform.json")
-	m.run("admin", "issue", "terraform", "--profile-out", profile)
+	profile := filepath.Join(m.Dir, "terraform.json")
+	m.Run("admin", "issue", "terraform", "--profile-out", profile)
 	content, err := os.ReadFile(profile)
 	if err != nil {
 		t.Fatal(err)
 	}
 	tf.env = append(tf.env, "IAPMESH_PROFILE=none", "IAPMESH_PROFILE_JSON="+string(content))
-	m.run("key", "rotate", "eu-west-proxies", "--by-rotator", "--wait")
+	m.Run("key", "rotate", "eu-west-proxies", "--by-rotator", "--wait")
 	tf.run("plan -detailed-exitcode", "No changes")
 	if err := os.Remove(filepath.Join(tf.dir, "terraform.tfstate")); err != nil {
 		t.Fatal(err)
 	}
 	imports := filepath.Join(tf.dir, "imports.tf")
-	writeFile(t, imports, importsOfKeys)
+	WriteFile(t, imports, importsOfKeys)
 	for _, file := range tf.addExamples("import.sh") {
 		text, err := os.ReadFile(file)
 		if err != nil {
@@ -159,32 +159,32 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 	hand(2)
 	tf.env = append(tf.env, "TF_VAR_short_version=2", "TF_VAR_short_ttl=1h")
 	tf.run("apply -auto-approve", "0 added, 2 changed")
-	if keys := m.run("get", "keys"); !regexp.MustCompile(`\bshort\b.* active +proxy\(private\)`).MatchString(keys) {
+	if keys := m.Run("get", "keys"); !regexp.MustCompile(`\bshort\b.* active +proxy\(private\)`).MatchString(keys) {
 		t.Errorf("a key that has expired has no successor:\n%s", keys)
 	}
-	m.run("key", "revoke", "handed-over", "--cascade", "keep", "--reason", "in a build log")
+	m.Run("key", "revoke", "handed-over", "--cascade", "keep", "--reason", "in a build log")
 	tf.run("plan -detailed-exitcode", "No changes", "was revoked by", "(in a build log)", "raise key_wo_version")
 	hand(3)
 	tf.run("apply -auto-approve", "0 added, 1 changed")
 	keys := filepath.Join(tf.dir, "keys.tf")
-	replace(t, keys, `["eu-west"]`, `["us-east"]`)
+	ReplaceInFile(t, keys, `["eu-west"]`, `["us-east"]`)
 	tf.refuses("plan", "A key keeps its regions", "also raise key_wo_version")
-	replace(t, keys, `["us-east"]`, `["eu-west"]`)
+	ReplaceInFile(t, keys, `["us-east"]`, `["eu-west"]`)
 
 	if err := os.Remove(imports); err != nil {
 		t.Fatal(err)
 	}
 	tf.run("destroy -auto-approve", "5 destroyed")
-	for line := range strings.Lines(m.run("get", "keys", "--all")) {
+	for line := range strings.Lines(m.Run("get", "keys", "--all")) {
 		if (strings.Contains(line, "handed-over") || strings.Contains(line, "eu-west-proxies")) &&
 			!strings.Contains(line, "revoked") && !strings.Contains(line, "retired") {
 			t.Errorf("after destroy, a key still works: %s", line)
 		}
 	}
-	if got := m.run("describe", "node", "eu-west-2"); !strings.Contains(got, " active") {
+	if got := m.Run("describe", "node", "eu-west-2"); !strings.Contains(got, " active") {
 		t.Errorf("after destroy, the node that joined does not run on:\n%s", got)
 	}
-	if got := m.run("describe", "group", "proxies"); strings.Contains(got, "shop-client") {
+	if got := m.Run("describe", "group", "proxies"); strings.Contains(got, "shop-client") {
 		t.Errorf("after destroy, there are still secrets:\n%s", got)
 	}
 }

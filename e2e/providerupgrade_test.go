@@ -26,13 +26,13 @@ resource "iapmesh_provisioning_key" "handed_over" {
 // Neither that provider nor the current one may then find anything to do.
 func TestTerraformStateOfRelease(t *testing.T) {
 	t.Parallel()
-	program := released(t)
+	program := Released(t)
 	examples := filepath.Join(filepath.Dir(program), "../src/cmd/terraform-provider-iapmesh/examples")
-	m := startMesh(t)
-	m.run("admin", "issue", "terraform", "--profile-out", "production") // the name in the examples
-	m.run("delete", "route", "billing")                                 // of the development mesh: an example has the same name
+	m := StartMesh(t)
+	m.Run("admin", "issue", "terraform", "--profile-out", "production") // the name in the examples
+	m.Run("delete", "route", "billing")                                 // of the development mesh: an example has the same name
 
-	current := newTerraform(t, append(m.env, "TF_VAR_shop_client_secret=s3cret"))
+	current := newTerraform(t, append(m.Env, "TF_VAR_shop_client_secret=s3cret"))
 	released := current.released(program)
 
 	files, err := filepath.Glob(filepath.Join(examples, "*", "*", "*.tf"))
@@ -46,16 +46,16 @@ func TestTerraformStateOfRelease(t *testing.T) {
 		}
 		if !strings.HasPrefix(filepath.Base(file), "import") && !strings.Contains(string(text), `resource "aws_`) {
 			name := filepath.Base(filepath.Dir(file)) + "-" + filepath.Base(file)
-			writeFile(t, filepath.Join(current.dir, name), withOwnUpstreams(t, string(text)))
+			WriteFile(t, filepath.Join(current.dir, name), withOwnUpstreams(t, string(text)))
 		}
 	}
-	writeFile(t, filepath.Join(current.dir, "handed-over.tf"), handedOverKey)
+	WriteFile(t, filepath.Join(current.dir, "handed-over.tf"), handedOverKey)
 	// The node that rotates a key in an example.
-	rotate := filepath.Join(m.dir, "rotate.yaml")
-	writeFile(t, rotate, fmt.Sprintf("rotate: [{key: eu-west-proxies, secret_store: {file: %q}}]\n",
-		filepath.Join(m.dir, "stored.key")))
-	joinFourthNode(t, m, "--config", rotate)
-	replace(t, filepath.Join(current.dir, "iapmesh_provisioning_key-resource-rotated.tf"), `"ctl-1"`, `"eu-west-2"`)
+	rotate := filepath.Join(m.Dir, "rotate.yaml")
+	WriteFile(t, rotate, fmt.Sprintf("rotate: [{key: eu-west-proxies, secret_store: {file: %q}}]\n",
+		filepath.Join(m.Dir, "stored.key")))
+	JoinFourthNode(t, m, "--config", rotate)
+	ReplaceInFile(t, filepath.Join(current.dir, "iapmesh_provisioning_key-resource-rotated.tf"), `"ctl-1"`, `"eu-west-2"`)
 
 	released.run("import iapmesh_settings.mesh mesh")
 	released.run("apply -auto-approve", "Provider development overrides", "added, 1 changed")

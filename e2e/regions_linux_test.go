@@ -42,15 +42,15 @@ type guideMachine struct {
 	*newcomer
 	host    *hosts.Host
 	home    string
-	service *terminal
+	service *Terminal
 }
 
-func (m *guideMachine) shell(line string) *terminal {
+func (m *guideMachine) shell(line string) *Terminal {
 	m.t.Helper()
 	cmd := exec.Command("sh", "-ec", line)
 	cmd.Dir, cmd.Env = m.dir, []string{"HOME=" + m.home, "PATH=" + m.dir + ":" + os.Getenv("PATH"),
-		"PROGRAM=" + binary(m.t), "SSL_CERT_FILE=" + m.authority.CertFile(), "NO_COLOR=1"}
-	return openTerminalBy(m.t, cmd, m.host.Start)
+		"PROGRAM=" + Binary(m.t), "SSL_CERT_FILE=" + m.authority.CertFile(), "NO_COLOR=1"}
+	return OpenTerminalBy(m.t, cmd, m.host.Start)
 }
 
 func (m *guideMachine) nodeYAML() string {
@@ -63,7 +63,7 @@ func (m *guideMachine) nodeYAML() string {
 }
 
 // follows runs a block of the guide, and returns what it has shown. Only setup may ask, and only for the answers.
-func (m *guideMachine) follows(block string, answers ...exchange) (shown string) {
+func (m *guideMachine) follows(block string, answers ...Exchange) (shown string) {
 	m.t.Helper()
 	commands := strings.Split(strings.TrimSpace(block), "\n")
 	if len(commands) > 3 || strings.ContainsAny(block, ";&|") {
@@ -74,8 +74,8 @@ func (m *guideMachine) follows(block string, answers ...exchange) (shown string)
 		case strings.HasPrefix(line, "apt-get install "):
 			continue
 		case line == "systemctl restart iapmesh":
-			_ = m.service.cmd.Process.Signal(syscall.SIGTERM)
-			m.service.ends(0)
+			_ = m.service.Cmd.Process.Signal(syscall.SIGTERM)
+			m.service.Ends(0)
 		case line == "systemctl enable --now iapmesh":
 			if err := os.WriteFile(filepath.Join(m.home, "etc", "node.yaml"), []byte(m.nodeYAML()+ownSettings), 0); err != nil {
 				m.t.Fatal(err)
@@ -86,9 +86,9 @@ func (m *guideMachine) follows(block string, answers ...exchange) (shown string)
 			}
 			term := m.shell(line)
 			if strings.HasPrefix(line, "iapmesh setup") {
-				term.answers(answers...)
+				term.Answers(answers...)
 			}
-			shown += term.ends(0)
+			shown += term.Ends(0)
 			continue
 		}
 		m.service = m.shell(`iapmesh check --config "$HOME/etc/node.yaml"; exec iapmesh run --config "$HOME/etc/node.yaml"`)
@@ -98,9 +98,9 @@ func (m *guideMachine) follows(block string, answers ...exchange) (shown string)
 
 func (m *guideMachine) sees(command, pattern string) {
 	m.t.Helper()
-	eventually(m.t, time.Minute, command+" shows "+pattern, func() error {
+	Eventually(m.t, time.Minute, command+" shows "+pattern, func() error {
 		term := m.shell(command + " || true")
-		if shown := term.ends(0); !regexp.MustCompile(pattern).MatchString(shown) {
+		if shown := term.Ends(0); !regexp.MustCompile(pattern).MatchString(shown) {
 			return errors.New(shown)
 		}
 		return nil
@@ -115,7 +115,7 @@ func runHosts(t *testing.T, addresses ...string) *hosts.Network {
 	}
 	network, err := hosts.New(places...)
 	if fault.Is(err, fault.Unavailable) {
-		lacks(t, "root and /dev/net/tun, for hosts of their own: "+err.Error())
+		Lacks(t, "root and /dev/net/tun, for hosts of their own: "+err.Error())
 	}
 	if err != nil {
 		t.Fatal(err)
@@ -167,9 +167,9 @@ func TestInstallGoesOnToThreeRegions(t *testing.T) {
 		strings.NewReplacer("iapk_…", key, addresses[1], ""), // Enter takes the address that the mesh sees
 		strings.NewReplacer("iapk_…", key, addresses[1], addresses[2], "us-east", "ap-south", "ctl-2", "ctl-3"),
 	} {
-		var answers []exchange
+		var answers []Exchange
 		for _, m := range guideAnswer.FindAllStringSubmatch(section, -1) {
-			answers = append(answers, exchange{m[1], here.Replace(m[2])})
+			answers = append(answers, Exchange{Prompt: m[1], Answer: here.Replace(m[2])})
 		}
 		shown := machines[i+1].follows(blocks[1][1], answers...)
 		if strings.Contains(shown, key[22:40]) || strings.Contains(shown, "warning") ||

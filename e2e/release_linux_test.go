@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"encoding/json"
 	"errors"
-	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -98,7 +97,7 @@ func TestRelease(t *testing.T) {
 
 // TestReleaseImage checks the image's user, which the chart sets too, and the authorities that it trusts.
 func TestReleaseImage(t *testing.T) {
-	needsReleaseTools(t, "skopeo")
+	NeedsReleaseTools(t, "skopeo")
 	root, user := unpackImage(t)
 	if _, err := os.Stat(filepath.Join(root, "usr/bin/iapmesh")); err != nil || user != "65532:65532" {
 		t.Errorf("the image runs as %q: %v", user, err)
@@ -114,7 +113,7 @@ func unpackImage(t *testing.T) (root, user string) {
 	if err != nil || len(found) != 1 {
 		t.Fatalf("images %q, %v", found, err)
 	}
-	if err := does("skopeo", "copy", "oci-archive:"+found[0], "dir:"+dir); err != nil {
+	if err := Exec("skopeo", "copy", "oci-archive:"+found[0], "dir:"+dir); err != nil {
 		t.Fatal(err)
 	}
 	type blob struct{ Digest string }
@@ -136,7 +135,7 @@ func unpackImage(t *testing.T) (root, user string) {
 	read("manifest.json", &manifest)
 	read(manifest.Config.Digest, &config)
 	layer := filepath.Join(dir, strings.TrimPrefix(manifest.Layers[0].Digest, "sha256:"))
-	if err := errors.Join(os.Chmod(root, 0o755), does("tar", "-C", root, "-xpf", layer)); err != nil {
+	if err := errors.Join(os.Chmod(root, 0o755), Exec("tar", "-C", root, "-xpf", layer)); err != nil {
 		t.Fatal(err)
 	}
 	trusted, err := os.ReadFile(filepath.Join(root, "etc/ssl/certs/ca-certificates.crt"))
@@ -150,15 +149,6 @@ func unpackImage(t *testing.T) (root, user string) {
 		}
 	}
 	return root, config.Config.User
-}
-
-// does runs a command of this machine.
-func does(name string, args ...string) error {
-	out, err := exec.Command(name, args...).CombinedOutput()
-	if err != nil {
-		return fmt.Errorf("%s %s: %w: %s", name, strings.Join(args, " "), err, out)
-	}
-	return nil
 }
 
 // debian is a container with systemd and no network.
@@ -179,7 +169,7 @@ func bootDebian(t *testing.T, archive string) *debian {
 		"--private-network", "--quiet", "--console=pipe")
 	nspawn.Stdout, nspawn.Stderr = &log, &log
 	if err := nspawn.Start(); err != nil {
-		lacks(t, err.Error())
+		Lacks(t, err.Error())
 	}
 	t.Cleanup(func() {
 		if m.init != "" {
@@ -191,7 +181,7 @@ func bootDebian(t *testing.T, archive string) *debian {
 			t.Logf("the container ended: %v\n%s", err, &log)
 		}
 	})
-	eventually(t, time.Minute, "systemd runs", func() error {
+	Eventually(t, time.Minute, "systemd runs", func() error {
 		children, err := exec.Command("pgrep", "-P", strconv.Itoa(nspawn.Process.Pid)).Output()
 		pid := strings.TrimSpace(string(children))
 		if err != nil || pid == "" {

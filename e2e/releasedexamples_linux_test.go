@@ -34,7 +34,7 @@ var (
 // TestExamplesOfReleasedManuals applies the configuration examples of every release with this program.
 func TestExamplesOfReleasedManuals(t *testing.T) {
 	t.Parallel()
-	if !inOwnNetwork(t) { // the examples name real hosts, which the leader would contact
+	if !InOwnNetwork(t) { // the examples name real hosts, which the leader would contact
 		return
 	}
 
@@ -47,7 +47,7 @@ func TestExamplesOfReleasedManuals(t *testing.T) {
 	for _, release := range releases[1:] { // compatibility is promised from 0.2 on
 		t.Run(release[1], func(t *testing.T) {
 			t.Parallel()
-			m, _ := startControlNode(t, binary(t))
+			m, _ := StartControlNode(t, Binary(t))
 
 			applied := 0
 			for name, page := range manualAt(t, release[2]) {
@@ -68,7 +68,7 @@ func manualAt(t *testing.T, commit string) map[string]string {
 	t.Helper()
 	data, err := exec.Command("git", "-C", "..", "archive", "--format=zip", commit, "README.md", "docs").Output()
 	if err != nil {
-		lacks(t, "a full git clone with commit "+commit+": "+err.Error())
+		Lacks(t, "a full git clone with commit "+commit+": "+err.Error())
 	}
 	archive, err := zip.NewReader(bytes.NewReader(data), int64(len(data)))
 	if err != nil {
@@ -120,11 +120,11 @@ func readExamples(t *testing.T, name, page string) string {
 
 // appliesExamples creates the resources of a page, and deletes them again: apply checks new resources more
 // strictly than stored ones, so each page must start with an empty mesh.
-func appliesExamples(m *mixedMesh, page, text string) {
-	m.t.Helper()
+func appliesExamples(m *MixedMesh, page, text string) {
+	m.T.Helper()
 	docs, err := resource.Parse(page, []byte(text))
 	if err != nil {
-		m.t.Error(err)
+		m.T.Error(err)
 		return
 	}
 
@@ -141,11 +141,11 @@ func appliesExamples(m *mixedMesh, page, text string) {
 		}
 	}
 
-	if _, err := m.try("apply", "-f", m.write("examples.yaml", text)); err != nil {
-		m.t.Errorf("%s: %v", page, err)
+	if _, err := m.Try("apply", "-f", m.Write("examples.yaml", text)); err != nil {
+		m.T.Errorf("%s: %v", page, err)
 		return
 	}
 
-	unrelated := m.write("zone.yaml", "{kind: Zone, name: unrelated}") // apply needs a file
-	m.run("apply", "-f", unrelated, "--delete", strings.Join(refs, ","))
+	unrelated := m.Write("zone.yaml", "{kind: Zone, name: unrelated}") // apply needs a file
+	m.Run("apply", "-f", unrelated, "--delete", strings.Join(refs, ","))
 }

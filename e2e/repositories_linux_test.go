@@ -118,7 +118,7 @@ func (c *customer) refuses(script, why string) {
 // gets copies files of this machine to a place in the container.
 func (c *customer) gets(to string, files ...string) {
 	c.t.Helper()
-	if err := does("cp", append(append([]string{"-rL"}, files...), filepath.Join(c.root, to))...); err != nil {
+	if err := Exec("cp", append(append([]string{"-rL"}, files...), filepath.Join(c.root, to))...); err != nil {
 		c.t.Fatal(err)
 	}
 }
@@ -126,7 +126,7 @@ func (c *customer) gets(to string, files ...string) {
 // runs checks that the installed program is that of a release.
 func (c *customer) runs(r signedRelease) {
 	c.t.Helper()
-	if err := does("cmp", c.root+"/usr/bin/iapmesh", r.dir+"/iapmesh-linux-amd64"); err != nil {
+	if err := Exec("cmp", c.root+"/usr/bin/iapmesh", r.dir+"/iapmesh-linux-amd64"); err != nil {
 		c.t.Error(err)
 	}
 	c.sees("runuser -u iapmesh iapmesh version; systemctl is-enabled iapmesh || true", "disabled")
@@ -224,9 +224,9 @@ func (c *customer) installsProvider(client providerClient) {
 
 // helmInstallsSigned gives the packaged chart to a real API server.
 func helmInstallsSigned(t *testing.T, previous, next signedRelease) {
-	cluster, served := startKubeAPI(t), copyOf(t, next.dir+"/repository")
+	cluster, served := StartKubeAPI(t), copyOf(t, next.dir+"/repository")
 	var listener net.Listener
-	if err := cluster.inNetwork(func() (err error) {
+	if err := cluster.InNetwork(func() (err error) {
 		listener, err = net.Listen("tcp4", "127.0.0.1:0")
 		return err
 	}); err != nil {
@@ -238,17 +238,17 @@ func helmInstallsSigned(t *testing.T, previous, next signedRelease) {
 			"1.2.3", r.semantic).Replace(pageExample(t, installPage, "### Helm", "sh"))
 	}
 	for _, r := range []signedRelease{previous, next} {
-		k := cluster.newNamespace(t)
-		k.write("values.yaml", chartValues)
-		k.does(commands(r))
-		got := k.does(`helm list -o json | jq -r '.[] | "\(.status) \(.chart) \(.app_version)"'
+		k := cluster.NewNamespace(t)
+		k.Write("values.yaml", chartValues)
+		k.Does(commands(r))
+		got := k.Does(`helm list -o json | jq -r '.[] | "\(.status) \(.chart) \(.app_version)"'
 			kubectl get statefulsets -o name`)
 		if want := "deployed iapmesh-" + r.semantic + " " + r.semantic + "\nstatefulset.apps/mesh"; got != want {
 			t.Errorf("got\n%s\nwant\n%s", got, want)
 		}
 	}
 	damage(t, served+"/helm/*.tgz")
-	k := cluster.newNamespace(t)
-	k.write("values.yaml", chartValues)
-	k.refuses("export HOME=$PWD\n"+commands(next), "sha256 sum does not match")
+	k := cluster.NewNamespace(t)
+	k.Write("values.yaml", chartValues)
+	k.Refuses("export HOME=$PWD\n"+commands(next), "sha256 sum does not match")
 }

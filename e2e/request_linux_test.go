@@ -17,7 +17,7 @@ func (s *sshStory) asksForAnAccount() {
 	s.applies(strings.Replace(s.route(), "accounts: [deploy]}",
 		"accounts: [root]}\n  - {groups: [temporary/deploy], accounts: [deploy]}", 1) + recordsContent + `---
 {kind: TemporaryGroup, name: deploy, requesters: [dev/engineering], approvers: [dev/finance], max: 1h}`)
-	link := "Open " + s.In("eu-west").url(s.Hosts.SignIn, "/.iapmesh/access/deploy") + " to ask"
+	link := "Open " + s.In("eu-west").URL(s.Hosts.SignIn, "/.iapmesh/access/deploy") + " to ask"
 	s.fails("ssh "+deploy+" true", link)
 	asking := s.opensTerminal("env NO_COLOR= TERM=xterm iapmesh request deploy --reason 'a release' --for 2s")
 	asking.shows("\x1b[2KWaiting for an approver (")
@@ -27,26 +27,26 @@ func (s *sshStory) asksForAnAccount() {
 	var term *sshTerminal
 	var ends time.Time
 	for lasts := 2 * time.Second; term == nil; lasts *= 2 { // on a busy machine, the time may be over too soon
-		if lasts > doneWithin {
+		if lasts > DoneWithin {
 			s.t.Fatal("the approval opens no terminal")
 		}
 		ends = s.getsApproved("deploy", lasts)
 		term = s.opensTerminal("ssh " + deploy)
-		eventually(s.t, doneWithin, "ssh shows a prompt, or ends", func() error {
+		Eventually(s.t, DoneWithin, "ssh shows a prompt, or ends", func() error {
 			select {
 			case <-term.ended:
 				return nil
 			default:
-				return has(term.shown.String(), "$ ")
+				return Contains(term.shown.String(), "$ ")
 			}
 		})
-		if has(term.shown.String(), "$ ") != nil {
+		if Contains(term.shown.String(), "$ ") != nil {
 			term = nil
 		}
 	}
 	select {
 	case <-term.ended:
-	case <-time.After(time.Until(ends) + endWithin):
+	case <-time.After(time.Until(ends) + EndWithin):
 		s.t.Fatal("the terminal outlasts the membership")
 	}
 	late := time.Since(ends)
@@ -54,7 +54,7 @@ func (s *sshStory) asksForAnAccount() {
 	if late < 0 || late > time.Second && os.Getenv("IAPMESH_APPS") != "" { // other tests run beside the short form
 		s.t.Error("this is not on time")
 	}
-	if err := has(term.shown.String(), "you no longer have access"); err != nil {
+	if err := Contains(term.shown.String(), "you no longer have access"); err != nil {
 		s.t.Error(err)
 	}
 	term.shows("iapmesh: Your access as deploy ends in ")
@@ -73,15 +73,15 @@ func (s *sshStory) getsApproved(group string, lasts time.Duration) time.Time {
 	if err := json.Unmarshal([]byte(asked), &request); err != nil {
 		s.t.Fatal(err)
 	}
-	bob := s.person("bob")
-	bob.signsInAt(request.URL)
-	page, err := bob.browser.Get(s.t.Context(), request.URL)
+	bob := s.Person("bob")
+	bob.SignsInAt(request.URL)
+	page, err := bob.Browser.Get(s.t.Context(), request.URL)
 	if err == nil {
-		_, err = bob.browser.Submit(s.t.Context(), page, dev.Form{Method: http.MethodPost},
+		_, err = bob.Browser.Submit(s.t.Context(), page, dev.Form{Method: http.MethodPost},
 			map[string]string{"answer": "approve"})
 	}
 	if err == nil {
-		page, err = bob.browser.Client.Get(request.URL)
+		page, err = bob.Browser.Client.Get(request.URL)
 	}
 	if err != nil {
 		s.t.Fatal(err)

@@ -2,7 +2,6 @@ package e2e_test
 
 import (
 	"net/http"
-	"os"
 	"strings"
 	"testing"
 	"time"
@@ -15,54 +14,44 @@ import (
 // the end dev is killed, and takes its nodes with it.
 func TestDevRestart(t *testing.T) {
 	t.Parallel()
-	m := startMeshOf(t, binary(t), "--without-feature", strings.Join(feature.All().Explicit(), ","))
-	ana, bob := m.person("ana"), m.person("bob")
-	ana.signsIn(m.In("eu-west"), m.Hosts.Echo)
-	bob.signsIn(m.In("us-east"), m.Hosts.Echo)
-	m.run("revoke", "user", "dev/"+bob.Subject, "--block", "--wait")
-	m.run("key", "revoke", m.bootstrapKey(t), "--cascade", "keep", "--reason", "of no more use")
-	before := m.run("get", "Route", "billing", "-o", "json")
-	old := m.bootstrapKey(t)
+	m := StartMeshOf(t, Binary(t), "--without-feature", strings.Join(feature.All().Explicit(), ","))
+	ana, bob := m.Person("ana"), m.Person("bob")
+	ana.SignsIn(m.In("eu-west"), m.Hosts.Echo)
+	bob.SignsIn(m.In("us-east"), m.Hosts.Echo)
+	m.Run("revoke", "user", "dev/"+bob.Subject, "--block", "--wait")
+	m.Run("key", "revoke", m.BootstrapKey(t), "--cascade", "keep", "--reason", "of no more use")
+	before := m.Run("get", "Route", "billing", "-o", "json")
+	old := m.BootstrapKey(t)
 
-	m.stop()
+	m.Stop()
 	started := time.Now()
-	m.start()
+	m.Start()
 	t.Logf("stopped and started again: ready in %.1f s; it says: %s", time.Since(started).Seconds(),
-		readyLine(m.out.String()))
+		readyLine(m.Out.String()))
 
-	if got := m.user("ana").Password; got != ana.Password {
+	if got := m.User("ana").Password; got != ana.Password {
 		t.Errorf("ana's password was %s and is %s", ana.Password, got)
 	}
 	for _, name := range []string{"eu-west", "us-east", "ap-south"} {
-		ana.isServed(m.In(name))
-		bob.asks(m.In(name), m.Hosts.Echo, "/hello", http.StatusUnauthorized)
+		ana.IsServed(m.In(name))
+		bob.Asks(m.In(name), m.Hosts.Echo, "/hello", http.StatusUnauthorized)
 	}
-	m.person("mallory").signsIn(m.In("ap-south"), m.Hosts.Echo)
-	if after := m.run("get", "Route", "billing", "-o", "json"); after != before {
+	m.Person("mallory").SignsIn(m.In("ap-south"), m.Hosts.Echo)
+	if after := m.Run("get", "Route", "billing", "-o", "json"); after != before {
 		t.Errorf("the route billing was %s and is %s", before, after)
 	}
 	if used := featuresInUse(m); len(used) > 0 {
 		t.Errorf("the restart has enabled %v", used)
 	}
-	m.verifiesAuditLog()
-	if m.bootstrapKey(t) == old {
+	m.VerifiesAuditLog()
+	if m.BootstrapKey(t) == old {
 		t.Error("the bootstrap key was revoked, and is still what dev hands out")
 	}
-	joinFourthNode(t, m)
+	JoinFourthNode(t, m)
 
-	if err := m.cmd.Process.Kill(); err != nil {
+	if err := m.Cmd.Process.Kill(); err != nil {
 		t.Fatal(err)
 	}
-	<-m.exited
-	m.nodesEnd()
-}
-
-// bootstrapKey is the id of the key that dev hands out.
-func (m *devMesh) bootstrapKey(t *testing.T) string {
-	t.Helper()
-	secret, err := os.ReadFile(m.BootstrapKeyFile)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return strings.Split(string(secret), "_")[1]
+	<-m.Exited
+	m.NodesEnd()
 }

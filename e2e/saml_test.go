@@ -34,9 +34,9 @@ func TestSAMLByOthers(t *testing.T) {
 	if apps == "" {
 		t.Skip("make e2e-apps runs this test")
 	}
-	m := startMesh(t)
+	m := StartMesh(t)
 	west := m.In("eu-west")
-	client := filepath.Join(m.dir, "client.pem")
+	client := filepath.Join(m.Dir, "client.pem")
 	provider := startSAML(m, apps, client, west)
 	text, err := os.ReadFile(m.MeshYAML)
 	if err != nil {
@@ -59,12 +59,12 @@ saml:
 	if err := os.WriteFile(m.MeshYAML, []byte(changed), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if out := m.run("apply", "-f", m.MeshYAML, "--wait"); strings.Contains(out, "users cannot sign in") {
+	if out := m.Run("apply", "-f", m.MeshYAML, "--wait"); strings.Contains(out, "users cannot sign in") {
 		t.Errorf("apply says:\n%s", out)
 	}
-	p := m.person("ana")
-	eventually(t, doneWithin, "the mesh has a certificate for SAML", func() error {
-		page, err := p.tries(west, m.Hosts.SignIn, "/.iapmesh/saml")
+	p := m.Person("ana")
+	Eventually(t, DoneWithin, "the mesh has a certificate for SAML", func() error {
+		page, err := p.Tries(west, m.Hosts.SignIn, "/.iapmesh/saml")
 		found := regexp.MustCompile(`<X509Certificate[^>]*>([^<]+)<`).FindSubmatch(page.Body)
 		if err != nil || found == nil {
 			return fmt.Errorf("%w: %d %s", err, page.Status, page.Body)
@@ -73,98 +73,74 @@ saml:
 			found[1]), 0o600)
 	})
 
-	billing := west.url(m.Hosts.Billing, "/invoices")
-	page := p.sends(p.opens(billing))
+	billing := west.URL(m.Hosts.Billing, "/invoices")
+	page := p.Sends(p.Opens(billing))
 	if page.StatusCode != http.StatusOK || page.Request.URL.String() != billing {
 		t.Fatalf("arrived at %s (%d)", page.Request.URL, page.StatusCode)
 	}
-	if a, err := read(page); err != nil || !bytes.Contains(a.Body, []byte("eva@corp.example")) {
+	if a, err := ReadAnswer(page); err != nil || !bytes.Contains(a.Body, []byte("eva@corp.example")) {
 		t.Errorf("the application sees %s, %v", a.Body, err)
 	}
-	left := p.sends(p.opens(west.url(m.Hosts.Billing, "/.iapmesh/sign_out")))
+	left := p.Sends(p.Opens(west.URL(m.Hosts.Billing, "/.iapmesh/sign_out")))
 	_, to, _ := strings.Cut(left.Header.Get("Refresh"), "url=")
-	if a, err := read(p.opens(to)); err != nil || !bytes.Contains(a.Body, []byte("signed out of corp, too")) {
+	if a, err := ReadAnswer(p.Opens(to)); err != nil || !bytes.Contains(a.Body, []byte("signed out of corp, too")) {
 		t.Errorf("after the sign-out: %s, %v", a.Body, err)
 	}
 
 	// The next sign-out begins at the provider.
-	p.sends(p.opens(billing))
-	p.asks(west, m.Hosts.Billing, "/hello", http.StatusOK)
-	if page := p.opens(provider + "/sign_out"); !strings.HasPrefix(page.Request.URL.String(), provider) ||
+	p.Sends(p.Opens(billing))
+	p.Asks(west, m.Hosts.Billing, "/hello", http.StatusOK)
+	if page := p.Opens(provider + "/sign_out"); !strings.HasPrefix(page.Request.URL.String(), provider) ||
 		page.StatusCode != http.StatusOK {
-		a, _ := read(page)
+		a, _ := ReadAnswer(page)
 		t.Errorf("arrived at %s (%d): %s", a.URL, a.Status, a.Body)
 	}
-	p.asks(west, m.Hosts.Billing, "/hello", http.StatusUnauthorized)
+	p.Asks(west, m.Hosts.Billing, "/hello", http.StatusUnauthorized)
 
 	// A browser has rules of its own for cookies with a form from another site.
 	path, err := exec.LookPath("chromium-headless-shell")
 	if err != nil {
-		lacks(t, "chromium-headless-shell")
+		Lacks(t, "chromium-headless-shell")
 	}
 	b := openBrowser(t, m, path)
 	b.visits(billing)
 	b.arrives(billing)
 	b.reads("eva@corp.example")
-	b.visits(west.url(m.Hosts.Billing, "/.iapmesh/sign_out"))
+	b.visits(west.URL(m.Hosts.Billing, "/.iapmesh/sign_out"))
 	b.does("confirm", chromedp.Click(`form button`))
-	b.arrives(west.url(m.Hosts.SignIn, "/.iapmesh/sign_out/complete"))
+	b.arrives(west.URL(m.Hosts.SignIn, "/.iapmesh/sign_out/complete"))
 	b.reads("signed out of corp, too")
 }
 
-func (p *person) opens(address string) *http.Response {
-	p.t.Helper()
-	page, err := p.browser.Get(p.t.Context(), address)
-	if err != nil {
-		p.t.Fatal(err)
-	}
-	return page
-}
-
-// sends the form of a page, as its script or the user would.
-func (p *person) sends(page *http.Response) *http.Response {
-	p.t.Helper()
-	forms, err := dev.Forms(page)
-	if err != nil || len(forms) != 1 {
-		a, _ := read(page)
-		p.t.Fatalf("%s answers %d with %d forms: %v: %s", page.Request.URL, page.StatusCode, len(forms), err, a.Body)
-	}
-	next, err := p.browser.Submit(p.t.Context(), page, forms[0], nil)
-	if err != nil {
-		p.t.Fatal(err)
-	}
-	return next
-}
-
 // startSAML starts the provider, and returns its address. client is where it will find the mesh's certificate.
-func startSAML(m *devMesh, apps, client string, users region) string {
-	m.t.Helper()
+func startSAML(m *DevMesh, apps, client string, users Region) string {
+	m.T.Helper()
 	authority, err := ca.Open(filepath.Dir(m.CAFile))
 	if err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
-	cert, key, err := authority.WriteLeaf(m.dir, "corp", "127.0.0.1")
+	cert, key, err := authority.WriteLeaf(m.Dir, "corp", "127.0.0.1")
 	if err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
-	signingCert, signingKey := writeRSA(m.t, m.dir)
-	address := netip.MustParseAddrPort(freeAddress(m.t))
+	signingCert, signingKey := writeRSA(m.T, m.Dir)
+	address := netip.MustParseAddrPort(FreeAddress(m.T))
 	config, err := json.Marshal(map[string]any{
 		"port": address.Port(), "cert": cert, "key": key, "signingCert": signingCert, "signingKey": signingKey,
 		"client": client, "entityID": "https://" + m.Hosts.SignIn + "/.iapmesh/saml",
-		"callback": users.url(m.Hosts.SignIn, "/.iapmesh/callback"),
-		"signOut":  users.url(m.Hosts.SignIn, "/.iapmesh/saml/sign_out"),
+		"callback": users.URL(m.Hosts.SignIn, "/.iapmesh/callback"),
+		"signOut":  users.URL(m.Hosts.SignIn, "/.iapmesh/saml/sign_out"),
 		"user": map[string]any{"id": "eva", "displayName": "Eva", "name": map[string]string{},
 			"emails": []map[string]string{{"value": "eva@corp.example"}}, "groups": []string{"finance", "staff"}},
 	})
-	file := filepath.Join(m.dir, "saml.json")
+	file := filepath.Join(m.Dir, "saml.json")
 	if err = errors.Join(err, os.WriteFile(file, config, 0o600)); err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
-	out := startProcess(m.t.(*testing.T), m, "node", filepath.Join(apps, "saml.mjs"), file).Stdout.(*output)
-	c := dev.Client(dev.Config{CA: m.roots})
+	out := StartProcess(m.T.(*testing.T), m, "node", filepath.Join(apps, "saml.mjs"), file).Stdout.(*Output)
+	c := dev.Client(dev.Config{CA: m.Roots})
 	defer c.CloseIdleConnections()
-	eventually(m.t, readyWithin, "the SAML provider answers", func() error {
+	Eventually(m.T, ReadyWithin, "the SAML provider answers", func() error {
 		answer, err := c.Get("https://" + address.String() + "/metadata")
 		if err != nil {
 			return fmt.Errorf("%w: %s", err, out)

@@ -21,20 +21,20 @@ import (
 func TestWorkingDayInABrowser(t *testing.T) {
 	path, err := exec.LookPath("chromium-headless-shell")
 	if err != nil {
-		lacks(t, "chromium-headless-shell")
+		Lacks(t, "chromium-headless-shell")
 	}
 	d := startWorkday(t)
 	d.employs("eve", "staff")
-	b := openBrowser(t, d.devMesh, path)
+	b := openBrowser(t, d.DevMesh, path)
 	west, east, south := d.In("eu-west"), d.In("us-east"), d.In("ap-south")
-	b.visits(west.url(d.hosts[0], "/page"))
+	b.visits(west.URL(d.hosts[0], "/page"))
 	b.isAt(d.provider.issuer)
 	b.does("sign in", chromedp.SendKeys(`input[name="username"]`, "eve@example.com"),
 		chromedp.SendKeys(`input[name="password"]`, "any"), chromedp.Click(`button[type="submit"]`))
-	b.arrives(west.url(d.hosts[0], "/page"))
+	b.arrives(west.URL(d.hosts[0], "/page"))
 	stream, form := b.opensTab(), b.opensTab()
-	stream.visits(east.url(d.hosts[1], "/page"))
-	form.visits(south.url(d.hosts[2], "/page"))
+	stream.visits(east.URL(d.hosts[1], "/page"))
+	form.visits(south.URL(d.hosts[2], "/page"))
 
 	// A form that she fills in for hours, and beside it what stays open.
 	form.script(`document.body.innerHTML = '<form method="post" action="/save"><textarea name="text"></textarea><button>Save</button></form>'`)
@@ -67,8 +67,8 @@ func TestWorkingDayInABrowser(t *testing.T) {
 	for range 14 {
 		before := len(d.provider.answers("eve"))
 		d.passes(10 * time.Minute)
-		b.visits(west.url(d.hosts[0], "/page"))
-		b.isAt(west.url(d.hosts[0], "/page"))
+		b.visits(west.URL(d.hosts[0], "/page"))
+		b.isAt(west.URL(d.hosts[0], "/page"))
 		goesOn()
 		if asked := len(d.provider.answers("eve")) - before; asked > 1 {
 			t.Errorf("the provider was asked %d times in 10 minutes", asked)
@@ -81,7 +81,7 @@ func TestWorkingDayInABrowser(t *testing.T) {
 		t.Errorf("the download ends after %s bytes", got)
 	}
 	form.does("go on, and send the form", chromedp.SendKeys("textarea", " and the second"), chromedp.Click("button"))
-	form.arrives(south.url(d.hosts[2], "/save"))
+	form.arrives(south.URL(d.hosts[2], "/save"))
 	form.reads(`"method": "POST"`, fmt.Sprintf(`"body_bytes": %d`, len("text=the+first+half+and+the+second")),
 		"eve@example.com")
 	answers := d.provider.answers("eve")
@@ -90,19 +90,19 @@ func TestWorkingDayInABrowser(t *testing.T) {
 	}
 
 	// She signs out in one tab.
-	b.visits(west.url(d.hosts[0], "/.iapmesh/sign_out"))
+	b.visits(west.URL(d.hosts[0], "/.iapmesh/sign_out"))
 	b.does("confirm", chromedp.Click(`form button`))
 	b.reads("Do you want to sign-out from")
 	b.does("confirm at the provider", chromedp.Click(`button[name="logout"]`))
-	b.arrives(west.url(d.Hosts.SignIn, "/.iapmesh/sign_out/complete"))
+	b.arrives(west.URL(d.Hosts.SignIn, "/.iapmesh/sign_out/complete"))
 	b.reads("You are signed out", "in every region", "signed out of dev, too")
-	eventually(t, doneWithin, "the WebSocket in another tab is closed", func() error {
+	Eventually(t, DoneWithin, "the WebSocket in another tab is closed", func() error {
 		if state := stream.script(`String(socket.readyState)`); state != "3" {
 			return fmt.Errorf("its state is %s", state)
 		}
 		return nil
 	})
-	for tab, page := range map[*browser]string{stream: east.url(d.hosts[1], "/page"), form: south.url(d.hosts[2], "/page")} {
+	for tab, page := range map[*browser]string{stream: east.URL(d.hosts[1], "/page"), form: south.URL(d.hosts[2], "/page")} {
 		if status := tab.script(`fetch("/hello").then(r => String(r.status))`); status != "401" {
 			t.Errorf("after the sign-out a tab is answered %s", status)
 		}
@@ -114,22 +114,22 @@ func TestWorkingDayInABrowser(t *testing.T) {
 // TestWorkingDayAtTheProvider is about what an identity provider can say about a sign-in, and what if it says nothing.
 func TestWorkingDayAtTheProvider(t *testing.T) {
 	d := startWorkday(t)
-	var all []region
+	var all []Region
 	for _, r := range d.Regions {
 		all = append(all, d.In(r.Name))
 	}
 	stays, leaves := d.employs("stays", "staff"), d.employs("leaves", "staff")
 	moves, unlucky := d.employs("moves", "finance"), d.employs("unlucky", "staff")
-	everybody := []*person{stays, moves, unlucky}
-	for i, p := range []*person{stays, leaves, moves, unlucky} {
-		p.signsIn(all[i%3], d.Hosts.Echo)
+	everybody := []*Person{stays, moves, unlucky}
+	for i, p := range []*Person{stays, leaves, moves, unlucky} {
+		p.SignsIn(all[i%3], d.Hosts.Echo)
 	}
-	moves.signsIn(all[0], d.Hosts.Billing)
-	served := func(who ...*person) {
+	moves.SignsIn(all[0], d.Hosts.Billing)
+	served := func(who ...*Person) {
 		t.Helper()
 		for _, p := range who {
 			for _, r := range all {
-				p.isServed(r)
+				p.IsServed(r)
 			}
 		}
 	}
@@ -178,42 +178,42 @@ func TestWorkingDayAtTheProvider(t *testing.T) {
 }
 
 // endsSessions: who signs out at the provider is signed out everywhere at once, in that browser alone.
-func (d *workday) endsSessions(all []region) {
-	d.t.Helper()
+func (d *workday) endsSessions(all []Region) {
+	d.T.Helper()
 	goes := d.employs("goes", "staff")
-	again := d.personOf(goes.User)
-	goes.signsIn(all[0], d.Hosts.Echo)
-	again.signsIn(all[0], d.Hosts.Echo)
-	var open []*stream
+	again := d.PersonOf(goes.User)
+	goes.SignsIn(all[0], d.Hosts.Echo)
+	again.SignsIn(all[0], d.Hosts.Echo)
+	var open []*Stream
 	for _, r := range all {
-		open = append(open, goes.opensWebSocket(r))
+		open = append(open, goes.OpensWebSocket(r))
 	}
 	began := time.Now()
 	d.signsOutThere(goes)
 	answered := time.Since(began)
 	for _, s := range open {
 		select {
-		case <-s.ended:
+		case <-s.Ended:
 		case <-time.After(cutWithin):
-			d.t.Errorf("%s is open after the sign-out at the provider", s.name)
+			d.T.Errorf("%s is open after the sign-out at the provider", s.Name)
 		}
 	}
-	d.t.Logf("a sign-out at the provider took %s; all regions had ended the session after %s",
+	d.T.Logf("a sign-out at the provider took %s; all regions had ended the session after %s",
 		answered.Round(time.Millisecond), time.Since(began).Round(time.Millisecond))
 	for _, r := range all {
-		goes.asks(r, d.Hosts.Echo, "/hello", http.StatusUnauthorized)
-		again.isServed(r)
+		goes.Asks(r, d.Hosts.Echo, "/hello", http.StatusUnauthorized)
+		again.IsServed(r)
 	}
 }
 
 // disablesAndMoves: whose account is disabled is refused everywhere an hour later, with what they have open;
 // whoever left a group is out of it at the next check. Nobody else notices.
-func (d *workday) disablesAndMoves(all []region, stays, leaves, moves *person) {
-	d.t.Helper()
-	var kept, cut []*stream
+func (d *workday) disablesAndMoves(all []Region, stays, leaves, moves *Person) {
+	d.T.Helper()
+	var kept, cut []*Stream
 	for _, r := range all {
-		kept = append(kept, stays.opensWebSocket(r), stays.opensEvents(r), stays.uploads(r))
-		cut = append(cut, leaves.opensWebSocket(r), leaves.opensEvents(r), leaves.uploads(r))
+		kept = append(kept, stays.OpensWebSocket(r), stays.OpensEvents(r), stays.Uploads(r))
+		cut = append(cut, leaves.OpensWebSocket(r), leaves.OpensEvents(r), leaves.Uploads(r))
 	}
 	d.provider.change(func() {
 		d.provider.switches.Users["leaves"] = account{Disabled: true}
@@ -221,7 +221,7 @@ func (d *workday) disablesAndMoves(all []region, stays, leaves, moves *person) {
 	})
 	d.passes(35 * time.Minute)
 	d.isAsked("who left finance is refused at billing", func() error {
-		a, err := moves.tries(all[0], d.Hosts.Billing, "/")
+		a, err := moves.Tries(all[0], d.Hosts.Billing, "/")
 		if err == nil && a.Status != http.StatusForbidden {
 			err = fmt.Errorf("status %d", a.Status)
 		}
@@ -236,35 +236,35 @@ func (d *workday) disablesAndMoves(all []region, stays, leaves, moves *person) {
 	d.passes(27 * time.Minute) // an hour, and two minutes for clocks that differ
 	for _, s := range cut {
 		select {
-		case <-s.ended:
+		case <-s.Ended:
 		case <-time.After(cutWithin):
-			d.t.Errorf("%s of a disabled account is still open", s.name)
+			d.T.Errorf("%s of a disabled account is still open", s.Name)
 		}
 	}
 	for _, r := range all {
 		for _, host := range d.hosts {
-			leaves.asks(r, host, "/hello", http.StatusUnauthorized)
+			leaves.Asks(r, host, "/hello", http.StatusUnauthorized)
 		}
-		stays.isServed(r)
-		moves.isServed(r)
+		stays.IsServed(r)
+		moves.IsServed(r)
 	}
 	for _, s := range kept {
-		s.isOpen(d.t.(*testing.T))
+		s.IsOpen(d.T.(*testing.T))
 	}
 	if answers := d.provider.answers("stays"); len(answers) == 0 || len(answers) > 2 {
-		d.t.Errorf("the provider was asked about one user in three regions, and answered %q", answers)
+		d.T.Errorf("the provider was asked about one user in three regions, and answered %q", answers)
 	}
 }
 
 // losesAnAnswer: the provider has given the next refresh token, and nobody received it. It ends the sign-in when
 // the old one comes again; the user gets a new one by their next page, without a form.
-func (d *workday) losesAnAnswer(all []region, unlucky *person) {
-	d.t.Helper()
+func (d *workday) losesAnAnswer(all []Region, unlucky *Person) {
+	d.T.Helper()
 	before := len(d.provider.answers("unlucky"))
 	d.provider.change(func() { d.provider.switches.Loses = true })
 	d.passes(40 * time.Minute)
 	d.isAsked("an answer is lost", func() error {
-		unlucky.isServed(all[0])
+		unlucky.IsServed(all[0])
 		if !slices.Contains(d.provider.answers("unlucky")[before:], "lost") {
 			return fmt.Errorf("none of %q", d.provider.answers("unlucky")[before:])
 		}
@@ -272,40 +272,40 @@ func (d *workday) losesAnAnswer(all []region, unlucky *person) {
 	})
 	d.provider.change(func() { d.provider.switches.Loses = false })
 	d.isAsked("the provider gets the old refresh token again", func() error {
-		unlucky.isServed(all[0])
+		unlucky.IsServed(all[0])
 		if answers := d.provider.answers("unlucky"); answers[len(answers)-1] == "lost" {
 			return fmt.Errorf("it answered %q", answers)
 		}
 		return nil
 	})
-	page, err := unlucky.browser.Get(d.t.Context(), all[0].url(d.Hosts.Echo, "/page"))
+	page, err := unlucky.Browser.Get(d.T.Context(), all[0].URL(d.Hosts.Echo, "/page"))
 	if err != nil || page.StatusCode != http.StatusOK || page.Request.URL.Path != "/page" {
-		d.t.Fatalf("the next page is %v, %v", page, err)
+		d.T.Fatalf("the next page is %v, %v", page, err)
 	}
 	d.passes(20 * time.Minute) // longer than the old token can last
-	unlucky.isServed(all[0])
+	unlucky.IsServed(all[0])
 }
 
 // killsTheLeader during a hundred renewals: at most those have to sign in again about whom the provider was
 // being asked. Before that it measures what a renewal costs.
 func (d *workday) killsTheLeader() {
-	d.t.Helper()
-	leader := d.leader(d.t.(*testing.T))
+	d.T.Helper()
+	leader := d.Leader(d.T.(*testing.T))
 	d.Regions = slices.DeleteFunc(d.Regions, func(r mesh.Region) bool { return r.Name == leader.Name })
 	proxy, other := d.In(d.Regions[0].Name), d.In(d.Regions[1].Name)
-	users := make([]*person, 100)
+	users := make([]*Person, 100)
 	for i := range users {
 		users[i] = d.employs(fmt.Sprintf("user-%d", i), "staff")
-		users[i].signsIn(proxy, d.Hosts.Echo)
+		users[i].SignsIn(proxy, d.Hosts.Echo)
 	}
-	all := func(in region) (refused []*person) {
-		d.t.Helper()
+	all := func(in Region) (refused []*Person) {
+		d.T.Helper()
 		var mu sync.Mutex
 		var asking errgroup.Group
 		asking.SetLimit(20)
 		for _, p := range users {
 			asking.Go(func() error {
-				a, err := p.tries(in, d.Hosts.Echo, "/hello")
+				a, err := p.Tries(in, d.Hosts.Echo, "/hello")
 				if err == nil && a.Status == http.StatusUnauthorized {
 					mu.Lock()
 					defer mu.Unlock()
@@ -317,12 +317,12 @@ func (d *workday) killsTheLeader() {
 			})
 		}
 		if err := asking.Wait(); err != nil {
-			d.t.Fatal(err)
+			d.T.Fatal(err)
 		}
 		return refused
 	}
 	asked := func(times, least int) {
-		d.t.Helper()
+		d.T.Helper()
 		d.isAsked("the provider is asked", func() error {
 			n := 0
 			for _, p := range users {
@@ -342,16 +342,16 @@ func (d *workday) killsTheLeader() {
 		if i == 0 {
 			d.passes(40 * time.Minute)
 		}
-		for j, r := range []region{leader, proxy} {
-			cpu[i][j] -= processCPU(d.t, r.PID)
+		for j, r := range []Region{leader, proxy} {
+			cpu[i][j] -= ProcessCPU(d.T, r.PID)
 		}
 		all(proxy)
 		asked(1, len(users))
-		for j, r := range []region{leader, proxy} {
-			cpu[i][j] += processCPU(d.t, r.PID)
+		for j, r := range []Region{leader, proxy} {
+			cpu[i][j] += ProcessCPU(d.T, r.PID)
 		}
 	}
-	d.t.Logf("a renewal costs %s of CPU time at the leader and %s at the proxy",
+	d.T.Logf("a renewal costs %s of CPU time at the leader and %s at the proxy",
 		(cpu[0][0]-cpu[1][0])/time.Duration(len(users)), (cpu[0][1]-cpu[1][1])/time.Duration(len(users)))
 
 	d.provider.change(func() { d.provider.switches.Takes = 1000 })
@@ -359,27 +359,27 @@ func (d *workday) killsTheLeader() {
 	all(proxy) // the renewals go on beside
 	asked(2, 20)
 	if err := syscall.Kill(leader.PID, syscall.SIGKILL); err != nil {
-		d.t.Fatal(err)
+		d.T.Fatal(err)
 	}
 	d.provider.change(func() { d.provider.switches.Takes = 0 })
-	eventually(d.t, leadWithin, "another leads", func() error {
-		_, err := d.try("get", "sessions")
+	Eventually(d.T, leadWithin, "another leads", func() error {
+		_, err := d.Try("get", "sessions")
 		return err
 	})
 	if refused := all(other); len(refused) > 0 {
-		d.t.Errorf("%d users are refused before their tokens are over", len(refused))
+		d.T.Errorf("%d users are refused before their tokens are over", len(refused))
 	}
 	lasts(11 * time.Second)    // a new leader asks no provider for ten: the former one may still do so
 	d.passes(25 * time.Minute) // the tokens that were not renewed are over
 	refused := all(other)
-	d.t.Logf("the leader was killed during %d renewals: %d users have to sign in again", len(users), len(refused))
+	d.T.Logf("the leader was killed during %d renewals: %d users have to sign in again", len(users), len(refused))
 	if len(refused) == len(users) { // the leader begins with 32 calls, and adds more only after an answer
-		d.t.Error("want only the users whose checks were running")
+		d.T.Error("want only the users whose checks were running")
 	}
 	for _, p := range refused {
-		page, err := p.browser.Get(d.t.Context(), other.url(d.Hosts.Echo, "/page"))
+		page, err := p.Browser.Get(d.T.Context(), other.URL(d.Hosts.Echo, "/page"))
 		if err != nil || page.StatusCode != http.StatusOK || page.Request.URL.Path != "/page" {
-			d.t.Errorf("%s is not signed in by the next page, as the provider knows them: %v, %v", p.Username, page, err)
+			d.T.Errorf("%s is not signed in by the next page, as the provider knows them: %v, %v", p.Username, page, err)
 		}
 	}
 }

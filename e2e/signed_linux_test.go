@@ -27,7 +27,7 @@ type signedRelease struct {
 // TestReleaseIsSigned makes a key, signs the previous release and then this one, and installs them as the
 // docs say. Each client runs on a machine without a route out.
 func TestReleaseIsSigned(t *testing.T) {
-	needsReleaseTools(t, "gpg", "gpgv", "apt-ftparchive", "rpmsign", "createrepo_c", "jq", "zip", "terraform")
+	NeedsReleaseTools(t, "gpg", "gpgv", "apt-ftparchive", "rpmsign", "createrepo_c", "jq", "zip", "terraform")
 	p := newPublisher(t, pageExample(t, "CONTRIBUTING.md", "### Publishing", "sh"))
 	previous := p.signs(os.Getenv("IAPMESH_PREVIOUS"), "")
 	next := p.signs(os.Getenv("IAPMESH_RELEASE"), previous.dir+"/repository")
@@ -120,13 +120,13 @@ func (p *publisher) isRefused(previous signedRelease) {
 		if err == nil || !strings.Contains(printed, why) {
 			p.t.Errorf("%s: want a failure with %q, got %v: %s", variables, why, err, printed)
 		}
-		if err := does("diff", "-rq", os.Getenv("IAPMESH_PREVIOUS"), dir); err != nil {
+		if err := Exec("diff", "-rq", os.Getenv("IAPMESH_PREVIOUS"), dir); err != nil {
 			p.t.Errorf("after a failure: %v", err)
 		}
 	}
 
 	const added = "/apt/pool/added_1_amd64.deb"
-	writeFile(p.t, extended+added, "nobody has signed this")
+	WriteFile(p.t, extended+added, "nobody has signed this")
 	next := p.signs(os.Getenv("IAPMESH_RELEASE"), extended)
 	if _, err := os.Stat(next.dir + "/repository" + added); err == nil {
 		p.t.Error("a file that somebody added to the published repository is signed")
@@ -155,7 +155,7 @@ func makeSignsOnlyWithAKey(t *testing.T) {
 
 // TestReleaseTags tags a clone. Go, and the source in the README of each module, must then find a release.
 func TestReleaseTags(t *testing.T) {
-	needsReleaseTools(t, "terraform")
+	NeedsReleaseTools(t, "terraform")
 	source, err := filepath.Abs("..")
 	if err != nil {
 		t.Fatal(err)
@@ -206,8 +206,8 @@ func TestReleaseTags(t *testing.T) {
 }
 
 func TestReleaseWorkflows(t *testing.T) {
-	needsReleaseTools(t)
-	if err := does(os.Getenv("IAPMESH_CLIENTS")+"/bin/actionlint",
+	NeedsReleaseTools(t)
+	if err := Exec(os.Getenv("IAPMESH_CLIENTS")+"/bin/actionlint",
 		"../.github/workflows/check.yml", "../.github/workflows/release.yml"); err != nil {
 		t.Error(err)
 	}
@@ -217,7 +217,7 @@ func TestReleaseWorkflows(t *testing.T) {
 func copyOf(t *testing.T, dir string) string {
 	t.Helper()
 	to := t.TempDir()
-	if err := does("sh", "-c", `cp -al "$0/." "$1" || cp -a "$0/." "$1"`, dir, to); err != nil {
+	if err := Exec("sh", "-c", `cp -al "$0/." "$1" || cp -a "$0/." "$1"`, dir, to); err != nil {
 		t.Fatal(err)
 	}
 	return to
@@ -239,6 +239,6 @@ func damage(t *testing.T, pattern string) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		writeFile(t, name, string(data))
+		WriteFile(t, name, string(data))
 	}
 }

@@ -24,7 +24,7 @@ const (
 func TestSSH(t *testing.T) {
 	t.Parallel()
 	if exec.Command("/usr/bin/python3", "-c", "import paramiko").Run() != nil {
-		lacks(t, "python3-paramiko")
+		Lacks(t, "python3-paramiko")
 	}
 	s := startSSHStory(t, recordsInput)
 	s.prints("echo 6 7 | ssh "+deploy+` 'read a b; echo $USER $((a * b)); echo oh >&2; exit 3' 2>err || echo $? $(cat err)`,
@@ -43,8 +43,8 @@ func TestSSH(t *testing.T) {
 	s.isEndedByAnAdministrator()
 	s.isCheckedByDoctor()
 
-	s.consoleFinds("q=ana@example.com", "SSH as deploy, ", " 1 command", "SSH as root")
-	s.consoleFinds("q=ana@example.com&answer=event", "<code>yes</code>", "subsystem: sftp", "<code>file</code>")
+	s.ConsoleFinds("q=ana@example.com", "SSH as deploy, ", " 1 command", "SSH as root")
+	s.ConsoleFinds("q=ana@example.com&answer=event", "<code>yes</code>", "subsystem: sftp", "<code>file</code>")
 	s.forwardsToTheUser()
 	s.usesAFleet()
 	s.refusesSFTPAndScripts()
@@ -58,11 +58,11 @@ func TestSSH(t *testing.T) {
 	term.types("swordfish", "it has 9 letters")
 	id := s.ends(term, "your session has ended", "revoke", "user", "ana@example.com", "--wait")
 
-	if err := has(s.sshd.String(), "ID request="+id+" subject=dev/"+s.user("ana").Subject+" user=ana@example.com"); err != nil {
+	if err := Contains(s.sshd.String(), "ID request="+id+" subject=dev/"+s.User("ana").Subject+" user=ana@example.com"); err != nil {
 		t.Errorf("the log of sshd: %v", err)
 	}
-	says(&s.commandLine, false, "it has 9 letters", "audit", "recording", id)
-	cast := s.run("audit", "recording", id)
+	Says(&s.CommandLine, false, "it has 9 letters", "audit", "recording", id)
+	cast := s.Run("audit", "recording", id)
 	if !strings.Contains(cast, `"width":132,"height":43`) || !strings.Contains(cast, `"r","100x30"`) ||
 		strings.Contains(cast, "swordfish") {
 		t.Errorf("the recording lacks a size, or has what was only typed: %s", cast)
@@ -70,11 +70,11 @@ func TestSSH(t *testing.T) {
 	events := s.does(strings.TrimSpace(s.guide("What is recorded", 0)) + " --limit 0")
 	for _, want := range []string{"command=read a b; echo $USER", "subsystem=sftp", "event=shell", "status=3",
 		"action=rename", "event=refused"} {
-		if err := has(events, want); err != nil {
+		if err := Contains(events, want); err != nil {
 			t.Errorf("the events: %v", err)
 		}
 	}
-	s.verifiesAuditLog()
+	s.VerifiesAuditLog()
 }
 
 // recordsAScript has one that prints a line like those of the mesh.
@@ -94,14 +94,14 @@ func (s *sshStory) recordsAScript() {
 func (s *sshStory) recordingHas(texts ...string) {
 	s.t.Helper()
 	for _, text := range texts {
-		says(&s.commandLine, false, text, "audit", "recording", s.lastRequest(), "--text")
+		Says(&s.CommandLine, false, text, "audit", "recording", s.lastRequest(), "--text")
 	}
 }
 
 // forwardsToTheUser has the server use ana's agent, and a port of hers: that of sshd, which greets.
 func (s *sshStory) forwardsToTheUser() {
 	s.t.Helper()
-	port := freePort(s.t)
+	port := FreePort(s.t)
 	remote := "ssh -o ExitOnForwardFailure=yes -R " + port + ":127.0.0.1:" + s.port + " " + deploy
 	agent := `ssh-agent sh -c 'ssh-add -q host; ssh -A ` + deploy + ` ssh-add -L'`
 	s.fails(remote+" -N", "iapmesh: This route does not allow remote forwarding")
@@ -144,26 +144,26 @@ func (s *sshStory) servesParamiko() {
 // isCheckedByDoctor has a server that does not trust the CA for a while.
 func (s *sshStory) isCheckedByDoctor() {
 	s.t.Helper()
-	doctorSays(s.devMesh, "the mesh can log in as deploy", "the mesh can log in as root")
-	says(&s.commandLine, false, "login_check=doctor", "audit", "query", "--route", "build")
-	if err := has(s.sshd.String(), " login check (serial 0)"); err != nil {
+	doctorSays(s.DevMesh, "the mesh can log in as deploy", "the mesh can log in as root")
+	Says(&s.CommandLine, false, "login_check=doctor", "audit", "query", "--route", "build")
+	if err := Contains(s.sshd.String(), " login check (serial 0)"); err != nil {
 		s.t.Errorf("the log of sshd: %v", err)
 	}
 	s.does("mv iapmesh_ca.pub kept.pub; touch iapmesh_ca.pub") // sshd reads it for each login
 	s.fails("ssh "+deploy+" true", "iapmesh ssh-ca build")
-	warnsOfLogin(s.devMesh, "build", "does not accept the certificate for the account deploy")
+	warnsOfLogin(s.DevMesh, "build", "does not accept the certificate for the account deploy")
 	s.does("mv kept.pub iapmesh_ca.pub; ssh " + deploy + " true")
-	warnsOfLogin(s.devMesh, "build", "")
+	warnsOfLogin(s.DevMesh, "build", "")
 }
 
 // ends runs a command of the administrator, which must end the terminal. It returns the request's id.
 func (s *sshStory) ends(term *sshTerminal, why string, args ...string) string {
 	s.t.Helper()
-	s.run(args...)
+	s.Run(args...)
 	inForce := time.Now()
 	select {
 	case <-term.ended:
-	case <-time.After(endWithin):
+	case <-time.After(EndWithin):
 		s.t.Fatalf("the terminal outlasts %q", args)
 	}
 	took := time.Since(inForce)
@@ -171,7 +171,7 @@ func (s *sshStory) ends(term *sshTerminal, why string, args ...string) string {
 	if took > time.Second && os.Getenv("IAPMESH_APPS") != "" { // other tests run beside the short form
 		s.t.Error("this is too late")
 	}
-	if err := has(term.shown.String(), why); err != nil {
+	if err := Contains(term.shown.String(), why); err != nil {
 		s.t.Error(err)
 	}
 	return s.lastRequest()
@@ -202,12 +202,12 @@ func TestSSHByOthers(t *testing.T) {
 	term.types(`printf '\033[31mgr\303\274n\033[0m\n'`, "\x1b[31mgrün")
 	s.write("route.yaml", strings.Replace(s.route(), "accounts: [deploy]", "accounts: [root]", 1))
 	id := s.ends(term, "you no longer have access", "apply", "-f", s.dir+"/route.yaml", "--wait")
-	says(&s.commandLine, false, "grün", "audit", "recording", id, "--text")
+	Says(&s.CommandLine, false, "grün", "audit", "recording", id, "--text")
 	s.does("iapmesh audit recording " + id + " >ana.cast")
 	s.opensTerminal("asciinema play --speed 10 ana.cast").shows("\x1b[31mgrün")
 
 	s.survivesACrash()
-	s.verifiesAuditLog()
+	s.VerifiesAuditLog()
 }
 
 func (s *sshStory) copiesFiles() {
@@ -219,7 +219,7 @@ func (s *sshStory) copiesFiles() {
 	s.does(`ssh ` + deploy + ` git init -q --bare -b main repo.git; cd tree; git init -q -b main; git add .
 		git -c user.name=ana -c user.email=ana@example.com commit -qm first; git push -q ` + deploy + `:repo.git main
 		cd ..; git clone -q ` + deploy + `:repo.git by-git; cmp tree/large by-git/large`)
-	says(&s.commandLine, false, "command=git-receive-pack 'repo.git'", "audit", "query", "--kind", "event", "--limit", "0")
+	Says(&s.CommandLine, false, "command=git-receive-pack 'repo.git'", "audit", "query", "--kind", "event", "--limit", "0")
 }
 
 // runsAnsible has it share one connection, as it does by default.
@@ -244,9 +244,9 @@ func (s *sshStory) recordsLongCommand() {
 	command := "echo " + strings.Repeat("€\x01", 30000) + " | wc -c"
 	s.write("command", command)
 	s.prints("ssh "+deploy+` "$(cat command)"`, "120001")
-	eventually(s.t, doneWithin, "the whole command is in the audit log", func() error {
+	Eventually(s.t, DoneWithin, "the whole command is in the audit log", func() error {
 		parts := map[string]string{}
-		for line := range strings.Lines(s.run("audit", "query", "--kind", "event", "--limit", "0", "-o", "json")) {
+		for line := range strings.Lines(s.Run("audit", "query", "--kind", "event", "--limit", "0", "-o", "json")) {
 			var r struct {
 				Record struct {
 					Detail struct{ Part, Command string }
@@ -272,11 +272,11 @@ func (s *sshStory) recordsLongCommand() {
 func (s *sshStory) forwards() {
 	s.t.Helper()
 	s.applies(strings.Replace(s.route(), "root]}", "root], forward: true}", 1) + recordsContent)
-	here, target := freePort(s.t), "127.0.0.1:"+s.port
+	here, target := FreePort(s.t), "127.0.0.1:"+s.port
 	term := s.opensTerminal("ssh -L 127.0.0.1:" + here + ":" + target + " " + deploy)
 	term.shows("$ ")
 	s.prints("head -c 7 </dev/tcp/127.0.0.1/"+here, "SSH-2.0")
-	says(&s.commandLine, false, "target="+target, "audit", "query", "--kind", "event")
+	Says(&s.CommandLine, false, "target="+target, "audit", "query", "--kind", "event")
 	s.write("route.yaml", s.route()+recordsContent)
 	s.ends(term, "Connect again", "apply", "-f", s.dir+"/route.yaml", "--wait")
 }
@@ -298,8 +298,8 @@ func (s *sshStory) refusesOtherServers() {
 // floods has as many terminals print as a connection can have, while the same node serves another route.
 func (s *sshStory) floods() {
 	s.t.Helper()
-	bob := s.person("bob")
-	bob.signsIn(s.In("us-east"), s.Hosts.Echo)
+	bob := s.Person("bob")
+	bob.SignsIn(s.In("us-east"), s.Hosts.Echo)
 	master := s.opensTerminal("ssh -M -S shared " + deploy)
 	master.shows("$ ")
 	flood := s.opensTerminal(`bash -c 'for i in $(seq 70); do
@@ -308,7 +308,7 @@ func (s *sshStory) floods() {
 	before, slowest := peakMemory(s.t, s.In("us-east").PID), time.Duration(0)
 	for began := time.Now(); time.Since(began) < 5*time.Second; {
 		asked := time.Now()
-		bob.isServed(s.In("us-east"))
+		bob.IsServed(s.In("us-east"))
 		slowest = max(slowest, time.Since(asked))
 	}
 	s.t.Logf("beside the flood, the slowest request took %s, and the node grew from %d to %d MB", slowest, before>>20,
@@ -321,7 +321,7 @@ func (s *sshStory) floods() {
 func (s *sshStory) connectsAService() (awaitExpiry func()) {
 	s.t.Helper()
 	s.applies(s.route() + "  - {services: [ci], accounts: [deploy]}\n" + recordsContent + "---\n{kind: Service, name: ci}\n")
-	s.does("iapmesh key issue --service ci --key-out ci.key --wait; iapmesh token " + s.In("eu-west").url(sshHost, "") +
+	s.does("iapmesh key issue --service ci --key-out ci.key --wait; iapmesh token " + s.In("eu-west").URL(sshHost, "") +
 		" --key-file ci.key --ttl 5s >token")
 	latest := time.Now().Add(5*time.Second + keyring.Skew)
 	term := s.opensTerminal("ssh -o ProxyCommand='iapmesh connect %h:%p --token-file token' " + deploy)
@@ -347,10 +347,10 @@ func (s *sshStory) survivesACrash() {
 	s.applies(s.route() + recordsContent)
 	term := s.opensTerminal("ssh -t " + deploy + ` 'i=0; while echo "<$i>"; do i=$((i + 1)); done'`)
 	term.shows("<20000>")
-	s.In("us-east").kill()
+	s.In("us-east").Kill()
 	<-term.ended
 	seen := regexp.MustCompile(`<\d+>`).FindAllString(term.shown.String(), -1)
-	s.stop()
-	s.start()
-	says(&s.commandLine, false, strings.Join(seen[len(seen)-3:], "\n"), "audit", "recording", s.lastRequest(), "--text")
+	s.Stop()
+	s.Start()
+	Says(&s.CommandLine, false, strings.Join(seen[len(seen)-3:], "\n"), "audit", "recording", s.lastRequest(), "--text")
 }

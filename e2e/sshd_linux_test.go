@@ -22,13 +22,13 @@ import (
 // sshStory is a real sshd behind the mesh, set up as docs/ssh.md says. Only us-east connects to it, and ana
 // comes to eu-west. She may be deploy, but not root.
 type sshStory struct {
-	*devMesh
+	*DevMesh
 	t       testing.TB
 	dir     string // of ana and of the server; the home of deploy is below it
 	port    string
 	hostKey string
 	server  *os.Process
-	sshd    *output  // its log
+	sshd    *Output  // its log
 	env     []string // of ana's programs
 }
 
@@ -40,25 +40,25 @@ const (
 // startSSHStory applies the route of the guide with more lines. IAPMESH_SSHD names another sshd than Debian's.
 func startSSHStory(t testing.TB, more string) *sshStory {
 	t.Helper()
-	return startSSHStoryIn(t, startMesh, more)
+	return startSSHStoryIn(t, StartMesh, more)
 }
 
-func startSSHStoryIn(t testing.TB, mesh func(testing.TB) *devMesh, more string) *sshStory {
+func startSSHStoryIn(t testing.TB, mesh func(testing.TB) *DevMesh, more string) *sshStory {
 	t.Helper()
 	sshd := cmp.Or(os.Getenv("IAPMESH_SSHD"), "/usr/sbin/sshd")
 	if _, err := os.Stat(sshd); err != nil || os.Getuid() != 0 {
-		lacks(t, "root, or openssh-server")
+		Lacks(t, "root, or openssh-server")
 	}
 	dir, err := os.MkdirTemp("", "iapmesh-ssh-") // other accounts cannot enter that of the test
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { os.RemoveAll(dir) })
-	s := &sshStory{devMesh: mesh(t), t: t, dir: dir, port: freePort(t), sshd: &output{}}
-	s.env = append(slices.Clone(s.devMesh.env), "SSL_CERT_FILE="+s.CAFile, "LC_ALL=C.UTF-8", "SSH_AUTH_SOCK=",
-		"PATH="+dir+"/bin:"+os.Getenv("PATH"), "IAPMESH_PROFILE="+s.profile)
+	s := &sshStory{DevMesh: mesh(t), t: t, dir: dir, port: FreePort(t), sshd: &Output{}}
+	s.env = append(slices.Clone(s.DevMesh.Env), "SSL_CERT_FILE="+s.CAFile, "LC_ALL=C.UTF-8", "SSH_AUTH_SOCK=",
+		"PATH="+dir+"/bin:"+os.Getenv("PATH"), "IAPMESH_PROFILE="+s.Profile)
 	// ssh finds its configuration by /etc/passwd, and not by HOME.
-	s.does(`chmod 755 .; mkdir bin home; chown 4242 home; touch config; ln -s ` + binary(t) + ` bin/iapmesh
+	s.does(`chmod 755 .; mkdir bin home; chown 4242 home; touch config; ln -s ` + Binary(t) + ` bin/iapmesh
 		for name in ssh scp sftp; do
 			printf '#!/bin/sh\nexec %s -F %s/config "$@"\n' "$(command -v $name)" "$PWD" >bin/$name; chmod +x bin/$name
 		done
@@ -80,20 +80,13 @@ func startSSHStoryIn(t testing.TB, mesh func(testing.TB) *devMesh, more string) 
 	s.server = server.Process
 	t.Cleanup(func() {
 		if t.Failed() {
-			t.Logf("the last of what sshd printed:\n%s", tail(s.sshd.String(), 20))
+			t.Logf("the last of what sshd printed:\n%s", Tail(s.sshd.String(), 20))
 		}
 	})
-	eventually(t, readyWithin, "sshd listens", func() error { return has(s.sshd.String(), "Server listening") })
-	signsInCommandLine(s.person("ana"), s.In("eu-west"), sshHost, s.env)
+	Eventually(t, ReadyWithin, "sshd listens", func() error { return Contains(s.sshd.String(), "Server listening") })
+	signsInCommandLine(s.Person("ana"), s.In("eu-west"), sshHost, s.env)
 	s.does("iapmesh ssh-config " + net.JoinHostPort(sshHost, s.port) + " >>config")
 	return s
-}
-
-func has(text, want string) error {
-	if !strings.Contains(text, want) {
-		return fmt.Errorf("want %q in %q", want, text[max(0, len(text)-2000):])
-	}
-	return nil
 }
 
 // guide returns block n of the code below a heading of docs/ssh.md.
@@ -118,7 +111,7 @@ func (s *sshStory) route() string {
 func (s *sshStory) applies(resources string) {
 	s.t.Helper()
 	s.write("route.yaml", resources)
-	s.run("apply", "-f", filepath.Join(s.dir, "route.yaml"), "--wait")
+	s.Run("apply", "-f", filepath.Join(s.dir, "route.yaml"), "--wait")
 }
 
 func (s *sshStory) write(name, text string) {
@@ -139,7 +132,7 @@ func (s *sshStory) script(text string) *exec.Cmd {
 func (s *sshStory) starts(cmd *exec.Cmd) <-chan struct{} {
 	s.t.Helper()
 	cmd.SysProcAttr = cmp.Or(cmd.SysProcAttr, &syscall.SysProcAttr{})
-	cmd.SysProcAttr.Setsid, cmd.SysProcAttr.Pdeathsig, cmd.WaitDelay = true, syscall.SIGKILL, endWithin
+	cmd.SysProcAttr.Setsid, cmd.SysProcAttr.Pdeathsig, cmd.WaitDelay = true, syscall.SIGKILL, EndWithin
 	if err := cmd.Start(); err != nil {
 		s.t.Fatal(err)
 	}
@@ -161,7 +154,7 @@ func (s *sshStory) starts(cmd *exec.Cmd) <-chan struct{} {
 // does runs a script of ana, and returns what it prints.
 func (s *sshStory) does(script string) string {
 	s.t.Helper()
-	cmd, stdout, stderr := s.script(script), &output{}, &output{}
+	cmd, stdout, stderr := s.script(script), &Output{}, &Output{}
 	cmd.Stdout, cmd.Stderr = stdout, stderr
 	if <-s.starts(cmd); !cmd.ProcessState.Success() {
 		s.t.Fatalf("%s: %s\n%s%s", script, cmd.ProcessState, stdout, stderr)
@@ -180,7 +173,7 @@ func (s *sshStory) prints(script, want string) {
 func (s *sshStory) fails(command, why string) string {
 	s.t.Helper()
 	out := s.does("if " + command + " 2>&1; then exit 1; fi")
-	if err := has(out, why); err != nil {
+	if err := Contains(out, why); err != nil {
 		s.t.Errorf("%.200s: %v", command, err)
 	}
 	return out
@@ -190,7 +183,7 @@ func (s *sshStory) fails(command, why string) string {
 type sshTerminal struct {
 	t     testing.TB
 	pty   *os.File
-	shown output
+	shown Output
 	ended <-chan struct{} // when all that ssh has written is in shown
 }
 
@@ -236,5 +229,5 @@ func (term *sshTerminal) types(line, want string) {
 
 func (term *sshTerminal) shows(want string) {
 	term.t.Helper()
-	eventually(term.t, doneWithin, "the terminal shows it", func() error { return has(term.shown.String(), want) })
+	Eventually(term.t, DoneWithin, "the terminal shows it", func() error { return Contains(term.shown.String(), want) })
 }

@@ -13,16 +13,16 @@ func (s *sshStory) showsHostCertificate(names string) {
 	if err := s.server.Signal(syscall.SIGHUP); err != nil {
 		s.t.Fatal(err)
 	}
-	eventually(s.t, readyWithin, "sshd listens again", func() error {
+	Eventually(s.t, ReadyWithin, "sshd listens again", func() error {
 		_, since, _ := strings.Cut(s.sshd.String(), "SIGHUP")
-		return has(since, "Server listening")
+		return Contains(since, "Server listening")
 	})
 }
 
 // usesAFleet applies the routes of the guide. All names lead to the one sshd, which can prove only web-1.
 func (s *sshStory) usesAFleet() {
 	s.t.Helper()
-	subject := s.user("ana").Subject
+	subject := s.User("ana").Subject
 	ca := s.does(`ssh-keygen -q -t ed25519 -N '' -f host_ca; cat host_ca.pub
 		for name in ana bob ` + subject + `; do echo "$name:*:4242:4242::$PWD/home:/bin/sh" >>passwd; done`)
 	s.showsHostCertificate("web-1.lab.localhost")
@@ -35,10 +35,10 @@ func (s *sshStory) usesAFleet() {
 	applies(s.guide("Many servers in one route", 0), s.hostKey)
 	s.does("iapmesh ssh-config '*.ssh.localhost:" + s.port + "' >>config")
 	const web = "@web-1.ssh.localhost 'echo $USER'"
-	eventually(s.t, doneWithin, "the certificate names the new hosts", func() error {
+	Eventually(s.t, DoneWithin, "the certificate names the new hosts", func() error {
 		return s.script("ssh deploy" + web).Run()
 	})
-	says(&s.commandLine, false, "server=web-1", "audit", "query", "--kind", "decision", "--route", "prod", "-o", "wide")
+	Says(&s.CommandLine, false, "server=web-1", "audit", "query", "--kind", "decision", "--route", "prod", "-o", "wide")
 	s.fails("ssh deploy@web-9.ssh.localhost true", "There is no such server")
 	s.fails("ssh deploy@db-1.ssh.localhost true", "You do not have access")
 
@@ -55,6 +55,6 @@ func (s *sshStory) usesAFleet() {
 
 	applies(strings.Replace(derived, "domain: example.com", "claim: sub", 1), ca)
 	s.fails("ssh ana"+web, "You may not use this account")
-	signsInCommandLine(s.person("ana"), s.In("eu-west"), sshHost, s.env)
+	signsInCommandLine(s.Person("ana"), s.In("eu-west"), sshHost, s.env)
 	s.prints("ssh "+subject+web, subject)
 }

@@ -27,8 +27,8 @@ func TestSSHByOthersUnderAMemoryCap(t *testing.T) {
 	t.Setenv("GOGC", "") // the nodes inherit it
 	s := startSSHStory(t, "")
 	s.applies(strings.Replace(s.route(), "root]}", "root], forward: true}", 1))
-	node, bob := s.In("us-east"), s.person("bob")
-	bob.signsIn(node, s.Hosts.Echo)
+	node, bob := s.In("us-east"), s.Person("bob")
+	bob.SignsIn(node, s.Hosts.Echo)
 	defer capMemory(t, node.PID, room)()
 
 	target, err := net.Listen("tcp", "127.0.0.1:0")
@@ -46,7 +46,7 @@ func TestSSHByOthersUnderAMemoryCap(t *testing.T) {
 	}
 	var terminals []*sshTerminal
 	for range connections {
-		here := "127.0.0.1:" + freePort(t)
+		here := "127.0.0.1:" + FreePort(t)
 		term := s.opensTerminal(fmt.Sprintf("ssh -L %s:%s %s", here, target.Addr(), deploy))
 		term.shows("$ ")
 		terminals = append(terminals, term)
@@ -61,13 +61,13 @@ func TestSSHByOthersUnderAMemoryCap(t *testing.T) {
 		go func() { _, _ = c.Write(data) }()          // nobody reads
 	}
 
-	eventually(t, 3*time.Minute, "a stalled connection ends, and says why", func() error {
-		bob.isServed(node)
+	Eventually(t, 3*time.Minute, "a stalled connection ends, and says why", func() error {
+		bob.IsServed(node)
 		shown := ""
 		for _, term := range terminals {
 			shown += term.shown.String()
 		}
-		return has(shown, "iapmesh: Too much of your data waits in this proxy")
+		return Contains(shown, "iapmesh: Too much of your data waits in this proxy")
 	})
 	s.prints("ssh "+deploy+" echo hello", "hello")
 }
@@ -75,7 +75,7 @@ func TestSSHByOthersUnderAMemoryCap(t *testing.T) {
 // capMemory has the kernel let a process grow by so many bytes. The result checks that it has kept to that.
 func capMemory(t *testing.T, pid int, room uint64) (check func()) {
 	t.Helper()
-	before, most := peakMemory(t, pid), uint64(processStatus(t, pid, "VmData"))<<10+room
+	before, most := peakMemory(t, pid), uint64(ProcessStatus(t, pid, "VmData"))<<10+room
 	if err := unix.Prlimit(pid, unix.RLIMIT_DATA, &unix.Rlimit{Cur: most, Max: most}, nil); err != nil {
 		t.Fatal(err)
 	}
@@ -106,28 +106,28 @@ func TestStalledWatchesUnderAMemoryCap(t *testing.T) {
 	cluster.Config.Protocols.SetUnencryptedHTTP2(true)
 	cluster.Start()
 	t.Cleanup(cluster.Close)
-	m, file := startMesh(t), filepath.Join(t.TempDir(), "route.yaml")
-	node, host, ana, bob := m.In("us-east"), m.Hosts.Billing, m.person("ana"), m.person("bob")
-	bob.signsIn(node, m.Hosts.Echo)
-	ana.signsIn(node, host) // before a cluster takes its place
-	token, _ := ana.browser.Cookie(node.url(host, "/"), "__Host-iapmesh_session")
+	m, file := StartMesh(t), filepath.Join(t.TempDir(), "route.yaml")
+	node, host, ana, bob := m.In("us-east"), m.Hosts.Billing, m.Person("ana"), m.Person("bob")
+	bob.SignsIn(node, m.Hosts.Echo)
+	ana.SignsIn(node, host) // before a cluster takes its place
+	token, _ := ana.Browser.Cookie(node.URL(host, "/"), "__Host-iapmesh_session")
 	route := fmt.Sprintf(`{kind: Route, name: billing, hosts: [%s], kubernetes: {}, identity_providers: [dev],
   allow: [{groups: [dev/engineering]}], upstreams: [{url: "h2c://%s"}]}`, host, cluster.Listener.Addr())
 	if err := os.WriteFile(file, []byte(route), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	m.run("apply", "-f", file, "--wait")
+	m.Run("apply", "-f", file, "--wait")
 	client := http.Client{Transport: &http.Transport{
 		DialContext: func(ctx context.Context, network, _ string) (net.Conn, error) {
 			return new(net.Dialer).DialContext(ctx, network, node.Proxy)
 		},
-		TLSClientConfig: &tls.Config{RootCAs: m.roots}, ForceAttemptHTTP2: true,
+		TLSClientConfig: &tls.Config{RootCAs: m.Roots}, ForceAttemptHTTP2: true,
 		HTTP2: &http.HTTP2Config{MaxReceiveBufferPerStream: 16 << 10},
 	}}
 	defer capMemory(t, node.PID, room)()
 
 	for open := 0; ; open++ {
-		r, _ := http.NewRequestWithContext(t.Context(), http.MethodGet, node.url(host, "/api/v1/pods?watch=1"), nil)
+		r, _ := http.NewRequestWithContext(t.Context(), http.MethodGet, node.URL(host, "/api/v1/pods?watch=1"), nil)
 		r.Header.Set("Authorization", "Bearer "+token.Value)
 		res, err := client.Do(r)
 		if err != nil {
@@ -138,11 +138,11 @@ func TestStalledWatchesUnderAMemoryCap(t *testing.T) {
 			continue
 		}
 		body, _ := io.ReadAll(res.Body) // has shows what has come
-		if err := has(string(body), "too many open connections"); err != nil || open < 500 {
+		if err := Contains(string(body), "too many open connections"); err != nil || open < 500 {
 			t.Fatalf("after %d watches: %s, %v", open, res.Status, err)
 		}
 		t.Logf("ana is refused after %d watches", open)
 		break
 	}
-	bob.isServed(node)
+	bob.IsServed(node)
 }

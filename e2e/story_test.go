@@ -12,11 +12,9 @@ import (
 	"regexp"
 	"slices"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/dev/mesh"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -29,10 +27,10 @@ const cutWithin = 30 * time.Second
 func TestStory(t *testing.T) {
 	t.Parallel()
 	started := time.Now()
-	m := startMesh(t)
+	m := StartMesh(t)
 	t.Logf("dev ready, as the test sees it: %.1f s; as it says: %s", time.Since(started).Seconds(),
-		readyLine(m.out.String()))
-	if out := m.runByDefault("status"); !strings.Contains(out, "ap-south") {
+		readyLine(m.Out.String()))
+	if out := m.RunByDefault("status"); !strings.Contains(out, "ap-south") {
 		t.Errorf("without a profile named, status says:\n%s", out)
 	}
 	if off := feature.Missing(feature.All().Explicit(), featuresInUse(m)); len(off) > 0 {
@@ -40,40 +38,40 @@ func TestStory(t *testing.T) {
 	}
 	prometheus := startPrometheus(m)
 	west, east, south := m.In("eu-west"), m.In("us-east"), m.In("ap-south")
-	all := []region{west, east, south}
+	all := []Region{west, east, south}
 
 	// One sign-in, in one region; the other two serve without another.
-	ana, bob := m.person("ana"), m.person("bob")
-	if page := ana.signsIn(west, m.Hosts.Echo); page.Status != http.StatusOK ||
+	ana, bob := m.Person("ana"), m.Person("bob")
+	if page := ana.SignsIn(west, m.Hosts.Echo); page.Status != http.StatusOK ||
 		!strings.Contains(string(page.Body), ana.Username) {
 		t.Fatalf("ana signs in and arrives at %s with status %d", page.URL, page.Status)
 	}
 	for _, r := range all {
-		ana.isServed(r)
+		ana.IsServed(r)
 	}
 
 	// Billing is finance's: ana is known there, and denied; bob is served.
 	for _, r := range all {
-		if page := ana.signsIn(r, m.Hosts.Billing); page.Status != http.StatusForbidden {
+		if page := ana.SignsIn(r, m.Hosts.Billing); page.Status != http.StatusForbidden {
 			t.Fatalf("ana at billing in %s: status %d, want 403", r.Name, page.Status)
 		}
-		ana.asks(r, m.Hosts.Billing, "/", http.StatusForbidden)
+		ana.Asks(r, m.Hosts.Billing, "/", http.StatusForbidden)
 	}
-	bob.signsIn(south, m.Hosts.Billing)
-	bob.asks(south, m.Hosts.Billing, "/", http.StatusOK)
+	bob.SignsIn(south, m.Hosts.Billing)
+	bob.Asks(south, m.Hosts.Billing, "/", http.StatusOK)
 
 	addRoute(t, m, bob, all)
 
 	rotateSigningKeys(t, m, ana, all)
 
-	fourth := joinFourthNode(t, m)
-	ana.isServed(fourth)
+	fourth := JoinFourthNode(t, m)
+	ana.IsServed(fourth)
 	all = append(all, fourth)
 
 	rotateProvisioningKey(t, m)
 
 	revokeAna(t, m, ana, all)
-	bob.asks(south, m.Hosts.Billing, "/", http.StatusOK) // nobody else is touched
+	bob.Asks(south, m.Hosts.Billing, "/", http.StatusOK) // nobody else is touched
 
 	readAuditLog(t, m, ana, bob)
 
@@ -82,26 +80,26 @@ func TestStory(t *testing.T) {
 	t.Run("dashboard", func(t *testing.T) { fillsDashboard(t, prometheus) })
 }
 
-func featuresInUse(m *devMesh) []string {
-	m.t.Helper()
-	status, err := m.status()
+func featuresInUse(m *DevMesh) []string {
+	m.T.Helper()
+	status, err := m.Status()
 	if err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 	return status.GetCompatibility().GetFeaturesInUse()
 }
 
 // appliesTheSamples applies each file that dev has written, and wants no warning.
-func appliesTheSamples(t *testing.T, m *devMesh) {
+func appliesTheSamples(t *testing.T, m *DevMesh) {
 	t.Helper()
-	files, err := filepath.Glob(filepath.Join(m.dir, "*.yaml"))
+	files, err := filepath.Glob(filepath.Join(m.Dir, "*.yaml"))
 	if err != nil || len(files) < 3 {
 		t.Fatalf("dev has written %v: %v", files, err)
 	}
 	for _, file := range files {
-		cmd := exec.CommandContext(t.Context(), binary(t), "--timeout=2m", "--profile", m.profile,
+		cmd := exec.CommandContext(t.Context(), Binary(t), "--timeout=2m", "--profile", m.Profile,
 			"apply", "-f", file, "--wait")
-		cmd.Env = m.env
+		cmd.Env = m.Env
 		if out, err := cmd.CombinedOutput(); err != nil || bytes.Contains(out, []byte("warning")) {
 			t.Errorf("apply %s: %v\n%s", filepath.Base(file), err, out)
 		}
@@ -110,20 +108,20 @@ func appliesTheSamples(t *testing.T, m *devMesh) {
 
 // addRoute puts another host before billing. Its certificate must hold, although nobody knew the host when
 // the mesh started.
-func addRoute(t *testing.T, m *devMesh, bob *person, all []region) {
+func addRoute(t *testing.T, m *DevMesh, bob *Person, all []Region) {
 	t.Helper()
 	const host = "added.localhost"
-	text := strings.ReplaceAll(m.run("get", "route", "billing", "-o", "yaml"), m.Hosts.Billing, host)
+	text := strings.ReplaceAll(m.Run("get", "route", "billing", "-o", "yaml"), m.Hosts.Billing, host)
 	file := filepath.Join(t.TempDir(), "added.yaml")
 	text = regexp.MustCompile(`(?m)^# base: .*$`).ReplaceAllString(strings.Replace(text, "name: billing",
 		"name: added", 1), "")
 	if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	m.run("apply", "-f", file, "--wait")
+	m.Run("apply", "-f", file, "--wait")
 	for _, r := range all {
-		eventually(t, doneWithin, "the certificate names the new host in "+r.Name, func() error {
-			_, err := bob.tries(r, host, "/")
+		Eventually(t, DoneWithin, "the certificate names the new host in "+r.Name, func() error {
+			_, err := bob.Tries(r, host, "/")
 			return err
 		})
 	}
@@ -140,11 +138,11 @@ func readyLine(out string) string {
 
 // rotateSigningKeys asks for new session and assertion keys: every region shows them, whoever has a session
 // keeps it, and new sessions and assertions are signed by the new ones.
-func rotateSigningKeys(t *testing.T, m *devMesh, ana *person, all []region) {
+func rotateSigningKeys(t *testing.T, m *DevMesh, ana *Person, all []Region) {
 	t.Helper()
 	before := activeKIDs(t, m)
 	started := time.Now()
-	m.run("rotate", "session-keys", "--wait")
+	m.Run("rotate", "session-keys", "--wait")
 	t.Logf("signing keys rotated and acknowledged everywhere: %.1f s", time.Since(started).Seconds())
 	after := activeKIDs(t, m)
 	for _, kid := range after {
@@ -161,15 +159,15 @@ func rotateSigningKeys(t *testing.T, m *devMesh, ana *person, all []region) {
 				t.Errorf("the JWKS of %s lacks %s", r.Name, k.Kid)
 			}
 		}
-		ana.isServed(r) // her session was signed by a key that now only verifies
+		ana.IsServed(r) // her session was signed by a key that now only verifies
 		// Every node can verify what the new keys sign; that it is to sign by its own, each hears a moment later.
-		eventually(t, doneWithin, r.Name+" signs by the new keys", func() error {
-			fresh := m.person("mallory")
-			fresh.signsIn(r, m.Hosts.Echo)
-			if kid := fresh.sessionKID(r); !slices.Contains(after, kid) {
+		Eventually(t, DoneWithin, r.Name+" signs by the new keys", func() error {
+			fresh := m.Person("mallory")
+			fresh.SignsIn(r, m.Hosts.Echo)
+			if kid := fresh.SessionKID(r); !slices.Contains(after, kid) {
 				return fmt.Errorf("a new session is signed by %s, which is none of the new keys %v", kid, after)
 			}
-			if kid := assertionKID(t, fresh.isServed(r)); !slices.Contains(after, kid) {
+			if kid := AssertionKID(t, fresh.IsServed(r)); !slices.Contains(after, kid) {
 				return fmt.Errorf("a new assertion is signed by %s, which is none of the new keys %v", kid, after)
 			}
 			return nil
@@ -177,10 +175,10 @@ func rotateSigningKeys(t *testing.T, m *devMesh, ana *person, all []region) {
 	}
 }
 
-func signingKeys(t *testing.T, m *devMesh) []*iapmeshv1.SigningKey {
+func signingKeys(t *testing.T, m *DevMesh) []*iapmeshv1.SigningKey {
 	t.Helper()
 	list := &iapmeshv1.ListSigningKeysResponse{}
-	if err := m.ask(list, "get", "session-keys"); err != nil {
+	if err := m.Ask(list, "get", "session-keys"); err != nil {
 		t.Fatal(err)
 	}
 	var keys []*iapmeshv1.SigningKey
@@ -190,7 +188,7 @@ func signingKeys(t *testing.T, m *devMesh) []*iapmeshv1.SigningKey {
 	return keys
 }
 
-func activeKIDs(t *testing.T, m *devMesh) []string {
+func activeKIDs(t *testing.T, m *DevMesh) []string {
 	t.Helper()
 	var kids []string
 	for _, k := range signingKeys(t, m) {
@@ -205,14 +203,14 @@ func activeKIDs(t *testing.T, m *devMesh) []string {
 }
 
 // jwks lists the kids that a region publishes for echo.
-func jwks(t *testing.T, p *person, r region) []string {
+func jwks(t *testing.T, p *Person, r Region) []string {
 	t.Helper()
-	response, err := p.api.Get(r.url(p.mesh.Hosts.Echo, "/.well-known/iapmesh/jwks.json"))
+	response, err := p.API.Get(r.URL(p.Mesh.Hosts.Echo, "/.well-known/iapmesh/jwks.json"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer response.Body.Close()
-	a, err := read(response)
+	a, err := ReadAnswer(response)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -229,89 +227,16 @@ func jwks(t *testing.T, p *person, r region) []string {
 	return kids
 }
 
-// joinFourthNode runs the line that dev prints, as it stands.
-func joinFourthNode(t *testing.T, m *devMesh, flags ...string) region {
-	t.Helper()
-	var line string
-	for l := range strings.Lines(m.out.String()) {
-		if strings.Contains(l, " run --name ") {
-			line = strings.TrimSpace(l)
-		}
-	}
-	if line == "" {
-		t.Fatal("dev prints no line that adds a node")
-	}
-	started := time.Now()
-	startProcess(t, m, "sh", "-c", "exec "+line+" "+strings.Join(flags, " "))
-	flag := func(name string) string {
-		_, rest, found := strings.Cut(line, " --"+name+" ")
-		if !found {
-			t.Fatalf("%s: no --%s", line, name)
-		}
-		value, _, _ := strings.Cut(rest, " ")
-		return value
-	}
-	r := region{mesh: m, Region: mesh.Region{Name: flag("region"), Proxy: flag("listen-proxy"),
-		Ops: flag("listen-ops"), API: flag("listen-mesh")}}
-	eventually(t, doneWithin, "the fourth node is ready", func() error {
-		answer, err := http.Get("http://" + r.Ops + "/readyz")
-		if err != nil {
-			return err
-		}
-		defer answer.Body.Close()
-		if answer.StatusCode != http.StatusOK {
-			var why bytes.Buffer
-			_, _ = why.ReadFrom(answer.Body)
-			return fmt.Errorf("/readyz: %s", why.String())
-		}
-		return nil
-	})
-	t.Logf("a fourth node from start to ready: %.2f s", time.Since(started).Seconds())
-	return r
-}
-
-// startProcess runs something beside dev until the test ends.
-func startProcess(t testing.TB, m *devMesh, name string, args ...string) *exec.Cmd {
-	t.Helper()
-	out := &output{}
-	cmd := exec.Command(name, args...)
-	cmd.Dir, cmd.Env, cmd.Stdout, cmd.Stderr = m.dir, m.env, out, out
-	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	if err := cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
-	exited := make(chan error, 1)
-	go func() { exited <- cmd.Wait() }()
-	t.Cleanup(func() {
-		_ = cmd.Process.Signal(syscall.SIGTERM) // it may have ended
-		select {
-		case err := <-exited:
-			if err != nil && err.Error() != "signal: terminated" && err.Error() != "exit status 143" { // HAProxy and Vite end so
-				t.Errorf("%s %s: %v", name, strings.Join(args, " "), err)
-			}
-		case <-time.After(endWithin):
-			t.Errorf("%s %s does not end", name, strings.Join(args, " "))
-			_ = cmd.Process.Kill()
-			<-exited
-		}
-		healthy(t, out.String())
-		if t.Failed() {
-			t.Logf("the last of what %s printed:\n%s", name, tail(out.String(), 40))
-		}
-	})
-	return cmd
-}
-
 // rotateProvisioningKey gives the bootstrap key a successor: the file holds a key that checks offline, and
 // both are known.
-func rotateProvisioningKey(t *testing.T, m *devMesh) {
+func rotateProvisioningKey(t *testing.T, m *DevMesh) {
 	t.Helper()
-	old := m.bootstrapKey(t)
+	old := m.BootstrapKey(t)
 	successor := filepath.Join(t.TempDir(), "successor.key")
-	m.run("key", "rotate", old, "--grace", "1h", "--key-out", successor)
-	m.run("check", "--key-file", successor)
+	m.Run("key", "rotate", old, "--grace", "1h", "--key-out", successor)
+	m.Run("check", "--key-file", successor)
 	list := &iapmeshv1.ListKeysResponse{}
-	if err := m.ask(list, "get", "keys"); err != nil {
+	if err := m.Ask(list, "get", "keys"); err != nil {
 		t.Fatal(err)
 	}
 	for _, k := range list.Keys {
@@ -325,25 +250,25 @@ func rotateProvisioningKey(t *testing.T, m *devMesh) {
 }
 
 // revokeAna refuses her everywhere, and ends what she has open.
-func revokeAna(t *testing.T, m *devMesh, ana *person, all []region) {
+func revokeAna(t *testing.T, m *DevMesh, ana *Person, all []Region) {
 	t.Helper()
-	var open []*stream
+	var open []*Stream
 	for _, r := range all {
-		open = append(open, ana.opensWebSocket(r), ana.opensEvents(r), ana.uploads(r))
+		open = append(open, ana.OpensWebSocket(r), ana.OpensEvents(r), ana.Uploads(r))
 	}
 	for _, s := range open {
-		s.isOpen(t)
+		s.IsOpen(t)
 	}
 	started := time.Now()
-	m.run("revoke", "user", "dev/"+ana.Subject, "--block", "--reason", "left the company", "--wait")
+	m.Run("revoke", "user", "dev/"+ana.Subject, "--block", "--reason", "left the company", "--wait")
 	acknowledged := time.Since(started)
 	var slowest time.Duration
 	for _, s := range open {
 		select {
-		case <-s.ended:
-			slowest = max(slowest, s.at.Sub(started))
+		case <-s.Ended:
+			slowest = max(slowest, s.At.Sub(started))
 		case <-time.After(cutWithin):
-			t.Errorf("%s is open %s after the revocation", s.name, cutWithin)
+			t.Errorf("%s is open %s after the revocation", s.Name, cutWithin)
 		}
 	}
 	t.Logf(
@@ -351,49 +276,32 @@ func revokeAna(t *testing.T, m *devMesh, ana *person, all []region) {
 			"everywhere, after %s",
 		len(open), len(all), slowest.Round(time.Millisecond), acknowledged.Round(time.Millisecond))
 	for _, r := range all {
-		ana.asks(r, m.Hosts.Echo, "/hello", http.StatusUnauthorized)
-		again := m.person("ana")
-		if page := again.signsIn(r, m.Hosts.Echo); page.Status != http.StatusForbidden {
+		ana.Asks(r, m.Hosts.Echo, "/hello", http.StatusUnauthorized)
+		again := m.Person("ana")
+		if page := again.SignsIn(r, m.Hosts.Echo); page.Status != http.StatusForbidden {
 			t.Errorf("ana signs in again in %s: status %d, want 403", r.Name, page.Status)
 		}
 	}
 }
 
-// record is what the audit log says, as far as these tests read it.
-type record struct {
-	Kind      string `json:"kind"`
-	RequestID string `json:"request_id"`
-	Route     string `json:"route"`
-	Decision  string `json:"decision"`
-	Region    string `json:"region"`
-	Actor     struct {
-		Subject         string `json:"subject"`
-		Email           string `json:"email"`
-		ProvisioningKey string `json:"provisioning_key"`
-	} `json:"actor"`
-	Detail struct {
-		FromNode string `json:"from_node"`
-	} `json:"detail"`
-}
-
 // readAuditLog finds every decision of the story in the audit log, and has the audit log prove itself.
-func readAuditLog(t *testing.T, m *devMesh, ana, bob *person) {
+func readAuditLog(t *testing.T, m *DevMesh, ana, bob *Person) {
 	t.Helper()
-	for _, p := range []*person{ana, bob} {
-		eventually(t, doneWithin, "every decision on "+p.Username+" is in the audit log", func() error {
-			records, err := m.audit("--user", p.Username)
+	for _, p := range []*Person{ana, bob} {
+		Eventually(t, DoneWithin, "every decision on "+p.Username+" is in the audit log", func() error {
+			records, err := m.Audit("--user", p.Username)
 			if err != nil {
 				return err
 			}
-			if gone := missing(records, p.answers); len(gone) > 0 {
-				return fmt.Errorf("%d of %d are missing: %v", len(gone), len(p.answers), gone)
+			if gone := MissingRecords(records, p.Answers); len(gone) > 0 {
+				return fmt.Errorf("%d of %d are missing: %v", len(gone), len(p.Answers), gone)
 			}
 			return nil
 		})
 	}
-	var denied []record
-	eventually(t, doneWithin, "the audit log answers", func() (err error) {
-		denied, err = m.audit("--user", "dev/"+ana.Subject, "--decision", "deny", "--route", "billing")
+	var denied []Record
+	Eventually(t, DoneWithin, "the audit log answers", func() (err error) {
+		denied, err = m.Audit("--user", "dev/"+ana.Subject, "--decision", "deny", "--route", "billing")
 		return err
 	})
 	seen := map[string]bool{}
@@ -407,13 +315,13 @@ func readAuditLog(t *testing.T, m *devMesh, ana, bob *person) {
 		t.Errorf("ana was denied at billing in %v, want all of %d regions", seen, len(m.Regions))
 	}
 	for _, kind := range []string{"sign_in", "join", "rotation", "revocation", "admin"} {
-		eventually(t, doneWithin, "the audit log holds a record of kind "+kind, func() error {
-			records, err := m.audit("--kind", kind)
+		Eventually(t, DoneWithin, "the audit log holds a record of kind "+kind, func() error {
+			records, err := m.Audit("--kind", kind)
 			if err == nil && len(records) == 0 {
 				err = errors.New("there is none")
 			}
 			return err
 		})
 	}
-	t.Logf("audit verify:\n%s", m.verifiesAuditLog())
+	t.Logf("audit verify:\n%s", m.VerifiesAuditLog())
 }

@@ -41,14 +41,14 @@ func TestTCPByOthers(t *testing.T) {
 		t.Skip("make e2e-apps runs this test")
 	}
 	if os.Getuid() != 0 {
-		lacks(t, "root")
+		Lacks(t, "root")
 	}
 	clock := newClock(t)
 	t.Setenv("CLOCK_SKEW", clock.file)
-	t.Setenv(environment, buildSkewable(t))
-	s := &tcpStory{t: t, workday: &workday{devMesh: startMesh(t), clock: clock}}
+	t.Setenv(BinaryVariable, buildSkewable(t))
+	s := &tcpStory{t: t, workday: &workday{DevMesh: StartMesh(t), clock: clock}}
 	s.startServers()
-	signsInCommandLine(s.person("ana"), s.In("eu-west"), "db.localhost", s.env)
+	signsInCommandLine(s.Person("ana"), s.In("eu-west"), "db.localhost", s.env)
 
 	forward := s.forwards()
 	if out := s.asUser("psql", append(s.database(), "-Atc", "select 6 * 7")...); out != "42\n" {
@@ -65,7 +65,7 @@ func TestTCPByOthers(t *testing.T) {
 	for range 3 {
 		before := s.renewals("ok")
 		s.passes(35 * time.Minute)
-		eventually(t, doneWithin, "both connections are renewed", func() error {
+		Eventually(t, DoneWithin, "both connections are renewed", func() error {
 			if n := s.renewals("ok") - before; n < 2 {
 				return fmt.Errorf("%d renewals", n)
 			}
@@ -75,7 +75,7 @@ func TestTCPByOthers(t *testing.T) {
 	shell.says("nearly two hours later", "nearly two hours later")
 	database.says("select 2 + 2;", "4")
 
-	s.asUser(binary(t), "login", "--sign-out")
+	s.asUser(Binary(t), "login", "--sign-out")
 	if why := shell.ends(); !strings.Contains(why, "your session has ended") {
 		t.Errorf("ssh ends with %q", why)
 	}
@@ -87,15 +87,15 @@ func (s *tcpStory) startServers() {
 	s.t.Helper()
 	owner, err := accounts.Lookup("postgres")
 	if err != nil {
-		lacks(s.t, "postgresql")
+		Lacks(s.t, "postgresql")
 	}
 	found, err := filepath.Glob("/usr/lib/postgresql/*/bin")
 	if err != nil || len(found) == 0 {
-		lacks(s.t, "postgresql")
+		Lacks(s.t, "postgresql")
 	}
 	for _, path := range []string{"/usr/sbin/sshd", "/usr/bin/tinyproxy"} {
 		if _, err := os.Stat(path); err != nil {
-			lacks(s.t, path)
+			Lacks(s.t, path)
 		}
 	}
 	uid, uidErr := strconv.Atoi(owner.Uid)
@@ -105,8 +105,8 @@ func (s *tcpStory) startServers() {
 	}
 	s.t.Cleanup(func() { os.RemoveAll(s.dir) })
 	s.as = &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}
-	s.db, s.ssh = freePort(s.t), freePort(s.t)
-	proxy := freePort(s.t)
+	s.db, s.ssh = FreePort(s.t), FreePort(s.t)
+	proxy := FreePort(s.t)
 	hosts, err := os.ReadFile("/etc/hosts")
 	s.write("hosts", string(hosts)+"\n127.0.0.1 db.localhost ssh.localhost "+s.Hosts.SignIn+"\n", err)
 	s.write("proxy.conf", "Port "+proxy+"\nListen 127.0.0.1\n", nil)
@@ -136,8 +136,8 @@ func (s *tcpStory) startServers() {
 	// The proxy must find the names, which are in no DNS.
 	s.serve(nil, "unshare", "--mount", "sh", "-c", `mount --bind "$1/hosts" /etc/hosts && exec tinyproxy -d -c "$1/proxy.conf"`,
 		"sh", s.dir)
-	s.env = append(withProxy(s.devMesh.env, "http://127.0.0.1:"+proxy), "SSL_CERT_FILE="+s.CAFile)
-	listensOn(s.t, "127.0.0.1:"+s.db, "127.0.0.1:"+s.ssh, "127.0.0.1:"+proxy)
+	s.env = append(WithProxy(s.DevMesh.Env, "http://127.0.0.1:"+proxy), "SSL_CERT_FILE="+s.CAFile)
+	ListensOn(s.t, "127.0.0.1:"+s.db, "127.0.0.1:"+s.ssh, "127.0.0.1:"+proxy)
 
 	routes := ""
 	for host, port := range map[string]string{"db": s.db, "ssh": s.ssh} {
@@ -145,7 +145,7 @@ func (s *tcpStory) startServers() {
 			"identity_providers: [dev]\nallow: [{emails: [ana@example.com]}]\n", host, port)
 	}
 	s.write("routes.yaml", routes, nil)
-	s.run("apply", "-f", filepath.Join(s.dir, "routes.yaml"), "--wait")
+	s.Run("apply", "-f", filepath.Join(s.dir, "routes.yaml"), "--wait")
 }
 
 func (s *tcpStory) write(name, text string, err error) {
@@ -158,7 +158,7 @@ func (s *tcpStory) write(name, text string, err error) {
 // serve runs a program until the test ends.
 func (s *tcpStory) serve(as *syscall.Credential, name string, args ...string) *exec.Cmd {
 	s.t.Helper()
-	out := &output{}
+	out := &Output{}
 	cmd := exec.Command(name, args...)
 	cmd.Dir, cmd.Env, cmd.Stdout, cmd.Stderr = s.dir, s.env, out, out
 	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: as, Pdeathsig: syscall.SIGKILL}
@@ -168,7 +168,7 @@ func (s *tcpStory) serve(as *syscall.Credential, name string, args ...string) *e
 	s.t.Cleanup(func() {
 		_ = cmd.Process.Signal(syscall.SIGINT)
 		if err := cmd.Wait(); s.t.Failed() {
-			s.t.Logf("%s ended with %v, after\n%s", name, err, tail(out.String(), 30))
+			s.t.Logf("%s ended with %v, after\n%s", name, err, Tail(out.String(), 30))
 		}
 	})
 	return cmd
@@ -188,18 +188,18 @@ func (s *tcpStory) asUser(name string, args ...string) string {
 }
 
 // signsInCommandLine runs iapmesh login in an environment, and confirms in the person's browser.
-func signsInCommandLine(p *person, here region, host string, env []string) {
-	p.t.Helper()
-	eventually(p.t, doneWithin, "the certificate names the new hosts", func() error {
-		_, err := p.tries(here, host, "/")
+func signsInCommandLine(p *Person, here Region, host string, env []string) {
+	p.T.Helper()
+	Eventually(p.T, DoneWithin, "the certificate names the new hosts", func() error {
+		_, err := p.Tries(here, host, "/")
 		return err
 	})
-	cmd := exec.Command(binary(p.t), "login", strings.TrimPrefix(here.url(host, ""), "https://"), "--no-browser")
-	cmd.Env, cmd.Dir = env, p.mesh.dir
+	cmd := exec.Command(Binary(p.T), "login", strings.TrimPrefix(here.URL(host, ""), "https://"), "--no-browser")
+	cmd.Env, cmd.Dir = env, p.Mesh.Dir
 	code, err := cmd.StdinPipe()
 	shown, shownErr := cmd.StderrPipe()
 	if err = errors.Join(err, shownErr, cmd.Start()); err != nil {
-		p.t.Fatal(err)
+		p.T.Fatal(err)
 	}
 	address, lines := "", bufio.NewScanner(shown)
 	for address == "" && lines.Scan() {
@@ -207,21 +207,21 @@ func signsInCommandLine(p *person, here region, host string, env []string) {
 			address = line
 		}
 	}
-	page, err := p.browser.SignIn(p.t.Context(), address, p.Username, p.Password)
+	page, err := p.Browser.SignIn(p.T.Context(), address, p.Username, p.Password)
 	if err != nil {
-		p.t.Fatal(err)
+		p.T.Fatal(err)
 	}
 	forms, err := dev.Forms(page)
 	if err != nil || len(forms) != 1 {
-		p.t.Fatalf("%d forms at %s: %v", len(forms), page.Request.URL, err)
+		p.T.Fatalf("%d forms at %s: %v", len(forms), page.Request.URL, err)
 	}
-	if page, err = p.browser.Submit(p.t.Context(), page, forms[0], nil); err != nil || page.StatusCode != http.StatusOK {
-		p.t.Fatalf("confirm: %v, %v", page, err)
+	if page, err = p.Browser.Submit(p.T.Context(), page, forms[0], nil); err != nil || page.StatusCode != http.StatusOK {
+		p.T.Fatalf("confirm: %v, %v", page, err)
 	}
 	text, err := io.ReadAll(page.Body)
 	found := regexp.MustCompile(`<code id="copy">(.*)</code>`).FindSubmatch(text)
 	if err != nil || found == nil {
-		p.t.Fatalf("no code in %s: %v", text, err)
+		p.T.Fatalf("no code in %s: %v", text, err)
 	}
 	fmt.Fprintf(code, "%s\n", found[1])
 	var printed []string
@@ -229,16 +229,16 @@ func signsInCommandLine(p *person, here region, host string, env []string) {
 		printed = append(printed, lines.Text())
 	}
 	if err := cmd.Wait(); err != nil {
-		p.t.Fatalf("iapmesh login: %v\n%s", err, strings.Join(printed, "\n"))
+		p.T.Fatalf("iapmesh login: %v\n%s", err, strings.Join(printed, "\n"))
 	}
 }
 
 // forwards runs iapmesh connect --listen.
 func (s *tcpStory) forwards() *exec.Cmd {
 	s.t.Helper()
-	s.here = freePort(s.t)
-	forward := s.serve(nil, binary(s.t), "connect", "db.localhost:"+s.db, "--listen", "127.0.0.1:"+s.here)
-	listensOn(s.t, "127.0.0.1:"+s.here)
+	s.here = FreePort(s.t)
+	forward := s.serve(nil, Binary(s.t), "connect", "db.localhost:"+s.db, "--listen", "127.0.0.1:"+s.here)
+	ListensOn(s.t, "127.0.0.1:"+s.here)
 	return forward
 }
 
@@ -248,7 +248,7 @@ func (s *tcpStory) database() []string {
 
 func (s *tcpStory) sshOptions(port string) []string {
 	return []string{"-F", "none", "-i", filepath.Join(s.dir, "key"), "-o", "UserKnownHostsFile=" + filepath.Join(s.dir, "known"),
-		"-o", "StrictHostKeyChecking=yes", "-o", "ProxyCommand=" + binary(s.t) + " connect %h:%p", port, s.ssh}
+		"-o", "StrictHostKeyChecking=yes", "-o", "ProxyCommand=" + Binary(s.t) + " connect %h:%p", port, s.ssh}
 }
 
 // maxGrowth is what a dump may add to the memory of a process.
@@ -327,7 +327,7 @@ type dialogue struct {
 	cmd    *exec.Cmd
 	in     io.Writer
 	lines  chan string
-	stderr output
+	stderr Output
 }
 
 func (s *tcpStory) opens(name string, args ...string) *dialogue {
@@ -357,7 +357,7 @@ func (d *dialogue) says(line, want string) {
 		if got != want {
 			d.t.Fatalf("%s answers %q to %q, want %q\n%s", d.cmd.Path, got, line, want, d.stderr.String())
 		}
-	case <-time.After(doneWithin):
+	case <-time.After(DoneWithin):
 		d.t.Fatalf("%s does not answer to %q\n%s", d.cmd.Path, line, d.stderr.String())
 	}
 }

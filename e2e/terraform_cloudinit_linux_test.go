@@ -32,10 +32,10 @@ output "user_data" { value = module.proxy.user_data }
 // TestReleaseJoinsByCloudInit gives the text of deploy/terraform/modules/cloud-init to the real cloud-init.
 func TestReleaseJoinsByCloudInit(t *testing.T) {
 	t.Parallel()
-	needsReleaseTools(t, "terraform", "ssh", "jq", "ip", "systemd-nspawn")
+	NeedsReleaseTools(t, "terraform", "ssh", "jq", "ip", "systemd-nspawn")
 	d := newDataCentre(t)
-	d.must(does("cp", "testdata/hosts.tf", d.dir))
-	writeFile(t, filepath.Join(d.dir, "proxy.tf"), rendersUserData)
+	d.must(Exec("cp", "testdata/hosts.tf", d.Dir))
+	WriteFile(t, filepath.Join(d.Dir, "proxy.tf"), rendersUserData)
 	d.variables = hostsVariables{Guests: map[string]hostEntry{}, LogLevel: "info", Package: d.download(),
 		Hosts: map[string]hostEntry{"eu-1": d.machine("eu-1", "10.1.0.1", "eu-west", "control")}}
 	d.terraform("terraform init && terraform apply -auto-approve")
@@ -51,12 +51,12 @@ func TestReleaseJoinsByCloudInit(t *testing.T) {
 			w.WriteHeader(http.StatusForbidden)
 			return
 		}
-		http.FileServer(http.Dir(d.dir)).ServeHTTP(w, r)
+		http.FileServer(http.Dir(d.Dir)).ServeHTTP(w, r)
 	}), "downloads.example.com")
-	m := d.boot(&instance{id: "new", role: "web-1"}, "10.2.0.1", "--bind-ro="+d.dir+"/seed:/var/lib/cloud/seed/nocloud")
+	m := d.boot(&instance{id: "new", role: "web-1"}, "10.2.0.1", "--bind-ro="+d.Dir+"/seed:/var/lib/cloud/seed/nocloud")
 	d.byName["web-1"] = m
 	var result struct{ V1 struct{ Errors []string } }
-	eventually(t, machineWithin, "cloud-init has ended", func() error {
+	Eventually(t, machineWithin, "cloud-init has ended", func() error {
 		text, err := os.ReadFile("/proc/" + m.init + "/root/var/lib/cloud/data/result.json")
 		return errors.Join(err, json.Unmarshal(text, &result))
 	})

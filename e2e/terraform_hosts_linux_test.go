@@ -51,32 +51,32 @@ const logsArguments = "#!/bin/sh\necho \"$0 $*\" >>%s\nexec %s \"$@\"\n"
 
 func newDataCentre(t *testing.T) *dataCentre {
 	t.Helper()
-	c := &cloud{commandLine: newCommandLine(t, t.TempDir(), t.TempDir()), t: t, image: t.TempDir(),
+	c := &cloud{CommandLine: NewCommandLine(t, t.TempDir(), t.TempDir()), t: t, image: t.TempDir(),
 		names: filepath.Join(t.TempDir(), "hosts")}
 	var err error
 	c.authority, err = ca.Open(t.TempDir(), "example.com")
 	c.must(err)
 	c.connectHosts()
 	c.writeNames()
-	_, _, err = c.authority.WriteLeaf(c.dir, "apps", "apps.example.com")
-	c.must(errors.Join(err, does("tar", "-C", c.image, "-xf", os.Getenv("IAPMESH_DEBIAN_CLOUD")),
-		os.CopyFS(filepath.Join(c.dir, "modules"), os.DirFS("../deploy/terraform/modules"))))
+	_, _, err = c.authority.WriteLeaf(c.Dir, "apps", "apps.example.com")
+	c.must(errors.Join(err, Exec("tar", "-C", c.image, "-xf", os.Getenv("IAPMESH_DEBIAN_CLOUD")),
+		os.CopyFS(filepath.Join(c.Dir, "modules"), os.DirFS("../deploy/terraform/modules"))))
 
 	bin := t.TempDir()
 	script := func(file, log, program string) {
 		c.must(os.WriteFile(file, fmt.Appendf(nil, logsArguments, log, program), 0o755))
 	}
-	for name, program := range map[string]string{"iapmesh": binary(t), "ssh": "/usr/bin/ssh", "jq": "/usr/bin/jq"} {
-		script(filepath.Join(bin, name), filepath.Join(c.dir, "arguments"), program)
+	for name, program := range map[string]string{"iapmesh": Binary(t), "ssh": "/usr/bin/ssh", "jq": "/usr/bin/jq"} {
+		script(filepath.Join(bin, name), filepath.Join(c.Dir, "arguments"), program)
 	}
 	for _, name := range []string{"iapmesh", "base64", "grep"} {
 		script(filepath.Join(c.image, "usr/local/bin", name), "/var/log/arguments", "/usr/bin/"+name)
 	}
-	c.start, c.profile = c.office.Start, filepath.Join(c.dir, "prod.json")
-	c.env = withProxy(c.env, "")
-	c.env = append(c.env, "PATH="+bin+":"+os.Getenv("PATH"), "IAPMESH_PROFILE="+c.profile, "SSH_AUTH_SOCK=",
+	c.Start, c.Profile = c.office.Start, filepath.Join(c.Dir, "prod.json")
+	c.Env = WithProxy(c.Env, "")
+	c.Env = append(c.Env, "PATH="+bin+":"+os.Getenv("PATH"), "IAPMESH_PROFILE="+c.Profile, "SSH_AUTH_SOCK=",
 		"CHECKPOINT_DISABLE=1", "TF_CLI_CONFIG_FILE=/dev/null", "TF_CLI_ARGS=-no-color", "TF_INPUT=0", "IMAGE="+c.image)
-	writeFile(t, filepath.Join(c.image, "etc/ssl/certs/ca-certificates.crt"), string(c.authority.CertPEM()))
+	WriteFile(t, filepath.Join(c.image, "etc/ssl/certs/ca-certificates.crt"), string(c.authority.CertPEM()))
 	c.does(`ssh-keygen -q -t ed25519 -N '' -f id
 		install -m 644 id.pub "$IMAGE/etc/ssh/authorized_keys"
 		cd "$IMAGE"
@@ -114,7 +114,7 @@ func (d *dataCentre) machine(name, address, region string, roles ...string) host
 	id := fmt.Sprintf("m%d", len(d.instances))
 	key := d.does("ssh-keygen -q -t ed25519 -N '' -f " + id + " && cat " + id + ".pub")
 	d.byName[name] = d.boot(&instance{id: id, role: name}, address, "--bind-ro=/dev/null:/etc/cloud/cloud-init.disabled",
-		"--bind-ro="+filepath.Join(d.dir, id)+":/etc/ssh/ssh_host_ed25519_key")
+		"--bind-ro="+filepath.Join(d.Dir, id)+":/etc/ssh/ssh_host_ed25519_key")
 	d.balancerUses(d.byName[name], slices.Contains(roles, "proxy"))
 	return hostEntry{Address: address, Region: region, Roles: roles, HostKey: key}
 }
@@ -124,7 +124,7 @@ func (d *dataCentre) terraform(script string) string {
 	d.t.Helper()
 	text, err := json.Marshal(d.variables)
 	d.must(err)
-	writeFile(d.t, filepath.Join(d.dir, "terraform.tfvars.json"), string(text))
+	WriteFile(d.t, filepath.Join(d.Dir, "terraform.tfvars.json"), string(text))
 	began := time.Now()
 	defer func() { d.t.Logf("%.40s: %s", script, time.Since(began).Round(time.Second)) }()
 	return d.does("{ " + script + "; } 2>&1 | tee -a printed")
@@ -140,14 +140,14 @@ func (d *dataCentre) applies() {
 func (d *dataCentre) refuses(command, want string) {
 	d.t.Helper()
 	if out := d.terraform("! terraform " + command + " -auto-approve"); !strings.Contains(out, want) {
-		d.t.Fatalf("want %q:\n%s", want, tail(out, 60))
+		d.t.Fatalf("want %q:\n%s", want, Tail(out, 60))
 	}
 }
 
 // hasNodes checks the mesh at once, because apply has waited. It returns the active nodes by name.
 func (d *dataCentre) hasNodes(voters int, names ...string) map[string]*iapmeshv1.NodeStatus {
 	d.t.Helper()
-	status, err := d.status()
+	status, err := d.Status()
 	d.must(err)
 	nodes, live := map[string]*iapmeshv1.NodeStatus{}, []string{}
 	for _, n := range status.Nodes {
@@ -169,13 +169,13 @@ func (d *dataCentre) hasNodes(voters int, names ...string) map[string]*iapmeshv1
 }
 
 func isReady(m *instance) bool {
-	return getsOK(dev.Config{Dial: m.host.Dial, Timeout: requestWithin}, "http://127.0.0.1:9464/readyz") == nil
+	return getsOK(dev.Config{Dial: m.host.Dial, Timeout: RequestWithin}, "http://127.0.0.1:9464/readyz") == nil
 }
 
 // users reach the proxies through a load balancer that follows /readyz.
 func (d *dataCentre) users() dev.Config {
 	d.t.Helper()
-	writeFile(d.t, filepath.Join(d.dir, "mesh.yaml"), `
+	WriteFile(d.t, filepath.Join(d.Dir, "mesh.yaml"), `
 {kind: Settings, name: mesh, issuer: 'https://apps.example.com', sign_in_host: auth.example.com}
 ---
 {kind: Route, name: app, hosts: [apps.example.com], upstreams: [{url: 'http://`+officeAddress+`:8080'}], allow: [{anyone: true}]}`)
@@ -189,7 +189,7 @@ func (d *dataCentre) users() dev.Config {
 		}
 		return nil, errors.New("no proxy is ready")
 	}
-	return dev.Config{CA: d.authority.Pool(), Dial: dial, Timeout: requestWithin}
+	return dev.Config{CA: d.authority.Pool(), Dial: dial, Timeout: RequestWithin}
 }
 
 // oneAtATime fails if two of the nodes are not ready at the same time. Each must have been so once.
@@ -255,9 +255,9 @@ const isEmpty = `[ ! -e /usr/bin/iapmesh ]; [ ! -e /var/lib/iapmesh-terraform ];
 // TestReleaseRunsOnHosts takes deploy/terraform/modules/hosts through the life of a mesh.
 func TestReleaseRunsOnHosts(t *testing.T) {
 	t.Parallel()
-	needsReleaseTools(t, "terraform", "ssh", "jq", "ip", "systemd-nspawn")
+	NeedsReleaseTools(t, "terraform", "ssh", "jq", "ip", "systemd-nspawn")
 	d := newDataCentre(t)
-	d.must(does("cp", "testdata/hosts.tf", d.dir))
+	d.must(Exec("cp", "testdata/hosts.tf", d.Dir))
 	hosts := map[string]hostEntry{
 		"ap-1": d.machine("ap-1", "10.3.0.1", "ap-south", "control", "proxy"),
 		"eu-1": d.machine("eu-1", "10.1.0.1", "eu-west", "control", "proxy", "aggregator"),
@@ -296,7 +296,7 @@ func TestReleaseRunsOnHosts(t *testing.T) {
 	t.Log("a node is added, and another module joins one")
 	hosts["eu-2"] = d.machine("eu-2", "10.1.0.2", "eu-west", "proxy")
 	guest := d.machine("guest", "10.2.0.2", "us-east", "aggregator")
-	writeFile(t, filepath.Join(d.dir, "known_hosts"), guest.Address+" "+guest.HostKey+"\n")
+	WriteFile(t, filepath.Join(d.Dir, "known_hosts"), guest.Address+" "+guest.HostKey+"\n")
 	guest.HostKey = ""
 	d.variables.Guests["guest"] = guest
 	d.applies()

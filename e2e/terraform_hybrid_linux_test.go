@@ -27,14 +27,14 @@ const hybridExample = "deploy/terraform/examples/hybrid"
 // hybrid is what the example's README requires: a data centre and a cluster that reach each other.
 type hybrid struct {
 	*dataCentre
-	cluster *kubeCluster
+	cluster *KubeCluster
 	ana     idp.User
 }
 
 // TestReleaseHybridExample follows the README of the example that joins machines and Kubernetes.
 func TestReleaseHybridExample(t *testing.T) {
 	t.Parallel()
-	needsReleaseTools(t, "terraform", "ssh", "jq", "curl", "ip", "systemd-nspawn")
+	NeedsReleaseTools(t, "terraform", "ssh", "jq", "curl", "ip", "systemd-nspawn")
 	h := newHybrid(t)
 	h.follows("## Deploy")
 	h.does("terraform plan -detailed-exitcode")
@@ -44,12 +44,12 @@ func TestReleaseHybridExample(t *testing.T) {
 	machine := func(ctx context.Context, network, _ string) (net.Conn, error) {
 		return h.office.Dial(ctx, network, "10.1.0.2:443")
 	}
-	pods := h.cluster.dialService("us --namespace iapmesh", "443")
+	pods := h.cluster.DialService("us --namespace iapmesh", "443")
 	jar := h.signsIn(pods)
 	entrances := map[string]*http.Client{}
 	for name, dial := range map[string]dialFunc{"a machine": machine, "the pods": pods} {
 		entrances[name] = dev.Client(dev.Config{CA: h.authority.Pool(), Dial: dial, NoRedirects: true,
-			Timeout: requestWithin})
+			Timeout: RequestWithin})
 		entrances[name].Jar = jar
 		t.Cleanup(entrances[name].CloseIdleConnections)
 	}
@@ -64,7 +64,7 @@ func TestReleaseHybridExample(t *testing.T) {
 	if h.does(readKey) == old {
 		t.Error("the Secret has the old key")
 	}
-	eventually(t, machineWithin, "the nodes are bound to the new keys", func() error {
+	Eventually(t, machineWithin, "the nodes are bound to the new keys", func() error {
 		after := h.readsStatus("eu-1", "eu-2", "eu-3", "us-0", "us-1")
 		for _, name := range []string{"eu-2", "us-0", "us-1"} {
 			if after[name].Node.BoundKey == before[name].Node.BoundKey {
@@ -110,14 +110,14 @@ type dialFunc = func(ctx context.Context, network, address string) (net.Conn, er
 
 func newHybrid(t *testing.T) *hybrid {
 	t.Helper()
-	h := &hybrid{cluster: startKubernetes(t), dataCentre: newDataCentre(t),
-		ana: idp.User{Username: "ana@example.com", Password: userSecret, Groups: []string{"staff"}}}
+	h := &hybrid{cluster: StartKubernetes(t), dataCentre: newDataCentre(t),
+		ana: idp.User{Username: "ana@example.com", Password: UserSecret, Groups: []string{"staff"}}}
 	resolver := filepath.Join(h.image, "etc/resolv.conf")
-	h.must(errors.Join(os.RemoveAll(resolver), os.WriteFile(resolver, []byte("nameserver "+kubeAddress), 0o644)))
+	h.must(errors.Join(os.RemoveAll(resolver), os.WriteFile(resolver, []byte("nameserver "+KubeAddress), 0o644)))
 
 	variables := strings.NewReplacer("iapmesh_1.2.3_amd64.deb", h.only(os.Getenv("IAPMESH_RELEASE")+"/*_amd64.deb"),
 		"sso.example.com", "sso.example.com:9443",
-		`user = "admin"`, `user = "admin", config_file = "/dev/null", identity_file = "`+h.dir+`/id"`,
+		`user = "admin"`, `user = "admin", config_file = "/dev/null", identity_file = "`+h.Dir+`/id"`,
 	).Replace(readmeExample(t, hybridExample, "## Deploy", "hcl"))
 	h.connect(h.office)
 	for i := 1; i <= 3; i++ {
@@ -131,24 +131,24 @@ func newHybrid(t *testing.T) *hybrid {
 	home := t.TempDir()
 	h.must(os.CopyFS(filepath.Join(home, "deploy"), os.DirFS("../deploy")))
 	h.does("ln -s $PWD/arguments " + filepath.Join(home, hybridExample))
-	h.dir = filepath.Join(home, hybridExample)
+	h.Dir = filepath.Join(home, hybridExample)
 	cert, key, err := h.authority.WriteLeaf(t.TempDir(), "apps", "auth.example.com", "wiki.example.com",
 		"shop.example.com")
-	h.must(errors.Join(err, does("cp", cert, h.dir+"/apps.crt"), does("cp", key, h.dir+"/apps.key")))
-	writeFile(t, h.dir+"/terraform.tfvars", fmt.Sprintf("%skubeconfig = %q\nissuer_ca_file = %q\nservice_type = %q\n",
-		variables, h.cluster.dir+"/kubeconfig", h.authority.CertFile(), "NodePort"))
-	writeFile(t, home+"/terraformrc", fmt.Sprintf(
+	h.must(errors.Join(err, Exec("cp", cert, h.Dir+"/apps.crt"), Exec("cp", key, h.Dir+"/apps.key")))
+	WriteFile(t, h.Dir+"/terraform.tfvars", fmt.Sprintf("%skubeconfig = %q\nissuer_ca_file = %q\nservice_type = %q\n",
+		variables, h.cluster.Dir+"/kubeconfig", h.authority.CertFile(), "NodePort"))
+	WriteFile(t, home+"/terraformrc", fmt.Sprintf(
 		"provider_installation {\n filesystem_mirror { path = %q }\n filesystem_mirror { path = %q }\n}\n",
-		h.cluster.programs+"/plugins", os.Getenv("IAPMESH_RELEASE")+"/terraform"))
+		h.cluster.Programs+"/plugins", os.Getenv("IAPMESH_RELEASE")+"/terraform"))
 	// A kubectl that fails after the mesh has rotated the key.
 	h.does(`mkdir broken; printf '#!/bin/sh\n[ "$1" = get ]\n' >broken/kubectl; chmod +x broken/kubectl`)
 
-	h.profile = "hybrid"
-	h.env = append(h.env, "HOME="+home, "XDG_CONFIG_HOME=", "IAPMESH_PROFILE=hybrid",
-		"PATH="+h.does("echo $PATH")+":"+h.cluster.programs+"/bin", "KUBECONFIG="+h.cluster.dir+"/kubeconfig",
+	h.Profile = "hybrid"
+	h.Env = append(h.Env, "HOME="+home, "XDG_CONFIG_HOME=", "IAPMESH_PROFILE=hybrid",
+		"PATH="+h.does("echo $PATH")+":"+h.cluster.Programs+"/bin", "KUBECONFIG="+h.cluster.Dir+"/kubeconfig",
 		"TF_CLI_CONFIG_FILE="+home+"/terraformrc", "TF_CLI_ARGS_apply=-auto-approve",
 		"TF_CLI_ARGS_destroy=-auto-approve", "TF_VAR_client_secret="+hybridClientSecret)
-	h.start = func(cmd *exec.Cmd) error { // with the cluster's DNS
+	h.Start = func(cmd *exec.Cmd) error { // with the cluster's DNS
 		cmd.Args = append([]string{"unshare", "--mount", "sh", "-ec",
 			`mount --bind "$0" /etc/resolv.conf; exec "$@"`, resolver, cmd.Path}, cmd.Args[1:]...)
 		cmd.Path = "/usr/bin/unshare"
@@ -162,13 +162,13 @@ func (h *hybrid) connect(host *hosts.Host) {
 	h.t.Helper()
 	cable := fmt.Sprint("dc", host.Address().As4()[3])
 	h.must(host.Do(func() error {
-		return does("sh", "-ec", fmt.Sprintf(`ip link add cluster type veth peer name %[1]s netns %[2]d
+		return Exec("sh", "-ec", fmt.Sprintf(`ip link add cluster type veth peer name %[1]s netns %[2]d
 			ip link set cluster up
 			ip route add %[3]s dev cluster src %[4]s
-			ip route add 10.244.0.0/24 via %[3]s src %[4]s`, cable, h.cluster.pid, kubeAddress, host.Address()))
+			ip route add 10.244.0.0/24 via %[3]s src %[4]s`, cable, h.cluster.PID, KubeAddress, host.Address()))
 	}))
-	h.cluster.does(fmt.Sprintf("ip link set %[1]s up; ip route add %[2]s dev %[1]s src %[3]s",
-		cable, host.Address(), kubeAddress))
+	h.cluster.Does(fmt.Sprintf("ip link set %[1]s up; ip route add %[2]s dev %[1]s src %[3]s",
+		cable, host.Address(), KubeAddress))
 }
 
 // servesProviderAndApplications runs wiki in the data centre and shop in the cluster. Both say who calls them.
@@ -184,29 +184,29 @@ func (h *hybrid) servesProviderAndApplications() {
 		_, _ = io.WriteString(w, r.RemoteAddr)
 	})
 	h.serve(h.office, 8000, tellsCaller)
-	clusterHost, err := hosts.Open(fmt.Sprintf("/proc/%d/ns/net", h.cluster.pid))
+	clusterHost, err := hosts.Open(fmt.Sprintf("/proc/%d/ns/net", h.cluster.PID))
 	h.must(err)
 	h.serve(clusterHost, 8080, tellsCaller)
-	h.cluster.write("shop.yaml", `---
+	h.cluster.Write("shop.yaml", `---
 {apiVersion: v1, kind: Service, metadata: {name: shop}, spec: {ports: [{port: 8080}]}}
 ---
 {apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, addressType: IPv4, ports: [{name: "", port: 8080}],
- metadata: {name: shop, labels: {kubernetes.io/service-name: shop}}, endpoints: [{addresses: [`+kubeAddress+`]}]}`)
-	h.cluster.does("kubectl create -f shop.yaml")
+ metadata: {name: shop, labels: {kubernetes.io/service-name: shop}}, endpoints: [{addresses: [`+KubeAddress+`]}]}`)
+	h.cluster.Does("kubectl create -f shop.yaml")
 }
 
 // startsOutsider joins a node without Terraform, with the rotated key of a machine.
 func (h *hybrid) startsOutsider() *exec.Cmd {
 	h.t.Helper()
-	writeFile(h.t, filepath.Join(h.dir, "outsider.yaml"), fmt.Sprintf(`{name: outsider, region: eu-west,
+	WriteFile(h.t, filepath.Join(h.Dir, "outsider.yaml"), fmt.Sprintf(`{name: outsider, region: eu-west,
  roles: [proxy], data_dir: outsider, tls: {certificates: [{cert_file: apps.crt, key_file: apps.key}]},
  listen: {mesh: "%[1]s:7443", gossip: "%[1]s:7946", proxy: "%[1]s:8443", ops: "127.0.0.1:9464"},
  join: {addresses: ["10.1.0.1:7443"], key: {file: eu-2.key}}}`, officeAddress))
 	ctx, cancel := context.WithTimeout(h.t.Context(), 2*machineWithin)
 	h.t.Cleanup(cancel)
-	node := exec.CommandContext(ctx, binary(h.t), "run", "--config", "outsider.yaml")
-	node.Dir, node.Env, node.Stderr = h.dir, h.env, h.t.Output()
-	h.must(h.start(node))
+	node := exec.CommandContext(ctx, Binary(h.t), "run", "--config", "outsider.yaml")
+	node.Dir, node.Env, node.Stderr = h.Dir, h.Env, h.t.Output()
+	h.must(h.Start(node))
 	h.t.Cleanup(func() { _ = node.Wait() })
 	h.does("curl -fsS --retry 300 --retry-delay 1 --retry-all-errors http://127.0.0.1:9464/readyz")
 	return node
@@ -239,7 +239,7 @@ func (h *hybrid) readsStatus(names ...string) map[string]*iapmeshv1.NodeStatus {
 // signsIn types the password once, and returns the cookies of both applications.
 func (h *hybrid) signsIn(proxy dialFunc) http.CookieJar {
 	h.t.Helper()
-	browser := dev.NewBrowser(dev.Config{CA: h.authority.Pool(), Timeout: requestWithin,
+	browser := dev.NewBrowser(dev.Config{CA: h.authority.Pool(), Timeout: RequestWithin,
 		Dial: func(ctx context.Context, network, address string) (net.Conn, error) {
 			if address == "sso.example.com:9443" {
 				return h.office.Dial(ctx, network, officeAddress+":9443")
@@ -251,7 +251,7 @@ func (h *hybrid) signsIn(proxy dialFunc) http.CookieJar {
 	shop, err2 := browser.Get(h.t.Context(), "https://shop.example.com/")
 	h.must(errors.Join(err1, err2))
 	for _, page := range []*http.Response{wiki, shop} {
-		if a, err := read(page); err != nil || a.Status != http.StatusOK {
+		if a, err := ReadAnswer(page); err != nil || a.Status != http.StatusOK {
 			h.t.Fatalf("%s: %d %s, %v", a.URL, a.Status, a.Body, err)
 		}
 	}
@@ -265,7 +265,7 @@ func (h *hybrid) opensApplications(entrances map[string]*http.Client, allowed bo
 		for name, caller := range map[string]string{"wiki": "10.1.0.", "shop": "10.244.0."} {
 			response, err := client.Get("https://" + name + ".example.com/")
 			h.must(err)
-			a, err := read(response)
+			a, err := ReadAnswer(response)
 			h.must(errors.Join(err, response.Body.Close()))
 			served := a.Status == http.StatusOK && strings.HasPrefix(string(a.Body), caller)
 			refused := a.Status == http.StatusUnauthorized || a.Status == http.StatusForbidden

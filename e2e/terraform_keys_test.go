@@ -104,7 +104,7 @@ func TestTerraformModulesRefuseMisspeltKeys(t *testing.T) {
 	t.Parallel()
 	program, err := exec.LookPath("terraform")
 	if err != nil {
-		lacks(t, "terraform")
+		Lacks(t, "terraform")
 	}
 	tf := &terraform{t: t, dir: t.TempDir(), program: program, env: append(os.Environ(), "CHECKPOINT_DISABLE=1",
 		"TF_IN_AUTOMATION=1", "TF_CLI_CONFIG_FILE=/dev/null", "TF_REATTACH_PROVIDERS="+serveAWSSchema(t))}
@@ -121,8 +121,8 @@ func TestTerraformModulesRefuseMisspeltKeys(t *testing.T) {
 		}
 	}
 	file := filepath.Join(tf.dir, "main.tf")
-	writeFile(t, file, callsModules)
-	writeFile(t, filepath.Join(tf.dir, "plan.tftest.hcl"), `
+	WriteFile(t, file, callsModules)
+	WriteFile(t, filepath.Join(tf.dir, "plan.tftest.hcl"), `
 		mock_provider "aws" {
 		  mock_data "aws_ec2_instance_type" {
 		    defaults = { supported_architectures = ["arm64"] }
@@ -142,7 +142,7 @@ func TestTerraformModulesRefuseMisspeltKeys(t *testing.T) {
 		typo := fmt.Sprintf("typo_%d", i)
 		text, want = strings.Replace(text, key, typo+" = \"x\", "+key, 1), append(want, typo)
 	}
-	writeFile(t, file, text)
+	WriteFile(t, file, text)
 	out, err := tf.try("validate")
 	for _, typo := range want {
 		// Terraform also shows the line, in which "=" follows.
@@ -151,7 +151,7 @@ func TestTerraformModulesRefuseMisspeltKeys(t *testing.T) {
 		}
 	}
 
-	writeFile(t, file, strings.NewReplacer("level =", "levle =", "env =", "environment =",
+	WriteFile(t, file, strings.NewReplacer("level =", "levle =", "env =", "environment =",
 		"stop_delay =", "stopdelay =", "format =", "fromat =", "vault kv get", "echo iapk_0123").Replace(callsModules))
 	tf.refuses("test", "does not have: log.levle.", "does not have: audit.export.token.environment.",
 		"does not have: stopdelay.", "does not have: log.fromat.", "would contain a provisioning key")
@@ -160,7 +160,7 @@ func TestTerraformModulesRefuseMisspeltKeys(t *testing.T) {
 func TestTerraformPlansHostsBehindNAT(t *testing.T) {
 	t.Parallel()
 	tf := inModule(t, "hosts")
-	writeFile(t, filepath.Join(tf.dir, "plan.tftest.hcl"), `
+	WriteFile(t, filepath.Join(tf.dir, "plan.tftest.hcl"), `
 		variables {
 		  trust_domain = "mesh.example.com"
 		  profile      = "prod.json"

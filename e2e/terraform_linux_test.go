@@ -15,6 +15,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -30,12 +31,12 @@ import (
 func TestTerraformDeploysAMesh(t *testing.T) {
 	t.Parallel()
 	if _, err := exec.LookPath("terraform"); err != nil {
-		lacks(t, "terraform")
+		Lacks(t, "terraform")
 	}
 	network, err := hosts.New(hosts.Place{Name: "tests", Address: netip.MustParseAddr("10.0.0.1")},
 		hosts.Place{Name: "story", Address: netip.MustParseAddr("10.0.0.2")})
 	if fault.Is(err, fault.Unavailable) {
-		lacks(t, "root and /dev/net/tun, for hosts of their own: "+err.Error())
+		Lacks(t, "root and /dev/net/tun, for hosts of their own: "+err.Error())
 	} else if err != nil {
 		t.Fatal(err)
 	}
@@ -56,20 +57,20 @@ func TestTerraformDeploysAMesh(t *testing.T) {
 
 // module is a copy of deploy/terraform/modules/local, for one host.
 type module struct {
-	commandLine
+	CommandLine
 	host *hosts.Host
 	data string // its data_dir
 }
 
 func newModule(t *testing.T, host *hosts.Host) *module {
 	t.Helper()
-	m := &module{commandLine: newCommandLine(t, t.TempDir(), t.TempDir()), host: host,
+	m := &module{CommandLine: NewCommandLine(t, t.TempDir(), t.TempDir()), host: host,
 		data: filepath.Join(t.TempDir(), "mesh")}
-	m.start, m.profile = host.Start, filepath.Join(m.data, "admin.json")
-	m.env = append(m.env, "CHECKPOINT_DISABLE=1", "TF_IN_AUTOMATION=1", "TF_CLI_CONFIG_FILE=/dev/null",
+	m.Start, m.Profile = host.Start, filepath.Join(m.data, "admin.json")
+	m.Env = append(m.Env, "CHECKPOINT_DISABLE=1", "TF_IN_AUTOMATION=1", "TF_CLI_CONFIG_FILE=/dev/null",
 		"TF_CLI_ARGS_apply=-auto-approve -input=false", "TF_CLI_ARGS_destroy=-auto-approve -input=false",
-		"TF_VAR_binary="+binary(t), "TF_VAR_data_dir="+m.data)
-	if err := os.CopyFS(m.dir, os.DirFS("../deploy/terraform/modules/local")); err != nil {
+		"TF_VAR_binary="+Binary(t), "TF_VAR_data_dir="+m.data)
+	if err := os.CopyFS(m.Dir, os.DirFS("../deploy/terraform/modules/local")); err != nil {
 		t.Fatal(err)
 	}
 	m.terraform("init")
@@ -78,23 +79,23 @@ func newModule(t *testing.T, host *hosts.Host) *module {
 
 // terraform runs a command of Terraform, which must succeed.
 func (m *module) terraform(args ...string) string {
-	m.t.Helper()
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(m.t.Context()), 5*time.Minute)
+	m.T.Helper()
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(m.T.Context()), 5*time.Minute)
 	defer cancel()
-	cmd, out := exec.CommandContext(ctx, "terraform", append(args, "-no-color")...), &output{}
-	cmd.Env, cmd.Dir, cmd.Stdout, cmd.Stderr = m.env, m.dir, out, out
-	err := m.start(cmd)
+	cmd, out := exec.CommandContext(ctx, "terraform", append(args, "-no-color")...), &Output{}
+	cmd.Env, cmd.Dir, cmd.Stdout, cmd.Stderr = m.Env, m.Dir, out, out
+	err := m.Start(cmd)
 	if err == nil {
 		err = cmd.Wait()
 	}
 	if err != nil {
-		m.t.Fatalf("terraform %s: %v\n%s", strings.Join(args, " "), err, out)
+		m.T.Fatalf("terraform %s: %v\n%s", strings.Join(args, " "), err, out)
 	}
 	return out.String()
 }
 
 func (m *module) lives() {
-	t := m.t
+	t := m.T
 	authority, err := ca.Open(t.TempDir(), "example.com")
 	if err != nil {
 		t.Fatal(err)
@@ -103,7 +104,7 @@ func (m *module) lives() {
 	if err != nil {
 		t.Fatal(err)
 	}
-	m.env = append(m.env, fmt.Sprintf("TF_VAR_certificate={cert_file=%q, key_file=%q}", cert, key))
+	m.Env = append(m.Env, fmt.Sprintf("TF_VAR_certificate={cert_file=%q, key_file=%q}", cert, key))
 	m.terraform("apply")
 	ended := false
 	t.Cleanup(func() {
@@ -120,11 +121,11 @@ func (m *module) lives() {
 	m.isWhole(3)
 
 	successor := filepath.Join(m.data, "successor.key")
-	m.run("key", "rotate", "bootstrap", "--grace=0s", "--key-out", successor)
+	m.Run("key", "rotate", "bootstrap", "--grace=0s", "--key-out", successor)
 	if err := os.Rename(successor, bootstrap); err != nil {
 		t.Fatal(err)
 	}
-	m.env = append(m.env, `TF_VAR_nodes={
+	m.Env = append(m.Env, `TF_VAR_nodes={
 		eu-west-1  = {region = "eu-west", port = 28400}
 		us-east-1  = {region = "us-east", port = 28410}
 		ap-south-1 = {region = "ap-south", port = 28420}
@@ -150,10 +151,10 @@ func (m *module) lives() {
 // isWhole waits until so many nodes are live and three of them vote. It returns the nodes' ids by
 // name, and which one leads.
 func (m *module) isWhole(nodes int) (ids map[string]string, leader string) {
-	m.t.Helper()
+	m.T.Helper()
 	ids = map[string]string{}
-	eventually(m.t, readyWithin, fmt.Sprintf("%d nodes are live", nodes), func() error {
-		status, err := m.status()
+	Eventually(m.T, ReadyWithin, fmt.Sprintf("%d nodes are live", nodes), func() error {
+		status, err := m.Status()
 		if err != nil {
 			return err
 		}
@@ -180,54 +181,54 @@ func (m *module) isWhole(nodes int) (ids map[string]string, leader string) {
 
 // keepsSecret looks for the bootstrap key in all that Terraform has written. It must be in its file only.
 func (m *module) keepsSecret(file string) {
-	m.t.Helper()
+	m.T.Helper()
 	key, err := os.ReadFile(file)
 	if err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 	if info, err := os.Stat(file); err != nil || info.Mode().Perm() != 0o600 {
-		m.t.Errorf("%s: %v, %v", file, info, err)
+		m.T.Errorf("%s: %v, %v", file, info, err)
 	}
 	secret := bytes.TrimSpace(key)
 	if !bytes.HasPrefix(secret, []byte("iapk_")) {
-		m.t.Fatalf("%s holds %.8q…", file, secret)
+		m.T.Fatalf("%s holds %.8q…", file, secret)
 	}
-	err = filepath.WalkDir(m.dir, func(path string, d fs.DirEntry, err error) error {
+	err = filepath.WalkDir(m.Dir, func(path string, d fs.DirEntry, err error) error {
 		if err != nil || !d.Type().IsRegular() {
 			return err
 		}
 		written, err := os.ReadFile(path)
 		if bytes.Contains(written, secret) {
-			m.t.Errorf("%s holds the bootstrap key", path)
+			m.T.Errorf("%s holds the bootstrap key", path)
 		}
 		return err
 	})
 	if err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 }
 
 // servesOrders runs an application, and tells the mesh about it. An answer takes a moment, so that requests are always
 // under way.
 func (m *module) servesOrders() {
-	m.t.Helper()
+	m.T.Helper()
 	l, err := m.host.Listen(8080)
 	if err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 	s := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		<-time.After(20 * time.Millisecond)
 		_, _ = io.Copy(w, r.Body)
 	})}
 	go func() { _ = s.Serve(l) }()
-	m.t.Cleanup(func() { _ = s.Close() })
-	route := filepath.Join(m.dir, "route.yaml")
+	m.T.Cleanup(func() { _ = s.Close() })
+	route := filepath.Join(m.Dir, "route.yaml")
 	err = os.WriteFile(route, []byte("{kind: Route, name: app, hosts: [apps.example.com], "+
 		"upstreams: [{url: 'http://127.0.0.1:8080'}], allow: [{anyone: true}]}"), 0o600)
 	if err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
-	m.run("apply", "--wait", "-f", route)
+	m.Run("apply", "--wait", "-f", route)
 }
 
 // dial connects a user to any node that accepts connections, as a browser does that knows several addresses.
@@ -246,25 +247,65 @@ func (m *module) dial(ctx context.Context, network, _ string) (net.Conn, error) 
 // leavesNothing looks for files and processes of a mesh that was destroyed. Without a process, the host has no port
 // that is listened on, and ends with the test.
 func (m *module) leavesNothing() {
-	m.t.Helper()
+	m.T.Helper()
 	if left, err := os.ReadDir(filepath.Dir(m.data)); err != nil || len(left) > 0 {
-		m.t.Errorf("the mesh leaves %v behind (%v)", left, err)
+		m.T.Errorf("the mesh leaves %v behind (%v)", left, err)
 	}
 	var host string
 	if err := m.host.Do(func() (err error) {
 		host, err = os.Readlink("/proc/thread-self/ns/net")
 		return err
 	}); err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 	processes, err := filepath.Glob("/proc/[0-9]*")
 	if err != nil {
-		m.t.Fatal(err)
+		m.T.Fatal(err)
 	}
 	for _, p := range processes {
 		if namespace, err := os.Readlink(p + "/ns/net"); err == nil && namespace == host {
 			command, _ := os.ReadFile(p + "/cmdline")
-			m.t.Errorf("process %s still runs: %s", filepath.Base(p), bytes.ReplaceAll(command, []byte{0}, []byte(" ")))
+			m.T.Errorf("process %s still runs: %s", filepath.Base(p), bytes.ReplaceAll(command, []byte{0}, []byte(" ")))
 		}
+	}
+}
+
+// sendOrders sends requests without a pause until the returned function is called. None may fail. They have the method
+// POST, because a client does not send these again by itself when a connection breaks.
+func sendOrders(t testing.TB, c dev.Config) (stop func()) {
+	var users sync.WaitGroup
+	ctx, cancel := context.WithCancel(t.Context())
+	for name, how := range map[string]struct{ http1, anew bool }{
+		"an open HTTP/2 connection":   {},
+		"an open HTTP/1.1 connection": {http1: true},
+		"new connections":             {anew: true},
+	} {
+		c.NoHTTP2 = how.http1
+		client := dev.Client(c)
+		users.Go(func() {
+			defer client.CloseIdleConnections()
+			n := 0
+			for ; ctx.Err() == nil; n++ {
+				answer, err := client.Post("https://apps.example.com/", "text/plain", strings.NewReader("an order"))
+				if err != nil {
+					t.Errorf("over %s, request %d: %v", name, n, err)
+					return
+				}
+				text, err := io.ReadAll(answer.Body)
+				answer.Body.Close()
+				if err != nil || string(text) != "an order" {
+					t.Errorf("over %s, request %d: %s %.200s, %v", name, n, answer.Status, text, err)
+					return
+				}
+				if how.anew {
+					client.CloseIdleConnections()
+				}
+			}
+			t.Logf("over %s: %d requests", name, n)
+		})
+	}
+	return func() {
+		cancel()
+		users.Wait()
 	}
 }

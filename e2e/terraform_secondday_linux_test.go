@@ -14,9 +14,9 @@ import (
 // newSecondDay has one module, whose profile is in the home directory of ana.
 func newSecondDay(t *testing.T) *dataCentre {
 	t.Helper()
-	needsReleaseTools(t, "terraform", "ssh", "jq", "ip", "nft", "systemd-nspawn")
+	NeedsReleaseTools(t, "terraform", "ssh", "jq", "ip", "nft", "systemd-nspawn")
 	d := newDataCentre(t)
-	d.must(does("cp", "testdata/hosts.tf", d.dir))
+	d.must(Exec("cp", "testdata/hosts.tf", d.Dir))
 	d.does(`sed -i '/^# Another team/,$d; s/tls = local.tls,/& stop_delay = "0s",/' hosts.tf
 		sed -i 's|"prod.json"|"~/prod.json"\n  timeout_seconds = 90|' hosts.tf
 		mkdir ana`)
@@ -27,8 +27,8 @@ func newSecondDay(t *testing.T) *dataCentre {
 }
 
 func (d *dataCentre) worksAt(home string) {
-	d.profile = filepath.Join(d.dir, home, "prod.json")
-	d.env = append(d.env, "HOME="+filepath.Dir(d.profile), "IAPMESH_PROFILE="+d.profile)
+	d.Profile = filepath.Join(d.Dir, home, "prod.json")
+	d.Env = append(d.Env, "HOME="+filepath.Dir(d.Profile), "IAPMESH_PROFILE="+d.Profile)
 }
 
 func (d *dataCentre) change(name string, edit func(*hostEntry)) {
@@ -42,10 +42,10 @@ func (d *dataCentre) marksLog() (stillThere func()) {
 	d.does("iapmesh admin issue marker --profile-out marker.json")
 	stillThere = func() {
 		d.t.Helper()
-		eventually(d.t, machineWithin, "the audit log has the record", func() error {
-			out, err := d.try("audit", "query", "--limit", "0")
-			_, verified := d.try("audit", "verify")
-			return errors.Join(err, has(out, "marker"), verified)
+		Eventually(d.t, machineWithin, "the audit log has the record", func() error {
+			out, err := d.Try("audit", "query", "--limit", "0")
+			_, verified := d.Try("audit", "verify")
+			return errors.Join(err, Contains(out, "marker"), verified)
 		})
 	}
 	stillThere()
@@ -56,7 +56,7 @@ func (d *dataCentre) marksLog() (stillThere func()) {
 func (d *dataCentre) filters(name, rules string) {
 	d.t.Helper()
 	d.must(d.byName[name].host.Do(func() error {
-		return does("nft", "flush ruleset; table ip f { chain in { type filter hook input priority 0; "+rules+"; }; }")
+		return Exec("nft", "flush ruleset; table ip f { chain in { type filter hook input priority 0; "+rules+"; }; }")
 	}))
 }
 
@@ -80,7 +80,7 @@ func TestReleaseChangesHosts(t *testing.T) {
 	hosts["ap-1"] = d.machine("ap-1", "10.3.0.1", "ap-south", "proxy")
 	hosts["eu-1"] = d.machine("eu-1", "10.1.0.1", "eu-west", "control")
 	hosts["log"] = d.machine("log", "10.1.0.2", "eu-west", "aggregator", "proxy")
-	writeFile(t, d.dir+"/ssh_config", "Host 10.3.0.1\n ProxyJump jump\nHost jump\n HostName 10.1.0.2\n User root\n"+
+	WriteFile(t, d.Dir+"/ssh_config", "Host 10.3.0.1\n ProxyJump jump\nHost jump\n HostName 10.1.0.2\n User root\n"+
 		" IdentityFile id\n BatchMode yes\n UserKnownHostsFile jump_hosts\n")
 	d.filters("ap-1", "ip saddr != 10.1.0.2 tcp dport 22 reject with tcp reset")
 	d.filters("eu-1", "tcp dport 22 tcp flags == syn limit rate over 10/minute burst 5 packets reject with tcp reset")
@@ -88,7 +88,7 @@ func TestReleaseChangesHosts(t *testing.T) {
 
 	t.Log("the jump host is not known")
 	d.refuses("apply", "The host key of the jump host to 10.3.0.1 is unknown or wrong")
-	writeFile(t, d.dir+"/jump_hosts", "10.1.0.2 "+hosts["log"].HostKey+"\n")
+	WriteFile(t, d.Dir+"/jump_hosts", "10.1.0.2 "+hosts["log"].HostKey+"\n")
 	d.applies()
 	d.hasNodes(1, "ap-1", "eu-1", "log")
 	d.byName["eu-1"].does(`[ "$(journalctl -u ssh | grep -c Accepted)" -le 4 ]`)
@@ -131,7 +131,7 @@ func TestReleaseChangesHosts(t *testing.T) {
 
 	t.Log("the machine returns, and is added in another region")
 	d.filters("ap-1", "accept")
-	writeFile(t, d.dir+"/ssh_config", "")
+	WriteFile(t, d.Dir+"/ssh_config", "")
 	away.Region = "ap-north"
 	hosts["ap-1"] = away
 	d.applies()
@@ -165,7 +165,7 @@ func TestReleaseChangesControlHosts(t *testing.T) {
 	t.Log("while a control node is down, a proxy joins and a certificate is renewed, but no voter restarts")
 	d.filters("c", `iif != "lo" drop`)
 	hosts["d"] = d.machine("d", "10.1.0.2", "eu-west", "proxy")
-	_, _, err := d.authority.WriteLeaf(d.dir, "apps", "apps.example.com")
+	_, _, err := d.authority.WriteLeaf(d.Dir, "apps", "apps.example.com")
 	d.must(err)
 	d.refuses("apply", "The mesh needs it for its quorum while these control nodes are down: c")
 	if !isReady(d.byName["d"]) || d.byName["a"].does("cat /etc/iapmesh/files/apps.crt") != d.does("cat apps.pem") {

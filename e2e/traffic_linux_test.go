@@ -4,12 +4,10 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"io"
 	"net/http"
 	"slices"
 	"strings"
 	"sync"
-	"testing"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/dev"
@@ -49,17 +47,17 @@ func (w *wideCluster) client(from string, s *server, jar http.CookieJar) *http.C
 // signsIn signs a new user in at one proxy.
 func (tr *traffic) signsIn(at *server) *user {
 	w := tr.cluster
-	w.t.Helper()
-	u := &user{name: userName(tr.users), to: map[*server]*http.Client{}}
+	w.T.Helper()
+	u := &user{name: UserName(tr.users), to: map[*server]*http.Client{}}
 	tr.users++
 	ip := at.host.Address().String()
 	browser := dev.NewBrowser(dev.Config{
 		CA: w.ca.Pool(), Hosts: map[string]string{appHost: ip, signInHost: ip}, Dial: w.network.Host("office").Dial,
-		Timeout: requestWithin,
+		Timeout: RequestWithin,
 	})
 	defer browser.Client.CloseIdleConnections()
-	eventually(w.t, doneWithin, u.name+" signs in at "+at.name, func() error {
-		page, err := browser.SignIn(w.t.Context(), "https://"+appHost+"/", u.name+"@example.com", userSecret)
+	Eventually(w.T, DoneWithin, u.name+" signs in at "+at.name, func() error {
+		page, err := browser.SignIn(w.T.Context(), "https://"+appHost+"/", u.name+"@example.com", UserSecret)
 		if err == nil && page.StatusCode != http.StatusOK {
 			err = fmt.Errorf("%s answers %s", page.Request.URL.Host, page.Status)
 		}
@@ -98,15 +96,15 @@ func (tr *traffic) opens(ctx context.Context, c *http.Client, path string) (stat
 
 // during keeps users and an administrator busy while f runs.
 func (tr *traffic) during(visitor *user, f func()) {
-	ctx, stop := context.WithCancel(tr.cluster.t.Context())
+	ctx, stop := context.WithCancel(tr.cluster.T.Context())
 	var busy sync.WaitGroup
 	for s := range visitor.to {
 		busy.Go(func() {
 			// It may be down: what was served counts.
-			every(ctx, 100*time.Millisecond, func() { _, _ = tr.asks(ctx, visitor, s) })
+			Every(ctx, 100*time.Millisecond, func() { _, _ = tr.asks(ctx, visitor, s) })
 		})
 	}
-	busy.Go(func() { every(ctx, time.Second, tr.writes) })
+	busy.Go(func() { Every(ctx, time.Second, tr.writes) })
 	if tr.checksWarnings {
 		busy.Go(func() { tr.expectsWarnings(ctx, visitor) })
 	}
@@ -118,7 +116,7 @@ func (tr *traffic) during(visitor *user, f func()) {
 // writes revokes the sessions of somebody who has none: a write that can be found again.
 func (tr *traffic) writes() {
 	name := fmt.Sprintf("dev/written-%d", time.Now().UnixNano())
-	if _, err := tr.cluster.try("revoke", "user", name, "--timeout=10s"); err == nil {
+	if _, err := tr.cluster.Try("revoke", "user", name, "--timeout=10s"); err == nil {
 		tr.mu.Lock()
 		defer tr.mu.Unlock()
 		tr.written = append(tr.written, name)
@@ -127,7 +125,7 @@ func (tr *traffic) writes() {
 
 // blocks blocks a user, and remembers it if the command said that this is in force everywhere.
 func (tr *traffic) blocks(u *user) error {
-	if _, err := tr.cluster.try("revoke", "user", "dev/"+u.name, "--block", "--wait"); err != nil {
+	if _, err := tr.cluster.Try("revoke", "user", "dev/"+u.name, "--block", "--wait"); err != nil {
 		return err
 	}
 	tr.isBlocked(u)
@@ -136,7 +134,7 @@ func (tr *traffic) blocks(u *user) error {
 
 // blocksWhereAlive is blocks while some nodes are stopped: the block is in force on all others.
 func (tr *traffic) blocksWhereAlive(u *user) error {
-	out, err := tr.cluster.try("revoke", "user", "dev/"+u.name, "--block", "-o", "json")
+	out, err := tr.cluster.Try("revoke", "user", "dev/"+u.name, "--block", "-o", "json")
 	if err != nil {
 		return err
 	}
@@ -159,11 +157,11 @@ func (tr *traffic) isBlocked(u *user) {
 
 // refusesBlocked checks that no proxy serves a user who is blocked.
 func (tr *traffic) refusesBlocked() {
-	tr.cluster.t.Helper()
+	tr.cluster.T.Helper()
 	for _, u := range tr.blocked {
 		for s := range u.to {
-			if status, err := tr.asks(tr.cluster.t.Context(), u, s); err == nil && status == http.StatusOK {
-				tr.cluster.t.Errorf("%s serves %s, who was blocked everywhere", s.name, u.name)
+			if status, err := tr.asks(tr.cluster.T.Context(), u, s); err == nil && status == http.StatusOK {
+				tr.cluster.T.Errorf("%s serves %s, who was blocked everywhere", s.name, u.name)
 			}
 		}
 	}
@@ -174,7 +172,7 @@ func (tr *traffic) refusesBlocked() {
 // each served request once.
 func (tr *traffic) promisesHold(visitor *user) {
 	w := tr.cluster
-	w.t.Helper()
+	w.T.Helper()
 	for _, u := range append(slices.Clone(tr.blocked), visitor) {
 		for s, c := range u.to { // where the node is now
 			c.CloseIdleConnections()
@@ -185,8 +183,8 @@ func (tr *traffic) promisesHold(visitor *user) {
 	w.isHealthy()
 	tr.refusesBlocked()
 	for s := range visitor.to {
-		eventually(w.t, doneWithin, s.name+" serves", func() error {
-			status, err := tr.asks(w.t.Context(), visitor, s)
+		Eventually(w.T, DoneWithin, s.name+" serves", func() error {
+			status, err := tr.asks(w.T.Context(), visitor, s)
 			if err == nil && status != http.StatusOK {
 				err = fmt.Errorf("status %d", status)
 			}
@@ -196,14 +194,14 @@ func (tr *traffic) promisesHold(visitor *user) {
 	if tr.checksWarnings {
 		w.warningsEnd()
 	}
-	list := w.run("get", "revocations", "-o", "json")
+	list := w.Run("get", "revocations", "-o", "json")
 	for _, name := range tr.written {
 		if !strings.Contains(list, `"`+name+`"`) {
-			w.t.Errorf("the revocation of %s was acknowledged and is lost", name)
+			w.T.Errorf("the revocation of %s was acknowledged and is lost", name)
 		}
 	}
-	eventually(w.t, doneWithin, "every served request is in the audit log", func() error {
-		records, err := w.audit("--kind", "decision", "--limit", "0")
+	Eventually(w.T, DoneWithin, "every served request is in the audit log", func() error {
+		records, err := w.Audit("--kind", "decision", "--limit", "0")
 		if err != nil {
 			return err
 		}
@@ -220,7 +218,7 @@ func (tr *traffic) promisesHold(visitor *user) {
 			case 0:
 				lacks = append(lacks, id)
 			default:
-				w.t.Errorf("request %s was recorded %d times", id, times[id])
+				w.T.Errorf("request %s was recorded %d times", id, times[id])
 			}
 		}
 		if len(lacks) > 0 {
@@ -228,45 +226,5 @@ func (tr *traffic) promisesHold(visitor *user) {
 		}
 		return nil
 	})
-	w.verifiesAuditLog()
-}
-
-// sendOrders sends requests without a pause until the returned function is called. None may fail. They have the method
-// POST, because a client does not send these again by itself when a connection breaks.
-func sendOrders(t testing.TB, c dev.Config) (stop func()) {
-	var users sync.WaitGroup
-	ctx, cancel := context.WithCancel(t.Context())
-	for name, how := range map[string]struct{ http1, anew bool }{
-		"an open HTTP/2 connection":   {},
-		"an open HTTP/1.1 connection": {http1: true},
-		"new connections":             {anew: true},
-	} {
-		c.NoHTTP2 = how.http1
-		client := dev.Client(c)
-		users.Go(func() {
-			defer client.CloseIdleConnections()
-			n := 0
-			for ; ctx.Err() == nil; n++ {
-				answer, err := client.Post("https://apps.example.com/", "text/plain", strings.NewReader("an order"))
-				if err != nil {
-					t.Errorf("over %s, request %d: %v", name, n, err)
-					return
-				}
-				text, err := io.ReadAll(answer.Body)
-				answer.Body.Close()
-				if err != nil || string(text) != "an order" {
-					t.Errorf("over %s, request %d: %s %.200s, %v", name, n, answer.Status, text, err)
-					return
-				}
-				if how.anew {
-					client.CloseIdleConnections()
-				}
-			}
-			t.Logf("over %s: %d requests", name, n)
-		})
-	}
-	return func() {
-		cancel()
-		users.Wait()
-	}
+	w.VerifiesAuditLog()
 }

@@ -115,47 +115,47 @@ func (c *company) scaleRoute(i int) string {
 		"allow: [{domains: [example.com]}]\ndeny: [" + teams + "]",
 		"allow: [" + teams + ", {emails: [" + seededEmail(i) + "]}]",
 	}
-	return strings.Replace(c.route(companyRoute(i), "/"+companyRoute(i), ""), rules[0], rules[i%len(rules)], 1)
+	return strings.Replace(c.Route(companyRoute(i), "/"+companyRoute(i), ""), rules[0], rules[i%len(rules)], 1)
 }
 
 func startUserBench(t *testing.T, users int) *userBench {
-	b := &userBench{company: startCompanyNodes(t, binary(t)), seeded: users}
-	b.run("secret", "set", "scim", "--file", b.write("scim", scaleSCIMToken))
+	b := &userBench{company: startCompanyNodes(t, Binary(t)), seeded: users}
+	b.Run("secret", "set", "scim", "--file", b.Write("scim", scaleSCIMToken))
 	resources := []string{strings.Replace(b.withConsole(), "\noidc:", "\nscim_token: {secret: scim}\noidc:", 1)}
 	for i := range scaleRoutes {
 		resources = append(resources, b.scaleRoute(i))
 	}
-	b.run("apply", "-f", b.write("mesh.yaml", strings.Join(resources, "---\n")), "--wait")
+	b.Run("apply", "-f", b.Write("mesh.yaml", strings.Join(resources, "---\n")), "--wait")
 
-	b.control.stop()
+	b.control.Stop()
 	b.seedUsers(users)
-	b.control.start(binary(t))
-	b.isHealthy()
+	b.control.Start(Binary(t))
+	b.IsHealthy()
 	b.prints(seededEmail(0), "get", "sessions", seededEmail(0))
-	eventually(t, readyWithin, "the leader takes a deactivation", func() error { return b.deactivate(users - 1) })
+	Eventually(t, ReadyWithin, "the leader takes a deactivation", func() error { return b.deactivate(users - 1) })
 
-	b.add(userFigure{name: "start of the leader, ms", value: b.control.cpu().Seconds() * 1000})
+	b.add(userFigure{name: "start of the leader, ms", value: b.control.CPU().Seconds() * 1000})
 	b.memory("after its start", "VmRSS")
 	return b
 }
 
 func (b *userBench) add(f userFigure) {
-	b.t.Logf("%s: %.1f", f.name, f.value)
+	b.T.Logf("%s: %.1f", f.name, f.value)
 	b.figures = append(b.figures, f)
 }
 
 func (b *userBench) memory(when, field string) {
 	b.add(userFigure{name: "memory of the leader, " + when + ", MB", target: targetMemory,
-		value: processStatus(b.t, b.control.cmd.Process.Pid, field) * 1024 / 1e6})
+		value: ProcessStatus(b.T, b.control.Cmd.Process.Pid, field) * 1024 / 1e6})
 }
 
 // usedCPU is the CPU time of the control node and of all commands that have ended.
 func (b *userBench) usedCPU() time.Duration {
 	var commands syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_CHILDREN, &commands); err != nil {
-		b.t.Fatal(err)
+		b.T.Fatal(err)
 	}
-	return b.control.cpu() + time.Duration(commands.Utime.Nano()+commands.Stime.Nano())
+	return b.control.CPU() + time.Duration(commands.Utime.Nano()+commands.Stime.Nano())
 }
 
 // measure adds the median CPU time of some rounds.
@@ -166,21 +166,21 @@ func (b *userBench) measure(f userFigure, rounds int, do func(round int)) {
 		do(round)
 		times = append(times, (b.usedCPU()-before).Seconds()*1000)
 	}
-	f.name, f.value = f.name+", ms", median(times)
+	f.name, f.value = f.name+", ms", Median(times)
 	b.add(f)
 }
 
 func (b *userBench) prints(want string, args ...string) {
-	b.t.Helper()
-	if out, err := b.try(args...); !strings.Contains(out, want) {
-		b.t.Fatalf("iapmesh %s does not print %q: %v\n%s", strings.Join(args, " "), want, err, tail(out, 30))
+	b.T.Helper()
+	if out, err := b.Try(args...); !strings.Contains(out, want) {
+		b.T.Fatalf("iapmesh %s does not print %q: %v\n%s", strings.Join(args, " "), want, err, Tail(out, 30))
 	}
 }
 
 func (b *userBench) deactivate(user int) error {
-	client := dev.Client(b.clientConfig(b.proxies[0].dial))
+	client := dev.Client(b.ClientConfig(b.proxies[0].Dial))
 	defer client.CloseIdleConnections()
-	r, err := http.NewRequest(http.MethodPost, "https://"+mixedSignInHost+"/.iapmesh/providers/dev/scim/v2/Users",
+	r, err := http.NewRequest(http.MethodPost, "https://"+MixedSignInHost+"/.iapmesh/providers/dev/scim/v2/Users",
 		strings.NewReader(fmt.Sprintf(`{"userName": %q, "active": false}`, seededEmail(user))))
 	if err != nil {
 		return err
@@ -212,19 +212,19 @@ func (b *userBench) askAboutOneUser() {
 	})
 	b.measure(userFigure{name: "SCIM deactivation", perUser: true}, rounds, func(i int) {
 		if err := b.deactivate(deactivated + i); err != nil {
-			b.t.Fatal(err)
+			b.T.Fatal(err)
 		}
 	})
 
 	for _, user := range []int{blocked, deactivated} {
-		if _, err := b.try("get", "sessions", seededEmail(user)); !strings.Contains(fmt.Sprint(err), "no session") {
-			b.t.Fatalf("the session of %s has not ended: %v", seededEmail(user), err)
+		if _, err := b.Try("get", "sessions", seededEmail(user)); !strings.Contains(fmt.Sprint(err), "no session") {
+			b.T.Fatalf("the session of %s has not ended: %v", seededEmail(user), err)
 		}
 	}
 }
 
 func (b *userBench) openPages() {
-	b.actors = []audit.Actor{{Email: userName(0) + "@example.com"}}
+	b.actors = []audit.Actor{{Email: UserName(0) + "@example.com"}}
 	browser, oldest := b.openConsole(), seededEmail(0)
 	for _, page := range []struct{ path, want string }{
 		{"/", "px-eu"},
@@ -240,7 +240,7 @@ func (b *userBench) openPages() {
 	} {
 		b.measure(userFigure{name: "console " + page.path, target: targetPage}, 5, func(int) {
 			if body := b.bodyOf(browser.Client.Get("https://" + companyConsole + page.path)); !strings.Contains(body, page.want) {
-				b.t.Fatalf("%s lacks %q:\n%s", page.path, page.want, tail(body, 30))
+				b.T.Fatalf("%s lacks %q:\n%s", page.path, page.want, Tail(body, 30))
 			}
 		})
 	}
@@ -252,7 +252,7 @@ func (b *userBench) askAboutAllUsers() {
 		{"one user loses", "{emails: [" + last + "]}", "takes " + companyRoute(0) + " from 1 user"},
 		{"all users lose", "{domains: [example.com]}", fmt.Sprintf("for %d known users", b.seeded)},
 	} {
-		file := b.write("change.yaml", b.scaleRoute(0)+"deny: ["+change.deny+"]\n")
+		file := b.Write("change.yaml", b.scaleRoute(0)+"deny: ["+change.deny+"]\n")
 		b.measure(userFigure{name: "diff of one route: " + change.name, target: targetDiff}, 1, func(int) {
 			b.prints(change.want, "diff", "-f", file)
 		})

@@ -76,19 +76,19 @@ func (b *batchedRecords) flush(ctx context.Context) error {
 
 // seedUsers writes one sign-in for each user into the data directory of the stopped control node.
 func (c *company) seedUsers(users int) {
-	c.t.Helper()
-	id, err := identity.Read(c.t.Context(), node.SealedDirectory(c.control.data, nil, 0))
+	c.T.Helper()
+	id, err := identity.Read(c.T.Context(), node.SealedDirectory(c.control.Data, nil, 0))
 	if err != nil {
-		c.t.Fatal(err)
+		c.T.Fatal(err)
 	}
 
-	config := raftstore.Config{Dir: filepath.Join(c.control.data, node.RaftDir), NodeID: id.NodeID,
+	config := raftstore.Config{Dir: filepath.Join(c.control.Data, node.RaftDir), NodeID: id.NodeID,
 		Seal: id.Sealer, Logger: slog.New(slog.DiscardHandler)}
-	err = raftstore.RunAlone(c.t.Context(), config, c.control.api, func(ctx context.Context, s *raftstore.Store) error {
+	err = raftstore.RunAlone(c.T.Context(), config, c.control.API, func(ctx context.Context, s *raftstore.Store) error {
 		return writeSignIns(ctx, s, id, users)
 	})
 	if err != nil {
-		c.t.Fatal(err)
+		c.T.Fatal(err)
 	}
 }
 

@@ -14,7 +14,7 @@ import (
 func TestVersionOfEachBuild(t *testing.T) {
 	t.Parallel()
 	if _, err := os.Stat("../.git"); err != nil {
-		lacks(t, "a git repository to copy the source from")
+		Lacks(t, "a git repository to copy the source from")
 	}
 	// The flags that let the build cache work, without the one that keeps `go install` from recording the commit.
 	shared, err := os.ReadFile("../tools/goflags")

@@ -94,7 +94,7 @@ func (tr *traffic) expectsWarnings(ctx context.Context, visitor *user) {
 	for s, c := range visitor.to {
 		for route, path := range routePaths {
 			users.Go(func() {
-				every(ctx, time.Second, func() {
+				Every(ctx, time.Second, func() {
 					status, err := tr.opens(ctx, c, path)
 					failed.note(way{route, s}, status, err)
 				})
@@ -104,9 +104,9 @@ func (tr *traffic) expectsWarnings(ctx context.Context, visitor *user) {
 	var term uint64
 	var leadsSince time.Time
 	judged := map[way]bool{}
-	every(ctx, 3*time.Second, func() {
+	Every(ctx, 3*time.Second, func() {
 		before := failed.overdue(w.servers)
-		status, err := w.quickStatus()
+		status, err := w.QuickStatus()
 		if err != nil || status.Term != term {
 			term, leadsSince = status.Term, time.Now()
 		}
@@ -120,9 +120,9 @@ func (tr *traffic) expectsWarnings(ctx context.Context, visitor *user) {
 			}
 			judged[still] = named
 			if named {
-				w.t.Logf("route %s fails at %s, and a warning says so", still.route, still.proxy.name)
+				w.T.Logf("route %s fails at %s, and a warning says so", still.route, still.proxy.name)
 			} else {
-				w.t.Errorf("route %s has failed at %s for over %s, and the warnings are %v", still.route,
+				w.T.Errorf("route %s has failed at %s for over %s, and the warnings are %v", still.route,
 					still.proxy.name, warnsWithin, status.Warnings)
 			}
 		}
@@ -132,9 +132,9 @@ func (tr *traffic) expectsWarnings(ctx context.Context, visitor *user) {
 // warningsEnd waits, without any traffic, until the status has no warning. That commits may be lost is no
 // outage: it stays until an administrator has seen to it.
 func (w *wideCluster) warningsEnd() {
-	w.t.Helper()
-	eventually(w.t, warnsWithin, "the warnings are gone", func() error {
-		status, err := w.quickStatus()
+	w.T.Helper()
+	Eventually(w.T, warnsWithin, "the warnings are gone", func() error {
+		status, err := w.QuickStatus()
 		if err != nil {
 			return err
 		}

@@ -17,11 +17,11 @@ func TestWindowsByOthers(t *testing.T) {
 	wine := installWine(t)
 	t.Run("ssh", func(t *testing.T) {
 		s := startSSHStory(t, "  - {services: [ci]}\n---\n{kind: Service, name: ci}\n")
-		here, windows := s.In("eu-west"), wine.program(t, s.devMesh, sshHost)
-		host := strings.TrimPrefix(here.url(sshHost, ""), "https://")
+		here, windows := s.In("eu-west"), wine.program(t, s.DevMesh, sshHost)
+		host := strings.TrimPrefix(here.URL(sshHost, ""), "https://")
 		s.fails(windows+" status", `no command "status"`)
 		s.fails(windows+" token "+host, "iapmesh login")
-		signsInCommandLine(s.person("ana"), here, sshHost, s.env)
+		signsInCommandLine(s.Person("ana"), here, sshHost, s.env)
 		for command, want := range map[string]string{
 			"token " + host:                        `^[\w-]+\.[\w-]+\.[\w-]+$`,
 			"kubeconfig " + host:                   `command: "Z:\\\\.*\\\\iapmesh.exe"`,
@@ -64,12 +64,12 @@ func installWine(t *testing.T) wineDir {
 	t.Helper()
 	for _, name := range []string{"wine", "x86_64-w64-mingw32-ld"} {
 		if _, err := exec.LookPath(name); err != nil {
-			lacks(t, "wine, wine64 and binutils-mingw-w64-x86-64")
+			Lacks(t, "wine, wine64 and binutils-mingw-w64-x86-64")
 		}
 	}
 	dir := t.TempDir()
 	// Go needs one function of Windows 10 that Wine 8 lacks. An older one does the same.
-	writeFile(t, dir+"/random.def", "EXPORTS\nProcessPrng = advapi32.SystemFunction036\n")
+	WriteFile(t, dir+"/random.def", "EXPORTS\nProcessPrng = advapi32.SystemFunction036\n")
 	build := exec.Command("sh", "-ec", `GOOS=windows GOARCH=amd64 go build -o "$0" ../cmd/iapmesh
 		x86_64-w64-mingw32-ld --shared --entry 0 -o "$0/bcryptprimitives.dll" "$0/random.def"`, dir)
 	if out, err := build.CombinedOutput(); err != nil {
@@ -80,10 +80,10 @@ func installWine(t *testing.T) wineDir {
 
 // program returns a script that runs iapmesh.exe on a new Windows, which trusts the mesh's CA and knows its
 // hosts. From now on, binary returns it, too.
-func (w wineDir) program(t *testing.T, m *devMesh, host string) string {
+func (w wineDir) program(t *testing.T, m *DevMesh, host string) string {
 	t.Helper()
 	dir := t.TempDir()
-	writeFile(t, dir+"/hosts", "127.0.0.1 localhost "+host+" "+m.Hosts.SignIn+"\n")
+	WriteFile(t, dir+"/hosts", "127.0.0.1 localhost "+host+" "+m.Hosts.SignIn+"\n")
 	// Without the overrides, Wine would download a browser and .NET.
 	env := "export WINEPREFIX=" + dir + "/prefix WINEDEBUG=-all WINEDLLOVERRIDES=mscoree,mshtml= DISPLAY=\n"
 	script := filepath.Join(dir, "windows")
@@ -98,6 +98,6 @@ func (w wineDir) program(t *testing.T, m *devMesh, host string) string {
 	if err := exec.Command("sh", "-ec", start, string(w)).Run(); err != nil {
 		t.Fatalf("start Wine: %v", err)
 	}
-	t.Setenv(environment, script)
+	t.Setenv(BinaryVariable, script)
 	return script
 }

@@ -23,7 +23,7 @@ import (
 // workday is a mesh whose users sign in at an identity provider by others, and on which hours pass at once:
 // the clocks of all processes can be moved.
 type workday struct {
-	*devMesh
+	*DevMesh
 	provider *provider
 	hosts    []string // of the application
 	clock    clock
@@ -41,7 +41,7 @@ type provider struct {
 	t      testing.TB
 	issuer string
 	file   string // of the switches
-	out    *output
+	out    *Output
 
 	mu       sync.Mutex
 	switches struct { // guarded by mu
@@ -61,8 +61,8 @@ func startWorkday(t *testing.T) *workday {
 	}
 	clock := newClock(t)
 	t.Setenv("CLOCK_SKEW", clock.file)
-	t.Setenv(environment, buildSkewable(t))
-	d := &workday{devMesh: startMesh(t), clock: clock}
+	t.Setenv(BinaryVariable, buildSkewable(t))
+	d := &workday{DevMesh: StartMesh(t), clock: clock}
 	d.startProvider(apps)
 	d.hosts = []string{d.Hosts.Echo, "wiki.localhost", "shop.localhost"}
 	text, err := os.ReadFile(d.MeshYAML)
@@ -78,12 +78,12 @@ func startWorkday(t *testing.T) *workday {
 		t.Fatal(err)
 	}
 	d.setClientSecret(clientSecret)
-	d.run("apply", "-f", d.MeshYAML, "--wait")
-	visitor := d.person("ana")
+	d.Run("apply", "-f", d.MeshYAML, "--wait")
+	visitor := d.Person("ana")
 	for _, r := range d.Regions {
 		for _, host := range d.hosts {
-			eventually(t, doneWithin, "the certificate names "+host+" in "+r.Name, func() error {
-				_, err := visitor.tries(d.In(r.Name), host, "/")
+			Eventually(t, DoneWithin, "the certificate names "+host+" in "+r.Name, func() error {
+				_, err := visitor.Tries(d.In(r.Name), host, "/")
 				return err
 			})
 		}
@@ -95,49 +95,49 @@ const clientSecret = "the secret of the mesh"
 
 // setClientSecret changes what the mesh tells the provider.
 func (d *workday) setClientSecret(secret string) {
-	d.t.Helper()
-	file := filepath.Join(d.dir, "client-secret")
+	d.T.Helper()
+	file := filepath.Join(d.Dir, "client-secret")
 	if err := os.WriteFile(file, []byte(secret), 0o600); err != nil {
-		d.t.Fatal(err)
+		d.T.Fatal(err)
 	}
-	d.run("secret", "set", "corporate", "--file", file)
+	d.Run("secret", "set", "corporate", "--file", file)
 }
 
 func (d *workday) startProvider(apps string) {
-	d.t.Helper()
+	d.T.Helper()
 	authority, err := ca.Open(filepath.Dir(d.CAFile))
 	if err != nil {
-		d.t.Fatal(err)
+		d.T.Fatal(err)
 	}
-	cert, key, err := authority.WriteLeaf(d.t.TempDir(), "corporate", "127.0.0.1")
+	cert, key, err := authority.WriteLeaf(d.T.TempDir(), "corporate", "127.0.0.1")
 	if err != nil {
-		d.t.Fatal(err)
+		d.T.Fatal(err)
 	}
-	address := netip.MustParseAddrPort(freeAddress(d.t))
-	p := &provider{t: d.t, issuer: "https://" + address.String(), file: filepath.Join(d.dir, "switches.json")}
+	address := netip.MustParseAddrPort(FreeAddress(d.T))
+	p := &provider{t: d.T, issuer: "https://" + address.String(), file: filepath.Join(d.Dir, "switches.json")}
 	p.switches.Users = map[string]account{}
 	p.change(func() {})
 	client := map[string]any{"client_id": "iapmesh", "client_secret": clientSecret,
 		"grant_types":                         []string{"authorization_code", "refresh_token"},
 		"backchannel_logout_session_required": true,
-		"backchannel_logout_uri": d.In(d.Regions[1].Name).url(d.Hosts.SignIn,
+		"backchannel_logout_uri": d.In(d.Regions[1].Name).URL(d.Hosts.SignIn,
 			"/.iapmesh/providers/dev/backchannel_logout")}
 	var back, left []string
 	for _, r := range d.Regions {
-		back = append(back, d.In(r.Name).url(d.Hosts.SignIn, "/.iapmesh/callback"))
-		left = append(left, d.In(r.Name).url(d.Hosts.SignIn, "/.iapmesh/sign_out/complete"))
+		back = append(back, d.In(r.Name).URL(d.Hosts.SignIn, "/.iapmesh/callback"))
+		left = append(left, d.In(r.Name).URL(d.Hosts.SignIn, "/.iapmesh/sign_out/complete"))
 	}
 	client["redirect_uris"], client["post_logout_redirect_uris"] = back, left
 	config, err := json.Marshal(map[string]any{"issuer": p.issuer, "port": address.Port(), "cert": cert, "key": key,
 		"ca": d.CAFile, "client": client, "clock": d.clock.file, "switches": p.file})
-	file := filepath.Join(d.dir, "provider.json")
+	file := filepath.Join(d.Dir, "provider.json")
 	if err = errors.Join(err, os.WriteFile(file, config, 0o600)); err != nil {
-		d.t.Fatal(err)
+		d.T.Fatal(err)
 	}
-	p.out = startProcess(d.t.(*testing.T), d.devMesh, "node", filepath.Join(apps, "provider.mjs"), file).Stdout.(*output)
-	c := dev.Client(dev.Config{CA: d.roots})
+	p.out = StartProcess(d.T.(*testing.T), d.DevMesh, "node", filepath.Join(apps, "provider.mjs"), file).Stdout.(*Output)
+	c := dev.Client(dev.Config{CA: d.Roots})
 	defer c.CloseIdleConnections()
-	eventually(d.t, readyWithin, "the provider answers", func() error {
+	Eventually(d.T, ReadyWithin, "the provider answers", func() error {
 		answer, err := c.Get(p.issuer + "/.well-known/openid-configuration")
 		if err != nil {
 			return fmt.Errorf("%w: %s", err, p.out)
@@ -184,53 +184,53 @@ func (p *provider) answers(user string) []string {
 
 // keptSecret finds no refresh token in what the nodes have printed.
 func (d *workday) keptSecret() {
-	d.t.Helper()
-	printed, tokens := d.devMesh.out.String(), 0
+	d.T.Helper()
+	printed, tokens := d.DevMesh.Out.String(), 0
 	for line := range strings.Lines(d.provider.out.String()) {
 		var use struct{ Next string }
 		if json.Unmarshal([]byte(line), &use) != nil || use.Next == "" {
 			continue
 		}
 		if tokens++; strings.Contains(printed, use.Next) {
-			d.t.Errorf("a node has printed a refresh token: %s", use.Next)
+			d.T.Errorf("a node has printed a refresh token: %s", use.Next)
 		}
 	}
 	if tokens == 0 {
-		d.t.Error("the provider gave no refresh token")
+		d.T.Error("the provider gave no refresh token")
 	}
 }
 
 // employs opens an account, and returns its owner with a new browser.
-func (d *workday) employs(name string, groups ...string) *person {
-	d.t.Helper()
+func (d *workday) employs(name string, groups ...string) *Person {
+	d.T.Helper()
 	d.provider.change(func() { d.provider.switches.Users[name] = account{Groups: groups} })
-	return d.personOf(dev.User{Username: name + "@example.com", Subject: name, Password: "any"})
+	return d.PersonOf(dev.User{Username: name + "@example.com", Subject: name, Password: "any"})
 }
 
 // signsOutThere signs a person out at the provider.
-func (d *workday) signsOutThere(p *person) {
-	d.t.Helper()
-	page, err := p.browser.Get(d.t.Context(), d.provider.issuer+"/session/end")
+func (d *workday) signsOutThere(p *Person) {
+	d.T.Helper()
+	page, err := p.Browser.Get(d.T.Context(), d.provider.issuer+"/session/end")
 	if err != nil {
-		d.t.Fatal(err)
+		d.T.Fatal(err)
 	}
 	forms, err := dev.Forms(page)
 	if err != nil || len(forms) != 1 {
-		d.t.Fatalf("sign out at the provider: %d forms, %v", len(forms), err)
+		d.T.Fatalf("sign out at the provider: %d forms, %v", len(forms), err)
 	}
-	if page, err = p.browser.Submit(d.t.Context(), page, forms[0], map[string]string{"logout": "yes"}); err != nil ||
+	if page, err = p.Browser.Submit(d.T.Context(), page, forms[0], map[string]string{"logout": "yes"}); err != nil ||
 		page.StatusCode != http.StatusOK {
-		d.t.Fatalf("sign out at the provider: %v, %v", page, err)
+		d.T.Fatalf("sign out at the provider: %v, %v", page, err)
 	}
 }
 
 // passes lets time pass, for all at once, and waits until every region serves again.
 func (d *workday) passes(t time.Duration) {
-	d.t.Helper()
+	d.T.Helper()
 	d.time += t
 	d.clock.set(d.time)
 	for _, r := range d.Regions {
-		eventually(d.t, readyWithin, r.Name+" is ready", func() error {
+		Eventually(d.T, ReadyWithin, r.Name+" is ready", func() error {
 			answer, err := http.Get("http://" + r.Ops + "/readyz")
 			if err != nil {
 				return err
@@ -246,7 +246,7 @@ func (d *workday) passes(t time.Duration) {
 
 // renewals counts those that the nodes answered as leaders, by result.
 func (d *workday) renewals(result string) int {
-	d.t.Helper()
+	d.T.Helper()
 	total := 0
 	for _, r := range d.Regions {
 		answer, err := http.Get("http://" + r.Ops + "/metrics")
@@ -256,13 +256,13 @@ func (d *workday) renewals(result string) int {
 		text, err := io.ReadAll(answer.Body)
 		_ = answer.Body.Close()
 		if err != nil {
-			d.t.Fatal(err)
+			d.T.Fatal(err)
 		}
 		for line := range strings.Lines(string(text)) {
 			if n, found := strings.CutPrefix(line, `iapmesh_session_renewals_total{result="`+result+`"} `); found {
 				count, err := strconv.Atoi(strings.TrimSpace(n))
 				if err != nil {
-					d.t.Fatal(err)
+					d.T.Fatal(err)
 				}
 				total += count
 			}
@@ -273,7 +273,7 @@ func (d *workday) renewals(result string) int {
 
 // warns is nil if status says, or does not say, that the provider does not answer.
 func (d *workday) warns(wanted bool) error {
-	out, err := d.try("status")
+	out, err := d.Try("status")
 	if err == nil && strings.Contains(out, "does not answer the leader") != wanted {
 		err = errors.New(out)
 	}
@@ -283,7 +283,7 @@ func (d *workday) warns(wanted bool) error {
 // isAsked tries until what the provider says has its effect. The leader does not ask it within ten seconds after
 // its election, nor within thirty after it did not answer. What was renewed meanwhile is due ten minutes later.
 func (d *workday) isAsked(what string, try func() error) {
-	d.t.Helper()
+	d.T.Helper()
 	for range 4 {
 		again := time.After(12 * time.Second)
 		for waiting := true; waiting; {
@@ -293,10 +293,10 @@ func (d *workday) isAsked(what string, try func() error) {
 			select {
 			case <-again:
 				waiting = false
-			case <-time.After(5 * pollEvery):
+			case <-time.After(5 * PollEvery):
 			}
 		}
 		d.passes(10 * time.Minute)
 	}
-	eventually(d.t, doneWithin, what, try)
+	Eventually(d.T, DoneWithin, what, try)
 }
