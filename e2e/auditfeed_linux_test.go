@@ -23,6 +23,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/audit/spool"
 	meshpeer "github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/identity"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -116,7 +117,7 @@ func (unsynced) Sync() error { return nil }
 // takeOver runs the spool and the shipper of a stopped proxy, with its key and certificate, until ctx ends.
 // A proxy that shipped portions itself would begin a run for each, and leave as many open segments.
 func (c *company) takeOver(
-	ctx context.Context, running *errgroup.Group, n *MixedNode, now func() time.Time,
+	ctx context.Context, running *errgroup.Group, n *harness.MixedNode, now func() time.Time,
 ) *spool.Spool {
 	c.T.Helper()
 	aggregator, err := identity.ReadPublic(c.aggregator.Data)
@@ -150,7 +151,7 @@ func (c *company) takeOver(
 	if err != nil {
 		c.T.Fatal(err)
 	}
-	shipper := collect.NewShipper(collect.ShipperConfig{Spool: s, StallAfter: DoneWithin,
+	shipper := collect.NewShipper(collect.ShipperConfig{Spool: s, StallAfter: harness.DoneWithin,
 		Logger:      slog.New(slog.NewTextHandler(c.T.Output(), nil)),
 		Aggregators: func(context.Context) ([]string, error) { return []string{aggregator.NodeID}, nil },
 		Connect: func(_ context.Context, name string) (iapmeshv1.AuditIngestServiceClient, func(), error) {
@@ -199,7 +200,7 @@ func (c *company) feed(records int) (size float64) {
 	checkpoint := func(mayHold uint64) {
 		for _, s := range spools {
 			<-s.Hasten()
-			Eventually(c.T, ReadyWithin, "the aggregator takes records", func() error {
+			harness.Eventually(c.T, harness.ReadyWithin, "the aggregator takes records", func() error {
 				if n := s.Depth(); n > mayHold {
 					return fmt.Errorf("%d wait", n)
 				}
@@ -232,7 +233,7 @@ func (c *company) feed(records int) (size float64) {
 // convertsUntil waits until at most so many bytes are left to convert.
 func (c *company) convertsUntil(left float64) {
 	c.T.Helper()
-	Eventually(c.T, 10*time.Minute, "the aggregator has converted its segments", func() error {
+	harness.Eventually(c.T, 10*time.Minute, "the aggregator has converted its segments", func() error {
 		if n := c.unconverted(); n > left {
 			return fmt.Errorf("%.0f bytes wait", n)
 		}
@@ -243,7 +244,7 @@ func (c *company) convertsUntil(left float64) {
 // settles waits until the aggregator has converted and merged all that it will.
 func (c *company) settles() {
 	c.T.Helper()
-	Eventually(c.T, 10*time.Minute, "the aggregator is idle", func() error {
+	harness.Eventually(c.T, 10*time.Minute, "the aggregator is idle", func() error {
 		c.convertsUntil(0)
 		if use := c.idleUse(); use.aggregator > 0.03 || c.unconverted() > 0 {
 			return fmt.Errorf("it uses %.0f %% of a core", 100*use.aggregator)

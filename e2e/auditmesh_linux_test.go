@@ -14,6 +14,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 	"github.com/iapmesh/iapmesh/internal/dev/idp"
@@ -32,9 +33,9 @@ const (
 // company is the mesh of TestAuditScale: a control node with the console, an aggregator and three proxies,
 // each in a process of its own.
 type company struct {
-	*MixedMesh
-	control, aggregator *MixedNode
-	proxies             []*MixedNode
+	*harness.MixedMesh
+	control, aggregator *harness.MixedNode
+	proxies             []*harness.MixedNode
 	console             string // its address
 
 	actors           []audit.Actor  // of the users' real sessions
@@ -61,29 +62,29 @@ func startCompany(t *testing.T, program string) *company {
 // startCompanyNodes returns a healthy mesh without a configuration.
 func startCompanyNodes(t *testing.T, program string) *company {
 	t.Helper()
-	m := &MixedMesh{CommandLine: NewCommandLine(t, t.TempDir(), t.TempDir())}
+	m := &harness.MixedMesh{CommandLine: harness.NewCommandLine(t, t.TempDir(), t.TempDir())}
 	m.Profile, m.Executable = filepath.Join(m.Dir, "profile.json"), program
 	var err error
 	if m.CA, err = ca.Open(filepath.Join(m.Dir, "ca")); err != nil {
 		t.Fatal(err)
 	}
-	cert, key, err := m.CA.WriteLeaf(filepath.Join(m.Dir, "ca"), "all", MixedAppHost, MixedSignInHost,
+	cert, key, err := m.CA.WriteLeaf(filepath.Join(m.Dir, "ca"), "all", harness.MixedAppHost, harness.MixedSignInHost,
 		companyConsole, "127.0.0.1")
 	if err != nil {
 		t.Fatal(err)
 	}
-	m.Nodes = []*MixedNode{
+	m.Nodes = []*harness.MixedNode{
 		{Name: "control", Region: "eu", Roles: "control"},
 		{Name: "aggregator", Region: "eu", Roles: "aggregator"},
 		{Name: "px-eu", Region: "eu", Roles: "proxy"},
-		{Name: "px-us", Region: FarRegion, Roles: "proxy"},
+		{Name: "px-us", Region: harness.FarRegion, Roles: "proxy"},
 		{Name: "px-ap", Region: "ap", Roles: "proxy"},
 	}
 	address, bootstrapKey := nodetest.Addresses(t), filepath.Join(m.Dir, "bootstrap.key")
 	c := &company{MixedMesh: m, control: m.Nodes[0], aggregator: m.Nodes[1], proxies: m.Nodes[2:],
 		console: address()}
 	for _, n := range m.Nodes {
-		n.Mesh, n.Out, n.Data = m, &Output{}, filepath.Join(m.Dir, n.Name)
+		n.Mesh, n.Out, n.Data = m, &harness.Output{}, filepath.Join(m.Dir, n.Name)
 		n.API, n.Gossip, n.Proxy, n.Ops = address(), address(), address(), address()
 		text := fmt.Sprintf("name: %s\nregion: %s\nroles: [%s]\ndata_dir: %s\naudit: {segment_bytes: %d}\n"+
 			"stop_delay: 300ms\nlisten:\n  mesh: '%s'\n  gossip: '%s'\n  ops: '%s'\n",
@@ -136,13 +137,13 @@ func (c *company) serveOthers(cert, key string) {
 	c.Provider, c.App = "https://"+l.Addr().String(), application.URL
 	var people []idp.User
 	for i := range companyUsers {
-		people = append(people, idp.User{Username: UserName(i) + "@example.com", Subject: UserName(i),
-			Password: UserSecret, Groups: []string{"staff"}})
+		people = append(people, idp.User{Username: harness.UserName(i) + "@example.com", Subject: harness.UserName(i),
+			Password: harness.UserSecret, Groups: []string{"staff"}})
 	}
 	const callback = "/.iapmesh/callback"
 	p, err := idp.New(idp.Config{Issuer: c.Provider, ClientID: "iapmesh", ClientSecret: "of the provider",
 		Users:        people,
-		RedirectURIs: []string{"https://" + MixedSignInHost + callback, "https://" + companyConsole + callback}})
+		RedirectURIs: []string{"https://" + harness.MixedSignInHost + callback, "https://" + companyConsole + callback}})
 	if err != nil {
 		c.T.Fatal(err)
 	}
@@ -155,14 +156,14 @@ func (c *company) serveOthers(cert, key string) {
 // reads the groups of a session. It keeps the records after which others are made.
 func (c *company) signAllIn() {
 	c.T.Helper()
-	var last Member
+	var last harness.Member
 	for i := range companyUsers {
 		last = c.proxies[i%len(c.proxies)].SignsIn()
 	}
 	client := dev.Client(c.ClientConfig(c.proxies[0].Dial))
 	defer client.CloseIdleConnections()
 	for _, method := range []string{http.MethodGet, http.MethodDelete} {
-		r, err := http.NewRequest(method, "https://"+MixedAppHost+"/"+companyRoute(0), nil)
+		r, err := http.NewRequest(method, "https://"+harness.MixedAppHost+"/"+companyRoute(0), nil)
 		if err != nil {
 			c.T.Fatal(err)
 		}
@@ -176,7 +177,7 @@ func (c *company) signAllIn() {
 	for _, n := range c.proxies {
 		n.Stop()
 	}
-	Eventually(c.T, DoneWithin, "the aggregator has the real requests", func() error {
+	harness.Eventually(c.T, harness.DoneWithin, "the aggregator has the real requests", func() error {
 		c.early, c.actors = recordsIn(c.T, c.Run("audit", "query", "--limit", "0", "-o", "json")), nil
 		sessions := map[string]audit.Actor{}
 		for _, r := range c.early {
@@ -191,9 +192,9 @@ func (c *company) signAllIn() {
 			}
 		}
 		for i := range companyUsers {
-			actor, found := sessions["dev/"+UserName(i)]
+			actor, found := sessions["dev/"+harness.UserName(i)]
 			if !found {
-				return fmt.Errorf("none of %s", UserName(i))
+				return fmt.Errorf("none of %s", harness.UserName(i))
 			}
 			c.actors = append(c.actors, actor)
 		}
@@ -224,7 +225,7 @@ func (c *company) openConsole() *dev.Browser {
 		return new(net.Dialer).DialContext(ctx, "tcp", c.console)
 	}))
 	c.T.Cleanup(browser.Client.CloseIdleConnections)
-	c.bodyOf(browser.SignIn(c.T.Context(), "https://"+companyConsole+"/keys", c.actors[0].Email, UserSecret))
+	c.bodyOf(browser.SignIn(c.T.Context(), "https://"+companyConsole+"/keys", c.actors[0].Email, harness.UserSecret))
 	return browser
 }
 
@@ -235,9 +236,9 @@ func (c *company) bodyOf(response *http.Response, err error) string {
 		c.T.Fatal(err)
 	}
 	defer response.Body.Close()
-	a, err := ReadAnswer(response)
+	a, err := harness.ReadAnswer(response)
 	if err != nil || a.Status != http.StatusOK {
-		c.T.Fatalf("%s: status %d, %v: %s", a.URL, a.Status, err, Tail(string(a.Body), 12))
+		c.T.Fatalf("%s: status %d, %v: %s", a.URL, a.Status, err, harness.Tail(string(a.Body), 12))
 	}
 	return string(a.Body)
 }
@@ -245,7 +246,7 @@ func (c *company) bodyOf(response *http.Response, err error) string {
 // unconverted is how many bytes wait to be converted. Release 0.2 lacks the metric, and converts nothing.
 func (c *company) unconverted() float64 {
 	c.T.Helper()
-	client := dev.Client(dev.Config{Timeout: RequestWithin})
+	client := dev.Client(dev.Config{Timeout: harness.RequestWithin})
 	defer client.CloseIdleConnections()
 	for line := range strings.Lines(c.bodyOf(client.Get("http://" + c.aggregator.Ops + "/metrics"))) {
 		if value, ok := strings.CutPrefix(line, "iapmesh_audit_aggregator_unconverted_bytes "); ok {
@@ -256,7 +257,7 @@ func (c *company) unconverted() float64 {
 			return n
 		}
 	}
-	if c.Executable == Binary(c.T) {
+	if c.Executable == harness.Binary(c.T) {
 		c.T.Fatal("the aggregator does not say how much waits to be converted")
 	}
 	return 0

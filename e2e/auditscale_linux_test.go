@@ -11,6 +11,8 @@ import (
 	"testing"
 	"text/tabwriter"
 	"time"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // The aims that belong to no search. All aims are for the largest log.
@@ -64,7 +66,7 @@ type auditFigures struct {
 
 // store feeds the log, and returns the aggregator's CPU time for a record, in µs.
 func (c *company) store(records int) float64 {
-	began, before, own := time.Now(), c.aggregator.CPU(), ProcessCPU(c.T, os.Getpid())
+	began, before, own := time.Now(), c.aggregator.CPU(), harness.ProcessCPU(c.T, os.Getpid())
 	size := c.feed(records)
 	fed := time.Since(began)
 	c.settles()
@@ -72,7 +74,7 @@ func (c *company) store(records int) float64 {
 	c.T.Logf("%d records of %.0f bytes: stored after %.0f s, idle after %.0f s", records, size, fed.Seconds(),
 		time.Since(began).Seconds())
 	c.T.Logf("CPU time for a record: %.1f µs in the aggregator, %.1f µs to make and ship it", each,
-		(ProcessCPU(c.T, os.Getpid())-own).Seconds()*1e6/float64(records))
+		(harness.ProcessCPU(c.T, os.Getpid())-own).Seconds()*1e6/float64(records))
 	return each
 }
 
@@ -81,7 +83,7 @@ func (c *company) store(records int) float64 {
 func compareStoring(t *testing.T, program string, atMost int) float64 {
 	t.Helper()
 	const turns, warmUp, segmentBytes = 5, 5000, 64 << 20
-	old, current := startCompany(t, program), startCompany(t, Binary(t))
+	old, current := startCompany(t, program), startCompany(t, harness.Binary(t))
 	old.feed(warmUp)
 	size := current.feed(warmUp)
 	current.settles()
@@ -104,18 +106,18 @@ func compareStoring(t *testing.T, program string, atMost int) float64 {
 	if t.Logf("%.0f %% of the records are converted", 100*max(converted, 0)); records < atMost && converted < 0.9 {
 		t.Error("the turns do not show what it costs to convert")
 	}
-	return Median(ratios)
+	return harness.Median(ratios)
 }
 
 func measureAuditLog(t *testing.T, records int) auditFigures {
 	t.Helper()
-	c := startCompany(t, Binary(t))
-	peak := func() float64 { return ProcessStatus(t, c.aggregator.Cmd.Process.Pid, "VmHWM") * 1024 / 1e6 }
+	c := startCompany(t, harness.Binary(t))
+	peak := func() float64 { return harness.ProcessStatus(t, c.aggregator.Cmd.Process.Pid, "VmHWM") * 1024 / 1e6 }
 	f := auditFigures{records: records, searches: map[string][]cost{}, storing: c.store(records)}
 	f.memoryStoring = peak()
 	indexDeleted := time.Now().Add(time.Minute) // files that were merged stay so long
 	for _, n := range c.proxies {
-		n.Start(Binary(t))
+		n.Start(harness.Binary(t))
 	}
 	c.IsHealthy()
 	a := &auditor{company: c, random: rand.New(rand.NewPCG(3, 4)), browser: c.openConsole(), idle: c.idleUse()}
@@ -156,11 +158,11 @@ func reportAuditFigures(t *testing.T, all []auditFigures, timesOld float64) {
 		}
 		aggregator := func(c cost) float64 { return c.aggregator }
 		rows = append(rows, auditRow{s.name + ", ms",
-			func(f auditFigures) float64 { return Median(each(f, aggregator)) },
+			func(f auditFigures) float64 { return harness.Median(each(f, aggregator)) },
 			s.aim.Seconds() * 1e3, aimGrowth,
 			fmt.Sprintf("%.0f\t%.0f\t%.0f", slices.Max(each(last, aggregator)),
-				Median(each(last, func(c cost) float64 { return c.control })),
-				Median(each(last, func(c cost) float64 { return c.command })))})
+				harness.Median(each(last, func(c cost) float64 { return c.control })),
+				harness.Median(each(last, func(c cost) float64 { return c.command })))})
 	}
 	rows = append(rows,
 		auditRow{name: "disk, bytes a record", figure: func(f auditFigures) float64 { return f.disk }, aim: aimDisk},

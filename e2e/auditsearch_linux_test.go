@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 	"github.com/iapmesh/iapmesh/node/access"
 )
@@ -237,10 +238,10 @@ func (a *auditor) page(path, heading string, fits func(request) bool, early func
 	var figure []string
 	began, pattern := time.Now(), regexp.MustCompile(`([\d,]+) `+heading)
 	a.measure(func() time.Duration {
-		Eventually(a.T, DoneWithin, path+" has its figures", func() error {
+		harness.Eventually(a.T, harness.DoneWithin, path+" has its figures", func() error {
 			text = a.bodyOf(a.browser.Get(a.T.Context(), "https://"+companyConsole+path))
 			if figure = pattern.FindStringSubmatch(text); figure == nil {
-				return fmt.Errorf("no %q in %s", heading, Tail(text, 40))
+				return fmt.Errorf("no %q in %s", heading, harness.Tail(text, 40))
 			}
 			return nil
 		})

@@ -22,6 +22,7 @@ import (
 	"github.com/letsencrypt/pebble/v2/va"
 	"github.com/letsencrypt/pebble/v2/wfe"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -33,7 +34,7 @@ const replacesNothing = `terraform plan | tee /dev/stderr | grep -E 'No changes|
 // with the real cloud-init, and follows the module's README. cloud says what stands in for AWS.
 func TestReleaseRunsInAWS(t *testing.T) {
 	t.Parallel()
-	NeedsReleaseTools(t, "terraform", "aws", "jq", "ip", "losetup", "systemd-nspawn")
+	harness.NeedsReleaseTools(t, "terraform", "aws", "jq", "ip", "losetup", "systemd-nspawn")
 	c := newCloud(t)
 	readme := readmeCommands(t)
 	c.does("terraform get && terraform apply")
@@ -97,7 +98,7 @@ func TestReleaseRunsInAWS(t *testing.T) {
 	t.Log("a proxy restarts")
 	c.balancerUses(proxies[0], false)
 	proxies[0].does("systemctl restart iapmesh")
-	Eventually(t, machineWithin, "it is ready", func() error { return c.checkHealth(proxies[0]) })
+	harness.Eventually(t, machineWithin, "it is ready", func() error { return c.checkHealth(proxies[0]) })
 	if after := c.isWhole(); after[proxies[0].id] != before[proxies[0].id] {
 		t.Error("after a restart, the proxy is another node")
 	}
@@ -132,7 +133,7 @@ func readmeCommands(t *testing.T) map[string][]string {
 // nodes' ids by name.
 func (c *cloud) isWhole() (ids map[string]string) {
 	c.t.Helper()
-	Eventually(c.t, machineWithin, "the mesh is whole", func() error {
+	harness.Eventually(c.t, machineWithin, "the mesh is whole", func() error {
 		status, err := c.Status()
 		if err != nil {
 			return err
@@ -174,19 +175,19 @@ func (c *cloud) servesUsers() dev.Config {
 		<-time.After(100 * time.Millisecond) // so that requests are always under way
 		_, _ = io.Copy(w, r.Body)
 	}))
-	WriteFile(c.t, filepath.Join(c.Dir, "mesh.yaml"), `
+	harness.WriteFile(c.t, filepath.Join(c.Dir, "mesh.yaml"), `
 {kind: Settings, name: mesh, issuer: 'https://apps.example.com', sign_in_host: auth.example.com,
   acme: {directory_url: 'https://downloads.example.com:14000/dir'}}
 ---
 {kind: Route, name: app, hosts: [apps.example.com], upstreams: [{url: 'http://`+officeAddress+`:8080'}], allow: [{anyone: true}]}`)
 	c.does("iapmesh apply --wait -f mesh.yaml")
 
-	users := dev.Config{CA: c.authority.Pool().Clone(), Dial: c.dialBalancer, Timeout: RequestWithin}
+	users := dev.Config{CA: c.authority.Pool().Clone(), Dial: c.dialBalancer, Timeout: harness.RequestWithin}
 	users.CA.AddCert(issuer.GetRootCert(0).Cert)
 	for _, m := range c.targets() {
 		one := users
 		one.Dial = func(ctx context.Context, _, _ string) (net.Conn, error) { return c.connect(ctx, m, 443, proxyHeader) }
-		Eventually(c.t, machineWithin, m.id+" has a certificate", func() error { return getsOK(one, "https://apps.example.com/") })
+		harness.Eventually(c.t, machineWithin, m.id+" has a certificate", func() error { return getsOK(one, "https://apps.example.com/") })
 	}
 	return users
 }
@@ -227,7 +228,7 @@ func (c *cloud) connect(ctx context.Context, m *instance, port int, header strin
 
 func (c *cloud) checkHealth(m *instance) error {
 	dial := func(ctx context.Context, _, _ string) (net.Conn, error) { return c.connect(ctx, m, 9464, healthHeader) }
-	return getsOK(dev.Config{Dial: dial, Timeout: RequestWithin}, "http://target/readyz")
+	return getsOK(dev.Config{Dial: dial, Timeout: harness.RequestWithin}, "http://target/readyz")
 }
 
 func getsOK(config dev.Config, url string) error {

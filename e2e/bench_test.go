@@ -5,6 +5,8 @@ import (
 	"slices"
 	"testing"
 	"time"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // BenchmarkIdle reports what the nodes of a development mesh take while nobody asks for anything: the CPU
@@ -14,23 +16,23 @@ import (
 func BenchmarkIdle(b *testing.B) {
 	const settled, idle = 10 * time.Second, 30 * time.Second
 	needsProc(b)
-	m := StartMesh(b)
+	m := harness.StartMesh(b)
 	<-time.After(settled)
 	var cpu []float64
 	var sum, largest, anonymous float64
 	for b.Loop() {
 		before, start := map[int]time.Duration{}, time.Now()
 		for _, r := range m.Regions {
-			before[r.PID] = ProcessCPU(b, r.PID)
+			before[r.PID] = harness.ProcessCPU(b, r.PID)
 		}
 		<-time.After(idle)
 		cpu, sum, largest, anonymous = nil, 0, 0, 0
 		for _, r := range m.Regions {
-			cpu = append(cpu, 100*float64(ProcessCPU(b, r.PID)-before[r.PID])/float64(time.Since(start)))
-			resident := ProcessStatus(b, r.PID, "VmRSS") / 1024
+			cpu = append(cpu, 100*float64(harness.ProcessCPU(b, r.PID)-before[r.PID])/float64(time.Since(start)))
+			resident := harness.ProcessStatus(b, r.PID, "VmRSS") / 1024
 			sum, largest = sum+resident, max(largest, resident)
 			// The rest is the binary, which several nodes share.
-			anonymous = max(anonymous, ProcessStatus(b, r.PID, "RssAnon")/1024)
+			anonymous = max(anonymous, harness.ProcessStatus(b, r.PID, "RssAnon")/1024)
 		}
 	}
 	slices.Sort(cpu)

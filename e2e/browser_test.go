@@ -25,6 +25,8 @@ import (
 	"github.com/chromedp/cdproto/network"
 	"github.com/chromedp/cdproto/runtime"
 	"github.com/chromedp/chromedp"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 const pageWithin = time.Minute
@@ -35,9 +37,9 @@ func TestBrowser(t *testing.T) {
 	t.Parallel()
 	path, err := exec.LookPath("chromium-headless-shell")
 	if err != nil {
-		Lacks(t, "chromium-headless-shell")
+		harness.Lacks(t, "chromium-headless-shell")
 	}
-	m := StartMesh(t)
+	m := harness.StartMesh(t)
 	b := openBrowser(t, m, path)
 	west, east, south := m.In("eu-west"), m.In("us-east"), m.In("ap-south")
 	ana := m.User("ana")
@@ -56,7 +58,7 @@ func TestBrowser(t *testing.T) {
 	b.shot("2-echo-in-eu-west")
 
 	// The other regions know her.
-	for _, r := range []Region{east, south} {
+	for _, r := range []harness.Region{east, south} {
 		b.visits(r.URL(m.Hosts.Echo, "/"))
 		b.isAt(r.URL(m.Hosts.Echo, "/"))
 		b.reads("Hello, "+ana.Name, r.Name)
@@ -97,9 +99,9 @@ func TestBrowser(t *testing.T) {
 	b.reads("You are signed out", "in every region", "signed out of dev, too")
 	b.shot("6-signed-out")
 	b.visits(west.URL(m.Hosts.Echo, "/"))
-	b.isAt(m.Provider.Issuer)                       // the next person is asked who they are
-	for _, r := range []Region{west, east, south} { // it is committed; each hears it a moment later
-		Eventually(t, DoneWithin, "the session is refused in "+r.Name, func() error {
+	b.isAt(m.Provider.Issuer)                               // the next person is asked who they are
+	for _, r := range []harness.Region{west, east, south} { // it is committed; each hears it a moment later
+		harness.Eventually(t, harness.DoneWithin, "the session is refused in "+r.Name, func() error {
 			a, err := copied.Tries(r, m.Hosts.Echo, "/hello")
 			if err == nil && a.Status != http.StatusUnauthorized {
 				err = fmt.Errorf("status %d", a.Status)
@@ -116,9 +118,9 @@ func TestBrowserKeepsTheAddress(t *testing.T) {
 	t.Parallel()
 	path, err := exec.LookPath("chromium-headless-shell")
 	if err != nil {
-		Lacks(t, "chromium-headless-shell")
+		harness.Lacks(t, "chromium-headless-shell")
 	}
-	m := StartMesh(t)
+	m := harness.StartMesh(t)
 	b := openBrowser(t, m, path)
 	in, ana := m.In("eu-west"), m.User("ana")
 	const fragment = "#/view/1?a=%20&b=(c:'d')"
@@ -173,13 +175,13 @@ func (b *browser) forgetsCookies(scripts bool) {
 }
 
 // signsInACommandLine copies a code from the page into a terminal on another computer.
-func (b *browser) signsInACommandLine(in Region) {
+func (b *browser) signsInACommandLine(in harness.Region) {
 	b.t.Helper()
-	terminal := NewCommandLine(b.t, b.mesh.Dir, b.t.TempDir())
+	terminal := harness.NewCommandLine(b.t, b.mesh.Dir, b.t.TempDir())
 	ctx, cancel := context.WithTimeout(b.ctx, 2*pageWithin)
 	defer cancel()
 	host := strings.TrimPrefix(in.URL(b.mesh.Hosts.Echo, ""), "https://")
-	cmd := exec.CommandContext(ctx, Binary(b.t), "login", host, "--no-browser")
+	cmd := exec.CommandContext(ctx, harness.Binary(b.t), "login", host, "--no-browser")
 	cmd.Env = append(terminal.Env, "SSL_CERT_FILE="+b.mesh.CAFile)
 	keys, err := cmd.StdinPipe()
 	if err != nil {
@@ -201,7 +203,7 @@ func (b *browser) signsInACommandLine(in Region) {
 	b.does("confirm", chromedp.Click(`form button`))
 	b.reads("Paste this code")
 	b.reads("Do not give it to anybody")
-	Eventually(b.t, pageWithin, "the button copies the code", func() error {
+	harness.Eventually(b.t, pageWithin, "the button copies the code", func() error {
 		said, err := chromedp.Run(ctx, chromedp.Evaluate[string](
 			`(b => (b.click(), b.textContent))(document.querySelector("main button"))`,
 			func(p *runtime.EvaluateParams) { p.UserGesture = new(true) }))
@@ -224,7 +226,7 @@ func (b *browser) signsInACommandLine(in Region) {
 
 // signsInElsewhere opens an application in another domain than the sign-in host's. It has an API on a host of
 // its own, and one sign-in is enough for both.
-func (b *browser) signsInElsewhere(in Region) {
+func (b *browser) signsInElsewhere(in harness.Region) {
 	b.t.Helper()
 	const shop, api = "echo.shop.localhost", "api.shop.localhost"
 	file := filepath.Join(b.mesh.Dir, "mesh.yaml")
@@ -253,7 +255,7 @@ func (b *browser) signsInElsewhere(in Region) {
 	b.arrives(in.URL(shop, "/"))
 	b.reads("Hello, "+ana.Name, ana.Username, "verified")
 	copied := b.session(in.URL(api, "/"))
-	Eventually(b.t, DoneWithin, "the API serves her at once", func() error {
+	harness.Eventually(b.t, harness.DoneWithin, "the API serves her at once", func() error {
 		a, err := copied.Tries(in, api, "/hello") // fails until the certificate names the host
 		if err == nil && a.Status != http.StatusOK {
 			err = fmt.Errorf("status %d", a.Status)
@@ -263,7 +265,7 @@ func (b *browser) signsInElsewhere(in Region) {
 }
 
 // opensAFrame opens a page of another site that shows an application. The user signs in beside it.
-func (b *browser) opensAFrame(in Region) {
+func (b *browser) opensAFrame(in harness.Region) {
 	b.t.Helper()
 	file := filepath.Join(b.mesh.Dir, "mesh.yaml")
 	text, err := os.ReadFile(file)
@@ -299,7 +301,7 @@ allow: [{anyone: true}]
 func (b *browser) frame() *browser {
 	b.t.Helper()
 	frame := *b
-	Eventually(b.t, pageWithin, "the page has a frame", func() error {
+	harness.Eventually(b.t, pageWithin, "the page has a frame", func() error {
 		targets, err := chromedp.Targets(b.ctx)
 		for _, t := range targets {
 			if t.Type == "iframe" {
@@ -315,7 +317,7 @@ func (b *browser) frame() *browser {
 }
 
 // session copies the browser's session at a page into a client of ours.
-func (b *browser) session(page string) *Person {
+func (b *browser) session(page string) *harness.Person {
 	b.t.Helper()
 	ctx, cancel := context.WithTimeout(b.ctx, pageWithin)
 	defer cancel()
@@ -343,12 +345,12 @@ func (b *browser) session(page string) *Person {
 // browser is a real one.
 type browser struct {
 	t    *testing.T
-	mesh *DevMesh
+	mesh *harness.DevMesh
 	ctx  context.Context
 	dir  string // of screenshots
 }
 
-func openBrowser(t *testing.T, m *DevMesh, path string) *browser {
+func openBrowser(t *testing.T, m *harness.DevMesh, path string) *browser {
 	t.Helper()
 	allocator, cancel := chromedp.NewExecAllocator(context.Background(),
 		chromedp.ExecPath(path), chromedp.NoSandbox, chromedp.NoFirstRun, chromedp.DisableGPU, chromedp.Headless,
@@ -452,7 +454,7 @@ func (b *browser) isAt(prefix string) {
 // arrives waits until redirects have led to a page, whatever its query.
 func (b *browser) arrives(page string) {
 	b.t.Helper()
-	Eventually(b.t, pageWithin, "the browser is at "+page, func() error {
+	harness.Eventually(b.t, pageWithin, "the browser is at "+page, func() error {
 		if at, _, _ := strings.Cut(b.location(), "?"); at != page {
 			return fmt.Errorf("it is at %s", at)
 		}
@@ -469,7 +471,7 @@ func (b *browser) reads(words ...string) {
 			b.shot("unexpected")
 		}
 	}()
-	Eventually(b.t, pageWithin, "the page says what it should", func() error {
+	harness.Eventually(b.t, pageWithin, "the page says what it should", func() error {
 		ctx, cancel := context.WithTimeout(b.ctx, pageWithin)
 		defer cancel()
 		text, err := chromedp.Run(ctx, chromedp.Text("body"))

@@ -7,6 +7,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 const (
@@ -67,8 +69,8 @@ func pageExample(t *testing.T, name, after, language string) string {
 
 // TestChart gives the chart to a real API server. TestReleaseChartRuns runs its pods.
 func TestChart(t *testing.T) {
-	cluster := StartKubeAPI(t)
-	run := func(name string, test func(*KubeCluster)) {
+	cluster := harness.StartKubeAPI(t)
+	run := func(name string, test func(*harness.KubeCluster)) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			test(cluster.NewNamespace(t))
@@ -76,10 +78,10 @@ func TestChart(t *testing.T) {
 	}
 	run("the Terraform module", kubernetesModuleCreatesOrJoins)
 	run("upgrades", chartUpgrades)
-	run("an upgrade from the newest release", func(k *KubeCluster) {
-		chartUpgradesFrom(k, Released(k.T), "iapj_")
+	run("an upgrade from the newest release", func(k *harness.KubeCluster) {
+		chartUpgradesFrom(k, harness.Released(k.T), "iapj_")
 	})
-	run("an upgrade from 0.3", func(k *KubeCluster) { chartUpgradesFrom(k, Release03(k.T), "iapk_") })
+	run("an upgrade from 0.3", func(k *harness.KubeCluster) { chartUpgradesFrom(k, harness.Release03(k.T), "iapk_") })
 	run("the Job creates one mesh", chartCreatesOneMesh)
 	run("its keys admit only its pods", chartAdmitsOnlyItsPods)
 	run("tokens cannot be verified", chartSaysThatKeysNeedNoToken)
@@ -121,7 +123,7 @@ func TestChart(t *testing.T) {
 			"networkPolicy: {consoleFrom: [{ipBlock: {cidr: 10.0.0.0/8}}]}", "mesh",
 			[]string{"cidr: 10.0.0.0/8"}},
 	} {
-		run(form.name, func(k *KubeCluster) {
+		run(form.name, func(k *harness.KubeCluster) {
 			k.Write("values.yaml", form.values)
 			manifest := k.Does("helm install mesh -o json -f values.yaml " + chart + " | jq -r .manifest")
 			if got := acceptedWorkloads(k); got != form.workloads {
@@ -136,7 +138,7 @@ func TestChart(t *testing.T) {
 	}
 }
 
-func chartOffersTheEntrance(k *KubeCluster) {
+func chartOffersTheEntrance(k *harness.KubeCluster) {
 	k.Write("values.yaml", createValues+"entrance: sites.example.com:443\nservice: {externalTrafficPolicy: Cluster, "+
 		"annotations: {external-dns.kubernetes.io/hostname: apps.example.com}}")
 	if notes := k.Does("helm install mesh -f values.yaml " + chart); !strings.Contains(notes, "does not see their addresses") {
@@ -151,7 +153,7 @@ func chartOffersTheEntrance(k *KubeCluster) {
 	}
 }
 
-func chartGivesProxiesAToken(k *KubeCluster) {
+func chartGivesProxiesAToken(k *harness.KubeCluster) {
 	k.Write("values.yaml", createValues+chartExample(k.T, "## kubectl", "yaml"))
 	k.Does("helm install mesh -f values.yaml " + chart + "; kubectl create token mesh-gateway >token")
 	acceptedWorkloads(k)
@@ -170,7 +172,7 @@ func chartGivesProxiesAToken(k *KubeCluster) {
 }
 
 // chartUpgradesFrom upgrades from the chart of a released program, whose Job stores keys with keyPrefix.
-func chartUpgradesFrom(k *KubeCluster, program, keyPrefix string) {
+func chartUpgradesFrom(k *harness.KubeCluster, program, keyPrefix string) {
 	k.Write("values.yaml", releasedValues)
 	k.Does("helm install mesh -f values.yaml " + filepath.Join(program, "../../src", chart))
 	k.Does("helm upgrade mesh --reuse-values " + chart + "; helm upgrade mesh -f values.yaml " + chart)
@@ -183,7 +185,7 @@ func chartUpgradesFrom(k *KubeCluster, program, keyPrefix string) {
 		"; PATH=" + filepath.Dir(program) + ":$PATH; job; secret iapmesh-join key | grep ^" + keyPrefix)
 }
 
-func kubernetesModuleCreatesOrJoins(k *KubeCluster) {
+func kubernetesModuleCreatesOrJoins(k *harness.KubeCluster) {
 	appliesKubernetesModule(k, false)
 	k.Does(`sed -i '/trust_domain/d' main.tf`)
 	k.Refuses("terraform plan -no-color", "Set exactly one")
@@ -197,7 +199,7 @@ func kubernetesModuleCreatesOrJoins(k *KubeCluster) {
 
 // acceptedWorkloads lists the StatefulSets and Jobs. The API server must accept their pods, which it checks
 // more strictly than templates, and iapmesh must accept their node.yaml. Each Job must have a deadline.
-func acceptedWorkloads(k *KubeCluster) string {
+func acceptedWorkloads(k *harness.KubeCluster) string {
 	k.T.Helper()
 	return k.Does(`kubectl get statefulsets,jobs,configmaps -o json >all.json
 		jq -e 'all(.items[] | select(.kind == "Job"); .spec.activeDeadlineSeconds > 0)' all.json >&2
@@ -215,7 +217,7 @@ func acceptedWorkloads(k *KubeCluster) string {
 		jq -r '[.items[] | select(.spec.template) | if .kind == "Job" then .kind else .metadata.name end] | join(" ")' all.json`)
 }
 
-func chartRefusesWrongValues(k *KubeCluster) {
+func chartRefusesWrongValues(k *harness.KubeCluster) {
 	k.Write("values.yaml", chartValues)
 	k.Does("helm lint --strict -f values.yaml --set create.trustDomain=mesh.example.com " + chart)
 	for set, why := range map[string]string{
@@ -243,7 +245,7 @@ func chartRefusesWrongValues(k *KubeCluster) {
 }
 
 // chartCreatesOneMesh runs the Job's command with the Job's service account.
-func chartCreatesOneMesh(k *KubeCluster) {
+func chartCreatesOneMesh(k *harness.KubeCluster) {
 	k.Write("values.yaml", createValues)
 	k.Does("helm install mesh -f values.yaml " + chart + `
 		mkdir account && cp ca.crt account && kubectl create token mesh-create >account/token
@@ -251,7 +253,7 @@ func chartCreatesOneMesh(k *KubeCluster) {
 		jq -r .metadata.namespace config.json >account/namespace; jq -r '.data["node.yaml"]' config.json >node.yaml
 		kubectl get jobs -o json | jq -r '.items[0].spec.template.spec.containers[0].args[]' >args`)
 	job := func(disk string) string {
-		return "mkdir -p " + disk + "; KUBERNETES_SERVICE_HOST=" + KubeAddress +
+		return "mkdir -p " + disk + "; KUBERNETES_SERVICE_HOST=" + harness.KubeAddress +
 			" KUBERNETES_SERVICE_PORT=6443 " +
 			"iapmesh $(cat args) --config=node.yaml --service-account-dir=account --data-dir=" + disk +
 			"/node"
@@ -285,14 +287,14 @@ func chartCreatesOneMesh(k *KubeCluster) {
 		k.T.Error("the Secrets have changed")
 	}
 	k.Does("kubectl delete secret mesh-created mesh-admin iapmesh-join mesh-aggregator-join")
-	k.Refuses(job("lost")+" --control-nodes="+KubeAddress+":6443", "a node runs at")
-	k.Refuses(`sed -i 's/addresses: \[/&"`+KubeAddress+`:6443",/' node.yaml; `+job("lost"), "a node runs at")
+	k.Refuses(job("lost")+" --control-nodes="+harness.KubeAddress+":6443", "a node runs at")
+	k.Refuses(`sed -i 's/addresses: \[/&"`+harness.KubeAddress+`:6443",/' node.yaml; `+job("lost"), "a node runs at")
 	if left := k.Does("ls lost; " + secrets); left != "" {
 		k.T.Errorf("a second mesh: %s", left)
 	}
 }
 
-func chartUpgrades(k *KubeCluster) {
+func chartUpgrades(k *harness.KubeCluster) {
 	const upgrade = "helm upgrade mesh -f values.yaml " + chart
 	k.Write("values.yaml", createValues)
 	k.Does("helm install mesh -f values.yaml --set image=misspelt,region=misspelt " + chart + "; " + upgrade)
@@ -332,10 +334,10 @@ func kubernetesModuleExample(t *testing.T, n int) string {
 }
 
 // appliesKubernetesModule applies the first example of the module's README. It leaves the release installed.
-func appliesKubernetesModule(k *KubeCluster, wait bool) {
+func appliesKubernetesModule(k *harness.KubeCluster, wait bool) {
 	k.T.Helper()
 	if _, err := exec.LookPath("terraform"); err != nil {
-		Lacks(k.T, "terraform")
+		harness.Lacks(k.T, "terraform")
 	}
 	namespace := k.Does("kubectl config view -o jsonpath='{.contexts[0].context.namespace}'")
 	k.Write("main.tf", strings.NewReplacer("~/.kube/config", k.Dir+"/kubeconfig", `"iapmesh"`,

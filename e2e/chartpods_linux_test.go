@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
@@ -16,7 +17,7 @@ import (
 // no request may fail.
 func TestReleaseChartRuns(t *testing.T) {
 	t.Parallel()
-	k := StartKubernetes(t)
+	k := harness.StartKubernetes(t)
 	authority := createsCertificateSecret(k)
 	k.Write("values.yaml", chartExample(t, "## Prepare",
 		"yaml")+"service: {type: NodePort}\nstopDelaySeconds: 5\n")
@@ -82,7 +83,7 @@ func TestReleaseChartRuns(t *testing.T) {
 // TestReleaseChartReachesItsCluster has kubectl reach the cluster through a pod, by that pod's own token.
 func TestReleaseChartReachesItsCluster(t *testing.T) {
 	t.Parallel()
-	k := StartKubernetes(t)
+	k := harness.StartKubernetes(t)
 	authority := createsCertificateSecret(k)
 	k.Write("values.yaml", chartExample(t, "## Prepare", "yaml")+chartExample(t, "## kubectl", "yaml")+
 		"service: {type: NodePort}\nreplicas: 1\n")
@@ -107,7 +108,7 @@ func TestReleaseChartReachesItsCluster(t *testing.T) {
 // mesh.
 func TestReleaseKubernetesModule(t *testing.T) {
 	t.Parallel()
-	k := StartKubernetes(t)
+	k := harness.StartKubernetes(t)
 	createsCertificateSecret(k)
 	appliesKubernetesModule(k, true)
 	const status = "iapmesh status --profile ./admin.json | grep '3 of 3 control nodes vote'"
@@ -125,7 +126,7 @@ func TestReleaseKubernetesModule(t *testing.T) {
 	k.Await("the same mesh runs", status)
 }
 
-func createsCertificateSecret(k *KubeCluster) *ca.Authority {
+func createsCertificateSecret(k *harness.KubeCluster) *ca.Authority {
 	k.T.Helper()
 	authority, err := ca.Open(k.T.TempDir(), "example.com")
 	if err == nil {
@@ -139,11 +140,11 @@ func createsCertificateSecret(k *KubeCluster) *ca.Authority {
 }
 
 // servesApplication runs an application on the machine, and applies its route.
-func servesApplication(k *KubeCluster) {
+func servesApplication(k *harness.KubeCluster) {
 	k.T.Helper()
 	var l net.Listener
 	if err := k.InNetwork(func() (err error) {
-		l, err = net.Listen("tcp", KubeAddress+":8080")
+		l, err = net.Listen("tcp", harness.KubeAddress+":8080")
 		return err
 	}); err != nil {
 		k.T.Fatal(err)
@@ -155,6 +156,6 @@ func servesApplication(k *KubeCluster) {
 	go func() { _ = s.Serve(l) }()
 	k.T.Cleanup(func() { _ = s.Close() })
 	k.Write("route.yaml", "{kind: Route, name: app, hosts: [apps.example.com], "+
-		"upstreams: [{url: 'http://"+KubeAddress+":8080'}], allow: [{anyone: true}]}")
+		"upstreams: [{url: 'http://"+harness.KubeAddress+":8080'}], allow: [{anyone: true}]}")
 	k.Does("iapmesh apply --profile ./admin.json --wait -f route.yaml")
 }

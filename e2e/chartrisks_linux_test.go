@@ -3,6 +3,8 @@ package e2e_test
 import (
 	"strings"
 	"testing"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // withPods begins a script that plays the controllers. "ready POD..." leaves only these pods, which are
@@ -30,9 +32,9 @@ const chartUpgrade = "helm upgrade mesh -f values.yaml " + chart
 // TestReleaseChartValues needs only an API server, as TestChart does, but takes too long for make e2e.
 func TestReleaseChartValues(t *testing.T) {
 	t.Parallel()
-	NeedsReleaseTools(t)
-	cluster := StartKubeAPI(t)
-	for name, test := range map[string]func(*KubeCluster){
+	harness.NeedsReleaseTools(t)
+	cluster := harness.StartKubeAPI(t)
+	for name, test := range map[string]func(*harness.KubeCluster){
 		"the usual values":                      chartTakesTheUsualValues,
 		"upgrades keep the quorum":              chartKeepsTheQuorum,
 		"upgrades keep disks and the audit log": chartKeepsDisksAndAuditLog,
@@ -46,7 +48,7 @@ func TestReleaseChartValues(t *testing.T) {
 }
 
 // installsCreatedMesh installs a release whose Job has done its work.
-func installsCreatedMesh(k *KubeCluster, values string) {
+func installsCreatedMesh(k *harness.KubeCluster, values string) {
 	k.T.Helper()
 	k.Write("values.yaml", values)
 	k.Does(`kubectl create secret generic mesh-created --from-literal=trust_domain=mesh.example.com
@@ -55,7 +57,7 @@ func installsCreatedMesh(k *KubeCluster, values string) {
 }
 
 // refusesUpgrade wants each of the reasons, and no other, for values that are written as for --set.
-func refusesUpgrade(k *KubeCluster, set string, reasons ...string) {
+func refusesUpgrade(k *harness.KubeCluster, set string, reasons ...string) {
 	k.T.Helper()
 	out, err := k.Try(chartUpgrade + " --set '" + set + "' 2>&1")
 	if err == nil {
@@ -71,7 +73,7 @@ func refusesUpgrade(k *KubeCluster, set string, reasons ...string) {
 	}
 }
 
-func chartKeepsDisksAndAuditLog(k *KubeCluster) {
+func chartKeepsDisksAndAuditLog(k *harness.KubeCluster) {
 	installsCreatedMesh(k, createValues+`aggregator: {replicas: 2}
 config: {audit: {bucket: {url: "s3://logs", region: eu-west-1}}}`)
 	const objects = "kubectl get statefulsets,configmaps -o jsonpath='{.items[*].metadata.resourceVersion}'"
@@ -105,7 +107,7 @@ config: {audit: {bucket: {url: "s3://logs", region: eu-west-1}}}`)
 	k.Does("helm uninstall mesh")
 }
 
-func chartKeepsEtcdAndSites(k *KubeCluster) {
+func chartKeepsEtcdAndSites(k *harness.KubeCluster) {
 	installsCreatedMesh(k, chartValues+"config: {store: {engine: etcd, endpoints: [a, b]}}")
 	refusesUpgrade(k, "config.store.endpoints={c}", "store migrate")
 	refusesUpgrade(k, "config.store.prefix=/other/", "store migrate")
@@ -117,7 +119,7 @@ func chartKeepsEtcdAndSites(k *KubeCluster) {
 	k.Does(chartUpgrade + " --set dialOut=true,replicas=1")
 }
 
-func chartKeepsTheQuorum(k *KubeCluster) {
+func chartKeepsTheQuorum(k *harness.KubeCluster) {
 	// A release that joins cannot know that other regions have enough control nodes.
 	installsCreatedMesh(k, chartValues+"join: {addresses: ['control.mesh.example.com:7443']}")
 	allows := func(set string) {

@@ -1,6 +1,10 @@
 package e2e_test
 
-import "strings"
+import (
+	"strings"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
+)
 
 // asKubelet begins a script that uses the functions of testdata/kubernetes/pods.sh.
 const asKubelet = ". ./pods.sh; export IAPMESH_PROFILE=$PWD/admin.json\n"
@@ -14,7 +18,7 @@ replicas: 3
 `
 
 // chartAdmitsOnlyItsPods lets nodes join with the Job's keys and tokens of the real API server.
-func chartAdmitsOnlyItsPods(k *KubeCluster) {
+func chartAdmitsOnlyItsPods(k *harness.KubeCluster) {
 	k.Write("values.yaml", controlValues+"create: {trustDomain: mesh.example.com, leaveAfter: 10m}")
 	log := k.Does(asKubelet + "helm install mesh -f values.yaml " + chart + ` >&2
 		printf '%s\n' "127.0.1.1 mesh-nodes.$namespace.svc mesh-0.mesh-nodes.$namespace.svc" \
@@ -75,7 +79,7 @@ func chartAdmitsOnlyItsPods(k *KubeCluster) {
 }
 
 // chartSaysThatKeysNeedNoToken runs the Job in a cluster whose tokens it cannot verify.
-func chartSaysThatKeysNeedNoToken(k *KubeCluster) {
+func chartSaysThatKeysNeedNoToken(k *harness.KubeCluster) {
 	k.Write("values.yaml", controlValues+"create: {trustDomain: mesh.example.com}")
 	// The API server of this machine also accepts static tokens, which are no JWTs.
 	const job = asKubelet + `kubectl() {

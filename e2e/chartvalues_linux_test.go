@@ -3,6 +3,8 @@ package e2e_test
 import (
 	"strings"
 	"testing"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 const usualValues = `
@@ -37,7 +39,7 @@ const podMonitorDefinition = `---
   versions: [{name: v1, served: true, storage: true,
    schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}}]}}`
 
-func chartTakesTheUsualValues(k *KubeCluster) {
+func chartTakesTheUsualValues(k *harness.KubeCluster) {
 	k.Write("definition.yaml", podMonitorDefinition)
 	k.Write("values.yaml", createValues+usualValues+chartExample(k.T, "**OpenShift**", "yaml")+
 		chartExample(k.T, "**Prometheus**", "yaml"))
@@ -88,7 +90,7 @@ func chartTakesTheUsualValues(k *KubeCluster) {
 // each other through their own Services.
 func TestReleaseChartRecoversAProfile(t *testing.T) {
 	t.Parallel()
-	k := StartKubernetes(t)
+	k := harness.StartKubernetes(t)
 	createsCertificateSecret(k)
 	k.Write("values.yaml", chartExample(t, "## Prepare", "yaml")+`
 service: {type: NodePort}

@@ -27,6 +27,7 @@ import (
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/reflection"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
@@ -40,10 +41,10 @@ func TestClientsByOthers(t *testing.T) {
 	}
 	for _, program := range []string{"git", "curl", "docker-registry", "skopeo", "npm", "pip3", "rclone"} {
 		if _, err := exec.LookPath(program); err != nil {
-			Lacks(t, program)
+			harness.Lacks(t, program)
 		}
 	}
-	m := StartMesh(t)
+	m := harness.StartMesh(t)
 	west := m.In("eu-west")
 	servePrograms(m, apps)
 	c := newPrograms(m)
@@ -65,12 +66,12 @@ func TestClientsByOthers(t *testing.T) {
 
 // programs are a user's, on a computer of their own. They reach the mesh through a load balancer.
 type programs struct {
-	*DevMesh
+	*harness.DevMesh
 	grpcurl string // the program
 	tokens  map[string]string
 }
 
-func newPrograms(m *DevMesh) *programs {
+func newPrograms(m *harness.DevMesh) *programs {
 	m.T.Helper()
 	b := balancer{}
 	for _, r := range m.Regions {
@@ -78,7 +79,7 @@ func newPrograms(m *DevMesh) *programs {
 	}
 	at := b.serve(m.T)
 	c := &programs{DevMesh: m, tokens: map[string]string{}}
-	c.Env = append(WithProxy(c.Env, "http://"+at), "SSL_CERT_FILE="+m.CAFile,
+	c.Env = append(harness.WithProxy(c.Env, "http://"+at), "SSL_CERT_FILE="+m.CAFile,
 		"GIT_SSL_CAINFO="+m.CAFile, "CURL_CA_BUNDLE="+m.CAFile, "NODE_EXTRA_CA_CERTS="+m.CAFile,
 		"REQUESTS_CA_BUNDLE="+m.CAFile,
 		"GIT_TERMINAL_PROMPT=0", "GIT_CONFIG_NOSYSTEM=1", "DISPLAY=:0")
@@ -130,26 +131,26 @@ func join(a, b net.Conn) {
 }
 
 // signsIn runs iapmesh login, and confirms in a browser.
-func (c *programs) signsIn(in Region) {
+func (c *programs) signsIn(in harness.Region) {
 	c.T.Helper()
-	ctx, cancel := context.WithTimeout(c.T.Context(), RequestWithin)
+	ctx, cancel := context.WithTimeout(c.T.Context(), harness.RequestWithin)
 	defer cancel()
-	cmd := exec.CommandContext(ctx, Binary(c.T), "login", strings.TrimPrefix(in.URL(c.Hosts.Echo, ""),
+	cmd := exec.CommandContext(ctx, harness.Binary(c.T), "login", strings.TrimPrefix(in.URL(c.Hosts.Echo, ""),
 		"https://"))
-	said := &Output{}
+	said := &harness.Output{}
 	cmd.Env, cmd.Dir, cmd.Stdout, cmd.Stderr = c.Env, c.Dir, said, said
 	if err := cmd.Start(); err != nil {
 		c.T.Fatal(err)
 	}
 	var address string
-	Eventually(c.T, ReadyWithin, "login prints an address", func() error {
+	harness.Eventually(c.T, harness.ReadyWithin, "login prints an address", func() error {
 		if address = regexp.MustCompile(`https://\S+`).FindString(said.String()); address == "" {
 			return errors.New(said.String())
 		}
 		return nil
 	})
 	ana := c.Person("ana")
-	Eventually(c.T, DoneWithin, "the browser confirms", func() error {
+	harness.Eventually(c.T, harness.DoneWithin, "the browser confirms", func() error {
 		page, err := ana.Browser.SignIn(c.T.Context(), address, ana.Username, ana.Password)
 		if err != nil {
 			return err
@@ -172,7 +173,7 @@ func (c *programs) signsIn(in Region) {
 func (c *programs) token(t *testing.T, host string) string {
 	t.Helper()
 	if c.tokens[host] == "" {
-		Eventually(t, DoneWithin, "there is a token for "+host, func() error {
+		harness.Eventually(t, harness.DoneWithin, "there is a token for "+host, func() error {
 			out, err := c.Try("token", host)
 			c.tokens[host] = strings.TrimSpace(out)
 			return err
@@ -192,7 +193,7 @@ func (c *programs) does(t *testing.T, text, name string, args ...string) string 
 }
 
 func (c *programs) tries(t *testing.T, text, name string, args ...string) (string, error) {
-	ctx, cancel := context.WithTimeout(t.Context(), RequestWithin)
+	ctx, cancel := context.WithTimeout(t.Context(), harness.RequestWithin)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, name, args...)
 	cmd.Env, cmd.Dir, cmd.Stdin = c.Env, c.Dir, strings.NewReader(text)
@@ -320,7 +321,7 @@ func usesRclone(t *testing.T, c *programs, before bool) {
 	if before {
 		c.token(t, "files.localhost") // the node serves the host by now
 		rclone("config", "create", "files", "webdav", "url=https://files.localhost/",
-			"bearer_token_command="+Binary(t)+" token files.localhost")
+			"bearer_token_command="+harness.Binary(t)+" token files.localhost")
 		rclone("config", "create", "team", "webdav", "url=https://team.localhost/team/", "user=any", "--obscure",
 			"pass="+c.token(t, "team.localhost"))
 	}
@@ -390,7 +391,7 @@ func usesCurl(t *testing.T, c *programs, _ bool) {
 }
 
 // servePrograms starts applications for programs behind the mesh.
-func servePrograms(m *DevMesh, apps string) {
+func servePrograms(m *harness.DevMesh, apps string) {
 	t := m.T
 	t.Helper()
 	var routes strings.Builder
@@ -447,13 +448,13 @@ func servePrograms(m *DevMesh, apps string) {
 	_, port, _ := net.SplitHostPort(l.Addr().String())
 	route("grpc", "https://localhost:"+port, fmt.Sprintf(", ca: %q}]", authority.CertPEM()))
 
-	files, team := FreeAddress(t), FreeAddress(t)
-	StartProcess(t, m, "rclone", "serve", "webdav", t.TempDir(), "--addr", files)
-	StartProcess(t, m, "rclone", "serve", "webdav", t.TempDir(), "--addr", team, "--baseurl", "/team")
+	files, team := harness.FreeAddress(t), harness.FreeAddress(t)
+	harness.StartProcess(t, m, "rclone", "serve", "webdav", t.TempDir(), "--addr", files)
+	harness.StartProcess(t, m, "rclone", "serve", "webdav", t.TempDir(), "--addr", team, "--baseurl", "/team")
 	route("files", "http://"+files, "}]\nallow_paths: [semicolon]")
 	route("team", "http://"+team, "}]\nallow_paths: [semicolon]\npath: /team")
 
-	registry, npm := FreeAddress(t), FreeAddress(t)
+	registry, npm := harness.FreeAddress(t), harness.FreeAddress(t)
 	for name, text := range map[string]string{
 		"registry.yml": "version: 0.1\nstorage: {filesystem: {rootdir: " + t.TempDir() + "}}\nhttp: {addr: '" + registry + "'}\n",
 		"npm.yml": "storage: " + t.TempDir() + "\nlisten: http://" + npm + "\nuplinks: {}\n" +
@@ -463,9 +464,9 @@ func servePrograms(m *DevMesh, apps string) {
 			t.Fatal(err)
 		}
 	}
-	StartProcess(t, m, "docker-registry", "serve", "registry.yml")
-	StartProcess(t, m, "node", filepath.Join(apps, "node_modules/verdaccio/bin/verdaccio"), "--config", "npm.yml")
-	ListensOn(t, files, team, registry, npm)
+	harness.StartProcess(t, m, "docker-registry", "serve", "registry.yml")
+	harness.StartProcess(t, m, "node", filepath.Join(apps, "node_modules/verdaccio/bin/verdaccio"), "--config", "npm.yml")
+	harness.ListensOn(t, files, team, registry, npm)
 	route("registry", "http://"+registry, "}]")
 	route("npm", "http://"+npm, "}]\nallow_paths: [encoded_slash]")
 
@@ -480,7 +481,7 @@ func servePrograms(m *DevMesh, apps string) {
 	m.Run("key", "issue", "--service", "job", "--key-out", "job.key", "--wait")
 }
 
-func startUpstream(m *DevMesh, h http.Handler) string {
+func startUpstream(m *harness.DevMesh, h http.Handler) string {
 	s := httptest.NewServer(h)
 	m.T.Cleanup(s.Close)
 	return s.URL

@@ -10,6 +10,8 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // skewSource lets a process read from a file by how many seconds its wall clock is wrong. Writing the file
@@ -78,7 +80,7 @@ func buildSkewable(t testing.TB) string {
 	t.Helper()
 	buildingSkewable.Lock()
 	defer buildingSkewable.Unlock()
-	program := filepath.Join(os.Getenv(SharedDirVariable), "iapmesh-skewable")
+	program := filepath.Join(os.Getenv(harness.SharedDirVariable), "iapmesh-skewable")
 	if _, err := os.Stat(program); err == nil {
 		return program
 	}

@@ -30,6 +30,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
 )
@@ -41,14 +42,14 @@ const machineWithin = 10 * time.Minute
 // containers, and disks are files. The rest is here: instance metadata, IAM, DNS, autoscaling. Nothing leaves the
 // test's own network.
 type cloud struct {
-	CommandLine // of the administrator, in the directory of Terraform
-	t           *testing.T
-	network     *hosts.Network
-	office      *hosts.Host // of the administrator, AWS's API and the application
-	authority   *ca.Authority
-	image       string // directory
-	names       string // everybody's /etc/hosts
-	disks       string // directory
+	harness.CommandLine // of the administrator, in the directory of Terraform
+	t                   *testing.T
+	network             *hosts.Network
+	office              *hosts.Host // of the administrator, AWS's API and the application
+	authority           *ca.Authority
+	image               string // directory
+	names               string // everybody's /etc/hosts
+	disks               string // directory
 
 	mu        sync.Mutex
 	state     []awsResource
@@ -91,13 +92,13 @@ var awsNames = []string{"downloads.example.com", "kms.eu-west-1.amazonaws.com", 
 
 func newCloud(t *testing.T) *cloud {
 	t.Helper()
-	c := &cloud{CommandLine: NewCommandLine(t, t.TempDir(), t.TempDir()), t: t, image: t.TempDir(), disks: t.TempDir(),
+	c := &cloud{CommandLine: harness.NewCommandLine(t, t.TempDir(), t.TempDir()), t: t, image: t.TempDir(), disks: t.TempDir(),
 		names: filepath.Join(t.TempDir(), "hosts")}
 	var err error
 	c.authority, err = ca.Open(t.TempDir(), "example.com", "amazonaws.com")
 	c.must(err)
 	c.connectHosts()
-	c.must(Exec("tar", "-C", c.image, "-xf", os.Getenv("IAPMESH_DEBIAN_CLOUD")))
+	c.must(harness.Exec("tar", "-C", c.image, "-xf", os.Getenv("IAPMESH_DEBIAN_CLOUD")))
 	for name, text := range map[string]string{
 		"etc/apt/sources.list":              "",
 		"etc/ssl/certs/ca-certificates.crt": string(c.authority.CertPEM()),
@@ -113,9 +114,9 @@ func newCloud(t *testing.T) *cloud {
 	deb := c.only(release + "/*_amd64.deb")
 	content, err := os.ReadFile(deb)
 	c.must(errors.Join(err, os.CopyFS(filepath.Join(c.Dir, "modules"), os.DirFS("../deploy/terraform/modules")),
-		Exec("cp", "testdata/aws.tf", c.Dir), os.Symlink(Binary(t), filepath.Join(bin, "iapmesh"))))
+		harness.Exec("cp", "testdata/aws.tf", c.Dir), os.Symlink(harness.Binary(t), filepath.Join(bin, "iapmesh"))))
 	// With a mirror, each command would first compute the checksum of more than a gigabyte.
-	WriteFile(t, filepath.Join(bin, "terraformrc"), fmt.Sprintf(
+	harness.WriteFile(t, filepath.Join(bin, "terraformrc"), fmt.Sprintf(
 		"provider_installation {\n dev_overrides {\n \"hashicorp/aws\" = %q\n \"iapmesh/iapmesh\" = %q\n }\n}\n",
 		c.only(tools+"/plugins/*/hashicorp/aws/*/linux_amd64"), c.only(release+"/terraform/*/iapmesh/iapmesh/*/linux_amd64")))
 	const unasked = "-auto-approve -input=false -no-color -parallelism=50"
@@ -191,7 +192,7 @@ func (c *cloud) connectHosts() {
 // routeAll lets a host reach addresses outside of its own network.
 func (c *cloud) routeAll(host *hosts.Host) {
 	c.t.Helper()
-	c.must(host.Do(func() error { return Exec("ip", "route", "add", "default", "dev", "wan0") }))
+	c.must(host.Do(func() error { return harness.Exec("ip", "route", "add", "default", "dev", "wan0") }))
 }
 
 // serve serves HTTP, or HTTPS for some names.
@@ -220,7 +221,7 @@ func (c *cloud) does(script string) string {
 		err = cmd.Wait()
 	}
 	if err != nil {
-		c.t.Fatalf("%s: %v\n%s\n%s", script, err, Tail(stdout.String(), 100), &stderr)
+		c.t.Fatalf("%s: %v\n%s\n%s", script, err, harness.Tail(stdout.String(), 100), &stderr)
 	}
 	return strings.TrimSpace(stdout.String())
 }
@@ -270,11 +271,11 @@ func (c *cloud) bootControl(name string) *instance {
 	r := c.find("aws_instance", "iapmesh-"+name)
 	volume := c.find("aws_volume_attachment", r.ID).VolumeID
 	file := filepath.Join(c.disks, volume)
-	c.must(Exec("truncate", "--size=50G", file))
+	c.must(harness.Exec("truncate", "--size=50G", file))
 	out, err := exec.Command("losetup", "--find", "--show", file).Output()
 	c.must(err)
 	device := strings.TrimSpace(string(out))
-	c.t.Cleanup(func() { c.must(Exec("losetup", "--detach", device)) })
+	c.t.Cleanup(func() { c.must(harness.Exec("losetup", "--detach", device)) })
 	return c.boot(&instance{id: r.ID, region: r.Region, role: "iapmesh-" + r.Region + "-control", userData: r.UserData},
 		c.find("aws_network_interface", "iapmesh-"+name).PrivateIP,
 		"--bind="+device, "--bind="+device+`:/dev/block/7\:`+strings.TrimPrefix(device, "/dev/loop"), // as udev names it
@@ -317,13 +318,13 @@ func (c *cloud) boot(m *instance, address string, flags ...string) *instance {
 		"--volatile=overlay", "--machine", cgroup, "--hostname", m.id, "--boot", "--register=no", "--keep-unit",
 		"--quiet", "--console=pipe", "--resolv-conf=off", "--link-journal=no",
 		"--bind-ro=" + c.names + ":/etc/hosts"}, flags...)...)
-	console := &Output{}
+	console := &harness.Output{}
 	nspawn.Stdout, nspawn.Stderr = console, console
 	c.must(m.host.Start(nspawn))
 	m.stop = sync.OnceFunc(func() {
 		_ = nspawn.Process.Signal(syscall.SIGTERM) // like the power button
 		_ = nspawn.Wait()
-		_ = Exec("sh", "-c", `find /sys/fs/cgroup/"$0" /sys/fs/cgroup/*/"$0" -depth -type d -delete`, cgroup)
+		_ = harness.Exec("sh", "-c", `find /sys/fs/cgroup/"$0" /sys/fs/cgroup/*/"$0" -depth -type d -delete`, cgroup)
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		m.stopped = true
@@ -339,7 +340,7 @@ func (c *cloud) boot(m *instance, address string, flags ...string) *instance {
 		}
 		m.stop()
 	})
-	Eventually(c.t, machineWithin, m.id+" boots", func() error {
+	harness.Eventually(c.t, machineWithin, m.id+" boots", func() error {
 		pid, err := exec.Command("pgrep", "-x", "-P", strconv.Itoa(nspawn.Process.Pid), "systemd").Output()
 		m.init = strings.TrimSpace(string(pid))
 		return err
@@ -363,7 +364,7 @@ func (c *cloud) awaitMachines() {
 		}
 		m.checked = true
 		var result struct{ V1 struct{ Errors []string } }
-		Eventually(c.t, machineWithin, "cloud-init has ended on "+m.id, func() error {
+		harness.Eventually(c.t, machineWithin, "cloud-init has ended on "+m.id, func() error {
 			text, err := os.ReadFile("/proc/" + m.init + "/root/var/lib/cloud/data/result.json")
 			return errors.Join(err, json.Unmarshal(text, &result))
 		})
@@ -384,7 +385,7 @@ func (c *cloud) awaitMachines() {
 		if !inService {
 			c.t.Fatalf("%s has not told its group that it is ready", m.id)
 		}
-		Eventually(c.t, time.Minute, m.id+" passes the health check", func() error { return c.checkHealth(m) })
+		harness.Eventually(c.t, time.Minute, m.id+" passes the health check", func() error { return c.checkHealth(m) })
 		c.balancerUses(m, true)
 	}
 }

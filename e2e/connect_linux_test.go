@@ -8,13 +8,15 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // TestConnectInATerminal presses Ctrl-C in a program that connect runs. The mesh is one of 0.2, whose
 // nodes do not know the question for a route's scheme.
 func TestConnectInATerminal(t *testing.T) {
 	t.Parallel()
-	m := StartMeshOf(t, Release02(t))
+	m := harness.StartMeshOf(t, harness.Release02(t))
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -27,18 +29,18 @@ func TestConnectInATerminal(t *testing.T) {
 		}
 	}()
 	_, port, _ := net.SplitHostPort(l.Addr().String())
-	WriteFile(t, m.Dir+"/tcp.yaml", fmt.Sprintf("{kind: Route, name: tcp, hosts: [echo.localhost], "+
+	harness.WriteFile(t, m.Dir+"/tcp.yaml", fmt.Sprintf("{kind: Route, name: tcp, hosts: [echo.localhost], "+
 		"upstreams: [{url: 'tcp://%s'}], identity_providers: [dev], allow: [{authenticated: true}]}", l.Addr()))
 	m.Run("apply", "-f", "tcp.yaml", "--wait")
 	env := append(slices.Clone(m.Env), "SSL_CERT_FILE="+m.CAFile)
 	signsInCommandLine(m.Person("ana"), m.In("eu-west"), "echo.localhost", env)
 
-	cmd := exec.Command(Binary(t), "connect", "echo.localhost:"+port, "--", "bash", "-c", `
+	cmd := exec.Command(harness.Binary(t), "connect", "echo.localhost:"+port, "--", "bash", "-c", `
 		trap 'n=$((n + 1))' INT
 		sh -c 'printf "Press: "; read -r line'
 		echo "$(cat </dev/tcp/$IAPMESH_CONNECT_HOST/$IAPMESH_CONNECT_PORT) after $n"; exit 7`)
 	cmd.Env = env
-	term := OpenTerminal(t, cmd)
+	term := harness.OpenTerminal(t, cmd)
 	term.Awaits("Press")
 	term.Types("\x03")
 	if shown := term.Ends(7); !strings.Contains(shown, "hello after 1") {

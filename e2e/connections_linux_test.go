@@ -3,6 +3,8 @@ package e2e_test
 import (
 	"regexp"
 	"strings"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // isEndedByAnAdministrator has a terminal that goes through two regions.
@@ -19,8 +21,8 @@ func (s *sshStory) isEndedByAnAdministrator() {
 		"delete", "connection", id, "--reason", "the server restarts")
 
 	term = s.opensTerminal("ssh -N " + deploy) // it has no standard error of a session
-	Eventually(s.t, DoneWithin, "ssh logs in", func() error {
-		return Contains(s.Run("get", "connections"), " deploy ")
+	harness.Eventually(s.t, harness.DoneWithin, "ssh logs in", func() error {
+		return harness.Contains(s.Run("get", "connections"), " deploy ")
 	})
 	s.ends(term, "ended by an administrator: no forwarding today",
 		"delete", "connection", strings.Fields(s.Run("get", "connections", "-o", "name"))[0], "--reason", "no forwarding today")
@@ -29,7 +31,7 @@ func (s *sshStory) isEndedByAnAdministrator() {
 // isEndedByAnAdministrator has psql wait for a statement.
 func (s *postgresStory) isEndedByAnAdministrator() {
 	s.t.Helper()
-	psql, out := s.ana.command(postgresHost, `psql -XAt -U reader -c 'SELECT pg_sleep(1000)'`), &Output{}
+	psql, out := s.ana.command(postgresHost, `psql -XAt -U reader -c 'SELECT pg_sleep(1000)'`), &harness.Output{}
 	psql.Stderr = out
 	if err := psql.Start(); err != nil {
 		s.t.Fatal(err)
@@ -43,7 +45,7 @@ func (s *postgresStory) isEndedByAnAdministrator() {
 	s.mesh.Run("delete", "connection", row[1], "--reason", "it blocks the release")
 	s.awaitSleepers(0)
 	_ = psql.Wait() // it fails
-	if err := Contains(out.String(), "FATAL:  iapmesh: An administrator has ended the connection: it blocks the release"); err != nil {
+	if err := harness.Contains(out.String(), "FATAL:  iapmesh: An administrator has ended the connection: it blocks the release"); err != nil {
 		s.t.Error(err)
 	}
 }
@@ -56,7 +58,7 @@ func (s *mysqlStory) isEndedByAnAdministrator() {
 	s.mesh.Run("delete", "connection", newest, "--reason", "it blocks the release")
 	s.awaitEndless(0)
 	_ = cmd.Wait() // it fails
-	if err := Contains(out.String(), "iapmesh: An administrator has ended the connection: it blocks the release"); err != nil {
+	if err := harness.Contains(out.String(), "iapmesh: An administrator has ended the connection: it blocks the release"); err != nil {
 		s.t.Error(err)
 	}
 }

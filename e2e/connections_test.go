@@ -9,6 +9,8 @@ import (
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
 	"github.com/coder/websocket"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // endsAConnection has two tunnels to another region. That of ana stays open.
@@ -16,7 +18,7 @@ func (b *checkedBrowser) endsAConnection() {
 	west, server := b.mesh.In("eu-west"), httptest.NewServer(http.NotFoundHandler())
 	b.t.Cleanup(server.Close)
 	address, route := server.Listener.Addr().String(), filepath.Join(b.t.TempDir(), "route.yaml")
-	WriteFile(b.t, route, `{kind: Route, name: cache, hosts: [`+b.mesh.Hosts.Echo+`], identity_providers: [dev],
+	harness.WriteFile(b.t, route, `{kind: Route, name: cache, hosts: [`+b.mesh.Hosts.Echo+`], identity_providers: [dev],
  upstreams: [{url: "tcp://`+address+`", region: us-east}], allow: [{authenticated: true}]}`)
 	b.mesh.Run("apply", "-f", route, "--wait")
 	b.visits(west.Console + "/connections")

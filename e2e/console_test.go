@@ -18,6 +18,8 @@ import (
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
 	"golang.org/x/oauth2"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // TestConsole is a day of an owner at the console, and the pages that users meet. axe-core checks each page in
@@ -101,7 +103,7 @@ func (b *checkedBrowser) appliesAChange() {
 	b.checks("changed", "The change is in force on 3 of 3 nodes", "In group dev/engineering")
 }
 
-func (b *checkedBrowser) endsASession(bob *Person) {
+func (b *checkedBrowser) endsASession(bob *harness.Person) {
 	west := b.mesh.In("eu-west")
 	b.clicks("Sessions")
 	b.checks("sessions", "2 users are signed in", "Live.")
@@ -168,7 +170,7 @@ func (b *checkedBrowser) seesThePagesOfUsers() {
 	}
 	const image = `'<svg xmlns="http://www.w3.org/2000/svg" width="9" height="9"><circle r="9"/></svg>'`
 	branded := filepath.Join(b.t.TempDir(), "mesh.yaml")
-	WriteFile(b.t, branded, strings.NewReplacer(
+	harness.WriteFile(b.t, branded, strings.NewReplacer(
 		"\nconsole:", "\norganization: {name: Example Company, logo: "+image+"}\nconsole:",
 		"\ntitle: Echo", "\ntitle: Echo\nicon: "+image,
 	).Replace(string(original))+`
@@ -267,13 +269,13 @@ func openCheckedBrowser(t *testing.T) *checkedBrowser {
 	t.Helper()
 	path, err := exec.LookPath("chromium-headless-shell")
 	if err != nil {
-		Lacks(t, "chromium-headless-shell")
+		harness.Lacks(t, "chromium-headless-shell")
 	}
 	axe, err := os.ReadFile(os.Getenv("IAPMESH_AXE"))
 	if err != nil {
-		Lacks(t, "axe-core, which make e2e installs with npm")
+		harness.Lacks(t, "axe-core, which make e2e installs with npm")
 	}
-	return (&checkedBrowser{&browser{t: t, mesh: StartMesh(t)}, path, string(axe)}).beside()
+	return (&checkedBrowser{&browser{t: t, mesh: harness.StartMesh(t)}, path, string(axe)}).beside()
 }
 
 // beside starts another browser, for another person.
@@ -312,7 +314,7 @@ func (b *checkedBrowser) clicks(text string) {
 	b.t.Helper()
 	ask := func(what, script string) {
 		b.t.Helper()
-		Eventually(b.t, pageWithin, what, func() error {
+		harness.Eventually(b.t, pageWithin, what, func() error {
 			ctx, cancel := context.WithTimeout(b.ctx, pageWithin)
 			defer cancel()
 			ok, err := chromedp.Run(ctx, chromedp.Evaluate[bool](script))

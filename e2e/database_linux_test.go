@@ -17,13 +17,14 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
 // databaseStory is what the stories of PostgreSQL and MySQL share. Their route is called orders.
 type databaseStory struct {
 	t         testing.TB
-	mesh      *DevMesh
+	mesh      *harness.DevMesh
 	programs  string // of the server, and of the users
 	dir       string // of the server
 	port      string
@@ -36,7 +37,7 @@ const databaseHost = "db.localhost"
 
 func newDatabaseStory(t testing.TB, programs string) *databaseStory {
 	t.Helper()
-	s := &databaseStory{t: t, programs: programs, port: FreePort(t), password: rand.Text()}
+	s := &databaseStory{t: t, programs: programs, port: harness.FreePort(t), password: rand.Text()}
 	authority, err := ca.Open(t.TempDir(), "127.0.0.0/8")
 	if err == nil {
 		s.dir, err = os.MkdirTemp("", "iapmesh-database-") // the server cannot enter that of the test
@@ -57,7 +58,7 @@ func (s *databaseStory) runsServer(server *exec.Cmd, end syscall.Signal) {
 	s.t.Helper()
 	owner, err := accounts.Lookup("nobody")
 	if err != nil {
-		Lacks(s.t, "the user nobody")
+		harness.Lacks(s.t, "the user nobody")
 	}
 	uid, err1 := strconv.Atoi(owner.Uid)
 	gid, err2 := strconv.Atoi(owner.Gid)
@@ -65,7 +66,7 @@ func (s *databaseStory) runsServer(server *exec.Cmd, end syscall.Signal) {
 	for _, name := range append(files, s.dir) {
 		err = errors.Join(err, os.Chown(name, uid, gid))
 	}
-	out := &Output{}
+	out := &harness.Output{}
 	server.Dir, server.Stdout, server.Stderr = s.dir, out, out
 	server.SysProcAttr = &syscall.SysProcAttr{
 		Credential: &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}, Pdeathsig: end,
@@ -76,7 +77,7 @@ func (s *databaseStory) runsServer(server *exec.Cmd, end syscall.Signal) {
 	s.t.Cleanup(func() {
 		_ = server.Process.Signal(end)
 		if err := server.Wait(); s.t.Failed() {
-			s.t.Logf("the database ended with %v, after\n%s", err, Tail(out.String(), 30))
+			s.t.Logf("the database ended with %v, after\n%s", err, harness.Tail(out.String(), 30))
 		}
 	})
 }
@@ -84,7 +85,7 @@ func (s *databaseStory) runsServer(server *exec.Cmd, end syscall.Signal) {
 // databaseUser is a user who has signed in on the command line.
 type databaseUser struct {
 	db     *databaseStory
-	person *Person
+	person *harness.Person
 	home   string
 	env    []string
 	flags  []string // of connect with a program
@@ -102,7 +103,7 @@ func (s *databaseStory) signsIn(name string, env ...string) *databaseUser {
 // command is a script that runs under iapmesh connect.
 func (u *databaseUser) command(host, script string) *exec.Cmd {
 	args := slices.Concat([]string{"connect", host + ":" + u.db.port}, u.flags, []string{"--", "bash", "-eo", "pipefail", "-c", script})
-	cmd := exec.CommandContext(u.db.t.Context(), Binary(u.db.t), args...)
+	cmd := exec.CommandContext(u.db.t.Context(), harness.Binary(u.db.t), args...)
 	cmd.Dir, cmd.Env = u.home, u.env
 	return cmd
 }
@@ -127,14 +128,14 @@ func (u *databaseUser) isRefused(host, script, why string) {
 // opensPort runs iapmesh connect --listen, and waits until what that prints matches a pattern.
 func (u *databaseUser) opensPort(host, pattern string) (_ *os.Process, port string, match []string) {
 	u.db.t.Helper()
-	port, out := FreePort(u.db.t), &Output{}
-	cmd := exec.CommandContext(u.db.t.Context(), Binary(u.db.t), "connect", host+":"+u.db.port, "--listen", "127.0.0.1:"+port)
+	port, out := harness.FreePort(u.db.t), &harness.Output{}
+	cmd := exec.CommandContext(u.db.t.Context(), harness.Binary(u.db.t), "connect", host+":"+u.db.port, "--listen", "127.0.0.1:"+port)
 	cmd.Env, cmd.Stderr = u.env, out
 	if err := cmd.Start(); err != nil {
 		u.db.t.Fatal(err)
 	}
 	u.db.t.Cleanup(func() { _ = cmd.Wait() })
-	Eventually(u.db.t, ReadyWithin, "connect listens", func() error {
+	harness.Eventually(u.db.t, harness.ReadyWithin, "connect listens", func() error {
 		match = regexp.MustCompile(pattern).FindStringSubmatch(out.String())
 		if match == nil {
 			return errors.New(out.String())
@@ -148,7 +149,7 @@ func (u *databaseUser) opensPort(host, pattern string) (_ *os.Process, port stri
 // spaces between them. It returns the request id of the first.
 func (u *databaseUser) hasRecorded(patterns ...string) (id string) {
 	u.db.t.Helper()
-	Eventually(u.db.t, DoneWithin, "the statements are in the audit log", func() error {
+	harness.Eventually(u.db.t, harness.DoneWithin, "the statements are in the audit log", func() error {
 		out, err := u.db.mesh.Try("audit", "query", "--kind", "event", "--route", "orders", "--user", u.person.Username,
 			"--limit", "0", "-o", "json")
 		if strings.Contains(out, u.db.password) || strings.Contains(out, "top-secret") {
@@ -173,7 +174,7 @@ func (u *databaseUser) hasRecorded(patterns ...string) (id string) {
 		for _, pattern := range slices.Backward(patterns) {
 			i := slices.IndexFunc(lines, regexp.MustCompile(pattern).MatchString)
 			if i < 0 {
-				return errors.Join(err, fmt.Errorf("none matches %s; the last are\n%s", pattern, Tail(strings.Join(lines, "\n"), 40)))
+				return errors.Join(err, fmt.Errorf("none matches %s; the last are\n%s", pattern, harness.Tail(strings.Join(lines, "\n"), 40)))
 			}
 			id = ids[i]
 		}

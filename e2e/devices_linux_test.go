@@ -17,6 +17,8 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 const (
@@ -29,7 +31,7 @@ const (
 func TestDeviceInChromium(t *testing.T) {
 	t.Parallel()
 	program(t, "chromium", "debian")
-	m := StartMesh(t)
+	m := harness.StartMesh(t)
 	west := m.In("eu-west")
 	m.Run("apply", "-f", "devices.yaml", "--wait")
 	deviceURL := "https://" + m.Hosts.SignIn + ":" + portAfter(t, west.Proxy, 20)
@@ -37,7 +39,7 @@ func TestDeviceInChromium(t *testing.T) {
 	l.stepsUp(west.URL(m.Hosts.Echo, ""))
 	terminal := l.signsInACommandLine(west.URL(m.Hosts.Echo, ""), "laptops/dev-laptop")
 	terminal.asks(m.In("us-east").URL(m.Hosts.Echo, "/strong/device"), http.StatusOK)
-	Eventually(t, DoneWithin, "doctor has no finding, and so no warning", func() error {
+	harness.Eventually(t, harness.DoneWithin, "doctor has no finding, and so no warning", func() error {
 		out, err := m.Try("doctor", "-o", "wide")
 		if err != nil || !strings.Contains(out, "OK: device_url "+deviceURL) {
 			return errors.Join(err, errors.New(out))
@@ -65,7 +67,7 @@ func TestDevicesByOthers(t *testing.T) {
 	t.Run("nginx gives the status of a refusal", c.refusesByNginx)
 	for _, b := range []struct {
 		name  string
-		start func(*testing.T, *DevMesh, enrolment) *laptop
+		start func(*testing.T, *harness.DevMesh, enrolment) *laptop
 	}{{"chromium", startChromium}, {"firefox", startFirefox}} {
 		managed, other := enrolment{c.deviceURL, "MDM", c.laptop}, enrolment{c.deviceURL, "MDM", ""}
 		t.Run(b.name+"/managed", func(t *testing.T) {
@@ -76,7 +78,7 @@ func TestDevicesByOthers(t *testing.T) {
 			before := c.misdirected()
 			l.visits(c.deviceURL) // on the connection to the application, which is still open
 			l.reads("This is a managed device", "laptops/C02XK1")
-			Eventually(t, DoneWithin, "the node has counted a 421", func() error {
+			harness.Eventually(t, harness.DoneWithin, "the node has counted a 421", func() error {
 				if c.misdirected() == before {
 					return errors.New("the browser has reused no connection")
 				}
@@ -136,20 +138,20 @@ func (l *laptop) stepsUp(origin string) {
 
 // userTerminal runs the commands of a user who has signed in at a host.
 type userTerminal struct {
-	CommandLine
-	mesh *DevMesh
+	harness.CommandLine
+	mesh *harness.DevMesh
 	host string // with its port
 }
 
 // logsIn runs `iapmesh login`. inBrowser gets the address that it prints, and returns what to enter.
 func (l *laptop) logsIn(origin string, flags []string, inBrowser func(address string) string) *userTerminal {
 	l.t.Helper()
-	u := &userTerminal{CommandLine: NewCommandLine(l.t, l.mesh.Dir, l.t.TempDir()), mesh: l.mesh,
+	u := &userTerminal{CommandLine: harness.NewCommandLine(l.t, l.mesh.Dir, l.t.TempDir()), mesh: l.mesh,
 		host: strings.TrimPrefix(origin, "https://")}
 	u.Env = append(u.Env, "SSL_CERT_FILE="+l.mesh.CAFile, "PATH=") // it finds no browser to open
 	ctx, cancel := context.WithTimeout(l.t.Context(), 3*pageWithin)
 	defer cancel()
-	cmd := exec.CommandContext(ctx, Binary(l.t), append([]string{"login", u.host}, flags...)...)
+	cmd := exec.CommandContext(ctx, harness.Binary(l.t), append([]string{"login", u.host}, flags...)...)
 	cmd.Env = u.Env
 	keys, err := cmd.StdinPipe()
 	if err != nil {
@@ -212,9 +214,9 @@ func (u *userTerminal) asks(address string, want int) {
 func (u *userTerminal) connects(application string) (string, error) {
 	host, _, _ := net.SplitHostPort(u.host)
 	_, port, _ := net.SplitHostPort(application)
-	ctx, cancel := context.WithTimeout(u.T.Context(), RequestWithin)
+	ctx, cancel := context.WithTimeout(u.T.Context(), harness.RequestWithin)
 	defer cancel()
-	cmd := exec.CommandContext(ctx, Binary(u.T), "connect", net.JoinHostPort(host, port))
+	cmd := exec.CommandContext(ctx, harness.Binary(u.T), "connect", net.JoinHostPort(host, port))
 	cmd.Env, cmd.Stdin = u.Env, strings.NewReader("GET /hello HTTP/1.0\r\n\r\n")
 	out, err := cmd.CombinedOutput()
 	return string(out), err
@@ -233,8 +235,8 @@ func portAfter(t *testing.T, address string, offset int) string {
 
 // deviceMesh is a mesh with a CA for devices, a load balancer and an ingress.
 type deviceMesh struct {
-	*DevMesh
-	balancer, nginx Region
+	*harness.DevMesh
+	balancer, nginx harness.Region
 	deviceURL       string
 	laptop          string // PKCS #12
 	application     string // address
@@ -317,7 +319,7 @@ backend devices
 
 func startDeviceMesh(t *testing.T) *deviceMesh {
 	t.Helper()
-	m := StartMesh(t)
+	m := harness.StartMesh(t)
 	west, east := m.In("eu-west"), m.In("us-east")
 	c := &deviceMesh{DevMesh: m, balancer: west, nginx: west, laptop: filepath.Join(m.Dir, "C02XK1.p12")}
 	// The provider knows ten ports where users come back to; the nodes have the first three.
@@ -337,16 +339,16 @@ func startDeviceMesh(t *testing.T) *deviceMesh {
 	c.application = regexp.MustCompile(`http://([^, ]+), region: eu-west`).FindStringSubmatch(text)[1]
 	text = regexp.MustCompile(`device_url: \S+`).ReplaceAllString(text,
 		"ingresses: [127.0.0.0/8]\ndevice_url: "+c.deviceURL)
-	WriteFile(t, m.MeshYAML, text+strings.NewReplacer("APPLICATION", c.application,
+	harness.WriteFile(t, m.MeshYAML, text+strings.NewReplacer("APPLICATION", c.application,
 		"AUTHORITY", strconv.Quote(textOf(t, filepath.Join(m.Dir, "mdm.crt")))).Replace(deviceResources))
 	m.Run("apply", "-f", m.MeshYAML, "--wait")
 
 	// One region asks for the certificate, and another one signs the user in.
-	WriteFile(t, filepath.Join(m.Dir, "haproxy.cfg"), strings.NewReplacer("ADDRESS", c.balancer.Proxy,
+	harness.WriteFile(t, filepath.Join(m.Dir, "haproxy.cfg"), strings.NewReplacer("ADDRESS", c.balancer.Proxy,
 		"PROXY", west.Proxy, "DEVICE", "127.0.0.1:"+portAfter(t, east.Proxy, 20)).Replace(passThrough))
-	StartProcess(t, m, program(t, "haproxy", "debian"), "-db", "-f", "haproxy.cfg")
+	harness.StartProcess(t, m, program(t, "haproxy", "debian"), "-db", "-f", "haproxy.cfg")
 	for _, host := range []string{deviceHost, laptopsHost} {
-		Eventually(t, DoneWithin, "the certificate covers "+host, func() error {
+		harness.Eventually(t, harness.DoneWithin, "the certificate covers "+host, func() error {
 			_, err := c.wantsCertificate(t.Context(), host)
 			return err
 		})
@@ -360,10 +362,10 @@ func startDeviceMesh(t *testing.T) *deviceMesh {
 		"/etc/ssl/certs/ca-certificates.crt", m.CAFile,
 		"billing.example.com", nginxHost, "auth.example.com", m.Hosts.SignIn,
 	).Replace(strings.Join(examples(t, textOf(t, "../docs/ingress.md"), "nginx"), "\n"))
-	WriteFile(t, filepath.Join(m.Dir, "nginx.conf"),
+	harness.WriteFile(t, filepath.Join(m.Dir, "nginx.conf"),
 		"daemon off;\nuser root;\npid nginx.pid;\nevents {}\nhttp {\naccess_log off;\n"+servers+"}\n")
-	StartProcess(t, m, program(t, "nginx", "debian"), "-p", m.Dir, "-e", "stderr", "-c", "nginx.conf")
-	ListensOn(t, c.nginx.Proxy)
+	harness.StartProcess(t, m, program(t, "nginx", "debian"), "-p", m.Dir, "-e", "stderr", "-c", "nginx.conf")
+	harness.ListensOn(t, c.nginx.Proxy)
 	return c
 }
 

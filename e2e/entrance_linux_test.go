@@ -11,6 +11,7 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
 )
 
@@ -30,10 +31,10 @@ const (
 )
 
 type sitesStory struct {
-	*DevMesh
+	*harness.DevMesh
 	t               *testing.T
 	natted, proxied *plant
-	ana             *Person
+	ana             *harness.Person
 	ssh             *sshStory
 	postgres        *postgresStory
 }
@@ -41,13 +42,13 @@ type sitesStory struct {
 func TestSitesBehindNATAndSquid(t *testing.T) {
 	t.Parallel()
 	if _, err := os.Stat(squidProgram); err != nil {
-		Lacks(t, "squid")
+		harness.Lacks(t, "squid")
 	}
-	old, programs := Release03(t), debianPostgres(t)
-	if !InOwnNetwork(t) {
+	old, programs := harness.Release03(t), debianPostgres(t)
+	if !harness.InOwnNetwork(t) {
 		return
 	}
-	s := &sitesStory{DevMesh: StartMeshOf(t, Binary(t), JoinableBy("0.3")), t: t}
+	s := &sitesStory{DevMesh: harness.StartMeshOf(t, harness.Binary(t), harness.JoinableBy("0.3")), t: t}
 	s.ana = s.Person("ana")
 	s.buildNetwork()
 	squidLog := s.startSquid()
@@ -67,7 +68,7 @@ func TestSitesBehindNATAndSquid(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	WriteFile(t, s.MeshYAML, strings.Replace(string(meshYAML), "\nname: mesh\n", "\nname: mesh\nentrance: "+entranceIP+"\n", 1))
+	harness.WriteFile(t, s.MeshYAML, strings.Replace(string(meshYAML), "\nname: mesh\n", "\nname: mesh\nentrance: "+entranceIP+"\n", 1))
 	if _, err := s.Try("apply", "-f", s.MeshYAML); err == nil || !strings.Contains(err.Error(), "these nodes lack: direct.") {
 		t.Fatalf("the entrance beside an old site: %v", err)
 	}
@@ -75,12 +76,12 @@ func TestSitesBehindNATAndSquid(t *testing.T) {
 	legacy.ends(syscall.SIGTERM)
 	legacy.program = ""
 	legacy.starts()
-	Eventually(t, DoneWithin, "the entrance is on", func() error {
+	harness.Eventually(t, harness.DoneWithin, "the entrance is on", func() error {
 		_, err := s.Try("apply", "-f", s.MeshYAML, "--wait")
 		return err
 	})
 
-	same := func(testing.TB) *DevMesh { return s.DevMesh }
+	same := func(testing.TB) *harness.DevMesh { return s.DevMesh }
 	s.ssh, s.postgres = startSSHStoryIn(t, same, ""), startPostgresStoryIn(t, same, programs)
 	for name, cidrs := range map[string]string{"outer": outerAddress + "/32", "inner": "192.168.0.0/16,127.0.0.0/8," + entranceIP + "/32"} {
 		s.Run("key", "issue", "--name", name, "--private", "--region", "plant", "--routes", plantRoutes, "--max-uses", "2",
@@ -95,12 +96,12 @@ func TestSitesBehindNATAndSquid(t *testing.T) {
 	} {
 		t.Log("a site on " + way.name)
 		start := func(name, key string) *plantProxy {
-			return s.startSite(&plantProxy{plant: way.at, name: name, moreEnv: WithProxy(nil, way.proxy)},
+			return s.startSite(&plantProxy{plant: way.at, name: name, moreEnv: harness.WithProxy(nil, way.proxy)},
 				"region: plant, entrance: "+way.entrance+", join: {key: {file: "+key+".key}}")
 		}
 		refused := start(way.name+"-refused", "inner")
-		Eventually(t, DoneWithin, "--cidr sees the outer address", func() error {
-			return Contains(refused.out.String(), "source_cidrs: "+outerAddress+" is in none of")
+		harness.Eventually(t, harness.DoneWithin, "--cidr sees the outer address", func() error {
+			return harness.Contains(refused.out.String(), "source_cidrs: "+outerAddress+" is in none of")
 		})
 		refused.ends(syscall.SIGKILL)
 		site := start(way.name, "outer")
@@ -122,14 +123,14 @@ func TestSitesBehindNATAndSquid(t *testing.T) {
 	if out := s.natted.on(nil, "nft list table ip t"); strings.Contains(out, "packets 0 ") {
 		t.Errorf("the load balancer has not used both proxies:\n%s", out)
 	}
-	Eventually(t, DoneWithin, "Squid has logged its tunnels", func() error {
+	harness.Eventually(t, harness.DoneWithin, "Squid has logged its tunnels", func() error {
 		log, _ := os.ReadFile(squidLog)
 		for line := range strings.Lines(string(log)) {
 			if !strings.Contains(line, " CONNECT "+entranceName+":443 ") && strings.HasSuffix(line, "\n") {
 				t.Fatalf("Squid got more than connections to the entrance: %s", line)
 			}
 		}
-		return Contains(string(log), "TCP_TUNNEL/200")
+		return harness.Contains(string(log), "TCP_TUNNEL/200")
 	})
 }
 
@@ -185,8 +186,8 @@ func (s *sitesStory) startSquid() (log string) {
 	if err != nil {
 		s.t.Fatal(err)
 	}
-	WriteFile(s.t, dir+"/hosts", entranceIP+" "+entranceName+"\n")
-	WriteFile(s.t, dir+"/squid.conf", strings.NewReplacer(
+	harness.WriteFile(s.t, dir+"/hosts", entranceIP+" "+entranceName+"\n")
+	harness.WriteFile(s.t, dir+"/squid.conf", strings.NewReplacer(
 		"\nhttp_port 3128\n", "\nhttp_port "+squidAddress+"\n",
 		"\ninclude /etc/squid/conf.d/*.conf\n", "\nhttp_access allow localnet\n",
 	).Replace(string(debian))+strings.ReplaceAll(`
@@ -204,28 +205,28 @@ func (s *sitesStory) startSquid() (log string) {
 	// Squid gives up root, and with that the signal at its parent's death. So a shell stays, and the namespace ends with it.
 	cmd := exec.CommandContext(s.t.Context(), "unshare", "--mount", "--pid", "--kill-child", "sh", "-ec",
 		`chown -R proxy .; mount -t tmpfs none /dev/shm; "$0" -N -d 1 -f "$PWD/squid.conf"; exit`, squidProgram)
-	out := &Output{}
+	out := &harness.Output{}
 	cmd.Dir, cmd.Stdout, cmd.Stderr = dir, out, out
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	if err := s.natted.machine.Start(cmd); err != nil {
 		s.t.Fatal(err)
 	}
 	s.t.Cleanup(func() { _ = cmd.Wait() })
-	Eventually(s.t, DoneWithin, "Squid listens", func() error { return Contains(out.String(), "Accepting HTTP Socket connections") })
+	harness.Eventually(s.t, harness.DoneWithin, "Squid listens", func() error { return harness.Contains(out.String(), "Accepting HTTP Socket connections") })
 	return filepath.Join(dir, "access.log")
 }
 
 // startSite starts a proxy that dials out, with more fields of node.yaml.
 func (s *sitesStory) startSite(p *plantProxy, fields string) *plantProxy {
 	s.t.Helper()
-	WriteFile(s.t, filepath.Join(s.Dir, p.name+".yaml"),
+	harness.WriteFile(s.t, filepath.Join(s.Dir, p.name+".yaml"),
 		fmt.Sprintf("{name: %s, data_dir: %[1]s, dial_out: true, stop_delay: 0s, %s}", p.name, fields))
-	p.out = &Output{}
+	p.out = &harness.Output{}
 	p.starts()
 	s.t.Cleanup(func() {
 		p.ends(syscall.SIGKILL)
-		if Healthy(s.t, p.out.String()); s.t.Failed() {
-			s.t.Logf("the last of what %s printed:\n%s", p.name, Tail(p.out.String(), 30))
+		if harness.Healthy(s.t, p.out.String()); s.t.Failed() {
+			s.t.Logf("the last of what %s printed:\n%s", p.name, harness.Tail(p.out.String(), 30))
 		}
 	})
 	return p
@@ -240,7 +241,7 @@ func (s *sitesStory) offersHTTP(region, text string, at *plant) {
 	app.Listener = at.listenAt(siteApp)
 	app.Start()
 	s.t.Cleanup(app.Close)
-	WriteFile(s.t, filepath.Join(s.Dir, "app.yaml"), fmt.Sprintf("{kind: Route, name: %s-app, hosts: [%[1]s.localhost], "+
+	harness.WriteFile(s.t, filepath.Join(s.Dir, "app.yaml"), fmt.Sprintf("{kind: Route, name: %s-app, hosts: [%[1]s.localhost], "+
 		"upstreams: [{url: '%s', region: %[1]s}], identity_providers: [dev], allow: [{emails: [ana@example.com]}]}", region, app.URL))
 	s.Run("apply", "-f", "app.yaml", "--wait")
 }
@@ -249,10 +250,10 @@ func (s *sitesStory) offersHTTP(region, text string, at *plant) {
 func (s *sitesStory) isServedBy(region, text string) {
 	s.t.Helper()
 	host := region + ".localhost"
-	var last Answer
+	var last harness.Answer
 	for _, r := range s.Regions {
 		in := s.In(r.Name)
-		Eventually(s.t, DoneWithin, text+" serves in "+r.Name, func() (err error) {
+		harness.Eventually(s.t, harness.DoneWithin, text+" serves in "+r.Name, func() (err error) {
 			if last, err = s.ana.Tries(in, host, "/"); err == nil && last.Status == http.StatusUnauthorized {
 				s.ana.SignsInAt(in.URL(host, "/"))
 			}
@@ -262,9 +263,9 @@ func (s *sitesStory) isServedBy(region, text string) {
 			return err
 		})
 	}
-	Eventually(s.t, DoneWithin, "the record of "+text+" arrives", func() error {
+	harness.Eventually(s.t, harness.DoneWithin, "the record of "+text+" arrives", func() error {
 		out, _ := s.Try("audit", "query", "--request", last.ID, "-o", "json")
-		return Contains(out, `"region":"`+region+`"`)
+		return harness.Contains(out, `"region":"`+region+`"`)
 	})
 }
 

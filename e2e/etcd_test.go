@@ -26,6 +26,8 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // TestMeshMovesToEtcdAndBack moves a mesh that is in use to an etcd of three members, fills it, holds the
@@ -33,9 +35,9 @@ import (
 func TestMeshMovesToEtcdAndBack(t *testing.T) {
 	program, err := exec.LookPath("etcd")
 	if err != nil {
-		Lacks(t, "etcd (Debian's package etcd-server)")
+		harness.Lacks(t, "etcd (Debian's package etcd-server)")
 	}
-	m := StartMesh(t)
+	m := harness.StartMesh(t)
 	ana, bob := m.Person("ana"), m.Person("bob")
 	ana.SignsIn(m.In("eu-west"), m.Hosts.Echo)
 	bob.SignsIn(m.In("us-east"), m.Hosts.Echo)
@@ -82,7 +84,7 @@ func TestMeshMovesToEtcdAndBack(t *testing.T) {
 const etcdQuota = 8 << 20
 
 // revokesWhileEtcdIsFull uses up the quota of etcd, blocks a user by their e-mail address, and makes room.
-func revokesWhileEtcdIsFull(m *DevMesh, etcd *clientv3.Client) {
+func revokesWhileEtcdIsFull(m *harness.DevMesh, etcd *clientv3.Client) {
 	t, ctx := m.T, m.T.Context()
 	t.Helper()
 	must := func(_ any, err error) {
@@ -93,11 +95,11 @@ func revokesWhileEtcdIsFull(m *DevMesh, etcd *clientv3.Client) {
 	}
 	mallory := m.Person("mallory")
 	mallory.SignsIn(m.In("eu-west"), m.Hosts.Echo)
-	Eventually(t, DoneWithin, "the control nodes know mallory", func() error {
+	harness.Eventually(t, harness.DoneWithin, "the control nodes know mallory", func() error {
 		_, err := m.Try("access", mallory.Username)
 		return err
 	})
-	Eventually(t, LoadWithin, "etcd is full", func() error {
+	harness.Eventually(t, harness.LoadWithin, "etcd is full", func() error {
 		for range etcdQuota >> 19 {
 			if _, err := etcd.Put(ctx, "ballast", strings.Repeat("x", 1<<20)); errors.Is(err, rpctypes.ErrNoSpace) {
 				return nil
@@ -112,7 +114,7 @@ func revokesWhileEtcdIsFull(m *DevMesh, etcd *clientv3.Client) {
 	}
 	t.Log(out)
 	for _, r := range m.Regions {
-		Eventually(t, DoneWithin, r.Name+" refuses mallory", func() error {
+		harness.Eventually(t, harness.DoneWithin, r.Name+" refuses mallory", func() error {
 			a, err := mallory.Tries(m.In(r.Name), m.Hosts.Echo, "/hello")
 			if err == nil && a.Status != http.StatusUnauthorized {
 				err = fmt.Errorf("status %d", a.Status)
@@ -128,7 +130,7 @@ func revokesWhileEtcdIsFull(m *DevMesh, etcd *clientv3.Client) {
 		must(etcd.Defragment(ctx, member))
 	}
 	must(etcd.AlarmDisarm(ctx, &clientv3.AlarmMember{}))
-	Eventually(t, DoneWithin, "the block is committed", func() error {
+	harness.Eventually(t, harness.DoneWithin, "the block is committed", func() error {
 		found, err := etcd.Get(ctx, "", clientv3.WithFromKey(), clientv3.WithKeysOnly())
 		if err != nil {
 			return err
@@ -143,7 +145,7 @@ func revokesWhileEtcdIsFull(m *DevMesh, etcd *clientv3.Client) {
 }
 
 // movesToEngine takes the mesh to the engine that store names in node.yaml, under load, and starts it again.
-func movesToEngine(m *DevMesh, store string, writes *writer) {
+func movesToEngine(m *harness.DevMesh, store string, writes *writer) {
 	m.T.Helper()
 	stop := writes.always(m.T)
 	writes.writesMore(m.T)
@@ -172,7 +174,7 @@ func movesToEngine(m *DevMesh, store string, writes *writer) {
 func (w *writer) always(t testing.TB) (stop func()) {
 	ctx, cancel := context.WithCancel(t.Context())
 	var load sync.WaitGroup
-	load.Go(func() { Every(ctx, writeEvery, func() { w.revoke(ctx) }) })
+	load.Go(func() { harness.Every(ctx, writeEvery, func() { w.revoke(ctx) }) })
 	return func() {
 		cancel()
 		load.Wait()
@@ -183,7 +185,7 @@ func (w *writer) always(t testing.TB) (stop func()) {
 func (w *writer) writesMore(t testing.TB) {
 	t.Helper()
 	before := w.count()
-	Eventually(t, LoadWithin, "administrators write", func() error {
+	harness.Eventually(t, harness.LoadWithin, "administrators write", func() error {
 		if n := w.count() - before; n < 20 {
 			return fmt.Errorf("%d writes, want 20", n)
 		}
@@ -198,11 +200,11 @@ func startEtcd(t *testing.T, program string) (members []*exec.Cmd, client *clien
 	cert, key := writeEtcdCertificate(t, dir)
 	var urls, peers, cluster []string
 	for i := range 3 {
-		urls, peers = append(urls, "https://"+FreeAddress(t)), append(peers, "https://"+FreeAddress(t))
+		urls, peers = append(urls, "https://"+harness.FreeAddress(t)), append(peers, "https://"+harness.FreeAddress(t))
 		cluster = append(cluster, fmt.Sprintf("etcd-%d=%s", i, peers[i]))
 	}
 	for i := range 3 {
-		name, out := fmt.Sprintf("etcd-%d", i), &Output{}
+		name, out := fmt.Sprintf("etcd-%d", i), &harness.Output{}
 		cmd := exec.Command(program, "--name="+name, "--data-dir="+filepath.Join(dir, name),
 			"--initial-cluster="+strings.Join(cluster, ","), fmt.Sprint("--quota-backend-bytes=", etcdQuota),
 			"--listen-client-urls="+urls[i], "--advertise-client-urls="+urls[i], "--listen-peer-urls="+peers[i],
@@ -220,7 +222,7 @@ func startEtcd(t *testing.T, program string) (members []*exec.Cmd, client *clien
 			_ = cmd.Process.Kill() // one was killed before
 			_ = cmd.Wait()
 			if t.Failed() {
-				t.Logf("the last of what %s printed:\n%s", name, Tail(out.String(), 20))
+				t.Logf("the last of what %s printed:\n%s", name, harness.Tail(out.String(), 20))
 			}
 		})
 	}

@@ -14,6 +14,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -29,10 +30,10 @@ const (
 // TestLeaderKilledUnderLoad kills the leader's process without a word while users browse and administrators
 // write.
 func TestLeaderKilledUnderLoad(t *testing.T) {
-	m := StartMesh(t)
+	m := harness.StartMesh(t)
 	leader := m.Leader(t)
 	t.Logf("the leader is in %s", leader.Name)
-	var survivors []Region
+	var survivors []harness.Region
 	for _, r := range m.Regions {
 		if r.Name != leader.Name {
 			survivors = append(survivors, m.In(r.Name))
@@ -43,15 +44,15 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 	ctx, stop := context.WithCancel(t.Context())
 	var load sync.WaitGroup
 	var killed atomic.Bool
-	var users []*Person
+	var users []*harness.Person
 	for _, r := range append(slices.Clone(survivors), leader) {
 		for i := range visitors {
 			p := m.Person([]string{"ana", "bob", "mallory"}[i%3])
-			in := []Region{leader, survivors[0], survivors[1]}[i%3]
+			in := []harness.Region{leader, survivors[0], survivors[1]}[i%3]
 			p.SignsIn(in, m.Hosts.Echo)
 			users = append(users, p)
 			load.Go(func() {
-				Every(ctx, thinkTime, func() {
+				harness.Every(ctx, thinkTime, func() {
 					a, err := p.Tries(r, m.Hosts.Echo, "/hello")
 					switch {
 					case err == nil && a.Status == http.StatusOK:
@@ -67,17 +68,17 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 	// Administrators: each write that was acknowledged must be there in the end.
 	admin := m.Administrator(t)
 	writes := &writer{client: admin, addresses: []string{survivors[0].API, survivors[1].API, leader.API}}
-	load.Go(func() { Every(ctx, writeEvery, func() { writes.revoke(ctx) }) })
-	load.Go(func() { Every(ctx, 5*writeEvery, func() { writes.apply(ctx) }) })
+	load.Go(func() { harness.Every(ctx, writeEvery, func() { writes.revoke(ctx) }) })
+	load.Go(func() { harness.Every(ctx, 5*writeEvery, func() { writes.apply(ctx) }) })
 
-	underLoad := func(who []*Person, requests, more int) {
+	underLoad := func(who []*harness.Person, requests, more int) {
 		t.Helper()
 		asked := make([]int, len(who))
 		for i, p := range who {
 			asked[i] = p.Answered()
 		}
 		written := writes.count()
-		Eventually(t, LoadWithin, "users browse and administrators write", func() error {
+		harness.Eventually(t, harness.LoadWithin, "users browse and administrators write", func() error {
 			for i, p := range who {
 				if n := p.Answered() - asked[i]; n < requests {
 					return fmt.Errorf("%s was answered %d times, want %d", p.Username, n, requests)
@@ -91,7 +92,7 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 	}
 	underLoad(users, 30, 40)
 	// On a busy machine another may have been elected meanwhile.
-	Eventually(t, leadWithin, "the same node leads", func() error {
+	harness.Eventually(t, leadWithin, "the same node leads", func() error {
 		_, err := m.Try("control", "transfer", leader.Name+"-1")
 		return err
 	})
@@ -101,7 +102,7 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 	if err := syscall.Kill(victim, syscall.SIGKILL); err != nil {
 		t.Fatal(err)
 	}
-	Eventually(t, leadWithin, "a write is committed again", func() error {
+	harness.Eventually(t, leadWithin, "a write is committed again", func() error {
 		if last := writes.last(); last.Before(at) {
 			return fmt.Errorf("none began since %s", time.Since(at).Round(time.Millisecond))
 		}
@@ -115,8 +116,8 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 
 	// The killed node comes back by the line that dev prints.
 	again := time.Now()
-	StartProcess(t, m, Binary(t), "run", "--config", filepath.Join(m.Dir, leader.Name, "node.yaml"))
-	Eventually(t, DoneWithin, "the killed node is live again", func() error {
+	harness.StartProcess(t, m, harness.Binary(t), "run", "--config", filepath.Join(m.Dir, leader.Name, "node.yaml"))
+	harness.Eventually(t, harness.DoneWithin, "the killed node is live again", func() error {
 		s, err := m.Status()
 		if err != nil {
 			return err
@@ -132,7 +133,7 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 
 	writes.check(t)
 	answered := 0
-	Eventually(t, DoneWithin, "every acknowledged decision is in the audit log", func() error {
+	harness.Eventually(t, harness.DoneWithin, "every acknowledged decision is in the audit log", func() error {
 		records, err := m.Audit("--kind", "decision")
 		if err != nil {
 			return err
@@ -140,7 +141,7 @@ func TestLeaderKilledUnderLoad(t *testing.T) {
 		answered = 0
 		for _, p := range users {
 			answered += len(p.Answers)
-			if gone := MissingRecords(records, p.Answers); len(gone) > 0 {
+			if gone := harness.MissingRecords(records, p.Answers); len(gone) > 0 {
 				return fmt.Errorf("%d of %d of one user are missing in %d records", len(gone), len(p.Answers),
 					len(records))
 			}

@@ -13,6 +13,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
 )
 
@@ -224,7 +225,7 @@ func (tr *traffic) refusesAlone(time.Duration) {
 	}
 	for _, s := range []*server{proxy, control} {
 		refused, served := w.client("spare", s, u.to[s].Jar), w.client("spare", s, other.to[s].Jar)
-		Eventually(w.T, DoneWithin, s.name+" refuses the user", func() error {
+		harness.Eventually(w.T, harness.DoneWithin, s.name+" refuses the user", func() error {
 			status, err := tr.opens(w.T.Context(), refused, "/always")
 			if err == nil && status == http.StatusOK {
 				err = errors.New("it serves")
@@ -236,14 +237,14 @@ func (tr *traffic) refusesAlone(time.Duration) {
 		}
 	}
 	w.network.Break()
-	Eventually(w.T, DoneWithin, "the block is committed", func() error {
+	harness.Eventually(w.T, harness.DoneWithin, "the block is committed", func() error {
 		list, err := w.Try("get", "revocations", "-o", "json")
 		if err == nil && !strings.Contains(list, u.name) {
 			err = errors.New("it is not in the list")
 		}
 		return err
 	})
-	Eventually(w.T, DoneWithin, "the block is in force everywhere", func() error { return tr.blocks(u) })
+	harness.Eventually(w.T, harness.DoneWithin, "the block is in force everywhere", func() error { return tr.blocks(u) })
 }
 
 // crossesRegions has users of all regions open an application that only the nodes of one region can reach.
@@ -254,7 +255,7 @@ func (tr *traffic) crossesRegions(time.Duration) {
 	defer w.network.Break()
 	u := tr.signsIn(w.named("ctl-ap"))
 	for s, c := range u.to {
-		Eventually(w.T, DoneWithin, s.name+" serves an application of another region", func() error {
+		harness.Eventually(w.T, harness.DoneWithin, s.name+" serves an application of another region", func() error {
 			status, err := tr.opens(w.T.Context(), c, "/far")
 			if err == nil && status != http.StatusOK {
 				err = fmt.Errorf("status %d", status)
@@ -307,7 +308,7 @@ func (tr *traffic) forgets(time.Duration) {
 	old := forgets.copied()
 	away.stop()
 	u := tr.signsIn(reports)
-	Eventually(w.T, DoneWithin, u.name+" is blocked on every node that lives",
+	harness.Eventually(w.T, harness.DoneWithin, u.name+" is blocked on every node that lives",
 		func() error { return tr.blocksWhereAlive(u) })
 	reports.kill()
 	forgets.stop() // see putsBack
@@ -361,17 +362,17 @@ func (tr *traffic) copies(long time.Duration, s *server) {
 	w := tr.cluster
 	w.T.Helper()
 	second := &server{name: s.name, region: s.region, roles: s.roles, cluster: w, host: w.network.Host("spare"),
-		out: &Output{}, data: filepath.Join(w.T.TempDir(), "copy")}
+		out: &harness.Output{}, data: filepath.Join(w.T.TempDir(), "copy")}
 	_ = s.cmd.Process.Signal(syscall.SIGSTOP) // a snapshot is of one moment
 	w.files("cp", "-a", s.data, second.data)
 	_ = s.cmd.Process.Signal(syscall.SIGCONT)
 	second.launch("--data-dir", second.data)
 	defer func() {
 		second.kill()
-		Healthy(w.T, second.out.String())
+		harness.Healthy(w.T, second.out.String())
 	}()
 	lasts(long)
-	Eventually(w.T, DoneWithin, "one of the two does not call itself ready", func() error {
+	harness.Eventually(w.T, harness.DoneWithin, "one of the two does not call itself ready", func() error {
 		if first, other := s.readyz(), second.readyz(); first == nil && other == nil {
 			return fmt.Errorf("both are ready")
 		}

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 	"github.com/iapmesh/iapmesh/internal/version"
 	"github.com/iapmesh/iapmesh/node/nodetest"
@@ -51,12 +52,12 @@ func buildNextRelease(t *testing.T) string {
 }
 
 // neverServes asks a node for a user until the node says that it is quarantined.
-func neverServes(n *MixedNode, u Member) {
+func neverServes(n *harness.MixedNode, u harness.Member) {
 	t := n.Mesh.T
 	t.Helper()
 	c := dev.Client(n.Mesh.ClientConfig(n.Dial))
 	defer c.CloseIdleConnections()
-	Eventually(t, ReadyWithin, n.Name+" knows of its quarantine", func() error {
+	harness.Eventually(t, harness.ReadyWithin, n.Name+" knows of its quarantine", func() error {
 		ready := n.Readyz()
 		if _, err := u.Asks(c, http.MethodGet, "/", http.StatusOK); err == nil {
 			t.Fatalf("%s serves %s", n.Name, u.Email)
@@ -71,9 +72,9 @@ func neverServes(n *MixedNode, u Member) {
 // TestFeatureGate runs the newest release and this program beside a next one, whose routes have a new field.
 // Each change also denies ana, whom a node that ignores it would serve.
 func TestFeatureGate(t *testing.T) {
-	old, next := Released(t), buildNextRelease(t) // before the parallel tests, whose time it would take
+	old, next := harness.Released(t), buildNextRelease(t) // before the parallel tests, whose time it would take
 	t.Parallel()
-	m := StartMixedMesh(t, next, JoinableBy(version.PreviousRelease))
+	m := harness.StartMixedMesh(t, next, harness.JoinableBy(version.PreviousRelease))
 	admin, proxy, control := m.By(next), m.Named("px-us"), m.Named("ctl-ap")
 	ana := m.Named("ctl-eu").SignsIn()
 	denyWith := func(field string) string {
@@ -81,8 +82,8 @@ func TestFeatureGate(t *testing.T) {
 	}
 
 	t.Log("a node that cannot read a change does not count, and serves nobody")
-	proxy.Restart(Binary(t))
-	Says(admin, true, `in force on 3 of 4 nodes; waiting for px-us (the newest configuration is not in force: `+
+	proxy.Restart(harness.Binary(t))
+	harness.Says(admin, true, `in force on 3 of 4 nodes; waiting for px-us (the newest configuration is not in force: `+
 		`Route/app: json: unknown field "forgotten"`, "apply", "-f", denyWith("forgotten"), "--wait", "--wait-timeout=2s")
 	proxy.Answers(ana, "/", http.StatusServiceUnavailable)
 	admin.Run("apply", "-f", m.Write("plain.yaml", m.Route("app", "/", "")), "--wait")
@@ -91,17 +92,17 @@ func TestFeatureGate(t *testing.T) {
 	proxy.Restart(old)
 	m.IsHealthy()
 	change := denyWith("require_device")
-	Says(admin, true, "uses feature posture, which these nodes lack: px-us.", "diff", "-f", change)
-	Says(admin, true, "--quarantine-outdated", "apply", "-f", change)
-	Says(admin, false, "nodes can go back to", "status")
+	harness.Says(admin, true, "uses feature posture, which these nodes lack: px-us.", "diff", "-f", change)
+	harness.Says(admin, true, "--quarantine-outdated", "apply", "-f", change)
+	harness.Says(admin, false, "nodes can go back to", "status")
 	proxy.Answers(ana, "/", http.StatusOK)
 
 	t.Log("one flag quarantines it")
 	control.Stop()
-	Says(admin, false, "update", "apply", "-f", change, "--quarantine-outdated")
-	Says(admin, false, "node px-us is quarantined, and lacks feature posture", "status")
-	Says(admin, false, "nodes cannot go back to", "status")
-	Eventually(t, ReadyWithin, "px-us is not ready", func() error {
+	harness.Says(admin, false, "update", "apply", "-f", change, "--quarantine-outdated")
+	harness.Says(admin, false, "node px-us is quarantined, and lacks feature posture", "status")
+	harness.Says(admin, false, "nodes cannot go back to", "status")
+	harness.Eventually(t, harness.ReadyWithin, "px-us is not ready", func() error {
 		if proxy.Readyz() == nil {
 			return errors.New("it is")
 		}
@@ -112,11 +113,11 @@ func TestFeatureGate(t *testing.T) {
 	t.Log("a node that was away returns with the release")
 	control.Start(old)
 	neverServes(control, ana)
-	Says(admin, false, "node ctl-ap is quarantined, and lacks feature posture", "status")
+	harness.Says(admin, false, "node ctl-ap is quarantined, and lacks feature posture", "status")
 
 	t.Log("the release cannot join")
 	address := nodetest.Addresses(t)
-	Says(m.By(old), true, "the mesh uses feature posture, which this node lacks", "run", "--config",
+	harness.Says(m.By(old), true, "the mesh uses feature posture, which this node lacks", "run", "--config",
 		m.Write("late.yaml", fmt.Sprintf("name: late\nregion: eu\nroles: [aggregator]\ndata_dir: %s\n"+
 			"listen: {mesh: '%s', gossip: '%s', ops: '%s'}\njoin: {addresses: ['%s'], key: {file: %s}}\n",
 			t.TempDir(), address(), address(), address(), m.Nodes[0].API, filepath.Join(m.Dir, "bootstrap.key"))))
@@ -125,14 +126,14 @@ func TestFeatureGate(t *testing.T) {
 	proxy.Stop()
 	proxy.Start(next)
 	const release = "node quarantine px-us --undo --reason upgraded"
-	Says(admin, false, "(iapmesh "+release+")", "status")
-	Says(admin, false, "px-us", strings.Fields(release)...)
-	admin.Run("apply", "-f", m.Write("far.yaml", m.Route("far", "/farther", FarRegion)), "--wait")
+	harness.Says(admin, false, "(iapmesh "+release+")", "status")
+	harness.Says(admin, false, "px-us", strings.Fields(release)...)
+	admin.Run("apply", "-f", m.Write("far.yaml", m.Route("far", "/farther", harness.FarRegion)), "--wait")
 	proxy.IsReady()
 	proxy.Answers(ana, "/", http.StatusForbidden)
 
 	t.Log("older programs do not start on its data")
 	proxy.Stop()
-	Says(m.By(old), true, proxy.Data, "run", "--config", proxy.Config)
-	Says(m.By(Binary(t)), true, "its mesh uses feature posture, which this program lacks", "run", "--config", proxy.Config)
+	harness.Says(m.By(old), true, proxy.Data, "run", "--config", proxy.Config)
+	harness.Says(m.By(harness.Binary(t)), true, "its mesh uses feature posture, which this program lacks", "run", "--config", proxy.Config)
 }

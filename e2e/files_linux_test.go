@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
@@ -32,7 +33,7 @@ func TestLargeFiles(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") != "" {
 		size = 2 << 30
 	}
-	m := StartMesh(t)
+	m := harness.StartMesh(t)
 	s := &fileStory{t: t, goOn: make(chan struct{})}
 	in := m.In("us-east") // the first node also collects records
 	applications, routes := map[string]string{}, ""
@@ -223,7 +224,7 @@ func (s *fileStory) waits(c *http.Client, url string, n int) {
 	defer all.Wait()
 	defer close(s.goOn)
 	last, still := int64(0), 0
-	Eventually(s.t, DoneWithin, "nothing moves", func() error {
+	harness.Eventually(s.t, harness.DoneWithin, "nothing moves", func() error {
 		if now := s.moved.Load(); now != last {
 			last, still = now, 0
 		} else if still++; still == 20 {

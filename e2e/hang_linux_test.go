@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -29,14 +30,14 @@ func delaySyncs(t testing.TB, pid int, delay time.Duration, files ...string) (re
 	t.Helper()
 	program, err := exec.LookPath("strace")
 	if err != nil {
-		Lacks(t, "strace")
+		harness.Lacks(t, "strace")
 	}
 	args := []string{"-f", "-qq", "-o", os.DevNull, "-p", strconv.Itoa(pid), "-e", "trace=fsync,fdatasync",
 		"-e", fmt.Sprintf("inject=fsync,fdatasync:delay_enter=%dms", delay.Milliseconds())}
 	for _, file := range files {
 		args = append(args, "-P", file)
 	}
-	cmd, out := exec.Command(program, args...), &Output{}
+	cmd, out := exec.Command(program, args...), &harness.Output{}
 	cmd.Stderr, cmd.SysProcAttr = out, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
@@ -46,12 +47,12 @@ func delaySyncs(t testing.TB, pid int, delay time.Duration, files ...string) (re
 		_ = cmd.Wait()
 	})
 	t.Cleanup(repair)
-	Eventually(t, DoneWithin, "strace has attached", func() error {
+	harness.Eventually(t, harness.DoneWithin, "strace has attached", func() error {
 		threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/status", pid))
 		for _, file := range threads {
 			if text, _ := os.ReadFile(file); strings.Contains(string(text), "TracerPid:\t0\n") {
 				if strings.Contains(out.String(), "Operation not permitted") {
-					Lacks(t, "the permission to trace a process")
+					harness.Lacks(t, "the permission to trace a process")
 				}
 				return fmt.Errorf("not to %s: %s", file, out)
 			}
@@ -76,7 +77,7 @@ func (tr *traffic) hangs(long time.Duration, s *server, folder string) {
 	began := time.Now()
 
 	if replaced {
-		Eventually(t, replacedWithin, "another node leads", func() error {
+		harness.Eventually(t, replacedWithin, "another node leads", func() error {
 			status, err := w.QuickStatus()
 			if err == nil && nameOf(status, status.Leader) == s.name {
 				err = errors.New("it is still " + s.name)
@@ -85,7 +86,7 @@ func (tr *traffic) hangs(long time.Duration, s *server, folder string) {
 		})
 		t.Logf("another node leads after %s", time.Since(began).Round(time.Second))
 	}
-	Eventually(t, DoneWithin, s.name+" logs that its disk hangs, and is not ready", func() error {
+	harness.Eventually(t, harness.DoneWithin, s.name+" logs that its disk hangs, and is not ready", func() error {
 		if !strings.Contains(s.out.String()[logged:], "dir="+filepath.Join(s.data, folder)) {
 			return errors.New("no line names the directory")
 		}
@@ -94,7 +95,7 @@ func (tr *traffic) hangs(long time.Duration, s *server, folder string) {
 		}
 		return nil
 	})
-	Eventually(t, DoneWithin, "status names "+s.name+" and its disk", func() error {
+	harness.Eventually(t, harness.DoneWithin, "status names "+s.name+" and its disk", func() error {
 		if replaced && strings.Contains(s.out.String()[logged:], "has stopped leading, and ends") {
 			return nil // it can tell nobody
 		}
@@ -103,7 +104,7 @@ func (tr *traffic) hangs(long time.Duration, s *server, folder string) {
 	if len(controls) > 1 || s != controls[0] { // else nothing can be committed
 		w.Run("revoke", "user", "dev/"+u.name, "--block")
 		for proxy := range u.to {
-			Eventually(t, DoneWithin, proxy.name+" does not serve a blocked user", func() error {
+			harness.Eventually(t, harness.DoneWithin, proxy.name+" does not serve a blocked user", func() error {
 				if status, _ := tr.opens(t.Context(), u.to[proxy], "/always"); status == http.StatusOK {
 					return errors.New("it does")
 				}
@@ -138,7 +139,7 @@ func (tr *traffic) stopsWhileHanging(s *server) {
 	lasts(5 * time.Second) // until writes wait
 	_ = s.cmd.Process.Signal(syscall.SIGTERM)
 	// Its last words, since strace may keep the process itself, as a real disk does.
-	Eventually(t, 20*time.Second, s.name+" ends", func() error {
+	harness.Eventually(t, 20*time.Second, s.name+" ends", func() error {
 		if !strings.Contains(s.out.String()[logged:], "iapmesh run: interrupted") {
 			return errors.New("it still waits")
 		}
@@ -159,11 +160,11 @@ func nameOf(s *iapmeshv1.Status, id string) string {
 }
 
 // replacesLeaderWhoseDiskHangs is for a mesh in etcd, where the leader needs its disk for no commit.
-func replacesLeaderWhoseDiskHangs(t *testing.T, m *DevMesh) {
+func replacesLeaderWhoseDiskHangs(t *testing.T, m *harness.DevMesh) {
 	t.Helper()
 	old := m.Leader(t)
 	repair := delaySyncs(t, old.PID, forever)
-	Eventually(t, DoneWithin, "another node leads, and names the disk of "+old.Name, func() error {
+	harness.Eventually(t, harness.DoneWithin, "another node leads, and names the disk of "+old.Name, func() error {
 		status, err := m.QuickStatus()
 		if err == nil && nameOf(status, status.Leader) == old.Name+"-1" {
 			err = errors.New("it still leads")
@@ -171,7 +172,7 @@ func replacesLeaderWhoseDiskHangs(t *testing.T, m *DevMesh) {
 		return errors.Join(err, m.WarnsOf(old.Name+"-1", "hangs"))
 	})
 	repair()
-	Eventually(t, DoneWithin, old.Name+" is back", func() error {
+	harness.Eventually(t, harness.DoneWithin, old.Name+" is back", func() error {
 		status, err := m.Status()
 		for _, n := range status.Nodes {
 			if !n.Live || n.Report.GetProblem() != "" {

@@ -18,6 +18,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 	"github.com/iapmesh/iapmesh/internal/dev/idp"
@@ -43,15 +44,15 @@ type server struct {
 	cluster *wideCluster
 	host    *hosts.Host
 	cmd     *exec.Cmd
-	out     *Output       // of all its processes
-	ended   chan struct{} // closed when the process has ended
+	out     *harness.Output // of all its processes
+	ended   chan struct{}   // closed when the process has ended
 }
 
 // wideCluster is three regions of real nodes on hosts of their own, with an identity provider, an application
 // in each region, and an office from where an administrator and the users ask. A test may break the network
 // between them, and each host.
 type wideCluster struct {
-	CommandLine
+	harness.CommandLine
 	network *hosts.Network
 	ca      *ca.Authority
 	servers []*server
@@ -79,8 +80,8 @@ func oneControlNode() []*server {
 // startWideCluster skips where this machine cannot make hosts.
 func startWideCluster(t *testing.T, servers []*server) *wideCluster {
 	t.Helper()
-	w := &wideCluster{CommandLine: NewCommandLine(t, t.TempDir(), t.TempDir())}
-	w.Env = WithProxy(w.Env, "")
+	w := &wideCluster{CommandLine: harness.NewCommandLine(t, t.TempDir(), t.TempDir())}
+	w.Env = harness.WithProxy(w.Env, "")
 	w.Profile = filepath.Join(w.Dir, "profile.json")
 	places := []hosts.Place{
 		{Name: "office", Region: "eu", Address: netip.MustParseAddr("10.1.0.100")},
@@ -93,13 +94,13 @@ func startWideCluster(t *testing.T, servers []*server) *wideCluster {
 			Address: netip.AddrFrom4([4]byte{10, byte(i + 1), 0, 80})})
 	}
 	for _, s := range servers {
-		s.cluster, s.out, s.data = w, &Output{}, filepath.Join(w.Dir, s.name)
+		s.cluster, s.out, s.data = w, &harness.Output{}, filepath.Join(w.Dir, s.name)
 		w.servers = append(w.servers, s)
 		places = append(places, hosts.Place{Name: s.name, Region: s.region, Address: s.address})
 	}
 	var err error
 	if w.network, err = hosts.New(places...); fault.Is(err, fault.Unavailable) {
-		Lacks(t, "root and /dev/net/tun, for hosts of their own: "+err.Error())
+		harness.Lacks(t, "root and /dev/net/tun, for hosts of their own: "+err.Error())
 	}
 	if err != nil {
 		t.Fatal(err)
@@ -129,8 +130,8 @@ func (w *wideCluster) serveApplications() {
 	}
 	var people []idp.User
 	for i := range 200 {
-		people = append(people, idp.User{Username: UserName(i) + "@example.com", Subject: UserName(i),
-			Password: UserSecret, Groups: []string{"staff"}})
+		people = append(people, idp.User{Username: harness.UserName(i) + "@example.com", Subject: harness.UserName(i),
+			Password: harness.UserSecret, Groups: []string{"staff"}})
 	}
 	provider, err := idp.New(idp.Config{
 		Issuer: "https://" + idpAddress, ClientID: "iapmesh", ClientSecret: "of the provider", Users: people,
@@ -209,11 +210,11 @@ func (w *wideCluster) found() {
 		s.host = w.network.Host(s.name)
 	}
 	first := w.servers[0]
-	init := exec.Command(Binary(w.T), slices.Concat([]string{"init", "--config",
+	init := exec.Command(harness.Binary(w.T), slices.Concat([]string{"init", "--config",
 		filepath.Join(w.Dir, first.name+".yaml"), "--trust-domain", "mesh.test",
 		"--bootstrap-grants", "control,proxy,aggregator", "--bootstrap-key-file", filepath.Join(w.Dir,
 			"bootstrap.key"), "--profile-out", w.Profile}, first.advertise())...)
-	out := &Output{}
+	out := &harness.Output{}
 	init.Env, init.Dir, init.Stdout, init.Stderr = w.Env, w.Dir, out, out
 	if err := first.host.Start(init); err != nil {
 		w.T.Fatal(err)
@@ -304,9 +305,9 @@ func (s *server) starts() { s.launch() }
 func (s *server) endsWithTheTest() {
 	s.cluster.T.Cleanup(func() {
 		s.stop()
-		Healthy(s.cluster.T, s.out.String())
+		harness.Healthy(s.cluster.T, s.out.String())
 		if s.cluster.T.Failed() {
-			s.cluster.T.Logf("the last of what %s printed:\n%s", s.name, Tail(s.out.String(), 30))
+			s.cluster.T.Logf("the last of what %s printed:\n%s", s.name, harness.Tail(s.out.String(), 30))
 			if err := os.WriteFile(filepath.Join(s.cluster.T.ArtifactDir(), s.name+".log"), []byte(s.out.String()),
 				0o600); err != nil {
 				s.cluster.T.Error(err)
@@ -318,7 +319,7 @@ func (s *server) endsWithTheTest() {
 func (s *server) launch(flags ...string) {
 	s.cluster.T.Helper()
 	config := filepath.Join(s.cluster.Dir, s.name+".yaml")
-	cmd := exec.Command(cmp.Or(s.program, Binary(s.cluster.T)),
+	cmd := exec.Command(cmp.Or(s.program, harness.Binary(s.cluster.T)),
 		slices.Concat([]string{"run", "--config", config}, s.advertise(), flags)...)
 	cmd.Env, cmd.Dir, cmd.Stdout, cmd.Stderr = slices.Concat(s.cluster.Env, s.env), s.cluster.Dir, s.out, s.out
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL} // no node outlives a test that is killed
@@ -354,7 +355,7 @@ func (s *server) end(by syscall.Signal) {
 	_ = s.cmd.Process.Signal(by)
 	select {
 	case <-s.ended:
-	case <-time.After(EndWithin):
+	case <-time.After(harness.EndWithin):
 		s.cluster.T.Errorf("%s does not end", s.name)
 		_ = s.cmd.Process.Kill()
 		<-s.ended
@@ -379,7 +380,7 @@ func (s *server) readyz() error {
 
 func (s *server) isReady() {
 	s.cluster.T.Helper()
-	Eventually(s.cluster.T, ReadyWithin, s.name+" is ready", s.readyz)
+	harness.Eventually(s.cluster.T, harness.ReadyWithin, s.name+" is ready", s.readyz)
 }
 
 // named finds a node.
@@ -397,7 +398,7 @@ func (w *wideCluster) controls() []*server {
 // helps.
 func (w *wideCluster) isHealthy() {
 	w.T.Helper()
-	Eventually(w.T, ReadyWithin, "the cluster is healthy", func() error {
+	harness.Eventually(w.T, harness.ReadyWithin, "the cluster is healthy", func() error {
 		for _, s := range w.servers {
 			if !s.runs() {
 				s.starts() // as a service manager does
@@ -432,7 +433,7 @@ func (w *wideCluster) isHealthy() {
 func (w *wideCluster) leads() *server {
 	w.T.Helper()
 	var name string
-	Eventually(w.T, leadWithin, "a node leads", func() error {
+	harness.Eventually(w.T, leadWithin, "a node leads", func() error {
 		status, err := w.Status()
 		if err != nil {
 			return err

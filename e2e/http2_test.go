@@ -15,6 +15,8 @@ import (
 	"strings"
 	"sync"
 	"testing"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // TestHTTP2ByH2spec has h2spec try a node and Go's own server, on which the node is built. The node may fail
@@ -26,7 +28,7 @@ func TestHTTP2ByH2spec(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := os.Stat(program); err != nil {
-		Lacks(t, "h2spec: make check builds it")
+		harness.Lacks(t, "h2spec: make check builds it")
 	}
 	named, err := os.ReadFile("../docs/protocols.md")
 	if err != nil {
@@ -42,7 +44,7 @@ func TestHTTP2ByH2spec(t *testing.T) {
 	plain.StartTLS()
 	t.Cleanup(plain.Close)
 
-	m := StartMesh(t)
+	m := harness.StartMesh(t)
 	in := m.In("eu-west")
 	file := filepath.Join(m.Dir, "http2.yaml")
 	if err := os.WriteFile(file, []byte("kind: Route\nname: http2\nhosts: [localhost]\nupstreams: [{url: "+

@@ -17,6 +17,7 @@ import (
 
 	"github.com/coder/websocket"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev/app"
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
@@ -31,7 +32,7 @@ func TestIngressesByOthers(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	m := StartMesh(t)
+	m := harness.StartMesh(t)
 	west, east, south := m.In("eu-west"), m.In("us-east"), m.In("ap-south")
 	application := ingressForwardsEcho(m)
 	authority, err := ca.Open(filepath.Dir(m.CAFile))
@@ -47,7 +48,7 @@ func TestIngressesByOthers(t *testing.T) {
 		t.Fatal(err)
 	}
 	both := filepath.Join(m.Dir, "ingress-both.pem")
-	WriteJoined(t, both, cert, key)
+	harness.WriteJoined(t, both, cert, key)
 	script, err := filepath.Abs("../deploy/haproxy/iapmesh.lua")
 	if err != nil {
 		t.Fatal(err)
@@ -62,10 +63,10 @@ func TestIngressesByOthers(t *testing.T) {
 		t.Fatal(err)
 	}
 	all := t // the ingresses stay until the end
-	ingresses := map[string]Region{}
+	ingresses := map[string]harness.Region{}
 	type example struct {
 		name          string
-		first, second Region // the nodes that it asks
+		first, second harness.Region // the nodes that it asks
 		before, after string
 		replace       []string
 		args          []string
@@ -120,9 +121,9 @@ func TestIngressesByOthers(t *testing.T) {
 			for _, arg := range tc.args {
 				args = append(args, here.Replace(arg))
 			}
-			StartProcess(all, m, "env", args...)
+			harness.StartProcess(all, m, "env", args...)
 			ana := m.Person("ana")
-			Eventually(t, ReadyWithin, tc.name+" answers", func() error {
+			harness.Eventually(t, harness.ReadyWithin, tc.name+" answers", func() error {
 				if a, err := ana.Tries(in, m.Hosts.Echo, "/hello"); err != nil || a.Status != http.StatusUnauthorized {
 					return fmt.Errorf("%w: %d %s", err, a.Status, a.Body)
 				}
@@ -182,7 +183,7 @@ func TestIngressesByOthers(t *testing.T) {
 
 // sendsRequest sends a request as a program with more headers; host is the one in the request, and the address is
 // echo's.
-func sendsRequest(p *Person, in Region, method, host, path string, body []byte, headers http.Header) (Answer, http.Header) {
+func sendsRequest(p *harness.Person, in harness.Region, method, host, path string, body []byte, headers http.Header) (harness.Answer, http.Header) {
 	p.T.Helper()
 	r, err := http.NewRequestWithContext(p.T.Context(), method, in.URL(p.Mesh.Hosts.Echo, path), bytes.NewReader(body))
 	if err != nil {
@@ -194,7 +195,7 @@ func sendsRequest(p *Person, in Region, method, host, path string, body []byte, 
 		p.T.Fatal(err)
 	}
 	defer res.Body.Close()
-	a, err := ReadAnswer(res)
+	a, err := harness.ReadAnswer(res)
 	if err != nil {
 		p.T.Fatal(err)
 	}
@@ -202,7 +203,7 @@ func sendsRequest(p *Person, in Region, method, host, path string, body []byte, 
 }
 
 // isRenewed gets a new session by the cookie that renews it.
-func isRenewed(p *Person, in Region) {
+func isRenewed(p *harness.Person, in harness.Region) {
 	p.T.Helper()
 	c, ok := p.Browser.Cookie(in.URL(p.Mesh.Hosts.Echo, "/"), "__Host-iapmesh_renewal")
 	if !ok {
@@ -217,7 +218,7 @@ func isRenewed(p *Person, in Region) {
 }
 
 // hasATokenForPrograms sends the session's token as programs do that need Authorization for the application.
-func hasATokenForPrograms(p *Person, in Region) {
+func hasATokenForPrograms(p *harness.Person, in harness.Region) {
 	p.T.Helper()
 	program := p.Mesh.Person("ana") // without cookies
 	a, h := sendsRequest(program, in, http.MethodGet, "", "/hello", nil, http.Header{"User-Agent": {"git/2.39.5"}})
@@ -236,7 +237,7 @@ func hasATokenForPrograms(p *Person, in Region) {
 }
 
 // cannotSpeakForOthers tries to mislead the ingress, the node and the application by headers.
-func cannotSpeakForOthers(p *Person, in Region) {
+func cannotSpeakForOthers(p *harness.Person, in harness.Region) {
 	p.T.Helper()
 	a, _ := sendsRequest(p, in, http.MethodPost, "", "/hello", make([]byte, 300_000), http.Header{
 		"X-Iapmesh-Jwt-Assertion": {"forged", "forged"}, "Proxy-Authorization": {"Basic YTpi"},
@@ -312,7 +313,7 @@ func cannotSpeakForOthers(p *Person, in Region) {
 // ingressForwardsEcho takes the upstreams from the route echo, for an ingress forwards to it, and returns the
 // application's address. Nobody may open its /private/, or come from
 // 192.0.2.1.
-func ingressForwardsEcho(m *DevMesh) string {
+func ingressForwardsEcho(m *harness.DevMesh) string {
 	m.T.Helper()
 	text, err := os.ReadFile(m.MeshYAML)
 	if err != nil {
@@ -352,7 +353,7 @@ func program(t *testing.T, name, from string) string {
 	if from == "debian" {
 		path, err := exec.LookPath(name)
 		if err != nil {
-			Lacks(t, name)
+			harness.Lacks(t, name)
 		}
 		return path
 	}
@@ -380,9 +381,9 @@ func examples(t *testing.T, guide, name string) []string {
 }
 
 // reachesTCP connects to an application as iapmesh connect does, and speaks HTTP with it.
-func reachesTCP(p *Person, in Region, application string) {
+func reachesTCP(p *harness.Person, in harness.Region, application string) {
 	p.T.Helper()
-	ctx, cancel := context.WithTimeout(p.T.Context(), RequestWithin)
+	ctx, cancel := context.WithTimeout(p.T.Context(), harness.RequestWithin)
 	defer cancel()
 	_, port, _ := net.SplitHostPort(application)
 	c, _, err := websocket.Dial(ctx, in.URL(p.Mesh.Hosts.Echo, "/.iapmesh/tcp/"+port), &websocket.DialOptions{

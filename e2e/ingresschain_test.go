@@ -13,17 +13,19 @@ import (
 	"path/filepath"
 	"testing"
 	"time"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // sendsTwoIntermediates gives the nodes a chain like that of Let's Encrypt: the mesh's development CA is
 // cross-signed by another one, which a root has signed. It returns the file of this root. newHost is
 // the last one that a route has got: dev replaces the chain for it.
-func sendsTwoIntermediates(m *DevMesh, newHost string) (roots string) {
+func sendsTwoIntermediates(m *harness.DevMesh, newHost string) (roots string) {
 	t := m.T
 	t.Helper()
 	file := filepath.Join(m.Dir, "tls.pem")
 	var pair tls.Certificate
-	Eventually(t, DoneWithin, "dev has issued a certificate for "+newHost, func() (err error) {
+	harness.Eventually(t, harness.DoneWithin, "dev has issued a certificate for "+newHost, func() (err error) {
 		if pair, err = tls.LoadX509KeyPair(file, filepath.Join(m.Dir, "tls-key.pem")); err != nil {
 			return err
 		}
@@ -56,7 +58,7 @@ func sendsTwoIntermediates(m *DevMesh, newHost string) (roots string) {
 	write(file, pair.Certificate[0], sign(own, middle, middleKey), sign(middle, root, rootKey))
 	dialer := tls.Dialer{Config: &tls.Config{ServerName: m.Hosts.SignIn, RootCAs: pool}}
 	for _, r := range m.Regions {
-		Eventually(t, DoneWithin, r.Name+" sends the longer chain", func() error {
+		harness.Eventually(t, harness.DoneWithin, r.Name+" sends the longer chain", func() error {
 			c, err := dialer.DialContext(t.Context(), "tcp", r.Proxy)
 			if err != nil {
 				return err

@@ -16,6 +16,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 	"github.com/iapmesh/iapmesh/internal/dev/app"
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
@@ -40,7 +41,7 @@ type newcomer struct {
 	user      dev.User
 	// Where the guide has example.com and port 443. Empty: the same.
 	domain, port string
-	answers      []Exchange // to the questions of setup
+	answers      []harness.Exchange // to the questions of setup
 }
 
 func (n *newcomer) host(name string) string { return name + "." + cmp.Or(n.domain, "example.com") }
@@ -90,7 +91,7 @@ func (n *newcomer) prepares(listen func() (net.Listener, error), address string)
 		"app.example.com", n.host("app"), "auth.example.com", n.host("auth"))
 	firstNode, _, _ := strings.Cut(string(guide), threeRegionsHeading)
 	for _, m := range guideAnswer.FindAllStringSubmatch(firstNode, -1) {
-		n.answers = append(n.answers, Exchange{Prompt: m[1], Answer: here.Replace(m[2])})
+		n.answers = append(n.answers, harness.Exchange{Prompt: m[1], Answer: here.Replace(m[2])})
 	}
 	files := map[string]string{"client.txt": "the-secret\n"}
 	for _, m := range guideFile.FindAllStringSubmatch(string(guide), -1) {
@@ -117,7 +118,7 @@ func (n *newcomer) prepares(listen func() (net.Listener, error), address string)
 
 func (n *newcomer) getsRelease() {
 	n.t.Helper()
-	if err := Exec("cp", "-r", os.Getenv("IAPMESH_RELEASE"), filepath.Join(n.dir, "dist")); err != nil {
+	if err := harness.Exec("cp", "-r", os.Getenv("IAPMESH_RELEASE"), filepath.Join(n.dir, "dist")); err != nil {
 		n.t.Fatal(err)
 	}
 }
@@ -137,7 +138,7 @@ func (n *newcomer) serves(l net.Listener, secure *tls.Config, h http.Handler) {
 // signsIn opens the application, and says how long it took from the first command on.
 func (n *newcomer) signsIn(config dev.Config, since time.Time) {
 	n.t.Helper()
-	config.CA, config.Timeout = n.authority.Pool(), RequestWithin
+	config.CA, config.Timeout = n.authority.Pool(), harness.RequestWithin
 	config.Hosts = map[string]string{}
 	for _, name := range []string{"app", "auth", "sso"} {
 		config.Hosts[n.host(name)] = "127.0.0.1"
@@ -145,12 +146,12 @@ func (n *newcomer) signsIn(config dev.Config, since time.Time) {
 	browser := dev.NewBrowser(config)
 	defer browser.Client.CloseIdleConnections()
 	start := n.origin("app") + "/"
-	Eventually(n.t, time.Minute, "the node leads to the provider", func() error {
+	harness.Eventually(n.t, time.Minute, "the node leads to the provider", func() error {
 		page, err := browser.Get(n.t.Context(), start)
 		if err != nil {
 			return err
 		}
-		if a, err := ReadAnswer(page); err != nil || a.Status != http.StatusOK {
+		if a, err := harness.ReadAnswer(page); err != nil || a.Status != http.StatusOK {
 			return errors.Join(err, fmt.Errorf("status %d", a.Status))
 		}
 		return nil
@@ -160,7 +161,7 @@ func (n *newcomer) signsIn(config dev.Config, since time.Time) {
 		n.t.Fatal(err)
 	}
 	defer page.Body.Close()
-	if a, err := ReadAnswer(page); err != nil || a.URL != start || string(a.Body) != "the application" {
+	if a, err := harness.ReadAnswer(page); err != nil || a.URL != start || string(a.Body) != "the application" {
 		n.t.Fatalf("arrived at %s: %d %s, %v", a.URL, a.Status, a.Body, err)
 	}
 	took := time.Since(since)
@@ -172,7 +173,7 @@ func (n *newcomer) signsIn(config dev.Config, since time.Time) {
 
 // TestReleaseInstallsPackage follows the guide on a Debian that has nothing but systemd.
 func TestReleaseInstallsPackage(t *testing.T) {
-	NeedsReleaseTools(t)
+	harness.NeedsReleaseTools(t)
 	m := bootDebian(t, os.Getenv("IAPMESH_DEBIAN"))
 	host, err := hosts.Open("/proc/" + m.init + "/ns/net")
 	if err != nil {
@@ -190,14 +191,14 @@ func TestReleaseInstallsPackage(t *testing.T) {
 		t.Errorf("the guide has %d commands, want 3", count)
 	}
 	// With this umask, only what setup grants on purpose can be read by the service.
-	terminal := OpenTerminal(t, exec.Command("nsenter", "-t", m.init, "-a", "sh", "-ec",
+	terminal := harness.OpenTerminal(t, exec.Command("nsenter", "-t", m.init, "-a", "sh", "-ec",
 		"cd /root; export HOME=/root; umask 077\n"+commands["Package"]))
 	terminal.Answers(n.answers...)
 	if shown := terminal.Ends(0); !strings.Contains(shown, "Start the node:  systemctl enable --now iapmesh") {
 		t.Errorf("setup does not name the service:\n%s", shown)
 	}
 	n.signsIn(dev.Config{Dial: host.Dial}, began)
-	Eventually(t, time.Minute, "the leader knows of the sign-in", func() error {
+	harness.Eventually(t, time.Minute, "the leader knows of the sign-in", func() error {
 		if got := m.does("HOME=/root iapmesh get sessions"); !strings.Contains(got, n.user.Username) {
 			return fmt.Errorf("sessions: %s", got)
 		}
@@ -226,7 +227,7 @@ volume_path = "DIR/volumes"
 
 // TestReleaseInstallsContainer follows the guide with Podman.
 func TestReleaseInstallsContainer(t *testing.T) {
-	NeedsReleaseTools(t, "podman", "runc")
+	harness.NeedsReleaseTools(t, "podman", "runc")
 	n := &newcomer{t: t, dir: t.TempDir()}
 	const gateway = "10.88.0.1" // of Podman's network
 	commands := n.prepares(func() (net.Listener, error) { return net.Listen("tcp4", ":0") }, gateway)

@@ -6,41 +6,42 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
 // A leader of 0.3 would ignore the rule, and admit whoever has the key.
 func TestOldNodeNeverLeadsWithAKeyThatDemandsAToken(t *testing.T) {
 	t.Parallel()
-	old := Release03(t)
+	old := harness.Release03(t)
 	rule := []string{"--issuer", "https://oidc.example.com", "--claim", "sub=pod"}
 	issue := append([]string{"key", "issue", "--name", "pods", "--grant", "proxy"}, rule...)
-	refusesToStart := func(m *MixedMesh, n *MixedNode) {
+	refusesToStart := func(m *harness.MixedMesh, n *harness.MixedNode) {
 		t.Helper()
 		n.Stop()
-		Says(m.By(old), true, "join-tokens", "run", "--config", n.Config)
+		harness.Says(m.By(old), true, "join-tokens", "run", "--config", n.Config)
 	}
 
-	m, n := StartControlNode(t, old)
-	admin := m.By(Binary(t))
-	Says(admin, true, "the leader's release does not know --issuer", issue...)
+	m, n := harness.StartControlNode(t, old)
+	admin := m.By(harness.Binary(t))
+	harness.Says(admin, true, "the leader's release does not know --issuer", issue...)
 	if keys := admin.Run("get", "keys", "--all"); strings.Contains(keys, "pods") {
 		t.Errorf("it has issued a key:\n%s", keys)
 	}
-	n.Restart(Binary(t))
-	Says(admin, false, "iapj_", issue...) // once the node has reported its features
+	n.Restart(harness.Binary(t))
+	harness.Says(admin, false, "iapj_", issue...) // once the node has reported its features
 	refusesToStart(m, n)
 
-	refusesToStart(StartControlNode(t, Binary(t), append(rule, JoinableBy("0.3"))...))
+	refusesToStart(harness.StartControlNode(t, harness.Binary(t), append(rule, harness.JoinableBy("0.3"))...))
 }
 
 func TestTerraformKeepsAKeyThatDemandsAToken(t *testing.T) {
 	t.Parallel()
-	m, _ := StartControlNode(t, Binary(t))
-	admin := m.By(Binary(t))
+	m, _ := harness.StartControlNode(t, harness.Binary(t))
+	admin := m.By(harness.Binary(t))
 	tf := newTerraform(t, append(m.Env, "IAPMESH_PROFILE="+m.Profile))
 	tf.secrets = []string{"iapk_"}
-	WriteFile(t, filepath.Join(tf.dir, "provider.tf"),
+	harness.WriteFile(t, filepath.Join(tf.dir, "provider.tf"),
 		"terraform {\n  required_providers {\n    iapmesh = { source = \"iapmesh/iapmesh\" }\n  }\n}\n")
 	example := tf.addExamples("resource-token.tf")[0]
 	keyInForce := func() string {
@@ -57,15 +58,15 @@ func TestTerraformKeepsAKeyThatDemandsAToken(t *testing.T) {
 		return key.ID()
 	}
 	tf.run("init")
-	ReplaceInFile(t, example, `"https://oidc.example.com"`, `""`)
+	harness.ReplaceInFile(t, example, `"https://oidc.example.com"`, `""`)
 	tf.refuses("plan", "must be an https URL")
-	ReplaceInFile(t, example, `""`, `"https://oidc.example.com"`)
+	harness.ReplaceInFile(t, example, `""`, `"https://oidc.example.com"`)
 	tf.run("apply -auto-approve", "1 added", "iapmesh:join:pods@mesh.test")
 	first := keyInForce()
 
 	admin.Run("key", "rotate", "pods")
 	tf.run("plan -detailed-exitcode", "No changes", "was rotated without Terraform")
-	ReplaceInFile(t, example, "key_wo_version = 1", "key_wo_version = 2")
+	harness.ReplaceInFile(t, example, "key_wo_version = 1", "key_wo_version = 2")
 	tf.run("apply -auto-approve", "0 added, 1 changed")
 	if keyInForce() == first {
 		t.Error("the key is the same")
@@ -74,7 +75,7 @@ func TestTerraformKeepsAKeyThatDemandsAToken(t *testing.T) {
 	if err := os.Remove(filepath.Join(tf.dir, "terraform.tfstate")); err != nil {
 		t.Fatal(err)
 	}
-	ReplaceInFile(t, example, "key_wo_version = 2", "key_wo_version = 1")
+	harness.ReplaceInFile(t, example, "key_wo_version = 2", "key_wo_version = 1")
 	tf.run("import iapmesh_provisioning_key.pods pods")
 	tf.run("plan -detailed-exitcode", "No changes")
 }

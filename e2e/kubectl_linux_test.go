@@ -11,6 +11,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // kubectlStory is a real cluster behind the mesh, set up as docs/kubernetes-access.md says. Only us-east
@@ -18,9 +20,9 @@ import (
 // only the nodes' ports lead out.
 type kubectlStory struct {
 	t        *testing.T
-	mesh     *DevMesh
-	cluster  *KubeCluster // as its administrator, without the mesh
-	ana, bob *KubeCluster // ana may write, and bob only read
+	mesh     *harness.DevMesh
+	cluster  *harness.KubeCluster // as its administrator, without the mesh
+	ana, bob *harness.KubeCluster // ana may write, and bob only read
 }
 
 const kubeHost = "prod.localhost"
@@ -28,7 +30,7 @@ const kubeHost = "prod.localhost"
 // TestKubectl has only an API server. TestKubectlWithPods has the rest.
 func TestKubectl(t *testing.T) {
 	t.Parallel()
-	cluster := StartKubeAPI(t)
+	cluster := harness.StartKubeAPI(t)
 	s := startKubectlStory(t, cluster, cluster.MakesToken)
 	s.actsAsTheUser()
 	s.ana.Does("kubectl run web --image registry.example.com/pause:1")
@@ -62,10 +64,10 @@ func (s *kubectlStory) refusesUnrecordedSPDY() {
 func (s *kubectlStory) runsCommandsBySPDY() {
 	s.t.Helper()
 	route := s.cluster.Dir + "/route.yaml"
-	ReplaceInFile(s.t, route, "content: true", "content: false")
+	harness.ReplaceInFile(s.t, route, "content: true", "content: false")
 	s.mesh.Run("apply", "-f", route, "--wait")
 	s.prints(s.ana, onlySPDY+"echo by SPDY | kubectl exec -i web -- sh -c 'cat; exit 3' || echo $?", "by SPDY\n3")
-	ReplaceInFile(s.t, route, "content: false", "content: true")
+	harness.ReplaceInFile(s.t, route, "content: false", "content: true")
 	s.mesh.Run("apply", "-f", route, "--wait")
 }
 
@@ -83,7 +85,7 @@ func TestKubectlWithPods(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}
-	cluster := StartKubeMachine(t, NewKubeCgroups(t))
+	cluster := harness.StartKubeMachine(t, harness.NewKubeCgroups(t))
 	cluster.Await("the machine is ready",
 		"kubectl wait --for=condition=Ready node/node && kubectl get serviceaccount default")
 	cluster.Does("sh images.sh")
@@ -147,9 +149,9 @@ func guideBlock(t *testing.T, heading string, n int) string {
 }
 
 // startKubectlStory follows the guide. awaitToken returns when the Secret of the mesh has its token.
-func startKubectlStory(t *testing.T, cluster *KubeCluster, awaitToken func()) *kubectlStory {
+func startKubectlStory(t *testing.T, cluster *harness.KubeCluster, awaitToken func()) *kubectlStory {
 	t.Helper()
-	m := StartMesh(t)
+	m := harness.StartMesh(t)
 	s := &kubectlStory{t: t, mesh: m, cluster: cluster}
 	for _, r := range m.Regions {
 		forwardOutOfCluster(cluster, r.API)
@@ -160,14 +162,14 @@ func startKubectlStory(t *testing.T, cluster *KubeCluster, awaitToken func()) *k
 	cluster.Does("export IAPMESH_PROFILE=" + m.Profile + "\n" +
 		strings.Replace(guideBlock(t, "Set up the cluster", 1), "eu-west", "us-east", 1))
 
-	upstream := fmt.Sprintf(`"https://%s", server_name: %s, ca: %q, region: us-east`, forwardIntoCluster(cluster, KubeAddress+":6443"),
-		KubeAddress, cluster.Does("cat ca.crt"))
+	upstream := fmt.Sprintf(`"https://%s", server_name: %s, ca: %q, region: us-east`, forwardIntoCluster(cluster, harness.KubeAddress+":6443"),
+		harness.KubeAddress, cluster.Does("cat ca.crt"))
 	cluster.Write("route.yaml", strings.NewReplacer(`"https://10.0.0.2:6443", region: eu-west`, upstream,
 		"prod.k8s.example.com", kubeHost).Replace(guideBlock(t, "Add the route", 0))+"audit: {content: true}\n")
 	m.Run("apply", "-f", cluster.Dir+"/route.yaml", "--wait")
 
 	here := m.In("eu-west")
-	user := func(name string) *KubeCluster {
+	user := func(name string) *harness.KubeCluster {
 		u := *cluster
 		u.Dir = t.TempDir()
 		own := []string{"HOME=" + u.Dir, "XDG_CONFIG_HOME=" + u.Dir, "SSL_CERT_FILE=" + m.CAFile,
@@ -185,7 +187,7 @@ func startKubectlStory(t *testing.T, cluster *KubeCluster, awaitToken func()) *k
 }
 
 // forwardOutOfCluster has an address of the machine's loopback lead to the same address of the test's.
-func forwardOutOfCluster(k *KubeCluster, address string) {
+func forwardOutOfCluster(k *harness.KubeCluster, address string) {
 	k.T.Helper()
 	var l net.Listener
 	if err := k.InNetwork(func() (err error) {
@@ -198,7 +200,7 @@ func forwardOutOfCluster(k *KubeCluster, address string) {
 }
 
 // forwardIntoCluster returns an address of the test's loopback that leads to an address of the machine.
-func forwardIntoCluster(k *KubeCluster, address string) string {
+func forwardIntoCluster(k *harness.KubeCluster, address string) string {
 	k.T.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -238,7 +240,7 @@ func joinAll(t *testing.T, l net.Listener, dial func() (net.Conn, error)) {
 	}()
 }
 
-func (s *kubectlStory) prints(user *KubeCluster, script, want string) {
+func (s *kubectlStory) prints(user *harness.KubeCluster, script, want string) {
 	s.t.Helper()
 	if got := user.Does(script); got != want {
 		s.t.Errorf("%s: %q, want %q", script, got, want)
@@ -246,7 +248,7 @@ func (s *kubectlStory) prints(user *KubeCluster, script, want string) {
 }
 
 // isRefused runs kubectl, which must print a sentence of the mesh. It returns the request's id.
-func (s *kubectlStory) isRefused(user *KubeCluster, args, why string) string {
+func (s *kubectlStory) isRefused(user *harness.KubeCluster, args, why string) string {
 	s.t.Helper()
 	out, err := user.Try("exec 2>&1; kubectl " + args)
 	found := regexp.MustCompile(`iapmesh: .*` + why + `.* Request ([0-9a-f]{32})`).FindStringSubmatch(out)
@@ -280,7 +282,7 @@ func (s *kubectlStory) readsOnly(commands ...string) {
 	for _, args := range commands {
 		id := s.isRefused(s.bob, args, "You do not have access")
 		if strings.HasPrefix(args, "get") {
-			Says(&s.mesh.CommandLine, false, "POST", "explain", id)
+			harness.Says(&s.mesh.CommandLine, false, "POST", "explain", id)
 		}
 	}
 }
@@ -293,7 +295,7 @@ func (s *kubectlStory) opens(script, text string) <-chan time.Time {
 		_, _ = s.ana.Try("exec >" + file + " 2>&1; " + script)
 		ended <- time.Now()
 	}()
-	Eventually(s.t, DoneWithin, script+" prints "+text, func() error {
+	harness.Eventually(s.t, harness.DoneWithin, script+" prints "+text, func() error {
 		if out, err := os.ReadFile(file); !strings.Contains(string(out), text) {
 			return fmt.Errorf("%q, %w", out, err)
 		}
@@ -316,7 +318,7 @@ func (s *kubectlStory) revokes(streams ...<-chan time.Time) (longest time.Durati
 		select {
 		case at := <-ended:
 			longest = max(longest, at.Sub(revoked))
-		case <-time.After(EndWithin):
+		case <-time.After(harness.EndWithin):
 			s.t.Fatalf("stream %d outlasts the revocation", i)
 		}
 	}
@@ -329,7 +331,7 @@ func (s *kubectlStory) revokes(streams ...<-chan time.Time) (longest time.Durati
 func (s *kubectlStory) servesAService() {
 	s.t.Helper()
 	route, key := s.cluster.Dir+"/route.yaml", s.cluster.Dir+"/ci.key"
-	ReplaceInFile(s.t, route, "allow:\n", "allow:\n  - {services: [ci]}\n")
+	harness.ReplaceInFile(s.t, route, "allow:\n", "allow:\n  - {services: [ci]}\n")
 	s.cluster.Does(`printf -- '---\n{kind: Service, name: ci}' >>route.yaml`)
 	s.mesh.Run("apply", "-f", route, "--wait")
 	s.mesh.Run("key", "issue", "--service", "ci", "--key-out", key, "--wait")
@@ -341,7 +343,7 @@ func (s *kubectlStory) servesAService() {
 func (s *kubectlStory) isRecorded() {
 	s.t.Helper()
 	id := ""
-	Eventually(s.t, DoneWithin, "the command is in the audit log", func() error {
+	harness.Eventually(s.t, harness.DoneWithin, "the command is in the audit log", func() error {
 		out, err := s.mesh.Try("audit", "query", "--route", "prod", "--limit", "0", "-o", "json")
 		for line := range strings.Lines(out) {
 			if strings.Contains(line, `"command":"sh -c \"test -t 1 `) {
@@ -351,7 +353,7 @@ func (s *kubectlStory) isRecorded() {
 		}
 		return fmt.Errorf("not among %d bytes: %w", len(out), err)
 	})
-	Says(&s.mesh.CommandLine, false, "in a terminal", "audit", "recording", id)
+	harness.Says(&s.mesh.CommandLine, false, "in a terminal", "audit", "recording", id)
 	if cast := s.mesh.Run("audit", "recording", id); !regexp.MustCompile(`132x43|"width": ?132`).MatchString(cast) {
 		s.t.Errorf("the recording lacks the size of the terminal: %s", cast)
 	}

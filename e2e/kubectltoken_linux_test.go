@@ -9,6 +9,8 @@ import (
 	"net/http/httptest"
 	"net/http/httputil"
 	"net/url"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // usesTheTokenOfAProxy adds a proxy with a token of its own to eu-west, whose first proxy has none.
@@ -20,7 +22,7 @@ func (s *kubectlStory) usesTheTokenOfAProxy() {
 	k.Does("echo 127.0.0.1 " + host + " >>/etc/hosts; kubectl -n kube-system create token iapmesh-gateway >own.token")
 	k.Write("own-node.yaml", fmt.Sprintf("kubernetes_tokens: [{name: own, url: %q, ca_file: %q, token_file: %q}]",
 		server.URL, k.Dir+"/front.crt", k.Dir+"/own.token"))
-	inside := JoinFourthNode(s.t, s.mesh, "--config", k.Dir+"/own-node.yaml")
+	inside := harness.JoinFourthNode(s.t, s.mesh, "--config", k.Dir+"/own-node.yaml")
 	forwardOutOfCluster(k, inside.Proxy)
 	k.Write("own-route.yaml", fmt.Sprintf("{kind: Route, name: own, hosts: [%s], kubernetes: {proxy_token: own}, "+
 		"upstreams: [{url: %q, region: eu-west}], identity_providers: [dev], allow: [{groups: [dev/engineering]}]}",
@@ -47,8 +49,8 @@ func (s *kubectlStory) usesTheTokenOfAProxy() {
 func (s *kubectlStory) frontOfCluster() *httptest.Server {
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM([]byte(s.cluster.Does("cat ca.crt")))
-	front := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "https", Host: forwardIntoCluster(s.cluster, KubeAddress+":6443")})
-	front.Transport = &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots, ServerName: KubeAddress}}
+	front := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "https", Host: forwardIntoCluster(s.cluster, harness.KubeAddress+":6443")})
+	front.Transport = &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots, ServerName: harness.KubeAddress}}
 	server := httptest.NewTLSServer(front)
 	s.t.Cleanup(server.Close)
 	return server

@@ -17,6 +17,7 @@ import (
 	"github.com/coder/websocket"
 	"github.com/coder/websocket/wsjson"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
@@ -24,7 +25,7 @@ import (
 // trust store, its certificate and its settings lie in directories of the test.
 type laptop struct {
 	t    *testing.T
-	mesh *DevMesh
+	mesh *harness.DevMesh
 	user dev.User
 	// evaluate runs JavaScript in the page, and returns the string that it ends with.
 	evaluate func(ctx context.Context, script string) (string, error)
@@ -48,7 +49,7 @@ func runsIn(t *testing.T, dir, name string, args ...string) {
 }
 
 // install makes the NSS database in which both browsers look for CAs and certificates.
-func (e enrolment) install(t *testing.T, m *DevMesh, dir string) {
+func (e enrolment) install(t *testing.T, m *harness.DevMesh, dir string) {
 	t.Helper()
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		t.Fatal(err)
@@ -64,7 +65,7 @@ func (e enrolment) install(t *testing.T, m *DevMesh, dir string) {
 // has ended, which t.TempDir takes for a failure.
 func browserHome(t *testing.T) (home string, env []string) {
 	t.Helper()
-	home, err := os.MkdirTemp(os.Getenv(SharedDirVariable), "")
+	home, err := os.MkdirTemp(os.Getenv(harness.SharedDirVariable), "")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -74,11 +75,11 @@ func browserHome(t *testing.T) (home string, env []string) {
 
 // startChromium has the policy that an MDM would set. If another host asked for a certificate, Chromium would
 // wait for the user's choice, and the test would fail.
-func startChromium(t *testing.T, m *DevMesh, e enrolment) *laptop {
+func startChromium(t *testing.T, m *harness.DevMesh, e enrolment) *laptop {
 	t.Helper()
 	path := program(t, "chromium", "debian")
 	if os.Geteuid() != 0 {
-		Lacks(t, "root, to give Chromium policies of its own")
+		harness.Lacks(t, "root, to give Chromium policies of its own")
 	}
 	home, env := browserHome(t)
 	e.install(t, m, filepath.Join(home, ".pki/nssdb"))
@@ -87,12 +88,12 @@ func startChromium(t *testing.T, m *DevMesh, e enrolment) *laptop {
 		t.Fatal(err)
 	}
 	choice := fmt.Sprintf(`{"pattern": %q, "filter": {"ISSUER": {"CN": %q}}}`, e.deviceURL, e.issuer)
-	WriteFile(t, filepath.Join(etc, "policies/managed/iapmesh.json"),
+	harness.WriteFile(t, filepath.Join(etc, "policies/managed/iapmesh.json"),
 		fmt.Sprintf(`{"AutoSelectCertificateForUrls": [%q]}`, choice))
 	// Chromium reads policies only in /etc. With mounts of its own, no other browser gets these.
 	wrapper := filepath.Join(home, "chromium")
 	script := fmt.Sprintf("#!/bin/sh\nmount --bind %q /etc/chromium && exec %q \"$@\"\n", etc, path)
-	WriteFile(t, wrapper, script)
+	harness.WriteFile(t, wrapper, script)
 	allocator, cancel := chromedp.NewExecAllocator(context.Background(),
 		chromedp.ExecPath("/bin/sh"), chromedp.NoSandbox, chromedp.NoFirstRun, chromedp.DisableGPU,
 		chromedp.Headless, chromedp.UserDataDir(filepath.Join(home, "profile")),
@@ -104,7 +105,7 @@ func startChromium(t *testing.T, m *DevMesh, e enrolment) *laptop {
 			cmd.Args, cmd.Env = append([]string{"sh", wrapper}, cmd.Args[1:]...), env
 			cmd.SysProcAttr = &syscall.SysProcAttr{Unshareflags: syscall.CLONE_NEWNS, Pdeathsig: syscall.SIGKILL}
 		}),
-		chromedp.WSURLReadTimeout(ReadyWithin),
+		chromedp.WSURLReadTimeout(harness.ReadyWithin),
 	)
 	t.Cleanup(cancel)
 	tab, cancel := chromedp.NewContext(allocator)
@@ -146,23 +147,23 @@ user_pref("toolkit.telemetry.enabled", false);
 user_pref("dom.push.connection.enabled", false);
 `
 
-func startFirefox(t *testing.T, m *DevMesh, e enrolment) *laptop {
+func startFirefox(t *testing.T, m *harness.DevMesh, e enrolment) *laptop {
 	t.Helper()
 	home, env := browserHome(t)
-	profile, port := filepath.Join(home, "profile"), FreePort(t)
+	profile, port := filepath.Join(home, "profile"), harness.FreePort(t)
 	e.install(t, m, profile)
-	WriteFile(t, filepath.Join(profile, "user.js"), fmt.Sprintf(firefoxPreferences, FreePort(t)))
+	harness.WriteFile(t, filepath.Join(profile, "user.js"), fmt.Sprintf(firefoxPreferences, harness.FreePort(t)))
 	args := append(append([]string{"-i"}, env...), program(t, "firefox-esr", "debian"), "--headless",
 		"--no-remote", "--profile", profile, "--remote-debugging-port", port, "about:blank")
-	StartProcess(t, m, "env", args...)
+	harness.StartProcess(t, m, "env", args...)
 	var remote bidi
-	Eventually(t, ReadyWithin, "Firefox listens", func() (err error) {
+	harness.Eventually(t, harness.ReadyWithin, "Firefox listens", func() (err error) {
 		remote.conn, _, err = websocket.Dial(t.Context(), "ws://127.0.0.1:"+port+"/session", nil)
 		return err
 	})
 	t.Cleanup(func() { _ = remote.conn.CloseNow() })
 	remote.conn.SetReadLimit(1 << 20)
-	ctx, cancel := context.WithTimeout(t.Context(), ReadyWithin)
+	ctx, cancel := context.WithTimeout(t.Context(), harness.ReadyWithin)
 	defer cancel()
 	if _, err := remote.call(ctx, "session.new", `{"capabilities": {}}`); err != nil {
 		t.Fatal(err)
@@ -220,7 +221,7 @@ func (b *bidi) call(ctx context.Context, method, params string) (bidiResult, err
 // sees waits until a script ends with a text that has all these words, and returns that text.
 func (l *laptop) sees(script string, words ...string) (text string) {
 	l.t.Helper()
-	Eventually(l.t, pageWithin, fmt.Sprintf("the browser shows %q", words), func() (err error) {
+	harness.Eventually(l.t, pageWithin, fmt.Sprintf("the browser shows %q", words), func() (err error) {
 		ctx, cancel := context.WithTimeout(l.t.Context(), pageWithin)
 		defer cancel()
 		text, err = l.evaluate(ctx, `window.left || document.readyState != "complete" ? "" : `+script)

@@ -4,11 +4,13 @@ import (
 	"math"
 	"testing"
 	"time"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // TestLargeMesh is the short form of TestLargeMeshCosts. It checks bytes, commits and results, and no time.
 func TestLargeMesh(t *testing.T) {
-	if !InOwnNetwork(t) {
+	if !harness.InOwnNetwork(t) {
 		return
 	}
 	const size = 200

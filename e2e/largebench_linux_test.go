@@ -12,6 +12,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 const (
@@ -46,7 +48,7 @@ func TestLargeMeshCosts(t *testing.T) {
 	if err != nil {
 		t.Fatalf("ROWS: %v", err)
 	}
-	if !InOwnNetworkFor(t, 2*time.Hour, os.Stdout) {
+	if !harness.InOwnNetworkFor(t, 2*time.Hour, os.Stdout) {
 		return
 	}
 	config := largeConfig{size: size, calm: time.Second, patience: 10 * time.Minute,
@@ -196,14 +198,14 @@ func (b *largeBench) measureSmall() (err error) {
 
 // measureIdle uses the same minute to let four proxies vanish.
 func (b *largeBench) measureIdle() error {
-	var gone []*MixedNode
+	var gone []*harness.MixedNode
 	if b.rows.MatchString("vanish") {
 		gone = b.startMoreProxies()
 		b.visitors.near.Store(true) // their requests would show the entry proxy which ones have vanished
 		if err := errors.Join(b.settle(2*b.calm), vanish(gone)); err != nil {
 			return err
 		}
-		b.say("four of the five proxies in %s have vanished", FarRegion)
+		b.say("four of the five proxies in %s have vanished", harness.FarRegion)
 	}
 	idle, err := b.idleMinute(b.size)
 	if err != nil {
@@ -232,7 +234,9 @@ func (b *largeBench) measureIdle() error {
 	return b.settle(3 * b.calm)
 }
 
-func (b *largeBench) memory(pid int) float64 { return ProcessStatus(b.T, pid, "RssAnon") / 1024 }
+func (b *largeBench) memory(pid int) float64 {
+	return harness.ProcessStatus(b.T, pid, "RssAnon") / 1024
+}
 
 func (b *largeBench) measureJoin() error {
 	c, err := b.mean(b.full, "join", b.joinOne)

@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"time"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/testkit/hollow"
 )
 
@@ -52,14 +53,14 @@ func (c meshCost) each(events int, idle meshCost) meshCost {
 	return c
 }
 
-func (m *largeMesh) cpuTimes(leader *MixedNode) cpuTimes {
+func (m *largeMesh) cpuTimes(leader *harness.MixedNode) cpuTimes {
 	c := cpuTimes{leader: leader.CPU().Seconds(), aggregator: m.aggregator.CPU().Seconds(),
 		proxy: m.proxies[0].CPU().Seconds()}
 	for _, n := range m.controls {
 		c.controls += n.CPU().Seconds()
 	}
 	for _, p := range m.pools {
-		c.hollow += ProcessCPU(m.T, p.pid).Seconds()
+		c.hollow += harness.ProcessCPU(m.T, p.pid).Seconds()
 	}
 	return c
 }
@@ -124,7 +125,7 @@ func (m *largeMesh) idle(name string, lasts time.Duration) (meshCost, error) {
 }
 
 // startProfiles has the leader, the aggregator and one pool write CPU profiles, if that was asked for.
-func (m *largeMesh) startProfiles(name string, leader *MixedNode) (stop func() error, err error) {
+func (m *largeMesh) startProfiles(name string, leader *harness.MixedNode) (stop func() error, err error) {
 	var started []*rpc.Client
 	stop = func() error {
 		var errs []error

@@ -8,6 +8,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 	"github.com/iapmesh/iapmesh/internal/testkit/hollow"
 )
@@ -78,9 +79,9 @@ func (m *largeMesh) rotateSessionKeys() error {
 }
 
 // leader is the control node that leads.
-func (m *largeMesh) leader() (leader *MixedNode) {
+func (m *largeMesh) leader() (leader *harness.MixedNode) {
 	m.T.Helper()
-	Eventually(m.T, m.patience, "a control node leads", func() error {
+	harness.Eventually(m.T, m.patience, "a control node leads", func() error {
 		id := newest(m.hollowNodes()).Leader
 		if id == "" {
 			status, err := m.Status()
@@ -102,7 +103,7 @@ func (m *largeMesh) leader() (leader *MixedNode) {
 
 // killLeader returns once all hollow nodes report to another leader and have a change that it has made. Users
 // have sent some requests by then. The caller starts the killed node again.
-func (m *largeMesh) killLeader() (old *MixedNode, err error) {
+func (m *largeMesh) killLeader() (old *harness.MixedNode, err error) {
 	if err := m.tellAll("Hollow.LetAsk", true); err != nil {
 		return nil, err
 	}
@@ -140,10 +141,10 @@ func (m *largeMesh) killLeader() (old *MixedNode, err error) {
 
 // startMoreProxies gives the region of the application at /far four more real proxies, and sends requests
 // over them.
-func (m *largeMesh) startMoreProxies() (more []*MixedNode) {
+func (m *largeMesh) startMoreProxies() (more []*harness.MixedNode) {
 	m.T.Helper()
 	for i := range 4 {
-		n := m.configure(fmt.Sprintf("px-%s-%d", FarRegion, i+2), FarRegion, "proxy")
+		n := m.configure(fmt.Sprintf("px-%s-%d", harness.FarRegion, i+2), harness.FarRegion, "proxy")
 		m.startReal(n)
 		more = append(more, n)
 	}
@@ -158,14 +159,14 @@ func (m *largeMesh) startMoreProxies() (more []*MixedNode) {
 
 // vanish does to nodes what a cloud does when it deletes their machines: they close no connection, and all
 // packets for them are dropped.
-func vanish(nodes []*MixedNode) error {
+func vanish(nodes []*harness.MixedNode) error {
 	var hosts []string
 	var errs []error
 	for _, n := range nodes {
 		hosts = append(hosts, n.Host())
 		errs = append(errs, n.Cmd.Process.Signal(syscall.SIGSTOP))
 	}
-	return errors.Join(append(errs, Exec("nft", "table ip vanish { chain in { type filter hook input priority 0; "+
+	return errors.Join(append(errs, harness.Exec("nft", "table ip vanish { chain in { type filter hook input priority 0; "+
 		"ip daddr { "+strings.Join(hosts, ", ")+" } drop; }; }"))...)
 }
 

@@ -14,6 +14,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
@@ -21,10 +22,10 @@ import (
 // largeMesh has three control nodes, an aggregator and three proxies, which are real processes, and any number
 // of hollow nodes. It needs inOwnNetwork: all its addresses and ports are fixed.
 type largeMesh struct {
-	*MixedMesh
+	*harness.MixedMesh
 	largeConfig
-	proxies, controls []*MixedNode
-	aggregator        *MixedNode
+	proxies, controls []*harness.MixedNode
+	aggregator        *harness.MixedNode
 	ids               map[string]string // of the real nodes, by name
 	cert, key         string            // files
 
@@ -47,7 +48,7 @@ type largeConfig struct {
 
 func startLargeMesh(t *testing.T, config largeConfig) *largeMesh {
 	t.Helper()
-	m := &largeMesh{MixedMesh: &MixedMesh{CommandLine: NewCommandLine(t, t.TempDir(), t.TempDir())},
+	m := &largeMesh{MixedMesh: &harness.MixedMesh{CommandLine: harness.NewCommandLine(t, t.TempDir(), t.TempDir())},
 		largeConfig: config, poolOf: map[string]*hollowPool{}, ids: map[string]string{}, began: time.Now()}
 	m.Profile = filepath.Join(m.Dir, "profile.json")
 	m.Env = slices.DeleteFunc(m.Env, func(v string) bool { return strings.HasPrefix(v, "GOGC=") })
@@ -55,11 +56,11 @@ func startLargeMesh(t *testing.T, config largeConfig) *largeMesh {
 	if m.CA, err = ca.Open(filepath.Join(m.Dir, "ca")); err != nil {
 		t.Fatal(err)
 	}
-	m.cert, m.key, err = m.CA.WriteLeaf(filepath.Join(m.Dir, "ca"), "all", MixedAppHost, MixedSignInHost, "127.0.0.1")
+	m.cert, m.key, err = m.CA.WriteLeaf(filepath.Join(m.Dir, "ca"), "all", harness.MixedAppHost, harness.MixedSignInHost, "127.0.0.1")
 	if err != nil {
 		t.Fatal(err)
 	}
-	regions := []string{"eu", FarRegion, "ap"}
+	regions := []string{"eu", harness.FarRegion, "ap"}
 	for _, region := range regions {
 		m.proxies = append(m.proxies, m.configure("px-"+region, region, "proxy"))
 	}
@@ -97,9 +98,9 @@ func startLargeMesh(t *testing.T, config largeConfig) *largeMesh {
 func (m *largeMesh) bootstrapKey() string { return filepath.Join(m.Dir, "bootstrap.key") }
 
 // configure writes the node.yaml of another real node, which gets an address of its own.
-func (m *largeMesh) configure(name, region, role string) *MixedNode {
+func (m *largeMesh) configure(name, region, role string) *harness.MixedNode {
 	host := fmt.Sprintf("127.0.1.%d", len(m.Nodes)+1)
-	n := &MixedNode{Name: name, Region: region, Roles: role, Mesh: m.MixedMesh, Out: &Output{},
+	n := &harness.MixedNode{Name: name, Region: region, Roles: role, Mesh: m.MixedMesh, Out: &harness.Output{},
 		Data: filepath.Join(m.Dir, name),
 		API:  host + ":7443", Gossip: host + ":7946", Proxy: host + ":8443", Ops: host + ":9090"}
 	text := fmt.Sprintf("name: %s\nregion: %s\nroles: [%s]\ndata_dir: %s\naudit: {segment_bytes: 4194304}\n"+
@@ -119,12 +120,14 @@ func (m *largeMesh) configure(name, region, role string) *MixedNode {
 }
 
 // profiled reports whether a node runs in the program of the tests, which has a profiler.
-func (m *largeMesh) profiled(n *MixedNode) bool { return m.profiles != "" && n.Roles != "proxy" }
+func (m *largeMesh) profiled(n *harness.MixedNode) bool {
+	return m.profiles != "" && n.Roles != "proxy"
+}
 
-func (m *largeMesh) startReal(n *MixedNode) {
+func (m *largeMesh) startReal(n *harness.MixedNode) {
 	m.T.Helper()
 	if !m.profiled(n) {
-		n.Start(Binary(m.T))
+		n.Start(harness.Binary(m.T))
 		return
 	}
 	env := m.Env
@@ -161,13 +164,13 @@ func (m *largeMesh) await(what string, missing func() error) error {
 			said = time.Now()
 			m.say("  waiting until %s: %v", what, err)
 		}
-		<-time.After(PollEvery + time.Duration(m.made)*50*time.Microsecond) // a poll takes time for each node
+		<-time.After(harness.PollEvery + time.Duration(m.made)*50*time.Microsecond) // a poll takes time for each node
 	}
 }
 
 // largeUsers are one user at each real proxy, who sends two requests a second.
 type largeUsers struct {
-	signedIn []Member
+	signedIn []harness.Member
 	near     atomic.Bool // they do not use the application in farRegion
 	served   atomic.Int64
 
@@ -189,7 +192,7 @@ func (m *largeMesh) startUsers() {
 		client := dev.Client(m.ClientConfig(n.Dial))
 		running.Go(func() {
 			defer client.CloseIdleConnections()
-			Every(ctx, time.Second, func() {
+			harness.Every(ctx, time.Second, func() {
 				u.ask(user, client, "/")
 				if !u.near.Load() {
 					u.ask(user, client, "/far")
@@ -199,7 +202,7 @@ func (m *largeMesh) startUsers() {
 	}
 }
 
-func (u *largeUsers) ask(user Member, client *http.Client, path string) {
+func (u *largeUsers) ask(user harness.Member, client *http.Client, path string) {
 	_, err := user.Asks(client, http.MethodPost, path, http.StatusOK) // a client does not repeat a POST
 	if err == nil {
 		u.served.Add(1)

@@ -14,6 +14,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/internal/testkit/hollow"
 )
@@ -40,7 +41,7 @@ func (m *largeMesh) startPools() {
 	}
 	files := int(min(limit.Max, 1<<20))
 	if need := 3*m.size + 200; files < need { // an aggregator has a connection and files for each node
-		Lacks(m.T, fmt.Sprintf("a limit of %d open files (ulimit -Hn)", need))
+		harness.Lacks(m.T, fmt.Sprintf("a limit of %d open files (ulimit -Hn)", need))
 	}
 	for i := range (m.size+spareNodes)*hollow.FilesPerNode/files + 1 {
 		m.pools = append(m.pools, m.startPool(i))
@@ -53,7 +54,7 @@ func poolHost(i int) string { return fmt.Sprintf("127.0.2.%d", i+1) }
 // in a real mesh, proxies take no CPU time from control nodes.
 func (m *largeMesh) startPool(i int) *hollowPool {
 	m.T.Helper()
-	address, out := poolHost(i)+childPort, &Output{}
+	address, out := poolHost(i)+childPort, &harness.Output{}
 	cmd := exec.Command("sh", "-c", `mount -t tmpfs hollow "$1" && exec nice -n 8 "$0" hollow "$1"`,
 		m.ownProgram(), m.T.TempDir())
 	cmd.Env = append(slices.Clone(m.Env), childAddress+"="+address, "GOMAXPROCS=1", "GOGC=300") // less CPU time
@@ -66,12 +67,12 @@ func (m *largeMesh) startPool(i int) *hollowPool {
 	m.T.Cleanup(func() {
 		_ = cmd.Process.Kill() // it may have ended
 		_ = cmd.Wait()         // it was killed
-		Healthy(m.T, out.String())
+		harness.Healthy(m.T, out.String())
 		if m.T.Failed() {
-			m.T.Logf("the last of what %s printed:\n%s", p.name, Tail(out.String(), 20))
+			m.T.Logf("the last of what %s printed:\n%s", p.name, harness.Tail(out.String(), 20))
 		}
 	})
-	Eventually(m.T, ReadyWithin, p.name+" takes calls", func() (err error) {
+	harness.Eventually(m.T, harness.ReadyWithin, p.name+" takes calls", func() (err error) {
 		p.Client, err = rpc.Dial("tcp", address)
 		return err
 	})

@@ -15,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 	"github.com/iapmesh/iapmesh/internal/testkit/hollow"
 )
@@ -29,7 +30,7 @@ func TestLargeMeshSites(t *testing.T) {
 	if err != nil || other != nil || sites < 1 || proxies < nodesPerRegion || sites+proxies > 50_000 {
 		t.Fatalf("SITES must be at least 1, NODES at least %d, and both together at most 50000", nodesPerRegion)
 	}
-	if !InOwnNetworkFor(t, 2*time.Hour, os.Stdout) {
+	if !harness.InOwnNetworkFor(t, 2*time.Hour, os.Stdout) {
 		return
 	}
 	b := &largeBench{largeMesh: startLargeMesh(t, largeConfig{size: proxies + sites, calm: time.Second,

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
@@ -27,14 +28,14 @@ const rotatedKeyFile = "rotated.key"
 // restores a snapshot in which the key still works, and which lacks the newest proxies.
 func TestLeakedKeyStaysRevoked(t *testing.T) {
 	t.Parallel()
-	m := StartMixedMesh(t, Binary(t))
+	m := harness.StartMixedMesh(t, harness.Binary(t))
 	serving := slices.Clone(m.Nodes)
 
 	t.Log("a scheduled rotation leaves the leaked key in its grace period")
 	rotator := m.Named("px-us")
-	ReplaceInFile(t, rotator.Config, "stop_delay:", fmt.Sprintf("rotate: [{key: %s, secret_store: {file: %s}}]\nstop_delay:",
+	harness.ReplaceInFile(t, rotator.Config, "stop_delay:", fmt.Sprintf("rotate: [{key: %s, secret_store: {file: %s}}]\nstop_delay:",
 		leakedKeyName, filepath.Join(m.Dir, rotatedKeyFile)))
-	rotator.Restart(Binary(t))
+	rotator.Restart(harness.Binary(t))
 	m.Run("key", "issue", "--name", leakedKeyName, "--grant", "proxy", "--ttl", "720h", "--max-uses", "0",
 		"--key-out", leakedKeyFile)
 	m.Run("key", "schedule", leakedKeyName, "--rotate-every", "72h", "--grace", "12h", "--rotator", rotator.Name)
@@ -63,7 +64,7 @@ func TestLeakedKeyStaysRevoked(t *testing.T) {
 	followsRunbook(m, "restore.md", "## Restore into the running mesh")
 	m.Run("node", "quarantine", ours.Name, "--undo", "--reason", "ours", "--wait")
 	refusesLeakedKeys(t, m, "late")
-	Says(&m.CommandLine, false, "revoked", "describe", "node", stolen.Name)
+	harness.Says(&m.CommandLine, false, "revoked", "describe", "node", stolen.Name)
 	for _, n := range serving {
 		n.IsReady()
 	}
@@ -73,25 +74,25 @@ func TestLeakedKeyStaysRevoked(t *testing.T) {
 }
 
 // addMixedProxy starts a new proxy that joins with a key. It does not wait for the result.
-func addMixedProxy(t *testing.T, m *MixedMesh, name, keyFile string) *MixedNode {
+func addMixedProxy(t *testing.T, m *harness.MixedMesh, name, keyFile string) *harness.MixedNode {
 	t.Helper()
-	n := &MixedNode{Name: name, Region: FarRegion, Roles: "proxy"}
+	n := &harness.MixedNode{Name: name, Region: harness.FarRegion, Roles: "proxy"}
 	m.Configure(n, nodetest.Addresses(t), filepath.Join(m.Dir, keyFile))
 	m.Nodes = append(m.Nodes, n)
-	n.Start(Binary(t))
+	n.Start(harness.Binary(t))
 	return n
 }
 
 // refusesLeakedKeys checks that no proxy can join with the leaked key, or with its successor.
-func refusesLeakedKeys(t *testing.T, m *MixedMesh, namePrefix string) {
+func refusesLeakedKeys(t *testing.T, m *harness.MixedMesh, namePrefix string) {
 	t.Helper()
 	for i, file := range []string{leakedKeyFile, rotatedKeyFile} {
 		n := addMixedProxy(t, m, fmt.Sprint(namePrefix, "-", i), file)
-		Eventually(t, ReadyWithin, "the key in "+file+" is refused", func() error {
+		harness.Eventually(t, harness.ReadyWithin, "the key in "+file+" is refused", func() error {
 			if n.Readyz() == nil {
 				t.Fatalf("%s has joined with the key in %s", n.Name, file)
 			}
-			return Contains(n.Out.String(), "revoked")
+			return harness.Contains(n.Out.String(), "revoked")
 		})
 	}
 }
@@ -100,7 +101,7 @@ var shellExample = regexp.MustCompile("(?ms)^```sh\n(.*?)^```$")
 
 // followsRunbook runs the commands in some sections of a runbook in a shell. Only /etc/iapmesh is replaced,
 // by the test's directory.
-func followsRunbook(m *MixedMesh, name string, headings ...string) {
+func followsRunbook(m *harness.MixedMesh, name string, headings ...string) {
 	m.T.Helper()
 	page, err := os.ReadFile(filepath.Join("../docs/runbooks", name))
 	if err != nil {
@@ -118,7 +119,7 @@ func followsRunbook(m *MixedMesh, name string, headings ...string) {
 		for _, example := range examples {
 			const program = `iapmesh() { "$0" --timeout=2m "$@"; }` + "\n" // a busy machine can stall for seconds
 			script := program + strings.ReplaceAll(example[1], "/etc/iapmesh", m.Dir)
-			cmd := exec.CommandContext(m.T.Context(), "bash", "-ec", script, Binary(m.T))
+			cmd := exec.CommandContext(m.T.Context(), "bash", "-ec", script, harness.Binary(m.T))
 			cmd.Dir, cmd.Env = m.Dir, append(slices.Clone(m.Env), "IAPMESH_PROFILE="+m.Profile)
 
 			out, err := cmd.CombinedOutput()

@@ -17,6 +17,8 @@ import (
 	"testing"
 
 	"github.com/chromedp/chromedp"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // browserFor opens a browser at a new mesh, if a make target has set the variable. It returns its value.
@@ -28,9 +30,9 @@ func browserFor(t *testing.T, variable, target string) (*checkedBrowser, string)
 	}
 	path, err := exec.LookPath("chromium-headless-shell")
 	if err != nil {
-		Lacks(t, "chromium-headless-shell")
+		harness.Lacks(t, "chromium-headless-shell")
 	}
-	return &checkedBrowser{browser: openBrowser(t, StartMesh(t), path)}, value
+	return &checkedBrowser{browser: openBrowser(t, harness.StartMesh(t), path)}, value
 }
 
 // TestManualSite searches the site that `make docs` has built.
@@ -67,7 +69,7 @@ func TestPictures(t *testing.T) {
 	m, west := b.mesh, b.mesh.In("eu-west")
 	b.does("resize", chromedp.EmulateViewport(1200, 700))
 	m.Person("ana").SignsIn(west, m.Hosts.Billing) // a refusal, for the chart
-	WriteFile(t, filepath.Join(m.Dir, "more.yaml"), `
+	harness.WriteFile(t, filepath.Join(m.Dir, "more.yaml"), `
 {kind: Route, name: wiki, title: Wiki, description: How we work, hosts: [wiki.localhost], health: passive,
  upstreams: [{url: "http://127.0.0.1:8080"}], identity_providers: [dev], allow: [{authenticated: true}]}
 ---
@@ -117,5 +119,5 @@ func (b *browser) picture(file string) {
 	if err := (&png.Encoder{CompressionLevel: png.BestCompression}).Encode(&out, small); err != nil {
 		b.t.Fatal(err)
 	}
-	WriteFile(b.t, file, out.String())
+	harness.WriteFile(b.t, file, out.String())
 }

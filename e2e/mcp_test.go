@@ -22,15 +22,16 @@ import (
 	"github.com/modelcontextprotocol/go-sdk/mcp"
 	"github.com/modelcontextprotocol/go-sdk/oauthex"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
 // mcpMesh is a development mesh with MCP servers by others. They are in us-east, and clients ask eu-west.
 type mcpMesh struct {
-	*DevMesh
+	*harness.DevMesh
 	programs string // the directory that `make mcp` fills
 	direct   map[string]string
-	ana      *Person
+	ana      *harness.Person
 }
 
 // mcpUse is what a client sees that lists the tools, and calls a refused and an allowed one.
@@ -90,7 +91,7 @@ func TestMCPByOthers(t *testing.T) {
 	}
 	t.Run("conformance of authorization", func(t *testing.T) {
 		out, err := m.node(t, m.installed("conformance"), "authorization", "--client-id", "iapmesh",
-			"--port", FreePort(t),
+			"--port", harness.FreePort(t),
 			"--url", m.In("eu-west").URL("go.localhost", ""), "--resource", m.address("go.localhost"))
 		if results := mcpResults(out); err != nil || len(results) < 2 || !strings.Contains(out, " passed, 0 failed") {
 			t.Errorf("%v\n%s", err, out)
@@ -104,7 +105,7 @@ func TestMCPByOthers(t *testing.T) {
 
 func (m *mcpMesh) recordsCalls(t *testing.T) {
 	m.useByGo(t, "2025-11-25", m.address("everything.localhost"), "echo", "get-sum")
-	Eventually(t, DoneWithin, "both nodes have recorded user, client and tool", func() error {
+	harness.Eventually(t, harness.DoneWithin, "both nodes have recorded user, client and tool", func() error {
 		out, err := m.Try("audit", "query", "--limit", "0", "--user", m.ana.Username, "-o", "json")
 		regions := map[string]bool{}
 		for line := range strings.Lines(out) {
@@ -128,20 +129,20 @@ func (m *mcpMesh) recordsCalls(t *testing.T) {
 func startMCPMesh(t *testing.T) *mcpMesh {
 	m := &mcpMesh{programs: os.Getenv("IAPMESH_MCP")}
 	if _, err := os.Stat(m.installed("conformance")); err != nil {
-		Lacks(t, "the programs of MCP, which `make mcp` installs")
+		harness.Lacks(t, "the programs of MCP, which `make mcp` installs")
 	}
 	server := filepath.Join(t.TempDir(), "server")
 	if out, err := exec.CommandContext(t.Context(), "go", "build", "-ldflags=-s -w", "-o", server,
 		"github.com/modelcontextprotocol/go-sdk/conformance/everything-server").CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
-	m.DevMesh = StartMesh(t)
-	m.ana, m.direct = m.Person("ana"), map[string]string{"go": FreeAddress(t), "everything": FreeAddress(t)}
+	m.DevMesh = harness.StartMesh(t)
+	m.ana, m.direct = m.Person("ana"), map[string]string{"go": harness.FreeAddress(t), "everything": harness.FreeAddress(t)}
 	_, port, _ := net.SplitHostPort(m.direct["everything"])
-	StartProcess(t, m.DevMesh, server, "-http", m.direct["go"])
-	StartProcess(t, m.DevMesh, "env", "-i", "PORT="+port, filepath.Join(m.programs, "node/bin/node"),
+	harness.StartProcess(t, m.DevMesh, server, "-http", m.direct["go"])
+	harness.StartProcess(t, m.DevMesh, "env", "-i", "PORT="+port, filepath.Join(m.programs, "node/bin/node"),
 		"--import", m.script("loopback.mjs"), m.installed("server-everything"), "streamableHttp")
-	ListensOn(t, m.direct["go"], m.direct["everything"])
+	harness.ListensOn(t, m.direct["go"], m.direct["everything"])
 
 	var routes strings.Builder
 	for name, tool := range map[string]string{"go": "test_simple_text", "everything": "echo"} {
@@ -156,7 +157,7 @@ func startMCPMesh(t *testing.T) *mcpMesh {
 	m.Run("apply", "-f", "mcp.yaml") // as the summary of dev says
 	m.Run("apply", "-f", "others.yaml", "--wait")
 	for _, host := range []string{"open-go.localhost", "open-everything.localhost"} {
-		Eventually(t, ReadyWithin, host+" has a certificate and a server", func() error {
+		harness.Eventually(t, harness.ReadyWithin, host+" has a certificate and a server", func() error {
 			res, err := m.ana.Browser.Get(t.Context(), m.address(host))
 			if err == nil && res.StatusCode >= http.StatusInternalServerError {
 				err = errors.New(res.Status)
@@ -188,11 +189,11 @@ func (m *mcpMesh) script(name string) string {
 
 // node runs a program, and returns what it has printed. Ana opens each address at which it wants her consent.
 func (m *mcpMesh) node(t *testing.T, args ...string) (string, error) {
-	ctx, cancel := context.WithTimeout(t.Context(), ReadyWithin)
+	ctx, cancel := context.WithTimeout(t.Context(), harness.ReadyWithin)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, filepath.Join(m.programs, "node/bin/node"),
 		append([]string{"--import", m.script("loopback.mjs")}, args...)...)
-	said := &Output{}
+	said := &harness.Output{}
 	cmd.Env, cmd.Dir, cmd.Stderr = []string{"NODE_EXTRA_CA_CERTS=" + m.CAFile, "NO_COLOR=1"}, t.TempDir(), said
 	stdout, _ := cmd.StdoutPipe()
 	if err := cmd.Start(); err != nil {
@@ -216,7 +217,7 @@ func (m *mcpMesh) node(t *testing.T, args ...string) (string, error) {
 func (m *mcpMesh) allows(ctx context.Context, address string) error {
 	back, err := m.consents(ctx, address)
 	if err == nil {
-		err = AwaitListener(ctx, back.Host) // the conformance suite prints the address before it listens
+		err = harness.AwaitListener(ctx, back.Host) // the conformance suite prints the address before it listens
 	}
 	if err == nil {
 		_, err = m.ana.Browser.Get(ctx, back.String())
@@ -245,7 +246,7 @@ func (m *mcpMesh) consents(ctx context.Context, address string) (*url.URL, error
 }
 
 func (m *mcpMesh) useByGo(t *testing.T, revision, address, allowed, refused string) mcpUse {
-	ctx, cancel := context.WithTimeout(t.Context(), RequestWithin)
+	ctx, cancel := context.WithTimeout(t.Context(), harness.RequestWithin)
 	defer cancel()
 	client := dev.Client(dev.Config{CA: m.Roots})
 	defer client.CloseIdleConnections()
@@ -303,7 +304,7 @@ func (m *mcpMesh) conforms(t *testing.T, server string, flags ...string) {
 		results := mcpResults(out)
 		// It is for servers on localhost without TLS. The tests of node/proxy send a wrong Host and a wrong Origin.
 		delete(results, "dns-rebinding-protection")
-		return results, Tail(out, 100)
+		return results, harness.Tail(out, 100)
 	}
 	want, said := run("http://" + m.direct[server] + "/mcp")
 	if !strings.HasSuffix(want["tools-list"], " passed, 0 failed") {

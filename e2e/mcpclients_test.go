@@ -12,6 +12,8 @@ import (
 	"testing"
 
 	"golang.org/x/oauth2"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // TestMCPByOthersWithARule connects the MCP Inspector and mcp-remote for a user who may use two tools of a server
@@ -30,7 +32,7 @@ func TestMCPByOthersWithARule(t *testing.T) {
 		t.Fatal(err)
 	}
 	m.Run("apply", "-f", "few.yaml", "--wait")
-	Eventually(t, ReadyWithin, "the host has a certificate", func() error {
+	harness.Eventually(t, harness.ReadyWithin, "the host has a certificate", func() error {
 		_, err := m.ana.Browser.Get(t.Context(), m.address("few.localhost"))
 		return err
 	})
@@ -42,7 +44,7 @@ func TestMCPByOthersWithARule(t *testing.T) {
 
 // program is a client with a home of its own, which opens no browser.
 func (m *mcpMesh) program(t *testing.T, args ...string) *exec.Cmd {
-	ctx, cancel := context.WithTimeout(t.Context(), ReadyWithin)
+	ctx, cancel := context.WithTimeout(t.Context(), harness.ReadyWithin)
 	t.Cleanup(cancel)
 	cmd := exec.CommandContext(ctx, filepath.Join(m.programs, "node/bin/node"),
 		append([]string{"--import", m.script("loopback.mjs")}, args...)...)
@@ -87,7 +89,7 @@ func (m *mcpMesh) inspects(t *testing.T, inspector string) {
 
 // bridges lets mcp-remote sign in, and speaks to it as a desktop application does.
 func (m *mcpMesh) bridges(t *testing.T, remote string) {
-	cmd, said := m.program(t, remote, m.address("few.localhost"), FreePort(t), "--host", "127.0.0.1"), &Output{}
+	cmd, said := m.program(t, remote, m.address("few.localhost"), harness.FreePort(t), "--host", "127.0.0.1"), &harness.Output{}
 	stdin, _ := cmd.StdinPipe()
 	stdout, _ := cmd.StdoutPipe()
 	stderr, _ := cmd.StderrPipe()

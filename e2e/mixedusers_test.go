@@ -9,12 +9,13 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
 // load is two users who ask all the time through the load balancer. Any failed request fails the test.
 type load struct {
-	mesh     *MixedMesh
+	mesh     *harness.MixedMesh
 	visitors []*visitor
 	asking   sync.RWMutex // visitors hold it for reading while they ask
 	stop     func()
@@ -28,7 +29,7 @@ type visitor struct {
 
 // startLoad opens an HTTP/1.1 and an HTTP/2 connection to each node. Over each, one user must be served and
 // the other one refused. A client does not send a POST again if its connection breaks.
-func startLoad(m *MixedMesh, served, blocked Member) *load {
+func startLoad(m *harness.MixedMesh, served, blocked harness.Member) *load {
 	l := &load{mesh: m}
 	ctx, cancel := context.WithCancel(m.T.Context())
 	var running sync.WaitGroup
@@ -45,7 +46,7 @@ func startLoad(m *MixedMesh, served, blocked Member) *load {
 			v := &visitor{client: dev.Client(config)}
 			l.visitors = append(l.visitors, v)
 			running.Go(func() {
-				Every(ctx, 200*time.Millisecond, func() {
+				harness.Every(ctx, 200*time.Millisecond, func() {
 					if err := l.round(v, served, blocked); err != nil {
 						m.T.Errorf("%s: the visitor of %s over %s: %v", time.Now().Format(time.RFC3339Nano), n.Name,
 							protocol, err)
@@ -58,13 +59,13 @@ func startLoad(m *MixedMesh, served, blocked Member) *load {
 	return l
 }
 
-func (l *load) round(v *visitor, served, blocked Member) error {
+func (l *load) round(v *visitor, served, blocked harness.Member) error {
 	l.asking.RLock()
 	defer l.asking.RUnlock()
 	defer v.rounds.Add(1)
 	far := "/far"
-	if slices.ContainsFunc(l.mesh.Nodes, func(n *MixedNode) bool {
-		return n.Region == FarRegion && n.Drained.Load()
+	if slices.ContainsFunc(l.mesh.Nodes, func(n *harness.MixedNode) bool {
+		return n.Region == harness.FarRegion && n.Drained.Load()
 	}) {
 		far = "/near" // no load balancer keeps other nodes from using the drained one
 	}
@@ -93,7 +94,7 @@ func (l *load) goesOn() {
 	for i, v := range l.visitors {
 		before[i] = v.rounds.Load()
 	}
-	Eventually(t, LoadWithin, "all visitors ask", func() error {
+	harness.Eventually(t, harness.LoadWithin, "all visitors ask", func() error {
 		if t.Failed() {
 			t.FailNow()
 		}
@@ -107,7 +108,7 @@ func (l *load) goesOn() {
 }
 
 // drain takes a node out of the load balancer, as an operator can, and ends the visitors' connections to it.
-func (l *load) drain(n *MixedNode) (undo func()) {
+func (l *load) drain(n *harness.MixedNode) (undo func()) {
 	n.Drained.Store(true)
 	l.reconnect()
 	return func() { n.Drained.Store(false) }

@@ -11,6 +11,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // TestMySQL has Debian's MariaDB, with its programs and Go's driver. TestMySQLByOthers has the rest.
@@ -36,7 +38,7 @@ func TestMySQLByOthers(t *testing.T) {
 	newest := filepath.Join(apps, "mysql/bin")
 	for _, name := range []string{mariaJDBC, newest, "/usr/bin/sysbench"} {
 		if _, missing := os.Stat(name); missing != nil || err != nil {
-			Lacks(t, name+" (libmariadb-java, sysbench, and conda-forge's mysql-server and mysql-client)")
+			harness.Lacks(t, name+" (libmariadb-java, sysbench, and conda-forge's mysql-server and mysql-client)")
 		}
 	}
 	mysqld := newest + `/mysqld "$@" --mysqlx=OFF --skip-log-bin`
@@ -75,7 +77,7 @@ func (s *mysqlStory) choosesTheAccount() {
 	s.ana.isRefused(databaseHost, "mysql -u reader mysql -e ''", `1044 .*to database 'mysql'`)
 	signsInCommandLine(s.ana.person, s.mesh.In("eu-west"), "other.localhost", s.ana.env)
 	s.ana.isRefused("other.localhost", "mysql -u reader -e ''", `iapmesh: .*set-up is at fault`)
-	WriteFile(s.t, s.mesh.Dir+"/open.yaml", strings.Replace(s.route, "groups: [dev/finance]", "anyone: true", 1))
+	harness.WriteFile(s.t, s.mesh.Dir+"/open.yaml", strings.Replace(s.route, "groups: [dev/finance]", "anyone: true", 1))
 	if out, err := s.mesh.Try("apply", "-f", "open.yaml"); err == nil || !strings.Contains(fmt.Sprint(out, err), "anyone: not possible") {
 		s.t.Errorf("apply with anyone: %v: %s", err, out)
 	}
@@ -93,9 +95,9 @@ func (s *mysqlStory) servesTools() {
 		"FF00\nrefused\nno file")
 	s.bob.hasRecorded(`sql=CREATE USER eve IDENTIFIED BY '\*+'`, `event=result .*rows=2 sql=INSERT INTO invoices`,
 		`event=statement .*quoted=true sql="INSERT INTO .invoices.`, `errno=1064 error=42000 event=result`)
-	Eventually(s.t, DoneWithin, "a search finds the statement", func() error {
+	harness.Eventually(s.t, harness.DoneWithin, "a search finds the statement", func() error {
 		out, err := s.mesh.Try("audit", "query", "--kind", "event", "drop table INVOICES")
-		return errors.Join(err, Contains(out, "sql=DROP TABLE invoices"), Contains(out, s.bob.person.Username))
+		return errors.Join(err, harness.Contains(out, "sql=DROP TABLE invoices"), harness.Contains(out, s.bob.person.Username))
 	})
 	s.mesh.ConsoleFinds("q=drop+table+invoices&answer=event", "<code>DROP TABLE invoices", s.bob.person.Username)
 }
@@ -121,7 +123,7 @@ func (s *mysqlStory) servesGo() {
 	if err := db.QueryRow("SELECT ?", "a parameter").Scan(&back); err != nil {
 		s.t.Error(err)
 	}
-	Says(&s.mesh.CommandLine, false, `$1 = "a parameter"`, "audit", "recording", s.bob.hasRecorded(`prepared_by=\d+ sql=SELECT \? `), "--text")
+	harness.Says(&s.mesh.CommandLine, false, `$1 = "a parameter"`, "audit", "recording", s.bob.hasRecorded(`prepared_by=\d+ sql=SELECT \? `), "--text")
 }
 
 // isCheckedByDoctor has a password that is changed at the database. A user has failed at the route whose
@@ -148,9 +150,9 @@ func (s *mysqlStory) logsInWithoutTLS() {
 }
 
 // runsEndless returns once the statement runs. The script goes on after a line on its input.
-func (s *mysqlStory) runsEndless(program, then string) (cmd *exec.Cmd, goOn func(), out *Output) {
+func (s *mysqlStory) runsEndless(program, then string) (cmd *exec.Cmd, goOn func(), out *harness.Output) {
 	s.t.Helper()
-	cmd, out = s.ana.command(databaseHost, "set -m; "+program+" -u reader -e '"+endlessSQL+"' & "+then+" wait"), &Output{}
+	cmd, out = s.ana.command(databaseHost, "set -m; "+program+" -u reader -e '"+endlessSQL+"' & "+then+" wait"), &harness.Output{}
 	cmd.Stdout, cmd.Stderr = out, out
 	input, err := cmd.StdinPipe()
 	if err = errors.Join(err, cmd.Start()); err != nil {
@@ -182,7 +184,7 @@ func (s *mysqlStory) endsStatements() {
 	s.mesh.Run("revoke", "user", s.ana.person.Username, "--wait")
 	s.awaitEndless(0)
 	_ = cmd.Wait() // its output says more
-	if err := Contains(out.String(), "iapmesh: The connection was closed, because your session has ended"); err != nil {
+	if err := harness.Contains(out.String(), "iapmesh: The connection was closed, because your session has ended"); err != nil {
 		s.t.Error(err)
 	}
 	s.ana.hasRecorded(`error=interrupted event=result .*sql=SELECT BENCHMARK`, `event=cancel .*process=\d+`)
@@ -231,8 +233,8 @@ func TestMySQLSpeed(t *testing.T) {
 	if err := s.direct.QueryRow("SELECT LEFT(text, 32) FROM shop.orders ORDER BY seq DESC LIMIT 1").Scan(&last); err != nil {
 		t.Fatal(err)
 	}
-	Eventually(t, 5*time.Minute, "the last row is in the audit log", func() error {
+	harness.Eventually(t, 5*time.Minute, "the last row is in the audit log", func() error {
 		out, err := s.mesh.Try("audit", "query", "--kind", "event", "--limit", "1", last)
-		return errors.Join(err, Contains(out, s.bob.person.Username))
+		return errors.Join(err, harness.Contains(out, s.bob.person.Username))
 	})
 }

@@ -12,6 +12,8 @@ import (
 	"testing"
 
 	_ "github.com/go-sql-driver/mysql"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // mysqlStory is a real MariaDB or MySQL behind the mesh, set up as docs/mysql.md says. Only us-east reaches it,
@@ -30,7 +32,7 @@ type mysqlServer struct{ install, run string }
 func mariaDB(t testing.TB) mysqlServer {
 	t.Helper()
 	if _, err := os.Stat("/usr/sbin/mariadbd"); err != nil || os.Getuid() != 0 {
-		Lacks(t, "mariadb-server, or root")
+		harness.Lacks(t, "mariadb-server, or root")
 	}
 	return mysqlServer{`mariadb-install-db "$@" --auth-root-authentication-method=normal --skip-test-db`, `/usr/sbin/mariadbd "$@"`}
 }
@@ -42,13 +44,13 @@ func startMySQLStory(t testing.TB, server mysqlServer) *mysqlStory {
 		"--datadir="+s.dir+"/data", "--socket="+s.dir+"/socket", "--tmpdir="+s.dir, "--bind-address=127.0.0.1", "--port="+s.port,
 		"--ssl-cert="+s.cert, "--ssl-key="+s.key, "--skip-name-resolve", "--max-allowed-packet=100M",
 		"--innodb-flush-log-at-trx-commit=0"), syscall.SIGKILL)
-	s.mesh = StartMesh(t)
+	s.mesh = harness.StartMesh(t)
 	var err error
 	if s.direct, err = sql.Open("mysql", "root@unix("+s.dir+"/socket)/?multiStatements=true"); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { s.direct.Close() })
-	Eventually(t, 3*ReadyWithin, "the database answers", s.direct.Ping)
+	harness.Eventually(t, 3*harness.ReadyWithin, "the database answers", s.direct.Ping)
 
 	page, err := os.ReadFile("../docs/mysql.md")
 	if err != nil {
@@ -62,7 +64,7 @@ func startMySQLStory(t testing.TB, server mysqlServer) *mysqlStory {
 		"GRANT ALL ON shop.* TO owner; GRANT CREATE USER ON *.* TO owner")
 	for line := range strings.Lines(guide[1][1]) {
 		args := strings.Fields(line)[1:]
-		WriteFile(t, filepath.Join(s.mesh.Dir, args[len(args)-1]), s.password+"\n")
+		harness.WriteFile(t, filepath.Join(s.mesh.Dir, args[len(args)-1]), s.password+"\n")
 		s.mesh.Run(args...)
 	}
 	s.route = guide[2][1] + "audit: {content: true}\n"
@@ -76,7 +78,7 @@ func startMySQLStory(t testing.TB, server mysqlServer) *mysqlStory {
 
 func (s *mysqlStory) applies(resources string) {
 	s.t.Helper()
-	WriteFile(s.t, s.mesh.Dir+"/orders.yaml", resources)
+	harness.WriteFile(s.t, s.mesh.Dir+"/orders.yaml", resources)
 	s.mesh.Run("apply", "-f", "orders.yaml", "--wait")
 }
 
@@ -93,7 +95,7 @@ const endlessSQL = "SELECT BENCHMARK(1000000000000, SHA2(RAND(), 256))"
 // awaitEndless waits until so many of them run.
 func (s *mysqlStory) awaitEndless(want int) {
 	s.t.Helper()
-	Eventually(s.t, DoneWithin, fmt.Sprint(want, " statements run"), func() error {
+	harness.Eventually(s.t, harness.DoneWithin, fmt.Sprint(want, " statements run"), func() error {
 		var n int
 		err := s.direct.QueryRow("SELECT COUNT(*) FROM information_schema.processlist WHERE info LIKE 'SELECT BENCH%'").Scan(&n)
 		if err == nil && n != want {

@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
 )
 
@@ -22,7 +23,7 @@ import (
 //
 // The nodes of the mesh advertise 127.0.0.1, so both ends translate that address. No program stands in between.
 type plant struct {
-	*DevMesh
+	*harness.DevMesh
 	t               *testing.T
 	router, machine *hosts.Host
 	proxies         []*plantProxy
@@ -35,7 +36,7 @@ const (
 )
 
 // startPlant joins a plant to a mesh. It needs inOwnNetwork.
-func startPlant(t *testing.T, m *DevMesh) *plant {
+func startPlant(t *testing.T, m *harness.DevMesh) *plant {
 	t.Helper()
 	p := &plant{DevMesh: m, t: t}
 	var router, machine int
@@ -70,16 +71,16 @@ func startPlant(t *testing.T, m *DevMesh) *plant {
 	p.Run("key", "issue", "--name", "plant", "--private", "--region", "plant", "--routes", plantRoutes, "--max-uses", "2",
 		"--key-out", key)
 	for i := range 2 {
-		proxy := &plantProxy{plant: p, name: fmt.Sprintf("plant-%d", i+1), out: &Output{}}
-		WriteFile(t, filepath.Join(p.Dir, proxy.name+".yaml"), fmt.Sprintf("{name: %s, region: plant, dial_out: true, "+
+		proxy := &plantProxy{plant: p, name: fmt.Sprintf("plant-%d", i+1), out: &harness.Output{}}
+		harness.WriteFile(t, filepath.Join(p.Dir, proxy.name+".yaml"), fmt.Sprintf("{name: %s, region: plant, dial_out: true, "+
 			"data_dir: %[1]s, stop_delay: 1s, join: {addresses: ['%s'], key: {file: %s}}}", proxy.name,
 			strings.Join(addresses, "', '"), key))
 		p.proxies = append(p.proxies, proxy)
 		proxy.starts()
 		t.Cleanup(func() {
 			proxy.ends(syscall.SIGKILL)
-			if Healthy(t, proxy.out.String()); t.Failed() {
-				t.Logf("the last of what %s printed:\n%s", proxy.name, Tail(proxy.out.String(), 30))
+			if harness.Healthy(t, proxy.out.String()); t.Failed() {
+				t.Logf("the last of what %s printed:\n%s", proxy.name, harness.Tail(proxy.out.String(), 30))
 			}
 		})
 	}
@@ -106,7 +107,7 @@ func (p *plant) newHost() (_ *hosts.Host, pid int) {
 // on runs a script on a host; nil is that of the test.
 func (p *plant) on(h *hosts.Host, script string) string {
 	p.t.Helper()
-	cmd, out, start := exec.Command("sh", "-ec", script), &Output{}, (*exec.Cmd).Start
+	cmd, out, start := exec.Command("sh", "-ec", script), &harness.Output{}, (*exec.Cmd).Start
 	if cmd.Stdout, cmd.Stderr = out, out; h != nil {
 		start = h.Start
 	}
@@ -146,7 +147,7 @@ func (p *plant) listenAt(address string) (l net.Listener) {
 func (p *plant) isConnected(proxies ...*plantProxy) {
 	p.t.Helper()
 	asked := time.Now()
-	Eventually(p.t, DoneWithin, "the proxies are connected", func() error {
+	harness.Eventually(p.t, harness.DoneWithin, "the proxies are connected", func() error {
 		status, err := p.Status()
 		connected := map[string]bool{}
 		for _, n := range status.Nodes {
@@ -168,12 +169,12 @@ type plantProxy struct {
 	program string // another binary than the one under test, if not empty
 	moreEnv []string
 	process *exec.Cmd
-	out     *Output
+	out     *harness.Output
 }
 
 func (p *plantProxy) starts() {
 	p.t.Helper()
-	p.process = exec.Command(cmp.Or(p.program, Binary(p.t)), "run", "--config", p.name+".yaml")
+	p.process = exec.Command(cmp.Or(p.program, harness.Binary(p.t)), "run", "--config", p.name+".yaml")
 	p.process.Dir, p.process.Env, p.process.Stdout, p.process.Stderr = p.Dir, slices.Concat(p.Env, p.moreEnv), p.out, p.out
 	p.process.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	if err := p.machine.Start(p.process); err != nil {

@@ -8,6 +8,8 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // These tests set a gateway up as its own tests do, and then move its server from us-east into a plant.
@@ -17,14 +19,14 @@ func longInOwnNetwork(t *testing.T) bool {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}
-	return InOwnNetwork(t)
+	return harness.InOwnNetwork(t)
 }
 
 func TestBehindNATWithKubectl(t *testing.T) {
 	if !longInOwnNetwork(t) {
 		return
 	}
-	cluster := StartKubeAPI(t)
+	cluster := harness.StartKubeAPI(t)
 	s := startKubectlStory(t, cluster, cluster.MakesToken)
 	p := startPlant(t, s.mesh)
 	p.setsSecret("prod-token", "Bearer "+cluster.Does("kubectl -n kube-system create token iapmesh-gateway"))
@@ -71,7 +73,7 @@ func TestBehindNATWithPostgres(t *testing.T) {
 
 func (p *plant) setsSecret(name, value string) {
 	p.t.Helper()
-	WriteFile(p.t, filepath.Join(p.Dir, "secret"), value)
+	harness.WriteFile(p.t, filepath.Join(p.Dir, "secret"), value)
 	p.Run("secret", "set", name, "--region", "plant", "--routes", plantRoutes, "--file", "secret")
 }
 
@@ -79,7 +81,7 @@ func (p *plant) setsSecret(name, value string) {
 // leads to its server.
 func (p *plant) takesOver(file string) {
 	p.t.Helper()
-	WriteFile(p.t, file, strings.Replace(p.reaches(file), "region: us-east", "region: plant", 1))
+	harness.WriteFile(p.t, file, strings.Replace(p.reaches(file), "region: us-east", "region: plant", 1))
 	p.Run("apply", "-f", file, "--wait")
 }
 
@@ -98,13 +100,13 @@ func (p *plant) reaches(file string) string {
 // hasRecorded waits for a record of the plant with a text.
 func (p *plant) hasRecorded(route, kind, text string) {
 	p.t.Helper()
-	Eventually(p.t, DoneWithin, "the plant has recorded "+text, func() error {
+	harness.Eventually(p.t, harness.DoneWithin, "the plant has recorded "+text, func() error {
 		out, _ := p.Try("audit", "query", "--route", route, "--kind", kind, "--limit", "0", "-o", "json")
 		for line := range strings.Lines(out) {
 			if strings.Contains(line, `"region":"plant"`) && strings.Contains(line, text) {
 				return nil
 			}
 		}
-		return errors.New(Tail(out, 5))
+		return errors.New(harness.Tail(out, 5))
 	})
 }

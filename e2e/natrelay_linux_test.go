@@ -7,6 +7,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // TestBehindNATThroughARelay has users come to a proxy that the plant cannot reach.
@@ -17,7 +19,7 @@ func TestBehindNATThroughARelay(t *testing.T) {
 	s := startNATStory(t)
 	signsInCommandLine(s.ana, s.In("us-east"), "tcp.localhost", s.userEnv)
 	s.needsRelayIn("us-east") // the aggregator is in eu-west
-	s.servesAgain(DoneWithin)
+	s.servesAgain(harness.DoneWithin)
 	s.servesAllProtocols(s.In("us-east"))
 	s.hasRecorded("plant-tcp", "decision", "us-east-1")
 }
@@ -35,7 +37,7 @@ func (p *plant) needsRelayIn(region string) {
 	p.forgets("tcp dport " + port + " reject with tcp reset")
 	p.proxies[0].starts()
 	started := time.Now()
-	Eventually(p.t, DoneWithin, region+" needs a relay", func() error {
+	harness.Eventually(p.t, harness.DoneWithin, region+" needs a relay", func() error {
 		status, err := p.Status()
 		for _, n := range status.Nodes {
 			if links := n.Report.GetDialOut().GetLinks(); n.Node.Name == p.proxies[0].name && len(links) > 0 &&

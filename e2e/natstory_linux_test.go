@@ -29,6 +29,7 @@ import (
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 	"github.com/iapmesh/iapmesh/internal/dev/app"
 )
@@ -36,7 +37,7 @@ import (
 // natStory is a user of the applications of a plant.
 type natStory struct {
 	*plant
-	ana     *Person
+	ana     *harness.Person
 	userEnv []string
 	tcp     net.Listener // its connections are the test's
 }
@@ -44,7 +45,7 @@ type natStory struct {
 // TestBehindNAT is the short form of TestBehindNATForLong.
 func TestBehindNAT(t *testing.T) {
 	t.Parallel()
-	if !InOwnNetwork(t) {
+	if !harness.InOwnNetwork(t) {
 		return
 	}
 	s := startNATStory(t)
@@ -53,7 +54,7 @@ func TestBehindNAT(t *testing.T) {
 	stop := s.sendsRequests()
 	s.proxies[0].ends(syscall.SIGTERM)
 	stop()
-	s.replacesDroppedConnections(DoneWithin) // a kernel alone needs 150 s or more
+	s.replacesDroppedConnections(harness.DoneWithin) // a kernel alone needs 150 s or more
 }
 
 func TestBehindNATForLong(t *testing.T) {
@@ -61,7 +62,7 @@ func TestBehindNATForLong(t *testing.T) {
 		return
 	}
 	s := startNATStory(t)
-	s.servesAgain(DoneWithin) // each region loads the certificate for the new hosts by itself
+	s.servesAgain(harness.DoneWithin) // each region loads the certificate for the new hosts by itself
 	for _, r := range s.Regions {
 		s.servesAllProtocols(s.In(r.Name))
 	}
@@ -92,9 +93,9 @@ func TestBehindNATForLong(t *testing.T) {
 	_, port, _ := net.SplitHostPort(s.In("us-east").API)
 	s.forgets("tcp dport " + port + " drop")
 	s.prints("none, it uses a relay", "describe", "node", "plant-2")
-	s.servesAgain(DoneWithin)
+	s.servesAgain(harness.DoneWithin)
 	s.forgets("")
-	s.servesAgain(DoneWithin)
+	s.servesAgain(harness.DoneWithin)
 
 	t.Log("all nodes of the other regions restart")
 	s.Stop()
@@ -105,13 +106,13 @@ func TestBehindNATForLong(t *testing.T) {
 	t.Log("the proxy is revoked")
 	open := s.ana.OpensWebSocket(s.In("eu-west"))
 	s.Run("node", "revoke", "plant-2", "--reason", "stolen")
-	s.endsWithin(open.Ended, DoneWithin, open.Name)
+	s.endsWithin(open.Ended, harness.DoneWithin, open.Name)
 	s.ana.Asks(s.In("eu-west"), s.Hosts.Echo, "/", http.StatusBadGateway)
 }
 
 func startNATStory(t *testing.T) *natStory {
 	t.Helper()
-	s := &natStory{plant: startPlant(t, StartMesh(t))}
+	s := &natStory{plant: startPlant(t, harness.StartMesh(t))}
 	s.ana, s.tcp, s.userEnv = s.Person("ana"), s.listen(), append(slices.Clone(s.Env), "SSL_CERT_FILE="+s.CAFile)
 	s.Hosts.Echo = "plant.localhost"
 	here := s.In("eu-west")
@@ -148,7 +149,7 @@ func startNATStory(t *testing.T) *natStory {
 		fmt.Fprintf(&routes, "---\nkind: Route\nname: plant-%s\nhosts: [%[1]s.localhost]\nupstreams: [{%s, region: plant}]\n%s"+
 			"identity_providers: [dev]\nallow: [{emails: [ana@example.com]%s}]\n", host, fields[0], fields[1], fields[2])
 	}
-	WriteFile(t, filepath.Join(s.Dir, "plant.yaml"), routes.String())
+	harness.WriteFile(t, filepath.Join(s.Dir, "plant.yaml"), routes.String())
 	s.Run("apply", "-f", "plant.yaml", "--wait")
 	signsInCommandLine(s.ana, here, "tcp.localhost", s.userEnv)
 	s.ana.SignsIn(here, s.Hosts.Echo)
@@ -165,12 +166,12 @@ func startNATStory(t *testing.T) *natStory {
 
 // asAna is a command line of the user.
 func (s *natStory) asAna(args ...string) *exec.Cmd {
-	cmd := exec.CommandContext(s.t.Context(), Binary(s.t), args...)
+	cmd := exec.CommandContext(s.t.Context(), harness.Binary(s.t), args...)
 	cmd.Dir, cmd.Env, cmd.Stderr = s.Dir, s.userEnv, os.Stderr
 	return cmd
 }
 
-func (s *natStory) bearer(in Region, host string) string {
+func (s *natStory) bearer(in harness.Region, host string) string {
 	s.t.Helper()
 	token, err := s.asAna("token", in.URL(host, "")).Output()
 	if err != nil {
@@ -179,7 +180,7 @@ func (s *natStory) bearer(in Region, host string) string {
 	return "Bearer " + strings.TrimSpace(string(token))
 }
 
-func (s *natStory) servesAllProtocols(in Region) {
+func (s *natStory) servesAllProtocols(in harness.Region) {
 	s.t.Helper()
 	through := in
 	through.Name = "plant" // which connects to the application
@@ -203,7 +204,7 @@ func (s *natStory) servesAllProtocols(in Region) {
 	if err != nil {
 		s.t.Fatal(err)
 	}
-	if a, _ := ReadAnswer(res); !bytes.HasPrefix(a.Body, []byte("Bearer of-the-plant iapmesh:dev/")) {
+	if a, _ := harness.ReadAnswer(res); !bytes.HasPrefix(a.Body, []byte("Bearer of-the-plant iapmesh:dev/")) {
 		s.t.Errorf("Kubernetes in %s: %d %s", in.Name, a.Status, a.Body)
 	}
 
@@ -228,7 +229,7 @@ func (s *natStory) connects() (application net.Conn, user io.Reader) {
 	cmd := s.asAna("connect", "tcp.localhost:"+port)
 	user, err := cmd.StdoutPipe()
 	in, inErr := cmd.StdinPipe()
-	if err := cmp.Or(err, inErr, cmd.Start(), s.tcp.(*net.TCPListener).SetDeadline(time.Now().Add(DoneWithin))); err != nil {
+	if err := cmp.Or(err, inErr, cmd.Start(), s.tcp.(*net.TCPListener).SetDeadline(time.Now().Add(harness.DoneWithin))); err != nil {
 		s.t.Fatal(err)
 	}
 	s.t.Cleanup(func() { _ = cmd.Wait() })
@@ -260,7 +261,7 @@ func (s *natStory) sendsRequests() (stop func()) {
 			if err != nil {
 				return err
 			}
-			if a, err := ReadAnswer(res); err != nil || a.Status != http.StatusOK {
+			if a, err := harness.ReadAnswer(res); err != nil || a.Status != http.StatusOK {
 				return fmt.Errorf("POST of %d bytes: status %d: %w", size, a.Status, err)
 			}
 			return nil
@@ -274,7 +275,7 @@ func (s *natStory) sendsRequests() (stop func()) {
 			return err
 		}
 		users.Go(func() {
-			for ; running.Err() == nil; <-time.After(PollEvery) {
+			for ; running.Err() == nil; <-time.After(harness.PollEvery) {
 				if err := cmp.Or(post(100), post(100<<10), open()); err != nil {
 					s.t.Errorf("in %s: %v", in.Name, err)
 				}
@@ -284,7 +285,7 @@ func (s *natStory) sendsRequests() (stop func()) {
 	}
 	more := func() {
 		before := served.Load()
-		Eventually(s.t, DoneWithin, "requests are served", func() error {
+		harness.Eventually(s.t, harness.DoneWithin, "requests are served", func() error {
 			if served.Load() < before+12 {
 				return fmt.Errorf("only %d", served.Load()-before)
 			}
@@ -309,7 +310,7 @@ func (s *natStory) endsWithin(ended <-chan struct{}, d time.Duration, what strin
 }
 
 // replacesDroppedConnections has idle and busy connections dropped. Both of their ends must notice.
-func (s *natStory) replacesDroppedConnections(within time.Duration, more ...*Stream) {
+func (s *natStory) replacesDroppedConnections(within time.Duration, more ...*harness.Stream) {
 	s.t.Helper()
 	ends := map[string]chan struct{}{}
 	for _, open := range append(more, s.ana.OpensWebSocket(s.In("eu-west"))) {
@@ -352,9 +353,9 @@ func (s *natStory) replacesDroppedConnections(within time.Duration, more ...*Str
 func (s *natStory) servesAgain(within time.Duration) {
 	s.t.Helper()
 	began := time.Now()
-	var last Answer
+	var last harness.Answer
 	for _, r := range s.Regions {
-		Eventually(s.t, within, "the plant serves in "+r.Name, func() (err error) {
+		harness.Eventually(s.t, within, "the plant serves in "+r.Name, func() (err error) {
 			if last, err = s.ana.Tries(s.In(r.Name), s.Hosts.Echo, "/"); err == nil && last.Status != http.StatusOK {
 				err = fmt.Errorf("status %d", last.Status)
 			}
@@ -365,7 +366,7 @@ func (s *natStory) servesAgain(within time.Duration) {
 	if took := time.Since(began); took > within {
 		s.t.Errorf("it serves again after %s", took)
 	}
-	Eventually(s.t, DoneWithin, "the plant's record of the last request is in the audit log", func() error {
+	harness.Eventually(s.t, harness.DoneWithin, "the plant's record of the last request is in the audit log", func() error {
 		out, err := s.Try("audit", "query", "--request", last.ID, "-o", "json")
 		if !strings.Contains(out, `"plant"`) {
 			return cmp.Or(err, fmt.Errorf("it has %s", out))
@@ -391,7 +392,7 @@ func (s *natStory) keepsAReaderWhoPauses() {
 
 func (s *natStory) prints(want string, args ...string) {
 	s.t.Helper()
-	Eventually(s.t, DoneWithin, "iapmesh "+args[0]+" prints "+want, func() error {
+	harness.Eventually(s.t, harness.DoneWithin, "iapmesh "+args[0]+" prints "+want, func() error {
 		if out, err := s.Try(args...); !strings.Contains(out, want) {
 			return fmt.Errorf("%w\n%s", err, out)
 		}

@@ -11,13 +11,15 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // TestAlerts has Prometheus check the alerts and the rules for old names of metrics, and try them on series.
 func TestAlerts(t *testing.T) {
 	t.Parallel()
 	if _, err := exec.LookPath("promtool"); err != nil {
-		Lacks(t, "promtool, which is in Debian's package prometheus")
+		harness.Lacks(t, "promtool, which is in Debian's package prometheus")
 	}
 	for _, args := range [][]string{{"check", "rules", "alerts.yaml", "old-names.yaml"},
 		{"test", "rules", "alerts_test.yaml", "old-names_test.yaml"}} {
@@ -30,7 +32,7 @@ func TestAlerts(t *testing.T) {
 }
 
 // startPrometheus starts a Prometheus that scrapes every node, and returns its address; "" if this machine has none.
-func startPrometheus(m *DevMesh) string {
+func startPrometheus(m *harness.DevMesh) string {
 	m.T.Helper()
 	program, err := exec.LookPath("prometheus")
 	if err != nil {
@@ -44,16 +46,16 @@ func startPrometheus(m *DevMesh) string {
 	if err != nil {
 		m.T.Fatal(err)
 	}
-	dir, address := m.T.TempDir(), FreeAddress(m.T)
+	dir, address := m.T.TempDir(), harness.FreeAddress(m.T)
 	config := filepath.Join(dir, "prometheus.yml")
 	text := fmt.Sprintf("global: {scrape_interval: 1s}\nrule_files: [%q]\nscrape_configs:\n"+
 		"- {job_name: iapmesh, static_configs: [{targets: [%s]}]}\n", rules, strings.Join(nodes, ", "))
 	if err := os.WriteFile(config, []byte(text), 0o600); err != nil {
 		m.T.Fatal(err)
 	}
-	StartProcess(m.T, m, program, "--config.file="+config, "--storage.tsdb.path="+dir,
+	harness.StartProcess(m.T, m, program, "--config.file="+config, "--storage.tsdb.path="+dir,
 		"--web.listen-address="+address)
-	ListensOn(m.T, address)
+	harness.ListensOn(m.T, address)
 	return address
 }
 
@@ -61,7 +63,7 @@ func startPrometheus(m *DevMesh) string {
 // guide lists every metric that a node has.
 func fillsDashboard(t *testing.T, prometheus string) {
 	if prometheus == "" {
-		Lacks(t, "prometheus")
+		harness.Lacks(t, "prometheus")
 	}
 	ask := func(path string, query url.Values, into any) error {
 		answer, err := http.Get("http://" + prometheus + "/api/v1/" + path + "?" + query.Encode())
@@ -95,7 +97,7 @@ func fillsDashboard(t *testing.T, prometheus string) {
 	for _, p := range dashboard.Panels {
 		for _, target := range p.Targets {
 			queries++
-			Eventually(t, DoneWithin, p.Title+" has data", func() error {
+			harness.Eventually(t, harness.DoneWithin, p.Title+" has data", func() error {
 				var found struct {
 					Error string
 					Data  struct{ Result []struct{ Value [2]any } }

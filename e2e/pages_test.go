@@ -13,6 +13,8 @@ import (
 	"testing"
 
 	"github.com/chromedp/chromedp"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // TestPagesByOthers uses applications as people do: in a browser, behind the routes that docs/applications.md shows.
@@ -24,13 +26,13 @@ func TestPagesByOthers(t *testing.T) {
 	}
 	path, err := exec.LookPath("chromium-headless-shell")
 	if err != nil {
-		Lacks(t, "chromium-headless-shell")
+		harness.Lacks(t, "chromium-headless-shell")
 	}
 	guide, err := os.ReadFile("../docs/applications.md")
 	if err != nil {
 		t.Fatal(err)
 	}
-	m := StartMesh(t)
+	m := harness.StartMesh(t)
 	config, err := os.ReadFile(m.MeshYAML)
 	if err != nil {
 		t.Fatal(err)
@@ -53,7 +55,7 @@ func TestPagesByOthers(t *testing.T) {
 		host := fmt.Sprintf("app-%d.localhost", i)
 		p.apps, p.dir, p.url = apps, t.TempDir(), west.URL(host, p.path+"/")
 		for range max(1, p.instances) {
-			p.upstreams = append(p.upstreams, FreeAddress(t))
+			p.upstreams = append(p.upstreams, harness.FreeAddress(t))
 		}
 		row := regexp.MustCompile(`(?m)^\| ` + regexp.QuoteMeta(p.name) + `[^|]*\|([^|]*)\|`).FindSubmatch(guide)
 		if row == nil {
@@ -118,10 +120,10 @@ func (p *page) conda(name, program string) string {
 }
 
 // opens starts an application, waits until it listens, and opens its page. It returns what the application prints.
-func (p *page) opens(program string, args ...string) *Output {
+func (p *page) opens(program string, args ...string) *harness.Output {
 	p.t.Helper()
-	out := StartProcess(p.t, p.mesh, program, args...).Stdout.(*Output)
-	ListensOn(p.t, p.upstreams...)
+	out := harness.StartProcess(p.t, p.mesh, program, args...).Stdout.(*harness.Output)
+	harness.ListensOn(p.t, p.upstreams...)
 	p.visits(p.url)
 	return out
 }
@@ -153,9 +155,9 @@ func usesCodeServer(p *page) {
 		"--disable-update-check", "--disable-workspace-trust", "--user-data-dir", filepath.Join(p.dir, "data"), p.dir)
 	p.reads("Hello-from-a-file")
 	p.visits("about:blank") // the editor has a process for each page, which ends a second later
-	Eventually(p.t, pageWithin, "the page's process ends", func() error {
+	harness.Eventually(p.t, pageWithin, "the page's process ends", func() error {
 		if text := out.String(); !strings.Contains(text, "Extension Host Process exited") {
-			return errors.New(Tail(text, 5))
+			return errors.New(harness.Tail(text, 5))
 		}
 		return nil
 	})
@@ -198,7 +200,7 @@ func (p *page) opensPrometheus(args ...string) {
 	p.t.Helper()
 	program, err := exec.LookPath("prometheus")
 	if err != nil {
-		Lacks(p.t, "prometheus")
+		harness.Lacks(p.t, "prometheus")
 	}
 	p.opens(program, append(args, "--config.file="+p.writes("prometheus.yml", ""), "--storage.tsdb.path="+p.dir,
 		"--web.listen-address="+p.upstreams[0])...)
@@ -220,7 +222,7 @@ func usesPrometheus(p *page, args ...string) {
 
 func usesSocketIO(p *page) {
 	program := filepath.Join(p.apps, "chat.mjs")
-	StartProcess(p.t, p.mesh, "node", program, port(p.upstreams[1]))
+	harness.StartProcess(p.t, p.mesh, "node", program, port(p.upstreams[1]))
 	p.opens("node", program, port(p.upstreams[0]))
 	p.says("websocket", `const socket = io()
 	const upgraded = new Promise(done => socket.io.engine.on('upgrade', t => done(t.name)))
@@ -239,7 +241,7 @@ import.meta.hot.accept('./text.js', changed => show(changed.default))`)
 		"--port", port(p.upstreams[0]), "--strictPort")
 	p.reads("before")
 	p.says("", `window.opened = 'once'; return ''`)
-	Eventually(p.t, pageWithin, "the page changes with the file", func() error {
+	harness.Eventually(p.t, pageWithin, "the page changes with the file", func() error {
 		p.writes("text.js", `export default 'after'`) // again, until the page listens
 		if got := p.script("document.body.textContent"); got != "after" {
 			return errors.New(got)

@@ -20,6 +20,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // TestPeers compares a node with other proxies, and with other nodes. All have the same certificate and
@@ -183,7 +185,7 @@ func processCPUSeconds(t testing.TB, pid int) float64 {
 	return time.Duration(used.Nano()).Seconds()
 }
 
-func processMemory(t testing.TB, pid int) float64 { return ProcessStatus(t, pid, "RssAnon") }
+func processMemory(t testing.TB, pid int) float64 { return harness.ProcessStatus(t, pid, "RssAnon") }
 
 // peerConn is a connection of a user.
 type peerConn struct {

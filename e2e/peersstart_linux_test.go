@@ -31,6 +31,8 @@ import (
 	"time"
 
 	"golang.org/x/crypto/bcrypt"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // startPeers starts the peers that a list names, or "all". An absolute path is a binary of a node;
@@ -44,15 +46,15 @@ func startPeers(t *testing.T, list, application string) []*peer {
 			list += ",old"
 		}
 	}
-	others := map[string]func(*DevMesh, string) *peer{
+	others := map[string]func(*harness.DevMesh, string) *peer{
 		"haproxy": startHAProxy, "nginx": startNginx,
 		"oauth2-proxy": startOAuth2Proxy, "reverseproxy": startReverseProxy,
 	}
-	nodes := map[string]string{"new": Binary(t), "copy": Binary(t), "after_answer": Binary(t) + ":after_answer",
+	nodes := map[string]string{"new": harness.Binary(t), "copy": harness.Binary(t), "after_answer": harness.Binary(t) + ":after_answer",
 		"old": old}
 	names := strings.Split(list, ",")
 	peers := make([]*peer, len(names))
-	var m *DevMesh
+	var m *harness.DevMesh
 	for i, name := range names {
 		if others[name] != nil {
 			continue
@@ -62,7 +64,7 @@ func startPeers(t *testing.T, list, application string) []*peer {
 			t.Fatalf("PEERS has %q: want haproxy, nginx, oauth2-proxy, reverseproxy, new, copy, after_answer, "+
 				"old (with OLD), or the absolute path of a binary", name)
 		}
-		m = StartMeshOf(t, program)
+		m = harness.StartMeshOf(t, program)
 		peers[i] = nodeAsPeer(m, application, durable)
 	}
 	if m == nil {
@@ -87,7 +89,7 @@ func needsProgram(t testing.TB, name, from string) {
 
 // nodeAsPeer has a node forward to the application. The first node is the aggregator too, which stores what
 // all others send: the last one is measured.
-func nodeAsPeer(m *DevMesh, application, durable string) *peer {
+func nodeAsPeer(m *harness.DevMesh, application, durable string) *peer {
 	m.T.Helper()
 	file := filepath.Join(m.T.TempDir(), "bench.yaml")
 	route := fmt.Sprintf("kind: Route\nname: bench\nhosts: [%s]\npath: /bench\nidentity_providers: [dev]\n"+
@@ -102,7 +104,7 @@ func nodeAsPeer(m *DevMesh, application, durable string) *peer {
 	in := m.In(m.Regions[len(m.Regions)-1].Name)
 	ana := m.Person("ana")
 	ana.SignsIn(in, m.Hosts.Echo)
-	Eventually(m.T, LoadWithin, "the new route serves", func() error {
+	harness.Eventually(m.T, harness.LoadWithin, "the new route serves", func() error {
 		a, err := ana.Tries(in, m.Hosts.Echo, "/bench/64")
 		if err == nil && a.Status != http.StatusOK {
 			err = fmt.Errorf("%s: status %d", a.URL, a.Status)
@@ -121,7 +123,7 @@ func nodeAsPeer(m *DevMesh, application, durable string) *peer {
 		cookie: strings.Join(cookies, "; ")}
 }
 
-func startHAProxy(m *DevMesh, application string) *peer {
+func startHAProxy(m *harness.DevMesh, application string) *peer {
 	m.T.Helper()
 	needsProgram(m.T, "haproxy", "Debian's haproxy")
 	dir := m.T.TempDir()
@@ -164,7 +166,7 @@ backend b
 	return p
 }
 
-func startNginx(m *DevMesh, application string) *peer {
+func startNginx(m *harness.DevMesh, application string) *peer {
 	m.T.Helper()
 	needsProgram(m.T, "nginx", "Debian's nginx-light")
 	p := startPeer(m, "nginx", m.T.TempDir(), `daemon off;
@@ -204,7 +206,7 @@ http {
 }
 
 // startOAuth2Proxy signs in with a password, which needs no provider and gives the smallest cookie.
-func startOAuth2Proxy(m *DevMesh, application string) *peer {
+func startOAuth2Proxy(m *harness.DevMesh, application string) *peer {
 	m.T.Helper()
 	needsProgram(m.T, "oauth2-proxy", "conda-forge's oauth2-proxy")
 	dir, password := m.T.TempDir(), rand.Text()
@@ -255,7 +257,7 @@ redeem_url = "http://127.0.0.1:0"
 }
 
 // startReverseProxy runs TestBareReverseProxy in a process of its own.
-func startReverseProxy(m *DevMesh, application string) *peer {
+func startReverseProxy(m *harness.DevMesh, application string) *peer {
 	m.T.Helper()
 	p := startPeer(m, "reverseproxy", m.T.TempDir(), "ADDRESS\nDIR/tls.pem\n"+application,
 		os.Args[0], "-test.run=^TestBareReverseProxy$")
@@ -300,18 +302,18 @@ func (c *copyBuffers) Put(b []byte) { c.pool.Put((*copyBuffer)(b)) }
 var unusedCookie = "none=" + strings.Repeat("x", 500)
 
 // startPeer starts a proxy with the mesh's own certificate; its last argument is the configuration.
-func startPeer(m *DevMesh, name, dir, config string, command ...string) *peer {
+func startPeer(m *harness.DevMesh, name, dir, config string, command ...string) *peer {
 	m.T.Helper()
-	WriteJoined(m.T, filepath.Join(dir, "tls.pem"), filepath.Join(m.Dir, "tls.pem"),
+	harness.WriteJoined(m.T, filepath.Join(dir, "tls.pem"), filepath.Join(m.Dir, "tls.pem"),
 		filepath.Join(m.Dir, "tls-key.pem"))
-	address := FreeAddress(m.T)
+	address := harness.FreeAddress(m.T)
 	file := filepath.Join(dir, "peer.conf")
 	config = strings.NewReplacer("DIR", dir, "ADDRESS", address, "PROCESSORS", strconv.Itoa(runtime.NumCPU())).
 		Replace(config)
 	if err := os.WriteFile(file, []byte(config), 0o600); err != nil {
 		m.T.Fatal(err)
 	}
-	out := &Output{}
+	out := &harness.Output{}
 	cmd := exec.Command(command[0], append(command[1:], file)...)
 	cmd.Stdout, cmd.Stderr = out, out
 	if err := cmd.Start(); err != nil {
@@ -321,7 +323,7 @@ func startPeer(m *DevMesh, name, dir, config string, command ...string) *peer {
 		_ = cmd.Process.Signal(syscall.SIGTERM)
 		_ = cmd.Wait() // it says that it was told to end
 	})
-	Eventually(m.T, LoadWithin, name+" listens", func() error {
+	harness.Eventually(m.T, harness.LoadWithin, name+" listens", func() error {
 		c, err := net.Dial("tcp", address)
 		if err != nil {
 			return fmt.Errorf("%w: %s", err, out)

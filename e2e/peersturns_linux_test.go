@@ -14,6 +14,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 const (
@@ -148,7 +150,7 @@ func (p *peer) h2load(t *testing.T, args ...string) peerLoad {
 	path := len(args) - 1
 	cmd := exec.Command("h2load", append(slices.Clone(args[:path]), "--duration=24h", "--log-file="+log,
 		"--header=cookie: "+p.cookie, "--connect-to="+p.address, "https://"+p.host+args[path])...)
-	out := &Output{}
+	out := &harness.Output{}
 	cmd.Stdout, cmd.Stderr = out, out
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	if err := cmd.Start(); err != nil {

@@ -3,11 +3,13 @@ package e2e_test
 import (
 	"testing"
 	"time"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // picturesARecording records a short session in a real terminal, and saves the player at its end.
 func (b *checkedBrowser) picturesARecording(file string) {
-	s := startSSHStoryIn(b.t, func(testing.TB) *DevMesh { return b.mesh }, recordsContent)
+	s := startSSHStoryIn(b.t, func(testing.TB) *harness.DevMesh { return b.mesh }, recordsContent)
 	s.does("mkdir home/logs home/releases; printf 'port = 8080\\nworkers = 4\\n' >home/shop.conf")
 	term := s.opensTerminal("env TERM=xterm ssh -t " + deploy + " PS1='$\\ ' bash --norc")
 	term.shows("$ ")
@@ -18,14 +20,14 @@ func (b *checkedBrowser) picturesARecording(file string) {
 		term.types(step[0], step[1])
 	}
 	list := b.mesh.In("eu-west").Console + "/recordings"
-	Eventually(b.t, DoneWithin, "the recording has ended", func() error {
+	harness.Eventually(b.t, harness.DoneWithin, "the recording has ended", func() error {
 		b.visits(list)
-		return Contains(b.script("document.body.innerText"), "Play")
+		return harness.Contains(b.script("document.body.innerText"), "Play")
 	})
 	b.clicks("Play")
-	Eventually(b.t, DoneWithin, "the recording is whole", func() error {
+	harness.Eventually(b.t, harness.DoneWithin, "the recording is whole", func() error {
 		b.visits(b.location())
-		return Contains(b.script("document.body.innerText"), "$ exit")
+		return harness.Contains(b.script("document.body.innerText"), "$ exit")
 	})
 	b.script(`{
 		const slider = document.querySelector("input[type=range]")

@@ -9,11 +9,13 @@ import (
 	"github.com/chromedp/cdproto/emulation"
 	"github.com/chromedp/chromedp"
 	"github.com/chromedp/chromedp/kb"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // playsARecording has ana work in a real terminal, and then finds and plays that, with the keyboard.
 func (b *checkedBrowser) playsARecording() {
-	s := startSSHStoryIn(b.t, func(testing.TB) *DevMesh { return b.mesh }, recordsContent)
+	s := startSSHStoryIn(b.t, func(testing.TB) *harness.DevMesh { return b.mesh }, recordsContent)
 	s.does("mkdir home/docs; touch home/notes.txt; ssh " + deploy + " uname")
 	term := s.opensTerminal("env TERM=xterm ssh -t " + deploy + " PS1='$\\ ' bash --norc")
 	term.shows("$ ")
@@ -26,12 +28,12 @@ func (b *checkedBrowser) playsARecording() {
 	term.types("exit", "closed")
 
 	b.visits(b.mesh.In("eu-west").Console + "/recordings")
-	Eventually(b.t, DoneWithin, "both recordings have ended", func() error {
+	harness.Eventually(b.t, harness.DoneWithin, "both recordings have ended", func() error {
 		b.visits(b.location())
 		if text := b.script("document.body.innerText"); strings.Contains(text, "not stored yet") {
 			return errors.New(text)
 		}
-		return Contains(b.script("document.body.innerText"), "2 recordings")
+		return harness.Contains(b.script("document.body.innerText"), "2 recordings")
 	})
 	b.does("search", chromedp.SendKeys("#server", "build"+kb.Enter))
 	b.checks("recordings", "audit recordings --server build", "2 recordings", "ana@example.com", "as deploy")
@@ -51,13 +53,13 @@ func (b *checkedBrowser) playsARecording() {
 	b.clicks("Read")
 	b.checks("recording-command", "uname", "Linux", "nothing to play")
 
-	Says(&s.CommandLine, false, id, "audit", "recordings", "--server", "build", "--user", "ana@example.com")
+	harness.Says(&s.CommandLine, false, id, "audit", "recordings", "--server", "build", "--user", "ana@example.com")
 	if text := s.Run("audit", "recording", id, "--screen"); !strings.Contains(text, "| $ echo hello world\n") ||
 		strings.Contains(text, "helo") || !strings.Contains(text, "erased line") {
 		b.t.Errorf("--screen: %s", text)
 	}
-	Says(&s.CommandLine, false, "~ secret\n", "audit", "recording", id, "--screen", "--erased")
-	Says(&s.CommandLine, false, `"kind":"erased","text":"secret"`, "audit", "recording", id, "--screen", "-o", "json")
+	harness.Says(&s.CommandLine, false, "~ secret\n", "audit", "recording", id, "--screen", "--erased")
+	harness.Says(&s.CommandLine, false, `"kind":"erased","text":"secret"`, "audit", "recording", id, "--screen", "-o", "json")
 }
 
 // usesThePlayer moves the player's clock itself, so that no result depends on the speed of the machine.

@@ -18,6 +18,8 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgproto3"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // TestPostgres has Debian's PostgreSQL, with its programs and pgx. TestPostgresByOthers has the rest.
@@ -43,7 +45,7 @@ func TestPostgresByOthers(t *testing.T) {
 	source, err := filepath.Abs("testdata/postgres/Orders.java")
 	for _, name := range []string{jdbcDriver, newest} {
 		if _, missing := os.Stat(name); missing != nil || err != nil {
-			Lacks(t, name+" (libpostgresql-jdbc-java, and conda-forge's postgresql)")
+			harness.Lacks(t, name+" (libpostgresql-jdbc-java, and conda-forge's postgresql)")
 		}
 	}
 	for version, programs := range map[string]string{"3.0": debianPostgres(t), "3.2": newest} {
@@ -80,7 +82,7 @@ func (s *postgresStory) choosesTheRole() {
 	s.ana.isRefused(postgresHost, "psql -X -U reader absent -c ''", `database "absent" does not exist`)
 	signsInCommandLine(s.ana.person, s.mesh.In("eu-west"), "other.localhost", s.ana.env)
 	s.ana.isRefused("other.localhost", "psql -X -U reader -c ''", `FATAL: +iapmesh: .*set-up is at fault`)
-	Eventually(s.t, DoneWithin, "the audit log says why", func() error {
+	harness.Eventually(s.t, harness.DoneWithin, "the audit log says why", func() error {
 		if out, err := s.mesh.Try("audit", "query", "--route", "other"); !strings.Contains(out, "verify certificate") {
 			return fmt.Errorf("%s: %w", out, err)
 		}
@@ -98,7 +100,7 @@ func (s *postgresStory) findsWhoDroppedATable() {
 	for text, want := range map[string]string{
 		"drop table INVOICES": "sql=DROP TABLE invoices_2025", strings.TrimSpace(string(out)): "event=logged_in",
 	} {
-		Eventually(s.t, DoneWithin, "a search finds "+text, func() error {
+		harness.Eventually(s.t, harness.DoneWithin, "a search finds "+text, func() error {
 			out, err := s.mesh.Try("audit", "query", "--kind", "event", text)
 			if !strings.Contains(out, want) || !strings.Contains(out, s.bob.person.Username) {
 				return fmt.Errorf("%s: %w", out, err)
@@ -127,7 +129,7 @@ func (s *postgresStory) isCheckedByDoctor() {
 // interrupts presses Ctrl-C in psql.
 func (u *postgresUser) interrupts(psql string) {
 	u.t.Helper()
-	cmd, out := u.command(postgresHost, psql+`-c 'SELECT pg_sleep(1000)' & read -r; kill -INT $!; wait`), &Output{}
+	cmd, out := u.command(postgresHost, psql+`-c 'SELECT pg_sleep(1000)' & read -r; kill -INT $!; wait`), &harness.Output{}
 	cmd.Stderr = out
 	press, err := cmd.StdinPipe()
 	if err = errors.Join(err, cmd.Start()); err != nil {
@@ -276,12 +278,12 @@ func TestPostgresSpeed(t *testing.T) {
 		if host != postgresHost {
 			script = "export PGHOST=127.0.0.1 PGPORT=$IAPMESH_CONNECT_PORT PGSSLMODE=disable PGPASSWORD=" + s.password + "; " + script
 		}
-		began, before := time.Now(), ProcessCPU(t, node.PID)
+		began, before := time.Now(), harness.ProcessCPU(t, node.PID)
 		text, err := s.bob.command(host, "export PGUSER=owner; "+script).CombinedOutput()
 		if err != nil {
 			t.Fatalf("%s: %v\n%s", script, err, text)
 		}
-		return strings.TrimSpace(string(text)), time.Since(began), ProcessCPU(t, node.PID) - before
+		return strings.TrimSpace(string(text)), time.Since(began), harness.ProcessCPU(t, node.PID) - before
 	}
 
 	want, plain, plainCPU := run("tcp.localhost", "pg_dump | wc -c")
@@ -319,7 +321,7 @@ func TestPostgresSpeed(t *testing.T) {
 }
 
 // auditSyncs is how often the node has synced its audit log.
-func auditSyncs(r Region) float64 {
+func auditSyncs(r harness.Region) float64 {
 	r.Mesh.T.Helper()
 	answer, err := http.Get("http://" + r.Ops + "/metrics")
 	if err != nil {
@@ -335,7 +337,7 @@ func numberAfter(t testing.TB, text, label string) float64 {
 	_, rest, _ := strings.Cut(text, label)
 	n, err := strconv.ParseFloat(regexp.MustCompile(`^[\d.]*`).FindString(rest), 64)
 	if err != nil {
-		t.Fatalf("no number after %q in %s", label, Tail(text, 30))
+		t.Fatalf("no number after %q in %s", label, harness.Tail(text, 30))
 	}
 	return n
 }

@@ -13,6 +13,8 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 const (
@@ -51,15 +53,15 @@ func BenchmarkPostgresImport(b *testing.B) {
 		}
 		b.Logf("tcp:// %.2f s, postgres:// %.2f s, ratios %.2f", seconds[0], seconds[1], ratios)
 		b.ReportMetric(0, "ns/op")
-		b.ReportMetric(Median(seconds[0]), "tcp-s")
-		b.ReportMetric(Median(seconds[1]), "postgres-s")
-		b.ReportMetric(Median(ratios), "ratio")
+		b.ReportMetric(harness.Median(seconds[0]), "tcp-s")
+		b.ReportMetric(harness.Median(seconds[1]), "postgres-s")
+		b.ReportMetric(harness.Median(ratios), "ratio")
 	}
 	b.Run("pgx", func(b *testing.B) { compare(b, table, s.importsByPgx) })
 	b.Run("JDBC", func(b *testing.B) {
 		source, err := filepath.Abs("testdata/postgres/Import.java")
 		if _, missing := os.Stat(jdbcDriver); missing != nil || err != nil {
-			Lacks(b, "libpostgresql-jdbc-java")
+			harness.Lacks(b, "libpostgresql-jdbc-java")
 		}
 		compare(b, table, func(at importPort) time.Duration {
 			out := s.runsAt(at, fmt.Sprint("java -cp ", jdbcDriver, " ", source, " ", importRows))
@@ -115,7 +117,7 @@ func (s *postgresStory) runsAt(at importPort, script string) string {
 		"PGPASSWORD=" + at.password, "PGSSLMODE=disable"})
 	out, err := cmd.CombinedOutput()
 	if err != nil {
-		s.t.Fatalf("%s: %v\n%s", script, err, Tail(string(out), 20))
+		s.t.Fatalf("%s: %v\n%s", script, err, harness.Tail(string(out), 20))
 	}
 	return string(out)
 }
@@ -123,7 +125,7 @@ func (s *postgresStory) runsAt(at importPort, script string) string {
 // sendsLongParameter returns by how many bytes the peak memory of a process has grown meanwhile.
 func (s *postgresStory) sendsLongParameter(conn *pgx.Conn, megabytes, pid int) int {
 	s.t.Helper()
-	WriteFile(s.t, fmt.Sprintf("/proc/%d/clear_refs", pid), "5") // the peak begins anew
+	harness.WriteFile(s.t, fmt.Sprintf("/proc/%d/clear_refs", pid), "5") // the peak begins anew
 	before, size, got := peakMemory(s.t, pid), megabytes*1_000_000, 0
 	err := conn.QueryRow(s.t.Context(), "SELECT length($1::text)", strings.Repeat("x", size)).Scan(&got)
 	if err != nil || got != size {

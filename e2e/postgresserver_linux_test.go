@@ -12,6 +12,8 @@ import (
 	"testing"
 
 	"github.com/jackc/pgx/v5"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // postgresStory is a real PostgreSQL behind the mesh, set up as docs/postgresql.md says. Only us-east reaches
@@ -28,22 +30,22 @@ func debianPostgres(t testing.TB) string {
 	t.Helper()
 	found, _ := filepath.Glob("/usr/lib/postgresql/*/bin/postgres") // the pattern is valid
 	if len(found) == 0 || os.Getuid() != 0 {
-		Lacks(t, "postgresql, or root")
+		harness.Lacks(t, "postgresql, or root")
 	}
 	return filepath.Dir(found[0])
 }
 
 func startPostgresStory(t testing.TB, programs string) *postgresStory {
 	t.Helper()
-	return startPostgresStoryIn(t, StartMesh, programs)
+	return startPostgresStoryIn(t, harness.StartMesh, programs)
 }
 
-func startPostgresStoryIn(t testing.TB, mesh func(testing.TB) *DevMesh, programs string) *postgresStory {
+func startPostgresStoryIn(t testing.TB, mesh func(testing.TB) *harness.DevMesh, programs string) *postgresStory {
 	t.Helper()
 	s := &postgresStory{databaseStory: newDatabaseStory(t, programs)}
 	s.startServer()
 	s.mesh = mesh(t)
-	Eventually(t, ReadyWithin, "the database answers", func() (err error) {
+	harness.Eventually(t, harness.ReadyWithin, "the database answers", func() (err error) {
 		s.direct, err = pgx.Connect(t.Context(), "host="+s.dir+" port="+s.port+" user=postgres")
 		return err
 	})
@@ -60,7 +62,7 @@ func startPostgresStoryIn(t testing.TB, mesh func(testing.TB) *DevMesh, programs
 	s.sql(guide[0][1] + "CREATE ROLE owner LOGIN CREATEROLE PASSWORD '" + s.password + "'; GRANT ALL ON SCHEMA public TO owner")
 	for line := range strings.Lines(guide[1][1]) {
 		args := strings.Fields(line)[1:]
-		WriteFile(t, filepath.Join(s.mesh.Dir, args[len(args)-1]), s.password+"\n")
+		harness.WriteFile(t, filepath.Join(s.mesh.Dir, args[len(args)-1]), s.password+"\n")
 		s.mesh.Run(args...)
 	}
 	route := guide[2][1] + "audit: {content: true}\n"
@@ -68,7 +70,7 @@ func startPostgresStoryIn(t testing.TB, mesh func(testing.TB) *DevMesh, programs
 		"ca: ", "server_name: other.example.com, ca: ").Replace(route)
 	route = strings.Replace(route, "[reader]}", "[reader]}\n  - {groups: [temporary/owner], accounts: [owner]}", 1) +
 		"---\n{kind: TemporaryGroup, name: owner, requesters: [dev/engineering], approvers: [dev/finance], max: 1h}\n"
-	WriteFile(t, s.mesh.Dir+"/orders.yaml", route+"---\n"+unverified+fmt.Sprintf("---\n{kind: Route, name: tcp, "+
+	harness.WriteFile(t, s.mesh.Dir+"/orders.yaml", route+"---\n"+unverified+fmt.Sprintf("---\n{kind: Route, name: tcp, "+
 		"hosts: [tcp.localhost], upstreams: [{url: 'tcp://127.0.0.1:%s', region: us-east}], identity_providers: [dev], "+
 		"allow: [{groups: [dev/finance]}]}", s.port))
 	s.mesh.Run("apply", "-f", "orders.yaml", "--wait")
@@ -81,7 +83,7 @@ func startPostgresStoryIn(t testing.TB, mesh func(testing.TB) *DevMesh, programs
 // wants TLS, too.
 func (s *postgresStory) startServer() {
 	s.t.Helper()
-	WriteFile(s.t, s.dir+"/hba", "local all postgres trust\nhost all owner 127.0.0.1/32 scram-sha-256\n"+
+	harness.WriteFile(s.t, s.dir+"/hba", "local all postgres trust\nhost all owner 127.0.0.1/32 scram-sha-256\n"+
 		"hostssl all reader 127.0.0.1/32 scram-sha-256\n")
 	server := exec.Command("sh", "-ec", `"$0/initdb" -D data -U postgres -E UTF8 --locale C --no-sync; exec "$0/postgres" "$@"`,
 		s.programs, "-D", "data", "-k", s.dir, "-p", s.port, "--listen_addresses=127.0.0.1", "--fsync=off", "--ssl=on",
@@ -99,7 +101,7 @@ func (s *postgresStory) sql(text string) {
 // awaitSleepers waits until so many statements are in pg_sleep.
 func (s *postgresStory) awaitSleepers(want int) {
 	s.t.Helper()
-	Eventually(s.t, DoneWithin, fmt.Sprint(want, " statements sleep"), func() error {
+	harness.Eventually(s.t, harness.DoneWithin, fmt.Sprint(want, " statements sleep"), func() error {
 		var n int
 		err := s.direct.QueryRow(s.t.Context(), "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'").Scan(&n)
 		if err == nil && n != want {

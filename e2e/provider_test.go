@@ -13,6 +13,8 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 const providerDir = "../cmd/terraform-provider-iapmesh"
@@ -28,7 +30,7 @@ type terraform struct {
 
 // providerMirror builds the provider once, into a directory in which Terraform finds it.
 var providerMirror = sync.OnceValues(func() (string, error) {
-	mirror := filepath.Join(os.Getenv(SharedDirVariable), "mirror")
+	mirror := filepath.Join(os.Getenv(harness.SharedDirVariable), "mirror")
 	file := filepath.Join(mirror, "registry.terraform.io/iapmesh/iapmesh/0.0.1", runtime.GOOS+"_"+runtime.GOARCH,
 		"terraform-provider-iapmesh_v0.0.1")
 	build := exec.Command("go", "build", "-buildvcs=false", "-trimpath", "-ldflags=-s -w", "-o", file, ".")
@@ -44,14 +46,14 @@ func newTerraform(t *testing.T, env []string) *terraform {
 	t.Helper()
 	program, err := exec.LookPath("terraform")
 	if err != nil {
-		Lacks(t, "terraform")
+		harness.Lacks(t, "terraform")
 	}
 	mirror, err := providerMirror()
 	if err != nil {
 		t.Fatal(err)
 	}
 	rc := filepath.Join(t.TempDir(), "terraformrc")
-	WriteFile(t, rc, fmt.Sprintf("provider_installation {\n  filesystem_mirror { path = %q }\n}\n", mirror))
+	harness.WriteFile(t, rc, fmt.Sprintf("provider_installation {\n  filesystem_mirror { path = %q }\n}\n", mirror))
 	return &terraform{t: t, dir: t.TempDir(), program: program, env: append(slices.Clone(env),
 		"TF_CLI_CONFIG_FILE="+rc, "TF_IN_AUTOMATION=1", "CHECKPOINT_DISABLE=1")}
 }
@@ -110,7 +112,7 @@ func (tf *terraform) addExamples(name string) (files []string) {
 			tf.t.Fatal(err)
 		}
 		to := filepath.Join(tf.dir, filepath.Base(filepath.Dir(from))+"-"+name)
-		WriteFile(tf.t, to, withOwnUpstreams(tf.t, string(text)))
+		harness.WriteFile(tf.t, to, withOwnUpstreams(tf.t, string(text)))
 		files = append(files, to)
 	}
 	return files
@@ -119,14 +121,14 @@ func (tf *terraform) addExamples(name string) (files []string) {
 // withOwnUpstreams replaces the addresses in an example that are not the test's, because nodes probe them.
 func withOwnUpstreams(t testing.TB, example string) string {
 	return regexp.MustCompile(`://(10\.[0-9.]+:[0-9]+|127\.0\.0\.1:[0-9]\b)`).ReplaceAllStringFunc(example,
-		func(string) string { return "://" + FreeAddress(t) })
+		func(string) string { return "://" + harness.FreeAddress(t) })
 }
 
 // TestTerraformProvider applies all examples of the provider's documentation together, and then does to them
 // what happens in the life of a mesh.
 func TestTerraformProvider(t *testing.T) {
 	t.Parallel()
-	m := StartMesh(t)
+	m := harness.StartMesh(t)
 	tf := newTerraform(t, m.Env)
 	m.Run("admin", "issue", "terraform", "--profile-out", "production") // the name in the examples
 	m.Run("delete", "route", "billing")                                 // of the development mesh: an example has the same name
@@ -134,7 +136,7 @@ func TestTerraformProvider(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	WriteFile(t, filepath.Join(tf.dir, "provider.tf"), string(text))
+	harness.WriteFile(t, filepath.Join(tf.dir, "provider.tf"), string(text))
 	tf.addExamples("resource.tf")
 	tf.run("init")
 
@@ -147,11 +149,11 @@ func TestTerraformProvider(t *testing.T) {
 
 	// Somebody changes a route while a plan waits to be applied. Their change is not lost by it, but by the next.
 	route := filepath.Join(tf.dir, "iapmesh_route-resource.tf")
-	ReplaceInFile(t, route, `"30s"`, "\"60s\"\n  api = false\n  tags = {}")
+	harness.ReplaceInFile(t, route, `"30s"`, "\"60s\"\n  api = false\n  tags = {}")
 	tf.run("plan -out=old")
 	changed := filepath.Join(t.TempDir(), "billing.yaml")
-	WriteFile(t, changed, m.Run("get", "route", "billing", "-o", "yaml"))
-	ReplaceInFile(t, changed, "max_staleness: 30s", "timeout: 90s")
+	harness.WriteFile(t, changed, m.Run("get", "route", "billing", "-o", "yaml"))
+	harness.ReplaceInFile(t, changed, "max_staleness: 30s", "timeout: 90s")
 	m.Run("apply", "-f", changed)
 	tf.refuses("apply old", "somebody changed it")
 	tf.run("apply -auto-approve", `- timeout = "1m30s" -> null`, `+ max_staleness = "60s"`, "0 added, 1 changed")
@@ -164,12 +166,12 @@ func TestTerraformProvider(t *testing.T) {
 	tf.run("apply -auto-approve", fmt.Sprintf("%d imported, 0 added, 0 changed", len(imports)))
 	tf.run("plan -detailed-exitcode", "No changes")
 
-	ReplaceInFile(t, route, `["okta/finance"]`, `[]`)
+	harness.ReplaceInFile(t, route, `["okta/finance"]`, `[]`)
 	nights := filepath.Join(tf.dir, "iapmesh_policy-resource.tf")
-	ReplaceInFile(t, nights, "time.active", "time.activ")
+	harness.ReplaceInFile(t, nights, "time.active", "time.activ")
 	tf.refuses("plan", "allow[0].groups: must not be an empty list", "attribute `activ`")
-	ReplaceInFile(t, route, `groups = []`, `groups = ["okta/finance"]`)
-	ReplaceInFile(t, nights, "time.activ", "time.active")
+	harness.ReplaceInFile(t, route, `groups = []`, `groups = ["okta/finance"]`)
+	harness.ReplaceInFile(t, nights, "time.activ", "time.active")
 
 	tf.run("state rm iapmesh_settings.mesh") // the routes of the development mesh need it
 	for _, file := range imports {
@@ -178,7 +180,7 @@ func TestTerraformProvider(t *testing.T) {
 		}
 	}
 	// The identity provider names this secret without a reference, so Terraform deletes them at the same time.
-	WriteFile(t, filepath.Join(tf.dir, "secret.tf"), `resource "iapmesh_secret" "okta" {
+	harness.WriteFile(t, filepath.Join(tf.dir, "secret.tf"), `resource "iapmesh_secret" "okta" {
 		name             = "okta-client"
 		value_wo         = "s3cret"
 		value_wo_version = 1

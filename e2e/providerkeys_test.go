@@ -12,6 +12,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 const keysOfTerraform = `
@@ -89,13 +91,13 @@ import {
 // are rotated and revoked. Terraform changes nothing by itself, and keeps no secret.
 func TestTerraformProvisioningKeys(t *testing.T) {
 	t.Parallel()
-	m := StartMesh(t)
+	m := harness.StartMesh(t)
 	const shop = "s3cret of the shop"
 	tf := newTerraform(t, append(m.Env, "IAPMESH_PROFILE="+m.Profile, "TF_VAR_shop_client_secret="+shop))
 	tf.addExamples("data-source.tf")
 	tf.addExamples("resource-variable.tf")
 	tf.addExamples("ephemeral-resource.tf")
-	WriteFile(t, filepath.Join(tf.dir, "keys.tf"), keysOfTerraform)
+	harness.WriteFile(t, filepath.Join(tf.dir, "keys.tf"), keysOfTerraform)
 	tf.secrets = []string{shop, "iapk_"} // all keys begin so
 	hand := func(version int) (file string) {
 		file = filepath.Join(m.Dir, fmt.Sprintf("%d.key", version))
@@ -115,16 +117,16 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 	tf.run("apply first.plan", "4 added", "https://billing.example.com/.well-known/iapmesh/jwks.json", "eu-west-1")
 	expiring := time.After(time.Minute) // the mesh adds this to the life of each key, because clocks may differ
 	stored, rotate := filepath.Join(m.Dir, "stored.key"), filepath.Join(m.Dir, "rotate.yaml")
-	WriteFile(t, rotate, fmt.Sprintf("rotate: [{key: eu-west-proxies, secret_store: {file: %q}}]\n", stored))
-	JoinFourthNode(t, m, "--join-key-file", first, "--config", rotate)
+	harness.WriteFile(t, rotate, fmt.Sprintf("rotate: [{key: eu-west-proxies, secret_store: {file: %q}}]\n", stored))
+	harness.JoinFourthNode(t, m, "--join-key-file", first, "--config", rotate)
 	rotated := tf.addExamples("resource-rotated.tf")[0]
-	ReplaceInFile(t, rotated, `"ctl-1"`, `"eu-west-2"`)
+	harness.ReplaceInFile(t, rotated, `"ctl-1"`, `"eu-west-2"`)
 	tf.run("apply -auto-approve", "1 added, 0 changed")
 	m.Run("check", "--key-file", stored)
 
 	// One key is used up, one has expired, and one is rotated. Terraform also has another profile now.
 	<-expiring
-	Eventually(t, ReadyWithin, "a key has expired", func() error {
+	harness.Eventually(t, harness.ReadyWithin, "a key has expired", func() error {
 		if keys := m.Run("get", "keys", "--all"); !regexp.MustCompile(`\bshort\b.* expired\b`).MatchString(keys) {
 			return errors.New(keys)
 		}
@@ -143,7 +145,7 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 		t.Fatal(err)
 	}
 	imports := filepath.Join(tf.dir, "imports.tf")
-	WriteFile(t, imports, importsOfKeys)
+	harness.WriteFile(t, imports, importsOfKeys)
 	for _, file := range tf.addExamples("import.sh") {
 		text, err := os.ReadFile(file)
 		if err != nil {
@@ -167,9 +169,9 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 	hand(3)
 	tf.run("apply -auto-approve", "0 added, 1 changed")
 	keys := filepath.Join(tf.dir, "keys.tf")
-	ReplaceInFile(t, keys, `["eu-west"]`, `["us-east"]`)
+	harness.ReplaceInFile(t, keys, `["eu-west"]`, `["us-east"]`)
 	tf.refuses("plan", "A key keeps its regions", "also raise key_wo_version")
-	ReplaceInFile(t, keys, `["us-east"]`, `["eu-west"]`)
+	harness.ReplaceInFile(t, keys, `["us-east"]`, `["eu-west"]`)
 
 	if err := os.Remove(imports); err != nil {
 		t.Fatal(err)

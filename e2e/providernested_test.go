@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 const usesProvider = `
@@ -25,9 +27,9 @@ func routeWith(name, attributes string) string {
 // TestTerraformRefusesMistakes needs no mesh: all of this fails before anything changes.
 func TestTerraformRefusesMistakes(t *testing.T) {
 	t.Parallel()
-	tf := newTerraform(t, NewCommandLine(t, t.TempDir(), t.TempDir()).Env)
+	tf := newTerraform(t, harness.NewCommandLine(t, t.TempDir(), t.TempDir()).Env)
 	write := func(parts ...string) {
-		WriteFile(t, filepath.Join(tf.dir, "main.tf"), usesProvider+strings.Join(parts, "\n"))
+		harness.WriteFile(t, filepath.Join(tf.dir, "main.tf"), usesProvider+strings.Join(parts, "\n"))
 	}
 	write(routeWith("a", `allow = [{ anyone = true }, { groups = ["okta/a"], method = ["read"] }]`),
 		routeWith("b", `upstreams = [{ url = "https://a", client_certificate = { secrett = "x" } }]`),
@@ -105,10 +107,10 @@ resource "iapmesh_route" "shop" {
 // TestTerraformNestedAttributes plans what is written in many ways, and sees no change where there is none.
 func TestTerraformNestedAttributes(t *testing.T) {
 	t.Parallel()
-	m := StartMesh(t)
+	m := harness.StartMesh(t)
 	tf := newTerraform(t, append(m.Env, "IAPMESH_PROFILE="+m.Profile))
 	file := filepath.Join(tf.dir, "main.tf")
-	WriteFile(t, file, withOwnUpstreams(t, nested+routeWith("b", `
+	harness.WriteFile(t, file, withOwnUpstreams(t, nested+routeWith("b", `
 		max_staleness      = "7d"
 		identity_providers = ["dev"]
 		allow              = [{ authenticated = true, mfa = "7d", until = "2099-12-25" }]
@@ -138,14 +140,14 @@ func TestTerraformNestedAttributes(t *testing.T) {
 
 	// Somebody else changes a rule. The plan shows that alone.
 	changed := filepath.Join(t.TempDir(), "a.yaml")
-	WriteFile(t, changed, m.Run("get", "route", "a", "-o", "yaml"))
-	ReplaceInFile(t, changed, "read", "write")
+	harness.WriteFile(t, changed, m.Run("get", "route", "a", "-o", "yaml"))
+	harness.ReplaceInFile(t, changed, "read", "write")
 	m.Run("apply", "-f", changed)
 	tf.run("apply -auto-approve", `~ allow = [ ~ { ~ methods = [ ~ "write" -> "read", ]`, "0 added, 1 changed")
 
 	// After an import, the state is spelled as the mesh does it.
 	tf.run("state rm iapmesh_route.a iapmesh_route.b")
-	WriteFile(t, filepath.Join(tf.dir, "import.tf"), "import {\n to = iapmesh_route.b\n id = \"b\"\n}\n")
+	harness.WriteFile(t, filepath.Join(tf.dir, "import.tf"), "import {\n to = iapmesh_route.b\n id = \"b\"\n}\n")
 	tf.run("import iapmesh_route.a a")
 	tf.run("apply -auto-approve", "1 imported, 0 added")
 	tf.run("apply -auto-approve -replace=terraform_data.later", "1 added, 0 changed, 1 destroyed")
@@ -156,31 +158,31 @@ func TestTerraformNestedAttributes(t *testing.T) {
 // nested attributes had types.
 func TestTerraformNestedAttributesOf02(t *testing.T) {
 	t.Parallel()
-	program := Release02(t)
-	m := StartMeshOf(t, program)
+	program := harness.Release02(t)
+	m := harness.StartMeshOf(t, program)
 	tf := newTerraform(t, append(m.Env, "IAPMESH_PROFILE="+m.Profile))
 	file := filepath.Join(tf.dir, "main.tf")
-	WriteFile(t, file, withOwnUpstreams(t, nested)+`output "regions" { value = iapmesh_route.a.upstreams[*].region }`+"\n"+
+	harness.WriteFile(t, file, withOwnUpstreams(t, nested)+`output "regions" { value = iapmesh_route.a.upstreams[*].region }`+"\n"+
 		routeWith("b", "identity_providers = [\"dev\"]\n"+`deny = [{ emails = ["*@example.com"] }]`))
 	tf.released(program).run("apply -auto-approve", "3 added")
 
 	tf.run("init")
 	tf.run("plan -detailed-exitcode", "No changes", "The mesh refuses to create or change this Route")
-	ReplaceInFile(t, file, "iapmesh_route.a.upstreams[*].region", "[for u in iapmesh_route.a.upstreams : try(u.region, null)]")
+	harness.ReplaceInFile(t, file, "iapmesh_route.a.upstreams[*].region", "[for u in iapmesh_route.a.upstreams : try(u.region, null)]")
 	// What is unknown turns out to be as it was.
 	tf.run("apply -auto-approve -replace=terraform_data.later", "1 added, 0 changed, 1 destroyed")
-	ReplaceInFile(t, file, `["read"]`, `["read", "POST"]`)
+	harness.ReplaceInFile(t, file, `["read"]`, `["read", "POST"]`)
 	tf.run("apply -auto-approve", `+ "POST"`, "0 added, 1 changed")
 	tf.run("plan -detailed-exitcode", "No changes")
 
-	ReplaceInFile(t, file, `identity_providers`, "title = \"B\"\nidentity_providers")
+	harness.ReplaceInFile(t, file, `identity_providers`, "title = \"B\"\nidentity_providers")
 	tf.refuses("plan", "Error: Invalid deny", "*@example.com")
 }
 
 // released is the same Terraform with the provider that lies beside a released program.
 func (tf *terraform) released(program string) *terraform {
 	rc := filepath.Join(tf.t.TempDir(), "terraformrc")
-	WriteFile(tf.t, rc, fmt.Sprintf("provider_installation {\n  dev_overrides { \"iapmesh/iapmesh\" = %q }\n}\n",
+	harness.WriteFile(tf.t, rc, fmt.Sprintf("provider_installation {\n  dev_overrides { \"iapmesh/iapmesh\" = %q }\n}\n",
 		filepath.Dir(program)))
 	return &terraform{t: tf.t, dir: tf.dir, program: tf.program,
 		env: append(slices.Clone(tf.env), "TF_CLI_CONFIG_FILE="+rc)}

@@ -6,6 +6,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // handedOverKey stands for the example that also needs AWS.
@@ -26,9 +28,9 @@ resource "iapmesh_provisioning_key" "handed_over" {
 // Neither that provider nor the current one may then find anything to do.
 func TestTerraformStateOfRelease(t *testing.T) {
 	t.Parallel()
-	program := Released(t)
+	program := harness.Released(t)
 	examples := filepath.Join(filepath.Dir(program), "../src/cmd/terraform-provider-iapmesh/examples")
-	m := StartMesh(t)
+	m := harness.StartMesh(t)
 	m.Run("admin", "issue", "terraform", "--profile-out", "production") // the name in the examples
 	m.Run("delete", "route", "billing")                                 // of the development mesh: an example has the same name
 
@@ -46,16 +48,16 @@ func TestTerraformStateOfRelease(t *testing.T) {
 		}
 		if !strings.HasPrefix(filepath.Base(file), "import") && !strings.Contains(string(text), `resource "aws_`) {
 			name := filepath.Base(filepath.Dir(file)) + "-" + filepath.Base(file)
-			WriteFile(t, filepath.Join(current.dir, name), withOwnUpstreams(t, string(text)))
+			harness.WriteFile(t, filepath.Join(current.dir, name), withOwnUpstreams(t, string(text)))
 		}
 	}
-	WriteFile(t, filepath.Join(current.dir, "handed-over.tf"), handedOverKey)
+	harness.WriteFile(t, filepath.Join(current.dir, "handed-over.tf"), handedOverKey)
 	// The node that rotates a key in an example.
 	rotate := filepath.Join(m.Dir, "rotate.yaml")
-	WriteFile(t, rotate, fmt.Sprintf("rotate: [{key: eu-west-proxies, secret_store: {file: %q}}]\n",
+	harness.WriteFile(t, rotate, fmt.Sprintf("rotate: [{key: eu-west-proxies, secret_store: {file: %q}}]\n",
 		filepath.Join(m.Dir, "stored.key")))
-	JoinFourthNode(t, m, "--config", rotate)
-	ReplaceInFile(t, filepath.Join(current.dir, "iapmesh_provisioning_key-resource-rotated.tf"), `"ctl-1"`, `"eu-west-2"`)
+	harness.JoinFourthNode(t, m, "--config", rotate)
+	harness.ReplaceInFile(t, filepath.Join(current.dir, "iapmesh_provisioning_key-resource-rotated.tf"), `"ctl-1"`, `"eu-west-2"`)
 
 	released.run("import iapmesh_settings.mesh mesh")
 	released.run("apply -auto-approve", "Provider development overrides", "added, 1 changed")

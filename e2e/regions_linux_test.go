@@ -16,6 +16,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
@@ -42,15 +43,15 @@ type guideMachine struct {
 	*newcomer
 	host    *hosts.Host
 	home    string
-	service *Terminal
+	service *harness.Terminal
 }
 
-func (m *guideMachine) shell(line string) *Terminal {
+func (m *guideMachine) shell(line string) *harness.Terminal {
 	m.t.Helper()
 	cmd := exec.Command("sh", "-ec", line)
 	cmd.Dir, cmd.Env = m.dir, []string{"HOME=" + m.home, "PATH=" + m.dir + ":" + os.Getenv("PATH"),
-		"PROGRAM=" + Binary(m.t), "SSL_CERT_FILE=" + m.authority.CertFile(), "NO_COLOR=1"}
-	return OpenTerminalBy(m.t, cmd, m.host.Start)
+		"PROGRAM=" + harness.Binary(m.t), "SSL_CERT_FILE=" + m.authority.CertFile(), "NO_COLOR=1"}
+	return harness.OpenTerminalBy(m.t, cmd, m.host.Start)
 }
 
 func (m *guideMachine) nodeYAML() string {
@@ -63,7 +64,7 @@ func (m *guideMachine) nodeYAML() string {
 }
 
 // follows runs a block of the guide, and returns what it has shown. Only setup may ask, and only for the answers.
-func (m *guideMachine) follows(block string, answers ...Exchange) (shown string) {
+func (m *guideMachine) follows(block string, answers ...harness.Exchange) (shown string) {
 	m.t.Helper()
 	commands := strings.Split(strings.TrimSpace(block), "\n")
 	if len(commands) > 3 || strings.ContainsAny(block, ";&|") {
@@ -98,7 +99,7 @@ func (m *guideMachine) follows(block string, answers ...Exchange) (shown string)
 
 func (m *guideMachine) sees(command, pattern string) {
 	m.t.Helper()
-	Eventually(m.t, time.Minute, command+" shows "+pattern, func() error {
+	harness.Eventually(m.t, time.Minute, command+" shows "+pattern, func() error {
 		term := m.shell(command + " || true")
 		if shown := term.Ends(0); !regexp.MustCompile(pattern).MatchString(shown) {
 			return errors.New(shown)
@@ -115,7 +116,7 @@ func runHosts(t *testing.T, addresses ...string) *hosts.Network {
 	}
 	network, err := hosts.New(places...)
 	if fault.Is(err, fault.Unavailable) {
-		Lacks(t, "root and /dev/net/tun, for hosts of their own: "+err.Error())
+		harness.Lacks(t, "root and /dev/net/tun, for hosts of their own: "+err.Error())
 	}
 	if err != nil {
 		t.Fatal(err)
@@ -167,9 +168,9 @@ func TestInstallGoesOnToThreeRegions(t *testing.T) {
 		strings.NewReplacer("iapk_…", key, addresses[1], ""), // Enter takes the address that the mesh sees
 		strings.NewReplacer("iapk_…", key, addresses[1], addresses[2], "us-east", "ap-south", "ctl-2", "ctl-3"),
 	} {
-		var answers []Exchange
+		var answers []harness.Exchange
 		for _, m := range guideAnswer.FindAllStringSubmatch(section, -1) {
-			answers = append(answers, Exchange{Prompt: m[1], Answer: here.Replace(m[2])})
+			answers = append(answers, harness.Exchange{Prompt: m[1], Answer: here.Replace(m[2])})
 		}
 		shown := machines[i+1].follows(blocks[1][1], answers...)
 		if strings.Contains(shown, key[22:40]) || strings.Contains(shown, "warning") ||

@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
@@ -97,7 +98,7 @@ func TestRelease(t *testing.T) {
 
 // TestReleaseImage checks the image's user, which the chart sets too, and the authorities that it trusts.
 func TestReleaseImage(t *testing.T) {
-	NeedsReleaseTools(t, "skopeo")
+	harness.NeedsReleaseTools(t, "skopeo")
 	root, user := unpackImage(t)
 	if _, err := os.Stat(filepath.Join(root, "usr/bin/iapmesh")); err != nil || user != "65532:65532" {
 		t.Errorf("the image runs as %q: %v", user, err)
@@ -113,7 +114,7 @@ func unpackImage(t *testing.T) (root, user string) {
 	if err != nil || len(found) != 1 {
 		t.Fatalf("images %q, %v", found, err)
 	}
-	if err := Exec("skopeo", "copy", "oci-archive:"+found[0], "dir:"+dir); err != nil {
+	if err := harness.Exec("skopeo", "copy", "oci-archive:"+found[0], "dir:"+dir); err != nil {
 		t.Fatal(err)
 	}
 	type blob struct{ Digest string }
@@ -135,7 +136,7 @@ func unpackImage(t *testing.T) (root, user string) {
 	read("manifest.json", &manifest)
 	read(manifest.Config.Digest, &config)
 	layer := filepath.Join(dir, strings.TrimPrefix(manifest.Layers[0].Digest, "sha256:"))
-	if err := errors.Join(os.Chmod(root, 0o755), Exec("tar", "-C", root, "-xpf", layer)); err != nil {
+	if err := errors.Join(os.Chmod(root, 0o755), harness.Exec("tar", "-C", root, "-xpf", layer)); err != nil {
 		t.Fatal(err)
 	}
 	trusted, err := os.ReadFile(filepath.Join(root, "etc/ssl/certs/ca-certificates.crt"))
@@ -169,7 +170,7 @@ func bootDebian(t *testing.T, archive string) *debian {
 		"--private-network", "--quiet", "--console=pipe")
 	nspawn.Stdout, nspawn.Stderr = &log, &log
 	if err := nspawn.Start(); err != nil {
-		Lacks(t, err.Error())
+		harness.Lacks(t, err.Error())
 	}
 	t.Cleanup(func() {
 		if m.init != "" {
@@ -181,7 +182,7 @@ func bootDebian(t *testing.T, archive string) *debian {
 			t.Logf("the container ended: %v\n%s", err, &log)
 		}
 	})
-	Eventually(t, time.Minute, "systemd runs", func() error {
+	harness.Eventually(t, time.Minute, "systemd runs", func() error {
 		children, err := exec.Command("pgrep", "-P", strconv.Itoa(nspawn.Process.Pid)).Output()
 		pid := strings.TrimSpace(string(children))
 		if err != nil || pid == "" {

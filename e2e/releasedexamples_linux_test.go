@@ -11,6 +11,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/policy"
@@ -34,7 +35,7 @@ var (
 // TestExamplesOfReleasedManuals applies the configuration examples of every release with this program.
 func TestExamplesOfReleasedManuals(t *testing.T) {
 	t.Parallel()
-	if !InOwnNetwork(t) { // the examples name real hosts, which the leader would contact
+	if !harness.InOwnNetwork(t) { // the examples name real hosts, which the leader would contact
 		return
 	}
 
@@ -47,7 +48,7 @@ func TestExamplesOfReleasedManuals(t *testing.T) {
 	for _, release := range releases[1:] { // compatibility is promised from 0.2 on
 		t.Run(release[1], func(t *testing.T) {
 			t.Parallel()
-			m, _ := StartControlNode(t, Binary(t))
+			m, _ := harness.StartControlNode(t, harness.Binary(t))
 
 			applied := 0
 			for name, page := range manualAt(t, release[2]) {
@@ -68,7 +69,7 @@ func manualAt(t *testing.T, commit string) map[string]string {
 	t.Helper()
 	data, err := exec.Command("git", "-C", "..", "archive", "--format=zip", commit, "README.md", "docs").Output()
 	if err != nil {
-		Lacks(t, "a full git clone with commit "+commit+": "+err.Error())
+		harness.Lacks(t, "a full git clone with commit "+commit+": "+err.Error())
 	}
 	archive, err := zip.NewReader(bytes.NewReader(data), int64(len(data)))
 	if err != nil {
@@ -120,7 +121,7 @@ func readExamples(t *testing.T, name, page string) string {
 
 // appliesExamples creates the resources of a page, and deletes them again: apply checks new resources more
 // strictly than stored ones, so each page must start with an empty mesh.
-func appliesExamples(m *MixedMesh, page, text string) {
+func appliesExamples(m *harness.MixedMesh, page, text string) {
 	m.T.Helper()
 	docs, err := resource.Parse(page, []byte(text))
 	if err != nil {

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
 )
@@ -118,7 +119,7 @@ func (c *customer) refuses(script, why string) {
 // gets copies files of this machine to a place in the container.
 func (c *customer) gets(to string, files ...string) {
 	c.t.Helper()
-	if err := Exec("cp", append(append([]string{"-rL"}, files...), filepath.Join(c.root, to))...); err != nil {
+	if err := harness.Exec("cp", append(append([]string{"-rL"}, files...), filepath.Join(c.root, to))...); err != nil {
 		c.t.Fatal(err)
 	}
 }
@@ -126,7 +127,7 @@ func (c *customer) gets(to string, files ...string) {
 // runs checks that the installed program is that of a release.
 func (c *customer) runs(r signedRelease) {
 	c.t.Helper()
-	if err := Exec("cmp", c.root+"/usr/bin/iapmesh", r.dir+"/iapmesh-linux-amd64"); err != nil {
+	if err := harness.Exec("cmp", c.root+"/usr/bin/iapmesh", r.dir+"/iapmesh-linux-amd64"); err != nil {
 		c.t.Error(err)
 	}
 	c.sees("runuser -u iapmesh iapmesh version; systemctl is-enabled iapmesh || true", "disabled")
@@ -224,7 +225,7 @@ func (c *customer) installsProvider(client providerClient) {
 
 // helmInstallsSigned gives the packaged chart to a real API server.
 func helmInstallsSigned(t *testing.T, previous, next signedRelease) {
-	cluster, served := StartKubeAPI(t), copyOf(t, next.dir+"/repository")
+	cluster, served := harness.StartKubeAPI(t), copyOf(t, next.dir+"/repository")
 	var listener net.Listener
 	if err := cluster.InNetwork(func() (err error) {
 		listener, err = net.Listen("tcp4", "127.0.0.1:0")

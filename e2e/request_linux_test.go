@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
@@ -27,26 +28,26 @@ func (s *sshStory) asksForAnAccount() {
 	var term *sshTerminal
 	var ends time.Time
 	for lasts := 2 * time.Second; term == nil; lasts *= 2 { // on a busy machine, the time may be over too soon
-		if lasts > DoneWithin {
+		if lasts > harness.DoneWithin {
 			s.t.Fatal("the approval opens no terminal")
 		}
 		ends = s.getsApproved("deploy", lasts)
 		term = s.opensTerminal("ssh " + deploy)
-		Eventually(s.t, DoneWithin, "ssh shows a prompt, or ends", func() error {
+		harness.Eventually(s.t, harness.DoneWithin, "ssh shows a prompt, or ends", func() error {
 			select {
 			case <-term.ended:
 				return nil
 			default:
-				return Contains(term.shown.String(), "$ ")
+				return harness.Contains(term.shown.String(), "$ ")
 			}
 		})
-		if Contains(term.shown.String(), "$ ") != nil {
+		if harness.Contains(term.shown.String(), "$ ") != nil {
 			term = nil
 		}
 	}
 	select {
 	case <-term.ended:
-	case <-time.After(time.Until(ends) + EndWithin):
+	case <-time.After(time.Until(ends) + harness.EndWithin):
 		s.t.Fatal("the terminal outlasts the membership")
 	}
 	late := time.Since(ends)
@@ -54,7 +55,7 @@ func (s *sshStory) asksForAnAccount() {
 	if late < 0 || late > time.Second && os.Getenv("IAPMESH_APPS") != "" { // other tests run beside the short form
 		s.t.Error("this is not on time")
 	}
-	if err := Contains(term.shown.String(), "you no longer have access"); err != nil {
+	if err := harness.Contains(term.shown.String(), "you no longer have access"); err != nil {
 		s.t.Error(err)
 	}
 	term.shows("iapmesh: Your access as deploy ends in ")

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/feature"
 )
 
@@ -14,7 +15,7 @@ import (
 // the end dev is killed, and takes its nodes with it.
 func TestDevRestart(t *testing.T) {
 	t.Parallel()
-	m := StartMeshOf(t, Binary(t), "--without-feature", strings.Join(feature.All().Explicit(), ","))
+	m := harness.StartMeshOf(t, harness.Binary(t), "--without-feature", strings.Join(feature.All().Explicit(), ","))
 	ana, bob := m.Person("ana"), m.Person("bob")
 	ana.SignsIn(m.In("eu-west"), m.Hosts.Echo)
 	bob.SignsIn(m.In("us-east"), m.Hosts.Echo)
@@ -47,7 +48,7 @@ func TestDevRestart(t *testing.T) {
 	if m.BootstrapKey(t) == old {
 		t.Error("the bootstrap key was revoked, and is still what dev hands out")
 	}
-	JoinFourthNode(t, m)
+	harness.JoinFourthNode(t, m)
 
 	if err := m.Cmd.Process.Kill(); err != nil {
 		t.Fatal(err)

@@ -23,6 +23,7 @@ import (
 
 	"github.com/chromedp/chromedp"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
@@ -34,7 +35,7 @@ func TestSAMLByOthers(t *testing.T) {
 	if apps == "" {
 		t.Skip("make e2e-apps runs this test")
 	}
-	m := StartMesh(t)
+	m := harness.StartMesh(t)
 	west := m.In("eu-west")
 	client := filepath.Join(m.Dir, "client.pem")
 	provider := startSAML(m, apps, client, west)
@@ -63,7 +64,7 @@ saml:
 		t.Errorf("apply says:\n%s", out)
 	}
 	p := m.Person("ana")
-	Eventually(t, DoneWithin, "the mesh has a certificate for SAML", func() error {
+	harness.Eventually(t, harness.DoneWithin, "the mesh has a certificate for SAML", func() error {
 		page, err := p.Tries(west, m.Hosts.SignIn, "/.iapmesh/saml")
 		found := regexp.MustCompile(`<X509Certificate[^>]*>([^<]+)<`).FindSubmatch(page.Body)
 		if err != nil || found == nil {
@@ -78,12 +79,12 @@ saml:
 	if page.StatusCode != http.StatusOK || page.Request.URL.String() != billing {
 		t.Fatalf("arrived at %s (%d)", page.Request.URL, page.StatusCode)
 	}
-	if a, err := ReadAnswer(page); err != nil || !bytes.Contains(a.Body, []byte("eva@corp.example")) {
+	if a, err := harness.ReadAnswer(page); err != nil || !bytes.Contains(a.Body, []byte("eva@corp.example")) {
 		t.Errorf("the application sees %s, %v", a.Body, err)
 	}
 	left := p.Sends(p.Opens(west.URL(m.Hosts.Billing, "/.iapmesh/sign_out")))
 	_, to, _ := strings.Cut(left.Header.Get("Refresh"), "url=")
-	if a, err := ReadAnswer(p.Opens(to)); err != nil || !bytes.Contains(a.Body, []byte("signed out of corp, too")) {
+	if a, err := harness.ReadAnswer(p.Opens(to)); err != nil || !bytes.Contains(a.Body, []byte("signed out of corp, too")) {
 		t.Errorf("after the sign-out: %s, %v", a.Body, err)
 	}
 
@@ -92,7 +93,7 @@ saml:
 	p.Asks(west, m.Hosts.Billing, "/hello", http.StatusOK)
 	if page := p.Opens(provider + "/sign_out"); !strings.HasPrefix(page.Request.URL.String(), provider) ||
 		page.StatusCode != http.StatusOK {
-		a, _ := ReadAnswer(page)
+		a, _ := harness.ReadAnswer(page)
 		t.Errorf("arrived at %s (%d): %s", a.URL, a.Status, a.Body)
 	}
 	p.Asks(west, m.Hosts.Billing, "/hello", http.StatusUnauthorized)
@@ -100,7 +101,7 @@ saml:
 	// A browser has rules of its own for cookies with a form from another site.
 	path, err := exec.LookPath("chromium-headless-shell")
 	if err != nil {
-		Lacks(t, "chromium-headless-shell")
+		harness.Lacks(t, "chromium-headless-shell")
 	}
 	b := openBrowser(t, m, path)
 	b.visits(billing)
@@ -113,7 +114,7 @@ saml:
 }
 
 // startSAML starts the provider, and returns its address. client is where it will find the mesh's certificate.
-func startSAML(m *DevMesh, apps, client string, users Region) string {
+func startSAML(m *harness.DevMesh, apps, client string, users harness.Region) string {
 	m.T.Helper()
 	authority, err := ca.Open(filepath.Dir(m.CAFile))
 	if err != nil {
@@ -124,7 +125,7 @@ func startSAML(m *DevMesh, apps, client string, users Region) string {
 		m.T.Fatal(err)
 	}
 	signingCert, signingKey := writeRSA(m.T, m.Dir)
-	address := netip.MustParseAddrPort(FreeAddress(m.T))
+	address := netip.MustParseAddrPort(harness.FreeAddress(m.T))
 	config, err := json.Marshal(map[string]any{
 		"port": address.Port(), "cert": cert, "key": key, "signingCert": signingCert, "signingKey": signingKey,
 		"client": client, "entityID": "https://" + m.Hosts.SignIn + "/.iapmesh/saml",
@@ -137,10 +138,10 @@ func startSAML(m *DevMesh, apps, client string, users Region) string {
 	if err = errors.Join(err, os.WriteFile(file, config, 0o600)); err != nil {
 		m.T.Fatal(err)
 	}
-	out := StartProcess(m.T.(*testing.T), m, "node", filepath.Join(apps, "saml.mjs"), file).Stdout.(*Output)
+	out := harness.StartProcess(m.T.(*testing.T), m, "node", filepath.Join(apps, "saml.mjs"), file).Stdout.(*harness.Output)
 	c := dev.Client(dev.Config{CA: m.Roots})
 	defer c.CloseIdleConnections()
-	Eventually(m.T, ReadyWithin, "the SAML provider answers", func() error {
+	harness.Eventually(m.T, harness.ReadyWithin, "the SAML provider answers", func() error {
 		answer, err := c.Get("https://" + address.String() + "/metadata")
 		if err != nil {
 			return fmt.Errorf("%w: %s", err, out)

@@ -13,6 +13,7 @@ import (
 	"github.com/chromedp/chromedp"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev/mesh"
 )
 
@@ -21,7 +22,7 @@ import (
 func TestWorkingDayInABrowser(t *testing.T) {
 	path, err := exec.LookPath("chromium-headless-shell")
 	if err != nil {
-		Lacks(t, "chromium-headless-shell")
+		harness.Lacks(t, "chromium-headless-shell")
 	}
 	d := startWorkday(t)
 	d.employs("eve", "staff")
@@ -96,7 +97,7 @@ func TestWorkingDayInABrowser(t *testing.T) {
 	b.does("confirm at the provider", chromedp.Click(`button[name="logout"]`))
 	b.arrives(west.URL(d.Hosts.SignIn, "/.iapmesh/sign_out/complete"))
 	b.reads("You are signed out", "in every region", "signed out of dev, too")
-	Eventually(t, DoneWithin, "the WebSocket in another tab is closed", func() error {
+	harness.Eventually(t, harness.DoneWithin, "the WebSocket in another tab is closed", func() error {
 		if state := stream.script(`String(socket.readyState)`); state != "3" {
 			return fmt.Errorf("its state is %s", state)
 		}
@@ -114,18 +115,18 @@ func TestWorkingDayInABrowser(t *testing.T) {
 // TestWorkingDayAtTheProvider is about what an identity provider can say about a sign-in, and what if it says nothing.
 func TestWorkingDayAtTheProvider(t *testing.T) {
 	d := startWorkday(t)
-	var all []Region
+	var all []harness.Region
 	for _, r := range d.Regions {
 		all = append(all, d.In(r.Name))
 	}
 	stays, leaves := d.employs("stays", "staff"), d.employs("leaves", "staff")
 	moves, unlucky := d.employs("moves", "finance"), d.employs("unlucky", "staff")
-	everybody := []*Person{stays, moves, unlucky}
-	for i, p := range []*Person{stays, leaves, moves, unlucky} {
+	everybody := []*harness.Person{stays, moves, unlucky}
+	for i, p := range []*harness.Person{stays, leaves, moves, unlucky} {
 		p.SignsIn(all[i%3], d.Hosts.Echo)
 	}
 	moves.SignsIn(all[0], d.Hosts.Billing)
-	served := func(who ...*Person) {
+	served := func(who ...*harness.Person) {
 		t.Helper()
 		for _, p := range who {
 			for _, r := range all {
@@ -178,13 +179,13 @@ func TestWorkingDayAtTheProvider(t *testing.T) {
 }
 
 // endsSessions: who signs out at the provider is signed out everywhere at once, in that browser alone.
-func (d *workday) endsSessions(all []Region) {
+func (d *workday) endsSessions(all []harness.Region) {
 	d.T.Helper()
 	goes := d.employs("goes", "staff")
 	again := d.PersonOf(goes.User)
 	goes.SignsIn(all[0], d.Hosts.Echo)
 	again.SignsIn(all[0], d.Hosts.Echo)
-	var open []*Stream
+	var open []*harness.Stream
 	for _, r := range all {
 		open = append(open, goes.OpensWebSocket(r))
 	}
@@ -208,9 +209,9 @@ func (d *workday) endsSessions(all []Region) {
 
 // disablesAndMoves: whose account is disabled is refused everywhere an hour later, with what they have open;
 // whoever left a group is out of it at the next check. Nobody else notices.
-func (d *workday) disablesAndMoves(all []Region, stays, leaves, moves *Person) {
+func (d *workday) disablesAndMoves(all []harness.Region, stays, leaves, moves *harness.Person) {
 	d.T.Helper()
-	var kept, cut []*Stream
+	var kept, cut []*harness.Stream
 	for _, r := range all {
 		kept = append(kept, stays.OpensWebSocket(r), stays.OpensEvents(r), stays.Uploads(r))
 		cut = append(cut, leaves.OpensWebSocket(r), leaves.OpensEvents(r), leaves.Uploads(r))
@@ -258,7 +259,7 @@ func (d *workday) disablesAndMoves(all []Region, stays, leaves, moves *Person) {
 
 // losesAnAnswer: the provider has given the next refresh token, and nobody received it. It ends the sign-in when
 // the old one comes again; the user gets a new one by their next page, without a form.
-func (d *workday) losesAnAnswer(all []Region, unlucky *Person) {
+func (d *workday) losesAnAnswer(all []harness.Region, unlucky *harness.Person) {
 	d.T.Helper()
 	before := len(d.provider.answers("unlucky"))
 	d.provider.change(func() { d.provider.switches.Loses = true })
@@ -293,12 +294,12 @@ func (d *workday) killsTheLeader() {
 	leader := d.Leader(d.T.(*testing.T))
 	d.Regions = slices.DeleteFunc(d.Regions, func(r mesh.Region) bool { return r.Name == leader.Name })
 	proxy, other := d.In(d.Regions[0].Name), d.In(d.Regions[1].Name)
-	users := make([]*Person, 100)
+	users := make([]*harness.Person, 100)
 	for i := range users {
 		users[i] = d.employs(fmt.Sprintf("user-%d", i), "staff")
 		users[i].SignsIn(proxy, d.Hosts.Echo)
 	}
-	all := func(in Region) (refused []*Person) {
+	all := func(in harness.Region) (refused []*harness.Person) {
 		d.T.Helper()
 		var mu sync.Mutex
 		var asking errgroup.Group
@@ -342,13 +343,13 @@ func (d *workday) killsTheLeader() {
 		if i == 0 {
 			d.passes(40 * time.Minute)
 		}
-		for j, r := range []Region{leader, proxy} {
-			cpu[i][j] -= ProcessCPU(d.T, r.PID)
+		for j, r := range []harness.Region{leader, proxy} {
+			cpu[i][j] -= harness.ProcessCPU(d.T, r.PID)
 		}
 		all(proxy)
 		asked(1, len(users))
-		for j, r := range []Region{leader, proxy} {
-			cpu[i][j] += ProcessCPU(d.T, r.PID)
+		for j, r := range []harness.Region{leader, proxy} {
+			cpu[i][j] += harness.ProcessCPU(d.T, r.PID)
 		}
 	}
 	d.T.Logf("a renewal costs %s of CPU time at the leader and %s at the proxy",
@@ -362,7 +363,7 @@ func (d *workday) killsTheLeader() {
 		d.T.Fatal(err)
 	}
 	d.provider.change(func() { d.provider.switches.Takes = 0 })
-	Eventually(d.T, leadWithin, "another leads", func() error {
+	harness.Eventually(d.T, leadWithin, "another leads", func() error {
 		_, err := d.Try("get", "sessions")
 		return err
 	})

@@ -12,6 +12,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
@@ -19,20 +20,20 @@ import (
 // up once, and mistypes the client ID.
 func TestSetupInATerminal(t *testing.T) {
 	t.Parallel()
-	proxy := FreeAddress(t)
+	proxy := harness.FreeAddress(t)
 	n := &newcomer{t: t, dir: t.TempDir(), domain: "example.localhost"}
 	_, n.port, _ = net.SplitHostPort(proxy)
 	n.prepares(func() (net.Listener, error) { return net.Listen("tcp4", "127.0.0.1:0") }, "127.0.0.1")
 	iapmesh := func(args ...string) *exec.Cmd {
-		cmd := exec.Command(Binary(t), args...)
+		cmd := exec.Command(harness.Binary(t), args...)
 		cmd.Dir, cmd.Env = n.dir, []string{"HOME=" + n.dir, "SSL_CERT_FILE=" + n.authority.CertFile(), "NO_COLOR=1"}
 		return cmd
 	}
 	setup := []string{"setup", "--config-dir", "etc", "--data-dir", "data", "--listen-proxy", proxy,
-		"--listen-mesh", FreeAddress(t), "--listen-ops", FreeAddress(t)}
-	secret := slices.IndexFunc(n.answers, func(e Exchange) bool { return e.Prompt == "Client secret" })
+		"--listen-mesh", harness.FreeAddress(t), "--listen-ops", harness.FreeAddress(t)}
+	secret := slices.IndexFunc(n.answers, func(e harness.Exchange) bool { return e.Prompt == "Client secret" })
 
-	first := OpenTerminal(t, iapmesh(setup...))
+	first := harness.OpenTerminal(t, iapmesh(setup...))
 	first.Answers(n.answers[:secret]...)
 	first.Awaits("Client secret")
 	first.Types("\x03")
@@ -42,9 +43,9 @@ func TestSetupInATerminal(t *testing.T) {
 	}
 
 	began := time.Now()
-	second := OpenTerminal(t, iapmesh(setup...))
+	second := harness.OpenTerminal(t, iapmesh(setup...))
 	second.Answers(slices.Insert(slices.Clone(n.answers), secret-1,
-		Exchange{Prompt: "Client ID", Answer: "iapmush"}, Exchange{Prompt: "Go on all the same?", Answer: ""})...)
+		harness.Exchange{Prompt: "Client ID", Answer: "iapmush"}, harness.Exchange{Prompt: "Go on all the same?", Answer: ""})...)
 	shown := second.Ends(0)
 	for text, want := range map[string]bool{
 		n.origin("auth") + "/.iapmesh/callback": true, "check the client ID": true, "Then open:       " + n.origin("app"): true,
@@ -58,9 +59,9 @@ func TestSetupInATerminal(t *testing.T) {
 
 	_, start, _ := strings.Cut(shown, "Start the node:  iapmesh ")
 	start, _, _ = strings.Cut(start, "\r")
-	OpenTerminal(t, iapmesh(strings.Fields(start)...))
+	harness.OpenTerminal(t, iapmesh(strings.Fields(start)...))
 	n.signsIn(dev.Config{}, began)
-	Eventually(t, time.Minute, "the audit log has the user", func() error {
+	harness.Eventually(t, time.Minute, "the audit log has the user", func() error {
 		out, err := iapmesh("audit", "query").CombinedOutput()
 		if err != nil || !strings.Contains(string(out), n.user.Username) {
 			return errors.Join(err, errors.New(string(out)))

@@ -9,6 +9,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // publisher is a maintainer who follows "Publishing" in CONTRIBUTING.md.
@@ -27,7 +29,7 @@ type signedRelease struct {
 // TestReleaseIsSigned makes a key, signs the previous release and then this one, and installs them as the
 // docs say. Each client runs on a machine without a route out.
 func TestReleaseIsSigned(t *testing.T) {
-	NeedsReleaseTools(t, "gpg", "gpgv", "apt-ftparchive", "rpmsign", "createrepo_c", "jq", "zip", "terraform")
+	harness.NeedsReleaseTools(t, "gpg", "gpgv", "apt-ftparchive", "rpmsign", "createrepo_c", "jq", "zip", "terraform")
 	p := newPublisher(t, pageExample(t, "CONTRIBUTING.md", "### Publishing", "sh"))
 	previous := p.signs(os.Getenv("IAPMESH_PREVIOUS"), "")
 	next := p.signs(os.Getenv("IAPMESH_RELEASE"), previous.dir+"/repository")
@@ -120,13 +122,13 @@ func (p *publisher) isRefused(previous signedRelease) {
 		if err == nil || !strings.Contains(printed, why) {
 			p.t.Errorf("%s: want a failure with %q, got %v: %s", variables, why, err, printed)
 		}
-		if err := Exec("diff", "-rq", os.Getenv("IAPMESH_PREVIOUS"), dir); err != nil {
+		if err := harness.Exec("diff", "-rq", os.Getenv("IAPMESH_PREVIOUS"), dir); err != nil {
 			p.t.Errorf("after a failure: %v", err)
 		}
 	}
 
 	const added = "/apt/pool/added_1_amd64.deb"
-	WriteFile(p.t, extended+added, "nobody has signed this")
+	harness.WriteFile(p.t, extended+added, "nobody has signed this")
 	next := p.signs(os.Getenv("IAPMESH_RELEASE"), extended)
 	if _, err := os.Stat(next.dir + "/repository" + added); err == nil {
 		p.t.Error("a file that somebody added to the published repository is signed")
@@ -155,7 +157,7 @@ func makeSignsOnlyWithAKey(t *testing.T) {
 
 // TestReleaseTags tags a clone. Go, and the source in the README of each module, must then find a release.
 func TestReleaseTags(t *testing.T) {
-	NeedsReleaseTools(t, "terraform")
+	harness.NeedsReleaseTools(t, "terraform")
 	source, err := filepath.Abs("..")
 	if err != nil {
 		t.Fatal(err)
@@ -206,8 +208,8 @@ func TestReleaseTags(t *testing.T) {
 }
 
 func TestReleaseWorkflows(t *testing.T) {
-	NeedsReleaseTools(t)
-	if err := Exec(os.Getenv("IAPMESH_CLIENTS")+"/bin/actionlint",
+	harness.NeedsReleaseTools(t)
+	if err := harness.Exec(os.Getenv("IAPMESH_CLIENTS")+"/bin/actionlint",
 		"../.github/workflows/check.yml", "../.github/workflows/release.yml"); err != nil {
 		t.Error(err)
 	}
@@ -217,7 +219,7 @@ func TestReleaseWorkflows(t *testing.T) {
 func copyOf(t *testing.T, dir string) string {
 	t.Helper()
 	to := t.TempDir()
-	if err := Exec("sh", "-c", `cp -al "$0/." "$1" || cp -a "$0/." "$1"`, dir, to); err != nil {
+	if err := harness.Exec("sh", "-c", `cp -al "$0/." "$1" || cp -a "$0/." "$1"`, dir, to); err != nil {
 		t.Fatal(err)
 	}
 	return to
@@ -239,6 +241,6 @@ func damage(t *testing.T, pattern string) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		WriteFile(t, name, string(data))
+		harness.WriteFile(t, name, string(data))
 	}
 }

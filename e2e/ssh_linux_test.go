@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
@@ -24,7 +25,7 @@ const (
 func TestSSH(t *testing.T) {
 	t.Parallel()
 	if exec.Command("/usr/bin/python3", "-c", "import paramiko").Run() != nil {
-		Lacks(t, "python3-paramiko")
+		harness.Lacks(t, "python3-paramiko")
 	}
 	s := startSSHStory(t, recordsInput)
 	s.prints("echo 6 7 | ssh "+deploy+` 'read a b; echo $USER $((a * b)); echo oh >&2; exit 3' 2>err || echo $? $(cat err)`,
@@ -58,10 +59,10 @@ func TestSSH(t *testing.T) {
 	term.types("swordfish", "it has 9 letters")
 	id := s.ends(term, "your session has ended", "revoke", "user", "ana@example.com", "--wait")
 
-	if err := Contains(s.sshd.String(), "ID request="+id+" subject=dev/"+s.User("ana").Subject+" user=ana@example.com"); err != nil {
+	if err := harness.Contains(s.sshd.String(), "ID request="+id+" subject=dev/"+s.User("ana").Subject+" user=ana@example.com"); err != nil {
 		t.Errorf("the log of sshd: %v", err)
 	}
-	Says(&s.CommandLine, false, "it has 9 letters", "audit", "recording", id)
+	harness.Says(&s.CommandLine, false, "it has 9 letters", "audit", "recording", id)
 	cast := s.Run("audit", "recording", id)
 	if !strings.Contains(cast, `"width":132,"height":43`) || !strings.Contains(cast, `"r","100x30"`) ||
 		strings.Contains(cast, "swordfish") {
@@ -70,7 +71,7 @@ func TestSSH(t *testing.T) {
 	events := s.does(strings.TrimSpace(s.guide("What is recorded", 0)) + " --limit 0")
 	for _, want := range []string{"command=read a b; echo $USER", "subsystem=sftp", "event=shell", "status=3",
 		"action=rename", "event=refused"} {
-		if err := Contains(events, want); err != nil {
+		if err := harness.Contains(events, want); err != nil {
 			t.Errorf("the events: %v", err)
 		}
 	}
@@ -94,14 +95,14 @@ func (s *sshStory) recordsAScript() {
 func (s *sshStory) recordingHas(texts ...string) {
 	s.t.Helper()
 	for _, text := range texts {
-		Says(&s.CommandLine, false, text, "audit", "recording", s.lastRequest(), "--text")
+		harness.Says(&s.CommandLine, false, text, "audit", "recording", s.lastRequest(), "--text")
 	}
 }
 
 // forwardsToTheUser has the server use ana's agent, and a port of hers: that of sshd, which greets.
 func (s *sshStory) forwardsToTheUser() {
 	s.t.Helper()
-	port := FreePort(s.t)
+	port := harness.FreePort(s.t)
 	remote := "ssh -o ExitOnForwardFailure=yes -R " + port + ":127.0.0.1:" + s.port + " " + deploy
 	agent := `ssh-agent sh -c 'ssh-add -q host; ssh -A ` + deploy + ` ssh-add -L'`
 	s.fails(remote+" -N", "iapmesh: This route does not allow remote forwarding")
@@ -145,8 +146,8 @@ func (s *sshStory) servesParamiko() {
 func (s *sshStory) isCheckedByDoctor() {
 	s.t.Helper()
 	doctorSays(s.DevMesh, "the mesh can log in as deploy", "the mesh can log in as root")
-	Says(&s.CommandLine, false, "login_check=doctor", "audit", "query", "--route", "build")
-	if err := Contains(s.sshd.String(), " login check (serial 0)"); err != nil {
+	harness.Says(&s.CommandLine, false, "login_check=doctor", "audit", "query", "--route", "build")
+	if err := harness.Contains(s.sshd.String(), " login check (serial 0)"); err != nil {
 		s.t.Errorf("the log of sshd: %v", err)
 	}
 	s.does("mv iapmesh_ca.pub kept.pub; touch iapmesh_ca.pub") // sshd reads it for each login
@@ -163,7 +164,7 @@ func (s *sshStory) ends(term *sshTerminal, why string, args ...string) string {
 	inForce := time.Now()
 	select {
 	case <-term.ended:
-	case <-time.After(EndWithin):
+	case <-time.After(harness.EndWithin):
 		s.t.Fatalf("the terminal outlasts %q", args)
 	}
 	took := time.Since(inForce)
@@ -171,7 +172,7 @@ func (s *sshStory) ends(term *sshTerminal, why string, args ...string) string {
 	if took > time.Second && os.Getenv("IAPMESH_APPS") != "" { // other tests run beside the short form
 		s.t.Error("this is too late")
 	}
-	if err := Contains(term.shown.String(), why); err != nil {
+	if err := harness.Contains(term.shown.String(), why); err != nil {
 		s.t.Error(err)
 	}
 	return s.lastRequest()
@@ -202,7 +203,7 @@ func TestSSHByOthers(t *testing.T) {
 	term.types(`printf '\033[31mgr\303\274n\033[0m\n'`, "\x1b[31mgrün")
 	s.write("route.yaml", strings.Replace(s.route(), "accounts: [deploy]", "accounts: [root]", 1))
 	id := s.ends(term, "you no longer have access", "apply", "-f", s.dir+"/route.yaml", "--wait")
-	Says(&s.CommandLine, false, "grün", "audit", "recording", id, "--text")
+	harness.Says(&s.CommandLine, false, "grün", "audit", "recording", id, "--text")
 	s.does("iapmesh audit recording " + id + " >ana.cast")
 	s.opensTerminal("asciinema play --speed 10 ana.cast").shows("\x1b[31mgrün")
 
@@ -219,7 +220,7 @@ func (s *sshStory) copiesFiles() {
 	s.does(`ssh ` + deploy + ` git init -q --bare -b main repo.git; cd tree; git init -q -b main; git add .
 		git -c user.name=ana -c user.email=ana@example.com commit -qm first; git push -q ` + deploy + `:repo.git main
 		cd ..; git clone -q ` + deploy + `:repo.git by-git; cmp tree/large by-git/large`)
-	Says(&s.CommandLine, false, "command=git-receive-pack 'repo.git'", "audit", "query", "--kind", "event", "--limit", "0")
+	harness.Says(&s.CommandLine, false, "command=git-receive-pack 'repo.git'", "audit", "query", "--kind", "event", "--limit", "0")
 }
 
 // runsAnsible has it share one connection, as it does by default.
@@ -244,7 +245,7 @@ func (s *sshStory) recordsLongCommand() {
 	command := "echo " + strings.Repeat("€\x01", 30000) + " | wc -c"
 	s.write("command", command)
 	s.prints("ssh "+deploy+` "$(cat command)"`, "120001")
-	Eventually(s.t, DoneWithin, "the whole command is in the audit log", func() error {
+	harness.Eventually(s.t, harness.DoneWithin, "the whole command is in the audit log", func() error {
 		parts := map[string]string{}
 		for line := range strings.Lines(s.Run("audit", "query", "--kind", "event", "--limit", "0", "-o", "json")) {
 			var r struct {
@@ -272,11 +273,11 @@ func (s *sshStory) recordsLongCommand() {
 func (s *sshStory) forwards() {
 	s.t.Helper()
 	s.applies(strings.Replace(s.route(), "root]}", "root], forward: true}", 1) + recordsContent)
-	here, target := FreePort(s.t), "127.0.0.1:"+s.port
+	here, target := harness.FreePort(s.t), "127.0.0.1:"+s.port
 	term := s.opensTerminal("ssh -L 127.0.0.1:" + here + ":" + target + " " + deploy)
 	term.shows("$ ")
 	s.prints("head -c 7 </dev/tcp/127.0.0.1/"+here, "SSH-2.0")
-	Says(&s.CommandLine, false, "target="+target, "audit", "query", "--kind", "event")
+	harness.Says(&s.CommandLine, false, "target="+target, "audit", "query", "--kind", "event")
 	s.write("route.yaml", s.route()+recordsContent)
 	s.ends(term, "Connect again", "apply", "-f", s.dir+"/route.yaml", "--wait")
 }
@@ -352,5 +353,5 @@ func (s *sshStory) survivesACrash() {
 	seen := regexp.MustCompile(`<\d+>`).FindAllString(term.shown.String(), -1)
 	s.Stop()
 	s.Start()
-	Says(&s.CommandLine, false, strings.Join(seen[len(seen)-3:], "\n"), "audit", "recording", s.lastRequest(), "--text")
+	harness.Says(&s.CommandLine, false, strings.Join(seen[len(seen)-3:], "\n"), "audit", "recording", s.lastRequest(), "--text")
 }

@@ -11,6 +11,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // BenchmarkSSH compares a route with ssh:// that records content with one with tcp://, to the same sshd, across
@@ -26,7 +28,7 @@ func BenchmarkSSH(b *testing.B) {
 	s.addsOtherRoutes()
 	s.does(fmt.Sprintf("truncate -s %dMB home/large", megabytes))
 	node := s.In("us-east").PID
-	nodesCPU := func() time.Duration { return ProcessCPU(b, node) + ProcessCPU(b, s.In("eu-west").PID) }
+	nodesCPU := func() time.Duration { return harness.ProcessCPU(b, node) + harness.ProcessCPU(b, s.In("eu-west").PID) }
 	for b.Loop() {
 		for _, way := range []struct{ name, files string }{{"down", "%s:large /dev/null"}, {"up", "home/large %s:/dev/null"}} {
 			copies := func(name, options, to string) float64 {
@@ -54,7 +56,7 @@ func (s *sshStory) addsOtherRoutes() {
 	s.applies(strings.NewReplacer("name: build", "name: plain", sshHost, "plain.localhost").Replace(s.route()) +
 		fmt.Sprintf("---\n{kind: Route, name: tcp, hosts: [tcp.localhost], identity_providers: [dev], upstreams: "+
 			"[{url: 'tcp://127.0.0.1:%s', region: us-east}], allow: [{groups: [dev/engineering]}]}\n", s.port))
-	Eventually(s.t, DoneWithin, "the certificate names the new hosts", func() error {
+	harness.Eventually(s.t, harness.DoneWithin, "the certificate names the new hosts", func() error {
 		return s.script("iapmesh ssh-config plain.localhost:" + s.port + " >>config").Run()
 	})
 	s.does(fmt.Sprintf(`ssh-keygen -q -t ed25519 -N '' -f key; cp key.pub home/keys; echo "[tcp.localhost]:%[1]s $(cat host.pub)" >known
@@ -93,7 +95,7 @@ func BenchmarkSFTP(b *testing.B) {
 		slices.Sort(all)
 		b.ReportMetric(all[len(all)/2], way+"/tcp")
 	}
-	Eventually(b, 5*time.Minute, "each file has a record", func() error {
+	harness.Eventually(b, 5*time.Minute, "each file has a record", func() error {
 		got := strings.Count(s.Run("audit", "query", "--kind", "event", "--limit", "0"), "action=open")
 		if want := 2 * files * len(ratios["up"]); got != want {
 			return fmt.Errorf("%d records, want %d", got, want)

@@ -17,19 +17,21 @@ import (
 	"testing"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // sshStory is a real sshd behind the mesh, set up as docs/ssh.md says. Only us-east connects to it, and ana
 // comes to eu-west. She may be deploy, but not root.
 type sshStory struct {
-	*DevMesh
+	*harness.DevMesh
 	t       testing.TB
 	dir     string // of ana and of the server; the home of deploy is below it
 	port    string
 	hostKey string
 	server  *os.Process
-	sshd    *Output  // its log
-	env     []string // of ana's programs
+	sshd    *harness.Output // its log
+	env     []string        // of ana's programs
 }
 
 const (
@@ -40,25 +42,25 @@ const (
 // startSSHStory applies the route of the guide with more lines. IAPMESH_SSHD names another sshd than Debian's.
 func startSSHStory(t testing.TB, more string) *sshStory {
 	t.Helper()
-	return startSSHStoryIn(t, StartMesh, more)
+	return startSSHStoryIn(t, harness.StartMesh, more)
 }
 
-func startSSHStoryIn(t testing.TB, mesh func(testing.TB) *DevMesh, more string) *sshStory {
+func startSSHStoryIn(t testing.TB, mesh func(testing.TB) *harness.DevMesh, more string) *sshStory {
 	t.Helper()
 	sshd := cmp.Or(os.Getenv("IAPMESH_SSHD"), "/usr/sbin/sshd")
 	if _, err := os.Stat(sshd); err != nil || os.Getuid() != 0 {
-		Lacks(t, "root, or openssh-server")
+		harness.Lacks(t, "root, or openssh-server")
 	}
 	dir, err := os.MkdirTemp("", "iapmesh-ssh-") // other accounts cannot enter that of the test
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { os.RemoveAll(dir) })
-	s := &sshStory{DevMesh: mesh(t), t: t, dir: dir, port: FreePort(t), sshd: &Output{}}
+	s := &sshStory{DevMesh: mesh(t), t: t, dir: dir, port: harness.FreePort(t), sshd: &harness.Output{}}
 	s.env = append(slices.Clone(s.DevMesh.Env), "SSL_CERT_FILE="+s.CAFile, "LC_ALL=C.UTF-8", "SSH_AUTH_SOCK=",
 		"PATH="+dir+"/bin:"+os.Getenv("PATH"), "IAPMESH_PROFILE="+s.Profile)
 	// ssh finds its configuration by /etc/passwd, and not by HOME.
-	s.does(`chmod 755 .; mkdir bin home; chown 4242 home; touch config; ln -s ` + Binary(t) + ` bin/iapmesh
+	s.does(`chmod 755 .; mkdir bin home; chown 4242 home; touch config; ln -s ` + harness.Binary(t) + ` bin/iapmesh
 		for name in ssh scp sftp; do
 			printf '#!/bin/sh\nexec %s -F %s/config "$@"\n' "$(command -v $name)" "$PWD" >bin/$name; chmod +x bin/$name
 		done
@@ -80,10 +82,10 @@ func startSSHStoryIn(t testing.TB, mesh func(testing.TB) *DevMesh, more string) 
 	s.server = server.Process
 	t.Cleanup(func() {
 		if t.Failed() {
-			t.Logf("the last of what sshd printed:\n%s", Tail(s.sshd.String(), 20))
+			t.Logf("the last of what sshd printed:\n%s", harness.Tail(s.sshd.String(), 20))
 		}
 	})
-	Eventually(t, ReadyWithin, "sshd listens", func() error { return Contains(s.sshd.String(), "Server listening") })
+	harness.Eventually(t, harness.ReadyWithin, "sshd listens", func() error { return harness.Contains(s.sshd.String(), "Server listening") })
 	signsInCommandLine(s.Person("ana"), s.In("eu-west"), sshHost, s.env)
 	s.does("iapmesh ssh-config " + net.JoinHostPort(sshHost, s.port) + " >>config")
 	return s
@@ -132,7 +134,7 @@ func (s *sshStory) script(text string) *exec.Cmd {
 func (s *sshStory) starts(cmd *exec.Cmd) <-chan struct{} {
 	s.t.Helper()
 	cmd.SysProcAttr = cmp.Or(cmd.SysProcAttr, &syscall.SysProcAttr{})
-	cmd.SysProcAttr.Setsid, cmd.SysProcAttr.Pdeathsig, cmd.WaitDelay = true, syscall.SIGKILL, EndWithin
+	cmd.SysProcAttr.Setsid, cmd.SysProcAttr.Pdeathsig, cmd.WaitDelay = true, syscall.SIGKILL, harness.EndWithin
 	if err := cmd.Start(); err != nil {
 		s.t.Fatal(err)
 	}
@@ -154,7 +156,7 @@ func (s *sshStory) starts(cmd *exec.Cmd) <-chan struct{} {
 // does runs a script of ana, and returns what it prints.
 func (s *sshStory) does(script string) string {
 	s.t.Helper()
-	cmd, stdout, stderr := s.script(script), &Output{}, &Output{}
+	cmd, stdout, stderr := s.script(script), &harness.Output{}, &harness.Output{}
 	cmd.Stdout, cmd.Stderr = stdout, stderr
 	if <-s.starts(cmd); !cmd.ProcessState.Success() {
 		s.t.Fatalf("%s: %s\n%s%s", script, cmd.ProcessState, stdout, stderr)
@@ -173,7 +175,7 @@ func (s *sshStory) prints(script, want string) {
 func (s *sshStory) fails(command, why string) string {
 	s.t.Helper()
 	out := s.does("if " + command + " 2>&1; then exit 1; fi")
-	if err := Contains(out, why); err != nil {
+	if err := harness.Contains(out, why); err != nil {
 		s.t.Errorf("%.200s: %v", command, err)
 	}
 	return out
@@ -183,7 +185,7 @@ func (s *sshStory) fails(command, why string) string {
 type sshTerminal struct {
 	t     testing.TB
 	pty   *os.File
-	shown Output
+	shown harness.Output
 	ended <-chan struct{} // when all that ssh has written is in shown
 }
 
@@ -229,5 +231,5 @@ func (term *sshTerminal) types(line, want string) {
 
 func (term *sshTerminal) shows(want string) {
 	term.t.Helper()
-	Eventually(term.t, DoneWithin, "the terminal shows it", func() error { return Contains(term.shown.String(), want) })
+	harness.Eventually(term.t, harness.DoneWithin, "the terminal shows it", func() error { return harness.Contains(term.shown.String(), want) })
 }

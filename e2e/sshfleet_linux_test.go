@@ -4,6 +4,8 @@ import (
 	"regexp"
 	"strings"
 	"syscall"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // showsHostCertificate gives sshd one for some names, from the CA in host_ca.
@@ -13,9 +15,9 @@ func (s *sshStory) showsHostCertificate(names string) {
 	if err := s.server.Signal(syscall.SIGHUP); err != nil {
 		s.t.Fatal(err)
 	}
-	Eventually(s.t, ReadyWithin, "sshd listens again", func() error {
+	harness.Eventually(s.t, harness.ReadyWithin, "sshd listens again", func() error {
 		_, since, _ := strings.Cut(s.sshd.String(), "SIGHUP")
-		return Contains(since, "Server listening")
+		return harness.Contains(since, "Server listening")
 	})
 }
 
@@ -35,10 +37,10 @@ func (s *sshStory) usesAFleet() {
 	applies(s.guide("Many servers in one route", 0), s.hostKey)
 	s.does("iapmesh ssh-config '*.ssh.localhost:" + s.port + "' >>config")
 	const web = "@web-1.ssh.localhost 'echo $USER'"
-	Eventually(s.t, DoneWithin, "the certificate names the new hosts", func() error {
+	harness.Eventually(s.t, harness.DoneWithin, "the certificate names the new hosts", func() error {
 		return s.script("ssh deploy" + web).Run()
 	})
-	Says(&s.CommandLine, false, "server=web-1", "audit", "query", "--kind", "decision", "--route", "prod", "-o", "wide")
+	harness.Says(&s.CommandLine, false, "server=web-1", "audit", "query", "--kind", "decision", "--route", "prod", "-o", "wide")
 	s.fails("ssh deploy@web-9.ssh.localhost true", "There is no such server")
 	s.fails("ssh deploy@db-1.ssh.localhost true", "You do not have access")
 

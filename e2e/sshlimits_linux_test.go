@@ -15,6 +15,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // TestSSHByOthersUnderAMemoryCap has ana stall four connections in both directions. Their windows are 960
@@ -46,7 +48,7 @@ func TestSSHByOthersUnderAMemoryCap(t *testing.T) {
 	}
 	var terminals []*sshTerminal
 	for range connections {
-		here := "127.0.0.1:" + FreePort(t)
+		here := "127.0.0.1:" + harness.FreePort(t)
 		term := s.opensTerminal(fmt.Sprintf("ssh -L %s:%s %s", here, target.Addr(), deploy))
 		term.shows("$ ")
 		terminals = append(terminals, term)
@@ -61,13 +63,13 @@ func TestSSHByOthersUnderAMemoryCap(t *testing.T) {
 		go func() { _, _ = c.Write(data) }()          // nobody reads
 	}
 
-	Eventually(t, 3*time.Minute, "a stalled connection ends, and says why", func() error {
+	harness.Eventually(t, 3*time.Minute, "a stalled connection ends, and says why", func() error {
 		bob.IsServed(node)
 		shown := ""
 		for _, term := range terminals {
 			shown += term.shown.String()
 		}
-		return Contains(shown, "iapmesh: Too much of your data waits in this proxy")
+		return harness.Contains(shown, "iapmesh: Too much of your data waits in this proxy")
 	})
 	s.prints("ssh "+deploy+" echo hello", "hello")
 }
@@ -75,7 +77,7 @@ func TestSSHByOthersUnderAMemoryCap(t *testing.T) {
 // capMemory has the kernel let a process grow by so many bytes. The result checks that it has kept to that.
 func capMemory(t *testing.T, pid int, room uint64) (check func()) {
 	t.Helper()
-	before, most := peakMemory(t, pid), uint64(ProcessStatus(t, pid, "VmData"))<<10+room
+	before, most := peakMemory(t, pid), uint64(harness.ProcessStatus(t, pid, "VmData"))<<10+room
 	if err := unix.Prlimit(pid, unix.RLIMIT_DATA, &unix.Rlimit{Cur: most, Max: most}, nil); err != nil {
 		t.Fatal(err)
 	}
@@ -106,7 +108,7 @@ func TestStalledWatchesUnderAMemoryCap(t *testing.T) {
 	cluster.Config.Protocols.SetUnencryptedHTTP2(true)
 	cluster.Start()
 	t.Cleanup(cluster.Close)
-	m, file := StartMesh(t), filepath.Join(t.TempDir(), "route.yaml")
+	m, file := harness.StartMesh(t), filepath.Join(t.TempDir(), "route.yaml")
 	node, host, ana, bob := m.In("us-east"), m.Hosts.Billing, m.Person("ana"), m.Person("bob")
 	bob.SignsIn(node, m.Hosts.Echo)
 	ana.SignsIn(node, host) // before a cluster takes its place
@@ -138,7 +140,7 @@ func TestStalledWatchesUnderAMemoryCap(t *testing.T) {
 			continue
 		}
 		body, _ := io.ReadAll(res.Body) // has shows what has come
-		if err := Contains(string(body), "too many open connections"); err != nil || open < 500 {
+		if err := harness.Contains(string(body), "too many open connections"); err != nil || open < 500 {
 			t.Fatalf("after %d watches: %s, %v", open, res.Status, err)
 		}
 		t.Logf("ana is refused after %d watches", open)

@@ -15,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -27,7 +28,7 @@ const cutWithin = 30 * time.Second
 func TestStory(t *testing.T) {
 	t.Parallel()
 	started := time.Now()
-	m := StartMesh(t)
+	m := harness.StartMesh(t)
 	t.Logf("dev ready, as the test sees it: %.1f s; as it says: %s", time.Since(started).Seconds(),
 		readyLine(m.Out.String()))
 	if out := m.RunByDefault("status"); !strings.Contains(out, "ap-south") {
@@ -38,7 +39,7 @@ func TestStory(t *testing.T) {
 	}
 	prometheus := startPrometheus(m)
 	west, east, south := m.In("eu-west"), m.In("us-east"), m.In("ap-south")
-	all := []Region{west, east, south}
+	all := []harness.Region{west, east, south}
 
 	// One sign-in, in one region; the other two serve without another.
 	ana, bob := m.Person("ana"), m.Person("bob")
@@ -64,7 +65,7 @@ func TestStory(t *testing.T) {
 
 	rotateSigningKeys(t, m, ana, all)
 
-	fourth := JoinFourthNode(t, m)
+	fourth := harness.JoinFourthNode(t, m)
 	ana.IsServed(fourth)
 	all = append(all, fourth)
 
@@ -80,7 +81,7 @@ func TestStory(t *testing.T) {
 	t.Run("dashboard", func(t *testing.T) { fillsDashboard(t, prometheus) })
 }
 
-func featuresInUse(m *DevMesh) []string {
+func featuresInUse(m *harness.DevMesh) []string {
 	m.T.Helper()
 	status, err := m.Status()
 	if err != nil {
@@ -90,14 +91,14 @@ func featuresInUse(m *DevMesh) []string {
 }
 
 // appliesTheSamples applies each file that dev has written, and wants no warning.
-func appliesTheSamples(t *testing.T, m *DevMesh) {
+func appliesTheSamples(t *testing.T, m *harness.DevMesh) {
 	t.Helper()
 	files, err := filepath.Glob(filepath.Join(m.Dir, "*.yaml"))
 	if err != nil || len(files) < 3 {
 		t.Fatalf("dev has written %v: %v", files, err)
 	}
 	for _, file := range files {
-		cmd := exec.CommandContext(t.Context(), Binary(t), "--timeout=2m", "--profile", m.Profile,
+		cmd := exec.CommandContext(t.Context(), harness.Binary(t), "--timeout=2m", "--profile", m.Profile,
 			"apply", "-f", file, "--wait")
 		cmd.Env = m.Env
 		if out, err := cmd.CombinedOutput(); err != nil || bytes.Contains(out, []byte("warning")) {
@@ -108,7 +109,7 @@ func appliesTheSamples(t *testing.T, m *DevMesh) {
 
 // addRoute puts another host before billing. Its certificate must hold, although nobody knew the host when
 // the mesh started.
-func addRoute(t *testing.T, m *DevMesh, bob *Person, all []Region) {
+func addRoute(t *testing.T, m *harness.DevMesh, bob *harness.Person, all []harness.Region) {
 	t.Helper()
 	const host = "added.localhost"
 	text := strings.ReplaceAll(m.Run("get", "route", "billing", "-o", "yaml"), m.Hosts.Billing, host)
@@ -120,7 +121,7 @@ func addRoute(t *testing.T, m *DevMesh, bob *Person, all []Region) {
 	}
 	m.Run("apply", "-f", file, "--wait")
 	for _, r := range all {
-		Eventually(t, DoneWithin, "the certificate names the new host in "+r.Name, func() error {
+		harness.Eventually(t, harness.DoneWithin, "the certificate names the new host in "+r.Name, func() error {
 			_, err := bob.Tries(r, host, "/")
 			return err
 		})
@@ -138,7 +139,7 @@ func readyLine(out string) string {
 
 // rotateSigningKeys asks for new session and assertion keys: every region shows them, whoever has a session
 // keeps it, and new sessions and assertions are signed by the new ones.
-func rotateSigningKeys(t *testing.T, m *DevMesh, ana *Person, all []Region) {
+func rotateSigningKeys(t *testing.T, m *harness.DevMesh, ana *harness.Person, all []harness.Region) {
 	t.Helper()
 	before := activeKIDs(t, m)
 	started := time.Now()
@@ -161,13 +162,13 @@ func rotateSigningKeys(t *testing.T, m *DevMesh, ana *Person, all []Region) {
 		}
 		ana.IsServed(r) // her session was signed by a key that now only verifies
 		// Every node can verify what the new keys sign; that it is to sign by its own, each hears a moment later.
-		Eventually(t, DoneWithin, r.Name+" signs by the new keys", func() error {
+		harness.Eventually(t, harness.DoneWithin, r.Name+" signs by the new keys", func() error {
 			fresh := m.Person("mallory")
 			fresh.SignsIn(r, m.Hosts.Echo)
 			if kid := fresh.SessionKID(r); !slices.Contains(after, kid) {
 				return fmt.Errorf("a new session is signed by %s, which is none of the new keys %v", kid, after)
 			}
-			if kid := AssertionKID(t, fresh.IsServed(r)); !slices.Contains(after, kid) {
+			if kid := harness.AssertionKID(t, fresh.IsServed(r)); !slices.Contains(after, kid) {
 				return fmt.Errorf("a new assertion is signed by %s, which is none of the new keys %v", kid, after)
 			}
 			return nil
@@ -175,7 +176,7 @@ func rotateSigningKeys(t *testing.T, m *DevMesh, ana *Person, all []Region) {
 	}
 }
 
-func signingKeys(t *testing.T, m *DevMesh) []*iapmeshv1.SigningKey {
+func signingKeys(t *testing.T, m *harness.DevMesh) []*iapmeshv1.SigningKey {
 	t.Helper()
 	list := &iapmeshv1.ListSigningKeysResponse{}
 	if err := m.Ask(list, "get", "session-keys"); err != nil {
@@ -188,7 +189,7 @@ func signingKeys(t *testing.T, m *DevMesh) []*iapmeshv1.SigningKey {
 	return keys
 }
 
-func activeKIDs(t *testing.T, m *DevMesh) []string {
+func activeKIDs(t *testing.T, m *harness.DevMesh) []string {
 	t.Helper()
 	var kids []string
 	for _, k := range signingKeys(t, m) {
@@ -203,14 +204,14 @@ func activeKIDs(t *testing.T, m *DevMesh) []string {
 }
 
 // jwks lists the kids that a region publishes for echo.
-func jwks(t *testing.T, p *Person, r Region) []string {
+func jwks(t *testing.T, p *harness.Person, r harness.Region) []string {
 	t.Helper()
 	response, err := p.API.Get(r.URL(p.Mesh.Hosts.Echo, "/.well-known/iapmesh/jwks.json"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer response.Body.Close()
-	a, err := ReadAnswer(response)
+	a, err := harness.ReadAnswer(response)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -229,7 +230,7 @@ func jwks(t *testing.T, p *Person, r Region) []string {
 
 // rotateProvisioningKey gives the bootstrap key a successor: the file holds a key that checks offline, and
 // both are known.
-func rotateProvisioningKey(t *testing.T, m *DevMesh) {
+func rotateProvisioningKey(t *testing.T, m *harness.DevMesh) {
 	t.Helper()
 	old := m.BootstrapKey(t)
 	successor := filepath.Join(t.TempDir(), "successor.key")
@@ -250,9 +251,9 @@ func rotateProvisioningKey(t *testing.T, m *DevMesh) {
 }
 
 // revokeAna refuses her everywhere, and ends what she has open.
-func revokeAna(t *testing.T, m *DevMesh, ana *Person, all []Region) {
+func revokeAna(t *testing.T, m *harness.DevMesh, ana *harness.Person, all []harness.Region) {
 	t.Helper()
-	var open []*Stream
+	var open []*harness.Stream
 	for _, r := range all {
 		open = append(open, ana.OpensWebSocket(r), ana.OpensEvents(r), ana.Uploads(r))
 	}
@@ -285,22 +286,22 @@ func revokeAna(t *testing.T, m *DevMesh, ana *Person, all []Region) {
 }
 
 // readAuditLog finds every decision of the story in the audit log, and has the audit log prove itself.
-func readAuditLog(t *testing.T, m *DevMesh, ana, bob *Person) {
+func readAuditLog(t *testing.T, m *harness.DevMesh, ana, bob *harness.Person) {
 	t.Helper()
-	for _, p := range []*Person{ana, bob} {
-		Eventually(t, DoneWithin, "every decision on "+p.Username+" is in the audit log", func() error {
+	for _, p := range []*harness.Person{ana, bob} {
+		harness.Eventually(t, harness.DoneWithin, "every decision on "+p.Username+" is in the audit log", func() error {
 			records, err := m.Audit("--user", p.Username)
 			if err != nil {
 				return err
 			}
-			if gone := MissingRecords(records, p.Answers); len(gone) > 0 {
+			if gone := harness.MissingRecords(records, p.Answers); len(gone) > 0 {
 				return fmt.Errorf("%d of %d are missing: %v", len(gone), len(p.Answers), gone)
 			}
 			return nil
 		})
 	}
-	var denied []Record
-	Eventually(t, DoneWithin, "the audit log answers", func() (err error) {
+	var denied []harness.Record
+	harness.Eventually(t, harness.DoneWithin, "the audit log answers", func() (err error) {
 		denied, err = m.Audit("--user", "dev/"+ana.Subject, "--decision", "deny", "--route", "billing")
 		return err
 	})
@@ -315,7 +316,7 @@ func readAuditLog(t *testing.T, m *DevMesh, ana, bob *Person) {
 		t.Errorf("ana was denied at billing in %v, want all of %d regions", seen, len(m.Regions))
 	}
 	for _, kind := range []string{"sign_in", "join", "rotation", "revocation", "admin"} {
-		Eventually(t, DoneWithin, "the audit log holds a record of kind "+kind, func() error {
+		harness.Eventually(t, harness.DoneWithin, "the audit log holds a record of kind "+kind, func() error {
 			records, err := m.Audit("--kind", kind)
 			if err == nil && len(records) == 0 {
 				err = errors.New("there is none")

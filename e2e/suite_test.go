@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"os"
 	"testing"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 func TestMain(m *testing.M) {
@@ -11,5 +13,5 @@ func TestMain(m *testing.M) {
 		fmt.Fprintln(os.Stderr, "e2e:", runChild(address, os.Args[1:]))
 		os.Exit(1)
 	}
-	os.Exit(Main(m))
+	os.Exit(harness.Main(m))
 }

@@ -19,6 +19,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
@@ -41,12 +42,12 @@ func TestTCPByOthers(t *testing.T) {
 		t.Skip("make e2e-apps runs this test")
 	}
 	if os.Getuid() != 0 {
-		Lacks(t, "root")
+		harness.Lacks(t, "root")
 	}
 	clock := newClock(t)
 	t.Setenv("CLOCK_SKEW", clock.file)
-	t.Setenv(BinaryVariable, buildSkewable(t))
-	s := &tcpStory{t: t, workday: &workday{DevMesh: StartMesh(t), clock: clock}}
+	t.Setenv(harness.BinaryVariable, buildSkewable(t))
+	s := &tcpStory{t: t, workday: &workday{DevMesh: harness.StartMesh(t), clock: clock}}
 	s.startServers()
 	signsInCommandLine(s.Person("ana"), s.In("eu-west"), "db.localhost", s.env)
 
@@ -65,7 +66,7 @@ func TestTCPByOthers(t *testing.T) {
 	for range 3 {
 		before := s.renewals("ok")
 		s.passes(35 * time.Minute)
-		Eventually(t, DoneWithin, "both connections are renewed", func() error {
+		harness.Eventually(t, harness.DoneWithin, "both connections are renewed", func() error {
 			if n := s.renewals("ok") - before; n < 2 {
 				return fmt.Errorf("%d renewals", n)
 			}
@@ -75,7 +76,7 @@ func TestTCPByOthers(t *testing.T) {
 	shell.says("nearly two hours later", "nearly two hours later")
 	database.says("select 2 + 2;", "4")
 
-	s.asUser(Binary(t), "login", "--sign-out")
+	s.asUser(harness.Binary(t), "login", "--sign-out")
 	if why := shell.ends(); !strings.Contains(why, "your session has ended") {
 		t.Errorf("ssh ends with %q", why)
 	}
@@ -87,15 +88,15 @@ func (s *tcpStory) startServers() {
 	s.t.Helper()
 	owner, err := accounts.Lookup("postgres")
 	if err != nil {
-		Lacks(s.t, "postgresql")
+		harness.Lacks(s.t, "postgresql")
 	}
 	found, err := filepath.Glob("/usr/lib/postgresql/*/bin")
 	if err != nil || len(found) == 0 {
-		Lacks(s.t, "postgresql")
+		harness.Lacks(s.t, "postgresql")
 	}
 	for _, path := range []string{"/usr/sbin/sshd", "/usr/bin/tinyproxy"} {
 		if _, err := os.Stat(path); err != nil {
-			Lacks(s.t, path)
+			harness.Lacks(s.t, path)
 		}
 	}
 	uid, uidErr := strconv.Atoi(owner.Uid)
@@ -105,8 +106,8 @@ func (s *tcpStory) startServers() {
 	}
 	s.t.Cleanup(func() { os.RemoveAll(s.dir) })
 	s.as = &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}
-	s.db, s.ssh = FreePort(s.t), FreePort(s.t)
-	proxy := FreePort(s.t)
+	s.db, s.ssh = harness.FreePort(s.t), harness.FreePort(s.t)
+	proxy := harness.FreePort(s.t)
 	hosts, err := os.ReadFile("/etc/hosts")
 	s.write("hosts", string(hosts)+"\n127.0.0.1 db.localhost ssh.localhost "+s.Hosts.SignIn+"\n", err)
 	s.write("proxy.conf", "Port "+proxy+"\nListen 127.0.0.1\n", nil)
@@ -136,8 +137,8 @@ func (s *tcpStory) startServers() {
 	// The proxy must find the names, which are in no DNS.
 	s.serve(nil, "unshare", "--mount", "sh", "-c", `mount --bind "$1/hosts" /etc/hosts && exec tinyproxy -d -c "$1/proxy.conf"`,
 		"sh", s.dir)
-	s.env = append(WithProxy(s.DevMesh.Env, "http://127.0.0.1:"+proxy), "SSL_CERT_FILE="+s.CAFile)
-	ListensOn(s.t, "127.0.0.1:"+s.db, "127.0.0.1:"+s.ssh, "127.0.0.1:"+proxy)
+	s.env = append(harness.WithProxy(s.DevMesh.Env, "http://127.0.0.1:"+proxy), "SSL_CERT_FILE="+s.CAFile)
+	harness.ListensOn(s.t, "127.0.0.1:"+s.db, "127.0.0.1:"+s.ssh, "127.0.0.1:"+proxy)
 
 	routes := ""
 	for host, port := range map[string]string{"db": s.db, "ssh": s.ssh} {
@@ -158,7 +159,7 @@ func (s *tcpStory) write(name, text string, err error) {
 // serve runs a program until the test ends.
 func (s *tcpStory) serve(as *syscall.Credential, name string, args ...string) *exec.Cmd {
 	s.t.Helper()
-	out := &Output{}
+	out := &harness.Output{}
 	cmd := exec.Command(name, args...)
 	cmd.Dir, cmd.Env, cmd.Stdout, cmd.Stderr = s.dir, s.env, out, out
 	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: as, Pdeathsig: syscall.SIGKILL}
@@ -168,7 +169,7 @@ func (s *tcpStory) serve(as *syscall.Credential, name string, args ...string) *e
 	s.t.Cleanup(func() {
 		_ = cmd.Process.Signal(syscall.SIGINT)
 		if err := cmd.Wait(); s.t.Failed() {
-			s.t.Logf("%s ended with %v, after\n%s", name, err, Tail(out.String(), 30))
+			s.t.Logf("%s ended with %v, after\n%s", name, err, harness.Tail(out.String(), 30))
 		}
 	})
 	return cmd
@@ -188,13 +189,13 @@ func (s *tcpStory) asUser(name string, args ...string) string {
 }
 
 // signsInCommandLine runs iapmesh login in an environment, and confirms in the person's browser.
-func signsInCommandLine(p *Person, here Region, host string, env []string) {
+func signsInCommandLine(p *harness.Person, here harness.Region, host string, env []string) {
 	p.T.Helper()
-	Eventually(p.T, DoneWithin, "the certificate names the new hosts", func() error {
+	harness.Eventually(p.T, harness.DoneWithin, "the certificate names the new hosts", func() error {
 		_, err := p.Tries(here, host, "/")
 		return err
 	})
-	cmd := exec.Command(Binary(p.T), "login", strings.TrimPrefix(here.URL(host, ""), "https://"), "--no-browser")
+	cmd := exec.Command(harness.Binary(p.T), "login", strings.TrimPrefix(here.URL(host, ""), "https://"), "--no-browser")
 	cmd.Env, cmd.Dir = env, p.Mesh.Dir
 	code, err := cmd.StdinPipe()
 	shown, shownErr := cmd.StderrPipe()
@@ -236,9 +237,9 @@ func signsInCommandLine(p *Person, here Region, host string, env []string) {
 // forwards runs iapmesh connect --listen.
 func (s *tcpStory) forwards() *exec.Cmd {
 	s.t.Helper()
-	s.here = FreePort(s.t)
-	forward := s.serve(nil, Binary(s.t), "connect", "db.localhost:"+s.db, "--listen", "127.0.0.1:"+s.here)
-	ListensOn(s.t, "127.0.0.1:"+s.here)
+	s.here = harness.FreePort(s.t)
+	forward := s.serve(nil, harness.Binary(s.t), "connect", "db.localhost:"+s.db, "--listen", "127.0.0.1:"+s.here)
+	harness.ListensOn(s.t, "127.0.0.1:"+s.here)
 	return forward
 }
 
@@ -248,7 +249,7 @@ func (s *tcpStory) database() []string {
 
 func (s *tcpStory) sshOptions(port string) []string {
 	return []string{"-F", "none", "-i", filepath.Join(s.dir, "key"), "-o", "UserKnownHostsFile=" + filepath.Join(s.dir, "known"),
-		"-o", "StrictHostKeyChecking=yes", "-o", "ProxyCommand=" + Binary(s.t) + " connect %h:%p", port, s.ssh}
+		"-o", "StrictHostKeyChecking=yes", "-o", "ProxyCommand=" + harness.Binary(s.t) + " connect %h:%p", port, s.ssh}
 }
 
 // maxGrowth is what a dump may add to the memory of a process.
@@ -327,7 +328,7 @@ type dialogue struct {
 	cmd    *exec.Cmd
 	in     io.Writer
 	lines  chan string
-	stderr Output
+	stderr harness.Output
 }
 
 func (s *tcpStory) opens(name string, args ...string) *dialogue {
@@ -357,7 +358,7 @@ func (d *dialogue) says(line, want string) {
 		if got != want {
 			d.t.Fatalf("%s answers %q to %q, want %q\n%s", d.cmd.Path, got, line, want, d.stderr.String())
 		}
-	case <-time.After(DoneWithin):
+	case <-time.After(harness.DoneWithin):
 		d.t.Fatalf("%s does not answer to %q\n%s", d.cmd.Path, line, d.stderr.String())
 	}
 }

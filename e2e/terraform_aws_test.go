@@ -20,6 +20,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protowire"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // TestTerraformModulesForAWS runs the modules' own tests. They mock AWS, but know which fields the real provider has.
@@ -37,7 +39,7 @@ func TestTerraformModulesForAWS(t *testing.T) {
 				if out, err := exec.Command("bash", "-n", m.file(t, "/usr/local/sbin/iapmesh-start")).CombinedOutput(); err != nil {
 					t.Errorf("%s: %v: %s", name, err, out)
 				}
-				if out, err := exec.Command(Binary(t), "check", "--config", m.file(t, "/etc/iapmesh/node.yaml")).CombinedOutput(); err != nil {
+				if out, err := exec.Command(harness.Binary(t), "check", "--config", m.file(t, "/etc/iapmesh/node.yaml")).CombinedOutput(); err != nil {
 					t.Errorf("%s: %v: %s", name, err, out)
 				}
 			}
@@ -49,7 +51,7 @@ func TestTerraformModulesForAWS(t *testing.T) {
 func TestTerraformKeepsProxiesOfRelease(t *testing.T) {
 	t.Parallel()
 	const proxies = "aws_launch_template.proxy"
-	before := machinesOf(t, filepath.Join(filepath.Dir(Released(t)), "../src"), "aws")[proxies].text
+	before := machinesOf(t, filepath.Join(filepath.Dir(harness.Released(t)), "../src"), "aws")[proxies].text
 	if diff := cmp.Diff(before, machinesOf(t, "..", "aws")[proxies].text); diff != "" || before == "" {
 		t.Errorf("the user data of proxies has changed since the release:\n%s", diff)
 	}
@@ -83,7 +85,7 @@ func machinesOf(t *testing.T, source, module string) map[string]machine {
 	t.Helper()
 	terraform, err := exec.LookPath("terraform")
 	if err != nil {
-		Lacks(t, "terraform")
+		harness.Lacks(t, "terraform")
 	}
 	work := t.TempDir()
 	if err := os.CopyFS(work, os.DirFS(filepath.Join(source, "deploy/terraform/modules"))); err != nil {

@@ -9,6 +9,8 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 const rendersUserData = `
@@ -32,10 +34,10 @@ output "user_data" { value = module.proxy.user_data }
 // TestReleaseJoinsByCloudInit gives the text of deploy/terraform/modules/cloud-init to the real cloud-init.
 func TestReleaseJoinsByCloudInit(t *testing.T) {
 	t.Parallel()
-	NeedsReleaseTools(t, "terraform", "ssh", "jq", "ip", "systemd-nspawn")
+	harness.NeedsReleaseTools(t, "terraform", "ssh", "jq", "ip", "systemd-nspawn")
 	d := newDataCentre(t)
-	d.must(Exec("cp", "testdata/hosts.tf", d.Dir))
-	WriteFile(t, filepath.Join(d.Dir, "proxy.tf"), rendersUserData)
+	d.must(harness.Exec("cp", "testdata/hosts.tf", d.Dir))
+	harness.WriteFile(t, filepath.Join(d.Dir, "proxy.tf"), rendersUserData)
 	d.variables = hostsVariables{Guests: map[string]hostEntry{}, LogLevel: "info", Package: d.download(),
 		Hosts: map[string]hostEntry{"eu-1": d.machine("eu-1", "10.1.0.1", "eu-west", "control")}}
 	d.terraform("terraform init && terraform apply -auto-approve")
@@ -56,7 +58,7 @@ func TestReleaseJoinsByCloudInit(t *testing.T) {
 	m := d.boot(&instance{id: "new", role: "web-1"}, "10.2.0.1", "--bind-ro="+d.Dir+"/seed:/var/lib/cloud/seed/nocloud")
 	d.byName["web-1"] = m
 	var result struct{ V1 struct{ Errors []string } }
-	Eventually(t, machineWithin, "cloud-init has ended", func() error {
+	harness.Eventually(t, machineWithin, "cloud-init has ended", func() error {
 		text, err := os.ReadFile("/proc/" + m.init + "/root/var/lib/cloud/data/result.json")
 		return errors.Join(err, json.Unmarshal(text, &result))
 	})

@@ -19,6 +19,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -51,7 +52,7 @@ const logsArguments = "#!/bin/sh\necho \"$0 $*\" >>%s\nexec %s \"$@\"\n"
 
 func newDataCentre(t *testing.T) *dataCentre {
 	t.Helper()
-	c := &cloud{CommandLine: NewCommandLine(t, t.TempDir(), t.TempDir()), t: t, image: t.TempDir(),
+	c := &cloud{CommandLine: harness.NewCommandLine(t, t.TempDir(), t.TempDir()), t: t, image: t.TempDir(),
 		names: filepath.Join(t.TempDir(), "hosts")}
 	var err error
 	c.authority, err = ca.Open(t.TempDir(), "example.com")
@@ -59,24 +60,24 @@ func newDataCentre(t *testing.T) *dataCentre {
 	c.connectHosts()
 	c.writeNames()
 	_, _, err = c.authority.WriteLeaf(c.Dir, "apps", "apps.example.com")
-	c.must(errors.Join(err, Exec("tar", "-C", c.image, "-xf", os.Getenv("IAPMESH_DEBIAN_CLOUD")),
+	c.must(errors.Join(err, harness.Exec("tar", "-C", c.image, "-xf", os.Getenv("IAPMESH_DEBIAN_CLOUD")),
 		os.CopyFS(filepath.Join(c.Dir, "modules"), os.DirFS("../deploy/terraform/modules"))))
 
 	bin := t.TempDir()
 	script := func(file, log, program string) {
 		c.must(os.WriteFile(file, fmt.Appendf(nil, logsArguments, log, program), 0o755))
 	}
-	for name, program := range map[string]string{"iapmesh": Binary(t), "ssh": "/usr/bin/ssh", "jq": "/usr/bin/jq"} {
+	for name, program := range map[string]string{"iapmesh": harness.Binary(t), "ssh": "/usr/bin/ssh", "jq": "/usr/bin/jq"} {
 		script(filepath.Join(bin, name), filepath.Join(c.Dir, "arguments"), program)
 	}
 	for _, name := range []string{"iapmesh", "base64", "grep"} {
 		script(filepath.Join(c.image, "usr/local/bin", name), "/var/log/arguments", "/usr/bin/"+name)
 	}
 	c.Start, c.Profile = c.office.Start, filepath.Join(c.Dir, "prod.json")
-	c.Env = WithProxy(c.Env, "")
+	c.Env = harness.WithProxy(c.Env, "")
 	c.Env = append(c.Env, "PATH="+bin+":"+os.Getenv("PATH"), "IAPMESH_PROFILE="+c.Profile, "SSH_AUTH_SOCK=",
 		"CHECKPOINT_DISABLE=1", "TF_CLI_CONFIG_FILE=/dev/null", "TF_CLI_ARGS=-no-color", "TF_INPUT=0", "IMAGE="+c.image)
-	WriteFile(t, filepath.Join(c.image, "etc/ssl/certs/ca-certificates.crt"), string(c.authority.CertPEM()))
+	harness.WriteFile(t, filepath.Join(c.image, "etc/ssl/certs/ca-certificates.crt"), string(c.authority.CertPEM()))
 	c.does(`ssh-keygen -q -t ed25519 -N '' -f id
 		install -m 644 id.pub "$IMAGE/etc/ssh/authorized_keys"
 		cd "$IMAGE"
@@ -124,7 +125,7 @@ func (d *dataCentre) terraform(script string) string {
 	d.t.Helper()
 	text, err := json.Marshal(d.variables)
 	d.must(err)
-	WriteFile(d.t, filepath.Join(d.Dir, "terraform.tfvars.json"), string(text))
+	harness.WriteFile(d.t, filepath.Join(d.Dir, "terraform.tfvars.json"), string(text))
 	began := time.Now()
 	defer func() { d.t.Logf("%.40s: %s", script, time.Since(began).Round(time.Second)) }()
 	return d.does("{ " + script + "; } 2>&1 | tee -a printed")
@@ -140,7 +141,7 @@ func (d *dataCentre) applies() {
 func (d *dataCentre) refuses(command, want string) {
 	d.t.Helper()
 	if out := d.terraform("! terraform " + command + " -auto-approve"); !strings.Contains(out, want) {
-		d.t.Fatalf("want %q:\n%s", want, Tail(out, 60))
+		d.t.Fatalf("want %q:\n%s", want, harness.Tail(out, 60))
 	}
 }
 
@@ -169,13 +170,13 @@ func (d *dataCentre) hasNodes(voters int, names ...string) map[string]*iapmeshv1
 }
 
 func isReady(m *instance) bool {
-	return getsOK(dev.Config{Dial: m.host.Dial, Timeout: RequestWithin}, "http://127.0.0.1:9464/readyz") == nil
+	return getsOK(dev.Config{Dial: m.host.Dial, Timeout: harness.RequestWithin}, "http://127.0.0.1:9464/readyz") == nil
 }
 
 // users reach the proxies through a load balancer that follows /readyz.
 func (d *dataCentre) users() dev.Config {
 	d.t.Helper()
-	WriteFile(d.t, filepath.Join(d.Dir, "mesh.yaml"), `
+	harness.WriteFile(d.t, filepath.Join(d.Dir, "mesh.yaml"), `
 {kind: Settings, name: mesh, issuer: 'https://apps.example.com', sign_in_host: auth.example.com}
 ---
 {kind: Route, name: app, hosts: [apps.example.com], upstreams: [{url: 'http://`+officeAddress+`:8080'}], allow: [{anyone: true}]}`)
@@ -189,7 +190,7 @@ func (d *dataCentre) users() dev.Config {
 		}
 		return nil, errors.New("no proxy is ready")
 	}
-	return dev.Config{CA: d.authority.Pool(), Dial: dial, Timeout: RequestWithin}
+	return dev.Config{CA: d.authority.Pool(), Dial: dial, Timeout: harness.RequestWithin}
 }
 
 // oneAtATime fails if two of the nodes are not ready at the same time. Each must have been so once.
@@ -255,9 +256,9 @@ const isEmpty = `[ ! -e /usr/bin/iapmesh ]; [ ! -e /var/lib/iapmesh-terraform ];
 // TestReleaseRunsOnHosts takes deploy/terraform/modules/hosts through the life of a mesh.
 func TestReleaseRunsOnHosts(t *testing.T) {
 	t.Parallel()
-	NeedsReleaseTools(t, "terraform", "ssh", "jq", "ip", "systemd-nspawn")
+	harness.NeedsReleaseTools(t, "terraform", "ssh", "jq", "ip", "systemd-nspawn")
 	d := newDataCentre(t)
-	d.must(Exec("cp", "testdata/hosts.tf", d.Dir))
+	d.must(harness.Exec("cp", "testdata/hosts.tf", d.Dir))
 	hosts := map[string]hostEntry{
 		"ap-1": d.machine("ap-1", "10.3.0.1", "ap-south", "control", "proxy"),
 		"eu-1": d.machine("eu-1", "10.1.0.1", "eu-west", "control", "proxy", "aggregator"),
@@ -296,7 +297,7 @@ func TestReleaseRunsOnHosts(t *testing.T) {
 	t.Log("a node is added, and another module joins one")
 	hosts["eu-2"] = d.machine("eu-2", "10.1.0.2", "eu-west", "proxy")
 	guest := d.machine("guest", "10.2.0.2", "us-east", "aggregator")
-	WriteFile(t, filepath.Join(d.Dir, "known_hosts"), guest.Address+" "+guest.HostKey+"\n")
+	harness.WriteFile(t, filepath.Join(d.Dir, "known_hosts"), guest.Address+" "+guest.HostKey+"\n")
 	guest.HostKey = ""
 	d.variables.Guests["guest"] = guest
 	d.applies()

@@ -16,6 +16,7 @@ import (
 
 	"google.golang.org/protobuf/encoding/protojson"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 	"github.com/iapmesh/iapmesh/internal/dev/idp"
 	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
@@ -27,14 +28,14 @@ const hybridExample = "deploy/terraform/examples/hybrid"
 // hybrid is what the example's README requires: a data centre and a cluster that reach each other.
 type hybrid struct {
 	*dataCentre
-	cluster *KubeCluster
+	cluster *harness.KubeCluster
 	ana     idp.User
 }
 
 // TestReleaseHybridExample follows the README of the example that joins machines and Kubernetes.
 func TestReleaseHybridExample(t *testing.T) {
 	t.Parallel()
-	NeedsReleaseTools(t, "terraform", "ssh", "jq", "curl", "ip", "systemd-nspawn")
+	harness.NeedsReleaseTools(t, "terraform", "ssh", "jq", "curl", "ip", "systemd-nspawn")
 	h := newHybrid(t)
 	h.follows("## Deploy")
 	h.does("terraform plan -detailed-exitcode")
@@ -49,7 +50,7 @@ func TestReleaseHybridExample(t *testing.T) {
 	entrances := map[string]*http.Client{}
 	for name, dial := range map[string]dialFunc{"a machine": machine, "the pods": pods} {
 		entrances[name] = dev.Client(dev.Config{CA: h.authority.Pool(), Dial: dial, NoRedirects: true,
-			Timeout: RequestWithin})
+			Timeout: harness.RequestWithin})
 		entrances[name].Jar = jar
 		t.Cleanup(entrances[name].CloseIdleConnections)
 	}
@@ -64,7 +65,7 @@ func TestReleaseHybridExample(t *testing.T) {
 	if h.does(readKey) == old {
 		t.Error("the Secret has the old key")
 	}
-	Eventually(t, machineWithin, "the nodes are bound to the new keys", func() error {
+	harness.Eventually(t, machineWithin, "the nodes are bound to the new keys", func() error {
 		after := h.readsStatus("eu-1", "eu-2", "eu-3", "us-0", "us-1")
 		for _, name := range []string{"eu-2", "us-0", "us-1"} {
 			if after[name].Node.BoundKey == before[name].Node.BoundKey {
@@ -110,10 +111,10 @@ type dialFunc = func(ctx context.Context, network, address string) (net.Conn, er
 
 func newHybrid(t *testing.T) *hybrid {
 	t.Helper()
-	h := &hybrid{cluster: StartKubernetes(t), dataCentre: newDataCentre(t),
-		ana: idp.User{Username: "ana@example.com", Password: UserSecret, Groups: []string{"staff"}}}
+	h := &hybrid{cluster: harness.StartKubernetes(t), dataCentre: newDataCentre(t),
+		ana: idp.User{Username: "ana@example.com", Password: harness.UserSecret, Groups: []string{"staff"}}}
 	resolver := filepath.Join(h.image, "etc/resolv.conf")
-	h.must(errors.Join(os.RemoveAll(resolver), os.WriteFile(resolver, []byte("nameserver "+KubeAddress), 0o644)))
+	h.must(errors.Join(os.RemoveAll(resolver), os.WriteFile(resolver, []byte("nameserver "+harness.KubeAddress), 0o644)))
 
 	variables := strings.NewReplacer("iapmesh_1.2.3_amd64.deb", h.only(os.Getenv("IAPMESH_RELEASE")+"/*_amd64.deb"),
 		"sso.example.com", "sso.example.com:9443",
@@ -134,10 +135,10 @@ func newHybrid(t *testing.T) *hybrid {
 	h.Dir = filepath.Join(home, hybridExample)
 	cert, key, err := h.authority.WriteLeaf(t.TempDir(), "apps", "auth.example.com", "wiki.example.com",
 		"shop.example.com")
-	h.must(errors.Join(err, Exec("cp", cert, h.Dir+"/apps.crt"), Exec("cp", key, h.Dir+"/apps.key")))
-	WriteFile(t, h.Dir+"/terraform.tfvars", fmt.Sprintf("%skubeconfig = %q\nissuer_ca_file = %q\nservice_type = %q\n",
+	h.must(errors.Join(err, harness.Exec("cp", cert, h.Dir+"/apps.crt"), harness.Exec("cp", key, h.Dir+"/apps.key")))
+	harness.WriteFile(t, h.Dir+"/terraform.tfvars", fmt.Sprintf("%skubeconfig = %q\nissuer_ca_file = %q\nservice_type = %q\n",
 		variables, h.cluster.Dir+"/kubeconfig", h.authority.CertFile(), "NodePort"))
-	WriteFile(t, home+"/terraformrc", fmt.Sprintf(
+	harness.WriteFile(t, home+"/terraformrc", fmt.Sprintf(
 		"provider_installation {\n filesystem_mirror { path = %q }\n filesystem_mirror { path = %q }\n}\n",
 		h.cluster.Programs+"/plugins", os.Getenv("IAPMESH_RELEASE")+"/terraform"))
 	// A kubectl that fails after the mesh has rotated the key.
@@ -162,13 +163,13 @@ func (h *hybrid) connect(host *hosts.Host) {
 	h.t.Helper()
 	cable := fmt.Sprint("dc", host.Address().As4()[3])
 	h.must(host.Do(func() error {
-		return Exec("sh", "-ec", fmt.Sprintf(`ip link add cluster type veth peer name %[1]s netns %[2]d
+		return harness.Exec("sh", "-ec", fmt.Sprintf(`ip link add cluster type veth peer name %[1]s netns %[2]d
 			ip link set cluster up
 			ip route add %[3]s dev cluster src %[4]s
-			ip route add 10.244.0.0/24 via %[3]s src %[4]s`, cable, h.cluster.PID, KubeAddress, host.Address()))
+			ip route add 10.244.0.0/24 via %[3]s src %[4]s`, cable, h.cluster.PID, harness.KubeAddress, host.Address()))
 	}))
 	h.cluster.Does(fmt.Sprintf("ip link set %[1]s up; ip route add %[2]s dev %[1]s src %[3]s",
-		cable, host.Address(), KubeAddress))
+		cable, host.Address(), harness.KubeAddress))
 }
 
 // servesProviderAndApplications runs wiki in the data centre and shop in the cluster. Both say who calls them.
@@ -191,20 +192,20 @@ func (h *hybrid) servesProviderAndApplications() {
 {apiVersion: v1, kind: Service, metadata: {name: shop}, spec: {ports: [{port: 8080}]}}
 ---
 {apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, addressType: IPv4, ports: [{name: "", port: 8080}],
- metadata: {name: shop, labels: {kubernetes.io/service-name: shop}}, endpoints: [{addresses: [`+KubeAddress+`]}]}`)
+ metadata: {name: shop, labels: {kubernetes.io/service-name: shop}}, endpoints: [{addresses: [`+harness.KubeAddress+`]}]}`)
 	h.cluster.Does("kubectl create -f shop.yaml")
 }
 
 // startsOutsider joins a node without Terraform, with the rotated key of a machine.
 func (h *hybrid) startsOutsider() *exec.Cmd {
 	h.t.Helper()
-	WriteFile(h.t, filepath.Join(h.Dir, "outsider.yaml"), fmt.Sprintf(`{name: outsider, region: eu-west,
+	harness.WriteFile(h.t, filepath.Join(h.Dir, "outsider.yaml"), fmt.Sprintf(`{name: outsider, region: eu-west,
  roles: [proxy], data_dir: outsider, tls: {certificates: [{cert_file: apps.crt, key_file: apps.key}]},
  listen: {mesh: "%[1]s:7443", gossip: "%[1]s:7946", proxy: "%[1]s:8443", ops: "127.0.0.1:9464"},
  join: {addresses: ["10.1.0.1:7443"], key: {file: eu-2.key}}}`, officeAddress))
 	ctx, cancel := context.WithTimeout(h.t.Context(), 2*machineWithin)
 	h.t.Cleanup(cancel)
-	node := exec.CommandContext(ctx, Binary(h.t), "run", "--config", "outsider.yaml")
+	node := exec.CommandContext(ctx, harness.Binary(h.t), "run", "--config", "outsider.yaml")
 	node.Dir, node.Env, node.Stderr = h.Dir, h.Env, h.t.Output()
 	h.must(h.Start(node))
 	h.t.Cleanup(func() { _ = node.Wait() })
@@ -239,7 +240,7 @@ func (h *hybrid) readsStatus(names ...string) map[string]*iapmeshv1.NodeStatus {
 // signsIn types the password once, and returns the cookies of both applications.
 func (h *hybrid) signsIn(proxy dialFunc) http.CookieJar {
 	h.t.Helper()
-	browser := dev.NewBrowser(dev.Config{CA: h.authority.Pool(), Timeout: RequestWithin,
+	browser := dev.NewBrowser(dev.Config{CA: h.authority.Pool(), Timeout: harness.RequestWithin,
 		Dial: func(ctx context.Context, network, address string) (net.Conn, error) {
 			if address == "sso.example.com:9443" {
 				return h.office.Dial(ctx, network, officeAddress+":9443")
@@ -251,7 +252,7 @@ func (h *hybrid) signsIn(proxy dialFunc) http.CookieJar {
 	shop, err2 := browser.Get(h.t.Context(), "https://shop.example.com/")
 	h.must(errors.Join(err1, err2))
 	for _, page := range []*http.Response{wiki, shop} {
-		if a, err := ReadAnswer(page); err != nil || a.Status != http.StatusOK {
+		if a, err := harness.ReadAnswer(page); err != nil || a.Status != http.StatusOK {
 			h.t.Fatalf("%s: %d %s, %v", a.URL, a.Status, a.Body, err)
 		}
 	}
@@ -265,7 +266,7 @@ func (h *hybrid) opensApplications(entrances map[string]*http.Client, allowed bo
 		for name, caller := range map[string]string{"wiki": "10.1.0.", "shop": "10.244.0."} {
 			response, err := client.Get("https://" + name + ".example.com/")
 			h.must(err)
-			a, err := ReadAnswer(response)
+			a, err := harness.ReadAnswer(response)
 			h.must(errors.Join(err, response.Body.Close()))
 			served := a.Status == http.StatusOK && strings.HasPrefix(string(a.Body), caller)
 			refused := a.Status == http.StatusUnauthorized || a.Status == http.StatusForbidden

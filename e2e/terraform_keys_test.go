@@ -8,6 +8,8 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // callsModules calls each module. Some values are known only after apply, as where the same run makes the VPC.
@@ -104,7 +106,7 @@ func TestTerraformModulesRefuseMisspeltKeys(t *testing.T) {
 	t.Parallel()
 	program, err := exec.LookPath("terraform")
 	if err != nil {
-		Lacks(t, "terraform")
+		harness.Lacks(t, "terraform")
 	}
 	tf := &terraform{t: t, dir: t.TempDir(), program: program, env: append(os.Environ(), "CHECKPOINT_DISABLE=1",
 		"TF_IN_AUTOMATION=1", "TF_CLI_CONFIG_FILE=/dev/null", "TF_REATTACH_PROVIDERS="+serveAWSSchema(t))}
@@ -121,8 +123,8 @@ func TestTerraformModulesRefuseMisspeltKeys(t *testing.T) {
 		}
 	}
 	file := filepath.Join(tf.dir, "main.tf")
-	WriteFile(t, file, callsModules)
-	WriteFile(t, filepath.Join(tf.dir, "plan.tftest.hcl"), `
+	harness.WriteFile(t, file, callsModules)
+	harness.WriteFile(t, filepath.Join(tf.dir, "plan.tftest.hcl"), `
 		mock_provider "aws" {
 		  mock_data "aws_ec2_instance_type" {
 		    defaults = { supported_architectures = ["arm64"] }
@@ -142,7 +144,7 @@ func TestTerraformModulesRefuseMisspeltKeys(t *testing.T) {
 		typo := fmt.Sprintf("typo_%d", i)
 		text, want = strings.Replace(text, key, typo+" = \"x\", "+key, 1), append(want, typo)
 	}
-	WriteFile(t, file, text)
+	harness.WriteFile(t, file, text)
 	out, err := tf.try("validate")
 	for _, typo := range want {
 		// Terraform also shows the line, in which "=" follows.
@@ -151,7 +153,7 @@ func TestTerraformModulesRefuseMisspeltKeys(t *testing.T) {
 		}
 	}
 
-	WriteFile(t, file, strings.NewReplacer("level =", "levle =", "env =", "environment =",
+	harness.WriteFile(t, file, strings.NewReplacer("level =", "levle =", "env =", "environment =",
 		"stop_delay =", "stopdelay =", "format =", "fromat =", "vault kv get", "echo iapk_0123").Replace(callsModules))
 	tf.refuses("test", "does not have: log.levle.", "does not have: audit.export.token.environment.",
 		"does not have: stopdelay.", "does not have: log.fromat.", "would contain a provisioning key")
@@ -160,7 +162,7 @@ func TestTerraformModulesRefuseMisspeltKeys(t *testing.T) {
 func TestTerraformPlansHostsBehindNAT(t *testing.T) {
 	t.Parallel()
 	tf := inModule(t, "hosts")
-	WriteFile(t, filepath.Join(tf.dir, "plan.tftest.hcl"), `
+	harness.WriteFile(t, filepath.Join(tf.dir, "plan.tftest.hcl"), `
 		variables {
 		  trust_domain = "mesh.example.com"
 		  profile      = "prod.json"

@@ -19,6 +19,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -31,12 +32,12 @@ import (
 func TestTerraformDeploysAMesh(t *testing.T) {
 	t.Parallel()
 	if _, err := exec.LookPath("terraform"); err != nil {
-		Lacks(t, "terraform")
+		harness.Lacks(t, "terraform")
 	}
 	network, err := hosts.New(hosts.Place{Name: "tests", Address: netip.MustParseAddr("10.0.0.1")},
 		hosts.Place{Name: "story", Address: netip.MustParseAddr("10.0.0.2")})
 	if fault.Is(err, fault.Unavailable) {
-		Lacks(t, "root and /dev/net/tun, for hosts of their own: "+err.Error())
+		harness.Lacks(t, "root and /dev/net/tun, for hosts of their own: "+err.Error())
 	} else if err != nil {
 		t.Fatal(err)
 	}
@@ -57,19 +58,19 @@ func TestTerraformDeploysAMesh(t *testing.T) {
 
 // module is a copy of deploy/terraform/modules/local, for one host.
 type module struct {
-	CommandLine
+	harness.CommandLine
 	host *hosts.Host
 	data string // its data_dir
 }
 
 func newModule(t *testing.T, host *hosts.Host) *module {
 	t.Helper()
-	m := &module{CommandLine: NewCommandLine(t, t.TempDir(), t.TempDir()), host: host,
+	m := &module{CommandLine: harness.NewCommandLine(t, t.TempDir(), t.TempDir()), host: host,
 		data: filepath.Join(t.TempDir(), "mesh")}
 	m.Start, m.Profile = host.Start, filepath.Join(m.data, "admin.json")
 	m.Env = append(m.Env, "CHECKPOINT_DISABLE=1", "TF_IN_AUTOMATION=1", "TF_CLI_CONFIG_FILE=/dev/null",
 		"TF_CLI_ARGS_apply=-auto-approve -input=false", "TF_CLI_ARGS_destroy=-auto-approve -input=false",
-		"TF_VAR_binary="+Binary(t), "TF_VAR_data_dir="+m.data)
+		"TF_VAR_binary="+harness.Binary(t), "TF_VAR_data_dir="+m.data)
 	if err := os.CopyFS(m.Dir, os.DirFS("../deploy/terraform/modules/local")); err != nil {
 		t.Fatal(err)
 	}
@@ -82,7 +83,7 @@ func (m *module) terraform(args ...string) string {
 	m.T.Helper()
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(m.T.Context()), 5*time.Minute)
 	defer cancel()
-	cmd, out := exec.CommandContext(ctx, "terraform", append(args, "-no-color")...), &Output{}
+	cmd, out := exec.CommandContext(ctx, "terraform", append(args, "-no-color")...), &harness.Output{}
 	cmd.Env, cmd.Dir, cmd.Stdout, cmd.Stderr = m.Env, m.Dir, out, out
 	err := m.Start(cmd)
 	if err == nil {
@@ -153,7 +154,7 @@ func (m *module) lives() {
 func (m *module) isWhole(nodes int) (ids map[string]string, leader string) {
 	m.T.Helper()
 	ids = map[string]string{}
-	Eventually(m.T, ReadyWithin, fmt.Sprintf("%d nodes are live", nodes), func() error {
+	harness.Eventually(m.T, harness.ReadyWithin, fmt.Sprintf("%d nodes are live", nodes), func() error {
 		status, err := m.Status()
 		if err != nil {
 			return err

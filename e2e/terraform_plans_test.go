@@ -9,6 +9,8 @@ import (
 	"path/filepath"
 	"testing"
 	"time"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 type plannedHosts map[string]map[string]any
@@ -23,7 +25,7 @@ func appliedHosts(t *testing.T, hosts plannedHosts) (tf *terraform, set func(pla
 	t.Helper()
 	tf = inModule(t, "hosts")
 	tf.env = append(tf.env, "HOME=/home/ana")
-	WriteFile(t, filepath.Join(tf.dir, "scripts/mesh.sh"), `set -e; [ "$1" = rollout ] || exit 0
+	harness.WriteFile(t, filepath.Join(tf.dir, "scripts/mesh.sh"), `set -e; [ "$1" = rollout ] || exit 0
 		work=$PWD; . scripts/hosts.sh; read_spec; echo "read $(wc -w <<<"$names") hosts"`)
 	set = func(hosts plannedHosts) {
 		text, err := json.Marshal(map[string]any{"hosts": hosts, "trust_domain": "mesh.example.com",
@@ -31,10 +33,10 @@ func appliedHosts(t *testing.T, hosts plannedHosts) (tf *terraform, set func(pla
 		if err != nil {
 			t.Fatal(err)
 		}
-		WriteFile(t, filepath.Join(tf.dir, "terraform.tfvars.json"), string(text))
+		harness.WriteFile(t, filepath.Join(tf.dir, "terraform.tfvars.json"), string(text))
 	}
 	set(hosts)
-	WriteFile(t, filepath.Join(tf.dir, "outputs.tf"), "") // only a root module keeps its outputs in the state
+	harness.WriteFile(t, filepath.Join(tf.dir, "outputs.tf"), "") // only a root module keeps its outputs in the state
 	tf.run("init")
 	tf.run("apply -auto-approve", fmt.Sprintf("read %d hosts", len(hosts)))
 	awaitNextSecond(t)
@@ -45,7 +47,7 @@ func appliedHosts(t *testing.T, hosts plannedHosts) (tf *terraform, set func(pla
 func awaitNextSecond(t *testing.T) {
 	t.Helper()
 	applied := time.Now().Unix()
-	Eventually(t, ReadyWithin, "a plan has another time", func() error {
+	harness.Eventually(t, harness.ReadyWithin, "a plan has another time", func() error {
 		if time.Now().Unix() == applied {
 			return errors.New("it is the same second")
 		}
@@ -55,7 +57,7 @@ func awaitNextSecond(t *testing.T) {
 
 func TestReleaseRefusesLossesInThePlan(t *testing.T) {
 	t.Parallel()
-	NeedsReleaseTools(t, "terraform", "jq")
+	harness.NeedsReleaseTools(t, "terraform", "jq")
 	before := plannedHosts{"ctl": plannedHost("a", "control"), "log": plannedHost("b", "aggregator", "proxy")}
 	tf, set := appliedHosts(t, before)
 	tf.env = append(tf.env, "HOME=/home/bob")
@@ -81,16 +83,16 @@ func TestReleaseRefusesLossesInThePlan(t *testing.T) {
 
 func TestReleaseKeepsMostControlNodesInAWS(t *testing.T) {
 	t.Parallel()
-	NeedsReleaseTools(t, "terraform")
+	harness.NeedsReleaseTools(t, "terraform")
 	tf := inModule(t, "mesh")
 	for _, file := range []string{"main.tf", "outputs.tf", "versions.tf"} { // control.tf needs no provider
-		WriteFile(t, filepath.Join(tf.dir, file), "")
+		harness.WriteFile(t, filepath.Join(tf.dir, file), "")
 	}
 	if err := os.RemoveAll(filepath.Join(tf.dir, "tests")); err != nil {
 		t.Fatal(err)
 	}
 	set := func(controlNodes string) {
-		WriteFile(t, filepath.Join(tf.dir, "terraform.tfvars"), `domain = "mesh.example.com"
+		harness.WriteFile(t, filepath.Join(tf.dir, "terraform.tfvars"), `domain = "mesh.example.com"
 			zone_id = "Z"
 			hosts = {}
 			package = {url = "https://example.com/iapmesh.deb", sha256 = "00"}
@@ -113,7 +115,7 @@ func TestReleaseKeepsMostControlNodesInAWS(t *testing.T) {
 // Without compression, the spec of 100 hosts is too large for a variable of the environment.
 func TestReleasePlansManyHosts(t *testing.T) {
 	t.Parallel()
-	NeedsReleaseTools(t, "terraform", "jq")
+	harness.NeedsReleaseTools(t, "terraform", "jq")
 	hosts := plannedHosts{"ctl": plannedHost("ctl", "control")}
 	for i := range 99 {
 		hosts[fmt.Sprint("px-", i)] = plannedHost(fmt.Sprint("px", i), "proxy")

@@ -8,15 +8,16 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // newSecondDay has one module, whose profile is in the home directory of ana.
 func newSecondDay(t *testing.T) *dataCentre {
 	t.Helper()
-	NeedsReleaseTools(t, "terraform", "ssh", "jq", "ip", "nft", "systemd-nspawn")
+	harness.NeedsReleaseTools(t, "terraform", "ssh", "jq", "ip", "nft", "systemd-nspawn")
 	d := newDataCentre(t)
-	d.must(Exec("cp", "testdata/hosts.tf", d.Dir))
+	d.must(harness.Exec("cp", "testdata/hosts.tf", d.Dir))
 	d.does(`sed -i '/^# Another team/,$d; s/tls = local.tls,/& stop_delay = "0s",/' hosts.tf
 		sed -i 's|"prod.json"|"~/prod.json"\n  timeout_seconds = 90|' hosts.tf
 		mkdir ana`)
@@ -42,10 +43,10 @@ func (d *dataCentre) marksLog() (stillThere func()) {
 	d.does("iapmesh admin issue marker --profile-out marker.json")
 	stillThere = func() {
 		d.t.Helper()
-		Eventually(d.t, machineWithin, "the audit log has the record", func() error {
+		harness.Eventually(d.t, machineWithin, "the audit log has the record", func() error {
 			out, err := d.Try("audit", "query", "--limit", "0")
 			_, verified := d.Try("audit", "verify")
-			return errors.Join(err, Contains(out, "marker"), verified)
+			return errors.Join(err, harness.Contains(out, "marker"), verified)
 		})
 	}
 	stillThere()
@@ -56,7 +57,7 @@ func (d *dataCentre) marksLog() (stillThere func()) {
 func (d *dataCentre) filters(name, rules string) {
 	d.t.Helper()
 	d.must(d.byName[name].host.Do(func() error {
-		return Exec("nft", "flush ruleset; table ip f { chain in { type filter hook input priority 0; "+rules+"; }; }")
+		return harness.Exec("nft", "flush ruleset; table ip f { chain in { type filter hook input priority 0; "+rules+"; }; }")
 	}))
 }
 
@@ -80,7 +81,7 @@ func TestReleaseChangesHosts(t *testing.T) {
 	hosts["ap-1"] = d.machine("ap-1", "10.3.0.1", "ap-south", "proxy")
 	hosts["eu-1"] = d.machine("eu-1", "10.1.0.1", "eu-west", "control")
 	hosts["log"] = d.machine("log", "10.1.0.2", "eu-west", "aggregator", "proxy")
-	WriteFile(t, d.Dir+"/ssh_config", "Host 10.3.0.1\n ProxyJump jump\nHost jump\n HostName 10.1.0.2\n User root\n"+
+	harness.WriteFile(t, d.Dir+"/ssh_config", "Host 10.3.0.1\n ProxyJump jump\nHost jump\n HostName 10.1.0.2\n User root\n"+
 		" IdentityFile id\n BatchMode yes\n UserKnownHostsFile jump_hosts\n")
 	d.filters("ap-1", "ip saddr != 10.1.0.2 tcp dport 22 reject with tcp reset")
 	d.filters("eu-1", "tcp dport 22 tcp flags == syn limit rate over 10/minute burst 5 packets reject with tcp reset")
@@ -88,7 +89,7 @@ func TestReleaseChangesHosts(t *testing.T) {
 
 	t.Log("the jump host is not known")
 	d.refuses("apply", "The host key of the jump host to 10.3.0.1 is unknown or wrong")
-	WriteFile(t, d.Dir+"/jump_hosts", "10.1.0.2 "+hosts["log"].HostKey+"\n")
+	harness.WriteFile(t, d.Dir+"/jump_hosts", "10.1.0.2 "+hosts["log"].HostKey+"\n")
 	d.applies()
 	d.hasNodes(1, "ap-1", "eu-1", "log")
 	d.byName["eu-1"].does(`[ "$(journalctl -u ssh | grep -c Accepted)" -le 4 ]`)
@@ -131,7 +132,7 @@ func TestReleaseChangesHosts(t *testing.T) {
 
 	t.Log("the machine returns, and is added in another region")
 	d.filters("ap-1", "accept")
-	WriteFile(t, d.Dir+"/ssh_config", "")
+	harness.WriteFile(t, d.Dir+"/ssh_config", "")
 	away.Region = "ap-north"
 	hosts["ap-1"] = away
 	d.applies()

@@ -9,6 +9,8 @@ import (
 	"testing"
 
 	"go.yaml.in/yaml/v4"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // inModule returns Terraform in a copy of a module.
@@ -16,7 +18,7 @@ func inModule(t *testing.T, name string) *terraform {
 	t.Helper()
 	program, err := exec.LookPath("terraform")
 	if err != nil {
-		Lacks(t, "terraform")
+		harness.Lacks(t, "terraform")
 	}
 	modules := t.TempDir()
 	if err := os.CopyFS(modules, os.DirFS("../deploy/terraform/modules")); err != nil {
@@ -31,7 +33,7 @@ func runsScript(t *testing.T, dir, script string) string {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), "bash", "-euo", "pipefail", "-c",
 		`iapmesh() { "$PROGRAM" "$@"; }`+"\n"+script)
-	cmd.Dir, cmd.Env = dir, append(os.Environ(), "PROGRAM="+Binary(t))
+	cmd.Dir, cmd.Env = dir, append(os.Environ(), "PROGRAM="+harness.Binary(t))
 	out, err := cmd.CombinedOutput()
 	if err != nil {
 		t.Fatalf("%v: %s", err, out)
@@ -46,7 +48,7 @@ func TestTerraformPlansHostsAtTheEntrance(t *testing.T) {
 	refused := func(name, variables string) string {
 		return "run \"" + name + "\" {\ncommand = plan\nvariables {\n" + variables + "\n}\nexpect_failures = [var.hosts]\n}\n"
 	}
-	WriteFile(t, filepath.Join(tf.dir, "plan.tftest.hcl"), `
+	harness.WriteFile(t, filepath.Join(tf.dir, "plan.tftest.hcl"), `
 		variables {
 		  trust_domain = "mesh.example.com"
 		  entrance     = "sites.example.com"
@@ -131,7 +133,7 @@ func TestTerraformRefusesSecretsInUserDataWithoutShowingThem(t *testing.T) {
 		fetch + `key = "iapk_0123"`:                                                                  "Set both key and token_command",
 		`key_command = "echo iapk_0123"` + "\n" + `start_script = "true"`:                            "Set key_command, or token_command",
 	} {
-		WriteFile(t, filepath.Join(tf.dir, "terraform.tfvars"), `
+		harness.WriteFile(t, filepath.Join(tf.dir, "terraform.tfvars"), `
 			package        = { url = "https://example.com/a.deb", sha256 = "00" }
 			region         = "eu"
 			join_addresses = ["control.example.com:7443"]
@@ -150,7 +152,7 @@ func TestTerraformRendersUserDataForTokens(t *testing.T) {
 		--listen-mesh 127.0.0.1:1 --issuer https://platform.test --claim sub=vm --bootstrap-key-file key --profile-out admin.json`)
 	key := runsScript(t, tf.dir, "cat key")
 	variables := func(key string) {
-		WriteFile(t, filepath.Join(tf.dir, "terraform.tfvars"), `
+		harness.WriteFile(t, filepath.Join(tf.dir, "terraform.tfvars"), `
 			package        = { url = "https://example.com/a.deb", sha256 = "00" }
 			region         = "eu"
 			join_addresses = ["control.example.com:7443"]

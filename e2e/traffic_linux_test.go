@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
@@ -48,16 +49,16 @@ func (w *wideCluster) client(from string, s *server, jar http.CookieJar) *http.C
 func (tr *traffic) signsIn(at *server) *user {
 	w := tr.cluster
 	w.T.Helper()
-	u := &user{name: UserName(tr.users), to: map[*server]*http.Client{}}
+	u := &user{name: harness.UserName(tr.users), to: map[*server]*http.Client{}}
 	tr.users++
 	ip := at.host.Address().String()
 	browser := dev.NewBrowser(dev.Config{
 		CA: w.ca.Pool(), Hosts: map[string]string{appHost: ip, signInHost: ip}, Dial: w.network.Host("office").Dial,
-		Timeout: RequestWithin,
+		Timeout: harness.RequestWithin,
 	})
 	defer browser.Client.CloseIdleConnections()
-	Eventually(w.T, DoneWithin, u.name+" signs in at "+at.name, func() error {
-		page, err := browser.SignIn(w.T.Context(), "https://"+appHost+"/", u.name+"@example.com", UserSecret)
+	harness.Eventually(w.T, harness.DoneWithin, u.name+" signs in at "+at.name, func() error {
+		page, err := browser.SignIn(w.T.Context(), "https://"+appHost+"/", u.name+"@example.com", harness.UserSecret)
 		if err == nil && page.StatusCode != http.StatusOK {
 			err = fmt.Errorf("%s answers %s", page.Request.URL.Host, page.Status)
 		}
@@ -101,10 +102,10 @@ func (tr *traffic) during(visitor *user, f func()) {
 	for s := range visitor.to {
 		busy.Go(func() {
 			// It may be down: what was served counts.
-			Every(ctx, 100*time.Millisecond, func() { _, _ = tr.asks(ctx, visitor, s) })
+			harness.Every(ctx, 100*time.Millisecond, func() { _, _ = tr.asks(ctx, visitor, s) })
 		})
 	}
-	busy.Go(func() { Every(ctx, time.Second, tr.writes) })
+	busy.Go(func() { harness.Every(ctx, time.Second, tr.writes) })
 	if tr.checksWarnings {
 		busy.Go(func() { tr.expectsWarnings(ctx, visitor) })
 	}
@@ -183,7 +184,7 @@ func (tr *traffic) promisesHold(visitor *user) {
 	w.isHealthy()
 	tr.refusesBlocked()
 	for s := range visitor.to {
-		Eventually(w.T, DoneWithin, s.name+" serves", func() error {
+		harness.Eventually(w.T, harness.DoneWithin, s.name+" serves", func() error {
 			status, err := tr.asks(w.T.Context(), visitor, s)
 			if err == nil && status != http.StatusOK {
 				err = fmt.Errorf("status %d", status)
@@ -200,7 +201,7 @@ func (tr *traffic) promisesHold(visitor *user) {
 			w.T.Errorf("the revocation of %s was acknowledged and is lost", name)
 		}
 	}
-	Eventually(w.T, DoneWithin, "every served request is in the audit log", func() error {
+	harness.Eventually(w.T, harness.DoneWithin, "every served request is in the audit log", func() error {
 		records, err := w.Audit("--kind", "decision", "--limit", "0")
 		if err != nil {
 			return err

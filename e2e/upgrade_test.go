@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/version"
 )
@@ -18,7 +19,7 @@ import (
 // time, and goes back in another order.
 func TestRollingUpgrade(t *testing.T) {
 	t.Parallel()
-	upgradesAndGoesBack(t, Released(t), version.PreviousRelease)
+	upgradesAndGoesBack(t, harness.Released(t), version.PreviousRelease)
 }
 
 // TestReleaseUpgradesFromOlderReleases does the same with meshes that skip releases.
@@ -27,28 +28,28 @@ func TestReleaseUpgradesFromOlderReleases(t *testing.T) {
 	if os.Getenv("IAPMESH_RELEASE") == "" {
 		t.Skip("make e2e-release runs this test")
 	}
-	t.Run("0.2", func(t *testing.T) { upgradesAndGoesBack(t, Release02(t), "0.2") })
-	t.Run("0.3", func(t *testing.T) { upgradesAndGoesBack(t, Release03(t), "0.3") })
+	t.Run("0.2", func(t *testing.T) { upgradesAndGoesBack(t, harness.Release02(t), "0.2") })
+	t.Run("0.3", func(t *testing.T) { upgradesAndGoesBack(t, harness.Release03(t), "0.3") })
 }
 
 func upgradesAndGoesBack(t *testing.T, old, release string) {
 	up, back := []string{"ctl-eu", "px-us", "ctl-us", "ctl-ap"}, []string{"ctl-us", "ctl-eu", "ctl-ap", "px-us"}
-	u := &upgrade{MixedMesh: StartMixedMesh(t, old), old: old, release: release, current: Binary(t),
+	u := &upgrade{MixedMesh: harness.StartMixedMesh(t, old), old: old, release: release, current: harness.Binary(t),
 		began: time.Now()}
 	ana, bob := u.Named("ctl-eu").SignsIn(), u.Named("px-us").SignsIn()
 	u.Named("ctl-ap").Answers(bob, "/", http.StatusOK)
 	u.By(old).Run("revoke", "user", bob.Subject, "--block", "--wait")
 	if release == "0.2" {
-		Says(u.By(u.current), true, "the leader's release does not know --private",
+		harness.Says(u.By(u.current), true, "the leader's release does not know --private",
 			"key", "issue", "--name", "plant", "--private", "--grant", "proxy", "--region", "plant", "--routes", "app")
 	}
 	u.load = startLoad(u.MixedMesh, ana, bob)
 
 	// The command lines take turns, so that each meets leaders of both programs.
-	admins := []*CommandLine{u.By(old), u.By(u.current)}
+	admins := []*harness.CommandLine{u.By(old), u.By(u.current)}
 	for i, name := range up {
 		u.replace(name, u.current)
-		u.underEachLeader(func(*MixedNode) { u.changesTakeEffect(admins[i%2]) })
+		u.underEachLeader(func(*harness.MixedNode) { u.changesTakeEffect(admins[i%2]) })
 		if i == 1 {
 			u.underEachLeader(u.rotateKeys)
 			u.underEachLeader(u.revokedMeansOut)
@@ -57,7 +58,7 @@ func upgradesAndGoesBack(t *testing.T, old, release string) {
 			}
 		}
 	}
-	Eventually(t, DoneWithin, "revoke user no longer warns of old nodes", func() error {
+	harness.Eventually(t, harness.DoneWithin, "revoke user no longer warns of old nodes", func() error {
 		if out := admins[1].Run("revoke", "user", "dev/nobody"); !strings.Contains(out, "must authenticate anew") {
 			return errors.New(out)
 		}
@@ -65,7 +66,7 @@ func upgradesAndGoesBack(t *testing.T, old, release string) {
 	})
 	for i, name := range back {
 		u.replace(name, old)
-		u.underEachLeader(func(*MixedNode) { u.changesTakeEffect(admins[(i+1)%2]) })
+		u.underEachLeader(func(*harness.MixedNode) { u.changesTakeEffect(admins[(i+1)%2]) })
 	}
 
 	u.load.goesOn()
@@ -83,12 +84,12 @@ func upgradesAndGoesBack(t *testing.T, old, release string) {
 
 // upgrade is a mesh under load whose nodes change between two programs.
 type upgrade struct {
-	*MixedMesh
+	*harness.MixedMesh
 	old, current string
 	release      string // of the old program
 	load         *load
 	began        time.Time
-	revoked      []Member
+	revoked      []harness.Member
 }
 
 // oldLacks reports whether the old program lacks a feature.
@@ -116,10 +117,10 @@ func (u *upgrade) replace(name, program string) {
 }
 
 // underEachLeader calls f once for each program that a control node runs, while such a node leads.
-func (u *upgrade) underEachLeader(f func(leader *MixedNode)) {
+func (u *upgrade) underEachLeader(f func(leader *harness.MixedNode)) {
 	u.T.Helper()
 	for _, program := range []string{u.old, u.current} {
-		if i := slices.IndexFunc(u.Nodes, func(n *MixedNode) bool {
+		if i := slices.IndexFunc(u.Nodes, func(n *harness.MixedNode) bool {
 			return n.IsControl() && n.Program == program
 		}); i >= 0 {
 			u.LedBy(u.Nodes[i], func() { f(u.Nodes[i]) })
@@ -129,9 +130,9 @@ func (u *upgrade) underEachLeader(f func(leader *MixedNode)) {
 
 // changesTakeEffect signs a user in at each node. Then an administrator changes a route and revokes one of the
 // users. When the command says that this is in force, every node must decide by it.
-func (u *upgrade) changesTakeEffect(admin *CommandLine) {
+func (u *upgrade) changesTakeEffect(admin *harness.CommandLine) {
 	u.T.Helper()
-	var users []Member
+	var users []harness.Member
 	for _, n := range u.Nodes {
 		users = append(users, n.SignsIn())
 	}
@@ -155,7 +156,7 @@ func (u *upgrade) changesTakeEffect(admin *CommandLine) {
 
 // revokedMeansOut revokes, blocks and unblocks a user while ctl-ap runs the released program. If that one does
 // not ask revoked users for credentials, the command must say so.
-func (u *upgrade) revokedMeansOut(*MixedNode) {
+func (u *upgrade) revokedMeansOut(*harness.MixedNode) {
 	u.T.Helper()
 	admin, old, current := u.By(u.current), u.Named("ctl-ap"), u.Named("px-us")
 	who := old.SignsIn()
@@ -176,7 +177,7 @@ func (u *upgrade) revokedMeansOut(*MixedNode) {
 		admin.Run("revoke", "consent", "mcp-4f1c")
 	}
 
-	stolen := []Member{who, old.SignsInAgain(who), current.SignsInAgain(who)}
+	stolen := []harness.Member{who, old.SignsInAgain(who), current.SignsInAgain(who)}
 	out = admin.Run("revoke", "user", who.Subject, "--block", "--wait")
 	_, ignoring, _ := strings.Cut(out, "refuse only the account: ")
 	if strings.Contains(ignoring, old.Name) != u.oldLacks(feature.BlockAddress) {
@@ -205,19 +206,19 @@ func (u *upgrade) featuresOf03Wait() {
 		"ssh": server + "ssh: {accounts: [a]}, upstreams: [{url: 'ssh://127.0.0.1:1', host_key: " +
 			"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl}]}",
 	} {
-		Says(admin, true, "uses feature "+name+", which these nodes lack", "apply", "-f", u.Write("new.yaml", route))
+		harness.Says(admin, true, "uses feature "+name+", which these nodes lack", "apply", "-f", u.Write("new.yaml", route))
 	}
 }
 
 // rotateKeys replaces the mesh's keys by the command line that the leader does not run. Nodes of both programs
 // must then sign with new keys.
-func (u *upgrade) rotateKeys(leader *MixedNode) {
+func (u *upgrade) rotateKeys(leader *harness.MixedNode) {
 	u.T.Helper()
 	admin := u.By(u.old)
 	if leader.Program == u.old {
 		admin = u.By(u.current)
 	}
-	signedBy := func(n *MixedNode) string { return KIDOf(u.T, n.SignsIn().Cookie.Value) }
+	signedBy := func(n *harness.MixedNode) string { return harness.KIDOf(u.T, n.SignsIn().Cookie.Value) }
 	var before []string
 	for _, n := range u.Nodes {
 		before = append(before, signedBy(n))
@@ -225,7 +226,7 @@ func (u *upgrade) rotateKeys(leader *MixedNode) {
 	admin.Run("rotate", "group", "proxies", "--wait")
 	admin.Run("rotate", "session-keys", "--wait")
 	for i, n := range u.Nodes {
-		Eventually(u.T, DoneWithin, n.Name+" signs with a new key", func() error {
+		harness.Eventually(u.T, harness.DoneWithin, n.Name+" signs with a new key", func() error {
 			if kid := signedBy(n); kid == before[i] {
 				return fmt.Errorf("it signs with %s", kid)
 			}

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
@@ -119,7 +120,7 @@ func (c *company) scaleRoute(i int) string {
 }
 
 func startUserBench(t *testing.T, users int) *userBench {
-	b := &userBench{company: startCompanyNodes(t, Binary(t)), seeded: users}
+	b := &userBench{company: startCompanyNodes(t, harness.Binary(t)), seeded: users}
 	b.Run("secret", "set", "scim", "--file", b.Write("scim", scaleSCIMToken))
 	resources := []string{strings.Replace(b.withConsole(), "\noidc:", "\nscim_token: {secret: scim}\noidc:", 1)}
 	for i := range scaleRoutes {
@@ -129,10 +130,10 @@ func startUserBench(t *testing.T, users int) *userBench {
 
 	b.control.Stop()
 	b.seedUsers(users)
-	b.control.Start(Binary(t))
+	b.control.Start(harness.Binary(t))
 	b.IsHealthy()
 	b.prints(seededEmail(0), "get", "sessions", seededEmail(0))
-	Eventually(t, ReadyWithin, "the leader takes a deactivation", func() error { return b.deactivate(users - 1) })
+	harness.Eventually(t, harness.ReadyWithin, "the leader takes a deactivation", func() error { return b.deactivate(users - 1) })
 
 	b.add(userFigure{name: "start of the leader, ms", value: b.control.CPU().Seconds() * 1000})
 	b.memory("after its start", "VmRSS")
@@ -146,7 +147,7 @@ func (b *userBench) add(f userFigure) {
 
 func (b *userBench) memory(when, field string) {
 	b.add(userFigure{name: "memory of the leader, " + when + ", MB", target: targetMemory,
-		value: ProcessStatus(b.T, b.control.Cmd.Process.Pid, field) * 1024 / 1e6})
+		value: harness.ProcessStatus(b.T, b.control.Cmd.Process.Pid, field) * 1024 / 1e6})
 }
 
 // usedCPU is the CPU time of the control node and of all commands that have ended.
@@ -166,21 +167,21 @@ func (b *userBench) measure(f userFigure, rounds int, do func(round int)) {
 		do(round)
 		times = append(times, (b.usedCPU()-before).Seconds()*1000)
 	}
-	f.name, f.value = f.name+", ms", Median(times)
+	f.name, f.value = f.name+", ms", harness.Median(times)
 	b.add(f)
 }
 
 func (b *userBench) prints(want string, args ...string) {
 	b.T.Helper()
 	if out, err := b.Try(args...); !strings.Contains(out, want) {
-		b.T.Fatalf("iapmesh %s does not print %q: %v\n%s", strings.Join(args, " "), want, err, Tail(out, 30))
+		b.T.Fatalf("iapmesh %s does not print %q: %v\n%s", strings.Join(args, " "), want, err, harness.Tail(out, 30))
 	}
 }
 
 func (b *userBench) deactivate(user int) error {
 	client := dev.Client(b.ClientConfig(b.proxies[0].Dial))
 	defer client.CloseIdleConnections()
-	r, err := http.NewRequest(http.MethodPost, "https://"+MixedSignInHost+"/.iapmesh/providers/dev/scim/v2/Users",
+	r, err := http.NewRequest(http.MethodPost, "https://"+harness.MixedSignInHost+"/.iapmesh/providers/dev/scim/v2/Users",
 		strings.NewReader(fmt.Sprintf(`{"userName": %q, "active": false}`, seededEmail(user))))
 	if err != nil {
 		return err
@@ -224,7 +225,7 @@ func (b *userBench) askAboutOneUser() {
 }
 
 func (b *userBench) openPages() {
-	b.actors = []audit.Actor{{Email: UserName(0) + "@example.com"}}
+	b.actors = []audit.Actor{{Email: harness.UserName(0) + "@example.com"}}
 	browser, oldest := b.openConsole(), seededEmail(0)
 	for _, page := range []struct{ path, want string }{
 		{"/", "px-eu"},
@@ -240,7 +241,7 @@ func (b *userBench) openPages() {
 	} {
 		b.measure(userFigure{name: "console " + page.path, target: targetPage}, 5, func(int) {
 			if body := b.bodyOf(browser.Client.Get("https://" + companyConsole + page.path)); !strings.Contains(body, page.want) {
-				b.T.Fatalf("%s lacks %q:\n%s", page.path, page.want, Tail(body, 30))
+				b.T.Fatalf("%s lacks %q:\n%s", page.path, page.want, harness.Tail(body, 30))
 			}
 		})
 	}

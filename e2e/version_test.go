@@ -8,13 +8,15 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // TestVersionOfEachBuild builds a copy of the source as people do. TestRelease covers the packages.
 func TestVersionOfEachBuild(t *testing.T) {
 	t.Parallel()
 	if _, err := os.Stat("../.git"); err != nil {
-		Lacks(t, "a git repository to copy the source from")
+		harness.Lacks(t, "a git repository to copy the source from")
 	}
 	// The flags that let the build cache work, without the one that keeps `go install` from recording the commit.
 	shared, err := os.ReadFile("../tools/goflags")

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -94,7 +95,7 @@ func (tr *traffic) expectsWarnings(ctx context.Context, visitor *user) {
 	for s, c := range visitor.to {
 		for route, path := range routePaths {
 			users.Go(func() {
-				Every(ctx, time.Second, func() {
+				harness.Every(ctx, time.Second, func() {
 					status, err := tr.opens(ctx, c, path)
 					failed.note(way{route, s}, status, err)
 				})
@@ -104,7 +105,7 @@ func (tr *traffic) expectsWarnings(ctx context.Context, visitor *user) {
 	var term uint64
 	var leadsSince time.Time
 	judged := map[way]bool{}
-	Every(ctx, 3*time.Second, func() {
+	harness.Every(ctx, 3*time.Second, func() {
 		before := failed.overdue(w.servers)
 		status, err := w.QuickStatus()
 		if err != nil || status.Term != term {
@@ -133,7 +134,7 @@ func (tr *traffic) expectsWarnings(ctx context.Context, visitor *user) {
 // outage: it stays until an administrator has seen to it.
 func (w *wideCluster) warningsEnd() {
 	w.T.Helper()
-	Eventually(w.T, warnsWithin, "the warnings are gone", func() error {
+	harness.Eventually(w.T, warnsWithin, "the warnings are gone", func() error {
 		status, err := w.QuickStatus()
 		if err != nil {
 			return err

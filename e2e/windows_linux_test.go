@@ -7,6 +7,8 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
 // TestWindowsByOthers runs the program for Windows under Debian's Wine, with ssh and pgx of Linux.
@@ -64,12 +66,12 @@ func installWine(t *testing.T) wineDir {
 	t.Helper()
 	for _, name := range []string{"wine", "x86_64-w64-mingw32-ld"} {
 		if _, err := exec.LookPath(name); err != nil {
-			Lacks(t, "wine, wine64 and binutils-mingw-w64-x86-64")
+			harness.Lacks(t, "wine, wine64 and binutils-mingw-w64-x86-64")
 		}
 	}
 	dir := t.TempDir()
 	// Go needs one function of Windows 10 that Wine 8 lacks. An older one does the same.
-	WriteFile(t, dir+"/random.def", "EXPORTS\nProcessPrng = advapi32.SystemFunction036\n")
+	harness.WriteFile(t, dir+"/random.def", "EXPORTS\nProcessPrng = advapi32.SystemFunction036\n")
 	build := exec.Command("sh", "-ec", `GOOS=windows GOARCH=amd64 go build -o "$0" ../cmd/iapmesh
 		x86_64-w64-mingw32-ld --shared --entry 0 -o "$0/bcryptprimitives.dll" "$0/random.def"`, dir)
 	if out, err := build.CombinedOutput(); err != nil {
@@ -80,10 +82,10 @@ func installWine(t *testing.T) wineDir {
 
 // program returns a script that runs iapmesh.exe on a new Windows, which trusts the mesh's CA and knows its
 // hosts. From now on, binary returns it, too.
-func (w wineDir) program(t *testing.T, m *DevMesh, host string) string {
+func (w wineDir) program(t *testing.T, m *harness.DevMesh, host string) string {
 	t.Helper()
 	dir := t.TempDir()
-	WriteFile(t, dir+"/hosts", "127.0.0.1 localhost "+host+" "+m.Hosts.SignIn+"\n")
+	harness.WriteFile(t, dir+"/hosts", "127.0.0.1 localhost "+host+" "+m.Hosts.SignIn+"\n")
 	// Without the overrides, Wine would download a browser and .NET.
 	env := "export WINEPREFIX=" + dir + "/prefix WINEDEBUG=-all WINEDLLOVERRIDES=mscoree,mshtml= DISPLAY=\n"
 	script := filepath.Join(dir, "windows")
@@ -98,6 +100,6 @@ func (w wineDir) program(t *testing.T, m *DevMesh, host string) string {
 	if err := exec.Command("sh", "-ec", start, string(w)).Run(); err != nil {
 		t.Fatalf("start Wine: %v", err)
 	}
-	t.Setenv(BinaryVariable, script)
+	t.Setenv(harness.BinaryVariable, script)
 	return script
 }

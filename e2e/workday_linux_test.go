@@ -16,6 +16,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
@@ -23,7 +24,7 @@ import (
 // workday is a mesh whose users sign in at an identity provider by others, and on which hours pass at once:
 // the clocks of all processes can be moved.
 type workday struct {
-	*DevMesh
+	*harness.DevMesh
 	provider *provider
 	hosts    []string // of the application
 	clock    clock
@@ -41,7 +42,7 @@ type provider struct {
 	t      testing.TB
 	issuer string
 	file   string // of the switches
-	out    *Output
+	out    *harness.Output
 
 	mu       sync.Mutex
 	switches struct { // guarded by mu
@@ -61,8 +62,8 @@ func startWorkday(t *testing.T) *workday {
 	}
 	clock := newClock(t)
 	t.Setenv("CLOCK_SKEW", clock.file)
-	t.Setenv(BinaryVariable, buildSkewable(t))
-	d := &workday{DevMesh: StartMesh(t), clock: clock}
+	t.Setenv(harness.BinaryVariable, buildSkewable(t))
+	d := &workday{DevMesh: harness.StartMesh(t), clock: clock}
 	d.startProvider(apps)
 	d.hosts = []string{d.Hosts.Echo, "wiki.localhost", "shop.localhost"}
 	text, err := os.ReadFile(d.MeshYAML)
@@ -82,7 +83,7 @@ func startWorkday(t *testing.T) *workday {
 	visitor := d.Person("ana")
 	for _, r := range d.Regions {
 		for _, host := range d.hosts {
-			Eventually(t, DoneWithin, "the certificate names "+host+" in "+r.Name, func() error {
+			harness.Eventually(t, harness.DoneWithin, "the certificate names "+host+" in "+r.Name, func() error {
 				_, err := visitor.Tries(d.In(r.Name), host, "/")
 				return err
 			})
@@ -113,7 +114,7 @@ func (d *workday) startProvider(apps string) {
 	if err != nil {
 		d.T.Fatal(err)
 	}
-	address := netip.MustParseAddrPort(FreeAddress(d.T))
+	address := netip.MustParseAddrPort(harness.FreeAddress(d.T))
 	p := &provider{t: d.T, issuer: "https://" + address.String(), file: filepath.Join(d.Dir, "switches.json")}
 	p.switches.Users = map[string]account{}
 	p.change(func() {})
@@ -134,10 +135,10 @@ func (d *workday) startProvider(apps string) {
 	if err = errors.Join(err, os.WriteFile(file, config, 0o600)); err != nil {
 		d.T.Fatal(err)
 	}
-	p.out = StartProcess(d.T.(*testing.T), d.DevMesh, "node", filepath.Join(apps, "provider.mjs"), file).Stdout.(*Output)
+	p.out = harness.StartProcess(d.T.(*testing.T), d.DevMesh, "node", filepath.Join(apps, "provider.mjs"), file).Stdout.(*harness.Output)
 	c := dev.Client(dev.Config{CA: d.Roots})
 	defer c.CloseIdleConnections()
-	Eventually(d.T, ReadyWithin, "the provider answers", func() error {
+	harness.Eventually(d.T, harness.ReadyWithin, "the provider answers", func() error {
 		answer, err := c.Get(p.issuer + "/.well-known/openid-configuration")
 		if err != nil {
 			return fmt.Errorf("%w: %s", err, p.out)
@@ -201,14 +202,14 @@ func (d *workday) keptSecret() {
 }
 
 // employs opens an account, and returns its owner with a new browser.
-func (d *workday) employs(name string, groups ...string) *Person {
+func (d *workday) employs(name string, groups ...string) *harness.Person {
 	d.T.Helper()
 	d.provider.change(func() { d.provider.switches.Users[name] = account{Groups: groups} })
 	return d.PersonOf(dev.User{Username: name + "@example.com", Subject: name, Password: "any"})
 }
 
 // signsOutThere signs a person out at the provider.
-func (d *workday) signsOutThere(p *Person) {
+func (d *workday) signsOutThere(p *harness.Person) {
 	d.T.Helper()
 	page, err := p.Browser.Get(d.T.Context(), d.provider.issuer+"/session/end")
 	if err != nil {
@@ -230,7 +231,7 @@ func (d *workday) passes(t time.Duration) {
 	d.time += t
 	d.clock.set(d.time)
 	for _, r := range d.Regions {
-		Eventually(d.T, ReadyWithin, r.Name+" is ready", func() error {
+		harness.Eventually(d.T, harness.ReadyWithin, r.Name+" is ready", func() error {
 			answer, err := http.Get("http://" + r.Ops + "/readyz")
 			if err != nil {
 				return err
@@ -293,10 +294,10 @@ func (d *workday) isAsked(what string, try func() error) {
 			select {
 			case <-again:
 				waiting = false
-			case <-time.After(5 * PollEvery):
+			case <-time.After(5 * harness.PollEvery):
 			}
 		}
 		d.passes(10 * time.Minute)
 	}
-	Eventually(d.T, DoneWithin, what, try)
+	harness.Eventually(d.T, harness.DoneWithin, what, try)
 }

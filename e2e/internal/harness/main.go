@@ -3,7 +3,7 @@
 //
 // The binary is IAPMESH_BIN, or is built once. Everything listens on 127.0.0.1, on ports of its own. Nothing
 // outside of the tests' directories is written: the user's configuration is one of them.
-package e2e_test
+package harness
 
 import (
 	"fmt"
