@@ -1,17 +1,13 @@
+// Package e2e_test meets iapmesh as a user does: it runs the binary, reads what it prints, and visits what it
+// serves, with real browsers, clients and servers. Deployment is tested in e2e/deploy, and performance in
+// e2e/bench.
 package e2e_test
 
 import (
-	"fmt"
 	"os"
 	"testing"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-func TestMain(m *testing.M) {
-	if address := os.Getenv(childAddress); address != "" {
-		fmt.Fprintln(os.Stderr, "e2e:", runChild(address, os.Args[1:]))
-		os.Exit(1)
-	}
-	os.Exit(harness.Main(m))
-}
+func TestMain(m *testing.M) { os.Exit(harness.Main(m)) }

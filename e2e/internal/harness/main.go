@@ -1,8 +1,3 @@
-// Package e2e_test meets iapmesh as a user does: it runs the binary, reads what it prints, and visits what it
-// serves.
-//
-// The binary is IAPMESH_BIN, or is built once. Everything listens on 127.0.0.1, on ports of its own. Nothing
-// outside of the tests' directories is written: the user's configuration is one of them.
 package harness
 
 import (
@@ -13,7 +8,7 @@ import (
 	"testing"
 )
 
-// Variables of the environment. TestMain alone sets them, before any test runs.
+// Variables of the environment. Main alone sets them, before any test runs.
 const (
 	BinaryVariable    = "IAPMESH_BIN"     // the binary for the tests
 	SharedDirVariable = "IAPMESH_E2E_DIR" // a directory for what is built once for all tests
@@ -21,6 +16,11 @@ const (
 
 // Main prepares the environment of a suite, runs its tests, and returns the exit status for TestMain.
 func Main(m *testing.M) int {
+	if err := enterE2EDir(); err != nil {
+		fmt.Fprintln(os.Stderr, "e2e:", err)
+		return 1
+	}
+
 	dir, err := os.MkdirTemp("", "iapmesh-e2e-")
 	if err == nil {
 		err = os.Setenv(SharedDirVariable, dir)
@@ -45,6 +45,15 @@ func Main(m *testing.M) int {
 		return 1
 	}
 	return m.Run()
+}
+
+// enterE2EDir changes from the directory of a suite to e2e, so that all suites use the same relative paths.
+func enterE2EDir() error {
+	dir, err := os.Getwd()
+	if err != nil || filepath.Base(filepath.Dir(dir)) != "e2e" {
+		return err
+	}
+	return os.Chdir("..")
 }
 
 // Binary returns the path of the binary under test.

@@ -1,0 +1,60 @@
+package bench_test
+
+import (
+	"math"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
+)
+
+// TestLargeMesh is the short form of TestLargeMeshCosts. It checks bytes, commits and results, and no time.
+func TestLargeMesh(t *testing.T) {
+	if !harness.InOwnNetwork(t) {
+		return
+	}
+	const size = 200
+	m := startLargeMesh(t, largeConfig{size: size, calm: 300 * time.Millisecond, patience: 3 * time.Minute})
+	must := func(what string, err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatalf("%s: %v", what, err)
+		}
+	}
+	must("grow", m.growTo(size))
+
+	least := math.Inf(1) // another commit may fall into the time of a join
+	for range 3 {
+		join, err := m.repeat("join", 1, m.joinOne)
+		must("join", err)
+		m.say("a join: %s", join)
+		least = min(least, join.bytes)
+	}
+	if least > 4000 {
+		t.Errorf("a join sends %.0f bytes to another proxy", least)
+	}
+
+	departure, err := m.repeat("departure", 1, m.leaveOne)
+	must("leave", err)
+	m.say("a departure: %s", departure)
+
+	must("revoke a user", m.revokeUser()())
+
+	rotation, err := m.repeat("rotation", 1, m.rotateSessionKeys)
+	must("rotate", err)
+	m.say("the rotation of all session keys: %s", rotation)
+	// Without batches, each key takes three. A slow machine makes more batches, because they are due by time.
+	if rotation.commits > size {
+		t.Errorf("the rotation of %d session keys took %.0f commits", size, rotation.commits)
+	}
+
+	killed, err := m.killLeader()
+	must("kill the leader", err)
+	m.startReal(killed)
+	m.say("all follow the new leader")
+
+	must("the leader's status", m.await("the leader hears all nodes", m.allAreLive))
+	m.VerifiesAuditLog()
+	m.hasFewConnectionsToSites()
+	must("requests of users", m.visitors.failed())
+}

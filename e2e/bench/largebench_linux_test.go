@@ -1,0 +1,361 @@
+package bench_test
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"os"
+	"regexp"
+	"runtime"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
+)
+
+const (
+	idleFor     = time.Minute      // an idle audit log signs a checkpoint as often
+	baselineFor = 15 * time.Second // a multiple of the periods of pings and reports
+	events      = 5                // of each kind, for a mean
+)
+
+// largeBench is a run of TestLargeMeshCosts.
+type largeBench struct {
+	*largeMesh
+	rows    *regexp.Regexp
+	results []string
+
+	baseline meshCost            // the idle mesh as it is now, which is subtracted from events
+	empty    meshCost            // idle, without hollow nodes
+	small    map[string]meshCost // at a tenth of the size, by row
+	full     map[string]meshCost
+}
+
+// TestLargeMeshCosts is `make bench-mesh`: see docs/performance.md. It fails if the mesh does, and not if a
+// figure misses its budget.
+func TestLargeMeshCosts(t *testing.T) {
+	if os.Getenv("IAPMESH_NODES") == "" {
+		t.Skip("make bench-mesh runs this")
+	}
+	size, err := strconv.Atoi(os.Getenv("IAPMESH_NODES"))
+	if err != nil || size < 2*nodesPerRegion || size > 50_000 {
+		t.Fatalf("NODES must be a number from %d to 50000", 2*nodesPerRegion)
+	}
+	rows, err := regexp.Compile(os.Getenv("IAPMESH_ROWS"))
+	if err != nil {
+		t.Fatalf("ROWS: %v", err)
+	}
+	if !harness.InOwnNetworkFor(t, 2*time.Hour, os.Stdout) {
+		return
+	}
+	config := largeConfig{size: size, calm: time.Second, patience: 10 * time.Minute,
+		profiles: os.Getenv("IAPMESH_PROFILES")}
+	if config.profiles != "" {
+		if err := os.MkdirAll(config.profiles, 0o755); err != nil {
+			t.Fatal(err)
+		}
+	}
+	b := &largeBench{largeMesh: startLargeMesh(t, config), rows: rows, small: map[string]meshCost{},
+		full: map[string]meshCost{}}
+	defer func() { fmt.Printf("\nWith %d hollow nodes:\n%s\n\n", size, strings.Join(b.results, "\n")) }()
+	b.row("growth", b.measureSmall)
+	if err := b.growTo(size); err != nil {
+		t.Fatal(err)
+	}
+	if err := b.measureIdle(); err != nil {
+		t.Fatal(err)
+	}
+	if b.baseline, err = b.idle("baseline", baselineFor); err != nil {
+		t.Fatal(err)
+	}
+	b.row("join|growth", b.measureJoin)
+	b.row("departure|growth", b.measureDeparture)
+	b.row("revocation|growth", b.measureRevocation)
+	b.row("growth", b.compareSizes)
+	b.row("revoke-node", b.measureNodeRevocation)
+	b.row("leader", b.measureElection)
+	b.row("rotation", b.measureRotation)
+	sent, failed := b.visitors.count()
+	b.result("all requests of users that failed", fmt.Sprintf("%d of %d", failed, sent), "0", failed == 0)
+	if err := b.visitors.failed(); err != nil {
+		t.Error(err)
+	}
+	b.row("departure", b.measureDepartureAlone)
+}
+
+// row runs a part, if ROWS matches one of its names.
+func (b *largeBench) row(names string, measure func() error) {
+	if !slices.ContainsFunc(strings.Split(names, "|"), b.rows.MatchString) {
+		return
+	}
+	if err := measure(); err != nil {
+		b.say("FAILED: %s: %v", names, err)
+		b.T.Fail()
+	}
+}
+
+// result prints a figure now, and again at the end.
+func (b *largeBench) result(what, measured, wanted string, met bool) {
+	line := fmt.Sprintf("%-64s %-22s wanted: %s", what, measured, wanted)
+	if !met {
+		line += "  MISSED"
+	}
+	b.results = append(b.results, line)
+	b.say("= %s", line)
+}
+
+// atMost is result for a number with a budget. doubt says why the number does not count; empty: it does.
+func (b *largeBench) atMost(what string, measured, budget float64, unit, doubt string) {
+	text := strconv.FormatFloat(measured, 'f', 0, 64) + " " + unit
+	if measured < 100 {
+		text = strconv.FormatFloat(measured, 'g', 3, 64) + " " + unit
+	}
+	if measured <= 0 {
+		doubt = "it is lost in the noise of the idle mesh"
+	}
+	if doubt != "" {
+		b.result(what, text, fmt.Sprintf("%v  NOT VALID: %s", budget, doubt), true)
+		return
+	}
+	b.result(what, text, fmt.Sprint(budget), measured <= budget)
+}
+
+// doubt says why a CPU time does not count.
+func (c meshCost) doubt() string {
+	if c.election {
+		return "the leader has changed"
+	}
+	if c.idle.controls > 5*c.cpu.controls {
+		return "it is lost in the noise of the idle mesh"
+	}
+	return ""
+}
+
+func (b *largeBench) doubtOfIdle(c meshCost) string {
+	if c.cores().all() > 0.9*float64(runtime.NumCPU()) {
+		return "the mesh took all cores"
+	}
+	return c.doubt()
+}
+
+// mean measures an event several times, and keeps the cost of one under its name.
+func (b *largeBench) mean(into map[string]meshCost, name string, event func() error) (meshCost, error) {
+	c, err := b.repeat(fmt.Sprintf("%s-%d", name, len(b.regionKeys)*nodesPerRegion), events, event)
+	if err != nil {
+		return c, err
+	}
+	into[name] = c.each(events, b.baseline)
+	b.say("  one %s: %s", name, into[name])
+	return into[name], nil
+}
+
+// revocations signs in the users that it will revoke.
+func (b *largeBench) revocations() func() error {
+	var left []func() error
+	for range events {
+		left = append(left, b.revokeUser())
+	}
+	return func() error {
+		next := left[0]
+		left = left[1:]
+		return next()
+	}
+}
+
+// idleMinute measures the idle mesh while hollow nodes send all pings of a real one.
+func (b *largeBench) idleMinute(size int) (meshCost, error) {
+	if err := b.tellAll("Hollow.PingAlways", true); err != nil {
+		return meshCost{}, err
+	}
+	c, err := b.idle(fmt.Sprintf("idle-%d", size), idleFor)
+	return c, errors.Join(err, b.tellAll("Hollow.PingAlways", false))
+}
+
+// measureSmall measures the mesh without hollow nodes, and with a tenth of them.
+func (b *largeBench) measureSmall() (err error) {
+	if b.empty, err = b.idle("idle-0", baselineFor); err != nil {
+		return err
+	}
+	b.say("  idle without hollow nodes: %s", b.empty)
+	if err := b.growTo(b.size / 10); err != nil {
+		return err
+	}
+	if b.small["idle"], err = b.idleMinute(b.size / 10); err != nil {
+		return err
+	}
+	b.say("  idle for a minute: %s", b.small["idle"])
+	if b.baseline, err = b.idle("baseline-small", baselineFor); err != nil {
+		return err
+	}
+	_, joins := b.mean(b.small, "join", b.joinOne)
+	_, departures := b.mean(b.small, "departure", b.leaveOne)
+	_, revocations := b.mean(b.small, "revocation", b.revocations())
+	return errors.Join(joins, departures, revocations)
+}
+
+// measureIdle uses the same minute to let four proxies vanish.
+func (b *largeBench) measureIdle() error {
+	var gone []*harness.MixedNode
+	if b.rows.MatchString("vanish") {
+		gone = b.startMoreProxies()
+		b.visitors.near.Store(true) // their requests would show the entry proxy which ones have vanished
+		if err := errors.Join(b.settle(2*b.calm), vanish(gone)); err != nil {
+			return err
+		}
+		b.say("four of the five proxies in %s have vanished", harness.FarRegion)
+	}
+	idle, err := b.idleMinute(b.size)
+	if err != nil {
+		return err
+	}
+	b.full["idle"] = idle
+	b.say("  idle for a minute: %.2f of %d cores in all; %s", idle.cores().all(), runtime.NumCPU(), idle)
+	b.atMost("idle leader", idle.cores().leader, 0.7, "cores", b.doubtOfIdle(idle))
+	b.atMost("idle aggregator", idle.cores().aggregator, 0.2, "cores", b.doubtOfIdle(idle))
+	b.say("  memory (RssAnon): the leader %.0f MB, the aggregator %.0f, a real proxy %.0f, the first of %d pools %.0f",
+		b.memory(b.leader().Cmd.Process.Pid), b.memory(b.aggregator.Cmd.Process.Pid),
+		b.memory(b.proxies[0].Cmd.Process.Pid), len(b.pools), b.memory(b.pools[0].pid))
+	if gone == nil {
+		return nil
+	}
+	const requests = 15
+	bad := b.badRequests(requests)
+	b.result("requests that fail or wait 1 s after 4 of 5 proxies vanish", fmt.Sprintf("%d of %d", bad, requests),
+		"0", bad == 0)
+	defer b.visitors.near.Store(false)
+	for _, n := range gone { // --wait would wait for them
+		if _, err := b.Try("delete", "node", n.Name); err != nil {
+			return err
+		}
+	}
+	return b.settle(3 * b.calm)
+}
+
+func (b *largeBench) memory(pid int) float64 {
+	return harness.ProcessStatus(b.T, pid, "RssAnon") / 1024
+}
+
+func (b *largeBench) measureJoin() error {
+	c, err := b.mean(b.full, "join", b.joinOne)
+	if err == nil {
+		b.atMost("a join: bytes to each other proxy", c.bytes/1000, 4, "KB", "")
+	}
+	return err
+}
+
+func (b *largeBench) measureDeparture() error {
+	c, err := b.mean(b.full, "departure", b.leaveOne)
+	if err == nil {
+		b.atMost("a departure: the leader's CPU time, while all nodes follow", 1000*c.cpu.leader, 20, "ms",
+			c.doubt())
+	}
+	return err
+}
+
+// measureDepartureAlone leaves out what it costs to send the change to all nodes, and to take their reports.
+func (b *largeBench) measureDepartureAlone() error {
+	if err := b.stopHollow(); err != nil {
+		return err
+	}
+	<-time.After(5 * b.calm) // the control nodes close their connections
+	var err error
+	if b.baseline, err = b.idle("baseline-alone", baselineFor); err != nil {
+		return err
+	}
+	c, err := b.mean(map[string]meshCost{}, "departure-alone", b.leaveOne)
+	if err == nil {
+		b.atMost("a departure: the leader's CPU time, while no hollow node runs", 1000*c.cpu.leader, 20, "ms",
+			c.doubt())
+	}
+	return err
+}
+
+func (b *largeBench) measureRevocation() error {
+	c, err := b.mean(b.full, "revocation", b.revocations())
+	if err == nil {
+		b.atMost("revoke user --wait: CPU time of the control nodes", c.cpu.controls, 1, "s", c.doubt())
+	}
+	return err
+}
+
+func (b *largeBench) measureNodeRevocation() error {
+	c, err := b.measure("revoke-node", func() error { return errors.Join(b.revokeNode(), b.settle(5*b.calm)) })
+	if err != nil {
+		return err
+	}
+	c = c.each(1, b.baseline)
+	b.say("  revoke node: %s", c)
+	b.atMost("revoke node --wait, with new keys: CPU time of the control nodes", c.cpu.controls, 1, "s", c.doubt())
+	return nil
+}
+
+// compareSizes divides the cost for each node at the full size by that at a tenth of it.
+func (b *largeBench) compareSizes() error {
+	if len(b.small) == 0 || len(b.full) != len(b.small) {
+		return errors.New("a figure is missing")
+	}
+	sizes := float64(b.size) / float64(b.size/10)
+	compare := func(what, name string, of func(meshCost) float64) {
+		small, full := b.small[name], b.full[name]
+		doubt := cmp.Or(small.doubt(), full.doubt())
+		if name == "idle" {
+			doubt = cmp.Or(doubt, b.doubtOfIdle(full))
+		}
+		what = fmt.Sprintf("for each node, from %d to %d: %s", b.size/10, b.size, what)
+		if of(small) <= 0 {
+			doubt = "the small mesh's figure is lost in the noise"
+		}
+		b.atMost(what, of(full)/of(small)/sizes, 1.5, "×", doubt)
+	}
+	empty := b.empty.cores()
+	compare("idle leader", "idle", func(c meshCost) float64 { return c.cores().leader - empty.leader })
+	compare("idle aggregator", "idle", func(c meshCost) float64 { return c.cores().aggregator - empty.aggregator })
+	for _, name := range []string{"join", "departure", "revocation"} {
+		compare(name+", control nodes", name, func(c meshCost) float64 { return c.cpu.controls })
+	}
+	return nil
+}
+
+func (b *largeBench) measureElection() error {
+	sentBefore, failedBefore := b.visitors.count()
+	before, began, patience := b.hollowNodes(), time.Now(), b.patience
+	b.patience = 4 * time.Minute
+	killed, err := b.killLeader()
+	b.patience = patience
+	if killed == nil {
+		return err
+	}
+	var c meshCost
+	c.count(before, b.hollowNodes())
+	b.say("  in %.0f s after the kill, hollow nodes opened %d connections to ask for their status or for a restore",
+		time.Since(began).Seconds(), c.asks)
+	sent, failed := b.visitors.count()
+	followers := "all"
+	if err != nil {
+		followers = "not all"
+	}
+	b.result("a leader is killed: nodes that follow the new one", followers, "all", err == nil)
+	b.result("a leader is killed: requests of users that fail",
+		fmt.Sprintf("%d of %d", failed-failedBefore, sent-sentBefore), "0", failed == failedBefore)
+	b.startReal(killed)
+	killed.IsReady()
+	if err = errors.Join(err, b.settle(3*b.calm)); err != nil {
+		return err
+	}
+	// Nodes now follow other control nodes than before.
+	b.baseline, err = b.idle("baseline-after-election", baselineFor)
+	return err
+}
+
+func (b *largeBench) measureRotation() error {
+	c, err := b.measure("rotation", func() error { return errors.Join(b.rotateSessionKeys(), b.settle(b.calm)) })
+	if err != nil {
+		return err
+	}
+	b.say("  the rotation: %s", c.each(1, b.baseline))
+	b.atMost("rotate all session keys", c.commits, 300, "commits", "")
+	return nil
+}

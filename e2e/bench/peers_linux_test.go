@@ -1,0 +1,282 @@
+package bench_test
+
+import (
+	"bufio"
+	"cmp"
+	"crypto/tls"
+	"crypto/x509"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"text/tabwriter"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
+)
+
+// TestPeers compares a node with other proxies, and with other nodes. All have the same certificate and
+// application, and may use all processors. They take short turns, and what counts is the CPU time of each
+// one's processes. docs/performance.md describes the method and the variables.
+func TestPeers(t *testing.T) {
+	if os.Getenv("IAPMESH_PEERS") == "" {
+		t.Skip("only make bench-peers runs it")
+	}
+	turns, err := strconv.Atoi(cmp.Or(os.Getenv("IAPMESH_TURNS"), "36"))
+	if err != nil || turns < 1 {
+		t.Fatalf("TURNS is %q: want a positive number", os.Getenv("IAPMESH_TURNS"))
+	}
+	length, err := time.ParseDuration(cmp.Or(os.Getenv("IAPMESH_TURN"), "200ms"))
+	if err != nil {
+		t.Fatalf("TURN: %v", err)
+	}
+	needsProgram(t, "h2load", "Debian's nghttp2-client")
+	application := httptest.NewServer(http.HandlerFunc(benchApplication))
+	t.Cleanup(application.Close)
+	peers := startPeers(t, os.Getenv("IAPMESH_PEERS"), application.Listener.Addr().String())
+	table := tabwriter.NewWriter(t.Output(), 0, 0, 2, ' ', 0)
+	t.Cleanup(func() { _ = table.Flush() })
+
+	t.Run("memory", func(t *testing.T) { measureMemory(t, table, peers) })
+	h2load := func(args ...string) func(*peer, *testing.T) peerLoad {
+		return func(p *peer, t *testing.T) peerLoad { return p.h2load(t, args...) }
+	}
+	for _, l := range []struct {
+		name  string
+		start func(*peer, *testing.T) peerLoad
+	}{
+		{"http1-64B", h2load("--h1", "-c32", "/bench/64")},
+		{"http1-100KB", h2load("--h1", "-c32", "/bench/100000")},
+		{"http2-64B", h2load("-c8", "-m4", "/bench/64")},
+		{"http2-100KB", h2load("-c8", "-m4", "/bench/100000")},
+		{"new-connections", (*peer).connects},
+	} {
+		t.Run(l.name, func(t *testing.T) {
+			var all []*measured
+			for _, p := range peers {
+				if p.onlyHTTP1 && strings.HasPrefix(l.name, "http2") {
+					continue
+				}
+				m := &measured{peer: p, load: l.start(p, t)}
+				m.load.run(warmUp)
+				all = append(all, m)
+			}
+			t.Log("the turns begin")
+			takeTurns(t, all, turns, length)
+			printFigures(t, table, l.name, all)
+		})
+	}
+}
+
+// printFigures prints a row for each peer, and fails if the two copies of the node differ too much.
+func printFigures(t *testing.T, table io.Writer, load string, all []*measured) {
+	t.Helper()
+	find := func(name string) *measured {
+		if i := slices.IndexFunc(all, func(m *measured) bool { return m.name == name }); i >= 0 {
+			return all[i]
+		}
+		return nil
+	}
+	base, old := cmp.Or(find("haproxy"), all[0]), find("old")
+	fmt.Fprintf(table, "\n\t\tCPU µs/request\t× %s\trequests/s\tp50 ms\tp99 ms\tMB\t", base.name)
+	if old != nil {
+		fmt.Fprint(table, "× old: CPU\taim\tp99 (aim 1)\tMB (aim 1)\t")
+	}
+	fmt.Fprintln(table)
+	for _, m := range all {
+		fmt.Fprintf(table, "%s\t%s\t%.1f\t%s\t%.0f\t%.1f\t%.1f\t%.0f\t", load, m.name, m.cpu()*1e6,
+			m.cpuComparedWith(base), m.rate(), m.percentile(50), m.percentile(99), m.memory())
+		if old != nil && m.node {
+			aim := ""
+			if strings.HasSuffix(load, "-64B") {
+				aim = map[string]string{"new": "0.88", "copy": "0.88", "after_answer": "0.72"}[m.name]
+			}
+			fmt.Fprintf(table, "%s\t%s\t%.2f\t%.2f\t", m.cpuComparedWith(old), aim,
+				m.percentile(99)/old.percentile(99), m.memory()/old.memory())
+		} else if old != nil {
+			fmt.Fprint(table, "\t\t\t\t")
+		}
+		fmt.Fprintln(table)
+	}
+	if a, b := find("new"), find("copy"); a != nil && b != nil {
+		percent := 100 * (max(a.cpu(), b.cpu())/min(a.cpu(), b.cpu()) - 1)
+		fmt.Fprintf(table, "%s: the two copies differ by %.1f %%\n", load, percent)
+		if percent >= 5 {
+			t.Errorf("two copies of one program differ by %.1f %%, want less than 5: "+
+				"stop other programs, or raise TURNS", percent)
+		}
+	}
+}
+
+// benchApplication answers /bench/N with N bytes, and accepts WebSockets.
+func benchApplication(w http.ResponseWriter, r *http.Request) {
+	if r.Header.Get("Upgrade") == "" {
+		size := strings.TrimPrefix(r.URL.Path, "/bench/")
+		n, err := strconv.Atoi(size)
+		if err != nil || n > len(benchBody) {
+			http.NotFound(w, r)
+			return
+		}
+		w.Header().Set("Content-Length", size)
+		_, _ = io.WriteString(w, benchBody[:n])
+		return
+	}
+	c, _, err := http.NewResponseController(w).Hijack()
+	if err != nil {
+		return
+	}
+	defer c.Close()
+	_, _ = io.WriteString(c, "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"+
+		"Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n")
+	_, _ = io.Copy(io.Discard, c)
+}
+
+var benchBody = strings.Repeat("x", 100_000)
+
+// peer is a proxy that is measured.
+type peer struct {
+	name      string
+	node      bool
+	onlyHTTP1 bool
+	pid       int
+	address   string
+	host      string // with the port, as in a URL
+	cookie    string
+	roots     *x509.CertPool
+}
+
+func named(name string) func(*peer) bool { return func(p *peer) bool { return p.name == name } }
+
+// sum adds up a figure of the process and its children: nginx has workers.
+func (p *peer) sum(t *testing.T, figure func(testing.TB, int) float64) float64 {
+	t.Helper()
+	children, err := os.ReadFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", p.pid))
+	if err != nil {
+		t.Fatal(err)
+	}
+	total := figure(t, p.pid)
+	for _, child := range strings.Fields(string(children)) {
+		pid, err := strconv.Atoi(child)
+		if err != nil {
+			t.Fatal(err)
+		}
+		total += figure(t, pid)
+	}
+	return total
+}
+
+// processCPUSeconds reads the process's CPU clock (clock_getcpuclockid(3)). The steps of /proc are too large
+// for a short turn.
+func processCPUSeconds(t testing.TB, pid int) float64 {
+	t.Helper()
+	var used unix.Timespec
+	if err := unix.ClockGettime(int32(^pid<<3|2), &used); err != nil {
+		t.Fatal(err)
+	}
+	return time.Duration(used.Nano()).Seconds()
+}
+
+func processMemory(t testing.TB, pid int) float64 { return harness.ProcessStatus(t, pid, "RssAnon") }
+
+// peerConn is a connection of a user.
+type peerConn struct {
+	net.Conn
+	p *peer
+}
+
+func (p *peer) dial(t testing.TB) (peerConn, error) {
+	name, _, err := net.SplitHostPort(p.host)
+	if err != nil {
+		return peerConn{}, err
+	}
+	d := tls.Dialer{Config: &tls.Config{RootCAs: p.roots, ServerName: name, NextProtos: []string{"http/1.1"},
+		MinVersion: tls.VersionTLS13}}
+	c, err := d.DialContext(t.Context(), "tcp", p.address)
+	return peerConn{c, p}, err
+}
+
+func (c peerConn) asks(path string, want int, headers string) error {
+	_, err := fmt.Fprintf(c, "GET %s HTTP/1.1\r\nHost: %s\r\nCookie: %s\r\n%s\r\n", path, c.p.host, c.p.cookie,
+		headers)
+	if err != nil {
+		return err
+	}
+	r, err := http.ReadResponse(bufio.NewReaderSize(c, 1024), nil)
+	if err != nil {
+		return err
+	}
+	defer r.Body.Close()
+	if r.StatusCode != want {
+		return fmt.Errorf("GET %s: status %d, want %d", path, r.StatusCode, want)
+	}
+	if want == http.StatusSwitchingProtocols {
+		return nil
+	}
+	_, err = io.Copy(io.Discard, r.Body)
+	return err
+}
+
+// measureMemory opens connections, each for one request, and makes them WebSockets later.
+func measureMemory(t *testing.T, table io.Writer, peers []*peer) {
+	const settled = 15 * time.Second // after which a node has given back what it no longer needs
+	n := min(2000, 8000/len(peers))  // each takes two files of this process
+	conns := make([]peerConn, n*len(peers))
+	each := func(f func(i int, p *peer) error) []float64 {
+		for k, p := range peers {
+			var wg sync.WaitGroup
+			for part := range 8 {
+				wg.Go(func() {
+					for i := k*n + part; i < (k+1)*n; i += 8 {
+						if err := f(i, p); err != nil {
+							t.Errorf("%s: %v", p.name, err)
+							return
+						}
+					}
+				})
+			}
+			wg.Wait()
+		}
+		if t.Failed() {
+			t.FailNow()
+		}
+		<-time.After(settled)
+		var kB []float64
+		for _, p := range peers {
+			kB = append(kB, p.sum(t, processMemory))
+		}
+		return kB
+	}
+	none := each(func(int, *peer) error { return nil })
+	idle := each(func(i int, p *peer) (err error) {
+		if conns[i], err = p.dial(t); err == nil {
+			t.Cleanup(func() { conns[i].Close() })
+			err = conns[i].asks("/bench/64", http.StatusOK, "")
+		}
+		return err
+	})
+	webSockets := each(func(i int, _ *peer) error {
+		return conns[i].asks("/bench/ws", http.StatusSwitchingProtocols, "Connection: Upgrade\r\nUpgrade: websocket\r\n"+
+			"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n")
+	})
+	fmt.Fprintln(table, "\t\tKB/idle connection\tKB/WebSocket\t× old: idle connection\tWebSocket\t")
+	old := slices.IndexFunc(peers, named("old"))
+	for k, p := range peers {
+		fmt.Fprintf(table, "memory\t%s\t%.1f\t%.1f\t", p.name, (idle[k]-none[k])/float64(n),
+			(webSockets[k]-none[k])/float64(n))
+		if old >= 0 && p.node {
+			fmt.Fprintf(table, "%.2f\t%.2f\t\n", (idle[k]-none[k])/(idle[old]-none[old]),
+				(webSockets[k]-none[k])/(webSockets[old]-none[old]))
+		} else {
+			fmt.Fprintln(table, "\t\t")
+		}
+	}
+}

@@ -1,0 +1,268 @@
+package bench_test
+
+import (
+	"fmt"
+	"net/http"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+	"testing"
+	"text/tabwriter"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
+	"github.com/iapmesh/iapmesh/internal/dev"
+)
+
+const (
+	scaleRoutes    = 1000
+	scaleSCIMToken = "the-scim-token-of-the-benchmark-provider"
+
+	// The targets, for the largest number of users.
+	targetGrowth = 2      // of a question about one user, from the smallest number
+	targetPage   = 1000   // ms
+	targetDiff   = 10_000 // ms
+	targetMemory = 1000   // MB
+)
+
+// userFigure is one cell of the report.
+type userFigure struct {
+	name    string
+	value   float64
+	target  float64 // 0: none
+	perUser bool    // targetGrowth applies
+}
+
+// TestUserScale measures a mesh for each number of users in IAPMESH_USERS, and fails if an answer is wrong or
+// a target is missed. See "Many users" in docs/performance.md.
+func TestUserScale(t *testing.T) {
+	var sizes []int
+	for _, text := range strings.Fields(os.Getenv("IAPMESH_USERS")) {
+		n, err := strconv.Atoi(text)
+		if err != nil || n < 1000 {
+			t.Fatalf("USERS has %q: want numbers from 1000", text)
+		}
+		sizes = append(sizes, n)
+	}
+	if len(sizes) == 0 {
+		t.Skip("only make bench-users runs it")
+	}
+	slices.Sort(sizes)
+	t.Setenv("GOGC", "") // the nodes inherit it
+
+	var columns [][]userFigure
+	for _, users := range sizes {
+		t.Run(strconv.Itoa(users), func(t *testing.T) {
+			b := startUserBench(t, users)
+			b.askAboutOneUser()
+			b.openPages()
+			b.askAboutAllUsers()
+			b.memory("peak", "VmHWM")
+			columns = append(columns, b.figures)
+		})
+	}
+	if len(columns) == len(sizes) {
+		reportUserFigures(t, sizes, columns)
+	}
+}
+
+func reportUserFigures(t *testing.T, sizes []int, columns [][]userFigure) {
+	var text strings.Builder
+	table := tabwriter.NewWriter(&text, 0, 0, 2, ' ', 0)
+	fmt.Fprint(table, "users")
+	for _, users := range sizes {
+		fmt.Fprintf(table, "\t%d", users)
+	}
+	fmt.Fprintln(table, "\ttarget")
+
+	for row, f := range columns[len(columns)-1] {
+		fmt.Fprint(table, f.name)
+		for _, column := range columns {
+			fmt.Fprintf(table, "\t%.1f", column[row].value)
+		}
+		if f.perUser {
+			f.target = targetGrowth * columns[0][row].value
+		}
+		if f.target == 0 {
+			fmt.Fprintln(table, "\t")
+			continue
+		}
+
+		fmt.Fprintf(table, "\t%.1f\n", f.target)
+		if f.value > f.target {
+			t.Errorf("%s: %.1f, want at most %.1f", f.name, f.value, f.target)
+		}
+	}
+	table.Flush()
+	t.Logf("\n%s", &text)
+}
+
+// userBench is a company whose users' sign-ins were seeded.
+type userBench struct {
+	*company
+	seeded  int
+	figures []userFigure
+}
+
+// scaleRoute varies the rules, because each kind divides the users in another way.
+func (c *company) scaleRoute(i int) string {
+	teams := fmt.Sprintf("{groups: [%s, %s, %s]}", seededTeam(i), seededTeam(i+1), seededTeam(i+2))
+	rules := []string{
+		"allow: [{groups: [dev/staff]}]",
+		"allow: [" + teams + "]",
+		"allow: [{domains: [example.com]}]\ndeny: [" + teams + "]",
+		"allow: [" + teams + ", {emails: [" + seededEmail(i) + "]}]",
+	}
+	return strings.Replace(c.Route(companyRoute(i), "/"+companyRoute(i), ""), rules[0], rules[i%len(rules)], 1)
+}
+
+func startUserBench(t *testing.T, users int) *userBench {
+	b := &userBench{company: startCompanyNodes(t, harness.Binary(t)), seeded: users}
+	b.Run("secret", "set", "scim", "--file", b.Write("scim", scaleSCIMToken))
+	resources := []string{strings.Replace(b.withConsole(), "\noidc:", "\nscim_token: {secret: scim}\noidc:", 1)}
+	for i := range scaleRoutes {
+		resources = append(resources, b.scaleRoute(i))
+	}
+	b.Run("apply", "-f", b.Write("mesh.yaml", strings.Join(resources, "---\n")), "--wait")
+
+	b.control.Stop()
+	b.seedUsers(users)
+	b.control.Start(harness.Binary(t))
+	b.IsHealthy()
+	b.prints(seededEmail(0), "get", "sessions", seededEmail(0))
+	harness.Eventually(t, harness.ReadyWithin, "the leader takes a deactivation", func() error { return b.deactivate(users - 1) })
+
+	b.add(userFigure{name: "start of the leader, ms", value: b.control.CPU().Seconds() * 1000})
+	b.memory("after its start", "VmRSS")
+	return b
+}
+
+func (b *userBench) add(f userFigure) {
+	b.T.Logf("%s: %.1f", f.name, f.value)
+	b.figures = append(b.figures, f)
+}
+
+func (b *userBench) memory(when, field string) {
+	b.add(userFigure{name: "memory of the leader, " + when + ", MB", target: targetMemory,
+		value: harness.ProcessStatus(b.T, b.control.Cmd.Process.Pid, field) * 1024 / 1e6})
+}
+
+// usedCPU is the CPU time of the control node and of all commands that have ended.
+func (b *userBench) usedCPU() time.Duration {
+	var commands syscall.Rusage
+	if err := syscall.Getrusage(syscall.RUSAGE_CHILDREN, &commands); err != nil {
+		b.T.Fatal(err)
+	}
+	return b.control.CPU() + time.Duration(commands.Utime.Nano()+commands.Stime.Nano())
+}
+
+// measure adds the median CPU time of some rounds.
+func (b *userBench) measure(f userFigure, rounds int, do func(round int)) {
+	var times []float64
+	for round := range rounds {
+		before := b.usedCPU()
+		do(round)
+		times = append(times, (b.usedCPU()-before).Seconds()*1000)
+	}
+	f.name, f.value = f.name+", ms", harness.Median(times)
+	b.add(f)
+}
+
+func (b *userBench) prints(want string, args ...string) {
+	b.T.Helper()
+	if out, err := b.Try(args...); !strings.Contains(out, want) {
+		b.T.Fatalf("iapmesh %s does not print %q: %v\n%s", strings.Join(args, " "), want, err, harness.Tail(out, 30))
+	}
+}
+
+func (b *userBench) deactivate(user int) error {
+	client := dev.Client(b.ClientConfig(b.proxies[0].Dial))
+	defer client.CloseIdleConnections()
+	r, err := http.NewRequest(http.MethodPost, "https://"+harness.MixedSignInHost+"/.iapmesh/providers/dev/scim/v2/Users",
+		strings.NewReader(fmt.Sprintf(`{"userName": %q, "active": false}`, seededEmail(user))))
+	if err != nil {
+		return err
+	}
+	r.Header.Set("Authorization", "Bearer "+scaleSCIMToken)
+
+	resp, err := client.Do(r)
+	if err != nil {
+		return err
+	}
+	defer resp.Body.Close()
+	if resp.StatusCode != http.StatusCreated {
+		return fmt.Errorf("SCIM answered %s", resp.Status)
+	}
+	return nil
+}
+
+// askAboutOneUser blocks users first, because a block gives the status more to check.
+func (b *userBench) askAboutOneUser() {
+	const rounds, blocked, deactivated = 15, 100, 200
+	b.measure(userFigure{name: "revoke user EMAIL --block", perUser: true}, rounds, func(i int) {
+		b.prints("blocked user", "revoke", "user", seededEmail(blocked+i), "--block", "--reason", "benchmark")
+	})
+	b.measure(userFigure{name: "get sessions USER", perUser: true}, rounds, func(i int) {
+		b.prints(seededEmail(i), "get", "sessions", seededEmail(i))
+	})
+	b.measure(userFigure{name: "access USER", perUser: true}, rounds, func(i int) {
+		b.prints(seededEmail(i)+" may open", "access", seededEmail(i))
+	})
+	b.measure(userFigure{name: "SCIM deactivation", perUser: true}, rounds, func(i int) {
+		if err := b.deactivate(deactivated + i); err != nil {
+			b.T.Fatal(err)
+		}
+	})
+
+	for _, user := range []int{blocked, deactivated} {
+		if _, err := b.Try("get", "sessions", seededEmail(user)); !strings.Contains(fmt.Sprint(err), "no session") {
+			b.T.Fatalf("the session of %s has not ended: %v", seededEmail(user), err)
+		}
+	}
+}
+
+func (b *userBench) openPages() {
+	b.actors = []audit.Actor{{Email: harness.UserName(0) + "@example.com"}}
+	browser, oldest := b.openConsole(), seededEmail(0)
+	for _, page := range []struct{ path, want string }{
+		{"/", "px-eu"},
+		{"/access", companyRoute(0)},
+		{"/access/route/" + companyRoute(0), oldest},
+		{"/access/user?q=" + oldest, oldest + " may open"},
+		{"/access/user?q=nobody@example.com", "No user, group or route"},
+		{"/access/providers", "OpenID Connect"},
+		{"/sessions", "users are signed in"},
+		{"/sessions?q=person000000", oldest},
+		{"/sessions/block?user=" + oldest, "Block " + oldest},
+		{"/audit", "benchmark"},
+	} {
+		b.measure(userFigure{name: "console " + page.path, target: targetPage}, 5, func(int) {
+			if body := b.bodyOf(browser.Client.Get("https://" + companyConsole + page.path)); !strings.Contains(body, page.want) {
+				b.T.Fatalf("%s lacks %q:\n%s", page.path, page.want, harness.Tail(body, 30))
+			}
+		})
+	}
+}
+
+func (b *userBench) askAboutAllUsers() {
+	last := seededEmail(b.seeded - 2)
+	for _, change := range []struct{ name, deny, want string }{
+		{"one user loses", "{emails: [" + last + "]}", "takes " + companyRoute(0) + " from 1 user"},
+		{"all users lose", "{domains: [example.com]}", fmt.Sprintf("for %d known users", b.seeded)},
+	} {
+		file := b.Write("change.yaml", b.scaleRoute(0)+"deny: ["+change.deny+"]\n")
+		b.measure(userFigure{name: "diff of one route: " + change.name, target: targetDiff}, 1, func(int) {
+			b.prints(change.want, "diff", "-f", file)
+		})
+	}
+
+	b.measure(userFigure{name: "access --route, all users"}, 1, func(int) {
+		b.prints(last, "access", "--route", companyRoute(0), "--limit", strconv.Itoa(b.seeded))
+	})
+	b.measure(userFigure{name: "get sessions --all"}, 1, func(int) {
+		b.prints(seededEmail(0), "get", "sessions", "--all")
+	})
+}

@@ -1,0 +1,267 @@
+package deploy_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log"
+	"math/rand/v2"
+	"net"
+	"net/http"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	pebbleca "github.com/letsencrypt/pebble/v2/ca"
+	"github.com/letsencrypt/pebble/v2/db"
+	"github.com/letsencrypt/pebble/v2/va"
+	"github.com/letsencrypt/pebble/v2/wfe"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
+	"github.com/iapmesh/iapmesh/internal/dev"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// replacesNothing checks a plan. It is not empty, because Moto forgets some fields.
+const replacesNothing = `terraform plan | tee /dev/stderr | grep -E 'No changes|0 to add, [0-9]+ to change, 0 to destroy'`
+
+// TestReleaseRunsInAWS applies deploy/terraform/modules/mesh with the real provider, runs the user data of its machines
+// with the real cloud-init, and follows the module's README. cloud says what stands in for AWS.
+func TestReleaseRunsInAWS(t *testing.T) {
+	t.Parallel()
+	harness.NeedsReleaseTools(t, "terraform", "aws", "jq", "ip", "losetup", "systemd-nspawn")
+	c := newCloud(t)
+	readme := readmeCommands(t)
+	c.does("terraform get && terraform apply")
+	c.does(replacesNothing)
+	c.readState()
+
+	began := time.Now()
+	control := map[string]*instance{}
+	for _, name := range []string{"eu-west-1-a", "eu-west-1-b", "us-east-1-a"} {
+		control[name] = c.bootControl(name)
+	}
+	proxies := []*instance{c.bootProxy("eu-west-1"), c.bootProxy("eu-west-1"), c.bootProxy("us-east-1")}
+	c.awaitMachines()
+	t.Logf("six machines have started and joined in %s", time.Since(began).Round(time.Second))
+	c.does(readme["Create the mesh"][0])
+	before := c.isWhole()
+
+	refused := proxies[0].does("aws secretsmanager get-secret-value --region eu-west-1 --secret-id " +
+		c.does("terraform output -json secrets | jq -r .control") + " 2>&1 >/dev/null || true")
+	if !strings.Contains(refused, "AccessDenied") {
+		t.Errorf("a proxy can read the key of control nodes: %q", refused)
+	}
+	stopOrders := sendOrders(t, c.servesUsers())
+	defer stopOrders()
+
+	t.Log("a control node gets another machine")
+	control["us-east-1-a"].stop()
+	c.does(readme["Replace a control node's machine"][0])
+	c.readState()
+	c.bootControl("us-east-1-a")
+	c.awaitMachines()
+	if after := c.isWhole(); after["us-east-1-a"] != before["us-east-1-a"] {
+		t.Error("on a new machine with the old disk, the control node is another one")
+	}
+
+	t.Log("the node that created the mesh loses its disk")
+	control["eu-west-1-a"].stop()
+	c.does(readme["Replace a control node's disk"][0])
+	c.readState()
+	c.bootControl("eu-west-1-a")
+	c.awaitMachines()
+	if after := c.isWhole(); after["eu-west-1-a"] == before["eu-west-1-a"] {
+		t.Error("with a new disk, the control node is the same")
+	}
+	c.does(readme["Replace a control node's disk"][1])
+
+	t.Log("the proxies' key is rotated, and the group replaces a proxy")
+	const readKey = `aws secretsmanager get-secret-value --secret-id "$(terraform output -json secrets | jq -r .proxies)" ` +
+		"--query VersionId"
+	old := c.does(readKey)
+	if c.does("iapmesh key rotate proxies --by-rotator --wait >/dev/null; "+readKey) == old {
+		t.Error("after a rotation, Secrets Manager has the old key")
+	}
+	c.bootProxy("us-east-1")
+	c.awaitMachines()
+	c.terminate(proxies[2])
+	if got := c.does("iapmesh describe node " + before[proxies[2].id]); !regexp.MustCompile(`\bleft\b`).MatchString(got) {
+		t.Errorf("a proxy that the group has removed has not left:\n%s", got)
+	}
+
+	t.Log("a proxy restarts")
+	c.balancerUses(proxies[0], false)
+	proxies[0].does("systemctl restart iapmesh")
+	harness.Eventually(t, machineWithin, "it is ready", func() error { return c.checkHealth(proxies[0]) })
+	if after := c.isWhole(); after[proxies[0].id] != before[proxies[0].id] {
+		t.Error("after a restart, the proxy is another node")
+	}
+	stopOrders()
+
+	c.storesKeyAsTheExampleSays()
+	c.does(replacesNothing)
+	// When a machine ends, Moto does not detach its network interface, which then cannot be deleted.
+	c.does(`terraform state list | grep aws_network_interface | xargs -d '\n' terraform state rm
+		terraform destroy -target=module.mesh`)
+	c.does("! grep -rl -e 'iap[k]_' -e 'PRIVATE KEY' --include='*.tfstate*' .")
+}
+
+// readmeCommands returns the shell commands of the module's README, by section.
+func readmeCommands(t *testing.T) map[string][]string {
+	t.Helper()
+	text, err := os.ReadFile("../deploy/terraform/modules/mesh/README.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	commands := map[string][]string{}
+	for section := range strings.SplitSeq(string(text), "\n## ") {
+		title, _, _ := strings.Cut(section, "\n")
+		for _, block := range regexp.MustCompile("(?s)```sh\n(.*?)```").FindAllStringSubmatch(section, -1) {
+			commands[title] = append(commands[title], block[1])
+		}
+	}
+	return commands
+}
+
+// isWhole waits until the mesh has one live node for each machine and no other, and three of them vote. It returns the
+// nodes' ids by name.
+func (c *cloud) isWhole() (ids map[string]string) {
+	c.t.Helper()
+	harness.Eventually(c.t, machineWithin, "the mesh is whole", func() error {
+		status, err := c.Status()
+		if err != nil {
+			return err
+		}
+		ids = map[string]string{}
+		voters := 0
+		for _, n := range status.Nodes {
+			if n.Node.State != iapmeshv1.NodeState_NODE_STATE_ACTIVE {
+				continue
+			}
+			if !n.Live {
+				return fmt.Errorf("%s is not live", n.Node.Name)
+			}
+			ids[n.Node.Name] = n.Node.Id
+			if n.Voter {
+				voters++
+			}
+		}
+		if len(ids) != len(c.running()) || voters != 3 {
+			return fmt.Errorf("it has the nodes %v, and %d vote", ids, voters)
+		}
+		return nil
+	})
+	return ids
+}
+
+// servesUsers runs an application and a CA, tells the mesh about them, and waits until all proxies have the
+// certificate. The CA believes every challenge: node/acme tests those.
+func (c *cloud) servesUsers() dev.Config {
+	c.t.Helper()
+	// A parallel test cannot use t.Setenv. No other test of the release has a CA.
+	c.must(errors.Join(os.Setenv("PEBBLE_VA_ALWAYS_VALID", "1"), os.Setenv("PEBBLE_VA_NOSLEEP", "1"),
+		os.Setenv("PEBBLE_WFE_NONCEREJECT", "0")))
+	quiet, memory := log.New(io.Discard, "", 0), db.NewMemoryStore()
+	issuer := pebbleca.New(quiet, memory, "", "ecdsa", 0, 1, map[string]pebbleca.Profile{"default": {ValidityPeriod: 86400}})
+	front := wfe.New(quiet, memory, va.New(quiet, 80, 443, false, "", memory), issuer, nil, false, false, 1, 1)
+	c.serve(c.office, 14000, front.Handler(), "downloads.example.com")
+	c.serve(c.office, 8080, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		<-time.After(100 * time.Millisecond) // so that requests are always under way
+		_, _ = io.Copy(w, r.Body)
+	}))
+	harness.WriteFile(c.t, filepath.Join(c.Dir, "mesh.yaml"), `
+{kind: Settings, name: mesh, issuer: 'https://apps.example.com', sign_in_host: auth.example.com,
+  acme: {directory_url: 'https://downloads.example.com:14000/dir'}}
+---
+{kind: Route, name: app, hosts: [apps.example.com], upstreams: [{url: 'http://`+officeAddress+`:8080'}], allow: [{anyone: true}]}`)
+	c.does("iapmesh apply --wait -f mesh.yaml")
+
+	users := dev.Config{CA: c.authority.Pool().Clone(), Dial: c.dialBalancer, Timeout: harness.RequestWithin}
+	users.CA.AddCert(issuer.GetRootCert(0).Cert)
+	for _, m := range c.targets() {
+		one := users
+		one.Dial = func(ctx context.Context, _, _ string) (net.Conn, error) { return c.connect(ctx, m, 443, proxyHeader) }
+		harness.Eventually(c.t, machineWithin, m.id+" has a certificate", func() error { return getsOK(one, "https://apps.example.com/") })
+	}
+	return users
+}
+
+// storesKeyAsTheExampleSays applies the one example of the provider that needs AWS, with the released provider.
+func (c *cloud) storesKeyAsTheExampleSays() {
+	c.t.Helper()
+	examples, err := filepath.Abs(filepath.Join(providerDir, "examples"))
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	c.does(`mkdir example && cd example
+		cp ` + examples + `/provider/provider.tf ` + examples + `/resources/iapmesh_provisioning_key/resource-stored.tf .
+		iapmesh admin issue terraform --profile-out production
+		for version in 1 2; do
+			terraform apply -var key_version=$version
+			terraform plan -detailed-exitcode -var key_version=$version
+			(umask 077; aws secretsmanager get-secret-value --secret-id iapmesh/batch --query SecretString --output text >../batch.key)
+			iapmesh check --key-file ../batch.key | grep -F "$(jq -r '.resources[] | select(.type == "iapmesh_provisioning_key") |
+				.instances[0].attributes.id' terraform.tfstate)"
+		done`)
+}
+
+// PROXY headers of version 2: for a user, and for a health check.
+const (
+	proxyHeader  = "\r\n\r\n\x00\r\nQUIT\n\x21\x11\x00\x0c\xcb\x00\x71\x07\x0a\x00\x00\x01\xc7\x38\x01\xbb"
+	healthHeader = "\r\n\r\n\x00\r\nQUIT\n\x20\x00\x00\x00"
+)
+
+// connect connects as the load balancer of the machine's region does.
+func (c *cloud) connect(ctx context.Context, m *instance, port int, header string) (net.Conn, error) {
+	conn, err := c.network.Host(m.region).Dial(ctx, "tcp", fmt.Sprintf("%s:%d", m.host.Address(), port))
+	if err == nil {
+		_, err = io.WriteString(conn, header)
+	}
+	return conn, err
+}
+
+func (c *cloud) checkHealth(m *instance) error {
+	dial := func(ctx context.Context, _, _ string) (net.Conn, error) { return c.connect(ctx, m, 9464, healthHeader) }
+	return getsOK(dev.Config{Dial: dial, Timeout: harness.RequestWithin}, "http://target/readyz")
+}
+
+func getsOK(config dev.Config, url string) error {
+	client := dev.Client(config)
+	defer client.CloseIdleConnections()
+	answer, err := client.Get(url)
+	if err != nil {
+		return err
+	}
+	defer answer.Body.Close()
+	if why, _ := io.ReadAll(answer.Body); answer.StatusCode != http.StatusOK {
+		return fmt.Errorf("%s: %.300s", answer.Status, why)
+	}
+	return nil
+}
+
+// balancerUses changes to which machines new connections go. Those that are open stay where they are.
+func (c *cloud) balancerUses(m *instance, uses bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	m.target = uses
+}
+
+func (c *cloud) targets() []*instance {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return slices.DeleteFunc(slices.Clone(c.instances), func(m *instance) bool { return !m.target })
+}
+
+func (c *cloud) dialBalancer(ctx context.Context, _, _ string) (net.Conn, error) {
+	targets := c.targets()
+	if len(targets) == 0 {
+		return nil, errors.New("the load balancer has no target")
+	}
+	return c.connect(ctx, targets[rand.N(len(targets))], 443, proxyHeader)
+}

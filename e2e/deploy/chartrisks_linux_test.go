@@ -1,0 +1,150 @@
+package deploy_test
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
+)
+
+// withPods begins a script that plays the controllers. "ready POD..." leaves only these pods, which are
+// ready. "claim POD" creates its claim.
+const withPods = `
+ready() {
+	kubectl delete pods --all >&2
+	for name; do
+		kubectl get statefulset mesh -o json | jq --arg name $name '{apiVersion: "v1", kind: "Pod",
+			metadata: {name: $name}, spec: (.spec.template.spec | .volumes += [{name: "data", emptyDir: {}}])}' |
+			kubectl create -f -
+		kubectl patch pod $name --subresource=status \
+			-p '{"status": {"conditions": [{"type": "Ready", "status": "True"}]}}'
+	done
+}
+claim() {
+	kubectl create -f - <<<"---
+{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data-$1},
+ spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}"
+}
+`
+
+const chartUpgrade = "helm upgrade mesh -f values.yaml " + chart
+
+// TestReleaseChartValues needs only an API server, as TestChart does, but takes too long for make e2e.
+func TestReleaseChartValues(t *testing.T) {
+	t.Parallel()
+	harness.NeedsReleaseTools(t)
+	cluster := harness.StartKubeAPI(t)
+	for name, test := range map[string]func(*harness.KubeCluster){
+		"the usual values":                      chartTakesTheUsualValues,
+		"upgrades keep the quorum":              chartKeepsTheQuorum,
+		"upgrades keep disks and the audit log": chartKeepsDisksAndAuditLog,
+		"upgrades keep etcd and sites":          chartKeepsEtcdAndSites,
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			test(cluster.NewNamespace(t))
+		})
+	}
+}
+
+// installsCreatedMesh installs a release whose Job has done its work.
+func installsCreatedMesh(k *harness.KubeCluster, values string) {
+	k.T.Helper()
+	k.Write("values.yaml", values)
+	k.Does(`kubectl create secret generic mesh-created --from-literal=trust_domain=mesh.example.com
+		kubectl create secret generic iapmesh-join
+		helm install mesh -f values.yaml ` + chart)
+}
+
+// refusesUpgrade wants each of the reasons, and no other, for values that are written as for --set.
+func refusesUpgrade(k *harness.KubeCluster, set string, reasons ...string) {
+	k.T.Helper()
+	out, err := k.Try(chartUpgrade + " --set '" + set + "' 2>&1")
+	if err == nil {
+		k.T.Fatalf("%s: the chart accepts this", set)
+	}
+	if strings.Count(out, "\n- ") != len(reasons) {
+		k.T.Errorf("%s: want %d reasons: %s", set, len(reasons), out)
+	}
+	for _, reason := range reasons {
+		if !strings.Contains(out, reason) {
+			k.T.Errorf("%s: want %q: %s", set, reason, out)
+		}
+	}
+}
+
+func chartKeepsDisksAndAuditLog(k *harness.KubeCluster) {
+	installsCreatedMesh(k, createValues+`aggregator: {replicas: 2}
+config: {audit: {bucket: {url: "s3://logs", region: eu-west-1}}}`)
+	const objects = "kubectl get statefulsets,configmaps -o jsonpath='{.items[*].metadata.resourceVersion}'"
+	before := k.Does(objects)
+	for set, reasons := range map[string][]string{
+		"aggregator.enabled=false,roles={control,proxy,aggregator}": {"mesh-aggregator would stop"},
+		"aggregator.replicas=1":                {"only copy of audit records"},
+		"config.audit.bucket.url=":             {"has the audit log in s3://logs"},
+		"config.audit.bucket.url=s3://other":   {"has the audit log in s3://logs"},
+		"roles={control}":                      {"only aggregator can be added"},
+		"config.store.engine=etcd":             {"store migrate"},
+		"region=us-east":                       {"nodes of mesh would", "nodes of mesh-aggregator would"},
+		"config.seal={awskms://alias/a}":       {"of mesh stays", "of mesh-aggregator stays"},
+		"podSecurityContext.fsGroup=2000":      {"of mesh are for runAsUser 65532", "and fsGroup 2000"},
+		"securityContext.runAsUser=1000680000": {"of mesh-aggregator are", "With runAsUser 1000680000"},
+	} {
+		refusesUpgrade(k, set, reasons...)
+	}
+	if k.Does(objects) != before {
+		k.T.Error("a refused upgrade has changed objects")
+	}
+	k.Does(chartUpgrade + " --set 'roles={proxy,control,aggregator}," +
+		"config.seal={awskms://alias/a,file:///var/lib/iapmesh/node/seal.key}'")
+	refusesUpgrade(k, "roles={control,proxy}", "the only copy of the audit log", "mesh has the audit log in")
+
+	// The error says how to accept. Values that still have this number accept nothing later.
+	out, _ := k.Try(chartUpgrade + " 2>&1")
+	_, accept, _ := strings.Cut(out, "for this upgrade only: ")
+	k.Does(chartUpgrade + " " + accept)
+	k.Refuses(chartUpgrade+" --reuse-values --set aggregator.replicas=1", "acceptRisksOfRevision=4")
+	k.Does("helm uninstall mesh")
+}
+
+func chartKeepsEtcdAndSites(k *harness.KubeCluster) {
+	installsCreatedMesh(k, chartValues+"config: {store: {engine: etcd, endpoints: [a, b]}}")
+	refusesUpgrade(k, "config.store.endpoints={c}", "store migrate")
+	refusesUpgrade(k, "config.store.prefix=/other/", "store migrate")
+	k.Does(chartUpgrade + " --set 'replicas=1,config.store.endpoints={b,c}'; helm uninstall mesh")
+
+	k.Write("values.yaml", "{image: iapmesh, region: plant, roles: [proxy], entrance: sites.example.com}")
+	k.Does("helm install mesh -f values.yaml --set dialOut=true " + chart)
+	refusesUpgrade(k, "acme.enabled=true", "dialOut: it cannot change")
+	k.Does(chartUpgrade + " --set dialOut=true,replicas=1")
+}
+
+func chartKeepsTheQuorum(k *harness.KubeCluster) {
+	// A release that joins cannot know that other regions have enough control nodes.
+	installsCreatedMesh(k, chartValues+"join: {addresses: ['control.mesh.example.com:7443']}")
+	allows := func(set string) {
+		k.T.Helper()
+		k.Does(chartUpgrade + " --dry-run=server --set " + set)
+	}
+	refusesUpgrade(k, "replicas=1", "without 2 of its 3 control nodes")
+	allows("image=next") // no pod is ready, so this may be the repair
+
+	k.Does(withPods + "ready mesh-0 mesh-1 mesh-2")
+	allows("image=next")
+	allows("replicas=2")
+	refusesUpgrade(k, "replicas=2,image=next", "an upgrade that changes nothing else")
+
+	k.Does("kubectl delete pod mesh-2")
+	allows("image=next") // Kubernetes begins with the pod that is down
+
+	k.Does(withPods + "ready mesh-1 mesh-2")
+	refusesUpgrade(k, "image=next", "First repair mesh-0")
+	refusesUpgrade(k, "replicas=2", "First repair mesh-0")
+	allows("replicas=5,service.type=NodePort") // no pod restarts
+
+	k.Does(withPods + "ready; claim mesh-3; claim mesh-4")
+	refusesUpgrade(k, "replicas=2", "This counts mesh-3, mesh-4")
+	k.Does("kubectl delete pvc --all --wait=false; " + chartUpgrade + " --set replicas=2")
+	refusesUpgrade(k, "replicas=1", "iapmesh control transfer mesh-0")
+	k.Does(chartUpgrade + " --set replicas=1,acceptRisksOfRevision=3")
+}

@@ -1,0 +1,265 @@
+package deploy_test
+
+import (
+	"cmp"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
+	"github.com/iapmesh/iapmesh/internal/dev"
+	"github.com/iapmesh/iapmesh/internal/dev/app"
+	"github.com/iapmesh/iapmesh/internal/dev/ca"
+	"github.com/iapmesh/iapmesh/internal/dev/idp"
+	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
+)
+
+// soonSignedIn is the longest time from the first command of docs/install.md to a user who is signed in.
+const soonSignedIn = 3 * time.Minute
+
+var (
+	guideFile     = regexp.MustCompile("(?ms)^```yaml\n# (\\S+)\n.*?^```$")
+	guideCommands = regexp.MustCompile("(?ms)^```sh\n(.*?)^```$")
+	guideAnswer   = regexp.MustCompile("(?m)^\\| ([A-Z][^|]*) \\| `([^`]+)` \\| `--")
+)
+
+// newcomer follows docs/install.md. The identity provider and the application are those of the test.
+type newcomer struct {
+	t         *testing.T
+	dir       string // where the commands run
+	authority *ca.Authority
+	user      dev.User
+	// Where the guide has example.com and port 443. Empty: the same.
+	domain, port string
+	answers      []harness.Exchange // to the questions of setup
+}
+
+func (n *newcomer) host(name string) string { return name + "." + cmp.Or(n.domain, "example.com") }
+
+func (n *newcomer) origin(name string) string {
+	return strings.TrimSuffix("https://"+n.host(name)+":"+n.port, ":")
+}
+
+// prepares puts what the guide asks for into the directory, and returns the guide's commands by section. The node
+// reaches the identity provider and the application, which listen here, at an address.
+func (n *newcomer) prepares(listen func() (net.Listener, error), address string) (commands map[string]string) {
+	n.t.Helper()
+	guide, err := os.ReadFile("../docs/install.md")
+	if err != nil {
+		n.t.Fatal(err)
+	}
+	if n.authority, err = ca.Open(n.t.TempDir(), cmp.Or(n.domain, "example.com"), "10.0.0.0/8"); err != nil {
+		n.t.Fatal(err)
+	}
+	ssoHost := "sso.example.com"
+	if n.domain != "" { // the node cannot resolve its names
+		ssoHost = address
+	}
+	leaf, err := n.authority.Leaf(ssoHost)
+	sso, err2 := listen()
+	application, err3 := listen()
+	if err := errors.Join(err, err2, err3); err != nil {
+		n.t.Fatal(err)
+	}
+	_, port, _ := net.SplitHostPort(sso.Addr().String())
+	issuer := "https://" + net.JoinHostPort(ssoHost, port)
+	provider, err := idp.New(idp.Config{Issuer: issuer, ClientID: "iapmesh", ClientSecret: "the-secret",
+		RedirectURIs: []string{n.origin("auth") + "/.iapmesh/callback"}})
+	if err != nil {
+		n.t.Fatal(err)
+	}
+	n.user = provider.Users()[0]
+	n.serves(sso, &tls.Config{Certificates: []tls.Certificate{leaf}}, provider.Handler())
+	n.serves(application, nil, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Header.Get(app.AssertionHeader) != "" {
+			_, _ = w.Write([]byte("the application"))
+		}
+	}))
+
+	_, port, _ = net.SplitHostPort(application.Addr().String())
+	here := strings.NewReplacer("https://sso.example.com", issuer, "10.0.0.5:8080", net.JoinHostPort(address, port),
+		"app.example.com", n.host("app"), "auth.example.com", n.host("auth"))
+	firstNode, _, _ := strings.Cut(string(guide), threeRegionsHeading)
+	for _, m := range guideAnswer.FindAllStringSubmatch(firstNode, -1) {
+		n.answers = append(n.answers, harness.Exchange{Prompt: m[1], Answer: here.Replace(m[2])})
+	}
+	files := map[string]string{"client.txt": "the-secret\n"}
+	for _, m := range guideFile.FindAllStringSubmatch(string(guide), -1) {
+		_, text, _ := strings.Cut(strings.TrimSuffix(m[0], "```"), "\n")
+		files[m[1]] = here.Replace(text)
+	}
+	for name, text := range files {
+		err = errors.Join(err, os.WriteFile(filepath.Join(n.dir, name), []byte(text), 0o600))
+	}
+	cert, key, err2 := n.authority.WriteLeaf(n.dir, "apps", n.host("app"), n.host("auth"))
+	if err := errors.Join(err, err2, os.Rename(cert, filepath.Join(n.dir, "apps.crt")),
+		os.Rename(key, filepath.Join(n.dir, "apps.key"))); err != nil {
+		n.t.Fatal(err)
+	}
+	commands = map[string]string{}
+	for section := range strings.SplitSeq(string(guide), "\n## ") {
+		if m := guideCommands.FindStringSubmatch(section); m != nil {
+			title, _, _ := strings.Cut(section, "\n")
+			commands[title] = m[1]
+		}
+	}
+	return commands
+}
+
+func (n *newcomer) getsRelease() {
+	n.t.Helper()
+	if err := harness.Exec("cp", "-r", os.Getenv("IAPMESH_RELEASE"), filepath.Join(n.dir, "dist")); err != nil {
+		n.t.Fatal(err)
+	}
+}
+
+func (n *newcomer) serves(l net.Listener, secure *tls.Config, h http.Handler) {
+	s := httptest.NewUnstartedServer(h)
+	_ = s.Listener.Close()
+	s.Listener, s.TLS = l, secure
+	if secure != nil {
+		s.StartTLS()
+	} else {
+		s.Start()
+	}
+	n.t.Cleanup(s.Close)
+}
+
+// signsIn opens the application, and says how long it took from the first command on.
+func (n *newcomer) signsIn(config dev.Config, since time.Time) {
+	n.t.Helper()
+	config.CA, config.Timeout = n.authority.Pool(), harness.RequestWithin
+	config.Hosts = map[string]string{}
+	for _, name := range []string{"app", "auth", "sso"} {
+		config.Hosts[n.host(name)] = "127.0.0.1"
+	}
+	browser := dev.NewBrowser(config)
+	defer browser.Client.CloseIdleConnections()
+	start := n.origin("app") + "/"
+	harness.Eventually(n.t, time.Minute, "the node leads to the provider", func() error {
+		page, err := browser.Get(n.t.Context(), start)
+		if err != nil {
+			return err
+		}
+		if a, err := harness.ReadAnswer(page); err != nil || a.Status != http.StatusOK {
+			return errors.Join(err, fmt.Errorf("status %d", a.Status))
+		}
+		return nil
+	})
+	page, err := browser.SignIn(n.t.Context(), start, n.user.Username, n.user.Password)
+	if err != nil {
+		n.t.Fatal(err)
+	}
+	defer page.Body.Close()
+	if a, err := harness.ReadAnswer(page); err != nil || a.URL != start || string(a.Body) != "the application" {
+		n.t.Fatalf("arrived at %s: %d %s, %v", a.URL, a.Status, a.Body, err)
+	}
+	took := time.Since(since)
+	n.t.Logf("from the first command to a user who is signed in: %s", took.Round(100*time.Millisecond))
+	if took > soonSignedIn {
+		n.t.Errorf("want at most %s", soonSignedIn)
+	}
+}
+
+// TestReleaseInstallsPackage follows the guide on a Debian that has nothing but systemd.
+func TestReleaseInstallsPackage(t *testing.T) {
+	harness.NeedsReleaseTools(t)
+	m := bootDebian(t, os.Getenv("IAPMESH_DEBIAN"))
+	host, err := hosts.Open("/proc/" + m.init + "/ns/net")
+	if err != nil {
+		t.Fatal(err)
+	}
+	n := &newcomer{t: t, dir: filepath.Join(m.root, "root")}
+	commands := n.prepares(func() (net.Listener, error) { return host.Listen(0) }, "127.0.0.1")
+	n.getsRelease()
+	m.write("etc/hosts", []byte("127.0.0.1 localhost sso.example.com app.example.com auth.example.com\n"))
+	m.does("mkdir -p /etc/ssl/certs")
+	m.write("etc/ssl/certs/ca-certificates.crt", n.authority.CertPEM())
+
+	began := time.Now()
+	if count := strings.Count(commands["Package"], "\n"); count != 3 {
+		t.Errorf("the guide has %d commands, want 3", count)
+	}
+	// With this umask, only what setup grants on purpose can be read by the service.
+	terminal := harness.OpenTerminal(t, exec.Command("nsenter", "-t", m.init, "-a", "sh", "-ec",
+		"cd /root; export HOME=/root; umask 077\n"+commands["Package"]))
+	terminal.Answers(n.answers...)
+	if shown := terminal.Ends(0); !strings.Contains(shown, "Start the node:  systemctl enable --now iapmesh") {
+		t.Errorf("setup does not name the service:\n%s", shown)
+	}
+	n.signsIn(dev.Config{Dial: host.Dial}, began)
+	harness.Eventually(t, time.Minute, "the leader knows of the sign-in", func() error {
+		if got := m.does("HOME=/root iapmesh get sessions"); !strings.Contains(got, n.user.Username) {
+			return fmt.Errorf("sessions: %s", got)
+		}
+		return nil
+	})
+	want := "root:iapmesh 640 tls.key\nroot:root 644 node.yaml.example"
+	if got := m.does("cd /etc/iapmesh; stat -c '%U:%G %a %n' tls.key node.yaml.example; " +
+		"find /var/lib/iapmesh ! -user iapmesh -o -perm /077"); got != want {
+		t.Errorf("owners and modes:\n%s\nwant\n%s", got, want)
+	}
+}
+
+// containersConf lets Podman run where limits and cgroups cannot be changed, as in CI. Containers find the identity
+// provider at the address of this machine, and trust its certificate.
+const containersConf = `
+[containers]
+base_hosts_file = "DIR/hosts"
+default_ulimits = ["nofile=1024:4096", "nproc=1024:4096"]
+volumes = ["DIR/ca.pem:/etc/ssl/certs/ca-certificates.crt:ro"]
+[engine]
+cgroup_manager = "cgroupfs"
+events_logger = "file"
+runtime = "runc"
+volume_path = "DIR/volumes"
+`
+
+// TestReleaseInstallsContainer follows the guide with Podman.
+func TestReleaseInstallsContainer(t *testing.T) {
+	harness.NeedsReleaseTools(t, "podman", "runc")
+	n := &newcomer{t: t, dir: t.TempDir()}
+	const gateway = "10.88.0.1" // of Podman's network
+	commands := n.prepares(func() (net.Listener, error) { return net.Listen("tcp4", ":0") }, gateway)
+	n.getsRelease()
+	for name, text := range map[string]string{
+		"hosts": gateway + " sso.example.com\n", "ca.pem": string(n.authority.CertPEM()),
+		"containers.conf": strings.ReplaceAll(containersConf, "DIR", n.dir),
+		"storage.conf":    fmt.Sprintf("[storage]\ndriver = \"vfs\"\ngraphroot = \"%s/images\"\nrunroot = \"%[1]s/run\"\n", n.dir),
+	} {
+		if err := os.WriteFile(filepath.Join(n.dir, name), []byte(text), 0o644); err != nil {
+			t.Fatal(err)
+		}
+	}
+	shell := func(script string) string {
+		t.Helper()
+		cmd := exec.Command("sh", "-ec", script)
+		cmd.Dir = n.dir
+		cmd.Env = append(os.Environ(), "CONTAINERS_CONF="+n.dir+"/containers.conf", "CONTAINERS_STORAGE_CONF="+n.dir+"/storage.conf")
+		out, err := cmd.CombinedOutput()
+		if err != nil {
+			t.Errorf("%s: %v: %s", script, err, out)
+		}
+		return string(out)
+	}
+	defer func() {
+		if t.Failed() {
+			t.Log(shell("podman logs --tail 20 iapmesh"))
+		}
+		shell("podman rm --force --volumes --time 0 iapmesh")
+	}()
+
+	began := time.Now()
+	shell(commands["Container"])
+	n.signsIn(dev.Config{}, began)
+}

@@ -1,0 +1,81 @@
+package deploy_test
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
+	"github.com/iapmesh/iapmesh/keyring"
+)
+
+// A leader of 0.3 would ignore the rule, and admit whoever has the key.
+func TestOldNodeNeverLeadsWithAKeyThatDemandsAToken(t *testing.T) {
+	t.Parallel()
+	old := harness.Release03(t)
+	rule := []string{"--issuer", "https://oidc.example.com", "--claim", "sub=pod"}
+	issue := append([]string{"key", "issue", "--name", "pods", "--grant", "proxy"}, rule...)
+	refusesToStart := func(m *harness.MixedMesh, n *harness.MixedNode) {
+		t.Helper()
+		n.Stop()
+		harness.Says(m.By(old), true, "join-tokens", "run", "--config", n.Config)
+	}
+
+	m, n := harness.StartControlNode(t, old)
+	admin := m.By(harness.Binary(t))
+	harness.Says(admin, true, "the leader's release does not know --issuer", issue...)
+	if keys := admin.Run("get", "keys", "--all"); strings.Contains(keys, "pods") {
+		t.Errorf("it has issued a key:\n%s", keys)
+	}
+	n.Restart(harness.Binary(t))
+	harness.Says(admin, false, "iapj_", issue...) // once the node has reported its features
+	refusesToStart(m, n)
+
+	refusesToStart(harness.StartControlNode(t, harness.Binary(t), append(rule, harness.JoinableBy("0.3"))...))
+}
+
+func TestTerraformKeepsAKeyThatDemandsAToken(t *testing.T) {
+	t.Parallel()
+	m, _ := harness.StartControlNode(t, harness.Binary(t))
+	admin := m.By(harness.Binary(t))
+	tf := newTerraform(t, append(m.Env, "IAPMESH_PROFILE="+m.Profile))
+	tf.secrets = []string{"iapk_"}
+	harness.WriteFile(t, filepath.Join(tf.dir, "provider.tf"),
+		"terraform {\n  required_providers {\n    iapmesh = { source = \"iapmesh/iapmesh\" }\n  }\n}\n")
+	example := tf.addExamples("resource-token.tf")[0]
+	keyInForce := func() string {
+		t.Helper()
+		text, err := tf.try("output", "-raw", "join_key")
+		key, errKey := keyring.ParseSecret(text)
+		if err != nil || errKey != nil || !key.IsPublic() {
+			t.Fatalf("the output %q: %v, %v", text, err, errKey)
+		}
+		got := strings.Join(strings.Fields(admin.Run("describe", "key", key.ID())), " ")
+		if !strings.Contains(got, "state active") || !strings.Contains(got, "sub=system:serviceaccount:mesh:iapmesh") {
+			t.Errorf("the key in the state: %s", got)
+		}
+		return key.ID()
+	}
+	tf.run("init")
+	harness.ReplaceInFile(t, example, `"https://oidc.example.com"`, `""`)
+	tf.refuses("plan", "must be an https URL")
+	harness.ReplaceInFile(t, example, `""`, `"https://oidc.example.com"`)
+	tf.run("apply -auto-approve", "1 added", "iapmesh:join:pods@mesh.test")
+	first := keyInForce()
+
+	admin.Run("key", "rotate", "pods")
+	tf.run("plan -detailed-exitcode", "No changes", "was rotated without Terraform")
+	harness.ReplaceInFile(t, example, "key_wo_version = 1", "key_wo_version = 2")
+	tf.run("apply -auto-approve", "0 added, 1 changed")
+	if keyInForce() == first {
+		t.Error("the key is the same")
+	}
+
+	if err := os.Remove(filepath.Join(tf.dir, "terraform.tfstate")); err != nil {
+		t.Fatal(err)
+	}
+	harness.ReplaceInFile(t, example, "key_wo_version = 2", "key_wo_version = 1")
+	tf.run("import iapmesh_provisioning_key.pods pods")
+	tf.run("plan -detailed-exitcode", "No changes")
+}

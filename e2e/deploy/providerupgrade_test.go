@@ -1,0 +1,67 @@
+package deploy_test
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
+)
+
+// handedOverKey stands for the example that also needs AWS.
+const handedOverKey = `
+ephemeral "iapmesh_provisioning_key" "handed_over" {}
+
+resource "iapmesh_provisioning_key" "handed_over" {
+  name           = "handed-over"
+  grants         = ["proxy"]
+  max_uses       = 20
+  ttl            = "72h"
+  key_wo         = ephemeral.iapmesh_provisioning_key.handed_over.key
+  key_wo_version = 1
+}
+`
+
+// TestTerraformStateOfRelease applies the examples of the newest release with the provider of that release.
+// Neither that provider nor the current one may then find anything to do.
+func TestTerraformStateOfRelease(t *testing.T) {
+	t.Parallel()
+	program := harness.Released(t)
+	examples := filepath.Join(filepath.Dir(program), "../src/cmd/terraform-provider-iapmesh/examples")
+	m := harness.StartMesh(t)
+	m.Run("admin", "issue", "terraform", "--profile-out", "production") // the name in the examples
+	m.Run("delete", "route", "billing")                                 // of the development mesh: an example has the same name
+
+	current := newTerraform(t, append(m.Env, "TF_VAR_shop_client_secret=s3cret"))
+	released := current.released(program)
+
+	files, err := filepath.Glob(filepath.Join(examples, "*", "*", "*.tf"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, file := range append(files, filepath.Join(examples, "provider/provider.tf")) {
+		text, err := os.ReadFile(file)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if !strings.HasPrefix(filepath.Base(file), "import") && !strings.Contains(string(text), `resource "aws_`) {
+			name := filepath.Base(filepath.Dir(file)) + "-" + filepath.Base(file)
+			harness.WriteFile(t, filepath.Join(current.dir, name), withOwnUpstreams(t, string(text)))
+		}
+	}
+	harness.WriteFile(t, filepath.Join(current.dir, "handed-over.tf"), handedOverKey)
+	// The node that rotates a key in an example.
+	rotate := filepath.Join(m.Dir, "rotate.yaml")
+	harness.WriteFile(t, rotate, fmt.Sprintf("rotate: [{key: eu-west-proxies, secret_store: {file: %q}}]\n",
+		filepath.Join(m.Dir, "stored.key")))
+	harness.JoinFourthNode(t, m, "--config", rotate)
+	harness.ReplaceInFile(t, filepath.Join(current.dir, "iapmesh_provisioning_key-resource-rotated.tf"), `"ctl-1"`, `"eu-west-2"`)
+
+	released.run("import iapmesh_settings.mesh mesh")
+	released.run("apply -auto-approve", "Provider development overrides", "added, 1 changed")
+	released.run("plan -detailed-exitcode", "No changes")
+	current.run("init", "Installed iapmesh/iapmesh")
+	current.run("plan -detailed-exitcode", "No changes")
+}

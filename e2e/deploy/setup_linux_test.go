@@ -1,0 +1,78 @@
+package deploy_test
+
+import (
+	"errors"
+	"net"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
+	"github.com/iapmesh/iapmesh/internal/dev"
+)
+
+// TestSetupInATerminal answers as docs/install.md does, with directories and ports of its own. The user gives
+// up once, and mistypes the client ID.
+func TestSetupInATerminal(t *testing.T) {
+	t.Parallel()
+	proxy := harness.FreeAddress(t)
+	n := &newcomer{t: t, dir: t.TempDir(), domain: "example.localhost"}
+	_, n.port, _ = net.SplitHostPort(proxy)
+	n.prepares(func() (net.Listener, error) { return net.Listen("tcp4", "127.0.0.1:0") }, "127.0.0.1")
+	iapmesh := func(args ...string) *exec.Cmd {
+		cmd := exec.Command(harness.Binary(t), args...)
+		cmd.Dir, cmd.Env = n.dir, []string{"HOME=" + n.dir, "SSL_CERT_FILE=" + n.authority.CertFile(), "NO_COLOR=1"}
+		return cmd
+	}
+	setup := []string{"setup", "--config-dir", "etc", "--data-dir", "data", "--listen-proxy", proxy,
+		"--listen-mesh", harness.FreeAddress(t), "--listen-ops", harness.FreeAddress(t)}
+	secret := slices.IndexFunc(n.answers, func(e harness.Exchange) bool { return e.Prompt == "Client secret" })
+
+	first := harness.OpenTerminal(t, iapmesh(setup...))
+	first.Answers(n.answers[:secret]...)
+	first.Awaits("Client secret")
+	first.Types("\x03")
+	first.Ends(1)
+	if mode, err := unix.IoctlGetTermios(int(first.Keys.Fd()), unix.TCGETS); err != nil || mode.Lflag&unix.ECHO == 0 {
+		t.Errorf("after Ctrl-C, the terminal does not show what is typed: %v", err)
+	}
+
+	began := time.Now()
+	second := harness.OpenTerminal(t, iapmesh(setup...))
+	second.Answers(slices.Insert(slices.Clone(n.answers), secret-1,
+		harness.Exchange{Prompt: "Client ID", Answer: "iapmush"}, harness.Exchange{Prompt: "Go on all the same?", Answer: ""})...)
+	shown := second.Ends(0)
+	for text, want := range map[string]bool{
+		n.origin("auth") + "/.iapmesh/callback": true, "check the client ID": true, "Then open:       " + n.origin("app"): true,
+		"Nothing renews them": true, "within 90 days": true, "iapmesh doctor": true,
+		"the-secret": false, "warning": false,
+	} {
+		if strings.Contains(shown, text) != want {
+			t.Errorf("the terminal shows %q: %t, want %t", text, !want, want)
+		}
+	}
+
+	_, start, _ := strings.Cut(shown, "Start the node:  iapmesh ")
+	start, _, _ = strings.Cut(start, "\r")
+	harness.OpenTerminal(t, iapmesh(strings.Fields(start)...))
+	n.signsIn(dev.Config{}, began)
+	harness.Eventually(t, time.Minute, "the audit log has the user", func() error {
+		out, err := iapmesh("audit", "query").CombinedOutput()
+		if err != nil || !strings.Contains(string(out), n.user.Username) {
+			return errors.Join(err, errors.New(string(out)))
+		}
+		return nil
+	})
+	if out, err := iapmesh("diff", "-f", filepath.Join("etc", "mesh.yaml"), "--requests", "0", "-o", "json").
+		Output(); err != nil || strings.Count(string(out), `"unchanged"`) != 3 {
+		t.Errorf("mesh.yaml is not what is in force: %v: %s", err, out)
+	}
+	if out, err := iapmesh(setup...).CombinedOutput(); err == nil || !strings.Contains(string(out), "is not empty") {
+		t.Errorf("a second setup: %v: %s", err, out)
+	}
+}

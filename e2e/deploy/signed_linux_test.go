@@ -1,0 +1,246 @@
+package deploy_test
+
+import (
+	"bytes"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
+)
+
+// publisher is a maintainer who follows "Publishing" in CONTRIBUTING.md.
+type publisher struct {
+	t    *testing.T
+	home string // has signing-key.asc and passphrase
+}
+
+// signedRelease is a copy of a release, with what a key adds.
+type signedRelease struct {
+	dir string
+	// The same version, as Helm and Terraform write it, and as apt and dnf do.
+	semantic, packaged string
+}
+
+// TestReleaseIsSigned makes a key, signs the previous release and then this one, and installs them as the
+// docs say. Each client runs on a machine without a route out.
+func TestReleaseIsSigned(t *testing.T) {
+	harness.NeedsReleaseTools(t, "gpg", "gpgv", "apt-ftparchive", "rpmsign", "createrepo_c", "jq", "zip", "terraform")
+	p := newPublisher(t, pageExample(t, "CONTRIBUTING.md", "### Publishing", "sh"))
+	previous := p.signs(os.Getenv("IAPMESH_PREVIOUS"), "")
+	next := p.signs(os.Getenv("IAPMESH_RELEASE"), previous.dir+"/repository")
+
+	t.Run("the key only adds files", func(t *testing.T) {
+		got, _ := exec.Command("diff", "-rq", os.Getenv("IAPMESH_RELEASE"), next.dir).CombinedOutput()
+		want := "SHA256SUMS.sig\niapmesh.asc\nregistry\nrepository"
+		added := strings.Fields(strings.ReplaceAll(string(got), "Only in "+next.dir+": ", ""))
+		if slices.Sort(added); strings.Join(added, "\n") != want {
+			t.Errorf("got\n%s\nwant only\n%s", got, want)
+		}
+	})
+	t.Run("make signs only with a key", makeSignsOnlyWithAKey)
+	t.Run("refusals", func(t *testing.T) { (&publisher{t, p.home}).isRefused(previous) })
+	t.Run("helm", func(t *testing.T) { helmInstallsSigned(t, previous, next) })
+	for name, test := range map[string]func(*customer){
+		"checksums": (*customer).verifiesChecksums,
+		"apt":       (*customer).installsWithApt,
+		"dnf":       (*customer).installsWithDNF,
+		"terraform": func(c *customer) { c.installsProvider(terraformClient(c.t)) },
+		"tofu":      func(c *customer) { c.installsProvider(tofuClient()) },
+	} {
+		t.Run(name, func(t *testing.T) { test(newCustomer(t, previous, next)) })
+	}
+}
+
+// newPublisher makes a key with a passphrase.
+func newPublisher(t *testing.T, commands string) *publisher {
+	t.Helper()
+	p := &publisher{t: t, home: t.TempDir()}
+	script := `mkdir -m 700 .gnupg; echo 'two words' >passphrase; trap 'gpgconf --kill all' EXIT
+		printf '%s\n' batch 'pinentry-mode loopback' "passphrase-file $HOME/passphrase" >.gnupg/gpg.conf
+		` + commands
+	cmd := exec.Command("bash", "-ec", script)
+	cmd.Dir, cmd.Env = p.home, []string{"HOME=" + p.home, "PATH=" + os.Getenv("PATH")}
+	if out, err := cmd.CombinedOutput(); err != nil {
+		t.Fatalf("make a key: %v: %s", err, out)
+	}
+	return p
+}
+
+// try signs a copy of a release, and returns the copy and what was printed.
+func (p *publisher) try(release string, variables ...string) (dir, printed string, err error) {
+	p.t.Helper()
+	dir = copyOf(p.t, release)
+	cmd := exec.Command("../deploy/package/sign.sh", dir)
+	cmd.Env = append([]string{
+		"HOME=" + p.t.TempDir(), "PATH=" + os.Getenv("PATH") + ":" + os.Getenv("IAPMESH_KUBERNETES") + "/bin",
+		"SIGNING_KEY=" + p.home + "/signing-key.asc", "SIGNING_PASSPHRASE_FILE=" + p.home + "/passphrase",
+	}, variables...)
+	out, err := cmd.CombinedOutput()
+	return dir, string(out), err
+}
+
+func (p *publisher) signs(release, published string) signedRelease {
+	p.t.Helper()
+	dir, printed, err := p.try(release, "PUBLISHED="+published)
+	if err != nil {
+		p.t.Fatalf("sign %s: %v: %s", release, err, printed)
+	}
+	out, err := exec.Command(dir+"/iapmesh-linux-amd64", "version").Output()
+	version := regexp.MustCompile(`^iapmesh v(\S+)`).FindStringSubmatch(string(out))
+	debs, _ := filepath.Glob(dir + "/*_amd64.deb")
+	if err != nil || version == nil || len(debs) != 1 {
+		p.t.Fatalf("the release says %q and has %q: %v", out, debs, err)
+	}
+	return signedRelease{dir: dir, semantic: strings.ReplaceAll(version[1], "+", "-"),
+		packaged: strings.Split(filepath.Base(debs[0]), "_")[1]}
+}
+
+func (p *publisher) isRefused(previous signedRelease) {
+	const export = " sign never; gpg --export-secret-keys >signing-key.asc"
+	curve := newPublisher(p.t, "gpg --quick-generate-key curve ed25519"+export)
+	other := newPublisher(p.t, "gpg --quick-generate-key other rsa2048"+export)
+	published := previous.dir + "/repository"
+	changed, extended := copyOf(p.t, published), copyOf(p.t, published)
+	damage(p.t, changed+"/apt/pool/*.deb")
+	for why, variables := range map[string][]string{
+		"must name a file":         {"SIGNING_KEY=" + p.home + "/missing"},
+		"has no OpenPGP key":       {"SIGNING_KEY=" + p.home + "/passphrase"},
+		"exactly one secret key":   {"SIGNING_KEY=" + published + "/iapmesh.asc"},
+		"of type RSA":              {"SIGNING_KEY=" + curve.home + "/signing-key.asc"},
+		"the key cannot sign":      {"SIGNING_PASSPHRASE_FILE="},
+		"that this key has signed": {"SIGNING_KEY=" + other.home + "/signing-key.asc", "PUBLISHED=" + published},
+		"is not a repository":      {"PUBLISHED=" + p.t.TempDir()},
+		"has changed since":        {"PUBLISHED=" + changed},
+		"already has version":      {"PUBLISHED=" + published},
+	} {
+		dir, printed, err := p.try(os.Getenv("IAPMESH_PREVIOUS"), variables...)
+		if err == nil || !strings.Contains(printed, why) {
+			p.t.Errorf("%s: want a failure with %q, got %v: %s", variables, why, err, printed)
+		}
+		if err := harness.Exec("diff", "-rq", os.Getenv("IAPMESH_PREVIOUS"), dir); err != nil {
+			p.t.Errorf("after a failure: %v", err)
+		}
+	}
+
+	const added = "/apt/pool/added_1_amd64.deb"
+	harness.WriteFile(p.t, extended+added, "nobody has signed this")
+	next := p.signs(os.Getenv("IAPMESH_RELEASE"), extended)
+	if _, err := os.Stat(next.dir + "/repository" + added); err == nil {
+		p.t.Error("a file that somebody added to the published repository is signed")
+	}
+}
+
+func makeSignsOnlyWithAKey(t *testing.T) {
+	for _, c := range []struct {
+		variable       string
+		signs, refuses bool
+	}{
+		{variable: "SIGNING_KEY="},
+		{variable: "SIGNING_KEY=/key.asc", signs: true},
+		{variable: "PUBLISHED=dist/repository", refuses: true},
+		{variable: "SIGNING_KEY=dist/key.asc", refuses: true},
+	} {
+		cmd := exec.Command("make", "-C", "..", "--dry-run", "release", c.variable)
+		cmd.Env = []string{"PATH=" + os.Getenv("PATH")}
+		out, err := cmd.CombinedOutput()
+		if (err != nil) != c.refuses || bytes.Contains(out, []byte("deletes dist/")) != c.refuses ||
+			bytes.Contains(out, []byte("sign.sh dist")) != c.signs {
+			t.Errorf("%+v: %v: %s", c, err, out)
+		}
+	}
+}
+
+// TestReleaseTags tags a clone. Go, and the source in the README of each module, must then find a release.
+func TestReleaseTags(t *testing.T) {
+	harness.NeedsReleaseTools(t, "terraform")
+	source, err := filepath.Abs("..")
+	if err != nil {
+		t.Fatal(err)
+	}
+	home := t.TempDir()
+	try := func(script string) (string, error) {
+		cmd := exec.Command("unshare", "--net", "bash", "-eo", "pipefail", "-c", script, source)
+		cmd.Dir = home
+		cmd.Env = []string{"HOME=" + home, "PATH=" + os.Getenv("PATH"), "CHECKPOINT_DISABLE=1",
+			"GOPRIVATE=github.com/iapmesh", "GOFLAGS=-modcacherw", "GOTOOLCHAIN=local"}
+		out, err := cmd.CombinedOutput()
+		return strings.TrimSpace(string(out)), err
+	}
+	sees := func(script, want string) {
+		t.Helper()
+		if got, err := try(script); err != nil || got != want {
+			t.Fatalf("%s: %v:\n%s\nwant\n%s", script, err, got, want)
+		}
+	}
+	sees(`git config --global user.name maintainer; git config --global user.email maintainer@example.com
+		git config --global safe.directory '*'; git config --global advice.detachedHead false
+		git config --global url."file://$HOME/iapmesh".insteadOf https://github.com/iapmesh/iapmesh
+		git clone -q --no-tags "$0" iapmesh; ln -s iapmesh iapmesh.git; cd iapmesh
+		echo "9.0.1 $(git rev-parse HEAD)" >>RELEASES
+		make -s tags >/dev/null; make -s tags; git rev-parse 'v0.3.0^{commit}'`,
+		"b32096188b48b48ff0153d622da5814e56bd7b49")
+	sees("go list -m github.com/iapmesh/iapmesh@v0.3", "github.com/iapmesh/iapmesh v0.3.0")
+
+	readmes, _ := filepath.Glob("../deploy/terraform/modules/*/README.md")
+	if len(readmes) == 0 {
+		t.Error("no module has a README")
+	}
+	for _, readme := range readmes {
+		module := filepath.Base(filepath.Dir(readme))
+		page, err := os.ReadFile(readme)
+		address := "github.com/iapmesh/iapmesh//deploy/terraform/modules/" + module + "?ref="
+		if err != nil || !bytes.Contains(page, []byte(address+"v1.2.3")) {
+			t.Errorf("%s does not say where the module comes from: %v", readme, err)
+		}
+		sees(`mkdir `+module+`; cd `+module+`; echo 'module "m" { source = "`+address+`v9.0.1" }' >main.tf
+			terraform get >/dev/null; git -C .terraform/modules/m describe`, "v9.0.1")
+	}
+
+	out, err := try("cd iapmesh; git tag --force v0.3.0 HEAD; make -s tags")
+	if err == nil || !strings.Contains(out, "but RELEASES says b3209618") {
+		t.Errorf("with a tag at another commit: %v: %s", err, out)
+	}
+}
+
+func TestReleaseWorkflows(t *testing.T) {
+	harness.NeedsReleaseTools(t)
+	if err := harness.Exec(os.Getenv("IAPMESH_CLIENTS")+"/bin/actionlint",
+		"../.github/workflows/check.yml", "../.github/workflows/release.yml"); err != nil {
+		t.Error(err)
+	}
+}
+
+// copyOf copies a directory with hard links where it can. Replace its files, and do not write to them.
+func copyOf(t *testing.T, dir string) string {
+	t.Helper()
+	to := t.TempDir()
+	if err := harness.Exec("sh", "-c", `cp -al "$0/." "$1" || cp -a "$0/." "$1"`, dir, to); err != nil {
+		t.Fatal(err)
+	}
+	return to
+}
+
+// damage replaces files by ones in which one bit differs.
+func damage(t *testing.T, pattern string) {
+	t.Helper()
+	names, err := filepath.Glob(pattern)
+	if err != nil || len(names) == 0 {
+		t.Fatalf("no file matches %s: %v", pattern, err)
+	}
+	for _, name := range names {
+		data, err := os.ReadFile(name)
+		if err == nil {
+			data[len(data)/2] ^= 1
+			err = os.Remove(name)
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		harness.WriteFile(t, name, string(data))
+	}
+}

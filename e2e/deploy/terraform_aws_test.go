@@ -1,0 +1,261 @@
+package deploy_test
+
+import (
+	"bytes"
+	"encoding/base64"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/google/go-cmp/cmp"
+	"go.yaml.in/yaml/v4"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/encoding/protowire"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
+)
+
+// TestTerraformModulesForAWS runs the modules' own tests. They mock AWS, but know which fields the real provider has.
+// Then it checks what the machines would get. TestReleaseRunsInAWS runs them.
+func TestTerraformModulesForAWS(t *testing.T) {
+	t.Parallel()
+	for module, machines := range map[string]int{"aws": 3, "mesh": 6} {
+		t.Run(module, func(t *testing.T) {
+			t.Parallel()
+			found := machinesOf(t, "..", module)
+			if len(found) != machines {
+				t.Errorf("machines %q, want %d", slices.Sorted(maps.Keys(found)), machines)
+			}
+			for name, m := range found {
+				if out, err := exec.Command("bash", "-n", m.file(t, "/usr/local/sbin/iapmesh-start")).CombinedOutput(); err != nil {
+					t.Errorf("%s: %v: %s", name, err, out)
+				}
+				if out, err := exec.Command(harness.Binary(t), "check", "--config", m.file(t, "/etc/iapmesh/node.yaml")).CombinedOutput(); err != nil {
+					t.Errorf("%s: %v: %s", name, err, out)
+				}
+			}
+		})
+	}
+}
+
+// Another user data makes the autoscaling group replace all proxies. Control nodes ignore it.
+func TestTerraformKeepsProxiesOfRelease(t *testing.T) {
+	t.Parallel()
+	const proxies = "aws_launch_template.proxy"
+	before := machinesOf(t, filepath.Join(filepath.Dir(harness.Released(t)), "../src"), "aws")[proxies].text
+	if diff := cmp.Diff(before, machinesOf(t, "..", "aws")[proxies].text); diff != "" || before == "" {
+		t.Errorf("the user data of proxies has changed since the release:\n%s", diff)
+	}
+}
+
+// machine is what cloud-init reads on a machine.
+type machine struct {
+	WriteFiles []struct{ Path, Content string } `yaml:"write_files"`
+	text       string
+}
+
+// file writes one of the machine's files to a directory of the test, as it would be on the machine.
+func (m machine) file(t *testing.T, name string) string {
+	t.Helper()
+	for _, f := range m.WriteFiles {
+		if f.Path == name {
+			path := filepath.Join(t.TempDir(), filepath.Base(name))
+			text := strings.NewReplacer("INSTANCE", "i-0123456789abcdef0", "ADDRESS", "10.0.0.1").Replace(f.Content)
+			if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
+				t.Fatal(err)
+			}
+			return path
+		}
+	}
+	t.Fatalf("the machine has no %s", name)
+	return ""
+}
+
+// machinesOf runs the tests of a module, and returns the machines of their first run by address.
+func machinesOf(t *testing.T, source, module string) map[string]machine {
+	t.Helper()
+	terraform, err := exec.LookPath("terraform")
+	if err != nil {
+		harness.Lacks(t, "terraform")
+	}
+	work := t.TempDir()
+	if err := os.CopyFS(work, os.DirFS(filepath.Join(source, "deploy/terraform/modules"))); err != nil {
+		t.Fatal(err)
+	}
+	dir := filepath.Join(work, module)
+	env := append(os.Environ(), "CHECKPOINT_DISABLE=1", "TF_IN_AUTOMATION=1", "TF_CLI_CONFIG_FILE=/dev/null",
+		"TF_REATTACH_PROVIDERS="+serveAWSSchema(t))
+	var out []byte
+	for _, args := range [][]string{{"init", "-backend=false", "-input=false", "-no-color"}, {"test", "-json", "-verbose"}} {
+		cmd := exec.CommandContext(t.Context(), terraform, args...)
+		cmd.Dir, cmd.Env = dir, env
+		if out, err = cmd.CombinedOutput(); err != nil {
+			t.Fatalf("terraform %s: %v\n%s", args[0], err, out)
+		}
+	}
+	type resources struct {
+		Resources []struct {
+			Address string
+			Values  struct {
+				UserData string `json:"user_data"`
+			}
+		}
+		ChildModules []json.RawMessage `json:"child_modules"`
+	}
+	found := map[string]machine{}
+	var collect func(text json.RawMessage)
+	collect = func(text json.RawMessage) {
+		var in resources
+		if err := json.Unmarshal(text, &in); err != nil {
+			t.Fatal(err)
+		}
+		for _, r := range in.Resources {
+			data := r.Values.UserData
+			if data == "" {
+				continue
+			}
+			if decoded, err := base64.StdEncoding.DecodeString(data); err == nil {
+				data = string(decoded)
+			}
+			m := machine{text: data}
+			if err := yaml.Unmarshal([]byte(data), &m); err != nil {
+				t.Fatalf("%s: %v", r.Address, err)
+			}
+			found[r.Address] = m
+		}
+		for _, child := range in.ChildModules {
+			collect(child)
+		}
+	}
+	for line := range bytes.Lines(out) {
+		var event struct {
+			State struct {
+				Root json.RawMessage `json:"root_module"`
+			} `json:"test_state"`
+		}
+		if err := json.Unmarshal(line, &event); err != nil {
+			t.Fatalf("%s: %v", line, err)
+		}
+		if root := event.State.Root; root != nil {
+			collect(root)
+		}
+	}
+	return found
+}
+
+// awsSchema describes the resources that the modules use, in the format of `terraform providers schema -json`. It was made
+// from the npm package @cdktf/provider-aws 21.22.1, which knows the provider's version 6.25.0 but not which optional fields
+// AWS fills in. To renew it, or to add a type, run this with the real provider:
+//
+//	terraform providers schema -json | jq --slurpfile old e2e/testdata/aws.json '.provider_schemas[] |
+//	  with_entries(select(.key == ("resource_schemas", "data_source_schemas")) | .key as $k |
+//	    .value |= with_entries(select($old[0][$k][.key])))'
+const awsSchema = "testdata/aws.json"
+
+// serveAWSSchema is a provider that has the schemas of awsSchema and cannot do anything: Terraform checks the modules with it,
+// and mocks the rest. It returns what TF_REATTACH_PROVIDERS must be.
+func serveAWSSchema(t *testing.T) string {
+	t.Helper()
+	schema, err := os.ReadFile(awsSchema)
+	if err != nil {
+		t.Fatal(err)
+	}
+	var schemas struct {
+		Resources map[string]resourceSchema `json:"resource_schemas"`
+		Data      map[string]resourceSchema `json:"data_source_schemas"`
+	}
+	if err := json.Unmarshal(schema, &schemas); err != nil {
+		t.Fatal(err)
+	}
+	// The numbers are those of Terraform's tfplugin5.proto.
+	answer := field(nil, 1, field(nil, 2, nil)) // the provider's own settings: none
+	for number, types := range map[protowire.Number]map[string]resourceSchema{2: schemas.Resources, 3: schemas.Data} {
+		for name, s := range types {
+			answer = field(answer, number, field(field(nil, 1, []byte(name)), 2, field(nil, 2, s.Block.encode())))
+		}
+	}
+	server := grpc.NewServer(grpc.ForceServerCodec(rawCodec{}), grpc.UnknownServiceHandler(func(_ any, s grpc.ServerStream) error {
+		method, _ := grpc.MethodFromServerStream(s)
+		var request []byte
+		if !strings.HasPrefix(method, "/tfplugin5.Provider/") {
+			return status.Error(codes.Unimplemented, method)
+		}
+		if err := s.RecvMsg(&request); err != nil {
+			return err
+		}
+		if method == "/tfplugin5.Provider/GetSchema" {
+			return s.SendMsg(answer)
+		}
+		return s.SendMsg([]byte(nil)) // no objections
+	}))
+	socket := filepath.Join(t.TempDir(), "s")
+	l, err := net.Listen("unix", socket)
+	if err != nil {
+		t.Fatal(err)
+	}
+	go func() { _ = server.Serve(l) }()
+	t.Cleanup(server.Stop)
+	return fmt.Sprintf(`{"registry.terraform.io/hashicorp/aws": {"Protocol": "grpc", "ProtocolVersion": 5, "Pid": %d, "Test": true,
+		"Addr": {"Network": "unix", "String": %q}}}`, os.Getpid(), socket)
+}
+
+type resourceSchema struct{ Block schemaBlock }
+
+type schemaBlock struct {
+	Attributes map[string]struct {
+		Type                         json.RawMessage
+		Required, Optional, Computed bool
+	}
+	BlockTypes map[string]struct {
+		NestingMode string `json:"nesting_mode"`
+		Block       schemaBlock
+		MinItems    uint64 `json:"min_items"`
+		MaxItems    uint64 `json:"max_items"`
+	} `json:"block_types"`
+}
+
+func (b schemaBlock) encode() []byte {
+	var out []byte
+	for name, a := range b.Attributes {
+		one := field(field(nil, 1, []byte(name)), 2, a.Type)
+		for number, set := range map[protowire.Number]bool{4: a.Required, 5: a.Optional, 6: a.Computed} {
+			one = protowire.AppendVarint(protowire.AppendTag(one, number, protowire.VarintType), protowire.EncodeBool(set))
+		}
+		out = field(out, 2, one)
+	}
+	for name, n := range b.BlockTypes {
+		one := field(field(nil, 1, []byte(name)), 2, n.Block.encode())
+		nesting := uint64(slices.Index([]string{"", "single", "list", "set", "map", "group"}, n.NestingMode))
+		for number, value := range map[protowire.Number]uint64{3: nesting, 4: n.MinItems, 5: n.MaxItems} {
+			one = protowire.AppendVarint(protowire.AppendTag(one, number, protowire.VarintType), value)
+		}
+		out = field(out, 3, one)
+	}
+	return out
+}
+
+// field appends a field of type string, bytes or message.
+func field(to []byte, number protowire.Number, value []byte) []byte {
+	return protowire.AppendBytes(protowire.AppendTag(to, number, protowire.BytesType), value)
+}
+
+// rawCodec leaves messages as they are.
+type rawCodec struct{}
+
+func (rawCodec) Name() string { return "raw" }
+
+func (rawCodec) Marshal(v any) ([]byte, error) { return v.([]byte), nil }
+
+func (rawCodec) Unmarshal(data []byte, v any) error {
+	*v.(*[]byte) = data
+	return nil
+}

@@ -1,0 +1,312 @@
+package deploy_test
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"math/rand/v2"
+	"net"
+	"net/http"
+	"net/netip"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
+	"github.com/iapmesh/iapmesh/internal/dev"
+	"github.com/iapmesh/iapmesh/internal/dev/ca"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// TestTerraformDeploysAMesh runs the tests of the local module on one host. On another, it plays the life of a mesh:
+// three regions, a key that is rotated, a node that is added, the leader replaced, and the end. Users notice none of it.
+func TestTerraformDeploysAMesh(t *testing.T) {
+	t.Parallel()
+	if _, err := exec.LookPath("terraform"); err != nil {
+		harness.Lacks(t, "terraform")
+	}
+	network, err := hosts.New(hosts.Place{Name: "tests", Address: netip.MustParseAddr("10.0.0.1")},
+		hosts.Place{Name: "story", Address: netip.MustParseAddr("10.0.0.2")})
+	if fault.Is(err, fault.Unavailable) {
+		harness.Lacks(t, "root and /dev/net/tun, for hosts of their own: "+err.Error())
+	} else if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(network.Close)
+	t.Run("the module's own tests", func(t *testing.T) {
+		t.Parallel()
+		m := newModule(t, network.Host("tests"))
+		if out := m.terraform("test"); !strings.Contains(out, "3 passed, 0 failed") {
+			t.Errorf("terraform test:\n%s", out)
+		}
+		m.leavesNothing()
+	})
+	t.Run("the life of a mesh", func(t *testing.T) {
+		t.Parallel()
+		newModule(t, network.Host("story")).lives()
+	})
+}
+
+// module is a copy of deploy/terraform/modules/local, for one host.
+type module struct {
+	harness.CommandLine
+	host *hosts.Host
+	data string // its data_dir
+}
+
+func newModule(t *testing.T, host *hosts.Host) *module {
+	t.Helper()
+	m := &module{CommandLine: harness.NewCommandLine(t, t.TempDir(), t.TempDir()), host: host,
+		data: filepath.Join(t.TempDir(), "mesh")}
+	m.Start, m.Profile = host.Start, filepath.Join(m.data, "admin.json")
+	m.Env = append(m.Env, "CHECKPOINT_DISABLE=1", "TF_IN_AUTOMATION=1", "TF_CLI_CONFIG_FILE=/dev/null",
+		"TF_CLI_ARGS_apply=-auto-approve -input=false", "TF_CLI_ARGS_destroy=-auto-approve -input=false",
+		"TF_VAR_binary="+harness.Binary(t), "TF_VAR_data_dir="+m.data)
+	if err := os.CopyFS(m.Dir, os.DirFS("../deploy/terraform/modules/local")); err != nil {
+		t.Fatal(err)
+	}
+	m.terraform("init")
+	return m
+}
+
+// terraform runs a command of Terraform, which must succeed.
+func (m *module) terraform(args ...string) string {
+	m.T.Helper()
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(m.T.Context()), 5*time.Minute)
+	defer cancel()
+	cmd, out := exec.CommandContext(ctx, "terraform", append(args, "-no-color")...), &harness.Output{}
+	cmd.Env, cmd.Dir, cmd.Stdout, cmd.Stderr = m.Env, m.Dir, out, out
+	err := m.Start(cmd)
+	if err == nil {
+		err = cmd.Wait()
+	}
+	if err != nil {
+		m.T.Fatalf("terraform %s: %v\n%s", strings.Join(args, " "), err, out)
+	}
+	return out.String()
+}
+
+func (m *module) lives() {
+	t := m.T
+	authority, err := ca.Open(t.TempDir(), "example.com")
+	if err != nil {
+		t.Fatal(err)
+	}
+	cert, key, err := authority.WriteLeaf(t.TempDir(), "apps", "apps.example.com")
+	if err != nil {
+		t.Fatal(err)
+	}
+	m.Env = append(m.Env, fmt.Sprintf("TF_VAR_certificate={cert_file=%q, key_file=%q}", cert, key))
+	m.terraform("apply")
+	ended := false
+	t.Cleanup(func() {
+		if !ended { // no node outlives a test that fails
+			m.terraform("destroy")
+		}
+	})
+	bootstrap := filepath.Join(m.data, "bootstrap.key")
+	m.keepsSecret(bootstrap)
+
+	m.servesOrders()
+	stopOrders := sendOrders(t, dev.Config{CA: authority.Pool(), Dial: m.dial, Timeout: 10 * time.Second})
+	defer stopOrders()
+	m.isWhole(3)
+
+	successor := filepath.Join(m.data, "successor.key")
+	m.Run("key", "rotate", "bootstrap", "--grace=0s", "--key-out", successor)
+	if err := os.Rename(successor, bootstrap); err != nil {
+		t.Fatal(err)
+	}
+	m.Env = append(m.Env, `TF_VAR_nodes={
+		eu-west-1  = {region = "eu-west", port = 28400}
+		us-east-1  = {region = "us-east", port = 28410}
+		ap-south-1 = {region = "ap-south", port = 28420}
+		eu-west-2  = {region = "eu-west", port = 28430}}`)
+	if out := m.terraform("apply"); !strings.Contains(out, "1 added, 0 changed, 0 destroyed") {
+		t.Errorf("to add a node changes more:\n%s", out)
+	}
+	before, leader := m.isWhole(4)
+	m.terraform("apply", fmt.Sprintf("-replace=terraform_data.node[%q]", leader))
+	if after, _ := m.isWhole(4); after[leader] == before[leader] {
+		t.Errorf("%s is still node %s", leader, before[leader])
+	}
+	if out := m.terraform("plan"); !strings.Contains(out, "No changes") {
+		t.Errorf("a second plan wants to change something:\n%s", out)
+	}
+
+	stopOrders()
+	ended = true
+	m.terraform("destroy")
+	m.leavesNothing()
+}
+
+// isWhole waits until so many nodes are live and three of them vote. It returns the nodes' ids by
+// name, and which one leads.
+func (m *module) isWhole(nodes int) (ids map[string]string, leader string) {
+	m.T.Helper()
+	ids = map[string]string{}
+	harness.Eventually(m.T, harness.ReadyWithin, fmt.Sprintf("%d nodes are live", nodes), func() error {
+		status, err := m.Status()
+		if err != nil {
+			return err
+		}
+		clear(ids)
+		voters := 0
+		for _, n := range status.Nodes {
+			if n.Live && n.Node.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE {
+				ids[n.Node.Name] = n.Node.Id
+			}
+			if n.Leader {
+				leader = n.Node.Name
+			}
+			if n.Voter {
+				voters++
+			}
+		}
+		if len(ids) != nodes || voters != 3 {
+			return fmt.Errorf("%v are, and %d nodes vote", ids, voters)
+		}
+		return nil
+	})
+	return ids, leader
+}
+
+// keepsSecret looks for the bootstrap key in all that Terraform has written. It must be in its file only.
+func (m *module) keepsSecret(file string) {
+	m.T.Helper()
+	key, err := os.ReadFile(file)
+	if err != nil {
+		m.T.Fatal(err)
+	}
+	if info, err := os.Stat(file); err != nil || info.Mode().Perm() != 0o600 {
+		m.T.Errorf("%s: %v, %v", file, info, err)
+	}
+	secret := bytes.TrimSpace(key)
+	if !bytes.HasPrefix(secret, []byte("iapk_")) {
+		m.T.Fatalf("%s holds %.8q…", file, secret)
+	}
+	err = filepath.WalkDir(m.Dir, func(path string, d fs.DirEntry, err error) error {
+		if err != nil || !d.Type().IsRegular() {
+			return err
+		}
+		written, err := os.ReadFile(path)
+		if bytes.Contains(written, secret) {
+			m.T.Errorf("%s holds the bootstrap key", path)
+		}
+		return err
+	})
+	if err != nil {
+		m.T.Fatal(err)
+	}
+}
+
+// servesOrders runs an application, and tells the mesh about it. An answer takes a moment, so that requests are always
+// under way.
+func (m *module) servesOrders() {
+	m.T.Helper()
+	l, err := m.host.Listen(8080)
+	if err != nil {
+		m.T.Fatal(err)
+	}
+	s := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		<-time.After(20 * time.Millisecond)
+		_, _ = io.Copy(w, r.Body)
+	})}
+	go func() { _ = s.Serve(l) }()
+	m.T.Cleanup(func() { _ = s.Close() })
+	route := filepath.Join(m.Dir, "route.yaml")
+	err = os.WriteFile(route, []byte("{kind: Route, name: app, hosts: [apps.example.com], "+
+		"upstreams: [{url: 'http://127.0.0.1:8080'}], allow: [{anyone: true}]}"), 0o600)
+	if err != nil {
+		m.T.Fatal(err)
+	}
+	m.Run("apply", "--wait", "-f", route)
+}
+
+// dial connects a user to any node that accepts connections, as a browser does that knows several addresses.
+func (m *module) dial(ctx context.Context, network, _ string) (net.Conn, error) {
+	var refused error
+	for _, i := range rand.Perm(4) {
+		c, err := m.host.Dial(ctx, network, fmt.Sprintf("127.0.0.1:%d", 28402+10*i))
+		if err == nil {
+			return c, nil
+		}
+		refused = errors.Join(refused, err)
+	}
+	return nil, refused
+}
+
+// leavesNothing looks for files and processes of a mesh that was destroyed. Without a process, the host has no port
+// that is listened on, and ends with the test.
+func (m *module) leavesNothing() {
+	m.T.Helper()
+	if left, err := os.ReadDir(filepath.Dir(m.data)); err != nil || len(left) > 0 {
+		m.T.Errorf("the mesh leaves %v behind (%v)", left, err)
+	}
+	var host string
+	if err := m.host.Do(func() (err error) {
+		host, err = os.Readlink("/proc/thread-self/ns/net")
+		return err
+	}); err != nil {
+		m.T.Fatal(err)
+	}
+	processes, err := filepath.Glob("/proc/[0-9]*")
+	if err != nil {
+		m.T.Fatal(err)
+	}
+	for _, p := range processes {
+		if namespace, err := os.Readlink(p + "/ns/net"); err == nil && namespace == host {
+			command, _ := os.ReadFile(p + "/cmdline")
+			m.T.Errorf("process %s still runs: %s", filepath.Base(p), bytes.ReplaceAll(command, []byte{0}, []byte(" ")))
+		}
+	}
+}
+
+// sendOrders sends requests without a pause until the returned function is called. None may fail. They have the method
+// POST, because a client does not send these again by itself when a connection breaks.
+func sendOrders(t testing.TB, c dev.Config) (stop func()) {
+	var users sync.WaitGroup
+	ctx, cancel := context.WithCancel(t.Context())
+	for name, how := range map[string]struct{ http1, anew bool }{
+		"an open HTTP/2 connection":   {},
+		"an open HTTP/1.1 connection": {http1: true},
+		"new connections":             {anew: true},
+	} {
+		c.NoHTTP2 = how.http1
+		client := dev.Client(c)
+		users.Go(func() {
+			defer client.CloseIdleConnections()
+			n := 0
+			for ; ctx.Err() == nil; n++ {
+				answer, err := client.Post("https://apps.example.com/", "text/plain", strings.NewReader("an order"))
+				if err != nil {
+					t.Errorf("over %s, request %d: %v", name, n, err)
+					return
+				}
+				text, err := io.ReadAll(answer.Body)
+				answer.Body.Close()
+				if err != nil || string(text) != "an order" {
+					t.Errorf("over %s, request %d: %s %.200s, %v", name, n, answer.Status, text, err)
+					return
+				}
+				if how.anew {
+					client.CloseIdleConnections()
+				}
+			}
+			t.Logf("over %s: %d requests", name, n)
+		})
+	}
+	return func() {
+		cancel()
+		users.Wait()
+	}
+}

@@ -1,0 +1,195 @@
+package deploy_test
+
+import (
+	"errors"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// newSecondDay has one module, whose profile is in the home directory of ana.
+func newSecondDay(t *testing.T) *dataCentre {
+	t.Helper()
+	harness.NeedsReleaseTools(t, "terraform", "ssh", "jq", "ip", "nft", "systemd-nspawn")
+	d := newDataCentre(t)
+	d.must(harness.Exec("cp", "testdata/hosts.tf", d.Dir))
+	d.does(`sed -i '/^# Another team/,$d; s/tls = local.tls,/& stop_delay = "0s",/' hosts.tf
+		sed -i 's|"prod.json"|"~/prod.json"\n  timeout_seconds = 90|' hosts.tf
+		mkdir ana`)
+	d.worksAt("ana")
+	d.variables = hostsVariables{Hosts: map[string]hostEntry{}, Guests: map[string]hostEntry{}, LogLevel: "info",
+		Package: map[string]string{"file": d.only(os.Getenv("IAPMESH_RELEASE") + "/*_amd64.deb")}}
+	return d
+}
+
+func (d *dataCentre) worksAt(home string) {
+	d.Profile = filepath.Join(d.Dir, home, "prod.json")
+	d.Env = append(d.Env, "HOME="+filepath.Dir(d.Profile), "IAPMESH_PROFILE="+d.Profile)
+}
+
+func (d *dataCentre) change(name string, edit func(*hostEntry)) {
+	host := d.variables.Hosts[name]
+	edit(&host)
+	d.variables.Hosts[name] = host
+}
+
+// marksLog writes a record. The result wants it in a log that verifies.
+func (d *dataCentre) marksLog() (stillThere func()) {
+	d.does("iapmesh admin issue marker --profile-out marker.json")
+	stillThere = func() {
+		d.t.Helper()
+		harness.Eventually(d.t, machineWithin, "the audit log has the record", func() error {
+			out, err := d.Try("audit", "query", "--limit", "0")
+			_, verified := d.Try("audit", "verify")
+			return errors.Join(err, harness.Contains(out, "marker"), verified)
+		})
+	}
+	stillThere()
+	return stillThere
+}
+
+// filters replaces the firewall of a machine.
+func (d *dataCentre) filters(name, rules string) {
+	d.t.Helper()
+	d.must(d.byName[name].host.Do(func() error {
+		return harness.Exec("nft", "flush ruleset; table ip f { chain in { type filter hook input priority 0; "+rules+"; }; }")
+	}))
+}
+
+func (d *dataCentre) haveNotRestarted(before, after map[string]*iapmeshv1.NodeStatus) {
+	d.t.Helper()
+	for name, n := range before {
+		if !after[name].GetReport().GetStartedAt().AsTime().Equal(n.Report.StartedAt.AsTime()) {
+			d.t.Errorf("%s was restarted", name)
+		}
+	}
+}
+
+// TestReleaseChangesHosts changes a mesh whose machines greet, limit logins, hide behind a jump host, and go down.
+func TestReleaseChangesHosts(t *testing.T) {
+	t.Parallel()
+	d := newSecondDay(t)
+	d.does(`sed -i '1i echo Welcome; trap "echo Goodbye" EXIT' "$IMAGE/home/admin/.bashrc"
+		chroot "$IMAGE" /usr/sbin/usermod --shell /bin/bash admin
+		sed -i 's|config_file = "/dev/null"|config_file = "ssh_config"|' hosts.tf`)
+	hosts := d.variables.Hosts
+	hosts["ap-1"] = d.machine("ap-1", "10.3.0.1", "ap-south", "proxy")
+	hosts["eu-1"] = d.machine("eu-1", "10.1.0.1", "eu-west", "control")
+	hosts["log"] = d.machine("log", "10.1.0.2", "eu-west", "aggregator", "proxy")
+	harness.WriteFile(t, d.Dir+"/ssh_config", "Host 10.3.0.1\n ProxyJump jump\nHost jump\n HostName 10.1.0.2\n User root\n"+
+		" IdentityFile id\n BatchMode yes\n UserKnownHostsFile jump_hosts\n")
+	d.filters("ap-1", "ip saddr != 10.1.0.2 tcp dport 22 reject with tcp reset")
+	d.filters("eu-1", "tcp dport 22 tcp flags == syn limit rate over 10/minute burst 5 packets reject with tcp reset")
+	d.terraform("terraform init")
+
+	t.Log("the jump host is not known")
+	d.refuses("apply", "The host key of the jump host to 10.3.0.1 is unknown or wrong")
+	harness.WriteFile(t, d.Dir+"/jump_hosts", "10.1.0.2 "+hosts["log"].HostKey+"\n")
+	d.applies()
+	d.hasNodes(1, "ap-1", "eu-1", "log")
+	d.byName["eu-1"].does(`[ "$(journalctl -u ssh | grep -c Accepted)" -le 4 ]`)
+
+	t.Log("the only aggregator gets other roles, and stays one")
+	hasLog := d.marksLog()
+	d.change("log", func(h *hostEntry) { h.Roles = []string{"proxy"} })
+	d.refuses("apply", "No machine that is an aggregator now")
+	d.change("log", func(h *hostEntry) { h.Roles = []string{"aggregator"} })
+	d.applies()
+	hasLog()
+
+	t.Log("one machine is down")
+	d.filters("ap-1", `tcp dport 22 reject with tcp reset; iif != "lo" drop`)
+	hosts["eu-2"] = d.machine("eu-2", "10.1.0.3", "eu-west", "proxy")
+	d.variables.LogLevel = "debug"
+	d.refuses("apply", "Left out: ap-1\n")
+	for _, name := range []string{"eu-1", "eu-2", "log"} {
+		config := d.byName[name].does("cat /etc/iapmesh/node.yaml")
+		if !isReady(d.byName[name]) || !strings.Contains(config, "debug") {
+			t.Errorf("%s is not ready with the new configuration:\n%s", name, config)
+		}
+	}
+
+	t.Log("a colleague removes two hosts, and the aggregator has another address")
+	away := hosts["ap-1"]
+	delete(hosts, "ap-1")
+	delete(hosts, "eu-2")
+	d.must(d.byName["log"].host.Move(netip.MustParseAddr("10.1.0.9")))
+	d.change("log", func(h *hostEntry) { h.Address = "10.1.0.9" })
+	d.does("mv ana bob")
+	d.worksAt("bob")
+	d.applies()
+	d.hasNodes(1, "eu-1", "log")
+	d.byName["eu-2"].does(isEmpty)
+	d.does(`grep -q 'ap-1: warning: its last audit records may be missing' printed
+		! iapmesh audit verify >verified 2>&1
+		iapmesh audit accept-loss "$(grep -o 'accept-loss [0-9a-f]*' verified | cut -d ' ' -f 2)" --reason away`)
+	hasLog()
+
+	t.Log("the machine returns, and is added in another region")
+	d.filters("ap-1", "accept")
+	harness.WriteFile(t, d.Dir+"/ssh_config", "")
+	away.Region = "ap-north"
+	hosts["ap-1"] = away
+	d.applies()
+	d.hasNodes(1, "ap-1", "eu-1", "log")
+	if strings.Contains(d.does("cat printed"), "join.key: not checked") {
+		t.Error("a join warns of the key that it is about to make")
+	}
+}
+
+// TestReleaseChangesControlHosts takes over what the module of the last release has made.
+func TestReleaseChangesControlHosts(t *testing.T) {
+	t.Parallel()
+	d := newSecondDay(t)
+	d.does(`mv modules next; cp -r "$IAPMESH_PREVIOUS/../deploy/terraform/modules" modules`)
+	hosts := d.variables.Hosts
+	hosts["a"] = d.machine("a", "10.1.0.1", "eu-west", "control", "proxy", "aggregator")
+	hosts["b"] = d.machine("b", "10.2.0.1", "us-east", "control")
+	hosts["c"] = d.machine("c", "10.3.0.1", "ap-south", "control")
+	d.terraform("terraform init")
+	d.applies()
+	first, hasLog := d.hasNodes(3, "a", "b", "c"), d.marksLog()
+
+	t.Log("the next module keeps the nodes, and has an empty plan for a colleague")
+	d.terraform("rm -r modules; mv next modules; terraform init")
+	d.applies()
+	d.does("mv ana bob")
+	d.worksAt("bob")
+	d.terraform("terraform plan -detailed-exitcode")
+	d.haveNotRestarted(first, d.hasNodes(3, "a", "b", "c"))
+
+	t.Log("while a control node is down, a proxy joins and a certificate is renewed, but no voter restarts")
+	d.filters("c", `iif != "lo" drop`)
+	hosts["d"] = d.machine("d", "10.1.0.2", "eu-west", "proxy")
+	_, _, err := d.authority.WriteLeaf(d.Dir, "apps", "apps.example.com")
+	d.must(err)
+	d.refuses("apply", "The mesh needs it for its quorum while these control nodes are down: c")
+	if !isReady(d.byName["d"]) || d.byName["a"].does("cat /etc/iapmesh/files/apps.crt") != d.does("cat apps.pem") {
+		t.Error("d is not ready, or a has the old certificate")
+	}
+	d.filters("c", "accept")
+	d.does(`for _ in $(seq 120); do
+		iapmesh status -o json | jq -e 'all(.nodes[]; .live and (.unreached | not))' && exit
+		sleep 1; done; false`)
+	d.haveNotRestarted(first, d.hasNodes(3, "a", "b", "c", "d"))
+
+	t.Log("a control node with the only audit log gets another region")
+	d.change("a", func(h *hostEntry) { h.Region = "eu-north" })
+	d.applies()
+	if n := d.hasNodes(3, "a", "b", "c", "d")["a"].Node; n.Region != "eu-north" {
+		t.Errorf("a is in %s", n.Region)
+	}
+	hasLog()
+
+	t.Log("three control nodes become one")
+	delete(hosts, "b")
+	delete(hosts, "c")
+	d.applies()
+	d.hasNodes(1, "a", "d")
+	hasLog()
+}
