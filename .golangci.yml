@@ -108,10 +108,10 @@ linters:
       - linters: [lll]
         source: '`'
       - linters: [lll]
-        path: _test\.go$|^cmd/iapmesh/|^internal/(dev|testkit)/|^node/(page|login)/|^policy/schema\.go$
+        path: _test\.go$|^cmd/iapmesh/|^internal/(dev|testkit)/|^e2e/|^node/(page|login)/|^policy/schema\.go$
       # A test that forgets to close or to read an error fails by itself or loses nothing; weak randomness and wide file modes
       # in a t.TempDir harm nobody.
-      - path: _test\.go$|/nodetest/|/storetest/|/buckettest/
+      - path: _test\.go$|/nodetest/|/storetest/|/buckettest/|^e2e/
         linters: [errcheck, gosec, noctx, bodyclose, forbidigo]
       # A comment on an exported name must exist; how its sentence begins is the writer's.
       - linters: [revive]

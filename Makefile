@@ -228,7 +228,7 @@ e2e-release: $(KUBERNETES)/.pods ## install and upgrade a release as docs/instal
 	$(WITH_RELEASES) \
 		IAPMESH_KUBERNETES=$(KUBERNETES) IAPMESH_BIN=$(CURDIR)/dist/iapmesh-linux-amd64 IAPMESH_RELEASE=$(CURDIR)/dist IAPMESH_PREVIOUS=$(CURDIR)/$(BUILD)/previous/dist IAPMESH_DEBIAN=$(CURDIR)/$(DEBIAN) \
 		IAPMESH_DEBIAN_DNF=$(CURDIR)/$(DEBIAN_DNF) IAPMESH_CLIENTS=$(CLIENTS) \
-		IAPMESH_DEBIAN_CLOUD=$(CURDIR)/$(DEBIAN_CLOUD) IAPMESH_AWS=$(AWS) CI=true go test -count=1 -timeout 90m -parallel 3 -v -run '^TestRelease' $(ARGS) ./e2e
+		IAPMESH_DEBIAN_CLOUD=$(CURDIR)/$(DEBIAN_CLOUD) IAPMESH_AWS=$(AWS) CI=true go test -count=1 -timeout 90m -parallel 3 -v -p 1 -run '^TestRelease' $(ARGS) ./e2e ./e2e/deploy
 
 ROBUSTNESS ?= 30m
 
@@ -275,7 +275,7 @@ bench: build $(TOOLS)/.tools ## benchmarks into .build/bench.txt (see docs/perfo
 bench-peers: build ## compare a node with other proxies: CPU time, latency, memory; OLD=binary adds an older node; PEERS, TURNS and TURN choose less
 	IAPMESH_PEERS='$(or $(PEERS),all)' IAPMESH_TURNS=$(TURNS) IAPMESH_TURN=$(TURN) \
 		IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_OLD=$(abspath $(OLD)) PATH="$$PATH:/usr/sbin" \
-		go test -count=1 -v -timeout=2h -run '^TestPeers$$' $(ARGS) ./e2e
+		go test -count=1 -v -timeout=2h -run '^TestPeers$$' $(ARGS) ./e2e/bench
 
 MEMBERS ?= 3200
 
@@ -290,7 +290,7 @@ CHECKPOINT ?= 1s
 bench-audit: build ## searches, disk and memory of an audit log of each size in RECORDS; OLD=binary compares the CPU time to store a record; CHECKPOINT=5s signs less often than a node, and ends sooner
 	IAPMESH_AUDIT_RECORDS='$(RECORDS)' IAPMESH_AUDIT_CHECKPOINT=$(CHECKPOINT) \
 		IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_OLD=$(abspath $(OLD)) \
-		go test -count=1 -v -timeout=2h -run '^TestAuditScale$$' $(ARGS) ./e2e
+		go test -count=1 -v -timeout=2h -run '^TestAuditScale$$' $(ARGS) ./e2e/bench
 
 USERS ?= 2000 20000 200000
 
@@ -298,7 +298,7 @@ USERS ?= 2000 20000 200000
 bench-users: build ## renewals; then CPU time of commands and console pages, and the leader's memory, for each number in USERS
 	go test -run='^$$' -bench='^BenchmarkRenewals$$' -benchtime=1x ./node/signins
 	IAPMESH_USERS='$(USERS)' IAPMESH_BIN=$(CURDIR)/bin/iapmesh \
-		go test -count=1 -v -timeout=1h -run '^TestUserScale$$' $(ARGS) ./e2e
+		go test -count=1 -v -timeout=1h -run '^TestUserScale$$' $(ARGS) ./e2e/bench
 
 NODES ?= 5000
 
@@ -306,7 +306,7 @@ NODES ?= 5000
 bench-mesh: build ## what a mesh of NODES (5000) hollow nodes costs; needs root and nftables. ROWS=regexp measures less, PROFILES=dir saves CPU profiles
 	IAPMESH_NODES=$(NODES) IAPMESH_SITES=$(SITES) IAPMESH_ROWS='$(ROWS)' IAPMESH_PROFILES=$(abspath $(PROFILES)) \
 		IAPMESH_BIN=$(CURDIR)/bin/iapmesh PATH="$$PATH:/usr/sbin" \
-		go test -count=1 -v -timeout=2h -run '^TestLargeMesh$(if $(SITES),Sites,Costs)$$' $(ARGS) ./e2e
+		go test -count=1 -v -timeout=2h -run '^TestLargeMesh$(if $(SITES),Sites,Costs)$$' $(ARGS) ./e2e/bench
 
 ##@ Check
 

@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 )
@@ -24,6 +25,8 @@ var notWider = map[string]string{
 	"cmd/iapmesh/internal/setup/render.go":           "it writes the answer everyone into mesh.yaml",
 }
 
+var onlyForTests = []string{"e2e", "internal/dev", "internal/testkit", "node/nodetest"}
+
 // TestNoTextAdvisesAWiderRule reads each text of the commands, the nodes and the Terraform provider. The
 // hints that names.Suggest computes are tested in node/resource.
 func TestNoTextAdvisesAWiderRule(t *testing.T) {
@@ -34,7 +37,7 @@ func TestNoTextAdvisesAWiderRule(t *testing.T) {
 		switch {
 		case err != nil:
 			return err
-		case d.IsDir() && path != "." && (d.Name()[0] == '.' || d.Name() == "nodetest" || path == "internal/dev" || path == "internal/testkit"):
+		case d.IsDir() && path != "." && (d.Name()[0] == '.' || slices.Contains(onlyForTests, path)):
 			return fs.SkipDir
 		case !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") || strings.HasSuffix(path, ".pb.go"):
 			return nil

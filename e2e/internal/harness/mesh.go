@@ -1,3 +1,5 @@
+//go:build linux
+
 package harness
 
 import (
@@ -10,9 +12,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"slices"
 	"strings"
-	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -33,41 +33,6 @@ type DevMesh struct {
 	Exited      chan struct{}
 	err         error // of the process; after exited
 	Roots       *x509.CertPool
-}
-
-// basePorts are those of the meshes of tests that run. That nobody listens on a port is not enough: a mesh may
-// not have started yet, or start again.
-var basePorts struct {
-	sync.Mutex
-	taken []int
-}
-
-// reserveBasePort returns a base port that is the test's own until it ends.
-func reserveBasePort(t testing.TB) int {
-	t.Helper()
-	basePorts.Lock()
-	defer basePorts.Unlock()
-	// Below the ports that the system gives to outgoing connections, and those of other packages' tests
-	// (node/nodetest/ports.go); test binaries that run at once begin apart.
-	for from := 2000 + os.Getpid()%30*100; ; from += 100 {
-		base, err := mesh.FreeBasePort(from)
-		if err != nil {
-			t.Fatal(err)
-		}
-		overlaps := func(other int) bool { // by the offsets of internal/dev/mesh/ports.go
-			return slices.Contains([]int{0, 500, 1000, 2000, 3000}, max(base-other, other-base))
-		}
-		if slices.ContainsFunc(basePorts.taken, overlaps) {
-			continue
-		}
-		basePorts.taken = append(basePorts.taken, base)
-		t.Cleanup(func() {
-			basePorts.Lock()
-			defer basePorts.Unlock()
-			basePorts.taken = slices.DeleteFunc(basePorts.taken, func(other int) bool { return other == base })
-		})
-		return base
-	}
 }
 
 // StartMesh starts a mesh in a new directory, on free ports, and waits until it is ready.

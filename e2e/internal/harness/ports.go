@@ -1,12 +1,16 @@
+//go:build linux
+
 package harness
 
 import (
 	"context"
 	"fmt"
 	"net"
+	"strconv"
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/dev/mesh"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
@@ -50,4 +54,46 @@ func ListensOn(t testing.TB, addresses ...string) {
 			t.Fatal(err)
 		}
 	}
+}
+
+// reserveBasePort returns a base port for `iapmesh dev` that belongs to the test until it ends, also against the
+// tests of other suites. It is not enough that nobody listens on a port: a mesh may not have started yet, or
+// may be restarting.
+func reserveBasePort(t testing.TB) int {
+	t.Helper()
+
+	// Start below the ephemeral ports, and below the ports of other packages' tests (node/nodetest/ports.go).
+	for from := 2000; ; {
+		base, err := mesh.FreeBasePort(from)
+		if err != nil {
+			t.Fatal(err)
+		}
+		from = base + 100
+
+		claim, err := net.Listen("unix", claimName(base))
+		if err != nil {
+			continue
+		}
+		if overlapsClaim(base) {
+			claim.Close()
+			continue
+		}
+		t.Cleanup(func() { claim.Close() })
+		return base
+	}
+}
+
+// claimName is an abstract socket. Like a port, it belongs to a network namespace, and ends with its process.
+func claimName(base int) string { return "@iapmesh-e2e-base-port-" + strconv.Itoa(base) }
+
+// overlapsClaim reports whether another mesh shares ports with this one, by the offsets of
+// internal/dev/mesh/ports.go.
+func overlapsClaim(base int) bool {
+	for _, distance := range []int{-3000, -2000, -1000, -500, 500, 1000, 2000, 3000} {
+		if c, err := net.Dial("unix", claimName(base+distance)); err == nil {
+			c.Close()
+			return true
+		}
+	}
+	return false
 }
