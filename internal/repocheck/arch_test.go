@@ -1,7 +1,4 @@
-// Package iapmesh_test holds the rules of the whole module that a compiler does not: who may import whom, and
-// the few habits of CONTRIBUTING.md that a program can check. It needs nothing but the source, so `make test`
-// runs it everywhere.
-package iapmesh_test
+package repocheck_test
 
 import (
 	"os"
@@ -293,9 +290,9 @@ var mayImport = map[string][]string{
 
 	// It drives the binary, as a user does. It parses only the examples of released manuals, and a benchmark
 	// seeds sign-ins into a stopped node's store.
-	"e2e":  {"internal/profile", "internal/dev/...", "node/resource", "policy", "cluster/store", "node/state", proto, fault},
-	"docs": {"node", "node/resource", "policy", fault}, // its tests hold the guides against the code
-	".":    {},
+	"e2e":                {"internal/profile", "internal/dev/...", "node/resource", "policy", "cluster/store", "node/state", proto, fault},
+	"docs":               {"node", "node/resource", "policy", fault}, // its tests hold the guides against the code
+	"internal/repocheck": {},
 }
 
 // importable are the packages that other modules can import. Once released, their exported names stay: `make

@@ -1,4 +1,4 @@
-package iapmesh_test
+package repocheck_test
 
 import (
 	"bufio"
@@ -85,7 +85,7 @@ func checkWords(t *testing.T, fsys fs.FS) (found []string) {
 			return nil
 		}
 		if !slices.Contains([]string{".go", ".proto", ".md", ".tf", ".txtar"}, path.Ext(name)) ||
-			strings.HasSuffix(name, ".pb.go") || name == "words_test.go" {
+			strings.HasSuffix(name, ".pb.go") || name == "internal/repocheck/words_test.go" {
 			return nil
 		}
 		content, err := fs.ReadFile(fsys, name)

@@ -1,4 +1,4 @@
-package iapmesh_test
+package repocheck_test
 
 import (
 	"bytes"
