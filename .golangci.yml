@@ -1,5 +1,5 @@
 # A short list: linters that find bugs or hold a rule of CONTRIBUTING.md that a reader would miss. docs/decisions/0001 says why.
-# arch_test.go holds the rules that need no tool: imports, package comments, file length, init, time.Sleep.
+# internal/repocheck holds the rules that need no tool: imports, package comments, file length, init, time.Sleep.
 version: "2"
 
 run:
@@ -95,7 +95,7 @@ linters:
     staticcheck:
       checks:
         - all
-        - -ST1000 # arch_test.go asks for package comments
+        - -ST1000 # internal/repocheck asks for package comments
         - -ST1020 # revive asks for comments on exported names
         - -ST1021
         - -ST1022

@@ -39,6 +39,8 @@ type rule struct {
 
 var rules = []rule{
 	{"imports", checkImports},
+	{"groups of commands", checkCommandGroups},
+	{"packages lie beside their users", checkPlacement},
 	{"the gate knows no HTTP", checkGate},
 	{"each protocol has one home", checkProtocols},
 	{"blocks follow addresses", checkBlocks},
@@ -131,7 +133,7 @@ func checkImports(t tree) []string {
 	for _, dir := range slices.Sorted(maps.Keys(t)) {
 		row, ok := mayImport[dir]
 		if !ok {
-			findings = append(findings, dir+": has no row in the table of arch_test.go")
+			findings = append(findings, dir+": has no row in the table of imports_test.go")
 			continue
 		}
 		for _, src := range t[dir] {
@@ -142,7 +144,7 @@ func checkImports(t tree) []string {
 			for _, imp := range src.file.Imports {
 				target, ours := ownPackage(imp)
 				if ours && !matches(allowed, target) {
-					findings = append(findings, fmt.Sprintf("%s: %s may not import %s by the table of arch_test.go",
+					findings = append(findings, fmt.Sprintf("%s: %s may not import %s by the table of imports_test.go",
 						src.at(imp.Pos()), dir, target))
 				}
 			}
@@ -394,7 +396,7 @@ func TestRulesFind(t *testing.T) {
 			doc + `package p; import _ "` + module + `/internal/fault"`, 0},
 		"revision anywhere": {"imports", "policy/a.go",
 			doc + `package p; import _ "` + module + `/internal/revision"`, 0},
-		"subtree": {"imports", "cmd/iapmesh/a.go",
+		"subtree": {"imports", "keyring/a_test.go",
 			doc + `package p; import _ "` + module + `/internal/dev/idp"`, 0},
 		"test reaches below": {"imports", "node/control/a_test.go",
 			doc + `package p; import _ "` + module + `/keyring/seal"`, 0},
