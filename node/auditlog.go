@@ -20,6 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/identity"
 	"github.com/iapmesh/iapmesh/node/internal/diskwatch"
+	"github.com/iapmesh/iapmesh/node/internal/optional"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -198,6 +199,12 @@ func (t *auditLog) Record(ctx context.Context, r *audit.Record) error {
 	}
 	return nil
 }
+
+// The leader skips its checks for room and for shipping if the log lacks these methods.
+var (
+	_ optional.AuditReserve = (*auditLog)(nil)
+	_ optional.AuditShipper = (*auditLog)(nil)
+)
 
 // Admits says why the record would be refused now; nil if it would not.
 func (t *auditLog) Admits(r *audit.Record) error { return t.spool.Admits(*r) }

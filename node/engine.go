@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
+	"github.com/iapmesh/iapmesh/node/internal/directory"
 	"github.com/iapmesh/iapmesh/node/internal/diskwatch"
 	"github.com/iapmesh/iapmesh/node/membership"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -33,6 +34,7 @@ type nodeEngine interface {
 type controlEngine interface {
 	store.Store
 	store.Records
+	directory.Watcher // without it, followers would scan all sign-ins for each listing
 	Leader() (id, address string)
 	AdvanceEpoch(ctx context.Context, epoch uint64) (store.Revision, error)
 	// QuorumRound returns once reads on a node that leads include all that was committed before the call.

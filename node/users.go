@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/assertion"
 	"github.com/iapmesh/iapmesh/node/internal/grants"
+	"github.com/iapmesh/iapmesh/node/internal/optional"
 	"github.com/iapmesh/iapmesh/node/internal/outbox"
 	"github.com/iapmesh/iapmesh/node/login"
 	"github.com/iapmesh/iapmesh/node/proxy"
@@ -22,6 +23,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
+
+var _ optional.DetailedAnswers = grants.Client{}
 
 // users is what a proxy node serves its users with.
 type users struct {

@@ -164,6 +164,7 @@ var mayImport = map[string][]string{
 		"node/internal/grace", "node/internal/sshca", "node/resource", "node/saml", "node/state", fault, proto,
 	},
 	"node/control/txn": {
+		"node/internal/optional",
 		"audit", "cluster/store", "internal/action", "keyring", "node/internal/offline", "node/resource",
 		"node/state", fault, proto,
 	},
@@ -239,6 +240,7 @@ var mayImport = map[string][]string{
 	"node/internal/offline": {
 		"keyring", "node/internal/sessionid", "node/resource", "node/state", proto,
 	},
+	"node/internal/optional": {"audit", proto},
 	"node/internal/outbox": {
 		"keyring", "keyring/seal", "node/internal/idpevents", "node/internal/sessionid", "node/session",
 		atomicfile, fault, proto,
@@ -262,6 +264,7 @@ var mayImport = map[string][]string{
 		"node/internal/quietlog", "node/resource", "node/state", fault, proto,
 	},
 	"node/login": {
+		"node/internal/optional",
 		"audit", "internal/fetch", "internal/identity", "internal/ratelimit", "internal/target", "keyring",
 		"node/internal/cookies", "node/internal/grace", "node/internal/idpclient", "node/internal/idpevents",
 		"node/internal/oauth", "node/internal/offline", "node/internal/outbox", "node/internal/seen",
@@ -315,6 +318,7 @@ var mayImport = map[string][]string{
 
 	// Layer: assembly.
 	"node": {
+		"node/internal/directory", "node/internal/optional",
 		"audit", "audit/collect", "audit/export", "audit/spool", "cluster/enroll", "cluster/etcdstore",
 		"cluster/gossip", "cluster/leaderclient", "cluster/peer", "cluster/raftstore", "cluster/replica",
 		"cluster/store", "internal/action", "internal/credential", "internal/fetch", "internal/health",

@@ -47,6 +47,8 @@ func (v *visit) link(pairs ...string) string {
 	return strings.TrimSuffix(v.r.URL.EscapedPath()+"?"+query.Encode(), "?")
 }
 
+var _ directory.Indexed = (*visit)(nil)
+
 // Directory returns the known users. All parts of a page share them.
 func (v *visit) Directory(ctx context.Context) (*directory.Users, error) {
 	if v.users == nil {

@@ -50,12 +50,6 @@ type accessRequests interface {
 	Withdraw(ctx context.Context, token, id string) (*iapmeshv1.AccessRequest, error)
 }
 
-// detailedAnswers is what accessRequests can do besides, if it is a grants.Client.
-type detailedAnswers interface {
-	ApproveFor(ctx context.Context, token, id string, d time.Duration) (*iapmeshv1.AccessRequest, error)
-	RefuseBecause(ctx context.Context, token, id, reason string) (*iapmeshv1.AccessRequest, error)
-}
-
 //go:embed access.html
 var accessText string
 

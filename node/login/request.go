@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/text/units"
+	"github.com/iapmesh/iapmesh/node/internal/optional"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -236,7 +237,7 @@ func (v *visit) accessRequest(id string) {
 // answerRequest has the leader change a request. The leader checks who may.
 func (v *visit) answerRequest(id, answer string) (*iapmeshv1.AccessRequest, error) {
 	ctx, token := v.r.Context(), session.ReadCookie(v.r)
-	detailed, can := v.cfg.Requests.(detailedAnswers)
+	detailed, can := v.cfg.Requests.(optional.DetailedAnswers)
 	if can && answer == "refuse" {
 		return detailed.RefuseBecause(ctx, token, id, v.form("reason"))
 	}

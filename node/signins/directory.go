@@ -61,6 +61,8 @@ func (s *SignIns) storedSessions(ctx context.Context) (*directory.Snapshot, erro
 	return snapshot, snapshot.Damage(func(id string) bool { return !isUserRecord(id) })
 }
 
+var _ directory.Indexed = (*SignIns)(nil)
+
 // Directory returns the users of LastSignIns as an index, for the other packages of this module.
 func (s *SignIns) Directory(ctx context.Context) (*directory.Users, error) {
 	view := s.cfg.Views.Load()

@@ -8,6 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/internal/optional"
 )
 
 // Act is how the leader changes the state, or prepares an answer with secrets. It runs decide on fresh reads
@@ -190,12 +191,6 @@ func recordsOf(actions []declared) []audit.Record {
 	return records
 }
 
-// reserve is an AuditLog that knows whether it has room, and counts the records that it could not keep.
-type reserve interface {
-	Admits(r *audit.Record) error
-	Gap(reason string)
-}
-
 // Admits returns the error with which Act would refuse an action for lack of room. An action calls it before
 // a commit of action.Step that comes before its record.
 func (w *Writer) Admits(a action.Action) error {
@@ -207,7 +202,7 @@ func (w *Writer) admit(d *declared) error {
 	if d.Kind == "" {
 		return fault.New(fault.Internal, "the action has no row in package action")
 	}
-	if log, ok := w.AuditLog.(reserve); ok && d.Effect == action.Grants {
+	if log, ok := w.AuditLog.(optional.AuditReserve); ok && d.Effect == action.Grants {
 		if err := log.Admits(&d.record); err != nil {
 			return noRoom(err)
 		}
@@ -238,7 +233,7 @@ func (w *Writer) note(ctx context.Context, r audit.Record) {
 	r.Time = w.Now()
 	if err := w.write(ctx, r); err != nil {
 		w.Logger.Error("control plane action not recorded", "kind", r.Kind, "by", r.Actor.Subject, "error", err)
-		if log, ok := w.AuditLog.(reserve); ok {
+		if log, ok := w.AuditLog.(optional.AuditReserve); ok {
 			log.Gap(gapReason)
 		}
 	}

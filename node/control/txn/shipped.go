@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/wait"
+	"github.com/iapmesh/iapmesh/node/internal/optional"
 )
 
 // The leader's spool is one disk, and its machine may never return. So a record stays pending until an
@@ -19,17 +20,9 @@ const (
 	maxUnshipped = 500
 )
 
-// shipping is an AuditLog that sends its records to an aggregator.
-type shipping interface {
-	// Ship hurries. The result reports whether an aggregator has all that was recorded before.
-	Ship() (stored func() bool)
-	// Lag is for how long records have waited without an aggregator taking any.
-	Lag() time.Duration
-}
-
 // ship returns what reports that all records written until now are as safe as they will get.
 func (w *Writer) ship() (safe func() bool) {
-	log, ok := w.AuditLog.(shipping)
+	log, ok := w.AuditLog.(optional.AuditShipper)
 	if !ok {
 		return func() bool { return true }
 	}
@@ -50,7 +43,7 @@ func (w *Writer) awaitShipped(ctx context.Context, safe func() bool) bool {
 		if safe() {
 			return true
 		}
-		if log, ok := w.AuditLog.(shipping); ok && log.Lag() > 2*shipWithin {
+		if log, ok := w.AuditLog.(optional.AuditShipper); ok && log.Lag() > 2*shipWithin {
 			break
 		}
 	}

@@ -23,8 +23,8 @@ const (
 	refreshEvery = time.Second
 )
 
-// watcher is implemented by both storage engines. Nil keys mean that any record may have changed.
-type watcher interface {
+// Watcher is implemented by both storage engines. Nil keys mean that any record may have changed.
+type Watcher interface {
 	WatchRecords(ctx context.Context, changed func(keys []string)) error
 }
 
@@ -260,7 +260,7 @@ func (m *Mirror) update(record store.Entry) error {
 // Run follows the writes of other nodes until ctx ends. While there is no watch, a node that does not lead
 // scans the records for each snapshot.
 func (m *Mirror) Run(ctx context.Context) {
-	w, ok := m.cfg.Records.(watcher)
+	w, ok := m.cfg.Records.(Watcher)
 	if !ok {
 		return
 	}

@@ -47,14 +47,14 @@ type Lister interface {
 	LastSignIns(ctx context.Context) ([]*iapmeshv1.SignIn, error)
 }
 
-// indexed is a Lister that has a directory, as signins.SignIns does.
-type indexed interface {
+// Indexed is a Lister that has a directory, as signins.SignIns does.
+type Indexed interface {
 	Directory(ctx context.Context) (*Users, error)
 }
 
 // Load returns the directory of a Lister, or builds one from its list.
 func Load(ctx context.Context, from Lister) (*Users, error) {
-	if x, ok := from.(indexed); ok {
+	if x, ok := from.(Indexed); ok {
 		return x.Directory(ctx)
 	}
 

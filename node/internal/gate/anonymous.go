@@ -5,7 +5,7 @@ const anonymousGap = "anonymous"
 
 // anonymousRoom returns an error while anonymous requests have used up their share of the spool.
 func (g *Gate) anonymousRoom() error {
-	if s, ok := g.cfg.Spool.(interface{ AdmitsAnonymous() error }); ok {
+	if s, ok := g.cfg.Spool.(anonymousShare); ok {
 		return s.AdmitsAnonymous()
 	}
 	return nil

@@ -50,7 +50,7 @@ func (p *Permit) Record(events ...Event) error {
 
 func (p *Permit) writeEvents(events []Event) error {
 	g, r := p.gate, p.request
-	if s, ok := g.cfg.Spool.(interface{ Fullness() float64 }); !ok || s.Fullness() >= maxFullness {
+	if s, ok := g.cfg.Spool.(measuredSpool); !ok || s.Fullness() >= maxFullness {
 		return fault.New(fault.Exhausted, "the audit spool is half full, and takes no more events")
 	}
 	if err := g.anonymousRoom(); err != nil && r.Caller.Session == nil {

@@ -39,6 +39,19 @@ type Spool interface {
 	Gap(route, reason string)
 }
 
+// The gate looks for these methods by type assertion, because the released proxy.Spool cannot gain them.
+type (
+	anonymousShare interface{ AdmitsAnonymous() error }
+	sizedSpool     interface{ MaxBytes() int64 }
+	measuredSpool  interface{ Fullness() float64 }
+)
+
+var (
+	_ anonymousShare = (*spool.Spool)(nil)
+	_ sizedSpool     = (*spool.Spool)(nil)
+	_ measuredSpool  = (*spool.Spool)(nil)
+)
+
 // Config is a Gate's. All fields are required.
 type Config struct {
 	Node       string // id of this node

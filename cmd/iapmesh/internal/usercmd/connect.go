@@ -108,6 +108,8 @@ type streams struct {
 	notes io.Writer
 }
 
+var _ tunnel.NoteTaker = streams{}
+
 // TakeNote implements tunnel.NoteTaker. ssh may have made the terminal raw, so the line needs its \r.
 func (s streams) TakeNote(line string) { fmt.Fprint(s.notes, cli.Printable(line), "\r\n") }
 

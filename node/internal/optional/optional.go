@@ -1,0 +1,35 @@
+// Package optional declares the methods that released interfaces cannot gain, because a new method would break
+// other programs' implementations. A consumer looks for them with a type assertion.
+//
+// A failed assertion silently skips a check. So each interface here has a compile-time assertion for its
+// production type, in package node.
+package optional
+
+import (
+	"context"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// AuditReserve is a txn.AuditLog that knows whether it has room, and counts the records that it could not keep.
+type AuditReserve interface {
+	Admits(r *audit.Record) error
+	Gap(reason string)
+}
+
+// AuditShipper is a txn.AuditLog that sends its records to an aggregator.
+type AuditShipper interface {
+	// Ship sends the pending records now. The result reports whether an aggregator has stored them.
+	Ship() (stored func() bool)
+	// Lag is how long records have waited without an aggregator taking any.
+	Lag() time.Duration
+}
+
+// DetailedAnswers is a login.Config.Requests that can pass on the duration of an approval and the reason for a
+// refusal.
+type DetailedAnswers interface {
+	ApproveFor(ctx context.Context, token, id string, d time.Duration) (*iapmeshv1.AccessRequest, error)
+	RefuseBecause(ctx context.Context, token, id, reason string) (*iapmeshv1.AccessRequest, error)
+}
