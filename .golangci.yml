@@ -116,6 +116,10 @@ linters:
       # A comment on an exported name must exist; how its sentence begins is the writer's.
       - linters: [revive]
         text: should be of the form
+      # Deprecated names must keep working, so tests call them.
+      - path: _test\.go$
+        linters: [staticcheck]
+        text: 'SA1019: .*\.(Blocked|Revoked|Update) is deprecated'
       # Methods named by the interfaces of zitadel/oidc.
       - path: ^internal/dev/idp/
         linters: [staticcheck]

@@ -92,7 +92,9 @@ func (s *Snapshot) AdminByKey(pub ed25519.PublicKey) *Admin {
 func (s *Snapshot) Roots() *x509.CertPool { return s.roots }
 
 // Revoked returns the revocation that refuses a session of that id and subject, minted at rev; nil if none
-// does. It does not look at addresses: to decide whether somebody gets in, use RevocationOf.
+// does.
+//
+// Deprecated: Use RevocationOf, which also finds a block of the user's e-mail address.
 func (s *Snapshot) Revoked(sessionID, subject string, minted revision.Revision) *Revocation {
 	if r := s.Revocations[RevokeSession][sessionID]; r != nil {
 		return r
@@ -120,8 +122,9 @@ func (s *Snapshot) RevokedService(subject string, issued time.Time) *Revocation 
 	return nil
 }
 
-// Blocked returns the revocation that keeps a subject from signing in; nil if none does. It does not look at
-// addresses: to decide whether somebody gets in, use BlockOf.
+// Blocked returns the revocation that keeps a subject from signing in; nil if none does.
+//
+// Deprecated: Use BlockOf, which also finds a block of the user's e-mail address.
 func (s *Snapshot) Blocked(subject string) *Revocation {
 	if r := s.Revocations[RevokeSubject][subject]; r != nil && r.Block {
 		return r

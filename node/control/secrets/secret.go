@@ -52,7 +52,9 @@ func (s *Service) ActWithKey(
 	}, decide)
 }
 
-// UpdateWithKey is to ActWithKey what Update is to Act.
+// UpdateWithKey is ActWithKey without an audit record.
+//
+// Deprecated: Use ActWithKey, which commits a change together with its audit record.
 func (s *Service) UpdateWithKey(
 	ctx context.Context, what, group string, decide func(*txn.Tx, seal.GroupKey) error,
 ) (revision.Revision, error) {

@@ -120,6 +120,8 @@ func (w *Writer) Behind(v *state.View, served revision.Revision) (lacks int, sin
 
 // RecordChange is Record for a change that every node has to take. A second record follows when every node
 // has it, unless another node becomes the leader before.
+//
+// Deprecated: Call Tx.Record within Act. A crash between Update and RecordChange loses the record.
 func (w *Writer) RecordChange(
 	ctx context.Context, kind audit.Kind, by string, at revision.Revision, detail map[string]string,
 ) {

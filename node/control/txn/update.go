@@ -56,8 +56,9 @@ func FirstBatch(entries []store.Entry) []store.Entry {
 // attempts bounds how often a conflicting commit is decided again.
 const attempts = 16
 
-// Update is Act without the guarantee: it commits whatever decide writes, and no audit record. It is for
-// other programs. A test keeps iapmesh itself from calling it.
+// Update commits whatever decide writes, without an audit record.
+//
+// Deprecated: Use Act, which commits a change together with its audit record.
 func (w *Writer) Update(
 	ctx context.Context, what string, decide func(*Tx) error,
 ) (store.Revision, error) {
@@ -69,7 +70,9 @@ func (w *Writer) Update(
 	return w.UpdateConcurrently(ctx, what, decide)
 }
 
-// UpdateConcurrently is to ActConcurrently what Update is to Act.
+// UpdateConcurrently is Update without waiting for other updates.
+//
+// Deprecated: Use ActConcurrently, which commits a change together with its audit record.
 func (w *Writer) UpdateConcurrently(
 	ctx context.Context, what string, decide func(*Tx) error,
 ) (store.Revision, error) {

@@ -154,6 +154,8 @@ func (w *Writer) View() (*state.View, error) {
 }
 
 // Record writes to the audit log what a program has committed by Update. If that fails, it counts a gap.
+//
+// Deprecated: Call Tx.Record within Act. A crash between Update and Record loses the record.
 func (w *Writer) Record(ctx context.Context, kind audit.Kind, by string, detail map[string]string) {
 	w.note(ctx, audit.Record{Kind: kind, Actor: actorNamed(ctx, by), Detail: detail})
 }
