@@ -28,6 +28,7 @@ var kindsWithoutOutage = map[string]noOutage{
 		"TestALoneNodeRecoversFromAWrongClock"},
 	"outbox": {"it follows a long outage of the leader, during which no status can show it",
 		"TestFullOutboxRefusesSignInsAndWarns"},
+	"unrecognized":        {"only a newer node reports one", "TestUnrecognizedWarningsAreShownAboutTheirNode"},
 	"key_rotation":        {onlyAhead, "TestTheStatusSaysWhatWantsAnOperatorsEye"},
 	"certificate":         {onlyAhead + ", and then certificate_missing follows", "TestEveryNodeServesWhatTheLeaderObtains"},
 	"certificate_expires": {onlyAhead, "TestWarningsAboutTheCertificatesOfHosts"},

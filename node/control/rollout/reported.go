@@ -1,6 +1,7 @@
 package rollout
 
 import (
+	"strconv"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/health"
@@ -80,6 +81,30 @@ func (t *Tracker) reportedWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	}
 	for _, w := range out {
 		w.Text = "on " + health.Some(nodes[key{w.Kind, w.Subject}]) + ", " + w.Text
+	}
+	return out
+}
+
+// unrecognizedWarnings has one warning for each working node that reports kinds which this leader does not
+// expect from nodes. A newer node may have found a real problem, but the node may also be stolen. So only its
+// text is shown: it chooses neither the kind, nor the subject, nor a command.
+func (t *Tracker) unrecognizedWarnings(v *state.View) (out []*iapmeshv1.Warning) {
+	for _, n := range v.Keyring.TrustedNodes() {
+		report, _ := t.Reports.Get(n.ID)
+		var texts []string
+		for _, w := range report.GetWarnings() {
+			_, expected := reportables[w.Kind]
+			if !expected && w.Kind != iapmeshv1.WarningKind_WARNING_KIND_GOSSIP { // see gossipWarnings
+				texts = append(texts, strconv.Quote(w.Text))
+			}
+		}
+
+		if len(texts) > 0 && t.Reports.Live(n.ID) {
+			out = append(out, &iapmeshv1.Warning{
+				Kind: iapmeshv1.WarningKind_WARNING_KIND_UNRECOGNIZED, Subject: n.ID,
+				Text: "node " + n.Name + " reports " + health.Some(texts),
+			})
+		}
 	}
 	return out
 }

@@ -65,6 +65,7 @@ func (t *Tracker) Warnings(ctx context.Context, v *state.View) []*iapmeshv1.Warn
 	out = append(out, t.certificateWarnings(v)...)
 	out = append(out, t.userWarnings(v)...)
 	out = append(out, t.reportedWarnings(v)...)
+	out = append(out, t.unrecognizedWarnings(v)...)
 	stuck, since := t.Stuck(v)
 	for i, id := range stuck {
 		if report, _ := t.Reports.Get(id); report.GetProblem() != "" {

@@ -75,6 +75,7 @@ const (
 	WarningKind_WARNING_KIND_USER_PORT           WarningKind = 81 // doctor has found the port for users of a proxy closed, and it still is
 	WarningKind_WARNING_KIND_OUTBOX              WarningKind = 97 // the outbox of a proxy is full, so the proxy refuses new sign-ins
 	WarningKind_WARNING_KIND_DEVICE_CRL          WarningKind = 85 // a revocation list of a DeviceAuthority is missing or out of date, or cannot be renewed
+	WarningKind_WARNING_KIND_UNRECOGNIZED        WarningKind = 98 // a node reports a warning that the leader does not expect from nodes, for example because the node is newer
 )
 
 // Enum value maps for WarningKind.
@@ -127,6 +128,7 @@ var (
 		81: "WARNING_KIND_USER_PORT",
 		97: "WARNING_KIND_OUTBOX",
 		85: "WARNING_KIND_DEVICE_CRL",
+		98: "WARNING_KIND_UNRECOGNIZED",
 	}
 	WarningKind_value = map[string]int32{
 		"WARNING_KIND_UNSPECIFIED":         0,
@@ -176,6 +178,7 @@ var (
 		"WARNING_KIND_USER_PORT":           81,
 		"WARNING_KIND_OUTBOX":              97,
 		"WARNING_KIND_DEVICE_CRL":          85,
+		"WARNING_KIND_UNRECOGNIZED":        98,
 	}
 )
 
@@ -303,8 +306,7 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\x04text\x18\x03 \x01(\tR\x04text\x12\x18\n" +
 	"\acommand\x18\x04 \x01(\tR\acommand\x120\n" +
 	"\x05since\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\x12\x14\n" +
-	"\x05count\x18\x06 \x01(\rR\x05count*\xee\n" +
-	"\n" +
+	"\x05count\x18\x06 \x01(\rR\x05count*\x8d\v\n" +
 	"\vWarningKind\x12\x1c\n" +
 	"\x18WARNING_KIND_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18WARNING_KIND_RESTORATION\x10\x01\x12\x1d\n" +
@@ -353,7 +355,8 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\x19WARNING_KIND_AUDIT_DAMAGE\x10P\x12\x1a\n" +
 	"\x16WARNING_KIND_USER_PORT\x10Q\x12\x17\n" +
 	"\x13WARNING_KIND_OUTBOX\x10a\x12\x1b\n" +
-	"\x17WARNING_KIND_DEVICE_CRL\x10UB7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"
+	"\x17WARNING_KIND_DEVICE_CRL\x10U\x12\x1d\n" +
+	"\x19WARNING_KIND_UNRECOGNIZED\x10bB7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"
 
 var (
 	file_iapmesh_v1_warning_proto_rawDescOnce sync.Once
