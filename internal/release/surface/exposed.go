@@ -8,6 +8,11 @@ import (
 // ExposedTypes lists the fields and methods of the types of a module's internal packages that its importable
 // packages expose. Other programs use them without an import, and apidiff compares only their names.
 func ExposedTypes(module string, importable []*types.Package) Surface {
+	return walkTypes(module, importable).Surface
+}
+
+// walkTypes visits every type of the module that the exported names of the packages lead to.
+func walkTypes(module string, importable []*types.Package) typeWalk {
 	w := typeWalk{New(), module, map[*types.TypeName]bool{}}
 	for _, pkg := range importable {
 		for _, name := range pkg.Scope().Names() {
@@ -16,7 +21,7 @@ func ExposedTypes(module string, importable []*types.Package) Surface {
 			}
 		}
 	}
-	return w.Surface
+	return w
 }
 
 type typeWalk struct {
@@ -47,6 +52,20 @@ func (w typeWalk) visit(t types.Type) {
 	case *types.Struct, *types.Interface:
 		for _, member := range members(t) {
 			w.visit(member.Type())
+		}
+		w.visitEmbedded(t)
+	}
+}
+
+// visitEmbedded visits the unexported types that a struct embeds, because their exported members are promoted.
+func (w typeWalk) visitEmbedded(t types.Type) {
+	fields, ok := t.(*types.Struct)
+	if !ok {
+		return
+	}
+	for field := range fields.Fields() {
+		if field.Embedded() && !field.Exported() {
+			w.visit(field.Type())
 		}
 	}
 }

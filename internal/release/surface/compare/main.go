@@ -1,5 +1,5 @@
-// Command compare fails if the source in the current directory breaks what a release offered. `make
-// check-release` runs it:
+// Command compare fails if the source in the current directory breaks what a release offered, or exports a
+// new Go name without a reason. `make check-release` runs it:
 //
 //	compare RELEASED APIDIFF
 //
@@ -68,6 +68,9 @@ func run(ctx context.Context, releasedDir, apidiff string, out io.Writer) error 
 	comparisons := []comparison{
 		{"Go packages", func() ([]string, error) { return goBreaks(ctx, apidiff, released, current) }},
 		{"internal Go types that they expose", both((*tree).exposedTypes)},
+		{"new exported names, by " + newNamesFile, func() ([]string, error) {
+			return checkNewNames(ctx, released, current)
+		}},
 		{"commands and flags", both((*tree).commands)},
 		{"configuration fields", both((*tree).fields)},
 		{"metrics", both((*tree).metrics)},

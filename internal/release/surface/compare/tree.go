@@ -13,6 +13,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/release/surface"
@@ -27,7 +28,8 @@ type tree struct {
 	work       string // for temporary files
 	surfaceDir string // the current source of package surface
 
-	probed *probed
+	probed   *probed
+	packages []*types.Package
 }
 
 // output runs a program and returns its standard output.
@@ -53,15 +55,51 @@ func goBreaks(ctx context.Context, apidiff string, released, current *tree) ([]s
 		args = append(args, file)
 	}
 	out, err := output(ctx, current.dir, nil, args...)
-	return strings.FieldsFunc(string(out), func(r rune) bool { return r == '\n' }), err
+	findings := strings.FieldsFunc(string(out), func(r rune) bool { return r == '\n' })
+
+	// In release 0.4 the root had only test files, so no program could import it.
+	return slices.DeleteFunc(findings, func(f string) bool { return f == "- package "+module+": removed" }), err
+}
+
+// newNamesFile lists the names that were exported since the newest release, with the reasons.
+const newNamesFile = "internal/release/newapi.txt"
+
+// checkNewNames finds the exported names that would be frozen by accident.
+func checkNewNames(ctx context.Context, released, current *tree) ([]string, error) {
+	was, err := released.importable(ctx)
+	if err != nil {
+		return nil, fmt.Errorf("the release: %w", err)
+	}
+	is, err := current.importable(ctx)
+	if err != nil {
+		return nil, err
+	}
+	list, err := os.ReadFile(filepath.Join(current.dir, newNamesFile))
+	if err != nil {
+		return nil, err
+	}
+
+	before, now := surface.ExportedNames(module, was), surface.ExportedNames(module, is)
+	return surface.CheckNewNames(before, now, string(list)), nil
 }
 
 func (t *tree) exposedTypes(ctx context.Context) (surface.Surface, error) {
+	packages, err := t.importable(ctx)
+	return surface.ExposedTypes(module, packages), err
+}
+
+// importable loads the types of the packages that other modules can import.
+func (t *tree) importable(ctx context.Context) ([]*types.Package, error) {
+	if t.packages != nil {
+		return t.packages, nil
+	}
+
 	out, err := output(ctx, t.dir, nil, "go", "list", "-export", "-f",
 		`{{if and .GoFiles (ne .Name "main")}}{{.ImportPath}} {{.Export}}{{end}}`, "./...")
 	if err != nil {
-		return surface.Surface{}, err
+		return nil, err
 	}
+
 	exports := map[string]string{}
 	for line := range strings.Lines(string(out)) {
 		path, file, _ := strings.Cut(strings.TrimSpace(line), " ")
@@ -69,17 +107,19 @@ func (t *tree) exposedTypes(ctx context.Context) (surface.Surface, error) {
 			exports[path] = file
 		}
 	}
+
 	compiled := importer.ForCompiler(token.NewFileSet(), "gc",
 		func(path string) (io.ReadCloser, error) { return os.Open(exports[path]) })
 	var packages []*types.Package
 	for path := range exports {
 		pkg, err := compiled.Import(path)
 		if err != nil {
-			return surface.Surface{}, err
+			return nil, err
 		}
 		packages = append(packages, pkg)
 	}
-	return surface.ExposedTypes(module, packages), nil
+	t.packages = packages
+	return packages, nil
 }
 
 // probe is compiled into cmd/iapmesh, and prints a [probed] before main can run. It must compile with the

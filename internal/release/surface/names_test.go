@@ -1,0 +1,81 @@
+package surface_test
+
+import (
+	"cmp"
+	"go/ast"
+	"go/parser"
+	"go/token"
+	"go/types"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/release/surface"
+)
+
+const releasedAPI = `package api
+import "m/internal/id"
+type Server struct { base; Addr string }
+type base struct{}
+type Store interface { Get() id.User }
+type options struct{}
+func New() options
+`
+
+// exportedNames compiles a package at dir, and the internal package that it exposes.
+func exportedNames(t *testing.T, dir, api, internal string) []string {
+	t.Helper()
+	compile := func(path, text string, imports types.Importer) *types.Package {
+		fset := token.NewFileSet()
+		file, err := parser.ParseFile(fset, "a.go", text, 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		pkg, err := (&types.Config{Importer: imports, IgnoreFuncBodies: true}).Check(path, fset, []*ast.File{file}, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return pkg
+	}
+
+	id := compile("m/internal/id", "package id; type User struct{}\n"+internal, nil)
+	return surface.ExportedNames("m", []*types.Package{compile("m/"+dir, api, onePackage{id})})
+}
+
+func TestNewNamesNeedAReason(t *testing.T) {
+	t.Parallel()
+	for name, tc := range map[string]struct {
+		dir, api, internal, list string
+		want                     string
+	}{
+		"unchanged":               {},
+		"function":                {api: "func Run()", want: "api.Run: is new"},
+		"constant":                {api: "const Max = 1", want: "api.Max: is new"},
+		"method":                  {api: "func (*Server) Stop()", want: "api.Server.Stop: is new"},
+		"promoted method":         {api: "func (base) Stop()", want: "api.base.Stop: is new"},
+		"method of returned type": {api: "func (options) Set()", want: "api.options.Set: is new"},
+		"exposed internal type":   {internal: "func (User) Name()", want: "internal/id.User.Name: is new"},
+		"hidden internal type":    {internal: "type Group struct{ Name string }"},
+		"unexported":              {api: "func run(); func (*Server) stop(); type t struct{ Field int }"},
+		"client":                  {dir: "client", api: "func Run()"},
+		"named like client":       {dir: "clients", api: "func Run()", want: "clients.Run: is new"},
+		"generated":               {dir: "proto/v1", api: "func Run()"},
+		"listed":                  {api: "func Run()", list: "# Programs need it.\n#\napi.Run\n"},
+		"no reason":               {api: "func Run()", list: "# The header.\n\n#\napi.Run\n", want: "api.Run: is listed without"},
+		"listed and removed":      {list: "# Programs need it.\napi.Run\n", want: "api.Run: is listed, but"},
+		"listed and released":     {list: "# Programs need it.\napi.New\n", want: "api.New: is listed, but"},
+		"field of a listed type": {api: "type Route struct{ Owner string }", list: "# A resource.\napi.Route\n",
+			want: "api.Route.Owner: is new"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			dir := cmp.Or(tc.dir, "api")
+			released := exportedNames(t, dir, releasedAPI, "")
+			current := exportedNames(t, dir, releasedAPI+tc.api, tc.internal)
+
+			got := surface.CheckNewNames(released, current, tc.list)
+			if len(got) != min(len(tc.want), 1) || tc.want != "" && !strings.HasPrefix(got[0], tc.want) {
+				t.Errorf("findings are %q, want %q", got, tc.want)
+			}
+		})
+	}
+}
