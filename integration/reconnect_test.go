@@ -219,6 +219,7 @@ func TestForgottenProxiesStopOrRejoinAfterLostCommits(t *testing.T) {
 	young, revoked := mesh.AddNode("young", "proxy"), mesh.AddNode("revoked", "proxy")
 	bob := old.SignIn("bob@example.com") // its revision will be ahead of the leader's
 	rotateOtherKeys(mesh)
+	ana := young.SignIn("ana@example.com") // first, because revoking a proxy ends the sign-ins in progress
 	former, revokedID := young.NodeID(), revoked.NodeID()
 	revoked.Stop()
 	mesh.RevokeNodeWithoutWaiting("revoked-1")
@@ -226,7 +227,6 @@ func TestForgottenProxiesStopOrRejoinAfterLostCommits(t *testing.T) {
 		return slices.ContainsFunc(mesh.AuditLog(time.Now().Add(-time.Hour)),
 			func(d keyring.Denial) bool { return d.Value == revokedID })
 	})
-	ana := young.SignIn("ana@example.com")
 	mesh.Cut("young")
 	young.EventuallyServes(ana) // this record stays in its spool
 	awaitLaterTerm(mesh)
