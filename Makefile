@@ -82,9 +82,14 @@ PARALLEL = $$(($(1) * $$(getconf _NPROCESSORS_ONLN)))
 AT_ONCE = $$(($$(getconf _NPROCESSORS_ONLN) + 1))
 
 # Tests and the compiler are short: with more garbage in memory, they take a tenth less processor time.
-test race check-windows check-release $(TOOLS)/.tools $(TOOLS)/.lint: export GOGC := 400
+quick test race check-windows check-release $(TOOLS)/.tools $(TOOLS)/.lint: export GOGC := 400
+quick test race robustness: export TMPDIR := $(shell tools/tmpdir.sh)
 
 ##@ Test
+
+.PHONY: quick
+quick: $(TOOLS)/.lint ## unit tests and linters for the packages that differ from the branch main, or from BASE=commit
+	@tools/quick.sh '$(CURDIR)/$(TOOLS)/golangci-lint' '$(BASE)'
 
 # `make lint` runs go vet, also on the tests. Here it would read all libraries once more.
 .PHONY: test
@@ -92,11 +97,11 @@ test: ## unit tests and meshes in one process; needs go and make alone
 	go test -vet=off -timeout 20m -p $(AT_ONCE) -parallel $(call PARALLEL,4) $(ARGS) $(PACKAGES)
 	cd $(PROVIDER) && go test -vet=off $(ARGS) ./...
 
-# The packages whose code or tests have a goroutine, a channel, a lock, a server or a mesh. The tests at the root
+# The packages whose code or tests have a goroutine, a channel, a lock, a server or a mesh. The repository checks
 # only read the source.
 CONCURRENT := "sync["/]|errgroup|[^[:alnum:]]chan[ <]|^[[:space:]]*go [[:alpha:]]|/httptest"|/nodetest"
 RACED = $(LONGEST) $$(grep -rlE --include='*.go' --exclude-dir='.?*' '$(CONCURRENT)' . | sed 's,/[^/]*$$,,' | sort -u \
-	| grep -v -e '^\.$$' -e '^\./e2e' -e '^\./tools' -e '^\./$(PROVIDER)' -e /testdata)
+	| grep -v -e '^\./internal/repocheck' -e '^\./e2e' -e '^\./tools' -e '^\./$(PROVIDER)' -e /testdata)
 # The arithmetic of RSA and of TLS handshakes shares nothing between goroutines, and is several times slower if the
 # detector watches it.
 UNWATCHED = $(foreach p,bigmod edwards25519/... mlkem nistec/...,-gcflags='crypto/internal/fips140/$(p)=-race=false')

@@ -1,0 +1,28 @@
+#!/usr/bin/env bash
+# changed.sh [BASE] prints the directories of the Go packages that differ from a commit, including uncommitted and
+# untracked files. The default is the commit where HEAD left the branch main. A file that is not Go code, such as test
+# data or an embedded page, belongs to the nearest package above it.
+set -euo pipefail
+cd "$(git rev-parse --show-toplevel)"
+
+base=${1:-$(git merge-base HEAD main 2>/dev/null || echo HEAD)}
+git rev-parse --quiet --verify "$base^{commit}" >/dev/null || {
+	echo "changed: $base is not a commit: use, for example, BASE=origin/main or BASE=HEAD~3" >&2
+	exit 2
+}
+
+is_package() { compgen -G "$1/*.go" >/dev/null; }
+
+{
+	git diff -z --name-only --no-renames "$base" --
+	git ls-files -z --others --exclude-standard
+} | while IFS= read -r -d '' file; do
+	dir=./${file%%/testdata/*}
+	[ -d "$dir" ] || dir=${dir%/*}
+
+	# A Go file belongs only to its own directory, which may have been deleted.
+	if [[ $file != *.go || $file == */testdata/* ]]; then
+		while [ "$dir" != . ] && ! is_package "$dir"; do dir=${dir%/*}; done
+	fi
+	! is_package "$dir" || echo "$dir"
+done | sort -u

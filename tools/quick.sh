@@ -1,0 +1,36 @@
+#!/usr/bin/env bash
+# quick.sh LINTER [BASE] runs the unit tests of the packages that changed.sh prints, and lints these packages. It also
+# runs the repository checks. `make quick` calls it.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+linter=$1 provider=./cmd/terraform-provider-iapmesh
+
+changed=$(tools/changed.sh "${2:-}")
+linted=() tested=(./internal/repocheck) skipped=() in_provider=false
+for dir in $changed; do
+	case $dir in
+	"$provider" | "$provider"/*)
+		in_provider=true
+		continue
+		;;
+	./cmd/iapmesh | ./integration | ./integration/* | ./e2e | ./e2e/*) skipped+=("$dir") ;; # whole meshes take minutes
+	*) tested+=("$dir") ;;
+	esac
+	linted+=("$dir")
+done
+
+status=0
+go test -vet=off -short -parallel $((4 * $(getconf _NPROCESSORS_ONLN))) "${tested[@]}" || status=1
+if [ ${#linted[@]} -gt 0 ]; then
+	"$linter" run "${linted[@]}" || status=1
+fi
+if $in_provider; then
+	(cd $provider && go test -vet=off -short ./... && "$linter" run ./...) || status=1
+fi
+
+if [ -z "$changed" ]; then
+	echo 'quick: no package has changed; BASE=COMMIT compares with an older commit'
+elif [ ${#skipped[@]} -gt 0 ]; then
+	echo "quick: linted, but not tested: ${skipped[*]}; run make test or make e2e"
+fi
+exit $status
