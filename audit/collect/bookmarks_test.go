@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -146,7 +147,7 @@ func TestAnAggregatorSkipsTheFilesThatWereVerified(t *testing.T) {
 	s.stop()
 	n.stop()
 	files, _ := filepath.Glob(filepath.Join(dir, "n1", "*", "*.segment"))
-	intact := must(os.ReadFile(files[1]))
+	intact := must.Get(os.ReadFile(files[1]))
 	zeros := append(make([]byte, len(intact)-400), intact[len(intact)-400:]...)
 	if err := os.WriteFile(files[1], zeros, 0o600); err != nil {
 		t.Fatal(err)

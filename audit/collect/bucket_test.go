@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -61,7 +62,7 @@ func TestBucketLetsAnyAggregatorAnswerForAll(t *testing.T) {
 	// Its own packs are what an aggregator exports, also after a restart.
 	a.take(400, 410)
 	exported := make(chan int, 600)
-	e := must(a.NewExporter("all", func(_ context.Context, batch []collect.Entry) error {
+	e := must.Get(a.NewExporter("all", func(_ context.Context, batch []collect.Entry) error {
 		for _, e := range batch {
 			exported <- int(e.ID.Seq)
 		}
@@ -262,7 +263,7 @@ func TestBucketOutageOfAnHour(t *testing.T) {
 	for i := range 4 {
 		if i == 2 {
 			a.refuses("bucket s3://")
-			fetch := must(iapmeshv1.NewAuditServiceClient(listen(t, a.Aggregator).dial(t)).Fetch(t.Context(),
+			fetch := must.Get(iapmeshv1.NewAuditServiceClient(listen(t, a.Aggregator).dial(t)).Fetch(t.Context(),
 				&iapmeshv1.FetchRequest{}))
 			if _, err := fetch.Recv(); !fault.Is(fault.FromStatus(err), fault.Unavailable) {
 				t.Errorf("verification gets %v, want an error", err)
@@ -354,7 +355,7 @@ func TestBucketMayBeCopiedOrLost(t *testing.T) {
 	s.pass(time.Hour, a)
 	for _, o := range s.objects() {
 		content := make([]byte, o.Size)
-		must(must(s.client().Open(t.Context(), o)).ReadAt(content, 0))
+		must.Get(must.Get(s.client().Open(t.Context(), o)).ReadAt(content, 0))
 		s.put("copy/"+o.Name, content)
 	}
 	a.restart(func(c *collect.Config) { c.Bucket.URL += "/copy" })
@@ -385,7 +386,7 @@ func TestBucketObjectsDoNotVanishUnnoticed(t *testing.T) {
 	s.pass(time.Hour, a, b)
 	o := s.objects(".parquet")[0]
 	content := make([]byte, o.Size)
-	must(must(s.client().Open(t.Context(), o)).ReadAt(content, 0))
+	must.Get(must.Get(s.client().Open(t.Context(), o)).ReadAt(content, 0))
 	s.client().Delete(t.Context(), o.Name)
 	b.refuses(o.Name)
 	s.pass(0, b)

@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/audit/internal/objects"
 	"github.com/iapmesh/iapmesh/internal/testkit/buckettest"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -158,7 +159,7 @@ func (m *member) recordsOnDisk() int {
 	m.t.Helper()
 	n := len(m.files(m.t, ".parquet")) + len(m.files(m.t, ".index"))
 	for _, path := range m.files(m.t, ".segment") {
-		if bytes.Contains(must(os.ReadFile(path)), []byte("billing")) {
+		if bytes.Contains(must.Get(os.ReadFile(path)), []byte("billing")) {
 			n++
 		}
 	}
@@ -166,14 +167,14 @@ func (m *member) recordsOnDisk() int {
 }
 
 func (s *site) client() *objects.Bucket {
-	b := must(objects.NewBucket(s.bucket))
+	b := must.Get(objects.NewBucket(s.bucket))
 	s.t.Cleanup(b.Close)
 	return b
 }
 
 // objects lists those of the bucket whose names have all the texts.
 func (s *site) objects(texts ...string) []objects.Object {
-	return slices.DeleteFunc(must(s.client().List(s.t.Context(), "")), func(o objects.Object) bool {
+	return slices.DeleteFunc(must.Get(s.client().List(s.t.Context(), "")), func(o objects.Object) bool {
 		return slices.ContainsFunc(texts, func(text string) bool { return !strings.Contains(o.Name, text) })
 	})
 }

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
 // TestBucketAndDiskAreReadByDuckDB runs the SQL of the docs. It is part of `make e2e-apps`.
@@ -21,7 +22,7 @@ func TestBucketAndDiskAreReadByDuckDB(t *testing.T) {
 	if _, err := os.Stat(duckdb); err != nil {
 		t.Skipf("make e2e-apps installs DuckDB: %v", err)
 	}
-	_, section, _ := strings.Cut(string(must(os.ReadFile("../../docs/audit-log.md"))), "\n## SQL\n")
+	_, section, _ := strings.Cut(string(must.Get(os.ReadFile("../../docs/audit-log.md"))), "\n## SQL\n")
 	section, _, _ = strings.Cut(section, "\n## ")
 	var sql []string
 	for _, m := range regexp.MustCompile("(?s)```sql\n(.*?)```").FindAllStringSubmatch(section, -1) {
@@ -48,7 +49,7 @@ func TestBucketAndDiskAreReadByDuckDB(t *testing.T) {
 	fetched := t.TempDir()
 	for _, o := range s.objects() {
 		path, content := filepath.Join(fetched, o.Name), make([]byte, o.Size)
-		must(must(s.client().Open(t.Context(), o)).ReadAt(content, 0))
+		must.Get(must.Get(s.client().Open(t.Context(), o)).ReadAt(content, 0))
 		if err := errors.Join(os.MkdirAll(filepath.Dir(path), 0o700), os.WriteFile(path, content, 0o600)); err != nil {
 			t.Fatal(err)
 		}

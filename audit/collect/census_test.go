@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -28,7 +29,7 @@ func TestAProofSaysWhichAggregatorLacksRecords(t *testing.T) {
 	} {
 		check := checkOf(holding{held: all})
 		check.Aggregators = append(check.Aggregators,
-			collect.Source{Node: &iapmeshv1.Node{Id: "other", PublicKey: must(public("other"))},
+			collect.Source{Node: &iapmeshv1.Node{Id: "other", PublicKey: must.Get(public("other"))},
 				Client: holding{held: tc.held}})
 		if p := check.Prove(t.Context()); !p.OK || p.Aggregators[0].Lacks != 0 || p.Aggregators[1].Lacks != tc.lacks {
 			t.Errorf("%s: %v: %+v, want that the second lacks %d", name, p.Err, p.Aggregators, tc.lacks)
@@ -40,7 +41,7 @@ func TestNoAggregatorLacksRecordsThatAreNew(t *testing.T) {
 	t.Parallel()
 	check := fullCheck(t, indexed(t, nil))
 	check.Full, check.Aggregators = false, append(check.Aggregators,
-		collect.Source{Node: &iapmeshv1.Node{Id: "other", PublicKey: must(public("other"))}, Client: holding{}})
+		collect.Source{Node: &iapmeshv1.Node{Id: "other", PublicKey: must.Get(public("other"))}, Client: holding{}})
 	if p := check.Prove(t.Context()); !p.OK || p.Aggregators[1].Lacks != 0 {
 		t.Errorf("%v: %+v", p.Err, p.Aggregators)
 	}
@@ -51,7 +52,7 @@ func TestAFullCheckFailsForWhatAnAggregatorOfTheLastReleaseLacks(t *testing.T) {
 	a, b, _ := threeRuns(t)
 	check := checkOf(silent{holding{held: slices.Concat(a, b)}})
 	check.Aggregators = append(check.Aggregators, collect.Source{Client: silent{holding{held: a}},
-		Node: &iapmeshv1.Node{Id: "other", Name: "other", PublicKey: must(public("other"))}})
+		Node: &iapmeshv1.Node{Id: "other", Name: "other", PublicKey: must.Get(public("other"))}})
 	check.Full, check.Copies = true, true
 	if p := check.Prove(t.Context()); p.OK || p.Err.Error() != "aggregator other lacks 50 records" {
 		t.Errorf("got %v", p.Err)

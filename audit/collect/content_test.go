@@ -9,6 +9,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -82,14 +83,14 @@ func TestOnlyAQueryForEventsShowsThem(t *testing.T) {
 		{Kind: "event"}: 20, {Kind: "event", RequestId: "r0"}: 20,
 	} {
 		req.Newest, req.Limit = true, 1
-		resp, _ := must(client.Query(t.Context(), req)).Recv()
+		resp, _ := must.Get(client.Query(t.Context(), req)).Recv()
 		r, _ := audit.Decode(resp.GetRecord())
 		if resp.GetMatches() != want || r.IsEvent() != (req.Kind == "event") || r.Content != nil ||
 			r.IsEvent() && r.ContentHash == "" {
 			t.Errorf("%v: %v", req, resp)
 		}
 	}
-	sum := must(client.Summarize(t.Context(), &iapmeshv1.SummarizeRequest{ProvisioningKeys: []string{"key-n1"}}))
+	sum := must.Get(client.Summarize(t.Context(), &iapmeshv1.SummarizeRequest{ProvisioningKeys: []string{"key-n1"}}))
 	if counts := sum.Keys[0].Decisions; len(counts) != 1 || counts[0].Records != 20 {
 		t.Errorf("summary: %v", counts)
 	}

@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/audit/internal/objects"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
 // numberedRun has that many decisions, whose paths are their numbers. About 100 fill a segment of archiving.
@@ -37,7 +38,7 @@ func (a *archiving) holds(t *testing.T, when string, from, to int) {
 	if got := paths(t, a.Aggregator, collect.Filter{User: "ana@example.com"}); !slices.Equal(got, numbers(from, to)) {
 		t.Fatalf("%s: %d records are found, want %d to %d", when, len(got), from, to)
 	}
-	report := must(collect.VerifyStore(a.dir, verifier()))
+	report := must.Get(collect.VerifyStore(a.dir, verifier()))
 	if !report.OK() || report.Runs[0].Proved != uint64(to-from) {
 		t.Fatalf("%s: %+v", when, report)
 	}
@@ -67,13 +68,13 @@ func TestAStoreIsConvertedOnlyWhenItIsTold(t *testing.T) {
 	t.Parallel()
 	a, w := newArchiving(t, nil), numberedRun(400)
 	w.send(t, a.Aggregator, 0, 300)
-	format := func() string { return string(must(os.ReadFile(filepath.Join(a.dir, ".format")))) }
+	format := func() string { return string(must.Get(os.ReadFile(filepath.Join(a.dir, ".format")))) }
 	if err := a.Archive(t.Context()); err != nil || len(a.files(t, ".parquet")) > 0 || format() != "{\"version\":1}\n" {
 		t.Fatalf("before it is told: %v, format %s", err, format())
 	}
-	before := must(collect.VerifyStore(a.dir, verifier()))
+	before := must.Get(collect.VerifyStore(a.dir, verifier()))
 	a.archive(t, 0)
-	if after := must(collect.VerifyStore(a.dir, verifier())); fmt.Sprint(after) != fmt.Sprint(before) ||
+	if after := must.Get(collect.VerifyStore(a.dir, verifier())); fmt.Sprint(after) != fmt.Sprint(before) ||
 		len(a.files(t, ".segment")) != 1 || format() != "{\"version\":2}\n" {
 		t.Fatalf("converted: %+v, was %+v; format %s, files %v", after, before, format(), a.files(t, ".segment"))
 	}
@@ -87,7 +88,7 @@ func TestAStoreIsConvertedOnlyWhenItIsTold(t *testing.T) {
 		t.Fatal(err)
 	}
 	a.holds(t, "after a restart", 0, 400)
-	if open := a.files(t, ".segment"); len(open) != 1 || must(os.Stat(open[0])).Size() > 500 {
+	if open := a.files(t, ".segment"); len(open) != 1 || must.Get(os.Stat(open[0])).Size() > 500 {
 		t.Errorf("the last segment of a node that has ended is not converted: %v", open)
 	}
 	a.Close()
@@ -152,8 +153,8 @@ func TestACrashOrAFullDiskAtAnyStepLosesNothing(t *testing.T) {
 type garbling struct{ objects.Store }
 
 func (g garbling) Put(ctx context.Context, o objects.Object, content io.ReaderAt) error {
-	data := must(io.ReadAll(io.NewSectionReader(content, 0, o.Size)))
-	f := must(parquet.OpenFile(content, o.Size))
+	data := must.Get(io.ReadAll(io.NewSectionReader(content, 0, o.Size)))
+	f := must.Get(parquet.OpenFile(content, o.Size))
 	for _, column := range f.Metadata().RowGroups[0].Columns {
 		if m := column.MetaData; m.PathInSchema[0] == "record" {
 			data[m.DataPageOffset+m.TotalCompressedSize-1] ^= 1
@@ -192,7 +193,7 @@ func TestRecordsAreFoundFollowedAndExportedWhileTheyAreConverted(t *testing.T) {
 		}
 	})
 	exporting, done := context.WithCancel(ctx)
-	exporter := must(a.NewExporter("siem", func(_ context.Context, batch []collect.Entry) error {
+	exporter := must.Get(a.NewExporter("siem", func(_ context.Context, batch []collect.Entry) error {
 		for _, e := range batch {
 			if exported = append(exported, e.Record.Path); len(exported) == records {
 				done()
@@ -234,7 +235,7 @@ func TestRetentionDeletesPacksAndWhatTheIndexHasOfThem(t *testing.T) {
 	}
 	named := func() bool {
 		return slices.ContainsFunc(a.files(t, ".index"), func(path string) bool {
-			return bytes.Contains(must(os.ReadFile(path)), []byte("has-left"))
+			return bytes.Contains(must.Get(os.ReadFile(path)), []byte("has-left"))
 		})
 	}
 	a.archive(t, 0)

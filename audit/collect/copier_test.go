@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -63,15 +64,15 @@ func TestCopiesAreFoundAndCountedApart(t *testing.T) {
 	for range 2 { // as segments, and as packs
 		var last collect.Entry
 		for e, err := range b.Records(t.Context(), collect.Filter{Newest: true, Limit: 1}) {
-			last = must(e, err)
+			last = must.Get(e, err)
 		}
 		if last.ID.Seq != 39 || last.Matches != 40 || last.Copies != 30 {
 			t.Errorf("the newest is %d of %d, with %d copies", last.ID.Seq, last.Matches, last.Copies)
 		}
 		for copies, size := range map[bool]uint64{false: 10, true: 40} {
-			sum := must(b.Summarize(t.Context(),
+			sum := must.Get(b.Summarize(t.Context(),
 				&iapmeshv1.SummarizeRequest{ProvisioningKeys: []string{"key1"}, Copies: copies}))
-			if got := must(audit.Peek(sum.Checkpoints["n1"])).Size; got != size {
+			if got := must.Get(audit.Peek(sum.Checkpoints["n1"])).Size; got != size {
 				t.Errorf("copies %v: the summary ends at record %d, want %d", copies, got, size)
 			}
 		}
@@ -94,7 +95,7 @@ func TestCopiesOfOldRecordsAreNotPackedWhileMoreMayCome(t *testing.T) {
 	a.take(t, written(t, run, 10, "", nil))
 	b.from(t, &link{peer: a})
 	err := b.Archive(t.Context())
-	if packs := must(filepath.Glob(filepath.Join(b.dir, "archive", "day=*"))); err != nil || len(packs) > 0 {
+	if packs := must.Get(filepath.Glob(filepath.Join(b.dir, "archive", "day=*"))); err != nil || len(packs) > 0 {
 		t.Errorf("packs %v, %v", packs, err)
 	}
 }
@@ -115,8 +116,8 @@ func TestAnAggregatorWithAnOldDiskGetsItsOwnRecordsBack(t *testing.T) {
 	a.from(t, &link{peer: b})
 	a.proves(t, 40)
 
-	position := must(toA.ListRanges(t.Context(), nil)).Position
-	list := must(a.copier.ListRanges(t.Context(), &iapmeshv1.ListRangesRequest{Position: position}))
+	position := must.Get(toA.ListRanges(t.Context(), nil)).Position
+	list := must.Get(a.copier.ListRanges(t.Context(), &iapmeshv1.ListRangesRequest{Position: position}))
 	if len(list.Runs) != 1 {
 		t.Errorf("a position from before the restart lists %v", list)
 	}
@@ -139,14 +140,14 @@ func TestWhatAPeerMakesUpIsNotStored(t *testing.T) {
 	}
 	signed := func(by string, change func(*audit.Checkpoint)) []byte {
 		return notes(func(note []byte) []byte {
-			c := must(audit.Peek(note))
+			c := must.Get(audit.Peek(note))
 			change(&c)
-			return must(audit.Countersign(must(c.Sign(audit.SignWith(key(by)))), "agg-a",
+			return must.Get(audit.Countersign(must.Get(c.Sign(audit.SignWith(key(by)))), "agg-a",
 				audit.SignWith(key("agg-a")), time.Now()))
 		})
 	}
 	inAnotherName := func(note []byte) []byte {
-		return must(audit.Countersign(note, "agg-c", audit.SignWith(key("agg-a")), time.Now()))
+		return must.Get(audit.Countersign(note, "agg-c", audit.SignWith(key("agg-a")), time.Now()))
 	}
 	withFalseDate := func(note []byte) []byte {
 		return append(slices.Clone(note), "— iapmesh/audit/v1/m/agg-a "+strings.Repeat("A", 102)+"==\n"...)
@@ -258,7 +259,7 @@ func TestCopiesExpireWithTheirRecords(t *testing.T) {
 	b.proves(t, 30, audit.FindingDeleted)
 	var wanted int64
 	for _, file := range segmentsOf(t, a.dir, "n1")[1:] {
-		wanted += must(os.Stat(file)).Size()
+		wanted += must.Get(os.Stat(file)).Size()
 	}
 	if got := toA.bytes.Load(); got > wanted+1000 {
 		t.Errorf("%d bytes were fetched for %d and a marker", got, wanted)

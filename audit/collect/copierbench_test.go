@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -36,14 +37,14 @@ func BenchmarkCopy(b *testing.B) {
 		}
 	})
 	fetch := func(first uint64) {
-		must(0, a.copier.FetchRanges(&iapmeshv1.FetchRangesRequest{Node: "n1", Run: run.String(),
+		must.Get(0, a.copier.FetchRanges(&iapmeshv1.FetchRangesRequest{Node: "n1", Run: run.String(),
 			Ranges: []*iapmeshv1.RecordRange{{First: first, Next: first + 100}}}, &fetching{ctx: b.Context()}))
 	}
 	fetch(records - 200)
 	measure("serve the newest 100", "cpu-µs/call", 1, func(*testing.B) { fetch(records - 100) })
-	req := &iapmeshv1.ListRangesRequest{Position: must(a.copier.ListRanges(b.Context(), nil)).Position}
+	req := &iapmeshv1.ListRangesRequest{Position: must.Get(a.copier.ListRanges(b.Context(), nil)).Position}
 	measure("nothing is new", "cpu-µs/call", 1, func(*testing.B) {
-		must(a.copier.ListRanges(b.Context(), req))
+		must.Get(a.copier.ListRanges(b.Context(), req))
 	})
 }
 

@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -220,7 +221,7 @@ func (c *copying) archive(t testing.TB) {
 	if err := c.Archive(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	if len(must(filepath.Glob(filepath.Join(c.dir, "archive", "*", "*", "*.parquet")))) == 0 {
+	if len(must.Get(filepath.Glob(filepath.Join(c.dir, "archive", "*", "*", "*.parquet")))) == 0 {
 		t.Fatal("no pack was made")
 	}
 }
@@ -246,7 +247,7 @@ func (c *copying) proves(t testing.TB, records uint64, kinds ...audit.FindingKin
 
 // metric is the value of iapmesh_audit_aggregator_NAME.
 func (c *copying) metric(name string) float64 {
-	for _, f := range must(c.registry.Gather()) {
+	for _, f := range must.Get(c.registry.Gather()) {
 		if m := f.GetMetric()[0]; f.GetName() == "iapmesh_audit_aggregator_"+name {
 			return m.GetCounter().GetValue() + m.GetGauge().GetValue()
 		}
@@ -259,7 +260,7 @@ func (s stretch) countersigned(by string, at time.Time) stretch {
 	out := slices.Clone(s)
 	for i, f := range out {
 		if f.Kind == audit.CheckpointFrame {
-			out[i].Body = must(audit.Countersign(f.Body, by, audit.SignWith(key(by)), at))
+			out[i].Body = must.Get(audit.Countersign(f.Body, by, audit.SignWith(key(by)), at))
 		}
 	}
 	return out

@@ -9,6 +9,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
 func names(err error, path string) bool {
@@ -24,11 +25,11 @@ func TestAnExportWaitsAtADamagedPack(t *testing.T) {
 			numberedRun(150).send(t, a.Aggregator, 0, 150)
 			a.archive(t, 0)
 			path := a.files(t, ".parquet")[0]
-			whole := must(os.ReadFile(path))
+			whole := must.Get(os.ReadFile(path))
 			if err := damage(path, whole); err != nil {
 				t.Fatal(err)
 			}
-			exporter := must(a.NewExporter("siem", r.send))
+			exporter := must.Get(a.NewExporter("siem", r.send))
 			for range 2 {
 				if err := exporter.Pass(t.Context()); !names(err, path) {
 					t.Fatalf("%d records are sent, with %v", len(r.taken), err)
@@ -46,14 +47,14 @@ func TestAnExportWaitsAtADamagedPack(t *testing.T) {
 			if err := damage(path, whole); err != nil {
 				t.Fatal(err)
 			}
-			if err := must(a.NewExporter("other", r.send)).Pass(t.Context()); !names(err, path) {
+			if err := must.Get(a.NewExporter("other", r.send)).Pass(t.Context()); !names(err, path) {
 				t.Fatal(err)
 			}
 			if err := os.RemoveAll(path); err != nil {
 				t.Fatal(err)
 			}
 			a.reopen(t)
-			err := must(a.NewExporter("other", r.send)).Pass(t.Context())
+			err := must.Get(a.NewExporter("other", r.send)).Pass(t.Context())
 			if err != nil || !slices.Contains(r.paths("n1"), "149") {
 				t.Errorf("without the pack: %v, %v", r.paths("n1"), err)
 			}
@@ -69,7 +70,7 @@ func TestAnOfflineReadEndsWithTheNameOfADamagedPack(t *testing.T) {
 		a.archive(t, 0)
 		a.Close()
 		path := a.files(t, ".parquet")[0]
-		if err := packDamages()[name](path, must(os.ReadFile(path))); err != nil {
+		if err := packDamages()[name](path, must.Get(os.ReadFile(path))); err != nil {
 			t.Fatal(err)
 		}
 		last, failure := "", error(nil)

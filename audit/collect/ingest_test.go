@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -393,13 +394,6 @@ func TestOneProcessHoldsTheStore(t *testing.T) {
 	}
 }
 
-func must[T any](v T, err error) T {
-	if err != nil {
-		panic(err)
-	}
-	return v
-}
-
 func FuzzShip(f *testing.F) {
 	h := newHistory("n1", "a", "b")
 	f.Add(h.frames, h.note(f, "n1").GetCheckpoint().GetNote())
@@ -419,7 +413,7 @@ func FuzzShip(f *testing.F) {
 			&iapmeshv1.ShipRequest{Message: &iapmeshv1.ShipRequest_Checkpoint{Checkpoint: &iapmeshv1.ShipCheckpoint{Run: run.String(), Note: note}}})
 		for _, m := range answers {
 			if m.GetAck() != nil {
-				if _, err := audit.OpenCheckpoint(note, "n1", must(public("n1"))); err != nil {
+				if _, err := audit.OpenCheckpoint(note, "n1", must.Get(public("n1"))); err != nil {
 					t.Errorf("acknowledged what n1 did not sign: %v", err)
 				}
 			}

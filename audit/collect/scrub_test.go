@@ -17,6 +17,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
 // eachDamage runs a test for each damage of each kind of file with records.
@@ -128,7 +129,7 @@ func TestEachReaderStartsTheRepair(t *testing.T) {
 				a, b := pair(t, packs)
 				if packs {
 					path := a.files(t, ".parquet")[0]
-					a.ok(packDamages()["one block"](path, must(os.ReadFile(path))))
+					a.ok(packDamages()["one block"](path, must.Get(os.ReadFile(path))))
 				} else {
 					a.flip("100")
 				}
@@ -161,7 +162,7 @@ func TestAnExportGoesOnAfterARepair(t *testing.T) {
 	a, _ := pair(t, false)
 	a.flip("100")
 	r := &receiver{}
-	exporter := must(a.NewExporter("siem", r.send))
+	exporter := must.Get(a.NewExporter("siem", r.send))
 	if err := exporter.Pass(t.Context()); err == nil || !slices.Equal(r.paths("n1"), numbers(0, 100)) {
 		t.Fatalf("it sends %v, with %v", r.paths("n1"), err)
 	}
@@ -174,9 +175,9 @@ func TestAnExportGoesOnAfterARepair(t *testing.T) {
 func TestADamagedFileStaysUntilAProvedCopyHasCome(t *testing.T) {
 	t.Parallel()
 	a, b := pair(t, false)
-	original := must(os.ReadFile(a.segmentOf("100")))
+	original := must.Get(os.ReadFile(a.segmentOf("100")))
 	path := a.flip("100")
-	damaged := must(os.ReadFile(path))
+	damaged := must.Get(os.ReadFile(path))
 	b.down = true
 	a.tick(aPass)
 	a.warns("is damaged: aggregator agg-b gives no copy: it is down")
@@ -224,12 +225,12 @@ func TestAChangedFileIsRepairedAndKeptAsEvidence(t *testing.T) {
 	t.Parallel()
 	a, _ := pair(t, false)
 	path := a.segmentOf("100")
-	changed := reframed(must(os.ReadFile(path)), "100")
+	changed := reframed(must.Get(os.ReadFile(path)), "100")
 	a.ok(os.WriteFile(path, changed, 0o600))
 	a.tick(aRetry)
 	a.warns("somebody has changed audit records")
 	kept := a.files(t, ".changed")
-	if len(kept) != 1 || !bytes.Equal(must(os.ReadFile(kept[0])), changed) {
+	if len(kept) != 1 || !bytes.Equal(must.Get(os.ReadFile(kept[0])), changed) {
 		t.Fatalf("it keeps %v", kept)
 	}
 	a.restart(func() { a.ok(os.Remove(kept[0])) })
@@ -253,8 +254,8 @@ func TestScrubRepairsWhatOnlySQLReads(t *testing.T) {
 	t.Parallel()
 	a := alone(t, true)
 	path := a.files(t, ".parquet")[0]
-	data := must(os.ReadFile(path))
-	page := must(parquet.OpenFile(bytes.NewReader(data), int64(len(data)))).OffsetIndexes()[3].PageLocations[0]
+	data := must.Get(os.ReadFile(path))
+	page := must.Get(parquet.OpenFile(bytes.NewReader(data), int64(len(data)))).OffsetIndexes()[3].PageLocations[0]
 	a.ok(flipAt(path, int(page.Offset)+int(page.CompressedPageSize)-1))
 	a.tick(aPass)
 	if slices.Contains(a.files(t, ".parquet"), path) {
@@ -276,8 +277,8 @@ func TestAStartCutsOffNothingThatFollowsDamage(t *testing.T) {
 	a = alone(t, false)
 	a.restart(func() { a.flip("225") })
 	a.tick(1)
-	kept := must(filepath.Glob(filepath.Join(a.dir, ".damaged", "*")))
-	if len(kept) != 1 || !bytes.Contains(must(os.ReadFile(kept[0])), pathField("229")) {
+	kept := must.Get(filepath.Glob(filepath.Join(a.dir, ".damaged", "*")))
+	if len(kept) != 1 || !bytes.Contains(must.Get(os.ReadFile(kept[0])), pathField("229")) {
 		t.Errorf("it keeps %v", kept)
 	}
 }
@@ -292,7 +293,7 @@ func TestWithoutTheFeatureAuditStoreDamageIsOnlyReported(t *testing.T) {
 	a.acceptLoss()
 	a.tick(1)
 	a.warns("")
-	if lanes := must(filepath.Glob(filepath.Join(a.dir, "n1", "*", "copy-*"))); lanes != nil {
+	if lanes := must.Get(filepath.Glob(filepath.Join(a.dir, "n1", "*", "copy-*"))); lanes != nil {
 		t.Errorf("release 0.2 would not read %v", lanes)
 	}
 }
@@ -342,7 +343,7 @@ func TestScrubKeepsItsPaceAndItsPlaceAcrossRestarts(t *testing.T) {
 		}
 		a.tick(1)
 		a.restart(nil)
-		a.ok(json.Unmarshal(must(os.ReadFile(filepath.Join(a.dir, ".scrub"))), &state))
+		a.ok(json.Unmarshal(must.Get(os.ReadFile(filepath.Join(a.dir, ".scrub"))), &state))
 	}
 	if starts < 3 {
 		t.Errorf("a pass took %d ticks", starts)
@@ -501,9 +502,9 @@ func TestRetentionKeepsRepairedRecordsUntilTheyAreExported(t *testing.T) {
 	numberedRun(scrubRecords).send(t, a.Aggregator, 0, scrubRecords)
 	b.copier.Compare(t.Context())
 	r := &receiver{}
-	exporter := must(a.NewExporter("siem", r.send))
+	exporter := must.Get(a.NewExporter("siem", r.send))
 	path := a.segmentOf("100")
-	a.ok(os.WriteFile(path, reframed(must(os.ReadFile(path)), "100"), 0o600))
+	a.ok(os.WriteFile(path, reframed(must.Get(os.ReadFile(path)), "100"), 0o600))
 	a.tick(aPass)
 	a.ok(os.WriteFile(filepath.Join(a.dir, ".damaged", "cut"), nil, 0o600))
 	a.archive(t, 2*time.Hour)
@@ -514,12 +515,12 @@ func TestRetentionKeepsRepairedRecordsUntilTheyAreExported(t *testing.T) {
 
 	a.ok(a.DeleteOld())
 	a.tick(aRest + aPass)
-	kept := must(filepath.Glob(filepath.Join(a.dir, ".damaged", "*")))
+	kept := must.Get(filepath.Glob(filepath.Join(a.dir, ".damaged", "*")))
 	if left := paths(t, a.Aggregator, collect.Filter{}); left != nil || !slices.Equal(kept, a.files(t, ".changed")) ||
 		len(kept) != 1 {
 		t.Errorf("retention has left the records %v, and the files %v; want only the evidence", left, kept)
 	}
-	if list := must(os.ReadFile(filepath.Join(a.dir, ".damage"))); bytes.Contains(list, []byte("segment")) {
+	if list := must.Get(os.ReadFile(filepath.Join(a.dir, ".damage"))); bytes.Contains(list, []byte("segment")) {
 		t.Errorf("the list of damage still has %s", list)
 	}
 }
@@ -535,10 +536,10 @@ func TestAnExportReadsARepairedSegmentInSeveralBatches(t *testing.T) {
 	a.flip("10")
 	a.tick(1)
 	r := &receiver{}
-	exporter := must(a.NewExporter("siem", r.send))
+	exporter := must.Get(a.NewExporter("siem", r.send))
 	a.ok(errors.Join(exporter.Pass(t.Context()), exporter.Pass(t.Context())))
 	a.restart(nil)
-	a.ok(must(a.NewExporter("siem", r.send)).Pass(t.Context()))
+	a.ok(must.Get(a.NewExporter("siem", r.send)).Pass(t.Context()))
 	if !slices.Equal(r.paths("n1"), numbers(0, records)) {
 		t.Errorf("it sends %v", r.paths("n1"))
 	}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
 // BenchmarkScrub reports the CPU time of the process for a MiB of each kind of file, in the page cache.
@@ -32,7 +33,7 @@ func BenchmarkScrub(b *testing.B) {
 		b.Run(name, func(b *testing.B) {
 			began, bytes := cpuTime(b), int64(0)
 			for b.Loop() {
-				bytes += must(read())
+				bytes += must.Get(read())
 			}
 			b.ReportMetric((cpuTime(b)-began).Seconds()*1000/(float64(bytes)/(1<<20)), "cpu-ms/MiB")
 		})
@@ -70,7 +71,7 @@ func (w *writtenRun) checkpointAfterEach(records int) []byte {
 	frames := stretch{audit.EdgeOf(w.run, tree)}
 	for seq, body := range w.bodies[:records] {
 		tree.Append(audit.LeafHash(body))
-		note := must(audit.Checkpoint{Mesh: "m", Node: w.node, Run: w.run, Size: tree.Size(), Root: tree.Root(),
+		note := must.Get(audit.Checkpoint{Mesh: "m", Node: w.node, Run: w.run, Size: tree.Size(), Root: tree.Root(),
 			Time: time.Now()}.Sign(audit.SignWith(key(w.node))))
 		frames = append(frames, audit.Frame{Run: w.run, Seq: uint64(seq), Body: body},
 			audit.Frame{Kind: audit.CheckpointFrame, Run: w.run, Seq: tree.Size(), Body: note}, audit.EdgeOf(w.run, tree))
@@ -79,7 +80,7 @@ func (w *writtenRun) checkpointAfterEach(records int) []byte {
 }
 
 func sizeOf(path string) int64 {
-	return must(os.Stat(path)).Size()
+	return must.Get(os.Stat(path)).Size()
 }
 
 func cpuTime(b *testing.B) time.Duration {

@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -155,13 +156,13 @@ func (s *scrubbed) metric(name string) float64 { return (&copying{registry: s.re
 // verify is audit verify --full with this aggregator and some others.
 func (s *scrubbed) verify(others ...*scrubbed) *collect.Proof {
 	check := &collect.Check{Full: true, Accepted: s.accepted, Nodes: []*iapmeshv1.Node{{Id: "n1", Name: "n1",
-		AuditLogEnd: s.end, PublicKey: must(public("n1")), Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}}}}
+		AuditLogEnd: s.end, PublicKey: must.Get(public("n1")), Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}}}}
 	indexes := map[string]iapmeshv1.AuditIndexServiceClient{}
 	for _, a := range append(others, s) {
 		conn := listen(s.t, a.Aggregator).dial(s.t)
 		indexes[a.name] = iapmeshv1.NewAuditIndexServiceClient(conn)
 		check.Aggregators = append(check.Aggregators, collect.Source{Client: iapmeshv1.NewAuditServiceClient(conn),
-			Node: &iapmeshv1.Node{Id: a.name, Name: a.name, PublicKey: must(public(a.name))}})
+			Node: &iapmeshv1.Node{Id: a.name, Name: a.name, PublicKey: must.Get(public(a.name))}})
 	}
 	check.Index = func(n *iapmeshv1.Node) iapmeshv1.AuditIndexServiceClient { return indexes[n.Id] }
 	return check.Prove(s.t.Context())
@@ -195,7 +196,7 @@ func (s *scrubbed) isWhole() {
 // exports returns what a new export sends, and why it stops.
 func (s *scrubbed) exports() ([]string, error) {
 	r := &receiver{}
-	err := must(s.NewExporter(time.Now().Format("150405.000000000"), r.send)).Pass(s.t.Context())
+	err := must.Get(s.NewExporter(time.Now().Format("150405.000000000"), r.send)).Pass(s.t.Context())
 	return r.paths("n1"), err
 }
 
@@ -203,7 +204,7 @@ func (s *scrubbed) exports() ([]string, error) {
 func (s *scrubbed) segmentOf(record string) string {
 	s.t.Helper()
 	for _, path := range s.files(s.t, ".segment") {
-		if bytes.Contains(must(os.ReadFile(path)), pathField(record)) {
+		if bytes.Contains(must.Get(os.ReadFile(path)), pathField(record)) {
 			return path
 		}
 	}
@@ -217,23 +218,23 @@ func pathField(record string) []byte { return []byte(`"path":"` + record + `"`) 
 func (s *scrubbed) flip(record string) string {
 	s.t.Helper()
 	path := s.segmentOf(record)
-	s.ok(flipAt(path, bytes.Index(must(os.ReadFile(path)), pathField(record))))
+	s.ok(flipAt(path, bytes.Index(must.Get(os.ReadFile(path)), pathField(record))))
 	return path
 }
 
 func flipAt(path string, offset int) error {
-	data := must(os.ReadFile(path))
+	data := must.Get(os.ReadFile(path))
 	data[offset] ^= 4
 	return os.WriteFile(path, data, 0o600)
 }
 
 // fileDamages are what can happen to any file.
 func fileDamages() map[string]func(path string) error {
-	size := func(path string) int { return int(must(os.Stat(path)).Size()) }
+	size := func(path string) int { return int(must.Get(os.Stat(path)).Size()) }
 	return map[string]func(path string) error{
 		"a bit": func(path string) error {
 			if strings.HasSuffix(path, ".parquet") { // not in its metadata, where a bit may change nothing
-				return packDamages()["one block"](path, must(os.ReadFile(path)))
+				return packDamages()["one block"](path, must.Get(os.ReadFile(path)))
 			}
 			return flipAt(path, size(path)*2/5)
 		},

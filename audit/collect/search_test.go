@@ -15,6 +15,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -126,7 +127,7 @@ func (log plainLog) compareSummary(t *testing.T, a *archiving, key string, f col
 		subjects[e.Record.Actor.Subject] = true
 	}
 	delete(subjects, "")
-	resp, names := must(a.Summarize(t.Context(), req)), []string(nil)
+	resp, names := must.Get(a.Summarize(t.Context(), req)), []string(nil)
 	for _, k := range resp.Keys {
 		got[[2]string{"sign-ins"}], got[[2]string{"sign-ins", "refused"}], names = k.SignIns, k.SignInsRefused, k.Subjects
 		for _, d := range k.Decisions {
@@ -165,7 +166,7 @@ func (log plainLog) compareRefusals(t *testing.T, a *archiving, from time.Time) 
 		want[fmt.Sprint(r.Time.Unix()/60, r.Route, r.Region, cmp.Or(r.Actor.Email, r.Actor.Subject, r.SourceIP))]++
 	}
 	req := &iapmeshv1.SummarizeRequest{Refusals: true, Copies: true, From: timestamppb.New(from)}
-	for _, c := range must(a.Summarize(t.Context(), req)).Refusals {
+	for _, c := range must.Get(a.Summarize(t.Context(), req)).Refusals {
 		got[fmt.Sprint(c.Minute, c.Route, c.Region, c.Who)] += c.Records
 	}
 	if !maps.Equal(got, want) {
@@ -226,7 +227,7 @@ func TestEveryKindOfSearchFindsWhatAPlainScanFinds(t *testing.T) {
 	a.reopen(t)
 	compare("merged, after a restart", 100)
 	for _, path := range indexes {
-		data := must(os.ReadFile(path))
+		data := must.Get(os.ReadFile(path))
 		for i := range len(data) / 2 {
 			data[i] ^= byte(i % 97 / 96)
 		}

@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/audit/internal/index"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -50,11 +51,11 @@ func TestTheFullCheckFindsAnIndexThatHidesRecords(t *testing.T) {
 	a := indexed(t, nil)
 	// An index without terms, whose checksums are right.
 	path := a.files(t, ".index")[0]
-	data := must(os.ReadFile(path))
-	file := must(index.Open(bytes.NewReader(data), int64(len(data))))
+	data := must.Get(os.ReadFile(path))
+	file := must.Get(index.Open(bytes.NewReader(data), int64(len(data))))
 	var empty index.Builder
 	var forged bytes.Buffer
-	empty.SetLayout(must(file.Reader(bytes.NewReader(data)).Layout(0)))
+	empty.SetLayout(must.Get(file.Reader(bytes.NewReader(data)).Layout(0)))
 	if err := empty.Write(&forged, file.Parts[0]); err != nil {
 		t.Fatal(err)
 	}

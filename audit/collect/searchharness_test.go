@@ -15,6 +15,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -107,7 +108,7 @@ func (w *writtenRun) send(t testing.TB, a *collect.Aggregator, from, to int) {
 		if tree.Append(audit.LeafHash(w.bodies[seq])); seq%37 != 0 && seq < to-1 {
 			continue
 		}
-		note := must(audit.Checkpoint{Mesh: "m", Node: w.node, Run: w.run, Size: tree.Size(), Root: tree.Root(),
+		note := must.Get(audit.Checkpoint{Mesh: "m", Node: w.node, Run: w.run, Size: tree.Size(), Root: tree.Root(),
 			Time: now}.Sign(audit.SignWith(key(w.node))))
 		in = append(in,
 			&iapmeshv1.ShipRequest{Message: &iapmeshv1.ShipRequest_Frames{

@@ -9,6 +9,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -43,7 +44,7 @@ func BenchmarkSummarize(b *testing.B) {
 			b.ReportAllocs()
 			before := usedCPU(b)
 			for b.Loop() {
-				if len(must(a.Summarize(b.Context(), &iapmeshv1.SummarizeRequest{From: timestamppb.New(from()),
+				if len(must.Get(a.Summarize(b.Context(), &iapmeshv1.SummarizeRequest{From: timestamppb.New(from()),
 					ProvisioningKeys: []string{"key-n1", "key-n2", "key-n3"}})).Keys) != len(runs) {
 					b.Fatal("a key is missing")
 				}

@@ -17,6 +17,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/audit/internal/objects"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
 // noRoomFor refuses to store the objects with a suffix.
@@ -113,7 +114,7 @@ func packDamages() map[string]func(path string, data []byte) error {
 		"cut short": func(path string, data []byte) error { return os.Truncate(path, int64(len(data)/2)) },
 		"one block": func(path string, data []byte) error {
 			data = slices.Clone(data)
-			f := must(parquet.OpenFile(strings.NewReader(string(data)), int64(len(data))))
+			f := must.Get(parquet.OpenFile(strings.NewReader(string(data)), int64(len(data))))
 			page := f.OffsetIndexes()[10].PageLocations[1] // of the column "record"
 			data[page.Offset+int64(page.CompressedPageSize)-1] ^= 1
 			return os.WriteFile(path, data, 0o600)
@@ -130,7 +131,7 @@ func TestASearchSaysThatItCannotReadAPack(t *testing.T) {
 			numberedRun(150).send(t, a.Aggregator, 0, 150)
 			a.archive(t, 0)
 			path, index := a.files(t, ".parquet")[0], a.files(t, ".index")[0]
-			whole := must(os.ReadFile(path))
+			whole := must.Get(os.ReadFile(path))
 			if err := damage(path, whole); err != nil {
 				t.Fatal(err)
 			}

@@ -20,6 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/enroll"
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -33,13 +34,13 @@ import (
 func (mesh *testMesh) signed(r enroll.Request, conn *peer.Conn) *iapmeshv1.JoinRequest {
 	mesh.t.Helper()
 	csr, err := keyring.NewCSR(r.NodeKey)
-	must(mesh.t, err)
+	must.Do(mesh.t, err)
 	body, err := proto.Marshal(&iapmeshv1.JoinBody{
 		Version: 1, JoinId: r.JoinID[:], KeyId: mesh.secret.ID(), Csr: csr,
 		SessionPublicKey: r.SessionKey.Public().(ed25519.PublicKey),
 		SealingPublicKey: r.SealingKey, Name: r.Name, Region: r.Region, Roles: r.Roles,
 	})
-	must(mesh.t, err)
+	must.Do(mesh.t, err)
 	req := &iapmeshv1.JoinRequest{Body: body}
 	ekm := exported(mesh.t, conn)
 	for signer, s := range map[keyring.JoinSigner]struct {
@@ -51,7 +52,7 @@ func (mesh *testMesh) signed(r enroll.Request, conn *peer.Conn) *iapmeshv1.JoinR
 		keyring.SignerSession:      {r.SessionKey, &req.SessionSignature},
 	} {
 		*s.into, err = keyring.SignJoin(signer, s.key, ekm, body)
-		must(mesh.t, err)
+		must.Do(mesh.t, err)
 	}
 	return req
 }
@@ -60,7 +61,7 @@ func exported(t testing.TB, conn *peer.Conn) [32]byte {
 	t.Helper()
 	state := conn.ConnectionState()
 	ekm, err := state.ExportKeyingMaterial(enroll.ExporterLabel, nil, 32)
-	must(t, err)
+	must.Do(t, err)
 	return [32]byte(ekm)
 }
 
@@ -80,9 +81,9 @@ func (mesh *testMesh) dialFrom(addr, source string) *line {
 	mesh.t.Helper()
 	d := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(source)}}
 	conn, err := (peer.Pinned{Pin: mesh.secret.Pin(), NetDial: d.DialContext}).Dial(soon(mesh.t), addr)
-	must(mesh.t, err)
+	must.Do(mesh.t, err)
 	client, err := grpc.NewClient("passthrough:///x", conn.DialOptions()...)
-	must(mesh.t, err)
+	must.Do(mesh.t, err)
 	mesh.t.Cleanup(func() { client.Close() })
 	client.Connect() // the server gives up on who says nothing for joinTimeout
 	return &line{conn, iapmeshv1.NewEnrollServiceClient(client)}
@@ -187,7 +188,7 @@ func TestASignatureOfOneProtocolIsNoneOfAnother(t *testing.T) {
 	good := mesh.signed(r, conn.Conn)
 	digest := keyring.JoinDigest(exported(t, conn.Conn), good.Body)
 	csr, err := keyring.ParseCSR(mustCSR(t, r.NodeKey))
-	must(t, err)
+	must.Do(t, err)
 	context13 := append([]byte(strings.Repeat(" ", 64)+"TLS 1.3, client CertificateVerify\x00"), digest[:]...)
 	foreign := map[string][]byte{
 		"the digest alone": ed25519.Sign(r.NodeKey, digest[:]),
@@ -229,7 +230,7 @@ func TestASignatureOfOneProtocolIsNoneOfAnother(t *testing.T) {
 func mustCSR(t testing.TB, key ed25519.PrivateKey) []byte {
 	t.Helper()
 	der, err := keyring.NewCSR(key)
-	must(t, err)
+	must.Do(t, err)
 	return der
 }
 
@@ -237,7 +238,7 @@ func mustCtx(t testing.TB, key ed25519.PrivateKey, message []byte) []byte {
 	t.Helper()
 	sig, err := key.Sign(nil, append([]byte("iapmesh/join/v1/node"), message...),
 		&ed25519.Options{Context: "iapmesh"})
-	must(t, err)
+	must.Do(t, err)
 	return sig
 }
 
@@ -314,10 +315,10 @@ func clientHello(t testing.TB) []byte {
 	}()
 	head := make([]byte, 5)
 	_, err := io.ReadFull(server, head)
-	must(t, err)
+	must.Do(t, err)
 	rest := make([]byte, int(head[3])<<8|int(head[4]))
 	_, err = io.ReadFull(server, rest)
-	must(t, err)
+	must.Do(t, err)
 	return append(head, rest...)
 }
 

@@ -12,6 +12,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/enroll"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -70,7 +71,7 @@ func TestADryRunConnectsOnlyToItsCaller(t *testing.T) {
 		"none.test:7": {finding, nil}, "127.0.0.1": {finding, nil}, "127.0.0.1:65543": {finding, nil},
 	} {
 		checked, err := holder.Check(soon(t), body("", address), patience)
-		must(t, err)
+		must.Do(t, err)
 		if got := network.take(); !slices.Equal(got, want.dials) || len(checked.Ports) != 3 {
 			t.Errorf("%s: it connects to %q, want %q; the answer: %v", address, got, want.dials, checked.Ports)
 		}
@@ -84,7 +85,7 @@ func TestADryRunConnectsOnlyToItsCaller(t *testing.T) {
 	stranger := holder
 	var err error
 	stranger.Secret, err = keyring.GenerateKey(mesh.secret.Pin(), nil)
-	must(t, err)
+	must.Do(t, err)
 	if _, err := stranger.Check(soon(t), body("", "127.0.0.1:7"), patience); !fault.Is(err, fault.Unauthenticated) {
 		t.Errorf("an unknown key: %v", err)
 	}
@@ -106,7 +107,7 @@ func TestAPortCountsOnlyIfTheCallerAnswersThere(t *testing.T) {
 	var nonce []byte
 	for attempt := 0; nonce == nil; attempt++ { // another test may take the port in between
 		l, err := net.Listen("tcp", "127.0.0.1:0")
-		must(t, errors.Join(err, l.Close()))
+		must.Do(t, errors.Join(err, l.Close()))
 		address = l.Addr().String()
 		var stop func()
 		if nonce, stop, err = enroll.AnswerPorts(t.Context(), "", address); err == nil {
@@ -117,7 +118,7 @@ func TestAPortCountsOnlyIfTheCallerAnswersThere(t *testing.T) {
 	}
 	for sent, want := range map[string]bool{string(nonce): true, "of another machine"[:16]: false} {
 		checked, err := r.Check(soon(t), &iapmeshv1.CheckJoinBody{GossipAddress: address, Nonce: []byte(sent)}, patience)
-		must(t, err)
+		must.Do(t, err)
 		if len(checked.Ports) != 2 || checked.SourceAddress != "127.0.0.1" || checked.Local.String() != "127.0.0.1" {
 			t.Fatalf("%v from %v", checked.CheckJoinResponse, checked.Local)
 		}

@@ -22,6 +22,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/enroll"
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -31,7 +32,7 @@ func TestJoin(t *testing.T) {
 	mesh := newTestMesh(t)
 	r := mesh.request(mesh.serve(mesh.certificate(true), mesh.admit))
 	e, err := enroll.Join(soon(t), r)
-	must(t, err)
+	must.Do(t, err)
 	if e.NodeID != keyring.NodeID(r.NodeKey.Public().(ed25519.PublicKey)) || e.MeshID != "m-1" ||
 		e.Revision.Index != 7 || len(e.Bundle) != 1 ||
 		len(e.Certificate.Certificate) != 2 || e.Certificate.Leaf == nil {
@@ -125,7 +126,7 @@ func TestSignaturesHoldOnOneConnectionOnly(t *testing.T) {
 func (mesh *testMesh) call(t *testing.T, addr string, req *iapmeshv1.JoinRequest) error {
 	t.Helper()
 	conn, err := (peer.Pinned{Pin: mesh.secret.Pin()}).Dial(soon(t), addr)
-	must(t, err)
+	must.Do(t, err)
 	defer conn.Close()
 	return mesh.callOver(t, conn, req)
 }
@@ -133,7 +134,7 @@ func (mesh *testMesh) call(t *testing.T, addr string, req *iapmeshv1.JoinRequest
 func (mesh *testMesh) callOver(t *testing.T, conn *peer.Conn, req *iapmeshv1.JoinRequest) error {
 	t.Helper()
 	client, err := grpc.NewClient("passthrough:///x", conn.DialOptions()...)
-	must(t, err)
+	must.Do(t, err)
 	defer client.Close()
 	_, err = iapmeshv1.NewEnrollServiceClient(client).Join(soon(t), req)
 	return fault.FromStatus(err)
@@ -170,9 +171,9 @@ func TestEverySignatureCoversAll(t *testing.T) {
 	} {
 		r := mesh.request(addr)
 		conn, err := (peer.Pinned{Pin: mesh.secret.Pin()}).Dial(soon(t), addr)
-		must(t, err)
+		must.Do(t, err)
 		csr, err := keyring.NewCSR(r.NodeKey)
-		must(t, err)
+		must.Do(t, err)
 		body := &iapmeshv1.JoinBody{Version: 1, JoinId: r.JoinID[:], KeyId: mesh.secret.ID(), Csr: csr,
 			SessionPublicKey: r.SessionKey.Public().(ed25519.PublicKey), Region: "eu-west"}
 		req := &iapmeshv1.JoinRequest{}
@@ -182,17 +183,17 @@ func TestEverySignatureCoversAll(t *testing.T) {
 		}
 		state := conn.ConnectionState()
 		exported, err := state.ExportKeyingMaterial(enroll.ExporterLabel, nil, 32)
-		must(t, err)
+		must.Do(t, err)
 		ekm := [32]byte(exported)
 		change(body, req, &ekm, keys)
 		req.Body, err = proto.Marshal(body)
-		must(t, err)
+		must.Do(t, err)
 		for signer, into := range map[keyring.JoinSigner]*[]byte{
 			keyring.SignerProvisioning: &req.ProvisioningSignature, keyring.SignerNode: &req.NodeSignature,
 			keyring.SignerSession: &req.SessionSignature,
 		} {
 			*into, err = keyring.SignJoin(signer, keys[signer], ekm, req.Body)
-			must(t, err)
+			must.Do(t, err)
 		}
 		if err := mesh.callOver(t, conn, req); !fault.Is(err, fault.Unauthenticated) {
 			t.Errorf("%s: %v, want unauthenticated", name, err)
@@ -212,7 +213,7 @@ func TestALostReplyIsAskedForAgain(t *testing.T) {
 		return a, err
 	}
 	e, err := enroll.Join(soon(t), mesh.request(mesh.serve(mesh.certificate(true), mesh.admit)))
-	must(t, err)
+	must.Do(t, err)
 	if len(mesh.nodes) != 1 || e.NodeID == "" || mesh.attempts.Load() != 3 {
 		t.Errorf("nodes %v after %d attempts", mesh.nodes, mesh.attempts.Load())
 	}
@@ -241,13 +242,13 @@ func TestCrossCertificatesAreNoRoots(t *testing.T) {
 	t.Parallel()
 	mesh, next := newTestMesh(t), newTestMesh(t)
 	cross, err := keyring.CrossSign(next.authority, next.caKey, mesh.authority, time.Now())
-	must(t, err)
+	must.Do(t, err)
 	mesh.answer = func(a *iapmeshv1.JoinResponse, err error) (*iapmeshv1.JoinResponse, error) {
 		a.Bundle = [][]byte{cross.Raw, mesh.authority.Certificate.Raw, next.authority.Certificate.Raw}
 		return a, err
 	}
 	e, err := enroll.Join(soon(t), mesh.request(mesh.serve(mesh.certificate(true), mesh.admit)))
-	must(t, err)
+	must.Do(t, err)
 	if len(e.Bundle) != 2 || !e.Bundle[0].Equal(mesh.authority.Certificate) ||
 		!e.Bundle[1].Equal(next.authority.Certificate) || len(e.Certificate.Certificate) != 4 {
 		t.Errorf("%d roots, a chain of %d", len(e.Bundle), len(e.Certificate.Certificate))
@@ -278,7 +279,7 @@ func TestAWrongAnswerIsRefused(t *testing.T) {
 		},
 		"the pinned key, cross-signed, in place of its root": func(mesh *testMesh, a *iapmeshv1.JoinResponse) {
 			cross, err := keyring.CrossSign(other.authority, other.caKey, mesh.authority, time.Now())
-			must(mesh.t, err)
+			must.Do(mesh.t, err)
 			a.Bundle = [][]byte{cross.Raw, other.authority.Certificate.Raw}
 		},
 		"another node's id": func(_ *testMesh, a *iapmeshv1.JoinResponse) { a.NodeId = "n-other" },
@@ -401,7 +402,7 @@ func TestAFloodOfAKeysIDKeepsNoHolderOut(t *testing.T) {
 	addr := mesh.serve(mesh.certificate(true), mesh.admit)
 	for _, id := range []string{mesh.secret.ID(), mesh.secret.ID() + " proved"} {
 		body, err := proto.Marshal(&iapmeshv1.JoinBody{Version: 1, KeyId: id})
-		must(t, err)
+		must.Do(t, err)
 		if !mesh.flood(t, addr, body) {
 			t.Errorf("a flood that names key %q meets no limit", id)
 		}
@@ -431,26 +432,26 @@ func (mesh *testMesh) flood(t *testing.T, addr string, body []byte) bool {
 func FuzzJoin(f *testing.F) {
 	mesh := newTestMesh(f)
 	l, err := net.Listen("tcp", "127.0.0.1:0")
-	must(f, err)
+	must.Do(f, err)
 	id, err := peer.NewIdentity(mesh.certificate(true))
-	must(f, err)
+	must.Do(f, err)
 	port, err := peer.NewPort(peer.Config{Listener: l, Identity: id, Trust: mesh, AnonymousLifetime: time.Hour})
-	must(f, err)
+	must.Do(f, err)
 	joins, err := port.Listen(peer.ProtoJoin, peer.Nobody)
-	must(f, err)
+	must.Do(f, err)
 	mesh.run(port.Run)
 	client, err := (peer.Pinned{Pin: mesh.secret.Pin()}).Dial(context.Background(), l.Addr().String())
-	must(f, err)
+	must.Do(f, err)
 	f.Cleanup(func() { client.Close() })
 	accepted, err := joins.Accept()
-	must(f, err)
+	must.Do(f, err)
 	conn, err := peer.Of(accepted)
-	must(f, err)
+	must.Do(f, err)
 	ctx := grpcpeer.NewContext(context.Background(),
 		&grpcpeer.Peer{Addr: conn.RemoteAddr(), AuthInfo: peer.AuthInfo{Conn: conn}})
 
 	good, err := proto.Marshal(&iapmeshv1.JoinBody{Version: 1, KeyId: mesh.secret.ID(), JoinId: make([]byte, 16)})
-	must(f, err)
+	must.Do(f, err)
 	f.Add(good, []byte("signature"))
 	f.Add([]byte{0xff}, []byte{})
 	f.Add([]byte(strings.Repeat("x", keyring.MaxJoinBody+1)), []byte{})

@@ -18,6 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/enroll"
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -47,9 +48,9 @@ func newTestMesh(t testing.TB) *testMesh {
 	mesh := &testMesh{t: t, nodes: map[string]string{}}
 	var err error
 	mesh.authority, mesh.caKey, err = keyring.NewAuthority(nil, time.Now(), "mesh.test")
-	must(t, err)
+	must.Do(t, err)
 	mesh.secret, err = keyring.GenerateKey(keyring.Pin(mesh.authority.Certificate), nil)
-	must(t, err)
+	must.Do(t, err)
 	return mesh
 }
 
@@ -59,14 +60,14 @@ func (*testMesh) Snapshot() *keyring.Snapshot { return nil }
 func (mesh *testMesh) issue(key ed25519.PrivateKey, control bool) *x509.Certificate {
 	mesh.t.Helper()
 	der, err := keyring.NewCSR(key)
-	must(mesh.t, err)
+	must.Do(mesh.t, err)
 	csr, err := keyring.ParseCSR(der)
-	must(mesh.t, err)
+	must.Do(mesh.t, err)
 	cert, err := keyring.IssueNode(mesh.authority, mesh.caKey, csr, keyring.NodeTemplate{
 		TrustDomain: "mesh.test", Region: "eu-west", NodeID: keyring.NodeID(csr.PublicKey.(ed25519.PublicKey)),
 		Control: control, Now: time.Now(),
 	})
-	must(mesh.t, err)
+	must.Do(mesh.t, err)
 	return cert
 }
 
@@ -150,14 +151,14 @@ func (l counting) Accept() (net.Conn, error) {
 func (mesh *testMesh) serve(cert *tls.Certificate, admit enroll.Admit, locate ...*iapmeshv1.ControlNode) string {
 	mesh.t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
-	must(mesh.t, err)
+	must.Do(mesh.t, err)
 	id, err := peer.NewIdentity(cert)
-	must(mesh.t, err)
+	must.Do(mesh.t, err)
 	port, err := peer.NewPort(peer.Config{Listener: counting{l, &mesh.accepted}, Identity: id, Trust: mesh,
 		HandshakeTimeout: patience, AnonymousLifetime: time.Hour})
-	must(mesh.t, err)
+	must.Do(mesh.t, err)
 	joins, err := port.Listen(peer.ProtoJoin, peer.Nobody)
-	must(mesh.t, err)
+	must.Do(mesh.t, err)
 	server := enroll.NewServer(admit, func() []*iapmeshv1.ControlNode { return locate },
 		slog.New(slog.DiscardHandler), nil)
 	server.KeyOf = func(id string) ed25519.PublicKey {
@@ -212,15 +213,8 @@ func (mesh *testMesh) requestOf(t testing.TB, addresses ...string) enroll.Reques
 func newKey(t testing.TB) ed25519.PrivateKey {
 	t.Helper()
 	_, k, err := ed25519.GenerateKey(nil)
-	must(t, err)
+	must.Do(t, err)
 	return k
-}
-
-func must(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
 }
 
 func soon(t testing.TB) context.Context {

@@ -3,18 +3,19 @@ package enroll_test
 import (
 	"context"
 	"crypto/ed25519"
-	"google.golang.org/grpc"
 	"log/slog"
 	"net"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
 	grpcpeer "google.golang.org/grpc/peer"
 
 	"github.com/iapmesh/iapmesh/cluster/enroll"
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -34,14 +35,14 @@ func newMemberships(t testing.TB, control bool) *memberships {
 	pub := s.key.Public().(ed25519.PublicKey)
 	s.id = keyring.NodeID(pub)
 	l, err := net.Listen("tcp", "127.0.0.1:0")
-	must(t, err)
+	must.Do(t, err)
 	id, err := peer.NewIdentity(s.certificate(true))
-	must(t, err)
+	must.Do(t, err)
 	port, err := peer.NewPort(peer.Config{Listener: l, Identity: id, Trust: s, HandshakeTimeout: patience,
 		AnonymousLifetime: time.Hour})
-	must(t, err)
+	must.Do(t, err)
 	joins, err := port.Listen(peer.ProtoJoin, peer.Nobody)
-	must(t, err)
+	must.Do(t, err)
 	server := enroll.NewServer(s.admit, nil, slog.New(slog.DiscardHandler), nil)
 	if control {
 		server.AnswerMembership(s.find)
@@ -68,7 +69,7 @@ func (s *memberships) ask(
 ) (*iapmeshv1.MembershipStatusResponse, error) {
 	t.Helper()
 	conn, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(soon(t), s.addr)
-	must(t, err)
+	must.Do(t, err)
 	defer conn.Close()
 	return enroll.MembershipStatus(soon(t), conn, node, key)
 }
@@ -101,11 +102,11 @@ func TestMembershipStatusAnswersByItsOldName(t *testing.T) {
 	t.Parallel()
 	s := newMemberships(t, true)
 	conn, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(soon(t), s.addr)
-	must(t, err)
+	must.Do(t, err)
 	req := &iapmeshv1.MembershipStatusRequest{NodeId: s.id,
 		Signature: ed25519.Sign(s.key, keyring.MembershipMessage(exported(t, conn), s.id))}
 	client, err := grpc.NewClient("passthrough:///x", conn.DialOptions()...)
-	must(t, err)
+	must.Do(t, err)
 	defer client.Close()
 	resp := &iapmeshv1.MembershipStatusResponse{}
 	if err := client.Invoke(soon(t), "/iapmesh.v1.EnrollService/Standing", req, resp); resp.Reason != "stolen" {
@@ -118,14 +119,14 @@ func TestAStandingsSignatureIsForItsConnection(t *testing.T) {
 	t.Parallel()
 	s := newMemberships(t, true)
 	conn, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(soon(t), s.addr)
-	must(t, err)
+	must.Do(t, err)
 	defer conn.Close()
 	other, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(soon(t), s.addr)
-	must(t, err)
+	must.Do(t, err)
 	defer other.Close()
 	state := other.ConnectionState()
 	ekm, err := state.ExportKeyingMaterial(enroll.ExporterLabel, nil, 32)
-	must(t, err)
+	must.Do(t, err)
 	server := enroll.NewServer(s.admit, nil, slog.New(slog.DiscardHandler), nil)
 	server.AnswerMembership(s.find)
 	ctx := grpcpeer.NewContext(t.Context(),
@@ -137,7 +138,7 @@ func TestAStandingsSignatureIsForItsConnection(t *testing.T) {
 	}
 	state = conn.ConnectionState()
 	ekm, err = state.ExportKeyingMaterial(enroll.ExporterLabel, nil, 32)
-	must(t, err)
+	must.Do(t, err)
 	req.Signature = ed25519.Sign(s.key, keyring.MembershipMessage([32]byte(ekm), s.id))
 	if _, err := server.MembershipStatus(ctx, req); err != nil {
 		t.Errorf("on its own connection: %v", err)
@@ -147,7 +148,7 @@ func TestAStandingsSignatureIsForItsConnection(t *testing.T) {
 func FuzzStanding(f *testing.F) {
 	s := newMemberships(f, true)
 	conn, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(context.Background(), s.addr)
-	must(f, err)
+	must.Do(f, err)
 	f.Cleanup(func() { conn.Close() })
 	ctx := grpcpeer.NewContext(context.Background(),
 		&grpcpeer.Peer{Addr: conn.RemoteAddr(), AuthInfo: peer.AuthInfo{Conn: conn}})

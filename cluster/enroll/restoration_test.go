@@ -9,6 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/enroll"
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -25,14 +26,14 @@ func TestStrangersDoNotKeepANodeFromTellingWhatItRemembers(t *testing.T) {
 		if sign {
 			var err error
 			req.Signature, err = keyring.SignDenialReport(s.key, r.EKM, body)
-			must(t, err)
+			must.Do(t, err)
 		}
 		_, err := r.Client.ReportDenials(ctx, req)
 		return fault.FromStatus(err)
 	}
 	body, err := proto.Marshal(&iapmeshv1.DenialReport{NodeId: s.id, Epoch: 2, Last: true})
-	must(t, err)
-	must(t, enroll.AskRestored(soon(t), pinned, s.addr, func(ctx context.Context, r enroll.Restored) error {
+	must.Do(t, err)
+	must.Do(t, enroll.AskRestored(soon(t), pinned, s.addr, func(ctx context.Context, r enroll.Restored) error {
 		refused := 0
 		// More, should the machine have stood still meanwhile.
 		for i := 0; i < calls || refused == 0 && i < 100*calls; i++ {
@@ -46,7 +47,7 @@ func TestStrangersDoNotKeepANodeFromTellingWhatItRemembers(t *testing.T) {
 			t.Error("a stranger may ask as often as it likes")
 		}
 		for range calls {
-			must(t, tell(ctx, r, body, true))
+			must.Do(t, tell(ctx, r, body, true))
 		}
 		return nil
 	}))

@@ -13,6 +13,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/etcdstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
@@ -25,9 +26,9 @@ func writesMuch(t *testing.T, cfg etcdstore.Config) (m member, first, last int64
 		<-ctx.Done()
 		return nil
 	})
-	first = int64(mustCommit(t, m, put("k", "first")).Index)
+	first = int64(txntest.Commit(t, m, txntest.Put("k", "first")).Index)
 	for range 210 {
-		last = int64(mustCommit(t, m, put("k", "later")).Index)
+		last = int64(txntest.Commit(t, m, txntest.Put("k", "later")).Index)
 	}
 	return m, first, last
 }
@@ -68,7 +69,7 @@ func TestTheLeaderCompactsAnEtcdOfItsOwn(t *testing.T) {
 	if isCompacted(t, etcd, last-1) || m.Uncompacted() != nil {
 		t.Errorf("want the last revisions, and no warning: %v", m.Uncompacted())
 	}
-	mustWait(t, m, mustCommit(t, m, put("k", "after")))
+	txntest.Wait(t, m, txntest.Commit(t, m, txntest.Put("k", "after")))
 }
 
 func TestTheHistoryOfOthersIsOnlyReported(t *testing.T) {

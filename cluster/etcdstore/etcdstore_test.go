@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/cluster/storetest"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
@@ -37,9 +38,9 @@ func TestConformance(t *testing.T) {
 				Forget: func(t *testing.T) {
 					var rev store.Revision
 					for range history + 1 {
-						rev = mustCommit(t, m, put("forget/it", "now"))
+						rev = txntest.Commit(t, m, txntest.Put("forget/it", "now"))
 					}
-					mustWait(t, m, rev)
+					txntest.Wait(t, m, rev)
 				},
 			}
 		})
@@ -63,28 +64,28 @@ func TestACompactedPastIsReadAnew(t *testing.T) {
 	etcd := startEtcd(t)
 	w := newWay(t, etcd)
 	near, far := open(t, config(etcd, "/m/", "control-1")), open(t, config(w.addr, "/m/", "control-2"))
-	rev := mustCommit(t, near, put("k", "before", "gone", "x"))
-	mustWait(t, far, rev)
+	rev := txntest.Commit(t, near, txntest.Put("k", "before", "gone", "x"))
+	txntest.Wait(t, far, rev)
 	w.Cut()
 	if got := value(t, far, "k"); got != "before" {
 		t.Errorf("cut off, k = %q", got)
 	}
-	mustCommit(t, near, store.Txn{Deletes: []string{"gone"}})
-	rev2 := mustCommit(t, near, put("k", "after"))
+	txntest.Commit(t, near, store.Txn{Deletes: []string{"gone"}})
+	rev2 := txntest.Commit(t, near, txntest.Put("k", "after"))
 	if _, err := raw(t, etcd).Compact(t.Context(), int64(rev2.Index)); err != nil {
 		t.Fatal(err)
 	}
 	w.Heal(etcd)
-	mustWait(t, far, rev2)
+	txntest.Wait(t, far, rev2)
 	for c, err := range far.Watch(t.Context(), rev) {
 		if err != nil || !c.Reset || len(c.Entries) != 1 || string(c.Entries[0].Value) != "after" {
 			t.Errorf("the first change: %+v, %v; want a reset that holds k alone", c, err)
 		}
 		break
 	}
-	rev3 := mustCommit(t, far, put("k", "later"))
-	mustWait(t, far, rev3)
-	mustWait(t, near, rev3)
+	rev3 := txntest.Commit(t, far, txntest.Put("k", "later"))
+	txntest.Wait(t, far, rev3)
+	txntest.Wait(t, near, rev3)
 }
 
 // A leader that is cut off loses its lease and is told; whoever leads next is fenced against it.
@@ -114,9 +115,9 @@ func TestACutOffLeaderIsFenced(t *testing.T) {
 	terms, lost := lead(old)
 	term := <-terms
 	nextTerms, _ := lead(next)
-	txn := put("k", "old")
+	txn := txntest.Put("k", "old")
 	txn.Term = term
-	mustWait(t, next, mustCommit(t, old, txn))
+	txntest.Wait(t, next, txntest.Commit(t, old, txn))
 	waittest.Eventually(t, "both know the leader", func() bool {
 		a, _ := old.Leader()
 		b, addr := next.Leader()
@@ -133,15 +134,15 @@ func TestACutOffLeaderIsFenced(t *testing.T) {
 		t.Errorf("the new leader began without the old one's last commit: k = %q", got)
 	}
 	w.Heal(etcd)
-	txn = put("k", "stale")
+	txn = txntest.Put("k", "stale")
 	txn.Term = term
 	waittest.Eventually(t, "the old leader's commit is refused", func() bool {
 		_, err := old.Commit(t.Context(), txn)
 		return fault.Is(err, fault.Conflict)
 	})
-	txn = put("k", "new")
+	txn = txntest.Put("k", "new")
 	txn.Term = newTerm
-	mustWait(t, old, mustCommit(t, next, txn))
+	txntest.Wait(t, old, txntest.Commit(t, next, txn))
 	if got := value(t, old, "k"); got != "new" {
 		t.Errorf("k = %q", got)
 	}
@@ -151,8 +152,8 @@ func TestALaterEpoch(t *testing.T) {
 	t.Parallel()
 	etcd := startEtcd(t)
 	m, other := open(t, config(etcd, "/m/", "control-1")), open(t, config(etcd, "/m/", "control-2"))
-	written := mustCommit(t, m, put("k", "1"))
-	mustWait(t, m, written)
+	written := txntest.Commit(t, m, txntest.Put("k", "1"))
+	txntest.Wait(t, m, written)
 	if _, err := m.AdvanceEpoch(t.Context(), 1); !fault.Is(err, fault.Conflict) {
 		t.Errorf("the present epoch again: %v", err)
 	}
@@ -161,7 +162,7 @@ func TestALaterEpoch(t *testing.T) {
 		t.Fatalf("advance: %v, %v", began, err)
 	}
 	for _, s := range []member{m, other} {
-		mustWait(t, s, began)
+		txntest.Wait(t, s, began)
 		for c, err := range s.Watch(t.Context(), written) {
 			if err != nil || !c.Reset || c.Revision != began {
 				t.Errorf("the first change of the epoch: %+v, %v", c, err)
@@ -172,19 +173,19 @@ func TestALaterEpoch(t *testing.T) {
 			t.Errorf("k was written at %v, it says %v (%v)", written, e.Revision, err)
 		}
 	}
-	txn := put("k", "2")
+	txn := txntest.Put("k", "2")
 	txn.Guards = []store.Guard{{Key: "k", Revision: store.Revision{Epoch: 3, Index: written.Index}}}
 	if _, err := other.Commit(t.Context(), txn); !fault.Is(err, fault.Conflict) {
 		t.Errorf("a guard on an old index in the new epoch: %v", err)
 	}
 	txn.Guards[0].Revision = written
-	rev := mustCommit(t, other, txn)
+	rev := txntest.Commit(t, other, txn)
 	if rev.Epoch != 3 || !began.Before(rev) {
 		t.Errorf("revision %v after %v", rev, began)
 	}
 	// Whoever starts later tells the epochs apart, too.
 	third := open(t, config(etcd, "/m/", "control-3"))
-	mustWait(t, third, mustCommit(t, m, put("j", "1")))
+	txntest.Wait(t, third, txntest.Commit(t, m, txntest.Put("j", "1")))
 	if e, err := third.Get(t.Context(), "k"); err != nil || e.Revision != rev {
 		t.Errorf("k was written at %v, it says %v (%v)", rev, e.Revision, err)
 	}
@@ -196,19 +197,19 @@ func TestAnotherClusterIsReadWhole(t *testing.T) {
 	first, second := startEtcd(t), startEtcd(t)
 	w := newWay(t, first)
 	m, there := open(t, config(w.addr, "/m/", "control-1")), open(t, config(second, "/m/", "control-2"))
-	have := mustCommit(t, m, put("k", "first", "first", ""))
-	mustWait(t, m, have)
-	behind := mustCommit(t, there, put("k", "second"))
+	have := txntest.Commit(t, m, txntest.Put("k", "first", "first", ""))
+	txntest.Wait(t, m, have)
+	behind := txntest.Commit(t, there, txntest.Put("k", "second"))
 	w.Heal(second)
 	for behind.Before(have) || behind == have {
-		behind = mustCommit(t, there, put("second", ""))
+		behind = txntest.Commit(t, there, txntest.Put("second", ""))
 	}
-	rev := mustCommit(t, there, put("third", ""))
+	rev := txntest.Commit(t, there, txntest.Put("third", ""))
 	waittest.Eventually(t, "the second cluster's state", func() bool {
 		_, err := m.Sync(t.Context())
 		return err == nil && !m.Revision().Before(rev)
 	})
-	mustWait(t, m, mustCommit(t, there, put("fourth", "")))
+	txntest.Wait(t, m, txntest.Commit(t, there, txntest.Put("fourth", "")))
 	_, err := m.Get(t.Context(), "first")
 	if !fault.Is(err, fault.NotFound) || value(t, m, "k") != "second" {
 		t.Errorf("first: %v, k = %q: a mixture of two clusters", err, value(t, m, "k"))
@@ -231,7 +232,7 @@ func TestWithoutEtcd(t *testing.T) {
 	if _, err := s.Get(t.Context(), "k"); !fault.Is(err, fault.Unavailable) {
 		t.Errorf("get before anything was read: %v", err)
 	}
-	if _, err := s.Commit(t.Context(), put("k", "v")); !fault.Is(err, fault.Unavailable) ||
+	if _, err := s.Commit(t.Context(), txntest.Put("k", "v")); !fault.Is(err, fault.Unavailable) ||
 		errors.Is(err, store.ErrInDoubt) {
 		t.Errorf("commit before anything was read: %v", err)
 	}
@@ -241,8 +242,8 @@ func TestWithoutEtcd(t *testing.T) {
 		return err != nil && strings.Contains(err.Error(), "has no mesh")
 	})
 	open(t, config(etcd, "/m/", "control-2")).stop() // begins one
-	mustWait(t, s, store.Revision{Epoch: 1})
-	mustWait(t, s, mustCommit(t, s, put("k", "v")))
+	txntest.Wait(t, s, store.Revision{Epoch: 1})
+	txntest.Wait(t, s, txntest.Commit(t, s, txntest.Put("k", "v")))
 	w.Cut()
 	if got := value(t, s, "k"); got != "v" {
 		t.Errorf("reads without etcd: %q", got)

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 )
 
 // heldLog holds the line that says that a file cannot be written, and so its writer, as a disk that hangs does.
@@ -38,9 +39,9 @@ func TestChangesArriveWhileTheDiskHangs(t *testing.T) {
 	cfg.SeenFile = filepath.Join(t.TempDir(), "missing", "seen.json")
 	cfg.Logger = slog.New(heldLog{slog.DiscardHandler, sync.OnceFunc(func() { close(held) }), repaired})
 	node := open(t, cfg)
-	commitAll(t, r, put("k", "v"))
+	commitAll(t, r, txntest.Put("k", "v"))
 	<-held
-	mustWait(t, node, commitAll(t, r, put("revocation", "bob")))
+	txntest.Wait(t, node, commitAll(t, r, txntest.Put("revocation", "bob")))
 }
 
 // A revocation that reaches a partitioned leader must fail, so that the client can try the next leader.
@@ -58,7 +59,7 @@ func TestRequestsFailWhileEtcdIsUnreachable(t *testing.T) {
 	var requests sync.WaitGroup
 	for name, request := range map[string]func() error{
 		"Record": func() error { _, err := node.Record(ctx, "sign-in"); return err },
-		"Commit": func() error { _, err := node.Commit(ctx, put("revocation", "bob")); return err },
+		"Commit": func() error { _, err := node.Commit(ctx, txntest.Put("revocation", "bob")); return err },
 		"Sync":   func() error { _, err := node.Sync(ctx); return err },
 	} {
 		requests.Go(func() {

@@ -18,6 +18,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/etcdstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 )
 
 const (
@@ -85,7 +86,7 @@ func open(t testing.TB, cfg etcdstore.Config) member {
 		}
 	})
 	t.Cleanup(stop)
-	mustWait(t, s, store.Revision{Epoch: 1})
+	txntest.Wait(t, s, store.Revision{Epoch: 1})
 	return member{s, stop}
 }
 
@@ -173,34 +174,6 @@ func (w *way) Heal(target string) {
 		c.Close()
 	}
 	clear(w.conns)
-}
-
-func put(pairs ...string) store.Txn {
-	var t store.Txn
-	for i := 0; i < len(pairs); i += 2 {
-		t.Puts = append(t.Puts, store.Entry{Key: pairs[i], Value: []byte(pairs[i+1])})
-	}
-	return t
-}
-
-func mustCommit(t testing.TB, s store.Store, txn store.Txn) store.Revision {
-	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
-	defer cancel()
-	rev, err := s.Commit(ctx, txn)
-	if err != nil {
-		t.Fatalf("commit: %v", err)
-	}
-	return rev
-}
-
-func mustWait(t testing.TB, r store.Reader, at store.Revision) {
-	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
-	defer cancel()
-	if err := r.Wait(ctx, at); err != nil {
-		t.Fatalf("wait for %v: %v", at, err)
-	}
 }
 
 func value(t testing.TB, r store.Reader, key string) string {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
@@ -67,10 +68,10 @@ func (r *restorable) putBack(t *testing.T) (addr string) {
 func commitAll(t *testing.T, r *restorable, txns ...store.Txn) (at store.Revision) {
 	t.Helper()
 	for _, txn := range txns {
-		at = mustCommit(t, r.nodes[0], txn)
+		at = txntest.Commit(t, r.nodes[0], txn)
 	}
 	for _, n := range r.nodes {
-		mustWait(t, n, at)
+		txntest.Wait(t, n, at)
 	}
 	return at
 }
@@ -82,19 +83,19 @@ func TestAnEtcdThatIsPutBackIsNoticed(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			r := startRestorable(t)
-			commitAll(t, r, put("k", "kept"))
+			commitAll(t, r, txntest.Put("k", "kept"))
 			r.save(t)
-			lost := commitAll(t, r, put("k", "lost"), put("lost", "1"), put("lost", "2"), put("lost", "3"))
+			lost := commitAll(t, r, txntest.Put("k", "lost"), txntest.Put("lost", "1"), txntest.Put("lost", "2"), txntest.Put("lost", "3"))
 			addr := r.putBack(t)
 			if overtake > 0 {
 				other := open(t, config(addr, "/m/", "control-3")) // it was away, and knows no better
 				for range overtake {
-					mustCommit(t, other, put("new", "history"))
+					txntest.Commit(t, other, txntest.Put("new", "history"))
 				}
 			}
 			r.heal(addr)
 			for _, n := range r.nodes {
-				mustWait(t, n, store.Revision{Epoch: 2})
+				txntest.Wait(t, n, store.Revision{Epoch: 2})
 				if got := value(t, n, "k"); got != "kept" {
 					t.Errorf("k = %q", got)
 				}
@@ -108,7 +109,7 @@ func TestAnEtcdThatIsPutBackIsNoticed(t *testing.T) {
 					break
 				}
 			}
-			if at := commitAll(t, r, put("k", "new")); at.Epoch != 2 {
+			if at := commitAll(t, r, txntest.Put("k", "new")); at.Epoch != 2 {
 				t.Errorf("the next commit is %v: want one later epoch, not one from each node", at)
 			}
 		})
@@ -122,16 +123,16 @@ func TestANodeThatWasStoppedNoticesThatEtcdWasPutBack(t *testing.T) {
 	cfg := config(r.ways[0].addr, "/m/", "control-3")
 	cfg.SeenFile = filepath.Join(t.TempDir(), "seen.json")
 	node := open(t, cfg)
-	kept := commitAll(t, r, put("k", "kept"))
+	kept := commitAll(t, r, txntest.Put("k", "kept"))
 	r.save(t)
-	lost := commitAll(t, r, put("k", "lost"), put("k", "lost too"))
-	mustWait(t, node, lost)
+	lost := commitAll(t, r, txntest.Put("k", "lost"), txntest.Put("k", "lost too"))
+	txntest.Wait(t, node, lost)
 	for _, n := range append(r.nodes, node) {
 		n.stop()
 	}
 	r.heal(r.putBack(t))
 	node = open(t, cfg)
-	mustWait(t, node, store.Revision{Epoch: 2})
+	txntest.Wait(t, node, store.Revision{Epoch: 2})
 	if got := value(t, node, "k"); got != "kept" {
 		t.Errorf("k = %q", got)
 	}
@@ -153,9 +154,9 @@ func TestAForgottenStateIsHandedOver(t *testing.T) {
 	forgotten := make(chan []store.Entry, 1)
 	cfg.Forgotten = func(lost []store.Entry) { forgotten <- lost }
 	node := open(t, cfg)
-	commitAll(t, r, put("k", "kept"))
+	commitAll(t, r, txntest.Put("k", "kept"))
 	r.save(t)
-	mustWait(t, node, commitAll(t, r, put("revocation", "lost")))
+	txntest.Wait(t, node, commitAll(t, r, txntest.Put("revocation", "lost")))
 	r.heal(r.putBack(t))
 	select {
 	case lost := <-forgotten:
@@ -171,14 +172,14 @@ func TestAForgottenStateIsHandedOver(t *testing.T) {
 func TestNothingIsCommittedOnAnEtcdThatWasPutBack(t *testing.T) {
 	t.Parallel()
 	r := startRestorable(t)
-	commitAll(t, r, put("k", "kept"))
+	commitAll(t, r, txntest.Put("k", "kept"))
 	r.save(t)
-	commitAll(t, r, put("k", "lost"), put("k", "lost too"))
+	commitAll(t, r, txntest.Put("k", "lost"), txntest.Put("k", "lost too"))
 	r.heal(r.putBack(t))
 	var at store.Revision
 	waittest.Eventually(t, "a commit", func() bool {
 		var err error
-		at, err = r.nodes[0].Commit(t.Context(), put("j", "1"))
+		at, err = r.nodes[0].Commit(t.Context(), txntest.Put("j", "1"))
 		return err == nil
 	})
 	if at.Epoch != 2 {
@@ -190,7 +191,7 @@ func TestNothingIsCommittedOnAnEtcdThatWasPutBack(t *testing.T) {
 func TestAnEmptiedEtcdIsNotBelieved(t *testing.T) {
 	t.Parallel()
 	r := startRestorable(t)
-	have := commitAll(t, r, put("k", "kept"))
+	have := commitAll(t, r, txntest.Put("k", "kept"))
 	r.heal("")
 	r.stop()
 	r.dir = t.TempDir()
@@ -200,7 +201,7 @@ func TestAnEmptiedEtcdIsNotBelieved(t *testing.T) {
 	for _, n := range r.nodes {
 		waittest.Eventually(t, "a refusal", func() bool {
 			_,
-				err := n.Commit(t.Context(), put("j", "1"))
+				err := n.Commit(t.Context(), txntest.Put("j", "1"))
 			return fault.Is(err, fault.Unavailable)
 		})
 		if got := value(t, n, "k"); got != "kept" || n.Revision() != have {

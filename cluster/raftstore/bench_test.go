@@ -12,6 +12,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
@@ -124,9 +125,9 @@ func newRegions(b *testing.B) *group {
 			b.Fatal(err)
 		}
 	}
-	warm := mustCommit(b, leader, put("k", "warm"))
+	warm := txntest.Commit(b, leader, txntest.Put("k", "warm"))
 	for _, m := range g.members {
-		mustWait(b, m, warm)
+		txntest.Wait(b, m, warm)
 	}
 	return g
 }
@@ -146,7 +147,7 @@ func BenchmarkFailover(b *testing.B) {
 			waittest.Eventually(b, "a commit elsewhere", func() bool {
 				for _, m := range g.others(old) {
 					var err error
-					if rev, err = m.Commit(b.Context(), put("k", "v")); err == nil {
+					if rev, err = m.Commit(b.Context(), txntest.Put("k", "v")); err == nil {
 						return true
 					}
 				}
@@ -154,7 +155,7 @@ func BenchmarkFailover(b *testing.B) {
 			})
 			took = append(took, time.Since(start))
 			g.net.Heal(old.addr)
-			mustWait(b, old, rev)
+			txntest.Wait(b, old, rev)
 		}
 	}
 	slices.Sort(took)
@@ -179,11 +180,11 @@ func BenchmarkVisible(b *testing.B) {
 			next := store.Revision{Epoch: known.Epoch, Index: known.Index + 1}
 			for i, m := range g.members {
 				wg.Go(func() {
-					mustWait(b, m, next)
+					txntest.Wait(b, m, next)
 					took[i] = time.Since(start)
 				})
 			}
-			mustCommit(b, leader, put("k", "v"))
+			txntest.Commit(b, leader, txntest.Put("k", "v"))
 			acked = append(acked, time.Since(start))
 			wg.Wait()
 			for i := range took {
@@ -215,7 +216,7 @@ func BenchmarkCommit(b *testing.B) {
 			b.RunParallel(func(pb *testing.PB) {
 				key := fmt.Sprint("k/", n.Add(1))
 				for pb.Next() {
-					if _, err := leader.Commit(b.Context(), put(key, "value")); err != nil {
+					if _, err := leader.Commit(b.Context(), txntest.Put(key, "value")); err != nil {
 						b.Error(err)
 						return
 					}
@@ -229,7 +230,7 @@ func BenchmarkCommit(b *testing.B) {
 func BenchmarkGet(b *testing.B) {
 	m := newGroup(b, 1, nil).leader()
 	for i := range 1000 {
-		mustCommit(b, m, put(fmt.Sprintf("node/%04d", i), "value"))
+		txntest.Commit(b, m, txntest.Put(fmt.Sprintf("node/%04d", i), "value"))
 	}
 	b.ReportAllocs()
 	for b.Loop() {

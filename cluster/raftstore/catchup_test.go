@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
@@ -45,18 +46,18 @@ func TestAMemberWithoutStateShowsNoStateOfThePast(t *testing.T) {
 			leader := g.leader()
 			old := g.others(leader)[0]
 			g.down(old)
-			allowed := g.commit(put("ana", "allowed"))
+			allowed := g.commit(txntest.Put("ana", "allowed"))
 			for i := range raft.DefaultConfig().MaxAppendEntries { // so the block is not in the first message
-				g.commit(put("other", fmt.Sprint(i)))
+				g.commit(txntest.Put("other", fmt.Sprint(i)))
 			}
 			if bySnapshot {
 				if err := leader.Snapshot(t.Context()); err != nil {
 					t.Fatal(err)
 				}
 			}
-			blocked := g.commit(put("ana", "blocked"))
+			blocked := g.commit(txntest.Put("ana", "blocked"))
 			for _, up := range g.others(old) { // so whoever leads next knows that it is committed
-				mustWait(t, up, blocked)
+				txntest.Wait(t, up, blocked)
 			}
 
 			gate, stalled := make(chan struct{}), new(atomic.Bool)
@@ -88,7 +89,7 @@ func TestAMemberWithoutStateShowsNoStateOfThePast(t *testing.T) {
 			}
 
 			// Without a leader, it serves the state that it has caught up with, but not one from on the way.
-			mustWait(t, m, blocked)
+			txntest.Wait(t, m, blocked)
 			g.down(append(g.others(leader), leader)...)
 			// As if it was killed after it had applied the target, and before it had removed the file.
 			if err := os.WriteFile(filepath.Join(cfg.Dir, "catch-up"), []byte("1"), 0o600); err != nil {
@@ -119,8 +120,8 @@ func TestTheOnlyMemberGoesOnWithoutItsMarker(t *testing.T) {
 		}
 	})
 	m := g.leader()
-	g.commit(put("ana", "allowed"))
-	blocked := g.commit(put("ana", "blocked"))
+	g.commit(txntest.Put("ana", "allowed"))
+	blocked := g.commit(txntest.Put("ana", "blocked"))
 	m.end(t)
 	m.cfg.Bootstrap = false
 	m = g.start(m.cfg, m.addr)

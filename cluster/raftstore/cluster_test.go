@@ -371,30 +371,6 @@ func (g *group) others(m *member) []*member {
 	return rest
 }
 
-func put(key, value string) store.Txn {
-	return store.Txn{Puts: []store.Entry{{Key: key, Value: []byte(value)}}}
-}
-
-func mustCommit(t testing.TB, s store.Store, txn store.Txn) store.Revision {
-	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
-	defer cancel()
-	rev, err := s.Commit(ctx, txn)
-	if err != nil {
-		t.Fatalf("commit: %v", err)
-	}
-	return rev
-}
-
-func mustWait(t testing.TB, s store.Store, at store.Revision) {
-	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
-	defer cancel()
-	if err := s.Wait(ctx, at); err != nil {
-		t.Fatalf("wait for %v: %v", at, err)
-	}
-}
-
 func value(t testing.TB, s store.Store, key string) string {
 	t.Helper()
 	e, err := s.Get(t.Context(), key)

@@ -13,6 +13,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
@@ -51,7 +52,7 @@ func newConsultation(t *testing.T, adjust func(int, *raftstore.Config)) *consult
 	for _, m := range c.members {
 		c.up[m.cfg.NodeID] = m
 	}
-	c.all(c.commit(put("before", "all")))
+	c.all(c.commit(txntest.Put("before", "all")))
 	return c
 }
 
@@ -59,7 +60,7 @@ func newConsultation(t *testing.T, adjust func(int, *raftstore.Config)) *consult
 func (c *consultation) all(at store.Revision) {
 	c.t.Helper()
 	for _, m := range c.members {
-		mustWait(c.t, m, at)
+		txntest.Wait(c.t, m, at)
 	}
 }
 
@@ -91,9 +92,9 @@ func (c *consultation) back(cfg raftstore.Config, addr string) *member {
 // reportDenials has the group know how far a member's log has reached.
 func (c *consultation) reportDenials(m *member) {
 	c.t.Helper()
-	c.commit(put("news", "for all"))
+	c.commit(txntest.Put("news", "for all"))
 	waittest.Eventually(c.t, "its log has grown since its start", func() bool { return m.Reached() > 0 })
-	c.all(c.commit(put("reached/"+m.cfg.NodeID, strconv.FormatUint(m.Reached(), 10))))
+	c.all(c.commit(txntest.Put("reached/"+m.cfg.NodeID, strconv.FormatUint(m.Reached(), 10))))
 }
 
 // A commit that two of three have acknowledged outlives that one of them forgets it while the other is down,
@@ -126,7 +127,7 @@ func TestAVoterThatForgotElectsNobody(t *testing.T) {
 			b = g.back(b.cfg, b.addr)
 			g.reportDenials(b)
 			g.down(c)
-			g.all(g.commit(put("denied/u001", "blocked")))
+			g.all(g.commit(txntest.Put("denied/u001", "blocked")))
 			g.down(b, a)
 
 			behind := g.back(c.cfg, c.addr)
@@ -135,7 +136,7 @@ func TestAVoterThatForgotElectsNobody(t *testing.T) {
 			waittest.Eventually(t, "the other one stands for election, in vain",
 				func() bool { return behind.State().Role == "candidate" })
 			g.back(a.cfg, a.addr)
-			g.all(g.commit(put("after", "all")))
+			g.all(g.commit(txntest.Put("after", "all")))
 			for _, m := range g.members {
 				if got := value(t, m, "denied/u001"); got != "blocked" {
 					t.Errorf("%s: %q", m.cfg.NodeID, got)
@@ -156,12 +157,12 @@ func TestWhatWasLostIsEarlierThanWhatComesNext(t *testing.T) {
 	for range 3 {
 		g.attempt(nil, func(leader *member) error { return leader.TransferLeadership(t.Context()) })
 	}
-	lost := g.commit(put("denied/u001", "blocked"))
+	lost := g.commit(txntest.Put("denied/u001", "blocked"))
 	g.all(lost)
 	g.down(b, c, a)
 	g.back(oldB, b.addr)
 	g.back(oldC, c.addr)
-	if next := g.commit(put("denied/u002", "blocked")); !lost.Before(next) {
+	if next := g.commit(txntest.Put("denied/u002", "blocked")); !lost.Before(next) {
 		t.Errorf("lost at %s, committed next at %s", lost.Exact(), next.Exact())
 	}
 }
@@ -175,7 +176,7 @@ func TestARestartMovesNoLead(t *testing.T) {
 	g.reportDenials(b)
 	g.down(b)
 	g.back(b.cfg, b.addr)
-	g.all(mustCommit(t, a, put("one", "restarted")))
+	g.all(txntest.Commit(t, a, txntest.Put("one", "restarted")))
 	if now := a.State(); now.Term != term || now.Role != "leader" {
 		t.Errorf("%s in term %d, was leader in term %d", now.Role, now.Term, term)
 	}
@@ -197,7 +198,7 @@ func TestAfterAPowerCutNobodyNeedsHelp(t *testing.T) {
 	for i, m := range members {
 		g.back(crashed[i], m.addr)
 		if i > 0 {
-			g.all(g.commit(put("k", fmt.Sprint(i+1, " of three"))))
+			g.all(g.commit(txntest.Put("k", fmt.Sprint(i+1, " of three"))))
 		}
 	}
 }
@@ -222,7 +223,7 @@ func TestTheLastWordOfADeadMemberKeepsNobodyOut(t *testing.T) {
 	g.back(first, members[0].addr)
 	waittest.Eventually(t, "the third has answered once", spoke.Load)
 	g.back(second, members[1].addr)
-	g.all(g.commit(put("k", "two of three")))
+	g.all(g.commit(txntest.Put("k", "two of three")))
 }
 
 // A member that knows no present address of the others asks the leader where that one calls from.
@@ -241,7 +242,7 @@ func TestAMemberFindsALeaderThatCallsIt(t *testing.T) {
 		return late.cfg.Ask(ctx, who, last)
 	}
 	g.back(cfg, late.addr)
-	g.all(g.commit(put("k", "three of three")))
+	g.all(g.commit(txntest.Put("k", "three of three")))
 }
 
 // Who is alone asks nobody.
@@ -254,11 +255,11 @@ func TestTheOnlyMemberGoesOn(t *testing.T) {
 		}
 	})
 	m := g.leader()
-	before := g.commit(put("k", "v"))
+	before := g.commit(txntest.Put("k", "v"))
 	m.end(t)
 	m.cfg.Bootstrap = false
 	g.members = []*member{g.start(m.cfg, m.addr)}
-	if next := g.commit(put("k", "w")); next.Term < before.Term+1000 {
+	if next := g.commit(txntest.Put("k", "w")); next.Term < before.Term+1000 {
 		t.Errorf("terms %d and %d: a copy of the disk could have used the later one, too", before.Term, next.Term)
 	}
 }

@@ -20,6 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
@@ -44,18 +45,18 @@ func TestWritesResumeWithoutTheLeader(t *testing.T) {
 	}
 	first := <-reigns
 	old := first.of
-	mustWait(t, old, g.commit(put("before", "cut")))
+	txntest.Wait(t, old, g.commit(txntest.Put("before", "cut")))
 
 	g.net.Cut(old.addr)
-	rev := g.commit(put("after", "cut"), old)
+	rev := g.commit(txntest.Put("after", "cut"), old)
 	<-first.over // the old leader noticed by itself
-	if _, err := old.Commit(t.Context(), put("lost", "write")); !fault.Is(err, fault.Unavailable) {
+	if _, err := old.Commit(t.Context(), txntest.Put("lost", "write")); !fault.Is(err, fault.Unavailable) {
 		t.Errorf("commit at the leader that was cut off: %v, want unavailable", err)
 	}
 	if got := value(t, old, "before"); got != "cut" {
 		t.Errorf("the member that is cut off reads %q", got)
 	}
-	fenced := put("after", "fenced")
+	fenced := txntest.Put("after", "fenced")
 	fenced.Term = first.term
 	g.attempt([]*member{old}, func(leader *member) error {
 		_, err := leader.Commit(t.Context(), fenced)
@@ -70,7 +71,7 @@ func TestWritesResumeWithoutTheLeader(t *testing.T) {
 
 	g.net.Heal(old.addr)
 	for _, m := range g.members {
-		mustWait(t, m, rev)
+		txntest.Wait(t, m, rev)
 	}
 	for _, m := range g.others(old) {
 		if got, want := dump(t, m), dump(t, old); got != want {
@@ -124,10 +125,10 @@ func TestOthersNameTheLeader(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 3, nil)
 	leader := g.leader()
-	rev := mustCommit(t, leader, put("k", "v"))
+	rev := txntest.Commit(t, leader, txntest.Put("k", "v"))
 	for _, m := range g.others(leader) {
-		mustWait(t, m, rev)
-		_, commitErr := m.Commit(t.Context(), put("k", "w"))
+		txntest.Wait(t, m, rev)
+		_, commitErr := m.Commit(t.Context(), txntest.Put("k", "w"))
 		_, syncErr := m.Sync(t.Context())
 		for what, err := range map[string]error{
 			"commit": commitErr, "sync": syncErr,
@@ -151,15 +152,15 @@ func TestALoneVoterOfThreeNeitherCommitsNorSyncs(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 3, fastTiming)
 	leader := g.leader()
-	rev := g.commit(put("k", "v"))
-	mustWait(t, leader, rev)
+	rev := g.commit(txntest.Put("k", "v"))
+	txntest.Wait(t, leader, rev)
 	for _, m := range g.others(leader) {
 		m.end(t)
 	}
 	// It may not have noticed yet: then the commit is in doubt, and the round does not come back.
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
-	if _, err := leader.Commit(ctx, put("k", "w")); !fault.Is(err, fault.Unavailable) {
+	if _, err := leader.Commit(ctx, txntest.Put("k", "w")); !fault.Is(err, fault.Unavailable) {
 		t.Errorf("commit: %v", err)
 	}
 	if err := leader.QuorumRound(ctx); !fault.Is(err, fault.Unavailable) || ctx.Err() != nil {
@@ -182,7 +183,7 @@ func TestACommitWhoseContextEndsIsInDoubt(t *testing.T) {
 		<-disk.stalled // the entry is about to be written
 		cancel()
 	}()
-	_, err := m.Commit(ctx, put("k", "v"))
+	_, err := m.Commit(ctx, txntest.Put("k", "v"))
 	if !errors.Is(err, store.ErrInDoubt) || !errors.Is(err, context.Canceled) {
 		t.Errorf("commit: %v, want in doubt, because of the context", err)
 	}
@@ -199,12 +200,12 @@ func TestAPlannedStopHandsLeadershipOver(t *testing.T) {
 	// By timeout nobody would lead again.
 	g := newGroup(t, 3, func(_ int, c *raftstore.Config) { c.Heartbeat = time.Hour })
 	old := g.leader()
-	rev := mustCommit(t, old, put("k", "v"))
+	rev := txntest.Commit(t, old, txntest.Put("k", "v"))
 	for _, m := range g.members {
-		mustWait(t, m, rev)
+		txntest.Wait(t, m, rev)
 	}
 	old.end(t)
-	mustCommit(t, g.leader(old), put("k", "w"))
+	txntest.Commit(t, g.leader(old), txntest.Put("k", "w"))
 }
 
 // disk stalls or fails when told to.
@@ -253,7 +254,7 @@ func TestAStalledDiskEndsTheLeader(t *testing.T) {
 		}
 		t.Cleanup(func() { close(disks[i].gate) })
 		disks[i].stalls.Store(true)
-		go m.Commit(t.Context(), put("k", "v"))
+		go m.Commit(t.Context(), txntest.Put("k", "v"))
 		select {
 		case err := <-m.done:
 			m.done <- err
@@ -265,7 +266,7 @@ func TestAStalledDiskEndsTheLeader(t *testing.T) {
 		}
 		g.awaitSilenceOf(m)
 		g.elect(g.others(m)...)
-		mustCommit(t, g.leader(m), put("k", "w"))
+		txntest.Commit(t, g.leader(m), txntest.Put("k", "w"))
 		return
 	}
 }
@@ -280,7 +281,7 @@ func TestAFailingDiskEndsTheMember(t *testing.T) {
 	})
 	m := g.leader()
 	disk.fails.Store(true)
-	if _, err := m.Commit(t.Context(), put("k", "v")); !errors.Is(err, store.ErrInDoubt) {
+	if _, err := m.Commit(t.Context(), txntest.Put("k", "v")); !errors.Is(err, store.ErrInDoubt) {
 		t.Errorf("commit: %v, want in doubt", err)
 	}
 	err := <-m.done
@@ -297,15 +298,15 @@ func TestFollowersLearnOfACommitAtOnce(t *testing.T) {
 	g := newGroup(t, 3, func(_ int, c *raftstore.Config) { c.CommitTimeout = 10 * patience })
 	leader := g.leader()
 	waittest.Eventually(t, "pipelines to all", func() bool { // while raft opens one, a nudge is lost
-		rev := mustCommit(t, leader, put("k", "warm"))
+		rev := txntest.Commit(t, leader, txntest.Put("k", "warm"))
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		return !slices.ContainsFunc(g.members, func(m *member) bool { return m.Wait(ctx, rev) != nil })
 	})
 	for i := range 5 {
-		rev := mustCommit(t, leader, put("k", fmt.Sprint(i)))
+		rev := txntest.Commit(t, leader, txntest.Put("k", fmt.Sprint(i)))
 		for _, m := range g.members {
-			mustWait(t, m, rev)
+			txntest.Wait(t, m, rev)
 		}
 	}
 }
@@ -316,16 +317,16 @@ func TestAFollowerFarBehindGetsASnapshot(t *testing.T) {
 	g := newGroup(t, 3, func(_ int, c *raftstore.Config) { c.TrailingLogs = 8 })
 	leader := g.leader()
 	behind := g.others(leader)[0]
-	before := mustCommit(t, leader, put("k", "before"))
-	mustWait(t, behind, before)
+	before := txntest.Commit(t, leader, txntest.Put("k", "before"))
+	txntest.Wait(t, behind, before)
 	g.net.Cut(behind.addr)
 	for i := range 40 {
-		mustCommit(t, leader, put(fmt.Sprint(canary, "/", i%30), fmt.Sprint(canary, i)))
+		txntest.Commit(t, leader, txntest.Put(fmt.Sprint(canary, "/", i%30), fmt.Sprint(canary, i)))
 	}
 	if err := leader.Snapshot(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	rev := mustCommit(t, leader, store.Txn{Deletes: []string{"k"}})
+	rev := txntest.Commit(t, leader, store.Txn{Deletes: []string{"k"}})
 	g.net.Heal(behind.addr)
 	for c, err := range behind.Watch(t.Context(), before) {
 		if err != nil {
@@ -336,7 +337,7 @@ func TestAFollowerFarBehindGetsASnapshot(t *testing.T) {
 		}
 		t.Fatalf("a change at %v came, though the log that held it is gone", c.Revision)
 	}
-	mustWait(t, behind, rev)
+	txntest.Wait(t, behind, rev)
 	if got, want := dump(t, behind), dump(t, leader); got != want {
 		t.Errorf("after the snapshot: %s\nwant %s", got, want)
 	}
@@ -357,7 +358,7 @@ func TestMembersComeAndGo(t *testing.T) {
 	if err := first.AddNonvoter(t.Context(), "node-b", b.addr); err != nil {
 		t.Fatal(err)
 	}
-	mustWait(t, b, mustCommit(t, first, put("k", "v")))
+	txntest.Wait(t, b, txntest.Commit(t, first, txntest.Put("k", "v")))
 	want := []raftstore.Server{{ID: "node-0", Addr: first.addr, Voter: true}, {ID: "node-b", Addr: b.addr}}
 	if got, err := first.Servers(); err != nil || fmt.Sprint(got) != fmt.Sprint(want) {
 		t.Errorf("members %v, %v, want %v", got, err, want)
@@ -376,7 +377,7 @@ func TestMembersComeAndGo(t *testing.T) {
 		t.Fatal(err)
 	}
 	first.end(t)
-	mustCommit(t, b, put("k", "alone again"))
+	txntest.Commit(t, b, txntest.Put("k", "alone again"))
 	if got, err := b.Servers(); err != nil || len(got) != 1 {
 		t.Errorf("members %v, %v", got, err)
 	}
@@ -386,7 +387,7 @@ func TestANewEpochStartsWatchesAnew(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, nil)
 	m := g.leader()
-	r1 := mustCommit(t, m, put("k", "v"))
+	r1 := txntest.Commit(t, m, txntest.Put("k", "v"))
 	r2, err := m.AdvanceEpoch(t.Context(), 5)
 	if err != nil || r2.Epoch != 5 || !r1.Before(r2) {
 		t.Fatalf("advance epoch: %v, %v", r2, err)
@@ -400,9 +401,9 @@ func TestANewEpochStartsWatchesAnew(t *testing.T) {
 		}
 		break
 	}
-	guarded := put("k", "w")
+	guarded := txntest.Put("k", "w")
 	guarded.Guards = []store.Guard{{Key: "k", Revision: r1}} // entries keep their revisions
-	if r3 := mustCommit(t, m, guarded); r3.Epoch != 5 {
+	if r3 := txntest.Commit(t, m, guarded); r3.Epoch != 5 {
 		t.Errorf("commit in the new epoch: %v", r3)
 	}
 	want := dump(t, m)
@@ -417,7 +418,7 @@ func TestMetrics(t *testing.T) {
 	registry := prometheus.NewRegistry()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { c.Registerer = registry })
 	m := g.leader()
-	rev := mustCommit(t, m, put("k", "v"))
+	rev := txntest.Commit(t, m, txntest.Put("k", "v"))
 	families, err := registry.Gather()
 	if err != nil {
 		t.Fatal(err)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
@@ -59,7 +60,7 @@ func TestALeaderThatStopsWhileItsDiskHangsSendsNoHeartbeats(t *testing.T) {
 	g, hold := holding(t)
 	old := g.leader()
 	held := hold(old)
-	go old.Commit(t.Context(), put("k", "v"))
+	go old.Commit(t.Context(), txntest.Put("k", "v"))
 	<-held
 	old.stop()
 	g.awaitSilenceOf(old)
@@ -84,6 +85,6 @@ func TestTheOnlyMemberWaitsForASlowDisk(t *testing.T) {
 			return func() {}
 		}
 	})
-	g.commit(put("k", "v"))
-	g.commit(put("k", "w"))
+	g.commit(txntest.Put("k", "v"))
+	g.commit(txntest.Put("k", "w"))
 }

@@ -7,6 +7,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
+	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
@@ -15,7 +16,7 @@ func TestAMemberVotesForOneThatItDoesNotKnow(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 2, nil)
 	first, second := g.members[0], g.members[1]
-	mustWait(t, second, mustCommit(t, first, put("k", "v")))
+	txntest.Wait(t, second, txntest.Commit(t, first, txntest.Put("k", "v")))
 	g.net.Cut(second.addr)
 	cfg := first.cfg
 	cfg.Dir, cfg.NodeID, cfg.Bootstrap = t.TempDir(), "node-2", false
@@ -71,7 +72,7 @@ func TestHeartbeatsWhileTheDiskIsBusy(t *testing.T) {
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { *c = raftstore.WithDisk(*c, disk.wrap) })
 	m := g.leader()
 	disk.stalls.Store(true)
-	go m.Commit(t.Context(), put("k", "v"))
+	go m.Commit(t.Context(), txntest.Put("k", "v"))
 	<-disk.stalled
 	term := m.State().Term
 	heartbeat := func(term uint64, timeout time.Duration) (success bool, err error) {

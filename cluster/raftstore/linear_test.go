@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
@@ -131,7 +132,7 @@ func TestReadsAreLinearizableUnderLeaderChanges(t *testing.T) {
 
 func (r *recorder) write(ctx context.Context, t *testing.T, client int, at *member, in op) {
 	call := r.now()
-	_, err := at.Commit(ctx, put(in.key, in.value))
+	_, err := at.Commit(ctx, txntest.Put(in.key, in.value))
 	var elsewhere *raftstore.NotLeaderError
 	switch {
 	case err == nil:

@@ -9,6 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/cluster/storetest"
+	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 )
 
 // history is small, so that the suite outruns it quickly.
@@ -27,7 +28,7 @@ func TestConformanceAlone(t *testing.T) {
 				g.members[0] = m
 				return g.elect(m)
 			},
-			Forget: func(t *testing.T) { mustWait(t, m, forget(t, m)) },
+			Forget: func(t *testing.T) { txntest.Wait(t, m, forget(t, m)) },
 		}
 	})
 }
@@ -49,7 +50,7 @@ func TestConformanceOfThree(t *testing.T) {
 				g.elect(g.members...) // the suite does not commit before there is one
 				return groupStore{Reader: g.members[0], group: g}
 			},
-			Forget: func(t *testing.T) { mustWait(t, g.members[0], forget(t, g.leader())) },
+			Forget: func(t *testing.T) { txntest.Wait(t, g.members[0], forget(t, g.leader())) },
 		}
 	})
 }
@@ -118,7 +119,7 @@ func TestConformanceOfAFollower(t *testing.T) {
 				return g.start(follower.cfg, follower.addr)
 			},
 			Forget: func(t *testing.T) {
-				mustWait(t, follower, forget(t, leader)) // what it has not heard yet it cannot have forgotten
+				txntest.Wait(t, follower, forget(t, leader)) // what it has not heard yet it cannot have forgotten
 			},
 		}
 	})
@@ -128,7 +129,7 @@ func TestConformanceOfAFollower(t *testing.T) {
 func forget(t *testing.T, s store.Store) (last store.Revision) {
 	t.Helper()
 	for range history + 1 {
-		last = mustCommit(t, s, put("forget/it", "now"))
+		last = txntest.Commit(t, s, txntest.Put("forget/it", "now"))
 	}
 	return last
 }

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 )
 
 // People who are signed in, and what is kept of each: a sign-in with ten groups, whose refresh token has 300
@@ -34,7 +35,7 @@ func signIns(term store.Term, from, n int) store.Txn {
 
 func fillSignIns(b *testing.B, leader *member) store.Term {
 	b.Helper()
-	term := store.Term(mustCommit(b, leader, put("k", "v")).Term)
+	term := store.Term(txntest.Commit(b, leader, txntest.Put("k", "v")).Term)
 	for from := 0; from < signedIn; from += store.MaxOps {
 		if err := leader.WriteRecords(b.Context(), signIns(term, from, store.MaxOps)); err != nil {
 			b.Fatal(err)
@@ -136,7 +137,7 @@ func BenchmarkCommitBesideSignIns(b *testing.B) {
 		var took []time.Duration
 		for range commits {
 			began := time.Now()
-			mustCommit(b, leader, put("k", "v"))
+			txntest.Commit(b, leader, txntest.Put("k", "v"))
 			took = append(took, time.Since(began))
 		}
 		close(done)

@@ -18,6 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 )
 
 // killed returns the configuration of a member that finds what kill -9 would leave of m: the files as they
@@ -77,9 +78,9 @@ func TestEveryCommitSurvivesKill9WithoutQuorum(t *testing.T) {
 	g := newGroup(t, 3, nil)
 	leader := g.leader()
 	for i := range 10 {
-		rev := mustCommit(t, leader, put(fmt.Sprint("key/", i%4), fmt.Sprint(i)))
+		rev := txntest.Commit(t, leader, txntest.Put(fmt.Sprint("key/", i%4), fmt.Sprint(i)))
 		for _, m := range g.members {
-			mustWait(t, m, rev)
+			txntest.Wait(t, m, rev)
 		}
 	}
 	want := dump(t, leader)
@@ -95,7 +96,7 @@ func TestEveryCommitSurvivesKill9WithoutQuorum(t *testing.T) {
 		if got := dump(t, alone); got != want {
 			t.Errorf("%s alone after kill -9 serves\n%s\nwant\n%s", cfg.NodeID, got, want)
 		}
-		if _, err := alone.Commit(t.Context(), put("k", "v")); !fault.Is(err, fault.Unavailable) {
+		if _, err := alone.Commit(t.Context(), txntest.Put("k", "v")); !fault.Is(err, fault.Unavailable) {
 			t.Errorf("%s alone commits: %v, want unavailable", cfg.NodeID, err)
 		}
 		alone.end(t)
@@ -105,9 +106,9 @@ func TestEveryCommitSurvivesKill9WithoutQuorum(t *testing.T) {
 		g.members[i] = g.start(cfg, g.members[i].addr)
 	}
 	leader = g.elect(g.members...)
-	rev := mustCommit(t, leader, put("after", "all"))
+	rev := txntest.Commit(t, leader, txntest.Put("after", "all"))
 	for _, m := range g.members {
-		mustWait(t, m, rev)
+		txntest.Wait(t, m, rev)
 		if dump(t, m) != dump(t, leader) {
 			t.Errorf("%s differs from the leader after the restart", m.cfg.NodeID)
 		}
@@ -126,7 +127,7 @@ func TestALongLogWithoutSnapshotReplays(t *testing.T) {
 	for w := range writers {
 		wg.Go(func() {
 			for i := range each {
-				if _, err := m.Commit(t.Context(), put(fmt.Sprint("w/", w), fmt.Sprint(i))); err != nil {
+				if _, err := m.Commit(t.Context(), txntest.Put(fmt.Sprint("w/", w), fmt.Sprint(i))); err != nil {
 					t.Errorf("commit: %v", err)
 					return
 				}
@@ -142,7 +143,7 @@ func TestALongLogWithoutSnapshotReplays(t *testing.T) {
 		t.Error("the state after a restart differs")
 	}
 	g.members[0] = again
-	mustCommit(t, g.elect(g.members...), put("k", "v"))
+	txntest.Commit(t, g.elect(g.members...), txntest.Put("k", "v"))
 }
 
 func TestASnapshotAndTheLogAfterItRestoreTogether(t *testing.T) {
@@ -151,7 +152,7 @@ func TestASnapshotAndTheLogAfterItRestoreTogether(t *testing.T) {
 	m := g.members[0]
 	big := strings.Repeat("v", 100<<10) // several chunks
 	for i := range 30 {
-		mustCommit(t, m, put(fmt.Sprint("key/", i%7), fmt.Sprint(i, big)))
+		txntest.Commit(t, m, txntest.Put(fmt.Sprint("key/", i%7), fmt.Sprint(i, big)))
 		if i == 10 || i == 20 {
 			if err := m.Snapshot(t.Context()); err != nil {
 				t.Fatal(err)
@@ -166,7 +167,7 @@ func TestASnapshotAndTheLogAfterItRestoreTogether(t *testing.T) {
 	if got := dump(t, m); got != want {
 		t.Error("the state after a restart differs")
 	}
-	mustCommit(t, g.elect(g.members...), put("k", "v"))
+	txntest.Commit(t, g.elect(g.members...), txntest.Put("k", "v"))
 	want = dump(t, m)
 	m.end(t)
 	if got := dump(t, g.start(cfg, m.addr)); got != want {
@@ -187,7 +188,7 @@ func TestReadsWorkBeforeRunAndNothingElse(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, nil)
 	m := g.members[0]
-	mustCommit(t, m, put("k", "v"))
+	txntest.Commit(t, m, txntest.Put("k", "v"))
 	m.end(t)
 	trans, err := g.net.listen("")
 	if err != nil {
@@ -202,7 +203,7 @@ func TestReadsWorkBeforeRunAndNothingElse(t *testing.T) {
 	if got := value(t, s, "k"); got != "v" {
 		t.Errorf("k = %q", got)
 	}
-	if _, err := s.Commit(t.Context(), put("k", "w")); !fault.Is(err, fault.Unavailable) {
+	if _, err := s.Commit(t.Context(), txntest.Put("k", "w")); !fault.Is(err, fault.Unavailable) {
 		t.Errorf("commit before run: %v", err)
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
@@ -222,7 +223,7 @@ func sealed(t *testing.T, g *group, canary string) (raftstore.Config, string) {
 	t.Helper()
 	m := g.members[0]
 	for i := range 20 {
-		mustCommit(t, m, put(fmt.Sprint(canary, "-key/", i), fmt.Sprint(canary, "-value ", i)))
+		txntest.Commit(t, m, txntest.Put(fmt.Sprint(canary, "-key/", i), fmt.Sprint(canary, "-value ", i)))
 		if i == 12 {
 			if err := m.Snapshot(t.Context()); err != nil {
 				t.Fatal(err)

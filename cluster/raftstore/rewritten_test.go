@@ -7,6 +7,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/raftstore"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 )
 
 // nobody is a transport for a member that is read and never runs.
@@ -36,17 +37,17 @@ func TestAMemberWithLostCommitsBeginsAnew(t *testing.T) {
 			g := newGroup(t, 3, func(_ int, c *raftstore.Config) { c.TrailingLogs = 1 })
 			a := g.leader()
 			b, c := g.others(a)[0], g.others(a)[1]
-			before := mustCommit(t, a, put("before", "all"))
+			before := txntest.Commit(t, a, txntest.Put("before", "all"))
 			for _, m := range g.members {
-				mustWait(t, m, before)
+				txntest.Wait(t, m, before)
 			}
 			old := killed(t, b) // the copy that is put back
 			c.end(t)
 			var lost store.Revision
 			for i := range tc.lost {
-				lost = mustCommit(t, a, put(fmt.Sprint("lost/", i), "blocked"))
+				lost = txntest.Commit(t, a, txntest.Put(fmt.Sprint("lost/", i), "blocked"))
 			}
-			mustWait(t, b, lost)
+			txntest.Wait(t, b, lost)
 			ahead := killed(t, a)
 			b.end(t)
 			_ = a.wait() // it leads, and finds nobody to hand over to
@@ -54,7 +55,7 @@ func TestAMemberWithLostCommitsBeginsAnew(t *testing.T) {
 			g.members = []*member{g.start(old, b.addr), g.start(c.cfg, c.addr)}
 			leader := g.elect(g.members...)
 			for i := range tc.later {
-				mustCommit(t, leader, put(fmt.Sprint("later/", i), "blocked"))
+				txntest.Commit(t, leader, txntest.Put(fmt.Sprint("later/", i), "blocked"))
 			}
 			shared, overwritten := leader.Overwritten(lost)
 			if overwritten != (tc.later >= tc.lost) || overwritten && !shared.Same(before) {
@@ -80,7 +81,7 @@ func TestAMemberWithLostCommitsBeginsAnew(t *testing.T) {
 			}
 
 			back = g.start(ahead, a.addr)
-			mustWait(t, back, mustCommit(t, leader, put("after", "all")))
+			txntest.Wait(t, back, txntest.Commit(t, leader, txntest.Put("after", "all")))
 			if got, want := dump(t, back), dump(t, leader); got != want {
 				t.Errorf("it holds\n%s\nwant\n%s", got, want)
 			}

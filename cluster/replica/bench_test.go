@@ -7,6 +7,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/replica"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 )
 
 // From a commit's acknowledgement by the engine until the replica serves it, durably: both share one disk and
@@ -17,9 +18,9 @@ func BenchmarkVisible(b *testing.B) {
 	i := 0
 	for b.Loop() {
 		b.StopTimer()
-		rev := mustCommit(b, s, put("k", fmt.Sprint(i)))
+		rev := txntest.Commit(b, s, txntest.Put("k", fmt.Sprint(i)))
 		b.StartTimer()
-		mustWait(b, r, rev)
+		txntest.Wait(b, r, rev)
 		i++
 	}
 }
@@ -34,7 +35,7 @@ func BenchmarkFollow(b *testing.B) {
 	b.SetParallelism(64)
 	b.RunParallel(func(p *testing.PB) {
 		for p.Next() {
-			rev := mustCommit(b, s, put("k", "v"))
+			rev := txntest.Commit(b, s, txntest.Put("k", "v"))
 			mu.Lock()
 			if last.Before(rev) {
 				last = rev
@@ -42,5 +43,5 @@ func BenchmarkFollow(b *testing.B) {
 			mu.Unlock()
 		}
 	})
-	mustWait(b, r, last)
+	txntest.Wait(b, r, last)
 }

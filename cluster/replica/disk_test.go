@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/replica"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 )
 
@@ -26,9 +27,9 @@ func filled(t *testing.T) (cfg replica.Config, states []string) {
 	s := newStore(t)
 	cfg = config(t.TempDir(), dial(t, serve(t, replica.ServerConfig{Reader: s})))
 	r, stop := open(t, cfg)
-	mustWait(t, r, store.Revision{Epoch: 1})
+	txntest.Wait(t, r, store.Revision{Epoch: 1})
 	for i := range 8 {
-		mustWait(t, r, mustCommit(t, s, put("k/"+canary, fmt.Sprint(i, canary), fmt.Sprint("n/", i), canary)))
+		txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("k/"+canary, fmt.Sprint(i, canary), fmt.Sprint("n/", i), canary)))
 		states = append(states, dump(t, r))
 	}
 	stop()
@@ -153,10 +154,10 @@ func TestADamagedFileIsSetAsideAndFetchedAnew(t *testing.T) {
 				t.Error(err)
 			}
 			s := newStore(t)
-			rev := mustCommit(t, s, put("k", "again"))
+			rev := txntest.Commit(t, s, txntest.Put("k", "again"))
 			cfg.Dial = dial(t, serve(t, replica.ServerConfig{Reader: s})).Dial
 			r, stop := open(t, cfg)
-			mustWait(t, r, rev)
+			txntest.Wait(t, r, rev)
 			want := dump(t, r)
 			stop()
 			if got, _ := offline(t, cfg); got != want {
@@ -205,7 +206,7 @@ func TestTheFileIsCompacted(t *testing.T) {
 	cfg.CompactBytes = 64 << 10
 	r, stop := open(t, cfg)
 	for i := range 100 {
-		mustWait(t, r, mustCommit(t, s, put("k", strings.Repeat(fmt.Sprint(i%10), 4<<10))))
+		txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("k", strings.Repeat(fmt.Sprint(i%10), 4<<10))))
 	}
 	want := dump(t, r)
 	stop()
@@ -230,7 +231,7 @@ func TestADiskThatRefusesIsServedFromMemory(t *testing.T) {
 		t.Fatal(err)
 	}
 	r, stop := open(t, cfg)
-	mustWait(t, r, mustCommit(t, s, put("revocation", "1")))
+	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("revocation", "1")))
 	if err := os.Remove(blocked); err != nil {
 		t.Fatal(err)
 	}
@@ -291,7 +292,7 @@ func TestKilledInTheMiddleOfWrites(t *testing.T) {
 			}
 		}()
 		for i, killed := 0, false; !killed; i++ {
-			rev := mustCommit(t, s, put(fmt.Sprint("k/", i%7), strings.Repeat(fmt.Sprint(i%10), 200)))
+			rev := txntest.Commit(t, s, txntest.Put(fmt.Sprint("k/", i%7), strings.Repeat(fmt.Sprint(i%10), 200)))
 			states[rev] = dump(t, s)
 			select {
 			case <-enough:

@@ -10,6 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/replica"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -32,11 +33,11 @@ func TestARevokedNodeHearsOfItAndNothingMore(t *testing.T) {
 		},
 	}, patience))
 	r, _ := open(t, config(t.TempDir(), dial(t, src)))
-	mustWait(t, r, mustCommit(t, s, put("node/node-1", "active")))
-	mustCommit(t, s, put("before", "1", "secret/x", "1"))
-	told := mustCommit(t, s, put("node/node-1", "revoked", "key", "revoked"))
-	mustCommit(t, s, put("after", "1"))
-	mustWait(t, r, told)
+	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("node/node-1", "active")))
+	txntest.Commit(t, s, txntest.Put("before", "1", "secret/x", "1"))
+	told := txntest.Commit(t, s, txntest.Put("node/node-1", "revoked", "key", "revoked"))
+	txntest.Commit(t, s, txntest.Put("after", "1"))
+	txntest.Wait(t, r, told)
 	waittest.Eventually(t, "it was cut off and tried again", func() bool { return src.streams.Load() > 2 })
 	if got := dump(t, r); r.Revision() != told || !strings.Contains(got, "revoked") ||
 		!strings.Contains(got, "before") || strings.Contains(got, "secret/x") || strings.Contains(got, "after") {

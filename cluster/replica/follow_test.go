@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/replica"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -63,29 +64,29 @@ func TestASecretShowsWhenMembershipBeginsAndGoesWhenItEnds(t *testing.T) {
 			t.Fatalf("the secret is %q, want %q", e.Value, want)
 		}
 	}
-	mustCommit(t, s, put("recipient-group/proxies", "node-2", "secret/proxies/refresh", "one", "route", "1"))
-	mustWait(t, r, mustCommit(t, s, put("route", "2")))
+	txntest.Commit(t, s, txntest.Put("recipient-group/proxies", "node-2", "secret/proxies/refresh", "one", "route", "1"))
+	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("route", "2")))
 	secret("")
 
 	// A commit of which the node may hold nothing is a revision all the same.
-	mustWait(t, r, mustCommit(t, s, put("secret/proxies/refresh", "two")))
+	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("secret/proxies/refresh", "two")))
 	secret("")
 
 	// The entry that makes the node a member is the one that makes the secret visible.
-	mustWait(t, r, mustCommit(t, s, put("recipient-group/proxies", "node-2 node-1")))
+	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("recipient-group/proxies", "node-2 node-1")))
 	secret("two")
-	mustWait(t, r, mustCommit(t, s, put("secret/proxies/refresh", "three")))
+	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("secret/proxies/refresh", "three")))
 	secret("three")
 
 	// While the node is away its membership ends: it must not resume with what it may no longer hold.
 	stop()
-	mustCommit(t, s, put("recipient-group/proxies", "node-2"))
-	rev := mustCommit(t, s, put("route", "3"))
+	txntest.Commit(t, s, txntest.Put("recipient-group/proxies", "node-2"))
+	rev := txntest.Commit(t, s, txntest.Put("route", "3"))
 	if r, err := replica.Open(cfg); err != nil {
 		t.Fatal(err)
 	} else {
 		run(t, r.Run)
-		mustWait(t, r, rev)
+		txntest.Wait(t, r, rev)
 		if got := dump(t, r); strings.Contains(got, "secret") || !strings.Contains(got, "route=3") {
 			t.Errorf("state after membership ended: %s", got)
 		}
@@ -96,7 +97,7 @@ func TestASecretShowsWhenMembershipBeginsAndGoesWhenItEnds(t *testing.T) {
 func TestAScopeThatChangedMeanwhileResetsAtTheSameRevision(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
-	rev := mustCommit(t, s, put("secret/x", "v", "plain", "v"))
+	rev := txntest.Commit(t, s, txntest.Put("secret/x", "v", "plain", "v"))
 	scope := func(version string, secrets bool) replica.ServerConfig {
 		return replica.ServerConfig{Reader: s,
 			Scope: func(context.Context, string, store.Revision) (string, func(string) bool, error) {
@@ -132,14 +133,14 @@ func TestAResumedStreamSendsNoStateAgain(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	for i := range 10 {
-		mustCommit(t, s, put(fmt.Sprintf("k/%d", i), strings.Repeat("v", 100<<10)))
+		txntest.Commit(t, s, txntest.Put(fmt.Sprintf("k/%d", i), strings.Repeat("v", 100<<10)))
 	}
 	src := serve(t, replica.ServerConfig{Reader: s})
 	cfg := config(t.TempDir(), dial(t, src))
 	r, stop := open(t, cfg)
-	mustWait(t, r, mustCommit(t, s, put("k", "1")))
+	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("k", "1")))
 	stop()
-	rev := mustCommit(t, s, put("k", "2"))
+	rev := txntest.Commit(t, s, txntest.Put("k", "2"))
 
 	// The second time, everything that arrives is counted.
 	var bytes atomic.Int64
@@ -156,7 +157,7 @@ func TestAResumedStreamSendsNoStateAgain(t *testing.T) {
 	}})
 	cfg.Dial = dial(t, counting).Dial
 	r, _ = open(t, cfg)
-	mustWait(t, r, rev)
+	txntest.Wait(t, r, rev)
 	if n := bytes.Load(); n == 0 || n > 1<<10 {
 		t.Errorf("%d bytes of entries were sent to a follower that lacked one", n)
 	}
@@ -180,7 +181,7 @@ func TestALargeStateComesInParts(t *testing.T) {
 	s := newStore(t)
 	var rev store.Revision
 	for i := range 12 {
-		rev = mustCommit(t, s, put(fmt.Sprintf("k/%02d", i), strings.Repeat("v", 900<<10)))
+		rev = txntest.Commit(t, s, txntest.Put(fmt.Sprintf("k/%02d", i), strings.Repeat("v", 900<<10)))
 	}
 	r, _ := open(t, config(t.TempDir(), dial(t, serve(t, replica.ServerConfig{Reader: s}))))
 	for c, err := range r.Watch(t.Context(), store.Revision{}) {
@@ -225,8 +226,8 @@ func TestASlowFollowerHoldsUpNobody(t *testing.T) {
 	quick, _ := open(t, config(t.TempDir(), dial(t, src)))
 	var rev store.Revision
 	for i := range 3 * history {
-		rev = mustCommit(t, s, put("k", strings.Repeat("v", 64<<10), "n", fmt.Sprint(i)))
-		mustWait(t, quick, rev)
+		rev = txntest.Commit(t, s, txntest.Put("k", strings.Repeat("v", 64<<10), "n", fmt.Sprint(i)))
+		txntest.Wait(t, quick, rev)
 	}
 	// Once it reads, it gets what it missed as one state, and then it is up to date.
 	for f.Revision() != rev {
@@ -243,13 +244,13 @@ func TestAnotherSourceTakesOver(t *testing.T) {
 	first, second := serve(t, replica.ServerConfig{Reader: s}), serve(t, replica.ServerConfig{Reader: s})
 	rotation := dial(t, first, second)
 	r, _ := open(t, config(t.TempDir(), rotation))
-	mustWait(t, r, mustCommit(t, s, put("k", "1")))
+	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("k", "1")))
 	if first.streams.Load() != 1 || second.streams.Load() != 0 {
 		t.Fatalf("streams: %d and %d, want the first source only", first.streams.Load(), second.streams.Load())
 	}
 	first.server.Stop()
 	start := time.Now()
-	mustWait(t, r, mustCommit(t, s, put("k", "2")))
+	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("k", "2")))
 	t.Logf("followed the second source after %v", time.Since(start))
 	if second.streams.Load() == 0 {
 		t.Error("no stream from the second source")
@@ -276,7 +277,7 @@ func TestASilentSourceIsLeft(t *testing.T) {
 	r, stop := open(t, cfg)
 	waittest.Eventually(t, "a stream from the silent source", func() bool { return mute.streams.Load() > 0 })
 	rotation.add(t, serve(t, replica.ServerConfig{Reader: s}))
-	mustWait(t, r, mustCommit(t, s, put("k", "1")))
+	txntest.Wait(t, r, txntest.Commit(t, s, txntest.Put("k", "1")))
 	stop()
 	if !strings.Contains(log.String(), "sent nothing for 1s") {
 		t.Errorf("log: %s", log.String())
@@ -287,10 +288,10 @@ func TestAStateNeverGoesBack(t *testing.T) {
 	t.Parallel()
 	ahead, behind := newStore(t), newStore(t)
 	for i := range 20 {
-		mustCommit(t, ahead, put("k", fmt.Sprint(i)))
+		txntest.Commit(t, ahead, txntest.Put("k", fmt.Sprint(i)))
 	}
-	rev := mustCommit(t, ahead, put("k", "new"))
-	mustCommit(t, behind, put("k", "old"))
+	rev := txntest.Commit(t, ahead, txntest.Put("k", "new"))
+	txntest.Commit(t, behind, txntest.Put("k", "old"))
 	good, bad := serve(t, replica.ServerConfig{Reader: ahead}), serve(t, replica.ServerConfig{Reader: behind})
 	// One more source that is behind, and pushes what it has nevertheless.
 	old := func(_ string, stream grpc.BidiStreamingServer[iapmeshv1.FollowRequest,
@@ -312,7 +313,7 @@ func TestAStateNeverGoesBack(t *testing.T) {
 	cfg := config(t.TempDir(), rotation)
 	cfg.Silence = time.Second // for so long a source may be behind
 	r, _ := open(t, cfg)
-	mustWait(t, r, rev)
+	txntest.Wait(t, r, rev)
 	rotation.add(t, bad)
 	rotation.add(t, pushy)
 	good.server.Stop()
@@ -358,10 +359,10 @@ func TestARefusedNodeIsCutOff(t *testing.T) {
 		return nil
 	}})
 	r, _ := open(t, config(t.TempDir(), dial(t, src)))
-	rev := mustCommit(t, s, put("k", "1"))
-	mustWait(t, r, rev)
+	rev := txntest.Commit(t, s, txntest.Put("k", "1"))
+	txntest.Wait(t, r, rev)
 	refused.Store(true)
-	mustCommit(t, s, put("k", "2"))
+	txntest.Commit(t, s, txntest.Put("k", "2"))
 	waittest.Eventually(t, "it was cut off and tried again", func() bool { return src.streams.Load() > 2 })
 	if r.Revision() != rev {
 		t.Errorf("a revoked node has %v, want no more than %v", r.Revision(), rev)
@@ -372,7 +373,7 @@ func TestARefusedNodeIsCutOff(t *testing.T) {
 func TestForgottenNodeGetsNoReset(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
-	mustCommit(t, s, put("k", "1"))
+	txntest.Commit(t, s, txntest.Put("k", "1"))
 
 	var forgotten atomic.Bool
 	src := serve(t, replica.ServerConfig{Reader: s,
@@ -397,7 +398,7 @@ func TestForgottenNodeGetsNoReset(t *testing.T) {
 func TestPongsTellAgeAndLeader(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
-	rev := mustCommit(t, s, put("k", "1"))
+	rev := txntest.Commit(t, s, txntest.Put("k", "1"))
 	type pong struct {
 		asked time.Time
 		at    store.Revision

@@ -212,34 +212,6 @@ func open(t testing.TB, cfg replica.Config) (r *replica.Replica, stop func()) {
 	return r, run(t, r.Run)
 }
 
-func put(pairs ...string) store.Txn {
-	var t store.Txn
-	for i := 0; i < len(pairs); i += 2 {
-		t.Puts = append(t.Puts, store.Entry{Key: pairs[i], Value: []byte(pairs[i+1])})
-	}
-	return t
-}
-
-func mustCommit(t testing.TB, s store.Store, txn store.Txn) store.Revision {
-	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
-	defer cancel()
-	rev, err := s.Commit(ctx, txn)
-	if err != nil {
-		t.Fatalf("commit: %v", err)
-	}
-	return rev
-}
-
-func mustWait(t testing.TB, r store.Reader, at store.Revision) {
-	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
-	defer cancel()
-	if err := r.Wait(ctx, at); err != nil {
-		t.Fatalf("wait for %v: %v", at, err)
-	}
-}
-
 // dump shows the whole state as key=value@revision.
 func dump(t testing.TB, r store.Reader) string {
 	t.Helper()

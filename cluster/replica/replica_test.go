@@ -6,6 +6,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/replica"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/cluster/storetest"
+	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
 )
 
 func TestConformance(t *testing.T) {
@@ -14,7 +15,7 @@ func TestConformance(t *testing.T) {
 		s := newStore(t)
 		cfg := config(t.TempDir(), dial(t, serve(t, replica.ServerConfig{Reader: s})))
 		r, stop := open(t, cfg)
-		mustWait(t, r, store.Revision{Epoch: 1}) // connected
+		txntest.Wait(t, r, store.Revision{Epoch: 1}) // connected
 		return storetest.ReaderHarness{
 			Reader: r,
 			Commit: s.Commit,
@@ -27,9 +28,9 @@ func TestConformance(t *testing.T) {
 			Forget: func(t *testing.T) {
 				var rev store.Revision
 				for range history + 1 {
-					rev = mustCommit(t, s, put("forget/it", "now"))
+					rev = txntest.Commit(t, s, txntest.Put("forget/it", "now"))
 				}
-				mustWait(t, r, rev)
+				txntest.Wait(t, r, rev)
 			},
 		}
 	})

@@ -435,6 +435,8 @@ var mayImport = map[string][]string{
 	"internal/testkit/scenario": {
 		"audit", "audit/collect", "keyring", "node/nodetest", "node/session", proto,
 	},
+	"internal/testkit/must":     {},
+	"internal/testkit/txntest":  {"cluster/store"},
 	"internal/testkit/waittest": {},
 	"node/nodetest": {
 		"internal/auditread", "internal/backup", "internal/dev", "internal/dev/app", "internal/dev/ca",

@@ -10,6 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/txn"
@@ -28,7 +29,7 @@ func (w *world) site(key keyring.ProvisioningSecret, name string) *joiner {
 	w.t.Helper()
 	j := newJoiner(w.t, key, name, "plant")
 	j.body.Features = feature.Union(feature.All().Names(), []string{"selectors"}) // see nextRelease
-	must(w.t, second(w.Provision.Join(w.t.Context(), j.attempt())))
+	must.Do(w.t, second(w.Provision.Join(w.t.Context(), j.attempt())))
 	return j
 }
 
@@ -38,7 +39,7 @@ func (w *world) absentSites(names ...string) (sites []*joiner) {
 	key := w.issue(forHolidays)
 	for _, name := range names {
 		j := w.site(key, name)
-		must(w.t, second(w.Provision.Confirm(w.t.Context(), j.id())))
+		must.Do(w.t, second(w.Provision.Confirm(w.t.Context(), j.id())))
 		sites = append(sites, j)
 	}
 	w.pass(aDay, sites...)
@@ -74,20 +75,20 @@ func TestWhoReturnsAfter90Days(t *testing.T) {
 	sites := w.absentSites("expired", "early", "deleted", "revoked", "quarantined", "leaves")
 	renew := func(j *joiner) error { return second(w.Provision.Renew(ctx, j.id(), j.body.Csr)) }
 	unconfirmed := w.site(sites[0].secret, "enrolled")
-	must(t, second(w.Provision.RemoveNode(ctx, &iapmeshv1.RemoveNodeRequest{Node: "deleted"})))
+	must.Do(t, second(w.Provision.RemoveNode(ctx, &iapmeshv1.RemoveNodeRequest{Node: "deleted"})))
 	_, _, err := w.Provision.Revoke(ctx, "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "revoked"})
-	must(t, err)
-	must(t, second(w.Provision.QuarantineNode(ctx, &iapmeshv1.QuarantineNodeRequest{Node: "quarantined"})))
-	must(t, second(w.Provision.Leave(ctx, sites[5].id())))
+	must.Do(t, err)
+	must.Do(t, second(w.Provision.QuarantineNode(ctx, &iapmeshv1.QuarantineNodeRequest{Node: "quarantined"})))
+	must.Do(t, second(w.Provision.Leave(ctx, sites[5].id())))
 	all := append(slices.Clone(sites), unconfirmed)
 
 	w.pass(5*aDay, all...)
-	must(t, renew(sites[1]))
+	must.Do(t, renew(sites[1]))
 	w.awaitWarningOfKind(returned, "")
 
 	w.pass(84*aDay, slices.Delete(slices.Clone(all), 1, 2)...)
-	must(t, renew(sites[1]))
+	must.Do(t, renew(sites[1]))
 	w.settled()
 	for _, tc := range []struct {
 		site    *joiner
@@ -155,7 +156,7 @@ func TestNothingWaitsForAnAbsentNode(t *testing.T) {
 	w := startNext(t)
 	site := w.absentSites("plant-1")[0]
 	_, err := w.Apply(t.Context(), "admin/ana", apply(t, zones("a"))) // it lacks this feature
-	must(t, err)
+	must.Do(t, err)
 	at := w.view().Revision
 	w.allNodesReport(site)
 	if r := w.Rollout(at); !r.AllNodes || r.InForce != 1 {
@@ -168,7 +169,7 @@ func TestNothingWaitsForAnAbsentNode(t *testing.T) {
 	})
 	w.stay("meanwhile", site)
 
-	must(t, second(w.Provision.Renew(t.Context(), site.id(), site.body.Csr)))
+	must.Do(t, second(w.Provision.Renew(t.Context(), site.id(), site.body.Csr)))
 	w.eventually("it is quarantined for the feature that it lacks", func() bool {
 		w.clock.advance(time.Second)
 		w.allNodesReport()
@@ -206,9 +207,9 @@ func TestNeitherAReleaseNorARestoreEndsAnAbsence(t *testing.T) {
 		}
 	}
 	w.pass(10*aDay, sites...)
-	must(t, renew(back))
+	must.Do(t, renew(back))
 	for _, j := range sites {
-		must(t, second(w.Provision.QuarantineNode(ctx, &iapmeshv1.QuarantineNodeRequest{Node: j.id()})))
+		must.Do(t, second(w.Provision.QuarantineNode(ctx, &iapmeshv1.QuarantineNodeRequest{Node: j.id()})))
 		w.eventually("the release", func() bool {
 			resp, err := w.Provision.ReleaseNode(ctx, &iapmeshv1.ReleaseNodeRequest{Node: j.id()})
 			if j == off && resp.GetNode().GetState() == iapmeshv1.NodeState_NODE_STATE_ACTIVE {
@@ -220,7 +221,7 @@ func TestNeitherAReleaseNorARestoreEndsAnAbsence(t *testing.T) {
 	wantStates("after a release", keyring.NodeExpired, keyring.NodeActive)
 
 	_, _, err := w.Restores.Restore(ctx, "admin/ana", w.signed(w.saved()))
-	must(t, err)
+	must.Do(t, err)
 	wantKind(t, "a return before the restore is confirmed", renew(off), fault.Denied, "quarantined")
 	w.confirm()
 	wantStates("after a restore", keyring.NodeExpired, keyring.NodeActive)

@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/txn"
@@ -60,7 +61,7 @@ func (w *world) withFullLog() *fullLog {
 func (w *world) pendingRecords() []store.Entry {
 	w.t.Helper()
 	entries, _, err := w.engine.List(w.t.Context(), state.PrefixAuditPending)
-	must(w.t, err)
+	must.Do(w.t, err)
 	return entries
 }
 
@@ -135,7 +136,7 @@ func TestALeaderWritesARecordOnceAlsoIfItCannotDeleteIt(t *testing.T) {
 		}
 		return false, nil
 	})
-	must(t, revokeUser(w, "eve"))
+	must.Do(t, revokeUser(w, "eve"))
 	w.awaitRecords()
 	if got := w.auditLog.with(audit.KindRevocation, "action", "revoke.user"); len(got) != 1 {
 		t.Errorf("%d records, want 1", len(got))
@@ -152,7 +153,7 @@ func TestAnApplyIsRecordedBeforeProvidersAreAsked(t *testing.T) {
 			return nil
 		}
 	})
-	must(t, second(w.start().Apply(t.Context(), "admin/ana", apply(t, strings.Split(requestsYAML, "{kind: Temp")[0]+
+	must.Do(t, second(w.start().Apply(t.Context(), "admin/ana", apply(t, strings.Split(requestsYAML, "{kind: Temp")[0]+
 		"{kind: Route, name: a, hosts: [a.example.com], upstreams: [{url: 'http://127.0.0.1:1'}]}"))))
 	if records != 1 {
 		t.Errorf("%d records while the provider was asked, want 1", records)
@@ -174,7 +175,7 @@ func TestALateRecordKeepsItsTimeAndRevision(t *testing.T) {
 	}
 	when, features := w.clock.now(), w.view().FeaturesInUse()
 	at, err := w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, "okta/eve", false)
-	must(t, err)
+	must.Do(t, err)
 	if now := w.view().FeaturesInUse(); !slices.Equal(now, features) {
 		t.Errorf("a revocation has switched on %v", now)
 	}
@@ -199,10 +200,10 @@ func TestTooManyPendingRecordsBecomeAGap(t *testing.T) {
 			log.full.Store(true)
 			w.start()
 			// The oldest, which a flood must not push out.
-			must(t, revokeUser(w, "eve"))
+			must.Do(t, revokeUser(w, "eve"))
 			csr, err := keyring.NewCSR(newKey(t))
-			must(t, err)
-			must(t, second(w.Provision.RecoverOwner(t.Context(), w.firstNode.id(),
+			must.Do(t, err)
+			must.Do(t, second(w.Provision.RecoverOwner(t.Context(), w.firstNode.id(),
 				&iapmeshv1.RecoverOwnerRequest{Name: "rescue", Csr: csr})))
 
 			const times = 1100
@@ -230,7 +231,7 @@ func TestTooManyPendingRecordsBecomeAGap(t *testing.T) {
 // floodPending puts a record into the state so many times, after all others that wait.
 func (w *world) floodPending(times int, r audit.Record) {
 	value, err := proto.Marshal(wrapperspb.Bytes(r.AppendJSON(nil)))
-	must(w.t, err)
+	must.Do(w.t, err)
 	var flood []store.Entry
 	for i := range times {
 		flood = append(flood, store.Entry{Key: fmt.Sprintf("%sf%04d", state.PrefixAuditPending, i), Value: value})
@@ -261,7 +262,7 @@ func TestARecordFitsBesideTheLargestChange(t *testing.T) {
 		t.Record(action.Apply, "admin/ana", map[string]string{"changes": strings.Repeat("x", 60<<10)})
 		return nil
 	})
-	must(t, err)
+	must.Do(t, err)
 	if got := w.auditLog.with(audit.KindAdmin, "action", "apply"); len(got) != 1 || len(got[0].Detail["changes"]) != 60<<10 {
 		t.Errorf("%d records, want one that is whole", len(got))
 	}
@@ -274,7 +275,7 @@ func TestOnlyADeletionThatLetsNobodyInWorksWithoutRoom(t *testing.T) {
 	route := func(name, more string) string {
 		return fmt.Sprintf("---\n{kind: Route, name: %s, upstreams: [{url: 'http://127.0.0.1:1'}], %s}\n", name, more)
 	}
-	must(t, second(w.start().Apply(t.Context(), "admin/ana", apply(t, strings.Split(requestsYAML, "---\n{kind: Temp")[0]+
+	must.Do(t, second(w.start().Apply(t.Context(), "admin/ana", apply(t, strings.Split(requestsYAML, "---\n{kind: Temp")[0]+
 		route("alone", "hosts: [alone.example.com]")+route("site", "hosts: [site.example.com]")+
 		route("admin", "hosts: [site.example.com], path: /admin")+
 		route("all", "hosts: ['*.apps.example.com']")+route("one", "hosts: [one.apps.example.com]")+
@@ -306,7 +307,7 @@ func TestStricterRulesOfARouteNeedNoRoom(t *testing.T) {
 		a, b  = "{anyone: true, paths: [/a/]}", "{anyone: true, paths: [/b/]}"
 		x, y  = "{paths: [/a/x/]}", "{paths: [/a/y/]}"
 	)
-	must(t, second(w.Apply(t.Context(), "admin/ana", apply(t, route+"allow: ["+a+", "+b+"]\ndeny: ["+x+"]"))))
+	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, route+"allow: ["+a+", "+b+"]\ndeny: ["+x+"]"))))
 	log.full.Store(true)
 	for _, tc := range []struct {
 		name, rules string
@@ -333,7 +334,7 @@ func TestACertificateIsStoredWithItsRecordAlsoWithoutRoom(t *testing.T) {
 	log.full.Store(true)
 	w.start()
 	for _, ending := range []string{".key", ".crt"} {
-		must(t, w.Secrets.PutACME(t.Context(), "proxies",
+		must.Do(t, w.Secrets.PutACME(t.Context(), "proxies",
 			"acme:certificates:ca:wildcard_.example.com:wildcard_.example.com"+ending, []byte("x"), false))
 	}
 	log.full.Store(false)
@@ -362,7 +363,7 @@ func TestAnActionOfSeveralCommitsHasOneRecordOfWhatWasDone(t *testing.T) {
 		if (err != nil) != (nodes == "a b c") {
 			t.Fatalf("%s: %v", nodes, err)
 		}
-		must(t, w.WritePending(t.Context(), w.view()))
+		must.Do(t, w.WritePending(t.Context(), w.view()))
 	}
 	series.End(t.Context())
 	w.awaitRecords()

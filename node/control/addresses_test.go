@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
@@ -39,7 +40,7 @@ func TestRecordsFollowTheAddressesThatNodesReport(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
 	e := &electorate{members: map[string]rollout.Voter{}}
-	must(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
+	must.Do(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
 	w.configure(func(c *control.Config) { c.Voters, c.PromoteAfter = e, 100*time.Hour })
 	w.start()
 	votes, follows := w.joined(w.boot, "votes", "us-east", iapmeshv1.Role_ROLE_CONTROL), w.joined(w.boot,
@@ -48,7 +49,7 @@ func TestRecordsFollowTheAddressesThatNodesReport(t *testing.T) {
 	for _, j := range []*joiner{votes, follows} {
 		w.eventually("a follower", func() bool { member, _ := e.votes(j); return member })
 	}
-	must(t, e.set(votes.id(), "127.0.0.1:9", true))
+	must.Do(t, e.set(votes.id(), "127.0.0.1:9", true))
 	before := w.node(other).Addresses
 
 	for i, j := range []*joiner{votes, follows, proxy} {
@@ -112,20 +113,20 @@ func TestAVoterOutOfReachIsNoVote(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
 	e := &electorate{members: map[string]rollout.Voter{}}
-	must(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
+	must.Do(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
 	w.configure(func(c *control.Config) { c.Voters, c.PromoteAfter = e, 100*time.Hour })
 	w.start()
 	a, b := w.joined(w.boot, "near", "us-east", iapmeshv1.Role_ROLE_CONTROL), w.joined(w.boot, "out", "ap-south",
 		iapmeshv1.Role_ROLE_CONTROL)
 	for _, j := range []*joiner{a, b} {
 		w.eventually("a follower", func() bool { member, _ := e.votes(j); return member })
-		must(t, e.set(j.id(), "127.0.0.1:9", true))
+		must.Do(t, e.set(j.id(), "127.0.0.1:9", true))
 	}
 	e.revokeSilently(b.id(), time.Hour)
 	w.clock.advance(keyring.LiveWithin + time.Second)
 	w.allNodesReport()
 	status, err := w.Status(t.Context())
-	must(t, err)
+	must.Do(t, err)
 	for _, n := range status.Nodes {
 		if n.Unreached != (n.Node.Id == b.id()) {
 			t.Errorf("%s: unreached %v", n.Node.Name, n.Unreached)

@@ -7,6 +7,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -17,7 +18,7 @@ import (
 func adminRequest(t testing.TB, name string) *iapmeshv1.IssueAdminRequest {
 	t.Helper()
 	csr, err := keyring.NewCSR(newKey(t))
-	must(t, err)
+	must.Do(t, err)
 	return &iapmeshv1.IssueAdminRequest{Name: name, Csr: csr}
 }
 
@@ -26,9 +27,9 @@ func TestAdministratorsComeAndGo(t *testing.T) {
 	w := start(t)
 	request := adminRequest(t, "bob")
 	bob, err := w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"), request)
-	must(t, err)
+	must.Do(t, err)
 	leaf, err := x509.ParseCertificate(bob.Certificate)
-	must(t, err)
+	must.Do(t, err)
 	record := w.view().Keyring.Admins[bob.Admin.Id]
 	if record == nil || !record.PublicKey.Equal(leaf.PublicKey) || record.Check(w.clock.now()) != nil ||
 		after(state.RevisionOf(bob.Rollout.Revision), w.view().Revision) {
@@ -38,7 +39,7 @@ func TestAdministratorsComeAndGo(t *testing.T) {
 		t.Errorf("certificate of %s with %d roots", got, len(bob.Bundle))
 	}
 	again, err := w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"), request)
-	must(t, err)
+	must.Do(t, err)
 	if again.Admin.Id != bob.Admin.Id ||
 		!w.view().Keyring.Admins[bob.Admin.Id].ExpiresAt.Equal(record.ExpiresAt) ||
 		len(w.view().Keyring.Admins) != 2 {
@@ -71,7 +72,7 @@ func TestAdministratorsComeAndGo(t *testing.T) {
 	wantKind(t, "revoke oneself", err, fault.Denied, "your own access")
 	revoked, err := w.Provision.RevokeAdmin(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.RevokeAdminRequest{Admin: "bob", Reason: "left"})
-	must(t, err)
+	must.Do(t, err)
 	if revoked.Admin.Reason != "left" || revoked.Admin.RevokedAt == nil ||
 		after(state.RevisionOf(revoked.Rollout.Revision), w.view().Revision) {
 		t.Errorf("revoked: %+v", revoked)
@@ -81,7 +82,7 @@ func TestAdministratorsComeAndGo(t *testing.T) {
 	}
 	_, err = w.Provision.RevokeAdmin(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.RevokeAdminRequest{Admin: bob.Admin.Id, Reason: "again"})
-	must(t, err)
+	must.Do(t, err)
 	if w.view().Keyring.Admins[bob.Admin.Id].Reason != "left" {
 		t.Error("the second revocation changed the first")
 	}
@@ -90,7 +91,7 @@ func TestAdministratorsComeAndGo(t *testing.T) {
 
 	// The name is free again, the key is not.
 	second, err := w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"), adminRequest(t, "bob"))
-	must(t, err)
+	must.Do(t, err)
 	if second.Admin.Id == bob.Admin.Id || bytes.Equal(second.Certificate, bob.Certificate) {
 		t.Error("the new bob is the old one")
 	}
@@ -105,11 +106,11 @@ func TestTheLastAdministratorStays(t *testing.T) {
 	w := start(t)
 	w.clock.advance(keyring.AdminLife / 2)
 	bob, err := w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"), adminRequest(t, "bob"))
-	must(t, err)
+	must.Do(t, err)
 	operator := adminRequest(t, "op")
 	operator.Role = iapmeshv1.AdminRole_ADMIN_ROLE_OPERATOR
 	op, err := w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"), operator)
-	must(t, err)
+	must.Do(t, err)
 	if op.Admin.Role != operator.Role || w.view().Keyring.Admins[op.Admin.Id].Role != keyring.Operator {
 		t.Errorf("the operator: %+v", op.Admin)
 	}
@@ -126,5 +127,5 @@ func TestTheLastAdministratorStays(t *testing.T) {
 	}
 	_, err = w.Provision.RevokeAdmin(txn.WithCaller(t.Context(), "admin/bob"),
 		&iapmeshv1.RevokeAdminRequest{Admin: "ana", Reason: "gone"})
-	must(t, err)
+	must.Do(t, err)
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/provision"
 	"github.com/iapmesh/iapmesh/node/control/txn"
@@ -29,11 +30,11 @@ func TestJoinMakesANode(t *testing.T) {
 	w := start(t)
 	j := newJoiner(t, w.boot, "web-1", "us-east")
 	answer, err := w.Provision.Join(t.Context(), j.attempt())
-	must(t, err)
+	must.Do(t, err)
 	cert, err := x509.ParseCertificate(answer.Certificate)
-	must(t, err)
+	must.Do(t, err)
 	id, err := keyring.ParseID(cert)
-	must(t, err)
+	must.Do(t, err)
 	n := w.node(j)
 	switch {
 	case n == nil || n.State != keyring.NodeEnrolled || n.ProvisioningKey != w.boot.ID() || n.Name != "web-1":
@@ -63,7 +64,7 @@ func TestWhoCannotSignLearnsNothing(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	strange, err := keyring.GenerateKey(w.pin, nil)
-	must(t, err)
+	must.Do(t, err)
 	before := w.view().Revision
 	answers := map[string]bool{}
 	for name, a := range map[string]func() provision.JoinAttempt{
@@ -158,12 +159,12 @@ func TestWhoSignsIsToldTheRule(t *testing.T) {
 	revoked := w.issue(nil)
 	_, _, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: revoked.ID(), Reason: "leaked"})
-	must(t, err)
+	must.Do(t, err)
 	rotated := w.issue(nil)
 	successor := newKey(t)
 	_, _, _, err = w.Provision.RotateKey(t.Context(), "admin/ana",
 		&iapmeshv1.RotateKeyRequest{Key: rotated.ID(), SuccessorPublicKey: public(successor)})
-	must(t, err)
+	must.Do(t, err)
 	suspended := w.issue(nil)
 	w.suspend(suspended.ID())
 
@@ -254,14 +255,14 @@ func (j *joiner) use(key []byte) {
 	j.node = key
 	var err error
 	j.body.Csr, err = keyring.NewCSR(key)
-	must(j.t, err)
+	must.Do(j.t, err)
 }
 
 // suspend writes what an operator's word would.
 func (w *world) suspend(id string) {
 	w.t.Helper()
 	k, err := keyring.SuspendKey(*w.key(id), "while we look")
-	must(w.t, err)
+	must.Do(w.t, err)
 	w.write(state.PutKey(&k))
 }
 
@@ -269,9 +270,9 @@ func (w *world) suspend(id string) {
 func (w *world) write(entries ...store.Entry) {
 	w.t.Helper()
 	at, err := w.engine.Commit(w.t.Context(), store.Txn{Puts: entries})
-	must(w.t, err)
+	must.Do(w.t, err)
 	_, err = w.source.WaitRevision(w.t.Context(), at)
-	must(w.t, err)
+	must.Do(w.t, err)
 }
 
 func TestAnAdministratorsKeyJoinsNothing(t *testing.T) {
@@ -279,7 +280,7 @@ func TestAnAdministratorsKeyJoinsNothing(t *testing.T) {
 	w := start(t)
 	key := newKey(t)
 	admin, err := keyring.NewAdmin("bob", keyring.Owner, public(key), w.clock.now())
-	must(t, err)
+	must.Do(t, err)
 	w.write(state.PutAdmin(&admin))
 	j := newJoiner(t, w.boot, "x", "eu-west")
 	j.use(key)
@@ -293,9 +294,9 @@ func TestALostAnswerIsAskedForAgain(t *testing.T) {
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.MaxUses = proto.Uint32(1) })
 	j := newJoiner(t, secret, "web-1", "eu-west")
 	first, err := w.Provision.Join(t.Context(), j.attempt())
-	must(t, err)
+	must.Do(t, err)
 	again, err := w.Provision.Join(t.Context(), j.attempt())
-	must(t, err)
+	must.Do(t, err)
 	if again.NodeId != first.NodeId || w.key(secret.ID()).Uses != 1 ||
 		w.key(secret.ID()).State != keyring.KeyExhausted {
 		t.Errorf("second answer for %s, key %+v", again.NodeId, w.key(secret.ID()))
@@ -316,7 +317,7 @@ func TestALostAnswerIsAskedForAgain(t *testing.T) {
 		t.Errorf("expired key, same join: %v", err)
 	}
 	_, _, _, err = w.Provision.RevokeKey(t.Context(), "admin/ana", &iapmeshv1.RevokeKeyRequest{Key: secret.ID()})
-	must(t, err)
+	must.Do(t, err)
 	_, err = w.Provision.Join(t.Context(), k.attempt())
 	wantKind(t, "revoked key, same join", err, fault.Denied, "revoked")
 }
@@ -339,7 +340,7 @@ func TestACommitInDoubtBurnsNothing(t *testing.T) {
 	}
 	w.engine.setSpoil(nil)
 	answer, err := w.Provision.Join(t.Context(), j.attempt())
-	must(t, err)
+	must.Do(t, err)
 	if answer.NodeId != j.id() || w.key(secret.ID()).Uses != 1 {
 		t.Errorf("answer for %s, %d uses", answer.NodeId, w.key(secret.ID()).Uses)
 	}
@@ -401,7 +402,7 @@ func TestAnUnconfirmedJoinReturnsItsUse(t *testing.T) {
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.MaxUses = proto.Uint32(1) })
 	j := newJoiner(t, secret, "web-1", "eu-west")
 	_, err := w.Provision.Join(t.Context(), j.attempt())
-	must(t, err)
+	must.Do(t, err)
 	w.clock.advance(keyring.UnconfirmedAfter)
 	w.eventually("departure", func() bool { return w.node(j).State == keyring.NodeLeft })
 	if k := w.key(secret.ID()); k.Uses != 0 || k.State != keyring.KeyActive || len(k.RecentUses) != 0 {
@@ -429,9 +430,9 @@ func TestConfirmRenewLeave(t *testing.T) {
 
 	w.clock.advance(16 * time.Hour)
 	renewed, err := w.Provision.Renew(t.Context(), j.id(), j.body.Csr)
-	must(t, err)
+	must.Do(t, err)
 	cert, err := x509.ParseCertificate(renewed.Certificate)
-	must(t, err)
+	must.Do(t, err)
 	if want := w.clock.now().Add(keyring.NodeCertLife); !cert.NotAfter.Equal(want) ||
 		!w.node(j).CertExpiresAt.Equal(want) {
 		t.Errorf("until %v, record %v, want %v", cert.NotAfter, w.node(j).CertExpiresAt, want)
@@ -442,8 +443,8 @@ func TestConfirmRenewLeave(t *testing.T) {
 	wantKind(t, "renew for garbage", err, fault.Invalid, "certificate request")
 
 	_, err = w.Provision.Leave(t.Context(), j.id())
-	must(t, err)
-	must(t, second(w.Provision.Leave(t.Context(), j.id()))) // the answer was lost
+	must.Do(t, err)
+	must.Do(t, second(w.Provision.Leave(t.Context(), j.id()))) // the answer was lost
 	if n := w.node(j); n.State != keyring.NodeLeft || n.Reason != "left" {
 		t.Errorf("node: %+v", n)
 	}
@@ -471,7 +472,7 @@ func TestASilentNodeLapsesDepartsAndComesBack(t *testing.T) {
 		return w.node(j).State == keyring.NodeExpired && w.node(gone).State == keyring.NodeExpired
 	})
 	_, err := w.Provision.Renew(t.Context(), j.id(), j.body.Csr)
-	must(t, err)
+	must.Do(t, err)
 	if w.node(j).State != keyring.NodeActive {
 		t.Errorf("its key did not bring it back: %s", w.node(j).State)
 	}
@@ -534,7 +535,7 @@ func TestTimesNeverGoBack(t *testing.T) {
 	w.start()
 	j := newJoiner(t, w.boot, "x", "eu-west")
 	_, err := w.Provision.Join(t.Context(), j.attempt())
-	must(t, err)
+	must.Do(t, err)
 	if at := w.node(j).EnrolledAt; at.Before(created) {
 		t.Errorf("enrolled at %v, before the mesh was founded at %v", at, created)
 	}

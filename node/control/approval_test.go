@@ -7,6 +7,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -28,9 +29,9 @@ func TestTheSuccessorOfAKeyThatTookTwoAdministratorsTakesTwo(t *testing.T) {
 			return w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name, r.NeedsApproval = "controls", true })
 		},
 		"by Settings that are gone": func(w *world) keyring.ProvisioningSecret {
-			must(w.t, second(w.Apply(w.t.Context(), "admin/ana", apply(w.t, fourEyes))))
+			must.Do(w.t, second(w.Apply(w.t.Context(), "admin/ana", apply(w.t, fourEyes))))
 			secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { grantsControl(r); r.Name = "controls" })
-			must(w.t, second(w.Delete(w.t.Context(), "admin/ana", resource.Ref{Kind: "Settings", Name: "mesh"})))
+			must.Do(w.t, second(w.Delete(w.t.Context(), "admin/ana", resource.Ref{Kind: "Settings", Name: "mesh"})))
 			return secret
 		},
 	} {
@@ -38,14 +39,14 @@ func TestTheSuccessorOfAKeyThatTookTwoAdministratorsTakesTwo(t *testing.T) {
 			t.Parallel()
 			w := start(t)
 			key := issue(w)
-			must(t, fourth(w.Provision.ApproveKey(t.Context(), "admin/ben", key.ID())))
+			must.Do(t, fourth(w.Provision.ApproveKey(t.Context(), "admin/ben", key.ID())))
 			for range 2 { // the successor, and its own
 				next, err := keyring.GenerateKey(w.pin, nil)
-				must(t, err)
+				must.Do(t, err)
 				before, after, _, err := w.Provision.RotateKey(t.Context(), "admin/ana",
 					&iapmeshv1.RotateKeyRequest{Key: "controls", SuccessorPublicKey: next.PublicKey(),
 						Grace: durationpb.New(time.Hour)})
-				must(t, err)
+				must.Do(t, err)
 				if !after.AwaitsApproval() || before.State != keyring.KeyActive || before.Successor != "" {
 					t.Fatalf("%+v, then %+v", before, after)
 				}
@@ -54,7 +55,7 @@ func TestTheSuccessorOfAKeyThatTookTwoAdministratorsTakesTwo(t *testing.T) {
 					"awaits the approval of another administrator than admin/ana")
 				wantKind(t, "by who asked for it", fourth(w.Provision.ApproveKey(t.Context(), "admin/ana", next.ID())),
 					fault.Denied, "another administrator must")
-				must(t, fourth(w.Provision.ApproveKey(t.Context(), "admin/ben", next.ID())))
+				must.Do(t, fourth(w.Provision.ApproveKey(t.Context(), "admin/ben", next.ID())))
 				if k := w.key(next.ID()); k.State != keyring.KeyActive || !k.NeedsApproval {
 					t.Errorf("approved: %+v", k)
 				}
@@ -70,7 +71,7 @@ func TestARotatorsSuccessorOfSuchAKeyTakesTwo(t *testing.T) {
 		r.Name, r.NeedsApproval, r.Ttl = "edge", true, durationpb.New(60*24*time.Hour)
 		r.RotateEvery, r.Rotator = durationpb.New(7*24*time.Hour), "founder"
 	})
-	must(t, fourth(w.Provision.ApproveKey(t.Context(), "admin/ben", key.ID())))
+	must.Do(t, fourth(w.Provision.ApproveKey(t.Context(), "admin/ben", key.ID())))
 	w.ask("edge")
 	next, err := w.propose(w.firstNode, key.ID())
 	wantKind(t, "the proposal", err, fault.Denied, "the successor awaits an administrator: iapmesh key approve "+
@@ -79,8 +80,8 @@ func TestARotatorsSuccessorOfSuchAKeyTakesTwo(t *testing.T) {
 		"awaits the approval")
 	wantKind(t, "by who named the rotator", fourth(w.Provision.ApproveKey(t.Context(), "admin/ana", next.ID())),
 		fault.Denied, "another administrator must")
-	must(t, fourth(w.Provision.ApproveKey(t.Context(), "admin/ben", next.ID())))
-	must(t, w.complete(w.firstNode, key.ID(), next.ID()))
+	must.Do(t, fourth(w.Provision.ApproveKey(t.Context(), "admin/ben", next.ID())))
+	must.Do(t, w.complete(w.firstNode, key.ID(), next.ID()))
 	if k := w.key(next.ID()); k.State != keyring.KeyActive || !k.NeedsApproval ||
 		w.key(key.ID()).Successor != next.ID() {
 		t.Errorf("completed: %+v", k)

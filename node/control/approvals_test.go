@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/internal/grants"
 	sessions "github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -50,14 +51,14 @@ func (w *requestWorld) addProxy(lacks ...string) string {
 	w.t.Helper()
 	edge := newJoiner(w.t, w.issue(func(*iapmeshv1.IssueKeyRequest) {}), "edge", "eu-west")
 	edge.body.Features = feature.Missing(feature.All().Names(), lacks)
-	must(w.t, second(w.Provision.Join(w.t.Context(), edge.attempt())))
-	must(w.t, second(w.Provision.Confirm(w.t.Context(), edge.id())))
+	must.Do(w.t, second(w.Provision.Join(w.t.Context(), edge.attempt())))
+	must.Do(w.t, second(w.Provision.Confirm(w.t.Context(), edge.id())))
 	return edge.id()
 }
 
 func (w *requestWorld) revokes(req *iapmeshv1.RevokeRequest) {
 	w.t.Helper()
-	must(w.t, errOf(w.Provision.Revoke(w.t.Context(), "admin/ana", req)))
+	must.Do(w.t, errOf(w.Provision.Revoke(w.t.Context(), "admin/ana", req)))
 }
 
 func TestAnApprovalCannotBeRepeatedAfterItsEnd(t *testing.T) {
@@ -65,14 +66,14 @@ func TestAnApprovalCannotBeRepeatedAfterItsEnd(t *testing.T) {
 	for name, end := range map[string]func(w *requestWorld, id string){
 		"its time is over": func(w *requestWorld, _ string) { w.clock.advance(time.Minute) },
 		"withdrawn": func(w *requestWorld, id string) {
-			must(w.t, w.answer("ana", id, iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_WITHDRAWN))
+			must.Do(w.t, w.answer("ana", id, iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_WITHDRAWN))
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			w := startRequests(t)
 			id := w.asks("root", time.Hour)
-			must(t, w.approveFor("bob", id, time.Minute))
+			must.Do(t, w.approveFor("bob", id, time.Minute))
 			end(w, id)
 			wantKind(t, "the same time", w.approveFor("bob", id, time.Minute), fault.Conflict, "has ended")
 			wantKind(t, "the whole time", w.answer("bob", id, approve), fault.Conflict, "has ended")
@@ -91,8 +92,8 @@ func TestAnApproverGrantsLessTimeOrSaysWhyNot(t *testing.T) {
 	wantKind(t, "what an older leader would take for a whole approval", second(w.service.AnswerAccessRequest(t.Context(),
 		&iapmeshv1.AnswerAccessRequestRequest{Token: "bob", Id: id, State: approve, ApproveFor: durationpb.New(time.Minute)})),
 		fault.Invalid, "can be approved")
-	must(t, w.approveFor("bob", id, 20*time.Minute))
-	must(t, w.approveFor("bob", id, 20*time.Minute)) // a repeated call
+	must.Do(t, w.approveFor("bob", id, 20*time.Minute))
+	must.Do(t, w.approveFor("bob", id, 20*time.Minute)) // a repeated call
 	wantKind(t, "less afterwards", w.approveFor("bob", id, time.Minute), fault.Conflict, "answered already")
 	w.wantFor("less time", 20*time.Minute)
 	if got := state.Granted(w.view().AccessRequest(id)); got != 20*time.Minute {
@@ -101,7 +102,7 @@ func TestAnApproverGrantsLessTimeOrSaysWhyNot(t *testing.T) {
 
 	id = w.asks("root", time.Hour)
 	wantKind(t, "an escape", w.refuseBecause("bob", id, "\x1b[2J"), fault.Invalid, "plain text")
-	must(t, w.refuseBecause("bob", id, "not\n today"))
+	must.Do(t, w.refuseBecause("bob", id, "not\n today"))
 	w.wantApprovers(id)
 	if r := w.view().AccessRequest(id); r.RefusalReason != "not today" || w.steps(id)[1] != "access.refuse okta/bob not today" {
 		t.Errorf("stored %v, recorded %q", r, w.steps(id))
@@ -115,7 +116,7 @@ func TestAnApproverGrantsLessTimeOrSaysWhyNot(t *testing.T) {
 	wantKind(t, "beside an older node", w.approveFor("bob", id, time.Minute), fault.Conflict, "Nothing was approved")
 	wantKind(t, "two approvers", second(w.Apply(t.Context(), "admin/ana", apply(t, twoApproversYAML))), fault.Denied,
 		"two-approvers")
-	must(t, w.refuseBecause("bob", id, "a refusal always works"))
+	must.Do(t, w.refuseBecause("bob", id, "a refusal always works"))
 }
 
 // olderLeader knows only the state of an answer, as 0.3 does.
@@ -150,12 +151,12 @@ func TestMoreTimeIsAddedToTheEnd(t *testing.T) {
 	own, edge := w.via, w.addProxy()
 	first := w.asks("root", 3*time.Hour)
 	w.via = edge
-	must(t, w.answer("bob", first, approve))
+	must.Do(t, w.answer("bob", first, approve))
 	w.via = own
 	w.clock.advance(time.Hour)
-	must(t, w.answer("bob", w.asks("root", time.Hour), approve))
+	must.Do(t, w.answer("bob", w.asks("root", time.Hour), approve))
 	w.wantFor("an hour more", 3*time.Hour)
-	must(t, w.answer("bob", w.asks("root", 2*time.Hour), approve))
+	must.Do(t, w.answer("bob", w.asks("root", 2*time.Hour), approve))
 	w.wantFor("never beyond max", 4*time.Hour)
 	w.revokes(&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: edge})
 	w.wantFor("the extensions keep no time of an approval that may be forged", 0)
@@ -179,18 +180,18 @@ func TestAnotherAccountWithTheSameAddressCannotApprove(t *testing.T) {
 	}
 	for _, verified := range [][2]bool{{true, true}, {true, false}, {false, true}, {false, false}} {
 		id, err := w.ask(account("ana", "okta/ana", "ana@example.com", verified[0]), "root", "why", time.Hour)
-		must(t, err)
+		must.Do(t, err)
 		wantKind(t, "the requester's", w.answer(account("bob", "other/1", "ANA@Example.com", verified[1]), id, approve),
 			fault.Denied, "your own request")
-		must(t, w.answer(account("bob", "okta/bob", "bob@example.com", verified[0]), id, approve))
+		must.Do(t, w.answer(account("bob", "okta/bob", "bob@example.com", verified[0]), id, approve))
 		wantKind(t, "the first approver's", w.answer(account("bob", "other/2", "BOB@example.com", verified[1]), id, approve),
 			fault.Denied, "another person")
-		must(t, w.answer("ana", id, withdraw))
+		must.Do(t, w.answer("ana", id, withdraw))
 	}
 	id, err := w.ask(account("ana", "okta/ana", "", true), "root", "why", time.Hour)
-	must(t, err)
-	must(t, w.answer(account("bob", "okta/bob", "", true), id, approve))
-	must(t, w.answer(account("cem", "okta/cem", "", true), id, approve))
+	must.Do(t, err)
+	must.Do(t, w.answer(account("bob", "okta/bob", "", true), id, approve))
+	must.Do(t, w.answer(account("cem", "okta/cem", "", true), id, approve))
 	w.wantFor("people without an address are not one", time.Hour)
 }
 
@@ -199,12 +200,12 @@ func TestTwoApprovers(t *testing.T) {
 	w := startRequests(t)
 	id := w.asks("root", time.Hour)
 	w.applies(twoApproversYAML) // it holds for a request that is open already
-	must(t, w.approveFor("bob", id, 30*time.Minute))
-	must(t, w.answer("bob", id, approve))
+	must.Do(t, w.approveFor("bob", id, 30*time.Minute))
+	must.Do(t, w.answer("bob", id, approve))
 	wantKind(t, "the requester", w.answer("ana", id, approve), fault.Denied, "your own request")
 	w.wantFor("after one person", 0)
 	w.clock.advance(time.Hour)
-	must(t, w.approveFor("cem", id, 45*time.Minute))
+	must.Do(t, w.approveFor("cem", id, 45*time.Minute))
 	w.wantFor("the shorter time, from the second approval on", 30*time.Minute)
 	w.wantApprovers(id, "okta/bob", "okta/cem")
 	var got []string
@@ -215,30 +216,30 @@ func TestTwoApprovers(t *testing.T) {
 	if diff := cmp.Diff([]string{"okta/bob|1 of 2|30m0s|", "okta/cem|2 of 2|30m0s|bob@example.com (okta/bob)"}, got); diff != "" {
 		t.Error(diff)
 	}
-	must(t, w.answer("ana", id, withdraw))
+	must.Do(t, w.answer("ana", id, withdraw))
 
 	for _, refuser := range []string{"bob", "cem"} {
 		id = w.asks("root", time.Hour)
-		must(t, w.answer("bob", id, approve))
-		must(t, w.answer(refuser, id, refuse))
+		must.Do(t, w.answer("bob", id, approve))
+		must.Do(t, w.answer(refuser, id, refuse))
 		wantKind(t, "after one refusal", w.answer("dan", id, approve), fault.Conflict, "answered already")
 	}
 
 	own, edge := w.via, w.addProxy()
 	id = w.asks("root", time.Hour)
 	w.via = edge
-	must(t, w.answer("bob", id, approve))
+	must.Do(t, w.answer("bob", id, approve))
 	w.via = own
-	must(t, w.approveFor("cem", id, time.Minute))
+	must.Do(t, w.approveFor("cem", id, time.Minute))
 	w.wantFor("the second grants less", time.Minute)
 	w.revokes(&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: edge})
 	w.wantFor("without the proxy of the first approver", 0)
 
 	id = w.asks("root", time.Hour)
-	must(t, w.approveFor("bob", id, 10*time.Minute))
+	must.Do(t, w.approveFor("bob", id, 10*time.Minute))
 	w.applies(rootYAML)
 	w.wantFor("a change of the group approves nothing", 0)
-	must(t, w.answer("bob", id, approve))
+	must.Do(t, w.answer("bob", id, approve))
 	w.wantFor("one approver is enough now", 10*time.Minute)
 	w.wantApprovers(id, "okta/bob")
 }
@@ -269,13 +270,13 @@ func TestAFirstApprovalIsJudgedAgainAtTheSecond(t *testing.T) {
 			w.applies(twoApproversYAML)
 			id := w.asks("root", time.Hour)
 			bob := w.like("bob", func(s *sessions.Session) { s.Identity.Groups = []string{"okta/security"} })
-			must(t, w.approveFor(bob, id, time.Minute))
+			must.Do(t, w.approveFor(bob, id, time.Minute))
 			lapse(w)
 			withFactor := func(s *sessions.Session) { s.Identity.AuthTime, s.Identity.AMR = w.clock.now(), []string{"mfa"} }
-			must(t, w.answer(w.like("cem", withFactor), id, approve))
+			must.Do(t, w.answer(w.like("cem", withFactor), id, approve))
 			w.wantFor("the second is the first now", 0)
 			w.clock.advance(time.Hour) // their factor was fresh when they approved
-			must(t, w.answer(w.like("dan", withFactor), id, approve))
+			must.Do(t, w.answer(w.like("dan", withFactor), id, approve))
 			w.wantFor("after two others", time.Hour)
 			w.wantApprovers(id, "okta/cem", "okta/dan")
 		})

@@ -8,6 +8,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -18,7 +19,7 @@ func TestTheStatusSaysWhatWantsAnOperatorsEye(t *testing.T) {
 	says := func(what string, want ...string) {
 		t.Helper()
 		status, err := w.Status(t.Context())
-		must(t, err)
+		must.Do(t, err)
 		var got []string
 		for _, a := range status.Warnings {
 			got = append(got, a.Text+" ("+a.Command+")")
@@ -53,7 +54,7 @@ func TestTheStatusSaysWhatWantsAnOperatorsEye(t *testing.T) {
 	fails(w.firstNode.id(), scheduled.ID(), "store: "+strings.Repeat("disk full, ", 100))
 	says("overdue, with why", overdue)
 	status, err := w.Status(t.Context())
-	must(t, err)
+	must.Do(t, err)
 	if text := status.Warnings[0].Text; !strings.Contains(text, ", and was not: store: disk full") ||
 		len(text) > 500 {
 		t.Errorf("%d bytes: %s", len(text), text)
@@ -66,20 +67,20 @@ func TestTheStatusSaysWhatWantsAnOperatorsEye(t *testing.T) {
 	says("one that is not due for long", "node founder fails to rotate key", overdue)
 	w.allNodesReport()
 	_, _, _, err = w.Provision.RevokeKey(t.Context(), "admin/ana", revokeKey(failing.ID()))
-	must(t, err)
+	must.Do(t, err)
 	says("nothing fails any more", overdue)
 
 	saved := w.saved()
 	serial, _, err := w.Secrets.RotateAuthority(t.Context(), "admin/ana", false)
-	must(t, err)
+	must.Do(t, err)
 	says("a CA that is being replaced is no warning", overdue)
 	_, _, err = w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
-	must(t, err)
+	must.Do(t, err)
 	says("restored: the key is held back", "restored under epoch 2", "has not confirmed it, and may still serve")
 	w.confirm()
 	says("confirmed", overdue)
 	_, _, _, err = w.Provision.RevokeKey(t.Context(), "admin/ana", revokeKey(scheduled.ID()))
-	must(t, err)
+	must.Do(t, err)
 	w.eventually("the CA to issue, once all have acknowledged it", func() bool {
 		w.clock.advance(time.Second)
 		w.allNodesReport()
@@ -103,7 +104,7 @@ func TestTheStatusNamesAggregatorsThatTakeNothing(t *testing.T) {
 	w.Reports.Set(other.id(), &iapmeshv1.NodeReport{AuditLagMs: 29_000, AuditFullness: 0.5,
 		FailingAggregators: failing})
 	status, err := w.Status(t.Context())
-	must(t, err)
+	must.Do(t, err)
 	said := map[string]string{}
 	for _, a := range status.Warnings {
 		said[a.Subject] = a.Text
@@ -126,7 +127,7 @@ func TestTheStatusNamesUpstreamsThatFail(t *testing.T) {
 		w.Reports.Set(w.joined(w.boot, name, "eu-west").id(), proto.CloneOf(failing))
 	}
 	status, err := w.Status(t.Context())
-	must(t, err)
+	must.Do(t, err)
 	if len(status.Warnings) != 1 || len(status.Warnings[0].Text) > 500 || !strings.HasPrefix(status.Warnings[0].Text,
 		"upstream http://10.0.0.7:8080 of route shop does not answer px-1 (2 nodes in all): connection refused") {
 		t.Errorf("%v", status.Warnings)

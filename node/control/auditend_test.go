@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/provision"
@@ -27,7 +28,7 @@ func (w *world) reportsEnd(j *joiner, run audit.Run, size uint64) {
 func (w *world) endInStatus(c *control.Controller, j *joiner) *iapmeshv1.AuditLogEnd {
 	w.t.Helper()
 	status, err := c.Status(w.t.Context())
-	must(w.t, err)
+	must.Do(w.t, err)
 	at := slices.IndexFunc(status.Nodes, func(s *iapmeshv1.NodeStatus) bool { return s.Node.Id == j.id() })
 	return status.Nodes[at].Node.AuditLogEnd
 }
@@ -65,7 +66,7 @@ func TestTheEndOfAnAuditLogOutlivesTheLeader(t *testing.T) {
 		t.Errorf("its record has %+v", got)
 	}
 	w.reportsEnd(px, 6, 3)
-	must(t, second(w.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: "px"})))
+	must.Do(t, second(w.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: "px"})))
 	if got := w.node(px).AuditLogEnd; got.Size != 3 || got.Closed {
 		t.Errorf("after its removal, its record has %+v", got)
 	}
@@ -84,7 +85,7 @@ func TestOnlyANodeThatHasLeftClosesItsLogAndNeverEarlier(t *testing.T) {
 			&iapmeshv1.AuditLogEnd{Run: run.String(), Size: size, Closed: true})
 	}
 	wantKind(t, "an active node", closeAt(5, 30), fault.Conflict, "has not left")
-	must(t, second(w.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: "px"})))
+	must.Do(t, second(w.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: "px"})))
 	wantKind(t, "fewer records", closeAt(5, 19), fault.Conflict, "a later end")
 	wantKind(t, "an earlier run", closeAt(4, 99), fault.Conflict, "a later end")
 	wantKind(t, "no run", w.Provision.CloseAuditLog(t.Context(), px.id(), &iapmeshv1.AuditLogEnd{Closed: true}),
@@ -93,8 +94,8 @@ func TestOnlyANodeThatHasLeftClosesItsLogAndNeverEarlier(t *testing.T) {
 		t.Fatalf("after the refusals, its record has %+v", got)
 	}
 
-	must(t, closeAt(5, 30))
-	must(t, closeAt(5, 30))
+	must.Do(t, closeAt(5, 30))
+	must.Do(t, closeAt(5, 30))
 	w.settled()
 	if got := w.node(px).AuditLogEnd; !got.Closed || got.Size != 30 {
 		t.Errorf("its record has %+v", got)
@@ -107,7 +108,7 @@ func TestOnlyANodeThatHasLeftClosesItsLogAndNeverEarlier(t *testing.T) {
 		err = closeAt(5, size)
 	}
 	wantKind(t, "again and again", err, fault.Unavailable, "too often")
-	must(t, third(w.Provision.Revoke(t.Context(), "admin/ana",
+	must.Do(t, third(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: px.id()})))
 	wantKind(t, "a revoked node", closeAt(6, 1), fault.Conflict, "has not left")
 }
@@ -122,7 +123,7 @@ func TestAProxyThatLeftByRuleIsConfirmedWhenItClosesItsLog(t *testing.T) {
 	left.Reason, left.UnconfirmedUntil = keyring.ReasonLeaveAfter, c.clock.now().Add(keyring.LeftAfter)
 	c.write(state.PutNode(&left))
 	c.awaitFormer(gone)
-	must(t, c.Provision.CloseAuditLog(t.Context(), gone.id(),
+	must.Do(t, c.Provision.CloseAuditLog(t.Context(), gone.id(),
 		&iapmeshv1.AuditLogEnd{Run: audit.Run(5).String(), Size: 3, Closed: true}))
 	c.awaitFormer(gone)
 	if n := c.view().Keyring.Former[gone.id()]; !n.AuditLogEnd.Closed || len(c.unconfirmed(c.view().Revision)) > 0 {
@@ -144,8 +145,8 @@ func withAggregators(
 	})
 	for _, name := range []string{"agg-1", "agg-2"} {
 		j := newAggregator(t, key, name)
-		must(t, second(w.Provision.Join(t.Context(), j.attempt())))
-		must(t, second(w.Provision.Confirm(t.Context(), j.id())))
+		must.Do(t, second(w.Provision.Join(t.Context(), j.attempt())))
+		must.Do(t, second(w.Provision.Confirm(t.Context(), j.id())))
 		agg = append(agg, j)
 	}
 	return w, key, agg
@@ -197,7 +198,7 @@ func TestOnlyAnOrderlyDepartureNeedsACopyOfTheAuditLog(t *testing.T) {
 			if err := tc.do(w, key, agg[0].id()); tc.want == keyring.NodeActive {
 				wantKind(t, name, err, fault.Denied, "the only copy")
 			} else {
-				must(t, err)
+				must.Do(t, err)
 			}
 			if got := w.node(agg[0]).State; got != tc.want {
 				t.Errorf("it is %s", got)

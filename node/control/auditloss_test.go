@@ -9,6 +9,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -55,14 +56,14 @@ func TestAnAcceptedLossIsKeptAndRecorded(t *testing.T) {
 		wantKind(t, says, second(s.AcceptLoss(ctx, request(change))), fault.Invalid, says)
 	}
 	for range 2 {
-		must(t, second(s.AcceptLoss(ctx, request(func(*req, *ranged) {}))))
+		must.Do(t, second(s.AcceptLoss(ctx, request(func(*req, *ranged) {}))))
 	}
 	wantKind(t, "the same id", second(s.AcceptLoss(ctx, request(func(_ *req, r *ranged) { r.To++ }))),
 		fault.Conflict, "another loss")
 
 	list := func(ctx context.Context, after string) []*iapmeshv1.AcceptedLoss {
 		resp, err := s.ListAcceptedLosses(ctx, &iapmeshv1.ListAcceptedLossesRequest{After: after})
-		must(t, err)
+		must.Do(t, err)
 		return resp.Losses
 	}
 	if all := list(ctx, ""); len(all) != 1 || all[0].By != "admin/ana" || len(list(ctx, all[0].Id)) > 0 {

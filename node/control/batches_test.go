@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -66,12 +67,12 @@ func (w *crowd) announceNext(j *joiner, key ed25519.PrivateKey) error {
 func (w *crowd) rotateSessionKeys() int {
 	w.t.Helper()
 	commits := w.countCommits()
-	must(w.t, third(w.Secrets.RotateSigningKeys(w.t.Context(), "admin/ana",
+	must.Do(w.t, third(w.Secrets.RotateSigningKeys(w.t.Context(), "admin/ana",
 		&iapmeshv1.RotateSigningKeysRequest{Kind: iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SESSION})))
 	for _, j := range w.proxies {
 		j.session = newKey(w.t)
 	}
-	must(w.t, errors.Join(w.together(len(w.proxies),
+	must.Do(w.t, errors.Join(w.together(len(w.proxies),
 		func(i int) error { return w.announceNext(w.proxies[i], w.proxies[i].session) })...))
 	w.settle()
 	for _, j := range w.proxies {
@@ -112,7 +113,7 @@ func TestRenewalsOfALargeMeshShareCommits(t *testing.T) {
 	commits := w.countCommits()
 	errs := w.together(40, func(i int) error { return renew(w.proxies[i], w.proxies[max(i, 1)].node) })
 	wantKind(t, "with the key of another", errs[0], fault.Denied, "another key")
-	must(t, errors.Join(errs[1:]...))
+	must.Do(t, errors.Join(errs[1:]...))
 	for i, j := range w.proxies[:40] {
 		if renewed := w.node(j).CertExpiresAt.Equal(w.clock.now().Add(keyring.NodeCertLife)); renewed != (i > 0) {
 			t.Errorf("node %d is renewed: %v", i, renewed)
@@ -125,12 +126,12 @@ func TestRenewalsOfALargeMeshShareCommits(t *testing.T) {
 	// What a node needs now does not wait for a round.
 	px := w.proxies[0]
 	w.clock.advance(keyring.NodeCertLife)
-	must(t, renew(px, px.node))
+	must.Do(t, renew(px, px.node))
 	revoked, err := keyring.RevokeSigningKey(*w.view().Keyring.ActiveSessionKey(px.id()), "stolen", w.clock.now())
-	must(t, err)
+	must.Do(t, err)
 	w.write(state.PutSigningKey(&revoked))
 	wantKind(t, "the revoked key again", w.announceNext(px, px.session), fault.Conflict, "revoked")
-	must(t, w.announceNext(px, newKey(t)))
+	must.Do(t, w.announceNext(px, newKey(t)))
 }
 
 func TestAChangeThatFailsLeavesItsBatchAlone(t *testing.T) {
@@ -150,7 +151,7 @@ func TestAChangeThatFailsLeavesItsBatchAlone(t *testing.T) {
 		return decide(t)
 	}
 	for i, bad := range []txn.Routine{put("fails", action.Expiry, errors.New("no")), put("unexplained", 0, nil), unknown} {
-		must(t, w.ActSoon(t.Context(), []txn.Routine{put(fmt.Sprint(i), action.Expiry, nil), bad}))
+		must.Do(t, w.ActSoon(t.Context(), []txn.Routine{put(fmt.Sprint(i), action.Expiry, nil), bad}))
 		if err := w.CommitBatches(t.Context(), w.view()); err == nil {
 			t.Errorf("%s: no error", bad.What)
 		}
@@ -163,7 +164,7 @@ func TestAChangeThatFailsLeavesItsBatchAlone(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	wantKind(t, "a caller that goes", second(w.ActInBatch(ctx, put("gone", action.Expiry, nil))), fault.Unavailable, "")
-	must(t, w.CommitBatches(t.Context(), w.view()))
+	must.Do(t, w.CommitBatches(t.Context(), w.view()))
 	wantKind(t, "its change", second(w.engine.Get(t.Context(), "test/gone")), fault.NotFound, "")
 
 	answer := make(chan error)
@@ -182,13 +183,13 @@ func TestBatchesThatFollowEachOtherShareTheDeletionOfTheirAuditRecords(t *testin
 	}}}
 	commits := w.countCommits()
 	for range 3 {
-		must(t, w.ActSoon(t.Context(), change))
-		must(t, w.WritePending(t.Context(), w.view()))
-		must(t, w.CommitBatches(t.Context(), w.view()))
+		must.Do(t, w.ActSoon(t.Context(), change))
+		must.Do(t, w.WritePending(t.Context(), w.view()))
+		must.Do(t, w.CommitBatches(t.Context(), w.view()))
 	}
-	must(t, w.WritePending(t.Context(), w.view()))
+	must.Do(t, w.WritePending(t.Context(), w.view()))
 	pending, _, err := w.engine.List(t.Context(), state.PrefixAuditPending)
-	must(t, err)
+	must.Do(t, err)
 	if records := w.auditLog.with(audit.KindRotation, "kid", "test"); commits() != 4 || len(pending) > 0 ||
 		len(records) != 3 {
 		t.Errorf("%d commits, %d records, %d still pending", commits(), len(records), len(pending))
@@ -200,7 +201,7 @@ func TestEachSigningKeyHasItsOwnRollout(t *testing.T) {
 	w := newCrowd(t, 20, 1)
 	for _, j := range w.proxies { // each is left behind at another revision, with a key of the next
 		w.Reports.Set(j.id(), &iapmeshv1.NodeReport{Revision: state.RevisionProto(w.view().Revision)})
-		must(t, w.announceNext(j, newKey(t)))
+		must.Do(t, w.announceNext(j, newKey(t)))
 	}
 	w.pass(keyring.LiveWithin+time.Second, w.proxies...)
 	keys := w.view().Keyring.VerifyingKeys(keyring.SigningSession)

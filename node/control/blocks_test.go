@@ -6,15 +6,16 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
 func TestLiftingTheBlockOfAServiceRevivesNoToken(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	must(t, second(w.revoke(user, "service/ci", true)))
+	must.Do(t, second(w.revoke(user, "service/ci", true)))
 	blocked := w.view().Keyring.Blocked("service/ci").At
-	must(t, second(w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeSubject, "service/ci")))
+	must.Do(t, second(w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeSubject, "service/ci")))
 	ring := w.view().Keyring
 	if ring.RevokedService("service/ci", blocked) == nil ||
 		ring.RevokedService("service/ci", blocked.Add(10*keyring.Skew)) != nil {
@@ -31,11 +32,11 @@ func TestApplyWarnsOfBlocksUnderAnotherProviderName(t *testing.T) {
 	warns := func(name, issuer string) bool {
 		applied, err := w.Apply(t.Context(), "admin/ana", apply(t, "kind: IdentityProvider\nname: "+name+
 			"\noidc: {issuer: '"+issuer+"', client_id: mesh}\n"))
-		must(t, err)
+		must.Do(t, err)
 		return strings.Contains(strings.Join(applied.Warnings, "\n"), "old/eve")
 	}
 	warns("old", same.URL)
-	must(t, second(w.revoke(user, "old/eve", true)))
+	must.Do(t, second(w.revoke(user, "old/eve", true)))
 	if !warns("new", same.URL) || warns("unrelated", other.URL) {
 		t.Error("want a warning for the same issuer, and none for another")
 	}

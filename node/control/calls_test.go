@@ -10,6 +10,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -69,7 +70,7 @@ func TestANodeThatWritesWithoutEndIsStopped(t *testing.T) {
 		}
 	}
 	w.clock.advance(time.Minute)
-	must(t, w.call("n-1", "Renew", nil))
+	must.Do(t, w.call("n-1", "Renew", nil))
 }
 
 func TestANodeEndsItsUsersSessions(t *testing.T) {
@@ -82,7 +83,7 @@ func TestANodeEndsItsUsersSessions(t *testing.T) {
 		return second(w.Provision.EndSession(t.Context(), node.id(),
 			&iapmeshv1.EndSessionRequest{SessionId: session, Subject: "okta/eve", Token: token}))
 	}
-	must(t, end(w.firstNode, "sid-1", "token sid-1 okta/ana"))
+	must.Do(t, end(w.firstNode, "sid-1", "token sid-1 okta/ana"))
 	revocation := w.view().Keyring.Revoked("sid-1", "okta/ana", w.view().Revision)
 	if revocation == nil {
 		t.Fatal("the session goes on")
@@ -101,8 +102,8 @@ func TestANodeEndsItsUsersSessions(t *testing.T) {
 
 	// A session that nobody has seen counts for another bound, and no user is named for it.
 	for session, token := range map[string]string{"invented-1": "", "invented-2": "token sid-1 okta/ana"} {
-		must(t, end(w.firstNode, session, token))
-		must(t, end(w.firstNode, session, token)) // changes nothing
+		must.Do(t, end(w.firstNode, session, token))
+		must.Do(t, end(w.firstNode, session, token)) // changes nothing
 		if rs := w.auditLog.with(audit.KindRevocation, "value", session); len(rs) != 1 ||
 			rs[0].Detail["user"] != "" || rs[0].Detail["reason"] == "signed out" {
 			t.Errorf("%s: %+v", session, rs)

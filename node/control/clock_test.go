@@ -8,6 +8,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -32,7 +33,7 @@ func TestAWrongClockWritesNothing(t *testing.T) {
 
 	w.clock.advance(3 * time.Hour)
 	_, err := write("by-a-wrong-clock")
-	must(t, err)
+	must.Do(t, err)
 	w.clock.advance(-3 * time.Hour)
 	right := w.clock.now()
 	if at, err := write("nobody-compares"); err != nil || at.Sub(right) < 3*time.Hour {

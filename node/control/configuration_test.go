@@ -11,6 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -20,7 +21,7 @@ import (
 func apply(t testing.TB, yaml string) *iapmeshv1.ApplyRequest {
 	t.Helper()
 	docs, err := resource.Parse("mesh.yaml", []byte(yaml))
-	must(t, err)
+	must.Do(t, err)
 	req := &iapmeshv1.ApplyRequest{}
 	for _, d := range docs {
 		req.Resources = append(req.Resources, &iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name,
@@ -56,7 +57,7 @@ func wantActions(t *testing.T, what string, changes []*iapmeshv1.ResourceChange,
 func (w *world) blobs() int {
 	w.t.Helper()
 	entries, _, err := w.engine.List(w.t.Context(), state.PrefixBlob)
-	must(w.t, err)
+	must.Do(w.t, err)
 	return len(entries)
 }
 
@@ -70,7 +71,7 @@ func TestApplyAndDelete(t *testing.T) {
 	req.DryRun = true
 	before := w.view().Revision
 	dry, err := w.Apply(t.Context(), "admin/ana", req)
-	must(t, err)
+	must.Do(t, err)
 	wantActions(t, "dry run", dry.Changes, "create Route/app", "create Zone/inner")
 	if w.view().Revision != before || w.blobs() != 0 ||
 		len(w.auditLog.with(audit.KindAdmin, "action", "apply")) != 0 {
@@ -78,7 +79,7 @@ func TestApplyAndDelete(t *testing.T) {
 	}
 	req.DryRun = false
 	done, err := w.Apply(t.Context(), "admin/ana", req)
-	must(t, err)
+	must.Do(t, err)
 	v := w.view()
 	if done.Digest != dry.Digest || v.Config.Digest != done.Digest || v.Config.Match("app.example.com",
 		"/") == nil || w.source.Problem() != "" || after(done.Revision, v.Revision) {
@@ -91,7 +92,7 @@ func TestApplyAndDelete(t *testing.T) {
 
 	at := w.view().Revision
 	same, err := w.Apply(t.Context(), "admin/ana", req)
-	must(t, err)
+	must.Do(t, err)
 	wantActions(t, "again", same.Changes, "unchanged Route/app", "unchanged Zone/inner")
 	if w.view().Revision != at {
 		t.Error("what is unchanged was written")
@@ -102,7 +103,7 @@ func TestApplyAndDelete(t *testing.T) {
 	_, err = w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Zone", Name: "none"})
 	wantKind(t, "delete nothing", err, fault.NotFound, "no Zone/none")
 	gone, err := w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Route", Name: "app"})
-	must(t, err)
+	must.Do(t, err)
 	wantActions(t, "delete", gone.Changes, "delete Route/app")
 	if w.view().Config.Match("app.example.com", "/") != nil {
 		t.Error("the route is still served")
@@ -112,9 +113,9 @@ func TestApplyAndDelete(t *testing.T) {
 func TestARefusedApplyWritesNothing(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	must(t, second(w.Apply(t.Context(), "admin/ana", apply(t, zones("inner")))))
+	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, zones("inner")))))
 	read, err := w.Resources(t.Context(), "Zone", "inner")
-	must(t, err)
+	must.Do(t, err)
 	twice := apply(t, zones("a"))
 	twice.Resources = append(twice.Resources, twice.Resources[0])
 	stale := apply(t, "kind: Zone\nname: inner\nparents: [outer]\n"+zones("outer"))
@@ -152,7 +153,7 @@ func TestARefusedApplyWritesNothing(t *testing.T) {
 	}
 	good := apply(t, "kind: Zone\nname: inner\nparents: [outer]\n"+zones("outer"))
 	good.Base = read.Hashes
-	must(t, second(w.Apply(t.Context(), "admin/ana", good)))
+	must.Do(t, second(w.Apply(t.Context(), "admin/ana", good)))
 }
 
 // More resources than one commit takes become one configuration at once, or not at all.
@@ -181,9 +182,9 @@ func TestALargeApplyIsOneConfiguration(t *testing.T) {
 	}
 	w.engine.setSpoil(nil)
 	done, err := w.Apply(t.Context(), "admin/ana", req)
-	must(t, err)
+	must.Do(t, err)
 	got, err := w.Resources(t.Context(), "", "")
-	must(t, err)
+	must.Do(t, err)
 	if len(got.Resources) != n || len(got.Hashes) != n || string(got.ManifestDigest) != string(done.Digest[:]) {
 		t.Errorf("%d resources", len(got.Resources))
 	}
@@ -201,10 +202,10 @@ func TestRacingApplies(t *testing.T) {
 		go func() { errs <- second(w.Apply(t.Context(), "admin/ana", req)) }()
 	}
 	for range cap(errs) {
-		must(t, <-errs)
+		must.Do(t, <-errs)
 	}
 	got, err := w.Resources(t.Context(), "Zone", "")
-	must(t, err)
+	must.Do(t, err)
 	if len(got.Resources) != cap(errs) {
 		t.Errorf("%d of %d are there", len(got.Resources), cap(errs))
 	}
@@ -215,13 +216,13 @@ func TestASecretIsNeverReadBack(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	const canary = "canary-5f1e"
-	must(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "okta", []byte(canary))))
+	must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "okta", []byte(canary))))
 	status, err := w.Status(t.Context())
-	must(t, err)
+	must.Do(t, err)
 	resources, err := w.Resources(t.Context(), "", "")
-	must(t, err)
+	must.Do(t, err)
 	entries, _, err := w.engine.List(t.Context(), "")
-	must(t, err)
+	must.Do(t, err)
 	var stored strings.Builder
 	for _, e := range entries {
 		stored.WriteString(e.Key)

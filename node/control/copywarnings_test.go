@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -20,7 +21,7 @@ func TestTheStatusSaysWhenRecordsHaveOneCopy(t *testing.T) {
 	says := func(when string, want ...string) {
 		t.Helper()
 		status, err := w.Status(t.Context())
-		must(t, err)
+		must.Do(t, err)
 		var got []string
 		for _, a := range status.Warnings {
 			if a.Kind == iapmeshv1.WarningKind_WARNING_KIND_AUDIT_COPIES {

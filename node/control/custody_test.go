@@ -10,6 +10,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/txn"
@@ -28,13 +29,13 @@ func (w *world) authorities() (states string) {
 func (w *world) certificate(j *joiner) []*x509.Certificate {
 	w.t.Helper()
 	csr, err := keyring.NewCSR(j.node)
-	must(w.t, err)
+	must.Do(w.t, err)
 	resp, err := w.Provision.Renew(w.t.Context(), j.id(), csr)
-	must(w.t, err)
+	must.Do(w.t, err)
 	var chain []*x509.Certificate
 	for _, der := range append([][]byte{resp.Certificate}, resp.Bundle...) {
 		c, err := x509.ParseCertificate(der)
-		must(w.t, err)
+		must.Do(w.t, err)
 		chain = append(chain, c)
 	}
 	return chain
@@ -48,7 +49,7 @@ func TestTheCARotatesOnceEveryLiveNodeKnowsTheNext(t *testing.T) {
 	w.allNodesReport()
 	old := w.certificate(web)
 	serial, at, err := w.Secrets.RotateAuthority(t.Context(), "admin/ana", false)
-	must(t, err)
+	must.Do(t, err)
 	next := w.view().Keyring.Authorities[serial]
 	if w.authorities() != "active prepared " || next.Revision != at {
 		t.Fatalf("%sat %s, the record %s", w.authorities(), at, next.Revision)
@@ -80,7 +81,7 @@ func TestTheCARotatesOnceEveryLiveNodeKnowsTheNext(t *testing.T) {
 	stale := []*x509.Certificate{old[0]}
 	for _, der := range w.view().Keyring.Chain(old[0]) {
 		c, err := x509.ParseCertificate(der)
-		must(t, err)
+		must.Do(t, err)
 		stale = append(stale, c)
 	}
 	if _, err := keyring.VerifyPinnedNode(stale, newPin, w.clock.now()); err != nil {
@@ -103,7 +104,7 @@ func TestAnAuthorityIsForgottenOnceNothingHangsOnIt(t *testing.T) {
 	w.clock.advance(time.Minute)
 	first := w.view().Keyring.ActiveAuthority().Serial
 	_, _, err := w.Secrets.RotateAuthority(t.Context(), "admin/ana", false)
-	must(t, err)
+	must.Do(t, err)
 	w.eventually("the next to issue",
 		func() bool { w.allNodesReport(); return w.authorities() == "retired active " })
 	if holds := keyring.Holds(*w.view().Keyring.Authorities[first], w.view().Keyring.Contents,
@@ -131,14 +132,14 @@ func TestAFourthRotationIsRefused(t *testing.T) {
 	w := start(t)
 	for n := range keyring.MaxAuthorities - 1 {
 		csr, err := keyring.NewCSR(newKey(t))
-		must(t, err)
+		must.Do(t, err)
 		// Hangs on the one of now.
 		_, err = w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"),
 			&iapmeshv1.IssueAdminRequest{Name: fmt.Sprintf("admin-%d", n), Csr: csr})
-		must(t, err)
+		must.Do(t, err)
 		w.clock.advance(24 * time.Hour)
 		_, _, err = w.Secrets.RotateAuthority(t.Context(), "admin/ana", false)
-		must(t, err)
+		must.Do(t, err)
 		w.eventually("the next to issue", func() bool {
 			w.allNodesReport()
 			return w.view().Keyring.ActiveAuthority() != nil && len(w.view().Keyring.Authorities) == n+2 &&
@@ -173,14 +174,14 @@ func TestTheCARotatesBySchedule(t *testing.T) {
 func (w *world) settings(field string) {
 	w.t.Helper()
 	yaml := "kind: Settings\nname: mesh\nissuer: https://auth.test\nsign_in_host: auth.test\n" + field + "\n"
-	must(w.t, second(w.Apply(w.t.Context(), "admin/ana", apply(w.t, yaml))))
+	must.Do(w.t, second(w.Apply(w.t.Context(), "admin/ana", apply(w.t, yaml))))
 }
 
 func TestAnAudiencesKeyIsReplacedAndItsSecretsStay(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	web := w.joined(w.boot, "web-1", "eu-west")
-	must(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "idp", []byte("s3cret"))))
+	must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "idp", []byte("s3cret"))))
 	for name, rotate := range map[string]func(context.Context) error{
 		"by an operator": func(ctx context.Context) error {
 			return second(w.Secrets.RotateRecipientGroup(ctx, "admin/ana", keyring.GroupProxies))
@@ -191,8 +192,8 @@ func TestAnAudiencesKeyIsReplacedAndItsSecretsStay(t *testing.T) {
 		before, handoff := w.view().Keyring.Groups[keyring.GroupProxies], w.secret(web, keyring.SecretHandoff)
 		member := seal.Member{Node: web.id(), Key: web.sealing}
 		oldKey, err := member.RecipientGroup(before)
-		must(t, err)
-		must(t, rotate(t.Context()))
+		must.Do(t, err)
+		must.Do(t, rotate(t.Context()))
 		w.eventually("another version "+name,
 			func() bool { return w.view().Keyring.Groups[keyring.GroupProxies].Version == before.Version+1 })
 		for _, s := range w.view().Keyring.Secrets {
@@ -227,7 +228,7 @@ func TestAnAudiencesKeyIsReplacedAndItsSecretsStay(t *testing.T) {
 func (w *world) secret(j *joiner, name string) []byte {
 	w.t.Helper()
 	plain, err := seal.Member{Node: j.id(), Key: j.sealing}.Open(w.view().Keyring, keyring.GroupProxies, name)
-	must(w.t, err)
+	must.Do(w.t, err)
 	return plain
 }
 
@@ -246,7 +247,7 @@ func TestWhoeverIsQuarantinedOpensNothingThatIsWrittenFromThenOn(t *testing.T) {
 	handoff, ring := w.secret(gone, keyring.SecretHandoff), w.ring(gone)
 	_, _, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana", &iapmeshv1.RevokeKeyRequest{Key: key.ID(),
 		Cascade: iapmeshv1.Cascade_CASCADE_QUARANTINE, Reason: "leaked"})
-	must(t, err)
+	must.Do(t, err)
 	if state := w.node(gone).State; state != keyring.NodeQuarantined {
 		t.Fatalf("it is %s", state)
 	}

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/dev/mdm"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/internal/devicecrl"
 )
 
@@ -51,7 +52,7 @@ func (w *pkiWorld) sign(c crl) []byte {
 	}
 
 	der, err := w.ca.SignCRL(list)
-	must(w.t, err)
+	must.Do(w.t, err)
 	return der
 }
 
@@ -70,7 +71,7 @@ func (w *pkiWorld) show(ca *mdm.CA, template x509.Certificate) {
 	w.t.Helper()
 	template.Subject.CommonName = "c1"
 	c, err := ca.Issue(template)
-	must(w.t, err)
+	must.Do(w.t, err)
 	w.samples.Add(w.view(), c.Leaf.Raw, time.Now())
 }
 
@@ -142,7 +143,7 @@ func TestUnusableDeltaCRLWarnsAndLocksNobodyOut(t *testing.T) {
 			if tc.foreign {
 				var err error
 				w.ca, err = mdm.New("Laptops")
-				must(t, err)
+				must.Do(t, err)
 			}
 			w.lists[deltaURL] = w.sign(
 				crl{number: 3, base: tc.base, scope: tc.scope, revoked: []int64{2}, removed: []int64{1}})
@@ -177,7 +178,7 @@ func TestDeltaCRLIsLearnedOnlyFromVerifiedCertificates(t *testing.T) {
 
 	template := x509.Certificate{ExtraExtensions: []pkix.Extension{mdm.FreshestCRL(deltaURL)}}
 	stranger, err := mdm.New("Laptops")
-	must(t, err)
+	must.Do(t, err)
 	w.show(stranger, template)
 	w.wantRevoked()
 
@@ -212,7 +213,7 @@ func TestIncompleteCRLWarnsAtOnce(t *testing.T) {
 	someReasons := pkix.Extension{Id: asn1.ObjectIdentifier{2, 5, 29, 28}, Value: []byte{0x30, 4, 0x83, 2, 6, 0x40}}
 	list, err := w.ca.SignCRL(x509.RevocationList{Number: big.NewInt(3), ThisUpdate: w.clock.now(),
 		NextUpdate: w.clock.now().Add(time.Hour), ExtraExtensions: []pkix.Extension{someReasons}})
-	must(t, err)
+	must.Do(t, err)
 	w.lists[listURL] = list
 	w.wantRevoked(1)
 	w.wantWarning("incomplete CRL", "for some reasons")

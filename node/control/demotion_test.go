@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
@@ -31,7 +32,7 @@ type votersWorld struct {
 func startVoters(t *testing.T, others int) *votersWorld {
 	t.Helper()
 	w := &votersWorld{world: newWorld(t), members: demoting{&electorate{members: map[string]rollout.Voter{}}}}
-	must(t, w.members.set(w.firstNode.id(), "127.0.0.1:1", true))
+	must.Do(t, w.members.set(w.firstNode.id(), "127.0.0.1:1", true))
 	w.configure(func(c *control.Config) { c.Voters = w.members })
 	w.start()
 	for i := range others {
@@ -80,7 +81,7 @@ func TestFiveControlNodesBecomeOne(t *testing.T) {
 				w.eventually("that the call is not to be repeated", func() bool {
 					err := remove(w, w.others[i])
 					if !fault.Is(err, fault.Unavailable) {
-						must(t, err)
+						must.Do(t, err)
 					}
 					return err == nil
 				})
@@ -100,7 +101,7 @@ func TestADeadControlNodeDoesNotKeepTheVote(t *testing.T) {
 	w := startVoters(t, 4)
 	dead := w.others[1]
 	w.members.revokeSilently(dead.id(), time.Hour)
-	must(t, second(w.server(as(w.others[0]), nil).Leave(t.Context(), &iapmeshv1.LeaveRequest{})))
+	must.Do(t, second(w.server(as(w.others[0]), nil).Leave(t.Context(), &iapmeshv1.LeaveRequest{})))
 	if _, voter := w.members.votes(dead); voter || w.voters() != 3 {
 		t.Errorf("%d vote; the dead one: %t", w.voters(), voter)
 	}
@@ -110,7 +111,7 @@ func TestADeadControlNodeDoesNotKeepTheVote(t *testing.T) {
 func TestTheVoteDoesNotMoveToANodeThatHasJustStopped(t *testing.T) {
 	t.Parallel()
 	w := startVoters(t, 2)
-	must(t, second(w.server(as(w.others[0]), nil).Leave(t.Context(), &iapmeshv1.LeaveRequest{})))
+	must.Do(t, second(w.server(as(w.others[0]), nil).Leave(t.Context(), &iapmeshv1.LeaveRequest{})))
 	w.members.revokeSilently(w.others[1].id(), keyring.LiveWithin)
 	_, err := w.TransferLeadership(txn.WithCaller(t.Context(), "admin/ana"), &iapmeshv1.TransferLeadershipRequest{})
 	wantKind(t, "a transfer", err, fault.Conflict, "gets no vote: it does not answer")

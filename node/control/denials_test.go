@@ -7,6 +7,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -27,7 +28,7 @@ func (w *world) signedDenial(
 		change(&d)
 	}
 	raw, err := state.SignDenial(d, key)
-	must(w.t, err)
+	must.Do(w.t, err)
 	return raw
 }
 
@@ -49,8 +50,8 @@ func TestASignedDenialBecomesAnOrdinaryRevocationOnce(t *testing.T) {
 		w.signedDenial(w.admin, keyring.DenyNode, px.id(), nil),
 		w.signedDenial(w.admin, keyring.DenyKey, unused.ID(), nil),
 	} {
-		must(t, w.Provision.CommitDenial(t.Context(), raw))
-		must(t, w.Provision.CommitDenial(t.Context(), raw)) // every node that holds it hands it over
+		must.Do(t, w.Provision.CommitDenial(t.Context(), raw))
+		must.Do(t, w.Provision.CommitDenial(t.Context(), raw)) // every node that holds it hands it over
 	}
 	if ring().Blocked("okta/eve") == nil || ring().Revocations[keyring.RevokeSession]["sid-1"] == nil ||
 		w.node(px).State != keyring.NodeRevoked || w.key(unused.ID()).State != keyring.KeyRevoked {
@@ -61,15 +62,15 @@ func TestASignedDenialBecomesAnOrdinaryRevocationOnce(t *testing.T) {
 		t.Errorf("records of it: %+v", records)
 	}
 	w.clock.advance(time.Minute)
-	must(t, second(w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeSubject, "okta/eve")))
+	must.Do(t, second(w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeSubject, "okta/eve")))
 	for _, raw := range [][]byte{eve, kept} {
-		must(t, w.Provision.CommitDenial(t.Context(), raw))
+		must.Do(t, w.Provision.CommitDenial(t.Context(), raw))
 		if ring().Blocked("okta/eve") != nil {
 			t.Fatal("a denial from before the lift has blocked her anew")
 		}
 	}
 	w.clock.advance(2 * keyring.Skew)
-	must(t, w.Provision.CommitDenial(t.Context(), w.signedDenial(w.admin, keyring.DenySubject, "okta/eve", block)))
+	must.Do(t, w.Provision.CommitDenial(t.Context(), w.signedDenial(w.admin, keyring.DenySubject, "okta/eve", block)))
 	if ring().Blocked("okta/eve") == nil {
 		t.Error("a denial from after the lift does not count")
 	}
@@ -83,22 +84,22 @@ func TestSignedDenialsThatDoNotCount(t *testing.T) {
 	w := start(t)
 	bobKey := newKey(t)
 	csr, err := keyring.NewCSR(bobKey)
-	must(t, err)
+	must.Do(t, err)
 	_, err = w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.IssueAdminRequest{Name: "bob", Csr: csr})
-	must(t, err)
+	must.Do(t, err)
 	viewer, operator := newKey(t), newKey(t)
 	for name, a := range map[string]struct {
 		key  ed25519.PrivateKey
 		role iapmeshv1.AdminRole
 	}{"vi": {viewer, iapmeshv1.AdminRole_ADMIN_ROLE_VIEWER}, "op": {operator, iapmeshv1.AdminRole_ADMIN_ROLE_OPERATOR}} {
 		csr, err := keyring.NewCSR(a.key)
-		must(t, err)
+		must.Do(t, err)
 		_, err = w.Provision.IssueAdmin(txn.WithCaller(t.Context(), "admin/ana"),
 			&iapmeshv1.IssueAdminRequest{Name: name, Csr: csr, Role: a.role})
-		must(t, err)
+		must.Do(t, err)
 	}
-	must(t, w.Provision.CommitDenial(t.Context(), w.signedDenial(operator, keyring.DenySession, "sid-op", nil)))
+	must.Do(t, w.Provision.CommitDenial(t.Context(), w.signedDenial(operator, keyring.DenySession, "sid-op", nil)))
 	ana, bob := keyring.AdminID(public(w.admin)), keyring.AdminID(public(bobKey))
 	user := func(change func(*keyring.SignedDenial)) []byte {
 		return w.signedDenial(w.admin, keyring.DenySubject, "okta/eve", change)
@@ -145,6 +146,6 @@ func TestSignedDenialsThatDoNotCount(t *testing.T) {
 		t.Error("one of them counted")
 	}
 	late := w.signedDenial(bobKey, keyring.DenyAdmin, ana, nil)
-	must(t, w.Provision.CommitDenial(t.Context(), w.signedDenial(w.admin, keyring.DenyAdmin, bob, nil)))
+	must.Do(t, w.Provision.CommitDenial(t.Context(), w.signedDenial(w.admin, keyring.DenyAdmin, bob, nil)))
 	wantKind(t, "an administrator who is revoked", w.Provision.CommitDenial(t.Context(), late), fault.Denied, "revoked")
 }

@@ -22,6 +22,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/restore"
 	"github.com/iapmesh/iapmesh/node/control/txn"
@@ -36,7 +37,7 @@ const onDevice = iapmeshv1.RevokeTarget_REVOKE_TARGET_DEVICE
 func (w *world) addLaptops(crlURLs ...string) *mdm.CA {
 	w.t.Helper()
 	ca, err := mdm.New("Laptops")
-	must(w.t, err)
+	must.Do(w.t, err)
 	w.applyLaptops(ca, crlURLs...)
 	return ca
 }
@@ -47,7 +48,7 @@ func (w *world) applyLaptops(ca *mdm.CA, crlURLs ...string) {
 	if len(crlURLs) > 0 {
 		lists = `, crl_url: ["` + strings.Join(crlURLs, `", "`) + `"]`
 	}
-	must(w.t, second(w.Apply(w.t.Context(), "admin/ana", apply(w.t, fmt.Sprintf(`
+	must.Do(w.t, second(w.Apply(w.t.Context(), "admin/ana", apply(w.t, fmt.Sprintf(`
 {kind: Settings, name: mesh, issuer: "https://auth.example.com", sign_in_host: auth.example.com,
  device_url: "https://device.example.com"}
 ---
@@ -66,17 +67,17 @@ func TestRevocationOfADevice(t *testing.T) {
 	w.addLaptops()
 	before := w.view().Revision
 	at, err := w.revoke(onDevice, "laptops/c02XK1", false)
-	must(t, err)
+	must.Do(t, err)
 	if !w.refusesDevice("C02XK1", before) || w.refusesDevice("C02XK1", at) || w.refusesDevice("C02XK2", before) ||
 		w.view().Keyring.RevocationOf(&identity.Identity{Subject: "okta/ana"}, "sid", before) != nil {
 		t.Error("want the earlier sessions of this device refused, and no others")
 	}
-	must(t, second(w.revoke(onDevice, "laptops/C02XK1", true)))
-	must(t, second(w.revoke(onDevice, "laptops/C02XK1", false)))
+	must.Do(t, second(w.revoke(onDevice, "laptops/C02XK1", true)))
+	must.Do(t, second(w.revoke(onDevice, "laptops/C02XK1", false)))
 	if !w.refusesDevice("C02XK1", w.view().Revision) {
 		t.Error("a blocked device gets a new session")
 	}
-	must(t, second(w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeDevice, "laptops/C02XK1")))
+	must.Do(t, second(w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeDevice, "laptops/C02XK1")))
 	if w.refusesDevice("C02XK1", w.view().Revision) || !w.refusesDevice("C02XK1", at) {
 		t.Error("after the lift, want only the earlier sessions refused")
 	}
@@ -111,7 +112,7 @@ func TestRevocationOfADeviceNamesWhoseSessionsEnd(t *testing.T) {
 			&iapmeshv1.RevokeRequest{Target: onDevice, Value: device})
 	}
 	resp, err := revoke("laptops/C1")
-	must(t, err)
+	must.Do(t, err)
 	if resp.Ended.GetCount() != 3 || !slices.Equal(resp.Ended.Users, []string{"ana@example.com", "okta/2"}) ||
 		len(resp.Warnings) > 0 {
 		t.Errorf("%v, want three sessions of two users", resp)
@@ -127,19 +128,19 @@ func TestRevocationOfADeviceNamesWhoseSessionsEnd(t *testing.T) {
 
 func TestBlockOfADeviceComesBack(t *testing.T) {
 	t.Parallel()
-	blockIt := func(w *world) { must(w.t, second(w.revoke(onDevice, "laptops/C1", true))) }
+	blockIt := func(w *world) { must.Do(w.t, second(w.revoke(onDevice, "laptops/C1", true))) }
 	restores := func(w *world, in restore.Input) {
-		must(w.t, third(w.Restores.Restore(w.t.Context(), "admin/ana", w.signed(in))))
+		must.Do(w.t, third(w.Restores.Restore(w.t.Context(), "admin/ana", w.signed(in))))
 	}
 	for name, happens := range map[string]func(w *world){
 		"by a signed denial": func(w *world) {
-			must(w.t, w.Provision.CommitDenial(w.t.Context(), w.signedDenial(w.admin, keyring.DenyDevice, "laptops/c1", block)))
+			must.Do(w.t, w.Provision.CommitDenial(w.t.Context(), w.signedDenial(w.admin, keyring.DenyDevice, "laptops/c1", block)))
 		},
 		"from a node that has not forgotten it": func(w *world) {
 			earlier := w.entries()
 			blockIt(w)
 			for _, d := range w.forget(earlier).Denials {
-				must(w.t, w.Provision.Deny(w.t.Context(), "leader", &d, nil))
+				must.Do(w.t, w.Provision.Deny(w.t.Context(), "leader", &d, nil))
 			}
 		},
 		"after the restore of an older snapshot": func(w *world) {
@@ -154,7 +155,7 @@ func TestBlockOfADeviceComesBack(t *testing.T) {
 			restores(w, w.saved())
 			req := tells(w.t, w.firstNode.id(), w.firstNode.node, w.view().Revision.Epoch, [32]byte{1},
 				keyring.Denial{Kind: keyring.DenyDevice, Value: "laptops/c1", Block: true, At: w.clock.now(), By: "admin/ana"})
-			must(w.t, second(w.Restores.ReportDenials(w.t.Context(), req, [32]byte{1})))
+			must.Do(w.t, second(w.Restores.ReportDenials(w.t.Context(), req, [32]byte{1})))
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -216,7 +217,7 @@ func (w *pkiWorld) publish(number int64, serials ...int64) []byte {
 		revoked = append(revoked, big.NewInt(serial))
 	}
 	list, err := w.ca.CRL(number, w.clock.now(), w.clock.now().Add(time.Hour), revoked...)
-	must(w.t, err)
+	must.Do(w.t, err)
 	w.lists[listURL] = list
 	return list
 }
@@ -224,7 +225,7 @@ func (w *pkiWorld) publish(number int64, serials ...int64) []byte {
 func (w *pkiWorld) after(d time.Duration) {
 	w.t.Helper()
 	w.clock.advance(d)
-	must(w.t, w.fetcher.Round(w.t.Context()))
+	must.Do(w.t, w.fetcher.Round(w.t.Context()))
 }
 
 // wantDevice checks whether the sessions of a certificate hold, and whether it passes a new check.
@@ -291,9 +292,9 @@ func TestRevocationListIsNeverReplacedByAnOlderOrForeignOne(t *testing.T) {
 	w.publish(3, 0x1a)
 	w.after(0)
 	stranger, err := mdm.New("Laptops")
-	must(t, err)
+	must.Do(t, err)
 	foreign, err := stranger.CRL(10, w.clock.now().Add(time.Minute), w.clock.now().Add(time.Hour))
-	must(t, err)
+	must.Do(t, err)
 	for _, tc := range []struct {
 		list []byte
 		says string
@@ -356,7 +357,7 @@ func TestRevocationListInPartsRefusesNewChecks(t *testing.T) {
 			Value: []byte{0x30, 7, 0xa0, 5, 0xa0, 3, 0x86, 1, 'a' + byte(i)}}
 		list, err := w.ca.SignCRL(x509.RevocationList{Number: big.NewInt(2), ThisUpdate: w.clock.now(),
 			NextUpdate: w.clock.now().Add(time.Hour), ExtraExtensions: []pkix.Extension{point}})
-		must(t, err)
+		must.Do(t, err)
 		w.lists[url] = list
 	}
 	for range 2 {

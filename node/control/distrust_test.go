@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/txn"
@@ -23,7 +24,7 @@ func TestRevokingAQuarantinedNodeTakesItsAssertionKey(t *testing.T) {
 			}
 			_, _, reallyErr := w.Provision.Revoke(w.t.Context(), "admin/ana",
 				&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "web-1"})
-			must(w.t, reallyErr)
+			must.Do(w.t, reallyErr)
 			return err
 		},
 		"its key": func(w *world, key string) error {
@@ -38,7 +39,7 @@ func TestRevokingAQuarantinedNodeTakesItsAssertionKey(t *testing.T) {
 			w.joined(w.boot, "bystander", "eu-west")
 			j, second := w.joined(secret, "web-1", "eu-west"), w.joined(secret, "web-2", "eu-west")
 			first := w.view().Keyring.ActiveAssertionKey("eu-west", "")
-			must(t, fourth(w.Provision.RevokeKey(t.Context(), "admin/ana",
+			must.Do(t, fourth(w.Provision.RevokeKey(t.Context(), "admin/ana",
 				&iapmeshv1.RevokeKeyRequest{Key: secret.ID(), Cascade: iapmeshv1.Cascade_CASCADE_QUARANTINE})))
 			w.eventually("the audience without them", func() bool {
 				group := keyring.AssertionGroup("eu-west", "")
@@ -47,7 +48,7 @@ func TestRevokingAQuarantinedNodeTakesItsAssertionKey(t *testing.T) {
 			if now := w.view().Keyring.ActiveAssertionKey("eu-west", ""); now == nil || now.KID != first.KID {
 				t.Fatalf("a quarantine alone took the assertion key: %v", now)
 			}
-			must(t, revoke(w, secret.ID()))
+			must.Do(t, revoke(w, secret.ID()))
 			if k := w.view().Keyring.SigningKeys[first.KID]; k.Verifies() {
 				t.Errorf("the assertion key that a revoked node could open is %s", k.State)
 			}
@@ -104,9 +105,9 @@ func TestRevokingAQuarantinedControlNodeTakesEveryAssertionKey(t *testing.T) {
 			}
 			_, err := w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 				&iapmeshv1.QuarantineNodeRequest{Node: "ctl-2", Reason: "odd"})
-			must(t, err)
+			must.Do(t, err)
 			w.eventually("it to be a member of none", func() bool { return len(groups()) == 0 })
-			must(t, revoke(w, secret.ID()))
+			must.Do(t, revoke(w, secret.ID()))
 			if n := w.node(ctl); n.State != keyring.NodeRevoked {
 				t.Errorf("the node is %s", n.State)
 			}

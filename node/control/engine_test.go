@@ -9,6 +9,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -25,7 +26,7 @@ func revokeUser(w *world, name string) error {
 func (w *world) everything() []store.Entry {
 	w.t.Helper()
 	_, entries, err := w.Restores.Save(w.t.Context(), "admin/ana", nil)
-	must(w.t, err)
+	must.Do(w.t, err)
 	return entries
 }
 
@@ -51,7 +52,7 @@ func TestTheStateThatMovesHasEveryAcknowledgedWrite(t *testing.T) {
 	w.eventually("some writes", func() bool { return len(w.view().Keyring.Revocations["subject"]) > 20 })
 
 	epoch, err := w.endWrites(false)
-	must(t, err)
+	must.Do(t, err)
 	last := map[string]bool{}
 	for _, e := range w.everything() {
 		last[e.Key] = true
@@ -74,17 +75,17 @@ func TestTheStateThatMovesHasEveryAcknowledgedWrite(t *testing.T) {
 	if _, err := w.endWrites(true); err != nil {
 		t.Fatal(err)
 	}
-	must(t, revokeUser(w, "after-all"))
+	must.Do(t, revokeUser(w, "after-all"))
 }
 
 func TestACopyThatWasCutShortIsRepeated(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	for i := range 150 { // more than one commit takes
-		must(t, revokeUser(w, fmt.Sprint(i)))
+		must.Do(t, revokeUser(w, fmt.Sprint(i)))
 	}
 	epoch, err := w.endWrites(false)
-	must(t, err)
+	must.Do(t, err)
 	entries := w.everything()
 	target := &watched{Store: newEngine(w, "n-new")}
 	lead, stop := context.WithTimeout(t.Context(), patience)

@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/txn"
@@ -55,7 +56,7 @@ func (w *world) wantOutdated(what string, err error, features string, nodes ...s
 func (w *world) wantInUse(want ...string) {
 	w.t.Helper()
 	status, err := w.Status(w.t.Context())
-	must(w.t, err)
+	must.Do(w.t, err)
 	c, gate := status.Compatibility, []string{feature.Gate}
 	blockers := feature.Missing(want, feature.All().Of(c.PreviousRelease))
 	if !slices.Equal(feature.Missing(c.FeaturesInUse, gate), want) || c.PreviousRelease == "" ||
@@ -85,9 +86,9 @@ func TestAFeatureWaitsForEveryTrustedNode(t *testing.T) {
 	// What uses no feature goes on.
 	block.Block = false
 	_, _, err = w.Provision.Revoke(ctx, "admin/ana", block)
-	must(t, err)
+	must.Do(t, err)
 	_, err = w.Provision.RemoveNode(ctx, &iapmeshv1.RemoveNodeRequest{Node: dead.id()})
-	must(t, err)
+	must.Do(t, err)
 
 	w.runs(old, nextRelease().Names())
 	w.runs(old, nil) // it went back
@@ -96,7 +97,7 @@ func TestAFeatureWaitsForEveryTrustedNode(t *testing.T) {
 
 	w.runs(old, nextRelease().Names())
 	_, err = w.Apply(ctx, "admin/ana", apply(t, zones("a")))
-	must(t, err)
+	must.Do(t, err)
 	if diff := cmp.Diff([]string{feature.Gate, "zones"}, w.view().FeaturesInUse()); diff != "" {
 		t.Errorf("in use (-want +got):\n%s", diff)
 	}
@@ -115,7 +116,7 @@ func TestAnOwnerEnablesTheAuditStore(t *testing.T) {
 	wantSuggested := func(want ...string) {
 		t.Helper()
 		status, err := w.Status(ctx)
-		must(t, err)
+		must.Do(t, err)
 		if got := status.Compatibility.FeaturesToEnable; !slices.Equal(got, want) {
 			t.Errorf("status suggests %q, want %q", got, want)
 		}
@@ -143,7 +144,7 @@ func TestAnOwnerEnablesTheAuditStore(t *testing.T) {
 
 	// Aggregators have converted their logs, so a restore must not let 0.2 in again.
 	_, _, err := w.Restores.Restore(ctx, "admin/ana", w.signed(before))
-	must(t, err)
+	must.Do(t, err)
 	w.wantInUse(feature.AuditStore)
 }
 
@@ -153,9 +154,9 @@ func TestANodeWithoutAFeatureInUseStaysOut(t *testing.T) {
 	proxy := newJoiner(t, w.boot, "px", "eu-west")
 	proxy.body.Features = nextRelease().Names()
 	_, err := w.Provision.Join(ctx, proxy.attempt())
-	must(t, err)
+	must.Do(t, err)
 	applied, err := w.Apply(ctx, "admin/ana", apply(t, zones("a")))
-	must(t, err)
+	must.Do(t, err)
 
 	_, err = w.Provision.Join(ctx, newJoiner(t, w.boot, "old", "eu-west").attempt())
 	// After Denied, a node of 0.3 tells its user to ask for another key.
@@ -179,7 +180,7 @@ func TestANodeWithoutAFeatureInUseStaysOut(t *testing.T) {
 	// Its report of before the upgrade does not undo the release.
 	w.clock.advance(time.Second)
 	_, err = w.Provision.ReleaseNode(ctx, &iapmeshv1.ReleaseNodeRequest{Node: "px"})
-	must(t, err)
+	must.Do(t, err)
 	w.settled()
 	_, err = w.Apply(ctx, "admin/ana", apply(t, zones("b")))
 	w.wantOutdated("before it has reported again", err, "feature zones", "px")
@@ -198,7 +199,7 @@ func TestWhatUsesAFeatureCanAlwaysBeRevoked(t *testing.T) {
 	w.write(state.PutNode(&lacking))
 	_, _, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: key.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KEEP})
-	must(t, err)
+	must.Do(t, err)
 }
 
 func TestANodeThatChangesItsFeaturesCausesFewCommits(t *testing.T) {
@@ -235,7 +236,7 @@ func TestALeaderKeepsFieldsThatItDoesNotKnow(t *testing.T) {
 	w.write(key)
 	w.joined(w.boot, "px", "eu-west")
 	stored, err := w.engine.Get(t.Context(), key.Key)
-	must(t, err)
+	must.Do(t, err)
 	if bytes.Equal(stored.Value, key.Value) || !bytes.HasSuffix(stored.Value, field99) {
 		t.Errorf("the key after a join with it: %x", stored.Value)
 	}

@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -17,7 +18,7 @@ func TestAnActByNameIsUponWhomItMeans(t *testing.T) {
 	var left []*joiner
 	for range 3 {
 		j := w.joined(w.boot, "px", "us-east")
-		must(t, second(w.Provision.Leave(t.Context(), j.id())))
+		must.Do(t, second(w.Provision.Leave(t.Context(), j.id())))
 		left = append(left, j)
 	}
 	says := "3 nodes have this name, each left; give the id: n-"
@@ -39,18 +40,18 @@ func TestAnActByNameIsUponWhomItMeans(t *testing.T) {
 	}
 
 	held := w.joined(w.boot, "px", "us-east")
-	must(t, second(w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
+	must.Do(t, second(w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "px", Reason: "odd"})))
-	must(t, second(w.Provision.ReleaseNode(txn.WithCaller(t.Context(), "admin/ana"),
+	must.Do(t, second(w.Provision.ReleaseNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.ReleaseNodeRequest{Node: "px", Reason: "examined"})))
-	must(t, second(w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
+	must.Do(t, second(w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "px", Reason: "odd"})))
 	now := w.joined(w.boot, "px", "us-east")
-	must(t, second(w.revoke(onNode, "px", false)))
+	must.Do(t, second(w.revoke(onNode, "px", false)))
 	if w.node(now).State != keyring.NodeRevoked || w.node(held).State != keyring.NodeQuarantined {
 		t.Errorf("the one that was trusted is %s, the quarantined one %s", w.node(now).State, w.node(held).State)
 	}
-	must(t, second(w.revoke(onNode, left[1].id(), false)))
+	must.Do(t, second(w.revoke(onNode, left[1].id(), false)))
 	for i, want := range []keyring.NodeState{keyring.NodeLeft, keyring.NodeRevoked, keyring.NodeLeft} {
 		if n := w.node(left[i]); n.State != want {
 			t.Errorf("of those who left, the %d. is %s, want %s", i+1, n.State, want)

@@ -13,6 +13,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -49,7 +50,7 @@ func TestWarningsBeforeAKeyOrAProfileEnds(t *testing.T) {
 	w.awaitWarningOfKind(joinKey, "expired at")
 	_, _, _, err := w.Provision.RotateKey(t.Context(), "admin/ana",
 		&iapmeshv1.RotateKeyRequest{Key: key.ID(), SuccessorPublicKey: public(newKey(t))})
-	must(t, err)
+	must.Do(t, err)
 	w.awaitWarningOfKind(joinKey, "")
 
 	withOwner := func(left time.Duration) *state.View {
@@ -75,7 +76,7 @@ func TestASilentNodeIsCountedDown(t *testing.T) {
 	w.awaitWarningOfKind(silent, "node plant-1 in plant is silent")
 	w.clock.advance(2*day + day/2)
 	w.awaitWarningOfKind(silent, "node plant-1 in plant is silent, and counts as gone in 3 days")
-	must(t, second(w.Provision.Renew(t.Context(), away.id(), away.body.Csr)))
+	must.Do(t, second(w.Provision.Renew(t.Context(), away.id(), away.body.Csr)))
 	w.eventually("no warning of it", func() bool {
 		return !strings.Contains(w.warningsOfKind(w.view(), silent), "plant-1")
 	})
@@ -154,7 +155,7 @@ func TestReviewRepeatsTheWarningsOfApply(t *testing.T) {
 ---
 {kind: Route, name: typo, hosts: [b.example.com], answer: {status: 200}, identity_providers: [okta],
  allow: [{groups: [okta/finanse]}]}`))
-	must(t, err)
+	must.Do(t, err)
 	w.eventually("the routes are in force", func() bool { return w.view().Config.Route("typo") != nil })
 	again, unchecked := w.Review(t.Context(), w.view())
 	if diff := cmp.Diff(applied.Warnings, again); diff != "" || len(unchecked) > 0 {

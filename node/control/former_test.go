@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/txn"
@@ -43,7 +44,7 @@ func (c *churn) newKey() { c.secret = c.issue(nil) }
 func (c *churn) enable(features ...string) {
 	c.t.Helper()
 	for _, name := range features {
-		must(c.t, second(c.Provision.EnableFeature(txn.WithCaller(c.t.Context(), "admin/ana"),
+		must.Do(c.t, second(c.Provision.EnableFeature(txn.WithCaller(c.t.Context(), "admin/ana"),
 			&iapmeshv1.EnableFeatureRequest{Name: name})))
 	}
 }
@@ -55,20 +56,20 @@ func (c *churn) enrol(region string) *joiner {
 	c.clock.advance(time.Millisecond) // so that the joins have an order
 	j := newJoiner(c.t, c.secret, fmt.Sprintf("px-%06d", c.count), region)
 	j.body.Features = feature.All().Names()
-	must(c.t, second(c.Provision.Join(c.t.Context(), j.attempt())))
+	must.Do(c.t, second(c.Provision.Join(c.t.Context(), j.attempt())))
 	return j
 }
 
 func (c *churn) proxy(region string) *joiner {
 	c.t.Helper()
 	j := c.enrol(region)
-	must(c.t, second(c.Provision.Confirm(c.t.Context(), j.id())))
+	must.Do(c.t, second(c.Provision.Confirm(c.t.Context(), j.id())))
 	return j
 }
 
 func (c *churn) leave(j *joiner) *joiner {
 	c.t.Helper()
-	must(c.t, second(c.Provision.Leave(c.t.Context(), j.id())))
+	must.Do(c.t, second(c.Provision.Leave(c.t.Context(), j.id())))
 	return j
 }
 
@@ -117,14 +118,14 @@ func (c *churn) answers(j *joiner) []proto.Message {
 	c.t.Helper()
 	ctx := c.t.Context()
 	nodes, err := c.Provision.ListNodes(ctx, &iapmeshv1.ListNodesRequest{})
-	must(c.t, err)
+	must.Do(c.t, err)
 	one, err := c.Provision.GetNode(ctx, &iapmeshv1.GetNodeRequest{Node: j.body.Name})
-	must(c.t, err)
+	must.Do(c.t, err)
 	lineage, err := c.Provision.GetLineage(ctx, &iapmeshv1.GetLineageRequest{Key: c.secret.ID()})
-	must(c.t, err)
+	must.Do(c.t, err)
 	_, blast, err := c.Provision.PreviewKeyRevocation(ctx, "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: c.secret.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KILL})
-	must(c.t, err)
+	must.Do(c.t, err)
 	out := []proto.Message{one}
 	for _, n := range nodes.Nodes {
 		out = append(out, n.Node)
@@ -178,7 +179,7 @@ func TestFormerNodesLeaveTheProxiesAndStayInTheAPI(t *testing.T) {
 	if _, err := c.Provision.Join(t.Context(), gone.attempt()); err == nil {
 		t.Error("a former node has joined again with its keys")
 	}
-	must(t, second(c.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: gone.body.Name})))
+	must.Do(t, second(c.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: gone.body.Name})))
 	c.wantOnly(gone, state.FormerPath, keyring.NodeLeft)
 }
 
@@ -216,13 +217,13 @@ func TestAFormerNodeIsRevoked(t *testing.T) {
 	c.awaitFormer(gone...)
 
 	earlier := c.entries()
-	must(t, third(c.Provision.Revoke(ctx, "admin/ana",
+	must.Do(t, third(c.Provision.Revoke(ctx, "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: gone[0].body.Name})))
 	c.wantOnly(gone[0], state.NodePath, keyring.NodeRevoked)
 
 	lost := c.forget(earlier)
 	c.wantOnly(gone[0], state.FormerPath, keyring.NodeLeft)
-	must(t, second(c.HandIn(ctx, c.firstNode.id(), handIn(lost))))
+	must.Do(t, second(c.HandIn(ctx, c.firstNode.id(), handIn(lost))))
 	c.wantOnly(gone[0], state.NodePath, keyring.NodeRevoked)
 
 	var first []store.Entry
@@ -233,7 +234,7 @@ func TestAFormerNodeIsRevoked(t *testing.T) {
 		}
 		return false, nil
 	})
-	must(t, fourth(c.Provision.RevokeKey(ctx, "admin/ana",
+	must.Do(t, fourth(c.Provision.RevokeKey(ctx, "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: c.secret.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KILL})))
 	for _, j := range append(gone, running) {
 		c.wantOnly(j, state.NodePath, keyring.NodeRevoked)
@@ -252,7 +253,7 @@ func TestARestoreKeepsFormerNodesOut(t *testing.T) {
 	in := c.saved()
 	c.awaitFormer(c.leave(gone), c.leave(revoked))
 	in.Reported = []keyring.Denial{{Kind: keyring.DenyNode, Value: revoked.id(), Source: keyring.FromAuditLog}}
-	must(t, third(c.Restores.Restore(t.Context(), "admin/ana", c.signed(in))))
+	must.Do(t, third(c.Restores.Restore(t.Context(), "admin/ana", c.signed(in))))
 	c.confirm()
 	c.wantOnly(gone, state.FormerPath, keyring.NodeLeft)
 	c.wantOnly(revoked, state.NodePath, keyring.NodeRevoked)
@@ -260,9 +261,9 @@ func TestARestoreKeepsFormerNodesOut(t *testing.T) {
 	// A state that has lost the record gets it from a snapshot.
 	in = c.saved()
 	at, err := c.engine.Commit(t.Context(), store.Txn{Deletes: []string{state.FormerPath(gone.id())}})
-	must(t, err)
-	must(t, second(c.source.WaitRevision(t.Context(), at)))
-	must(t, third(c.Restores.Restore(t.Context(), "admin/ana", c.signed(in))))
+	must.Do(t, err)
+	must.Do(t, second(c.source.WaitRevision(t.Context(), at)))
+	must.Do(t, third(c.Restores.Restore(t.Context(), "admin/ana", c.signed(in))))
 	c.wantOnly(gone, state.FormerPath, keyring.NodeLeft)
 }
 

@@ -7,6 +7,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -26,9 +27,9 @@ func (w *world) ringIn(v *state.View, j *joiner) [][]byte {
 	if fault.Is(err, fault.Denied) {
 		return nil
 	}
-	must(w.t, err)
+	must.Do(w.t, err)
 	keys, err := keyring.ParseRing(secret)
-	must(w.t, err)
+	must.Do(w.t, err)
 	return keys
 }
 
@@ -62,7 +63,7 @@ func TestTheGossipKeyIsReplacedStepByStepOnceANodeIsRevoked(t *testing.T) {
 		t.Fatal("two rings in one mesh")
 	}
 	w.allNodesReport()
-	must(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
+	must.Do(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "web-1"})))
 	w.eventually("a ring without the revoked node", func() bool { return !w.opens(gone, keyring.GroupGossip) })
 	install := w.eventuallyPhase(stays, keyring.RingInstall, 2, false)
@@ -96,11 +97,11 @@ func TestANodeIsRevokedWhileTheGossipKeyIsReplaced(t *testing.T) {
 	w.clock.advance(time.Minute)
 	gone, stays := w.joined(w.boot, "web-1", "eu-west"), w.joined(w.boot, "web-2", "us-east")
 	w.allNodesReport()
-	must(t, second(w.Secrets.RotateGossipKey(t.Context(), "admin/ana", false)))
+	must.Do(t, second(w.Secrets.RotateGossipKey(t.Context(), "admin/ana", false)))
 	install := w.eventuallyPhase(stays, keyring.RingInstall, 2, false)
 	w.eventuallyPhase(stays, keyring.RingUse, 2, true)
 	known := w.ring(gone)
-	must(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
+	must.Do(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "web-1"})))
 	three := w.eventuallyPhase(stays, keyring.RingInstall, 3, false)
 	if !bytes.Equal(three[0], install[1]) || !bytes.Equal(three[1], install[0]) || w.ring(gone) != nil {
@@ -127,7 +128,7 @@ func TestAStepOfTheGossipRingWaitsForWhoeverIsLive(t *testing.T) {
 	before := w.view().Revision
 	w.allNodesReport(silent)
 	at, err := w.Secrets.RotateGossipKey(t.Context(), "admin/ana", false)
-	must(t, err)
+	must.Do(t, err)
 	if !after(at, before) {
 		t.Fatalf("at %s", at)
 	}

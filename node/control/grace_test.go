@@ -9,6 +9,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
@@ -26,9 +27,9 @@ func (w *world) cipherOf(j *joiner, v *state.View, window grace.Window) grace.Ci
 		group, name = keyring.AssertionGroup(n.Region, n.RouteSelector), keyring.SecretAffinity
 	}
 	keys, err := new(grace.Cache).Load(seal.Member{Node: j.id(), Key: j.sealing}, v.Keyring, group, name)
-	must(w.t, err)
+	must.Do(w.t, err)
 	c, err := keys.Cipher("test", window, w.clock.now())
-	must(w.t, err)
+	must.Do(w.t, err)
 	return c
 }
 
@@ -42,7 +43,7 @@ func (w *world) decrypts(j *joiner, window grace.Window, text []byte) bool {
 
 func (w *world) leaves(j *joiner) {
 	w.t.Helper()
-	must(w.t, second(w.Provision.Leave(w.t.Context(), j.id())))
+	must.Do(w.t, second(w.Provision.Leave(w.t.Context(), j.id())))
 }
 
 // outlastDeparture waits until the delay has removed a node that has left from all recipient groups.
@@ -65,7 +66,7 @@ func (w *world) rewrite(j *joiner, to keyring.NodeState, reason string) {
 }
 
 func (w *world) quarantine(j *joiner) {
-	must(w.t, second(w.Provision.QuarantineNode(txn.WithCaller(w.t.Context(), "admin/ana"),
+	must.Do(w.t, second(w.Provision.QuarantineNode(txn.WithCaller(w.t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: j.id(), Reason: "in doubt"})))
 }
 
@@ -102,7 +103,7 @@ func TestOnlyAnOrderlyDepartureGetsAGrace(t *testing.T) {
 	}{
 		"leave": {(*world).leaves, true},
 		"delete node": {func(w *world, j *joiner) {
-			must(w.t, second(w.Provision.RemoveNode(w.t.Context(), &iapmeshv1.RemoveNodeRequest{Node: j.id()})))
+			must.Do(w.t, second(w.Provision.RemoveNode(w.t.Context(), &iapmeshv1.RemoveNodeRequest{Node: j.id()})))
 		}, true},
 		"silent":                          {left(keyring.ReasonSilent), true},
 		"by the rule of its key":          {left(keyring.ReasonLeaveAfter), true},
@@ -186,7 +187,7 @@ func TestTheWindowsOfAGrace(t *testing.T) {
 	if w.clock.advance(time.Second); w.decrypts(stays, grace.SignIn, text) || !w.decrypts(stays, grace.Cookie, text) {
 		t.Error("after the grace of sign-ins, only that of cookies must run")
 	}
-	must(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
+	must.Do(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
 	if !w.decrypts(stays, grace.Cookie, text) {
 		t.Error("a rotation of the group's key has ended the grace")
 	}
@@ -235,7 +236,7 @@ func TestASecretIsNotWrittenWithTheKeyOfANodeThatLeft(t *testing.T) {
 	j := w.joined(w.boot, "web-1", "eu-west")
 	known, text := w.groupKey(j, keyring.GroupProxies), w.encrypt(j)
 	w.leaves(j)
-	must(t, w.setSecret("new", []byte("x")))
+	must.Do(t, w.setSecret("new", []byte("x")))
 	if count := w.openedBy(known); count > 0 || !w.decrypts(w.firstNode, grace.SignIn, text) {
 		t.Errorf("it opens %d secrets, or there is no grace", count)
 	}
@@ -275,12 +276,12 @@ func TestAnAnnouncedAssertionKeySurvivesADepartureAndGetsASuccessor(t *testing.T
 		}
 		return nil
 	}
-	must(t, second2(w.Secrets.RotateSigningKeys(t.Context(), "admin/ana", &iapmeshv1.RotateSigningKeysRequest{
+	must.Do(t, second2(w.Secrets.RotateSigningKeys(t.Context(), "admin/ana", &iapmeshv1.RotateSigningKeysRequest{
 		Region: "us-east", Kind: iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_ASSERTION})))
 	w.eventually("an announced key", func() bool { return announced() != nil })
 	known := announced().KID
 	w.leaves(j)
-	must(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", usGroup)))
+	must.Do(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", usGroup)))
 	for _, wantKnown := range []bool{true, false} {
 		w.eventually("an announced key", func() bool { return announced() != nil })
 		next := announced().KID
@@ -299,7 +300,7 @@ func TestARevokedAssertionKeyIsDeletedAfterADay(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	kid := w.view().Keyring.ActiveAssertionKey("eu-west", "").KID
-	must(t, second(w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_SIGNING_KEY, kid, false)))
+	must.Do(t, second(w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_SIGNING_KEY, kid, false)))
 	w.pass(keyring.ForgetSigningKeys)
 	w.eventually("the deletion of both halves", func() bool {
 		k := w.view().Keyring
@@ -318,8 +319,8 @@ func TestAPrivateRegionHasItsOwnGrace(t *testing.T) {
 	for i := range 3 {
 		j := newJoiner(t, key, fmt.Sprint("plant-", i), "plant")
 		j.body.Features = feature.All().Names()
-		must(t, second(w.Provision.Join(t.Context(), j.attempt())))
-		must(t, second(w.Provision.Confirm(t.Context(), j.id())))
+		must.Do(t, second(w.Provision.Join(t.Context(), j.attempt())))
+		must.Do(t, second(w.Provision.Confirm(t.Context(), j.id())))
 		private = append(private, j)
 	}
 	public := w.joinedUpgraded("web-1")

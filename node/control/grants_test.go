@@ -9,6 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -29,8 +30,8 @@ func TestOnlyTheRoleAggregatorIsAdded(t *testing.T) {
 	for _, role := range []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL, iapmeshv1.Role_ROLE_PROXY, 0, 99} {
 		wantKind(t, role.String(), add(role), fault.Invalid, "join again")
 	}
-	must(t, add(iapmeshv1.Role_ROLE_AGGREGATOR))
-	must(t, add(iapmeshv1.Role_ROLE_AGGREGATOR))
+	must.Do(t, add(iapmeshv1.Role_ROLE_AGGREGATOR))
+	must.Do(t, add(iapmeshv1.Role_ROLE_AGGREGATOR))
 	if roles := w.node(j).Roles; !slices.Equal(roles, []keyring.Role{keyring.RoleAggregator, keyring.RoleProxy}) {
 		t.Errorf("roles %v", roles)
 	}
@@ -41,7 +42,7 @@ func TestOnlyTheRoleAggregatorIsAdded(t *testing.T) {
 	if used := w.view().FeaturesInUse(); len(used) > 0 {
 		t.Errorf("the way back to 0.2 has ended: %v", used)
 	}
-	must(t, second(w.Provision.QuarantineNode(t.Context(),
+	must.Do(t, second(w.Provision.QuarantineNode(t.Context(),
 		&iapmeshv1.QuarantineNodeRequest{Node: "px-1", Reason: "odd"})))
 	wantKind(t, "a quarantined node", add(iapmeshv1.Role_ROLE_AGGREGATOR), fault.Conflict, "quarantined")
 }
@@ -53,15 +54,15 @@ func TestOnlyAControlNodeRecoversAnOwner(t *testing.T) {
 		r.Grants, r.MaxUses = []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL, iapmeshv1.Role_ROLE_PROXY}, new(uint32)
 	})
 	proxy, stolen := w.joined(key, "px-1", "eu-west"), w.joined(key, "ctl-2", "eu-west", iapmeshv1.Role_ROLE_CONTROL)
-	must(t, second(w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, stolen.id(), false)))
+	must.Do(t, second(w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, stolen.id(), false)))
 	csr, err := keyring.NewCSR(newKey(t))
-	must(t, err)
+	must.Do(t, err)
 	req := &iapmeshv1.RecoverOwnerRequest{Name: "rescue", Csr: csr}
 	for name, j := range map[string]*joiner{"a proxy": proxy, "a revoked control node": stolen} {
 		wantKind(t, name, second(w.Provision.RecoverOwner(t.Context(), j.id(), req)), fault.Denied, "control node")
 	}
 	for range 2 { // the answer was lost
-		must(t, second(w.Provision.RecoverOwner(t.Context(), w.firstNode.id(), req)))
+		must.Do(t, second(w.Provision.RecoverOwner(t.Context(), w.firstNode.id(), req)))
 	}
 	if r := w.auditLog.with(audit.KindAdmin, "action", "admin.recover"); len(r) != 1 ||
 		r[0].Actor.Subject != "node/"+w.firstNode.id() {
@@ -72,7 +73,7 @@ func TestOnlyAControlNodeRecoversAnOwner(t *testing.T) {
 			return strings.Contains(a.Text, "owner rescue was created with the keys of control node")
 		})
 	}
-	must(t, second(w.Provision.RevokeAdmin(t.Context(), &iapmeshv1.RevokeAdminRequest{Admin: "rescue", Reason: "x"})))
+	must.Do(t, second(w.Provision.RevokeAdmin(t.Context(), &iapmeshv1.RevokeAdminRequest{Admin: "rescue", Reason: "x"})))
 	if !shown() {
 		t.Error("a revocation has ended the warning")
 	}

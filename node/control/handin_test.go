@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/txn"
@@ -24,7 +25,7 @@ import (
 func (w *world) entries() []store.Entry {
 	w.t.Helper()
 	entries, _, err := w.engine.List(w.t.Context(), "")
-	must(w.t, err)
+	must.Do(w.t, err)
 	return entries
 }
 
@@ -49,8 +50,8 @@ func (w *world) forget(earlier []store.Entry) *control.Forgotten {
 	for key, e := range lost {
 		if before, there := was[key]; !there {
 			at, err := w.engine.Commit(w.t.Context(), store.Txn{Deletes: []string{key}})
-			must(w.t, err)
-			must(w.t, second(w.source.WaitRevision(w.t.Context(), at)))
+			must.Do(w.t, err)
+			must.Do(w.t, second(w.source.WaitRevision(w.t.Context(), at)))
 		} else if !bytes.Equal(before.Value, e.Value) {
 			w.write(before)
 		}
@@ -74,7 +75,7 @@ func handIn(f *control.Forgotten) *iapmeshv1.HandInRequest {
 func (w *world) lost() map[string]string {
 	w.t.Helper()
 	lost, err := w.LostCommits(w.t.Context())
-	must(w.t, err)
+	must.Do(w.t, err)
 	out := map[string]string{}
 	for _, d := range lost.GetDenials() {
 		rollout := d.Problem
@@ -97,12 +98,12 @@ func TestForgottenDenialsComeBackAndGrantsDoNot(t *testing.T) {
 		"eu-west"), w.joined(w.boot, "old", "eu-west")
 	proxy, idle := w.joined(w.boot, "px",
 		"eu-west"), w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "idle" })
-	must(t, errOf(w.Provision.SuspendKey(ctx, "admin/ana", idle.ID(), "")))
+	must.Do(t, errOf(w.Provision.SuspendKey(ctx, "admin/ana", idle.ID(), "")))
 	bob, err := w.Provision.IssueAdmin(txn.WithCaller(ctx, "admin/ana"), adminRequest(t, "bob"))
-	must(t, err)
+	must.Do(t, err)
 	revoke := func(target iapmeshv1.RevokeTarget, value string, block bool) {
 		t.Helper()
-		must(t, errOf(w.Provision.Revoke(ctx, "admin/ana",
+		must.Do(t, errOf(w.Provision.Revoke(ctx, "admin/ana",
 			&iapmeshv1.RevokeRequest{Target: target, Value: value, Block: block})))
 	}
 	const onUser, onSession = iapmeshv1.RevokeTarget_REVOKE_TARGET_USER,
@@ -115,19 +116,19 @@ func TestForgottenDenialsComeBackAndGrantsDoNot(t *testing.T) {
 	revoke(onUser, "dev/lent", false)
 	session := strings.Repeat("ab", 16)
 	revoke(onSession, session, false)
-	must(t, fourth(w.Provision.RevokeKey(ctx, "admin/ana", &iapmeshv1.RevokeKeyRequest{Key: stolen.ID()})))
-	must(t, errOf(w.Provision.SuspendKey(ctx, "admin/ana", doubtful.ID(), "")))
-	must(t, errOf(w.Provision.ResumeKey(ctx, "admin/ana", idle.ID())))
+	must.Do(t, fourth(w.Provision.RevokeKey(ctx, "admin/ana", &iapmeshv1.RevokeKeyRequest{Key: stolen.ID()})))
+	must.Do(t, errOf(w.Provision.SuspendKey(ctx, "admin/ana", doubtful.ID(), "")))
+	must.Do(t, errOf(w.Provision.ResumeKey(ctx, "admin/ana", idle.ID())))
 	revoke(onNode, thief.id(), false)
-	must(t, second(w.Provision.QuarantineNode(txn.WithCaller(ctx, "admin/ana"),
+	must.Do(t, second(w.Provision.QuarantineNode(txn.WithCaller(ctx, "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: odd.id(), Reason: "odd"})))
-	must(t, second(w.Provision.RemoveNode(txn.WithCaller(ctx, "admin/ana"),
+	must.Do(t, second(w.Provision.RemoveNode(txn.WithCaller(ctx, "admin/ana"),
 		&iapmeshv1.RemoveNodeRequest{Node: old.id(), Reason: "scrapped"})))
-	must(t, second(w.Provision.RevokeAdmin(txn.WithCaller(ctx, "admin/ana"),
+	must.Do(t, second(w.Provision.RevokeAdmin(txn.WithCaller(ctx, "admin/ana"),
 		&iapmeshv1.RevokeAdminRequest{Admin: "bob", Reason: "left"})))
-	must(t, second(w.Provision.IssueAdmin(txn.WithCaller(ctx, "admin/ana"), adminRequest(t, "carol"))))
+	must.Do(t, second(w.Provision.IssueAdmin(txn.WithCaller(ctx, "admin/ana"), adminRequest(t, "carol"))))
 	w.joined(w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "fresh" }), "late", "eu-west")
-	must(t, second(w.Apply(ctx, "admin/ana", apply(t, restoredYAML))))
+	must.Do(t, second(w.Apply(ctx, "admin/ana", apply(t, restoredYAML))))
 	forgotten := w.forget(earlier)
 	if k := w.view().Keyring; k.Blocked("dev/eve") != nil || !k.Nodes[thief.id()].Trusted() {
 		t.Fatal("the mesh has not forgotten")
@@ -138,7 +139,7 @@ func TestForgottenDenialsComeBackAndGrantsDoNot(t *testing.T) {
 	if w.view().Keyring.Blocked("dev/eve") != nil {
 		t.Fatal("a proxy has blocked a user")
 	}
-	must(t, second(w.HandIn(ctx, w.firstNode.id(), handIn(forgotten))))
+	must.Do(t, second(w.HandIn(ctx, w.firstNode.id(), handIn(forgotten))))
 	k := w.view().Keyring
 	got := map[string]any{
 		"eve": k.Blocked("dev/eve") != nil, "before": k.Blocked("dev/before") != nil,
@@ -168,7 +169,7 @@ func TestForgottenDenialsComeBackAndGrantsDoNot(t *testing.T) {
 	}
 
 	at := w.written(state.RevocationPath(keyring.RevokeSubject, "dev/eve"))
-	must(t, second(w.HandIn(ctx, w.firstNode.id(), handIn(forgotten))))
+	must.Do(t, second(w.HandIn(ctx, w.firstNode.id(), handIn(forgotten))))
 	if again := w.written(state.RevocationPath(keyring.RevokeSubject, "dev/eve")); again != at ||
 		len(w.lost()) != 8 {
 		t.Errorf("told again: eve is blocked at %v, was at %v; %d denials are listed", again, at,
@@ -176,12 +177,12 @@ func TestForgottenDenialsComeBackAndGrantsDoNot(t *testing.T) {
 	}
 
 	status, err := w.Status(ctx)
-	must(t, err)
+	must.Do(t, err)
 	if len(status.Warnings) != 2 || !strings.Contains(status.Warnings[0].Text, "control nodes forgot commits") ||
 		!strings.Contains(status.Warnings[1].Text, "node odd in eu-west is quarantined") {
 		t.Errorf("status: %v", status.Warnings)
 	}
-	must(t, second(w.SettleLostCommits(txn.WithCaller(ctx, "admin/ana"), &iapmeshv1.SettleLostCommitsRequest{})))
+	must.Do(t, second(w.SettleLostCommits(txn.WithCaller(ctx, "admin/ana"), &iapmeshv1.SettleLostCommitsRequest{})))
 	if len(w.lost()) != 0 {
 		t.Error("the list has not ended")
 	}
@@ -203,7 +204,7 @@ func TestForgottenDenialsLeaveTheMeshItsLastAdministratorAndItsQuorum(t *testing
 			{Kind: keyring.DenySubject, Value: "no provider", At: w.clock.now()}, {Kind: "nonsense",
 				Value: "x"}, {Kind: keyring.DenySubject, Value: "dev/eve", Block: true, At: w.clock.now()},
 		})})
-	must(t, err)
+	must.Do(t, err)
 	k := w.view().Keyring
 	if k.Admins[keyring.AdminID(public(w.admin))].Check(w.clock.now()) != nil ||
 		!k.Nodes[w.firstNode.id()].Trusted() || k.Blocked("dev/eve") == nil {

@@ -7,6 +7,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/restore"
 	"github.com/iapmesh/iapmesh/node/control/txn"
@@ -24,24 +25,24 @@ func TestNothingIsLetInBehindTheListOfARestoration(t *testing.T) {
 		Key: used.ID(), RotateEvery: durationpb.New(keyring.MinRotateEvery), RotateGrace: durationpb.New(0),
 		Rotator: w.firstNode.id(),
 	})
-	must(t, err)
+	must.Do(t, err)
 	_, _, err = w.Provision.SuspendKey(t.Context(), "admin/ana", suspended.ID(), "odd")
-	must(t, err)
+	must.Do(t, err)
 	_, err = w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "px", Reason: "odd"})
-	must(t, err)
+	must.Do(t, err)
 	saved := w.saved()
 	late := w.issue(nil)
 	_, _, err = w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: "dev/eve", Block: true})
-	must(t, err)
+	must.Do(t, err)
 	_, _, err = w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
-	must(t, err)
+	must.Do(t, err)
 	fresh := w.issue(nil) // is the word of an administrator of now
 
 	w.clock.advance(keyring.MinRotateEvery)
 	next, err := keyring.GenerateKey(w.pin, nil)
-	must(t, err)
+	must.Do(t, err)
 	_, err = w.Provision.ProposeSuccessor(t.Context(), w.firstNode.id(),
 		&iapmeshv1.ProposeSuccessorRequest{KeyId: used.ID(), SuccessorPublicKey: next.PublicKey()})
 	wantKind(t, "a rotator makes a key", err, fault.Conflict, "an administrator must check it")
@@ -107,12 +108,12 @@ func TestNothingIsLetInBehindTheListOfARestoration(t *testing.T) {
 
 	// What refuses more goes on, and the list alone gives back.
 	_, _, err = w.Provision.SuspendKey(t.Context(), "admin/ana", fresh.ID(), "odd")
-	must(t, err)
+	must.Do(t, err)
 	_, _, err = w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: px.id()})
-	must(t, err)
+	must.Do(t, err)
 	_, _, _, err = w.Provision.RevokeKey(t.Context(), "admin/ana", revokeKey(late.ID()))
-	must(t, err)
+	must.Do(t, err)
 	if string(digest) != string(restore.Status(w.view()).ListDigest) {
 		t.Error("acts on what is not on the list changed it")
 	}
@@ -135,6 +136,6 @@ func TestNothingIsLetInBehindTheListOfARestoration(t *testing.T) {
 func newSecret(t *testing.T, w *world) keyring.ProvisioningSecret {
 	t.Helper()
 	secret, err := keyring.GenerateKey(w.pin, nil)
-	must(t, err)
+	must.Do(t, err)
 	return secret
 }

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -71,7 +72,7 @@ func TestOneProcessSpeaksForANode(t *testing.T) {
 	node := w.joined(w.boot, "px", "eu-west")
 	first := w.process(node)
 	first.says()
-	must(t, first.heard())
+	must.Do(t, first.heard())
 
 	second := w.process(node)
 	second.says()
@@ -86,22 +87,22 @@ func TestOneProcessSpeaksForANode(t *testing.T) {
 			}
 		default:
 			first.says()
-			must(t, first.heard())
+			must.Do(t, first.heard())
 		}
 	}
 	wantKind(t, "a second process", err, fault.Conflict,
 		"another process runs as this node, at 192.0.2.7 since ")
 
 	first.kill() // a normal restart: nobody waits
-	must(t, first.heard())
+	must.Do(t, first.heard())
 	next := w.process(node)
 	next.says()
-	must(t, next.heard())
+	must.Do(t, next.heard())
 
 	// A power cut: the stream stays open, and is silent. Whoever comes then has to wait a little.
 	after := w.process(node)
 	after.says()
-	must(t, after.heard())
+	must.Do(t, after.heard())
 	next.says()
 	wantKind(t, "the first, which was only slow", next.heard(), fault.Conflict,
 		"another process runs as this node")
@@ -117,9 +118,9 @@ func TestANewLeaderHearsTheProcessThatWasStartedFirst(t *testing.T) {
 	copied, original, later := w.process(node), w.process(node), w.process(node)
 	copied.started, original.started, later.started = started.Add(time.Hour), started, started.Add(-time.Hour)
 	copied.says()
-	must(t, copied.heard())
+	must.Do(t, copied.heard())
 	original.says()
-	must(t, original.heard())
+	must.Do(t, original.heard())
 	copied.says()
 	wantKind(t, "the copy", copied.heard(), fault.Conflict, "another process runs as this node")
 
@@ -134,7 +135,7 @@ func TestANewLeaderHearsTheProcessThatWasStartedFirst(t *testing.T) {
 			return
 		default:
 			original.says()
-			must(t, original.heard())
+			must.Do(t, original.heard())
 		}
 	}
 }

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control"
@@ -21,7 +22,7 @@ func TestNoMeshIsTooLargeToRevokeIn(t *testing.T) {
 	// The leader cannot bring so large a mesh's recipient groups in step: it need not try all the while.
 	w.configure(func(c *control.Config) { c.Tick = time.Hour })
 	sealing, err := seal.GenerateSealingKey()
-	must(t, err)
+	must.Do(t, err)
 	for first := 0; first < 7500; first += 100 {
 		var puts []store.Entry
 		for i := first; i < first+100; i++ {
@@ -34,14 +35,14 @@ func TestNoMeshIsTooLargeToRevokeIn(t *testing.T) {
 			puts = append(puts, state.PutNode(n))
 		}
 		_, err := w.engine.Store.Commit(t.Context(), store.Txn{Puts: puts})
-		must(t, err)
+		must.Do(t, err)
 	}
 	w.start()
 	secret := w.issue(nil)
-	must(t, fourth(w.Provision.RevokeKey(t.Context(), "admin/ana", &iapmeshv1.RevokeKeyRequest{Key: secret.ID()})))
+	must.Do(t, fourth(w.Provision.RevokeKey(t.Context(), "admin/ana", &iapmeshv1.RevokeKeyRequest{Key: secret.ID()})))
 	_, _, err = w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: "dev/eve", Block: true})
-	must(t, err)
+	must.Do(t, err)
 	if w.key(secret.ID()).State != keyring.KeyRevoked || w.view().Keyring.Blocked("dev/eve") == nil {
 		t.Error("not revoked")
 	}

@@ -15,6 +15,7 @@ import (
 	nodeclock "github.com/iapmesh/iapmesh/internal/clock"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -43,7 +44,7 @@ func (w *world) stored() (all map[string]string) {
 		w.allUpgradedNodesReport()
 		w.settled()
 		entries, _, err := w.engine.List(w.t.Context(), "")
-		must(w.t, err)
+		must.Do(w.t, err)
 		all = map[string]string{}
 		for _, e := range entries {
 			all[e.Key] = e.Revision.String()
@@ -61,16 +62,16 @@ func (w *requestWorld) fillWithDates(name string) (key string) {
 	w.rotate(w.issue(nil).ID())
 	w.boot = w.issue(nil)
 	w.proxyIn("eu-west", name)
-	must(w.t, second(w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, name, false)))
+	must.Do(w.t, second(w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, name, false)))
 	w.write(state.PutLifted(&keyring.Revocation{Kind: keyring.RevokeSubject, Value: "okta/" + name}, "admin/ana",
 		w.WriteTime()))
 	admin, err := keyring.NewAdmin(name, keyring.Owner, public(newKey(w.t)), w.WriteTime())
-	must(w.t, err)
+	must.Do(w.t, err)
 	w.write(state.PutAdmin(&admin))
-	must(w.t, w.answer("bob", w.asks("root", time.Hour), iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_APPROVED))
-	must(w.t, third(w.Secrets.RotateAuthority(ctx, "admin/ana", false)))
-	must(w.t, second(w.Secrets.RotateGossipKey(ctx, "admin/ana", false)))
-	must(w.t, second(w.Secrets.RotateRecipientGroup(ctx, "admin/ana", keyring.GroupProxies)))
+	must.Do(w.t, w.answer("bob", w.asks("root", time.Hour), iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_APPROVED))
+	must.Do(w.t, third(w.Secrets.RotateAuthority(ctx, "admin/ana", false)))
+	must.Do(w.t, second(w.Secrets.RotateGossipKey(ctx, "admin/ana", false)))
+	must.Do(w.t, second(w.Secrets.RotateRecipientGroup(ctx, "admin/ana", keyring.GroupProxies)))
 	return key
 }
 
@@ -164,7 +165,7 @@ func TestARevocationByAClockThatIsBehindLasts(t *testing.T) {
 	w := start(t)
 	w.jump(0)
 	w.jump(-45 * oneDay)
-	must(t, second(w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, "stolen", false)))
+	must.Do(t, second(w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, "stolen", false)))
 	w.jump(45 * oneDay)
 	if r := w.view().Keyring.Revocations[keyring.RevokeSession]["stolen"]; r == nil ||
 		r.ExpiresAt.Sub(w.clock.now()) < keyring.MaxSession {

@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -21,8 +22,8 @@ import (
 func (w *world) successor(key string, grace time.Duration) keyring.ProvisioningSecret {
 	w.t.Helper()
 	next, err := keyring.GenerateKey(w.pin, nil)
-	must(w.t, err)
-	must(w.t, fourth(w.Provision.RotateKey(w.t.Context(), "admin/ana",
+	must.Do(w.t, err)
+	must.Do(w.t, fourth(w.Provision.RotateKey(w.t.Context(), "admin/ana",
 		&iapmeshv1.RotateKeyRequest{Key: key, SuccessorPublicKey: next.PublicKey(), Grace: durationpb.New(grace)})))
 	return next
 }
@@ -33,7 +34,7 @@ func (w *world) longerChain() (retiring, active, pending keyring.ProvisioningSec
 	retiring, active = w.successor("edge", 0), w.successor("edge", time.Hour)
 	w.ask("edge")
 	pending, err := w.propose(w.firstNode, active.ID())
-	must(w.t, err)
+	must.Do(w.t, err)
 	return retiring, active, pending
 }
 
@@ -60,7 +61,7 @@ func TestRevokeByNameCoversRotationChain(t *testing.T) {
 	w := start(t)
 	retired := w.scheduled("edge")
 	early := w.joined(retired, "early", "eu-west")
-	must(t, w.rebind(early, w.issue(nil).ID()))
+	must.Do(t, w.rebind(early, w.issue(nil).ID()))
 	retiring, active, pending := w.longerChain()
 	gone := w.joined(retiring, "gone", "eu-west")
 	w.leaves(gone)
@@ -136,25 +137,25 @@ func TestSuspendByNameAndUndo(t *testing.T) {
 	retired := w.scheduled("edge")
 	retiring, active, pending := w.longerChain()
 
-	must(t, third(w.Provision.SuspendKey(t.Context(), "admin/ana", active.ID(), "")))
+	must.Do(t, third(w.Provision.SuspendKey(t.Context(), "admin/ana", active.ID(), "")))
 	w.wantKeys(keyring.KeyRetiring, retiring)
-	must(t, third(w.Provision.SuspendKey(t.Context(), "admin/ana", "edge", "")))
+	must.Do(t, third(w.Provision.SuspendKey(t.Context(), "admin/ana", "edge", "")))
 	w.wantKeys(keyring.KeySuspended, retiring, active, pending)
 	_, err := w.Provision.Join(t.Context(), newJoiner(t, retiring, "thief", "eu-west").attempt())
 	wantKind(t, "join with the predecessor", err, fault.Denied, "suspended")
-	must(t, second(w.view().Keyring.FindKey("edge")))
+	must.Do(t, second(w.view().Keyring.FindKey("edge")))
 
-	must(t, third(w.Provision.ResumeKey(t.Context(), "admin/ana", "edge")))
+	must.Do(t, third(w.Provision.ResumeKey(t.Context(), "admin/ana", "edge")))
 	w.wantKeys(keyring.KeyRetired, retired)
 	w.wantKeys(keyring.KeyRetiring, retiring)
 	w.wantKeys(keyring.KeyActive, active)
 	w.wantKeys(keyring.KeyPending, pending)
 
 	// The grace period runs on, and a revocation stays.
-	must(t, third(w.Provision.SuspendKey(t.Context(), "admin/ana", "edge", "")))
+	must.Do(t, third(w.Provision.SuspendKey(t.Context(), "admin/ana", "edge", "")))
 	w.revokeKey(pending.ID(), iapmeshv1.Cascade_CASCADE_KEEP)
 	w.pass(2 * time.Hour)
-	must(t, third(w.Provision.ResumeKey(t.Context(), "admin/ana", "edge")))
+	must.Do(t, third(w.Provision.ResumeKey(t.Context(), "admin/ana", "edge")))
 	w.wantKeys(keyring.KeyRetired, retiring)
 	w.wantKeys(keyring.KeyRevoked, pending)
 }
@@ -171,7 +172,7 @@ func TestRevokeByNameWithChainLongerThanCommit(t *testing.T) {
 		keys = append(keys, w.successor("edge", time.Hour))
 	}
 
-	must(t, third(w.Provision.SuspendKey(t.Context(), "admin/ana", "edge", "")))
+	must.Do(t, third(w.Provision.SuspendKey(t.Context(), "admin/ana", "edge", "")))
 	w.wantKeys(keyring.KeySuspended, keys...)
 	w.revokeKey("edge", iapmeshv1.Cascade_CASCADE_KILL)
 	w.wantKeys(keyring.KeyRevoked, keys...)

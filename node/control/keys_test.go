@@ -10,6 +10,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/provision"
@@ -29,11 +30,11 @@ func TestAKeyIsIssuedOnceAndRotated(t *testing.T) {
 
 	old := w.joined(secret, "web-1", "eu-west")
 	next, err := keyring.GenerateKey(w.pin, nil)
-	must(t, err)
+	must.Do(t, err)
 	w.clock.advance(time.Second)
 	before, after, _, err := w.Provision.RotateKey(t.Context(), "admin/ana", &iapmeshv1.RotateKeyRequest{Key: "fleet",
 		SuccessorPublicKey: next.PublicKey(), Grace: durationpb.New(time.Hour)})
-	must(t, err)
+	must.Do(t, err)
 	if before.State != keyring.KeyRetiring || before.Successor != next.ID() ||
 		after.Predecessor != secret.ID() || after.Name != "fleet" {
 		t.Errorf("rotated %+v to %+v", before, after)
@@ -72,26 +73,26 @@ func TestANameMeansOneKey(t *testing.T) {
 	first := w.issue(named)
 	wantKind(t, "beside an active one", again(), fault.Conflict,
 		"key "+first.ID()+` has the name "fleet", and is active: rotate or revoke that one`)
-	must(t, errOf(w.Provision.SuspendKey(t.Context(), "admin/ana", "fleet", "")))
+	must.Do(t, errOf(w.Provision.SuspendKey(t.Context(), "admin/ana", "fleet", "")))
 	wantKind(t, "beside a suspended one", again(), fault.Conflict,
 		first.ID()+` has the name "fleet", and is suspended`)
-	must(t, errOf(w.Provision.ResumeKey(t.Context(), "admin/ana", "fleet")))
+	must.Do(t, errOf(w.Provision.ResumeKey(t.Context(), "admin/ana", "fleet")))
 
 	next, err := keyring.GenerateKey(w.pin, nil)
-	must(t, err)
+	must.Do(t, err)
 	_, after, _, err := w.Provision.RotateKey(t.Context(), "admin/ana", &iapmeshv1.RotateKeyRequest{Key: "fleet",
 		SuccessorPublicKey: next.PublicKey(), Grace: durationpb.New(time.Hour)})
-	must(t, err)
+	must.Do(t, err)
 	if after.Name != "fleet" {
 		t.Errorf("the successor is called %s", after.Name)
 	}
 	wantKind(t, "beside a rotated one", again(), fault.Conflict,
 		next.ID()+` has the name "fleet", and is active`)
-	must(t, fourth(w.Provision.RevokeKey(t.Context(), "admin/ana",
+	must.Do(t, fourth(w.Provision.RevokeKey(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: next.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KEEP})))
-	must(t, again()) // its time is over in 24 hours, and with it its claim to the name
+	must.Do(t, again()) // its time is over in 24 hours, and with it its claim to the name
 	w.clock.advance(keyring.DefaultKeyTTL + 2*keyring.Skew)
-	must(t, again())
+	must.Do(t, again())
 }
 
 func TestRevokingAKeyTakesWhatItsCascadeSays(t *testing.T) {
@@ -107,19 +108,19 @@ func TestRevokingAKeyTakesWhatItsCascadeSays(t *testing.T) {
 			w := start(t)
 			secret := w.issue(nil)
 			bystander, j := w.joined(w.boot, "bystander", "eu-west"), w.joined(secret, "web-1", "eu-west")
-			must(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "okta", []byte("s3cret"))))
+			must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "okta", []byte("s3cret"))))
 			assertion := w.view().Keyring.ActiveAssertionKey("eu-west", "")
 			before, held := w.view().Revision, *w.view().Keyring.Groups[keyring.GroupProxies]
 
 			_, blast, err := w.Provision.PreviewKeyRevocation(t.Context(), "admin/ana",
 				&iapmeshv1.RevokeKeyRequest{Key: secret.ID(), Cascade: cascade})
-			must(t, err)
+			must.Do(t, err)
 			if w.view().Revision != before || len(w.auditLog.with(audit.KindRevocation, "action", "key.revoke")) != 0 {
 				t.Error("a dry run wrote something")
 			}
 			_, affected, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana",
 				&iapmeshv1.RevokeKeyRequest{Key: secret.ID(), Cascade: cascade, Reason: "leaked"})
-			must(t, err)
+			must.Do(t, err)
 			if len(blast.Nodes) != len(affected) || (len(affected) == 1) != (want != keyring.NodeActive) {
 				t.Errorf("the dry run said %d nodes, it was %d", len(blast.Nodes), len(affected))
 			}
@@ -148,7 +149,7 @@ func TestRevokingAKeyTakesWhatItsCascadeSays(t *testing.T) {
 			}
 			// What it could open before opens nothing that is there now.
 			key, err := seal.OpenRecipientGroup(held, j.id(), j.sealing)
-			must(t, err)
+			must.Do(t, err)
 			for name, s := range w.view().Keyring.Secrets {
 				if _, err := seal.OpenSecret(key, *s); err == nil {
 					t.Errorf("the old key opens %s", name)
@@ -185,7 +186,7 @@ func TestALargeCascade(t *testing.T) {
 	const nodes = 45
 	for i := range nodes {
 		j := newJoiner(t, secret, fmt.Sprintf("web-%d", i), "eu-west")
-		must(t, second(w.Provision.Join(t.Context(), j.attempt())))
+		must.Do(t, second(w.Provision.Join(t.Context(), j.attempt())))
 	}
 	if rotating, _, err := w.Secrets.RotateSigningKeys(t.Context(), "admin/ana",
 		&iapmeshv1.RotateSigningKeysRequest{Kind: iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SESSION}); err != nil ||
@@ -194,7 +195,7 @@ func TestALargeCascade(t *testing.T) {
 	}
 	_, affected, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: secret.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KILL})
-	must(t, err)
+	must.Do(t, err)
 	if len(affected) != nodes {
 		t.Errorf("%d nodes, want %d", len(affected), nodes)
 	}
@@ -254,7 +255,7 @@ func TestControlNodesBecomeMembersOfAll(t *testing.T) {
 		w.eventually("membership in "+group, func() bool { return w.opens(j, group) })
 	}
 	// A recipient group whose last proxy has gone is kept by the control nodes alone.
-	must(t, second(w.Provision.Leave(t.Context(), proxy.id())))
+	must.Do(t, second(w.Provision.Leave(t.Context(), proxy.id())))
 	w.outlastDeparture(proxy)
 	slot := keyring.AssertionGroup("us-east", "")
 	w.eventually("the slot without its proxy",
@@ -280,21 +281,21 @@ func TestSecrets(t *testing.T) {
 		wantKind(t, what, err, fault.Invalid, tc.says)
 	}
 	// Beside the leader's own of that name.
-	must(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "handoff", []byte("mine"))))
+	must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "handoff", []byte("mine"))))
 	proxy := w.joined(w.boot, "web-1", "eu-west")
 	member := seal.Member{Node: proxy.id(), Key: proxy.sealing}
 	own, err := member.Open(w.view().Keyring, keyring.GroupProxies, keyring.SecretHandoff)
-	must(t, err)
+	must.Do(t, err)
 	if got, err := member.Open(w.view().Keyring, keyring.GroupProxies,
 		keyring.UserSecret("handoff")); err != nil || string(got) != "mine" || len(own) != 32 {
 		t.Errorf("%q, %v; the leader's %d bytes", got, err, len(own))
 	}
-	must(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "handoff", []byte("later"))))
+	must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "handoff", []byte("later"))))
 	if got, err := member.Open(w.view().Keyring, keyring.GroupProxies,
 		keyring.UserSecret("handoff")); err != nil || string(got) != "later" {
 		t.Errorf("%q, %v", got, err)
 	}
-	must(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
+	must.Do(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "web-1"})))
 	w.eventually("new version", func() bool { return !w.opens(proxy, keyring.GroupProxies) })
 	if fresh, err := (seal.Member{Node: w.firstNode.id(), Key: w.firstNode.sealing}).Open(w.view().Keyring,
@@ -323,8 +324,8 @@ func TestASessionKeySignsOnceAllLiveNodesHaveIt(t *testing.T) {
 		&iapmeshv1.AnnounceSigningKeyRequest{PublicKey: public(next), Proof: sign(next, slow.id())})
 	wantKind(t, "a proof for another node", err, fault.Denied, "proof")
 	wantKind(t, "an unknown node", announce("n-nobody", next), fault.NotFound, "n-nobody")
-	must(t, announce(j.id(), next))
-	must(t, announce(j.id(), next)) // again: the answer was lost
+	must.Do(t, announce(j.id(), next))
+	must.Do(t, announce(j.id(), next)) // again: the answer was lost
 	wantKind(t, "another one meanwhile", announce(j.id(), newKey(t)), fault.Conflict, "announced already")
 	kid := keyring.SigningKID(keyring.SigningSession, public(next))
 	k := w.view().Keyring.SigningKeys[kid]
@@ -374,7 +375,7 @@ func TestAKeyOutlivesItsHoldersIgnorance(t *testing.T) {
 		next := newKey(t)
 		_, err := w.Secrets.AnnounceSigningKey(t.Context(), j.id(),
 			&iapmeshv1.AnnounceSigningKeyRequest{PublicKey: public(next), Proof: sign(next, j.id())})
-		must(t, err)
+		must.Do(t, err)
 	}
 	w.allNodesReport() // both are announced everywhere, and one node is cut off just then
 	is := func(j *joiner) keyring.SigningState { return w.view().Keyring.SigningKeys[old[j]].State }

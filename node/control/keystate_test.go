@@ -10,6 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -29,7 +30,7 @@ func TestASuspendedKeyAdmitsNobodyUntilItIsResumed(t *testing.T) {
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "fleet" })
 	before := w.joined(secret, "before", "eu-west")
 	k, at, err := w.Provision.SuspendKey(t.Context(), "admin/ana", "fleet", "under investigation")
-	must(t, err)
+	must.Do(t, err)
 	if k.State != keyring.KeySuspended || at.IsZero() || w.key(secret.ID()).Reason != "under investigation" {
 		t.Errorf("%+v at %v", k, at)
 	}
@@ -41,17 +42,17 @@ func TestASuspendedKeyAdmitsNobodyUntilItIsResumed(t *testing.T) {
 	_, _, err = w.Provision.SuspendKey(t.Context(), "admin/ana", secret.ID(), "")
 	wantKind(t, "again", err, fault.Conflict, "it is suspended")
 	k, _, err = w.Provision.ResumeKey(t.Context(), "admin/ben", secret.ID())
-	must(t, err)
+	must.Do(t, err)
 	if k.State != keyring.KeyActive || k.Reason != "" {
 		t.Errorf("resumed: %+v", k)
 	}
 	w.joined(secret, "after", "eu-west")
 
 	// Its time runs on while it is suspended.
-	must(t, third(w.Provision.SuspendKey(t.Context(), "admin/ana", "fleet", "")))
+	must.Do(t, third(w.Provision.SuspendKey(t.Context(), "admin/ana", "fleet", "")))
 	w.clock.advance(48 * time.Hour)
 	k, _, err = w.Provision.ResumeKey(t.Context(), "admin/ana", "fleet")
-	must(t, err)
+	must.Do(t, err)
 	if k.State != keyring.KeyExpired {
 		t.Errorf("resumed after its time: %s", k.State)
 	}
@@ -77,7 +78,7 @@ func TestAKeyThatGrantsControlTakesTwoAdministrators(t *testing.T) {
 	if s := w.key(early.ID()).State; s != keyring.KeyActive {
 		t.Errorf("without the setting: %s", s)
 	}
-	must(t, second(w.Apply(t.Context(), "admin/ana", apply(t, fourEyes))))
+	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, fourEyes))))
 	if s := w.key(w.issue(nil).ID()).State; s != keyring.KeyActive {
 		t.Errorf("a key for proxies: %s", s)
 	}
@@ -90,7 +91,7 @@ func TestAKeyThatGrantsControlTakesTwoAdministrators(t *testing.T) {
 	_, _, _, err = w.Provision.ApproveKey(t.Context(), "admin/ana", secret.ID())
 	wantKind(t, "by who asked for it", err, fault.Denied, "another administrator must")
 	approved, predecessor, _, err := w.Provision.ApproveKey(t.Context(), "admin/ben", secret.ID())
-	must(t, err)
+	must.Do(t, err)
 	if approved.State != keyring.KeyActive || approved.ApprovedBy != "admin/ben" ||
 		approved.ApprovedAt.IsZero() || predecessor != nil {
 		t.Errorf("approved: %+v, %+v", approved, predecessor)
@@ -105,7 +106,7 @@ func TestAKeyThatGrantsControlTakesTwoAdministrators(t *testing.T) {
 
 	// What was asked for under the setting needs it also when the setting is gone.
 	waiting := w.issue(grantsControl)
-	must(t, second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Settings", Name: "mesh"})))
+	must.Do(t, second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Settings", Name: "mesh"})))
 	if s := w.key(w.issue(grantsControl).ID()).State; s != keyring.KeyActive {
 		t.Errorf("after the setting: %s", s)
 	}
@@ -121,16 +122,16 @@ func TestASuccessorThatAwaitsApprovalTakesNothingOver(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { grantsControl(r); r.Name = "controls" })
-	must(t, second(w.Apply(t.Context(), "admin/ana", apply(t, fourEyes))))
+	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, fourEyes))))
 	next, err := keyring.GenerateKey(w.pin, nil)
-	must(t, err)
+	must.Do(t, err)
 	rotate := func(by string, pub ed25519.PublicKey) (*keyring.Key, *keyring.Key, error) {
 		before, after, _, err := w.Provision.RotateKey(t.Context(), by,
 			&iapmeshv1.RotateKeyRequest{Key: "controls", SuccessorPublicKey: pub, Grace: durationpb.New(time.Hour)})
 		return before, after, err
 	}
 	before, after, err := rotate("admin/ana", next.PublicKey())
-	must(t, err)
+	must.Do(t, err)
 	if before.State != keyring.KeyActive || before.Successor != "" || !after.AwaitsApproval() ||
 		after.Predecessor != secret.ID() {
 		t.Errorf("%+v, then %+v", before, after)
@@ -145,7 +146,7 @@ func TestASuccessorThatAwaitsApprovalTakesNothingOver(t *testing.T) {
 
 	w.clock.advance(2 * time.Hour)
 	approved, old, _, err := w.Provision.ApproveKey(t.Context(), "admin/ben", "controls")
-	must(t, err)
+	must.Do(t, err)
 	if approved.ID != next.ID() || approved.State != keyring.KeyActive || old.State != keyring.KeyRetiring ||
 		old.GraceUntil != approved.ApprovedAt.Add(time.Hour) {
 		t.Errorf("%+v after %+v", approved, old)
@@ -159,11 +160,11 @@ func TestASuccessorThatAwaitsApprovalTakesNothingOver(t *testing.T) {
 	// turn.
 	last := newKey(t)
 	_, _, err = rotate("admin/ben", public(last))
-	must(t, err)
-	must(t, fourth(w.Provision.RevokeKey(t.Context(), "admin/ana", &iapmeshv1.RevokeKeyRequest{Key: next.ID()})))
+	must.Do(t, err)
+	must.Do(t, fourth(w.Provision.RevokeKey(t.Context(), "admin/ana", &iapmeshv1.RevokeKeyRequest{Key: next.ID()})))
 	_, _, _, err = w.Provision.ApproveKey(t.Context(), "admin/ana", keyring.KeyID(public(last)))
 	wantKind(t, "approve", err, fault.Conflict, "is revoked now")
-	must(t, fourth(w.Provision.RevokeKey(t.Context(), "admin/ana",
+	must.Do(t, fourth(w.Provision.RevokeKey(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: keyring.KeyID(public(last))})))
 }
 
@@ -177,7 +178,7 @@ func TestWithoutAConfigurationNoKeyGrantsControl(t *testing.T) {
 	m := &iapmeshv1.Manifest{Entries: []*iapmeshv1.ManifestEntry{{Kind: "Settings", Name: "mesh",
 		Hash: make([]byte, 32)}}}
 	at, err := w.engine.Commit(t.Context(), store.Txn{Puts: []store.Entry{state.PutManifest(m)}})
-	must(t, err)
+	must.Do(t, err)
 	w.eventually("the manifest", func() bool { return !w.view().Revision.Before(at) })
 	req := &iapmeshv1.IssueKeyRequest{PublicKey: public(newKey(t)), Name: "controls"}
 	grantsControl(req)

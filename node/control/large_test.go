@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -37,13 +38,13 @@ func TestARuleWithTenThousandAddresses(t *testing.T) {
 	w.wantOutdated("while a node is of 0.2", err, "feature long-lists", "founder")
 
 	w.runs(w.firstNode, feature.All().Names())
-	must(t, second(w.Apply(t.Context(), "admin/ana", req)))
+	must.Do(t, second(w.Apply(t.Context(), "admin/ana", req)))
 	w.wantInUse("long-lists")
 	d := w.view().Config.Policy.Decide(&policy.Request{Route: "r", Method: "GET", Host: "r.example.com", Path: "/",
 		Principal: identity.Identity{Subject: "okta/1", Email: "first.last9999@subsidiary.example.com"},
 		SourceIP:  netip.MustParseAddr("192.0.2.1"), Region: "eu-west", Now: w.clock.now()})
 	got, err := w.Resources(t.Context(), "Route", "r")
-	must(t, err)
+	must.Do(t, err)
 	if !d.Allow || !bytes.Equal(got.Resources[0].Spec, req.Resources[0].Spec) {
 		t.Errorf("the last user gets %+v; the route has %d bytes", d, len(got.Resources[0].Spec))
 	}
@@ -75,12 +76,12 @@ func withRoutes(t testing.TB, resources int) (changeOne func()) {
 	for i := range resources - strings.Count(provider, "kind:") {
 		yaml.WriteString(numberedRoute(i, i%200))
 	}
-	must(t, second(w.Apply(t.Context(), "admin/ana", apply(t, yaml.String()))))
+	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, yaml.String()))))
 	team := 0
 	return func() {
 		team++
 		applied, err := w.Apply(t.Context(), "admin/ana", apply(t, numberedRoute(0, team)))
-		must(t, err)
+		must.Do(t, err)
 		if w.view().Config.Digest != applied.Digest || applied.Changes[0].Action != "update" {
 			t.Fatal("the change is not in force")
 		}
@@ -110,7 +111,7 @@ func BenchmarkApplyOneOf5000(b *testing.B) {
 func loopWithCPUTime(b *testing.B, operation func()) {
 	cpuTime := func() time.Duration {
 		var u syscall.Rusage
-		must(b, syscall.Getrusage(syscall.RUSAGE_SELF, &u))
+		must.Do(b, syscall.Getrusage(syscall.RUSAGE_SELF, &u))
 		return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 	}
 	began := cpuTime()
@@ -137,9 +138,9 @@ func TestAChangeBetweenTheStepsOfAnApplyIsKept(t *testing.T) {
 		return false, err
 	})
 	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, zones("mine")))
-	must(t, err)
+	must.Do(t, err)
 	got, err := w.Resources(t.Context(), "Zone", "")
-	must(t, err)
+	must.Do(t, err)
 	if len(got.Resources) != 2 || w.view().Config.Digest != applied.Digest {
 		t.Errorf("the zones: %v", got.Resources)
 	}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -59,10 +60,10 @@ func TestSilentProxiesLeaveByTheRuleOfTheirRotatedKey(t *testing.T) {
 	key, nodes := w.fleet("a", 5)
 	gone := nodes[:2]
 	next, err := keyring.GenerateKey(w.pin, nil)
-	must(t, err)
+	must.Do(t, err)
 	_, _, _, err = w.Provision.RotateKey(t.Context(), "admin/ana",
 		&iapmeshv1.RotateKeyRequest{Key: key.ID(), SuccessorPublicKey: next.PublicKey()})
-	must(t, err)
+	must.Do(t, err)
 	w.eventually("the successor", func() bool { return w.node(gone[0]).BoundKey == next.ID() })
 	w.reportFor(leaveAfter-time.Second, gone...)
 	w.stay("a second before", nodes...)
@@ -133,9 +134,9 @@ func TestAProxyThatLeftByRuleIsUnconfirmedWhileItMayServe(t *testing.T) {
 	w.leaveByRule(gone...)
 
 	at, err := w.revoke(user, "okta/ana", true)
-	must(t, err)
+	must.Do(t, err)
 	w.allNodesReport()
-	must(t, <-w.watch(at, true))
+	must.Do(t, <-w.watch(at, true))
 	want := func(when string, at revision.Revision, names ...string) {
 		t.Helper()
 		if got := w.unconfirmed(at); !slices.Equal(got, names) {
@@ -148,13 +149,13 @@ func TestAProxyThatLeftByRuleIsUnconfirmedWhileItMayServe(t *testing.T) {
 	rejoin := func(name string, signer ed25519.PrivateKey) {
 		j := newJoiner(t, key, name, "a")
 		j.body.FormerNode, j.body.FormerSignature = returns.id(), ed25519.Sign(signer, keyring.RejoinMessage(j.id()))
-		must(t, second(w.Provision.Join(t.Context(), j.attempt())))
+		must.Do(t, second(w.Provision.Join(t.Context(), j.attempt())))
 	}
 	rejoin("other", newKey(t))
 	want("without a proof", at, "a-00", "a-01", "a-02")
 	rejoin("a-01", returns.node)
 	want("one has joined anew", at, "a-00", "a-02")
-	must(t, second(w.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: removed.id()})))
+	must.Do(t, second(w.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: removed.id()})))
 	want("an administrator has removed one", at, "a-00")
 	w.clock.advance(keyring.LeftAfter)
 	want("a week later", at)
@@ -165,7 +166,7 @@ func TestASummaryNamesTwentyNodesAndIsNotSentForEachReport(t *testing.T) {
 	w := start(t)
 	_, nodes := w.fleet("a", 22)
 	at, err := w.revoke(user, "okta/ana", true)
-	must(t, err)
+	must.Do(t, err)
 	if r := w.Rollout(at); len(r.Behind) != 23 || r.MoreBehind != 0 {
 		t.Errorf("without a summary: %d nodes, and %d more", len(r.Behind), r.MoreBehind)
 	}
@@ -185,7 +186,7 @@ func TestASummaryNamesTwentyNodesAndIsNotSentForEachReport(t *testing.T) {
 		w.says(j, at)
 		w.Rollout(at) // leaves the watcher some time
 	}
-	must(t, <-done)
+	must.Do(t, <-done)
 	if most := 1 + int(time.Since(began)/(time.Second/5)); len(sent) > most {
 		t.Errorf("%d more messages, want at most %d", len(sent), most)
 	}
@@ -218,7 +219,7 @@ func TestAProxyThatWillLeaveByRuleCausesNoWarning(t *testing.T) {
 	want := func(when string, nodes ...*joiner) {
 		t.Helper()
 		status, err := w.Status(t.Context())
-		must(t, err)
+		must.Do(t, err)
 		down := slices.DeleteFunc(status.Warnings,
 			func(w *iapmeshv1.Warning) bool { return w.Kind != iapmeshv1.WarningKind_WARNING_KIND_NODE_DOWN })
 		if len(down) != len(nodes) || slices.ContainsFunc(nodes, func(j *joiner) bool {

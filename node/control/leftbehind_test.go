@@ -7,6 +7,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -26,8 +27,8 @@ func TestAQuarantineReachesTheSessionsOfThoseWhoHaveLeft(t *testing.T) {
 			if first != 0 {
 				w.revokeKey(stolen.ID(), first)
 			}
-			must(t, second(w.Provision.Leave(t.Context(), thief.id())))
-			must(t, second(w.Provision.Leave(t.Context(), other.id())))
+			must.Do(t, second(w.Provision.Leave(t.Context(), thief.id())))
+			must.Do(t, second(w.Provision.Leave(t.Context(), other.id())))
 			is := func(j *joiner) keyring.SigningState { return w.view().Keyring.SigningKeys[kidOf(j)].State }
 			if is(thief) != keyring.SigningVerifyOnly {
 				t.Fatalf("the session key of who left is %s", is(thief))
@@ -41,7 +42,7 @@ func TestAQuarantineReachesTheSessionsOfThoseWhoHaveLeft(t *testing.T) {
 			} {
 				_, blast, err := w.Provision.PreviewKeyRevocation(t.Context(), "admin/ana",
 					&iapmeshv1.RevokeKeyRequest{Key: stolen.ID(), Cascade: cascade})
-				must(t, err)
+				must.Do(t, err)
 				if got := blastText(blast); got != want {
 					t.Errorf("the dry run of %s: %s, want %s", cascade, got, want)
 				}
@@ -50,11 +51,11 @@ func TestAQuarantineReachesTheSessionsOfThoseWhoHaveLeft(t *testing.T) {
 				t.Errorf("the dry run changed the session key: it is %s", is(thief))
 			}
 			survey, err := w.Provision.Snapshot()
-			must(t, err)
+			must.Do(t, err)
 			quarantine := &iapmeshv1.RevokeKeyRequest{Key: stolen.ID(), Cascade: iapmeshv1.Cascade_CASCADE_QUARANTINE,
 				Reason: "leaked"}
 			key, affected, at, err := w.Provision.RevokeKey(t.Context(), "admin/ana", quarantine)
-			must(t, err)
+			must.Do(t, err)
 			if is(thief) != keyring.SigningRevoked || is(honest) != keyring.SigningRevoked ||
 				is(other) != keyring.SigningVerifyOnly || w.node(thief).State != keyring.NodeLeft {
 				t.Errorf("thief %s (%s), honest %s, other %s", is(thief), w.node(thief).State, is(honest), is(other))
@@ -81,10 +82,10 @@ func TestAQuarantineReachesMoreSessionKeysThanACommitHolds(t *testing.T) {
 	w := start(t)
 	stolen := w.issue(nil)
 	thief := w.joined(stolen, "thief", "us-east")
-	must(t, second(w.Provision.Leave(t.Context(), thief.id())))
+	must.Do(t, second(w.Provision.Leave(t.Context(), thief.id())))
 	for range store.MaxOps + 30 {
 		public, _, err := ed25519.GenerateKey(nil)
-		must(t, err)
+		must.Do(t, err)
 		k := *w.view().Keyring.SigningKeys[kidOf(thief)]
 		k.KID, k.PublicKey = keyring.SigningKID(keyring.SigningSession, public), public
 		w.write(state.PutSigningKey(&k))
@@ -106,8 +107,8 @@ func TestWhoNeverConfirmedHasSignedNothing(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	never, left := newJoiner(t, w.issue(nil), "never", "us-east"), w.joined(w.boot, "left", "us-east")
-	must(t, second(w.Provision.Join(t.Context(), never.attempt())))
-	must(t, second(w.Provision.Leave(t.Context(), left.id())))
+	must.Do(t, second(w.Provision.Join(t.Context(), never.attempt())))
+	must.Do(t, second(w.Provision.Leave(t.Context(), left.id())))
 	w.clock.advance(keyring.UnconfirmedAfter)
 	w.eventually("departure", func() bool { return w.node(never).State == keyring.NodeLeft })
 	for j, want := range map[*joiner]keyring.SigningState{never: keyring.SigningRevoked,
@@ -140,10 +141,10 @@ func TestRevokingWhatIsRevokedChangesNothing(t *testing.T) {
 		}, state.KeyPath(key.ID())},
 	} {
 		first, err := tc.revoke()
-		must(t, err)
+		must.Do(t, err)
 		records := len(w.auditLog.of(audit.KindRevocation))
-		must(t, second(w.revoke(user, "okta/ana", false))) // something else
-		must(t, second(tc.revoke()))
+		must.Do(t, second(w.revoke(user, "okta/ana", false))) // something else
+		must.Do(t, second(tc.revoke()))
 		if w.written(tc.path) != first {
 			t.Errorf("%s: at %s, written again at %s", what, first, w.written(tc.path))
 		}

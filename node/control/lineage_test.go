@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
@@ -59,10 +60,10 @@ func TestALineageIsTheTreeUnderTheChainOfAKey(t *testing.T) {
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "fleet" })
 	one := w.joined(secret, "web-1", "eu-west")
 	next, err := keyring.GenerateKey(w.pin, nil)
-	must(t, err)
+	must.Do(t, err)
 	_, _, _, err = w.Provision.RotateKey(t.Context(), "admin/ana", &iapmeshv1.RotateKeyRequest{Key: "fleet",
 		SuccessorPublicKey: next.PublicKey(), Grace: durationpb.New(time.Hour)})
-	must(t, err)
+	must.Do(t, err)
 	two, other := w.joined(next, "web-2", "us-east"), w.joined(w.issue(nil), "other", "us-east")
 	names := map[string]string{secret.ID(): "first", next.ID(): "second"}
 	w.awaitBound(one, next.ID())
@@ -78,7 +79,7 @@ second active: 2-3 (1 silent)
 in all: 9-12 (1 silent)`
 	for _, ref := range []string{secret.ID(), next.ID(), "fleet"} {
 		l, err := w.descendants(ref)
-		must(t, err)
+		must.Do(t, err)
 		if diff := cmp.Diff(want, tree(l, names)); diff != "" {
 			t.Errorf("lineage of %s: %s", ref, diff)
 		}
@@ -92,7 +93,7 @@ in all: 9-12 (1 silent)`
 	w.clock.advance(keyring.LiveWithin + time.Second)
 	w.sees(two, of(two, 2))
 	l, err := w.descendants("fleet")
-	must(t, err)
+	must.Do(t, err)
 	if got := countText(l.Sessions); got != "2 (3 silent)" || l.Keys[0].Nodes[0].Live ||
 		l.Keys[0].Nodes[0].LastSeen == nil {
 		t.Errorf("after a while: %s, web-1 %+v", got, l.Keys[0].Nodes[0])
@@ -109,7 +110,7 @@ func TestWhenANodeWasSeenIsKnownToEveryLeader(t *testing.T) {
 	j := w.joined(w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "fleet" }), "web-1", "eu-west")
 	seen := func() string {
 		l, err := w.descendants("fleet")
-		must(t, err)
+		must.Do(t, err)
 		return l.Keys[0].Nodes[0].LastSeen.AsTime().Sub(joined).String()
 	}
 	for _, step := range []struct {
@@ -121,7 +122,7 @@ func TestWhenANodeWasSeenIsKnownToEveryLeader(t *testing.T) {
 		{"it reports", func() { w.clock.advance(time.Minute); w.sees(j) }, "1m0s"},
 		{"it renews", func() {
 			w.clock.advance(time.Minute)
-			must(t,
+			must.Do(t,
 				second(w.Provision.Renew(t.Context(), j.id(), j.body.Csr)))
 		}, "2m0s"},
 	} {
@@ -149,7 +150,7 @@ func TestWhatAReportSaysOfSessionsIsBounded(t *testing.T) {
 func TestADryRunSaysWhatARevocationEnds(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	must(t, second(w.Apply(t.Context(), "admin/ana", apply(t, lineageYAML))))
+	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, lineageYAML))))
 	secret := w.issue(nil)
 	bystander, j := w.joined(w.boot, "bystander", "eu-west"), w.joined(secret, "web-1", "us-east")
 	w.allNodesReport()
@@ -165,7 +166,7 @@ func TestADryRunSaysWhatARevocationEnds(t *testing.T) {
 		before := w.key(secret.ID())
 		key, blast, err := w.Provision.PreviewKeyRevocation(t.Context(), "admin/ana",
 			&iapmeshv1.RevokeKeyRequest{Key: secret.ID(), Cascade: cascade})
-		must(t, err)
+		must.Do(t, err)
 		if got := blastText(blast); got != want || blast.Refusal != "" || key.State != keyring.KeyRevoked ||
 			w.key(secret.ID()) != before || w.node(j).State != keyring.NodeActive {
 			t.Errorf("%s: %s, want %s; refused %q, key %s, in fact %s", cascade, got, want, blast.Refusal, key.State,
@@ -173,7 +174,7 @@ func TestADryRunSaysWhatARevocationEnds(t *testing.T) {
 		}
 	}
 	byNode, err := w.blastRadius("web-1")
-	must(t, err)
+	must.Do(t, err)
 	if got, want := blastText(byNode),
 		"nodes [web-1 revoked] keys 2 sessions 2 lost [billing/us-east]"; got != want {
 		t.Errorf("by node: %s, want %s", got, want)
@@ -181,7 +182,7 @@ func TestADryRunSaysWhatARevocationEnds(t *testing.T) {
 	// What the mesh could not do is said, with all that it would have ended.
 	_, blast, err := w.Provision.PreviewKeyRevocation(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: w.boot.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KILL})
-	must(t, err)
+	must.Do(t, err)
 	if got := blastText(blast); !strings.Contains(blast.Refusal, "leads") ||
 		!strings.Contains(got, "founder revoked") || !strings.Contains(got, "billing/eu-west") {
 		t.Errorf("kill all: refused %q, %s", blast.Refusal, got)
@@ -195,10 +196,10 @@ func TestADryRunSaysWhatARevocationEnds(t *testing.T) {
 	}
 	// What is ended is told by what was there before.
 	survey, err := w.Provision.Snapshot()
-	must(t, err)
+	must.Do(t, err)
 	_, affected, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: secret.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KILL})
-	must(t, err)
+	must.Do(t, err)
 	w.sees(w.firstNode)
 	if got, want := blastText(survey.Blast(affected)),
 		"nodes [web-1 revoked] keys 2 sessions 2 lost [billing/us-east]"; got != want {
@@ -251,18 +252,18 @@ func TestADryRunSaysThatQuorumWouldBeLost(t *testing.T) {
 		j := w.joined(secret, name, "us-east", iapmeshv1.Role_ROLE_CONTROL)
 		// By now the leader's view knows it: else it would put it out again.
 		w.eventually("a follower", func() bool { member, _ := voters.votes(j); return member })
-		must(t, voters.AddVoter(t.Context(), j.id(), ""))
+		must.Do(t, voters.AddVoter(t.Context(), j.id(), ""))
 	}
 	_, blast, err := w.Provision.PreviewKeyRevocation(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: secret.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KILL})
-	must(t, err)
+	must.Do(t, err)
 	if !strings.Contains(blast.Refusal, "take 2 of 3 control nodes and leave 1 live, where 2 are needed") ||
 		len(blast.Nodes) != 2 {
 		t.Errorf("refused %q, %s", blast.Refusal, blastText(blast))
 	}
 	w.allNodesReport()
 	one, err := w.blastRadius("control-2")
-	must(t, err)
+	must.Do(t, err)
 	if one.Refusal != "" || len(one.Nodes) != 1 {
 		t.Errorf("one of three: refused %q, %s", one.Refusal, blastText(one))
 	}

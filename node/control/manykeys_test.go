@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -31,7 +32,7 @@ func TestANodeWithManySessionKeysIsPutOutAtOnce(t *testing.T) {
 	}
 	for _, j := range []*joiner{stolen, held} {
 		for n, _ := verify(j); n < keyring.MaxSessionKeys; n, _ = verify(j) {
-			must(t, announce(j))
+			must.Do(t, announce(j))
 			w.eventually("it signs", func() bool {
 				w.allNodesReport()
 				_, announced := verify(j)
@@ -40,11 +41,11 @@ func TestANodeWithManySessionKeysIsPutOutAtOnce(t *testing.T) {
 		}
 		wantKind(t, "one more", announce(j), fault.Exhausted, "valid session keys")
 	}
-	must(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
+	must.Do(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "stolen"})))
 	_, err := w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "held", Reason: "odd"})
-	must(t, err)
+	must.Do(t, err)
 	if w.node(stolen).State != keyring.NodeRevoked || w.node(held).State != keyring.NodeQuarantined {
 		t.Fatalf("they are %s and %s", w.node(stolen).State, w.node(held).State)
 	}
@@ -53,7 +54,7 @@ func TestANodeWithManySessionKeysIsPutOutAtOnce(t *testing.T) {
 	}
 	_, err = w.Provision.ReleaseNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.ReleaseNodeRequest{Node: "held", Reason: "fine"})
-	must(t, err)
+	must.Do(t, err)
 }
 
 // The nodes of one key may have more session keys than one commit has room for.
@@ -76,7 +77,7 @@ func TestACascadeReachesNodesWithManySessionKeys(t *testing.T) {
 					next := newKey(t)
 					_, err := w.Secrets.AnnounceSigningKey(t.Context(), j.id(),
 						&iapmeshv1.AnnounceSigningKeyRequest{PublicKey: public(next), Proof: sign(next, j.id())})
-					must(t, err)
+					must.Do(t, err)
 				}
 				w.eventually("they sign", func() bool {
 					w.allNodesReport()
@@ -92,7 +93,7 @@ func TestACascadeReachesNodesWithManySessionKeys(t *testing.T) {
 			}
 			_, _, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana",
 				&iapmeshv1.RevokeKeyRequest{Key: key.ID(), Cascade: cascade, Reason: "leaked"})
-			must(t, err)
+			must.Do(t, err)
 			for _, j := range under {
 				if got := w.node(j).State; got != name {
 					t.Errorf("%s is %s", j.body.Name, got)

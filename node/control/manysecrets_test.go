@@ -11,6 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control"
@@ -40,7 +41,7 @@ func (w *world) fill(group string, values map[string][]byte) {
 	var todo []store.Entry
 	for name, value := range values {
 		s, err := seal.NewSecret(key, name, value, w.clock.now())
-		must(w.t, err)
+		must.Do(w.t, err)
 		todo = append(todo, state.PutSecret(&s))
 	}
 	for len(todo) > 0 {
@@ -54,14 +55,14 @@ func (w *world) fill(group string, values map[string][]byte) {
 func (w *world) commit(t store.Txn) {
 	w.t.Helper()
 	at, err := w.engine.Store.Commit(w.t.Context(), t)
-	must(w.t, err)
-	must(w.t, second(w.source.WaitRevision(w.t.Context(), at)))
+	must.Do(w.t, err)
+	must.Do(w.t, second(w.source.WaitRevision(w.t.Context(), at)))
 }
 
 func (w *world) groupKey(j *joiner, group string) seal.GroupKey {
 	w.t.Helper()
 	key, err := seal.OpenRecipientGroup(*w.view().Keyring.Groups[group], j.id(), j.sealing)
-	must(w.t, err)
+	must.Do(w.t, err)
 	return key
 }
 
@@ -109,7 +110,7 @@ func (w *world) holdReencryption() (release func()) {
 
 func (w *world) revokeNode(j *joiner) {
 	w.t.Helper()
-	must(w.t, second2(w.Provision.Revoke(w.t.Context(), "admin/ana",
+	must.Do(w.t, second2(w.Provision.Revoke(w.t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: j.id()})))
 }
 
@@ -129,8 +130,8 @@ func (w *world) joinedUpgraded(name string, roles ...iapmeshv1.Role) *joiner {
 	w.t.Helper()
 	j := newJoiner(w.t, w.boot, name, "eu-west", roles...)
 	j.body.Features = feature.All().Names()
-	must(w.t, second(w.Provision.Join(w.t.Context(), j.attempt())))
-	must(w.t, second(w.Provision.Confirm(w.t.Context(), j.id())))
+	must.Do(w.t, second(w.Provision.Join(w.t.Context(), j.attempt())))
+	must.Do(w.t, second(w.Provision.Confirm(w.t.Context(), j.id())))
 	return j
 }
 
@@ -149,7 +150,7 @@ func TestTwoThousandSecretsStayReadableDuringRevocations(t *testing.T) {
 	values := appSecrets("app-", secrets.MaxSecrets-1)
 	w.fill(keyring.GroupProxies, values)
 	set := func(name, value string) *keyring.Secret {
-		must(t, w.setSecret(name, []byte(value)))
+		must.Do(t, w.setSecret(name, []byte(value)))
 		values[keyring.UserSecret(name)] = []byte(value)
 		return w.view().Keyring.Secrets[keyring.GroupProxies+"/"+keyring.UserSecret(name)]
 	}
@@ -173,7 +174,7 @@ func TestTwoThousandSecretsStayReadableDuringRevocations(t *testing.T) {
 	}
 	late := w.joinedUpgraded("web-4")
 	w.wantReadable("after its join", late, values)
-	must(t, secrets.Check(w.view().Keyring, seal.Member{Node: late.id(), Key: late.sealing}))
+	must.Do(t, secrets.Check(w.view().Keyring, seal.Member{Node: late.id(), Key: late.sealing}))
 
 	stop()
 	var commits atomic.Int32
@@ -227,7 +228,7 @@ func TestASecretIsNotWrittenWithTheKeyOfARevokedNode(t *testing.T) {
 			revoked := w.joined(w.boot, "ctl-3", "eu-west", iapmeshv1.Role_ROLE_CONTROL, iapmeshv1.Role_ROLE_PROXY)
 			stolen := w.groupKey(revoked, c.group)
 			w.revokeNode(revoked)
-			must(t, c.write(w))
+			must.Do(t, c.write(w))
 			if count := w.openedBy(stolen); count > 0 {
 				t.Errorf("the revoked node opens %d secrets", count)
 			}
@@ -247,13 +248,13 @@ func TestCertificatesWithoutTheirEarlierKeyLeaveANodeReady(t *testing.T) {
 	}
 	w.fill(keyring.GroupProxies, files)
 	release := w.holdReencryption()
-	must(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
+	must.Do(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
 	stop()
 	release()
 	group := *w.view().Keyring.Groups[keyring.GroupProxies]
 	group.EarlierKeys = nil
 	w.commit(store.Txn{Puts: []store.Entry{state.PutRecipientGroup(&group)}})
-	must(t, secrets.Check(w.view().Keyring, w.Secrets.Member))
+	must.Do(t, secrets.Check(w.view().Keyring, w.Secrets.Member))
 
 	defer w.lead(w.Controller)()
 	w.eventually("deletion of what nobody can read", func() bool {
@@ -277,12 +278,12 @@ func TestTheSecretBeyondOneCommitBeginsTheFeature(t *testing.T) {
 			old := w.joined(w.boot, "old", "eu-west")
 			w.fill(keyring.GroupProxies, values)
 			for range 2 { // to replace one adds none
-				must(t, w.setSecret("fits", make([]byte, 20<<10)))
+				must.Do(t, w.setSecret("fits", make([]byte, 20<<10)))
 			}
 			w.wantOutdated("one more", w.setSecret("more", make([]byte, 20<<10)), "feature many-secrets", "old")
 			w.wantInUse()
 			w.runs(old, feature.All().Names())
-			must(t, w.setSecret("more", make([]byte, 20<<10)))
+			must.Do(t, w.setSecret("more", make([]byte, 20<<10)))
 			w.wantInUse(feature.ManySecrets)
 		})
 	}
@@ -310,7 +311,7 @@ func TestARevocationWithManyCertificatesUsesNoFeature(t *testing.T) {
 	}
 	wantKind(t, "one more certificate", put(site(150)+".crt", 30<<10), fault.Exhausted, "Use wildcards")
 	files[site(0)+".crt"] = make([]byte, 30<<10)
-	must(t, put(site(0)+".crt", 30<<10)) // a renewal
+	must.Do(t, put(site(0)+".crt", 30<<10)) // a renewal
 
 	release := w.holdReencryption()
 	stolen := []seal.GroupKey{w.groupKey(revoked, keyring.GroupProxies), w.groupKey(revoked, keyring.GroupControl)}
@@ -362,7 +363,7 @@ func TestAnUnreadableSecretHoldsBackNoRotation(t *testing.T) {
 	if w.openedBy(stolen) > 0 || w.view().Keyring.Secrets[keyring.GroupProxies+"/"+site(0)+".crt"] != nil {
 		t.Error("a secret has the old key, or the damaged certificate is not deleted")
 	}
-	must(t, w.setSecret("a-damaged", []byte("repaired")))
+	must.Do(t, w.setSecret("a-damaged", []byte("repaired")))
 	w.awaitReencryption(keyring.GroupProxies)
 }
 
@@ -372,7 +373,7 @@ func TestASnapshotFromTheMiddleOfARotationRestoresAllSecrets(t *testing.T) {
 	values := appSecrets("app-", 250)
 	w.fill(keyring.GroupProxies, values)
 	release := w.holdReencryption()
-	must(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
+	must.Do(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
 	saved := w.saved()
 	release()
 	w.awaitReencryption(keyring.GroupProxies)
@@ -386,9 +387,9 @@ func TestASnapshotFromTheMiddleOfARotationRestoresAllSecrets(t *testing.T) {
 
 	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
 	w.wantOutdated("a restore of many secrets", err, "feature many-secrets", "founder")
-	must(t, w.view().Keyring.Closed())
+	must.Do(t, w.view().Keyring.Closed())
 	w.runs(w.firstNode, feature.All().Names())
-	must(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))))
+	must.Do(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))))
 	w.wantReadable("after the restore", w.firstNode, values)
 	w.wantInUse(feature.ManySecrets)
 }
@@ -403,8 +404,8 @@ func TestSecretsHaveALimitOfBytes(t *testing.T) {
 	}
 	w.fill(keyring.GroupProxies, values)
 	wantKind(t, "too large", w.setSecret("more", make([]byte, seal.MaxSecret)), fault.Exhausted, "secret delete")
-	must(t, w.setSecret("more", make([]byte, seal.MaxSecret/2)))
+	must.Do(t, w.setSecret("more", make([]byte, seal.MaxSecret/2)))
 	// They leave the room of certificates alone, and a commit has a limit of bytes, too.
-	must(t, w.Secrets.PutACME(t.Context(), keyring.GroupProxies, site(0)+".crt", make([]byte, 3000), false))
-	must(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
+	must.Do(t, w.Secrets.PutACME(t.Context(), keyring.GroupProxies, site(0)+".crt", make([]byte, 3000), false))
+	must.Do(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", keyring.GroupProxies)))
 }

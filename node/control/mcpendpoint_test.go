@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	"github.com/iapmesh/iapmesh/policy"
@@ -34,7 +35,7 @@ func TestMCPRouteWithoutPathKeepsItsEndpointsWhenEdited(t *testing.T) {
 		for _, more := range []string{"", "", ", deny: [{tools: [drop]}]", ""} {
 			req := w.mcpRoute(searchOnly + more)
 			applied, err := w.Apply(t.Context(), "admin/ana", req)
-			must(t, err)
+			must.Do(t, err)
 			if !w.opensPath("/mcp") || w.opensPath("/api/v1") != allPaths ||
 				!strings.Contains(strings.Join(applied.Warnings, "\n"), warning) {
 				t.Fatalf("%q: want all paths open: %t; warnings: %q", more, allPaths, applied.Warnings)
@@ -42,7 +43,7 @@ func TestMCPRouteWithoutPathKeepsItsEndpointsWhenEdited(t *testing.T) {
 
 			// Terraform's plan is empty if it reads back the spec that it sent.
 			got, err := w.Resources(t.Context(), ref.Kind, ref.Name)
-			must(t, err)
+			must.Do(t, err)
 			if !slices.Equal(got.Resources[0].Spec, req.Resources[0].Spec) {
 				t.Fatalf("the stored spec is %s", got.Resources[0].Spec)
 			}
@@ -58,7 +59,7 @@ func TestMCPRouteWithoutPathKeepsItsEndpointsWhenEdited(t *testing.T) {
 		t.Error("editing a stored route prevents a rollback")
 	}
 
-	must(t, second(w.Delete(t.Context(), "admin/ana", ref)))
+	must.Do(t, second(w.Delete(t.Context(), "admin/ana", ref)))
 	applyAndEdit(false, "only at / and /mcp")
 	if !slices.Contains(w.view().FeaturesInUse(), feature.MCPEndpoints) {
 		t.Error("an older node, which would open all paths, could still join")
@@ -71,7 +72,7 @@ func TestNewToolRuleWithoutPathWaitsForOlderNodes(t *testing.T) {
 	w.runs(w.joined(w.issue(nil), "px", "eu-west"), feature.Missing(feature.All().Names(), needed))
 	try := func(fields string) error { return second(w.Apply(t.Context(), "admin/ana", w.mcpRoute(fields))) }
 
-	must(t, try("allow: [{anyone: true}]"))
+	must.Do(t, try("allow: [{anyone: true}]"))
 	w.wantOutdated("apply", try(searchOnly), feature.Text(needed), "px")
-	must(t, try("path: /mcp, "+searchOnly))
+	must.Do(t, try("path: /mcp, "+searchOnly))
 }

@@ -14,6 +14,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/provision"
@@ -127,13 +128,13 @@ func TestReportsAreHeardByTheLeaderAlone(t *testing.T) {
 	}
 	w.start()
 	s = report()
-	must(t, w.server(as(w.firstNode), nil).Report(s))
+	must.Do(t, w.server(as(w.firstNode), nil).Report(s))
 	if len(s.out) != 1 || s.out[0].Pong.Nonce != 7 || s.out[0].Pong.Stale ||
 		s.out[0].Pong.LeaderId != w.firstNode.id() || !w.Reports.Live(w.firstNode.id()) {
 		t.Errorf("answers: %v", s.out)
 	}
 	s = report()
-	must(t, w.server(as(w.firstNode), errors.New("no quorum")).Report(s))
+	must.Do(t, w.server(as(w.firstNode), errors.New("no quorum")).Report(s))
 	if len(s.out) != 1 || !s.out[0].Pong.Stale {
 		t.Errorf("without quorum: %v, want stale", s.out)
 	}
@@ -141,7 +142,7 @@ func TestReportsAreHeardByTheLeaderAlone(t *testing.T) {
 	wantKind(t, "nothing in it", w.server(as(w.firstNode), nil).Report(s), fault.Invalid, "empty")
 	s = report()
 	s.in[0].Report.Version = strings.Repeat("v", 1000)
-	must(t, w.server(as(w.firstNode), nil).Report(s))
+	must.Do(t, w.server(as(w.firstNode), nil).Report(s))
 	if heard, _ := w.Reports.Get(w.firstNode.id()); len(heard.Version) > 100 {
 		t.Errorf("a version of %d bytes is kept", len(heard.Version))
 	}
@@ -170,20 +171,20 @@ func TestAnAdministratorRenewsHisOwn(t *testing.T) {
 	w := start(t)
 	key := newKey(t)
 	admin, err := keyring.NewAdmin("bob", keyring.Owner, public(key), w.clock.now())
-	must(t, err)
+	must.Do(t, err)
 	w.write(state.PutAdmin(&admin))
 	csr, err := keyring.NewCSR(key)
-	must(t, err)
+	must.Do(t, err)
 	_, err = w.Provision.RenewAdmin(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.RenewAdminRequest{Csr: csr})
 	wantKind(t, "another's", err, fault.Denied, "another administrator's")
 	other, err := keyring.NewCSR(newKey(t))
-	must(t, err)
+	must.Do(t, err)
 	_, err = w.Provision.RenewAdmin(txn.WithCaller(t.Context(), "admin/bob"),
 		&iapmeshv1.RenewAdminRequest{Csr: other})
 	wantKind(t, "for a new key", err, fault.NotFound, "administrator")
 	w.clock.advance(keyring.AdminLife / 2)
-	must(t, second(w.Provision.RenewAdmin(txn.WithCaller(t.Context(), "admin/bob"),
+	must.Do(t, second(w.Provision.RenewAdmin(txn.WithCaller(t.Context(), "admin/bob"),
 		&iapmeshv1.RenewAdminRequest{Csr: csr})))
 	if got := w.view().Keyring.Admins[admin.ID].ExpiresAt; !got.Equal(w.clock.now().Add(keyring.AdminLife)) {
 		t.Errorf("until %v", got)

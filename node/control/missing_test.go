@@ -5,6 +5,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -14,13 +15,13 @@ func TestNodeReportsAMissingCommit(t *testing.T) {
 	w := start(t)
 	proxy := w.joined(w.boot, "px", "eu-west", iapmeshv1.Role_ROLE_PROXY).id()
 	began, err := w.Inherited(t.Context())
-	must(t, err)
+	must.Do(t, err)
 	warnsOf := func(serves, replaced revision.Revision) bool {
 		w.Reports.Set(proxy,
 			&iapmeshv1.NodeReport{Revision: state.RevisionProto(serves), Replaced: state.RevisionProto(replaced)})
 		w.settled()
 		lost, err := w.LostCommits(t.Context())
-		must(t, err)
+		must.Do(t, err)
 		return lost != nil
 	}
 	now := w.view().Revision
@@ -31,7 +32,7 @@ func TestNodeReportsAMissingCommit(t *testing.T) {
 	if !warnsOf(ahead, revision.Revision{}) || len(w.auditLog.with(audit.KindAdmin, "action", "history.missing")) == 0 {
 		t.Fatal("no warning and record for a revision that the leader does not have")
 	}
-	must(t, second(w.SettleLostCommits(t.Context(), nil)))
+	must.Do(t, second(w.SettleLostCommits(t.Context(), nil)))
 	if got := w.auditLog.with(audit.KindAdmin, "action", "history.settle"); len(got) != 1 || got[0].Detail["after"] != "" {
 		t.Errorf("records: %+v, want one that lets later leaders search on", got)
 	}

@@ -13,6 +13,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -22,10 +23,10 @@ import (
 func (w *world) rotate(id string) string {
 	w.t.Helper()
 	secret, err := keyring.GenerateKey(w.pin, nil)
-	must(w.t, err)
+	must.Do(w.t, err)
 	_, _, _, err = w.Provision.RotateKey(w.t.Context(), "admin/ana",
 		&iapmeshv1.RotateKeyRequest{Key: id, SuccessorPublicKey: secret.PublicKey()})
-	must(w.t, err)
+	must.Do(w.t, err)
 	return secret.ID()
 }
 
@@ -33,7 +34,7 @@ func (w *world) revokeKey(id string, cascade iapmeshv1.Cascade) {
 	w.t.Helper()
 	_, _, _, err := w.Provision.RevokeKey(w.t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: id, Cascade: cascade, Reason: "leaked"})
-	must(w.t, err)
+	must.Do(w.t, err)
 }
 
 func (w *world) rebind(j *joiner, key string) error {
@@ -79,10 +80,10 @@ func TestMaxActiveHoldsAcrossARotation(t *testing.T) {
 	old := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.MaxActive = 1 })
 	a := w.joined(old, "a", "eu-west")
 	next, err := keyring.GenerateKey(w.pin, nil)
-	must(t, err)
+	must.Do(t, err)
 	_, _, _, err = w.Provision.RotateKey(t.Context(), "admin/ana",
 		&iapmeshv1.RotateKeyRequest{Key: old.ID(), SuccessorPublicKey: next.PublicKey()})
-	must(t, err)
+	must.Do(t, err)
 	early := newJoiner(t, next, "b", "eu-west")
 	_, err = w.Provision.Join(t.Context(), early.attempt())
 	wantKind(t, "one more than both keys allow", err, fault.Exhausted, "max_active")
@@ -91,11 +92,11 @@ func TestMaxActiveHoldsAcrossARotation(t *testing.T) {
 	wantKind(t, "one more than the key allows", err, fault.Exhausted, "max_active")
 	_, err = w.Provision.RemoveNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.RemoveNodeRequest{Node: "a", Reason: "scrapped"})
-	must(t, err)
+	must.Do(t, err)
 	b := w.joined(next, "c", "eu-west")
 	_, err = w.Provision.RemoveNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.RemoveNodeRequest{Node: "c", Reason: "scrapped"})
-	must(t, err)
+	must.Do(t, err)
 	if w.node(b).State != keyring.NodeLeft || w.node(b).Reason != "scrapped" {
 		t.Errorf("b is %s: %s", w.node(b).State, w.node(b).Reason)
 	}
@@ -109,11 +110,11 @@ func TestOnlyAnAdministratorBindsNodesOfARevokedKey(t *testing.T) {
 	w.revokeKey(bad.ID(), iapmeshv1.Cascade_CASCADE_QUARANTINE)
 	_, err := w.Provision.ReleaseNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.ReleaseNodeRequest{Node: "a", Reason: "examined"})
-	must(t, err)
+	must.Do(t, err)
 	good := w.issue(nil).ID()
 
-	must(t, w.rebind(a, good))
-	must(t, w.rebind(b, good))
+	must.Do(t, w.rebind(a, good))
+	must.Do(t, w.rebind(b, good))
 
 	for _, j := range []*joiner{a, b} {
 		if n := w.node(j); n.BoundKey != good || n.ProvisioningKey != bad.ID() {
@@ -136,7 +137,7 @@ func TestQuarantineAndRelease(t *testing.T) {
 	w.eventually("membership", func() bool { return w.opens(a, keyring.GroupProxies) })
 	_, err := w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "a", Reason: "odd"})
-	must(t, err)
+	must.Do(t, err)
 	if n := w.node(a); n.State != keyring.NodeQuarantined || n.Reason != "odd" {
 		t.Errorf("it is %s: %s", n.State, n.Reason)
 	}
@@ -158,7 +159,7 @@ func TestQuarantineAndRelease(t *testing.T) {
 	taken := w.joined(w.boot, "b", "us-east")
 	_, err = w.Provision.ReleaseNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.ReleaseNodeRequest{Node: a.id(), Reason: "examined"})
-	must(t, err)
+	must.Do(t, err)
 	w.eventually("membership again", func() bool {
 		return w.opens(a, keyring.GroupProxies) && w.opens(a, keyring.AssertionGroup("us-east", ""))
 	})
@@ -166,7 +167,7 @@ func TestQuarantineAndRelease(t *testing.T) {
 	_, err = w.Secrets.AnnounceSigningKey(t.Context(), a.id(),
 		&iapmeshv1.AnnounceSigningKeyRequest{PublicKey: public(fresh),
 			Proof: ed25519.Sign(fresh, keyring.AnnouncementMessage(a.id()))})
-	must(t, err)
+	must.Do(t, err)
 	if k := w.view().Keyring.ActiveSessionKey(a.id()); k == nil ||
 		!public(fresh).Equal(ed25519.PublicKey(k.PublicKey)) {
 		t.Error("it does not sign by its new key at once")
@@ -175,7 +176,7 @@ func TestQuarantineAndRelease(t *testing.T) {
 	// Its name may be another's by then.
 	_, err = w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "b", Reason: "odd"})
-	must(t, err)
+	must.Do(t, err)
 	w.joined(w.boot, "b", "us-east")
 	_, err = w.Provision.ReleaseNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.ReleaseNodeRequest{Node: taken.id()})
@@ -204,7 +205,7 @@ func TestASilentNodeFreesItsPlaceAndItsTokensCount(t *testing.T) {
 	w.allNodesReport(a)
 	w.pass(keyring.ExpireAfter-time.Minute, a)
 	_, err := w.Provision.Renew(t.Context(), stays.id(), stays.body.Csr) // a commit, at that time
-	must(t, err)
+	must.Do(t, err)
 	w.settled()
 	if s := w.node(a).State; s != keyring.NodeActive {
 		t.Fatalf("it is %s before a day has passed", s)
@@ -248,11 +249,11 @@ func TestNodesReturnAtOnceAndManyRaiseAWarning(t *testing.T) {
 	})
 	renew := func(j *joiner) {
 		t.Helper()
-		must(t, second(w.Provision.Renew(t.Context(), j.id(), j.body.Csr)))
+		must.Do(t, second(w.Provision.Renew(t.Context(), j.id(), j.body.Csr)))
 	}
 	warned := func() bool {
 		status, err := w.Status(t.Context())
-		must(t, err)
+		must.Do(t, err)
 		return slices.ContainsFunc(status.Warnings, func(a *iapmeshv1.Warning) bool {
 			return a.Kind == iapmeshv1.WarningKind_WARNING_KIND_RETURNED_NODES &&
 				strings.HasPrefix(a.Text, "21 nodes returned")
@@ -268,7 +269,7 @@ func TestNodesReturnAtOnceAndManyRaiseAWarning(t *testing.T) {
 	// The answer to its report says that it has expired: its own view may not.
 	told := func(j *joiner) bool {
 		s := &reports{ctx: t.Context(), in: []*iapmeshv1.ReportRequest{{Report: &iapmeshv1.NodeReport{}}}}
-		must(t, w.server(as(j), nil).Report(s))
+		must.Do(t, w.server(as(j), nil).Report(s))
 		return s.out[0].Expired
 	}
 	if !told(away[0]) {
@@ -323,7 +324,7 @@ func TestANarrowNodeOpensItsOwnAudienceAlone(t *testing.T) {
 	_, err := w.Secrets.AnnounceSigningKey(t.Context(), narrow.id(),
 		&iapmeshv1.AnnounceSigningKeyRequest{PublicKey: public(fresh),
 			Proof: ed25519.Sign(fresh, keyring.AnnouncementMessage(narrow.id()))})
-	must(t, err)
+	must.Do(t, err)
 	for _, k := range w.view().Keyring.SigningKeysOf(narrow.id()) {
 		if k.RouteSelector != "tag:team=web" || k.Region != "us-east" {
 			t.Errorf("its session key is for %q in %s", k.RouteSelector, k.Region)
@@ -331,7 +332,7 @@ func TestANarrowNodeOpensItsOwnAudienceAlone(t *testing.T) {
 	}
 	// Nor does renewing change region or selector: the certificate is by the record.
 	answer, err := w.Provision.Renew(t.Context(), narrow.id(), narrow.body.Csr)
-	must(t, err)
+	must.Do(t, err)
 	if got := spiffeID(t, answer.Certificate); got.Region != "us-east" || got.Node != narrow.id() {
 		t.Errorf("its certificate is of %v", got)
 	}
@@ -340,8 +341,8 @@ func TestANarrowNodeOpensItsOwnAudienceAlone(t *testing.T) {
 func spiffeID(t *testing.T, der []byte) keyring.ID {
 	t.Helper()
 	cert, err := x509.ParseCertificate(der)
-	must(t, err)
+	must.Do(t, err)
 	id, err := keyring.ParseID(cert)
-	must(t, err)
+	must.Do(t, err)
 	return id
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/txn"
@@ -33,13 +34,13 @@ func (w *world) lostNode(name string) caller {
 	w.t.Helper()
 	j := newJoiner(w.t, w.boot, name, "eu-west")
 	resp, err := w.Provision.Join(w.t.Context(), j.attempt())
-	must(w.t, err)
+	must.Do(w.t, err)
 	_, err = w.Act(w.t.Context(), "lose a node", func(t *txn.Tx) error {
 		t.Upkeep(action.OfHistory)
 		t.Delete(state.NodePath(j.id()))
 		return nil
 	})
-	must(w.t, err)
+	must.Do(w.t, err)
 	return caller{j, w, resp.Certificate}
 }
 
@@ -55,9 +56,9 @@ func (c caller) report(offset uint32, last bool, denials ...keyring.Denial) erro
 	ekm := [32]byte{1}
 	body, err := proto.Marshal(&iapmeshv1.DenialReport{NodeId: c.id(), NodeName: c.body.Name, Epoch: 2,
 		Offset: offset, Last: last, Denials: state.DenialsProto(denials)})
-	must(c.t, err)
+	must.Do(c.t, err)
 	signature, err := keyring.SignDenialReport(c.node, ekm, body)
-	must(c.t, err)
+	must.Do(c.t, err)
 	return second(c.w.Restores.ReportDenials(c.t.Context(),
 		&iapmeshv1.ReportDenialsRequest{Body: body, Signature: signature}, ekm))
 }
@@ -128,7 +129,7 @@ func TestYoungerNodeReportsAreAppliedOrShown(t *testing.T) {
 	w := start(t)
 	old, young := w.joined(w.boot, "old", "eu-west"), w.lostNode("young")
 	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(w.saved()))
-	must(t, err)
+	must.Do(t, err)
 	digest := func() []byte { return w.Restores.Restoration(w.view()).ListDigest }
 	confirm := func(digest []byte) error {
 		return second(w.Restores.ConfirmRestoration(t.Context(), "admin/ana", digest, nil, false))
@@ -140,7 +141,7 @@ func TestYoungerNodeReportsAreAppliedOrShown(t *testing.T) {
 		t.Error("a node may rejoin before the confirmation")
 	}
 	wantKind(t, "a report that began at another leader", young.report(40, true), fault.NotFound, "start over")
-	must(t, young.report(0, false, w.blockOf("dev/eve"), keyring.Denial{Kind: keyring.DenyNode, Value: old.id()}))
+	must.Do(t, young.report(0, false, w.blockOf("dev/eve"), keyring.Denial{Kind: keyring.DenyNode, Value: old.id()}))
 	if w.view().Keyring.Blocked("dev/eve") == nil {
 		t.Error("the block is not applied")
 	}
@@ -150,13 +151,13 @@ func TestYoungerNodeReportsAreAppliedOrShown(t *testing.T) {
 
 	wantKind(t, "a list without the claim", confirm(before), fault.Conflict, "read it again")
 	wantKind(t, "amid a report", confirm(digest()), fault.Conflict, "young")
-	must(t, young.report(2, true))
-	must(t, confirm(digest()))
+	must.Do(t, young.report(2, true))
+	must.Do(t, confirm(digest()))
 	if !w.node(old).Trusted() {
 		t.Error("a certificate was enough to stop a proxy")
 	}
 
-	must(t, young.report(0, true, w.blockOf("dev/late")))
+	must.Do(t, young.report(0, true, w.blockOf("dev/late")))
 	w.wantOnlyShown("dev/late")
 }
 
@@ -166,12 +167,12 @@ func TestHoldOfEarlierRestoreIsNotShownAsRevocation(t *testing.T) {
 	held, suspect := w.joined(w.boot, "held", "eu-west"), w.joined(w.boot, "suspect", "eu-west")
 	young := w.lostNode("young")
 	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(w.saved()))
-	must(t, err)
+	must.Do(t, err)
 
 	earlier := keyring.Restoration{Statement: keyring.RestorationStatement{NewEpoch: 1}}
 	quarantined := string(keyring.NodeQuarantined)
 	young.askStatus(true)
-	must(t, young.report(0, true,
+	must.Do(t, young.report(0, true,
 		keyring.Denial{Kind: keyring.DenyNode, Value: held.id(), State: quarantined, Reason: earlier.Reason()},
 		keyring.Denial{Kind: keyring.DenyNode, Value: suspect.id(), State: quarantined, Reason: "ticket 1"}))
 
@@ -187,19 +188,19 @@ func TestUnverifiedReportsAreOnlyShown(t *testing.T) {
 	old, revoked := caller{w.joined(w.boot, "old", "eu-west"), w, nil}, w.lostNode("revoked")
 	stranger := caller{newJoiner(t, w.boot, "stranger", "eu-west"), w, revoked.certificate}
 	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(w.saved()))
-	must(t, err)
+	must.Do(t, err)
 
-	must(t, old.report(0, true, keyring.Denial{Kind: keyring.DenyNode, Value: revoked.id()}))
+	must.Do(t, old.report(0, true, keyring.Denial{Kind: keyring.DenyNode, Value: revoked.id()}))
 	if got := revoked.askStatus(true); got.State != iapmeshv1.NodeState_NODE_STATE_REVOKED {
 		t.Errorf("a younger node that was revoked is told %v", got)
 	}
 	stranger.askStatus(true)
 	for _, c := range []caller{revoked, stranger} {
-		must(t, c.report(0, false, w.blockOf("dev/by-"+c.body.Name)))
+		must.Do(t, c.report(0, false, w.blockOf("dev/by-"+c.body.Name)))
 		w.wantOnlyShown("dev/by-" + c.body.Name)
 	}
 
-	must(t, stranger.report(0, false, keyring.Denial{Kind: keyring.DenyNode, Value: "confirm --list 00"}))
+	must.Do(t, stranger.report(0, false, keyring.Denial{Kind: keyring.DenyNode, Value: "confirm --list 00"}))
 	if text := w.Restores.Restoration(w.view()).Problems[0]; strings.Contains(text, "confirm --list") {
 		t.Errorf("a stranger can imitate the command that the runbook copies: %s", text)
 	}
@@ -230,7 +231,7 @@ func TestRejoinRecordsOnlyProvedFormerIdentity(t *testing.T) {
 		j := newJoiner(t, own, name, "eu-west")
 		j.body.FormerRecord = &iapmeshv1.Node{PublicKey: public(tc.former), ProvisioningKey: tc.key}
 		j.body.FormerSignature = ed25519.Sign(tc.signer, keyring.RejoinMessage(j.id()))
-		must(t, second(w.Provision.Join(t.Context(), j.attempt())))
+		must.Do(t, second(w.Provision.Join(t.Context(), j.attempt())))
 
 		var got keyring.NodeState
 		if n := w.view().Keyring.Node(keyring.NodeID(public(tc.former))); n != nil {

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/testing/protocmp"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -21,10 +22,10 @@ func TestEveryConfigurationThatWasInForceIsKnown(t *testing.T) {
 	var times []time.Time // at which each was in force
 	done := func(err error) {
 		t.Helper()
-		must(t, err)
+		must.Do(t, err)
 		w.clock.advance(time.Second)
 		now, err := w.Resources(t.Context(), "", "")
-		must(t, err)
+		must.Do(t, err)
 		all, times = append(all, now), append(times, w.clock.now())
 		w.clock.advance(time.Second)
 	}
@@ -43,7 +44,7 @@ func TestEveryConfigurationThatWasInForceIsKnown(t *testing.T) {
 	for i, want := range all {
 		got, err := w.PastResources(t.Context(),
 			&iapmeshv1.GetResourcesRequest{ManifestDigest: want.ManifestDigest, At: state.Stamp(times[i])})
-		must(t, err)
+		must.Do(t, err)
 		if d := cmp.Diff(want.Hashes, got.Hashes, protocmp.Transform()); d != "" || len(got.Resources) != len(want.Resources) {
 			t.Errorf("configuration %d: %s", i, d)
 		}
@@ -59,7 +60,7 @@ func TestEveryConfigurationThatWasInForceIsKnown(t *testing.T) {
 		}
 	}
 	past, _, err := w.engine.List(t.Context(), state.PrefixPastManifest)
-	must(t, err)
+	must.Do(t, err)
 	if size := len(past[1].Key) + len(past[1].Value); size > 200 {
 		t.Errorf("the change of one resource takes %d bytes", size)
 	} else {

@@ -14,6 +14,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control"
@@ -45,7 +46,7 @@ func (w *regionWorld) tryJoin(key keyring.ProvisioningSecret, name, region strin
 func (w *regionWorld) inPlant(key keyring.ProvisioningSecret, name string) *joiner {
 	w.t.Helper()
 	j, err := w.tryJoin(key, name, "plant")
-	must(w.t, err)
+	must.Do(w.t, err)
 	return j
 }
 
@@ -94,12 +95,12 @@ func TestEveryCallIsDecidedForPrivateNodes(t *testing.T) {
 		case d == 0:
 			t.Errorf("%s: may a private node call it? Add it to decidedForPrivateNodes", name)
 		case d == allowed:
-			must(t, w.call(plant.id(), call, nil))
+			must.Do(t, w.call(plant.id(), call, nil))
 		case m.IsStreamingClient() || m.IsStreamingServer():
 			t.Errorf("%s: no interceptor refuses a stream", name)
 		default:
 			wantKind(t, name, w.call(plant.id(), call, nil), fault.Denied, "is private")
-			must(t, w.call(eu.id(), call, nil))
+			must.Do(t, w.call(eu.id(), call, nil))
 		}
 	}
 	protoregistry.GlobalFiles.RangeFilesByPackage("iapmesh.v1", func(f protoreflect.FileDescriptor) bool {
@@ -111,7 +112,7 @@ func TestEveryCallIsDecidedForPrivateNodes(t *testing.T) {
 		return true
 	})
 
-	must(t, second(w.Apply(t.Context(), "admin/ana", apply(t, restoredYAML))))
+	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, restoredYAML))))
 	_, err := w.server(as(plant), nil).RenewSession(t.Context(),
 		&iapmeshv1.RenewSessionRequest{Host: "other.example.com"})
 	wantKind(t, "a renewal on another host", err, fault.Denied, "has no route on host")
@@ -139,10 +140,10 @@ func TestAPrivateKeyHasANarrowScope(t *testing.T) {
 	first := w.issue(private)
 	wantKind(t, "an ordinary node", second(w.tryJoin(w.boot, "px", "plant")), fault.Denied, "region plant is private")
 	next, err := keyring.GenerateKey(w.pin, nil)
-	must(t, err)
+	must.Do(t, err)
 	_, _, _, err = w.Provision.RotateKey(t.Context(), "admin/ana",
 		&iapmeshv1.RotateKeyRequest{Key: first.ID(), SuccessorPublicKey: next.PublicKey()})
-	must(t, err)
+	must.Do(t, err)
 	plant := w.inPlant(next, "plant-1")
 	if !w.key(next.ID()).Private || !w.node(plant).Private || w.node(eu).Private {
 		t.Error("a successor and its node are not private, or another node is")
@@ -172,13 +173,13 @@ func TestRevokingAPrivateNodeReplacesOnlyItsOwnSecrets(t *testing.T) {
 	affinity := func() []byte {
 		value, err := seal.Member{Node: other.id(), Key: other.sealing}.Open(w.view().Keyring, plantGroup,
 			keyring.SecretAffinity)
-		must(t, err)
+		must.Do(t, err)
 		return value
 	}
 	known := affinity()
 	w.revokeNode(stolen)
 	w.eventually("a new key for its group", func() bool { return !w.opens(stolen, plantGroup) })
-	must(t, w.Secrets.ReconcileGroups(t.Context(), w.view()))
+	must.Do(t, w.Secrets.ReconcileGroups(t.Context(), w.view()))
 	for name, group := range w.view().Keyring.Groups {
 		if name != plantGroup && group.Version != before[name].Version {
 			t.Errorf("recipient group %s has a new key", name)
@@ -197,7 +198,7 @@ func TestAPrivateRegionNeedsItsOwnCopyOfASecret(t *testing.T) {
 		t.Helper()
 		applied, err := w.Apply(t.Context(), "admin/ana", apply(t, strings.Replace(restoredYAML, `:1"}]`,
 			fmt.Sprintf(":1\", region: %q}]\nsecret_headers: {X-Token: orders}", region), 1)))
-		must(t, err)
+		must.Do(t, err)
 		got := slices.DeleteFunc(applied.Warnings, func(s string) bool { return !strings.Contains(s, "no secret") })
 		if len(got) != min(len(want), 1) || !strings.Contains(strings.Join(got, ""), want) {
 			t.Errorf("%s: warnings %q, want %q", when, got, want)
@@ -205,7 +206,7 @@ func TestAPrivateRegionNeedsItsOwnCopyOfASecret(t *testing.T) {
 	}
 	const command = "secret set orders --region plant --routes 'echo'"
 	wantWarning("without a copy", "plant", command)
-	must(t, w.setSecret("orders", []byte("for all")))
+	must.Do(t, w.setSecret("orders", []byte("for all")))
 	wantWarning("with the copy for all regions", "plant", command)
 	wantWarning("an upstream without a region", "", "")
 }

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/control"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -20,7 +21,7 @@ func TestTheLeaderSaysWhenASilentProxyLeavesOrWhyNot(t *testing.T) {
 	says := func(j *joiner, want string) {
 		t.Helper()
 		resp, err := w.Provision.GetNode(t.Context(), &iapmeshv1.GetNodeRequest{Node: j.id()})
-		must(t, err)
+		must.Do(t, err)
 		if got := resp.Node.Leaving; !strings.Contains(got, want) || want == "" && got != "" {
 			t.Errorf("%s: %q, want %q", resp.Node.Node.Name, got, want)
 		}
@@ -33,7 +34,7 @@ func TestTheLeaderSaysWhenASilentProxyLeavesOrWhyNot(t *testing.T) {
 	const regionIsSilent = "is paused until a proxy of b has reported for a minute"
 	says(far[0], regionIsSilent)
 	status, err := w.Status(t.Context())
-	must(t, err)
+	must.Do(t, err)
 	if !slices.ContainsFunc(status.Warnings, func(w *iapmeshv1.Warning) bool {
 		return w.Subject == far[0].id() && strings.HasSuffix(w.Text, regionIsSilent)
 	}) {

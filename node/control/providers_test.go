@@ -10,6 +10,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -46,7 +47,7 @@ func TestApplyWarnsOfAProviderAtWhichNobodyCanSignIn(t *testing.T) {
 	w.Controller = control.New(w.config)
 	w.start()
 	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, provider))
-	must(t, err)
+	must.Do(t, err)
 	if diff := cmp.Diff([]string{"IdentityProvider/okta: it does not answer",
 		`IdentityProvider/okta: there is no secret okta-client: set it by "iapmesh secret set okta-client --file FILE"`,
 		`IdentityProvider/okta: there is no secret okta-signals: set it by "iapmesh secret set okta-signals --file FILE"`,
@@ -58,15 +59,15 @@ func TestApplyWarnsOfAProviderAtWhichNobodyCanSignIn(t *testing.T) {
 
 	for _, name := range []string{"okta-client", "okta-signals", "logs-key"} {
 		_, err = w.Secrets.SetSecret(t.Context(), "admin/ana", name, []byte("s"))
-		must(t, err)
+		must.Do(t, err)
 	}
 	applied, err = w.Apply(t.Context(), "admin/ana", apply(t, provider))
-	must(t, err)
+	must.Do(t, err)
 	if len(applied.Warnings) != 1 {
 		t.Errorf("with its secret: %q", applied.Warnings)
 	}
 	applied, err = w.Apply(t.Context(), "admin/ana", apply(t, zones("finance")))
-	must(t, err)
+	must.Do(t, err)
 	if len(applied.Warnings) != 0 {
 		t.Errorf("without a provider among the files: %q", applied.Warnings)
 	}
@@ -75,15 +76,15 @@ func TestApplyWarnsOfAProviderAtWhichNobodyCanSignIn(t *testing.T) {
 func TestASecretIsDeletedOnceNothingRefersToIt(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	must(t, second(w.Apply(t.Context(), "admin/ana", apply(t, provider))))
+	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, provider))))
 	for name, by := range map[string]string{"okta-client": "IdentityProvider/okta", "okta-signals": "IdentityProvider/okta",
 		"logs-key": "Route/logs"} {
-		must(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", name, []byte("s"))))
+		must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", name, []byte("s"))))
 		_, err := w.DeleteSecret(t.Context(), "admin/ana", name)
 		wantKind(t, name, err, fault.Conflict, by+" refers to it")
 	}
-	must(t, second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Route", Name: "logs"})))
-	must(t, second(w.DeleteSecret(t.Context(), "admin/ana", "logs-key")))
+	must.Do(t, second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Route", Name: "logs"})))
+	must.Do(t, second(w.DeleteSecret(t.Context(), "admin/ana", "logs-key")))
 	if w.view().Keyring.Secrets[keyring.GroupProxies+"/"+keyring.UserSecret("logs-key")] != nil {
 		t.Error("it is still there")
 	}
@@ -101,7 +102,7 @@ func TestApplyWarnsOfAPlatformWithoutKeys(t *testing.T) {
 	w.Controller = control.New(w.config)
 	w.start()
 	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, "kind: Service\nname: job\n---\nkind: Zone\nname: job\n"))
-	must(t, err)
+	must.Do(t, err)
 	if !slices.Equal(applied.Warnings, []string{"Service/job: asked for job"}) {
 		t.Errorf("warnings: %q", applied.Warnings)
 	}
@@ -122,7 +123,7 @@ kind: IdentityProvider
 name: corp
 saml: {metadata_url: "https://sso.example.com/metadata"}
 `)
-	must(t, second(w.Apply(t.Context(), "admin/ana", corp)))
+	must.Do(t, second(w.Apply(t.Context(), "admin/ana", corp)))
 	w.eventually("a key for SAML", there)
 	made := w.secret(web, keyring.SecretSAML)
 	if _, err := tls.X509KeyPair(made, made); err != nil {
@@ -132,8 +133,8 @@ saml: {metadata_url: "https://sso.example.com/metadata"}
 	_, err := w.Secrets.SetSecret(t.Context(), "admin/ana", "saml", []byte("mine"))
 	wantKind(t, "a secret that is no key", err, fault.Invalid, "private key and its certificate")
 	mine := append(made, '\n')
-	must(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "saml", mine)))
-	must(t, second(w.Apply(t.Context(), "admin/ana", apply(t, provider))))
+	must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "saml", mine)))
+	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, provider))))
 	w.settled()
 	if got := w.secret(web, keyring.SecretSAML); !bytes.Equal(got, mine) {
 		t.Errorf("the key is %.20q", got)

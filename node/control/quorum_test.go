@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
@@ -18,7 +19,7 @@ func TestASilentVoterIsNoneOfTheQuorumThatRemains(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
 	e := &electorate{members: map[string]rollout.Voter{}}
-	must(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
+	must.Do(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
 	w.configure(func(c *control.Config) { c.Voters, c.PromoteAfter = e, 100*time.Hour })
 	w.start()
 	key := w.issue(
@@ -27,7 +28,7 @@ func TestASilentVoterIsNoneOfTheQuorumThatRemains(t *testing.T) {
 		"ap-south", iapmeshv1.Role_ROLE_CONTROL)
 	for _, j := range []*joiner{lives, dies} {
 		w.eventually("a follower", func() bool { member, _ := e.votes(j); return member })
-		must(t, e.set(j.id(), "127.0.0.1:9", true))
+		must.Do(t, e.set(j.id(), "127.0.0.1:9", true))
 	}
 	attempts := map[string]func() error{
 		"revoke": func() error { _, err := w.revoke(onNode, "lives", false); return err },
@@ -60,10 +61,10 @@ func TestASilentVoterIsNoneOfTheQuorumThatRemains(t *testing.T) {
 		wantKind(t, what, attempt(), fault.Denied, says)
 	}
 	blast, err := w.blastRadius("lives")
-	must(t, err)
+	must.Do(t, err)
 	_, ofKey, err := w.Provision.PreviewKeyRevocation(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: key.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KILL})
-	must(t, err)
+	must.Do(t, err)
 	for what, refusal := range map[string]string{"node": blast.Refusal, "key": ofKey.Refusal} {
 		wantKind(t, "the dry run of the "+what, fault.New(fault.Denied, "%s", refusal), fault.Denied, says)
 	}
@@ -71,14 +72,14 @@ func TestASilentVoterIsNoneOfTheQuorumThatRemains(t *testing.T) {
 	// The way out: the silent one is taken out; or it is back.
 	_, err = w.Provision.RemoveNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.RemoveNodeRequest{Node: "dies", Reason: "scrapped"})
-	must(t, err)
+	must.Do(t, err)
 	w.eventually("its removal", func() bool { member, _ := e.votes(dies); return !member })
 	wantKind(t, "one of two", attempts["revoke"](), fault.Denied,
 		"leave 1 live, where 2 are needed to commit anything; add control nodes first")
 	back := w.joined(w.boot, "back", "ap-south", iapmeshv1.Role_ROLE_CONTROL)
 	w.eventually("a follower", func() bool { member, _ := e.votes(back); return member })
-	must(t, e.set(back.id(), "127.0.0.1:9", true))
+	must.Do(t, e.set(back.id(), "127.0.0.1:9", true))
 	w.allNodesReport()
-	must(t, attempts["revoke"]())
+	must.Do(t, attempts["revoke"]())
 	w.eventually("its removal", func() bool { member, _ := e.votes(lives); return !member })
 }

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -25,7 +26,7 @@ func TestAControlNodeHearsHowFarItsLogHadCome(t *testing.T) {
 	w.eventually("memory of its log", func() bool {
 		before, err = w.server(as(second), fault.New(fault.Unavailable, "no quorum")).BeforeVote(t.Context(),
 			&iapmeshv1.BeforeVoteRequest{LogEnd: 69})
-		must(t, err)
+		must.Do(t, err)
 		return before.Reached == 70
 	})
 	if before.Leads {
@@ -36,7 +37,7 @@ func TestAControlNodeHearsHowFarItsLogHadCome(t *testing.T) {
 		t.Errorf("written down: %q, %v", e.Value, err)
 	}
 	plan, err := w.survivor().Plan()
-	must(t, err)
+	must.Do(t, err)
 	for _, e := range plan.Entries {
 		if e.Key == state.PathLogReach {
 			t.Error("a mesh that is created again, with a new log, remembers the old one's length")

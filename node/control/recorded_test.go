@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/restore"
@@ -121,7 +122,7 @@ func startCalls(t *testing.T) *callWorld {
 	w := &callWorld{world: newWorld(t), voters: &electorate{members: map[string]rollout.Voter{}},
 		handlers: map[string]func(context.Context, proto.Message) error{}}
 	w.log = w.withFullLog()
-	must(t, w.voters.set(w.firstNode.id(), "127.0.0.1:1", true))
+	must.Do(t, w.voters.set(w.firstNode.id(), "127.0.0.1:1", true))
 	w.configure(func(c *control.Config) {
 		c.Store, c.Voters, c.PromoteAfter = countCommits{c.Store, &w.commits}, w.voters, 100*time.Hour
 	})
@@ -152,8 +153,8 @@ func (w *callWorld) newcomer(name string, role v1.Role) *joiner {
 
 func (w *callWorld) member(name string, role v1.Role) *joiner {
 	j := w.newcomer(name, role)
-	must(w.t, second(w.Provision.Join(w.t.Context(), j.attempt())))
-	must(w.t, second(w.Provision.Confirm(w.t.Context(), j.id())))
+	must.Do(w.t, second(w.Provision.Join(w.t.Context(), j.attempt())))
+	must.Do(w.t, second(w.Provision.Confirm(w.t.Context(), j.id())))
 	return j
 }
 
@@ -172,7 +173,7 @@ func recordedCalls(w *callWorld) []recordedCall {
 	newPublic := func() []byte { return public(newKey(t)) }
 	csr := func(key []byte) []byte {
 		request, err := keyring.NewCSR(key)
-		must(t, err)
+		must.Do(t, err)
 		return request
 	}
 	issue := func(name string, role v1.Role, approval bool) func() any {
@@ -180,7 +181,7 @@ func recordedCalls(w *callWorld) []recordedCall {
 	}
 	awaiting := func(name string, role v1.Role) func() any {
 		return func() any {
-			must(t, third(w.Provision.IssueKey(t.Context(), "admin/bob", issue(name, role, true)().(*v1.IssueKeyRequest))))
+			must.Do(t, third(w.Provision.IssueKey(t.Context(), "admin/bob", issue(name, role, true)().(*v1.IssueKeyRequest))))
 			return &v1.ApproveKeyRequest{Key: name}
 		}
 	}
@@ -193,7 +194,7 @@ func recordedCalls(w *callWorld) []recordedCall {
 	requestOf := func(user string) string { return w.view().AccessRequestsOf("okta/" + user)[0].Id }
 	answer := func(user string, to v1.AccessRequestState) func() any {
 		return func() any {
-			must(t, w.handlers["AskForAccess"](t.Context(), ask(user)))
+			must.Do(t, w.handlers["AskForAccess"](t.Context(), ask(user)))
 			return &v1.AnswerAccessRequestRequest{Token: "lead", Id: requestOf(user), State: to}
 		}
 	}
@@ -290,7 +291,7 @@ func recordedCalls(w *callWorld) []recordedCall {
 		{"RotateSSHCA", "ssh-ca.rotate", true, func() any {
 			ssh := &sshWorld{regionWorld: &regionWorld{world: w.world}}
 			w.Register(ssh, control.Local{})
-			must(t, ssh.applyRoute("home", "eu-west"))
+			must.Do(t, ssh.applyRoute("home", "eu-west"))
 			ssh.ca("home")
 			return &v1.RotateSSHCARequest{}
 		}},
@@ -313,7 +314,7 @@ func recordedCalls(w *callWorld) []recordedCall {
 		}},
 		{"TransferLeadership", "control.transfer-request", true, func() any {
 			next := w.member("next", v1.Role_ROLE_CONTROL)
-			must(t, w.voters.set(next.id(), "127.0.0.1:9", true))
+			must.Do(t, w.voters.set(next.id(), "127.0.0.1:9", true))
 			w.runs(next, feature.All().Names())
 			return &v1.TransferLeadershipRequest{}
 		}},

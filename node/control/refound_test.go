@@ -11,6 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/restore"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -21,7 +22,7 @@ import (
 func (w *world) survivor() *restore.Rebootstrap {
 	w.t.Helper()
 	entries, at, err := w.engine.List(w.t.Context(), "")
-	must(w.t, err)
+	must.Do(w.t, err)
 	digest := sha256.Sum256([]byte(at.String()))
 	r := &restore.Rebootstrap{Entries: entries, Revision: at, Now: w.clock.now(), Survivor: w.firstNode.id()}
 	r.Statement = keyring.RestorationStatement{
@@ -40,11 +41,11 @@ func TestARecoveryOfAnUnconfirmedRestoreHoldsBackTheSame(t *testing.T) {
 	proxy := w.joined(key, "px", "eu-west")
 	saved := w.saved()
 	_, _, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana", revokeKey(thief.ID()))
-	must(t, err)
+	must.Do(t, err)
 	_, _, err = w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
-	must(t, err)
+	must.Do(t, err)
 	plan, err := w.survivor().Plan()
-	must(t, err)
+	must.Do(t, err)
 	if s := plan.Status; s.Restoration.Statement.NewEpoch != 3 || len(s.Keys) != 2 || len(s.Nodes) != 1 ||
 		s.Nodes[0].Id != proxy.id() {
 		t.Errorf("epoch %d; to be confirmed: keys %v, nodes %v", s.Restoration.Statement.NewEpoch, s.Keys, s.Nodes)
@@ -66,11 +67,11 @@ func TestWhatIsRevokedIsCounted(t *testing.T) {
 	w.joined(fleet, "px-2", "eu-west")
 	w.revokeKey(fleet.ID(), iapmeshv1.Cascade_CASCADE_KILL)
 	for value, block := range map[string]bool{"dev/eve": true, "dev/bob": false} { // bob may sign in again
-		must(t, second(w.revoke(user, value, block)))
+		must.Do(t, second(w.revoke(user, value, block)))
 	}
-	must(t, second(w.revoke(session, "sid-1", false)))
+	must.Do(t, second(w.revoke(session, "sid-1", false)))
 	plan, err := w.survivor().Plan()
-	must(t, err)
+	must.Do(t, err)
 	if want := (&iapmeshv1.RevokedCount{Keys: 1, Nodes: 2, Users: 1}); !proto.Equal(plan.Status.Revoked, want) ||
 		len(plan.Status.Refused) != 0 {
 		t.Errorf("revoked %v, want %v; refused %v", plan.Status.Revoked, want, plan.Status.Refused)
@@ -144,7 +145,7 @@ func TestRestoreWarnsOfOldDeviceCRLs(t *testing.T) {
 	t.Parallel()
 	for _, urls := range [][]string{nil, {"http://pki.invalid/a.crl"}} {
 		plan, err := startPKI(t, urls...).survivor().Plan()
-		must(t, err)
+		must.Do(t, err)
 
 		got := strings.Join(plan.Status.Problems, "\n")
 		if strings.Contains(got, "CRLs of DeviceAuthority laptops") != (urls != nil) {

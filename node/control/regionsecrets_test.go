@@ -10,6 +10,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control"
@@ -47,8 +48,8 @@ func (w *regionWorld) proxyIn(region, name string) *joiner {
 	w.t.Helper()
 	j := newJoiner(w.t, w.boot, name, region)
 	j.body.Features = feature.All().Names()
-	must(w.t, second(w.Provision.Join(w.t.Context(), j.attempt())))
-	must(w.t, second(w.Provision.Confirm(w.t.Context(), j.id())))
+	must.Do(w.t, second(w.Provision.Join(w.t.Context(), j.attempt())))
+	must.Do(w.t, second(w.Provision.Confirm(w.t.Context(), j.id())))
 	return j
 }
 
@@ -100,8 +101,8 @@ func TestOnlyTheProxiesOfARegionDecryptItsSecret(t *testing.T) {
 	// A secret with the name of the assertion key is another one.
 	for kid, k := range w.view().Keyring.SigningKeys {
 		if key := w.view().Keyring.Secrets[usGroup+"/"+kid]; k.Kind == keyring.SigningAssertion && key != nil {
-			must(t, second(w.set(kid, "us-east", "no key")))
-			must(t, w.unset(kid, "us-east"))
+			must.Do(t, second(w.set(kid, "us-east", "no key")))
+			must.Do(t, w.unset(kid, "us-east"))
 			if w.view().Keyring.Secrets[usGroup+"/"+kid] != key {
 				t.Error("the assertion key was changed")
 			}
@@ -113,7 +114,7 @@ func TestOnlyTheProxiesOfARegionDecryptItsSecret(t *testing.T) {
 	stolen := w.groupKey(us, usGroup)
 	revoked, err := w.revocations.Revoke(t.Context(),
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "us-1"})
-	must(t, err)
+	must.Do(t, err)
 	if s := revoked.RegionSecrets; len(s) != 201 || s[0].Name != "orders" || s[0].Region != "us-east" {
 		t.Errorf("%d secrets are to be replaced", len(s))
 	}
@@ -122,9 +123,9 @@ func TestOnlyTheProxiesOfARegionDecryptItsSecret(t *testing.T) {
 	if got := w.reads(next, "orders"); got != "token" || w.reads(us, "orders") != "" {
 		t.Errorf("the next proxy reads %q", got)
 	}
-	must(t, secrets.Check(w.view().Keyring, seal.Member{Node: next.id(), Key: next.sealing}))
+	must.Do(t, secrets.Check(w.view().Keyring, seal.Member{Node: next.id(), Key: next.sealing}))
 	before, err := w.Provision.Snapshot()
-	must(t, err)
+	must.Do(t, err)
 	for j, want := range map[*joiner]int{eu: 0, next: 201, w.firstNode: 201} {
 		n := *w.node(j)
 		n.State = keyring.NodeRevoked
@@ -143,14 +144,14 @@ func TestLimitingASecretToARegion(t *testing.T) {
 		t.Helper()
 		applied, err := w.Apply(t.Context(), "admin/ana", apply(t, strings.Replace(restoredYAML, `:1"}]`,
 			fmt.Sprintf(":1\", region: %q}]\nsecret_headers: {X-Token: orders}", upstreamRegion), 1)))
-		must(t, err)
+		must.Do(t, err)
 		got := slices.DeleteFunc(applied.Warnings, func(s string) bool { return !strings.Contains(s, "secret") })
 		if len(got) != min(len(want), 1) || !strings.Contains(strings.Join(got, ""), want) {
 			t.Errorf("an upstream in %q: warnings %q, want %q", upstreamRegion, got, want)
 		}
 	}
 	deleteShared := func() error { return second(w.DeleteSecret(t.Context(), "admin/ana", "orders")) }
-	must(t, w.setSecret("orders", []byte("old")))
+	must.Do(t, w.setSecret("orders", []byte("old")))
 	wantWarning("us-east", "")
 	shared := w.saved()
 	const both = "also for all regions"
@@ -160,20 +161,20 @@ func TestLimitingASecretToARegion(t *testing.T) {
 	wantWarning("", both)
 	wantKind(t, "eu-west needs it", deleteShared(), fault.Conflict, "proxies of eu-west connect")
 	wantWarning("us-east", both)
-	must(t, deleteShared())
+	must.Do(t, deleteShared())
 	wantWarning("", `set it by "iapmesh secret set orders --region eu-west --file FILE"`)
 	wantWarning("us-east", "")
 	wantKind(t, "the last copy", w.unset("orders", "us-east"), fault.Conflict, "Route/echo refers to it")
 
-	must(t, second(w.set("lost", "us-east", "saved")))
+	must.Do(t, second(w.set("lost", "us-east", "saved")))
 	saved := w.saved()
-	must(t, w.unset("lost", "us-east"))
-	must(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", usGroup)))
-	must(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))))
+	must.Do(t, w.unset("lost", "us-east"))
+	must.Do(t, second(w.Secrets.RotateRecipientGroup(t.Context(), "admin/ana", usGroup)))
+	must.Do(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))))
 	w.confirm()
 	w.eventually("the restored secret", func() bool { return w.reads(us, "lost") == "saved" })
 
-	must(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(shared))))
+	must.Do(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(shared))))
 	if w.view().Keyring.Secrets[keyring.GroupProxies+"/"+keyring.UserSecret("orders")] != nil ||
 		w.reads(w.firstNode, "orders") != "new" {
 		t.Error("an older snapshot has given the secret to all regions again")
@@ -185,16 +186,16 @@ func TestARoleOfPostgresNeedsItsSecretInTheRegion(t *testing.T) {
 	w := startRegions(t)
 	w.proxyIn("eu-west", "eu-1")
 	w.proxyIn("us-east", "us-1")
-	must(t, second(w.set("orders", "eu-west", "elsewhere")))
-	must(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "shared", []byte("everywhere"))))
+	must.Do(t, second(w.set("orders", "eu-west", "elsewhere")))
+	must.Do(t, second(w.Secrets.SetSecret(t.Context(), "admin/ana", "shared", []byte("everywhere"))))
 	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, `{kind: Route, name: db, hosts: [db.example.com],
   upstreams: [{url: "postgres://a:1", region: us-east}], postgres: {accounts: {a: orders, b: shared, c: absent}}}`))
-	must(t, err)
+	must.Do(t, err)
 	for _, name := range []string{"orders", "shared", "absent"} {
 		if all := strings.Join(applied.Warnings, "\n"); !strings.Contains(all, "secret set "+name+" --region us-east") {
 			t.Errorf("%s: warnings: %s", name, all)
 		}
 	}
-	must(t, second(w.set("orders", "us-east", "here")))
+	must.Do(t, second(w.set("orders", "us-east", "here")))
 	wantKind(t, "the copy in use", w.unset("orders", "us-east"), fault.Conflict, "Route/db refers to it")
 }

@@ -3,6 +3,8 @@ package control_test
 import (
 	"strings"
 	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
 func TestApplyWarnsOfARegionWithoutNodes(t *testing.T) {
@@ -19,7 +21,7 @@ func TestApplyWarnsOfARegionWithoutNodes(t *testing.T) {
 		yaml := strings.NewReplacer(`:1"}]`, `:1", region: `+c.region+"}]", "sign_in_host:", c.settings+"sign_in_host:").
 			Replace(restoredYAML)
 		resp, err := w.Apply(t.Context(), "admin/ana", apply(t, yaml))
-		must(t, err)
+		must.Do(t, err)
 		got := strings.Join(resp.Warnings, "\n")
 		if strings.Contains(got, "no node is in region "+c.region) != c.warns ||
 			strings.Contains(got, "The mesh has the regions: eu-west") != c.warns {

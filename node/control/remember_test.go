@@ -13,6 +13,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/restore"
@@ -27,9 +28,9 @@ func tells(
 	t.Helper()
 	body, err := proto.Marshal(&iapmeshv1.DenialReport{NodeId: node, Epoch: epoch,
 		Denials: state.DenialsProto(denials)})
-	must(t, err)
+	must.Do(t, err)
 	signature, err := keyring.SignDenialReport(key, ekm, body)
-	must(t, err)
+	must.Do(t, err)
 	return &iapmeshv1.ReportDenialsRequest{Body: body, Signature: signature}
 }
 
@@ -41,7 +42,7 @@ func TestWhatNodesRememberOnlyRefusesMore(t *testing.T) {
 		"gone", "eu-west")
 	_, _, err := w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "gone"})
-	must(t, err)
+	must.Do(t, err)
 	saved := w.saved()
 	var ekm, other [32]byte
 	rand.Read(ekm[:])
@@ -56,7 +57,7 @@ func TestWhatNodesRememberOnlyRefusesMore(t *testing.T) {
 	_, err = w.Restores.ReportDenials(t.Context(), tells(t, proxy.id(), proxy.node, 2, ekm, deny...), ekm)
 	wantKind(t, "where nothing was restored", err, fault.Conflict, "no restore")
 	_, _, err = w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
-	must(t, err)
+	must.Do(t, err)
 	for name, tc := range map[string]struct {
 		req  *iapmeshv1.ReportDenialsRequest
 		ekm  [32]byte
@@ -83,7 +84,7 @@ func TestWhatNodesRememberOnlyRefusesMore(t *testing.T) {
 		t.Fatalf("what was refused was written: the key is %s", w.key(lost.ID()).State)
 	}
 	list := restore.Status(w.view()).ListDigest
-	must(t, second(w.Restores.ReportDenials(t.Context(), tells(t, proxy.id(), proxy.node, 2, ekm, deny...), ekm)))
+	must.Do(t, second(w.Restores.ReportDenials(t.Context(), tells(t, proxy.id(), proxy.node, 2, ekm, deny...), ekm)))
 	k := w.view().Keyring
 	switch {
 	case k.Keys[lost.ID()].State != keyring.KeyRevoked, k.Keys[known.ID()].State != keyring.KeySuspended:
@@ -107,7 +108,7 @@ func TestWhatNodesRememberOnlyRefusesMore(t *testing.T) {
 		}
 	}
 	before := w.view().Revision
-	must(t, second(w.Restores.ReportDenials(t.Context(), tells(t, proxy.id(), proxy.node, 2, ekm, deny...), ekm)))
+	must.Do(t, second(w.Restores.ReportDenials(t.Context(), tells(t, proxy.id(), proxy.node, 2, ekm, deny...), ekm)))
 	if w.view().Keyring.Restoration.Refused[0].Value != k.Restoration.Refused[0].Value ||
 		len(w.view().Keyring.Restoration.Refused) != len(k.Restoration.Refused) {
 		t.Errorf("told again from %s: %v", before, w.view().Keyring.Restoration.Refused)
@@ -128,7 +129,7 @@ func TestWhatANodeRemembersIsBounded(t *testing.T) {
 	w.start()
 	proxy, other := w.joined(w.boot, "px", "eu-west"), w.joined(w.boot, "other", "eu-west")
 	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(w.saved()))
-	must(t, err)
+	must.Do(t, err)
 	var ekm [32]byte
 	rand.Read(ekm[:])
 	say := func(by *joiner, from, to int) error {
@@ -139,11 +140,11 @@ func TestWhatANodeRemembersIsBounded(t *testing.T) {
 		}
 		return second(w.Restores.ReportDenials(t.Context(), tells(t, by.id(), by.node, 2, ekm, denials...), ekm))
 	}
-	must(t, say(proxy, 0, 5))
-	must(t, say(proxy, 0, 5)) // it repeats itself until it is confirmed
-	must(t, say(proxy, 5, 7))
+	must.Do(t, say(proxy, 0, 5))
+	must.Do(t, say(proxy, 0, 5)) // it repeats itself until it is confirmed
+	must.Do(t, say(proxy, 5, 7))
 	wantKind(t, "more than it may", say(proxy, 7, 8), fault.Exhausted, "no more until")
-	must(t, say(other, 8, 9))
+	must.Do(t, say(other, 8, 9))
 	if k := w.view().Keyring; k.Blocked("dev/7") != nil || k.Blocked("dev/6") == nil ||
 		k.Blocked("dev/8") == nil {
 		t.Error("what was refused is written, or what was not is not")
@@ -157,7 +158,7 @@ func TestAStrangerWhoClaimsToRememberWaitsForNoWriter(t *testing.T) {
 	w := start(t)
 	proxy := w.joined(w.boot, "px", "eu-west")
 	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(w.saved()))
-	must(t, err)
+	must.Do(t, err)
 	var ekm [32]byte
 	rand.Read(ekm[:])
 	genuine := tells(t, proxy.id(), proxy.node, 2, ekm,
@@ -181,7 +182,7 @@ func TestAStrangerWhoClaimsToRememberWaitsForNoWriter(t *testing.T) {
 		t.Error("a stranger waits for a writer")
 	}
 	close(goOn)
-	must(t, <-written)
+	must.Do(t, <-written)
 }
 
 // Whatever a node says that may speak, in bytes of its own, refuses more or nothing, and does not open the
@@ -190,7 +191,7 @@ func FuzzRemember(f *testing.F) {
 	w := start(f)
 	proxy := w.joined(w.boot, "px", "eu-west")
 	_, _, err := w.Restores.Restore(f.Context(), "admin/ana", w.signed(w.saved()))
-	must(f, err)
+	must.Do(f, err)
 	ekm := [32]byte{1}
 	for _, d := range [][]keyring.Denial{
 		nil,

@@ -9,6 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -22,8 +23,8 @@ func TestJoinWithATakenNameNamesTheCommand(t *testing.T) {
 	rebuilt := newJoiner(t, key, "web1", "eu-west")
 	_, err := w.Provision.Join(t.Context(), rebuilt.attempt())
 	wantKind(t, "the name of a dead node", err, fault.Conflict, "iapmesh delete node web1")
-	must(t, second(w.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: "web1"})))
-	must(t, second(w.Provision.Join(t.Context(), rebuilt.attempt())))
+	must.Do(t, second(w.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: "web1"})))
+	must.Do(t, second(w.Provision.Join(t.Context(), rebuilt.attempt())))
 }
 
 func TestAKeyLetsANodeReplaceASilentOne(t *testing.T) {
@@ -45,14 +46,14 @@ func TestAKeyLetsANodeReplaceASilentOne(t *testing.T) {
 	first, other := w.issue(replacing), w.issue(replacing)
 	dead, alive := current(first, "web1", "eu-west"), current(first, "web2", "eu-west")
 	for _, j := range []*joiner{dead, alive} {
-		must(t, join(j))
-		must(t, second(w.Provision.Confirm(t.Context(), j.id())))
+		must.Do(t, join(j))
+		must.Do(t, second(w.Provision.Confirm(t.Context(), j.id())))
 	}
 	key, err := keyring.GenerateKey(w.pin, nil)
-	must(t, err)
+	must.Do(t, err)
 	_, _, _, err = w.Provision.RotateKey(t.Context(), "admin/ana",
 		&iapmeshv1.RotateKeyRequest{Key: first.ID(), SuccessorPublicKey: key.PublicKey()})
-	must(t, err)
+	must.Do(t, err)
 
 	rebuilt := current(key, "web1", "eu-west")
 	pass(silence-time.Minute, alive)
@@ -67,8 +68,8 @@ func TestAKeyLetsANodeReplaceASilentOne(t *testing.T) {
 		t.Fatalf("after refused joins, the old node is %s", s)
 	}
 
-	must(t, join(rebuilt))
-	must(t, join(rebuilt)) // the answer was lost
+	must.Do(t, join(rebuilt))
+	must.Do(t, join(rebuilt)) // the answer was lost
 	if w.node(dead).State != keyring.NodeLeft || w.node(alive).State != keyring.NodeActive ||
 		w.view().Keyring.NodeNamed("web1").ID != rebuilt.id() {
 		t.Errorf("old: %s, new: %s, other: %s", w.node(dead).State, w.node(rebuilt).State, w.node(alive).State)

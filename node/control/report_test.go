@@ -6,6 +6,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/report"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -35,9 +36,9 @@ func TestABriefReportCountsAsAWholeOne(t *testing.T) {
 	p, joined := w.idle(px), w.written(state.NodePath(px.id()))
 	for range 2 * keyring.LiveWithin / report.IdleEvery {
 		w.clock.advance(report.IdleEvery + report.LookEvery)
-		must(t, w.Provision.KeepAuditLogEnds(t.Context(), w.view()))
+		must.Do(t, w.Provision.KeepAuditLogEnds(t.Context(), w.view()))
 		p.saysBriefly(&iapmeshv1.BriefReport{Revision: state.RevisionProto(joined)})
-		must(t, p.heard())
+		must.Do(t, p.heard())
 	}
 	got, _ := w.Reports.Get(px.id())
 	if !w.Reports.Live(px.id()) || got.Version != "v1" || state.RevisionOf(got.Revision) != joined {
@@ -61,7 +62,7 @@ func TestOnlyControlNodesCauseAQuorumRound(t *testing.T) {
 			return nil
 		}
 		s := &reports{ctx: t.Context(), in: []*iapmeshv1.ReportRequest{{Report: &iapmeshv1.NodeReport{}}}}
-		must(t, server.Report(s))
+		must.Do(t, server.Report(s))
 		if asked != control || s.out[0].Pong.Stale == control || s.out[0].TakesBrief {
 			t.Errorf("control node: %v, quorum round: %v, answer: %v", control, asked, s.out[0])
 		}

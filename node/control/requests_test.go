@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/grants"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -78,7 +79,7 @@ func startRequests(t *testing.T) *requestWorld {
 
 func (w *requestWorld) applies(yaml string) {
 	w.t.Helper()
-	must(w.t, second(w.Apply(w.t.Context(), "admin/ana", apply(w.t, yaml))))
+	must.Do(w.t, second(w.Apply(w.t.Context(), "admin/ana", apply(w.t, yaml))))
 }
 
 // like makes another session of a user, and returns its token.
@@ -98,7 +99,7 @@ func (w *requestWorld) ask(token, group, reason string, d time.Duration) (string
 func (w *requestWorld) asks(group string, d time.Duration) string {
 	w.t.Helper()
 	id, err := w.ask("ana", group, "the disk\n is full", d)
-	must(w.t, err)
+	must.Do(w.t, err)
 	return id
 }
 
@@ -150,9 +151,9 @@ func TestAMembershipFromTheRequestToItsEnd(t *testing.T) {
 	wantKind(t, "to change what the approver sees", second(w.ask("ana", "root", "other", 4*time.Hour)), fault.Conflict, "already")
 	w.clock.advance(10 * time.Minute)
 	w.wantFor("before the approval", 0)
-	must(t, w.answer("bob", first, approve))
+	must.Do(t, w.answer("bob", first, approve))
 	w.clock.advance(20 * time.Minute)
-	must(t, w.answer("bob", first, approve)) // a repeated call
+	must.Do(t, w.answer("bob", first, approve)) // a repeated call
 	wantKind(t, "a second answer", w.answer("bob", first, refuse), fault.Conflict, "answered already")
 	w.wantFor("the time begins with the approval", 40*time.Minute)
 	if left := w.like("ana", func(s *sessions.Session) { s.Identity.Groups = nil }); w.view().Memberships(
@@ -163,24 +164,24 @@ func TestAMembershipFromTheRequestToItsEnd(t *testing.T) {
 	longer, shorter := "", ""
 	for id, d := range map[*string]time.Duration{&longer: 2 * time.Hour, &shorter: time.Minute} {
 		*id = w.asks("root", d)
-		must(t, w.answer("bob", *id, approve))
+		must.Do(t, w.answer("bob", *id, approve))
 	}
 	w.wantFor("extended", 2*time.Hour+41*time.Minute)
 	admin, ctx := grants.Admin{Tracker: w.Tracker}, txn.WithCaller(t.Context(), "admin/ana")
-	must(t, second(admin.DeleteMembership(ctx, &iapmeshv1.DeleteMembershipRequest{Id: shorter, Reason: "over"})))
+	must.Do(t, second(admin.DeleteMembership(ctx, &iapmeshv1.DeleteMembershipRequest{Id: shorter, Reason: "over"})))
 	w.wantFor("deleted with its extensions", 0)
 	if diff := cmp.Diff([]string{"access.request okta/ana the disk is full", "access.approve okta/bob",
 		"access.withdraw admin/ana over"}, w.steps(first)); diff != "" {
 		t.Error(diff)
 	}
-	must(t, second(admin.DeleteMembership(ctx, &iapmeshv1.DeleteMembershipRequest{Id: first, Reason: "again"})))
+	must.Do(t, second(admin.DeleteMembership(ctx, &iapmeshv1.DeleteMembershipRequest{Id: first, Reason: "again"})))
 	if steps := w.steps(first); steps[len(steps)-1] != "access.withdraw admin/ana again" {
 		t.Errorf("a call whose first try had no record gets none: %q", steps)
 	}
 
 	for user, to := range map[string]iapmeshv1.AccessRequestState{"bob": refuse, "ana": withdraw} {
 		id := w.asks("root", time.Hour)
-		must(t, w.answer(user, id, to))
+		must.Do(t, w.answer(user, id, to))
 		wantKind(t, "after "+to.String(), w.answer("bob", id, approve), fault.Conflict, "answered already")
 	}
 	late := w.asks("root", time.Hour)
@@ -224,7 +225,7 @@ func TestWhoMayAskAndApprove(t *testing.T) {
 
 	narrow := newJoiner(t, w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.RouteSelector = "wiki" }), "narrow", "eu-west")
 	narrow.body.Features = feature.All().Names()
-	must(t, second(w.Provision.Join(t.Context(), narrow.attempt())))
+	must.Do(t, second(w.Provision.Join(t.Context(), narrow.attempt())))
 	signed := w.like("bob", func(s *sessions.Session) { s.MintingNode = narrow.id() })
 	wantKind(t, "signed by a proxy with a selector", w.answer(signed, id, approve), fault.Denied, "for all routes")
 	w.via = narrow.id()
@@ -250,13 +251,13 @@ func TestAnApproverNeedsAFreshSecondFactor(t *testing.T) {
 	}
 	w.wantFor("without a factor", 0)
 	fresh := bob(now.Add(-9*time.Minute), "pwd", "mfa")
-	must(t, w.answer(fresh, id, approve))
+	must.Do(t, w.answer(fresh, id, approve))
 	w.wantFor("with a factor", time.Hour)
 	w.clock.advance(2 * time.Minute)
-	must(t, w.answer(fresh, id, approve)) // a repeated call
+	must.Do(t, w.answer(fresh, id, approve)) // a repeated call
 
-	must(t, w.answer("bob", id, withdraw))
-	must(t, w.answer("bob", w.asks("root", time.Hour), refuse))
+	must.Do(t, w.answer("bob", id, withdraw))
+	must.Do(t, w.answer("bob", w.asks("root", time.Hour), refuse))
 }
 
 func TestRequestsAreLimitedAndEmergenciesAreLoud(t *testing.T) {
@@ -276,7 +277,7 @@ func TestRequestsAreLimitedAndEmergenciesAreLoud(t *testing.T) {
 		if steps := w.steps(id); len(steps) != 2 || steps[1] != "access.approve okta/ana" || !slices.Contains(w.toTell(), id) {
 			t.Fatalf("recorded %q, told %q", steps, w.toTell())
 		}
-		must(t, w.answer("ana", id, withdraw))
+		must.Do(t, w.answer("ana", id, withdraw))
 	}
 	wantKind(t, "the 31st", second(w.ask("ana", "fire", "why", time.Hour)), fault.Exhausted, "30 requests")
 	if warnings := grants.Warnings(w.view()); len(warnings) != 1 || !strings.Contains(warnings[0].Text, "ana@example.com") {
@@ -301,7 +302,7 @@ func TestAUserCannotSilenceTheirEmergency(t *testing.T) {
 		t.Fatalf("after hanging up during the commit: recorded %q, told %q: %v", w.steps(id), w.toTell(), err)
 	}
 
-	must(t, errOf(w.Provision.Revoke(t.Context(), "okta",
+	must.Do(t, errOf(w.Provision.Revoke(t.Context(), "okta",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: "okta/ana"})))
 	w.run(w.service.Run)
 	w.eventually("the end is recorded", func() bool { return len(w.steps(id)) == 3 })
@@ -314,29 +315,29 @@ func TestAUserCannotSilenceTheirEmergency(t *testing.T) {
 func TestWhatEndsAMembershipForGood(t *testing.T) {
 	t.Parallel()
 	revoke := func(w *requestWorld, target iapmeshv1.RevokeTarget, value string) {
-		must(w.t, errOf(w.Provision.Revoke(w.t.Context(), "admin/ana", &iapmeshv1.RevokeRequest{Target: target, Value: value})))
+		must.Do(w.t, errOf(w.Provision.Revoke(w.t.Context(), "admin/ana", &iapmeshv1.RevokeRequest{Target: target, Value: value})))
 	}
 	for why, end := range map[string]func(w *requestWorld){
 		"no longer trusted": func(w *requestWorld) { revoke(w, iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, w.via) },
 		"user was revoked":  func(w *requestWorld) { revoke(w, iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, "okta/ana") },
 		"whose key was revoked": func(w *requestWorld) {
-			must(w.t, second(w.Provision.Leave(w.t.Context(), w.via)))
+			must.Do(w.t, second(w.Provision.Leave(w.t.Context(), w.via)))
 			w.wantFor("after the proxy has left", time.Hour)
 			_, _, _, err := w.Provision.RevokeKey(w.t.Context(), "admin/ana", &iapmeshv1.RevokeKeyRequest{
 				Key: w.view().Keyring.Nodes[w.via].ProvisioningKey, Cascade: iapmeshv1.Cascade_CASCADE_QUARANTINE})
-			must(w.t, err)
+			must.Do(w.t, err)
 		},
 		"group was deleted": func(w *requestWorld) {
-			must(w.t, second(w.Delete(w.t.Context(), "admin/ana", resource.Ref{Kind: "TemporaryGroup", Name: "root"})))
+			must.Do(w.t, second(w.Delete(w.t.Context(), "admin/ana", resource.Ref{Kind: "TemporaryGroup", Name: "root"})))
 		},
 		"was restored": func(w *requestWorld) {
-			must(w.t, errOf(w.Restores.Restore(w.t.Context(), "admin/ana", w.signed(w.saved()))))
+			must.Do(w.t, errOf(w.Restores.Restore(w.t.Context(), "admin/ana", w.signed(w.saved()))))
 		},
 		"lost changes": func(w *requestWorld) {
 			at := w.view().Revision
 			req := &iapmeshv1.HandInRequest{After: state.RevisionProto(at), Until: state.RevisionProto(at)}
 			req.Until.Index++
-			must(w.t, second(w.HandIn(w.t.Context(), w.firstNode.id(), req)))
+			must.Do(w.t, second(w.HandIn(w.t.Context(), w.firstNode.id(), req)))
 			wantKind(w.t, "to settle too early", second(w.SettleLostCommits(w.t.Context(), nil)), fault.Unavailable, "try again")
 		},
 	} {
@@ -346,10 +347,10 @@ func TestWhatEndsAMembershipForGood(t *testing.T) {
 			id := w.asks("root", time.Hour)
 			edge := newJoiner(t, w.issue(func(*iapmeshv1.IssueKeyRequest) {}), "edge", "eu-west")
 			edge.body.Features = feature.All().Names()
-			must(t, second(w.Provision.Join(t.Context(), edge.attempt())))
+			must.Do(t, second(w.Provision.Join(t.Context(), edge.attempt())))
 			w.via = edge.id()
-			must(t, second(w.Provision.Confirm(t.Context(), w.via)))
-			must(t, w.answer("bob", id, approve))
+			must.Do(t, second(w.Provision.Confirm(t.Context(), w.via)))
+			must.Do(t, w.answer("bob", id, approve))
 			w.wantFor("before", time.Hour)
 			end(w)
 			w.wantFor("before the leader has deleted it", 0)

@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/restore"
@@ -24,7 +25,7 @@ import (
 func (w *world) saved() restore.Input {
 	w.t.Helper()
 	opening, err := seal.GenerateSealingKey()
-	must(w.t, err)
+	must.Do(w.t, err)
 	var header *iapmeshv1.SnapshotHeader
 	var entries []store.Entry
 	w.eventually("a snapshot", func() bool { // a recipient group may just be about to be aligned
@@ -32,7 +33,7 @@ func (w *world) saved() restore.Input {
 		return err == nil
 	})
 	private, err := opening.Bytes()
-	must(w.t, err)
+	must.Do(w.t, err)
 	return restore.Input{Revision: state.RevisionOf(header.Revision), Groups: header.RecipientGroups,
 		OpeningKey: private, Entries: entries}
 }
@@ -57,7 +58,7 @@ func (w *world) confirm(except ...string) {
 	w.t.Helper()
 	_, err := w.Restores.ConfirmRestoration(w.t.Context(), "admin/ana", restore.Status(w.view()).ListDigest,
 		except, false)
-	must(w.t, err)
+	must.Do(w.t, err)
 }
 
 const restoredYAML = `
@@ -82,7 +83,7 @@ func TestACrashInTheMiddleOfARestoreIsResumed(t *testing.T) {
 	thief := w.issue(nil)
 	saved := w.saved()
 	_, _, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana", revokeKey(thief.ID()))
-	must(t, err)
+	must.Do(t, err)
 
 	// The engine fails at each commit of the restoration once, before or after it was applied.
 	commits, after := 0, false
@@ -159,15 +160,15 @@ func TestWhatRevokesDuringARestoreStands(t *testing.T) {
 				k := *w.key(secret.ID())
 				revoked, _, err := keyring.RevokeKey(k, nil,
 					keyring.RevokeRequest{Cascade: keyring.CascadeKeep, Now: w.clock.now()})
-				must(t, err)
+				must.Do(t, err)
 				_, err = w.engine.Store.Commit(t.Context(), store.Txn{Puts: []store.Entry{state.PutKey(&revoked)}})
-				must(t, err)
+				must.Do(t, err)
 			}
 		}
 		return false, nil
 	})
 	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
-	must(t, err)
+	must.Do(t, err)
 	w.engine.setSpoil(nil)
 	if !once || w.key(secret.ID()).State != keyring.KeyRevoked {
 		t.Fatalf("a key that was revoked meanwhile is %s", w.key(secret.ID()).State)
@@ -179,7 +180,7 @@ func TestWhatRevokesDuringARestoreStands(t *testing.T) {
 	list := restore.Status(w.view())
 	_, _, err = w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "px"})
-	must(t, err)
+	must.Do(t, err)
 	_, err = w.Restores.ConfirmRestoration(t.Context(), "admin/ana", list.ListDigest, nil, false)
 	wantKind(t, "a list that has changed", err, fault.Conflict, "read it again")
 	_, err = w.Restores.ConfirmRestoration(t.Context(), "admin/ana", restore.Status(w.view()).ListDigest,
@@ -256,30 +257,30 @@ func TestWhoMayRestoreWhat(t *testing.T) {
 func TestARestoreBringsConfigurationAndSecretsBack(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	must(t, second(w.Apply(t.Context(), "admin/ana", apply(t, restoredYAML))))
+	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, restoredYAML))))
 	for _, name := range []string{"lost", "changed"} {
 		_, err := w.Secrets.SetSecret(t.Context(), "admin/ana", name, []byte("old "+name))
-		must(t, err)
+		must.Do(t, err)
 	}
 	proxy := w.joined(w.issue(nil), "px", "eu-west")
 	saved := w.saved()
 	want := w.view().Config.Digest
-	must(t, second(w.Apply(t.Context(), "admin/ana",
+	must.Do(t, second(w.Apply(t.Context(), "admin/ana",
 		apply(t, strings.ReplaceAll(restoredYAML, "echo", "other")))))
 	_, err := w.Secrets.SetSecret(t.Context(), "admin/ana", "changed", []byte("new changed"))
-	must(t, err)
+	must.Do(t, err)
 	// The recipient group rotates, and a secret is lost.
 	_, _, err = w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "px"})
-	must(t, err)
+	must.Do(t, err)
 	w.eventually("proxies' next key",
 		func() bool { return !seal.IsMember(*w.view().Keyring.Groups[keyring.GroupProxies], proxy.id()) })
 	_, err = w.engine.Store.Commit(context.Background(),
 		store.Txn{Deletes: []string{state.SecretPath(keyring.GroupProxies, keyring.UserSecret("lost"))}})
-	must(t, err)
+	must.Do(t, err)
 
 	_, _, err = w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
-	must(t, err)
+	must.Do(t, err)
 	if got := w.view().Config.Digest; got != want {
 		t.Errorf("configuration %x, want the snapshot's %x", got, want)
 	}
@@ -313,10 +314,10 @@ func TestAQuarantineBeforeTheConfirmationOutlastsIt(t *testing.T) {
 		"eu-west"), w.joined(w.boot, "free", "eu-west")
 	saved := w.saved()
 	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
-	must(t, err)
+	must.Do(t, err)
 	_, err = w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "alone", Reason: "its disk is elsewhere"})
-	must(t, err)
+	must.Do(t, err)
 	if n := len(w.auditLog.with(audit.KindRevocation, "action", "node.quarantine")); n != 1 {
 		t.Errorf("%d records of the quarantine", n)
 	}

@@ -8,6 +8,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -19,28 +20,28 @@ import (
 func TestAKeyThatARestorationSuspendedResumesToWhatItWas(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	must(t, second(w.Apply(t.Context(), "admin/ana", apply(t, fourEyes))))
+	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, fourEyes))))
 	listed := w.issue(func(r *iapmeshv1.IssueKeyRequest) { grantsControl(r); r.Name = "listed" })
 	saved := w.saved()
 	unlisted := w.issue(func(r *iapmeshv1.IssueKeyRequest) { grantsControl(r); r.Name = "unlisted" })
 	scheduled := w.scheduled("edge")
 	w.ask("edge")
 	proposal, err := w.propose(w.firstNode, scheduled.ID())
-	must(t, err)
+	must.Do(t, err)
 	rotated := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "rotated" })
 	_, _, _, err = w.Provision.RotateKey(t.Context(), "admin/ana", &iapmeshv1.RotateKeyRequest{Key: "rotated",
 		SuccessorPublicKey: public(newKey(t)), Grace: durationpb.New(time.Hour)})
-	must(t, err)
+	must.Do(t, err)
 
 	_, _, err = w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
-	must(t, err)
+	must.Do(t, err)
 	w.confirm(listed.ID())
 	for _, id := range []string{listed.ID(), unlisted.ID(), scheduled.ID(), proposal.ID(), rotated.ID()} {
 		if k := w.key(id); k.State != keyring.KeySuspended {
 			t.Fatalf("key %s is %s after the confirmation", k.Name, k.State)
 		}
 		_, _, err := w.Provision.ResumeKey(t.Context(), "admin/ana", id)
-		must(t, err)
+		must.Do(t, err)
 	}
 	for _, secret := range []keyring.ProvisioningSecret{listed, unlisted} {
 		if k := w.key(secret.ID()); !k.AwaitsApproval() {
@@ -58,7 +59,7 @@ func TestAKeyThatARestorationSuspendedResumesToWhatItWas(t *testing.T) {
 	if k := w.key(rotated.ID()); k.State != keyring.KeyRetiring {
 		t.Errorf("the rotated key is %s", k.State)
 	}
-	must(t, w.complete(w.firstNode, scheduled.ID(), proposal.ID()))
+	must.Do(t, w.complete(w.firstNode, scheduled.ID(), proposal.ID()))
 	for id, want := range map[string]keyring.KeyState{scheduled.ID(): keyring.KeyRetiring,
 		proposal.ID(): keyring.KeyActive} {
 		if k := w.key(id); k.State != want {
@@ -67,7 +68,7 @@ func TestAKeyThatARestorationSuspendedResumesToWhatItWas(t *testing.T) {
 	}
 	// A key that a rotator made, and completed, is resumed to active.
 	_, _, err = w.Provision.SuspendKey(t.Context(), "admin/ana", proposal.ID(), "")
-	must(t, err)
+	must.Do(t, err)
 	k, _, err := w.Provision.ResumeKey(t.Context(), "admin/ana", proposal.ID())
 	if err != nil || k.State != keyring.KeyActive {
 		t.Errorf("resumed: %v, %v", k, err)
@@ -80,11 +81,11 @@ func TestWhoNamedTheRotatorDoesNotApproveItsProposal(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	secret := w.issue(func(r *iapmeshv1.IssueKeyRequest) { grantsControl(r); r.Name = "controls" })
-	must(t, second(w.Apply(t.Context(), "admin/ana", apply(t, fourEyes))))
+	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, fourEyes))))
 	w.joined(w.boot, "other", "eu-west")
 	schedule := func(by, rotator string, every time.Duration) {
 		t.Helper()
-		must(t, second(w.Provision.ScheduleKey(txn.WithCaller(t.Context(), by),
+		must.Do(t, second(w.Provision.ScheduleKey(txn.WithCaller(t.Context(), by),
 			&iapmeshv1.ScheduleKeyRequest{Key: secret.ID(), RotateEvery: durationpb.New(every), Rotator: rotator})))
 	}
 	schedule("admin/ben", "other", 7*24*time.Hour)
@@ -97,8 +98,8 @@ func TestWhoNamedTheRotatorDoesNotApproveItsProposal(t *testing.T) {
 	wantKind(t, "approve", err, fault.Denied, "admin/ana chose node "+w.firstNode.id())
 	wantKind(t, "complete", w.complete(w.firstNode, secret.ID(), next.ID()), fault.Denied, "awaits the approval")
 	_, _, _, err = w.Provision.ApproveKey(t.Context(), "admin/ben", next.ID())
-	must(t, err)
-	must(t, w.complete(w.firstNode, secret.ID(), next.ID()))
+	must.Do(t, err)
+	must.Do(t, w.complete(w.firstNode, secret.ID(), next.ID()))
 	if k := w.key(next.ID()); k.State != keyring.KeyActive || k.ScheduledBy != "admin/ana" {
 		t.Errorf("completed: %+v", k)
 	}
@@ -121,7 +122,7 @@ func TestNobodyRotatesWhileARestorationIsUnconfirmed(t *testing.T) {
 	later := scheduled("later")
 	w.joined(later, "py", "eu-west")
 	_, _, err := w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
-	must(t, err)
+	must.Do(t, err)
 	if k := w.key(later.ID()); k.State != keyring.KeySuspended {
 		t.Errorf("a used-up key that the snapshot does not know, and that would be rotated, is %s", k.State)
 	}
@@ -132,8 +133,8 @@ func TestNobodyRotatesWhileARestorationIsUnconfirmed(t *testing.T) {
 		"an administrator must check it")
 	w.confirm()
 	next, err := w.propose(w.firstNode, usedUp.ID())
-	must(t, err)
-	must(t, w.complete(w.firstNode, usedUp.ID(), next.ID()))
+	must.Do(t, err)
+	must.Do(t, w.complete(w.firstNode, usedUp.ID(), next.ID()))
 	k, _, err := w.Provision.ResumeKey(t.Context(), "admin/ana", later.ID())
 	if err != nil || k.State != keyring.KeyExhausted {
 		t.Errorf("resumed: %v, %v", k, err)
@@ -149,13 +150,13 @@ func TestOnlyOneProposalIsOpen(t *testing.T) {
 	saved := w.saved()
 	w.ask("edge")
 	lost, err := w.propose(w.firstNode, scheduled.ID())
-	must(t, err)
+	must.Do(t, err)
 	_, _, err = w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
-	must(t, err)
+	must.Do(t, err)
 	w.confirm()
 	next, err := w.propose(w.firstNode, scheduled.ID())
-	must(t, err)
+	must.Do(t, err)
 	_, _, err = w.Provision.ResumeKey(t.Context(), "admin/ana", lost.ID())
 	wantKind(t, "resume", err, fault.Conflict, "has proposed "+next.ID())
-	must(t, w.complete(w.firstNode, scheduled.ID(), next.ID()))
+	must.Do(t, w.complete(w.firstNode, scheduled.ID(), next.ID()))
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -22,12 +23,12 @@ func TestApplyReviewsNames(t *testing.T) {
 	w.KnownUsers = func(context.Context) ([]identity.Identity, error) {
 		return []identity.Identity{{Subject: "okta/1", Groups: []string{"okta/eng"}}}, nil
 	}
-	must(t, second(w.Apply(t.Context(), "admin/ana", apply(t, provider))))
+	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, provider))))
 	const route = "kind: Route\nname: r\nhosts: [r.example.com]\nanswer: {status: 200}\n"
 	_, err := w.Apply(t.Context(), "admin/ana", apply(t, route+"deny: [{emails: ['*@example.com']}]"))
 	wantKind(t, "a wildcard", err, fault.Invalid, "domains: [example.com]")
 	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, route+"deny: [{groups: [okta/Eng]}]"))
-	must(t, err)
+	must.Do(t, err)
 	if !strings.Contains(strings.Join(applied.Warnings, "\n"), `did you mean "okta/eng"`) {
 		t.Errorf("warnings: %q", applied.Warnings)
 	}
@@ -46,7 +47,7 @@ func TestOnlyOwnersSeeAPrivateKeyThatIsStored(t *testing.T) {
 	withKey := apply(t, route+`tags: {a: "kept\n`+whole+`\nkept", b: "-----BEGIN PRIVATE KEY-----\nSECRET"}`)
 	r := withKey.Resources[0]
 	hash := resource.HashOf(resource.Ref{Kind: r.Kind, Name: r.Name}, r.Spec)
-	must(t, second(w.engine.Commit(t.Context(), store.Txn{Puts: []store.Entry{state.PutBlob(hash, r),
+	must.Do(t, second(w.engine.Commit(t.Context(), store.Txn{Puts: []store.Entry{state.PutBlob(hash, r),
 		state.PutManifest(&iapmeshv1.Manifest{
 			Entries: []*iapmeshv1.ManifestEntry{{Kind: r.Kind, Name: r.Name, Hash: hash[:]}}})}})))
 	w.eventually("the route is in force", func() bool { return w.view().Config.Route("r") != nil })
@@ -55,11 +56,11 @@ func TestOnlyOwnersSeeAPrivateKeyThatIsStored(t *testing.T) {
 		keyring.Owner: true} {
 		ctx := txn.WithRole(t.Context(), role)
 		got, err := w.Resources(ctx, "Route", "r")
-		must(t, err)
+		must.Do(t, err)
 		dryRun := apply(t, route)
 		dryRun.DryRun = true
 		applied, err := w.Apply(ctx, "admin/ana", dryRun)
-		must(t, err)
+		must.Do(t, err)
 		for _, spec := range [][]byte{got.Resources[0].Spec, applied.Changes[0].Before} {
 			if strings.Contains(string(spec), "SECRET") != sees || strings.Count(string(spec), "kept") != 2 ||
 				!json.Valid(spec) {
@@ -71,7 +72,7 @@ func TestOnlyOwnersSeeAPrivateKeyThatIsStored(t *testing.T) {
 		t.Errorf("%d records of the owner's two readings", got)
 	}
 	applied, err := w.Apply(t.Context(), "admin/ana", withKey)
-	must(t, err)
+	must.Do(t, err)
 	if !strings.Contains(strings.Join(applied.Warnings, "\n"), "has a private key") {
 		t.Errorf("warnings for the unchanged route: %q", applied.Warnings)
 	}

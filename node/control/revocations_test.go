@@ -7,6 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -31,11 +32,11 @@ const (
 func TestOnlyAKnownServiceIsRevoked(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	must(t, second(w.Apply(t.Context(), "admin/ana", apply(t, "kind: Service\nname: ci-shop\n"))))
+	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, "kind: Service\nname: ci-shop\n"))))
 	_, err := w.revoke(user, "service/ci-shops", false)
 	wantKind(t, "a name with a mistake", err, fault.NotFound, `did you mean "ci-shop"`)
-	must(t, second(w.revoke(user, "service/ci-shop", false)))
-	must(t, second(w.revoke(user, "service/later", true))) // it is blocked before it exists
+	must.Do(t, second(w.revoke(user, "service/ci-shop", false)))
+	must.Do(t, second(w.revoke(user, "service/later", true))) // it is blocked before it exists
 }
 
 func TestRevocationsOfUsersAndSessions(t *testing.T) {
@@ -43,30 +44,30 @@ func TestRevocationsOfUsersAndSessions(t *testing.T) {
 	w := start(t)
 	before := w.view().Revision
 	at, err := w.revoke(user, "okta/ana", false)
-	must(t, err)
+	must.Do(t, err)
 	ring := func() *keyring.Snapshot { return w.view().Keyring }
 	if ring().Revoked("s", "okta/ana", before) == nil || ring().Revoked("s", "okta/ana", at) != nil ||
 		ring().Blocked("okta/ana") != nil {
 		t.Error("sessions from before are refused, later ones are not")
 	}
 	again, err := w.revoke(user, "okta/ana", true)
-	must(t, err)
+	must.Do(t, err)
 	if !after(again, at) || ring().Blocked("okta/ana") == nil {
 		t.Error("block")
 	}
 	_, err = w.revoke(user, "okta/ana", false)
-	must(t, err)
+	must.Do(t, err)
 	if r := ring().Blocked("okta/ana"); r == nil || !r.ExpiresAt.IsZero() {
 		t.Errorf("a later word without block lifted it: %+v", r)
 	}
 	_, err = w.revoke(session, "sid-1", false)
-	must(t, err)
+	must.Do(t, err)
 	w.clock.advance(keyring.MaxSession + 2*keyring.Skew)
 	w.eventually("pruning", func() bool { return ring().Revocations[keyring.RevokeSession]["sid-1"] == nil })
 	if ring().Blocked("okta/ana") == nil {
 		t.Error("a block was pruned")
 	}
-	must(t, second(w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeSubject, "okta/ana")))
+	must.Do(t, second(w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeSubject, "okta/ana")))
 	if ring().Blocked("okta/ana") != nil || ring().Revoked("s", "okta/ana", w.view().Revision) != nil {
 		t.Error("it still stands after it was lifted")
 	}
@@ -115,7 +116,7 @@ func TestRevokingANodeAndASigningKey(t *testing.T) {
 	j, kept := w.joined(w.boot, "web-1", "eu-west"), w.joined(w.boot, "web-2", "eu-west")
 	kid := w.view().Keyring.ActiveSessionKey(kept.id()).KID
 	_, err := w.revoke(onNode, "web-1", false)
-	must(t, err)
+	must.Do(t, err)
 	if n := w.node(j); n.State != keyring.NodeRevoked || n.Reason != "test" ||
 		w.view().Keyring.ActiveSessionKey(j.id()) != nil {
 		t.Errorf("node: %+v", n)
@@ -127,12 +128,12 @@ func TestRevokingANodeAndASigningKey(t *testing.T) {
 	_, err = w.Provision.Confirm(t.Context(), j.id())
 	wantKind(t, "it confirms", err, fault.Conflict, "revoked")
 	_, err = w.revoke(signing, kid, false)
-	must(t, err)
+	must.Do(t, err)
 	if k := w.view().Keyring.SigningKeys[kid]; k.State != keyring.SigningRevoked {
 		t.Errorf("signing key: %s", k.State)
 	}
 	next := newKey(t) // its holder sees the slot empty
-	must(t, second(w.Secrets.AnnounceSigningKey(t.Context(), kept.id(),
+	must.Do(t, second(w.Secrets.AnnounceSigningKey(t.Context(), kept.id(),
 		&iapmeshv1.AnnounceSigningKeyRequest{PublicKey: public(next), Proof: sign(next, kept.id())})))
 	if k := w.view().Keyring.ActiveSessionKey(kept.id()); k == nil || k.KID == kid {
 		t.Errorf("the next key does not sign at once: %+v", k)
@@ -149,7 +150,7 @@ func TestEmptyReports(t *testing.T) {
 	for range 3 {
 		w.Reports.Set(w.firstNode.id(), nil)
 	}
-	must(t, second(w.Status(t.Context())))
+	must.Do(t, second(w.Status(t.Context())))
 	if r := w.Rollout(w.view().Revision); r.Complete {
 		t.Errorf("receipt: %+v", r)
 	}
@@ -162,7 +163,7 @@ func TestRevokedSessionCannotBeLifted(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	before := w.view().Revision
-	must(t, second(w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, "stolen", false)))
+	must.Do(t, second(w.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, "stolen", false)))
 	_, err := w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeSession, "stolen")
 	wantKind(t, "lift", err, fault.Invalid, "cannot be deleted")
 	if w.view().Keyring.Revoked("stolen", "okta/ana", before) == nil {

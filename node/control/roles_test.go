@@ -7,6 +7,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/txn"
@@ -95,19 +96,19 @@ func TestOnlyOwnersUndoWhatProtectsControl(t *testing.T) {
 	plain := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "plain" })
 	thief, proxy := w.joined(stolen, "thief", "eu-west"), w.joined(plain, "px", "eu-west")
 	for _, j := range []*joiner{thief, proxy} {
-		must(t, second(w.Provision.QuarantineNode(owner, &iapmeshv1.QuarantineNodeRequest{Node: j.id(), Reason: "odd"})))
+		must.Do(t, second(w.Provision.QuarantineNode(owner, &iapmeshv1.QuarantineNodeRequest{Node: j.id(), Reason: "odd"})))
 	}
 	w.revokeKey(stolen.ID(), iapmeshv1.Cascade_CASCADE_QUARANTINE)
 	w.settled()
 	const needsOwner = "needs the role owner"
 	wantKind(t, "a control node", release(operator, w.firstNode), fault.Denied, needsOwner)
 	wantKind(t, "a node of a revoked key", release(operator, thief), fault.Denied, needsOwner)
-	must(t, release(operator, proxy))
+	must.Do(t, release(operator, proxy))
 
 	w.suspend(controlKey.ID())
 	w.suspend(plain.ID())
 	wantKind(t, "a key that grants control", errOf(w.Provision.ResumeKey(operator, "admin/ana", controlKey.ID())),
 		fault.Denied, needsOwner)
-	must(t, errOf(w.Provision.ResumeKey(owner, "admin/ana", controlKey.ID())))
-	must(t, errOf(w.Provision.ResumeKey(operator, "admin/ana", plain.ID())))
+	must.Do(t, errOf(w.Provision.ResumeKey(owner, "admin/ana", controlKey.ID())))
+	must.Do(t, errOf(w.Provision.ResumeKey(operator, "admin/ana", plain.ID())))
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -40,7 +41,7 @@ func TestAChangeIsInForceEverywhereOnceTheLastNodeReportsIt(t *testing.T) {
 	w.allNodesReport(silent)
 
 	at, err := w.revoke(user, "okta/ana", true)
-	must(t, err)
+	must.Do(t, err)
 	committed := w.clock.now()
 	reporting, everywhere := w.watch(at, false), w.watch(at, true)
 	if r := w.Rollout(at); r.Complete || r.InForce != 0 || len(r.Behind) != 3 {
@@ -53,7 +54,7 @@ func TestAChangeIsInForceEverywhereOnceTheLastNodeReportsIt(t *testing.T) {
 		t.Errorf("with a state of lost commits: %+v", r)
 	}
 	w.says(live, at)
-	must(t, <-reporting)
+	must.Do(t, <-reporting)
 
 	r := w.Rollout(at)
 	if !r.Complete || r.AllNodes || r.InForce != 2 || len(r.Behind) != 1 {
@@ -70,7 +71,7 @@ func TestAChangeIsInForceEverywhereOnceTheLastNodeReportsIt(t *testing.T) {
 	}
 	w.clock.advance(time.Hour)
 	w.says(silent, w.view().Revision)
-	must(t, <-everywhere)
+	must.Do(t, <-everywhere)
 	records := func() []*audit.Record { return w.auditLog.with(audit.KindRevocation, "of", "revoke.user") }
 	w.eventually("its record", func() bool { return len(records()) == 1 })
 	if d := records()[0].Detail; d["revision"] != at.String() || d["after"] != "1h0m0s" || d["nodes"] != "3" {
@@ -88,7 +89,7 @@ func TestStatusCountsTheChangesThatANodeLacks(t *testing.T) {
 	w.allNodesReport()
 	behind := func() uint64 {
 		status, err := w.Status(t.Context())
-		must(t, err)
+		must.Do(t, err)
 		i := slices.IndexFunc(status.Nodes, func(n *iapmeshv1.NodeStatus) bool { return n.Node.Id == j.id() })
 		return status.Nodes[i].Behind
 	}
@@ -96,7 +97,7 @@ func TestStatusCountsTheChangesThatANodeLacks(t *testing.T) {
 		t.Errorf("%d behind, want none", n)
 	}
 	for _, id := range []string{"sid-1", "sid-2", "sid-3"} {
-		must(t, second(w.revoke(session, id, false)))
+		must.Do(t, second(w.revoke(session, id, false)))
 	}
 	if n := behind(); n != 3 {
 		t.Errorf("%d behind, want the 3 changes", n)
@@ -108,11 +109,11 @@ func TestARemovedNodeIsNotAwaited(t *testing.T) {
 	w := start(t)
 	w.joined(w.boot, "dead", "us-east")
 	at, err := w.revoke(session, "sid-1", false)
-	must(t, err)
+	must.Do(t, err)
 	done := w.watch(at, true)
-	must(t, second(w.revoke(onNode, "dead", false)))
+	must.Do(t, second(w.revoke(onNode, "dead", false)))
 	w.says(w.firstNode, w.view().Revision)
-	must(t, <-done)
+	must.Do(t, <-done)
 }
 
 // Nothing is stored of who has a change: the next leader compares what it hears with the same revision.
@@ -122,7 +123,7 @@ func TestANewLeaderGoesOnWithTheComparison(t *testing.T) {
 	stop := w.lead(w.Controller)
 	px := w.joined(w.boot, "px", "eu-west")
 	at, err := w.revoke(session, "sid-1", false)
-	must(t, err)
+	must.Do(t, err)
 	w.says(px, at)
 	stop()
 
@@ -134,7 +135,7 @@ func TestANewLeaderGoesOnWithTheComparison(t *testing.T) {
 	}
 	done := w.watch(at, true)
 	w.says(px, at)
-	must(t, <-done)
+	must.Do(t, <-done)
 
 	// A commit of an earlier leader that this one has not inherited was forgotten.
 	forgotten := revision.Revision{Epoch: at.Epoch, Term: at.Term - 1, Index: at.Index + 5}
@@ -153,7 +154,7 @@ func TestANodeThatDoesNotFollowDelaysARotationForTwoMinutes(t *testing.T) {
 	old := w.view()
 
 	serial, _, err := w.Secrets.RotateAuthority(t.Context(), "admin/ana", false)
-	must(t, err)
+	must.Do(t, err)
 	state := func() keyring.AuthorityState { return w.view().Keyring.Authorities[serial].State }
 	for passed := time.Duration(0); passed < keyring.FollowWithin; passed += 10 * time.Second {
 		if s := state(); s != keyring.AuthorityPrepared {
@@ -166,7 +167,7 @@ func TestANodeThatDoesNotFollowDelaysARotationForTwoMinutes(t *testing.T) {
 	w.eventually("the next authority issues", func() bool { return state() == keyring.AuthorityActive })
 
 	status, err := w.Status(t.Context())
-	must(t, err)
+	must.Do(t, err)
 	if !slices.ContainsFunc(status.Warnings, func(a *iapmeshv1.Warning) bool {
 		return a.Kind == iapmeshv1.WarningKind_WARNING_KIND_NODE_BEHIND && a.Subject == stuck.id()
 	}) {
@@ -185,7 +186,7 @@ func TestForceWaitsForNoNode(t *testing.T) {
 	w.allNodesReport()
 	old := w.view()
 	serial, _, err := w.Secrets.RotateAuthority(t.Context(), "admin/ana", false)
-	must(t, err)
+	must.Do(t, err)
 	w.says(slow, old.Revision)
 	w.says(w.firstNode, w.view().Revision)
 	w.settled()
@@ -194,7 +195,7 @@ func TestForceWaitsForNoNode(t *testing.T) {
 	}
 
 	forced, _, err := w.Secrets.RotateAuthority(t.Context(), "admin/ana", true)
-	must(t, err)
+	must.Do(t, err)
 	if forced != serial {
 		t.Errorf("forced %s, want the rotation under way, %s", forced, serial)
 	}

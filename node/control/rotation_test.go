@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/provision"
@@ -34,14 +35,14 @@ func (w *world) scheduled(name string) keyring.ProvisioningSecret {
 // ask asks for a rotation now.
 func (w *world) ask(key string) {
 	w.t.Helper()
-	must(w.t, second(w.Provision.RequestKeyRotation(txn.WithCaller(w.t.Context(), "admin/ana"),
+	must.Do(w.t, second(w.Provision.RequestKeyRotation(txn.WithCaller(w.t.Context(), "admin/ana"),
 		&iapmeshv1.RequestKeyRotationRequest{Key: key})))
 }
 
 func (w *world) propose(by *joiner, key string) (keyring.ProvisioningSecret, error) {
 	w.t.Helper()
 	next, err := keyring.GenerateKey(w.pin, nil)
-	must(w.t, err)
+	must.Do(w.t, err)
 	_, err = w.Provision.ProposeSuccessor(w.t.Context(), by.id(),
 		&iapmeshv1.ProposeSuccessorRequest{KeyId: key, SuccessorPublicKey: next.PublicKey()})
 	return next, err
@@ -78,7 +79,7 @@ func TestARotatorRotatesItsKeyInTwoPhases(t *testing.T) {
 	wantKind(t, "another control node", err, fault.Denied, "not its rotator")
 
 	next, err := w.propose(w.firstNode, id)
-	must(t, err)
+	must.Do(t, err)
 	if k := w.key(next.ID()); !k.Proposed() || k.CreatedBy != "node/"+w.firstNode.id() {
 		t.Fatalf("proposal: %+v", k)
 	}
@@ -103,14 +104,14 @@ func TestARotatorRotatesItsKeyInTwoPhases(t *testing.T) {
 	wantKind(t, "another node completes", w.complete(other, id, next.ID()), fault.Denied, "not its rotator")
 
 	written := [2]store.Revision{w.written(state.KeyPath(id)), w.written(state.KeyPath(next.ID()))}
-	must(t, second(w.Provision.ProposeSuccessor(t.Context(), w.firstNode.id(),
+	must.Do(t, second(w.Provision.ProposeSuccessor(t.Context(), w.firstNode.id(),
 		&iapmeshv1.ProposeSuccessorRequest{KeyId: id, SuccessorPublicKey: next.PublicKey()})))
 	if again := [2]store.Revision{w.written(state.KeyPath(id)),
 		w.written(state.KeyPath(next.ID()))}; again != written {
 		t.Error("the same proposal again wrote something")
 	}
-	must(t, w.complete(w.firstNode, id, next.ID()))
-	must(t, w.complete(w.firstNode, id, next.ID())) // the answer may have been lost
+	must.Do(t, w.complete(w.firstNode, id, next.ID()))
+	must.Do(t, w.complete(w.firstNode, id, next.ID())) // the answer may have been lost
 	before, after := w.key(id), w.key(next.ID())
 	if before.State != keyring.KeyRetiring || before.Successor != after.ID || before.RotateRequested ||
 		after.State != keyring.KeyActive || after.Rotator != w.firstNode.id() {
@@ -150,11 +151,11 @@ func TestAProposalThatNobodyCanCompleteIsRevoked(t *testing.T) {
 			id := w.scheduled("edge").ID()
 			w.ask("edge")
 			next, err := w.propose(w.firstNode, id)
-			must(t, err)
+			must.Do(t, err)
 			if found, err := w.view().Keyring.FindKey("edge"); err != nil || found.ID != id {
 				t.Errorf("while it is proposed, the name means %v (%v)", found, err)
 			}
-			must(t, end(w, id))
+			must.Do(t, end(w, id))
 			if err := w.complete(w.firstNode, id, next.ID()); err == nil {
 				t.Error("it was completed all the same")
 			}
@@ -174,14 +175,14 @@ func TestAnotherProposalReplacesTheFirst(t *testing.T) {
 	id := w.scheduled("edge").ID()
 	w.ask("edge")
 	lost, err := w.propose(w.firstNode, id)
-	must(t, err)
+	must.Do(t, err)
 	next, err := w.propose(w.firstNode, id)
-	must(t, err)
+	must.Do(t, err)
 	if k := w.key(lost.ID()); k.State != keyring.KeyRevoked || k.Reason != "replaced by proposal "+next.ID() {
 		t.Errorf("the first: %s, %q", k.State, k.Reason)
 	}
 	wantKind(t, "complete the first", w.complete(w.firstNode, id, lost.ID()), fault.Conflict, "revoked")
-	must(t, w.complete(w.firstNode, id, next.ID()))
+	must.Do(t, w.complete(w.firstNode, id, next.ID()))
 	w.ask("edge")
 	_, err = w.Provision.ProposeSuccessor(t.Context(), w.firstNode.id(),
 		&iapmeshv1.ProposeSuccessorRequest{KeyId: next.ID(), SuccessorPublicKey: lost.PublicKey()})
@@ -194,7 +195,7 @@ func TestSchedulesThatAreRefused(t *testing.T) {
 	id := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "edge" }).ID()
 	week := durationpb.New(7 * 24 * time.Hour)
 	gone := w.joined(w.boot, "gone", "eu-west")
-	must(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
+	must.Do(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "gone"})))
 	for name, tc := range map[string]struct {
 		req  *iapmeshv1.ScheduleKeyRequest

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -51,7 +52,7 @@ func TestAMissingClientSecretIsARouteWarning(t *testing.T) {
 	w.applies(restoredYAML + "identity_providers: [corp]\n---\n{kind: IdentityProvider, name: corp, oidc: " +
 		"{issuer: 'https://127.0.0.1:1', client_id: mesh, client_secret: {secret: corp}}}")
 	w.wantWarning("without it", route, "nobody can sign in to route echo with corp: its client secret corp is not set")
-	must(t, w.setSecret("corp", []byte("value")))
+	must.Do(t, w.setSecret("corp", []byte("value")))
 	w.wantWarning("with it", route, "")
 }
 

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -28,14 +29,14 @@ func TestStatusWarnsOfStoredRulesUntilTheyAreGone(t *testing.T) {
 	for i := range 22 {
 		fmt.Fprintf(&text, `@id("p%02d") forbid (principal, action, resource) when { context has tool }; `, i)
 	}
-	must(t, second(w.Apply(t.Context(), "admin/ana",
+	must.Do(t, second(w.Apply(t.Context(), "admin/ana",
 		apply(t, fmt.Sprintf("{kind: Policy, name: early, cedar: '%s'}", &text)))))
 	got := w.ruleWarnings()
 	if len(got) != 21 || !strings.HasPrefix(got[0], "Policy/early: p00 reads context.tool") ||
 		!strings.Contains(got[20], "leaves out 2 more warnings") {
 		t.Errorf("with 22 policies for tools, and no route that has any: %q", got)
 	}
-	must(t, second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Policy", Name: "early"})))
+	must.Do(t, second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Policy", Name: "early"})))
 	if got := w.ruleWarnings(); len(got) > 0 {
 		t.Errorf("without them: %q", got)
 	}
@@ -51,16 +52,16 @@ func TestApplyRefusesADenyThatCannotMatchAndWarnsOfAStoredOne(t *testing.T) {
 	const deny = "deny: [{paths: [/admin/]}]"
 	wantKind(t, "a new value", second(applyRoute("path: /prom, "+deny)), fault.Invalid, `did you mean "/prom/admin/"?`)
 	expired, err := applyRoute(`deny: [{until: "2001-01-01T00:00Z"}]`)
-	must(t, err)
+	must.Do(t, err)
 	if !strings.Contains(fmt.Sprint(expired.Warnings), "this time has passed") {
 		t.Errorf("an expired rule: %q", expired.Warnings)
 	}
-	must(t, second(applyRoute(deny)))
+	must.Do(t, second(applyRoute(deny)))
 	if got := w.ruleWarnings(); len(got) > 0 {
 		t.Errorf("while it can match: %q", got)
 	}
 	applied, err := applyRoute("path: /prom, " + deny)
-	must(t, err)
+	must.Do(t, err)
 	const want = `Route/r: deny[0]: path "/admin/" matches no request`
 	for what, got := range map[string][]string{"apply": applied.Warnings, "status": w.ruleWarnings()} {
 		if len(got) != 1 || !strings.HasPrefix(got[0], want) {

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/control"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -46,7 +47,7 @@ func TestWaitSkipsProxyThatShutDownUntilItReportsAgain(t *testing.T) {
 	w.shutDown(nodes[0])
 
 	at, err := w.revoke(user, "okta/ana", true)
-	must(t, err)
+	must.Do(t, err)
 	w.allNodesReport(nodes[0])
 	if r := w.Rollout(at); !r.AllNodes || r.InForce != 2 || len(r.Unconfirmed) != 1 || r.Unconfirmed[0].Problem != "shut down" {
 		t.Errorf("after the shutdown: %v", r)
@@ -66,7 +67,7 @@ func TestRegionScaledToZeroLeavesButStaysUnconfirmed(t *testing.T) {
 	w.reportFor(time.Minute, nodes...)
 
 	status, err := w.Status(t.Context())
-	must(t, err)
+	must.Do(t, err)
 	down := slices.DeleteFunc(status.Warnings, func(w *iapmeshv1.Warning) bool { return !strings.Contains(w.Text, "is down") })
 	if len(down) != 1 || !strings.Contains(down[0].Text, "all its proxies shut down") {
 		t.Errorf("warnings: %v", down)
@@ -90,7 +91,7 @@ func TestProxiesThatMayServeAreListedBeforeStoppedProxies(t *testing.T) {
 	w.shutDown(stopped)
 
 	at, err := w.revoke(user, "okta/ana", true)
-	must(t, err)
+	must.Do(t, err)
 
 	if got, want := w.unconfirmed(at), []string{"a-03", "a-00"}; !slices.Equal(got, want) {
 		t.Errorf("unconfirmed proxies: got %v, want %v", got, want)

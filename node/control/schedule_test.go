@@ -9,6 +9,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -45,7 +46,7 @@ func newCrowd(t testing.TB, proxies, regions int, changes ...func(*control.Confi
 			State: keyring.NodeActive, EnrolledAt: now, StateSince: now, CertExpiresAt: now.Add(keyring.NodeCertLife),
 			Features: feature.Union(feature.All().Names())}
 		k, err := keyring.AnnounceSessionKey(*n, n.SessionPublicKey, nil, now)
-		must(t, err)
+		must.Do(t, err)
 		w.proxies, puts = append(w.proxies, j), append(puts, state.PutNode(n), state.PutSigningKey(&k))
 	}
 	for batch := range slices.Chunk(puts, store.MaxOps) {
@@ -59,7 +60,7 @@ func newCrowd(t testing.TB, proxies, regions int, changes ...func(*control.Confi
 func (w *crowd) round(ticked bool) []string {
 	w.t.Helper()
 	ran, err := w.next(w.t.Context(), ticked)
-	must(w.t, err)
+	must.Do(w.t, err)
 	return ran
 }
 
@@ -110,7 +111,7 @@ func TestALargeMeshRunsTasksOnlyWhenTheyAreDue(t *testing.T) {
 
 	version := w.view().Keyring.Groups[keyring.GroupProxies].Version
 	revoked, err := keyring.RevokeNode(*w.node(px), "stolen", w.clock.now())
-	must(t, err)
+	must.Do(t, err)
 	w.write(state.PutNode(&revoked))
 	if w.round(false); w.view().Keyring.Groups[keyring.GroupProxies].Version == version {
 		t.Error("the keys that a revoked node has wait for a tick")

@@ -8,6 +8,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -24,7 +25,7 @@ func TestAServicesKeyIsRotatedByScheduleAndNoNodeJoinsWithIt(t *testing.T) {
 	forService(unknown)
 	_, _, err := w.Provision.IssueKey(t.Context(), "admin/ana", unknown)
 	wantKind(t, "a service that is not defined", err, fault.NotFound, `there is no service "ci-shop"`)
-	must(t, second(w.Apply(t.Context(), "admin/ana", apply(t, "kind: Service\nname: ci-shop\n"))))
+	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, "kind: Service\nname: ci-shop\n"))))
 
 	secret := w.issue(forService)
 	_, err = w.Provision.Join(t.Context(), newJoiner(t, secret, "px", "eu-west").attempt())
@@ -35,8 +36,8 @@ func TestAServicesKeyIsRotatedByScheduleAndNoNodeJoinsWithIt(t *testing.T) {
 
 	w.clock.advance(30 * day)
 	next, err := w.propose(w.firstNode, secret.ID())
-	must(t, err)
-	must(t, w.complete(w.firstNode, secret.ID(), next.ID()))
+	must.Do(t, err)
+	must.Do(t, w.complete(w.firstNode, secret.ID(), next.ID()))
 	for _, id := range []string{secret.ID(), next.ID()} {
 		if k := w.key(id); k.Service != "ci-shop" || k.Name != "ci-shop" || k.CheckService(w.clock.now()) != nil {
 			t.Errorf("after the rotation: %+v", k)
@@ -49,7 +50,7 @@ func TestAServicesKeyIsRotatedByScheduleAndNoNodeJoinsWithIt(t *testing.T) {
 func TestTheStatusWarnsBeforeAServicesKeyExpires(t *testing.T) {
 	t.Parallel()
 	w := start(t)
-	must(t, second(w.Apply(t.Context(), "admin/ana", apply(t, "kind: Service\nname: ci-shop\n"))))
+	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, "kind: Service\nname: ci-shop\n"))))
 	issue := func(name string, ttl time.Duration) {
 		w.issue(func(r *iapmeshv1.IssueKeyRequest) {
 			r.Name, r.Service, r.Grants, r.MaxUses, r.Ttl = name, "ci-shop", nil, nil, durationpb.New(ttl)
@@ -58,7 +59,7 @@ func TestTheStatusWarnsBeforeAServicesKeyExpires(t *testing.T) {
 	issue("long", 90*24*time.Hour)
 	warnings := func() string {
 		status, err := w.Status(t.Context())
-		must(t, err)
+		must.Do(t, err)
 		var out []string
 		for _, a := range status.Warnings {
 			if a.Kind == iapmeshv1.WarningKind_WARNING_KIND_OWNER_PROFILE { // it lasts as long as the key

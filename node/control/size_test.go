@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -16,13 +17,13 @@ func TestAnAudienceOfThousandsFitsACommit(t *testing.T) {
 	t.Parallel()
 	const nodes = 2000
 	member, err := seal.GenerateSealingKey()
-	must(t, err)
+	must.Do(t, err)
 	members := map[string][]byte{}
 	for i := range nodes {
 		members[keyring.NodeID(fmt.Appendf(nil, "%032d", i))] = member.PublicKey()
 	}
 	a, _, err := seal.NewRecipientGroup(keyring.GroupGossip, members, (&clock{}).now())
-	must(t, err)
+	must.Do(t, err)
 	size := len(state.PutRecipientGroup(&a).Value)
 	t.Logf("%d bytes a member", size/nodes)
 	// A proxy that joins rewrites three: gossip, proxies, and that of its region and selector.

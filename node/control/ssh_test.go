@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control"
@@ -80,8 +81,8 @@ oidc: {issuer: "https://127.0.0.1:9", client_id: mesh, client_secret: {secret: c
 func (w *sshWorld) withRoutes() *sshWorld {
 	w.t.Helper()
 	w.settings("")
-	must(w.t, w.applyRoute("build", "us-east"))
-	must(w.t, w.applyRoute("home", "eu-west"))
+	must.Do(w.t, w.applyRoute("build", "us-east"))
+	must.Do(w.t, w.applyRoute("home", "eu-west"))
 	w.ca("build")
 	w.ca("home")
 	return w
@@ -90,7 +91,7 @@ func (w *sshWorld) withRoutes() *sshWorld {
 func (w *sshWorld) ca(route string) *iapmeshv1.GetSSHCAResponse {
 	w.t.Helper()
 	resp, err := w.ssh.GetSSHCA(w.t.Context(), &iapmeshv1.GetSSHCARequest{Route: route})
-	must(w.t, err)
+	must.Do(w.t, err)
 	return resp
 }
 
@@ -112,7 +113,7 @@ func sshKeysOf(j *joiner) sshca.Keys {
 func (w *sshWorld) signer(j *joiner) string {
 	w.t.Helper()
 	ca, err := sshKeysOf(j).CA(w.view(), w.route("build"))
-	must(w.t, err)
+	must.Do(w.t, err)
 	return sshca.Line(ca.PublicKey())
 }
 
@@ -120,7 +121,7 @@ func (w *sshWorld) rotateCA(region string, force bool) *iapmeshv1.RotateSSHCARes
 	w.t.Helper()
 	resp, err := w.ssh.RotateSSHCA(txn.WithCaller(w.t.Context(), "admin/ana"),
 		&iapmeshv1.RotateSSHCARequest{Region: region, Force: force})
-	must(w.t, err)
+	must.Do(w.t, err)
 	return resp
 }
 
@@ -163,7 +164,7 @@ func TestSSHKeysBeginWithTheFirstRoute(t *testing.T) {
 		fault.Unavailable, "has no proxy")
 	us, only := w.proxyIn("us-east", "us-1"), newJoiner(t, narrow, "us-2", "us-east")
 	only.body.Features = feature.All().Names()
-	must(t, second(w.Provision.Join(t.Context(), only.attempt())))
+	must.Do(t, second(w.Provision.Join(t.Context(), only.attempt())))
 	for _, j := range []*joiner{us, only} {
 		if key := w.signer(j); !strings.Contains(first.TrustedUserCaKeys, key) || strings.Contains(w.file("home"), key) {
 			t.Errorf("%s signs with %s, and the files are %q and %q", j.body.Name, key, first.TrustedUserCaKeys,
@@ -189,7 +190,7 @@ func TestSSHKeysBeginWithTheFirstRoute(t *testing.T) {
 	if len(w.ca("build").Keys) != 3 || !strings.Contains(w.sshWarnings(), "servers of build need") {
 		t.Errorf("with a new selector: the file %q, the warnings %q", w.file("build"), w.sshWarnings())
 	}
-	must(t, w.applyRoute("any", ""))
+	must.Do(t, w.applyRoute("any", ""))
 	if all := w.ca("any"); !strings.Contains(all.TrustedUserCaKeys, w.file("home")) ||
 		!strings.Contains(all.TrustedUserCaKeys, w.signer(us)) || len(all.Warnings) != 1 {
 		t.Errorf("without a region: %v", all)
@@ -201,8 +202,8 @@ func TestSSHKeysBeginWithTheFirstRoute(t *testing.T) {
 		r.Private, r.Grants, r.Regions, r.RouteSelector = true, nil, []string{"plant"}, "*"
 	}), "plant-1", "plant")
 	plant.body.Features = feature.All().Names()
-	must(t, second(w.Provision.Join(t.Context(), plant.attempt())))
-	must(t, w.applyRoute("press", "plant"))
+	must.Do(t, second(w.Provision.Join(t.Context(), plant.attempt())))
+	must.Do(t, w.applyRoute("press", "plant"))
 	press := w.file("press")
 	if ca, err := sshKeysOf(plant).CA(w.view(), w.route("press")); err != nil ||
 		!strings.Contains(press, sshca.Line(ca.PublicKey())) || w.file("any") != trusted {
@@ -215,7 +216,7 @@ func TestSSHCARotation(t *testing.T) {
 	w := startSSH(t)
 	us, leaving := w.proxyIn("us-east", "us-1"), w.proxyIn("us-east", "us-2")
 	before, home, old := w.withRoutes().ca("build"), w.file("home"), w.signer(us)
-	must(t, second2(w.Secrets.RotateSigningKeys(t.Context(), "admin/ana",
+	must.Do(t, second2(w.Secrets.RotateSigningKeys(t.Context(), "admin/ana",
 		&iapmeshv1.RotateSigningKeysRequest{Force: true})))
 	w.pass(48 * time.Hour)
 	if w.settled(); w.file("build") != before.TrustedUserCaKeys {
@@ -228,7 +229,7 @@ func TestSSHCARotation(t *testing.T) {
 		t.Fatalf("rotate: %v, and again: %v", next, again)
 	}
 	both := w.file("build")
-	must(t, second(w.Provision.Leave(t.Context(), leaving.id())))
+	must.Do(t, second(w.Provision.Leave(t.Context(), leaving.id())))
 	w.pass(keyring.SSHOverlap - time.Minute)
 	if w.settled(); w.signer(us) != old || w.file("build") != both || !strings.Contains(w.sshWarnings(), "signs from") {
 		t.Fatalf("within the day: the file %q, the warnings %q", w.file("build"), w.sshWarnings())
@@ -285,7 +286,7 @@ func TestRevokingAProxyReplacesItsSSHCA(t *testing.T) {
 			us, stolen := w.proxyIn("us-east", "us-1"), w.proxyIn("us-east", "us-2")
 			before, home := w.withRoutes().ca("build"), w.file("home")
 			if first != nil {
-				must(t, first(w, stolen))
+				must.Do(t, first(w, stolen))
 				if w.settled(); w.opens(stolen, usGroup) || w.file("build") != before.TrustedUserCaKeys {
 					t.Fatal("the proxy is still a member, or the file has changed")
 				}
@@ -294,10 +295,10 @@ func TestRevokingAProxyReplacesItsSSHCA(t *testing.T) {
 			old, next := w.signer(us), w.rotateCA("us-east", false).Keys[0].Kid
 			snapshot := w.view().Keyring.Contents
 			blast, err := w.blastRadius("us-2")
-			must(t, err)
+			must.Do(t, err)
 			revoked, err := w.revocations.Revoke(t.Context(),
 				&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "us-2"})
-			must(t, err)
+			must.Do(t, err)
 			if !slices.Equal(revoked.SshRoutes, []string{"build"}) || !slices.Equal(blast.SshRoutes, revoked.SshRoutes) {
 				t.Errorf("the routes are %v, and in the dry run %v", revoked.SshRoutes, blast.SshRoutes)
 			}
@@ -336,7 +337,7 @@ func TestRevokingAControlNodeReplacesAllSSHCAs(t *testing.T) {
 	build, home := w.file("build"), w.file("home")
 	revoked, err := w.revocations.Revoke(t.Context(),
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: stolen.id()})
-	must(t, err)
+	must.Do(t, err)
 	if now := w.file("build") + w.file("home"); strings.Contains(now, build) || strings.Contains(now, home) ||
 		!slices.Equal(revoked.SshRoutes, []string{"build", "home"}) {
 		t.Errorf("the files are %q, and the routes %v", now, revoked.SshRoutes)
@@ -350,7 +351,7 @@ func TestARestoreKeepsTheSSHCA(t *testing.T) {
 	snapshot := w.withRoutes().saved()
 	w.rotateCA("us-east", true)
 	file, home := w.file("build"), w.file("home")
-	must(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(snapshot))))
+	must.Do(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(snapshot))))
 	w.settled() // all proxies are quarantined
 	w.confirm()
 	w.settled()

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -38,7 +39,7 @@ func (w *crowd) addFormer(count int) {
 func (w *crowd) statusFor(req *iapmeshv1.GetStatusRequest) *iapmeshv1.Status {
 	w.t.Helper()
 	s, err := w.StatusFor(w.t.Context(), req)
-	must(w.t, err)
+	must.Do(w.t, err)
 	return s
 }
 
@@ -120,7 +121,7 @@ func TestWarningsDoNotGrowWithDeadNodes(t *testing.T) {
 // warningSeries returns the values of iapmesh_warnings.
 func warningSeries(t *testing.T, registry *prometheus.Registry) map[string][]float64 {
 	families, err := registry.Gather()
-	must(t, err)
+	must.Do(t, err)
 	series := map[string][]float64{} // by kind
 	for _, f := range families {
 		for _, m := range f.Metric {
@@ -174,5 +175,5 @@ func BenchmarkStatusOfALargeMesh(b *testing.B) {
 			b.ReportMetric(float64(len(encoded)), "bytes")
 		})
 	}
-	b.Run("scrape", func(b *testing.B) { loopWithCPUTime(b, func() { must(b, second(registry.Gather())) }) })
+	b.Run("scrape", func(b *testing.B) { loopWithCPUTime(b, func() { must.Do(b, second(registry.Gather())) }) })
 }

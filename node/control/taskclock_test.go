@@ -7,6 +7,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
 // mayReadWallClock lists the functions that tasks of the leader call and that read the wall clock.
@@ -37,13 +39,13 @@ func TestNoTaskReadsTheWallClock(t *testing.T) {
 	functions := map[string][]*ast.FuncDecl{}
 	for _, dir := range []string{".", "provision", "rollout", "secrets"} {
 		paths, err := filepath.Glob(filepath.Join(dir, "*.go"))
-		must(t, err)
+		must.Do(t, err)
 		for _, path := range paths {
 			if strings.HasSuffix(path, "_test.go") {
 				continue
 			}
 			file, err := parser.ParseFile(token.NewFileSet(), path, nil, parser.SkipObjectResolution)
-			must(t, err)
+			must.Do(t, err)
 			for _, d := range file.Decls {
 				if f, ok := d.(*ast.FuncDecl); ok {
 					functions[f.Name.Name] = append(functions[f.Name.Name], f)

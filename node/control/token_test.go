@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/internal/testkit/platformtest"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
@@ -67,10 +68,10 @@ func (p *pods) join(j *joiner) error { return second(p.Provision.Join(p.t.Contex
 
 func (p *pods) rotate() {
 	next, err := keyring.GenerateKey(p.pin, nil)
-	must(p.t, err)
+	must.Do(p.t, err)
 	_, _, _, err = p.Provision.RotateKey(p.t.Context(), "admin/ana", &iapmeshv1.RotateKeyRequest{Key: p.secret.ID(),
 		SuccessorPublicKey: next.PublicKey(), Grace: durationpb.New(time.Hour)})
-	must(p.t, err)
+	must.Do(p.t, err)
 	p.secret = next
 }
 
@@ -113,7 +114,7 @@ func TestWithoutItsTokenAKeyChangesAndTellsNothing(t *testing.T) {
 		return answers
 	}
 	unused := tryAll()
-	must(t, p.join(real))
+	must.Do(t, p.join(real))
 	usedUp := tryAll()
 	p.revokeKey(p.secret.ID(), iapmeshv1.Cascade_CASCADE_KEEP)
 	if diff := cmp.Diff(unused, usedUp) + cmp.Diff(unused, tryAll()); diff != "" {
@@ -143,11 +144,11 @@ func TestATokenAdmitsOneNode(t *testing.T) {
 	p := startPods(t, nil)
 	token := p.token()
 	first, other := p.pod(token), p.pod(p.token())
-	must(t, p.join(first))
-	must(t, p.join(other))
-	must(t, p.join(first)) // its answer was lost
+	must.Do(t, p.join(first))
+	must.Do(t, p.join(other))
+	must.Do(t, p.join(first)) // its answer was lost
 	first.body.Token = p.token()
-	must(t, p.join(first))
+	must.Do(t, p.join(first))
 	first.body.Token = other.body.Token
 	wantKind(t, "a repeated join with another node's token", p.join(first), fault.Denied, usedToken)
 	if uses := p.key(p.secret.ID()).Uses; uses != 2 {
@@ -160,20 +161,20 @@ func TestATokenAdmitsOneNode(t *testing.T) {
 		}
 	}
 	refuses("while its node is there")
-	must(t, second(p.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: first.id()})))
+	must.Do(t, second(p.Provision.RemoveNode(t.Context(), &iapmeshv1.RemoveNodeRequest{Node: first.id()})))
 	refuses("after its node was deleted")
 	p.enable(feature.FormerNodes)
 	p.write(state.PutFormer(p.node(first)))
 	at, err := p.engine.Commit(t.Context(), store.Txn{Deletes: []string{state.NodePath(first.id())}})
-	must(t, err)
-	must(t, second(p.source.WaitRevision(t.Context(), at)))
+	must.Do(t, err)
+	must.Do(t, second(p.source.WaitRevision(t.Context(), at)))
 	refuses("of a former node")
 	if refused := p.recordsOfKey("refused"); len(refused) != 1+3 || refused[1]["vouched_for"] != platformtest.Subject {
 		t.Errorf("each token may cause three records: %v", refused)
 	}
 	p.rotate()
 	refuses("with the key's successor")
-	must(t, p.join(p.pod(p.token())))
+	must.Do(t, p.join(p.pod(p.token())))
 }
 
 func TestOnlyJoinsWaitForTheIssuer(t *testing.T) {
@@ -184,10 +185,10 @@ func TestOnlyJoinsWaitForTheIssuer(t *testing.T) {
 	wantKind(t, "the issuer does not answer", p.join(pod), fault.Unavailable, "public keys of the token's issuer")
 	p.platform.Down.Store(false)
 	p.clock.advance(time.Minute)
-	must(t, p.join(pod))
+	must.Do(t, p.join(pod))
 	p.platform.Down.Store(true)
 	asked := p.platform.Requests.Load()
-	must(t, second(p.Provision.Confirm(t.Context(), pod.id())))
+	must.Do(t, second(p.Provision.Confirm(t.Context(), pod.id())))
 	p.pass(2 * time.Hour)
 	p.settled()
 	if !p.node(pod).Trusted() || p.platform.Requests.Load() != asked || len(p.recordsOfKey("refused")) > 0 {
@@ -202,7 +203,7 @@ func TestNodesRaceForOneToken(t *testing.T) {
 	racers := []*joiner{p.pod(token), p.pod(token), p.pod(p.platform.Twin(token))}
 	p.rotate()
 	racers = append(racers, p.pod(token), p.pod(token), p.pod(p.platform.Twin(token)))
-	must(t, p.join(p.pod(p.token()))) // the issuer's keys are there
+	must.Do(t, p.join(p.pod(p.token()))) // the issuer's keys are there
 	var racing sync.WaitGroup
 	var admitted atomic.Int32
 	for _, j := range racers {
@@ -224,10 +225,10 @@ func TestANodeThatJoinsAnewWaitsForItsNextToken(t *testing.T) {
 	t.Parallel()
 	p := startPods(t, nil)
 	former := p.pod(p.token())
-	must(t, p.join(former))
-	must(t, second(p.Provision.Confirm(t.Context(), former.id())))
+	must.Do(t, p.join(former))
+	must.Do(t, second(p.Provision.Confirm(t.Context(), former.id())))
 	left, err := keyring.LeaveByRule(*p.node(former), 0, p.clock.now())
-	must(t, err)
+	must.Do(t, err)
 	p.write(state.PutNode(&left))
 	next := p.pod("")
 	next.body.FormerNode, next.body.FormerSignature = former.id(), ed25519.Sign(former.node, keyring.RejoinMessage(next.id()))
@@ -235,7 +236,7 @@ func TestANodeThatJoinsAnewWaitsForItsNextToken(t *testing.T) {
 	next.body.Token = former.body.Token
 	wantKind(t, "with the same token", p.join(next), fault.Unavailable, "waits for the next one")
 	next.body.Token = p.token()
-	must(t, p.join(next))
+	must.Do(t, p.join(next))
 }
 
 func TestSuccessorsAndApprovalsKeepTheTokenRule(t *testing.T) {
@@ -247,7 +248,7 @@ func TestSuccessorsAndApprovalsKeepTheTokenRule(t *testing.T) {
 	approve := func(id string) {
 		t.Helper()
 		approved, _, _, err := p.Provision.ApproveKey(t.Context(), "admin/bob", id)
-		must(t, err)
+		must.Do(t, err)
 		if diff := cmp.Diff(rule, approved.Token); diff != "" {
 			t.Error(diff)
 		}
@@ -259,16 +260,16 @@ func TestSuccessorsAndApprovalsKeepTheTokenRule(t *testing.T) {
 
 	p.clock.advance(time.Minute)
 	next, err := keyring.GenerateKey(p.pin, nil)
-	must(t, err)
+	must.Do(t, err)
 	_, err = p.Provision.ProposeSuccessor(t.Context(), p.firstNode.id(),
 		&iapmeshv1.ProposeSuccessorRequest{KeyId: p.secret.ID(), SuccessorPublicKey: next.PublicKey()})
 	wantKind(t, "a proposal", err, fault.Denied, "awaits an administrator")
 	approve(next.ID())
-	must(t, second(p.Provision.CompleteRotation(t.Context(), p.firstNode.id(),
+	must.Do(t, second(p.Provision.CompleteRotation(t.Context(), p.firstNode.id(),
 		&iapmeshv1.CompleteRotationRequest{KeyId: p.secret.ID(), SuccessorId: next.ID()})))
 	p.secret = next
 	wantKind(t, "the third key alone", p.join(p.pod("")), fault.Denied, "demands a token")
-	must(t, p.join(p.pod(p.token())))
+	must.Do(t, p.join(p.pod(p.token())))
 }
 
 func TestARestoreKeepsRulesAndUsedTokens(t *testing.T) {
@@ -276,14 +277,14 @@ func TestARestoreKeepsRulesAndUsedTokens(t *testing.T) {
 	p := startPods(t, nil)
 	saved := p.saved()
 	used, unused := p.token(), p.token()
-	must(t, p.join(p.pod(used)))
+	must.Do(t, p.join(p.pod(used)))
 	p.clock.advance(time.Minute)
 	_, _, err := p.Restores.Restore(t.Context(), "admin/ana", p.signed(saved))
-	must(t, err)
+	must.Do(t, err)
 	p.confirm()
 	wantKind(t, "the key alone", p.join(p.pod("")), fault.Denied, "demands a token")
 	wantKind(t, "a token that the snapshot does not know", p.join(p.pod(used)), fault.Denied, usedToken)
-	must(t, p.join(p.pod(unused)))
+	must.Do(t, p.join(p.pod(unused)))
 
 	// A new history does not know who has joined after its snapshot.
 	older := p.token()
@@ -292,7 +293,7 @@ func TestARestoreKeepsRulesAndUsedTokens(t *testing.T) {
 	anew.Statement.SeedNode, anew.Statement.Time = p.firstNode.id(), p.clock.now()
 	p.write(state.PutRestoration(&anew))
 	wantKind(t, "an older token", p.join(p.pod(older)), fault.Unavailable, "older than the restore")
-	must(t, p.join(p.pod(p.token())))
+	must.Do(t, p.join(p.pod(p.token())))
 }
 
 func TestNoOlderNodeMeetsATokenRule(t *testing.T) {
@@ -316,14 +317,14 @@ func TestNoOlderNodeMeetsATokenRule(t *testing.T) {
 	wantKind(t, "a claim twice", issue(func(r *iapmeshv1.IssueKeyRequest) {
 		r.TokenRule.Claims = append(r.TokenRule.Claims, r.TokenRule.Claims...)
 	}), fault.Invalid, "each claim once")
-	must(t, issue(func(r *iapmeshv1.IssueKeyRequest) { r.TokenRule.Ca, r.TokenRule.Keys = "", platform.Keys() }))
+	must.Do(t, issue(func(r *iapmeshv1.IssueKeyRequest) { r.TokenRule.Ca, r.TokenRule.Keys = "", platform.Keys() }))
 	old := newJoiner(t, w.boot, "old", "eu-west", iapmeshv1.Role_ROLE_CONTROL)
 	old.body.Features = feature.All().Of("0.3")
 	wantKind(t, "a control node of 0.3", second(w.Provision.Join(t.Context(), old.attempt())), fault.Conflict, "join-tokens")
 
 	stored := state.PutKey(w.key(keyring.KeyID(req.TokenPublicKey)))
 	sent := &iapmeshv1.ProvisioningKey{}
-	must(t, proto.Unmarshal(state.ForFollowers(stored.Key, stored.Value), sent))
+	must.Do(t, proto.Unmarshal(state.ForFollowers(stored.Key, stored.Value), sent))
 	if sent.TokenRule.GetIssuer() != platform.URL || sent.TokenRule.Keys != "" {
 		t.Errorf("proxies get %v", sent.TokenRule)
 	}
@@ -337,9 +338,9 @@ func TestATokenLeavesScopeLineageAndCascadesAsTheyAre(t *testing.T) {
 	far.body.Region, greedy.body.Roles = "us-east", []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL}
 	wantKind(t, "another region", p.join(far), fault.Denied, "regions")
 	wantKind(t, "another role", p.join(greedy), fault.Denied, "grants")
-	must(t, p.join(pod))
+	must.Do(t, p.join(pod))
 	resp, err := p.Provision.GetLineage(t.Context(), &iapmeshv1.GetLineageRequest{Key: p.secret.ID()})
-	must(t, err)
+	must.Do(t, err)
 	if nodes := resp.Lineage.Keys[0].Nodes; len(nodes) != 1 || nodes[0].Node.Voucher.GetSubject() != platformtest.Subject {
 		t.Errorf("the lineage: %v", nodes)
 	}

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
@@ -18,7 +19,7 @@ func TestTheLeadGoesToALiveVoterAlone(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
 	e := &electorate{members: map[string]rollout.Voter{}}
-	must(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
+	must.Do(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
 	w.configure(func(c *control.Config) { c.Voters, c.PromoteAfter = e, 100*time.Hour })
 	w.start()
 	transfer := func(to, from string) (*iapmeshv1.TransferLeadershipResponse, error) {
@@ -35,8 +36,8 @@ func TestTheLeadGoesToALiveVoterAlone(t *testing.T) {
 	}
 	_, err = transfer("near", "")
 	wantKind(t, "who does not vote", err, fault.Conflict, "does not vote")
-	must(t, e.set(near.id(), "127.0.0.1:9", true))
-	must(t, e.set(far.id(), "127.0.0.1:9", true))
+	must.Do(t, e.set(near.id(), "127.0.0.1:9", true))
+	must.Do(t, e.set(far.id(), "127.0.0.1:9", true))
 	_, err = transfer("near", "")
 	wantKind(t, "who is silent", err, fault.Conflict, "is silent")
 	_, err = transfer("", "")

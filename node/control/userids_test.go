@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -34,7 +35,7 @@ func (w *world) applies(yaml string) string {
 	w.t.Helper()
 	w.clock.advance(time.Minute)
 	applied, err := w.Apply(w.t.Context(), "admin/ana", apply(w.t, strings.TrimSuffix(yaml, "---\n")))
-	must(w.t, err)
+	must.Do(w.t, err)
 	return strings.Join(applied.Warnings, "\n")
 }
 
@@ -64,7 +65,7 @@ func (w *world) knows(users ...identity.Identity) {
 func (w *world) blocks(account string, addresses ...*iapmeshv1.BlockedAddress) keyring.BlockedAddresses {
 	w.t.Helper()
 	w.clock.advance(time.Minute)
-	must(w.t, second2(w.Provision.Revoke(w.t.Context(), "admin/ana",
+	must.Do(w.t, second2(w.Provision.Revoke(w.t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: user, Value: account, Block: true, Addresses: addresses})))
 	return w.view().Keyring.Blocked(account).Addresses
 }
@@ -145,7 +146,7 @@ func TestAProviderThatIsDeletedAndCreatedAgainWarnsOfIDs(t *testing.T) {
 	w.applies(idSettings + samlNamed("corp", "") + samlNamed("new", ""))
 	w.blocks("corp/ana", &iapmeshv1.BlockedAddress{Email: "ana@example.com"})
 	w.clock.advance(time.Minute)
-	must(t, second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "IdentityProvider", Name: "corp"})))
+	must.Do(t, second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "IdentityProvider", Name: "corp"})))
 	w.wantIDWarnings("without the provider", "--all-providers")
 	if said := w.applies(samlNamed("corp", ", subject_attribute: uid")); !strings.Contains(said, "subject_attribute") {
 		t.Errorf("apply says %q", said)
@@ -207,8 +208,8 @@ func TestWhichAddressesABlockGets(t *testing.T) {
 func (w *world) writtenByAnOlderRelease() {
 	w.t.Helper()
 	at, err := w.engine.Commit(w.t.Context(), store.Txn{Deletes: []string{state.PathNameIDDefaults}})
-	must(w.t, err)
-	must(w.t, second(w.source.WaitRevision(w.t.Context(), at)))
+	must.Do(w.t, err)
+	must.Do(w.t, second(w.source.WaitRevision(w.t.Context(), at)))
 }
 
 func (w *world) wantUnspecified(when string, v *state.View, want ...string) {
@@ -229,7 +230,7 @@ func TestAMeshFrom02KeepsAskingItsSAMLProvidersAs02Did(t *testing.T) {
 	w.wantUnspecified("under a leader of 0.2", w.view(), "corp", "during", "later")
 	saved := w.saved()
 	recovered, err := w.survivor().Plan()
-	must(t, err)
+	must.Do(t, err)
 	if v, err := state.Build(recovered.Entries, w.view().Revision); err != nil || !v.HasNameIDDefaults() {
 		t.Errorf("a new engine does not note where the state comes from: %v", err)
 	}
@@ -254,9 +255,9 @@ func TestAMeshFrom02KeepsAskingItsSAMLProvidersAs02Did(t *testing.T) {
 	fresh := w.view().NameIDDefaults(w.clock.now())
 	fresh.Unspecified = []string{"during"} // as if corp had been deleted before the upgrade
 	w.write(state.PutNameIDDefaults(fresh))
-	must(t, second(w.Apply(t.Context(), "admin/ana",
+	must.Do(t, second(w.Apply(t.Context(), "admin/ana",
 		&iapmeshv1.ApplyRequest{Delete: []string{"IdentityProvider/corp", "Route/payroll"}})))
-	must(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))))
+	must.Do(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))))
 	w.wantUnspecified("after the restore of a snapshot of 0.2", w.view(), "corp", "during")
 }
 
@@ -279,7 +280,7 @@ func TestAMeshThatHasRun03KeepsItsIDs(t *testing.T) {
 	created := []store.Entry{state.PutMesh(w.view().Keyring.Mesh), state.PutFormat([]string{feature.AuditStore})}
 	created[0].Revision, created[1].Revision = at, at
 	v, err := state.Build(created, at)
-	must(t, err)
+	must.Do(t, err)
 	if got := v.NameIDDefaults(w.clock.now()); got.Upgrading || got.UnknownBefore != nil {
 		t.Errorf("a mesh that 0.3 has created gets %v", got)
 	}

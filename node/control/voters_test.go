@@ -14,6 +14,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
@@ -88,7 +89,7 @@ func TestControlNodesVoteOnceSteadyAndInOddNumbers(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
 	e := &electorate{members: map[string]rollout.Voter{}}
-	must(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
+	must.Do(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
 	w.configure(func(c *control.Config) { c.Voters = e })
 	w.start()
 
@@ -112,7 +113,7 @@ func TestControlNodesVoteOnceSteadyAndInOddNumbers(t *testing.T) {
 	})
 
 	// With three voters of whom all are active, one may go, and its vote goes with it; a second may not.
-	must(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
+	must.Do(t, second2(w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "control-2"})))
 	w.eventually("its removal", func() bool { m, _ := e.votes(second); return !m })
 	_, _, err := w.Provision.Revoke(t.Context(), "admin/ana",
@@ -125,7 +126,7 @@ func TestAnUnsteadyCandidateDoesNotVote(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
 	e := &electorate{members: map[string]rollout.Voter{}}
-	must(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
+	must.Do(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
 	w.configure(func(c *control.Config) { c.Voters = e })
 	w.start()
 	a, b := w.joined(w.boot, "control-2", "us-east", iapmeshv1.Role_ROLE_CONTROL), w.joined(w.boot, "control-3",
@@ -176,7 +177,7 @@ func TestANewLeaderWhoseViewLagsPutsNobodyOut(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
 	e := &electorate{members: map[string]rollout.Voter{}}
-	must(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
+	must.Do(t, e.set(w.firstNode.id(), "127.0.0.1:1", true))
 	w.configure(func(c *control.Config) { c.Voters = e })
 	config := w.config
 	late := &behind{watched: w.engine, goOn: make(chan struct{})}

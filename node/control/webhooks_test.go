@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/webhook"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -72,7 +73,7 @@ func (w *chatWorld) restart() {
 
 func (w *chatWorld) setURL(address string) {
 	w.t.Helper()
-	must(w.t, second(w.Secrets.SetSecret(w.t.Context(), "admin/ana", "chat", []byte(address))))
+	must.Do(w.t, second(w.Secrets.SetSecret(w.t.Context(), "admin/ana", "chat", []byte(address))))
 }
 
 // after moves the clock, and lets the sender do all that is due.
@@ -82,7 +83,7 @@ func (w *chatWorld) after(d time.Duration) {
 	for before := -1; before != w.attempts; {
 		before = w.attempts
 		var sending sync.WaitGroup
-		must(w.t, w.sender.Round(w.t.Context(), &sending))
+		must.Do(w.t, w.sender.Round(w.t.Context(), &sending))
 		sending.Wait()
 	}
 }
@@ -116,7 +117,7 @@ func (w *chatWorld) test(group string) *iapmeshv1.TestWebhookResponse {
 	w.t.Helper()
 	resp, err := webhook.Admin{Sender: w.sender}.TestWebhook(txn.WithCaller(w.t.Context(), "admin/ana"),
 		&iapmeshv1.TestWebhookRequest{Group: group})
-	must(w.t, err)
+	must.Do(w.t, err)
 	return resp
 }
 
@@ -169,10 +170,10 @@ func TestWebhookTellsTheOutcome(t *testing.T) {
 	}
 	id := w.asks("root", time.Hour)
 	posted("ana@example.com asks for root for 1 hour.")
-	must(t, w.approveFor("bob", id, 30*time.Minute))
+	must.Do(t, w.approveFor("bob", id, 30*time.Minute))
 	w.wantNothingStored()
 	w.refuses(http.StatusBadGateway, "", "")
-	must(t, w.answer("cem", id, approve))
+	must.Do(t, w.answer("cem", id, approve))
 	w.after(0)
 	w.restart()
 	w.reply = nil
@@ -186,12 +187,12 @@ func TestWebhookTellsTheOutcome(t *testing.T) {
 		}
 	}
 	var sending sync.WaitGroup
-	must(t, w.sender.Round(t.Context(), &sending))
+	must.Do(t, w.sender.Round(t.Context(), &sending))
 	sending.Wait()
 	w.wantPosted("asks for")
 	posted("Refused by bob@example.com: ana@example.com does not get root.")
 
-	must(t, w.answer("ana", w.asks("root", time.Hour), withdraw))
+	must.Do(t, w.answer("ana", w.asks("root", time.Hour), withdraw))
 	posted("Withdrawn: ")
 	w.asks("fire", 15*time.Minute)
 	posted("has taken fire for 15 minutes without")
@@ -222,11 +223,11 @@ func TestWebhookMessagesOutOfDate(t *testing.T) {
 	for user, to := range map[string]iapmeshv1.AccessRequestState{"bob": refuse, "ana": withdraw} {
 		id := w.asks("root", time.Hour)
 		w.after(time.Minute)
-		must(t, w.answer(user, id, to))
+		must.Do(t, w.answer(user, id, to))
 	}
-	must(t, w.answer("bob", w.asks("root", time.Hour), approve))
+	must.Do(t, w.answer("bob", w.asks("root", time.Hour), approve))
 	expired, emergency := w.asks("root", time.Hour), w.asks("fire", time.Hour)
-	must(t, w.answer("ana", emergency, withdraw))
+	must.Do(t, w.answer("ana", emergency, withdraw))
 	w.reply = nil
 	w.pass(25 * time.Hour)
 	w.after(0)
@@ -289,7 +290,7 @@ func TestWebhookWithoutAURL(t *testing.T) {
 	w.setURL("chat.invalid/T0PSECRET")
 	w.wantWarnings(says, says)
 	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, hookedRootYAML))
-	must(t, err)
+	must.Do(t, err)
 	if all := strings.Join(applied.Warnings, "\n"); !strings.Contains(all, says) || strings.Contains(all, "T0PSECRET") {
 		t.Errorf("apply warns: %s", all)
 	}
@@ -340,7 +341,7 @@ func TestAnEmergencyMessageIsDroppedOnlyWithARecord(t *testing.T) {
 			Group: "fire", Emergency: true}))
 	}
 	for batch := range slices.Chunk(late, store.MaxOps) {
-		must(t, second(w.engine.Commit(t.Context(), store.Txn{Puts: batch})))
+		must.Do(t, second(w.engine.Commit(t.Context(), store.Txn{Puts: batch})))
 	}
 	w.asks("fire", time.Hour)
 	dropped := func(reason string) []*audit.Record {
@@ -353,7 +354,7 @@ func TestAnEmergencyMessageIsDroppedOnlyWithARecord(t *testing.T) {
 		t.Errorf("%d records, %d messages", len(got), len(w.toTell()))
 	}
 
-	must(t, second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "TemporaryGroup", Name: "fire"})))
+	must.Do(t, second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "TemporaryGroup", Name: "fire"})))
 	w.run(w.sender.Run)
 	w.eventually("each has its record", func() bool {
 		return len(dropped("the group or its webhook was removed")) == webhook.MaxLateEmergencies+1 &&

@@ -23,6 +23,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/internal/testkit/clocktest"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
@@ -153,12 +154,12 @@ func newWorld(t testing.TB) *world {
 	t.Helper()
 	w := &world{t: t, clock: &clock{t: time.Now().UTC().Truncate(time.Second)}, auditLog: &auditLog{}}
 	authority, caKey, err := keyring.NewAuthority(nil, w.clock.now(), "mesh.test")
-	must(t, err)
+	must.Do(t, err)
 	w.pin = keyring.Pin(authority.Certificate)
 	w.boot, err = keyring.GenerateKey(w.pin, nil)
-	must(t, err)
+	must.Do(t, err)
 	key, err := keyring.IssueKey(keyring.BootstrapRequest(w.boot.PublicKey(), "init", w.clock.now()))
-	must(t, err)
+	must.Do(t, err)
 	w.firstNode = newJoiner(t, w.boot, "founder", "eu-west", iapmeshv1.Role_ROLE_CONTROL,
 		iapmeshv1.Role_ROLE_PROXY)
 	firstNode := &keyring.Node{
@@ -173,7 +174,7 @@ func newWorld(t testing.TB) *world {
 	}
 	w.admin = newKey(t)
 	admin, err := keyring.NewAdmin("ana", keyring.Owner, public(w.admin), w.clock.now())
-	must(t, err)
+	must.Do(t, err)
 
 	engine := newEngine(w, firstNode.ID)
 	w.engine = &watched{Store: engine}
@@ -192,7 +193,7 @@ func newWorld(t testing.TB) *world {
 		}
 		return err
 	})
-	must(t, err)
+	must.Do(t, err)
 
 	w.source = state.NewSource(engine, slog.New(slog.DiscardHandler))
 	w.run(w.source.Run)
@@ -215,15 +216,15 @@ func newEngine(w *world, nodeID string) *raftstore.Store {
 	w.t.Helper()
 	dir := w.t.TempDir()
 	sealer, err := seal.Create(w.t.Context(), dir, []string{seal.KeyFileURL(filepath.Join(dir, "seal.key"))})
-	must(w.t, err)
+	must.Do(w.t, err)
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	must(w.t, err)
+	must.Do(w.t, err)
 	engine, err := raftstore.Open(raftstore.Config{
 		Dir: filepath.Join(dir, "raft"), NodeID: nodeID, Transport: alone{listener}, Seal: sealer, Bootstrap: true,
 		Heartbeat: 100 * time.Millisecond,
 		Lease:     80 * time.Millisecond, DiskStall: time.Hour, // no test is of the disk
 	})
-	must(w.t, err)
+	must.Do(w.t, err)
 	w.run(engine.Run)
 	return engine
 }
@@ -297,7 +298,7 @@ func (w *world) node(j *joiner) *keyring.Node { return w.view().Keyring.Nodes[j.
 func (w *world) written(path string) store.Revision {
 	w.t.Helper()
 	e, err := w.engine.Get(w.t.Context(), path)
-	must(w.t, err)
+	must.Do(w.t, err)
 	return e.Revision
 }
 
@@ -344,14 +345,14 @@ func (w *world) allNodesReportOf(v *state.View, without ...*joiner) {
 func (w *world) issue(adjust func(*iapmeshv1.IssueKeyRequest)) keyring.ProvisioningSecret {
 	w.t.Helper()
 	secret, err := keyring.GenerateKey(w.pin, nil)
-	must(w.t, err)
+	must.Do(w.t, err)
 	req := &iapmeshv1.IssueKeyRequest{PublicKey: secret.PublicKey(), Name: "key-" + secret.ID()[:8],
 		Grants: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}, MaxUses: proto.Uint32(0)}
 	if adjust != nil {
 		adjust(req)
 	}
 	_, _, err = w.Provision.IssueKey(w.t.Context(), "admin/ana", req)
-	must(w.t, err)
+	must.Do(w.t, err)
 	return secret
 }
 
@@ -373,7 +374,7 @@ func newJoiner(
 		source: netip.MustParseAddr("192.0.2.7")}
 	var err error
 	j.sealing, err = seal.GenerateSealingKey()
-	must(t, err)
+	must.Do(t, err)
 	id := make([]byte, 16)
 	rand.Read(id)
 	if len(roles) == 0 {
@@ -385,7 +386,7 @@ func newJoiner(
 		Name:             name, Region: region, Roles: roles, Addresses: &iapmeshv1.Addresses{Mesh: "127.0.0.1:9"},
 	}
 	j.body.Csr, err = keyring.NewCSR(j.node)
-	must(t, err)
+	must.Do(t, err)
 	return j
 }
 
@@ -397,7 +398,7 @@ func (j *joiner) attempt() provision.JoinAttempt {
 	a := provision.JoinAttempt{Source: j.source}
 	rand.Read(a.EKM[:])
 	body, err := proto.Marshal(j.body)
-	must(j.t, err)
+	must.Do(j.t, err)
 	a.Request = &iapmeshv1.JoinRequest{Body: body}
 	for signer, s := range map[keyring.JoinSigner]struct {
 		key  ed25519.PrivateKey
@@ -408,7 +409,7 @@ func (j *joiner) attempt() provision.JoinAttempt {
 		keyring.SignerSession:      {j.session, &a.Request.SessionSignature},
 	} {
 		*s.into, err = keyring.SignJoin(signer, s.key, a.EKM, body)
-		must(j.t, err)
+		must.Do(j.t, err)
 	}
 	return a
 }
@@ -423,7 +424,7 @@ func (w *world) joined(
 		w.t.Fatal(err)
 	}
 	_, err := w.Provision.Confirm(w.t.Context(), j.id())
-	must(w.t, err)
+	must.Do(w.t, err)
 	return j
 }
 
@@ -440,18 +441,11 @@ func (w *world) opens(j *joiner, group string) bool {
 func newKey(t testing.TB) ed25519.PrivateKey {
 	t.Helper()
 	_, k, err := ed25519.GenerateKey(nil)
-	must(t, err)
+	must.Do(t, err)
 	return k
 }
 
 func public(k ed25519.PrivateKey) ed25519.PublicKey { return k.Public().(ed25519.PublicKey) }
-
-func must(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
 
 // wantKind checks that an error is of a kind and says what it should.
 func wantKind(t testing.TB, what string, err error, kind fault.Kind, says string) {

@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control"
@@ -28,7 +29,7 @@ import (
 // enableMemberKeys waits until no group's record has a wrap.
 func (w *world) enableMemberKeys() {
 	w.t.Helper()
-	must(w.t, second(w.Provision.EnableFeature(txn.WithCaller(w.t.Context(), "admin/ana"),
+	must.Do(w.t, second(w.Provision.EnableFeature(txn.WithCaller(w.t.Context(), "admin/ana"),
 		&iapmeshv1.EnableFeatureRequest{Name: feature.MemberKeys})))
 	w.eventually("the new layout", func() bool {
 		for _, a := range w.view().Keyring.Groups {
@@ -80,7 +81,7 @@ func TestAMeshMovesToMemberKeys(t *testing.T) {
 	w := start(t)
 	w.runs(w.firstNode, feature.All().Names())
 	early := w.joinedUpgraded("early")
-	must(t, w.setSecret("idp", []byte("s3cret")))
+	must.Do(t, w.setSecret("idp", []byte("s3cret")))
 	values := map[string][]byte{keyring.UserSecret("idp"): []byte("s3cret"),
 		keyring.SecretHandoff: w.secret(early, keyring.SecretHandoff)}
 	before := w.saved()
@@ -93,10 +94,10 @@ func TestAMeshMovesToMemberKeys(t *testing.T) {
 	wantWhole := func(when string, entries []store.Entry) {
 		t.Helper()
 		v, err := state.Build(entries, w.view().Revision)
-		must(t, err)
+		must.Do(t, err)
 		for _, j := range []*joiner{w.firstNode, early, late} {
 			member := seal.Member{Node: j.id(), Key: j.sealing}
-			must(t, secrets.Check(v.Keyring, member))
+			must.Do(t, secrets.Check(v.Keyring, member))
 			for name, want := range values {
 				if got, err := member.Open(v.Keyring, keyring.GroupProxies, name); string(got) != string(want) {
 					t.Errorf("%s: %s does not read %s: %v", when, j.body.Name, name, err)
@@ -107,7 +108,7 @@ func TestAMeshMovesToMemberKeys(t *testing.T) {
 	wantWhole("now", w.everything())
 	wantWhole("in a snapshot", w.saved().Entries)
 	plan, err := w.survivor().Plan()
-	must(t, err)
+	must.Do(t, err)
 	wantWhole("after a recovery", plan.Entries)
 
 	target := newEngine(w, "n-new")
@@ -120,12 +121,12 @@ func TestAMeshMovesToMemberKeys(t *testing.T) {
 		}
 		return nil
 	})
-	must(t, err)
+	must.Do(t, err)
 	wantWhole("in another engine", moved)
 
 	// A snapshot of the old layout brings a secret back, and leaves the layout.
 	w.commit(store.Txn{Deletes: []string{state.SecretPath(keyring.GroupProxies, keyring.UserSecret("idp"))}})
-	must(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(before))))
+	must.Do(t, second2(w.Restores.Restore(t.Context(), "admin/ana", w.signed(before))))
 	if got := w.secret(w.firstNode, keyring.UserSecret("idp")); string(got) != "s3cret" {
 		t.Errorf("after a restore, the secret is %q", got)
 	}
@@ -169,7 +170,7 @@ func TestALargeRotationSurvivesARevocationAndANewLeader(t *testing.T) {
 
 	// The next one begins again. Then a node is revoked for which it has wrapped the key.
 	revoked, err := keyring.RevokeNode(*w.node(next), "stolen", w.clock.now())
-	must(t, err)
+	must.Do(t, err)
 	var exposed seal.GroupKey
 	var revoke sync.Once
 	w.engine.setSpoil(func(t store.Txn) (bool, error) {
@@ -189,7 +190,7 @@ func TestALargeRotationSurvivesARevocationAndANewLeader(t *testing.T) {
 	})
 	w.configure(func(c *control.Config) { c.Secrets = seal.Member{Node: successor.id(), Key: successor.sealing} })
 	defer w.lead(w.Controller)()
-	must(t, w.setSecret("new", []byte("x")))
+	must.Do(t, w.setSecret("new", []byte("x")))
 	revoke.Do(func() {}) // orders the read of exposed
 	if exposed.Version() != version+1 || w.view().Keyring.Groups[group].Version != version+1 {
 		t.Fatalf("the second node has %v, and the group version %d", exposed, w.view().Keyring.Groups[group].Version)
@@ -199,7 +200,7 @@ func TestALargeRotationSurvivesARevocationAndANewLeader(t *testing.T) {
 	}
 	w.wantReadable("at the end", stays, map[string][]byte{keyring.UserSecret("new"): []byte("x")})
 	for _, id := range []string{slices.Min(ids), slices.Max(ids)} {
-		must(t, secrets.Check(w.view().Keyring, seal.Member{Node: id, Key: stays.sealing}))
+		must.Do(t, secrets.Check(w.view().Keyring, seal.Member{Node: id, Key: stays.sealing}))
 	}
 	if got := len(w.view().Keyring.Groups[group].Wraps); got != len(ids)+3 {
 		t.Errorf("%d wraps, want %d", got, len(ids)+3)
@@ -221,7 +222,7 @@ func TestTheJoinThatNoLongerFitsNamesTheFeature(t *testing.T) {
 		"iapmesh feature enable member-keys")
 	w.runs(w.firstNode, feature.All().Names())
 	w.enableMemberKeys()
-	must(t, second(w.Provision.Join(t.Context(), j.attempt())))
+	must.Do(t, second(w.Provision.Join(t.Context(), j.attempt())))
 }
 
 func TestAJoinSendsLittleToOtherProxies(t *testing.T) {
@@ -246,8 +247,8 @@ func TestAJoinSendsLittleToOtherProxies(t *testing.T) {
 	})
 	j := newJoiner(t, key, "ip-10-0-12-35", "eu-west")
 	j.body.Features = feature.All().Names()
-	must(t, second(w.Provision.Join(t.Context(), j.attempt())))
-	must(t, second(w.Provision.Confirm(t.Context(), j.id())))
+	must.Do(t, second(w.Provision.Join(t.Context(), j.attempt())))
+	must.Do(t, second(w.Provision.Confirm(t.Context(), j.id())))
 	if t.Logf("%d bytes", sent.Load()); sent.Load() > 3500 { // the rest of 4 KB is for revisions and frames
 		t.Error("too many")
 	}
@@ -261,9 +262,9 @@ func TestAJoinSendsLittleToOtherProxies(t *testing.T) {
 // cpuOf is the CPU time of the process while f runs.
 func cpuOf(b *testing.B, f func()) time.Duration {
 	var before, after syscall.Rusage
-	must(b, syscall.Getrusage(syscall.RUSAGE_SELF, &before))
+	must.Do(b, syscall.Getrusage(syscall.RUSAGE_SELF, &before))
 	f()
-	must(b, syscall.Getrusage(syscall.RUSAGE_SELF, &after))
+	must.Do(b, syscall.Getrusage(syscall.RUSAGE_SELF, &after))
 	return time.Duration(after.Utime.Nano() + after.Stime.Nano() - before.Utime.Nano() - before.Stime.Nano())
 }
 
@@ -284,8 +285,8 @@ func BenchmarkMembers(b *testing.B) {
 				j := newJoiner(b, key, fmt.Sprint("web-", len(joined)), "region-0")
 				j.body.Features, joined = feature.All().Names(), append(joined, j)
 				joins += cpuOf(b, func() {
-					must(b, second(w.Provision.Join(b.Context(), j.attempt())))
-					must(b, second(w.Provision.Confirm(b.Context(), j.id())))
+					must.Do(b, second(w.Provision.Join(b.Context(), j.attempt())))
+					must.Do(b, second(w.Provision.Confirm(b.Context(), j.id())))
 				})
 			}
 			for _, j := range joined {
@@ -297,12 +298,12 @@ func BenchmarkMembers(b *testing.B) {
 				for range joined {
 					for _, task := range []func(context.Context, *state.View) error{s.ReconcileGroups, s.Reencrypt,
 						s.RotateAssertionKeys, s.AdvanceAuthorities, s.RotateGroupKeys, s.AdvanceGossipRing, s.MakeSSHKeys} {
-						must(b, task(b.Context(), w.view()))
+						must.Do(b, task(b.Context(), w.view()))
 					}
 				}
 			})
 			rotation := cpuOf(b, func() {
-				must(b, second(w.Secrets.RotateRecipientGroup(b.Context(), "admin/ana", keyring.GroupProxies)))
+				must.Do(b, second(w.Secrets.RotateRecipientGroup(b.Context(), "admin/ana", keyring.GroupProxies)))
 			})
 			each := func(d time.Duration) float64 { return d.Seconds() * 1000 / float64(len(joined)) }
 			b.ReportMetric(each(joins), "cpu-ms/join")

@@ -20,6 +20,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/iapmesh/iapmesh/internal/clock"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/rotate"
@@ -76,32 +77,25 @@ func newTestMesh(t *testing.T) *testMesh {
 		metrics: prometheus.NewRegistry()}
 	var err error
 	mesh.sealer, err = seal.Create(t.Context(), mesh.dir, []string{seal.KeyFileURL(filepath.Join(mesh.dir, "seal.key"))})
-	must(t, err)
+	must.Do(t, err)
 	authority, _, err := keyring.NewAuthority(nil, time.Now(), "mesh.test")
-	must(t, err)
+	must.Do(t, err)
 	authority.State = keyring.AuthorityActive
 	public, _, _ := ed25519.GenerateKey(nil)
 	mesh.node = keyring.Node{ID: keyring.NodeID(public), Name: "rotator", State: keyring.NodeActive}
 	first, err := keyring.GenerateKey(keyring.Pin(authority.Certificate), nil)
-	must(t, err)
+	must.Do(t, err)
 	k, err := keyring.IssueKey(keyring.KeyRequest{PublicKey: first.PublicKey(), Name: "edge",
 		Grants: []keyring.Role{keyring.RoleProxy}, TTL: 4 * period, Now: time.Now()})
-	must(t, err)
+	must.Do(t, err)
 	k, err = keyring.ScheduleKey(k, keyring.Schedule{Every: period, Grace: grace, Rotator: mesh.node.ID}, &mesh.node)
-	must(t, err)
+	must.Do(t, err)
 	mesh.keys = &keyring.Snapshot{Contents: keyring.Contents{
 		Keys:        map[string]*keyring.Key{k.ID: &k},
 		Authorities: map[string]*keyring.Authority{authority.Serial: &authority},
 	}}
 	mesh.next = mesh.keys
 	return mesh
-}
-
-func must(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
 }
 
 // put is a commit.
@@ -131,9 +125,9 @@ func (mesh *testMesh) change(f func(k keyring.Key) (keyring.Key, error)) {
 	mesh.mu.Lock()
 	defer mesh.mu.Unlock()
 	k, err := mesh.next.FindKey("edge")
-	must(mesh.t, err)
+	must.Do(mesh.t, err)
 	after, err := f(*k)
-	must(mesh.t, err)
+	must.Do(mesh.t, err)
 	mesh.put(&after)
 }
 
@@ -147,7 +141,7 @@ func (mesh *testMesh) current() keyring.Key {
 	mesh.mu.Lock()
 	defer mesh.mu.Unlock()
 	k, err := mesh.next.FindKey("edge")
-	must(mesh.t, err)
+	must.Do(mesh.t, err)
 	return *k
 }
 
@@ -231,14 +225,14 @@ func (mesh *testMesh) start() (stop func()) {
 		WriteFile: func(path string, data []byte) error { return os.WriteFile(path, data, 0o600) }, Now: time.Now,
 		Logger: slog.New(slog.NewTextHandler(&mesh.log, nil)), Registerer: registry, Clock: mesh.clock,
 	})
-	must(mesh.t, err)
+	must.Do(mesh.t, err)
 	mesh.failing = r.Failing
 	ctx, cancel := context.WithCancel(mesh.t.Context())
 	ended := make(chan error, 1)
 	go func() { ended <- r.Run(ctx) }()
 	return func() {
 		cancel()
-		must(mesh.t, <-ended)
+		must.Do(mesh.t, <-ended)
 	}
 }
 
@@ -246,11 +240,11 @@ func (mesh *testMesh) start() (stop func()) {
 func (mesh *testMesh) onDisk() []string {
 	mesh.t.Helper()
 	entries, err := os.ReadDir(filepath.Join(mesh.dir, "rotate"))
-	must(mesh.t, err)
+	must.Do(mesh.t, err)
 	var names []string
 	for _, e := range entries {
 		data, err := os.ReadFile(filepath.Join(mesh.dir, "rotate", e.Name()))
-		must(mesh.t, err)
+		must.Do(mesh.t, err)
 		mesh.closed(e.Name(), data)
 		names = append(names, e.Name())
 	}
@@ -263,11 +257,11 @@ func (mesh *testMesh) closed(name string, data []byte) {
 	mesh.t.Helper()
 	context := []byte("iapmesh/rotate/v1/" + mesh.node.ID + "/" + strings.TrimSuffix(name, ".sealed"))
 	opened, err := mesh.sealer.Open(data, context)
-	must(mesh.t, err)
+	must.Do(mesh.t, err)
 	var e struct{ Secret string }
-	must(mesh.t, json.Unmarshal(opened, &e))
+	must.Do(mesh.t, json.Unmarshal(opened, &e))
 	secret, err := keyring.ParseSecret(e.Secret)
-	must(mesh.t, err)
+	must.Do(mesh.t, err)
 	seed := secret.PrivateKey().Seed()
 	for what, bytesOf := range map[string][]byte{
 		"the prefix": []byte("iapk_"), "the body": []byte(e.Secret[len("iapk_")+17:]), "the seed": seed,
@@ -281,7 +275,7 @@ func (mesh *testMesh) closed(name string, data []byte) {
 	}
 	own := mesh.t.TempDir()
 	thief, err := seal.Create(mesh.t.Context(), own, []string{seal.KeyFileURL(filepath.Join(own, "seal.key"))})
-	must(mesh.t, err)
+	must.Do(mesh.t, err)
 	if _, err := thief.Open(data, context); err == nil {
 		mesh.t.Errorf("%s opens by another seal", name)
 	}

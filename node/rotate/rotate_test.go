@@ -16,6 +16,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/clock"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/rotate"
 )
@@ -73,7 +74,7 @@ func TestARotationWaitsUntilAJumpIsConfirmed(t *testing.T) {
 		first, stopped := mesh.current(), time.Now()
 		time.Sleep(2 * period)
 		mesh.clock = clock.New(time.Now)
-		must(t, mesh.clock.Load(filepath.Join(mesh.dir, "clock.json"), stopped))
+		must.Do(t, mesh.clock.Load(filepath.Join(mesh.dir, "clock.json"), stopped))
 		defer mesh.start()()
 		time.Sleep(clock.Hold - time.Minute)
 		if mesh.current().ID != first.ID {
@@ -173,10 +174,10 @@ func TestANewerPendingRotationIsLeftAlone(t *testing.T) {
 		mesh := newTestMesh(t)
 		id := mesh.current().ID
 		newer, err := mesh.sealer.Seal([]byte(`{"version":2}`), []byte("iapmesh/rotate/v1/"+mesh.node.ID+"/"+id))
-		must(t, err)
+		must.Do(t, err)
 		path := filepath.Join(mesh.dir, "rotate", id+".sealed")
-		must(t, os.MkdirAll(filepath.Dir(path), 0o700))
-		must(t, os.WriteFile(path, newer, 0o600))
+		must.Do(t, os.MkdirAll(filepath.Dir(path), 0o700))
+		must.Do(t, os.WriteFile(path, newer, 0o600))
 		defer mesh.start()()
 		time.Sleep(period + 10*time.Second)
 		if got, err := os.ReadFile(path); err != nil || !bytes.Equal(got, newer) || len(mesh.stored()) > 0 {
@@ -301,7 +302,7 @@ func TestASecretThatIsLostWithTheDiskIsMadeAnew(t *testing.T) {
 		time.Sleep(period + time.Second)
 		stop()
 		for _, name := range mesh.onDisk() {
-			must(t, os.WriteFile(filepath.Join(mesh.dir, "rotate", name), []byte("damaged"), 0o600))
+			must.Do(t, os.WriteFile(filepath.Join(mesh.dir, "rotate", name), []byte("damaged"), 0o600))
 		}
 		mesh.setFail("store", nil)
 		defer mesh.start()()
@@ -329,10 +330,10 @@ func TestAJobThatIsConfiguredNoMoreLeavesNoSecret(t *testing.T) {
 			Jobs:   []rotate.Job{{Key: "another", SecretStore: mesh}}, Now: time.Now,
 			Keyring: func() *keyring.Snapshot { return nil }, Changed: func() <-chan struct{} { return nil },
 		})
-		must(t, err)
+		must.Do(t, err)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		must(t, r.Run(ctx))
+		must.Do(t, r.Run(ctx))
 		if left := mesh.onDisk(); len(left) != 0 {
 			t.Errorf("left on disk: %v", left)
 		}

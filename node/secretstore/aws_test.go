@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/secretstore"
 )
 
@@ -113,7 +114,7 @@ func TestAWSSecretsManagerKeepsAKey(t *testing.T) {
 			store := newSecretStore(t,
 				secretstore.Config{AWS: secretstore.AWS{SecretID: "iapmesh/edge", Region: "eu-west-1", Endpoint: s.URL, CAFile: ca}})
 			for range 2 { // an answer may have been lost
-				must(t, store.Put(t.Context(), secret))
+				must.Do(t, store.Put(t.Context(), secret))
 			}
 			if len(m.versions) != 1 {
 				t.Errorf("%d versions of one key", len(m.versions))

@@ -19,6 +19,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/secretstore"
 )
 
@@ -97,9 +98,9 @@ func castagnoli(data []byte) string {
 func gcpEnvironment(t *testing.T) {
 	t.Helper()
 	key, err := rsa.GenerateKey(rand.Reader, 2048)
-	must(t, err)
+	must.Do(t, err)
 	der, err := x509.MarshalPKCS8PrivateKey(key)
-	must(t, err)
+	must.Do(t, err)
 	tokens := serve(t, func(w http.ResponseWriter, _ int, _ seen) {
 		w.Header().Set("Content-Type", "application/json")
 		_ = json.NewEncoder(w).Encode(map[string]any{"access_token": "test-token", "token_type": "Bearer",
@@ -111,9 +112,9 @@ func gcpEnvironment(t *testing.T) {
 		"private_key": string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der})),
 		"token_uri":   tokens.URL,
 	})
-	must(t, err)
+	must.Do(t, err)
 	file := filepath.Join(t.TempDir(), "account.json")
-	must(t, os.WriteFile(file, account, 0o600))
+	must.Do(t, os.WriteFile(file, account, 0o600))
 	t.Setenv("GOOGLE_APPLICATION_CREDENTIALS", file)
 }
 
@@ -134,7 +135,7 @@ func TestGoogleSecretManagerKeepsAKey(t *testing.T) {
 			secret := newSecret(t)
 			store := newSecretStore(t, secretstore.Config{GCP: secretstore.GCP{Secret: gcpName, Endpoint: s.URL, CAFile: ca}})
 			for range 2 {
-				must(t, store.Put(t.Context(), secret))
+				must.Do(t, store.Put(t.Context(), secret))
 			}
 			if len(g.versions) != tc.want || g.versions[len(g.versions)-1] != secret.String() {
 				t.Errorf("%d versions, want %d, the last the key", len(g.versions), tc.want)

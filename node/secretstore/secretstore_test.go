@@ -19,6 +19,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/secretstore"
@@ -30,21 +31,14 @@ func newSecret(t testing.TB) keyring.ProvisioningSecret {
 	var pin [32]byte
 	rand.Read(pin[:])
 	s, err := keyring.GenerateKey(pin, nil)
-	must(t, err)
+	must.Do(t, err)
 	return s
-}
-
-func must(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
 }
 
 func newSecretStore(t testing.TB, c secretstore.Config) secretstore.Store {
 	t.Helper()
 	s, err := secretstore.New(c)
-	must(t, err)
+	must.Do(t, err)
 	return s
 }
 
@@ -104,7 +98,7 @@ func serveTLS(t testing.TB, answer func(w http.ResponseWriter, n int, r seen)) (
 	s.Server = httptest.NewTLSServer(s)
 	t.Cleanup(s.Close)
 	file := filepath.Join(t.TempDir(), "ca.pem")
-	must(t, os.WriteFile(file, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: s.Certificate().Raw}),
+	must.Do(t, os.WriteFile(file, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: s.Certificate().Raw}),
 		0o600))
 	return s, file
 }
@@ -139,15 +133,15 @@ func TestAFileIsReplacedWhole(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	path := filepath.Join(dir, "edge.key")
-	must(t, os.WriteFile(path, []byte("the old key\n"), 0o644))
+	must.Do(t, os.WriteFile(path, []byte("the old key\n"), 0o644))
 	s, secret := newSecretStore(t, secretstore.Config{File: path}), newSecret(t)
 	for range 2 { // the second time, nothing changes
-		must(t, s.Put(t.Context(), secret))
+		must.Do(t, s.Put(t.Context(), secret))
 	}
 	data, err := os.ReadFile(path)
-	must(t, err)
+	must.Do(t, err)
 	info, err := os.Stat(path)
-	must(t, err)
+	must.Do(t, err)
 	if string(data) != secret.String()+"\n" || info.Mode().Perm() != 0o600 {
 		t.Errorf("%d bytes, mode %o", len(data), info.Mode().Perm())
 	}
@@ -159,9 +153,9 @@ func TestAFileIsReplacedWhole(t *testing.T) {
 func TestAFileThatCannotBeReplacedStaysAsItIs(t *testing.T) {
 	t.Parallel()
 	dir, secret := t.TempDir(), newSecret(t)
-	must(t, os.Mkdir(filepath.Join(dir, "directory"), 0o700))
-	must(t, os.WriteFile(filepath.Join(dir, "target"), []byte("old"), 0o600))
-	must(t, os.Symlink(filepath.Join(dir, "target"), filepath.Join(dir, "link")))
+	must.Do(t, os.Mkdir(filepath.Join(dir, "directory"), 0o700))
+	must.Do(t, os.WriteFile(filepath.Join(dir, "target"), []byte("old"), 0o600))
+	must.Do(t, os.Symlink(filepath.Join(dir, "target"), filepath.Join(dir, "link")))
 	for name, wantText := range map[string]string{"directory": "not a regular file", "link": "not a regular file",
 		"none/edge.key": "no such file"} {
 		err := newSecretStore(t, secretstore.Config{File: filepath.Join(dir, name)}).Put(t.Context(), secret)
@@ -187,11 +181,11 @@ cat > "$1/stdin"
 env > "$1/env"
 tr '\0' '\n' < /proc/$$/cmdline > "$1/cmdline"
 `, dir)})
-	must(t, s.Put(t.Context(), secret))
+	must.Do(t, s.Put(t.Context(), secret))
 	got := map[string]string{}
 	for _, name := range []string{"stdin", "env", "cmdline"} {
 		data, err := os.ReadFile(filepath.Join(dir, name))
-		must(t, err)
+		must.Do(t, err)
 		got[name] = string(data)
 	}
 	if got["stdin"] != secret.String()+"\n" {
@@ -316,7 +310,7 @@ func TestWhatAMachineLacks(t *testing.T) {
 	dir := t.TempDir()
 	write := func(name string, mode os.FileMode) string {
 		path := filepath.Join(dir, name)
-		must(t, os.WriteFile(path, []byte("x"), mode))
+		must.Do(t, os.WriteFile(path, []byte("x"), mode))
 		return path
 	}
 	vault := func(token, ca string) secretstore.Config {

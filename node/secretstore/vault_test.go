@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/secretstore"
 )
 
@@ -85,7 +86,7 @@ func (k *kv) serve(w http.ResponseWriter, _ int, r seen) {
 func vaultConfig(t testing.TB, address string) secretstore.Config {
 	t.Helper()
 	token := filepath.Join(t.TempDir(), "token")
-	must(t, os.WriteFile(token, []byte("s.token\n"), 0o600))
+	must.Do(t, os.WriteFile(token, []byte("s.token\n"), 0o600))
 	c := secretstore.Config{Vault: secretstore.Vault{Address: address, Mount: "secret", Path: "iapmesh/edge"}}
 	c.Vault.Token.File = token
 	return c
@@ -112,7 +113,7 @@ func TestVaultKeepsAKey(t *testing.T) {
 			c := vaultConfig(t, s.URL)
 			c.Vault.CAFile = ca
 			secret := newSecret(t)
-			must(t, newSecretStore(t, c).Put(t.Context(), secret))
+			must.Do(t, newSecretStore(t, c).Put(t.Context(), secret))
 			last := engine.versions[len(engine.versions)-1]
 			if last["key"] != secret.String() || (last["other"] == "ours") != tc.other ||
 				len(engine.versions) != tc.versions {
@@ -127,7 +128,7 @@ func TestVaultKeepsAKey(t *testing.T) {
 			if !tc.engine.mayRead {
 				return
 			}
-			must(t, newSecretStore(t, c).Put(t.Context(), secret))
+			must.Do(t, newSecretStore(t, c).Put(t.Context(), secret))
 			if len(engine.versions) != tc.versions {
 				t.Error("the same key again made another version")
 			}
@@ -142,7 +143,7 @@ func TestVaultUnderANamespaceAndField(t *testing.T) {
 	c := vaultConfig(t, s.URL)
 	c.Vault.Namespace, c.Vault.Field = "team", "provisioning_key"
 	secret := newSecret(t)
-	must(t, newSecretStore(t, c).Put(t.Context(), secret))
+	must.Do(t, newSecretStore(t, c).Put(t.Context(), secret))
 	if engine.versions[0]["provisioning_key"] != secret.String() ||
 		s.requests()[0].header.Get("X-Vault-Namespace") != "team" {
 		t.Errorf("namespace %q", s.requests()[0].header.Get("X-Vault-Namespace"))

@@ -30,28 +30,22 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/release/compat"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
-
-func must(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
 
 // releasedMethods are those of 0.1, by SERVICE/METHOD. The file is a FileDescriptorSet of its proto files.
 func releasedMethods(t *testing.T) map[string]protoreflect.MethodDescriptor {
 	t.Helper()
 	data, err := os.ReadFile("testdata/0.1/api.binpb")
-	must(t, err)
+	must.Do(t, err)
 	set := &descriptorpb.FileDescriptorSet{}
-	must(t, proto.Unmarshal(data, set))
+	must.Do(t, proto.Unmarshal(data, set))
 	set.File = append(set.File, protodesc.ToFileDescriptorProto(timestamppb.File_google_protobuf_timestamp_proto),
 		protodesc.ToFileDescriptorProto(durationpb.File_google_protobuf_duration_proto))
 	files, err := protodesc.NewFiles(set)
-	must(t, err)
+	must.Do(t, err)
 	all := map[string]protoreflect.MethodDescriptor{}
 	for file := range files.RangeFiles {
 		for i := range file.Services().Len() {
@@ -131,7 +125,7 @@ func TestInterceptorsSeeTheSuccessor(t *testing.T) {
 	defer s.Stop()
 	conn, err := grpc.NewClient("passthrough:///test", grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return l.DialContext(ctx) }))
-	must(t, err)
+	must.Do(t, err)
 	defer conn.Close()
 	for _, r := range compat.RPCs() {
 		code, text := codes.PermissionDenied, "/iapmesh.v1."+r.New
@@ -149,13 +143,13 @@ func TestAViewerOfRelease01CallsARealMesh(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	_, key, err := ed25519.GenerateKey(rand.Reader)
-	must(t, err)
+	must.Do(t, err)
 	csr, err := x509.CreateCertificateRequest(rand.Reader, &x509.CertificateRequest{}, key)
-	must(t, err)
+	must.Do(t, err)
 	private, err := x509.MarshalPKCS8PrivateKey(key)
-	must(t, err)
+	must.Do(t, err)
 	var issued *iapmeshv1.IssueAdminResponse
-	must(t, mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) (err error) {
+	must.Do(t, mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) (err error) {
 		issued, err = iapmeshv1.NewAdminServiceClient(conn).IssueAdmin(ctx,
 			&iapmeshv1.IssueAdminRequest{Name: "vi", Csr: csr, Role: iapmeshv1.AdminRole_ADMIN_ROLE_VIEWER}, o...)
 		return err
@@ -165,7 +159,7 @@ func TestAViewerOfRelease01CallsARealMesh(t *testing.T) {
 	viewer.Certificate = string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: issued.Certificate}))
 	viewer.Key = string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: private}))
 	client, err := viewer.Dial()
-	must(t, err)
+	must.Do(t, err)
 	defer client.Close()
 	client.Patience = nodetest.Patience
 	released := releasedMethods(t)
@@ -190,7 +184,7 @@ func TestAViewerOfRelease01CallsARealMesh(t *testing.T) {
 	}
 
 	var listed []*reflectionv1.ServiceResponse
-	must(t, mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
+	must.Do(t, mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 		stream, err := reflectionv1.NewServerReflectionClient(conn).ServerReflectionInfo(ctx, o...)
 		if err != nil {
 			return err

@@ -13,6 +13,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -53,7 +54,7 @@ func TestSampleAuditStoresAreConverted(t *testing.T) {
 	eachFormat(t, []string{"c1"}, func(t *testing.T, s *sample) {
 		dir := filepath.Join(s.path("c1"), "audit")
 		read := func(convert bool) []string {
-			a := must(collect.Open(collect.Config{Dir: dir, Mesh: "m", Node: "c1",
+			a := must.Get(collect.Open(collect.Config{Dir: dir, Mesh: "m", Node: "c1",
 				Signer:  audit.SignWith(ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))),
 				Peer:    func(context.Context) (string, error) { return "", nil },
 				NodeKey: func(string) (ed25519.PublicKey, error) { return nil, nil },
@@ -71,7 +72,7 @@ func TestSampleAuditStoresAreConverted(t *testing.T) {
 		}
 		before := read(false)
 		converted, reopened := read(true), read(false)
-		packs := must(filepath.Glob(filepath.Join(dir, "archive", "day=*", "c1", "*.parquet")))
+		packs := must.Get(filepath.Glob(filepath.Join(dir, "archive", "day=*", "c1", "*.parquet")))
 		if len(packs) < 3 || !slices.Equal(converted, before) || !slices.Equal(reopened, before) {
 			t.Errorf("%d packs; %d records and checkpoints, then %d and %d", len(packs), len(before), len(converted),
 				len(reopened))

@@ -6,6 +6,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -25,7 +26,7 @@ func (s *sample) checkFeatures(v *state.View, m seal.Member) {
 	if lost := feature.Missing(used, v.FeaturesInUse()); len(lost) > 0 {
 		t.Errorf("the mesh no longer uses %s", feature.Text(lost))
 	}
-	secret, err := m.Open(v.Keyring, must(keyring.RegionGroup("eu", "")), keyring.UserSecret("orders"))
+	secret, err := m.Open(v.Keyring, must.Get(keyring.RegionGroup("eu", "")), keyring.UserSecret("orders"))
 	if string(secret) != "the client secret of the sample" {
 		t.Errorf("the secret of the region is %q: %v", secret, err)
 	}

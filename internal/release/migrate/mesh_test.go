@@ -32,6 +32,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/internal/release/migrate"
 	"github.com/iapmesh/iapmesh/internal/snapshotfile"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/bootstrap"
@@ -50,7 +51,7 @@ type mesh struct {
 }
 
 func newMesh(s *sample) *mesh {
-	m := &mesh{sample: s, root: must(ca.Open(s.path("tls"), "sample.test")), configs: map[string]node.Config{},
+	m := &mesh{sample: s, root: must.Get(ca.Open(s.path("tls"), "sample.test")), configs: map[string]node.Config{},
 		stops: map[string]func() error{}}
 	cert, key, err := m.root.WriteLeaf(s.path("tls"), "users", "app.sample.test")
 	check(s.t, err)
@@ -87,7 +88,7 @@ func (m *mesh) node(name string) *node.Node {
 	if os.Getenv("IAPMESH_TEST_LOG") != "" {
 		logger = slog.New(slog.NewTextHandler(m.t.Output(), nil))
 	}
-	return must(node.NewIn(m.t.Context(), m.configs[name], node.Env{Now: m.now, PassiveProbes: true, NetDial: m.dial, Logger: logger}))
+	return must.Get(node.NewIn(m.t.Context(), m.configs[name], node.Env{Now: m.now, PassiveProbes: true, NetDial: m.dial, Logger: logger}))
 }
 
 func (m *mesh) start(names ...string) {
@@ -129,7 +130,7 @@ func (m *mesh) answers(proxy, session, path string, want int) error {
 			return new(net.Dialer).DialContext(ctx, network, m.configs[proxy].Listen.Proxy)
 		}})
 	defer client.CloseIdleConnections()
-	req := must(http.NewRequestWithContext(m.t.Context(), http.MethodGet, "https://app.sample.test"+path, nil))
+	req := must.Get(http.NewRequestWithContext(m.t.Context(), http.MethodGet, "https://app.sample.test"+path, nil))
 	req.Header.Set("Cookie", "__Host-iapmesh_session="+m.Cookies[session])
 	resp, err := client.Do(req)
 	if err != nil {
@@ -156,7 +157,7 @@ func (m *mesh) checkSessions(proxy string) {
 func (s *sample) checkSignInTime() {
 	s.t.Helper()
 	entries, at := s.stored("c2")
-	v := must(state.Build(must(migrate.Convert(entries, at, migrate.KeysOf(s.member("c2")))).Entries, at))
+	v := must.Get(state.Build(must.Get(migrate.Convert(entries, at, migrate.KeysOf(s.member("c2")))).Entries, at))
 	verifier := session.NewVerifier(session.Config{Now: s.now})
 	got, err := verifier.Identify(v, s.Cookies["ana-sign-in"])
 	check(s.t, err)
@@ -168,7 +169,7 @@ func (s *sample) checkSignInTime() {
 // ask calls one control node after the other with the sample's profile, until one succeeds.
 func (m *mesh) ask(what string, f profile.Func, names ...string) {
 	m.t.Helper()
-	client := must(m.profile().Dial())
+	client := must.Get(m.profile().Dial())
 	defer client.Close()
 	m.eventually(what, func() (errs error) {
 		for _, name := range names {
@@ -187,7 +188,7 @@ func TestSampleDirectoriesStart(t *testing.T) {
 	control := []string{"c1", "c2", "c3"}
 	eachFormat(t, []string{"c1", "c2", "c3", "p1"}, func(t *testing.T, s *sample) {
 		before, _ := s.stored("c2")
-		snapshots := must(filepath.Glob(s.path("c2/raft/snapshots/*/state.bin")))
+		snapshots := must.Get(filepath.Glob(s.path("c2/raft/snapshots/*/state.bin")))
 		if len(snapshots) == 0 || migrate.Needed(before) != (s.format == 1) {
 			t.Fatalf("the sample has %d Raft snapshots; of format 1: %t", len(snapshots), migrate.Needed(before))
 		}
@@ -202,7 +203,7 @@ func TestSampleDirectoriesStart(t *testing.T) {
 		m.checkAuditLog(control)
 		if s.format == 1 {
 			m.eventually("a Raft snapshot that 0.1 cannot read", func() error {
-				if slices.Equal(snapshots, must(filepath.Glob(s.path("c2/raft/snapshots/*[0-9]/state.bin")))) {
+				if slices.Equal(snapshots, must.Get(filepath.Glob(s.path("c2/raft/snapshots/*[0-9]/state.bin")))) {
 					return errors.New("there is none")
 				}
 				return nil
@@ -246,11 +247,11 @@ func values(entries []store.Entry, prefixes ...string) map[string]string {
 func (m *mesh) renewAdmin(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 	p := m.profile()
 	resp, err := iapmeshv1.NewAdminServiceClient(conn).RenewAdmin(ctx,
-		&iapmeshv1.RenewAdminRequest{Csr: must(keyring.NewCSR(must(p.PrivateKey())))}, o...)
+		&iapmeshv1.RenewAdminRequest{Csr: must.Get(keyring.NewCSR(must.Get(p.PrivateKey())))}, o...)
 	if err != nil {
 		return err
 	}
-	return must(x509.ParseCertificate(resp.Certificate)).CheckSignatureFrom(must(p.OwnRoot()))
+	return must.Get(x509.ParseCertificate(resp.Certificate)).CheckSignatureFrom(must.Get(p.OwnRoot()))
 }
 
 // checkAuditLog finds old records, also one that the proxy had not shipped, and verifies all logs.
@@ -279,7 +280,7 @@ func (m *mesh) checkAuditLog(control []string) {
 		for err == nil {
 			var resp *iapmeshv1.QueryResponse
 			if resp, err = stream.Recv(); err == nil {
-				r := must(audit.Decode(resp.Record))
+				r := must.Get(audit.Decode(resp.Record))
 				missing = slices.DeleteFunc(missing, func(s string) bool { return s == r.Path || s == r.Detail["action"] })
 			}
 		}
@@ -357,7 +358,7 @@ func fileSums(t *testing.T, dir string) map[string]string {
 	sums, files := map[string]string{}, os.DirFS(dir)
 	check(t, fs.WalkDir(files, ".", func(name string, d fs.DirEntry, err error) error {
 		if err == nil && !d.IsDir() {
-			sums[name] = fmt.Sprintf("%x", sha256.Sum256(must(fs.ReadFile(files, name))))
+			sums[name] = fmt.Sprintf("%x", sha256.Sum256(must.Get(fs.ReadFile(files, name))))
 		}
 		return err
 	}))

@@ -12,6 +12,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/release/migrate"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 )
@@ -28,8 +29,8 @@ func TestRecords(t *testing.T) {
 	s := unpack(t, 1, "c2", "p1")
 	entries, at := s.stored("c2")
 	convert := func(records ...store.Entry) *keyring.Snapshot {
-		result := must(migrate.Convert(replaced(entries, records...), at, migrate.KeysOf(s.member("c2"))))
-		return must(state.Build(result.Entries, at)).Keyring
+		result := must.Get(migrate.Convert(replaced(entries, records...), at, migrate.KeysOf(s.member("c2"))))
+		return must.Get(state.Build(result.Entries, at)).Keyring
 	}
 	before := convert()
 	proxy := *before.Nodes[s.identity("p1").NodeID]
@@ -77,7 +78,7 @@ func TestStatusFile(t *testing.T) {
 		check(t, os.WriteFile(old, []byte(`{"Node":"n-1","State":"departed","Epoch":3}`), 0o600)) // as 0.1 wrote it
 		check(t, migrate.StatusFile(dir))
 		var got state.MembershipStatus
-		check(t, json.Unmarshal(must(os.ReadFile(filepath.Join(dir, "membership.json"))), &got))
+		check(t, json.Unmarshal(must.Get(os.ReadFile(filepath.Join(dir, "membership.json"))), &got))
 		if want := (state.MembershipStatus{Node: "n-1", State: keyring.NodeLeft, Epoch: 3}); got != want {
 			t.Errorf("the status is %+v, want %+v", got, want)
 		}

@@ -13,6 +13,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/release/migrate"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -30,7 +31,7 @@ func route(name, fields string) *iapmeshv1.Resource {
 }
 
 func cedar(text string) *iapmeshv1.Resource {
-	return stored("Policy", "p", `,"cedar":`+string(must(json.Marshal(`@id("p") `+text))))
+	return stored("Policy", "p", `,"cedar":`+string(must.Get(json.Marshal(`@id("p") `+text))))
 }
 
 // with returns a state whose configuration has these resources, too, or instead of those of their names.
@@ -119,7 +120,7 @@ func TestResources(t *testing.T) {
 				return
 			}
 			check(t, err)
-			d := decide(must(state.Build(result.Entries, at)).Config, "eng GET x /a", s.Time)
+			d := decide(must.Get(state.Build(result.Entries, at)).Config, "eng GET x /a", s.Time)
 			if d.Allow != c.allowed || len(d.Errors) > 0 || strings.HasPrefix(d.Reason, "refused") {
 				t.Errorf("%+v, want allowed %t", d, c.allowed)
 			}
@@ -135,8 +136,8 @@ func TestSessionsLastAnHourByDefault(t *testing.T) {
 	s := unpack(t, 1, "c2")
 	entries, at := s.stored("c2")
 	entries = with(entries, stored("Settings", "mesh", `,"issuer":"https://a.test","sign_in_host":"a.test"`))
-	result := must(migrate.Convert(entries, at, migrate.KeysOf(s.member("c2"))))
-	if got := must(state.Build(result.Entries, at)).Config.Settings.Session.Max; got != resource.Duration(time.Hour) {
+	result := must.Get(migrate.Convert(entries, at, migrate.KeysOf(s.member("c2"))))
+	if got := must.Get(state.Build(result.Entries, at)).Config.Settings.Session.Max; got != resource.Duration(time.Hour) {
 		t.Errorf("session.max is %v", time.Duration(got))
 	}
 }

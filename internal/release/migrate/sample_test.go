@@ -23,6 +23,7 @@ import (
 	user "github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/internal/release/migrate"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/internal/version"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
@@ -48,7 +49,7 @@ type sample struct {
 // eachFormat runs a test with each sample.
 func eachFormat(t *testing.T, nodes []string, test func(*testing.T, *sample)) {
 	t.Helper()
-	for format := 1; format <= len(must(filepath.Glob("testdata/format*.zip"))); format++ {
+	for format := 1; format <= len(must.Get(filepath.Glob("testdata/format*.zip"))); format++ {
 		t.Run(fmt.Sprint("format ", format), func(t *testing.T) {
 			t.Parallel()
 			test(t, unpack(t, format, nodes...))
@@ -68,14 +69,14 @@ func TestNewestReleaseHasASample(t *testing.T) {
 func unpack(t *testing.T, format int, nodes ...string) *sample {
 	t.Helper()
 	s := &sample{t: t, format: format, dir: t.TempDir()}
-	archive := must(zip.OpenReader(fmt.Sprintf("testdata/format%d.zip", format)))
+	archive := must.Get(zip.OpenReader(fmt.Sprintf("testdata/format%d.zip", format)))
 	defer archive.Close()
 	for _, f := range archive.File {
 		if top, _, below := strings.Cut(f.Name, "/"); !f.FileInfo().IsDir() && (!below || slices.Contains(nodes, top)) {
 			check(t, unpackFile(f, s.path(f.Name)))
 		}
 	}
-	check(t, json.Unmarshal(must(os.ReadFile(s.path("sample.json"))), s))
+	check(t, json.Unmarshal(must.Get(os.ReadFile(s.path("sample.json"))), s))
 	s.unpacked = time.Now()
 	return s
 }
@@ -85,14 +86,14 @@ func unpackFile(f *zip.File, path string) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return err
 	}
-	in, out := must(f.Open()), must(os.OpenFile(path, os.O_CREATE|os.O_WRONLY, 0o600))
+	in, out := must.Get(f.Open()), must.Get(os.OpenFile(path, os.O_CREATE|os.O_WRONLY, 0o600))
 	defer in.Close()
 	defer out.Close()
 	block, zeros := make([]byte, 64<<10), make([]byte, 64<<10)
 	for at := int64(0); ; {
 		n, err := io.ReadFull(in, block)
 		if !bytes.Equal(block[:n], zeros[:n]) {
-			must(out.WriteAt(block[:n], at))
+			must.Get(out.WriteAt(block[:n], at))
 		}
 		if at += int64(n); errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
 			return out.Truncate(at)
@@ -108,13 +109,13 @@ func (s *sample) path(name string) string { return filepath.Join(s.dir, filepath
 func (s *sample) now() time.Time { return s.Time.Add(time.Since(s.unpacked)) }
 
 func (s *sample) identity(name string) *identity.Identity {
-	return must(identity.Read(s.t.Context(), node.SealedDirectory(s.path(name), nil, 0)))
+	return must.Get(identity.Read(s.t.Context(), node.SealedDirectory(s.path(name), nil, 0)))
 }
 
-func (s *sample) member(name string) seal.Member { return must(s.identity(name).Member()) }
+func (s *sample) member(name string) seal.Member { return must.Get(s.identity(name).Member()) }
 
 func (s *sample) profile() *profile.Profile {
-	p := must(profile.Load(s.path("admin.json")))
+	p := must.Get(profile.Load(s.path("admin.json")))
 	p.Clock = s.now
 	return p
 }
@@ -173,8 +174,8 @@ func (s *sample) checkWhole(entries []store.Entry, at store.Revision, m seal.Mem
 // key returns the record of the provisioning key in one of the sample's files.
 func (s *sample) key(k *keyring.Snapshot, file string) *keyring.Key {
 	s.t.Helper()
-	text := strings.TrimSpace(string(must(os.ReadFile(s.path(file)))))
-	key := k.Keys[must(keyring.ParseSecret(text)).ID()]
+	text := strings.TrimSpace(string(must.Get(os.ReadFile(s.path(file)))))
+	key := k.Keys[must.Get(keyring.ParseSecret(text)).ID()]
 	if key == nil {
 		s.t.Fatalf("the state lacks the key in %s", file)
 	}
@@ -202,7 +203,7 @@ func (s *sample) checkSecrets(k *keyring.Snapshot, m seal.Member) {
 		}
 	}
 	key := ed25519.NewKeyFromSeed(values["control/ca-"+ca.Serial])
-	if !key.Public().(ed25519.PublicKey).Equal(must(s.profile().OwnRoot()).PublicKey) {
+	if !key.Public().(ed25519.PublicKey).Equal(must.Get(s.profile().OwnRoot()).PublicKey) {
 		t.Error("the CA's key is not that of the root which the administrator trusts")
 	}
 }
@@ -263,11 +264,4 @@ func check(t *testing.T, err error) {
 	if err != nil {
 		t.Fatal(err)
 	}
-}
-
-func must[T any](v T, err error) T {
-	if err != nil {
-		panic(err)
-	}
-	return v
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/statemap"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/release/migrate"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -83,7 +84,7 @@ func TestInterruptedAfterEachCommit(t *testing.T) {
 		entries = append(entries, store.Entry{Key: fmt.Sprint("receipt/", i), Revision: at})
 	}
 	leaders, proxy := []seal.Member{s.member("c2"), s.member("c3")}, s.member("p1")
-	want := must(state.Build(must(migrate.Convert(entries, at, migrate.KeysOf(leaders[0]))).Entries, at))
+	want := must.Get(state.Build(must.Get(migrate.Convert(entries, at, migrate.KeysOf(leaders[0]))).Entries, at))
 
 	m := newMemory(entries, at)
 	next := m.watch(t, proxy)
@@ -95,7 +96,7 @@ func TestInterruptedAfterEachCommit(t *testing.T) {
 		}
 		c, err, _ := next()
 		check(t, err)
-		v := must(state.Build(c.Entries, c.Revision))
+		v := must.Get(state.Build(c.Entries, c.Revision))
 		if !c.Reset || c.Revision != m.Revision() || v.Config.Digest != want.Config.Digest {
 			t.Errorf("step %d: the proxy has another configuration, at revision %s", steps, c.Revision)
 		}
@@ -119,7 +120,7 @@ func TestInterruptedAfterEachCommit(t *testing.T) {
 	}
 
 	m.commits = 1
-	must(m.Commit(t.Context(), store.Txn{Term: 7, Puts: []store.Entry{{Key: "later"}}}))
+	must.Get(m.Commit(t.Context(), store.Txn{Term: 7, Puts: []store.Entry{{Key: "later"}}}))
 	if c, _, _ := next(); c.Reset || len(c.Entries) != 1 {
 		t.Errorf("a change after the migration has %d entries", len(c.Entries))
 	}
@@ -162,7 +163,7 @@ func TestWhatCannotBeMigratedIsNeitherWrittenNorShown(t *testing.T) {
 	m := newMemory(bad, at)
 	m.commits = 1
 	correct := writerFunc(func() {
-		must(m.Commit(t.Context(), store.Txn{Term: 7, Puts: slices.DeleteFunc(good,
+		must.Get(m.Commit(t.Context(), store.Txn{Term: 7, Puts: slices.DeleteFunc(good,
 			func(e store.Entry) bool { return e.Key != state.PathManifest })}))
 	})
 	w := migrate.Watcher{Reader: m, Member: s.member("p1"), Logger: slog.New(slog.NewTextHandler(correct, nil))}
@@ -192,15 +193,15 @@ func TestAStateOnWhich02HasRun(t *testing.T) {
 	for name, secret := range map[string]string{"control": "sign-ins", "proxies": "handoff", "gossip": "ring"} {
 		g, key, err := seal.NewRecipientGroup(name, map[string][]byte{leader.Node: leader.Key.PublicKey()}, s.Time)
 		check(t, err)
-		made := must(seal.NewSecret(key, secret, []byte("by 0.2"), s.Time))
+		made := must.Get(seal.NewSecret(key, secret, []byte("by 0.2"), s.Time))
 		m.commits = 1
-		must(m.Commit(t.Context(), store.Txn{Term: 7,
+		must.Get(m.Commit(t.Context(), store.Txn{Term: 7,
 			Puts: []store.Entry{state.PutRecipientGroup(&g), state.PutSecret(&made)}}))
 	}
 	_, err := m.lead(t, leader, 100)
 	check(t, err)
 	v := s.checkWhole(m.Current().List(""), m.Revision(), leader)
-	if got := string(must(leader.Open(v.Keyring, "control", "sign-ins"))); got != "by 0.2" {
+	if got := string(must.Get(leader.Open(v.Keyring, "control", "sign-ins"))); got != "by 0.2" {
 		t.Error("a secret that 0.2 has made was replaced")
 	}
 }

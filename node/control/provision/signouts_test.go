@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/provision"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -40,16 +41,16 @@ func TestSignOutsOfANodeAreBounded(t *testing.T) {
 	var leader provision.SignOuts // a new one counts the same
 	wantKind(t, "at another leader", leader.End(view, "n-1", true, now), fault.Exhausted,
 		"has ended 60000 sessions")
-	must(t, leader.End(view, "n-2", true, now))
+	must.Do(t, leader.End(view, "n-2", true, now))
 	clear(stand) // they are over
 	now = now.Add(time.Minute)
-	must(t, end(true, "signed out"))
+	must.Do(t, end(true, "signed out"))
 	const invented = "signed out, without the session's token"
 	for err = nil; err == nil; {
 		err = end(false, invented)
 	}
 	wantKind(t, "invented sessions", err, fault.Exhausted, "ends too many sessions at once")
-	must(t, end(true, "signed out")) // which is no reason to keep real ones
+	must.Do(t, end(true, "signed out")) // which is no reason to keep real ones
 	clear(stand)
 	for range provision.MaxUnprovedEnds + 1000 { // as many as the rate lets through
 		now = now.Add(200 * time.Millisecond)
@@ -57,13 +58,6 @@ func TestSignOutsOfANodeAreBounded(t *testing.T) {
 	}
 	if len(stand) != provision.MaxUnprovedEnds {
 		t.Errorf("%d invented sessions stand, want %d", len(stand), provision.MaxUnprovedEnds)
-	}
-}
-
-func must(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
 	}
 }
 

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/internal/doctor"
 )
 
@@ -18,7 +19,7 @@ func TestCertificates(t *testing.T) {
 	const day = 24 * time.Hour
 	now := time.Now()
 	public, key, err := ed25519.GenerateKey(nil)
-	must(t, err)
+	must.Do(t, err)
 	// issue makes a CA if there are no hosts. Without a parent, it is self-signed.
 	issue := func(name string, parent *x509.Certificate, left time.Duration, hosts ...string) *x509.Certificate {
 		c := &x509.Certificate{Subject: pkix.Name{CommonName: name}, NotBefore: now.Add(-90 * day), NotAfter: now.Add(left),
@@ -30,9 +31,9 @@ func TestCertificates(t *testing.T) {
 			parent = c
 		}
 		der, err := x509.CreateCertificate(rand.Reader, c, parent, public, key)
-		must(t, err)
+		must.Do(t, err)
 		c, err = x509.ParseCertificate(der)
-		must(t, err)
+		must.Do(t, err)
 		return c
 	}
 	root, own := issue("root", nil, 999*day), issue("own", nil, 999*day)

@@ -10,6 +10,7 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -47,7 +48,7 @@ func TestProxiesTryTheDeviceURL(t *testing.T) {
 			}
 			check := func() []string {
 				resp, err := w.nodes["px"].CheckNetwork(t.Context(), &iapmeshv1.CheckNetworkRequest{})
-				must(t, err)
+				must.Do(t, err)
 				return lines(t, resp.Checks)
 			}
 			want := tc.result + " dns device_url https://" + tc.host + " [] " + tc.cause

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/proxy"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -212,9 +213,9 @@ func TestAPrivateNodeNeedsNoCertificateAndNoIdentityProvider(t *testing.T) {
 		w.view.Config.Providers = map[string]*resource.IdentityProvider{"okta": {}}
 		n := w.nodes["plant-1"]
 		own, err := n.CheckNode(t.Context(), nil)
-		must(t, err)
+		must.Do(t, err)
 		network, err := n.CheckNetwork(t.Context(), nil)
-		must(t, err)
+		must.Do(t, err)
 		for _, line := range lines(t, append(own.Checks, network.Checks...)) {
 			if !strings.HasPrefix(line, "OK") || strings.Contains(line, "app.test") {
 				t.Error(line)

@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/doctor"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -24,15 +25,15 @@ type files map[string]*tls.Certificate
 func newFiles(t *testing.T, days map[string]int) (files, *x509.CertPool) {
 	t.Helper()
 	public, key, err := ed25519.GenerateKey(nil)
-	must(t, err)
+	must.Do(t, err)
 	out, roots := files{}, x509.NewCertPool()
 	for name, left := range days {
 		c := &x509.Certificate{DNSNames: []string{name}, NotBefore: time.Now().Add(-time.Hour),
 			NotAfter: time.Now().AddDate(0, 0, left)}
 		der, err := x509.CreateCertificate(rand.Reader, c, c, public, key)
-		must(t, err)
+		must.Do(t, err)
 		c, err = x509.ParseCertificate(der)
-		must(t, err)
+		must.Do(t, err)
 		out[name] = &tls.Certificate{Leaf: c, Certificate: [][]byte{der}}
 		roots.AddCert(c)
 	}

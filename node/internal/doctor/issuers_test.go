@@ -4,6 +4,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/internal/testkit/platformtest"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -24,7 +25,7 @@ func TestControlNodesTryTheIssuersOfKeys(t *testing.T) {
 		"ctl": {"up": ok, "down": finding, "held": ok}, "px": {},
 	} {
 		resp, err := w.nodes[node].CheckNetwork(t.Context(), &iapmeshv1.CheckNetworkRequest{})
-		must(t, err)
+		must.Do(t, err)
 		for _, c := range resp.Checks {
 			if _, key, found := strings.Cut(c.Object, " of key "); found {
 				if want[key] != c.Result {

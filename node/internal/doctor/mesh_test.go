@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/doctor"
 	"github.com/iapmesh/iapmesh/node/proxy"
@@ -45,9 +46,9 @@ func newTestMesh(t *testing.T, hosts []string, proxies ...string) *testMesh {
 			"allow: [{anyone: true}]\n", i, host)
 	}
 	docs, err := resource.Parse("mesh.yaml", []byte(yaml))
-	must(t, err)
+	must.Do(t, err)
 	config, err := resource.Compile(docs, nil)
-	must(t, err)
+	must.Do(t, err)
 	w := &testMesh{t: t, nodes: map[string]*doctor.Node{}}
 	contents := keyring.Contents{Nodes: map[string]*keyring.Node{}}
 	for i, both := range append([]string{"eu/ctl"}, proxies...) {
@@ -134,12 +135,5 @@ func has(t *testing.T, lines []string, prefixes ...string) {
 		if count(lines, prefix) != 1 {
 			t.Errorf("want one %q in\n%.5000s", prefix, strings.Join(lines, "\n"))
 		}
-	}
-}
-
-func must(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
@@ -17,7 +18,7 @@ func TestOnlyANodeThatUsersReachIsToBeTakenOutOfDNS(t *testing.T) {
 		edit(w.view.Keyring.Nodes["px"])
 		w.nodes["px"].Unready = func() []string { return []string{"it stops"} }
 		resp, err := w.nodes["px"].CheckNode(t.Context(), nil)
-		must(t, err)
+		must.Do(t, err)
 		var remedy string
 		for _, c := range resp.Checks {
 			if c.Object == "node px" {

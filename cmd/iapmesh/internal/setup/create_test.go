@@ -15,18 +15,19 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
 func write(t *testing.T, path, content string) {
 	t.Helper()
-	must(t, os.MkdirAll(filepath.Dir(path), 0o755), os.WriteFile(path, []byte(content), 0o600))
+	must.Do(t, os.MkdirAll(filepath.Dir(path), 0o755), os.WriteFile(path, []byte(content), 0o600))
 }
 
 // files are those in and beside the directories of a plan, with their content.
 func files(t *testing.T, p *setup.Plan) map[string]string {
 	t.Helper()
 	found, root := map[string]string{}, os.DirFS(filepath.Dir(p.ConfigDir))
-	must(t, fs.WalkDir(root, ".", func(name string, entry fs.DirEntry, err error) error {
+	must.Do(t, fs.WalkDir(root, ".", func(name string, entry fs.DirEntry, err error) error {
 		if err == nil && !entry.IsDir() {
 			var content []byte
 			content, err = fs.ReadFile(root, name)
@@ -40,7 +41,7 @@ func files(t *testing.T, p *setup.Plan) map[string]string {
 func writeSample(t *testing.T, p *setup.Plan) string {
 	t.Helper()
 	sample, err := os.ReadFile("../../../../deploy/package/node.yaml")
-	must(t, err)
+	must.Do(t, err)
 	write(t, p.NodeFile(), string(sample))
 	return string(sample)
 }
@@ -88,7 +89,7 @@ func TestAFailedRunLeavesNothing(t *testing.T) {
 
 	p.Details.ExactGroups = true // a feature that a new node has yet to report
 	write(t, filepath.Join(p.DataDir, ".setup", "seal.key"), "of a run that was killed")
-	must(t, setup.Prepare(t.Context(), &p), create(t.Context(), &p))
+	must.Do(t, setup.Prepare(t.Context(), &p), create(t.Context(), &p))
 	after := files(t, &p)
 	if after["etc/node.yaml.example"] != sample || after["etc/node.yaml"] != p.NodeYAML() {
 		t.Error("the sample was not moved aside")
@@ -111,13 +112,13 @@ func TestAKilledInstallationIsUndone(t *testing.T) {
 		write(t, filepath.Join(stage, "seal.key"), "key")
 		before = files(t, &p)
 		steps, err := setup.InstallUpTo(&p, done)
-		must(t, err)
+		must.Do(t, err)
 		return p, before, steps
 	}
 	_, _, steps := killed(0)
 	for done := range steps {
 		p, before, _ := killed(done)
-		must(t, setup.Prepare(t.Context(), &p))
+		must.Do(t, setup.Prepare(t.Context(), &p))
 		if diff := cmp.Diff(before, files(t, &p)); diff != "" {
 			t.Errorf("killed after step %d: %s", done, diff)
 		}
@@ -146,15 +147,15 @@ func TestRootSetsUpForTheOwnerOfTheDataDirectory(t *testing.T) {
 	const service = 54321
 	p := goodPlan(t)
 	root := filepath.Dir(p.ConfigDir)
-	must(t, os.Mkdir(p.DataDir, 0o700), os.Chown(p.DataDir, service, service), os.Chmod(root, 0o700))
+	must.Do(t, os.Mkdir(p.DataDir, 0o700), os.Chown(p.DataDir, service, service), os.Chmod(root, 0o700))
 	if err := setup.Prepare(t.Context(), &p); err == nil || !strings.Contains(err.Error(), "cannot enter") {
 		t.Errorf("in a directory of root alone: %v", err)
 	}
-	must(t, os.Chmod(root, 0o755), os.Chmod(filepath.Dir(root), 0o755))
-	must(t, create(t.Context(), &p))
+	must.Do(t, os.Chmod(root, 0o755), os.Chmod(filepath.Dir(root), 0o755))
+	must.Do(t, create(t.Context(), &p))
 	for name := range files(t, &p) {
 		info, err := os.Stat(filepath.Join(root, name))
-		must(t, err)
+		must.Do(t, err)
 		stat := info.Sys().(*syscall.Stat_t)
 		got := [3]uint32{stat.Uid, stat.Gid, uint32(info.Mode().Perm())}
 		top, _, _ := strings.Cut(name, "/")
@@ -174,7 +175,7 @@ func TestNoLinkIsFollowedOutOfTheDataDirectory(t *testing.T) {
 		p := placed(t, good)
 		outside := filepath.Join(filepath.Dir(p.DataDir), "outside")
 		write(t, filepath.Join(outside, "private"), "of root")
-		must(t, os.Mkdir(p.ConfigDir, 0o700), os.Mkdir(p.DataDir, 0o700),
+		must.Do(t, os.Mkdir(p.ConfigDir, 0o700), os.Mkdir(p.DataDir, 0o700),
 			os.Symlink(outside, filepath.Join(p.DataDir, link)))
 		if link != ".setup" {
 			write(t, filepath.Join(p.DataDir, ".setup", "raft", "log"), "state")
@@ -198,18 +199,18 @@ func TestASocketIsCheckedForTheUserOfTheNode(t *testing.T) {
 	const service = 54321
 	good := goodPlan(t)
 	dir, err := os.MkdirTemp("", "") // that of the test is too long for a socket
-	must(t, err)
+	must.Do(t, err)
 	defer os.RemoveAll(dir)
 	socket := filepath.Join(dir, "app.sock")
 	l, err := net.Listen("unix", socket)
-	must(t, err, os.Mkdir(good.DataDir, 0o700), os.Chown(good.DataDir, service, service))
+	must.Do(t, err, os.Mkdir(good.DataDir, 0o700), os.Chown(good.DataDir, service, service))
 	defer l.Close()
 	good.Upstream = "unix:" + socket
 	for _, c := range []struct {
 		dir, socket fs.FileMode
 		warns       bool
 	}{{0o755, 0o755, true}, {0o700, 0o666, true}, {0o755, 0o666, false}} {
-		must(t, os.Chmod(dir, c.dir), os.Chmod(socket, c.socket))
+		must.Do(t, os.Chmod(dir, c.dir), os.Chmod(socket, c.socket))
 		p, in := good, interview(&strings.Builder{})
 		warnings, err := in.Complete(t.Context(), &p)
 		all := strings.Join(warnings, "\n")

@@ -18,15 +18,9 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup"
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 	"github.com/iapmesh/iapmesh/internal/dev/idp"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
-
-func must(t *testing.T, errs ...error) {
-	t.Helper()
-	if err := errors.Join(errs...); err != nil {
-		t.Fatal(err)
-	}
-}
 
 func freeAddress(t *testing.T) string {
 	t.Helper()
@@ -43,9 +37,9 @@ func goodPlan(t *testing.T) setup.Plan {
 func planWithProvider(t *testing.T, lax bool) setup.Plan {
 	t.Helper()
 	authority, err := ca.Open(t.TempDir(), "example.com")
-	must(t, err)
+	must.Do(t, err)
 	leaf, err := authority.Leaf("127.0.0.1")
-	must(t, err)
+	must.Do(t, err)
 	sso := httptest.NewUnstartedServer(nil)
 	p := placed(t, setup.Plan{Provider: "oidc", Issuer: "https://" + sso.Listener.Addr().String(),
 		ProviderCA: string(authority.CertPEM()), Host: "app.example.com", SignInHost: "auth.example.com",
@@ -55,7 +49,7 @@ func planWithProvider(t *testing.T, lax bool) setup.Plan {
 	provider, err := idp.New(idp.Config{Issuer: p.Issuer, ClientID: p.ClientID, ClientSecret: p.ClientSecret,
 		Logger:       slog.New(slog.DiscardHandler),
 		RedirectURIs: []string{"https://auth.example.com:" + port + "/.iapmesh/callback"}})
-	must(t, err)
+	must.Do(t, err)
 	sso.TLS = &tls.Config{Certificates: []tls.Certificate{leaf}}
 	sso.Config.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, secret, _ := r.BasicAuth()
@@ -73,7 +67,7 @@ func planWithProvider(t *testing.T, lax bool) setup.Plan {
 	t.Cleanup(application.Close)
 	p.Upstream = application.URL
 	p.CertFile, p.KeyFile, err = authority.WriteLeaf(t.TempDir(), "apps", "app.example.com", "auth.example.com")
-	must(t, err)
+	must.Do(t, err)
 	return p
 }
 
@@ -202,12 +196,12 @@ func TestAWrongAnswerIsAskedAgainAtOnce(t *testing.T) {
 		return answer, nil
 	}
 	warnings, err := in.Complete(t.Context(), &p)
-	must(t, err)
+	must.Do(t, err)
 	if len(script) > 0 || !strings.Contains(strings.Join(warnings, "\n"), "does not answer") {
 		t.Errorf("not asked: %q; warnings: %q", script, warnings)
 	}
 	c, _, err := p.Compile()
-	must(t, err)
+	must.Do(t, err)
 	allow := c.Match("app.example.com", "/").Allow
 	got := [][]string{allow[0].Domains, allow[1].Emails, allow[2].Groups, c.Providers["sso"].OIDC.Scopes}
 	want := [][]string{{"example.com"}, {"bob@example.org"}, {`sso/R&D: "x" #1`}, {"openid", "email", "profile", "groups"}}

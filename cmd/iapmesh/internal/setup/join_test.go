@@ -20,6 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup"
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/internal/testkit/platformtest"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node"
@@ -55,7 +56,7 @@ func (s *joinScene) key(name string, adjust ...func(*iapmeshv1.IssueKeyRequest))
 func (s *joinScene) joining(key nodetest.Key) *setup.Joining {
 	s.t.Helper()
 	secret, err := keyring.ParseSecret(read(s.t, key.File))
-	must(s.t, err)
+	must.Do(s.t, err)
 	return &setup.Joining{Plan: placed(s.t, setup.Plan{Name: "px-1", ListenMesh: s.next(), ListenProxy: s.next()}),
 		ListenGossip: s.next(), Mesh: []string{s.In("eu-west").API()}, Key: secret, Patience: nodetest.Patience}
 }
@@ -63,9 +64,9 @@ func (s *joinScene) joining(key nodetest.Key) *setup.Joining {
 func (s *joinScene) certify(j *setup.Joining, hosts ...string) {
 	s.t.Helper()
 	authority, err := ca.Open(s.t.TempDir(), "localhost")
-	must(s.t, err)
+	must.Do(s.t, err)
 	j.CertFile, j.KeyFile, err = authority.WriteLeaf(s.t.TempDir(), "apps", hosts...)
-	must(s.t, err)
+	must.Do(s.t, err)
 }
 
 // complete runs without a terminal.
@@ -87,12 +88,12 @@ func (s *joinScene) refuses(j *setup.Joining, says string) {
 func (s *joinScene) joins(j *setup.Joining) *iapmeshv1.Node {
 	s.t.Helper()
 	_, err := setup.WriteJoin(s.t.Context(), j)
-	must(s.t, err)
+	must.Do(s.t, err)
 	c, err := node.ReadConfig("node.yaml", strings.NewReader(read(s.t, j.NodeFile())))
-	must(s.t, err)
+	must.Do(s.t, err)
 	c.StopDelay, c.Audit = 0, node.Audit{SegmentBytes: 1 << 20, MaxBytes: 64 << 20}
 	n, err := node.New(s.t.Context(), c, slog.New(slog.DiscardHandler))
-	must(s.t, err)
+	must.Do(s.t, err)
 	ctx, stop := context.WithCancel(s.t.Context())
 	ended := make(chan error, 1)
 	go func() { ended <- n.Run(ctx) }()
@@ -106,7 +107,7 @@ func (s *joinScene) joins(j *setup.Joining) *iapmeshv1.Node {
 		return joined != nil || len(ended) > 0
 	})
 	stop()
-	must(s.t, <-ended)
+	must.Do(s.t, <-ended)
 	return joined
 }
 
@@ -194,7 +195,7 @@ func behindNAT(t *testing.T, to string) string {
 		t.Skip("this system has only one loopback address")
 	}
 	l, err := net.Listen("tcp", "127.0.0.1:0")
-	must(t, err)
+	must.Do(t, err)
 	t.Cleanup(func() { l.Close() })
 	pass := func(a, b net.Conn) {
 		io.Copy(a, b)
@@ -303,7 +304,7 @@ func TestJoinAsksForTheCertificatesThatTheMeshLacks(t *testing.T) {
 func siteWithoutMesh(t *testing.T) *setup.Joining {
 	t.Helper()
 	key, err := keyring.GenerateKey([32]byte{}, nil)
-	must(t, err)
+	must.Do(t, err)
 	return &setup.Joining{Plan: placed(t, setup.Plan{Name: "px-1", Region: "plant"}), Key: key,
 		Roles: []string{"proxy"}, Address: setup.NoAddress, Mesh: []string{"ctl.example.com:7443"}}
 }
@@ -332,14 +333,14 @@ func TestOnlyTheUserOfTheNodeReadsItsKey(t *testing.T) {
 	j, user := siteWithoutMesh(t), os.Geteuid()
 	if root := filepath.Dir(j.ConfigDir); user == 0 {
 		user = 54321
-		must(t, os.Mkdir(j.DataDir, 0o700), os.Chown(j.DataDir, user, user), os.Chmod(root, 0o755),
+		must.Do(t, os.Mkdir(j.DataDir, 0o700), os.Chown(j.DataDir, user, user), os.Chmod(root, 0o755),
 			os.Chmod(filepath.Dir(root), 0o755))
 	}
 	sample := writeSample(t, &j.Plan)
 	written, err := setup.WriteJoin(t.Context(), j)
-	must(t, err)
+	must.Do(t, err)
 	info, err := os.Stat(j.KeyPath())
-	must(t, err)
+	must.Do(t, err)
 	if info.Mode() != 0o600 || int(info.Sys().(*syscall.Stat_t).Uid) != user || read(t, written.Example) != sample {
 		t.Errorf("mode %v, %+v", info.Mode(), info.Sys())
 	}
@@ -419,7 +420,7 @@ func TestASiteUsesTheEntrance(t *testing.T) {
 	}
 
 	request, err := (&node.Config{Entrance: entrance}).DryRunRequest(told.Key)
-	must(t, err)
+	must.Do(t, err)
 	for _, body := range []*iapmeshv1.CheckJoinBody{
 		{}, {Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}, MeshAddress: told.ListenMesh, Nonce: make([]byte, 16)},
 	} {
@@ -428,7 +429,7 @@ func TestASiteUsesTheEntrance(t *testing.T) {
 		}
 	}
 	about, err := request.Check(t.Context(), &iapmeshv1.CheckJoinBody{Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}}, nodetest.Patience)
-	must(t, err)
+	must.Do(t, err)
 	if len(about.HostsWithoutAcme)+len(about.MeshRegions)+len(about.ControlNodes) > 0 {
 		t.Errorf("a private key learns: %v", about.CheckJoinResponse)
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
 func open(t *testing.T, file, address string) (*setup.Opened, error) {
@@ -22,7 +23,7 @@ func open(t *testing.T, file, address string) (*setup.Opened, error) {
 func read(t *testing.T, file string) string {
 	t.Helper()
 	data, err := os.ReadFile(file)
-	must(t, err)
+	must.Do(t, err)
 	return string(data)
 }
 
@@ -48,7 +49,7 @@ func TestOpenChangesOnlyTheAddresses(t *testing.T) {
 			write(t, file, strings.ReplaceAll(head+c.before, "\n", newline))
 			for _, changes := range []bool{true, false} {
 				opened, err := open(t, file, "ctl.example.com")
-				must(t, err)
+				must.Do(t, err)
 				if diff := cmp.Diff(strings.ReplaceAll(head+c.after, "\n", newline), read(t, file)); diff != "" ||
 					len(opened.Changes) > 0 != changes {
 					t.Errorf("%s: %v: %s", name, opened.Changes, diff)
@@ -67,11 +68,11 @@ func TestOpenKeepsOwnerModeAndLink(t *testing.T) {
 		group = 54321
 	}
 	write(t, p.NodeFile(), p.NodeYAML())
-	must(t, os.Chmod(p.NodeFile(), 0o640), os.Chown(p.NodeFile(), -1, group), os.Symlink(p.NodeFile(), link))
+	must.Do(t, os.Chmod(p.NodeFile(), 0o640), os.Chown(p.NodeFile(), -1, group), os.Symlink(p.NodeFile(), link))
 	_, err := open(t, link, "192.0.2.1")
-	must(t, err)
+	must.Do(t, err)
 	info, err := os.Stat(p.NodeFile())
-	must(t, err)
+	must.Do(t, err)
 	if info.Mode() != 0o640 || int(info.Sys().(*syscall.Stat_t).Gid) != group ||
 		!strings.Contains(read(t, p.NodeFile()), `mesh: "192.0.2.1:7443"`) {
 		t.Errorf("mode %v, %+v:\n%s", info.Mode(), info.Sys(), read(t, p.NodeFile()))
@@ -84,14 +85,14 @@ func TestOpenWarnsOfAnAddressOfAnotherMachine(t *testing.T) {
 	write(t, file, "name: ctl-1\nregion: main\nroles: [control]\nlisten: {mesh: \"127.0.0.1:7443\"}\n")
 	warns := func(address string) bool {
 		opened, err := open(t, file, address)
-		must(t, err)
+		must.Do(t, err)
 		return strings.Contains(strings.Join(opened.Warnings, "\n"), "no address of this machine")
 	}
 	if !warns("203.0.113.213") {
 		t.Error("no warning")
 	}
 	own, err := net.InterfaceAddrs()
-	must(t, err)
+	must.Do(t, err)
 	for _, address := range own {
 		if n, ok := address.(*net.IPNet); ok && n.IP.IsGlobalUnicast() && warns(n.IP.String()) {
 			t.Errorf("a warning for %s", n.IP)

@@ -14,6 +14,7 @@ import (
 
 	"golang.org/x/crypto/ssh"
 
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 )
 
@@ -21,7 +22,7 @@ import (
 func (l *link) leaves(bytes int) *gate.Quota {
 	go ssh.DiscardRequests(l.requests)
 	others, err := l.stream.Quota.Another()
-	must(l.t, err)
+	must.Do(l.t, err)
 	others.Add(128<<20 - bytes)
 	return others
 }
@@ -73,7 +74,7 @@ func TestSlowTransferGoesOnAtTheUsersLimit(t *testing.T) {
 		for range 20 {
 			time.Sleep(10 * time.Second)
 			_, err := io.CopyN(io.Discard, user, 256<<10)
-			must(t, err)
+			must.Do(t, err)
 		}
 		l.runs(false)
 	})
@@ -96,7 +97,7 @@ func TestOnlyDataThatWaitsIsCounted(t *testing.T) {
 		others.Add(-4 << 20)
 		_, _ = server.Write(make([]byte, 3<<20))
 		synctest.Wait()
-		must(t, user.Close())
+		must.Do(t, user.Close())
 		time.Sleep(3 * time.Second)
 		others.Add(4 << 20)
 		if others.MustWait(1 << 20) {
@@ -114,7 +115,7 @@ func TestChannelCountsAsAConnection(t *testing.T) {
 			_, err = l.stream.Quota.Another()
 		}
 		l.refusesChannel("session", nil, "too many open connections")
-		must(t, user.Close())
+		must.Do(t, user.Close())
 		synctest.Wait()
 		l.runs(false)
 	})
@@ -198,7 +199,7 @@ func TestHeadersStopCountingBesideASlowOrEndedChannel(t *testing.T) {
 		l := connected(t)
 		others := l.leaves(128 << 20)
 		ended, _ := l.runs(false)
-		must(t, ended.CloseWrite())
+		must.Do(t, ended.CloseWrite())
 		slow, reader := l.open("direct-tcpip", target("db", 1))
 		chatty, echo := l.open("direct-tcpip", target("db", 1))
 		go func() { _, _ = slow.Write(make([]byte, 12<<20)) }()
@@ -209,7 +210,7 @@ func TestHeadersStopCountingBesideASlowOrEndedChannel(t *testing.T) {
 			}
 			time.Sleep(time.Second)
 			_, err := io.CopyN(io.Discard, reader, 256<<10)
-			must(t, err)
+			must.Do(t, err)
 		}
 		time.Sleep(5 * time.Second)
 		if got := counted(others); got > 0 {
@@ -259,7 +260,7 @@ func TestDataCountsDuringAKeyExchangeThatDoesNotEnd(t *testing.T) {
 				l := newLink(t)
 				conn := &deaf{Conn: l.userEnd}
 				l.userEnd, l.client.RekeyThreshold, l.stream.Route.SSH.Forward = conn, 2*size+64<<10, true
-				must(t, l.connect("deploy"))
+				must.Do(t, l.connect("deploy"))
 				others := l.leaves(128 << 20)
 				var servers []end
 				for range 2 { // the server takes 2 MiB of each

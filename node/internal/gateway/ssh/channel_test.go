@@ -14,6 +14,7 @@ import (
 
 	"golang.org/x/crypto/ssh"
 
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 )
 
@@ -21,7 +22,7 @@ import (
 func connected(t *testing.T) *link {
 	l := newLink(t)
 	l.content, l.stream.Route.SSH.Forward = true, true
-	must(t, l.connect("deploy"))
+	must.Do(t, l.connect("deploy"))
 	return l
 }
 
@@ -31,7 +32,7 @@ func TestCommandEndsAfterItsOutput(t *testing.T) {
 		l := connected(t)
 		user, server := l.runs(false)
 		_, _ = io.WriteString(user, "secret input")
-		must(t, user.CloseWrite())
+		must.Do(t, user.CloseWrite())
 		if got := all(server); got != "secret input" {
 			t.Errorf("the server reads %q", got)
 		}
@@ -41,7 +42,7 @@ func TestCommandEndsAfterItsOutput(t *testing.T) {
 		synctest.Wait()
 		_, _ = io.WriteString(server, output)
 		_, _ = server.SendRequest("exit-status", false, []byte{0, 0, 0, 3})
-		must(t, errors.Join(server.Close(), l.server.Close()))
+		must.Do(t, errors.Join(server.Close(), l.server.Close()))
 		synctest.Wait()
 		if got, stderr := all(user), all(user.Stderr()); got != output || stderr != "e" {
 			t.Errorf("the user reads %d bytes and %q", len(got), stderr)
@@ -50,7 +51,7 @@ func TestCommandEndsAfterItsOutput(t *testing.T) {
 			t.Errorf("the user gets %v", r)
 		}
 		<-l.served
-		must(t, l.err)
+		must.Do(t, l.err)
 		if got := strings.Join(l.recorded("output", ""), ""); got != "e"+output[:64<<10-1] {
 			t.Errorf("%d bytes are recorded, want the first 64 KiB", len(got))
 		}
@@ -70,7 +71,7 @@ func TestExitStatusAfterEndOfOutput(t *testing.T) {
 			all(user)
 			_ = user.Close()
 		}()
-		must(t, server.CloseWrite())
+		must.Do(t, server.CloseWrite())
 		time.Sleep(time.Hour)
 		_, _ = server.SendRequest("exit-status", false, make([]byte, 4))
 		_ = server.Close()
@@ -88,13 +89,13 @@ func TestNoPacketIsHeldBack(t *testing.T) {
 			l := newLink(t)
 			l.stream.Route.SSH.Forward = true
 			l.client.Config = ssh.Config{Ciphers: []string{cipher}, MACs: []string{ssh.HMACSHA256}}
-			must(t, l.connect("deploy"))
+			must.Do(t, l.connect("deploy"))
 			user, server := l.open("direct-tcpip", target("db", 1))
 			for _, around := range []int{4 << 10, 8 << 10} {
 				for n := around - 64; n < around+16; n++ {
 					_, _ = server.Write(make([]byte, n))
 					_, err := io.ReadFull(user, make([]byte, n))
-					must(t, err)
+					must.Do(t, err)
 				}
 			}
 		})
@@ -114,7 +115,7 @@ func TestTerminalIsRecorded(t *testing.T) {
 		_, _ = io.WriteString(user, "password")
 		output := strings.Repeat("o", 100<<10)
 		_, _ = io.WriteString(server, output)
-		must(t, server.Close())
+		must.Do(t, server.Close())
 		if got, recorded := all(user), strings.Join(l.recorded("output", ""), ""); got != output || recorded != got {
 			t.Errorf("the user reads %d bytes, and %d are recorded", len(got), len(recorded))
 		}
@@ -278,7 +279,7 @@ func TestOtherRequestsAreRefused(t *testing.T) {
 		refused(user, server, "pty-req", pty(80, 24))
 		refused(user, server, "exec", str("id"))
 		_, _ = io.WriteString(server, "a file")
-		must(t, server.Close())
+		must.Do(t, server.Close())
 		if got := all(user) + fmt.Sprint(l.recorded("subsystem", "subsystem"), l.recorded("output", "")); got !=
 			"a file[sftp] []" {
 			t.Errorf("read and recorded: %s", got)
@@ -308,7 +309,7 @@ func TestForwarding(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := newLink(t)
-		must(t, l.connect("deploy"))
+		must.Do(t, l.connect("deploy"))
 		l.refusesChannel("direct-tcpip", target("db", 5432), "does not allow forwarding")
 	})
 	synctest.Test(t, func(t *testing.T) {
@@ -322,10 +323,10 @@ func TestForwarding(t *testing.T) {
 		// The user sends more than the server's window, and closes at once.
 		user, server := l.open("direct-tcpip", target("::1", 5432))
 		_, _ = io.WriteString(server, "hello")
-		must(t, server.CloseWrite())
+		must.Do(t, server.CloseWrite())
 		greeting, input := all(user), strings.Repeat("i", 3<<20)
 		_, _ = io.WriteString(user, input)
-		must(t, user.Close())
+		must.Do(t, user.Close())
 		synctest.Wait()
 		if got := all(server); greeting != "hello" || got != input {
 			t.Errorf("the user reads %q, and the server %d bytes", greeting, len(got))
@@ -351,7 +352,7 @@ func TestChannelsAreLimited(t *testing.T) {
 		}
 		l.refusesChannel("session", nil, "64 channels")
 		time.Sleep(time.Second)
-		must(t, user.Close())
+		must.Do(t, user.Close())
 		synctest.Wait()
 		l.runs(false)
 	})

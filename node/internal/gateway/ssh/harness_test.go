@@ -13,6 +13,7 @@ import (
 
 	"golang.org/x/crypto/ssh"
 
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 	"github.com/iapmesh/iapmesh/node/internal/gateway"
 	sshgateway "github.com/iapmesh/iapmesh/node/internal/gateway/ssh"
@@ -103,15 +104,8 @@ func newKey(t *testing.T) ssh.Signer {
 	t.Helper()
 	_, private, _ := ed25519.GenerateKey(nil)
 	key, err := ssh.NewSignerFromKey(private)
-	must(t, err)
+	must.Do(t, err)
 	return key
-}
-
-func must(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
 }
 
 func always(key ssh.Signer) func() (ssh.Signer, error) {
@@ -222,7 +216,7 @@ func (l *link) open(kind string, data []byte) (user, server end) {
 	accepting.Go(func() { server.Channel, server.requests, _ = (<-l.channels).Accept() })
 	var err error
 	user.Channel, user.requests, err = l.user.OpenChannel(kind, data)
-	must(l.t, err)
+	must.Do(l.t, err)
 	accepting.Wait()
 	return user, server
 }

@@ -16,6 +16,7 @@ import (
 
 	"golang.org/x/crypto/ssh"
 
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 )
 
@@ -27,7 +28,7 @@ func TestCertificate(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			l := newLink(t)
 			l.stream.Route.SSH.Forward = forward
-			must(t, l.connect("deploy"))
+			must.Do(t, l.connect("deploy"))
 			c := l.cert
 			if c.KeyId != "request=4f1c subject=okta/00u1 user=ana@example.com" ||
 				!slices.Equal(c.ValidPrincipals, []string{"deploy"}) {
@@ -102,9 +103,9 @@ func TestHandshakeIsLimited(t *testing.T) {
 func TestHostKeyOfTheServer(t *testing.T) {
 	t.Parallel()
 	private, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	must(t, err)
+	must.Do(t, err)
 	otherType, err := ssh.NewSignerFromKey(private)
-	must(t, err)
+	must.Do(t, err)
 	key, ca, other := newKey(t), newKey(t), newKey(t)
 	certified := func(key, ca ssh.Signer, change func(*ssh.Certificate)) []ssh.Signer {
 		c := &ssh.Certificate{Key: key.PublicKey(), CertType: ssh.HostCert, ValidBefore: ssh.CertTimeInfinity,
@@ -112,9 +113,9 @@ func TestHostKeyOfTheServer(t *testing.T) {
 		if change != nil {
 			change(c)
 		}
-		must(t, c.SignCert(rand.Reader, ca))
+		must.Do(t, c.SignCert(rand.Reader, ca))
 		signer, err := ssh.NewCertSigner(c, key)
-		must(t, err)
+		must.Do(t, err)
 		return []ssh.Signer{key, signer}
 	}
 	forged := certified(key, other, nil)

@@ -9,6 +9,8 @@ import (
 	"testing/synctest"
 
 	"golang.org/x/crypto/ssh"
+
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
 // starts starts a program. Without a text, it is a shell.
@@ -49,7 +51,7 @@ func TestInputIsRecordedOnRequestAndWithoutATerminal(t *testing.T) {
 			l.stream.Route.Audit.Input = c.on
 			user, server := l.starts(c.terminal, c.request, c.text)
 			_, _ = io.WriteString(user, input)
-			must(t, user.CloseWrite())
+			must.Do(t, user.CloseWrite())
 			if got := all(server); got != input {
 				t.Errorf("%s: the server reads %d bytes", name, len(got))
 			}
@@ -71,7 +73,7 @@ func TestKeystrokesAreNotRecordedIfTheServerGivesNoTerminal(t *testing.T) {
 		l.stream.Route.Audit.Input = true
 		user, server := l.open("session", nil)
 		_, _ = user.SendRequest("pty-req", false, pty(80, 24))
-		must(t, (<-server.requests).Reply(false, nil))
+		must.Do(t, (<-server.requests).Reply(false, nil))
 		l.passes(user, server, "shell", nil)
 		if got := sends(user, server, []byte("password"), 1); got != "password" || l.recorded("input", "") != nil {
 			t.Errorf("the server reads %q, and %q is recorded", got, l.recorded("input", ""))
@@ -83,7 +85,7 @@ func TestExitIsRecorded(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		l := newLink(t) // it records no content
-		must(t, l.connect("deploy"))
+		must.Do(t, l.connect("deploy"))
 		for _, exit := range []ssh.Request{
 			{Type: "exit-status", Payload: []byte{0, 0, 0, 3}},
 			{Type: "exit-signal", Payload: slices.Concat(str("KILL"), []byte{0}, str(""), str(""))},
@@ -93,10 +95,10 @@ func TestExitIsRecorded(t *testing.T) {
 			for range 2 {
 				_, _ = server.SendRequest(exit.Type, false, exit.Payload)
 			}
-			must(t, server.Close())
+			must.Do(t, server.Close())
 			all(user)
 		}
-		must(t, l.user.Close())
+		must.Do(t, l.user.Close())
 		<-l.served
 		got := fmt.Sprintf("%q", [][]string{l.recorded("exit", "channel"), l.recorded("exit", "status"),
 			l.recorded("exit", "signal")})
@@ -126,7 +128,7 @@ func TestRouteRefusesShellsWithoutATerminal(t *testing.T) {
 			user, server := l.open("session", nil)
 			if asksForTerminal { // which the server does not give
 				_, _ = user.SendRequest("pty-req", false, pty(80, 24))
-				must(t, (<-server.requests).Reply(false, nil))
+				must.Do(t, (<-server.requests).Reply(false, nil))
 			}
 			_, _ = user.SendRequest("shell", true, nil)
 			l.wasRefused(user, "a shell without a terminal")
@@ -164,7 +166,7 @@ func TestRouteRefusesSFTP(t *testing.T) {
 		user, server = l.starts(false, "exec", "cat >file")
 		const almost = "\x00\x00\x00\x05\x01\x00\x00\x01 and more"
 		_, _ = io.WriteString(user, almost)
-		must(t, user.CloseWrite())
+		must.Do(t, user.CloseWrite())
 		if got := all(server); got != almost {
 			t.Errorf("of other input, the server reads %q", got)
 		}

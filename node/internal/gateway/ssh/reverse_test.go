@@ -11,6 +11,7 @@ import (
 
 	"golang.org/x/crypto/ssh"
 
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
@@ -29,7 +30,7 @@ type reverseLink struct {
 func connectedWith(t *testing.T, allowed resource.SSH) reverseLink {
 	l := reverseLink{newLink(t), make(chan string, 10)}
 	l.stream.Route.SSH, l.stream.Tell = &allowed, func(line string) { l.told <- line }
-	must(t, l.connect("deploy"))
+	must.Do(t, l.connect("deploy"))
 	for _, kind := range []string{agentChannel, portChannel, "x11", "session"} {
 		offered := l.user.HandleChannelOpen(kind)
 		go func() {
@@ -52,7 +53,7 @@ func (l reverseLink) reachesUser(kind string, data []byte) bool {
 	}
 	defer ch.Close()
 	_, _ = io.WriteString(ch, "hello")
-	must(l.t, ch.CloseWrite())
+	must.Do(l.t, ch.CloseWrite())
 	if got := all(ch); got != "hello" {
 		l.t.Errorf("%s: the server reads %q", kind, got)
 	}

@@ -10,6 +10,8 @@ import (
 	"testing/synctest"
 
 	"github.com/google/go-cmp/cmp"
+
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
 func number(n uint32) []byte { return binary.BigEndian.AppendUint32(nil, n) }
@@ -86,7 +88,7 @@ func TestFilesAreRecorded(t *testing.T) {
 		for _, piece := range []int{1, 7, len(stream)} {
 			synctest.Test(t, func(t *testing.T) {
 				l := newLink(t) // it records no content
-				must(t, l.connect("deploy"))
+				must.Do(t, l.connect("deploy"))
 				user, server := l.starts(false, request, text)
 				if got := sends(user, server, stream, piece); got != string(stream) {
 					t.Errorf("%s, pieces of %d: the server reads %q", text, piece, got)

@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"golang.org/x/crypto/ssh"
+
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
 func TestOnlyTheServerAnswersKeepAlives(t *testing.T) {
@@ -39,8 +41,8 @@ func TestOnlyTheServerAnswersKeepAlives(t *testing.T) {
 					if r.Type != "keepalive@openssh.com" || len(r.Payload) > 0 {
 						t.Errorf("the server gets %s %q", r.Type, r.Payload)
 					}
-					must(t, r.Reply(false, nil))
-					must(t, <-answered)
+					must.Do(t, r.Reply(false, nil))
+					must.Do(t, <-answered)
 				})
 			})
 		}
@@ -54,9 +56,9 @@ func TestUserLeavesASilentServer(t *testing.T) {
 		l := connected(t)
 		go func() { _, _, _ = l.user.SendRequest("keepalive@openssh.com", true, nil) }()
 		synctest.Wait()
-		must(t, l.user.Close())
+		must.Do(t, l.user.Close())
 		<-l.served
-		must(t, l.err)
+		must.Do(t, l.err)
 	})
 }
 
@@ -70,7 +72,7 @@ func TestOnlyOpenSSHMustUseGCM(t *testing.T) {
 			l := newLink(t)
 			l.client.ClientVersion = version
 			l.client.Ciphers = []string{ssh.CipherChaCha20Poly1305, ssh.CipherAES128CTR, ssh.CipherAES128GCM}
-			must(t, l.connect("deploy"))
+			must.Do(t, l.connect("deploy"))
 			if got := l.user.Conn.(ssh.AlgorithmsConnMetadata).Algorithms().Read.Cipher; got != want {
 				t.Errorf("%s uses %s, want %s", version, got, want)
 			}

@@ -5,6 +5,8 @@ import (
 	"io"
 	"testing"
 	"testing/synctest"
+
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
 func TestOnlyTheStandardErrorOfATerminalGetsWarnings(t *testing.T) {
@@ -17,12 +19,12 @@ func TestOnlyTheStandardErrorOfATerminalGetsWarnings(t *testing.T) {
 				say("it ends soon")
 				<-ctx.Done()
 			}
-			must(t, l.connect("deploy"))
+			must.Do(t, l.connect("deploy"))
 			user, server := l.runs(terminal)
 			synctest.Wait()
 			_, _ = io.WriteString(server, "data")
 			_, _ = io.WriteString(server.Stderr(), "fault")
-			must(t, server.Close())
+			must.Do(t, server.Close())
 			if out, errs := all(user), all(user.Stderr()); out != "data" || errs != want {
 				t.Errorf("terminal %t: the output is %q, and standard error %q", terminal, out, errs)
 			}

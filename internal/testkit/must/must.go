@@ -1,0 +1,23 @@
+// Package must ends a test when a step of its setup fails.
+package must
+
+import (
+	"errors"
+	"testing"
+)
+
+// Do fails the test if one of the errors is not nil.
+func Do(t testing.TB, errs ...error) {
+	t.Helper()
+	if err := errors.Join(errs...); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// Get returns v, and panics if err is not nil.
+func Get[T any](v T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return v
+}

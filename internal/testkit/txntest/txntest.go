@@ -1,0 +1,46 @@
+// Package txntest has the steps that the tests of all store engines share.
+package txntest
+
+import (
+	"context"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+)
+
+// patience limits each step. A store that works never reaches it, even on a busy machine.
+const patience = 2 * time.Minute
+
+// Put returns a transaction that writes pairs of keys and values.
+func Put(pairs ...string) store.Txn {
+	var t store.Txn
+	for i := 0; i < len(pairs); i += 2 {
+		t.Puts = append(t.Puts, store.Entry{Key: pairs[i], Value: []byte(pairs[i+1])})
+	}
+	return t
+}
+
+// Commit commits a transaction, or fails the test.
+func Commit(t testing.TB, s store.Store, txn store.Txn) store.Revision {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	defer cancel()
+
+	rev, err := s.Commit(ctx, txn)
+	if err != nil {
+		t.Fatalf("commit: %v", err)
+	}
+	return rev
+}
+
+// Wait waits until a reader has a revision, or fails the test.
+func Wait(t testing.TB, r store.Reader, at store.Revision) {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	defer cancel()
+
+	if err := r.Wait(ctx, at); err != nil {
+		t.Fatalf("wait for %v: %v", at, err)
+	}
+}
