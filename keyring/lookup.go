@@ -2,14 +2,13 @@ package keyring
 
 import (
 	"cmp"
-	"fmt"
 	"iter"
 	"maps"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 // Most lookups here scan: operators and the leader ask, never a request. index.go has those that do not.
@@ -152,12 +151,8 @@ func ambiguous[T any](what, name, why string, found []T, id func(T) string) erro
 		ids = append(ids, id(f))
 	}
 	slices.Sort(ids)
-	more := ""
-	if len(ids) > maxNamed {
-		ids, more = ids[:maxNamed], fmt.Sprintf(" and %d more", len(ids)-maxNamed)
-	}
-	return fault.New(fault.Invalid, "%s %.80q: %d %s; give the id: %s%s", what, name, len(found), why,
-		strings.Join(ids, ", "), more)
+	return fault.New(fault.Invalid, "%s %.80q: %d %s; give the id: %s", what, name, len(found), why,
+		phrase.Some(ids, maxNamed))
 }
 
 // FindNode returns the node with that id or name. The name of a node that was removed may be given to

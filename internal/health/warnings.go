@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -151,10 +152,4 @@ func KindName(kind iapmeshv1.WarningKind) string {
 }
 
 // Some lists the first three names, and counts the others.
-func Some(names []string) string {
-	const most = 3
-	if len(names) <= most {
-		return strings.Join(names, ", ")
-	}
-	return fmt.Sprintf("%s and %d more", strings.Join(names[:most], ", "), len(names)-most)
-}
+func Some(names []string) string { return phrase.Some(names, 3) }

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/userids"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -49,11 +50,7 @@ func blockWarnings(
 			}
 		}
 		for _, other := range slices.Sorted(maps.Keys(open)) {
-			accounts := slices.Sorted(slices.Values(open[other]))
-			list := strings.Join(accounts[:min(len(accounts), maxNamedAccounts)], ", ")
-			if more := len(accounts) - maxNamedAccounts; more > 0 {
-				list += fmt.Sprintf(" and %d more", more)
-			}
+			list := phrase.Some(slices.Sorted(slices.Values(open[other])), maxNamedAccounts)
 			out = append(out, fmt.Sprintf("identity provider %[1]s: blocks and revocations of provider %[2]s do not "+
 				"hold for it (%[3]s). If it has the same users, they can sign in. Block each under the new name: "+
 				"iapmesh revoke user %[1]s/SUBJECT --block", p.Name, other, list))

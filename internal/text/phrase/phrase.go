@@ -24,6 +24,14 @@ func Count[N ~int | ~uint32 | ~uint64](n N, noun string) string {
 	return fmt.Sprintf("%d %s", n, Noun(n, noun))
 }
 
+// Some lists at most limit names, and counts the others: "a, b and 3 more".
+func Some(names []string, limit int) string {
+	if len(names) <= limit {
+		return strings.Join(names, ", ")
+	}
+	return fmt.Sprintf("%s and %d more", strings.Join(names[:limit], ", "), len(names)-limit)
+}
+
 // LargestUnit rounds a duration down to the largest unit of which it has two, or to seconds.
 func LargestUnit(d time.Duration) (n int, unit, symbol string) {
 	switch {

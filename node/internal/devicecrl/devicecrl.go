@@ -11,16 +11,15 @@ package devicecrl
 
 import (
 	"context"
-	"fmt"
 	"log/slog"
 	"maps"
 	"net/http"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/action"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/quietlog"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -191,10 +190,4 @@ func (f *Fetcher) note(ctx context.Context, next attempt) {
 // maxNamed bounds the serial numbers in an audit record, and the routes in a warning.
 const maxNamed = 20
 
-func some(names []string) string {
-	text := strings.Join(names[:min(len(names), maxNamed)], ", ")
-	if more := len(names) - maxNamed; more > 0 {
-		text += fmt.Sprintf(" and %d more", more)
-	}
-	return text
-}
+func some(names []string) string { return phrase.Some(names, maxNamed) }
