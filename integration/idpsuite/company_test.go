@@ -18,6 +18,8 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/internal/dev"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/internal/testkit/samltest"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -63,13 +65,27 @@ func newCompany(t *testing.T, profiles []profile) *company {
 		}
 	}
 	c.yaml = strings.Join(documents, "\n---\n")
+
+	hasSAML := slices.ContainsFunc(profiles, func(p profile) bool { return p.saml != nil })
+	if hasSAML {
+		c.setSAMLKey()
+	}
 	c.mesh.Apply(c.yaml)
-	if slices.ContainsFunc(profiles, func(p profile) bool { return p.saml != nil }) {
-		c.mesh.Eventually("the leader has made the key for SAML", func() bool {
+	if hasSAML {
+		c.mesh.Eventually("the proxy has the key for SAML", func() bool {
 			return c.mesh.In(region).Visit(nodetest.SignInHost, "/.iapmesh/saml").StatusCode == http.StatusOK
 		})
 	}
 	return c
+}
+
+func (c *company) setSAMLKey() {
+	c.t.Helper()
+	must.Do(c.t, c.mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		_, err := iapmeshv1.NewConfigServiceClient(conn).SetSecret(ctx,
+			&iapmeshv1.SetSecretRequest{Name: samltest.Secret, Value: samltest.Key()}, o...)
+		return err
+	}))
 }
 
 // applyAgain returns the warnings of the leader.

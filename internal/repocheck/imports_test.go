@@ -437,6 +437,7 @@ var mayImport = map[string][]string{
 	},
 	"internal/testkit/must":     {},
 	"internal/testkit/txntest":  {"cluster/store"},
+	"internal/testkit/samltest": {"internal/testkit/must", "node/saml"},
 	"internal/testkit/waittest": {},
 	"node/nodetest": {
 		"internal/auditread", "internal/backup", "internal/dev", "internal/dev/app", "internal/dev/ca",

@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/internal/testkit/samltest"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -33,6 +34,11 @@ func samlNamed(name, more string) string {
 // applies returns the warnings of apply, a minute later.
 func (w *world) applies(yaml string) string {
 	w.t.Helper()
+	hasKey := w.view().Keyring.Secrets[keyring.GroupProxies+"/"+keyring.SecretSAML] != nil
+	if strings.Contains(yaml, "\nsaml:") && !hasKey {
+		must.Do(w.t, w.setSecret(samltest.Secret, samltest.Key()))
+	}
+
 	w.clock.advance(time.Minute)
 	applied, err := w.Apply(w.t.Context(), "admin/ana", apply(w.t, strings.TrimSuffix(yaml, "---\n")))
 	must.Do(w.t, err)

@@ -29,6 +29,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/idp"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/testkit/samltest"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/internal/outbox"
@@ -349,7 +350,7 @@ func (mesh *testMesh) sealSecrets(members map[string][]byte) {
 		keyring.SecretHandoff:              handoff,
 		keyring.UserSecret("dev-client"):   []byte(clientSecret + "\n"), // as an editor leaves a file
 		keyring.UserSecret("other-client"): []byte(clientSecret),
-		keyring.SecretSAML:                 samlKey(),
+		keyring.SecretSAML:                 samltest.Key(),
 	} {
 		s, err := seal.NewSecret(key, name, value, now)
 		if err != nil {

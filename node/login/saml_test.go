@@ -23,6 +23,7 @@ import (
 	"golang.org/x/crypto/bcrypt"
 
 	"github.com/iapmesh/iapmesh/internal/dev"
+	"github.com/iapmesh/iapmesh/internal/testkit/samltest"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/login"
 	"github.com/iapmesh/iapmesh/node/saml"
@@ -30,15 +31,6 @@ import (
 )
 
 const samlPassword = "correct horse"
-
-// samlKey is the mesh's, made once: that takes a second.
-var samlKey = sync.OnceValue(func() []byte {
-	key, err := saml.NewKey(time.Now())
-	if err != nil {
-		panic(err)
-	}
-	return key
-})
 
 // samlProvider is a SAML identity provider, to which route hr leads.
 type samlProvider struct {
@@ -275,7 +267,7 @@ func TestASAMLProviderMayChangeItsKey(t *testing.T) {
 	hr := mesh.url("eu", "billing.shop", "/")
 	u := mesh.user()
 	mesh.greeted(u.form(p.answer(u, hr), nil))
-	pair, err := tls.X509KeyPair(samlKey(), samlKey())
+	pair, err := tls.X509KeyPair(samltest.Key(), samltest.Key())
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -217,7 +217,7 @@ func (mesh *testMesh) run(f func(context.Context) error) {
 func (mesh *testMesh) runSpool(files func(string, int) (spool.File, error)) *spool.Spool {
 	mesh.t.Helper()
 	s, err := spool.Open(spool.Config{
-		Dir: mesh.t.TempDir(), Node: "eu", Region: "eu-west", Mesh: "m", SegmentBytes: 4 << 20, OpenFile: files,
+		Dir: mesh.t.TempDir(), Node: "eu", Region: "eu-west", Mesh: "m", SegmentBytes: 512 << 10, OpenFile: files,
 		Signer: audit.SignWith(ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))),
 	})
 	if err != nil {

@@ -1,0 +1,20 @@
+// Package samltest has one SAML key for all tests of a process, because generating an RSA key takes longer
+// than most tests.
+package samltest
+
+import (
+	"sync"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/node/saml"
+)
+
+// Secret is the name under which an administrator sets the mesh's SAML key.
+const Secret = "saml"
+
+var key = sync.OnceValue(func() []byte { return must.Get(saml.NewKey(time.Now())) })
+
+// Key returns the key and its certificate, as PEM. If a test sets it before it adds a SAML provider, the leader
+// generates no key.
+func Key() []byte { return key() }
