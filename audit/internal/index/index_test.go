@@ -109,10 +109,10 @@ func TestCountAmong(t *testing.T) {
 	const rows = 100_000
 	chance, b := rand.New(rand.NewPCG(1, 2)), &index.Builder{}
 	among, want := index.NewSet(rows-100), map[string]uint32{}
-	among.AddRange(30_000, rows)
+	among.AddRange(40_000, rows)
 	for row := range uint32(rows) {
 		if row >= 30_000 && row < 40_000 && chance.IntN(2) == 0 {
-			among.Remove(row)
+			among.AddRange(row, row+1)
 		}
 		// From long runs to distances of three bytes.
 		for _, term := range []string{fmt.Sprint("a", min(chance.IntN(200), 1)), fmt.Sprint("b", chance.IntN(100)),

@@ -30,9 +30,6 @@ func (s Set) bit(row uint32) uint32 {
 	return uint32(s.words[row/64] >> (row % 64) & 1)
 }
 
-// Remove removes a row of the set.
-func (s Set) Remove(row uint32) { s.words[row/64] &^= 1 << (row % 64) }
-
 // Clear removes all rows.
 func (s Set) Clear() { clear(s.words) }
 

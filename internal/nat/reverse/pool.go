@@ -181,17 +181,6 @@ func (s *spares) gone() bool {
 	return at != nil && s.held.Load() == 0 && time.Since(*at) >= replaceWait
 }
 
-// DialProxy takes a connection for peer.ProtoProxy from the proxy with this id. It waits for one until ctx
-// ends, unless that proxy is known to be gone. Errors are Unavailable.
-func (p *Pool) DialProxy(ctx context.Context, node string) (net.Conn, error) {
-	return p.of(node).take(ctx, takeProxy)
-}
-
-// DialMesh is DialProxy for peer.ProtoMesh.
-func (p *Pool) DialMesh(ctx context.Context, node string) (net.Conn, error) {
-	return p.of(node).take(ctx, takeMesh)
-}
-
 var errNoSpare = fault.New(fault.Unavailable, "it dials out, and has no connection to this node")
 
 // take sends more after the question.
