@@ -143,6 +143,10 @@ func TestNoFailedCallOfASignInPassesAForbid(t *testing.T) {
 
 func TestNoFailedCallOfARenewalPassesAForbid(t *testing.T) {
 	t.Parallel()
+	if testing.Short() {
+		t.Skip("many cases of what other tests show to the race detector")
+	}
+
 	browserChecks := func(p profile) bool { return p.name == "google" } // each check is a sign-in
 	c := newCompany(t, slices.DeleteFunc(leanProfiles(), browserChecks))
 	routes := c.forbid()

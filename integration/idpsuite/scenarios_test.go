@@ -85,9 +85,15 @@ func TestProvidersBehaveAsTheDocsSay(t *testing.T) {
 		"change a group": changeGroup, "disable the account": disable, "sign out": signOut,
 		"sign out at the provider": signOutAtProvider, "provider down": providerDown, "acr": demandClass,
 		"renew the second factor": renewFactor}
+
+	tried := profiles
+	if testing.Short() { // the other providers differ in their answers, not in the concurrent code that they reach
+		tried = func() []profile { return []profile{okta(), google(), gitHub(), samlProfiles()[0]} }
+	}
+
 	var ran atomic.Int64
 	t.Cleanup(func() {
-		if t.Failed() || ran.Load() < int64(len(scenarios)) { // -run has left some out
+		if t.Failed() || testing.Short() || ran.Load() < int64(len(scenarios)) { // -run has left some out
 			return
 		}
 		docs, err := os.ReadFile(page)
@@ -98,7 +104,7 @@ func TestProvidersBehaveAsTheDocsSay(t *testing.T) {
 	for name, scenario := range scenarios {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			scenario(newCompany(t, profiles()), found)
+			scenario(newCompany(t, tried()), found)
 			ran.Add(1)
 		})
 	}

@@ -18,6 +18,10 @@ import (
 // Somebody may make a mesh of thousands with a key that leaked: it must not keep that key from being revoked.
 func TestNoMeshIsTooLargeToRevokeIn(t *testing.T) {
 	t.Parallel()
+	if testing.Short() {
+		t.Skip("many cases of what other tests show to the race detector")
+	}
+
 	w := newWorld(t)
 	// The leader cannot bring so large a mesh's recipient groups in step: it need not try all the while.
 	w.configure(func(c *control.Config) { c.Tick = time.Hour })

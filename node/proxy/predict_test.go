@@ -51,6 +51,10 @@ func (l lastSignIns) LastSignIns(context.Context) ([]*iapmeshv1.SignIn, error) {
 // TestCommandsAgreeWithProxies in cmd/iapmesh runs fewer configurations by the commands themselves.
 func TestPredictionsAgreeWithProxies(t *testing.T) {
 	t.Parallel()
+	if testing.Short() {
+		t.Skip("many cases of what other tests show to the race detector")
+	}
+
 	r := rand.New(rand.NewPCG(24, 11))
 	mesh := newFarMesh(t, options{routes: farRoutesYAML}, "us")
 	answers := map[int]int{}

@@ -23,6 +23,10 @@ func (c *cluster) listSessions(req *iapmeshv1.ListSessionsRequest) *iapmeshv1.Li
 
 func TestOldestSessionIsFoundBeyondTheFirstPage(t *testing.T) {
 	t.Parallel()
+	if testing.Short() {
+		t.Skip("many cases of what other tests show to the race detector")
+	}
+
 	synctest.Test(t, func(t *testing.T) {
 		const others = 10_000
 		c := newCluster(t)

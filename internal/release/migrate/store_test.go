@@ -76,6 +76,10 @@ func (m *memory) watch(t *testing.T, as seal.Member) (next func() (store.Change,
 
 func TestInterruptedAfterEachCommit(t *testing.T) {
 	t.Parallel()
+	if testing.Short() {
+		t.Skip("many cases of what other tests show to the race detector")
+	}
+
 	s := unpack(t, 1, "c2", "c3", "p1")
 	entries, at := s.stored("c2")
 	// So many that one commit is not enough for the resources, nor for what is deleted.
