@@ -124,6 +124,7 @@ type renewals struct {
 type renewal struct {
 	*session.Renewal
 	until time.Time // then it is forgotten; zero while it is under way; guarded by renewals.mu
+	kid   string    // the key that signed its token; empty without a token; guarded by renewals.mu
 	// proofKey is the leader's offline.ProofKey for the sign-in. Read it only after the renewal has finished.
 	proofKey []byte
 }
@@ -214,7 +215,7 @@ func (l *Login) beginRenewal(r *http.Request, view *state.View, key renewing, e 
 		maps.DeleteFunc(l.renewals.of, func(_ renewing, n *renewal) bool { return n.over(now) })
 		l.renewals.pruned = now
 	}
-	if n := l.renewals.of[key]; n != nil && !n.over(now) {
+	if n := l.renewals.of[key]; n != nil && !n.over(now) && !n.keyIsRevoked(view) {
 		return n, nil
 	}
 
@@ -248,6 +249,9 @@ func (l *Login) beginRenewal(r *http.Request, view *state.View, key renewing, e 
 		}
 		l.renewals.mu.Lock()
 		n.until = l.cfg.Now().Add(lasts)
+		if s != nil {
+			n.kid = s.KID
+		}
 		l.renewals.mu.Unlock()
 		n.Finish(token, s, err)
 	})
@@ -256,6 +260,12 @@ func (l *Login) beginRenewal(r *http.Request, view *state.View, key renewing, e 
 
 func (n *renewal) over(now time.Time) bool {
 	return !n.until.IsZero() && (clock.Elapsed(n.until, now) >= 0 || n.Due(now))
+}
+
+// keyIsRevoked reports whether the renewal's token no longer verifies, although its sign-in may still be valid.
+func (n *renewal) keyIsRevoked(view *state.View) bool {
+	key := view.Keyring.SigningKeys[n.kid]
+	return key != nil && !key.Verifies()
 }
 
 type leaderAnswer struct {

@@ -7,7 +7,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/signins"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -51,6 +53,29 @@ func TestRequestsShareANewTokenWhileItIsNew(t *testing.T) {
 				t.Errorf("the same token: %v, want %v", shared, tc.shared)
 			}
 		})
+	}
+}
+
+func TestTokenOfRevokedKeyIsNotSharedAgain(t *testing.T) {
+	t.Parallel()
+	mesh := newTestMesh(t)
+	mesh.stopClock()
+	mesh.ended.signIn.Store(&iapmeshv1.SignIn{SignedInAt: state.Stamp(mesh.now()), Revision: state.RevisionProto(mesh.at),
+		Identity: signins.IdentityProto(identity.Identity{Subject: "dev/ana"})})
+	first, s, err := mesh.resume(mesh.renewable()).Wait(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	mesh.commit(func(c *keyring.Contents) {
+		revoked := *c.SigningKeys[s.KID]
+		revoked.State = keyring.SigningRevoked
+		c.SigningKeys[s.KID] = &revoked
+	})
+
+	// The proxy has no new key yet, so a new renewal must say "try again".
+	if token, _, err := mesh.resume(mesh.renewable()).Wait(t.Context()); token == first || !fault.Is(err, fault.Unavailable) {
+		t.Errorf("got the same token: %v, and the error %v; want a new renewal", token == first, err)
 	}
 }
 
