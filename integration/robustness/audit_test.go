@@ -35,6 +35,14 @@ func (a *auditModel) mayLose(node string) {
 	a.atRisk = append(a.atRisk, node)
 }
 
+// erase forgets the requests of a node whose disk was rolled back together with the leader's state. Records that
+// it had not shipped leave no trace that could be reported (docs/runbooks/restored-machine.md).
+func (a *auditModel) erase(node string) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.requests = slices.DeleteFunc(a.requests, func(r servedRequest) bool { return r.node == node })
+}
+
 // check checks invariant 3 against a proof and the ids of the stored requests. No record may look altered,
 // only nodes at risk may have a loss, and each missing request must belong to a reported loss.
 func (a *auditModel) check(proof *collect.Proof, stored map[string]bool) error {

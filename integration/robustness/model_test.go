@@ -79,9 +79,10 @@ type revocation struct {
 
 // model tracks which credentials must be refused, and which must work. It does no I/O.
 type model struct {
-	now         int    // the index of the current step
-	step        string // its text
-	rewoundAt   int    // the index of the last step that went back to a backup
+	now  int    // the index of the current step
+	step string // its text
+	// offlineFrom is the index of the last step after which earlier sign-ins need a leader for their renewal.
+	offlineFrom int
 	credentials []*credential
 }
 
@@ -143,7 +144,7 @@ func (m *model) lose(match func(*revocation) bool) {
 // rewind records that the state went back to a backup. Credentials that are younger than the backup need not
 // work, and revocations that were lifted may be in force again.
 func (m *model) rewind(backupAt int) {
-	m.rewoundAt = m.now
+	m.offlineFrom = m.now // a backup may lack the end of a sign-in
 	m.lose(func(r *revocation) bool { return r.holder != nil })
 	unspecify(m.filter(func(c *credential) bool { return c.createdAt > backupAt || len(c.revocations) > 0 }))
 }

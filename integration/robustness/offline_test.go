@@ -64,10 +64,9 @@ func (c *cluster) workOffline(args []string) error {
 	c.must(c.restart(args))
 
 	offline := slices.DeleteFunc(c.probes(logins), func(p probe) bool {
-		// A backup may lack the end of a sign-in, so statements from before a recovery need not work offline.
 		login := p.credential
 		return p.machine != m || !login.valid() || !login.signedLike.valid() ||
-			login.signedLike.createdAt < c.model.rewoundAt
+			login.signedLike.createdAt < c.model.offlineFrom
 	})
 	c.await("liveness", offline, func(p probe) error {
 		if p.err != nil {

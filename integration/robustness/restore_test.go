@@ -193,7 +193,13 @@ func (c *cluster) listHasRevocations(list *iapmeshv1.RestorationStatus) error {
 	for _, a := range list.Admins {
 		released[a.Id] = true
 	}
-	for _, r := range c.mesh.Revocations() {
+
+	// Any control node answers this call, so it must not go to one that is cut off.
+	inForce, err := call(c, iapmeshv1.RevocationServiceClient.ListRevocations, &iapmeshv1.ListRevocationsRequest{})
+	if err != nil {
+		return err
+	}
+	for _, r := range inForce.Revocations {
 		blocked[r.Revocation.Value] = r.Revocation.Block
 	}
 	blocked[laptop] = blocked[laptop] || blocked[c.subjects["ana"]] // see addAccounts
@@ -226,6 +232,7 @@ func (c *cluster) loseCommits([]string) error {
 
 	c.kill(m)
 	c.loseState(nil)
+	c.audit.erase(m.id())
 	c.writeDisk(m, disk)
 	return c.restart([]string{m.Name})
 }

@@ -302,6 +302,7 @@ func (c *cluster) revokeSigningKeys(args []string) error {
 		return errNotApplicable
 	}
 
+	c.model.offlineFrom = c.model.now // other proxies may have renewed a forged session
 	unspecify(c.model.labelled("at:" + m.nodeName()))
 	c.revoked(c.model.labelled("signed-by:"+m.id()), revocation{covers: c.awaitRollout(rollout)})
 	return nil
