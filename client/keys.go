@@ -33,7 +33,8 @@ const (
 // has the key is enough, so that a URL which hangs delays nobody whose key another one knows. Old keys count
 // until any URL answers: a mesh that is out of reach does not sign everybody out of its applications.
 //
-// internal/token/jwks is for other issuers. It keeps its keys if a set is empty, which here means: all are revoked.
+// internal/token/jwks is for other issuers. It keeps its keys if a set is empty, which here means: all are
+// revoked.
 type keySet struct {
 	urls   []string
 	client *http.Client

@@ -64,7 +64,9 @@ func TotalActivity(answers []Summary) map[string]*iapmeshv1.KeyActivity {
 }
 
 // AddActivity adds the counts of other records. more may be nil.
-func AddActivity(to, more *iapmeshv1.KeyActivity) { mergeActivity(to, more, func(x, y uint64) uint64 { return x + y }) }
+func AddActivity(to, more *iapmeshv1.KeyActivity) {
+	mergeActivity(to, more, func(x, y uint64) uint64 { return x + y })
+}
 
 func mergeActivity(to, more *iapmeshv1.KeyActivity, both func(x, y uint64) uint64) {
 	to.SignIns = both(to.SignIns, more.GetSignIns())

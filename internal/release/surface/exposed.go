@@ -57,7 +57,8 @@ func (w typeWalk) visit(t types.Type) {
 	}
 }
 
-// visitEmbedded visits the unexported types that a struct embeds, because their exported members are promoted.
+// visitEmbedded visits the unexported types that a struct embeds, because their exported members are
+// promoted.
 func (w typeWalk) visitEmbedded(t types.Type) {
 	fields, ok := t.(*types.Struct)
 	if !ok {

@@ -7,8 +7,8 @@ import (
 	"strings"
 )
 
-// Fields lists the fields of YAML files as internal/text/strictyaml reads them into these types, by the name of
-// each file. It also lists the names that the fields have in JSON, in which resources are stored.
+// Fields lists the fields of YAML files as internal/text/strictyaml reads them into these types, by the name
+// of each file. It also lists the names that the fields have in JSON, in which resources are stored.
 func Fields(files map[string]reflect.Type) Surface {
 	s := New()
 	for name, t := range files {

@@ -9,7 +9,8 @@ import (
 
 // ExportedNames lists, sorted, the names that other programs can use through a module's importable packages,
 // such as "keyring.Key" and "keyring.Key.State". That includes the fields and methods of the internal and
-// unexported types that these packages expose. A promoted method is listed only for the type that declares it.
+// unexported types that these packages expose. A promoted method is listed only for the type that declares
+// it.
 func ExportedNames(module string, importable []*types.Package) []string {
 	names := map[string]bool{}
 	add := func(object types.Object, path ...string) {
@@ -53,8 +54,9 @@ func declaredMembers(t types.Type) (all []types.Object) {
 	return all
 }
 
-// CheckNewNames compares two results of ExportedNames. It returns a finding for each new name that list does not
-// explain, and for each listed name that is not new. Package client and the generated API may grow freely.
+// CheckNewNames compares two results of ExportedNames. It returns a finding for each new name that list does
+// not explain, and for each listed name that is not new. Package client and the generated API may grow
+// freely.
 //
 // In list, comments give the reason for the names that follow them, up to the next blank line:
 //

@@ -1,5 +1,5 @@
-// Package optional declares the methods that released interfaces cannot gain, because a new method would break
-// other programs' implementations. A consumer looks for them with a type assertion.
+// Package optional declares the methods that released interfaces cannot gain, because a new method would
+// break other programs' implementations. A consumer looks for them with a type assertion.
 //
 // A failed assertion silently skips a check. So each interface here has a compile-time assertion for its
 // production type, in package node.
@@ -13,7 +13,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// AuditReserve is a txn.AuditLog that knows whether it has room, and counts the records that it could not keep.
+// AuditReserve is a txn.AuditLog that knows whether it has room, and counts the records that it could not
+// keep.
 type AuditReserve interface {
 	Admits(r *audit.Record) error
 	Gap(reason string)
@@ -27,8 +28,8 @@ type AuditShipper interface {
 	Lag() time.Duration
 }
 
-// DetailedAnswers is a login.Config.Requests that can pass on the duration of an approval and the reason for a
-// refusal.
+// DetailedAnswers is a login.Config.Requests that can pass on the duration of an approval and the reason for
+// a refusal.
 type DetailedAnswers interface {
 	ApproveFor(ctx context.Context, token, id string, d time.Duration) (*iapmeshv1.AccessRequest, error)
 	RefuseBecause(ctx context.Context, token, id, reason string) (*iapmeshv1.AccessRequest, error)

@@ -57,8 +57,11 @@ func ParseCascade(s string) (iapmeshv1.Cascade, error) {
 type Lifetime time.Duration
 
 func (l *Lifetime) String() string { return "" } // zero means the default, which the flag's help names
-func (l *Lifetime) Type() string   { return "duration" }
 
+// Type implements pflag.Value.
+func (l *Lifetime) Type() string { return "duration" }
+
+// Set implements pflag.Value.
 func (l *Lifetime) Set(s string) error {
 	d, err := units.Duration(s)
 	if err != nil || d <= 0 {
@@ -71,6 +74,7 @@ func (l *Lifetime) Set(s string) error {
 // Silence is a Lifetime for how long a node must have been silent. Its error suggests shorter durations.
 type Silence struct{ *Lifetime }
 
+// Set implements pflag.Value.
 func (s Silence) Set(text string) error {
 	if s.Lifetime.Set(text) != nil {
 		return Usagef("want a duration such as 10m or 2h")
