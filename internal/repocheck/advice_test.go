@@ -4,8 +4,6 @@ import (
 	"go/scanner"
 	"go/token"
 	"io/fs"
-	"os"
-	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -32,8 +30,7 @@ var onlyForTests = []string{"e2e", "internal/dev", "internal/testkit", "node/nod
 func TestNoTextAdvisesAWiderRule(t *testing.T) {
 	t.Parallel()
 	found := map[string]bool{}
-	err := filepath.WalkDir(".", func(path string, d fs.DirEntry, err error) error {
-		path = filepath.ToSlash(path)
+	err := fs.WalkDir(repo, ".", func(path string, d fs.DirEntry, err error) error {
 		switch {
 		case err != nil:
 			return err
@@ -42,7 +39,7 @@ func TestNoTextAdvisesAWiderRule(t *testing.T) {
 		case !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") || strings.HasSuffix(path, ".pb.go"):
 			return nil
 		}
-		source, err := os.ReadFile(path)
+		source, err := fs.ReadFile(repo, path)
 		if advice := widerAdvice.FindString(textsIn(source)); advice != "" {
 			found[path] = true
 			if notWider[path] == "" {

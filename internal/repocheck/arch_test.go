@@ -1,7 +1,7 @@
 package repocheck_test
 
 import (
-	"os"
+	"io/fs"
 	"slices"
 	"strconv"
 	"strings"
@@ -32,7 +32,7 @@ var importable = []string{
 
 func TestArchitecture(t *testing.T) {
 	t.Parallel()
-	tree, err := readTree(os.DirFS("."))
+	tree, err := readTree(repo)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -48,7 +48,7 @@ func TestArchitecture(t *testing.T) {
 		}
 	}
 
-	layers, err := readLayers(os.DirFS("."))
+	layers, err := readLayers(repo)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -75,7 +75,7 @@ func TestClientDependencies(t *testing.T) {
 		"google.golang.org/protobuf/..."}
 	reached := []string{"client"}
 	for i := 0; i < len(reached); i++ {
-		files, err := os.ReadDir(reached[i])
+		files, err := fs.ReadDir(repo, reached[i])
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -83,7 +83,7 @@ func TestClientDependencies(t *testing.T) {
 			if !strings.HasSuffix(file.Name(), ".go") || strings.HasSuffix(file.Name(), "_test.go") {
 				continue
 			}
-			src, err := readSource(os.DirFS("."), reached[i]+"/"+file.Name())
+			src, err := readSource(repo, reached[i]+"/"+file.Name())
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -2,7 +2,6 @@ package repocheck_test
 
 import (
 	"io/fs"
-	"os"
 	"regexp"
 	"strings"
 	"testing"
@@ -29,7 +28,7 @@ func TestEverySignatureCheckKnowsOfPublicKeys(t *testing.T) {
 		"node/control/nodestatus.go": 1, "node/internal/offline/binding.go": 1,
 	}
 	check, got := regexp.MustCompile(`ed25519\.Verify|\.VerifyJoin\(`), map[string]int{}
-	err := fs.WalkDir(os.DirFS("."), ".", func(path string, d fs.DirEntry, err error) error {
+	err := fs.WalkDir(repo, ".", func(path string, d fs.DirEntry, err error) error {
 		switch {
 		case err != nil:
 			return err
@@ -38,7 +37,7 @@ func TestEverySignatureCheckKnowsOfPublicKeys(t *testing.T) {
 		case !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go"):
 			return nil
 		}
-		source, err := os.ReadFile(path)
+		source, err := fs.ReadFile(repo, path)
 		if n := len(check.FindAll(source, -1)); n > 0 {
 			got[path] = n
 		}

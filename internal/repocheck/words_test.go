@@ -5,7 +5,6 @@ import (
 	"bytes"
 	"fmt"
 	"io/fs"
-	"os"
 	"path"
 	"regexp"
 	"slices"
@@ -124,7 +123,7 @@ func excepted(file, line string) bool {
 // TestRetiredWords keeps the words of docs/glossary.md in everything that a person reads: see CONTRIBUTING.md.
 func TestRetiredWords(t *testing.T) {
 	t.Parallel()
-	for _, line := range checkWords(t, os.DirFS(".")) {
+	for _, line := range checkWords(t, repo) {
 		t.Error(line)
 	}
 }

@@ -3,17 +3,8 @@
 // check. It reads only the source, so `make test` runs it everywhere.
 package repocheck_test
 
-import (
-	"fmt"
-	"os"
-	"testing"
-)
+import "os"
 
-// TestMain runs the checks in the root of the repository.
-func TestMain(m *testing.M) {
-	if err := os.Chdir("../.."); err != nil {
-		fmt.Fprintln(os.Stderr, err)
-		os.Exit(1)
-	}
-	m.Run()
-}
+// repo is the whole repository. The tests do not change the working directory in TestMain instead: the go
+// command would not notice, and would reuse a cached result after the files have changed.
+var repo = os.DirFS("../..")
