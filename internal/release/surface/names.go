@@ -13,29 +13,29 @@ import (
 // it.
 func ExportedNames(module string, importable []*types.Package) []string {
 	names := map[string]bool{}
-	add := func(object types.Object, path ...string) {
-		dir := strings.TrimPrefix(object.Pkg().Path(), module+"/")
-		names[dir+"."+strings.Join(append(path, object.Name()), ".")] = true
+	nameOf := func(object types.Object) string {
+		return strings.TrimPrefix(object.Pkg().Path(), module+"/") + "." + object.Name()
 	}
 
 	for _, pkg := range importable {
 		for _, name := range pkg.Scope().Names() {
 			if object := pkg.Scope().Lookup(name); object.Exported() {
-				add(object)
+				names[nameOf(object)] = true
 			}
 		}
 	}
 	for exposed := range walkTypes(module, importable).seen {
 		for _, member := range declaredMembers(exposed.Type()) {
-			if member.Exported() {
-				add(member, exposed.Name())
+			field, isField := member.(*types.Var)
+			if member.Exported() || isField && field.Embedded() { // an embedded type promotes its members
+				names[nameOf(exposed)+"."+member.Name()] = true
 			}
 		}
 	}
 	return slices.Sorted(maps.Keys(names))
 }
 
-// declaredMembers returns the fields and methods of a named type, without the promoted ones.
+// declaredMembers returns the fields and methods of a named type, without those that a struct promotes.
 func declaredMembers(t types.Type) (all []types.Object) {
 	switch underlying := t.Underlying().(type) {
 	case *types.Struct:
@@ -43,7 +43,7 @@ func declaredMembers(t types.Type) (all []types.Object) {
 			all = append(all, field)
 		}
 	case *types.Interface:
-		for method := range underlying.ExplicitMethods() {
+		for method := range underlying.Methods() {
 			all = append(all, method)
 		}
 	}
@@ -58,10 +58,9 @@ func declaredMembers(t types.Type) (all []types.Object) {
 // not explain, and for each listed name that is not new. Package client and the generated API may grow
 // freely.
 //
-// In list, comments give the reason for the names that follow them, up to the next blank line:
+// Each line of list has a name and its reason, or is a comment that begins with #:
 //
-//	# A new field of a resource.
-//	node/resource.Route.Owner
+//	node/resource.Route.Owner a new field of a resource
 func CheckNewNames(released, current []string, list string) (findings []string) {
 	added := map[string]bool{}
 	for _, name := range current {
@@ -71,19 +70,19 @@ func CheckNewNames(released, current []string, list string) (findings []string) 
 		}
 	}
 
-	hasReason := false
 	for line := range strings.Lines(list) {
-		switch name := strings.TrimSpace(line); {
-		case name == "" || name[0] == '#':
-			hasReason = strings.Trim(name, "# ") != "" || hasReason && name != ""
-		case !added[name]:
-			findings = append(findings, name+": is listed, but is not a new exported name")
-		case !hasReason:
-			findings = append(findings, name+": is listed without a comment that gives the reason")
-			fallthrough
-		default:
-			delete(added, name)
+		words := strings.Fields(line)
+		if len(words) == 0 || strings.HasPrefix(words[0], "#") {
+			continue
 		}
+
+		name := words[0]
+		if !added[name] {
+			findings = append(findings, name+": is listed, but is not a new exported name")
+		} else if len(words) == 1 {
+			findings = append(findings, name+": is listed without a reason: write it after the name")
+		}
+		delete(added, name)
 	}
 
 	for _, name := range slices.Sorted(maps.Keys(added)) {

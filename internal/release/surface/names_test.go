@@ -16,9 +16,10 @@ const releasedAPI = `package api
 import "m/internal/id"
 type Server struct { base; Addr string }
 type base struct{}
-type Store interface { Get() id.User }
+type Store interface { reader; Get() id.User }
 type options struct{}
 func New() options
+type reader interface { /* methods */ }
 `
 
 // exportedNames compiles a package at dir, and the internal package that it exposes.
@@ -45,6 +46,7 @@ func TestNewNamesNeedAReason(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		dir, api, internal, list string
+		replace                  [2]string // in the released source
 		want                     string
 	}{
 		"unchanged":               {},
@@ -53,24 +55,27 @@ func TestNewNamesNeedAReason(t *testing.T) {
 		"method":                  {api: "func (*Server) Stop()", want: "api.Server.Stop: is new"},
 		"promoted method":         {api: "func (base) Stop()", want: "api.base.Stop: is new"},
 		"method of returned type": {api: "func (options) Set()", want: "api.options.Set: is new"},
+		"embedded interface":      {replace: [2]string{"/* methods */", "Read()"}, want: "api.Store.Read: is new"},
+		"embedded type":           {replace: [2]string{"base;", "base; options;"}, want: "api.Server.options: is new"},
+		"field":                   {replace: [2]string{"Addr", "Addr, Port"}, want: "api.Server.Port: is new"},
 		"exposed internal type":   {internal: "func (User) Name()", want: "internal/id.User.Name: is new"},
 		"hidden internal type":    {internal: "type Group struct{ Name string }"},
 		"unexported":              {api: "func run(); func (*Server) stop(); type t struct{ Field int }"},
 		"client":                  {dir: "client", api: "func Run()"},
 		"named like client":       {dir: "clients", api: "func Run()", want: "clients.Run: is new"},
 		"generated":               {dir: "proto/v1", api: "func Run()"},
-		"listed":                  {api: "func Run()", list: "# Programs need it.\n#\napi.Run\n"},
-		"no reason":               {api: "func Run()", list: "# The header.\n\n#\napi.Run\n", want: "api.Run: is listed without"},
-		"listed and removed":      {list: "# Programs need it.\napi.Run\n", want: "api.Run: is listed, but"},
-		"listed and released":     {list: "# Programs need it.\napi.New\n", want: "api.New: is listed, but"},
-		"field of a listed type": {api: "type Route struct{ Owner string }", list: "# A resource.\napi.Route\n",
+		"listed":                  {api: "func Run()", list: "# The header.\n\napi.Run  programs need it\n"},
+		"no reason":               {api: "func Run()", list: "# The header.\napi.Run\n", want: "api.Run: is listed without"},
+		"listed and removed":      {list: "api.Run programs need it", want: "api.Run: is listed, but"},
+		"listed and released":     {list: "api.New programs need it", want: "api.New: is listed, but"},
+		"field of a listed type": {api: "type Route struct{ Owner string }", list: "api.Route a resource",
 			want: "api.Route.Owner: is new"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			dir := cmp.Or(tc.dir, "api")
 			released := exportedNames(t, dir, releasedAPI, "")
-			current := exportedNames(t, dir, releasedAPI+tc.api, tc.internal)
+			current := exportedNames(t, dir, strings.Replace(releasedAPI, tc.replace[0], tc.replace[1], 1)+tc.api, tc.internal)
 
 			got := surface.CheckNewNames(released, current, tc.list)
 			if len(got) != min(len(tc.want), 1) || tc.want != "" && !strings.HasPrefix(got[0], tc.want) {
