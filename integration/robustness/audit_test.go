@@ -35,12 +35,21 @@ func (a *auditModel) mayLose(node string) {
 	a.atRisk = append(a.atRisk, node)
 }
 
-// erase forgets the requests of a node whose disk was rolled back together with the leader's state. Records that
-// it had not shipped leave no trace that could be reported (docs/runbooks/restored-machine.md).
-func (a *auditModel) erase(node string) {
+// count returns how many requests have been served.
+func (a *auditModel) count() int {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.requests = slices.DeleteFunc(a.requests, func(r servedRequest) bool { return r.node == node })
+	return len(a.requests)
+}
+
+// erase forgets a node's requests from an index on, because its disk was rolled back together with the leader's
+// state. Records that it had not shipped leave no trace that could be reported
+// (docs/runbooks/restored-machine.md).
+func (a *auditModel) erase(node string, from int) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	later := slices.DeleteFunc(a.requests[from:], func(r servedRequest) bool { return r.node == node })
+	a.requests = a.requests[:from+len(later)]
 }
 
 // check checks invariant 3 against a proof and the ids of the stored requests. No record may look altered,

@@ -19,6 +19,8 @@ type backupState struct {
 	// disk is an image of the only Raft node at the same time, as a hypervisor would take it. It is nil for
 	// other meshes, and once it was used or a new epoch has begun.
 	disk diskImage
+	// requests is how many requests had been served before the image was taken.
+	requests int
 	// left are the ids of the nodes that have left since the backup.
 	left []string
 }
@@ -30,6 +32,7 @@ func (c *cluster) snapshot([]string) error {
 
 	c.backup = backupState{at: c.model.now, snapshot: c.mesh.Save(fmt.Sprint("snapshot-", c.model.now))}
 	if len(c.controls) == 1 && c.controls[0].etcd == nil {
+		c.backup.requests = c.audit.count()
 		c.backup.disk = c.readDisk(c.controls[0])
 	}
 	return nil
@@ -232,7 +235,7 @@ func (c *cluster) loseCommits([]string) error {
 
 	c.kill(m)
 	c.loseState(nil)
-	c.audit.erase(m.id())
+	c.audit.erase(m.id(), c.backup.requests)
 	c.writeDisk(m, disk)
 	return c.restart([]string{m.Name})
 }
