@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
 # quick.sh LINTER [BASE] runs the unit tests of the packages that changed.sh prints, and lints these packages. It also
-# runs the repository checks. `make quick` calls it.
+# runs the checks of the repository and the manual. `make quick` calls it.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 linter=$1 provider=./cmd/terraform-provider-iapmesh
 
 changed=$(tools/changed.sh "${2:-}")
-linted=() tested=(./internal/repocheck) skipped=() in_provider=false
+linted=() tested=(./internal/repocheck ./docs) skipped=() in_provider=false
 for dir in $changed; do
 	case $dir in
 	"$provider" | "$provider"/*)
@@ -14,6 +14,7 @@ for dir in $changed; do
 		continue
 		;;
 	./cmd/iapmesh | ./integration | ./integration/* | ./e2e | ./e2e/*) skipped+=("$dir") ;; # whole meshes take minutes
+	./cmd/iapmesh/internal/cli | ./cmd/iapmesh/internal/*cmd) tested+=("$dir") skipped+=(./cmd/iapmesh) ;;
 	*) tested+=("$dir") ;;
 	esac
 	linted+=("$dir")
@@ -31,6 +32,6 @@ fi
 if [ -z "$changed" ]; then
 	echo 'quick: no package has changed; BASE=COMMIT compares with an older commit'
 elif [ ${#skipped[@]} -gt 0 ]; then
-	echo "quick: linted, but not tested: ${skipped[*]}; run make test or make e2e"
+	echo "quick: not run: the tests of $(printf '%s\n' "${skipped[@]}" | sort -u | xargs); use make test or make e2e"
 fi
 exit $status
