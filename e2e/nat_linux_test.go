@@ -35,7 +35,7 @@ const (
 	plantRoutes  = "plant-*,prod,build,orders"
 )
 
-// startPlant joins a plant to a mesh. It needs inOwnNetwork.
+// startPlant joins a plant to a mesh. It needs harness.InOwnNetwork.
 func startPlant(t *testing.T, m *harness.DevMesh) *plant {
 	t.Helper()
 	p := &plant{DevMesh: m, t: t}

@@ -20,7 +20,7 @@ import (
 )
 
 // largeMesh has three control nodes, an aggregator and three proxies, which are real processes, and any number
-// of hollow nodes. It needs inOwnNetwork: all its addresses and ports are fixed.
+// of hollow nodes. It needs harness.InOwnNetwork: all its addresses and ports are fixed.
 type largeMesh struct {
 	*harness.MixedMesh
 	largeConfig

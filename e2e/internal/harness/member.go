@@ -62,7 +62,7 @@ func (m *MixedMesh) ClientConfig(dial dialer) dev.Config {
 		}}
 }
 
-// Member is a user of a mixedMesh. They always send the cookie of their sign-in, and never a renewed one.
+// Member is a user of a MixedMesh. They always send the cookie of their sign-in, and never a renewed one.
 type Member struct {
 	Subject string // as commands name the user
 	Email   string

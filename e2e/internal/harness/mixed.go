@@ -25,7 +25,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// Hosts of a mixedMesh.
+// Hosts of a MixedMesh.
 const (
 	MixedAppHost    = "app.localhost"
 	MixedSignInHost = "auth.localhost"
@@ -295,7 +295,7 @@ func (n *MixedNode) Start(program string) {
 	}
 	n.Program, n.Cmd, n.ended = program, cmd, ended
 	go func() {
-		_ = cmd.Wait() // exitCode has it
+		_ = cmd.Wait() // ExitCode has it
 		close(ended)
 	}()
 }

@@ -21,7 +21,7 @@ func FreeAddress(t testing.TB) string {
 	return nodetest.Addresses(t)()
 }
 
-// FreePort is the port of a freeAddress.
+// FreePort is the port of a FreeAddress.
 func FreePort(t testing.TB) string {
 	t.Helper()
 	_, port, _ := net.SplitHostPort(FreeAddress(t))

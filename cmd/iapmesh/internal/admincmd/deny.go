@@ -49,7 +49,7 @@ func denialOf(req *iapmeshv1.RevokeRequest) keyring.SignedDenial {
 
 // denyAlone signs a denial and gives it to the control nodes that can be reached, or to whichever nodes
 // answer at the addresses. It is for where no leader can be reached; cause says so, if that was tried. It
-// ends with errNotCommitted at best: a script must not take that for done.
+// ends with cli.ErrNotCommitted at best: a script must not take that for done.
 func denyAlone(ctx context.Context, c *cli.Context, d keyring.Denial, addresses []string, cause error) error {
 	return denySigned(ctx, c, keyring.SignedDenial{Denial: d}, addresses, cause)
 }
@@ -202,7 +202,7 @@ func signDenial(p *profile.Profile, d keyring.SignedDenial, epoch uint64) ([]byt
 	return state.SignDenial(d, key)
 }
 
-// idsOf is idOf for every kind of denial: the name of a key can cover several keys.
+// idsOf is idToDeny for every kind of denial: the name of a key can cover several keys.
 func idsOf(ctx context.Context, c *cli.Context, d keyring.Denial, anywhere bool) ([]string, error) {
 	if d.Kind == keyring.DenyKey {
 		return keysToDeny(ctx, c, d.Value)

@@ -313,7 +313,7 @@ func nodesBehind(r *iapmeshv1.Rollout) []string {
 	return names
 }
 
-// nodeNames is namesOf the present status; ids where that cannot be learned.
+// nodeNames is cli.NodeNames the present status; ids where that cannot be learned.
 func nodeNames(ctx context.Context, c *cli.Context) func(string) string {
 	status, _ := c.Status(ctx)
 	return cli.NodeNames(status)

@@ -23,7 +23,7 @@ func (c *Context) ReadInput(name string, limit int) ([]byte, error) {
 	return data, nil
 }
 
-// ReadBytes is readInput for what may be binary.
+// ReadBytes is ReadInput for what may be binary.
 func (c *Context) ReadBytes(name string, limit int) ([]byte, error) {
 	if name == "-" {
 		return usertext.ReadBytes(name, c.Stdin, limit)

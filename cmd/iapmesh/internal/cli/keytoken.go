@@ -86,7 +86,7 @@ func ClaimsText(r *iapmeshv1.TokenRule) string {
 	return state.TokenRuleOf(r).ClaimsText()
 }
 
-// ruleLines continues keyLines.
+// ruleLines continues KeyLines.
 func ruleLines(r *iapmeshv1.TokenRule) []string {
 	if r == nil {
 		return nil

@@ -76,7 +76,7 @@ func (c *Context) AwaitRollout(ctx context.Context, r *iapmeshv1.Rollout) error 
 	return c.WatchRollout(ctx, r, c.Output == "table") // -o json and yaml have all nodes
 }
 
-// WatchRollout is awaitRollout. With summary, r may name only some of the nodes.
+// WatchRollout is AwaitRollout. With summary, r may name only some of the nodes.
 func (c *Context) WatchRollout(ctx context.Context, r *iapmeshv1.Rollout, summary bool) error {
 	if r == nil || r.AllNodes || r.Complete && !c.wait {
 		return nil
