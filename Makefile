@@ -20,7 +20,7 @@ UNOPTIMISED = $(foreach pattern,$(1),-gcflags='$(pattern)=-N -l -dwarf=false')
 
 # e2e has its own target: it wants a browser and Terraform, and under CI=true it fails where it lacks them. go test
 # takes packages in this order, so those that take longest come first.
-LONGEST = ./integration ./cmd/iapmesh ./cluster/raftstore
+LONGEST = ./integration ./cmd/iapmesh ./integration/idpsuite ./integration/robustness ./node/control ./audit/collect ./node/acme
 PACKAGES = $(LONGEST) $$(go list ./... | grep -v '/e2e')
 
 ##@ Work

@@ -6,7 +6,8 @@ import (
 )
 
 // ownWarnings are what this node finds wrong now. Each source is asked once a second, so it only reads what
-// it knows already. The leader takes the kinds that node/control/rollout/reported.go lists.
+// it knows already. The leader shows a kind as "unrecognized" unless node/control/rollout/reported.go lists
+// it.
 func (a *assembly) ownWarnings() []*iapmeshv1.Warning {
 	var out []*iapmeshv1.Warning
 	out = append(out, a.hangingAggregator()...)
