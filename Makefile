@@ -88,7 +88,7 @@ quick test race robustness: export TMPDIR := $(shell tools/tmpdir.sh)
 ##@ Test
 
 .PHONY: quick
-quick: $(TOOLS)/.lint ## unit tests and linters for the packages that differ from the branch main, or from BASE=commit
+quick: $(TOOLS)/.lint ## unit tests and linters for the packages that differ from origin/main, or from BASE=commit
 	@tools/quick.sh '$(CURDIR)/$(TOOLS)/golangci-lint' '$(BASE)'
 
 # `make lint` runs go vet, also on the tests. Here it would read all libraries once more.

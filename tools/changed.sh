@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # changed.sh [BASE] prints the directories of the Go packages that differ from a commit, including uncommitted and
-# untracked files. The default is the commit where HEAD left the branch main. A file that is not Go code, such as test
-# data or an embedded page, belongs to the nearest package above it.
+# untracked files. The default is the commit where HEAD left origin/main, or else main. A file that is not Go code, such
+# as test data or an embedded page, belongs to the nearest package above it.
 set -euo pipefail
 cd "$(git rev-parse --show-toplevel)"
 
-base=${1:-$(git merge-base HEAD main 2>/dev/null || echo HEAD)}
+base=${1:-$({ git merge-base HEAD origin/main || git merge-base HEAD main || echo HEAD; } 2>/dev/null)}
 git rev-parse --quiet --verify "$base^{commit}" >/dev/null || {
 	echo "changed: $base is not a commit: use, for example, BASE=origin/main or BASE=HEAD~3" >&2
 	exit 2

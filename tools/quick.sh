@@ -20,18 +20,22 @@ for dir in $changed; do
 	linted+=("$dir")
 done
 
-status=0
-go test -vet=off -short -parallel $((4 * $(getconf _NPROCESSORS_ONLN))) "${tested[@]}" || status=1
+failed=()
+go test -vet=off -short -parallel $((4 * $(getconf _NPROCESSORS_ONLN))) "${tested[@]}" || failed+=(tests)
 if [ ${#linted[@]} -gt 0 ]; then
-	"$linter" run "${linted[@]}" || status=1
+	"$linter" run "${linted[@]}" || failed+=(lint)
 fi
 if $in_provider; then
-	(cd $provider && go test -vet=off -short ./... && "$linter" run ./...) || status=1
+	(cd $provider && go test -vet=off -short ./... && "$linter" run ./...) || failed+=(provider)
 fi
 
 if [ -z "$changed" ]; then
-	echo 'quick: no package has changed; BASE=COMMIT compares with an older commit'
+	echo 'quick: no Go package has changed. BASE=COMMIT compares with an older commit.'
+	echo 'quick: after a change to go.mod, the lint configuration or deploy/, run make check.'
 elif [ ${#skipped[@]} -gt 0 ]; then
 	echo "quick: not run: the tests of $(printf '%s\n' "${skipped[@]}" | sort -u | xargs); use make test or make e2e"
 fi
-exit $status
+if [ ${#failed[@]} -gt 0 ]; then
+	echo "quick: FAILED: ${failed[*]}"
+	exit 1
+fi

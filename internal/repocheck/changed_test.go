@@ -42,6 +42,7 @@ func TestChangedPackages(t *testing.T) {
 		"moved":             {edit: "git mv a/moved.go c", want: "./a ./c"},
 		"deleted package":   {edit: "git rm -qr a/b"},
 		"on a branch":       {edit: "git switch -qc topic; echo >>c/c.go; git commit -qam c", want: "./c"},
+		"not pushed":        {edit: "git update-ref refs/remotes/origin/main HEAD; echo >>c/c.go; git commit -qam c", want: "./c"},
 		"given base":        {edit: "echo >>c/c.go; git commit -qam c", base: "HEAD~1", want: "./c"},
 		"unknown base":      {edit: "true", base: "nowhere", want: "changed: nowhere is not a commit"},
 	} {
