@@ -352,7 +352,7 @@ check-proto: $(TOOLS)/.tools
 	@$(TOOLS)/buf lint
 
 .PHONY: check-release
-check-release: $(TOOLS)/.tools ## fail if something that the newest release offers is removed or changed
+check-release: $(TOOLS)/.tools ## fail if something that the newest release offers is removed or changed, or if a Go name is exported without a reason
 	@released=$$(tools/released.sh) || exit; status=0; \
 		$(TOOLS)/buf breaking --against "$$released/src" && echo 'RPCs and messages: compatible' || status=1; \
 		go run ./internal/release/surface/compare "$$released" $(TOOLS)/apidiff && exit $$status

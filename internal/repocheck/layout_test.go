@@ -109,7 +109,8 @@ func (l layers) check(t tree) []string {
 
 		for _, target := range t.importsOf(dir) {
 			if to, _ := l.find(target); to >= 0 && to < from {
-				findings = append(findings, fmt.Sprintf("%s (%s) imports %s (%s), which is higher in %s",
+				findings = append(findings, fmt.Sprintf("%s (%s) imports %s (%s), which is higher in %s: "+
+					"move the shared code down, or declare an interface",
 					dir, l[from].name, target, l[to].name, architecturePage))
 			}
 		}

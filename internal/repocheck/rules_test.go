@@ -16,7 +16,10 @@ import (
 	"testing/fstest"
 )
 
-const maxLines = 600
+const (
+	maxLines    = 600
+	importTable = "internal/repocheck/imports_test.go"
+)
 
 // source is one parsed .go file.
 type source struct {
@@ -133,7 +136,7 @@ func checkImports(t tree) []string {
 	for _, dir := range slices.Sorted(maps.Keys(t)) {
 		row, ok := mayImport[dir]
 		if !ok {
-			findings = append(findings, dir+": has no row in the table of imports_test.go")
+			findings = append(findings, dir+": needs a row in "+importTable)
 			continue
 		}
 		for _, src := range t[dir] {
@@ -144,8 +147,8 @@ func checkImports(t tree) []string {
 			for _, imp := range src.file.Imports {
 				target, ours := ownPackage(imp)
 				if ours && !matches(allowed, target) {
-					findings = append(findings, fmt.Sprintf("%s: %s may not import %s by the table of imports_test.go",
-						src.at(imp.Pos()), dir, target))
+					findings = append(findings, fmt.Sprintf("%s: %s may not import %s. If the layers of %s allow it, add it to %s",
+						src.at(imp.Pos()), dir, target, architecturePage, importTable))
 				}
 			}
 		}
@@ -270,7 +273,7 @@ func checkImportable(t tree) []string {
 	for _, dir := range slices.Sorted(maps.Keys(t)) {
 		if t.isImportable(dir) && !slices.Contains(importable, dir) {
 			findings = append(findings, dir+": other modules can import it, so its API must stay once it is "+
-				"released: move it below internal/, or add it to importable in arch_test.go")
+				"released: move it below internal/, or add it to importable in internal/repocheck/arch_test.go")
 		}
 	}
 	return findings

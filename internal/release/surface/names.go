@@ -86,7 +86,8 @@ func CheckNewNames(released, current []string, list string) (findings []string) 
 	}
 
 	for _, name := range slices.Sorted(maps.Keys(added)) {
-		findings = append(findings, name+": is new: unexport it, move it to an internal package, or list it")
+		findings = append(findings,
+			name+": is new: unexport it, move it to an internal package, or list it with a reason")
 	}
 	return findings
 }

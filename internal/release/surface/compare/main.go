@@ -68,9 +68,6 @@ func run(ctx context.Context, releasedDir, apidiff string, out io.Writer) error 
 	comparisons := []comparison{
 		{"Go packages", func() ([]string, error) { return goBreaks(ctx, apidiff, released, current) }},
 		{"internal Go types that they expose", both((*tree).exposedTypes)},
-		{"new exported names, by " + newNamesFile, func() ([]string, error) {
-			return checkNewNames(ctx, released, current)
-		}},
 		{"commands and flags", both((*tree).commands)},
 		{"configuration fields", both((*tree).fields)},
 		{"metrics", both((*tree).metrics)},
@@ -82,7 +79,28 @@ func run(ctx context.Context, releasedDir, apidiff string, out io.Writer) error 
 	} else {
 		fmt.Fprintln(out, "Terraform provider: SKIPPED: this machine lacks terraform")
 	}
-	return report(out, comparisons)
+	result := report(out, comparisons)
+
+	unlisted, err := checkNewNames(ctx, released, current)
+	if err != nil {
+		return errors.Join(result, fmt.Errorf("look for new exported names: %w", err))
+	}
+	return errors.Join(result, reportNewNames(out, unlisted))
+}
+
+// reportNewNames prints the findings of checkNewNames, and fails if there are any.
+func reportNewNames(out io.Writer, findings []string) error {
+	if len(findings) == 0 {
+		fmt.Fprintln(out, "new exported names: all have a reason")
+		return nil
+	}
+
+	fmt.Fprintln(out, "new exported names: NOT AS LISTED")
+	for _, line := range findings {
+		fmt.Fprintln(out, "  "+line)
+	}
+	return errors.New("each new exported name needs a line \"NAME REASON\" in " + newNamesFile +
+		`: see "New exported names" in CONTRIBUTING.md`)
 }
 
 // comparison is one part of what a release offers.

@@ -48,3 +48,16 @@ func TestFindingsOfAPIDiff(t *testing.T) {
 		t.Error("no error without apidiff")
 	}
 }
+
+func TestUnlistedNameFailsTheCheck(t *testing.T) {
+	t.Parallel()
+	var out strings.Builder
+	if err := reportNewNames(&out, nil); err != nil {
+		t.Errorf("without a finding: %v", err)
+	}
+
+	err := reportNewNames(&out, []string{"node.Run: is new"})
+	if err == nil || !strings.Contains(err.Error(), newNamesFile) || !strings.Contains(out.String(), "node.Run") {
+		t.Errorf("printed %q and returned %v", out.String(), err)
+	}
+}
