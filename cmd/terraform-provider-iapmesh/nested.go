@@ -59,8 +59,8 @@ func withDynamic(typed schema.Schema) schema.Schema {
 	return out
 }
 
-// listKeys describes keys for the provider's pages and for editors. internal/release/surface reads these lines, too,
-// to compare them with a release.
+// listKeys describes keys for the provider's pages and for editors. internal/release/surface reads these
+// lines, too, to compare them with a release.
 func listKeys(all keys, below string) string {
 	var b strings.Builder
 	for _, name := range slices.Sorted(maps.Keys(all)) {
