@@ -94,7 +94,12 @@ func runUserScripts(t *testing.T, mesh *nodetest.Mesh, dir string) {
 		mesh.Eventually("somebody is signed in", func() bool { return len(mesh.SignedIn()) > 0 })
 		mesh.Drift(2 * time.Hour)
 	}
-	params.Cmds["cut-off"] = func(*testscript.TestScript, bool, []string) { mesh.Cut("eu-west") }
+	params.Cmds["cut-off"] = func(*testscript.TestScript, bool, []string) {
+		mesh.Cut("eu-west")
+		mesh.Eventually("eu-west does not lead", func() bool { // a leader keeps answering until its lease ends
+			return strings.Contains(mesh.In("eu-west").Metrics(), "\niapmesh_raft_is_leader 0\n")
+		})
+	}
 	params.Cmds["heal-and-await-sign-out"] = func(*testscript.TestScript, bool, []string) {
 		mesh.Heal("eu-west")
 		mesh.Eventually("nobody is signed in", func() bool { return len(mesh.SignedIn()) == 0 })
