@@ -173,11 +173,6 @@ func (c *cluster) stepUp(args []string) error {
 		return errNotApplicable
 	}
 
-	// A node links the new session to the browser only if it can verify the previous one (decision 0097).
-	if (b.session.unspecified || m.stale) && b.session.try(c.t.Context(), m) != nil {
-		return errNotApplicable
-	}
-
 	if user != b.user { // switching accounts may end the sessions of the previous account
 		unspecify(c.model.labelled(b.labels[0]))
 	}

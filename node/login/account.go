@@ -22,8 +22,9 @@ import (
 
 const (
 	accountCookie = session.CookiePrefix + "account"
-	accountLife   = 30 * 24 * time.Hour // providers remember users for weeks
-	maxCookie     = 3800                // bytes of value: browsers take 4,096 with name and attributes
+	browserCookie = session.CookiePrefix + "browser" // a session ID, a dot, and the secret of sessionid.First
+	accountLife   = 30 * 24 * time.Hour              // providers remember users for weeks
+	maxCookie     = 3800                             // bytes of value: browsers take 4,096 with name and attributes
 
 	otherAccount = "other" // of the parameter account of the sign-in page
 
@@ -81,7 +82,8 @@ func (v *visit) account(b *boxes) account {
 }
 
 // previousAccount returns the account that a new sign-in continues. The account cookie is unreadable after the
-// hand-off key was replaced, as on a node's revocation. The session cookie then identifies the browser.
+// hand-off key was replaced, as on a node's revocation. The session cookie then identifies the browser,
+// or browserCookie if this proxy cannot verify the session either.
 // atStart is the account that the browser had when the sign-in began.
 func (v *visit) previousAccount(b *boxes, atStart account) account {
 	for _, a := range []account{v.account(b), atStart} {
@@ -91,10 +93,31 @@ func (v *visit) previousAccount(b *boxes, atStart account) account {
 	}
 
 	s, err := session.Signed(v.view, session.ReadCookie(v.r), v.cfg.Now())
-	if err != nil || s.On(v.host) != nil {
-		return atStart
+	if err == nil && s.On(v.host) == nil {
+		return account{Session: s.ID, Subject: s.Identity.Subject}
 	}
-	return account{Session: s.ID, Subject: s.Identity.Subject}
+
+	id, secret, _ := strings.Cut(cookieValue(v.r, browserCookie), ".")
+	if sessionid.Owns(secret, id) {
+		return account{Session: id}
+	}
+	return atStart
+}
+
+// nextSessionID returns the ID for the session that follows previous, and the new value of browserCookie.
+// The value is empty if the request does not have the browser's secret, as in a SAML response.
+func (v *visit) nextSessionID(previous string) (id, cookie string) {
+	if previous == "" {
+		id, secret := sessionid.First()
+		return id, id + "." + secret
+	}
+
+	id = sessionid.Next(previous)
+	_, secret, _ := strings.Cut(cookieValue(v.r, browserCookie), ".")
+	if !sessionid.Owns(secret, id) {
+		return id, ""
+	}
+	return id, id + "." + secret
 }
 
 func (v *visit) setAccount(b *boxes, a account) {

@@ -14,7 +14,6 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
 	"github.com/iapmesh/iapmesh/node/internal/offline"
 	"github.com/iapmesh/iapmesh/node/internal/outbox"
-	"github.com/iapmesh/iapmesh/node/internal/sessionid"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/session"
 )
@@ -130,8 +129,9 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string) {
 	v.renewal = rand.Text()
 	bound := offline.Binding{Revision: v.view.Revision.Exact(),
 		NoRefreshToken: found.RefreshToken == "" && found.APIToken == ""}
+	id, browser := v.nextSessionID(continued.Session)
 	token, s, err := v.cfg.Minter.Mint(v.view, session.Grant{Identity: who, Host: v.host,
-		ID: sessionid.Next(continued.Session), Binding: bound.ForSecret(v.renewal)})
+		ID: id, Binding: bound.ForSecret(v.renewal)})
 	if errors.Is(err, session.ErrBlocked) {
 		if err := v.recordBlocked(); err != nil {
 			v.failOn(err)
@@ -164,6 +164,9 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string) {
 	}
 	session.WriteCookie(v.w, token, s.Expires.Sub(v.cfg.Now()))
 	v.setAccount(b, now)
+	if browser != "" {
+		v.setCookie(browserCookie, browser, accountLife)
+	}
 
 	route, candidates, err := a.Request.Target.route(v.view)
 	switch {

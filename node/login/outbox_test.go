@@ -64,6 +64,34 @@ func TestSignOutCoversStepUpAfterAccountCookieBecameUnreadable(t *testing.T) {
 	u.wantSignedOutAt("billing", "wiki")
 }
 
+func TestSignOutCoversStepUpAtProxyThatCannotVerifyThePreviousSession(t *testing.T) {
+	t.Parallel()
+	mesh := newTestMesh(t)
+	u, auth := mesh.user(), mesh.url("eu", "auth", "/")
+	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
+	mesh.greeted(u.get(mesh.url("eu", "wiki", "/")))
+
+	u.keep(auth, session.CookiePrefix+"account", "sealed-with-a-replaced-key")
+	u.keep(auth, session.CookieName, "signed-by-an-unknown-proxy")
+	mesh.greeted(u.signIn(mesh.stepUpURL("mfa"), mallory))
+
+	mesh.refused(u.signOut("billing"), http.StatusOK, "ended on every application")
+	u.wantSignedOutAt("billing", "wiki")
+}
+
+func TestKnowingASessionIDDoesNotJoinItsBrowser(t *testing.T) {
+	t.Parallel()
+	mesh := newTestMesh(t)
+	victim, stranger, billing := mesh.user(), mesh.user(), mesh.url("eu", "billing", "/")
+	id := mesh.greeted(victim.signIn(billing, ana)).Session
+
+	stranger.keep(mesh.url("eu", "auth", "/"), session.CookiePrefix+"browser", id+".guess")
+	mesh.greeted(stranger.signIn(billing, mallory))
+	mesh.refused(stranger.signOut("billing"), http.StatusOK, "ended on every application")
+
+	mesh.greeted(victim.get(billing))
+}
+
 func TestSignOutWithExpiredTokenAndNoLeader(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
