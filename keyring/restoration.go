@@ -224,6 +224,9 @@ type Restoration struct {
 	Confirmed   []byte // digest of the list that an operator confirmed; empty until then
 	ConfirmedBy string
 	Except      []string // keys and nodes that they held back
+	// Founding is the last restore into a new engine, if this restore has followed it. A node that missed both
+	// needs it to trust the new control node. Only Statement, By and Signature are set.
+	Founding *Restoration
 }
 
 // RestoreList is what a restoration holds back until an operator confirms it.

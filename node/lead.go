@@ -152,7 +152,7 @@ func (a *assembly) announceRestored() (*iapmeshv1.AnnounceRestoreResponse, error
 	}
 	full := state.RestorationProto(r)
 	return &iapmeshv1.AnnounceRestoreResponse{
-		Statement: full.Statement, Signature: r.Signature, By: r.By, Phase: full.Phase,
+		Statement: full.Statement, Signature: r.Signature, By: r.By, Phase: full.Phase, Founding: full.Founding,
 		ControlNode: &iapmeshv1.ControlNode{NodeId: a.id.NodeID, Region: a.config.Region,
 			Address: a.addresses.Mesh},
 	}, nil

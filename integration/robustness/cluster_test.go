@@ -52,7 +52,6 @@ type cluster struct {
 	keys       map[string]*key
 	backup     backupState
 	epoch      uint64
-	rotatedCA  bool
 	firewalled bool // a leader has been replaced because of a one-way partition
 
 	client   *http.Client // without cookies

@@ -110,7 +110,7 @@ func (c *cluster) settle([]string) error {
 
 	c.model.converge()
 	for _, m := range c.machines {
-		m.stale, m.missedNewMesh = false, false
+		m.stale = false
 	}
 	return nil
 }

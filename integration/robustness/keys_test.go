@@ -243,7 +243,6 @@ func (c *cluster) rotate(args []string) (err error) {
 		_, err = call(c, iapmeshv1.InternalKeyServiceClient.RotateRecipientGroup,
 			&iapmeshv1.RotateRecipientGroupRequest{Name: "proxies"})
 	case "ca":
-		c.rotatedCA = true
 		err = c.rotateCA()
 	}
 	return err

@@ -34,8 +34,6 @@ type machine struct {
 
 	// stale means that the node may have missed a change since the last settle step.
 	stale bool
-	// missedNewMesh means that the node was unreachable during a restore with --new-mesh since then.
-	missedNewMesh bool
 	// evicted means that the node was revoked or quarantined, and must stop serving.
 	evicted bool
 	// optional means that the node may either serve or stop, for example because a backup does not know it.

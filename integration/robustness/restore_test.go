@@ -79,9 +79,6 @@ func (c *cluster) restore([]string) error {
 	if !c.hasQuorum() {
 		return errNoQuorum
 	}
-	if c.restoreHidesNewMesh() {
-		return errNotApplicable
-	}
 	if _, err := c.mesh.TryRestore(c.backup.snapshot); err != nil {
 		return err
 	}
@@ -100,19 +97,11 @@ func (c *cluster) restore([]string) error {
 	return nil
 }
 
-// restoreHidesNewMesh reports whether a node still needs the signed statement of the last --new-mesh. If the
-// node knows a later CA, that statement is its only reason to trust the mesh, and the runbook warns that
-// another restore replaces it.
-func (c *cluster) restoreHidesNewMesh() bool {
-	return c.rotatedCA && slices.ContainsFunc(c.machines, func(m *machine) bool { return m.missedNewMesh })
-}
-
 // restoreNewMesh destroys all control nodes, and follows "All control nodes are lost" in the runbook. It does
 // not ask the aggregator, so only the proxies remember the revocations after the snapshot.
 func (c *cluster) restoreNewMesh([]string) error {
 	var witnesses []string
 	for _, m := range c.machines[len(c.controls):] {
-		m.missedNewMesh = m.joined && !m.reachable()
 		if m.reachable() && m.mustServe() && m.ready() == nil {
 			witnesses = append(witnesses, m.nodeName())
 		}

@@ -125,6 +125,7 @@ func TestKnownSequences(t *testing.T) {
 		"log of younger proxy":       "raft 1; join p2; sign-in p2 b1 ana; leave p2; restore-new-mesh",
 		"forgotten proxy":            "raft 1; join p2; lose-commits; block ana",
 		"sign-in after a restore":    "raft 1; quarantine p1; restore-new-mesh; sign-in c1 b1 ana",
+		"two restores while cut off": "raft 1; rotate ca; partition p1; restore-new-mesh; restore; block ana",
 		"CLI without leader": "raft 1; sign-in c1 b1 ana; login b1; sign-in c1 b2 bob; login b2; " +
 			"sign-out c1 b2; rotate session-keys; work-offline p1",
 		"sign-out after a proxy's revocation": "raft 1; sign-in c1 b1 ana; step-up c1 b1 ana; " +

@@ -107,6 +107,8 @@ func All() Table {
 		{Name: "event-revisions", Since: "0.5", Optional: []string{"Node.state_revision",
 			"ProvisioningKey.created_revision", "ProvisioningKey.cascade_revision", "SigningKey.created_revision",
 			"Authority.created_revision", "RecipientGroup.key_revision"}},
+		{Name: "founding-restore", Since: "0.5", Optional: []string{"Restoration.founding",
+			"SignedRestoration.statement", "SignedRestoration.by", "SignedRestoration.signature"}},
 		{Name: "silent-hint", Since: "0.4", Optional: []string{"Node.silent"}},
 		{Name: "leave-after", Since: "0.4",
 			Optional: []string{"ProvisioningKey.leave_after", "Node.unconfirmed_until"}},

@@ -44,10 +44,30 @@ func awaitsNewEngine(v *state.View) bool {
 	return r != nil && r.Statement.SeedNode != "" && v.Revision.Epoch < r.Statement.NewEpoch
 }
 
-// isSeed reports whether the server holds the key that its restore names. A node's id is a hash of its key,
+// signedRestore is a statement with an owner's signature.
+type signedRestore interface {
+	GetStatement() *iapmeshv1.RestorationStatement
+	GetBy() string
+	GetSignature() []byte
+}
+
+// founding returns the server's last restore into a new engine. Later restores name no control node.
+func (s *server) founding() signedRestore {
+	if f := s.restore.GetFounding(); f != nil {
+		return f
+	}
+	return s.restore
+}
+
+// isSeedOf reports whether the server holds the key that a restore names. A node's id is a hash of its key,
 // so not even the holder of a CA key can pose as the seed.
-func (s *server) isSeed() bool {
-	return s.id == s.restore.GetStatement().GetCarrier() && s.id == keyring.NodeID(s.key)
+func (s *server) isSeedOf(r signedRestore) bool {
+	return s.id == r.GetStatement().GetCarrier() && s.id == keyring.NodeID(s.key)
+}
+
+// isNewSeed reports whether an owner has signed for the server's key, in a restore that the view predates.
+func (m *Membership) isNewSeed(v *state.View, s *server) bool {
+	return s.isSeedOf(s.founding()) && m.verifyRestore(v, s.founding(), false) == nil
 }
 
 // announcesRestore reports whether the server claims a restore that a view has not followed.
@@ -63,18 +83,18 @@ func (s *server) announcesRestore(v *state.View) bool {
 }
 
 // verifyRestore checks that a restore leads to a later epoch, and that an owner has signed it.
-func (m *Membership) verifyRestore(v *state.View, s *server, trusted bool) error {
-	if s.restore.Statement.GetNewEpoch() <= v.Revision.Epoch {
+func (m *Membership) verifyRestore(v *state.View, r signedRestore, trusted bool) error {
+	if r.GetStatement().GetNewEpoch() <= v.Revision.Epoch {
 		return fault.New(fault.Conflict, "this node is in epoch %d: restore again with --epoch %d",
 			v.Revision.Epoch, v.Revision.Epoch+1)
 	}
-	return m.verifySigner(v, s, trusted)
+	return m.verifySigner(v, r, trusted)
 }
 
 // verifySigner checks the owner's signature by the view. An old view may lack the owner or the owner's last
 // renewal; a server that is trusted for another reason vouches for those.
-func (m *Membership) verifySigner(v *state.View, s *server, trusted bool) error {
-	statement, admin := state.StatementOf(s.restore.Statement), v.Keyring.Admins[s.restore.By]
+func (m *Membership) verifySigner(v *state.View, r signedRestore, trusted bool) error {
+	statement, admin := state.StatementOf(r.GetStatement()), v.Keyring.Admins[r.GetBy()]
 	switch {
 	case statement.Mesh != v.Keyring.Mesh.ID || statement.DryRun:
 		return fault.New(fault.Denied, "it has not restored this mesh")
@@ -91,7 +111,7 @@ func (m *Membership) verifySigner(v *state.View, s *server, trusted bool) error 
 	if err := admin.MayRestore(at); err != nil {
 		return err
 	}
-	return statement.VerifySignature(admin.PublicKey, s.restore.Signature)
+	return statement.VerifySignature(admin.PublicKey, r.GetSignature())
 }
 
 // superseded reports whether the view has followed a restore that was signed after the server's. Two
@@ -104,9 +124,10 @@ func (s *server) superseded(v *state.View) bool {
 // acceptRestore stops this node from serving by a view that a restore has replaced. It returns why the node
 // will not follow the restore.
 func (m *Membership) acceptRestore(v *state.View, s *server, trusted bool) error {
-	if err := m.verifyRestore(v, s, trusted); err != nil {
+	if err := m.verifyRestore(v, s.restore, trusted); err != nil {
 		// A genuine restore with too low an epoch cannot be followed, but it has replaced the view all the same.
-		if s.isSeed() && v.Keyring.Node(s.id) == nil && !s.superseded(v) && m.verifySigner(v, s, false) == nil {
+		if s.isSeedOf(s.restore) && v.Keyring.Node(s.id) == nil && !s.superseded(v) &&
+			m.verifySigner(v, s.restore, false) == nil {
 			m.fence(v, report.ReasonRestored)
 		}
 		return err
@@ -117,6 +138,9 @@ func (m *Membership) acceptRestore(v *state.View, s *server, trusted bool) error
 	}
 
 	statement := state.StatementOf(s.restore.Statement)
+	if f := s.founding().GetStatement(); f.GetNewEpoch() > v.Revision.Epoch {
+		statement.SeedNode = f.GetCarrier() // for this node, the engine is new even if a later restore kept it
+	}
 	if m.isControl() && statement.SeedNode == "" {
 		return nil // it gets the restore from its engine
 	}
@@ -154,10 +178,10 @@ func (m *Membership) checkForRestore(ctx context.Context, timeout time.Duration)
 
 	closeAll := m.contactAll(ctx, m.otherAddresses(leaderclient.ControlNodes(v.Keyring)), func(s *server) {
 		v := m.Source.Load()
-		if !s.isSeed() || !s.announcesRestore(v) {
+		if !s.isSeedOf(s.founding()) || !s.announcesRestore(v) {
 			return
 		}
-		if err := m.acceptRestore(v, s, m.verifyRestore(v, s, false) == nil); err != nil {
+		if err := m.acceptRestore(v, s, m.isNewSeed(v, s)); err != nil {
 			m.Quiet.Warn("found a restore that this node does not accept", "address", s.address, "error", err)
 		}
 	})

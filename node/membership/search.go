@@ -151,7 +151,7 @@ func (m *Membership) searchOnce(ctx context.Context) round {
 	known := m.otherAddresses(slices.Concat(m.Leader.Candidates(), m.Identity.ControlNodes()))
 	closeAll := m.contactAll(ctx, slices.Concat(known, m.JoinAddresses), func(s *server) {
 		v := m.Source.Load()
-		if s.knownTo(v) || s.isSeed() && m.verifyRestore(v, s, false) == nil {
+		if s.knownTo(v) || m.isNewSeed(v, s) {
 			visit(s, true)
 		} else {
 			unknown = append(unknown, s)
@@ -178,7 +178,7 @@ func (m *Membership) mayTrustCA(s *server) bool {
 
 	age, known := m.Freshness.AgeSinceStart()
 	return !known || age >= keyring.ExpireAfter ||
-		s.restore != nil && m.verifyRestore(m.Source.Load(), s, false) == nil
+		s.restore != nil && m.verifyRestore(m.Source.Load(), s.restore, false) == nil
 }
 
 // certifiedByCA reports whether a current or later CA certifies a server. A certificate does not make up for
@@ -187,7 +187,7 @@ func (m *Membership) certifiedByCA(s *server) bool {
 	v := m.Source.Load()
 	err := v.Keyring.VerifyLaterControlNode(s.chain[0], s.located.GetSuccession(), m.Now())
 	if err == nil && s.announcesRestore(v) {
-		err = m.verifyRestore(v, s, true)
+		err = m.verifyRestore(v, s.restore, true)
 	}
 	if err != nil {
 		m.Quiet.Warn("found a control node that this node cannot verify", "address", s.address, "error", err)
@@ -207,7 +207,7 @@ func (m *Membership) visit(ctx context.Context, r *round, s *server, trusted boo
 	if restored {
 		refusal = m.acceptRestore(v, s, trusted)
 	}
-	if trusted && refusal == nil && (s.located != nil || restored && s.isSeed()) {
+	if trusted && refusal == nil && (s.located != nil || restored && s.isSeedOf(s.founding())) {
 		m.introduce(s)
 	}
 	r.foundTrusted = r.foundTrusted || trusted

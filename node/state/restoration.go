@@ -42,6 +42,10 @@ func RestorationProto(r *keyring.Restoration) *iapmeshv1.Restoration {
 		p.Nodes = append(p.Nodes, &iapmeshv1.HeldNode{Id: n.ID, State: nodeStates.proto(n.State)})
 	}
 	p.Refused = DenialsProto(r.Refused)
+	if f := r.Founding; f != nil {
+		p.Founding = &iapmeshv1.SignedRestoration{Statement: StatementProto(&f.Statement), By: f.By,
+			Signature: f.Signature}
+	}
 	return p
 }
 
@@ -59,6 +63,9 @@ func RestorationOf(p *iapmeshv1.Restoration) *keyring.Restoration {
 	}
 	for _, n := range p.Nodes {
 		r.List.Nodes = append(r.List.Nodes, keyring.HeldNode{ID: n.Id, State: nodeStates.domain(n.State)})
+	}
+	if f := p.Founding; f != nil {
+		r.Founding = &keyring.Restoration{Statement: *StatementOf(f.Statement), By: f.By, Signature: f.Signature}
 	}
 	return r
 }

@@ -223,6 +223,7 @@ func (s *Service) beginRestoration(
 		record = &keyring.Restoration{
 			Statement: *s, By: admin.ID, ByName: admin.Name, Signature: r.Signature, Phase: keyring.RestorationRunning,
 			SessionsFrom: revision.Revision{Epoch: s.NewEpoch}, Kept: kept,
+			Founding: founding(contents.Restoration),
 		}
 		plan := keyring.PlanRestore(r.facts(t.View, record, t))
 		if err := plan.Admins[admin.ID].Check(t.Now); err != nil {
@@ -245,6 +246,14 @@ func (s *Service) beginRestoration(
 			hex.EncodeToString(r.Statement.Digest), "of_revision", r.Revision.String(), "revision", at.String())
 	}
 	return record, nil
+}
+
+// founding returns the last restore into a new engine, given the last restore of any kind. Either may be nil.
+func founding(last *keyring.Restoration) *keyring.Restoration {
+	if last != nil && last.Statement.SeedNode == "" {
+		return last.Founding
+	}
+	return last
 }
 
 func recordRestore(t *txn.Tx, by string, r *restoring, resumed bool) {

@@ -268,6 +268,7 @@ type Restoration struct {
 	Confirmed     []byte                 `protobuf:"bytes,11,opt,name=confirmed,proto3" json:"confirmed,omitempty"` // digest of the list that was confirmed
 	ConfirmedBy   string                 `protobuf:"bytes,12,opt,name=confirmed_by,json=confirmedBy,proto3" json:"confirmed_by,omitempty"`
 	Except        []string               `protobuf:"bytes,13,rep,name=except,proto3" json:"except,omitempty"`
+	Founding      *SignedRestoration     `protobuf:"bytes,14,opt,name=founding,proto3" json:"founding,omitempty"` // the last restore into a new engine, if this restore has followed it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -393,6 +394,74 @@ func (x *Restoration) GetExcept() []string {
 	return nil
 }
 
+func (x *Restoration) GetFounding() *SignedRestoration {
+	if x != nil {
+		return x.Founding
+	}
+	return nil
+}
+
+// SignedRestoration is a statement with the signature of an administrator.
+type SignedRestoration struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Statement     *RestorationStatement  `protobuf:"bytes,1,opt,name=statement,proto3" json:"statement,omitempty"`
+	By            string                 `protobuf:"bytes,2,opt,name=by,proto3" json:"by,omitempty"` // administrator's id
+	Signature     []byte                 `protobuf:"bytes,3,opt,name=signature,proto3" json:"signature,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SignedRestoration) Reset() {
+	*x = SignedRestoration{}
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SignedRestoration) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SignedRestoration) ProtoMessage() {}
+
+func (x *SignedRestoration) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SignedRestoration.ProtoReflect.Descriptor instead.
+func (*SignedRestoration) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *SignedRestoration) GetStatement() *RestorationStatement {
+	if x != nil {
+		return x.Statement
+	}
+	return nil
+}
+
+func (x *SignedRestoration) GetBy() string {
+	if x != nil {
+		return x.By
+	}
+	return ""
+}
+
+func (x *SignedRestoration) GetSignature() []byte {
+	if x != nil {
+		return x.Signature
+	}
+	return nil
+}
+
 // HeldKey is a provisioning key that confirming puts back into a state.
 type HeldKey struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -404,7 +473,7 @@ type HeldKey struct {
 
 func (x *HeldKey) Reset() {
 	*x = HeldKey{}
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[2]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -416,7 +485,7 @@ func (x *HeldKey) String() string {
 func (*HeldKey) ProtoMessage() {}
 
 func (x *HeldKey) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[2]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -429,7 +498,7 @@ func (x *HeldKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldKey.ProtoReflect.Descriptor instead.
 func (*HeldKey) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{2}
+	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *HeldKey) GetId() string {
@@ -457,7 +526,7 @@ type HeldNode struct {
 
 func (x *HeldNode) Reset() {
 	*x = HeldNode{}
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[3]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -469,7 +538,7 @@ func (x *HeldNode) String() string {
 func (*HeldNode) ProtoMessage() {}
 
 func (x *HeldNode) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[3]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -482,7 +551,7 @@ func (x *HeldNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeldNode.ProtoReflect.Descriptor instead.
 func (*HeldNode) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{3}
+	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *HeldNode) GetId() string {
@@ -508,7 +577,7 @@ type SaveRequest struct {
 
 func (x *SaveRequest) Reset() {
 	*x = SaveRequest{}
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[4]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -520,7 +589,7 @@ func (x *SaveRequest) String() string {
 func (*SaveRequest) ProtoMessage() {}
 
 func (x *SaveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[4]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -533,7 +602,7 @@ func (x *SaveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveRequest.ProtoReflect.Descriptor instead.
 func (*SaveRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{4}
+	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *SaveRequest) GetOpeningKey() []byte {
@@ -558,7 +627,7 @@ type SaveResponse struct {
 
 func (x *SaveResponse) Reset() {
 	*x = SaveResponse{}
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[5]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -570,7 +639,7 @@ func (x *SaveResponse) String() string {
 func (*SaveResponse) ProtoMessage() {}
 
 func (x *SaveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[5]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -583,7 +652,7 @@ func (x *SaveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveResponse.ProtoReflect.Descriptor instead.
 func (*SaveResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{5}
+	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *SaveResponse) GetPart() isSaveResponse_Part {
@@ -656,7 +725,7 @@ type SnapshotHeader struct {
 
 func (x *SnapshotHeader) Reset() {
 	*x = SnapshotHeader{}
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[6]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -668,7 +737,7 @@ func (x *SnapshotHeader) String() string {
 func (*SnapshotHeader) ProtoMessage() {}
 
 func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[6]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -681,7 +750,7 @@ func (x *SnapshotHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotHeader.ProtoReflect.Descriptor instead.
 func (*SnapshotHeader) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{6}
+	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *SnapshotHeader) GetMeshId() string {
@@ -738,7 +807,7 @@ type RecipientGroupWrap struct {
 
 func (x *RecipientGroupWrap) Reset() {
 	*x = RecipientGroupWrap{}
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[7]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -750,7 +819,7 @@ func (x *RecipientGroupWrap) String() string {
 func (*RecipientGroupWrap) ProtoMessage() {}
 
 func (x *RecipientGroupWrap) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[7]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -763,7 +832,7 @@ func (x *RecipientGroupWrap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecipientGroupWrap.ProtoReflect.Descriptor instead.
 func (*RecipientGroupWrap) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{7}
+	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *RecipientGroupWrap) GetName() string {
@@ -797,7 +866,7 @@ type SnapshotEntries struct {
 
 func (x *SnapshotEntries) Reset() {
 	*x = SnapshotEntries{}
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[8]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -809,7 +878,7 @@ func (x *SnapshotEntries) String() string {
 func (*SnapshotEntries) ProtoMessage() {}
 
 func (x *SnapshotEntries) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[8]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -822,7 +891,7 @@ func (x *SnapshotEntries) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotEntries.ProtoReflect.Descriptor instead.
 func (*SnapshotEntries) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{8}
+	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *SnapshotEntries) GetEntries() []*Entry {
@@ -842,7 +911,7 @@ type SnapshotTrailer struct {
 
 func (x *SnapshotTrailer) Reset() {
 	*x = SnapshotTrailer{}
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[9]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -854,7 +923,7 @@ func (x *SnapshotTrailer) String() string {
 func (*SnapshotTrailer) ProtoMessage() {}
 
 func (x *SnapshotTrailer) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[9]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -867,7 +936,7 @@ func (x *SnapshotTrailer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotTrailer.ProtoReflect.Descriptor instead.
 func (*SnapshotTrailer) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{9}
+	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *SnapshotTrailer) GetCount() uint64 {
@@ -899,7 +968,7 @@ type RestoreRequest struct {
 
 func (x *RestoreRequest) Reset() {
 	*x = RestoreRequest{}
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[10]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -911,7 +980,7 @@ func (x *RestoreRequest) String() string {
 func (*RestoreRequest) ProtoMessage() {}
 
 func (x *RestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[10]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -924,7 +993,7 @@ func (x *RestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreRequest.ProtoReflect.Descriptor instead.
 func (*RestoreRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{10}
+	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *RestoreRequest) GetPart() isRestoreRequest_Part {
@@ -996,7 +1065,7 @@ type RestoreBegin struct {
 
 func (x *RestoreBegin) Reset() {
 	*x = RestoreBegin{}
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[11]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1008,7 +1077,7 @@ func (x *RestoreBegin) String() string {
 func (*RestoreBegin) ProtoMessage() {}
 
 func (x *RestoreBegin) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[11]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1021,7 +1090,7 @@ func (x *RestoreBegin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreBegin.ProtoReflect.Descriptor instead.
 func (*RestoreBegin) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{11}
+	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *RestoreBegin) GetStatement() *RestorationStatement {
@@ -1068,7 +1137,7 @@ type RestoreEnd struct {
 
 func (x *RestoreEnd) Reset() {
 	*x = RestoreEnd{}
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[12]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1080,7 +1149,7 @@ func (x *RestoreEnd) String() string {
 func (*RestoreEnd) ProtoMessage() {}
 
 func (x *RestoreEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[12]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1093,7 +1162,7 @@ func (x *RestoreEnd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreEnd.ProtoReflect.Descriptor instead.
 func (*RestoreEnd) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{12}
+	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RestoreEnd) GetTrailer() *SnapshotTrailer {
@@ -1113,7 +1182,7 @@ type RestoreResponse struct {
 
 func (x *RestoreResponse) Reset() {
 	*x = RestoreResponse{}
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[13]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1125,7 +1194,7 @@ func (x *RestoreResponse) String() string {
 func (*RestoreResponse) ProtoMessage() {}
 
 func (x *RestoreResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[13]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1138,7 +1207,7 @@ func (x *RestoreResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreResponse.ProtoReflect.Descriptor instead.
 func (*RestoreResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{13}
+	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *RestoreResponse) GetStatus() *RestorationStatus {
@@ -1163,7 +1232,7 @@ type GetRestorationRequest struct {
 
 func (x *GetRestorationRequest) Reset() {
 	*x = GetRestorationRequest{}
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[14]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1175,7 +1244,7 @@ func (x *GetRestorationRequest) String() string {
 func (*GetRestorationRequest) ProtoMessage() {}
 
 func (x *GetRestorationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[14]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1188,7 +1257,7 @@ func (x *GetRestorationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRestorationRequest.ProtoReflect.Descriptor instead.
 func (*GetRestorationRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{14}
+	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{15}
 }
 
 type GetRestorationResponse struct {
@@ -1200,7 +1269,7 @@ type GetRestorationResponse struct {
 
 func (x *GetRestorationResponse) Reset() {
 	*x = GetRestorationResponse{}
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[15]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1212,7 +1281,7 @@ func (x *GetRestorationResponse) String() string {
 func (*GetRestorationResponse) ProtoMessage() {}
 
 func (x *GetRestorationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[15]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1225,7 +1294,7 @@ func (x *GetRestorationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRestorationResponse.ProtoReflect.Descriptor instead.
 func (*GetRestorationResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{15}
+	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *GetRestorationResponse) GetStatus() *RestorationStatus {
@@ -1256,7 +1325,7 @@ type RestorationStatus struct {
 
 func (x *RestorationStatus) Reset() {
 	*x = RestorationStatus{}
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[16]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1268,7 +1337,7 @@ func (x *RestorationStatus) String() string {
 func (*RestorationStatus) ProtoMessage() {}
 
 func (x *RestorationStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[16]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1281,7 +1350,7 @@ func (x *RestorationStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestorationStatus.ProtoReflect.Descriptor instead.
 func (*RestorationStatus) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{16}
+	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *RestorationStatus) GetRestoration() *Restoration {
@@ -1382,7 +1451,7 @@ type RevokedCount struct {
 
 func (x *RevokedCount) Reset() {
 	*x = RevokedCount{}
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[17]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1394,7 +1463,7 @@ func (x *RevokedCount) String() string {
 func (*RevokedCount) ProtoMessage() {}
 
 func (x *RevokedCount) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[17]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1407,7 +1476,7 @@ func (x *RevokedCount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokedCount.ProtoReflect.Descriptor instead.
 func (*RevokedCount) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{17}
+	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *RevokedCount) GetKeys() uint32 {
@@ -1456,7 +1525,7 @@ type ConfirmRestorationRequest struct {
 
 func (x *ConfirmRestorationRequest) Reset() {
 	*x = ConfirmRestorationRequest{}
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[18]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1468,7 +1537,7 @@ func (x *ConfirmRestorationRequest) String() string {
 func (*ConfirmRestorationRequest) ProtoMessage() {}
 
 func (x *ConfirmRestorationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[18]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1481,7 +1550,7 @@ func (x *ConfirmRestorationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmRestorationRequest.ProtoReflect.Descriptor instead.
 func (*ConfirmRestorationRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{18}
+	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ConfirmRestorationRequest) GetListDigest() []byte {
@@ -1515,7 +1584,7 @@ type ConfirmRestorationResponse struct {
 
 func (x *ConfirmRestorationResponse) Reset() {
 	*x = ConfirmRestorationResponse{}
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[19]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1527,7 +1596,7 @@ func (x *ConfirmRestorationResponse) String() string {
 func (*ConfirmRestorationResponse) ProtoMessage() {}
 
 func (x *ConfirmRestorationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[19]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1540,7 +1609,7 @@ func (x *ConfirmRestorationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmRestorationResponse.ProtoReflect.Descriptor instead.
 func (*ConfirmRestorationResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{19}
+	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ConfirmRestorationResponse) GetStatus() *RestorationStatus {
@@ -1565,7 +1634,7 @@ type AnnounceRestoreRequest struct {
 
 func (x *AnnounceRestoreRequest) Reset() {
 	*x = AnnounceRestoreRequest{}
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[20]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1577,7 +1646,7 @@ func (x *AnnounceRestoreRequest) String() string {
 func (*AnnounceRestoreRequest) ProtoMessage() {}
 
 func (x *AnnounceRestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[20]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1590,7 +1659,7 @@ func (x *AnnounceRestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceRestoreRequest.ProtoReflect.Descriptor instead.
 func (*AnnounceRestoreRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{20}
+	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{21}
 }
 
 type AnnounceRestoreResponse struct {
@@ -1600,13 +1669,14 @@ type AnnounceRestoreResponse struct {
 	By            string                 `protobuf:"bytes,3,opt,name=by,proto3" json:"by,omitempty"`
 	Phase         RestorationPhase       `protobuf:"varint,4,opt,name=phase,proto3,enum=iapmesh.v1.RestorationPhase" json:"phase,omitempty"`
 	ControlNode   *ControlNode           `protobuf:"bytes,5,opt,name=control_node,json=controlNode,proto3" json:"control_node,omitempty"` // who answers
+	Founding      *SignedRestoration     `protobuf:"bytes,6,opt,name=founding,proto3" json:"founding,omitempty"`                          // see Restoration.founding
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *AnnounceRestoreResponse) Reset() {
 	*x = AnnounceRestoreResponse{}
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[21]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1618,7 +1688,7 @@ func (x *AnnounceRestoreResponse) String() string {
 func (*AnnounceRestoreResponse) ProtoMessage() {}
 
 func (x *AnnounceRestoreResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[21]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1631,7 +1701,7 @@ func (x *AnnounceRestoreResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceRestoreResponse.ProtoReflect.Descriptor instead.
 func (*AnnounceRestoreResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{21}
+	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *AnnounceRestoreResponse) GetStatement() *RestorationStatement {
@@ -1669,6 +1739,13 @@ func (x *AnnounceRestoreResponse) GetControlNode() *ControlNode {
 	return nil
 }
 
+func (x *AnnounceRestoreResponse) GetFounding() *SignedRestoration {
+	if x != nil {
+		return x.Founding
+	}
+	return nil
+}
+
 // DenialReport is what is signed: its exact bytes travel in RememberRequest.body.
 type DenialReport struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
@@ -1688,7 +1765,7 @@ type DenialReport struct {
 
 func (x *DenialReport) Reset() {
 	*x = DenialReport{}
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[22]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1700,7 +1777,7 @@ func (x *DenialReport) String() string {
 func (*DenialReport) ProtoMessage() {}
 
 func (x *DenialReport) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[22]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1713,7 +1790,7 @@ func (x *DenialReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DenialReport.ProtoReflect.Descriptor instead.
 func (*DenialReport) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{22}
+	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *DenialReport) GetNodeId() string {
@@ -1782,7 +1859,7 @@ type ReportDenialsRequest struct {
 
 func (x *ReportDenialsRequest) Reset() {
 	*x = ReportDenialsRequest{}
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[23]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1794,7 +1871,7 @@ func (x *ReportDenialsRequest) String() string {
 func (*ReportDenialsRequest) ProtoMessage() {}
 
 func (x *ReportDenialsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[23]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1807,7 +1884,7 @@ func (x *ReportDenialsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportDenialsRequest.ProtoReflect.Descriptor instead.
 func (*ReportDenialsRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{23}
+	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ReportDenialsRequest) GetBody() []byte {
@@ -1833,7 +1910,7 @@ type ReportDenialsResponse struct {
 
 func (x *ReportDenialsResponse) Reset() {
 	*x = ReportDenialsResponse{}
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[24]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1845,7 +1922,7 @@ func (x *ReportDenialsResponse) String() string {
 func (*ReportDenialsResponse) ProtoMessage() {}
 
 func (x *ReportDenialsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[24]
+	mi := &file_iapmesh_v1_snapshot_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1858,7 +1935,7 @@ func (x *ReportDenialsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportDenialsResponse.ProtoReflect.Descriptor instead.
 func (*ReportDenialsResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{24}
+	return file_iapmesh_v1_snapshot_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ReportDenialsResponse) GetRevision() *Revision {
@@ -1886,7 +1963,7 @@ const file_iapmesh_v1_snapshot_proto_rawDesc = "" +
 	"\x05nonce\x18\t \x01(\fR\x05nonce\x12\x18\n" +
 	"\acarrier\x18\n" +
 	" \x01(\tR\acarrier\x12\x17\n" +
-	"\adry_run\x18\v \x01(\bR\x06dryRun\"\xf3\x03\n" +
+	"\adry_run\x18\v \x01(\bR\x06dryRun\"\xae\x04\n" +
 	"\vRestoration\x12>\n" +
 	"\tstatement\x18\x01 \x01(\v2 .iapmesh.v1.RestorationStatementR\tstatement\x12\x0e\n" +
 	"\x02by\x18\x02 \x01(\tR\x02by\x12\x17\n" +
@@ -1901,7 +1978,12 @@ const file_iapmesh_v1_snapshot_proto_rawDesc = "" +
 	" \x03(\v2\x12.iapmesh.v1.DenialR\arefused\x12\x1c\n" +
 	"\tconfirmed\x18\v \x01(\fR\tconfirmed\x12!\n" +
 	"\fconfirmed_by\x18\f \x01(\tR\vconfirmedBy\x12\x16\n" +
-	"\x06except\x18\r \x03(\tR\x06except\"E\n" +
+	"\x06except\x18\r \x03(\tR\x06except\x129\n" +
+	"\bfounding\x18\x0e \x01(\v2\x1d.iapmesh.v1.SignedRestorationR\bfounding\"\x81\x01\n" +
+	"\x11SignedRestoration\x12>\n" +
+	"\tstatement\x18\x01 \x01(\v2 .iapmesh.v1.RestorationStatementR\tstatement\x12\x0e\n" +
+	"\x02by\x18\x02 \x01(\tR\x02by\x12\x1c\n" +
+	"\tsignature\x18\x03 \x01(\fR\tsignature\"E\n" +
 	"\aHeldKey\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12*\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x14.iapmesh.v1.KeyStateR\x05state\"G\n" +
@@ -1986,13 +2068,14 @@ const file_iapmesh_v1_snapshot_proto_rawDesc = "" +
 	"\x1aConfirmRestorationResponse\x125\n" +
 	"\x06status\x18\x01 \x01(\v2\x1d.iapmesh.v1.RestorationStatusR\x06status\x12-\n" +
 	"\arollout\x18\x02 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"\x18\n" +
-	"\x16AnnounceRestoreRequest\"\xf7\x01\n" +
+	"\x16AnnounceRestoreRequest\"\xb2\x02\n" +
 	"\x17AnnounceRestoreResponse\x12>\n" +
 	"\tstatement\x18\x01 \x01(\v2 .iapmesh.v1.RestorationStatementR\tstatement\x12\x1c\n" +
 	"\tsignature\x18\x02 \x01(\fR\tsignature\x12\x0e\n" +
 	"\x02by\x18\x03 \x01(\tR\x02by\x122\n" +
 	"\x05phase\x18\x04 \x01(\x0e2\x1c.iapmesh.v1.RestorationPhaseR\x05phase\x12:\n" +
-	"\fcontrol_node\x18\x05 \x01(\v2\x17.iapmesh.v1.ControlNodeR\vcontrolNode\"\xed\x01\n" +
+	"\fcontrol_node\x18\x05 \x01(\v2\x17.iapmesh.v1.ControlNodeR\vcontrolNode\x129\n" +
+	"\bfounding\x18\x06 \x01(\v2\x1d.iapmesh.v1.SignedRestorationR\bfounding\"\xed\x01\n" +
 	"\fDenialReport\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12,\n" +
@@ -2039,108 +2122,112 @@ func file_iapmesh_v1_snapshot_proto_rawDescGZIP() []byte {
 }
 
 var file_iapmesh_v1_snapshot_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_iapmesh_v1_snapshot_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
+var file_iapmesh_v1_snapshot_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
 var file_iapmesh_v1_snapshot_proto_goTypes = []any{
 	(RestorationKind)(0),               // 0: iapmesh.v1.RestorationKind
 	(RestorationPhase)(0),              // 1: iapmesh.v1.RestorationPhase
 	(*RestorationStatement)(nil),       // 2: iapmesh.v1.RestorationStatement
 	(*Restoration)(nil),                // 3: iapmesh.v1.Restoration
-	(*HeldKey)(nil),                    // 4: iapmesh.v1.HeldKey
-	(*HeldNode)(nil),                   // 5: iapmesh.v1.HeldNode
-	(*SaveRequest)(nil),                // 6: iapmesh.v1.SaveRequest
-	(*SaveResponse)(nil),               // 7: iapmesh.v1.SaveResponse
-	(*SnapshotHeader)(nil),             // 8: iapmesh.v1.SnapshotHeader
-	(*RecipientGroupWrap)(nil),         // 9: iapmesh.v1.RecipientGroupWrap
-	(*SnapshotEntries)(nil),            // 10: iapmesh.v1.SnapshotEntries
-	(*SnapshotTrailer)(nil),            // 11: iapmesh.v1.SnapshotTrailer
-	(*RestoreRequest)(nil),             // 12: iapmesh.v1.RestoreRequest
-	(*RestoreBegin)(nil),               // 13: iapmesh.v1.RestoreBegin
-	(*RestoreEnd)(nil),                 // 14: iapmesh.v1.RestoreEnd
-	(*RestoreResponse)(nil),            // 15: iapmesh.v1.RestoreResponse
-	(*GetRestorationRequest)(nil),      // 16: iapmesh.v1.GetRestorationRequest
-	(*GetRestorationResponse)(nil),     // 17: iapmesh.v1.GetRestorationResponse
-	(*RestorationStatus)(nil),          // 18: iapmesh.v1.RestorationStatus
-	(*RevokedCount)(nil),               // 19: iapmesh.v1.RevokedCount
-	(*ConfirmRestorationRequest)(nil),  // 20: iapmesh.v1.ConfirmRestorationRequest
-	(*ConfirmRestorationResponse)(nil), // 21: iapmesh.v1.ConfirmRestorationResponse
-	(*AnnounceRestoreRequest)(nil),     // 22: iapmesh.v1.AnnounceRestoreRequest
-	(*AnnounceRestoreResponse)(nil),    // 23: iapmesh.v1.AnnounceRestoreResponse
-	(*DenialReport)(nil),               // 24: iapmesh.v1.DenialReport
-	(*ReportDenialsRequest)(nil),       // 25: iapmesh.v1.ReportDenialsRequest
-	(*ReportDenialsResponse)(nil),      // 26: iapmesh.v1.ReportDenialsResponse
-	(*Revision)(nil),                   // 27: iapmesh.v1.Revision
-	(*timestamppb.Timestamp)(nil),      // 28: google.protobuf.Timestamp
-	(*Denial)(nil),                     // 29: iapmesh.v1.Denial
-	(KeyState)(0),                      // 30: iapmesh.v1.KeyState
-	(NodeState)(0),                     // 31: iapmesh.v1.NodeState
-	(*Entry)(nil),                      // 32: iapmesh.v1.Entry
-	(*Rollout)(nil),                    // 33: iapmesh.v1.Rollout
-	(*ProvisioningKey)(nil),            // 34: iapmesh.v1.ProvisioningKey
-	(*Node)(nil),                       // 35: iapmesh.v1.Node
-	(*Admin)(nil),                      // 36: iapmesh.v1.Admin
-	(*ControlNode)(nil),                // 37: iapmesh.v1.ControlNode
+	(*SignedRestoration)(nil),          // 4: iapmesh.v1.SignedRestoration
+	(*HeldKey)(nil),                    // 5: iapmesh.v1.HeldKey
+	(*HeldNode)(nil),                   // 6: iapmesh.v1.HeldNode
+	(*SaveRequest)(nil),                // 7: iapmesh.v1.SaveRequest
+	(*SaveResponse)(nil),               // 8: iapmesh.v1.SaveResponse
+	(*SnapshotHeader)(nil),             // 9: iapmesh.v1.SnapshotHeader
+	(*RecipientGroupWrap)(nil),         // 10: iapmesh.v1.RecipientGroupWrap
+	(*SnapshotEntries)(nil),            // 11: iapmesh.v1.SnapshotEntries
+	(*SnapshotTrailer)(nil),            // 12: iapmesh.v1.SnapshotTrailer
+	(*RestoreRequest)(nil),             // 13: iapmesh.v1.RestoreRequest
+	(*RestoreBegin)(nil),               // 14: iapmesh.v1.RestoreBegin
+	(*RestoreEnd)(nil),                 // 15: iapmesh.v1.RestoreEnd
+	(*RestoreResponse)(nil),            // 16: iapmesh.v1.RestoreResponse
+	(*GetRestorationRequest)(nil),      // 17: iapmesh.v1.GetRestorationRequest
+	(*GetRestorationResponse)(nil),     // 18: iapmesh.v1.GetRestorationResponse
+	(*RestorationStatus)(nil),          // 19: iapmesh.v1.RestorationStatus
+	(*RevokedCount)(nil),               // 20: iapmesh.v1.RevokedCount
+	(*ConfirmRestorationRequest)(nil),  // 21: iapmesh.v1.ConfirmRestorationRequest
+	(*ConfirmRestorationResponse)(nil), // 22: iapmesh.v1.ConfirmRestorationResponse
+	(*AnnounceRestoreRequest)(nil),     // 23: iapmesh.v1.AnnounceRestoreRequest
+	(*AnnounceRestoreResponse)(nil),    // 24: iapmesh.v1.AnnounceRestoreResponse
+	(*DenialReport)(nil),               // 25: iapmesh.v1.DenialReport
+	(*ReportDenialsRequest)(nil),       // 26: iapmesh.v1.ReportDenialsRequest
+	(*ReportDenialsResponse)(nil),      // 27: iapmesh.v1.ReportDenialsResponse
+	(*Revision)(nil),                   // 28: iapmesh.v1.Revision
+	(*timestamppb.Timestamp)(nil),      // 29: google.protobuf.Timestamp
+	(*Denial)(nil),                     // 30: iapmesh.v1.Denial
+	(KeyState)(0),                      // 31: iapmesh.v1.KeyState
+	(NodeState)(0),                     // 32: iapmesh.v1.NodeState
+	(*Entry)(nil),                      // 33: iapmesh.v1.Entry
+	(*Rollout)(nil),                    // 34: iapmesh.v1.Rollout
+	(*ProvisioningKey)(nil),            // 35: iapmesh.v1.ProvisioningKey
+	(*Node)(nil),                       // 36: iapmesh.v1.Node
+	(*Admin)(nil),                      // 37: iapmesh.v1.Admin
+	(*ControlNode)(nil),                // 38: iapmesh.v1.ControlNode
 }
 var file_iapmesh_v1_snapshot_proto_depIdxs = []int32{
 	0,  // 0: iapmesh.v1.RestorationStatement.kind:type_name -> iapmesh.v1.RestorationKind
-	27, // 1: iapmesh.v1.RestorationStatement.snapshot_revision:type_name -> iapmesh.v1.Revision
-	28, // 2: iapmesh.v1.RestorationStatement.snapshot_time:type_name -> google.protobuf.Timestamp
-	28, // 3: iapmesh.v1.RestorationStatement.time:type_name -> google.protobuf.Timestamp
+	28, // 1: iapmesh.v1.RestorationStatement.snapshot_revision:type_name -> iapmesh.v1.Revision
+	29, // 2: iapmesh.v1.RestorationStatement.snapshot_time:type_name -> google.protobuf.Timestamp
+	29, // 3: iapmesh.v1.RestorationStatement.time:type_name -> google.protobuf.Timestamp
 	2,  // 4: iapmesh.v1.Restoration.statement:type_name -> iapmesh.v1.RestorationStatement
 	1,  // 5: iapmesh.v1.Restoration.phase:type_name -> iapmesh.v1.RestorationPhase
-	27, // 6: iapmesh.v1.Restoration.sessions_from:type_name -> iapmesh.v1.Revision
-	4,  // 7: iapmesh.v1.Restoration.keys:type_name -> iapmesh.v1.HeldKey
-	5,  // 8: iapmesh.v1.Restoration.nodes:type_name -> iapmesh.v1.HeldNode
-	29, // 9: iapmesh.v1.Restoration.refused:type_name -> iapmesh.v1.Denial
-	30, // 10: iapmesh.v1.HeldKey.state:type_name -> iapmesh.v1.KeyState
-	31, // 11: iapmesh.v1.HeldNode.state:type_name -> iapmesh.v1.NodeState
-	8,  // 12: iapmesh.v1.SaveResponse.header:type_name -> iapmesh.v1.SnapshotHeader
-	10, // 13: iapmesh.v1.SaveResponse.entries:type_name -> iapmesh.v1.SnapshotEntries
-	11, // 14: iapmesh.v1.SaveResponse.trailer:type_name -> iapmesh.v1.SnapshotTrailer
-	27, // 15: iapmesh.v1.SnapshotHeader.revision:type_name -> iapmesh.v1.Revision
-	28, // 16: iapmesh.v1.SnapshotHeader.time:type_name -> google.protobuf.Timestamp
-	9,  // 17: iapmesh.v1.SnapshotHeader.recipient_groups:type_name -> iapmesh.v1.RecipientGroupWrap
-	32, // 18: iapmesh.v1.SnapshotEntries.entries:type_name -> iapmesh.v1.Entry
-	13, // 19: iapmesh.v1.RestoreRequest.begin:type_name -> iapmesh.v1.RestoreBegin
-	10, // 20: iapmesh.v1.RestoreRequest.entries:type_name -> iapmesh.v1.SnapshotEntries
-	14, // 21: iapmesh.v1.RestoreRequest.end:type_name -> iapmesh.v1.RestoreEnd
-	2,  // 22: iapmesh.v1.RestoreBegin.statement:type_name -> iapmesh.v1.RestorationStatement
-	8,  // 23: iapmesh.v1.RestoreBegin.header:type_name -> iapmesh.v1.SnapshotHeader
-	29, // 24: iapmesh.v1.RestoreBegin.reported:type_name -> iapmesh.v1.Denial
-	11, // 25: iapmesh.v1.RestoreEnd.trailer:type_name -> iapmesh.v1.SnapshotTrailer
-	18, // 26: iapmesh.v1.RestoreResponse.status:type_name -> iapmesh.v1.RestorationStatus
-	33, // 27: iapmesh.v1.RestoreResponse.rollout:type_name -> iapmesh.v1.Rollout
-	18, // 28: iapmesh.v1.GetRestorationResponse.status:type_name -> iapmesh.v1.RestorationStatus
-	3,  // 29: iapmesh.v1.RestorationStatus.restoration:type_name -> iapmesh.v1.Restoration
-	27, // 30: iapmesh.v1.RestorationStatus.revision:type_name -> iapmesh.v1.Revision
-	34, // 31: iapmesh.v1.RestorationStatus.keys:type_name -> iapmesh.v1.ProvisioningKey
-	35, // 32: iapmesh.v1.RestorationStatus.nodes:type_name -> iapmesh.v1.Node
-	36, // 33: iapmesh.v1.RestorationStatus.admins:type_name -> iapmesh.v1.Admin
-	29, // 34: iapmesh.v1.RestorationStatus.refused:type_name -> iapmesh.v1.Denial
-	19, // 35: iapmesh.v1.RestorationStatus.revoked:type_name -> iapmesh.v1.RevokedCount
-	18, // 36: iapmesh.v1.ConfirmRestorationResponse.status:type_name -> iapmesh.v1.RestorationStatus
-	33, // 37: iapmesh.v1.ConfirmRestorationResponse.rollout:type_name -> iapmesh.v1.Rollout
-	2,  // 38: iapmesh.v1.AnnounceRestoreResponse.statement:type_name -> iapmesh.v1.RestorationStatement
-	1,  // 39: iapmesh.v1.AnnounceRestoreResponse.phase:type_name -> iapmesh.v1.RestorationPhase
-	37, // 40: iapmesh.v1.AnnounceRestoreResponse.control_node:type_name -> iapmesh.v1.ControlNode
-	29, // 41: iapmesh.v1.DenialReport.denials:type_name -> iapmesh.v1.Denial
-	27, // 42: iapmesh.v1.ReportDenialsResponse.revision:type_name -> iapmesh.v1.Revision
-	6,  // 43: iapmesh.v1.SnapshotService.Save:input_type -> iapmesh.v1.SaveRequest
-	12, // 44: iapmesh.v1.SnapshotService.Restore:input_type -> iapmesh.v1.RestoreRequest
-	16, // 45: iapmesh.v1.SnapshotService.GetRestoration:input_type -> iapmesh.v1.GetRestorationRequest
-	20, // 46: iapmesh.v1.SnapshotService.ConfirmRestoration:input_type -> iapmesh.v1.ConfirmRestorationRequest
-	22, // 47: iapmesh.v1.RestorationService.AnnounceRestore:input_type -> iapmesh.v1.AnnounceRestoreRequest
-	25, // 48: iapmesh.v1.RestorationService.ReportDenials:input_type -> iapmesh.v1.ReportDenialsRequest
-	7,  // 49: iapmesh.v1.SnapshotService.Save:output_type -> iapmesh.v1.SaveResponse
-	15, // 50: iapmesh.v1.SnapshotService.Restore:output_type -> iapmesh.v1.RestoreResponse
-	17, // 51: iapmesh.v1.SnapshotService.GetRestoration:output_type -> iapmesh.v1.GetRestorationResponse
-	21, // 52: iapmesh.v1.SnapshotService.ConfirmRestoration:output_type -> iapmesh.v1.ConfirmRestorationResponse
-	23, // 53: iapmesh.v1.RestorationService.AnnounceRestore:output_type -> iapmesh.v1.AnnounceRestoreResponse
-	26, // 54: iapmesh.v1.RestorationService.ReportDenials:output_type -> iapmesh.v1.ReportDenialsResponse
-	49, // [49:55] is the sub-list for method output_type
-	43, // [43:49] is the sub-list for method input_type
-	43, // [43:43] is the sub-list for extension type_name
-	43, // [43:43] is the sub-list for extension extendee
-	0,  // [0:43] is the sub-list for field type_name
+	28, // 6: iapmesh.v1.Restoration.sessions_from:type_name -> iapmesh.v1.Revision
+	5,  // 7: iapmesh.v1.Restoration.keys:type_name -> iapmesh.v1.HeldKey
+	6,  // 8: iapmesh.v1.Restoration.nodes:type_name -> iapmesh.v1.HeldNode
+	30, // 9: iapmesh.v1.Restoration.refused:type_name -> iapmesh.v1.Denial
+	4,  // 10: iapmesh.v1.Restoration.founding:type_name -> iapmesh.v1.SignedRestoration
+	2,  // 11: iapmesh.v1.SignedRestoration.statement:type_name -> iapmesh.v1.RestorationStatement
+	31, // 12: iapmesh.v1.HeldKey.state:type_name -> iapmesh.v1.KeyState
+	32, // 13: iapmesh.v1.HeldNode.state:type_name -> iapmesh.v1.NodeState
+	9,  // 14: iapmesh.v1.SaveResponse.header:type_name -> iapmesh.v1.SnapshotHeader
+	11, // 15: iapmesh.v1.SaveResponse.entries:type_name -> iapmesh.v1.SnapshotEntries
+	12, // 16: iapmesh.v1.SaveResponse.trailer:type_name -> iapmesh.v1.SnapshotTrailer
+	28, // 17: iapmesh.v1.SnapshotHeader.revision:type_name -> iapmesh.v1.Revision
+	29, // 18: iapmesh.v1.SnapshotHeader.time:type_name -> google.protobuf.Timestamp
+	10, // 19: iapmesh.v1.SnapshotHeader.recipient_groups:type_name -> iapmesh.v1.RecipientGroupWrap
+	33, // 20: iapmesh.v1.SnapshotEntries.entries:type_name -> iapmesh.v1.Entry
+	14, // 21: iapmesh.v1.RestoreRequest.begin:type_name -> iapmesh.v1.RestoreBegin
+	11, // 22: iapmesh.v1.RestoreRequest.entries:type_name -> iapmesh.v1.SnapshotEntries
+	15, // 23: iapmesh.v1.RestoreRequest.end:type_name -> iapmesh.v1.RestoreEnd
+	2,  // 24: iapmesh.v1.RestoreBegin.statement:type_name -> iapmesh.v1.RestorationStatement
+	9,  // 25: iapmesh.v1.RestoreBegin.header:type_name -> iapmesh.v1.SnapshotHeader
+	30, // 26: iapmesh.v1.RestoreBegin.reported:type_name -> iapmesh.v1.Denial
+	12, // 27: iapmesh.v1.RestoreEnd.trailer:type_name -> iapmesh.v1.SnapshotTrailer
+	19, // 28: iapmesh.v1.RestoreResponse.status:type_name -> iapmesh.v1.RestorationStatus
+	34, // 29: iapmesh.v1.RestoreResponse.rollout:type_name -> iapmesh.v1.Rollout
+	19, // 30: iapmesh.v1.GetRestorationResponse.status:type_name -> iapmesh.v1.RestorationStatus
+	3,  // 31: iapmesh.v1.RestorationStatus.restoration:type_name -> iapmesh.v1.Restoration
+	28, // 32: iapmesh.v1.RestorationStatus.revision:type_name -> iapmesh.v1.Revision
+	35, // 33: iapmesh.v1.RestorationStatus.keys:type_name -> iapmesh.v1.ProvisioningKey
+	36, // 34: iapmesh.v1.RestorationStatus.nodes:type_name -> iapmesh.v1.Node
+	37, // 35: iapmesh.v1.RestorationStatus.admins:type_name -> iapmesh.v1.Admin
+	30, // 36: iapmesh.v1.RestorationStatus.refused:type_name -> iapmesh.v1.Denial
+	20, // 37: iapmesh.v1.RestorationStatus.revoked:type_name -> iapmesh.v1.RevokedCount
+	19, // 38: iapmesh.v1.ConfirmRestorationResponse.status:type_name -> iapmesh.v1.RestorationStatus
+	34, // 39: iapmesh.v1.ConfirmRestorationResponse.rollout:type_name -> iapmesh.v1.Rollout
+	2,  // 40: iapmesh.v1.AnnounceRestoreResponse.statement:type_name -> iapmesh.v1.RestorationStatement
+	1,  // 41: iapmesh.v1.AnnounceRestoreResponse.phase:type_name -> iapmesh.v1.RestorationPhase
+	38, // 42: iapmesh.v1.AnnounceRestoreResponse.control_node:type_name -> iapmesh.v1.ControlNode
+	4,  // 43: iapmesh.v1.AnnounceRestoreResponse.founding:type_name -> iapmesh.v1.SignedRestoration
+	30, // 44: iapmesh.v1.DenialReport.denials:type_name -> iapmesh.v1.Denial
+	28, // 45: iapmesh.v1.ReportDenialsResponse.revision:type_name -> iapmesh.v1.Revision
+	7,  // 46: iapmesh.v1.SnapshotService.Save:input_type -> iapmesh.v1.SaveRequest
+	13, // 47: iapmesh.v1.SnapshotService.Restore:input_type -> iapmesh.v1.RestoreRequest
+	17, // 48: iapmesh.v1.SnapshotService.GetRestoration:input_type -> iapmesh.v1.GetRestorationRequest
+	21, // 49: iapmesh.v1.SnapshotService.ConfirmRestoration:input_type -> iapmesh.v1.ConfirmRestorationRequest
+	23, // 50: iapmesh.v1.RestorationService.AnnounceRestore:input_type -> iapmesh.v1.AnnounceRestoreRequest
+	26, // 51: iapmesh.v1.RestorationService.ReportDenials:input_type -> iapmesh.v1.ReportDenialsRequest
+	8,  // 52: iapmesh.v1.SnapshotService.Save:output_type -> iapmesh.v1.SaveResponse
+	16, // 53: iapmesh.v1.SnapshotService.Restore:output_type -> iapmesh.v1.RestoreResponse
+	18, // 54: iapmesh.v1.SnapshotService.GetRestoration:output_type -> iapmesh.v1.GetRestorationResponse
+	22, // 55: iapmesh.v1.SnapshotService.ConfirmRestoration:output_type -> iapmesh.v1.ConfirmRestorationResponse
+	24, // 56: iapmesh.v1.RestorationService.AnnounceRestore:output_type -> iapmesh.v1.AnnounceRestoreResponse
+	27, // 57: iapmesh.v1.RestorationService.ReportDenials:output_type -> iapmesh.v1.ReportDenialsResponse
+	52, // [52:58] is the sub-list for method output_type
+	46, // [46:52] is the sub-list for method input_type
+	46, // [46:46] is the sub-list for extension type_name
+	46, // [46:46] is the sub-list for extension extendee
+	0,  // [0:46] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_snapshot_proto_init() }
@@ -2152,12 +2239,12 @@ func file_iapmesh_v1_snapshot_proto_init() {
 	file_iapmesh_v1_history_proto_init()
 	file_iapmesh_v1_mesh_proto_init()
 	file_iapmesh_v1_state_proto_init()
-	file_iapmesh_v1_snapshot_proto_msgTypes[5].OneofWrappers = []any{
+	file_iapmesh_v1_snapshot_proto_msgTypes[6].OneofWrappers = []any{
 		(*SaveResponse_Header)(nil),
 		(*SaveResponse_Entries)(nil),
 		(*SaveResponse_Trailer)(nil),
 	}
-	file_iapmesh_v1_snapshot_proto_msgTypes[10].OneofWrappers = []any{
+	file_iapmesh_v1_snapshot_proto_msgTypes[11].OneofWrappers = []any{
 		(*RestoreRequest_Begin)(nil),
 		(*RestoreRequest_Entries)(nil),
 		(*RestoreRequest_End)(nil),
@@ -2168,7 +2255,7 @@ func file_iapmesh_v1_snapshot_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_snapshot_proto_rawDesc), len(file_iapmesh_v1_snapshot_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   25,
+			NumMessages:   26,
 			NumExtensions: 0,
 			NumServices:   2,
 		},
