@@ -1,6 +1,7 @@
 package integration_test
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"net/http"
@@ -11,7 +12,10 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/membership"
 	"github.com/iapmesh/iapmesh/node/nodetest"
@@ -156,6 +160,21 @@ func TestAControlNodeThatWasLeftBehindTellsWhatItRemembers(t *testing.T) {
 	}
 	mesh.Confirm()
 	blocks(t, mesh, survivor, "mallory@example.com")
+
+	// us-east has confirmed that it stopped. Nothing is known of ap-south.
+	var unconfirmed []string
+	var resp *iapmeshv1.RevokeResponse
+	must.Do(t, mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, opts ...grpc.CallOption) (err error) {
+		resp, err = iapmeshv1.NewRevocationServiceClient(conn).Revoke(ctx, &iapmeshv1.RevokeRequest{
+			Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: mallory.Subject, Reason: "test"}, opts...)
+		return err
+	}))
+	for _, n := range resp.Rollout.Unconfirmed {
+		unconfirmed = append(unconfirmed, n.Region+": "+n.Problem)
+	}
+	if want := []string{"ap-south: replaced by a restore"}; !slices.Equal(unconfirmed, want) {
+		t.Errorf("unconfirmed nodes: %q, want %q", unconfirmed, want)
+	}
 }
 
 func TestAMeshIsFoundedAnewFromASnapshot(t *testing.T) {

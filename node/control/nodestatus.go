@@ -44,7 +44,7 @@ func (c *Controller) AnswerStatus(
 		if !req.Stopped {
 			return c.repeatQuarantine(ctx, n.ID)
 		}
-	case n.State == keyring.NodeRevoked:
+	case n.State == keyring.NodeRevoked, n.State == keyring.NodeLeft && !n.LeftInOrder():
 		c.HearStatus(n, req.Stopped)
 	case n.Trusted():
 		if err := c.checkEpoch(ctx, req.Revision); err != nil {

@@ -36,7 +36,18 @@ const (
 	unknownServingFor = time.Hour
 	// revokedServingFor is how long a revoked proxy is named. It exits, so it cannot confirm to a later leader.
 	revokedServingFor = time.Hour
+	// leftBehindServingFor is how long a control node is named after a restore has replaced it.
+	leftBehindServingFor = 7 * 24 * time.Hour
 )
+
+// mayServeAfterLeaving reports whether a proxy was removed without its knowledge: by its key's rule, or by a
+// restore into a new engine. Old control nodes serve again if a majority of them comes back.
+func mayServeAfterLeaving(n *keyring.Node, now time.Time) bool {
+	return n.MayStillServe(now) ||
+		leftBehind(n) && n.HasRole(keyring.RoleProxy) && now.Sub(n.StateSince) < leftBehindServingFor
+}
+
+func leftBehind(n *keyring.Node) bool { return n.State == keyring.NodeLeft && !n.LeftInOrder() }
 
 // HearStatus notes whether a node that cannot send reports has stopped serving. n is its record or,
 // with an empty state, describes a node without a record. The caller has authenticated the node.
@@ -115,6 +126,8 @@ func whyUnconfirmed(n *keyring.Node) string {
 		return "unknown to the mesh"
 	case n.Trusted(), n.LeftByRule() && n.AuditLogEnd.Closed:
 		return health.ShutDown
+	case leftBehind(n):
+		return "replaced by a restore"
 	case n.State != keyring.NodeLeft:
 		return string(n.State)
 	}

@@ -54,7 +54,7 @@ func (t *Tracker) rollout(at revision.Revision, most int) (*iapmeshv1.Rollout, k
 	}
 	now := t.Clock.Confirmed()
 	for _, n := range t.inDoubt(v.Keyring) {
-		if n.MayStillServe(now) && t.lacks(n.ID, at) {
+		if mayServeAfterLeaving(n, now) && !t.hasStopped(n) && t.lacks(n.ID, at) {
 			unconfirmed = append(unconfirmed, n)
 		}
 	}
@@ -124,7 +124,7 @@ func (t *Tracker) inDoubt(s *keyring.Snapshot) []*keyring.Node {
 	last, now := t.doubted.Load(), t.Clock.Confirmed()
 	among := func(nodes map[string]*keyring.Node) (out []*keyring.Node) {
 		for _, n := range nodes {
-			if n.MayStillServe(now) {
+			if mayServeAfterLeaving(n, now) {
 				out = append(out, n)
 			}
 		}
