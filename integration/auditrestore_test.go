@@ -1,13 +1,19 @@
 package integration_test
 
 import (
+	"bytes"
 	"context"
 	"net/http"
+	"os"
+	"slices"
 	"testing"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/internal/backup"
 	"github.com/iapmesh/iapmesh/internal/rpc"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/bootstrap"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -38,6 +44,12 @@ func TestAuditLogOfYoungerNodesVerifiesAfterRestore(t *testing.T) {
 		return check.Prove(t.Context())
 	}
 
+	admins, err := iapmeshv1.NewAdminServiceClient(leader).ListAdmins(t.Context(), &iapmeshv1.ListAdminsRequest{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	check.Admins = admins.Admins
+
 	saved := mesh.Save("mesh.snapshot")
 	left, stopped := mesh.AddNode("left", "proxy"), mesh.AddNode("stopped", "proxy")
 	leftID, stoppedID := left.NodeID(), stopped.NodeID()
@@ -54,6 +66,26 @@ func TestAuditLogOfYoungerNodesVerifiesAfterRestore(t *testing.T) {
 	control.Rebootstrap(saved)
 	control.Start()
 	mesh.Eventually("the restore is confirmed", func() bool { return mesh.TryConfirm() == nil })
+
+	// A second restore of the same snapshot also forgets the control node of the first restore.
+	founderID := control.NodeID()
+	mesh.Eventually("the archive has the confirmation", func() bool {
+		return slices.ContainsFunc(archive.Records(&iapmeshv1.QueryRequest{Node: founderID, Kind: "admin"}),
+			func(r *iapmeshv1.QueryResponse) bool { return bytes.Contains(r.Record, []byte("snapshot.confirm")) })
+	})
+	control.Stop()
+	if err := os.RemoveAll(control.Config().DataDir); err != nil {
+		t.Fatal(err)
+	}
+	_, err = bootstrap.Restore(t.Context(), bootstrap.RestoreConfig{
+		Config: control.Config(), Snapshot: mesh.Open(saved), Epoch: 4,
+		Sign: func(s *keyring.RestorationStatement) ([]byte, error) { return backup.Sign(mesh.Profile(), s) },
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	control.Start()
+	mesh.Eventually("the second restore is confirmed", func() bool { return mesh.TryConfirm() == nil })
 	check.Aggregators = append(check.Aggregators, source(control.Node()))
 
 	var proof *collect.Proof
@@ -70,11 +102,12 @@ func TestAuditLogOfYoungerNodesVerifiesAfterRestore(t *testing.T) {
 		return proof.OK
 	})
 
-	if proof.Forgotten[leftID] != "left-1" || proof.Forgotten[stoppedID] != "stopped-1" {
+	if proof.Forgotten[leftID] != "left-1" || proof.Forgotten[stoppedID] != "stopped-1" ||
+		proof.Forgotten[founderID] == "" {
 		t.Errorf("forgotten nodes: %v", proof.Forgotten)
 	}
 	for _, l := range proof.Losses {
-		if l.Node == leftID || l.Node == stoppedID && l.ToRun != audit.EndOfLog {
+		if l.Node == leftID || (l.Node == stoppedID || l.Node == founderID) && l.ToRun != audit.EndOfLog {
 			t.Errorf("%s has lost %v", proof.Forgotten[l.Node], l)
 		}
 	}

@@ -95,16 +95,25 @@ func (c *Check) findForgotten(ctx context.Context) {
 	}
 	r.searched = true
 
+	add := func(n *iapmeshv1.Node) {
+		if r.nodes[n.Id] == nil {
+			r.nodes[n.Id], r.forgotten, c.Nodes = n, append(r.forgotten, n), append(c.Nodes, n)
+		}
+	}
+	for _, n := range c.findFounders(ctx) {
+		add(n)
+	}
+
 	var departures []audit.Record
 	for i := 0; i < len(c.Nodes); i++ { // Nodes grows
 		if !slices.Contains(c.Nodes[i].Roles, iapmeshv1.Role_ROLE_CONTROL) {
 			continue
 		}
 		for _, record := range c.membershipRecords(ctx, c.Nodes[i]) {
-			if record.Kind != audit.KindJoin {
+			if record.Kind == audit.KindJoin {
+				add(joinedNode(record))
+			} else {
 				departures = append(departures, record)
-			} else if n := joinedNode(record); r.nodes[n.Id] == nil {
-				r.nodes[n.Id], r.forgotten, c.Nodes = n, append(r.forgotten, n), append(c.Nodes, n)
 			}
 		}
 	}

@@ -71,6 +71,9 @@ type Check struct {
 	Aggregators []Source
 	Only        string                    // the id of one node; empty: all
 	Accepted    []*iapmeshv1.AcceptedLoss // from the leader, never from an aggregator
+	// Admins come from a control node. An owner's signature proves the first node of a restore that the mesh
+	// has forgotten.
+	Admins []*iapmeshv1.Admin
 	// Up to when the logs must be complete, by the leader's clock: see AwaitEnds. Zero: they must reach the
 	// ends that Nodes have, but may go on after them.
 	AsOf time.Time

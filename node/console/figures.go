@@ -252,6 +252,9 @@ func (v *visit) beginProof() (string, error) {
 		all, done := c.aggregators(view)
 		defer done()
 		check := &collect.Check{Aggregators: all, Accepted: accepted}
+		for _, a := range view.Keyring.Admins {
+			check.Admins = append(check.Admins, state.AdminProto(a))
+		}
 		if unasked == nil {
 			unasked = check.AwaitEnds(ctx, func() (*iapmeshv1.Status, error) { return c.statusFor(ctx, token) })
 		}

@@ -6,6 +6,7 @@ import (
 	"context"
 	"crypto/subtle"
 	"encoding/hex"
+	"maps"
 	"slices"
 	"strings"
 
@@ -194,8 +195,23 @@ func (s *Service) ConfirmRestoration(
 }
 
 func recordConfirmation(t *txn.Tx, by string, r *keyring.Restoration) {
-	t.Record(action.ConfirmRestore, by, map[string]string{"list": hex.EncodeToString(r.Confirmed),
-		"except": strings.Join(r.Except, " "), "open": txn.YesNo(r.Phase == keyring.RestorationConfirmed)})
+	detail := map[string]string{"list": hex.EncodeToString(r.Confirmed),
+		"except": strings.Join(r.Except, " "), "open": txn.YesNo(r.Phase == keyring.RestorationConfirmed)}
+
+	// The first node of a new mesh has no join record. With these details, its audit log can be verified
+	// after another restore has forgotten the node.
+	if n := t.View.Keyring.Nodes[r.Statement.SeedNode]; n != nil && r.Statement.Kind == keyring.RestoreSnapshot {
+		var roles []string
+		for _, role := range n.Roles {
+			roles = append(roles, string(role))
+		}
+		maps.Copy(detail, map[string]string{
+			"node": n.ID, "name": n.Name, "region": n.Region, "roles": strings.Join(roles, ","),
+			"public_key": hex.EncodeToString(n.PublicKey), "provisioning_key": n.ProvisioningKey,
+			"statement": hex.EncodeToString(r.Statement.Message()), "signature": hex.EncodeToString(r.Signature),
+		})
+	}
+	t.Record(action.ConfirmRestore, by, detail)
 }
 
 // confirmation has the arguments of ConfirmRestoration.

@@ -120,6 +120,12 @@ func proveAudit(ctx context.Context, c *cli.Context, f verifyFlags) (*collect.Pr
 	if check.Accepted, err = acceptedLosses(ctx, c); err != nil {
 		return nil, nil, err
 	}
+	admins, err := cli.Unary(ctx, c, iapmeshv1.AdminServiceClient.ListAdmins, &iapmeshv1.ListAdminsRequest{})
+	if err != nil {
+		return nil, nil, err
+	}
+	check.Admins = admins.Admins
+
 	err = check.AwaitEnds(ctx, func() (_ *iapmeshv1.Status, err error) {
 		status, err = c.Status(ctx)
 		return status, err

@@ -1,0 +1,70 @@
+package collect
+
+import (
+	"bytes"
+	"context"
+	"crypto/ed25519"
+	"encoding/hex"
+	"slices"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/text/names"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// No control node has admitted the first node of `snapshot restore --new-mesh`. But an owner has signed its
+// id, and the record of the restore's confirmation has that signature.
+
+// restoreDomain begins keyring.RestorationStatement.Message, which ends with the id of the first node.
+const restoreDomain = "iapmesh/restoration/v1"
+
+// findFounders returns the first nodes of restores, as far as the aggregators have their records. If a search
+// fails, the proof of such a node's log counts as lost.
+func (c *Check) findFounders(ctx context.Context) (found []*iapmeshv1.Node) {
+	if len(c.Admins) == 0 {
+		return nil
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+
+	for _, a := range c.Aggregators {
+		stream, err := a.Client.Query(ctx, &iapmeshv1.QueryRequest{Kind: string(audit.KindAdmin)})
+		if err != nil {
+			continue
+		}
+		for resp, err := stream.Recv(); err == nil; resp, err = stream.Recv() {
+			n := c.founder(resp.Record)
+			if n != nil && !slices.ContainsFunc(found, func(have *iapmeshv1.Node) bool { return have.Id == n.Id }) {
+				found = append(found, n)
+			}
+		}
+	}
+	return found
+}
+
+// founder returns the node that a record describes, if an owner has signed a restore for the node's key.
+func (c *Check) founder(encoded []byte) *iapmeshv1.Node {
+	if !bytes.Contains(encoded, []byte(`"snapshot.confirm"`)) {
+		return nil
+	}
+	record, err := audit.Decode(encoded)
+	if err != nil {
+		return nil
+	}
+
+	n := joinedNode(record)
+	n.ProvisioningKey = record.Detail["provisioning_key"]
+	statement, _ := hex.DecodeString(record.Detail["statement"]) // what is damaged does not verify
+	signature, _ := hex.DecodeString(record.Detail["signature"])
+	signed := func(a *iapmeshv1.Admin) bool {
+		return a.Role == iapmeshv1.AdminRole_ADMIN_ROLE_OWNER && a.RevokedAt == nil &&
+			len(a.PublicKey) == ed25519.PublicKeySize && ed25519.Verify(a.PublicKey, statement, signature)
+	}
+
+	if n.PublicKey == nil || names.Valid("node", n.Name) != nil ||
+		!bytes.HasPrefix(statement, []byte(restoreDomain)) || !bytes.HasSuffix(statement, []byte(n.Id)) ||
+		!slices.ContainsFunc(c.Admins, signed) {
+		return nil
+	}
+	return n
+}
