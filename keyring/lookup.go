@@ -275,9 +275,17 @@ func (s *Snapshot) signingWhere(keep func(*SigningKey) bool) []*SigningKey {
 func (s *Snapshot) ActiveAuthority() *Authority {
 	var best *Authority
 	for _, a := range s.Authorities {
-		if a.State == AuthorityActive && (best == nil || a.CreatedAt.After(best.CreatedAt)) {
+		if a.State == AuthorityActive && (best == nil || a.createdAfter(best)) {
 			best = a
 		}
 	}
 	return best
+}
+
+// createdAfter compares revisions. Authorities of older releases have none, and are compared by time.
+func (a *Authority) createdAfter(other *Authority) bool {
+	if a.CreatedRevision.IsZero() || other.CreatedRevision.IsZero() {
+		return a.CreatedAt.After(other.CreatedAt)
+	}
+	return other.CreatedRevision.Before(a.CreatedRevision)
 }

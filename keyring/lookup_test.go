@@ -313,3 +313,17 @@ func TestWhatASnapshotRefuses(t *testing.T) {
 		t.Error("who is blocked")
 	}
 }
+
+func TestActiveAuthorityIsChosenByRevision(t *testing.T) {
+	t.Parallel()
+	authority := func(serial string, index uint64, second int64) *keyring.Authority {
+		return &keyring.Authority{Serial: serial, State: keyring.AuthorityActive, CreatedAt: time.Unix(second, 0),
+			CreatedRevision: revision.Revision{Epoch: 1, Index: index}}
+	}
+	var s keyring.Snapshot
+	s.Authorities = map[string]*keyring.Authority{"old": authority("old", 5, 30), "new": authority("new", 6, 1)}
+
+	if got := s.ActiveAuthority().Serial; got != "new" {
+		t.Errorf("the active authority is %q", got)
+	}
+}

@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/auditread"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -214,17 +215,36 @@ func FromRecords(records []audit.Record, by Writers) []keyring.Denial {
 	})
 }
 
-// auditLogSkew is how much earlier than the snapshot the audit log is read: clocks differ.
-const auditLogSkew = 5 * time.Minute
+const (
+	// searchBack is how long before the snapshot the search begins. Revisions decide which records count.
+	searchBack = 24 * time.Hour
+	// auditLogSkew is how long before the snapshot a record counts by its time. Older releases wrote no
+	// revisions.
+	auditLogSkew = 5 * time.Minute
+)
 
 // AuditLog is where to read, and what.
 type AuditLog struct {
 	Aggregators map[string]string // mesh addresses by node id
 	Within      time.Duration     // for so long they are asked; 0: as long as it takes
 	// Directory of an aggregator's store on this machine, whose node is stopped; empty: there is none.
-	Store   string
-	Since   time.Time
-	Writers Writers
+	Store    string
+	Since    time.Time         // when the snapshot was taken
+	Revision revision.Revision // of the snapshot; zero: only Since selects records
+	Writers  Writers
+}
+
+// lacks reports whether the snapshot may lack the commit that a record describes.
+func (t AuditLog) lacks(r audit.Record) bool {
+	return !t.Revision.IsZero() && t.Revision.Before(commitOf(r)) || !r.Time.Before(t.Since.Add(-auditLogSkew))
+}
+
+// searchFrom returns the time of the first record to read. The snapshot's own time may be wrong, too.
+func (t AuditLog) searchFrom() time.Time {
+	if now := time.Now(); t.Since.After(now) {
+		return now.Add(-searchBack)
+	}
+	return t.Since.Add(-searchBack)
 }
 
 // Reported is what the audit logs remember as refused. An aggregator that does not answer is one that is not
@@ -233,9 +253,11 @@ func Reported(ctx context.Context, client *profile.Client, t AuditLog) (out []ke
 	var records []audit.Record
 	take := func(node string, r audit.Record) {
 		r.Node = node // who shipped it, as the aggregator knows by the connection
-		records = append(records, r)
+		if t.lacks(r) {
+			records = append(records, r)
+		}
 	}
-	from, kinds := t.Since.Add(-auditLogSkew), []audit.Kind{audit.KindRevocation, audit.KindAdmin,
+	from, kinds := t.searchFrom(), []audit.Kind{audit.KindRevocation, audit.KindAdmin,
 		audit.KindRotation}
 	asking := ctx
 	if t.Within > 0 {

@@ -6,6 +6,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/backup"
+	"github.com/iapmesh/iapmesh/internal/revision"
 )
 
 func TestRecordsAreReplayedByRevision(t *testing.T) {
@@ -29,6 +30,28 @@ func TestRecordsAreReplayedByRevision(t *testing.T) {
 	} {
 		if got := backup.FromRecords(tc.records, backup.Writers{"a": true, "b": true}); len(got) != tc.denials {
 			t.Errorf("%s: %+v, want %d denials", name, got, tc.denials)
+		}
+	}
+}
+
+func TestRecordsAreSelectedByRevision(t *testing.T) {
+	t.Parallel()
+	now := time.Now()
+	for name, tc := range map[string]struct {
+		snapshot, record time.Duration // their times, from now
+		revision         string
+		want             bool
+	}{
+		"a later commit by a slow clock":      {0, -time.Hour, "1.41", true},
+		"a snapshot by a fast clock":          {1000 * time.Hour, -time.Minute, "1.41", true},
+		"a commit that the snapshot has":      {0, -time.Hour, "1.40", false},
+		"no revision, and after the snapshot": {0, time.Minute, "", true},
+		"no revision, and before it":          {0, -time.Hour, "", false},
+	} {
+		log := backup.AuditLog{Since: now.Add(tc.snapshot), Revision: revision.Revision{Epoch: 1, Index: 40}}
+		record := audit.Record{Time: now.Add(tc.record), Detail: map[string]string{"revision": tc.revision}}
+		if got := log.Selects(record); got != tc.want {
+			t.Errorf("%s: selected is %t", name, got)
 		}
 	}
 }

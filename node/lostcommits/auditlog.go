@@ -21,6 +21,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -86,7 +87,7 @@ func (r *Restorer) restoreDenialsFrom(
 	}
 	defer conn.Close()
 	client := iapmeshv1.NewAuditServiceClient(conn)
-	said := r.newForgottenRecords(began)
+	said := r.newForgottenRecords(began, func(at revision.Revision) bool { return r.isAhead(ctx, began, at) })
 	for id := range r.Source.Load().Keyring.Nodes {
 		if r.Writer(id) == nil {
 			continue // nobody else is believed; and the audit logs of proxies are long
@@ -120,6 +121,14 @@ func (r *Restorer) restoreDenialsFrom(
 		restored.add(append(denials, ended...))
 	}
 	return err
+}
+
+// isAhead reports whether a revision is beyond the store's, while this node still leads. No other leader can
+// have committed it then.
+func (r *Restorer) isAhead(ctx context.Context, began txn.Inherited, at revision.Revision) bool {
+	_, reached, err := r.Store.List(ctx, state.PathRestoration)
+	term, _ := r.Control.Leading()
+	return err == nil && term == began.Term && at.Epoch == reached.Epoch && at.Index > reached.Index
 }
 
 // endedMemberships names the requests for access that the records end, in the form of a denialSet.
@@ -156,6 +165,7 @@ func (s denialSet) others(denials []keyring.Denial) []keyring.Denial {
 type forgottenRecords struct {
 	began   txn.Inherited
 	cfg     *Config
+	isAhead func(revision.Revision) bool // see Restorer.isAhead
 	records map[audit.ID]audit.Record
 	lacking map[audit.ID]lostCommit
 	settled []settlement
@@ -171,16 +181,23 @@ type settlement struct {
 	time  time.Time
 }
 
-func (r *Restorer) newForgottenRecords(began txn.Inherited) *forgottenRecords {
-	return &forgottenRecords{began: began, cfg: &r.Config, records: map[audit.ID]audit.Record{},
+func (r *Restorer) newForgottenRecords(
+	began txn.Inherited, isAhead func(revision.Revision) bool,
+) *forgottenRecords {
+	return &forgottenRecords{began: began, cfg: &r.Config, isAhead: isAhead, records: map[audit.ID]audit.Record{},
 		lacking: map[audit.ID]lostCommit{}}
 }
 
 func (f *forgottenRecords) query(
 	ctx context.Context, client iapmeshv1.AuditServiceClient, node string, kind audit.Kind,
 ) error {
+	latest := f.began.Latest
+	if latest.After(f.began.Since) { // a clock was ahead
+		latest = f.began.Since
+	}
+
 	req := &iapmeshv1.QueryRequest{
-		Node: node, Kind: string(kind), From: timestamppb.New(f.began.Latest.Add(-restoreDenialsBack)),
+		Node: node, Kind: string(kind), From: timestamppb.New(latest.Add(-restoreDenialsBack)),
 	}
 	return fault.FromStatus(auditread.Query(ctx, client, req, func(resp *iapmeshv1.QueryResponse) error {
 		if id, err := audit.ParseID(resp.Id); err == nil && id.Node == node {
@@ -213,13 +230,17 @@ func (f *forgottenRecords) lacks(r audit.Record) (lostCommit, bool) {
 	if err != nil {
 		return lostCommit{}, false
 	}
+
+	// This comes first: once the log has reached the index, the engine knows whether the commit is lost.
+	last := f.began.Revision
+	beyond := at.Epoch == last.Epoch && at.Index > last.Index &&
+		(r.Time.Before(f.began.Since) || f.cfg.Overwritten != nil && f.isAhead(at))
+
 	if f.cfg.Overwritten != nil {
 		if shared, lost := f.cfg.Overwritten(revision.Revision(r.Revision)); lost {
 			return lostCommit{at, shared}, true
 		}
 	}
-	last := f.began.Revision
-	beyond := r.Time.Before(f.began.Since) && at.Epoch == last.Epoch && at.Index > last.Index
 	return lostCommit{at, last}, beyond || f.cfg.EtcdLacks != nil && f.cfg.EtcdLacks(at)
 }
 

@@ -140,6 +140,7 @@ func TestWhichCommitsALeaderTakesForLost(t *testing.T) {
 	}{
 		"an ordinary election":         {[]audit.Record{early, kept, own}, ""},
 		"beyond the log, with no term": {[]audit.Record{commit(0, 41, -time.Hour)}, "1.40 to 1.41"},
+		"beyond the log, dated later":  {[]audit.Record{own, commit(keptTerm, 46, time.Hour)}, "1.40 to 1.46"},
 		"its index was used again":     {[]audit.Record{lost, kept}, "1.20 to 1.25"},
 		"settled":                      {[]audit.Record{lost, settling(kept, "1.20", "1.25")}, ""},
 		"settled under this leader":    {[]audit.Record{lost, settling(own, "1.20", "1.25")}, ""},
@@ -151,7 +152,7 @@ func TestWhichCommitsALeaderTakesForLost(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			got := ""
-			if after, until := restorer.LostRange(began, tc.records); !until.IsZero() {
+			if after, until := restorer.LostRange(began, 45, tc.records); !until.IsZero() {
 				got = after.String() + " to " + until.String()
 			}
 			if got != tc.want {

@@ -12,8 +12,9 @@ import (
 )
 
 // LostRange is which commits a leader takes for lost, by some records; until is zero if none.
-func (r *Restorer) LostRange(began txn.Inherited, records []audit.Record) (after, until revision.Revision) {
-	f := r.newForgottenRecords(began)
+// reached is the last index of its log.
+func (r *Restorer) LostRange(began txn.Inherited, reached uint64, records []audit.Record) (after, until revision.Revision) {
+	f := r.newForgottenRecords(began, func(at revision.Revision) bool { return at.Index > reached })
 	var id audit.ID
 	for _, record := range records {
 		id.Seq++
@@ -30,7 +31,7 @@ func RestoredDenials(
 	began txn.Inherited, before ...keyring.Denial,
 ) ([]keyring.Denial, error) {
 	r := Restorer{Config{Writer: func(string) *audit.Writer { return w }}}
-	f := r.newForgottenRecords(began)
+	f := r.newForgottenRecords(began, nil)
 	if err := f.query(ctx, auditLog, w.Node, audit.KindRevocation); err != nil || f.unsettled().Until.IsZero() {
 		return nil, err
 	}

@@ -287,7 +287,8 @@ func (r *Region) Recover(reported ...keyring.Denial) (*bootstrap.Recovered, erro
 			slices.Contains(slices.Collect(maps.Values(q.Aggregators)), r.config.Listen.Mesh) || len(q.Control) == 0 {
 			r.mesh.t.Errorf("asked what was refused: %+v", q)
 		}
-		own, err := backup.Reported(ctx, nil, backup.AuditLog{Store: q.Store, Since: q.Since, Writers: q.Control})
+		own, err := backup.Reported(ctx, nil,
+			backup.AuditLog{Store: q.Store, Since: q.Since, Revision: q.Revision, Writers: q.Control})
 		if err != nil {
 			r.mesh.t.Errorf("read the node's own audit log: %v", err)
 		}

@@ -145,9 +145,10 @@ func (r *Rebootstrap) Plan() (*Rebootstrapped, error) {
 type Question struct {
 	Aggregators map[string]string // mesh addresses by node id
 	// Where a survivor that was an aggregator has its audit logs; empty: it was none.
-	Store   string
-	Since   time.Time       // the latest time that the state holds
-	Control map[string]bool // of each node that it knows, whether that is a control node
+	Store    string
+	Since    time.Time         // the latest time that the state holds
+	Revision revision.Revision // of the state
+	Control  map[string]bool   // of each node that it knows, whether that is a control node
 }
 
 // Question says whom to ask.
@@ -156,6 +157,7 @@ func (r *Rebootstrap) Question() (q Question, err error) {
 	if err != nil {
 		return q, fault.New(fault.Invalid, "the state that is left: %w", err)
 	}
+	q.Revision = r.Revision
 	q.Since, q.Control, q.Aggregators = txn.LatestTime(view), Writers(view), map[string]string{}
 	for _, n := range view.Keyring.NodesByRegion() {
 		// Which is stopped.

@@ -145,7 +145,7 @@ func reportedDenials(ctx context.Context, c *cli.Context, q restore.Question, no
 		return nil
 	}
 	auditLog := backup.AuditLog{Aggregators: q.Aggregators, Within: c.Timeout, Store: q.Store, Since: q.Since,
-		Writers: q.Control}
+		Revision: q.Revision, Writers: q.Control}
 	var client *profile.Client
 	var unknown error
 	if len(q.Aggregators) > 0 {
@@ -216,7 +216,8 @@ func nextEpoch(c *cli.Context, p *profile.Profile, wanted uint64) uint64 {
 
 // questionOf is what to ask of whom the snapshot knows: they may be all that is left.
 func questionOf(s *snapshotfile.Snapshot) restore.Question {
-	out := restore.Question{Since: s.TakenAt, Control: map[string]bool{}, Aggregators: map[string]string{}}
+	out := restore.Question{Since: s.TakenAt, Revision: s.Revision, Control: map[string]bool{},
+		Aggregators: map[string]string{}}
 	view, err := state.Build(s.Entries, s.Revision)
 	if err != nil {
 		return out // said by whoever needs it
