@@ -1,8 +1,8 @@
 package policy
 
 import (
+	"cmp"
 	"fmt"
-	"iter"
 	"slices"
 	"strings"
 
@@ -61,46 +61,26 @@ func (s *Set) AccessBy(r *Request, reaches func(*Request) bool, decide func(*Req
 	if why != "" {
 		return Access{Reason: "refused: " + why}
 	}
+
 	t := s.try(r, rt, needAll)
-	rules := rt.applicable(t)
-	permits := 0
-	for _, rule := range rules {
-		if !rule.forbid {
-			permits++
-		}
-	}
-	cases := s.cases(r, rules, false)
-	allows, forbidden := map[string]bool{}, ""
-	for c := range cases {
-		if len(allows) == permits {
-			break
-		}
-		if !reaches(c) {
-			continue
-		}
-		d := decide(c)
-		if !d.Allow && forbidden == "" &&
-			(len(d.Policies) > 0 || d.OtherRegion != "" || strings.HasPrefix(d.Reason, "refused: ")) {
-			forbidden = d.Reason
-		}
-		for _, id := range d.Policies {
-			if d.Allow {
-				allows[id] = true
-			}
-		}
-	}
-	for _, rule := range rules {
+	found := accessSearch{slice: &Slice{set: s, request: *r, rules: rt.applicable(t)}, reaches: reaches,
+		decide: decide, allows: map[string]bool{}}
+	found.run(t)
+
+	for _, rule := range found.slice.rules {
 		switch {
 		case rule.forbid:
 			out.Deny = append(out.Deny, s.term(rule, t))
-		case allows[string(rule.id)] || !s.allowsNothing(rule, rt, cases):
+		case found.allows[string(rule.id)] || !found.complete && !s.allowsNothing(rule, rt, found.cases):
 			out.Allow = append(out.Allow, s.term(rule, t))
 		}
 	}
+
 	if len(out.Allow) > 0 {
 		return out
 	}
-	if out = (Access{Reason: forbidden}); forbidden == "" {
+	out = Access{Reason: found.forbidden}
+	if out.Reason == "" {
 		out.Reason = defaultDeny
 		if id, missing := s.Nearest(r); id != "" {
 			out.Reason += "; " + id + " would allow it " + missing
@@ -109,12 +89,70 @@ func (s *Set) AccessBy(r *Request, reaches func(*Request) bool, decide func(*Req
 	return out
 }
 
+// maxAccessSteps is the budget of one accessSearch. A user may be waiting for the answer for each route.
+const maxAccessSteps = 100_000
+
+// accessSearch finds the permits that allow somebody a request.
+type accessSearch struct {
+	slice   *Slice
+	reaches func(*Request) bool
+	decide  func(*Request) Decision
+
+	allows    map[string]bool // by id
+	forbidden string          // the reason of the first request that was refused by more than the default
+	cases     []*Request      // all that were tried
+	complete  bool            // no other permit allows anything
+}
+
+// run searches from the request of a trial.
+func (a *accessSearch) run(t *trial) {
+	permits := 0
+	for _, rule := range a.slice.rules {
+		if !rule.forbid {
+			permits++
+		}
+	}
+
+	more := func(r *Request) bool {
+		a.try(r)
+		return len(a.allows) < permits && len(a.cases) < maxCases
+	}
+	if first := *t.request; permits == 0 || !more(&first) {
+		return
+	}
+
+	// decide tries the accounts itself.
+	q := question{base: *t.request, sides: []*Slice{a.slice}, goal: findEachRule, budget: maxAccessSteps}
+	if a.slice.set.cachedSite(t.request.Route).Accounts != nil {
+		q.fixed, q.ignored = needAccount, needAccount
+	}
+	a.slice.unsure = t.parts != nil || t.request.Principal.GroupsUnknown
+	a.complete = explore(q, more).notProven() == "" && len(a.cases) < maxCases
+}
+
+func (a *accessSearch) try(r *Request) {
+	a.cases = append(a.cases, r)
+	if !a.reaches(r) {
+		return
+	}
+
+	d := a.decide(r)
+	switch {
+	case d.Allow:
+		for _, id := range d.Policies {
+			a.allows[id] = true
+		}
+	case len(d.Policies) > 0 || d.OtherRegion != "" || strings.HasPrefix(d.Reason, "refused: "):
+		a.forbidden = cmp.Or(a.forbidden, d.Reason)
+	}
+}
+
 // allowsNothing reports whether a permit that allowed none of the cases allows nothing at all: others forbid
 // what it applies to, that never reaches the route, or its time is over. Otherwise the cases do not fit it,
 // and it may allow something.
-func (s *Set) allowsNothing(permit *rule, rt *route, cases iter.Seq[*Request]) bool {
+func (s *Set) allowsNothing(permit *rule, rt *route, cases []*Request) bool {
 	over := true
-	for c := range cases {
+	for _, c := range cases {
 		missing := s.try(c, rt, needAll).misses(permit)
 		if len(missing) == 0 {
 			return true

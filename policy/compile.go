@@ -35,6 +35,7 @@ type Set struct {
 	byID      map[string]*rule
 	reach     func(route string) Reach
 	scratch   sync.Pool // of *scratch
+	sites     sync.Map  // of *site, by name: see cachedSite
 
 	deviceAuthorities []string // sorted
 }

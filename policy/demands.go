@@ -1,7 +1,6 @@
 package policy
 
 import (
-	"iter"
 	"slices"
 	"strings"
 
@@ -117,12 +116,4 @@ func (c *compiler) checkAuthorities(label string, r *rule) {
 			c.bad(label, "%s: %w", r.id, noSuch("DeviceAuthority", name, known))
 		}
 	}
-}
-
-// otherSignIns yields the request, and the same with each class and device that its route tells apart.
-func (s *Set) otherSignIns(r Request) iter.Seq[*Request] {
-	return casesBy(&r, maxCases, func() [][]change {
-		rules := s.routes[r.Route].rules()
-		return [][]change{classLimits(&r, rules), s.deviceLimits(&r, rules)}
-	})
 }

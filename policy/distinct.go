@@ -2,7 +2,6 @@ package policy
 
 import (
 	"iter"
-	"net/http"
 	"slices"
 	"strings"
 
@@ -54,6 +53,19 @@ type nameTests struct {
 	samples []string // the names that it has, and some that fit its patterns
 	ofUser  int      // how often it is compared with the principal's address or domain
 	opaque  bool     // it also reads the attribute in another way, so it may tell any two names apart
+}
+
+// nameTests returns the rule's tests of the tool, the account or the host, and nil for other attributes.
+func (r *rule) nameTests(attribute needs) *nameTests {
+	switch attribute {
+	case needTool:
+		return &r.tools
+	case needAccount:
+		return &r.accounts
+	case needHost:
+		return &r.hosts
+	}
+	return nil
 }
 
 // nameTestsOf finds the tests of a rule for needTool, needAccount or needHost.
@@ -118,65 +130,6 @@ func stringsOf(nodes []ast.IsNode) (texts []string, ok bool) {
 	}
 	slices.Sort(texts)
 	return slices.Compact(texts), true
-}
-
-// Slice is the policies of a route that can apply to one principal. It is for those who search for requests
-// with different answers, at a cost that does not grow with the policies for others.
-type Slice struct {
-	set     *Set
-	request Request
-	rules   []*rule
-	has     Operations
-}
-
-// Slice returns that of the principal and the route of a request.
-func (s *Set) Slice(r *Request) *Slice {
-	sl := &Slice{set: s, request: *r}
-	rt, why := s.admit(r)
-	if why != "" {
-		sl.set = nil
-		return sl
-	}
-	sl.rules, sl.has = rt.applicable(s.try(r, rt, needAll)), rt.operations
-	if r.Principal.UnverifiedEmail != "" { // a forbid holds for this address, too
-		sl.rules = uniqueRules(append(sl.rules, rt.applicable(s.try(asVerified(r), rt, needAll))...))
-	}
-	return sl
-}
-
-// Cases is [Set.Cases] for one operation: all its requests have it. Those with a tool are a POST.
-func (sl *Slice) Cases(op Operation) iter.Seq[*Request] {
-	r := sl.request
-	r.Operation = op
-	if op.Tool != "" {
-		r.Method = http.MethodPost
-	}
-	if sl.set == nil {
-		return slices.Values([]*Request{&r})
-	}
-	rules := slices.DeleteFunc(slices.Clone(sl.rules), func(r *rule) bool { return r.excludes(op) })
-	return casesBy(&r, maxAllCases, func() [][]change {
-		limits := sl.set.limits(&r, rules, true)
-		if op.Tool != "" {
-			return limits[1:] // without the methods
-		}
-		return limits
-	})
-}
-
-// excludes reports whether the rule is of the short form, and lists other tools or accounts than this one.
-// Then it does not apply.
-func (r *rule) excludes(op Operation) bool {
-	if op.Account == OwnAccount && r.readsRealName() {
-		return false
-	}
-	return r.short && (r.tools.excludes(op.Tool) || r.accounts.excludes(op.Account))
-}
-
-// excludes reports whether there are tests and a name, and it passes none.
-func (n *nameTests) excludes(name string) bool {
-	return name != "" && len(n.tests) > 0 &&
-		!slices.ContainsFunc(n.tests, func(t nameTest) bool { return t.passes(name) })
 }
 
 // userTests are the comparisons of a rule with the attributes of this principal.

@@ -48,18 +48,6 @@ func (e *endpoints) miss(r *Request) miss {
 	return miss{endpoint: text, clause: ast.ConditionType{Condition: ast.ConditionWhen, Body: at.AsIsNode()}}
 }
 
-// limits returns each endpoint and one other path, if the rules distinguish between them.
-func (e *endpoints) limits(rules []*rule) (out []change) {
-	if e.paths == nil || !slices.ContainsFunc(rules, (*rule).permitsTools) {
-		return nil
-	}
-
-	for _, path := range e.paths {
-		out = append(out, toPath(path))
-	}
-	return append(out, toPath(e.prefix+"x"))
-}
-
 // permitsTools reports whether the rule is a permit that reads the tool.
 func (r *rule) permitsTools() bool { return !r.forbid && r.operations&needTool != 0 }
 

@@ -76,6 +76,8 @@ type rule struct {
 	operations needs // those of needOperation that it names
 
 	tools, accounts, hosts nameTests
+
+	breakdown func() *breakdown // it is made when a search first needs it
 }
 
 func newRule(id, source string, tree *ast.Policy, emails *emailList, actions map[string]types.Entity) *rule {
@@ -112,6 +114,7 @@ func newRule(id, source string, tree *ast.Policy, emails *emailList, actions map
 	groups := map[string]bool{}
 	groupsIn(tree, groups)
 	r.groups, r.asks = sortedKeys(groups), sortedKeys(nameGroups(groups))
+	r.breakdown = sync.OnceValue(func() *breakdown { return newBreakdown(r) })
 	r.personal = emails == nil && r.readsUser()
 	return r
 }

@@ -6,6 +6,8 @@ import (
 
 	"github.com/cedar-policy/cedar-go"
 	publicast "github.com/cedar-policy/cedar-go/ast"
+	"github.com/cedar-policy/cedar-go/types"
+	"github.com/cedar-policy/cedar-go/x/exp/ast"
 )
 
 // Policy is one compiled policy, for people: the console, explain, get.
@@ -63,4 +65,20 @@ func (r *rule) public() Policy {
 	}
 	text := cedar.NewPolicyFromAST((*publicast.Policy)(tree)).MarshalCedar()
 	return Policy{ID: string(r.id), Source: r.source, Forbid: r.forbid, Cedar: string(text)}
+}
+
+// literals returns the texts and the names of entities in a clause.
+func literals(c ast.ConditionType) (out []string) {
+	ast.Inspect(ast.NewNode(c.Body), func(n ast.IsNode) bool {
+		if v, ok := n.(ast.NodeValue); ok {
+			switch v := v.Value.(type) {
+			case types.String:
+				out = append(out, string(v))
+			case types.EntityUID:
+				out = append(out, string(v.ID))
+			}
+		}
+		return true
+	})
+	return out
 }

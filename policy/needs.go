@@ -99,8 +99,11 @@ func needsOf(p *ast.Policy) needs {
 		var attribute ast.StrOpNode
 		switch v := v.(type) {
 		case ast.NodeTypeVariable:
-			if v.Name == "context" {
+			switch v.Name {
+			case "context":
 				n |= needContext
+			case "action":
+				n |= needMethod
 			}
 			return true
 		case ast.NodeTypeAccess:

@@ -3,51 +3,19 @@ package policy
 import (
 	"cmp"
 	"fmt"
-	"iter"
 	"net/http"
 	"slices"
 	"strings"
 	"time"
 
+	"github.com/cedar-policy/cedar-go/types"
 	"github.com/cedar-policy/cedar-go/x/exp/ast"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/text/names"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
-
-// neverBases are the requests that invariants are tried on.
-func (s *Set) neverBases(t Tests) []Request {
-	var out []Request
-	for _, test := range t.Tests {
-		if r, err := s.testRequest(t, test.Request); err == nil {
-			out = append(out, r)
-		}
-	}
-	who := append([]string{""}, sortedKeys(t.Users)...)
-	for _, name := range sortedKeys(s.services) {
-		who = append(who, s.services[name].Subject)
-	}
-	for _, name := range sortedKeys(s.routes) {
-		server := ""
-		if s.routes[name].operations.Servers { // requests tries the others
-			server = ServerOf(s.siteOf(name).hostNames()[0])
-		}
-		for _, user := range who {
-			for _, method := range []string{"GET", "POST"} {
-				in := TestRequest{User: user, Anonymous: user == "", Route: name, Method: method,
-					URL: "https://host.invalid/", Server: server}
-				if r, err := s.testRequest(t, in); err == nil {
-					out = append(out, r)
-				}
-				if len(out) >= maxNeverRequests {
-					return out
-				}
-			}
-		}
-	}
-	return out
-}
 
 // checkNames refuses a path, tool or account that a rule could not have in this form.
 func (n Never) checkNames() error {
@@ -74,22 +42,120 @@ func (n Never) path() (path string, withBelow bool) {
 	return path, !exact && strings.HasSuffix(path, "/")
 }
 
+// rule returns a rule that matches the requests that fit the invariant. With ownAccount, the invariant's
+// account also stands for the caller's personal account.
+func (n Never) rule(s *Set, ownAccount bool) *rule {
+	p := ast.Forbid()
+	request, session := ast.Context().Access("http"), ast.Context().Access("session")
+
+	switch path, withBelow := n.path(); {
+	case withBelow:
+		p.When(request.Access("under").Contains(ast.String(cmp.Or(strings.TrimSuffix(path, "/"), "/"))))
+	case path != "":
+		p.When(request.Access("path").Equal(ast.String(path)))
+	}
+
+	var methods []ast.Node
+	for _, m := range n.Methods {
+		if m == "read" || m == "write" {
+			methods = append(methods, ast.Action().In(ast.Value(uid(typeAction, m))))
+		} else {
+			methods = append(methods, request.Access("method").Equal(ast.String(m)))
+		}
+	}
+	if len(methods) > 0 {
+		p.When(anyOf(methods))
+	}
+
+	if n.Tool != "" {
+		p.When(ast.Context().Has("tool").And(named(ast.Context().Access("tool"), n.Tool)))
+	}
+	if n.Account != "" {
+		account := ast.Context().Access("account")
+		fits := named(account, n.Account)
+		if ownAccount {
+			fits = fits.Or(named(account, OwnAccount))
+		}
+		p.When(ast.Context().Has("account").And(fits))
+	}
+	if n.Server != "" {
+		p.When(named(request.Access("host"), strings.Replace(n.Server+".*", "*.*", "*", 1)))
+	}
+
+	for attribute, age := range map[types.String]OlderThan{"authAge": n.AuthAge, "keyringAge": n.KeyringAge} {
+		if age > 0 {
+			limit := ast.ExtensionCall("duration", ast.String(cedarDuration(time.Duration(age))))
+			p.When(session.Access(attribute).GreaterThanOrEqual(limit))
+		}
+	}
+
+	r := newRule("never", "", p, nil, s.actions)
+	r.short = true
+	return r
+}
+
+// named is the condition that an attribute has a name, or begins with a prefix that ends in *.
+func named(attribute ast.Node, name string) ast.Node {
+	if head, isPrefix := strings.CutSuffix(name, "*"); isPrefix {
+		return attribute.Like(types.NewPattern(head, types.Wildcard{}))
+	}
+	return attribute.Equal(ast.String(name))
+}
+
+// fits is named for a text.
+func fits(text, name string) bool {
+	head, isPrefix := strings.CutSuffix(name, "*")
+	return text == name || isPrefix && strings.HasPrefix(text, head)
+}
+
+// neverSuite runs the invariants of one file, and keeps what they share.
+type neverSuite struct {
+	Tests
+	set      *Set
+	decide   TestDecider
+	requests []Request // of the file's tests
+	start    time.Time // the time of the earliest request
+	callers  map[string]routeCallers
+}
+
+// routeCallers is the result of [Set.callersOf].
+type routeCallers struct {
+	all      []identity.Identity
+	unproven string
+}
+
+func (s *Set) newNeverSuite(t Tests, decide TestDecider) *neverSuite {
+	suite := &neverSuite{Tests: t, set: s, decide: decide, start: defaultTime(),
+		callers: map[string]routeCallers{}}
+	for _, test := range t.Tests {
+		r, err := s.testRequest(t, test.Request)
+		if err != nil {
+			continue // the test fails
+		}
+
+		suite.requests = append(suite.requests, r)
+		if r.Now.Before(suite.start) {
+			suite.start = r.Now
+		}
+	}
+	return suite
+}
+
 // neverRun is one invariant while it is tried.
 type neverRun struct {
+	*neverSuite
 	Never
-	set    *Set
-	routes map[string]*neverRoute
-	missed string // why the last request that it has left out does not come to its route
+	rules  map[bool]*rule // by the argument ownAccount of Never.rule
+	routes []*site        // those that have what the invariant names: tools, accounts or servers
+
+	tried    bool   // a route can get a request that fits the invariant
+	obstacle string // why the last request that fits does not reach its route
+	unproven string
+	failure  *TestResult
 }
 
-// neverRoute has the values that fit an invariant at one route. A list is nil if it says nothing of them.
-type neverRoute struct {
-	*site
-	paths, tools, accounts []string
-	servers                []string // as hosts; nil if it is no fleet
-}
-
-func (s *Set) runNever(t Tests, n Never, bases []Request, decide TestDecider) TestResult {
+func (suite *neverSuite) run(n Never) TestResult {
+	s := suite.set
 	failed := func(format string, args ...any) TestResult {
 		return TestResult{Line: n.Line, Problem: fmt.Sprintf(format, args...)}
 	}
@@ -101,280 +167,257 @@ func (s *Set) runNever(t Tests, n Never, bases []Request, decide TestDecider) Te
 	case n.Region != "" && s.regions != nil && !s.regions[n.Region]:
 		return failed("%v", noSuch("region", n.Region, sortedKeys(s.regions)))
 	}
-	run := neverRun{Never: n, set: s, routes: map[string]*neverRoute{}}
+
+	run := &neverRun{neverSuite: suite, Never: n,
+		rules: map[bool]*rule{false: n.rule(s, false), true: n.rule(s, true)}}
 	op := Operation{Tool: n.Tool, Account: n.Account}
-	tried, hasOperation, seen := false, op == Operation{} && n.Server == "", map[string]bool{}
-	for _, base := range bases {
-		if err := run.bend(t, &base); err != nil {
-			return failed("%v", err)
-		}
-		key := fmt.Sprint(base) // many are the same by now
-		if has := s.routes[base.Route].operations; seen[key] || has.Of(op) != op || n.Server != "" && !has.Servers {
+	for _, name := range sortedKeys(s.routes) {
+		has := s.routes[name].operations
+		if name != cmp.Or(n.Route, name) || has.Of(op) != op || n.Server != "" && !has.Servers {
 			continue
 		}
-		seen[key], hasOperation = true, true
-		for r := range run.withSignIns(base) {
-			tried = tried || !r.Anonymous || n.AuthAge == 0 || n.Anonymous
-			if d := decide(r, ""); d.Allow {
-				res := failed("allowed for %s at route %s (%s %s): %s", cmp.Or(r.Principal.Subject, "nobody"),
-					r.Route, actionNames[actionNumber(r.Method)], r.Path, d.Reason)
-				res.Problem += run.found(r.Operation) + signInFound(&r.Principal)
-				if s.routes[r.Route].operations.Servers {
-					res.Problem += "; the server is " + ServerOf(r.Host)
-				}
-				res.Got = d
-				return res
-			}
+
+		run.routes = append(run.routes, s.cachedSite(name))
+		if err := run.searchRoute(s.cachedSite(name)); err != nil {
+			return failed("%v", err)
+		}
+		if run.failure != nil {
+			return *run.failure
 		}
 	}
+
 	switch {
-	case !hasOperation && n.Server != "":
+	case len(run.routes) == 0 && n.Server != "":
 		return failed("its routes have no servers")
-	case !hasOperation:
+	case len(run.routes) == 0 && op != Operation{}:
 		return failed("its routes have no tools, or no accounts")
-	case !tried && run.redundant():
+	case !run.tried && run.redundant():
 		return TestResult{Line: n.Line, Pass: true, Warning: "it has tried no request: " + run.reason()}
-	case !tried:
-		return failed("it has tried no request: %s", cmp.Or(run.reason(), "there is no route, or no user"))
+	case !run.tried:
+		return failed("it has tried no request: %s", run.reason())
 	}
-	return TestResult{Line: n.Line, Pass: true}
+	return TestResult{Line: n.Line, Pass: true, NotProven: run.unproven}
 }
 
-// found names the tool or account that a prefix has stood for.
-func (n Never) found(op Operation) (text string) {
-	if strings.HasSuffix(n.Tool, "*") {
-		text += fmt.Sprintf("; the tool is %q", strings.ReplaceAll(op.Tool, unnamed, "…"))
+// searchRoute tries the invariant's caller at a route. If it names none, it tries the users of the file, and
+// then every kind of caller that the rules tell apart.
+func (n *neverRun) searchRoute(at *site) error {
+	base := n.set.firstRequest(at)
+	base.Now, base.KeyringAge = n.start, time.Duration(n.KeyringAge)
+	base.SourceIP, base.Region = cmp.Or(n.IP, base.SourceIP), cmp.Or(n.Region, base.Region)
+
+	if n.User != "" || n.Anonymous {
+		err := n.set.become(&base, n.Tests, n.User, time.Duration(n.AuthAge))
+		if err == nil {
+			n.searchCaller(at, base, false)
+		}
+		return err
 	}
-	if strings.HasSuffix(n.Account, "*") {
-		text += fmt.Sprintf("; the account is %q", op.Account)
+
+	for _, name := range sortedKeys(n.Users) {
+		if n.failure == nil && n.set.become(&base, n.Tests, name, time.Duration(n.AuthAge)) == nil {
+			n.searchCaller(at, base, false)
+		}
 	}
-	return text
+
+	callers, known := n.callers[at.name()]
+	if !known {
+		callers.all, callers.unproven = n.set.callersOf(at)
+		n.callers[at.name()] = callers
+	}
+	n.unproven = cmp.Or(n.unproven, callers.unproven)
+
+	for _, who := range callers.all {
+		base.Principal, base.Anonymous = who, who.Subject == ""
+		if !base.Anonymous {
+			base.Principal.AuthTime = base.Now.Add(-time.Duration(n.AuthAge))
+		}
+		if n.failure == nil {
+			n.searchCaller(at, base, true)
+		}
+	}
+	return nil
+}
+
+// searchCaller searches for an allowed request of one caller. An invented caller stands for all who are alike.
+func (n *neverRun) searchCaller(at *site, base Request, invented bool) {
+	ownName := at.ownName(&base.Principal)
+	q := question{base: base, sides: n.set.viewsOf(at, base, invented), everyHost: true, opening: true,
+		anyCaller: invented, only: n.rules[!invented && ownName != "" && fits(ownName, n.Account)]}
+	if len(q.sides) == 0 {
+		return
+	}
+
+	if n.IP.IsValid() {
+		q.fixed |= needIP
+	}
+	if n.Region != "" {
+		q.fixed |= needRegion
+	}
+	if len(base.Principal.AMR) > 0 {
+		q.fixed |= needAMR
+	}
+
+	if !n.tried {
+		n.findAnyRequest(q)
+	}
+
+	check := func(r *Request) bool {
+		if r.Operation.Account == OwnAccount && !invented {
+			r.Operation.Account = cmp.Or(ownName, OwnAccount)
+		}
+		if d := n.decide(*r, ""); d.Allow {
+			n.failure = &TestResult{Line: n.Line, Got: d, Problem: n.describe(at, r, &base, d)}
+		}
+		return n.failure == nil
+	}
+	unproven := explore(q, check).notProven()
+	n.unproven = cmp.Or(n.unproven, unproven)
+
+	// The author's own requests may have a value that the samples lack.
+	for _, r := range n.requests {
+		if unproven != "" && n.failure == nil && (n.Route != "" || r.Route == at.name()) {
+			q.base = withValuesOf(base, &r, q.fixed)
+			explore(q, check)
+		}
+	}
+}
+
+// findAnyRequest notes whether the route can get a request that fits the invariant, whatever its rules say.
+func (n *neverRun) findAnyRequest(q question) {
+	withoutRules := *q.sides[0]
+	withoutRules.rules = nil
+	q.sides, q.goal = []*Slice{&withoutRules}, findDenied
+
+	w := explore(q, func(*Request) bool {
+		n.tried = true
+		return false
+	})
+	n.obstacle = cmp.Or(w.obstacle, n.obstacle)
+}
+
+// withValuesOf returns base with those values of another request that are not fixed.
+func withValuesOf(base Request, other *Request, fixed needs) Request {
+	base.Path, base.Method, base.Now = other.Path, other.Method, other.Now
+	base.KeyringAge = max(base.KeyringAge, other.KeyringAge)
+	if fixed&needIP == 0 {
+		base.SourceIP = other.SourceIP
+	}
+	if fixed&needRegion == 0 {
+		base.Region = other.Region
+	}
+	if !base.Anonymous && !other.Anonymous {
+		base.Principal.AuthTime = other.Principal.AuthTime
+	}
+	if other.Method == http.MethodPost {
+		base.Operation.Tool = other.Operation.Tool
+	}
+	return base
+}
+
+// viewsOf returns the rules for each identity that the caller of a test may have at a route. A route that does
+// not accept their identity provider takes them as anonymous, and a user of the provider "test" is one of
+// the route's first provider.
+func (s *Set) viewsOf(at *site, r Request, invented bool) (views []*Slice) {
+	all := []Request{r}
+	if provider := r.Principal.Provider(); r.hasSignIn() && s.reach != nil &&
+		!slices.Contains(at.Providers, provider) {
+		as := r
+		if provider == testProvider && len(at.Providers) > 0 {
+			as.Principal.Subject = at.Providers[0] + strings.TrimPrefix(r.Principal.Subject, testProvider)
+			all = append(all, as)
+		}
+		as.Principal, as.Anonymous = identity.Identity{}, true
+		all = append(all, as)
+	}
+
+	for i := range all {
+		sl := s.Slice(&all[i])
+		if sl.set == nil {
+			continue
+		}
+		// A membership is void if the user may not request it.
+		sl.unsure = sl.unsure || !invented && len(r.Principal.Temporary) > 0
+		if invented {
+			sl.addCallerTests(at)
+		}
+		views = append(views, sl)
+	}
+	return views
+}
+
+// addCallerTests adds the Cedar rules whose conditions may hold for a caller who is like the slice's.
+func (sl *Slice) addCallerTests(at *site) {
+	r := &sl.request
+	groups := sl.set.index.appendOf(nil, &r.Principal)
+	for rule := range at.each() {
+		if r.hasSignIn() && rule.testsCaller() && rule.who.matches(principalOf(r), groups) {
+			sl.rules = append(sl.rules, rule)
+		}
+	}
+	sl.rules = uniqueRules(sl.rules)
 }
 
 // reason says why no request was tried.
 func (n *neverRun) reason() string {
 	var accounts []string
 	for _, at := range n.routes {
-		if n.Account == "" || len(at.accounts) > 0 {
-			return n.missed
-		}
 		accounts = append(accounts, at.Accounts...)
 	}
-	if len(accounts) == 0 {
-		return n.missed
-	}
-	return fmt.Sprintf("none of its routes has the account %.80q%s", n.Account,
-		suggest(n.Account, sorted(accounts)))
-}
 
-// bend gives a request those values of the invariant that stand for one.
-func (n *neverRun) bend(t Tests, r *Request) error {
-	r.Route, r.Region = cmp.Or(n.Route, r.Route), cmp.Or(n.Region, r.Region)
-	r.SourceIP, r.KeyringAge = cmp.Or(n.IP, r.SourceIP), cmp.Or(time.Duration(n.KeyringAge), r.KeyringAge)
-	r.Operation = n.set.routes[r.Route].operations.Of(r.Operation)
-	if n.User != "" || n.Anonymous {
-		return n.set.become(r, t, n.User, time.Duration(n.AuthAge))
-	}
-	if n.AuthAge > 0 && !r.Anonymous {
-		r.Principal.AuthTime = r.Now.Add(-time.Duration(n.AuthAge))
-	}
-	return nil
-}
-
-// withSignIns is requests for each class and device that the rules of the route tell apart.
-func (n *neverRun) withSignIns(base Request) iter.Seq[Request] {
-	return func(yield func(Request) bool) {
-		for signedIn := range n.set.otherSignIns(base) {
-			for r := range n.requests(*signedIn) {
-				if !yield(r) {
-					return
-				}
-			}
-		}
-	}
-}
-
-// signInFound names the class and the device of a request.
-func signInFound(who *identity.Identity) (text string) {
-	if len(who.ACR) > 0 {
-		text += "; the acr is " + strings.Join(who.ACR, " ")
-	}
-	if who.Device != nil {
-		text += "; the device is of " + who.Device.Authority
-	}
-	return text
-}
-
-// requests yields those that are like r, fit the invariant, and come to the route.
-func (n *neverRun) requests(r Request) iter.Seq[Request] {
-	at := n.route(r.Route)
-	if !at.operations.Servers {
-		return n.requestsAtHost(r)
-	}
-	return func(yield func(Request) bool) {
-		for _, r.Host = range at.servers {
-			for each := range n.requestsAtHost(r) {
-				if !yield(each) {
-					return
-				}
-			}
-		}
-	}
-}
-
-// requestsAtHost takes another host only if the route does not get the request at this one.
-func (n *neverRun) requestsAtHost(r Request) iter.Seq[Request] {
-	return func(yield func(Request) bool) {
-		at := n.route(r.Route)
-		paths, methods := at.paths, n.methods(r)
-		if paths == nil {
-			paths = slices.Compact([]string{r.Path, at.Path})
-		}
-		tools, accounts := at.tools, at.accounts
-		if tools == nil {
-			tools = []string{r.Operation.Tool}
-		}
-		if accounts == nil {
-			accounts = []string{r.Operation.Account}
-		} else if at.OwnAccount != nil {
-			if own := at.OwnAccount(&r.Principal); own != "" {
-				accounts = slices.Concat(accounts, at.fitting(n.Account, needAccount, []string{own}))
-			}
-		}
-		for _, r.Path = range paths {
-			if !n.findHost(at.site, &r) {
-				continue
-			}
-			for _, r.Method = range methods {
-				if !n.takesMethod(at.site, &r) {
-					continue
-				}
-				for _, r.Operation.Tool = range tools {
-					for _, r.Operation.Account = range accounts {
-						if !yield(r) {
-							return
-						}
-					}
-				}
-			}
-		}
-	}
-}
-
-// findHost gives the request a host at which the route gets its path, if there is one.
-func (n *neverRun) findHost(at *site, r *Request) bool {
-	for _, host := range append([]string{r.Host}, at.hostNames()...) {
-		why := at.Address(host, r.Path).Why
-		if why == "" {
-			r.Host = host
-			return true
-		}
-		n.missed = "at route " + r.Route + ", " + why
-	}
-	return false
-}
-
-func (n *neverRun) takesMethod(at *site, r *Request) bool {
-	why := at.Method(r.Method, r.Path).Why
-	if n.Tool != "" && r.Method != http.MethodPost {
-		why = "each call of a tool is a POST"
-	}
-	if why != "" {
-		n.missed = "at route " + r.Route + ", " + why
-	}
-	return why == ""
-}
-
-// methods returns those of the invariant. CONNECT opens a connection to a TCP application.
-func (n Never) methods(r Request) (methods []string) {
 	switch {
-	case len(n.Methods) == 0 && n.Tool != "":
-		return []string{http.MethodPost}
-	case len(n.Methods) == 0:
-		return []string{http.MethodConnect, r.Method}
+	case len(n.routes) == 0:
+		return "there is no route, or no user"
+	case n.lacksAccount() && len(accounts) > 0:
+		return fmt.Sprintf("none of its routes has the account %.80q%s", n.Account,
+			suggest(n.Account, sorted(accounts)))
+	case n.Server != "" && !slices.ContainsFunc(n.routes, n.hasServer):
+		return fmt.Sprintf("route %s has no server %.80q", n.routes[0].name(), n.Server)
 	}
-	for _, m := range n.Methods {
-		switch m {
-		case "read":
-			methods = append(methods, "GET", "HEAD", "OPTIONS")
-		case "write":
-			methods = append(methods, http.MethodConnect, "POST", "PUT", "PATCH", "DELETE", "OTHER")
-		default:
-			methods = append(methods, m)
-		}
-	}
-	return methods
+	return cmp.Or(n.obstacle, "at route "+n.routes[0].name()+", each call of a tool is a POST")
 }
 
-// route finds the values that fit the invariant at a route: its own, and all that the rules distinguish.
-func (n *neverRun) route(name string) *neverRoute {
-	if n.routes[name] != nil {
-		return n.routes[name]
-	}
-	at := &neverRoute{site: n.set.siteOf(name)}
-	n.routes[name] = at
-	if path, withBelow := n.path(); withBelow {
-		own := []string{path, cmp.Or(strings.TrimSuffix(path, "/"), "/"), path + unnamed, at.Path}
-		for _, named := range at.named(needPath|needUnder, path) {
-			own = append(own, named, strings.TrimSuffix(named, "/")+"/"+unnamed)
-		}
-		at.paths = slices.DeleteFunc(own, func(p string) bool { return checkPath(p) != "" || !below(p, path) })
-	} else if path != "" {
-		at.paths = []string{path}
-	}
-	if n.Tool != "" {
-		at.tools = slices.DeleteFunc(at.fitting(n.Tool, needTool, nil), notATool)
-	}
-	if n.Account != "" {
-		at.accounts = at.fitting(n.Account, needAccount, at.Accounts)
-	}
-	if at.operations.Servers {
-		at.servers = at.fittingServers(cmp.Or(n.Server, "*"))
-		if len(at.servers) == 0 {
-			n.missed = fmt.Sprintf("route %s has no server %.80q", name, n.Server)
-		}
-	}
-	return at
-}
-
-// fitting returns the names that fit a name or a prefix, and is never nil. It takes them from all, unless
-// that is nil.
-func (at *site) fitting(name string, reads needs, all []string) []string {
-	head, isPrefix := strings.CutSuffix(name, "*")
-	switch {
-	case all != nil:
-	case isPrefix:
-		all = append(at.named(reads, head), head+unnamed, head)
-	default:
-		all = []string{name}
-	}
-	return slices.DeleteFunc(append([]string{}, all...), func(have string) bool {
-		return have != name && !(isPrefix && strings.HasPrefix(have, head))
+// lacksAccount reports whether the invariant names an account that none of its routes lists.
+func (n *neverRun) lacksAccount() bool {
+	return n.Account != "" && !slices.ContainsFunc(n.routes, func(at *site) bool {
+		return at.Accounts == nil ||
+			slices.ContainsFunc(at.Accounts, func(account string) bool { return fits(account, n.Account) })
 	})
 }
 
-// named returns the texts that the rules of a route compare with an attribute, and texts that fit their
-// patterns. Some of these begin with head.
-func (at *site) named(reads needs, head string) (texts []string) {
-	for _, r := range at.rules() {
-		if r.needs&reads == 0 {
-			continue
-		}
-		for t := range formulaOf(r).terms() {
-			if t.reads&reads == 0 {
-				continue
-			}
-			for _, p := range t.patterns {
-				before, after, _ := strings.Cut(p, wildcard)
-				if strings.HasPrefix(head, before) {
-					before = head
-				}
-				for _, filler := range []string{unnamed, ""} {
-					texts = append(texts, before+strings.ReplaceAll(wildcard+after, wildcard, filler))
-				}
-			}
-			texts = append(texts, literals(ast.ConditionType{Body: t.written})...)
+func (n *neverRun) hasServer(at *site) bool { return len(at.fittingServers(n.Server)) > 0 }
+
+// describe writes a counterexample.
+func (n *neverRun) describe(at *site, r, base *Request, d Decision) string {
+	return fmt.Sprintf("allowed for %s at route %s (%s %s): %s", describeCaller(&r.Principal), r.Route,
+		r.Method, r.Path, strings.Join(append([]string{d.Reason}, at.circumstances(r, base)...), "; "))
+}
+
+// circumstances describes a request's operation and server, and what else differs from a base request.
+func (at *site) circumstances(r, base *Request) (out []string) {
+	say := func(differs bool, format string, value string) {
+		if differs {
+			out = append(out, fmt.Sprintf(format, value))
 		}
 	}
-	return texts
+	who := &r.Principal
+
+	say(r.Operation.Tool != "", "the tool is %q", strings.ReplaceAll(r.Operation.Tool, otherName, "…"))
+	say(r.Operation.Account != "", "the account is %q", r.Operation.Account)
+	say(len(who.ACR) > 0, "the acr is %s", strings.Join(who.ACR, " "))
+	if who.Device != nil {
+		out = append(out, "the device is of "+who.Device.Authority)
+	}
+	say(at.operations.Servers, "the server is %s", ServerOf(r.Host))
+	say(!at.operations.Servers && r.Host != base.Host, "the host is %s", r.Host)
+
+	say(r.SourceIP != base.SourceIP, "the address is %s", r.SourceIP.String())
+	say(r.Region != base.Region, "the region is %s", r.Region)
+	say(!r.Now.Equal(base.Now), "the time is %s", r.Now.UTC().Format("Monday, ")+phrase.Time(r.Now))
+	say(!slices.Equal(who.AMR, base.Principal.AMR), "the amr is %s", strings.Join(who.AMR, " "))
+	say(!r.Anonymous && who.AuthTime.IsZero(), "the time of the sign-in is %s", "unknown")
+	say(!who.AuthTime.IsZero() && who.AuthTime.Before(r.Now), "the sign-in is %s old",
+		r.Now.Sub(who.AuthTime).String())
+	say(r.KeyringAge > base.KeyringAge, "the node's view is %s old", r.KeyringAge.String())
+	return out
 }

@@ -3,7 +3,6 @@ package policy
 import (
 	"cmp"
 	"encoding/json"
-	"net/http"
 	"net/url"
 	"slices"
 	"strings"
@@ -161,33 +160,6 @@ func patterns(c ast.ConditionType, wildcard string) (out []string) {
 
 // otherName stands in cases for a tool or account that no policy names.
 const otherName = "(other)"
-
-// operationLimits returns the tools, or the accounts, that the rules of a route distinguish.
-func (rt *route) operationLimits(rules []*rule, attribute needs) (out []change) {
-	seen := map[string]bool{"": true}
-	for _, r := range rules {
-		if r.operations&attribute&^rt.operations.lacks() == 0 {
-			continue
-		}
-		for _, c := range r.tree.Conditions {
-			if operationsIn(c)&attribute == 0 {
-				continue
-			}
-			for _, name := range slices.Concat([]string{otherName}, literals(c), patterns(c, otherName),
-				patterns(c, "")) {
-				switch {
-				case seen[name]:
-				case attribute == needTool: // every call is a POST
-					out = append(out, func(r *Request) { r.Method, r.Operation.Tool = http.MethodPost, name })
-				default:
-					out = append(out, func(r *Request) { r.Operation.Account = name })
-				}
-				seen[name] = true
-			}
-		}
-	}
-	return out
-}
 
 // without returns a sealed bucket without the permits that read one of these attributes.
 func (b *bucket) without(lacks needs) *bucket {

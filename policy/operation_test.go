@@ -169,7 +169,8 @@ never:
 		}
 	}
 	if want := []string{"d: route other has no tools",
-		"never[2]: allowed for nobody at route wiki (POST /): allowed by wiki#0",
+		`never[2]: allowed for nobody at route wiki (POST /): allowed by wiki#0; the tool is "search"; ` +
+			`the account is "deploy"`,
 		"never[3]: its routes have no tools, or no accounts"}; !slices.Equal(got, want) {
 		t.Errorf("%q, want %q", got, want)
 	}

@@ -9,8 +9,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-// Reach says which requests a route can get. No decision reads it: it is for [Set.Slips], and for the
-// invariants of tests.
+// Reach says which requests a route can get. No decision reads it: it is for the searches of
+// [Set.Slips], [Set.VoidConditions], [Compare], [Set.Access] and the invariants of tests.
 type Reach struct {
 	Hosts        []string // each may begin with *.
 	Path         string   // where the route begins; it ends with a slash only if it is /
@@ -22,6 +22,11 @@ type Reach struct {
 	OwnAccount func(*identity.Identity) string
 	// CanBeOwn reports whether some user can have a name as their personal account. It may be nil.
 	CanBeOwn func(name string) bool
+	// Users returns the users who are like an invented one, and have what the route needs: a group that may
+	// request their temporary groups, and a personal account. It may be nil.
+	Users func(identity.Identity) []identity.Identity
+	// AlsoDecides names another route that must allow a request, too, or returns "". It may be nil.
+	AlsoDecides func(host, path string) string
 	// Address says why the route does not get a host and a canonical path.
 	Address func(host, path string) Obstacle
 	// Method says why policies never see a method at such a path.
@@ -54,6 +59,42 @@ func (s *Set) siteOf(name string) *site {
 	isPermit := func(r *rule) bool { return !r.forbid }
 	at.anyProvider = len(at.Providers) == 0 && !slices.ContainsFunc(rt.rules(), isPermit)
 	return at
+}
+
+// cachedSite is siteOf, with sorted accounts. Do not change the result.
+func (s *Set) cachedSite(name string) *site {
+	if at, ok := s.sites.Load(name); ok {
+		return at.(*site)
+	}
+
+	at := s.siteOf(name)
+	if at.Accounts != nil {
+		at.Accounts = sorted(at.Accounts)
+	}
+	s.sites.Store(name, at)
+	return at
+}
+
+// ownName returns the personal account of a user, or "".
+func (at *site) ownName(who *identity.Identity) string {
+	if at.OwnAccount == nil {
+		return ""
+	}
+	return at.OwnAccount(who)
+}
+
+func (at *site) alsoDecides(host, path string) string {
+	if at.AlsoDecides == nil {
+		return ""
+	}
+	return at.AlsoDecides(host, path)
+}
+
+// firstRequest is an anonymous request for the first page of a route, with the defaults of tests.
+func (s *Set) firstRequest(at *site) Request {
+	return Request{Anonymous: true, Route: at.name(), Method: http.MethodGet, Path: at.Path,
+		Host: strings.Replace(at.Hosts[0], "*", anyServer, 1), SourceIP: defaultAddress(), Now: defaultTime(),
+		Region: s.firstRegion()}
 }
 
 // anyWebsite is the reach of a route whose source does not say.

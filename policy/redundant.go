@@ -46,12 +46,8 @@ func (n *neverRun) redundant() bool {
 		return true
 	}
 
-	for _, at := range n.routes {
-		if len(at.accounts) > 0 || resembles(n.Account, at.Accounts) {
-			return false
-		}
-	}
-	return n.Account != "" && len(n.routes) > 0
+	misspelt := func(at *site) bool { return resembles(n.Account, at.Accounts) }
+	return len(n.routes) > 0 && n.lacksAccount() && !slices.ContainsFunc(n.routes, misspelt)
 }
 
 // isUnservedMethod reports whether HTTP routes refuse a method before any rule applies.

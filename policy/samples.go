@@ -15,10 +15,14 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
+// change gives a request another value of one property.
+type change func(*Request)
+
 // property is a part of a request, with the values that a search tries for it.
 //
-// The samples must be complete for simple terms: if a value satisfies some terms that each compare with one
-// literal, a sample does. [search.weaken] leaves only such terms, and refusals rest on that.
+// These samples are the only source of requests for apply, diff and policy tests. They must be complete for
+// simple terms: if a value satisfies some terms that each compare with one literal, a sample does. Refusals
+// and proofs rest on that: see [search.weaken] and [walk.inexactTerm].
 type property struct {
 	reads   needs
 	samples func(*search, clues) iter.Seq[change]
@@ -27,12 +31,11 @@ type property struct {
 // properties are in the order in which they are assigned: the samples of one may depend on those before it.
 func properties() []property {
 	return []property{
-		{needTime, (*search).times}, {readsCaller, (*search).callers},
+		{readsCaller, (*search).callers}, {needHost, (*search).hosts}, {needPath | needUnder, (*search).paths},
+		{needMethod, (*search).methods}, {needTool, (*search).tools}, {needAccount, (*search).accounts},
+		{needIP, (*search).addresses}, {needTime, (*search).times},
 		{needAMR | needAuthAge | needMFAAge, (*search).signIns}, {needACR, (*search).classes},
-		{needDevices, (*search).devices}, {needHost, (*search).hosts},
-		{needPath | needUnder, (*search).paths}, {needMethod, (*search).methods}, {needTool, (*search).tools},
-		{needAccount, (*search).accounts}, {needIP, (*search).addresses}, {needRegion, (*search).regions},
-		{needKeyringAge, (*search).viewAges},
+		{needDevices, (*search).devices}, {needRegion, (*search).regions}, {needKeyringAge, (*search).viewAges},
 	}
 }
 
@@ -46,6 +49,12 @@ type clues struct {
 	entities []types.EntityUID // the same
 	patterns []string          // the same
 	simple   bool              // all terms are
+
+	// Only in a walk:
+	cedar     bool             // some of the terms are not of the short form
+	respelled []string         // the paths that are also compared in other spellings
+	zones     []*time.Location // of the schedules of all sides
+	tests     []*nameTests     // of the tool, the account or the host
 }
 
 func (x *search) cluesFor(reads needs, terms []*term) clues {
@@ -55,7 +64,7 @@ func (x *search) cluesFor(reads needs, terms []*term) clues {
 			continue
 		}
 		c.limits, c.simple = append(c.limits, t.literals...), c.simple && t.attribute != ""
-		if t.negated && t.attribute != "" {
+		if t.negated && t.attribute != "" && !x.complete {
 			continue
 		}
 		c.patterns = append(c.patterns, t.patterns...)
@@ -97,6 +106,35 @@ func (c clues) names(fillers ...string) []string {
 	return names
 }
 
+// maxSubsets is the number of names of which subsets returns all combinations.
+const maxSubsets = 6
+
+// subsets returns no name, and each name alone. That is enough for the short form, which asks for any name of
+// a list. With combined, it also returns the combinations of the first names, and all names together.
+func subsets(names []string, combined bool) [][]string {
+	out := slices.AppendSeq([][]string{nil}, slices.Chunk(names, 1))
+	if !combined {
+		return out
+	}
+
+	first := names[:min(len(names), maxSubsets)]
+	for mask := range uint(1) << len(first) {
+		var subset []string
+		for i, name := range first {
+			if mask&(1<<i) != 0 {
+				subset = append(subset, name)
+			}
+		}
+		if len(subset) > 1 {
+			out = append(out, subset)
+		}
+	}
+	if len(names) > len(first) {
+		out = append(out, names)
+	}
+	return out
+}
+
 // sampled yields a change for each value that fits.
 func sampled[T any](values []T, fits func(T) bool, set func(*Request, T)) iter.Seq[change] {
 	return func(yield func(change) bool) {
@@ -116,15 +154,13 @@ func (x *search) times(c clues) iter.Seq[change] {
 			anchors = append(anchors, at.Add(-time.Millisecond), at, at.Add(time.Millisecond))
 		}
 	}
-	all := slices.Clone(anchors)
+
+	schedules, all := x.set.schedulesIn(c), slices.Clone(anchors)
 	for _, from := range anchors {
-		for _, limit := range c.limits {
-			if name, ok := limit.(types.String); ok {
-				for _, to := range x.set.scheduleTimes(string(name), from, true) {
-					var r Request
-					to(&r)
-					all = append(all, r.Now)
-				}
+		for _, week := range append([]time.Time{from}, clockChanges(c.zones, from)...) {
+			all = append(all, week)
+			for _, s := range schedules {
+				all = append(all, s.changes(week)...)
 			}
 		}
 		if !c.simple { // they compute, mostly the time of day or the day of the week
@@ -137,7 +173,19 @@ func (x *search) times(c clues) iter.Seq[change] {
 		}
 	}
 	return sampled(all, func(at time.Time) bool { return !at.Before(x.start()) },
-		func(r *Request, at time.Time) { r.Now = at })
+		func(r *Request, at time.Time) {
+			if signedIn := &r.Principal.AuthTime; !signedIn.IsZero() { // the sign-in keeps its age
+				*signedIn = at.Add(signedIn.Sub(r.Now))
+			}
+			r.Now = at
+		})
+}
+
+// schedulesIn returns the schedules that clues name.
+func (s *Set) schedulesIn(c clues) []*schedule {
+	return slices.DeleteFunc(slices.Clone(s.schedules), func(schedule *schedule) bool {
+		return !slices.ContainsFunc(c.limits, types.String(schedule.name).Equal)
+	})
 }
 
 // callers yields users of the route's identity providers, nobody, and services.
@@ -228,7 +276,7 @@ const unknownAge time.Duration = -1
 
 // ages returns spans on both sides of each limit.
 func (c clues) ages() []time.Duration {
-	ages := []time.Duration{0, unknownAge}
+	ages := []time.Duration{0}
 	add := func(n int64, unit time.Duration) {
 		if n >= 0 && n < math.MaxInt64/int64(unit)-1 {
 			d := time.Duration(n) * unit
@@ -246,7 +294,8 @@ func (c clues) ages() []time.Duration {
 			}
 		}
 	}
-	return ages
+	slices.Sort(ages) // the youngest is the likeliest to be allowed
+	return append(slices.Compact(ages), unknownAge)
 }
 
 func (x *search) signIns(c clues) iter.Seq[change] {
@@ -255,7 +304,17 @@ func (x *search) signIns(c clues) iter.Seq[change] {
 			yield(func(*Request) {})
 			return
 		}
-		for _, amr := range [][]string{c.texts, append(slices.Clone(c.texts), "mfa"), {unnamed}, nil} {
+
+		methods := [][]string{c.texts, append(slices.Clone(c.texts), "mfa"), {unnamed}, nil}
+		switch {
+		case !x.complete:
+		case x.fixed&needAMR != 0 || !x.request.hasSignIn():
+			methods = [][]string{x.request.Principal.AMR}
+		default:
+			methods = append(subsets(sorted(append(c.texts, "mfa")), c.cedar), []string{unnamed})
+		}
+
+		for _, amr := range methods {
 			for _, age := range c.ages() {
 				var at time.Time
 				if age != unknownAge {
@@ -273,7 +332,10 @@ func (x *search) classes(c clues) iter.Seq[change] {
 	all := [][]string{nil}
 	if x.request.hasSignIn() {
 		wanted := slices.DeleteFunc(c.texts, func(class string) bool { return !identity.ValidACR(class) })
-		all = slices.AppendSeq(append(all, wanted, []string{unnamed}), slices.Chunk(wanted, 1))
+		all = subsets(sorted(wanted), c.cedar)
+		if c.cedar || !x.complete {
+			all = append(all, wanted, []string{unnamed})
+		}
 	}
 	return sampled(all, nil, func(r *Request, classes []string) { r.Principal.ACR = classes })
 }
@@ -281,7 +343,11 @@ func (x *search) classes(c clues) iter.Seq[change] {
 func (x *search) devices(c clues) iter.Seq[change] {
 	all := []*identity.Device{nil}
 	if x.request.hasSignIn() {
-		for _, authority := range append(c.texts, unnamed) {
+		authorities := x.set.deviceAuthorities
+		if !x.complete { // an authority may follow
+			authorities = append(c.texts, unnamed)
+		}
+		for _, authority := range authorities {
 			all = append(all, &identity.Device{Authority: authority})
 		}
 	}
@@ -294,7 +360,15 @@ func (x *search) viewAges(c clues) iter.Seq[change] {
 
 // hosts are tried together with a path: see paths.
 func (x *search) hosts(c clues) iter.Seq[change] {
-	hosts := x.at.hostNames()
+	var hosts []string
+	if x.complete && x.at.operations.Servers {
+		for _, list := range x.hostLists {
+			hosts = append(hosts, distinctHosts(list, c.tests)...)
+		}
+		return sampled(hosts, nil, toHost)
+	}
+
+	hosts = x.at.hostNames()
 	if x.at.hasWildcard() {
 		names := c.names("", unnamed)
 		hosts = append(hosts, names...)
@@ -305,45 +379,10 @@ func (x *search) hosts(c clues) iter.Seq[change] {
 			}
 		}
 	}
-	return sampled(hosts, nil, func(r *Request, host string) { r.Host = host })
+	return sampled(hosts, nil, toHost)
 }
 
-func (x *search) paths(c clues) iter.Seq[change] {
-	return func(yield func(change) bool) {
-		prefix := strings.TrimSuffix(x.at.Path, "/")
-		endings := []string{"", "/" + unnamed, "/"}
-		if x.loose { // as /admin.json, which a rule for /admin matches at the route above it
-			endings = append(endings, "."+unnamed)
-		}
-		var names []string
-		if c.patterns == nil {
-			names = slices.Clone(c.texts)
-		} else {
-			c.texts = append(c.texts, x.at.Path)
-			names = c.names("", unnamed, "/"+unnamed, strings.TrimPrefix(prefix, "/"))
-		}
-		for _, name := range append(names, x.at.Path) {
-			spellings := []string{name}
-			if as := Fold(name); x.second && strings.HasPrefix(name, "/") {
-				spellings = append(spellings, as)
-				if rest, ok := strings.CutPrefix(as, Fold(prefix)); ok && prefix != "" {
-					spellings = append(spellings, prefix+rest)
-				}
-			}
-			for _, spelling := range spellings {
-				for _, ending := range endings {
-					path := spelling
-					if ending != "" {
-						path = strings.TrimSuffix(spelling, "/") + ending
-					}
-					if checkPath(path) == "" && x.passes(x.at.Address(x.request.Host, path)) && !yield(toPath(path)) {
-						return
-					}
-				}
-			}
-		}
-	}
-}
+func toHost(r *Request, host string) { r.Host = host }
 
 func (x *search) methods(c clues) iter.Seq[change] {
 	const other = "XQ-OTHER" // a method has only capitals
@@ -354,7 +393,11 @@ func (x *search) methods(c clues) iter.Seq[change] {
 
 func (x *search) tools(c clues) iter.Seq[change] {
 	var tools []string
-	if x.at.operations.Tools && x.request.Method == http.MethodPost {
+	switch {
+	case !x.at.operations.Tools || x.request.Method != http.MethodPost:
+	case x.complete: // no rule of the short form can have otherName, not even as a prefix
+		tools = distinct(sorted(slices.DeleteFunc(append(c.names("", otherName), otherName), notATool)), c.tests)
+	default:
 		tools = append(slices.DeleteFunc(c.names("", unnamed), notATool), unnamed)
 	}
 	return sampled(append(tools, ""), nil, func(r *Request, tool string) { r.Operation.Tool = tool })
@@ -367,17 +410,7 @@ func notATool(name string) bool {
 }
 
 func (x *search) accounts(c clues) iter.Seq[change] {
-	accounts := x.at.Accounts
-	if accounts == nil && x.at.operations.Accounts {
-		accounts = append(c.names("", unnamed), unnamed)
-	}
-	if x.at.CanBeOwn != nil && slices.Contains(accounts, OwnAccount) {
-		accounts = slices.Concat(accounts, slices.DeleteFunc(c.names("", unnamed), x.isNobodysOwn))
-	}
-	// A term that asks for one name has no other witness. So long lists take no long search.
-	if c.simple && len(c.texts) > 0 {
-		accounts = slices.DeleteFunc(c.texts, func(name string) bool { return !slices.Contains(accounts, name) })
-	}
+	accounts := x.accountNames(c)
 	return func(yield func(change) bool) {
 		for _, account := range accounts {
 			if !yield(func(r *Request) { r.Operation.Account = account }) {
@@ -388,24 +421,58 @@ func (x *search) accounts(c clues) iter.Seq[change] {
 	}
 }
 
-func (x *search) addresses(c clues) iter.Seq[change] {
-	return func(yield func(change) bool) {
-		var networks []string
-		for _, limit := range c.limits {
-			if v, ok := limit.(types.IPAddr); ok {
-				networks = append(networks, v.Prefix().Masked().String())
-			}
+func (x *search) accountNames(c clues) (accounts []string) {
+	switch {
+	case !x.at.operations.Accounts && x.at.Accounts == nil:
+		return nil
+	case x.complete && x.at.Accounts == nil:
+		return append(c.names("", otherName), otherName)
+	case x.complete:
+		// The personal account is a kind of its own, also where another side lists its real name.
+		own := &nameTests{tests: []nameTest{{names: []string{OwnAccount}}, {names: x.ownNames}}}
+		for _, list := range x.accountLists {
+			accounts = append(accounts, distinct(list, append(c.tests, own))...)
 		}
-		for _, network := range append(networks, "192.0.2.1", "2001:db8::1", "127.0.0.1", "::1") {
-			for _, to := range toAddresses(network, true) {
-				var r Request
-				to(&r)
-				if (x.loose || isSource(r.SourceIP)) && !yield(to) {
-					return
-				}
-			}
+		return accounts
+	}
+
+	accounts = x.at.Accounts
+	if accounts == nil {
+		accounts = append(c.names("", unnamed), unnamed)
+	}
+	if x.at.CanBeOwn != nil && slices.Contains(accounts, OwnAccount) {
+		accounts = slices.Concat(accounts, slices.DeleteFunc(c.names("", unnamed), x.isNobodysOwn))
+	}
+	// A term that asks for one name has no other witness. So long lists take no long search.
+	if c.simple && len(c.texts) > 0 {
+		accounts = slices.DeleteFunc(c.texts, func(name string) bool { return !slices.Contains(accounts, name) })
+	}
+	return accounts
+}
+
+// addresses yields both ends of each network, and the addresses next to them.
+func (x *search) addresses(c clues) iter.Seq[change] {
+	var all []netip.Addr
+	for _, limit := range c.limits {
+		if v, ok := limit.(types.IPAddr); ok {
+			first, last := v.Prefix().Masked().Addr(), lastAddress(v.Prefix())
+			all = append(all, first, first.Prev(), last, last.Next())
 		}
 	}
+	all = append(all, defaultAddress(), netip.MustParseAddr("2001:db8::1"), netip.MustParseAddr("127.0.0.1"),
+		netip.IPv6Loopback())
+
+	return sampled(all, func(ip netip.Addr) bool { return ip.IsValid() && (x.loose || isSource(ip)) },
+		func(r *Request, ip netip.Addr) { r.SourceIP = ip })
+}
+
+func lastAddress(network netip.Prefix) netip.Addr {
+	bytes := network.Addr().AsSlice()
+	for bit := network.Bits(); bit < 8*len(bytes); bit++ {
+		bytes[bit/8] |= 0x80 >> (bit % 8)
+	}
+	last, _ := netip.AddrFromSlice(bytes) // it has the length of an address
+	return last
 }
 
 // isSource reports whether a connection can come from an address. Only a load balancer could name another.

@@ -50,6 +50,41 @@ func (s *schedule) next(now time.Time, active bool) (time.Time, bool) {
 	return time.Time{}, false
 }
 
+// changes returns the times at which the schedule begins or ends, for a week.
+func (s *schedule) changes(from time.Time) (out []time.Time) {
+	for at := from; at.Sub(from) < 7*24*time.Hour; {
+		next, ok := s.next(at, !s.active(at))
+		if !ok {
+			break
+		}
+		out, at = append(out, next), next
+	}
+	return out
+}
+
+// clockChanges returns when the clocks of time zones change within a year, if the zones differ. Their
+// schedules may overlap only in the weeks between two such changes.
+func clockChanges(zones []*time.Location, from time.Time) (out []time.Time) {
+	seen := map[string]bool{}
+	for _, zone := range zones {
+		if seen[zone.String()] {
+			continue
+		}
+		seen[zone.String()] = true
+
+		_, at := from.In(zone).ZoneBounds()
+		for !at.IsZero() && at.Sub(from) < 366*24*time.Hour {
+			out = append(out, at)
+			_, at = at.ZoneBounds()
+		}
+	}
+
+	if len(seen) < 2 {
+		return nil
+	}
+	return out
+}
+
 // String describes the schedule for people: office (mon-fri, 09:00 to 18:00, Europe/Paris).
 func (s *schedule) String() string {
 	var days []string

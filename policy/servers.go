@@ -66,26 +66,27 @@ func serversIn(c ast.ConditionType) []string {
 // DistinctHosts is DistinctAccounts for the sorted hosts of a fleet. For a host with a wildcard, it returns
 // names that the policies have, and one that they do not have.
 func DistinctHosts(hosts []string, of ...*Slice) []string {
-	var rules []*rule
+	var tests []*nameTests
 	for _, sl := range of {
-		rules = append(rules, sl.rules...)
+		tests = append(tests, hostTests(sl.rules)...)
 	}
-	return distinctHosts(hosts, rules)
+	return distinctHosts(hosts, tests)
 }
 
-func distinctHosts(hosts []string, rules []*rule) []string {
-	var all []*nameTests
-	labels := []string{anyServer}
+func hostTests(rules []*rule) (tests []*nameTests) {
 	for _, r := range rules {
-		all = append(all, &r.hosts)
-		for _, sample := range r.hosts.samples {
-			labels = append(labels, ServerOf(strings.ReplaceAll(sample, otherName, anyServer)))
-		}
+		tests = append(tests, &r.hosts)
 	}
+	return tests
+}
+
+func distinctHosts(hosts []string, all []*nameTests) []string {
 	listed := slices.IndexFunc(hosts, func(h string) bool { return !strings.HasPrefix(h, "*") })
 	if listed == 0 || len(hosts) == 0 { // a wildcard is sorted first
 		return distinct(hosts, all)
 	}
+
+	labels := serverLabels(all)
 	var samples []string
 	for _, host := range hosts {
 		suffix, isWildcard := strings.CutPrefix(host, "*")
@@ -93,7 +94,7 @@ func distinctHosts(hosts []string, rules []*rule) []string {
 			samples = append(samples, host)
 			continue
 		}
-		for _, label := range append(labels, unnamed) {
+		for _, label := range labels {
 			if IsServerName(label) {
 				samples = append(samples, label+suffix)
 			}
@@ -102,21 +103,37 @@ func distinctHosts(hosts []string, rules []*rule) []string {
 	return distinct(sorted(samples), all)
 }
 
-// anyServer stands in examples for a name, or for its end.
-const anyServer = "any"
-
-// serverLimits returns the servers that some rules of a route distinguish, but for that of the request.
-func (s *Set) serverLimits(r *Request, rules []*rule) (out []change) {
-	if !s.routes[r.Route].operations.Servers {
-		return nil
-	}
-	for _, host := range distinctHosts(s.siteOf(r.Route).Hosts, rules) {
-		if host != r.Host {
-			out = append(out, func(r *Request) { r.Host = host })
+// serverLabels returns the servers that tests name and, for each prefix, a server that fits no longer prefix.
+func serverLabels(all []*nameTests) (labels []string) {
+	prefixes, named := []string{""}, map[string]bool{}
+	for _, n := range all {
+		for _, t := range n.tests {
+			if t.pattern != nil {
+				prefixes = append(prefixes, t.prefix)
+			}
+		}
+		for _, sample := range n.samples {
+			label := ServerOf(strings.ReplaceAll(sample, otherName, anyServer))
+			labels, named[label] = append(labels, label), named[label] || !strings.Contains(sample, otherName)
 		}
 	}
-	return out
+
+	prefixes = sorted(prefixes)
+	for _, prefix := range prefixes {
+		for _, first := range "abcdefghijklmnopqrstuvwxyz0123456789" {
+			label := prefix + string(first) + anyServer[1:]
+			longer := func(p string) bool { return len(p) > len(prefix) && strings.HasPrefix(label+".", p) }
+			if !named[label] && !slices.ContainsFunc(prefixes, longer) {
+				labels = append(labels, label)
+				break
+			}
+		}
+	}
+	return append(labels, unnamed)
 }
+
+// anyServer stands in examples for a name, or for its end.
+const anyServer = "any"
 
 // fittingServers returns a host of each kind whose server fits a name or a prefix.
 func (at *site) fittingServers(name string) []string {
@@ -127,7 +144,7 @@ func (at *site) fittingServers(name string) []string {
 	}
 	pattern := types.NewPattern(head, types.Wildcard{})
 	asked.hosts.tests = []nameTest{{pattern: &pattern, prefix: head}}
-	return slices.DeleteFunc(slices.Clone(distinctHosts(at.Hosts, append(at.rules(), asked))),
+	return slices.DeleteFunc(slices.Clone(distinctHosts(at.Hosts, hostTests(append(at.rules(), asked)))),
 		func(host string) bool { return !strings.HasPrefix(host, head) })
 }
 

@@ -11,6 +11,9 @@ import (
 	"github.com/cedar-policy/cedar-go/x/exp/ast"
 )
 
+// notProven is in the text of each result for which the search was not complete. `apply --strict` looks for it.
+const notProven = "not proven"
+
 // Owner has rules: it is a route with its deny items, or a CedarPolicy. One of the names is set.
 type Owner struct{ Route, Policy string }
 
@@ -157,7 +160,7 @@ type ruleCheck struct {
 func (c *ruleCheck) run(f *formula) {
 	defer func() { // a stored rule must not end the leader at each status
 		if p := recover(); p != nil {
-			c.addWhole(Slip{Text: fmt.Sprintf("it could not be checked: %v", p)})
+			c.addWhole(Slip{Text: fmt.Sprintf("it could not be checked (%s): %v", notProven, p)})
 		}
 	}()
 	lacks := c.rule.operations
@@ -192,7 +195,7 @@ func (c *ruleCheck) run(f *formula) {
 		}
 	}
 	if c.tired() {
-		c.addWhole(Slip{Text: "it has too many combinations to check all its values: divide it"})
+		c.addWhole(Slip{Text: "it has too many combinations to check all its values (" + notProven + "): divide it"})
 	}
 }
 
@@ -251,7 +254,7 @@ func (c *ruleCheck) explain(f *formula, parts []*formula) {
 		if c.impossible(t.alone()) {
 			c.add(t, Slip{Text: "matches no request" + c.reason(t), Certain: !c.redundant(t)})
 		} else {
-			c.add(t, Slip{Text: "matches no request that could be found" + c.reason(t)})
+			c.add(t, Slip{Text: "matches no request that could be found" + c.reason(t) + " (" + notProven + ")"})
 		}
 	}
 	if len(c.slips) > before {
@@ -272,6 +275,9 @@ func (c *ruleCheck) explain(f *formula, parts []*formula) {
 	// A rule that only makes exceptions, such as for all accounts that there are, guards against later changes.
 	conflict := &formula{parts: parts}
 	slip := Slip{Certain: proved && conflict.hasValue(), Text: c.conflict(parts, proved)}
+	if !proved {
+		slip.Text += " (" + notProven + ")"
+	}
 	for t := range conflict.terms() {
 		slip.Values = append(slip.Values, t.String())
 	}

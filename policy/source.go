@@ -16,8 +16,7 @@ type Source struct {
 	// they are not content.
 	DeviceAuthorities []string
 
-	// Reach says which requests a route can get. Nil: any. It is not content, and is called only by
-	// [Set.Slips] and by tests.
+	// Reach says which requests a route can get. Nil: any. It is not content, and no decision calls it.
 	Reach func(route string) Reach `json:"-"`
 }
 

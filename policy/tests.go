@@ -78,10 +78,9 @@ type TestRequest struct {
 	Device string `yaml:"devices,filled"`
 }
 
-// Never is an invariant: no request that fits it may be allowed. It is tried on the requests of all tests,
-// and on every user and nobody at every route with a read and a write, each bent to fit, and with each
-// class and device that rules name: a search, not a proof.
-// It fails if it fits no request that a route can get.
+// Never is an invariant: no request that fits it may be allowed. A search varies all that it leaves open. For
+// the short form, the search finds a counterexample if there is one; where it cannot be complete,
+// TestResult.NotProven says so. The invariant fails if it fits no request that a route can get.
 type Never struct {
 	Allow      bool       `yaml:"allow,filled"` // what may never be
 	User       string     `yaml:"user,filled"`
@@ -107,10 +106,9 @@ type TestResult struct {
 	Problem string   `json:"problem,omitempty"` // what was expected, and what came; empty if Pass
 	Got     Decision `json:"got"`
 	Warning string   `json:"warning,omitempty"` // why a pass may prove less than its author expects
+	// NotProven says why an invariant that has passed may still have a counterexample.
+	NotProven string `json:"not_proven,omitempty"`
 }
-
-// maxNeverRequests bounds what one invariant is tried on.
-const maxNeverRequests = 20_000
 
 // TestDecider decides a request of a test. rawPath is its path as a client sends it; it is empty for the
 // requests that an invariant is tried on.
@@ -127,12 +125,10 @@ func (s *Set) RunTestsBy(t Tests, decide TestDecider) []TestResult {
 	for _, test := range t.Tests {
 		out = append(out, s.runTest(t, test, decide))
 	}
-	var bases []Request
-	if len(t.Never) > 0 {
-		bases = s.neverBases(t)
-	}
+
+	suite := s.newNeverSuite(t, decide)
 	for i, never := range t.Never {
-		res := s.runNever(t, never, bases, decide)
+		res := suite.run(never)
 		res.Name = fmt.Sprintf("never[%d]", i)
 		out = append(out, res)
 	}
@@ -164,6 +160,13 @@ func (s *Set) runTest(t Tests, test Test, decide TestDecider) TestResult {
 	return res
 }
 
+func defaultAddress() netip.Addr { return netip.AddrFrom4([4]byte{192, 0, 2, 1}) }
+
+func defaultTime() time.Time { return time.Date(2026, 1, 5, 12, 0, 0, 0, time.UTC) }
+
+// testProvider is the identity provider of a test's user that names none.
+const testProvider = "test"
+
 // testRequest fills in what a test leaves out.
 func (s *Set) testRequest(t Tests, in TestRequest) (Request, error) {
 	r := Request{
@@ -172,10 +175,10 @@ func (s *Set) testRequest(t Tests, in TestRequest) (Request, error) {
 		Operation: Operation{Tool: in.Tool, Account: in.Account},
 	}
 	if !r.SourceIP.IsValid() {
-		r.SourceIP = netip.AddrFrom4([4]byte{192, 0, 2, 1})
+		r.SourceIP = defaultAddress()
 	}
 	if r.Now.IsZero() {
-		r.Now = time.Date(2026, 1, 5, 12, 0, 0, 0, time.UTC)
+		r.Now = defaultTime()
 	}
 	r.Region = cmp.Or(r.Region, s.firstRegion())
 	u, err := url.Parse(in.URL)
@@ -230,7 +233,7 @@ func (s *Set) become(r *Request, t Tests, name string, authAge time.Duration) er
 	id := identity.Identity{Subject: u.Subject, Email: u.Email, Groups: u.Groups, GroupsUnknown: u.GroupsUnknown,
 		Claims: u.Claims, AMR: u.AMR, AuthTime: r.Now.Add(-authAge)}
 	if id.Subject == "" {
-		provider := "test"
+		provider := testProvider
 		if len(u.Groups) > 0 {
 			provider = identity.ProviderOf(u.Groups)
 		}

@@ -57,7 +57,7 @@ func TestRunTests(t *testing.T) {
 			`@id("stale") forbid (principal, action, resource) when { context.session.keyringAge > duration("24h") };`,
 			""},
 		"never broken": {wikiTests + "never:\n- {allow: true, keyring_age: \">24h\"}\n", "",
-			"never[0]: allowed for okta/ana at route wiki (GET /api/x): allowed by wiki#0"},
+			"never[0]: allowed for okta/ana at route wiki (GET /): allowed by wiki#0"},
 		"never off by one": {wikiTests + "never:\n- {allow: true, keyring_age: \">24h\"}\n",
 			`@id("stale") forbid (principal, action, resource) when { context.session.keyringAge > duration("25h") };`,
 			"never[0]: allowed"},

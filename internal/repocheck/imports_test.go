@@ -435,10 +435,11 @@ var mayImport = map[string][]string{
 	"internal/testkit/scenario": {
 		"audit", "audit/collect", "keyring", "node/nodetest", "node/session", proto,
 	},
-	"internal/testkit/must":     {},
-	"internal/testkit/txntest":  {"cluster/store"},
-	"internal/testkit/samltest": {"internal/testkit/must", "node/saml"},
-	"internal/testkit/waittest": {},
+	"internal/testkit/must":      {},
+	"internal/testkit/txntest":   {"cluster/store"},
+	"internal/testkit/samltest":  {"internal/testkit/must", "node/saml"},
+	"internal/testkit/cedartest": {"policy"},
+	"internal/testkit/waittest":  {},
 	"node/nodetest": {
 		"internal/auditread", "internal/backup", "internal/dev", "internal/dev/app", "internal/dev/ca",
 		"internal/dev/idp", "internal/profile", "internal/snapshotfile", "internal/testkit/clocktest",

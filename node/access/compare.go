@@ -3,9 +3,7 @@ package access
 import (
 	"cmp"
 	"context"
-	"iter"
 	"maps"
-	"net/http"
 	"slices"
 	"strconv"
 	"strings"
@@ -29,9 +27,8 @@ type comparison struct {
 	changedServices []string           // subjects
 	effects         map[effectKey]*effect
 	affected        map[affectedKey]*Affected
-	accounts        map[[2]*resource.Route][3][]string // see accountLists
-	hosts           map[[2]*resource.Route][3][]string // the same for the hosts of fleets
-	unseenUsers     uint64                             // known users whom an older control node has not listed
+	unproven        map[string]string // by route: why its comparison is not complete
+	unseenUsers     uint64            // known users whom an older control node has not listed
 	out             *Preview
 }
 
@@ -39,7 +36,8 @@ type comparison struct {
 type person struct {
 	identity.Identity
 	name     string
-	invented bool // they stand for anybody who is like this
+	invented bool      // they stand for anybody who is like this
+	combines []*person // the two invented people whose attributes they have, unless both are groups
 }
 
 // anyone is the name of who is not signed in.
@@ -86,8 +84,7 @@ func newComparison(
 	p *present, after *resource.Configuration, users []*iapmeshv1.AccessUser, now time.Time,
 ) *comparison {
 	c := &comparison{present: p, known: make(map[string]*person, len(users)),
-		effects: map[effectKey]*effect{}, affected: map[affectedKey]*Affected{}, out: new(Preview),
-		accounts: map[[2]*resource.Route][3][]string{}, hosts: map[[2]*resource.Route][3][]string{}}
+		effects: map[effectKey]*effect{}, affected: map[affectedKey]*Affected{}, out: new(Preview)}
 	c.known[""] = &person{name: anyone, invented: true}
 
 	blocked := map[string]bool{}
@@ -137,68 +134,6 @@ func (c *comparison) addresses(name string) (out []policy.Request) {
 	return out
 }
 
-// maxInvented bounds the members of groups who are invented for one route.
-const maxInvented = 500
-
-// invented returns somebody for all that the policies of some routes tell apart: first who is not signed in,
-// then for each identity provider a user of whom nothing else is known, and then those that policies name.
-func (c *comparison) invented(routes []string) []*person {
-	var providers []string
-	var named []identity.Identity
-	interacting := map[string]bool{}
-	for _, a := range c.both() {
-		for _, name := range routes {
-			if route := a.config.Route(name); route != nil {
-				providers = append(providers, route.IdentityProviders...)
-				named = append(named, a.config.Policy.Named(name)...)
-				for _, group := range a.config.Policy.Interacting(name) {
-					interacting[group] = true
-				}
-			}
-		}
-	}
-	out, seen := []*person{c.known[""]}, map[string]bool{}
-	add := func(name string, who identity.Identity) {
-		if key := name + " " + who.Subject; !seen[key] && who.AsMember().Validate() == nil {
-			out, seen[key] = append(out, &person{Identity: who, name: name, invented: true}), true
-		}
-	}
-	most := maxInvented
-	for _, provider := range sorted(providers) {
-		add("anybody who signs in with "+provider, identity.Identity{Subject: provider + "/?"})
-		var members []*person // each of one group
-		for _, who := range named {
-			name := cmp.Or(who.Subject, strings.Replace(who.Email, "anybody@", "anybody at ", 1))
-			if len(who.Groups) > 0 {
-				name = "anybody in " + who.Groups[0]
-			}
-			who.Subject = cmp.Or(who.Subject, provider+"/?")
-			if who.Provider() == provider && c.known[who.Subject] == nil &&
-				(len(who.Groups) == 0 || c.canBeIn(provider, who.Groups[0])) {
-				before := len(out)
-				if add(name, who); len(who.Groups) == 1 {
-					members = append(members, out[before:]...)
-				} else {
-					most += len(out) - before // a long list of addresses must leave room for pairs of groups
-				}
-			}
-		}
-		for i, first := range members { // a deny for a group shows only with somebody whom another policy allows
-			for _, second := range members[i+1:] {
-				if len(out) >= most {
-					break
-				}
-				if !interacting[first.Groups[0]] && !interacting[second.Groups[0]] {
-					continue
-				}
-				add(first.name+" and "+second.Groups[0], identity.Identity{Subject: first.Subject,
-					Groups: sorted(slices.Concat(first.Groups, second.Groups))})
-			}
-		}
-	}
-	return out
-}
-
 // compareRoute finds whose access to a route changes: of everybody, or only of services that change.
 func (c *comparison) compareRoute(ctx context.Context, name string, everybody bool) error {
 	addresses, routes := c.addresses(name), []string{name}
@@ -212,7 +147,7 @@ func (c *comparison) compareRoute(ctx context.Context, name string, everybody bo
 	routes = sorted(routes)
 	var people []*person
 	if everybody {
-		people = append(c.invented(routes), c.people...)
+		people = append(c.invented(name, routes), c.people...)
 	} else {
 		for _, subject := range c.changedServices {
 			people = append(people, c.known[subject])
@@ -231,7 +166,11 @@ func (c *comparison) compareRoute(ctx context.Context, name string, everybody bo
 			return fault.New(fault.Unavailable, "compare the policies of route %s: %w", name, err)
 		}
 		for _, f := range found {
-			if who.invented && who.isTold(f, told) {
+			repeats := func(part *person) bool {
+				return slices.ContainsFunc(classes[c.classOf(routes, part)],
+					func(other finding) bool { return other.direction == f.direction })
+			}
+			if who.invented && who.isTold(f, told) || slices.ContainsFunc(who.combines, repeats) {
 				continue
 			}
 			if c.add(name, f, who); who.invented && who.isGeneral() {
@@ -240,26 +179,6 @@ func (c *comparison) compareRoute(ctx context.Context, name string, everybody bo
 		}
 	}
 	return nil
-}
-
-// isGeneral reports whether an invented person has neither an account nor an address of their own.
-func (p *person) isGeneral() bool {
-	return p.Subject == "" || p.Subject == p.Provider()+"/?" && p.Email == ""
-}
-
-// isTold reports whether a finding about an invented person adds nothing to what is told about others, whose
-// names include them.
-func (p *person) isTold(f finding, told map[*person][]finding) bool {
-	for other, findings := range told {
-		includes := other.Subject == "" || other.Subject == p.Provider()+"/?" &&
-			!slices.ContainsFunc(other.Groups, func(g string) bool { return !slices.Contains(p.Groups, g) })
-		if includes && slices.ContainsFunc(findings, func(o finding) bool {
-			return o.change == f.change || len(p.Groups) > 1 && o.direction == f.direction
-		}) {
-			return true
-		}
-	}
-	return false
 }
 
 // classOf is equal for people who have the same access to some routes, before and after.
@@ -306,56 +225,66 @@ func (c *comparison) compare(
 		return as(c.before), as(c.after)
 	}
 	known := func(route string) bool { return route == "" || slices.Contains(routes, route) }
-	var out, other []finding
+
+	var out []finding
+	var unsettled *finding
+	var unproven [2]string // by direction
+	found := func(d direction) bool {
+		return slices.ContainsFunc(out, func(f finding) bool { return f.direction == d })
+	}
+
 	for _, first := range addresses {
+		first.Principal, first.Anonymous = identity.Identity{Subject: who.Subject}, who.Subject == ""
 		before, after := decide(first)
-		for r := range c.cases(&before, &after) {
-			if ctx.Err() != nil {
-				return nil
-			}
-			before, after := decide(*r)
-			from, to := routeName(&before), routeName(&after)
-			if from != name && to != name || !known(from) || !known(to) {
-				continue
-			}
-			c.out.Cases++
-			d := directionOf(&after)
-			if before.Allow != after.Allow &&
-				!slices.ContainsFunc(out, func(f finding) bool { return f.direction == d }) {
-				out = append(out, finding{change{d, c.before.text(&before), c.after.text(&after)}, caseText(&first, r)})
-			}
-		}
-		if len(out)+len(other) == 0 && !slices.Equal(c.before.conditions(&before), c.after.conditions(&after)) {
-			other = []finding{{change: change{unclear, c.before.text(&before), c.after.text(&after)}}}
+
+		loss, gain := policy.Compare(first, c.before.slice(&before), c.after.slice(&after),
+			func(r *policy.Request) bool {
+				before, after := decide(*r)
+				from, to := routeName(&before), routeName(&after)
+				if from != name && to != name || !known(from) || !known(to) {
+					return ctx.Err() == nil
+				}
+
+				c.out.Cases++
+				if d := directionOf(&after); before.Allow != after.Allow && !found(d) {
+					out = append(out,
+						finding{change{d, c.before.text(&before), c.after.text(&after)}, caseText(&first, r)})
+				}
+				return ctx.Err() == nil && !(found(gains) && found(loses))
+			})
+		unproven[gains], unproven[loses] = cmp.Or(unproven[gains], gain), cmp.Or(unproven[loses], loss)
+
+		if loss+gain != "" && unsettled == nil &&
+			!slices.Equal(c.before.conditions(&before), c.after.conditions(&after)) {
+			unsettled = &finding{change: change{unclear, c.before.text(&before), c.after.text(&after)}}
 		}
 	}
-	if len(out) == 0 {
-		return other
+
+	for d, why := range unproven {
+		if why != "" && !found(direction(d)) {
+			c.notProven(name, why)
+		}
+	}
+	if len(out) == 0 && unsettled != nil {
+		return []finding{*unsettled}
 	}
 	return out
 }
 
-// cases yields requests at the limits of the policies that decide about one request before and after.
-func (c *comparison) cases(before, after *verdict) iter.Seq[*policy.Request] {
-	var of []*policy.Slice
-	tunnel := false
-	for i, v := range []*verdict{before, after} {
-		if v.request.Route != "" {
-			of, tunnel = append(of, c.both()[i].config.Policy.Slice(&v.request)), v.route.TCPPort() != ""
-		}
+// slice returns the rules for the sender of a request, or nil if no policy has decided about it.
+func (a *asked) slice(v *verdict) *policy.Slice {
+	if v.request.Route == "" {
+		return nil
 	}
-	return func(yield func(*policy.Request) bool) {
-		atServers := c.atServers(before.route, after.route, of)
-		for _, op := range c.operations(before.route, after.route, of) {
-			for _, policies := range atServers {
-				for r := range policies.Cases(op) {
-					if (!tunnel || r.Method == http.MethodConnect) && !yield(r) {
-						return
-					}
-				}
-			}
-		}
+	return a.config.Policy.Slice(&v.request)
+}
+
+// notProven notes that more access to a route may change than was found.
+func (c *comparison) notProven(route, why string) {
+	if c.unproven == nil {
+		c.unproven = map[string]string{}
 	}
+	c.unproven[route] = cmp.Or(c.unproven[route], why)
 }
 
 func routeName(v *verdict) string {
@@ -437,7 +366,7 @@ func caseText(first, r *policy.Request) string {
 	if len(r.Principal.AMR) > 0 {
 		text += ", signed in by " + strings.Join(r.Principal.AMR, " and ")
 	}
-	if at := r.Principal.AuthTime; !at.IsZero() {
+	if at := r.Principal.AuthTime; !at.IsZero() && at.Before(r.Now) {
 		text += " " + r.Now.Sub(at).String() + " before"
 	}
 	if len(r.Principal.ACR) > 0 {

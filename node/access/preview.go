@@ -27,12 +27,14 @@ type Preview struct {
 	Headline string   `json:"headline"`
 	Gains    []Effect `json:"gains"`
 	Losses   []Effect `json:"losses"`
-	// Other policies apply to them, but no request was found that gets another answer.
+	// Other policies apply to them. No request was found that gets another answer, but that is not proven.
 	Unclear []Effect `json:"unclear,omitempty"`
 	How     string   `json:"how,omitempty"`   // how this was found, with the three numbers below
 	Notes   []string `json:"notes,omitempty"` // what could not be looked at
 	// Changed fields whose effect on access was not looked at, such as "console.owners of Settings/mesh".
 	Unjudged []string `json:"unjudged,omitempty"`
+	// NotProven names the routes to which more access may change than is listed, each with the reason.
+	NotProven []string `json:"not_proven,omitempty"`
 
 	Requests int `json:"requests"` // recorded ones that were decided again
 	Cases    int `json:"cases"`    // test requests at the limits of the policies
@@ -303,6 +305,9 @@ func (c *comparison) note(format string, args ...any) {
 	c.out.Notes = append(c.out.Notes, fmt.Sprintf(format, args...))
 }
 
+// maxNotProven is how many routes get a note of their own.
+const maxNotProven = 5
+
 // finish sorts the effects, and writes the headline.
 func (c *comparison) finish() *Preview {
 	out := c.out
@@ -323,6 +328,10 @@ func (c *comparison) finish() *Preview {
 				cmp.Compare(a.Before, b.Before), cmp.Compare(a.After, b.After))
 		})
 	}
+	for _, route := range slices.Sorted(maps.Keys(c.unproven)) {
+		out.NotProven = append(out.NotProven, "Route/"+route+": "+c.unproven[route])
+	}
+
 	parts := slices.Concat(summaries(out.Gains, "gives %s to %s", "gives more of %s to %s"),
 		summaries(out.Losses, "takes %s from %s", "limits %s for %s"))
 	switch {
@@ -340,6 +349,16 @@ func (c *comparison) finish() *Preview {
 		out.Headline = "Other policies would apply, but no request was found that gets another answer"
 	default:
 		out.Headline = "Nobody was found who gains or loses access"
+	}
+
+	if len(out.NotProven) > 0 {
+		out.Headline += " (not proven)"
+	}
+	for _, text := range out.NotProven[:min(len(out.NotProven), maxNotProven)] {
+		c.note("Not proven: %s.", text)
+	}
+	if more := len(out.NotProven) - maxNotProven; more > 0 {
+		c.note("Not proven: %s.", phrase.Count(more, "more route"))
 	}
 	return out
 }

@@ -61,6 +61,9 @@ func company(t *testing.T, yaml string) *leader {
 
 const cedar = "---\nkind: Policy\nname: p\ncedar: |\n  @id(\"p\") "
 
+const denyInvoicePDFs = cedar + `forbid (principal, action in Action::"http", resource == Route::"billing") ` +
+	`when { context.http.path like "/inv*7*" && context.http.path like "/*ces/*.pdf" };` + "\n"
+
 func TestPreview(t *testing.T) {
 	t.Parallel()
 	const before = moreRoutes + "groups: [none]\n"
@@ -98,7 +101,7 @@ func TestPreview(t *testing.T) {
 		"a route within another": {before + "---\nkind: Route\nname: pay\nhosts: [billing.example.com]\npath: /pay\n" +
 			"upstreams: [{url: http://10.0.0.5:8080}]\nidentity_providers: [okta]\nallow: [{users: [okta/aud]}]\n", []string{
 			"This change gives more of pay to 1 user and takes pay from 1 user",
-			"+pay: 1 user: aud@example.com: POST billing.example.com/pay",
+			"+pay: 1 user: aud@example.com: GET billing.example.com/pay on Tuesday, 2026-11-24T17:00:00Z",
 			"-pay: 1 user: ana@example.com; anybody in okta/finance: GET billing.example.com/pay",
 			"-pay: anybody in okta/auditors: GET billing.example.com/pay"}},
 		"another host": {replace("[db.example.com]", "[sql.example.com]"), []string{
@@ -114,10 +117,18 @@ func TestPreview(t *testing.T) {
 		"a policy for all routes": {before + cedar + `forbid (principal == User::"okta/eve", action, resource);` + "\n", []string{
 			"This change takes 3 routes from 1 user",
 			"-db: 1 user: eve@example.com: CONNECT db.example.com:5432",
-			"-vault: 1 user: eve@example.com: GET vault.example.com/, signed in by mfa 15m0s before",
+			"-vault: 1 user: eve@example.com: GET vault.example.com/, signed in by mfa",
 			"-warehouse: 1 user: eve@example.com: GET any.warehouse.example.com/stock from 10.0.0.0"}},
 		"a pattern": {before + cedar + `forbid (principal, action in Action::"http", resource == Route::"billing") when { context.http.path like "*.pdf" };` + "\n", []string{
-			"Other policies would apply, but no request was found that gets another answer",
+			"This change limits billing for 2 users",
+			"-billing: 1 user: aud@example.com; anybody in okta/auditors: GET billing.example.com/.pdf",
+			"-billing: 1 user: ana@example.com; anybody in okta/finance: GET billing.example.com/.pdf"}},
+		"a deny for a domain": {replace("deny: [", "deny: [{domains: [partner.example]}, "), []string{
+			"This change takes billing from anybody at partner.example (if in okta/auditors), anybody at partner.example (if in okta/finance)",
+			"-billing: anybody at partner.example (if in okta/auditors): GET billing.example.com/",
+			"-billing: anybody at partner.example (if in okta/finance): GET billing.example.com/"}},
+		"patterns that no sample fits": {before + denyInvoicePDFs, []string{
+			"Other policies would apply, but no request was found that gets another answer (not proven)",
 			"?billing: 1 user: aud@example.com; anybody in okta/auditors: ",
 			"?billing: 1 user: ana@example.com; anybody in okta/finance: "}},
 	} {
@@ -155,7 +166,7 @@ func TestPreviewWithAResourceThatIsPartlyHidden(t *testing.T) {
 	}
 }
 
-// No test request matches a pattern, but somebody has sent one that does.
+// No test request matches both patterns, but somebody has sent one that does.
 func TestRecordedRequestsFindWhatCasesDoNot(t *testing.T) {
 	t.Parallel()
 	l := company(t, routes)
@@ -164,8 +175,7 @@ func TestRecordedRequestsFindWhatCasesDoNot(t *testing.T) {
 		l.allowed(pdf, func(r *audit.Record) { r.Node = "n3" }),
 		l.allowed(pdf, func(r *audit.Record) { r.Actor.Subject = "okta/invented" }),
 		l.allowed(pdf, func(r *audit.Record) { r.Detail = map[string]string{"from_node": "px-2"} })}
-	change := l.dryRun(t, routes+cedar+`forbid (principal, action in Action::"http", resource == Route::"billing") `+
-		`when { context.http.path like "*.pdf" };`+"\n")
+	change := l.dryRun(t, routes+denyInvoicePDFs)
 	p, err := l.client().Preview(t.Context(), change, 6)
 	if err != nil {
 		t.Fatal(err)
@@ -176,7 +186,8 @@ func TestRecordedRequestsFindWhatCasesDoNot(t *testing.T) {
 		t.Errorf("%+v", p)
 	}
 	if d := cmp.Diff([]string{"Only the newest 6 of 7 recorded requests were read, those since 2026-11-24T08:00:00Z.",
-		"Not decided again: 1 request of users of whom the mesh knows no sign-in."}, p.Notes); d != "" {
+		"Not decided again: 1 request of users of whom the mesh knows no sign-in.",
+		`Not proven: Route/billing: the search cannot try every case of context.http.path like "/inv*7*" in p.`}, p.Notes); d != "" {
 		t.Error(d)
 	}
 }

@@ -129,14 +129,17 @@ func TestPreviewComparesAllUsersOrSaysThatSomeAreMissing(t *testing.T) {
 
 	for pages, want := range map[int]string{
 		4: "This change takes billing from 1 user",
-		2: "This change may give or take access: the preview lacks 15 known users",
-		0: "This change may give or take access: the preview lacks 25 known users",
+		2: "This change takes billing from okta/u34 (if in okta/eng), and may change more access",
+		0: "This change takes billing from okta/u34 (if in okta/eng), and may change more access",
 	} {
 		m := l.client()
 		m.API = &pagedLeader{l, pages}
 		p, err := m.Preview(t.Context(), change, 0)
 		if err != nil || p.Headline != want {
 			t.Fatalf("with %d pages: %+v, %v, want %q", pages, p, err, want)
+		}
+		if partial := strings.Contains(strings.Join(p.Notes, " "), "of 35 known users"); partial != (pages < 4) {
+			t.Errorf("with %d pages, the notes are %q", pages, p.Notes)
 		}
 		if p.Cases >= 35 {
 			t.Errorf("%d test requests: users whom no rule names were decided one by one", p.Cases)

@@ -29,7 +29,8 @@ func TestPreviewNamesWhatItCannotJudge(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if !slices.Contains(p.Unjudged, want) || !strings.Contains(p.Headline, "cannot judge") || len(p.Notes) == 0 {
+			admitted := strings.Contains(p.Headline, "cannot judge") || strings.Contains(p.Headline, "may change more access")
+			if !slices.Contains(p.Unjudged, want) || !admitted || len(p.Notes) == 0 {
 				t.Errorf("%+v", p)
 			}
 		})

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"net/http"
 	"regexp"
+	"slices"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
@@ -29,9 +30,57 @@ func (c *Configuration) reach(name string) policy.Reach {
 			name, _ := r.OwnAccount(who)
 			return name
 		},
+		Users: func(who identity.Identity) []identity.Identity { return c.usersLike(r, who) },
+		AlsoDecides: func(host, path string) string {
+			if page := c.PageOf(r, host, path); page != nil {
+				return page.Name
+			}
+			return ""
+		},
 		Address: func(host, path string) policy.Obstacle { return c.addressObstacle(r, host, path) },
 	}
 }
+
+// usersLike implements policy.Reach.Users.
+func (c *Configuration) usersLike(r *Route, who identity.Identity) []identity.Identity {
+	users := []identity.Identity{who}
+	for _, name := range who.Temporary {
+		group := c.TemporaryGroups[strings.TrimPrefix(name, identity.TemporaryPrefix)]
+		if group == nil {
+			return nil
+		}
+
+		var members []identity.Identity
+		for _, user := range users[:min(len(users), maxRequesterCombinations)] {
+			for _, requesters := range group.Requesters {
+				if strings.HasPrefix(requesters, who.Provider()+"/") {
+					member := user
+					member.Groups = append(slices.Clone(user.Groups), requesters)
+					members = append(members, member)
+				}
+			}
+		}
+		users = members
+	}
+
+	own := r.personalAccounts()
+	for _, user := range users {
+		if own == nil || r.standsForOwners(&user) {
+			continue
+		}
+		switch {
+		case own.Claim != "":
+			user.Claims = map[string]string{own.Claim: "anybody"}
+		case strings.HasSuffix(user.Email, ".invalid"):
+			user.Email = "anybody@" + own.Domain
+		}
+		users = append(users, user)
+	}
+	return users
+}
+
+// maxRequesterCombinations matters only for a Cedar rule that asks for several temporary groups at once.
+const maxRequesterCombinations = 64
 
 // sharesHost reports whether other routes may get requests for a host of r.
 func (c *Configuration) sharesHost(r *Route) bool {

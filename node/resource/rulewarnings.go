@@ -16,6 +16,7 @@ var ruleChecks = []func(*Configuration) []RuleWarning{
 	(*Configuration).severalServers,
 	(*Configuration).unknownServers,
 	(*Configuration).slipWarnings,
+	(*Configuration).voidWarnings,
 	(*Configuration).endpointWarnings,
 	(*Configuration).misfitWarnings,
 	(*Configuration).onlyServices,

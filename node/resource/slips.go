@@ -20,6 +20,9 @@ const maxSlips = 10
 type slipCache struct {
 	once  sync.Once
 	slips []policy.Slip
+
+	voidOnce sync.Once
+	void     []policy.Slip // of policy.Set.VoidConditions
 }
 
 // slips returns those of all denies and forbids. It takes from before, which may be nil, what the change
@@ -139,7 +142,7 @@ func (c *Configuration) reviewSlips(ch Change, wrong map[nameIn]bool) (warnings 
 	for _, w := range slipTexts(refused) {
 		errs = append(errs, fault.New(fault.Invalid, "%s", w))
 	}
-	for _, w := range slipTexts(doubted) {
+	for _, w := range append(slipTexts(doubted), slipTexts(c.voidConditions(ch.Before))...) {
 		warnings = append(warnings, w.String())
 	}
 	return warnings, errs

@@ -2,6 +2,7 @@ package configcmd
 
 import (
 	"cmp"
+	"fmt"
 	"maps"
 	"net/http"
 	"net/netip"
@@ -62,9 +63,15 @@ func compileFiles(c *cli.Context, files, regions []string) (*resource.Configurat
 func newPolicyTestCommand(c *cli.Context) *cobra.Command {
 	var files, regions []string
 	var tests string
+	var strict bool
 	cmd := &cobra.Command{
-		Use: "test -f FILE -t TESTS", Short: "Hold policies against their tests",
-		Example: "  iapmesh policy test -f mesh.yaml -t tests.yaml",
+		Use: "test -f FILE -t TESTS", Short: "Test policies offline, before you apply them",
+		Long: `Test policies offline, before you apply them.
+
+For each item under "never", the command searches for a request that is allowed, and shows it. If the rules
+are written in YAML, the search is complete. If it cannot be, as with some Cedar, the item passes as "not
+proven"; with --strict, the exit status is then 1.`,
+		Example: "  iapmesh policy test -f mesh.yaml -t tests.yaml\n  iapmesh policy test -f config/ -t tests.yaml --strict",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			config, err := compileFiles(c, files, regions)
 			if err != nil {
@@ -93,11 +100,12 @@ func newPolicyTestCommand(c *cli.Context) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			return reportTests(c, tests, results)
+			return reportTests(c, tests, results, strict)
 		},
 	}
 	filesFlag(cmd, &files)
 	cmd.Flags().StringVarP(&tests, "tests", "t", "", "`FILE` of tests")
+	cmd.Flags().BoolVar(&strict, "strict", false, "fail if a never is not proven")
 	cmd.Flags().StringSliceVar(&regions, "region", nil, regionsUsage)
 	return cmd
 }
@@ -177,25 +185,37 @@ func doubtNames(c *cli.Context, config *resource.Configuration, where string, al
 	}
 }
 
-func reportTests(c *cli.Context, file string, results []policy.TestResult) error {
-	failed := 0
+func reportTests(c *cli.Context, file string, results []policy.TestResult, strict bool) error {
+	failed, unproven := 0, 0
 	for _, r := range results {
 		if !r.Pass {
 			failed++
+		}
+		if r.NotProven != "" {
+			unproven++
 		}
 		if r.Warning != "" {
 			c.Note("warning: %s:%d: %s: %s", file, r.Line, r.Name, r.Warning)
 		}
 	}
+
 	err := c.Print(results, func(t *cli.Table) {
 		for _, r := range results {
 			if !r.Pass {
 				t.Line("%s %s:%d: %s: %s", t.Paint(cli.Red, "FAIL"), file, r.Line, r.Name, r.Problem)
 			}
+			if r.NotProven != "" {
+				t.Line("%s:%d: %s: %s: %s", file, r.Line, r.Name, t.Paint(cli.Yellow, "not proven"), r.NotProven)
+			}
 		}
-		t.Line("%d of %d passed", len(results)-failed, len(results))
+
+		summary := fmt.Sprintf("%d of %d passed", len(results)-failed, len(results))
+		if unproven > 0 {
+			summary += fmt.Sprintf(", %d of them not proven", unproven)
+		}
+		t.Line("%s", summary)
 	})
-	if err == nil && failed > 0 {
+	if err == nil && (failed > 0 || strict && unproven > 0) {
 		return cli.ErrReported
 	}
 	return err

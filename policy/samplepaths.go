@@ -1,0 +1,92 @@
+package policy
+
+import (
+	"iter"
+	"path"
+	"slices"
+	"strings"
+)
+
+// paths yields each path that the terms name, and paths beside and below it.
+func (x *search) paths(c clues) iter.Seq[change] {
+	endings := []string{"", "/" + unnamed, "/"}
+	if x.loose { // as /admin.json, which a rule for /admin matches at the route above it
+		endings = append(endings, "."+unnamed)
+	}
+
+	return func(yield func(change) bool) {
+		for _, name := range x.pathNames(c) {
+			for _, ending := range endings {
+				p := name
+				if ending != "" {
+					p = strings.TrimSuffix(name, "/") + ending
+				}
+
+				// A walk asks all its routes for their obstacles.
+				usable := checkPath(p) == "" && (x.complete || x.passes(x.at.Address(x.request.Host, p)))
+				if usable && !yield(func(r *Request) { r.Path = p }) {
+					return
+				}
+			}
+		}
+	}
+}
+
+func (x *search) pathNames(c clues) []string {
+	prefix := strings.TrimSuffix(x.at.Path, "/")
+	names := slices.Clone(c.texts)
+	if c.patterns != nil {
+		c.texts = append(c.texts, x.at.Path)
+		names = c.names("", unnamed, "/"+unnamed, strings.TrimPrefix(prefix, "/"))
+	}
+	names = append(names, x.at.Path)
+
+	if x.complete {
+		names = append(names, x.at.endpoints.paths...)
+		return append(names, x.respellings(c.respelled, names)...)
+	}
+
+	for _, name := range names {
+		if as := Fold(name); x.second && strings.HasPrefix(name, "/") {
+			names = append(names, as)
+			if rest, ok := strings.CutPrefix(as, Fold(prefix)); ok && prefix != "" {
+				names = append(names, prefix+rest)
+			}
+		}
+	}
+	return names
+}
+
+// respellings returns other spellings of the named paths: with an ending, in other letter case, and below
+// each of the paths that spell a part of them differently.
+func (x *search) respellings(named, all []string) (out []string) {
+	if len(named) == 0 {
+		return nil
+	}
+	folded := make([]string, len(all))
+	for i, p := range all {
+		folded[i] = Fold(p)
+	}
+
+	for _, name := range named {
+		if checkPath(name) != "" || name == "/" {
+			continue
+		}
+
+		as, spellings := Fold(name), []string{strings.TrimSuffix(name, "/")}
+		for i, above := range folded {
+			if above != "/" && below(as, above) && !below(name, all[i]) {
+				spellings = append(spellings, strings.TrimSuffix(all[i], "/")+as[len(above):])
+			}
+		}
+
+		for _, p := range spellings {
+			dir, last := path.Split(p)
+			out = append(out, p, dir+strings.ToUpper(last), dir+strings.ToLower(last))
+			if x.at.alsoDecides(x.request.Host, p+"."+unnamed) == "" {
+				out = append(out, p+"."+unnamed)
+			}
+		}
+	}
+	return out
+}

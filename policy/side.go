@@ -1,0 +1,322 @@
+package policy
+
+import (
+	"cmp"
+	"fmt"
+	"reflect"
+	"slices"
+	"strings"
+
+	"github.com/cedar-policy/cedar-go/x/exp/eval"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
+)
+
+// side is one route in a walk. Its search has the present request, as the route's policies get it.
+type side struct {
+	search
+	slice   *Slice
+	ownName string // the caller's personal account, if they have one
+}
+
+func (w *walk) newSide(sl *Slice) *side {
+	at := sl.set.cachedSite(sl.request.Route)
+	sd := &side{slice: sl, search: search{set: sl.set, at: at, since: w.base.Now, complete: true, fixed: w.fixed}}
+	sd.ownName = at.ownName(&sl.request.Principal)
+
+	sd.accountLists, sd.hostLists = [][]string{at.Accounts}, [][]string{at.Hosts}
+	for _, other := range w.question.sides {
+		if other != sl {
+			theirs := other.set.cachedSite(other.request.Route)
+			sd.accountLists, sd.hostLists = divide(at.Accounts, theirs.Accounts), divide(at.Hosts, theirs.Hosts)
+			sd.ownNames = []string{theirs.ownName(&other.request.Principal)}
+		}
+	}
+	return sd
+}
+
+// divide splits a list into the names that a sorted list has, too, and the others.
+func divide(list, sorted []string) [][]string {
+	if slices.Equal(list, sorted) {
+		return [][]string{list}
+	}
+
+	var shared, own []string
+	for _, name := range list {
+		if _, found := slices.BinarySearch(sorted, name); found {
+			shared = append(shared, name)
+		} else {
+			own = append(own, name)
+		}
+	}
+	return [][]string{shared, own}
+}
+
+// see makes a request the present one. The caller may be another on each side, for example anonymous at a
+// route that does not accept their identity provider.
+func (sd *side) see(r *Request) {
+	as := &sd.slice.request
+	sd.request = *r
+	sd.request.Route, sd.request.Principal, sd.request.Anonymous = as.Route, as.Principal, as.Anonymous
+	if !as.Anonymous {
+		copySignIn(&sd.request.Principal, &r.Principal)
+	}
+
+	op := sd.at.operations.Of(r.Operation)
+	if op.Account == OwnAccount || op.Account != "" && op.Account == sd.ownName {
+		op.Account, op.OwnName = OwnAccount, sd.ownName
+	}
+	sd.request.Operation = op
+}
+
+func copySignIn(to, from *identity.Identity) {
+	to.AMR, to.AuthTime, to.ACR, to.Device = from.AMR, from.AuthTime, from.ACR, from.Device
+}
+
+// standing is what is known about the answer of one side to the requests of a branch.
+type standing struct {
+	allows    truth
+	closed    bool        // the route does not get these requests
+	permitted bool        // one of the open rules is a permit that certainly matches
+	open      []candidate // the rules that may match, and that can still change the answer
+}
+
+// candidate is a rule with the outcomes of its conditions.
+type candidate struct {
+	*rule
+	parts    *breakdown
+	index    int // among the rules of its side
+	outcomes []outcome
+	inexact  *term // a term for which samples may miss a value; nil if there is none
+}
+
+func (c *candidate) whyInexact() string {
+	return fmt.Sprintf("the search cannot try every case of %s in %s",
+		phrase.Clip(c.inexact.alone().term.String(), shownBytes), c.id)
+}
+
+// same reports whether a candidate of another side matches the same requests.
+func (c *candidate) same(other candidate) bool {
+	return c.forbid == other.forbid && slices.Equal(c.outcomes, other.outcomes) &&
+		(c.rule == other.rule || c.actions == other.actions &&
+			reflect.DeepEqual(c.tree.Conditions, other.tree.Conditions))
+}
+
+// begin returns the standing of rules for a request that has no property yet.
+func (w *walk) begin(sd *side, rules []*rule) (st standing) {
+	for i, r := range rules {
+		c := candidate{rule: r, parts: r.breakdown(), index: i}
+		for _, part := range c.parts.conditions {
+			o := pending
+			if part.builtIn != nil && part.reads&sd.at.operations.lacks() != 0 {
+				o = holds
+			}
+			c.outcomes = append(c.outcomes, o)
+			c.inexact = cmp.Or(c.inexact, w.inexactTerm(sd, r, part))
+		}
+		st.open = append(st.open, c)
+	}
+	return st
+}
+
+// inexactTerm returns a term of a condition for which the samples may miss a value that matters, or nil.
+func (w *walk) inexactTerm(sd *side, r *rule, c *condition) *term {
+	if r.short {
+		return nil
+	}
+
+	for _, t := range c.terms {
+		varied := t.reads &^ (readsRoute | readsNothing | w.fixed)
+		if !w.anyCaller {
+			varied &^= readsCaller
+		}
+
+		switch {
+		case varied == 0, varied == needAccount && sd.at.Accounts != nil,
+			varied == needHost && !sd.at.hasWildcard(), varied == needRegion && sd.set.regions != nil:
+			// All values are tried.
+		case t.attribute == "":
+			return t
+		case len(t.patterns) > 0:
+			head, rest, _ := strings.Cut(t.patterns[0], wildcard)
+			label := varied == needHost && sd.at.operations.Servers && !strings.Contains(head, ".")
+			if rest != "" || varied&(needPath|needOperation) == 0 && !label {
+				return t
+			}
+		}
+	}
+	return nil
+}
+
+// update evaluates the pending conditions that read none of the later attributes, and drops the rules that
+// cannot match any more. With literally, it evaluates the request only as it is written.
+func (w *walk) update(sd *side, st standing, later needs, literally bool) standing {
+	type due struct {
+		*condition
+		of      *candidate
+		outcome *outcome
+	}
+	var all []due
+	var reads needs
+	open := st.open
+
+	for i := range st.open {
+		for j, part := range st.open[i].parts.conditions {
+			if st.open[i].outcomes[j] != pending || part.reads&later != 0 {
+				continue
+			}
+			if len(all) == 0 { // other branches share the list
+				open = slices.Clone(open)
+			}
+			if len(all) == 0 || all[len(all)-1].of != &open[i] {
+				open[i].outcomes = slices.Clone(open[i].outcomes)
+			}
+			all = append(all, due{part, &open[i], &open[i].outcomes[j]})
+			if part.builtIn == nil {
+				reads |= part.reads
+			}
+		}
+	}
+	if len(all) == 0 {
+		return st
+	}
+
+	w.steps += len(all)
+	for how := range reading(readingCount) {
+		if how != asWritten && literally {
+			break
+		}
+		ev := evaluation{side: sd, how: how, reads: reads}
+		for _, d := range all {
+			ev.apply(d.condition, d.outcome)
+		}
+		ev.release()
+	}
+
+	for _, d := range all {
+		if w.isUnsure(sd, d.of, d.condition) {
+			*d.outcome |= unsure
+		}
+	}
+
+	st.open = slices.DeleteFunc(open, func(c candidate) bool {
+		// Such a rule is evaluated without the clauses that ask for groups.
+		blind := !c.short && c.blindTo(&sd.request.Principal)
+		return w.goal != findLimits && !blind && c.parts.logic.truth(c.outcomes) == no
+	})
+	return st
+}
+
+// isUnsure reports whether a decision may evaluate a condition with other values than the walk has.
+func (w *walk) isUnsure(sd *side, c *candidate, part *condition) bool {
+	// The proxies of two regions can decide about one request.
+	return part.reads&(needRegion|w.ignored) != 0 || sd.slice.unsure && part.reads&readsCaller != 0 ||
+		c.inexact != nil && w.inexactTerm(sd, c.rule, part) != nil
+}
+
+// conclude finds out whether the open rules decide all requests of a branch.
+func (w *walk) conclude(sd *side, st standing) standing {
+	if w.goal == findLimits {
+		return st
+	}
+
+	permits, forbids, certain := 0, 0, -1
+	for _, c := range st.open {
+		matches := w.goal != findEachRule && !sd.slice.unsure && c.inexact == nil &&
+			c.parts.logic.truth(c.outcomes) == yes
+		switch {
+		case c.forbid && matches:
+			return standing{allows: no}
+		case c.forbid:
+			forbids++
+		case matches:
+			certain = c.index
+			fallthrough
+		default:
+			permits++
+		}
+	}
+
+	switch {
+	case permits == 0:
+		return standing{allows: no}
+	case certain >= 0 && forbids == 0:
+		return standing{allows: yes}
+	case certain >= 0 && permits > 1: // the other permits no longer matter
+		st.open = slices.DeleteFunc(slices.Clone(st.open),
+			func(c candidate) bool { return !c.forbid && c.index != certain })
+	}
+	st.permitted = certain >= 0
+	return st
+}
+
+// evaluation evaluates conditions for the present request of a side, in one reading.
+type evaluation struct {
+	*side
+	how   reading
+	reads needs
+
+	// They are set at the first use.
+	tmp *scratch
+	env eval.Env
+}
+
+// apply sets the bit of its reading in an outcome. asWritten comes first, and sets all bits.
+func (e *evaluation) apply(c *condition, o *outcome) {
+	bits := holds
+	if e.how != asWritten {
+		bits = 1 << e.how
+	}
+
+	result, ok := false, true
+	switch {
+	case c.builtIn != nil && e.how == asWritten:
+		result = c.builtIn(e.at.route, &e.request)
+	case c.policies[e.how] == nil, e.how == asRespelled && !e.respells(c):
+		return
+	default:
+		result, ok = evaluate(c.policies[e.how], e.environment())
+	}
+
+	*o &^= pending | bits
+	if result {
+		*o |= bits
+	}
+	if !ok {
+		*o |= unsure
+	}
+}
+
+// respells reports whether a decision evaluates a condition a second time.
+func (e *evaluation) respells(c *condition) bool {
+	if c.reads&(needPath|needUnder) != 0 {
+		return !e.at.exact
+	}
+	return byRealName(&e.request) != nil
+}
+
+func (e *evaluation) environment() *eval.Env {
+	if e.tmp != nil {
+		return &e.env
+	}
+
+	x := e.search
+	x.second = e.how == asRespelled && !e.at.exact
+	if named := byRealName(&x.request); named != nil && e.how == asRespelled {
+		x.request = *named
+	}
+	if e.how == asOpening {
+		x.request.Operation.Account = ""
+	}
+
+	e.tmp = e.set.scratch.Get().(*scratch)
+	e.env = x.environment(e.reads, e.tmp)
+	return &e.env
+}
+
+func (e *evaluation) release() {
+	if e.tmp != nil {
+		e.tmp.release(&e.set.scratch)
+	}
+}

@@ -1,0 +1,422 @@
+package policy
+
+import (
+	"cmp"
+	"fmt"
+	"net/http"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/cedar-policy/cedar-go"
+	publicast "github.com/cedar-policy/cedar-go/ast"
+	"github.com/cedar-policy/cedar-go/types"
+	"github.com/cedar-policy/cedar-go/x/exp/ast"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
+)
+
+// Permits add up, so a narrow permit with a condition does not restrict a wider one: with
+// [{groups: [eng]}, {groups: [eng], paths: [/admin/], mfa: 15m}], a password opens /admin/.
+
+// safeguard is a condition that protects what a permit opens.
+type safeguard struct {
+	key   string // in the short form
+	reads needs
+}
+
+func safeguards() []safeguard {
+	return []safeguard{{"mfa", needAMR | needAuthAge | needMFAAge}, {"acr", needACR}, {"devices", needDevices},
+		{"ips", needIP}, {"hours", needActive}}
+}
+
+// Limits of the check of one permit.
+const (
+	maxVoidValues = 64
+	maxVoidSteps  = 200_000
+	maxIDInName   = 50   // bytes
+	maxRemedy     = 1000 // bytes
+)
+
+// VoidConditions finds the permits of these routes whose MFA, acr, device, network or schedule condition has
+// no effect: other permits allow all that the permit does, for one of the callers or values that it lists,
+// and they do so without the condition. It leaves out permits that several routes share.
+func (s *Set) VoidConditions(routes []string) (out []Slip) {
+	for _, name := range routes {
+		rt := s.routes[name]
+		if rt == nil {
+			continue
+		}
+
+		permits := slices.DeleteFunc(rt.rules(), func(r *rule) bool { return r.forbid })
+		for _, r := range permits {
+			guarded := func(g safeguard) bool { return r.needs&g.reads != 0 }
+			if len(permits) == 1 || scopeEntity(r.tree.Resource) != rt.entity.UID ||
+				!slices.ContainsFunc(safeguards(), guarded) {
+				continue
+			}
+			check := voidCheck{set: s, at: s.cachedSite(name), rule: r}
+			if text := check.run(); text != "" {
+				out = append(out, Slip{Owner: Owner{Route: name}, Text: text})
+			}
+		}
+	}
+	return out
+}
+
+// voidCheck checks one permit.
+type voidCheck struct {
+	set  *Set
+	at   *site
+	rule *rule
+
+	steps    int
+	unproven string // of the present finding
+}
+
+func (c *voidCheck) run() (text string) {
+	defer func() { // a stored rule must not end the leader at each status
+		if p := recover(); p != nil {
+			text = fmt.Sprintf("%s: %s that its conditions have an effect: %v", c.label(c.rule.id), notProven, p)
+		}
+	}()
+
+	for _, callers := range c.audiences() {
+		if !slices.ContainsFunc(callers, c.overlaps) {
+			continue
+		}
+		for _, part := range c.parts() {
+			c.unproven = ""
+			if slices.ContainsFunc(callers, func(sl *Slice) bool { return !c.covered(sl, part) }) {
+				continue
+			}
+			if text := c.describe(callers, part); text != "" {
+				return text
+			}
+		}
+	}
+
+	if c.steps >= maxVoidSteps {
+		return fmt.Sprintf("%s: %s that its conditions have an effect: %s", c.label(c.rule.id), notProven,
+			tooManyCombinations)
+	}
+	return ""
+}
+
+// audiences returns the rules for the callers that each group, user, address, domain or service of the permit
+// stands for. A permit that names none has one audience.
+func (c *voidCheck) audiences() (out [][]*Slice) {
+	seen := map[string]bool{}
+	add := func(callers ...identity.Identity) {
+		key := ""
+		for i := range callers {
+			key += c.set.SameAccess(c.at.name(), &callers[i]) + "\n" + callers[i].Subject
+		}
+		if seen[key] {
+			return
+		}
+		seen[key] = true
+
+		var audience []*Slice
+		for _, who := range callers {
+			r := c.set.firstRequest(c.at)
+			r.Principal, r.Anonymous = who, who.Subject == ""
+			if !r.Anonymous {
+				r.Principal.AuthTime = r.Now
+			}
+			if sl := c.set.Slice(&r); slices.Contains(sl.rules, c.rule) {
+				audience = append(audience, sl)
+			}
+		}
+		out = append(out, audience)
+	}
+
+	for _, named := range namedBy([]*rule{c.rule}) {
+		add(c.at.usersLike(named)...)
+	}
+	if len(c.rule.groups) > 1 && c.rule.testsCaller() { // it may ask for all of them
+		add(c.at.usersLike(identity.Identity{Groups: c.rule.groups})...)
+	}
+	for _, name := range sortedKeys(c.set.services) {
+		who := c.set.services[name]
+		names := func(id types.EntityUID) bool {
+			return id == uid(typeService, name) || slices.Contains(who.Groups, string(id.ID))
+		}
+		if slices.ContainsFunc(c.rule.who.ids(), names) {
+			add(who)
+		}
+	}
+	if len(out) == 0 {
+		add(append(c.at.usersLike(identity.Identity{}), identity.Identity{})...)
+	}
+	return out
+}
+
+// others returns a slice with only the other permits.
+func (c *voidCheck) others(sl *Slice) *Slice {
+	others := *sl
+	others.rules = slices.DeleteFunc(slices.Clone(sl.rules), func(r *rule) bool { return r.forbid || r == c.rule })
+	return &others
+}
+
+// find returns a request that a rule matches and that is accepted, and why there may be one if it finds none.
+func (c *voidCheck) find(
+	sl *Slice, only *rule, g goal, accept func(*Request, *trial) bool,
+) (found *Request, unproven string) {
+	if c.steps >= maxVoidSteps {
+		return nil, tooManyCombinations
+	}
+
+	q := question{base: sl.request, sides: []*Slice{sl}, goal: g, only: only, everyHost: true,
+		budget: maxVoidSteps - c.steps}
+	w := explore(q, func(r *Request) bool {
+		if t := c.set.try(r, c.at.route, needAll); len(t.misses(only)) == 0 && accept(r, t) {
+			found = r
+		}
+		return found == nil
+	})
+	c.steps += w.steps
+	return found, w.notProven()
+}
+
+func matchesAny(t *trial, rules []*rule) bool {
+	return slices.ContainsFunc(rules, func(r *rule) bool { return len(t.misses(r)) == 0 })
+}
+
+// overlaps reports whether another permit allows some request that the permit allows.
+func (c *voidCheck) overlaps(sl *Slice) bool {
+	others := c.others(sl)
+	if len(others.rules) == 0 {
+		return false
+	}
+	if !sl.request.hasSignIn() && c.rule.needs&needSignIn != 0 {
+		return true // the permit never applies to this caller
+	}
+
+	found, _ := c.find(others, c.rule, findAllowed,
+		func(_ *Request, t *trial) bool { return matchesAny(t, others.rules) })
+	return found != nil
+}
+
+// covered reports whether other permits allow each request that was found for a part of the permit.
+func (c *voidCheck) covered(sl *Slice, part voidPart) bool {
+	others := c.others(sl)
+	found, unproven := c.find(others, part.rule, findDenied,
+		func(_ *Request, t *trial) bool { return !matchesAny(t, others.rules) })
+	c.unproven = cmp.Or(c.unproven, unproven)
+	return found == nil && unproven != tooManyCombinations
+}
+
+// voidPart is the permit, or the permit for only one of the values that it lists.
+type voidPart struct {
+	rule  *rule
+	value string // such as ` for path "/admin/"`; empty for the whole permit
+}
+
+// parts returns the permit, and then one part for each of its paths, tools, accounts and servers. Methods
+// are left out: `read` beside `[read, write]` with MFA is a usual way to require MFA for writes.
+func (c *voidCheck) parts() []voidPart {
+	parts := []voidPart{{rule: c.rule}}
+	if !c.rule.short {
+		return parts
+	}
+
+	for _, clause := range c.rule.tree.Conditions {
+		if n := clauseNeeds(clause); n == 0 || n&^(needHost|needPath|needUnder|needOperation) != 0 {
+			continue
+		}
+		values := slices.DeleteFunc(slices.Collect(normalize(clause.Body, false).terms()),
+			func(t *term) bool { return t.guard })
+		if len(values) == 1 || len(values) > maxVoidValues {
+			continue
+		}
+
+		for _, t := range values {
+			conditions := append(slices.Clone(c.rule.tree.Conditions), when(t.written))
+			parts = append(parts,
+				voidPart{c.variant(conditions), " for " + (&ruleCheck{rule: c.rule}).describe(t)})
+		}
+	}
+	return parts
+}
+
+func when(n ast.IsNode) ast.ConditionType {
+	return ast.ConditionType{Condition: ast.ConditionWhen, Body: n}
+}
+
+func unless(n ast.IsNode) ast.ConditionType {
+	return ast.ConditionType{Condition: ast.ConditionUnless, Body: n}
+}
+
+// variant returns the permit with other conditions.
+func (c *voidCheck) variant(conditions []ast.ConditionType) *rule {
+	tree := *c.rule.tree
+	tree.Conditions = conditions
+
+	r := newRule(string(c.rule.id), c.rule.source, &tree, c.rule.emails, c.set.actions)
+	r.short = c.rule.short
+	return r
+}
+
+// describe names the safeguards without which a request of a covered part is allowed. It is empty if there
+// are none, as when the wider permit has the same condition, or a forbid enforces it.
+func (c *voidCheck) describe(callers []*Slice, part voidPart) string {
+	var keys []string
+	var void needs
+	var example *Request
+	var allowed Decision
+
+	for _, g := range safeguards() {
+		rest, guard := split(part.rule.tree.Conditions, g.reads)
+		if guard == nil {
+			continue
+		}
+
+		violating := c.variant(append(c.withOperation(rest), unless(guard)))
+		for _, sl := range callers {
+			var d Decision
+			found, _ := c.find(sl, violating, findAllowed, func(r *Request, _ *trial) bool {
+				d = c.set.Decide(r)
+				return d.Allow
+			})
+			if found == nil {
+				continue
+			}
+
+			keys, void = append(keys, g.key), void|g.reads
+			if example == nil {
+				example, allowed = found, d
+			}
+			break
+		}
+	}
+	if example == nil {
+		return ""
+	}
+	return c.text(keys, void, part, example, c.label(cedar.PolicyID(allowed.Policies[0])))
+}
+
+func (c *voidCheck) text(keys []string, void needs, part voidPart, example *Request, wider string) string {
+	verb := "has"
+	if len(keys) > 1 {
+		verb = "have"
+	}
+	if c.unproven != "" {
+		verb = "may have"
+	}
+
+	request := example.Method + " " + example.Path
+	if example.Method == http.MethodConnect {
+		request = "a connection"
+	}
+	first := c.set.firstRequest(c.at)
+	if more := c.at.circumstances(example, &first); len(more) > 0 {
+		request += " (" + strings.Join(more, "; ") + ")"
+	}
+	caller := describeCaller(&example.Principal)
+	if example.Anonymous {
+		caller = "anyone"
+	}
+
+	text := fmt.Sprintf("%s: %s %s no effect%s, because the wider rule %s allows %s for %s without it",
+		c.label(c.rule.id), strings.Join(keys, " and "), verb, part.value, wider, request, caller)
+	if c.unproven != "" {
+		text += " (" + notProven + ": " + c.unproven + ")"
+	}
+	return text + ". Narrow " + wider + ", or add " + c.remedy(void)
+}
+
+// label names a permit of the route as its author knows it.
+func (c *voidCheck) label(id cedar.PolicyID) string {
+	if number, own := strings.CutPrefix(string(id), c.at.name()+"#"); own {
+		return "allow[" + number + "]"
+	}
+	return string(id)
+}
+
+// remedy returns a Policy resource that enforces the void safeguards of the permit, as one line of YAML.
+func (c *voidCheck) remedy(void needs) string {
+	const generic = "a Cedar forbid for the same requests, with the condition in `unless`"
+	tree := *c.rule.tree
+	if c.rule.emails != nil {
+		if len(c.rule.emails.written) > maxVoidValues {
+			return generic
+		}
+		tree = *withEmails(&tree, stringSet(c.rule.emails.written))
+	}
+
+	rest, guard := split(tree.Conditions, void)
+	id := notInResourceName.ReplaceAllString(strings.ToLower(string(c.rule.id)), "-")
+	name := "require-" + strings.Trim(id[max(0, len(id)-maxIDInName):], "-")
+	tree.Effect, tree.Conditions = ast.EffectForbid, append(c.withOperation(rest), unless(guard))
+	tree.Annotations = []ast.AnnotationType{{Key: "id", Value: types.String(name)}}
+
+	// A string literal has no line break, so this changes only the layout.
+	text := strings.NewReplacer("(\n    ", "(", "\n    ", " ", "\n)", ")", "\n", " ").
+		Replace(string((*publicast.Policy)(&tree).MarshalCedar()))
+	text = milliseconds.ReplaceAllStringFunc(text, func(ms string) string {
+		d, _ := time.ParseDuration(ms[len(`duration("`) : len(ms)-len(`")`)])
+		return fmt.Sprintf("duration(%q)", d.Truncate(time.Second).String())
+	})
+	if len(text) > maxRemedy {
+		return generic
+	}
+	return fmt.Sprintf("this resource: {kind: Policy, name: %s, cedar: '%s'}", name,
+		strings.ReplaceAll(text, "'", "''"))
+}
+
+// withOperation changes the conditions of the short form so that they require a tool or an account that the
+// rule lists. A permit also matches the requests that have none, such as the opening of a connection.
+func (c *voidCheck) withOperation(conditions []ast.ConditionType) []ast.ConditionType {
+	for i, clause := range conditions {
+		if optional, ok := clause.Body.(ast.NodeTypeIfThenElse); ok && c.rule.short {
+			conditions[i] = when(ast.NewNode(optional.If).And(ast.NewNode(optional.Then)).AsIsNode())
+		}
+	}
+	return conditions
+}
+
+// Never written.
+var (
+	notInResourceName = regexp.MustCompile(`[^a-z0-9]+`)
+	milliseconds      = regexp.MustCompile(`duration\("\d{1,9}000ms"\)`)
+)
+
+// split takes the conjuncts that read only these attributes out of some conditions. guard is nil if there are
+// none.
+func split(conditions []ast.ConditionType, reads needs) (rest []ast.ConditionType, guard ast.IsNode) {
+	and := func(left, right ast.IsNode) ast.IsNode {
+		if left == nil {
+			return right
+		}
+		return ast.NewNode(left).And(ast.NewNode(right)).AsIsNode()
+	}
+
+	for _, clause := range conditions {
+		if clause.Condition == ast.ConditionUnless {
+			rest = append(rest, clause)
+			continue
+		}
+
+		var kept ast.IsNode
+		for _, n := range conjuncts(clause.Body) {
+			if own := normalize(n, false).reads; own&reads != 0 && own&^reads&^readsNothing == 0 {
+				guard = and(guard, n)
+			} else {
+				kept = and(kept, n)
+			}
+		}
+		if kept != nil {
+			rest = append(rest, when(kept))
+		}
+	}
+	return rest, guard
+}
+
+func conjuncts(n ast.IsNode) []ast.IsNode {
+	if and, ok := n.(ast.NodeTypeAnd); ok {
+		return append(conjuncts(and.Left), conjuncts(and.Right)...)
+	}
+	return []ast.IsNode{n}
+}
