@@ -170,15 +170,14 @@ func newCondition(r *rule, n ast.IsNode, negated bool, f *formula) *condition {
 	c := &condition{reads: f.reads, terms: slices.Collect(f.terms())}
 	c.policies[asWritten] = compile(n)
 
-	// A permit of the short form that holds for a path also holds for its other spellings, and one that holds
-	// for an account also holds without it.
+	// A permit of the short form that holds for a path also holds for its other spellings.
 	switch {
 	case c.reads&(needPath|needUnder) != 0 && (r.forbid || !r.short):
 		c.policies[asRespelled] = compile((&respeller{paths: map[string]bool{}}).clause(n))
 	case c.reads&needAccount != 0 && r.readsRealName():
 		c.policies[asRespelled] = c.policies[asWritten]
 	}
-	if c.reads&needAccount != 0 && !r.short {
+	if c.reads&needAccount != 0 {
 		c.policies[asOpening] = c.policies[asWritten]
 	}
 

@@ -123,7 +123,7 @@ func (w *walk) descend(b *branch, depth int) bool {
 	distinct := p.reads&^w.fixed&^readsCaller != 0 && b.readsLater(p.reads, w.later(depth))
 	indexes := make([]*headIndex, len(b.sides))
 	for i, st := range b.sides {
-		if w.goal != findLimits && p.reads&w.fixed == 0 {
+		if w.goal != findLimits && p.reads&w.fixed == 0 && !(p.reads == needAccount && w.sides[i].opens) {
 			indexes[i] = newHeadIndex(st.open, p.reads)
 		}
 	}

@@ -5,6 +5,7 @@ import (
 	"net/http"
 	"slices"
 	"strings"
+	"sync/atomic"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
@@ -48,12 +49,14 @@ type site struct {
 	Reach
 	// Nothing is known of its identity providers, or it allows nobody yet. So anybody may ask.
 	anyProvider bool
+
+	lists atomic.Pointer[nameLists] // see listsBeside
 }
 
 func (s *Set) siteOf(name string) *site {
 	rt := s.routes[name]
 	if s.reach == nil {
-		return &site{rt, anyWebsite(), true}
+		return &site{route: rt, Reach: anyWebsite(), anyProvider: true}
 	}
 	at := &site{route: rt, Reach: s.reach(name)}
 	isPermit := func(r *rule) bool { return !r.forbid }

@@ -362,7 +362,7 @@ func (x *search) viewAges(c clues) iter.Seq[change] {
 func (x *search) hosts(c clues) iter.Seq[change] {
 	var hosts []string
 	if x.complete && x.at.operations.Servers {
-		for _, list := range x.hostLists {
+		for _, list := range x.lists.hosts {
 			hosts = append(hosts, distinctHosts(list, c.tests)...)
 		}
 		return sampled(hosts, nil, toHost)
@@ -430,7 +430,7 @@ func (x *search) accountNames(c clues) (accounts []string) {
 	case x.complete:
 		// The personal account is a kind of its own, also where another side lists its real name.
 		own := &nameTests{tests: []nameTest{{names: []string{OwnAccount}}, {names: x.ownNames}}}
-		for _, list := range x.accountLists {
+		for _, list := range x.lists.accounts {
 			accounts = append(accounts, distinct(list, append(c.tests, own))...)
 		}
 		return accounts

@@ -18,6 +18,9 @@ type side struct {
 	search
 	slice   *Slice
 	ownName string // the caller's personal account, if they have one
+	// opens is set if a connection may be refused before it names an account that would be allowed. In the
+	// short form, that cannot happen.
+	opens bool
 }
 
 func (w *walk) newSide(sl *Slice) *side {
@@ -25,23 +28,36 @@ func (w *walk) newSide(sl *Slice) *side {
 	sd := &side{slice: sl, search: search{set: sl.set, at: at, since: w.base.Now, complete: true, fixed: w.fixed}}
 	sd.ownName = at.ownName(&sl.request.Principal)
 
-	sd.accountLists, sd.hostLists = [][]string{at.Accounts}, [][]string{at.Hosts}
+	sd.opens = at.operations.Accounts && slices.ContainsFunc(sl.rules,
+		func(r *rule) bool { return !r.short && r.needs&(needAccount|needRegion) != 0 })
+
+	sd.lists = &nameLists{accounts: [][]string{at.Accounts}, hosts: [][]string{at.Hosts}}
 	for _, other := range w.question.sides {
-		if other != sl {
-			theirs := other.set.cachedSite(other.request.Route)
-			sd.accountLists, sd.hostLists = divide(at.Accounts, theirs.Accounts), divide(at.Hosts, theirs.Hosts)
-			sd.ownNames = []string{theirs.ownName(&other.request.Principal)}
+		if theirs := other.set.cachedSite(other.request.Route); theirs != at {
+			sd.lists, sd.ownNames = at.listsBeside(theirs), []string{theirs.ownName(&other.request.Principal)}
 		}
 	}
 	return sd
 }
 
+// nameLists are the accounts and the hosts of a route, divided by whether another route has them, too.
+type nameLists struct {
+	beside          *site
+	accounts, hosts [][]string
+}
+
+// listsBeside keeps its last result, because a diff asks the same for each user.
+func (at *site) listsBeside(other *site) *nameLists {
+	lists := at.lists.Load()
+	if lists == nil || lists.beside != other {
+		lists = &nameLists{other, divide(at.Accounts, other.Accounts), divide(at.Hosts, other.Hosts)}
+		at.lists.Store(lists)
+	}
+	return lists
+}
+
 // divide splits a list into the names that a sorted list has, too, and the others.
 func divide(list, sorted []string) [][]string {
-	if slices.Equal(list, sorted) {
-		return [][]string{list}
-	}
-
 	var shared, own []string
 	for _, name := range list {
 		if _, found := slices.BinarySearch(sorted, name); found {
@@ -184,7 +200,7 @@ func (w *walk) update(sd *side, st standing, later needs, literally bool) standi
 
 	w.steps += len(all)
 	for how := range reading(readingCount) {
-		if how != asWritten && literally {
+		if how != asWritten && literally || how == asOpening && !sd.opens {
 			break
 		}
 		ev := evaluation{side: sd, how: how, reads: reads}
@@ -273,6 +289,8 @@ func (e *evaluation) apply(c *condition, o *outcome) {
 	switch {
 	case c.builtIn != nil && e.how == asWritten:
 		result = c.builtIn(e.at.route, &e.request)
+	case c.builtIn != nil && e.how == asOpening && c.reads == needAccount:
+		result = true
 	case c.policies[e.how] == nil, e.how == asRespelled && !e.respells(c):
 		return
 	default:

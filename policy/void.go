@@ -83,17 +83,8 @@ func (c *voidCheck) run() (text string) {
 	}()
 
 	for _, callers := range c.audiences() {
-		if !slices.ContainsFunc(callers, c.overlaps) {
-			continue
-		}
-		for _, part := range c.parts() {
-			c.unproven = ""
-			if slices.ContainsFunc(callers, func(sl *Slice) bool { return !c.covered(sl, part) }) {
-				continue
-			}
-			if text := c.describe(callers, part); text != "" {
-				return text
-			}
+		if text := c.check(callers); text != "" {
+			return text
 		}
 	}
 
@@ -184,28 +175,52 @@ func matchesAny(t *trial, rules []*rule) bool {
 	return slices.ContainsFunc(rules, func(r *rule) bool { return len(t.misses(r)) == 0 })
 }
 
-// overlaps reports whether another permit allows some request that the permit allows.
-func (c *voidCheck) overlaps(sl *Slice) bool {
-	others := c.others(sl)
-	if len(others.rules) == 0 {
-		return false
+// check looks at the whole permit for one audience, and then at each value that the permit lists.
+func (c *voidCheck) check(callers []*Slice) string {
+	c.unproven = ""
+	sl, needed := c.uncovered(callers, c.rule)
+	if sl == nil {
+		return c.describe(callers, voidPart{rule: c.rule})
 	}
-	if !sl.request.hasSignIn() && c.rule.needs&needSignIn != 0 {
-		return true // the permit never applies to this caller
+	if needed == nil {
+		return ""
 	}
 
-	found, _ := c.find(others, c.rule, findAllowed,
-		func(_ *Request, t *trial) bool { return matchesAny(t, others.rules) })
-	return found != nil
+	for _, t := range c.values() {
+		// Usually the request that needs the permit also does so with this value, and no search is needed.
+		if !matchesAny(c.set.try(withValue(*needed, t), c.at.route, needAll), sl.rules) {
+			continue
+		}
+
+		c.unproven = ""
+		part := voidPart{rule: c.variant(append(slices.Clone(c.rule.tree.Conditions), when(t.written))),
+			value: " for " + (&ruleCheck{rule: c.rule}).describe(t)}
+		if other, _ := c.uncovered(callers, part.rule); other == nil {
+			if text := c.describe(callers, part); text != "" {
+				return text
+			}
+		}
+	}
+	return ""
 }
 
-// covered reports whether other permits allow each request that was found for a part of the permit.
-func (c *voidCheck) covered(sl *Slice, part voidPart) bool {
-	others := c.others(sl)
-	found, unproven := c.find(others, part.rule, findDenied,
-		func(_ *Request, t *trial) bool { return !matchesAny(t, others.rules) })
-	c.unproven = cmp.Or(c.unproven, unproven)
-	return found == nil && unproven != tooManyCombinations
+// uncovered returns the other permits of a caller for whom they do not allow all that a rule matches, and such
+// a request. The request is nil if the caller has no other permits, or if the search has given up.
+func (c *voidCheck) uncovered(callers []*Slice, r *rule) (*Slice, *Request) {
+	for _, sl := range callers {
+		others := c.others(sl)
+		if len(others.rules) == 0 && c.rule.short && (sl.request.hasSignIn() || c.rule.needs&needSignIn == 0) {
+			return others, nil
+		}
+
+		found, unproven := c.find(others, r, findDenied,
+			func(_ *Request, t *trial) bool { return !matchesAny(t, others.rules) })
+		if found != nil || unproven == tooManyCombinations {
+			return others, found
+		}
+		c.unproven = cmp.Or(c.unproven, unproven)
+	}
+	return nil, nil
 }
 
 // voidPart is the permit, or the permit for only one of the values that it lists.
@@ -214,31 +229,35 @@ type voidPart struct {
 	value string // such as ` for path "/admin/"`; empty for the whole permit
 }
 
-// parts returns the permit, and then one part for each of its paths, tools, accounts and servers. Methods
-// are left out: `read` beside `[read, write]` with MFA is a usual way to require MFA for writes.
-func (c *voidCheck) parts() []voidPart {
-	parts := []voidPart{{rule: c.rule}}
+// values returns the paths, tools, accounts and servers of the permit's lists. Methods are left out: `read`
+// beside `[read, write]` with MFA is a usual way to require MFA for writes.
+func (c *voidCheck) values() (out []*term) {
 	if !c.rule.short {
-		return parts
+		return nil
 	}
 
-	for _, clause := range c.rule.tree.Conditions {
-		if n := clauseNeeds(clause); n == 0 || n&^(needHost|needPath|needUnder|needOperation) != 0 {
-			continue
-		}
-		values := slices.DeleteFunc(slices.Collect(normalize(clause.Body, false).terms()),
-			func(t *term) bool { return t.guard })
-		if len(values) == 1 || len(values) > maxVoidValues {
-			continue
-		}
-
-		for _, t := range values {
-			conditions := append(slices.Clone(c.rule.tree.Conditions), when(t.written))
-			parts = append(parts,
-				voidPart{c.variant(conditions), " for " + (&ruleCheck{rule: c.rule}).describe(t)})
+	for _, part := range c.rule.breakdown().conditions {
+		values := slices.DeleteFunc(slices.Clone(part.terms), func(t *term) bool { return t.guard })
+		if part.heads != nil && len(values) > 1 && len(values) <= maxVoidValues {
+			out = append(out, values...)
 		}
 	}
-	return parts
+	return out
+}
+
+// withValue returns a request that has the path or the name of a term. A prefix keeps its *.
+func withValue(r Request, t *term) *Request {
+	switch value := t.text(); t.reads {
+	case needHost:
+		r.Host = value
+	case needTool:
+		r.Operation.Tool = value
+	case needAccount:
+		r.Operation = Operation{Account: value}
+	default:
+		r.Path = value
+	}
+	return &r
 }
 
 func when(n ast.IsNode) ast.ConditionType {

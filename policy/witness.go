@@ -36,9 +36,8 @@ type search struct {
 	// A walk needs complete samples: one for each combination of true and false terms. See explore.go.
 	complete bool
 	fixed    needs // see question
-	// The route's accounts and hosts, divided by whether the walk's other side has them, too.
-	accountLists, hostLists [][]string
-	ownNames                []string // the caller's personal account at the other side, if they have one
+	lists    *nameLists
+	ownNames []string // the caller's personal account at the other side, if they have one
 }
 
 // tired reports whether the search has given up. Then it finds everything, so that nothing is reported.
