@@ -31,9 +31,15 @@ func TestTerraformModulesForAWS(t *testing.T) {
 	for module, machines := range map[string]int{"aws": 3, "mesh": 6} {
 		t.Run(module, func(t *testing.T) {
 			t.Parallel()
-			found := machinesOf(t, "..", module)
+			found, policies := stateOf(t, "..", module)
 			if len(found) != machines {
 				t.Errorf("machines %q, want %d", slices.Sorted(maps.Keys(found)), machines)
+			}
+			if module == "mesh" { // its test asks for both
+				policy := policies[`module.region["eu-west-1"].aws_iam_role_policy.node["control"]`]
+				if !strings.Contains(policy, `:s3:::logs/*"`) || !strings.Contains(policy, `:hostedzone/Z2"`) {
+					t.Errorf("control nodes cannot use the audit bucket or Route 53: %s", policy)
+				}
 			}
 			for name, m := range found {
 				if out, err := exec.Command("bash", "-n", m.file(t, "/usr/local/sbin/iapmesh-start")).CombinedOutput(); err != nil {
@@ -47,13 +53,19 @@ func TestTerraformModulesForAWS(t *testing.T) {
 	}
 }
 
-// Another user data makes the autoscaling group replace all proxies. Control nodes ignore it.
+// Another user data makes the autoscaling group replace all proxies. Control nodes ignore it. An upgrade of the
+// module must not change the IAM policies either.
 func TestTerraformKeepsProxiesOfRelease(t *testing.T) {
 	t.Parallel()
 	const proxies = "aws_launch_template.proxy"
-	before := machinesOf(t, filepath.Join(filepath.Dir(harness.Released(t)), "../src"), "aws")[proxies].text
-	if diff := cmp.Diff(before, machinesOf(t, "..", "aws")[proxies].text); diff != "" || before == "" {
+	before, policiesBefore := stateOf(t, filepath.Join(filepath.Dir(harness.Released(t)), "../src"), "aws")
+	after, policiesAfter := stateOf(t, "..", "aws")
+
+	if diff := cmp.Diff(before[proxies].text, after[proxies].text); diff != "" || before[proxies].text == "" {
 		t.Errorf("the user data of proxies has changed since the release:\n%s", diff)
+	}
+	if diff := cmp.Diff(policiesBefore, policiesAfter); diff != "" || len(policiesBefore) == 0 {
+		t.Errorf("the IAM policies have changed since the release:\n%s", diff)
 	}
 }
 
@@ -80,8 +92,8 @@ func (m machine) file(t *testing.T, name string) string {
 	return ""
 }
 
-// machinesOf runs the tests of a module, and returns the machines of their first run by address.
-func machinesOf(t *testing.T, source, module string) map[string]machine {
+// stateOf runs the tests of a module, and returns the machines and IAM policies of their first run by address.
+func stateOf(t *testing.T, source, module string) (machines map[string]machine, policies map[string]string) {
 	t.Helper()
 	terraform, err := exec.LookPath("terraform")
 	if err != nil {
@@ -107,11 +119,12 @@ func machinesOf(t *testing.T, source, module string) map[string]machine {
 			Address string
 			Values  struct {
 				UserData string `json:"user_data"`
+				Policy   string
 			}
 		}
 		ChildModules []json.RawMessage `json:"child_modules"`
 	}
-	found := map[string]machine{}
+	machines, policies = map[string]machine{}, map[string]string{}
 	var collect func(text json.RawMessage)
 	collect = func(text json.RawMessage) {
 		var in resources
@@ -119,6 +132,9 @@ func machinesOf(t *testing.T, source, module string) map[string]machine {
 			t.Fatal(err)
 		}
 		for _, r := range in.Resources {
+			if strings.Contains(r.Address, "aws_iam_role_policy.") {
+				policies[r.Address] = r.Values.Policy
+			}
 			data := r.Values.UserData
 			if data == "" {
 				continue
@@ -130,7 +146,7 @@ func machinesOf(t *testing.T, source, module string) map[string]machine {
 			if err := yaml.Unmarshal([]byte(data), &m); err != nil {
 				t.Fatalf("%s: %v", r.Address, err)
 			}
-			found[r.Address] = m
+			machines[r.Address] = m
 		}
 		for _, child := range in.ChildModules {
 			collect(child)
@@ -149,7 +165,7 @@ func machinesOf(t *testing.T, source, module string) map[string]machine {
 			collect(root)
 		}
 	}
-	return found
+	return machines, policies
 }
 
 // awsSchema describes the resources that the modules use, in the format of `terraform providers schema -json`. It was made

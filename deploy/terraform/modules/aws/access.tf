@@ -21,6 +21,8 @@ locals {
         { Effect = "Allow", Action = "secretsmanager:PutSecretValue", Resource = values(var.secrets) },
         { Effect = "Allow", Action = "secretsmanager:GetSecretValue", Resource = [var.secrets.proxies] }, # to check what it has written
       ],
+      local.dns_challenge_statements,
+      local.audit_bucket_statements,
     )
     proxy = [
       {

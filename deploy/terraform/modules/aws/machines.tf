@@ -60,7 +60,7 @@ locals {
           key          = "proxies"
           secret_store = { aws_secrets_manager = { secret_id = var.secrets.proxies, region = local.arn[3] } }
         }]
-        }, var.control_config, {
+        }, var.control_config, local.dns_challenge_config, {
         audit = merge({ keep_bytes = var.disk_gb * 500000000 }, try(var.control_config.audit, {}))
       })
     },
@@ -119,7 +119,7 @@ module "cloud_init" {
   region         = var.region
   join_addresses = local.join_addresses
   config         = local.node_config[each.key]
-  files          = each.key == "" ? local.proxy_files : []
+  files          = each.key == "" ? local.proxy_files : local.dns_challenge_files
   ssh_keys       = var.ssh_keys
   start_script   = each.key == var.creates_mesh ? local.creator_script : local.start_script # also mounts the disk, creates the mesh, and tells the autoscaling group
   environment    = local.environment[each.key]

@@ -17,3 +17,8 @@ output "entrance" {
   description = "For entrance in Settings, and in the node.yaml of sites. Null without the variable entrance."
   value       = one([for entrance in var.entrance[*] : "${entrance.name}:443"])
 }
+
+output "roles" {
+  description = "The IAM roles of the machines, control and proxy, each with its name and arn. Attach your own policies to them, or name them in a bucket or key policy."
+  value       = { for kind, role in aws_iam_role.node : kind => { name = role.name, arn = role.arn } }
+}

@@ -157,6 +157,36 @@ variable "control_config" {
   default     = {}
 }
 
+variable "dns_challenge_zones" {
+  description = "For ACME's DNS-01 challenge: domains such as example.com, and the ID of the public Route 53 zone of each. Control nodes may then write the _acme-challenge records below them, and get a control.dns_challenge that does so."
+  type        = map(string)
+  default     = {}
+  nullable    = false
+
+  validation {
+    condition     = alltrue([for domain in keys(var.dns_challenge_zones) : can(regex("^[a-z0-9-]+(\\.[a-z0-9-]+)+$", domain))])
+    error_message = "The keys of dns_challenge_zones must be domains in lower case, without a wildcard or a final dot, such as example.com."
+  }
+}
+
+variable "audit_bucket_access" {
+  description = "Lets control nodes use the S3 bucket in control_config.audit.bucket, and its kms_key_id."
+  type        = bool
+  default     = false
+  nullable    = false
+
+  validation {
+    condition     = var.audit_bucket_access ? can(regex("^s3://[a-z0-9.-]+(/[A-Za-z0-9._/-]*)?$", var.control_config.audit.bucket.url)) : true
+    error_message = "audit_bucket_access needs control_config.audit.bucket.url, such as s3://example-audit/production."
+  }
+  validation {
+    condition = var.audit_bucket_access ? alltrue([
+      for key in try(compact([var.control_config.audit.bucket.kms_key_id]), []) : can(regex("^arn:[^:]+:kms:[^:]+:[0-9]+:key/[^*?]+$", key))
+    ]) : true
+    error_message = "With audit_bucket_access, control_config.audit.bucket.kms_key_id must be the key's ARN. An IAM policy cannot name a key by its ID or alias."
+  }
+}
+
 variable "proxy_config" {
   description = "More fields for the node.yaml of proxies, such as log."
   type        = any

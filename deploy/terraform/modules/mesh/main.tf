@@ -60,5 +60,7 @@ module "region" {
   ssh_keys            = var.ssh_keys
   leave_after         = var.leave_after
   control_config      = var.control_config
+  dns_challenge_zones = var.dns_challenge_zones
+  audit_bucket_access = var.audit_bucket_access
   proxy_config        = var.proxy_config
 }

@@ -123,6 +123,20 @@ variable "control_config" {
   default     = {}
 }
 
+variable "dns_challenge_zones" {
+  description = "For ACME's DNS-01 challenge: domains such as example.com, and the ID of the public Route 53 zone of each. Control nodes may then write the _acme-challenge records below them, and get a control.dns_challenge that does so."
+  type        = map(string)
+  default     = {}
+  nullable    = false
+}
+
+variable "audit_bucket_access" {
+  description = "Lets control nodes use the S3 bucket in control_config.audit.bucket, and its kms_key_id."
+  type        = bool
+  default     = false
+  nullable    = false
+}
+
 variable "proxy_config" {
   description = "More fields for the node.yaml of proxies, such as log."
   type        = any

@@ -168,3 +168,110 @@ run "devices" {
     error_message = "users must reach the port, through the load balancer"
   }
 }
+
+run "grants_nothing_unless_asked" {
+  command = plan
+  variables {
+    control_config = { audit = { bucket = { url = "s3://logs", region = "eu-west-1" } }, control = { dns_challenge = { command = ["own"] } } }
+  }
+  assert {
+    condition     = length(regexall("s3:|route53:", aws_iam_role_policy.node["control"].policy)) == 0
+    error_message = "an upgrade of the module must not change the policy of an existing mesh"
+  }
+  assert {
+    condition = output.roles == {
+      for kind in ["control", "proxy"] : kind => { name = "iapmesh-eu-west-1-${kind}", arn = aws_iam_role.node[kind].arn }
+    }
+    error_message = "the output must name both roles"
+  }
+}
+
+run "dns_challenges" {
+  command = plan
+  variables {
+    dns_challenge_zones = { "example.com" = "Z2" }
+    control_config      = { control = { promote_after = "20s" } }
+  }
+  assert {
+    condition = slice(jsondecode(aws_iam_role_policy.node["control"].policy).Statement, 4, 6) == [
+      {
+        Effect = "Allow", Action = "route53:ChangeResourceRecordSets", Resource = "arn:aws:route53:::hostedzone/Z2"
+        Condition = {
+          "ForAllValues:StringEquals" = { "route53:ChangeResourceRecordSetsRecordTypes" = ["TXT"] }
+          "ForAllValues:StringLike" = {
+            "route53:ChangeResourceRecordSetsNormalizedRecordNames" = ["_acme-challenge.example.com", "_acme-challenge.*.example.com"]
+          }
+        }
+      },
+      { Effect = "Allow", Action = "route53:GetChange", Resource = "arn:aws:route53:::change/*" },
+    ]
+    error_message = "control nodes may write the challenge records, and no others"
+  }
+  assert {
+    condition = (
+      yamldecode(local.node_yaml["b"]).control ==
+      { promote_after = "20s", dns_challenge = { command = ["/usr/local/bin/iapmesh-route53", "example.com=Z2"] } } &&
+      contains(yamldecode(local.user_data["b"]).write_files[*].path, "/usr/local/bin/iapmesh-route53")
+    )
+    error_message = "control nodes need the script and its command, and must keep the rest of control_config"
+  }
+  assert {
+    condition     = !strcontains("${aws_iam_role_policy.node["proxy"].policy} ${local.user_data[""]}", "route53")
+    error_message = "proxies must not change"
+  }
+}
+
+run "own_dns_challenge_command" {
+  command = plan
+  variables {
+    dns_challenge_zones = { "example.com" = "Z2" }
+    control_config      = { control = { dns_challenge = { command = ["own"] } } }
+  }
+  assert {
+    condition     = yamldecode(local.node_yaml["a"]).control.dns_challenge == { command = ["own"] }
+    error_message = "the command in control_config must win"
+  }
+}
+
+run "audit_bucket" {
+  command = plan
+  variables {
+    audit_bucket_access = true
+    control_config = { audit = { bucket = {
+      url = "s3://logs/mesh/production/", region = "us-east-1", server_side_encryption = "aws:kms", kms_key_id = "arn:aws:kms:us-east-1:123456789012:key/audit"
+    } } }
+  }
+  assert {
+    condition = slice(jsondecode(aws_iam_role_policy.node["control"].policy).Statement, 4, 7) == [
+      { Effect = "Allow", Action = ["s3:GetObject", "s3:PutObject", "s3:DeleteObject"], Resource = "arn:aws:s3:::logs/mesh/production/*" },
+      { Effect = "Allow", Action = "s3:ListBucket", Resource = "arn:aws:s3:::logs" },
+      {
+        Effect    = "Allow", Action = ["kms:GenerateDataKey", "kms:Decrypt"], Resource = "arn:aws:kms:us-east-1:123456789012:key/audit"
+        Condition = { StringLike = { "kms:ViaService" = "s3.*.amazonaws.com" } }
+      },
+    ]
+    error_message = "control nodes may use the objects below the prefix, and the key only through S3"
+  }
+  assert {
+    condition     = !strcontains(aws_iam_role_policy.node["proxy"].policy, "s3")
+    error_message = "proxies must not reach the audit log"
+  }
+}
+
+run "access_without_a_bucket_and_a_wildcard_domain" {
+  command = plan
+  variables {
+    audit_bucket_access = true
+    dns_challenge_zones = { "*.example.com" = "Z2" }
+  }
+  expect_failures = [var.audit_bucket_access, var.dns_challenge_zones]
+}
+
+run "audit_key_by_alias" {
+  command = plan
+  variables {
+    audit_bucket_access = true
+    control_config      = { audit = { bucket = { url = "s3://logs", region = "us-east-1", server_side_encryption = "aws:kms", kms_key_id = "alias/audit" } } }
+  }
+  expect_failures = [var.audit_bucket_access]
+}

@@ -31,13 +31,20 @@ variables {
   package = { url = "https://example.com/iapmesh.deb", sha256 = "00" }
 
   entrance       = { name = "sites.example.com", zone_id = "Z2" }
-  control_config = { audit = { keep = "7d", keep_bytes = "1GiB" } }
+  control_config = { audit = { keep = "7d", keep_bytes = "1GiB", bucket = { url = "s3://logs", region = "us-east-1" } } }
+
+  audit_bucket_access = true
+  dns_challenge_zones = { "example.com" = "Z2" }
 }
 
 run "mesh" {
   assert {
     condition     = distinct(concat([output.entrance], values(output.regions)[*].entrance)) == tolist(["sites.example.com:443"])
     error_message = "each region must offer the entrance"
+  }
+  assert {
+    condition     = output.roles["eu-west-1"].control.name == "iapmesh-eu-west-1-control" && keys(output.roles) == keys(output.regions)
+    error_message = "the output must name the roles of each region"
   }
   assert {
     condition     = keys(output.regions) == ["ap-south-1", "eu-west-1", "us-east-1"]
