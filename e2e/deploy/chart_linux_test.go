@@ -88,6 +88,9 @@ func TestChart(t *testing.T) {
 	run("the entrance", chartOffersTheEntrance)
 	run("kubectl through the mesh", chartGivesProxiesAToken)
 	run("wrong values are refused", chartRefusesWrongValues)
+	run("as a subchart", chartWorksAsSubchart)
+	run("in sync after a server-side apply", func(k *harness.KubeCluster) { chartStaysInSync(k, "--server-side") })
+	run("in sync after a client-side apply", func(k *harness.KubeCluster) { chartStaysInSync(k, "") })
 	for _, form := range []struct {
 		name, values, workloads string
 		has                     []string

@@ -1,5 +1,6 @@
 # README.md says how to begin. values.schema.json checks what you set.
 
+enabled: true               # for a parent chart that names it as the condition of this dependency
 image: ""                   # required: the image of `make release`, in your registry
 imagePullPolicy: ""         # empty: the default of Kubernetes
 imagePullSecrets: []        # names of Secrets

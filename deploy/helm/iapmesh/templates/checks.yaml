@@ -1,5 +1,9 @@
 {{- /* Refuses what would fail later, before anything has changed. A lookup finds nothing in `helm template`. */}}
 {{- $namespace := .Release.Namespace }}
+{{- /* Helm does not render a dependency whose condition is false. Rendering nothing here would delete a running mesh. */}}
+{{- if eq (toString .Values.enabled) "false" }}
+  {{- fail "enabled: false only works in a parent chart: add \"condition: iapmesh.enabled\" to the dependency in its Chart.yaml" }}
+{{- end }}
 {{- if and .Values.create.trustDomain (not (has "control" .Values.roles)) }}
   {{- fail "create.trustDomain: the first node of a mesh is a control node: add control to roles" }}
 {{- end }}

@@ -18,7 +18,13 @@ spec:
     matchLabels: {{- include "iapmesh.labels" . | nindent 6 }}
   template: {{- include "iapmesh.template" . | nindent 4 }}
   volumeClaimTemplates:
-    - metadata:
+    {{- /*
+    Kubernetes adds apiVersion and kind when it returns a claim, so without them Argo CD reports a difference forever
+    (argoproj/argo-cd#11143). It ignores both in an update, so they do not change this immutable field.
+    */}}
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
         name: data
       spec: {{- include "iapmesh.claim" . | nindent 8 }}
 {{- end }}
