@@ -16,6 +16,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/dev/mesh"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node"
 )
 
@@ -119,10 +120,25 @@ func TestATakenPortIsNamed(t *testing.T) {
 		t.Skipf("another took the port meanwhile: %v", err)
 	}
 	defer l.Close()
-	err = stillborn(t, t.TempDir(), port)
+
+	dir := t.TempDir()
+	err = stillborn(t, dir, port)
 	if !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), fmt.Sprint(port+1001)) ||
-		!strings.Contains(err.Error(), "--base-port") {
+		!strings.Contains(err.Error(), "choose other ports with --base-port") {
 		t.Errorf("Run: %v", err)
+	}
+
+	// The advice works in the same directory: the start gets as far as running a node.
+	other := base(t)
+	if err := stillborn(t, dir, other); err == nil || !strings.Contains(err.Error(), "has stopped") {
+		t.Fatalf("Run with other ports: %v", err)
+	}
+
+	// Now the directory has a mesh, and --base-port alone would be refused.
+	defer must.Get(net.Listen("tcp", local(other))).Close()
+	if err := stillborn(t, dir, 0); !fault.Is(err, fault.Unavailable) ||
+		!strings.Contains(err.Error(), "another --data-dir") {
+		t.Errorf("Run of an existing mesh: %v", err)
 	}
 }
 

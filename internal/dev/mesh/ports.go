@@ -92,9 +92,8 @@ func (p ports) free() error {
 	for _, port := range p.all() {
 		l, err := net.Listen("tcp", local(port))
 		if err != nil {
-			return fault.New(fault.Unavailable,
-				"port %d is in use (%w), perhaps by another development mesh: choose other ports with --base-port", port,
-				err)
+			return fault.New(fault.Unavailable, "port %d is in use (%w), perhaps by another development mesh",
+				port, err)
 		}
 		if err := l.Close(); err != nil {
 			return fmt.Errorf("port %d: %w", port, err)

@@ -50,17 +50,30 @@ func (m *Mesh) prepare() error {
 	if err := m.openDir(); err != nil {
 		return err
 	}
-	if err := m.readKept(); err != nil {
+	isNew, err := m.readKept()
+	if err != nil {
 		return err
 	}
+
 	m.ports = ports(m.kept.BasePort)
 	if err := m.ports.validate(); err != nil {
 		return err
 	}
 	if err := m.ports.free(); err != nil {
-		return err
+		if isNew {
+			return fmt.Errorf("%w: choose other ports with --base-port", err)
+		}
+		return fmt.Errorf("%w: the mesh in %s cannot change its ports, so stop that program, or use another "+
+			"--data-dir and --base-port", err, m.dir)
 	}
-	var err error
+
+	// Only now is the directory bound to these ports, so that a start that found one in use can choose others.
+	if isNew {
+		if err := m.writeKept(); err != nil {
+			return err
+		}
+	}
+
 	if m.authority, err = ca.Open(m.config.CADir); err != nil {
 		return err
 	}
@@ -94,26 +107,26 @@ func (m *Mesh) openDir() error {
 func (m *Mesh) path(name string) string { return filepath.Join(m.dir, name) }
 
 // readKept reads what an earlier run left. The nodes' addresses are part of the mesh's state, so the ports
-// stay where they were.
-func (m *Mesh) readKept() error {
-	err := atomicfile.ReadJSON(m.path(keptFile), &m.kept)
+// stay where they were. Without an earlier run, it chooses the values and does not write them.
+func (m *Mesh) readKept() (isNew bool, err error) {
+	err = atomicfile.ReadJSON(m.path(keptFile), &m.kept)
 	if errors.Is(err, fs.ErrNotExist) {
 		m.kept = kept{BasePort: m.config.BasePort, ClientSecret: rand.Text()}
 		m.kept.Devices = len(m.config.WithoutFeatures) == 0 // with device_url, no older node could join
 		if m.kept.BasePort == 0 {
 			m.kept.BasePort = DefaultBasePort
 		}
-		return m.writeKept()
+		return true, nil
 	}
 	if err != nil {
-		return fault.New(fault.Invalid, "read %s: %w", m.path(keptFile), err)
+		return false, fault.New(fault.Invalid, "read %s: %w", m.path(keptFile), err)
 	}
 	if m.config.BasePort != 0 && m.config.BasePort != m.kept.BasePort {
-		return fault.New(fault.Conflict,
+		return false, fault.New(fault.Conflict,
 			"the mesh in %s uses base port %d, and cannot change it: omit --base-port, or use another --data-dir",
 			m.dir, m.kept.BasePort)
 	}
-	return nil
+	return false, nil
 }
 
 func (m *Mesh) writeKept() error { return m.writeJSON(keptFile, m.kept) }
