@@ -13,6 +13,7 @@ import (
 // The stand-in for the AWS CLI logs each call on one line. The options are those of
 // https://docs.aws.amazon.com/cli/latest/reference/route53/change-resource-record-sets.html.
 const loggingAWSCLI = `#!/bin/sh
+[ "$AWS_DEFAULT_REGION" = eu-west-1 ] || exit
 echo $* >>"$CALLS"
 [ "$2" = wait ] || echo /change/C1
 [ "$4" != ZFAILS ]
@@ -44,7 +45,7 @@ func TestRoute53ScriptWritesChallenges(t *testing.T) {
 		calls := filepath.Join(dir, tc.host)
 		must.Do(t, os.WriteFile(calls, nil, 0o600))
 
-		cmd := exec.CommandContext(t.Context(), "bash", "../deploy/terraform/modules/aws/route53.sh",
+		cmd := exec.CommandContext(t.Context(), "bash", "../deploy/terraform/modules/aws/route53.sh", "eu-west-1",
 			"lab.example.com=Z2", "example.com=Z1", "example.org=ZFAILS", tc.action, "_acme-challenge."+tc.host, "-v_1")
 		cmd.Env = []string{"PATH=" + dir + ":/usr/bin:/bin", "CALLS=" + calls}
 		out, err := cmd.CombinedOutput()

@@ -10,7 +10,7 @@ locals {
   # A dns_challenge in control_config wins.
   dns_challenge_config = {
     for key in(local.dns_challenges ? ["control"] : []) : key => merge(
-      { dns_challenge = { command = concat([local.route53_script], [for domain, zone in var.dns_challenge_zones : "${domain}=${zone}"]) } },
+      { dns_challenge = { command = concat([local.route53_script, var.region], [for domain, zone in var.dns_challenge_zones : "${domain}=${zone}"]) } },
       try(var.control_config.control, {}),
     )
   }

@@ -1,9 +1,10 @@
 #!/bin/bash
 # The control.dns_challenge.command of control nodes: it writes the TXT records of ACME's DNS-01 challenge to Route 53.
 #
-#   iapmesh-route53 DOMAIN=ZONE-ID... present|cleanup NAME VALUE
+#   iapmesh-route53 REGION DOMAIN=ZONE-ID... present|cleanup NAME VALUE
 set -euo pipefail
-export AWS_MAX_ATTEMPTS=10 AWS_PAGER=
+export AWS_DEFAULT_REGION=$1 AWS_MAX_ATTEMPTS=10 AWS_PAGER=
+shift
 action=${*: -3:1} name=${*: -2:1} value=${*: -1}
 
 # If one domain is below another, the longer one is authoritative for the record.

@@ -210,7 +210,7 @@ run "dns_challenges" {
   assert {
     condition = (
       yamldecode(local.node_yaml["b"]).control ==
-      { promote_after = "20s", dns_challenge = { command = ["/usr/local/bin/iapmesh-route53", "example.com=Z2"] } } &&
+      { promote_after = "20s", dns_challenge = { command = ["/usr/local/bin/iapmesh-route53", "eu-west-1", "example.com=Z2"] } } &&
       contains(yamldecode(local.user_data["b"]).write_files[*].path, "/usr/local/bin/iapmesh-route53")
     )
     error_message = "control nodes need the script and its command, and must keep the rest of control_config"
