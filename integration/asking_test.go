@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"net/url"
+	"path"
 	"regexp"
 	"slices"
 	"strings"
@@ -15,6 +16,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	"github.com/iapmesh/iapmesh/node/session"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -219,7 +221,10 @@ func TestAccessRequestPages(t *testing.T) {
 
 	// The first of two approvals gives nothing, and its time stands.
 	pair := ana.posts(own+"access/pair", "reason=both").is(200, "Two people must").Request.URL.String()
-	bob.posts(pair, "answer=approve-for-15m0s").is(200, "You have approved", "!Approve for")
+	bob.posts(pair, "answer=approve-for-1h", "Accept", "application/json").is(200, `"first_approval_seconds":3600`)
+	bob.posts(pair, "answer=approve-for-30m", "Accept", "application/json").is(200, `"first_approval_seconds":1800`)
+	bob.posts(pair, "answer=approve-for-15m0s").is(200, "You have approved", "!Approve for",
+		"15 minutes<small>Instead of 1 hour")
 	bob.posts(pair, "answer=approve").is(200, "For 15 minutes. It needs one more")
 	bob.opens(portal).is(200, "!wait for your answer")
 	ana.opens(pair).is(200, "waits for a second approver")
@@ -235,6 +240,31 @@ func TestAccessRequestPages(t *testing.T) {
 		})
 	})
 	bob.posts(second, "answer=refuse").is(200, "This request was refused")
+}
+
+func TestPortalAndConsoleShowTheTimeOfTheFirstApproval(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	mesh.SetConsoleRoles("viewers: [dev/finance]")
+	mesh.Apply(`{kind: TemporaryGroup, name: pair, requesters: [dev/engineering], max: 2h, approvals: 2,
+  approvers: [dev/finance]}`)
+	ana, bob := newAsker(t, mesh, "ana@example.com"), newAsker(t, mesh, "bob@example.com")
+	own := ana.at.URL(nodetest.SignInHost, "/.iapmesh/")
+
+	request := ana.posts(own+"access/pair", "reason=x&duration=2h").is(200).Request.URL
+	bob.posts(request.String(), "answer=approve-for-30m").is(200, "You have approved")
+
+	address := bob.at.Console("/access/requests/" + path.Base(request.Path))
+	page := readPage(must.Get(bob.browser.SignIn(t.Context(), address, "bob@example.com",
+		mesh.Password("bob@example.com"))))
+	if !strings.Contains(page.text, "30 minutes granted by the first approver") {
+		t.Errorf("the console shows %s: %s", page.Status, page.text)
+	}
+
+	// The mesh has no third user with a group. Without the need for a second approver, bob's portal lists the
+	// request again.
+	mesh.Apply(`{kind: TemporaryGroup, name: pair, requesters: [dev/engineering], max: 2h, approvers: [dev/finance]}`)
+	bob.opens(own+"routes").is(200, "has approved it for 30 minutes")
 }
 
 // callsTool sends the token of the browser's session, as a script would.

@@ -63,6 +63,8 @@ func (v *visit) requestFacts(r *iapmeshv1.AccessRequest) []cell {
 	duration := cell{Label: "Asked for", Text: phrase.Duration(r.Duration.AsDuration())}
 	if r.Granted != nil {
 		duration.Small = phrase.Duration(state.Granted(r)) + " granted"
+	} else if first := v.view.FirstApproval(r.Id, now); first != nil {
+		duration.Small = phrase.Duration(first.Duration.AsDuration()) + " granted by the first approver"
 	}
 	ends := cell{Label: "Ends", Text: when(state.Time(r.EndsAt), now)}
 	if !now.Before(state.Time(r.EndsAt)) {

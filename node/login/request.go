@@ -9,6 +9,8 @@ import (
 	"strings"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
@@ -95,7 +97,12 @@ func (v *visit) summary(r *iapmeshv1.AccessRequest) AccessRequest {
 	first := r.FirstApproval
 	switch now := v.cfg.Now(); {
 	case state.IsOpen(r, now):
-		a.State, first = RequestOpen, v.view.FirstApproval(r.Id, now)
+		a.State = RequestOpen
+
+		// The leader's answer to an approval is newer than the view, and that approval counts.
+		if proto.Equal(first, v.view.AccessRequest(r.Id).GetFirstApproval()) {
+			first = v.view.FirstApproval(r.Id, now)
+		}
 	case state.IsInForce(r, now):
 		a.State, a.Inactive = RequestApproved, v.whyInactive(r)
 	case r.State == iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_OPEN:
@@ -186,8 +193,10 @@ func (v *visit) when(t time.Time) string {
 // waiting lists the requests that wait for the user, for the portal.
 func (v *visit) waiting() (all []waitingRequest) {
 	for _, r := range v.toAnswer() {
-		all = append(all, waitingRequest{AccessRequest: v.summary(r), Who: called(r.Requester),
-			Duration: phrase.Duration(r.Duration.AsDuration()), Asked: v.when(state.Time(r.AskedAt))})
+		a := v.summary(r)
+		all = append(all, waitingRequest{AccessRequest: a, Who: called(r.Requester),
+			Duration: phrase.Duration(r.Duration.AsDuration()), Asked: v.when(state.Time(r.AskedAt)),
+			FirstDuration: phrase.Duration(time.Duration(a.FirstSeconds) * time.Second)})
 	}
 	return all
 }
@@ -196,6 +205,7 @@ func (v *visit) waiting() (all []waitingRequest) {
 type waitingRequest struct {
 	AccessRequest
 	Who, Duration, Asked string
+	FirstDuration        string // what the first of two approvers has granted
 }
 
 // accessRequest shows a request to those who may read it, and handles their forms.
