@@ -172,16 +172,20 @@ func (g *Gate) Admit(ctx context.Context, r *Request) (*Permit, error) {
 
 // deny records a denial, and returns it when the record is on disk.
 func (g *Gate) deny(r *Request, v *verdict, now time.Time) error {
-	if v.Spelling && errors.Is(v.err, ErrDenied) {
-		v.err = ErrOtherSpelling
+	var stepUps []identity.StepUp
+	if errors.Is(v.err, ErrDenied) {
+		stepUps = g.stepUps(r, r.Caller.Session, r.View, r.Route, now)
+
+		// If a step-up allows all spellings of the path, the user needs that and not another address.
+		if v.Spelling && len(stepUps) == 0 {
+			v.err = ErrOtherSpelling
+		}
 	}
+
 	if v.nearest != "" {
 		v.Reason += "; " + v.nearest + " would allow it " + v.missing
 	}
-	d := &Denial{Reason: v.Reason, Endpoints: v.endpoints, cause: v.err}
-	if errors.Is(v.err, ErrDenied) {
-		d.StepUps = g.stepUps(r, r.Caller.Session, r.View, r.Route, now)
-	}
+	d := &Denial{Reason: v.Reason, Endpoints: v.endpoints, StepUps: stepUps, cause: v.err}
 	d.Ask = g.toAsk(r, v, len(d.StepUps) == 0, now)
 	d.begin(g, r, v, now)
 	if err := d.checkShare(); err != nil {
