@@ -275,6 +275,7 @@ func (a *asked) access(route *resource.Route, last *iapmeshv1.SignIn) *iapmeshv1
 
 func (a *asked) row(route *resource.Route, last *iapmeshv1.SignIn, answer policy.Access) *iapmeshv1.Access {
 	r := a.request(route, last)
+	answer = withoutOwnAccount(route, *r, answer)
 	answer.Allow = withEnds(answer.Allow, a.memberships(&r.Principal))
 	if last.ProviderEndedAt != nil && !r.Anonymous {
 		answer.Allow = withSignIn(answer.Allow)

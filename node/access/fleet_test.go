@@ -48,6 +48,30 @@ func TestAccessKnowsServersAndPersonalAccounts(t *testing.T) {
 	}
 }
 
+func TestAccessShowsOwnAccountOnlyToUsersWhoHaveOne(t *testing.T) {
+	t.Parallel()
+	m := newMesh(t, fleetRoutes("*", ownAccounts+
+		"allow: [{groups: [okta/sre], accounts: [(own), deploy]}, {groups: [okta/eng], accounts: [(own)]}]"))
+
+	for _, tc := range []struct{ email, group, want string }{
+		{"ana@example.com", "okta/sre", "with account (own) or deploy"},
+		{"bob@example.org", "okta/sre", "with account deploy"},
+		{"admin@example.com", "okta/sre", "with account deploy"},
+		{"eve@example.org", "okta/eng", "no personal account: they have no verified address at example.com"},
+	} {
+		m.signIn(tc.email, identity.Identity{Subject: "okta/" + tc.email, Groups: []string{tc.group}})
+		row := m.ask(t, &iapmeshv1.ListAccessRequest{User: tc.email}).Access[0]
+
+		got := row.Reason
+		for _, term := range row.Terms {
+			got += strings.Join(term.When, ", ")
+		}
+		if !strings.HasSuffix(got, tc.want) {
+			t.Errorf("%s: %q, want %q", tc.email, got, tc.want)
+		}
+	}
+}
+
 func TestUsersOfOneGroupCanDifferInTheirPersonalAccount(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t, fleetRoutes("*", ownAccounts+"allow: [{groups: [okta/eng], accounts: (own)}]\ndeny: [{accounts: d*}]"))
