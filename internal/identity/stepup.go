@@ -1,6 +1,7 @@
 package identity
 
 import (
+	"regexp"
 	"slices"
 	"strings"
 
@@ -90,3 +91,13 @@ func ValidACR(class string) bool {
 
 // HasMFA reports whether the provider has said that the user gave several factors.
 func (i Identity) HasMFA() bool { return slices.Contains(i.AMR, "mfa") }
+
+var entraIssuer = regexp.MustCompile(
+	`^https://login\.(microsoftonline\.(com|us)|partner\.microsoftonline\.cn)/`)
+
+// UsesAuthContexts reports whether an OpenID provider with this preset and issuer is Entra ID, which has
+// authentication contexts instead of acr
+// (learn.microsoft.com/entra/identity-platform/developer-guide-conditional-access-authentication-context).
+func UsesAuthContexts(preset, issuer string) bool {
+	return preset == "entra" || entraIssuer.MatchString(issuer)
+}

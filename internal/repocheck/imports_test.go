@@ -359,7 +359,7 @@ var mayImport = map[string][]string{
 	"cmd/iapmesh/internal/cli": {
 		"cluster/peer", "internal/auditread", "internal/credential", "internal/health", "internal/profile",
 		"internal/text/strictyaml", "internal/token/jointoken", "keyring", "node/access", "node/membership",
-		"node/state", fault, proto,
+		"node/resource", "node/state", fault, proto,
 	},
 	"cmd/iapmesh/internal/cli/clitest": {"cmd/iapmesh/internal/cli", "internal/profile"},
 	"cmd/iapmesh/internal/configcmd": {

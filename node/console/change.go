@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"time"
 
@@ -156,8 +157,8 @@ func (v *visit) preview(file []byte, dryRun *iapmeshv1.ApplyResponse) (*screen, 
 	if err != nil {
 		return nil, err
 	}
-	data := &changePage{How: p.How, Notes: append(p.Notes, dryRun.Warnings...), Reason: v.reason(),
-		Again: base64.StdEncoding.EncodeToString(file)}
+	data := &changePage{How: p.How, Reason: v.reason(), Again: base64.StdEncoding.EncodeToString(file),
+		Notes: slices.Concat(p.Notes, resource.FileWarnings(fileName, file), dryRun.Warnings)}
 	for _, ch := range dryRun.Changes {
 		if err := data.add(ch); err != nil {
 			return nil, err

@@ -143,6 +143,16 @@ func TestTheLeaderChecksTheRoleBeforeEachChange(t *testing.T) {
 	}
 }
 
+func TestPreviewWarnsOfAZeroDuration(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+
+	page := signIn(t, mesh, mesh.In("eu-west"), ana).posts("/access/change", "file", openBilling+"timeout: 0s\n")
+	if !strings.Contains(page.text, "timeout: 0s is the same as leaving the field out") {
+		t.Errorf("%s: %s", page.Status, page.text)
+	}
+}
+
 func TestAChangeNeverOverwritesSomebodyElses(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.StartWithConsole(t, "eu-west")

@@ -41,7 +41,8 @@ func TestFleetsAreChecked(t *testing.T) {
 		says string
 	}{
 		{fleetOf(listed, twoAccounts+", allow: [{groups: [okta/eng], servers: [web-*, db-1]}]"), silent, ""},
-		{fleetOf(template, twoAccounts+", allow: [{groups: [okta/eng]}], deny: [{servers: [db-*, vault]}]"), silent, ""},
+		{fleetOf(template, twoAccounts+", allow: [{groups: [okta/eng]}], deny: [{servers: [db-*, vault]}]"), warned,
+			"cannot check db-*, vault"},
 		{fleetOf(listed, twoAccounts+", allow: [{groups: [okta/eng], servers: weeb-1}]"), warned,
 			`allow[0]: server "weeb-1": the route has no such server: did you mean "web-1"?`},
 		{fleetOf(listed, twoAccounts+", allow: [{groups: [okta/eng], servers: web}]"), warned, "no such server"},

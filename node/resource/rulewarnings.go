@@ -20,6 +20,8 @@ var ruleChecks = []func(*Configuration) []RuleWarning{
 	(*Configuration).endpointWarnings,
 	(*Configuration).misfitWarnings,
 	(*Configuration).onlyServices,
+	(*Configuration).entraACRWarnings,
+	(*Configuration).addressClaimWarnings,
 }
 
 // RuleWarnings lists what status says about the rules. It reads all of them: keep the result.

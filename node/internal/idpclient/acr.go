@@ -27,17 +27,10 @@ const (
 	classOktaTwoFactors = "urn:okta:loa:2fa:any"
 )
 
-var (
-	entraIssuer = regexp.MustCompile(
-		`^https://login\.(microsoftonline\.(com|us)|partner\.microsoftonline\.cn)/`)
-	entraContext = regexp.MustCompile(`^c\d+$`)
-)
+var entraContext = regexp.MustCompile(`^c\d+$`)
 
-// hasContexts reports whether the provider is Entra ID, which has authentication contexts in the place of acr
-// (learn.microsoft.com/entra/identity-platform/developer-guide-conditional-access-authentication-context).
-func (p *Provider) hasContexts() bool {
-	return p.product == "entra" || entraIssuer.MatchString(p.Issuer)
-}
+// hasContexts reports whether the provider is Entra ID, which has authentication contexts instead of acr.
+func (p *Provider) hasContexts() bool { return identity.UsesAuthContexts(p.product, p.Issuer) }
 
 // askClass returns the parameters that ask an OAuth provider for the attempt's classes or second factor.
 func (p *Provider) askClass(a Attempt) []oauth2.AuthCodeOption {

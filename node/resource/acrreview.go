@@ -1,0 +1,75 @@
+package resource
+
+import (
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+// entraContextID matches the IDs that an authentication context of Entra ID can have.
+var entraContextID = regexp.MustCompile(`^c[1-9][0-9]?$`)
+
+// entraACRWarnings finds the acr values that a step-up cannot obtain from Entra ID, which has authentication
+// contexts instead of classes.
+func (c *Configuration) entraACRWarnings() (warnings []RuleWarning) {
+	for _, r := range c.Routes {
+		if !slices.ContainsFunc(r.IdentityProviders, c.usesAuthContexts) {
+			continue
+		}
+
+		var inRules []string
+		check := func(field string, providers, classes []string) {
+			if text := c.entraACRWarning(providers, classes); text != "" {
+				warnings = append(warnings, RuleWarning{r.Ref(), field + ": " + text})
+			}
+		}
+		for i, item := range r.Allow {
+			check(fmt.Sprintf("allow[%d].acr", i), providersOf(r, item), item.ACR)
+			inRules = append(inRules, item.ACR...)
+		}
+
+		// It is not known whose users a Cedar policy is about, so any other provider may be the one it means.
+		if !slices.ContainsFunc(r.IdentityProviders, func(name string) bool { return !c.usesAuthContexts(name) }) {
+			inCedar := slices.DeleteFunc(slices.Clone(c.Policy.Demands(r.Name).ACR), func(class string) bool {
+				return slices.Contains(inRules, class)
+			})
+			check("acr in a Cedar policy", r.IdentityProviders, inCedar)
+		}
+	}
+	return warnings
+}
+
+// entraACRWarning checks the classes of one rule for the users of these providers. A rule for several
+// providers may list classes for the others, as long as it also has a context for Entra ID.
+func (c *Configuration) entraACRWarning(providers, classes []string) string {
+	entra := slices.DeleteFunc(slices.Clone(providers), func(name string) bool {
+		return !c.usesAuthContexts(name)
+	})
+	others := slices.DeleteFunc(slices.Clone(classes), entraContextID.MatchString)
+	if len(entra) == 0 || len(others) == 0 || len(entra) < len(providers) && len(others) < len(classes) {
+		return ""
+	}
+
+	advice := "write the ID of an authentication context, c1 to c99"
+	if lower := strings.ToLower(others[0]); entraContextID.MatchString(lower) {
+		advice = fmt.Sprintf("letter case counts: did you mean %q?", lower)
+	}
+	return fmt.Sprintf("%.80q matches no user of %s, because Entra ID cannot be asked for it: %s", others[0],
+		strings.Join(entra, " or "), advice)
+}
+
+func (c *Configuration) usesAuthContexts(provider string) bool {
+	p := c.Providers[provider]
+	return p != nil && !p.UsesSAML() && identity.UsesAuthContexts(p.Product(), p.OIDC.Issuer)
+}
+
+// providersOf lists the identity providers of a route whose users a rule can match.
+func providersOf(r *Route, item policy.Item) []string {
+	return slices.DeleteFunc(slices.Clone(r.IdentityProviders), func(name string) bool {
+		return !mayMatch(item, name)
+	})
+}

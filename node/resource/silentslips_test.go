@@ -1,0 +1,160 @@
+package resource_test
+
+import (
+	"fmt"
+	"reflect"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+// wantOnly checks that a text has a warning, or is empty if want is.
+func wantOnly(t *testing.T, what, got, want string) {
+	t.Helper()
+	if !strings.Contains(got, want) || want == "" && got != "" {
+		t.Errorf("%s: the warnings are %q, want %q", what, got, want)
+	}
+}
+
+func statusOf(c *resource.Configuration) (text string) {
+	for _, w := range c.RuleWarnings() {
+		text += w.String() + "\n"
+	}
+	return text
+}
+
+// durationFields lists the paths of the fields that cannot tell a zero from a missing value.
+func durationFields(t reflect.Type, parent string) (paths []string) {
+	if t.Kind() == reflect.Pointer || t.Kind() == reflect.Slice {
+		t = t.Elem()
+	}
+	if t.Kind() != reflect.Struct {
+		return nil
+	}
+
+	for f := range t.Fields() {
+		name, _, _ := strings.Cut(f.Tag.Get("yaml"), ",")
+		if f.Type == reflect.TypeFor[resource.Duration]() {
+			paths = append(paths, parent+name)
+		} else if name != "" {
+			paths = append(paths, durationFields(f.Type, parent+name+".")...)
+		}
+	}
+	return paths
+}
+
+func TestEveryZeroDurationGetsAWarning(t *testing.T) {
+	t.Parallel()
+	exempt := map[string]string{
+		"TemporaryGroup max":       "zero is refused",
+		"Settings ssh_ca_rotation": "zero is the documented way to rotate only by hand",
+	}
+
+	for _, kind := range resource.Kinds() {
+		for _, path := range durationFields(reflect.TypeOf(must.Get(resource.NewSpec(kind))), "") {
+			field := strings.ReplaceAll(path, ".", ": {") + ": %s" + strings.Repeat("}", strings.Count(path, "."))
+			for value, isZero := range map[string]bool{"0s": true, `"0h0m"`: true, "0.5h": false, "10m": false} {
+				want := ""
+				if isZero && exempt[kind+" "+path] == "" {
+					want = kind + "/a: mesh.yaml:3:"
+				}
+
+				text := fmt.Sprintf("kind: %s\nname: a\n"+field, kind, value)
+				wantOnly(t, text, strings.Join(resource.FileWarnings("mesh.yaml", []byte(text)), "\n"), want)
+			}
+		}
+	}
+}
+
+func TestACRThatEntraCannotBeAskedFor(t *testing.T) {
+	t.Parallel()
+	const providers = `--- {kind: IdentityProvider, name: entra,
+  oidc: {issuer: "https://login.microsoftonline.com/0a1b2c3d-0000-4000-8000-000000000000/v2.0", client_id: c}}
+`
+	const cedar = `--- {kind: Policy, name: strong, cedar: '@id("strong") permit (principal in Group::"entra/a", action,
+  resource == Route::"web") when { context.session has acr && context.session.acr.contains("%s") };'}`
+
+	for _, tc := range []struct{ providers, rule, more, want string }{
+		{"entra", "authenticated: true, acr: [c1, c99]", "", ""},
+		{"entra", "authenticated: true, acr: [phr]", "", `allow[0].acr: "phr" matches no user of entra`},
+		{"entra", "authenticated: true, acr: [C1]", "", `did you mean "c1"?`},
+		{"entra", "authenticated: true, acr: [c1, c100]", "", `"c100" matches no user`},
+		{"entra, okta", "authenticated: true, acr: [c1, phr]", "", ""},
+		{"entra, okta", "authenticated: true, acr: [phr]", "", "c1 to c99"},
+		{"entra, okta", "groups: [okta/a], acr: [phr]", "", ""},
+		{"entra", "groups: [entra/b]", fmt.Sprintf(cedar, "c1"), ""},
+		{"entra", "groups: [entra/b]", fmt.Sprintf(cedar, "phr"), `acr in a Cedar policy: "phr"`},
+	} {
+		route := "--- {kind: Route, name: web, hosts: [web.example.com], " + website + "identity_providers: [" +
+			tc.providers + "], allow: [{" + tc.rule + "}]}\n" + tc.more
+		c, got, said := applyAfter(nil, slipMesh+providers+route)
+		if got == refused {
+			t.Fatalf("%s: %s", route, said)
+		}
+
+		wantOnly(t, "apply of "+route, said, tc.want)
+		wantOnly(t, "status of "+route, statusOf(c), tc.want)
+	}
+}
+
+func TestDeniedServersOfATemplateGetOneWarning(t *testing.T) {
+	t.Parallel()
+	var c *resource.Configuration
+	for _, step := range []struct{ rules, want string }{
+		{"deny: [{servers: [db1, db]}]", "deny[0].servers: cannot check db1, db, because"},
+		{"deny: [{servers: [db1, db]}], title: Lab", ""},
+		{"deny: [{servers: [db1, db]}, {servers: [db1, bd-*]}]", "deny[1].servers: cannot check bd-*, because"},
+		{"deny: [{servers: [web-*], accounts: [root]}]", ""},
+	} {
+		var said string
+		c, _, said = applyAfter(c, fleetOf(template,
+			twoAccounts+", allow: [{groups: [okta/sre]}, {groups: [okta/eng], servers: [web-*]}], "+step.rules))
+
+		wantOnly(t, step.rules, said, step.want)
+		wantOnly(t, "status of "+step.rules, statusOf(c), "")
+	}
+}
+
+func TestPersonalAccountsThatNobodyHas(t *testing.T) {
+	t.Parallel()
+	at := func(email string) identity.Identity { return identity.Identity{Subject: "okta/" + email, Email: email} }
+	with := func(unix string) identity.Identity {
+		return identity.Identity{Subject: "okta/1", Claims: map[string]string{"unix": unix}}
+	}
+	type users = []identity.Identity
+
+	for _, tc := range []struct {
+		source  string
+		known   users
+		want    string
+		lasting bool
+	}{
+		{source: "domain: example.com"},
+		{source: "domain: corp.example"},
+		{source: "domain: exmaple.com", want: `domain "exmaple.com": no known user has it: did you mean "example.com"?`},
+		{source: "domain: exmaple.com", known: users{at("ana@exmaple.com")}},
+		{source: "domain: acme.org", known: users{at("bob@other.org"), at("ana@ACME.org")}},
+		{source: "domain: acme.org", known: users{{Subject: "corp/1", Email: "ana@acme.net"}}},
+		{source: "domain: acme.org", known: users{at("ana@acme.net")},
+			want: `no known user of okta has a verified address at "acme.org": did you mean "acme.net"?`},
+		{source: "claim: email", want: "set domain instead of claim", lasting: true},
+		{source: `claim: "http://schemas.xmlsoap.org/ws/2005/05/identity/claims/upn"`, want: "cannot contain @",
+			lasting: true},
+		{source: "claim: unix", known: users{at("ana@example.com")}},
+		{source: "claim: unix", known: users{with("Bob B"), with("ana")}},
+		{source: "claim: unix", known: users{with("ana@example.com")}, want: `one has "ana@example.com"`},
+	} {
+		text := fleetOf(template, "ssh: {personal_accounts: {provider: okta, "+tc.source+"}}"+allowOwn)
+		docs := must.Get(resource.Parse("mesh.yaml", []byte(text)))
+		c, _ := compileText(t, text)
+
+		warnings := must.Get(c.Review(docs, func(resource.Ref) bool { return true }, tc.known))
+		wantOnly(t, tc.source, strings.Join(warnings, "\n"), tc.want)
+		if status := statusOf(c); (status != "") != tc.lasting {
+			t.Errorf("%s: status says %q", tc.source, status)
+		}
+	}
+}

@@ -1,0 +1,73 @@
+package resource
+
+import (
+	"regexp"
+	"slices"
+
+	"github.com/iapmesh/iapmesh/internal/text/strictyaml"
+	"github.com/iapmesh/iapmesh/internal/text/usertext"
+)
+
+// zeroDuration is a field in which a duration of zero means the same as leaving the field out, although it
+// reads like "at once" or "without a limit".
+type zeroDuration struct {
+	kind, parent, key string
+	effect            string // completes "0s is the same as leaving the field out, so"
+}
+
+const usesDefault = "the default applies. Write the duration that you want"
+
+// zeroDurations is never written. A test checks it against all durations of all kinds.
+var zeroDurations = []zeroDuration{
+	{"TemporaryGroup", "", "approver_mfa", "approvers need no second factor. The strictest value is 1m"},
+	{"Route", "", "max_staleness", "a node serves the route however old its view is. The strictest value is 2s"},
+	{"Route", "", "timeout", usesDefault},
+	{"Route", "", "body_timeout", usesDefault},
+	{"Route", "", "connect_timeout", usesDefault},
+	{"Settings", "", "hsts", "nodes send no Strict-Transport-Security header, not even max-age=0"},
+	{"Settings", "", "jwks_max_age", usesDefault},
+	{"Settings", "", "session_key_rotation", usesDefault},
+	{"Settings", "", "assertion_key_rotation", usesDefault},
+	{"Settings", "session", "token", usesDefault},
+	{"Settings", "session", "recheck", usesDefault},
+	{"Settings", "session", "max", usesDefault},
+}
+
+// FileWarnings returns the warnings about a mesh.yaml that only its text shows, each with its position: the
+// durations that are written as zero, such as "approver_mfa: 0s". Canonical JSON omits such a field, so the
+// leader cannot warn about it. Errors in the file are left to [Parse].
+func FileWarnings(file string, data []byte) (warnings []string) {
+	text, _ := usertext.Decode(data)
+	fields := slices.DeleteFunc(slices.Clone(zeroDurations), func(z zeroDuration) bool {
+		return !regexp.MustCompile(z.key + `["']?\s*:\s*["']?[-+.]?0`).Match(text)
+	})
+	if len(fields) == 0 {
+		return nil // most files are not parsed a second time
+	}
+
+	limits := strictyaml.Limits{File: MaxFile, Document: MaxRouteSpec}
+	for d, err := range strictyaml.Documents(file, data, limits) {
+		if err != nil {
+			continue
+		}
+		for _, z := range fields {
+			warnings = append(warnings, z.warnings(d)...)
+		}
+	}
+	return warnings
+}
+
+func (z zeroDuration) warnings(d strictyaml.Document) (warnings []string) {
+	if d.Text("kind") != z.kind {
+		return nil
+	}
+
+	for _, f := range d.Find(z.parent, []string{z.key}) {
+		var value Duration
+		if value.UnmarshalText([]byte(f.Text())) == nil && value == 0 {
+			problem := f.Problem("%s is the same as leaving the field out, so %s", f.Text(), z.effect)
+			warnings = append(warnings, Ref{z.kind, d.Text("name")}.String()+": "+problem.Error())
+		}
+	}
+	return warnings
+}
