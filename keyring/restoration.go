@@ -225,8 +225,15 @@ type Restoration struct {
 	ConfirmedBy string
 	Except      []string // keys and nodes that they held back
 	// Founding is the last restore into a new engine, if this restore has followed it. A node that missed both
-	// needs it to trust the new control node. Only Statement, By and Signature are set.
-	Founding *Restoration
+	// needs it to trust the new control node.
+	Founding *SignedRestoration
+}
+
+// SignedRestoration is a statement with the signature of an administrator.
+type SignedRestoration struct {
+	Statement RestorationStatement
+	By        string // id of the administrator
+	Signature []byte
 }
 
 // RestoreList is what a restoration holds back until an operator confirms it.

@@ -65,7 +65,8 @@ func RestorationOf(p *iapmeshv1.Restoration) *keyring.Restoration {
 		r.List.Nodes = append(r.List.Nodes, keyring.HeldNode{ID: n.Id, State: nodeStates.domain(n.State)})
 	}
 	if f := p.Founding; f != nil {
-		r.Founding = &keyring.Restoration{Statement: *StatementOf(f.Statement), By: f.By, Signature: f.Signature}
+		r.Founding = &keyring.SignedRestoration{Statement: *StatementOf(f.Statement), By: f.By,
+			Signature: f.Signature}
 	}
 	return r
 }

@@ -249,11 +249,14 @@ func (s *Service) beginRestoration(
 }
 
 // founding returns the last restore into a new engine, given the last restore of any kind. Either may be nil.
-func founding(last *keyring.Restoration) *keyring.Restoration {
-	if last != nil && last.Statement.SeedNode == "" {
+func founding(last *keyring.Restoration) *keyring.SignedRestoration {
+	switch {
+	case last == nil:
+		return nil
+	case last.Statement.SeedNode == "":
 		return last.Founding
 	}
-	return last
+	return &keyring.SignedRestoration{Statement: last.Statement, By: last.By, Signature: last.Signature}
 }
 
 func recordRestore(t *txn.Tx, by string, r *restoring, resumed bool) {
