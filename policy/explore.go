@@ -75,8 +75,8 @@ type walk struct {
 // branch is a request that has its first properties.
 type branch struct {
 	request Request
-	sides   []standing
-	only    standing
+	sides   []sideState
+	only    sideState
 
 	// Requests are interchangeable only if they also agree in these two. next matters to the samples of the
 	// next property, and tag to the decision.
@@ -246,7 +246,7 @@ func (w *walk) route(b *branch, reads needs) bool {
 		why := w.obstacleAt(sd, &b.request, reads)
 		if why != "" {
 			w.obstacle = "at route " + sd.request.Route + ", " + why
-			b.sides[i] = standing{allows: no, closed: true}
+			b.sides[i] = sideState{allows: no, closed: true}
 		}
 		if b.sides[i].closed {
 			continue

@@ -387,8 +387,8 @@ func toHost(r *Request, host string) { r.Host = host }
 func (x *search) methods(c clues) iter.Seq[change] {
 	const other = "XQ-OTHER" // a method has only capitals
 	methods := slices.Concat(c.names("", other), actionNames[:actionOther], []string{other, http.MethodConnect})
-	return sampled(methods, func(m string) bool { return m != "" && x.passes(x.at.Method(m, x.request.Path)) },
-		func(r *Request, m string) { r.Method = m })
+	usable := func(m string) bool { return m != "" && (x.complete || x.passes(x.at.Method(m, x.request.Path))) }
+	return sampled(methods, usable, func(r *Request, m string) { r.Method = m })
 }
 
 func (x *search) tools(c clues) iter.Seq[change] {
@@ -396,7 +396,11 @@ func (x *search) tools(c clues) iter.Seq[change] {
 	switch {
 	case !x.at.operations.Tools || x.request.Method != http.MethodPost:
 	case x.complete: // no rule of the short form can have otherName, not even as a prefix
-		tools = distinct(sorted(slices.DeleteFunc(append(c.names("", otherName), otherName), notATool)), c.tests)
+		for _, name := range append(c.names("", otherName), otherName) {
+			tools = append(tools, strings.ReplaceAll(name, otherName+otherName, otherName))
+		}
+		tools = distinct(sorted(slices.DeleteFunc(tools, notATool)), c.tests)
+		slices.SortStableFunc(tools, func(a, b string) int { return len(a) - len(b) }) // for short examples
 	default:
 		tools = append(slices.DeleteFunc(c.names("", unnamed), notATool), unnamed)
 	}

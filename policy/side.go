@@ -90,8 +90,8 @@ func copySignIn(to, from *identity.Identity) {
 	to.AMR, to.AuthTime, to.ACR, to.Device = from.AMR, from.AuthTime, from.ACR, from.Device
 }
 
-// standing is what is known about the answer of one side to the requests of a branch.
-type standing struct {
+// sideState is what is known about the answer of one side to the requests of a branch.
+type sideState struct {
 	allows    truth
 	closed    bool        // the route does not get these requests
 	permitted bool        // one of the open rules is a permit that certainly matches
@@ -119,8 +119,8 @@ func (c *candidate) same(other candidate) bool {
 			reflect.DeepEqual(c.tree.Conditions, other.tree.Conditions))
 }
 
-// begin returns the standing of rules for a request that has no property yet.
-func (w *walk) begin(sd *side, rules []*rule) (st standing) {
+// begin returns the state of rules for a request that has no property yet.
+func (w *walk) begin(sd *side, rules []*rule) (st sideState) {
 	for i, r := range rules {
 		c := candidate{rule: r, parts: r.breakdown(), index: i}
 		for _, part := range c.parts.conditions {
@@ -167,7 +167,7 @@ func (w *walk) inexactTerm(sd *side, r *rule, c *condition) *term {
 
 // update evaluates the pending conditions that read none of the later attributes, and drops the rules that
 // cannot match any more. With literally, it evaluates the request only as it is written.
-func (w *walk) update(sd *side, st standing, later needs, literally bool) standing {
+func (w *walk) update(sd *side, st sideState, later needs, literally bool) sideState {
 	type due struct {
 		*condition
 		of      *candidate
@@ -232,7 +232,7 @@ func (w *walk) isUnsure(sd *side, c *candidate, part *condition) bool {
 }
 
 // conclude finds out whether the open rules decide all requests of a branch.
-func (w *walk) conclude(sd *side, st standing) standing {
+func (w *walk) conclude(sd *side, st sideState) sideState {
 	if w.goal == findLimits {
 		return st
 	}
@@ -243,7 +243,7 @@ func (w *walk) conclude(sd *side, st standing) standing {
 			c.parts.logic.truth(c.outcomes) == yes
 		switch {
 		case c.forbid && matches:
-			return standing{allows: no}
+			return sideState{allows: no}
 		case c.forbid:
 			forbids++
 		case matches:
@@ -256,9 +256,9 @@ func (w *walk) conclude(sd *side, st standing) standing {
 
 	switch {
 	case permits == 0:
-		return standing{allows: no}
+		return sideState{allows: no}
 	case certain >= 0 && forbids == 0:
-		return standing{allows: yes}
+		return sideState{allows: yes}
 	case certain >= 0 && permits > 1: // the other permits no longer matter
 		st.open = slices.DeleteFunc(slices.Clone(st.open),
 			func(c candidate) bool { return !c.forbid && c.index != certain })

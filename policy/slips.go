@@ -11,7 +11,7 @@ import (
 	"github.com/cedar-policy/cedar-go/x/exp/ast"
 )
 
-// notProven is in the text of each result for which the search was not complete. `apply --strict` looks for it.
+// notProven follows a parenthesis in each Slip for which the search was not complete. --strict looks for that.
 const notProven = "not proven"
 
 // Owner has rules: it is a route with its deny items, or a CedarPolicy. One of the names is set.

@@ -78,7 +78,7 @@ type voidCheck struct {
 func (c *voidCheck) run() (text string) {
 	defer func() { // a stored rule must not end the leader at each status
 		if p := recover(); p != nil {
-			text = fmt.Sprintf("%s: %s that its conditions have an effect: %v", c.label(c.rule.id), notProven, p)
+			text = c.unchecked(fmt.Sprint(p))
 		}
 	}()
 
@@ -89,10 +89,14 @@ func (c *voidCheck) run() (text string) {
 	}
 
 	if c.steps >= maxVoidSteps {
-		return fmt.Sprintf("%s: %s that its conditions have an effect: %s", c.label(c.rule.id), notProven,
-			tooManyCombinations)
+		return c.unchecked(tooManyCombinations)
 	}
 	return ""
+}
+
+func (c *voidCheck) unchecked(why string) string {
+	return fmt.Sprintf("%s: a wider rule may leave its conditions without effect (%s: %s)", c.label(c.rule.id),
+		notProven, why)
 }
 
 // audiences returns the rules for the callers that each group, user, address, domain or service of the permit

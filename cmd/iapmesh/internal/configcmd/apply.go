@@ -71,6 +71,7 @@ since then, nothing is applied.`,
 	deleteFlag(cmd, &a.req.Delete)
 	pruneFlag(cmd, &a.prune)
 	cmd.Flags().BoolVar(&a.yes, "yes", false, "with --prune: do not ask for confirmation")
+	cmd.Flags().BoolVar(&a.strict, "strict", false, "apply nothing if a warning about a rule says \"not proven\"")
 	cmd.Flags().Lookup(cli.OutdatedFlag).Hidden = false
 	return cmd
 }
@@ -84,9 +85,12 @@ func NewDiffCommand(c *cli.Context) *cobra.Command {
 		Long: `Check the files in the same way as apply does, and show what would change. The exit status is 0 if
 something would change, too. If you give --timeout, it limits the whole command.
 
-To find who gains and who loses access, the old and the new configuration decide the same requests: test
-requests at the limits of the policies, and recorded requests of the last 30 days. Users count with the groups
-of their last sign-in. -o wide lists all of them.`,
+To find who gains and who loses access, the old and the new configuration decide the same requests: a test
+request for each case that the rules distinguish, and recorded requests of the last 30 days. Users count with
+the groups of their last sign-in. -o wide lists all of them.
+
+If the rules are written in YAML, the test requests cover all cases. If they cannot, as with some Cedar, the
+output says "not proven"; with --strict, the exit status is then 1.`,
 		Example: "  iapmesh diff -f mesh.yaml\n  iapmesh diff -f mesh.yaml --requests 0 -o json\n" +
 			"  iapmesh diff -f config/ --prune",
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -106,12 +110,16 @@ of their last sign-in. -o wide lists all of them.`,
 			if err != nil {
 				return fmt.Errorf("find who gains and loses access: %w", err)
 			}
-			return printChanges(c, resp, preview, func(t *cli.Table) { previewRows(t, preview) })
+			if err := printChanges(c, resp, preview, func(t *cli.Table) { previewRows(t, preview) }); err != nil {
+				return err
+			}
+			return a.requireProof(resp.Warnings, preview.NotProven)
 		},
 	}
 	cmd.RunE = withinTimeout(c, cmd.RunE)
 	cmd.Flags().Uint32Var(&requests, "requests", access.RequestsDecided,
 		"decide at most this many recorded requests again; 0: do not read the audit log")
+	cmd.Flags().BoolVar(&a.strict, "strict", false, "fail if a result is not proven")
 	filesFlag(cmd, &a.files)
 	deleteFlag(cmd, &a.req.Delete)
 	pruneFlag(cmd, &a.prune)
@@ -122,6 +130,7 @@ of their last sign-in. -o wide lists all of them.`,
 type applyRun struct {
 	files      []string
 	prune, yes bool
+	strict     bool
 	req        *iapmeshv1.ApplyRequest
 	pruned     []*iapmeshv1.Resource // what --prune deletes
 	warned     map[string]bool       // the warnings that were shown
@@ -152,6 +161,11 @@ func runApply(
 	}
 	if err := checkLeaderDeletes(ctx, c, req); err != nil {
 		return nil, err
+	}
+	if a.strict && !req.DryRun {
+		if err := a.proveFirst(ctx, c); err != nil {
+			return nil, err
+		}
 	}
 	if len(a.pruned) > 0 && !req.DryRun {
 		if err := confirmPrune(ctx, c, a, ask); err != nil {
