@@ -152,6 +152,8 @@ func All() Table {
 		{Name: Consents, Since: "0.4"},
 		{Name: "mcp-at-root", Since: "0.4", Resources: []string{"Route.mcp.at_root"}},
 		{Name: MCPEndpoints, Since: "0.5", Optional: []string{"ManifestEntry.conventional_endpoints"}},
+		{Name: "export-history", Since: "0.5",
+			Optional: []string{"PastManifest.replaced_by_exports", "ManifestEntry.replaced_by_export"}},
 		{Name: "audit-content", Since: "0.3", Resources: []string{"Route.audit.content"}},
 		{Name: "after-answer", Since: "0.3", Values: map[string]string{"Route.audit.durable": "^after_answer$"}},
 		{Name: "long-lists", Since: "0.3", UsedBy: hasLongLists},

@@ -57,7 +57,11 @@ func (v *visit) applyChange() (string, error) {
 	if err != nil {
 		return "", err
 	}
-	req := &iapmeshv1.ApplyRequest{DryRun: true, Base: bases}
+	exports, err := resource.Exports(fileName, file, docs)
+	if err != nil {
+		return "", err
+	}
+	req := &iapmeshv1.ApplyRequest{DryRun: true, Base: bases, Exports: exports}
 	for _, d := range docs {
 		req.Resources = append(req.Resources, &iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name,
 			Spec: d.JSON, Source: d.Source})
@@ -65,7 +69,7 @@ func (v *visit) applyChange() (string, error) {
 	var refused error
 	if v.r.PostFormValue("do") == "apply" {
 		var rollout *iapmeshv1.Rollout
-		if rollout, refused = v.applyAsShown(req.Resources); refused == nil {
+		if rollout, refused = v.applyAsShown(req.Resources, exports); refused == nil {
 			return after("/access", rollout), nil
 		}
 	}
@@ -100,7 +104,9 @@ func (v *visit) sentFile() ([]byte, error) {
 	return file, fault.Wrap(fault.Invalid, err)
 }
 
-func (v *visit) applyAsShown(resources []*iapmeshv1.Resource) (*iapmeshv1.Rollout, error) {
+func (v *visit) applyAsShown(
+	resources []*iapmeshv1.Resource, exports map[string]string,
+) (*iapmeshv1.Rollout, error) {
 	req := &iapmeshv1.ApplyRequest{Resources: resources, Reason: v.reason(), Base: map[string][]byte{}}
 	for _, field := range strings.Fields(v.r.PostFormValue("bases")) {
 		ref, text, _ := strings.Cut(field, "=")
@@ -115,12 +121,27 @@ func (v *visit) applyAsShown(resources []*iapmeshv1.Resource) (*iapmeshv1.Rollou
 			return nil, errNoSuchButton
 		}
 	}
-	resp, err := v.apply(req)
+	resp, err := v.applyFromExports(req, exports)
 	if fault.Is(err, fault.Conflict) {
 		return nil, fault.New(fault.Conflict, "somebody else has changed the configuration since you saw the "+
 			"preview. Check that your file would not undo their change")
 	}
 	return resp.GetRollout(), err
+}
+
+// applyFromExports applies a request and records its exports. It first checks the bases without the exports,
+// because even a change from the same export makes the preview wrong.
+func (v *visit) applyFromExports(
+	req *iapmeshv1.ApplyRequest, exports map[string]string,
+) (*iapmeshv1.ApplyResponse, error) {
+	if len(exports) > 0 {
+		if _, err := v.apply(&iapmeshv1.ApplyRequest{DryRun: true, Base: req.Base}); err != nil {
+			return nil, err
+		}
+	}
+
+	req.Exports = exports
+	return v.apply(req)
 }
 
 type changePage struct {

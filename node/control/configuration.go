@@ -1,7 +1,6 @@
 package control
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"crypto/sha256"
@@ -95,8 +94,13 @@ func (c *Controller) change(
 		return nil, fault.New(fault.Invalid, "reason: it has %d bytes, %d are allowed", len(how.Reason),
 			keyring.MaxReason)
 	}
+	if err := checkIDs("exports", how.Exports); err != nil {
+		return nil, err
+	}
+
 	known, unread := c.usersFor(ctx, set)
-	r := request{set: set, remove: remove, base: how.Base, known: known, files: how.FromFiles}
+	r := request{set: set, remove: remove, base: how.Base, exports: how.Exports, known: known,
+		files: how.FromFiles}
 	applied := &Applied{}
 	var checked *checkedChange
 	decide := func(t *txn.Tx) error {
@@ -143,7 +147,7 @@ func (c *Controller) change(
 			}
 			t.Enables = checked.enables
 			c.Source.Expect(checked.config)
-			return t.ReplaceManifest(state.PutManifest(manifestOf(checked.docs, by, t)).Value)
+			return t.ReplaceManifestFrom(state.PutManifest(manifestOf(checked.docs, by, t)).Value, how.Exports)
 		})
 	}
 	if err != nil {
@@ -170,7 +174,26 @@ type request struct {
 	files  bool                // set is all that somebody's files hold
 	again  bool                // see resource.Change
 
+	exports map[string]string // see ApplyRequest
+
 	old map[resource.Ref]resource.Document // all that are stored
+}
+
+// maxID is the longest ID that a client can have stored with a resource.
+const maxID = 32
+
+// checkIDs limits a field of ApplyRequest that has an ID for each resource.
+func checkIDs(field string, ids map[string]string) error {
+	if len(ids) > 2*MaxResources { // those to apply, and those to delete
+		return fault.New(fault.Invalid, "%s: %d entries, at most %d", field, len(ids), 2*MaxResources)
+	}
+	for ref, id := range ids {
+		if len(id) > maxID {
+			return fault.New(fault.Invalid, "%s: the ID for %.80q has %d bytes, at most %d", field, ref, len(id),
+				maxID)
+		}
+	}
+	return nil
 }
 
 // checkedChange is what a request makes of a manifest. Apply decides twice, and checks again only if somebody
@@ -196,7 +219,7 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 	if err != nil {
 		return nil, err
 	}
-	if err := checkBase(old, r.base); err != nil {
+	if err := c.checkBases(t, from, r); err != nil {
 		return nil, err
 	}
 	r.old = old
@@ -476,18 +499,6 @@ func (c *Controller) shown(ctx context.Context, spec []byte) []byte {
 		}
 	}
 	return privateKey.ReplaceAllLiteral(spec, []byte("(a private key that only owners can see)"))
-}
-
-func checkBase(old map[resource.Ref]resource.Document, base map[string][]byte) error {
-	for ref, read := range base {
-		kind, name, _ := strings.Cut(ref, "/")
-		have, ok := old[resource.Ref{Kind: kind, Name: name}]
-		if (!ok && len(read) > 0) || (ok && !bytes.Equal(have.Hash[:], read)) {
-			return fault.New(fault.Conflict,
-				"%s: somebody changed it since you read it: look at it again (iapmesh get %s %s)", ref, kind, name)
-		}
-	}
-	return nil
 }
 
 func changes(old, next, set map[resource.Ref]resource.Document) []*iapmeshv1.ResourceChange {

@@ -61,7 +61,11 @@ func (h hashes) entries() (out []*iapmeshv1.ManifestEntry) {
 // ReplaceManifest puts an encoded manifest in force, or none if it is nil, and keeps the one that it
 // replaces. If that cannot be kept, the change goes on all the same, and earlier configurations are no longer
 // known.
-func (t *Tx) ReplaceManifest(value []byte) error {
+func (t *Tx) ReplaceManifest(value []byte) error { return t.ReplaceManifestFrom(value, nil) }
+
+// ReplaceManifestFrom is ReplaceManifest for a change that comes from exported files. exports has the ID of
+// each resource's export by kind/name, and is recorded with the replaced manifest.
+func (t *Tx) ReplaceManifestFrom(value []byte, exports map[string]string) error {
 	have, err := t.Get(state.PathManifest)
 	if err != nil {
 		return err
@@ -88,6 +92,12 @@ func (t *Tx) ReplaceManifest(value []byte) error {
 		}
 	}
 	past.Differences = append(past.Differences, before.entries()...)
+
+	past.ReplacedByExports = slices.Compact(slices.Sorted(maps.Values(exports)))
+	for _, e := range past.Differences {
+		e.ReplacedByExport = exports[e.Kind+"/"+e.Name]
+	}
+
 	kept, err := proto.Marshal(past)
 	if err != nil {
 		return fault.New(fault.Internal, "encode a past manifest: %w", err)

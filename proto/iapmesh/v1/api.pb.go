@@ -2583,7 +2583,10 @@ type ApplyRequest struct {
 	Delete []string `protobuf:"bytes,5,rep,name=delete,proto3" json:"delete,omitempty"`
 	// The resources are what the caller's files hold: warn of each Policy that is not among them and opens one of their
 	// routes. A leader of 0.3 ignores this.
-	FromFiles     bool `protobuf:"varint,6,opt,name=from_files,json=fromFiles,proto3" json:"from_files,omitempty"`
+	FromFiles bool `protobuf:"varint,6,opt,name=from_files,json=fromFiles,proto3" json:"from_files,omitempty"`
+	// The ID of the export that each resource comes from, by kind/name; at most 32 bytes. For these resources, a stale
+	// base is accepted if every change since then came from the same export. A leader of 0.4 ignores this.
+	Exports       map[string]string `protobuf:"bytes,7,rep,name=exports,proto3" json:"exports,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2658,6 +2661,13 @@ func (x *ApplyRequest) GetFromFiles() bool {
 		return x.FromFiles
 	}
 	return false
+}
+
+func (x *ApplyRequest) GetExports() map[string]string {
+	if x != nil {
+		return x.Exports
+	}
+	return nil
 }
 
 type ApplyResponse struct {
@@ -4506,7 +4516,7 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\x05force\x18\x04 \x01(\bR\x05force\"f\n" +
 	"\x19RotateSigningKeysResponse\x12\x1a\n" +
 	"\brotating\x18\x01 \x03(\tR\brotating\x12-\n" +
-	"\arollout\x18\x02 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"\x9b\x02\n" +
+	"\arollout\x18\x02 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"\x98\x03\n" +
 	"\fApplyRequest\x122\n" +
 	"\tresources\x18\x01 \x03(\v2\x14.iapmesh.v1.ResourceR\tresources\x12\x17\n" +
 	"\adry_run\x18\x02 \x01(\bR\x06dryRun\x126\n" +
@@ -4514,10 +4524,14 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\x06reason\x18\x04 \x01(\tR\x06reason\x12\x16\n" +
 	"\x06delete\x18\x05 \x03(\tR\x06delete\x12\x1d\n" +
 	"\n" +
-	"from_files\x18\x06 \x01(\bR\tfromFiles\x1a7\n" +
+	"from_files\x18\x06 \x01(\bR\tfromFiles\x12?\n" +
+	"\aexports\x18\a \x03(\v2%.iapmesh.v1.ApplyRequest.ExportsEntryR\aexports\x1a7\n" +
 	"\tBaseEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\"\xb9\x01\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\x1a:\n" +
+	"\fExportsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xb9\x01\n" +
 	"\rApplyResponse\x124\n" +
 	"\achanges\x18\x01 \x03(\v2\x1a.iapmesh.v1.ResourceChangeR\achanges\x12-\n" +
 	"\arollout\x18\x02 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\x12'\n" +
@@ -4687,7 +4701,7 @@ func file_iapmesh_v1_api_proto_rawDescGZIP() []byte {
 }
 
 var file_iapmesh_v1_api_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_iapmesh_v1_api_proto_msgTypes = make([]protoimpl.MessageInfo, 70)
+var file_iapmesh_v1_api_proto_msgTypes = make([]protoimpl.MessageInfo, 71)
 var file_iapmesh_v1_api_proto_goTypes = []any{
 	(RevokeTarget)(0),                  // 0: iapmesh.v1.RevokeTarget
 	(*GetStatusRequest)(nil),           // 1: iapmesh.v1.GetStatusRequest
@@ -4759,189 +4773,191 @@ var file_iapmesh_v1_api_proto_goTypes = []any{
 	(*RevokeAdminRequest)(nil),         // 67: iapmesh.v1.RevokeAdminRequest
 	(*RevokeAdminResponse)(nil),        // 68: iapmesh.v1.RevokeAdminResponse
 	nil,                                // 69: iapmesh.v1.ApplyRequest.BaseEntry
-	nil,                                // 70: iapmesh.v1.GetResourcesResponse.HashesEntry
-	(*durationpb.Duration)(nil),        // 71: google.protobuf.Duration
-	(*Revision)(nil),                   // 72: iapmesh.v1.Revision
-	(*timestamppb.Timestamp)(nil),      // 73: google.protobuf.Timestamp
-	(*Warning)(nil),                    // 74: iapmesh.v1.Warning
-	(*Node)(nil),                       // 75: iapmesh.v1.Node
-	(*NodeReport)(nil),                 // 76: iapmesh.v1.NodeReport
-	(Role)(0),                          // 77: iapmesh.v1.Role
-	(*TokenRule)(nil),                  // 78: iapmesh.v1.TokenRule
-	(*ProvisioningKey)(nil),            // 79: iapmesh.v1.ProvisioningKey
-	(Cascade)(0),                       // 80: iapmesh.v1.Cascade
-	(*BlastRadius)(nil),                // 81: iapmesh.v1.BlastRadius
-	(*SigningKey)(nil),                 // 82: iapmesh.v1.SigningKey
-	(SigningKeyKind)(0),                // 83: iapmesh.v1.SigningKeyKind
-	(*Resource)(nil),                   // 84: iapmesh.v1.Resource
-	(*Manifest)(nil),                   // 85: iapmesh.v1.Manifest
-	(*RegionSecret)(nil),               // 86: iapmesh.v1.RegionSecret
-	(*BlockedAddress)(nil),             // 87: iapmesh.v1.BlockedAddress
-	(*Revocation)(nil),                 // 88: iapmesh.v1.Revocation
-	(RevocationKind)(0),                // 89: iapmesh.v1.RevocationKind
-	(AdminRole)(0),                     // 90: iapmesh.v1.AdminRole
-	(*Admin)(nil),                      // 91: iapmesh.v1.Admin
-	(*DenyRequest)(nil),                // 92: iapmesh.v1.DenyRequest
-	(*DenyResponse)(nil),               // 93: iapmesh.v1.DenyResponse
+	nil,                                // 70: iapmesh.v1.ApplyRequest.ExportsEntry
+	nil,                                // 71: iapmesh.v1.GetResourcesResponse.HashesEntry
+	(*durationpb.Duration)(nil),        // 72: google.protobuf.Duration
+	(*Revision)(nil),                   // 73: iapmesh.v1.Revision
+	(*timestamppb.Timestamp)(nil),      // 74: google.protobuf.Timestamp
+	(*Warning)(nil),                    // 75: iapmesh.v1.Warning
+	(*Node)(nil),                       // 76: iapmesh.v1.Node
+	(*NodeReport)(nil),                 // 77: iapmesh.v1.NodeReport
+	(Role)(0),                          // 78: iapmesh.v1.Role
+	(*TokenRule)(nil),                  // 79: iapmesh.v1.TokenRule
+	(*ProvisioningKey)(nil),            // 80: iapmesh.v1.ProvisioningKey
+	(Cascade)(0),                       // 81: iapmesh.v1.Cascade
+	(*BlastRadius)(nil),                // 82: iapmesh.v1.BlastRadius
+	(*SigningKey)(nil),                 // 83: iapmesh.v1.SigningKey
+	(SigningKeyKind)(0),                // 84: iapmesh.v1.SigningKeyKind
+	(*Resource)(nil),                   // 85: iapmesh.v1.Resource
+	(*Manifest)(nil),                   // 86: iapmesh.v1.Manifest
+	(*RegionSecret)(nil),               // 87: iapmesh.v1.RegionSecret
+	(*BlockedAddress)(nil),             // 88: iapmesh.v1.BlockedAddress
+	(*Revocation)(nil),                 // 89: iapmesh.v1.Revocation
+	(RevocationKind)(0),                // 90: iapmesh.v1.RevocationKind
+	(AdminRole)(0),                     // 91: iapmesh.v1.AdminRole
+	(*Admin)(nil),                      // 92: iapmesh.v1.Admin
+	(*DenyRequest)(nil),                // 93: iapmesh.v1.DenyRequest
+	(*DenyResponse)(nil),               // 94: iapmesh.v1.DenyResponse
 }
 var file_iapmesh_v1_api_proto_depIdxs = []int32{
 	5,   // 0: iapmesh.v1.GetStatusResponse.status:type_name -> iapmesh.v1.Status
-	71,  // 1: iapmesh.v1.WatchStatusRequest.interval:type_name -> google.protobuf.Duration
+	72,  // 1: iapmesh.v1.WatchStatusRequest.interval:type_name -> google.protobuf.Duration
 	1,   // 2: iapmesh.v1.WatchStatusRequest.status:type_name -> iapmesh.v1.GetStatusRequest
 	5,   // 3: iapmesh.v1.WatchStatusResponse.status:type_name -> iapmesh.v1.Status
-	72,  // 4: iapmesh.v1.Status.revision:type_name -> iapmesh.v1.Revision
+	73,  // 4: iapmesh.v1.Status.revision:type_name -> iapmesh.v1.Revision
 	9,   // 5: iapmesh.v1.Status.nodes:type_name -> iapmesh.v1.NodeStatus
-	73,  // 6: iapmesh.v1.Status.at:type_name -> google.protobuf.Timestamp
-	74,  // 7: iapmesh.v1.Status.warnings:type_name -> iapmesh.v1.Warning
+	74,  // 6: iapmesh.v1.Status.at:type_name -> google.protobuf.Timestamp
+	75,  // 7: iapmesh.v1.Status.warnings:type_name -> iapmesh.v1.Warning
 	8,   // 8: iapmesh.v1.Status.engine:type_name -> iapmesh.v1.EngineStatus
 	7,   // 9: iapmesh.v1.Status.compatibility:type_name -> iapmesh.v1.Compatibility
 	6,   // 10: iapmesh.v1.Status.regions:type_name -> iapmesh.v1.RegionStatus
-	75,  // 11: iapmesh.v1.NodeStatus.node:type_name -> iapmesh.v1.Node
-	76,  // 12: iapmesh.v1.NodeStatus.report:type_name -> iapmesh.v1.NodeReport
-	73,  // 13: iapmesh.v1.NodeStatus.reported_at:type_name -> google.protobuf.Timestamp
+	76,  // 11: iapmesh.v1.NodeStatus.node:type_name -> iapmesh.v1.Node
+	77,  // 12: iapmesh.v1.NodeStatus.report:type_name -> iapmesh.v1.NodeReport
+	74,  // 13: iapmesh.v1.NodeStatus.reported_at:type_name -> google.protobuf.Timestamp
 	12,  // 14: iapmesh.v1.ListMembersResponse.members:type_name -> iapmesh.v1.Member
-	77,  // 15: iapmesh.v1.Member.roles:type_name -> iapmesh.v1.Role
-	72,  // 16: iapmesh.v1.WatchRolloutRequest.revision:type_name -> iapmesh.v1.Revision
+	78,  // 15: iapmesh.v1.Member.roles:type_name -> iapmesh.v1.Role
+	73,  // 16: iapmesh.v1.WatchRolloutRequest.revision:type_name -> iapmesh.v1.Revision
 	15,  // 17: iapmesh.v1.WatchRolloutResponse.rollout:type_name -> iapmesh.v1.Rollout
-	72,  // 18: iapmesh.v1.Rollout.revision:type_name -> iapmesh.v1.Revision
+	73,  // 18: iapmesh.v1.Rollout.revision:type_name -> iapmesh.v1.Revision
 	16,  // 19: iapmesh.v1.Rollout.behind:type_name -> iapmesh.v1.NodeBehind
 	16,  // 20: iapmesh.v1.Rollout.unconfirmed:type_name -> iapmesh.v1.NodeBehind
-	73,  // 21: iapmesh.v1.NodeBehind.since:type_name -> google.protobuf.Timestamp
-	73,  // 22: iapmesh.v1.NodeBehind.last_contact:type_name -> google.protobuf.Timestamp
-	77,  // 23: iapmesh.v1.IssueKeyRequest.grants:type_name -> iapmesh.v1.Role
-	73,  // 24: iapmesh.v1.IssueKeyRequest.not_before:type_name -> google.protobuf.Timestamp
-	71,  // 25: iapmesh.v1.IssueKeyRequest.ttl:type_name -> google.protobuf.Duration
-	71,  // 26: iapmesh.v1.IssueKeyRequest.rotate_every:type_name -> google.protobuf.Duration
-	71,  // 27: iapmesh.v1.IssueKeyRequest.rotate_grace:type_name -> google.protobuf.Duration
-	71,  // 28: iapmesh.v1.IssueKeyRequest.replace_after:type_name -> google.protobuf.Duration
-	71,  // 29: iapmesh.v1.IssueKeyRequest.leave_after:type_name -> google.protobuf.Duration
-	78,  // 30: iapmesh.v1.IssueKeyRequest.token_rule:type_name -> iapmesh.v1.TokenRule
-	79,  // 31: iapmesh.v1.IssueKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	74,  // 21: iapmesh.v1.NodeBehind.since:type_name -> google.protobuf.Timestamp
+	74,  // 22: iapmesh.v1.NodeBehind.last_contact:type_name -> google.protobuf.Timestamp
+	78,  // 23: iapmesh.v1.IssueKeyRequest.grants:type_name -> iapmesh.v1.Role
+	74,  // 24: iapmesh.v1.IssueKeyRequest.not_before:type_name -> google.protobuf.Timestamp
+	72,  // 25: iapmesh.v1.IssueKeyRequest.ttl:type_name -> google.protobuf.Duration
+	72,  // 26: iapmesh.v1.IssueKeyRequest.rotate_every:type_name -> google.protobuf.Duration
+	72,  // 27: iapmesh.v1.IssueKeyRequest.rotate_grace:type_name -> google.protobuf.Duration
+	72,  // 28: iapmesh.v1.IssueKeyRequest.replace_after:type_name -> google.protobuf.Duration
+	72,  // 29: iapmesh.v1.IssueKeyRequest.leave_after:type_name -> google.protobuf.Duration
+	79,  // 30: iapmesh.v1.IssueKeyRequest.token_rule:type_name -> iapmesh.v1.TokenRule
+	80,  // 31: iapmesh.v1.IssueKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
 	15,  // 32: iapmesh.v1.IssueKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	79,  // 33: iapmesh.v1.ListKeysResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
-	79,  // 34: iapmesh.v1.GetKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	75,  // 35: iapmesh.v1.GetKeyResponse.nodes:type_name -> iapmesh.v1.Node
-	71,  // 36: iapmesh.v1.RotateKeyRequest.grace:type_name -> google.protobuf.Duration
-	71,  // 37: iapmesh.v1.RotateKeyRequest.ttl:type_name -> google.protobuf.Duration
-	79,  // 38: iapmesh.v1.RotateKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
-	79,  // 39: iapmesh.v1.RotateKeyResponse.successor:type_name -> iapmesh.v1.ProvisioningKey
+	80,  // 33: iapmesh.v1.ListKeysResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
+	80,  // 34: iapmesh.v1.GetKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	76,  // 35: iapmesh.v1.GetKeyResponse.nodes:type_name -> iapmesh.v1.Node
+	72,  // 36: iapmesh.v1.RotateKeyRequest.grace:type_name -> google.protobuf.Duration
+	72,  // 37: iapmesh.v1.RotateKeyRequest.ttl:type_name -> google.protobuf.Duration
+	80,  // 38: iapmesh.v1.RotateKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
+	80,  // 39: iapmesh.v1.RotateKeyResponse.successor:type_name -> iapmesh.v1.ProvisioningKey
 	15,  // 40: iapmesh.v1.RotateKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	80,  // 41: iapmesh.v1.RevokeKeyRequest.cascade:type_name -> iapmesh.v1.Cascade
-	79,  // 42: iapmesh.v1.RevokeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	81,  // 41: iapmesh.v1.RevokeKeyRequest.cascade:type_name -> iapmesh.v1.Cascade
+	80,  // 42: iapmesh.v1.RevokeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
 	15,  // 43: iapmesh.v1.RevokeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	81,  // 44: iapmesh.v1.RevokeKeyResponse.blast:type_name -> iapmesh.v1.BlastRadius
-	79,  // 45: iapmesh.v1.RevokeKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
-	79,  // 46: iapmesh.v1.SuspendKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	82,  // 44: iapmesh.v1.RevokeKeyResponse.blast:type_name -> iapmesh.v1.BlastRadius
+	80,  // 45: iapmesh.v1.RevokeKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
+	80,  // 46: iapmesh.v1.SuspendKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
 	15,  // 47: iapmesh.v1.SuspendKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	79,  // 48: iapmesh.v1.SuspendKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
-	79,  // 49: iapmesh.v1.ResumeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	80,  // 48: iapmesh.v1.SuspendKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
+	80,  // 49: iapmesh.v1.ResumeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
 	15,  // 50: iapmesh.v1.ResumeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	79,  // 51: iapmesh.v1.ResumeKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
-	79,  // 52: iapmesh.v1.ApproveKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	79,  // 53: iapmesh.v1.ApproveKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
+	80,  // 51: iapmesh.v1.ResumeKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
+	80,  // 52: iapmesh.v1.ApproveKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	80,  // 53: iapmesh.v1.ApproveKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
 	15,  // 54: iapmesh.v1.ApproveKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
 	35,  // 55: iapmesh.v1.ListSigningKeysResponse.keys:type_name -> iapmesh.v1.SigningKeyStatus
-	82,  // 56: iapmesh.v1.SigningKeyStatus.key:type_name -> iapmesh.v1.SigningKey
+	83,  // 56: iapmesh.v1.SigningKeyStatus.key:type_name -> iapmesh.v1.SigningKey
 	15,  // 57: iapmesh.v1.SigningKeyStatus.rollout:type_name -> iapmesh.v1.Rollout
-	72,  // 58: iapmesh.v1.SigningKeyStatus.revision:type_name -> iapmesh.v1.Revision
-	83,  // 59: iapmesh.v1.RotateSigningKeysRequest.kind:type_name -> iapmesh.v1.SigningKeyKind
+	73,  // 58: iapmesh.v1.SigningKeyStatus.revision:type_name -> iapmesh.v1.Revision
+	84,  // 59: iapmesh.v1.RotateSigningKeysRequest.kind:type_name -> iapmesh.v1.SigningKeyKind
 	15,  // 60: iapmesh.v1.RotateSigningKeysResponse.rollout:type_name -> iapmesh.v1.Rollout
-	84,  // 61: iapmesh.v1.ApplyRequest.resources:type_name -> iapmesh.v1.Resource
+	85,  // 61: iapmesh.v1.ApplyRequest.resources:type_name -> iapmesh.v1.Resource
 	69,  // 62: iapmesh.v1.ApplyRequest.base:type_name -> iapmesh.v1.ApplyRequest.BaseEntry
-	40,  // 63: iapmesh.v1.ApplyResponse.changes:type_name -> iapmesh.v1.ResourceChange
-	15,  // 64: iapmesh.v1.ApplyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	73,  // 65: iapmesh.v1.GetResourcesRequest.at:type_name -> google.protobuf.Timestamp
-	84,  // 66: iapmesh.v1.GetResourcesResponse.resources:type_name -> iapmesh.v1.Resource
-	70,  // 67: iapmesh.v1.GetResourcesResponse.hashes:type_name -> iapmesh.v1.GetResourcesResponse.HashesEntry
-	85,  // 68: iapmesh.v1.GetResourcesResponse.manifest:type_name -> iapmesh.v1.Manifest
-	73,  // 69: iapmesh.v1.GetResourcesResponse.replaced_at:type_name -> google.protobuf.Timestamp
-	15,  // 70: iapmesh.v1.DeleteResourceResponse.rollout:type_name -> iapmesh.v1.Rollout
-	15,  // 71: iapmesh.v1.SetSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	15,  // 72: iapmesh.v1.DeleteSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	86,  // 73: iapmesh.v1.SetRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
-	15,  // 74: iapmesh.v1.SetRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	86,  // 75: iapmesh.v1.DeleteRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
-	15,  // 76: iapmesh.v1.DeleteRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	0,   // 77: iapmesh.v1.RevokeRequest.target:type_name -> iapmesh.v1.RevokeTarget
-	87,  // 78: iapmesh.v1.RevokeRequest.addresses:type_name -> iapmesh.v1.BlockedAddress
-	15,  // 79: iapmesh.v1.RevokeResponse.rollout:type_name -> iapmesh.v1.Rollout
-	86,  // 80: iapmesh.v1.RevokeResponse.region_secrets:type_name -> iapmesh.v1.RegionSecret
-	87,  // 81: iapmesh.v1.RevokeResponse.addresses:type_name -> iapmesh.v1.BlockedAddress
-	55,  // 82: iapmesh.v1.RevokeResponse.ended:type_name -> iapmesh.v1.EndedSessions
-	58,  // 83: iapmesh.v1.ListRevocationsResponse.revocations:type_name -> iapmesh.v1.RevocationStatus
-	88,  // 84: iapmesh.v1.RevocationStatus.revocation:type_name -> iapmesh.v1.Revocation
-	72,  // 85: iapmesh.v1.RevocationStatus.revision:type_name -> iapmesh.v1.Revision
-	89,  // 86: iapmesh.v1.LiftRevocationRequest.kind:type_name -> iapmesh.v1.RevocationKind
-	15,  // 87: iapmesh.v1.LiftRevocationResponse.rollout:type_name -> iapmesh.v1.Rollout
-	90,  // 88: iapmesh.v1.IssueAdminRequest.role:type_name -> iapmesh.v1.AdminRole
-	91,  // 89: iapmesh.v1.IssueAdminResponse.admin:type_name -> iapmesh.v1.Admin
-	15,  // 90: iapmesh.v1.IssueAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
-	91,  // 91: iapmesh.v1.ListAdminsResponse.admins:type_name -> iapmesh.v1.Admin
-	91,  // 92: iapmesh.v1.RevokeAdminResponse.admin:type_name -> iapmesh.v1.Admin
-	15,  // 93: iapmesh.v1.RevokeAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
-	1,   // 94: iapmesh.v1.ClusterService.GetStatus:input_type -> iapmesh.v1.GetStatusRequest
-	3,   // 95: iapmesh.v1.ClusterService.WatchStatus:input_type -> iapmesh.v1.WatchStatusRequest
-	10,  // 96: iapmesh.v1.ClusterService.ListMembers:input_type -> iapmesh.v1.ListMembersRequest
-	13,  // 97: iapmesh.v1.ClusterService.WatchRollout:input_type -> iapmesh.v1.WatchRolloutRequest
-	17,  // 98: iapmesh.v1.KeyService.IssueKey:input_type -> iapmesh.v1.IssueKeyRequest
-	19,  // 99: iapmesh.v1.KeyService.ListKeys:input_type -> iapmesh.v1.ListKeysRequest
-	21,  // 100: iapmesh.v1.KeyService.GetKey:input_type -> iapmesh.v1.GetKeyRequest
-	23,  // 101: iapmesh.v1.KeyService.RotateKey:input_type -> iapmesh.v1.RotateKeyRequest
-	25,  // 102: iapmesh.v1.KeyService.RevokeKey:input_type -> iapmesh.v1.RevokeKeyRequest
-	27,  // 103: iapmesh.v1.KeyService.SuspendKey:input_type -> iapmesh.v1.SuspendKeyRequest
-	29,  // 104: iapmesh.v1.KeyService.ResumeKey:input_type -> iapmesh.v1.ResumeKeyRequest
-	31,  // 105: iapmesh.v1.KeyService.ApproveKey:input_type -> iapmesh.v1.ApproveKeyRequest
-	33,  // 106: iapmesh.v1.KeyService.ListSigningKeys:input_type -> iapmesh.v1.ListSigningKeysRequest
-	36,  // 107: iapmesh.v1.KeyService.RotateSigningKeys:input_type -> iapmesh.v1.RotateSigningKeysRequest
-	38,  // 108: iapmesh.v1.ConfigService.Apply:input_type -> iapmesh.v1.ApplyRequest
-	41,  // 109: iapmesh.v1.ConfigService.GetResources:input_type -> iapmesh.v1.GetResourcesRequest
-	43,  // 110: iapmesh.v1.ConfigService.DeleteResource:input_type -> iapmesh.v1.DeleteResourceRequest
-	45,  // 111: iapmesh.v1.ConfigService.SetSecret:input_type -> iapmesh.v1.SetSecretRequest
-	47,  // 112: iapmesh.v1.ConfigService.DeleteSecret:input_type -> iapmesh.v1.DeleteSecretRequest
-	49,  // 113: iapmesh.v1.RegionSecretService.SetRegionSecret:input_type -> iapmesh.v1.SetRegionSecretRequest
-	51,  // 114: iapmesh.v1.RegionSecretService.DeleteRegionSecret:input_type -> iapmesh.v1.DeleteRegionSecretRequest
-	53,  // 115: iapmesh.v1.RevocationService.Revoke:input_type -> iapmesh.v1.RevokeRequest
-	56,  // 116: iapmesh.v1.RevocationService.ListRevocations:input_type -> iapmesh.v1.ListRevocationsRequest
-	59,  // 117: iapmesh.v1.RevocationService.LiftRevocation:input_type -> iapmesh.v1.LiftRevocationRequest
-	92,  // 118: iapmesh.v1.RevocationService.Deny:input_type -> iapmesh.v1.DenyRequest
-	61,  // 119: iapmesh.v1.AdminService.RenewAdmin:input_type -> iapmesh.v1.RenewAdminRequest
-	63,  // 120: iapmesh.v1.AdminService.IssueAdmin:input_type -> iapmesh.v1.IssueAdminRequest
-	65,  // 121: iapmesh.v1.AdminService.ListAdmins:input_type -> iapmesh.v1.ListAdminsRequest
-	67,  // 122: iapmesh.v1.AdminService.RevokeAdmin:input_type -> iapmesh.v1.RevokeAdminRequest
-	2,   // 123: iapmesh.v1.ClusterService.GetStatus:output_type -> iapmesh.v1.GetStatusResponse
-	4,   // 124: iapmesh.v1.ClusterService.WatchStatus:output_type -> iapmesh.v1.WatchStatusResponse
-	11,  // 125: iapmesh.v1.ClusterService.ListMembers:output_type -> iapmesh.v1.ListMembersResponse
-	14,  // 126: iapmesh.v1.ClusterService.WatchRollout:output_type -> iapmesh.v1.WatchRolloutResponse
-	18,  // 127: iapmesh.v1.KeyService.IssueKey:output_type -> iapmesh.v1.IssueKeyResponse
-	20,  // 128: iapmesh.v1.KeyService.ListKeys:output_type -> iapmesh.v1.ListKeysResponse
-	22,  // 129: iapmesh.v1.KeyService.GetKey:output_type -> iapmesh.v1.GetKeyResponse
-	24,  // 130: iapmesh.v1.KeyService.RotateKey:output_type -> iapmesh.v1.RotateKeyResponse
-	26,  // 131: iapmesh.v1.KeyService.RevokeKey:output_type -> iapmesh.v1.RevokeKeyResponse
-	28,  // 132: iapmesh.v1.KeyService.SuspendKey:output_type -> iapmesh.v1.SuspendKeyResponse
-	30,  // 133: iapmesh.v1.KeyService.ResumeKey:output_type -> iapmesh.v1.ResumeKeyResponse
-	32,  // 134: iapmesh.v1.KeyService.ApproveKey:output_type -> iapmesh.v1.ApproveKeyResponse
-	34,  // 135: iapmesh.v1.KeyService.ListSigningKeys:output_type -> iapmesh.v1.ListSigningKeysResponse
-	37,  // 136: iapmesh.v1.KeyService.RotateSigningKeys:output_type -> iapmesh.v1.RotateSigningKeysResponse
-	39,  // 137: iapmesh.v1.ConfigService.Apply:output_type -> iapmesh.v1.ApplyResponse
-	42,  // 138: iapmesh.v1.ConfigService.GetResources:output_type -> iapmesh.v1.GetResourcesResponse
-	44,  // 139: iapmesh.v1.ConfigService.DeleteResource:output_type -> iapmesh.v1.DeleteResourceResponse
-	46,  // 140: iapmesh.v1.ConfigService.SetSecret:output_type -> iapmesh.v1.SetSecretResponse
-	48,  // 141: iapmesh.v1.ConfigService.DeleteSecret:output_type -> iapmesh.v1.DeleteSecretResponse
-	50,  // 142: iapmesh.v1.RegionSecretService.SetRegionSecret:output_type -> iapmesh.v1.SetRegionSecretResponse
-	52,  // 143: iapmesh.v1.RegionSecretService.DeleteRegionSecret:output_type -> iapmesh.v1.DeleteRegionSecretResponse
-	54,  // 144: iapmesh.v1.RevocationService.Revoke:output_type -> iapmesh.v1.RevokeResponse
-	57,  // 145: iapmesh.v1.RevocationService.ListRevocations:output_type -> iapmesh.v1.ListRevocationsResponse
-	60,  // 146: iapmesh.v1.RevocationService.LiftRevocation:output_type -> iapmesh.v1.LiftRevocationResponse
-	93,  // 147: iapmesh.v1.RevocationService.Deny:output_type -> iapmesh.v1.DenyResponse
-	62,  // 148: iapmesh.v1.AdminService.RenewAdmin:output_type -> iapmesh.v1.RenewAdminResponse
-	64,  // 149: iapmesh.v1.AdminService.IssueAdmin:output_type -> iapmesh.v1.IssueAdminResponse
-	66,  // 150: iapmesh.v1.AdminService.ListAdmins:output_type -> iapmesh.v1.ListAdminsResponse
-	68,  // 151: iapmesh.v1.AdminService.RevokeAdmin:output_type -> iapmesh.v1.RevokeAdminResponse
-	123, // [123:152] is the sub-list for method output_type
-	94,  // [94:123] is the sub-list for method input_type
-	94,  // [94:94] is the sub-list for extension type_name
-	94,  // [94:94] is the sub-list for extension extendee
-	0,   // [0:94] is the sub-list for field type_name
+	70,  // 63: iapmesh.v1.ApplyRequest.exports:type_name -> iapmesh.v1.ApplyRequest.ExportsEntry
+	40,  // 64: iapmesh.v1.ApplyResponse.changes:type_name -> iapmesh.v1.ResourceChange
+	15,  // 65: iapmesh.v1.ApplyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	74,  // 66: iapmesh.v1.GetResourcesRequest.at:type_name -> google.protobuf.Timestamp
+	85,  // 67: iapmesh.v1.GetResourcesResponse.resources:type_name -> iapmesh.v1.Resource
+	71,  // 68: iapmesh.v1.GetResourcesResponse.hashes:type_name -> iapmesh.v1.GetResourcesResponse.HashesEntry
+	86,  // 69: iapmesh.v1.GetResourcesResponse.manifest:type_name -> iapmesh.v1.Manifest
+	74,  // 70: iapmesh.v1.GetResourcesResponse.replaced_at:type_name -> google.protobuf.Timestamp
+	15,  // 71: iapmesh.v1.DeleteResourceResponse.rollout:type_name -> iapmesh.v1.Rollout
+	15,  // 72: iapmesh.v1.SetSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	15,  // 73: iapmesh.v1.DeleteSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	87,  // 74: iapmesh.v1.SetRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
+	15,  // 75: iapmesh.v1.SetRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	87,  // 76: iapmesh.v1.DeleteRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
+	15,  // 77: iapmesh.v1.DeleteRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	0,   // 78: iapmesh.v1.RevokeRequest.target:type_name -> iapmesh.v1.RevokeTarget
+	88,  // 79: iapmesh.v1.RevokeRequest.addresses:type_name -> iapmesh.v1.BlockedAddress
+	15,  // 80: iapmesh.v1.RevokeResponse.rollout:type_name -> iapmesh.v1.Rollout
+	87,  // 81: iapmesh.v1.RevokeResponse.region_secrets:type_name -> iapmesh.v1.RegionSecret
+	88,  // 82: iapmesh.v1.RevokeResponse.addresses:type_name -> iapmesh.v1.BlockedAddress
+	55,  // 83: iapmesh.v1.RevokeResponse.ended:type_name -> iapmesh.v1.EndedSessions
+	58,  // 84: iapmesh.v1.ListRevocationsResponse.revocations:type_name -> iapmesh.v1.RevocationStatus
+	89,  // 85: iapmesh.v1.RevocationStatus.revocation:type_name -> iapmesh.v1.Revocation
+	73,  // 86: iapmesh.v1.RevocationStatus.revision:type_name -> iapmesh.v1.Revision
+	90,  // 87: iapmesh.v1.LiftRevocationRequest.kind:type_name -> iapmesh.v1.RevocationKind
+	15,  // 88: iapmesh.v1.LiftRevocationResponse.rollout:type_name -> iapmesh.v1.Rollout
+	91,  // 89: iapmesh.v1.IssueAdminRequest.role:type_name -> iapmesh.v1.AdminRole
+	92,  // 90: iapmesh.v1.IssueAdminResponse.admin:type_name -> iapmesh.v1.Admin
+	15,  // 91: iapmesh.v1.IssueAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
+	92,  // 92: iapmesh.v1.ListAdminsResponse.admins:type_name -> iapmesh.v1.Admin
+	92,  // 93: iapmesh.v1.RevokeAdminResponse.admin:type_name -> iapmesh.v1.Admin
+	15,  // 94: iapmesh.v1.RevokeAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
+	1,   // 95: iapmesh.v1.ClusterService.GetStatus:input_type -> iapmesh.v1.GetStatusRequest
+	3,   // 96: iapmesh.v1.ClusterService.WatchStatus:input_type -> iapmesh.v1.WatchStatusRequest
+	10,  // 97: iapmesh.v1.ClusterService.ListMembers:input_type -> iapmesh.v1.ListMembersRequest
+	13,  // 98: iapmesh.v1.ClusterService.WatchRollout:input_type -> iapmesh.v1.WatchRolloutRequest
+	17,  // 99: iapmesh.v1.KeyService.IssueKey:input_type -> iapmesh.v1.IssueKeyRequest
+	19,  // 100: iapmesh.v1.KeyService.ListKeys:input_type -> iapmesh.v1.ListKeysRequest
+	21,  // 101: iapmesh.v1.KeyService.GetKey:input_type -> iapmesh.v1.GetKeyRequest
+	23,  // 102: iapmesh.v1.KeyService.RotateKey:input_type -> iapmesh.v1.RotateKeyRequest
+	25,  // 103: iapmesh.v1.KeyService.RevokeKey:input_type -> iapmesh.v1.RevokeKeyRequest
+	27,  // 104: iapmesh.v1.KeyService.SuspendKey:input_type -> iapmesh.v1.SuspendKeyRequest
+	29,  // 105: iapmesh.v1.KeyService.ResumeKey:input_type -> iapmesh.v1.ResumeKeyRequest
+	31,  // 106: iapmesh.v1.KeyService.ApproveKey:input_type -> iapmesh.v1.ApproveKeyRequest
+	33,  // 107: iapmesh.v1.KeyService.ListSigningKeys:input_type -> iapmesh.v1.ListSigningKeysRequest
+	36,  // 108: iapmesh.v1.KeyService.RotateSigningKeys:input_type -> iapmesh.v1.RotateSigningKeysRequest
+	38,  // 109: iapmesh.v1.ConfigService.Apply:input_type -> iapmesh.v1.ApplyRequest
+	41,  // 110: iapmesh.v1.ConfigService.GetResources:input_type -> iapmesh.v1.GetResourcesRequest
+	43,  // 111: iapmesh.v1.ConfigService.DeleteResource:input_type -> iapmesh.v1.DeleteResourceRequest
+	45,  // 112: iapmesh.v1.ConfigService.SetSecret:input_type -> iapmesh.v1.SetSecretRequest
+	47,  // 113: iapmesh.v1.ConfigService.DeleteSecret:input_type -> iapmesh.v1.DeleteSecretRequest
+	49,  // 114: iapmesh.v1.RegionSecretService.SetRegionSecret:input_type -> iapmesh.v1.SetRegionSecretRequest
+	51,  // 115: iapmesh.v1.RegionSecretService.DeleteRegionSecret:input_type -> iapmesh.v1.DeleteRegionSecretRequest
+	53,  // 116: iapmesh.v1.RevocationService.Revoke:input_type -> iapmesh.v1.RevokeRequest
+	56,  // 117: iapmesh.v1.RevocationService.ListRevocations:input_type -> iapmesh.v1.ListRevocationsRequest
+	59,  // 118: iapmesh.v1.RevocationService.LiftRevocation:input_type -> iapmesh.v1.LiftRevocationRequest
+	93,  // 119: iapmesh.v1.RevocationService.Deny:input_type -> iapmesh.v1.DenyRequest
+	61,  // 120: iapmesh.v1.AdminService.RenewAdmin:input_type -> iapmesh.v1.RenewAdminRequest
+	63,  // 121: iapmesh.v1.AdminService.IssueAdmin:input_type -> iapmesh.v1.IssueAdminRequest
+	65,  // 122: iapmesh.v1.AdminService.ListAdmins:input_type -> iapmesh.v1.ListAdminsRequest
+	67,  // 123: iapmesh.v1.AdminService.RevokeAdmin:input_type -> iapmesh.v1.RevokeAdminRequest
+	2,   // 124: iapmesh.v1.ClusterService.GetStatus:output_type -> iapmesh.v1.GetStatusResponse
+	4,   // 125: iapmesh.v1.ClusterService.WatchStatus:output_type -> iapmesh.v1.WatchStatusResponse
+	11,  // 126: iapmesh.v1.ClusterService.ListMembers:output_type -> iapmesh.v1.ListMembersResponse
+	14,  // 127: iapmesh.v1.ClusterService.WatchRollout:output_type -> iapmesh.v1.WatchRolloutResponse
+	18,  // 128: iapmesh.v1.KeyService.IssueKey:output_type -> iapmesh.v1.IssueKeyResponse
+	20,  // 129: iapmesh.v1.KeyService.ListKeys:output_type -> iapmesh.v1.ListKeysResponse
+	22,  // 130: iapmesh.v1.KeyService.GetKey:output_type -> iapmesh.v1.GetKeyResponse
+	24,  // 131: iapmesh.v1.KeyService.RotateKey:output_type -> iapmesh.v1.RotateKeyResponse
+	26,  // 132: iapmesh.v1.KeyService.RevokeKey:output_type -> iapmesh.v1.RevokeKeyResponse
+	28,  // 133: iapmesh.v1.KeyService.SuspendKey:output_type -> iapmesh.v1.SuspendKeyResponse
+	30,  // 134: iapmesh.v1.KeyService.ResumeKey:output_type -> iapmesh.v1.ResumeKeyResponse
+	32,  // 135: iapmesh.v1.KeyService.ApproveKey:output_type -> iapmesh.v1.ApproveKeyResponse
+	34,  // 136: iapmesh.v1.KeyService.ListSigningKeys:output_type -> iapmesh.v1.ListSigningKeysResponse
+	37,  // 137: iapmesh.v1.KeyService.RotateSigningKeys:output_type -> iapmesh.v1.RotateSigningKeysResponse
+	39,  // 138: iapmesh.v1.ConfigService.Apply:output_type -> iapmesh.v1.ApplyResponse
+	42,  // 139: iapmesh.v1.ConfigService.GetResources:output_type -> iapmesh.v1.GetResourcesResponse
+	44,  // 140: iapmesh.v1.ConfigService.DeleteResource:output_type -> iapmesh.v1.DeleteResourceResponse
+	46,  // 141: iapmesh.v1.ConfigService.SetSecret:output_type -> iapmesh.v1.SetSecretResponse
+	48,  // 142: iapmesh.v1.ConfigService.DeleteSecret:output_type -> iapmesh.v1.DeleteSecretResponse
+	50,  // 143: iapmesh.v1.RegionSecretService.SetRegionSecret:output_type -> iapmesh.v1.SetRegionSecretResponse
+	52,  // 144: iapmesh.v1.RegionSecretService.DeleteRegionSecret:output_type -> iapmesh.v1.DeleteRegionSecretResponse
+	54,  // 145: iapmesh.v1.RevocationService.Revoke:output_type -> iapmesh.v1.RevokeResponse
+	57,  // 146: iapmesh.v1.RevocationService.ListRevocations:output_type -> iapmesh.v1.ListRevocationsResponse
+	60,  // 147: iapmesh.v1.RevocationService.LiftRevocation:output_type -> iapmesh.v1.LiftRevocationResponse
+	94,  // 148: iapmesh.v1.RevocationService.Deny:output_type -> iapmesh.v1.DenyResponse
+	62,  // 149: iapmesh.v1.AdminService.RenewAdmin:output_type -> iapmesh.v1.RenewAdminResponse
+	64,  // 150: iapmesh.v1.AdminService.IssueAdmin:output_type -> iapmesh.v1.IssueAdminResponse
+	66,  // 151: iapmesh.v1.AdminService.ListAdmins:output_type -> iapmesh.v1.ListAdminsResponse
+	68,  // 152: iapmesh.v1.AdminService.RevokeAdmin:output_type -> iapmesh.v1.RevokeAdminResponse
+	124, // [124:153] is the sub-list for method output_type
+	95,  // [95:124] is the sub-list for method input_type
+	95,  // [95:95] is the sub-list for extension type_name
+	95,  // [95:95] is the sub-list for extension extendee
+	0,   // [0:95] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_api_proto_init() }
@@ -4961,7 +4977,7 @@ func file_iapmesh_v1_api_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_api_proto_rawDesc), len(file_iapmesh_v1_api_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   70,
+			NumMessages:   71,
 			NumExtensions: 0,
 			NumServices:   6,
 		},

@@ -2465,14 +2465,15 @@ func (x *Manifest) GetAt() *timestamppb.Timestamp {
 
 // PastManifest lies at past-manifest/<revision at which it was written>: a manifest that was replaced.
 type PastManifest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Differences   []*ManifestEntry       `protobuf:"bytes,1,rep,name=differences,proto3" json:"differences,omitempty"` // from the manifest that replaced it; without a hash: it did not have the resource
-	Digest        []byte                 `protobuf:"bytes,2,opt,name=digest,proto3" json:"digest,omitempty"`
-	By            string                 `protobuf:"bytes,3,opt,name=by,proto3" json:"by,omitempty"`
-	At            *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=at,proto3" json:"at,omitempty"`
-	ReplacedAt    *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=replaced_at,json=replacedAt,proto3" json:"replaced_at,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state             protoimpl.MessageState `protogen:"open.v1"`
+	Differences       []*ManifestEntry       `protobuf:"bytes,1,rep,name=differences,proto3" json:"differences,omitempty"` // from the manifest that replaced it; without a hash: it did not have the resource
+	Digest            []byte                 `protobuf:"bytes,2,opt,name=digest,proto3" json:"digest,omitempty"`
+	By                string                 `protobuf:"bytes,3,opt,name=by,proto3" json:"by,omitempty"`
+	At                *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=at,proto3" json:"at,omitempty"`
+	ReplacedAt        *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=replaced_at,json=replacedAt,proto3" json:"replaced_at,omitempty"`
+	ReplacedByExports []string               `protobuf:"bytes,6,rep,name=replaced_by_exports,json=replacedByExports,proto3" json:"replaced_by_exports,omitempty"` // all IDs in ApplyRequest.exports of the change that replaced it
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *PastManifest) Reset() {
@@ -2540,6 +2541,13 @@ func (x *PastManifest) GetReplacedAt() *timestamppb.Timestamp {
 	return nil
 }
 
+func (x *PastManifest) GetReplacedByExports() []string {
+	if x != nil {
+		return x.ReplacedByExports
+	}
+	return nil
+}
+
 // ManifestEntry is one resource.
 type ManifestEntry struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2548,8 +2556,10 @@ type ManifestEntry struct {
 	Hash  []byte                 `protobuf:"bytes,3,opt,name=hash,proto3" json:"hash,omitempty"` // SHA-256 of the blob
 	// Set for an MCP route without a path that was created after release 0.4: its tool rules apply only at / and /mcp.
 	ConventionalEndpoints bool `protobuf:"varint,4,opt,name=conventional_endpoints,json=conventionalEndpoints,proto3" json:"conventional_endpoints,omitempty"`
-	unknownFields         protoimpl.UnknownFields
-	sizeCache             protoimpl.SizeCache
+	// Only in PastManifest.differences: the ID of the export that the next version of the resource came from, if any.
+	ReplacedByExport string `protobuf:"bytes,5,opt,name=replaced_by_export,json=replacedByExport,proto3" json:"replaced_by_export,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *ManifestEntry) Reset() {
@@ -2608,6 +2618,13 @@ func (x *ManifestEntry) GetConventionalEndpoints() bool {
 		return x.ConventionalEndpoints
 	}
 	return false
+}
+
+func (x *ManifestEntry) GetReplacedByExport() string {
+	if x != nil {
+		return x.ReplacedByExport
+	}
+	return ""
 }
 
 // Resource is the content of blob/<sha256>.
@@ -3130,19 +3147,21 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\bManifest\x123\n" +
 	"\aentries\x18\x01 \x03(\v2\x19.iapmesh.v1.ManifestEntryR\aentries\x12\x0e\n" +
 	"\x02by\x18\x02 \x01(\tR\x02by\x12*\n" +
-	"\x02at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\"\xdc\x01\n" +
+	"\x02at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\"\x8c\x02\n" +
 	"\fPastManifest\x12;\n" +
 	"\vdifferences\x18\x01 \x03(\v2\x19.iapmesh.v1.ManifestEntryR\vdifferences\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\fR\x06digest\x12\x0e\n" +
 	"\x02by\x18\x03 \x01(\tR\x02by\x12*\n" +
 	"\x02at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12;\n" +
 	"\vreplaced_at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
-	"replacedAt\"\x82\x01\n" +
+	"replacedAt\x12.\n" +
+	"\x13replaced_by_exports\x18\x06 \x03(\tR\x11replacedByExports\"\xb0\x01\n" +
 	"\rManifestEntry\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
 	"\x04hash\x18\x03 \x01(\fR\x04hash\x125\n" +
-	"\x16conventional_endpoints\x18\x04 \x01(\bR\x15conventionalEndpoints\"^\n" +
+	"\x16conventional_endpoints\x18\x04 \x01(\bR\x15conventionalEndpoints\x12,\n" +
+	"\x12replaced_by_export\x18\x05 \x01(\tR\x10replacedByExport\"^\n" +
 	"\bResource\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +

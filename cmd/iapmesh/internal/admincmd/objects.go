@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/ed25519"
+	"crypto/rand"
 	"encoding/hex"
 	"encoding/json"
 	"fmt"
@@ -227,6 +228,14 @@ type fetched struct {
 	Who       string            `json:"who,omitempty"` // may open it
 }
 
+// newExportLine returns the comment that identifies one export. The ID is random, so that two exports of the
+// same configuration cannot overwrite each other's changes (docs/decisions/0110).
+func newExportLine() string {
+	var id [8]byte
+	rand.Read(id[:])
+	return resource.ExportPrefix + hex.EncodeToString(id[:]) + "\n"
+}
+
 // listResources lists the configuration's resources of a kind, or all.
 func listResources(kind string) lister {
 	return func(ctx context.Context, c *cli.Context, _ listFilter) (*listing, error) {
@@ -240,6 +249,7 @@ func listResources(kind string) lister {
 			ManifestDigest string    `json:"manifest_digest"`
 		}{Resources: []fetched{}, ManifestDigest: hex.EncodeToString(resp.ManifestDigest)}
 		l := &listing{columns: []string{"KIND", "NAME", "SOURCE", "+HASH"}, yaml: true}
+		exportLine := newExportLine()
 		var routes map[string]access.Route
 		if kind == "Route" {
 			l.columns = routeColumns()
@@ -265,7 +275,7 @@ func listResources(kind string) lister {
 				cells = routeCells(&one, route.Addresses)
 			}
 			out.Resources = append(out.Resources, one)
-			l.add(one, names, cells...).yaml = resource.BasePrefix + one.Hash + "\n" + string(text)
+			l.add(one, names, cells...).yaml = resource.BasePrefix + one.Hash + "\n" + exportLine + string(text)
 		}
 		l.answer = out
 		return l, nil

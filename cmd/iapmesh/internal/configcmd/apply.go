@@ -46,8 +46,9 @@ route, and keeps what Terraform has written.
 
 It refuses a new value of a deny or forbid that can match no request, and warns of one that is unlikely to.
 
-"iapmesh get -o yaml" writes a line "# base: HASH" above each resource. If somebody has changed the resource
-since then, nothing is applied.`,
+"iapmesh get -o yaml" writes the lines "# base: HASH" and "# export: ID" above each resource. You can edit and
+apply that export as often as you like. If the resource has changed in any other way since the export, nothing
+is applied, and the error says who changed it.`,
 		Example: "  iapmesh diff -f mesh.yaml && iapmesh apply -f mesh.yaml --wait\n  iapmesh get all -o yaml > " +
 			"mesh.yaml\n  iapmesh apply -f config/ --prune",
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -150,7 +151,7 @@ func runApply(
 		req.Resources = append(req.Resources, &iapmeshv1.Resource{Kind: ref.Kind, Name: ref.Name, Spec: d.JSON,
 			Source: d.Source})
 	}
-	req.Base, req.FromFiles, a.warned = in.bases, true, map[string]bool{}
+	req.Base, req.Exports, req.FromFiles, a.warned = in.bases, in.exports, true, map[string]bool{}
 	if err := canonicalRefs(req.Delete); err != nil {
 		return nil, err
 	}
@@ -184,8 +185,8 @@ func sendApply(ctx context.Context, c *cli.Context, a *applyRun, req *iapmeshv1.
 			"this resource, first merge with what is there now.")
 	case fault.Is(err, fault.Conflict) && len(req.Base) > 0:
 		return nil, cli.Hint(err,
-			"Nothing was applied. Merge with what is there now; then put its new \"# base:\" line above your "+
-				"document, or take the line away to replace it regardless.")
+			"Nothing was applied. Export the resource again and merge your changes into it, with its new "+
+				"\"# base:\" and \"# export:\" lines. To replace it regardless, remove the \"# base:\" line.")
 	case fault.Is(err, fault.Invalid):
 		return nil, cli.Hint(err, "Nothing was applied.")
 	}
@@ -234,12 +235,13 @@ func checkLeaderDeletes(ctx context.Context, c *cli.Context, req *iapmeshv1.Appl
 type resourceFiles struct {
 	docs    []resource.Document
 	bases   map[string][]byte
+	exports map[string]string
 	skipped []string // paths in the folders that were not read
 }
 
 // readResources reads files, and those of directories, and the bases that they name.
 func readResources(c *cli.Context, names []string) (*resourceFiles, error) {
-	in := &resourceFiles{bases: map[string][]byte{}}
+	in := &resourceFiles{bases: map[string][]byte{}, exports: map[string]string{}}
 	sources := map[resource.Ref]string{}
 	for _, name := range names {
 		files, folder, before := []string{name}, isFolder(name), len(in.docs)
@@ -275,7 +277,12 @@ func readResources(c *cli.Context, names []string) (*resourceFiles, error) {
 			if err != nil {
 				return nil, err
 			}
+			exports, err := resource.Exports(title, data, read)
+			if err != nil {
+				return nil, err
+			}
 			maps.Copy(in.bases, named)
+			maps.Copy(in.exports, exports)
 			for _, d := range read {
 				if first, twice := sources[d.Ref()]; twice {
 					return nil, fault.New(fault.Invalid, "%s: duplicate %s: the other one is at %s", d.Source,

@@ -1,0 +1,39 @@
+package main
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/node/nodetest"
+)
+
+func TestAnExportCanBeEditedAndAppliedRepeatedly(t *testing.T) {
+	t.Parallel()
+	line := newCommandLine(t, nodetest.Start(t, "eu-west"))
+	line.says(0, "create", keptRoute+"title: One\n"+oldForbid, "apply", "-f", "-")
+	export, _ := line.run("get", "all", "-o", "yaml")
+	second, _ := line.run("get", "all", "-o", "yaml")
+	titled := func(file, title string) string { return strings.Replace(file, "title: One", "title: "+title, 1) }
+	apply := []string{"apply", "-f", "-"}
+
+	line.says(0, "update", titled(export, "Two"), apply...)
+	line.says(0, "unchanged", titled(export, "Two"), apply...)
+	line.says(0, "+title: Three", titled(export, "Three"), "diff", "-f", "-", "--requests", "0")
+	line.says(0, "update", "# export: once a month\n"+titled(export, "Three"), apply...)
+
+	// A commit removes the policy, and the next one reverts that.
+	var others []string
+	for document := range strings.SplitSeq(titled(export, "Three"), "---\n") {
+		if !strings.Contains(document, "name: guard") {
+			others = append(others, document)
+		}
+	}
+	line.says(0, "Policy/guard", strings.Join(others, "---\n"), "apply", "-f", "-", "--prune", "--yes")
+	line.says(0, "create", titled(export, "Three"), apply...)
+
+	// The same administrator's second export has the same bases, but not these changes.
+	line.says(1, "somebody changed it since you read it: admin/", titled(second, "Other"), apply...)
+
+	line.says(0, "update", keptRoute+"title: By hand\n", apply...)
+	line.says(1, "Route/kept: somebody changed it since you read it: admin/", titled(export, "Four"), apply...)
+}

@@ -1,0 +1,37 @@
+package console_test
+
+import (
+	"encoding/hex"
+	"net/http"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+func TestAnExportCanBeUploadedRepeatedly(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	a := signIn(t, mesh, mesh.In("eu-west"), ana)
+	mesh.Apply(openBilling)
+
+	hash := must.Get(resource.Parse("mesh.yaml", []byte(openBilling)))[0].Hash
+	preview := func(title string) answer {
+		return a.posts("/access/change", "file", "# base: "+hex.EncodeToString(hash[:])+
+			"\n# export: 0123456789abcdef\n"+openBilling+"title: "+title+"\n")
+	}
+	apply := func(shown answer, want int) {
+		t.Helper()
+		page := a.posts("/access/change", "do", "apply", "again", shown.field(t, "again"),
+			"bases", shown.field(t, "bases"))
+		if page.StatusCode != want {
+			t.Fatalf("got %s, want %d: %s", page.Status, want, page.text)
+		}
+	}
+
+	apply(preview("One"), http.StatusSeeOther)
+	outdated := preview("Two")
+	apply(preview("Three"), http.StatusSeeOther)
+	apply(outdated, http.StatusConflict)
+}

@@ -1,0 +1,148 @@
+package control
+
+import (
+	"bytes"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// checkBases returns a Conflict if a resource no longer has the hash that the caller read, unless every
+// change since then came from the export that is being applied. The past manifests tell which export, and
+// which administrator, made each change (docs/decisions/0110).
+func (c *Controller) checkBases(t *txn.Tx, current *iapmeshv1.Manifest, r request) error {
+	walk := newBaseWalk(current, r)
+	if len(walk.stale) == 0 {
+		return nil
+	}
+
+	history, err := c.pastManifests(t)
+	if err != nil {
+		return err
+	}
+	for _, e := range slices.Backward(history) {
+		past := new(iapmeshv1.PastManifest)
+		if err := proto.Unmarshal(e.Value, past); err != nil {
+			return fault.New(fault.Internal, "decode %s: %w", e.Key, err)
+		}
+		if !walk.back(past) {
+			break
+		}
+	}
+
+	return walk.conflict()
+}
+
+// pastManifests lists the records of the manifests before the one that t has read, the oldest first.
+func (c *Controller) pastManifests(t *txn.Tx) ([]store.Entry, error) {
+	current, err := t.Get(state.PathManifest)
+	if err != nil || current == nil {
+		return nil, err
+	}
+
+	entries, _, err := c.Store.List(t.Ctx, state.PrefixPastManifest)
+	if err != nil {
+		return nil, err
+	}
+	replacedMeanwhile := func(e store.Entry) bool { return e.Key >= state.PastManifestPath(current.Revision) }
+	return slices.DeleteFunc(slices.Clone(entries), replacedMeanwhile), nil
+}
+
+// baseWalk follows resources with a stale base back through the past manifests. Its maps are keyed by
+// kind/name.
+type baseWalk struct {
+	bases   map[string][]byte
+	exports map[string]string
+
+	// The author and the time of the manifest that the walk has reached.
+	by string
+	at time.Time
+
+	stale   map[string][]byte // undecided resources, with their hash in that manifest; empty if absent
+	foreign map[string]string // conflicting resources, with a description of the change
+}
+
+func newBaseWalk(current *iapmeshv1.Manifest, r request) *baseWalk {
+	w := &baseWalk{bases: r.base, exports: r.exports, by: current.By, at: state.Time(current.At),
+		stale: map[string][]byte{}, foreign: map[string]string{}}
+
+	hashes := make(map[string][]byte, len(current.Entries))
+	for _, e := range current.Entries {
+		hashes[e.Kind+"/"+e.Name] = e.Hash
+	}
+	for ref, base := range r.base {
+		if !bytes.Equal(hashes[ref], base) {
+			w.stale[ref] = hashes[ref]
+		}
+	}
+	return w
+}
+
+// back undoes one change, and reports whether the walk should continue.
+func (w *baseWalk) back(past *iapmeshv1.PastManifest) bool {
+	// An apply writes a manifest at the time at which it replaces the previous one.
+	replacedAt, by := state.Time(past.ReplacedAt), w.by
+	switch {
+	case replacedAt.Before(w.at):
+		return false // a record is missing, and it could hide any change
+	case replacedAt.After(w.at):
+		by = "a restore"
+	}
+
+	for _, before := range past.Differences {
+		ref := before.Kind + "/" + before.Name
+		after, undecided := w.stale[ref]
+		if !undecided {
+			continue
+		}
+
+		// A deleted resource is in no file, so its deletion counts for each export of the same apply.
+		verb, export := "changed", w.exports[ref]
+		sameExport := before.ReplacedByExport == export
+		switch {
+		case len(after) == 0:
+			verb, sameExport = "deleted", slices.Contains(past.ReplacedByExports, export)
+		case len(before.Hash) == 0:
+			verb = "created"
+		}
+
+		delete(w.stale, ref)
+		switch {
+		case export == "" || !sameExport:
+			w.foreign[ref] = fmt.Sprintf("%s %s it at %s", by, verb, phrase.Time(replacedAt))
+		case !bytes.Equal(before.Hash, w.bases[ref]):
+			w.stale[ref] = before.Hash
+		}
+	}
+
+	w.by, w.at = past.By, state.Time(past.At)
+	return len(w.stale) > 0
+}
+
+// conflict returns the error for the first resource that the walk has not traced back to its base.
+func (w *baseWalk) conflict() error {
+	refs := slices.AppendSeq(slices.Collect(maps.Keys(w.foreign)), maps.Keys(w.stale))
+	if len(refs) == 0 {
+		return nil
+	}
+
+	ref := slices.Min(refs)
+	change, known := w.foreign[ref]
+	if !known {
+		change = "the mesh has no record of that change"
+	}
+	kind, name, _ := strings.Cut(ref, "/")
+	return fault.New(fault.Conflict, "%s: somebody changed it since you read it: %s. Look at it again "+
+		"(iapmesh get %s %s)", ref, change, kind, name)
+}
