@@ -49,7 +49,9 @@ func TestPruneShowsWhatItDeletesAndNeedsAConfirmation(t *testing.T) {
 	line.says(0, "create", files+oldForbid, "apply", "-f", "-")
 	err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 		_, err := iapmeshv1.NewConfigServiceClient(conn).Apply(ctx, &iapmeshv1.ApplyRequest{Resources: []*iapmeshv1.Resource{
-			{Kind: "Zone", Name: "theirs", Spec: []byte(`{"kind":"Zone","name":"theirs"}`), Source: "terraform"}}}, o...)
+			{Kind: "Zone", Name: "theirs", Spec: []byte(`{"kind":"Zone","name":"theirs"}`), Source: "terraform"},
+			{Kind: "Zone", Name: "adopted", Spec: []byte(`{"kind":"Zone","name":"adopted"}`), Source: "mesh.yaml:1"},
+		}, Owners: map[string]string{"Zone/adopted": "state"}}, o...)
 		return err
 	})
 	folder := t.TempDir()

@@ -64,7 +64,7 @@ func (s *configServer) Apply(
 		return nil, err
 	}
 	out := &iapmeshv1.ApplyResponse{Changes: applied.Changes, ManifestDigest: applied.Digest[:],
-		Warnings: applied.Warnings}
+		Warnings: applied.Warnings, TracksOwners: true}
 	if !req.DryRun {
 		out.Rollout = s.Rollout(applied.Revision)
 	}
@@ -85,12 +85,17 @@ func (s *configServer) GetResources(
 func (s *configServer) DeleteResource(
 	ctx context.Context, req *iapmeshv1.DeleteResourceRequest,
 ) (*iapmeshv1.DeleteResourceResponse, error) {
-	applied, err := s.Controller.Delete(ctx, txn.Caller(ctx), resource.Ref{Kind: req.Kind, Name: req.Name})
+	ref, how := resource.Ref{Kind: req.Kind, Name: req.Name}, new(iapmeshv1.ApplyRequest)
+	if req.Owner != nil {
+		how.Owners = map[string]string{ref.String(): req.GetOwner()}
+	}
+
+	applied, err := s.change(ctx, txn.Caller(ctx), nil, []resource.Ref{ref}, how)
 	if err != nil {
 		return nil, err
 	}
 	return &iapmeshv1.DeleteResourceResponse{Rollout: s.Rollout(applied.Revision),
-		Warnings: applied.widenings}, nil
+		Warnings: applied.widenings, Kept: !applied.changed()}, nil
 }
 
 // SetSecret implements ConfigService.

@@ -38,6 +38,7 @@ type Applied struct {
 	Warnings []string // of resource.Configuration and the identity providers
 
 	widenings []string // those of Warnings that say where this change widens access
+	adopted   []string // kind/name of the unchanged resources that get a new owner
 }
 
 // Apply makes resources part of the configuration, all or none: it compiles the whole that would result,
@@ -94,13 +95,13 @@ func (c *Controller) change(
 		return nil, fault.New(fault.Invalid, "reason: it has %d bytes, %d are allowed", len(how.Reason),
 			keyring.MaxReason)
 	}
-	if err := checkIDs("exports", how.Exports); err != nil {
+	if err := cmp.Or(checkIDs("exports", how.Exports), checkIDs("owners", how.Owners)); err != nil {
 		return nil, err
 	}
 
 	known, unread := c.usersFor(ctx, set)
-	r := request{set: set, remove: remove, base: how.Base, exports: how.Exports, known: known,
-		files: how.FromFiles}
+	r := request{set: set, remove: remove, base: how.Base, exports: how.Exports, owners: how.Owners,
+		known: known, files: how.FromFiles}
 	applied := &Applied{}
 	var checked *checkedChange
 	decide := func(t *txn.Tx) error {
@@ -115,13 +116,13 @@ func (c *Controller) change(
 			}
 		}
 		applied.Changes, applied.Digest = checked.changes, checked.config.Digest
-		applied.widenings = checked.widenings
+		applied.widenings, applied.adopted = checked.widenings, checked.adopted
 		applied.Warnings = slices.Concat(checked.warnings, unread)
 		return t.Require(checked.features)
 	}
 	record := func(t *txn.Tx) {
 		t.Record(checked.action, by, map[string]string{"reason": how.Reason,
-			"manifest": hex.EncodeToString(applied.Digest[:]), "changes": summary(applied.Changes)})
+			"manifest": hex.EncodeToString(applied.Digest[:]), "changes": applied.summary()})
 	}
 	// Decided once without writing anything: what is refused leaves no blobs behind.
 	at, err := c.Act(ctx, "apply the configuration", func(t *txn.Tx) error {
@@ -147,7 +148,7 @@ func (c *Controller) change(
 			}
 			t.Enables = checked.enables
 			c.Source.Expect(checked.config)
-			return t.ReplaceManifestFrom(state.PutManifest(manifestOf(checked.docs, by, t)).Value, how.Exports)
+			return t.ReplaceManifestFrom(state.PutManifest(checked.manifest(by, t.Now)).Value, how.Exports)
 		})
 	}
 	if err != nil {
@@ -174,7 +175,7 @@ type request struct {
 	files  bool                // set is all that somebody's files hold
 	again  bool                // see resource.Change
 
-	exports map[string]string // see ApplyRequest
+	exports, owners map[string]string // see ApplyRequest
 
 	old map[resource.Ref]resource.Document // all that are stored
 }
@@ -209,9 +210,14 @@ type checkedChange struct {
 	warnings  []string
 	widenings []string
 	action    action.Action
+	owners    owners   // of docs
+	adopted   []string // see Applied
 }
 
 func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*checkedChange, error) {
+	owned := ownersOf(from)
+	r.remove = owned.removable(r.remove, r.owners)
+
 	old, err := c.documents(t.Ctx, from, func(ref resource.Ref) bool {
 		_, replaced := r.set[ref]
 		return replaced || slices.Contains(r.remove, ref)
@@ -227,7 +233,8 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 	if err != nil {
 		return nil, err
 	}
-	out.from = from
+	out.from, out.owners = from, owned
+	out.adopted = owned.assign(out.changes, r.owners)
 	return out, nil
 }
 
@@ -340,7 +347,7 @@ func (c *Controller) usersFor(
 }
 
 func (a *Applied) changed() bool {
-	return slices.ContainsFunc(a.Changes,
+	return len(a.adopted) > 0 || slices.ContainsFunc(a.Changes,
 		func(ch *iapmeshv1.ResourceChange) bool { return ch.Action != "unchanged" })
 }
 
@@ -526,22 +533,27 @@ func changes(old, next, set map[resource.Ref]resource.Document) []*iapmeshv1.Res
 	return out
 }
 
-func summary(changes []*iapmeshv1.ResourceChange) string {
+// summary lists the changes for the audit record.
+func (a *Applied) summary() string {
 	var parts []string
-	for _, ch := range changes {
+	for _, ch := range a.Changes {
 		if ch.Action != "unchanged" {
 			parts = append(parts, ch.Action+" "+ch.Kind+"/"+ch.Name)
 		}
 	}
+	for _, ref := range a.adopted {
+		parts = append(parts, "adopt "+ref)
+	}
 	return strings.Join(parts, ", ")
 }
 
-func manifestOf(docs []resource.Document, by string, t *txn.Tx) *iapmeshv1.Manifest {
-	m := &iapmeshv1.Manifest{By: by, At: state.Stamp(t.Now)}
-	for _, d := range docs {
+// manifest returns the manifest that puts the change in force.
+func (c *checkedChange) manifest(by string, now time.Time) *iapmeshv1.Manifest {
+	m := &iapmeshv1.Manifest{By: by, At: state.Stamp(now)}
+	for _, d := range c.docs {
 		ref, hash := d.Ref(), d.Hash
 		m.Entries = append(m.Entries, &iapmeshv1.ManifestEntry{Kind: ref.Kind, Name: ref.Name, Hash: hash[:],
-			ConventionalEndpoints: d.ConventionalEndpoints})
+			ConventionalEndpoints: d.ConventionalEndpoints, Owner: c.owners[ref]})
 	}
 	return m
 }

@@ -2586,7 +2586,11 @@ type ApplyRequest struct {
 	FromFiles bool `protobuf:"varint,6,opt,name=from_files,json=fromFiles,proto3" json:"from_files,omitempty"`
 	// The ID of the export that each resource comes from, by kind/name; at most 32 bytes. For these resources, a stale
 	// base is accepted if every change since then came from the same export. A leader of 0.4 ignores this.
-	Exports       map[string]string `protobuf:"bytes,7,rep,name=exports,proto3" json:"exports,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Exports map[string]string `protobuf:"bytes,7,rep,name=exports,proto3" json:"exports,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// Owners by kind/name, such as a resource in a Terraform state; at most 32 bytes. A resource in resources gets this
+	// owner, even if it is unchanged. A resource in delete is kept if it has a different owner. Missing: the owner stays,
+	// and is not checked. A leader of 0.4 ignores this: see tracks_owners.
+	Owners        map[string]string `protobuf:"bytes,8,rep,name=owners,proto3" json:"owners,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2670,12 +2674,20 @@ func (x *ApplyRequest) GetExports() map[string]string {
 	return nil
 }
 
+func (x *ApplyRequest) GetOwners() map[string]string {
+	if x != nil {
+		return x.Owners
+	}
+	return nil
+}
+
 type ApplyResponse struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Changes        []*ResourceChange      `protobuf:"bytes,1,rep,name=changes,proto3" json:"changes,omitempty"`
 	Rollout        *Rollout               `protobuf:"bytes,2,opt,name=rollout,proto3" json:"rollout,omitempty"`
 	ManifestDigest []byte                 `protobuf:"bytes,3,opt,name=manifest_digest,json=manifestDigest,proto3" json:"manifest_digest,omitempty"`
-	Warnings       []string               `protobuf:"bytes,4,rep,name=warnings,proto3" json:"warnings,omitempty"` // what of the whole configuration works, but is less safe than it could be
+	Warnings       []string               `protobuf:"bytes,4,rep,name=warnings,proto3" json:"warnings,omitempty"`                              // what of the whole configuration works, but is less safe than it could be
+	TracksOwners   bool                   `protobuf:"varint,5,opt,name=tracks_owners,json=tracksOwners,proto3" json:"tracks_owners,omitempty"` // the leader understands ApplyRequest.owners and DeleteResourceRequest.owner
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -2736,6 +2748,13 @@ func (x *ApplyResponse) GetWarnings() []string {
 		return x.Warnings
 	}
 	return nil
+}
+
+func (x *ApplyResponse) GetTracksOwners() bool {
+	if x != nil {
+		return x.TracksOwners
+	}
+	return false
 }
 
 // ResourceChange is what apply did, or would do.
@@ -2965,6 +2984,7 @@ type DeleteResourceRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
 	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	Owner         *string                `protobuf:"bytes,3,opt,name=owner,proto3,oneof" json:"owner,omitempty"` // if set, even to an empty text: keep the resource if it has a different owner
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3013,10 +3033,18 @@ func (x *DeleteResourceRequest) GetName() string {
 	return ""
 }
 
+func (x *DeleteResourceRequest) GetOwner() string {
+	if x != nil && x.Owner != nil {
+		return *x.Owner
+	}
+	return ""
+}
+
 type DeleteResourceResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Rollout       *Rollout               `protobuf:"bytes,1,opt,name=rollout,proto3" json:"rollout,omitempty"`
 	Warnings      []string               `protobuf:"bytes,2,rep,name=warnings,proto3" json:"warnings,omitempty"` // where the deletion widens access
+	Kept          bool                   `protobuf:"varint,3,opt,name=kept,proto3" json:"kept,omitempty"`        // the resource has a different owner, and was not deleted
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3063,6 +3091,13 @@ func (x *DeleteResourceResponse) GetWarnings() []string {
 		return x.Warnings
 	}
 	return nil
+}
+
+func (x *DeleteResourceResponse) GetKept() bool {
+	if x != nil {
+		return x.Kept
+	}
+	return false
 }
 
 type SetSecretRequest struct {
@@ -4516,7 +4551,7 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\x05force\x18\x04 \x01(\bR\x05force\"f\n" +
 	"\x19RotateSigningKeysResponse\x12\x1a\n" +
 	"\brotating\x18\x01 \x03(\tR\brotating\x12-\n" +
-	"\arollout\x18\x02 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"\x98\x03\n" +
+	"\arollout\x18\x02 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"\x91\x04\n" +
 	"\fApplyRequest\x122\n" +
 	"\tresources\x18\x01 \x03(\v2\x14.iapmesh.v1.ResourceR\tresources\x12\x17\n" +
 	"\adry_run\x18\x02 \x01(\bR\x06dryRun\x126\n" +
@@ -4525,18 +4560,23 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\x06delete\x18\x05 \x03(\tR\x06delete\x12\x1d\n" +
 	"\n" +
 	"from_files\x18\x06 \x01(\bR\tfromFiles\x12?\n" +
-	"\aexports\x18\a \x03(\v2%.iapmesh.v1.ApplyRequest.ExportsEntryR\aexports\x1a7\n" +
+	"\aexports\x18\a \x03(\v2%.iapmesh.v1.ApplyRequest.ExportsEntryR\aexports\x12<\n" +
+	"\x06owners\x18\b \x03(\v2$.iapmesh.v1.ApplyRequest.OwnersEntryR\x06owners\x1a7\n" +
 	"\tBaseEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\x1a:\n" +
 	"\fExportsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xb9\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a9\n" +
+	"\vOwnersEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xde\x01\n" +
 	"\rApplyResponse\x124\n" +
 	"\achanges\x18\x01 \x03(\v2\x1a.iapmesh.v1.ResourceChangeR\achanges\x12-\n" +
 	"\arollout\x18\x02 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\x12'\n" +
 	"\x0fmanifest_digest\x18\x03 \x01(\fR\x0emanifestDigest\x12\x1a\n" +
-	"\bwarnings\x18\x04 \x03(\tR\bwarnings\"~\n" +
+	"\bwarnings\x18\x04 \x03(\tR\bwarnings\x12#\n" +
+	"\rtracks_owners\x18\x05 \x01(\bR\ftracksOwners\"~\n" +
 	"\x0eResourceChange\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
@@ -4557,13 +4597,16 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"replacedAt\x1a9\n" +
 	"\vHashesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\"?\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\"d\n" +
 	"\x15DeleteResourceRequest\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\"c\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x19\n" +
+	"\x05owner\x18\x03 \x01(\tH\x00R\x05owner\x88\x01\x01B\b\n" +
+	"\x06_owner\"w\n" +
 	"\x16DeleteResourceResponse\x12-\n" +
 	"\arollout\x18\x01 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\x12\x1a\n" +
-	"\bwarnings\x18\x02 \x03(\tR\bwarnings\"<\n" +
+	"\bwarnings\x18\x02 \x03(\tR\bwarnings\x12\x12\n" +
+	"\x04kept\x18\x03 \x01(\bR\x04kept\"<\n" +
 	"\x10SetSecretRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\"^\n" +
@@ -4701,7 +4744,7 @@ func file_iapmesh_v1_api_proto_rawDescGZIP() []byte {
 }
 
 var file_iapmesh_v1_api_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_iapmesh_v1_api_proto_msgTypes = make([]protoimpl.MessageInfo, 71)
+var file_iapmesh_v1_api_proto_msgTypes = make([]protoimpl.MessageInfo, 72)
 var file_iapmesh_v1_api_proto_goTypes = []any{
 	(RevokeTarget)(0),                  // 0: iapmesh.v1.RevokeTarget
 	(*GetStatusRequest)(nil),           // 1: iapmesh.v1.GetStatusRequest
@@ -4774,190 +4817,192 @@ var file_iapmesh_v1_api_proto_goTypes = []any{
 	(*RevokeAdminResponse)(nil),        // 68: iapmesh.v1.RevokeAdminResponse
 	nil,                                // 69: iapmesh.v1.ApplyRequest.BaseEntry
 	nil,                                // 70: iapmesh.v1.ApplyRequest.ExportsEntry
-	nil,                                // 71: iapmesh.v1.GetResourcesResponse.HashesEntry
-	(*durationpb.Duration)(nil),        // 72: google.protobuf.Duration
-	(*Revision)(nil),                   // 73: iapmesh.v1.Revision
-	(*timestamppb.Timestamp)(nil),      // 74: google.protobuf.Timestamp
-	(*Warning)(nil),                    // 75: iapmesh.v1.Warning
-	(*Node)(nil),                       // 76: iapmesh.v1.Node
-	(*NodeReport)(nil),                 // 77: iapmesh.v1.NodeReport
-	(Role)(0),                          // 78: iapmesh.v1.Role
-	(*TokenRule)(nil),                  // 79: iapmesh.v1.TokenRule
-	(*ProvisioningKey)(nil),            // 80: iapmesh.v1.ProvisioningKey
-	(Cascade)(0),                       // 81: iapmesh.v1.Cascade
-	(*BlastRadius)(nil),                // 82: iapmesh.v1.BlastRadius
-	(*SigningKey)(nil),                 // 83: iapmesh.v1.SigningKey
-	(SigningKeyKind)(0),                // 84: iapmesh.v1.SigningKeyKind
-	(*Resource)(nil),                   // 85: iapmesh.v1.Resource
-	(*Manifest)(nil),                   // 86: iapmesh.v1.Manifest
-	(*RegionSecret)(nil),               // 87: iapmesh.v1.RegionSecret
-	(*BlockedAddress)(nil),             // 88: iapmesh.v1.BlockedAddress
-	(*Revocation)(nil),                 // 89: iapmesh.v1.Revocation
-	(RevocationKind)(0),                // 90: iapmesh.v1.RevocationKind
-	(AdminRole)(0),                     // 91: iapmesh.v1.AdminRole
-	(*Admin)(nil),                      // 92: iapmesh.v1.Admin
-	(*DenyRequest)(nil),                // 93: iapmesh.v1.DenyRequest
-	(*DenyResponse)(nil),               // 94: iapmesh.v1.DenyResponse
+	nil,                                // 71: iapmesh.v1.ApplyRequest.OwnersEntry
+	nil,                                // 72: iapmesh.v1.GetResourcesResponse.HashesEntry
+	(*durationpb.Duration)(nil),        // 73: google.protobuf.Duration
+	(*Revision)(nil),                   // 74: iapmesh.v1.Revision
+	(*timestamppb.Timestamp)(nil),      // 75: google.protobuf.Timestamp
+	(*Warning)(nil),                    // 76: iapmesh.v1.Warning
+	(*Node)(nil),                       // 77: iapmesh.v1.Node
+	(*NodeReport)(nil),                 // 78: iapmesh.v1.NodeReport
+	(Role)(0),                          // 79: iapmesh.v1.Role
+	(*TokenRule)(nil),                  // 80: iapmesh.v1.TokenRule
+	(*ProvisioningKey)(nil),            // 81: iapmesh.v1.ProvisioningKey
+	(Cascade)(0),                       // 82: iapmesh.v1.Cascade
+	(*BlastRadius)(nil),                // 83: iapmesh.v1.BlastRadius
+	(*SigningKey)(nil),                 // 84: iapmesh.v1.SigningKey
+	(SigningKeyKind)(0),                // 85: iapmesh.v1.SigningKeyKind
+	(*Resource)(nil),                   // 86: iapmesh.v1.Resource
+	(*Manifest)(nil),                   // 87: iapmesh.v1.Manifest
+	(*RegionSecret)(nil),               // 88: iapmesh.v1.RegionSecret
+	(*BlockedAddress)(nil),             // 89: iapmesh.v1.BlockedAddress
+	(*Revocation)(nil),                 // 90: iapmesh.v1.Revocation
+	(RevocationKind)(0),                // 91: iapmesh.v1.RevocationKind
+	(AdminRole)(0),                     // 92: iapmesh.v1.AdminRole
+	(*Admin)(nil),                      // 93: iapmesh.v1.Admin
+	(*DenyRequest)(nil),                // 94: iapmesh.v1.DenyRequest
+	(*DenyResponse)(nil),               // 95: iapmesh.v1.DenyResponse
 }
 var file_iapmesh_v1_api_proto_depIdxs = []int32{
 	5,   // 0: iapmesh.v1.GetStatusResponse.status:type_name -> iapmesh.v1.Status
-	72,  // 1: iapmesh.v1.WatchStatusRequest.interval:type_name -> google.protobuf.Duration
+	73,  // 1: iapmesh.v1.WatchStatusRequest.interval:type_name -> google.protobuf.Duration
 	1,   // 2: iapmesh.v1.WatchStatusRequest.status:type_name -> iapmesh.v1.GetStatusRequest
 	5,   // 3: iapmesh.v1.WatchStatusResponse.status:type_name -> iapmesh.v1.Status
-	73,  // 4: iapmesh.v1.Status.revision:type_name -> iapmesh.v1.Revision
+	74,  // 4: iapmesh.v1.Status.revision:type_name -> iapmesh.v1.Revision
 	9,   // 5: iapmesh.v1.Status.nodes:type_name -> iapmesh.v1.NodeStatus
-	74,  // 6: iapmesh.v1.Status.at:type_name -> google.protobuf.Timestamp
-	75,  // 7: iapmesh.v1.Status.warnings:type_name -> iapmesh.v1.Warning
+	75,  // 6: iapmesh.v1.Status.at:type_name -> google.protobuf.Timestamp
+	76,  // 7: iapmesh.v1.Status.warnings:type_name -> iapmesh.v1.Warning
 	8,   // 8: iapmesh.v1.Status.engine:type_name -> iapmesh.v1.EngineStatus
 	7,   // 9: iapmesh.v1.Status.compatibility:type_name -> iapmesh.v1.Compatibility
 	6,   // 10: iapmesh.v1.Status.regions:type_name -> iapmesh.v1.RegionStatus
-	76,  // 11: iapmesh.v1.NodeStatus.node:type_name -> iapmesh.v1.Node
-	77,  // 12: iapmesh.v1.NodeStatus.report:type_name -> iapmesh.v1.NodeReport
-	74,  // 13: iapmesh.v1.NodeStatus.reported_at:type_name -> google.protobuf.Timestamp
+	77,  // 11: iapmesh.v1.NodeStatus.node:type_name -> iapmesh.v1.Node
+	78,  // 12: iapmesh.v1.NodeStatus.report:type_name -> iapmesh.v1.NodeReport
+	75,  // 13: iapmesh.v1.NodeStatus.reported_at:type_name -> google.protobuf.Timestamp
 	12,  // 14: iapmesh.v1.ListMembersResponse.members:type_name -> iapmesh.v1.Member
-	78,  // 15: iapmesh.v1.Member.roles:type_name -> iapmesh.v1.Role
-	73,  // 16: iapmesh.v1.WatchRolloutRequest.revision:type_name -> iapmesh.v1.Revision
+	79,  // 15: iapmesh.v1.Member.roles:type_name -> iapmesh.v1.Role
+	74,  // 16: iapmesh.v1.WatchRolloutRequest.revision:type_name -> iapmesh.v1.Revision
 	15,  // 17: iapmesh.v1.WatchRolloutResponse.rollout:type_name -> iapmesh.v1.Rollout
-	73,  // 18: iapmesh.v1.Rollout.revision:type_name -> iapmesh.v1.Revision
+	74,  // 18: iapmesh.v1.Rollout.revision:type_name -> iapmesh.v1.Revision
 	16,  // 19: iapmesh.v1.Rollout.behind:type_name -> iapmesh.v1.NodeBehind
 	16,  // 20: iapmesh.v1.Rollout.unconfirmed:type_name -> iapmesh.v1.NodeBehind
-	74,  // 21: iapmesh.v1.NodeBehind.since:type_name -> google.protobuf.Timestamp
-	74,  // 22: iapmesh.v1.NodeBehind.last_contact:type_name -> google.protobuf.Timestamp
-	78,  // 23: iapmesh.v1.IssueKeyRequest.grants:type_name -> iapmesh.v1.Role
-	74,  // 24: iapmesh.v1.IssueKeyRequest.not_before:type_name -> google.protobuf.Timestamp
-	72,  // 25: iapmesh.v1.IssueKeyRequest.ttl:type_name -> google.protobuf.Duration
-	72,  // 26: iapmesh.v1.IssueKeyRequest.rotate_every:type_name -> google.protobuf.Duration
-	72,  // 27: iapmesh.v1.IssueKeyRequest.rotate_grace:type_name -> google.protobuf.Duration
-	72,  // 28: iapmesh.v1.IssueKeyRequest.replace_after:type_name -> google.protobuf.Duration
-	72,  // 29: iapmesh.v1.IssueKeyRequest.leave_after:type_name -> google.protobuf.Duration
-	79,  // 30: iapmesh.v1.IssueKeyRequest.token_rule:type_name -> iapmesh.v1.TokenRule
-	80,  // 31: iapmesh.v1.IssueKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	75,  // 21: iapmesh.v1.NodeBehind.since:type_name -> google.protobuf.Timestamp
+	75,  // 22: iapmesh.v1.NodeBehind.last_contact:type_name -> google.protobuf.Timestamp
+	79,  // 23: iapmesh.v1.IssueKeyRequest.grants:type_name -> iapmesh.v1.Role
+	75,  // 24: iapmesh.v1.IssueKeyRequest.not_before:type_name -> google.protobuf.Timestamp
+	73,  // 25: iapmesh.v1.IssueKeyRequest.ttl:type_name -> google.protobuf.Duration
+	73,  // 26: iapmesh.v1.IssueKeyRequest.rotate_every:type_name -> google.protobuf.Duration
+	73,  // 27: iapmesh.v1.IssueKeyRequest.rotate_grace:type_name -> google.protobuf.Duration
+	73,  // 28: iapmesh.v1.IssueKeyRequest.replace_after:type_name -> google.protobuf.Duration
+	73,  // 29: iapmesh.v1.IssueKeyRequest.leave_after:type_name -> google.protobuf.Duration
+	80,  // 30: iapmesh.v1.IssueKeyRequest.token_rule:type_name -> iapmesh.v1.TokenRule
+	81,  // 31: iapmesh.v1.IssueKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
 	15,  // 32: iapmesh.v1.IssueKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	80,  // 33: iapmesh.v1.ListKeysResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
-	80,  // 34: iapmesh.v1.GetKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	76,  // 35: iapmesh.v1.GetKeyResponse.nodes:type_name -> iapmesh.v1.Node
-	72,  // 36: iapmesh.v1.RotateKeyRequest.grace:type_name -> google.protobuf.Duration
-	72,  // 37: iapmesh.v1.RotateKeyRequest.ttl:type_name -> google.protobuf.Duration
-	80,  // 38: iapmesh.v1.RotateKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
-	80,  // 39: iapmesh.v1.RotateKeyResponse.successor:type_name -> iapmesh.v1.ProvisioningKey
+	81,  // 33: iapmesh.v1.ListKeysResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
+	81,  // 34: iapmesh.v1.GetKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	77,  // 35: iapmesh.v1.GetKeyResponse.nodes:type_name -> iapmesh.v1.Node
+	73,  // 36: iapmesh.v1.RotateKeyRequest.grace:type_name -> google.protobuf.Duration
+	73,  // 37: iapmesh.v1.RotateKeyRequest.ttl:type_name -> google.protobuf.Duration
+	81,  // 38: iapmesh.v1.RotateKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
+	81,  // 39: iapmesh.v1.RotateKeyResponse.successor:type_name -> iapmesh.v1.ProvisioningKey
 	15,  // 40: iapmesh.v1.RotateKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	81,  // 41: iapmesh.v1.RevokeKeyRequest.cascade:type_name -> iapmesh.v1.Cascade
-	80,  // 42: iapmesh.v1.RevokeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	82,  // 41: iapmesh.v1.RevokeKeyRequest.cascade:type_name -> iapmesh.v1.Cascade
+	81,  // 42: iapmesh.v1.RevokeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
 	15,  // 43: iapmesh.v1.RevokeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	82,  // 44: iapmesh.v1.RevokeKeyResponse.blast:type_name -> iapmesh.v1.BlastRadius
-	80,  // 45: iapmesh.v1.RevokeKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
-	80,  // 46: iapmesh.v1.SuspendKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	83,  // 44: iapmesh.v1.RevokeKeyResponse.blast:type_name -> iapmesh.v1.BlastRadius
+	81,  // 45: iapmesh.v1.RevokeKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
+	81,  // 46: iapmesh.v1.SuspendKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
 	15,  // 47: iapmesh.v1.SuspendKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	80,  // 48: iapmesh.v1.SuspendKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
-	80,  // 49: iapmesh.v1.ResumeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	81,  // 48: iapmesh.v1.SuspendKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
+	81,  // 49: iapmesh.v1.ResumeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
 	15,  // 50: iapmesh.v1.ResumeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	80,  // 51: iapmesh.v1.ResumeKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
-	80,  // 52: iapmesh.v1.ApproveKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	80,  // 53: iapmesh.v1.ApproveKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
+	81,  // 51: iapmesh.v1.ResumeKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
+	81,  // 52: iapmesh.v1.ApproveKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	81,  // 53: iapmesh.v1.ApproveKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
 	15,  // 54: iapmesh.v1.ApproveKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
 	35,  // 55: iapmesh.v1.ListSigningKeysResponse.keys:type_name -> iapmesh.v1.SigningKeyStatus
-	83,  // 56: iapmesh.v1.SigningKeyStatus.key:type_name -> iapmesh.v1.SigningKey
+	84,  // 56: iapmesh.v1.SigningKeyStatus.key:type_name -> iapmesh.v1.SigningKey
 	15,  // 57: iapmesh.v1.SigningKeyStatus.rollout:type_name -> iapmesh.v1.Rollout
-	73,  // 58: iapmesh.v1.SigningKeyStatus.revision:type_name -> iapmesh.v1.Revision
-	84,  // 59: iapmesh.v1.RotateSigningKeysRequest.kind:type_name -> iapmesh.v1.SigningKeyKind
+	74,  // 58: iapmesh.v1.SigningKeyStatus.revision:type_name -> iapmesh.v1.Revision
+	85,  // 59: iapmesh.v1.RotateSigningKeysRequest.kind:type_name -> iapmesh.v1.SigningKeyKind
 	15,  // 60: iapmesh.v1.RotateSigningKeysResponse.rollout:type_name -> iapmesh.v1.Rollout
-	85,  // 61: iapmesh.v1.ApplyRequest.resources:type_name -> iapmesh.v1.Resource
+	86,  // 61: iapmesh.v1.ApplyRequest.resources:type_name -> iapmesh.v1.Resource
 	69,  // 62: iapmesh.v1.ApplyRequest.base:type_name -> iapmesh.v1.ApplyRequest.BaseEntry
 	70,  // 63: iapmesh.v1.ApplyRequest.exports:type_name -> iapmesh.v1.ApplyRequest.ExportsEntry
-	40,  // 64: iapmesh.v1.ApplyResponse.changes:type_name -> iapmesh.v1.ResourceChange
-	15,  // 65: iapmesh.v1.ApplyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	74,  // 66: iapmesh.v1.GetResourcesRequest.at:type_name -> google.protobuf.Timestamp
-	85,  // 67: iapmesh.v1.GetResourcesResponse.resources:type_name -> iapmesh.v1.Resource
-	71,  // 68: iapmesh.v1.GetResourcesResponse.hashes:type_name -> iapmesh.v1.GetResourcesResponse.HashesEntry
-	86,  // 69: iapmesh.v1.GetResourcesResponse.manifest:type_name -> iapmesh.v1.Manifest
-	74,  // 70: iapmesh.v1.GetResourcesResponse.replaced_at:type_name -> google.protobuf.Timestamp
-	15,  // 71: iapmesh.v1.DeleteResourceResponse.rollout:type_name -> iapmesh.v1.Rollout
-	15,  // 72: iapmesh.v1.SetSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	15,  // 73: iapmesh.v1.DeleteSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	87,  // 74: iapmesh.v1.SetRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
-	15,  // 75: iapmesh.v1.SetRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	87,  // 76: iapmesh.v1.DeleteRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
-	15,  // 77: iapmesh.v1.DeleteRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	0,   // 78: iapmesh.v1.RevokeRequest.target:type_name -> iapmesh.v1.RevokeTarget
-	88,  // 79: iapmesh.v1.RevokeRequest.addresses:type_name -> iapmesh.v1.BlockedAddress
-	15,  // 80: iapmesh.v1.RevokeResponse.rollout:type_name -> iapmesh.v1.Rollout
-	87,  // 81: iapmesh.v1.RevokeResponse.region_secrets:type_name -> iapmesh.v1.RegionSecret
-	88,  // 82: iapmesh.v1.RevokeResponse.addresses:type_name -> iapmesh.v1.BlockedAddress
-	55,  // 83: iapmesh.v1.RevokeResponse.ended:type_name -> iapmesh.v1.EndedSessions
-	58,  // 84: iapmesh.v1.ListRevocationsResponse.revocations:type_name -> iapmesh.v1.RevocationStatus
-	89,  // 85: iapmesh.v1.RevocationStatus.revocation:type_name -> iapmesh.v1.Revocation
-	73,  // 86: iapmesh.v1.RevocationStatus.revision:type_name -> iapmesh.v1.Revision
-	90,  // 87: iapmesh.v1.LiftRevocationRequest.kind:type_name -> iapmesh.v1.RevocationKind
-	15,  // 88: iapmesh.v1.LiftRevocationResponse.rollout:type_name -> iapmesh.v1.Rollout
-	91,  // 89: iapmesh.v1.IssueAdminRequest.role:type_name -> iapmesh.v1.AdminRole
-	92,  // 90: iapmesh.v1.IssueAdminResponse.admin:type_name -> iapmesh.v1.Admin
-	15,  // 91: iapmesh.v1.IssueAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
-	92,  // 92: iapmesh.v1.ListAdminsResponse.admins:type_name -> iapmesh.v1.Admin
-	92,  // 93: iapmesh.v1.RevokeAdminResponse.admin:type_name -> iapmesh.v1.Admin
-	15,  // 94: iapmesh.v1.RevokeAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
-	1,   // 95: iapmesh.v1.ClusterService.GetStatus:input_type -> iapmesh.v1.GetStatusRequest
-	3,   // 96: iapmesh.v1.ClusterService.WatchStatus:input_type -> iapmesh.v1.WatchStatusRequest
-	10,  // 97: iapmesh.v1.ClusterService.ListMembers:input_type -> iapmesh.v1.ListMembersRequest
-	13,  // 98: iapmesh.v1.ClusterService.WatchRollout:input_type -> iapmesh.v1.WatchRolloutRequest
-	17,  // 99: iapmesh.v1.KeyService.IssueKey:input_type -> iapmesh.v1.IssueKeyRequest
-	19,  // 100: iapmesh.v1.KeyService.ListKeys:input_type -> iapmesh.v1.ListKeysRequest
-	21,  // 101: iapmesh.v1.KeyService.GetKey:input_type -> iapmesh.v1.GetKeyRequest
-	23,  // 102: iapmesh.v1.KeyService.RotateKey:input_type -> iapmesh.v1.RotateKeyRequest
-	25,  // 103: iapmesh.v1.KeyService.RevokeKey:input_type -> iapmesh.v1.RevokeKeyRequest
-	27,  // 104: iapmesh.v1.KeyService.SuspendKey:input_type -> iapmesh.v1.SuspendKeyRequest
-	29,  // 105: iapmesh.v1.KeyService.ResumeKey:input_type -> iapmesh.v1.ResumeKeyRequest
-	31,  // 106: iapmesh.v1.KeyService.ApproveKey:input_type -> iapmesh.v1.ApproveKeyRequest
-	33,  // 107: iapmesh.v1.KeyService.ListSigningKeys:input_type -> iapmesh.v1.ListSigningKeysRequest
-	36,  // 108: iapmesh.v1.KeyService.RotateSigningKeys:input_type -> iapmesh.v1.RotateSigningKeysRequest
-	38,  // 109: iapmesh.v1.ConfigService.Apply:input_type -> iapmesh.v1.ApplyRequest
-	41,  // 110: iapmesh.v1.ConfigService.GetResources:input_type -> iapmesh.v1.GetResourcesRequest
-	43,  // 111: iapmesh.v1.ConfigService.DeleteResource:input_type -> iapmesh.v1.DeleteResourceRequest
-	45,  // 112: iapmesh.v1.ConfigService.SetSecret:input_type -> iapmesh.v1.SetSecretRequest
-	47,  // 113: iapmesh.v1.ConfigService.DeleteSecret:input_type -> iapmesh.v1.DeleteSecretRequest
-	49,  // 114: iapmesh.v1.RegionSecretService.SetRegionSecret:input_type -> iapmesh.v1.SetRegionSecretRequest
-	51,  // 115: iapmesh.v1.RegionSecretService.DeleteRegionSecret:input_type -> iapmesh.v1.DeleteRegionSecretRequest
-	53,  // 116: iapmesh.v1.RevocationService.Revoke:input_type -> iapmesh.v1.RevokeRequest
-	56,  // 117: iapmesh.v1.RevocationService.ListRevocations:input_type -> iapmesh.v1.ListRevocationsRequest
-	59,  // 118: iapmesh.v1.RevocationService.LiftRevocation:input_type -> iapmesh.v1.LiftRevocationRequest
-	93,  // 119: iapmesh.v1.RevocationService.Deny:input_type -> iapmesh.v1.DenyRequest
-	61,  // 120: iapmesh.v1.AdminService.RenewAdmin:input_type -> iapmesh.v1.RenewAdminRequest
-	63,  // 121: iapmesh.v1.AdminService.IssueAdmin:input_type -> iapmesh.v1.IssueAdminRequest
-	65,  // 122: iapmesh.v1.AdminService.ListAdmins:input_type -> iapmesh.v1.ListAdminsRequest
-	67,  // 123: iapmesh.v1.AdminService.RevokeAdmin:input_type -> iapmesh.v1.RevokeAdminRequest
-	2,   // 124: iapmesh.v1.ClusterService.GetStatus:output_type -> iapmesh.v1.GetStatusResponse
-	4,   // 125: iapmesh.v1.ClusterService.WatchStatus:output_type -> iapmesh.v1.WatchStatusResponse
-	11,  // 126: iapmesh.v1.ClusterService.ListMembers:output_type -> iapmesh.v1.ListMembersResponse
-	14,  // 127: iapmesh.v1.ClusterService.WatchRollout:output_type -> iapmesh.v1.WatchRolloutResponse
-	18,  // 128: iapmesh.v1.KeyService.IssueKey:output_type -> iapmesh.v1.IssueKeyResponse
-	20,  // 129: iapmesh.v1.KeyService.ListKeys:output_type -> iapmesh.v1.ListKeysResponse
-	22,  // 130: iapmesh.v1.KeyService.GetKey:output_type -> iapmesh.v1.GetKeyResponse
-	24,  // 131: iapmesh.v1.KeyService.RotateKey:output_type -> iapmesh.v1.RotateKeyResponse
-	26,  // 132: iapmesh.v1.KeyService.RevokeKey:output_type -> iapmesh.v1.RevokeKeyResponse
-	28,  // 133: iapmesh.v1.KeyService.SuspendKey:output_type -> iapmesh.v1.SuspendKeyResponse
-	30,  // 134: iapmesh.v1.KeyService.ResumeKey:output_type -> iapmesh.v1.ResumeKeyResponse
-	32,  // 135: iapmesh.v1.KeyService.ApproveKey:output_type -> iapmesh.v1.ApproveKeyResponse
-	34,  // 136: iapmesh.v1.KeyService.ListSigningKeys:output_type -> iapmesh.v1.ListSigningKeysResponse
-	37,  // 137: iapmesh.v1.KeyService.RotateSigningKeys:output_type -> iapmesh.v1.RotateSigningKeysResponse
-	39,  // 138: iapmesh.v1.ConfigService.Apply:output_type -> iapmesh.v1.ApplyResponse
-	42,  // 139: iapmesh.v1.ConfigService.GetResources:output_type -> iapmesh.v1.GetResourcesResponse
-	44,  // 140: iapmesh.v1.ConfigService.DeleteResource:output_type -> iapmesh.v1.DeleteResourceResponse
-	46,  // 141: iapmesh.v1.ConfigService.SetSecret:output_type -> iapmesh.v1.SetSecretResponse
-	48,  // 142: iapmesh.v1.ConfigService.DeleteSecret:output_type -> iapmesh.v1.DeleteSecretResponse
-	50,  // 143: iapmesh.v1.RegionSecretService.SetRegionSecret:output_type -> iapmesh.v1.SetRegionSecretResponse
-	52,  // 144: iapmesh.v1.RegionSecretService.DeleteRegionSecret:output_type -> iapmesh.v1.DeleteRegionSecretResponse
-	54,  // 145: iapmesh.v1.RevocationService.Revoke:output_type -> iapmesh.v1.RevokeResponse
-	57,  // 146: iapmesh.v1.RevocationService.ListRevocations:output_type -> iapmesh.v1.ListRevocationsResponse
-	60,  // 147: iapmesh.v1.RevocationService.LiftRevocation:output_type -> iapmesh.v1.LiftRevocationResponse
-	94,  // 148: iapmesh.v1.RevocationService.Deny:output_type -> iapmesh.v1.DenyResponse
-	62,  // 149: iapmesh.v1.AdminService.RenewAdmin:output_type -> iapmesh.v1.RenewAdminResponse
-	64,  // 150: iapmesh.v1.AdminService.IssueAdmin:output_type -> iapmesh.v1.IssueAdminResponse
-	66,  // 151: iapmesh.v1.AdminService.ListAdmins:output_type -> iapmesh.v1.ListAdminsResponse
-	68,  // 152: iapmesh.v1.AdminService.RevokeAdmin:output_type -> iapmesh.v1.RevokeAdminResponse
-	124, // [124:153] is the sub-list for method output_type
-	95,  // [95:124] is the sub-list for method input_type
-	95,  // [95:95] is the sub-list for extension type_name
-	95,  // [95:95] is the sub-list for extension extendee
-	0,   // [0:95] is the sub-list for field type_name
+	71,  // 64: iapmesh.v1.ApplyRequest.owners:type_name -> iapmesh.v1.ApplyRequest.OwnersEntry
+	40,  // 65: iapmesh.v1.ApplyResponse.changes:type_name -> iapmesh.v1.ResourceChange
+	15,  // 66: iapmesh.v1.ApplyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	75,  // 67: iapmesh.v1.GetResourcesRequest.at:type_name -> google.protobuf.Timestamp
+	86,  // 68: iapmesh.v1.GetResourcesResponse.resources:type_name -> iapmesh.v1.Resource
+	72,  // 69: iapmesh.v1.GetResourcesResponse.hashes:type_name -> iapmesh.v1.GetResourcesResponse.HashesEntry
+	87,  // 70: iapmesh.v1.GetResourcesResponse.manifest:type_name -> iapmesh.v1.Manifest
+	75,  // 71: iapmesh.v1.GetResourcesResponse.replaced_at:type_name -> google.protobuf.Timestamp
+	15,  // 72: iapmesh.v1.DeleteResourceResponse.rollout:type_name -> iapmesh.v1.Rollout
+	15,  // 73: iapmesh.v1.SetSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	15,  // 74: iapmesh.v1.DeleteSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	88,  // 75: iapmesh.v1.SetRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
+	15,  // 76: iapmesh.v1.SetRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	88,  // 77: iapmesh.v1.DeleteRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
+	15,  // 78: iapmesh.v1.DeleteRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	0,   // 79: iapmesh.v1.RevokeRequest.target:type_name -> iapmesh.v1.RevokeTarget
+	89,  // 80: iapmesh.v1.RevokeRequest.addresses:type_name -> iapmesh.v1.BlockedAddress
+	15,  // 81: iapmesh.v1.RevokeResponse.rollout:type_name -> iapmesh.v1.Rollout
+	88,  // 82: iapmesh.v1.RevokeResponse.region_secrets:type_name -> iapmesh.v1.RegionSecret
+	89,  // 83: iapmesh.v1.RevokeResponse.addresses:type_name -> iapmesh.v1.BlockedAddress
+	55,  // 84: iapmesh.v1.RevokeResponse.ended:type_name -> iapmesh.v1.EndedSessions
+	58,  // 85: iapmesh.v1.ListRevocationsResponse.revocations:type_name -> iapmesh.v1.RevocationStatus
+	90,  // 86: iapmesh.v1.RevocationStatus.revocation:type_name -> iapmesh.v1.Revocation
+	74,  // 87: iapmesh.v1.RevocationStatus.revision:type_name -> iapmesh.v1.Revision
+	91,  // 88: iapmesh.v1.LiftRevocationRequest.kind:type_name -> iapmesh.v1.RevocationKind
+	15,  // 89: iapmesh.v1.LiftRevocationResponse.rollout:type_name -> iapmesh.v1.Rollout
+	92,  // 90: iapmesh.v1.IssueAdminRequest.role:type_name -> iapmesh.v1.AdminRole
+	93,  // 91: iapmesh.v1.IssueAdminResponse.admin:type_name -> iapmesh.v1.Admin
+	15,  // 92: iapmesh.v1.IssueAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
+	93,  // 93: iapmesh.v1.ListAdminsResponse.admins:type_name -> iapmesh.v1.Admin
+	93,  // 94: iapmesh.v1.RevokeAdminResponse.admin:type_name -> iapmesh.v1.Admin
+	15,  // 95: iapmesh.v1.RevokeAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
+	1,   // 96: iapmesh.v1.ClusterService.GetStatus:input_type -> iapmesh.v1.GetStatusRequest
+	3,   // 97: iapmesh.v1.ClusterService.WatchStatus:input_type -> iapmesh.v1.WatchStatusRequest
+	10,  // 98: iapmesh.v1.ClusterService.ListMembers:input_type -> iapmesh.v1.ListMembersRequest
+	13,  // 99: iapmesh.v1.ClusterService.WatchRollout:input_type -> iapmesh.v1.WatchRolloutRequest
+	17,  // 100: iapmesh.v1.KeyService.IssueKey:input_type -> iapmesh.v1.IssueKeyRequest
+	19,  // 101: iapmesh.v1.KeyService.ListKeys:input_type -> iapmesh.v1.ListKeysRequest
+	21,  // 102: iapmesh.v1.KeyService.GetKey:input_type -> iapmesh.v1.GetKeyRequest
+	23,  // 103: iapmesh.v1.KeyService.RotateKey:input_type -> iapmesh.v1.RotateKeyRequest
+	25,  // 104: iapmesh.v1.KeyService.RevokeKey:input_type -> iapmesh.v1.RevokeKeyRequest
+	27,  // 105: iapmesh.v1.KeyService.SuspendKey:input_type -> iapmesh.v1.SuspendKeyRequest
+	29,  // 106: iapmesh.v1.KeyService.ResumeKey:input_type -> iapmesh.v1.ResumeKeyRequest
+	31,  // 107: iapmesh.v1.KeyService.ApproveKey:input_type -> iapmesh.v1.ApproveKeyRequest
+	33,  // 108: iapmesh.v1.KeyService.ListSigningKeys:input_type -> iapmesh.v1.ListSigningKeysRequest
+	36,  // 109: iapmesh.v1.KeyService.RotateSigningKeys:input_type -> iapmesh.v1.RotateSigningKeysRequest
+	38,  // 110: iapmesh.v1.ConfigService.Apply:input_type -> iapmesh.v1.ApplyRequest
+	41,  // 111: iapmesh.v1.ConfigService.GetResources:input_type -> iapmesh.v1.GetResourcesRequest
+	43,  // 112: iapmesh.v1.ConfigService.DeleteResource:input_type -> iapmesh.v1.DeleteResourceRequest
+	45,  // 113: iapmesh.v1.ConfigService.SetSecret:input_type -> iapmesh.v1.SetSecretRequest
+	47,  // 114: iapmesh.v1.ConfigService.DeleteSecret:input_type -> iapmesh.v1.DeleteSecretRequest
+	49,  // 115: iapmesh.v1.RegionSecretService.SetRegionSecret:input_type -> iapmesh.v1.SetRegionSecretRequest
+	51,  // 116: iapmesh.v1.RegionSecretService.DeleteRegionSecret:input_type -> iapmesh.v1.DeleteRegionSecretRequest
+	53,  // 117: iapmesh.v1.RevocationService.Revoke:input_type -> iapmesh.v1.RevokeRequest
+	56,  // 118: iapmesh.v1.RevocationService.ListRevocations:input_type -> iapmesh.v1.ListRevocationsRequest
+	59,  // 119: iapmesh.v1.RevocationService.LiftRevocation:input_type -> iapmesh.v1.LiftRevocationRequest
+	94,  // 120: iapmesh.v1.RevocationService.Deny:input_type -> iapmesh.v1.DenyRequest
+	61,  // 121: iapmesh.v1.AdminService.RenewAdmin:input_type -> iapmesh.v1.RenewAdminRequest
+	63,  // 122: iapmesh.v1.AdminService.IssueAdmin:input_type -> iapmesh.v1.IssueAdminRequest
+	65,  // 123: iapmesh.v1.AdminService.ListAdmins:input_type -> iapmesh.v1.ListAdminsRequest
+	67,  // 124: iapmesh.v1.AdminService.RevokeAdmin:input_type -> iapmesh.v1.RevokeAdminRequest
+	2,   // 125: iapmesh.v1.ClusterService.GetStatus:output_type -> iapmesh.v1.GetStatusResponse
+	4,   // 126: iapmesh.v1.ClusterService.WatchStatus:output_type -> iapmesh.v1.WatchStatusResponse
+	11,  // 127: iapmesh.v1.ClusterService.ListMembers:output_type -> iapmesh.v1.ListMembersResponse
+	14,  // 128: iapmesh.v1.ClusterService.WatchRollout:output_type -> iapmesh.v1.WatchRolloutResponse
+	18,  // 129: iapmesh.v1.KeyService.IssueKey:output_type -> iapmesh.v1.IssueKeyResponse
+	20,  // 130: iapmesh.v1.KeyService.ListKeys:output_type -> iapmesh.v1.ListKeysResponse
+	22,  // 131: iapmesh.v1.KeyService.GetKey:output_type -> iapmesh.v1.GetKeyResponse
+	24,  // 132: iapmesh.v1.KeyService.RotateKey:output_type -> iapmesh.v1.RotateKeyResponse
+	26,  // 133: iapmesh.v1.KeyService.RevokeKey:output_type -> iapmesh.v1.RevokeKeyResponse
+	28,  // 134: iapmesh.v1.KeyService.SuspendKey:output_type -> iapmesh.v1.SuspendKeyResponse
+	30,  // 135: iapmesh.v1.KeyService.ResumeKey:output_type -> iapmesh.v1.ResumeKeyResponse
+	32,  // 136: iapmesh.v1.KeyService.ApproveKey:output_type -> iapmesh.v1.ApproveKeyResponse
+	34,  // 137: iapmesh.v1.KeyService.ListSigningKeys:output_type -> iapmesh.v1.ListSigningKeysResponse
+	37,  // 138: iapmesh.v1.KeyService.RotateSigningKeys:output_type -> iapmesh.v1.RotateSigningKeysResponse
+	39,  // 139: iapmesh.v1.ConfigService.Apply:output_type -> iapmesh.v1.ApplyResponse
+	42,  // 140: iapmesh.v1.ConfigService.GetResources:output_type -> iapmesh.v1.GetResourcesResponse
+	44,  // 141: iapmesh.v1.ConfigService.DeleteResource:output_type -> iapmesh.v1.DeleteResourceResponse
+	46,  // 142: iapmesh.v1.ConfigService.SetSecret:output_type -> iapmesh.v1.SetSecretResponse
+	48,  // 143: iapmesh.v1.ConfigService.DeleteSecret:output_type -> iapmesh.v1.DeleteSecretResponse
+	50,  // 144: iapmesh.v1.RegionSecretService.SetRegionSecret:output_type -> iapmesh.v1.SetRegionSecretResponse
+	52,  // 145: iapmesh.v1.RegionSecretService.DeleteRegionSecret:output_type -> iapmesh.v1.DeleteRegionSecretResponse
+	54,  // 146: iapmesh.v1.RevocationService.Revoke:output_type -> iapmesh.v1.RevokeResponse
+	57,  // 147: iapmesh.v1.RevocationService.ListRevocations:output_type -> iapmesh.v1.ListRevocationsResponse
+	60,  // 148: iapmesh.v1.RevocationService.LiftRevocation:output_type -> iapmesh.v1.LiftRevocationResponse
+	95,  // 149: iapmesh.v1.RevocationService.Deny:output_type -> iapmesh.v1.DenyResponse
+	62,  // 150: iapmesh.v1.AdminService.RenewAdmin:output_type -> iapmesh.v1.RenewAdminResponse
+	64,  // 151: iapmesh.v1.AdminService.IssueAdmin:output_type -> iapmesh.v1.IssueAdminResponse
+	66,  // 152: iapmesh.v1.AdminService.ListAdmins:output_type -> iapmesh.v1.ListAdminsResponse
+	68,  // 153: iapmesh.v1.AdminService.RevokeAdmin:output_type -> iapmesh.v1.RevokeAdminResponse
+	125, // [125:154] is the sub-list for method output_type
+	96,  // [96:125] is the sub-list for method input_type
+	96,  // [96:96] is the sub-list for extension type_name
+	96,  // [96:96] is the sub-list for extension extendee
+	0,   // [0:96] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_api_proto_init() }
@@ -4971,13 +5016,14 @@ func file_iapmesh_v1_api_proto_init() {
 	file_iapmesh_v1_state_proto_init()
 	file_iapmesh_v1_warning_proto_init()
 	file_iapmesh_v1_api_proto_msgTypes[16].OneofWrappers = []any{}
+	file_iapmesh_v1_api_proto_msgTypes[42].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_api_proto_rawDesc), len(file_iapmesh_v1_api_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   71,
+			NumMessages:   72,
 			NumExtensions: 0,
 			NumServices:   6,
 		},

@@ -2558,6 +2558,7 @@ type ManifestEntry struct {
 	ConventionalEndpoints bool `protobuf:"varint,4,opt,name=conventional_endpoints,json=conventionalEndpoints,proto3" json:"conventional_endpoints,omitempty"`
 	// Only in PastManifest.differences: the ID of the export that the next version of the resource came from, if any.
 	ReplacedByExport string `protobuf:"bytes,5,opt,name=replaced_by_export,json=replacedByExport,proto3" json:"replaced_by_export,omitempty"`
+	Owner            string `protobuf:"bytes,6,opt,name=owner,proto3" json:"owner,omitempty"` // see ApplyRequest.owners; empty: none. Past manifests do not keep it
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -2623,6 +2624,13 @@ func (x *ManifestEntry) GetConventionalEndpoints() bool {
 func (x *ManifestEntry) GetReplacedByExport() string {
 	if x != nil {
 		return x.ReplacedByExport
+	}
+	return ""
+}
+
+func (x *ManifestEntry) GetOwner() string {
+	if x != nil {
+		return x.Owner
 	}
 	return ""
 }
@@ -3155,13 +3163,14 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\x02at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12;\n" +
 	"\vreplaced_at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
 	"replacedAt\x12.\n" +
-	"\x13replaced_by_exports\x18\x06 \x03(\tR\x11replacedByExports\"\xb0\x01\n" +
+	"\x13replaced_by_exports\x18\x06 \x03(\tR\x11replacedByExports\"\xc6\x01\n" +
 	"\rManifestEntry\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
 	"\x04hash\x18\x03 \x01(\fR\x04hash\x125\n" +
 	"\x16conventional_endpoints\x18\x04 \x01(\bR\x15conventionalEndpoints\x12,\n" +
-	"\x12replaced_by_export\x18\x05 \x01(\tR\x10replacedByExport\"^\n" +
+	"\x12replaced_by_export\x18\x05 \x01(\tR\x10replacedByExport\x12\x14\n" +
+	"\x05owner\x18\x06 \x01(\tR\x05owner\"^\n" +
 	"\bResource\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +

@@ -54,11 +54,15 @@ func addPruned(ctx context.Context, c *cli.Context, a *applyRun, skipped []strin
 	for _, ref := range req.Delete {
 		mentioned[ref] = true
 	}
+	owned := map[string]bool{} // a resource that Terraform has adopted keeps its first source
+	for _, e := range inForce.Manifest.GetEntries() {
+		owned[e.Kind+"/"+e.Name] = e.Owner != ""
+	}
 	for _, r := range inForce.Resources {
 		guard(refOf(r))
 		switch {
 		case mentioned[refOf(r)]:
-		case r.Source == terraformSource:
+		case r.Source == terraformSource, owned[refOf(r)]:
 			c.Note("--prune keeps %s, because Terraform has written it", refOf(r))
 		case !kinds[r.Kind] && (r.Kind == "Settings" || r.Kind == "Route"):
 			return cli.Hint(fault.New(fault.Invalid, "--prune: the files have no %s, so they seem to be only a part "+
