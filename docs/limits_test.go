@@ -15,7 +15,7 @@ import (
 )
 
 // In limits.md, each figure names its constant: 64 KiB <!-- policy.maxText -->.
-var statedLimit = regexp.MustCompile(`(\d[\d,]*)(?: (\w+))? <!-- ([\w/]+)\.(\w+) -->`)
+var statedLimit = regexp.MustCompile(`(\d[\d,]*)(?: (\w+))? <!-- ([\w/-]+)\.(\w+) -->`)
 
 func TestLimitsAreThoseOfTheCode(t *testing.T) {
 	t.Parallel()

@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"regexp"
 	"strings"
 
@@ -9,6 +10,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/path"
 	framework "github.com/hashicorp/terraform-plugin-framework/resource"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
+	"github.com/hashicorp/terraform-plugin-framework/tfsdk"
 	"github.com/hashicorp/terraform-plugin-framework/types"
 	"github.com/hashicorp/terraform-plugin-go/tftypes"
 
@@ -91,12 +93,13 @@ func (c *configured) spelling(v tftypes.Value) (spelling, error) {
 func (c *configured) Create(
 	ctx context.Context, req framework.CreateRequest, resp *framework.CreateResponse,
 ) {
-	if c.apply(ctx, req.Plan.Raw, nil, &resp.Diagnostics) {
+	if owner, ok := c.apply(ctx, change{}, req.Plan.Raw, &resp.Diagnostics); ok {
 		resp.State.Raw = req.Plan.Raw
+		ownership{Owner: owner}.save(ctx, resp.Private, &resp.Diagnostics)
 	}
 }
 
-// Update implements resource.Resource.
+// Update implements resource.Resource. It also renames.
 func (c *configured) Update(
 	ctx context.Context, req framework.UpdateRequest, resp *framework.UpdateResponse,
 ) {
@@ -105,58 +108,52 @@ func (c *configured) Update(
 		resp.Diagnostics.AddError("Cannot read the state of the "+c.kind, err.Error())
 		return
 	}
-	if c.apply(ctx, req.Plan.Raw, old.Hash[:], &resp.Diagnostics) {
+
+	from := change{before: old, owner: loadOwnership(ctx, req.Private, &resp.Diagnostics).Owner}
+	if owner, ok := c.apply(ctx, from, req.Plan.Raw, &resp.Diagnostics); ok {
 		resp.State.Raw = req.Plan.Raw
+		ownership{Owner: owner}.save(ctx, resp.Private, &resp.Diagnostics)
 	}
 }
 
-// apply makes the resource what is planned, unless somebody has changed it since it had the hash base.
+// apply completes a change with the plan and makes it. It returns the owner that the state must keep.
 func (c *configured) apply(
-	ctx context.Context, plan tftypes.Value, base []byte, diags *diag.Diagnostics,
-) bool {
-	doc, err := c.document(plan)
-	if err != nil {
+	ctx context.Context, ch change, plan tftypes.Value, diags *diag.Diagnostics,
+) (owner string, ok bool) {
+	var err error
+	if ch.after, err = c.document(plan); err != nil {
 		diags.AddError("Invalid "+c.kind, err.Error())
-		return false
+		return "", false
 	}
-	ref := doc.Ref()
-	var applied *iapmeshv1.ApplyResponse
-	err = c.mesh.change(ctx, func() (err error) {
-		applied, err = iapmeshv1.NewConfigServiceClient(c.mesh).Apply(ctx, &iapmeshv1.ApplyRequest{
-			Resources: []*iapmeshv1.Resource{{Kind: ref.Kind, Name: ref.Name, Spec: doc.JSON, Source: doc.Source}},
-			Base:      map[string][]byte{ref.String(): base},
-		})
-		return err
-	})
-	if fault.Is(err, fault.Conflict) {
-		found, findErr := c.find(ctx, ref.Name)
-		switch {
-		case findErr == nil && resource.HashOf(ref, found.Spec) == doc.Hash:
-			return true // by an earlier attempt, whose answer was lost
-		case findErr == nil && base == nil:
-			diags.AddError(ref.String()+" exists already",
-				"Import it: terraform import ADDRESS "+ref.Name+"\nADDRESS is that of the resource in your files.")
-			return false
-		}
-	}
-	if err != nil {
+
+	ref := ch.after.Ref()
+	out, err := c.mesh.write(ctx, ch)
+	switch {
+	case err == nil:
+	case ch.renames():
+		diags.AddError("Cannot rename "+ch.before.Ref().String()+" to "+ref.Name, err.Error())
+		return "", false
+	case errors.Is(err, errExists):
+		diags.AddError(ref.String()+" exists already", "Import it: terraform import ADDRESS "+ref.Name+
+			"\nADDRESS is that of the resource in your files. "+useMoved)
+		return "", false
+	default:
 		diags.AddError("Cannot apply "+ref.String(), err.Error())
-		return false
+		return "", false
+	}
+
+	if ch.takesName() && !out.TracksOwners {
+		warnOfOldLeader(diags)
+	}
+	if ch.renames() && !out.deleted() && !out.adopted {
+		diags.AddWarning("The rename has not deleted "+ch.before.Ref().String(),
+			"It was already gone, or another Terraform resource has adopted it.")
 	}
 	// One for all: of warnings with the same summary, Terraform shows only the first.
-	if texts := c.mesh.newWarnings(applied.GetWarnings()); len(texts) > 0 {
+	if texts := c.mesh.newWarnings(out.Warnings); len(texts) > 0 {
 		diags.AddWarning("Warnings of the mesh after the change of "+ref.String(), strings.Join(texts, "\n\n"))
 	}
-	return true
-}
-
-func (c *configured) find(ctx context.Context, name string) (*iapmeshv1.Resource, error) {
-	resp, err := iapmeshv1.NewConfigServiceClient(c.mesh).GetResources(ctx,
-		&iapmeshv1.GetResourcesRequest{Kind: c.kind, Name: name})
-	if err != nil {
-		return nil, err
-	}
-	return resp.Resources[0], nil // otherwise it would be NotFound
+	return out.owner, true
 }
 
 // Read implements resource.Resource.
@@ -182,10 +179,13 @@ func (c *configured) Read(ctx context.Context, req framework.ReadRequest, resp *
 
 // read asks the mesh for the resource.
 func (c *configured) read(ctx context.Context, name string) (now spelling, err error) {
-	found, err := c.find(ctx, name)
+	resp, err := iapmeshv1.NewConfigServiceClient(c.mesh).GetResources(ctx,
+		&iapmeshv1.GetResourcesRequest{Kind: c.kind, Name: name})
 	if err != nil {
 		return now, err
 	}
+
+	found := resp.Resources[0] // otherwise it would be NotFound
 	if now.meaning, err = decode(found.Spec); err != nil {
 		return now, err
 	}
@@ -206,29 +206,47 @@ func (c *configured) ImportState(
 		return
 	}
 	resp.State.Raw = c.stateOf(now.value, tftypes.Value{})
+
+	// An import runs during the plan and must not write, so it shares the owner that the resource has.
+	ref := resource.Ref{Kind: c.kind, Name: req.ID}
+	found, err := c.mesh.fetch(ctx, ref)
+	if err != nil {
+		resp.Diagnostics.AddError("Cannot import "+ref.String(), err.Error())
+		return
+	}
+	ownership{Owner: found.owners[ref.String()]}.save(ctx, resp.Private, &resp.Diagnostics)
 }
 
 // Delete implements resource.Resource.
 func (c *configured) Delete(
 	ctx context.Context, req framework.DeleteRequest, resp *framework.DeleteResponse,
 ) {
-	var name types.String
-	resp.Diagnostics.Append(req.State.GetAttribute(ctx, path.Root("name"), &name)...)
-	var deleted *iapmeshv1.DeleteResourceResponse
-	err := c.mesh.change(ctx, func() (err error) {
-		deleted, err = iapmeshv1.NewConfigServiceClient(c.mesh).DeleteResource(ctx,
-			&iapmeshv1.DeleteResourceRequest{Kind: c.kind, Name: name.ValueString()})
-		return err
-	})
+	ref := c.refOf(ctx, req.State, &resp.Diagnostics)
+	as := loadOwnership(ctx, req.Private, &resp.Diagnostics)
+	if resp.Diagnostics.HasError() {
+		return
+	}
+
+	deleted, err := c.mesh.remove(ctx, ref, as)
 	if texts := deleted.GetWarnings(); len(texts) > 0 {
-		resp.Diagnostics.AddWarning("Access may be wider without "+c.kind+"/"+name.ValueString(),
-			strings.Join(texts, "\n\n"))
+		resp.Diagnostics.AddWarning("Access may be wider without "+ref.String(), strings.Join(texts, "\n\n"))
 	}
 	switch {
+	case deleted.GetKept():
+		resp.Diagnostics.AddWarning(ref.String()+" stays in the mesh", "Another Terraform resource has adopted "+
+			"it, so it is only removed from this state. To delete it anyway, run: iapmesh delete "+
+			strings.ToLower(ref.Kind)+" "+ref.Name)
 	case fault.Is(err, fault.Invalid): // Terraform deletes it before it changes what used it
-		resp.Diagnostics.AddError(c.kind+"/"+name.ValueString()+" is still in use", err.Error()+"\n\n"+
+		resp.Diagnostics.AddError(ref.String()+" is still in use", err.Error()+"\n\n"+
 			"Remove its use first and apply this; then remove the resource and apply again.")
 	case err != nil && !fault.Is(err, fault.NotFound):
-		resp.Diagnostics.AddError("Cannot delete "+c.kind+"/"+name.ValueString(), err.Error())
+		resp.Diagnostics.AddError("Cannot delete "+ref.String(), err.Error())
 	}
+}
+
+// refOf names the resource of a state.
+func (c *configured) refOf(ctx context.Context, state tfsdk.State, diags *diag.Diagnostics) resource.Ref {
+	var name types.String
+	diags.Append(state.GetAttribute(ctx, path.Root("name"), &name)...)
+	return resource.Ref{Kind: c.kind, Name: name.ValueString()}
 }

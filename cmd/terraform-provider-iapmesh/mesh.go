@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -28,6 +29,10 @@ type mesh struct {
 	ref     string // of the profile
 	json    string // the profile's content, instead of ref
 	unknown bool   // the run has yet to find out ref
+
+	plan     previewer
+	run      ledger
+	applying atomic.Bool // this run has begun to make changes
 
 	mu      sync.Mutex
 	client  *client.Client  // guarded by mu
@@ -61,6 +66,7 @@ func (m *mesh) NewStream(
 // one needs of another: a route with an identity provider needs Settings. So what the mesh refuses is tried
 // again after each other change of this run.
 func (m *mesh) change(ctx context.Context, do func() error) error {
+	m.applying.Store(true)
 	for {
 		next := m.nextChange(false)
 		err := do()
@@ -79,6 +85,10 @@ func (m *mesh) change(ctx context.Context, do func() error) error {
 		}
 	}
 }
+
+// isPlanning reports whether a plan is for the user to read. Terraform plans each resource again right before
+// it applies it, and a dry run would then only repeat the warnings.
+func (m *mesh) isPlanning() bool { return m != nil && !m.applying.Load() }
 
 // nextChange returns what is closed with the next change. If that is now, it closes it.
 func (m *mesh) nextChange(now bool) <-chan struct{} {

@@ -1,16 +1,19 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
 	"maps"
 	"regexp"
+	"slices"
 	"strings"
 
 	"github.com/hashicorp/terraform-plugin-framework/diag"
 	"github.com/hashicorp/terraform-plugin-framework/path"
 	framework "github.com/hashicorp/terraform-plugin-framework/resource"
+	"github.com/hashicorp/terraform-plugin-framework/tfsdk"
 	"github.com/hashicorp/terraform-plugin-go/tftypes"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -85,10 +88,11 @@ func (c *configured) mistakes(v tftypes.Value) []string {
 	if err != nil || json.Unmarshal(doc.JSON, doc.Spec) != nil {
 		return nil // ValidateConfig tells, once all values are known
 	}
-	// The warnings are about the other resources, which only the leader knows.
+	// The warnings, and the names that are not found, are about the other resources: only the leader knows them.
 	_, err = new(resource.Configuration).Review([]resource.Document{doc},
 		func(resource.Ref) bool { return true }, nil)
-	return textsOf(err)
+	return textsOf(errors.Join(slices.DeleteFunc(fault.List(err),
+		func(e error) bool { return fault.Is(e, fault.NotFound) })...))
 }
 
 // ModifyPlan implements resource.ResourceWithModifyPlan.
@@ -96,8 +100,13 @@ func (c *configured) ModifyPlan(
 	ctx context.Context, req framework.ModifyPlanRequest, resp *framework.ModifyPlanResponse,
 ) {
 	if req.Plan.Raw.IsNull() {
-		return // it will be deleted
+		if c.mesh.isPlanning() {
+			owner := loadOwnership(ctx, req.Private, &resp.Diagnostics).Owner
+			c.mesh.plan.showDeletion(ctx, c.refOf(ctx, req.State, &resp.Diagnostics), owner, &resp.Diagnostics)
+		}
+		return
 	}
+
 	config, _ := c.typed(req.Config.Raw) // ValidateConfig has refused its problems
 	if req.State.Raw.IsNull() || !c.mayStay(req.State.Raw, attributes(config)) {
 		c.refuse(c.mistakes(config), &resp.Diagnostics)
@@ -107,6 +116,60 @@ func (c *configured) ModifyPlan(
 		allowUnknown(ctx)
 	}
 	resp.Plan.Raw = plan
+
+	if req.State.Raw.IsNull() {
+		ownership{Replaced: true}.save(ctx, resp.Private, &resp.Diagnostics)
+	}
+	if c.mesh.isPlanning() && !resp.Diagnostics.HasError() {
+		c.preview(ctx, req, resp)
+	}
+}
+
+// preview adds the leader's dry run of a planned creation, update or rename as warnings.
+func (c *configured) preview(
+	ctx context.Context, req framework.ModifyPlanRequest, resp *framework.ModifyPlanResponse,
+) {
+	p, diags := &c.mesh.plan, &resp.Diagnostics
+	ref := c.refOf(ctx, tfsdk.State(resp.Plan), diags)
+	if !req.State.Raw.IsNull() && c.refOf(ctx, req.State, diags) == ref {
+		p.note(&p.kept, ref, diags)
+	}
+
+	if unknown := unknownAttributes(resp.Plan.Raw); len(unknown) > 0 {
+		diags.AddWarning("The leader cannot check "+c.kind+"/"+cmp.Or(ref.Name, "(known after apply)")+" yet",
+			"Not checked: errors and wider access, because these attributes are known only during the apply: "+
+				strings.Join(unknown, ", ")+".")
+		return
+	}
+
+	ch := change{owner: loadOwnership(ctx, req.Private, diags).Owner}
+	var err error
+	if ch.after, err = c.document(resp.Plan.Raw); err == nil && !req.State.Raw.IsNull() {
+		ch.before, err = c.document(req.State.Raw)
+	}
+	switch {
+	case resp.Plan.Raw.Equal(req.State.Raw):
+	case err != nil:
+		warnUnchecked(ref, err.Error(), diags)
+	case ch.before.Hash == ch.after.Hash:
+	default:
+		if ch.renames() && p.mustReplace(ctx, ch, diags) {
+			resp.RequiresReplace.Append(path.Root("name"))
+			ch = change{after: ch.after}
+		}
+		p.showChange(ctx, ch, diags)
+	}
+}
+
+// unknownAttributes lists the attributes of a plan that are not fully known.
+func unknownAttributes(plan tftypes.Value) (names []string) {
+	for name, v := range attributes(plan) {
+		if !v.IsFullyKnown() {
+			names = append(names, name)
+		}
+	}
+	slices.Sort(names)
+	return names
 }
 
 // settle leaves out of a plan what is only written in another way: each attribute is that of the state if

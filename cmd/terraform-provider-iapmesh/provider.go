@@ -44,6 +44,7 @@ func (iapmesh) Configure(
 	var ref types.String
 	resp.Diagnostics.Append(req.Config.GetAttribute(ctx, path.Root("profile"), &ref)...)
 	m := &mesh{ref: ref.ValueString(), unknown: ref.IsUnknown()}
+	m.plan.mesh = m
 	if ref.IsNull() {
 		m.json = os.Getenv(profileJSON)
 	}

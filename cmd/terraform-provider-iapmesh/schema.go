@@ -7,9 +7,7 @@ import (
 
 	"github.com/hashicorp/terraform-plugin-framework/attr"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
-	"github.com/hashicorp/terraform-plugin-framework/resource/schema/planmodifier"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/stringdefault"
-	"github.com/hashicorp/terraform-plugin-framework/resource/schema/stringplanmodifier"
 	"github.com/hashicorp/terraform-plugin-framework/types"
 
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -29,8 +27,7 @@ func schemaOf(kind string) schema.Schema {
 	attributes := s.attributes(reflect.TypeOf(spec).Elem(), "")
 	name := schema.StringAttribute{
 		Required:            true,
-		MarkdownDescription: "1 to 63 of a-z, 0-9, `-` and `.`. A new name replaces the resource",
-		PlanModifiers:       []planmodifier.String{stringplanmodifier.RequiresReplace()},
+		MarkdownDescription: "1 to 63 of a-z, 0-9, `-` and `.`. A new name renames the resource in one change",
 	}
 	if kind == "Settings" { // there is one
 		name.Required, name.Optional, name.Computed, name.Default = false, true, true,

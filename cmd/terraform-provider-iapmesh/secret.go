@@ -70,9 +70,57 @@ func (*secret) Schema(_ context.Context, _ framework.SchemaRequest, resp *framew
 	}
 }
 
-// Create implements resource.Resource. It replaces a secret that is there: it can be an earlier attempt's.
+// ModifyPlan implements resource.ResourceWithModifyPlan. It warns of a secret that Create would overwrite.
+func (s *secret) ModifyPlan(
+	ctx context.Context, req framework.ModifyPlanRequest, resp *framework.ModifyPlanResponse,
+) {
+	if req.Plan.Raw.IsNull() || !s.mesh.isPlanning() {
+		return
+	}
+
+	var planned, prior secretModel
+	resp.Diagnostics.Append(req.Plan.Get(ctx, &planned)...)
+	if !req.State.Raw.IsNull() {
+		resp.Diagnostics.Append(req.State.Get(ctx, &prior)...)
+	}
+	if planned.Name.Equal(prior.Name) && planned.Region.Equal(prior.Region) && planned.Routes.Equal(prior.Routes) {
+		return
+	}
+
+	const unchecked = "The plan cannot tell whether a secret would be overwritten"
+	if planned.Name.IsUnknown() || planned.Region.IsUnknown() || planned.Routes.IsUnknown() {
+		resp.Diagnostics.AddWarning(unchecked, "Its name, region or routes are known only during the apply.")
+		return
+	}
+
+	exists, err := false, s.mesh.plan.load(ctx)
+	if err == nil {
+		exists, err = s.exists(ctx, planned)
+	}
+	if err != nil {
+		resp.Diagnostics.AddWarning(unchecked, err.Error())
+	} else if exists {
+		resp.Diagnostics.AddWarning("The apply will overwrite the existing secret "+planned.Name.ValueString(),
+			"Nobody can read the old value back. To keep it, import the secret instead. "+useMoved)
+	}
+}
+
+// Create implements resource.Resource. It overwrites an existing secret, which can be an earlier attempt's,
+// and warns of that: the secret may have appeared after the plan.
 func (s *secret) Create(ctx context.Context, req framework.CreateRequest, resp *framework.CreateResponse) {
+	var m secretModel
+	resp.Diagnostics.Append(req.Plan.Get(ctx, &m)...)
+	existed, err := s.exists(ctx, m)
+	if err != nil {
+		resp.Diagnostics.AddError("Cannot look for secret "+m.Name.ValueString(), err.Error())
+		return
+	}
+
 	s.set(ctx, req.Config, &resp.State, &resp.Diagnostics)
+	if existed && !resp.Diagnostics.HasError() {
+		resp.Diagnostics.AddWarning("Terraform has overwritten the existing secret "+m.Name.ValueString(),
+			"The resources that use the secret now get the value of value_wo.")
+	}
 }
 
 // Update implements resource.Resource.
@@ -115,21 +163,26 @@ func (s *secret) set(ctx context.Context, config tfsdk.Config, to *tfsdk.State, 
 func (s *secret) Read(ctx context.Context, req framework.ReadRequest, resp *framework.ReadResponse) {
 	var m secretModel
 	resp.Diagnostics.Append(req.State.Get(ctx, &m)...)
-	name, group := m.Name, keyring.GroupProxies
+	exists, err := s.exists(ctx, m)
+	if err != nil {
+		resp.Diagnostics.AddError("Cannot look for secret "+m.Name.ValueString(), err.Error())
+	} else if !exists {
+		resp.State.RemoveResource(ctx)
+	}
+}
+
+// exists reports whether the mesh has a secret with this name for the same proxies.
+func (s *secret) exists(ctx context.Context, m secretModel) (bool, error) {
+	group := keyring.GroupProxies
 	if secret := m.ofRegion(); secret != nil {
 		group = keyring.AssertionGroup(secret.Region, secret.RouteSelector)
 	}
+
 	groups, err := iapmeshv1.NewInternalKeyServiceClient(s.mesh).ListRecipientGroups(ctx,
 		&iapmeshv1.ListRecipientGroupsRequest{})
-	if err != nil {
-		resp.Diagnostics.AddError("Cannot look for secret "+name.ValueString(), err.Error())
-		return
-	}
-	if !slices.ContainsFunc(groups.RecipientGroups, func(g *iapmeshv1.RecipientGroupStatus) bool {
-		return g.Name == group && slices.Contains(g.Secrets, keyring.UserSecret(name.ValueString()))
-	}) {
-		resp.State.RemoveResource(ctx)
-	}
+	return slices.ContainsFunc(groups.GetRecipientGroups(), func(g *iapmeshv1.RecipientGroupStatus) bool {
+		return g.Name == group && slices.Contains(g.Secrets, keyring.UserSecret(m.Name.ValueString()))
+	}), err
 }
 
 // Delete implements resource.Resource.

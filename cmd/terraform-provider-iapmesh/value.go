@@ -31,11 +31,11 @@ func documentOf(kind string, v tftypes.Value) (resource.Document, error) {
 	if err != nil {
 		return resource.Document{}, fault.New(fault.Internal, "%s: %w", kind, err)
 	}
-	docs, err := resource.Parse("terraform", body) // JSON is YAML
+	docs, err := resource.Parse(terraformSource, body) // JSON is YAML
 	if err != nil {
 		return resource.Document{}, err
 	}
-	docs[0].Source = "terraform"
+	docs[0].Source = terraformSource
 	return docs[0], nil
 }
 

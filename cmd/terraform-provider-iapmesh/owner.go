@@ -1,0 +1,140 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"sync"
+
+	"github.com/hashicorp/terraform-plugin-framework/diag"
+
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+// Terraform does not tell a provider a resource's address. So Create invents an owner ID, and stores it both
+// in the mesh's manifest and in the resource's private state, which no plan shows. Delete succeeds only with
+// the same ID. See docs/decisions/0111-terraform-owns-and-renames-resources.md.
+
+// ownership is a resource's private state. It is zero in the states of 0.4.
+type ownership struct {
+	Owner string `json:"owner,omitempty"`
+	// Replaced is set in the plan of a creation. Delete sees it only as the first half of a replacement.
+	// For a tainted resource, Terraform has dropped the owner by then.
+	Replaced bool `json:"replaced,omitempty"`
+}
+
+const ownershipKey = "ownership"
+
+// privateState is the framework's type for it, which is internal.
+type privateState interface {
+	GetKey(ctx context.Context, key string) ([]byte, diag.Diagnostics)
+	SetKey(ctx context.Context, key string, value []byte) diag.Diagnostics
+}
+
+func loadOwnership(ctx context.Context, from privateState, diags *diag.Diagnostics) (o ownership) {
+	data, problems := from.GetKey(ctx, ownershipKey)
+	diags.Append(problems...)
+	if len(data) == 0 {
+		return o
+	}
+
+	if err := json.Unmarshal(data, &o); err != nil {
+		diags.AddError("Cannot read the resource's private state", err.Error())
+	}
+	return o
+}
+
+func (o ownership) save(ctx context.Context, to privateState, diags *diag.Diagnostics) {
+	data, err := json.Marshal(o)
+	if err != nil {
+		diags.AddError("Cannot write the resource's private state", err.Error())
+		return
+	}
+	diags.Append(to.SetKey(ctx, ownershipKey, data)...)
+}
+
+func warnOfOldLeader(diags *diag.Diagnostics) {
+	diags.AddWarning("The leader is too old to record the owners of resources",
+		"If a resource gets a new address, a later run or another state with the old address can still delete "+
+			"it. Use a moved block, or upgrade the control nodes.")
+}
+
+// ledger is what this run has done to the configuration. It makes a change of address safe within one run
+// even if the leader records no owners.
+type ledger struct {
+	all sync.RWMutex // see lock
+
+	mu       sync.Mutex
+	locks    map[resource.Ref]*sync.Mutex
+	claimed  map[resource.Ref]bool
+	original map[[32]byte][32]byte // the hash of a resource that has followed renames → its hash before them
+}
+
+// lock keeps this run's other changes away from a resource, or from all resources for the zero Ref.
+func (l *ledger) lock(ref resource.Ref) (unlock func()) {
+	if ref == (resource.Ref{}) {
+		l.all.Lock()
+		return l.all.Unlock
+	}
+
+	l.mu.Lock()
+	one := l.locks[ref]
+	if one == nil {
+		one = new(sync.Mutex)
+		put(&l.locks, ref, one)
+	}
+	l.mu.Unlock()
+
+	l.all.RLock()
+	one.Lock()
+	return func() {
+		one.Unlock()
+		l.all.RUnlock()
+	}
+}
+
+// claim records that this run has created or adopted a resource.
+func (l *ledger) claim(ref resource.Ref) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	put(&l.claimed, ref, true)
+}
+
+func (l *ledger) hasClaimed(ref resource.Ref) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.claimed[ref]
+}
+
+// noteFollowers records the versions that a rename is about to write, so that the planned updates of these
+// resources do not take them for somebody else's changes.
+func (l *ledger) noteFollowers(followers []follower) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, f := range followers {
+		first, followedBefore := l.original[f.before]
+		if !followedBefore {
+			first = f.before
+		}
+		put(&l.original, f.after.Hash, first)
+	}
+}
+
+// base returns the hash that the mesh must have for a resource of the state to be changed.
+func (l *ledger) base(state resource.Document, now *stored) []byte {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	current := now.hashes[state.Ref().String()]
+	if len(current) == len(state.Hash) && l.original[[32]byte(current)] == state.Hash {
+		return current
+	}
+	return state.Hash[:]
+}
+
+// put sets a key of a map that may still be nil.
+func put[K comparable, V any](m *map[K]V, key K, value V) {
+	if *m == nil {
+		*m = map[K]V{}
+	}
+	(*m)[key] = value
+}

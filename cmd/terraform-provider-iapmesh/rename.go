@@ -1,0 +1,186 @@
+package main
+
+import (
+	"bytes"
+	"fmt"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+// Terraform renames a resource before it updates those that refer to it, but the mesh allows no dangling
+// reference, and rules with a mix of both names would have gaps. So the rename also updates the references.
+// See docs/decisions/0111-terraform-owns-and-renames-resources.md.
+
+// follower is a resource whose references follow a rename.
+type follower struct {
+	before [32]byte // its hash
+	after  resource.Document
+}
+
+// followers returns the resources that refer to the old name, with the new name in its place. If there are
+// such resources but they must not follow, obstacle says why.
+func (c change) followers(now *stored) (followers []follower, obstacle string) {
+	old, name := c.before.Ref(), c.after.Ref().Name
+	for _, doc := range now.docs {
+		if !refersTo(doc, old) {
+			continue
+		}
+
+		// The provider cannot see whether the user has changed the references, too. Under these conditions,
+		// every rule keeps its meaning even if they have not.
+		switch {
+		case !c.onlyRenames():
+			return nil, fmt.Sprintf("%s refers to it, and other attributes change together with the name", doc.Ref())
+		case now.has(c.after.Ref()):
+			return nil, fmt.Sprintf("%s refers to it, and %s exists already", doc.Ref(), c.after.Ref())
+		case doc.Source != terraformSource && now.owners[doc.Ref().String()] == "":
+			return nil, fmt.Sprintf("%s refers to it, and Terraform has not written that resource", doc.Ref())
+		}
+
+		after, err := withRenamed(doc, old, name)
+		if err != nil {
+			return nil, err.Error()
+		}
+		followers = append(followers, follower{before: doc.Hash, after: after})
+	}
+	return followers, ""
+}
+
+// onlyRenames reports whether nothing but the name changes. In canonical JSON, the name comes first after the
+// kind.
+func (c change) onlyRenames() bool {
+	field := func(d resource.Document) []byte { return []byte(`"name":` + strconv.Quote(d.Ref().Name)) }
+	return bytes.Equal(bytes.Replace(c.before.JSON, field(c.before), field(c.after), 1), c.after.JSON)
+}
+
+// refersTo reports whether a document names another resource.
+func refersTo(doc resource.Document, target resource.Ref) bool {
+	if !bytes.Contains(doc.JSON, []byte(target.Name)) {
+		return false
+	}
+
+	r := renamer{target: target, to: target.Name}
+	r.spec(doc.Spec)
+	return r.found
+}
+
+// withRenamed returns a copy of a document whose references to target have another name.
+func withRenamed(doc resource.Document, target resource.Ref, to string) (resource.Document, error) {
+	clone, err := resource.FromJSON(doc.Ref(), doc.JSON, doc.Source)
+	if err != nil {
+		return clone, err
+	}
+
+	r := renamer{target: target, to: to}
+	r.spec(clone.Spec)
+	return resource.NewDocument(clone.Spec, doc.Source)
+}
+
+// renamer finds and replaces the references to one resource. It writes nothing if the name stays the same.
+type renamer struct {
+	target resource.Ref
+	to     string
+	found  bool
+}
+
+func (r *renamer) spec(spec resource.Spec) {
+	switch s := spec.(type) {
+	case *resource.Route:
+		r.name("Zone", &s.Zone)
+		r.names("IdentityProvider", s.IdentityProviders)
+		if s.SSH != nil && s.SSH.PersonalAccounts != nil {
+			r.name("IdentityProvider", &s.SSH.PersonalAccounts.Provider)
+		}
+		for _, item := range slices.Concat(s.Allow, s.Deny) {
+			r.qualifiedNames(item.Groups, item.Users)
+			r.names("Service", item.Services)
+			r.names("Schedule", item.Hours)
+			r.names("DeviceAuthority", item.Devices)
+		}
+	case *resource.Policy:
+		r.cedar(&s.Cedar)
+	case *resource.Zone:
+		r.names("Zone", s.Parents)
+	case *resource.TemporaryGroup:
+		r.qualifiedNames(s.Requesters, s.Approvers)
+	case *resource.Settings:
+		r.qualifiedNames(s.Console.Viewers, s.Console.Operators, s.Console.Owners)
+	}
+}
+
+func (r *renamer) replace(text *string, with string) {
+	r.found = true
+	if *text != with {
+		*text = with
+	}
+}
+
+func (r *renamer) name(kind string, name *string) {
+	if r.target == (resource.Ref{Kind: kind, Name: *name}) {
+		r.replace(name, r.to)
+	}
+}
+
+func (r *renamer) names(kind string, names []string) {
+	for i := range names {
+		r.name(kind, &names[i])
+	}
+}
+
+// qualifiedName handles a user or a group: "okta/finance" or "temporary/oncall".
+func (r *renamer) qualifiedName(name *string) {
+	provider, rest, _ := strings.Cut(*name, "/")
+	switch {
+	case r.target == resource.Ref{Kind: "IdentityProvider", Name: provider}:
+		r.replace(name, r.to+"/"+rest)
+	case r.target == resource.Ref{Kind: "TemporaryGroup", Name: rest} && provider == identity.TemporaryProvider:
+		r.replace(name, identity.TemporaryPrefix+r.to)
+	}
+}
+
+func (r *renamer) qualifiedNames(lists ...[]string) {
+	for _, names := range lists {
+		for i := range names {
+			r.qualifiedName(&names[i])
+		}
+	}
+}
+
+var (
+	// cedarEntity matches Zone::"inner".
+	cedarEntity = regexp.MustCompile(`\b(Route|Zone|Service|Group|User)(\s*::\s*)"((?:[^"\\]|\\.)*)"`)
+	// cedarSetTest matches active.contains("office") and devices.containsAny(["laptops", "phones"]).
+	cedarSetTest = regexp.MustCompile(`\b(active|devices)\s*\.\s*contains(?:Any|All)?\s*\([^)]*\)`)
+)
+
+// cedar edits the text of a policy, to keep its layout and comments.
+func (r *renamer) cedar(text *string) {
+	edited := cedarEntity.ReplaceAllStringFunc(*text, func(entity string) string {
+		m := cedarEntity.FindStringSubmatch(entity)
+		kind, id := m[1], m[3]
+		if kind == "Group" || kind == "User" {
+			r.qualifiedName(&id)
+		} else {
+			r.name(kind, &id)
+		}
+		return kind + m[2] + `"` + id + `"`
+	})
+
+	set := map[string]string{"Schedule": "active", "DeviceAuthority": "devices"}[r.target.Kind]
+	quoted := strconv.Quote(r.target.Name)
+	edited = cedarSetTest.ReplaceAllStringFunc(edited, func(test string) string {
+		if cedarSetTest.FindStringSubmatch(test)[1] == set && strings.Contains(test, quoted) {
+			r.replace(&test, strings.ReplaceAll(test, quoted, strconv.Quote(r.to)))
+		}
+		return test
+	})
+
+	if edited != *text {
+		*text = edited
+	}
+}
