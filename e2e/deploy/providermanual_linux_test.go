@@ -1,0 +1,124 @@
+package deploy_test
+
+import (
+	"encoding/hex"
+	"encoding/json"
+	"io/fs"
+	"maps"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+// What the examples of the manual assume that the reader already has.
+const (
+	assumedSettings = "kind: Settings\nname: mesh\nissuer: https://auth.example.com\n" +
+		"sign_in_host: auth.example.com\n"
+	assumedProvider = "kind: IdentityProvider\nname: okta\n" +
+		"oidc: {issuer: 'https://okta.example.com', client_id: mesh}\n"
+)
+
+var (
+	yamlExample  = regexp.MustCompile("(?ms)^ *```yaml\n(.*?)^ *```$")
+	otherFile    = regexp.MustCompile(`^(# (in )?(node|tests)\.yaml\n|name: )`)
+	wordBoundary = regexp.MustCompile(`([a-z])([A-Z])`)
+)
+
+// TestTerraformAppliesTheManual creates the resources of each page of the manual in one run, and deletes them.
+func TestTerraformAppliesTheManual(t *testing.T) {
+	t.Parallel()
+	if !harness.InOwnNetwork(t) { // the examples name real hosts, which the leader would contact
+		return
+	}
+
+	m, _ := harness.StartControlNode(t, harness.Binary(t))
+	tf := newTerraform(t, append(m.Env, "IAPMESH_PROFILE="+m.Profile))
+	tf.write()
+	tf.run("init")
+
+	pages := []string{"../README.md"}
+	must.Do(t, filepath.WalkDir("../docs", func(path string, _ fs.DirEntry, err error) error {
+		if strings.HasSuffix(path, ".md") {
+			pages = append(pages, path)
+		}
+		return err
+	}))
+
+	applied := 0
+	for _, page := range pages {
+		docs := examplesOf(t, page)
+		if len(docs) == 0 {
+			continue
+		}
+
+		// The examples have no references that would order them, so all must be able to wait for each other.
+		t.Log(page)
+		harness.WriteFile(t, filepath.Join(tf.dir, "page.tf.json"), asTerraform(t, docs))
+		tf.run("apply -auto-approve -parallelism=100")
+		inForce := m.Run("get", "all", "-o", "json")
+		for _, d := range docs {
+			if !strings.Contains(inForce, hex.EncodeToString(d.Hash[:])) {
+				t.Errorf("%s: the mesh does not have %s as the page has it", page, d.Ref())
+			}
+		}
+		tf.run("plan -detailed-exitcode", "No changes")
+		tf.run("destroy -auto-approve -parallelism=100")
+		applied++
+	}
+	if applied < 10 {
+		t.Errorf("only %d pages have resources: does the pattern still fit?", applied)
+	}
+}
+
+// examplesOf returns the resources of a page together with those that it assumes; nil if it has none.
+func examplesOf(t *testing.T, page string) []resource.Document {
+	t.Helper()
+	docs := map[resource.Ref]resource.Document{}
+	add := func(text string) {
+		for _, d := range must.Get(resource.Parse(page, []byte(text))) {
+			if _, has := docs[d.Ref()]; !has {
+				docs[d.Ref()] = d
+			}
+		}
+	}
+
+	for _, example := range yamlExample.FindAllStringSubmatch(string(must.Get(os.ReadFile(page))), -1) {
+		if !otherFile.MatchString(example[1]) {
+			add(strings.Replace(example[1], "# in Settings\n", assumedSettings, 1))
+		}
+	}
+	if len(docs) == 0 {
+		return nil
+	}
+
+	add(assumedSettings + "---\n" + assumedProvider)
+	return slices.Collect(maps.Values(docs))
+}
+
+// asTerraform writes resources in Terraform's JSON syntax.
+func asTerraform(t *testing.T, docs []resource.Document) string {
+	t.Helper()
+	type attributes = map[string]json.RawMessage
+	byType := map[string]map[string]attributes{}
+	for _, d := range docs {
+		var fields attributes
+		must.Do(t, json.Unmarshal(d.JSON, &fields))
+		delete(fields, "kind")
+
+		kind := "iapmesh_" + strings.ToLower(wordBoundary.ReplaceAllString(d.Ref().Kind, "${1}_$2"))
+		if byType[kind] == nil {
+			byType[kind] = map[string]attributes{}
+		}
+		byType[kind]["r-"+strings.ReplaceAll(d.Ref().Name, ".", "_")] = fields
+	}
+
+	text := `{"resource": ` + string(must.Get(json.Marshal(byType))) + "}"
+	return strings.NewReplacer("${", "$${", "%{", "%%{").Replace(text)
+}
