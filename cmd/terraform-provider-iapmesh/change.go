@@ -82,10 +82,8 @@ func (c change) request(
 ) (req *iapmeshv1.ApplyRequest, followers []follower) {
 	req = &iapmeshv1.ApplyRequest{Base: map[string][]byte{}, Owners: map[string]string{}}
 	add := func(doc resource.Document, base []byte) {
-		ref := doc.Ref()
-		req.Resources = append(req.Resources,
-			&iapmeshv1.Resource{Kind: ref.Kind, Name: ref.Name, Spec: doc.JSON, Source: doc.Source})
-		req.Base[ref.String()] = base
+		req.Resources = append(req.Resources, messageOf(doc))
+		req.Base[doc.Ref().String()] = base
 	}
 
 	switch {
@@ -115,6 +113,10 @@ func (c change) request(
 		add(f.after, now.hashes[f.after.Ref().String()])
 	}
 	return req, followers
+}
+
+func messageOf(doc resource.Document) *iapmeshv1.Resource {
+	return &iapmeshv1.Resource{Kind: doc.Ref().Kind, Name: doc.Ref().Name, Spec: doc.JSON, Source: doc.Source}
 }
 
 // outcome is what a successful change has done.

@@ -152,11 +152,14 @@ func (c *configured) preview(
 	case err != nil:
 		warnUnchecked(ref, err.Error(), diags)
 	case ch.before.Hash == ch.after.Hash:
-	default:
-		if ch.renames() && p.mustReplace(ctx, ch, diags) {
+	case ch.renames():
+		ch.before = p.afterPlannedRenames(ch.before)
+		if p.mustReplace(ctx, ch, diags) {
 			resp.RequiresReplace.Append(path.Root("name"))
 			ch = change{after: ch.after}
 		}
+		p.showChange(ctx, ch, diags)
+	default:
 		p.showChange(ctx, ch, diags)
 	}
 }

@@ -2,7 +2,6 @@ package main
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -52,9 +51,11 @@ type previewer struct {
 	spent   time.Duration
 }
 
+// plannedChange is a change together with what its request does to other resources.
 type plannedChange struct {
-	doc resource.Document
-	req *iapmeshv1.ApplyRequest
+	change
+	deletes   []string
+	followers []follower
 }
 
 // load reads the configuration in force, once for the whole plan.
@@ -225,7 +226,7 @@ func (p *previewer) showChange(ctx context.Context, c change, diags *diag.Diagno
 	}
 
 	var notes []string
-	req, with := p.withDependencies(plannedChange{c.after, req})
+	req, with := p.withDependencies(plannedChange{c, req.Delete, followers})
 	if len(with) > 0 {
 		notes = []string{"Checked together with the planned changes of " + strings.Join(with, ", ") + "."}
 	}
@@ -259,13 +260,13 @@ func (p *previewer) withDependencies(own plannedChange) (_ *iapmeshv1.ApplyReque
 	defer p.mu.Unlock()
 
 	others := maps.Clone(p.planned)
-	delete(others, own.doc.Ref())
-	put(&p.planned, own.doc.Ref(), own)
+	delete(others, own.after.Ref())
+	put(&p.planned, own.after.Ref(), own)
 
 	all := []plannedChange{own}
 	for i := 0; i < len(all); i++ {
 		for ref, other := range others {
-			if needs(all[i].doc, ref) {
+			if needs(all[i].after, ref) {
 				all, with = append(all, other), append(with, ref.String())
 				delete(others, ref)
 			}
@@ -281,24 +282,50 @@ func needs(doc resource.Document, other resource.Ref) bool {
 	return other.Kind == "Settings" || other.Kind == "Service" && hasServiceGroups || refersTo(doc, other)
 }
 
-// merge joins the requests of several changes. A resource's own plan wins over what a rename makes of it.
+// merge joins several changes into one request. A resource's own plan wins over what renames make of it.
 func merge(changes []plannedChange) *iapmeshv1.ApplyRequest {
-	resources := map[string]*iapmeshv1.Resource{}
-	var deletions []string
+	req, seen := new(iapmeshv1.ApplyRequest), map[string]bool{}
 	for _, c := range changes {
-		resources[c.doc.Ref().String()] = c.req.Resources[0]
-		deletions = append(deletions, c.req.Delete...)
+		req.Resources = append(req.Resources, messageOf(c.after))
+		seen[c.after.Ref().String()] = true
 	}
-	deletions = slices.DeleteFunc(deletions, func(ref string) bool { return resources[ref] != nil })
 
 	for _, c := range changes {
-		for _, r := range c.req.Resources[1:] {
-			if ref := r.Kind + "/" + r.Name; !slices.Contains(deletions, ref) {
-				resources[ref] = cmp.Or(resources[ref], r)
+		for _, ref := range c.deletes {
+			if !seen[ref] {
+				req.Delete, seen[ref] = append(req.Delete, ref), true
 			}
 		}
 	}
-	return &iapmeshv1.ApplyRequest{Resources: slices.Collect(maps.Values(resources)), Delete: deletions}
+
+	for _, c := range changes {
+		for _, f := range c.followers {
+			if ref := f.after.Ref().String(); !seen[ref] {
+				req.Resources, seen[ref] = append(req.Resources, messageOf(follow(f.after, changes))), true
+			}
+		}
+	}
+	return req
+}
+
+// follow returns a document as it will be after the renames among changes.
+func follow(doc resource.Document, changes []plannedChange) resource.Document {
+	for _, c := range changes {
+		if len(c.followers) == 0 || !refersTo(doc, c.before.Ref()) {
+			continue
+		}
+		if next, err := withRenamed(doc, c.before.Ref(), c.after.Ref().Name); err == nil { // else the leader tells
+			doc = next
+		}
+	}
+	return doc
+}
+
+// afterPlannedRenames returns a resource of the state as it will be when its own change begins.
+func (p *previewer) afterPlannedRenames(doc resource.Document) resource.Document {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return follow(doc, slices.Collect(maps.Values(p.planned)))
 }
 
 // showDeletion previews the deletion of a resource that the state has with this owner.

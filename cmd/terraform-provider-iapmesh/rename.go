@@ -26,6 +26,11 @@ type follower struct {
 // such resources but they must not follow, obstacle says why.
 func (c change) followers(now *stored) (followers []follower, obstacle string) {
 	old, name := c.before.Ref(), c.after.Ref().Name
+
+	// The stored version differs from the state if it has followed an earlier rename of this run.
+	onlyRenames := differsOnlyInName(c.before, c.after) || slices.ContainsFunc(now.docs,
+		func(doc resource.Document) bool { return doc.Ref() == old && differsOnlyInName(doc, c.after) })
+
 	for _, doc := range now.docs {
 		if !refersTo(doc, old) {
 			continue
@@ -34,7 +39,7 @@ func (c change) followers(now *stored) (followers []follower, obstacle string) {
 		// The provider cannot see whether the user has changed the references, too. Under these conditions,
 		// every rule keeps its meaning even if they have not.
 		switch {
-		case !c.onlyRenames():
+		case !onlyRenames:
 			return nil, fmt.Sprintf("%s refers to it, and other attributes change together with the name", doc.Ref())
 		case now.has(c.after.Ref()):
 			return nil, fmt.Sprintf("%s refers to it, and %s exists already", doc.Ref(), c.after.Ref())
@@ -51,11 +56,10 @@ func (c change) followers(now *stored) (followers []follower, obstacle string) {
 	return followers, ""
 }
 
-// onlyRenames reports whether nothing but the name changes. In canonical JSON, the name comes first after the
-// kind.
-func (c change) onlyRenames() bool {
+// differsOnlyInName compares two documents. In canonical JSON, the name comes first after the kind.
+func differsOnlyInName(a, b resource.Document) bool {
 	field := func(d resource.Document) []byte { return []byte(`"name":` + strconv.Quote(d.Ref().Name)) }
-	return bytes.Equal(bytes.Replace(c.before.JSON, field(c.before), field(c.after), 1), c.after.JSON)
+	return bytes.Equal(bytes.Replace(a.JSON, field(a), field(b), 1), b.JSON)
 }
 
 // refersTo reports whether a document names another resource.

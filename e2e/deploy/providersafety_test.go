@@ -117,7 +117,7 @@ func TestTerraformRenamesAtomically(t *testing.T) {
 	g := newGuardedPaths(t, harness.StartMesh(t))
 	tf := g.tf
 
-	// Only a Policy keeps Ana out of /reports, by way of a zone, and out of /vault.
+	// Only a Policy keeps Ana out of /reports and /vault.
 	const everybody = `allow = [{ authenticated = true }]`
 	config := func(suffix, hours string) []string {
 		named := func(name string) string { return fmt.Sprintf("name = %q", name+suffix) }
@@ -129,19 +129,20 @@ func TestTerraformRenamesAtomically(t *testing.T) {
 			g.route("admin", "admin"+suffix, "/admin", `allow = [{ groups = ["dev/finance"], hours = [`+hours+`] },`,
 				`{ groups = ["temporary/${iapmesh_temporary_group.g.name}"] }]`),
 			g.route("reports", "reports"+suffix, "/reports", everybody, `zone = iapmesh_zone.z.name`),
-			g.route("vault", "vault"+suffix, "/vault", everybody),
+			g.route("vault", "vault"+suffix, "/vault", everybody, `zone = iapmesh_zone.child.name`),
 			block("policy", "p", named("guard"), `cedar = <<-EOT
 				@id("zone") forbid (principal, action, resource in Zone::"${iapmesh_zone.z.name}")
 				unless { principal in Group::"dev/finance" };
 				@id("route") forbid (principal, action, resource == Route::"${iapmesh_route.vault.name}")
 				unless { principal in Group::"dev/finance" };
 			EOT`),
+			block("zone", "child", named("child"), `parents = [iapmesh_zone.z.name]`),
 		}
 	}
 	const schedule = "iapmesh_schedule.s.name"
 	tf.write(config("", schedule)...)
 	tf.saysNothingOf("plan", "would refuse")
-	tf.run("apply -auto-approve", "7 added",
+	tf.run("apply -auto-approve", "8 added",
 		"Checked together with the planned changes of Schedule/office, TemporaryGroup/oncall.")
 
 	g.keepsAnaOut([]string{"/admin", "/reports", "/vault"}, func() {
@@ -152,8 +153,9 @@ func TestTerraformRenamesAtomically(t *testing.T) {
 		tf.refuses("apply -auto-approve", "Cannot rename Route/admin to admin-2")
 
 		tf.write(config("-2", schedule)...)
+		tf.saysNothingOf("plan", "would refuse", "does not update the references")
 		tf.run("apply -auto-approve", "The rename of Route/vault also updates other resources",
-			"0 added, 7 changed, 0 destroyed")
+			"0 added, 8 changed, 0 destroyed")
 		tf.run("plan -detailed-exitcode", "No changes")
 
 		// References do not follow a schedule that also changes, but the way of 0.4 still works.
@@ -169,7 +171,7 @@ func TestTerraformRenamesAtomically(t *testing.T) {
 		tf.run("apply -auto-approve -replace=iapmesh_route.admin", "1 added, 0 changed, 1 destroyed")
 	})
 
-	if got := g.Run("get", "all", "-o", "name"); strings.Count(got, "-2\n") != 6 || strings.Contains(got, "/vault\n") {
+	if got := g.Run("get", "all", "-o", "name"); strings.Count(got, "-2\n") != 7 || strings.Contains(got, "/vault\n") {
 		t.Errorf("after the renames, the mesh has:\n%s", got)
 	}
 }
