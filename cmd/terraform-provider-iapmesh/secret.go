@@ -83,7 +83,8 @@ func (s *secret) ModifyPlan(
 	if !req.State.Raw.IsNull() {
 		resp.Diagnostics.Append(req.State.Get(ctx, &prior)...)
 	}
-	if planned.Name.Equal(prior.Name) && planned.Region.Equal(prior.Region) && planned.Routes.Equal(prior.Routes) {
+	if planned.Name.Equal(prior.Name) && planned.Region.Equal(prior.Region) &&
+		planned.Routes.Equal(prior.Routes) {
 		return
 	}
 
