@@ -38,7 +38,8 @@ func TestLimitsAreThoseOfTheCode(t *testing.T) {
 	}
 	// The packages below limit what administrators write. No user meets these limits of theirs.
 	unmet := []string{"policy.maxProblems", "policy.maxNames", "policy.maxNearest", "policy.maxPath",
-		"node/resource.maxIconText"}
+		"node/resource.maxIconText", "policy.maxIDInName", "policy.maxRemedy", "policy.maxAllCases",
+		"node/resource.maxRequesterCombinations"}
 	for _, dir := range []string{"policy", "node/resource", "node/control/secrets"} {
 		for name := range all.of(t, dir) {
 			if full := dir + "." + name; strings.EqualFold(name[:min(3, len(name))], "max") && !stated[full] &&
