@@ -2,9 +2,13 @@ package policy
 
 import (
 	"cmp"
+	"fmt"
+	"reflect"
 	"slices"
 	"strconv"
 	"strings"
+
+	"github.com/cedar-policy/cedar-go/types"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
@@ -58,7 +62,8 @@ func namedBy(rules []*rule) (out []identity.Identity) {
 }
 
 // usersLike returns users of a route who have what named has, and otherwise only what they need to use it.
-func (at *site) usersLike(named identity.Identity) (users []identity.Identity) {
+// ownNames are the personal accounts that they may have.
+func (at *site) usersLike(named identity.Identity, ownNames ...string) (users []identity.Identity) {
 	providers := at.Providers
 	if at.anyProvider {
 		providers = []string{cmp.Or(named.Provider(), unnamed)}
@@ -77,71 +82,168 @@ func (at *site) usersLike(named identity.Identity) (users []identity.Identity) {
 		case at.Users == nil:
 			users = append(users, who)
 		default:
-			users = append(users, at.Users(who)...)
+			users = append(users, at.Users(who, append([]string{"anybody"}, ownNames...))...)
 		}
 	}
 	return users
 }
 
-// callersOf returns one caller of each kind that the rules of a route tell apart, as far as a permit may apply
-// to them. The zero identity is the anonymous caller. If a kind may be missing, unproven says why.
+// callerSearch invents one user of each kind that the rules of some routes tell apart, as far as a permit may
+// apply to them.
 //
-// In the short form, a rule asks for one thing, and having more never avoids a deny. So each caller has one
+// In the short form, a rule asks for one thing, and having more never avoids a deny. So each user has one
 // thing that a permit names. Conditions in Cedar can ask for any combination.
-func (s *Set) callersOf(at *site) (callers []identity.Identity, unproven string) {
+type callerSearch struct {
+	routes    []*search
+	account   *rule // of an invariant, which may name personal accounts; it may be nil
+	realNames bool  // combine the callers of the forbids that name personal accounts with the others
+
+	users    []identity.Identity
+	seen     map[string]bool
+	built    int
+	unproven string // why a kind may be missing
+}
+
+func (s *Set) searchAt(route string) *search {
+	return &search{set: s, at: s.cachedSite(route), complete: true}
+}
+
+func (cs *callerSearch) run() {
 	var permits []*rule
 	var terms []*term
-	for _, r := range at.rules() {
-		if !r.forbid {
-			permits = append(permits, r)
-		}
-		if r.testsCaller() {
-			terms = slices.AppendSeq(terms, formulaOf(r).terms())
-		}
-	}
-
-	c := (&search{set: s, at: at, complete: true}).cluesFor(readsCaller, terms)
-	var groups, subjects []string
-	for _, id := range c.entities {
-		switch id.Type {
-		case typeGroup:
-			groups = append(groups, string(id.ID))
-		case typeUser:
-			subjects = append(subjects, string(id.ID))
-		}
-	}
-	if groups = sorted(groups); len(groups) > maxSubsets {
-		unproven = tooManyCombinations
-	}
-
-	callers = []identity.Identity{{}}
-	for _, name := range sortedKeys(s.services) {
-		callers = append(callers, s.services[name])
-	}
-
-	seen, built := map[string]bool{}, 0
-	add := func(who identity.Identity) {
-		built++
-		key := s.SameAccess(at.name(), &who) + at.ownNameKey(s, &who) + strconv.FormatBool(who.Email == "")
-		if !seen[key] {
-			seen[key], callers = true, append(callers, who)
-		}
-	}
-	for _, named := range append([]identity.Identity{{}}, namedBy(permits)...) {
-		for _, variation := range variationsOf(named, sorted(subjects), groups, c) {
-			if built > maxCallers {
-				return callers, tooManyCombinations
+	var accountTests []*nameTests
+	for _, x := range cs.routes {
+		for _, r := range x.at.rules() {
+			if !r.forbid {
+				permits = append(permits, r)
 			}
-			for _, who := range at.usersLike(variation) {
-				add(who)
-				if who.Email == anyAddress && len(terms) > 0 {
-					who.Email = ""
-					add(who)
+			// A diff must also try the members of a group for which some personal accounts are denied.
+			if r.testsCaller() || cs.realNames && r.readsRealName() {
+				terms = slices.AppendSeq(terms, formulaOf(r).terms())
+			}
+			if r.readsRealName() {
+				accountTests = append(accountTests, &r.accounts)
+			}
+		}
+	}
+	if cs.account != nil {
+		accountTests = append(accountTests, &cs.account.accounts)
+	}
+	ownNames := distinct(sorted(serverLabels(accountTests)), accountTests)
+
+	c := cs.routes[0].cluesFor(readsCaller, terms)
+	cs.seen = map[string]bool{}
+	if len(entityNames(c, typeGroup)) > maxSubsets {
+		cs.unproven = tooManyCombinations
+	}
+
+	for _, named := range append([]identity.Identity{{}}, namedBy(permits)...) {
+		for _, variation := range variationsOf(named, c) {
+			if cs.built > maxCallers {
+				cs.unproven = tooManyCombinations
+				return
+			}
+			for _, x := range cs.routes {
+				cs.add(x.at.usersLike(variation, ownNames...), len(terms) > 0)
+			}
+		}
+	}
+}
+
+// add keeps the users of a new kind. With withoutAddress, it also tries them without an e-mail address.
+func (cs *callerSearch) add(users []identity.Identity, withoutAddress bool) {
+	for _, who := range users {
+		cs.built++
+		key := strconv.FormatBool(who.Email == "")
+		for _, x := range cs.routes {
+			key += x.set.SameAccess(x.at.name(), &who) + cs.ownNameKey(x, &who)
+		}
+		if !cs.seen[key] {
+			cs.seen[key], cs.users = true, append(cs.users, who)
+		}
+
+		if who.Email == anyAddress && withoutAddress {
+			who.Email = ""
+			cs.add([]identity.Identity{who}, false)
+		}
+	}
+}
+
+// ownNameKey is equal for users whose personal accounts get the same answers.
+func (cs *callerSearch) ownNameKey(x *search, who *identity.Identity) string {
+	name := x.at.ownName(who)
+	if name == "" || x.set.ReadsRealNames(x.at.name()) {
+		return name
+	}
+	return strconv.FormatBool(cs.account != nil && cs.account.accounts.excludes(name))
+}
+
+// Callers invents the users who show what [Set.Named] cannot, before and after a change of some routes: for
+// Cedar conditions that read the caller, such as a member of three groups, and for changed forbids that name
+// personal accounts. The keys describe the users. If a changed condition may apply to users unlike all of
+// these, notProven says why.
+func Callers(routes []string, before, after *Set) (users map[string]identity.Identity, notProven string) {
+	var cs callerSearch
+	var testing, denying [2][]*rule
+	for i, s := range []*Set{before, after} {
+		for _, name := range routes {
+			if s.routes[name] == nil {
+				continue
+			}
+
+			cs.routes = append(cs.routes, s.searchAt(name))
+			for r := range s.routes[name].each() {
+				if r.testsCaller() {
+					testing[i] = append(testing[i], r)
+				}
+				if r.readsRealName() && slices.Contains(s.cachedSite(name).Accounts, OwnAccount) {
+					denying[i] = append(denying[i], r)
 				}
 			}
 		}
 	}
-	return callers, unproven
+
+	cs.realNames = len(changedRules(denying)) > 0
+	if len(testing[0])+len(testing[1]) == 0 && !cs.realNames {
+		return nil, ""
+	}
+
+	cs.run()
+	users = map[string]identity.Identity{}
+	for _, who := range cs.users {
+		users[describeCaller(&who)] = who
+	}
+
+	for _, r := range changedRules(testing) {
+		notProven = cmp.Or(notProven, r.inexactForCallers())
+	}
+	return users, cmp.Or(notProven, cs.unproven)
+}
+
+// changedRules returns the rules of two lists that the other list lacks.
+func changedRules(lists [2][]*rule) (out []*rule) {
+	for i, rules := range lists {
+		for _, r := range rules {
+			same := func(other *rule) bool {
+				return r.forbid == other.forbid && r.sameConditions(other) &&
+					reflect.DeepEqual(r.tree.Principal, other.tree.Principal)
+			}
+			if !slices.ContainsFunc(lists[1-i], same) {
+				out = append(out, r)
+			}
+		}
+	}
+	return out
+}
+
+// inexactForCallers says why invented users may miss a case of the rule's conditions on the caller.
+func (r *rule) inexactForCallers() string {
+	for t := range formulaOf(r).terms() {
+		if t.reads&readsCaller != 0 && (t.attribute == "" || len(t.patterns) > 0) {
+			return (&candidate{rule: r, inexact: t}).whyInexact()
+		}
+	}
+	return ""
 }
 
 // maxCallers bounds the identities that callersOf builds.
@@ -153,17 +255,19 @@ func (r *rule) testsCaller() bool {
 		slices.ContainsFunc(r.tree.Conditions, readsPrincipal))
 }
 
-// ownNameKey is equal for users whose personal accounts get the same answers.
-func (at *site) ownNameKey(s *Set, who *identity.Identity) string {
-	name := at.ownName(who)
-	if name != "" && !s.ReadsRealNames(at.name()) {
-		return OwnAccount
+// entityNames returns the sorted names of the groups or the users among clues.
+func entityNames(c clues, of types.EntityType) (names []string) {
+	for _, id := range c.entities {
+		if id.Type == of {
+			names = append(names, string(id.ID))
+		}
 	}
-	return name
+	return sorted(names)
 }
 
 // variationsOf combines an identity with the subjects, groups and addresses that Cedar conditions name.
-func variationsOf(named identity.Identity, subjects, groups []string, c clues) (out []identity.Identity) {
+func variationsOf(named identity.Identity, c clues) (out []identity.Identity) {
+	subjects, groups := entityNames(c, typeUser), entityNames(c, typeGroup)
 	emails := []string{named.Email}
 	if named.Email == "" && len(c.texts)+len(c.patterns) > 0 {
 		emails = c.emails()
@@ -204,6 +308,10 @@ func describeCaller(who *identity.Identity) string {
 		parts = append(parts, "at "+domain)
 	default:
 		parts = append(parts, "with the address "+who.Email)
+	}
+
+	for _, claim := range sortedKeys(who.Claims) {
+		parts = append(parts, fmt.Sprintf("whose %s is %s", claim, who.Claims[claim]))
 	}
 
 	if len(parts) == 0 {

@@ -18,7 +18,7 @@ type Slice struct {
 	unsure bool
 }
 
-// Slice returns that of the principal and the route of a request.
+// Slice returns the policies that can apply to the principal of a request at its route.
 func (s *Set) Slice(r *Request) *Slice {
 	sl := &Slice{set: s, request: *r}
 	rt, why := s.admit(r)

@@ -161,6 +161,8 @@ func DistinctAccounts(list []string, of ...*Slice) []string {
 
 // DistinctTools is DistinctAccounts for the tools that the policies name, and for one that they do not name.
 // There are none if no policy reads the tool of a route that has tools.
+//
+// Deprecated: [Compare] tries the tools itself.
 func DistinctTools(of ...*Slice) []string {
 	var all []*nameTests
 	var list []string

@@ -62,6 +62,7 @@ type walk struct {
 	sides      []*side
 	properties []property
 	yield      func(*Request) bool
+	yielding   bool
 	visited    map[string]bool
 	steps      int
 
@@ -85,12 +86,21 @@ type branch struct {
 }
 
 // explore yields requests until yield returns false. The request is valid only during the call.
-func explore(q question, yield func(*Request) bool) *walk {
-	w := &walk{question: q, properties: properties(), yield: yield, visited: map[string]bool{},
+func explore(q question, yield func(*Request) bool) (w *walk) {
+	w = &walk{question: q, properties: properties(), yield: yield, visited: map[string]bool{},
 		unproven: make([]string, len(q.sides))}
 	if w.budget == 0 {
 		w.budget = maxWalkSteps
 	}
+
+	defer func() { // a defect of the policy engine, which denies the requests themselves, too
+		if p := recover(); p != nil {
+			if w.yielding {
+				panic(p)
+			}
+			w.giveUp(fmt.Sprintf("policy error: %v", p))
+		}
+	}()
 
 	root := &branch{request: q.base}
 	for _, sl := range q.sides {
@@ -111,7 +121,10 @@ func (w *walk) descend(b *branch, depth int) bool {
 		w.steps += requestSteps
 		w.noteUnproven(b)
 		request := b.request
-		return w.yield(&request)
+		w.yielding = true
+		more := w.yield(&request)
+		w.yielding = false
+		return more
 	}
 
 	p := w.properties[depth]
@@ -257,6 +270,7 @@ func (w *walk) route(b *branch, reads needs) bool {
 		switch reads {
 		case needHost:
 			b.next = r.Host
+			b.tag += sd.regionOf(r.Host)
 		case needPath | needUnder:
 			b.next += sd.at.Method(http.MethodGet, r.Path).Why
 			if other := sd.at.alsoDecides(r.Host, r.Path); other != "" {
@@ -376,7 +390,7 @@ func (b *branch) readsLater(attributes, later needs) bool {
 // pending yields the conditions that are not evaluated yet, with their rules.
 func (b *branch) pending() iter.Seq2[*rule, *condition] {
 	return func(yield func(*rule, *condition) bool) {
-		for _, st := range append(b.sides[:len(b.sides):len(b.sides)], b.only) {
+		for _, st := range append([]sideState{b.only}, b.sides...) { // the samples of only are the likeliest
 			for _, c := range st.open {
 				for i, o := range c.outcomes {
 					if o == pending && !yield(c.rule, c.parts.conditions[i]) {

@@ -14,7 +14,6 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/text/names"
-	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
 // checkNames refuses a path, tool or account that a rule could not have in this form.
@@ -102,7 +101,7 @@ func named(attribute ast.Node, name string) ast.Node {
 	return attribute.Equal(ast.String(name))
 }
 
-// fits is named for a text.
+// fits reports whether a text is a name, or begins with a prefix that ends in *.
 func fits(text, name string) bool {
 	head, isPrefix := strings.CutSuffix(name, "*")
 	return text == name || isPrefix && strings.HasPrefix(text, head)
@@ -113,20 +112,14 @@ type neverSuite struct {
 	Tests
 	set      *Set
 	decide   TestDecider
-	requests []Request // of the file's tests
-	start    time.Time // the time of the earliest request
-	callers  map[string]routeCallers
-}
-
-// routeCallers is the result of [Set.callersOf].
-type routeCallers struct {
-	all      []identity.Identity
-	unproven string
+	requests []Request                   // of the file's tests
+	start    time.Time                   // the time of the earliest request
+	callers  map[[2]string]*callerSearch // by route and Never.Account
 }
 
 func (s *Set) newNeverSuite(t Tests, decide TestDecider) *neverSuite {
 	suite := &neverSuite{Tests: t, set: s, decide: decide, start: defaultTime(),
-		callers: map[string]routeCallers{}}
+		callers: map[[2]string]*callerSearch{}}
 	for _, test := range t.Tests {
 		r, err := s.testRequest(t, test.Request)
 		if err != nil {
@@ -220,14 +213,18 @@ func (n *neverRun) searchRoute(at *site) error {
 		}
 	}
 
-	callers, known := n.callers[at.name()]
-	if !known {
-		callers.all, callers.unproven = n.set.callersOf(at)
-		n.callers[at.name()] = callers
+	key := [2]string{at.name(), n.Account}
+	if n.callers[key] == nil {
+		n.callers[key] = &callerSearch{routes: []*search{n.set.searchAt(at.name())}, account: n.rules[false]}
+		n.callers[key].run()
 	}
-	n.unproven = cmp.Or(n.unproven, callers.unproven)
+	n.unproven = cmp.Or(n.unproven, n.callers[key].unproven)
 
-	for _, who := range callers.all {
+	callers := []identity.Identity{{}}
+	for _, name := range sortedKeys(n.set.services) {
+		callers = append(callers, n.set.services[name])
+	}
+	for _, who := range append(callers, n.callers[key].users...) {
 		base.Principal, base.Anonymous = who, who.Subject == ""
 		if !base.Anonymous {
 			base.Principal.AuthTime = base.Now.Add(-time.Duration(n.AuthAge))
@@ -243,11 +240,14 @@ func (n *neverRun) searchRoute(at *site) error {
 func (n *neverRun) searchCaller(at *site, base Request, invented bool) {
 	ownName := at.ownName(&base.Principal)
 	q := question{base: base, sides: n.set.viewsOf(at, base, invented), everyHost: true, opening: true,
-		anyCaller: invented, only: n.rules[!invented && ownName != "" && fits(ownName, n.Account)]}
+		anyCaller: invented, only: n.rules[ownName != "" && fits(ownName, n.Account)]}
 	if len(q.sides) == 0 {
 		return
 	}
 
+	if path, withBelow := n.path(); path != "" && !withBelow {
+		q.base.Path, q.fixed = path, needPath|needUnder
+	}
 	if n.IP.IsValid() {
 		q.fixed |= needIP
 	}
@@ -263,7 +263,10 @@ func (n *neverRun) searchCaller(at *site, base Request, invented bool) {
 	}
 
 	check := func(r *Request) bool {
-		if r.Operation.Account == OwnAccount && !invented {
+		if r.Operation.Account == OwnAccount && at.OwnAccount != nil {
+			if ownName == "" && invented {
+				return true // another invented user has a personal account
+			}
 			r.Operation.Account = cmp.Or(ownName, OwnAccount)
 		}
 		if d := n.decide(*r, ""); d.Allow {
@@ -275,9 +278,10 @@ func (n *neverRun) searchCaller(at *site, base Request, invented bool) {
 	n.unproven = cmp.Or(n.unproven, unproven)
 
 	// The author's own requests may have a value that the samples lack.
+	first := q.base
 	for _, r := range n.requests {
 		if unproven != "" && n.failure == nil && (n.Route != "" || r.Route == at.name()) {
-			q.base = withValuesOf(base, &r, q.fixed)
+			q.base = withValuesOf(first, &r, q.fixed)
 			explore(q, check)
 		}
 	}
@@ -298,8 +302,10 @@ func (n *neverRun) findAnyRequest(q question) {
 
 // withValuesOf returns base with those values of another request that are not fixed.
 func withValuesOf(base Request, other *Request, fixed needs) Request {
-	base.Path, base.Method, base.Now = other.Path, other.Method, other.Now
-	base.KeyringAge = max(base.KeyringAge, other.KeyringAge)
+	base.Method, base.Now, base.KeyringAge = other.Method, other.Now, max(base.KeyringAge, other.KeyringAge)
+	if fixed&needPath == 0 {
+		base.Path = other.Path
+	}
 	if fixed&needIP == 0 {
 		base.SourceIP = other.SourceIP
 	}
@@ -373,8 +379,11 @@ func (n *neverRun) reason() string {
 			suggest(n.Account, sorted(accounts)))
 	case n.Server != "" && !slices.ContainsFunc(n.routes, n.hasServer):
 		return fmt.Sprintf("route %s has no server %.80q", n.routes[0].name(), n.Server)
+	case n.Tool != "" && len(n.Methods) > 0 && !slices.Contains(n.Methods, http.MethodPost) &&
+		!slices.Contains(n.Methods, "write"):
+		return "at route " + n.routes[0].name() + ", each call of a tool is a POST"
 	}
-	return cmp.Or(n.obstacle, "at route "+n.routes[0].name()+", each call of a tool is a POST")
+	return cmp.Or(n.obstacle, "none of its routes can get such a request")
 }
 
 // lacksAccount reports whether the invariant names an account that none of its routes lists.
@@ -389,8 +398,19 @@ func (n *neverRun) hasServer(at *site) bool { return len(at.fittingServers(n.Ser
 
 // describe writes a counterexample.
 func (n *neverRun) describe(at *site, r, base *Request, d Decision) string {
-	return fmt.Sprintf("allowed for %s at route %s (%s %s): %s", describeCaller(&r.Principal), r.Route,
-		r.Method, r.Path, strings.Join(append([]string{d.Reason}, at.circumstances(r, base)...), "; "))
+	text := fmt.Sprintf("allowed for %s at route %s (%s): %s", describeCaller(&r.Principal), r.Route,
+		requestLine(r), strings.Join(append([]string{d.Reason}, at.circumstances(r, base)...), "; "))
+	if n.User != "" && len(base.Principal.AMR) == 0 && len(r.Principal.AMR) > 0 {
+		text += ". If this user never has MFA, give them amr: [pwd]"
+	}
+	return text
+}
+
+func requestLine(r *Request) string {
+	if r.Method == http.MethodConnect {
+		return "a connection"
+	}
+	return r.Method + " " + r.Path
 }
 
 // circumstances describes a request's operation and server, and what else differs from a base request.
@@ -413,7 +433,7 @@ func (at *site) circumstances(r, base *Request) (out []string) {
 
 	say(r.SourceIP != base.SourceIP, "the address is %s", r.SourceIP.String())
 	say(r.Region != base.Region, "the region is %s", r.Region)
-	say(!r.Now.Equal(base.Now), "the time is %s", r.Now.UTC().Format("Monday, ")+phrase.Time(r.Now))
+	say(!r.Now.Equal(base.Now), "the time is %s", r.Now.UTC().Format("Monday, "+time.RFC3339Nano))
 	say(!slices.Equal(who.AMR, base.Principal.AMR), "the amr is %s", strings.Join(who.AMR, " "))
 	say(!r.Anonymous && who.AuthTime.IsZero(), "the time of the sign-in is %s", "unknown")
 	say(!who.AuthTime.IsZero() && who.AuthTime.Before(r.Now), "the sign-in is %s old",

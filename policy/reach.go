@@ -24,8 +24,10 @@ type Reach struct {
 	// CanBeOwn reports whether some user can have a name as their personal account. It may be nil.
 	CanBeOwn func(name string) bool
 	// Users returns the users who are like an invented one, and have what the route needs: a group that may
-	// request their temporary groups, and a personal account. It may be nil.
-	Users func(identity.Identity) []identity.Identity
+	// request their temporary groups and, in further copies, each of these personal accounts. It may be nil.
+	Users func(who identity.Identity, ownNames []string) []identity.Identity
+	// RegionOf returns the region of the server that a host of a fleet names. It may be nil.
+	RegionOf func(host string) string
 	// AlsoDecides names another route that must allow a request, too, or returns "". It may be nil.
 	AlsoDecides func(host, path string) string
 	// Address says why the route does not get a host and a canonical path.

@@ -9,7 +9,7 @@ import (
 
 // paths yields each path that the terms name, and paths beside and below it.
 func (x *search) paths(c clues) iter.Seq[change] {
-	endings := []string{"", "/" + unnamed, "/"}
+	endings := []string{"", "/" + c.filler(), "/"}
 	if x.loose { // as /admin.json, which a rule for /admin matches at the route above it
 		endings = append(endings, "."+unnamed)
 	}
@@ -32,12 +32,27 @@ func (x *search) paths(c clues) iter.Seq[change] {
 	}
 }
 
+// filler returns a name that no rule has, and that continues no prefix of a pattern.
+func (c clues) filler() string {
+	used := strings.ToLower(strings.Join(c.patterns, ""))
+	if !strings.Contains(used, unnamed[:1]) {
+		return unnamed
+	}
+
+	for _, first := range "0123456789abcdefghijklmnopqrstuvwyz_" {
+		if !strings.ContainsRune(used, first) {
+			return string(first) + unnamed
+		}
+	}
+	return "~" + unnamed
+}
+
 func (x *search) pathNames(c clues) []string {
 	prefix := strings.TrimSuffix(x.at.Path, "/")
 	names := slices.Clone(c.texts)
 	if c.patterns != nil {
 		c.texts = append(c.texts, x.at.Path)
-		names = c.names("", unnamed, "/"+unnamed, strings.TrimPrefix(prefix, "/"))
+		names = c.names("", c.filler(), "/"+c.filler(), strings.TrimPrefix(prefix, "/"))
 	}
 	names = append(names, x.at.Path)
 

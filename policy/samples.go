@@ -358,12 +358,29 @@ func (x *search) viewAges(c clues) iter.Seq[change] {
 	return sampled(c.ages(), nil, func(r *Request, age time.Duration) { r.KeyringAge = age })
 }
 
-// hosts are tried together with a path: see paths.
+// regionOf returns the region of a fleet's server if it matters, and otherwise "".
+func (x *search) regionOf(host string) string {
+	if !x.byRegion {
+		return ""
+	}
+	return x.at.RegionOf(host)
+}
+
+// hosts yields the hosts of the route. Whether the route gets a request also depends on its path.
 func (x *search) hosts(c clues) iter.Seq[change] {
 	var hosts []string
 	if x.complete && x.at.operations.Servers {
 		for _, list := range x.lists.hosts {
-			hosts = append(hosts, distinctHosts(list, c.tests)...)
+			byRegion := map[string][]string{"": list}
+			if x.byRegion {
+				clear(byRegion)
+				for _, host := range list {
+					byRegion[x.regionOf(host)] = append(byRegion[x.regionOf(host)], host)
+				}
+			}
+			for _, region := range sortedKeys(byRegion) {
+				hosts = append(hosts, distinctHosts(byRegion[region], c.tests)...)
+			}
 		}
 		return sampled(hosts, nil, toHost)
 	}
@@ -386,7 +403,8 @@ func toHost(r *Request, host string) { r.Host = host }
 
 func (x *search) methods(c clues) iter.Seq[change] {
 	const other = "XQ-OTHER" // a method has only capitals
-	methods := slices.Concat(c.names("", other), actionNames[:actionOther], []string{other, http.MethodConnect})
+	methods := slices.Concat(c.names("", other), []string{http.MethodGet, http.MethodPost}, // the best examples
+		actionNames[:actionOther], []string{other, http.MethodConnect})
 	usable := func(m string) bool { return m != "" && (x.complete || x.passes(x.at.Method(m, x.request.Path))) }
 	return sampled(methods, usable, func(r *Request, m string) { r.Method = m })
 }

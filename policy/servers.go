@@ -165,6 +165,8 @@ func (at *site) hostOf(server, ofURL string) (string, error) {
 }
 
 // At returns the slice for another host of its route.
+//
+// Deprecated: [Compare] tries the hosts itself.
 func (sl *Slice) At(host string) *Slice {
 	other := *sl
 	other.request.Host = host

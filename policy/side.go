@@ -31,6 +31,11 @@ func (w *walk) newSide(sl *Slice) *side {
 	sd.opens = at.operations.Accounts && slices.ContainsFunc(sl.rules,
 		func(r *rule) bool { return !r.short && r.needs&(needAccount|needRegion) != 0 })
 
+	sd.byRegion = at.operations.Servers && at.RegionOf != nil && slices.ContainsFunc(w.question.sides,
+		func(of *Slice) bool {
+			return slices.ContainsFunc(of.rules, func(r *rule) bool { return r.needs&needRegion != 0 })
+		})
+
 	sd.lists = &nameLists{accounts: [][]string{at.Accounts}, hosts: [][]string{at.Hosts}}
 	for _, other := range w.question.sides {
 		if theirs := other.set.cachedSite(other.request.Route); theirs != at {
@@ -114,9 +119,11 @@ func (c *candidate) whyInexact() string {
 
 // same reports whether a candidate of another side matches the same requests.
 func (c *candidate) same(other candidate) bool {
-	return c.forbid == other.forbid && slices.Equal(c.outcomes, other.outcomes) &&
-		(c.rule == other.rule || c.actions == other.actions &&
-			reflect.DeepEqual(c.tree.Conditions, other.tree.Conditions))
+	return c.forbid == other.forbid && slices.Equal(c.outcomes, other.outcomes) && c.sameConditions(other.rule)
+}
+
+func (r *rule) sameConditions(other *rule) bool {
+	return r == other || r.actions == other.actions && reflect.DeepEqual(r.tree.Conditions, other.tree.Conditions)
 }
 
 // begin returns the state of rules for a request that has no property yet.
@@ -258,7 +265,7 @@ func (w *walk) conclude(sd *side, st sideState) sideState {
 	case permits == 0:
 		return sideState{allows: no}
 	case certain >= 0 && forbids == 0:
-		return sideState{allows: yes}
+		return sideState{allows: yes, permitted: true}
 	case certain >= 0 && permits > 1: // the other permits no longer matter
 		st.open = slices.DeleteFunc(slices.Clone(st.open),
 			func(c candidate) bool { return !c.forbid && c.index != certain })

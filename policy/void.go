@@ -2,8 +2,8 @@ package policy
 
 import (
 	"cmp"
+	"crypto/sha256"
 	"fmt"
-	"net/http"
 	"regexp"
 	"slices"
 	"strings"
@@ -31,12 +31,12 @@ func safeguards() []safeguard {
 		{"ips", needIP}, {"hours", needActive}}
 }
 
-// Limits of the check of one permit.
+// Limits of the check.
 const (
 	maxVoidValues = 64
-	maxVoidSteps  = 200_000
-	maxIDInName   = 50   // bytes
-	maxRemedy     = 1000 // bytes
+	maxVoidSteps  = 1_000_000 // for all permits of a route
+	maxIDInName   = 40        // bytes
+	maxRemedy     = 1000      // bytes
 )
 
 // VoidConditions finds the permits of these routes whose MFA, acr, device, network or schedule condition has
@@ -44,60 +44,94 @@ const (
 // and they do so without the condition. It leaves out permits that several routes share.
 func (s *Set) VoidConditions(routes []string) (out []Slip) {
 	for _, name := range routes {
-		rt := s.routes[name]
-		if rt == nil {
+		if s.routes[name] == nil {
 			continue
 		}
-
-		permits := slices.DeleteFunc(rt.rules(), func(r *rule) bool { return r.forbid })
-		for _, r := range permits {
-			guarded := func(g safeguard) bool { return r.needs&g.reads != 0 }
-			if len(permits) == 1 || scopeEntity(r.tree.Resource) != rt.entity.UID ||
-				!slices.ContainsFunc(safeguards(), guarded) {
-				continue
-			}
-			check := voidCheck{set: s, at: s.cachedSite(name), rule: r}
-			if text := check.run(); text != "" {
-				out = append(out, Slip{Owner: Owner{Route: name}, Text: text})
-			}
+		for _, text := range (&voidCheck{set: s}).route(name) {
+			out = append(out, Slip{Owner: Owner{Route: name}, Text: text})
 		}
 	}
 	return out
 }
 
-// voidCheck checks one permit.
+// voidCheck checks the permits of one route.
 type voidCheck struct {
-	set  *Set
-	at   *site
-	rule *rule
+	set    *Set
+	at     *site
+	slices map[string]*Slice // by the kind of caller
+	steps  int
 
-	steps    int
+	rule     *rule  // the permit that is being checked
 	unproven string // of the present finding
 }
 
-func (c *voidCheck) run() (text string) {
+func (c *voidCheck) route(name string) (texts []string) {
 	defer func() { // a stored rule must not end the leader at each status
 		if p := recover(); p != nil {
-			text = c.unchecked(fmt.Sprint(p))
+			texts = append(texts, unchecked(fmt.Sprint(p)))
 		}
 	}()
 
-	for _, callers := range c.audiences() {
-		if text := c.check(callers); text != "" {
-			return text
+	rt := c.set.routes[name]
+	permits := slices.DeleteFunc(rt.rules(), func(r *rule) bool { return r.forbid })
+	if len(permits) < 2 {
+		return nil
+	}
+
+	for _, c.rule = range permits {
+		guarded := func(g safeguard) bool { return c.rule.needs&g.reads != 0 }
+		if scopeEntity(c.rule.tree.Resource) != rt.entity.UID || !slices.ContainsFunc(safeguards(), guarded) {
+			continue
+		}
+
+		c.at = c.set.cachedSite(name)
+		for _, callers := range c.audiences() {
+			if text := c.check(callers); text != "" {
+				texts = append(texts, text)
+				break
+			}
+		}
+		if c.steps >= maxVoidSteps {
+			return append(texts, unchecked(tooManyCombinations))
 		}
 	}
+	return texts
+}
 
-	if c.steps >= maxVoidSteps {
-		return c.unchecked(tooManyCombinations)
+func unchecked(why string) string {
+	return fmt.Sprintf("a wider rule may leave the conditions of another one without effect (%s: %s)", notProven, why)
+}
+
+// kindOf is equal for callers to whom the same rules apply.
+func (c *voidCheck) kindOf(who *identity.Identity) string {
+	if who.Subject == "" || who.Provider() == identity.ServiceProvider {
+		return who.Subject
 	}
-	return ""
+	return c.set.SameAccess(c.at.name(), who)
 }
 
-func (c *voidCheck) unchecked(why string) string {
-	return fmt.Sprintf("%s: a wider rule may leave its conditions without effect (%s: %s)", c.label(c.rule.id),
-		notProven, why)
+// sliceOf returns the rules for a caller who has just signed in.
+func (c *voidCheck) sliceOf(who identity.Identity) *Slice {
+	kind := c.kindOf(&who)
+	if c.slices[kind] != nil {
+		return c.slices[kind]
+	}
+
+	r := c.set.firstRequest(c.at)
+	r.Principal, r.Anonymous = who, who.Subject == ""
+	if !r.Anonymous {
+		r.Principal.AuthTime = r.Now
+	}
+	if c.slices == nil {
+		c.slices = map[string]*Slice{}
+	}
+	c.slices[kind] = c.set.Slice(&r)
+	c.steps += ruleSteps * len(c.slices[kind].rules)
+	return c.slices[kind]
 }
+
+// ruleSteps is about what it costs to evaluate a whole rule.
+const ruleSteps = 4
 
 // audiences returns the rules for the callers that each group, user, address, domain or service of the permit
 // stands for. A permit that names none has one audience.
@@ -106,21 +140,16 @@ func (c *voidCheck) audiences() (out [][]*Slice) {
 	add := func(callers ...identity.Identity) {
 		key := ""
 		for i := range callers {
-			key += c.set.SameAccess(c.at.name(), &callers[i]) + "\n" + callers[i].Subject
+			key += c.kindOf(&callers[i]) + "\n"
 		}
-		if seen[key] {
+		if seen[key] || c.steps >= maxVoidSteps {
 			return
 		}
 		seen[key] = true
 
 		var audience []*Slice
 		for _, who := range callers {
-			r := c.set.firstRequest(c.at)
-			r.Principal, r.Anonymous = who, who.Subject == ""
-			if !r.Anonymous {
-				r.Principal.AuthTime = r.Now
-			}
-			if sl := c.set.Slice(&r); slices.Contains(sl.rules, c.rule) {
+			if sl := c.sliceOf(who); slices.Contains(sl.rules, c.rule) {
 				audience = append(audience, sl)
 			}
 		}
@@ -142,17 +171,40 @@ func (c *voidCheck) audiences() (out [][]*Slice) {
 			add(who)
 		}
 	}
-	if len(out) == 0 {
+	if len(seen) == 0 {
 		add(append(c.at.usersLike(identity.Identity{}), identity.Identity{})...)
 	}
 	return out
 }
 
-// others returns a slice with only the other permits.
+// others returns a slice with only the other permits that may overlap with the permit.
 func (c *voidCheck) others(sl *Slice) *Slice {
 	others := *sl
-	others.rules = slices.DeleteFunc(slices.Clone(sl.rules), func(r *rule) bool { return r.forbid || r == c.rule })
+	others.rules = slices.DeleteFunc(slices.Clone(sl.rules),
+		func(r *rule) bool { return r.forbid || r == c.rule || c.disjoint(r) })
+	c.steps += len(sl.rules)/16 + ruleSteps*len(others.rules)
 	return &others
+}
+
+// disjoint reports whether another permit lists only other paths or names than the permit.
+func (c *voidCheck) disjoint(other *rule) bool {
+	for _, own := range c.rule.breakdown().conditions {
+		for _, theirs := range other.breakdown().conditions {
+			if own.heads == nil || theirs.heads == nil || propertiesIn(own.reads|theirs.reads) > 1 {
+				continue
+			}
+
+			c.steps += len(own.heads) * len(theirs.heads) / 64
+			overlaps := func(a string) bool {
+				return slices.ContainsFunc(theirs.heads,
+					func(b string) bool { return strings.HasPrefix(a, b) || strings.HasPrefix(b, a) })
+			}
+			if !slices.ContainsFunc(own.heads, overlaps) {
+				return true
+			}
+		}
+	}
+	return false
 }
 
 // find returns a request that a rule matches and that is accepted, and why there may be one if it finds none.
@@ -163,8 +215,9 @@ func (c *voidCheck) find(
 		return nil, tooManyCombinations
 	}
 
+	c.steps += ruleSteps * len(sl.rules)
 	q := question{base: sl.request, sides: []*Slice{sl}, goal: g, only: only, everyHost: true,
-		budget: maxVoidSteps - c.steps}
+		budget: max(1, maxVoidSteps-c.steps)}
 	w := explore(q, func(r *Request) bool {
 		if t := c.set.try(r, c.at.route, needAll); len(t.misses(only)) == 0 && accept(r, t) {
 			found = r
@@ -329,11 +382,7 @@ func (c *voidCheck) text(keys []string, void needs, part voidPart, example *Requ
 		verb = "may have"
 	}
 
-	request := example.Method + " " + example.Path
-	if example.Method == http.MethodConnect {
-		request = "a connection"
-	}
-	first := c.set.firstRequest(c.at)
+	request, first := requestLine(example), c.set.firstRequest(c.at)
 	if more := c.at.circumstances(example, &first); len(more) > 0 {
 		request += " (" + strings.Join(more, "; ") + ")"
 	}
@@ -347,7 +396,7 @@ func (c *voidCheck) text(keys []string, void needs, part voidPart, example *Requ
 	if c.unproven != "" {
 		text += " (" + notProven + ": " + c.unproven + ")"
 	}
-	return text + ". Narrow " + wider + ", or add " + c.remedy(void)
+	return text + ". Narrow " + wider + ", or add a forbid, which overrides every allow: " + c.remedy(void)
 }
 
 // label names a permit of the route as its author knows it.
@@ -360,7 +409,7 @@ func (c *voidCheck) label(id cedar.PolicyID) string {
 
 // remedy returns a Policy resource that enforces the void safeguards of the permit, as one line of YAML.
 func (c *voidCheck) remedy(void needs) string {
-	const generic = "a Cedar forbid for the same requests, with the condition in `unless`"
+	const generic = "write the rule in Cedar, with the condition in `unless`"
 	tree := *c.rule.tree
 	if c.rule.emails != nil {
 		if len(c.rule.emails.written) > maxVoidValues {
@@ -370,10 +419,8 @@ func (c *voidCheck) remedy(void needs) string {
 	}
 
 	rest, guard := split(tree.Conditions, void)
-	id := notInResourceName.ReplaceAllString(strings.ToLower(string(c.rule.id)), "-")
-	name := "require-" + strings.Trim(id[max(0, len(id)-maxIDInName):], "-")
 	tree.Effect, tree.Conditions = ast.EffectForbid, append(c.withOperation(rest), unless(guard))
-	tree.Annotations = []ast.AnnotationType{{Key: "id", Value: types.String(name)}}
+	tree.Annotations = nil
 
 	// A string literal has no line break, so this changes only the layout.
 	text := strings.NewReplacer("(\n    ", "(", "\n    ", " ", "\n)", ")", "\n", " ").
@@ -385,8 +432,11 @@ func (c *voidCheck) remedy(void needs) string {
 	if len(text) > maxRemedy {
 		return generic
 	}
-	return fmt.Sprintf("this resource: {kind: Policy, name: %s, cedar: '%s'}", name,
-		strings.ReplaceAll(text, "'", "''"))
+
+	// The hash keeps a later remedy from replacing this one.
+	route, sum := strings.ReplaceAll(c.at.name(), ".", "-"), sha256.Sum256([]byte(text))
+	name := fmt.Sprintf("%s-require-%x", route[:min(len(route), maxIDInName)], sum[:3])
+	return fmt.Sprintf(`{kind: Policy, name: %s, cedar: '@id("%[1]s") %s'}`, name, strings.ReplaceAll(text, "'", "''"))
 }
 
 // withOperation changes the conditions of the short form so that they require a tool or an account that the
@@ -400,11 +450,8 @@ func (c *voidCheck) withOperation(conditions []ast.ConditionType) []ast.Conditio
 	return conditions
 }
 
-// Never written.
-var (
-	notInResourceName = regexp.MustCompile(`[^a-z0-9]+`)
-	milliseconds      = regexp.MustCompile(`duration\("\d{1,9}000ms"\)`)
-)
+// milliseconds matches a duration of whole seconds, as the short form writes it. Never written.
+var milliseconds = regexp.MustCompile(`duration\("\d{1,9}000ms"\)`)
 
 // split takes the conjuncts that read only these attributes out of some conditions. guard is nil if there are
 // none.
@@ -418,8 +465,7 @@ func split(conditions []ast.ConditionType, reads needs) (rest []ast.ConditionTyp
 
 	for _, clause := range conditions {
 		if clause.Condition == ast.ConditionUnless {
-			rest = append(rest, clause)
-			continue
+			clause = when(ast.Not(ast.NewNode(clause.Body)).AsIsNode())
 		}
 
 		var kept ast.IsNode

@@ -36,6 +36,7 @@ type search struct {
 	// A walk needs complete samples: one for each combination of true and false terms. See explore.go.
 	complete bool
 	fixed    needs // see question
+	byRegion bool  // servers in different regions can get different answers
 	lists    *nameLists
 	ownNames []string // the caller's personal account at the other side, if they have one
 }

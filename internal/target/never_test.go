@@ -35,7 +35,7 @@ func TestNeverReadsNamesAsRulesDoAndMustTrySomething(t *testing.T) {
 	const nothing, warns = "it has tried no request: ", "passes with a warning: "
 	for never, want := range map[string]string{
 		`tool: "delete_*"`:                          `the tool is "delete_ticket"`,
-		`tool: "adm*"`:                              `the tool is "admin.…"`,
+		`tool: "adm*"`:                              `the tool is "admin."`,
 		`tool: "admin.users.*"`:                     "allowed for okta/ana at route mcp (POST",
 		`tool: "drop*"`:                             `the tool is "drop…_all"`,
 		`tool: drop`:                                "",

@@ -37,6 +37,7 @@ type person struct {
 	identity.Identity
 	name     string
 	invented bool      // they stand for anybody who is like this
+	example  bool      // they are invented, and listed only if nobody else who is invented has their change
 	combines []*person // the two invented people whose attributes they have, unless both are groups
 }
 
@@ -169,6 +170,10 @@ func (c *comparison) compareRoute(ctx context.Context, name string, everybody bo
 			repeats := func(part *person) bool {
 				return slices.ContainsFunc(classes[c.classOf(routes, part)],
 					func(other finding) bool { return other.direction == f.direction })
+			}
+			e := c.effects[effectKey{name, f.change}]
+			if who.example && (have || e != nil && len(e.Anybody) > 0) {
+				continue
 			}
 			if who.invented && who.isTold(f, told) || slices.ContainsFunc(who.combines, repeats) {
 				continue
@@ -358,7 +363,7 @@ func caseText(first, r *policy.Request) string {
 		text += " from " + r.SourceIP.String()
 	}
 	if !r.Now.Equal(first.Now) {
-		text += r.Now.UTC().Format(" on Monday, ") + phrase.Time(r.Now)
+		text += r.Now.UTC().Format(" on Monday, " + time.RFC3339Nano)
 	}
 	if r.Region != first.Region {
 		text += " in " + r.Region

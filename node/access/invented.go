@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/policy"
 )
 
 // maxCombined bounds the people with two attributes who are invented for one route.
@@ -44,19 +45,37 @@ func (c *comparison) invented(route string, routes []string) []*person {
 
 		kinds := c.kindsOf(routes, singles, denies)
 		for i, first := range kinds {
+			if c.unproven[route] != "" && combined == maxCombined {
+				break
+			}
 			for _, second := range kinds[i+1:] {
 				pair := combine(first, second, interacting)
 				switch {
 				case pair == nil:
 				case combined == maxCombined:
 					c.notProven(route, "its rules name too many groups and users to try each pair of them")
-					return out
 				default:
 					out, combined = append(out, pair), combined+1
 				}
 			}
 		}
 	}
+	return append(out, c.cedarPeople(route, routes)...)
+}
+
+// cedarPeople returns users who show the effect of Cedar conditions on the caller, the simplest first.
+func (c *comparison) cedarPeople(route string, routes []string) (out []*person) {
+	users, why := policy.Callers(routes, c.before.config.Policy, c.after.config.Policy)
+	if why != "" {
+		c.notProven(route, why)
+	}
+
+	for name, who := range users {
+		if c.known[who.Subject] == nil {
+			out = append(out, &person{Identity: who, name: name, invented: true, example: true})
+		}
+	}
+	slices.SortFunc(out, func(a, b *person) int { return cmp.Or(len(a.name)-len(b.name), cmp.Compare(a.name, b.name)) })
 	return out
 }
 

@@ -35,7 +35,7 @@ var narrowFields = map[string]narrowRule{
 	"hours":         {"web", "groups: [okta/a], hours: paris", "the time is Monday, 2026-01-05T19:00:00Z"},
 	"until":         {"web", "groups: [okta/a], until: 2030-01-01", "a user in okta/a"},
 	"tools":         {"mcp", "groups: [okta/a], tools: [drop]", "a user in okta/a"},
-	"accounts":      {"ssh", `groups: [okta/a], accounts: ["(own)"]`, `the account is "(own)"`},
+	"accounts":      {"ssh", `groups: [okta/a], accounts: [root]`, `the account is "root"`},
 	"servers":       {"ssh", "groups: [okta/a], servers: [db-7]", "the server is db-7"},
 	"acr":           {"web", "groups: [okta/a], acr: phr", "the acr is phr"},
 	"devices":       {"web", "groups: [okta/a], devices: laptops", "the device is of laptops"},

@@ -26,8 +26,8 @@ func TestVoidConditionIsNamedWithARemedyThatWorks(t *testing.T) {
 	const eng = "groups: [okta/eng]"
 	for _, tc := range []struct{ protocol, wide, narrow, want string }{
 		{"web", eng, eng + ", paths: [/admin/], mfa: 15m", `allow[1]: mfa has no effect, because the wider rule allow[0] ` +
-			`allows GET /admin for a user in okta/eng without it. Narrow allow[0], or add this resource: ` +
-			`{kind: Policy, name: require-app-1, cedar: '@id("require-app-1") forbid (`},
+			`allows GET /admin for a user in okta/eng without it. Narrow allow[0], or add a forbid, which overrides every allow: ` +
+			`{kind: Policy, name: app-require-`},
 		{"web", eng, eng + ", methods: write, acr: phr, devices: laptops", "acr and devices have no effect"},
 		{"web", "authenticated: true", "emails: [a@example.com, b@example.com], hours: office", "hours has no effect"},
 		{"web", "domains: [example.com]", "emails: [a@example.com], ips: [10.0.0.0/8]", "ips has no effect"},
@@ -48,7 +48,7 @@ func TestVoidConditionIsNamedWithARemedyThatWorks(t *testing.T) {
 			continue
 		}
 
-		_, remedy, _ := strings.Cut(said[0], "add this resource: ")
+		_, remedy, _ := strings.Cut(said[0], "overrides every allow: ")
 		if still := voidWarnings(compileMesh(t, yaml+"--- "+remedy+"\n")); len(still) > 0 {
 			t.Errorf("with %s: %q", remedy, still)
 		}
@@ -58,7 +58,7 @@ func TestVoidConditionIsNamedWithARemedyThatWorks(t *testing.T) {
 func TestRemedyLeavesOtherRequestsAlone(t *testing.T) {
 	t.Parallel()
 	yaml := withApp("ssh", "allow: [{groups: [okta/eng]}, {groups: [okta/eng], accounts: [root], mfa: 15m}]")
-	_, remedy, _ := strings.Cut(voidWarnings(compileMesh(t, yaml))[0], "add this resource: ")
+	_, remedy, _ := strings.Cut(voidWarnings(compileMesh(t, yaml))[0], "overrides every allow: ")
 	config := compileMesh(t, yaml+"--- "+remedy+"\n")
 
 	tests, err := policy.ParseTests("tests.yaml", []byte(`
@@ -141,6 +141,7 @@ func TestNeverSaysWhatItHasNotProven(t *testing.T) {
 			withApp("web", "deny: [{methods: write}]") + appPolicy("permit", patterns), "methods: write", ""},
 		"patterns in a forbid, and no permit": {
 			withApp("web", "allow: [{groups: [okta/a]}]") + appPolicy("forbid", patterns), "anonymous: true", ""},
+		"patterns, for one path": {withApp("web", "title: App") + appPolicy("permit", patterns), "path: =/a", ""},
 		"many rules": {withApp("web", "deny: [{ips: [10.0.0.0/8]}], allow: ["+strings.Join(many, ", ")+"]"),
 			"anonymous: true", ""},
 	} {
@@ -150,6 +151,24 @@ func TestNeverSaysWhatItHasNotProven(t *testing.T) {
 
 		if got := config.Policy.RunTestsBy(tests, target.ForTests(config))[0]; !got.Pass || got.NotProven != tc.want {
 			t.Errorf("%s: %+v, want %q", name, got, tc.want)
+		}
+	}
+}
+
+func TestLargeRoutesAreCheckedWithinTheBudget(t *testing.T) {
+	t.Parallel()
+	var paths, users []string
+	for i := range 300 {
+		paths = append(paths, fmt.Sprintf("{groups: [okta/eng], paths: [/p%d/], mfa: 1h}", i))
+	}
+	for i := range 2000 {
+		users = append(users, fmt.Sprint("okta/", i))
+	}
+
+	for _, allow := range []string{strings.Join(paths, ", "),
+		"{authenticated: true, methods: read}, {mfa: 1h, users: [" + strings.Join(users, ", ") + "]}"} {
+		if said := voidWarnings(compileMesh(t, withApp("web", "allow: ["+allow+"]"))); len(said) > 0 {
+			t.Errorf("%.100s: %q", allow, said)
 		}
 	}
 }

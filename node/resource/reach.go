@@ -30,7 +30,13 @@ func (c *Configuration) reach(name string) policy.Reach {
 			name, _ := r.OwnAccount(who)
 			return name
 		},
-		Users: func(who identity.Identity) []identity.Identity { return c.usersLike(r, who) },
+		Users: func(who identity.Identity, ownNames []string) []identity.Identity {
+			return r.withOwnAccounts(c.asRequesters(who), ownNames)
+		},
+		RegionOf: func(host string) string {
+			server, _ := c.Server(r, strings.Replace(host, "*", "any", 1))
+			return server.Region
+		},
 		AlsoDecides: func(host, path string) string {
 			if page := c.PageOf(r, host, path); page != nil {
 				return page.Name
@@ -41,8 +47,8 @@ func (c *Configuration) reach(name string) policy.Reach {
 	}
 }
 
-// usersLike implements policy.Reach.Users.
-func (c *Configuration) usersLike(r *Route, who identity.Identity) []identity.Identity {
+// asRequesters returns an invented user in each group that may request their temporary groups.
+func (c *Configuration) asRequesters(who identity.Identity) []identity.Identity {
 	users := []identity.Identity{who}
 	for _, name := range who.Temporary {
 		group := c.TemporaryGroups[strings.TrimPrefix(name, identity.TemporaryPrefix)]
@@ -62,19 +68,30 @@ func (c *Configuration) usersLike(r *Route, who identity.Identity) []identity.Id
 		}
 		users = members
 	}
+	return users
+}
 
+// withOwnAccounts adds a copy of each invented user for each name of a personal account that they can have.
+func (r *Route) withOwnAccounts(users []identity.Identity, names []string) []identity.Identity {
 	own := r.personalAccounts()
+	if own == nil {
+		return users
+	}
+
 	for _, user := range users {
-		if own == nil || r.standsForOwners(&user) {
-			continue
+		// An address that a rule names stays as it is.
+		anyAddress := strings.HasSuffix(user.Email, ".invalid") || user.Email == "anybody@"+own.Domain
+		for _, name := range names {
+			switch {
+			case own.Claim != "":
+				user.Claims = map[string]string{own.Claim: name}
+			case anyAddress:
+				user.Email = name + "@" + own.Domain
+			default:
+				continue
+			}
+			users = append(users, user)
 		}
-		switch {
-		case own.Claim != "":
-			user.Claims = map[string]string{own.Claim: "anybody"}
-		case strings.HasSuffix(user.Email, ".invalid"):
-			user.Email = "anybody@" + own.Domain
-		}
-		users = append(users, user)
 	}
 	return users
 }

@@ -114,7 +114,10 @@ output says "not proven"; with --strict, the exit status is then 1.`,
 			if err := printChanges(c, resp, preview, func(t *cli.Table) { previewRows(t, preview) }); err != nil {
 				return err
 			}
-			return a.requireProof(resp.Warnings, preview.NotProven)
+			if err := a.requireProof(resp.Warnings, preview); err != nil {
+				return cli.Hint(err, "Simplify the rules that are named above, or leave out --strict.")
+			}
+			return nil
 		},
 	}
 	cmd.RunE = withinTimeout(c, cmd.RunE)

@@ -2,21 +2,25 @@ package configcmd
 
 import (
 	"context"
-	"fmt"
 	"strings"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/node/access"
 )
 
 // notProven is in each warning of the leader for which the search for requests was not complete.
 const notProven = "(not proven"
 
-// requireProof implements --strict. routes are those whose comparison was not complete.
-func (a *applyRun) requireProof(warnings, routes []string) error {
-	n := len(routes)
+// requireProof implements --strict. preview may be nil.
+func (a *applyRun) requireProof(warnings []string, preview *access.Preview) error {
+	n := 0
+	if preview != nil {
+		n = len(preview.NotProven)
+	}
 	for _, text := range warnings {
 		if strings.Contains(text, notProven) {
 			n++
@@ -26,7 +30,7 @@ func (a *applyRun) requireProof(warnings, routes []string) error {
 	if !a.strict || n == 0 {
 		return nil
 	}
-	return fmt.Errorf("--strict: %s not proven", phrase.Count(n, "result"))
+	return fault.New(fault.Invalid, "--strict: %s not proven", phrase.Count(n, "result"))
 }
 
 // proveFirst makes a dry run, and fails if one of its warnings is not proven.
