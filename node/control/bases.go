@@ -23,7 +23,7 @@ import (
 // which administrator, made each change (docs/decisions/0110).
 func (c *Controller) checkBases(t *txn.Tx, current *iapmeshv1.Manifest, r request) error {
 	walk := newBaseWalk(current, r)
-	if len(walk.stale) == 0 {
+	if walk.done() {
 		return nil
 	}
 
@@ -70,12 +70,21 @@ type baseWalk struct {
 	at time.Time
 
 	stale   map[string][]byte // undecided resources, with their hash in that manifest; empty if absent
+	absent  map[string]bool   // the resources with a stale base that do not exist now
 	foreign map[string]string // conflicting resources, with a description of the change
+
+	// fresh are the exported resources that still, or again, have their base, and that the apply changes. Each
+	// has a description of the newest change that was not from its export, or "". If the export has changed
+	// the resource before that, somebody has undone the export's change.
+	fresh map[string]string
 }
+
+func (w *baseWalk) done() bool { return len(w.stale)+len(w.fresh) == 0 }
 
 func newBaseWalk(current *iapmeshv1.Manifest, r request) *baseWalk {
 	w := &baseWalk{bases: r.base, exports: r.exports, by: current.By, at: state.Time(current.At),
-		stale: map[string][]byte{}, foreign: map[string]string{}}
+		stale: map[string][]byte{}, foreign: map[string]string{}, fresh: map[string]string{},
+		absent: map[string]bool{}}
 
 	hashes := make(map[string][]byte, len(current.Entries))
 	for _, e := range current.Entries {
@@ -83,7 +92,15 @@ func newBaseWalk(current *iapmeshv1.Manifest, r request) *baseWalk {
 	}
 	for ref, base := range r.base {
 		if !bytes.Equal(hashes[ref], base) {
-			w.stale[ref] = hashes[ref]
+			w.stale[ref], w.absent[ref] = hashes[ref], hashes[ref] == nil
+		}
+	}
+
+	for ref, d := range r.set {
+		key := ref.String()
+		if base := r.base[key]; r.exports[key] != "" && len(base) > 0 && bytes.Equal(hashes[key], base) &&
+			!bytes.Equal(d.Hash[:], base) {
+			w.fresh[key] = ""
 		}
 	}
 	return w
@@ -102,6 +119,10 @@ func (w *baseWalk) back(past *iapmeshv1.PastManifest) bool {
 
 	for _, before := range past.Differences {
 		ref := before.Kind + "/" + before.Name
+		w.noteFresh(ref, before.ReplacedByExport, func() string {
+			return fmt.Sprintf("%s changed it back at %s", by, phrase.Time(replacedAt))
+		})
+
 		after, undecided := w.stale[ref]
 		if !undecided {
 			continue
@@ -127,7 +148,22 @@ func (w *baseWalk) back(past *iapmeshv1.PastManifest) bool {
 	}
 
 	w.by, w.at = past.By, state.Time(past.At)
-	return len(w.stale) > 0
+	return !w.done()
+}
+
+// noteFresh takes a change of a resource, which came from an export or from elsewhere.
+func (w *baseWalk) noteFresh(ref, export string, describe func() string) {
+	undone, fresh := w.fresh[ref]
+	switch {
+	case !fresh:
+	case export == w.exports[ref]:
+		delete(w.fresh, ref)
+		if undone != "" {
+			w.foreign[ref] = undone
+		}
+	case undone == "":
+		w.fresh[ref] = describe()
+	}
 }
 
 // conflict returns the error for the first resource that the walk has not traced back to its base.
@@ -139,7 +175,11 @@ func (w *baseWalk) conflict() error {
 
 	ref := slices.Min(refs)
 	change, known := w.foreign[ref]
-	if !known {
+	switch {
+	case !known && w.absent[ref]:
+		return fault.New(fault.Conflict, "%s: it does not exist, but has a base: it was deleted since you read it, "+
+			"or you have renamed or copied another resource's document", ref)
+	case !known:
 		change = "the mesh has no record of that change"
 	}
 	kind, name, _ := strings.Cut(ref, "/")

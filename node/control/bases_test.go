@@ -39,7 +39,9 @@ func TestStaleBaseIsAcceptedOnlyAfterChangesFromTheSameExport(t *testing.T) {
 		"history-gap":    {[]step{{"ana", "one", "a"}, {"bob", "", "b"}, {"", "", "gap"}}, "one", "no record"},
 		"changed-back": {[]step{{"ana", "one", "a"}, {"bob", "", "b"}, {"bob", "", "a"}}, "one",
 			"admin/bob changed it at"},
-		"overwritten": {[]step{{"bob", "", "a"}, {"ana", "one", "b"}}, "one", "admin/bob changed it at"},
+		"rolled-back":   {[]step{{"ana", "one", "a"}, {"bob", "", ""}}, "one", "admin/bob changed it back at"},
+		"self-reverted": {[]step{{"ana", "one", "a"}, {"ana", "one", ""}}, "one", ""},
+		"overwritten":   {[]step{{"bob", "", "a"}, {"ana", "one", "b"}}, "one", "admin/bob changed it at"},
 	} {
 		ref := "Zone/" + name
 		withParent := func(parent string) string { return zones(name) + "parents: [" + parent + "]\n" }
@@ -56,6 +58,8 @@ func TestStaleBaseIsAcceptedOnlyAfterChangesFromTheSameExport(t *testing.T) {
 			case "gap":
 				w.forgetLastChange()
 				continue
+			case "": // the first version
+				req = apply(t, zones(name))
 			case "other":
 				req = apply(t, zones(name+"-other"))
 			case "delete":
@@ -77,6 +81,10 @@ func TestStaleBaseIsAcceptedOnlyAfterChangesFromTheSameExport(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
+
+	copied := apply(t, zones("copy"))
+	copied.Base = map[string][]byte{"Zone/copy": must.Get(w.Resources(t.Context(), "Zone", "a")).Hashes["Zone/a"]}
+	wantKind(t, "a copy", second(w.Apply(t.Context(), "admin/ana", copied)), fault.Conflict, "does not exist")
 
 	long := apply(t, zones("a"))
 	long.Exports = map[string]string{"Zone/a": strings.Repeat("x", 33)}
