@@ -147,6 +147,12 @@ func (m *mesh) attempt(ctx context.Context, c change, out *outcome) (err error) 
 	}
 	defer m.run.lock(scope)()
 
+	// The configuration may have kept those references for this resource, which would then lack its rules.
+	if c.takesName() && m.run.hasVacated(ref) {
+		return fault.New(fault.Conflict, "this run has renamed another resource with this name, and the rules that "+
+			"named it have followed. Plan and apply again, so that Terraform corrects those rules, too")
+	}
+
 	var last *iapmeshv1.ApplyRequest
 	for range maxConflicts {
 		now, fetchErr := m.fetch(ctx, scope)
@@ -168,6 +174,9 @@ func (m *mesh) attempt(ctx context.Context, c change, out *outcome) (err error) 
 		out.ApplyResponse, err = iapmeshv1.NewConfigServiceClient(m).Apply(ctx, req)
 		if err == nil && c.takesName() {
 			m.run.claim(ref)
+		}
+		if err == nil && len(followers) > 0 {
+			m.run.vacate(c.before.Ref())
 		}
 		if !fault.Is(err, fault.Conflict) {
 			break

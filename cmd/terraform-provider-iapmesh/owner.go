@@ -66,6 +66,7 @@ type ledger struct {
 	mu       sync.Mutex
 	locks    map[resource.Ref]*sync.Mutex
 	claimed  map[resource.Ref]bool
+	vacated  map[resource.Ref]bool // the old names of renames that other resources have followed
 	original map[[32]byte][32]byte // the hash of a resource that has followed renames → its hash before them
 }
 
@@ -103,6 +104,19 @@ func (l *ledger) hasClaimed(ref resource.Ref) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.claimed[ref]
+}
+
+// vacate records that the references to a name have moved to another one.
+func (l *ledger) vacate(ref resource.Ref) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	put(&l.vacated, ref, true)
+}
+
+func (l *ledger) hasVacated(ref resource.Ref) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.vacated[ref]
 }
 
 // noteFollowers records the versions that a rename is about to write, so that the planned updates of these

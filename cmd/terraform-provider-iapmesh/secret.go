@@ -16,6 +16,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -137,6 +138,9 @@ func (s *secret) set(ctx context.Context, config tfsdk.Config, to *tfsdk.State, 
 	}
 	var warnings []string
 	err := s.mesh.change(ctx, func() error {
+		defer s.mesh.run.lock(m.ref())()
+		s.mesh.run.claim(m.ref())
+
 		value := []byte(m.Value.ValueString())
 		if secret := m.ofRegion(); secret != nil {
 			resp, err := iapmeshv1.NewRegionSecretServiceClient(s.mesh).SetRegionSecret(ctx,
@@ -172,17 +176,25 @@ func (s *secret) Read(ctx context.Context, req framework.ReadRequest, resp *fram
 	}
 }
 
+// group returns the recipient group of the proxies that get the secret.
+func (m secretModel) group() string {
+	if secret := m.ofRegion(); secret != nil {
+		return keyring.AssertionGroup(secret.Region, secret.RouteSelector)
+	}
+	return keyring.GroupProxies
+}
+
+// ref identifies the secret in the ledger.
+func (m secretModel) ref() resource.Ref {
+	return resource.Ref{Kind: "Secret", Name: m.group() + "/" + m.Name.ValueString()}
+}
+
 // exists reports whether the mesh has a secret with this name for the same proxies.
 func (s *secret) exists(ctx context.Context, m secretModel) (bool, error) {
-	group := keyring.GroupProxies
-	if secret := m.ofRegion(); secret != nil {
-		group = keyring.AssertionGroup(secret.Region, secret.RouteSelector)
-	}
-
 	groups, err := iapmeshv1.NewInternalKeyServiceClient(s.mesh).ListRecipientGroups(ctx,
 		&iapmeshv1.ListRecipientGroupsRequest{})
 	return slices.ContainsFunc(groups.GetRecipientGroups(), func(g *iapmeshv1.RecipientGroupStatus) bool {
-		return g.Name == group && slices.Contains(g.Secrets, keyring.UserSecret(m.Name.ValueString()))
+		return g.Name == m.group() && slices.Contains(g.Secrets, keyring.UserSecret(m.Name.ValueString()))
 	}), err
 }
 
@@ -192,6 +204,11 @@ func (s *secret) Delete(ctx context.Context, req framework.DeleteRequest, resp *
 	resp.Diagnostics.Append(req.State.Get(ctx, &m)...)
 	name := m.Name
 	err := s.mesh.change(ctx, func() (err error) {
+		defer s.mesh.run.lock(m.ref())()
+		if s.mesh.run.hasClaimed(m.ref()) { // it has a new address
+			return nil
+		}
+
 		if secret := m.ofRegion(); secret != nil {
 			_, err = iapmeshv1.NewRegionSecretServiceClient(s.mesh).DeleteRegionSecret(ctx,
 				&iapmeshv1.DeleteRegionSecretRequest{Secret: secret})

@@ -176,6 +176,25 @@ func TestTerraformRenamesAtomically(t *testing.T) {
 	}
 }
 
+func TestTerraformDoesNotReuseANameWhoseRulesHaveMoved(t *testing.T) {
+	t.Parallel()
+	g := newGuardedPaths(t, harness.StartMesh(t))
+	const everybody = `allow = [{ authenticated = true }]`
+	guard := block("policy", "p", `name = "guard"`, `depends_on = [iapmesh_route.old]`,
+		`cedar = "@id(\"guard\") forbid (principal, action, resource == Route::\"vault\");"`)
+	secret := func(address string) string {
+		return block("secret", address, `name = "token"`, `value_wo = "1"`, `value_wo_version = 1`)
+	}
+	g.tf.write(g.route("old", "vault", "/old", everybody), guard, secret("old"))
+	g.tf.run("apply -auto-approve", "3 added")
+
+	g.tf.write(g.route("old", "legacy", "/old", everybody), g.route("new", "vault", "/new", everybody), guard,
+		secret("new"))
+	g.tf.refuses("apply -auto-approve", "Plan and apply again")
+	g.tf.run("apply -auto-approve", "1 changed")
+	g.tf.run("plan -detailed-exitcode", "No changes")
+}
+
 func TestTerraformNewAddressesLoseNothing(t *testing.T) {
 	t.Parallel()
 	g := newGuardedPaths(t, harness.StartMesh(t))

@@ -59,6 +59,42 @@ func blockWarnings(
 	return out
 }
 
+// renameWarnings warns if a change deletes a DeviceAuthority or a Service that has blocks, and creates
+// another one. Blocks name the old resource, so they do not hold under the new name.
+func renameWarnings(v *state.View, changes []*iapmeshv1.ResourceChange) (out []string) {
+	for _, old := range changes {
+		kind, command := keyring.RevokeDevice, "device %s/ID"
+		belongs := func(value string) bool { return strings.HasPrefix(value, old.Name+"/") }
+		switch {
+		case old.Action != "delete":
+			continue
+		case old.Kind == "Service":
+			kind, command = keyring.RevokeSubject, "user "+identity.ServiceProvider+"/%s"
+			belongs = func(value string) bool { return value == identity.ServiceProvider+"/"+old.Name }
+		case old.Kind != "DeviceAuthority":
+			continue
+		}
+
+		at := slices.IndexFunc(changes,
+			func(ch *iapmeshv1.ResourceChange) bool { return ch.Kind == old.Kind && ch.Action == "create" })
+		var blocked []string
+		for value, r := range v.Keyring.Revocations[kind] {
+			if r.Block && belongs(value) {
+				blocked = append(blocked, value)
+			}
+		}
+		if at < 0 || len(blocked) == 0 {
+			continue
+		}
+
+		slices.Sort(blocked)
+		out = append(out, fmt.Sprintf("%[1]s/%[2]s: the blocks of %[1]s/%[3]s do not hold for it (%[4]s). If this "+
+			"is a rename, block each under the new name: iapmesh revoke %[5]s --block", old.Kind, changes[at].Name,
+			old.Name, phrase.Some(blocked, maxNamedAccounts), fmt.Sprintf(command, changes[at].Name)))
+	}
+	return out
+}
+
 // mayShareUsers is false only if two providers are known to be different servers. other is nil if it was
 // deleted.
 func mayShareUsers(p, other *resource.IdentityProvider) bool {

@@ -41,3 +41,20 @@ func TestApplyWarnsOfBlocksUnderAnotherProviderName(t *testing.T) {
 		t.Error("want a warning for the same issuer, and none for another")
 	}
 }
+
+func TestRenameWarnsThatBlocksStayWithTheOldName(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	const service = "kind: Service\ntokens: [{issuer: 'https://ci.example.com', claims: {sub: a}}]\nname: "
+	must.Do(t, second(w.Apply(t.Context(), "admin/ana", apply(t, service+"old"))))
+	must.Do(t, second(w.revoke(user, "service/old", true)))
+
+	rename := apply(t, service+"new")
+	rename.Delete = []string{"Service/old"}
+	applied, err := w.Apply(t.Context(), "admin/ana", rename)
+	must.Do(t, err)
+
+	if said := strings.Join(applied.Warnings, "\n"); !strings.Contains(said, "iapmesh revoke user service/new --block") {
+		t.Errorf("warnings: %q", said)
+	}
+}

@@ -28,12 +28,25 @@ func (c *Configuration) Widenings(before *Configuration) (warnings []string) {
 		warnings = append(warnings, c.fallsThrough(old, before)...)
 	}
 	kept := slices.DeleteFunc(slices.Clone(before.Routes), func(r *Route) bool { return c.Route(r.Name) == nil })
-	deleted := before.textsOn(kept, true, func(ref Ref) bool { return c.docs[ref].Spec == nil })
+	deleted := before.textsOn(kept, true, func(ref Ref) bool {
+		return c.docs[ref].Spec == nil && !c.hasCedarOf(before.docs[ref])
+	})
 	for _, name := range slices.Sorted(maps.Keys(deleted)) {
 		warnings = append(warnings, fmt.Sprintf("Policy/%s has a forbid: without it, more requests may be "+
 			"allowed on %s", name, someOf(deleted[name])))
 	}
 	return warnings
+}
+
+// hasCedarOf reports whether a Policy has the text of a document, as it does after a rename.
+func (c *Configuration) hasCedarOf(old Document) bool {
+	was, _ := old.Spec.(*Policy)
+	for _, d := range c.docs {
+		if p, ok := d.Spec.(*Policy); ok && was != nil && p.Cedar == was.Cedar {
+			return true
+		}
+	}
+	return false
 }
 
 // exposure is what a route allows without a sign-in. r may be nil.

@@ -112,6 +112,9 @@ func (r *Rebootstrap) Plan() (*Rebootstrapped, error) {
 	for _, e := range r.Entries {
 		out[e.Key] = store.Entry{Key: e.Key, Value: e.Value}
 	}
+	if e, ok := out[state.PathManifest]; ok {
+		out[e.Key] = store.Entry{Key: e.Key, Value: withoutOwners(e.Value)}
+	}
 	delete(out, state.PathLogReach) // it speaks of the old logs
 	if !view.HasNameIDDefaults() {  // the new control node has features, which would hide that 0.2 wrote this
 		e := state.PutNameIDDefaults(view.NameIDDefaults(r.Now))

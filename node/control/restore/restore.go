@@ -442,7 +442,7 @@ func (s *Service) restoreManifest(
 	var value []byte
 	if i := slices.IndexFunc(r.Entries,
 		func(e store.Entry) bool { return e.Key == state.PathManifest }); i >= 0 {
-		value = r.Entries[i].Value
+		value = withoutOwners(r.Entries[i].Value)
 	}
 	_, err = s.Act(ctx, "restore configuration", func(t *txn.Tx) error {
 		t.Upkeep(action.Step)

@@ -1,0 +1,26 @@
+package restore
+
+import (
+	"google.golang.org/protobuf/proto"
+
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// withoutOwners removes the owners from an encoded manifest. Terraform may have replaced a resource since the
+// snapshot, and could then not delete it any more: see docs/decisions/0111.
+func withoutOwners(manifest []byte) []byte {
+	m, owned := new(iapmeshv1.Manifest), false
+	if proto.Unmarshal(manifest, m) != nil {
+		return manifest
+	}
+
+	for _, e := range m.Entries {
+		owned = owned || e.Owner != ""
+		e.Owner = ""
+	}
+	if !owned {
+		return manifest
+	}
+	return state.PutManifest(m).Value
+}
