@@ -72,18 +72,19 @@ func (r *roster) writer(id string) *audit.Writer {
 		Proxy:   slices.Contains(n.Roles, iapmeshv1.Role_ROLE_PROXY)}
 }
 
-// aboutStranger returns the record in a frame, if it says that a node which the state lacks has joined or
-// left.
+// aboutStranger returns the record in a frame, if it says that a node which the state lacks has joined, has
+// left, or has founded a restored mesh.
 func (r *roster) aboutStranger(f audit.Frame) (audit.Record, bool) {
-	if f.Kind != audit.RecordFrame ||
-		!bytes.Contains(f.Body, []byte(`"admitted"`)) && !bytes.Contains(f.Body, []byte(`"node.leave"`)) {
+	has := func(word string) bool { return bytes.Contains(f.Body, []byte(word)) }
+	if f.Kind != audit.RecordFrame || !has(`"admitted"`) && !has(`"node.leave"`) && !has(confirmAction) {
 		return audit.Record{}, false
 	}
 
 	record, err := audit.Decode(f.Body)
 	joined := record.Kind == audit.KindJoin && record.Detail["decision"] == "admitted"
 	left := record.Kind == audit.KindAdmin && record.Detail["action"] == "node.leave"
-	return record, err == nil && (joined || left) && !r.inState[record.Detail["node"]]
+	founded := record.Detail["action"] == confirmAction && record.Detail["node"] != ""
+	return record, err == nil && (joined || left || founded) && !r.inState[record.Detail["node"]]
 }
 
 // findForgotten reads the logs of all control nodes, once, and adds the nodes that they have admitted to

@@ -15,12 +15,35 @@ import (
 // No control node has admitted the first node of `snapshot restore --new-mesh`. But an owner has signed its
 // id, and the record of the restore's confirmation has that signature.
 
+// confirmAction is the action of that record.
+const confirmAction = "snapshot.confirm"
+
 // restoreDomain begins keyring.RestorationStatement.Message, which ends with the id of the first node.
 const restoreDomain = "iapmesh/restoration/v1"
 
-// findFounders returns the first nodes of restores, as far as the aggregators have their records. If a search
-// fails, the proof of such a node's log counts as lost.
+// findFounders returns the first nodes of restores. An aggregator's word counts only for where to look: each
+// node is described as in the record that it has signed itself.
 func (c *Check) findFounders(ctx context.Context) (found []*iapmeshv1.Node) {
+	r := c.roster
+	for _, claimed := range c.claimedFounders(ctx) {
+		if r.nodes[claimed.Id] != nil {
+			continue
+		}
+
+		r.nodes[claimed.Id] = claimed // for its key
+		for _, record := range c.membershipRecords(ctx, claimed) {
+			if n := c.founder(record); n != nil && n.Id == claimed.Id {
+				found = append(found, n)
+			}
+		}
+		delete(r.nodes, claimed.Id)
+	}
+	return found
+}
+
+// claimedFounders searches the aggregators for confirmations of restores. If a search fails, the proof of such
+// a node's log counts as lost.
+func (c *Check) claimedFounders(ctx context.Context) (found []*iapmeshv1.Node) {
 	if len(c.Admins) == 0 {
 		return nil
 	}
@@ -33,7 +56,8 @@ func (c *Check) findFounders(ctx context.Context) (found []*iapmeshv1.Node) {
 			continue
 		}
 		for resp, err := stream.Recv(); err == nil; resp, err = stream.Recv() {
-			n := c.founder(resp.Record)
+			record, _ := audit.Decode(resp.Record) // a damaged record describes no node
+			n := c.founder(record)
 			if n != nil && !slices.ContainsFunc(found, func(have *iapmeshv1.Node) bool { return have.Id == n.Id }) {
 				found = append(found, n)
 			}
@@ -43,12 +67,8 @@ func (c *Check) findFounders(ctx context.Context) (found []*iapmeshv1.Node) {
 }
 
 // founder returns the node that a record describes, if an owner has signed a restore for the node's key.
-func (c *Check) founder(encoded []byte) *iapmeshv1.Node {
-	if !bytes.Contains(encoded, []byte(`"snapshot.confirm"`)) {
-		return nil
-	}
-	record, err := audit.Decode(encoded)
-	if err != nil {
+func (c *Check) founder(record audit.Record) *iapmeshv1.Node {
+	if record.Detail["action"] != confirmAction {
 		return nil
 	}
 

@@ -41,7 +41,7 @@ func TestFounderNeedsAnOwnersSignature(t *testing.T) {
 			"signature": hex.EncodeToString(ed25519.Sign(signer, message))}}
 		check := Check{Admins: []*iapmeshv1.Admin{tc.admin}}
 
-		if got := check.founder(record.AppendJSON(nil)) != nil; got != tc.want {
+		if got := check.founder(record) != nil; got != tc.want {
 			t.Errorf("%s: accepted is %t", name, got)
 		}
 	}

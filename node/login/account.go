@@ -104,6 +104,14 @@ func (v *visit) previousAccount(b *boxes, atStart account) account {
 	return atStart
 }
 
+// renewBrowserCookie extends the life of browserCookie. A SAML response cannot, because it comes without it.
+func (v *visit) renewBrowserCookie() {
+	value := cookieValue(v.r, browserCookie)
+	if id, secret, _ := strings.Cut(value, "."); sessionid.Owns(secret, id) {
+		v.setCookie(browserCookie, id+"."+secret, accountLife)
+	}
+}
+
 // nextSessionID returns the ID for the session that follows previous, and the new value of browserCookie.
 // The value is empty if the request does not have the browser's secret, as in a SAML response.
 func (v *visit) nextSessionID(previous string) (id, cookie string) {
@@ -234,6 +242,7 @@ func (v *visit) hasLeft(a account) bool {
 func (v *visit) leave(b *boxes, a account, m page.Message) {
 	to := ""
 	var form *saml.Form
+	v.clearCookie(browserCookie)
 	a.Left, a.State, a.IDToken = true, rand.Text(), v.idToken(b, a)
 	if spec := v.view.Config.Providers[a.Provider]; spec != nil {
 		if p, err := v.client.Provider(v.r.Context(), spec); err == nil {

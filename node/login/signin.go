@@ -323,6 +323,7 @@ func (v *visit) askProvider(b *boxes, p *idpclient.Provider, asked request, prom
 		sent = http.SameSiteNoneMode
 		a.Old = v.previousAccount(b, account{})
 		a.Old.IDToken = ""
+		v.renewBrowserCookie()
 	}
 	if err := v.writeAttempt(b, id, a, sent); err != nil {
 		v.failOn(err)

@@ -126,9 +126,14 @@ func (r *Restorer) restoreDenialsFrom(
 // isAhead reports whether a revision is beyond the store's, while this node still leads. No other leader can
 // have committed it then.
 func (r *Restorer) isAhead(ctx context.Context, began txn.Inherited, at revision.Revision) bool {
-	_, reached, err := r.Store.List(ctx, state.PathRestoration)
-	term, _ := r.Control.Leading()
-	return err == nil && term == began.Term && at.Epoch == reached.Epoch && at.Index > reached.Index
+	ahead := func(reached revision.Revision, err error) bool {
+		term, _ := r.Control.Leading()
+		return err == nil && term == began.Term && at.Epoch == reached.Epoch && at.Index > reached.Index
+	}
+
+	// Only a quorum proves that this node has not been replaced, but the local state settles the usual case.
+	_, local, err := r.Store.List(ctx, state.PathRestoration)
+	return ahead(local, err) && ahead(r.Control.Store.Sync(ctx))
 }
 
 // endedMemberships names the requests for access that the records end, in the form of a denialSet.
@@ -286,7 +291,10 @@ func (f *forgottenRecords) prove(
 		}
 		report := verifier.Report()
 		for id, r := range found.there {
-			if id.Node == node && proves(report, id) {
+			// The search may have shown another revision than the signed record has.
+			same := r.Detail["revision"] == f.records[id].Detail["revision"] &&
+				r.Detail["action"] == f.records[id].Detail["action"] && r.Revision == f.records[id].Revision
+			if id.Node == node && same && proves(report, id) {
 				r.Node = node
 				out = append(out, r)
 			}
