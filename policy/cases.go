@@ -27,11 +27,11 @@ func (s *Set) Slice(r *Request) *Slice {
 		return sl
 	}
 
-	t := s.try(r, rt, needAll)
+	t := s.tryCaller(r, rt)
 	sl.rules, sl.has = rt.applicable(t), rt.operations
 	sl.unsure = t.parts != nil || r.Principal.GroupsUnknown || r.Principal.UnverifiedEmail != ""
 	if r.Principal.UnverifiedEmail != "" { // a forbid holds for this address, too
-		sl.rules = uniqueRules(append(sl.rules, rt.applicable(s.try(asVerified(r), rt, needAll))...))
+		sl.rules = uniqueRules(append(sl.rules, rt.applicable(s.tryCaller(asVerified(r), rt))...))
 	}
 	return sl
 }

@@ -21,6 +21,7 @@ type trial struct {
 	action    int
 	lacks     needs      // what no request to the route has
 	endpoints *endpoints // of the route, if they exclude the request
+	skips     needs      // clauses that read one of these attributes are not evaluated
 	env       eval.Env
 	parts     *trial // the same with the parts of the caller's groups; nil if policies name none
 	named     *trial // the same with the real name of a personal account; nil if there is none
@@ -44,6 +45,17 @@ func (s *Set) try(r *Request, rt *route, n needs) *trial {
 			groups: t.groups},
 		Principal: t.principal, Action: s.actions[actionNames[t.action]].UID, Resource: rt.entity.UID,
 		Context: s.buildContext(r, n, newScratch()),
+	}
+	return t
+}
+
+// tryCaller prepares a trial that is only good for [trial.canApply]. It needs no context, so it is much faster.
+func (s *Set) tryCaller(r *Request, rt *route) *trial {
+	t := s.try(r, rt, readsCaller)
+	for _, each := range []*trial{t, t.parts} {
+		if each != nil {
+			each.skips, each.named = needContext&^t.lacks, nil
+		}
 	}
 	return t
 }
@@ -99,6 +111,10 @@ func (t *trial) unmet(r *rule, action int) []miss {
 			}
 			continue
 		}
+		if t.skips != 0 && clauseNeeds(c)&t.skips != 0 {
+			continue
+		}
+
 		v, err := eval.Eval(c.Body, t.env)
 		if err != nil || v != types.Boolean(c.Condition == ast.ConditionWhen) {
 			out = append(out, miss{clause: c, err: err})

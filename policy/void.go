@@ -219,13 +219,22 @@ func (c *voidCheck) find(
 	q := question{base: sl.request, sides: []*Slice{sl}, goal: g, only: only, everyHost: true,
 		budget: max(1, maxVoidSteps-c.steps)}
 	w := explore(q, func(r *Request) bool {
-		if t := c.set.try(r, c.at.route, needAll); len(t.misses(only)) == 0 && accept(r, t) {
+		if t := c.try(r, sl); len(t.misses(only)) == 0 && accept(r, t) {
 			found = r
 		}
 		return found == nil
 	})
 	c.steps += w.steps
 	return found, w.notProven()
+}
+
+// try prepares a trial of the permit and the rules of a slice.
+func (c *voidCheck) try(r *Request, sl *Slice) *trial {
+	reads := readsCaller | c.rule.needs
+	for _, other := range sl.rules {
+		reads |= other.needs
+	}
+	return c.set.try(r, c.at.route, reads)
 }
 
 func matchesAny(t *trial, rules []*rule) bool {
@@ -245,7 +254,7 @@ func (c *voidCheck) check(callers []*Slice) string {
 
 	for _, t := range c.values() {
 		// Usually the request that needs the permit also does so with this value, and no search is needed.
-		if !matchesAny(c.set.try(withValue(*needed, t), c.at.route, needAll), sl.rules) {
+		if !matchesAny(c.try(withValue(*needed, t), sl), sl.rules) {
 			continue
 		}
 
