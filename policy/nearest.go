@@ -49,7 +49,7 @@ func (s *Set) try(r *Request, rt *route, n needs) *trial {
 	return t
 }
 
-// tryCaller prepares a trial that is only good for [trial.canApply]. It needs no context, so it is much faster.
+// tryCaller prepares a trial that is only good for [trial.canApply]. It is faster without a context.
 func (s *Set) tryCaller(r *Request, rt *route) *trial {
 	t := s.try(r, rt, readsCaller)
 	for _, each := range []*trial{t, t.parts} {

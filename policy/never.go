@@ -236,7 +236,7 @@ func (n *neverRun) searchRoute(at *site) error {
 	return nil
 }
 
-// searchCaller searches for an allowed request of one caller. An invented caller stands for all who are alike.
+// searchCaller searches for an allowed request of one caller. An invented caller stands for a kind.
 func (n *neverRun) searchCaller(at *site, base Request, invented bool) {
 	ownName := at.ownName(&base.Principal)
 	q := question{base: base, sides: n.set.viewsOf(at, base, invented), everyHost: true, opening: true,
@@ -321,9 +321,9 @@ func withValuesOf(base Request, other *Request, fixed needs) Request {
 	return base
 }
 
-// viewsOf returns the rules for each identity that the caller of a test may have at a route. A route that does
-// not accept their identity provider takes them as anonymous, and a user of the provider "test" is one of
-// the route's first provider.
+// viewsOf returns the rules for each identity that the caller of a test may have at a route. A route that
+// does not accept their identity provider takes them as anonymous, and a user of the provider "test" is one
+// of the route's first provider.
 func (s *Set) viewsOf(at *site, r Request, invented bool) (views []*Slice) {
 	all := []Request{r}
 	if provider := r.Principal.Provider(); r.hasSignIn() && s.reach != nil &&

@@ -402,7 +402,8 @@ func (x *search) hosts(c clues) iter.Seq[change] {
 func toHost(r *Request, host string) { r.Host = host }
 
 func (x *search) methods(c clues) iter.Seq[change] {
-	const other = "XQ-OTHER"                                                                // a method has only capitals
+	const other = "XQ-OTHER" // a method has only capitals
+
 	methods := slices.Concat(c.names("", other), []string{http.MethodGet, http.MethodPost}, // the best examples
 		actionNames[:actionOther], []string{other, http.MethodConnect})
 	usable := func(m string) bool { return m != "" && (x.complete || x.passes(x.at.Method(m, x.request.Path))) }

@@ -25,7 +25,8 @@ type side struct {
 
 func (w *walk) newSide(sl *Slice) *side {
 	at := sl.set.cachedSite(sl.request.Route)
-	sd := &side{slice: sl, search: search{set: sl.set, at: at, since: w.base.Now, complete: true, fixed: w.fixed}}
+	sd := &side{slice: sl,
+		search: search{set: sl.set, at: at, since: w.base.Now, complete: true, fixed: w.fixed}}
 	sd.ownName = at.ownName(&sl.request.Principal)
 
 	sd.opens = at.operations.Accounts && slices.ContainsFunc(sl.rules,
@@ -123,7 +124,8 @@ func (c *candidate) same(other candidate) bool {
 }
 
 func (r *rule) sameConditions(other *rule) bool {
-	return r == other || r.actions == other.actions && reflect.DeepEqual(r.tree.Conditions, other.tree.Conditions)
+	return r == other ||
+		r.actions == other.actions && reflect.DeepEqual(r.tree.Conditions, other.tree.Conditions)
 }
 
 // begin returns the state of rules for a request that has no property yet.

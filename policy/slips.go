@@ -11,7 +11,7 @@ import (
 	"github.com/cedar-policy/cedar-go/x/exp/ast"
 )
 
-// notProven follows a parenthesis in each Slip for which the search was not complete. --strict looks for that.
+// notProven follows a parenthesis in each Slip whose search was not complete. --strict looks for that.
 const notProven = "not proven"
 
 // Owner has rules: it is a route with its deny items, or a CedarPolicy. One of the names is set.
@@ -195,7 +195,8 @@ func (c *ruleCheck) run(f *formula) {
 		}
 	}
 	if c.tired() {
-		c.addWhole(Slip{Text: "it has too many combinations to check all its values (" + notProven + "): divide it"})
+		c.addWhole(Slip{Text: "it has too many combinations to check all its values (" +
+			notProven + "): divide it"})
 	}
 }
 

@@ -99,7 +99,8 @@ func (c *voidCheck) route(name string) (texts []string) {
 }
 
 func unchecked(why string) string {
-	return fmt.Sprintf("a wider rule may leave the conditions of another one without effect (%s: %s)", notProven, why)
+	return fmt.Sprintf("a wider rule may leave the conditions of another one without effect (%s: %s)",
+		notProven, why)
 }
 
 // kindOf is equal for callers to whom the same rules apply.
@@ -270,8 +271,8 @@ func (c *voidCheck) check(callers []*Slice) string {
 	return ""
 }
 
-// uncovered returns the other permits of a caller for whom they do not allow all that a rule matches, and such
-// a request. The request is nil if the caller has no other permits, or if the search has given up.
+// uncovered returns the other permits of a caller for whom they do not allow all that a rule matches, and
+// such a request. The request is nil if the caller has no other permits, or if the search has given up.
 func (c *voidCheck) uncovered(callers []*Slice, r *rule) (*Slice, *Request) {
 	for _, sl := range callers {
 		others := c.others(sl)

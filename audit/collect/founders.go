@@ -41,8 +41,8 @@ func (c *Check) findFounders(ctx context.Context) (found []*iapmeshv1.Node) {
 	return found
 }
 
-// claimedFounders searches the aggregators for confirmations of restores. If a search fails, the proof of such
-// a node's log counts as lost.
+// claimedFounders searches the aggregators for confirmations of restores. If a search fails, the proof of
+// such a node's log counts as lost.
 func (c *Check) claimedFounders(ctx context.Context) (found []*iapmeshv1.Node) {
 	if len(c.Admins) == 0 {
 		return nil

@@ -75,7 +75,9 @@ func (c *comparison) cedarPeople(route string, routes []string) (out []*person) 
 			out = append(out, &person{Identity: who, name: name, invented: true, example: true})
 		}
 	}
-	slices.SortFunc(out, func(a, b *person) int { return cmp.Or(len(a.name)-len(b.name), cmp.Compare(a.name, b.name)) })
+	slices.SortFunc(out, func(a, b *person) int {
+		return cmp.Or(len(a.name)-len(b.name), cmp.Compare(a.name, b.name))
+	})
 	return out
 }
 

@@ -19,7 +19,8 @@ func (c *Controller) review(
 		return nil, err
 	}
 	out.warnings = slices.Concat(out.warnings, blockWarnings(v, out.config, out.changes, now),
-		renameWarnings(v, out.changes), c.ids.OfChange(ctx, v, out.config, now), regionWarnings(v, out.config, out.changes),
+		renameWarnings(v, out.changes), c.ids.OfChange(ctx, v, out.config, now),
+		regionWarnings(v, out.config, out.changes),
 		entranceWarnings(v, out.config), loopWarnings(v, out.config, out.changes), out.widenings)
 	return out, nil
 }

@@ -189,8 +189,8 @@ type settlement struct {
 func (r *Restorer) newForgottenRecords(
 	began txn.Inherited, isAhead func(revision.Revision) bool,
 ) *forgottenRecords {
-	return &forgottenRecords{began: began, cfg: &r.Config, isAhead: isAhead, records: map[audit.ID]audit.Record{},
-		lacking: map[audit.ID]lostCommit{}}
+	return &forgottenRecords{began: began, cfg: &r.Config, isAhead: isAhead,
+		records: map[audit.ID]audit.Record{}, lacking: map[audit.ID]lostCommit{}}
 }
 
 func (f *forgottenRecords) query(
