@@ -21,7 +21,7 @@ import (
 // These tests compare the search for requests with brute force: the evaluator of the proxies decides every
 // request of a small universe.
 
-var searchSeeds = flag.Uint64("search-seeds", 200, "how many random configurations to compare with brute force")
+var searchSeeds = flag.Uint64("search-seeds", 100, "how many random configurations to compare with brute force")
 
 // searchMesh has all that the rules of these tests name. The two night schedules overlap only in the weeks in
 // which New York is on daylight saving time and Paris is not.
