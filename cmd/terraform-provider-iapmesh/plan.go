@@ -38,6 +38,8 @@ func (c *configured) ValidateConfig(
 	if len(problems) > 0 {
 		return
 	}
+	c.warnOfText(config, &resp.Diagnostics)
+
 	// Without the state, nobody can tell whether the mesh has the resource like this already.
 	if texts := c.mistakes(config); len(texts) > 0 {
 		resp.Diagnostics.AddWarning("The mesh refuses to create or change this "+c.kind,
@@ -45,7 +47,22 @@ func (c *configured) ValidateConfig(
 	}
 }
 
+// warnOfText shows the warnings that the leader cannot give, because it gets only the canonical resource.
+func (c *configured) warnOfText(config tftypes.Value, diags *diag.Diagnostics) {
+	text, err := textOf(c.kind, config)
+	if err != nil {
+		return // it is not known yet
+	}
+
+	if texts := resource.FileWarnings(terraformSource, text); len(texts) > 0 {
+		diags.AddWarning("A value of this "+c.kind+" has no effect",
+			position.ReplaceAllString(strings.Join(texts, "\n\n"), ""))
+	}
+}
+
 var (
+	// position is in the JSON that the provider makes of a resource.
+	position = regexp.MustCompile(terraformSource + `:\d+:\d+: `)
 	// place is in a file that the user does not have, or names the resource that Terraform shows.
 	place = regexp.MustCompile(`^(\S+: (route|policy|zone) \S+|[A-Z]\w+/\S*): `)
 	// attributeName is what an error of the mesh begins with.

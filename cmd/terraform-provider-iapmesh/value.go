@@ -15,28 +15,39 @@ import (
 // documentOf reads a value of Terraform as the mesh reads a document of mesh.yaml, with the same rules. The
 // value must be fully known.
 func documentOf(kind string, v tftypes.Value) (resource.Document, error) {
-	fields, err := plain(v)
+	body, err := textOf(kind, v)
 	if err != nil {
 		return resource.Document{}, err
 	}
-	object, ok := fields.(map[string]any)
-	if !ok {
-		return resource.Document{}, fault.New(fault.Internal, "%s: no object", kind)
-	}
-	object["kind"] = kind
-	if kind == "Settings" && object["name"] == nil {
-		object["name"] = settingsName // the schema's default is not in the configuration
-	}
-	body, err := json.Marshal(object)
-	if err != nil {
-		return resource.Document{}, fault.New(fault.Internal, "%s: %w", kind, err)
-	}
+
 	docs, err := resource.Parse(terraformSource, body) // JSON is YAML
 	if err != nil {
 		return resource.Document{}, err
 	}
 	docs[0].Source = terraformSource
 	return docs[0], nil
+}
+
+// textOf returns a resource as JSON, with its values as the user has written them.
+func textOf(kind string, v tftypes.Value) ([]byte, error) {
+	fields, err := plain(v)
+	if err != nil {
+		return nil, err
+	}
+	object, ok := fields.(map[string]any)
+	if !ok {
+		return nil, fault.New(fault.Internal, "%s: no object", kind)
+	}
+	object["kind"] = kind
+	if kind == "Settings" && object["name"] == nil {
+		object["name"] = settingsName // the schema's default is not in the configuration
+	}
+
+	body, err := json.Marshal(object)
+	if err != nil {
+		return nil, fault.New(fault.Internal, "%s: %w", kind, err)
+	}
+	return body, nil
 }
 
 // plain is a value as encoding/json knows it. Attributes that are null are left out, and so is what is not
