@@ -30,6 +30,7 @@ type roster struct {
 	nodes     map[string]*iapmeshv1.Node // the nodes in the state, and the forgotten nodes
 	inState   map[string]bool
 	forgotten []*iapmeshv1.Node // they count as having left
+	controls  int               // how many control nodes the state has
 	searched  bool              // the logs of the control nodes were read
 	gaps      bool              // these logs may lack joins
 	errs      []error           // why an aggregator was not searched to its end
@@ -40,6 +41,9 @@ func newRoster(c *Check) *roster {
 		errs: make([]error, len(c.Aggregators))}
 	for _, n := range c.Nodes {
 		r.nodes[n.Id], r.inState[n.Id] = n, true
+		if slices.Contains(n.Roles, iapmeshv1.Role_ROLE_CONTROL) {
+			r.controls++
+		}
 	}
 	return r
 }
@@ -155,7 +159,10 @@ func (c *Check) membershipRecords(ctx context.Context, control *iapmeshv1.Node) 
 			r.errs[i] = err
 		}
 	}
-	r.gaps = r.gaps || gone(control) || slices.ContainsFunc(report.Findings(), func(f audit.Finding) bool {
+	// If the only control node has restarted, its disk may have been rolled back without a trace.
+	mayBeRolledBack := r.controls == 1 && len(report.Runs) > 1
+	r.gaps = r.gaps || gone(control) || mayBeRolledBack
+	r.gaps = r.gaps || slices.ContainsFunc(report.Findings(), func(f audit.Finding) bool {
 		return f.Absent() || f.Kind == audit.FindingDeleted || f.Kind == audit.FindingCopied
 	})
 

@@ -109,6 +109,7 @@ func TestLogsOfForgottenNodes(t *testing.T) {
 		"admitted by 0.4":           {logs: []fixedLog{joinOf04, served}, want: lost},
 		"admitted by 0.4, altered":  {logs: []fixedLog{joinOf04, altered(served)}, want: tampered},
 		"join lost":                 {[]fixedLog{served}, true, lost},
+		"join rolled back":          {logs: []fixedLog{wrote("ctl", audit.Record{Kind: audit.KindRun}), served}, want: lost},
 		"join lost, planted":        {[]fixedLog{{"px", "px", "px", served.record, false}}, true, tampered},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -79,7 +79,7 @@ func (a *auditModel) check(proof *collect.Proof, stored map[string]bool) error {
 	}
 	for node, report := range lost {
 		if !slices.Contains(a.atRisk, node) {
-			return fmt.Errorf("a loss is reported for a node that lost nothing: %s", report)
+			return fmt.Errorf("a loss is reported for node %s, which lost nothing: %s", node, report)
 		}
 	}
 
