@@ -177,8 +177,8 @@ func (w *baseWalk) conflict() error {
 	change, known := w.foreign[ref]
 	switch {
 	case !known && w.absent[ref]:
-		return fault.New(fault.Conflict, "%s: it does not exist, but has a base: it was deleted since you read "+
-			"it, or you have renamed or copied another resource's document", ref)
+		return fault.New(fault.Conflict, "%s: it does not exist, but has a base. Either somebody changed it "+
+			"since you read it, by deleting it, or you have renamed or copied another resource's document", ref)
 	case !known:
 		change = "the mesh has no record of that change"
 	}
