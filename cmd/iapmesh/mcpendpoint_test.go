@@ -36,6 +36,10 @@ func TestExplainAndDiffKnowTheConventionalEndpoints(t *testing.T) {
 
 	atRoot := route("at_root: true", "tools: [search]")
 	l.says(0, nodetest.EchoHost+"/mcp", atRoot, "diff", "-f", "-", "--requests", "0")
+	l.says(0, "POST "+nodetest.EchoHost+"/ with tool (other)", route("", ""), "diff", "-f", "-", "--requests", "0")
+
+	// With every tool allowed, all that is left to gain is outside the endpoints.
+	mesh.Apply(route("", `tools: ["*"]`))
 	l.says(0, nodetest.EchoHost+"/x", route("", ""), "diff", "-f", "-", "--requests", "0")
 
 	// The requests are explained by the configuration of their time.
