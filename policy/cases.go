@@ -60,8 +60,8 @@ func Compare(base Request, before, after *Slice, yield func(*Request) bool) (los
 	return loss, gain
 }
 
-// maxCases bounds the requests of [Set.Access] and the lists of samples, and maxAllCases those of
-// [Set.Cases].
+// maxCases limits the number of requests in [Set.Access] and the length of each list of samples.
+// maxAllCases limits the number of requests in [Set.Cases].
 const (
 	maxCases    = 256
 	maxAllCases = 2048

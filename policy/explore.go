@@ -195,7 +195,7 @@ func (w *walk) samples(b *branch, p property) iter.Seq[change] {
 	}
 }
 
-// varies reports whether a property may get other values than that of the base request.
+// varies reports whether a property may differ from its value in the base request.
 func (w *walk) varies(b *branch, reads needs) bool {
 	switch {
 	case reads == readsCaller || reads&^w.fixed == 0:

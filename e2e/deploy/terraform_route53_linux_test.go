@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-// The stand-in for the AWS CLI logs each call on one line. The options are those of
+// loggingAWSCLI is a fake AWS CLI that logs each call on one line. Its options are documented at
 // https://docs.aws.amazon.com/cli/latest/reference/route53/change-resource-record-sets.html.
 const loggingAWSCLI = `#!/bin/sh
 [ "$AWS_DEFAULT_REGION" = eu-west-1 ] || exit

@@ -159,7 +159,7 @@ var whoRules = []string{"groups: [okta/eng]", "groups: [okta/eng]", "groups: [ok
 	"users: [okta/ana]", "emails: [bob@example.com]", "domains: [example.com]", "services: [ci]", "authenticated: true",
 	"anyone: true"}
 
-// callers are those of the universe. The first one is the user "ana" of the tests' file.
+// callers lists every identity in the test universe. The first is the user "ana" in the policy tests.
 var callers = []identity.Identity{
 	{Subject: "okta/ana", Email: "ana@example.com", Groups: []string{"okta/eng"}},
 	{Subject: "okta/bob", Email: "bob@example.com", Groups: []string{"okta/ops"}},
