@@ -50,7 +50,7 @@ type Client struct {
 // profile is that of IAPMESH_PROFILE, or else "default". The client connects with its first call.
 //
 // Like the command line, the client saves in the file which control nodes have moved or were revoked. It
-// reads the file only once: dial again after `iapmesh admin renew`.
+// reads the file only once: dial again after `iapmesh renew admin`.
 //
 // The code of an error is NotFound if there is no such profile, and Unauthenticated if it has expired.
 func Dial(nameOrPath string) (*Client, error) {

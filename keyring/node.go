@@ -100,8 +100,8 @@ func MarkNodeLeft(n Node, reason string, now time.Time) (Node, error) {
 	case n.State == NodeLeft:
 		return n, nil
 	case n.State == NodeQuarantined:
-		return n, fmt.Errorf("%w. If you trust it, release it first: iapmesh node quarantine %s --undo --reason "+
-			"TEXT. Otherwise, revoke it: iapmesh node revoke %[2]s", nodeConflict(&n, "remove"), n.ID)
+		return n, fmt.Errorf("%w. If you trust it, release it first: iapmesh quarantine node %s --undo --reason "+
+			"TEXT. Otherwise, revoke it: iapmesh revoke node %[2]s", nodeConflict(&n, "remove"), n.ID)
 	case !n.Trusted():
 		return n, nodeConflict(&n, "remove")
 	}
@@ -114,7 +114,7 @@ func QuarantineNode(n Node, reason string, now time.Time) (Node, error) {
 	case n.State == NodeQuarantined:
 		return n, nil
 	case n.State == NodeLeft: // by its id: another node may have the name now
-		return n, fmt.Errorf("%w. If you doubt it, revoke it: iapmesh node revoke %s",
+		return n, fmt.Errorf("%w. If you doubt it, revoke it: iapmesh revoke node %s",
 			nodeConflict(&n, "quarantine"), n.ID)
 	case !n.Trusted():
 		return n, nodeConflict(&n, "quarantine")

@@ -246,7 +246,7 @@ func (a *Aggregator) BucketTrouble() (since time.Time, err error) {
 		return b.troubled, b.trouble
 	case len(b.vanished) > 0:
 		return since, fault.New(fault.NotFound, "objects are gone that no aggregator has deleted (%d; its log "+
-			"names them): restore them, or run iapmesh audit verify and accept the loss", len(b.vanished))
+			"names them): restore them, or run iapmesh verify audit and accept the loss", len(b.vanished))
 	case b.stray != "":
 		return since, fault.New(fault.Conflict, "the bucket has objects that no aggregator of this mesh has "+
 			"written, such as %.100q: they are ignored", b.stray)

@@ -52,7 +52,7 @@ func (d *Departure) Check(ctx context.Context) error {
 		case !again || time.Since(began) >= copyWithin:
 			name := nodeByID(d.Nodes, d.Leaving).GetName()
 			return fault.New(fault.Denied, "aggregator %s may have the only copy of audit records: %s. Let it run "+
-				"until another aggregator has copied them (iapmesh audit verify --aggregator OTHER), stop it, and "+
+				"until another aggregator has copied them (iapmesh verify audit --aggregator OTHER), stop it, and "+
 				"try again. Or an owner accepts the loss: iapmesh delete node %[1]s --accept-loss", name, why)
 		}
 		_ = wait.Sleep(ctx, endsEvery)

@@ -382,8 +382,8 @@ func (p *Proof) judge(nodes []*iapmeshv1.Node) {
 	switch {
 	case forger != "":
 		p.Err = fmt.Errorf("node %s wrote audit records that it may not write", forger)
-		p.Advice = "Treat the node as stolen: iapmesh node revoke " + forger + " --wait. Show the records: " +
-			"iapmesh audit query --kind forged"
+		p.Advice = "Treat the node as stolen: iapmesh revoke node " + forger + " --wait. Show the records: " +
+			"iapmesh query audit --kind forged"
 	case len(readable) < len(p.Runs):
 		p.Err = errors.New("a part of the audit log says that a newer iapmesh wrote it")
 		p.Advice = "Upgrade this program, and verify again. If no node has ever run a newer version, somebody " +

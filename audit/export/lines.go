@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// appendLine appends a record with its position, as `iapmesh audit query --output json` prints it:
+// appendLine appends a record with its position, as `iapmesh query audit --output json` prints it:
 //
 //	{"id":"px-1-x7k2/01988f0e5a3c9d21/42","record":{"kind":"decision",…}}
 func appendLine(b []byte, e collect.Entry) []byte {

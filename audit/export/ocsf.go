@@ -42,7 +42,7 @@ type event struct {
 	} `json:"src_endpoint"`
 	Request  *httpRequest  `json:"http_request,omitempty"`
 	Response *httpResponse `json:"http_response,omitempty"`
-	// The whole record, as `iapmesh audit query` shows it.
+	// The whole record, as `iapmesh query audit` shows it.
 	Unmapped json.RawMessage `json:"unmapped"`
 }
 

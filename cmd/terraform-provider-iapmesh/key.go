@@ -252,7 +252,7 @@ func whyNot(k *iapmeshv1.ProvisioningKey) string {
 		return text + ". For a new key, raise key_wo_version, and the version of the secret that key_wo is read " +
 			"from"
 	case iapmeshv1.KeyState_KEY_STATE_SUSPENDED:
-		return "is suspended" + reason + ". To let it work again: iapmesh key suspend " + k.Id + " --undo"
+		return "is suspended" + reason + ". To let it work again: iapmesh suspend key " + k.Id + " --undo"
 	}
 	return "is registered with another scope"
 }
@@ -351,7 +351,7 @@ func (r *provisioningKey) store(
 ) *iapmeshv1.ProvisioningKey {
 	if awaitsApproval(k) {
 		summary, text := approvalNeeded(k)
-		diags.AddWarning(summary, text+". Then have its secret stored: iapmesh key rotate "+k.Name+" --by-rotator")
+		diags.AddWarning(summary, text+". Then have its secret stored: iapmesh rotate key "+k.Name+" --by-rotator")
 		return k
 	}
 	ctx, cancel := context.WithTimeout(ctx, storeTimeout)

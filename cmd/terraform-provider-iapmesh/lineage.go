@@ -130,7 +130,7 @@ func awaitsApproval(k *iapmeshv1.ProvisioningKey) bool {
 
 func approvalNeeded(k *iapmeshv1.ProvisioningKey) (summary, text string) {
 	return "Provisioning key " + k.Name + " does not work yet",
-		"Another administrator must approve it: iapmesh key approve " + k.Id
+		"Another administrator must approve it: iapmesh approve key " + k.Id
 }
 
 func textOrNull(s string) types.String {

@@ -138,7 +138,7 @@ func (m *mesh) connect() (*client.Client, error) {
 		err = fmt.Errorf("%s: %w", profileJSON, err)
 	}
 	if fault.Is(err, fault.Unauthenticated) {
-		err = fmt.Errorf("%w. Ask another administrator for a new profile (iapmesh admin issue)", err)
+		err = fmt.Errorf("%w. Ask another administrator for a new profile (iapmesh issue admin)", err)
 	}
 	return m.client, err
 }
@@ -149,6 +149,6 @@ func expiresSoon(c *client.Client) string {
 	if time.Until(expires) > renewBefore {
 		return ""
 	}
-	return fmt.Sprintf("The certificate of administrator %s expires at %s. Renew it before: iapmesh admin renew",
+	return fmt.Sprintf("The certificate of administrator %s expires at %s. Renew it before: iapmesh renew admin",
 		name, expires.UTC().Format(time.RFC3339))
 }

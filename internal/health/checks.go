@@ -71,7 +71,7 @@ func CheckProfile(object string, expires, now time.Time) *iapmeshv1.Check {
 	at := expires.UTC().Format(time.RFC3339)
 	if expires.Sub(now) < profileNotice {
 		return AreaProfiles.Finding(object, "it expires at "+at+", and cannot be renewed after that",
-			"run iapmesh admin renew with this profile")
+			"run iapmesh renew admin with this profile")
 	}
 	return AreaProfiles.OK(object, "it is valid until %s", at)
 }

@@ -22,7 +22,7 @@ func JoinKeyWarnings(s *keyring.Snapshot, now time.Time) (out []*iapmeshv1.Warni
 			continue
 		}
 		out = append(out, &iapmeshv1.Warning{
-			Kind: iapmeshv1.WarningKind_WARNING_KIND_JOIN_KEY, Subject: k.ID, Command: "iapmesh key rotate " + k.ID,
+			Kind: iapmeshv1.WarningKind_WARNING_KIND_JOIN_KEY, Subject: k.ID, Command: "iapmesh rotate key " + k.ID,
 			Text: fmt.Sprintf("join key %s (%s) %s. Its nodes (%s) keep working, but after that, no new machine "+
 				"and none with a new disk can join with it. Rotate it. If none will, revoke it with --cascade keep",
 				k.Name, k.ID, ending(k.ExpiresAt, now), Some(nodes)),
@@ -54,11 +54,11 @@ func OwnerWarnings(s *keyring.Snapshot, now time.Time) []*iapmeshv1.Warning {
 		return nil
 	}
 	w := &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_OWNER_PROFILE, Subject: last.Name,
-		Command: "iapmesh admin renew",
+		Command: "iapmesh renew admin",
 		Text: fmt.Sprintf("the profile of owner %s %s, and no owner has one that lasts longer", last.Name,
 			ending(last.ExpiresAt, now))}
 	if !now.Before(last.ExpiresAt) {
-		w.Command = "iapmesh admin recover --help"
+		w.Command = "iapmesh recover admin --help"
 	}
 	return []*iapmeshv1.Warning{w}
 }

@@ -94,7 +94,7 @@ func Load(ref string) (*Profile, error) {
 		return nil, fault.New(fault.NotFound,
 			"there is no profile %s: give one with --profile or IAPMESH_PROFILE. `iapmesh init` writes one; "+
 				"`iapmesh dev` makes its own the default. If the only one is lost, run as root on a control node: "+
-				"iapmesh admin recover NAME", path)
+				"iapmesh recover admin NAME", path)
 	}
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "profile: %w", err)

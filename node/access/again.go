@@ -293,7 +293,7 @@ func (x *explaining) then(a *asked, candidates []*user) {
 		x.Again = Answer{Different, fmt.Sprintf("%s, it is %s: %s. The record says that it was %s.", again,
 			answerText(v.Allow), why, answerText(x.Allowed))}
 		x.Advice = []string{"The record may be false, or " + x.nodeName(r.Node) + " ran another version. Compare " +
-			"its other records: iapmesh audit query --node " + x.nodeName(r.Node)}
+			"its other records: iapmesh query audit --node " + x.nodeName(r.Node)}
 		if !x.Allowed {
 			x.note("A record of 0.2 has one path. A request is also refused for the path to which it copies or " +
 				"moves, and for another reading of an encoded path.")

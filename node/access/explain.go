@@ -31,7 +31,7 @@ type Explanation struct {
 	Notes  []string `json:"notes,omitempty"`  // what is missing, or a reason for doubt
 	Record Record   `json:"record"`           // of the decision
 	Others []Record `json:"others,omitempty"` // with the same request id
-	// The request has events, which "iapmesh audit recording" shows to owners.
+	// The request has events, which "iapmesh export recording" shows to owners.
 	Recorded bool `json:"recorded,omitempty"`
 }
 
@@ -139,7 +139,7 @@ func (m *Mesh) Explain(ctx context.Context, id string) (*Explanation, error) {
 	if slices.ContainsFunc(records, func(r Record) bool {
 		return r.Kind == audit.KindAdmin && strings.HasPrefix(r.Detail["action"], "access.")
 	}) {
-		return nil, fault.New(fault.NotFound, "%.64s is a request for a temporary group: \"iapmesh audit query "+
+		return nil, fault.New(fault.NotFound, "%.64s is a request for a temporary group: \"iapmesh query audit "+
 			"--membership %[1]s\" shows what became of it", records[0].RequestID)
 	}
 	x := &explaining{mesh: m, present: p, Explanation: &Explanation{Notes: found.Missing}}
@@ -170,7 +170,7 @@ func (x *explaining) findRecording(ctx context.Context) {
 	id := x.Record.RequestID
 	found, err := x.mesh.Search(ctx, &iapmeshv1.QueryRequest{RequestId: id, Kind: "event", Limit: 1})
 	if x.Recorded = err == nil && len(found.Records) > 0 && found.Records[0].IsEvent(); x.Recorded {
-		x.Facts = append(x.Facts, Fact{"Recording", `owners can read it with "iapmesh audit recording"`})
+		x.Facts = append(x.Facts, Fact{"Recording", `owners can read it with "iapmesh export recording"`})
 	}
 }
 
@@ -306,7 +306,7 @@ func (x *explaining) describe() {
 	case ByForgery:
 		x.Allowed = false
 		x.Headline = fmt.Sprintf("The record of this request is forged: %s", short(r.Detail["doubt"]))
-		advise(x.nodeName(r.Node) + " may be stolen. Check all records: iapmesh audit verify")
+		advise(x.nodeName(r.Node) + " may be stolen. Check all records: iapmesh verify audit")
 	case ByBlock:
 		x.Headline = who + " may not sign in: an administrator has blocked this user"
 		advise("\"iapmesh get revocations\" says who did this and why. \"iapmesh delete revocation\" undoes it.")

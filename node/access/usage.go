@@ -148,7 +148,7 @@ func (u *usage) add(aggregator string, resp *iapmeshv1.ListLastOpenedResponse, e
 	switch err = fault.FromStatus(err); {
 	case fault.Is(err, fault.Conflict), err != nil && strings.Contains(err.Error(), "unknown service"): // 0.2
 		note("Aggregator %s has no index yet. It builds one once the mesh uses the audit store "+
-			"(iapmesh feature enable audit-store).", aggregator)
+			"(iapmesh enable feature audit-store).", aggregator)
 	case err != nil:
 		note("The records of aggregator %s are missing: %v.", aggregator, err)
 	case resp.Since == nil:

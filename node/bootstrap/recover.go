@@ -66,7 +66,7 @@ func Recover(ctx context.Context, c RecoverConfig) (*Recovered, error) {
 	fallback.Clock(&c.Now)
 	if _, err := os.Stat(filepath.Join(c.DataDir, node.SeenFile)); err == nil || c.Store.IsEtcd() {
 		return nil, fault.New(fault.Invalid, "this mesh keeps its state in etcd: recover etcd with its own tools, "+
-			"or restore a snapshot of the mesh into an empty etcd (iapmesh snapshot restore --help)")
+			"or restore a snapshot of the mesh into an empty etcd (iapmesh restore snapshot --help)")
 	}
 	id, err := identity.Read(ctx, c.SealedDirectory())
 	if err != nil {

@@ -182,7 +182,7 @@ func (v *visit) auditLog() (*screen, error) {
 	}
 	data.Periods = append(data.Periods, options(chosen, betweenDates, "These days")...)
 	s := &screen{Section: "Audit", Title: "Audit log", Live: req.To == nil, Still: true, Data: data,
-		Command: "iapmesh audit query" + flags}
+		Command: "iapmesh query audit" + flags}
 	if invalid != nil {
 		s.Heading, s.Live = "Audit log", false
 		s.Alert = &note{Class: "urgent", Head: "Nothing was searched.", Text: sentence(invalid.Error())}

@@ -45,7 +45,7 @@ func (v *visit) exportAuditLog() {
 	if v.noLeader {
 		lacks = append(lacks, "No leader answers, so it is not known whether all proxies have sent their records.")
 	}
-	v.writeExport(found, lacks, "iapmesh audit query --limit 0 -o csv"+flags)
+	v.writeExport(found, lacks, "iapmesh query audit --limit 0 -o csv"+flags)
 }
 
 // writeExport writes the file. If it lacks records, its name and its first rows say so. command gets all.

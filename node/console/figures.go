@@ -271,7 +271,7 @@ func (v *visit) beginProof() (string, error) {
 		case p.LossID != "" && unasked != nil:
 			p.Advice = "The leader did not say whether an owner has accepted this loss. Check again later."
 		case p.LossID != "":
-			p.Advice += " An owner can accept the loss: iapmesh audit verify shows how."
+			p.Advice += " An owner can accept the loss: iapmesh verify audit shows how."
 		}
 		return p, nil
 	})
@@ -352,7 +352,7 @@ func (v *visit) proof() (*screen, error) {
 		Check: &action{URL: "/audit/proof", Do: "check", Text: "Check the whole log now",
 			Note: v.nodeName(v.cfg.NodeID) + " reads all records from the aggregators. A large log takes minutes."}}
 	s := &screen{Section: "Audit", Title: "The proof of the audit log", Live: true, Data: &data,
-		Heading: "This node has not checked the audit log yet", Command: "iapmesh audit verify"}
+		Heading: "This node has not checked the audit log yet", Command: "iapmesh verify audit"}
 	switch {
 	case r.Reading:
 		s.Heading, s.Lead, data.Check = "The audit log is being checked", "You can leave this page.", nil

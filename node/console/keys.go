@@ -181,7 +181,7 @@ func (v *visit) key() (*screen, error) {
 		lead = "It is for " + scopeText(k) + ". Nobody can use it now."
 	}
 	return &screen{Section: "Keys", Title: "Key " + k.Name, Heading: heading, Lead: lead, Live: true, Data: data,
-		Command: "iapmesh key lineage " + k.ID}, nil
+		Command: "iapmesh trace key " + k.ID}, nil
 }
 
 func (v *visit) keyFacts(k *keyring.Key) []cell {
@@ -282,10 +282,10 @@ func (v *visit) keyActions(k *keyring.Key, works bool) (actions []action, needs 
 				" makes the next key. Nodes move to it by themselves. Nobody is signed out."})
 	} else if works && k.Successor == "" {
 		needs = cell{Text: "No node rotates this key, and a secret is never made in a browser. To rotate it, run:",
-			Small: "iapmesh key rotate " + k.Name + " --key-out FILE"}
+			Small: "iapmesh rotate key " + k.Name + " --key-out FILE"}
 	}
 	if k.AwaitsApproval() {
-		needs = cell{Text: "Another administrator approves it with:", Small: "iapmesh key approve " + k.ID}
+		needs = cell{Text: "Another administrator approves it with:", Small: "iapmesh approve key " + k.ID}
 	}
 	actions = append(actions, v.actionsToStopKey(k)...)
 	if len(actions) == 0 {
@@ -450,7 +450,7 @@ func (v *visit) waysToRevokeKey() (*screen, error) {
 	return &screen{Section: "Keys", Title: "Revoke the key " + k.Name, Data: data,
 		Heading: "Revoke the key " + k.Name + " for good?",
 		Lead:    "Nothing has happened yet. After this, nobody can use " + which + ".",
-		Command: "iapmesh key revoke " + ref + " --cascade quarantine --dry-run"}, nil
+		Command: "iapmesh revoke key " + ref + " --cascade quarantine --dry-run"}, nil
 }
 
 func (v *visit) revokeKey() (string, error) {

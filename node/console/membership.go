@@ -53,7 +53,7 @@ func (v *visit) accessRequest() (*screen, error) {
 	}
 	return &screen{Section: "Access", Title: "Request for access", Data: data,
 		Heading: printable("Request of " + clip(user) + " for " + group),
-		Command: "iapmesh audit query --limit 0 --membership " + word(id)}, nil
+		Command: "iapmesh query audit --limit 0 --membership " + word(id)}, nil
 }
 
 func (v *visit) requestFacts(r *iapmeshv1.AccessRequest) []cell {

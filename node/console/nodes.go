@@ -312,7 +312,7 @@ func (v *visit) waysToStopNode() (*screen, error) {
 	}
 	return &screen{Section: "Overview", Title: "Stop " + n.Name, Heading: "Stop " + n.Name + "?", Data: data,
 		Lead:    "Nothing has happened yet. It is " + rolesText(n) + " in " + n.Region + ".",
-		Command: "iapmesh node revoke " + n.Name + " --dry-run"}, nil
+		Command: "iapmesh revoke node " + n.Name + " --dry-run"}, nil
 }
 
 // effectsOf says what users would notice of a revocation.

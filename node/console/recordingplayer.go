@@ -172,7 +172,7 @@ func (v *visit) recording() (*screen, error) {
 	who := cmp.Or(p.first.Actor.Email, p.first.Actor.Subject, "somebody who was not signed in")
 	return &screen{Section: "Audit", Title: "Recording", Data: data,
 		Heading: printable("Recording of " + clip(who) + " at " + clip(p.first.Route)),
-		Command: "iapmesh audit recording --screen " + argument(id)}, nil
+		Command: "iapmesh export recording --screen " + argument(id)}, nil
 }
 
 // partsOf is the pager of a recording that does not fit on one page.

@@ -71,7 +71,7 @@ func (v *visit) recordings() (*screen, error) {
 		data.Routes = append(data.Routes, options(f.Route, f.Route, printable(f.Route))...)
 	}
 	s := &screen{Section: "Audit", Title: "Recordings", Data: data,
-		Command: "iapmesh audit recordings" + flags}
+		Command: "iapmesh get recordings" + flags}
 	if invalid != nil {
 		s.Heading = "Recordings"
 		s.Alert = &note{Class: "urgent", Head: "Nothing was searched.", Text: sentence(invalid.Error())}

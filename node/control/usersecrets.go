@@ -95,7 +95,7 @@ func isAlsoShared(groups []string) bool {
 
 func alsoShared(name string) string {
 	return fmt.Sprintf("secret %s is set for a region and also for all regions, and every proxy can decrypt "+
-		"that copy: delete it by \"iapmesh secret delete %[1]s\"", name)
+		"that copy: delete it by \"iapmesh delete secret %[1]s\"", name)
 }
 
 // proxyGroups has one trusted proxy for each region and route selector, by their recipient group.

@@ -313,6 +313,6 @@ func (p *Public) Matches(c Config) error {
 			"not joined yet: use those, or an empty data_dir", want, had)
 	}
 	return fault.New(fault.Invalid, "roles %v: this data directory belongs to a node with roles %v. Only "+
-		"aggregator can be added (iapmesh node add-role %s aggregator). Any other change of roles needs a new "+
+		"aggregator can be added (iapmesh grant role %s aggregator). Any other change of roles needs a new "+
 		"join, with an empty data_dir and a key that grants the roles", want, had, p.Name)
 }

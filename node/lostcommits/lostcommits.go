@@ -149,7 +149,7 @@ func (r *Restorer) handInState(ctx context.Context, dir string, lost []store.Ent
 	}
 	r.Logger.Warn(
 		"told the leader what the mesh had forgotten: denials are in force again; for other changes see "+
-			"iapmesh audit query --kind admin",
+			"iapmesh query audit --kind admin",
 		"after", f.After.String(), "until", f.Until.String(), "denials", len(f.Denials), "from", dir)
 	return nil
 }

@@ -56,7 +56,7 @@ type OIDC struct {
 
 const maxClaim = 256 // bytes of a claim's name
 
-// SecretRef names a secret that was set apart, by `iapmesh secret set NAME`.
+// SecretRef names a secret that was set apart, by `iapmesh set secret NAME`.
 type SecretRef struct {
 	Secret string `json:"secret" yaml:"secret"`
 }

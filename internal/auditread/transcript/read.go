@@ -4,7 +4,7 @@
 // Invariants. It holds one event of each aggregator, however long the recording is. It says what is missing.
 // What it writes has no byte that steers a terminal: users choose what is recorded.
 //
-// It leaves to aggregators who may read content, and to `iapmesh audit verify` the proof of the records.
+// It leaves to aggregators who may read content, and to `iapmesh verify audit` the proof of the records.
 package transcript
 
 import (

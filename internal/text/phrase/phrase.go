@@ -93,4 +93,4 @@ func Clip(text string, limit int) string {
 
 // SetSecret is the command that stores a secret, for a remedy. For the secret of a region, name ends with
 // keyring.RegionFlags.
-func SetSecret(name string) string { return "iapmesh secret set " + name + " --file FILE" }
+func SetSecret(name string) string { return "iapmesh set secret " + name + " --file FILE" }

@@ -23,7 +23,7 @@ func (s *Service) mayCascade(t *txn.Tx, ids []string) error {
 		return fmt.Errorf("%w, by another key, or choose cascade keep", err)
 	case leads:
 		return fault.New(fault.Denied,
-			"node %s, which is under the key, leads: transfer leadership first (iapmesh control transfer), or "+
+			"node %s, which is under the key, leads: transfer leadership first (iapmesh transfer leader), or "+
 				"choose cascade keep", s.NodeID)
 	}
 	return err
@@ -82,7 +82,7 @@ func (s *Service) mayRemove(t *txn.Tx, id string) error {
 	case fault.Is(err, fault.Denied) && !s.leadsTwo(t): // another leader would not help
 		return fmt.Errorf("node %s leads; %w", id, err)
 	}
-	return fault.New(fault.Denied, "node %s leads: transfer leadership first (iapmesh control transfer)", id)
+	return fault.New(fault.Denied, "node %s leads: transfer leadership first (iapmesh transfer leader)", id)
 }
 
 // leadsTwo reports whether the mesh has one other control node, which is live. The vote can move to it.

@@ -236,7 +236,7 @@ func (s *Service) acceptList(t *txn.Tx, by string, c confirmation) (*keyring.Res
 		return nil, fault.New(fault.Conflict, "the restoration is confirmed already, by %s", r.ConfirmedBy)
 	case r.Phase != keyring.RestorationAwaiting:
 		return nil, fault.New(fault.Conflict,
-			"the snapshot is not yet restored: repeat iapmesh snapshot restore with the same file")
+			"the snapshot is not yet restored: repeat iapmesh restore snapshot with the same file")
 	case len(r.Confirmed) > 0:
 		return nil, fault.New(fault.Conflict, "another list is being confirmed, by %s", r.ConfirmedBy)
 	}

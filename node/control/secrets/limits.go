@@ -82,7 +82,7 @@ func NewFeatures(v *state.View, written ...*keyring.Secret) []string {
 // still be replaced.
 func admitSecret(t *txn.Tx, s *keyring.Secret) error {
 	before, after := usageWith(t.View, allGroups), usageWith(t.View, allGroups, s)
-	const advice = "Delete secrets that you no longer need (iapmesh get secrets, iapmesh secret delete)"
+	const advice = "Delete secrets that you no longer need (iapmesh get secrets, iapmesh delete secret)"
 	switch {
 	case after.count > max(before.count, MaxSecrets):
 		return fault.New(fault.Exhausted, "there would be %d secrets, at most %d are allowed. %s", after.count,

@@ -84,7 +84,7 @@ func checkRoom(t *txn.Tx) error {
 		return nil
 	}
 	return fault.New(fault.Exhausted, "the keys of %d nodes no longer fit one commit. An owner can lift this "+
-		"limit: iapmesh feature enable %s", t.View.Keyring.CountTrusted(), feature.MemberKeys)
+		"limit: iapmesh enable feature %s", t.View.Keyring.CountTrusted(), feature.MemberKeys)
 }
 
 // deleteUnusedWraps makes one commit at most, because nothing waits for it.

@@ -23,7 +23,7 @@ func (t *Tx) mayWrite() error {
 	}
 	m, err := t.Mesh()
 	if err == nil && t.View.Revision.Epoch < m.EngineEpoch {
-		return fault.New(fault.Unavailable, "the mesh is moving to another engine (iapmesh store migrate): "+
+		return fault.New(fault.Unavailable, "the mesh is moving to another engine (iapmesh migrate store): "+
 			"no changes until its control nodes are restarted with the new one")
 	}
 	return err

@@ -21,7 +21,7 @@ const (
 	useProxyProtocol = "let the load balancer send PROXY headers, and add its address to " +
 		"listen.proxy_protocol in node.yaml. trusted_proxies is only for load balancers that speak HTTP"
 	compareAudit = "open a host from another network, and compare your address with the one in " +
-		"iapmesh audit query"
+		"iapmesh query audit"
 )
 
 // checkClientAddress asks the proxy behind an address which client address it sees.

@@ -64,7 +64,7 @@ func checkKeys(v *state.View, untried map[string]bool, now time.Time) (out []*ia
 		// A key for a few days is meant to expire.
 		if life > keyNotice && left < min(keyNotice, life/4) {
 			out = append(out, area.Finding("key "+k.Name, "it expires at "+phrase.Time(k.ExpiresAt),
-				"if it is still needed: iapmesh key rotate "+k.Name+". Otherwise revoke it"))
+				"if it is still needed: iapmesh rotate key "+k.Name+". Otherwise revoke it"))
 		} else {
 			out = append(out, area.OK("key "+k.Name, "it is valid until %s", phrase.Time(k.ExpiresAt)))
 		}

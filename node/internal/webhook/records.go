@@ -196,7 +196,7 @@ func (s *Sender) Warnings(v *state.View) (out []*iapmeshv1.Warning) {
 			w.Command = phrase.SetSecret(v.Config.TemporaryGroups[group].Webhook.Secret)
 		case f != nil:
 			w.Text += f.Reason
-			w.Since, w.Command = f.Since, "iapmesh webhook test "+group
+			w.Since, w.Command = f.Since, "iapmesh test webhook "+group
 			if mustWait(f, now) {
 				w.Text += ". It wants no message before " + phrase.Time(state.Time(f.RetryAt))
 			}

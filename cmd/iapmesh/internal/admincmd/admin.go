@@ -25,8 +25,8 @@ func newAdminRenewCommand(c *cli.Context) *cobra.Command {
 		Use: "renew", Short: "Renew the certificate of your profile for 90 days",
 		Long: `Renew the certificate of your profile for 90 days. This also updates the mesh's CAs and the addresses of its
 control nodes in the profile. If the certificate has expired, another administrator must issue a new profile
-for you. If there is none: "iapmesh admin recover".`,
-		Example: "  iapmesh admin renew",
+for you. If there is none: "iapmesh recover admin".`,
+		Example: "  iapmesh renew admin",
 		RunE:    func(cmd *cobra.Command, _ []string) error { return renewAdmin(cmd.Context(), c) },
 	}
 }
@@ -92,11 +92,11 @@ func newAdminIssueCommand(c *cli.Context) *cobra.Command {
 		Use: "issue NAME --profile-out FILE", Short: "Create another administrator, and write their profile",
 		Long: `Create another administrator, and write their profile to a new file that only you can read. Send it to them
 in a secure way: whoever has the file is that administrator. It expires after 90 days unless they run
-"iapmesh admin renew".
+"iapmesh renew admin".
 
 A viewer can read everything, and change nothing. An operator can also end sessions, block users and devices,
 and do what can be undone: suspend keys, quarantine nodes. An owner can do everything that you can.`,
-		Example: "  iapmesh admin issue bob --role operator --profile-out bob.json",
+		Example: "  iapmesh issue admin bob --role operator --profile-out bob.json",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return issueAdmin(cmd.Context(), c, args[0], role, out)
 		},
@@ -133,7 +133,7 @@ func issueAdmin(ctx context.Context, c *cli.Context, name, role, out string) err
 	_, until, err := saveProfile(ctx, c, &made, path, resp.Certificate, resp.Bundle)
 	if err != nil {
 		return cli.Hint(err,
-			"The new administrator's key is lost. Revoke it (iapmesh admin revoke %s), make sure that the profile can be "+
+			"The new administrator's key is lost. Revoke it (iapmesh revoke admin %s), make sure that the profile can be "+
 				"written, and repeat the command.", name)
 	}
 	return c.PrintChange(ctx, resp, func(t *cli.Table) {
@@ -148,7 +148,7 @@ func newAdminRevokeCommand(c *cli.Context) *cobra.Command {
 		Long: `Revoke an administrator permanently, by name or id. Their open connections end, too. You can give the name to
 somebody else. You cannot revoke your own access. If your profile was stolen, another administrator must do
 it; if there is none, issue one first.`,
-		Example: "  iapmesh admin revoke bob --reason \"left the company\" --wait",
+		Example: "  iapmesh revoke admin bob --reason \"left the company\" --wait",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.Admin = args[0]
 			return revokeAdmin(cmd.Context(), c, req)

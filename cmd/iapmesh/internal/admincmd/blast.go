@@ -23,7 +23,7 @@ func previewNode(ctx context.Context, c *cli.Context, req *iapmeshv1.PreviewNode
 		verb = "quarantine"
 		if len(changes) > 0 && changes[0].Node.GetState() != iapmeshv1.NodeState_NODE_STATE_QUARANTINED {
 			return cli.Hint(errors.New("the leader's release cannot preview a quarantine"),
-				"Nothing was changed. A revocation ends the same sessions: iapmesh node revoke %s --dry-run", req.Node)
+				"Nothing was changed. A revocation ends the same sessions: iapmesh revoke node %s --dry-run", req.Node)
 		}
 	}
 	err = c.Print(resp, func(t *cli.Table) {

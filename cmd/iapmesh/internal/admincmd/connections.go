@@ -134,7 +134,7 @@ func printEnded(c *cli.Context, resp *iapmeshv1.EndConnectionResponse) error {
 		t.Line("They can connect again. To prevent that: iapmesh revoke user --help")
 		if o.GetProtocol() == scheme.MySQL || o.GetProtocol() == scheme.Postgres {
 			t.Line("Cancelling a running statement can fail. Look for not_cancelled in: "+
-				"iapmesh audit query --kind event --request %s", o.GetId())
+				"iapmesh query audit --kind event --request %s", o.GetId())
 		}
 	})
 }

@@ -22,7 +22,7 @@ func newControlTransferCommand(c *cli.Context) *cobra.Command {
 nothing. Do this before you stop the leader's machine, or quarantine, remove or revoke its node.
 
 Of two control nodes only the leader votes. The vote then moves to the other one, too.`,
-		Example: "  iapmesh control transfer\n  iapmesh control transfer ctl-us-1",
+		Example: "  iapmesh transfer leader\n  iapmesh transfer leader ctl-us-1",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			to := ""
 			if len(args) == 1 {

@@ -35,10 +35,10 @@ Or end a connection that "iapmesh get connections" lists. Its user reads --reaso
 prevent that, use "iapmesh revoke user --block". The command succeeds only if the proxy has confirmed the end.
 
 Or delete a node that no longer exists; its sessions stay valid, and a control node loses its vote. If
-somebody else may have the node's disk, use "iapmesh node revoke". If the node still runs, use "iapmesh
+somebody else may have the node's disk, use "iapmesh revoke node". If the node still runs, use "iapmesh
 leave" there. The mesh refuses this for the leader, and if too few votes would be left. It also refuses
 an aggregator that may have the only copy of audit records. With --accept-loss, these are lost, and "iapmesh
-audit verify" lists them.
+verify audit" lists them.
 
 You can name several nodes. The command says what became of each, and fails if it could not delete all.`,
 		Example: `  iapmesh delete route billing
@@ -78,8 +78,8 @@ You can name several nodes. The command says what became of each, and fails if i
 			}
 			kind, err := resource.CanonicalKind(args[0])
 			if err != nil {
-				return cli.Hint(cli.Usage(err), "Keys, sessions and administrators are revoked: iapmesh key revoke, "+
-					"iapmesh revoke session, iapmesh admin revoke")
+				return cli.Hint(cli.Usage(err), "Keys, sessions and administrators are revoked: iapmesh revoke key, "+
+					"iapmesh revoke session, iapmesh revoke admin")
 			}
 			return cli.HintNotFound(args[0], deleteResource(cmd.Context(), c, resource.Ref{Kind: kind, Name: args[1]}))
 		},

@@ -35,7 +35,7 @@ These are the features, each with the release that added it:
                  day ago.
   member-keys    0.4. A join sends the keys of recipient groups only to the new node. Without it, about
                  4,900 nodes can join.`,
-		Example:   "  iapmesh feature enable audit-store\n  iapmesh feature enable audit-store --yes --wait",
+		Example:   "  iapmesh enable feature audit-store\n  iapmesh enable feature audit-store --yes --wait",
 		ValidArgs: feature.All().Explicit(),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.Name = args[0]
@@ -100,5 +100,5 @@ func enableAdvice(name string) string {
 	if name == feature.MemberKeys {
 		benefit = "a join can send less to the other nodes, and more than 4,900 nodes can join"
 	}
-	return "tip: " + benefit + " (iapmesh feature enable " + name + ")"
+	return "tip: " + benefit + " (iapmesh enable feature " + name + ")"
 }

@@ -53,7 +53,7 @@ func noteJoinCommand(ctx context.Context, c *cli.Context, key *iapmeshv1.Provisi
 		c.Note("Copy the key's file to the new machine, and run there:")
 		keyFile = " --key-file " + cli.ShellWord("./"+filepath.Base(source.out))
 	case source.public != "":
-		c.Note("On the new machine, run this with the file of \"iapmesh key generate\":")
+		c.Note("On the new machine, run this with the file of \"iapmesh generate key\":")
 		keyFile = " --key-file FILE"
 	default:
 		c.Note("On the new machine, run this and paste the key:")

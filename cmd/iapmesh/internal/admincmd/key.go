@@ -50,16 +50,16 @@ good.
 With --issuer and --claim, a node also needs a token of its platform, such as Kubernetes, GCP or AWS. The key
 alone admits nobody, so it is no secret. It begins with iapj_, and may stand in node.yaml as join.key.text.
 
-If the key was made on the machine that will use it (iapmesh key generate), give its --public-key.
+If the key was made on the machine that will use it (iapmesh generate key), give its --public-key.
 
 No other key that can be used may have the same name.`,
-		Example: `  iapmesh key issue --name us-east-proxies --grant proxy --region us-east --max-uses 10 --ttl 72h --key-out us-east.key
-  iapmesh key issue --name one-node --grant proxy --cidr 10.1.0.0/16 | vault kv put secret/iapmesh key=-
-  iapmesh key issue --name fleet --grant proxy --max-uses 0 --ttl 30d --leave-after 10m --key-out fleet.key
-  iapmesh key issue --name pods --grant proxy --max-uses 0 --ttl 365d --issuer https://oidc.example.com --claim sub=system:serviceaccount:mesh:iapmesh
-  iapmesh key issue --name px-1 --grant proxy --public-key 5c0e…
-  iapmesh key issue --name plant --private --region plant --routes 'plant-*' --key-out plant.key
-  iapmesh key issue --service ci-shop --routes shop,tag:env=test --cidr 10.0.0.0/8 --ttl 30d --key-out ci-shop.key`,
+		Example: `  iapmesh issue key --name us-east-proxies --grant proxy --region us-east --max-uses 10 --ttl 72h --key-out us-east.key
+  iapmesh issue key --name one-node --grant proxy --cidr 10.1.0.0/16 | vault kv put secret/iapmesh key=-
+  iapmesh issue key --name fleet --grant proxy --max-uses 0 --ttl 30d --leave-after 10m --key-out fleet.key
+  iapmesh issue key --name pods --grant proxy --max-uses 0 --ttl 365d --issuer https://oidc.example.com --claim sub=system:serviceaccount:mesh:iapmesh
+  iapmesh issue key --name px-1 --grant proxy --public-key 5c0e…
+  iapmesh issue key --name plant --private --region plant --routes 'plant-*' --key-out plant.key
+  iapmesh issue key --service ci-shop --routes shop,tag:env=test --cidr 10.0.0.0/8 --ttl 30d --key-out ci-shop.key`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			var err error
 			if req.Grants, err = cli.ParseRoles(grants); err != nil {
@@ -195,7 +195,7 @@ func (k *keySource) register(cmd *cobra.Command) {
 	cmd.Flags().StringVar(&k.out, "key-out", "",
 		"write the new key to this new `FILE`, with mode 0600, instead of printing it")
 	cmd.Flags().StringVar(&k.public, "public-key", "",
-		"public half, `HEX|@FILE`, of a key from \"iapmesh key generate\"; @- reads standard input")
+		"public half, `HEX|@FILE`, of a key from \"iapmesh generate key\"; @- reads standard input")
 }
 
 // registerKey makes a key and hands it over, or reads the public half of one that was made elsewhere.
@@ -239,7 +239,7 @@ func registerKey(
 
 // nameTaken says what to do about a name that a key has already.
 func nameTaken(err error, name string) error {
-	return cli.Hint(err, "To replace the key that has this name: iapmesh key rotate %s. To see it: iapmesh describe key %s\n"+
+	return cli.Hint(err, "To replace the key that has this name: iapmesh rotate key %s. To see it: iapmesh describe key %s\n"+
 		"To issue one more key, give it another name: --name NAME", name, name)
 }
 

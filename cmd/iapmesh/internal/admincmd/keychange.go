@@ -31,8 +31,8 @@ The new key is printed once, or written to --key-out. If it was made on another 
 and store it.
 
 If another administrator must approve the new key, the old one stays as it is until then.`,
-		Example: `  iapmesh key rotate us-east-proxies --grace 1h --key-out us-east-2.key
-  iapmesh key rotate us-east-proxies --by-rotator --wait`,
+		Example: `  iapmesh rotate key us-east-proxies --grace 1h --key-out us-east-2.key
+  iapmesh rotate key us-east-proxies --by-rotator --wait`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if byRotator {
 				for _, other := range []string{"grace", "ttl", "key-out", "public-key"} {
@@ -77,7 +77,7 @@ func rotatedLines(t *cli.Table, resp *iapmeshv1.RotateKeyResponse) {
 	cli.ShowKey(t, "new", resp.Successor)
 	if resp.Successor.Rotator != "" {
 		t.Line("note: node %s rotates this key by schedule, and still stores the old one until the next rotation; "+
-			"to store a new one there now: iapmesh key rotate %s --by-rotator", resp.Successor.Rotator,
+			"to store a new one there now: iapmesh rotate key %s --by-rotator", resp.Successor.Rotator,
 			resp.Successor.Name)
 	}
 }
@@ -91,15 +91,15 @@ func newKeyRevokeCommand(c *cli.Context) *cobra.Command {
 have joined with it:
 
   keep        nothing: they keep working
-  quarantine  they are not trusted until you undo this for each one: iapmesh node quarantine --undo
+  quarantine  they are not trusted until you undo this for each one: iapmesh quarantine node --undo
   kill        they are revoked permanently, with all sessions that they signed
 
 The key of a service needs no --cascade: no node joins with it.` + coversText + `
 
 With --dry-run, the command shows which nodes, sessions and routes would end, and changes nothing. The exit
 status is 1 if the mesh would refuse the revocation, for example because too few control nodes would be left.`,
-		Example: `  iapmesh key revoke us-east-proxies --cascade kill --dry-run
-  iapmesh key revoke us-east-proxies --cascade quarantine --reason "key found in a public repository" --wait`,
+		Example: `  iapmesh revoke key us-east-proxies --cascade kill --dry-run
+  iapmesh revoke key us-east-proxies --cascade quarantine --reason "key found in a public repository" --wait`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if !cmd.Flags().Changed("cascade") { // no node joins with the key of a service
 				if keys, err := coveredKeys(cmd.Context(), c, args[0]); err == nil && keys[0].Service != "" {

@@ -95,7 +95,7 @@ func changedKeys(ctx context.Context, c *cli.Context, resp cli.ChangeResponse, a
 func noteLeaderlessRevoke(c *cli.Context, idOrName string, err error) {
 	if fault.Is(err, fault.Unavailable) {
 		c.Note("note: this command needs a leader. Without one, any control node can still revoke the key "+
-			"permanently, while its nodes keep running: iapmesh key revoke %s --cascade keep", idOrName)
+			"permanently, while its nodes keep running: iapmesh revoke key %s --cascade keep", idOrName)
 	}
 }
 

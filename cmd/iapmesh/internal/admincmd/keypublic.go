@@ -21,14 +21,14 @@ func newKeyGenerateCommand(c *cli.Context) *cobra.Command {
 		Use:   "generate --key-out FILE",
 		Short: "Make a key on the machine that will use it",
 		Long: `Make a key on the machine that will use it, so that the secret half never leaves it. The command prints the
-key's id and public half. An administrator then registers the key with "iapmesh key issue --public-key";
+key's id and public half. An administrator then registers the key with "iapmesh issue key --public-key";
 before that, no node can join with it.
 
 The key is only for one mesh. Name the mesh by --pin, which "iapmesh describe ca" shows to administrators, or
 by --root. If you have a profile on this machine, you need neither. The pin is not secret, but make sure that
 nobody can change it on its way: a new node trusts whatever mesh has this pin.`,
-		Example: `  iapmesh key generate --pin 3f5c… --key-out /etc/iapmesh/join.key
-  ssh px-1 iapmesh key generate --pin 3f5c… --key-out join.key | iapmesh key issue --name px-1 --grant proxy --public-key @-`,
+		Example: `  iapmesh generate key --pin 3f5c… --key-out /etc/iapmesh/join.key
+  ssh px-1 iapmesh generate key --pin 3f5c… --key-out join.key | iapmesh issue key --name px-1 --grant proxy --public-key @-`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			for name, value := range map[string]string{"pin": pin, "root": root} {
 				// Else the profile's mesh would be taken for the one that was meant.
@@ -53,7 +53,7 @@ nobody can change it on its way: a new node trusts whatever mesh has this pin.`,
 				return err
 			}
 			c.Note("The key is in %s, and stays there. Its id and public half are above; an administrator registers them:\n"+
-				"  iapmesh key issue --name NAME --grant proxy --public-key %x", out, secret.PublicKey())
+				"  iapmesh issue key --name NAME --grant proxy --public-key %x", out, secret.PublicKey())
 			return nil
 		},
 	}
@@ -111,7 +111,7 @@ func readPublicKey(c *cli.Context, value string) ([]byte, error) {
 	pub, err := keyring.ParsePublicKey(value)
 	if err != nil {
 		return nil, cli.Hint(fmt.Errorf("--public-key: %w", err),
-			"iapmesh key generate prints it, on the machine that holds the key.")
+			"iapmesh generate key prints it, on the machine that holds the key.")
 	}
 	return pub, nil
 }

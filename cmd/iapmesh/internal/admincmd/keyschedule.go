@@ -23,8 +23,8 @@ it where its own node.yaml says (rotate:). Nodes can join with the old key until
 
 Choose a node that you trust: it can make keys that allow everything that this key allows. --off removes the
 schedule.`,
-		Example: `  iapmesh key schedule us-east-proxies --rotate-every 168h --grace 24h --rotator px-1
-  iapmesh key schedule us-east-proxies --off`,
+		Example: `  iapmesh schedule key us-east-proxies --rotate-every 168h --grace 24h --rotator px-1
+  iapmesh schedule key us-east-proxies --off`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req := &iapmeshv1.ScheduleKeyRequest{Key: args[0]}
 			switch given := every != 0 || rotator != "" || cmd.Flags().Changed("grace"); {
@@ -71,7 +71,7 @@ func rotateByRotator(ctx context.Context, c *cli.Context, key string) error {
 	resp, err := cli.Unary(ctx, c, iapmeshv1.RotationServiceClient.RequestKeyRotation,
 		&iapmeshv1.RequestKeyRotationRequest{Key: key})
 	if fault.Is(err, fault.Conflict) {
-		err = cli.Hint(err, "To give it a schedule: iapmesh key schedule %s --rotate-every … --rotator NODE", key)
+		err = cli.Hint(err, "To give it a schedule: iapmesh schedule key %s --rotate-every … --rotator NODE", key)
 	}
 	if err != nil {
 		return cli.HintNotFound("keys", err)

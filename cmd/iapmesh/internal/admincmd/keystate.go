@@ -25,8 +25,8 @@ joined already keep working. The key still expires at the same time as before.` 
 
 With --dry-run, the command lists the keys that would change. It looks only at their states, so the leader
 may still refuse a key, for example because of your role or a restore.`,
-		Example: `  iapmesh key suspend us-east-proxies --reason "image under investigation"
-  iapmesh key suspend us-east-proxies --undo`,
+		Example: `  iapmesh suspend key us-east-proxies --reason "image under investigation"
+  iapmesh suspend key us-east-proxies --undo`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.Key = args[0]
 			switch {
@@ -133,7 +133,7 @@ the key allows, then give its id: a name may mean another key by now.
 Keys need an approval if they were issued with --needs-approval, or if they grant the role control and the
 mesh's settings say control_key_approval. If the key replaces another one, the old one retires after the grace
 period that was asked for.`,
-		Example: "  iapmesh describe key control-nodes\n  iapmesh key approve kzdvvj2umnduyauf",
+		Example: "  iapmesh describe key control-nodes\n  iapmesh approve key kzdvvj2umnduyauf",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			err := cli.Change(cmd.Context(), c, iapmeshv1.KeyServiceClient.ApproveKey,
 				&iapmeshv1.ApproveKeyRequest{Key: args[0]}, func(t *cli.Table, resp *iapmeshv1.ApproveKeyResponse) {

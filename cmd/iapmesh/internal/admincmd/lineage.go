@@ -30,12 +30,12 @@ func newKeyLineageCommand(c *cli.Context) *cobra.Command {
 sessions that these nodes signed, and the decisions on each route.
 
 The second line says until when the audit logs are complete: the aggregators must have the log of every
-proxy. Their signatures are checked here; "iapmesh audit verify" checks every record.
+proxy. Their signatures are checked here; "iapmesh verify audit" checks every record.
 
 A time is written like 2026-11-24T09:00:00Z, or as how long ago: 15m, 36h.`,
-		Example: `  iapmesh key lineage us-east-proxies
-  iapmesh key lineage us-east-proxies --since 72h
-  iapmesh key lineage us-east-proxies --since 2026-11-24T09:00:00Z --until 2026-11-24T12:00:00Z -o json`,
+		Example: `  iapmesh trace key us-east-proxies
+  iapmesh trace key us-east-proxies --since 72h
+  iapmesh trace key us-east-proxies --since 2026-11-24T09:00:00Z --until 2026-11-24T12:00:00Z -o json`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			resp, err := cli.Unary(cmd.Context(), c, iapmeshv1.LineageServiceClient.GetLineage,
 				&iapmeshv1.GetLineageRequest{Key: args[0]})
@@ -162,7 +162,7 @@ func (u *keyUse) addCheckpoints(aggregator *iapmeshv1.Node, s *iapmeshv1.Summari
 		errs = append(errs, err)
 	}
 	return cli.Hint(errors.Join(errs...),
-		"The aggregator shows what its nodes did not sign. iapmesh audit verify says more.")
+		"The aggregator shows what its nodes did not sign. iapmesh verify audit says more.")
 }
 
 // countersigned checks that the aggregator has countersigned a checkpoint, or, of a copy, another one.

@@ -56,9 +56,9 @@ signed, and it cannot decrypt new secrets. Its process keeps running and waits.
 With --dry-run, the command shows what would end, changes nothing, and needs no --reason.
 
 With --undo, the node is trusted again. It continues by itself, without a restart, and signs sessions with a
-new key. If its provisioning key was revoked, bind the node to another one with "iapmesh node rebind".`,
-		Example: `  iapmesh node quarantine px-1 --reason "odd traffic since Monday" --wait
-  iapmesh node quarantine px-1 --undo --reason "disk examined"`,
+new key. If its provisioning key was revoked, bind the node to another one with "iapmesh rebind node".`,
+		Example: `  iapmesh quarantine node px-1 --reason "odd traffic since Monday" --wait
+  iapmesh quarantine node px-1 --undo --reason "disk examined"`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.Node = args[0]
 			if dryRun && undo {
@@ -72,9 +72,9 @@ new key. If its provisioning key was revoked, bind the node to another one with 
 					&iapmeshv1.ReleaseNodeRequest{Node: req.Node, Reason: req.Reason}, req.Node, "is trusted again")
 			}
 			err := changeNode(cmd, c, iapmeshv1.NodeServiceClient.QuarantineNode, req, req.Node,
-				"is quarantined; to undo this: iapmesh node quarantine "+req.Node+" --undo --reason …")
+				"is quarantined; to undo this: iapmesh quarantine node "+req.Node+" --undo --reason …")
 			if err == nil {
-				warnOfKeptSSHCAs(cmd.Context(), c, "iapmesh node revoke "+req.Node)
+				warnOfKeptSSHCAs(cmd.Context(), c, "iapmesh revoke node "+req.Node)
 			}
 			return err
 		},
@@ -89,10 +89,10 @@ func newNodeRebindCommand(c *cli.Context) *cobra.Command {
 	cmd := c.AddChangeFlags(&cobra.Command{
 		Use: "rebind NODE --to KEY --reason TEXT", Short: "Bind a node to another provisioning key",
 		Long: `Bind a node to another provisioning key, after its own key was revoked. Check the node first. After "iapmesh
-key rotate" you need not do this: the mesh binds all nodes of the old key to the new one.
+rotate key" you need not do this: the mesh binds all nodes of the old key to the new one.
 
 The new key must be active and must allow the node's roles, region, routes and network.`,
-		Example: "  iapmesh node rebind px-1 --to us-east-2 --reason \"examined, clean\" --wait",
+		Example: "  iapmesh rebind node px-1 --to us-east-2 --reason \"examined, clean\" --wait",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.Node = args[0]
 			return changeNode(cmd, c, iapmeshv1.NodeServiceClient.RebindNode, req, req.Node,
@@ -113,7 +113,7 @@ logs of all nodes.
 
 You cannot add the roles control and proxy, nor remove a role. For that, let the node join again with an empty
 data directory and a key that grants the roles.`,
-		Example: "  iapmesh node add-role ctl-1 aggregator --reason \"keep an audit log\"",
+		Example: "  iapmesh grant role ctl-1 aggregator --reason \"keep an audit log\"",
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			if req.Role, err = cli.ParseRole(args[1]); err != nil {
 				return err
@@ -139,14 +139,14 @@ func newNodeRevokeCommand(c *cli.Context) *cobra.Command {
 		Use: "revoke NODE", Short: "Revoke a node permanently, with all sessions that it signed",
 		Long: `Revoke a node permanently, for example because its machine was stolen. All other nodes refuse its connections
 and the sessions that it signed, and the secrets that it could decrypt are encrypted again. If you may trust
-it again later, use "iapmesh node quarantine".
+it again later, use "iapmesh quarantine node".
 
 ` + signInsEnd + `
 
 With --dry-run, the command shows what would end, and changes nothing. The exit status is 1 if the mesh would
 refuse the revocation.` +
 			withoutLeader,
-		Example: "  iapmesh node revoke px-1 --dry-run\n  iapmesh node revoke px-1 --reason stolen --wait",
+		Example: "  iapmesh revoke node px-1 --dry-run\n  iapmesh revoke node px-1 --reason stolen --wait",
 	}, func(cmd *cobra.Command, req *iapmeshv1.RevokeRequest) (bool, error) {
 		if dryRun {
 			return true, previewNode(cmd.Context(), c, &iapmeshv1.PreviewNodeRevocationRequest{Node: req.Value})

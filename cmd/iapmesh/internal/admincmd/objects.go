@@ -200,8 +200,8 @@ func lostChangesListing(l *listing, resp *iapmeshv1.GetLostCommitsResponse) {
 		say("control nodes forgot the changes after revision %s, up to %s; noticed %s", cli.RevisionText(lost.After),
 			cli.RevisionText(lost.Until), l.time(lost.NoticedAt))
 	}
-	say("for other changes that were lost, see iapmesh audit query --kind admin")
-	say("when you have read the list: iapmesh snapshot confirm --lost-changes")
+	say("for other changes that were lost, see iapmesh query audit --kind admin")
+	say("when you have read the list: iapmesh confirm restore --lost-changes")
 	say("")
 	for _, d := range lost.Denials {
 		now := cli.Cell{Text: "in force again", Style: cli.Green}

@@ -32,8 +32,8 @@ func NewRevokeCommand(c *cli.Context) *cobra.Command {
 			Example: "  iapmesh revoke session-key s-abcdefghijklmnop --reason leaked",
 		}, nil))
 	cmd.Long = `Revoke a user's sessions, one session, a device, an MCP client, or a session key, in all
-regions. Open connections end, too. To revoke a node, use "iapmesh node revoke"; a provisioning key, "iapmesh
-key revoke"; an administrator, "iapmesh admin revoke".` + withoutLeader
+regions. Open connections end, too. To revoke a node, use "iapmesh revoke node"; a provisioning key, "iapmesh
+revoke key"; an administrator, "iapmesh revoke admin".` + withoutLeader
 	return cmd
 }
 
@@ -162,7 +162,7 @@ Memberships in temporary groups that the user has approved for others stay. The 
 --end-approved ends them.
 
 For a service, write service/NAME. All its tokens end that were issued until a minute later. With --block,
-later ones are refused, too. To end only one of its keys, use "iapmesh key revoke".` + withoutLeader,
+later ones are refused, too. To end only one of its keys, use "iapmesh revoke key".` + withoutLeader,
 		Example: "  iapmesh revoke user ana@example.com --block --reason \"laptop lost\" --wait\n" +
 			"  iapmesh revoke user ana@example.com --block --all-providers --wait\n" +
 			"  iapmesh revoke user okta/00u1x2 --reason \"cookie leaked\" --wait\n" +

@@ -23,7 +23,7 @@ func NewRotateCommand(c *cli.Context) *cobra.Command {
 schedule, so you need these commands only if a key may be stolen, or to try a rotation. The SSH CA is
 an exception: it has no schedule by default, because your servers need its new file.
 
-To replace the key by which nodes join, use "iapmesh key rotate".`
+To replace the key by which nodes join, use "iapmesh rotate key".`
 	return cmd
 }
 
@@ -42,7 +42,7 @@ func newRotateCACommand(c *cli.Context) *cobra.Command {
 knows it. Then nodes replace their certificates within seconds.
 
 Existing provisioning keys and administrator profiles still work: the mesh keeps the old CA until nothing
-depends on it, at most 4 CAs at a time. Each administrator gets the new CA with "iapmesh admin renew".`,
+depends on it, at most 4 CAs at a time. Each administrator gets the new CA with "iapmesh renew admin".`,
 		Example: "  iapmesh rotate ca --wait",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			resp, err := cli.Unary(cmd.Context(), c, iapmeshv1.InternalKeyServiceClient.RotateAuthority, req)
@@ -51,7 +51,7 @@ depends on it, at most 4 CAs at a time. Each administrator gets the new CA with 
 				return cli.Hint(err, "To see how far the last rotation is: iapmesh get authorities")
 			case fault.Is(err, fault.Exhausted):
 				return cli.Hint(err, "To see everything that depends on the old CAs: iapmesh get authorities. Administrators run "+
-					"\"iapmesh admin renew\"; provisioning keys must expire or be revoked.")
+					"\"iapmesh renew admin\"; provisioning keys must expire or be revoked.")
 			case err != nil:
 				return err
 			}
@@ -109,7 +109,7 @@ func newRotateGroupCommand(c *cli.Context) *cobra.Command {
 	return c.AddChangeFlags(&cobra.Command{
 		Use: "group NAME", Short: "Replace the key of a recipient group, and encrypt its secrets again",
 		Long: `Replace the key of a recipient group, the nodes that can decrypt certain shared secrets, and encrypt these
-secrets again. The secrets themselves do not change. To replace a secret, use "iapmesh secret set". The mesh
+secrets again. The secrets themselves do not change. To replace a secret, use "iapmesh set secret". The mesh
 also does this by itself whenever a node leaves the group.`,
 		Example: "  iapmesh rotate group proxies --wait",
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -36,9 +36,9 @@ file with --binary, is stored byte for byte.
 Every proxy can decrypt the secret. With --region, only the proxies of that region can, and control nodes. Use
 it for the secret_headers and client_certificate of an application in that region; a database requires
 it. Proxies that have a route selector need --routes, too.`,
-		Example: "  iapmesh secret set okta-client --file okta-client.txt\n  vault kv get -field=secret okta | " +
-			"iapmesh secret set okta-client --file -\n" +
-			"  iapmesh secret set orders-token --region eu-west --file token.txt",
+		Example: "  iapmesh set secret okta-client --file okta-client.txt\n  vault kv get -field=secret okta | " +
+			"iapmesh set secret okta-client --file -\n" +
+			"  iapmesh set secret orders-token --region eu-west --file token.txt",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			secret, err := where.secret(cmd, args[0])
 			if err != nil {
@@ -143,7 +143,7 @@ func newSecretDeleteCommand(c *cli.Context) *cobra.Command {
 		Long: `Delete a secret. The mesh refuses this while a resource of the configuration refers to it,
 unless all proxies that need it have another secret of this name. Without --region, the command deletes the
 secret for all regions.`,
-		Example: "  iapmesh secret delete okta-client\n  iapmesh secret delete orders-token --region eu-west",
+		Example: "  iapmesh delete secret okta-client\n  iapmesh delete secret orders-token --region eu-west",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			secret, err := where.secret(cmd, args[0])
 			if err != nil {
@@ -188,7 +188,7 @@ func secretsListing(l *listing, resp *iapmeshv1.ListRecipientGroupsResponse) {
 		l.add(s, []string{s.Name}, s.Name, cmp.Or(s.Region, "(all)"), s.Selector)
 		if i > 0 && all[i-1] == (secret{Name: s.Name}) {
 			l.below = append(l.below, "warning: "+s.Name+" is also set for all regions, and every proxy can decrypt "+
-				"that copy: iapmesh secret delete "+s.Name)
+				"that copy: iapmesh delete secret "+s.Name)
 		}
 	}
 	l.answer = map[string][]secret{"secrets": all}

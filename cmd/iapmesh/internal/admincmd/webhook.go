@@ -28,7 +28,7 @@ func NewWebhookCommand(c *cli.Context) *cobra.Command {
 If the receiver accepts the message, a warning about this webhook ends. If not, the command fails with the
 receiver's reason, and "iapmesh status" warns. Only a look at the channel shows that the message has arrived:
 Microsoft Teams accepts a message before its workflow runs, also one in the wrong format.`,
-		Example: `  iapmesh webhook test prod-admin`,
+		Example: `  iapmesh test webhook prod-admin`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if !cmd.Flags().Changed("timeout") {
 				c.Timeout = 30 * time.Second // longer than the leader waits for the receiver

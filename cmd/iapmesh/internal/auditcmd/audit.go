@@ -48,7 +48,7 @@ last one. TEXT is a user, a request id, a session id, a source address, a path, 
 the id of a provisioning key. The first 8 characters of a request id or a session id are enough. With --kind
 event, TEXT can also be a part of a statement or a command, in any letter case. Recorded content is never
 searched, and neither are the literals of a statement with masked=true: owners read those with
-"iapmesh audit recording".
+"iapmesh export recording".
 
 A time is written like 2026-11-24T09:00:00Z, or as how long ago: 15m, 36h. With -o json, each record is one
 line: {"id": "NODE/RUN/NUMBER", "record": {…}}. With -o csv, each record is one row. Text that a spreadsheet
@@ -57,15 +57,15 @@ would read as a formula gets an apostrophe in front.
 Kinds: decision, outcome, sign_in, sign_out, groups (of a user who signed in), join, rotation, revocation,
 admin, refusals, run (a node started), gap (a node lost records), and forged (a node wrote a record that it
 may not write). Events, such as the pieces of a recording, are shown only with --kind event.`,
-		Example: `  iapmesh audit query --decision deny --follow
-  iapmesh audit query 4f1c20b7
-  iapmesh audit query --route billing --path /admin --source 203.0.113.0/24
-  iapmesh audit query --user ana@example.com --since 24h
-  iapmesh audit query --kind event --since 24h "drop table"
-  iapmesh audit query --kind event --since 24h web-5
-  iapmesh audit query --membership 3f9c21ab --limit 0
-  iapmesh audit query --key us-east-proxies --limit 0 -o json
-  iapmesh audit query --route billing --since 720h --limit 0 -o csv > billing.csv`,
+		Example: `  iapmesh query audit --decision deny --follow
+  iapmesh query audit 4f1c20b7
+  iapmesh query audit --route billing --path /admin --source 203.0.113.0/24
+  iapmesh query audit --user ana@example.com --since 24h
+  iapmesh query audit --kind event --since 24h "drop table"
+  iapmesh query audit --kind event --since 24h web-5
+  iapmesh query audit --membership 3f9c21ab --limit 0
+  iapmesh query audit --key us-east-proxies --limit 0 -o json
+  iapmesh query audit --route billing --since 720h --limit 0 -o csv > billing.csv`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if len(args) > 0 {
 				f.req.Text = args[0]

@@ -23,13 +23,13 @@ func newAuditAcceptLossCommand(c *cli.Context) *cobra.Command {
 	var reason string
 	cmd := &cobra.Command{
 		Use: "accept-loss ID", Short: "Accept that audit records are lost, so that audit verify passes again",
-		Long: `Accept the loss that "iapmesh audit verify" has shown, by the id that it has printed. Only an owner can. The
+		Long: `Accept the loss that "iapmesh verify audit" has shown, by the id that it has printed. Only an owner can. The
 command verifies the log again. If anything else is lost by now, or a record was changed, it accepts nothing.
 The unknown end of a node that is out of the mesh counts as a loss. One id covers all nodes.
 
-The mesh keeps for ever which records were lost, who accepted it, when and why. "iapmesh audit verify" goes on
+The mesh keeps for ever which records were lost, who accepted it, when and why. "iapmesh verify audit" goes on
 listing them, and fails only for new damage. An acceptance cannot be taken back.`,
-		Example: `  iapmesh audit accept-loss 5f2c9a1e07b3d846 --reason "the disk of agg-1 failed"`,
+		Example: `  iapmesh accept audit-loss 5f2c9a1e07b3d846 --reason "the disk of agg-1 failed"`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if strings.TrimSpace(reason) == "" {
 				return cli.Hint(fault.New(fault.Invalid, "--reason is required"), "Say how the records were lost.")
@@ -56,7 +56,7 @@ func acceptLoss(ctx context.Context, c *cli.Context, f verifyFlags, id, reason s
 		return cli.Hint(fmt.Errorf("nothing was accepted: %w", proof.Err), "%s", proof.Advice)
 	case proof.LossID != id:
 		return cli.Hint(fault.New(fault.Conflict, "nothing was accepted: what is lost now does not have the id %q", id),
-			"Read the list again: iapmesh audit verify%s", f.same())
+			"Read the list again: iapmesh verify audit%s", f.same())
 	}
 	var accepted []collect.Acceptance
 	for _, req := range proof.AcceptRequests(reason) {
@@ -157,5 +157,5 @@ func proofError(p *collect.Proof, f verifyFlags) error {
 }
 
 func acceptAdvice(p *collect.Proof, f verifyFlags) string {
-	return "An owner can accept the loss: iapmesh audit accept-loss " + p.LossID + f.same() + " --reason TEXT"
+	return "An owner can accept the loss: iapmesh accept audit-loss " + p.LossID + f.same() + " --reason TEXT"
 }

@@ -28,7 +28,7 @@ func queryMembership(ctx context.Context, c *cli.Context, cmd *cobra.Command, f 
 	}
 	trail, err := mesh.Trail(ctx, f.membership)
 	if err != nil {
-		return 0, cli.Hint(err, "iapmesh get memberships lists the recent ones, and iapmesh audit query --kind admin all.")
+		return 0, cli.Hint(err, "iapmesh get memberships lists the recent ones, and iapmesh query audit --kind admin all.")
 	}
 	status, err := c.Status(ctx)
 	if err != nil {

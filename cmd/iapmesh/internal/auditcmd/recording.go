@@ -40,9 +40,9 @@ A note counts the lines that were erased or overwritten before they had ended. -
 
 A control node records each reading first. If pieces are missing, the command writes the others, and then
 fails.`,
-		Example: `  iapmesh audit recording 4f1c20b7 > ana.cast
-  iapmesh audit recording 4f1c20b7 --screen
-  iapmesh audit recording 4f1c20b7 --text`,
+		Example: `  iapmesh export recording 4f1c20b7 > ana.cast
+  iapmesh export recording 4f1c20b7 --screen
+  iapmesh export recording 4f1c20b7 --text`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if form.text && form.screen {
 				return cli.Usagef("give either --text or --screen")
@@ -136,7 +136,7 @@ func (w *screenWriter) Finish(notes []string) error {
 
 func writeRecording(ctx context.Context, c *cli.Context, id, node string, form recordingForm) error {
 	if err := collect.CheckRequestID(id); err != nil {
-		return cli.Hint(err, "iapmesh audit recordings lists the ids.")
+		return cli.Hint(err, "iapmesh get recordings lists the ids.")
 	}
 	status, err := c.Status(ctx)
 	if err != nil {
@@ -163,7 +163,7 @@ func writeRecording(ctx context.Context, c *cli.Context, id, node string, form r
 	if fault.Is(err, fault.NotFound) {
 		err = errors.Join(err, warnOfSilentProxies(c, status, req.Node))
 		return cli.Hint(err, "Records arrive after some seconds. To see which requests have a recording: "+
-			"iapmesh audit recordings")
+			"iapmesh get recordings")
 	}
 	if err == nil {
 		err = errors.Join(out.Finish(result.Notes), buffered.Flush())
@@ -176,7 +176,7 @@ func writeRecording(ctx context.Context, c *cli.Context, id, node string, form r
 	}
 	if result.Incomplete {
 		return cli.Hint(fault.New(fault.NotFound, "pieces of the recording are missing"),
-			"iapmesh audit verify says whether records were lost or deleted.")
+			"iapmesh verify audit says whether records were lost or deleted.")
 	}
 	return nil
 }

@@ -22,12 +22,12 @@ func newAuditRecordingsCommand(c *cli.Context) *cobra.Command {
 		Use: "recordings", Short: "List the requests that have a recording, the newest first",
 		Long: `List the requests that have a recording: terminals, commands, connections to databases, and calls of
 tools. The list has no content, so every administrator may read it. Owners read a recording with
-"iapmesh audit recording ID".
+"iapmesh export recording ID".
 
 A time is written like 2026-11-24T09:00:00Z, or as how long ago: 15m, 36h. If an aggregator does not answer,
 the command lists what the others have, and then fails.`,
-		Example: `  iapmesh audit recordings --user ana@example.com --since 24h
-  iapmesh audit recordings --route fleet --server web-1 -o json`,
+		Example: `  iapmesh get recordings --user ana@example.com --since 24h
+  iapmesh get recordings --route fleet --server web-1 -o json`,
 		RunE: func(cmd *cobra.Command, _ []string) (err error) {
 			if f.Limit < 1 || f.Limit > maxRecordings {
 				return cli.Usagef("--limit %d: want 1 to %d", f.Limit, maxRecordings)

@@ -41,7 +41,7 @@ func (p *recordPrinter) explain(answers []*iapmeshv1.QueryResponse) error {
 		}
 	}
 	if len(records) > 0 && !several && strings.HasPrefix(records[0].Detail["action"], "access.") {
-		p.c.Note("To see all that was done under it: iapmesh audit query --membership %s", records[0].RequestID)
+		p.c.Note("To see all that was done under it: iapmesh query audit --membership %s", records[0].RequestID)
 	}
 	return nil
 }

@@ -53,7 +53,7 @@ The exit status is 1 if a record was changed, if records are lost, if a trusted 
 may not write, or if records are missing that an aggregator may have which was not read. It is also 1 if the
 end of a log is not proved: its node does not report, reaches no aggregator, or is out of the mesh without
 having stopped in order. The message says which. An owner can accept a loss, and the unknown end of a node
-that is out of the mesh, with "iapmesh audit accept-loss".
+that is out of the mesh, with "iapmesh accept audit-loss".
 
 A log that lacks only its last records, as after a node was killed, is listed as a "missing end" with its time
 span ("missing_ends" in JSON). A log with altered records, or without records that were once stored, is not.
@@ -73,8 +73,8 @@ With --full, it reads all records, also with --continue. Then it checks that sea
 aggregator builds its index again and compares, and the command searches for a random sample of records.
 The exit status is then also 1 if an aggregator does not answer, or has a damaged file. It repairs this at
 once if the records have a copy.`,
-		Example: "  iapmesh audit verify\n  iapmesh audit verify --node px-1 -o json\n" +
-			"  iapmesh audit verify --continue verified.json\n  iapmesh audit verify --continue verified.json --full",
+		Example: "  iapmesh verify audit\n  iapmesh verify audit --node px-1 -o json\n" +
+			"  iapmesh verify audit --continue verified.json\n  iapmesh verify audit --continue verified.json --full",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			proof, status, err := proveAudit(cmd.Context(), c, f)
 			if err != nil {
@@ -249,7 +249,7 @@ func verifiedTable(t *cli.Table, status *iapmeshv1.Status, result *collect.Proof
 		}
 		if a.Lacks > 0 && cli.UsesAuditStore(status) {
 			t.Styled(cli.Yellow, "%s lacks %s that another aggregator has. Unless it is still copying, its store is "+
-				"damaged: see iapmesh audit verify --aggregator %[1]s", a.Name, phrase.Count(a.Lacks, "record"))
+				"damaged: see iapmesh verify audit --aggregator %[1]s", a.Name, phrase.Count(a.Lacks, "record"))
 		}
 	}
 	runs := listedRuns(result.Runs, vanishedNodes(result.Losses))

@@ -55,7 +55,7 @@ func PickAggregators(s *iapmeshv1.Status, ref string) ([]*iapmeshv1.Node, error)
 	}
 	if len(out) == 0 {
 		return nil, Hint(fault.New(fault.NotFound, "the mesh has no aggregator"),
-			"Nodes keep their audit logs until there is one. Give a node this role: iapmesh node add-role NODE "+
+			"Nodes keep their audit logs until there is one. Give a node this role: iapmesh grant role NODE "+
 				"aggregator. Or run a new node with --roles aggregator.")
 	}
 	return out, nil
@@ -155,5 +155,5 @@ func RequestNotFound(id string) error {
 	return Hint(fault.New(fault.NotFound, "no record has the request id %.64q", id),
 		"A record arrives some seconds after the request. Nodes only count a 401 for a program that is not signed "+
 			"in: the answer itself says why. They also only count what they refuse beyond 60 requests a minute "+
-			"from one address, and repeated refusals by a route's rate. To see the counts: iapmesh audit query --kind refusals")
+			"from one address, and repeated refusals by a route's rate. To see the counts: iapmesh query audit --kind refusals")
 }

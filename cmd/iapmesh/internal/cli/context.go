@@ -79,8 +79,8 @@ func (c *Context) checkGlobalFlags(cmd *cobra.Command, _ []string) error {
 		}
 		c.Output, c.NamesOnly = "table", true
 	case "csv":
-		if cmd.CommandPath() != "iapmesh audit query" {
-			return Usagef("-o csv: only \"iapmesh audit query\" prints CSV: use table, wide, json or yaml here")
+		if cmd.CommandPath() != "iapmesh query audit" {
+			return Usagef("-o csv: only \"iapmesh query audit\" prints CSV: use table, wide, json or yaml here")
 		}
 	default:
 		return Usagef("-o %.40q: want table, wide, json, yaml or name", c.Output)

@@ -136,7 +136,7 @@ func RefusesProfile(err error) bool { return strings.Contains(err.Error(), "tls:
 
 // recoverProfileHint ends the advice for somebody without a profile that works.
 const recoverProfileHint = "If no owner has a profile that works, run as root on a control node: " +
-	"iapmesh admin recover NAME"
+	"iapmesh recover admin NAME"
 
 // ExitStatus is the exit status of a program that a command has run. It is passed on without a message.
 type ExitStatus int

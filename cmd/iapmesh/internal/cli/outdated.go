@@ -38,7 +38,7 @@ func (c *Context) quarantineOutdated(ctx context.Context, nodes []string, refusa
 			return fmt.Errorf("the change was not made: %w", err)
 		}
 		c.quarantined = append(c.quarantined, id)
-		c.Note("quarantined node %s. Upgrade it, then: iapmesh node quarantine %[1]s --undo --reason upgraded",
+		c.Note("quarantined node %s. Upgrade it, then: iapmesh quarantine node %[1]s --undo --reason upgraded",
 			resp.GetNode().GetName())
 	}
 	return nil

@@ -42,7 +42,7 @@ func RefuseSecrets(root *cobra.Command, args []string) (*cobra.Command, error) {
 	cmd, _, _ := root.Find(args) // whatever it cannot find, it says how far it came
 	which, revoke := "", "Revoke it; iapmesh get keys shows its id."
 	if id != "" {
-		which, revoke = " "+id, "Revoke it: iapmesh key revoke "+id+" --cascade keep."
+		which, revoke = " "+id, "Revoke it: iapmesh revoke key "+id+" --cascade keep."
 	}
 	instead := "On the command line, use the id or name of a key."
 	if flag := keyFileFlag(cmd); flag != "" {

@@ -98,7 +98,7 @@ func (c *Context) PrintNewKey(
 		return nil
 	}
 	if _, err := fmt.Fprintln(c.Stdout, secret.String()); err != nil {
-		return Hint(err, "Nobody has the key now. Revoke it and issue another: iapmesh key revoke %s --cascade keep",
+		return Hint(err, "Nobody has the key now. Revoke it and issue another: iapmesh revoke key %s --cascade keep",
 			secret.ID())
 	}
 	if secret.IsPublic() {
@@ -122,7 +122,7 @@ func KeyLines(what string, k *iapmeshv1.ProvisioningKey) []string {
 		k.ExpiresAt.AsTime().Format("2006-01-02 15:04 MST"))}
 	lines = append(lines, ruleLines(k.TokenRule)...)
 	if AwaitsApproval(k) {
-		lines = append(lines, "It does not work until another administrator approves it: iapmesh key approve "+k.Id)
+		lines = append(lines, "It does not work until another administrator approves it: iapmesh approve key "+k.Id)
 	}
 	return lines
 }

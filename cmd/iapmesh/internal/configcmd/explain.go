@@ -32,7 +32,7 @@ func NewExplainCommand(c *cli.Context) *cobra.Command {
 policies and the user's groups of that moment, and with those of today.
 
 The id is on each error page, and in a header of each answer. Its first 8 characters are enough. To ask about
-a request that nobody has sent, use "iapmesh access" or "iapmesh policy explain".`,
+a request that nobody has sent, use "iapmesh access" or "iapmesh explain policy".`,
 		Example: `  iapmesh explain 4f1c20b7
   iapmesh explain 4f1c20b7a9d34e5f8a6b7c8d9e0f1a2b -o json`,
 		RunE: func(cmd *cobra.Command, args []string) error {

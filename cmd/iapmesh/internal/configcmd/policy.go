@@ -71,7 +71,7 @@ func newPolicyTestCommand(c *cli.Context) *cobra.Command {
 For each item under "never", the command searches for a request that is allowed, and shows it. If the rules
 are written in YAML, the search is complete. If it cannot be, as with some Cedar, the item passes as "not
 proven"; with --strict, the exit status is then 1.`,
-		Example: "  iapmesh policy test -f mesh.yaml -t tests.yaml\n  iapmesh policy test -f config/ -t tests.yaml --strict",
+		Example: "  iapmesh test policy -f mesh.yaml -t tests.yaml\n  iapmesh test policy -f config/ -t tests.yaml --strict",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			config, err := compileFiles(c, files, regions)
 			if err != nil {
@@ -237,10 +237,10 @@ func newPolicyExplainCommand(c *cli.Context) *cobra.Command {
 	var q question
 	cmd := &cobra.Command{
 		Use: "explain -f FILE --url URL", Short: "Explain how a request would be decided, policy by policy",
-		Example: "  iapmesh policy explain -f mesh.yaml --url https://billing.example.com/invoices --method POST " +
+		Example: "  iapmesh explain policy -f mesh.yaml --url https://billing.example.com/invoices --method POST " +
 			"--subject okta/ana --group okta/finance\n" +
-			"  iapmesh policy explain -f mesh.yaml --url https://shop.example.com/ --subject service/ci-shop\n" +
-			"  iapmesh policy explain -f mesh.yaml --url ssh://root@bastion.example.com:22 --subject okta/ana",
+			"  iapmesh explain policy -f mesh.yaml --url https://shop.example.com/ --subject service/ci-shop\n" +
+			"  iapmesh explain policy -f mesh.yaml --url ssh://root@bastion.example.com:22 --subject okta/ana",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			regions := []string{"local"} // where neither a flag nor a file names one
 			if q.region != "" {

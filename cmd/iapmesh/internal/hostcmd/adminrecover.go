@@ -22,7 +22,7 @@ import (
 const lostOwnerHint = "The key of the new owner is lost. Repeat the command with another NAME, " +
 	"then revoke %s."
 
-// NewAdminRecoverCommand returns the command "iapmesh admin recover".
+// NewAdminRecoverCommand returns the command "iapmesh recover admin".
 func NewAdminRecoverCommand(c *cli.Context) *cobra.Command {
 	var dir nodeDir
 	var out string
@@ -37,9 +37,9 @@ NAME must be new. The lost profile stays valid until you revoke its administrato
 new owner, and "iapmesh status" shows a warning for three days.
 
 With --profile-out -, the profile goes to standard output and no file is written. Use this in a container.`,
-		Example: `  iapmesh admin recover ana --config /etc/iapmesh/node.yaml --reason "laptop lost"
-  iapmesh admin recover ana --data-dir /var/lib/iapmesh --profile-out ana.json
-  (umask 077; set -C; kubectl exec mesh-0 -c node -- iapmesh admin recover ana \
+		Example: `  iapmesh recover admin ana --config /etc/iapmesh/node.yaml --reason "laptop lost"
+  iapmesh recover admin ana --data-dir /var/lib/iapmesh --profile-out ana.json
+  (umask 077; set -C; kubectl exec mesh-0 -c node -- iapmesh recover admin ana \
     --config /etc/iapmesh/node.yaml --profile-out - >ana.json)`,
 		RunE: dir.run(c, func(ctx context.Context, config node.Config, args []string) error {
 			req.Name = args[0]
@@ -131,7 +131,7 @@ func recoverOwner(
 func recoveredLines(t *cli.Table, admin *iapmeshv1.Admin, where string) {
 	t.Line("administrator %s (%s): profile %s, valid until %s, role owner", admin.Name, admin.Id, where,
 		admin.ExpiresAt.AsTime().UTC().Format(time.RFC3339))
-	t.Line("Next: find the lost profile in \"iapmesh get admins\", and end it with \"iapmesh admin revoke\".")
+	t.Line("Next: find the lost profile in \"iapmesh get admins\", and end it with \"iapmesh revoke admin\".")
 }
 
 // canWrite makes the directory of a new file, and tries to write there.

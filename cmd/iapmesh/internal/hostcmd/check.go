@@ -147,7 +147,7 @@ func noteAddedRole(c *cli.Context, config *node.Config) {
 	have, err := identity.ReadPublic(config.DataDir)
 	if err == nil && have.Matches(config.IdentityConfig()) == nil && len(config.Roles) > len(have.Roles) {
 		c.Note("roles: this node joined without aggregator. It gets audit records only if an owner has granted the "+
-			"role, which is not checked here: iapmesh node add-role %s aggregator", have.Name)
+			"role, which is not checked here: iapmesh grant role %s aggregator", have.Name)
 	}
 }
 

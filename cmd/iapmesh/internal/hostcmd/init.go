@@ -109,7 +109,7 @@ func initMesh(ctx context.Context, c *cli.Context, f *initFlags) error {
 		keyFile.Discard()
 		if fault.Is(err, fault.Conflict) {
 			return cli.Hint(err, "To create another mesh, use an empty --data-dir. To run this node: iapmesh run\n"+
-				"If its administrator's profile is lost, run the node, then: iapmesh admin recover NAME")
+				"If its administrator's profile is lost, run the node, then: iapmesh recover admin NAME")
 		}
 		return err
 	}

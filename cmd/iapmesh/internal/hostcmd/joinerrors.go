@@ -23,19 +23,19 @@ func explainJoin(err error) error {
 	}
 	switch fault.KindOf(err) {
 	case fault.Exhausted:
-		return cli.Hint(err, "Ask an administrator for another key: iapmesh key issue")
+		return cli.Hint(err, "Ask an administrator for another key: iapmesh issue key")
 	case fault.Denied:
 		if strings.Contains(err.Error(), "awaits the approval of another administrator") {
 			return cli.Hint(err,
-				"Ask another administrator to check the key and approve it (iapmesh key approve), then start this node again.")
+				"Ask another administrator to check the key and approve it (iapmesh approve key), then start this node again.")
 		}
 		return cli.Hint(err,
-			"Ask an administrator what the key allows (iapmesh describe key ID), or for another key (iapmesh key issue).")
+			"Ask an administrator what the key allows (iapmesh describe key ID), or for another key (iapmesh issue key).")
 	case fault.Unauthenticated:
 		return cli.Hint(err,
 			"Either the addresses of --join belong to another mesh than the key, or something on the way there "+
 				"terminates TLS, or the mesh does not know the key. If the mesh was restored from a snapshot, "+
-				"it may have lost the key or the CA that the key pins: ask for a new key (iapmesh key issue).")
+				"it may have lost the key or the CA that the key pins: ask for a new key (iapmesh issue key).")
 	case fault.Unavailable:
 		return cli.Hint(err,
 			"Check that a control node listens at the addresses of --join, and that a firewall lets this machine "+

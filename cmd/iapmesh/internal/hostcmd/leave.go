@@ -23,9 +23,9 @@ profile for this.
 
 Another node can then use its name. Sessions that it signed stay valid until they expire. The data directory
 stays on the disk and still holds keys, so delete it. If you cannot log in to the machine, use "iapmesh
-delete node" or "iapmesh node revoke" elsewhere.
+delete node" or "iapmesh revoke node" elsewhere.
 
-Of two control nodes only the leader votes. If it is to leave, run "iapmesh control transfer" before you
+Of two control nodes only the leader votes. If it is to leave, run "iapmesh transfer leader" before you
 stop it.
 
 The command uploads the rest of the node's audit log, and the mesh notes where this log ends. That also works
@@ -68,7 +68,7 @@ func leaveMesh(ctx context.Context, c *cli.Context, config node.Config) error {
 	if fault.Is(err, fault.Unavailable) {
 		return cli.Hint(err, "Check that control nodes run and can be reached, then repeat; --timeout waits longer.\n"+
 			"If this node uses the mesh's entrance, give its node.yaml as --config.\n"+
-			"If this node was the leader of two control nodes, start it, run \"iapmesh control transfer\", and stop it again.")
+			"If this node was the leader of two control nodes, start it, run \"iapmesh transfer leader\", and stop it again.")
 	}
 	if err != nil {
 		return err
@@ -81,7 +81,7 @@ func leaveMesh(ctx context.Context, c *cli.Context, config node.Config) error {
 	if gone.EndUnknown {
 		c.Note("warning: the mesh has not confirmed where the audit log of this node ends. Repeat the command when " +
 			"the mesh has a leader. If that does not help, the spool is damaged or an old copy, or the leader runs " +
-			"0.3 or older: \"iapmesh audit verify\" then names the node, and an owner can accept the unknown end")
+			"0.3 or older: \"iapmesh verify audit\" then names the node, and an owner can accept the unknown end")
 	}
 	return c.Print(gone, func(t *cli.Table) {
 		if gone.Revision.IsZero() {

@@ -76,8 +76,8 @@ func recoverMesh(ctx context.Context, c *cli.Context, config node.Config, epoch 
 	c.Note(`Next:
   1. Keep the other old control nodes stopped, and delete their data directories.
   2. Start this node as before: iapmesh run
-  3. Read the list of what comes back, and confirm it: iapmesh get restore, then iapmesh snapshot confirm.
-  4. Let two new control nodes join: iapmesh key issue --name control --grant control --max-uses 2`)
+  3. Read the list of what comes back, and confirm it: iapmesh get restore, then iapmesh confirm restore.
+  4. Let two new control nodes join: iapmesh issue key --name control --grant control --max-uses 2`)
 	made.Status.ListDigest = nil // no node has reported its denials yet
 	return printStatus(c, made.Status, false)
 }

@@ -40,15 +40,15 @@ was revoked since the snapshot stays revoked; the command also asks the aggregat
 mesh may have lost.
 
 All sessions end. Nobody can sign in and no node can join until you have read the list of what comes back
-("iapmesh get restore") and confirmed it ("iapmesh snapshot confirm"). If the command is interrupted, repeat
+("iapmesh get restore") and confirmed it ("iapmesh confirm restore"). If the command is interrupted, repeat
 it.
 
 If all control nodes are lost, use --new-mesh: the command creates the mesh again on this machine, in an empty
 data directory. The mesh keeps its id, CA and administrators. It takes the same flags or node.yaml as "iapmesh
 init". Never start the old control nodes again; let new ones join with empty data directories.`,
-		Example: `  iapmesh snapshot restore mesh.snapshot --dry-run
-  iapmesh snapshot restore mesh.snapshot
-  iapmesh snapshot restore mesh.snapshot --new-mesh --config node.yaml`,
+		Example: `  iapmesh restore snapshot mesh.snapshot --dry-run
+  iapmesh restore snapshot mesh.snapshot
+  iapmesh restore snapshot mesh.snapshot --new-mesh --config node.yaml`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if r.found {
 				if r.dryRun {
@@ -248,9 +248,9 @@ releases them, too.
 
 With --lost-changes, confirm that you have read "iapmesh get lost-changes": "iapmesh status" then no longer
 shows the warning.`,
-		Example: `  iapmesh snapshot confirm --list 5f2c9a1e…
-  iapmesh snapshot confirm --list 5f2c9a1e… --except bootstrap --except px-7
-  iapmesh snapshot confirm --lost-changes`,
+		Example: `  iapmesh confirm restore --list 5f2c9a1e…
+  iapmesh confirm restore --list 5f2c9a1e… --except bootstrap --except px-7
+  iapmesh confirm restore --lost-changes`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if lostChanges {
 				resp, err := cli.Unary(cmd.Context(), c, iapmeshv1.HistoryServiceClient.SettleLostCommits, nil)

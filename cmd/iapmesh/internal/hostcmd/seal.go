@@ -30,8 +30,8 @@ still used gets a new key. If something fails, the old key providers still work.
 
 Then write the same list into "seal" in node.yaml. If a thief has both a copy of the old data directory and
 the old key, this does not help: revoke the node, and let a new one join with an empty data directory.`,
-		Example: `  iapmesh seal rotate --config /etc/iapmesh/node.yaml
-  iapmesh seal rotate --config /etc/iapmesh/node.yaml --to 'awskms://alias/iapmesh?region=eu-west-1' --to file:///mnt/recovery/seal.key`,
+		Example: `  iapmesh rotate seal --config /etc/iapmesh/node.yaml
+  iapmesh rotate seal --config /etc/iapmesh/node.yaml --to 'awskms://alias/iapmesh?region=eu-west-1' --to file:///mnt/recovery/seal.key`,
 		RunE: dir.run(c, func(ctx context.Context, config node.Config, _ []string) error {
 			return rotateSeal(ctx, c, config, to)
 		}),

@@ -42,7 +42,7 @@ each answer at once. Without a terminal, the flags must say everything.
 It writes node.yaml and mesh.yaml, creates the mesh, stores the client secret, and applies mesh.yaml. The node
 has the roles control, proxy and aggregator. Afterwards, start it.
 
-With --join, it sets up a node of a mesh that exists; "iapmesh key issue" prints this command. It asks for the
+With --join, it sets up a node of a mesh that exists; "iapmesh issue key" prints this command. It asks for the
 provisioning key, and for what the key does not say. It checks that this machine and the mesh reach each
 other, and writes node.yaml. This takes no use of the key: the node joins when you start it.
 
@@ -278,7 +278,7 @@ func setupLines(t *cli.Table, p *setup.Plan, made *setup.Created, out *setupResu
 		t.Row("  "+cert, "the certificate, beside its key. Nothing renews them: copy both here after each renewal")
 	}
 	t.Row("  "+out.Profile, fmt.Sprintf("your key as administrator: keep it safe, and within %d days run "+
-		"iapmesh admin renew", keyring.AdminLife/(24*time.Hour)))
+		"iapmesh renew admin", keyring.AdminLife/(24*time.Hour)))
 	if made.Example != "" {
 		t.Row("  "+made.Example, "the package's sample")
 	}

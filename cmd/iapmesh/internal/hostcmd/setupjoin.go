@@ -116,7 +116,7 @@ func readJoinFlags(c *cli.Context, cmd *cobra.Command, f *setupFlags) (j *setup.
 	j.ListenProxy = cmp.Or(j.ListenProxy, setup.DefaultListenProxy)
 	switch mesh := f.join.mesh; {
 	case len(mesh) == 0 || slices.Contains(mesh, "") || f.join.entrance && len(mesh) > 1:
-		return nil, cli.Usagef("--join needs the addresses of nodes, or one entrance, as \"iapmesh key issue\" prints them")
+		return nil, cli.Usagef("--join needs the addresses of nodes, or one entrance, as \"iapmesh issue key\" prints them")
 	case strings.Contains(strings.Join(mesh, ","), "/"):
 		return nil, cli.Usagef("--join takes HOST or HOST:PORT, and no URL")
 	case f.join.entrance:
@@ -263,6 +263,6 @@ func setupOpen(c *cli.Context, cmd *cobra.Command, f *setupFlags) error {
 		t.Line("")
 		t.Line("Allow in firewalls:  %s (TCP) and %s (TCP and UDP), from other nodes", opened.Mesh, opened.Gossip)
 		t.Line("Restart the node:    %s", restart)
-		t.Line("Then issue a key:    iapmesh key issue --name NAME --grant proxy --region REGION")
+		t.Line("Then issue a key:    iapmesh issue key --name NAME --grant proxy --region REGION")
 	})
 }

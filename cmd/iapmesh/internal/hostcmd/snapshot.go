@@ -70,7 +70,7 @@ configuration and secrets. With it you can create the mesh again if all control 
 The file is encrypted by a key file beside your profile, which is made at the first use, or by the key
 providers that you give with --seal: a file or a KMS, as in node.yaml. Each of them can open it. Keep the key
 file apart from the snapshots: whoever has both has the mesh's CA.`,
-		Example: "  iapmesh snapshot save --out mesh-2026-11-25.snapshot\n  iapmesh snapshot save --out " +
+		Example: "  iapmesh save snapshot --out mesh-2026-11-25.snapshot\n  iapmesh save snapshot --out " +
 			"mesh.snapshot --seal file:///mnt/vault/snapshot.key",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return saveSnapshot(cmd.Context(), c, out, providers)

@@ -30,8 +30,8 @@ changed or revoked, and no node can join, until you restart the control nodes wi
 with max_staleness refuse users when that time has passed, so restart soon.
 
 If the command fails, repeat it, or let the mesh stay with its engine: --cancel.`,
-		Example: `  iapmesh store migrate --config /etc/iapmesh/node.yaml
-  iapmesh store migrate --config /etc/iapmesh/node.yaml --cancel`,
+		Example: `  iapmesh migrate store --config /etc/iapmesh/node.yaml
+  iapmesh migrate store --config /etc/iapmesh/node.yaml --cancel`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			config, err := readConfig(c, file)
 			if err != nil {

@@ -79,7 +79,7 @@ func (in *joinInterview) askKey(ctx context.Context) error {
 	}
 	var typed string
 	return in.ask(ctx, question{flag: "--key-file", prompt: "Provisioning key", answer: &typed, secret: true,
-		help: always("Paste the key that \"iapmesh key issue\" has printed. It is not shown."),
+		help: always("Paste the key that \"iapmesh issue key\" has printed. It is not shown."),
 		check: func(context.Context) (_ string, err error) {
 			in.Key, err = keyring.ParseSecret(typed)
 			return "", err

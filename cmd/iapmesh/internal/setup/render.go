@@ -161,7 +161,7 @@ func (p *Plan) writeProvider(t *text) {
 	t.line("oidc:")
 	t.field("  issuer", p.Issuer)
 	t.field("  client_id", p.ClientID)
-	t.line("  client_secret: {secret: %s}  # to change it: iapmesh secret set %[1]s --file FILE",
+	t.line("  client_secret: {secret: %s}  # to change it: iapmesh set secret %[1]s --file FILE",
 		quote(p.secretName()))
 	if len(p.Details.Scopes) > 0 {
 		t.line("  scopes: %s", list("", p.Details.Scopes))

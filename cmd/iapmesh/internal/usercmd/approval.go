@@ -21,17 +21,17 @@ func NewApprovalCommand(c *cli.Context) *cobra.Command {
 		newApprovalShowCommand(c), newApproveCommand(c), newRefuseCommand(c))
 	cmd.Long = `Approve or refuse requests for temporary groups, as the user who has signed in with
 "iapmesh login". You must be among the approvers of the group. You need no administrator's profile.`
-	cmd.Example = `  iapmesh approval list
-  iapmesh approval show 3f9c21ab
-  iapmesh approval approve 3f9c21ab --for 30m`
+	cmd.Example = `  iapmesh get requests
+  iapmesh describe request 3f9c21ab
+  iapmesh approve request 3f9c21ab --for 30m`
 	return cmd
 }
 
 func newApprovalListCommand(c *cli.Context) *cobra.Command {
 	return &cobra.Command{
 		Use: "list", Short: "List the requests that wait for your answer",
-		Example: `  iapmesh approval list
-  iapmesh approval list -o json`,
+		Example: `  iapmesh get requests
+  iapmesh get requests -o json`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			list, err := userclient.Client{Timeout: c.Timeout}.WaitingRequests(cmd.Context())
 			if err != nil {
@@ -68,7 +68,7 @@ func durationToGrant(r login.AccessRequest) string {
 func newApprovalShowCommand(c *cli.Context) *cobra.Command {
 	return &cobra.Command{
 		Use: "show ID", Short: "Show a request, and what its group opens",
-		Example: `  iapmesh approval show 3f9c21ab`,
+		Example: `  iapmesh describe request 3f9c21ab`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			r, err := userclient.Client{Timeout: c.Timeout}.RequestDetails(cmd.Context(), args[0])
 			if err != nil {
@@ -116,10 +116,10 @@ func newApproveCommand(c *cli.Context) *cobra.Command {
 	var duration cli.Lifetime
 	cmd := &cobra.Command{
 		Use: "approve ID", Short: "Approve a request, for its whole time or for less",
-		Long: `Approve a request. "iapmesh approval show" says what its group opens. If the group demands two
+		Long: `Approve a request. "iapmesh describe request" says what its group opens. If the group demands two
 approvers, the access begins with the second approval, and the shorter of the two times counts.`,
-		Example: `  iapmesh approval approve 3f9c21ab
-  iapmesh approval approve 3f9c21ab --for 30m`,
+		Example: `  iapmesh approve request 3f9c21ab
+  iapmesh approve request 3f9c21ab --for 30m`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if cmd.Flags().Changed("for") && duration <= 0 {
 				return cli.Usagef("--for: want a time above zero")
@@ -171,7 +171,7 @@ func newRefuseCommand(c *cli.Context) *cobra.Command {
 	var reason string
 	cmd := &cobra.Command{
 		Use: "refuse ID", Short: "Refuse a request, and say why",
-		Example: `  iapmesh approval refuse 3f9c21ab --reason "use the read-only group"`,
+		Example: `  iapmesh refuse request 3f9c21ab --reason "use the read-only group"`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			client := userclient.Client{Timeout: c.Timeout}
 			asked, err := client.RequestDetails(cmd.Context(), args[0])

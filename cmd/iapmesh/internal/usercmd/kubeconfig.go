@@ -57,7 +57,7 @@ command contacts the mesh only with --all.
 With --merge, it adds to your own file instead: that of KUBECONFIG, or ~/.kube/config. Your other entries and
 your current context stay.
 
-With --key-file, they act as the service whose key this is ("iapmesh key issue --service").`,
+With --key-file, they act as the service whose key this is ("iapmesh issue key --service").`,
 		Example: `  iapmesh login prod.k8s.example.com
   iapmesh kubeconfig --all --merge
   kubectl --context prod.k8s.example.com get pods

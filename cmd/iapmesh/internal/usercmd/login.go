@@ -150,7 +150,7 @@ func NewTokenCommand(c *cli.Context) *cobra.Command {
 login". The application and the policies treat the caller as this user. The token is for this host only, and
 expires within the hour. Whoever has it can act as you there: do not store it, and do not send it elsewhere.
 
-With --key-file, the token is for the service whose key this is ("iapmesh key issue --service"). The command
+With --key-file, the token is for the service whose key this is ("iapmesh issue key --service"). The command
 signs it on this machine, without the mesh. If a program can only store a fixed password, make a token that
 lasts longer with --ttl. It ends with the key at the latest.`,
 		Example: `  curl -H "Authorization: Bearer $(iapmesh token api.example.com)" https://api.example.com/
