@@ -22,6 +22,9 @@ const (
 
 	// witnesses is how many other nodes try each port, so that the work of a node does not grow with the mesh.
 	witnesses = 3
+
+	// acceptsLocally marks the result of a connection that never left the machine. Released nodes send it too.
+	acceptsLocally = " accepts connections from its own machine"
 )
 
 func userPortOf(n *keyring.Node) string   { return "port for users of node " + n.Name }
@@ -104,7 +107,7 @@ func isLoopback(host string) bool {
 }
 
 func (n *Node) tryUserPort(ctx context.Context, v *state.View, self, o *keyring.Node) *iapmeshv1.Check {
-	const area, fromOutside = health.AreaNodes, "open a host in a browser on another machine"
+	const area, fromOutside = health.AreaNodes, "open an application in a browser on another machine"
 	object, address := userPortOf(o), o.Addresses.Proxy
 	host := hostOf(address)
 	if o != self && isLoopback(host) && !isLoopback(hostOf(o.Addresses.Mesh)) {
@@ -113,8 +116,8 @@ func (n *Node) tryUserPort(ctx context.Context, v *state.View, self, o *keyring.
 	a := n.connect(ctx, address)
 	switch {
 	case a.err == nil && a.inside:
-		return area.NotChecked(object, address+" accepts connections from its own machine, but no other one "+
-			"could try its firewall", fromOutside)
+		return area.NotChecked(object, address+acceptsLocally+", but it could not be checked from another machine",
+			fromOutside)
 	case a.err == nil:
 		return area.OK(object, "%s accepts connections", address)
 	}
@@ -122,9 +125,9 @@ func (n *Node) tryUserPort(ctx context.Context, v *state.View, self, o *keyring.
 	// A name may lead to a router that takes connections only from outside.
 	ofMachine := net.ParseIP(host) != nil || host == hostOf(o.Addresses.Mesh)
 	if !a.to.IsValid() || !ofMachine || n.sendsUsersElsewhere(ctx, v, a.to) {
-		return area.NotChecked(object, cause+". Users may come over a load balancer or NAT", fromOutside)
+		return area.NotChecked(object, cause+". Users may be connecting through a load balancer or NAT", fromOutside)
 	}
-	return area.Finding(object, cause, "open this port in the firewall, also for the other nodes, or correct "+
+	return area.Finding(object, cause, "open this port in the firewall, including for other nodes, or correct "+
 		"advertise.proxy in its node.yaml")
 }
 
@@ -155,8 +158,10 @@ func (n *Node) tryGossipPort(ctx context.Context, o *keyring.Node) *iapmeshv1.Ch
 // sure: it is known already that the others do not answer.
 func weighPorts(v *state.View, checks []*iapmeshv1.Check, answered map[string]bool) []*iapmeshv1.Check {
 	tried, open, silent := map[string]bool{}, map[string]bool{}, map[string]bool{}
+	triedRemotely := map[string]bool{}
 	for _, c := range checks {
 		tried[c.Object] = true
+		triedRemotely[c.Object] = triedRemotely[c.Object] || !strings.Contains(c.Cause, acceptsLocally)
 		open[c.Object] = open[c.Object] || c.Result == iapmeshv1.CheckResult_CHECK_RESULT_OK
 	}
 	forUsers := map[string]bool{}
@@ -165,15 +170,19 @@ func weighPorts(v *state.View, checks []*iapmeshv1.Check, answered map[string]bo
 		forUsers[users] = true
 		silent[users], silent[gossipPortOf(n)] = !answered[n.ID], !answered[n.ID]
 		if n.HasRole(keyring.RoleProxy) && n.Addresses.Proxy != "" && !n.Private && !tried[users] {
-			checks = append(checks, health.AreaNodes.NotChecked(users, "no node has tried it",
+			checks = append(checks, health.AreaNodes.NotChecked(users, "no node has checked it",
 				"upgrade the nodes, and try again"))
 		}
 	}
 	for _, c := range checks {
 		if forUsers[c.Object] && open[c.Object] && c.Result == iapmeshv1.CheckResult_CHECK_RESULT_FINDING {
 			c.Result = iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED
-			c.Cause = health.Clip(c.Cause + ". Other nodes can connect, so users may, too")
+			c.Cause = health.Clip(c.Cause + ". Other nodes can connect, so users may be able to as well")
 		}
 	}
-	return slices.DeleteFunc(checks, func(c *iapmeshv1.Check) bool { return silent[c.Object] })
+
+	// A node's connection to its own port says nothing more once another machine has tried that port.
+	return slices.DeleteFunc(checks, func(c *iapmeshv1.Check) bool {
+		return silent[c.Object] || triedRemotely[c.Object] && strings.Contains(c.Cause, acceptsLocally)
+	})
 }

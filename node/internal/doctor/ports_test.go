@@ -101,6 +101,8 @@ func TestThePortsAreTriedFromOtherNodes(t *testing.T) {
 	}{
 		"all open": {dns: "192.0.2.2", never: "FINDING",
 			want: []string{"OK" + of + "[eu/ctl us/far]", "OK nodes gossip port of node px [eu/ctl]"}},
+		"no doubt about a port that others reached": {dns: "192.0.2.2", never: "NOT_CHECKED" + of,
+			want: []string{"OK" + of}},
 		"a firewall": {dns: "192.0.2.2", ports: map[string]port{users: dropped, "px to " + users: open}, never: "OK" + of,
 			want: []string{"FINDING" + of + "[eu/ctl us/far] there is no connection to " + users}},
 		"open only for one region": {dns: "192.0.2.2", ports: map[string]port{"far to " + users: dropped},
