@@ -101,7 +101,7 @@ func TestFeatureGate(t *testing.T) {
 	control.Stop()
 	harness.Says(admin, false, "update", "apply", "-f", change, "--quarantine-outdated")
 	harness.Says(admin, false, "node px-us is quarantined, and lacks feature posture", "status")
-	harness.Says(admin, false, "nodes cannot go back to", "status")
+	harness.Says(admin, false, "nodes cannot go back to", "status", "-o", "wide")
 	harness.Eventually(t, harness.ReadyWithin, "px-us is not ready", func() error {
 		if proxy.Readyz() == nil {
 			return errors.New("it is")

@@ -352,4 +352,5 @@ type Mesh struct {
 	TrustDomain string
 	CreatedAt   time.Time
 	EngineEpoch uint64 // the first epoch of the engine that the mesh moved to last; 0: it never moved
+	CreatedWith string // the version of iapmesh that created the mesh; empty before release 0.5
 }

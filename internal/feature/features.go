@@ -157,6 +157,7 @@ func All() Table {
 		{Name: MCPEndpoints, Since: "0.5", Optional: []string{"ManifestEntry.conventional_endpoints"}},
 		{Name: "export-history", Since: "0.5",
 			Optional: []string{"PastManifest.replaced_by_exports", "ManifestEntry.replaced_by_export"}},
+		{Name: "creation-version", Since: "0.5", Optional: []string{"Mesh.created_with"}},
 		{Name: "resource-owners", Since: "0.5", Optional: []string{"ManifestEntry.owner"}},
 		{Name: "audit-content", Since: "0.3", Resources: []string{"Route.audit.content"}},
 		{Name: "after-answer", Since: "0.3", Values: map[string]string{"Route.audit.durable": "^after_answer$"}},

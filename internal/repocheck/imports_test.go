@@ -353,7 +353,7 @@ var mayImport = map[string][]string{
 		"cluster/etcdstore", "cluster/leaderclient", "cluster/peer", "cluster/raftstore", "cluster/store",
 		"internal/backup", "internal/profile", "internal/release/migrate", "internal/snapshotfile",
 		"internal/token/jointoken", "keyring", "keyring/seal", "node", "node/control", "node/control/restore",
-		"node/control/txn", "node/identity", "node/state", atomicfile, fault, proto,
+		"internal/version", "node/control/txn", "node/identity", "node/state", atomicfile, fault, proto,
 	},
 
 	// Layer: commands.
@@ -403,7 +403,7 @@ var mayImport = map[string][]string{
 		"audit", "cmd/iapmesh/internal/cli", "cmd/iapmesh/internal/kubeconfig",
 		"cmd/iapmesh/internal/mysqlport", "cmd/iapmesh/internal/pgport", "internal/credential",
 		"internal/identity", "internal/tunnel", "keyring", "node/login", "node/resource", "node/service",
-		"node/userclient", atomicfile, fault,
+		"internal/profile", "node/userclient", atomicfile, fault, proto,
 	},
 	"internal/dev":     {"internal/dev/idp", fault},
 	"internal/dev/app": {"client", "internal/dev/page", fault},

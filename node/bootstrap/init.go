@@ -22,6 +22,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/internal/token/jointoken"
+	"github.com/iapmesh/iapmesh/internal/version"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/control"
@@ -176,7 +177,7 @@ func newBootstrap(c *InitConfig, id *identity.Identity, advertised keyring.Addre
 		return nil, err
 	}
 	mesh := keyring.Mesh{ID: "m-" + hex.EncodeToString(derive.Random(8)), TrustDomain: c.TrustDomain,
-		CreatedAt: now}
+		CreatedWith: version.Current().Version, CreatedAt: now}
 	f.profile.Mesh, f.profile.ControlNodes = mesh.ID, []string{advertised.Mesh}
 	f.bootstrap = control.Bootstrap{
 		Mesh: mesh, Authority: &authority, AuthorityKey: caKey, Node: node, SealingKey: member.Key, Admin: admin,

@@ -345,6 +345,7 @@ func SecretOf(p *iapmeshv1.Secret) *keyring.Secret {
 func PutMesh(m keyring.Mesh) store.Entry {
 	return put(PathMesh, &iapmeshv1.Mesh{
 		Id: m.ID, TrustDomain: m.TrustDomain, CreatedAt: Stamp(m.CreatedAt), EngineEpoch: m.EngineEpoch,
+		CreatedWith: m.CreatedWith,
 	})
 }
 
@@ -352,6 +353,7 @@ func PutMesh(m keyring.Mesh) store.Entry {
 func MeshOf(p *iapmeshv1.Mesh) (keyring.Mesh, error) {
 	return keyring.Mesh{
 		ID: p.Id, TrustDomain: p.TrustDomain, CreatedAt: Time(p.CreatedAt), EngineEpoch: p.EngineEpoch,
+		CreatedWith: p.CreatedWith,
 	}, nil
 }
 

@@ -133,7 +133,8 @@ func (t *Tracker) compatibility(v *state.View) *iapmeshv1.Compatibility {
 		}
 	}
 	return &iapmeshv1.Compatibility{FeaturesInUse: v.FeaturesInUse(), PreviousRelease: previous,
-		DowngradeBlockers: feature.Missing(v.FeaturesInUse(), t.Features.Of(previous)), FeaturesToEnable: toEnable}
+		DowngradeBlockers: feature.Missing(v.FeaturesInUse(), t.Features.Of(previous)), FeaturesToEnable: toEnable,
+		CreatedAfterPreviousRelease: version.AfterPreviousRelease(v.Keyring.Mesh.CreatedWith)}
 }
 
 // raftStatus is how the embedded engine is.

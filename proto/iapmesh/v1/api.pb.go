@@ -555,13 +555,14 @@ func (x *RegionStatus) GetRequestsPerSecond() float64 {
 
 // Compatibility says which releases can run in the mesh.
 type Compatibility struct {
-	state             protoimpl.MessageState `protogen:"open.v1"`
-	FeaturesInUse     []string               `protobuf:"bytes,1,rep,name=features_in_use,json=featuresInUse,proto3" json:"features_in_use,omitempty"`
-	PreviousRelease   string                 `protobuf:"bytes,2,opt,name=previous_release,json=previousRelease,proto3" json:"previous_release,omitempty"`       // the one before the leader's, such as 0.2
-	DowngradeBlockers []string               `protobuf:"bytes,3,rep,name=downgrade_blockers,json=downgradeBlockers,proto3" json:"downgrade_blockers,omitempty"` // the features in use that previous_release lacks; empty: nodes can go back to it
-	FeaturesToEnable  []string               `protobuf:"bytes,4,rep,name=features_to_enable,json=featuresToEnable,proto3" json:"features_to_enable,omitempty"`  // those that FeatureService can enable now: not in use, and every trusted node has them
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	state                       protoimpl.MessageState `protogen:"open.v1"`
+	FeaturesInUse               []string               `protobuf:"bytes,1,rep,name=features_in_use,json=featuresInUse,proto3" json:"features_in_use,omitempty"`
+	PreviousRelease             string                 `protobuf:"bytes,2,opt,name=previous_release,json=previousRelease,proto3" json:"previous_release,omitempty"`                                          // the one before the leader's, such as 0.2
+	DowngradeBlockers           []string               `protobuf:"bytes,3,rep,name=downgrade_blockers,json=downgradeBlockers,proto3" json:"downgrade_blockers,omitempty"`                                    // the features in use that previous_release lacks; empty: nodes can go back to it
+	FeaturesToEnable            []string               `protobuf:"bytes,4,rep,name=features_to_enable,json=featuresToEnable,proto3" json:"features_to_enable,omitempty"`                                     // those that FeatureService can enable now: not in use, and every trusted node has them
+	CreatedAfterPreviousRelease bool                   `protobuf:"varint,5,opt,name=created_after_previous_release,json=createdAfterPreviousRelease,proto3" json:"created_after_previous_release,omitempty"` // a newer version created the mesh, so there is no upgrade to roll back
+	unknownFields               protoimpl.UnknownFields
+	sizeCache                   protoimpl.SizeCache
 }
 
 func (x *Compatibility) Reset() {
@@ -620,6 +621,13 @@ func (x *Compatibility) GetFeaturesToEnable() []string {
 		return x.FeaturesToEnable
 	}
 	return nil
+}
+
+func (x *Compatibility) GetCreatedAfterPreviousRelease() bool {
+	if x != nil {
+		return x.CreatedAfterPreviousRelease
+	}
+	return false
 }
 
 // EngineStatus is how the engine is that stores the replicated state.
@@ -4396,12 +4404,13 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\aserving\x18\x06 \x01(\rR\aserving\x12\x16\n" +
 	"\x06behind\x18\a \x01(\rR\x06behind\x12\x1a\n" +
 	"\bsessions\x18\b \x01(\x04R\bsessions\x12.\n" +
-	"\x13requests_per_second\x18\t \x01(\x01R\x11requestsPerSecond\"\xbf\x01\n" +
+	"\x13requests_per_second\x18\t \x01(\x01R\x11requestsPerSecond\"\x84\x02\n" +
 	"\rCompatibility\x12&\n" +
 	"\x0ffeatures_in_use\x18\x01 \x03(\tR\rfeaturesInUse\x12)\n" +
 	"\x10previous_release\x18\x02 \x01(\tR\x0fpreviousRelease\x12-\n" +
 	"\x12downgrade_blockers\x18\x03 \x03(\tR\x11downgradeBlockers\x12,\n" +
-	"\x12features_to_enable\x18\x04 \x03(\tR\x10featuresToEnable\"v\n" +
+	"\x12features_to_enable\x18\x04 \x03(\tR\x10featuresToEnable\x12C\n" +
+	"\x1ecreated_after_previous_release\x18\x05 \x01(\bR\x1bcreatedAfterPreviousRelease\"v\n" +
 	"\fEngineStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\amembers\x18\x02 \x01(\rR\amembers\x12\x1c\n" +

@@ -2712,6 +2712,7 @@ type Mesh struct {
 	CreatedAt   *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
 	// The first epoch of the engine that the mesh moved to last; 0: it never moved. An engine in an earlier epoch takes no more writes.
 	EngineEpoch   uint64 `protobuf:"varint,4,opt,name=engine_epoch,json=engineEpoch,proto3" json:"engine_epoch,omitempty"`
+	CreatedWith   string `protobuf:"bytes,5,opt,name=created_with,json=createdWith,proto3" json:"created_with,omitempty"` // the version of iapmesh that created the mesh; empty before release 0.5
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2772,6 +2773,13 @@ func (x *Mesh) GetEngineEpoch() uint64 {
 		return x.EngineEpoch
 	}
 	return 0
+}
+
+func (x *Mesh) GetCreatedWith() string {
+	if x != nil {
+		return x.CreatedWith
+	}
+	return ""
 }
 
 // LogReach lies at meta/log-reach: how far the logs of control nodes have certainly come. If the disk of one is put back to an earlier
@@ -3175,13 +3183,14 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
 	"\x04spec\x18\x03 \x01(\fR\x04spec\x12\x16\n" +
-	"\x06source\x18\x04 \x01(\tR\x06source\"\x97\x01\n" +
+	"\x06source\x18\x04 \x01(\tR\x06source\"\xba\x01\n" +
 	"\x04Mesh\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12!\n" +
 	"\ftrust_domain\x18\x02 \x01(\tR\vtrustDomain\x129\n" +
 	"\n" +
 	"created_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\tcreatedAt\x12!\n" +
-	"\fengine_epoch\x18\x04 \x01(\x04R\vengineEpoch\"{\n" +
+	"\fengine_epoch\x18\x04 \x01(\x04R\vengineEpoch\x12!\n" +
+	"\fcreated_with\x18\x05 \x01(\tR\vcreatedWith\"{\n" +
 	"\bLogReach\x125\n" +
 	"\x05index\x18\x01 \x03(\v2\x1f.iapmesh.v1.LogReach.IndexEntryR\x05index\x1a8\n" +
 	"\n" +

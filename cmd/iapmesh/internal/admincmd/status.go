@@ -21,23 +21,23 @@ import (
 func NewStatusCommand(c *cli.Context) *cobra.Command {
 	watch, revision, f := false, "", statusFlags{}
 	cmd := c.AddChangeFlags(&cobra.Command{
-		Use: "status", Short: "Show whether the mesh is healthy, its warnings and its nodes",
-		Long: `Show whether the mesh is healthy. The first line says how many nodes work. Then come the warnings, each with
-the command that tells more, the control nodes that vote, whether nodes can go back to the previous release,
-and the nodes. BEHIND is the number of changes that are not yet in force on a node.
+		Use: "status", Short: "Show the health of the mesh and its nodes",
+		Long: `Show the health of the mesh: how many nodes are up, any warnings, the quorum of the control plane, and the
+nodes. Each warning names a command that shows more. BEHIND is the number of changes that a node has not
+applied yet. After an upgrade, the output also says whether you can roll back to the previous release.
 
-With more than 50 nodes, it shows those that do not work, and sums up the others by region. --nodes lists them
-all, and --region those of one region. -o json always has all nodes, or all of the region.
+In a mesh with more than 50 nodes, healthy nodes are summarized by region. Use --nodes to list them all, or
+--region to list one region. JSON output is never summarized.
 
--o wide also shows the leader, the revision, addresses, versions, certificates, and nodes that have left.
---change shows on which nodes a change is in force. "iapmesh doctor" also tries the way of a user.`,
+-o wide adds the leader, the revision, addresses, versions, certificates, and nodes that have left. --change
+tracks the rollout of one change. For end-to-end checks, run "iapmesh doctor".`,
 		Example: `  iapmesh status
   iapmesh status --watch
   iapmesh status --region eu-west
   iapmesh status --change 1.42 --wait`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if revision != "" && f != (statusFlags{}) {
-				return cli.Usagef("--change goes without --nodes and --region")
+				return cli.Usagef("--change cannot be combined with --nodes or --region")
 			}
 			if revision != "" {
 				return showChange(cmd.Context(), c, revision)
@@ -52,9 +52,9 @@ all, and --region those of one region. -o json always has all nodes, or all of t
 			return showStatus(c, status, f)
 		},
 	}, nil)
-	cmd.Flags().BoolVarP(&watch, "watch", "w", false, "show the status again whenever it changes")
-	cmd.Flags().StringVar(&revision, "change", "", "show on which nodes the change of this `REVISION` is in force")
-	cmd.Flags().BoolVar(&f.nodes, "nodes", false, "list each node, also in a large mesh")
+	cmd.Flags().BoolVarP(&watch, "watch", "w", false, "refresh the status whenever it changes")
+	cmd.Flags().StringVar(&revision, "change", "", "show which nodes have applied the change with this `REVISION`")
+	cmd.Flags().BoolVar(&f.nodes, "nodes", false, "list every node, even in a large mesh")
 	cmd.Flags().StringVar(&f.region, "region", "", "list only the nodes of this `REGION`")
 	return cmd
 }
@@ -133,7 +133,9 @@ func listStatus(c *cli.Context, s *iapmeshv1.Status) *listing {
 		}
 	}
 	if s.Compatibility != nil {
-		l.above = append(l.above, cli.Cell{Text: downgradeText(s.Compatibility)})
+		if c.Wide || !s.Compatibility.CreatedAfterPreviousRelease || hasMixedVersions(s) {
+			l.above = append(l.above, cli.Cell{Text: downgradeText(s.Compatibility)})
+		}
 		for _, name := range s.Compatibility.FeaturesToEnable {
 			l.above = append(l.above, cli.Cell{Text: enableAdvice(name)})
 		}
@@ -160,7 +162,7 @@ func oneCopyText(s *iapmeshv1.Status) string {
 	switch {
 	case len(names) == 1 && cli.UsesAuditStore(s): // the status does not tell whether there is a bucket
 		return "audit records have one copy only: " + names[0] + " is the only aggregator (with audit.bucket, " +
-			"this concerns only the records that it has not uploaded yet)"
+			"this affects only the records that it has not uploaded yet)"
 	case len(names) == 1:
 		return "audit records have one copy only: " + names[0] + " is the only aggregator"
 	case len(names) > 1 && !cli.UsesAuditStore(s):
@@ -205,7 +207,7 @@ func quorumLine(s *iapmeshv1.Status) cli.Cell {
 	// The majority of all who have a vote must stay.
 	out.Text += fmt.Sprintf("; the mesh can lose %d more", max(live-voters/2-1, 0))
 	if all == 2 {
-		out.Text += ". Two cannot replace their leader: that needs three"
+		out.Text += ". Automatic failover requires three control nodes"
 	}
 	return out
 }
@@ -250,6 +252,17 @@ func showChange(ctx context.Context, c *cli.Context, text string) error {
 			t.Row(n.Region, n.Name+" (unconfirmed)", cli.StampText(n.Since, now), cli.StampText(n.LastContact, now))
 		}
 	})
+}
+
+// hasMixedVersions reports whether the nodes run different versions, as they do during an upgrade.
+func hasMixedVersions(s *iapmeshv1.Status) bool {
+	versions := map[string]bool{}
+	for _, n := range s.Nodes {
+		if v := n.Report.GetVersion(); v != "" && !gone(n.Node) {
+			versions[v] = true
+		}
+	}
+	return len(versions) > 1
 }
 
 // downgradeText says whether nodes can go back one release.
