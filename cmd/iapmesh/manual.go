@@ -11,33 +11,72 @@ import (
 	"github.com/iapmesh/iapmesh/node"
 )
 
-// newManualCommand prints the manual page: the help of every command. `make release` calls it.
+// newManualCommand prints the help of every command: as a man page for `make release`, or as Markdown for
+// `make docs`.
 func newManualCommand(c *cli.Context) *cobra.Command {
-	return &cobra.Command{
+	var markdown bool
+	cmd := &cobra.Command{
 		Use: "manual", Short: "Print the manual page", Hidden: true,
-		Example: "  iapmesh manual > iapmesh.1",
+		Example: "  iapmesh manual > iapmesh.1\n  iapmesh manual --markdown",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			root := cmd.Root()
-			page := fmt.Sprintf(".TH IAPMESH 1 \"\" %q\n.SH NAME\niapmesh \\- %s\n.SH DESCRIPTION\n%s.SH COMMANDS\n",
-				"iapmesh "+node.Version(), roff(root.Short), preformatted(root.Long))
-			_, err := fmt.Fprint(c.Stdout, page+manualOf(root))
+			render := manPage
+			if markdown {
+				render = markdownReference
+			}
+			_, err := fmt.Fprint(c.Stdout, render(cmd.Root()))
 			return err
 		},
 	}
+	cmd.Flags().BoolVar(&markdown, "markdown", false, "print the command reference as Markdown")
+	return cmd
 }
 
-// manualOf describes the commands below a command.
-func manualOf(parent *cobra.Command) string {
+func manPage(root *cobra.Command) string {
 	var b strings.Builder
-	for _, cmd := range parent.Commands() {
-		if cmd.IsAvailableCommand() && !cmd.HasSubCommands() {
-			text := cmp.Or(cmd.Long, cmd.Short+".")
-			b.WriteString(".SS " + roff(cmd.CommandPath()) + "\n" + preformatted(text+"\n\n"+cmd.UsageString()))
+	fmt.Fprintf(&b, ".TH IAPMESH 1 \"\" %q\n.SH NAME\niapmesh \\- %s\n.SH DESCRIPTION\n%s.SH COMMANDS\n",
+		"iapmesh "+node.Version(), roff(root.Short), preformatted(root.Long))
+
+	for _, section := range helpSections() {
+		for _, cmd := range section.Resolve(root) {
+			b.WriteString(".SS " + roff(cmd.CommandPath()) + "\n")
+			b.WriteString(preformatted(description(cmd) + "\n\n" + cmd.UsageString()))
 		}
-		b.WriteString(manualOf(cmd))
 	}
 	return b.String()
 }
+
+// markdownReference returns the generated part of docs/cli.md.
+func markdownReference(root *cobra.Command) string {
+	var b strings.Builder
+	block := func(title, text string) {
+		if text != "" {
+			fmt.Fprintf(&b, "%s\n\n```text\n%s\n```\n\n", title, strings.TrimRight(text, "\n"))
+		}
+	}
+
+	// Help is plain text, in which these characters stand for themselves.
+	escape := strings.NewReplacer(`\`, `\\`, "<", "&lt;", "*", `\*`, "[", `\[`, "#", `\#`)
+
+	block("## Global flags", root.PersistentFlags().FlagUsagesWrapped(100))
+	for _, section := range helpSections() {
+		fmt.Fprintf(&b, "## %s\n\n", section.Title)
+		for _, cmd := range section.Resolve(root) {
+			block("### "+cmd.CommandPath(), cmd.UseLine())
+			for paragraph := range strings.SplitSeq(description(cmd), "\n\n") {
+				if strings.Contains("\n"+paragraph, "\n  ") { // a list or a command, aligned with spaces
+					block("", paragraph)
+				} else {
+					b.WriteString(escape.Replace(paragraph) + "\n\n")
+				}
+			}
+			block("Examples:", cmd.Example)
+			block("Flags:", cmd.LocalFlags().FlagUsagesWrapped(100))
+		}
+	}
+	return b.String()
+}
+
+func description(cmd *cobra.Command) string { return cmp.Or(cmd.Long, cmd.Short+".") }
 
 func preformatted(text string) string { return ".nf\n" + roff(strings.TrimSpace(text)) + "\n.fi\n" }
 

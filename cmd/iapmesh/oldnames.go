@@ -25,7 +25,7 @@ func acceptOldNames(c *cli.Context, root *cobra.Command, args []string) ([]strin
 		c.Note("hint: iapmesh %s: %s", old.Old, compat.Renamed(`"iapmesh `+old.New+`"`, ""))
 	}
 	cmd, _, _ := root.Find(args) // running it reports what is wrong
-	if cmd.HasSubCommands() {
+	if cli.IsGroup(cmd) {
 		return args, nil
 	}
 	typed := cmp.Or(old.Old, strings.TrimPrefix(cmd.CommandPath(), "iapmesh "))
@@ -119,7 +119,7 @@ func applyOldFlags(c *cli.Context, flags *pflag.FlagSet, all []*oldFlag, command
 		case old.New == "":
 			return cli.Usage(cli.Hint(cli.Usagef("the flag %s was removed", old.Old), "Instead: %s.", old.Instead))
 		case flags.Changed(successor) && !strings.Contains(old.Old, "="):
-			return cli.Usagef("%s is the old name of %s: give only %s", old.Old, old.New, old.New)
+			return cli.Usagef("%s is the old name of %s: use only %s", old.Old, old.New, old.New)
 		}
 		c.Note("hint: %s: %s", old.Old, compat.Renamed(old.New, old.Note))
 		for _, value := range old.values {
@@ -144,14 +144,14 @@ func oldArguments(cmd *cobra.Command, old compat.Command, args []string) ([]stri
 	switch old.Old {
 	case compat.SnapshotInspect:
 		if len(args) == 0 || cmd.Flags().Changed("snapshot") {
-			return nil, cli.Usagef("give the snapshot as --snapshot FILE to \"iapmesh check\"")
+			return nil, cli.Usagef("pass the snapshot as --snapshot FILE to \"iapmesh check\"")
 		}
 		return args[1:], cmd.Flags().Set("snapshot", args[0])
 	case compat.RevocationsLift: // args[0] is the type that the successor has added
 		// The successor tells the kind by the value. It must not lift another kind than the one that was named.
 		if len(args) != 3 || !(args[1] == "session" && !strings.ContainsAny(args[2], "/@") ||
 			(args[1] == "user" || args[1] == "subject") && strings.Contains(args[2], "/")) {
-			return nil, cli.Usagef("want \"session ID\" or \"user PROVIDER/SUBJECT\"")
+			return nil, cli.Usagef("expected \"session ID\" or \"user PROVIDER/SUBJECT\"")
 		}
 		return []string{args[0], args[2]}, nil
 	}

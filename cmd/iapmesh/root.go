@@ -2,6 +2,7 @@ package main
 
 import (
 	"runtime"
+	"slices"
 
 	"github.com/spf13/cobra"
 
@@ -14,67 +15,107 @@ import (
 )
 
 func newRootCommand(c *cli.Context) *cobra.Command {
-	root := cli.Group("iapmesh", "Run and administer an identity-aware proxy mesh")
+	newTree := newFullTree
 	if runtime.GOOS == "windows" {
-		addUserCommands(root, c)
-	} else {
-		addAllCommands(root, c)
+		newTree = newUserTree
 	}
 
+	root := newTree(c)
+	addNounFirstSpellings(root, newTree(c))
+	cli.SetCommandLists(root, helpSections())
 	root.Version = versionOfFlag()
 	c.Configure(root)
 	return root
 }
 
 func userCommands(c *cli.Context) []*cobra.Command {
-	return []*cobra.Command{usercmd.NewLoginCommand(c), usercmd.NewTokenCommand(c), usercmd.NewConnectCommand(c), usercmd.NewKubeconfigCommand(c),
-		usercmd.NewSSHConfigCommand(c), usercmd.NewRequestCommand(c), usercmd.NewApprovalCommand(c)}
+	return append(usercmd.ApprovalCommands(c),
+		usercmd.NewLoginCommand(c), usercmd.NewWhoamiCommand(c), usercmd.NewTokenCommand(c),
+		usercmd.NewConnectCommand(c), usercmd.NewKubeconfigCommand(c), usercmd.NewSSHConfigCommand(c),
+		usercmd.NewRequestCommand(c), newVersionCommand(c))
 }
 
-// addUserCommands makes the program for Windows, which has no node and no commands of administrators.
-func addUserCommands(root *cobra.Command, c *cli.Context) {
-	root.AddCommand(append(userCommands(c), newVersionCommand(c))...)
-	root.Short = "Open applications behind an identity-aware proxy mesh"
-	root.Long = `iapmesh signs you in to an identity-aware proxy mesh, and connects your programs to its applications.
-To run or administer a mesh, use the program for Linux.`
+// newUserTree returns the commands of the Windows build, which can neither run nor administer a mesh.
+func newUserTree(c *cli.Context) *cobra.Command {
+	root := cli.Group("iapmesh", "Access applications behind an identity-aware proxy mesh")
+	root.Long = `iapmesh signs you in to an identity-aware proxy mesh and connects your programs to its applications.
+To run or administer a mesh, use the Linux build.`
 	root.Example = `  iapmesh login db.example.com
   iapmesh connect db.example.com:5432 -- psql -U reader orders`
+
+	cli.Mount(root, userCommands(c))
+	return root
 }
 
-func addAllCommands(root *cobra.Command, c *cli.Context) {
-	admin := admincmd.NewAdminCommand(c)
-	admin.AddCommand(hostcmd.NewAdminRecoverCommand(c)) // it reads the data directory of a node
+func newFullTree(c *cli.Context) *cobra.Command {
+	root := cli.Group("iapmesh", "Run and administer an identity-aware proxy mesh")
+	root.Long = `iapmesh is an identity-aware proxy for web applications, SSH, databases and Kubernetes.`
+	root.Example = `  iapmesh dev
+  iapmesh get route/billing
+  iapmesh apply -f mesh.yaml --dry-run
+  iapmesh revoke user ana@example.com --block --wait`
 
-	for _, g := range []struct {
-		title    string
-		commands []*cobra.Command
-	}{
-		{"Look at the mesh:", []*cobra.Command{admincmd.NewStatusCommand(c), admincmd.NewDoctorCommand(c), admincmd.NewGetCommand(c),
-			admincmd.NewDescribeCommand(c), configcmd.NewAccessCommand(c), configcmd.NewExplainCommand(c), auditcmd.NewAuditCommand(c),
-			admincmd.NewSSHCACommand(c)}},
-		{"Change the mesh:", []*cobra.Command{configcmd.NewApplyCommand(c), configcmd.NewDiffCommand(c), admincmd.NewDeleteCommand(c),
-			configcmd.NewPolicyCommand(c), admincmd.NewSecretCommand(c), admincmd.NewRevokeCommand(c), admincmd.NewRotateCommand(c), admincmd.NewKeyCommand(c),
-			admincmd.NewNodeCommand(c), admincmd.NewControlCommand(c), admin, hostcmd.NewSnapshotCommand(c),
-			admincmd.NewFeatureCommand(c), admincmd.NewWebhookCommand(c)}},
-		{"Open applications:", userCommands(c)},
-		{"Run nodes:", []*cobra.Command{hostcmd.NewSetupCommand(c), hostcmd.NewInitCommand(c), hostcmd.NewRunCommand(c), hostcmd.NewCheckCommand(c),
-			hostcmd.NewLeaveCommand(c), hostcmd.NewRecoverCommand(c), hostcmd.NewSealCommand(c), hostcmd.NewStoreCommand(c), hostcmd.NewDevCommand(c),
-			newVersionCommand(c), newManualCommand(c)}},
-	} {
-		root.AddGroup(&cobra.Group{ID: g.title, Title: g.title})
-		for _, cmd := range g.commands {
-			cmd.GroupID = g.title
-			root.AddCommand(cmd)
-		}
+	cli.Mount(root, slices.Concat(
+		[]*cobra.Command{
+			admincmd.NewStatusCommand(c), admincmd.NewDoctorCommand(c), admincmd.NewGetCommand(c),
+			admincmd.NewDescribeCommand(c), admincmd.NewDeleteCommand(c), admincmd.NewRevokeCommand(c),
+			admincmd.NewUnblockCommand(c), admincmd.NewRotateCommand(c), admincmd.NewSSHCACommand(c),
+			admincmd.NewTransferLeaderCommand(c), admincmd.NewEnableFeatureCommand(c),
+			admincmd.NewTestWebhookCommand(c),
+
+			configcmd.NewApplyCommand(c), configcmd.NewDiffCommand(c), configcmd.NewValidateCommand(c),
+			configcmd.NewAccessCommand(c), configcmd.NewExplainCommand(c),
+
+			hostcmd.NewSetupCommand(c), hostcmd.NewInitCommand(c), hostcmd.NewInitKubernetesCommand(c),
+			hostcmd.NewRunCommand(c), hostcmd.NewCheckCommand(c), hostcmd.NewLeaveCommand(c),
+			hostcmd.NewRecoverCommand(c), hostcmd.NewAdminRecoverCommand(c), hostcmd.NewRotateSealCommand(c),
+			hostcmd.NewMigrateStoreCommand(c), hostcmd.NewDevCommand(c),
+
+			newManualCommand(c),
+		},
+		admincmd.KeyCommands(c), admincmd.NodeCommands(c), admincmd.AdminCommands(c), admincmd.SecretCommands(c),
+		configcmd.PolicyCommands(c), auditcmd.AuditCommands(c), hostcmd.SnapshotCommands(c), userCommands(c),
+	))
+	return root
+}
+
+// helpSections orders the commands for the top-level help, the manual page and the command reference.
+func helpSections() []cli.Section {
+	return []cli.Section{
+		{Title: "Everyday commands", Commands: []string{
+			"status", "doctor", "get", "describe", "diff", "apply", "explain", "query audit", "revoke user", "login",
+		}},
+		{Title: "Set up and run nodes", Commands: []string{"dev", "setup", "init", "run", "check", "leave"}},
+		{Title: "Configure applications", Commands: []string{
+			"validate", "delete", "set secret", "delete secret", "test policy", "explain policy", "test webhook",
+			"ssh-ca",
+		}},
+		{Title: "Connect to applications", Commands: []string{"whoami", "token", "connect", "ssh-config", "kubeconfig"}},
+		{Title: "Request and approve access", Commands: []string{
+			"request", "get requests", "describe request", "approve request", "refuse request",
+		}},
+		{Title: "Manage users and administrators", Commands: []string{
+			"access", "revoke session", "revoke device", "revoke consent", "unblock", "issue admin", "renew admin",
+			"revoke admin",
+		}},
+		{Title: "Manage provisioning keys", Commands: []string{
+			"issue key", "generate key", "approve key", "rotate key", "schedule key", "suspend key", "trace key",
+			"revoke key",
+		}},
+		{Title: "Manage nodes", Commands: []string{
+			"quarantine node", "rebind node", "revoke node", "grant role", "transfer leader", "enable feature",
+			"migrate store",
+		}},
+		{Title: "Manage internal keys", Commands: []string{
+			"rotate ca", "rotate ssh-ca", "rotate gossip-key", "rotate group", "rotate seal", "rotate session-keys",
+			"revoke session-key",
+		}},
+		{Title: "Audit log and session recordings", Commands: []string{
+			"verify audit", "accept audit-loss", "get recordings", "export recording",
+		}},
+		{Title: "Back up and recover", Commands: []string{
+			"save snapshot", "restore snapshot", "confirm restore", "recover", "recover admin",
+		}},
+		{Title: "Other commands", Commands: []string{"version", "completion"}},
 	}
-	root.AddCommand(hostcmd.NewInitKubernetesCommand(c))
-	root.Long = `iapmesh is an identity-aware proxy mesh. Its nodes check in every region who a user is and what they may
-open, and write each decision to the audit log.
-
-"iapmesh setup" makes a first node by a few questions, "iapmesh run" runs a node. The other commands are for
-administrators. They need a profile, which says which mesh you mean and who you are: --profile,
-IAPMESH_PROFILE, or the profile "default".`
-	root.Example = `  iapmesh status
-  iapmesh get nodes
-  iapmesh apply -f mesh.yaml`
 }

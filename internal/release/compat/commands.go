@@ -5,6 +5,8 @@
 // quite so, Note says it. With Instead, the old name gives an error with this advice. An old name and its
 // successor together are an error. No help, completion or stored resource has an old name.
 //
+// [Spellings] lists the noun-first commands of later releases.
+//
 // Stored data of 0.1 is not handled here. docs/upgrading.md shows the tables to users.
 package compat
 
@@ -30,17 +32,17 @@ const (
 )
 
 const receipts = `use "iapmesh status --change REVISION"; ` +
-	`"iapmesh audit query --kind revocation" lists revocations`
+	`"iapmesh query audit --kind revocation" lists revocations`
 
 // Commands lists the commands that are gone. A group follows its commands.
 func Commands() []Command {
 	return []Command{
 		{Old: "admin list", New: "get admins"},
-		{Old: "admin whoami", Instead: `use "iapmesh get admins"; your profile has your name`},
-		{Old: "audience list", New: "get groups"},
+		{Old: "admin whoami", Instead: `use "iapmesh whoami"`},
+		{Old: "audience list", New: "get recipient-groups"},
 		{Old: "audience rotate", New: "rotate group"},
-		{Old: "audience", Instead: `use "iapmesh get groups" or "iapmesh rotate group"`},
-		{Old: "audit tail", New: "audit query", Default: "limit=20"},
+		{Old: "audience", Instead: `use "iapmesh get recipient-groups" or "iapmesh rotate group"`},
+		{Old: "audit tail", New: "query audit", Default: "limit=20"},
 		{Old: "ca list", New: "get authorities"},
 		{Old: "ca rotate", New: "rotate ca"},
 		{Old: "ca", Instead: `use "iapmesh get authorities" or "iapmesh rotate ca"`},
@@ -53,25 +55,24 @@ func Commands() []Command {
 		{Old: "gossip", Instead: `use "iapmesh get gossip-key" or "iapmesh rotate gossip-key"`},
 		{Old: "key inspect", New: "check"},
 		{Old: "key list", New: "get keys"},
-		{Old: "key pin", Instead: `"iapmesh describe ca" shows the pin; "iapmesh key generate" also takes --root`},
-		{Old: "key resume", New: "key suspend --undo"},
+		{Old: "key pin", Instead: `"iapmesh describe ca" shows the pin; "iapmesh generate key" also takes --root`},
+		{Old: "key resume", New: "suspend key --undo"},
 		{Old: "key show", New: "describe key"},
 		{Old: "members", New: "get members"},
 		{Old: "node", New: "run"},
 		{Old: "nodes list", New: "get nodes"},
-		{Old: "nodes quarantine", New: "node quarantine"},
-		{Old: "nodes rebind", New: "node rebind"},
-		{Old: "nodes release", New: "node quarantine --undo", Default: "reason=released"},
+		{Old: "nodes quarantine", New: "quarantine node"},
+		{Old: "nodes rebind", New: "rebind node"},
+		{Old: "nodes release", New: "quarantine node --undo", Default: "reason=released"},
 		{Old: "nodes remove", New: "delete node"},
 		{Old: "nodes show", New: "describe node"},
-		{Old: "nodes", Instead: `use "iapmesh get nodes" or "iapmesh node"`},
+		{Old: "nodes", Instead: `use "iapmesh get nodes" or "iapmesh describe node"`},
 		{Old: "receipt list", Instead: receipts},
 		{Old: "receipt show", Instead: receipts},
 		{Old: "receipt", Instead: receipts},
 		{Old: RevocationsLift, New: "delete revocation"},
 		{Old: "revocations list", New: "get revocations"},
 		{Old: "revocations", Instead: `use "iapmesh get revocations" or "iapmesh delete revocation"`},
-		{Old: "revoke node", New: "node revoke"},
 		{Old: "revoke signing-key", New: "revoke session-key"},
 		{Old: SealShow, New: "check"},
 		{Old: "signing-key list", New: "get session-keys"},
@@ -94,8 +95,8 @@ type Flag struct {
 
 const (
 	newest    = "--limit now counts from the newest record"
-	schedule  = `issue the key, then use "iapmesh key schedule"`
-	byHolder  = `an administrator runs "iapmesh key revoke ID"; "iapmesh check --key-file FILE" shows the id`
+	schedule  = `issue the key, then use "iapmesh schedule key"`
+	byHolder  = `an administrator runs "iapmesh revoke key ID"; "iapmesh check --key-file FILE" shows the id`
 	everyNode = "it also waits for nodes without contact, until --wait-timeout"
 )
 
@@ -115,7 +116,7 @@ func Flags() []Flag {
 		{Command: "key issue", Old: "--rotator", Instead: schedule},
 		{Command: "key issue", Old: "--selector", New: "--routes"},
 		{Command: "key lineage", Old: "--from", New: "--since"},
-		{Command: "key lineage", Old: "--proof", Instead: `use "iapmesh audit verify"`},
+		{Command: "key lineage", Old: "--proof", Instead: `use "iapmesh verify audit"`},
 		{Command: "key lineage", Old: "--to", New: "--until"},
 		{Command: "key revoke", Old: "--address", Instead: byHolder},
 		{Command: "key revoke", Old: "--with-key-file", Instead: byHolder},

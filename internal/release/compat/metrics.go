@@ -32,7 +32,7 @@ func Metrics() []Metric {
 		{Old: "iapmesh_gossip_messages_total", Instead: "iapmesh_gossip_refused_total"},
 		{Old: "iapmesh_gossip_ring_phase iapmesh_gossip_ring_since_timestamp_seconds",
 			Instead: "iapmesh get gossip-key"},
-		{Old: "iapmesh_key_revocations_by_holder_total", Instead: "iapmesh audit query --kind revocation"},
+		{Old: "iapmesh_key_revocations_by_holder_total", Instead: "iapmesh query audit --kind revocation"},
 		{Old: "iapmesh_key_rotations_total", Instead: "iapmesh_key_rotation_overdue_seconds"},
 		{Old: "iapmesh_peer_connections iapmesh_peer_connections_ended_total iapmesh_peer_dials_total " +
 			"iapmesh_peer_dialed_connections_ended_total iapmesh_peer_handshake_duration_seconds",

@@ -14,15 +14,16 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// NewAdminCommand returns the command "iapmesh admin".
-func NewAdminCommand(c *cli.Context) *cobra.Command {
-	return cli.Group("admin", "Issue, renew, revoke and recover the profiles of administrators",
-		newAdminIssueCommand(c), newAdminRevokeCommand(c), newAdminRenewCommand(c))
+// AdminCommands returns the commands that manage administrator profiles.
+func AdminCommands(c *cli.Context) []*cobra.Command {
+	return []*cobra.Command{
+		newAdminIssueCommand(c), newAdminRevokeCommand(c), newAdminRenewCommand(c),
+	}
 }
 
 func newAdminRenewCommand(c *cli.Context) *cobra.Command {
 	return &cobra.Command{
-		Use: "renew", Short: "Renew the certificate of your profile for 90 days",
+		Use: "renew admin", Short: "Renew the certificate of your profile for 90 days",
 		Long: `Renew the certificate of your profile for 90 days. This also updates the mesh's CAs and the addresses of its
 control nodes in the profile. If the certificate has expired, another administrator must issue a new profile
 for you. If there is none: "iapmesh recover admin".`,
@@ -89,7 +90,7 @@ func saveProfile(
 func newAdminIssueCommand(c *cli.Context) *cobra.Command {
 	var out, role string
 	cmd := c.AddChangeFlags(&cobra.Command{
-		Use: "issue NAME --profile-out FILE", Short: "Create another administrator, and write their profile",
+		Use: "issue admin NAME --profile-out FILE", Short: "Create another administrator, and write their profile",
 		Long: `Create another administrator, and write their profile to a new file that only you can read. Send it to them
 in a secure way: whoever has the file is that administrator. It expires after 90 days unless they run
 "iapmesh renew admin".
@@ -144,7 +145,7 @@ func issueAdmin(ctx context.Context, c *cli.Context, name, role, out string) err
 func newAdminRevokeCommand(c *cli.Context) *cobra.Command {
 	req := &iapmeshv1.RevokeAdminRequest{}
 	return c.AddChangeFlags(&cobra.Command{
-		Use: "revoke ADMIN", Short: "Revoke an administrator permanently",
+		Use: "revoke admin ADMIN", Short: "Revoke an administrator permanently",
 		Long: `Revoke an administrator permanently, by name or id. Their open connections end, too. You can give the name to
 somebody else. You cannot revoke your own access. If your profile was stolen, another administrator must do
 it; if there is none, issue one first.`,

@@ -10,14 +10,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// NewControlCommand returns the command "iapmesh control".
-func NewControlCommand(c *cli.Context) *cobra.Command {
-	return cli.Group("control", "Change which control node is the leader", newControlTransferCommand(c))
-}
-
-func newControlTransferCommand(c *cli.Context) *cobra.Command {
+// NewTransferLeaderCommand returns the command "iapmesh transfer leader".
+func NewTransferLeaderCommand(c *cli.Context) *cobra.Command {
 	return &cobra.Command{
-		Use: "transfer [NODE]", Short: "Make another control node the leader",
+		Use: "transfer leader [NODE]", Short: "Make another control node the leader",
 		Long: `Make another control node the leader: the one that you name, or the one that is most up to date. Users notice
 nothing. Do this before you stop the leader's machine, or quarantine, remove or revoke its node.
 

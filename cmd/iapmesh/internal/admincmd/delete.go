@@ -19,28 +19,27 @@ func NewDeleteCommand(c *cli.Context) *cobra.Command {
 	node := &iapmeshv1.RemoveNodeRequest{}
 	cmd := c.AddChangeFlags(&cobra.Command{
 		Use:   "delete TYPE NAME...",
-		Short: "Delete a resource of the configuration, a revocation, a connection, or a node that is gone",
-		Long: `Delete a resource of the configuration. The mesh refuses this if other resources refer to it.
+		Short: "Delete a resource, node, membership, connection or revocation",
+		Long: `Delete an object, given as TYPE NAME or TYPE/NAME.
 
-Or delete the revocation of a user or a service. If they are blocked, this lifts the block. If not, the user
-no longer has to authenticate anew at their identity provider. Their sessions and tokens from before stay
-ended. You cannot undo the revocation of a single session, a node, a key or an administrator.
+A configuration resource, such as a route, can be deleted only if no other resource refers to it.
 
-Or delete the revocation of a blocked device, AUTHORITY/ID. Users can then sign in on it again. If a user's
-account has the same name, write user: or device: before it.
+Deleting a membership removes the user from the temporary group, including any extensions, or withdraws a
+pending request.
 
-Or end a user's membership in a temporary group, with all its extensions, or withdraw an open request.
+Deleting a connection closes it and shows --reason to the user. The command succeeds only after the proxy
+confirms. The user can reconnect unless you also run "iapmesh revoke user --block".
 
-Or end a connection that "iapmesh get connections" lists. Its user reads --reason, and can connect again: to
-prevent that, use "iapmesh revoke user --block". The command succeeds only if the proxy has confirmed the end.
+Deleting the revocation of a user, service or device lifts its block, as "iapmesh unblock" does. A user who
+was revoked without a block no longer has to reauthenticate at the identity provider. Earlier sessions and
+tokens remain revoked. If a user and a device have the same name, prefix it with user: or device:. Revocations
+of sessions, nodes, keys and administrators are permanent.
 
-Or delete a node that no longer exists; its sessions stay valid, and a control node loses its vote. If
-somebody else may have the node's disk, use "iapmesh revoke node". If the node still runs, use "iapmesh
-leave" there. The mesh refuses this for the leader, and if too few votes would be left. It also refuses
-an aggregator that may have the only copy of audit records. With --accept-loss, these are lost, and "iapmesh
-verify audit" lists them.
-
-You can name several nodes. The command says what became of each, and fails if it could not delete all.`,
+Delete a node only if its machine is gone. Its sessions stay valid, and a control node loses its vote. If the
+node is still running, run "iapmesh leave" on it; if its disk may be compromised, use "iapmesh revoke node".
+You cannot delete the leader, or a node that is needed for quorum. An aggregator that may hold the only copy
+of audit records requires --accept-loss, and "iapmesh verify audit" then lists the lost records. If you name
+several nodes, the command reports on each and fails unless all were deleted.`,
 		Example: `  iapmesh delete route billing
   iapmesh delete revocation okta/00u1x2
   iapmesh delete revocation laptops/C02XK1
@@ -53,7 +52,7 @@ You can name several nodes. The command says what became of each, and fails if i
 			kind := strings.TrimSuffix(strings.ToLower(args[0]), "s")
 			if len(args) > 2 {
 				if kind != "node" {
-					return cli.Usagef("unexpected argument %q: only nodes can be deleted several at once", args[2])
+					return cli.Usagef("unexpected argument %q: only nodes can be deleted in bulk", args[2])
 				}
 				return deleteNodes(cmd.Context(), c, node, args[1:])
 			}
@@ -62,7 +61,7 @@ You can name several nodes. The command says what became of each, and fails if i
 				return changeNode(cmd, c, iapmeshv1.NodeServiceClient.RemoveNode, node, node.Node, "is removed")
 			}
 			if node.AcceptLoss {
-				return cli.Usagef("--accept-loss goes only with a node")
+				return cli.Usagef("--accept-loss can only be used with a node")
 			}
 			if kind == "membership" {
 				return deleteMembership(cmd.Context(), c, args[1], node.Reason)
@@ -71,21 +70,21 @@ You can name several nodes. The command says what became of each, and fails if i
 				return endConnection(c, cmd, args[1], node.Reason)
 			}
 			if node.Reason != "" {
-				return cli.Usagef("--reason goes only with a node, a membership or a connection")
+				return cli.Usagef("--reason can only be used with a node, a membership or a connection")
 			}
 			if kind == "revocation" {
 				return deleteRevocation(c, cmd, args[1])
 			}
 			kind, err := resource.CanonicalKind(args[0])
 			if err != nil {
-				return cli.Hint(cli.Usage(err), "Keys, sessions and administrators are revoked: iapmesh revoke key, "+
+				return cli.Hint(cli.Usage(err), "Keys, sessions and administrators are revoked, not deleted: iapmesh revoke key, "+
 					"iapmesh revoke session, iapmesh revoke admin")
 			}
 			return cli.HintNotFound(args[0], deleteResource(cmd.Context(), c, resource.Ref{Kind: kind, Name: args[1]}))
 		},
 	}, &node.Reason)
 	cmd.Flags().BoolVar(&node.AcceptLoss, "accept-loss", false,
-		"also delete an aggregator that may have the only copy of audit records")
+		"delete an aggregator even if it may hold the only copy of audit records")
 	return cmd
 }
 
@@ -114,7 +113,7 @@ func deleteRevocation(c *cli.Context, cmd *cobra.Command, value string) error {
 		return cli.HintNotFound("revocations", liftAccountOrDevice(cmd.Context(), c, value))
 	}
 	// No leader is asked: one of 0.2 would make the session valid again.
-	return cli.Hint(keyring.ErrSessionStaysEnded, "To lift the block of a user, give their e-mail address or "+
+	return cli.Hint(keyring.ErrSessionStaysEnded, "To unblock a user, pass their email address or "+
 		"PROVIDER/SUBJECT.")
 }
 

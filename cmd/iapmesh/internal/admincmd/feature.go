@@ -13,16 +13,11 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// NewFeatureCommand returns the command "iapmesh feature".
-func NewFeatureCommand(c *cli.Context) *cobra.Command {
-	return cli.Group("feature", "Enable a feature in a mesh that an older release has created",
-		newFeatureEnableCommand(c))
-}
-
-func newFeatureEnableCommand(c *cli.Context) *cobra.Command {
+// NewEnableFeatureCommand returns the command "iapmesh enable feature".
+func NewEnableFeatureCommand(c *cli.Context) *cobra.Command {
 	req, yes := &iapmeshv1.EnableFeatureRequest{}, false
 	cmd := c.AddChangeFlags(&cobra.Command{
-		Use: "enable FEATURE", Short: "Begin to use a feature, which ends the way back to the previous release",
+		Use: "enable feature FEATURE", Short: "Begin to use a feature, which ends the way back to the previous release",
 		Long: `Begin to use a feature that a new mesh has from its start. Only an owner can do this, and only when every
 trusted node has been upgraded. You cannot undo it: nodes of the previous release can then neither start nor
 join. The command asks before it changes anything.

@@ -28,23 +28,27 @@ func ObjectTypes() []ObjectType {
 	types := []ObjectType{
 		{[]string{"nodes", "node"}, "the nodes of the mesh",
 			listBy(iapmeshv1.NodeServiceClient.ListNodes, nodesListing), describeNode},
-		{[]string{"members", "member"}, "the nodes as gossip sees them; also works without a leader",
+		{[]string{"members", "member"}, "gossip membership; available even without a leader",
 			listBy(iapmeshv1.ClusterServiceClient.ListMembers, membersListing), nil},
-		{[]string{"keys", "key"}, "provisioning keys, with which nodes join or services call",
+		{[]string{"keys", "key"}, "provisioning keys for nodes and services",
 			listBy(iapmeshv1.KeyServiceClient.ListKeys, keysListing), describeKey},
-		{[]string{"sessions", "session"}, "who is signed in, since when, from where",
+		{[]string{"users", "user"}, "users who signed in within the last 30 days or are blocked, with their groups",
+			listUsers, nil},
+		{[]string{"devices", "device"}, "managed devices seen in a session or at a user's last sign-in, and blocked devices",
+			listDevices, nil},
+		{[]string{"sessions", "session"}, "active user sessions",
 			listSessions(false), nil},
-		{[]string{"connections", "connection"}, "who is connected now by SSH, to a database, to a pod, or through a tunnel",
+		{[]string{"connections", "connection"}, "open SSH, database, Kubernetes and TCP connections",
 			listConnections, nil},
-		{[]string{"consents", "consent"}, "the MCP clients that users have allowed",
+		{[]string{"consents", "consent"}, "MCP clients that users have authorized",
 			listSessions(true), nil},
-		{[]string{"memberships", "membership"}, "who is in a temporary group, or has asked for one",
+		{[]string{"memberships", "membership"}, "current and requested memberships in temporary groups",
 			listBy(iapmeshv1.MembershipServiceClient.ListMemberships, membershipsListing), nil},
 		{[]string{"session-keys", "session-key"}, "keys that sign sessions, assertions and SSH logins: announced, active, then verify-only",
 			listSessionKeys, nil},
-		{[]string{"authorities", "authority", "ca"}, "certificate authorities: active issues, prepared issues next, retired only verifies",
+		{[]string{"authorities", "authority", "ca"}, "certificate authorities: prepared, active, then retired (verify-only)",
 			listBy(iapmeshv1.InternalKeyServiceClient.ListAuthorities, authoritiesListing), nil},
-		{[]string{"groups", "group"}, "recipient groups: which nodes can decrypt which secrets",
+		{[]string{"recipient-groups", "recipient-group", "groups", "group"}, "which nodes can decrypt which secrets",
 			listBy(iapmeshv1.InternalKeyServiceClient.ListRecipientGroups, groupsListing), nil},
 		{[]string{"secrets", "secret"}, "the names of the secrets that the configuration can refer to",
 			listBy(iapmeshv1.InternalKeyServiceClient.ListRecipientGroups, secretsListing), nil},
@@ -57,7 +61,7 @@ func ObjectTypes() []ObjectType {
 				revocationsListing), nil},
 		{[]string{"restore", "restores"}, "what a restore or recovery holds back until you confirm it",
 			listBy(iapmeshv1.SnapshotServiceClient.GetRestoration, restoreListing), nil},
-		{[]string{"lost-changes", "lost-change"}, "changes that control nodes have forgotten, and what to do",
+		{[]string{"lost-changes", "lost-change"}, "committed changes that the control nodes have lost",
 			listBy(iapmeshv1.HistoryServiceClient.GetLostCommits,
 				lostChangesListing), nil},
 		{[]string{"all"}, "the whole configuration", listResources(""), nil},
@@ -81,17 +85,20 @@ func findType(name string) (*ObjectType, error) {
 	}
 	for _, t := range ObjectTypes() {
 		if len(name) > 2 && strings.HasPrefix(t.Names[0], strings.ToLower(name)) {
-			return nil, cli.Usagef("no type %q: did you mean %q?", name, t.Names[0])
+			return nil, cli.Usagef("unknown type %q: did you mean %q?", name, t.Names[0])
 		}
 	}
-	return nil, cli.Usagef("no type %.40q: iapmesh get lists the types", name)
+	return nil, cli.Usagef("unknown type %.40q: run \"iapmesh get\" to list the types", name)
 }
 
 // typesTable is what get shows without a type.
-func typesTable(t *cli.Table) {
+func typesTable(t *cli.Table, get *cobra.Command) {
 	t.Head("TYPE", "WHAT IT SHOWS")
 	for _, o := range ObjectTypes() {
 		t.Row(o.Names[0], o.about)
+	}
+	for _, sub := range get.Commands() {
+		t.Row(sub.Name(), strings.TrimPrefix(sub.Short, "List "))
 	}
 }
 
@@ -100,30 +107,38 @@ func NewGetCommand(c *cli.Context) *cobra.Command {
 	var filter listFilter
 	watch := false
 	cmd := &cobra.Command{
-		Use: "get [TYPE [NAME]]", Short: "List objects: nodes, keys, routes and others",
-		Long: `List the objects of a type, or one of them. Without a type, list the types.
+		Use: "get [TYPE [NAME]]", Short: "List routes, users, nodes, keys and other objects",
+		Long: `List the objects of a type, or show one object, given as TYPE NAME or TYPE/NAME. Run "iapmesh get" without
+arguments to list the types.
 
--o wide shows more columns, -o name only the names. -o yaml of the configuration is a file for "iapmesh
-apply".
+Use -o wide for more columns and -o name for names only. For configuration resources, -o yaml prints a file
+that you can edit and pass to "iapmesh apply".
 
-"get sessions" and "get consents" list the newest 10,000, unless you give a name or --all.
+"get sessions" and "get consents" list the newest 10,000 unless you pass a name or --all. "get devices" also
+accepts a user's email address.
 
-"get connections" asks all proxies. If one does not answer, or there are too many connections, it shows what
-it has, says what is missing, and ends with exit status 1.`,
+"get connections" queries every proxy. If a proxy does not respond or has too many connections, the command
+prints what it received, reports what is missing, and exits with status 1.`,
 		Example: `  iapmesh get nodes
+  iapmesh get route/billing -o yaml
+  iapmesh get users
   iapmesh get connections --user ana@example.com
   iapmesh get keys -o wide --watch
   iapmesh get all -o yaml > mesh.yaml`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if len(args) == 0 {
-				return c.Print(nil, typesTable)
+				return c.Print(nil, func(t *cli.Table) { typesTable(t, cmd) })
 			}
 			t, err := findType(args[0])
 			if err != nil {
 				return err
 			}
 			if t.Names[0] != "connections" && (filter.user != "" || filter.route != "") {
-				return cli.Usagef("--user and --route go only with connections")
+				return cli.Usagef("--user and --route can only be used with connections")
+			}
+			if strings.HasPrefix(strings.ToLower(args[0]), "group") && c.Output == "table" && !c.NamesOnly {
+				c.Note("hint: these are recipient groups, which encrypt secrets. For your users' groups, run " +
+					"\"iapmesh get users\" or \"iapmesh get temporarygroups\".")
 			}
 
 			filter.names = args[1:]
@@ -145,18 +160,19 @@ it has, says what is missing, and ends with exit status 1.`,
 		},
 	}
 	cmd.Flags().BoolVar(&filter.all, "all", false,
-		"also nodes that have left or were revoked (-o json always has them), and more than 10,000 sessions or consents")
-	cmd.Flags().StringVar(&filter.user, "user", "", "only connections of this `USER`: an e-mail address, or PROVIDER/ID")
-	cmd.Flags().StringVar(&filter.route, "route", "", "only connections by this `ROUTE`")
-	cmd.Flags().BoolVarP(&watch, "watch", "w", false, "show the list again whenever it changes")
+		"include nodes that left or were revoked (always in -o json), and sessions or consents beyond 10,000")
+	cmd.Flags().StringVar(&filter.user, "user", "", "filter connections by `USER`: an email address or PROVIDER/ID")
+	cmd.Flags().StringVar(&filter.route, "route", "", "filter connections by `ROUTE`")
+	cmd.Flags().BoolVarP(&watch, "watch", "w", false, "refresh the list whenever it changes")
 	return cmd
 }
 
 // NewDescribeCommand returns the command "iapmesh describe".
 func NewDescribeCommand(c *cli.Context) *cobra.Command {
 	return &cobra.Command{
-		Use: "describe TYPE [NAME]", Short: "Show all details of an object",
-		Long: "Show all details of an object, or of all objects of a type. \"iapmesh get\" lists the types.",
+		Use: "describe TYPE [NAME]", Short: "Show the details of an object",
+		Long: `Show the details of one object, given as TYPE NAME or TYPE/NAME, or of all objects of a type. Run "iapmesh
+get" to list the types.`,
 		Example: `  iapmesh describe node px-1
   iapmesh describe key us-east-proxies`,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -199,7 +215,7 @@ func listObjects(ctx context.Context, c *cli.Context, t *ObjectType, f listFilte
 		}
 		if len(l.items) == 0 {
 			return nil, cli.Hint(fault.New(fault.NotFound, "no %s %q", t.Names[min(1, len(t.Names)-1)], f.name()),
-				"iapmesh get %s lists what there is.", t.Names[0])
+				"To list them, run \"iapmesh get %s\".", t.Names[0])
 		}
 		if l.incomplete == nil {
 			l.above, l.below, l.table = nil, nil, nil

@@ -19,11 +19,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// NewKeyCommand returns the command "iapmesh key".
-func NewKeyCommand(c *cli.Context) *cobra.Command {
-	return cli.Group("key", "Provisioning keys, with which nodes join or services call applications",
-		newKeyIssueCommand(c), newKeyGenerateCommand(c), newKeyApproveCommand(c), newKeyRotateCommand(c),
-		newKeyScheduleCommand(c), newKeySuspendCommand(c), newKeyRevokeCommand(c), newKeyLineageCommand(c))
+// KeyCommands returns the commands that manage provisioning keys.
+func KeyCommands(c *cli.Context) []*cobra.Command {
+	return []*cobra.Command{
+		newKeyIssueCommand(c), newKeyGenerateCommand(c), newKeyApproveCommand(c),
+		newKeyRotateCommand(c), newKeyScheduleCommand(c), newKeySuspendCommand(c),
+		newKeyRevokeCommand(c), newKeyLineageCommand(c),
+	}
 }
 
 func newKeyIssueCommand(c *cli.Context) *cobra.Command {
@@ -34,7 +36,7 @@ func newKeyIssueCommand(c *cli.Context) *cobra.Command {
 	var token cli.TokenFlags
 	req := &iapmeshv1.IssueKeyRequest{}
 	cmd := c.AddChangeFlags(&cobra.Command{
-		Use:   "issue {--name NAME --grant ROLES | --name NAME --private | --service SERVICE}",
+		Use:   "issue key {--name NAME --grant ROLES | --name NAME --private | --service SERVICE}",
 		Short: "Issue a key with which new nodes can join, or a service can call applications",
 		Long: `Issue a key with which new nodes can join. The key is printed once on standard output, or written to the new
 file --key-out, which only you can read. With -o json or yaml you must use --key-out. Standard error has the

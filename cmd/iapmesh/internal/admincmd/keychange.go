@@ -22,7 +22,7 @@ func newKeyRotateCommand(c *cli.Context) *cobra.Command {
 	var source keySource
 	byRotator := false
 	cmd := c.AddChangeFlags(&cobra.Command{
-		Use: "rotate KEY", Short: "Replace a key by a new one with the same scope",
+		Use: "rotate key KEY", Short: "Replace a key by a new one with the same scope",
 		Long: `Replace a key by a new one with the same scope. Both can be used until the grace period ends. The mesh binds
 the nodes of the old key to the new one by itself.
 
@@ -86,7 +86,7 @@ func newKeyRevokeCommand(c *cli.Context) *cobra.Command {
 	req := &iapmeshv1.RevokeKeyRequest{}
 	cascade := ""
 	cmd := c.AddChangeFlags(&cobra.Command{
-		Use: "revoke KEY [--cascade WHAT]", Short: "Revoke a key permanently and, if you say so, the nodes that joined with it",
+		Use: "revoke key KEY [--cascade WHAT]", Short: "Revoke a key permanently and, if you say so, the nodes that joined with it",
 		Long: `Revoke a key permanently. No node can join with it any more. --cascade says what happens to the nodes that
 have joined with it:
 

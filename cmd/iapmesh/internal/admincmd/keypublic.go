@@ -18,7 +18,7 @@ const maxPublicInput = 64 << 10 // of files that hold a certificate or a public 
 func newKeyGenerateCommand(c *cli.Context) *cobra.Command {
 	var pin, root, out string
 	cmd := &cobra.Command{
-		Use:   "generate --key-out FILE",
+		Use:   "generate key --key-out FILE",
 		Short: "Make a key on the machine that will use it",
 		Long: `Make a key on the machine that will use it, so that the secret half never leaves it. The command prints the
 key's id and public half. An administrator then registers the key with "iapmesh issue key --public-key";

@@ -17,7 +17,7 @@ func newKeyScheduleCommand(c *cli.Context) *cobra.Command {
 	var every, grace time.Duration
 	rotator, off := "", false
 	cmd := c.AddChangeFlags(&cobra.Command{
-		Use: "schedule KEY", Short: "Let a node rotate a key by schedule",
+		Use: "schedule key KEY", Short: "Let a node rotate a key by schedule",
 		Long: `Let a node rotate a key by schedule, and always before the key expires. The node makes the new key and stores
 it where its own node.yaml says (rotate:). Nodes can join with the old key until the grace period ends.
 

@@ -19,7 +19,7 @@ import (
 func newKeySuspendCommand(c *cli.Context) *cobra.Command {
 	req, undo, dryRun := &iapmeshv1.SuspendKeyRequest{}, false, false
 	cmd := c.AddChangeFlags(&cobra.Command{
-		Use: "suspend KEY", Short: "Let nobody use a key until you undo this",
+		Use: "suspend key KEY", Short: "Let nobody use a key until you undo this",
 		Long: `Let nobody use a key until you undo this: no node can join with it, and no service can call. Nodes that have
 joined already keep working. The key still expires at the same time as before.` + coversText + `
 
@@ -126,7 +126,7 @@ func resumedLines(t *cli.Table, resp *iapmeshv1.ResumeKeyResponse) {
 
 func newKeyApproveCommand(c *cli.Context) *cobra.Command {
 	return c.AddChangeFlags(&cobra.Command{
-		Use: "approve KEY", Short: "Approve a key that another administrator has issued",
+		Use: "approve key KEY", Short: "Approve a key that another administrator has issued",
 		Long: `Approve a key that another administrator has issued. Until then, it does not work. First check what
 the key allows, then give its id: a name may mean another key by now.
 

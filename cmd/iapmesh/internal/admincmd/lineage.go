@@ -25,7 +25,7 @@ import (
 func newKeyLineageCommand(c *cli.Context) *cobra.Command {
 	since, until := "", ""
 	cmd := &cobra.Command{
-		Use: "lineage KEY", Short: "Show what was done with a key: its nodes, live sessions and decisions",
+		Use: "trace key KEY", Short: "Show what was done with a key: its nodes, live sessions and decisions",
 		Long: `Show what was done with a key: the keys before and after it, the nodes that joined with each, the live
 sessions that these nodes signed, and the decisions on each route.
 

@@ -12,12 +12,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// NewNodeCommand returns the command "iapmesh node".
-func NewNodeCommand(c *cli.Context) *cobra.Command {
-	cmd := cli.Group("node", "Quarantine, rebind or revoke a node, or add a role to it",
-		newNodeQuarantineCommand(c), newNodeRebindCommand(c), newNodeRevokeCommand(c), newNodeAddRoleCommand(c))
-	cmd.Long = `Quarantine, rebind or revoke a node, or add a role to it. To run one on this machine: "iapmesh run".`
-	return cmd
+// NodeCommands returns the commands that change the trust or the roles of a node.
+func NodeCommands(c *cli.Context) []*cobra.Command {
+	return []*cobra.Command{
+		newNodeQuarantineCommand(c), newNodeRebindCommand(c), newNodeRevokeCommand(c),
+		newNodeAddRoleCommand(c),
+	}
 }
 
 // changeNode makes a change to a node, and says what the node is now.
@@ -47,7 +47,7 @@ To only retire a proxy, use "iapmesh delete node", which ends no sign-in.`
 func newNodeQuarantineCommand(c *cli.Context) *cobra.Command {
 	req, undo, dryRun := &iapmeshv1.QuarantineNodeRequest{}, false, false
 	cmd := c.AddChangeFlags(&cobra.Command{
-		Use: "quarantine NODE --reason TEXT", Short: "Stop trusting a node until you undo this",
+		Use: "quarantine node NODE --reason TEXT", Short: "Stop trusting a node until you undo this",
 		Long: `Stop trusting a node until you undo this. The other nodes refuse its connections and the sessions that it
 signed, and it cannot decrypt new secrets. Its process keeps running and waits.
 
@@ -87,7 +87,7 @@ new key. If its provisioning key was revoked, bind the node to another one with 
 func newNodeRebindCommand(c *cli.Context) *cobra.Command {
 	req := &iapmeshv1.RebindNodeRequest{}
 	cmd := c.AddChangeFlags(&cobra.Command{
-		Use: "rebind NODE --to KEY --reason TEXT", Short: "Bind a node to another provisioning key",
+		Use: "rebind node NODE --to KEY --reason TEXT", Short: "Bind a node to another provisioning key",
 		Long: `Bind a node to another provisioning key, after its own key was revoked. Check the node first. After "iapmesh
 rotate key" you need not do this: the mesh binds all nodes of the old key to the new one.
 
@@ -106,7 +106,7 @@ The new key must be active and must allow the node's roles, region, routes and n
 func newNodeAddRoleCommand(c *cli.Context) *cobra.Command {
 	req := &iapmeshv1.AddNodeRoleRequest{}
 	return c.AddChangeFlags(&cobra.Command{
-		Use: "add-role NODE ROLE", Short: "Grant the role aggregator to a node that has joined without it",
+		Use: "grant role NODE ROLE", Short: "Grant the role aggregator to a node that has joined without it",
 		Long: `Grant the role aggregator to a node that has joined without it. Then add aggregator to roles in its node.yaml,
 and restart it. It keeps its data directory. Only an owner can do this, because an aggregator reads the audit
 logs of all nodes.
@@ -136,7 +136,7 @@ data directory and a key that grants the roles.`,
 func newNodeRevokeCommand(c *cli.Context) *cobra.Command {
 	dryRun := false
 	cmd := newRevokeTargetCommand(c, iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, &cobra.Command{
-		Use: "revoke NODE", Short: "Revoke a node permanently, with all sessions that it signed",
+		Use: "revoke node NODE", Short: "Revoke a node permanently, with all sessions that it signed",
 		Long: `Revoke a node permanently, for example because its machine was stolen. All other nodes refuse its connections
 and the sessions that it signed, and the secrets that it could decrypt are encrypted again. If you may trust
 it again later, use "iapmesh quarantine node".

@@ -15,10 +15,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// NewSecretCommand returns the command "iapmesh secret".
-func NewSecretCommand(c *cli.Context) *cobra.Command {
-	return cli.Group("secret", "Secrets that the configuration refers to by name", newSecretSetCommand(c),
-		newSecretDeleteCommand(c))
+// SecretCommands returns the commands that manage secrets.
+func SecretCommands(c *cli.Context) []*cobra.Command {
+	return []*cobra.Command{newSecretSetCommand(c), newSecretDeleteCommand(c)}
 }
 
 func newSecretSetCommand(c *cli.Context) *cobra.Command {
@@ -26,7 +25,7 @@ func newSecretSetCommand(c *cli.Context) *cobra.Command {
 	var binary bool
 	var where *regionFlags
 	cmd := c.AddChangeFlags(&cobra.Command{
-		Use: "set NAME --file FILE", Short: "Set a secret that the configuration refers to by name",
+		Use: "set secret NAME --file FILE", Short: "Set a secret that the configuration refers to by name",
 		Long: `Set a secret that the configuration refers to by name, such as the client secret of an identity provider. The
 value comes from a file or from standard input. Nobody can read it back.
 
@@ -139,7 +138,7 @@ func secretValue(c *cli.Context, file string, data []byte) ([]byte, error) {
 func newSecretDeleteCommand(c *cli.Context) *cobra.Command {
 	var where *regionFlags
 	cmd := c.AddChangeFlags(&cobra.Command{
-		Use: "delete NAME", Short: "Delete a secret that the configuration does not refer to",
+		Use: "delete secret NAME", Short: "Delete a secret that the configuration does not refer to",
 		Long: `Delete a secret. The mesh refuses this while a resource of the configuration refers to it,
 unless all proxies that need it have another secret of this name. Without --region, the command deletes the
 secret for all regions.`,

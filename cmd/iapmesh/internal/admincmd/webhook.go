@@ -19,10 +19,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// NewWebhookCommand returns the command "iapmesh webhook".
-func NewWebhookCommand(c *cli.Context) *cobra.Command {
-	return cli.Group("webhook", "Test the webhook of a temporary group", &cobra.Command{
-		Use: "test GROUP", Short: "Send a test message to the webhook of a temporary group",
+// NewTestWebhookCommand returns the command "iapmesh test webhook".
+func NewTestWebhookCommand(c *cli.Context) *cobra.Command {
+	return &cobra.Command{
+		Use: "test webhook GROUP", Short: "Send a test message to the webhook of a temporary group",
 		Long: `Have the leader post one test message to the webhook of a temporary group. It needs the role operator.
 
 If the receiver accepts the message, a warning about this webhook ends. If not, the command fails with the
@@ -35,7 +35,7 @@ Microsoft Teams accepts a message before its workflow runs, also one in the wron
 			}
 			return testWebhook(cmd.Context(), c, strings.TrimPrefix(args[0], identity.TemporaryPrefix))
 		},
-	})
+	}
 }
 
 func testWebhook(ctx context.Context, c *cli.Context, name string) error {

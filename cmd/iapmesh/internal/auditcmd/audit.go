@@ -24,10 +24,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// NewAuditCommand returns the command "iapmesh audit".
-func NewAuditCommand(c *cli.Context) *cobra.Command {
-	return cli.Group("audit", "Read and verify the audit log", newAuditQueryCommand(c), newAuditVerifyCommand(c),
-		newAuditAcceptLossCommand(c), newAuditRecordingCommand(c), newAuditRecordingsCommand(c))
+// AuditCommands returns the commands that read and verify the audit log.
+func AuditCommands(c *cli.Context) []*cobra.Command {
+	return []*cobra.Command{
+		newAuditQueryCommand(c), newAuditVerifyCommand(c), newAuditAcceptLossCommand(c),
+		newAuditRecordingCommand(c), newAuditRecordingsCommand(c),
+	}
 }
 
 // auditFilter are the flags that select records.
@@ -42,7 +44,7 @@ type auditFilter struct {
 func newAuditQueryCommand(c *cli.Context) *cobra.Command {
 	var f auditFilter
 	cmd := &cobra.Command{
-		Use: "query [TEXT]", Short: "Show decisions, sign-ins and changes, the newest last",
+		Use: "query audit [TEXT]", Short: "Show decisions, sign-ins and changes, the newest last",
 		Long: `Show records of the audit log: decisions, sign-ins, and changes by administrators. The newest record is the
 last one. TEXT is a user, a request id, a session id, a source address, a path, a server of an SSH fleet, or
 the id of a provisioning key. The first 8 characters of a request id or a session id are enough. With --kind

@@ -22,7 +22,7 @@ func newAuditAcceptLossCommand(c *cli.Context) *cobra.Command {
 	var f verifyFlags
 	var reason string
 	cmd := &cobra.Command{
-		Use: "accept-loss ID", Short: "Accept that audit records are lost, so that audit verify passes again",
+		Use: "accept audit-loss ID", Short: "Accept that audit records are lost, so that audit verify passes again",
 		Long: `Accept the loss that "iapmesh verify audit" has shown, by the id that it has printed. Only an owner can. The
 command verifies the log again. If anything else is lost by now, or a record was changed, it accepts nothing.
 The unknown end of a node that is out of the mesh counts as a loss. One id covers all nodes.

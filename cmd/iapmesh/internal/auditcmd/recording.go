@@ -24,7 +24,7 @@ func newAuditRecordingCommand(c *cli.Context) *cobra.Command {
 	var node string
 	var form recordingForm
 	cmd := &cobra.Command{
-		Use: "recording ID", Short: "Write what was recorded within a request, as asciicast or as text",
+		Use: "export recording ID", Short: "Write what was recorded within a request, as asciicast or as text",
 		Long: `Write the recording of a request: the output of a command, or the arguments of a tool. Routes record
 this if they have audit.content. The recording of a database connection always has the full text of its masked
 statements. Only owners may read it. ID is the request id, or its first 8 characters.

@@ -19,7 +19,7 @@ func newAuditRecordingsCommand(c *cli.Context) *cobra.Command {
 	var f recordings.Filter
 	var since, until string
 	cmd := &cobra.Command{
-		Use: "recordings", Short: "List the requests that have a recording, the newest first",
+		Use: "get recordings", Short: "List the requests that have a recording, the newest first",
 		Long: `List the requests that have a recording: terminals, commands, connections to databases, and calls of
 tools. The list has no content, so every administrator may read it. Owners read a recording with
 "iapmesh export recording ID".

@@ -44,7 +44,7 @@ func (f verifyFlags) same() (flags string) {
 func newAuditVerifyCommand(c *cli.Context) *cobra.Command {
 	var f verifyFlags
 	cmd := &cobra.Command{
-		Use: "verify", Short: "Check that no record of the audit log is missing or was changed",
+		Use: "verify audit", Short: "Check that no record of the audit log is missing or was changed",
 		Long: `Fetch the audit logs that the aggregators store, and check on this machine that no record is missing or was
 changed. Each node signs its own log, and tells the leader how far it reaches, so you need not trust the
 aggregators. The command first waits until they have all that was written before it began, at most 15 seconds.

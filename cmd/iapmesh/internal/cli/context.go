@@ -2,6 +2,7 @@ package cli
 
 import (
 	"io"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -53,18 +54,18 @@ func (c *Context) Configure(root *cobra.Command) {
 	checkAllNeeds(root)
 	root.SilenceErrors, root.SilenceUsage = true, true
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
-		if words := cmd.Flags().Args(); cmd.HasSubCommands() && len(words) > 0 {
-			return noCommand(cmd, words) // the flag is probably one of the command that was meant
+		if words := cmd.Flags().Args(); IsGroup(cmd) && len(words) > 0 {
+			return unknownCommand(cmd, words) // the flag is probably one of the command that was meant
 		}
 		return usageError{err}
 	})
 
 	f := root.PersistentFlags()
 	f.StringVar(&c.ProfileRef, "profile", "",
-		"profile, `FILE|NAME`: which mesh, and who you are (default $IAPMESH_PROFILE, or \"default\")")
+		"administrator profile to use, as `FILE|NAME` (default $IAPMESH_PROFILE, or \"default\")")
 	f.StringVarP(&c.Output, "output", "o", "table",
-		"output `FORMAT`: table, wide, json or yaml; of get, also name; of audit query, also csv")
-	DurationVar(f, &c.Timeout, "timeout", 10*time.Second, "how long to wait for an answer")
+		"output `FORMAT`: table, wide, json or yaml (also name for get, and csv for query audit)")
+	DurationVar(f, &c.Timeout, "timeout", 10*time.Second, "how long to wait for a response")
 	root.PersistentPreRunE = c.checkGlobalFlags
 }
 
@@ -75,19 +76,19 @@ func (c *Context) checkGlobalFlags(cmd *cobra.Command, _ []string) error {
 		c.Output, c.Wide = "table", true
 	case "name":
 		if cmd.Name() != "get" {
-			return Usagef("-o name: only \"iapmesh get TYPE\" prints names: use table, wide, json or yaml here")
+			return Usagef("-o name is not supported by this command: use table, wide, json or yaml")
 		}
 		c.Output, c.NamesOnly = "table", true
 	case "csv":
-		if cmd.CommandPath() != "iapmesh query audit" {
+		if verbFirst(strings.TrimPrefix(cmd.CommandPath(), "iapmesh ")) != "query audit" {
 			return Usagef("-o csv: only \"iapmesh query audit\" prints CSV: use table, wide, json or yaml here")
 		}
 	default:
-		return Usagef("-o %.40q: want table, wide, json, yaml or name", c.Output)
+		return Usagef("-o %.40q: expected table, wide, json, yaml or name", c.Output)
 	}
 
 	if c.Timeout <= 0 {
-		return Usagef("--timeout %v: want a time above zero", c.Timeout)
+		return Usagef("--timeout %v: must be greater than zero", c.Timeout)
 	}
 	return nil
 }

@@ -17,7 +17,7 @@ const OutdatedFlag = "quarantine-outdated"
 // it, and the refusal names it.
 func (c *Context) outdatedFlag(cmd *cobra.Command) {
 	cmd.Flags().BoolVar(&c.mayQuarantine, OutdatedFlag, false,
-		"quarantine the proxies that lack a feature that the change uses, and make the change")
+		"quarantine any proxies that are too old for this change, instead of failing")
 	cmd.Flags().Lookup(OutdatedFlag).Hidden = true
 }
 
@@ -25,8 +25,8 @@ func (c *Context) outdatedFlag(cmd *cobra.Command) {
 // returns the refusal.
 func (c *Context) quarantineOutdated(ctx context.Context, nodes []string, refusal error) error {
 	if !c.mayQuarantine {
-		return Hint(refusal, "Nothing was changed. To quarantine these proxies and make the change, run it with --%s. "+
-			"Users who signed in at them must sign in again.", OutdatedFlag)
+		return Hint(refusal, "Nothing was changed. To quarantine these proxies and make the change, rerun the command with --%s. "+
+			"Users who signed in through them will have to sign in again.", OutdatedFlag)
 	}
 	for _, id := range nodes {
 		if slices.Contains(c.quarantined, id) { // somebody releases it again and again

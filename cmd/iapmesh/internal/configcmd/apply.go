@@ -35,30 +35,43 @@ func deleteFlag(cmd *cobra.Command, into *[]string) {
 func NewApplyCommand(c *cli.Context) *cobra.Command {
 	a := &applyRun{req: new(iapmeshv1.ApplyRequest)}
 	cmd := c.AddChangeFlags(&cobra.Command{
-		Use: "apply -f FILE", Short: "Apply files to the configuration: all of it, or nothing",
-		Long: `Apply files to the configuration: all of it, or nothing if there is an error. Resources that the files do not
-mention stay as they are. --delete removes one in the same change, so a route can get a new name without an
-outage.
+		Use: "apply -f FILE", Short: "Create or update routes, policies and other resources",
+		Long: `Apply configuration files as one atomic change: if any resource has an error, nothing is applied. Resources
+that are not in the files are left unchanged. Use --delete to remove a resource in the same change, for
+example to rename a route without downtime.
 
---prune deletes all resources that are not in the files, in the same change. It first shows them and who would
-gain access, and asks you. Without a terminal it needs --yes. It refuses files without Settings or without a
-route, and keeps what Terraform has written.
+--dry-run has the mesh check the files and list the changes without applying them. "iapmesh diff" also shows
+the changed lines, and who would gain or lose access.
 
-It refuses a new value of a deny or forbid that can match no request, and warns of one that is unlikely to.
+--prune deletes every resource that is not in the files, except those that Terraform manages. It lists the
+deletions and who would gain access, then asks for confirmation; in a script, pass --yes. The files must
+include the Settings and at least one route.
 
-"iapmesh get -o yaml" writes the lines "# base: HASH" and "# export: ID" above each resource. You can edit and
-apply that export as often as you like. If the resource has changed in any other way since the export, nothing
-is applied, and the error says who changed it.`,
-		Example: "  iapmesh diff -f mesh.yaml && iapmesh apply -f mesh.yaml --wait\n  iapmesh get all -o yaml > " +
-			"mesh.yaml\n  iapmesh apply -f config/ --prune",
+A new deny or forbid rule is rejected if it can never match a request, and causes a warning if it is unlikely
+to match.
+
+"iapmesh get -o yaml" writes "# base: HASH" and "# export: ID" above each resource. You can edit and apply
+that export repeatedly. If the resource has been changed in any other way since the export, nothing is
+applied, and the error says who changed it.`,
+		Example: `  iapmesh apply -f mesh.yaml --wait
+  iapmesh apply -f mesh.yaml --dry-run
+  iapmesh apply -f config/ --prune`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if a.yes && !a.prune {
-				return cli.Usagef("--yes goes only with --prune")
+				return cli.Usagef("--yes can only be used with --prune")
 			}
+			if a.req.DryRun && cmd.Flags().Changed(cli.OutdatedFlag) {
+				return cli.Usagef("--dry-run cannot be combined with --%s, which changes the mesh", cli.OutdatedFlag)
+			}
+
 			resp, err := runApply(cmd.Context(), c, a, c.Prompter(cmd.Context()))
 			if err != nil {
 				return err
 			}
+			if a.req.DryRun {
+				return a.reportDryRun(c, resp)
+			}
+
 			if err := c.AwaitRollout(cmd.Context(), resp.Rollout); err != nil {
 				return err
 			}
@@ -71,6 +84,7 @@ is applied, and the error says who changed it.`,
 	filesFlag(cmd, &a.files)
 	deleteFlag(cmd, &a.req.Delete)
 	pruneFlag(cmd, &a.prune)
+	cmd.Flags().BoolVar(&a.req.DryRun, "dry-run", false, "check the files and list the changes without applying them")
 	cmd.Flags().BoolVar(&a.yes, "yes", false, "with --prune: do not ask for confirmation")
 	cmd.Flags().BoolVar(&a.strict, "strict", false, "apply nothing if a warning about a rule says \"not proven\"")
 	cmd.Flags().Lookup(cli.OutdatedFlag).Hidden = false
@@ -83,15 +97,15 @@ func NewDiffCommand(c *cli.Context) *cobra.Command {
 	a := &applyRun{req: &iapmeshv1.ApplyRequest{DryRun: true}}
 	cmd := &cobra.Command{
 		Use: "diff -f FILE", Short: "Show what apply would change, and who gains or loses access",
-		Long: `Check the files in the same way as apply does, and show what would change. The exit status is 0 if
-something would change, too. If you give --timeout, it limits the whole command.
+		Long: `Check the files as apply does, and show what would change. The exit status is 0 whether or not there are
+changes. An explicit --timeout applies to the whole command.
 
-To find who gains and who loses access, the old and the new configuration decide the same requests: a test
-request for each case that the rules distinguish, and recorded requests of the last 30 days. Users count with
-the groups of their last sign-in. -o wide lists all of them.
+To find out who gains or loses access, diff evaluates the same requests against the current and the new
+configuration: a test request for each case that the rules distinguish, and recorded requests from the last 30
+days. Users are evaluated with the groups from their last sign-in. Use -o wide to list every affected user.
 
-If the rules are written in YAML, the test requests cover all cases. If they cannot, as with some Cedar, the
-output says "not proven"; with --strict, the exit status is then 1.`,
+For rules written in YAML, the test requests cover all cases. Where they cannot, as with some Cedar policies,
+the output says "not proven", and --strict makes the command exit with status 1.`,
 		Example: "  iapmesh diff -f mesh.yaml\n  iapmesh diff -f mesh.yaml --requests 0 -o json\n" +
 			"  iapmesh diff -f config/ --prune",
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -122,7 +136,7 @@ output says "not proven"; with --strict, the exit status is then 1.`,
 	}
 	cmd.RunE = withinTimeout(c, cmd.RunE)
 	cmd.Flags().Uint32Var(&requests, "requests", access.RequestsDecided,
-		"decide at most this many recorded requests again; 0: do not read the audit log")
+		"maximum number of recorded requests to replay; 0 skips the audit log")
 	cmd.Flags().BoolVar(&a.strict, "strict", false, "fail if a result is not proven")
 	filesFlag(cmd, &a.files)
 	deleteFlag(cmd, &a.req.Delete)
@@ -138,6 +152,18 @@ type applyRun struct {
 	req        *iapmeshv1.ApplyRequest
 	pruned     []*iapmeshv1.Resource // what --prune deletes
 	warned     map[string]bool       // the warnings that were shown
+}
+
+// reportDryRun prints the changes that apply would make, and fails if --strict would refuse them.
+func (a *applyRun) reportDryRun(c *cli.Context, resp *iapmeshv1.ApplyResponse) error {
+	err := printChanges(c, resp, nil, func(t *cli.Table) {
+		changeRows(t, resp.Changes)
+		t.Line("dry run: nothing was applied")
+	})
+	if err != nil {
+		return err
+	}
+	return a.requireProof(resp.Warnings, nil)
 }
 
 // runApply sends the files to the leader. ask is nil without a terminal.
@@ -185,7 +211,7 @@ func sendApply(ctx context.Context, c *cli.Context, a *applyRun, req *iapmeshv1.
 	switch {
 	case fault.Is(err, fault.Conflict) && a.prune:
 		return nil, cli.Hint(err, "Nothing was applied. Run the command again. If your file has a \"# base:\" line for "+
-			"this resource, first merge with what is there now.")
+			"this resource, merge the current version first.")
 	case fault.Is(err, fault.Conflict) && len(req.Base) > 0:
 		return nil, cli.Hint(err,
 			"Nothing was applied. Export the resource again and merge your changes into it, with its new "+
@@ -208,7 +234,7 @@ func canonicalRefs(refs []string) error {
 		kind, name, _ := strings.Cut(text, "/")
 		kind, err := resource.CanonicalKind(kind)
 		if err != nil || name == "" {
-			return cli.Usagef("--delete %.80q: want TYPE/NAME, such as route/old", text)
+			return cli.Usagef("--delete %.80q: expected TYPE/NAME, such as route/old", text)
 		}
 		refs[i] = kind + "/" + name
 	}
@@ -228,7 +254,7 @@ func checkLeaderDeletes(ctx context.Context, c *cli.Context, req *iapmeshv1.Appl
 	}
 	if !slices.ContainsFunc(dryRun.Changes,
 		func(ch *iapmeshv1.ResourceChange) bool { return ch.Action == "delete" }) {
-		return cli.Hint(fault.New(fault.Invalid, "the leader does not know --delete and --prune"),
+		return cli.Hint(fault.New(fault.Invalid, "the leader does not support --delete and --prune"),
 			"Nothing was applied. Upgrade the control nodes, or use \"iapmesh delete\".")
 	}
 	return nil
@@ -259,7 +285,7 @@ func readResources(c *cli.Context, names []string) (*resourceFiles, error) {
 		for _, file := range files {
 			data, err := c.ReadInput(file, resource.MaxFile)
 			if errors.Is(err, usertext.TooLargeError(resource.MaxFile)) {
-				err = cli.Hint(err, "Divide it into several files, and give their folder to -f.")
+				err = cli.Hint(err, "Split it into several files and pass their directory to -f.")
 			}
 			if err != nil {
 				return nil, err

@@ -27,12 +27,9 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// NewPolicyCommand returns the command "iapmesh policy".
-func NewPolicyCommand(c *cli.Context) *cobra.Command {
-	cmd := cli.Group("policy", "Try policies, without a mesh", newPolicyTestCommand(c), newPolicyExplainCommand(c))
-	cmd.Long = "Try the policies of a mesh.yaml as a node would decide by them, on this machine and without a " +
-		"mesh."
-	return cmd
+// PolicyCommands returns the commands that evaluate policies offline.
+func PolicyCommands(c *cli.Context) []*cobra.Command {
+	return []*cobra.Command{newPolicyTestCommand(c), newPolicyExplainCommand(c)}
 }
 
 const regionsUsage = "`REGIONS` of the mesh, beside those that the file names"
@@ -65,7 +62,7 @@ func newPolicyTestCommand(c *cli.Context) *cobra.Command {
 	var tests string
 	var strict bool
 	cmd := &cobra.Command{
-		Use: "test -f FILE -t TESTS", Short: "Test policies offline, before you apply them",
+		Use: "test policy -f FILE -t TESTS", Short: "Test policies offline, before you apply them",
 		Long: `Test policies offline, before you apply them.
 
 For each item under "never", the command searches for a request that is allowed, and shows it. If the rules
@@ -236,7 +233,7 @@ func newPolicyExplainCommand(c *cli.Context) *cobra.Command {
 	var files []string
 	var q question
 	cmd := &cobra.Command{
-		Use: "explain -f FILE --url URL", Short: "Explain how a request would be decided, policy by policy",
+		Use: "explain policy -f FILE --url URL", Short: "Explain how a request would be decided, policy by policy",
 		Example: "  iapmesh explain policy -f mesh.yaml --url https://billing.example.com/invoices --method POST " +
 			"--subject okta/ana --group okta/finance\n" +
 			"  iapmesh explain policy -f mesh.yaml --url https://shop.example.com/ --subject service/ci-shop\n" +

@@ -28,7 +28,7 @@ func NewAdminRecoverCommand(c *cli.Context) *cobra.Command {
 	var out string
 	req := &iapmeshv1.RecoverOwnerRequest{}
 	cmd := &cobra.Command{
-		Use: "recover NAME", Short: "Get a new owner's profile on a control node, if yours is lost or expired",
+		Use: "recover admin NAME", Short: "Get a new owner's profile on a control node, if yours is lost or expired",
 		Long: `Create a new owner, if no owner has a profile that works. Run this on a control node, as root or as the user
 of the node: the command needs no profile, and proves itself with the keys in the node's data directory. The
 mesh must be running and have a leader.

@@ -18,16 +18,16 @@ import (
 func NewDevCommand(c *cli.Context) *cobra.Command {
 	var config mesh.Config
 	cmd := &cobra.Command{
-		Use: "dev", Short: "Run a mesh of three regions on this machine, to try things out",
-		Long: `Run a mesh of three regions on this machine until Ctrl-C: a node for each region, a sign-in provider with
-users, and two applications. The command prints how to sign in and what to try, and writes dev.json for
-scripts. Without --data-dir, everything is deleted at the end, except the development CA.
+		Use: "dev", Short: "Run a local three-region mesh for evaluation",
+		Long: `Run a development mesh on this machine until you press Ctrl-C. It has one node in each of three regions, an
+identity provider with test users, and two applications. The command prints how to sign in and what to try,
+and writes dev.json for scripts. Without --data-dir, everything but the development CA is deleted on exit.
 
-Each node has one port of each kind, counted from --base-port: API +0, gossip +503, proxy +1000, console
-+1010, devices +1020, metrics +2021. The provider and the applications use +3000 to +3029.
+Ports are offsets from --base-port: API +0, gossip +503, proxy +1000, console +1010, devices +1020 and metrics
++2021, plus one for each further node. The identity provider and the applications use +3000 to +3029.
 
-Browsers and curl know that names such as echo.localhost mean this machine. For other programs, add this line
-to /etc/hosts:
+Browsers and curl resolve names such as echo.localhost to this machine. For other programs, add this line to
+/etc/hosts:
 
   127.0.0.1 ` + strings.Join(mesh.Hosts(), " "),
 		Example: `  iapmesh dev
@@ -58,14 +58,14 @@ to /etc/hosts:
 	}
 	f := cmd.Flags()
 	f.StringVar(&config.DataDir, "data-dir", "",
-		"keep the mesh in this `DIR`, and continue with it next time (default: a temporary one)")
+		"store the mesh in `DIR` and reuse it on the next start (default: a temporary directory)")
 	f.IntVar(&config.BasePort, "base-port", 0,
-		"first `PORT` of the mesh, which uses some of those up to PORT+3029 (default 17443)")
+		"lowest `PORT` to listen on; the mesh uses ports up to PORT+3029 (default 17443)")
 	f.StringVar(&config.LogLevel, "log-level", "",
-		"`LEVEL` of the nodes' logs: debug, info, warn or error (default info)")
+		"log `LEVEL` of the nodes: debug, info, warn or error (default info)")
 	f.StringVar(&config.CADir, "ca-dir", "",
 		"`DIR` of the development CA (default: iapmesh/dev-ca in the user's configuration)")
 	f.StringSliceVar(&config.WithoutFeatures, "without-feature", nil,
-		"create the mesh without this `FEATURE` (see \"feature enable\"), so that older nodes can join")
+		"create the mesh without this `FEATURE` (see \"enable feature\"), so that older nodes can join")
 	return cmd
 }

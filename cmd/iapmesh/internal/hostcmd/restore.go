@@ -34,7 +34,7 @@ type restoring struct {
 func newSnapshotRestoreCommand(c *cli.Context) *cobra.Command {
 	var r restoring
 	cmd := &cobra.Command{
-		Use: "restore FILE", Short: "Restore a snapshot, into the running mesh or into a new one",
+		Use: "restore snapshot FILE", Short: "Restore a snapshot, into the running mesh or into a new one",
 		Long: `Restore a snapshot into the running mesh: its configuration, provisioning keys, nodes and administrators. What
 was revoked since the snapshot stays revoked; the command also asks the aggregators for revocations that the
 mesh may have lost.
@@ -236,7 +236,7 @@ func newSnapshotConfirmCommand(c *cli.Context) *cobra.Command {
 	var except []string
 	var unreported, lostChanges bool
 	cmd := c.AddChangeFlags(&cobra.Command{
-		Use:   "confirm {--list DIGEST | --lost-changes}",
+		Use:   "confirm restore {--list DIGEST | --lost-changes}",
 		Short: "Confirm what a restore brings back, and open the mesh for users",
 		Long: `Confirm the list that "iapmesh get restore" shows, by its digest. The keys and nodes of the list work again,
 and users can sign in. If the list has changed since you read it, nothing happens: read it again. Use --except

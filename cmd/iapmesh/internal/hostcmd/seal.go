@@ -12,17 +12,12 @@ import (
 	"github.com/iapmesh/iapmesh/node"
 )
 
-// NewSealCommand returns the command "iapmesh seal".
-func NewSealCommand(c *cli.Context) *cobra.Command {
-	return cli.Group("seal", "The encryption of a node's data directory, and the key providers that open it",
-		newSealRotateCommand(c))
-}
-
-func newSealRotateCommand(c *cli.Context) *cobra.Command {
+// NewRotateSealCommand returns the command "iapmesh rotate seal".
+func NewRotateSealCommand(c *cli.Context) *cobra.Command {
 	var dir nodeDir
 	var to []string
 	cmd := &cobra.Command{
-		Use:   "rotate",
+		Use:   "rotate seal",
 		Short: "Encrypt the data key of a data directory for other key providers, or with new key files",
 		Long: `Encrypt the data key of a data directory again, while the node runs. Only the key providers that you give with
 --to can open it afterwards; without --to, those of node.yaml, or else the present ones. A key file that is

@@ -24,10 +24,11 @@ import (
 	"github.com/iapmesh/iapmesh/node"
 )
 
-// NewSnapshotCommand returns the command "iapmesh snapshot".
-func NewSnapshotCommand(c *cli.Context) *cobra.Command {
-	return cli.Group("snapshot", "Save the state of the mesh, and restore it",
-		newSnapshotSaveCommand(c), newSnapshotRestoreCommand(c), newSnapshotConfirmCommand(c))
+// SnapshotCommands returns the commands that back up and restore the mesh.
+func SnapshotCommands(c *cli.Context) []*cobra.Command {
+	return []*cobra.Command{
+		newSnapshotSaveCommand(c), newSnapshotRestoreCommand(c), newSnapshotConfirmCommand(c),
+	}
 }
 
 // providerURLs registers --seal.
@@ -63,7 +64,7 @@ func newSnapshotSaveCommand(c *cli.Context) *cobra.Command {
 	var out string
 	var providers []string
 	cmd := &cobra.Command{
-		Use: "save --out FILE", Short: "Save the state of the mesh into an encrypted file",
+		Use: "save snapshot --out FILE", Short: "Save the state of the mesh into an encrypted file",
 		Long: `Save the whole state of the mesh into an encrypted file: keys, nodes, administrators, revocations,
 configuration and secrets. With it you can create the mesh again if all control nodes are lost.
 

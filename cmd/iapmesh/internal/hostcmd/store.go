@@ -10,17 +10,12 @@ import (
 	"github.com/iapmesh/iapmesh/node/bootstrap"
 )
 
-// NewStoreCommand returns the command "iapmesh store".
-func NewStoreCommand(c *cli.Context) *cobra.Command {
-	return cli.Group("store", "Manage the engine that stores the replicated state: embedded Raft or etcd",
-		newStoreMigrateCommand(c))
-}
-
-func newStoreMigrateCommand(c *cli.Context) *cobra.Command {
+// NewMigrateStoreCommand returns the command "iapmesh migrate store".
+func NewMigrateStoreCommand(c *cli.Context) *cobra.Command {
 	var file string
 	var cancel bool
 	cmd := &cobra.Command{
-		Use: "migrate --config FILE", Short: "Move the mesh from embedded Raft to etcd, or back",
+		Use: "migrate store --config FILE", Short: "Move the mesh from embedded Raft to etcd, or back",
 		Long: `Move the mesh's replicated state to the engine that a new node.yaml names. Run this on a control node, while
 the mesh runs.
 

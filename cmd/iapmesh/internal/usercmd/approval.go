@@ -15,21 +15,17 @@ import (
 	"github.com/iapmesh/iapmesh/node/userclient"
 )
 
-// NewApprovalCommand returns the command "iapmesh approval".
-func NewApprovalCommand(c *cli.Context) *cobra.Command {
-	cmd := cli.Group("approval", "Approve or refuse requests for temporary access", newApprovalListCommand(c),
-		newApprovalShowCommand(c), newApproveCommand(c), newRefuseCommand(c))
-	cmd.Long = `Approve or refuse requests for temporary groups, as the user who has signed in with
-"iapmesh login". You must be among the approvers of the group. You need no administrator's profile.`
-	cmd.Example = `  iapmesh get requests
-  iapmesh describe request 3f9c21ab
-  iapmesh approve request 3f9c21ab --for 30m`
-	return cmd
+// ApprovalCommands returns the commands that approvers use to review access requests.
+func ApprovalCommands(c *cli.Context) []*cobra.Command {
+	return []*cobra.Command{
+		newApprovalListCommand(c), newApprovalShowCommand(c), newApproveCommand(c),
+		newRefuseCommand(c),
+	}
 }
 
 func newApprovalListCommand(c *cli.Context) *cobra.Command {
 	return &cobra.Command{
-		Use: "list", Short: "List the requests that wait for your answer",
+		Use: "get requests", Short: "List the requests that wait for your answer",
 		Example: `  iapmesh get requests
   iapmesh get requests -o json`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -67,7 +63,7 @@ func durationToGrant(r login.AccessRequest) string {
 
 func newApprovalShowCommand(c *cli.Context) *cobra.Command {
 	return &cobra.Command{
-		Use: "show ID", Short: "Show a request, and what its group opens",
+		Use: "describe request ID", Short: "Show a request, and what its group opens",
 		Example: `  iapmesh describe request 3f9c21ab`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			r, err := userclient.Client{Timeout: c.Timeout}.RequestDetails(cmd.Context(), args[0])
@@ -115,7 +111,7 @@ func requestTable(t *cli.Table, r login.RequestDetails) {
 func newApproveCommand(c *cli.Context) *cobra.Command {
 	var duration cli.Lifetime
 	cmd := &cobra.Command{
-		Use: "approve ID", Short: "Approve a request, for its whole time or for less",
+		Use: "approve request ID", Short: "Approve a request, for its whole time or for less",
 		Long: `Approve a request. "iapmesh describe request" says what its group opens. If the group demands two
 approvers, the access begins with the second approval, and the shorter of the two times counts.`,
 		Example: `  iapmesh approve request 3f9c21ab
@@ -170,7 +166,7 @@ func needsFactor(r login.RequestDetails) error {
 func newRefuseCommand(c *cli.Context) *cobra.Command {
 	var reason string
 	cmd := &cobra.Command{
-		Use: "refuse ID", Short: "Refuse a request, and say why",
+		Use: "refuse request ID", Short: "Refuse a request, and say why",
 		Example: `  iapmesh refuse request 3f9c21ab --reason "use the read-only group"`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			client := userclient.Client{Timeout: c.Timeout}

@@ -1,0 +1,180 @@
+package admincmd
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/access"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// listUsers lists the users who have signed in recently, followed by the blocked users who have not.
+func listUsers(ctx context.Context, c *cli.Context, f listFilter) (*listing, error) {
+	blocks, err := listBlocks(ctx, c)
+	if err != nil {
+		return nil, err
+	}
+
+	resp, err := userPages(ctx, c, f.name())
+	if err != nil && len(matchingBlocks(blocks, "user", f.name())) > 0 &&
+		(fault.Is(err, fault.NotFound) || fault.Is(err, fault.Invalid)) {
+		resp, err = new(iapmeshv1.ListAccessResponse), nil
+	}
+	if err != nil {
+		return nil, cli.HintNotFound("users", err)
+	}
+
+	l := newListing(ctx, c, resp)
+	l.incomplete = truncatedUsers(resp)
+	addBlockedUsers(resp, blocks)
+
+	l.columns = []string{"USER", "ACCOUNT", "STATE", "SIGNED IN", "GROUPS", "+NAME", "+FROM", "+DEVICE"}
+	for _, u := range resp.Users {
+		groups := strings.Join(slices.Concat(u.Groups, u.TemporaryGroups), ",")
+		if u.GroupsUnknown {
+			groups = "unknown"
+		}
+		state := blockedCell(u.Blocked)
+		if !u.Blocked && u.ProviderEndedAt != nil {
+			state = cli.Cell{Text: "ended by provider", Style: cli.Yellow}
+		}
+
+		l.add(u, []string{u.Subject, u.Email, u.UnverifiedEmail}, cmp.Or(u.Email, u.Subject), u.Subject, state,
+			l.time(u.SignedInAt), groups, u.Name, u.SourceAddress, access.DeviceName(u.Device))
+	}
+	return l, nil
+}
+
+// addBlockedUsers appends the blocked users that the response lacks: a block outlasts the record of a sign-in.
+func addBlockedUsers(resp *iapmeshv1.ListAccessResponse, blocks []*iapmeshv1.Revocation) {
+	known := map[string]bool{}
+	for _, u := range resp.Users {
+		known[u.Subject] = true
+	}
+
+	for _, b := range blocks {
+		if b.Kind != userRevocation || known[b.Value] || isService(b.Value) {
+			continue
+		}
+
+		u := &iapmeshv1.AccessUser{Subject: b.Value, Blocked: true, GroupsUnknown: true}
+		if len(b.Addresses) > 0 {
+			u.Email = b.Addresses[0].Email
+		}
+		resp.Users = append(resp.Users, u)
+		resp.Counted++
+	}
+}
+
+func blockedCell(blocked bool) cli.Cell {
+	if blocked {
+		return cli.Cell{Text: "blocked", Style: cli.Red}
+	}
+	return cli.StateCell("active")
+}
+
+// knownDevice is an item of "iapmesh get devices".
+type knownDevice struct {
+	Name       string    `json:"name"` // AUTHORITY/ID
+	Blocked    bool      `json:"blocked"`
+	Users      []string  `json:"users,omitempty"`
+	Sessions   int       `json:"sessions"`
+	SignedInAt time.Time `json:"signed_in_at,omitzero"`
+	Serial     string    `json:"serial,omitempty"` // of the certificate at the last sign-in
+}
+
+// deviceIndex holds devices by their lower-case name, because device IDs are case-insensitive.
+type deviceIndex map[string]*knownDevice
+
+func (x deviceIndex) device(name string) *knownDevice {
+	key := strings.ToLower(name)
+	if x[key] == nil {
+		x[key] = &knownDevice{Name: name}
+	}
+	return x[key]
+}
+
+func (x deviceIndex) addSignIn(device *iapmeshv1.Device, user string, at time.Time) *knownDevice {
+	d := x.device(access.DeviceName(device))
+	if !slices.Contains(d.Users, user) {
+		d.Users = append(d.Users, user)
+	}
+	if at.After(d.SignedInAt) {
+		d.SignedInAt, d.Serial = at, device.Serial
+	}
+	return d
+}
+
+// indexDevices derives the devices from sessions, last sign-ins and blocks. The mesh keeps no device inventory.
+func indexDevices(
+	sessions []*iapmeshv1.SessionStatus, users []*iapmeshv1.AccessUser, blocks []*iapmeshv1.Revocation,
+) deviceIndex {
+	x := deviceIndex{}
+	for _, s := range sessions {
+		if s.Device != nil {
+			x.addSignIn(s.Device, cmp.Or(s.Email, s.Subject), s.SignedInAt.AsTime()).Sessions++
+		}
+	}
+	for _, u := range users {
+		if u.Device != nil {
+			x.addSignIn(u.Device, cmp.Or(u.Email, u.Subject), u.SignedInAt.AsTime())
+		}
+	}
+	for _, b := range blocks {
+		if b.Kind == deviceRevocation {
+			x.device(b.Value).Blocked = true
+		}
+	}
+	return x
+}
+
+// listDevices lists managed devices. A name selects one device, or the devices of one user.
+func listDevices(ctx context.Context, c *cli.Context, f listFilter) (*listing, error) {
+	sessions, err := sessionPages(ctx, c, new(iapmeshv1.ListSessionsRequest), true)
+	if err != nil {
+		return nil, err
+	}
+	users, err := userPages(ctx, c, "")
+	if err != nil {
+		return nil, err
+	}
+	blocks, err := listBlocks(ctx, c)
+	if err != nil {
+		return nil, err
+	}
+
+	l := newListing(ctx, c, nil)
+	l.incomplete = cmp.Or(unsearched(sessions), truncatedUsers(users))
+	l.columns = []string{"DEVICE", "STATE", "USERS", "SESSIONS", "SIGNED IN", "+SERIAL"}
+
+	index, devices := indexDevices(sessions.Sessions, users.Users, blocks), []*knownDevice{}
+	for _, key := range slices.Sorted(maps.Keys(index)) {
+		d := index[key]
+		names := append([]string{d.Name}, d.Users...)
+		if strings.EqualFold(d.Name, f.name()) {
+			names = append(names, f.name())
+		}
+
+		// The leader does not report whether a certificate is still valid, so a device is never called active.
+		state, signedIn := cli.Cell{Text: "seen"}, ""
+		if d.Blocked {
+			state = blockedCell(true)
+		}
+		if !d.SignedInAt.IsZero() {
+			signedIn = l.time(timestamppb.New(d.SignedInAt))
+		}
+
+		l.add(d, names, d.Name, state, strings.Join(d.Users, ","), d.Sessions, signedIn, d.Serial)
+		devices = append(devices, d)
+	}
+	l.answer = map[string][]*knownDevice{"devices": devices}
+	return l, nil
+}

@@ -1,0 +1,85 @@
+package configcmd
+
+import (
+	"slices"
+
+	"github.com/spf13/cobra"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+// validation is the output of "iapmesh validate".
+type validation struct {
+	Resources int `json:"resources"`
+	// Complete is false if the files have no Settings, so that each resource was only checked by itself.
+	Complete bool     `json:"complete"`
+	Warnings []string `json:"warnings,omitempty"`
+}
+
+// NewValidateCommand returns the command "iapmesh validate".
+func NewValidateCommand(c *cli.Context) *cobra.Command {
+	var files, regions []string
+	cmd := &cobra.Command{
+		Use: "validate -f FILE", Short: "Check configuration files offline",
+		Long: `Check configuration files without contacting a mesh, for example in a pre-commit hook. No profile is needed.
+
+Files that include the Settings resource are checked as a complete configuration, in the same way as when they
+are applied to a new mesh. Otherwise each resource is checked by itself, without compiling its access rules or
+resolving references to other resources.
+
+To also check against the resources and secrets of a running mesh, use "iapmesh apply --dry-run". To check a
+node.yaml, use "iapmesh check --config".`,
+		Example: "  iapmesh validate -f mesh.yaml\n  iapmesh validate -f config/ -o json",
+		RunE: func(*cobra.Command, []string) error {
+			in, err := readResources(c, files)
+			if err != nil {
+				return err
+			}
+
+			result, err := validate(in.docs, regions)
+			for _, text := range result.Warnings {
+				c.Note("warning: %s", text)
+			}
+			if err != nil {
+				return err
+			}
+			return c.Print(result, result.draw)
+		},
+	}
+	filesFlag(cmd, &files)
+	cmd.Flags().StringSliceVar(&regions, "region", nil, regionsUsage)
+	return cmd
+}
+
+func validate(docs []resource.Document, regions []string) (validation, error) {
+	result := validation{
+		Resources: len(docs),
+		Complete:  slices.ContainsFunc(docs, func(d resource.Document) bool { return d.Ref().Kind == "Settings" }),
+	}
+	if !result.Complete {
+		return result, nil // parsing has validated each resource
+	}
+
+	for i, d := range docs {
+		docs[i] = d.Replacing(resource.Document{})
+	}
+	config, err := resource.Compile(docs, regions)
+	if err != nil {
+		return result, cli.Hint(err, "If these files are only part of the configuration, use \"iapmesh apply --dry-run\".")
+	}
+
+	result.Warnings, err = config.Review(docs, func(resource.Ref) bool { return true }, nil)
+	return result, err
+}
+
+func (v validation) draw(t *cli.Table) {
+	if v.Complete {
+		t.Line("valid: %s", phrase.Count(v.Resources, "resource"))
+		return
+	}
+
+	t.Line("partly checked: no errors in the fields of %s", phrase.Count(v.Resources, "resource"))
+	t.Line("To check references and access rules too, pass the whole configuration or run \"iapmesh apply --dry-run\".")
+}

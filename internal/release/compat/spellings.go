@@ -1,0 +1,47 @@
+package compat
+
+// Spelling is a command that was released with its noun first, and the verb-first name of the same command.
+type Spelling struct{ NounFirst, VerbFirst string }
+
+// Spellings lists the noun-first commands. Unlike the names in [Commands], they run without a hint.
+func Spellings() []Spelling {
+	return []Spelling{
+		{"admin issue", "issue admin"},
+		{"admin recover", "recover admin"},
+		{"admin renew", "renew admin"},
+		{"admin revoke", "revoke admin"},
+		{"approval approve", "approve request"},
+		{"approval list", "get requests"},
+		{"approval refuse", "refuse request"},
+		{"approval show", "describe request"},
+		{"audit accept-loss", "accept audit-loss"},
+		{"audit query", "query audit"},
+		{"audit recording", "export recording"},
+		{"audit recordings", "get recordings"},
+		{"audit verify", "verify audit"},
+		{"control transfer", "transfer leader"},
+		{"feature enable", "enable feature"},
+		{"key approve", "approve key"},
+		{"key generate", "generate key"},
+		{"key issue", "issue key"},
+		{"key lineage", "trace key"},
+		{"key revoke", "revoke key"},
+		{"key rotate", "rotate key"},
+		{"key schedule", "schedule key"},
+		{"key suspend", "suspend key"},
+		{"node add-role", "grant role"},
+		{"node quarantine", "quarantine node"},
+		{"node rebind", "rebind node"},
+		{"node revoke", "revoke node"},
+		{"policy explain", "explain policy"},
+		{"policy test", "test policy"},
+		{"seal rotate", "rotate seal"},
+		{"secret delete", "delete secret"},
+		{"secret set", "set secret"},
+		{"snapshot confirm", "confirm restore"},
+		{"snapshot restore", "restore snapshot"},
+		{"snapshot save", "save snapshot"},
+		{"store migrate", "migrate store"},
+		{"webhook test", "test webhook"},
+	}
+}
