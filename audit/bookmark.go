@@ -150,7 +150,7 @@ func (s *runState) beforeBookmark(f Frame) bool {
 
 // holdToBookmark finds the records that an earlier verification has proved, and that are gone since.
 func (s *runState) holdToBookmark() {
-	const text = "records that were verified before are not in the audit log any more"
+	const text = "previously verified records are no longer in the audit log"
 	if e := s.expected; e != nil && s.holdTo(e.Size, text) {
 		s.date(e.At)
 	}

@@ -99,7 +99,7 @@ func OpenCheckpoint(signed []byte, node string, key ed25519.PublicKey) (Checkpoi
 		return Checkpoint{}, err
 	}
 	if c.Node != node {
-		return Checkpoint{}, fault.New(fault.Denied, "checkpoint: it is of node %q, not of %q", c.Node, node)
+		return Checkpoint{}, fault.New(fault.Denied, "checkpoint: belongs to node %q, expected %q", c.Node, node)
 	}
 	if len(key) != ed25519.PublicKeySize {
 		return Checkpoint{}, fault.New(fault.Invalid, "checkpoint of %s: its public key has %d bytes", node,
@@ -118,7 +118,8 @@ func Peek(signed []byte) (Checkpoint, error) {
 		return Checkpoint{}, fmt.Errorf("checkpoint: %w", err)
 	}
 	if len(signed) > MaxNote {
-		return Checkpoint{}, fault.New(fault.Invalid, "checkpoint: it has %d bytes, %d are allowed", len(signed),
+		return Checkpoint{}, fault.New(fault.Invalid, "checkpoint: too long (%d bytes; the "+
+			"limit is %d)", len(signed),
 			MaxNote)
 	}
 	text, _, ok := strings.Cut(string(signed), "\n\n")

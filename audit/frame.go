@@ -145,7 +145,7 @@ func DecodeFrame(b []byte) (Frame, int, error) {
 			MaxBody)
 	}
 	if len(b) < FrameHeader+size {
-		return Frame{}, 0, fault.New(fault.Invalid, "audit frame: it is cut off after %d of %d bytes", len(b),
+		return Frame{}, 0, fault.New(fault.Invalid, "audit frame: it is truncated after %d of %d bytes", len(b),
 			FrameHeader+size)
 	}
 	b = b[:FrameHeader+size]

@@ -136,7 +136,7 @@ func (r *Revision) UnmarshalText(b []byte) error {
 // read a newer node's audit log; what is proved is the body's bytes, never their decoding.
 func Decode(body []byte) (Record, error) {
 	if len(body) > MaxBody {
-		return Record{}, fault.New(fault.Invalid, "audit record: it has %d bytes, %d are allowed", len(body),
+		return Record{}, fault.New(fault.Invalid, "audit record: too long (%d bytes; the limit is %d)", len(body),
 			MaxBody)
 	}
 	leaf, salt, text := cutContent(body)

@@ -70,7 +70,7 @@ func (v *Verifier) linked(s *runState) {
 	switch {
 	case size == "0": // nothing of it had become durable
 	case err != nil || sizeErr != nil || before == nil:
-		s.find(FindingNoRun, 0, 0, fmt.Sprintf("the run before it, %q with %s records, is not in the audit log",
+		s.find(FindingNoRun, 0, 0, fmt.Sprintf("the previous run, %q with %s records, is not in the audit log",
 			name, size))
 		if err == nil && sizeErr == nil {
 			s.lose(lost)
@@ -78,15 +78,15 @@ func (v *Verifier) linked(s *runState) {
 	case s.repeated != nil && *s.repeated <= before.report.Size:
 		s.find(FindingCopied, 0, 0,
 			fmt.Sprintf(
-				"another process with a copy of the data wrote the run before it, %s, too: this run repeats its "+
-					"records from %d on", name, *s.repeated))
+				"another process with a copy of the data also wrote to the previous run, %s: this run repeats its "+
+					"records starting at %d", name, *s.repeated))
 	case before.report.Size > named:
 		s.find(FindingCopied, 0, 0,
 			fmt.Sprintf(
-				"the run before it, %s, went on for %d records after the copy of the data that this run began with",
+				"the previous run, %s, continued for %d records after the data that this run started from was copied",
 				name, before.report.Size-named))
 	case before.report.Size != named || before.report.Root != root:
-		s.find(FindingNoRun, 0, 0, fmt.Sprintf("the run before it, %s, had %s records; %d of them are proved",
+		s.find(FindingNoRun, 0, 0, fmt.Sprintf("the previous run, %s, had %s records; %d of them are verified",
 			name, size, before.report.Size))
 		if before.report.Size < named { // else it has other records
 			before.cutShort = true

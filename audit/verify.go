@@ -108,7 +108,7 @@ func (r Report) OK() bool { return !slices.ContainsFunc(r.Findings(), Finding.Al
 // ErrKeyLost is what Verifier.NodeKey returns for a node that may have been a member, but whose public key is
 // lost. Its checkpoints must then be countersigned by one of Verifier.Aggregators. Records that match them
 // are not proved: they are reported as a Loss with Unproved set.
-var ErrKeyLost = errors.New("the public key of the node is lost")
+var ErrKeyLost = errors.New("the node's public key is lost")
 
 // Verifier checks audit logs with public keys alone. Frames of one run must be added in their order; runs may
 // be interleaved. It needs memory for the hashes of the records between two checkpoints.
@@ -249,7 +249,7 @@ func (v *Verifier) state(node string, run Run) *runState {
 	key, err := v.NodeKey(node)
 	s.keyLost = errors.Is(err, ErrKeyLost)
 	if err != nil && !s.keyLost {
-		s.find(FindingUnsigned, 0, 0, fmt.Sprintf("no public key of %s: %v", node, err))
+		s.find(FindingUnsigned, 0, 0, fmt.Sprintf("no public key for %s: %v", node, err))
 	}
 	s.key = key
 	if v.Writer != nil {
@@ -312,7 +312,7 @@ func (s *runState) edge(f Frame) {
 	case s.tree != nil:
 		// Our own tree goes on. If it has just been verified, the edge must be its own.
 		if len(s.leaves) == 0 && s.from == f.Seq && s.tree.Root() != tree.Root() {
-			s.find(FindingDamaged, f.Seq, f.Seq, "the edge is not the tree's")
+			s.find(FindingDamaged, f.Seq, f.Seq, "the stored edge does not match the Merkle tree")
 		}
 		return
 	}
@@ -342,7 +342,7 @@ func (s *runState) record(f Frame) {
 	s.report.Records++
 	rec, err := Decode(f.Body)
 	if err != nil {
-		s.findEach(FindingForged, f.Seq, "it is no record")
+		s.findEach(FindingForged, f.Seq, "not a valid record")
 		return
 	}
 	s.date(rec.Time)
@@ -402,7 +402,7 @@ func (v *Verifier) checkpoint(s *runState, signed []byte) {
 		return
 	}
 	if err == nil && c.Run.String() != s.report.Run {
-		err = fmt.Errorf("the checkpoint is of run %s", c.Run)
+		err = fmt.Errorf("the checkpoint belongs to run %s", c.Run)
 	}
 	if err != nil {
 		s.find(FindingUnsigned, s.from, s.next, err.Error())
@@ -437,7 +437,7 @@ func (v *Verifier) checkpoint(s *runState, signed []byte) {
 	s.leaves = s.leaves[n:]
 	if s.tree == nil || s.tree.Root() != c.Root {
 		if s.tree != nil {
-			s.find(FindingChanged, s.from, c.Size, fmt.Sprintf("the signed root at %d is not that of these records",
+			s.find(FindingChanged, s.from, c.Size, fmt.Sprintf("the signed root at %d does not match these records",
 				c.Size))
 		} else if n > 0 {
 			s.find(FindingUnproved, s.from, c.Size, "after records that are missing or changed")
@@ -453,7 +453,7 @@ func (v *Verifier) checkpoint(s *runState, signed []byte) {
 	s.roots[c.Size] = c.Root
 	defer s.setMark()
 	if rewritten {
-		s.find(FindingFork, s.expected.Size, s.expected.Size, "an earlier verification has proved other records")
+		s.find(FindingFork, s.expected.Size, s.expected.Size, "these records differ from the ones verified earlier")
 	}
 	if s.claimed.before == c.Size {
 		s.deleted = s.claimed

@@ -112,7 +112,7 @@ func (k *keySet) lookup(
 	switch {
 	case key != nil:
 	case !k.newest.Before(k.fetched):
-		err = fmt.Errorf("key %.80q is in no key set of the mesh", kid)
+		err = fmt.Errorf("key %.80q is not in any of the mesh's key sets", kid)
 	case k.failure != nil:
 		err = fmt.Errorf("%w: %w", ErrKeysUnavailable, k.failure)
 	default:
@@ -202,7 +202,7 @@ func parseKeys(data []byte) (map[string]*ecdsa.PublicKey, error) {
 		return nil, fmt.Errorf("parse key set: %w", err)
 	}
 	if raw.Keys == nil {
-		return nil, errors.New("parse key set: the member keys is missing")
+		return nil, errors.New("parse key set: the keys field is missing")
 	}
 	keys := map[string]*ecdsa.PublicKey{}
 	for _, member := range raw.Keys {

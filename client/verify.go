@@ -24,7 +24,7 @@ const (
 
 // ErrKeysUnavailable says that an assertion could not be checked, because the mesh's keys could not be
 // fetched. The assertion may be valid, but the request must not be served.
-var ErrKeysUnavailable = errors.New("no key set of the mesh could be fetched")
+var ErrKeysUnavailable = errors.New("cannot fetch any of the mesh's key sets")
 
 // VerifierConfig says which assertions an application accepts. Issuer, Audience and JWKSURLs are required.
 type VerifierConfig struct {
@@ -109,11 +109,11 @@ func (v *Verifier) Middleware(next http.Handler) http.Handler {
 		}
 		v.log.InfoContext(r.Context(), "request refused", "error", err)
 		if errors.Is(err, ErrKeysUnavailable) {
-			http.Error(w, "The application cannot check who you are. Try again later.",
+			http.Error(w, "The application cannot verify your identity. Try again later.",
 				http.StatusServiceUnavailable)
 			return
 		}
-		http.Error(w, "The request has no valid assertion. Open the application by its public address.",
+		http.Error(w, "The request has no valid assertion. Access the application through its public URL.",
 			http.StatusUnauthorized)
 	})
 }
@@ -135,7 +135,8 @@ func (v *Verifier) Verify(r *http.Request) (Identity, error) {
 	case len(values) > 1:
 		return Identity{}, fmt.Errorf("%d %s headers", len(values), AssertionHeader)
 	case len(values[0]) > maxAssertion:
-		return Identity{}, fmt.Errorf("assertion of %d bytes: at most %d", len(values[0]), maxAssertion)
+		return Identity{}, fmt.Errorf("assertion is too large (%d bytes; the "+
+			"limit is %d)", len(values[0]), maxAssertion)
 	}
 	payload, err := v.signedPayload(r.Context(), values[0])
 	if err != nil {
@@ -166,10 +167,10 @@ func (v *Verifier) signedPayload(ctx context.Context, assertion string) ([]byte,
 	header := token.Signatures[0].Protected // a compact JWS has exactly one
 	// A token of another purpose, such as a session, has another type.
 	if typ, _ := header.ExtraHeaders[jose.HeaderType].(string); typ != "JWT" {
-		return nil, fmt.Errorf("assertion of type %.40q, want JWT", typ)
+		return nil, fmt.Errorf("assertion has type %.40q, expected JWT", typ)
 	}
 	if header.KeyID == "" {
-		return nil, errors.New("assertion names no key")
+		return nil, errors.New("assertion has no key ID")
 	}
 	key, err := v.keys.find(ctx, header.KeyID)
 	if err != nil {

@@ -33,7 +33,8 @@ func (a BlockedAddress) Validate() error {
 		return fault.New(fault.Invalid, "email: is empty")
 	}
 	if len(a.Spared) > MaxSpared {
-		return fault.New(fault.Invalid, "%d other accounts have the address %.80q, and a block can spare %d",
+		return fault.New(fault.Invalid, "%d other accounts have the address %.80q, but a block can "+
+			"exempt at most %d",
 			len(a.Spared), a.Email, MaxSpared)
 	}
 	for _, account := range a.Spared {

@@ -35,7 +35,8 @@ func (r AdminRole) Require(needed AdminRole, name, action string) error {
 	if r.Includes(needed) {
 		return nil
 	}
-	return fault.New(fault.Denied, "%s has the role %s, and \"%s\" needs the role %s: ask an owner of the mesh",
+	return fault.New(fault.Denied, "%s has the role %s, but \"%s\" requires the role %s: ask an "+
+		"owner of the mesh",
 		name, r, action, needed)
 }
 

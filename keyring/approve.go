@@ -15,7 +15,7 @@ func (k *Key) AwaitsApproval() bool {
 
 // awaitedApproval says for what a key waits.
 func awaitedApproval(k *Key) string {
-	return "it awaits the approval of another administrator than " + k.CreatedBy
+	return "it awaits the approval of another administrator (not " + k.CreatedBy + ")"
 }
 
 // ApproveRequest is a second administrator's word for a key.
@@ -33,7 +33,7 @@ type ApproveRequest struct {
 func ApproveKey(k Key, r ApproveRequest) (approved Key, predecessor *Key, err error) {
 	switch {
 	case !k.AwaitsApproval():
-		return k, nil, fault.New(fault.Conflict, "key %s: approve: it does not wait for approval: it is %s", k.ID,
+		return k, nil, fault.New(fault.Conflict, "key %s: approve: it is not awaiting approval: it is %s", k.ID,
 			k.State)
 	case r.By == "" || r.By == k.CreatedBy:
 		return k, nil, fault.New(fault.Denied,
@@ -94,9 +94,9 @@ func (s *Snapshot) FindAwaiting(ref string) (*Key, error) {
 	case known == nil:
 		return nil, fault.New(fault.NotFound, "there is no key with the id or name %.80q", ref)
 	case len(awaiting) == 0:
-		return nil, fault.New(fault.Conflict, "key %.80q does not wait for approval", ref)
+		return nil, fault.New(fault.Conflict, "key %.80q is not awaiting approval", ref)
 	case len(awaiting) > 1:
-		return nil, ambiguous("key", ref, "keys await approval under it", awaiting,
+		return nil, ambiguous("key", ref, "keys with this name are awaiting approval", awaiting,
 			func(k *Key) string { return k.ID })
 	}
 	return awaiting[0], nil

@@ -28,8 +28,8 @@ func CanPrepare(known map[string]*Authority) error {
 		switch a.State {
 		case AuthorityPrepared:
 			return fault.New(fault.Conflict,
-				"a CA rotation is in progress: CA %s is prepared since %s, and becomes active when every live node "+
-					"knows it", a.Serial,
+				"a CA rotation is in progress: CA %s was prepared at %s and becomes active once every live node "+
+					"has received it", a.Serial,
 				stamp(a.CreatedAt))
 		case AuthorityActive:
 			active = true
@@ -40,7 +40,7 @@ func CanPrepare(known map[string]*Authority) error {
 		return fault.New(fault.Internal, "the mesh has no active CA")
 	case len(known) >= MaxAuthorities:
 		return fault.New(fault.Exhausted,
-			"the mesh has %d CAs, %d are allowed: something still depends on each of the retired ones, see iapmesh "+
+			"the mesh has %d CAs and the limit is %d, but every retired CA is still in use: see iapmesh "+
 				"get authorities", len(known), MaxAuthorities)
 	}
 	return nil
@@ -57,7 +57,7 @@ func PrepareAuthority(
 		return nil, err
 	}
 	if known[next.Serial] != nil {
-		return nil, fault.New(fault.Conflict, "CA %s exists already", next.Serial)
+		return nil, fault.New(fault.Conflict, "CA %s already exists", next.Serial)
 	}
 	next.State, next.CreatedAt, next.ActiveAt, next.RetiredAt, next.CrossCertificates = AuthorityPrepared,
 		now, time.Time{}, time.Time{}, nil

@@ -18,7 +18,7 @@ const MaxCSR = 4 << 10
 // request only the key counts; names are the mesh's to give. Errors are Invalid.
 func ParseCSR(der []byte) (*x509.CertificateRequest, error) {
 	if len(der) == 0 || len(der) > MaxCSR {
-		return nil, fault.New(fault.Invalid, "certificate request: it has %d bytes, must have 1 to %d", len(der),
+		return nil, fault.New(fault.Invalid, "certificate request: it has %d bytes, expected 1 to %d", len(der),
 			MaxCSR)
 	}
 	csr, err := x509.ParseCertificateRequest(der)
@@ -36,7 +36,7 @@ func ParseCSR(der []byte) (*x509.CertificateRequest, error) {
 
 func csrKey(csr *x509.CertificateRequest) (ed25519.PublicKey, error) {
 	if csr == nil {
-		return nil, fault.New(fault.Invalid, "certificate request: it is missing")
+		return nil, fault.New(fault.Invalid, "certificate request is missing")
 	}
 	pub, ok := csr.PublicKey.(ed25519.PublicKey)
 	if !ok || csr.SignatureAlgorithm != x509.PureEd25519 {
@@ -132,7 +132,7 @@ func issue(
 		return nil, err
 	}
 	if own := a.Certificate.URIs; len(own) != 1 || own[0].Host != uri.Host {
-		return nil, fault.New(fault.Invalid, "trust domain %s is not that of CA %s", id.TrustDomain, a.Serial)
+		return nil, fault.New(fault.Invalid, "trust domain %s does not match CA %s", id.TrustDomain, a.Serial)
 	}
 	if c.SerialNumber, err = newSerial(rand.Reader); err != nil {
 		return nil, err

@@ -16,7 +16,7 @@ func DeviceValue(name string) (string, error) {
 	authority, id, _ := strings.Cut(name, "/")
 	authority = strings.ToLower(authority)
 	if id == "" || names.Valid("authority", authority) != nil {
-		return "", fault.New(fault.Invalid, "device %.80q: want AUTHORITY/ID, such as laptops/C02XK1", name)
+		return "", fault.New(fault.Invalid, "device %.80q: expected AUTHORITY/ID, such as laptops/C02XK1", name)
 	}
 	if err := validText("device id", id, 2*identity.MaxDeviceID); err != nil { // lower case can be longer
 		return "", err

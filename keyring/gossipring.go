@@ -56,10 +56,11 @@ func NewRing(now time.Time) GossipRing {
 func BeginRing(r GossipRing, keys [][]byte, next []byte, now time.Time) (GossipRing, [][]byte, error) {
 	switch {
 	case len(next) != ringKeySize || len(keys) == 0 || len(keys) > maxRingKeys:
-		return r, nil, fault.New(fault.Internal, "gossip keys: cannot add to %d keys a new one of %d bytes",
+		return r, nil, fault.New(fault.Internal, "gossip keys: cannot extend a ring of %d keys with a "+
+			"key of %d bytes",
 			len(keys), len(next))
 	case slices.ContainsFunc(keys, func(k []byte) bool { return bytes.Equal(k, next) }):
-		return r, nil, fault.New(fault.Internal, "gossip keys: the new key is in use already")
+		return r, nil, fault.New(fault.Internal, "gossip keys: the new key is already in use")
 	}
 	inUse := keys[:1]
 	switch {

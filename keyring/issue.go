@@ -116,7 +116,8 @@ func validKeyRequest(r KeyRequest) error {
 	}
 	if lowOrder(r.PublicKey) {
 		return fault.New(fault.Invalid,
-			"public_key: it is weak: anybody could sign for it (low-order point). Generate another key")
+			"public_key: the key is weak (a low-order point), so anyone could forge its signatures. "+
+				"Generate another key")
 	}
 	if err := names.Valid("name", r.Name); err != nil {
 		return err
@@ -128,7 +129,7 @@ func validKeyRequest(r KeyRequest) error {
 		return err
 	}
 	if len(r.Regions) > MaxKeyRegions {
-		return fault.New(fault.Invalid, "regions: there are %d, %d are allowed", len(r.Regions), MaxKeyRegions)
+		return fault.New(fault.Invalid, "regions: too many (%d; the limit is %d)", len(r.Regions), MaxKeyRegions)
 	}
 	for _, region := range r.Regions {
 		if err := names.ValidRegion(region); err != nil {
@@ -139,7 +140,7 @@ func validKeyRequest(r KeyRequest) error {
 		return err
 	}
 	if len(r.SourceCIDRs) > MaxSourceCIDRs {
-		return fault.New(fault.Invalid, "source_cidrs: there are %d, %d are allowed", len(r.SourceCIDRs),
+		return fault.New(fault.Invalid, "source_cidrs: too many (%d; the limit is %d)", len(r.SourceCIDRs),
 			MaxSourceCIDRs)
 	}
 	switch {
@@ -161,7 +162,7 @@ func validKeyRequest(r KeyRequest) error {
 // compared.
 func plainPrefix(p netip.Prefix) (netip.Prefix, error) {
 	if !p.IsValid() {
-		return p, fault.New(fault.Invalid, "source_cidrs: there is a value that is not a CIDR")
+		return p, fault.New(fault.Invalid, "source_cidrs: contains a value that is not a CIDR")
 	}
 	if p.Addr().Is4In6() {
 		if p.Bits() < 96 {

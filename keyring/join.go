@@ -41,7 +41,7 @@ func joinMessage(signer JoinSigner, ekm [32]byte, body []byte) ([]byte, error) {
 		return nil, fault.New(fault.Invalid, "join: unknown signer %.40q", string(signer))
 	}
 	if len(body) == 0 || len(body) > MaxJoinBody {
-		return nil, fault.New(fault.Invalid, "join: the request has %d bytes, must have 1 to %d", len(body),
+		return nil, fault.New(fault.Invalid, "join: the request has %d bytes, expected 1 to %d", len(body),
 			MaxJoinBody)
 	}
 	if ekm == [32]byte{} {
@@ -78,7 +78,7 @@ func VerifyJoin(signer JoinSigner, pub ed25519.PublicKey, ekm [32]byte, body, si
 	if len(signature) != ed25519.SignatureSize || !ed25519.Verify(pub, message, signature) {
 		return fault.New(fault.Unauthenticated,
 			"join: the signature by the %s key is not valid on this connection. If a load balancer or proxy "+
-				"terminates TLS in between, let it pass TCP through", string(signer))
+				"terminates TLS in between, switch it to TCP passthrough", string(signer))
 	}
 	return nil
 }

@@ -37,7 +37,8 @@ func validLeaveAfter(r *KeyRequest) error {
 		return fault.New(fault.Invalid, "leave_after: %v: must be between %v and %v, or %d days for a private key",
 			r.LeaveAfter, MinLeaveAfter, MaxLeaveAfter, MaxAbsence/(24*time.Hour))
 	case !slices.Contains(r.Grants, RoleProxy):
-		return fault.New(fault.Invalid, "leave_after: it is for proxies, and the key does not grant that role")
+		return fault.New(fault.Invalid, "leave_after: applies only to proxies, and the key does not "+
+			"grant that role")
 	}
 	return nil
 }
@@ -122,7 +123,7 @@ func (s *Snapshot) Prospects(contacts []Contact) (out []Prospect) {
 // LeaveByRule makes a node of DueToLeave leave. mayServe is how long it can go on if it is only cut off.
 func LeaveByRule(n Node, mayServe time.Duration, now time.Time) (Node, error) {
 	if n.State != NodeActive && n.State != NodeExpired {
-		return n, nodeConflict(&n, "leave by its key's rule")
+		return n, nodeConflict(&n, "apply its key's leave_after")
 	}
 	n = n.to(NodeLeft, ReasonLeaveAfter, now)
 	if mayServe > 0 {

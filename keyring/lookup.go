@@ -151,7 +151,7 @@ func ambiguous[T any](what, name, why string, found []T, id func(T) string) erro
 		ids = append(ids, id(f))
 	}
 	slices.Sort(ids)
-	return fault.New(fault.Invalid, "%s %.80q: %d %s; give the id: %s", what, name, len(found), why,
+	return fault.New(fault.Invalid, "%s %.80q: %d %s; specify the id: %s", what, name, len(found), why,
 		phrase.Some(ids, maxNamed))
 }
 

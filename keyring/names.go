@@ -23,7 +23,7 @@ const (
 // "_" is taken by the empty one.
 func validSelector(s string) error {
 	if len(s) > MaxSelector {
-		return fault.New(fault.Invalid, "route selector: it has %d bytes, %d are allowed", len(s), MaxSelector)
+		return fault.New(fault.Invalid, "route selector: too long (%d bytes; the limit is %d)", len(s), MaxSelector)
 	}
 	if s == "_" {
 		return fault.New(fault.Invalid, "route selector %q: leave it empty to select every route", s)
@@ -40,7 +40,7 @@ func validSelector(s string) error {
 func validText(what, s string, limit int) error {
 	switch {
 	case len(s) > limit:
-		return fault.New(fault.Invalid, "%s: it has %d bytes, %d are allowed", what, len(s), limit)
+		return fault.New(fault.Invalid, "%s: too long (%d bytes; the limit is %d)", what, len(s), limit)
 	case !utf8.ValidString(s):
 		return fault.New(fault.Invalid, "%s: it is not valid UTF-8", what)
 	}
@@ -57,7 +57,7 @@ func validRoles(what string, roles []Role) error {
 		return fault.New(fault.Invalid, "%s: at least one of control, proxy, aggregator is required", what)
 	}
 	if len(roles) > 3 {
-		return fault.New(fault.Invalid, "%s: there are %d, at most 3 are allowed", what, len(roles))
+		return fault.New(fault.Invalid, "%s: too many roles (%d; the limit is 3)", what, len(roles))
 	}
 	for i, r := range roles {
 		switch r {

@@ -49,7 +49,8 @@ func (n Node) toFor(s NodeState, reason string, now time.Time) (Node, error) {
 }
 
 func nodeConflict(n *Node, what string) error {
-	return fault.New(fault.Conflict, "node %s: %s: it is %s since %s", n.ID, what, n.State, stamp(n.StateSince))
+	return fault.New(fault.Conflict, "node %s: %s: it is %s (since %s)", n.ID, what, n.State,
+		stamp(n.StateSince))
 }
 
 // ConfirmNode turns enrolled into active. An active node stays as it is, so that a lost reply does no harm.
@@ -114,7 +115,7 @@ func QuarantineNode(n Node, reason string, now time.Time) (Node, error) {
 	case n.State == NodeQuarantined:
 		return n, nil
 	case n.State == NodeLeft: // by its id: another node may have the name now
-		return n, fmt.Errorf("%w. If you doubt it, revoke it: iapmesh revoke node %s",
+		return n, fmt.Errorf("%w. If you do not trust it, revoke it: iapmesh revoke node %s",
 			nodeConflict(&n, "quarantine"), n.ID)
 	case !n.Trusted():
 		return n, nodeConflict(&n, "quarantine")
@@ -176,15 +177,17 @@ func compareID(a, b string) int { return strings.Compare(a, b) }
 func AddNodeRole(n Node, role Role) (Node, error) {
 	switch {
 	case role != RoleAggregator:
-		return n, fault.New(fault.Invalid, "only the role aggregator can be added to a node. For other roles, "+
-			"let it join again with an empty data_dir and a key that grants them")
+		return n, fault.New(fault.Invalid, "only the aggregator role can be added to a node. For other roles, "+
+			"rejoin the node with an empty data_dir and a key that grants them")
 	case n.Private:
 		return n, fault.New(fault.Invalid, "node %s is private: it can only be a proxy", n.Name)
 	case n.Addresses.DialOut:
-		return n, fault.New(fault.Invalid, "node %s dials out, and nodes must be able to connect to an aggregator",
+		return n, fault.New(fault.Invalid, "node %s dials out, but an aggregator must accept inbound "+
+			"connections from other nodes",
 			n.Name)
 	case n.State != NodeActive:
-		return n, fault.New(fault.Conflict, "node %s is %s: only an active node can get a role", n.Name, n.State)
+		return n, fault.New(fault.Conflict, "node %s is %s: only an active node can be "+
+			"granted a role", n.Name, n.State)
 	case !n.HasRole(role):
 		n.Roles = slices.Sorted(slices.Values(append(slices.Clone(n.Roles), role)))
 	}

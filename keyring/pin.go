@@ -35,7 +35,8 @@ func VerifyPinned(chain []*x509.Certificate, pin [sha256.Size]byte, now time.Tim
 func VerifyPinnedNode(chain []*x509.Certificate, pin [sha256.Size]byte, now time.Time) (ID, error) {
 	if len(chain) < 2 || len(chain) > MaxChain {
 		return ID{}, fault.New(fault.Unauthenticated,
-			"server: it sent %d certificates, expected its own and then the root: 2 to %d", len(chain), MaxChain)
+			"server: sent %d certificates, expected a chain of 2 to %d from its own "+
+				"certificate to the root", len(chain), MaxChain)
 	}
 	var root *x509.Certificate
 	roots, intermediates := x509.NewCertPool(), x509.NewCertPool()
@@ -55,7 +56,7 @@ func VerifyPinnedNode(chain []*x509.Certificate, pin [sha256.Size]byte, now time
 	}
 	leaf := chain[0]
 	if leaf.IsCA {
-		return ID{}, fault.New(fault.Unauthenticated, "server: its certificate is that of a CA")
+		return ID{}, fault.New(fault.Unauthenticated, "server: presented a CA certificate as its own")
 	}
 	if _, err := leaf.Verify(x509.VerifyOptions{
 		Roots: roots, Intermediates: intermediates, CurrentTime: tolerant(leaf, now),

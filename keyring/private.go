@@ -19,11 +19,11 @@ func validPrivate(r *KeyRequest) error {
 	switch {
 	case !r.Private:
 	case !slices.Equal(r.Grants, []Role{RoleProxy}):
-		return fault.New(fault.Invalid, "private: such a key grants the role proxy and no other")
+		return fault.New(fault.Invalid, "private: a key for private proxies must grant only the proxy role")
 	case r.RouteSelector == "":
-		return fault.New(fault.Invalid, "private: name the routes that its nodes may serve")
+		return fault.New(fault.Invalid, "private: specify the routes that the key's nodes may serve")
 	case len(r.Regions) == 0:
-		return fault.New(fault.Invalid, "private: name the region of its nodes")
+		return fault.New(fault.Invalid, "private: specify the region of the key's nodes")
 	}
 	return nil
 }

@@ -20,7 +20,7 @@ func PublicKeyText(pub ed25519.PublicKey) string { return KeyID(pub) + " " + hex
 // changed on the way.
 func ParsePublicKey(s string) (ed25519.PublicKey, error) {
 	if len(s) > maxPublicKeyText {
-		return nil, fault.New(fault.Invalid, "public key: it has %d characters, must have 64 hex digits", len(s))
+		return nil, fault.New(fault.Invalid, "public key: got %d characters, expected 64 hex digits", len(s))
 	}
 	words := strings.Fields(s)
 	if len(words) == 0 || len(words) > 2 {
@@ -29,7 +29,7 @@ func ParsePublicKey(s string) (ed25519.PublicKey, error) {
 	}
 	if strings.HasPrefix(words[0], secretPrefix) {
 		return nil, fault.New(fault.Invalid,
-			"public key: this is the secret key, not the public one. Do not give it away")
+			"public key: this is the secret key, not the public one. Do not share it")
 	}
 	pub, err := hex.DecodeString(words[len(words)-1])
 	if err != nil || len(pub) != ed25519.PublicKeySize {

@@ -54,17 +54,17 @@ func QuorumAfter(f QuorumFacts, removing []string) error {
 	slices.Sort(silent)
 	if remaining+unreported >= need {
 		return fault.New(fault.Unavailable,
-			"it is not known yet whether the mesh works without %d of %d control nodes: node %s is the leader "+
-				"since %s, and %s; try again",
+			"cannot tell yet whether the mesh keeps quorum without %d of %d control nodes: node %s has only been "+
+				"the leader since %s, and %s; try again",
 			taken, len(voters), f.Leader, stamp(f.ListeningSince), strings.Join(silent, ", "))
 	}
 	what := "add control nodes first"
 	if len(silent) > 0 {
-		what = strings.Join(silent, ", ") +
-			": start it again, or take it out if it is gone (iapmesh delete node), and add control nodes first"
+		what = strings.Join(silent, ", ") + ": restart it, or remove it if it is gone (iapmesh delete node), " +
+			"and add control nodes first"
 	}
 	return fault.New(fault.Denied,
-		"this would take %d of %d control nodes and leave %d live, where %d are needed to commit anything; %s",
+		"this would remove %d of %d control nodes and leave %d live, but quorum requires %d; %s",
 		taken, len(voters), remaining, need, what)
 }
 
@@ -95,7 +95,7 @@ func (f QuorumFacts) revokeSilently(n *Node) string {
 	case n.State == NodeExpired:
 		return fmt.Sprintf("%s (%s) expired at %s", n.Name, n.ID, stamp(n.StateSince))
 	case at.IsZero():
-		return fmt.Sprintf("%s (%s) was not heard since %s", n.Name, n.ID, stamp(f.ListeningSince))
+		return fmt.Sprintf("%s (%s) has not been heard from since %s", n.Name, n.ID, stamp(f.ListeningSince))
 	}
-	return fmt.Sprintf("%s (%s) is silent since %s", n.Name, n.ID, stamp(at))
+	return fmt.Sprintf("%s (%s) has been silent since %s", n.Name, n.ID, stamp(at))
 }

@@ -18,8 +18,8 @@ const reasonLifted = "lifted: older sessions and tokens stay ended"
 
 // ErrSessionStaysEnded refuses to lift the revocation of a single session: whoever has stolen its cookie
 // would get it back. Its kind is Invalid.
-var ErrSessionStaysEnded = fault.New(fault.Invalid, "the revocation of a session cannot be deleted: "+
-	"the user can sign in again, and the mesh removes the revocation when the session has expired")
+var ErrSessionStaysEnded = fault.New(fault.Invalid, "a session revocation cannot be deleted: the user can "+
+	"sign in again, and the mesh removes the revocation when the session expires")
 
 // RevocationLife is how long a revocation without block stands, if by makes it. An identity provider that
 // reports a sign-out has ended its own session, so its user needs no reauthentication.
@@ -57,8 +57,8 @@ func LiftRevocation(old Revocation, by string, now time.Time) (Revocation, error
 			next.At = old.At
 		}
 	case !old.Block && (old.Reason == reasonLifted || !old.NeedsReauthentication(now)):
-		return Revocation{}, fault.New(fault.NotFound, "no revocation of %.80q can be lifted: it is not blocked, "+
-			"and sessions and tokens that have ended stay ended", old.Value)
+		return Revocation{}, fault.New(fault.NotFound, "nothing to lift for %.80q: it is not blocked, and "+
+			"revoked sessions and tokens cannot be restored", old.Value)
 	}
 	return next, nil
 }

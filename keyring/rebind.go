@@ -35,7 +35,7 @@ func RebindNode(n Node, to Key, activeNodes int) (Node, error) {
 	case !n.Trusted() && n.State != NodeQuarantined:
 		return n, nodeConflict(&n, "re-bind")
 	case to.State != KeyActive:
-		return n, refuse(&to, "it is %s: name an active key", string(to.State))
+		return n, refuse(&to, "it is %s: specify an active key", string(to.State))
 	case n.BoundKey == to.ID:
 		return n, fault.New(fault.Conflict, "node %s is already bound to key %s", n.ID, to.ID)
 	case n.Private != to.Private:

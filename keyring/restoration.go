@@ -82,12 +82,12 @@ func (s *RestorationStatement) Verify(
 ) error {
 	switch {
 	case len(s.Digest) != sha256.Size || len(s.Nonce) != 16:
-		return fault.New(fault.Invalid, "restore: the digest has %d and the nonce %d bytes, must have %d and 16",
+		return fault.New(fault.Invalid, "restore: the digest is %d bytes and the nonce %d, expected %d and 16",
 			len(s.Digest), len(s.Nonce), sha256.Size)
 	case s.Kind != RestoreSnapshot && s.Kind != RestoreSurvivor:
 		return fault.New(fault.Invalid, "restore: unknown kind %.40q", string(s.Kind))
 	case s.Mesh != mesh:
-		return fault.New(fault.Conflict, "restore: the snapshot is of mesh %.80q, but this is mesh %s", s.Mesh,
+		return fault.New(fault.Conflict, "restore: the snapshot belongs to mesh %.80q, but this is mesh %s", s.Mesh,
 			mesh)
 	case s.OldEpoch != old || s.NewEpoch <= old:
 		return fault.New(fault.Conflict, "restore: the administrator signed epoch %d after %d, but the mesh is "+
@@ -127,8 +127,8 @@ const MaxReportedDenials = MaxJoinBody
 func denialReportMessage(ekm [32]byte, body []byte) ([]byte, error) {
 	if len(body) == 0 || len(body) > MaxReportedDenials || ekm == [32]byte{} {
 		return nil, fault.New(fault.Invalid,
-			"report denials: the report has %d bytes, must have 1 to %d, on a connection that exports keying "+
-				"material", len(body),
+			"report denials: the report has %d bytes, expected 1 to %d, on a connection that exports "+
+				"keying material", len(body),
 			MaxReportedDenials)
 	}
 	digest := JoinDigest(ekm, body)

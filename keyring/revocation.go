@@ -87,11 +87,11 @@ func longest(kind RevocationKind, value string) time.Duration {
 // ValidSessionID refuses what cannot be a session's id: 1 to 128 of A-Z, a-z, 0-9, dash and underscore.
 func ValidSessionID(id string) error {
 	if strings.HasPrefix(id, identity.ServiceProvider+"/") {
-		return fault.New(fault.Invalid, "%.40q is one token of a service: revoke all of them (iapmesh revoke user "+
-			"service/NAME), or the service's key", id)
+		return fault.New(fault.Invalid, "%.40q is a single service token: revoke all of the service's tokens "+
+			"(iapmesh revoke user service/NAME), or its key", id)
 	}
 	if id == "" || len(id) > maxSessionID {
-		return fault.New(fault.Invalid, "session id: it has %d bytes, must have 1 to %d", len(id), maxSessionID)
+		return fault.New(fault.Invalid, "session id: it has %d bytes, expected 1 to %d", len(id), maxSessionID)
 	}
 	if strings.Trim(id, base62Digits+"-_") != "" {
 		return fault.New(fault.Invalid, "session id %q: use letters, digits, dash and underscore", id)

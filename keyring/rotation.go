@@ -47,7 +47,8 @@ func ScheduleKey(k Key, s Schedule, rotator *Node) (Key, error) {
 	case s.Rotator == "" || rotator == nil || rotator.ID != s.Rotator:
 		return k, fault.New(fault.Invalid, "rotator: is required: a schedule needs a node that rotates the key")
 	case rotator.Private:
-		return k, fault.New(fault.Invalid, "rotator: node %s is private: it gets no provisioning keys", rotator.ID)
+		return k, fault.New(fault.Invalid, "rotator: node %s is private, so it does not receive "+
+			"provisioning keys", rotator.ID)
 	case !rotator.Trusted():
 		return k, fault.New(fault.Conflict, "rotator: node %s is %s", rotator.ID, rotator.State)
 	}
@@ -160,7 +161,7 @@ func ProposeSuccessor(k Key, r ProposalRequest) (successor Key, replaced *Key, e
 		return Key{}, nil, keyConflict(&k, "propose a successor")
 	}
 	if r.Open != nil && (r.Open.Predecessor != k.ID || !r.Open.Proposed()) {
-		return Key{}, nil, fault.New(fault.Internal, "key %s: the mesh does not wait for the successor %s", k.ID,
+		return Key{}, nil, fault.New(fault.Internal, "key %s: the mesh is not waiting for successor %s", k.ID,
 			r.Open.ID)
 	}
 	if r.Open != nil && r.Open.ProposedBy == r.By.ID && r.Open.PublicKey.Equal(r.SuccessorPublicKey) {
@@ -168,13 +169,13 @@ func ProposeSuccessor(k Key, r ProposalRequest) (successor Key, replaced *Key, e
 	}
 	// The rotator's clock may be ahead of the leader's.
 	if !RotationDue(k, r.Now.Add(min(Skew, k.RotateEvery/10))) {
-		return Key{}, nil, fault.New(fault.Conflict, "key %s: it can be rotated again from %s",
+		return Key{}, nil, fault.New(fault.Conflict, "key %s: it cannot be rotated again until %s",
 			k.ID, stamp(NextRotation(k)))
 	}
 	if r.Replaced >= MaxProposals {
 		return Key{}, nil, fault.New(fault.Exhausted,
 			"key %s: node %s has proposed %d successors and stored none of them: rotate the key yourself (iapmesh "+
-				"key rotate), and check the node",
+				"rotate key), and check the node",
 			k.ID, r.By.ID, r.Replaced)
 	}
 	successor, err = succeed(&k, RotateRequest{SuccessorPublicKey: r.SuccessorPublicKey, By: "node/" + r.By.ID,
@@ -267,8 +268,8 @@ func succeed(k *Key, r RotateRequest) (Key, error) {
 		return Key{}, err
 	}
 	if successor.ID == k.ID {
-		return Key{}, fault.New(fault.Invalid, "successor_public_key: it is that of key %s itself: generate a "+
-			"new key", k.ID)
+		return Key{}, fault.New(fault.Invalid, "successor_public_key: it is the same as key %s: "+
+			"generate a new key", k.ID)
 	}
 	successor.Predecessor = k.ID
 	successor.inheritSchedule(k)

@@ -15,16 +15,17 @@ func validPurpose(r *KeyRequest) error {
 	}
 	switch {
 	case len(r.Grants) > 0:
-		return fault.New(fault.Invalid, "grants: no node can join with a key for a service: leave them out, or "+
-			"leave out the service")
+		return fault.New(fault.Invalid, "grants: nodes cannot join with a service key: omit either the grants "+
+			"or the service")
 	case r.MaxUses != nil && *r.MaxUses != 0:
-		return fault.New(fault.Invalid, "max_uses: it limits how many nodes can join, so a key for a service "+
-			"has none")
+		return fault.New(fault.Invalid, "max_uses: limits how many nodes can join, so it cannot be set on "+
+			"a service key")
 	case r.ReplaceAfter != 0:
-		return fault.New(fault.Invalid, "replace_after: it is for nodes, so a key for a service has none")
+		return fault.New(fault.Invalid, "replace_after: applies only to nodes, so it cannot be set on "+
+			"a service key")
 	case r.MaxActive != 0:
-		return fault.New(fault.Invalid, "max_active: it limits how many nodes are active, so a key for a service "+
-			"has none")
+		return fault.New(fault.Invalid, "max_active: limits how many nodes are active, so it cannot be set on "+
+			"a service key")
 	}
 	return names.Valid("service", r.Service)
 }

@@ -41,9 +41,9 @@ func (d *SignedDenial) Life() time.Duration {
 
 // Why a denial is not taken. Each is wrapped in an error that says more.
 var (
-	ErrSettled = errors.New("it is revoked already") // by the mesh itself
+	ErrSettled = errors.New("it is already revoked") // by the mesh itself
 	// The denial was signed before that.
-	ErrLifted = errors.New("an administrator has ended the revocation since")
+	ErrLifted = errors.New("an administrator has since lifted the revocation")
 	ErrTooOld = errors.New("it is too old, or the clock of the signing machine is ahead: check the clocks, " +
 		"and sign it again") // see DenialLife
 )
@@ -58,8 +58,7 @@ func SignDenial(key ed25519.PrivateKey, body []byte) []byte {
 // Validate refuses a denial that names nothing that can be refused. It does not ask for a view.
 func (d *SignedDenial) Validate() error {
 	if len(d.Nonce) != 16 || len(d.Signature) != ed25519.SignatureSize {
-		return fault.New(fault.Invalid, "denial: the nonce has %d and the signature %d bytes, must have 16 and "+
-			"%d",
+		return fault.New(fault.Invalid, "denial: the nonce is %d bytes and the signature %d, expected 16 and %d",
 			len(d.Nonce), len(d.Signature), ed25519.SignatureSize)
 	}
 	if d.Block && d.Kind != DenySubject && d.Kind != DenyDevice {
@@ -125,7 +124,7 @@ func (s *Snapshot) denialStands(d *SignedDenial) error {
 			"it again",
 			d.Epoch, s.Revision.Epoch)
 	case by == nil:
-		return fault.New(fault.Unauthenticated, "denial: this node knows no administrator %.64q", d.By)
+		return fault.New(fault.Unauthenticated, "denial: this node does not know administrator %.64q", d.By)
 	case !by.RevokedAt.IsZero():
 		return by.Check(by.RevokedAt)
 	case s.lifted(d):

@@ -101,7 +101,7 @@ func AnnounceSessionKey(
 	}
 	if verify >= MaxSessionKeys {
 		return SigningKey{}, fault.New(fault.Exhausted,
-			"node %s has %d valid session keys: it gets another one when one of them expires", n.ID, verify)
+			"node %s has %d valid session keys and cannot get another until one expires", n.ID, verify)
 	}
 	return announce(SigningKey{
 		Kind: SigningSession, Node: n.ID, Region: n.Region, RouteSelector: n.RouteSelector,
@@ -122,7 +122,8 @@ func AnnounceAssertionKey(
 		return SigningKey{}, err
 	}
 	if len(spki) > 256 {
-		return SigningKey{}, fault.New(fault.Invalid, "assertion key: it has %d bytes, 256 are allowed", len(spki))
+		return SigningKey{}, fault.New(fault.Invalid, "assertion key: too long (%d bytes; the "+
+			"limit is 256)", len(spki))
 	}
 	parsed, err := x509.ParsePKIXPublicKey(spki)
 	if pub, ok := parsed.(*ecdsa.PublicKey); err != nil || !ok || pub.Curve != elliptic.P256() {
@@ -148,7 +149,7 @@ func announce(k SigningKey, keys map[string]*SigningKey, now time.Time) (Signing
 		}
 		switch {
 		case o.State == SigningAnnounced:
-			return SigningKey{}, fault.New(fault.Conflict, "signing key %s: announce: key %s is announced already",
+			return SigningKey{}, fault.New(fault.Conflict, "signing key %s: announce: key %s is already announced",
 				k.KID, o.KID)
 		case o.State == SigningActive:
 			signsAtOnce = false

@@ -41,8 +41,8 @@ func ParseID(cert *x509.Certificate) (ID, error) {
 		if cert != nil {
 			n = len(cert.URIs)
 		}
-		return ID{}, fault.New(fault.Unauthenticated, "certificate: it has %d URI names, must have exactly one "+
-			"SPIFFE ID", n)
+		return ID{}, fault.New(fault.Unauthenticated, "certificate: it has %d URI names, expected exactly "+
+			"one SPIFFE ID", n)
 	}
 	id, err := parseID(cert.URIs[0])
 	if err != nil {
@@ -53,7 +53,7 @@ func ParseID(cert *x509.Certificate) (ID, error) {
 
 func parseID(uri *url.URL) (ID, error) {
 	if n := len(uri.String()); n > maxSPIFFE {
-		return ID{}, fault.New(fault.Invalid, "it has %d bytes, %d are allowed", n, maxSPIFFE)
+		return ID{}, fault.New(fault.Invalid, "too long (%d bytes; the limit is %d)", n, maxSPIFFE)
 	}
 	parsed, err := spiffeid.FromURI(uri)
 	if err != nil {

@@ -54,7 +54,7 @@ func (s *Snapshot) VerifyLaterControlNode(leaf *x509.Certificate, succession []b
 	known, at := s.Node(id.Node), tolerant(leaf, now)
 	switch {
 	case !validSuccession(succession):
-		return fault.New(fault.Invalid, "server: %d bytes are no succession of CAs", len(succession))
+		return fault.New(fault.Invalid, "server: invalid CA succession (%d bytes)", len(succession))
 	case id.Kind != KindControl || id.TrustDomain != s.Mesh.TrustDomain || leaf.IsCA:
 		return fault.New(fault.Unauthenticated, "server: %s is not a control node of this mesh", id)
 	case known != nil && (!s.IsControl(known.ID) || !known.PublicKey.Equal(leaf.PublicKey)):
@@ -69,8 +69,8 @@ func (s *Snapshot) VerifyLaterControlNode(leaf *x509.Certificate, succession []b
 		issuers = later[len(later)-1:]
 	}
 	if !signedByAny(issuers, leaf.RawTBSCertificate, leaf.Signature) {
-		return fault.New(fault.Unauthenticated, "server: its CA does not follow from one that this node still "+
-			"trusts. If it belongs to this mesh, let this node join again with an empty data_dir")
+		return fault.New(fault.Unauthenticated, "server: its CA does not chain to one that this node still "+
+			"trusts. If the server belongs to this mesh, rejoin this node with an empty data_dir")
 	}
 	return nil
 }

@@ -70,9 +70,9 @@ func (r *TokenRule) ClaimsText() string {
 func (r *TokenRule) TrustText() string {
 	switch {
 	case r.Keys != "":
-		return fmt.Sprintf("with the public keys of a file with SHA-256 %x", sha256.Sum256([]byte(r.Keys)))
+		return fmt.Sprintf("with the public keys from a file with SHA-256 %x", sha256.Sum256([]byte(r.Keys)))
 	case r.CA != "":
-		return fmt.Sprintf("with the CA of a file with SHA-256 %x", sha256.Sum256([]byte(r.CA)))
+		return fmt.Sprintf("with the CA from a file with SHA-256 %x", sha256.Sum256([]byte(r.CA)))
 	}
 	return ""
 }
@@ -102,16 +102,17 @@ func validTokenRule(r *KeyRequest) error {
 	domain, named := strings.CutPrefix(t.Audience, JoinAudience(r.Name, ""))
 	switch {
 	case r.Service != "":
-		return fault.New(fault.Invalid, "issuer: it is for nodes. A service names its platform in its tokens")
+		return fault.New(fault.Invalid, "issuer: applies only to node keys. For a service, set the issuer in "+
+			"the Service's tokens field")
 	case err != nil || issuer.Scheme != "https" || issuer.Hostname() == "" || issuer.User != nil ||
 		strings.ContainsAny(t.Issuer, "?#"):
 		return fault.New(fault.Invalid, "issuer: must be an https URL without query, fragment or user")
 	case !named || domain == "":
 		return fault.New(fault.Invalid, "audience: must be %s", JoinAudience(r.Name, "TRUST-DOMAIN"))
 	case len(t.Keys) > MaxIssuerKeys || len(t.CA) > MaxIssuerKeys:
-		return fault.New(fault.Invalid, "issuer: its keys and its CA may each have %d bytes", MaxIssuerKeys)
+		return fault.New(fault.Invalid, "issuer: its keys and its CA are each limited to %d bytes", MaxIssuerKeys)
 	case t.Keys != "" && t.CA != "":
-		return fault.New(fault.Invalid, "issuer: leave out its CA: the mesh fetches no keys if it is given them")
+		return fault.New(fault.Invalid, "issuer: omit its CA: the mesh does not fetch keys when you provide them")
 	}
 	return cmp.Or(validText("issuer", t.Issuer, MaxTokenText), validTokenClaims(t))
 }
@@ -126,7 +127,7 @@ func validTokenClaims(t *TokenRule) error {
 			return fault.New(fault.Invalid, "claims: each needs a name and a value")
 		}
 		if slices.Contains([]string{"iss", "aud", "exp", "iat", "nbf", "jti"}, name) {
-			return fault.New(fault.Invalid, "claims: leave out %s: it does not say whose token it is", name)
+			return fault.New(fault.Invalid, "claims: remove %s: it does not identify the token's owner", name)
 		}
 		for _, value := range t.Claims[name] {
 			if validText(name, value, MaxTokenText) != nil || !claimrule.ValidValue(value) {
@@ -137,12 +138,12 @@ func validTokenClaims(t *TokenRule) error {
 		}
 	}
 	if count == 0 || count > MaxTokenClaims {
-		return fault.New(fault.Invalid, "claims: there are %d, but 1 to %d must say whose tokens count, such as "+
-			"sub", count, MaxTokenClaims)
+		return fault.New(fault.Invalid, "claims: got %d, expected 1 to %d that identify whose tokens are "+
+			"accepted, such as sub", count, MaxTokenClaims)
 	}
 	if owners := claimrule.MissingOwner(t.Issuer, t.Claims); len(owners) > 0 {
-		return fault.New(fault.Invalid, "claims: everybody can get tokens of %s: also say whose tokens count, by "+
-			"one of these claims: %s", t.Issuer, strings.Join(owners, ", "))
+		return fault.New(fault.Invalid, "claims: anyone can get tokens from %s: restrict whose tokens are "+
+			"accepted with one of these claims: %s", t.Issuer, strings.Join(owners, ", "))
 	}
 	return nil
 }

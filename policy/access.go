@@ -229,9 +229,9 @@ func (s *Set) term(r *rule, t *trial) Term {
 // listed says why a rule with several emails applies to the principal.
 func (t *trial) listed() string {
 	if cleanEmail(t.request.Principal.Email) == "" { // a deny applies to them
-		return "without a verified e-mail address"
+		return "without a verified email address"
 	}
-	return "with a listed e-mail address"
+	return "with a listed email address"
 }
 
 func readsPrincipal(c ast.ConditionType) (reads bool) {

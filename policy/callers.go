@@ -303,7 +303,7 @@ func describeCaller(who *identity.Identity) string {
 	switch domain, anybody := strings.CutPrefix(who.Email, "anybody@"); {
 	case who.Email == anyAddress:
 	case who.Email == "":
-		parts = append(parts, "without an e-mail address")
+		parts = append(parts, "without an email address")
 	case anybody:
 		parts = append(parts, "at "+domain)
 	default:

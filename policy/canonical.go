@@ -20,7 +20,7 @@ func checkName(s string) error {
 	case s == "":
 		return fault.New(fault.Invalid, "empty")
 	case len(s) > maxName:
-		return fault.New(fault.Invalid, "it has %d bytes, %d are allowed", len(s), maxName)
+		return fault.New(fault.Invalid, "too long (%d bytes; the limit is %d)", len(s), maxName)
 	case !utf8.ValidString(s) || strings.ContainsFunc(s, func(r rune) bool { return r <= 0x20 || r == 0x7f }):
 		return fault.New(fault.Invalid, "%.60q: contains white space or control characters, or is not valid "+
 			"UTF-8", s)

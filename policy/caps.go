@@ -19,7 +19,8 @@ const (
 // first bad token.
 func checkCaps(text string) error {
 	if len(text) > maxText {
-		return fault.New(fault.Invalid, "it has %d bytes, %d are allowed: divide it into several Policy resources",
+		return fault.New(fault.Invalid, "too large (%d bytes; the limit is %d): split it into several "+
+			"Policy resources",
 			len(text), maxText)
 	}
 	depth, ifs, unary, line := 0, 0, 0, 1

@@ -259,7 +259,7 @@ func (c *compiler) text(in CedarPolicy) {
 		return
 	}
 	if len(list) == 0 {
-		c.bad(what, "there is no policy in it")
+		c.bad(what, "no policies found")
 	}
 	for i, p := range list {
 		tree := (*ast.Policy)(p.AST())
@@ -289,7 +289,7 @@ func (c *compiler) accept(id, place, label string, tree *ast.Policy, shape strin
 		c.places[id] = kept.source
 	}
 	if first, taken := c.places[id]; taken {
-		c.bad(label, "id %q is used already: %s", id, first)
+		c.bad(label, "id %q is already in use: %s", id, first)
 		return false
 	}
 	c.places[id] = place

@@ -16,7 +16,7 @@ func (c *compiler) names() {
 		s, err := compileSchedule(in)
 		c.problems = append(c.problems, fault.List(err)...)
 		if _, twice := c.schedules[in.Name]; twice {
-			c.bad("schedule "+in.Name, "the name is used already")
+			c.bad("schedule "+in.Name, "the name is already in use")
 		}
 		c.schedules[in.Name] = s
 		c.set.schedules = append(c.set.schedules, s)
@@ -35,13 +35,13 @@ func (c *compiler) names() {
 		if err := checkName(p.Name); err != nil {
 			c.bad(location(p.File, p.Line, 0)+": policy", "name: %v", err)
 		} else if policies[p.Name] {
-			c.bad(location(p.File, p.Line, 0)+": policy "+p.Name, "the name is used already")
+			c.bad(location(p.File, p.Line, 0)+": policy "+p.Name, "the name is already in use")
 		}
 		policies[p.Name] = true
 	}
 	for _, s := range c.src.Services {
 		if _, twice := c.set.services[s.Name]; twice {
-			c.bad("service "+s.Name, "the name is used already")
+			c.bad("service "+s.Name, "the name is already in use")
 		}
 		who := identity.Service(s.Name, s.Groups)
 		if err := who.Validate(); err != nil {
@@ -70,7 +70,7 @@ func (c *compiler) zoneEntities() {
 			c.bad(place, "name: %v", err)
 		}
 		if _, twice := parents[z.Name]; twice {
-			c.bad(place, "the name is used already")
+			c.bad(place, "the name is already in use")
 		}
 		parents[z.Name] = z.Parents
 	}
@@ -100,7 +100,7 @@ func (c *compiler) routeEntities() {
 			c.bad(place, "name: %v", err)
 		}
 		if _, twice := c.set.routes[r.Name]; twice {
-			c.bad(place, "the name is used already")
+			c.bad(place, "the name is already in use")
 		}
 		e := types.Entity{UID: uid(typeRoute, r.Name)}
 		if r.Zone != "" {

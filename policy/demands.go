@@ -57,7 +57,7 @@ func (d *Demands) add(r *rule) {
 	}
 }
 
-const invalidACR = "acr %.60q: want one word or URI, as the identity provider sends it, such as phr"
+const invalidACR = "acr %.60q: expected one word or URI, as the identity provider sends it, such as phr"
 
 // signIn compiles the keys acr and devices.
 func (c *shortForm) signIn() {

@@ -54,7 +54,7 @@ const (
 	requestSteps = 50
 )
 
-const tooManyCombinations = "the rules have too many combinations to try them all"
+const tooManyCombinations = "the rules have too many combinations to check them all"
 
 // walk is the state of one question.
 type walk struct {
@@ -274,7 +274,7 @@ func (w *walk) route(b *branch, reads needs) bool {
 		case needPath | needUnder:
 			b.next += sd.at.Method(http.MethodGet, r.Path).Why
 			if other := sd.at.alsoDecides(r.Host, r.Path); other != "" {
-				b.tag, b.unproven = b.tag+" "+other, fmt.Sprintf("Route/%s also decides about %.80q", other, r.Path)
+				b.tag, b.unproven = b.tag+" "+other, fmt.Sprintf("Route/%s also applies to %.80q", other, r.Path)
 			}
 		case needMethod:
 			b.next += strconv.FormatBool(sd.at.operations.Tools && r.Method == http.MethodPost)
@@ -293,7 +293,7 @@ func (w *walk) obstacleAt(sd *side, r *Request, reads needs) string {
 		if why := at.Address(r.Host, r.Path).Why; why != "" || below(r.Path, at.Path) {
 			return why
 		}
-		return "the route gets only paths below " + at.Path
+		return "the route only receives paths under " + at.Path
 	case needMethod:
 		return at.Method(r.Method, r.Path).Why
 	case needAccount:

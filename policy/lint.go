@@ -71,7 +71,7 @@ func (l *linter) policy(p *ast.Policy) error {
 			return nodes <= maxNodes
 		})
 		if nodes > maxNodes {
-			bad("a condition has more than %d terms: divide its list among several rules", maxNodes)
+			bad("a condition has more than %d terms: split its list across several rules", maxNodes)
 		}
 		if constant {
 			bad("a condition does not depend on the request")

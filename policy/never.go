@@ -22,7 +22,7 @@ func (n Never) checkNames() error {
 	switch {
 	case strings.ContainsAny(path, "*?#"):
 		return fault.New(fault.Invalid, "path %.80q: globs, queries and fragments are not allowed: /x/ means /x "+
-			"and all below it, =/x means exactly /x", n.Path)
+			"and everything under it, =/x means exactly /x", n.Path)
 	case n.Path != "" && checkPath(path) != "":
 		return fault.New(fault.Invalid, "path %.80q: %s", n.Path, checkPath(path))
 	case strings.ContainsAny(strings.TrimSuffix(n.Tool, "*")+strings.TrimSuffix(n.Account, "*"), "*?"):
@@ -185,9 +185,9 @@ func (suite *neverSuite) run(n Never) TestResult {
 	case len(run.routes) == 0 && op != Operation{}:
 		return failed("its routes have no tools, or no accounts")
 	case !run.tried && run.redundant():
-		return TestResult{Line: n.Line, Pass: true, Warning: "it has tried no request: " + run.reason()}
+		return TestResult{Line: n.Line, Pass: true, Warning: "no requests were tested: " + run.reason()}
 	case !run.tried:
-		return failed("it has tried no request: %s", run.reason())
+		return failed("no requests were tested: %s", run.reason())
 	}
 	return TestResult{Line: n.Line, Pass: true, NotProven: run.unproven}
 }
@@ -381,9 +381,9 @@ func (n *neverRun) reason() string {
 		return fmt.Sprintf("route %s has no server %.80q", n.routes[0].name(), n.Server)
 	case n.Tool != "" && len(n.Methods) > 0 && !slices.Contains(n.Methods, http.MethodPost) &&
 		!slices.Contains(n.Methods, "write"):
-		return "at route " + n.routes[0].name() + ", each call of a tool is a POST"
+		return "at route " + n.routes[0].name() + ", every tool call is a POST"
 	}
-	return cmp.Or(n.obstacle, "none of its routes can get such a request")
+	return cmp.Or(n.obstacle, "none of its routes can receive such a request")
 }
 
 // lacksAccount reports whether the invariant names an account that none of its routes lists.
@@ -426,7 +426,7 @@ func (at *site) circumstances(r, base *Request) (out []string) {
 	say(r.Operation.Account != "", "the account is %q", r.Operation.Account)
 	say(len(who.ACR) > 0, "the acr is %s", strings.Join(who.ACR, " "))
 	if who.Device != nil {
-		out = append(out, "the device is of "+who.Device.Authority)
+		out = append(out, "the device belongs to "+who.Device.Authority)
 	}
 	say(at.operations.Servers, "the server is %s", ServerOf(r.Host))
 	say(!at.operations.Servers && r.Host != base.Host, "the host is %s", r.Host)
@@ -435,7 +435,7 @@ func (at *site) circumstances(r, base *Request) (out []string) {
 	say(r.Region != base.Region, "the region is %s", r.Region)
 	say(!r.Now.Equal(base.Now), "the time is %s", r.Now.UTC().Format("Monday, "+time.RFC3339Nano))
 	say(!slices.Equal(who.AMR, base.Principal.AMR), "the amr is %s", strings.Join(who.AMR, " "))
-	say(!r.Anonymous && who.AuthTime.IsZero(), "the time of the sign-in is %s", "unknown")
+	say(!r.Anonymous && who.AuthTime.IsZero(), "the sign-in time is %s", "unknown")
 	say(!who.AuthTime.IsZero() && who.AuthTime.Before(r.Now), "the sign-in is %s old",
 		r.Now.Sub(who.AuthTime).String())
 	say(r.KeyringAge > base.KeyringAge, "the node's view is %s old", r.KeyringAge.String())

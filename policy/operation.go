@@ -54,7 +54,7 @@ func (op Operation) WithAccountOf(u *url.URL) (Operation, error) {
 		account = cmp.Or(u.Query().Get("user"), account) // as libpq reads it
 	}
 	if account != "" && op.Account != "" && account != op.Account {
-		return op, fault.New(fault.Invalid, "there are two accounts, %.60q and %.60q: name one", account,
+		return op, fault.New(fault.Invalid, "two accounts are given, %.60q and %.60q: specify only one", account,
 			op.Account)
 	}
 	op.Account = cmp.Or(op.Account, account)

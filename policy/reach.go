@@ -109,7 +109,7 @@ func anyWebsite() Reach {
 		Address: func(string, string) Obstacle { return Obstacle{} },
 		Method: func(method, _ string) Obstacle {
 			if method == http.MethodConnect {
-				return Obstacle{"it is only for TCP applications", true}
+				return Obstacle{"it applies only to TCP applications", true}
 			}
 			return Obstacle{}
 		},

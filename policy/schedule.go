@@ -137,7 +137,7 @@ func compileSchedule(in Schedule) (*schedule, error) {
 		}
 		a, b := slices.Index(weekdays[:], first), slices.Index(weekdays[:], last)
 		if a < 0 || b < 0 {
-			bad("day %.20q: write mon, tue, wed, thu, fri, sat, sun or a range such as mon-fri", d)
+			bad("day %.20q: expected mon, tue, wed, thu, fri, sat, sun or a range such as mon-fri", d)
 			continue
 		}
 		for ; a != b; a = (a + 1) % 7 {

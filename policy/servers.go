@@ -28,7 +28,7 @@ func ServerOf(host string) string {
 // servers compiles those of an item.
 func (c *shortForm) servers() {
 	if len(c.item.Servers) > 0 && len(c.wildcards) == 0 {
-		c.bad("servers: only a route whose upstreams have a server has them")
+		c.bad("servers: only valid on a route whose upstreams set server")
 		return
 	}
 	host := ast.Context().Access("http").Access("host")
@@ -154,7 +154,7 @@ func (at *site) hostOf(server, ofURL string) (string, error) {
 	case !at.operations.Servers && server == "":
 		return ofURL, nil
 	case server == "":
-		return "", fault.New(fault.Invalid, "route %s has many servers: write server: NAME", at.name())
+		return "", fault.New(fault.Invalid, "route %s has multiple servers: add server: NAME", at.name())
 	}
 	if at.operations.Servers && IsServerName(server) {
 		if hosts := at.fittingServers(server); len(hosts) > 0 {

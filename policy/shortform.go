@@ -80,8 +80,8 @@ func ifPresent(has, clause ast.Node, deny bool) ast.Node {
 
 func (c *shortForm) allowOnly(key string) bool {
 	if c.deny {
-		c.bad("%s: it is allowed in allow rules only, since its meaning in a deny rule is not clear: write a "+
-			"Cedar policy instead", key)
+		c.bad("%s: only valid in allow rules, because it would be ambiguous in a deny rule: write a Cedar "+
+			"policy instead", key)
 	}
 	return !c.deny
 }
@@ -91,13 +91,13 @@ func (c *shortForm) checkSize() {
 	for _, values := range [][]string{it.Groups, it.Users, it.Emails, it.Domains, it.Services, it.Methods,
 		it.Paths, it.IPs, it.Hours, it.Tools, it.Accounts, it.Servers, it.ACR, it.Devices} {
 		if values != nil && len(values) == 0 {
-			c.bad("must not be an empty list: give at least one value")
+			c.bad("must not be an empty list: specify at least one value")
 		}
 		for _, v := range values {
 			size += len(v) + 4
 			if v == "" || strings.ContainsFunc(v,
 				func(r rune) bool { return r < 0x20 || r == 0x7f || r == '\uFFFD' }) {
-				c.bad("%.60q: must be plain text, and not empty", v)
+				c.bad("%.60q: must be non-empty plain text", v)
 			}
 		}
 	}
@@ -105,10 +105,10 @@ func (c *shortForm) checkSize() {
 		size -= len(email) + 4
 	}
 	if size > maxText {
-		c.bad("it has %d bytes, %d are allowed: divide its lists among several rules", size, maxText)
+		c.bad("too large (%d bytes; the limit is %d): split its lists across several rules", size, maxText)
 	}
 	if len(it.Emails) > maxEmails {
-		c.bad("emails: there are %d addresses, %d are allowed: divide them among several rules",
+		c.bad("emails: too many addresses (%d; the limit is %d): split them across several rules",
 			len(it.Emails), maxEmails)
 	}
 }
@@ -130,7 +130,7 @@ func (c *shortForm) who() {
 	add("anyone", it.Anyone)
 	switch {
 	case len(keys) > 1:
-		c.bad("%s: an item can have only one of them: to require all, write a Cedar policy",
+		c.bad("%s: a rule can have only one of these fields: to require all of them, write a Cedar policy",
 			strings.Join(keys, " and "))
 		return
 	case len(keys) == 0 && !c.deny:
@@ -147,11 +147,11 @@ func (c *shortForm) who() {
 	case "services":
 		c.principalIn(typeService, it.Services)
 	case "emails":
-		emails := c.cleaned(it.Emails, cleanEmail, "an e-mail address: write ana@example.com")
+		emails := c.cleaned(it.Emails, cleanEmail, "an email address such as ana@example.com")
 		c.emails = newEmailList(emails)
 		c.policy.When(attributeIn("email", stringSet(emails[:min(len(emails), 1)]), c.deny))
 	case "domains":
-		domains := c.cleaned(it.Domains, cleanDomain, "a domain: write example.com")
+		domains := c.cleaned(it.Domains, cleanDomain, "a domain such as example.com")
 		c.policy.When(attributeIn("domain", stringSet(domains), c.deny))
 	case "authenticated":
 		c.policy.When(ast.Principal().Is(typeUser).Or(ast.Principal().Is(typeService)))
@@ -239,10 +239,11 @@ func (c *shortForm) paths() {
 		}
 		switch {
 		case strings.ContainsAny(path, "*?#"):
-			c.bad("path %.80q: globs, queries and fragments are not allowed: /x/ means /x and all below it, =/x "+
-				"means exactly /x", p)
+			c.bad("path %.80q: globs, queries and fragments are not allowed: /x/ means /x and everything under it, "+
+				"=/x means exactly /x", p)
 		case !isExact && !strings.HasSuffix(path, "/"):
-			c.bad("path %.80q: write %.80q for this path and all below it, or %.80q for this path only", p, path+"/",
+			c.bad("path %.80q: write %.80q for this path and everything under it, or %.80q for "+
+				"this path only", p, path+"/",
 				"="+path)
 		case checkPath(clean) != "":
 			c.bad("path %.80q: %s", p, checkPath(clean))
@@ -294,7 +295,7 @@ func parseRange(s string) (netip.Prefix, error) {
 	}
 	switch {
 	case err != nil:
-		return p, fault.New(fault.Invalid, "%.60q is not an address or prefix: write it as 10.0.0.0/8", s)
+		return p, fault.New(fault.Invalid, "%.60q is not an address or prefix such as 10.0.0.0/8", s)
 	case p.Addr().Is4In6():
 		return p, fault.New(fault.Invalid, "%.60q: write the IPv4 address itself, not its IPv6 form", s)
 	case p != p.Masked():
@@ -349,7 +350,7 @@ func checkQualified(t types.EntityType, id string) error {
 	}
 	hint := ""
 	if t == typeUser && strings.Contains(id, "@") {
-		hint = " (for an e-mail address use emails, or principal.email)"
+		hint = " (for an email address, use emails or principal.email)"
 	}
 	return fault.New(fault.Invalid, "%s %.80q: the identity provider is missing: write it as PROVIDER/%s%s",
 		strings.ToLower(string(t)), id, strings.Trim(id, "/"), hint)

@@ -114,7 +114,7 @@ type candidate struct {
 }
 
 func (c *candidate) whyInexact() string {
-	return fmt.Sprintf("the search cannot try every case of %s in %s",
+	return fmt.Sprintf("the search cannot cover every case of %s in %s",
 		phrase.Clip(c.inexact.alone().term.String(), shownBytes), c.id)
 }
 

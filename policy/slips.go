@@ -191,12 +191,12 @@ func (c *ruleCheck) run(f *formula) {
 		if t.negated && c.find(nil, t.alone()) == nil && c.impossible(t.alone()) {
 			c.add(t, Slip{Text: "is never true" + c.reason(t)})
 		} else if why, once := c.unlikely(t); why != "" {
-			c.add(t, Slip{Text: "is unlikely: " + why, Once: once})
+			c.add(t, Slip{Text: "is probably a mistake: " + why, Once: once})
 		}
 	}
 	if c.tired() {
-		c.addWhole(Slip{Text: "it has too many combinations to check all its values (" +
-			notProven + "): divide it"})
+		c.addWhole(Slip{Text: "it has too many combinations to check all its values (" + notProven +
+			"): split it into smaller rules"})
 	}
 }
 

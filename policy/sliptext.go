@@ -20,7 +20,7 @@ const shownBytes = 200
 
 // nouns name the values of the short form, by their attribute. Never written.
 var nouns = map[string]string{
-	"principal.email": "e-mail address", "principal.domain": "domain", "action": "method",
+	"principal.email": "email address", "principal.domain": "domain", "action": "method",
 	"context.http.method": "method", "context.http.path": "path", "context.http.under": "path",
 	"context.session.ip": "address", "context.time.active": "schedule", "context.time.now": "until",
 	"context.tool": "tool", "context.account": "account", "context.http.host": "server",
@@ -86,7 +86,7 @@ func (c *ruleCheck) conflict(parts []*formula, proved bool) string {
 	}
 	text += strings.Join(texts, " together with ")
 	if reads&needTool != 0 && reads&needMethod != 0 {
-		text += ": each call of a tool is a POST"
+		text += ": every tool call is a POST"
 	}
 	return text
 }
@@ -142,9 +142,9 @@ func (c *ruleCheck) reason(t *term) string {
 	case needGroups:
 		return c.callerReason(t)
 	case needTool:
-		return ": the name of a tool is not empty, and has no spaces around it and no invisible characters"
+		return ": a tool name cannot be empty, start or end with a space, or contain invisible characters"
 	case needACR:
-		return ": a class of authentication is one word or URI, such as phr"
+		return ": an authentication class is one word or URI, such as phr"
 	case needNow:
 		return ": this time has passed"
 	case needEmail, needDomain:
@@ -154,11 +154,12 @@ func (c *ruleCheck) reason(t *term) string {
 		return c.callerReason(t)
 	case needIP:
 		if equals {
-			return ": a request has one address, and IPv4 is not in its IPv6 form. For a network, write isInRange"
+			return ": a request has a single address, and IPv4 addresses are never in IPv6 form. To match a " +
+				"network, use isInRange"
 		}
-		return ": no connection comes from there. For all addresses, write 0.0.0.0/0 and ::/0"
+		return ": no connection can come from that address. To match all addresses, use 0.0.0.0/0 and ::/0"
 	case readsRoute | readsNothing:
-		return ": it holds for none of its routes" + c.tagHint(t)
+		return ": it applies to none of its routes" + c.tagHint(t)
 	}
 	return ""
 }
@@ -187,13 +188,13 @@ func (c *ruleCheck) pathReason(t *term) string {
 	case t.attribute == "" || strings.HasPrefix(path, "*"):
 		return ""
 	case !strings.HasPrefix(path, "/") && !strings.Contains(path, "://"):
-		return ": a path begins with a slash" + c.didYouMean(t, "/"+path)
+		return ": a path must begin with a slash" + c.didYouMean(t, "/"+path)
 	case why != "":
 		return ": it is not a canonical path: " + why
 	}
 	obstacle := at.Address(at.hostNames()[0], path).Why
 	if obstacle == "" && t.reads == needUnder && strings.HasSuffix(path, "/") {
-		return ": the paths in under have no final slash" + c.didYouMean(t, strings.TrimSuffix(path, "/"))
+		return ": the paths in under have no trailing slash" + c.didYouMean(t, strings.TrimSuffix(path, "/"))
 	}
 	if obstacle == "" {
 		return ""
@@ -226,12 +227,12 @@ func (c *ruleCheck) methodReason(t *term) string {
 	method, at := t.text(), c.example()
 	if t.attribute == "action" {
 		if _, equals := t.written.(ast.NodeTypeEquals); equals && !slices.Contains(actionNames[:], method) {
-			return ": it is a group of actions: write action in"
+			return ": it is an action group: use action in"
 		}
 		examples := map[string]string{"read": http.MethodGet, "write": http.MethodPost, "other": "PROPFIND"}
 		method = cmp.Or(examples[method], method)
 	} else if upper := strings.ToUpper(method); upper != method {
-		return ": a method has capital letters" + suggest(method, actionNames[:actionOther])
+		return ": methods are uppercase" + suggest(method, actionNames[:actionOther])
 	}
 	if why := at.Method(method, at.Path).Why; why != "" {
 		return ": " + why
@@ -248,9 +249,9 @@ func (c *ruleCheck) callerReason(t *term) string {
 	case tag:
 		return ": users and services have no tags: use groups"
 	case equals && strings.Contains(t.String(), string(typeGroup)+"::"):
-		return ": a caller is not a group: write principal in"
+		return ": a caller is not a group: use principal in"
 	case len(providers) == 0:
-		return ": without identity_providers on the route, no user is signed in there"
+		return ": without identity_providers on the route, users cannot sign in to it"
 	case qualified && t.reads == needGroups && !slices.Contains(providers, provider):
 		text := ": " + provider + " is not among the route's identity_providers"
 		if len(providers) == 1 {

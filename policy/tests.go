@@ -152,7 +152,7 @@ func (s *Set) runTest(t Tests, test Test, decide TestDecider) TestResult {
 	case got != test.Expect:
 		res.Problem = fmt.Sprintf("want %s, got %s: %s", test.Expect, got, res.Got.Reason)
 	case len(test.By) > 0 && !slices.Equal(sorted(test.By), res.Got.Policies):
-		res.Problem = fmt.Sprintf("want %s by %s, got it by [%s]: %s", test.Expect,
+		res.Problem = fmt.Sprintf("expected %s by %s, but it was decided by [%s]: %s", test.Expect,
 			test.By, strings.Join(res.Got.Policies, " "), res.Got.Reason)
 	default:
 		res.Pass = true
@@ -201,7 +201,7 @@ func (s *Set) testRequest(t Tests, in TestRequest) (Request, error) {
 		return r, err
 	}
 	if in.Anonymous == (in.User != "") {
-		return r, fault.New(fault.Invalid, "write user: NAME or anonymous: true")
+		return r, fault.New(fault.Invalid, "set user: NAME or anonymous: true")
 	}
 	if err := s.become(&r, t, in.User, time.Duration(in.AuthAge)); err != nil {
 		return r, err

@@ -24,7 +24,8 @@ func ParseTests(file string, b []byte) (Tests, error) {
 		return t, err
 	}
 	if len(docs) > 1 {
-		return t, fault.New(fault.Invalid, "%s:%d: there is a second YAML document: write all tests into one", file,
+		return t, fault.New(fault.Invalid, "%s:%d: found a second YAML document: put all tests in "+
+			"one document", file,
 			docs[1].Line)
 	}
 	if err := compat.Decode(compat.TestsFile, docs[0], &t); err != nil {
@@ -85,7 +86,7 @@ func (t *Test) check() error {
 	case t.Name == "":
 		return fault.New(fault.Invalid, "its name is missing")
 	case t.Expect != "allow" && t.Expect != "deny":
-		return fault.New(fault.Invalid, "write expect: allow or expect: deny")
+		return fault.New(fault.Invalid, "set expect: allow or expect: deny")
 	case r.Method == "":
 		return fault.New(fault.Invalid, "the request is missing: write it as GET: https://ROUTE/path")
 	}
@@ -104,10 +105,10 @@ func (n Never) check() error {
 		n.Account == "" && n.Server == ""
 	switch {
 	case !n.Allow:
-		return fault.New(fault.Invalid, "allow: true is missing: add it to this item. An item of never names "+
-			"what must not happen, as in {allow: true, anonymous: true, route: billing}")
+		return fault.New(fault.Invalid, "allow: true is missing: add it to this item. Each item under never "+
+			"describes what must not happen, as in {allow: true, anonymous: true, route: billing}")
 	case n.Anonymous && n.User != "":
-		return fault.New(fault.Invalid, "give anonymous or a user, not both")
+		return fault.New(fault.Invalid, "set either anonymous or user, not both")
 	case anything:
 		return fault.New(fault.Invalid, "there is no condition: it would forbid everything")
 	}
@@ -121,7 +122,7 @@ type OlderThan time.Duration
 func (o *OlderThan) UnmarshalText(b []byte) error {
 	limit, ok := strings.CutPrefix(string(b), ">")
 	if !ok {
-		return fault.New(fault.Invalid, "%.40q: write it as >24h", b)
+		return fault.New(fault.Invalid, "%.40q: expected a value such as >24h", b)
 	}
 	d, err := parseDuration(strings.TrimSpace(limit))
 	*o = OlderThan(d + time.Millisecond)

@@ -36,7 +36,7 @@ func (c *ruleCheck) unlikely(t *term) (why string, once bool) {
 		ip, _ := t.literals[0].(types.IPAddr)
 		addr := ip.Addr().String()
 		if ip.Prefix().IsSingleIP() && (strings.HasSuffix(addr, ".0.0") || strings.HasSuffix(addr, "::")) {
-			return "without a length such as /16, it is one address and no network", false
+			return "without a prefix length such as /16, it is a single address, not a network", false
 		}
 	}
 	return "", false
@@ -64,9 +64,9 @@ func notAToolName(text string) string {
 	switch {
 	case slices.Contains(toollessMethods[:], text) || strings.HasPrefix(text, "tools/") ||
 		strings.HasPrefix(text, "notifications/"):
-		return `it is a method of MCP, and rules see the name of the tool: for all tools, write "*"`
+		return "it is an MCP method, but rules match tool names: for all tools, write \"*\""
 	case toolExpression.MatchString(text):
-		why := "a name is no regular expression and no list"
+		why := "a name cannot be a regular expression or a list"
 		head, ok := strings.CutSuffix(strings.Trim(text, "^$"), ".*")
 		if ok && !toolExpression.MatchString(head) {
 			why += fmt.Sprintf(": did you mean %.120q?", head+"*")
@@ -91,16 +91,16 @@ func (c *ruleCheck) unlikelyTool(text string) (why string, once bool) {
 	case slices.ContainsFunc(toolMethods[:], fits):
 		return "", false
 	case other != nil && !slices.ContainsFunc(other, isDenied):
-		why = fmt.Sprintf("a rule that allows has another spelling: did you mean %.120q?", other[0])
+		why = fmt.Sprintf("an allow rule spells it differently: did you mean %.120q?", other[0])
 		return why, len(c.sites) > 1 // each server has its own names
 	case other != nil:
 		return "", false
 	case strings.HasPrefix(text, "mcp__"):
-		return "only clients put mcp__SERVER__ before the name of a tool", true
+		return "the mcp__SERVER__ prefix is added by clients and is not part of the tool name", true
 	case strings.HasSuffix(text, "_"):
-		return fmt.Sprintf("it is one whole name: did you mean %.120q?", text+"*"), true
+		return fmt.Sprintf("it must match the whole name: did you mean %.120q?", text+"*"), true
 	case isPrefix && strings.HasSuffix(head, "."):
-		return fmt.Sprintf("the dot counts as a part of the name: did you mean %.120q?",
+		return fmt.Sprintf("the dot is treated as part of the name: did you mean %.120q?",
 			strings.TrimSuffix(head, ".")+"*"), true
 	case !strings.Contains(text, "/"): // resources_list is a usual tool
 		return "", false
@@ -166,10 +166,10 @@ func (c *ruleCheck) unlikelyPath(t *term) (why string, once bool) {
 	case strings.ContainsAny(path, "?#"):
 		return "rules see the path without its query", false
 	case pathTemplate.MatchString(path):
-		return "a path has no parameters, and is no regular expression and no list. For a pattern, write a " +
-			`Cedar policy with like "/users/*/keys"`, false
+		return "a path cannot contain parameters, regular expressions or lists. For a pattern, write a Cedar " +
+			"policy with like \"/users/*/keys\"", false
 	case pathDotStar.MatchString(path):
-		return "like takes no regular expression, so the dot before * matches only a dot" +
+		return "like does not support regular expressions, so the dot before * matches only a dot" +
 			c.didYouMean(t, strings.ReplaceAll(path, ".*", "*")), true
 	case len(c.sites) == 1 && at.UpstreamPath != at.Path && !below(at.Path, at.UpstreamPath) &&
 		below(path, at.UpstreamPath) && !below(at.UpstreamPath, path):

@@ -99,7 +99,7 @@ func (c *voidCheck) route(name string) (texts []string) {
 }
 
 func unchecked(why string) string {
-	return fmt.Sprintf("a wider rule may leave the conditions of another one without effect (%s: %s)",
+	return fmt.Sprintf("a wider rule may make another rule's conditions ineffective (%s: %s)",
 		notProven, why)
 }
 

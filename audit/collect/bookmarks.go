@@ -55,7 +55,7 @@ func ReadBookmarks(path, mesh string) (*Bookmarks, error) {
 	defer f.Close()
 	b := &Bookmarks{}
 	if err := json.NewDecoder(io.LimitReader(f, maxBookmarksFile)).Decode(b); err != nil || b.Mesh == "" {
-		return nil, fault.New(fault.Invalid, "%s is not a file of audit verify, or is damaged", path)
+		return nil, fault.New(fault.Invalid, "%s was not written by iapmesh verify audit, or is damaged", path)
 	}
 	if err := fileformat.Check(uint64(b.Version), bookmarksVersion); err != nil {
 		return nil, fmt.Errorf("%s: %w", path, err)

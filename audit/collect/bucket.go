@@ -60,7 +60,7 @@ func readBucketUse(dir string) (use bucketUse, err error) {
 		err = cmp.Or(fileformat.CheckJSON(data, 1), json.Unmarshal(data, &use))
 	}
 	if err == nil && use.URL == "" {
-		err = errors.New("it names no bucket")
+		err = errors.New("it does not specify a bucket")
 	}
 	if err != nil {
 		return use, fault.New(fault.Invalid, "read %s: %w", path, err)
@@ -245,8 +245,8 @@ func (a *Aggregator) BucketTrouble() (since time.Time, err error) {
 	case b.trouble != nil:
 		return b.troubled, b.trouble
 	case len(b.vanished) > 0:
-		return since, fault.New(fault.NotFound, "objects are gone that no aggregator has deleted (%d; its log "+
-			"names them): restore them, or run iapmesh verify audit and accept the loss", len(b.vanished))
+		return since, fault.New(fault.NotFound, "objects are missing that no aggregator deleted (%d; see the "+
+			"aggregator's log): restore them, or run iapmesh verify audit and accept the loss", len(b.vanished))
 	case b.stray != "":
 		return since, fault.New(fault.Conflict, "the bucket has objects that no aggregator of this mesh has "+
 			"written, such as %.100q: they are ignored", b.stray)
@@ -286,8 +286,8 @@ func (b *bucket) join(ctx context.Context) error {
 		case len(path) != 4:
 		case path[1] != cfg.Mesh:
 			b.loaded.Store(false)
-			return fault.New(fault.Conflict, "the bucket %s has the audit log of the mesh %.80q: give each mesh "+
-				"its own prefix in audit.bucket.url", cfg.Bucket.URL, path[1])
+			return fault.New(fault.Conflict, "the bucket %s holds the audit log of mesh %.80q: give each mesh its "+
+				"own prefix in audit.bucket.url", cfg.Bucket.URL, path[1])
 		case path[2] != cfg.Node:
 			members[path[2]] = append(members[path[2]], parsePolicy(path[3]))
 			b.owners[path[2]] = true
@@ -299,8 +299,8 @@ func (b *bucket) join(ctx context.Context) error {
 	}
 	if b.use.URL != "" && !announced && outdated == nil {
 		b.loaded.Store(false)
-		return fault.New(fault.NotFound, "the bucket %s lacks what this aggregator has stored in %s: correct "+
-			"audit.bucket, or restore the objects", cfg.Bucket.URL, b.use.URL)
+		return fault.New(fault.NotFound, "the bucket %s is missing objects that this aggregator stored in %s: "+
+			"fix audit.bucket, or restore the objects", cfg.Bucket.URL, b.use.URL)
 	}
 	if !announced {
 		if err := b.announce(ctx, cfg.Node); err != nil {

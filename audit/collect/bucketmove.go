@@ -87,7 +87,7 @@ func (b *bucket) moveObject(ctx context.Context, o objects.Object) error {
 		sums[i] = h.Sum(nil)
 	}
 	if !bytes.Equal(sums[0], sums[1]) {
-		return errors.New("it reads differently there")
+		return errors.New("the uploaded copy does not match")
 	}
 	return b.disk.Delete(ctx, o.Name)
 }
@@ -280,7 +280,8 @@ const (
 	rememberDropped = 48 * time.Hour
 )
 
-var errDropped = fault.New(fault.Unavailable, "audit records have moved to another file meanwhile: try again")
+var errDropped = fault.New(fault.Unavailable, "audit records were moved to another file during the "+
+	"read: try again")
 
 type droppedCopy struct {
 	file *os.File // nil: it cannot be read

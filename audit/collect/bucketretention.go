@@ -202,7 +202,7 @@ func (b *bucket) putMarker(s series, next uint64, data []byte) error {
 	o := objects.Object{Name: markerName(s, next), Size: int64(len(data))}
 	p := parseMarker(o)
 	if p == nil {
-		return fmt.Errorf("%s is no name of a marker", o.Name)
+		return fmt.Errorf("%s is not a valid marker name", o.Name)
 	}
 	if err := b.remote.Put(b.a.archive.ctx, o, bytes.NewReader(data)); err != nil {
 		return err

@@ -84,6 +84,6 @@ func (a *Aggregator) discardIndexOf(pack string) {
 	parts := slices.Clone(a.archive.parts[pack])
 	a.archive.mu.RUnlock()
 	for _, part := range parts {
-		a.discardIndex(part.file, errors.New("it is not the index of the records of "+pack))
+		a.discardIndex(part.file, errors.New("the index does not match the records in "+pack))
 	}
 }

@@ -135,7 +135,7 @@ func (s *Shipper) Failing() []FailingAggregator {
 }
 
 // errNearer ends a stream because another aggregator is preferred to the one that it goes to.
-var errNearer = fault.New(fault.Unavailable, "a nearer aggregator may work again")
+var errNearer = fault.New(fault.Unavailable, "a closer aggregator may be available again")
 
 // stall ends a stream whose aggregator owes an answer for too long.
 type stall struct {
@@ -152,7 +152,7 @@ func (s *stall) owe() {
 	defer s.mu.Unlock()
 	if s.timer == nil {
 		s.timer = time.AfterFunc(s.after, func() {
-			s.end(fault.New(fault.Unavailable, "the aggregator has not answered for %s", s.after))
+			s.end(fault.New(fault.Unavailable, "the aggregator has not responded for %s", s.after))
 		})
 	}
 }

@@ -98,7 +98,7 @@ func (a *Aggregator) beginConverting() (bool, error) {
 		return a.converts.Load(), nil
 	}
 	if err := writeFormat(a.cfg.Dir, formatPacks); err != nil {
-		return false, fault.New(fault.Unavailable, "raise the format of the audit store: %w", err)
+		return false, fault.New(fault.Unavailable, "upgrade the audit store format: %w", err)
 	}
 	a.converts.Store(true)
 	return true, nil
@@ -322,7 +322,7 @@ func (a *Aggregator) makePack(
 	}
 	p.Object = objects.Object{Name: p.name(), Size: int64(file.Len())}
 	if parsePack(p.Object) == nil {
-		return nil, fmt.Errorf("%s is no name of a pack", p.Name)
+		return nil, fmt.Errorf("%s is not a valid pack name", p.Name)
 	}
 	if err := a.archive.objects.Put(ctx, p.Object, bytes.NewReader(file.Bytes())); err != nil {
 		return nil, fmt.Errorf("%w: %w", errNotStored, err)

@@ -204,7 +204,7 @@ func (p *copyPeer) round(
 			return false, err
 		}
 		if p.full() {
-			return false, fault.New(fault.Exhausted, "it has not given the records of %d runs", len(p.postponed))
+			return false, fault.New(fault.Exhausted, "it did not return the records of %d runs", len(p.postponed))
 		}
 		p.copyRun(ctx, client, k, holding{records: rangesOf(run.Ranges), deleted: run.DeletedBefore})
 	}

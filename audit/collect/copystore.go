@@ -60,9 +60,9 @@ func (r *receiver) receive(data []byte) (progress bool, err error) {
 		r.bytes += n
 		switch {
 		case decodeErr != nil || n == 0 || f.Run != r.run.run:
-			err = fault.New(fault.Invalid, "its answer is damaged, or of another run")
+			err = fault.New(fault.Invalid, "its response is damaged or belongs to another run")
 		case r.bytes > r.a.cfg.MaxPending+2*audit.MaxNote || r.unused > maxUnused:
-			err = cmp.Or[error](r.refusal, fault.New(fault.Exhausted, "too much of its answer is not proved"))
+			err = cmp.Or[error](r.refusal, fault.New(fault.Exhausted, "too much of its response is unverified"))
 		default:
 			r.frame(f, data[:n])
 		}
@@ -116,17 +116,17 @@ func (r *receiver) verify(p *part) error {
 	first, next := p.from.Size(), p.to.Size()
 	if marker := !p.deleted.IsZero(); marker {
 		if r.markers++; first < next || r.markers > 2 || !r.wanted.overlap(0, next) {
-			return fault.New(fault.Invalid, "a marker at record %d was not asked for", first)
+			return fault.New(fault.Invalid, "unexpected marker at record %d", first)
 		}
 	} else if next <= r.next || !r.wanted.overlap(first, next) {
-		return fault.New(fault.Invalid, "the records before %d were not asked for", next)
+		return fault.New(fault.Invalid, "the records before %d were not requested", next)
 	}
 	c, err := audit.OpenCheckpoint(p.note, r.run.node, r.key)
 	if err != nil {
 		return err
 	}
 	if c.Mesh != r.a.cfg.Mesh || c.Run != r.run.run || c.Size != next || c.Root != p.to.Root() {
-		return fault.New(fault.Denied, "the records before %d are not those that the node has signed", next)
+		return fault.New(fault.Denied, "the records before %d do not match what the node signed", next)
 	}
 	aggregator, countersigned := lastSignature(p.note)
 	key, err := r.cfg.AggregatorKey(aggregator)
@@ -246,7 +246,7 @@ func (r *receiver) append(parts []part) error {
 			return nil
 		}
 	}
-	return fault.New(fault.Exhausted, "its copies have come out of order %d times", maxCopyLanes)
+	return fault.New(fault.Exhausted, "its copies arrived out of order %d times", maxCopyLanes)
 }
 
 // appendCopy stores parts that follow each other, unless the lane is past them, or ends with another history.

@@ -46,21 +46,21 @@ type OpenEnd struct {
 
 // String says why, without the node.
 func (e OpenEnd) String() string {
-	text := "its release does not say where its log ends"
+	text := "its release does not report where its log ends"
 	switch e.Reason {
 	case EndWaiting:
-		text = "it has records that no aggregator has taken yet"
+		text = "it has records that no aggregator has received yet"
 	case EndSilent:
-		text = "it does not report, so it may have written more"
+		text = "it is not reporting, so it may have written more records"
 	case EndGone:
-		text = "it is out of the mesh, and did not say where its log ends"
+		text = "it is no longer in the mesh and did not report where its log ends"
 		if e.ByRule {
-			text = "it left by its key's --leave-after. All records that it reported are stored, but it may have " +
-				"written more"
+			text = "it was removed by its key's --leave-after. All records that it reported are stored, but it may " +
+				"have written more"
 		}
 	}
 	if !e.Since.IsZero() {
-		text += "; the stored log goes until " + phrase.Time(e.Since)
+		text += "; the stored log ends at " + phrase.Time(e.Since)
 	}
 	return text
 }
@@ -267,10 +267,10 @@ func (c *Check) judgeEnds(p *Proof) {
 		p.Advice = "Verify again with all aggregators."
 	case len(failing) > 0:
 		p.Err = errors.New(EndsText(failing))
-		p.Advice = "Nothing that is stored was changed."
+		p.Advice = "No stored records were modified."
 		if slices.ContainsFunc(failing, func(e OpenEnd) bool { return e.Reason != EndGone }) {
-			p.Advice += " Verify again when each of these nodes runs and reaches the leader and an aggregator. " +
-				"Delete a node that will not run again."
+			p.Advice += " Verify again once each of these nodes is running and can reach the leader and an " +
+				"aggregator. Delete any node that will not run again."
 		}
 	}
 }
@@ -281,5 +281,5 @@ func EndsText(ends []OpenEnd) string {
 	if len(ends) == 1 {
 		who = ends[0].Name
 	}
-	return "the end of the audit log of " + who + " is not proved"
+	return "the end of the audit log of " + who + " cannot be verified"
 }

@@ -34,7 +34,7 @@ func (p *prover) add(f audit.Frame) *part {
 	case f.Kind == audit.EdgeFrame:
 		p.edge(f)
 	case open == nil || f.Seq != open.to.Size():
-		p.fail(fmt.Errorf("what comes before record %d is missing", f.Seq))
+		p.fail(fmt.Errorf("the data before record %d is missing", f.Seq))
 	case f.Kind == audit.RecordFrame:
 		open.to.Append(audit.LeafHash(f.Body))
 		if p.keep {
@@ -43,7 +43,7 @@ func (p *prover) add(f audit.Frame) *part {
 	default:
 		if c, err := audit.Peek(f.Body); err != nil || c.Size != f.Seq || c.Root != open.to.Root() {
 			p.changed = true
-			p.fail(fmt.Errorf("the records before %d are not those that the node has signed", f.Seq))
+			p.fail(fmt.Errorf("the records before %d do not match what the node signed", f.Seq))
 			return nil
 		}
 		open.note = bytes.Clone(f.Body)
@@ -63,7 +63,7 @@ func (p *prover) edge(f audit.Frame) {
 	case sameTree(p.open.to, tree):
 		return
 	default:
-		p.fail(fmt.Errorf("the edge at record %d does not follow from what comes before it", f.Seq))
+		p.fail(fmt.Errorf("the tree edge at record %d does not match the preceding records", f.Seq))
 	}
 	p.open = &part{from: tree, to: tree.Clone()}
 }

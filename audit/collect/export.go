@@ -24,7 +24,7 @@ const (
 )
 
 // ErrRefused says that a receiver does not take these records, whenever they are sent.
-var ErrRefused = fault.New(fault.Invalid, "the receiver refuses the records")
+var ErrRefused = fault.New(fault.Invalid, "the receiver rejected the records")
 
 // Exporter sends every stored record to one receiver, at least once. The records of a run come in their
 // order, and the runs of a node one after the other. It keeps one batch in memory: while the receiver takes
@@ -73,8 +73,8 @@ func (a *Aggregator) NewExporter(name string, send func(context.Context, []Entry
 	e := &Exporter{a: a, name: name, path: filepath.Join(a.cfg.Dir, "export-"+name+".json"), send: send,
 		runs: map[runKey]*exportedRun{}, taken: map[string]exportPosition{}}
 	if err := atomicfile.ReadJSON(e.path, &e.taken); err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return nil, fault.New(fault.Unavailable, "audit export %s: cannot read how far it was: %w; if you delete "+
-			"%s, it sends all records again", name, err, e.path)
+		return nil, fault.New(fault.Unavailable, "audit export %s: cannot read the saved position: %w; if you "+
+			"delete %s, the export resends all records", name, err, e.path)
 	}
 	e.sent, e.refused = a.metrics.export(name, e.waiting)
 	a.mu.Lock()
@@ -308,7 +308,7 @@ func (e *Exporter) deliver(ctx context.Context, batch []Entry, read []*exportedR
 	}
 	e.mu.Unlock()
 	if err := atomicfile.WriteJSON(e.path, e.taken); err != nil {
-		return fault.New(fault.Unavailable, "save how far the export was: %w", err)
+		return fault.New(fault.Unavailable, "save the export position: %w", err)
 	}
 	return nil
 }

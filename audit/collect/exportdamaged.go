@@ -112,5 +112,5 @@ func (e *Exporter) readStretch(
 }
 
 func errDamagedFile(name string) error {
-	return fault.New(fault.Unavailable, "cannot read all audit records of the file %s: %s", name, repairAdvice)
+	return fault.New(fault.Unavailable, "cannot read all audit records in file %s: %s", name, repairAdvice)
 }

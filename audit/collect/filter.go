@@ -58,15 +58,16 @@ func filterOf(req *iapmeshv1.QueryRequest) (Filter, error) {
 	f.WithoutEvents = f.Kind == "" // one request can have thousands
 	if text := req.GetSourceAddress(); text != "" {
 		if f.Source = networkOf(text); !f.Source.IsValid() {
-			return f, fault.New(fault.Invalid, "source address %.60q: want an IP address, or a network such as "+
-				"10.0.0.0/8", text)
+			return f, fault.New(fault.Invalid, "source address %.60q: expected an IP address, or a network such "+
+				"as 10.0.0.0/8", text)
 		}
 	}
 	switch {
 	case f.Newest && f.Limit > maxNewest:
 		return f, fault.New(fault.Invalid, "query: limit %d is too high: at most %d", f.Limit, maxNewest)
 	case len(req.GetRoutes()) > maxRoutes:
-		return f, fault.New(fault.Invalid, "query: %d routes, at most %d", len(req.GetRoutes()), maxRoutes)
+		return f, fault.New(fault.Invalid, "query: too many routes (%d; the "+
+			"limit is %d)", len(req.GetRoutes()), maxRoutes)
 	case f.Path != "" && f.Path[0] != '/':
 		return f, fault.New(fault.Invalid, "path %.60q: must begin with /", f.Path)
 	}

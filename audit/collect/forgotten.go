@@ -147,7 +147,7 @@ func (c *Check) membershipRecords(ctx context.Context, control *iapmeshv1.Node) 
 
 			held += len(f.Body)
 			if held > maxMembershipBytes {
-				r.errs[i] = errors.New("its answer has too many joins of unknown nodes")
+				r.errs[i] = errors.New("its response has too many joins of unknown nodes")
 				return
 			}
 			id := audit.ID{Node: node, Run: f.Run.String(), Seq: f.Seq}

@@ -32,7 +32,7 @@ func (a *Aggregator) ship(stream iapmeshv1.AuditIngestService_ShipServer) error 
 		return err
 	}
 	if node == archiveDir {
-		return fault.New(fault.Invalid, "ship: no node may have the id %q", node)
+		return fault.New(fault.Invalid, "ship: invalid node id %q", node)
 	}
 	first, err := stream.Recv()
 	if err != nil {
@@ -49,7 +49,7 @@ func (a *Aggregator) ship(stream iapmeshv1.AuditIngestService_ShipServer) error 
 			return err
 		}
 		if a.stopping.Load() {
-			return fault.New(fault.Unavailable, "ship: this aggregator stops")
+			return fault.New(fault.Unavailable, "ship: this aggregator is shutting down")
 		}
 		answer, err := a.take(node, req, anew)
 		if err != nil {
@@ -217,8 +217,8 @@ func (a *Aggregator) prove(l *runLog, signed []byte) (*iapmeshv1.ShipResponse, e
 		return nil, err
 	}
 	if c.Run != l.run || c.Mesh != a.cfg.Mesh {
-		return nil, fault.New(fault.Invalid, "ship: the checkpoint is of run %s of mesh %s, not of run %s of "+
-			"mesh %s", c.Run,
+		return nil, fault.New(fault.Invalid, "ship: the checkpoint belongs to run %s of mesh %s, expected run "+
+			"%s of mesh %s", c.Run,
 			c.Mesh, l.run, a.cfg.Mesh)
 	}
 	now := a.cfg.Now()

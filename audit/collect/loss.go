@@ -141,8 +141,8 @@ func (p *Proof) judgeLoss(nodes []*iapmeshv1.Node) {
 	// Else an aggregator could have the loss of records accepted that the node has yet to write.
 	for _, l := range open {
 		if n := nodeByID(nodes, l.Node); l.Unconfirmed && n != nil && !gone(n) {
-			p.Advice = "Node " + n.GetName() + " has not signed the numbers of these records yet. Verify again " +
-				"when it has reached an aggregator, or remove it if it will not run again."
+			p.Advice = "Node " + n.GetName() + " has not signed the sequence numbers of these records yet. Verify " +
+				"again once it has reached an aggregator, or remove the node if it will not run again."
 			return
 		}
 	}
@@ -152,17 +152,17 @@ func (p *Proof) judgeLoss(nodes []*iapmeshv1.Node) {
 			former = append(former, n.Name)
 		}
 	}
-	p.Advice = "No aggregator of the mesh has them."
+	p.Advice = "No aggregator in the mesh has these records."
 	if len(former) > 0 {
-		p.Advice += " They may have been on a former one: " + strings.Join(former, ", ") + "."
+		p.Advice += " They may have been on a former aggregator: " + strings.Join(former, ", ") + "."
 	}
 	p.Advice += " If no disk was lost or damaged, find out who removed them."
 	if slices.ContainsFunc(audit.Report{Runs: p.Runs}.Findings(), func(f audit.Finding) bool {
 		return f.Text == audit.ErrKeyLost.Error() && f.Lost && !f.Accepted
 	}) {
-		p.Advice = "Some records are of nodes whose public keys the mesh does not have, so only an aggregator " +
-			"vouches for them. This can follow a restore or lost commits. If there was neither, treat the " +
-			"aggregator as compromised."
+		p.Advice = "Some records come from nodes whose public keys the mesh does not have, so only an " +
+			"aggregator vouches for them. This can happen after a restore or lost commits. If neither occurred, " +
+			"treat the aggregator as compromised."
 	}
 	p.LossID = audit.LossID(open)
 }

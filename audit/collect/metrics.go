@@ -26,7 +26,7 @@ func newMetrics(r prometheus.Registerer) *metrics {
 	return &metrics{
 		registerer: r,
 		exported: auto.NewCounterVec(prometheus.CounterOpts{Name: "iapmesh_audit_export_records_total",
-			Help: "Records that the receiver of an export has taken."}, []string{"export"}),
+			Help: "Records accepted by an export's receiver."}, []string{"export"}),
 		refused: auto.NewCounterVec(prometheus.CounterOpts{Name: "iapmesh_audit_export_refused_total",
 			Help: "Records that an export has skipped, because its receiver refused them."}, []string{"export"}),
 		copied: counter("copied_records_total", "Records that were copied from other aggregators."),
@@ -35,16 +35,16 @@ func newMetrics(r prometheus.Registerer) *metrics {
 		archiveFailures: counter("archive_failures_total",
 			"Attempts to compress or index records that failed. The records stay as they are."),
 		unconverted: auto.NewGauge(prometheus.GaugeOpts{Name: "iapmesh_audit_aggregator_unconverted_bytes",
-			Help: "Bytes of closed segments that wait to be compressed and indexed."}),
+			Help: "Bytes in closed segments waiting to be compressed and indexed."}),
 		scrubbed: auto.NewGauge(prometheus.GaugeOpts{Name: "iapmesh_audit_aggregator_last_scrub_timestamp_seconds",
-			Help: "When this aggregator last ended a pass over its files; 0 before the first one."}),
+			Help: "When this aggregator last finished checking its files; 0 before the first pass."}),
 		damaged:  counter("damaged_files_total", "Files with records that were found damaged."),
 		repaired: counter("repaired_files_total", "Damaged files whose records were all stored again."),
-		forks:    counter("forks_total", "Fork alarms: a node has shown two histories of one run."),
+		forks:    counter("forks_total", "Fork alarms: a node presented two different histories of one run."),
 		unexported: counter("deleted_unexported_total",
-			"Records that were deleted for the size of the store before every export had sent them."),
+			"Records deleted to enforce the store's size limit before every export had sent them."),
 		forged: counter("forged_total",
-			"Records that their node may not write. They are stored as evidence, and believed by nobody."),
+			"Records that their node was not authorized to write. They are stored as evidence but never trusted."),
 	}
 }
 
@@ -52,7 +52,7 @@ func newMetrics(r prometheus.Registerer) *metrics {
 // registers how many wait for it.
 func (m *metrics) export(export string, waiting func() float64) (sent, refused prometheus.Counter) {
 	promauto.With(m.registerer).NewGaugeFunc(prometheus.GaugeOpts{Name: "iapmesh_audit_export_waiting_records",
-		Help:        "Stored records that the receiver of an export has not taken yet.",
+		Help:        "Stored records that an export's receiver has not accepted yet.",
 		ConstLabels: prometheus.Labels{"export": export}}, waiting)
 	return m.exported.WithLabelValues(export), m.refused.WithLabelValues(export)
 }
@@ -61,5 +61,5 @@ func (m *metrics) export(export string, waiting func() float64) (sent, refused p
 func (m *metrics) copyLag(seconds func() float64) {
 	promauto.With(m.registerer).NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "iapmesh_audit_aggregator_copy_lag_seconds",
-		Help: "How long ago this aggregator last had all records of the other aggregators."}, seconds)
+		Help: "Time since this aggregator was last in sync with the other aggregators."}, seconds)
 }

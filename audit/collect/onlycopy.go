@@ -51,9 +51,10 @@ func (d *Departure) Check(ctx context.Context) error {
 			return fault.New(fault.Unavailable, "ask the aggregators for their copies: %w", ctx.Err())
 		case !again || time.Since(began) >= copyWithin:
 			name := nodeByID(d.Nodes, d.Leaving).GetName()
-			return fault.New(fault.Denied, "aggregator %s may have the only copy of audit records: %s. Let it run "+
-				"until another aggregator has copied them (iapmesh verify audit --aggregator OTHER), stop it, and "+
-				"try again. Or an owner accepts the loss: iapmesh delete node %[1]s --accept-loss", name, why)
+			return fault.New(fault.Denied, "aggregator %s may have the only copy of audit records: %s. Keep it "+
+				"running until another aggregator has copied them (iapmesh verify audit --aggregator OTHER), stop it, "+
+				"and try again. Alternatively, an owner can accept the loss: iapmesh delete node %[1]s "+
+				"--accept-loss", name, why)
 		}
 		_ = wait.Sleep(ctx, endsEvery)
 	}
@@ -72,7 +73,7 @@ func (d *Departure) compare(ctx context.Context) (again bool, why string) {
 	case own == nil:
 		lacking = wanted.without(others)
 	case len(answered) == 0:
-		return false, strings.Join(append(unasked, "no other aggregator runs"), "; ")
+		return false, strings.Join(append(unasked, "no other aggregator is running"), "; ")
 	default:
 		if lacking, why = d.mayHave(ctx, others, answered); why != "" {
 			return false, strings.Join(append([]string{why}, unasked...), "; ")
@@ -86,7 +87,7 @@ func (d *Departure) compare(ctx context.Context) (again bool, why string) {
 		records += l.Count()
 		nodes[l.Node] = true
 	}
-	why = fmt.Sprintf("no other aggregator has %s of %s", phrase.Count(records, "record"),
+	why = fmt.Sprintf("no other aggregator has %s from %s", phrase.Count(records, "record"),
 		phrase.Count(len(nodes), "node"))
 	return own == nil && len(answered) > 0, strings.Join(append([]string{why}, unasked...), "; ")
 }
@@ -110,9 +111,9 @@ func (d *Departure) askOthers(ctx context.Context) (all inventory, answered, una
 	for i, n := range d.Nodes {
 		switch {
 		case errs[i] != nil && !saysEnd(n):
-			unasked = append(unasked, "aggregator "+n.Name+" cannot be asked before it is upgraded")
+			unasked = append(unasked, "aggregator "+n.Name+" cannot be queried until it is upgraded")
 		case errs[i] != nil:
-			unasked = append(unasked, fmt.Sprintf("aggregator %s did not answer (%.200s)", n.Name, errs[i].Error()))
+			unasked = append(unasked, fmt.Sprintf("aggregator %s did not respond (%.200s)", n.Name, errs[i].Error()))
 		case lists[i] != nil:
 			answered = append(answered, n.Id)
 			for k, held := range lists[i] {
@@ -137,7 +138,7 @@ func (d *Departure) mayHave(
 	}
 	for _, id := range answered {
 		if err := wanted.addEarlierRuns(ctx, d.Running[id]); err != nil {
-			return nil, fmt.Sprintf("aggregator %s did not answer (%.200s)", nodeByID(d.Nodes, id).Name, err.Error())
+			return nil, fmt.Sprintf("aggregator %s did not respond (%.200s)", nodeByID(d.Nodes, id).Name, err.Error())
 		}
 	}
 	accepted := (&Check{Accepted: d.Accepted}).accepted()
@@ -149,11 +150,11 @@ func (d *Departure) mayHave(
 		case n.Id == d.Leaving && end != nil: // its spool goes with it
 			wanted.addBefore(n.Id, end.Run, end.Size)
 		case trusted(n) && !saysEnd(n):
-			return nil, "the release of node " + n.Name + " does not say how far its log reaches"
+			return nil, "node " + n.Name + " runs a release that does not report where its log ends"
 		case stored[n.Id] || end.GetStored() > 0:
 		case trusted(n) && time.Since(n.EnrolledAt.AsTime()) < firstRecordsWithin:
 		case slices.ContainsFunc(audit.Cover(whole, accepted), audit.Loss.Open):
-			return nil, "no other aggregator has a record of node " + n.Name
+			return nil, "no other aggregator has any records from node " + n.Name
 		}
 	}
 	lacking = audit.Cover(wanted.without(others), accepted)

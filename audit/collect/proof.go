@@ -62,8 +62,8 @@ type AskedAggregator struct {
 	Lacks uint64 `json:"lacks,omitempty"`
 }
 
-const incompleteAdvice = "Nobody has changed anything, as far as can be seen. Check again when all " +
-	"aggregators answer. If the disk of one is lost, delete that node, and verify again to see what is lost."
+const incompleteAdvice = "There is no sign of tampering. Verify again when all aggregators respond. If an " +
+	"aggregator's disk is lost, delete that node and verify again to see which records are lost."
 
 // Check says what is to be proved.
 type Check struct {
@@ -134,7 +134,7 @@ func (c *Check) Prove(ctx context.Context) *Proof {
 	began := time.Now()
 	report, errs, err := c.read(ctx)
 	if err != nil {
-		return &Proof{Err: err, Advice: "Delete the file of --continue. The next check then reads all records."}
+		return &Proof{Err: err, Advice: "Delete the --continue file. The next verification then reads all records."}
 	}
 	p := &Proof{Runs: report.Runs}
 	c.listForgotten(p)
@@ -155,8 +155,8 @@ func (c *Check) Prove(ctx context.Context) *Proof {
 	switch {
 	case !slices.Contains(errs, nil):
 		p.Losses, p.Acceptances = nil, nil // nothing is known of them
-		p.Err = fmt.Errorf("no aggregator answered: %w", errors.Join(errs...))
-		p.Advice = "Check that aggregators run and can be reached. Nodes keep their records until then."
+		p.Err = fmt.Errorf("no aggregator responded: %w", errors.Join(errs...))
+		p.Advice = "Check that the aggregators are running and reachable. Nodes keep their records until then."
 	case p.Err == nil && only == "" && errors.Join(errs...) != nil:
 		p.requireAll(nodes, time.Time{})
 	case p.Err == nil && only == "" && len(p.unread(nodes)) == 0: // an aggregator may keep a whole log back
@@ -343,10 +343,10 @@ func (p *Proof) unread(nodes []*iapmeshv1.Node) []string {
 		at := slices.IndexFunc(p.Aggregators, func(a AskedAggregator) bool { return a.Node == n.Id })
 		switch {
 		case at >= 0 && p.Aggregators[at].Error != "":
-			out = append(out, n.Name+", which did not answer")
+			out = append(out, n.Name+", which did not respond")
 		case at >= 0:
 		case n.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE:
-			out = append(out, n.Name+", which was not asked")
+			out = append(out, n.Name+", which was not queried")
 		default:
 			out = append(out, n.Name+", which is "+strings.ToLower(strings.TrimPrefix(n.State.String(),
 				"NODE_STATE_")))
@@ -374,24 +374,24 @@ func (p *Proof) judge(nodes []*iapmeshv1.Node) {
 		case f.Absent() && (f.Lost || len(unread) > 0):
 			absent = true
 		case f.Alarming():
-			p.Err = errors.New("the stored audit log is not what the nodes wrote")
-			p.Advice = "The findings say where. Do not change the disks of the aggregators."
+			p.Err = errors.New("the stored audit log does not match what the nodes wrote")
+			p.Advice = "The findings show which records are affected. Do not modify the aggregators' disks."
 			return
 		}
 	}
 	switch {
 	case forger != "":
-		p.Err = fmt.Errorf("node %s wrote audit records that it may not write", forger)
-		p.Advice = "Treat the node as stolen: iapmesh revoke node " + forger + " --wait. Show the records: " +
-			"iapmesh query audit --kind forged"
+		p.Err = fmt.Errorf("node %s wrote audit records that it is not authorized to write", forger)
+		p.Advice = "Treat the node as compromised: iapmesh revoke node " + forger + " --wait. To see the " +
+			"records: iapmesh query audit --kind forged"
 	case len(readable) < len(p.Runs):
-		p.Err = errors.New("a part of the audit log says that a newer iapmesh wrote it")
-		p.Advice = "Upgrade this program, and verify again. If no node has ever run a newer version, somebody " +
-			"has changed the stored audit log."
+		p.Err = errors.New("part of the audit log is marked as written by a newer iapmesh")
+		p.Advice = "Upgrade the CLI and verify again. If no node has ever run a newer version, the stored audit " +
+			"log has been tampered with."
 	case absent && len(unread) == 0:
 		p.judgeLoss(nodes)
 	case absent:
-		p.Err = fmt.Errorf("the audit log is not complete: records are missing that may be at aggregator %s",
+		p.Err = fmt.Errorf("the audit log is not complete: the missing records may be at aggregator %s",
 			strings.Join(unread, "; "))
 		p.Advice = incompleteAdvice
 	}
@@ -407,11 +407,12 @@ func (p *Proof) requireAll(nodes []*iapmeshv1.Node, newSince time.Time) {
 		isNew := !newSince.IsZero() && n.EnrolledAt.AsTime().After(newSince)
 		proved := slices.ContainsFunc(p.Runs, func(r audit.RunReport) bool { return r.Node == n.Id && r.Size > 0 })
 		if trusted(n) && !isNew && !proved {
-			p.Err = fmt.Errorf("the audit log is not complete: the aggregators that answered have nothing of node %s",
+			p.Err = fmt.Errorf("the audit log is not complete: the aggregators that responded have no records "+
+				"from node %s",
 				n.Name)
 			if p.Advice = incompleteAdvice; !newSince.IsZero() {
-				p.Advice = "Check that the node reaches an aggregator. If it does, that one keeps its records " +
-					"back. If the node will not run again, delete it."
+				p.Advice = "Check that the node can reach an aggregator. If it can, that aggregator is withholding " +
+					"the node's records. If the node will not run again, delete it."
 			}
 			return
 		}

@@ -33,10 +33,11 @@ func RecordOfReading(by audit.Actor, request string, now time.Time) *audit.Recor
 // CheckRequestID refuses a text that is neither the id of a request nor enough of its beginning.
 func CheckRequestID(id string) error {
 	if len(id) < audit.ShortID {
-		return fault.New(fault.Invalid, "request id %q: give at least its first %d characters", id, audit.ShortID)
+		return fault.New(fault.Invalid, "request id %q: specify at least the first "+
+			"%d characters", id, audit.ShortID)
 	}
 	if !mayBeRequestID(id) {
-		return fault.New(fault.Invalid, "%.64q is no request id: that has only 0 to 9 and a to f", id)
+		return fault.New(fault.Invalid, "%.64q is not a request id: expected only 0-9 and a-f", id)
 	}
 	return nil
 }

@@ -35,7 +35,7 @@ type repair struct {
 
 var (
 	errNoCopy   = errors.New("no other aggregator has a copy")
-	errNoCopies = errors.New("without the feature audit-store, it has no copy")
+	errNoCopies = errors.New("there is no copy, because the audit-store feature is not enabled")
 )
 
 // repair replaces a damaged segment, or leaves it as it is if its loss is accepted. Else it says why not.
@@ -115,7 +115,7 @@ func (r *repair) fetch(ctx context.Context) (failure error) {
 			}
 		})
 		if err = errors.Join(err, r.combine(ctx, answer)); err != nil {
-			failure = fmt.Errorf("aggregator %s gives no copy: %w", peer, err)
+			failure = fmt.Errorf("aggregator %s did not provide a copy: %w", peer, err)
 		}
 	}
 	return failure
@@ -242,7 +242,7 @@ func (r *repair) replace(ctx context.Context, lost ranges) error {
 	case err != nil:
 		return err
 	case x != nil && x.after.path == "" && x.writable():
-		return errors.New("no new file can be begun after it")
+		return errors.New("cannot start a new file after it")
 	case x != nil:
 		r.Name, r.Remote = x.name, x.remote
 	}

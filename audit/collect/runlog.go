@@ -201,7 +201,7 @@ func (l *runLog) receive(data []byte, maxPending int) error {
 	for len(data) > 0 {
 		f, n, err := audit.DecodeFrame(data)
 		if n == 0 {
-			err = errors.Join(err, errors.New("zeros among them"))
+			err = errors.Join(err, errors.New("unexpected zero padding"))
 		}
 		if err != nil {
 			return fault.New(fault.Invalid, "frames of run %s: %w", l.run, err)
@@ -211,7 +211,7 @@ func (l *runLog) receive(data []byte, maxPending int) error {
 		next := l.tree.Size() + uint64(len(l.pending))
 		switch {
 		case f.Run != l.run:
-			return fault.New(fault.Invalid, "frames of run %s: a record is of run %s", l.run, f.Run)
+			return fault.New(fault.Invalid, "frames of run %s: a record belongs to run %s", l.run, f.Run)
 		case f.Kind == audit.EdgeFrame:
 			if err := l.jump(f, next); err != nil {
 				return err

@@ -414,7 +414,7 @@ func (s *Scrubber) publish() {
 		t.Since = s.state.LostSince
 	}
 	if len(s.evidence) > 0 {
-		texts = append(texts, fmt.Sprintf("somebody has changed audit records, which are repaired: examine and "+
+		texts = append(texts, fmt.Sprintf("audit records were tampered with and have been repaired: examine and "+
 			"then remove %s/%s", keptDir, s.evidence[0]))
 	}
 	if open := s.a.archive.damage.open(); len(open) > 0 {
@@ -434,9 +434,9 @@ func (s *Scrubber) publish() {
 }
 
 func damageText(d damage, files int, obstacle error) string {
-	text := "the audit log's file " + d.Name
+	text := "audit log file " + d.Name
 	if d.Remote {
-		text = "the audit log's object " + d.Name
+		text = "audit log object " + d.Name
 	}
 	switch {
 	case files > 1:

@@ -95,8 +95,8 @@ func (c *Check) checkSearches(ctx context.Context, p *Proof) {
 	for i, a := range c.Aggregators {
 		if p.Aggregators[i].Error != "" {
 			if p.Err == nil && !gone(a.Node) {
-				p.Err = fmt.Errorf("the full check is not complete: aggregator %s did not answer", a.Node.Name)
-				p.Advice = "The records that the other aggregators store are intact. Check again when it answers."
+				p.Err = fmt.Errorf("the full check is not complete: aggregator %s did not respond", a.Node.Name)
+				p.Advice = "The records on the other aggregators are intact. Verify again when this aggregator responds."
 			}
 			continue
 		}
@@ -109,22 +109,23 @@ func (c *Check) checkSearches(ctx context.Context, p *Proof) {
 		switch lacks := p.Aggregators[i].Lacks; {
 		case fault.Is(ofIndex, fault.Conflict):
 			p.Err = fmt.Errorf("aggregator %s has found damaged files: %w", a.Node.Name, ofIndex)
-			p.Advice = "No record is lost. The aggregator repairs them from their copies now: check again. " +
-				"iapmesh status warns until it has."
+			p.Advice = "No records are lost. The aggregator is repairing the files from their copies, and iapmesh " +
+				"status shows a warning until it finishes. Verify again afterward."
 		case c.Copies && lacks > 0 && !saysEnd(a.Node): // release 0.3 does not check its files
 			p.Err = fmt.Errorf("aggregator %s lacks %s", a.Node.Name, phrase.Count(lacks, "record"))
-			p.Advice = "Another aggregator has them. Unless it is still copying, its files are damaged. Upgrade " +
-				"it: then it repairs them."
+			p.Advice = "Another aggregator has these records. Unless this aggregator is still copying them, its " +
+				"files are damaged. Upgrade it so that it can repair them."
 		case len(result.Wrong) > 0:
-			p.Err = fmt.Errorf("the index of aggregator %s was not that of its records", a.Node.Name)
-			p.Advice = "The records are intact, but searches may have left some out. The aggregator builds this " +
-				"index again. Find out who has changed its files, and repeat the searches that you rely on."
+			p.Err = fmt.Errorf("the index of aggregator %s did not match its records", a.Node.Name)
+			p.Advice = "The records are intact, but searches may have missed some. The aggregator is rebuilding " +
+				"the index. Find out who modified its files, and repeat any searches that you rely on."
 		case len(result.Hidden) > 0:
 			p.Err = fmt.Errorf("searches at aggregator %s do not show records that it stores", a.Node.Name)
-			p.Advice = "The records are intact. Do not rely on the searches of this aggregator: it may be stolen."
+			p.Advice = "The records are intact. Do not rely on this aggregator's search results: it may be " +
+				"compromised."
 		case err != nil && p.Err == nil:
 			p.Err = fmt.Errorf("check the searches of aggregator %s: %w", a.Node.Name, err)
-			p.Advice = "The records are intact. Check again when the aggregator answers."
+			p.Advice = "The records are intact. Verify again when the aggregator responds."
 		}
 	}
 }

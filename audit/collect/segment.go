@@ -128,9 +128,10 @@ func (r *packReader) Close() error {
 	return r.file.Close()
 }
 
-const repairAdvice = "if they have a copy, they are repaired now, so try again; else iapmesh status warns"
+const repairAdvice = "if a copy exists, they are being repaired, so try again; otherwise iapmesh status " +
+	"shows a warning"
 
 func errUnread(p *packed, why error) error {
-	return fault.New(fault.Unavailable, "cannot read all audit records of the pack %s (%s): %s", p.Name,
+	return fault.New(fault.Unavailable, "cannot read all audit records in pack %s (%s): %s", p.Name,
 		why.Error(), repairAdvice)
 }

@@ -133,14 +133,15 @@ func (s *Shipper) drain(ctx context.Context, hope func() bool) error {
 			return nil
 		}
 		if !hope() {
-			return fault.New(fault.Unavailable, "audit log: %d records are not sent to an aggregator yet: none is "+
-				"connected",
+			return fault.New(fault.Unavailable, "audit log: %d records have not been sent to an aggregator yet: "+
+				"none is connected",
 				left)
 		}
 		select {
 		case <-moved:
 		case <-ctx.Done():
-			return fault.New(fault.Unavailable, "audit log: %d records are not sent to an aggregator yet: %w", left,
+			return fault.New(fault.Unavailable, "audit log: %d records have not been sent to an "+
+				"aggregator yet: %w", left,
 				ctx.Err())
 		}
 	}
@@ -157,7 +158,7 @@ func (s *Shipper) move() {
 type refusedRun struct{ *iapmeshv1.ForkAlarm }
 
 func (r *refusedRun) Error() string {
-	return fmt.Sprintf("the aggregator has other records of run %s: %s", r.Run, r.Message)
+	return fmt.Sprintf("the aggregator has different records for run %s: %s", r.Run, r.Message)
 }
 
 // repeat sends what the aggregator refused in another run. Which records these are it says when the run is

@@ -44,7 +44,7 @@ func (a *Aggregator) Summarize(
 	}
 	if n := len(wanted); n == 0 || n > maxSummaryKeys || wanted[""] {
 		return nil, fault.ToStatus(fault.New(fault.Invalid,
-			"summarize: got %d provisioning keys: give 1 to %d, none of them empty", n, maxSummaryKeys))
+			"summarize: got %d provisioning keys: expected 1 to %d, none of them empty", n, maxSummaryKeys))
 	}
 	var counts map[string]*activity
 	s, err := a.search(ctx, f, req.GetCopies(), func(s *search) error {

@@ -91,7 +91,7 @@ type feed struct {
 func (f *feed) advance(r Reader) {
 	for {
 		if v, verifies := r.(*audit.Verifier); verifies && v.Full() {
-			f.ended, f.err = true, fault.New(fault.Exhausted, "too much of its answer is wrong or not signed: "+
+			f.ended, f.err = true, fault.New(fault.Exhausted, "too much of its response is invalid or unsigned: "+
 				"verify one node at a time")
 			return
 		}

@@ -57,8 +57,8 @@ func (a *Aggregator) LastOpened(
 	}
 	defer s.close()
 	if len(last) > maxOpened {
-		return nil, since, fault.New(fault.Exhausted, "more than %d pairs of a user and a route: ask for one user "+
-			"or one route", maxOpened)
+		return nil, since, fault.New(fault.Exhausted, "more than %d user and route combinations: filter by one "+
+			"user or one route", maxOpened)
 	}
 	for k, second := range last {
 		all = append(all, Opened{k[0], k[1], time.Unix(int64(second), 0).UTC()})

@@ -66,10 +66,10 @@ func (c *Config) Validate(field string) error {
 		}
 	}
 	if c.Token != (credential.Credential{}) && c.OCSF == "" && c.OTLP == "" {
-		bad(".token: is for ocsf and otlp")
+		bad(".token: applies only to ocsf and otlp")
 	}
 	if c.TLS != (TLS{}) && (c.File != "" || c.Stdout) {
-		bad(".tls: is for syslog, ocsf and otlp")
+		bad(".tls: applies only to syslog, ocsf and otlp")
 	}
 	errs = append(errs, receiver.ValidToken(field+".token", c.Token), c.TLS.Validate(field+".tls"))
 	return errors.Join(errs...)

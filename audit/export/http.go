@@ -33,7 +33,7 @@ func toHTTP(to endpoint, encode func([]collect.Entry) ([]byte, error), accepted 
 			status == http.StatusUnprocessableEntity:
 			return fault.New(fault.Unavailable, "%w: %d %s", collect.ErrRefused, status, http.StatusText(status))
 		case status < 200 || status > 299:
-			return fault.New(fault.Unavailable, "the receiver answers %d %s", status, http.StatusText(status))
+			return fault.New(fault.Unavailable, "the receiver responded with %d %s", status, http.StatusText(status))
 		case accepted != nil:
 			return accepted(answer)
 		}
@@ -45,7 +45,7 @@ func (to *endpoint) post(ctx context.Context, body []byte) (status int, answer [
 	client := http.Client{Transport: to.transport, Timeout: patience, CheckRedirect: receiver.NoRedirect}
 	r, err := http.NewRequestWithContext(ctx, http.MethodPost, to.url, bytes.NewReader(body))
 	if err != nil {
-		return 0, nil, fault.New(fault.Invalid, "the receiver's URL is none")
+		return 0, nil, fault.New(fault.Invalid, "the receiver's URL is invalid")
 	}
 	r.Header.Set("Content-Type", "application/json")
 	response, err := client.Do(r)

@@ -95,7 +95,7 @@ func reportRejected(logger *slog.Logger, name string) func(answer []byte) error 
 			} `json:"partialSuccess"`
 		}
 		if len(answer) > 0 && json.Unmarshal(answer, &a) != nil {
-			return fault.New(fault.Unavailable, "the receiver's answer is not that of OTLP: check the URL")
+			return fault.New(fault.Unavailable, "the receiver did not return an OTLP response: check the URL")
 		}
 		if n, err := a.PartialSuccess.Rejected.Int64(); err == nil && n > 0 {
 			logger.Error("a receiver has rejected records of the audit log: it does not have them", "export", name,

@@ -76,7 +76,8 @@ func (c Config) Validate() error {
 	for _, err := range fault.List(c.ValidateSizes()) {
 		check(false, "%w", err)
 	}
-	check(c.Reserve >= 0 && c.Reserve <= c.SegmentBytes/2, "reserve: %d, want at most half a segment", c.Reserve)
+	check(c.Reserve >= 0 && c.Reserve <= c.SegmentBytes/2, "reserve: %d, expected at most "+
+		"half a segment", c.Reserve)
 	return errors.Join(errs...)
 }
 
@@ -89,7 +90,7 @@ func (c Config) ValidateSizes() error {
 			minSegment, 1<<30))
 	}
 	if c.MaxBytes < 2*c.SegmentBytes {
-		errs = append(errs, fault.New(fault.Invalid, "max_bytes: %d, want at least two segments of %d",
+		errs = append(errs, fault.New(fault.Invalid, "max_bytes: %d, expected at least two segments of %d",
 			c.MaxBytes, c.SegmentBytes))
 	}
 	return errors.Join(errs...)

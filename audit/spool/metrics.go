@@ -22,7 +22,7 @@ func newMetrics(s *Spool) *metrics {
 		refused: counter("refused_total", "Records refused because the spool was full, poisoned or closed."),
 		gaps:    counter("gaps_total", "Requests served without a record, by routes with on_failure: serve."),
 		fsync: auto.NewHistogram(prometheus.HistogramOpts{Namespace: "iapmesh", Subsystem: "audit_spool",
-			Name: "fsync_seconds", Help: "Time of one sync of a segment.",
+			Name: "fsync_seconds", Help: "Duration of a segment sync.",
 			Buckets: prometheus.ExponentialBuckets(50e-6, 2, 16)}),
 		poisoned: auto.NewGauge(prometheus.GaugeOpts{Namespace: "iapmesh", Subsystem: "audit_spool",
 			Name: "poisoned", Help: "1 if a write or a sync has failed: nothing is recorded until restart."}),
@@ -34,9 +34,9 @@ func newMetrics(s *Spool) *metrics {
 	gaugeFunc("depth_records", "Durable records that no aggregator has acknowledged.",
 		func() float64 { return float64(s.Depth()) })
 	gaugeFunc("ship_lag_seconds",
-		"For how long records have waited without an aggregator acknowledging any; 0 if none waits.",
+		"How long records have waited without any acknowledgment from an aggregator; 0 if none are waiting.",
 		func() float64 { return s.Lag().Seconds() })
-	gaugeFunc("fullness_ratio", "Share of the room for records that is taken. At 1 requests are refused.",
+	gaugeFunc("fullness_ratio", "Fraction of the spool's capacity in use. At 1, requests are refused.",
 		s.Fullness)
 	return m
 }

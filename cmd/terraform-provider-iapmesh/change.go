@@ -149,8 +149,8 @@ func (m *mesh) attempt(ctx context.Context, c change, out *outcome) (err error) 
 
 	// The configuration may have kept those references for this resource, which would then lack its rules.
 	if c.takesName() && m.run.hasVacated(ref) {
-		return fault.New(fault.Conflict, "this run has renamed another resource with this name, and the rules "+
-			"that named it have followed. Plan and apply again, so that Terraform corrects those rules, too")
+		return fault.New(fault.Conflict, "this run renamed another resource that had this name, and updated the "+
+			"rules that referred to it. Plan and apply again so that Terraform corrects those rules too")
 	}
 
 	var last *iapmeshv1.ApplyRequest

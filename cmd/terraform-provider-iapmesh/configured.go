@@ -134,7 +134,7 @@ func (c *configured) apply(
 		diags.AddError("Cannot rename "+ch.before.Ref().String()+" to "+ref.Name, err.Error())
 		return "", false
 	case errors.Is(err, errExists):
-		diags.AddError(ref.String()+" exists already", "Import it: terraform import ADDRESS "+ref.Name+
+		diags.AddError(ref.String()+" already exists", "Import it: terraform import ADDRESS "+ref.Name+
 			"\nReplace ADDRESS with the resource's address in your Terraform files. "+useMoved)
 		return "", false
 	default:
@@ -146,12 +146,12 @@ func (c *configured) apply(
 		warnOfOldLeader(diags)
 	}
 	if ch.renames() && !out.deleted() && !out.adopted {
-		diags.AddWarning("The rename has not deleted "+ch.before.Ref().String(),
+		diags.AddWarning("The rename did not delete "+ch.before.Ref().String(),
 			"It was already gone, or another Terraform resource has adopted it.")
 	}
 	// One for all: of warnings with the same summary, Terraform shows only the first.
 	if texts := c.mesh.newWarnings(out.Warnings); len(texts) > 0 {
-		diags.AddWarning("Warnings of the mesh after the change of "+ref.String(), strings.Join(texts, "\n\n"))
+		diags.AddWarning("The mesh reported warnings after changing "+ref.String(), strings.Join(texts, "\n\n"))
 	}
 	return out.owner, true
 }
@@ -237,8 +237,8 @@ func (c *configured) Delete(
 			"it, so it is only removed from this state. To delete it anyway, run: iapmesh delete "+
 			strings.ToLower(ref.Kind)+" "+ref.Name)
 	case fault.Is(err, fault.Invalid): // Terraform deletes it before it changes what used it
-		resp.Diagnostics.AddError(ref.String()+" is still in use", err.Error()+"\n\n"+
-			"Remove its use first and apply this; then remove the resource and apply again.")
+		resp.Diagnostics.AddError(ref.String()+" is still in use", err.Error()+"\n\nRemove the references to "+
+			"it and apply; then remove the resource and apply again.")
 	case err != nil && !fault.Is(err, fault.NotFound):
 		resp.Diagnostics.AddError("Cannot delete "+ref.String(), err.Error())
 	}

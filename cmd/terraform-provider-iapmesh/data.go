@@ -96,16 +96,16 @@ func newStatusData() datasource.DataSource {
 	return &data{name: "cluster_status", schema: schema.Schema{
 		MarkdownDescription: "Whether the mesh is healthy, as `iapmesh status` shows it. Use it in a `check`.",
 		Attributes: map[string]schema.Attribute{
-			"mesh_id":      text("Id of the mesh"),
-			"trust_domain": text("Of the SPIFFE IDs of its nodes"),
-			"leader":       text("Name of the control node that leads"),
-			"revision":     text("Of the replicated state"),
-			"nodes_active": number("How many nodes belong to the mesh"),
-			"nodes_up":     number("How many of them work"),
-			"warnings": schema.ListNestedAttribute{Computed: true, MarkdownDescription: "What an administrator " +
-				"should look at",
+			"mesh_id":      text("ID of the mesh"),
+			"trust_domain": text("Trust domain of the nodes' SPIFFE IDs"),
+			"leader":       text("Name of the current leader"),
+			"revision":     text("Revision of the replicated state"),
+			"nodes_active": number("Number of nodes in the mesh"),
+			"nodes_up":     number("Number of live nodes"),
+			"warnings": schema.ListNestedAttribute{Computed: true, MarkdownDescription: "Problems that need an " +
+				"administrator's attention",
 				NestedObject: schema.NestedAttributeObject{Attributes: map[string]schema.Attribute{
-					"text": text("What is wrong"), "command": text("The command that tells more")}}},
+					"text": text("Description of the problem"), "command": text("Command that shows more details")}}},
 		},
 	}, read: func(ctx context.Context, m *mesh, _ datasource.ReadRequest) (any, error) {
 		s, err := status(ctx, m)
@@ -152,19 +152,19 @@ type nodeModel struct {
 
 func newNodesData() datasource.DataSource {
 	return &data{name: "nodes", schema: schema.Schema{
-		MarkdownDescription: "The nodes of the mesh, by region and name. Nodes that have left or were revoked " +
-			"are left out.",
+		MarkdownDescription: "The nodes in the mesh, by region and name. Nodes that have left or were revoked " +
+			"are omitted.",
 		Attributes: map[string]schema.Attribute{"nodes": schema.ListNestedAttribute{Computed: true,
 			NestedObject: schema.NestedAttributeObject{Attributes: map[string]schema.Attribute{
 				"id": text("Id"), "name": text("Name"), "region": text("Region"),
 				"roles": schema.ListAttribute{Computed: true, ElementType: types.StringType,
 					MarkdownDescription: "`control`, `proxy`, `aggregator`"},
 				"state":            text("`enrolled`, `active`, `expired` or `quarantined`"),
-				"up":               yes("Whether it works"),
-				"leader":           yes("Whether it leads"),
+				"up":               yes("Whether the node is live"),
+				"leader":           yes("Whether the node is the leader"),
 				"mesh_address":     text("host:port for other nodes and administrators"),
-				"proxy_address":    text("host:port for users. Empty: it serves none"),
-				"provisioning_key": text("Id of the key that it belongs to"),
+				"proxy_address":    text("host:port of the HTTPS listener. Empty if the node does not serve users"),
+				"provisioning_key": text("ID of the provisioning key that the node is bound to"),
 				"version":          text("Version of iapmesh"),
 			}}}},
 	}, read: func(ctx context.Context, m *mesh, _ datasource.ReadRequest) (any, error) {
@@ -199,14 +199,14 @@ type jwksModel struct {
 
 func newJWKSData() datasource.DataSource {
 	return &data{name: "jwks", schema: schema.Schema{
-		MarkdownDescription: "The public keys by which an application verifies who its user is (the assertion). " +
-			"The mesh replaces them regularly, by default every day: give the application the `url` if it can read " +
-			"it.",
+		MarkdownDescription: "The public keys that an application uses to verify the user's identity (the " +
+			"assertion). The mesh rotates them, daily by default, so configure the application with the `url` if " +
+			"it can fetch keys.",
 		Attributes: map[string]schema.Attribute{
 			"host": schema.StringAttribute{Required: true, MarkdownDescription: "Host name of the application, as " +
 				"in its route"},
-			"url":  text("Where the application finds the keys"),
-			"json": text("The keys as they are now: a JSON Web Key Set"),
+			"url":  text("URL from which the application can fetch the keys"),
+			"json": text("The current keys, as a JSON Web Key Set"),
 		},
 	}, read: func(ctx context.Context, m *mesh, req datasource.ReadRequest) (any, error) {
 		var host types.String

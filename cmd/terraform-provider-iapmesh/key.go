@@ -68,7 +68,7 @@ func (m *keyModel) request(public []byte) (*iapmeshv1.IssueKeyRequest, error) {
 	for _, c := range m.SourceCIDRs {
 		p, err := netip.ParsePrefix(c)
 		if err != nil {
-			return nil, fault.New(fault.Invalid, "source_cidrs: %.60q: want a CIDR such as 10.0.0.0/8", c)
+			return nil, fault.New(fault.Invalid, "source_cidrs: %.60q: expected a CIDR such as 10.0.0.0/8", c)
 		}
 		r.SourceCIDRs = append(r.SourceCIDRs, p)
 	}
@@ -130,8 +130,8 @@ func (r *provisioningKey) public(ctx context.Context, plan, config *keyModel) ([
 		return nil, fmt.Errorf("key_wo: %w", err)
 	}
 	if secret.Pin() != keyring.Pin(root) {
-		return nil, fault.New(fault.Invalid, "key_wo: key %s is for another mesh, or for a CA that this one has "+
-			"replaced: make a new key", secret.ID())
+		return nil, fault.New(fault.Invalid, "key_wo: key %s is for another mesh, or for a CA that this mesh "+
+			"has replaced: generate a new key", secret.ID())
 	}
 	return secret.PublicKey(), nil
 }
@@ -154,7 +154,7 @@ func (r *provisioningKey) Create(
 	plan.take(k)
 	// Also if the rest fails: then the next apply replaces it.
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
-	const unknown = "The leader's release does not know it. Upgrade all nodes, and apply again."
+	const unknown = "The leader's release does not support this attribute. Upgrade all nodes, and apply again."
 	if duration(plan.ReplaceAfter) != k.ReplaceAfter.AsDuration() {
 		resp.Diagnostics.AddError("The key was issued without replace_after", unknown)
 		return
@@ -184,17 +184,17 @@ func (r *provisioningKey) issue(
 	}
 	resp, err := iapmeshv1.NewKeyServiceClient(r.mesh).IssueKey(ctx, want)
 	if want.Private && fault.Is(err, fault.Invalid) { // request has checked all that the leader's release knows
-		return nil, fmt.Errorf("%w. If the leader's release does not know private, upgrade all nodes first", err)
+		return nil, fmt.Errorf("%w. If the leader's release does not support private, upgrade all nodes first", err)
 	}
 	if want.TokenRule != nil && fault.Is(err, fault.Invalid) {
-		return nil, fmt.Errorf("%w. If the leader's release does not know issuer, upgrade all nodes first", err)
+		return nil, fmt.Errorf("%w. If the leader's release does not support issuer, upgrade all nodes first", err)
 	}
 	if !fault.Is(err, fault.Conflict) {
 		return resp.GetKey(), err
 	}
 	chain, missing := r.lineage(ctx, keyring.KeyID(public))
 	if fault.Is(missing, fault.NotFound) {
-		return nil, fmt.Errorf("%w. To manage the key that there is, import it: terraform import ADDRESS %s", err,
+		return nil, fmt.Errorf("%w. To manage the existing key, import it: terraform import ADDRESS %s", err,
 			want.Name)
 	}
 	if missing != nil {
@@ -203,9 +203,9 @@ func (r *provisioningKey) issue(
 	// By an earlier attempt, whose answer was lost.
 	k := chain.current()
 	if k.State == iapmeshv1.KeyState_KEY_STATE_REVOKED || !sameScope(k, want) {
-		return nil, fault.New(fault.Conflict, "key_wo holds key %s, which is used up: it %s. Make a new key: "+
-			"raise key_wo_version, and the version of the secret that it is read "+
-			"from", keyring.KeyID(public), whyNot(k))
+		return nil, fault.New(fault.Conflict, "key_wo holds key %s, which cannot be reused: it %s. Generate a "+
+			"new key: increment key_wo_version and the version of the secret that it "+
+			"is read from", keyring.KeyID(public), whyNot(k))
 	}
 	return k, nil
 }
@@ -231,8 +231,8 @@ func (r *provisioningKey) Read(ctx context.Context, req framework.ReadRequest, r
 	m.follow(k, chain.Nodes)
 	m.warnOfReplacedKey(chain, &resp.Diagnostics)
 	if k.State == iapmeshv1.KeyState_KEY_STATE_REVOKED || k.State == iapmeshv1.KeyState_KEY_STATE_SUSPENDED {
-		resp.Diagnostics.AddWarning("Provisioning key "+k.Name+" cannot be used", "Key "+k.Id+" "+whyNot(k)+
-			". Terraform leaves it so.")
+		resp.Diagnostics.AddWarning("Provisioning key "+k.Name+" cannot be used", "Key "+k.Id+" "+
+			whyNot(k)+". Terraform does not undo this.")
 	}
 	resp.Diagnostics.Append(resp.State.Set(ctx, &m)...)
 }
@@ -249,12 +249,12 @@ func whyNot(k *iapmeshv1.ProvisioningKey) string {
 		if k.Rotator != "" {
 			return text + ". For a new key, replace the resource: terraform apply -replace=ADDRESS"
 		}
-		return text + ". For a new key, raise key_wo_version, and the version of the secret that key_wo is read " +
-			"from"
+		return text + ". For a new key, increment key_wo_version and the version of the secret that key_wo " +
+			"is read from"
 	case iapmeshv1.KeyState_KEY_STATE_SUSPENDED:
-		return "is suspended" + reason + ". To let it work again: iapmesh suspend key " + k.Id + " --undo"
+		return "is suspended" + reason + ". To resume it: iapmesh suspend key " + k.Id + " --undo"
 	}
-	return "is registered with another scope"
+	return "is registered with a different scope"
 }
 
 // Update implements resource.Resource.
@@ -320,8 +320,8 @@ func (r *provisioningKey) rotate(
 		return nil, err
 	case keyring.KeyID(public) == k.Id: // by an earlier attempt, or it was only written down anew
 		diags.AddAttributeWarning(path.Root("key_wo_version"), "The key is the same as before",
-			"key_wo still holds key "+k.Id+". If you wanted a new one, also raise the version of the secret that it "+
-				"is read from.")
+			"key_wo still holds key "+k.Id+". If you wanted a new key, also increment the version of the "+
+				"secret that it is read from.")
 		return k, nil
 	case k.State == iapmeshv1.KeyState_KEY_STATE_REVOKED: // it can have no successor
 		if err := r.revoke(ctx, chain); err != nil { // its predecessor may be in its grace period
@@ -351,7 +351,8 @@ func (r *provisioningKey) store(
 ) *iapmeshv1.ProvisioningKey {
 	if awaitsApproval(k) {
 		summary, text := approvalNeeded(k)
-		diags.AddWarning(summary, text+". Then have its secret stored: iapmesh rotate key "+k.Name+" --by-rotator")
+		diags.AddWarning(summary, text+". Then tell the rotator to store its secret: iapmesh rotate key "+
+			k.Name+" --by-rotator")
 		return k
 	}
 	ctx, cancel := context.WithTimeout(ctx, storeTimeout)
@@ -368,9 +369,9 @@ func (r *provisioningKey) store(
 		}
 		select {
 		case <-ctx.Done():
-			err = fault.New(fault.Unavailable, "node %s has not stored it within %s: its node.yaml must name the "+
-				"key %s and a secret_store below rotate. See its log, and iapmesh "+
-				"status", k.Rotator, storeTimeout, k.Name)
+			err = fault.New(fault.Unavailable, "node %s did not store it within %s: its node.yaml must list the "+
+				"key %s and a secret_store under rotate. Check the node's log and "+
+				"iapmesh status", k.Rotator, storeTimeout, k.Name)
 		case <-time.After(time.Second):
 		}
 	}

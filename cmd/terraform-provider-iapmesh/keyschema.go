@@ -49,45 +49,49 @@ func (*provisioningKey) Schema(
 		return schema.Int64Attribute{Optional: true, Computed: true, MarkdownDescription: description,
 			PlanModifiers: append([]planmodifier.Int64{int64planmodifier.UseStateForUnknown()}, more...)}
 	}
-	ttl := text("For how long the key can be used, such as `8h` or `720h`. Default: `24h`, for a service "+
-		"`2160h`. A change applies to the next `key_wo_version`", stringplanmodifier.UseStateForUnknown(), sameDuration{})
+	ttl := text("How long the key is valid, such as `8h` or `720h`. Default: `24h`, or `2160h` for a "+
+		"service. A change applies to the next `key_wo_version`", stringplanmodifier.UseStateForUnknown(), sameDuration{})
 	ttl.Computed = true
-	grace := text("For how long the old key still works after a rotation", sameDuration{})
+	grace := text("How long the old key remains valid after a rotation", sameDuration{})
 	grace.Computed, grace.Default = true, stringdefault.StaticString(defaultGrace)
-	name := text("1 to 63 of a-z, 0-9 and, inside, `.` `-` `_`", stringplanmodifier.RequiresReplace())
+	name := text("1 to 63 characters: a-z and 0-9, with `.`, `-` or `_` "+
+		"between them", stringplanmodifier.RequiresReplace())
 	name.Optional, name.Required = false, true
 	resp.Schema = schema.Schema{
-		MarkdownDescription: "A key with which nodes join the mesh, or a service calls applications. Its secret " +
-			"half is never in the state or in a plan, unless it demands a token (`issuer`): then it is no secret.",
+		MarkdownDescription: "A key that nodes use to join the mesh, or that a service uses to call " +
+			"applications. The secret is never stored in the state or in a plan. The exception is a key that " +
+			"requires a platform token (`issuer`), which is not secret.",
 		Attributes: map[string]schema.Attribute{
-			"id":         found("Id of the key that is in force now"),
-			"public_key": found("Its public half, in hex"),
-			"expires_at": found("When it expires"),
+			"id":         found("ID of the current key"),
+			"public_key": found("The public key, in hex"),
+			"expires_at": found("When the key expires"),
 			"name":       name,
-			"grants":     set("Roles that its nodes may have: `control`, `proxy`, `aggregator`. Or set `service`"),
-			"service": text("The `iapmesh_service` that can call applications with the key. Then no node can join "+
-				"with it", stringplanmodifier.RequiresReplace()),
-			"regions": set("Regions in which its nodes may be, or whose nodes its service may call. Default: any"),
+			"grants": set("Roles that the key's nodes may have: `control`, `proxy`, `aggregator`. Set either " +
+				"this or `service`"),
+			"service": text("The `iapmesh_service` that can call applications with the key. Nodes cannot join with "+
+				"a service key", stringplanmodifier.RequiresReplace()),
+			"regions": set("Regions that the key's nodes may join, or whose nodes its service may call. Default: any"),
 			"routes": text("Routes that its nodes may serve, or that its service may call: names, prefixes ending "+
 				"in `*`, `tag:KEY=VALUE`, separated by commas. Default: all", stringplanmodifier.RequiresReplace()),
 			"private": schema.BoolAttribute{Optional: true,
-				MarkdownDescription: "`true`: its nodes get only the secrets of their region, and serve only other " +
-					"proxies. Needs `grants = [\"proxy\"]`, `regions` and `routes`. These regions stay private for good",
+				MarkdownDescription: "If `true`, the key's nodes receive only their own region's secrets and serve " +
+					"only other proxies. Requires `grants = [\"proxy\"]`, `regions` and `routes`. These regions stay " +
+					"private permanently",
 				PlanModifiers: []planmodifier.Bool{boolplanmodifier.RequiresReplace()}},
 			"source_cidrs": set("Networks from which its nodes may join, or its service may call. Default: any"),
-			"max_uses": number("How many nodes can join with it. `0`: no limit. Default: `1`",
+			"max_uses": number("How many nodes can join with the key, or `0` for no limit. Default: `1`",
 				int64planmodifier.RequiresReplace()),
 			"max_active": number("How many of its nodes can be active at the same time. Default: `0`, no limit",
 				int64planmodifier.RequiresReplace()),
-			"replace_after": text("A node that joins replaces a node of this key with the same name and region that "+
-				"has been silent for this time, such as `5m`. Default: never", sameDuration{},
+			"replace_after": text("A joining node replaces a node with the same key, name and region that has been "+
+				"silent for this long, such as `5m`. Default: never", sameDuration{},
 				stringplanmodifier.RequiresReplace()),
-			"leave_after": text("A node of this key whose only role is proxy leaves the mesh when it has been "+
-				"silent for this time: such as `10m` for autoscaling, or `120d` with `private`. Default: after "+
-				"seven days", sameDuration{},
+			"leave_after": text("Removes this key's proxy-only nodes from the mesh after they have been silent for "+
+				"this long, such as `10m` for autoscaling or `120d` with `private`. Default: seven days", sameDuration{},
 				stringplanmodifier.RequiresReplace()),
-			"issuer": text("A node also needs a token of this OpenID Connect issuer, such as Kubernetes, GCP or AWS. "+
-				"The key alone then admits nobody. Needs `claims`", stringplanmodifier.RequiresReplace()),
+			"issuer": text("Requires a joining node to also present a token from this OpenID Connect issuer, such "+
+				"as Kubernetes, GCP or AWS, so the key alone is not enough to join. "+
+				"Requires `claims`", stringplanmodifier.RequiresReplace()),
 			"claims": schema.MapAttribute{Optional: true, ElementType: types.SetType{ElemType: types.StringType},
 				MarkdownDescription: "The claims that the token must have, each with one of the values. A value " +
 					"may end in `/*` or `:*`",
@@ -97,17 +101,17 @@ func (*provisioningKey) Schema(
 			"issuer_ca": text("The CA of the issuer's server, as PEM. Default: the system's CAs",
 				stringplanmodifier.RequiresReplace()),
 			"audience": found("With `issuer`: the audience that tokens must have"),
-			"key": found("With `issuer`, and without `key_wo` and `rotator`: the key, `iapj_…`, for `join.key.text`. " +
-				"It is no secret. Null after an import"),
+			"key": found("The key (`iapj_…`) to use as `join.key.text`. Set only with `issuer` and without " +
+				"`key_wo` or `rotator`. It is not secret. Null after an import"),
 			"ttl": ttl,
 			"key_wo": schema.StringAttribute{Optional: true, WriteOnly: true, Sensitive: true,
 				MarkdownDescription: "The key, `iapk_…`, as the secret store returns it. Only its public half is " +
 					"sent to the mesh"},
-			"key_wo_version": number("Required with `key_wo`. Raise it to replace that key, or `key`. Start with 1, " +
-				"which an import assumes"),
-			"rotator": text("The control node that makes each key and stores its secret. Its `node.yaml` must name " +
-				"this key and a `secret_store` below `rotate`"),
-			"rotate_every": text("How often it replaces the key. Required with `rotator`", sameDuration{}),
+			"key_wo_version": number("Required with `key_wo`. Increment it to replace `key_wo` or `key`. Start " +
+				"with 1, the value that an import assumes"),
+			"rotator": text("The control node that generates each key and stores its secret. Its `node.yaml` must " +
+				"list this key and a `secret_store` under `rotate`"),
+			"rotate_every": text("How often the rotator replaces the key. Required with `rotator`", sameDuration{}),
 			"rotate_grace": grace,
 		}}
 }
@@ -161,20 +165,21 @@ func (*provisioningKey) ValidateConfig(
 	}{{"ttl", m.TTL}, {"rotate_every", m.RotateEvery}, {"rotate_grace", m.RotateGrace},
 		{"replace_after", m.ReplaceAfter}, {"leave_after", m.LeaveAfter}} {
 		if v, err := units.Duration(d.text.ValueString()); !d.text.IsNull() && (err != nil || v < 0) {
-			resp.Diagnostics.AddAttributeError(path.Root(d.name), "Invalid "+d.name, "Write it as 30m, 8h or 720h")
+			resp.Diagnostics.AddAttributeError(path.Root(d.name), "Invalid "+d.name, "Use a duration such as "+
+				"30m, 8h or 720h")
 		}
 	}
 	switch {
 	case !m.Private.IsNull() && !m.Private.ValueBool(): // else a change from null to false would replace the key
 		resp.Diagnostics.AddAttributeError(path.Root("private"), "Invalid private",
-			"Write true, or leave it out (null).")
+			"Set it to true, or omit it (null).")
 	case m.KeyWO.IsNull() && m.Rotator.IsNull() && !m.makesKey():
-		resp.Diagnostics.AddError("There is no key", "Set rotator, and a control node makes the key. Or set "+
-			"key_wo and key_wo_version. Or set issuer and claims.")
+		resp.Diagnostics.AddError("Missing key source", "Set rotator to have a control node generate the key, or "+
+			"set key_wo and key_wo_version, or set issuer and claims.")
 	case m.KeyWO.IsNull() != m.KeyWOVersion.IsNull() && !m.makesKey():
-		resp.Diagnostics.AddError("Incomplete key", "key_wo and key_wo_version go together.")
+		resp.Diagnostics.AddError("Incomplete key", "key_wo and key_wo_version must be set together.")
 	case m.Rotator.IsNull() != m.RotateEvery.IsNull():
-		resp.Diagnostics.AddError("Incomplete schedule", "rotator and rotate_every go together.")
+		resp.Diagnostics.AddError("Incomplete schedule", "rotator and rotate_every must be set together.")
 	}
 	example, err := keyring.GenerateKey([32]byte{}, nil)
 	if err == nil {
@@ -210,9 +215,9 @@ func (*provisioningKey) ModifyPlan(
 	}
 	for _, name := range scope {
 		if plan[name].IsFullyKnown() && !plan[name].Equal(old[name]) {
-			resp.Diagnostics.AddAttributeError(path.Root(name), "A key keeps its "+name,
-				"This needs a new key: also raise key_wo_version, and the version of the secret that key_wo is read "+
-					"from.")
+			resp.Diagnostics.AddAttributeError(path.Root(name), "Cannot change a key's "+name,
+				"This change requires a new key: also increment key_wo_version and the version of the secret that "+
+					"key_wo is read from.")
 		}
 	}
 }

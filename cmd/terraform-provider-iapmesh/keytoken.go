@@ -36,8 +36,8 @@ func (m *keyModel) warnOfReplacedKey(chain *lineage, diags *diag.Diagnostics) {
 	}
 	for _, k := range chain.Keys {
 		if k.Key.Id == key.ID() && k.Key.Successor != "" {
-			diags.AddWarning("Provisioning key "+k.Key.Name+" was rotated without Terraform",
-				"The attribute key still holds the old key "+key.ID()+". For a new one, raise key_wo_version.")
+			diags.AddWarning("Provisioning key "+k.Key.Name+" was rotated outside Terraform",
+				"The key attribute still holds the old key "+key.ID()+". For a new key, increment key_wo_version.")
 		}
 	}
 }

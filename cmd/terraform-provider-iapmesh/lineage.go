@@ -129,7 +129,7 @@ func awaitsApproval(k *iapmeshv1.ProvisioningKey) bool {
 }
 
 func approvalNeeded(k *iapmeshv1.ProvisioningKey) (summary, text string) {
-	return "Provisioning key " + k.Name + " does not work yet",
+	return "Provisioning key " + k.Name + " is awaiting approval",
 		"Another administrator must approve it: iapmesh approve key " + k.Id
 }
 

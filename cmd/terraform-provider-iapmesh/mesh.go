@@ -123,7 +123,7 @@ func (m *mesh) newWarnings(all []string) (texts []string) {
 
 func (m *mesh) connect() (*client.Client, error) {
 	if m == nil || m.unknown {
-		return nil, fault.New(fault.Unavailable, "the profile of the provider is not known yet: create the mesh "+
+		return nil, fault.New(fault.Unavailable, "the provider's profile is not known yet: create the mesh "+
 			"first, with terraform apply -target")
 	}
 	m.mu.Lock()
@@ -149,6 +149,7 @@ func expiresSoon(c *client.Client) string {
 	if time.Until(expires) > renewBefore {
 		return ""
 	}
-	return fmt.Sprintf("The certificate of administrator %s expires at %s. Renew it before: iapmesh renew admin",
+	return fmt.Sprintf("The certificate of administrator %s expires at %s. Renew it before then: "+
+		"iapmesh renew admin",
 		name, expires.UTC().Format(time.RFC3339))
 }

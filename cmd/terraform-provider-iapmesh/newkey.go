@@ -29,9 +29,8 @@ func (*newKey) Metadata(_ context.Context, req ephemeral.MetadataRequest, resp *
 // Schema implements ephemeral.EphemeralResource.
 func (*newKey) Schema(_ context.Context, _ ephemeral.SchemaRequest, resp *ephemeral.SchemaResponse) {
 	resp.Schema = schema.Schema{
-		MarkdownDescription: "Makes a new provisioning key on this machine, a different one in each run. Write " +
-			"it to a secret store. No node can join with it before the resource `iapmesh_provisioning_key` has " +
-			"registered it.",
+		MarkdownDescription: "Generates a new provisioning key locally on each run. Write the key to a secret " +
+			"store. Nodes cannot join with it until the `iapmesh_provisioning_key` resource has registered it.",
 		Attributes: map[string]schema.Attribute{"key": schema.StringAttribute{Computed: true, Sensitive: true,
 			MarkdownDescription: "The key, one line: `iapk_…`"}},
 	}
@@ -48,12 +47,12 @@ func (e *newKey) Configure(
 func (e *newKey) Open(ctx context.Context, _ ephemeral.OpenRequest, resp *ephemeral.OpenResponse) {
 	root, err := e.root(ctx)
 	if err != nil {
-		resp.Diagnostics.AddError("Cannot make a provisioning key", err.Error())
+		resp.Diagnostics.AddError("Cannot generate a provisioning key", err.Error())
 		return
 	}
 	secret, err := keyring.GenerateKey(keyring.Pin(root), nil)
 	if err != nil {
-		resp.Diagnostics.AddError("Cannot make a provisioning key", err.Error())
+		resp.Diagnostics.AddError("Cannot generate a provisioning key", err.Error())
 		return
 	}
 	resp.Diagnostics.Append(resp.Result.Set(ctx, &newKeyModel{types.StringValue(secret.String())})...)

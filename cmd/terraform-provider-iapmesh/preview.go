@@ -109,7 +109,7 @@ func (p *previewer) ready(ctx context.Context, ref resource.Ref, diags *diag.Dia
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.spent > dryRunBudget {
-		warnUnchecked(ref, "the plan has too many changes to make a dry run of each", diags)
+		warnUnchecked(ref, "the plan has too many changes to dry-run each one", diags)
 		return false
 	}
 
@@ -194,8 +194,8 @@ func (f findings) show(ref resource.Ref, summary string, diags *diag.Diagnostics
 	case f.failure != nil:
 		warnUnchecked(ref, f.failure.Error(), diags)
 	case f.refusal != nil:
-		diags.AddWarning("The leader would refuse the change of "+ref.String(), f.refusal.Error()+"\n\n"+
-			"The apply will fail, unless another change of this plan resolves this. "+checkedAlone)
+		diags.AddWarning("The leader would reject the change to "+ref.String(), f.refusal.Error()+
+			"\n\nThe apply will fail unless another change in this plan resolves the problem. "+checkedAlone)
 	case len(texts) > 0:
 		diags.AddWarning(summary, strings.Join(slices.Concat(texts, notes, []string{checkedAlone}), "\n\n"))
 	}
@@ -221,14 +221,14 @@ func (p *previewer) showChange(ctx context.Context, c change, diags *diag.Diagno
 			names = append(names, f.after.Ref().String())
 		}
 		diags.AddWarning("The rename of "+c.before.Ref().String()+" also updates other resources",
-			fmt.Sprintf("In the same atomic change, these resources get the name %q: %s. Your configuration must "+
-				"use the new name there, too.", ref.Name, strings.Join(names, ", ")))
+			fmt.Sprintf("The same atomic change updates these resources to refer to %q: %s. Your configuration "+
+				"must use the new name there, too.", ref.Name, strings.Join(names, ", ")))
 	}
 
 	var notes []string
 	req, with := p.withDependencies(plannedChange{c, req.Delete, followers})
 	if len(with) > 0 {
-		notes = []string{"Checked together with the planned changes of " + strings.Join(with, ", ") + "."}
+		notes = []string{"Checked together with the planned changes to " + strings.Join(with, ", ") + "."}
 	}
 	p.dryRun(ctx, req).show(ref, "The leader's dry run of "+ref.String(), diags, notes...)
 }

@@ -27,12 +27,12 @@ func (iapmesh) Metadata(_ context.Context, _ provider.MetadataRequest, resp *pro
 // Schema implements provider.Provider.
 func (iapmesh) Schema(_ context.Context, _ provider.SchemaRequest, resp *provider.SchemaResponse) {
 	resp.Schema = schema.Schema{
-		MarkdownDescription: "Configures an iapmesh: an identity-aware proxy mesh.",
+		MarkdownDescription: "Configures iapmesh, an identity-aware proxy mesh.",
 		Attributes: map[string]schema.Attribute{"profile": schema.StringAttribute{
 			Optional: true,
-			MarkdownDescription: "The administrator's profile: a file, or the name of one, as for `iapmesh --profile`. " +
-				"Default: the content of the environment variable `" + profileJSON + "`, otherwise the profile that " +
-				"`IAPMESH_PROFILE` names, otherwise `default`. It is not stored in the state.",
+			MarkdownDescription: "The administrator profile, as a file path or profile name, like `iapmesh " +
+				"--profile`. Defaults to the contents of the `" + profileJSON + "` environment variable, then the " +
+				"profile named by `IAPMESH_PROFILE`, then `default`. The profile is not stored in the state.",
 		}},
 	}
 }

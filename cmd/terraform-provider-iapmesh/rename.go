@@ -42,7 +42,7 @@ func (c change) followers(now *stored) (followers []follower, obstacle string) {
 		case !onlyRenames:
 			return nil, fmt.Sprintf("%s refers to it, and other attributes change together with the name", doc.Ref())
 		case now.has(c.after.Ref()):
-			return nil, fmt.Sprintf("%s refers to it, and %s exists already", doc.Ref(), c.after.Ref())
+			return nil, fmt.Sprintf("%s refers to it, and %s already exists", doc.Ref(), c.after.Ref())
 		case doc.Source != terraformSource && now.owners[doc.Ref().String()] == "":
 			return nil, fmt.Sprintf("%s refers to it, and Terraform has not written that resource", doc.Ref())
 		}

@@ -26,8 +26,9 @@ func schemaOf(kind string) schema.Schema {
 	s := schemas{describe(kind)}
 	attributes := s.attributes(reflect.TypeOf(spec).Elem(), "")
 	name := schema.StringAttribute{
-		Required:            true,
-		MarkdownDescription: "1 to 63 of a-z, 0-9, `-` and `.`. A new name renames the resource in one change",
+		Required: true,
+		MarkdownDescription: "1 to 63 characters: a-z, 0-9, `-` and `.`. Changing the name renames the " +
+			"resource atomically",
 	}
 	if kind == "Settings" { // there is one
 		name.Required, name.Optional, name.Computed, name.Default = false, true, true,

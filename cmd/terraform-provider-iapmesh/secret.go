@@ -52,21 +52,24 @@ func (*secret) Schema(_ context.Context, _ framework.SchemaRequest, resp *framew
 			"identity provider. Its value is never in the state or in a plan, and nobody can read it back from the " +
 			"mesh.",
 		Attributes: map[string]schema.Attribute{
-			"name": schema.StringAttribute{Required: true, MarkdownDescription: "By which other resources refer to it",
+			"name": schema.StringAttribute{Required: true, MarkdownDescription: "The name that other resources use " +
+				"to refer to the secret",
 				PlanModifiers: []planmodifier.String{stringplanmodifier.RequiresReplace()}},
 			"region": schema.StringAttribute{Optional: true,
-				MarkdownDescription: "Only the proxies of this region can decrypt it, and control nodes. For " +
-					"`secret_headers`, `client_certificate` and the accounts of databases. Without it, every proxy can",
+				MarkdownDescription: "Restricts decryption to this region's proxies and the control nodes. Use it for " +
+					"`secret_headers`, `client_certificate` and database accounts. By default, every proxy can " +
+					"decrypt the secret",
 				PlanModifiers: []planmodifier.String{stringplanmodifier.RequiresReplace()}},
 			"routes": schema.StringAttribute{Optional: true,
-				MarkdownDescription: "With `region`: it is for the proxies whose provisioning key has exactly these " +
-					"`routes`. Without it, for those whose key has none",
+				MarkdownDescription: "With `region`, selects the proxies whose provisioning key has exactly these " +
+					"`routes`. By default, selects the proxies whose key has no `routes`",
 				PlanModifiers: []planmodifier.String{stringplanmodifier.RequiresReplace()}},
 			"value_wo": schema.StringAttribute{Required: true, WriteOnly: true, Sensitive: true,
 				MarkdownDescription: "The value, at most 64 KiB. Take it from an ephemeral resource or an ephemeral " +
 					"variable"},
 			"value_wo_version": schema.Int64Attribute{Required: true,
-				MarkdownDescription: "Raise it to set the value again. Start with 1, which an import assumes"},
+				MarkdownDescription: "Increment it to set the value again. Start with 1, the value that an " +
+					"import assumes"},
 		},
 	}
 }
@@ -114,7 +117,7 @@ func (s *secret) Create(ctx context.Context, req framework.CreateRequest, resp *
 	resp.Diagnostics.Append(req.Plan.Get(ctx, &m)...)
 	existed, err := s.exists(ctx, m)
 	if err != nil {
-		resp.Diagnostics.AddError("Cannot look for secret "+m.Name.ValueString(), err.Error())
+		resp.Diagnostics.AddError("Cannot look up secret "+m.Name.ValueString(), err.Error())
 		return
 	}
 
@@ -170,7 +173,7 @@ func (s *secret) Read(ctx context.Context, req framework.ReadRequest, resp *fram
 	resp.Diagnostics.Append(req.State.Get(ctx, &m)...)
 	exists, err := s.exists(ctx, m)
 	if err != nil {
-		resp.Diagnostics.AddError("Cannot look for secret "+m.Name.ValueString(), err.Error())
+		resp.Diagnostics.AddError("Cannot look up secret "+m.Name.ValueString(), err.Error())
 	} else if !exists {
 		resp.State.RemoveResource(ctx)
 	}

@@ -23,8 +23,8 @@ func newSSHCAData() datasource.DataSource {
 			"`iapmesh ssh-ca` prints them. Apply again after a rotation, and after you have revoked a node.",
 		Attributes: map[string]schema.Attribute{
 			"route":                schema.StringAttribute{Required: true, MarkdownDescription: "Name of the route"},
-			"trusted_user_ca_keys": text("The file that `TrustedUserCAKeys` in sshd_config names"),
-			"host_key":             text("The public key that all proxies show to users, for `known_hosts`"),
+			"trusted_user_ca_keys": text("Contents of the `TrustedUserCAKeys` file in sshd_config"),
+			"host_key":             text("The host key that all proxies present to users, for `known_hosts`"),
 		},
 	}, read: func(ctx context.Context, m *mesh, req datasource.ReadRequest) (any, error) {
 		var route types.String

@@ -36,7 +36,7 @@ func textOf(kind string, v tftypes.Value) ([]byte, error) {
 	}
 	object, ok := fields.(map[string]any)
 	if !ok {
-		return nil, fault.New(fault.Internal, "%s: no object", kind)
+		return nil, fault.New(fault.Internal, "%s: not an object", kind)
 	}
 	object["kind"] = kind
 	if kind == "Settings" && object["name"] == nil {
@@ -136,7 +136,7 @@ func valueOf(t tftypes.Type, got any) (tftypes.Value, error) {
 		for name := range fields {
 			if _, known := t.AttributeTypes[name]; !known && name != "kind" {
 				return tftypes.Value{}, fault.New(fault.Invalid, "the mesh has a field %q that this version of the "+
-					"provider does not know: install the provider of the mesh's version", name)
+					"provider does not know: install the provider version that matches the mesh", name)
 			}
 		}
 		return tftypes.NewValue(t, out), nil

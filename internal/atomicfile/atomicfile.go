@@ -131,7 +131,8 @@ func lock(f *os.File, err error, shared bool) (func() error, error) {
 		return nil, err
 	}
 	if err := system.Lock(f, shared); err != nil {
-		return nil, errors.Join(fault.New(fault.Conflict, "another process uses %s: %w", f.Name(), err), f.Close())
+		return nil, errors.Join(fault.New(fault.Conflict, "another process is "+
+			"using %s: %w", f.Name(), err), f.Close())
 	}
 	return func() error {
 		// Closing alone would leave the lock to a child process that another goroutine is just starting.

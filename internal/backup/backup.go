@@ -63,7 +63,7 @@ func receive(stream grpc.ServerStreamingClient[iapmeshv1.SaveResponse]) (*snapsh
 	for {
 		part, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
-			return nil, fault.New(fault.Unavailable, "the snapshot is cut off after %d records", sum.Count())
+			return nil, fault.New(fault.Unavailable, "the snapshot is truncated after %d records", sum.Count())
 		}
 		if err != nil {
 			return nil, err
@@ -90,7 +90,7 @@ func receive(stream grpc.ServerStreamingClient[iapmeshv1.SaveResponse]) (*snapsh
 		if t := part.GetTrailer(); t != nil {
 			if digest := sum.Digest(); t.Count != sum.Count() || string(t.Digest) != string(digest[:]) ||
 				s.Mesh == "" {
-				return nil, fault.New(fault.Unavailable, "%d records arrived, but the trailer describes others",
+				return nil, fault.New(fault.Unavailable, "received %d records, which do not match the trailer",
 					sum.Count())
 			}
 			return s, nil
@@ -105,7 +105,8 @@ func Statement(
 	s *snapshotfile.Snapshot, now *iapmeshv1.RestorationStatus, at time.Time,
 ) (*keyring.RestorationStatement, error) {
 	if now.MeshId != s.Mesh {
-		return nil, fault.New(fault.Conflict, "the snapshot is of mesh %s, but this is mesh %s", s.Mesh, now.MeshId)
+		return nil, fault.New(fault.Conflict, "the snapshot belongs to mesh %s, but "+
+			"this is mesh %s", s.Mesh, now.MeshId)
 	}
 	out := newStatement(s, keyring.RestoreSnapshot, now.Revision.GetEpoch(), at)
 	if r := now.Restoration; r != nil && r.Phase != iapmeshv1.RestorationPhase_RESTORATION_PHASE_CONFIRMED {

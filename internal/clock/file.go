@@ -25,7 +25,7 @@ func (c *Clock) Load(path string, otherwise time.Time) error {
 		err = json.Unmarshal(data, &saved)
 	}
 	if err == nil && saved.Believed.IsZero() {
-		err = errors.New("it has no time")
+		err = errors.New("it contains no timestamp")
 	}
 	if err != nil {
 		saved = history{Believed: otherwise.UTC()}

@@ -28,8 +28,8 @@ type Credential struct {
 // Validate reports what is wrong, as of the field.
 func (c Credential) Validate(field string) error {
 	if c.Text != "" {
-		return fault.New(fault.Invalid, "%s.text: a secret must not stand in this file: use file, env, fd or "+
-			"credential", field)
+		return fault.New(fault.Invalid, "%s.text: secrets are not allowed in this file: use file, env, fd "+
+			"or credential", field)
 	}
 	given := 0
 	for _, set := range []bool{c.File != "", c.Env != "", c.FD != 0, c.Credential != ""} {

@@ -68,7 +68,8 @@ func (t Table) Explicit() []string {
 // CheckExplicit returns an error of kind Invalid unless the name is that of a feature that an owner enables.
 func (t Table) CheckExplicit(name string) error {
 	if !slices.Contains(t.Explicit(), name) {
-		return fault.New(fault.Invalid, "feature %.50q: want %s. Other features begin with their first use", name,
+		return fault.New(fault.Invalid, "feature %.50q: expected %s. Other features are enabled automatically "+
+			"on first use", name,
 			strings.Join(t.Explicit(), " or "))
 	}
 	return nil
@@ -215,7 +216,7 @@ var nameRule = regexp.MustCompile(`^[a-z][a-z0-9-]{0,39}$`)
 // Validate checks the features that a node reports. They may be of a newer release.
 func Validate(names []string) error {
 	if len(names) > maxReported {
-		return fault.New(fault.Invalid, "features: there are %d, at most %d are allowed", len(names), maxReported)
+		return fault.New(fault.Invalid, "features: too many (%d; the limit is %d)", len(names), maxReported)
 	}
 	for _, name := range names {
 		if !nameRule.MatchString(name) {

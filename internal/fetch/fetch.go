@@ -31,7 +31,7 @@ func NewClient(ca string, patience time.Duration) (*http.Client, error) {
 	if ca != "" {
 		config.RootCAs = x509.NewCertPool()
 		if !config.RootCAs.AppendCertsFromPEM([]byte(ca)) {
-			return nil, fault.New(fault.Invalid, "ca: there is no PEM certificate in it")
+			return nil, fault.New(fault.Invalid, "ca: no PEM certificate found")
 		}
 	}
 	return &http.Client{
@@ -82,7 +82,7 @@ type cappedBody struct {
 func (b *cappedBody) Read(p []byte) (int, error) {
 	n, err := b.ReadCloser.Read(p)
 	if b.left -= n; b.left < 0 {
-		return 0, fmt.Errorf("the answer has more than %d bytes", maxAnswer)
+		return 0, fmt.Errorf("the response is larger than %d bytes", maxAnswer)
 	}
 	return n, err
 }
@@ -91,7 +91,7 @@ func (b *cappedBody) Read(p []byte) (int, error) {
 func Get(ctx context.Context, client *http.Client, at string) ([]byte, error) {
 	r, err := http.NewRequestWithContext(ctx, http.MethodGet, at, http.NoBody)
 	if err != nil {
-		return nil, fault.New(fault.Unavailable, "%.200q is no URL", at)
+		return nil, fault.New(fault.Unavailable, "%.200q is not a URL", at)
 	}
 	answer, err := client.Do(r)
 	if err != nil {

@@ -15,7 +15,7 @@ import (
 )
 
 // ErrNewer is in every error of this package.
-var ErrNewer = errors.New("a newer iapmesh wrote it")
+var ErrNewer = errors.New("written by a newer iapmesh")
 
 // Check fails if version is above newest, the highest format that the caller reads.
 func Check(version, newest uint64) error {

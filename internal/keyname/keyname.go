@@ -121,6 +121,7 @@ func Missed(covered []*keyring.Key, changed string, wanted keyring.KeyState, now
 	if len(ids) == 0 {
 		return nil
 	}
-	return fault.New(fault.Conflict, "the leader runs an older release, where this name means only key %s. "+
-		"Other keys of the name can still be used, so revoke them by id: %s", changed, strings.Join(ids, ", "))
+	return fault.New(fault.Conflict, "the leader runs an older release, where this name refers only to key "+
+		"%s. Other keys with this name can still be used, so revoke "+
+		"them by id: %s", changed, strings.Join(ids, ", "))
 }

@@ -49,8 +49,8 @@ func Load(certFile, keyFile string) (Pair, error) {
 	}
 	for i := 1; i < len(chain); i++ {
 		if _, err := tls.X509KeyPair(encode(chain[i:i+1]), key); err == nil {
-			return Pair{}, fault.New(fault.Invalid, "certificate %s: the order is wrong: the key belongs "+
-				"to certificate %d in the file: put this one first, and its CAs after it", certFile, i+1)
+			return Pair{}, fault.New(fault.Invalid, "certificate %s: the order is wrong: the key belongs to "+
+				"certificate %d in the file: put that certificate first, followed by its CAs", certFile, i+1)
 		}
 	}
 	if why := Unreadable(text); why != "" {
@@ -91,7 +91,7 @@ func Unreadable(text []byte) string {
 		default:
 			continue
 		}
-		return fmt.Sprintf("certificate %d in it cannot be read: %s", i, why)
+		return fmt.Sprintf("certificate %d cannot be read: %s", i, why)
 	}
 	return ""
 }
@@ -106,7 +106,7 @@ func read(file, kind string) (blocks []*pem.Block, text []byte, err error) {
 			blocks = append(blocks, block)
 		}
 	}
-	why := "there is no complete PEM block " + kind + " in it"
+	why := "no complete " + kind + " PEM block found"
 	switch {
 	case len(blocks) > 0:
 		return blocks, text, nil

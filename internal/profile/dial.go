@@ -261,7 +261,7 @@ func (c *Client) try(ctx context.Context, to target, f Func) (trailer metadata.M
 	}
 	if s, ok := status.FromError(err); ok && ctx.Err() != nil &&
 		(s.Code() == codes.DeadlineExceeded || s.Code() == codes.Canceled) {
-		return trailer, fault.New(fault.Unavailable, "%s: no answer in time", to.address)
+		return trailer, fault.New(fault.Unavailable, "%s: timed out waiting for a response", to.address)
 	}
 	err = fault.FromStatus(err)
 	return trailer, fault.New(fault.KindOf(err), "%w", plainError{err})

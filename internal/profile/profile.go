@@ -92,9 +92,9 @@ func Load(ref string) (*Profile, error) {
 	info, err := os.Stat(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, fault.New(fault.NotFound,
-			"there is no profile %s: give one with --profile or IAPMESH_PROFILE. `iapmesh init` writes one; "+
-				"`iapmesh dev` makes its own the default. If the only one is lost, run as root on a control node: "+
-				"iapmesh recover admin NAME", path)
+			"there is no profile %s: specify one with --profile or IAPMESH_PROFILE. `iapmesh init` creates a "+
+				"profile, and `iapmesh dev` sets its own as the default. If you lost your only profile, run as root "+
+				"on a control node: iapmesh recover admin NAME", path)
 	}
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "profile: %w", err)
@@ -105,7 +105,7 @@ func Load(ref string) (*Profile, error) {
 			path, info.Mode().Perm(), path)
 	}
 	if info.Size() > maxProfile {
-		return nil, fault.New(fault.Invalid, "profile %s: it has %d bytes, %d are allowed", path, info.Size(),
+		return nil, fault.New(fault.Invalid, "profile %s: too long (%d bytes; the limit is %d)", path, info.Size(),
 			maxProfile)
 	}
 	data, err := os.ReadFile(path)
@@ -206,7 +206,7 @@ func (p *Profile) PrivateKey() (ed25519.PrivateKey, error) {
 func (p *Profile) RootPool() (*x509.CertPool, error) {
 	pool := x509.NewCertPool()
 	if !pool.AppendCertsFromPEM([]byte(p.Roots)) {
-		return nil, fault.New(fault.Invalid, "profile of %s: roots: there is no PEM certificate", p.Name)
+		return nil, fault.New(fault.Invalid, "profile of %s: roots: no PEM certificate found", p.Name)
 	}
 	return pool, nil
 }
@@ -232,7 +232,8 @@ func (p *Profile) OwnRoot() (*x509.Certificate, error) {
 			return root, nil
 		}
 	}
-	return nil, fault.New(fault.Invalid, "profile of %s: no root in it issued its certificate", p.Name)
+	return nil, fault.New(fault.Invalid, "profile of %s: its certificate was not issued by any "+
+		"of its roots", p.Name)
 }
 
 // CertificatePEM writes certificates as a profile holds them.

@@ -39,7 +39,7 @@ func lock(path string) (unlock func(), err error) {
 		}
 		_ = release() // the writer before has replaced it
 	}
-	return nil, fault.New(fault.Conflict, "profile %s: another process keeps it locked", path)
+	return nil, fault.New(fault.Conflict, "profile %s: locked by another process", path)
 }
 
 // update changes the file that ref names as it is now, because somebody may have renewed it since p was read.

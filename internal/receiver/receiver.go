@@ -25,7 +25,7 @@ type TLS struct {
 // Validate reports what is wrong, as of the field.
 func (t *TLS) Validate(field string) error {
 	if (t.CertFile == "") != (t.KeyFile == "") {
-		return fault.New(fault.Invalid, "%s: cert_file and key_file belong together", field)
+		return fault.New(fault.Invalid, "%s: cert_file and key_file must be set together", field)
 	}
 	return nil
 }
@@ -40,7 +40,7 @@ func (t *TLS) Config() (*tls.Config, error) {
 		}
 		config.RootCAs = x509.NewCertPool()
 		if !config.RootCAs.AppendCertsFromPEM(pem) {
-			return nil, fault.New(fault.Invalid, "ca_file %s: there is no PEM certificate in it", t.CAFile)
+			return nil, fault.New(fault.Invalid, "ca_file %s: no PEM certificate found", t.CAFile)
 		}
 	}
 	if t.CertFile != "" {
@@ -59,8 +59,8 @@ func ValidURL(field, text string) error {
 	case err != nil || u.Host == "" || u.User != nil: // not quoted: a URL can hold a password
 		return fault.New(fault.Invalid, "%s: must have the form https://HOST/PATH", field)
 	case u.Scheme != "https" && (u.Scheme != "http" || !loopback(u.Hostname())):
-		return fault.New(fault.Invalid, "%s: must be https, except on this machine: nothing may be sent in "+
-			"clear text", field)
+		return fault.New(fault.Invalid, "%s: must be https unless the receiver is on this machine, so that "+
+			"nothing is sent in clear text", field)
 	}
 	return nil
 }

@@ -22,7 +22,7 @@ func encode(w io.Writer, s *Snapshot) error {
 		return err
 	}
 	if len(header) > maxHeader || len(s.Entries) > MaxEntries {
-		return fault.New(fault.Exhausted, "the header has %d bytes and %d entries, %d and %d are allowed",
+		return fault.New(fault.Exhausted, "the header has %d bytes and %d entries; the limits are %d and %d",
 			len(header),
 			len(s.Entries), maxHeader, MaxEntries)
 	}
@@ -70,7 +70,7 @@ func decode(r io.Reader) (*Snapshot, error) {
 	}
 	count := in.uvarint()
 	if count > MaxEntries {
-		return nil, fault.New(fault.Invalid, "it has %d entries, %d are allowed", count, MaxEntries)
+		return nil, fault.New(fault.Invalid, "too many entries (%d; the limit is %d)", count, MaxEntries)
 	}
 	sum, last := NewSum(), ""
 	for range count {
@@ -95,7 +95,7 @@ func decode(r io.Reader) (*Snapshot, error) {
 	}
 	if _, err := in.r.ReadByte(); !errors.Is(err, io.EOF) {
 		if err == nil {
-			err = fault.New(fault.Invalid, "there are more bytes after its last entry")
+			err = fault.New(fault.Invalid, "unexpected data after its last entry")
 		}
 		return nil, err
 	}
@@ -110,7 +110,7 @@ type bodyReader struct {
 
 func (b *bodyReader) fail(err error) {
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
-		err = fault.New(fault.Invalid, "it is cut off")
+		err = fault.New(fault.Invalid, "it is truncated")
 	}
 	if _, ok := errors.AsType[*fault.Error](err); !ok {
 		err = fault.New(fault.Invalid, "cannot be decoded: %w", err)
@@ -133,7 +133,7 @@ func (b *bodyReader) uvarint() uint64 {
 func (b *bodyReader) bytes(limit uint64) []byte {
 	n := b.uvarint()
 	if b.err == nil && n > limit {
-		b.err = fault.New(fault.Invalid, "a field has %d bytes, %d are allowed", n, limit)
+		b.err = fault.New(fault.Invalid, "a field is too large (%d bytes; the limit is %d)", n, limit)
 	}
 	if b.err != nil {
 		return nil

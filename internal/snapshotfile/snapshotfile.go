@@ -116,7 +116,7 @@ type sealer interface {
 func Create(ctx context.Context, path string, providers seal.Directory, s *Snapshot) error {
 	if _, err := os.Lstat(path); !errors.Is(err, fs.ErrNotExist) {
 		if err == nil {
-			return fault.New(fault.Conflict, "snapshot %s: the file exists already: choose another name", path)
+			return fault.New(fault.Conflict, "snapshot %s: the file already exists: choose another name", path)
 		}
 		return fault.New(fault.Invalid, "snapshot: %w", err)
 	}
@@ -191,11 +191,11 @@ func read(r io.Reader, open func(envelope []byte) (sealer, error)) (*Snapshot, e
 	}
 	size := binary.BigEndian.Uint32(head[len(magic)+1:])
 	if size == 0 || size > seal.MaxEnvelope {
-		return nil, fault.New(fault.Invalid, "its envelope has %d bytes, must have 1 to %d", size, seal.MaxEnvelope)
+		return nil, fault.New(fault.Invalid, "its envelope has %d bytes, expected 1 to %d", size, seal.MaxEnvelope)
 	}
 	envelope := make([]byte, size)
 	if _, err := io.ReadFull(r, envelope); err != nil {
-		return nil, fault.New(fault.Invalid, "it is cut off")
+		return nil, fault.New(fault.Invalid, "it is truncated")
 	}
 	sealer, err := open(envelope)
 	if err != nil {
@@ -207,10 +207,10 @@ func read(r io.Reader, open func(envelope []byte) (sealer, error)) (*Snapshot, e
 		return nil, err
 	}
 	if !in.last || len(in.rest) > 0 {
-		return nil, fault.New(fault.Invalid, "there are more bytes after its last entry")
+		return nil, fault.New(fault.Invalid, "unexpected data after its last entry")
 	}
 	if _, err := io.ReadFull(r, make([]byte, 1)); !errors.Is(err, io.EOF) {
-		return nil, fault.New(fault.Invalid, "there are more bytes after its end")
+		return nil, fault.New(fault.Invalid, "unexpected data after its end")
 	}
 	s.Digest = [32]byte(sum.Sum(nil))
 	return s, nil
@@ -287,16 +287,16 @@ func (c *chunkReader) Read(p []byte) (int, error) {
 func (c *chunkReader) next() error {
 	var size [4]byte
 	if _, err := io.ReadFull(c.r, size[:]); err != nil {
-		return fault.New(fault.Invalid, "it is cut off in chunk %d", c.number)
+		return fault.New(fault.Invalid, "it is truncated in chunk %d", c.number)
 	}
 	n := binary.BigEndian.Uint32(size[:])
 	if n < seal.Overhead || n > chunkSize+seal.Overhead {
-		return fault.New(fault.Invalid, "chunk %d has %d bytes, must have %d to %d", c.number, n, seal.Overhead,
+		return fault.New(fault.Invalid, "chunk %d has %d bytes, expected %d to %d", c.number, n, seal.Overhead,
 			chunkSize+seal.Overhead)
 	}
 	sealed := make([]byte, n)
 	if _, err := io.ReadFull(c.r, sealed); err != nil {
-		return fault.New(fault.Invalid, "it is cut off in chunk %d", c.number)
+		return fault.New(fault.Invalid, "it is truncated in chunk %d", c.number)
 	}
 	plain, err := c.sealer.Open(sealed, place(c.bound, c.number, false))
 	if err != nil {

@@ -26,14 +26,15 @@ func EveryRegion(string) bool { return true }
 // Route finds the route of a host and a request target, such as /a%20b?c. The error is NotFound if a proxy
 // would answer 404, and Invalid if it would answer 400.
 func Route(c *resource.Configuration, host, uri string) (*resource.Route, Path, error) {
-	const refused = "a node would answer 400: %w"
+	const refused = "a node would respond with 400: %w"
 	t, err := Parse(uri)
 	if err != nil {
 		return nil, t, fmt.Errorf(refused, err)
 	}
 	route := c.Match(host, t.Clean)
 	if route == nil {
-		return nil, t, fault.New(fault.NotFound, "no route has host %s and path %s: a node would answer 404", host,
+		return nil, t, fault.New(fault.NotFound, "no route has host %s and path %s: a node would "+
+			"respond with 404", host,
 			t.Clean)
 	}
 	if err := t.RefusedBy(route); err != nil {

@@ -107,13 +107,13 @@ func Screen(c *resource.Configuration, method, host, path string) error {
 	port, tunnel := strings.CutPrefix(path, resource.TunnelPrefix)
 	switch {
 	case !IsHostName(host):
-		return fault.New(fault.Invalid, "a node would answer 400: %.80q is not a host name", host)
+		return fault.New(fault.Invalid, "a node would respond with 400: %.80q is not a host name", host)
 	case tunnel && method == http.MethodConnect && !strings.Contains(port, "/"):
 		return nil
 	case !ServesMethod(method):
-		return fault.New(fault.Invalid, "a node would answer 405: no route takes the method %.40q", method)
+		return fault.New(fault.Invalid, "a node would respond with 405: no route accepts the method %.40q", method)
 	case Reserved(c, host, path), host == c.Settings.DeviceHost():
-		return fault.New(fault.Invalid, "a node would answer this itself: %.200q is an address of the mesh",
+		return fault.New(fault.Invalid, "a node would handle this request itself: %.200q is reserved for the mesh",
 			host+path)
 	}
 	return nil

@@ -35,7 +35,7 @@ func (o awsOpener) OpenKeeperURL(ctx context.Context, u *url.URL) (*secrets.Keep
 	opts := awskms.KeeperOptions{EncryptionContext: map[string]string{}}
 	for name, values := range params {
 		if len(values) != 1 {
-			return nil, fault.New(fault.Invalid, "%s: it is given %d times", name, len(values))
+			return nil, fault.New(fault.Invalid, "%s: specified %d times", name, len(values))
 		}
 		if key, ok := strings.CutPrefix(name, awsContextPrefix); ok {
 			opts.EncryptionContext[key] = values[0]

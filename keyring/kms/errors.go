@@ -27,7 +27,7 @@ func (g *guard) explain(ctx context.Context, err error, hide []string) error {
 		kind = k
 	}
 	if errors.Is(ctx.Err(), context.DeadlineExceeded) {
-		return fault.New(fault.Unavailable, "no answer within %v: %s", g.timeout, scrub(err, g.secrets, hide))
+		return fault.New(fault.Unavailable, "no response within %v: %s", g.timeout, scrub(err, g.secrets, hide))
 	}
 	return fault.New(kind, "%s", scrub(err, g.secrets, hide))
 }

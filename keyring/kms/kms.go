@@ -82,7 +82,7 @@ func (g *guard) call(
 		// Drivers take the shape of an answer for granted. Whatever stands there in place of the service may be met
 		// again later.
 		if recover() != nil {
-			out, err = nil, fault.New(fault.Unavailable, "its answer cannot be decoded")
+			out, err = nil, fault.New(fault.Unavailable, "its response cannot be decoded")
 		}
 	}()
 	if out, err = do(ctx, in); err != nil {
@@ -90,9 +90,9 @@ func (g *guard) call(
 	}
 	switch {
 	case len(out) == 0:
-		return nil, fault.New(fault.Unavailable, "its answer cannot be decoded")
+		return nil, fault.New(fault.Unavailable, "its response cannot be decoded")
 	case len(out) > maxOutput:
-		return nil, fault.New(fault.Invalid, "its answer has %d bytes, more than %d", len(out), maxOutput)
+		return nil, fault.New(fault.Invalid, "its response has %d bytes, more than %d", len(out), maxOutput)
 	}
 	return out, nil
 }

@@ -92,7 +92,7 @@ func (d Directory) Create(ctx context.Context) (*Sealer, error) {
 // newKey makes a data key, and wraps it by each of the key providers.
 func (d Directory) newKey(ctx context.Context) (f file, key []byte, err error) {
 	if len(d.URLs) == 0 || len(d.URLs) > MaxURLs {
-		return f, nil, fault.New(fault.Invalid, "seal: there are %d URLs, must be 1 to %d", len(d.URLs), MaxURLs)
+		return f, nil, fault.New(fault.Invalid, "seal: got %d URLs, expected 1 to %d", len(d.URLs), MaxURLs)
 	}
 	key = derive.Random(keySize)
 	f.Version = 1
@@ -113,7 +113,7 @@ func (d Directory) newKey(ctx context.Context) (f file, key []byte, err error) {
 
 func alreadySealed(path string, err error) error {
 	if err == nil || errors.Is(err, fs.ErrExist) {
-		return fault.New(fault.Conflict, "seal %s: the file exists already", path)
+		return fault.New(fault.Conflict, "seal %s: the file already exists", path)
 	}
 	return fault.New(fault.Internal, "seal: %w", err)
 }
@@ -157,7 +157,7 @@ func (d Directory) closed(problems []error) error {
 	if slices.ContainsFunc(problems, func(err error) bool { return fault.Is(err, fault.Unavailable) }) {
 		kind = fault.Unavailable
 	}
-	return fault.New(kind, "open data directory %s: none of the key providers opens it: %w", d.Path,
+	return fault.New(kind, "open data directory %s: none of the key providers can unseal it: %w", d.Path,
 		errors.Join(problems...))
 }
 
@@ -216,20 +216,20 @@ func parseFile(content []byte) (file, error) {
 		return file{}, err
 	}
 	if _, err := d.Token(); err != io.EOF {
-		return file{}, fault.New(fault.Invalid, "there is more text after the JSON object")
+		return file{}, fault.New(fault.Invalid, "unexpected text after the JSON object")
 	}
 	switch {
 	case f.Version != 1:
 		return file{}, fault.New(fault.Invalid, "unknown version %d", f.Version)
 	case len(f.Wraps) == 0 || len(f.Wraps) > maxFileWraps:
-		return file{}, fault.New(fault.Invalid, "it has %d wraps, must have 1 to %d", len(f.Wraps), maxFileWraps)
+		return file{}, fault.New(fault.Invalid, "it has %d wraps, expected 1 to %d", len(f.Wraps), maxFileWraps)
 	}
 	for i, w := range f.Wraps {
 		switch {
 		case len(w.URL) > maxURL || !strings.Contains(w.URL, "://"):
 			return file{}, fault.New(fault.Invalid, "wraps[%d]: url: must be a URL of at most %d bytes", i, maxURL)
 		case len(w.Wrapped) == 0 || len(w.Wrapped) > maxFileWrapped:
-			return file{}, fault.New(fault.Invalid, "wraps[%d]: wrapped: it has %d bytes, must have 1 to %d", i,
+			return file{}, fault.New(fault.Invalid, "wraps[%d]: wrapped: it has %d bytes, expected 1 to %d", i,
 				len(w.Wrapped),
 				maxFileWrapped)
 		}
@@ -265,7 +265,7 @@ func (d Directory) wrap(ctx context.Context, raw string, key []byte) ([]byte, er
 		return nil, providerError(raw, "wrap the data key", err)
 	}
 	if len(wrapped) == 0 || len(wrapped) > maxFileWrapped {
-		return nil, fault.New(fault.Internal, "seal %s: the encrypted data key has %d bytes, must have 1 to %d",
+		return nil, fault.New(fault.Internal, "seal %s: the encrypted data key has %d bytes, expected 1 to %d",
 			shown(raw), len(wrapped),
 			maxFileWrapped)
 	}
@@ -283,14 +283,14 @@ func (d Directory) unwrapBy(ctx context.Context, raw string, wrapped []byte) ([]
 		return nil, providerError(raw, "unwrap the data key", err)
 	}
 	if len(key) != keySize {
-		return nil, fault.New(fault.Internal, "seal %s: the data key has %d bytes, must have %d", shown(raw),
+		return nil, fault.New(fault.Internal, "seal %s: the data key has %d bytes, expected %d", shown(raw),
 			len(key),
 			keySize)
 	}
 	return key, nil
 }
 
-var errWrongKey = errors.New("it was encrypted by another key")
+var errWrongKey = errors.New("it was encrypted with a different key")
 
 // providerError gives a key provider's refusal its kind. A key that is at hand and does not open the wrap
 // never will; a service says itself.
@@ -311,7 +311,8 @@ func (d Directory) verify(ctx context.Context, raw string, wrapped, key []byte) 
 		return err
 	}
 	if subtle.ConstantTimeCompare(got, key) != 1 {
-		return fault.New(fault.Internal, "seal %s: the key provider returns another data key than it was given",
+		return fault.New(fault.Internal, "seal %s: the key provider returned a different data key from the "+
+			"one it wrapped",
 			shown(raw))
 	}
 	return nil

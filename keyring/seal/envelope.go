@@ -47,5 +47,6 @@ func (d Directory) OpenEnvelope(ctx context.Context, envelope []byte) (*Sealer, 
 			}
 		}
 	}
-	return nil, fault.New(fault.Unavailable, "none of the key providers opens it: %w", errors.Join(problems...))
+	return nil, fault.New(fault.Unavailable, "none of the key providers can "+
+		"unseal it: %w", errors.Join(problems...))
 }

@@ -56,7 +56,7 @@ func NewRecipientGroup(
 ) (keyring.RecipientGroup, GroupKey, error) {
 	if name == "" || len(name) > 512 {
 		return keyring.RecipientGroup{}, GroupKey{}, fault.New(fault.Invalid,
-			"recipient group: its name has %d bytes, must have 1 to 512", len(name))
+			"recipient group: its name has %d bytes, expected 1 to 512", len(name))
 	}
 	return wrapAll(name, 1, members, now)
 }
@@ -166,7 +166,7 @@ func openGroup(a keyring.RecipientGroup, node string, priv SealingKey, info []by
 			return GroupKey{}, fmt.Errorf("recipient group %s, version %d: %w", a.Name, a.Version, err)
 		}
 		if len(key) != keySize {
-			return GroupKey{}, fault.New(fault.Invalid, "recipient group %s: its key has %d bytes, must have %d",
+			return GroupKey{}, fault.New(fault.Invalid, "recipient group %s: its key has %d bytes, expected %d",
 				a.Name, len(key),
 				keySize)
 		}

@@ -46,7 +46,7 @@ func ParseSealingKey(b []byte) (SealingKey, error) {
 // Bytes is the private key, 32 bytes, to be sealed before it is written.
 func (k SealingKey) Bytes() ([]byte, error) {
 	if k.k == nil {
-		return nil, fault.New(fault.Internal, "sealing key: it is missing")
+		return nil, fault.New(fault.Internal, "sealing key is missing")
 	}
 	return k.k().Bytes()
 }
@@ -69,7 +69,7 @@ func (k SealingKey) LogValue() slog.Value { return slog.StringValue("[sealing ke
 // (32 bytes), then ciphertext. info says what for; UnwrapFrom needs the same.
 func WrapTo(pub, info, plaintext []byte) ([]byte, error) {
 	if len(plaintext) > maxWrapped {
-		return nil, fault.New(fault.Invalid, "encrypt: there are %d bytes, %d are allowed", len(plaintext),
+		return nil, fault.New(fault.Invalid, "encrypt: too large (%d bytes; the limit is %d)", len(plaintext),
 			maxWrapped)
 	}
 	k, err := kem().NewPublicKey(pub)
@@ -88,10 +88,10 @@ func WrapTo(pub, info, plaintext []byte) ([]byte, error) {
 // damaged.
 func UnwrapFrom(priv SealingKey, info, wrapped []byte) ([]byte, error) {
 	if priv.k == nil {
-		return nil, fault.New(fault.Internal, "sealing key: it is missing")
+		return nil, fault.New(fault.Internal, "sealing key is missing")
 	}
 	if len(wrapped) > maxWrapped+encapsulatedSize+tagSize {
-		return nil, fault.New(fault.Invalid, "decrypt: %d bytes are too many", len(wrapped))
+		return nil, fault.New(fault.Invalid, "decrypt: too large (%d bytes)", len(wrapped))
 	}
 	out, err := hpke.Open(priv.k(), hpke.HKDFSHA256(), hpke.AES256GCM(), info, wrapped)
 	if err != nil {

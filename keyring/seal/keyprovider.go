@@ -59,7 +59,7 @@ func local(raw string) bool {
 // quote what might be a key.
 func (d Directory) ValidURL(raw string) error {
 	if len(raw) > maxURL {
-		return fault.New(fault.Invalid, "seal URL: it has %d bytes, %d are allowed", len(raw), maxURL)
+		return fault.New(fault.Invalid, "seal URL: too long (%d bytes; the limit is %d)", len(raw), maxURL)
 	}
 	scheme, rest, isURL := strings.Cut(raw, "://")
 	switch _, known := d.Openers[scheme]; {
@@ -150,7 +150,7 @@ func (o keyFileOpener) OpenKeeperURL(_ context.Context, u *url.URL) (*secrets.Ke
 func keyFilePath(dir string, u *url.URL) (string, error) {
 	path := u.Host + u.Path
 	if path == "" || u.RawQuery != "" || u.Fragment != "" || u.User != nil || u.Port() != "" {
-		return "", fault.New(fault.Invalid, "seal file://: must be file:// and a path, and nothing else")
+		return "", fault.New(fault.Invalid, "seal file://: must be file:// followed only by a path")
 	}
 	path = filepath.FromSlash(path)
 	if !filepath.IsAbs(path) {
@@ -179,7 +179,7 @@ func readKeyFile(path string) (key [keySize]byte, err error) {
 		return key, fault.New(fault.Invalid, "seal key file %s: other users have access to it (mode %#o): run "+
 			"chmod 600 on it", path, mode.Perm())
 	case info.Size() != keySize:
-		return key, fault.New(fault.Invalid, "seal key file %s: it has %d bytes, must have %d", path, info.Size(),
+		return key, fault.New(fault.Invalid, "seal key file %s: it has %d bytes, expected %d", path, info.Size(),
 			keySize)
 	}
 	if _, err := io.ReadFull(f, key[:]); err != nil {

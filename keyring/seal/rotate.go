@@ -171,7 +171,7 @@ func (d Directory) targets(to []string, f file) ([]string, error) {
 		}
 	}
 	if len(to) > MaxURLs {
-		return nil, fault.New(fault.Invalid, "seal: there are %d URLs, must be 1 to %d", len(to), MaxURLs)
+		return nil, fault.New(fault.Invalid, "seal: got %d URLs, expected 1 to %d", len(to), MaxURLs)
 	}
 	for i, raw := range to {
 		if err := d.ValidURL(raw); err != nil {
@@ -281,8 +281,8 @@ func (r *rotation) swap(ctx context.Context) error {
 	r.at("wraps of both")
 	for _, next := range r.swaps {
 		if err := replaceFile(next.path, next.key); err != nil {
-			return fmt.Errorf("seal key file: %w: run the rotation again; until then, the old and the new key open "+
-				"the directory", err)
+			return fmt.Errorf("seal key file: %w: run the rotation again; until then, both the old and the new key "+
+				"can unseal the directory", err)
 		}
 		r.at("replaced " + filepath.Base(next.path))
 	}

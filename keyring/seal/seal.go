@@ -65,14 +65,14 @@ func (x *xaes) seal(plaintext, context []byte) []byte {
 func (x *xaes) open(sealed, context []byte) ([]byte, error) {
 	switch {
 	case len(sealed) < overhead:
-		return nil, fault.New(fault.Internal, "decrypt: the data is cut off after %d bytes", len(sealed))
+		return nil, fault.New(fault.Internal, "decrypt: the data is truncated after %d bytes", len(sealed))
 	case sealed[0] != version:
 		return nil, fault.New(fault.Internal, "decrypt: unknown version %d", sealed[0])
 	}
 	plaintext, err := x.openTo(nil, sealed[1:1+nonceSize], sealed[1+nonceSize:], aad(context))
 	if err != nil {
 		return nil, fault.New(fault.Internal,
-			"decrypt: the data is damaged, or was encrypted by another key or for another place")
+			"decrypt: the data is damaged, or was encrypted with a different key or for a different location")
 	}
 	return plaintext, nil
 }

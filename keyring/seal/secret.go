@@ -16,7 +16,7 @@ const MaxSecret = 64 << 10
 func NewSecret(key GroupKey, name string, plaintext []byte, now time.Time) (keyring.Secret, error) {
 	if name == "" || len(name) > 512 || len(plaintext) > MaxSecret {
 		return keyring.Secret{}, fault.New(fault.Invalid,
-			"secret %.80q: the name has %d bytes and the value %d, 512 and %d are allowed",
+			"secret %.80q: the name is %d bytes and the value %d; the limits are 512 and %d",
 			name, len(name), len(plaintext), MaxSecret)
 	}
 	s := keyring.Secret{RecipientGroup: key.group, Name: name, Version: key.version, At: now}
@@ -40,7 +40,7 @@ func OpenSecret(key GroupKey, s keyring.Secret) ([]byte, error) {
 		return nil, fmt.Errorf("secret %s/%s, version %d: %w", s.RecipientGroup, s.Name, s.Version, err)
 	}
 	if len(s.Ciphertext) > MaxSecret+overhead {
-		return nil, fault.New(fault.Invalid, "secret %s/%s: %d bytes are too many", s.RecipientGroup, s.Name,
+		return nil, fault.New(fault.Invalid, "secret %s/%s: too large (%d bytes)", s.RecipientGroup, s.Name,
 			len(s.Ciphertext))
 	}
 	x, err := key.cipher()

@@ -28,7 +28,7 @@ func OpenFromSnapshot(opening SealingKey, group string, version uint32, wrapped 
 		return GroupKey{}, fmt.Errorf("recipient group %s, version %d: %w", group, version, err)
 	}
 	if len(key) != keySize {
-		return GroupKey{}, fault.New(fault.Invalid, "recipient group %s: its key has %d bytes, must have %d", group,
+		return GroupKey{}, fault.New(fault.Invalid, "recipient group %s: its key has %d bytes, expected %d", group,
 			len(key),
 			keySize)
 	}

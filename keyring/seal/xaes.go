@@ -23,7 +23,7 @@ type xaes struct {
 
 func newXAES(key []byte) (*xaes, error) {
 	if len(key) != keySize {
-		return nil, fault.New(fault.Internal, "data key: it has %d bytes, must have %d", len(key), keySize)
+		return nil, fault.New(fault.Internal, "data key: it has %d bytes, expected %d", len(key), keySize)
 	}
 	block, err := aes.NewCipher(key)
 	if err != nil {

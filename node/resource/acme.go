@@ -54,7 +54,8 @@ func (a *ACME) validate() []error {
 		errs = append(errs, fault.New(fault.Invalid, "acme.external_account: set both key_id and hmac_key.secret"))
 	} else if e.KeyID != "" && a.DirectoryURL == "" {
 		errs = append(errs, fault.New(fault.Invalid,
-			"acme.external_account: Let's Encrypt has no such accounts: set directory_url to that of your CA"))
+			"acme.external_account: Let's Encrypt does not use external accounts: set directory_url to your CA's "+
+				"ACME directory"))
 	}
 	return errs
 }

@@ -54,11 +54,12 @@ func (c *Configuration) entraACRWarning(providers, classes []string) string {
 		return ""
 	}
 
-	advice := "write the ID of an authentication context, c1 to c99"
+	advice := "use the ID of an authentication context, c1 to c99"
 	if lower := strings.ToLower(others[0]); entraContextID.MatchString(lower) {
-		advice = fmt.Sprintf("letter case counts: did you mean %q?", lower)
+		advice = fmt.Sprintf("the value is case-sensitive: did you mean %q?", lower)
 	}
-	return fmt.Sprintf("%.80q matches no user of %s, because Entra ID cannot be asked for it: %s", others[0],
+	return fmt.Sprintf("%.80q matches no user of %s, because it cannot be requested from "+
+		"Entra ID: %s", others[0],
 		strings.Join(entra, " or "), advice)
 }
 

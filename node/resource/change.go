@@ -37,7 +37,7 @@ func Bases(file string, data []byte, docs []Document) (map[string][]byte, error)
 		hash, err := hex.DecodeString(c.text)
 		if err != nil || len(hash) != 32 {
 			return nil, fault.New(fault.Invalid,
-				"%s:%d: base: want 64 hexadecimal digits, as \"iapmesh get -o yaml\" writes them", file, c.line)
+				"%s:%d: base: expected 64 hexadecimal digits, as printed by \"iapmesh get -o yaml\"", file, c.line)
 		}
 		if c.above != "" {
 			bases[c.above] = hash

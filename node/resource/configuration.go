@@ -185,17 +185,17 @@ func (c *Configuration) checkRoutes() []error {
 				at = h + ":" + port
 			}
 			if other, taken := owner[at]; taken {
-				errs = append(errs, fault.New(fault.Invalid, "Route/%s: %s belongs to Route/%s already. To rename a "+
-					"route in one change, run \"iapmesh apply -f FILE --delete route/OLD_NAME\". To change only the "+
-					"name that users see, set title", r.Name, at, other))
+				errs = append(errs, fault.New(fault.Invalid, "Route/%s: %s already belongs to Route/%s. To rename a "+
+					"route in one change, run \"iapmesh apply -f FILE --delete route/OLD_NAME\". To change only the name "+
+					"that users see, set title", r.Name, at, other))
 			}
 			owner[at] = r.Name
 			folded := h + policy.Fold(r.prefix())
 			if other := alike[folded]; other != nil && other.prefix() != r.prefix() &&
 				!(other.ExactPaths && r.ExactPaths) {
 				errs = append(errs, fault.New(fault.Invalid,
-					"Route/%s: %s is only another spelling of a path of Route/%s: set exact_paths on both routes if "+
-						"their applications distinguish them", r.Name, at, other.Name))
+					"Route/%s: %s is just another spelling of a path of Route/%s: set exact_paths on both routes if "+
+						"their applications distinguish the two", r.Name, at, other.Name))
 			}
 			alike[folded] = r
 			if other := c.framedOtherwise(r, h, framed); other != nil {
@@ -204,7 +204,7 @@ func (c *Configuration) checkRoutes() []error {
 			}
 			if c.Settings.ForSignIn(h) {
 				errs = append(errs, fault.New(fault.Invalid,
-					"Route/%s: host %s is for signing in: no route can use it", r.Name, h))
+					"Route/%s: host %s is reserved for sign-in and cannot be used by a route", r.Name, h))
 			}
 		}
 		if len(r.Upstreams) == 0 && !r.AnswersItself() && (c.Settings == nil || len(c.Settings.Ingresses) == 0) {
@@ -214,8 +214,8 @@ func (c *Configuration) checkRoutes() []error {
 		}
 		for _, h := range r.requestHeaders() {
 			if other := claimed[h]; other != "" {
-				errs = append(errs, fault.New(fault.Invalid, "Route/%s: header %s cannot be set: Route/%s uses it "+
-					"to tell its application who the user is, and both routes may lead to the same application",
+				errs = append(errs, fault.New(fault.Invalid, "Route/%s: header %s cannot be set: Route/%s uses it to "+
+					"pass the user's identity, and both routes may point to the same application",
 					r.Name, h, other))
 			}
 		}
@@ -229,7 +229,7 @@ func (c *Configuration) checkRoutes() []error {
 		}
 		if len(r.IdentityProviders) > 0 && c.Settings == nil {
 			errs = append(errs, fault.New(fault.NotFound,
-				"Route/%s: users sign in here: add Settings with issuer and sign_in_host", r.Name))
+				"Route/%s: the route requires sign-in: add Settings with issuer and sign_in_host", r.Name))
 		}
 	}
 	if c.Settings == nil {

@@ -42,7 +42,7 @@ func (c Console) validate() []error {
 	bad := func(format string, args ...any) { errs = append(errs, fault.New(fault.Invalid, format, args...)) }
 	for _, h := range c.Hosts {
 		if validHost(h) != nil || strings.HasPrefix(h, "*") {
-			bad("console.hosts %.80q: must be one host name in lower case, without a port", h)
+			bad("console.hosts %.80q: must be a single lowercase host name without a port", h)
 		}
 	}
 	groups := c.Groups()
@@ -53,10 +53,10 @@ func (c Console) validate() []error {
 	}
 	switch {
 	case len(groups) > maxConsoleGroups:
-		bad("console: %d groups have a role, at most %d may: put these users into fewer groups",
+		bad("console: %d groups have a role, but the limit is %d: put these users into fewer groups",
 			len(groups), maxConsoleGroups)
 	case len(c.Hosts) > 0 && len(groups) == 0:
-		bad("console: nobody could sign in: name a group in viewers, operators or owners")
+		bad("console: nobody could sign in: add a group to viewers, operators or owners")
 	case len(c.Hosts) == 0 && len(groups) > 0:
 		bad("console.hosts: is required, such as console.example.com")
 	}
@@ -78,7 +78,7 @@ func (c *Configuration) checkConsole() []error {
 			continue
 		}
 		errs = append(errs, fault.New(fault.Invalid, "console.hosts: proxies serve %s for %s, so they would see "+
-			"the sessions of administrators: choose a host that only the console has", h, user))
+			"administrators' sessions: use a dedicated host for the console", h, user))
 	}
 	for _, group := range c.Settings.Console.Groups() {
 		if c.IsTemporary(group) { // an owner could make themselves an administrator

@@ -58,12 +58,12 @@ func (a *DeviceAuthority) validate() error {
 	_, err := a.CAs()
 	p.oneOf("id", a.ID, DeviceByCommonName, DeviceByURI, DeviceByDNSName, DeviceBySerial)
 	if len(a.CRLURL) > maxDeviceCAs {
-		p.add("crl_url: there are %d addresses, %d are allowed", len(a.CRLURL), maxDeviceCAs)
+		p.add("crl_url: too many URLs (%d; the limit is %d)", len(a.CRLURL), maxDeviceCAs)
 	}
 	for _, at := range a.CRLURL {
 		u, err := url.Parse(at)
 		if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Hostname() == "" || u.User != nil {
-			p.add("crl_url: want an http or https URL without a user, such as http://pki.example.com/laptops.crl")
+			p.add("crl_url: expected an http or https URL without a user, such as http://pki.example.com/laptops.crl")
 		}
 	}
 	return errors.Join(validHead(a.Ref(), a.Kind), err, errors.Join(p...))
@@ -74,14 +74,14 @@ func (a *DeviceAuthority) CAs() ([]DeviceCA, error) {
 	var out []DeviceCA
 	for block, rest := pem.Decode([]byte(a.CA)); block != nil; block, rest = pem.Decode(rest) {
 		if block.Type != "CERTIFICATE" {
-			return nil, fault.New(fault.Invalid, "ca: it has a %.40q: give only certificates", block.Type)
+			return nil, fault.New(fault.Invalid, "ca: contains a %.40q: only certificates are allowed", block.Type)
 		}
 		c, err := x509.ParseCertificate(block.Bytes)
 		if err != nil {
 			return nil, fault.New(fault.Invalid, "ca: certificate %d: %w", len(out)+1, err)
 		}
 		if !c.IsCA {
-			return nil, fault.New(fault.Invalid, "ca: %.100q is no CA: give the certificate of its issuer, %.100q",
+			return nil, fault.New(fault.Invalid, "ca: %.100q is not a CA: use the certificate of its issuer, %.100q",
 				c.Subject, c.Issuer)
 		}
 		sum := sha256.Sum256(c.RawSubjectPublicKeyInfo)
@@ -89,13 +89,13 @@ func (a *DeviceAuthority) CAs() ([]DeviceCA, error) {
 	}
 	switch n := strings.Count(a.CA, "-----BEGIN"); {
 	case strings.TrimSpace(a.CA) == "":
-		return nil, fault.New(fault.Invalid, "ca: is required: give the CA that issues the devices' certificates")
+		return nil, fault.New(fault.Invalid, "ca: is required: specify the CA that issues the device certificates")
 	case len(out) == 0:
 		return nil, noCertificate("ca", a.CA)
 	case n != len(out):
 		return nil, fault.New(fault.Invalid, "ca: only %d of its %d certificates can be read", len(out), n)
 	case n > maxDeviceCAs:
-		return nil, fault.New(fault.Invalid, "ca: it has %d certificates, %d are allowed", n, maxDeviceCAs)
+		return nil, fault.New(fault.Invalid, "ca: too many certificates (%d; the limit is %d)", n, maxDeviceCAs)
 	}
 	return out, nil
 }
@@ -134,8 +134,8 @@ func (s *Settings) validateDeviceURL() error {
 	}
 	u, _ := url.Parse(s.DeviceURL) // validOrigin has seen it
 	if s.ForSignIn(host) && (u.Port() == "" || u.Port() == "443") {
-		return fault.New(fault.Invalid, "device_url %.200q: users sign in at this address: give it a port or a "+
-			"host of its own, which leads to listen.device of the proxies", s.DeviceURL)
+		return fault.New(fault.Invalid, "device_url %.200q: users sign in at this address: use a separate port "+
+			"or host that points to the proxies' listen.device", s.DeviceURL)
 	}
 	return nil
 }
@@ -148,21 +148,21 @@ func (c *Configuration) noteDevices() (errs []error) {
 		cas, _ := c.DeviceAuthorities[name].CAs() // validate has seen them
 		for _, ca := range cas {
 			if other := owner[ca.Fingerprint]; other != "" && other != name {
-				errs = append(errs, fault.New(fault.Invalid, "DeviceAuthority/%s: ca: DeviceAuthority/%s has "+
-					"%.100q, too: a device can belong to only one", name, other, ca.Certificate.Subject))
+				errs = append(errs, fault.New(fault.Invalid, "DeviceAuthority/%s: ca: DeviceAuthority/%s also has "+
+					"%.100q: a device can belong to only one authority", name, other, ca.Certificate.Subject))
 			}
 			owner[ca.Fingerprint] = name
 		}
 		c.DeviceCAs = append(c.DeviceCAs, cas...)
 		if c.Settings.DeviceHost() == "" {
 			errs = append(errs, fault.New(fault.NotFound, "DeviceAuthority/%s: add device_url to Settings: "+
-				"browsers show their certificates there", name))
+				"browsers present their certificates at that URL", name))
 		}
 	}
 	for _, r := range c.Routes {
 		if host := c.Settings.DeviceHost(); slices.Contains(r.Hosts, host) && !c.Settings.ForSignIn(host) {
-			errs = append(errs, fault.New(fault.Invalid, "Route/%s: host %s is that of device_url: no route can "+
-				"use it", r.Name, host))
+			errs = append(errs, fault.New(fault.Invalid, "Route/%s: host %s is reserved for device_url and cannot "+
+				"be used by a route", r.Name, host))
 		}
 		for i, item := range r.Allow {
 			for _, name := range item.Devices {

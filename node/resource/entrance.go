@@ -22,7 +22,7 @@ func EntranceAddress(text string) (string, error) {
 	isIP := notIP == nil && !ip.IsUnspecified() && ip.Zone() == ""
 	if err != nil || badPort != nil || number == 0 || !isName && !isIP {
 		return "", fault.New(fault.Invalid,
-			"entrance %.80q: want a host name in lower case, with a port unless it is 443", text)
+			"entrance %.80q: expected a host name in lower case, with a port unless it is 443", text)
 	}
 	return net.JoinHostPort(host, port), nil
 }

@@ -116,27 +116,27 @@ func (r *Route) validateFleet(p *problems) {
 	}
 	for _, host := range r.Hosts {
 		if !strings.HasPrefix(host, "*.") {
-			p.add("hosts: %.80q: the upstreams have a server, whose name users type in the place of a wildcard: "+
-				"write a host such as *.ssh.example.com", host)
+			p.add("hosts: %.80q: the upstreams set server, so the host needs a wildcard that stands for the server "+
+				"name, such as *.ssh.example.com", host)
 		}
 	}
 	if r.Health != "" {
-		p.add("health: not possible with server, because proxies check no server of a fleet")
+		p.add("health: cannot be used with server, because proxies do not run health checks on a fleet's servers")
 	}
 	named, machines := map[string]int{}, map[string]int{}
 	for i, u := range r.Upstreams {
 		if u.Weight != 0 {
-			p.add("upstreams[%d].weight: not possible with server", i)
+			p.add("upstreams[%d].weight: cannot be used with server", i)
 		}
 		if u.Server == AnyServer {
 			r.validateTemplate(p, i)
 			continue
 		}
 		if !policy.IsServerName(u.Server) {
-			p.add(`upstreams[%d].server %+.80q: must be a name of lower-case letters, digits and hyphens, such as `+
-				`web-1. Either all upstreams have one, or none`, i, u.Server)
+			p.add("upstreams[%d].server %+.80q: must be a name of lower-case letters, digits and hyphens, such as "+
+				"web-1. Set server on all upstreams or on none", i, u.Server)
 		} else if other, taken := named[u.Server]; taken {
-			p.add("upstreams[%d].server %q: upstreams[%d] has this name, too", i, u.Server, other)
+			p.add("upstreams[%d].server %q: upstreams[%d] already has this name", i, u.Server, other)
 		}
 		named[u.Server] = i
 		if strings.Contains(u.URL, "*") {
@@ -145,8 +145,8 @@ func (r *Route) validateFleet(p *problems) {
 		address := strings.ToLower(strings.TrimSuffix(u.URL, "/"))
 		for _, same := range []string{address + " in " + u.Region, address + " with " + u.HostKey} {
 			if other, taken := machines[same]; taken {
-				p.add("upstreams[%d].url %.200q: it is that of upstreams[%d]. With two names, a server would escape "+
-					"the rules for one of them", i, u.URL, other)
+				p.add("upstreams[%d].url %.200q: duplicates upstreams[%d]. If a server had two names, users could "+
+					"bypass the rules for one by using the other", i, u.URL, other)
 				break
 			}
 			machines[same] = i
@@ -156,7 +156,7 @@ func (r *Route) validateFleet(p *problems) {
 
 func (r *Route) validateTemplate(p *problems, i int) {
 	if len(r.Upstreams) > 1 {
-		p.add(`upstreams[%d].server: with "*", the route can have no other upstream`, i)
+		p.add("upstreams[%d].server: with \"*\", the route cannot have other upstreams", i)
 	}
 	at, err := url.Parse(r.Upstreams[i].URL)
 	if err != nil {

@@ -94,8 +94,8 @@ func (u Upstream) HostKeys() (keys []ssh.PublicKey, err error) {
 	return keys, nil
 }
 
-var errHostKey = fault.New(fault.Invalid, "host_key: must be the public key of the server or of its CA, as "+
-	`in /etc/ssh/ssh_host_ed25519_key.pub: "ssh-ed25519 AAAA…". Write several keys on a line each`)
+var errHostKey = fault.New(fault.Invalid, "host_key: must be the public key of the server or of its CA, "+
+	"as in /etc/ssh/ssh_host_ed25519_key.pub: \"ssh-ed25519 AAAA…\". For multiple keys, put one on each line")
 
 // maxAccount is the length in bytes that PostgreSQL keeps of a name.
 const maxAccount = 63
@@ -128,11 +128,11 @@ func (r *Route) validateGateway(p *problems) {
 	}
 	isPublic := func(it policy.Item) bool { return it.Anyone }
 	if i := slices.IndexFunc(r.Allow, isPublic); i >= 0 && r.needsSignIn() {
-		p.add("allow[%d]: anyone: not possible with %s://, because the node would log in for callers without any "+
-			"credential: name groups, users or services", i, scheme)
+		p.add("allow[%d]: anyone: cannot be used with %s://, because the node would log in on behalf of "+
+			"unauthenticated callers: specify groups, users or services", i, scheme)
 	}
 	if why := first.tunnel().OneUpstream; why != "" && len(r.Upstreams) > 1 {
-		p.add("upstreams: only one is possible with %s://, because %s", scheme, why)
+		p.add("upstreams: only one is allowed with %s://, because %s", scheme, why)
 	}
 	r.validatePersonalAccounts(p)
 	if scheme != "" && len(r.AccountsInRules()) == 0 {

@@ -36,12 +36,13 @@ func (p *IdentityProvider) validateSeparator() error {
 	field, separator := p.separator()
 	switch {
 	case p.UsesSAML() && p.OIDC.GroupsSeparator != "":
-		return fault.New(fault.Invalid, "oidc.groups_separator: write saml.groups_separator instead")
+		return fault.New(fault.Invalid, "oidc.groups_separator: use saml.groups_separator instead")
 	case p.Preset == GitHub && separator != "":
-		return fault.New(fault.Invalid, "%s: remove it: GitHub sends each group by itself", field)
+		return fault.New(fault.Invalid, "%s: remove it: GitHub sends each group separately", field)
 	case len(separator) > maxSeparator || strings.ContainsFunc(separator, unicode.IsLetter) ||
 		strings.ContainsFunc(separator, unicode.IsDigit):
-		return fault.New(fault.Invalid, `%s %.20q: must have at most %d bytes, and no letter or digit, such as ","`,
+		return fault.New(fault.Invalid, "%s %.20q: must be at most %d bytes with no letters or digits, "+
+			"such as \",\"",
 			field, separator, maxSeparator)
 	}
 	return nil

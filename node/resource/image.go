@@ -94,7 +94,7 @@ var errNoImage = errors.New("must be the image itself, not its address or file n
 
 func validImage(field, text string, limit int) error {
 	if len(text) > limit {
-		return fault.New(fault.Invalid, "%s: has %d bytes, at most %d are allowed: use a smaller image", field,
+		return fault.New(fault.Invalid, "%s: too large (%d bytes; the limit is %d): use a smaller image", field,
 			len(text), limit)
 	}
 	mediaType, data, err := decodeImage(text)

@@ -184,7 +184,7 @@ func (p *IdentityProvider) validate() error {
 	}
 	special, known := presets[p.Preset]
 	if !known && p.Preset != "" {
-		errs = append(errs, fault.New(fault.Invalid, "preset %.40q: is not known%s", p.Preset,
+		errs = append(errs, fault.New(fault.Invalid, "preset %.40q: unknown preset%s", p.Preset,
 			names.Suggest(p.Preset, PresetNames())))
 	}
 	switch issuer := cmp.Or(p.OIDC.Issuer, special.Issuer); {
@@ -206,10 +206,11 @@ func (p *IdentityProvider) validate() error {
 	}
 	if p.OIDC.MicrosoftGraph != "" && p.OIDC.GroupsClaim != "" && p.OIDC.GroupsClaim != "groups" {
 		errs = append(errs, fault.New(fault.Invalid,
-			"oidc.microsoft_graph: it needs the claim groups: remove oidc.groups_claim %.60q", p.OIDC.GroupsClaim))
+			"oidc.microsoft_graph: requires the groups claim: remove oidc.groups_claim %.60q", p.OIDC.GroupsClaim))
 	}
 	if len(p.OIDC.GroupsClaim) > maxClaim || len(p.OIDC.EmailClaim) > maxClaim {
-		errs = append(errs, fault.New(fault.Invalid, "oidc.groups_claim, oidc.email_claim: want at most %d bytes",
+		errs = append(errs, fault.New(fault.Invalid, "oidc.groups_claim, oidc.email_claim: expected at "+
+			"most %d bytes",
 			maxClaim))
 	}
 	if t := p.OIDC.AccessType; t != "" && t != AccessOffline && t != AccessOnline {
@@ -267,14 +268,14 @@ func (s *Settings) validate() error {
 	}
 	if err := validHost(s.SignInHost); err != nil || strings.HasPrefix(s.SignInHost, "*") {
 		errs = append(errs, fault.New(fault.Invalid,
-			"sign_in_host %.80q: must be one host name in lower case, without a port", s.SignInHost))
+			"sign_in_host %.80q: must be a single lowercase host name without a port", s.SignInHost))
 	}
 	for i, h := range s.SignInReturnHosts {
 		if err := validHost(h); err != nil || strings.HasPrefix(h, "*") || h == s.SignInHost ||
 			slices.Contains(s.SignInReturnHosts[:i], h) {
 			errs = append(errs, fault.New(fault.Invalid,
-				"sign_in_return_hosts %.80q: want host names, lower case, without a port, each one once and none "+
-					"of them the sign_in_host", h))
+				"sign_in_return_hosts %.80q: expected unique lowercase host names without a port, other than the "+
+					"sign_in_host", h))
 		}
 	}
 	errs = append(errs, oneLine("contact", s.Contact))
@@ -310,7 +311,7 @@ func (s *Settings) validate() error {
 		{"ssh_ca_rotation", &s.SSHCARotation, 24 * time.Hour},
 	} {
 		if r.d != nil && *r.d != 0 && *r.d < Duration(r.least) {
-			errs = append(errs, fault.New(fault.Invalid, "%s %s: must be at least %s, or 0s to rotate only by hand",
+			errs = append(errs, fault.New(fault.Invalid, "%s %s: must be at least %s, or 0s for manual rotation only",
 				r.field, time.Duration(*r.d), r.least))
 		}
 	}

@@ -68,18 +68,19 @@ func (r *Route) validateKubernetes(p *problems) {
 	}
 	r.validateProxyToken(p)
 	if r.MCP != nil {
-		p.add("only one of kubernetes and mcp is possible")
+		p.add("kubernetes and mcp are mutually exclusive")
 	}
 	if strings.Trim(r.Path, "/") != "" || r.UpstreamPath != "" {
-		p.add("path and upstream_path: not possible with kubernetes: give each cluster a host of its own")
+		p.add("path and upstream_path: cannot be used with kubernetes: give each cluster its own host")
 	}
 	if len(r.claimHeaderNames()) > 0 || r.Assertion.RecipientGroup != "" {
-		p.add("assertion: only groups is possible with kubernetes, because the cluster gets no assertion")
+		p.add("assertion: only groups can be set with kubernetes, because the cluster does not receive " +
+			"an assertion")
 	}
 	for _, headers := range []map[string]string{r.RequestHeaders, r.SecretHeaders} {
 		for _, h := range slices.Sorted(maps.Keys(headers)) {
 			if strings.HasPrefix(string(identity.FoldHeader(new([128]byte), h)), "impersonate-") {
-				p.add("header %.60q: not possible with kubernetes, which sets the Impersonate-* headers itself", h)
+				p.add("header %.60q: cannot be used with kubernetes, which sets the Impersonate-* headers itself", h)
 			}
 		}
 	}
@@ -94,18 +95,18 @@ func (r *Route) validateProxyToken(p *problems) {
 	}
 	for i, u := range r.Upstreams {
 		if !strings.HasPrefix(u.URL, "https://") || u.Region == "" {
-			p.add("upstreams[%d]: with kubernetes.proxy_token, want an https:// URL, and the region of the "+
-				"proxies that have the token", i)
+			p.add("upstreams[%d]: kubernetes.proxy_token requires an https:// URL and the region of the proxies "+
+				"that have the token", i)
 		}
 		if u.CA != "" || u.ServerName != "" || u.ClientCertificate.Secret != "" {
-			p.add("upstreams[%d]: ca, server_name and client_certificate are not possible with "+
-				"kubernetes.proxy_token: the node.yaml of the proxies says how to connect", i)
+			p.add("upstreams[%d]: ca, server_name and client_certificate cannot be used with "+
+				"kubernetes.proxy_token: the connection is configured in the proxies' node.yaml", i)
 		}
 	}
 	for _, headers := range []map[string]string{r.RequestHeaders, r.SecretHeaders} {
 		for h := range headers {
 			if strings.EqualFold(h, "Authorization") {
-				p.add("header Authorization: not possible with kubernetes.proxy_token, which sets it")
+				p.add("header Authorization: cannot be used with kubernetes.proxy_token, which sets it")
 			}
 		}
 	}

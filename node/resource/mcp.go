@@ -55,19 +55,19 @@ func (c *Configuration) endpointWarnings() (out []RuleWarning) {
 			continue
 		}
 
-		rules := "its rules for tools"
+		rules := "its tool rules"
 		if cedar := c.Policy.CedarForTools(r.Name); len(cedar) > 0 {
-			rules = "the rules for tools of Policy/" + cedar[0]
+			rules = "the tool rules of Policy/" + cedar[0]
 		} else if !slices.ContainsFunc(slices.Concat(r.Allow, r.Deny), hasTools) {
 			continue
 		}
 
-		effect := "do not keep users away from the server's other paths"
+		effect := "do not protect the server's other paths"
 		if c.docs[r.Ref()].ConventionalEndpoints {
 			effect = "can allow requests only at / and /mcp"
 		}
-		out = append(out, RuleWarning{r.Ref(), "the route names no MCP endpoint, so " + rules + " " + effect +
-			". Set path to the endpoint, such as path: /mcp. If the endpoint is /, set mcp.at_root: true"})
+		out = append(out, RuleWarning{r.Ref(), "the route does not specify an MCP endpoint, so " + rules + " " +
+			effect + ". Set path to the endpoint, such as path: /mcp. If the endpoint is /, set mcp.at_root: true"})
 	}
 	return out
 }
@@ -84,18 +84,19 @@ func (r *Route) validateMCP(p *problems) {
 		return
 	}
 	if len(r.Upstreams) == 0 {
-		p.add("mcp: needs upstreams, because a node must read each call. An ingress cannot forward this route")
+		p.add("mcp: requires upstreams, because a node must inspect each call. An ingress cannot " +
+			"forward this route")
 	}
 	if r.MCP.AtRoot && r.prefix() != "/" {
-		p.add("mcp.at_root: not possible with path %.80q, which is the endpoint", r.Path)
+		p.add("mcp.at_root: cannot be used with path %.80q, which is the endpoint", r.Path)
 	}
 	for _, uri := range r.MCP.RedirectURIs {
 		u, err := url.Parse(uri)
 		if err != nil || len(uri) > MaxRedirectURI || strings.ContainsAny(uri, "#* ") || u.User != nil ||
 			u.Scheme == "" || u.Opaque != "" || slices.Contains(browserSchemes, u.Scheme) ||
 			u.Scheme == "https" && u.Hostname() == "" {
-			p.add("mcp.redirect_uris %.200q: must be a whole address with https:// or a program's own scheme, "+
-				"without # and *, of at most %d bytes. http://localhost needs no entry", uri, MaxRedirectURI)
+			p.add("mcp.redirect_uris %.200q: must be an absolute URL with https:// or a custom scheme, without # "+
+				"or *, of at most %d bytes. http://localhost does not need an entry", uri, MaxRedirectURI)
 		}
 	}
 	for _, h := range r.MCP.MetadataHosts {

@@ -27,7 +27,7 @@ func (c *Configuration) Opens(name string) (all []Opened) {
 			}
 		}
 		if r.Kubernetes != nil && len(c.Asserted(r, group)) > 0 {
-			rights = append(rights, "The verbs and namespaces that the cluster's RBAC gives to iapmesh:"+group[0])
+			rights = append(rights, "The verbs and namespaces that the cluster's RBAC grants to iapmesh:"+group[0])
 		}
 		if len(rights) > 0 {
 			all = append(all, Opened{Route: r.Name, Title: r.Called(), Rights: slices.Compact(rights)})

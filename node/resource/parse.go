@@ -11,7 +11,7 @@ import (
 )
 
 // ErrNoResource is in the error of Parse for a file that is empty or has only comments.
-var ErrNoResource = errors.New("there is no resource in it")
+var ErrNoResource = errors.New("no resources found")
 
 // Parse reads the documents of one mesh.yaml, strictly: an unknown field is an error with its line and
 // column. It returns many problems at once; file is only named in them.
@@ -35,7 +35,7 @@ func Parse(file string, data []byte) ([]Document, error) {
 			continue
 		}
 		if first, twice := seen[doc.Ref()]; twice {
-			errs = append(errs, fault.New(fault.Invalid, "%s: duplicate %s: the other one is at %s", doc.Source,
+			errs = append(errs, fault.New(fault.Invalid, "%s: duplicate %s: also defined at %s", doc.Source,
 				doc.Ref(), first))
 			continue
 		}

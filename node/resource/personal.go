@@ -156,7 +156,7 @@ func (r *Route) validatePersonalAccounts(p *problems) {
 	}
 	for i, item := range r.Allow {
 		if len(r.SSH.Accounts) == 0 && !slices.Contains(item.Accounts, policy.OwnAccount) {
-			p.add("allow[%d] grants no account, because ssh.accounts has none: write accounts: [%s]", i,
+			p.add("allow[%d] grants no account, because ssh.accounts is empty: add accounts: [%s]", i,
 				policy.OwnAccount)
 		}
 	}
@@ -166,7 +166,7 @@ func (r *Route) validatePersonalAccounts(p *problems) {
 	}
 	switch {
 	case (own.Domain == "") == (own.Claim == ""):
-		p.add("%s: write either domain or claim", field)
+		p.add("%s: set either domain or claim", field)
 	case own.Domain != "" && (validHost(own.Domain) != nil || strings.HasPrefix(own.Domain, "*")):
 		p.add("%s.domain %.80q: must be one domain in lower case, such as example.com", field, own.Domain)
 	case len(own.Claim) > maxClaim || strings.TrimSpace(own.Claim) != own.Claim || oneLine("", own.Claim) != nil:
@@ -174,8 +174,8 @@ func (r *Route) validatePersonalAccounts(p *problems) {
 	}
 	for _, name := range own.SystemAccounts {
 		if !personalName.MatchString(strings.TrimSuffix(name, "*")) {
-			p.add("%s.system_accounts %+.80q: no personal account can have this name. Write one in lower case, "+
-				"or a prefix with *", field, name)
+			p.add("%s.system_accounts %+.80q: no personal account can have this name. Use a lowercase name, or a "+
+				"prefix ending in *", field, name)
 		}
 	}
 }

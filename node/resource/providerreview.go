@@ -21,8 +21,8 @@ func (c *Configuration) providerWarnings(spec Spec, named []mention, groupless [
 		for _, group := range s.Approvers {
 			name, _, _ := strings.Cut(group, "/")
 			if p := c.Providers[name]; p != nil && s.ApproverMFA != 0 && !p.CanReauthenticate() {
-				warnings = append(warnings, fmt.Sprintf("approver_mfa: nobody in %s can approve, because %s does "+
-					"not say whether they used a second factor", group, name))
+				warnings = append(warnings, fmt.Sprintf("approver_mfa: nobody in %s can approve, because %s does not "+
+					"report whether they used MFA", group, name))
 			}
 		}
 	case *Route:
@@ -36,24 +36,24 @@ func (c *Configuration) providerWarnings(spec Spec, named []mention, groupless [
 					continue
 				}
 				if item.MFA != 0 {
-					warnings = append(warnings, fmt.Sprintf("allow[%d].mfa: it matches no user of %s, which does not say "+
-						"whether they used a second factor", i, name))
+					warnings = append(warnings, fmt.Sprintf("allow[%d].mfa: it matches no user of %s, which does not "+
+						"report whether they used MFA", i, name))
 				}
 				if len(item.ACR) > 0 {
 					warnings = append(warnings, fmt.Sprintf("allow[%d].acr: it matches no user of %s, which does not "+
-						"say how they signed in", i, name))
+						"report how they signed in", i, name))
 				}
 			}
 			if len(item.ACR)+len(item.Devices) > 0 && namesService(item) {
-				warnings = append(warnings, fmt.Sprintf("allow[%d]: it matches no Service, because only users have "+
-					"an acr and a device: give Services a rule of their own", i))
+				warnings = append(warnings, fmt.Sprintf("allow[%d]: it matches no Service, because only users have an "+
+					"acr and a device: use a separate rule for Services", i))
 			}
 		}
 	}
 	for _, m := range named {
 		if m.Kind == spelling.Group && slices.Contains(groupless, m.provider()) {
-			warnings = append(warnings, fmt.Sprintf("%s: %s: Google sends no groups, so the rule refuses all its "+
-				"users: name them in emails", m.field, m.Name))
+			warnings = append(warnings, fmt.Sprintf("%s: %s: Google sends no groups, so the rule denies all Google "+
+				"users: list the users in emails", m.field, m.Name))
 		}
 	}
 	return warnings
@@ -100,15 +100,15 @@ func (p *IdentityProvider) ineffectiveSettings() (warnings []string) {
 			"oidc: GitHub ignores groups_claim, email_claim, microsoft_graph and access_type")
 		warn(lacks("read:org", "write:org", "admin:org"),
 			"oidc.scopes: without read:org, GitHub may not list all organizations and teams of a user")
-		warn(lacks("user:email", "user"), "oidc.scopes: without user:email, users have no e-mail address")
+		warn(lacks("user:email", "user"), "oidc.scopes: without user:email, users have no email address")
 	case Google:
 		warn(slices.Contains(o.Scopes, "offline_access"),
-			"oidc.scopes: Google refuses offline_access: remove it, and set oidc.access_type: offline")
+			"oidc.scopes: Google rejects offline_access: remove it, and set oidc.access_type: offline")
 	case Authelia:
 		warn(lacks("groups") && o.GroupsClaim == "", "oidc.scopes: without groups, Authelia sends no groups")
 	}
 	warn(o.MicrosoftGraph != "" && p.Preset != GitHub && lacks("User.Read", "user.read", ".default"),
-		"oidc.scopes: without User.Read, the groups of users who are in more than 200 are not known")
+		"oidc.scopes: without User.Read, groups cannot be looked up for users in more than 200 groups")
 	warn(o.AccessType == AccessOnline && slices.Contains(o.Scopes, "offline_access"),
 		"oidc.access_type: online has no effect while oidc.scopes has offline_access")
 	return warnings

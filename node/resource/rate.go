@@ -51,8 +51,8 @@ func (r *Rate) UnmarshalText(b []byte) error {
 	requests, err := strconv.Atoi(number)
 	read := Rate{requests, unit}
 	if err != nil || requests < 1 || requests > maxRate || read.Period() == 0 || read.String() != string(b) {
-		return fault.New(fault.Invalid, "%.40q: write a whole number from 1 to %d and then /s, /m or /h, "+
-			"such as 60/m. For no limit, leave the field out", b, maxRate)
+		return fault.New(fault.Invalid, "%.40q: expected a whole number from 1 to %d followed by /s, /m or /h, "+
+			"such as 60/m. For no limit, omit the field", b, maxRate)
 	}
 	*r = read
 	return nil

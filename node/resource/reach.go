@@ -128,17 +128,17 @@ func (c *Configuration) addressObstacle(r *Route, host, path string) policy.Obst
 	case got != r && got != nil && c.PageOf(got, host, path) == r:
 		return policy.Obstacle{}
 	case r.prefix() != "/" && !under(path, r.prefix()):
-		return certain("the route gets only paths below " + r.prefix())
+		return certain("the route only receives paths under " + r.prefix())
 	}
 	// In these cases a rule still matches other spellings of the path, unless the route has exact_paths.
 	switch {
 	case under(path, "/.iapmesh") || under(path, "/.well-known/iapmesh"):
-		return policy.Obstacle{Why: "nodes answer this path themselves", Certain: r.ExactPaths}
+		return policy.Obstacle{Why: "nodes serve this path themselves", Certain: r.ExactPaths}
 	case got != r:
-		return policy.Obstacle{Why: "Route/" + got.Name + " gets this path, and only its rules decide",
+		return policy.Obstacle{Why: "Route/" + got.Name + " handles this path, so only that route's rules apply",
 			Certain: r.ExactPaths}
 	case c.LeadsElsewhere(r, host, path):
-		return policy.Obstacle{Why: "it is another spelling of a path of another route"}
+		return policy.Obstacle{Why: "it is another spelling of a different route's path"}
 	}
 	return policy.Obstacle{}
 }
@@ -156,7 +156,7 @@ func (r *Route) refusesPath(path string) string {
 	for _, escape := range percentEscape.FindAllString(path, -1) {
 		form := map[string]string{"%2F": "encoded_slash", "%5C": "backslash"}[escape]
 		if form == "" || !r.Permits(form) && !r.Permits(formEncodedPercent) {
-			return "rules see a path without its encoding: write the character itself instead of " + escape
+			return "rules see the decoded path: write the character itself instead of " + escape
 		}
 	}
 	return ""
@@ -169,7 +169,7 @@ func (r *Route) methodObstacle(method, path string) policy.Obstacle {
 	case r.TCPPort() != "":
 		return policy.Obstacle{}
 	case !servesMethod(method):
-		return certain("nodes refuse this method before any rule, so you can remove it")
+		return certain("nodes reject this method before evaluating rules, so you can remove it")
 	case r.Kubernetes != nil && KubernetesMethod(method, path) != method:
 		return certain("a connection to a pod counts as POST")
 	case r.MCP != nil && method != http.MethodGet && method != http.MethodPost && method != http.MethodDelete:

@@ -36,7 +36,8 @@ const MaxResources = 5000
 // CheckCount refuses a number of resources that no mesh can have. The error is Exhausted.
 func CheckCount(resources int) error {
 	if resources > MaxResources {
-		return fault.New(fault.Exhausted, "%d resources, at most %d: %s", resources, MaxResources, fewerResources)
+		return fault.New(fault.Exhausted, "too many resources (%d; the "+
+			"limit is %d): %s", resources, MaxResources, fewerResources)
 	}
 	return nil
 }
@@ -45,12 +46,13 @@ const fewerResources = "give a route several hosts or a wildcard, use paths in i
 	"route for each path, or run a second mesh"
 
 func checkSize(ref Ref, spec []byte) error {
-	limit, instead := MaxSpec, "divide it into several resources"
+	limit, instead := MaxSpec, "split it into several resources"
 	if ref.Kind == "Route" {
-		limit, instead = MaxRouteSpec, "name groups instead of single users"
+		limit, instead = MaxRouteSpec, "list groups instead of individual users"
 	}
 	if len(spec) > limit {
-		return fault.New(fault.Invalid, "%s: it has %d bytes, %d are allowed: %s", ref, len(spec), limit, instead)
+		return fault.New(fault.Invalid, "%s: too long (%d bytes; the "+
+			"limit is %d): %s", ref, len(spec), limit, instead)
 	}
 	return nil
 }
@@ -173,10 +175,10 @@ func FromJSON(ref Ref, spec []byte, source string) (Document, error) {
 		return Document{}, fault.New(fault.Invalid, "%s: %w", ref, err)
 	}
 	if _, err := dec.Token(); err != io.EOF {
-		return Document{}, fault.New(fault.Invalid, "%s: there is more text after its spec", ref)
+		return Document{}, fault.New(fault.Invalid, "%s: unexpected text after its spec", ref)
 	}
 	if s.Ref() != ref {
-		return Document{}, fault.New(fault.Invalid, "%s: its spec is that of %s", ref, s.Ref())
+		return Document{}, fault.New(fault.Invalid, "%s: its spec belongs to %s", ref, s.Ref())
 	}
 	if file, line, ok := strings.Cut(source, ":"); ok {
 		n, _ := strconv.Atoi(line) // a source without a line is only less helpful
@@ -204,7 +206,7 @@ func (d Duration) MarshalText() ([]byte, error) { return []byte(time.Duration(d)
 func (d *Duration) UnmarshalText(b []byte) error {
 	v, err := units.Duration(string(b))
 	if err != nil || v < 0 {
-		return fault.New(fault.Invalid, "duration %.40q: write it as 30s, 5m or 12h, or as 7d", b)
+		return fault.New(fault.Invalid, "duration %.40q: expected a value such as 30s, 5m, 12h or 7d", b)
 	}
 	*d = Duration(v)
 	return nil

@@ -136,8 +136,8 @@ func (d Document) pemMistakes() []error {
 	var p problems
 	if bytes.Contains(d.JSON, []byte("PRIVATE KEY")) { // the expression is slow
 		for _, m := range privateKey.FindAllSubmatch(d.JSON, -1) {
-			p.add("%s has a private key: give only certificates. The configuration is no place for secrets, "+
-				"and old ones are kept: if the key was ever applied, replace it", m[1])
+			p.add("%s contains a private key: include only certificates. The configuration is not secret and old "+
+				"revisions are kept, so replace the key if it was ever applied", m[1])
 		}
 	}
 	check := func(field, text string) {
@@ -168,7 +168,7 @@ func (d Document) pemMistakes() []error {
 // noCertificate is the problem of a field ca that has no certificate.
 func noCertificate(field, text string) error {
 	return fault.New(fault.Invalid, "%s: %s", field,
-		strings.TrimSuffix("there is no PEM certificate in it: "+keypair.Unreadable([]byte(text)), ": "))
+		strings.TrimSuffix("no PEM certificate found: "+keypair.Unreadable([]byte(text)), ": "))
 }
 
 // mention is a name, and the field that has it.
@@ -278,7 +278,7 @@ func (c *Configuration) doubt(spec Spec, m mention) string {
 // writtenOtherwise doubts a group that the configuration spells in two ways.
 func (m mention) writtenOtherwise(users, written *spelling.Known) string {
 	if other := written.Alike(m.Name); m.Kind == spelling.Group && other != "" && !users.Has(m.Name) {
-		return fmt.Sprintf("%s: the configuration also has %+.120q, which is another group", m.Name, other)
+		return fmt.Sprintf("%s: the configuration also has %+.120q, which is a different group", m.Name, other)
 	}
 	return ""
 }

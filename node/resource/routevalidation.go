@@ -92,13 +92,13 @@ func (r *Route) validateAddress(p *problems) {
 		}
 	}
 	if r.Path != "" && !plainPath(r.Path) {
-		p.add("path %.80q: must be / and plain segments", r.Path)
+		p.add("path %.80q: must start with / and contain only plain segments", r.Path)
 	}
 	if strings.HasPrefix(r.Path, "/.iapmesh") || strings.HasPrefix(r.Path, "/.well-known/iapmesh") {
 		p.add("path %q is reserved for iapmesh", r.Path)
 	}
 	if r.UpstreamPath != "" && !plainPath(r.UpstreamPath) {
-		p.add("upstream_path %.80q: must be / and plain segments", r.UpstreamPath)
+		p.add("upstream_path %.80q: must start with / and contain only plain segments", r.UpstreamPath)
 	}
 	for _, path := range r.AllowPaths {
 		p.oneOf("allow_paths", path, PathForms()...)
@@ -174,7 +174,7 @@ func (r *Route) validateHost(p *problems) {
 // validateAnswer checks what the route answers without an application.
 func (r *Route) validateAnswer(p *problems) {
 	if r.AnswersItself() && len(r.Upstreams) > 0 || r.Redirect != "" && r.Answer != (Answer{}) {
-		p.add("only one of upstreams, redirect and answer is possible")
+		p.add("upstreams, redirect and answer are mutually exclusive")
 	}
 	if r.Answer != (Answer{}) && (r.Answer.Status < 200 || r.Answer.Status > 599 || r.Answer.Status/100 == 3) {
 		p.add("answer.status %d: must be 200 to 299, or 400 to 599", r.Answer.Status)
@@ -210,7 +210,7 @@ func plainURL(s string) bool {
 func (r *Route) validateAnswers(p *problems) {
 	p.oneOf("on_stale", r.OnStale, "deny", "allow")
 	if r.OnStale != "" && r.MaxStaleness == 0 {
-		p.add("on_stale: set max_staleness, too")
+		p.add("on_stale: requires max_staleness")
 	}
 	if r.MaxStaleness != 0 && r.MaxStaleness < Duration(2*time.Second) {
 		p.add("max_staleness %s: must be at least 2s (nodes refresh their view each second)",
@@ -234,7 +234,7 @@ func (r *Route) validateOrigins(p *problems) {
 	p.oneOf("cross_origin", r.CrossOrigin, "refuse_websockets", "refuse", "allow")
 	if len(r.FrameOrigins) > 0 && r.CrossOrigin != "" && r.CrossOrigin != "refuse" {
 		p.add("cross_origin: must be refuse with frame_origins, because browsers then send the session cookie " +
-			"with requests of all websites")
+			"with requests from any website")
 	}
 	for i, o := range slices.Concat(r.TrustedOrigins, r.CORS.Origins, r.FrameOrigins) {
 		field := "trusted_origins"
@@ -248,8 +248,8 @@ func (r *Route) validateOrigins(p *problems) {
 			strings.HasPrefix(o, "http:") && strings.HasSuffix(o, ":80")
 		if usualPort || !originRule.MatchString(o) {
 			p.add(
-				"%s %.80q: write it as https://shop.example.com or https://*.example.com, in lower case, with a port "+
-					"only if it is not the default one", field, o)
+				"%s %.80q: expected a lowercase origin such as https://shop.example.com or https://*.example.com, "+
+					"without the default port", field, o)
 		}
 	}
 }
@@ -293,8 +293,8 @@ func (r *Route) validateHeaders(p *problems) {
 				p.add("%s: header %.60q cannot be set", of.field, h)
 			}
 			if of.field != "response_headers" && identity.BelievedHeader(identity.FoldHeader(new([128]byte), h)) {
-				p.add("%s: header %.60q tells applications who the caller is, or what they ask for. Use "+
-					"assertion.claim_headers to say who the caller is", of.field, h)
+				p.add("%s: header %.60q tells applications who the caller is or what was requested. Use "+
+					"assertion.claim_headers to pass the caller's identity", of.field, h)
 			}
 			if of.set[canonical] {
 				p.add("%s: header %.60q is set twice", of.field, h)

@@ -47,7 +47,7 @@ func (p *IdentityProvider) validateSAML() error {
 	}
 	switch {
 	case (p.SAML.MetadataURL == "") == (p.SAML.Metadata == ""):
-		errs = append(errs, fault.New(fault.Invalid, "saml: write either metadata_url or metadata"))
+		errs = append(errs, fault.New(fault.Invalid, "saml: set either metadata_url or metadata"))
 	case p.SAML.MetadataURL != "" && !validEndpoint(p.SAML.MetadataURL):
 		errs = append(errs, fault.New(fault.Invalid,
 			"saml.metadata_url %.200q: must be an https URL without fragment or user", p.SAML.MetadataURL))
@@ -62,7 +62,7 @@ func (p *IdentityProvider) validateSAML() error {
 	for _, name := range []string{p.SAML.SubjectAttribute, p.SAML.EmailAttribute, p.SAML.NameAttribute,
 		p.SAML.GroupsAttribute} {
 		if len(name) > maxClaim {
-			errs = append(errs, fault.New(fault.Invalid, "saml: attribute %.60q…: want at most %d bytes", name,
+			errs = append(errs, fault.New(fault.Invalid, "saml: attribute %.60q…: expected at most %d bytes", name,
 				maxClaim))
 		}
 	}

@@ -73,7 +73,8 @@ func (t *PlatformToken) validate(p *problems, at string) {
 	}
 	if t.Keys != "" {
 		if t.KeysURL != "" || t.CA != "" {
-			p.add("%s.keys: remove keys_url and ca: the mesh fetches no keys if they are in the configuration", at)
+			p.add("%s.keys: remove keys_url and ca: the mesh does not fetch keys when they are in the "+
+				"configuration", at)
 		}
 		if _, err := ParsePlatformKeys(t.TrustDomain(), []byte(t.Keys)); err != nil {
 			p.add("%s.keys: %w", at, err)
@@ -94,21 +95,21 @@ func (t *PlatformToken) validateSPIFFE(p *problems, at string) {
 			t.SPIFFE)
 	}
 	if len(t.Claims) > 0 {
-		p.add("%s.claims: remove them: the SPIFFE ID says whose tokens count", at)
+		p.add("%s.claims: remove them: the SPIFFE ID determines which tokens are accepted", at)
 	}
 	if t.Keys == "" && t.KeysURL == "" {
-		p.add("%s.keys_url: is required without keys: the address of the trust domain's bundle", at)
+		p.add("%s.keys_url: is required without keys: set it to the URL of the trust domain's bundle", at)
 	}
 }
 
 func (t *PlatformToken) validateClaims(p *problems, at string) {
 	if len(t.Claims) == 0 {
-		p.add("%s.claims: is required: it says which tokens of %s belong to the service", at, t.Issuer)
+		p.add("%s.claims: is required to identify which tokens from %s belong to the service", at, t.Issuer)
 		return
 	}
 	for _, claim := range slices.Sorted(maps.Keys(t.Claims)) {
 		if claim == "" || len(claim) > maxClaim || len(t.Claims[claim]) == 0 {
-			p.add("%s.claims: %.60q: want a claim's name, of at most %d bytes, and a value", at, claim, maxClaim)
+			p.add("%s.claims: %.60q: expected a claim name of at most %d bytes and a value", at, claim, maxClaim)
 		}
 		for _, value := range t.Claims[claim] {
 			if !claimrule.ValidValue(value) {
@@ -117,7 +118,8 @@ func (t *PlatformToken) validateClaims(p *problems, at string) {
 		}
 	}
 	if owners := claimrule.MissingOwner(t.Issuer, t.Claims); len(owners) > 0 {
-		p.add("%s.claims: everybody can get tokens of %s: also say whose tokens count, by one of these claims: %s",
+		p.add("%s.claims: anyone can get tokens from %s: restrict whose tokens are accepted with one of "+
+			"these claims: %s",
 			at, t.Issuer, strings.Join(owners, ", "))
 	}
 }
@@ -141,7 +143,7 @@ func ParsePlatformKeys(domain spiffeid.TrustDomain, document []byte) (*PlatformK
 	if !domain.IsZero() {
 		bundle, err := spiffebundle.Parse(domain, document)
 		if err != nil {
-			return nil, fault.New(fault.Invalid, "it is no SPIFFE bundle: %w", err)
+			return nil, fault.New(fault.Invalid, "not a SPIFFE bundle: %w", err)
 		}
 		for id, key := range bundle.JWTAuthorities() {
 			out.Tokens = append(out.Tokens, jose.JSONWebKey{Key: key, KeyID: id})
@@ -152,7 +154,7 @@ func ParsePlatformKeys(domain spiffeid.TrustDomain, document []byte) (*PlatformK
 			Keys []json.RawMessage `json:"keys"`
 		}
 		if err := json.Unmarshal(document, &set); err != nil {
-			return nil, fault.New(fault.Invalid, "it is no JSON Web Key Set: %w", err)
+			return nil, fault.New(fault.Invalid, "not a JSON Web Key Set: %w", err)
 		}
 		for _, raw := range set.Keys {
 			var key jose.JSONWebKey
@@ -162,7 +164,8 @@ func ParsePlatformKeys(domain spiffeid.TrustDomain, document []byte) (*PlatformK
 		}
 	}
 	if slices.ContainsFunc(out.Tokens, func(k jose.JSONWebKey) bool { return !k.IsPublic() }) {
-		return nil, fault.New(fault.Invalid, "it has a private key: replace that key, and publish only public ones")
+		return nil, fault.New(fault.Invalid, "contains a private key: replace that key, and publish "+
+			"only public keys")
 	}
 	if len(out.Tokens)+len(out.Certificates) == 0 {
 		return nil, fault.New(fault.Invalid, "it has no public key")
@@ -178,8 +181,8 @@ func (c *Configuration) checkServices() []error {
 		for i, t := range c.Services[name].Tokens {
 			text, err := json.Marshal(t)
 			if other := owner[string(text)]; err != nil || other != "" && other != name {
-				errs = append(errs, fault.New(fault.Invalid, "Service/%s: tokens[%d]: these tokens belong to "+
-					"Service/%s already", name, i, other))
+				errs = append(errs, fault.New(fault.Invalid, "Service/%s: tokens[%d]: these tokens already belong "+
+					"to Service/%s", name, i, other))
 			}
 			owner[string(text)] = name
 		}

@@ -29,7 +29,8 @@ func (p *IdentityProvider) validateSignals() error {
 	}
 	var errs []error
 	if s.Audience == "" {
-		errs = append(errs, fault.New(fault.Invalid, "shared_signals.audience: is required: the aud of the stream"))
+		errs = append(errs, fault.New(fault.Invalid, "shared_signals.audience: is required: set it to the "+
+			"stream's aud value"))
 	}
 	if issuer := cmp.Or(s.Issuer, p.OIDC.Issuer, p.Special().Issuer); !validIssuer(issuer) {
 		errs = append(errs, fault.New(fault.Invalid,
@@ -50,8 +51,8 @@ func (s SharedSignals) validateClient() error {
 	switch {
 	case s.TokenURL == "" && s.ClientID+s.ClientSecret.Secret+s.Scope == "":
 	case !validEndpoint(s.TokenURL):
-		return fault.New(fault.Invalid, "shared_signals.token_url %.200q: client_id, client_secret and "+
-			"scope need an https URL without fragment or user here", s.TokenURL)
+		return fault.New(fault.Invalid, "shared_signals.token_url %.200q: must be an https URL without fragment "+
+			"or user when client_id, client_secret or scope is set", s.TokenURL)
 	case s.EndpointURL == "" || s.ClientID == "" || s.ClientSecret.Secret == "":
 		return fault.New(fault.Invalid,
 			"shared_signals.token_url: needs endpoint_url, client_id and client_secret")

@@ -50,7 +50,7 @@ func (c *Configuration) missingProvider(r *Route) (text string, certain bool) {
 		return "", false
 	}
 	return fmt.Sprintf("allow[%d] admits every Service and no user, because the route has no "+
-		"identity_providers: add them, or name the Services in place of authenticated", i), false
+		"identity_providers: add them, or list the Services instead of using authenticated", i), false
 }
 
 // MissingProviders lists the routes whose users are refused because the route has no identity_providers.

@@ -43,7 +43,7 @@ func (c *Configuration) Warnings() []string {
 			}
 			if by, _ := c.Settings.ReturnHost(h); by == "" {
 				out = append(out, fmt.Sprintf("Route/%s: a script on %s could steal a user's session during sign-in, "+
-					"because no host for sign-in is in this domain: add one, on which no application ever ran, to "+
+					"because this domain has no sign-in host: add a host that has never served an application to "+
 					"sign_in_return_hosts", r.Name, h))
 			}
 		}
@@ -85,7 +85,8 @@ func (s *Settings) validateTogether() []error {
 	seen := map[string]bool{}
 	for _, list := range s.SignInTogether {
 		if len(list) < 2 || len(list) > maxTogether {
-			errs = append(errs, fault.New(fault.Invalid, "sign_in_together %.200q: want 2 to %d hosts in a list", list,
+			errs = append(errs, fault.New(fault.Invalid, "sign_in_together %.200q: expected a list of "+
+				"2 to %d hosts", list,
 				maxTogether))
 		}
 		for _, h := range list {
@@ -94,7 +95,7 @@ func (s *Settings) validateTogether() []error {
 			}
 			if seen[h] = true; sharedDomain(list[0], h) == "" {
 				errs = append(errs, fault.New(fault.Invalid, "sign_in_together: %.80q and %.80q are in different "+
-					"domains: browsers would not send the session with a page's calls", list[0], h))
+					"domains: browsers would not send the session cookie with requests between them", list[0], h))
 			}
 		}
 	}

@@ -67,9 +67,9 @@ func (r *Route) uncheckedServers(before *Configuration) (warnings []RuleWarning)
 		if len(added) == 0 || len(warnings) == maxSlips {
 			continue
 		}
-		warnings = append(warnings, RuleWarning{r.Ref(), fmt.Sprintf("deny[%d].servers: cannot check %s, because "+
-			"the route has a template and no list of servers. A misspelt name leaves the server open: compare it "+
-			"with what users type, or name the permitted servers in allow instead", i,
+		warnings = append(warnings, RuleWarning{r.Ref(), fmt.Sprintf("deny[%d].servers: cannot check %s, "+
+			"because the route has a template and no list of servers. A misspelled name leaves the server "+
+			"accessible: compare it with what users type, or list the permitted servers in allow instead", i,
 			phrase.Clip(strings.Join(added, ", "), 200))})
 	}
 	return warnings
@@ -87,8 +87,8 @@ func (c *Configuration) addressClaimWarnings() (warnings []RuleWarning) {
 	for _, r := range c.Routes {
 		if own := r.personalAccounts(); own != nil && c.holdsAddress(own) {
 			warnings = append(warnings, RuleWarning{r.Ref(), fmt.Sprintf("ssh.personal_accounts.claim: %.80q holds "+
-				"an e-mail address, and an account name cannot contain @, so nobody has a personal account. To use "+
-				"the part before the @, set domain instead of claim", own.Claim)})
+				"an email address, and an account name cannot contain @, so nobody has a personal account. To use the "+
+				"part before the @, set domain instead of claim", own.Claim)})
 		}
 	}
 	return warnings
@@ -138,8 +138,8 @@ func (p *PersonalAccounts) doubtByUsers(users []identity.Identity) string {
 	case len(values) == 0:
 		return ""
 	case p.Claim != "":
-		return fmt.Sprintf("ssh.personal_accounts.claim: %.80q is a valid account name for no known user of %s: "+
-			"one has %+.64q", p.Claim, p.Provider, values[0])
+		return fmt.Sprintf("ssh.personal_accounts.claim: %.80q is not a valid account name for any known user "+
+			"of %s: one user has %+.64q", p.Claim, p.Provider, values[0])
 	}
 	return fmt.Sprintf("ssh.personal_accounts.domain: no known user of %s has a verified address at %q%s",
 		p.Provider, p.Domain, names.Suggest(p.Domain, values))

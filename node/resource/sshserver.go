@@ -19,8 +19,8 @@ func (r *Route) checkOneServer() error {
 	first := r.Upstreams[0]
 	for i, u := range r.Upstreams {
 		if u.URL != first.URL || !maps.Equal(u.hostKeySet(), first.hostKeySet()) {
-			return fault.New(fault.Invalid, "upstreams[%d] has another url or host_key than upstreams[0], so a "+
-				"command for one server can run on the other: give each SSH server a route with a host of its own, or "+
+			return fault.New(fault.Invalid, "upstreams[%d] has a different url or host_key from upstreams[0], so a "+
+				"command meant for one server could run on the other: give each SSH server its own route and host, or "+
 				"a name in server", i)
 		}
 	}

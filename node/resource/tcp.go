@@ -61,19 +61,21 @@ func (r *Route) validateTCP(p *problems) {
 	port, scheme := r.TCPPort(), cmp.Or(r.Gateway(), schemeTCP)
 	for i, u := range r.Upstreams {
 		if u.tcpPort() != port || port != "" && u.tunnelScheme() != scheme {
-			p.add("upstreams[%d].url %.200q: all upstreams must be %s:// with the same port, or none", i, u.URL,
+			p.add("upstreams[%d].url %.200q: if any upstream is %s://, all must use that scheme and "+
+				"the same port", i, u.URL,
 				cmp.Or(r.Upstreams[0].tunnelScheme(), u.tunnelScheme()))
 		}
 		if port != "" && u.CA != "" && scheme == schemeTCP {
-			p.add("upstreams[%d].ca: a tcp:// upstream has none, because the user's program does TLS itself", i)
+			p.add("upstreams[%d].ca: cannot be used with a tcp:// upstream, because the user's client "+
+				"handles TLS itself", i)
 		} else if u.CA != "" && scheme == SchemeSSH {
-			p.add("upstreams[%d].ca: an ssh:// upstream has none: write the CA of its host key in host_key", i)
+			p.add("upstreams[%d].ca: cannot be used with an ssh:// upstream: put the SSH host CA in host_key", i)
 		}
 	}
 	if port == "" {
 		return
 	}
-	const about = "%s: not possible with %s:// upstreams, because it is about HTTP"
+	const about = "%s: cannot be used with %s:// upstreams, because it applies only to HTTP"
 	var fields map[string]json.RawMessage
 	data, err := json.Marshal(r)
 	if err == nil {

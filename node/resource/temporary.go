@@ -65,7 +65,7 @@ func (g *TemporaryGroup) validate() error {
 	lists := g.groupLists()
 	for _, field := range slices.Sorted(maps.Keys(lists)) {
 		if len(lists[field]) > maxGroupsOfRole {
-			p.add("%s: there are %d groups, %d are allowed", field, len(lists[field]), maxGroupsOfRole)
+			p.add("%s: too many groups (%d; the limit is %d)", field, len(lists[field]), maxGroupsOfRole)
 		}
 		for _, group := range lists[field] {
 			switch provider, name, _ := strings.Cut(group, "/"); {
@@ -74,15 +74,15 @@ func (g *TemporaryGroup) validate() error {
 			case provider == identity.TemporaryProvider:
 				p.add("%s: %v", field, notPermanent(group))
 			case provider == identity.ServiceProvider:
-				p.add("%s: group %.80q: only users can ask and approve, not services", field, group)
+				p.add("%s: group %.80q: only users can request and approve access, not services", field, group)
 			}
 		}
 	}
 	if len(g.Requesters) == 0 {
-		p.add("requesters: name at least one group whose users may ask")
+		p.add("requesters: list at least one group whose users may request access")
 	}
 	if len(g.Approvers) == 0 && !g.SelfApproval {
-		p.add("approvers: name at least one group whose users may approve")
+		p.add("approvers: list at least one group whose users may approve requests")
 	}
 	if limit := time.Duration(g.Max); limit < time.Second || limit > MaxMembership {
 		p.add("max: is required, and must be between 1s and 7d")
@@ -105,15 +105,15 @@ func (g *TemporaryGroup) validate() error {
 		p = append(p, names.Valid("webhook.secret", g.Webhook.Secret))
 		p.oneOf("webhook.format", g.Webhook.Format, "slack", WebhookTeams)
 	} else if g.SelfApproval {
-		p.add("webhook: is required with self_approval, so that somebody learns of each use")
+		p.add("webhook: is required with self_approval, so that someone is notified of each use")
 	}
 	return errors.Join(validHead(g.Ref(), g.Kind), oneLine("description", g.Description), errors.Join(p...))
 }
 
 // notPermanent says why a temporary group cannot be named where rights are given away.
 func notPermanent(group string) error {
-	return fault.New(fault.Invalid, "%.80q is a temporary group, and its members could keep their access for "+
-		"longer: name a group of an identity provider", group)
+	return fault.New(fault.Invalid, "%.80q is a temporary group, so its members could extend their own "+
+		"access: use a group from an identity provider", group)
 }
 
 // checkTemporary checks what temporary groups refer to. It finds nothing in a configuration without one.
@@ -122,7 +122,7 @@ func (c *Configuration) checkTemporary() (errs []error) {
 		g := c.TemporaryGroups[name]
 		if c.Providers[identity.TemporaryProvider] != nil {
 			errs = append(errs, fault.New(fault.Invalid, "%s: IdentityProvider/%s could put users into this group: "+
-				"give that provider another name first", g.Ref(), identity.TemporaryProvider))
+				"rename that provider first", g.Ref(), identity.TemporaryProvider))
 		}
 		for _, group := range slices.Concat(g.Requesters, g.Approvers) {
 			if provider, _, _ := strings.Cut(group, "/"); c.Providers[provider] == nil {

@@ -101,7 +101,7 @@ func (c *Configuration) fallsThrough(old *Route, before *Configuration) (warning
 		if heir.prefix() == old.prefix() && slices.Contains(heir.Hosts, host) {
 			continue // it has taken this very place, as after a new name: becomesPublic looks at that
 		}
-		how := "gets other rules"
+		how := "falls under different rules"
 		if len(c.exposure(heir).Permits()) > 0 {
 			how = "may become public"
 		}
@@ -125,8 +125,8 @@ func (c *Configuration) MissingPolicies(inFiles func(Ref) bool) (warnings []stri
 	routes := slices.DeleteFunc(slices.Clone(c.Routes), func(r *Route) bool { return !inFiles(r.Ref()) })
 	missing := c.textsOn(routes, false, func(ref Ref) bool { return !inFiles(ref) })
 	for _, name := range slices.Sorted(maps.Keys(missing)) {
-		warnings = append(warnings, fmt.Sprintf("Policy/%[1]s is not in the files, but stays in force and opens "+
-			"%[2]s: to delete it, add --delete policy/%[1]s or --prune", name, someOf(missing[name])))
+		warnings = append(warnings, fmt.Sprintf("Policy/%[1]s is not in the files, but stays in force and "+
+			"allows access to %[2]s: to delete it, add --delete policy/%[1]s or --prune", name, someOf(missing[name])))
 	}
 	return warnings
 }
@@ -179,7 +179,7 @@ func (c *Configuration) anonymousLogins() (warnings []RuleWarning) {
 		}
 		if len(rules) > 0 {
 			warnings = append(warnings, RuleWarning{r.Ref(), fmt.Sprintf("%s allows anyone to log in to the %s:// "+
-				"upstream, without a sign-in or any credential: name groups or users", someOf(rules), r.Gateway())})
+				"upstream, without a sign-in or any credential: specify groups or users", someOf(rules), r.Gateway())})
 		}
 	}
 	return warnings

@@ -15,12 +15,13 @@ type zeroDuration struct {
 	effect            string // completes "0s is the same as leaving the field out, so"
 }
 
-const usesDefault = "the default applies. Write the duration that you want"
+const usesDefault = "the default applies. Set the duration that you want"
 
 // zeroDurations is never written. A test checks it against all durations of all kinds.
 var zeroDurations = []zeroDuration{
-	{"TemporaryGroup", "", "approver_mfa", "approvers need no second factor. The strictest value is 1m"},
-	{"Route", "", "max_staleness", "a node serves the route however old its view is. The strictest value is 2s"},
+	{"TemporaryGroup", "", "approver_mfa", "approvers do not need MFA. The strictest value is 1m"},
+	{"Route", "", "max_staleness", "a node serves the route no matter how stale its view is. The " +
+		"strictest value is 2s"},
 	{"Route", "", "timeout", usesDefault},
 	{"Route", "", "body_timeout", usesDefault},
 	{"Route", "", "connect_timeout", usesDefault},

@@ -191,7 +191,7 @@ func (b *Bucket) List(ctx context.Context, prefix string) ([]Object, error) {
 			slices.SortFunc(all, func(x, y Object) int { return cmp.Compare(x.Name, y.Name) })
 			return slices.Compact(all), nil
 		case page.NextContinuationToken == "" || page.NextContinuationToken == query.Get("continuation-token"):
-			return nil, b.failed("list", errors.New("a page does not say where the next one begins"))
+			return nil, b.failed("list", errors.New("a truncated listing has no continuation token"))
 		case listed > maxListed:
 			return nil, b.failed("list", fmt.Errorf("it has more than %d objects", maxListed))
 		}
@@ -222,11 +222,11 @@ func (r *refusal) Error() string {
 	case r.Code == "NoSuchBucket":
 		return text + ": create the bucket, or correct audit.bucket.url"
 	case r.Code == "RequestTimeTooSkewed":
-		return text + ": correct the clock of this machine"
+		return text + ": fix this machine's clock"
 	case r.status == http.StatusForbidden && r.ofWrite && r.Code == "AccessDenied":
-		return text + ": check the credentials, and whether the bucket demands audit.bucket.server_side_encryption"
+		return text + ": check the credentials, and whether the bucket requires audit.bucket.server_side_encryption"
 	case r.status == http.StatusForbidden || r.status == http.StatusUnauthorized:
-		return text + ": check the credentials, and that they may list, read, write and delete there"
+		return text + ": check the credentials, and that they have list, read, write and delete permissions"
 	case r.status < http.StatusInternalServerError && r.status != http.StatusNotFound && word(r.Region) != "":
 		return text + ": the bucket is in the region " + r.Region
 	}

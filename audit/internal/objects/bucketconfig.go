@@ -63,7 +63,7 @@ func (c BucketConfig) Validate(field string) error {
 		bad(".kms_key_id: must be the id, the alias (alias/NAME) or the ARN of a key")
 	}
 	if none := (credential.Credential{}); (c.AccessKeyID == none) != (c.SecretAccessKey == none) {
-		bad(": access_key_id and secret_access_key belong together")
+		bad(": access_key_id and secret_access_key must be set together")
 	}
 	return errors.Join(append(errs, receiver.ValidToken(field+".access_key_id", c.AccessKeyID),
 		receiver.ValidToken(field+".secret_access_key", c.SecretAccessKey))...)

@@ -63,7 +63,7 @@ func (d *defaultChain) credentials(ctx context.Context) (aws.Credentials, error)
 	}
 	key, err := d.provider.Retrieve(ctx)
 	if process := new(processcreds.ProviderError); errors.As(err, &process) { // it quotes the program's output
-		err = errors.New("the credential_process of the AWS profile has failed: run it by hand to see why")
+		err = errors.New("the AWS profile's credential_process failed: run it manually to see why")
 	}
 	return key, err
 }

@@ -153,11 +153,12 @@ func (r *reading) result(errs []error) *Result {
 			"records were lost or have not arrived yet.")
 	}
 	if r.other != "" {
-		notes = append(notes, fmt.Sprintf("These are the events of %s. Those of %s were left out.", r.source,
+		notes = append(notes, fmt.Sprintf("Showing the events of %s. The events of %s were omitted.", r.source,
 			r.other))
 	}
 	for _, err := range errs {
-		notes = append(notes, fmt.Sprintf("Pieces may be at an aggregator that was not read to its end: %v.", err))
+		notes = append(notes, fmt.Sprintf("More pieces may be on an aggregator that could not be read "+
+			"completely: %v.", err))
 	}
 	return &Result{Incomplete: r.missing > 0 || !r.ended && errs != nil, Notes: notes}
 }

@@ -76,7 +76,7 @@ func (c *Client) dial(ctx context.Context, to peer.Destination) (net.Conn, error
 	stop := context.AfterFunc(ctx, func() { abort(raw) })
 	outer, err := c.open(ctx, raw, to)
 	if !stop() {
-		err = fmt.Errorf("it has not answered: %w", context.Cause(ctx))
+		err = fmt.Errorf("no response: %w", context.Cause(ctx))
 	}
 	if err != nil {
 		abort(raw)
@@ -97,7 +97,7 @@ func (c *Client) connect(ctx context.Context) (net.Conn, error) {
 	if c.proxy != nil {
 		raw, err := c.config.NetDial(ctx, "tcp", c.proxy.Host)
 		if err != nil {
-			return nil, fmt.Errorf("connect to the proxy of HTTPS_PROXY: %w", err)
+			return nil, fmt.Errorf("connect to the proxy in HTTPS_PROXY: %w", err)
 		}
 		return raw, nil
 	}
@@ -132,8 +132,8 @@ func (c *Client) connect(ctx context.Context) (net.Conn, error) {
 	return nil, first
 }
 
-var errNoEntrance = errors.New("what answers there is no entrance. Check the name and the port, and let " +
-	"load balancers and firewalls pass TCP through without terminating TLS")
+var errNoEntrance = errors.New("the server is not a tunnel endpoint (entrance). Check the name and port, " +
+	"and make sure that load balancers and firewalls pass TCP through without terminating TLS")
 
 // open asks for the way to a node.
 func (c *Client) open(ctx context.Context, raw net.Conn, to peer.Destination) (_ net.Conn, err error) {
@@ -162,7 +162,7 @@ func (c *Client) open(ctx context.Context, raw net.Conn, to peer.Destination) (_
 	}
 	got, err := ask(outer, to.Node)
 	if err != nil {
-		return nil, fmt.Errorf("ask for a node: %w", err)
+		return nil, fmt.Errorf("request a connection to a node: %w", err)
 	}
 	if got != accepted {
 		_, text := got.meaning()

@@ -44,16 +44,16 @@ func (a answer) meaning() (label, text string) {
 	case accepted:
 		return "accepted", ""
 	case off:
-		return "off", "it is off: set entrance in the Settings of the mesh"
+		return "off", "it is disabled: set entrance in the mesh's Settings"
 	case unknownNode:
-		return "unknown_node", "it does not lead to that node: the node has left, the mesh does not trust " +
-			"this one, or the name is that of another mesh"
+		return "unknown_node", "it does not forward to that node: that node has left, the mesh does not trust " +
+			"this node, or the name belongs to another mesh"
 	case unreachable:
 		return "unreachable", "the proxy there cannot connect to the node"
 	case notReady:
 		return "not_ready", "the proxy there is starting or stopping"
 	}
-	return "", "its answer is not that of an entrance"
+	return "", "the response is not from a tunnel endpoint (entrance)"
 }
 
 const (

@@ -36,8 +36,8 @@ func proxyFor(address string, getenv func(string) string) (*url.URL, error) {
 	u, err := url.Parse(text)
 	if err != nil || ports[u.Scheme] == "" || u.Hostname() == "" || strings.ContainsAny(text, "?#") ||
 		u.Path != "" && u.Path != "/" {
-		return nil, fault.New(fault.Invalid, "HTTPS_PROXY: want http://HOST:PORT or "+
-			"http://USER:PASSWORD@HOST:PORT, with special characters percent-encoded; or the same with https")
+		return nil, fault.New(fault.Invalid, "HTTPS_PROXY: expected http://HOST:PORT or "+
+			"http://USER:PASSWORD@HOST:PORT (or https), with special characters percent-encoded")
 	}
 	u.Host = net.JoinHostPort(u.Hostname(), cmp.Or(u.Port(), ports[u.Scheme]))
 	return u, nil
@@ -75,16 +75,16 @@ func askProxy(c io.ReadWriter, user *url.Userinfo, address string) error {
 	res, err := http.ReadResponse(head, req) //nolint:bodyclose // that would read from the tunnel
 	switch {
 	case err != nil: // its text would repeat what the proxy has sent
-		return errors.New("it gave no HTTP answer to CONNECT")
+		return errors.New("no HTTP response to CONNECT")
 	case res.StatusCode/100 == 2:
 		return nil
 	case res.StatusCode == http.StatusProxyAuthRequired && user == nil:
-		return errors.New("it wants a user and a password (407): add them to HTTPS_PROXY")
+		return errors.New("it requires a username and password (407): add them to HTTPS_PROXY")
 	case res.StatusCode == http.StatusProxyAuthRequired:
-		return errors.New("it refuses the user and the password of HTTPS_PROXY (407). They are sent by Basic " +
-			"authentication")
+		return errors.New("it rejected the username and password in HTTPS_PROXY (407), which were sent with " +
+			"Basic authentication")
 	case res.StatusCode == http.StatusForbidden:
-		return fmt.Errorf("it forbids the connection (403): have it allow CONNECT to %s", address)
+		return fmt.Errorf("it denied the connection (403): configure it to allow CONNECT to %s", address)
 	}
 	return fmt.Errorf("it could not connect (%d): check that it can resolve and reach the name", res.StatusCode)
 }

@@ -22,7 +22,7 @@ import (
 // moveWithin is how long a site waits for the new connection.
 const moveWithin = 3 * time.Second
 
-var errMoving = errors.New("the proxy at the entrance stops")
+var errMoving = errors.New("the proxy at the tunnel endpoint is shutting down")
 
 // move is that of the spare connections to one node.
 type move struct {

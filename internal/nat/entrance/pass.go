@@ -245,7 +245,7 @@ func (s *Server) dial(ctx context.Context, p *passage, n *keyring.Node) (net.Con
 	case !stop():
 		err = ctx.Err()
 	case err == nil && got != accepted:
-		err = errors.New("the entrance is off in its view")
+		err = errors.New("the tunnel endpoint (entrance) is disabled in its view")
 	}
 	if err != nil {
 		abort(c)

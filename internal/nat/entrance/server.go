@@ -66,7 +66,7 @@ func NewServer(c Config) (*Server, error) {
 	fallback.Logger(&c.Logger)
 	cert, err := namelessCertificate()
 	if err != nil {
-		return nil, fault.New(fault.Internal, "entrance: make a certificate: %w", err)
+		return nil, fault.New(fault.Internal, "entrance: create a certificate: %w", err)
 	}
 	auto := promauto.With(c.Registerer)
 	return &Server{
@@ -77,11 +77,11 @@ func NewServer(c Config) (*Server, error) {
 			Certificates: []tls.Certificate{cert}, ClientAuth: tls.RequestClientCert},
 		attempts: auto.NewCounterVec(prometheus.CounterOpts{
 			Name: "iapmesh_entrance_attempts_total",
-			Help: "Connections to the entrance at this proxy, by result: accepted, or the reason why not.",
+			Help: "Connections to this proxy's tunnel endpoint, by result: accepted, or the reason for rejection.",
 		}, []string{"result"}),
 		open: auto.NewGaugeVec(prometheus.GaugeOpts{
 			Name: "iapmesh_entrance_connections",
-			Help: "Open connections to the entrance at this proxy, by caller: site or anonymous.",
+			Help: "Open connections to this proxy's tunnel endpoint, by caller: site or anonymous.",
 		}, []string{"caller"}),
 	}, nil
 }
@@ -134,7 +134,7 @@ func (s *Server) Receive(ctx context.Context, l net.Listener) error {
 			return nil
 		}
 		if err != nil {
-			return fault.New(fault.Internal, "accept a connection of the entrance: %w", err)
+			return fault.New(fault.Internal, "accept a tunnel endpoint connection: %w", err)
 		}
 		handshakes.Go(func() { s.receive(ctx, &receivedConn{Conn: c, server: s}) })
 	}

@@ -130,7 +130,7 @@ func (c *Caller) dial(ctx context.Context, to call) (net.Conn, error) {
 		c.remember(to.site, memory{at: time.Now(), relay: last.relay, err: got.err})
 	}
 	if why := cmp.Or(got.err, last.err); why != nil {
-		return nil, fault.New(fault.Unavailable, "%w, and no relay reaches it: %w", errNoSpare, why)
+		return nil, fault.New(fault.Unavailable, "%w, and no relay can reach it: %w", errNoSpare, why)
 	}
 	return nil, errNoSpare
 }

@@ -69,9 +69,9 @@ type link struct {
 }
 
 var (
-	errNotYet  = errors.New("the first attempt has not ended yet")
+	errNotYet  = errors.New("the first attempt is still in progress")
 	errSilent  = errors.New("the network has dropped the connection")
-	errSurplus = errors.New("no caller waits any more")
+	errSurplus = errors.New("the caller is no longer waiting")
 )
 
 // States lists the nodes that need connections, those without one first.

@@ -144,7 +144,7 @@ func (s *spares) hold(ctx context.Context, c net.Conn) {
 	s.held.Add(-1)
 }
 
-var errRefused = errors.New("it takes no such connections now: it is starting or stopping")
+var errRefused = errors.New("it is not accepting these connections: it is starting or stopping")
 
 // ask sends a question. Unless the answer is yes, it closes the connection.
 func (s *spares) ask(ctx context.Context, c net.Conn, question []byte) error {

@@ -47,13 +47,13 @@ func (r refusal) words() (text, label string) {
 	case siteRefuses:
 		return "that proxy is starting or stopping", "refused"
 	case full:
-		return "it relays too many connections", "full"
+		return "it is relaying too many connections", "full"
 	case stopping:
 		return "it is stopping", "stopping"
 	case denied:
 		return "it does not relay to that node", "denied"
 	}
-	return "its answer is not known", "unknown"
+	return "unrecognized response", "unknown"
 }
 
 // askRelay sends a request, and returns the refusal. After an error the connection is closed.
@@ -82,7 +82,7 @@ func readRequest(r io.Reader) (what byte, site string, err error) {
 		return 0, "", err
 	}
 	if head[0] != connect && head[0] != look {
-		return 0, "", fault.New(fault.Invalid, "request %q is not known", head[0])
+		return 0, "", fault.New(fault.Invalid, "unknown request %q", head[0])
 	}
 	id := make([]byte, head[1])
 	_, err = io.ReadFull(r, id)

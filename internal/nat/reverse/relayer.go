@@ -49,7 +49,7 @@ func NewRelayer(pool *Pool, admits func(site string) bool, r prometheus.Register
 		limit: maxRelayed, limitPerSite: maxRelayedPerSite,
 		answers: auto.NewCounterVec(prometheus.CounterOpts{
 			Name: "iapmesh_relay_requests_total",
-			Help: "Requests of other nodes for a connection to a proxy behind NAT, by result.",
+			Help: "Requests from other nodes for a connection to a proxy behind NAT, by result.",
 		}, []string{"result"}),
 		open: auto.NewGauge(prometheus.GaugeOpts{
 			Name: "iapmesh_relay_connections",

@@ -18,7 +18,7 @@ func Valid(what, name string) error {
 		return fault.New(fault.Invalid, "%s: is required", what)
 	}
 	if len(name) > Max {
-		return fault.New(fault.Invalid, "%s: it has %d bytes, %d are allowed", what, len(name), Max)
+		return fault.New(fault.Invalid, "%s: too long (%d bytes; the limit is %d)", what, len(name), Max)
 	}
 	for i := range len(name) {
 		c := name[i]

@@ -35,7 +35,7 @@ func Suggest(word string, known []string) string {
 	lower := strings.ToLower(word)
 	switch best := nearest(lower, known); {
 	case slices.Contains(allUsers, lower) && slices.Contains(known, "authenticated"):
-		return `: did you mean "authenticated", for all who have signed in?`
+		return ": did you mean \"authenticated\", for all signed-in users?"
 	case slices.Contains(refusals, lower) && slices.Contains(known, "deny"):
 		return `: did you mean "deny"?`
 	case best != "" && !mayWiden(lower, strings.ToLower(best)):
@@ -47,7 +47,7 @@ func Suggest(word string, known []string) string {
 	if i := slices.Index(listed, public); i >= 0 {
 		listed[i] += " (no sign-in)"
 	}
-	return ": known are " + strings.Join(listed, ", ")
+	return ": expected one of " + strings.Join(listed, ", ")
 }
 
 // nearest returns the known word that differs least, in at most half of the letters; empty if there is none.

@@ -114,11 +114,12 @@ func (n Name) Doubt(known *Known) string {
 	alike, account := known.Alike(n), known.AccountOf(n)
 	switch {
 	case alike != "" && strings.EqualFold(alike, n.Text):
-		return fmt.Sprintf("%s: no known user has it, and letter case counts: did you mean %s?", n, quote(alike))
+		return fmt.Sprintf("%s: no known user has it, and names are case-sensitive: did "+
+			"you mean %s?", n, quote(alike))
 	case alike != "":
 		return fmt.Sprintf("%s: no known user has it: did you mean %+.120q?", n, alike)
 	case n.Kind == User && account != "":
-		return fmt.Sprintf("%s: the user with this address has another account: did you mean %s?", n,
+		return fmt.Sprintf("%s: the user with this address has a different account: did you mean %s?", n,
 			quote(account))
 	}
 	if why := n.oddity(); why != "" {
@@ -186,19 +187,19 @@ func (n Name) oddity() string {
 	case qualified && strings.Contains(n.Text, "*"):
 		return "* is not a wildcard here: it matches only a name with a *"
 	case qualified && (strings.TrimRight(n.Text, ",;") != n.Text || n.listsSeveral()):
-		return "the comma or semicolon counts as a part of the name"
+		return "the comma or semicolon is treated as part of the name"
 	case qualified && strings.Contains(" "+rest, " "+provider+"/"):
-		return "it names the provider twice, and all of it counts as one name"
+		return "the provider appears twice, and the second one is treated as part of the name"
 	case n.Kind == Email && rest != "":
-		return "an address has no PROVIDER/ before it"
+		return "an email address does not take a PROVIDER/ prefix"
 	case mail && strings.ContainsAny(n.Text, "?%"):
 		return "? and % are not wildcards here"
 	case mail && !strings.Contains(n.Text[strings.LastIndex(n.Text, "@")+1:], "."):
 		return "the domain has no dot, and must be the whole domain, such as example.com"
 	case strings.ContainsFunc(n.Text, lookalike) && n.mixesScripts():
-		return fmt.Sprintf("it mixes Latin letters with others that look like them: %+.120q", n.Text)
+		return fmt.Sprintf("it mixes Latin letters with look-alike characters: %+.120q", n.Text)
 	case mail && Lower(n.Text) != strings.ToLower(n.Text):
-		return fmt.Sprintf("letter case counts outside A to Z: did you mean %q?", strings.ToLower(n.Text))
+		return fmt.Sprintf("letters outside A to Z are case-sensitive: did you mean %q?", strings.ToLower(n.Text))
 	}
 	return ""
 }

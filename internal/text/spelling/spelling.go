@@ -18,7 +18,7 @@ type Kind string
 const (
 	Group  Kind = "group" // PROVIDER/GROUP
 	User   Kind = "user"  // PROVIDER/SUBJECT
-	Email  Kind = "e-mail address"
+	Email  Kind = "email address"
 	Domain Kind = "domain"
 	// Of Cedar's like.
 	EmailPattern  Kind = "address pattern"
@@ -84,7 +84,8 @@ func (n Name) Check() error {
 		right = address(right)
 		local, domain, _ := strings.Cut(right, "@")
 		if (local == "" || local == "*") && domainRule.MatchString(domain) {
-			return n.refuse("an address has no wildcards: write domains: [%s] or, in Cedar, principal.domain == %q",
+			return n.refuse("an address cannot contain wildcards: write domains: [%s] or, in Cedar, "+
+				"principal.domain == %q",
 				domain, domain)
 		}
 		if !localRule.MatchString(local) || !domainRule.MatchString(domain) {
@@ -98,16 +99,16 @@ func (n Name) Check() error {
 		right = strings.Trim(typeset.Replace(right), ",; ")
 	case DomainPattern:
 		if right = strings.Trim(typeset.Replace(right), ",; "); strings.Contains(right, "@") {
-			return n.refuse("a domain has no @: compare principal.email instead")
+			return n.refuse("a domain cannot contain @: compare principal.email instead")
 		}
 	case Claim:
 	}
 	switch {
 	case right != n.Text:
-		return n.refuse("it has quotes, spaces or other characters that do not belong to it: write %s",
+		return n.refuse("it contains stray quotes, spaces or other characters: write %s",
 			quote(right))
 	case n.Exact && Lower(right) != right:
-		return n.refuse("Cedar policies get addresses and domains in lower case: write %q", Lower(right))
+		return n.refuse("Cedar policies see addresses and domains in lower case: write %q", Lower(right))
 	}
 	return nil
 }

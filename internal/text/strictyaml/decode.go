@@ -88,7 +88,7 @@ func (r *reader) value(n *yaml.Node, out reflect.Value, path string, options []s
 	filled := slices.Contains(options, "filled")
 	if to, ok := out.Addr().Interface().(encoding.TextUnmarshaler); ok {
 		if !isText {
-			r.bad(n, path, "must be text")
+			r.bad(n, path, "must be a string")
 		} else if err := to.UnmarshalText([]byte(text)); err != nil {
 			r.bad(n, path, "%v", err)
 		}
@@ -109,7 +109,7 @@ func (r *reader) value(n *yaml.Node, out reflect.Value, path string, options []s
 			return
 		}
 		if len(values) == 0 && filled {
-			r.bad(n, path, "must not be an empty list: give at least one value")
+			r.bad(n, path, "must not be an empty list: specify at least one value")
 		}
 		out.Set(reflect.MakeSlice(out.Type(), len(values), len(values)))
 		for i, v := range values {
@@ -128,7 +128,7 @@ func (r *reader) value(n *yaml.Node, out reflect.Value, path string, options []s
 		}
 	case reflect.String:
 		if !isText || text == "" && filled {
-			r.bad(n, path, "must be text")
+			r.bad(n, path, "must be a string")
 			return
 		}
 		out.SetString(text)

@@ -44,7 +44,7 @@ func (p part) parse() (*yaml.Node, error) {
 	}
 	// The parser stops at the end of the first value, and finds what follows it only now.
 	if err := loader.Load(&more); err == nil {
-		return nil, p.problem(more.Line, more.Column, "there is more text after the end of the document")
+		return nil, p.problem(more.Line, more.Column, "unexpected text after the end of the document")
 	} else if !errors.Is(err, io.EOF) {
 		return nil, p.explain(err)
 	}
@@ -85,7 +85,7 @@ func (c *checker) check(n *yaml.Node) error {
 		text := ""
 		switch first := seen[key.Value]; {
 		case key.Kind != yaml.ScalarNode:
-			text = "a key must be text: put a value that begins with { or [ in quotes"
+			text = "a key must be a string: put a value that begins with { or [ in quotes"
 		case key.Value == "<<" && key.Style == 0:
 			text = noAliases
 		case first != nil:
@@ -168,7 +168,7 @@ func (p part) explain(err error) error {
 	case word != "" && strings.ContainsAny(word[:1], "*&!@`%"):
 		text = fmt.Sprintf("put %.60s in quotes: without them, a value cannot begin with %s", word, word[:1])
 	case strings.Contains(text, "mapping values are not allowed"):
-		text = `unexpected ":": check the indentation and the line above, or put a text with ": " in quotes`
+		text = "unexpected \":\": check the indentation and the line above, or quote any value that contains \": \""
 	case strings.Contains(text, "end of stream") && strings.Contains(e.ContextMsg, "quoted"):
 		text = "this quote is not closed"
 	case strings.Contains(text, "escape") || strings.Contains(text, "hexadecimal"):

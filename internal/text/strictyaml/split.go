@@ -25,7 +25,7 @@ func (p part) problem(line, column int, format string, args ...any) *Problem {
 // fileText decodes a file, and checks what needs no parser: its characters and its sizes.
 func fileText(file string, data []byte, limits Limits) (string, error) {
 	if len(data) > limits.File {
-		return "", fmt.Errorf("%s: it has %d bytes, %d are allowed", file, len(data), limits.File)
+		return "", fmt.Errorf("%s: too long (%d bytes; the limit is %d)", file, len(data), limits.File)
 	}
 	data, err := usertext.Decode(data)
 	if err != nil {
@@ -47,12 +47,13 @@ func fileText(file string, data []byte, limits Limits) (string, error) {
 	documents := 0
 	for p := range parts(file, text) {
 		if documents++; p.size > limits.Document {
-			return "", p.problem(1, 0, "the document has %d bytes, %d are allowed: shorten its lists, or divide it",
+			return "", p.problem(1, 0, "the document is too large (%d bytes; the limit is %d): shorten its "+
+				"lists, or split it",
 				p.size, limits.Document)
 		}
 	}
 	if limits.Documents > 0 && documents > limits.Documents {
-		return "", fmt.Errorf("%s: it has %d documents, %d are allowed: %s", file, documents, limits.Documents,
+		return "", fmt.Errorf("%s: too many documents (%d; the limit is %d): %s", file, documents, limits.Documents,
 			limits.Fewer)
 	}
 	return text, nil

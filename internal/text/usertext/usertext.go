@@ -31,7 +31,8 @@ func Decode(data []byte) ([]byte, error) {
 	if order := utf16Order(data); order != nil {
 		var ok bool
 		if data, ok = fromUTF16(data, order); !ok {
-			return nil, fault.New(fault.Invalid, "it begins as UTF-16, but not all of it is: save it as UTF-8")
+			return nil, fault.New(fault.Invalid, "it starts as UTF-16 but is not valid UTF-16 throughout: "+
+				"save it as UTF-8")
 		}
 	}
 	for i := range data {

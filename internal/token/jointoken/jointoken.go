@@ -51,8 +51,8 @@ func refuse(text, format string, args ...any) error {
 
 // Each text has several causes, which a stranger must not be able to tell apart.
 const (
-	notOfIssuer = "the token is not one of the issuer that the key names"
-	notForKey   = "the token's audience or claims are not those that the key demands"
+	notOfIssuer = "the token is not from the issuer that the key requires"
+	notForKey   = "the token's audience or claims do not match what the key requires"
 )
 
 // Verifier keeps the public keys of issuers. The zero value is ready, and safe for concurrent use.
@@ -67,7 +67,7 @@ func (v *Verifier) Verify(
 	ctx context.Context, rule *keyring.TokenRule, token string, now func() time.Time,
 ) (*Token, error) {
 	if token == "" {
-		return nil, refuse("the key demands a token of the node's platform: set join.token", "there is none")
+		return nil, refuse("the key requires a token from the node's platform: set join.token", "there is none")
 	}
 	if len(token) > keyring.MaxJoinToken {
 		return nil, refuse(fmt.Sprintf("the token has more than %d bytes", keyring.MaxJoinToken), "it is too long")
@@ -127,7 +127,7 @@ func checkTimes(c *jwt.Claims, now time.Time) (time.Time, error) {
 	case c.Expiry == nil || c.IssuedAt == nil && c.NotBefore == nil:
 		problem = "the token does not say when it was issued (iat) and when it expires (exp)"
 	case expires.Sub(issued) > keyring.MaxJoinTokenLife+keyring.Skew:
-		problem = "the token is valid for more than an hour: ask the platform for a shorter life"
+		problem = "the token is valid for more than an hour: request a shorter lifetime from the platform"
 	case !now.Before(expires.Add(keyring.Skew)):
 		problem = "the token has expired"
 	case now.Add(keyring.Skew).Before(issued), now.Add(keyring.Skew).Before(c.NotBefore.Time()):

@@ -28,8 +28,8 @@ func CheckRule(rule *keyring.TokenRule) error {
 			keyring.MaxIssuerKeys)
 	}
 	if hasPrivateKey(rule) {
-		return fault.New(fault.Invalid, "issuer: there is a private key in what was given for it: give only "+
-			"public keys and certificates")
+		return fault.New(fault.Invalid, "issuer: the input contains a private key: provide only public keys and "+
+			"certificates")
 	}
 	_, err := newCache(rule, time.Now)
 	return err

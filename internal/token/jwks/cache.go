@@ -217,7 +217,7 @@ func (c *Cache) get(ctx context.Context) (*Keys, error) {
 			return nil, err
 		}
 		if !IsIssuer(c.cfg.Issuers, about.Issuer) || fetch.HTTPS(about.JWKS) == nil {
-			return nil, fault.New(fault.Unavailable, "%.200s: is of issuer %.200q with keys at %.200q: "+
+			return nil, fault.New(fault.Unavailable, "%.200s: belongs to issuer %.200q with keys at %.200q: "+
 				"check the issuer", at, about.Issuer, about.JWKS)
 		}
 		at = about.JWKS

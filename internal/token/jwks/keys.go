@@ -43,7 +43,7 @@ func Parse(document []byte, bundle bool) (*Keys, error) {
 		Keys []json.RawMessage `json:"keys"`
 	}
 	if err := json.Unmarshal(document, &set); err != nil {
-		return nil, fault.New(fault.Invalid, "it is no JSON Web Key Set: %w", err)
+		return nil, fault.New(fault.Invalid, "not a JSON Web Key Set: %w", err)
 	}
 	keys := &Keys{}
 	for _, raw := range set.Keys {
