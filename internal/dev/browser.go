@@ -32,7 +32,7 @@ func NewBrowser(c Config) *Browser {
 	client := Client(c)
 	client.CheckRedirect = func(r *http.Request, via []*http.Request) error {
 		if len(via) >= maxRedirects {
-			return fault.New(fault.Conflict, "redirected %d times, at last to %s: a loop", len(via),
+			return fault.New(fault.Conflict, "redirect loop: redirected %d times, most recently to %s", len(via),
 				withoutQuery(r.URL))
 		}
 		// net/http repeats the first request's headers and adds the last URL, query included, as Referer.
@@ -125,7 +125,7 @@ func (b *Browser) SignIn(ctx context.Context, startURL, username, password strin
 	if again, ok, err := passwordForm(arrived); err != nil {
 		return nil, fmt.Errorf("sign in as %s: %w", username, err)
 	} else if ok {
-		return arrived, fault.New(fault.Unauthenticated, "sign in as %s: %s answers %d: %s", username,
+		return arrived, fault.New(fault.Unauthenticated, "sign in as %s: %s responded with %d: %s", username,
 			withoutQuery(arrived.Request.URL), arrived.StatusCode, again.Alert)
 	}
 	return arrived, nil
@@ -175,7 +175,7 @@ func (b *Browser) do(r *http.Request) (*http.Response, error) {
 		return nil, fmt.Errorf("read %s: %w", withoutQuery(response.Request.URL), err)
 	}
 	if len(body) > maxPage {
-		return nil, fault.New(fault.Exhausted, "read %s: page of more than %d bytes",
+		return nil, fault.New(fault.Exhausted, "read %s: page exceeds %d bytes",
 			withoutQuery(response.Request.URL), maxPage)
 	}
 	response.Body = io.NopCloser(bytes.NewReader(body))

@@ -137,7 +137,7 @@ func (s *Server) ListAccess(
 	case req.User != "":
 		return a.ofAccounts(out, found, routes), nil
 	case req.Route == "":
-		return nil, fault.New(fault.Invalid, "name a user, groups or a route")
+		return nil, fault.New(fault.Invalid, "specify a user, groups or a route")
 	default:
 		a.ofRoute(out, known, routes[0], p)
 	}
@@ -211,8 +211,8 @@ func (a *asked) ofAccounts(
 	out *iapmeshv1.ListAccessResponse, accounts []*directory.Entry, routes []*resource.Route,
 ) *iapmeshv1.ListAccessResponse {
 	if len(accounts) > maxAccounts {
-		out.Warnings = append(out.Warnings, fmt.Sprintf("only %d of the %d accounts with this address are shown: "+
-			"name an account instead", maxAccounts, len(accounts)))
+		out.Warnings = append(out.Warnings, fmt.Sprintf("only %d of the %d accounts with this email address are "+
+			"shown: specify an account instead", maxAccounts, len(accounts)))
 		accounts = accounts[:maxAccounts]
 	}
 
@@ -326,9 +326,9 @@ func (a *asked) stranger(route *resource.Route, subject, email string) string {
 	case route.Takes(provider):
 		return ""
 	case len(route.IdentityProviders) == 0:
-		return "nobody can sign in at this route"
+		return "this route does not accept sign-ins"
 	}
-	return "this route needs a sign-in with " + strings.Join(route.IdentityProviders, " or ")
+	return "this route requires a sign-in with " + strings.Join(route.IdentityProviders, " or ")
 }
 
 // request is a GET of the first page of a route, now and from where the user signed in.
@@ -390,7 +390,7 @@ func (a *asked) decide(r policy.Request) verdict {
 }
 
 const (
-	noRoute     = "no route has this address"
+	noRoute     = "no route matches this address"
 	notSignedIn = "not signed in"
 )
 

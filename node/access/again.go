@@ -62,7 +62,7 @@ func (u *user) groupsText() string {
 	case u.noGroups:
 		return "not recorded"
 	case u.GroupsUnknown:
-		return "not known: the identity provider did not say"
+		return "unknown: the identity provider did not report them"
 	case u.others != "":
 		return GroupsText(slices.Concat(u.Groups, u.Temporary, []string{u.others}))
 	}
@@ -85,7 +85,7 @@ func (u *user) signInText() string {
 
 // methodsText names the common methods of authentication (RFC 8176). It keeps their codes, which rules use.
 func methodsText(amr []string) string {
-	words := map[string]string{"pwd": "password", "otp": "one-time password", "mfa": "several factors",
+	words := map[string]string{"pwd": "password", "otp": "one-time password", "mfa": "multiple factors",
 		"hwk": "hardware key", "swk": "software key", "sms": "text message", "sc": "smart card", "pin": "PIN",
 		"fpt": "fingerprint", "face": "face recognition"}
 	all := slices.Clone(amr)
@@ -102,7 +102,7 @@ func (u *user) lacks(checks []policy.Check) string {
 	for _, check := range checks {
 		for _, c := range check.Conditions {
 			if u.noGroups && slices.Contains(c.About, policy.AboutGroups) {
-				return "in which groups the user was"
+				return "which groups the user was in"
 			}
 			if u.noSignIn && slices.Contains(c.About, policy.AboutSignIn) {
 				return "how the user signed in"
@@ -124,7 +124,7 @@ func (x *explaining) groupsOfSession(ctx context.Context) []Record {
 	found, err := x.mesh.Search(ctx, &iapmeshv1.QueryRequest{Kind: string(audit.KindGroups), User: who.Subject,
 		SessionId: who.SessionID, Limit: maxOfRequest})
 	if err != nil {
-		x.note("The groups of that day could not be read: %v.", err)
+		x.note("The user's groups at that time could not be read: %v.", err)
 		return nil
 	}
 	records := slices.DeleteFunc(found.Records, func(g Record) bool {
@@ -136,8 +136,8 @@ func (x *explaining) groupsOfSession(ctx context.Context) []Record {
 	// When a session has ended, a stolen proxy can invent a sign-in with its id.
 	signedInAt := records[0].Actor.MintingNode
 	if x.present.doubted(signedInAt) {
-		x.note("The user signed in at %s, which is revoked or quarantined now. If it was stolen, the groups "+
-			"may be false.", x.nodeName(signedInAt))
+		x.note("The user signed in at %s, which is now revoked or quarantined. If that node was compromised, "+
+			"the groups may be forged.", x.nodeName(signedInAt))
 	}
 	return slices.DeleteFunc(records, func(g Record) bool { return g.Actor.MintingNode != signedInAt })
 }
@@ -198,14 +198,14 @@ func (x *explaining) decideAgain(ctx context.Context) error {
 	switch x.Cause {
 	case ByPolicy, BySpelling, ByStaleView, ByOtherProvider:
 	case ByForgery:
-		x.Again = Answer{Unknown, "A forged record is not decided again."}
+		x.Again = Answer{Unknown, "A forged record is not re-evaluated."}
 		x.Today = Answer{Result: Unknown}
 		return nil
 	default:
-		x.Again = Answer{NoPolicy, "No policy made this answer, so there is nothing to decide again."}
+		x.Again = Answer{NoPolicy, "No policy was involved in this response, so there is nothing to re-evaluate."}
 		x.Today = Answer{Result: NoPolicy}
 		if x.Record.Decision == "" {
-			x.Again = Answer{Unknown, "It cannot be decided again without that record."}
+			x.Again = Answer{Unknown, "The request cannot be re-evaluated without that record."}
 			x.Today.Result = Unknown
 		}
 		return nil
@@ -219,7 +219,7 @@ func (x *explaining) decideAgain(ctx context.Context) error {
 	config, err := x.configurationThen(ctx)
 	switch {
 	case fault.Is(err, fault.NotFound), fault.Is(err, fault.Invalid):
-		x.Again = Answer{Unknown, fmt.Sprintf("It cannot be decided again: %v.", err)}
+		x.Again = Answer{Unknown, fmt.Sprintf("The request cannot be re-evaluated: %v.", err)}
 	case err != nil:
 		return err
 	default:
@@ -233,7 +233,7 @@ func (x *explaining) configurationThen(ctx context.Context) (*resource.Configura
 	r := &x.Record.Record
 	digest, err := hex.DecodeString(r.Manifest)
 	if err != nil || len(digest) != len(x.present.config.Digest) {
-		return nil, fault.New(fault.Invalid, "the record names no configuration")
+		return nil, fault.New(fault.Invalid, "the record does not refer to a configuration")
 	}
 	req := &iapmeshv1.GetResourcesRequest{ManifestDigest: digest, At: state.Stamp(r.Time)}
 	resp, err := iapmeshv1.NewConfigServiceClient(x.mesh.API).GetResources(ctx, req)
@@ -248,12 +248,12 @@ func (x *explaining) configurationThen(ctx context.Context) (*resource.Configura
 	// A node that is behind says how old its view is. One that lies could pick any configuration.
 	if age := viewAge(r); from.After(r.Time.Add(keyring.Skew)) ||
 		!until.IsZero() && age >= 0 && until.Before(r.Time.Add(-age).Add(-keyring.Skew)) {
-		x.note("The record names a configuration that was not in force at that time. The clock of %s was wrong, "+
-			"or the record is false.", x.nodeName(r.Node))
+		x.note("The record refers to a configuration that was not in force at that time. Either the clock on %s "+
+			"was wrong or the record is forged.", x.nodeName(r.Node))
 	}
 	config, err := x.present.compile(resp)
 	if err != nil {
-		return nil, fault.New(fault.Invalid, "this version cannot read the configuration of that day: %w", err)
+		return nil, fault.New(fault.Invalid, "this version cannot read the configuration from that time: %w", err)
 	}
 	return config, nil
 }
@@ -267,7 +267,7 @@ func (x *explaining) then(a *asked, candidates []*user) {
 		age := viewAge(r)
 		if v.Allow && (v.route.RefusesAge(age) || x.Cause == ByStaleView && v.route.RefusesAge(age+1)) {
 			v.Allow = false
-			v.Reason = "the policies allow it, but the route allows no view older than " +
+			v.Reason = "the policies allow it, but the route requires a view no older than " +
 				time.Duration(v.route.MaxStaleness).String()
 		}
 		return v
@@ -284,28 +284,28 @@ func (x *explaining) then(a *asked, candidates []*user) {
 	}
 	rules, checks, why := a.rules(&v, x.user)
 	if lacks := x.user.lacks(checks); lacks != "" {
-		x.Again = Answer{Unknown, "It cannot be decided again: the audit log does not say " + lacks + "."}
+		x.Again = Answer{Unknown, "The request cannot be re-evaluated: the audit log does not say " + lacks + "."}
 		return
 	}
 	x.Rules = rules
-	const again = "Decided again with the policies and the groups of that moment"
+	const again = "Re-evaluated with the policies and groups from that time"
 	if v.Allow != x.Allowed {
-		x.Again = Answer{Different, fmt.Sprintf("%s, it is %s: %s. The record says that it was %s.", again,
+		x.Again = Answer{Different, fmt.Sprintf("%s, the request is %s: %s. The record says that it was %s.", again,
 			answerText(v.Allow), why, answerText(x.Allowed))}
-		x.Advice = []string{"The record may be false, or " + x.nodeName(r.Node) + " ran another version. Compare " +
-			"its other records: iapmesh query audit --node " + x.nodeName(r.Node)}
+		x.Advice = []string{"The record may be forged, or " + x.nodeName(r.Node) + " ran a different version. " +
+			"Compare the node's other records: iapmesh query audit --node " + x.nodeName(r.Node)}
 		if !x.Allowed {
-			x.note("A record of 0.2 has one path. A request is also refused for the path to which it copies or " +
-				"moves, and for another reading of an encoded path.")
+			x.note("Records written by 0.2 contain only one path. A request can also be refused because of its " +
+				"copy or move destination, or because an encoded path has another interpretation.")
 		}
 		return
 	}
-	x.Again = Answer{Same, again + ", the same answer comes out."}
+	x.Again = Answer{Same, again + ", the request gets the same decision."}
 	if x.Cause != ByPolicy {
 		return
 	}
 	if x.headline(why); !slices.Equal(v.Policies, r.Policies) {
-		x.note("The record names other policies: %s.", short(cmp.Or(strings.Join(r.Policies, ", "), "none")))
+		x.note("The record lists different policies: %s.", short(cmp.Or(strings.Join(r.Policies, ", "), "none")))
 	}
 	if !v.Allow && v.route != nil && !v.request.Anonymous {
 		x.Advice = a.advice(&v, checks)
@@ -353,7 +353,7 @@ func (x *explaining) today(ctx context.Context) error {
 		} else if blocked, err = x.mesh.blocked(ctx, &u.Identity); err != nil {
 			return err
 		} else {
-			source = " No newer sign-in is known, so this is with the groups of that day."
+			source = " No newer sign-in is known, so this uses the groups from that time."
 			without := *u
 			without.Temporary, u = nil, &without
 		}
@@ -367,12 +367,12 @@ func (x *explaining) today(ctx context.Context) error {
 	}
 	switch lacks := u.lacks(checks); {
 	case lacks != "" && !v.request.Anonymous:
-		x.Today = Answer{Unknown, "It is not known what the answer would be now: the mesh knows " +
-			"no sign-in of this user."}
+		x.Today = Answer{Unknown, "The current decision is unknown: the mesh has no sign-in on record " +
+			"for this user."}
 	case v.Allow == x.Allowed && !v.Allow:
-		x.Today = Answer{Same, "It would be refused now, too: " + why + "." + source}
+		x.Today = Answer{Same, "It would still be refused now: " + why + "." + source}
 	case v.Allow == x.Allowed:
-		x.Today = Answer{Same, "It would be allowed now, too: " + why + "." + source}
+		x.Today = Answer{Same, "It would still be allowed now: " + why + "." + source}
 	default:
 		x.Today = Answer{Different, "Now it would be " + answerText(v.Allow) + ": " + why + "." + source}
 	}

@@ -378,10 +378,10 @@ func caseText(first, r *policy.Request) string {
 		text += ", with the acr " + strings.Join(r.Principal.ACR, " and ")
 	}
 	if d := r.Principal.Device; d != nil {
-		text += ", on a device of " + d.Authority
+		text += ", on a device managed by " + d.Authority
 	}
 	if r.KeyringAge != first.KeyringAge {
-		text += ", with a view of the age " + r.KeyringAge.String()
+		text += ", with a view that is " + r.KeyringAge.String() + " old"
 	}
 	return text
 }

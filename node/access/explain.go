@@ -121,7 +121,7 @@ func (m *Mesh) searchRequest(ctx context.Context, id string) (*Found, error) {
 func (m *Mesh) Explain(ctx context.Context, id string) (*Explanation, error) {
 	id = strings.ToLower(strings.TrimSpace(id))
 	if len(id) < audit.ShortID {
-		return nil, fault.New(fault.Invalid, "request id %q: give at least its first %d characters", id,
+		return nil, fault.New(fault.Invalid, "request ID %q: specify at least the first %d characters", id,
 			audit.ShortID)
 	}
 	p, err := m.present(ctx)
@@ -139,18 +139,18 @@ func (m *Mesh) Explain(ctx context.Context, id string) (*Explanation, error) {
 	if slices.ContainsFunc(records, func(r Record) bool {
 		return r.Kind == audit.KindAdmin && strings.HasPrefix(r.Detail["action"], "access.")
 	}) {
-		return nil, fault.New(fault.NotFound, "%.64s is a request for a temporary group: \"iapmesh query audit "+
-			"--membership %[1]s\" shows what became of it", records[0].RequestID)
+		return nil, fault.New(fault.NotFound, "%.64s is a request for a temporary group: run \"iapmesh query "+
+			"audit --membership %[1]s\" to see its history", records[0].RequestID)
 	}
 	x := &explaining{mesh: m, present: p, Explanation: &Explanation{Notes: found.Missing}}
 	if found.Matches > maxOfRequest {
-		x.note("%d records have this request id, and only the newest %d were read. A node has invented records.",
+		x.note("%d records have this request ID, and only the newest %d were read. A node has fabricated records.",
 			found.Matches, maxOfRequest)
 	}
 	x.choose(records)
 	if x.Record.Kind == audit.KindAdmin && x.Record.Detail["action"] == "connection.end" {
-		return nil, fault.New(fault.NotFound, "an administrator has asked to end connection %.64s, but the record "+
-			"of its beginning was not found. %s", id, cmp.Or(strings.Join(found.Missing, " "), "It may arrive later."))
+		return nil, fault.New(fault.NotFound, "an administrator asked to end connection %.64s, but the record "+
+			"of its start was not found. %s", id, cmp.Or(strings.Join(found.Missing, " "), "It may arrive later."))
 	}
 	x.describe()
 	if err := x.decideAgain(ctx); err != nil {
@@ -186,13 +186,13 @@ func ofOneRequest(id string, found *Found) ([]Record, error) {
 	case len(ids) == 1:
 		return found.Records, nil
 	case len(ids) > 1:
-		return nil, fault.New(fault.Conflict, "the ids of %d requests begin with %.64q: name one, such as %.64q "+
-			"or %.64q", len(ids), id, ids[0], ids[1])
+		return nil, fault.New(fault.Conflict, "%d request IDs begin with %.64q: specify one, such as "+
+			"%.64q or %.64q", len(ids), id, ids[0], ids[1])
 	case len(found.Missing) > 0:
-		return nil, fault.New(fault.Unavailable, "no record with the request id %.64q was found. %s", id,
+		return nil, fault.New(fault.Unavailable, "no record with request ID %.64q was found. %s", id,
 			strings.Join(found.Missing, " "))
 	}
-	return nil, fault.New(fault.NotFound, "no record has the request id %.64q", id)
+	return nil, fault.New(fault.NotFound, "no record has the request ID %.64q", id)
 }
 
 // explaining is an explanation while it is written.
@@ -230,8 +230,9 @@ func (x *explaining) choose(records []Record) {
 			r.Method+r.Host+r.Path == x.Record.Method+x.Record.Host+x.Record.Path
 		if r.Decision != "" && !same && !noted[r.Node] {
 			noted[r.Node] = true
-			x.note("%s has another record with this request id: %s %s %s. This is normal only if the request went "+
-				"on to another region.", x.nodeName(r.Node), short(r.Decision), whoIs(&r.Record), requestText(&r.Record))
+			x.note("%s has another record with this request ID: %s %s %s. This is normal only if the request was "+
+				"forwarded to another region.",
+				x.nodeName(r.Node), short(r.Decision), whoIs(&r.Record), requestText(&r.Record))
 		}
 	}
 	for _, r := range x.Others { // the outcome of a connection belongs to its first decision
@@ -245,8 +246,8 @@ func (x *explaining) choose(records []Record) {
 		}
 	}
 	if x.present.doubted(x.Record.Node) {
-		x.note("%s wrote this record, and is revoked or quarantined now. If it was stolen, the record may "+
-			"be false.", x.nodeName(x.Record.Node))
+		x.note("%s wrote this record and is now revoked or quarantined. If that node was compromised, the "+
+			"record may be forged.", x.nodeName(x.Record.Node))
 	}
 }
 
@@ -255,7 +256,7 @@ func (x *explaining) nodeName(id string) string {
 }
 
 func whoIs(r *audit.Record) string {
-	return short(cmp.Or(r.Actor.Email, r.Actor.Subject, "Somebody who is not signed in"))
+	return short(cmp.Or(r.Actor.Email, r.Actor.Subject, "An unauthenticated user"))
 }
 
 func requestText(r *audit.Record) string {
@@ -306,36 +307,40 @@ func (x *explaining) describe() {
 	case ByForgery:
 		x.Allowed = false
 		x.Headline = fmt.Sprintf("The record of this request is forged: %s", short(r.Detail["doubt"]))
-		advise(x.nodeName(r.Node) + " may be stolen. Check all records: iapmesh verify audit")
+		advise(x.nodeName(r.Node) + " may be compromised. Verify all records: iapmesh verify audit")
 	case ByBlock:
-		x.Headline = who + " may not sign in: an administrator has blocked this user"
-		advise("\"iapmesh get revocations\" says who did this and why. \"iapmesh delete revocation\" undoes it.")
+		x.Headline = who + " cannot sign in: an administrator has blocked this user"
+		advise("Run \"iapmesh get revocations\" to see who blocked the user and why, or \"iapmesh unblock " +
+			"user\" to lift the block.")
 	case BySignIn:
 		x.Headline = signInHeadline(r)
 	case ByStaleView:
-		x.Headline = fmt.Sprintf("%s could not open %s: the view of %s was too old", who, what, x.nodeName(r.Node))
-		advise("The node had lost contact with the leader. \"iapmesh status\" shows whether it has contact again.",
-			"max_staleness and on_stale of the route say how long a node serves it without contact.")
+		x.Headline = fmt.Sprintf("%s could not access %s: the view on %s was stale", who, what, x.nodeName(r.Node))
+		advise("The node had lost contact with the leader. Run \"iapmesh status\" to see whether it has "+
+			"reconnected.",
+			"The route's max_staleness and on_stale control how long a disconnected node keeps serving it.")
 	case ByOtherProvider:
 		provider, _, _ := strings.Cut(r.Actor.Subject, "/")
-		x.Headline = fmt.Sprintf("%s may not open %s: signed in with %s, which the route does not accept",
+		x.Headline = fmt.Sprintf("%s was denied access to %s: signed in with %s, which the route does not accept",
 			who, what, short(provider))
-		advise("The user must sign in with one of the identity_providers of the route.")
+		advise("The user must sign in with one of the route's identity_providers.")
 	case ByRevocation:
-		x.Headline = "Somebody could not open " + what + ": their session was revoked"
-		advise("The user can sign in again, unless they are blocked. \"iapmesh get revocations\" lists both.")
+		x.Headline = "A user could not access " + what + ": their session was revoked"
+		advise("The user can sign in again unless they are blocked. \"iapmesh get revocations\" lists " +
+			"revocations and blocks.")
 	case ByNoSession:
-		x.Headline = "Somebody could not open " + what + ": " + notSignedIn
+		x.Headline = "A user could not access " + what + ": " + notSignedIn
 		if _, why, ok := strings.Cut(reason, ": "); ok {
 			x.Headline += " (" + why + ")"
 		}
 		advise("The user must sign in. A program needs a new token.")
 	case ByNoRoute:
-		x.Headline = "No route has the address " + short(r.Host+r.Path)
+		x.Headline = "No route matches " + short(r.Host+r.Path)
 		advise("\"iapmesh get routes\" lists the addresses.")
 	case ByOtherOrigin:
-		x.Headline = fmt.Sprintf("A request of %s to %s was refused: %s", who, what, reason)
-		advise("If that website may send requests for users, add it to trusted_origins of the route.")
+		x.Headline = fmt.Sprintf("A request from %s to %s was refused: %s", who, what, reason)
+		advise("If you trust that website to send requests on behalf of users, add it to the route's " +
+			"trusted_origins.")
 	case BySpelling:
 		advise("If the application distinguishes the two paths, set exact_paths for the route.")
 		fallthrough
@@ -362,9 +367,9 @@ func (x *explaining) headline(why string) {
 	who, what := whoIs(r), short(cmp.Or(r.Route, r.Host)+OperationText(r))
 	switch {
 	case r.Decision == "":
-		x.Headline = "The record of the decision about this request is missing"
+		x.Headline = "The decision record for this request is missing"
 	case r.Detail[audit.DetailLoginCheck] != "":
-		x.Headline = fmt.Sprintf("%s has checked the login of the mesh for %s", short(cmp.Or(r.Detail["by"],
+		x.Headline = fmt.Sprintf("%s checked the mesh's login for %s", short(cmp.Or(r.Detail["by"],
 			x.nodeName(r.Node))), what)
 		if end := x.outcome(); end != nil && end.Reason != "" {
 			x.Headline += ": " + short(end.Reason)
@@ -372,11 +377,11 @@ func (x *explaining) headline(why string) {
 	case x.Cause == ByOther:
 		x.Headline = fmt.Sprintf("%s was refused: %s", x.Request, why)
 	case !x.Allowed:
-		x.Headline = fmt.Sprintf("%s may not open %s: %s", who, what, why)
+		x.Headline = fmt.Sprintf("%s was denied access to %s: %s", who, what, why)
 	default:
-		x.Headline = fmt.Sprintf("%s was allowed to open %s: %s", who, what, why)
+		x.Headline = fmt.Sprintf("%s was allowed to access %s: %s", who, what, why)
 		if end := x.outcome(); end != nil && end.Reason != "" {
-			x.Headline = fmt.Sprintf("%s was allowed to open %s, but the request failed: %s", who, what,
+			x.Headline = fmt.Sprintf("%s was allowed to access %s, but the request failed: %s", who, what,
 				short(end.Reason))
 		}
 	}

@@ -83,7 +83,7 @@ func had(topics []policy.Topic, r *policy.Request, u *user) string {
 			policy.AboutMethod: r.Method, policy.AboutHost: r.Host, policy.AboutPath: r.Path,
 			policy.AboutAddress: r.SourceIP.String(), policy.AboutRegion: r.Region,
 			policy.AboutSignIn:  "signed in " + u.signInText(),
-			policy.AboutView:    "a view of the age " + r.KeyringAge.String(),
+			policy.AboutView:    "a view that is " + r.KeyringAge.String() + " old",
 			policy.AboutTime:    r.Now.UTC().Format("Monday, ") + phrase.Time(r.Now),
 			policy.AboutTool:    cmp.Or(r.Operation.Tool, "no tool"),
 			policy.AboutAccount: cmp.Or(r.Operation.Account, "no account"),
@@ -105,8 +105,8 @@ func (a *asked) advice(v *verdict, checks []policy.Check) (out []string) {
 		return []string{"No rule or group can allow this login: " + v.route.RefusesLogin(&v.request) + "."}
 	}
 	if who.UnverifiedEmail != "" {
-		out = append(out, "Their e-mail address "+who.UnverifiedEmail+" is not verified by the identity "+
-			"provider, so no rule for addresses or domains lets them in.")
+		out = append(out, "Their email address "+who.UnverifiedEmail+" is not verified by the identity "+
+			"provider, so email and domain rules do not grant them access.")
 	}
 	allowed := func(r policy.Request) bool { return a.decide(r).Allow }
 	stepUp := StepUpText(StepUps(a.config, v.request, allowed))
@@ -114,23 +114,24 @@ func (a *asked) advice(v *verdict, checks []policy.Check) (out []string) {
 		out = append(out, stepUp)
 	}
 	if groups := a.toAsk(v.request); len(groups) > 0 {
-		out = append(out, "They may ask for "+strings.Join(groups, " or ")+" in the portal, which would allow it.")
+		out = append(out, "They can request "+strings.Join(groups, " or ")+" in the portal, which would "+
+			"grant access.")
 	} else if who.GroupsUnknown {
-		out = append(out, "The groups of the user were not known. The record of their sign-in says why: iapmesh "+
-			"audit query --kind sign_in")
+		out = append(out, "The user's groups were unknown. Their sign-in record shows why: iapmesh query audit "+
+			"--kind sign_in")
 	} else if len(checks) > 0 && !checks[0].Policy.Forbid && who.Provider() != identity.ServiceProvider {
 		for _, c := range checks[0].Conditions {
 			if groups, ok := strings.CutPrefix(c.Text, "in group "); ok && !c.Met && a.config.IsTemporary(groups) {
-				out = append(out, "To ask for "+groups+", they must be among the requesters of that TemporaryGroup.")
+				out = append(out, "To request "+groups+", they must be among that TemporaryGroup's requesters.")
 			} else if ok && !c.Met {
-				out = append(out, "If they should have access, add them to "+groups+" at the identity provider. Then "+
-					"they sign out, and in again.")
+				out = append(out, "If they should have access, add them to "+groups+" at the identity provider. "+
+					"Then have them sign out and sign in again.")
 			} else if !c.Met && stepUp == "" && slices.Contains(c.About, policy.AboutSignIn) {
 				out = append(out, "They must sign in again, "+c.Text+".")
 			}
 		}
 	}
-	out = append(out, "Before you change the policies, \"iapmesh diff\" shows who else would gain access.")
+	out = append(out, "Before you change the policies, run \"iapmesh diff\" to see who else would gain access.")
 	if route := v.route; route.Contact != "" {
 		out = append(out, "The contact for "+route.Called()+" is "+route.Contact+".")
 	}

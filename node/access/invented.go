@@ -53,7 +53,7 @@ func (c *comparison) invented(route string, routes []string) []*person {
 				switch {
 				case pair == nil:
 				case combined == maxCombined:
-					c.notProven(route, "its rules name too many groups and users to try each pair of them")
+					c.notProven(route, "its rules list too many groups and users to test every pair")
 				default:
 					out, combined = append(out, pair), combined+1
 				}

@@ -76,14 +76,15 @@ func (m *Mesh) Search(ctx context.Context, req *iapmeshv1.QueryRequest) (*Found,
 	defer cancel()
 	parts, errs := auditread.AskAll(m.Aggregators,
 		func(a Aggregator) (answer, error) { return a.search(ctx, req) })
-	out, missing := new(Found), "The records of aggregator %s are missing: %v."
+	out, missing := new(Found), "Records from aggregator %s are missing: %v."
 	if slices.ContainsFunc(parts, func(a answer) bool { return a.copies > 0 }) {
-		missing = "Aggregator %s did not answer, so records that no other one has copied are missing: %v."
+		missing = "Aggregator %s did not respond, so records that were not replicated to another aggregator are " +
+			"missing: %v."
 	}
 	for i, err := range errs {
 		if err != nil {
 			if err = fault.FromStatus(err); ctx.Err() != nil {
-				err = fault.New(fault.Unavailable, "no answer in time")
+				err = fault.New(fault.Unavailable, "timed out")
 			}
 			errs[i] = fmt.Errorf("aggregator %s: %w", m.Aggregators[i].Name, err)
 			out.Missing = append(out.Missing, fmt.Sprintf(missing, m.Aggregators[i].Name, err))
@@ -124,7 +125,7 @@ func (a Aggregator) search(ctx context.Context, req *iapmeshv1.QueryRequest) (ou
 	size, count := 0, uint32(0)
 	err = auditread.Query(ctx, a.Client, req, func(resp *iapmeshv1.QueryResponse) error {
 		if count++; count > req.Limit {
-			return fault.New(fault.Exhausted, "its answer is too large")
+			return fault.New(fault.Exhausted, "its response is too large")
 		}
 		newest, out.Matches = append(newest, resp), max(resp.Matches, uint64(count))
 		out.copies = resp.CopiedMatches

@@ -30,10 +30,10 @@ func (o offers) text() (text string) {
 		or = " and "
 	}
 	if len(o.atOnce) > 0 {
-		text += "; they can take " + strings.Join(o.atOnce, or) + " at once, without approval"
+		text += "; they can activate " + strings.Join(o.atOnce, or) + " immediately, without approval"
 	}
 	if len(o.onApproval) > 0 {
-		text += "; they may ask for " + strings.Join(o.onApproval, or)
+		text += "; they can request " + strings.Join(o.onApproval, or)
 	}
 	return text
 }

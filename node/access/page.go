@@ -17,7 +17,7 @@ import (
 const maxPageToken = 32 << 10 // bytes
 
 var errPageToken = fault.New(fault.Invalid,
-	"page_token is not valid: use next_page_token of the previous page")
+	"page_token is not valid: use next_page_token from the previous page")
 
 // cursors are the last user returned in each list of an answer. A page token is their JSON in base64, so any
 // control node can continue a list.
@@ -36,7 +36,7 @@ type page struct {
 
 func newPage(req *iapmeshv1.ListAccessRequest) (*page, error) {
 	if req.Limit > maxUsersReturned {
-		return nil, fault.New(fault.Invalid, "limit %d is too high: at most %d", req.Limit, maxUsersReturned)
+		return nil, fault.New(fault.Invalid, "limit %d is too high: the maximum is %d", req.Limit, maxUsersReturned)
 	}
 	p := &page{limit: cmp.Or(int(req.Limit), usersReturned)}
 	if req.PageToken == "" {

@@ -118,7 +118,8 @@ func (m *Mesh) Preview(
 	ctx context.Context, dryRun *iapmeshv1.ApplyResponse, requests uint32,
 ) (*Preview, error) {
 	if requests > MaxRequestsDecided {
-		return nil, fault.New(fault.Invalid, "%d requests are too many: at most %d", requests, MaxRequestsDecided)
+		return nil, fault.New(fault.Invalid, "too many requests (%d): the "+
+			"maximum is %d", requests, MaxRequestsDecided)
 	}
 	p, err := m.present(ctx)
 	if err != nil {
@@ -146,17 +147,18 @@ func (m *Mesh) Preview(
 	if len(routes) > 0 {
 		c.unseenUsers = known.Counted - uint64(len(known.Users))
 		if c.unseenUsers > 0 {
-			c.note("Only %d of %d known users were looked at. Upgrade the control nodes to compare all.",
+			c.note("Only %d of %d known users were compared. Upgrade the control nodes to compare all users.",
 				len(known.Users), known.Counted)
 		}
 		c.noteCutGroups(known.Users)
-		c.out.How = fmt.Sprintf("Both configurations decided %s at the limits of the policies, for %s and for "+
-			"whom the policies name", phrase.Count(c.out.Cases, "test request"),
+		c.out.How = fmt.Sprintf("Both configurations were evaluated against %s covering the policies' boundary "+
+			"cases, for %s and everyone named in the policies", phrase.Count(c.out.Cases, "test request"),
 			phrase.Count(c.out.Users, "known user"))
 		if requests > 0 && c.replay(ctx, m, routes, requests) {
-			c.out.How += ", and " + phrase.Count(c.out.Requests, "recorded request")
+			c.out.How += ", and against " + phrase.Count(c.out.Requests, "recorded request")
 		}
-		c.out.How += ". Users count with the groups of their last sign-in, if that was within 30 days."
+		c.out.How += ". Known users signed in within the last 30 days, and are evaluated with the groups from " +
+			"their last sign-in."
 	}
 	return c.finish(), nil
 }
@@ -185,7 +187,7 @@ func (p *present) changedBy(
 	}
 	after, err := p.compileNext(slices.Collect(maps.Values(all)), hashes)
 	if moved || err != nil || !bytes.Equal(after.Digest[:], dryRun.ManifestDigest) {
-		return nil, nil, fault.New(fault.Conflict, "somebody has changed the configuration meanwhile: try again")
+		return nil, nil, fault.New(fault.Conflict, "the configuration was changed concurrently: try again")
 	}
 	return after, changed, nil
 }
@@ -239,8 +241,8 @@ func (c *comparison) noteCutGroups(users []*iapmeshv1.AccessUser) {
 		}
 	}
 	if n > 0 {
-		c.note("The result may be wrong for %s: they are in too many groups for a session, so the mesh knows only "+
-			"those that policies named at their sign-in.", phrase.Count(n, "user"))
+		c.note("The result may be wrong for %s: they are in too many groups to fit in a session, so the mesh "+
+			"knows only the groups that policies referred to when they signed in.", phrase.Count(n, "user"))
 	}
 }
 
@@ -258,18 +260,18 @@ func (c *comparison) replay(ctx context.Context, m *Mesh, routes []string, limit
 	found, err := m.Search(ctx, &iapmeshv1.QueryRequest{Kind: string(audit.KindDecision), Routes: sorted(routes),
 		From: state.Stamp(c.before.now.Add(-signins.KnownFor)), Limit: limit})
 	if err != nil {
-		c.note("No recorded request was decided again: %s.", strings.ReplaceAll(err.Error(), "\n", "; "))
+		c.note("No recorded requests were re-evaluated: %s.", strings.ReplaceAll(err.Error(), "\n", "; "))
 		return false
 	}
 	c.out.Notes = append(c.out.Notes, found.Missing...)
 	if len(found.Records) > 0 && found.Matches > uint64(limit) {
-		c.note("Only the newest %d of %d recorded requests were read, those since %s.", len(found.Records),
+		c.note("Only the newest %d of %d recorded requests were read, going back to %s.", len(found.Records),
 			found.Matches, phrase.Time(found.Records[0].Time))
 	}
 	unknown := 0
 	for i, r := range found.Records {
 		if ctx.Err() != nil {
-			c.note("The time is over: %d of %d recorded requests were not decided again.", len(found.Records)-i,
+			c.note("Timed out: %d of %d recorded requests were not re-evaluated.", len(found.Records)-i,
 				len(found.Records))
 			break
 		}
@@ -295,7 +297,7 @@ func (c *comparison) replay(ctx context.Context, m *Mesh, routes []string, limit
 		}
 	}
 	if unknown > 0 {
-		c.note("Not decided again: %s of users of whom the mesh knows no sign-in.",
+		c.note("Not re-evaluated: %s from users with no known sign-in.",
 			phrase.Count(unknown, "request"))
 	}
 	return true
@@ -332,23 +334,23 @@ func (c *comparison) finish() *Preview {
 		out.NotProven = append(out.NotProven, "Route/"+route+": "+c.unproven[route])
 	}
 
-	parts := slices.Concat(summaries(out.Gains, "gives %s to %s", "gives more of %s to %s"),
-		summaries(out.Losses, "takes %s from %s", "limits %s for %s"))
+	parts := slices.Concat(summaries(out.Gains, "grants access to %s for %s", "expands access to %s for %s"),
+		summaries(out.Losses, "removes access to %s for %s", "limits access to %s for %s"))
 	switch {
 	case len(parts) > 0:
 		out.Headline = "This change " + strings.Join(parts, " and ")
 		if len(out.Unjudged) > 0 || c.unseenUsers > 0 {
-			out.Headline += ", and may change more access"
+			out.Headline += ", and may affect other access"
 		}
 	case len(out.Unjudged) > 0:
-		out.Headline = "This change may give or take access: the preview cannot judge " + some(out.Unjudged)
+		out.Headline = "This change may grant or remove access: the preview cannot evaluate " + some(out.Unjudged)
 	case c.unseenUsers > 0:
-		out.Headline = "This change may give or take access: the preview lacks " +
+		out.Headline = "This change may grant or remove access: the preview omits " +
 			phrase.Count(c.unseenUsers, "known user")
 	case len(out.Unclear) > 0:
-		out.Headline = "Other policies would apply, but no request was found that gets another answer"
+		out.Headline = "Different policies would apply, but no request was found that gets a different decision"
 	default:
-		out.Headline = "Nobody was found who gains or loses access"
+		out.Headline = "No one was found to gain or lose access"
 	}
 
 	if len(out.NotProven) > 0 {

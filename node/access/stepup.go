@@ -32,7 +32,7 @@ func StepUpText(ways []identity.StepUp) string {
 		var parts []string
 		switch {
 		case way.MFA:
-			parts = append(parts, "with a second factor")
+			parts = append(parts, "with MFA")
 		case way.Fresh:
 			parts = append(parts, "with their credentials")
 		}
@@ -40,9 +40,10 @@ func StepUpText(ways []identity.StepUp) string {
 			parts = append(parts, "with the acr "+strings.Join(way.ACR, " or "))
 		}
 		if len(way.Devices) > 0 {
-			parts = append(parts, "on a device of "+strings.Join(way.Devices, " or "))
+			parts = append(parts, "on a device managed by "+strings.Join(way.Devices, " or "))
 		}
 		texts[i] = strings.Join(parts, " and ")
 	}
-	return "A step-up would allow it. They must sign in again " + strings.Join(texts, "; or ") + "."
+	return "Step-up authentication would allow it. They must sign in again " + strings.Join(texts, "; or ") +
+		"."
 }

@@ -54,7 +54,7 @@ func VoidMemberships(config *resource.Configuration, who *identity.Identity) (ou
 	_, void := target.Memberships(config, who)
 	for _, group := range void {
 		if g := temporaryGroup(config, group); g != nil {
-			out = append(out, fmt.Sprintf("%s does not count: the user is in none of its requesters (%s)", group,
+			out = append(out, fmt.Sprintf("%s is inactive: the user is not in any of its requester groups (%s)", group,
 				some(g.Requesters)))
 		}
 	}

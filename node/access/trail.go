@@ -32,8 +32,8 @@ const clockSlack = 10 * time.Minute
 // control nodes can write its steps.
 func (m *Mesh) Trail(ctx context.Context, id string) (*Trail, error) {
 	if len(id) < audit.ShortID {
-		return nil, fault.New(fault.Invalid, "%.40q is too short for the id of a request for access: give at "+
-			"least its first %d characters", id, audit.ShortID)
+		return nil, fault.New(fault.Invalid, "%.40q is too short for an access request ID: specify at least the "+
+			"first %d characters", id, audit.ShortID)
 	}
 	found, err := m.Search(ctx, &iapmeshv1.QueryRequest{RequestId: id, Kind: string(audit.KindAdmin)})
 	if err != nil {
@@ -45,7 +45,7 @@ func (m *Mesh) Trail(ctx context.Context, id string) (*Trail, error) {
 			continue
 		}
 		if t.ID != "" && t.ID != r.RequestID {
-			return nil, fault.New(fault.Conflict, "several requests for access begin with %.40q: give more of the id",
+			return nil, fault.New(fault.Conflict, "several access requests begin with %.40q: specify more of the ID",
 				id)
 		}
 		t.add(r)
@@ -54,11 +54,11 @@ func (m *Mesh) Trail(ctx context.Context, id string) (*Trail, error) {
 	case t.ID != "":
 		return t, nil
 	case len(found.Missing) > 0:
-		return nil, fault.New(fault.Unavailable, "the request for access %.40q was not found. %s", id,
+		return nil, fault.New(fault.Unavailable, "access request %.40q was not found. %s", id,
 			strings.Join(found.Missing, " "))
 	}
-	return nil, fault.New(fault.NotFound, "the audit log has no request for access with the id %.40q. A new "+
-		"one arrives there after some seconds", id)
+	return nil, fault.New(fault.NotFound, "the audit log has no access request with ID %.40q. New requests "+
+		"take a few seconds to appear", id)
 }
 
 func (t *Trail) add(step Record) {

@@ -40,7 +40,7 @@ func (c *comparison) noteUnjudged(changes []*iapmeshv1.ResourceChange) error {
 			c.out.Unjudged = append(c.out.Unjudged, field+" of "+ch.Kind+"/"+ch.Name)
 		}
 		if len(fields) > 0 {
-			c.note("Not judged: %s of %s/%s. This can change who has access: check the changed lines yourself.",
+			c.note("Not evaluated: %s of %s/%s. This can change who has access: review the changed lines manually.",
 				strings.Join(fields, ", "), ch.Kind, ch.Name)
 		}
 	}

@@ -50,7 +50,7 @@ func AddUsage(
 		resp.LogSince = state.Stamp(u.since)
 		if u.since.After(from) {
 			u.missing = []string{"The audit log is complete only since " + phrase.Time(u.since) +
-				", which is less than 30 days."}
+				", which is less than 30 days ago."}
 		}
 	}
 	for _, a := range resp.Access {
@@ -65,7 +65,7 @@ func AddUsage(
 			a.Used = iapmeshv1.AccessUsed_ACCESS_USED_UNKNOWN
 		case slices.ContainsFunc(a.Terms, allowsAnyone):
 			a.Used = iapmeshv1.AccessUsed_ACCESS_USED_UNKNOWN
-			resp.UsageNotes = []string{"Where no sign-in is needed, the audit log may not know who has asked."}
+			resp.UsageNotes = []string{"Where sign-in is not required, the audit log may not identify the user."}
 		default:
 			a.Used = iapmeshv1.AccessUsed_ACCESS_USED_NO
 		}
@@ -121,7 +121,7 @@ func (u *usage) ask(
 	}
 	switch {
 	case nodes == nil:
-		u.missing = append(u.missing, "The audit log was not read, because no leader answers.")
+		u.missing = append(u.missing, "The audit log was not read because no leader is responding.")
 	case len(active) == 0:
 		u.missing = append(u.missing, "The mesh has no aggregator.")
 	}
@@ -150,7 +150,7 @@ func (u *usage) add(aggregator string, resp *iapmeshv1.ListLastOpenedResponse, e
 		note("Aggregator %s has no index yet. It builds one once the mesh uses the audit store "+
 			"(iapmesh enable feature audit-store).", aggregator)
 	case err != nil:
-		note("The records of aggregator %s are missing: %v.", aggregator, err)
+		note("Records from aggregator %s are missing: %v.", aggregator, err)
 	case resp.Since == nil:
 		note("Aggregator %s has no records yet.", aggregator)
 	default:
@@ -178,7 +178,7 @@ func (u *usage) checkProxies(nodes []*iapmeshv1.NodeStatus) {
 		names = append(names[:maxProxiesNamed], fmt.Sprintf("%d more", more))
 	}
 	if len(names) > 0 {
-		u.missing = append(u.missing, "The newest records of these proxies may be missing: "+
+		u.missing = append(u.missing, "The newest records from these proxies may be missing: "+
 			strings.Join(names, ", ")+".")
 	}
 }

@@ -15,7 +15,7 @@ import (
 // UserName is what people call a user.
 func UserName(u *iapmeshv1.AccessUser) string {
 	if strings.HasSuffix(u.Subject, "/?") && u.Email == "" {
-		return "Somebody in " + strings.Join(u.Groups, " and ")
+		return "A user in " + strings.Join(u.Groups, " and ")
 	}
 	return cmp.Or(u.Email, u.Subject)
 }
@@ -27,16 +27,17 @@ func DeviceName(d *iapmeshv1.Device) string { return signins.DeviceOf(d).Name() 
 func SignInText(u *iapmeshv1.AccessUser) string {
 	groups := GroupsText(u.Groups)
 	if u.SignedInAt == nil {
-		return "As if they were in these groups and no others: " + groups + "."
+		return "Assuming they are in only these groups: " + groups + "."
 	}
 	switch {
 	case u.GroupsUnknown:
-		groups = "not known"
+		groups = "unknown"
 	case u.GroupsIncomplete:
-		groups += ". They are in more groups, and policies have changed since: their next sign-in will tell"
+		groups += ". They are in additional groups, and the policies have since changed: their next sign-in " +
+			"will update this list"
 	}
 	provider, _, _ := strings.Cut(u.Subject, "/")
-	text := fmt.Sprintf("They signed in with %s at %s. Their groups, as %s said at %s: %s.", provider,
+	text := fmt.Sprintf("They signed in with %s at %s. Their groups, as reported by %s at %s: %s.", provider,
 		u.SignedInAt.AsTime().Format(time.RFC3339), provider, u.CheckedAt.AsTime().Format(time.RFC3339), groups)
 	text += StandingText(u)
 	if u.Blocked {
@@ -56,7 +57,8 @@ func StandingText(u *iapmeshv1.AccessUser) (text string) {
 		text += " They last signed in on the device " + DeviceName(u.Device) + "."
 	}
 	if len(u.TemporaryGroups) > 0 {
-		text += " By a request for access, they are now in " + strings.Join(u.TemporaryGroups, " and ") + "."
+		text += " Through an access request, they are currently in " + strings.Join(u.TemporaryGroups, " and ") +
+			"."
 	}
 	return text + endedText(u)
 }
@@ -66,7 +68,7 @@ func endedText(u *iapmeshv1.AccessUser) string {
 		return ""
 	}
 	provider, _, _ := strings.Cut(u.Subject, "/")
-	return fmt.Sprintf(" At %s, %s refused or ended their sign-in, and it has confirmed none since: the "+
+	return fmt.Sprintf(" At %s, %s refused or ended their sign-in, and has not confirmed one since: the "+
 		"account may be disabled.", u.ProviderEndedAt.AsTime().Format(time.RFC3339), provider)
 }
 
@@ -89,7 +91,7 @@ func MayOpenText(u *iapmeshv1.AccessUser, all []*iapmeshv1.Access) string {
 			later++
 		}
 	}
-	text := fmt.Sprintf("may open %d of %s", now, phrase.Count(routes, "route"))
+	text := fmt.Sprintf("can access %d of %s", now, phrase.Count(routes, "route"))
 	if later > 0 {
 		provider, _, _ := strings.Cut(u.Subject, "/")
 		text += fmt.Sprintf(", and %d more if %s lets them sign in again", later, provider)
@@ -100,12 +102,12 @@ func MayOpenText(u *iapmeshv1.AccessUser, all []*iapmeshv1.Access) string {
 // RouteHeadline counts who may open a route, as "1 of 23 known users may open admin. 19 can take access at
 // once, without approval".
 func RouteHeadline(route string, resp *iapmeshv1.ListAccessResponse) string {
-	text := fmt.Sprintf("%d of %s may open %s", resp.Allowed, phrase.Count(resp.Counted, "known user"), route)
+	text := fmt.Sprintf("%d of %s can access %s", resp.Allowed, phrase.Count(resp.Counted, "known user"), route)
 	if n := resp.OnRequest.GetWithoutApproval(); n > 0 {
-		text += fmt.Sprintf(". %d can take temporary access at once, without approval", n)
+		text += fmt.Sprintf(". %d can activate temporary access immediately, without approval", n)
 	}
 	if n := resp.OnRequest.GetWithApproval(); n > 0 {
-		text += fmt.Sprintf(". %d can ask for temporary access", n)
+		text += fmt.Sprintf(". %d can request temporary access", n)
 	}
 	return text
 }

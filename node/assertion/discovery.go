@@ -123,7 +123,7 @@ func DocumentHandler(view func() *state.View) http.Handler {
 	return handler(view, func(v *state.View, r *http.Request) ([]byte, string, error) {
 		settings := v.Config.Settings
 		if settings == nil {
-			return nil, "", fault.New(fault.NotFound, "no Settings are applied yet")
+			return nil, "", fault.New(fault.NotFound, "no Settings have been applied yet")
 		}
 		host, port := hostOf(r.Host)
 		if host != settings.SignInHost && len(routesOf(v.Config, host)) == 0 {

@@ -19,7 +19,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-const whoIsCounted = "Users are counted if they signed in within 30 days. Only then are their groups known."
+const whoIsCounted = "Only users who signed in within the last 30 days are counted, because other users' " +
+	"groups are unknown."
 
 // Load is the view of this page, for package access.
 func (v *visit) Load() *state.View { return v.view }
@@ -39,8 +40,8 @@ func refusalsLink(route string) string {
 func (v *visit) routes() (*screen, error) {
 	all := v.view.Config.Routes
 	shown, pages := pageOf(v, "skip", all)
-	data := &table{Caption: whoIsCounted, Empty: "There is no route yet. Add one to mesh.yaml, and apply it.",
-		Columns: []string{"Route", "Who may open it", "Upstreams", "#Users"}, Pages: pages}
+	data := &table{Caption: whoIsCounted, Empty: "No routes yet. Add one to mesh.yaml and apply it.",
+		Columns: []string{"Route", "Who has access", "Upstreams", "#Users"}, Pages: pages}
 	for _, r := range shown {
 		resp, err := v.listAccess(&iapmeshv1.ListAccessRequest{Route: r.Name, Limit: 1})
 		if err != nil {
@@ -49,9 +50,8 @@ func (v *visit) routes() (*screen, error) {
 		data.add(cell{Text: r.Name, Link: routeLink(r.Name), Small: list(access.Addresses(r))},
 			whoMay(v.view.Config.Policy.Terms(r.Name)), v.health(r), usersCell(resp))
 	}
-	return &screen{Section: "Access", Title: "Who may open what", Heading: "Who may open what", Data: data,
-		Lead: count(len(all), "route") +
-			", as the policies are now. Everything that no policy allows is refused.",
+	return &screen{Section: "Access", Title: "Who can access what", Heading: "Who can access what", Data: data,
+		Lead:    count(len(all), "route") + " under the current policies. Access is denied by default.",
 		Command: "iapmesh get routes"}, nil
 }
 
@@ -59,10 +59,10 @@ func (v *visit) routes() (*screen, error) {
 func usersCell(resp *iapmeshv1.ListAccessResponse) cell {
 	var more []string
 	if n := resp.OnRequest.GetWithoutApproval(); n > 0 {
-		more = append(more, number(n)+" can take access")
+		more = append(more, number(n)+" can self-approve")
 	}
 	if n := resp.OnRequest.GetWithApproval(); n > 0 {
-		more = append(more, number(n)+" can ask")
+		more = append(more, number(n)+" can request access")
 	}
 	return cell{Text: number(resp.Allowed), Small: strings.Join(more, ", ")}
 }
@@ -97,7 +97,7 @@ func (v *visit) health(r *resource.Route) cell {
 	case state == "":
 		return cell{State: off, Text: "none"}
 	case v.noLeader:
-		return cell{State: off, Text: "not known"}
+		return cell{State: off, Text: "unknown"}
 	case state == access.Unreported:
 		return cell{State: off, Text: text}
 	case state == access.Failing:
@@ -118,7 +118,7 @@ func answerCell(a *iapmeshv1.Access) cell {
 
 func effectCell(deny bool) cell {
 	if deny {
-		return cell{Text: "Refuses", Small: "whatever others allow"}
+		return cell{Text: "Refuses", Small: "overrides any allow"}
 	}
 	return cell{Text: "Allows"}
 }
@@ -144,9 +144,9 @@ func (v *visit) route() (*screen, error) {
 		Policies: &table{Columns: []string{"Policy", "Effect", "Who", "When"},
 			Empty: "No policy allows anything."},
 		Users: &table{
-			Columns: []string{"User", "May open it", "Because", "Signed in", "Last opened", "Used in 30 days"},
-			Caption: whoIsCounted + " Others in these groups may open it, too.",
-			Empty:   "Nobody who has signed in within 30 days may open it."}}
+			Columns: []string{"User", "Has access", "Because", "Signed in", "Last accessed", "Used in 30 days"},
+			Caption: whoIsCounted + " Other members of these groups may also have access.",
+			Empty:   "No user who signed in within the last 30 days has access."}}
 	for _, t := range resp.Terms {
 		data.Policies.add(v.policyCell(t.Policy), effectCell(t.Deny), cell{Text: capital(t.Who)},
 			cell{Text: capital(cmp.Or(strings.Join(t.When, " and "), "always"))})
@@ -160,7 +160,7 @@ func (v *visit) route() (*screen, error) {
 	}
 	data.Users.Rows, data.Users.Pages = pageOf(v, "skip", data.Users.Rows)
 	if more := resp.Allowed - uint64(len(resp.Users)); more > 0 {
-		data.More = count(more, "more user") + " may open it. The command line lists more."
+		data.More = count(more, "more user") + " can access this route. Use the CLI to list more."
 	}
 	health := v.health(r)
 	health.Label = "Upstreams"
@@ -172,9 +172,9 @@ func (v *visit) route() (*screen, error) {
 	if contact := cmp.Or(r.Contact, v.view.Config.Settings.Contact); contact != "" {
 		data.Facts = append(data.Facts, cell{Label: "Contact", Text: contact})
 	}
-	data.Facts = append(data.Facts, cell{Label: "Audit log", Text: "Who was refused in 7 days",
+	data.Facts = append(data.Facts, cell{Label: "Audit log", Text: "Refused requests in the last 7 days",
 		Link: refusalsLink(r.Name)})
-	return &screen{Section: "Access", Title: "Who may open " + r.Name, Data: data, Lead: r.Description,
+	return &screen{Section: "Access", Title: "Who can access " + r.Name, Data: data, Lead: r.Description,
 		Heading: access.RouteHeadline(r.Name, resp),
 		Command: "iapmesh access --route " + r.Name}, nil
 }
@@ -201,7 +201,7 @@ func (v *visit) user() (*screen, error) {
 		return nil, elsewhere(routeLink(text))
 	}
 	data := userPage{Query: text}
-	s := &screen{Section: "Access", Title: "What " + printable(text) + " may open", Data: &data,
+	s := &screen{Section: "Access", Title: "What " + printable(text) + " can access", Data: &data,
 		Command: "iapmesh access " + argument(text)}
 	resp, err := v.listAccess(&iapmeshv1.ListAccessRequest{User: text})
 	noUser := fault.Is(err, fault.NotFound) || fault.Is(err, fault.Invalid)
@@ -210,9 +210,9 @@ func (v *visit) user() (*screen, error) {
 		s.Command = "iapmesh access --group " + word(group)
 	}
 	if fault.Is(err, fault.NotFound) || fault.Is(err, fault.Invalid) {
-		s.Heading, data.Similar = "No user, group or route is called “"+printable(text)+"”", v.similar(text)
-		s.Lead = "The mesh knows only users who signed in within 30 days. For others, search for their group, " +
-			"such as okta/finance."
+		s.Heading, data.Similar = "No user, group or route is named “"+printable(text)+"”", v.similar(text)
+		s.Lead = "The mesh knows only users who signed in within the last 30 days. For anyone else, search for " +
+			"their group, such as okta/finance."
 		return s, nil
 	}
 	if err != nil {
@@ -224,7 +224,7 @@ func (v *visit) user() (*screen, error) {
 	}
 	s.Heading = fmt.Sprintf("%s has %d accounts", printable(text), len(data.Accounts))
 	if len(data.Accounts) > 1 && len(resp.Warnings) > 0 {
-		s.Heading, s.Lead = printable(text)+" has many accounts", sentence(resp.Warnings[0])
+		s.Heading, s.Lead = printable(text)+" has multiple accounts", sentence(resp.Warnings[0])
 	}
 	if only := &data.Accounts[0]; len(data.Accounts) == 1 {
 		s.Heading, s.Lead, only.Heading = only.Heading, only.Lead, ""
@@ -234,10 +234,11 @@ func (v *visit) user() (*screen, error) {
 
 func (v *visit) accountOf(u *iapmeshv1.AccessUser, resp *iapmeshv1.ListAccessResponse) account {
 	a := account{Lead: printable(access.SignInText(u)),
-		Routes: &table{Columns: []string{"Route", "May open it", "Because"},
-			Caption: "The same code answers this that decides requests.", Empty: "There is no route yet."}}
+		Routes: &table{Columns: []string{"Route", "Has access", "Because"},
+			Caption: "These results come from the same policy engine that " +
+				"authorizes requests.", Empty: "No routes yet."}}
 	if u.SignedInAt != nil { // else it stands for a group, which has no records
-		a.Routes.Columns = append(a.Routes.Columns, "Last opened", "Used in 30 days")
+		a.Routes.Columns = append(a.Routes.Columns, "Last accessed", "Used in 30 days")
 	}
 	for _, row := range resp.Access {
 		if row.Subject != u.Subject {
@@ -261,7 +262,7 @@ func (v *visit) accountOf(u *iapmeshv1.AccessUser, resp *iapmeshv1.ListAccessRes
 	}
 	subject := url.QueryEscape(access.UserName(u))
 	a.Links = []cell{{Text: "Their sessions", Link: "/sessions?q=" + subject},
-		{Text: "What they opened", Link: "/audit?from=168h&q=" + subject},
+		{Text: "What they accessed", Link: "/audit?from=168h&q=" + subject},
 		{Text: "Their commands and statements", Link: eventsLink("168h", "user", subject)},
 		{Text: "Where they were refused, and why", Link: "/audit?from=168h&answer=deny&q=" + subject}}
 	if !u.Blocked {
@@ -277,9 +278,9 @@ func (v *visit) reasonInWords(reason string) string {
 func groupsOf(u *iapmeshv1.AccessUser) string {
 	switch {
 	case u.GroupsUnknown:
-		return "not known"
+		return "unknown"
 	case u.GroupsIncomplete:
-		return access.GroupsText(u.Groups) + ", and others that the next sign-in will tell"
+		return access.GroupsText(u.Groups) + ", and others that are unknown until the next sign-in"
 	}
 	return access.GroupsText(u.Groups)
 }
@@ -358,8 +359,8 @@ func (v *visit) request() (*screen, error) {
 	states := map[access.Result]string{access.Different: bad, access.Unknown: warning}
 	data := requestPage{Again: cell{Text: v.rules(v.forPeople(e.Again.Text)), State: states[e.Again.Result]},
 		Today:      cell{Text: v.rules(v.forPeople(e.Today.Text))},
-		Conditions: &table{Columns: []string{"The policy asks for", "The request had", "Does it fit?"}},
-		Others:     &table{Columns: []string{"Policy", "Effect", "Does it apply?", "Why"}}}
+		Conditions: &table{Columns: []string{"The policy requires", "The request had", "Matches"}},
+		Others:     &table{Columns: []string{"Policy", "Effect", "Applies", "Why"}}}
 	for _, text := range e.Notes {
 		data.Notes = append(data.Notes, v.forPeople(text))
 	}
@@ -372,11 +373,11 @@ func (v *visit) request() (*screen, error) {
 				cell{Text: capital(r.Why)})
 			continue
 		}
-		if data.Nearest = "The policy that came closest: " + v.rules(r.Policy); r.Applies {
-			data.Nearest = "The policy that decided: " + v.rules(r.Policy)
+		if data.Nearest = "Closest matching policy: " + v.rules(r.Policy); r.Applies {
+			data.Nearest = "Deciding policy: " + v.rules(r.Policy)
 		}
 		if id := v.policyCell(r.Policy).Small; id != "" {
-			data.Conditions.Caption = "On the command line, it is called " + id + "."
+			data.Conditions.Caption = "In the CLI, this policy is named " + id + "."
 		}
 		for _, c := range r.Conditions {
 			data.Conditions.add(cell{Text: capital(c.Asks)}, cell{Text: c.Had}, yesOrNo(c.Met, bad))
@@ -393,18 +394,20 @@ func (v *visit) request() (*screen, error) {
 	record := e.Record
 	if e.Recorded {
 		data.Links = append(data.Links,
-			cell{Text: "What was done in it", Link: eventsLink("all", "request", url.QueryEscape(record.RequestID))})
+			cell{Text: "Show its activity", Link: eventsLink("all", "request", url.QueryEscape(record.RequestID))})
 	}
 	if e.Recorded && v.may(keyring.Owner) {
 		data.Links = append(data.Links, cell{Text: "Show the recording", Link: recordingLink(record.RequestID)})
 	}
 	if record.Actor.Subject != "" {
-		data.Links = append(data.Links, cell{Text: "What this user may open", Link: userLink(record.Actor.Subject)})
+		data.Links = append(data.Links, cell{Text: "What this " +
+			"user can access", Link: userLink(record.Actor.Subject)})
 	}
 	if v.view.Config.Route(record.Route) != nil {
-		data.Links = append(data.Links, cell{Text: "Who may open " + record.Route, Link: routeLink(record.Route)})
+		data.Links = append(data.Links, cell{Text: "Who can access " +
+			record.Route, Link: routeLink(record.Route)})
 	}
-	return &screen{Section: "Audit", Title: "Why a request got its answer", Data: data,
+	return &screen{Section: "Audit", Title: "Request details", Data: data,
 		Heading: v.rules(printable(e.Headline)),
 		Lead: fmt.Sprintf("%s, %s, in %s.", printable(e.Request), exactly(record.Time, v.cfg.Now()),
 			record.Region),

@@ -27,8 +27,8 @@ func (v *visit) withApprovals(block way, c candidate) []way {
 		names = append(names, fmt.Sprintf("%s in %s%s", personName(r.Requester), identity.TemporaryPrefix, r.Group))
 	}
 	memberships, some := count(len(approved), "membership"), printable(list(names))
-	both := way{Title: block.Title + ", and what it has approved",
-		For: "If somebody else may have used the account.",
+	both := way{Title: block.Title + " and its approvals",
+		For: "Choose this if the account may be compromised.",
 		Effects: append(slices.Clone(block.Effects),
 			cell{State: bad, Text: capital(memberships) + " that it approved or extended " +
 				agree(len(approved), "ends", "end") + ", with all extensions: " + some + "."}),

@@ -76,7 +76,7 @@ type auditPage struct {
 	Proof, Export            string
 }
 
-var auditColumns = []string{"Time", "Who", "Did what", "Answer", "Where"} // never written
+var auditColumns = []string{"Time", "Who", "Activity", "Answer", "Where"} // never written
 
 // period is how far back the audit log is searched: in an address, in the form, and in a heading.
 type period struct{ value, option, words string }
@@ -131,7 +131,7 @@ func (v *visit) search() (req *iapmeshv1.QueryRequest, words, flags string, err 
 	chosen := periods[max(at, 0)]
 	dates, err := daysOf(query.Get("first"), query.Get("last"), query.Get("zone"))
 	if err == nil && dates.words == "" && query.Get("from") == betweenDates {
-		err = fault.New(fault.Invalid, "choose a first day, a last day, or another period")
+		err = fault.New(fault.Invalid, "choose a first day, a last day, or a different period")
 	}
 	if err != nil {
 		return req, words, flags, err
@@ -180,12 +180,12 @@ func (v *visit) auditLog() (*screen, error) {
 	for _, p := range periods {
 		data.Periods = append(data.Periods, options(chosen, p.value, p.option)...)
 	}
-	data.Periods = append(data.Periods, options(chosen, betweenDates, "These days")...)
+	data.Periods = append(data.Periods, options(chosen, betweenDates, "Custom dates")...)
 	s := &screen{Section: "Audit", Title: "Audit log", Live: req.To == nil, Still: true, Data: data,
 		Command: "iapmesh query audit" + flags}
 	if invalid != nil {
 		s.Heading, s.Live = "Audit log", false
-		s.Alert = &note{Class: "urgent", Head: "Nothing was searched.", Text: sentence(invalid.Error())}
+		s.Alert = &note{Class: "urgent", Head: "The search did not run.", Text: sentence(invalid.Error())}
 		return s, nil
 	}
 	mesh, done := v.searcher(v.view, searchWithin)
@@ -209,7 +209,7 @@ func (v *visit) auditLog() (*screen, error) {
 	if err != nil {
 		s.Heading, s.Lead, s.Live = "The audit log cannot be read", sentence(err.Error()), false
 		if fault.Is(err, fault.Unavailable) {
-			s.Lead += " Nodes keep their records until an aggregator takes them."
+			s.Lead += " Nodes keep their records until an aggregator collects them."
 		}
 		return s, nil
 	}
@@ -220,12 +220,12 @@ func (v *visit) auditLog() (*screen, error) {
 	}
 	data.Records.Pages = v.olderAndNewest(len(rows), next)
 	s.Heading, data.Missing = countOfEntries(found)+words, v.missing(mesh, found)
-	s.Lead = "A request or a connection is one entry. New ones arrive after a few seconds."
+	s.Lead = "Each entry is one request or connection. New entries appear within a few seconds."
 	if req.Kind == string(collect.Events) {
-		s.Lead = "A command or a statement is one entry. The output of a terminal is in its connection's recording."
+		s.Lead = "Each entry is one command or statement. Terminal output is in the session recording."
 	}
 	if found.Matches > 0 {
-		s.Lead = "Made from " + count(found.Matches, "record") + ". " + s.Lead
+		s.Lead = "Based on " + count(found.Matches, "record") + ". " + s.Lead
 	}
 	if found.Matches > maxExport {
 		data.Export = "Export the newest " + count(maxExport, "record") + " as CSV"
@@ -255,7 +255,7 @@ func countOfEntries(found *access.Found) string {
 	n := len(entriesOf(found.Records))
 	switch whole := isWhole(found); {
 	case n == 0 && whole:
-		return "No entry"
+		return "No entries"
 	case n == 0:
 		return "Entries"
 	case whole:
@@ -271,7 +271,7 @@ func (v *visit) missing(mesh *access.Mesh, found *access.Found) []string {
 		asked := func(a access.Aggregator) bool { return a.Name == n.Name }
 		if n.State == keyring.NodeActive && n.HasRole(keyring.RoleAggregator) &&
 			!slices.ContainsFunc(mesh.Aggregators, asked) {
-			all = append(all, "Aggregator "+n.Name+" cannot be asked, so its records may be missing.")
+			all = append(all, "Aggregator "+n.Name+" cannot be queried, so its records may be missing.")
 		}
 	}
 	return all
@@ -307,7 +307,7 @@ func (v *visit) silentProxies() []string {
 	if len(names) > health.ManyNodes {
 		some = health.Some(names)
 	}
-	return []string{"No answer from " + some + ". The newest records from there may be missing."}
+	return []string{"No response from " + some + ". Their newest records may be missing."}
 }
 
 func (v *visit) addEntry(t *table, e *entry) {
@@ -319,7 +319,7 @@ func (v *visit) addEntry(t *table, e *entry) {
 	}
 	where := cell{Text: v.nodeName(r.Node), Small: r.Region}
 	if e.relayed != nil {
-		where.Small = "passed to " + v.nodeName(e.relayed.Node)
+		where.Small = "forwarded to " + v.nodeName(e.relayed.Node)
 	}
 	t.add(at, who, v.didWhat(e), answerOf(e), where)
 }
@@ -370,7 +370,7 @@ func (v *visit) didWhat(e *entry) cell {
 	case audit.KindForged:
 		c.State, c.Text = bad, "A forged record"
 	case audit.KindGroups:
-		return cell{Text: "The user's groups are noted", Small: clip(access.GroupsText(r.Actor.Groups))}
+		return cell{Text: "Recorded the user's groups", Small: clip(access.GroupsText(r.Actor.Groups))}
 	default:
 		action := cmp.Or(r.Detail["action"], string(r.Kind))
 		c.Text = cmp.Or(actionWords[action], clip(action))

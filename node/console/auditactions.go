@@ -18,15 +18,15 @@ func actionSentence(r *audit.Record) (text string) {
 	}
 	switch d["action"] {
 	case "connection.end":
-		text = "It was that of " + user + " to " + d["route"] + "."
+		text = "The connection was from " + user + " to " + d["route"] + "."
 	case "access.end", "access.withdraw":
 		text = "It was for " + user + " in " + group + "."
 	case "access.request", "access.refuse", "access.approve":
 		switch added := user + " was added to " + group + " for " + length; {
 		case d["approval"] == "1 of 2":
-			text = user + " needs a second approval to be in " + group + " for " + length + "."
+			text = user + " needs a second approval to join " + group + " for " + length + "."
 		case d["granted"] == "" || d["action"] == "access.refuse":
-			text = user + " asked to be in " + group + " for " + length + "."
+			text = user + " requested " + group + " for " + length + "."
 		case d["self_approval"] == "yes":
 			text = added + ", without an approver."
 		case d["first_approver"] != "":
@@ -50,9 +50,9 @@ var actionWords = map[string]string{ // never written
 	"access.approve":            "Approved temporary access",
 	"access.end":                "Ended temporary access",
 	"access.refuse":             "Refused temporary access",
-	"access.request":            "Asked for temporary access",
+	"access.request":            "Requested temporary access",
 	"access.withdraw":           "Withdrew temporary access",
-	"admin.issue":               "Made an administrator",
+	"admin.issue":               "Created an administrator",
 	"admin.recover":             "Recovered an owner's access",
 	"admin.renew":               "Renewed an administrator's certificate",
 	"admin.revoke":              "Revoked an administrator",
@@ -64,43 +64,43 @@ var actionWords = map[string]string{ // never written
 	"certificate.obtain":        "Obtained a certificate",
 	"change.in_force":           "A change is in force everywhere",
 	"connection.end":            "Ended a connection",
-	"console.sign_in":           "Sign-in at the console",
-	"control.transfer":          "Transferred the leadership",
-	"control.transfer-request":  "Asked for another leader",
-	"device.update-crl":         "Updated the revocation list of devices",
+	"console.sign_in":           "Console sign-in",
+	"control.transfer":          "Transferred leadership",
+	"control.transfer-request":  "Requested a leadership transfer",
+	"device.update-crl":         "Updated the device revocation list",
 	"feature.enable":            "Enabled a feature",
 	"gossip.install":            "Installed a new gossip key",
 	"gossip.remove":             "Removed an old gossip key",
-	"gossip.use":                "Began to use a new gossip key",
-	"group.remove-members":      "Took a shared key from nodes",
-	"group.rotate":              "Rotated a key that nodes share",
-	"history.missing":           "Found that commits are missing",
-	"history.settle":            "Settled lost commits",
+	"gossip.use":                "Activated a new gossip key",
+	"group.remove-members":      "Removed nodes' access to a shared key",
+	"group.rotate":              "Rotated a shared key",
+	"history.missing":           "Detected missing commits",
+	"history.settle":            "Resolved lost commits",
 	"join":                      "A node asked to join",
 	"key.approve":               "Approved a key",
-	"key.close-proposal":        "Closed the proposal of a key",
+	"key.close-proposal":        "Closed a key proposal",
 	"key.issue":                 "Issued a key",
-	"key.propose":               "Proposed the successor of a key",
+	"key.propose":               "Proposed a successor key",
 	"key.resume":                "Resumed a key",
 	"key.revoke":                "Revoked a key",
 	"key.rotate":                "Rotated a key",
-	"key.rotate-request":        "Asked for the successor of a key",
-	"key.schedule":              "Set the rotation schedule of a key",
+	"key.rotate-request":        "Requested a key rotation",
+	"key.schedule":              "Set a key's rotation schedule",
 	"key.suspend":               "Suspended a key",
-	"node.add-role":             "Gave a node a role",
+	"node.add-role":             "Granted a role to a node",
 	"node.leave":                "A node left the mesh",
-	"node.left":                 "A silent node counts as gone",
+	"node.left":                 "Marked an unresponsive node as gone",
 	"node.move":                 "A node has a new address",
 	"node.quarantine":           "Quarantined a node",
 	"node.rebind":               "Bound a node to another key",
-	"node.recover":              "A node came back",
+	"node.recover":              "A node rejoined",
 	"node.release":              "Released a node",
 	"node.remove":               "Removed a node",
 	"recording.read":            "Read a recording",
 	"resource.read-private-key": "Read a private key",
 	"revocation.lift":           "Lifted a revocation",
 	"revoke.device":             "Revoked a device",
-	"revoke.known_keys":         "Revoked the keys that a node knew",
+	"revoke.known_keys":         "Revoked the keys that a node held",
 	"revoke.late_sign_ins":      "Ended sign-ins that had not reached the leader",
 	"revoke.node":               "Revoked a node",
 	"revoke.session":            "Ended a session",
@@ -109,15 +109,15 @@ var actionWords = map[string]string{ // never written
 	"rotation.force":            "Forced a rotation",
 	"secret.delete":             "Deleted a secret",
 	"secret.set":                "Set a secret",
-	"signing-key":               "A signing key took its next step",
-	"signing-key.rotate":        "Asked for new signing keys",
+	"signing-key":               "Advanced a signing key rotation",
+	"signing-key.rotate":        "Requested new signing keys",
 	"snapshot.confirm":          "Confirmed a restore",
 	"snapshot.report-denials":   "Reported revocations after a restore",
 	"snapshot.restore":          "Restored a snapshot",
 	"snapshot.save":             "Saved a snapshot",
 	"ssh-ca.rotate":             "Rotated an SSH CA",
 	"state.migrate":             "Migrated the state",
-	"store.end-writes":          "Ended or resumed writes to the store",
+	"store.end-writes":          "Stopped or resumed writes to the store",
 	"store.export-sign-ins":     "Exported the sign-ins",
 	"webhook.drop":              "Dropped a message to a webhook",
 	"webhook.test":              "Sent a test message to a webhook",

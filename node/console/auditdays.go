@@ -30,14 +30,14 @@ func daysOf(first, last, zone string) (d days, err error) {
 		in, _ = time.LoadLocation(zone) // nil says it
 	}
 	if in == nil {
-		return d, fault.New(fault.Invalid, "the time zone %.64q is not known: show times in UTC, at the end of "+
-			"this page, and search again", zone)
+		return d, fault.New(fault.Invalid, "unknown time zone %.64q: switch to UTC at the bottom of this page "+
+			"and search again", zone)
 	}
 	var dates [2]time.Time
 	for i, text := range []string{first, last} {
 		dates[i], err = time.Parse(time.DateOnly, cmp.Or(text, first, last))
 		if err != nil || dates[i].Year() < 2000 {
-			return d, fault.New(fault.Invalid, "%.40q is no day since the year 2000: write it as 2026-12-31",
+			return d, fault.New(fault.Invalid, "%.40q is not a date in 2000 or later: use the format 2026-12-31",
 				cmp.Or(text, first, last))
 		}
 	}

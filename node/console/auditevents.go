@@ -56,7 +56,7 @@ func eventCell(r *audit.Record) cell {
 		small += " as " + account
 	}
 	if r.Detail["masked"] != "" {
-		small += ", with masked literals (owners find the full text in the recording)"
+		small += ", with masked literals (owners can see the full text in the recording)"
 	}
 
 	for _, name := range slices.Sorted(maps.Keys(r.Detail)) {

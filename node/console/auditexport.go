@@ -30,7 +30,7 @@ func (v *visit) exportAuditLog() {
 	case v.exports <- struct{}{}:
 		defer func() { <-v.exports }()
 	default:
-		v.fail(fault.New(fault.Exhausted, "this node makes another export: try again in a minute"))
+		v.fail(fault.New(fault.Exhausted, "another export is running on this node: try again in a minute"))
 		return
 	}
 	mesh, done := v.searcher(v.view, searchWithin)
@@ -43,7 +43,8 @@ func (v *visit) exportAuditLog() {
 	}
 	lacks := v.missing(mesh, found)
 	if v.noLeader {
-		lacks = append(lacks, "No leader answers, so it is not known whether all proxies have sent their records.")
+		lacks = append(lacks, "No leader is responding, so it is unknown whether all proxies have sent "+
+			"their records.")
 	}
 	v.writeExport(found, lacks, "iapmesh query audit --limit 0 -o csv"+flags)
 }
@@ -52,8 +53,8 @@ func (v *visit) exportAuditLog() {
 // What a terminal has shown is left out, as on the page, but counts towards the limit.
 func (v *visit) writeExport(found *access.Found, lacks []string, command string) {
 	if has := uint64(len(found.Records)); has < found.Matches {
-		lacks = append(lacks, "This file is made from only the newest "+number(has)+" of "+
-			count(found.Matches, "record")+". Choose fewer days, or run: "+command)
+		lacks = append(lacks, "This file covers only the newest "+number(has)+" of "+
+			count(found.Matches, "record")+". Choose a shorter date range, or run: "+command)
 	}
 	name := "audit-" + v.cfg.Now().UTC().Format("20060102T150405Z")
 	if len(lacks) > 0 {

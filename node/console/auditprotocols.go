@@ -51,7 +51,7 @@ func requestCell(e *entry, route *resource.Route) cell {
 	}
 	switch verb := resource.KubernetesConnection(r.Path); {
 	case r.Detail[audit.DetailLoginCheck] != "":
-		what = "Checked the login of the mesh at " + cmp.Or(protocolOf(r, route), "the server") + as
+		what = "Checked the mesh's login to " + cmp.Or(protocolOf(r, route), "the server") + as
 	case isConnection(r):
 		what, lasts = cmp.Or(protocolOf(r, route), "Connection")+as, e.status() < http.StatusMultipleChoices
 	case r.Detail["mcp_method"] == "resources/read" && r.Detail["tool"] != "resources/read":
@@ -97,7 +97,7 @@ func ownPageWords(r *audit.Record) string {
 	switch {
 	case r.Decision != audit.Deny: // what succeeds has a record of the leader, which no proxy can write
 	case isForm:
-		return "Tried to ask for temporary access to " + group
+		return "Tried to request temporary access to " + group
 	case isRequest && post:
 		return "Tried to answer an access request"
 	case isRequest:

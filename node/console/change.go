@@ -26,9 +26,9 @@ import (
 const fileName = "mesh.yaml"
 
 var (
-	errFileTooLarge = fault.New(fault.Invalid, "the console takes files of up to %d KiB: use \"iapmesh diff\" "+
-		"and \"iapmesh apply\"", maxFile>>10)
-	errNoPreview = errors.New("no preview can be made")
+	errFileTooLarge = fault.New(fault.Invalid, "the console accepts files of up to %d KiB: use \"iapmesh "+
+		"diff\" and \"iapmesh apply\"", maxFile>>10)
+	errNoPreview = errors.New("cannot generate a preview")
 )
 
 // previewWithin limits how long one file may keep others waiting.
@@ -123,7 +123,7 @@ func (v *visit) applyAsShown(
 	}
 	resp, err := v.applyFromExports(req, exports)
 	if fault.Is(err, fault.Conflict) {
-		return nil, fault.New(fault.Conflict, "somebody else has changed the configuration since you saw the "+
+		return nil, fault.New(fault.Conflict, "someone else has changed the configuration since you saw the "+
 			"preview. Check that your file would not undo their change")
 	}
 	return resp.GetRollout(), err
@@ -161,7 +161,7 @@ type effects struct {
 type diffLine struct{ Kind, Text string } // Kind: title, +, - or empty
 
 func changeScreen() *screen {
-	return &screen{Section: "Access", Title: "A change, before it is applied", Heading: "Try a change",
+	return &screen{Section: "Access", Title: "Change preview", Heading: "Preview a change",
 		Command: "iapmesh diff -f mesh.yaml"}
 }
 
@@ -186,12 +186,12 @@ func (v *visit) preview(file []byte, dryRun *iapmeshv1.ApplyResponse) (*screen, 
 		}
 	}
 	if len(data.Diff) == 0 {
-		s.Heading, s.Lead = "This file changes nothing", "All its resources are in force as they are."
+		s.Heading, s.Lead = "This file changes nothing", "All of its resources match the configuration in force."
 		return s, nil
 	}
-	for _, e := range []effects{{"Who gains", good, v.effectsTable(p.Gains)},
-		{"Who loses", bad, v.effectsTable(p.Losses)},
-		{"Who may gain or lose", warning, v.effectsTable(p.Unclear)}} {
+	for _, e := range []effects{{"Who gains access", good, v.effectsTable(p.Gains)},
+		{"Who loses access", bad, v.effectsTable(p.Losses)},
+		{"Who may gain or lose access", warning, v.effectsTable(p.Unclear)}} {
 		if len(e.Table.Rows) > 0 {
 			data.Effects = append(data.Effects, e)
 		}
@@ -202,7 +202,7 @@ func (v *visit) preview(file []byte, dryRun *iapmeshv1.ApplyResponse) (*screen, 
 	for i, text := range data.Notes {
 		data.Notes[i] = v.withTimes(text)
 	}
-	s.Heading, s.Lead, s.Data = printable(p.Headline), "Nothing is changed yet.", data
+	s.Heading, s.Lead, s.Data = printable(p.Headline), "Nothing has been changed yet.", data
 	return s, nil
 }
 

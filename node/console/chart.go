@@ -39,7 +39,7 @@ func newChart(minutes [60]int, from time.Time) *chart {
 	top := axisTop(most)
 	c := &chart{from: from,
 		Counts: []tick{{"0%", number(top), ""}, {"50%", number(top / 2), ""}, {"100%", "0", ""}},
-		InWords: fmt.Sprintf("Refused requests in each minute since %s. The most in one minute: %s.",
+		InWords: fmt.Sprintf("Refused requests per minute since %s. Peak: %s.",
 			page.Time(from, hourAndMinute(from)+" UTC"), number(most))}
 	for i, n := range minutes {
 		if n > 0 {

@@ -67,7 +67,8 @@ func (v *visit) connections() (*screen, error) {
 		data.Needs = v.needs(keyring.Operator, "end connections")
 	}
 	s := &screen{Section: "Sessions", Title: "Connections", Command: "iapmesh get connections",
-		Lead: "SSH, databases, kubectl and tunnels, in all regions. This page does not update by itself."}
+		Lead: "SSH, database, kubectl and tunnel connections in all regions. This page does not refresh " +
+			"automatically."}
 	if req.User != "" {
 		s.Command += " --user " + argument(req.User)
 	}
@@ -77,11 +78,11 @@ func (v *visit) connections() (*screen, error) {
 	open, filtered := count(len(resp.Connections), "connection"), req.User != "" || req.Route != ""
 	switch {
 	case len(shown) == 0 && !resp.Complete:
-		s.Heading = "No connection was found, but some may be open"
+		s.Heading = "No connections found, but some may be open"
 	case len(shown) == 0 && filtered:
-		s.Heading = "No connection matches"
+		s.Heading = "No matching connections"
 	case len(shown) == 0:
-		s.Heading = "Nobody is connected"
+		s.Heading = "No open connections"
 		data.Open.Empty = "Websites and MCP servers are not listed here. Their users are under “Signed in”."
 	case !resp.Complete:
 		s.Heading = "At least " + open + agree(len(resp.Connections), " is", " are") + " open"
@@ -101,10 +102,10 @@ func (v *visit) connections() (*screen, error) {
 func (v *visit) filterHints(user, route string) string {
 	var hints []string
 	if user != "" && !strings.ContainsAny(user, "@/") {
-		hints = append(hints, "To find a user, give the whole e-mail address, or PROVIDER/ID.")
+		hints = append(hints, "To find a user, enter the full email address or PROVIDER/ID.")
 	}
 	if route != "" && v.view.Config.Route(route) == nil {
-		hints = append(hints, "The mesh has no route “"+printable(clip(route))+"” today.")
+		hints = append(hints, "The mesh currently has no route “"+printable(clip(route))+"”.")
 	}
 	return strings.Join(hints, " ")
 }
@@ -127,18 +128,18 @@ func incompleteNote(resp *iapmeshv1.ListConnectionsResponse) *note {
 	if resp.Complete {
 		return nil
 	}
-	n := &note{Class: "warnbg", Head: "This list is not complete."}
+	n := &note{Class: "warnbg", Head: "This list is incomplete."}
 	if silent := len(resp.Unanswered); silent > 0 {
-		n.Text = number(silent) + agree(silent, " proxy", " proxies") + " did not answer: see below. "
+		n.Text = number(silent) + agree(silent, " proxy", " proxies") + " did not respond: see below. "
 	}
 	if resp.Truncated {
-		n.Text += "Older connections are left out. Search for a user or a route."
+		n.Text += "Older connections are omitted. Filter by user or route."
 	}
 	return n
 }
 
 func (v *visit) unanswered(resp *iapmeshv1.ListConnectionsResponse) *table {
-	t := &table{Caption: "Proxies whose connections are not known", Columns: []string{"Proxy", "Region", "Why"}}
+	t := &table{Caption: "Proxies whose connections are unknown", Columns: []string{"Proxy", "Region", "Why"}}
 	var shown []*iapmeshv1.UnansweredNode
 	shown, t.Pages = pageOf(v, "skip-nodes", resp.Unanswered)
 	for _, n := range shown {
@@ -172,7 +173,7 @@ func (v *visit) addConnection(t *table, c *iapmeshv1.Connection) {
 	if c.FromNodeId != "" {
 		proxy.Small += ", through " + v.nodeName(c.FromNodeId)
 	}
-	started := cell{Text: "not known"}
+	started := cell{Text: "unknown"}
 	if c.StartedAt != nil {
 		at, now := c.StartedAt.AsTime(), v.cfg.Now()
 		started = cell{Text: when(at, now), Small: "just now"}
@@ -183,11 +184,11 @@ func (v *visit) addConnection(t *table, c *iapmeshv1.Connection) {
 	var end cell
 	if v.may(keyring.Operator) {
 		end.Action = &action{URL: "/connections/" + id + "/end", Class: dangerous, Text: "End…",
-			Hidden: "the connection of " + name + " to " + cmp.Or(c.Server, c.Route)}
+			Hidden: "the connection from " + name + " to " + cmp.Or(c.Server, c.Route)}
 	}
 	t.add(user,
 		cell{Text: howConnected(c), Small: fmt.Sprintf("Request %.8s", c.Id), SmallLink: "/requests/" + id},
-		cell{Text: cmp.Or(c.Server, "not known"), Small: "Route " + c.Route}, started, proxy, end)
+		cell{Text: cmp.Or(c.Server, "unknown"), Small: "Route " + c.Route}, started, proxy, end)
 }
 
 func (v *visit) waysToEndConnection() (*screen, error) {
@@ -200,18 +201,18 @@ func (v *visit) waysToEndConnection() (*screen, error) {
 	case err != nil:
 		return nil, err
 	case len(resp.Connections) == 0 && resp.Complete:
-		return nil, fault.New(fault.NotFound, "this connection is not open any more")
+		return nil, fault.New(fault.NotFound, "this connection is no longer open")
 	case len(resp.Connections) == 0:
-		return nil, fault.New(fault.Unavailable, "the connection was not found, but not all proxies have answered")
+		return nil, fault.New(fault.Unavailable, "the connection was not found, but some proxies did not respond")
 	}
 	c := resp.Connections[0]
 	// With the whole id, the button can end only the connection that the page shows.
 	data := ways{URL: "/connections/" + url.PathEscape(c.Id) + "/end", Reason: v.reason(),
-		Back: cell{Text: "Change nothing", Link: "/connections"}}
+		Back: cell{Text: "Cancel", Link: "/connections"}}
 	w := way{Title: howConnected(c),
-		For: "Server " + cmp.Or(c.Server, "not known") + ", route " + c.Route + ".",
-		Effects: []cell{{Text: "The connection is closed now. Work that is not saved may be lost."},
-			{Text: "The user reads your reason, but not your name."},
+		For: "Server " + cmp.Or(c.Server, "unknown") + ", route " + c.Route + ".",
+		Effects: []cell{{Text: "The connection closes immediately. Unsaved work may be lost."},
+			{Text: "The user sees your reason, but not your name."},
 			{Text: "They stay signed in, and can connect again. To prevent that, block them under “Signed in”."}}}
 	if v.may(keyring.Operator) {
 		w.Button = &action{Do: "end", Class: final, Text: "End the connection"}
@@ -220,7 +221,7 @@ func (v *visit) waysToEndConnection() (*screen, error) {
 	}
 	data.Ways = []way{w}
 	return &screen{Section: "Sessions", Title: "End a connection", Data: data,
-		Heading: "End this connection of " + userOfConnection(c) + "?", Lead: "Nothing has happened yet.",
+		Heading: "End this connection from " + userOfConnection(c) + "?", Lead: "Nothing has been changed yet.",
 		Command: "iapmesh delete connection " + argument(c.Id) + " --reason TEXT"}, nil
 }
 
@@ -240,21 +241,21 @@ func (v *visit) endConnection() (string, error) {
 	}
 	c := resp.Connection
 	v.tried = &screen{Section: "Sessions", Title: "The connection has ended",
-		Heading: "The connection of " + userOfConnection(c) + " has ended",
+		Heading: "The connection from " + userOfConnection(c) + " has ended",
 		Lead:    "Confirmed by " + list(resp.ConfirmedBy) + ". The user can connect again.",
 		Command: "iapmesh delete connection " + argument(c.Id) + " --reason TEXT",
 		Data:    ways{Done: true, Back: cell{Text: "Show who is connected now", Link: "/connections"}}}
 	if resp.StatementMayRun {
-		v.tried.Lead += " The proxy has not confirmed that it cancelled the connection's statement. " +
-			"The statement may still run, and commit: check in the database."
+		v.tried.Lead += " The proxy has not confirmed that it canceled the running statement. The statement may " +
+			"still run and commit: check the database."
 	}
 	var silent []string
 	for _, n := range resp.Unanswered {
 		silent = append(silent, n.Node)
 	}
 	if len(silent) > 0 {
-		v.tried.Lead += " No answer from " + health.Some(silent) +
-			". If the connection also ran through there, that part may still be open."
+		v.tried.Lead += " No response from " + health.Some(silent) + ". If the connection also passed through " +
+			"there, that leg may still be open."
 	}
 	return "", nil
 }

@@ -194,7 +194,7 @@ func TestANodeThatIsCutOffShowsWhatItKnowsAndHowOldThatIs(t *testing.T) {
 	south := mesh.In("ap-south")
 	a := signIn(t, mesh, south, ana)
 	a.sees("/access/route/billing", bob, "Used in 30 days", "Not since", "Not known", "less than 30 days")
-	a.sees("/access/user?q="+bob, "Last opened", "UTC Yes")
+	a.sees("/access/user?q="+bob, "Last accessed", "UTC Yes")
 	elsewhere := signIn(t, mesh, mesh.In("us-east"), ana)
 	overview := a.watches("/")
 	overview.until("All 3 regions serve users")

@@ -54,7 +54,7 @@ func (v *visit) refusals() *refusals {
 	case r.At.IsZero():
 		return &refusals{Heading: "Refused in the last hour", Missing: stillReading}
 	case r.Err != nil:
-		return &refusals{Heading: "Refused in the last hour: not known", Missing: sentence(r.Err.Error())}
+		return &refusals{Heading: "Refused in the last hour: unknown", Missing: sentence(r.Err.Error())}
 	}
 	out := *r.Value.(*refusals)
 	out.Missing = strings.TrimSpace(v.ageOf(r) + " " + out.Missing)
@@ -66,7 +66,7 @@ func (v *visit) ageOf(r result) string {
 	if v.cfg.Now().Sub(r.At) < time.Minute {
 		return ""
 	}
-	return "This was read " + on(r.At, v.cfg.Now()) + "."
+	return "Last updated " + on(r.At, v.cfg.Now()) + "."
 }
 
 func (c *Console) readRefusals(ctx context.Context, view *state.View) (*refusals, error) {
@@ -131,7 +131,7 @@ func foundRefusals(found *access.Found, from time.Time) *refusals {
 }
 
 func showRefusals(counts []*iapmeshv1.RefusalCount, total uint64, from time.Time) *refusals {
-	out := &refusals{Heading: "No request was refused in the last hour", byRegion: map[string]int{}}
+	out := &refusals{Heading: "No requests were refused in the last hour", byRegion: map[string]int{}}
 	if len(counts) == 0 {
 		return out
 	}
@@ -196,7 +196,7 @@ func (v *visit) activity(chain []keyring.Branch) []cell {
 		missing = append(missing, sentence(r.Err.Error()))
 	}
 	for _, text := range missing {
-		out = append(out, cell{State: warning, Text: "Not complete:", Small: text})
+		out = append(out, cell{State: warning, Text: "Incomplete:", Small: text})
 	}
 	return out
 }
@@ -267,9 +267,9 @@ func (v *visit) beginProof() (string, error) {
 		p := check.Prove(ctx)
 		switch {
 		case p.LossID == "" && unasked != nil && len(p.OpenEnds) > 0:
-			p.Advice = "The leader did not say how far the logs reach. Check again later."
+			p.Advice = "The leader did not report where the logs end. Check again later."
 		case p.LossID != "" && unasked != nil:
-			p.Advice = "The leader did not say whether an owner has accepted this loss. Check again later."
+			p.Advice = "The leader did not report whether an owner has accepted this loss. Check again later."
 		case p.LossID != "":
 			p.Advice += " An owner can accept the loss: iapmesh verify audit shows how."
 		}
@@ -332,14 +332,14 @@ func verdictOf(p *collect.Proof) string {
 		records += run.Proved
 	}
 	if len(p.Acceptances) > 0 {
-		return "None of " + count(records, "signed record") +
-			" was changed. Others are lost, which an owner accepted"
+		return "No tampering found in " + count(records, "signed record") + ". Other records were lost, and an " +
+			"owner accepted the loss"
 	}
 	if slices.ContainsFunc(audit.Report{Runs: p.Runs}.Findings(),
 		func(f audit.Finding) bool { return f.Kind == audit.FindingDeleted }) {
-		return "None of " + count(records, "signed record") + " was changed. Older ones were deleted"
+		return "No tampering found in " + count(records, "signed record") + ". Older records were deleted"
 	}
-	return "None of " + count(records, "signed record") + " was changed, and none between them is missing"
+	return "No tampering or gaps found in " + count(records, "signed record")
 }
 
 func (v *visit) proof() (*screen, error) {
@@ -348,10 +348,10 @@ func (v *visit) proof() (*screen, error) {
 		Notes []string
 		Nodes *table
 		Check *action
-	}{Nodes: &table{ID: "nodes", Columns: []string{"Node", "Result", "Proved until", "#Signed records"}},
+	}{Nodes: &table{ID: "nodes", Columns: []string{"Node", "Result", "Verified through", "#Signed records"}},
 		Check: &action{URL: "/audit/proof", Do: "check", Text: "Check the whole log now",
 			Note: v.nodeName(v.cfg.NodeID) + " reads all records from the aggregators. A large log takes minutes."}}
-	s := &screen{Section: "Audit", Title: "The proof of the audit log", Live: true, Data: &data,
+	s := &screen{Section: "Audit", Title: "Audit log verification", Live: true, Data: &data,
 		Heading: "This node has not checked the audit log yet", Command: "iapmesh verify audit"}
 	switch {
 	case r.Reading:
@@ -403,7 +403,7 @@ func (v *visit) addProved(t *table, runs []audit.RunReport, openEnd string) {
 		}
 	}
 	if openEnd != "" {
-		result, texts = cell{State: warning, Text: "End not proved"}, []string{openEnd}
+		result, texts = cell{State: warning, Text: "End not verified"}, []string{openEnd}
 	}
 	for _, f := range (audit.Report{Runs: runs}).Findings() {
 		if f.Alarming() {

@@ -29,7 +29,7 @@ func keyState(k *keyring.Key, now time.Time) (state cell, works bool) {
 		return cell{State: off, Text: "used up"}, false
 	}
 	if k.AwaitsApproval() {
-		return cell{State: warning, Text: "waits for approval"}, false
+		return cell{State: warning, Text: "awaiting approval"}, false
 	}
 	return cell{State: off, Text: string(swept.State)}, false
 }
@@ -96,8 +96,8 @@ func (v *visit) keys() (*screen, error) {
 		state, _ := stateOf(k)
 		return slices.Index([]string{warning, good, off}, state.State)
 	}
-	t := &table{ID: "keys", Empty: "No key is in use.",
-		Columns: []string{"Key", "State", "Lets in", "Used", "Works until", "#Nodes"}}
+	t := &table{ID: "keys", Empty: "No keys are in use.",
+		Columns: []string{"Key", "State", "Admits", "Used", "Valid until", "#Nodes"}}
 	working, hidden := 0, 0
 	for _, k := range slices.SortedFunc(maps.Values(v.view.Keyring.Keys), func(a, b *keyring.Key) int {
 		return cmp.Or(cmp.Compare(rank(a), rank(b)), b.CreatedAt.Compare(a.CreatedAt), cmp.Compare(a.ID, b.ID))
@@ -130,7 +130,8 @@ func (v *visit) keys() (*screen, error) {
 	return &screen{Section: "Keys", Title: "Provisioning keys", Live: true, Data: data,
 		Command: "iapmesh get keys",
 		Heading: count(working, "provisioning key") + agree(working, " works", " work"),
-		Lead:    "A machine needs such a key once, to join the mesh. A service needs its key for each call."}, nil
+		Lead: "A machine uses a provisioning key once, to join the mesh. A service uses its key " +
+			"for every call."}, nil
 }
 
 type keyPage struct {
@@ -172,13 +173,13 @@ func (v *visit) key() (*screen, error) {
 	data.Tree, data.Earlier = v.tree(k, chain)
 	data.Actions, data.Needs = v.keyActions(k, works)
 	heading, lead := "The key "+k.Name+" is "+state.Text, "It was for "+scopeText(k)+"."
-	if strings.HasPrefix(state.Text, "w") { // works, waits
+	if strings.HasPrefix(state.Text, "w") { // works
 		heading = "The key " + k.Name + " " + state.Text
 	}
 	if works {
-		lead = "It lets in " + scopeText(k) + ", until " + when(worksUntil(k), now) + "."
+		lead = "It admits " + scopeText(k) + ", until " + when(worksUntil(k), now) + "."
 	} else if state.State == warning {
-		lead = "It is for " + scopeText(k) + ". Nobody can use it now."
+		lead = "It is for " + scopeText(k) + ". It cannot currently be used."
 	}
 	return &screen{Section: "Keys", Title: "Key " + k.Name, Heading: heading, Lead: lead, Live: true, Data: data,
 		Command: "iapmesh trace key " + k.ID}, nil
@@ -190,9 +191,9 @@ func (v *visit) keyFacts(k *keyring.Key) []cell {
 		{Label: "Used", Text: usesText(k)}}
 	if rule := k.Token; rule != nil {
 		facts = append(facts,
-			cell{Label: "Demands a token of", Text: printable(rule.Issuer), Small: rule.TrustText()},
-			cell{Label: "With the claims", Text: printable(rule.ClaimsText())},
-			cell{Label: "For the audience", Text: rule.Audience, Code: true})
+			cell{Label: "Requires a token from", Text: printable(rule.Issuer), Small: rule.TrustText()},
+			cell{Label: "Required claims", Text: printable(rule.ClaimsText())},
+			cell{Label: "Required audience", Text: rule.Audience, Code: true})
 	}
 	if k.Scheduled() {
 		facts = append(facts, cell{Label: "Rotated", Text: "every " + span(k.RotateEvery),
@@ -231,14 +232,14 @@ func (v *visit) tree(asked *keyring.Key, chain []keyring.Branch) (tree []branch,
 		for _, n := range nodes {
 			l := leaf{Name: cell{Text: n.Name, Link: "/nodes/" + n.ID}, Region: n.Region, State: v.nodeState(n)}
 			if s := sessions[n.ID]; s.GetAtMost() > 0 {
-				l.Small = capital(sessionsText(s)) + " in use began here"
+				l.Small = capital(sessionsText(s)) + " in use started on this node"
 			}
 			next.Nodes = append(next.Nodes, l)
 		}
 		tree = append(tree, next)
 	}
 	if others := len(chain) - len(tree); others > 0 {
-		notShown = "No node joined with " + count(others, "other key") + " of this rotation."
+		notShown = "No node joined with " + count(others, "other key") + " in this rotation."
 	}
 	return tree, notShown
 }
@@ -261,7 +262,7 @@ func (v *visit) keyRotation(k *keyring.Key) *fill {
 	}
 	switch {
 	case next == nil:
-		f.Heading = v.nodeName(k.Rotator) + " makes the new key, and stores its secret"
+		f.Heading = v.nodeName(k.Rotator) + " is generating the new key and storing its secret"
 	case f.All == 0:
 		f.Heading = "The key has a successor"
 	default:
@@ -278,18 +279,19 @@ func (v *visit) keyActions(k *keyring.Key, works bool) (actions []action, needs 
 	}
 	if _, err := keyring.RequestKeyRotation(*k); err == nil {
 		actions = append(actions, action{URL: path, Do: "rotate", Text: "Rotate this key now",
-			Note: v.nodeName(k.Rotator) +
-				" makes the next key. Nodes move to it by themselves. Nobody is signed out."})
+			Note: v.nodeName(k.Rotator) + " generates the next key, and nodes switch to it automatically. No one " +
+				"is signed out."})
 	} else if works && k.Successor == "" {
-		needs = cell{Text: "No node rotates this key, and a secret is never made in a browser. To rotate it, run:",
+		needs = cell{Text: "No node rotates this key, and secrets are never generated in a browser. To " +
+			"rotate it, run:",
 			Small: "iapmesh rotate key " + k.Name + " --key-out FILE"}
 	}
 	if k.AwaitsApproval() {
-		needs = cell{Text: "Another administrator approves it with:", Small: "iapmesh approve key " + k.ID}
+		needs = cell{Text: "Another administrator can approve it with:", Small: "iapmesh approve key " + k.ID}
 	}
 	actions = append(actions, v.actionsToStopKey(k)...)
 	if len(actions) == 0 {
-		needs = cell{Text: "Nothing is left to do. A revoked key never works again."}
+		needs = cell{Text: "No actions are available. Revoking a key is permanent."}
 	}
 	return actions, needs
 }
@@ -303,7 +305,7 @@ func (v *visit) actionsToStopKey(k *keyring.Key) (actions []action) {
 	}
 	covered, _ := keyname.Covered(v.view.Keyring.Keys, k.Name, now)
 	if len(covered) == 0 || covered[0].ID != k.ID {
-		covered, path, scope = []*keyring.Key{k}, "/keys/"+k.ID, "Other keys of this name are not affected. "
+		covered, path, scope = []*keyring.Key{k}, "/keys/"+k.ID, "Other keys with this name are not affected. "
 	} else if len(covered) > 1 {
 		scope = "This covers " + count(len(covered), "key") + " named " + k.Name + ". "
 	}
@@ -327,10 +329,10 @@ func (v *visit) actionsToStopKey(k *keyring.Key) (actions []action) {
 	if suspendable {
 		actions = append(actions, action{URL: path, Do: "suspend", Class: "quiet",
 			Text: "Suspend: no " + users + " for now",
-			Note: scope + "Nodes that have joined go on. You can undo this."})
+			Note: scope + "Nodes that have already joined keep running. You can undo this."})
 	}
-	revoke := action{URL: path + "/revoke", Class: dangerous, Text: "Revoke this key for good…",
-		Note: scope + "You see first what would stop."}
+	revoke := action{URL: path + "/revoke", Class: dangerous, Text: "Revoke this key permanently…",
+		Note: scope + "You can review the impact first."}
 	if !unrevoked {
 		revoke.Text = "Stop its nodes, too…"
 	}
@@ -374,11 +376,11 @@ func (v *visit) changeKey() (string, error) {
 func cascades() []cascade {
 	return []cascade{
 		{iapmeshv1.Cascade_CASCADE_KEEP, "keep", "Keep its nodes",
-			"Right if you only want that nobody uses this key."},
+			"Choose this if you only want to prevent further use of the key."},
 		{iapmeshv1.Cascade_CASCADE_QUARANTINE, "quarantine", "Quarantine its nodes",
-			"Right if others may have seen the key. You check each machine, and then release it."},
+			"Choose this if the key may have leaked. Inspect each machine, then release its node."},
 		{iapmeshv1.Cascade_CASCADE_KILL, "revoke", "Revoke its nodes, too",
-			"Right if somebody else controls these machines. Each must be set up again."},
+			"Choose this if the machines are compromised. Each one must be set up again."},
 	}
 }
 
@@ -404,11 +406,11 @@ func (v *visit) waysToRevokeKey() (*screen, error) {
 	}
 	which := "the key"
 	if len(covered) > 1 && len(unrevoked) > 0 {
-		which = count(len(unrevoked), "key") + " of this name: " + list(unrevoked)
+		which = count(len(unrevoked), "key") + " with this name: " + list(unrevoked)
 	}
 
 	data := ways{URL: "/keys/" + ref + "/revoke", Reason: v.reason(),
-		Back: cell{Text: "Change nothing, and go back to the key", Link: "/keys/" + k.ID}}
+		Back: cell{Text: "Cancel and go back to the key", Link: "/keys/" + k.ID}}
 	if !v.may(keyring.Owner) {
 		data.Needs = v.needs(keyring.Owner, "revoke keys")
 	}
@@ -435,7 +437,7 @@ func (v *visit) waysToRevokeKey() (*screen, error) {
 			w.Effects = append(w.Effects, cell{Text: list(names) + agree(len(names), " stops.", " stop.")})
 			w.Effects = append(w.Effects, secretsToReplace(preview.Blast)...)
 		case k.Service != "" && c.cascade == iapmeshv1.Cascade_CASCADE_KEEP:
-			w = way{Title: "The service " + k.Service + " loses this key", For: "It needs another one.",
+			w = way{Title: "The service " + k.Service + " loses this key", For: "The service will need a new key.",
 				Effects: []cell{{State: bad, Text: "Its calls with this key are refused."}}}
 		case c.cascade == iapmeshv1.Cascade_CASCADE_KEEP:
 			button.Text += ", keep its nodes"
@@ -448,8 +450,8 @@ func (v *visit) waysToRevokeKey() (*screen, error) {
 		data.Ways = append(data.Ways, w)
 	}
 	return &screen{Section: "Keys", Title: "Revoke the key " + k.Name, Data: data,
-		Heading: "Revoke the key " + k.Name + " for good?",
-		Lead:    "Nothing has happened yet. After this, nobody can use " + which + ".",
+		Heading: "Revoke the key " + k.Name + " permanently?",
+		Lead:    "Nothing has been changed yet. Once you confirm, no one can use " + which + ".",
 		Command: "iapmesh revoke key " + ref + " --cascade quarantine --dry-run"}, nil
 }
 
@@ -487,15 +489,15 @@ func (v *visit) sessionKeys() (*screen, error) {
 		}
 		switch k, s := v.view.Keyring.ActiveSessionKey(n.ID), v.statusOf(n); {
 		case k != nil && !k.RotateRequested:
-			f.add(n, filled, "Signs since "+exactly(k.ActiveAt, now))
+			f.add(n, filled, "Signing since "+exactly(k.ActiveAt, now))
 		case answers(n, s) || v.noLeader:
-			f.add(n, waiting, "Makes a new key")
+			f.add(n, waiting, "Generating a new key")
 		default:
 			f.add(n, late, noAnswer(s.GetReportedAt(), now))
-			f.Advice = "A proxy that does not answer makes its new key when it is back."
+			f.Advice = "An unresponsive proxy generates its new key when it reconnects."
 		}
 	}
-	heading := "Each proxy signs sessions with a key of its own"
+	heading := "Each proxy signs sessions with its own key"
 	f.Heading = fmt.Sprintf("%d of %s %s with the newest key", f.Done, count(f.All, "proxy"),
 		agree(f.Done, "signs", "sign"))
 	if f.Done < f.All {
@@ -509,12 +511,12 @@ func (v *visit) sessionKeys() (*screen, error) {
 	if v.may(keyring.Operator) {
 		data.Action = &action{URL: "/session-keys", Do: "rotate",
 			Text: "Rotate the keys of " + count(f.All, "proxy") + " now",
-			Note: "A new key signs when every live node can verify it. Nobody is signed out."}
+			Note: "A new key starts signing once every live node can verify it. No one is signed out."}
 	} else {
 		data.Needs = v.needs(keyring.Operator, "rotate keys")
 	}
 	return &screen{Section: "Keys", Title: "Session keys", Heading: heading, Live: true, Data: data,
-		Lead: "The mesh rotates them by itself every " +
+		Lead: "The mesh rotates these keys automatically every " +
 			span(time.Duration(v.view.Config.Settings.SessionKeyRotation)) + ".",
 		Command: "iapmesh rotate session-keys --kind session --wait"}, nil
 }

@@ -145,7 +145,7 @@ func (v *visit) rollout(at revision.Revision) *fill {
 	})
 	f := &fill{ID: "rollout"}
 	if err != nil {
-		f.Heading = "Only the leader knows on which nodes the change is in force"
+		f.Heading = "Only the leader knows which nodes have the change in force"
 		return f
 	}
 	behind := map[string]*iapmeshv1.NodeBehind{}
@@ -167,8 +167,8 @@ func (v *visit) rollout(at revision.Revision) *fill {
 			f.add(n, waiting, "Waiting")
 		default:
 			f.add(n, late, noAnswer(b.LastContact, v.cfg.Now()))
-			f.Advice = "If a node runs and is only cut off, it serves users as before, until it hears of the change " +
-				"or max_staleness of the route is over. To be certain, switch its machine off."
+			f.Advice = "A node that is running but disconnected keeps serving users as before, until it receives " +
+				"the change or exceeds the route's max_staleness. To be certain, power off its machine."
 		}
 	}
 	f.Heading = fmt.Sprintf("The change is in force on %d of %s", f.Done, count(f.All, "node"))
@@ -177,7 +177,7 @@ func (v *visit) rollout(at revision.Revision) *fill {
 	}
 	if others := len(now.Unconfirmed) - len(shutDown); others > 0 {
 		f.Heading += fmt.Sprintf(
-			". It is unconfirmed on %s that the mesh no longer trusts, but that may still serve",
+			". It is unconfirmed on %s that the mesh no longer trusts, but that may still serve users",
 			count(others, "node"))
 	}
 	return f

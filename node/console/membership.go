@@ -47,12 +47,12 @@ func (v *visit) accessRequest() (*screen, error) {
 		user, group, data.Facts = cmp.Or(first["email"], trail.User), first["group"], v.recordedFacts(trail)
 	}
 	if fault.Is(err, fault.NotFound) {
-		data.Missing = []string{"The audit log does not have this request yet. Load the page again in a moment."}
+		data.Missing = []string{"This request is not in the audit log yet. Reload the page in a moment."}
 	} else if err != nil {
 		data.Missing = []string{"The audit log cannot be read. " + sentence(err.Error())}
 	}
-	return &screen{Section: "Access", Title: "Request for access", Data: data,
-		Heading: printable("Request of " + clip(user) + " for " + group),
+	return &screen{Section: "Access", Title: "Access request", Data: data,
+		Heading: printable("Request from " + clip(user) + " for " + group),
 		Command: "iapmesh query audit --limit 0 --membership " + word(id)}, nil
 }
 
@@ -60,7 +60,7 @@ func (v *visit) requestFacts(r *iapmeshv1.AccessRequest) []cell {
 	now, name := v.cfg.Now(), personName(r.Requester)
 	status := v.requestState(r)
 	status.Label, status.Small = "State", printable(status.Small)
-	duration := cell{Label: "Asked for", Text: phrase.Duration(r.Duration.AsDuration())}
+	duration := cell{Label: "Requested", Text: phrase.Duration(r.Duration.AsDuration())}
 	if r.Granted != nil {
 		duration.Small = phrase.Duration(state.Granted(r)) + " granted"
 	} else if first := v.view.FirstApproval(r.Id, now); first != nil {
@@ -79,7 +79,7 @@ func (v *visit) requestFacts(r *iapmeshv1.AccessRequest) []cell {
 
 // recordedFacts are those of a request that the mesh has deleted.
 func (v *visit) recordedFacts(t *access.Trail) []cell {
-	facts := []cell{{Label: "State", Text: "Over", Small: "Only the audit log has it"},
+	facts := []cell{{Label: "State", Text: "Over", Small: "Only in the audit log"},
 		{Label: "User", Text: printable(t.User), Link: userLink(t.User)}}
 	for _, step := range t.Steps {
 		if step.Detail["action"] == "access.request" {
@@ -102,8 +102,8 @@ func (v *visit) addTrail(data *membershipPage, mesh *access.Mesh, trail *access.
 			continue
 		}
 		if found.Matches > uint64(len(found.Records)) {
-			missing = append(missing, "This is too much for a page, so the oldest records are left out. The command "+
-				"below shows all.")
+			missing = append(missing, "There are too many records for one page, so the oldest are omitted. Run the "+
+				"command below to see them all.")
 		}
 		records, missing = append(records, found.Records...), append(missing, found.Missing...)
 	}

@@ -44,7 +44,7 @@ func (v *visit) accessRequests() (*screen, error) {
 		}
 	}
 	data := requestsPage{
-		Current: v.requestsTable("memberships", current, "Nobody has temporary access, or waits for it."),
+		Current: v.requestsTable("memberships", current, "No active memberships or pending requests."),
 		Past:    v.requestsTable("past", past, "None."), Groups: v.temporaryGroups(),
 		Older: cell{Text: "Older requests are in the audit log", Link: "/audit?answer=admin&from=720h"}}
 	if !v.may(keyring.Operator) {
@@ -54,8 +54,8 @@ func (v *visit) accessRequests() (*screen, error) {
 	if waiting > 0 {
 		heading += ". " + count(waiting, "request") + agree(waiting, " waits", " wait")
 	}
-	return &screen{Section: "Access", Title: "Requests for access", Heading: heading, Live: true, Data: data,
-		Lead:    "Open a request to see all that was done under it. Approvers answer in the portal.",
+	return &screen{Section: "Access", Title: "Access requests", Heading: heading, Live: true, Data: data,
+		Lead:    "Open a request to see all activity under it. Approvers review requests in the portal.",
 		Command: "iapmesh get memberships"}, nil
 }
 
@@ -68,7 +68,7 @@ func (v *visit) requestsTable(id string, all []*iapmeshv1.AccessRequest, empty s
 	for _, r := range all {
 		what := identity.TemporaryPrefix + r.Group
 		if v.extends(r) {
-			what += ", more time"
+			what += ", extension"
 		}
 		cells := []cell{{Text: personName(r.Requester), Link: accessRequestLink(r.Id), Small: what},
 			{Text: r.Reason, Wraps: true}, v.requestState(r), {Text: when(state.Time(r.EndsAt), v.cfg.Now())},
@@ -114,7 +114,7 @@ func (v *visit) requestState(r *iapmeshv1.AccessRequest) cell {
 	}
 	by := "approved by " + list(names)
 	if r.SelfApproved {
-		by = "taken without approval"
+		by = "activated without approval"
 	}
 	switch now := v.cfg.Now(); {
 	case state.IsOpen(r, now) && v.view.FirstApproval(r.Id, now) != nil:
@@ -174,7 +174,7 @@ func (v *visit) emergencyOf(w *iapmeshv1.Warning) *iapmeshv1.AccessRequest {
 }
 
 // groupColumns are those of groupCells. Never written.
-var groupColumns = []string{"Temporary group", "Who may ask", "Who must approve", "For at most"}
+var groupColumns = []string{"Temporary group", "Requesters", "Approvers", "Maximum duration"}
 
 func groupCells(g *iapmeshv1.AccessGroup) []cell {
 	approval := cell{Text: capital(access.ApprovalText(g))}
@@ -187,7 +187,7 @@ func groupCells(g *iapmeshv1.AccessGroup) []cell {
 
 func (v *visit) temporaryGroups() *table {
 	t := &table{ID: "groups", Columns: append(slices.Clone(groupColumns), "Routes"),
-		Empty: "There is none yet. Add a TemporaryGroup to mesh.yaml, and apply it."}
+		Empty: "No temporary groups yet. Add a TemporaryGroup to mesh.yaml and apply it."}
 	names, pages := pageOf(v, "skip-groups", slices.Sorted(maps.Keys(v.view.Config.TemporaryGroups)))
 	t.Pages = pages
 	for _, name := range names {
@@ -198,7 +198,7 @@ func (v *visit) temporaryGroups() *table {
 		}
 		cells := groupCells(access.GroupOf(g))
 		cells[0].Small = g.Description
-		t.add(append(cells, cell{Text: cmp.Or(list(routes), "No route names it")})...)
+		t.add(append(cells, cell{Text: cmp.Or(list(routes), "Not used by any route")})...)
 	}
 	return t
 }
@@ -214,8 +214,8 @@ func (v *visit) onRequest(on *iapmeshv1.AccessOnRequest) *onRequestTables {
 		return nil
 	}
 	out := &onRequestTables{Groups: &table{Columns: groupColumns},
-		Users: &table{Columns: []string{"User", "Can take at once", "Can ask for", "Has access now", "Signed in"},
-			Empty: "Nobody who has signed in within 30 days gains anything by these groups."}}
+		Users: &table{Columns: []string{"User", "Can self-approve", "Can request", "Has access now", "Signed in"},
+			Empty: "No user who signed in within the last 30 days would gain access through these groups."}}
 	for _, g := range on.Groups {
 		out.Groups.add(groupCells(g)...)
 	}
@@ -230,8 +230,8 @@ func (v *visit) onRequest(on *iapmeshv1.AccessOnRequest) *onRequestTables {
 			yesOrNo(r.HasAccess, off), cell{Text: when(r.SignedInAt.AsTime(), v.cfg.Now())})
 	}
 	if more := on.WithoutApproval + on.WithApproval - uint64(len(on.Requesters)); more > 0 {
-		out.Users.Empty = "The answer is too large to list these users."
-		out.More = count(more, "more user") + " can get access. The command line lists more."
+		out.Users.Empty = "The response is too large to list these users."
+		out.More = count(more, "more user") + " can get access. Use the CLI to list more."
 	}
 	return out
 }

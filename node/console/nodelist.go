@@ -21,7 +21,7 @@ func (v *visit) nodes() (*screen, error) {
 	v.region = v.r.URL.Query().Get("region")
 	data := nodesPage{Regions: options(v.region, "", "All regions"),
 		Nodes: &table{ID: "nodes", Columns: []string{"Node", "State", "Region", "Roles"},
-			Empty: "It has no nodes."}}
+			Empty: "No nodes."}}
 	type line struct {
 		node  *keyring.Node
 		state cell
@@ -42,7 +42,7 @@ func (v *visit) nodes() (*screen, error) {
 	}
 	heading := number(working) + " of " + count(len(lines), "node") + " " + agree(working, "answers", "answer")
 	if v.noLeader {
-		heading = "The state of the nodes is not known"
+		heading = "Node status is unknown"
 	}
 	slices.SortFunc(lines, func(a, b line) int {
 		return cmp.Or(cmp.Compare(urgency(b.state), urgency(a.state)), keyring.CompareNodes(a.node, b.node))

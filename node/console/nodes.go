@@ -46,13 +46,13 @@ func (v *visit) nodeState(n *keyring.Node) cell {
 	case v.noLeader && s.GetLive():
 		return cell{State: good, Text: "runs"}
 	case v.noLeader:
-		return cell{State: off, Text: "not known"}
+		return cell{State: off, Text: "unknown"}
 	case !answers(n, s):
 		return cell{State: bad, Text: strings.ToLower(noAnswer(s.GetReportedAt(), v.cfg.Now()))}
 	case s.Node == nil:
 		return cell{State: good, Text: "runs"}
 	case s.Unreached:
-		return cell{State: bad, Text: "out of reach"}
+		return cell{State: bad, Text: "unreachable"}
 	case s.Behind > 0:
 		return cell{State: warning, Text: count(s.Behind, "change") + " behind"}
 	}
@@ -67,11 +67,12 @@ func (v *visit) nodeProblems(n *keyring.Node) []problem {
 	case v.noLeader || gone(n) || n.State == keyring.NodeEnrolled:
 		return nil
 	case n.State == keyring.NodeQuarantined:
-		p.Title, p.Do = n.Name+" is quarantined", "check its machine. Then release the node, or revoke it."
+		p.Title, p.Do = n.Name+" is quarantined", "inspect its machine, then release or revoke the node."
 	case !answers(n, s):
-		p.Title, p.Do = n.Name+" does not answer", "start it again. If its machine is gone for good, remove it."
+		p.Title, p.Do = n.Name+" is not responding", "restart the node. If its machine is permanently gone, "+
+			"remove the node."
 		if s.GetReportedAt() != nil {
-			p.Title = n.Name + " has not answered for " + span(v.cfg.Now().Sub(s.ReportedAt.AsTime()))
+			p.Title = n.Name + " has not responded for " + span(v.cfg.Now().Sub(s.ReportedAt.AsTime()))
 		}
 	case s.Unreached:
 		p.Title, p.Do = "The leader cannot reach "+n.Name,
@@ -100,9 +101,11 @@ func (v *visit) withoutNode(n *keyring.Node) (meaning string, urgent bool) {
 	switch {
 	case !n.HasRole(keyring.RoleProxy) || answers(n, v.statusOf(n)):
 	case len(others) == 0:
-		parts, urgent = append(parts, "No other proxy serves "+n.Region+". Users there may get no answer."), true
+		parts, urgent = append(parts, "No other proxy serves "+n.Region+". Users there may be "+
+			"unable to connect."), true
 	case len(others) == 1:
-		parts = append(parts, others[0]+" serves "+n.Region+" alone. If it stops, users there get no answer.")
+		parts = append(parts, others[0]+" is the only proxy serving "+n.Region+". If it stops, users "+
+			"there cannot connect.")
 	default:
 		parts = append(parts, count(len(others), "proxy")+" still serve "+n.Region+".")
 	}
@@ -110,13 +113,13 @@ func (v *visit) withoutNode(n *keyring.Node) (meaning string, urgent bool) {
 		if spare := voting - int(engine.Members)/2 - 1; spare > 0 {
 			parts = append(parts, "The mesh can lose "+count(spare, "more control node")+".")
 		} else {
-			parts = append(parts, "If one more control node stops, nothing can be changed.")
+			parts = append(parts, "If one more control node stops, the mesh loses quorum and cannot accept changes.")
 		}
 	} else if n.HasRole(keyring.RoleControl) {
 		parts = append(parts, "It cannot become the leader.")
 	}
 	if n.HasRole(keyring.RoleAggregator) {
-		parts = append(parts, "The audit records that it has stored cannot be read.")
+		parts = append(parts, "The audit records stored on it are unavailable.")
 	}
 	return strings.Join(parts, " "), urgent
 }
@@ -166,7 +169,7 @@ func (v *visit) node() (*screen, error) {
 		data.Needs = v.needs(keyring.Operator, "quarantine and release nodes")
 	case n.State == keyring.NodeQuarantined:
 		data.Actions = append(data.Actions, action{URL: path, Do: "release", Text: "Release " + n.Name,
-			Note: "It comes back by itself, and serves again."})
+			Note: "The node rejoins automatically and resumes serving."})
 		fallthrough
 	default:
 		text := "Revoke it…"
@@ -174,7 +177,7 @@ func (v *visit) node() (*screen, error) {
 			text = "Quarantine, remove or revoke it…"
 		}
 		data.Actions = append(data.Actions, action{URL: path + "/stop", Class: dangerous,
-			Text: text, Note: "You see first what would happen."})
+			Text: text, Note: "You can review the impact first."})
 	}
 	data.Actions = append(data.Actions, action{URL: "/audit?q=" + n.ID, Class: "quiet",
 		Text: "Show its audit log"})
@@ -194,9 +197,9 @@ func (v *visit) nodeFacts(n *keyring.Node) []cell {
 		s = resp.GetNode()
 	}
 	if s.GetReport() != nil {
-		facts = append(facts, cell{Label: "Last heard", Text: when(s.ReportedAt.AsTime(), now)},
+		facts = append(facts, cell{Label: "Last seen", Text: when(s.ReportedAt.AsTime(), now)},
 			cell{Label: "Requests", Text: fmt.Sprintf("%.1f a second", s.Report.RequestsPerSecond)},
-			cell{Label: "Sessions", Text: number(s.Report.Sessions) + " in the last minutes"},
+			cell{Label: "Sessions", Text: number(s.Report.Sessions) + " in the last few minutes"},
 			cell{Label: "Version", Text: printable(s.Report.Version)})
 	}
 	if text := s.GetLeaving(); text != "" {
@@ -224,7 +227,7 @@ func (v *visit) addressFacts(n *keyring.Node) []cell {
 	s := v.statusOf(n)
 	r := s.GetReport().GetDialOut()
 	if r == nil || !answers(n, s) {
-		return []cell{{Label: "Dials out", Text: "its connections are not known"}}
+		return []cell{{Label: "Dials out", Text: "its connections are unknown"}}
 	}
 	facts := []cell{{Label: "Dials out", Text: health.Connected(r)}}
 	if r.Entrance != "" {
@@ -254,9 +257,9 @@ func (v *visit) needs(role keyring.AdminRole, what string) string {
 	}
 	text := fmt.Sprintf("Your role is %s. Only %ss can %s", v.session.Role, role, what)
 	if len(groups) == 0 {
-		return text + ", on the command line."
+		return text + ", using the CLI."
 	}
-	return text + ": ask somebody in " + strings.Join(groups, " or ") + "."
+	return text + ": ask someone in " + strings.Join(groups, " or ") + "."
 }
 
 func (v *visit) releaseNode() (string, error) {
@@ -284,7 +287,7 @@ func (v *visit) waysToStopNode() (*screen, error) {
 	// The sessions of a node that is only removed stay valid.
 	served := &iapmeshv1.BlastRadius{Routes: blast.Routes, Refusal: blast.Refusal}
 	data := ways{URL: "/nodes/" + n.ID + "/stop", Reason: v.reason(),
-		Back: cell{Text: "Change nothing, and go back to " + n.Name, Link: "/nodes/" + n.ID}}
+		Back: cell{Text: "Cancel and go back to " + n.Name, Link: "/nodes/" + n.ID}}
 	offer := func(w way, possible bool, role keyring.AdminRole, button action) {
 		switch {
 		case !possible:
@@ -299,19 +302,19 @@ func (v *visit) waysToStopNode() (*screen, error) {
 	offer(way{Title: "You are not sure about the machine", For: "The node stops until you release it.",
 		Effects: v.effectsOf(blast)}, n.Trusted(), keyring.Operator,
 		action{Do: "quarantine", Text: "Quarantine " + n.Name, Class: dangerous})
-	offer(way{Title: "The machine is gone for good",
-		For:     "The node leaves the mesh, and its place becomes free.",
+	offer(way{Title: "The machine is permanently gone",
+		For:     "The node leaves the mesh, which frees its slot.",
 		Effects: v.effectsOf(served)}, n.Trusted(), keyring.Owner,
 		action{Do: "remove", Text: "Remove " + n.Name + " from the mesh", Class: final})
-	offer(way{Title: "Somebody else may have the machine", For: "The node can never come back.",
+	offer(way{Title: "The machine may be compromised", For: "The node can never rejoin.",
 		Effects: append(v.effectsOf(blast), secretsToReplace(blast)...)},
 		n.State != keyring.NodeRevoked, keyring.Owner,
-		action{Do: "revoke", Text: "Revoke " + n.Name + " for good", Class: final})
+		action{Do: "revoke", Text: "Revoke " + n.Name + " permanently", Class: final})
 	if !v.may(keyring.Operator) {
 		data.Needs = v.needs(keyring.Operator, "stop nodes")
 	}
 	return &screen{Section: "Overview", Title: "Stop " + n.Name, Heading: "Stop " + n.Name + "?", Data: data,
-		Lead:    "Nothing has happened yet. It is " + rolesText(n) + " in " + n.Region + ".",
+		Lead:    "Nothing has been changed yet. This node is " + rolesText(n) + " in " + n.Region + ".",
 		Command: "iapmesh revoke node " + n.Name + " --dry-run"}, nil
 }
 
@@ -332,14 +335,14 @@ func (v *visit) effectsOf(b *iapmeshv1.BlastRadius) []cell {
 		out = append(out, cell{Text: capital(sessionsText(s)) + agree(s.AtMost, " ends", " end") +
 			". These users can sign in again."})
 	} else {
-		out = append(out, cell{Text: "No session that is in use ends."})
+		out = append(out, cell{Text: "No active sessions end."})
 	}
 	if text := health.SignInsThatEnd(b.GetNodes()...); text != "" {
 		out = append(out, cell{Text: text})
 	}
 	if silent := b.GetSessions().GetSilent(); silent > 0 && len(b.Nodes) > 0 {
 		out = append(out, cell{Text: count(silent, "proxy") + agree(silent, " does", " do") +
-			" not answer. Sessions there are not counted."})
+			" not respond. Sessions there are not counted."})
 	}
 	return out
 }
@@ -351,8 +354,8 @@ func secretsToReplace(b *iapmeshv1.BlastRadius) (out []cell) {
 		return nil
 	}
 	if routes := b.GetSshRoutes(); len(routes) > 0 {
-		out = append(out, cell{State: bad, Text: "The SSH CA is replaced. Nobody can log in to the servers of " +
-			list(routes) + " until they have the new file."})
+		out = append(out, cell{State: bad, Text: "The SSH CA is replaced. No one can log in to the " +
+			"servers behind " + list(routes) + " until those servers have the new CA file."})
 	}
 	if len(b.GetRegionSecrets()) == 0 {
 		return out

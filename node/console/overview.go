@@ -61,7 +61,7 @@ func (v *visit) overviewWith(refused *refusals) *screen {
 	}
 	heading := overviewHeading(len(data.Problems), serving, all)
 	if v.noLeader {
-		heading = "The state of the mesh is not known"
+		heading = "Mesh status is unknown"
 	}
 	return &screen{Section: "Overview", Title: "Overview", Heading: heading, Command: "iapmesh status --watch",
 		Live: true, Wall: true, Data: data}
@@ -101,12 +101,12 @@ func overviewHeading(problems, serving, all int) string {
 	case all == 0:
 		served = "No proxy has joined yet."
 	case serving == all && all == 1:
-		served = "Users are served."
+		served = "The mesh is serving users."
 	case serving == all:
-		served = fmt.Sprintf("All %d regions serve users.", all)
+		served = fmt.Sprintf("All %d regions are serving users.", all)
 	}
 	if problems == 0 && serving == all && all > 0 {
-		return served + " Nothing to do."
+		return served + " No action needed."
 	}
 	if problems == 0 {
 		return served
@@ -146,9 +146,9 @@ func (v *visit) sumUp(r *region, refused *refusals) {
 	case r.serving == r.proxies:
 		r.State = cell{State: good, Text: "serves"}
 	case v.noLeader:
-		r.State = cell{State: off, Text: "not known"}
+		r.State = cell{State: off, Text: "unknown"}
 	case r.serving == 0:
-		r.State = cell{State: bad, Text: "no proxy answers"}
+		r.State = cell{State: bad, Text: "no proxy responding"}
 	default:
 		r.State = cell{State: warning, Text: fmt.Sprintf("%d of %d proxies %s", r.serving, r.proxies,
 			agree(r.serving, "serves", "serve"))}
@@ -165,7 +165,7 @@ func (v *visit) sumUp(r *region, refused *refusals) {
 			return n.State.State == good && n.Tag == ""
 		})
 		if well := all - len(r.Nodes); well > 0 {
-			r.Others = count(well, "other node") + agree(well, " is", " are") + " well"
+			r.Others = count(well, "other node") + agree(well, " is", " are") + " healthy"
 		}
 	}
 }
@@ -174,14 +174,14 @@ func (v *visit) sumUp(r *region, refused *refusals) {
 func (v *visit) problems() []problem {
 	status := v.status()
 	if v.noLeader && !v.cutOff() {
-		return []problem{{Title: "No leader answers at the moment", Do: "wait a few seconds.",
-			Meaning: "The control nodes may be electing a new one. Users do not notice this."}}
+		return []problem{{Title: "No leader is responding", Do: "wait a few seconds.",
+			Meaning: "The control nodes may be electing a new leader. Users are not affected."}}
 	}
 	if v.noLeader {
 		return []problem{{Urgent: true, Title: "This region is cut off, or most control nodes are down",
-			Meaning: "Users who are signed in go on working, as long as max_staleness of the route allows it.",
-			Do: "check the network, and start the control nodes that are down. The console of another region may " +
-				"know more. If most control nodes are lost for good:", Command: "iapmesh recover --help"}}
+			Meaning: "Signed-in users keep their access for as long as the route's max_staleness allows.",
+			Do: "check the network, and restart the control nodes that are down. The console in another region may " +
+				"have more information. If quorum is permanently lost:", Command: "iapmesh recover --help"}}
 	}
 	var out []problem
 	lost := map[string]int{} // proxies, by region
@@ -211,7 +211,7 @@ func (v *visit) problemOf(w *iapmeshv1.Warning) problem {
 	if slices.Contains(aboutProviders, w.Kind) {
 		link = cell{Text: "Show the identity providers", Link: "/access/providers"}
 	} else if r := v.emergencyOf(w); r != nil {
-		link = cell{Text: "Show the request, and what was done", Link: accessRequestLink(r.Id)}
+		link = cell{Text: "Show the request and its activity", Link: accessRequestLink(r.Id)}
 		a.Meaning += " Their reason: “" + printable(r.Reason) + "”"
 	} else if n := v.view.Keyring.Nodes[w.Subject]; n != nil {
 		name, link = n.Name, cell{Text: "Show " + n.Name, Link: "/nodes/" + n.ID}
@@ -229,9 +229,10 @@ func (v *visit) problemOf(w *iapmeshv1.Warning) problem {
 		link = cell{Text: "Show the nodes", Link: "/nodes"}
 	}
 	if w.Count > 0 && isOutage(w) {
-		a.Meaning, a.Do = v.withoutManyProxies(), "start them again. Remove those whose machines are gone for good."
+		a.Meaning, a.Do = v.withoutManyProxies(), "restart the nodes. Remove any whose machines are "+
+			"permanently gone."
 		if w.Kind == iapmeshv1.WarningKind_WARNING_KIND_NODE_QUARANTINED {
-			a.Do = "check their machines. Then release the nodes, or revoke them."
+			a.Do = "inspect their machines, then release or revoke the nodes."
 		}
 	}
 	return problem{Title: title, Urgent: a.Urgent,
@@ -249,7 +250,7 @@ func (v *visit) withoutManyProxies() string {
 	if len(down) == 0 {
 		return "Other proxies still serve their regions."
 	}
-	return "No proxy serves " + health.Some(down) + ". Users there may get no answer."
+	return "No proxy serves " + health.Some(down) + ". Users there may be unable to connect."
 }
 
 func isAboutRoute(w *iapmeshv1.Warning) bool {

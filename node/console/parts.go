@@ -308,9 +308,9 @@ func on(t, now time.Time) string {
 // noAnswer says for how long the leader has not heard from a node; last is nil if it never has.
 func noAnswer(last *timestamppb.Timestamp, now time.Time) string {
 	if last == nil {
-		return "No answer"
+		return "No response"
 	}
-	return "No answer for " + span(now.Sub(last.AsTime()))
+	return "No response for " + span(now.Sub(last.AsTime()))
 }
 
 // word quotes somebody else's text for a shell, because administrators copy commands from the pages.

@@ -33,7 +33,7 @@ func (v *visit) providers() (*screen, error) {
 	}
 	data := providersPage{Providers: &table{ID: "providers",
 		Columns: []string{"Provider", "Health", "Last sign-in", "#Users", "#Routes"}, Caption: whoIsCounted,
-		Empty: "There is no identity provider yet. Add one to mesh.yaml, and apply it."}}
+		Empty: "No identity providers yet. Add one to mesh.yaml and apply it."}}
 	warnings := map[string][]problem{}
 	for _, w := range v.status().Warnings {
 		if slices.Contains(aboutProviders, w.Kind) {
@@ -63,8 +63,8 @@ func (v *visit) providers() (*screen, error) {
 		heading = number(failing) + " of " + heading + agree(failing, " has a problem", " have problems")
 	}
 	return &screen{Section: "Access", Title: "Identity providers", Heading: heading, Data: data, Live: true,
-		Lead: v.nodeName(v.cfg.NodeID) + " asks them while this page is open. “iapmesh doctor” tries them " +
-			"from every region.",
+		Lead: v.nodeName(v.cfg.NodeID) + " checks the providers while this page is open. Run “iapmesh doctor” " +
+			"to check them from every region.",
 		Command: "iapmesh get identityproviders"}, nil
 }
 
@@ -97,17 +97,17 @@ func describeProvider(p *resource.IdentityProvider) string {
 func (v *visit) providerHealth(answer *providerAnswer, problems []problem) cell {
 	switch {
 	case answer != nil && answer.err != nil:
-		return cell{State: bad, Text: "Does not answer", Small: clip(answer.err.Error())}
+		return cell{State: bad, Text: "Not responding", Small: clip(answer.err.Error())}
 	case slices.ContainsFunc(problems, func(p problem) bool { return p.Urgent }):
 		return cell{State: bad, Text: "Failing", Small: problems[0].Title}
 	case len(problems) > 0:
 		return cell{State: warning, Text: "Has a problem", Small: problems[0].Title}
 	case v.noLeader:
-		return cell{State: off, Text: "Not known", Small: "Only the leader learns of sign-ins that fail"}
+		return cell{State: off, Text: "Unknown", Small: "Only the leader tracks failed sign-ins"}
 	case answer == nil:
-		return cell{State: off, Text: "Not checked", Small: "Only sign-ins can show a problem"}
+		return cell{State: off, Text: "Not checked", Small: "Problems show up only when users sign in"}
 	}
-	return cell{State: good, Text: "Answers", Small: "No sign-ins keep failing"}
+	return cell{State: good, Text: "Answers", Small: "No repeated sign-in failures"}
 }
 
 const (

@@ -151,8 +151,8 @@ func (v *visit) renderPart() (*part, error) {
 		p.Notes = append(p.Notes, printable(note))
 	}
 	if p.halted {
-		p.Notes = append(p.Notes, "The last output of this page is too costly to render here, so some of it is "+
-			"left out. The command at the end of the page writes all of it.")
+		p.Notes = append(p.Notes, "The output at the end of this page is too expensive to render, so some of it "+
+			"is omitted. Run the command at the bottom of the page to export all of it.")
 	}
 	return p, nil
 }
@@ -169,7 +169,7 @@ func (v *visit) recording() (*screen, error) {
 		{Text: "Why this request was allowed", Link: "/requests/" + url.PathEscape(id)},
 		{Text: "Download the file for asciinema", Link: recordingLink(id) + ".cast"},
 	}
-	who := cmp.Or(p.first.Actor.Email, p.first.Actor.Subject, "somebody who was not signed in")
+	who := cmp.Or(p.first.Actor.Email, p.first.Actor.Subject, "an unauthenticated user")
 	return &screen{Section: "Audit", Title: "Recording", Data: data,
 		Heading: printable("Recording of " + clip(who) + " at " + clip(p.first.Route)),
 		Command: "iapmesh export recording --screen " + argument(id)}, nil
@@ -180,7 +180,7 @@ func (v *visit) partsOf(p *part) *pager {
 	if p.from <= 1 && p.next == 0 {
 		return nil
 	}
-	pages := &pager{Text: "This page has only a part of the recording: " + replay.Clock(p.start) + " to " +
+	pages := &pager{Text: "This page shows only part of the recording: " + replay.Clock(p.start) + " to " +
 		replay.Clock(p.renderer.Elapsed()) + "."}
 	if p.pieces == 0 {
 		pages.Text = "This part of the recording was not found."

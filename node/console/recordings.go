@@ -74,7 +74,7 @@ func (v *visit) recordings() (*screen, error) {
 		Command: "iapmesh get recordings" + flags}
 	if invalid != nil {
 		s.Heading = "Recordings"
-		s.Alert = &note{Class: "urgent", Head: "Nothing was searched.", Text: sentence(invalid.Error())}
+		s.Alert = &note{Class: "urgent", Head: "The search did not run.", Text: sentence(invalid.Error())}
 		return s, nil
 	}
 	mesh, done := v.searcher(v.view, searchWithin)
@@ -104,32 +104,32 @@ func (v *visit) recordings() (*screen, error) {
 }
 
 func recordingsHeading(rows int, paged, filtered bool, user string) (heading, lead string) {
-	lead = "Terminals, commands, connections to databases and calls of tools, the newest first. Only owners " +
-		"can open a recording, and the audit log records each time that they do."
+	lead = "Session recordings of terminals, commands, database connections and tool calls, newest first. " +
+		"Only owners can open a recording, and every view is recorded in the audit log."
 	switch {
 	case paged && rows == 0:
-		return "No recording on this page", "One page searches only a part of the log. Older recordings may match."
+		return "No recordings on this page", "Each page searches only part of the log. Older recordings may match."
 	case paged:
 		return "Recordings", lead
 	case rows > 0:
 		return count(rows, "recording"), lead
 	case user == "" && filtered:
-		return "No recording matches", "A new recording arrives after a few seconds."
+		return "No matching recordings", "New recordings appear within a few seconds."
 	case filtered:
-		return "No recording matches",
-			"Give the whole address of a user. A new recording arrives after a few seconds."
+		return "No matching recordings",
+			"Enter the user's full email address. New recordings appear within a few seconds."
 	}
-	return "No recording yet", "Routes for SSH and databases record commands and statements. With " +
-		"audit: {content: true}, a route also records the output of terminals and the arguments of tools."
+	return "No recordings yet", "SSH and database routes record commands and statements. With audit: " +
+		"{content: true}, a route also records terminal output and tool arguments."
 }
 
 func (v *visit) addRecording(t *table, r recordings.Recording) {
 	id, link := shortRequestID(r.RequestID), "/requests/"+url.PathEscape(r.RequestID)
-	server := cell{Text: clip(cmp.Or(r.Server, "Not known"))}
+	server := cell{Text: clip(cmp.Or(r.Server, "Unknown"))}
 	if r.Account != "" {
 		server.Small = clip("as " + r.Account)
 	}
-	length := cell{Text: "Open, or its end is not stored yet"}
+	length := cell{Text: "Still open, or not fully stored yet"}
 	if r.DurationMS > 0 {
 		length.Text = replay.Clock(time.Duration(r.DurationMS) * time.Millisecond)
 	}

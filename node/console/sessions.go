@@ -138,13 +138,13 @@ func (v *visit) sessions() (*screen, error) {
 	data := sessionsPage{Query: strings.TrimSpace(query.Get("q")), Blocked: v.blockedUsers(),
 		Regions: options(query.Get("region"), "", "All regions"),
 		Sessions: &table{Columns: []string{"User", "Signed in", "From", "Ends", ""}, Pages: pages,
-			Empty: "Nobody is signed in. Users appear here as soon as they open an application."}}
+			Empty: "No one is signed in. Users appear here as soon as they access an application."}}
 	for _, region := range v.view.Keyring.Regions() {
 		data.Regions = append(data.Regions, options(query.Get("region"), region, region)...)
 	}
 	all, users := int(resp.Counts.GetSessions()), int(resp.Counts.GetUsers())
 	if all > 0 {
-		data.Sessions.Empty = "No session matches. " + capital(count(all, "session")) + " " +
+		data.Sessions.Empty = "No matching sessions. " + capital(count(all, "session")) + " " +
 			agree(all, "was", "were") + " searched."
 	}
 	if data.Consents, err = v.consents(); err != nil {
@@ -161,7 +161,7 @@ func (v *visit) sessions() (*screen, error) {
 	}
 	s := &screen{Section: "Sessions", Title: "Sessions", Live: true, Data: data, Command: "iapmesh get sessions",
 		Heading: count(users, "user") + agree(users, " is", " are") + " signed in",
-		Lead: fmt.Sprintf("%s in all. Each ends at most %s after its sign-in.",
+		Lead: fmt.Sprintf("%s in total. A session expires at most %s after sign-in.",
 			capital(count(all, "session")),
 			span(time.Duration(v.view.Config.Settings.Session.Max)))}
 	return s, nil
@@ -189,7 +189,7 @@ func howSignedIn(s *iapmeshv1.SessionStatus) string {
 
 func (v *visit) addSession(t *table, s *iapmeshv1.SessionStatus) {
 	now, name := v.cfg.Now(), cmp.Or(s.Email, s.Subject)
-	user := cell{Text: name, Link: userLink(name), Small: "What this session opened",
+	user := cell{Text: name, Link: userLink(name), Small: "What this session accessed",
 		SmallLink: "/audit?from=24h&q=" + url.QueryEscape(s.SessionId)}
 	var end cell
 	if v.may(keyring.Operator) {
@@ -200,7 +200,7 @@ func (v *visit) addSession(t *table, s *iapmeshv1.SessionStatus) {
 		end.Action.Text = "End your session"
 	}
 	t.add(user, cell{Text: when(s.SignedInAt.AsTime(), now), Small: howSignedIn(s)},
-		cell{Text: cmp.Or(s.SourceAddress, "not known"), Small: v.regionOf(s.NodeId)},
+		cell{Text: cmp.Or(s.SourceAddress, "unknown"), Small: v.regionOf(s.NodeId)},
 		cell{Text: when(s.EndsAt.AsTime(), now)}, end)
 }
 
@@ -286,14 +286,14 @@ func (v *visit) candidates(user string) (accounts []candidate, complete bool, er
 		complete = isWhole(found) && len(found.Missing) == 0
 		for _, r := range found.Records {
 			all[r.Actor.Subject] = candidate{r.Actor.Subject, r.Actor.Email,
-				"It signed in at the console " + on(r.Time, now)}
+				"It signed in to the console " + on(r.Time, now)}
 		}
 	}
 
 	for _, who := range known.Related(user, all[user].email) {
 		if _, recorded := all[who.Subject]; !recorded {
 			all[who.Subject] = candidate{who.Subject, who.Email,
-				v.nodeName(who.NodeID) + " says that it signed in " + on(who.SignedInAt(), now)}
+				v.nodeName(who.NodeID) + " reports that it signed in " + on(who.SignedInAt(), now)}
 		}
 	}
 	return slices.SortedFunc(maps.Values(all),
@@ -309,14 +309,14 @@ func (v *visit) waysToBlock() (*screen, error) {
 	}
 	accounts := slices.DeleteFunc(slices.Clone(all), func(c candidate) bool { return !c.has(user) })
 	if len(accounts) == 0 && !complete {
-		return nil, fault.New(fault.NotFound, "no account of %.80q was found, but not all sign-ins at the "+
-			"console could be searched. Use the command line: iapmesh revoke user --help", user)
+		return nil, fault.New(fault.NotFound, "no account was found for %.80q, but some console sign-ins could "+
+			"not be searched. Use the CLI: iapmesh revoke user --help", user)
 	}
 	if len(accounts) == 0 {
-		return nil, fault.New(fault.NotFound, "no account of %.80q has signed in lately. The command line "+
-			"searches the whole audit log: iapmesh revoke user --help", user)
+		return nil, fault.New(fault.NotFound, "no account for %.80q has signed in recently. Use the CLI to "+
+			"search the entire audit log: iapmesh revoke user --help", user)
 	}
-	data := ways{URL: v.link(), Reason: v.reason(), Back: cell{Text: "Change nothing", Link: "/sessions"}}
+	data := ways{URL: v.link(), Reason: v.reason(), Back: cell{Text: "Cancel", Link: "/sessions"}}
 	if !v.may(keyring.Operator) {
 		data.Needs = v.needs(keyring.Operator, "block users")
 	}
@@ -336,7 +336,7 @@ func (v *visit) waysToBlock() (*screen, error) {
 	}
 	name := printable(cmp.Or(accounts[0].email, user))
 	return &screen{Section: "Sessions", Title: "Block " + name, Heading: "Block " + name + "?", Data: data,
-		Lead:    "Nothing has happened yet.",
+		Lead:    "Nothing has been changed yet.",
 		Command: "iapmesh revoke user --block --wait " + argument(accounts[0].subject)}, nil
 }
 
@@ -350,15 +350,17 @@ func (v *visit) wayToBlock(c candidate, sessions []*iapmeshv1.SessionStatus) way
 	provider, _, _ := strings.Cut(c.subject, "/")
 	w := way{Title: "The account " + printable(c.subject), For: c.says + ".",
 		Button: &action{Do: c.subject, Class: final, Text: "Block the account, end " + count(own, "session")},
-		Effects: []cell{{Text: "All its sessions end now, in every region. Open connections are closed."},
-			{Text: "New sign-ins are refused until somebody unblocks it."},
-			{Text: "The account at " + printable(provider) + " stays as it is. Block it there, too."}}}
+		Effects: []cell{{Text: "All of its sessions end immediately, in every region. Open " +
+			"connections are closed."},
+			{Text: "New sign-ins are refused until the account is unblocked."},
+			{Text: "The account at " + printable(provider) + " is not affected. Block it there, too."}}}
 	if own == 0 {
 		w.Button.Text = "Block the account"
 	}
 	if c.subject == v.session.Subject {
 		w.Button.Text = "Block your own account"
-		w.Effects = append(w.Effects, cell{State: bad, Text: "This is you. You lose the console, too."})
+		w.Effects = append(w.Effects, cell{State: bad, Text: "This is your own account. You will also lose " +
+			"access to the console."})
 	}
 	return w
 }
@@ -377,12 +379,13 @@ func (c candidate) sharesAddressWith(all []candidate) (others []string) {
 func (c candidate) addressEffects(all []candidate) []cell {
 	others := c.sharesAddressWith(all)
 	if c.email == "" || len(others) > keyring.MaxSpared {
-		return []cell{{Text: "It has no verified address of its own. With another id, the user gets in again."}}
+		return []cell{{Text: "The account has no verified email address of its own, so the user could sign in " +
+			"again under a different ID."}}
 	}
 	effects := []cell{{Text: "New accounts at this provider with " + printable(c.email) + " are refused, too."}}
 	if len(others) > 0 {
-		effects = append(effects, cell{Text: "This block spares " + printable(health.Some(others)) +
-			", with the same address."})
+		effects = append(effects, cell{Text: "This block does not apply to " + printable(health.Some(others)) +
+			", with the same email address."})
 	}
 	return effects
 }

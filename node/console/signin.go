@@ -49,13 +49,13 @@ func (c *Console) anybody(serve func(*visit)) http.Handler {
 		host := hostOf(r)
 		switch site := r.Header.Get("Sec-Fetch-Site"); {
 		case v.view != nil && v.view.Problem != nil: // its roles and revocations may be old
-			page.Message{Title: "The console is not available at this node", Text: []string{
-				"The node cannot read the newest access rules. The command iapmesh status says why."}}.
+			page.Message{Title: "The console is not available on this node", Text: []string{
+				"The node cannot read the latest access rules. Run iapmesh status to see why."}}.
 				Write(w, http.StatusServiceUnavailable, "not_understood")
 		case v.view == nil || v.view.Config.Settings == nil ||
 			!slices.Contains(v.view.Config.Settings.Console.Hosts, host):
 			page.Message{Title: "There is no console at this address", Text: []string{
-				"An owner of the mesh names its hosts in mesh.yaml: console.hosts of Settings."}}.
+				"An owner can configure the console's hosts in mesh.yaml, under console.hosts in Settings."}}.
 				Write(w, http.StatusNotFound, "unknown_host")
 		case (site == "same-site" || site == "cross-site") && r.Header.Get("Sec-Fetch-Dest") != "document":
 			// A script of an application could learn something from how long an answer takes.
@@ -127,7 +127,7 @@ func (v *visit) returnToAddress() {
 		return
 	}
 	page.Message{Title: "Open your link again", Button: page.Link{Text: "Open the overview", URL: "/"},
-		Text: []string{"Your browser no longer has the long address that you asked for before the sign-in."}}.
+		Text: []string{"Your browser no longer has the long URL that you requested before signing in."}}.
 		Write(v.w, http.StatusNotFound, "not_found")
 }
 
@@ -295,20 +295,21 @@ func (v *visit) source() netip.Addr {
 func (v *visit) refuseSignIn(who identity.Identity, err error) {
 	id := derive.Random(16)
 	m := page.Message{Title: "You were not signed in", Request: hex.EncodeToString(id),
-		Text:   []string{"The sign-in has expired, began in another tab, or the identity provider refused it."},
+		Text: []string{"The sign-in expired, was started in another tab, or was refused by the " +
+			"identity provider."},
 		Button: page.Link{Text: "Sign in again", URL: signInURL("/", "", false)},
 		Ask:    "If you need help, ask", Contact: "an owner of the mesh"}
 	status, result := http.StatusForbidden, "failed"
 	switch {
 	case fault.Is(err, fault.Unavailable):
 		status, m.Title = http.StatusServiceUnavailable, "You cannot sign in at the moment"
-		m.Text = []string{"Try again in a minute. The command line works without the identity provider."}
+		m.Text = []string{"Try again in a minute. The CLI works without the identity provider."}
 	case errors.Is(err, login.ErrReauthenticate):
 		result = "refused"
-		m.Text = []string{"An administrator has ended your sessions, so you must prove again who you are. Your " +
-			"identity provider did not confirm that you did. Sign out there, then try again."}
+		m.Text = []string{"An administrator has ended your sessions, so you must reauthenticate. Your identity " +
+			"provider did not confirm that you did. Sign out there, then try again."}
 	case who.Subject != "":
-		result, m.Title = "refused", "You may not open the console"
+		result, m.Title = "refused", "You do not have access to the console"
 		m.Text = []string{"You are signed in as " + cmp.Or(who.Email, who.Subject) +
 			". This account has no role here."}
 		m.Button = page.Link{Text: "Use another account", URL: signInURL("/", "", true)}
@@ -329,14 +330,14 @@ func (v *visit) refuseSignIn(who identity.Identity, err error) {
 func (v *visit) signOut() {
 	v.setCookie(sessionCookie, "", -time.Second, http.SameSiteLaxMode)
 	m := page.Message{Title: "You are signed out of the console",
-		Text:   []string{"You are still signed in at your identity provider, and to applications."},
+		Text:   []string{"You are still signed in to your identity provider and your applications."},
 		Button: page.Link{Text: "Sign in again", URL: signInURL("/", "", true)}}
 	_, err := ask(v, iapmeshv1.NewRevocationServiceClient, iapmeshv1.RevocationServiceClient.Revoke,
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, Value: v.session.ID,
 			Reason: "signed out of the console"})
 	if err != nil {
-		m.Text = append(m.Text, "The leader did not answer. If somebody has copied your cookie, it works until "+
-			clock(time.Unix(v.session.Expires, 0))+".")
+		m.Text = append(m.Text, "The leader did not respond. If someone has copied your cookie, it remains "+
+			"valid until "+clock(time.Unix(v.session.Expires, 0))+".")
 	}
 	m.Write(v.w, http.StatusOK, "signed_out")
 }

@@ -27,7 +27,7 @@ func (v *visit) askUsage(
 ) (*iapmeshv1.ListLastOpenedResponse, error) {
 	n := v.view.Keyring.Nodes[aggregator.Id]
 	if n == nil {
-		return nil, fault.New(fault.Unavailable, "this node does not know it yet")
+		return nil, fault.New(fault.Unavailable, "this node does not have the data yet")
 	}
 	conn, err := v.cfg.Aggregator(n)
 	if err != nil {
@@ -37,7 +37,7 @@ func (v *visit) askUsage(
 	return iapmeshv1.NewUsageServiceClient(conn).ListLastOpened(ctx, req)
 }
 
-// usageCells are "Last opened" and "Used in 30 days". They are empty where there is no access and no use.
+// usageCells are "Last accessed" and "Used in 30 days". They are empty where there is no access and no use.
 func usageCells(resp *iapmeshv1.ListAccessResponse, a *iapmeshv1.Access) (last, used cell) {
 	now := resp.At.AsTime()
 	switch {
@@ -48,7 +48,7 @@ func usageCells(resp *iapmeshv1.ListAccessResponse, a *iapmeshv1.Access) (last, 
 	case resp.LogSince != nil:
 		last.Text = "Not since " + when(resp.LogSince.AsTime(), now)
 	default:
-		last.Text = "Not known"
+		last.Text = "Unknown"
 	}
 	switch a.Used {
 	case iapmeshv1.AccessUsed_ACCESS_USED_YES:
@@ -56,5 +56,5 @@ func usageCells(resp *iapmeshv1.ListAccessResponse, a *iapmeshv1.Access) (last, 
 	case iapmeshv1.AccessUsed_ACCESS_USED_NO:
 		return last, cell{State: warning, Text: "No"}
 	}
-	return last, cell{State: off, Text: "Not known"}
+	return last, cell{State: off, Text: "Unknown"}
 }

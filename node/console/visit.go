@@ -148,11 +148,11 @@ func alertOf(err error) *note {
 		return &note{Class: "urgent", Head: half.done, Text: sentence(err.Error())}
 	}
 	if fault.Is(err, fault.Unavailable) && !errors.Is(err, errNoPreview) {
-		return &note{Class: "warnbg", Head: "It is not known if the change was made.",
-			Text: "No leader answered. Load the page again, and look before you repeat it."}
+		return &note{Class: "warnbg", Head: "The change could not be confirmed.",
+			Text: "No leader responded. Reload the page and check whether the change was applied before you retry."}
 	}
 	if errors.As(err, new(unconfirmed)) {
-		return &note{Class: "warnbg", Head: "It is not known if the change was made.", Text: sentence(err.Error())}
+		return &note{Class: "warnbg", Head: "The change could not be confirmed.", Text: sentence(err.Error())}
 	}
 	return &note{Class: "urgent", Head: "Nothing was changed.", Text: sentence(err.Error())}
 }
@@ -166,7 +166,8 @@ func (v *visit) fail(err error) {
 		alert := alertOf(err)
 		m.Title, m.Text = strings.TrimSuffix(alert.Head, "."), []string{alert.Text}
 	case kind == fault.Unavailable:
-		m.Text = []string{"It needs another node, which does not answer. Try again in a minute.", m.Text[0]}
+		m.Text = []string{"This page depends on another node, which is not responding. Try again " +
+			"in a minute.", m.Text[0]}
 	case kind == fault.Internal:
 		v.cfg.Logger.ErrorContext(v.r.Context(), "cannot show a page of the console", "path", v.r.URL.Path,
 			"error", err)
@@ -224,12 +225,12 @@ func (v *visit) cutOffNote() *note {
 		return nil
 	}
 	name := v.nodeName(v.cfg.NodeID)
-	head := name + " reaches no leader. It does not know how old this page is."
+	head := name + " cannot reach a leader. The age of the data on this page is unknown."
 	if age, known := v.cfg.Age(); known {
-		head = name + " reaches no leader. This page shows what it knew " + span(age) + " ago."
+		head = name + " cannot reach a leader. This page shows data from " + span(age) + " ago."
 	}
-	return &note{Class: "warnbg", Head: head, Text: "Changes must wait. To block a user now, run " +
-		"\"iapmesh revoke user\" in this region: that needs no leader."}
+	return &note{Class: "warnbg", Head: head, Text: "Changes are unavailable for now. To block a user " +
+		"immediately, run \"iapmesh revoke user\" in this region, which works without a leader."}
 }
 
 // may reports whether the session has a role. It only decides which buttons are shown: the leader decides
@@ -241,7 +242,7 @@ func (v *visit) withLeader(f call) error {
 	within := changeWithin
 	if v.r.Method != http.MethodPost && !v.needsLeader {
 		if within = askWithin; v.noLeader || v.cutOff() {
-			return fault.New(fault.Unavailable, "%s reaches no leader", v.nodeName(v.cfg.NodeID))
+			return fault.New(fault.Unavailable, "%s cannot reach a leader", v.nodeName(v.cfg.NodeID))
 		}
 	}
 	ctx, cancel := context.WithTimeout(v.r.Context(), within)
@@ -306,4 +307,4 @@ func (v *visit) nodeName(id string) string {
 func (v *visit) reason() string { return strings.TrimSpace(v.r.PostFormValue("reason")) }
 
 // errNoSuchButton answers a form that none of our pages has.
-var errNoSuchButton = fault.New(fault.Invalid, "the form does not say what to do")
+var errNoSuchButton = fault.New(fault.Invalid, "the form does not specify an action")

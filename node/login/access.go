@@ -212,9 +212,9 @@ func (v *visit) mayNotAsk() {
 	for _, o := range v.offers() {
 		names = append(names, o.Name)
 	}
-	text := "There is no group that you may ask for."
+	text := "There are no groups that you can request."
 	if len(names) > 0 {
-		text = "You may ask for: " + strings.Join(names, ", ") + "."
+		text = "You can request: " + strings.Join(names, ", ") + "."
 	}
 	v.fail(failure{kind: fault.Denied, code: codeAccess, title: "You may not ask for this group", text: text,
 		links: v.portalLink()})

@@ -267,7 +267,7 @@ func (v *visit) leave(b *boxes, a account, m page.Message) {
 		// Not a redirect: browsers apply the policy of the form that was sent to all redirects after it, and
 		// where a provider leads is its own affair.
 		v.w.Header().Set("Refresh", "0; url="+to)
-		m.Text = append(m.Text, a.Provider+" now signs you out, too.")
+		m.Text = append(m.Text, "You will now be signed out of "+a.Provider+", too.")
 		m.Button = page.Link{Text: "Sign out of " + a.Provider, URL: to}
 	}
 	v.setAccount(b, a)
@@ -287,8 +287,8 @@ func asForm(address string) *saml.Form {
 }
 
 func stillAt(provider string) string {
-	return "You are still signed in at " + provider +
-		". If others use this browser, sign out there, too. The next sign-in here asks which account you want."
+	return "You are still signed in at " + provider + ". If you share this browser, sign out there, too. The " +
+		"next time you sign in here, you will be asked to choose an account."
 }
 
 // returned reports whether a request comes from the provider that was asked to sign this browser out.

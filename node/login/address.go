@@ -86,7 +86,7 @@ func (v *visit) returnToAddress() {
 	uri := cookies.KeptAddress(v.r)
 	if !strings.HasPrefix(uri, "/") || strings.ContainsFunc(uri, func(c rune) bool { return c < ' ' }) {
 		v.fail(failure{kind: fault.NotFound, title: "Open your link again",
-			text:  "Your browser no longer has the long address that you asked for before the sign-in.",
+			text:  "Your browser no longer has the long URL that you requested before signing in.",
 			links: v.portalLink()})
 		return
 	}
@@ -98,8 +98,8 @@ func (v *visit) tooLong(t target, route *resource.Route) {
 	signIn := target{t.Host, pathSignIn + "?" + url.Values{"rd": {t.shortPath(v.view, route)}}.Encode()}
 	v.fail(failure{kind: fault.Invalid, status: http.StatusRequestURITooLong, err: errTooLong,
 		title: "This address is too long for a sign-in",
-		text: fmt.Sprintf("A sign-in can return to an address of up to %d bytes. Sign in first, and "+
-			"then open your link again.", cookies.MaxAddress),
+		text: fmt.Sprintf("Sign-in can only return you to a URL of up to %d bytes. Sign in first, and then open "+
+			"your link again.", cookies.MaxAddress),
 		links: []page.Link{{Text: "Sign in", URL: signIn.url(v.port)}}})
 }
 

@@ -93,7 +93,7 @@ func (v *visit) failureOf(err error) failure {
 	case errors.Is(err, session.ErrBlocked):
 		return failure{
 			kind: fault.Denied, code: codeBlocked, title: "You are blocked", err: err, who: true,
-			text: "An administrator has blocked your account. To sign in again does not help.",
+			text: "An administrator has blocked your account. Signing in again will not help.",
 		}
 	case fault.Is(err, fault.Unavailable):
 		return failure{
@@ -122,9 +122,9 @@ func (v *visit) closed(err error) { v.fail(restored(err)) }
 
 func restored(err error) failure {
 	return failure{
-		kind: fault.Unavailable, code: codeRestored, title: "Nobody can sign in yet", err: err,
+		kind: fault.Unavailable, code: codeRestored, title: "Sign-in is not available yet", err: err,
 		retry: 30 * time.Second,
-		text:  "The system was restored from a backup. An administrator must check it first.",
+		text:  "The system was restored from a backup. An administrator must confirm the restore first.",
 	}
 }
 
@@ -133,8 +133,8 @@ func (v *visit) startAgain(err error, links ...page.Link) { v.fail(cannotFinish(
 
 func cannotFinish(err error, links []page.Link) failure {
 	return failure{
-		kind: fault.Invalid, title: "This sign-in cannot be finished", err: err, links: links,
-		text: "It has expired, was already used, or began in another browser. Go back to the application " +
+		kind: fault.Invalid, title: "This sign-in cannot be completed", err: err, links: links,
+		text: "It has expired, was already used, or was started in another browser. Go back to the application " +
 			"and open it again.",
 	}
 }
@@ -143,7 +143,7 @@ func (v *visit) portalLink() []page.Link {
 	if v.settings == nil {
 		return nil
 	}
-	return []page.Link{{Text: "Show what you may open", URL: v.signInURL(pathRoutes, nil)}}
+	return []page.Link{{Text: "Show your applications", URL: v.signInURL(pathRoutes, nil)}}
 }
 
 // redirect sends the browser on. Addresses carry tickets: nobody may keep them or name them to others.

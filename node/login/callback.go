@@ -54,7 +54,7 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string) {
 		if fault.Is(err, fault.Unavailable) {
 			v.fail(failure{kind: fault.Unavailable, code: "provider_unavailable",
 				title: "You cannot sign in at the moment", links: []page.Link{again}, err: err,
-				text: a.Provider + ", which checks who you are, does not answer. Try again in a few minutes."})
+				text: "Your identity provider, " + a.Provider + ", is not responding. Try again in a few minutes."})
 			return "provider_unavailable"
 		}
 		v.startAgain(err, again)
@@ -77,7 +77,7 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string) {
 		}
 		v.fail(failure{
 			kind: fault.Denied, who: true, title: "You were not signed in",
-			text: a.Provider + " answered: " + idpclient.Plain(code, 64) + ".", links: []page.Link{again}, err: why,
+			text: a.Provider + " responded: " + idpclient.Plain(code, 64) + ".", links: []page.Link{again}, err: why,
 		})
 		return "refused"
 	}
@@ -92,13 +92,14 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string) {
 	if limit, ok := errors.AsType[*idpclient.RateLimitError](err); ok {
 		v.fail(failure{kind: fault.Unavailable, code: "provider_unavailable", retry: limit.RetryAfter(),
 			title: "You cannot sign in at the moment", links: []page.Link{again}, err: err,
-			text: a.Provider + ", which checks who you are, is receiving too many requests. Try again in a minute."})
+			text: "Your identity provider, " + a.Provider + ", is receiving too many requests. Try again " +
+				"in a minute."})
 		return "provider_unavailable"
 	}
 	if err != nil {
 		v.fail(failure{
 			kind: fault.KindOf(err), title: "You were not signed in",
-			text:  a.Provider + " sent an answer that cannot be used.",
+			text:  a.Provider + " sent an invalid response.",
 			links: []page.Link{again}, err: err, who: !fault.Is(err, fault.Unavailable),
 		})
 		return "refused"
@@ -172,7 +173,7 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string) {
 	switch {
 	case err != nil || !slices.Contains(candidates, a.Provider):
 		v.fail(failure{kind: fault.NotFound, title: "This application no longer exists",
-			text:  "You are signed in, but the application was removed, or needs another identity provider now.",
+			text:  "You are signed in, but the application was removed or now requires a different identity provider.",
 			err:   err,
 			links: v.portalLink()})
 	case route == nil:

@@ -42,7 +42,7 @@ var clientsPage = page.Parse(`{{define "title"}}Your MCP clients{{end}}
 {{range .Clients}}<form method="post" class="note"><p><strong>{{.Route}}</strong>: <bdi>{{.Name}}</bdi></p>
 <p>Allowed {{.Allowed}}. Ends {{.Ends}} at the latest.</p>
 <button name="end" value="{{.ID}}" class="quiet">Disconnect<span class="vh"> {{.Name}} from {{.Route}}</span></button></form>
-{{end}}<nav aria-label="Go on"><a href="{{.Portal}}">Show what you may open</a></nav>{{end}}`) // never written
+{{end}}<nav aria-label="Next steps"><a href="{{.Portal}}">Show your applications</a></nav>{{end}}`) // never written
 
 // clients lists the consents of the user, and handles the form that ends one.
 func (v *visit) clients() {
@@ -77,7 +77,7 @@ func (v *visit) disconnect() {
 		title, text := "The client cannot be disconnected now", "Try again in a few seconds."
 		if errors.Is(err, errConsentQueued) {
 			title = "The client is not disconnected everywhere yet"
-			text = "This server refuses the client, and will tell the other servers as soon as it can."
+			text = "This server now refuses the client and will notify the other servers as soon as it can."
 		}
 		v.fail(failure{kind: fault.Unavailable, title: title, text: text,
 			links: []page.Link{{Text: "Show your MCP clients", URL: pathClients}}, err: err})
@@ -143,7 +143,7 @@ func (v *visit) revokeToken() {
 	switch _, notRefresh := signins.ReadGrant(token); {
 	case s != nil && s.Consent == "":
 		oauth.Write(v.w, http.StatusBadRequest, oauth.Error{Code: "unsupported_token_type",
-			Description: "this token ends only with its sign-in"})
+			Description: "this token can only be revoked by ending its sign-in"})
 		return
 	case s != nil:
 		err = v.endConsent(s.Identity.Subject,

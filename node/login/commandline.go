@@ -113,17 +113,17 @@ type confirmation struct {
 }
 
 // The form has no action: it is sent to the address of the page.
-var commandLinePage = page.Parse(`{{define "title"}}Sign in a command line{{end}}
-{{define "body"}}<h1>Sign in a command line?</h1>
+var commandLinePage = page.Parse(`{{define "title"}}Sign in to the CLI{{end}}
+{{define "body"}}<h1>Sign in to the CLI?</h1>
 <p>You are signed in as <strong>{{.User}}</strong>{{with .Device}}, on the managed device <strong>{{.}}</strong>{{end}}.</p>
-<p>It can open your applications in your name until you sign out.</p>
-<p>Continue only if you have just run <code>iapmesh login</code>. If somebody sent you to this page, close it: they want to use your applications in your name.</p>
-<form method="post">{{with .Proof}}<input type="hidden" name="` + ParamProof + `" value="{{.}}">{{end}}<button>Sign in the command line</button></form>{{end}}`) // never written
+<p>The CLI can access your applications on your behalf until you sign out.</p>
+<p>Continue only if you have just run <code>iapmesh login</code>. If someone sent you to this page, close it: they want to access your applications as you.</p>
+<form method="post">{{with .Proof}}<input type="hidden" name="` + ParamProof + `" value="{{.}}">{{end}}<button>Sign in to the CLI</button></form>{{end}}`) // never written
 
-var codePage = page.Parse(`{{define "title"}}Sign in a command line{{end}}
+var codePage = page.Parse(`{{define "title"}}Sign in to the CLI{{end}}
 {{define "body"}}<h1>Paste this code into your terminal</h1>
 <pre><code id="copy">{{.}}</code></pre>
-<p class="note urgent">Paste this only into a terminal where you have just run <code>iapmesh login</code>. Do not give it to anybody: they could use your applications in your name.</p>
+<p class="note urgent">Paste this only into a terminal where you have just run <code>iapmesh login</code>. Do not share it with anyone: they could access your applications as you.</p>
 <p class="soft">The code expires in 3 minutes.</p>
 ` + page.CopyButton + `{{end}}`) // never written
 
@@ -163,7 +163,7 @@ func (v *visit) commandLine() {
 	switch {
 	case confirmed && (over || id != s.ID): // browsers block a form that is redirected to an identity provider
 		v.fail(failure{kind: fault.Unauthenticated, title: "Your session has ended",
-			text: "The command line was not signed in.", links: []page.Link{{Text: "Sign in again",
+			text: "The CLI was not signed in.", links: []page.Link{{Text: "Sign in again",
 				URL: here.url(v.port)}}})
 	case over:
 		v.begin(here, nil, wish{})
@@ -200,7 +200,7 @@ func (v *visit) admitCommandLine(p program, s *session.Session, key string) {
 	}
 	statement, err := v.confirmSignIn(b, p, s, key)
 	if err != nil {
-		v.fail(failure{kind: fault.Unavailable, title: "The command line cannot be signed in now",
+		v.fail(failure{kind: fault.Unavailable, title: "The CLI cannot be signed in right now",
 			text:  "Try again in a few seconds. If that does not help, sign out, and run iapmesh login again.",
 			links: []page.Link{{Text: "Try again", URL: PathCommandLine + "?" + p.query().Encode()}}, err: err})
 		return
@@ -296,7 +296,7 @@ func (v *visit) redeemCode() {
 		err = v.seen.Add(challenge, v.cfg.Now(), shownCodeLife)
 	}
 	if err != nil {
-		v.failProgram(err, "This code is not valid", "It has expired, or another command line asked for it.")
+		v.failProgram(err, "This code is not valid", "It has expired, or was requested by a different CLI login.")
 		return
 	}
 	v.writeJSON(http.StatusOK, "application/json", struct {

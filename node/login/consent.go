@@ -50,14 +50,14 @@ var consentPage = page.Parse(`{{define "title"}}Allow access to {{.Route}}{{end}
 {{define "body"}}<h1>Allow access to {{.Route}}?</h1>
 <p>{{if .Publisher}}A client that <strong>{{.Publisher}}</strong> calls “<bdi>{{.Name}}</bdi>”{{else}}An MCP client{{end}} wants to use the tools of {{.Route}} ({{.Host}}) as <strong>{{.User}}</strong>.</p>
 <p>If you allow it, access goes to <strong>{{.Receiver}}</strong>.</p>
-{{if .Local}}<p class="note urgent">That is a program on this computer. Any program here can ask in this way, under any name.</p>{{end}}
-{{with .Device}}<p>It counts as the managed device <strong>{{.}}</strong>.</p>{{end}}
-{{if .StepUp}}<p class="note urgent">{{.Route}} needs {{.Needs}}. First: <a href="{{.StepUp}}">` + stepup.Confirm + `</a></p>
-{{else if .Needs}}<p class="note urgent">{{.Route}} needs {{.Needs}}, and this client does not run on your device. It will be refused.</p>{{end}}
+{{if .Local}}<p class="note urgent">That is a program on this computer. Any local program can make this request, under any name.</p>{{end}}
+{{with .Device}}<p>The client is treated as the managed device <strong>{{.}}</strong>.</p>{{end}}
+{{if .StepUp}}<p class="note urgent">{{.Route}} requires {{.Needs}}. First: <a href="{{.StepUp}}">` + stepup.Confirm + `</a></p>
+{{else if .Needs}}<p class="note urgent">{{.Route}} requires {{.Needs}}, and this client does not run on your device. It will be refused.</p>{{end}}
 <p>Access ends {{.Ends}} at the latest. It ends earlier if you sign out, or <a href="{{.Clients}}">disconnect the client</a>.</p>
-<p>Continue only if you have just connected this client yourself. If somebody sent you to this page, click Deny.</p>
+<p>Continue only if you have just connected this client yourself. If someone sent you to this page, click Deny.</p>
 <form method="post"><button name="answer" value="allow">Allow</button> <button name="answer" value="deny" class="quiet">Deny</button></form>
-<nav aria-label="Go on"><a href="{{.OtherAccount}}">Use another account</a></nav>{{end}}`) // never written
+<nav aria-label="Next steps"><a href="{{.OtherAccount}}">Use another account</a></nav>{{end}}`) // never written
 
 // authorization returns the request of an MCP client; it answers, and returns nil, if that is not valid.
 func (v *visit) authorization() *oauth.Request {
@@ -82,7 +82,7 @@ func (v *visit) authorization() *oauth.Request {
 func (v *visit) refuseClient(err error) {
 	query := v.r.URL.Query()
 	f := failure{kind: fault.KindOf(err), code: "mcp_refused", title: "This MCP client cannot be connected",
-		text: "The reason: " + err.Error() + ".",
+		text: "Reason: " + err.Error() + ".",
 		err: fault.New(fault.KindOf(err), "MCP client %.200q with redirect URI %.200q: %w", query.Get("client_id"),
 			query.Get("redirect_uri"), err)}
 	if f.kind == fault.Unavailable {

@@ -66,26 +66,26 @@ const (
 
 // words are what the user reads.
 func (p deviceProblem) words() (title, text string) {
-	const restart = " A browser remembers which certificate you chose: to choose again, close it and open it again."
+	const restart = " Your browser remembers which certificate you chose. To choose again, restart the browser."
 	switch p {
 	case noCertificate:
-		return "This is no managed device", "Your browser showed no certificate of a managed device. Use a " +
-			"computer or phone of your organization." + restart
+		return "This is not a managed device", "Your browser did not present a managed device certificate. Use a " +
+			"computer or phone managed by your organization." + restart
 	case otherAuthority:
-		return "This application needs another device", "Your device is managed, but it is not of the kind " +
-			"that this application accepts." + restart
+		return "This application requires a different device", "Your device is managed, but this application does not " +
+			"accept this type of device." + restart
 	case deviceRevoked:
 		return "This device is blocked", "Its certificate was revoked, or an administrator has blocked it."
 	case cannotCheck:
-		return "Your device cannot be checked at the moment", "The list of revoked devices is not up to date. " +
-			"Try again later."
+		return "Your device cannot be checked at the moment", "The device revocation list is out of date. Try " +
+			"again later."
 	case notForPrograms:
-		return "This command line cannot use your device", "Only a command line on the device itself can. Run " +
-			"iapmesh login there, in release 0.4 or later and without --no-browser."
+		return "This CLI cannot use your device", "The CLI must run on the device itself. Run iapmesh " +
+			"login there, with release 0.4 or later and without --no-browser."
 	case badCertificate:
 	}
-	return "The certificate of your device is not valid", "It has expired, or it is not one that this " +
-		"organization accepts for devices." + restart
+	return "Your device certificate is not valid", "It has expired, or this organization does not " +
+		"accept it as a device certificate." + restart
 }
 
 // takesDevice reports whether a sign-in that leads to t may have a device. One for a command line that may be
@@ -199,8 +199,8 @@ func (v *visit) deviceFellShort(asked request, r deviceResult) {
 // connection to another host opens a new one (RFC 9110 §15.5.20).
 func (v *visit) misdirected() {
 	v.fail(failure{status: http.StatusMisdirectedRequest, title: "Your device cannot be checked",
-		text: "For the administrator: device_url leads to the port for users. It must lead to listen.device of " +
-			"the proxies, with TCP passed through.",
+		text: "For the administrator: device_url points to the HTTPS listener. It must point to the proxies' " +
+			"listen.device, with TCP passthrough.",
 		err: errors.New("device: device_url leads to listen.proxy, not to listen.device")})
 }
 

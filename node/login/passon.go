@@ -47,14 +47,14 @@ func (v *visit) passOn(rest string) {
 	kind, _, _ := strings.Cut(path, "/")
 	switch {
 	case v.view.Config.Providers[name] == nil:
-		http.Error(v.w, "there is no identity provider of this name", http.StatusNotFound)
+		http.Error(v.w, "there is no identity provider with this name", http.StatusNotFound)
 		return
 	case !slices.Contains(reported, kind):
 		http.Error(v.w, "there is nothing at this address", http.StatusNotFound)
 		return
 	case !v.mayAskLeader():
 		v.w.Header().Set(retryAfter, idpevents.RetryAfter)
-		http.Error(v.w, "too many requests from this address: repeat this later", http.StatusTooManyRequests)
+		http.Error(v.w, "too many requests from this address: try again later", http.StatusTooManyRequests)
 		return
 	}
 	connection := http.NewResponseController(v.w)
@@ -64,10 +64,10 @@ func (v *visit) passOn(rest string) {
 	var long *http.MaxBytesError
 	switch {
 	case errors.As(err, &long):
-		http.Error(v.w, "the request is too long", http.StatusRequestEntityTooLarge)
+		http.Error(v.w, "the request is too large", http.StatusRequestEntityTooLarge)
 		return
 	case err != nil:
-		http.Error(v.w, "the request is not complete", http.StatusBadRequest)
+		http.Error(v.w, "the request is incomplete", http.StatusBadRequest)
 		return
 	}
 	req := &iapmeshv1.ServeProviderRequest{Method: v.r.Method, Uri: rest, Header: map[string]string{},

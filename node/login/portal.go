@@ -105,7 +105,7 @@ func (v *visit) portal() {
 		data.Waiting, data.Offers = v.waiting(), v.offers()
 	}
 	if refused != nil && !exact {
-		data.Heading = "You may not open " + refused.Called()
+		data.Heading = "You do not have access to " + refused.Called()
 		data.Refused = v.whyNot(refused, s, data.Name)
 		v.offerToAsk(data.Refused, *refused, s, token)
 	}
@@ -131,7 +131,7 @@ func (v *visit) emptyPortal(s *session.Session) *portal {
 		Missing: page.Message{Title: "Access to an application", Ask: "Is an application missing? Ask",
 			Contact: v.settings.Contact}}
 	if p.Missing.Contact == "" {
-		p.Missing.Text = []string{"Is an application missing? Open its address: the page there says whom to ask."}
+		p.Missing.Text = []string{"Is an application missing? Go to its URL to see who to contact."}
 	}
 	return p
 }
@@ -157,17 +157,17 @@ func (p *portal) list(found []application) {
 func heading(found int, asked string) string {
 	switch {
 	case found == 0 && asked == "":
-		return "There is no application that you may open"
+		return "You do not have access to any applications"
 	case found == 0:
-		return "No application that you may open matches “" + asked + "”"
+		return "None of your applications match “" + asked + "”"
 	case found == 1 && asked == "":
-		return "You may open 1 application"
+		return "You can access 1 application"
 	case found == 1:
-		return "1 application that you may open matches “" + asked + "”"
+		return "1 of your applications matches “" + asked + "”"
 	case asked == "":
-		return fmt.Sprintf("You may open %d applications", found)
+		return fmt.Sprintf("You can access %d applications", found)
 	}
-	return fmt.Sprintf("%d applications that you may open match “%s”", found, asked)
+	return fmt.Sprintf("%d of your applications match “%s”", found, asked)
 }
 
 // typed is the address that a user may have typed into the search box; otherwise the zero target.
@@ -265,7 +265,7 @@ func (v *visit) offerToAsk(m *page.Message, a application, s *session.Session, t
 	for _, o := range v.offers() {
 		if (m.Button.URL == "" || !o.SelfApproval) && v.mayOpen(a, s, token, identity.TemporaryPrefix+o.Name) {
 			m.Ask = "For permanent access, ask"
-			m.Button = page.Link{Text: "Ask for temporary access", URL: v.withReturn(PathAccess + o.Name)}
+			m.Button = page.Link{Text: "Request temporary access", URL: v.withReturn(PathAccess + o.Name)}
 		}
 	}
 }

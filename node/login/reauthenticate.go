@@ -53,7 +53,7 @@ func (v *visit) reauthenticate(b *boxes, p *idpclient.Provider, a attempt, why e
 	}
 	v.fail(failure{
 		kind: fault.Denied, who: true, title: "You were not signed in", err: why,
-		text: "An administrator has ended your sessions, so you must prove again who you are. " + a.Provider +
+		text: "An administrator has ended your sessions, so you must reauthenticate. " + a.Provider +
 			" did not confirm that you did. Sign out at " + a.Provider + ", then try again.",
 		links: []page.Link{{Text: "Open it again", URL: a.Request.Target.url(v.port)}},
 	})

@@ -214,9 +214,9 @@ func (v *visit) accessRequest(id string) {
 	switch {
 	case r == nil: // the same words whether it exists or not
 		v.fail(failure{kind: fault.NotFound, code: codeAccess, title: "There is no such request for you",
-			text: "A request can be read by its requester and the group's approvers, and an emergency also by " +
-				"all who may ask for the group, until a day after its end. Administrators find it in the " +
-				"console. You are signed in as " + cmp.Or(v.who.Email, v.who.Subject) + ".",
+			text: "A request is visible to its requester and the group's approvers until a day after it ends. " +
+				"Emergency access is also visible to everyone who can request the group. Administrators can find " +
+				"requests in the console. You are signed in as " + cmp.Or(v.who.Email, v.who.Subject) + ".",
 			links: v.portalLink(), who: true})
 	case v.r.Method == http.MethodPost && !v.view.MayEnd(&v.who, r):
 		v.changed(nil, fault.New(fault.Denied, "you may only read this request: its requester, an approver or an "+
@@ -273,9 +273,9 @@ func (v *visit) answerRequest(id, answer string) (*iapmeshv1.AccessRequest, erro
 func (v *visit) changed(r *iapmeshv1.AccessRequest, err error) {
 	switch {
 	case err != nil:
-		title := "This did not work"
+		title := "The action failed"
 		if inDoubt(err) {
-			title = "It is not known if this worked"
+			title = "The action could not be confirmed"
 		}
 		v.fail(failure{kind: fault.KindOf(err), code: codeAccess, title: title, err: err,
 			text: whyNotChanged(err), links: []page.Link{{Text: "Go back", URL: v.withReturn(v.r.URL.EscapedPath())}}})
@@ -294,7 +294,7 @@ func inDoubt(err error) bool {
 // whyNotChanged is a sentence for the user.
 func whyNotChanged(err error) string {
 	if inDoubt(err) {
-		return "The change was not confirmed, but may still take effect. Look again in a minute, before you repeat it."
+		return "The change was not confirmed, but may still take effect. Check again in a minute before you retry."
 	}
 	text := cmp.Or(err.Error(), "it was refused")
 	return strings.ToUpper(text[:1]) + text[1:] + "."

@@ -64,7 +64,7 @@ func (v *visit) leftSAML() {
 
 func signOutFailure(err error) failure {
 	return failure{kind: fault.Invalid, title: "You may still be signed in here", err: err,
-		text:  "The identity provider asked to sign you out, in a way that cannot be used.",
+		text:  "The identity provider sent an invalid sign-out request.",
 		links: []page.Link{{Text: "Sign out", URL: PathSignOut}}}
 }
 

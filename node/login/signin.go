@@ -34,7 +34,7 @@ func (v *visit) begin(t target, route *resource.Route, w wish) {
 	asked := v.keepAddress(t, route)
 	if _, _, err := asked.Target.route(v.view); err != nil {
 		v.fail(failure{kind: fault.KindOf(err), title: "There is no sign-in at this address",
-			text: "No application with sign-in has this address.", err: err})
+			text: "No application at this address uses sign-in.", err: err})
 		return
 	}
 	b, err := v.boxes(v.view)
@@ -71,7 +71,7 @@ func (v *visit) signInHere() {
 	switch {
 	case err != nil:
 		v.fail(failure{kind: fault.Invalid, title: "This link is not valid",
-			text: "The address to return to does not belong to an application with sign-in.", err: err})
+			text: "The return URL does not belong to an application that uses sign-in.", err: err})
 	case t.Host == v.host:
 		v.begin(t, route, w)
 	case t.Host == v.settings.SignInHost && w.stepUp.IsZero():
@@ -110,7 +110,7 @@ func (v *visit) signIn() {
 		}
 		if v.cfg.Now().Unix() > asked.Expires {
 			v.fail(failure{kind: fault.Invalid, title: "This page was open for too long",
-				text:  "Nothing was changed. For your safety, a sign-in page works for 10 minutes only.",
+				text:  "Nothing was changed. For your security, sign-in pages expire after 10 minutes.",
 				err:   fault.New(fault.Invalid, "request: expired"),
 				links: []page.Link{{Text: "Start the sign-in again", URL: asked.Target.url(v.port)}}})
 			return
@@ -120,7 +120,7 @@ func (v *visit) signIn() {
 	route, candidates, err := asked.Target.route(v.view)
 	if err != nil {
 		v.fail(failure{kind: fault.NotFound, title: "This application no longer exists",
-			text: "It was removed, or no longer needs a sign-in.", err: err, links: v.portalLink()})
+			text: "It was removed, or no longer requires sign-in.", err: err, links: v.portalLink()})
 		return
 	}
 	choice := query.Get("provider")
@@ -341,8 +341,8 @@ func (v *visit) providerDown(name string, err error) {
 	v.metrics.signIns.WithLabelValues(name, "provider_unavailable").Inc()
 	v.fail(failure{
 		kind: fault.Unavailable, code: "provider_unavailable", title: "You cannot sign in at the moment",
-		text: name + ", which checks who you are, does not answer. Try again in a few minutes. Where you are signed " +
-			"in already, you can go on working.",
+		text: "Your identity provider, " + name + ", is not responding. Try again in a few minutes. You can " +
+			"keep using applications that you are already signed in to.",
 		links: []page.Link{{Text: "Try to sign in again", URL: "https://" + v.host + v.port + pathSignIn +
 			"?" + retryQuery(v.r)}}, retry: 10 * time.Second, err: err,
 	})

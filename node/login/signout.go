@@ -19,7 +19,7 @@ import (
 
 const endFor = 5 * time.Second
 
-const notSignedOut = "Nothing has been signed out yet. To end your sessions, sign out below."
+const notSignedOut = "You have not been signed out yet. To end your sessions, sign out below."
 
 // signOutNote goes from the host on which a user signed out to the sign-in host, whose cookie goes too. It is
 // sealed, so that nobody can sign a user out by a link.
@@ -52,7 +52,7 @@ func statusOf(r outbox.Result) signOutStatus {
 
 var signOutPage = page.Parse(`{{define "title"}}Sign out{{end}}
 {{define "body"}}<h1>Sign out?</h1>
-{{if .Name}}<p>You are signed in as <strong>{{.Name}}</strong>.</p>{{end}}<p>This ends your session on every application, in every region, and at your identity provider if that allows it.</p>
+{{if .Name}}<p>You are signed in as <strong>{{.Name}}</strong>.</p>{{end}}<p>This ends your session on every application, in every region, and at your identity provider if it supports sign-out.</p>
 <form method="post" action="` + PathSignOut + `"><button>Sign out</button></form>{{end}}`) // never written
 
 // confirmSignOut shows the form: a link must not sign anybody out.
@@ -210,7 +210,7 @@ func (v *visit) signedOut() {
 		Button: page.Link{Text: "Sign in again", URL: v.signInURL(pathSignIn, nil)}}
 	switch {
 	case own != nil: // of another sign-in, or whoever sent the user here could not prove a sign-out
-		m.Title, m.Text = "You are still signed in here", []string{"On " + v.host + " you have another session."}
+		m.Title, m.Text = "You are still signed in here", []string{"You have another session on " + v.host + "."}
 		if !valid {
 			m.Alert, m.Text = notSignedOut, nil
 		}
@@ -274,12 +274,13 @@ func sayEnded(m *page.Message, status signOutStatus) {
 	case status.Ended:
 		m.Text = []string{"Your session has ended on every application, in every region."}
 	case status.Queued:
-		m.Alert = "Your session has ended on this server. Other servers and regions could not be told yet, and " +
-			"will be told as soon as possible. Until then, their applications may still open in this browser."
+		m.Alert = "Your session has ended on this server. Other servers and regions could not be notified yet, " +
+			"and will be notified as soon as possible. Until then, their applications may still be accessible from " +
+			"this browser."
 	default:
 		m.Title = "You may still be signed in"
-		m.Alert = "Your sign-out could not be confirmed, so other applications may still open in this browser. " +
-			"To be safe, clear this browser's cookies."
+		m.Alert = "Your sign-out could not be confirmed, so other applications may still be accessible from " +
+			"this browser. To be safe, clear this browser's cookies."
 	}
 }
 

@@ -114,8 +114,8 @@ type shortfall struct {
 
 // noFactor is for a provider that has not signed a second factor.
 func noFactor(why error) *shortfall {
-	return &shortfall{"did not confirm that you have given a second factor. You may have to set one up in your " +
-		"account there first.", fault.New(fault.Denied, "step-up: asked for a second factor: %w", why)}
+	return &shortfall{"did not confirm that you completed MFA. You may need to set up MFA in your account " +
+		"there first.", fault.New(fault.Denied, "step-up: asked for a second factor: %w", why)}
 }
 
 // noClass is for a provider that has not delivered a class. Some are asked for a second factor by one.
@@ -123,8 +123,8 @@ func noClass(way identity.StepUp, why error) *shortfall {
 	if way.MFA && len(way.ACR) == 0 {
 		return noFactor(why)
 	}
-	return &shortfall{"did not confirm that you have signed in in the way that this application needs, such " +
-		"as with a passkey. You may have to set that up in your account there first.",
+	return &shortfall{"did not confirm that you used the sign-in method that this application requires, such " +
+		"as a passkey. You may need to set that up in your account there first.",
 		fault.New(fault.Denied, "step-up: asked for acr %q: %w", way.ACR, why)}
 }
 
@@ -156,11 +156,12 @@ func (v *visit) stepUpFailed(asked request, title, text string, err error) {
 		links = append(links, page.Link{Text: "Try again", URL: v.stepUpURL(asked.Target, asked.stepUp())})
 	}
 	v.fail(failure{kind: fault.Denied, code: codeStepUpFailed, title: title, err: err,
-		text: text + " You stay signed in as before.", links: append(links, v.portalLink()...)})
+		text: text + " You are still signed in as before.", links: append(links, v.portalLink()...)})
 }
 
 // providerFellShort is stepUpFailed for the provider's part.
 func (v *visit) providerFellShort(a attempt, missing *shortfall) (result string) {
-	v.stepUpFailed(a.Request, "This sign-in is not enough", a.Provider+" "+missing.text, missing.err)
+	v.stepUpFailed(a.Request, "This sign-in does not meet the "+
+		"requirements", a.Provider+" "+missing.text, missing.err)
 	return "refused"
 }

@@ -60,10 +60,10 @@ func (a application) Connection() *connection {
 			" >> ~/.ssh/config", Then: "Run it once. Then: ssh ACCOUNT@" + a.at.Host}
 	case a.Gateway() == resource.SchemePostgres:
 		return &connection{Command: "iapmesh connect " + a.Address + " -- psql",
-			Then: "Add -U ROLE and the name of the database."}
+			Then: "Add -U ROLE and the database name."}
 	case a.Gateway() == resource.SchemeMySQL:
 		return &connection{Command: "iapmesh connect " + a.Address + " -- mysql",
-			Then: "Add -u ACCOUNT and the name of the database."}
+			Then: "Add -u ACCOUNT and the database name."}
 	case port == 22:
 		return &connection{Command: ssh + a.at.Host}
 	case port == 2222:

@@ -20,7 +20,7 @@ func (v *visit) signInTogether() {
 	}
 	if err != nil {
 		v.fail(failure{kind: fault.Invalid, title: "This link is not valid",
-			text: "The address to return to does not belong to an application of this list.", err: err})
+			text: "The return URL does not belong to an application in this list.", err: err})
 		return
 	}
 	v.begin(t, t.match(v.view), wish{})

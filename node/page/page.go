@@ -226,7 +226,7 @@ const messageText = `{{define "message"}}
 {{range .Text}}<p>{{.}}</p>{{end}}
 {{if .Contact}}<p class="id">{{.Ask}} {{range .Whom}}{{if .URL}}<a href="{{.URL}}">{{.Text}}</a>{{else}}{{.Text}}{{end}}{{end}}.{{with .Request}} Give them this request ID: {{template "copy" .}}{{end}}</p>{{end}}
 {{with .Button}}{{if .Text}}<p><a class="button" {{if and .Fragment (not .NewTab)}}data-fragment="" {{end}}href="{{.URL}}"{{if or .NewTab (and $.Frames .URL)}} target="_blank" rel="noopener"{{end}}>{{.Text}}</a></p>{{end}}{{end}}
-{{if .Links}}<nav aria-label="Go on">{{range .Links}}<a {{if and .Fragment (not .NewTab)}}data-fragment="" {{end}}href="{{.URL}}"{{if or .NewTab $.Frames}} target="_blank" rel="noopener"{{end}}>{{.Text}}</a>{{end}}</nav>{{end}}
+{{if .Links}}<nav aria-label="Next steps">{{range .Links}}<a {{if and .Fragment (not .NewTab)}}data-fragment="" {{end}}href="{{.URL}}"{{if or .NewTab $.Frames}} target="_blank" rel="noopener"{{end}}>{{.Text}}</a>{{end}}</nav>{{end}}
 {{end}}`
 
 // Wanted reports whether the client asked for a page rather than for data. Programs such as pip also accept

@@ -44,7 +44,7 @@ var (
 		title: "This method is not allowed"}
 	slowBody = answer{status: http.StatusRequestTimeout, code: "slow_body",
 		title: "The connection is too slow",
-		text:  "Your browser or program stopped sending in the middle of a request. Try again."}
+		text:  "Your browser or client stopped sending in the middle of a request. Try again."}
 	unknownHost = answer{status: http.StatusNotFound, code: "unknown_host",
 		title: "There is no application at this address",
 		text:  "Check the host name."}
@@ -55,7 +55,7 @@ var (
 		text: "This node does not serve this application. Try again in a minute.", elsewhere: true}
 	// With 421, a browser that has reused the connection to another host opens a new one.
 	notForDevices = answer{status: notHere.status, code: notHere.code, title: "Your device cannot be checked",
-		text: "For the administrator: device_url must lead to listen.device of the proxies."}
+		text: "For the administrator: device_url must point to the proxies' listen.device."}
 	signInNeeded = answer{status: http.StatusUnauthorized, code: "unauthenticated", title: "Sign in first",
 		text: "You are not signed in."}
 	sessionOver = answer{status: http.StatusUnauthorized, code: "unauthenticated", title: "Sign in again",
@@ -66,59 +66,60 @@ var (
 	sessionEnded = answer{status: http.StatusUnauthorized, code: "session_ended", title: "Signed out",
 		text: "Your session ended while this page was loading."}
 	denied = answer{status: http.StatusForbidden, code: "denied", title: "You do not have access",
-		text: "Ask the owner of this application for access, and give them the id below."}
+		text: "Ask the owner of this application for access, and give them the request ID below."}
 	otherSpelling = answer{status: http.StatusForbidden, code: "other_spelling",
 		title: "This address is ambiguous",
-		text: "The application may read it as another address, which you are not allowed to open: they differ " +
-			"only in " +
-			"letter case, the ending or the like. Use the address as the application writes it. For the " +
-			"administrator: if the application distinguishes the two, set exact_paths for its route."}
+		text: "The application might treat this URL as another one that you cannot access, because the two " +
+			"differ only in details such as letter case or the suffix. Use the URL exactly as the application " +
+			"spells it. For the administrator: if the application distinguishes the two, set exact_paths " +
+			"for its route."}
 	otherPage = answer{status: http.StatusForbidden, code: "cross_origin",
 		title: "This request came from another website",
-		text: "This application does not accept requests that pages of other websites send. For the " +
-			"administrator: to allow that website, add its address to trusted_origins of the route."}
+		text: "This application does not accept requests from other websites. For the administrator: to allow " +
+			"that website, add its origin to the route's trusted_origins."}
 	signInOutside = answer{status: http.StatusForbidden, code: "sign_in_outside", title: "Sign in first",
-		text: "Sign in in a new tab. Then come back and click Continue."}
+		text: "Sign in using a new tab, then come back and click Continue."}
 	notInFrames = answer{status: http.StatusForbidden, code: "not_in_frames",
 		title: "Open this application in a tab of its own",
-		text: "Pages of other websites cannot show it. For the administrator: to allow a website to do so, add " +
-			"its address to frame_origins of the route."}
+		text: "Other websites cannot embed this application. For the administrator: to allow a website to embed " +
+			"it, add its origin to the route's frame_origins."}
 	tcpOnly = answer{status: http.StatusNotFound, code: "tcp_only", title: "This is not a website",
-		text: "Programs connect to it through the command line: iapmesh connect HOST:PORT. The page " + ownPrefix +
-			"routes of this host shows you the port."}
+		text: "Connect with the CLI: iapmesh connect HOST:PORT. You can find the port at " + ownPrefix +
+			"routes on this host."}
 	notForPages = answer{status: http.StatusForbidden, code: "not_for_pages",
 		title: "Pages cannot connect to this application",
-		text:  "Use the command line: iapmesh connect."}
+		text:  "Use the CLI: iapmesh connect."}
 	otherProvider = answer{status: http.StatusForbidden, code: "other_provider",
 		title: "Wrong identity provider",
-		text:  "You are signed in, but this application needs another identity provider."}
+		text:  "You are signed in, but this application requires a different identity provider."}
 	otherRegion = answer{status: http.StatusMisdirectedRequest, code: "other_region",
 		title: "This application is in another region",
-		text:  "It does not get your client certificate from here. Connect to a node there, or use a token."}
+		text: "Your client certificate cannot be forwarded from here. Connect to a node in that region, or " +
+			"use a token."}
 	stale = answer{status: http.StatusServiceUnavailable, code: "stale", title: "Temporarily unavailable",
 		text: "This region has lost its connection to the others. Try again in a minute.", retry: true}
 	restored = answer{status: http.StatusServiceUnavailable, code: "restored",
 		title: "Under maintenance",
-		text:  "The system was restored from a backup. Sign-in opens when an administrator has confirmed it.",
+		text:  "The system was restored from a backup. You can sign in once an administrator confirms the restore.",
 		retry: true}
 	notReady = answer{status: http.StatusServiceUnavailable, code: "not_ready",
 		title: "Try again in a few seconds",
 		text:  "The system is starting.", retry: true, elsewhere: true}
 	notUnderstood = answer{status: http.StatusServiceUnavailable, code: "not_understood",
 		title: "Temporarily unavailable",
-		text:  "This server cannot read the newest access rules. Try again in a minute.", retry: true,
+		text:  "This server cannot read the latest access rules. Try again in a minute.", retry: true,
 		elsewhere: true}
 	secondProcess = answer{status: http.StatusServiceUnavailable, code: "second_process",
-		title: "Not served here", text: "Another machine has taken the place of this one.", retry: true,
+		title: "Not served here", text: "Another machine has replaced this one.", retry: true,
 		elsewhere: true}
 	keyUnknown = answer{status: http.StatusServiceUnavailable, code: "unknown_key",
 		title: "Try again in a few seconds",
-		text:  "Your session is not known here yet.", retry: true}
+		text:  "This server does not recognize your session yet.", retry: true}
 	notRecorded = answer{status: http.StatusServiceUnavailable, code: "not_recorded",
 		title: "Temporarily unavailable",
 		text:  "The audit log cannot be written at the moment. Try again in a minute.", retry: true}
 	cannotAssert = answer{status: http.StatusServiceUnavailable, code: "no_assertion", title: "Try again",
-		text: "The application cannot be told who you are at the moment.", retry: true}
+		text: "Your identity cannot be passed to the application at the moment.", retry: true}
 	noSecret = answer{status: http.StatusServiceUnavailable, code: "no_secret", title: "Try again",
 		text: "The credentials for this application cannot be read at the moment.", retry: true}
 	ended = answer{status: http.StatusServiceUnavailable, code: "ended", title: "The connection was closed",
@@ -129,14 +130,14 @@ var (
 	siteOffline = answer{status: badGateway.status, code: badGateway.code, title: "The application is offline",
 		text: "You have access, but there is no connection to the network where the application runs."}
 	gatewayTimeout = answer{status: http.StatusGatewayTimeout, code: "upstream_timeout",
-		title: "The application does not answer", text: "You have access, but the application took too long."}
+		title: "The application does not answer", text: "You have access, but the application took too " +
+			"long to respond."}
 )
 
 // groupsUnknown is said with denied to a user whose groups are not known: that, and not who they are, may be
 // why.
 const groupsUnknown = "Your groups could not be read from the identity provider. Sign out and sign in " +
-	"again in " +
-	"a few minutes. If that does not help, give the id below to the owner of this application."
+	"again in a few minutes. If that does not help, give the request ID below to the owner of this application."
 
 // because adds an error that the client and the record see.
 func (a answer) because(err error) answer {
@@ -156,7 +157,7 @@ func (a answer) after(err error) answer {
 func (a answer) final(method string) answer {
 	if a.status == http.StatusUnauthorized {
 		a.status = http.StatusForbidden
-		a.text = "Your session ended before the application answered. It may have carried out the request."
+		a.text = "Your session ended before the application responded. It may have carried out the request."
 	}
 	a.retry = a.retry && onlyReads(method)
 	return a
@@ -332,7 +333,7 @@ func (x *exchange) page(a answer) page.Message {
 	switch a.code {
 	case signInOutside.code:
 		m.Continue = true
-		m.Button = page.Link{Text: "Sign in in a new tab", URL: x.signInAgain(url.Values{})}
+		m.Button = page.Link{Text: "Sign in using a new tab", URL: x.signInAgain(url.Values{})}
 	case notInFrames.code:
 		m.Frames = []string{"*"}
 		m.Button = page.Link{Text: "Open it in a new tab", URL: x.signInAgain(url.Values{})}
@@ -356,12 +357,12 @@ func (x *exchange) page(a answer) page.Message {
 	case (a.status == http.StatusUnauthorized || cut) && reads:
 		m.Button = page.Link{Text: "Sign in", URL: x.signInAgain(url.Values{})}
 	case cut:
-		m.Text = []string{a.text + " Sign in, and check that before you send it again."}
+		m.Text = []string{a.text + " Sign in and check the result before you resend it."}
 		m.Button = page.Link{Text: "Sign in", URL: x.signInForForm()}
 	case a.status == http.StatusUnauthorized: // a form was sent: what it holds is still in this tab
-		m.Text = append(m.Text, "Nothing was sent to the application. Sign in in a new tab. Then come back "+
-			"and reload this tab: your browser sends the form again.")
-		m.Button = page.Link{Text: "Sign in in a new tab", URL: x.signInForForm(), NewTab: true}
+		m.Text = append(m.Text, "Nothing was sent to the application. Sign in using a new tab, then come back "+
+			"and reload this tab to resubmit the form.")
+		m.Button = page.Link{Text: "Sign in using a new tab", URL: x.signInForForm(), NewTab: true}
 	case (a.status >= http.StatusInternalServerError || a.code == rateLimited.code) && reads:
 		m.Button = page.Link{Text: "Try again"} // at the same address
 	}

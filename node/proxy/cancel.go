@@ -150,7 +150,7 @@ func (p *Proxy) serveCancel(w http.ResponseWriter, r *http.Request, from *keyrin
 
 	key, err := io.ReadAll(http.MaxBytesReader(w, r.Body, postgres.MaxCancelKey))
 	if err != nil || len(key) == 0 || !p.postgres.Cancel(r.URL.Query().Get("route"), key) {
-		http.Error(w, "no connection of this node has the key", http.StatusNotFound)
+		http.Error(w, "no connection on this node has the key", http.StatusNotFound)
 		return
 	}
 	w.WriteHeader(http.StatusNoContent)

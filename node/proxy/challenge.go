@@ -31,9 +31,9 @@ func (x *exchange) forProgram(a answer) answer {
 	case own != nil:
 		a.text += " " + own.advice(x)
 	case !fromBrowser(x.in):
-		a.text += " Get a token: iapmesh token " + x.in.Host + ". Send it as password, or as Bearer token."
+		a.text += " Get a token: iapmesh token " + x.in.Host + ". Send it as the password or as a Bearer token."
 		if a.code == tokenInvalid.code { // a revoked session has a token that has not expired
-			a.text += " If that one is refused, too, sign in again: iapmesh login " + x.in.Host
+			a.text += " If the new token is also refused, sign in again: iapmesh login " + x.in.Host
 		}
 	}
 	return a

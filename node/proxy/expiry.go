@@ -19,7 +19,7 @@ func (x *exchange) warnOfExpiry(ctx context.Context, say func(line string)) {
 			left = left.Round(10 * time.Second)
 		}
 		line := "iapmesh: Your access as " + e.Group + " ends in " + phrase.Duration(left) + ", at " +
-			e.At.UTC().Format("15:04:05 UTC") + ", and this connection with it."
+			e.At.UTC().Format("15:04:05 UTC") + ", and this connection will close."
 		if link := x.onSignInHost("access/" + e.Group); link != "" {
 			line += " Open " + link + " to ask for more time."
 		} else {

@@ -82,8 +82,8 @@ func (p *Proxy) serverGroup(r *resource.Route, server resource.Upstream) *upstre
 
 // fleetTarget has doctor say that it has not checked the servers to which this proxy connects.
 func fleetTarget(r *resource.Route) *Target {
-	unproved := &probe.Unproved{Cause: "proxies check no server of a fleet until a login fails",
-		Remedy: "log in to some of them"}
+	unproved := &probe.Unproved{Cause: "proxies do not check a fleet's servers until a login fails",
+		Remedy: "log in to a few of the servers"}
 	return &Target{Config: upstream.Config{URL: fleetLogin(r).Upstream},
 		Routes: []string{r.Name},
 		Try:    func(context.Context) (int, error) { return 0, unproved },

@@ -29,7 +29,7 @@ const (
 )
 
 var errPersonalLogins = errors.New("its servers have refused the personal accounts of several users in a " +
-	"row. Check that they have the file of \"iapmesh ssh-ca\" as TrustedUserCAKeys")
+	"row. Check that their TrustedUserCAKeys contains the output of \"iapmesh ssh-ca\"")
 
 // serverLogin is a login at one server of a fleet.
 type serverLogin struct{ server, account string }
@@ -196,7 +196,7 @@ func (p *Proxy) findFleetLogin(view *state.View, rp *routePlan) *probe.Target {
 		case err == nil:
 			rp.fleet.accepted(r, l)
 		case failure != nil && (failure.Risk != probe.Harmless || r.ListsServers()):
-			failure.Cause = fmt.Sprintf("users' logins fail, and so does a probe of server %s: %s. %s", l.server,
+			failure.Cause = fmt.Sprintf("user logins are failing, and so is a probe of server %s: %s. %s", l.server,
 				failure.Cause, fleetAdvice(r, failure))
 		default:
 			rp.fleet.forget(func(other serverLogin) bool { return other.server == l.server })
@@ -210,7 +210,8 @@ func (p *Proxy) findFleetLogin(view *state.View, rp *routePlan) *probe.Target {
 // fleetAdvice is part of the warning, because doctor logs in to no server of a fleet.
 func fleetAdvice(r *resource.Route, f *probe.Failure) string {
 	if f.Risk == probe.Harmless {
-		return "Check host_key in the route, and the log of sshd"
+		return "Check the route's host_key and the sshd log"
 	}
-	return `Check that the servers have the file of "iapmesh ssh-ca ` + r.Name + `" as TrustedUserCAKeys`
+	return "Check that TrustedUserCAKeys on the servers contains the output of \"iapmesh ssh-ca " + r.Name +
+		"\""
 }

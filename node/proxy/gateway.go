@@ -57,11 +57,11 @@ func (p *Proxy) gatewayProbe(r *resource.Route) probe.Func {
 
 var (
 	noGateway = answer{status: http.StatusNotImplemented, code: "no_gateway", title: "Not served here",
-		text: "This node does not know the protocol of this application."}
+		text: "This node does not support this application's protocol."}
 	oldClient = answer{status: http.StatusForbidden, code: "old_client",
 		title: "This application needs a newer command line",
-		text: "Install iapmesh 0.3 or later on this computer, and for MySQL 0.4. If you have it already, start " +
-			"iapmesh connect again: the application has changed."}
+		text: "Install iapmesh 0.3 or later on this computer (0.4 or later for MySQL). If you already have it, " +
+			"restart iapmesh connect, because the application has changed."}
 )
 
 // How long the user's connection stays open after access has ended, so that a gateway can say why.
@@ -255,13 +255,13 @@ func (x *exchange) refusalLine(err error) string {
 		text = "You may not use this account. To get access, ask " +
 			strings.TrimRight(x.req.View.Config.ContactOf(x.req.Route), ". ") + "."
 	case errors.Is(cause, errStopping):
-		text = "The connection was closed, because the node is stopping. Connect again."
+		text = "The connection was closed because the node is stopping. Connect again."
 	case cause != nil && fault.Is(cause, fault.Unauthenticated):
-		text = "The connection was closed, because your session has ended."
+		text = "The connection was closed because your session has ended."
 	case cause != nil && fault.Is(cause, fault.Denied) && !x.sshRouteChanged():
-		text = "The connection was closed, because you no longer have access."
+		text = "The connection was closed because you no longer have access."
 	case cause != nil:
-		text = "The connection was closed, because the route or the node has changed. Connect again."
+		text = "The connection was closed because the route or the node has changed. Connect again."
 	case errors.Is(err, gate.ErrTooManyConnections):
 		text = tooManyConnections.title + ". " + tooManyConnections.text
 	case errors.Is(err, gate.ErrTooManyBytes):
@@ -269,8 +269,8 @@ func (x *exchange) refusalLine(err error) string {
 	case errors.Is(err, errNoSecret):
 		text = noSecret.text
 	case errors.Is(err, gateway.ErrSetup):
-		text = "The mesh cannot log in at the server. Its set-up is at fault, not your sign-in. Tell " +
-			strings.TrimRight(x.req.View.Config.ContactOf(x.req.Route), ". ") + "."
+		text = "The mesh cannot log in to the server. This is a configuration problem, not a problem with your " +
+			"sign-in. Contact " + strings.TrimRight(x.req.View.Config.ContactOf(x.req.Route), ". ") + "."
 	}
 	return "iapmesh: " + text + " (request " + x.req.ID + ")"
 }

@@ -48,12 +48,12 @@ var (
 
 var choosesUser = answer{status: http.StatusForbidden, code: "impersonation",
 	title: "You cannot act as somebody else",
-	text:  "The mesh tells the cluster who you are. Leave out --as, --as-group and --as-uid.",
+	text:  "The mesh passes your identity to the cluster. Omit --as, --as-group and --as-uid.",
 	err:   fault.New(fault.Denied, "the client sent an Impersonate-* header")}
 
 var needsWebSocket = answer{status: http.StatusBadRequest, code: "bad_request",
 	title: "This route records the output of commands, and cannot record SPDY",
-	text:  "Use a program that runs commands by WebSocket, such as kubectl 1.31 or newer.",
+	text:  "Use a client that runs commands over WebSocket, such as kubectl 1.31 or newer.",
 	err:   fault.New(fault.Invalid, "the route records content, and the client asked for SPDY")}
 
 func beginKubernetes(x *exchange) (protocol, error) {
@@ -83,7 +83,7 @@ func (c *clusterCall) withRenewal(in *http.Request) *http.Request {
 
 func (*clusterCall) advice(x *exchange) string {
 	if x.program == nil {
-		return "Give kubectl the file that this prints: iapmesh kubeconfig " + x.in.Host
+		return "Generate a kubeconfig for kubectl: iapmesh kubeconfig " + x.in.Host
 	}
 	return "Sign in again: iapmesh login " + x.in.Host
 }
@@ -162,7 +162,7 @@ func fromKubectl(r *http.Request) bool { return strings.HasPrefix(r.UserAgent(),
 func sayToKubectl(x *exchange, a answer) {
 	r := kubernetes.Refusal{Status: a.status, Title: a.title, Text: a.text, RequestID: x.req.ID}
 	if a.code == denied.code && a.text == denied.text {
-		r.Text = "Ask " + x.req.View.Config.ContactOf(x.req.Route) + " for access, and give them this id."
+		r.Text = "Ask " + x.req.View.Config.ContactOf(x.req.Route) + " for access, and give them this request ID."
 	}
 	x.w.Header().Set(page.ResponseHeader, a.code)
 	contentType, body := r.Body(x.w.Header(), x.req.Path.Clean)

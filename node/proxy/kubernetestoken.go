@@ -30,10 +30,10 @@ func (t KubernetesToken) Validate(field string) error {
 	errs := []error{names.Valid(field+".name", t.Name)}
 	at, err := url.Parse(t.URL)
 	if err != nil || at.Hostname() == "" || upstreamName(t.URL) != "https://"+at.Host {
-		errs = append(errs, fault.New(fault.Invalid, "%s.url: want https://HOST or https://HOST:PORT", field))
+		errs = append(errs, fault.New(fault.Invalid, "%s.url: expected https://HOST or https://HOST:PORT", field))
 	}
 	if t.CAFile == "" || t.TokenFile == "" {
-		errs = append(errs, fault.New(fault.Invalid, "%s: want ca_file and token_file", field))
+		errs = append(errs, fault.New(fault.Invalid, "%s: ca_file and token_file are required", field))
 	}
 	return errors.Join(errs...)
 }

@@ -181,7 +181,7 @@ func secretFailure(err error, command string) error {
 		return nil
 	}
 	return &probe.Failure{Cause: err.Error(), NoSecret: true,
-		Remedy: "correct the name in the route, or store it: " + command}
+		Remedy: "correct the name in the route, or store the secret: " + command}
 }
 
 // setSecret is the command that stores a secret of a route where this proxy looks for it. One that is not set
@@ -249,7 +249,7 @@ func (p *Proxy) checkLogins(
 		results := map[string]error{}
 		if len(accountsOf(r)) == 0 {
 			results[policy.OwnAccount] = &probe.Unproved{Cause: "the route has only personal accounts",
-				Remedy: "log in with your own"}
+				Remedy: "log in with your own account"}
 		}
 		for _, account := range accountsOf(r) {
 			var err error // the first failure, or else the first error
@@ -308,7 +308,7 @@ func loginWarnings(failing []probe.Failing) (out []*iapmeshv1.Warning) {
 		}
 		out = append(out, &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM_LOGIN,
 			Subject: first.Route, Since: timestamppb.New(first.Since),
-			Text: "the mesh cannot log in at " + where + ": " + first.Cause})
+			Text: "the mesh cannot log in to " + where + ": " + first.Cause})
 	}
 	return out
 }
@@ -336,8 +336,8 @@ var (
 
 	loginRefused = answer{status: http.StatusBadGateway, code: "upstream_login",
 		title: "The server has refused the mesh",
-		text: "Your sign-in is valid, but the server does not accept the mesh's own credential for this request. " +
-			"Tell an administrator."}
+		text: "Your sign-in is valid, but the server does not accept the mesh's own credential for this " +
+			"request. Contact an administrator."}
 )
 
 // checkLogin keeps the 401 of a server from the user, if the server has not got their credential: their

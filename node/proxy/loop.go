@@ -25,7 +25,7 @@ const (
 
 var loopDetected = answer{status: http.StatusLoopDetected, code: "loop_detected",
 	title: "This request is in a forwarding loop",
-	text:  "For the administrator: an upstream leads back to the mesh. Point it at the application itself."}
+	text:  "For the administrator: an upstream points back to the mesh. Point it at the application itself."}
 
 // fingerprint is the same on all proxies of a mesh for requests with the same method and URL.
 func (x *exchange) fingerprint() string {

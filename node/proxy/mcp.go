@@ -391,7 +391,8 @@ func (p *Proxy) probeMCP(ctx context.Context, t *probe.Trial) error {
 	x.assertion, err = p.cfg.Issuer.For(view, assertion.Subject{Identity: &who}, t.Route,
 		checkedHost(t.Route.Hosts))
 	if err != nil || x.route == nil {
-		return &probe.Unproved{Cause: "this node cannot sign an assertion for the route", Remedy: "read its log"}
+		return &probe.Unproved{Cause: "this node cannot sign an assertion for the route", Remedy: "check " +
+			"the node's log"}
 	}
 	introduced := *t
 	introduced.Send = func(r *http.Request, limit int64) (*probe.Response, error) {

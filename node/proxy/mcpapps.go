@@ -104,7 +104,7 @@ func (c *mcpCall) refusalOfLookup(x *exchange, res *bufferedResponse) *refusal {
 	case res.status == http.StatusTooManyRequests:
 		x.w.Header()["Retry-After"] = res.header["Retry-After"]
 		a := rateLimited.after(cause)
-		a.text = "Wait, and read the page again."
+		a.text = "Wait a moment, then request the page again."
 		return &refusal{a}
 	}
 	return nil

@@ -21,7 +21,7 @@ const (
 
 var overloaded = answer{status: http.StatusServiceUnavailable, code: "overloaded", retry: true,
 	title: "The application is overloaded",
-	text:  "It has too many waiting requests or open streams, so this request was not sent. Try again soon.",
+	text:  "It has too many pending requests or open streams, so this request was not sent. Try again soon.",
 	err:   fault.New(fault.Exhausted, "the proxy has no room for more requests on this route")}
 
 func newLimiter() *shed.Limiter {

@@ -31,7 +31,7 @@ var (
 		text:  "Close some of them, and try again.", err: gate.ErrTooManyConnections}
 	tooManyBytes = answer{status: http.StatusTooManyRequests, code: "too_much_data",
 		title: "Too much of your data waits in this proxy",
-		text:  "End transfers that are stuck, or run fewer at once.", err: gate.ErrTooManyBytes}
+		text:  "Cancel stalled transfers, or run fewer at once.", err: gate.ErrTooManyBytes}
 )
 
 // openQuota sets x.quota, unless the request is plain HTTP. If it returns false, it has answered.

@@ -182,7 +182,7 @@ func (p *Proxy) serveNode(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	if from.Private {
-		http.Error(w, "proxies take no requests from a private node", http.StatusForbidden)
+		http.Error(w, "proxies do not accept requests from a private node", http.StatusForbidden)
 		return
 	}
 	if r.URL.Path == cancelPath {

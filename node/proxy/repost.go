@@ -52,8 +52,8 @@ func (x *exchange) answerCrossSiteForm() {
 	remedy := x.repostObstacle(origin)
 	if remedy != "" {
 		a := otherPage.after(fmt.Errorf("%w: %s", source, remedy))
-		a.text = "Your browser sends no session with a form from another website, so nothing was sent to the " +
-			"application. For the administrator: " + remedy
+		a.text = "Your browser does not send your session with a form from another website, so nothing was sent " +
+			"to the application. For the administrator: " + remedy
 		x.refuse(a)
 		return
 	}

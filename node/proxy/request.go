@@ -33,7 +33,7 @@ func (x *exchange) askLink(d *gate.Denial) string {
 }
 
 // askText says that in a terminal, where punctuation after a link would become a part of it.
-func askText(link string) string { return "Open " + link + " to ask for temporary access." }
+func askText(link string) string { return "Open " + link + " to request temporary access." }
 
 // offerToAsk adds the link to the page of a denial. After the approval, it leads back to this address.
 func (x *exchange) offerToAsk(m *page.Message) {
@@ -46,5 +46,5 @@ func (x *exchange) offerToAsk(m *page.Message) {
 		link += back
 	}
 	m.Ask = "For permanent access, ask"
-	m.Button = page.Link{Text: "Ask for temporary access", URL: link}
+	m.Button = page.Link{Text: "Request temporary access", URL: link}
 }

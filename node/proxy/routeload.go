@@ -50,8 +50,8 @@ func (p *Proxy) loadWarnings(now time.Time) (out []*iapmeshv1.Warning) {
 	for route, rp := range current.routes {
 		switch {
 		case rp.load.looped.recent(now):
-			out = append(out, health.RouteWarning([]string{route.Name}, "its requests run into a forwarding loop, "+
-				"because an upstream leads back to the mesh. Point the upstream at the application itself"))
+			out = append(out, health.RouteWarning([]string{route.Name}, "its requests are caught in a forwarding "+
+				"loop because an upstream points back to the mesh. Point the upstream at the application itself"))
 		case rp.load.shed.recent(now):
 			out = append(out, &iapmeshv1.Warning{
 				Kind: iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM, Subject: route.Name,

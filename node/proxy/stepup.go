@@ -26,7 +26,8 @@ func (x *exchange) remedy(d *gate.Denial) string {
 	case x.req.Caller.Session.Client != "": // its tokens are of one consent, and need a new one
 		texts = append(texts, stepup.Link(ways[0], x.stepUpLink(d)))
 	case x.program == nil && fromBrowser(x.in):
-		texts = append(texts, "This needs "+stepup.Needs(ways[0])+". Open "+x.stepUpLink(d)+" and then try again.")
+		texts = append(texts, "This requires "+stepup.Needs(ways[0])+". Open "+x.stepUpLink(d)+
+			" and then try again.")
 	default:
 		texts = append(texts, stepup.Commands(x.in.Host, ways))
 	}
@@ -71,8 +72,8 @@ func (x *exchange) offerStepUp(m *page.Message) {
 		query := url.Values{identity.StepUpParameter: {way.String()}, "rd": {x.routeHome()}}
 		return ownPrefix + "sign_in?" + query.Encode()
 	})
-	m.Text[len(m.Text)-1] = "Nothing was sent to the application. Confirm in a new tab that it is you. Then " +
-		"come back and reload this tab: your browser sends the form again."
+	m.Text[len(m.Text)-1] = "Nothing was sent to the application. Verify your identity in a new tab, then " +
+		"come back and reload this tab to resubmit the form."
 	m.Button.NewTab = true
 	for i := range ways[1:] {
 		m.Links[i].NewTab = true

@@ -70,7 +70,7 @@ func (p *Proxy) Warnings() (out []*iapmeshv1.Warning) {
 	}
 	if len(rest) > 0 {
 		slices.Sort(rest)
-		out = append(out, health.RouteWarning(slices.Compact(rest), "more secrets cannot be used"))
+		out = append(out, health.RouteWarning(slices.Compact(rest), "additional secrets cannot be used"))
 	}
 	out = append(out, clientaddr.RuleWarnings(view.Config.Routes, p.UntrustedForwarders())...)
 	return append(out, p.loadWarnings(now)...)

@@ -15,31 +15,33 @@ const application = "APPLICATION"
 // answer's.
 // They never change.
 var words = map[string]page.Message{
-	denied.code: {Title: "You may not open " + application, Ask: "To get access, ask"},
-	stale.code: {Title: application + " cannot be opened from here at the moment",
-		Text: []string{"This region has lost its connection to the others, and this application does not allow " +
-			"that. Try again in a minute."}},
-	notRecorded.code: {Title: application + " cannot be opened at the moment",
-		Text: []string{"All access to it must be recorded, and that fails now. Try again in a minute."}},
-	otherProvider.code:  {Title: application + " needs another sign-in"},
+	denied.code: {Title: "You do not have access to " + application, Ask: "To get access, ask"},
+	stale.code: {Title: application + " is temporarily unavailable from this region",
+		Text: []string{"This region has lost its connection to the others, and this application requires " +
+			"up-to-date access rules. Try again in a minute."}},
+	notRecorded.code: {Title: application + " is temporarily unavailable",
+		Text: []string{"All access to this application must be recorded, and the audit log cannot be written " +
+			"right now. Try again in a minute."}},
+	otherProvider.code:  {Title: application + " requires a different sign-in"},
 	badGateway.code:     upstreamFails,
 	gatewayTimeout.code: upstreamFails,
 	sessionEnded.code: {Title: "Your session has ended",
-		Text: []string{"Sign in again to go on. You come back to the same page."}},
-	restored.code: {Title: "Nobody can sign in yet",
-		Text: []string{"The system was restored from a backup. An administrator must check it first."}},
+		Text: []string{"Sign in again to continue. You will return to the same page."}},
+	restored.code: {Title: "Sign-in is not available yet",
+		Text: []string{"The system was restored from a backup. An administrator must confirm the restore first."}},
 	cannotAssert.code: {Title: notReady.title},
 	noSecret.code:     {Title: notReady.title},
 }
 
-var upstreamFails = page.Message{Title: application + " does not answer",
-	Text: []string{"You may open it, but the application itself has a problem."}, Ask: "If this goes on, tell"}
+var upstreamFails = page.Message{Title: application + " is not responding",
+	Text: []string{"You have access, but the application itself has a problem."}, Ask: "If the problem " +
+		"persists, contact"}
 
 var siteIsOffline = page.Message{Title: application + " is offline",
-	Text: []string{"You may open it, but there is no connection to the network where it runs."},
+	Text: []string{"You have access, but there is no connection to the network where the application runs."},
 	Ask:  upstreamFails.Ask}
 
-const lostOnTheWay = "You may open it, but no answer has come from the network where it runs."
+const lostOnTheWay = "You have access, but there was no response from the network where the application runs."
 
 // called is what people call the application. Only who is signed in learns its title.
 func (x *exchange) called() string {
@@ -61,12 +63,12 @@ func (x *exchange) branded() http.ResponseWriter {
 
 // sayDenied says what the owner of the application wrote about it, and nothing of why a policy refused.
 func (x *exchange) sayDenied(m *page.Message, text string) {
-	who := "You are signed in, but your identity provider sent no e-mail address."
+	who := "You are signed in, but your identity provider did not send an email address."
 	if email := x.req.Caller.Session.Identity.Email; email != "" {
 		who = "You are signed in as " + email + "."
 	} else if email := x.req.Caller.Session.Identity.UnverifiedEmail; email != "" {
-		who = "You are signed in, but your e-mail address " + email + " is not verified by your identity " +
-			"provider, so it gives you no access."
+		who = "You are signed in, but your email address " + email + " is not verified by your identity " +
+			"provider, so it does not grant you access."
 	}
 	m.Text = []string{strings.TrimSpace(who + " " + x.req.Route.ForWhom())}
 	m.Contact = x.req.View.Config.ContactOf(x.req.Route)
@@ -74,7 +76,7 @@ func (x *exchange) sayDenied(m *page.Message, text string) {
 		m.Text, m.Contact = []string{who, text}, ""
 	}
 	m.Links = []page.Link{
-		{Text: "Show what you may open", URL: ownPrefix + "routes"},
+		{Text: "Show your applications", URL: ownPrefix + "routes"},
 		{Text: "Use another account", URL: x.signInAgain(url.Values{"account": {"other"}})},
 	}
 }
@@ -91,7 +93,7 @@ func (x *exchange) sayProviders(m *page.Message) {
 // portal leads to what the user may open. An unknown host has no such page itself.
 func (x *exchange) portal() []page.Link {
 	if at := x.onSignInHost("routes"); at != "" {
-		return []page.Link{{Text: "Show what you may open", URL: at}}
+		return []page.Link{{Text: "Show your applications", URL: at}}
 	}
 	return nil
 }

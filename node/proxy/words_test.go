@@ -60,7 +60,7 @@ func TestAPageSaysWhatTheOwnerWroteToThoseWhoAreSignedIn(t *testing.T) {
 		"another provider": {"partners.example.com", "other_provider", finance, []string{"Falcon needs another sign-in",
 			"You are signed in with okta. Falcon accepts only partner.", "Sign in with partner"}, "127.0.0.1"},
 		"unknown": {"unknown.example.com", "unknown_host", nil, []string{"There is no application at this address",
-			`href="https://auth.example.com/.iapmesh/routes">Show what you may open`}, "Falcon"},
+			`href="https://auth.example.com/.iapmesh/routes">Show your applications`}, "Falcon"},
 	} {
 		res := mesh.asBrowser(http.MethodGet, test.host, "Accept: text/html", test.cookie)
 		for _, text := range test.texts {

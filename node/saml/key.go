@@ -33,7 +33,7 @@ type Key struct {
 func NewKey(now time.Time) ([]byte, error) {
 	key, err := rsa.GenerateKey(rand.Reader, keyBits)
 	if err != nil {
-		return nil, fault.New(fault.Internal, "make a SAML key: %w", err)
+		return nil, fault.New(fault.Internal, "generate a SAML key: %w", err)
 	}
 	template := &x509.Certificate{
 		SerialNumber: big.NewInt(now.UnixNano()), Subject: pkix.Name{CommonName: "iapmesh"},
@@ -42,11 +42,11 @@ func NewKey(now time.Time) ([]byte, error) {
 	}
 	der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
 	if err != nil {
-		return nil, fault.New(fault.Internal, "make a SAML certificate: %w", err)
+		return nil, fault.New(fault.Internal, "create a SAML certificate: %w", err)
 	}
 	private, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {
-		return nil, fault.New(fault.Internal, "make a SAML key: %w", err)
+		return nil, fault.New(fault.Internal, "generate a SAML key: %w", err)
 	}
 	return append(pem.EncodeToMemory(&pem.Block{Type: privateKey, Bytes: private}),
 		pem.EncodeToMemory(&pem.Block{Type: certificate, Bytes: der})...), nil
@@ -77,7 +77,7 @@ func ParseKey(text []byte) (Key, error) {
 		}
 	}
 	if k.private == nil || k.certificate == nil {
-		return Key{}, fault.New(fault.Invalid, "it must hold a private key and its certificate, as PEM")
+		return Key{}, fault.New(fault.Invalid, "it must contain a PEM-encoded private key and its certificate")
 	}
 	if !k.private.PublicKey.Equal(k.certificate.PublicKey) {
 		return Key{}, fault.New(fault.Invalid, "its certificate is for another key")

@@ -76,7 +76,7 @@ func readEntities(body []byte) (all []entity, err error) {
 			return all, nil
 		}
 		if err != nil {
-			return nil, fault.New(fault.Invalid, "it is no SAML metadata: %w", err)
+			return nil, fault.New(fault.Invalid, "it is not SAML metadata: %w", err)
 		}
 		start, ok := token.(xml.StartElement)
 		if !ok || start.Name != (xml.Name{Space: metadataSpace, Local: "EntityDescriptor"}) {
@@ -84,7 +84,7 @@ func readEntities(body []byte) (all []entity, err error) {
 		}
 		var e entity
 		if err := d.DecodeElement(&e, &start); err != nil {
-			return nil, fault.New(fault.Invalid, "it is no SAML metadata: %w", err)
+			return nil, fault.New(fault.Invalid, "it is not SAML metadata: %w", err)
 		}
 		e.ID = strings.TrimSpace(e.ID)
 		all = append(all, e)
@@ -139,7 +139,7 @@ func usableCertificate(text string) (string, error) {
 		}
 	}
 	if _, err := asn1.Unmarshal(der, &certificate); err != nil {
-		return "", errors.New("it is no X.509 certificate")
+		return "", errors.New("it is not an X.509 certificate")
 	}
 	key, err := x509.ParsePKIXPublicKey(certificate.Signed.Key.FullBytes)
 	if err != nil {

@@ -38,15 +38,15 @@ func ParseMetadata(body []byte, entityID string) (*Provider, error) {
 	}
 	switch {
 	case len(all) == 0 && entityID != "":
-		return nil, fault.New(fault.Invalid, "it describes no identity provider %.200q: check saml.entity_id",
+		return nil, fault.New(fault.Invalid, "it does not describe identity provider %.200q: check saml.entity_id",
 			entityID)
 	case len(all) == 0:
-		return nil, fault.New(fault.Invalid, "it describes no identity provider")
+		return nil, fault.New(fault.Invalid, "it does not describe an identity provider")
 	}
 	// One that is damaged counts, too: otherwise a fault in the metadata would make the mesh trust another.
 	if i := slices.IndexFunc(all, func(e entity) bool { return e.ID != all[0].ID }); i >= 0 {
-		return nil, fault.New(fault.Invalid, "it describes several identity providers: write one of them as "+
-			"saml.entity_id, such as %.200q", all[i].ID)
+		return nil, fault.New(fault.Invalid, "it describes several identity providers: set saml.entity_id to "+
+			"one of them, such as %.200q", all[i].ID)
 	}
 	var first error
 	for _, e := range all { // a list that is made of several sources can have a provider twice
@@ -62,7 +62,7 @@ func ParseMetadata(body []byte, entityID string) (*Provider, error) {
 func newProvider(e entity) (*Provider, error) {
 	var until saml.RelaxedTime
 	if err := until.UnmarshalText([]byte(strings.TrimSpace(e.ValidUntil))); err != nil {
-		return nil, fault.New(fault.Invalid, "its validUntil %.60q is no time", e.ValidUntil)
+		return nil, fault.New(fault.Invalid, "its validUntil %.60q is not a valid time", e.ValidUntil)
 	}
 	u := &usable{entity: saml.EntityDescriptor{EntityID: e.ID, ValidUntil: time.Time(until)}}
 	certificates, signIn := 0, 0
@@ -97,7 +97,7 @@ func (u *usable) skip(format string, args ...any) {
 func (u *usable) role(r role) (out saml.IDPSSODescriptor, ok bool) {
 	var until saml.RelaxedTime
 	if err := until.UnmarshalText([]byte(strings.TrimSpace(r.ValidUntil))); err != nil {
-		u.skip("the validUntil %.60q of an IDPSSODescriptor is no time", r.ValidUntil)
+		u.skip("the validUntil %.60q of an IDPSSODescriptor is not a valid time", r.ValidUntil)
 		return out, false
 	}
 	if t := time.Time(until); !t.IsZero() {
@@ -142,7 +142,7 @@ func (u *usable) endpoints(purpose string, all []endpoint, plain bool) (out []sa
 			ok := err == nil && to.Host != "" &&
 				(to.Scheme == "https" || to.Scheme == "http" && plain && at.Binding == saml.HTTPRedirectBinding)
 			if !ok {
-				u.skip("the %s address %.200q is no https URL", purpose, address)
+				u.skip("the %s address %.200q is not an https URL", purpose, address)
 			}
 			return ok
 		}

@@ -72,17 +72,18 @@ func checkClaims(t *resource.PlatformToken) (warnings []string) {
 	audiences := t.Claims[claimAudience]
 	for _, a := range audiences {
 		if strings.HasSuffix(a, "*") && !strings.HasPrefix(a, "https://") {
-			warnings = append(warnings, fmt.Sprintf("claims.aud %.80q: a token with only such an audience is "+
-				"refused: write the audience in full, without *", a))
+			warnings = append(warnings, fmt.Sprintf("claims.aud %.80q: a token whose audience matches only this "+
+				"pattern is refused: specify the full audience, without *", a))
 		}
 	}
 	if len(audiences) > 0 && len(t.Claims) == 1 {
-		warnings = append(warnings, "claims: every program and user that gets a token for this audience "+
-			"is this service: also say whose tokens count, for example by sub")
+		warnings = append(warnings, "claims: any program or user that can get a token for this audience can act "+
+			"as this service: restrict whose tokens are accepted, for example with sub")
 	}
 	if c := (condition{"iss", t.Claims["iss"]}); len(c.values) > 0 &&
 		!c.fits(strings.TrimSuffix(t.Issuer, "/")) && !c.fits(strings.TrimSuffix(t.Issuer, "/")+"/") {
-		warnings = append(warnings, "claims.iss: no token fits, because it is not the issuer: remove it")
+		warnings = append(warnings, "claims.iss: no token can match, because the value differs from the issuer: "+
+			"remove this claim")
 	}
 	return warnings
 }

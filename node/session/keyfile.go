@@ -60,7 +60,7 @@ func readKeys(dir, node string, s Sealer) (map[string]*ownKey, error) {
 		}
 		if err != nil {
 			return nil, fmt.Errorf(
-				"session key %s: %w; if the file is damaged, delete it: the node then makes a new session key",
+				"session key %s: %w; if the file is damaged, delete it and the node will generate a new session key",
 				filepath.Join(dir, f.Name()), err)
 		}
 		own[kid] = key
@@ -74,7 +74,7 @@ func readKey(path, node, kid string, s Sealer) (*ownKey, error) {
 		return nil, err
 	}
 	if info.Size() > maxKeyFile {
-		return nil, fault.New(fault.Invalid, "the file has %d bytes, %d are allowed", info.Size(), maxKeyFile)
+		return nil, fault.New(fault.Invalid, "the file has %d bytes, but the limit is %d", info.Size(), maxKeyFile)
 	}
 	sealed, err := os.ReadFile(path)
 	if err != nil {
@@ -89,7 +89,7 @@ func readKey(path, node, kid string, s Sealer) (*ownKey, error) {
 	}
 	var f keyFile
 	if err := json.Unmarshal(plain, &f); err != nil || f.Version != 1 || len(f.Seed) != ed25519.SeedSize {
-		return nil, fault.New(fault.Internal, "it is not a session key of version 1")
+		return nil, fault.New(fault.Internal, "it is not a version 1 session key")
 	}
 	key := &ownKey{kid: kid, private: ed25519.NewKeyFromSeed(f.Seed), created: f.Created, announced: f.Announced}
 	if KIDOf(key.public()) != kid {

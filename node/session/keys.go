@@ -110,7 +110,7 @@ func KIDOf(pub ed25519.PublicKey) string { return keyring.SigningKID(keyring.Sig
 // nothing.
 func (k *Keys) Add(private ed25519.PrivateKey, at revision.Revision) error {
 	if len(private) != ed25519.PrivateKeySize {
-		return fault.New(fault.Invalid, "session key: it has %d bytes, must have %d", len(private),
+		return fault.New(fault.Invalid, "session key: got %d bytes, expected %d", len(private),
 			ed25519.PrivateKeySize)
 	}
 	key := &ownKey{private: slices.Clone(private), created: k.cfg.Now(), announced: at}

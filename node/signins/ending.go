@@ -324,9 +324,10 @@ func (s *SignIns) Warnings() []*iapmeshv1.Warning {
 	}
 	for provider, at := range s.refused {
 		if now.Sub(at) < limitFor {
-			add(provider, "reported so many users as signed out or disabled that some reports were refused: if it "+
-				"is a mistake, stop it there. If not, the provider may repeat them, and sessions of disabled accounts "+
-				"end within session.recheck; to end a user's sessions now, run iapmesh revoke user")
+			add(provider, "reported so many users as signed out or disabled that some reports were refused: if "+
+				"this is a mistake, stop it at the provider. Otherwise, the provider may resend the reports, and "+
+				"disabled accounts' sessions end within session.recheck; to end a user's sessions now, run "+
+				"iapmesh revoke user")
 			out[len(out)-1].Since = state.Stamp(at)
 		}
 	}

@@ -195,7 +195,7 @@ func newPager(req *iapmeshv1.ListSessionsRequest) (*pager, error) {
 	number, id, _ := strings.Cut(req.PageToken, ".")
 	at, err := strconv.ParseInt(number, 10, 64)
 	if err != nil || id == "" {
-		return nil, fault.New(fault.Invalid, "page_token is not valid: use next_page_token of the previous page")
+		return nil, fault.New(fault.Invalid, "page_token is not valid: use next_page_token from the previous page")
 	}
 	p.after = &position{at, id}
 	return p, nil

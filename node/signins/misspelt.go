@@ -92,7 +92,7 @@ func (k *knownGroups) warnings(view *state.View, now time.Time) (out []*iapmeshv
 	if more := len(k.found) - maxMisspeltWarnings; more > 0 {
 		out = append(out, &iapmeshv1.Warning{
 			Kind: iapmeshv1.WarningKind_WARNING_KIND_RULE, Subject: "more routes", Command: "iapmesh doctor",
-			Text: "the groups of " + phrase.Count(more, "more route") + " look misspelt",
+			Text: "the groups of " + phrase.Count(more, "more route") + " look misspelled",
 		})
 	}
 	return out

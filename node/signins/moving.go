@@ -24,7 +24,8 @@ func (s *SignIns) Export(ctx context.Context) (iter.Seq2[store.Entry, error], er
 		return nil, err
 	}
 	if view := s.cfg.Views.Load(); view == nil || !moving(view) {
-		return nil, fault.New(fault.Conflict, "export sign-ins: the mesh is not moving to another engine")
+		return nil, fault.New(fault.Conflict, "export sign-ins: the mesh is not migrating to another "+
+			"storage engine")
 	}
 	s.mu.Lock()
 	flights := slices.DeleteFunc(slices.Collect(maps.Values(s.flights)),

@@ -91,7 +91,7 @@ func (s *SignIns) providerTrouble(provider string) string {
 	const effect = "sessions continue for session.offline, and then users must sign in again"
 
 	if o := s.outages[provider]; s.cfg.Now().Before(o.until) {
-		return fmt.Sprintf("does not answer the leader's checks (%.400s): %s", o.err, effect)
+		return fmt.Sprintf("is not responding to the leader's checks (%.400s): %s", o.err, effect)
 	}
 	if cause, pending := s.queues[provider].delay(); cause != "" {
 		return fmt.Sprintf("%s, so the leader's checks are delayed (%d pending): unchecked %s. Raise the "+

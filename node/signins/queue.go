@@ -197,7 +197,7 @@ func (q *queue) delay() (cause string, pending int) {
 	case now.Sub(q.pacer.resumeAt) < warnFor, delayed && q.pacer.active():
 		cause = "is rate limiting the mesh"
 	case delayed:
-		cause = "is slow or does not answer"
+		cause = "is slow or not responding"
 	}
 	return cause, len(q.waiting) + q.running
 }

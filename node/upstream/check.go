@@ -31,7 +31,7 @@ const (
 )
 
 // ErrExpectsTLS is the error of an upstream whose URL lacks the TLS that its port speaks.
-var ErrExpectsTLS = errors.New("its port expects TLS: write https:// in its URL")
+var ErrExpectsTLS = errors.New("its port expects TLS: use https:// in its URL")
 
 // Check checks each upstream of the groups that has a Config.Health once, and looks up names, at random
 // moments of the next few seconds. It returns after these seconds, or when ctx ends.

@@ -210,7 +210,7 @@ func (t httpTarget) followUp(parent context.Context, route *healthcheck.Route, s
 		return
 	}
 	if err != nil && ctx.Err() != nil && !isDialError(err) {
-		err = fmt.Errorf("it takes connections, but gives no response to %s %s within %s", visitor.Method,
+		err = fmt.Errorf("it accepts connections, but does not respond to %s %s within %s", visitor.Method,
 			route.Path, visitWait)
 	}
 

@@ -25,7 +25,8 @@ func (c Client) Clusters(ctx context.Context) ([]string, error) {
 	var found login.Clusters
 	switch err := c.do(r, &found); {
 	case fault.Is(err, fault.NotFound):
-		return nil, fault.New(fault.NotFound, "%s runs a release that cannot list clusters: name the host of one",
+		return nil, fault.New(fault.NotFound, "%s runs a release that cannot list clusters: specify a "+
+			"cluster's host",
 			in.SignInHost)
 	case err != nil:
 		return nil, err

@@ -98,7 +98,7 @@ func (c Client) openTunnel(ctx context.Context, to Application) (*websocket.Conn
 	}
 	if resp != nil {
 		if code := resp.Header.Get(page.ResponseHeader); code == "" || code == "tcp_only" {
-			return nil, fault.New(fault.Unavailable, "%s: a proxy on the way does not let WebSockets pass (%s)", to,
+			return nil, fault.New(fault.Unavailable, "%s: an intermediate proxy is blocking WebSockets (%s)", to,
 				resp.Status)
 		}
 		return nil, refusal(to.String(), resp)
@@ -147,7 +147,7 @@ func refusal(name string, resp *http.Response) error {
 		err = json.Unmarshal(body, &problem)
 	}
 	if err != nil || resp.Header.Get(page.ResponseHeader) == "" {
-		return fault.New(fault.Unavailable, "%s: the answer is %s, and not from a node of iapmesh", name,
+		return fault.New(fault.Unavailable, "%s: the response (%s) did not come from an iapmesh node", name,
 			resp.Status)
 	}
 	kind := fault.Denied
@@ -179,12 +179,12 @@ func endOf(application Application, err error) error {
 	}
 	switch end.Reason {
 	case tunnel.Broken:
-		return fault.New(fault.Unavailable, "%s: the application broke the connection", application)
+		return fault.New(fault.Unavailable, "%s: the application dropped the connection", application)
 	case "session_ended":
-		return fault.New(fault.Unauthenticated, "%s: connection closed, because your session has ended",
+		return fault.New(fault.Unauthenticated, "%s: connection closed because your session has ended",
 			application)
 	case "denied":
-		return fault.New(fault.Denied, "%s: connection closed, because you no longer have access", application)
+		return fault.New(fault.Denied, "%s: connection closed because you no longer have access", application)
 	}
 	return fault.New(fault.Unavailable, "%s: the node closed the connection: %s", application,
 		cmp.Or(end.Reason, end.Code.String()))

@@ -94,7 +94,7 @@ func read(name string, into any) error {
 	}
 	err = atomicfile.ReadJSON(path, into)
 	if errors.Is(err, fs.ErrNotExist) {
-		return fault.New(fault.Unauthenticated, "nobody is signed in on this command line")
+		return fault.New(fault.Unauthenticated, "you are not signed in to the CLI")
 	}
 	if err != nil {
 		return fault.New(fault.Invalid, "read %s: %w", path, err)

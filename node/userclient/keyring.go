@@ -50,7 +50,7 @@ func (c Client) renewalKey(in signIn) (string, error) {
 	})
 	switch {
 	case errors.Is(err, keyring.ErrNotFound):
-		return "", fault.New(fault.Unauthenticated, "the sign-in is not in the system's keyring any more")
+		return "", fault.New(fault.Unauthenticated, "the sign-in is no longer in the system's keyring")
 	case err != nil:
 		return "", fault.New(fault.Unavailable, "read the sign-in from the system's keyring: %w: unlock the "+
 			"keyring, or sign in again", err)
@@ -80,7 +80,7 @@ func askKeyring(patience time.Duration, f func(account string) (string, error)) 
 	case r := <-done:
 		return r.value, r.err
 	case <-time.After(patience):
-		return "", errors.New("it does not answer")
+		return "", errors.New("it is not responding")
 	}
 }
 

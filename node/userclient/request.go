@@ -58,7 +58,7 @@ func (c Client) WaitingRequests(ctx context.Context) (list login.WaitingRequests
 // RequestDetails returns a request that the user may read. Its id may be cut to eight digits.
 func (c Client) RequestDetails(ctx context.Context, id string) (d login.RequestDetails, err error) {
 	if id == "" {
-		return d, fault.New(fault.Invalid, "the id of the request is empty")
+		return d, fault.New(fault.Invalid, "the request ID is empty")
 	}
 	err = c.atSignInHost(ctx, login.PathRequests+url.PathEscape(id), nil, &d)
 	if err == nil && d.Requester == "" {

@@ -54,7 +54,7 @@ type Client struct {
 func ParseHost(text string) (string, error) {
 	u, err := url.Parse("https://" + strings.TrimPrefix(text, "https://"))
 	if err != nil || u.Hostname() == "" || u.User != nil || strings.Trim(u.Path, "/") != "" || u.RawQuery != "" {
-		return "", fault.New(fault.Invalid, "host %.100q: want the host of an application, such as "+
+		return "", fault.New(fault.Invalid, "host %.100q: expected an application's host name, such as "+
 			"billing.example.com", text)
 	}
 	return strings.ToLower(u.Host), nil
@@ -116,8 +116,8 @@ func (c Client) SignInElsewhere(ctx context.Context, host string, ask func(addre
 	code, signInHost, _ := strings.Cut(strings.TrimSpace(text), "@")
 	from, err := ParseHost(signInHost)
 	if err != nil || code == "" {
-		return in, fault.New(fault.Invalid, "this is not the code that the page shows: run the command again, and "+
-			"copy the whole code")
+		return in, fault.New(fault.Invalid, "the code does not match the one on the page: run the command "+
+			"again, and copy the whole code")
 	}
 	return c.redeem(ctx, arrival{code: code, host: from}, verifier)
 }
@@ -161,7 +161,7 @@ func awaitBrowser(state string, arrived chan<- arrival) http.Handler {
 		w.Header().Set("Cache-Control", "no-store")
 		if r.URL.Path != "/" || subtle.ConstantTimeCompare([]byte(query.Get("state")), []byte(state)) != 1 ||
 			query.Get("code") == "" || err != nil {
-			http.Error(w, "This address does not belong to a sign-in that the command line waits for.",
+			http.Error(w, "This URL does not belong to a pending CLI sign-in.",
 				http.StatusBadRequest)
 			return
 		}
@@ -171,7 +171,7 @@ func awaitBrowser(state string, arrived chan<- arrival) http.Handler {
 		default: // the browser has loaded the page again
 		}
 		w.Header().Set("Content-Type", "text/plain; charset=utf-8")
-		_, _ = io.WriteString(w, "Go back to the command line. You can close this page.\n")
+		_, _ = io.WriteString(w, "Return to your terminal. You can close this page.\n")
 	})
 }
 
@@ -304,8 +304,8 @@ func (c Client) doUpTo(limit int64, r *http.Request, into any) error {
 	defer client.CloseIdleConnections()
 	resp, err := client.Do(r.WithContext(ctx))
 	if errors.As(err, new(x509.UnknownAuthorityError)) {
-		return fault.New(fault.Unavailable, "ask %s: this system does not trust the CA of its certificate: add "+
-			"the CA to the system's or, on Linux, name its file in SSL_CERT_FILE", host)
+		return fault.New(fault.Unavailable, "connect to %s: this system does not trust the certificate's CA: "+
+			"add the CA to the system trust store or, on Linux, set SSL_CERT_FILE to the CA file", host)
 	}
 	if err != nil {
 		return fault.New(fault.Unavailable, "ask %s: %w", host, fetch.WithoutAddress(err))
@@ -323,7 +323,7 @@ func (c Client) doUpTo(limit int64, r *http.Request, into any) error {
 	case into == nil:
 		return nil
 	case json.Unmarshal(body, into) != nil:
-		return fault.New(fault.Invalid, "%s did not answer as a node of iapmesh does", host)
+		return fault.New(fault.Invalid, "%s did not respond like an iapmesh node", host)
 	}
 	return nil
 }

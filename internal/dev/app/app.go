@@ -57,7 +57,7 @@ type Caller struct {
 func writeJSON(w http.ResponseWriter, status int, v any) {
 	body, err := json.MarshalIndent(v, "", "  ")
 	if err != nil {
-		http.Error(w, "encode answer: "+err.Error(), http.StatusInternalServerError)
+		http.Error(w, "encode response: "+err.Error(), http.StatusInternalServerError)
 		return
 	}
 	h := w.Header()

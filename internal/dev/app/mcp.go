@@ -11,7 +11,7 @@ import (
 var mcpRevisions = []string{"2026-07-28", "2025-11-25", "2025-06-18"}
 
 const mcpTools = `[
-	{"name": "whoami", "description": "Says who the mesh has signed in.", "inputSchema": {"type": "object"}},
+	{"name": "whoami", "description": "Returns the signed-in user.", "inputSchema": {"type": "object"}},
 	{"name": "get_invoice", "description": "Returns the newest invoice.", "inputSchema": {"type": "object"}}]`
 
 // mcpMessage is a request or its answer.

@@ -105,7 +105,7 @@ func (e *echo) upload(w http.ResponseWriter, r *http.Request) {
 	out := http.NewResponseController(w)
 	if progress > 0 {
 		if err := out.EnableFullDuplex(); err != nil && !errors.Is(err, http.ErrNotSupported) {
-			http.Error(w, "answer while reading: "+err.Error(), http.StatusInternalServerError)
+			http.Error(w, "respond while reading: "+err.Error(), http.StatusInternalServerError)
 			return
 		}
 	}

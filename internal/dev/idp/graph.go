@@ -17,7 +17,7 @@ const (
 func (p *Provider) memberObjects(w http.ResponseWriter, r *http.Request) {
 	refuse := func(status int, code string) {
 		writeJSON(w, status, map[string]any{"error": map[string]string{"code": code,
-			"message": "The development provider refuses."}})
+			"message": "The development provider refused the request."}})
 	}
 	bearer, ok := strings.CutPrefix(r.Header.Get("Authorization"), "Bearer ")
 	opened, err := p.op.Crypto().Decrypt(bearer)

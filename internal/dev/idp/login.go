@@ -210,7 +210,7 @@ var (
 	loginTemplate = page.Parse(userTable + `{{define "title"}}{{if .Alert}}Error: {{end}}Sign in (development provider){{end}}
 {{define "body"}}<main class="narrow"><p><span class="tag">Development identity provider</span></p>
 <h1>Sign in</h1><p class="soft">to continue to <code>{{.Client}}</code></p>
-{{if .Class}}<p>The application asks for <code>{{.Class}}</code>. A real provider would now want a second factor. Here, the password counts as one.</p>{{end}}
+{{if .Class}}<p>The application asks for <code>{{.Class}}</code>. A real provider would now prompt for MFA. Here, the password counts as MFA.</p>{{end}}
 {{if .Alert}}<p class="alert" role="alert" id="alert">{{.Alert}}</p>{{end}}
 <form method="post" action="` + loginPath + `"><input type="hidden" name="request" value="{{.Request}}">
 <label for="username">Username</label>
@@ -229,7 +229,7 @@ var (
 
 	homeTemplate = page.Parse(userTable + `{{define "title"}}Development provider{{end}}
 {{define "body"}}<main class="narrow"><p><span class="tag">Development identity provider</span></p>
-<h1>An OpenID provider for one machine</h1><p>It signs in made-up users for a development mesh. Open one of the mesh's applications to get here.</p>
+<h1>A local OpenID provider</h1><p>It signs in made-up users for a development mesh. Open one of the mesh's applications to get here.</p>
 <h2>Users</h2>{{template "users" .}}
 <nav><a href="/.well-known/openid-configuration">Discovery document</a><a href="/keys">Keys</a><a href="/end_session">Sign out</a></nav></main>{{end}}`)
 )

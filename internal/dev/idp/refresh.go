@@ -79,7 +79,7 @@ func (s *storage) TokenRequestByRefreshToken(_ context.Context, value string) (o
 	t, ok := s.refresh[value]
 	switch {
 	case !ok || s.now().After(t.expires), slices.Contains(s.disabled, t.subject):
-		return nil, oidc.ErrInvalidGrant().WithDescription("refresh token is unknown or over")
+		return nil, oidc.ErrInvalidGrant().WithDescription("refresh token is unknown or has expired")
 	case t.used:
 		return nil, s.reused(t)
 	}

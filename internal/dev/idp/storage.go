@@ -127,7 +127,7 @@ func (s *storage) CreateAuthRequest(
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !prune(s.attempts, func(a authRequest) bool { return now.After(a.expires) }) {
-		return nil, oidc.ErrServerError().WithDescription("too many sign-ins under way")
+		return nil, oidc.ErrServerError().WithDescription("too many sign-ins in progress")
 	}
 	s.attempts[a.id] = a
 	return a, nil

@@ -163,13 +163,13 @@ func (k *kept) save(dir string) error {
 	}
 	data, err := json.MarshalIndent(k, "", "  ")
 	if err != nil {
-		return fmt.Errorf("keep provider's state: %w", err)
+		return fmt.Errorf("save provider state: %w", err)
 	}
 	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return fmt.Errorf("keep provider's state: %w", err)
+		return fmt.Errorf("save provider state: %w", err)
 	}
 	if err := atomicfile.Write(filepath.Join(dir, keptFile), data, 0o600); err != nil {
-		return fmt.Errorf("keep provider's state: %w", err)
+		return fmt.Errorf("save provider state: %w", err)
 	}
 	return nil
 }

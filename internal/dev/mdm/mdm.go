@@ -29,7 +29,7 @@ type CA struct {
 func New(name string) (*CA, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
-		return nil, fmt.Errorf("make the key of CA %s: %w", name, err)
+		return nil, fmt.Errorf("generate key for CA %s: %w", name, err)
 	}
 	now := time.Now()
 	template := &x509.Certificate{
@@ -38,11 +38,11 @@ func New(name string) (*CA, error) {
 	}
 	der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
 	if err != nil {
-		return nil, fmt.Errorf("make the certificate of CA %s: %w", name, err)
+		return nil, fmt.Errorf("create certificate for CA %s: %w", name, err)
 	}
 	keyDER, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {
-		return nil, fmt.Errorf("encode the key of CA %s: %w", name, err)
+		return nil, fmt.Errorf("encode key for CA %s: %w", name, err)
 	}
 	return Load(encode("CERTIFICATE", der), encode("PRIVATE KEY", keyDER))
 }
@@ -51,7 +51,7 @@ func New(name string) (*CA, error) {
 func Load(certPEM, keyPEM []byte) (*CA, error) {
 	pair, err := tls.X509KeyPair(certPEM, keyPEM)
 	if err != nil {
-		return nil, fmt.Errorf("load the CA of the devices: %w", err)
+		return nil, fmt.Errorf("load device CA: %w", err)
 	}
 	key, _ := pair.PrivateKey.(crypto.Signer) // every key that crypto/tls reads is one
 	return &CA{certificate: pair.Leaf, key: key, keyPEM: keyPEM}, nil
@@ -76,15 +76,15 @@ func (c *CA) Issue(template x509.Certificate) (tls.Certificate, error) {
 	}
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
-		return tls.Certificate{}, fmt.Errorf("make the key of a device: %w", err)
+		return tls.Certificate{}, fmt.Errorf("generate device key: %w", err)
 	}
 	der, err := x509.CreateCertificate(rand.Reader, &template, c.certificate, key.Public(), c.key)
 	if err != nil {
-		return tls.Certificate{}, fmt.Errorf("issue the certificate of a device: %w", err)
+		return tls.Certificate{}, fmt.Errorf("issue device certificate: %w", err)
 	}
 	leaf, err := x509.ParseCertificate(der)
 	if err != nil {
-		return tls.Certificate{}, fmt.Errorf("read the certificate of a device: %w", err)
+		return tls.Certificate{}, fmt.Errorf("read device certificate: %w", err)
 	}
 	return tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key, Leaf: leaf}, nil
 }

@@ -91,7 +91,7 @@ func (m *Mesh) becomeDefault() string {
 	have, err := profile.Load(path)
 	switch {
 	case err == nil && have.TrustDomain != TrustDomain:
-		return set + "   # your default profile is another mesh's, and stays"
+		return set + "   # your default profile belongs to another mesh and was not changed"
 	case err != nil && !fault.Is(err, fault.NotFound):
 		return set + "   # " + err.Error()
 	}

@@ -53,7 +53,7 @@ func (m *Mesh) writeDevices() error {
 	file := filepath.Join(m.config.CADir, laptopPEM)
 	laptop, err := openLaptop(file)
 	if err != nil {
-		return fault.New(fault.Invalid, "certificate of the laptop %s: %w", file, err)
+		return fault.New(fault.Invalid, "laptop certificate %s: %w", file, err)
 	}
 	// macOS before 15 reads no newer encryption.
 	forBrowsers, err := pkcs12.LegacyDES.Encode(laptop.PrivateKey, laptop.Leaf, nil, laptopPassword)
@@ -88,7 +88,7 @@ func openLaptop(file string) (tls.Certificate, error) {
 	}
 	laptop, err := tls.LoadX509KeyPair(file, file)
 	if err == nil && len(laptop.Certificate) != 2 {
-		err = errors.New("it lacks the certificate of its CA: delete the file and start again")
+		err = errors.New("the CA certificate is missing: delete the file and start again")
 	}
 	return laptop, err
 }

@@ -29,7 +29,7 @@ func (m *Mesh) keepBootstrapKey(ctx context.Context) error {
 		return fmt.Errorf("bootstrap key %s: %w", m.path(keyFile), err)
 	}
 	var admits bool
-	err = m.write(ctx, "look the bootstrap key up",
+	err = m.write(ctx, "look up the bootstrap key",
 		func(ctx context.Context, c grpc.ClientConnInterface, opts ...grpc.CallOption) error {
 			r, err := iapmeshv1.NewKeyServiceClient(c).GetKey(ctx, &iapmeshv1.GetKeyRequest{Key: secret.ID()}, opts...)
 			k := r.GetKey()

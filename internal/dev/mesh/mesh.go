@@ -193,7 +193,8 @@ func (m *Mesh) watch(ctx context.Context) error {
 		case err := <-m.services.failed:
 			return err
 		case p := <-gone:
-			fmt.Fprintf(m.config.Out, "\n%s has ended (%s). The others go on. Start it again with:\n  %s\n\n",
+			fmt.Fprintf(m.config.Out, "\n%s exited (%s). The other nodes are still running. Restart it "+
+				"with:\n  %s\n\n",
 				p.region, p.outcome(), m.command("run", "--config", p.file))
 		}
 	}

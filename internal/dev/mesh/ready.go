@@ -40,14 +40,14 @@ func (m *Mesh) bring(ctx context.Context) error {
 		return err
 	}
 	all, ctx := errgroup.WithContext(ctx)
-	all.Go(func() error { return m.poll(ctx, "three control nodes vote", m.allControlNodesVote) })
+	all.Go(func() error { return m.poll(ctx, "three control nodes are voters", m.allControlNodesVote) })
 	for i, region := range regions {
 		all.Go(func() error {
 			if err := m.poll(ctx, region+" is ready",
 				func(ctx context.Context) error { return m.nodeReady(ctx, i) }); err != nil {
 				return err
 			}
-			return m.poll(ctx, region+" leads to the sign-in form",
+			return m.poll(ctx, region+" redirects to the sign-in form",
 				func(ctx context.Context) error { return m.signInForm(ctx, i) })
 		})
 	}
@@ -113,7 +113,7 @@ func (m *Mesh) allControlNodesVote(ctx context.Context) error {
 	}
 	for i, region := range regions {
 		if n := m.nodeOf(status, i); n == nil || !n.Voter {
-			return fault.New(fault.Unavailable, "the control node in %s does not vote yet", region)
+			return fault.New(fault.Unavailable, "the control node in %s is not a voter yet", region)
 		}
 	}
 	return nil
@@ -257,7 +257,7 @@ func (m *Mesh) signInForm(ctx context.Context, i int) error {
 	}
 	defer page.Body.Close()
 	if page.StatusCode != http.StatusOK || !strings.HasPrefix(page.Request.URL.String(), m.idpURL()) {
-		return fault.New(fault.Unavailable, "a browser ends at %s with status %d", page.Request.URL.Host,
+		return fault.New(fault.Unavailable, "the browser ended up at %s with status %d", page.Request.URL.Host,
 			page.StatusCode)
 	}
 	return nil

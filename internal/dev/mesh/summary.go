@@ -23,7 +23,8 @@ func (m *Mesh) summary(d *Description, took time.Duration, profileNote string) {
 			link(fmt.Sprintf("https://%s:%d/", BillingHost, m.ports.proxy(i))), dim(
 				fmt.Sprintf("pid %d, api %s, metrics http://%s/metrics", r.PID, r.API, r.Ops)))
 	}
-	fmt.Fprintf(&b, "  %-8s  %s   %s\n", "portal", link(m.issuer()+"/"), dim("what a user may open"))
+	fmt.Fprintf(&b, "  %-8s  %s   %s\n", "portal", link(m.issuer()+"/"), dim("the applications a "+
+		"user can access"))
 	fmt.Fprintf(&b, "  %-8s  %s   %s\n\n", "console", link(m.consoleURL(0)+"/"), dim("ana is an owner, bob a viewer"))
 	for _, u := range d.Provider.Users {
 		groups := strings.Join(u.Groups, ", ")
@@ -41,28 +42,28 @@ func (m *Mesh) summary(d *Description, took time.Duration, profileNote string) {
 	type step struct{ what, line string }
 	var devices step
 	if m.kept.Devices {
-		devices = step{"demand a managed device or a second factor, at " + m.strongURL() + "/device and /strong/mfa",
+		devices = step{"require a managed device or MFA, at " + m.strongURL() + "/device and /strong/mfa",
 			m.tryDevices()}
 	}
 	for _, t := range []step{
 		{"trust the certificates (or accept them in the browser)", trust(d.CAFile)},
 		{"sign in as ana in eu-west, then open us-east: no second sign-in", ""},
-		{"open an application with curl, in another terminal", m.curl(d.CAFile)},
+		{"access an application with curl, in another terminal", m.curl(d.CAFile)},
 		{fmt.Sprintf("add a sample MCP server, and give https://%s:%d/mcp to an AI agent", mcpHost, m.ports.proxy(0)),
 			m.command("apply", "-f", m.path(mcpFile))},
-		{"add access on request: ana asks at billing, and bob approves in the portal",
+		{"add just-in-time access: ana requests billing, and bob approves in the portal",
 			m.command("apply", "-f", m.path(requestFile))},
 		devices,
-		{"who is there", m.command("status")},
-		{"rotate the keys that sign, everywhere", m.command("rotate", "session-keys")},
-		{"block " + ana.Username + " everywhere, open connections included",
+		{"show the mesh's status", m.command("status")},
+		{"rotate the signing keys in every region", m.command("rotate", "session-keys")},
+		{"block " + ana.Username + " everywhere, including open connections",
 			m.command("revoke", "user", providerName+"/"+ana.Subject, "--block", "--wait")},
-		{"let " + ana.Username + " in again", m.command("delete", "revocation",
+		{"unblock " + ana.Username, m.command("unblock", "user",
 			providerName+"/"+ana.Subject)},
-		{"read every decision back, and prove that none was changed",
-			m.command("audit", "query") + "; " + m.command("audit", "verify")},
+		{"query the audit log, and verify that it was not tampered with",
+			m.command("query", "audit") + "; " + m.command("verify", "audit")},
 		{"add a fourth node, in another terminal", m.fourth()},
-		{"kill a region and look again", fmt.Sprintf("kill -9 %d", d.Regions[0].PID)},
+		{"kill a region and check the status again", fmt.Sprintf("kill -9 %d", d.Regions[0].PID)},
 	} {
 		if t.what != "" {
 			fmt.Fprintf(&b, "  %s\n", dim("# "+t.what))
@@ -71,7 +72,7 @@ func (m *Mesh) summary(d *Description, took time.Duration, profileNote string) {
 			fmt.Fprintf(&b, "  %s\n", t.line)
 		}
 	}
-	fmt.Fprintf(&b, "\n%s\n\n", dim("Ctrl-C ends all of it. Logs follow."))
+	fmt.Fprintf(&b, "\n%s\n\n", dim("Press Ctrl-C to stop the mesh. Logs follow."))
 	_, _ = m.config.Out.Write([]byte(b.String())) // nobody is left to tell
 }
 

@@ -37,8 +37,8 @@ func (m *Mesh) EndConnection(
 		return nil, found.notFound(id)
 	}
 	if id != listed[0].Id && (len(found.unanswered) > 0 || found.truncated) {
-		return nil, fault.New(fault.Invalid, "not all proxies have answered in full, so %s may also begin the id "+
-			"of another connection: give the whole id. That of the connection which was found is %s", id, listed[0].Id)
+		return nil, fault.New(fault.Invalid, "some proxies did not respond in full, so %s may also match "+
+			"another connection: specify the full ID. The connection that was found has the ID %s", id, listed[0].Id)
 	}
 	id = listed[0].Id
 	c, by := withoutRelays(listed)[0], txn.Caller(ctx)
@@ -59,15 +59,15 @@ func (m *Mesh) EndConnection(
 	resp := &iapmeshv1.EndConnectionResponse{Connection: c, Unanswered: found.unanswered}
 	for _, n := range slices.Concat(atServer, relays) {
 		if err := e.failed[n.ID]; err != nil {
-			return nil, fault.New(fault.Conflict, "connection %s may still be open: %s has not confirmed its "+
-				"end (%s)", id, n.Name, whyUnanswered(err))
+			return nil, fault.New(fault.Conflict, "connection %s may still be open: %s has not confirmed that "+
+				"it ended (%s)", id, n.Name, whyUnanswered(err))
 		}
 		if e.confirmed[n.ID] {
 			resp.ConfirmedBy = append(resp.ConfirmedBy, n.Name)
 		}
 	}
 	if len(resp.ConfirmedBy) == 0 {
-		return nil, fault.New(fault.NotFound, "connection %s has just ended by itself", id)
+		return nil, fault.New(fault.NotFound, "connection %s has already ended", id)
 	}
 
 	// Only a proxy at the server can cancel a statement.
@@ -86,8 +86,8 @@ func (a *answers) notFound(id string) error {
 	for i, n := range a.unanswered {
 		names[i] = n.Node
 	}
-	return fault.New(fault.Conflict, "connection %s was not found, but may be open at a proxy that did not "+
-		"answer: %s", id, health.Some(names))
+	return fault.New(fault.Conflict, "connection %s was not found, but may be open on a proxy that did "+
+		"not respond: %s", id, health.Some(names))
 }
 
 // nodesOf returns each proxy that has listed one of these connections, once.

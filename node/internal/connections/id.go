@@ -15,7 +15,7 @@ const idLength = 32 // hexadecimal digits
 func parseID(text string) (string, error) {
 	id := strings.ToLower(text)
 	if len(id) < audit.ShortID || len(id) > idLength || strings.Trim(id, "0123456789abcdef") != "" {
-		return "", fault.New(fault.Invalid, "%.40q is not the id of a connection: give its first %d to %d "+
+		return "", fault.New(fault.Invalid, "%.40q is not a connection ID: specify the first %d to %d "+
 			"hexadecimal digits", text, audit.ShortID, idLength)
 	}
 	return id, nil
@@ -29,7 +29,7 @@ func (a *answers) keepOnly(id string) error {
 	})
 	for _, c := range a.connections {
 		if first := a.connections[0]; c.Id != first.Id {
-			return fault.New(fault.Invalid, "the ids of several connections begin with %s: name one, such as %s or %s",
+			return fault.New(fault.Invalid, "several connection IDs begin with %s: specify one, such as %s or %s",
 				id, first.Id, c.Id)
 		}
 	}

@@ -111,7 +111,7 @@ func (m *Mesh) askAll(
 	case turns <- struct{}{}:
 		defer func() { <-turns }()
 	case <-time.After(listWithin - nodeWait):
-		return nil, fault.New(fault.Exhausted, "others are asking the proxies for connections: try again")
+		return nil, fault.New(fault.Exhausted, "other connection queries are in progress: try again")
 	case <-ctx.Done():
 		return nil, fault.Wrap(fault.Unavailable, ctx.Err())
 	}
@@ -173,7 +173,7 @@ func call[Req, Resp any](
 	return method(iapmeshv1.NewNodeConnectionServiceClient(conn), ctx, req, grpc.MaxCallRecvMsgSize(maxAnswer))
 }
 
-var errNotAsked = fault.New(fault.Unavailable, "the time ran out before it was asked")
+var errNotAsked = fault.New(fault.Unavailable, "timed out before it was queried")
 
 // whyUnanswered is the error of a call, for people.
 func whyUnanswered(err error) string {
@@ -182,7 +182,7 @@ func whyUnanswered(err error) string {
 		return "it runs an older release: upgrade it"
 	}
 	if s.Code() == codes.DeadlineExceeded {
-		return "it did not answer in time"
+		return "it did not respond in time"
 	}
 	if _, cause, found := strings.Cut(s.Message(), "Error while dialing: "); found {
 		parts := strings.Split(strings.TrimSuffix(cause, `"`), ": ") // the last says what has happened

@@ -101,7 +101,7 @@ func (n *Node) EndNodeConnection(
 func checkReason(reason string) error {
 	switch {
 	case strings.TrimSpace(reason) == "":
-		return fault.New(fault.Invalid, "give a reason: the user reads it")
+		return fault.New(fault.Invalid, "a reason is required: it is shown to the user")
 	case utf8.RuneCountInString(reason) > maxReason:
 		return fault.New(fault.Invalid, "the reason is longer than %d characters", maxReason)
 	case !utf8.ValidString(reason) || strings.ContainsFunc(reason, steers):

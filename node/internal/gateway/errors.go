@@ -11,8 +11,8 @@ import (
 var ErrNoTLS = errors.New("it does not offer TLS; turn on ssl there, or set plaintext on the upstream")
 
 // TLSRemedy is the advice for an error that IsTLSFault.
-const TLSRemedy = "give the database a valid certificate, or correct ca, server_name and " +
-	"client_certificate of the upstream"
+const TLSRemedy = "install a valid certificate on the database, or fix the upstream's ca, server_name and " +
+	"client_certificate"
 
 // IsTLSFault reports whether one side has refused the TLS of the other.
 func IsTLSFault(err error) bool {

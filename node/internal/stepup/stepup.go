@@ -17,19 +17,19 @@ import (
 const PathPage = "/.iapmesh/step_up"
 
 // Confirm is the text of the button.
-const Confirm = "Confirm that it is you"
+const Confirm = "Verify your identity"
 
 // Needs says what a way asks for, such as "a fresh second factor and a managed device".
 func Needs(way identity.StepUp) string {
 	var all []string
 	switch {
 	case way.MFA:
-		all = append(all, "a fresh second factor")
+		all = append(all, "recent MFA")
 	case way.Fresh:
-		all = append(all, "a fresh sign-in")
+		all = append(all, "a recent sign-in")
 	}
 	if len(way.ACR) > 0 {
-		all = append(all, "a stronger way to sign in (such as a passkey)")
+		all = append(all, "a stronger sign-in method (such as a passkey)")
 	}
 	if len(way.Devices) > 0 {
 		all = append(all, "a managed device")
@@ -42,10 +42,10 @@ func Needs(way identity.StepUp) string {
 func Offer(
 	m *page.Message, application string, ways []identity.StepUp, address func(identity.StepUp) string,
 ) {
-	m.Title = application + " needs " + Needs(ways[0])
-	text := "Confirm that it is you, and you come back to this address. What you have open stays open."
+	m.Title = application + " requires " + Needs(ways[0])
+	text := "Verify your identity to return to this page. Anything you already have open stays open."
 	if len(ways[0].Devices) > 0 {
-		text += " If your browser asks for a certificate, choose that of this device."
+		text += " If your browser asks for a certificate, choose this device's certificate."
 	}
 	m.Text = append(m.Text, text)
 	var links []page.Link
@@ -65,7 +65,7 @@ func Commands(host string, ways []identity.StepUp) string {
 	var text strings.Builder
 	for i, way := range ways {
 		if i == 0 {
-			text.WriteString("This needs " + Needs(way) + ". Run `")
+			text.WriteString("This requires " + Needs(way) + ". Run `")
 		} else {
 			text.WriteString(" Or, with " + Needs(way) + ": `")
 		}
@@ -80,9 +80,9 @@ func Commands(host string, ways []identity.StepUp) string {
 
 // Link tells the user of an MCP client how to get in. address is where the way begins.
 func Link(way identity.StepUp, address string) string {
-	text := "This needs " + Needs(way) + ". Open " + address + " and then connect this client anew."
+	text := "This requires " + Needs(way) + ". Open " + address + " and then reconnect this client."
 	if len(way.Devices) > 0 {
-		text += " Only a client that runs on that device can use it."
+		text += " The client must run on that device."
 	}
 	return text
 }

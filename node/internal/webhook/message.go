@@ -41,7 +41,7 @@ func message(format string, settings *resource.Settings, m *iapmeshv1.WebhookMes
 		due, what = state.Time(m.OutcomeAt), "outcome"
 	}
 	if now.Sub(due) > lateAfter {
-		text += " This message is late: the " + what + " is of " + phrase.Time(due) + "."
+		text += " This message was delayed: the " + what + " dates from " + phrase.Time(due) + "."
 	}
 	return body(format, text, "Show the request", link(settings, pathRequests+m.RequestId))
 }
@@ -58,20 +58,20 @@ func news(m *iapmeshv1.WebhookMessage) string {
 	}
 	switch {
 	case m.Emergency:
-		return "EMERGENCY ACCESS: " + who + " has taken " + group + span + " without an approval."
+		return "EMERGENCY ACCESS: " + who + " activated " + group + span + " without approval."
 	case !isOutcome(m):
-		return who + " asks for " + group + span + "."
+		return who + " requests " + group + span + "."
 	case m.Outcome == iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_APPROVED:
 		return "Approved by " + strings.Join(by, " and ") + ": " + who + " gets " + group + span + "."
 	case m.Outcome == iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_REFUSED:
 		return "Refused by " + strings.Join(by, " and ") + ": " + who + " does not get " + group + "."
 	}
-	return "Withdrawn: the request of " + who + " for " + group + " needs no answer."
+	return "Withdrawn: the request from " + who + " for " + group + " no longer needs review."
 }
 
 // testMessage has the form of a real one, so that a chat shows both or neither.
 func testMessage(format string, settings *resource.Settings, group string) []byte {
-	text := "This is a test message of iapmesh. Requests for " + inert(group) + " are announced here."
+	text := "This is a test message from iapmesh. Requests for " + inert(group) + " will be posted here."
 	return body(format, text, "Open the portal", link(settings, pathPortal))
 }
 

@@ -189,7 +189,7 @@ func (s *Sender) Warnings(v *state.View) (out []*iapmeshv1.Warning) {
 	}
 	for _, group := range slices.Sorted(maps.Keys(targets)) {
 		w := &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_WEBHOOK, Subject: group,
-			Text: "the webhook of temporary group " + group + " fails: "}
+			Text: "the webhook for temporary group " + group + " is failing: "}
 		switch f, err := v.WebhookFailures()[group], targets[group].err; {
 		case err != nil:
 			w.Text += err.Error()
@@ -198,10 +198,10 @@ func (s *Sender) Warnings(v *state.View) (out []*iapmeshv1.Warning) {
 			w.Text += f.Reason
 			w.Since, w.Command = f.Since, "iapmesh test webhook "+group
 			if mustWait(f, now) {
-				w.Text += ". It wants no message before " + phrase.Time(state.Time(f.RetryAt))
+				w.Text += ". The receiver asked not to retry before " + phrase.Time(state.Time(f.RetryAt))
 			}
 			if messages[group] == 0 {
-				w.Text += ". No message waits, so the leader does not try again by itself"
+				w.Text += ". No messages are queued, so the leader will not retry automatically"
 			}
 		default:
 			continue

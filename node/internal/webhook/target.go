@@ -64,7 +64,7 @@ func open(from secrets, s *keyring.Snapshot, hook resource.Webhook) target {
 // CheckURL returns an error if the secret of a webhook is set, and no message can be sent to what it holds.
 func CheckURL(from secrets, s *keyring.Snapshot, hook resource.Webhook) error {
 	if err := open(from, s, hook).err; fault.Is(err, fault.Invalid) {
-		return fmt.Errorf("its webhook gets no messages: %w. Correct it by \"%s\"", err,
+		return fmt.Errorf("its webhook cannot receive messages: %w. To fix it, run \"%s\"", err,
 			phrase.SetSecret(hook.Secret))
 	}
 	return nil

@@ -56,10 +56,10 @@ func probeImpersonation(ctx context.Context, t *probe.Trial) error {
 	switch allowed := review.Status.Allowed; {
 	case res.Status == http.StatusForbidden && bytes.Contains(res.Body, []byte("system:anonymous")):
 		return &probe.Failure{Cause: "it gets no credential from the route",
-			Remedy: `set Authorization in secret_headers of the route, to a secret that begins with "Bearer "`}
+			Remedy: "set Authorization in the route's secret_headers to a secret that begins with \"Bearer \""}
 	case allowed != nil && !*allowed:
 		return &probe.Failure{Cause: "it does not let the route's credential impersonate users",
-			Remedy: "bind the ClusterRole of docs/kubernetes-access.md to the service account"}
+			Remedy: "bind the ClusterRole from docs/kubernetes-access.md to the service account"}
 	}
 	return &probe.Unproved{Cause: "it answers 403 to GET /api as the user " + Prefix + probeUser,
 		Remedy: "let the service account impersonate this user, too"}

@@ -118,7 +118,7 @@ func (c *connection) admit(ctx context.Context) (*mysqlwire.Login, error) {
 	if err := c.Permit.Authorize(policy.Operation{Account: login.User}); err != nil {
 		text := c.Refusal(err)
 		if _, listed := c.Route.MySQL.Accounts[login.User]; !listed { // mysql takes that of the computer
-			text += fmt.Sprintf(" The program has named the account %.64q: give it one with -u.", login.User)
+			text += fmt.Sprintf(" The client requested the account %.64q: specify an account with -u.", login.User)
 		}
 		return nil, told{err, mysqlwire.AccessDenied.With(text)}
 	}

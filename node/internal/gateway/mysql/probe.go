@@ -45,14 +45,15 @@ func (g *Gateway) Probe(ctx context.Context, t *probe.Trial) error {
 	case isExpired(refused):
 		return expiredFailure(t)
 	}
-	return &probe.Failure{Remedy: "read the log of the database",
+	return &probe.Failure{Remedy: "check the database log",
 		Cause: fmt.Sprintf("the account %s can log in, but %s fails: %s", t.Account, checkQuery,
 			sqllog.Clip(err.Error(), sqllog.MaxDetail))}
 }
 
 func expiredFailure(t *probe.Trial) *probe.Failure {
 	return &probe.Failure{Cause: "the password of the account " + t.Account + " has expired",
-		Remedy: "set a new one with ALTER USER, and store it: " + t.SetSecret(t.Route.MySQL.Accounts[t.Account])}
+		Remedy: "set a new password with ALTER USER, and store it: " +
+			t.SetSecret(t.Route.MySQL.Accounts[t.Account])}
 }
 
 // loginFailure explains why a probe could not log in.
@@ -62,7 +63,7 @@ func loginFailure(ctx context.Context, t *probe.Trial, s *server, err error) *pr
 	refused, _ := errors.AsType[*mysqlwire.Error](err)
 	text := sqllog.Clip(err.Error(), sqllog.MaxDetail)
 
-	f := &probe.Failure{Risk: riskOf(refused), Remedy: "read the log of the database"}
+	f := &probe.Failure{Risk: riskOf(refused), Remedy: "check the database log"}
 	switch {
 	case isExpired(refused):
 		return expiredFailure(t)
@@ -78,21 +79,21 @@ func loginFailure(ctx context.Context, t *probe.Trial, s *server, err error) *pr
 		f.Cause, f.AllAccounts = "it refuses connections from the proxy: "+text, true
 		switch refused.Number {
 		case hostBlocked:
-			f.Remedy = "unblock the proxy's address: run mysqladmin flush-hosts at the database"
+			f.Remedy = "unblock the proxy's address: run mysqladmin flush-hosts on the database server"
 		case hostNotAllowed:
 			f.Remedy = "create the route's accounts for the proxy's address"
 		}
 	case refused != nil:
 		f.Cause = fmt.Sprintf("it refuses the account %s: %s", t.Account, text)
 	case errors.Is(err, errMethod):
-		f.Cause, f.Remedy = "the account "+t.Account+": "+text, "give the account one of these methods"
+		f.Cause, f.Remedy = "the account "+t.Account+": "+text, "configure the account to use one of these methods"
 	case gateway.IsTLSFault(err):
 		f.Cause, f.Remedy, f.AllAccounts = "TLS fails: "+text, gateway.TLSRemedy, true
 	case ctx.Err() != nil, errors.Is(err, os.ErrDeadlineExceeded):
 		f.Cause, f.AllAccounts = "the login breaks off: it does not answer in time", true
 	default:
 		f.Cause, f.AllAccounts = "the login breaks off: "+text, true
-		f.Remedy = "check that MySQL or MariaDB listens at this address, and read its log"
+		f.Remedy = "check that MySQL or MariaDB is listening at this address, and review its log"
 	}
 
 	if refused == nil && (s.greeting != nil || s.declined) {

@@ -45,10 +45,11 @@ func Probe(ctx context.Context, t *probe.Trial) error {
 	cause := fmt.Sprintf("it admits the role %s to none of the databases %s: %s", t.Account,
 		sqllog.Clip(strings.Join(tried, ", "), sqllog.MaxDetail), sqllog.Clip(rejected.Message, sqllog.MaxDetail))
 	if t.Worked != "" || t.Failed != "" { // a user has been refused, too, or has got in before
-		return &probe.Failure{Cause: cause, Remedy: "admit the role from the proxies in pg_hba.conf"}
+		return &probe.Failure{Cause: cause, Remedy: "allow the role to connect from the proxies in pg_hba.conf"}
 	}
 	return &probe.Unproved{Cause: cause,
-		Remedy: "check pg_hba.conf. If it admits the role to another database, connect to that once as a user"}
+		Remedy: "check pg_hba.conf. If it allows the role on a different database, connect to that database " +
+			"once as a user"}
 }
 
 // prober probes with one database.
@@ -137,14 +138,15 @@ func (p *prober) judgeQuery(err error) error {
 	refused, _ := errors.AsType[*pgconn.PgError](err)
 	if refused != nil && p.database != p.Worked &&
 		slices.Contains([]string{unknownDatabase, noPrivilege, pgwire.ProtocolViolation}, refused.Code) {
-		return &probe.Unproved{Cause: cause, Remedy: "connect once as a user, so that the check knows a database"}
+		return &probe.Unproved{Cause: cause, Remedy: "connect once as a user, so that the check knows which " +
+			"database to use"}
 	}
-	return &probe.Failure{Cause: cause, Remedy: "read the log of the database"}
+	return &probe.Failure{Cause: cause, Remedy: "check the database log"}
 }
 
 // judge says what a failed login proves.
 func (p *prober) judge(ctx context.Context, err error, a *authentication) error {
-	f := &probe.Failure{Risk: a.risk(), AllAccounts: true, Remedy: "read the log of the database"}
+	f := &probe.Failure{Risk: a.risk(), AllAccounts: true, Remedy: "check the database log"}
 	refused, _ := errors.AsType[*pgconn.PgError](err)
 	switch {
 	case errors.Is(err, probe.ErrUnchanged):
@@ -156,7 +158,7 @@ func (p *prober) judge(ctx context.Context, err error, a *authentication) error 
 		f.Cause = "the login breaks off: it does not answer in time"
 	case refused == nil:
 		f.Cause = "the login breaks off: " + sqllog.Clip(err.Error(), sqllog.MaxDetail)
-		f.Remedy = "check that PostgreSQL listens at this address, and read its log"
+		f.Remedy = "check that PostgreSQL is listening at this address, and review its log"
 	case f.Risk != probe.Harmless:
 		secret := p.Route.Postgres.Accounts[p.Account]
 		f.Cause = fmt.Sprintf("it refuses the password of the role %s, from the secret %s: %s", p.Account, secret,

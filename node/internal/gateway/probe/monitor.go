@@ -266,8 +266,8 @@ func (m *Monitor) try(ctx context.Context, e *entry, a attempt) error {
 	}
 	id, end, err := target.Record(ctx, a.caller)
 	if err != nil {
-		return &Unproved{"no login is made without its audit record: " + err.Error(),
-			"repair the audit log of this node first"}
+		return &Unproved{"the login check cannot run without an audit record: " + err.Error(),
+			"fix this node's audit log first"}
 	}
 	trial := target.Trial
 	trial.RequestID, trial.Hints = id, hints
@@ -292,7 +292,7 @@ func (m *Monitor) begin(e *entry, a attempt) (*Target, Hints, error) {
 	defer m.mu.Unlock()
 	target := m.refresh(e)
 	if target == nil || a.caller == "" && !e.active() {
-		return nil, Hints{}, &Unproved{"the route has changed meanwhile", "try again"}
+		return nil, Hints{}, &Unproved{"the route changed during the check", "try again"}
 	}
 	now, hints := m.cfg.Now(), Hints{Worked: e.worked, Failed: e.failed}
 	if e.pausedUntil(now).After(now) {
@@ -310,15 +310,15 @@ func (m *Monitor) begin(e *entry, a attempt) (*Target, Hints, error) {
 
 // known is the result during a pause.
 func (e *entry) known(now time.Time) error {
-	later := fmt.Sprintf("So that nothing is locked, the next login waits until %s",
+	later := fmt.Sprintf("To avoid a lockout, the next login is delayed until %s",
 		e.pausedUntil(now).UTC().Format(time.RFC3339))
 	last, failed := errors.AsType[*Failure](e.health.Failure().Err)
 	if !failed {
-		return &Unproved{"logins at the server have failed lately. " + later,
-			"repair the other findings there, and try again"}
+		return &Unproved{"logins to the server have failed recently. " + later,
+			"fix the other findings for this server, and try again"}
 	}
 	f := *last
-	f.Remedy += ". " + later + ", or for a change of the route or its secret"
+	f.Remedy += ". " + later + ", or until the route or its secret changes"
 	return &f
 }
 

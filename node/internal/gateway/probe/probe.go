@@ -106,7 +106,7 @@ func (r *Response) Err(what string) error {
 	answer := fmt.Sprintf("it answers %d to %s", r.Status, what)
 	switch r.Status {
 	case http.StatusUnauthorized:
-		remedy := "check secret_headers of the route"
+		remedy := "check the route's secret_headers"
 		if len(r.SetSecrets) > 0 {
 			remedy += ", and store a valid credential: " + strings.Join(r.SetSecrets, "; ")
 		}
@@ -115,5 +115,5 @@ func (r *Response) Err(what string) error {
 		return errors.New(answer)
 	}
 	return &Unproved{Cause: answer + ", which says nothing about the route's credential",
-		Remedy: "check path and host in the route, and try it as a user"}
+		Remedy: "check the route's path and host, and test it as a user"}
 }

@@ -55,13 +55,14 @@ func (c *connection) logIn(account string) (line string, err error) {
 		c.LoggedIn(account, "")
 		return "", nil
 	case errors.Is(err, errHostKey) && c.Upstream.Server == resource.AnyServer:
-		line = c.line("The server has no valid host certificate for this name. Check the name, or tell an " +
+		line = c.line("The server has no valid host certificate for this name. Check the name, or contact an " +
 			"administrator.")
 	case errors.Is(err, errHostKey):
-		line = c.line("The server's host key is not the one that the route names. Tell an administrator.")
+		line = c.line("The server's host key does not match the route's host_key. Contact an administrator.")
 	case isRefusal(err):
-		line = c.line("The server does not accept the certificate for %q. It needs this account, the right "+
-			"time, and the file of \"iapmesh ssh-ca %s\" as TrustedUserCAKeys.", account, c.Route.Name)
+		line = c.line("The server does not accept the certificate for %q. The account must exist, the server's "+
+			"clock must be correct, and TrustedUserCAKeys must contain the output of \"iapmesh "+
+			"ssh-ca %s\".", account, c.Route.Name)
 	default:
 		line = c.Refusal(err)
 	}

@@ -18,7 +18,7 @@ func Probe(ctx context.Context, t *probe.Trial, ca func() (ssh.Signer, error)) e
 		ssh.Permissions{CriticalOptions: map[string]string{"force-command": "false"}})
 	if err != nil {
 		return &probe.Failure{Cause: err.Error(), AllAccounts: true,
-			Remedy: "check that a trusted proxy runs in the region of the upstream"}
+			Remedy: "check that a trusted proxy is running in the upstream's region"}
 	}
 	conn, err := t.Dial(ctx)
 	if err != nil {
@@ -35,14 +35,15 @@ func Probe(ctx context.Context, t *probe.Trial, ca func() (ssh.Signer, error)) e
 		return nil
 	case errors.Is(err, errHostKey):
 		return &probe.Failure{Cause: strings.TrimPrefix(err.Error(), "ssh: handshake failed: "),
-			AllAccounts: true, Remedy: "compare the fingerprint on the server, and then correct host_key in the route"}
+			AllAccounts: true, Remedy: "verify the fingerprint on the server, then correct host_key in the route"}
 	case isRefusal(err):
 		return &probe.Failure{Cause: "it does not accept the certificate for the account " + t.Account,
-			Risk: h.risk, Remedy: fmt.Sprintf("give the server this account, the right time, and the file of "+
-				"\"iapmesh ssh-ca %s\" as TrustedUserCAKeys. The log of sshd says which is missing", t.Route.Name)}
+			Risk: h.risk, Remedy: fmt.Sprintf("check that the account exists, the server's clock is correct, and "+
+				"TrustedUserCAKeys contains the output of \"iapmesh ssh-ca %s\". The sshd log "+
+				"shows the cause", t.Route.Name)}
 	case ctx.Err() != nil:
 		err = errors.New("it does not answer in time")
 	}
 	return &probe.Failure{Cause: "the login breaks off: " + err.Error(), Risk: h.risk, AllAccounts: true,
-		Remedy: "check that sshd listens at this address and has not shut the proxy out, and read its log"}
+		Remedy: "check that sshd is listening at this address and has not blocked the proxy, and review its log"}
 }

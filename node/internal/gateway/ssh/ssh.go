@@ -142,7 +142,7 @@ func (c *connection) serveChannels(user ssh.Conn, opened <-chan ssh.NewChannel) 
 	serve := func(asked ssh.NewChannel, byServer bool) {
 		if open == maxChannels {
 			_ = asked.Reject(ssh.ResourceShortage,
-				c.line("A connection can have %d channels at once. Open another connection.", maxChannels))
+				c.line("A connection can have at most %d open channels. Open another connection.", maxChannels))
 			return
 		}
 		open, count = open+1, count+1
