@@ -74,13 +74,13 @@ func addOutageService(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region) fun
 	return works
 }
 
-// documentedOutages returns the table in docs/operating.md: for each client, whether it works in each outage.
+// documentedOutages returns the table in docs/availability.md: for each client, whether it works in each outage.
 func documentedOutages(t *testing.T) map[string][]bool {
-	text, err := os.ReadFile("../docs/operating.md")
+	text, err := os.ReadFile("../docs/availability.md")
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, table, _ := strings.Cut(string(text), "| client | no leader | identity provider down | both |\n|---|---|---|---|\n")
+	_, table, _ := strings.Cut(string(text), "| Client | No leader | Identity provider down | Both |\n|---|---|---|---|\n")
 	table, _, _ = strings.Cut(table, "\n\n")
 
 	rows := map[string][]bool{}
