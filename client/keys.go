@@ -168,7 +168,7 @@ func (k *keySet) fetch(ctx context.Context, url string) (map[string]*ecdsa.Publi
 	}
 	defer response.Body.Close()
 	if response.StatusCode != http.StatusOK {
-		return nil, 0, fmt.Errorf("%s answers %d", url, response.StatusCode)
+		return nil, 0, fmt.Errorf("%s responded with %d", url, response.StatusCode)
 	}
 	body, err := io.ReadAll(io.LimitReader(response.Body, maxKeySet+1))
 	if err != nil {

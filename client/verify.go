@@ -152,7 +152,7 @@ func (v *Verifier) Verify(r *http.Request) (Identity, error) {
 	}
 	expected := jwt.Expected{Issuer: v.issuer, AnyAudience: jwt.Audience{v.audience}, Time: time.Now()}
 	if err := claims.ValidateWithLeeway(expected, leeway); err != nil {
-		return Identity{}, fmt.Errorf("assertion: %w (iss %.200q, aud %.200q; want %q, %q)", err, claims.Issuer,
+		return Identity{}, fmt.Errorf("assertion: %w (iss %.200q, aud %.200q; expected %q, %q)", err, claims.Issuer,
 			claims.Audience, v.issuer, v.audience)
 	}
 	return who, nil

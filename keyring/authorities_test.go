@@ -107,7 +107,7 @@ func TestAnAuthoritysLife(t *testing.T) {
 		len(as.known[first].CrossCertificates) != 1 {
 		t.Errorf("prepared: %+v", a)
 	}
-	wantRefusal(t, keyring.CanPrepare(as.known), fault.Conflict, "is prepared since")
+	wantRefusal(t, keyring.CanPrepare(as.known), fault.Conflict, "was prepared at")
 	as.activate(next)
 	if got := as.states(); got != "retired active " || as.known[first].RetiredAt != as.at ||
 		as.known[next].ActiveAt != as.at {
@@ -146,7 +146,7 @@ func TestAuthoritiesRefuse(t *testing.T) {
 	for len(as.known) < keyring.MaxAuthorities {
 		as.rotate()
 	}
-	wantRefusal(t, keyring.CanPrepare(as.known), fault.Exhausted, "4 are allowed")
+	wantRefusal(t, keyring.CanPrepare(as.known), fault.Exhausted, "the limit is 4")
 	wantRefusal(t, keyring.CanPrepare(nil), fault.Internal, "no active CA")
 
 	again, _, err := keyring.NewAuthority(nil, now, domain)

@@ -92,7 +92,7 @@ func TestIssueNamesTheFieldThatIsWrong(t *testing.T) {
 		"no name":              {func(r *keyring.KeyRequest) { r.Name = "" }, "name: is required"},
 		"a name with a slash":  {func(r *keyring.KeyRequest) { r.Name = "a/b" }, "name"},
 		"a name of dots":       {func(r *keyring.KeyRequest) { r.Name = ".." }, "name"},
-		"a long name":          {func(r *keyring.KeyRequest) { r.Name = strings.Repeat("a", 64) }, "63 are allowed"},
+		"a long name":          {func(r *keyring.KeyRequest) { r.Name = strings.Repeat("a", 64) }, "the limit is 63"},
 		"no grants":            {func(r *keyring.KeyRequest) { r.Grants = nil }, "grants"},
 		"an unknown grant":     {func(r *keyring.KeyRequest) { r.Grants = []keyring.Role{"root"} }, "root"},
 		"a grant twice":        {func(r *keyring.KeyRequest) { r.Grants = append(r.Grants, r.Grants...) }, "duplicate"},

@@ -51,7 +51,7 @@ func TestVerifyPinnedRefuses(t *testing.T) {
 		"an ordinary node": {chain{c.node(t, "n-2", false), c.Certificate}, keyring.Pin(c.Certificate), now,
 			"not a control node"},
 		"an administrator": {chain{c.admin(t, "ana"), c.Certificate}, keyring.Pin(c.Certificate), now, "key usage"},
-		"the root itself":  {chain{c.Certificate, c.Certificate}, keyring.Pin(c.Certificate), now, "that of a CA"},
+		"the root itself":  {chain{c.Certificate, c.Certificate}, keyring.Pin(c.Certificate), now, "presented a CA certificate"},
 		"the leaf pinned":  {chain{control, control}, keyring.Pin(control), now, "that the provisioning key pins"},
 		"expired": {chain{control, c.Certificate}, keyring.Pin(c.Certificate),
 			now.Add(24*time.Hour + 61*time.Second), "check the clock"},

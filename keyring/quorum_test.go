@@ -23,7 +23,7 @@ func TestQuorumAfter(t *testing.T) {
 	}{
 		"one of three": {voters: "aaa", removing: "c1", want: fine},
 		"two of three": {voters: "aaa", removing: "c1 c2", want: denied,
-			wantText: "take 2 of 3 control nodes and leave 1 live, where 2 are needed to commit anything; add control " +
+			wantText: "remove 2 of 3 control nodes and leave 1 live, but quorum requires 2; add control " +
 				"nodes first"},
 		"the only one": {voters: "a", removing: "c0", want: denied},
 		"one of two": {voters: "aa", removing: "c1", want: denied,
@@ -34,15 +34,15 @@ func TestQuorumAfter(t *testing.T) {
 			wantText: "ctl-2 (c2) expired at 2026-11-23"},
 		"the expired one of three": {voters: "aal", removing: "c2", want: fine},
 		"a live one of three, one silent": {voters: "aas", removing: "c1", want: denied,
-			wantText: "ctl-2 (c2) is silent since 2026-11-23T11:59:00Z: start it again, or take it out if it is gone " +
+			wantText: "ctl-2 (c2) has been silent since 2026-11-23T11:59:00Z: restart it, or remove it if it is gone " +
 				"(iapmesh delete node)"},
 		"the silent one of three": {voters: "aas", removing: "c2", want: fine},
 		"a live one, one never heard": {voters: "aan", removing: "c1", want: denied,
-			wantText: "ctl-2 (c2) was not heard since 2026-11-23T11:00:00Z"},
+			wantText: "ctl-2 (c2) has not been heard from since 2026-11-23T11:00:00Z"},
 		"the one never heard":            {voters: "aan", removing: "c2", want: fine},
 		"a live one of five, one silent": {voters: "aaaas", removing: "c1", want: fine},
 		"a live one of five, two silent": {voters: "aaass", removing: "c1", want: denied,
-			wantText: "ctl-3 (c3) is silent since 2026-11-23T11:59:00Z, ctl-4 (c4) is silent"},
+			wantText: "ctl-3 (c3) has been silent since 2026-11-23T11:59:00Z, ctl-4 (c4) is silent"},
 		"both silent ones of five":          {voters: "aaass", removing: "c3 c4", want: fine},
 		"a live and a silent one of five":   {voters: "aaaas", removing: "c3 c4", want: fine},
 		"a live one and both silent":        {voters: "aaass", removing: "c2 c3 c4", want: denied},
@@ -58,7 +58,7 @@ func TestQuorumAfter(t *testing.T) {
 		"the last beside an external one":   {voters: "al", external: true, removing: "c0", want: denied},
 
 		"too early to tell": {voters: "aan", young: true, removing: "c1", want: tooEarly,
-			wantText: "ctl-2 (c2) was not heard since 2026-11-23T11:59:59Z; try again"},
+			wantText: "ctl-2 (c2) has not been heard from since 2026-11-23T11:59:59Z; try again"},
 		"an earlier term's word is old": {voters: "aas", young: true, removing: "c1", want: tooEarly,
 			wantText: "try again"},
 		"early, whom it has heard suffices":     {voters: "aaan", young: true, removing: "c3", want: fine},

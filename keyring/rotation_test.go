@@ -227,7 +227,7 @@ func TestWhoMayProposeASuccessor(t *testing.T) {
 		"without a schedule": {issued(t, nil), keyring.ProposalRequest{By: keyring.Node{State: keyring.NodeActive},
 			Now: at}, fault.Denied, "not its rotator"},
 		"too early": {k, keyring.ProposalRequest{By: n, Now: at.Add(-time.Hour)}, fault.Conflict,
-			"can be rotated again"},
+			"cannot be rotated again until"},
 		"of a suspended key": {state(keyring.KeySuspended), keyring.ProposalRequest{By: n, Now: at},
 			fault.Conflict, "suspended"},
 		"of a retiring key": {state(keyring.KeyRetiring), keyring.ProposalRequest{By: n, Now: at}, fault.Conflict,
@@ -235,11 +235,11 @@ func TestWhoMayProposeASuccessor(t *testing.T) {
 		"of a revoked key": {state(keyring.KeyRevoked), keyring.ProposalRequest{By: n, Now: at}, fault.Conflict,
 			"revoked"},
 		"of a key by itself": {k, keyring.ProposalRequest{By: n, Now: at, SuccessorPublicKey: k.PublicKey},
-			fault.Invalid, "itself"},
+			fault.Invalid, "the same as key"},
 		"with no key": {k, keyring.ProposalRequest{By: n, Now: at, SuccessorPublicKey: []byte("short")},
 			fault.Invalid, "public_key"},
 		"beside a stranger's": {k, keyring.ProposalRequest{By: n, Now: at, Open: &k}, fault.Internal,
-			"does not wait for the successor"},
+			"is not waiting for successor"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -80,7 +80,7 @@ func TestALaterSessionKeyIsAnnouncedFirst(t *testing.T) {
 		t.Errorf("announced again: %+v", again)
 	}
 	_, err := keyring.AnnounceSessionKey(n, public("s3"), byKID(first, second), now)
-	wantRefusal(t, err, fault.Conflict, second.KID+" is announced already")
+	wantRefusal(t, err, fault.Conflict, second.KID+" is already announced")
 	for _, gone := range []keyring.SigningState{keyring.SigningVerifyOnly, keyring.SigningRetired,
 		keyring.SigningDestroyed, keyring.SigningRevoked} {
 		_, err := keyring.AnnounceSessionKey(n, public("s1"), byKID(inState(first, gone)), now)

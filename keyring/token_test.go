@@ -44,17 +44,17 @@ func TestTokenRulesThatAreRefused(t *testing.T) {
 		return func(r *keyring.KeyRequest) { r.Token.Claims = map[string][]string{name: values} }
 	}
 	for says, change := range map[string]func(*keyring.KeyRequest){
-		"it is for nodes":       func(r *keyring.KeyRequest) { r.Service, r.Grants, r.MaxUses = "ci", nil, nil },
-		"must be an https URL":  func(r *keyring.KeyRequest) { r.Token.Issuer = "http://issuer.test" },
-		"audience: must be":     func(r *keyring.KeyRequest) { r.Token = r.Token.For("other", "mesh.test") },
-		"leave out its CA":      func(r *keyring.KeyRequest) { r.Token.Keys, r.Token.CA = "keys", "ca" },
-		"may each have":         func(r *keyring.KeyRequest) { r.Token.Keys = strings.Repeat("k", keyring.MaxIssuerKeys+1) },
-		"there are 0":           func(r *keyring.KeyRequest) { r.Token.Claims = nil },
-		"there are 33":          claim("sub", strings.Fields(strings.Repeat("a ", keyring.MaxTokenClaims+1))...),
-		"a name and a value":    claim("sub"),
-		"it may end in":         claim("sub", "*"),
-		"leave out aud":         claim("aud", "x"),
-		"everybody can get tok": func(r *keyring.KeyRequest) { claim("azp", "1")(r); r.Token.Issuer = "https://accounts.google.com" },
+		"applies only to node keys": func(r *keyring.KeyRequest) { r.Service, r.Grants, r.MaxUses = "ci", nil, nil },
+		"must be an https URL":      func(r *keyring.KeyRequest) { r.Token.Issuer = "http://issuer.test" },
+		"audience: must be":         func(r *keyring.KeyRequest) { r.Token = r.Token.For("other", "mesh.test") },
+		"omit its CA":               func(r *keyring.KeyRequest) { r.Token.Keys, r.Token.CA = "keys", "ca" },
+		"are each limited to":       func(r *keyring.KeyRequest) { r.Token.Keys = strings.Repeat("k", keyring.MaxIssuerKeys+1) },
+		"claims: got 0":             func(r *keyring.KeyRequest) { r.Token.Claims = nil },
+		"claims: got 33":            claim("sub", strings.Fields(strings.Repeat("a ", keyring.MaxTokenClaims+1))...),
+		"a name and a value":        claim("sub"),
+		"it may end in":             claim("sub", "*"),
+		"remove aud":                claim("aud", "x"),
+		"anyone can get tok":        func(r *keyring.KeyRequest) { claim("azp", "1")(r); r.Token.Issuer = "https://accounts.google.com" },
 	} {
 		_, r := requestWithToken(t)
 		change(&r)

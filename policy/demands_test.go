@@ -96,10 +96,10 @@ func TestPolicyTestsWithAClassAndADevice(t *testing.T) {
 		allowed("user: ana, acr: phr"):                         "want allow, got deny",
 		allowed("user: ana, devices: laptops"):                 "want allow, got deny",
 		allowed("user: ana, devices: laptop"):                  `there is no DeviceAuthority "laptop": did you mean "laptops"?`,
-		allowed("user: ana, acr: 'a b'"):                       `acr "a b": want one word`,
+		allowed("user: ana, acr: 'a b'"):                       `acr "a b": expected one word`,
 		allowed("anonymous: true, acr: phr"):                   "only users",
 		allowed("user: service/ci, devices: laptops"):          "only users",
-		"never: [{allow: true, user: ana}]":                    "allowed by wiki#0; the acr is phr; the device is of laptops",
+		"never: [{allow: true, user: ana}]":                    "allowed by wiki#0; the acr is phr; the device belongs to laptops",
 		"never: [{allow: true, anonymous: true}]":              "",
 	} {
 		got := set.RunTests(parseTests(t, "users: {ana: {groups: [okta/eng]}}\n"+text))[0]

@@ -45,7 +45,7 @@ func TestALongListOfAddressesDecides(t *testing.T) {
 		t.Errorf("the text does not have the list in its order: %.200s", p.Cedar)
 	}
 	_, err := policy.Compile(ofItems([]policy.Item{{Emails: staff(20_001)}}, nil))
-	if err == nil || !strings.Contains(err.Error(), "20000 are allowed: divide") {
+	if err == nil || !strings.Contains(err.Error(), "the limit is 20000): split") {
 		t.Errorf("too many: %v", err)
 	}
 }

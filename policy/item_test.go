@@ -72,12 +72,12 @@ func TestItemDecodesStrictly(t *testing.T) {
 		"key twice":                {"- {\"methods\": read, 'methods': write}", `already defined`},
 		"no mapping":               {"- anyone", "must be a mapping"},
 		"scalar for a list":        {"- {groups: okta/eng}", "must be a list"},
-		"list in a list":           {"- {groups: [[okta/eng]]}", "must be text"},
+		"list in a list":           {"- {groups: [[okta/eng]]}", "must be a string"},
 		"null":                     {"- {groups: }", "must be a list"},
 		"null for an item":         {"- \n- {anyone: true}", "must be a mapping"},
-		"null in a list":           {"- {groups: [~]}", "must be text"},
+		"null in a list":           {"- {groups: [~]}", "must be a string"},
 		"empty list":               {"- {groups: []}", "must not be an empty list"},
-		"empty string":             {`- {groups: [""]}`, "must be text"},
+		"empty string":             {`- {groups: [""]}`, "must be a string"},
 		"anyone: false":            {"- {anyone: false}", "false has no meaning"},
 		"authenticated: yes":       {"- {authenticated: yes}", "must be true or false"},
 		"duration":                 {"- {anyone: true, mfa: 1 hour}", `[0].mfa: "1 hour" is not a duration`},
@@ -87,7 +87,7 @@ func TestItemDecodesStrictly(t *testing.T) {
 		"time without a zone":      {"- {anyone: true, until: 2026-12-31T09:00}", "is not a time"},
 		"time without zone":        {`- {anyone: true, until: "2026-12-31T00:00"}`, "is not a time"},
 		"merge key":                {"- &a {anyone: true}\n- {<<: *a}", "aliases and merge keys"},
-		"all at once":              {"- {groups: [], pathes: [/x/]}", "give at least one value\nitems:1:16: "},
+		"all at once":              {"- {groups: [], pathes: [/x/]}", "specify at least one value\nitems:1:16: "},
 	} {
 		if _, err := parseItems(tc.text); !fault.Is(err, fault.Invalid) || !strings.Contains(err.Error(), tc.want) {
 			t.Errorf("%s: %v, want %q", name, err, tc.want)

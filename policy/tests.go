@@ -150,7 +150,7 @@ func (s *Set) runTest(t Tests, test Test, decide TestDecider) TestResult {
 	}
 	switch {
 	case got != test.Expect:
-		res.Problem = fmt.Sprintf("want %s, got %s: %s", test.Expect, got, res.Got.Reason)
+		res.Problem = fmt.Sprintf("expected %s, got %s: %s", test.Expect, got, res.Got.Reason)
 	case len(test.By) > 0 && !slices.Equal(sorted(test.By), res.Got.Policies):
 		res.Problem = fmt.Sprintf("expected %s by %s, but it was decided by [%s]: %s", test.Expect,
 			test.By, strings.Join(res.Got.Policies, " "), res.Got.Reason)

@@ -46,9 +46,9 @@ func TestRunTests(t *testing.T) {
 	}{
 		"all pass": {wikiTests, "", ""},
 		"wrong answer": {strings.Replace(wikiTests, "expect: allow", "expect: deny", 1), "",
-			"ana reads in office hours: want deny, got allow: allowed by wiki#0"},
+			"ana reads in office hours: expected deny, got allow: allowed by wiki#0"},
 		"wrong policy": {strings.Replace(wikiTests, "[wiki#0]", "[wiki#1]", 1),
-			"", "ana reads in office hours: want allow by [wiki#1], got it by [wiki#0]"},
+			"", "ana reads in office hours: expected allow by [wiki#1], but it was decided by [wiki#0]"},
 		"unknown user": {strings.Replace(wikiTests, "user: bob,", "user: bobb,", 1),
 			"", `bob does not: there is no user "bobb": did you mean "bob"?`},
 		"unknown route": {strings.Replace(wikiTests, "route: wiki}", "route: wikki}", 1), "",
@@ -110,9 +110,9 @@ func TestParseTestsIsStrict(t *testing.T) {
 		"never everything":   {"never:\n- {allow: true}", "no condition"},
 		"never a typo": {"never:\n- {allow: true, methods: [raed]}",
 			`unknown method "raed": did you mean "read"?`},
-		"never younger": {"never:\n- {allow: true, keyring_age: 24h}", "write it as >24h"},
+		"never younger": {"never:\n- {allow: true, keyring_age: 24h}", "expected a value such as >24h"},
 		"deep":          {strings.Repeat("[", 100), "nested more than 64 levels deep"},
-		"long":          {strings.Repeat(" ", 2<<20), "are allowed"},
+		"long":          {strings.Repeat(" ", 2<<20), "the limit is"},
 	} {
 		_, err := policy.ParseTests("t.yaml", []byte(tc.text))
 		if err == nil || !strings.Contains(err.Error(), tc.want) {

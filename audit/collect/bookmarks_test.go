@@ -65,7 +65,7 @@ func TestAContinuedCheckReportsWhatAWholeOneDoes(t *testing.T) {
 func TestAContinuedCheckHidesNoDamage(t *testing.T) {
 	t.Parallel()
 	a, b, _ := threeRuns(t)
-	const lost, changed = "has lost records", "not what the nodes wrote"
+	const lost, changed = "has lost records", "does not match what the nodes wrote"
 	elsewhere := slices.DeleteFunc(written(t, 6, 50, "x", nil), // no checkpoint stands at the bookmark
 		func(f audit.Frame) bool { return f.Kind != audit.RecordFrame && f.Seq == 30 })
 	for name, tc := range map[string]struct {

@@ -305,7 +305,7 @@ func TestBucketMustBeTheRightOne(t *testing.T) {
 
 	other := s.join("agg-x", func(c *collect.Config) { c.Mesh = "other" })
 	a.restart(func(c *collect.Config) { c.Bucket.URL += "-typo" })
-	for m, text := range map[*member]string{other: `the audit log of the mesh "m"`, a: "lacks what this aggregator has stored"} {
+	for m, text := range map[*member]string{other: `the audit log of mesh "m"`, a: "is missing objects that this aggregator stored"} {
 		if err := m.Archive(t.Context()); err == nil {
 			t.Errorf("no error, want %q", text)
 		}
@@ -367,7 +367,7 @@ func TestBucketMayBeCopiedOrLost(t *testing.T) {
 	}
 	s.ahead.Add(int64(time.Minute))
 	a.Archive(t.Context())
-	a.refuses("lacks what this aggregator has stored")
+	a.refuses("is missing objects that this aggregator stored")
 	a.take(200, 210)
 	os.Remove(filepath.Join(a.dir, ".bucket"))
 	a.reopen(t)
@@ -390,7 +390,7 @@ func TestBucketObjectsDoNotVanishUnnoticed(t *testing.T) {
 	s.client().Delete(t.Context(), o.Name)
 	b.refuses(o.Name)
 	s.pass(0, b)
-	b.warns("objects are gone")
+	b.warns("objects are missing")
 	s.put(o.Name, content)
 	s.pass(time.Hour, b)
 	b.warns("")

@@ -212,7 +212,7 @@ func TestOneAggregatorOfTwoPassesOnlyWithTheWholeLog(t *testing.T) {
 		check.Nodes = append(check.Nodes, aggregatorNode("old"))
 		synctest.Test(t, func(t *testing.T) {
 			p := check.Prove(t.Context())
-			if p.OK != tc.passes || p.LossID != "" || !p.OK && !strings.Contains(p.Err.Error(), "old, which was not asked") {
+			if p.OK != tc.passes || p.LossID != "" || !p.OK && !strings.Contains(p.Err.Error(), "old, which was not queried") {
 				t.Errorf("%s: ok %v, loss %q: %v", name, p.OK, p.LossID, p.Err)
 			}
 		})

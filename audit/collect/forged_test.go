@@ -88,7 +88,7 @@ func TestWhatAStolenProxyForgesIsTakenAndNotBelieved(t *testing.T) {
 		t.Errorf("of the last minute: %v", got)
 	}
 	if err := testutil.GatherAndCompare(registry, strings.NewReader(`
-# HELP iapmesh_audit_aggregator_forged_total Records that their node may not write. They are stored as evidence, and believed by nobody.
+# HELP iapmesh_audit_aggregator_forged_total Records that their node was not authorized to write. They are stored as evidence but never trusted.
 # TYPE iapmesh_audit_aggregator_forged_total counter
 iapmesh_audit_aggregator_forged_total 4
 `), "iapmesh_audit_aggregator_forged_total"); err != nil {

@@ -91,7 +91,7 @@ func TestLogsOfForgottenNodes(t *testing.T) {
 	leave := wrote("ctl", audit.Record{Kind: audit.KindAdmin, Detail: map[string]string{"action": "node.leave",
 		"node": derivedID("px"), "run": audit.Run(9).String(), "records": "1"}})
 
-	const tampered, lost = "not what the nodes wrote", "has lost records"
+	const tampered, lost = "does not match what the nodes wrote", "has lost records"
 	for name, tc := range map[string]struct {
 		logs        []fixedLog
 		controlLost bool

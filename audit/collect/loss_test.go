@@ -150,7 +150,7 @@ func TestALossHasItsTimeAndItsFormerNodes(t *testing.T) {
 	}, got); diff != "" {
 		t.Error(diff)
 	}
-	if !strings.Contains(p.Advice, "a former one: agg-0") || strings.Contains(p.Advice, "again") {
+	if !strings.Contains(p.Advice, "a former aggregator: agg-0") || strings.Contains(p.Advice, "again") {
 		t.Errorf("advice: %s", p.Advice)
 	}
 }
@@ -159,7 +159,7 @@ func TestAnAcceptanceCoversNothingElse(t *testing.T) {
 	t.Parallel()
 	a, _, c := threeRuns(t)
 	accepted := accept(checkOf(holding{held: slices.Concat(a, c.part(20, 50))}).Prove(t.Context()))
-	const lost, changed = "has lost records", "not what the nodes wrote"
+	const lost, changed = "has lost records", "does not match what the nodes wrote"
 	for name, tc := range map[string]struct {
 		held       stretch
 		open, says string

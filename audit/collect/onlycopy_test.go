@@ -48,8 +48,8 @@ func TestAnAggregatorLeavesOnlyIfOthersHaveItsRecords(t *testing.T) {
 		"it is empty":       {running: running{"old": nil}},
 		"nothing is copied": {running: running{"old": whole, "new": nil}, refusal: "has 100 records of 1 node"},
 		"the others are down": {running: running{"old": whole},
-			refusal: "has 100 records of 1 node; aggregator new did not answer (it is down)"},
-		"all are down":                  {refusal: "no other aggregator runs"},
+			refusal: "has 100 records from 1 node; aggregator new did not respond (it is down)"},
+		"all are down":                  {refusal: "no other aggregator is running"},
 		"it is down, and all is copied": {running: running{"new": whole}},
 		"two others have all together":  {running: running{"new": a, "third": b}},
 		"it is down, nothing is copied": {running: running{"new": nil}, refusal: "has 50 records"},
@@ -66,9 +66,9 @@ func TestAnAggregatorLeavesOnlyIfOthersHaveItsRecords(t *testing.T) {
 				d.Accepted = []*iapmeshv1.AcceptedLoss{{Id: "1",
 					Ranges: []*iapmeshv1.LostRange{{Node: "n1", Run: run, From: 40, ToRun: run, To: 50}}}}
 			}},
-		"a node runs an older release": {running: running{"new": whole}, refusal: "the release of node n1",
+		"a node runs an older release": {running: running{"new": whole}, refusal: "node n1 runs a release",
 			change: func(_ *collect.Departure, n1 *iapmeshv1.Node) { n1.Features, n1.AuditLogEnd = nil, nil }},
-		"nothing is known of a former node": {running: running{"new": nil}, refusal: "a record of node n1",
+		"nothing is known of a former node": {running: running{"new": nil}, refusal: "any records from node n1",
 			change: func(_ *collect.Departure, n1 *iapmeshv1.Node) { n1.State, n1.AuditLogEnd = nodeLeft, nil }},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -112,7 +112,7 @@ func TestAnAggregatorThatStopsHandsOverItsLastRecords(t *testing.T) {
 		next := all.part(40, 50)[1]
 		_, _, err := say(stopping.Aggregator, "n1", &iapmeshv1.ShipRequest{Message: &iapmeshv1.ShipRequest_Frames{
 			Frames: &iapmeshv1.ShipFrames{Run: next.Run.String(), Frames: audit.AppendFrame(nil, next)}}})
-		if err == nil || !strings.Contains(err.Error(), "this aggregator stops") {
+		if err == nil || !strings.Contains(err.Error(), "this aggregator is shutting down") {
 			t.Errorf("it takes more records: %v", err)
 		}
 	})

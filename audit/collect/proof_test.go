@@ -36,19 +36,19 @@ func TestAnAggregatorThatIsAwayIsNoTampering(t *testing.T) {
 		"missing, all answered": {[]audit.FindingKind{audit.FindingMissing}, active,
 			[]AskedAggregator{one, two}, "has lost records"},
 		"missing, one is silent": {[]audit.FindingKind{audit.FindingMissing}, active,
-			[]AskedAggregator{one, silent}, "two, which did not answer"},
+			[]AskedAggregator{one, silent}, "two, which did not respond"},
 		"missing, one was left out": {[]audit.FindingKind{audit.FindingNoRun}, active,
-			[]AskedAggregator{one}, "two, which was not asked"},
+			[]AskedAggregator{one}, "two, which was not queried"},
 		"missing, one has left": {[]audit.FindingKind{audit.FindingMissing}, left,
 			[]AskedAggregator{one}, "has lost records"},
 		"missing, one is quarantined": {[]audit.FindingKind{audit.FindingMissing},
 			iapmeshv1.NodeState_NODE_STATE_QUARANTINED, []AskedAggregator{one}, "two, which is quarantined"},
 		"another run than the next one names": {[]audit.FindingKind{audit.FindingNoRun}, active,
-			[]AskedAggregator{one, two}, "not what the nodes wrote"},
+			[]AskedAggregator{one, two}, "does not match what the nodes wrote"},
 		"changed, one is silent": {[]audit.FindingKind{audit.FindingChanged}, active,
-			[]AskedAggregator{one, silent}, "not what the nodes wrote"},
+			[]AskedAggregator{one, silent}, "does not match what the nodes wrote"},
 		"missing and changed, one is away": {[]audit.FindingKind{audit.FindingMissing, audit.FindingFork},
-			active, []AskedAggregator{one}, "not what the nodes wrote"},
+			active, []AskedAggregator{one}, "does not match what the nodes wrote"},
 		"forged by one that is trusted": {[]audit.FindingKind{audit.FindingForged},
 			active, []AskedAggregator{one, two}, "node two wrote audit records"},
 		"forged by one that has left": {[]audit.FindingKind{audit.FindingForged},
@@ -102,11 +102,11 @@ func TestAStolenAggregatorCannotHaveNothingProved(t *testing.T) {
 		joined *timestamppb.Timestamp
 		want   string
 	}{
-		"it sends nothing":             {hostile{}, nil, "have nothing of node one"},
-		"it sends what nobody signed":  {hostile{frames: unsigned, times: 1}, nil, "have nothing of node one"},
-		"it sends a newer format":      {hostile{frames: newer, times: 1}, timestamppb.Now(), "a newer iapmesh wrote it"},
+		"it sends nothing":             {hostile{}, nil, "have no records from node one"},
+		"it sends what nobody signed":  {hostile{frames: unsigned, times: 1}, nil, "have no records from node one"},
+		"it sends a newer format":      {hostile{frames: newer, times: 1}, timestamppb.Now(), "written by a newer iapmesh"},
 		"the node has just joined":     {hostile{}, timestamppb.Now(), ""},
-		"it sends duplicates for ever": {hostile{frames: unsigned, times: -1}, nil, "too much of its answer is wrong"},
+		"it sends duplicates for ever": {hostile{frames: unsigned, times: -1}, nil, "too much of its response is invalid"},
 	} {
 		n := &iapmeshv1.Node{Id: "n-one", Name: "one", State: iapmeshv1.NodeState_NODE_STATE_ACTIVE, EnrolledAt: tc.joined}
 		p := Prove(t.Context(), []*iapmeshv1.Node{n}, []Source{{n, tc.answer}}, "")

@@ -180,11 +180,11 @@ func TestADamagedFileStaysUntilAProvedCopyHasCome(t *testing.T) {
 	damaged := must.Get(os.ReadFile(path))
 	b.down = true
 	a.tick(aPass)
-	a.warns("is damaged: aggregator agg-b gives no copy: it is down")
+	a.warns("is damaged: aggregator agg-b did not provide a copy: it is down")
 
 	b.down, b.lie = false, messages(reframed(original, "100"))
 	a.tick(aRetry)
-	a.warns("are not those that the node has signed")
+	a.warns("do not match what the node signed")
 	if now, _ := os.ReadFile(path); !bytes.Equal(now, damaged) {
 		t.Error("the damaged file was touched")
 	}
@@ -228,7 +228,7 @@ func TestAChangedFileIsRepairedAndKeptAsEvidence(t *testing.T) {
 	changed := reframed(must.Get(os.ReadFile(path)), "100")
 	a.ok(os.WriteFile(path, changed, 0o600))
 	a.tick(aRetry)
-	a.warns("somebody has changed audit records")
+	a.warns("audit records were tampered with")
 	kept := a.files(t, ".changed")
 	if len(kept) != 1 || !bytes.Equal(must.Get(os.ReadFile(kept[0])), changed) {
 		t.Fatalf("it keeps %v", kept)
@@ -289,7 +289,7 @@ func TestWithoutTheFeatureAuditStoreDamageIsOnlyReported(t *testing.T) {
 	numberedRun(scrubRecords).send(t, a.Aggregator, 0, scrubRecords)
 	a.flip("100")
 	a.tick(aPass)
-	a.warns("without the feature audit-store")
+	a.warns("the audit-store feature is not enabled")
 	a.acceptLoss()
 	a.tick(1)
 	a.warns("")

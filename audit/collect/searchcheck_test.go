@@ -98,7 +98,7 @@ func TestTheFullCheckFailsWhileAnAggregatorIsDown(t *testing.T) {
 	check.Only = "n1"
 	check.Aggregators = append(check.Aggregators, collect.Source{Client: down{},
 		Node: &iapmeshv1.Node{Id: "agg-2", Name: "agg-2", State: iapmeshv1.NodeState_NODE_STATE_ACTIVE}})
-	if p := check.Prove(t.Context()); p.OK || !strings.Contains(p.Err.Error(), "agg-2 did not answer") ||
+	if p := check.Prove(t.Context()); p.OK || !strings.Contains(p.Err.Error(), "agg-2 did not respond") ||
 		len(p.Searches) != 1 {
 		t.Errorf("%v: %+v", p.Err, p.Searches)
 	}

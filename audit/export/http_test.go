@@ -205,7 +205,7 @@ func TestHTTPReceiversThatDoNotTakeTheRecords(t *testing.T) {
 		answer func(http.ResponseWriter, *http.Request, string)
 		want   string
 	}{
-		"it is busy": {func(w http.ResponseWriter, _ *http.Request, _ string) { w.WriteHeader(503) }, "answers 503"},
+		"it is busy": {func(w http.ResponseWriter, _ *http.Request, _ string) { w.WriteHeader(503) }, "responded with 503"},
 		"it redirects": {func(w http.ResponseWriter, r *http.Request, _ string) {
 			http.Redirect(w, r, "/other", http.StatusTemporaryRedirect)
 		},

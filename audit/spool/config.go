@@ -86,7 +86,7 @@ func (c Config) ValidateSizes() error {
 	c.fill()
 	var errs []error
 	if c.SegmentBytes < minSegment || c.SegmentBytes > 1<<30 {
-		errs = append(errs, fault.New(fault.Invalid, "segment_bytes: %d, want %d to %d", c.SegmentBytes,
+		errs = append(errs, fault.New(fault.Invalid, "segment_bytes: %d, expected %d to %d", c.SegmentBytes,
 			minSegment, 1<<30))
 	}
 	if c.MaxBytes < 2*c.SegmentBytes {

@@ -59,8 +59,8 @@ func TestAProfileThatExpires(t *testing.T) {
 		text     string
 	}{
 		"later":   {30 * 24 * time.Hour, diag.SeverityInvalid, ""},
-		"soon":    {10 * 24 * time.Hour, diag.SeverityWarning, "iapmesh admin renew"},
-		"already": {-time.Minute, diag.SeverityError, "iapmesh admin issue"},
+		"soon":    {10 * 24 * time.Hour, diag.SeverityWarning, "iapmesh renew admin"},
+		"already": {-time.Minute, diag.SeverityError, "iapmesh issue admin"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			got := configure(t, time.Now().Add(tc.in))

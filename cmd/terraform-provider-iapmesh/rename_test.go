@@ -108,7 +108,7 @@ func TestReferencesFollowOnlyIfRulesKeepTheirMeaning(t *testing.T) {
 		"adopted":       {stored: child, source: "mesh.yaml:1", owner: "state"},
 		"from a file":   {stored: child, source: "mesh.yaml:1", obstacle: "has not written"},
 		"more changes":  {stored: child, after: ", parents: [outer]", obstacle: "other attributes"},
-		"name in use":   {stored: child + "\n---\n{kind: Zone, name: new}", obstacle: "exists already"},
+		"name in use":   {stored: child + "\n---\n{kind: Zone, name: new}", obstacle: "already exists"},
 	} {
 		now := &stored{docs: parse(tc.stored), hashes: map[string][]byte{},
 			owners: map[string]string{"Zone/child": tc.owner}}

@@ -43,11 +43,11 @@ func TestLoadNamesTheFileAndTheCause(t *testing.T) {
 		{other + cert, key, "tls.crt: the order is wrong"},
 		{cert, strings.ReplaceAll(key, "PRIVATE KEY", "ENCRYPTED PRIVATE KEY"), "tls.key: it is encrypted"},
 		{"\x30\x82\xff\x01", key, "tls.crt: it is binary"},
-		{cert, cert, "tls.key: there is no complete PEM block PRIVATE KEY"},
+		{cert, cert, "tls.key: no complete PRIVATE KEY PEM block"},
 		{other, key, "does not match"},
-		{cert + other[:100], key, "certificate 2 in it cannot be read: it is incomplete"},
-		{cert + " " + other, key, "certificate 2 in it cannot be read: -----BEGIN CERTIFICATE----- must be at"},
-		{strings.TrimSpace(cert) + other, key, "tls.crt: certificate 2 in it cannot be read"},
+		{cert + other[:100], key, "certificate 2 cannot be read: it is incomplete"},
+		{cert + " " + other, key, "certificate 2 cannot be read: -----BEGIN CERTIFICATE----- must be at"},
+		{strings.TrimSpace(cert) + other, key, "tls.crt: certificate 2 cannot be read"},
 	} {
 		dir := t.TempDir()
 		certFile, keyFile := filepath.Join(dir, "tls.crt"), filepath.Join(dir, "tls.key")

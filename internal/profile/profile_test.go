@@ -61,7 +61,7 @@ func TestLoadRefuses(t *testing.T) {
 		"others'":   {write("open", "{}", 0o644), fault.Invalid, "chmod 600"},
 		"a group's": {write("group", "{}", 0o640), fault.Invalid, "chmod 600"},
 		"garbage":   {write("garbage", "{", 0o600), fault.Invalid, "garbage.json"},
-		"too large": {write("large", strings.Repeat(" ", 1<<20+1), 0o600), fault.Invalid, "are allowed"},
+		"too large": {write("large", strings.Repeat(" ", 1<<20+1), 0o600), fault.Invalid, "the limit is"},
 	} {
 		if _, err := profile.Load(tc.path); !fault.Is(err, tc.kind) || !strings.Contains(err.Error(), tc.wantText) {
 			t.Errorf("%s: %v, want %v, with %q", name, err, tc.kind, tc.wantText)

@@ -57,7 +57,7 @@ func TestPolicyTestsTryEachServer(t *testing.T) {
 			"tests: [" + fmt.Sprintf(request, ", server: db-1") + "]":           "",
 			"tests: [" + fmt.Sprintf(request, ", server: web-1") + "]":          "want allow, got deny",
 			"tests: [" + fmt.Sprintf(request, ", server: Db.1") + "]":           "has no server",
-			"tests: [" + fmt.Sprintf(request, "") + "]":                         "write server:",
+			"tests: [" + fmt.Sprintf(request, "") + "]":                         "add server:",
 			"never: [{allow: true, route: fleet, account: root}]":               "the server is db-",
 			"never: [{allow: true, route: fleet, account: root, server: d*}]":   "the server is db-",
 			"never: [{allow: true, route: fleet, account: root, server: db-1}]": "the server is db-1",

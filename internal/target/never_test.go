@@ -32,7 +32,7 @@ func TestNeverReadsNamesAsRulesDoAndMustTrySomething(t *testing.T) {
 	if config == nil {
 		t.Fatal(said)
 	}
-	const nothing, warns = "it has tried no request: ", "passes with a warning: "
+	const nothing, warns = "no requests were tested: ", "passes with a warning: "
 	for never, want := range map[string]string{
 		`tool: "delete_*"`:                          `the tool is "delete_ticket"`,
 		`tool: "adm*"`:                              `the tool is "admin."`,
@@ -41,8 +41,8 @@ func TestNeverReadsNamesAsRulesDoAndMustTrySomething(t *testing.T) {
 		`tool: drop`:                                "",
 		`tool: "*_ticket"`:                          "the only wildcard is a * at the end",
 		`tool: "delete_.*"`:                         `did you mean "delete_*"?`,
-		`tool: tools/call`:                          "it is a method of MCP",
-		`tool: delete_ticket, methods: read`:        nothing + "at route mcp, each call of a tool is a POST",
+		`tool: tools/call`:                          "it is an MCP method",
+		`tool: delete_ticket, methods: read`:        nothing + "at route mcp, every tool call is a POST",
 		`account: "post*"`:                          `the account is "postgres"`,
 		`account: "ro*"`:                            "",
 		`account: Postgres`:                         nothing + `none of its routes has the account "Postgres": did you mean "postgres"?`,
@@ -56,12 +56,12 @@ func TestNeverReadsNamesAsRulesDoAndMustTrySomething(t *testing.T) {
 		`route: prom, path: /prom/one`:              "(GET /prom/one)",
 		`route: prom, path: =/prom/admin/`:          "",
 		`route: prom, path: /prom/other/`:           "",
-		`route: prom, path: /admin/`:                nothing + "at route prom, the route gets only paths below /prom",
-		`route: web, path: /console/`:               nothing + "at route web, Route/admin gets this path",
+		`route: prom, path: /admin/`:                nothing + "at route prom, the route only receives paths under /prom",
+		`route: web, path: /console/`:               nothing + "at route web, Route/admin handles this path",
 		`route: prom, path: "/prom/*"`:              "globs",
 		`route: prom, path: prom`:                   "not absolute",
 		`route: web, region: ue`:                    `there is no region "ue"`,
-		`route: web, methods: TRACE`:                warns + nothing + "at route web, nodes refuse this method",
+		`route: web, methods: TRACE`:                warns + nothing + "at route web, nodes reject this method",
 		`route: web, methods: PUT, auth_age: ">1h"`: "allowed for okta/ana",
 	} {
 		tests, err := policy.ParseTests("t.yaml",

@@ -135,12 +135,12 @@ func TestCompileChecksDocumentsTogether(t *testing.T) {
 	okta := "---\nkind: IdentityProvider\nname: okta\noidc: {issuer: 'https://o.example.com', client_id: c}\n"
 	for name, tc := range map[string]struct{ yaml, want string }{
 		"the same host and path": {routes("a=h.example.com/x", "b=h.example.com/x/"),
-			"h.example.com/x belongs to Route/a already"},
+			"h.example.com/x already belongs to Route/a"},
 		"paths that differ in case": {routes("a=h.example.com/x", "b=h.example.com/X"),
-			"h.example.com/X is only another spelling of a path of Route/a"},
-		"the sign-in host": {settings + routes("a=auth.example.com/"), "is for signing in"},
+			"h.example.com/X is just another spelling of a path of Route/a"},
+		"the sign-in host": {settings + routes("a=auth.example.com/"), "is reserved for sign-in"},
 		"a return host": {settings + "sign_in_return_hosts: [a.example.org]\n" +
-			routes("a=a.example.org/"), "is for signing in"},
+			routes("a=a.example.org/"), "is reserved for sign-in"},
 		"a host that nobody signs in to": {settings + "sign_in_together: [[a.example.com, b.example.com]]\n" +
 			routes("a=a.example.com/"), "no route with identity_providers has b.example.com among its hosts"},
 		"an unknown provider": {settings + okta + signsIn,
@@ -220,7 +220,7 @@ func TestEachFieldIsHeldToItsRule(t *testing.T) {
 		{route, "hosts:", "path: /.iapmesh/x\nhosts:", "is reserved for iapmesh"},
 		{route, "hosts:", "title: \"a\\nb\"\nhosts:", "title"},
 		{route, "hosts:", "contact: " + strings.Repeat("a", 251) + "\nhosts:", "at most 250 bytes"},
-		{route, "hosts:", "on_stale: allow\nhosts:", "set max_staleness"},
+		{route, "hosts:", "on_stale: allow\nhosts:", "requires max_staleness"},
 		{route, "hosts:", "max_staleness: 1s\nhosts:", "at least 2s"},
 		{route, "hosts:", "max_staleness: -5s\nhosts:", "duration"},
 		{route, "hosts:", "max_staleness: 5s\non_stale: denny\nhosts:", `did you mean "deny"?`},
@@ -228,7 +228,7 @@ func TestEachFieldIsHeldToItsRule(t *testing.T) {
 		{route, "hosts:", "audit: {on_failure: ignore}\nhosts:", "audit.on_failure"},
 		{route, "hosts:", "allow_paths: [dots]\nhosts:", "allow_paths"},
 		{route, "hosts:", "cross_origin: refuse_all\nhosts:", `did you mean "refuse"?`},
-		{route, "hosts:", "trusted_origins: ['https://Shop.example.com']\nhosts:", "in lower case"},
+		{route, "hosts:", "trusted_origins: ['https://Shop.example.com']\nhosts:", "expected a lowercase origin"},
 		{route, "hosts:", "trusted_origins: ['https://shop.example.com/']\nhosts:", "trusted_origins"},
 		{route, "hosts:", "trusted_origins: ['https://shop.example.com:443']\nhosts:", "trusted_origins"},
 		{route, "hosts:", "trusted_origins: ['null']\nhosts:", "trusted_origins"},
@@ -243,8 +243,8 @@ func TestEachFieldIsHeldToItsRule(t *testing.T) {
 		{route, "hosts:", "assertion: {claim_headers: {X-A: mail}}\nhosts:", `did you mean "email"?`},
 		{route, "hosts:", "assertion: {groups: match}\nhosts:", `did you mean "matched"?`},
 		{provider, "name: p", "name: service", "reserved"},
-		{route, "hosts:", "redirect: https://new.example.com/\nhosts:", "only one of upstreams, redirect and answer"},
-		{route, "hosts:", "answer: {status: 404}\nhosts:", "only one of upstreams, redirect and answer"},
+		{route, "hosts:", "redirect: https://new.example.com/\nhosts:", "upstreams, redirect and answer are mutually exclusive"},
+		{route, "hosts:", "answer: {status: 404}\nhosts:", "upstreams, redirect and answer are mutually exclusive"},
 		{route, "hosts:", "answer: {text: a}\nhosts:", "answer.status 0"},
 		{route, "hosts:", "answer: {status: 302}\nhosts:", "answer.status 302"},
 		{route, "hosts:", "redirect: https://new.example.com\nhosts:", "must be a URL or a path"},
@@ -282,9 +282,9 @@ func TestEachFieldIsHeldToItsRule(t *testing.T) {
 		{settings, "kind: Settings", "kind: Settings\nsign_in_return_hosts: ['a.example.org:444']", "sign_in_return_hosts"},
 		{settings, "kind: Settings", "kind: Settings\nsign_in_return_hosts: [auth.example.com]", "sign_in_return_hosts"},
 		{settings, "kind: Settings", "kind: Settings\nsign_in_return_hosts: [a.example.org, a.example.org]", "sign_in_return_hosts"},
-		{settings, "kind: Settings", "kind: Settings\nsign_in_together: [[a.example.com]]", "want 2 to 4 hosts"},
+		{settings, "kind: Settings", "kind: Settings\nsign_in_together: [[a.example.com]]", "expected a list of 2 to 4 hosts"},
 		{settings, "kind: Settings", "kind: Settings\nsign_in_together: [[a.example.com, b.example.com, c.example.com, " +
-			"d.example.com, e.example.com]]", "want 2 to 4 hosts"},
+			"d.example.com, e.example.com]]", "expected a list of 2 to 4 hosts"},
 		{settings, "kind: Settings", "kind: Settings\nsign_in_together: [[a.example.com, a.example.org]]",
 			"different domains"},
 		{settings, "kind: Settings", "kind: Settings\nsign_in_together: [[a.example.com, b.example.com], " +
@@ -377,7 +377,7 @@ func TestTCPRoutesOfAHost(t *testing.T) {
 		}
 	}
 	_, err = compile(t, db+"---\n"+strings.Replace(db, "name: r", "name: twice", 1))
-	if err == nil || !strings.Contains(err.Error(), "db.example.com:5432 belongs to Route/r already") {
+	if err == nil || !strings.Contains(err.Error(), "db.example.com:5432 already belongs to Route/r") {
 		t.Errorf("the same host and port twice: %v", err)
 	}
 }

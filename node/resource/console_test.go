@@ -19,7 +19,7 @@ func TestTheConsoleHasAHostThatNoProxyServes(t *testing.T) {
 		"hosts: [auth.example.com], owners: [okta/platform]":         "proxies serve auth.example.com for sign-in",
 		"hosts: [wiki.example.com], owners: [okta/platform]":         "for Route/wiki",
 		"hosts: [console.apps.example.com], owners: [okta/platform]": "for Route/wiki",
-		`hosts: ["*.example.org"], owners: [okta/platform]`:          "must be one host name",
+		`hosts: ["*.example.org"], owners: [okta/platform]`:          "must be a single lowercase host name",
 		"hosts: [console.example.com]":                               "nobody could sign in",
 		"owners: [okta/platform]":                                    "console.hosts: is required",
 		"hosts: [console.example.com], owners: [platform]":           "PROVIDER/GROUP",

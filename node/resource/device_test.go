@@ -55,16 +55,16 @@ func TestDeviceAuthorityValidation(t *testing.T) {
 		"a renewed CA":       {laptops(ca + seededCertificate(1, 2, true)), ""},
 		"no CA":              {slipMesh + "--- {kind: DeviceAuthority, name: laptops}", "ca: is required"},
 		"a path":             {laptops("/etc/mdm/ca.pem"), "ca: "},
-		"a leaf":             {laptops(seededCertificate(1, 1, false)), `ca: "CN=mdm-1" is no CA`},
+		"a leaf":             {laptops(seededCertificate(1, 1, false)), `ca: "CN=mdm-1" is not a CA`},
 		"a private key":      {laptops(ca + pemOf("PRIVATE KEY", []byte("secret"))), "PRIVATE KEY"},
 		"no certificate":     {laptops(pemOf("CERTIFICATE", []byte("x"))), "ca: certificate 1: "},
 		"one is cut off":     {laptops(ca + deviceCA(2)[:100]), "only 1 of its 2 certificates can be read"},
-		"too many CAs":       {laptops(strings.Repeat(ca, 9)), "it has 9 certificates, 8 are allowed"},
+		"too many CAs":       {laptops(strings.Repeat(ca, 9)), "too many certificates (9; the limit is 8)"},
 		"an unknown id":      {laptops(ca, "id: cn"), "id"},
-		"a list by LDAP":     {laptops(ca, "crl_url: ldap://pki.example.com/a"), "crl_url: want an http"},
-		"a list with a user": {laptops(ca, "crl_url: 'http://a:secret@pki.example.com/'"), "crl_url: want an http"},
+		"a list by LDAP":     {laptops(ca, "crl_url: ldap://pki.example.com/a"), "crl_url: expected an http"},
+		"a list with a user": {laptops(ca, "crl_url: 'http://a:secret@pki.example.com/'"), "crl_url: expected an http"},
 		"too many lists": {laptops(ca, "crl_url: ["+strings.Repeat("http://a.example.com/a, ", 9)+"]"),
-			"there are 9 addresses"},
+			"too many URLs (9;"},
 		"one CA in two authorities": {laptops(ca) + authority("phones", seededCertificate(1, 2, true)),
 			`DeviceAuthority/phones: ca: DeviceAuthority/laptops has "CN=mdm-1", too`},
 		"an unknown name in a rule": {laptops(ca) + deviceRoute("identity_providers: [okta], "+
@@ -75,7 +75,7 @@ func TestDeviceAuthorityValidation(t *testing.T) {
 		"device_url with a wildcard":   {at("https://*.example.com"), "must have the form"},
 		"device_url where users go":    {at("https://a.example.com"), "users sign in at this address"},
 		"device_url with another port": {at("https://a.example.com:8443"), ""},
-		"a route at device_url":        {at("https://app.example.com") + deviceRoute(signedIn), "is that of device_url"},
+		"a route at device_url":        {at("https://app.example.com") + deviceRoute(signedIn), "is reserved for device_url"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -19,7 +19,7 @@ func TestToolRulesWithoutEndpointWarn(t *testing.T) {
 		deny  = "\nallow: [{anyone: true}]\ndeny: [{tools: [a]}]"
 		cedar = "\n---\nkind: Policy\nname: p\n" +
 			`cedar: '@id("id") permit(principal, action, resource) unless { context has tool && context.tool != "a" };'`
-		says = "Route/t: the route names no MCP endpoint"
+		says = "Route/t: the route does not specify an MCP endpoint"
 	)
 	for _, c := range []struct {
 		route, changed string
@@ -50,7 +50,7 @@ func TestToolRulesWithoutEndpointWarn(t *testing.T) {
 func TestAtRootExcludesAPath(t *testing.T) {
 	t.Parallel()
 	_, err := resource.Parse("mesh.yaml", []byte(toolRoute+"path: /mcp\nmcp: {at_root: true}"))
-	if err == nil || !strings.Contains(err.Error(), "mcp.at_root: not possible with path") {
+	if err == nil || !strings.Contains(err.Error(), "mcp.at_root: cannot be used with path") {
 		t.Errorf("%v", err)
 	}
 }

@@ -21,12 +21,12 @@ func TestSettingsOfAProviderForGroups(t *testing.T) {
 		{oidc + ", groups_separator: ';'}", "a,b", ""},
 		{oidc + ", groups_separator: ';'}", "a;b", "oidc.groups_separator splits"},
 		{saml + ", groups_separator: ';'}", "a;b", "saml.groups_separator splits"},
-		{saml + ", groups_separator: comma}", "a", "no letter or digit"},
-		{saml + "}\noidc: {groups_separator: ';'}", "a", "write saml.groups_separator"},
+		{saml + ", groups_separator: comma}", "a", "no letters or digits"},
+		{saml + "}\noidc: {groups_separator: ';'}", "a", "use saml.groups_separator"},
 		{saml + ", name_id_format: Persistent}", "a", "must be persistent"},
-		{gitHub + ", groups_separator: ';'}", "a", "GitHub sends each group by itself"},
+		{gitHub + ", groups_separator: ';'}", "a", "GitHub sends each group separately"},
 		{gitHub + "}", "acme", ""},
-		{oidc + "}", "acme", "letter case counts"},
+		{oidc + "}", "acme", "case-sensitive"},
 	} {
 		docs, err := resource.Parse("mesh.yaml", []byte("kind: IdentityProvider\nname: p\n"+test.provider+
 			"\n---\nkind: Route\nname: r\nhosts: [r.example.com]\nanswer: {status: 200}\ndeny: [{groups: ['p/"+test.group+"']}]"))

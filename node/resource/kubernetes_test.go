@@ -24,10 +24,10 @@ func TestKubernetesFields(t *testing.T) {
 		clusterUpstream + "assertion: {groups: all}":                  "",
 		"title: behind an ingress":                                    "an ingress cannot forward",
 		"answer: {status: 200}":                                       "must be in upstreams",
-		`upstreams: [{url: "tcp://10.0.0.9:22"}]`:                     "kubernetes: not possible with tcp://",
-		clusterUpstream + "mcp: {}":                                   "only one of",
-		clusterUpstream + "path: /prod":                               "a host of its own",
-		clusterUpstream + "upstream_path: /api":                       "a host of its own",
+		`upstreams: [{url: "tcp://10.0.0.9:22"}]`:                     "kubernetes: cannot be used with tcp://",
+		clusterUpstream + "mcp: {}":                                   "mutually exclusive",
+		clusterUpstream + "path: /prod":                               "its own host",
+		clusterUpstream + "upstream_path: /api":                       "its own host",
 		clusterUpstream + "assertion: {claim_headers: {X-Who: user}}": "only groups",
 		clusterUpstream + "request_headers: {impersonate-group: a}":   "sets the Impersonate-* headers itself",
 		clusterUpstream + "secret_headers: {Impersonate-User: a}":     "sets the Impersonate-* headers itself",
@@ -86,8 +86,8 @@ func TestKubernetesProxyToken(t *testing.T) {
 		good: "",
 		good + ", secret_headers: {authorization: prod}":              "which sets it",
 		`upstreams: [{url: "https://a"}]`:                             "the region of the proxies",
-		`upstreams: [{url: "http://a", region: eu}]`:                  "want an https:// URL",
-		`upstreams: [{url: "https://a", region: eu, server_name: b}]`: "says how to connect",
+		`upstreams: [{url: "http://a", region: eu}]`:                  "requires an https:// URL",
+		`upstreams: [{url: "https://a", region: eu, server_name: b}]`: "the connection is configured in",
 	} {
 		_, err := resource.Parse("mesh.yaml", []byte("{kind: Route, name: prod, hosts: [k8s.example.com], "+
 			"kubernetes: {proxy_token: prod}, "+fields+"}"))

@@ -19,9 +19,9 @@ func TestMCPFields(t *testing.T) {
 		metadata("claude.ai"):                               "",
 		metadata("clients.example.com:8443"):                "",
 
-		"mcp: {}":                        "needs upstreams",
-		"answer: {status: 200}, mcp: {}": "needs upstreams",
-		`upstreams: [{url: "tcp://10.0.0.9:22"}], mcp: {}`:                            "mcp: not possible with tcp://",
+		"mcp: {}":                        "requires upstreams",
+		"answer: {status: 200}, mcp: {}": "requires upstreams",
+		`upstreams: [{url: "tcp://10.0.0.9:22"}], mcp: {}`:                            "mcp: cannot be used with tcp://",
 		redirect("http://client.example.com/"):                                        "mcp.redirect_uris",
 		redirect("JavaScript://x/%0Aalert(1)"):                                        "mcp.redirect_uris",
 		redirect("https://*.example.com/"):                                            "mcp.redirect_uris",

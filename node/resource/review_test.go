@@ -49,7 +49,7 @@ func TestReviewRefusesOnlyChangedResources(t *testing.T) {
 		{forbid(`principal has email && principal.email like "*@Example.com"`), `write "*@example.com"`, true},
 		{forbid(`principal has email && principal.email like "*@example.com"`), "", false},
 		{forbid(`principal has email && principal.email like "*@example.com;"`), `write "*@example.com"`, true},
-		{forbid(`principal has domain && principal.domain like "*@example.com"`), "a domain has no @", true},
+		{forbid(`principal has domain && principal.domain like "*@example.com"`), "a domain cannot contain @", true},
 		{`deny: [{groups: ["okta/odd "]}]`, "", false}, // a user really has it
 		{`deny: [{groups: [okta/ops]}, {groups: [okta/Ops]}]`, `the configuration also has "okta/ops"`, false},
 		{settings + `console: {hosts: [c.example.com], owners: ["okta/eng\u200b"]}`, "console.owners", true},
@@ -57,7 +57,7 @@ func TestReviewRefusesOnlyChangedResources(t *testing.T) {
 		{settings + `console: {hosts: [c.example.com], viewers: [okta/Eng]}`, `did you mean "okta/eng"`, false},
 		{service + `{sub: "repo:a/b"}}]`, "", false},
 		{service + `{sub: “main”}}]`, `tokens[0].claims.sub: value "“main”"`, true},
-		{`tags: {ca: "a\n-----BEGIN EC PRIVATE KEY-----\nSECRET"}`, "ca has a private key", true},
+		{`tags: {ca: "a\n-----BEGIN EC PRIVATE KEY-----\nSECRET"}`, "ca contains a private key", true},
 	} {
 		docs, err := resource.Parse("mesh.yaml", []byte(head+c.text))
 		if err != nil {
@@ -94,9 +94,9 @@ func TestNoCertificateOfCAIsLeftOut(t *testing.T) {
 	} {
 		for ca, says := range map[string]string{
 			"# root\n" + cert + cert: "<nil>",
-			"\uFEFF" + cert:          "certificate 1 in it cannot be read: remove the byte order mark",
-			cert + "\uFEFF" + cert:   "certificate 2 in it cannot be read: remove the byte order mark",
-			cert + cert[:100]:        "certificate 2 in it cannot be read: it is incomplete",
+			"\uFEFF" + cert:          "certificate 1 cannot be read: remove the byte order mark",
+			cert + "\uFEFF" + cert:   "certificate 2 cannot be read: remove the byte order mark",
+			cert + cert[:100]:        "certificate 2 cannot be read: it is incomplete",
 		} {
 			docs, err := resource.Parse("mesh.yaml", fmt.Appendf(nil, text, ca))
 			if err == nil {

@@ -19,14 +19,14 @@ func TestATokenMustSayWhoseItIs(t *testing.T) {
 		gitHub + ", claims: {repository: acme/shop, ref: refs/heads/main}":    "",
 		gitHub + ", claims: {repository_owner_id: 65}":                        "",
 		gitHub + ", claims: {sub: ['repo:acme/shop:*', 'repo:acme/pay:*']}":   "",
-		gitHub + ", claims: {ref: refs/heads/main}":                           "everybody can get tokens",
-		gitHub + ", claims: {job_workflow_ref: acme/ci/x.yml@refs/heads/m}":   "everybody can get tokens",
-		gitHub + ", claims: {sub: 'repo:*'}":                                  "everybody can get tokens",
-		gitHub + ", claims: {sub: ['repo:acme/shop:*', 'repo:*']}":            "everybody can get tokens",
-		gitHub + ", claims: {sub: 'environment:prod'}":                        "everybody can get tokens",
+		gitHub + ", claims: {ref: refs/heads/main}":                           "anyone can get tokens",
+		gitHub + ", claims: {job_workflow_ref: acme/ci/x.yml@refs/heads/m}":   "anyone can get tokens",
+		gitHub + ", claims: {sub: 'repo:*'}":                                  "anyone can get tokens",
+		gitHub + ", claims: {sub: ['repo:acme/shop:*', 'repo:*']}":            "anyone can get tokens",
+		gitHub + ", claims: {sub: 'environment:prod'}":                        "anyone can get tokens",
 		gitLab + ", claims: {namespace_path: acme}":                           "",
-		gitLab + ", claims: {ref_protected: true}":                            "by one of these claims: namespace_id, ",
-		"issuer: https://accounts.google.com, claims: {email_verified: true}": "everybody can get tokens",
+		gitLab + ", claims: {ref_protected: true}":                            "with one of these claims: namespace_id, ",
+		"issuer: https://accounts.google.com, claims: {email_verified: true}": "anyone can get tokens",
 		"issuer: https://id.example.com, claims: {ref: main}":                 "",
 		"issuer: https://id.example.com, claims: {ref: x*}":                   "it may end in /* or :*",
 		"issuer: https://id.example.com, claims: {ref: '*'}":                  "it may end in /* or :*",
@@ -39,7 +39,7 @@ func TestATokenMustSayWhoseItIs(t *testing.T) {
 		"issuer: https://id.example.com, claims: {a: b}, keys_url: http://x":                                    "keys_url",
 		"issuer: https://id.example.com, claims: {a: b}, ca: x":                                                 "no PEM certificate",
 		"issuer: https://id.example.com, claims: {a: b}, keys: '" + publicKey + "'":                             "",
-		"issuer: https://id.example.com, claims: {a: b}, keys: x":                                               "no JSON Web Key Set",
+		"issuer: https://id.example.com, claims: {a: b}, keys: x":                                               "not a JSON Web Key Set",
 		"issuer: https://id.example.com, claims: {a: b}, keys: '{}'":                                            "no public key",
 		"issuer: https://id.example.com, claims: {a: b}, keys: '{\"keys\":[{\"kty\":\"oct\",\"k\":\"AAAA\"}]}'": "a private key",
 		"issuer: https://id.example.com, claims: {a: b}, keys_url: https://x, keys: '" + publicKey + "'":        "remove keys_url",
@@ -67,7 +67,7 @@ func TestTwoServicesCannotHaveTheSameTokens(t *testing.T) {
 	one := "kind: Service\nname: a\ntokens:\n- {issuer: 'https://id.example.com', claims: {a: b}}\n"
 	two := "---\n" + strings.Replace(one, "name: a", "name: b", 1)
 	if _, err := compile(t, one+two); !fault.Is(err, fault.Invalid) ||
-		!strings.Contains(err.Error(), "Service/b: tokens[0]: these tokens belong to Service/a already") {
+		!strings.Contains(err.Error(), "Service/b: tokens[0]: these tokens already belong to Service/a") {
 		t.Error(err)
 	}
 	if _, err := compile(t, one+strings.Replace(two, "a: b", "a: c", 1)); err != nil {

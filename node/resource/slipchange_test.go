@@ -31,7 +31,7 @@ func TestOnlyAValueThatAChangeAddsIsRefused(t *testing.T) {
 		"a field excludes a stored one": {withRule("mcp", `{tools: [a]}`), withRule("mcp", `{tools: [a], methods: read}`),
 			refused, "POST", "POST"},
 		"a new route takes the path": {withRule("prom", `{paths: [/prom/x/]}`), withRule("prom", `{paths: [/prom/x/]}`) + child,
-			warned, "Route/prom: deny[0]", "Route/child gets this path"},
+			warned, "Route/prom: deny[0]", "Route/child handles this path"},
 		"that route is deleted": {withRule("prom", `{paths: [/prom/x/]}`) + child, withRule("prom", `{paths: [/prom/x/]}`),
 			silent, "", ""},
 		"another route changes": {stored, stored + child, warned, `"Root"`, `"Root"`},

@@ -48,7 +48,7 @@ func TestAnSSHRouteLeadsToOneServer(t *testing.T) {
 
 		for who, says := range map[string]string{"apply": said, "another apply": saidAgain,
 			"status": fmt.Sprint(stored.RuleWarnings())} {
-			if strings.Contains(says, "a host of its own") != (c.want != silent) {
+			if strings.Contains(says, "its own route and host") != (c.want != silent) {
 				t.Errorf("%s: %s says %s", name, who, says)
 			}
 		}

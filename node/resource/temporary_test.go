@@ -38,7 +38,7 @@ func TestWhatATemporaryGroupOpens(t *testing.T) {
 		root = "groups: [temporary/root]"
 		web  = `upstreams: [{url: "https://10.0.0.1"}], `
 		pg   = `upstreams: [{url: "postgres://10.0.0.1:5432"}], postgres: {accounts: {owner: a, reader: b, report: c}}, `
-		rbac = "The verbs and namespaces that the cluster's RBAC gives to iapmesh:temporary/root"
+		rbac = "The verbs and namespaces that the cluster's RBAC grants to iapmesh:temporary/root"
 	)
 	for _, c := range []struct{ route, cedar, want string }{
 		{web + "allow: [{groups: [okta/eng]}]", "", ""},
@@ -75,7 +75,7 @@ func TestWhatATemporaryGroupOpens(t *testing.T) {
 
 func TestWhatApplyRefusesOfTemporaryGroups(t *testing.T) {
 	t.Parallel()
-	const approvers, permanent = "approvers: [okta/leads]", "could keep their access for longer"
+	const approvers, permanent = "approvers: [okta/leads]", "could extend their own access"
 	for _, tc := range [][3]string{
 		{"", "", ""},
 		{approvers, "self_approval: true, webhook: {secret: chat, format: teams}", ""},
@@ -86,7 +86,7 @@ func TestWhatApplyRefusesOfTemporaryGroups(t *testing.T) {
 		{"[okta/eng]", "[eng]", "PROVIDER/GROUP"},
 		{"[okta/eng]", "[]", "requesters"},
 		{"[okta/leads]", "[okat/leads]", `no IdentityProvider "okat"`},
-		{approvers, "description: none", "name at least one group"},
+		{approvers, "description: none", "list at least one group"},
 		{approvers, "self_approval: true", "webhook: is required"},
 		{approvers, approvers + ", webhook: {format: teams}", "webhook.secret"},
 		{approvers, approvers + ", webhook: {secret: chat, format: irc}", "webhook.format"},

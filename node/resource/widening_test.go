@@ -112,7 +112,7 @@ func TestAPolicyThatTheFilesLackIsNamedIfItOpensTheirRoute(t *testing.T) {
 	} {
 		c, want := configurationOf(t, appRoute("zone: z")+other+cedarPolicy("old", cedar)), ""
 		if named {
-			want = "Policy/old is not in the files, but stays in force and opens Route/app:"
+			want = "Policy/old is not in the files, but stays in force and allows access to Route/app:"
 		}
 		wantWarning(t, c.MissingPolicies(func(ref resource.Ref) bool { return ref.Name == "app" }), want)
 		wantWarning(t, c.MissingPolicies(func(resource.Ref) bool { return true }), "")

@@ -90,7 +90,7 @@ func TestMessagesNameTheCause(t *testing.T) {
 		"name: caf\xe9\n":               "m.yaml:6:10: not UTF-8",
 		"name: \x1b\n":                  "m.yaml:6:7: remove the control character U+001B",
 		"<<<<<<< HEAD\nname: z\n":       "m.yaml:6:1: resolve the merge conflict",
-		"name: {{ name }}\n":            "m.yaml:6:8: a key must be text",
+		"name: {{ name }}\n":            "m.yaml:6:8: a key must be a string",
 		"name: z\nparents: null\n":      "m.yaml:7:10: parents: must be a list",
 		"---\n{kind: Zone}\nname: z\n":  "m.yaml:8:",
 		"---\nkind: Schedule\ndays:\n":  "days: must be a list",
@@ -145,7 +145,7 @@ func TestParseAllocatesLinearly(t *testing.T) {
 	list := strings.Repeat("a,", 500_000) + "a]\n"
 	for _, text := range []string{"parents: [" + list, "parents: ['a\n#'," + list} {
 		n, err := allocated(text)
-		if err == nil || !strings.Contains(err.Error(), "m.yaml:1: the document has") || n > 3*uint64(len(text)) {
+		if err == nil || !strings.Contains(err.Error(), "m.yaml:1: the document is too large") || n > 3*uint64(len(text)) {
 			t.Errorf("%.200v after %d bytes: want a refusal before the document is parsed", err, n)
 		}
 	}

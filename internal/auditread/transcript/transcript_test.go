@@ -132,11 +132,11 @@ func TestText(t *testing.T) {
 			want: "[iapmesh: input channel=\"1\"]\nab\n[iapmesh: output]\nc\n[iapmesh: input channel=\"2\"]\nd\n" +
 				"[iapmesh: the rest of the input was not recorded]\ne\n"},
 		"another node": {from: []*aggregator{has(out(1, "a"), changed(out(2, "x"), func(e event) { e.Id = "px-2/run/2" }),
-			out(2, "b"), end(3))}, want: "ab\n" + `[iapmesh: These are the events of request "4f1c20b7" at node "px-1".`},
+			out(2, "b"), end(3))}, want: "ab\n" + `[iapmesh: Showing the events of request "4f1c20b7" at node "px-1".`},
 		"an answer breaks off": {from: []*aggregator{{events: []event{out(1, "a")}, err: io.ErrClosedPipe}},
 			missing: true, want: "a\n[iapmesh: The end"},
 		"an aggregator is down": {from: []*aggregator{has(end(1)), {err: io.ErrClosedPipe}},
-			want: "[iapmesh: Pieces may be at an aggregator that was not read to its end: aggregator agg-1"},
+			want: "[iapmesh: More pieces may be on an aggregator that could not be read completely: aggregator agg-1"},
 	} {
 		got, missing, err := write(transcript.NewText, c.from...)
 		if !strings.HasPrefix(got, c.want) || missing != c.missing || err != nil {

@@ -84,10 +84,10 @@ func TestErrorsSayWhatToDo(t *testing.T) {
 	for _, c := range []struct{ address, proxy, want string }{
 		{serve(&tls.Config{}, nil), "", "without terminating TLS"},
 		{serve(&tls.Config{NextProtos: []string{}}, nil), "", "without terminating TLS"},
-		{squid, "", "Check the name and the port"},
+		{squid, "", "Check the name and port"},
 		{"misspelt.test:443", "", "look up its name"},
 		{"sites.test:443", squid, "add them to HTTPS_PROXY"},
-		{"sites.test:443", "u:secret@" + squid, "refuses the user and the password"},
+		{"sites.test:443", "u:secret@" + squid, "rejected the username and password"},
 		{"sites.test:443", "u:secret%40@" + squid, "allow CONNECT to sites.test:443"},
 		{"down.test:443", "u:secret%40@" + squid, "could not connect (503)"},
 		{"sites.test:443", "https://u:secret@" + serve(&tls.Config{}, nil), "certificate"},

@@ -213,7 +213,7 @@ func TestEitherNodeEndsConnectionsWhileTheEntranceIsOff(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newFixture(t)
-		for on, want := range map[*atomic.Bool]string{&w.atProxy: "it is off", &w.atNode: "cannot connect"} {
+		for on, want := range map[*atomic.Bool]string{&w.atProxy: "it is disabled", &w.atNode: "cannot connect"} {
 			c := w.open(somewhere, w.site)
 			on.Store(false)
 			w.publish()

@@ -325,7 +325,7 @@ func TestProbesCostASiteNothingAndRelaysLittle(t *testing.T) {
 		for _, h := range m.proxies {
 			h.vanished.Store(true)
 		}
-		if _, err := m.dial(c.Probe); err == nil || !strings.Contains(err.Error(), "no relay reaches it: relay r") {
+		if _, err := m.dial(c.Probe); err == nil || !strings.Contains(err.Error(), "no relay can reach it: relay r") {
 			t.Errorf("without relays: %v", err)
 		}
 		for _, h := range m.proxies {

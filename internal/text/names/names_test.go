@@ -23,8 +23,8 @@ func TestValidRegion(t *testing.T) {
 func TestSuggest(t *testing.T) {
 	t.Parallel()
 	for word, want := range map[string]string{
-		"wikki": `: did you mean "wiki"?`, "WIKI": `: did you mean "wiki"?`, "zzzz": ": known are wiki, shop",
-		strings.Repeat("wiki", 100): ": known are wiki, shop",
+		"wikki": `: did you mean "wiki"?`, "WIKI": `: did you mean "wiki"?`, "zzzz": ": expected one of wiki, shop",
+		strings.Repeat("wiki", 100): ": expected one of wiki, shop",
 	} {
 		if got := names.Suggest(word, []string{"wiki", "shop"}); got != want {
 			t.Errorf("%s: %q, want %q", word, got, want)

@@ -20,7 +20,7 @@ func TestUnlikelyNames(t *testing.T) {
 	for kind, cases := range map[spelling.Kind]map[string]string{
 		spelling.Group: {
 			"okta/engineering": "", "okta/a*": "", "okta/finance": "", "okta/équipe-2": "", "okta/équipe-12": "",
-			"okta/Engineering":    `letter case counts: did you mean "okta/engineering"`,
+			"okta/Engineering":    `names are case-sensitive: did you mean "okta/engineering"`,
 			"okta/engineering.":   `did you mean "okta/engineering"`,
 			"okta/enginering":     `did you mean "okta/engineering"`,
 			"okta/engineerign":    `did you mean "okta/engineering"`,
@@ -28,14 +28,14 @@ func TestUnlikelyNames(t *testing.T) {
 			"okta/équipe–1":       `did you mean "okta/\u00e9quipe-1"`,
 			"okta/team-*":         "not a wildcard",
 			"okta/x,okta/y":       "the comma",
-			"okta/x okta/y":       "the provider twice",
+			"okta/x okta/y":       "the provider appears twice",
 			"okta/${team}":        "placeholder",
 			"okta/fin\u0430nce":   "mixes Latin letters",
 		},
-		spelling.User: {"okta/00u2": "", "okta/00U1": "letter case", "okta/ana@example.com": `mean "okta/00u1"`},
+		spelling.User: {"okta/00u2": "", "okta/00U1": "case-sensitive", "okta/ana@example.com": `mean "okta/00u1"`},
 		spelling.Email: {
 			"ANA@example.COM": "", "bob@example.com": "", "ana@exmaple.com": `did you mean "ana@example.com"`,
-			"bob@example": "no dot", "okta/bob@example.com": "no PROVIDER/", "%@example.org": "not wildcards",
+			"bob@example": "no dot", "okta/bob@example.com": "does not take a PROVIDER/", "%@example.org": "not wildcards",
 			"JÖRG@example.com": `did you mean "jörg@example.com"`,
 		},
 		spelling.Domain: {"EXAMPLE.com": "", "example.org": "", "example.con": `did you mean "example.com"`},

@@ -68,9 +68,9 @@ func TestDecodeNamesAllProblemsAtOnce(t *testing.T) {
 		`f:3:5: on: must be true or false`,
 		`f:4:7: tags: must be a mapping`,
 		`f:5:10: listen: unknown field "osp": did you mean "ops"?`,
-		`f:6:17: parts[0].roles: must not be an empty list: give at least one value`,
-		`f:7:1: unknown field "inner": known are listen, name, on, parts, sets, size, tags`,
-		`f:8:11: sets.a: must not be an empty list: give at least one value`,
+		`f:6:17: parts[0].roles: must not be an empty list: specify at least one value`,
+		`f:7:1: unknown field "inner": expected one of listen, name, on, parts, sets, size, tags`,
+		`f:8:11: sets.a: must not be an empty list: specify at least one value`,
 	}
 	if !fault.Is(err, fault.Invalid) {
 		t.Fatalf("%v is not Invalid", err)

@@ -47,9 +47,9 @@ func TestRefusalsNameTheEncoding(t *testing.T) {
 	for saved, want := range map[string]string{
 		"\xff\xfe\x00\x00a\x00\x00\x00": "f: it is UTF-32",
 		"a: 1\n" + wide:                 "f: line 2 is UTF-16",
-		wide + "a: 12\n":                "f: it begins as UTF-16",
-		wide + "a":                      "f: it begins as UTF-16",
-		wide + "\x3d\xd8":               "f: it begins as UTF-16",
+		wide + "a: 12\n":                "f: it starts as UTF-16",
+		wide + "a":                      "f: it starts as UTF-16",
+		wide + "\x3d\xd8":               "f: it starts as UTF-16",
 		strings.Repeat("a", 101):        "f: more than 100 bytes",
 	} {
 		_, err := usertext.Read("f", strings.NewReader(saved), 100)

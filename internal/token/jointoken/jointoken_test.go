@@ -36,7 +36,7 @@ func TestRefusalsTellTheSenderNothingOfTheRule(t *testing.T) {
 	header := func(algorithm string) string {
 		return base64.RawURLEncoding.EncodeToString([]byte(`{"alg":"` + algorithm + `"}`))
 	}
-	const notOfIssuer, notForKey = "not one of the issuer", "audience or claims"
+	const notOfIssuer, notForKey = "not from the issuer", "audience or claims"
 	var v jointoken.Verifier
 	for name, tc := range map[string]struct{ token, says string }{
 		"none":              {"", "set join.token"},
@@ -199,7 +199,7 @@ func TestCheckRule(t *testing.T) {
 		rule keyring.TokenRule
 		says string
 	}{
-		"no key set":      {keyring.TokenRule{Keys: "keys"}, "no JSON Web Key Set"},
+		"no key set":      {keyring.TokenRule{Keys: "keys"}, "not a JSON Web Key Set"},
 		"no key":          {keyring.TokenRule{Keys: `{"keys":[]}`}, "none of its 0 entries"},
 		"a private key":   {keyring.TokenRule{Keys: with(`{"kty":"EC","d":"AA"}`)}, "a private key"},
 		"a shared secret": {keyring.TokenRule{Keys: with(`{"kty":"oct","k":"AA"}`)}, "a private key"},
