@@ -91,10 +91,10 @@ func checkAccount(ctx context.Context, c *cli.Context, account string, ask bool)
 		return nil
 	}
 	if err := cmp.Or(spelling.OfUser(account).Check(), first(fault.Invalid)); err != nil {
-		return cli.Hint(err, "Nothing was changed. If the account is right as you wrote it, add --force.")
+		return cli.Hint(err, "Nothing was changed. If the account is spelled correctly, add --force.")
 	}
 	if err := first(fault.NotFound); err != nil {
-		c.Note("warning: if the account is misspelt, this keeps nobody out: %v", err)
+		c.Note("warning: if the account is misspelled, this has no effect: %v", err)
 	}
 	return nil
 }
@@ -104,6 +104,6 @@ func warnOfUnknownService(ctx context.Context, c *cli.Context, name string) {
 	_, err := cli.Unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
 		&iapmeshv1.GetResourcesRequest{Kind: "Service", Name: name})
 	if fault.Is(err, fault.NotFound) {
-		c.Note("warning: there is no service %.80q: if the name is misspelt, this keeps nobody out", name)
+		c.Note("warning: service %.80q does not exist: if the name is misspelled, this has no effect", name)
 	}
 }

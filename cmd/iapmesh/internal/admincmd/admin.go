@@ -16,16 +16,18 @@ import (
 
 // NewAdminCommand returns the command "iapmesh admin".
 func NewAdminCommand(c *cli.Context) *cobra.Command {
-	return cli.Group("admin", "Issue, renew, revoke and recover the profiles of administrators",
+	return cli.Group("admin", "Issue, renew, revoke and recover administrator profiles",
 		newAdminIssueCommand(c), newAdminRevokeCommand(c), newAdminRenewCommand(c))
 }
 
 func newAdminRenewCommand(c *cli.Context) *cobra.Command {
 	return &cobra.Command{
-		Use: "renew", Short: "Renew the certificate of your profile for 90 days",
-		Long: `Renew the certificate of your profile for 90 days. This also updates the mesh's CAs and the addresses of its
-control nodes in the profile. If the certificate has expired, another administrator must issue a new profile
-for you. If there is none: "iapmesh recover admin".`,
+		Use: "renew", Short: "Renew your administrator certificate for 90 days",
+		Long: `Renew the certificate in your administrator profile for 90 days. This also refreshes the CA
+certificates and control node addresses that the profile stores.
+
+An expired certificate cannot be renewed. Ask another administrator to issue you a new profile, or,
+if there is no other administrator, use "iapmesh recover admin".`,
 		Example: "  iapmesh renew admin",
 		RunE:    func(cmd *cobra.Command, _ []string) error { return renewAdmin(cmd.Context(), c) },
 	}
@@ -52,7 +54,7 @@ func renewAdmin(ctx context.Context, c *cli.Context) error {
 	renewed := *p
 	path, until, err := saveProfile(ctx, c, &renewed, c.ProfileRef, resp.Certificate, resp.Bundle)
 	if err != nil {
-		return cli.Hint(err, "The old certificate still works. Make sure that the profile can be written, and repeat the command.")
+		return cli.Hint(err, "The old certificate still works. Make sure the profile is writable, then try again.")
 	}
 	return c.Print(resp, func(t *cli.Table) {
 		t.Line("administrator %s: certificate renewed until %s, in %s", p.Name, until, path)
@@ -69,7 +71,8 @@ func saveProfile(
 	}
 	credential, err := p.Credential()
 	if err != nil {
-		return "", "", fault.New(fault.Internal, "the certificate that came back is not for this profile's key: %w", err)
+		return "", "", fault.New(fault.Internal, "the returned certificate does not match this "+
+			"profile's key: %w", err)
 	}
 	status, _ := c.StatusSummary(ctx)
 	var addresses []string
@@ -89,20 +92,24 @@ func saveProfile(
 func newAdminIssueCommand(c *cli.Context) *cobra.Command {
 	var out, role string
 	cmd := c.AddChangeFlags(&cobra.Command{
-		Use: "issue NAME --profile-out FILE", Short: "Create another administrator, and write their profile",
-		Long: `Create another administrator, and write their profile to a new file that only you can read. Send it to them
-in a secure way: whoever has the file is that administrator. It expires after 90 days unless they run
-"iapmesh renew admin".
+		Use: "issue NAME --profile-out FILE", Short: "Add an administrator and write their profile to a file",
+		Long: `Add an administrator and write their profile to a new file that only you can read. Share the
+file over a secure channel: anyone who has it can act as that administrator. The profile expires
+after 90 days unless it is renewed with "iapmesh renew admin".
 
-A viewer can read everything, and change nothing. An operator can also end sessions, block users and devices,
-and do what can be undone: suspend keys, quarantine nodes. An owner can do everything that you can.`,
+Roles:
+
+  viewer    Has read-only access.
+  operator  Can also end sessions, block users and devices, and make reversible changes such as
+            suspending keys and quarantining nodes.
+  owner     Has full access.`,
 		Example: "  iapmesh issue admin bob --role operator --profile-out bob.json",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return issueAdmin(cmd.Context(), c, args[0], role, out)
 		},
 	}, nil)
-	cmd.Flags().StringVar(&out, "profile-out", "", "`FILE|NAME` of the new profile")
-	cmd.Flags().StringVar(&role, "role", string(keyring.Owner), "what they can do: viewer, operator or owner")
+	cmd.Flags().StringVar(&out, "profile-out", "", "`FILE|NAME` to save the new profile as")
+	cmd.Flags().StringVar(&role, "role", string(keyring.Owner), "administrator role: viewer, operator or owner")
 	return cmd
 }
 
@@ -133,8 +140,8 @@ func issueAdmin(ctx context.Context, c *cli.Context, name, role, out string) err
 	_, until, err := saveProfile(ctx, c, &made, path, resp.Certificate, resp.Bundle)
 	if err != nil {
 		return cli.Hint(err,
-			"The new administrator's key is lost. Revoke it (iapmesh revoke admin %s), make sure that the profile can be "+
-				"written, and repeat the command.", name)
+			"The new administrator's key was not saved. Revoke the administrator (iapmesh revoke admin %s), make "+
+				"sure the profile is writable, then try again.", name)
 	}
 	return c.PrintChange(ctx, resp, func(t *cli.Table) {
 		t.Line("administrator %s (%s): profile %s, valid until %s, role %s", name, resp.Admin.GetId(), path, until, role)
@@ -144,10 +151,12 @@ func issueAdmin(ctx context.Context, c *cli.Context, name, role, out string) err
 func newAdminRevokeCommand(c *cli.Context) *cobra.Command {
 	req := &iapmeshv1.RevokeAdminRequest{}
 	return c.AddChangeFlags(&cobra.Command{
-		Use: "revoke ADMIN", Short: "Revoke an administrator permanently",
-		Long: `Revoke an administrator permanently, by name or id. Their open connections end, too. You can give the name to
-somebody else. You cannot revoke your own access. If your profile was stolen, another administrator must do
-it; if there is none, issue one first.`,
+		Use: "revoke ADMIN", Short: "Permanently revoke an administrator's access",
+		Long: `Permanently revoke an administrator by name or ID, for example to offboard them or because
+their profile leaked. Their open connections are closed, and the name can be reused.
+
+You cannot revoke yourself. If your own profile was stolen, ask another administrator to revoke it.
+If you are the only administrator, add a second one first with "iapmesh issue admin".`,
 		Example: "  iapmesh revoke admin bob --reason \"left the company\" --wait",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.Admin = args[0]

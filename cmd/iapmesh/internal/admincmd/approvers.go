@@ -32,7 +32,8 @@ func followApprovals(
 	case grpcstatus.Code(err) == codes.Unimplemented: // such a leader has no temporary groups
 		return nil, nil
 	case err != nil:
-		return []string{fmt.Sprintf("warning: it is not known whether they have approved memberships: %v", err)}, nil
+		return []string{fmt.Sprintf("warning: cannot check whether the user approved any "+
+			"memberships: %v", err)}, nil
 	}
 	addresses := addressesOf(account, resp.Addresses)
 	approved := state.ApprovedBy(list.Requests, state.Time(list.At), func(p *iapmeshv1.AccessPerson) bool {
@@ -45,7 +46,8 @@ func followApprovals(
 		what := fmt.Sprintf("the membership %.*s of %s in %s%s", audit.ShortID, r.Id, personText(r.Requester),
 			identity.TemporaryPrefix, r.Group)
 		if !end {
-			lines = append(lines, fmt.Sprintf("warning: they approved or extended %s, which stays until %s", what,
+			lines = append(lines, fmt.Sprintf("warning: they approved or extended %s, which remains "+
+				"active until %s", what,
 				phrase.Time(state.Time(r.EndsAt))))
 			continue
 		}
@@ -64,12 +66,12 @@ func followApprovals(
 	case end && len(approved) == 0:
 		lines = []string{"no membership that they approved is in force"}
 	case len(approved) > 0 && !end:
-		lines = append(lines, "To end what they approved, repeat the command with --end-approved.")
+		lines = append(lines, "To end the memberships they approved, rerun the command with --end-approved.")
 	}
 	return lines, failed
 }
 
 func notEnded(account string, err error) error {
 	return cli.Hint(fmt.Errorf("memberships that %s approved may still be in force: %w", account, err),
-		"That needs the leader. Repeat the command later, or revoke the members, too.")
+		"Ending memberships requires a leader. Try again later, or revoke the members as well.")
 }

@@ -22,7 +22,7 @@ func previewNode(ctx context.Context, c *cli.Context, req *iapmeshv1.PreviewNode
 	if req.Quarantine {
 		verb = "quarantine"
 		if len(changes) > 0 && changes[0].Node.GetState() != iapmeshv1.NodeState_NODE_STATE_QUARANTINED {
-			return cli.Hint(errors.New("the leader's release cannot preview a quarantine"),
+			return cli.Hint(errors.New("the leader's version cannot preview a quarantine"),
 				"Nothing was changed. A revocation ends the same sessions: iapmesh revoke node %s --dry-run", req.Node)
 		}
 	}
@@ -37,7 +37,7 @@ func previewNode(ctx context.Context, c *cli.Context, req *iapmeshv1.PreviewNode
 	return refusedFirst(err, resp.Blast)
 }
 
-const onlyRetire = "To only retire a proxy, which ends no sign-in: iapmesh delete node %s"
+const onlyRetire = "To decommission a proxy without signing anyone out: iapmesh delete node %s"
 
 // signInLines say who must sign in again, now that a node is revoked or quarantined. n may be nil.
 func signInLines(t *cli.Table, n *iapmeshv1.Node) {
@@ -93,7 +93,7 @@ func blastTree(revoked string, b *iapmeshv1.BlastRadius) *branch {
 }
 
 // silentProxies says what a number of live sessions lacks.
-const silentProxies = "proxies that do not report: %d; sessions that only these have seen are not counted"
+const silentProxies = "proxies not reporting: %d; sessions seen only by those proxies are not counted"
 
 // liveText is a number of live sessions, as far as it is known.
 func liveText(c *iapmeshv1.SessionCount) string {

@@ -27,10 +27,13 @@ type blockFlags struct {
 
 func (f *blockFlags) add(cmd *cobra.Command) {
 	flags := cmd.Flags()
-	flags.BoolVar(&f.block, "block", false, "also refuse new sign-ins until the revocation is deleted")
-	flags.BoolVar(&f.allProviders, "all-providers", false, "with --block: refuse the user's address at all identity providers")
-	flags.BoolVar(&f.accountOnly, "account-only", false, "with --block: do not refuse the user's address")
-	flags.StringVar(&f.email, "email", "", "with --block: the user's e-mail `ADDRESS`, if the mesh does not know it")
+	flags.BoolVar(&f.block, "block", false, "also block new sign-ins until the user is unblocked")
+	flags.BoolVar(&f.allProviders, "all-providers", false, "with --block, block the user's email address at "+
+		"every identity provider")
+	flags.BoolVar(&f.accountOnly, "account-only", false, "with --block, block only the account, not its "+
+		"email address")
+	flags.StringVar(&f.email, "email", "", "with --block, the user's email `ADDRESS`, if the mesh "+
+		"does not know it")
 }
 
 // fill puts the flags into a request, which has its value.
@@ -38,11 +41,11 @@ func (f *blockFlags) fill(req *iapmeshv1.RevokeRequest) error {
 	byAddress := f.allProviders || f.email != ""
 	switch {
 	case (byAddress || f.accountOnly) && !f.block:
-		return cli.Usagef("--all-providers, --email and --account-only need --block")
+		return cli.Usagef("--all-providers, --email and --account-only require --block")
 	case byAddress && f.accountOnly:
-		return cli.Usagef("--account-only blocks no address: remove it, or --all-providers and --email")
+		return cli.Usagef("--account-only cannot be combined with --all-providers or --email")
 	case byAddress && isService(req.Value):
-		return cli.Usagef("a service has no e-mail address: remove --all-providers and --email")
+		return cli.Usagef("a service has no email address: remove --all-providers and --email")
 	}
 	if f.email != "" {
 		if err := (spelling.Name{Kind: spelling.Email, Text: f.email}).Check(); err != nil {
@@ -75,9 +78,9 @@ func addressText(account string, a keyring.BlockedAddress) string {
 	if a.AllProviders {
 		where = "all providers"
 	}
-	text := fmt.Sprintf("the block of %s also holds for the address %s at %s", account, a.Email, where)
+	text := fmt.Sprintf("the block on %s also applies to the address %s at %s", account, a.Email, where)
 	if len(a.Spared) > 0 {
-		text += ". It spares the other accounts that are known with it: " + strings.Join(a.Spared, ", ")
+		text += ". Other known accounts with this address are exempt: " + strings.Join(a.Spared, ", ")
 	}
 	return text
 }
@@ -89,16 +92,17 @@ func blockedUser(
 ) error {
 	addresses := state.BlockedAddressesOf(req.Value, resp.Addresses)
 	if addresses == "" && !req.AccountOnly && len(resp.Warnings) == 0 {
-		resp.Warnings = append(resp.Warnings, "the block has no address, so with another id the user gets in again. "+
-			"To add one, repeat the command with --email ADDRESS")
+		resp.Warnings = append(resp.Warnings, "the block has no email address, so the user could sign in under "+
+			"a new account ID. To add an address, rerun the command with --email ADDRESS")
 	}
 	if !req.AccountOnly {
 		switch old, err := nodesWithout(ctx, c, feature.BlockAddress); {
 		case err != nil:
-			resp.Warnings = append(resp.Warnings, fmt.Sprintf("it is not known whether all nodes check the address: %v", err))
+			resp.Warnings = append(resp.Warnings, fmt.Sprintf("cannot confirm that all nodes check "+
+				"the address: %v", err))
 		case len(old) > 0:
-			resp.Warnings = append(resp.Warnings, "these nodes are too old to check or store the address, and refuse "+
-				"only the account: "+strings.Join(old, ", ")+". Upgrade them, and repeat the command")
+			resp.Warnings = append(resp.Warnings, "these nodes are too old to check or store the address, and "+
+				"block only the account: "+strings.Join(old, ", ")+". Upgrade them, then rerun the command")
 		}
 	}
 	var lines []string
@@ -119,7 +123,8 @@ func blockedUser(
 		c.Note("%s", line)
 	}
 	if err == nil && lacksAddress(req, addresses) {
-		return fault.New(fault.Conflict, "%s is blocked, but not its address as you asked: see the warning above", req.Value)
+		return fault.New(fault.Conflict, "%s is blocked, but its email address is not: see the "+
+			"warning above", req.Value)
 	}
 	return err
 }
@@ -164,9 +169,10 @@ func signedAddressLines(t *cli.Table, d *keyring.SignedDenial) {
 	}
 	switch {
 	case d.Addresses != "":
-		t.Line("Nodes before 0.4 refuse only the account.")
+		t.Line("Nodes older than 0.4 block only the account.")
 	case !d.AccountOnly && !isService(d.Value):
-		t.Styled(cli.Yellow, "Only the account is refused now. The leader will add its address, at the same provider, if it "+
-			"knows one. To give it now, repeat the command with --email ADDRESS.")
+		t.Styled(cli.Yellow, "Only the account is blocked for now. If the leader knows its email address, it "+
+			"will also block that address at the same provider. To block the address now, rerun the command with "+
+			"--email ADDRESS.")
 	}
 }

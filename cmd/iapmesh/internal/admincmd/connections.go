@@ -67,25 +67,27 @@ func listConnections(ctx context.Context, c *cli.Context, f listFilter) (*listin
 	if resp.Complete {
 		return l, nil
 	}
-	l.above = []cli.Cell{{Text: "This list is not complete.", Style: cli.Yellow}}
+	l.above = []cli.Cell{{Text: "This list is incomplete.", Style: cli.Yellow}}
 	var names []string
 	for i, n := range resp.Unanswered {
 		names = append(names, n.Node)
 		if c.Wide || i < maxUnansweredLines {
-			l.below = append(l.below, fmt.Sprintf("no answer from %s (%s): %s", n.Node, n.Region, n.Reason))
+			l.below = append(l.below, fmt.Sprintf("no response from %s (%s): %s", n.Node, n.Region, n.Reason))
 		}
 	}
 	if more := len(names) - maxUnansweredLines; more > 0 && !c.Wide {
-		l.below = append(l.below, fmt.Sprintf("no answer from %s more: -o wide names all", phrase.Count(more, "node")))
+		l.below = append(l.below, fmt.Sprintf("no response from %s more: use -o wide to "+
+			"list them all", phrase.Count(more, "node")))
 	}
 	if resp.Truncated {
 		l.below = append(l.below, "not shown: older connections. Use --user or --route")
-		l.incomplete = cli.Hint(fault.New(fault.Conflict, "there are more connections than one list can have"),
+		l.incomplete = cli.Hint(fault.New(fault.Conflict, "too many connections to list"),
 			"Use --user or --route.")
 	}
 	if len(names) > 0 {
-		l.incomplete = cli.Hint(fault.New(fault.Conflict, "connections may be missing: no answer from %s", health.Some(names)),
-			"To see which nodes are down or old: iapmesh get nodes")
+		l.incomplete = cli.Hint(fault.New(fault.Conflict, "connections may be missing: no "+
+			"response from %s", health.Some(names)),
+			"To see which nodes are down or outdated: iapmesh get nodes")
 	}
 	return l, nil
 }
@@ -96,7 +98,7 @@ func userOfConnection(c *iapmeshv1.Connection) string {
 
 func endConnection(c *cli.Context, cmd *cobra.Command, id, reason string) error {
 	if strings.TrimSpace(reason) == "" {
-		return cli.Usagef("--reason is required: the user of the connection reads it")
+		return cli.Usagef("--reason is required: it is shown to the connected user")
 	}
 	if !cmd.Flags().Changed("timeout") {
 		c.Timeout = 30 * time.Second // longer than the control node waits for proxies
@@ -104,7 +106,8 @@ func endConnection(c *cli.Context, cmd *cobra.Command, id, reason string) error 
 	resp, err := askConnections(cmd.Context(), c, iapmeshv1.ConnectionServiceClient.EndConnection,
 		&iapmeshv1.EndConnectionRequest{Id: id, Reason: reason})
 	if fault.Is(err, fault.Conflict) {
-		return cli.Hint(err, "To end all connections of a user, on each node as soon as it is back: iapmesh revoke user USER")
+		return cli.Hint(err, "To end all of a user's connections, including on nodes that reconnect later: "+
+			"iapmesh revoke user USER")
 	}
 	if err != nil {
 		return cli.HintNotFound("connections", err)
@@ -118,23 +121,23 @@ func printEnded(c *cli.Context, resp *iapmeshv1.EndConnectionResponse) error {
 		silent = append(silent, n.Node)
 	}
 	if len(silent) > 0 {
-		c.Note("warning: no answer from %s. If the connection also ran through there, that part may still be open.",
+		c.Note("warning: no response from %s. Any part of the connection that ran there may still be open.",
 			health.Some(silent))
 	}
 
 	o := resp.Connection
 	if resp.StatementMayRun {
-		c.Note("warning: the proxy has not confirmed that it cancelled the connection's statement. The statement " +
-			"may still run, and commit: check in the database.")
+		c.Note("warning: the proxy did not confirm that it canceled the running statement. The statement may " +
+			"still be running and could commit: check the database.")
 	}
 
 	return c.Print(resp, func(t *cli.Table) {
 		t.Line("ended the %s connection of %s to %s; confirmed by %s", o.GetProtocol(), userOfConnection(o), o.GetRoute(),
 			strings.Join(resp.ConfirmedBy, " and "))
-		t.Line("They can connect again. To prevent that: iapmesh revoke user --help")
+		t.Line("The user can reconnect. To prevent that: iapmesh revoke user --help")
 		if o.GetProtocol() == scheme.MySQL || o.GetProtocol() == scheme.Postgres {
-			t.Line("Cancelling a running statement can fail. Look for not_cancelled in: "+
-				"iapmesh query audit --kind event --request %s", o.GetId())
+			t.Line("Canceling a running statement can fail. Look for not_cancelled in: iapmesh query audit --kind "+
+				"event --request %s", o.GetId())
 		}
 	})
 }

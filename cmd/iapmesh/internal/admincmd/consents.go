@@ -28,7 +28,7 @@ func listConsents(
 	req.Consents = true
 	resp, err := s.ListSessions(ctx, req, o...)
 	if len(resp.GetSessions()) > 0 {
-		return nil, fault.New(fault.Conflict, "the leader has a release that cannot list consents: upgrade it")
+		return nil, fault.New(fault.Conflict, "the leader's version cannot list consents: upgrade it")
 	}
 	return resp, err
 }
@@ -46,11 +46,11 @@ func consentsListing(l *listing, resp *iapmeshv1.ListSessionsResponse) {
 
 func newRevokeConsentCommand(c *cli.Context) *cobra.Command {
 	return newRevokeTargetCommand(c, iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, &cobra.Command{
-		Use: "consent CONSENT", Short: "Disconnect one MCP client of a user",
+		Use: "consent CONSENT", Short: "Revoke a user's consent and disconnect the MCP client",
 		Example: "  iapmesh revoke consent mcp-4f1c… --reason \"token leaked\" --wait",
 	}, func(_ *cobra.Command, req *iapmeshv1.RevokeRequest) (bool, error) {
 		if !strings.HasPrefix(req.Value, keyring.ConsentPrefix) {
-			return false, fault.New(fault.Invalid, "%.40q is not the id of a consent: see iapmesh get consents", req.Value)
+			return false, fault.New(fault.Invalid, "%.40q is not a consent ID: see iapmesh get consents", req.Value)
 		}
 		return false, nil
 	})
@@ -78,7 +78,7 @@ func revokedConsent(ctx context.Context, c *cli.Context, resp cli.ChangeResponse
 	}
 	old, err := nodesWithout(ctx, c, feature.Consents)
 	if err != nil {
-		return fmt.Errorf("the consent is revoked, but it is not known whether all nodes refuse its client: %w", err)
+		return fmt.Errorf("the consent is revoked, but enforcement on all nodes could not be confirmed: %w", err)
 	}
 	if len(old) > 0 {
 		err = fault.New(fault.Conflict, "the consent is revoked, but these nodes are too old to refuse its client: %s",

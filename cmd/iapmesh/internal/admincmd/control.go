@@ -12,16 +12,17 @@ import (
 
 // NewControlCommand returns the command "iapmesh control".
 func NewControlCommand(c *cli.Context) *cobra.Command {
-	return cli.Group("control", "Change which control node is the leader", newControlTransferCommand(c))
+	return cli.Group("control", "Manage control plane leadership", newControlTransferCommand(c))
 }
 
 func newControlTransferCommand(c *cli.Context) *cobra.Command {
 	return &cobra.Command{
-		Use: "transfer [NODE]", Short: "Make another control node the leader",
-		Long: `Make another control node the leader: the one that you name, or the one that is most up to date. Users notice
-nothing. Do this before you stop the leader's machine, or quarantine, remove or revoke its node.
+		Use: "transfer [NODE]", Short: "Transfer leadership to another control node",
+		Long: `Transfer leadership to the named control node, or to the most up-to-date one if you omit the
+name. User traffic is not affected. Use this planned failover before you shut down, quarantine,
+delete or revoke the current leader.
 
-Of two control nodes only the leader votes. The vote then moves to the other one, too.`,
+In a mesh with two control nodes, only the leader votes, so the vote moves to the new leader too.`,
 		Example: "  iapmesh transfer leader\n  iapmesh transfer leader ctl-us-1",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			to := ""

@@ -40,7 +40,7 @@ func deleteNodes(ctx context.Context, c *cli.Context, like *iapmeshv1.RemoveNode
 		}
 		if stopped != nil {
 			failed = append(failed, name)
-			out.Nodes = append(out.Nodes, notRemoved(name, "was not tried", stopped))
+			out.Nodes = append(out.Nodes, notRemoved(name, "was skipped", stopped))
 			continue
 		}
 		req := proto.CloneOf(like)
@@ -54,9 +54,9 @@ func deleteNodes(ctx context.Context, c *cli.Context, like *iapmeshv1.RemoveNode
 			continue
 		case fault.Is(err, fault.Unavailable), fault.Is(err, fault.Unauthenticated), ctx.Err() != nil, c.Client == nil:
 			stopped = err
-			out.Nodes = append(out.Nodes, notRemoved(name, "may not be removed", err))
+			out.Nodes = append(out.Nodes, notRemoved(name, "may not have been removed", err))
 		default:
-			out.Nodes = append(out.Nodes, notRemoved(name, "is not removed", err))
+			out.Nodes = append(out.Nodes, notRemoved(name, "was not removed", err))
 		}
 		failed = append(failed, name)
 	}
@@ -74,8 +74,9 @@ func deleteNodes(ctx context.Context, c *cli.Context, like *iapmeshv1.RemoveNode
 		}
 	})
 	if len(failed) > 0 {
-		err = errors.Join(cli.Hint(fmt.Errorf("it failed for %d of %d nodes: %s", len(failed), len(out.Nodes),
-			health.Some(failed)), "You can repeat the command: it does not change the nodes that are removed."), err)
+		err = errors.Join(cli.Hint(fmt.Errorf("could not remove %d of %d nodes: %s", len(failed), len(out.Nodes),
+			health.Some(failed)), "It is safe to rerun the command: nodes that were already removed are "+
+			"not affected."), err)
 	}
 	return errors.Join(err, late)
 }
@@ -93,7 +94,7 @@ func RequireControlNode(c *cli.Context, cmd *cobra.Command, args []string) error
 		return cli.HintNotFound("nodes --all", err)
 	}
 	if !cli.HasRole(resp.Node.Node, iapmeshv1.Role_ROLE_CONTROL) {
-		return cli.Hint(fault.New(fault.Invalid, "%s is no control node", args[1]),
+		return cli.Hint(fault.New(fault.Invalid, "%s is not a control node", args[1]),
 			"To delete it anyway: iapmesh delete node %s", args[1])
 	}
 	args[1] = resp.Node.Node.Id // the same node, also if another one takes its name meanwhile

@@ -72,7 +72,7 @@ func denySigned(ctx context.Context, c *cli.Context, d keyring.SignedDenial, add
 		d.Value = id
 		denials[i], err = signDenial(p, d, client.Epoch())
 		if err != nil && d.Addresses != "" { // the account must be refused all the same
-			c.Note("warning: the address does not fit into a signed revocation, and is left out")
+			c.Note("warning: the email address does not fit in a signed revocation and was omitted")
 			d.Addresses = ""
 			denials[i], err = signDenial(p, d, client.Epoch())
 		}
@@ -105,12 +105,12 @@ func denySigned(ctx context.Context, c *cli.Context, d keyring.SignedDenial, add
 	}
 	if len(out.RefusedAt) == 0 && len(out.Keys) > 1 {
 		return cli.Hint(errors.Join(append([]error{cause}, failed...)...),
-			"Some or all of these keys are not revoked: %s. Repeat the command.", strings.Join(out.Keys, ", "))
+			"Some or all of these keys were not revoked: %s. Rerun the command.", strings.Join(out.Keys, ", "))
 	}
 	if len(out.RefusedAt)+len(out.GivenTo) == 0 {
 		return cli.Hint(errors.Join(append([]error{cause}, failed...)...),
-			"Nothing is revoked. In a region that has no control node, repeat the command with --address HOST:PORT "+
-				"of any node there.")
+			"Nothing was revoked. In a region without a control node, rerun the command with --address HOST:PORT, "+
+				"pointing to any node in that region.")
 	}
 	slices.Sort(out.RefusedAt)
 	slices.Sort(out.PassedOn)
@@ -133,10 +133,10 @@ func deniedLines(t *cli.Table, d *denied, cause error) {
 		t.Styled(cli.Yellow, "The mesh cannot commit this now: %s", cause)
 	}
 	if len(d.GivenTo) > 0 {
-		t.Line("%s: the signed revocation was given to %s", what, strings.Join(d.GivenTo, ", "))
+		t.Line("%s: the signed revocation was sent to %s", what, strings.Join(d.GivenTo, ", "))
 		t.Line(
-			"The command cannot check which node this is, or whether it accepted the revocation. If it did, the nodes " +
-				"of its region refuse it within seconds.")
+			"The CLI cannot verify the node's identity or whether it accepted the revocation. If it did, the nodes " +
+				"in its region enforce the revocation within seconds.")
 	} else {
 		t.Line("%s is refused now at %s", what, strings.Join(d.RefusedAt, ", "))
 		for _, id := range d.Keys[min(1, len(d.Keys)):] {
@@ -151,13 +151,14 @@ func deniedLines(t *cli.Table, d *denied, cause error) {
 	if d.Kind == keyring.DenyKey {
 		check = "iapmesh get keys"
 	}
-	t.Styled(cli.Yellow, "Other regions may not know this yet. The mesh commits it as soon as these nodes reach a leader. "+
-		"To check: %s", check)
+	t.Styled(cli.Yellow, "Other regions may not have this revocation yet. It is committed as soon as these "+
+		"nodes reach a leader. To check: %s", check)
 	if d.Kind == keyring.DenyKey {
-		t.Line("Repeat the command when a leader answers: it may have rotated the key meanwhile.")
+		t.Line("Rerun the command once a leader is available: the key may have been rotated in the meantime.")
 	}
 	if d.Kind == keyring.DenyNode {
-		t.Line("If you have ssh:// routes, their servers may need a new file after that: iapmesh status then names them.")
+		t.Line("Servers behind ssh:// routes may then need a new CA file; iapmesh status lists the " +
+			"affected routes.")
 	}
 }
 
@@ -221,7 +222,7 @@ func idToDeny(ctx context.Context, c *cli.Context, d keyring.Denial, anywhere bo
 		return d.Value, nil
 	case anywhere:
 		return "", cli.Usagef(
-			"%q: with --address, give the %s's id (%s…), not its name",
+			"%q: with --address, specify the %s's ID (%s…), not its name",
 			d.Value, d.Kind, prefix)
 	}
 	t, err := findType(map[keyring.DenialKind]string{keyring.DenyNode: "members", keyring.DenyAdmin: "admins"}[d.Kind])
@@ -230,7 +231,7 @@ func idToDeny(ctx context.Context, c *cli.Context, d keyring.Denial, anywhere bo
 	}
 	l, err := listObjects(ctx, c, t, listFilter{names: []string{d.Value}, all: true})
 	if err != nil {
-		return "", cli.Hint(err, "Give its id (%s…).", prefix)
+		return "", cli.Hint(err, "Specify its ID (%s…).", prefix)
 	}
 	return l.items[0].names[1], nil // administrators that are revoked come last
 }

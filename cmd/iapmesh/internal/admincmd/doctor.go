@@ -29,17 +29,19 @@ const doctorLimit = 14 * time.Second
 // NewDoctorCommand returns the command "iapmesh doctor".
 func NewDoctorCommand(c *cli.Context) *cobra.Command {
 	return &cobra.Command{
-		Use: "doctor", Short: "Check the whole way of a user from each region, and say what to repair",
-		Long: `Check the whole way of a user: where DNS leads, the ports for users and gossip, the client address behind
-load balancers, certificates, identity providers, upstreams, aggregators, clocks, the quorum, versions, and
-keys and profiles that expire. The warnings of "iapmesh status" and "iapmesh apply" are findings, too.
+		Use: "doctor", Short: "Run end-to-end checks from every region and suggest fixes",
+		Long: `Troubleshoot the mesh with end-to-end health checks. The checks cover DNS, the HTTPS and gossip
+listeners, client addresses behind load balancers, certificates, identity providers, upstreams,
+aggregators, clock skew, quorum, version skew, and expiring keys and profiles. Warnings from
+"iapmesh status" and "iapmesh apply" are also reported as findings.
 
-The checks run on the nodes, and contact only addresses of the configuration and of the nodes. At SSH,
-database, Kubernetes and MCP servers they log in, run nothing, and leave an audit record.
+The checks run on the nodes and contact only other nodes and addresses in the configuration. They log
+in to SSH, database, Kubernetes and MCP servers without running anything, and each login is audited.
 
-Each finding names the object, the cause and the remedy. What could not be proved is "not checked". -o wide
-also lists what is OK. The command needs the role operator, and takes at most 15 seconds. It exits with 1 if
-there is a finding.`,
+Each finding shows the affected object, the cause and a fix. Inconclusive checks are marked
+"not checked". Use -o wide to list passing checks as well.
+
+Requires the operator role and takes at most 15 seconds. The exit status is 1 if there are findings.`,
 		Example: "  iapmesh doctor\n  iapmesh doctor -o json",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			checks, err := diagnose(cmd.Context(), c, cmd.Flags().Changed("timeout"))
@@ -88,8 +90,8 @@ func diagnose(parent context.Context, c *cli.Context, ownTimeout bool) ([]*iapme
 	case !fault.Is(noChecks, fault.Unavailable) || cli.RefusesProfile(noChecks): // that says nothing about the mesh
 		return nil, noChecks
 	default:
-		checks = notAsked("no control node has run the checks: "+noChecks.Error(),
-			"check that control nodes run and can be reached, and try again")
+		checks = notAsked("no control node ran the checks: "+noChecks.Error(),
+			"check that the control nodes are running and reachable, then try again")
 	}
 	if noStatus != nil {
 		checks = append(checks, withoutStatus(noStatus)...)
@@ -126,7 +128,7 @@ func askForChecks(ctx context.Context, client *profile.Client) (checks []*iapmes
 		resp, err := iapmeshv1.NewDoctorServiceClient(conn).Diagnose(ctx, &iapmeshv1.DiagnoseRequest{}, o...)
 		checks = resp.GetChecks()
 		if grpcstatus.Code(err) == codes.Unimplemented {
-			checks, err = notAsked("the control node that answered runs a release without these checks",
+			checks, err = notAsked("the control node that responded is too old to run these checks",
 				"upgrade the control nodes"), nil
 		}
 		return err
@@ -145,10 +147,12 @@ func notAsked(cause, remedy string) (out []*iapmeshv1.Check) {
 }
 
 func withoutStatus(err error) []*iapmeshv1.Check {
-	const why, first = "only the leader knows them", "repair the quorum first"
+	const why, first = "only the leader has this information", "restore quorum first"
 	return []*iapmeshv1.Check{
-		health.AreaQuorum.Finding("control nodes", "no leader answers: "+err.Error(), "start the control nodes "+
-			"that are down, and check the network to them. If most are lost for good: iapmesh recover --help"),
+		health.AreaQuorum.Finding("control nodes", "no leader is responding: "+
+			err.Error(), "start the control nodes "+
+			"that are down and check their network connectivity. If a majority is permanently lost: iapmesh "+
+			"recover --help"),
 		health.AreaWarnings.NotChecked("the mesh", why, first),
 		health.AreaVersions.NotChecked("the mesh", why, first),
 	}
@@ -204,20 +208,20 @@ func checkStatus(s *iapmeshv1.Status) (out []*iapmeshv1.Check) {
 		out = append(out, health.AreaWarnings.Finding(object, w.Text, remedy))
 	}
 	if len(s.Warnings) == 0 {
-		out = append(out, health.AreaWarnings.OK("the mesh", "the leader has no warning"))
+		out = append(out, health.AreaWarnings.OK("the mesh", "the leader has no warnings"))
 	}
 	if line := quorumLine(s); line.Style == cli.Plain {
 		out = append(out, health.AreaQuorum.OK("control nodes", "%s", line.Text))
 	} else {
 		out = append(out, health.AreaQuorum.Finding("control nodes", line.Text,
-			"start those that are down, or remove those that are gone for good"))
+			"start the nodes that are down, or remove any that are permanently lost"))
 	}
 	var parts []string
 	for _, version := range slices.Sorted(maps.Keys(versions)) {
 		parts = append(parts, version+" on "+health.Some(versions[version]))
 	}
 	if len(parts) > 1 {
-		out = append(out, health.AreaVersions.Finding("the mesh", "its nodes run different versions: "+
+		out = append(out, health.AreaVersions.Finding("the mesh", "nodes are running different versions: "+
 			strings.Join(parts, "; "), "finish the upgrade"))
 	} else if len(parts) == 1 {
 		out = append(out, health.AreaVersions.OK("the mesh", "%s", parts[0]))
@@ -229,12 +233,12 @@ func checkStatus(s *iapmeshv1.Status) (out []*iapmeshv1.Check) {
 func unknownVersions(names []string) (out []*iapmeshv1.Check) {
 	if len(names) > health.MaxOfKind {
 		return append(out, health.AreaVersions.NotChecked(health.SubjectManyNodes,
-			fmt.Sprintf("%d nodes do not report to the leader: %s", len(names), health.Some(names)),
-			"start them, and try again"))
+			fmt.Sprintf("%d nodes are not reporting to the leader: %s", len(names), health.Some(names)),
+			"start the nodes and try again"))
 	}
 	for _, name := range names {
-		out = append(out, health.AreaVersions.NotChecked("node "+name, "it does not report to the leader",
-			"start it, and try again"))
+		out = append(out, health.AreaVersions.NotChecked("node "+name, "the node is not reporting to the leader",
+			"start the node and try again"))
 	}
 	return out
 }
@@ -331,6 +335,6 @@ func drawDetails(t *cli.Table, checks []*iapmeshv1.Check, result cli.Cell) {
 	}
 	if hidden > 0 {
 		t.Line("")
-		t.Styled(result.Style, "%s: %d more. -o wide shows all.", result.Text, hidden)
+		t.Styled(result.Style, "%s: %d more. Use -o wide to show all.", result.Text, hidden)
 	}
 }

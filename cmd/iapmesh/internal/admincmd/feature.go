@@ -15,26 +15,28 @@ import (
 
 // NewFeatureCommand returns the command "iapmesh feature".
 func NewFeatureCommand(c *cli.Context) *cobra.Command {
-	return cli.Group("feature", "Enable a feature in a mesh that an older release has created",
+	return cli.Group("feature", "Enable features in a mesh created by an older release",
 		newFeatureEnableCommand(c))
 }
 
 func newFeatureEnableCommand(c *cli.Context) *cobra.Command {
 	req, yes := &iapmeshv1.EnableFeatureRequest{}, false
 	cmd := c.AddChangeFlags(&cobra.Command{
-		Use: "enable FEATURE", Short: "Begin to use a feature, which ends the way back to the previous release",
-		Long: `Begin to use a feature that a new mesh has from its start. Only an owner can do this, and only when every
-trusted node has been upgraded. You cannot undo it: nodes of the previous release can then neither start nor
-join. The command asks before it changes anything.
+		Use: "enable FEATURE", Short: "Enable a feature after an upgrade (prevents rollback)",
+		Long: `Enable a feature in a mesh created by an older release. New meshes have these features by
+default. Requires the owner role, and every trusted node must already be upgraded.
 
-These are the features, each with the release that added it:
+You cannot roll back afterward: nodes running the previous release can no longer start or join. The
+command asks for confirmation first.
 
-  audit-store    0.3. Aggregators compress and index the audit log, and copy it from each other. They
-                 convert the existing log in the background. You can search it meanwhile.
-  former-nodes   0.4. Only control nodes and aggregators keep the records of proxies that left more than a
-                 day ago.
-  member-keys    0.4. A join sends the keys of recipient groups only to the new node. Without it, about
-                 4,900 nodes can join.`,
+Features, with the release that introduced them:
+
+  audit-store    0.3. Aggregators compress, index and replicate the audit log. The existing log is
+                 converted in the background and remains searchable.
+  former-nodes   0.4. Only control nodes and aggregators keep records of proxies that left more than
+                 a day ago.
+  member-keys    0.4. When a node joins, recipient group keys are sent only to that node. Without
+                 this feature, a mesh is limited to about 4,900 nodes.`,
 		Example:   "  iapmesh enable feature audit-store\n  iapmesh enable feature audit-store --yes --wait",
 		ValidArgs: feature.All().Explicit(),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -61,7 +63,7 @@ These are the features, each with the release that added it:
 			return err
 		},
 	}, &req.Reason)
-	cmd.Flags().BoolVar(&yes, "yes", false, "do not ask for confirmation")
+	cmd.Flags().BoolVar(&yes, "yes", false, "skip the confirmation prompt")
 	return cmd
 }
 
@@ -72,10 +74,10 @@ func confirmFeature(ctx context.Context, c *cli.Context, name string, ask func(s
 	if err != nil || slices.Contains(status.Compatibility.GetFeaturesInUse(), name) {
 		return err
 	}
-	const consequence = "You cannot undo this: nodes of the previous release can then neither start nor join."
+	const consequence = "You cannot undo this: nodes running the previous release can no longer start or join."
 	if ask == nil {
-		return cli.Hint(errors.New("feature "+name+" is not enabled: it needs your confirmation"),
-			"%s To confirm, repeat the command with --yes.", consequence)
+		return cli.Hint(errors.New("feature "+name+" was not enabled: confirmation is required"),
+			"%s To confirm, rerun the command with --yes.", consequence)
 	}
 	c.Note("%s", consequence)
 	answer, err := ask("Enable feature "+name+" in "+status.TrustDomain+"? Type yes: ", false)
@@ -92,13 +94,13 @@ func confirmFeature(ctx context.Context, c *cli.Context, name string, ask func(s
 func enableAdvice(name string) string {
 	benefit := "a new feature is available"
 	if name == feature.AuditStore {
-		benefit = "the audit log can be smaller, faster to search, and kept in two copies"
+		benefit = "the audit log can be compressed, indexed and replicated"
 	}
 	if name == feature.FormerNodes {
-		benefit = "proxies can forget the nodes that left long ago"
+		benefit = "proxies can drop records of nodes that left long ago"
 	}
 	if name == feature.MemberKeys {
-		benefit = "a join can send less to the other nodes, and more than 4,900 nodes can join"
+		benefit = "joins can generate less traffic, and the mesh can grow beyond 4,900 nodes"
 	}
 	return "tip: " + benefit + " (iapmesh enable feature " + name + ")"
 }

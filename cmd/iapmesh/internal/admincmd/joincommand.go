@@ -50,10 +50,10 @@ func noteJoinCommand(ctx context.Context, c *cli.Context, key *iapmeshv1.Provisi
 	keyFile := ""
 	switch {
 	case source.out != "":
-		c.Note("Copy the key's file to the new machine, and run there:")
+		c.Note("Copy the key file to the new machine, then run:")
 		keyFile = " --key-file " + cli.ShellWord("./"+filepath.Base(source.out))
 	case source.public != "":
-		c.Note("On the new machine, run this with the file of \"iapmesh generate key\":")
+		c.Note("On the new machine, run this with the key file from \"iapmesh generate key\":")
 		keyFile = " --key-file FILE"
 	default:
 		c.Note("On the new machine, run this and paste the key:")
@@ -74,6 +74,6 @@ func noteJoinCommand(ctx context.Context, c *cli.Context, key *iapmeshv1.Provisi
 		c.Note("  iapmesh setup --join %s --entrance%s", cli.ShellWord(entrance), keyFile)
 	}
 	if key.TokenRule != nil {
-		c.Note("Add --token-file FILE or --token-command COMMAND, for the token of that machine.")
+		c.Note("Add --token-file FILE or --token-command COMMAND to supply that machine's token.")
 	}
 }

@@ -21,7 +21,7 @@ import (
 
 // NewKeyCommand returns the command "iapmesh key".
 func NewKeyCommand(c *cli.Context) *cobra.Command {
-	return cli.Group("key", "Provisioning keys, with which nodes join or services call applications",
+	return cli.Group("key", "Manage provisioning keys for nodes and services",
 		newKeyIssueCommand(c), newKeyGenerateCommand(c), newKeyApproveCommand(c), newKeyRotateCommand(c),
 		newKeyScheduleCommand(c), newKeySuspendCommand(c), newKeyRevokeCommand(c), newKeyLineageCommand(c))
 }
@@ -35,24 +35,23 @@ func newKeyIssueCommand(c *cli.Context) *cobra.Command {
 	req := &iapmeshv1.IssueKeyRequest{}
 	cmd := c.AddChangeFlags(&cobra.Command{
 		Use:   "issue {--name NAME --grant ROLES | --name NAME --private | --service SERVICE}",
-		Short: "Issue a key with which new nodes can join, or a service can call applications",
-		Long: `Issue a key with which new nodes can join. The key is printed once on standard output, or written to the new
-file --key-out, which only you can read. With -o json or yaml you must use --key-out. Standard error has the
-command for the new machine, "iapmesh setup --join".
+		Short: "Issue a provisioning key for new nodes or a service",
+		Long: `Issue a provisioning key that lets new nodes join the mesh. The key is printed once to standard
+output, or saved to a new owner-only file with --key-out (required with -o json or yaml). The
+"iapmesh setup --join" command for the new machine is printed to standard error. The name must be
+unique among usable keys.
 
-With --service, the key is for a service of the configuration, such as a CI job. With it, the service can call
-applications ("iapmesh token --key-file"), and no node can join.
+Use --service to issue a key for a Service in the configuration, such as a CI job. The service uses
+the key to call applications ("iapmesh token --key-file"). Nodes cannot join with a service key.
 
-With --private, the key is for proxies in a place that you trust less. They serve only the applications of
-their --region that --routes names, and get only the secrets of that region. The region stays private for
-good.
+Use --private for proxies at a less trusted site. They serve only the applications in their --region
+that match --routes, and receive only that region's secrets. The region stays private permanently.
 
-With --issuer and --claim, a node also needs a token of its platform, such as Kubernetes, GCP or AWS. The key
-alone admits nobody, so it is no secret. It begins with iapj_, and may stand in node.yaml as join.key.text.
+Use --issuer and --claim to also require a workload identity token from a platform such as
+Kubernetes, GCP or AWS. Such a key is useless without the token, so it is not a secret. It starts
+with iapj_ and can be stored in node.yaml as join.key.text.
 
-If the key was made on the machine that will use it (iapmesh generate key), give its --public-key.
-
-No other key that can be used may have the same name.`,
+Use --public-key to register a key that was created on the target machine by "iapmesh generate key".`,
 		Example: `  iapmesh issue key --name us-east-proxies --grant proxy --region us-east --max-uses 10 --ttl 72h --key-out us-east.key
   iapmesh issue key --name one-node --grant proxy --cidr 10.1.0.0/16 | vault kv put secret/iapmesh key=-
   iapmesh issue key --name fleet --grant proxy --max-uses 0 --ttl 30d --leave-after 10m --key-out fleet.key
@@ -89,8 +88,8 @@ No other key that can be used may have the same name.`,
 			err = registerKey(c, cmd, source, func(publicKey []byte) (_ cli.ChangeResponse, err error) {
 				req.PublicKey = publicKey
 				resp, err = issueKey(cmd.Context(), c, req, cmd.Flags().Changed("public-key"))
-				const unknown = "warning: the key has no %s, because the leader's release does not know it. " +
-					"Upgrade all nodes, and issue another key."
+				const unknown = "warning: the key was issued without %s, which the leader's version does not support. " +
+					"Upgrade all nodes, then issue a new key."
 				if err == nil && req.ReplaceAfter != nil && resp.Key.ReplaceAfter == nil {
 					c.Note(unknown, "--replace-after")
 				}
@@ -99,8 +98,8 @@ No other key that can be used may have the same name.`,
 				}
 				if k := resp.GetKey(); k.GetLeaveAfter() != nil && k.MaxUses == 1 &&
 					k.LeaveAfter.AsDuration() <= keyring.MaxLeaveAfter {
-					c.Note("warning: the key has one use, so a proxy that has left by --leave-after cannot join anew " +
-						"with it. For that, issue a key with --max-uses 0.")
+					c.Note("warning: this is a single-use key, so a proxy removed by --leave-after cannot rejoin with " +
+						"it. To allow rejoining, issue a key with --max-uses 0.")
 				}
 				return resp, err
 			}, func(t *cli.Table) { cli.ShowKey(t, "issued", resp.Key) })
@@ -111,31 +110,31 @@ No other key that can be used may have the same name.`,
 		},
 	}, nil)
 	f := cmd.Flags()
-	f.StringVar(&req.Name, "name", "", "`NAME` of the key (default with --service: the service's name)")
+	f.StringVar(&req.Name, "name", "", "key `NAME` (default with --service: the service name)")
 	f.StringSliceVar(&grants, "grant", nil,
-		"`ROLES` that its nodes may have: control, proxy, aggregator")
-	f.StringVar(&req.Service, "service", "", "`SERVICE` that can call applications with it")
+		"`ROLES` that nodes can join with: control, proxy, aggregator")
+	f.StringVar(&req.Service, "service", "", "issue the key for this `SERVICE` to call applications")
 	f.StringSliceVar(&req.Regions, "region", nil,
-		"`REGIONS` that its nodes may be in, or whose nodes its service may call (default: any)")
+		"`REGIONS` that nodes can join in, or that the service can call (default: any)")
 	f.StringVar(&req.RouteSelector, "routes", "",
-		"`ROUTES` that its nodes may serve, or its service may call: names, prefixes ending in *, tag:KEY=VALUE "+
+		"`ROUTES` that nodes can serve or the service can call: names, prefixes ending in *, tag:KEY=VALUE "+
 			"(default: all)")
 	f.BoolVar(&req.Private, "private", false,
-		"its nodes are proxies that get only the secrets of their region; needs --region and --routes")
+		"admit private proxies, which receive only their region's secrets; requires --region and --routes")
 	f.StringSliceVar(&req.SourceCidrs, "cidr", nil,
-		"`NETWORKS` that its nodes may join from, or its service may call from (default: any)")
-	f.Var(&ttl, "ttl", "for how long it can be used, such as 8h or 30d (default 24h; with --service, 90d)")
-	f.Uint32Var(&uses, "max-uses", 1, "how many nodes can join with it; 0: no limit")
+		"source `NETWORKS` that the key can be used from (default: any)")
+	f.Var(&ttl, "ttl", "key lifetime, such as 8h or 30d (default 24h; with --service, 90d)")
+	f.Uint32Var(&uses, "max-uses", 1, "maximum number of nodes that can join with the key; 0 for unlimited")
 	f.Uint32Var(&req.MaxActive, "max-active", 0,
-		"how many of its nodes can be active at the same time; 0: no limit")
+		"maximum number of the key's nodes that can be active at once; 0 for unlimited")
 	f.Var(cli.Silence{Lifetime: &replaceAfter}, "replace-after",
-		"a node that joins replaces a node of this key with the same name and region that has been silent for "+
-			"this time, such as 5m (default: never)")
+		"let a joining node replace a node with the same key, name and region that has been offline this long, "+
+			"such as 5m (default: never)")
 	f.Var(cli.Silence{Lifetime: &leaveAfter}, "leave-after",
-		"a node of this key whose only role is proxy leaves the mesh when it has been silent for this time: "+
-			"such as 10m for autoscaling, or 120d with --private (default: after seven days)")
+		"remove the key's proxy-only nodes once they have been offline this long, such as 10m for autoscaling "+
+			"or 120d with --private (default: 7d)")
 	f.BoolVar(&req.NeedsApproval, "needs-approval", false,
-		"another administrator must approve the key before it works")
+		"require approval from a second administrator before the key can be used")
 	source.register(cmd)
 	token.Register(cmd, "the key")
 	return cmd
@@ -148,9 +147,9 @@ func checkPrivate(req *iapmeshv1.IssueKeyRequest) error {
 		return nil
 	case req.Service != "" ||
 		slices.ContainsFunc(req.Grants, func(r iapmeshv1.Role) bool { return r != iapmeshv1.Role_ROLE_PROXY }):
-		return cli.Usagef("--private is only for proxies: leave out --grant and --service")
+		return cli.Usagef("--private is only for proxies: omit --grant and --service")
 	case req.RouteSelector == "" || len(req.Regions) == 0:
-		return cli.Usagef("--private needs --region and --routes")
+		return cli.Usagef("--private requires --region and --routes")
 	}
 	req.Grants = nil
 	return nil
@@ -167,10 +166,12 @@ func issueKey(
 	}
 	resp, err := cli.Unary(ctx, c, iapmeshv1.KeyServiceClient.IssueKey, req)
 	if req.TokenRule != nil && fault.Is(err, fault.Invalid) && strings.Contains(err.Error(), "public_key: it has 0") {
-		return nil, fault.New(fault.Denied, "the leader's release does not know --issuer: upgrade all nodes first")
+		return nil, fault.New(fault.Denied, "the leader's version does not support --issuer: upgrade "+
+			"all nodes first")
 	}
 	if req.Private && fault.Is(err, fault.Invalid) && strings.Contains(err.Error(), "grants: at least one") {
-		return nil, fault.New(fault.Denied, "the leader's release does not know --private: upgrade all nodes first")
+		return nil, fault.New(fault.Denied, "the leader's version does not support --private: upgrade "+
+			"all nodes first")
 	}
 	if !fault.Is(err, fault.Conflict) {
 		return resp, err
@@ -180,7 +181,7 @@ func issueKey(
 	case errGet != nil:
 		return nil, nameTaken(err, cmp.Or(req.Name, req.Service))
 	case elsewhere:
-		return nil, cli.Hint(err, "To see the key that is there: iapmesh describe key %s", have.Key.Id)
+		return nil, cli.Hint(err, "To see the existing key: iapmesh describe key %s", have.Key.Id)
 	}
 	return &iapmeshv1.IssueKeyResponse{Key: have.Key}, nil
 }
@@ -193,9 +194,9 @@ type keySource struct {
 
 func (k *keySource) register(cmd *cobra.Command) {
 	cmd.Flags().StringVar(&k.out, "key-out", "",
-		"write the new key to this new `FILE`, with mode 0600, instead of printing it")
+		"write the key to a new `FILE` (mode 0600) instead of printing it")
 	cmd.Flags().StringVar(&k.public, "public-key", "",
-		"public half, `HEX|@FILE`, of a key from \"iapmesh generate key\"; @- reads standard input")
+		"public key from \"iapmesh generate key\", as `HEX|@FILE`; @- reads standard input")
 }
 
 // registerKey makes a key and hands it over, or reads the public half of one that was made elsewhere.
@@ -204,7 +205,8 @@ func registerKey(
 ) error {
 	if cmd.Flags().Changed("public-key") { // also if it is empty by mistake: else a key would be made here
 		if source.out != "" {
-			return cli.Usagef("--key-out does not go with --public-key: the key stays where it was made")
+			return cli.Usagef("--key-out cannot be combined with --public-key: the private key stays where it " +
+				"was generated")
 		}
 		publicKey, err := readPublicKey(c, source.public)
 		if err != nil {
@@ -217,7 +219,7 @@ func registerKey(
 		return c.PrintChange(cmd.Context(), resp, about)
 	}
 	if source.out == "" && c.Output != "table" {
-		return cli.Usagef("-o %s needs --key-out FILE", c.Output)
+		return cli.Usagef("-o %s requires --key-out FILE", c.Output)
 	}
 	pin, err := meshPin(cmd.Context(), c)
 	if err != nil {
@@ -239,8 +241,8 @@ func registerKey(
 
 // nameTaken says what to do about a name that a key has already.
 func nameTaken(err error, name string) error {
-	return cli.Hint(err, "To replace the key that has this name: iapmesh rotate key %s. To see it: iapmesh describe key %s\n"+
-		"To issue one more key, give it another name: --name NAME", name, name)
+	return cli.Hint(err, "To replace the existing key: iapmesh rotate key %s. To see it: iapmesh describe "+
+		"key %s\nTo issue an additional key, choose a different name: --name NAME", name, name)
 }
 
 // newKey makes a key for the mesh with a pin, and what takes it.
@@ -285,7 +287,8 @@ func keyRefused(
 		file.Discard()
 		return err
 	}
-	return cli.Hint(err, "The mesh may have registered key %[1]s, so its file is kept. To see it: iapmesh describe key %[1]s",
+	return cli.Hint(err, "Key %[1]s may have been registered, so its file was kept. To check: iapmesh "+
+		"describe key %[1]s",
 		secret.ID())
 }
 

@@ -22,22 +22,22 @@ func newKeyRotateCommand(c *cli.Context) *cobra.Command {
 	var source keySource
 	byRotator := false
 	cmd := c.AddChangeFlags(&cobra.Command{
-		Use: "rotate KEY", Short: "Replace a key by a new one with the same scope",
-		Long: `Replace a key by a new one with the same scope. Both can be used until the grace period ends. The mesh binds
-the nodes of the old key to the new one by itself.
+		Use: "rotate KEY", Short: "Rotate a provisioning key, keeping its scope",
+		Long: `Replace a provisioning key with a new key that has the same scope. Both keys work until the
+grace period ends. Nodes that joined with the old key are rebound to the new key automatically.
 
-The new key is printed once, or written to --key-out. If it was made on another machine, give its
---public-key. If the key has a schedule, --by-rotator lets the node that the schedule names make the new key
-and store it.
+The new key is printed once, or saved to --key-out. Use --public-key if you generated it on another
+machine. If the key has a rotation schedule, --by-rotator tells the schedule's rotator node to
+generate and store the new key now.
 
-If another administrator must approve the new key, the old one stays as it is until then.`,
+If the new key requires approval, the old key is unchanged until another administrator approves it.`,
 		Example: `  iapmesh rotate key us-east-proxies --grace 1h --key-out us-east-2.key
   iapmesh rotate key us-east-proxies --by-rotator --wait`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if byRotator {
 				for _, other := range []string{"grace", "ttl", "key-out", "public-key"} {
 					if cmd.Flags().Changed(other) {
-						return cli.Usagef("--%s does not go with --by-rotator: the key's schedule says this", other)
+						return cli.Usagef("--%s cannot be combined with --by-rotator: the key's schedule determines it", other)
 					}
 				}
 				return rotateByRotator(cmd.Context(), c, args[0])
@@ -60,24 +60,24 @@ If another administrator must approve the new key, the old one stays as it is un
 			}, func(t *cli.Table) { rotatedLines(t, resp) }))
 		},
 	}, nil)
-	cli.DurationVar(cmd.Flags(), &grace, "grace", time.Hour, "for how long the old key can still be used")
-	cmd.Flags().Var(&ttl, "ttl", "for how long the new key can be used, such as 8h or 30d (default: as the old one)")
+	cli.DurationVar(cmd.Flags(), &grace, "grace", time.Hour, "how long the old key remains valid")
+	cmd.Flags().Var(&ttl, "ttl", "lifetime of the new key, such as 8h or 30d (default: same as the old key)")
 	source.register(cmd)
 	cmd.Flags().BoolVar(&byRotator, "by-rotator", false,
-		"let the node that the key's schedule names make the new key now")
+		"have the schedule's rotator node generate the new key now")
 	return cmd
 }
 
 func rotatedLines(t *cli.Table, resp *iapmeshv1.RotateKeyResponse) {
 	if cli.AwaitsApproval(resp.Successor) {
-		t.Line("the old key %s stays as it is until the new one is approved", resp.Predecessor.Id)
+		t.Line("the old key %s is unchanged until the new key is approved", resp.Predecessor.Id)
 	} else {
 		t.Line("%s", retiringLine(resp.Predecessor))
 	}
 	cli.ShowKey(t, "new", resp.Successor)
 	if resp.Successor.Rotator != "" {
-		t.Line("note: node %s rotates this key by schedule, and still stores the old one until the next rotation; "+
-			"to store a new one there now: iapmesh rotate key %s --by-rotator", resp.Successor.Rotator,
+		t.Line("note: node %s rotates this key on a schedule, and its secret store holds the old key until the "+
+			"next rotation; to update it now: iapmesh rotate key %s --by-rotator", resp.Successor.Rotator,
 			resp.Successor.Name)
 	}
 }
@@ -86,18 +86,18 @@ func newKeyRevokeCommand(c *cli.Context) *cobra.Command {
 	req := &iapmeshv1.RevokeKeyRequest{}
 	cascade := ""
 	cmd := c.AddChangeFlags(&cobra.Command{
-		Use: "revoke KEY [--cascade WHAT]", Short: "Revoke a key permanently and, if you say so, the nodes that joined with it",
-		Long: `Revoke a key permanently. No node can join with it any more. --cascade says what happens to the nodes that
-have joined with it:
+		Use: "revoke KEY [--cascade WHAT]", Short: "Revoke a leaked provisioning key and, optionally, its nodes",
+		Long: `Permanently revoke a provisioning key, for example because it leaked. No more nodes can join
+with it. Use --cascade to choose what happens to nodes that already joined with the key:
 
-  keep        nothing: they keep working
-  quarantine  they are not trusted until you undo this for each one: iapmesh quarantine node --undo
-  kill        they are revoked permanently, with all sessions that they signed
+  keep        They keep running.
+  quarantine  They are untrusted until you release each one with "iapmesh quarantine node --undo".
+  kill        They are permanently revoked, along with every session they signed.
 
-The key of a service needs no --cascade: no node joins with it.` + coversText + `
+Service keys have no nodes, so they do not need --cascade.` + coversText + `
 
-With --dry-run, the command shows which nodes, sessions and routes would end, and changes nothing. The exit
-status is 1 if the mesh would refuse the revocation, for example because too few control nodes would be left.`,
+Use --dry-run to preview the blast radius: the affected nodes, sessions and routes. The exit status
+is 1 if the revocation would be rejected, for example because too few control nodes would remain.`,
 		Example: `  iapmesh revoke key us-east-proxies --cascade kill --dry-run
   iapmesh revoke key us-east-proxies --cascade quarantine --reason "key found in a public repository" --wait`,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -115,8 +115,8 @@ status is 1 if the mesh would refuse the revocation, for example because too few
 		},
 	}, &req.Reason)
 	cmd.Flags().StringVar(&cascade, "cascade", "",
-		"`WHAT` happens to the nodes that joined with it: keep, quarantine or kill")
-	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false, "show what would end, and change nothing")
+		"`WHAT` to do with nodes that joined with the key: keep, quarantine or kill")
+	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false, "preview the impact without making changes")
 	return cmd
 }
 

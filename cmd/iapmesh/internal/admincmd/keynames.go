@@ -19,8 +19,8 @@ import (
 // coversText is part of the help of the commands that stop keys.
 const coversText = `
 
-An id means one key. A name covers its whole rotation chain, including pending successors, and every other
-key of that name that can still be used. The output lists the keys.`
+An ID selects a single key. A name selects the key's entire rotation chain, including pending
+successors, and any other usable key with that name. The output lists the affected keys.`
 
 // allKeys returns the provisioning keys by id. It needs no leader.
 func allKeys(ctx context.Context, c *cli.Context) (map[string]*keyring.Key, error) {
@@ -94,8 +94,8 @@ func changedKeys(ctx context.Context, c *cli.Context, resp cli.ChangeResponse, a
 // noteLeaderlessRevoke says how to stop a key if err may mean that there is no leader.
 func noteLeaderlessRevoke(c *cli.Context, idOrName string, err error) {
 	if fault.Is(err, fault.Unavailable) {
-		c.Note("note: this command needs a leader. Without one, any control node can still revoke the key "+
-			"permanently, while its nodes keep running: iapmesh revoke key %s --cascade keep", idOrName)
+		c.Note("note: this command requires a leader. Without one, any control node can still revoke the key "+
+			"permanently and leave its nodes running: iapmesh revoke key %s --cascade keep", idOrName)
 	}
 }
 
@@ -130,7 +130,7 @@ func noteKeysOutsideCascade(ctx context.Context, c *cli.Context, name string, re
 	}
 	if len(ids) > 0 {
 		slices.Sort(ids)
-		c.Note("note: the cascade does not cover earlier keys named %s (%s). To stop their nodes, "+
-			"revoke them by id.", name, health.Some(ids))
+		c.Note("note: the cascade does not cover earlier keys named %s (%s). To stop their nodes, revoke "+
+			"those keys by ID.", name, health.Some(ids))
 	}
 }

@@ -19,21 +19,21 @@ func newKeyGenerateCommand(c *cli.Context) *cobra.Command {
 	var pin, root, out string
 	cmd := &cobra.Command{
 		Use:   "generate --key-out FILE",
-		Short: "Make a key on the machine that will use it",
-		Long: `Make a key on the machine that will use it, so that the secret half never leaves it. The command prints the
-key's id and public half. An administrator then registers the key with "iapmesh issue key --public-key";
-before that, no node can join with it.
+		Short: "Generate a provisioning key on the machine that will use it",
+		Long: `Generate a provisioning key locally, so that the private key never leaves this machine. The
+command prints the key ID and public key. The key cannot be used until an administrator registers it
+with "iapmesh issue key --public-key".
 
-The key is only for one mesh. Name the mesh by --pin, which "iapmesh describe ca" shows to administrators, or
-by --root. If you have a profile on this machine, you need neither. The pin is not secret, but make sure that
-nobody can change it on its way: a new node trusts whatever mesh has this pin.`,
+Each key is tied to one mesh. Identify the mesh with --pin (shown by "iapmesh describe ca") or --root.
+Neither is needed if this machine has a profile. The pin is not secret, but protect it from tampering
+in transit: the new node trusts whichever mesh matches the pin.`,
 		Example: `  iapmesh generate key --pin 3f5c… --key-out /etc/iapmesh/join.key
   ssh px-1 iapmesh generate key --pin 3f5c… --key-out join.key | iapmesh issue key --name px-1 --grant proxy --public-key @-`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			for name, value := range map[string]string{"pin": pin, "root": root} {
 				// Else the profile's mesh would be taken for the one that was meant.
 				if value == "" && cmd.Flags().Changed(name) {
-					return cli.Usagef("--%s: is empty", name)
+					return cli.Usagef("--%s must not be empty", name)
 				}
 			}
 			p, err := choosePin(c, pin, root)
@@ -52,15 +52,15 @@ nobody can change it on its way: a new node trusts whatever mesh has this pin.`,
 			if _, err := fmt.Fprintln(c.Stdout, keyring.PublicKeyText(secret.PublicKey())); err != nil {
 				return err
 			}
-			c.Note("The key is in %s, and stays there. Its id and public half are above; an administrator registers them:\n"+
-				"  iapmesh issue key --name NAME --grant proxy --public-key %x", out, secret.PublicKey())
+			c.Note("The private key is saved in %s. Ask an administrator to register the public key shown above:\n "+
+				" iapmesh issue key --name NAME --grant proxy --public-key %x", out, secret.PublicKey())
 			return nil
 		},
 	}
-	cmd.Flags().StringVar(&pin, "pin", "", "the mesh's pin, in `HEX`")
+	cmd.Flags().StringVar(&pin, "pin", "", "the mesh's CA pin, in `HEX`")
 	cmd.Flags().StringVar(&root, "root", "",
-		"`FILE` that holds the mesh's root certificate, PEM, instead of --pin")
-	cmd.Flags().StringVar(&out, "key-out", "", "write the key to this new `FILE`, mode 0600")
+		"PEM `FILE` with the mesh's root certificate, as an alternative to --pin")
+	cmd.Flags().StringVar(&out, "key-out", "", "write the key to a new `FILE` (mode 0600)")
 	return cmd
 }
 
@@ -76,7 +76,8 @@ func choosePin(c *cli.Context, pin, root string) ([32]byte, error) {
 	}
 	own, err := profilePin(c)
 	return own, cli.Hint(err,
-		"Without a profile, name the mesh by --pin or --root; iapmesh describe ca shows the pin to administrators")
+		"Without a profile, identify the mesh with --pin or --root. An administrator can get the pin from: "+
+			"iapmesh describe ca")
 }
 
 func pinOfFile(c *cli.Context, name string) ([32]byte, error) {
@@ -86,14 +87,14 @@ func pinOfFile(c *cli.Context, name string) ([32]byte, error) {
 	}
 	block, rest := pem.Decode(data)
 	if block == nil || block.Type != "CERTIFICATE" || strings.TrimSpace(string(rest)) != "" {
-		return [32]byte{}, fault.New(fault.Invalid, "%s: want one certificate, PEM", name)
+		return [32]byte{}, fault.New(fault.Invalid, "%s: expected one PEM certificate", name)
 	}
 	cert, err := x509.ParseCertificate(block.Bytes)
 	if err != nil {
 		return [32]byte{}, fault.New(fault.Invalid, "%s: %w", name, err)
 	}
 	if !cert.IsCA || cert.CheckSignatureFrom(cert) != nil {
-		return [32]byte{}, fault.New(fault.Invalid, "%s: is not a root certificate", name)
+		return [32]byte{}, fault.New(fault.Invalid, "%s: not a root certificate", name)
 	}
 	return keyring.Pin(cert), nil
 }
@@ -111,7 +112,7 @@ func readPublicKey(c *cli.Context, value string) ([]byte, error) {
 	pub, err := keyring.ParsePublicKey(value)
 	if err != nil {
 		return nil, cli.Hint(fmt.Errorf("--public-key: %w", err),
-			"iapmesh generate key prints it, on the machine that holds the key.")
+			"Use the public key that \"iapmesh generate key\" printed on the machine that holds the key.")
 	}
 	return pub, nil
 }

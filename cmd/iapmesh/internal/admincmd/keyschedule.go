@@ -17,19 +17,20 @@ func newKeyScheduleCommand(c *cli.Context) *cobra.Command {
 	var every, grace time.Duration
 	rotator, off := "", false
 	cmd := c.AddChangeFlags(&cobra.Command{
-		Use: "schedule KEY", Short: "Let a node rotate a key by schedule",
-		Long: `Let a node rotate a key by schedule, and always before the key expires. The node makes the new key and stores
-it where its own node.yaml says (rotate:). Nodes can join with the old key until the grace period ends.
+		Use: "schedule KEY", Short: "Schedule automatic rotation of a provisioning key",
+		Long: `Have a node rotate a provisioning key at a fixed interval, and always before the key expires.
+This rotator node generates each new key and saves it to the secret store configured under "rotate"
+in its node.yaml. The old key keeps working until the grace period ends.
 
-Choose a node that you trust: it can make keys that allow everything that this key allows. --off removes the
-schedule.`,
+Choose a node that you trust: it can create keys with the same permissions as this key. Use --off to
+remove the schedule.`,
 		Example: `  iapmesh schedule key us-east-proxies --rotate-every 168h --grace 24h --rotator px-1
   iapmesh schedule key us-east-proxies --off`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req := &iapmeshv1.ScheduleKeyRequest{Key: args[0]}
 			switch given := every != 0 || rotator != "" || cmd.Flags().Changed("grace"); {
 			case off == given, given && (every == 0 || rotator == ""):
-				return cli.Usagef("want --rotate-every and --rotator, or --off")
+				return cli.Usagef("specify --rotate-every and --rotator, or --off")
 			case given:
 				req.RotateEvery, req.RotateGrace, req.Rotator = durationpb.New(every), durationpb.New(grace), rotator
 			}
@@ -40,15 +41,16 @@ schedule.`,
 						return
 					}
 					t.Line("key %s (%s): %s", resp.Key.Id, resp.Key.Name, scheduleText(resp.Key))
-					t.Line("that node's node.yaml must say where to store the new keys: rotate: [{key: %s, secret_store: …}]",
+					t.Line("configure where to store new keys in that node's node.yaml: rotate: [{key: %s, "+
+						"secret_store: …}]",
 						resp.Key.Name)
 				}))
 		},
 	}, nil)
 	f := cmd.Flags()
-	cli.DurationVar(f, &every, "rotate-every", 0, "how often the --rotator replaces the key")
-	cli.DurationVar(f, &grace, "grace", 24*time.Hour, "how long nodes can still join with the old key")
-	f.StringVar(&rotator, "rotator", "", "`NODE` that makes the new keys, by id or name")
+	cli.DurationVar(f, &every, "rotate-every", 0, "interval between rotations")
+	cli.DurationVar(f, &grace, "grace", 24*time.Hour, "how long the old key remains valid after each rotation")
+	f.StringVar(&rotator, "rotator", "", "name or ID of the `NODE` that generates new keys")
 	f.BoolVar(&off, "off", false, "remove the schedule")
 	return cmd
 }
@@ -61,7 +63,7 @@ func scheduleText(k *iapmeshv1.ProvisioningKey) string {
 	text := fmt.Sprintf("every %s by %s, grace %s", cli.SpanText(k.RotateEvery.AsDuration()), k.Rotator,
 		cli.SpanText(k.RotateGrace.AsDuration()))
 	if k.RotateRequested {
-		text += "; asked to rotate now"
+		text += "; rotation requested"
 	}
 	return text
 }
@@ -71,7 +73,7 @@ func rotateByRotator(ctx context.Context, c *cli.Context, key string) error {
 	resp, err := cli.Unary(ctx, c, iapmeshv1.RotationServiceClient.RequestKeyRotation,
 		&iapmeshv1.RequestKeyRotationRequest{Key: key})
 	if fault.Is(err, fault.Conflict) {
-		err = cli.Hint(err, "To give it a schedule: iapmesh schedule key %s --rotate-every … --rotator NODE", key)
+		err = cli.Hint(err, "To add a schedule: iapmesh schedule key %s --rotate-every … --rotator NODE", key)
 	}
 	if err != nil {
 		return cli.HintNotFound("keys", err)
@@ -89,9 +91,9 @@ func rotateByRotator(ctx context.Context, c *cli.Context, key string) error {
 				case k.Id == old && k.Successor == "" &&
 					(k.State == iapmeshv1.KeyState_KEY_STATE_REVOKED || k.RotateEvery == nil):
 					return nil, false, fault.New(fault.Conflict,
-						"key %s will not be rotated: it was revoked, or has no schedule any more", old)
+						"key %s will not be rotated: it was revoked or no longer has a schedule", old)
 				case k.Predecessor == old && k.ProposedBy != "" && k.State == iapmeshv1.KeyState_KEY_STATE_PENDING:
-					line = fmt.Sprintf("successor %s is proposed: its secret is on the way to where it is kept", k.Id)
+					line = fmt.Sprintf("successor %s is proposed and is being written to the secret store", k.Id)
 				}
 			}
 			return []string{line}, false, err

@@ -19,19 +19,20 @@ import (
 func newKeySuspendCommand(c *cli.Context) *cobra.Command {
 	req, undo, dryRun := &iapmeshv1.SuspendKeyRequest{}, false, false
 	cmd := c.AddChangeFlags(&cobra.Command{
-		Use: "suspend KEY", Short: "Let nobody use a key until you undo this",
-		Long: `Let nobody use a key until you undo this: no node can join with it, and no service can call. Nodes that have
-joined already keep working. The key still expires at the same time as before.` + coversText + `
+		Use: "suspend KEY", Short: "Temporarily disable a provisioning key",
+		Long: `Disable a provisioning key until you re-enable it with --undo. While the key is suspended, nodes
+cannot join with it and services cannot use it to call applications. Nodes that already joined keep
+running, and the key's expiration time does not change.` + coversText + `
 
-With --dry-run, the command lists the keys that would change. It looks only at their states, so the leader
-may still refuse a key, for example because of your role or a restore.`,
+Use --dry-run to list the keys that would change. The preview checks only key states, so the leader
+may still reject a change, for example because of your role or a pending restore.`,
 		Example: `  iapmesh suspend key us-east-proxies --reason "image under investigation"
   iapmesh suspend key us-east-proxies --undo`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.Key = args[0]
 			switch {
 			case undo && req.Reason != "":
-				return cli.Usagef("--reason does not go with --undo")
+				return cli.Usagef("--reason cannot be combined with --undo")
 			case dryRun:
 				return previewSuspend(cmd.Context(), c, req, undo)
 			case undo:
@@ -40,8 +41,8 @@ may still refuse a key, for example because of your role or a restore.`,
 			return suspendKey(cmd.Context(), c, req)
 		},
 	}, &req.Reason)
-	cmd.Flags().BoolVar(&undo, "undo", false, "let the suspended key work again")
-	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "list the keys that would change, and change nothing")
+	cmd.Flags().BoolVar(&undo, "undo", false, "re-enable a suspended key")
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "list the affected keys without making changes")
 	return cmd
 }
 
@@ -116,7 +117,7 @@ func resumedLines(t *cli.Table, resp *iapmeshv1.ResumeKeyResponse) {
 	if resp.Key.State == iapmeshv1.KeyState_KEY_STATE_RETIRING {
 		t.Line("%s", retiringLine(resp.Key))
 	} else if resp.Key.State != iapmeshv1.KeyState_KEY_STATE_ACTIVE {
-		t.Line("it does not work: it is %s now", cli.EnumText(resp.Key.State))
+		t.Line("the key still cannot be used: it is now %s", cli.EnumText(resp.Key.State))
 	}
 
 	for _, k := range furtherKeys(resp) {
@@ -126,13 +127,13 @@ func resumedLines(t *cli.Table, resp *iapmeshv1.ResumeKeyResponse) {
 
 func newKeyApproveCommand(c *cli.Context) *cobra.Command {
 	return c.AddChangeFlags(&cobra.Command{
-		Use: "approve KEY", Short: "Approve a key that another administrator has issued",
-		Long: `Approve a key that another administrator has issued. Until then, it does not work. First check what
-the key allows, then give its id: a name may mean another key by now.
+		Use: "approve KEY", Short: "Approve a provisioning key issued by another administrator",
+		Long: `Approve a pending provisioning key issued by another administrator. Review what the key allows,
+then approve it by ID, because its name could refer to a different key by then.
 
-Keys need an approval if they were issued with --needs-approval, or if they grant the role control and the
-mesh's settings say control_key_approval. If the key replaces another one, the old one retires after the grace
-period that was asked for.`,
+A key requires approval if it was issued with --needs-approval, or if it grants the control role and
+control_key_approval is enabled in Settings. If the key replaces another key, the old key is retired
+after the requested grace period.`,
 		Example: "  iapmesh describe key control-nodes\n  iapmesh approve key kzdvvj2umnduyauf",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			err := cli.Change(cmd.Context(), c, iapmeshv1.KeyServiceClient.ApproveKey,
@@ -153,7 +154,7 @@ period that was asked for.`,
 // retiringLine says of a key that has a successor for how long it still works.
 func retiringLine(k *iapmeshv1.ProvisioningKey) string {
 	if k.State == iapmeshv1.KeyState_KEY_STATE_RETIRED {
-		return "the old key " + k.Id + " is retired and does not work any more"
+		return "the old key " + k.Id + " is retired and no longer works"
 	}
 	return "the old key " + k.Id + " is retiring and " + retiringUntil(k, time.Now(), phrase.Time)
 }

@@ -25,14 +25,15 @@ import (
 func newKeyLineageCommand(c *cli.Context) *cobra.Command {
 	since, until := "", ""
 	cmd := &cobra.Command{
-		Use: "lineage KEY", Short: "Show what was done with a key: its nodes, live sessions and decisions",
-		Long: `Show what was done with a key: the keys before and after it, the nodes that joined with each, the live
-sessions that these nodes signed, and the decisions on each route.
+		Use: "lineage KEY", Short: "Trace a key's lineage: its nodes, sessions and access decisions",
+		Long: `Show how a provisioning key has been used, for example to investigate a leak. The lineage
+includes the key's predecessors and successors, the nodes that joined with each key, the live
+sessions those nodes signed, and the access decisions for each route.
 
-The second line says until when the audit logs are complete: the aggregators must have the log of every
-proxy. Their signatures are checked here; "iapmesh verify audit" checks every record.
+The second line of output shows the time up to which the aggregators have every proxy's audit log.
+This command verifies the logs' signatures; use "iapmesh verify audit" to verify every record.
 
-A time is written like 2026-11-24T09:00:00Z, or as how long ago: 15m, 36h.`,
+Times can be absolute (2026-11-24T09:00:00Z) or relative to now (15m, 36h).`,
 		Example: `  iapmesh trace key us-east-proxies
   iapmesh trace key us-east-proxies --since 72h
   iapmesh trace key us-east-proxies --since 2026-11-24T09:00:00Z --until 2026-11-24T12:00:00Z -o json`,
@@ -53,7 +54,7 @@ A time is written like 2026-11-24T09:00:00Z, or as how long ago: 15m, 36h.`,
 			return errors.Join(c.Print(u, u.table), unanswered)
 		},
 	}
-	cmd.Flags().StringVar(&since, "since", "24h", "count decisions from this `TIME` on")
+	cmd.Flags().StringVar(&since, "since", "24h", "count decisions at or after this `TIME`")
 	cmd.Flags().StringVar(&until, "until", "", "count decisions before this `TIME` (default: now)")
 	return cmd
 }
@@ -154,7 +155,7 @@ func (u *keyUse) addCheckpoints(aggregator *iapmeshv1.Node, s *iapmeshv1.Summari
 			err = u.countersigned(signed, aggregator)
 		}
 		if err == nil && checkpoint.Mesh != u.lineage.MeshId {
-			err = fault.New(fault.Denied, "checkpoint of node %s is of mesh %s", node, checkpoint.Mesh)
+			err = fault.New(fault.Denied, "the checkpoint of node %s belongs to mesh %s", node, checkpoint.Mesh)
 		}
 		if err == nil && checkpoint.Time.After(u.newest[node]) {
 			u.newest[node] = checkpoint.Time
@@ -162,7 +163,7 @@ func (u *keyUse) addCheckpoints(aggregator *iapmeshv1.Node, s *iapmeshv1.Summari
 		errs = append(errs, err)
 	}
 	return cli.Hint(errors.Join(errs...),
-		"The aggregator shows what its nodes did not sign. iapmesh verify audit says more.")
+		"The aggregator returned data that the nodes did not sign. For details: iapmesh verify audit")
 }
 
 // countersigned checks that the aggregator has countersigned a checkpoint, or, of a copy, another one.
@@ -256,7 +257,8 @@ func (u *keyUse) table(t *cli.Table) {
 		k.draw(t)
 	}
 	if n := len(u.lineage.Keys) - len(keys); n > 0 {
-		t.Styled(cli.Dim, "not shown: %s of this rotation, without nodes and decisions", phrase.Count(n, "other key"))
+		t.Styled(cli.Dim, "not shown: %s in this rotation chain with no nodes "+
+			"or decisions", phrase.Count(n, "other key"))
 	}
 }
 
@@ -280,7 +282,7 @@ func (u *keyUse) logs(t *cli.Table) {
 		t.Line("  missing: %s: %s", cli.Printable(name), what)
 	}
 	if more := len(u.Logs.Behind) - cli.MaxListed; more > 0 {
-		t.Line("  and %s: -o json has them all", phrase.Count(more, "more node"))
+		t.Line("  and %s: use -o json to list them all", phrase.Count(more, "more node"))
 	}
 }
 
@@ -347,7 +349,7 @@ func activityBranches(key *branch, a *iapmeshv1.KeyActivity, service bool) {
 			text = fmt.Sprintf("other routes: %d decisions", r.allowed+r.denied)
 		}
 		if r.elsewhere > 0 && !service {
-			text += fmt.Sprintf("; %d of them at nodes of other keys, with sessions of this one", r.elsewhere)
+			text += fmt.Sprintf("; %d of them on other keys' nodes, using this key's sessions", r.elsewhere)
 		}
 		key.add(cli.Plain, "%s", text)
 	}

@@ -67,8 +67,8 @@ func deleteMembership(ctx context.Context, c *cli.Context, id, reason string) er
 		return len(id) < audit.ShortID || !strings.HasPrefix(r.Id, id)
 	})
 	if len(found) != 1 {
-		return cli.Hint(fault.New(fault.NotFound, "%.64q is not the id of one membership", id),
-			"iapmesh get memberships lists them, and with -o name their whole ids.")
+		return cli.Hint(fault.New(fault.NotFound, "%.64q does not identify exactly one membership", id),
+			"To list memberships: iapmesh get memberships. Add -o name for full IDs.")
 	}
 	return cli.Change(ctx, c, iapmeshv1.MembershipServiceClient.DeleteMembership,
 		&iapmeshv1.DeleteMembershipRequest{Id: found[0].Id, Reason: reason},

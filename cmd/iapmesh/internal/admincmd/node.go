@@ -14,9 +14,9 @@ import (
 
 // NewNodeCommand returns the command "iapmesh node".
 func NewNodeCommand(c *cli.Context) *cobra.Command {
-	cmd := cli.Group("node", "Quarantine, rebind or revoke a node, or add a role to it",
+	cmd := cli.Group("node", "Quarantine, rebind or revoke a node, or grant it a role",
 		newNodeQuarantineCommand(c), newNodeRebindCommand(c), newNodeRevokeCommand(c), newNodeAddRoleCommand(c))
-	cmd.Long = `Quarantine, rebind or revoke a node, or add a role to it. To run one on this machine: "iapmesh run".`
+	cmd.Long = "Quarantine, rebind or revoke a node, or grant it a role. To start a node, use \"iapmesh run\"."
 	return cmd
 }
 
@@ -36,33 +36,33 @@ func changeNode[Req any, Resp interface {
 		}
 	})
 	if fault.Is(err, fault.Conflict) {
-		return cli.Hint(err, "To see what it is now: iapmesh describe node %s", node)
+		return cli.Hint(err, "To see its current state: iapmesh describe node %s", node)
 	}
 	return cli.HintNotFound("nodes --all", err) // the error itself names a key that is not there
 }
 
-const signInsEnd = `If the node is a proxy, all users must sign in again; if it is a private one, only on the hosts of its routes.
-To only retire a proxy, use "iapmesh delete node", which ends no sign-in.`
+const signInsEnd = `If the node is a proxy, all users must sign in again. For a private proxy, this applies only
+to the hosts it serves. To decommission a proxy without signing anyone out, use "iapmesh delete node".`
 
 func newNodeQuarantineCommand(c *cli.Context) *cobra.Command {
 	req, undo, dryRun := &iapmeshv1.QuarantineNodeRequest{}, false, false
 	cmd := c.AddChangeFlags(&cobra.Command{
-		Use: "quarantine NODE --reason TEXT", Short: "Stop trusting a node until you undo this",
-		Long: `Stop trusting a node until you undo this. The other nodes refuse its connections and the sessions that it
-signed, and it cannot decrypt new secrets. Its process keeps running and waits.
+		Use: "quarantine NODE --reason TEXT", Short: "Temporarily isolate a node that may be compromised",
+		Long: `Stop trusting a node while you investigate it. Other nodes reject its connections and the
+sessions it signed, and it cannot decrypt new secrets. Its process keeps running.
 
 ` + signInsEnd + `
 
-With --dry-run, the command shows what would end, changes nothing, and needs no --reason.
+Use --dry-run to preview the impact; no --reason is required.
 
-With --undo, the node is trusted again. It continues by itself, without a restart, and signs sessions with a
-new key. If its provisioning key was revoked, bind the node to another one with "iapmesh rebind node".`,
+Use --undo to trust the node again. It resumes without a restart and signs sessions with a new key. If
+its provisioning key was revoked, bind the node to another key with "iapmesh rebind node".`,
 		Example: `  iapmesh quarantine node px-1 --reason "odd traffic since Monday" --wait
   iapmesh quarantine node px-1 --undo --reason "disk examined"`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.Node = args[0]
 			if dryRun && undo {
-				return cli.Usagef("--dry-run does not go with --undo")
+				return cli.Usagef("--dry-run cannot be combined with --undo")
 			}
 			if dryRun {
 				return previewNode(cmd.Context(), c, &iapmeshv1.PreviewNodeRevocationRequest{Node: req.Node, Quarantine: true})
@@ -79,19 +79,20 @@ new key. If its provisioning key was revoked, bind the node to another one with 
 			return err
 		},
 	}, &req.Reason)
-	cmd.Flags().BoolVar(&undo, "undo", false, "trust the quarantined node again")
-	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show what would end, and change nothing")
+	cmd.Flags().BoolVar(&undo, "undo", false, "release the node from quarantine")
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "preview the impact without making changes")
 	return cmd
 }
 
 func newNodeRebindCommand(c *cli.Context) *cobra.Command {
 	req := &iapmeshv1.RebindNodeRequest{}
 	cmd := c.AddChangeFlags(&cobra.Command{
-		Use: "rebind NODE --to KEY --reason TEXT", Short: "Bind a node to another provisioning key",
-		Long: `Bind a node to another provisioning key, after its own key was revoked. Check the node first. After "iapmesh
-rotate key" you need not do this: the mesh binds all nodes of the old key to the new one.
+		Use: "rebind NODE --to KEY --reason TEXT", Short: "Bind a node to a different provisioning key",
+		Long: `Bind a node to a different provisioning key after its own key was revoked. Verify that the node
+is not compromised first. The new key must be active and must allow the node's roles, region, routes
+and network.
 
-The new key must be active and must allow the node's roles, region, routes and network.`,
+This is not needed after "iapmesh rotate key", which rebinds nodes automatically.`,
 		Example: "  iapmesh rebind node px-1 --to us-east-2 --reason \"examined, clean\" --wait",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			req.Node = args[0]
@@ -99,20 +100,20 @@ The new key must be active and must allow the node's roles, region, routes and n
 				"is bound to key "+req.Key)
 		},
 	}, &req.Reason)
-	cmd.Flags().StringVar(&req.Key, "to", "", "the new `KEY`, by id or name")
+	cmd.Flags().StringVar(&req.Key, "to", "", "name or ID of the new `KEY`")
 	return cmd
 }
 
 func newNodeAddRoleCommand(c *cli.Context) *cobra.Command {
 	req := &iapmeshv1.AddNodeRoleRequest{}
 	return c.AddChangeFlags(&cobra.Command{
-		Use: "add-role NODE ROLE", Short: "Grant the role aggregator to a node that has joined without it",
-		Long: `Grant the role aggregator to a node that has joined without it. Then add aggregator to roles in its node.yaml,
-and restart it. It keeps its data directory. Only an owner can do this, because an aggregator reads the audit
-logs of all nodes.
+		Use: "add-role NODE ROLE", Short: "Grant the aggregator role to an existing node",
+		Long: `Grant the aggregator role to a node that joined without it. Then add aggregator to "roles" in
+the node's node.yaml and restart the node; it keeps its data directory. Requires the owner role,
+because an aggregator can read every node's audit log.
 
-You cannot add the roles control and proxy, nor remove a role. For that, let the node join again with an empty
-data directory and a key that grants the roles.`,
+To add the control or proxy role, or to remove a role, rejoin the node with an empty data directory
+and a key that grants the roles you need.`,
 		Example: "  iapmesh grant role ctl-1 aggregator --reason \"keep an audit log\"",
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			if req.Role, err = cli.ParseRole(args[1]); err != nil {
@@ -123,7 +124,7 @@ data directory and a key that grants the roles.`,
 				func(t *cli.Table, resp *iapmeshv1.AddNodeRoleResponse) {
 					t.Line("node %s (%s) has the roles %s", resp.Node.GetName(), resp.Node.GetId(),
 						cli.RolesText(resp.Node.GetRoles()))
-					t.Line("Next: if roles in its node.yaml lacks aggregator, add it and restart the node.")
+					t.Line("Next: add aggregator to roles in the node's node.yaml if it is missing, and restart the node.")
 				})
 			if err != nil && strings.Contains(err.Error(), "unknown service") {
 				return cli.Hint(err, "A control node is too old for this: upgrade the control nodes.")
@@ -136,16 +137,15 @@ data directory and a key that grants the roles.`,
 func newNodeRevokeCommand(c *cli.Context) *cobra.Command {
 	dryRun := false
 	cmd := newRevokeTargetCommand(c, iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, &cobra.Command{
-		Use: "revoke NODE", Short: "Revoke a node permanently, with all sessions that it signed",
-		Long: `Revoke a node permanently, for example because its machine was stolen. All other nodes refuse its connections
-and the sessions that it signed, and the secrets that it could decrypt are encrypted again. If you may trust
-it again later, use "iapmesh quarantine node".
+		Use: "revoke NODE", Short: "Permanently revoke a compromised node and the sessions it signed",
+		Long: `Permanently revoke a node, for example because its machine was stolen or compromised. All other
+nodes reject its connections and the sessions it signed, and the secrets it could decrypt are
+re-encrypted. If you might trust the node again later, use "iapmesh quarantine node" instead.
 
 ` + signInsEnd + `
 
-With --dry-run, the command shows what would end, and changes nothing. The exit status is 1 if the mesh would
-refuse the revocation.` +
-			withoutLeader,
+Use --dry-run to preview the impact. The exit status is 1 if the revocation would be
+rejected.` + withoutLeader,
 		Example: "  iapmesh revoke node px-1 --dry-run\n  iapmesh revoke node px-1 --reason stolen --wait",
 	}, func(cmd *cobra.Command, req *iapmeshv1.RevokeRequest) (bool, error) {
 		if dryRun {
@@ -153,6 +153,6 @@ refuse the revocation.` +
 		}
 		return false, nil
 	})
-	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show what would end, and change nothing")
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "preview the impact without making changes")
 	return cmd
 }

@@ -108,7 +108,7 @@ func groupsListing(l *listing, resp *iapmeshv1.ListRecipientGroupsResponse) {
 		l.add(g, []string{g.Name}, g.Name, len(members), g.Version, l.time(g.RotatedAt), l.time(g.NextRotation),
 			strings.Join(members, ","), strings.Join(g.Secrets, ","))
 		if g.SecretsToReencrypt > 0 {
-			l.below = append(l.below, fmt.Sprintf("%s: the leader still has to encrypt %s with the new key", g.Name,
+			l.below = append(l.below, fmt.Sprintf("%s: the leader has yet to re-encrypt %s with the new key", g.Name,
 				phrase.Count(int(g.SecretsToReencrypt), "secret")))
 		}
 	}
@@ -189,19 +189,19 @@ func lostChangesListing(l *listing, resp *iapmeshv1.GetLostCommitsResponse) {
 	}
 	lost := resp.Lost
 	if lost == nil {
-		say("no changes were lost, or all of them are settled")
+		say("no changes were lost, or all losses are resolved")
 		return
 	}
 	if lost.After == nil {
 		say("commits may be lost: a node has seen revision %s, which the leader does not have; noticed %s",
 			cli.RevisionText(lost.Until), l.time(lost.NoticedAt))
-		say("revocations among them are not in force: follow the runbook docs/runbooks/lost-commits.md")
+		say("any revocations in those commits are not in force: follow docs/runbooks/lost-commits.md")
 	} else {
-		say("control nodes forgot the changes after revision %s, up to %s; noticed %s", cli.RevisionText(lost.After),
+		say("control nodes lost the changes after revision %s, up to %s; noticed %s", cli.RevisionText(lost.After),
 			cli.RevisionText(lost.Until), l.time(lost.NoticedAt))
 	}
 	say("for other changes that were lost, see iapmesh query audit --kind admin")
-	say("when you have read the list: iapmesh confirm restore --lost-changes")
+	say("after reviewing the list: iapmesh confirm restore --lost-changes")
 	say("")
 	for _, d := range lost.Denials {
 		now := cli.Cell{Text: "in force again", Style: cli.Green}

@@ -24,21 +24,21 @@ func nextSignIn(ctx context.Context, c *cli.Context, account string) (text strin
 	if slices.ContainsFunc(list.GetRevocations(), func(s *iapmeshv1.RevocationStatus) bool {
 		return s.Revocation.Value == account && s.Revocation.Block
 	}) {
-		return "the user stays blocked. To let them sign in again: iapmesh delete revocation " + account, true
+		return "the user stays blocked. To let them sign in again: iapmesh unblock user " + account, true
 	}
 	obstacle, err := reauthenticationObstacle(ctx, c, account)
 	if err != nil {
-		obstacle = fmt.Sprintf("it is not known whether the mesh asks for credentials (%s)", err)
+		obstacle = fmt.Sprintf("cannot confirm that the mesh will require reauthentication (%s)", err)
 	}
 	return nextSignInText(account, obstacle)
 }
 
 func nextSignInText(account, obstacle string) (text string, certain bool) {
 	if obstacle == "" {
-		return "the user can sign in again, but must authenticate anew at the identity provider", true
+		return "the user can sign in again, but must reauthenticate with the identity provider", true
 	}
-	return fmt.Sprintf("warning: %s. A browser that is still signed in at the provider can sign in again without "+
-		"credentials. To keep it out: iapmesh revoke user %s --block", obstacle, account), false
+	return fmt.Sprintf("warning: %s. A browser that is still signed in at the provider can sign in again "+
+		"without credentials. To prevent that: iapmesh revoke user %s --block", obstacle, account), false
 }
 
 // reauthenticationObstacle says why the mesh cannot make a user authenticate again; empty if it can.
@@ -48,7 +48,7 @@ func reauthenticationObstacle(ctx context.Context, c *cli.Context, account strin
 		return "", err
 	}
 	if len(old) > 0 {
-		return "these nodes are too old to ask a revoked user for credentials: " + strings.Join(old, ", "), nil
+		return "these nodes are too old to make a revoked user reauthenticate: " + strings.Join(old, ", "), nil
 	}
 	ref := resource.Ref{Kind: "IdentityProvider", Name: identity.Identity{Subject: account}.Provider()}
 	found, err := cli.Unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
@@ -88,7 +88,7 @@ func providerObstacle(ref resource.Ref, spec []byte) (string, error) {
 		return "", fault.New(fault.Internal, "read %s: %w", ref, err)
 	}
 	if !provider.CanReauthenticate() {
-		return "identity provider " + ref.Name + " cannot prove that a user has authenticated again", nil
+		return "identity provider " + ref.Name + " cannot prove that a user has reauthenticated", nil
 	}
 	return "", nil
 }

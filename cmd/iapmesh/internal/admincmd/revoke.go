@@ -21,28 +21,29 @@ import (
 
 // NewRevokeCommand returns the command "iapmesh revoke".
 func NewRevokeCommand(c *cli.Context) *cobra.Command {
-	cmd := cli.Group("revoke", "Revoke a user's sessions, one session, a device, an MCP client, or a session key",
+	cmd := cli.Group("revoke", "Revoke a user, session, device, MCP consent or session key",
 		newRevokeUserCommand(c), newRevokeDeviceCommand(c), newRevokeConsentCommand(c),
 		newRevokeTargetCommand(c, iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, &cobra.Command{
-			Use: "session SESSION", Short: "End one session of a user",
+			Use: "session SESSION", Short: "End a single user session",
 			Example: "  iapmesh revoke session 4f1c… --reason \"laptop lost\" --wait",
 		}, nil),
 		newRevokeTargetCommand(c, iapmeshv1.RevokeTarget_REVOKE_TARGET_SIGNING_KEY, &cobra.Command{
-			Use: "session-key KEY", Short: "Refuse everything that a session key or assertion key has signed",
+			Use: "session-key KEY", Short: "Revoke a leaked session or assertion key and everything it signed",
 			Example: "  iapmesh revoke session-key s-abcdefghijklmnop --reason leaked",
 		}, nil))
-	cmd.Long = `Revoke a user's sessions, one session, a device, an MCP client, or a session key, in all
-regions. Open connections end, too. To revoke a node, use "iapmesh revoke node"; a provisioning key, "iapmesh
-revoke key"; an administrator, "iapmesh revoke admin".` + withoutLeader
+	cmd.Long = `Revoke a user, session, device, MCP consent or session key in all regions, and close the
+affected connections. See also "iapmesh revoke node", "iapmesh revoke key" and
+"iapmesh revoke admin".` + withoutLeader
 	return cmd
 }
 
 const withoutLeader = `
 
-If no leader can be reached, for example because a region is cut off, the command signs the revocation and
-gives it to the control nodes that it reaches. They refuse it at once, tell the other nodes of their region,
-and tell the leader as soon as there is one. In a region without control nodes, use --address to give it to
-any node there. The exit status is then 4: not yet in force in other regions.`
+Revocation also works without a leader, for example during a network partition. The CLI signs the
+revocation and sends it to the control nodes it can reach. They enforce it immediately, share it
+within their region, and forward it to the leader once one is available. In a region without control
+nodes, use --address to send it to any node there. In these cases the exit status is 4, meaning that
+the revocation is not yet in force in other regions.`
 
 // newRevokeTargetCommand completes a command that revokes its argument. If prepare is not nil, it may change
 // the request, or do something else and return done.
@@ -66,7 +67,7 @@ func newRevokeTargetCommand(
 		return runRevoke(cmd.Context(), c, req, endApproved)
 	}
 	cmd.Flags().StringSliceVar(&addresses, "address", nil,
-		"if no leader can be reached: give the signed revocation to the node at this `HOST:PORT`")
+		"send the signed revocation to the node at `HOST:PORT`; use when no leader is reachable")
 	return c.AddChangeFlags(cmd, &req.Reason)
 }
 
@@ -79,7 +80,8 @@ func runRevoke(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest
 	if fault.Is(err, fault.Unavailable) {
 		addKnownAddresses(ctx, c, req)
 		if endApproved {
-			defer c.Note("warning: no membership was ended, because that needs the leader. Revoke the members, too.")
+			defer c.Note("warning: no memberships were ended, because that requires a leader. Revoke the " +
+				"members as well.")
 		}
 		return denySigned(ctx, c, denialOf(req), nil, err)
 	}
@@ -102,7 +104,8 @@ func runRevoke(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest
 		warnOfUnknownService(ctx, c, service)
 	}
 	if unlisted {
-		c.Note("warning: \"iapmesh get consents\" did not list this id: if it is misspelt, no client is disconnected")
+		c.Note("warning: \"iapmesh get consents\" did not list this ID: if it is misspelled, no client is " +
+			"disconnected")
 	}
 	var node *iapmeshv1.GetNodeResponse
 	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE && c.Output == "table" { // the revocation stands without it
@@ -143,26 +146,29 @@ func newRevokeUserCommand(c *cli.Context) *cobra.Command {
 	var block blockFlags
 	force := false
 	cmd := newRevokeTargetCommand(c, iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, &cobra.Command{
-		Use: "user EMAIL|ACCOUNT", Short: "End all sessions of a user; with --block, also refuse new sign-ins",
-		Long: `End all sessions of a user, in all regions. With --block, the user cannot sign in again until you undo this
-with "iapmesh delete revocation". Without it, they can sign in again, but for 30 days only with an
-authentication at their identity provider that is later than the revocation. Google, GitHub and nodes of 0.2
-cannot ensure this: the command then warns you.
+		Use: "user EMAIL|ACCOUNT", Short: "Sign a user out everywhere, or offboard them with --block",
+		Long: `End all of a user's sessions in every region. To offboard a user or lock a compromised account,
+add --block: the user then cannot sign in until you run "iapmesh unblock user".
 
-A block also holds for the user's verified e-mail address at the same provider, so a new id does not let them
-in. The command prints the address. It spares and names other accounts that have signed in with it within 30
-days, and names the nodes that are too old to check it.
+Without --block, the user can sign in again, but for the next 30 days the mesh requires that they have
+reauthenticated with their identity provider since the revocation. Google, GitHub and 0.2 nodes cannot
+enforce this, and the command warns you if that applies.
 
-You can give the user's e-mail address if they have signed in within 30 days, or if the audit log has a
-sign-in with it. If it belongs to several accounts, the command revokes nothing and lists them. An account is
-PROVIDER/SUBJECT, for example okta/00u1x2. The command refuses an account that is misspelt, and warns of one
-that has not signed in.
+A block also applies to the user's verified email address at the same provider, so a new account ID
+does not bypass it. Other accounts that signed in with that address in the last 30 days are exempt.
+The output shows the address, the exempt accounts, and any nodes too old to check the address.
 
-Memberships in temporary groups that the user has approved for others stay. The command names them, and
---end-approved ends them.
+Identify the user by email address or by account (PROVIDER/SUBJECT, such as okta/00u1x2). An email
+address works if the user signed in during the last 30 days or has a sign-in in the audit log. If it
+matches several accounts, the command lists them and revokes nothing. It rejects an account that looks
+misspelled, and warns about an account that has not signed in.
 
-For a service, write service/NAME. All its tokens end that were issued until a minute later. With --block,
-later ones are refused, too. To end only one of its keys, use "iapmesh revoke key".` + withoutLeader,
+Temporary group memberships that the user approved for others are listed but remain active. Use
+--end-approved to end them.
+
+To revoke a service, specify service/NAME. This invalidates all of its tokens issued up to one minute
+after the revocation; --block rejects later tokens too. To revoke just one of the service's keys, use
+"iapmesh revoke key".` + withoutLeader,
 		Example: "  iapmesh revoke user ana@example.com --block --reason \"laptop lost\" --wait\n" +
 			"  iapmesh revoke user ana@example.com --block --all-providers --wait\n" +
 			"  iapmesh revoke user okta/00u1x2 --reason \"cookie leaked\" --wait\n" +
@@ -173,15 +179,16 @@ later ones are refused, too. To end only one of its keys, use "iapmesh revoke ke
 		}
 		switch {
 		case cmd.Flags().Changed(endApprovedFlag) && cmd.Flags().Changed("address"):
-			err = cli.Usagef("--end-approved needs the leader, and --address does without one: remove one of them")
+			err = cli.Usagef("--end-approved requires a leader and cannot be combined with --address")
 		case strings.Contains(req.Value, "/"):
 			if !force {
 				err = checkAccount(cmd.Context(), c, req.Value, !cmd.Flags().Changed("address"))
 			}
 		case !strings.Contains(req.Value, "@"):
-			err = cli.Usagef("%q: want an e-mail address, or PROVIDER/SUBJECT such as okta/00u1x2, or service/NAME", req.Value)
+			err = cli.Usagef("%q: expected an email address, PROVIDER/SUBJECT such as okta/00u1x2, or "+
+				"service/NAME", req.Value)
 		case cmd.Flags().Changed("address"):
-			err = cli.Usagef("%q: with --address, want PROVIDER/SUBJECT such as okta/00u1x2", req.Value)
+			err = cli.Usagef("%q: with --address, expected PROVIDER/SUBJECT such as okta/00u1x2", req.Value)
 		default:
 			block.addEmail(req, req.Value) // the leader does not know it if only the audit log has it
 			req.Value, err = accountOf(cmd.Context(), c, req.Value)
@@ -189,8 +196,8 @@ later ones are refused, too. To end only one of its keys, use "iapmesh revoke ke
 		return false, err
 	})
 	block.add(cmd)
-	cmd.Flags().Bool(endApprovedFlag, false, "also end the memberships in temporary groups that the user has approved")
-	cmd.Flags().BoolVar(&force, "force", false, "take the account as it is written, even if it looks misspelt")
+	cmd.Flags().Bool(endApprovedFlag, false, "also end the temporary group memberships that the user approved")
+	cmd.Flags().BoolVar(&force, "force", false, "use the account exactly as typed, even if it looks misspelled")
 	return cmd
 }
 
@@ -206,7 +213,7 @@ func accountOf(ctx context.Context, c *cli.Context, email string) (string, error
 	}
 	signedIn, err := sessionPages(ctx, c, &iapmeshv1.ListSessionsRequest{Name: email}, true)
 	if err != nil {
-		return "", cli.Hint(fmt.Errorf("no control node that answers knows %s: %w", email, err), nameTheAccount)
+		return "", cli.Hint(fmt.Errorf("no reachable control node knows %s: %w", email, err), nameTheAccount)
 	}
 	note := func(subject string, at time.Time) {
 		if at.After(accounts[subject]) {
@@ -257,11 +264,12 @@ func onlyAccount(email string, accounts map[string]time.Time, incomplete error) 
 		return names[0], nil
 	case len(names) == 0:
 		err = cmp.Or(spelling.OfUser(email).Check(),
-			fault.New(fault.NotFound, "the audit log has no sign-in of %s", email))
+			fault.New(fault.NotFound, "the audit log has no sign-in by %s", email))
 	default:
 		err = fault.New(fault.Conflict, "%d accounts have signed in as %s:%s", len(names), email, list)
 	}
 	return "", cli.Hint(err, nameTheAccount)
 }
 
-const nameTheAccount = "Nothing was changed. Name the account instead: PROVIDER/SUBJECT, such as okta/00u1x2"
+const nameTheAccount = "Nothing was changed. Specify the account instead: PROVIDER/SUBJECT, such " +
+	"as okta/00u1x2"

@@ -17,16 +17,19 @@ func newRevokeDeviceCommand(c *cli.Context) *cobra.Command {
 	block := false
 	cmd := newRevokeTargetCommand(c, iapmeshv1.RevokeTarget_REVOKE_TARGET_DEVICE, &cobra.Command{
 		Use:   "device AUTHORITY/ID",
-		Short: "End all sessions of a managed device; with --block, also refuse new ones",
-		Long: `End all sessions that have shown the certificate of a managed device, and their open connections,
-in all regions. The user's other sessions stay, also those on this device that did not show it. AUTHORITY is
-the name of the DeviceAuthority. "iapmesh get sessions" shows the ID; its case does not matter. The command
-says whose sessions have ended, and warns if there were none. If the authority has "id: serial", you can
-paste the serial number as OpenSSL, Vault or Windows prints it.
+		Short: "End a managed device's sessions, or block a lost or stolen device",
+		Long: `End all sessions that presented a managed device's certificate, in every region, and close
+their connections. Sessions that did not present the certificate are not affected, even on the same
+device. The command reports whose sessions ended, and warns if there were none.
 
-Without --block, the device passes its next check. With --block, it passes none, also with a new certificate,
-until you undo this with "iapmesh delete revocation". Users can still sign in there without its certificate,
-for routes that demand no device. If the device is stolen, also use "iapmesh revoke user".` + withoutLeader,
+AUTHORITY is the name of the DeviceAuthority. The ID is case-insensitive and is shown by
+"iapmesh get sessions". If the authority uses "id: serial", you can paste the serial number as
+OpenSSL, Vault or Windows prints it.
+
+Without --block, the device passes its next device check. With --block, it fails every check, even
+with a new certificate, until you run "iapmesh unblock device". Users can still sign in on the device
+without its certificate and access routes that do not require a managed device, so if it was stolen,
+also run "iapmesh revoke user".` + withoutLeader,
 		Example: "  iapmesh revoke device laptops/C02XK1 --block --reason \"laptop lost\" --wait",
 	}, func(_ *cobra.Command, req *iapmeshv1.RevokeRequest) (bool, error) {
 		value, err := keyring.DeviceValue(joinSerialLines(req.Value))
@@ -37,7 +40,7 @@ for routes that demand no device. If the device is stolen, also use "iapmesh rev
 		return false, nil
 	})
 	cmd.Flags().BoolVar(&block, "block", false,
-		"also refuse new sign-ins with this device, until you delete the revocation")
+		"also block new sign-ins with this device until it is unblocked")
 	return cmd
 }
 
@@ -64,8 +67,8 @@ func revokedDevice(
 	}
 	if ended := resp.Ended; ended.GetCount() > 0 {
 		lines = append(lines, "ended "+phrase.Count(ended.Count, "session")+" of "+strings.Join(ended.Users, ", "),
-			"sessions that did not show its certificate go on, also on this device; if it is lost, run iapmesh "+
-				"revoke user")
+			"sessions that did not present its certificate remain active, even on this device; if it is lost, run "+
+				"iapmesh revoke user")
 	}
 	err := c.PrintChange(ctx, resp, func(t *cli.Table) {
 		for _, line := range lines {
@@ -103,7 +106,8 @@ func liftAccountOrDevice(ctx context.Context, c *cli.Context, name string) error
 	}
 	switch {
 	case isUser && isDevice:
-		return cli.Usagef("a user and a device of this name are revoked: write user:%s or device:%s", name, name)
+		return cli.Usagef("both a user and a device with this name are revoked: specify user:%s "+
+			"or device:%s", name, name)
 	case isDevice, isSerial && !isUser:
 		return liftDevice(ctx, c, name)
 	}
@@ -117,6 +121,6 @@ func liftDevice(ctx context.Context, c *cli.Context, device string) error {
 		return err
 	}
 	return c.PrintChange(ctx, resp, func(t *cli.Table) {
-		t.Line("deleted the revocation of device %s; sessions from before stay ended", device)
+		t.Line("deleted the revocation of device %s; earlier sessions remain revoked", device)
 	})
 }

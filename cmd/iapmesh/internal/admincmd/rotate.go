@@ -16,39 +16,40 @@ import (
 
 // NewRotateCommand returns the command "iapmesh rotate".
 func NewRotateCommand(c *cli.Context) *cobra.Command {
-	cmd := cli.Group("rotate", "Replace one of the mesh's own keys: CA, gossip key, session keys, group key, SSH CA",
+	cmd := cli.Group("rotate", "Rotate the mesh's keys and certificate authorities",
 		newRotateCACommand(c), newRotateGossipKeyCommand(c), newRotateSessionKeysCommand(c),
 		newRotateGroupCommand(c), newRotateSSHCACommand(c))
-	cmd.Long = `Replace one of the mesh's own keys while the mesh runs. Users notice nothing. All these keys also rotate by
-schedule, so you need these commands only if a key may be stolen, or to try a rotation. The SSH CA is
-an exception: it has no schedule by default, because your servers need its new file.
+	cmd.Long = `Rotate one of the mesh's keys without downtime. These keys rotate automatically, so you only
+need these commands if a key may have leaked or to test rotation. The exception is the SSH CA, which
+has no schedule by default because you must deploy the new CA file to your servers.
 
-To replace the key by which nodes join, use "iapmesh rotate key".`
+To rotate a provisioning key, use "iapmesh rotate key".`
 	return cmd
 }
 
 // force adds --force, which skips the steps that make a rotation safe.
 func force(cmd *cobra.Command, into *bool) *cobra.Command {
 	cmd.Flags().BoolVar(into, "force", false,
-		"use the new key at once, before all nodes know it; only if the old key is stolen")
+		"activate the new key before all nodes have it; use only if the old key is compromised")
 	return cmd
 }
 
 func newRotateCACommand(c *cli.Context) *cobra.Command {
 	req := &iapmeshv1.RotateAuthorityRequest{}
 	return force(c.AddChangeFlags(&cobra.Command{
-		Use: "ca", Short: "Replace the certificate authority (CA) of the mesh",
-		Long: `Replace the certificate authority (CA) of the mesh. The new CA issues certificates as soon as every live node
-knows it. Then nodes replace their certificates within seconds.
+		Use: "ca", Short: "Rotate the mesh's certificate authority (CA)",
+		Long: `Rotate the mesh's certificate authority (CA). The new CA starts issuing certificates once every
+live node trusts it, and nodes then replace their certificates within seconds.
 
-Existing provisioning keys and administrator profiles still work: the mesh keeps the old CA until nothing
-depends on it, at most 4 CAs at a time. Each administrator gets the new CA with "iapmesh renew admin".`,
+Existing provisioning keys and administrator profiles keep working: the old CA is retained until
+nothing depends on it, with a limit of 4 CAs at a time. Administrators pick up the new CA by running
+"iapmesh renew admin".`,
 		Example: "  iapmesh rotate ca --wait",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			resp, err := cli.Unary(cmd.Context(), c, iapmeshv1.InternalKeyServiceClient.RotateAuthority, req)
 			switch {
 			case fault.Is(err, fault.Conflict):
-				return cli.Hint(err, "To see how far the last rotation is: iapmesh get authorities")
+				return cli.Hint(err, "To check the previous rotation's progress: iapmesh get authorities")
 			case fault.Is(err, fault.Exhausted):
 				return cli.Hint(err, "To see everything that depends on the old CAs: iapmesh get authorities. Administrators run "+
 					"\"iapmesh renew admin\"; provisioning keys must expire or be revoked.")
@@ -76,14 +77,14 @@ depends on it, at most 4 CAs at a time. Each administrator gets the new CA with 
 func newRotateGossipKeyCommand(c *cli.Context) *cobra.Command {
 	req := &iapmeshv1.RotateGossipKeyRequest{}
 	return force(c.AddChangeFlags(&cobra.Command{
-		Use: "gossip-key", Short: "Replace the key that encrypts gossip between nodes",
-		Long: `Replace the key that encrypts gossip between nodes. First all nodes learn the new key, then they use it, then
-they forget the old one. The mesh also does this by itself whenever a node leaves or is revoked.`,
+		Use: "gossip-key", Short: "Rotate the gossip encryption key",
+		Long: `Rotate the key that encrypts gossip between nodes. All nodes install the new key, switch to it,
+and then discard the old key. The key also rotates automatically when a node leaves or is revoked.`,
 		Example: "  iapmesh rotate gossip-key --wait",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			resp, err := cli.Unary(cmd.Context(), c, iapmeshv1.InternalKeyServiceClient.RotateGossipKey, req)
 			if fault.Is(err, fault.Conflict) {
-				return cli.Hint(err, "To see how far the last rotation is: iapmesh describe gossip-key")
+				return cli.Hint(err, "To check the previous rotation's progress: iapmesh describe gossip-key")
 			}
 			if err != nil {
 				return err
@@ -107,10 +108,12 @@ they forget the old one. The mesh also does this by itself whenever a node leave
 
 func newRotateGroupCommand(c *cli.Context) *cobra.Command {
 	return c.AddChangeFlags(&cobra.Command{
-		Use: "group NAME", Short: "Replace the key of a recipient group, and encrypt its secrets again",
-		Long: `Replace the key of a recipient group, the nodes that can decrypt certain shared secrets, and encrypt these
-secrets again. The secrets themselves do not change. To replace a secret, use "iapmesh set secret". The mesh
-also does this by itself whenever a node leaves the group.`,
+		Use: "group NAME", Short: "Rotate a recipient group's key and re-encrypt its secrets",
+		Long: `Rotate a recipient group's key and re-encrypt the group's secrets. A recipient group is the set
+of nodes that can decrypt certain shared secrets. The key also rotates automatically when a node
+leaves the group.
+
+The secret values do not change. To replace a value, use "iapmesh set secret".`,
 		Example: "  iapmesh rotate group proxies --wait",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return cli.HintNotFound("groups", cli.Change(cmd.Context(), c, iapmeshv1.InternalKeyServiceClient.RotateRecipientGroup,
@@ -128,11 +131,11 @@ func newRotateSessionKeysCommand(c *cli.Context) *cobra.Command {
 	req := &iapmeshv1.RotateSigningKeysRequest{}
 	kind := ""
 	cmd := force(c.AddChangeFlags(&cobra.Command{
-		Use: "session-keys", Short: "Replace the keys that sign sessions and assertions",
-		Long: `Replace the keys that sign sessions and assertions: all of them, or those of one kind, node or region. A new
-key signs as soon as every live node can verify it. Nobody is signed out.
+		Use: "session-keys", Short: "Rotate the keys that sign sessions and assertions",
+		Long: `Rotate all session and assertion signing keys, or select keys by kind, node or region. Each new
+key becomes active once every live node can verify it. Users stay signed in.
 
-If a key is stolen, revoke it as well: iapmesh revoke session-key.`,
+If a key has leaked, also revoke it with "iapmesh revoke session-key".`,
 		Example: "  iapmesh rotate session-keys --wait\n  iapmesh rotate session-keys --kind session --node px-1",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			switch kind {
@@ -142,7 +145,7 @@ If a key is stolen, revoke it as well: iapmesh revoke session-key.`,
 			case "assertion":
 				req.Kind = iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_ASSERTION
 			default:
-				return cli.Usagef("--kind %.40q: want session or assertion", kind)
+				return cli.Usagef("--kind %.40q: expected session or assertion", kind)
 			}
 			resp, err := cli.Unary(cmd.Context(), c, iapmeshv1.KeyServiceClient.RotateSigningKeys, req)
 			if err != nil {
@@ -159,9 +162,9 @@ If a key is stolen, revoke it as well: iapmesh revoke session-key.`,
 		},
 	}, nil), &req.Force)
 	f := cmd.Flags()
-	f.StringVar(&req.Node, "node", "", "only session keys of this `NODE`, by id or name")
-	f.StringVar(&req.Region, "region", "", "only keys of this `REGION`")
-	f.StringVar(&kind, "kind", "", "only this `KIND`: session or assertion")
+	f.StringVar(&req.Node, "node", "", "rotate only the session keys of this `NODE` (name or ID)")
+	f.StringVar(&req.Region, "region", "", "rotate only keys in this `REGION`")
+	f.StringVar(&kind, "kind", "", "rotate only keys of this `KIND`: session or assertion")
 	return cmd
 }
 
@@ -206,7 +209,7 @@ func successors(
 			}
 		case slices.ContainsFunc(s.Rollout.GetBehind(), // only this node can make its successor
 			func(n *iapmeshv1.NodeBehind) bool { return n.NodeId == s.Key.Node && !n.Awaited }):
-			line += "its node does not answer, and makes a new one when it is back"
+			line += "its node is not responding and will generate a new key when it reconnects"
 		default:
 			line += "waiting for the successor of " + s.Key.Kid
 			done = false

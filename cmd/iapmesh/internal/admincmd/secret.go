@@ -17,7 +17,7 @@ import (
 
 // NewSecretCommand returns the command "iapmesh secret".
 func NewSecretCommand(c *cli.Context) *cobra.Command {
-	return cli.Group("secret", "Secrets that the configuration refers to by name", newSecretSetCommand(c),
+	return cli.Group("secret", "Manage secrets referenced by the configuration", newSecretSetCommand(c),
 		newSecretDeleteCommand(c))
 }
 
@@ -26,16 +26,16 @@ func newSecretSetCommand(c *cli.Context) *cobra.Command {
 	var binary bool
 	var where *regionFlags
 	cmd := c.AddChangeFlags(&cobra.Command{
-		Use: "set NAME --file FILE", Short: "Set a secret that the configuration refers to by name",
-		Long: `Set a secret that the configuration refers to by name, such as the client secret of an identity provider. The
-value comes from a file or from standard input. Nobody can read it back.
+		Use: "set NAME --file FILE", Short: "Create or update a secret",
+		Long: `Create or update a secret that the configuration references by name, such as an identity
+provider's client secret. The value is read from a file or standard input and cannot be read back.
 
-Text is stored as UTF-8, without a byte order mark and without white space around it. Anything else, and any
-file with --binary, is stored byte for byte.
+Text is stored as UTF-8, with any byte order mark and surrounding whitespace removed. Other content,
+and any file read with --binary, is stored byte for byte.
 
-Every proxy can decrypt the secret. With --region, only the proxies of that region can, and control nodes. Use
-it for the secret_headers and client_certificate of an application in that region; a database requires
-it. Proxies that have a route selector need --routes, too.`,
+By default, every proxy can decrypt the secret. Use --region to restrict it to one region's proxies
+and the control nodes. This is recommended for an application's secret_headers and client_certificate,
+and required for databases. If the proxies have a route selector, also specify --routes.`,
 		Example: "  iapmesh set secret okta-client --file okta-client.txt\n  vault kv get -field=secret okta | " +
 			"iapmesh set secret okta-client --file -\n" +
 			"  iapmesh set secret orders-token --region eu-west --file token.txt",
@@ -54,7 +54,7 @@ it. Proxies that have a route selector need --routes, too.`,
 				}
 			}
 			if len(value) == 0 {
-				return cli.Usagef("--file %s: is empty", file)
+				return cli.Usagef("--file %s is empty", file)
 			}
 			done := func(t *cli.Table, warnings []string) {
 				t.Line("set secret %s%s", args[0], regionText(secret))
@@ -72,8 +72,8 @@ it. Proxies that have a route selector need --routes, too.`,
 				func(t *cli.Table, resp *iapmeshv1.SetSecretResponse) { done(t, resp.Warnings) })
 		},
 	}, nil)
-	cmd.Flags().StringVar(&file, "file", "", "`FILE` that holds the secret; - for standard input")
-	cmd.Flags().BoolVar(&binary, "binary", false, "store the bytes of the file as they are")
+	cmd.Flags().StringVar(&file, "file", "", "read the secret from `FILE`; - for standard input")
+	cmd.Flags().BoolVar(&binary, "binary", false, "store the file's exact bytes")
 	where = newRegionFlags(cmd)
 	return cmd
 }
@@ -83,9 +83,9 @@ type regionFlags struct{ region, selector string }
 
 func newRegionFlags(cmd *cobra.Command) *regionFlags {
 	f := &regionFlags{}
-	cmd.Flags().StringVar(&f.region, "region", "", "the secret is only for the proxies of this `REGION`")
+	cmd.Flags().StringVar(&f.region, "region", "", "scope the secret to the proxies in this `REGION`")
 	cmd.Flags().StringVar(&f.selector, "routes", "",
-		"with --region: for the proxies with this route `SELECTOR`, exactly as in their provisioning key")
+		"with --region, scope the secret to proxies whose provisioning key has exactly this route `SELECTOR`")
 	return f
 }
 
@@ -115,11 +115,11 @@ func needsNewLeader(err error) error {
 // secretsToReplace are lines about the secrets of regions that revoked nodes could decrypt.
 func secretsToReplace(known []*iapmeshv1.RegionSecret) (lines []string) {
 	for _, s := range known {
-		lines = append(lines, "replace secret "+s.Name+regionText(s)+": a revoked node can have read it")
+		lines = append(lines, "replace secret "+s.Name+regionText(s)+": a revoked node may have read it")
 	}
 	if len(lines) > 0 {
-		lines = append(lines, "also replace the secrets for all regions: iapmesh get secrets. A private node "+
-			"never had those")
+		lines = append(lines, "also replace the secrets shared by all regions (iapmesh get secrets); private "+
+			"nodes never receive those")
 	}
 	return lines
 }
@@ -132,17 +132,17 @@ func secretValue(c *cli.Context, file string, data []byte) ([]byte, error) {
 	if _, err := usertext.Decode(data); err != nil {
 		return nil, cli.Hint(fault.New(fault.Invalid, "%s: %w", file, err), "If it is not text, add --binary.")
 	}
-	c.Note("warning: %s is not text in UTF-8 or UTF-16: it is stored byte for byte", file)
+	c.Note("warning: %s is not UTF-8 or UTF-16 text, so it is stored byte for byte", file)
 	return data, nil
 }
 
 func newSecretDeleteCommand(c *cli.Context) *cobra.Command {
 	var where *regionFlags
 	cmd := c.AddChangeFlags(&cobra.Command{
-		Use: "delete NAME", Short: "Delete a secret that the configuration does not refer to",
-		Long: `Delete a secret. The mesh refuses this while a resource of the configuration refers to it,
-unless all proxies that need it have another secret of this name. Without --region, the command deletes the
-secret for all regions.`,
+		Use: "delete NAME", Short: "Delete an unused secret",
+		Long: `Delete a secret. You cannot delete a secret that a resource still references, unless every proxy
+that needs it has another secret with the same name. Without --region, the command deletes the secret
+that is shared by all regions.`,
 		Example: "  iapmesh delete secret okta-client\n  iapmesh delete secret orders-token --region eu-west",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			secret, err := where.secret(cmd, args[0])

@@ -17,12 +17,14 @@ import (
 // NewSSHCACommand returns the command "iapmesh ssh-ca".
 func NewSSHCACommand(c *cli.Context) *cobra.Command {
 	return &cobra.Command{
-		Use: "ssh-ca ROUTE", Short: "Print the file that the SSH servers of a route trust",
-		Long: `Print the public keys of the certificate authorities (CAs) with which proxies log in to the servers of an
-ssh:// route. Store them on each server, in the file that TrustedUserCAKeys in sshd_config names.
+		Use: "ssh-ca ROUTE", Short: "Print the SSH CA public keys that a route's servers must trust",
+		Long: `Print the public keys of the certificate authorities (CAs) that proxies use to log in to the
+servers behind an ssh:// route. Save the output on each server and point TrustedUserCAKeys in
+sshd_config at the file.
 
-The file stays the same when proxies join or leave. It changes after "iapmesh rotate ssh-ca", when you revoke
-a node that has one of the CAs, and when the route gets another region or proxies with another --routes.`,
+The output does not change when proxies join or leave. It changes when you run "iapmesh rotate ssh-ca",
+revoke a node that holds one of the CAs, or extend the route to another region or to proxies with a
+different --routes selector.`,
 		Example: "  iapmesh ssh-ca build > iapmesh_ca.pub",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			resp, err := cli.Unary(cmd.Context(), c, iapmeshv1.SSHServiceClient.GetSSHCA,
@@ -48,13 +50,14 @@ a node that has one of the CAs, and when the route gets another region or proxie
 func newRotateSSHCACommand(c *cli.Context) *cobra.Command {
 	req := &iapmeshv1.RotateSSHCARequest{}
 	cmd := c.AddChangeFlags(&cobra.Command{
-		Use: "ssh-ca", Short: "Replace the certificate authorities (CAs) that SSH servers trust",
-		Long: `Replace the certificate authorities (CAs) that the servers of ssh:// routes trust. The new CAs are in
-the file of "iapmesh ssh-ca" at once, and sign a day later. Give the servers the new file within that day, or
-nobody can log in to them. An hour after that, the file no longer has the old CAs.
+		Use: "ssh-ca", Short: "Rotate the certificate authorities (CAs) that SSH servers trust",
+		Long: `Rotate the certificate authorities (CAs) trusted by the servers behind ssh:// routes. The new
+CAs appear in the output of "iapmesh ssh-ca" immediately and start signing one day later. Deploy the
+new CA file within that day, or logins will fail. The old CAs are dropped from the output an hour
+after the switch.
 
---force ends the wait, also of a rotation that has begun. If a node is stolen, revoke it instead: that
-replaces all CAs that it has, also the next ones.`,
+Use --force to skip the wait, even for a rotation that is already in progress. If a node is
+compromised, revoke the node instead: that replaces every CA it holds, including pending CAs.`,
 		Example: "  iapmesh rotate ssh-ca --region eu-west",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return cli.Change(cmd.Context(), c, iapmeshv1.SSHServiceClient.RotateSSHCA, req,
@@ -72,8 +75,8 @@ replaces all CAs that it has, also the next ones.`,
 				})
 		},
 	}, nil)
-	cmd.Flags().StringVar(&req.Region, "region", "", "only the CAs of this `REGION`")
-	cmd.Flags().BoolVar(&req.Force, "force", false, "sign with the new CAs at once, and revoke the old ones")
+	cmd.Flags().StringVar(&req.Region, "region", "", "rotate only the CAs for this `REGION`")
+	cmd.Flags().BoolVar(&req.Force, "force", false, "activate the new CAs immediately and revoke the old CAs")
 	return cmd
 }
 
@@ -82,7 +85,7 @@ func serversToUpdate(routes []string) []string {
 	if len(routes) == 0 {
 		return nil
 	}
-	return []string{"the SSH servers of these routes need the new file (iapmesh ssh-ca ROUTE): " +
+	return []string{"the SSH servers behind these routes need the new CA file (iapmesh ssh-ca ROUTE): " +
 		strings.Join(routes, ", ")}
 }
 
@@ -93,7 +96,7 @@ func warnOfKeptSSHCAs(ctx context.Context, c *cli.Context, cure string) {
 	if slices.ContainsFunc(resp.GetKeys(), func(k *iapmeshv1.SigningKeyStatus) bool {
 		return k.Key.GetKind() == iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SSH
 	}) {
-		c.Note("warning: a quarantine does not replace the SSH CAs. A thief of a proxy or control node can still log "+
-			"in to the servers of its ssh:// routes. To end that, use %s", cure)
+		c.Note("warning: a quarantine does not replace the SSH CAs. An attacker who controls a proxy or control "+
+			"node can still log in to the servers behind its ssh:// routes. To prevent that, use %s", cure)
 	}
 }

@@ -21,13 +21,15 @@ import (
 
 // NewWebhookCommand returns the command "iapmesh webhook".
 func NewWebhookCommand(c *cli.Context) *cobra.Command {
-	return cli.Group("webhook", "Test the webhook of a temporary group", &cobra.Command{
-		Use: "test GROUP", Short: "Send a test message to the webhook of a temporary group",
-		Long: `Have the leader post one test message to the webhook of a temporary group. It needs the role operator.
+	return cli.Group("webhook", "Test a temporary group's webhook", &cobra.Command{
+		Use: "test GROUP", Short: "Send a test message to a temporary group's webhook",
+		Long: `Send a test message from the leader to a temporary group's webhook. Requires the operator role.
 
-If the receiver accepts the message, a warning about this webhook ends. If not, the command fails with the
-receiver's reason, and "iapmesh status" warns. Only a look at the channel shows that the message has arrived:
-Microsoft Teams accepts a message before its workflow runs, also one in the wrong format.`,
+If the receiver accepts the message, any warning about the webhook is cleared. Otherwise the command
+fails with the receiver's error, and "iapmesh status" shows a warning.
+
+Check the channel to confirm delivery. Microsoft Teams accepts a message before running its workflow,
+even if the message has the wrong format.`,
 		Example: `  iapmesh test webhook prod-admin`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if !cmd.Flags().Changed("timeout") {
@@ -54,18 +56,19 @@ func testWebhook(ctx context.Context, c *cli.Context, name string) error {
 		if !resp.Accepted {
 			return
 		}
-		t.Line("the webhook of %s has accepted a test message in the format %s (status %d)", name, resp.Format,
+		t.Line("the webhook for %s accepted a test message in %s format (status %d)", name, resp.Format,
 			resp.Status)
-		t.Line("Check that the channel shows it.")
+		t.Line("Check that the message appears in the channel.")
 		if resp.Format == resource.WebhookTeams || resp.Status == http.StatusAccepted {
-			t.Line("Teams accepts a message before its workflow runs. If none appears, read the run history of the " +
-				"workflow, and check that the group has \"format: teams\".")
+			t.Line("Teams accepts a message before its workflow runs. If nothing appears, check the workflow's run " +
+				"history and make sure the group has \"format: teams\".")
 		}
 	})
 	if err != nil || resp.Accepted {
 		return err
 	}
-	return cli.Hint(fault.New(fault.Conflict, "the webhook of %s has not accepted the test message: %s", name, resp.Reason),
+	return cli.Hint(fault.New(fault.Conflict, "the webhook for %s did not accept the "+
+		"test message: %s", name, resp.Reason),
 		"Check the channel, and that control nodes can reach it. To store a new URL: %s",
 		phrase.SetSecret("NAME"))
 }

@@ -26,7 +26,7 @@ import (
 
 // NewAuditCommand returns the command "iapmesh audit".
 func NewAuditCommand(c *cli.Context) *cobra.Command {
-	return cli.Group("audit", "Read and verify the audit log", newAuditQueryCommand(c), newAuditVerifyCommand(c),
+	return cli.Group("audit", "Search and verify the audit log", newAuditQueryCommand(c), newAuditVerifyCommand(c),
 		newAuditAcceptLossCommand(c), newAuditRecordingCommand(c), newAuditRecordingsCommand(c))
 }
 
@@ -42,21 +42,25 @@ type auditFilter struct {
 func newAuditQueryCommand(c *cli.Context) *cobra.Command {
 	var f auditFilter
 	cmd := &cobra.Command{
-		Use: "query [TEXT]", Short: "Show decisions, sign-ins and changes, the newest last",
-		Long: `Show records of the audit log: decisions, sign-ins, and changes by administrators. The newest record is the
-last one. TEXT is a user, a request id, a session id, a source address, a path, a server of an SSH fleet, or
-the id of a provisioning key. The first 8 characters of a request id or a session id are enough. With --kind
-event, TEXT can also be a part of a statement or a command, in any letter case. Recorded content is never
-searched, and neither are the literals of a statement with masked=true: owners read those with
-"iapmesh export recording".
+		Use: "query [TEXT]", Short: "Search the audit log for access decisions, sign-ins and changes",
+		Long: `Search the audit log for access decisions, sign-ins and administrative changes. Records are
+listed oldest first.
 
-A time is written like 2026-11-24T09:00:00Z, or as how long ago: 15m, 36h. With -o json, each record is one
-line: {"id": "NODE/RUN/NUMBER", "record": {…}}. With -o csv, each record is one row. Text that a spreadsheet
-would read as a formula gets an apostrophe in front.
+TEXT matches a user, request ID, session ID, source address, path, SSH fleet server or provisioning
+key ID. Request and session IDs can be shortened to 8 characters. With --kind event, TEXT also matches
+part of a statement or command, ignoring case. Recorded content and the literals in statements with
+masked=true are never searched; owners can read them with "iapmesh export recording".
 
-Kinds: decision, outcome, sign_in, sign_out, groups (of a user who signed in), join, rotation, revocation,
-admin, refusals, run (a node started), gap (a node lost records), and forged (a node wrote a record that it
-may not write). Events, such as the pieces of a recording, are shown only with --kind event.`,
+Times can be absolute (2026-11-24T09:00:00Z) or relative to now (15m, 36h).
+
+To export records to a SIEM or a script, use -o json, which prints one record per line:
+{"id": "NODE/RUN/NUMBER", "record": {…}}. With -o csv, each record is one row, and values that a
+spreadsheet would treat as formulas are prefixed with an apostrophe.
+
+Kinds: decision, outcome, sign_in, sign_out, groups (a signed-in user's groups), join, rotation,
+revocation, admin, refusals, run (a node started), gap (a node lost records), and forged (a node wrote
+a record it is not authorized to write). Events, such as chunks of a session recording, are shown
+only with --kind event.`,
 		Example: `  iapmesh query audit --decision deny --follow
   iapmesh query audit 4f1c20b7
   iapmesh query audit --route billing --path /admin --source 203.0.113.0/24
@@ -79,7 +83,7 @@ may not write). Events, such as the pieces of a recording, are shown only with -
 			}
 			shown, err := query(cmd.Context(), c, &f)
 			if err == nil && shown == 0 && c.Output == "table" && !f.req.Follow {
-				c.Note("No record matches. A new record arrives after some seconds.")
+				c.Note("No matching records. New records take a few seconds to arrive.")
 				if f.req.Text != "" && f.req.Kind == "" {
 					c.Note("To search statements and commands, add --kind event.")
 				}
@@ -90,7 +94,7 @@ may not write). Events, such as the pieces of a recording, are shown only with -
 				}
 			}
 			if err == nil && shown == int(f.req.Limit) && f.req.Newest && !cmd.Flags().Changed("limit") {
-				text := fmt.Sprintf("Only the newest %d records are shown. --limit 0 shows all.", shown)
+				text := fmt.Sprintf("Only the newest %d records are shown. Use --limit 0 to show all.", shown)
 				c.Note("%s", text)
 				if c.Output == "csv" {
 					return auditread.WriteCSVIncomplete(c.Stdout, time.Now(), text)
@@ -100,34 +104,35 @@ may not write). Events, such as the pieces of a recording, are shown only with -
 		},
 	}
 	flags := cmd.Flags()
-	flags.StringVar(&f.req.User, "user", "", "only records of this user: `SUBJECT` or e-mail address")
-	flags.StringVar(&f.req.Route, "route", "", "only records of this `ROUTE`")
-	flags.StringVar(&f.req.Decision, "decision", "", "only this `DECISION`: allow or deny")
-	flags.StringVar(&f.key, "key", "", "only decisions of nodes and sessions that come from this provisioning `KEY`")
-	flags.StringVar(&f.node, "node", "", "only records of this `NODE`")
-	flags.StringVar(&f.req.Kind, "kind", "", "only records of this `KIND`")
-	flags.StringVar(&f.req.RequestId, "request", "", "only records of the request with this `ID`, which is on each error page")
+	flags.StringVar(&f.req.User, "user", "", "filter by user: `SUBJECT` or email address")
+	flags.StringVar(&f.req.Route, "route", "", "filter by `ROUTE`")
+	flags.StringVar(&f.req.Decision, "decision", "", "filter by `DECISION`: allow or deny")
+	flags.StringVar(&f.key, "key", "", "show only decisions whose node or session originates from this "+
+		"provisioning `KEY`")
+	flags.StringVar(&f.node, "node", "", "filter by `NODE`")
+	flags.StringVar(&f.req.Kind, "kind", "", "filter by record `KIND`")
+	flags.StringVar(&f.req.RequestId, "request", "", "filter by request `ID`, as shown on error pages")
 	flags.StringVar(&f.membership, "membership", "",
-		"the request for a temporary group with this `ID`, and all that its user did as a member")
-	flags.StringVar(&f.req.SessionId, "session", "", "only records of the session with this `ID`")
-	flags.StringVar(&f.req.SourceAddress, "source", "", "only requests from this `ADDRESS` or network")
-	flags.StringVar(&f.req.Path, "path", "", "only requests for this `PATH` and all below it")
-	flags.StringVar(&f.since, "since", "", "only records from this `TIME` on")
-	flags.StringVar(&f.until, "until", "", "only records before this `TIME`")
-	flags.Uint32VarP(&f.req.Limit, "limit", "n", 100, "show at most this many of the newest records; 0: all")
-	flags.BoolVarP(&f.req.Follow, "follow", "f", false, "continue with new records as they arrive")
-	flags.StringVar(&f.aggregator, "aggregator", "", "ask only this aggregator `NODE` (default: all)")
+		"show the access request with this `ID` and everything the user did during the membership")
+	flags.StringVar(&f.req.SessionId, "session", "", "filter by session `ID`")
+	flags.StringVar(&f.req.SourceAddress, "source", "", "filter by source IP `ADDRESS` or network")
+	flags.StringVar(&f.req.Path, "path", "", "filter by `PATH`, including subpaths")
+	flags.StringVar(&f.since, "since", "", "show records at or after this `TIME`")
+	flags.StringVar(&f.until, "until", "", "show records before this `TIME`")
+	flags.Uint32VarP(&f.req.Limit, "limit", "n", 100, "maximum number of recent records to show; 0 for all")
+	flags.BoolVarP(&f.req.Follow, "follow", "f", false, "stream new records as they arrive")
+	flags.StringVar(&f.aggregator, "aggregator", "", "query only this aggregator `NODE` (default: all)")
 	return cmd
 }
 
 // queryAudit prints the records that match, and returns how many.
 func queryAudit(ctx context.Context, c *cli.Context, f *auditFilter) (shown int, err error) {
 	if d := f.req.Decision; d != "" && d != audit.Allow && d != audit.Deny {
-		return 0, cli.Usagef("--decision %.40q: want allow or deny", d)
+		return 0, cli.Usagef("--decision %.40q: expected allow or deny", d)
 	}
 	for flag, id := range map[string]string{"request": f.req.RequestId, "session": f.req.SessionId} {
 		if id != "" && len(id) < audit.ShortID {
-			return 0, cli.Usagef("--%s %q: give at least the first %d characters", flag, id, audit.ShortID)
+			return 0, cli.Usagef("--%s %q: specify at least the first %d characters", flag, id, audit.ShortID)
 		}
 	}
 	if err := spelling.OfUser(f.req.User).Check(); err != nil && strings.ContainsAny(f.req.User, "/@") {
@@ -141,8 +146,8 @@ func queryAudit(ctx context.Context, c *cli.Context, f *auditFilter) (shown int,
 		return 0, err
 	}
 	if f.req.From != nil && f.req.To != nil && !f.req.From.AsTime().Before(f.req.To.AsTime()) {
-		c.Note("warning: the range is empty, because --until is not later than --since. --until excludes its " +
-			"own time: for one whole day, give it the next day.")
+		c.Note("warning: the range is empty because --until is not later than --since. --until is exclusive: to " +
+			"cover a whole day, set it to the next day.")
 	}
 	status, err := c.Status(ctx)
 	if err != nil {
@@ -310,7 +315,8 @@ func logOf(c *cli.Context, s *iapmeshv1.Status, ref string) (id string, err erro
 		}
 	}
 	if others > 0 {
-		c.Note("This covers only node %s, not %s with the same name. \"iapmesh get nodes --all -o json\" has their ids.",
+		c.Note("This covers only node %s, not %s with the same name. To find their IDs: iapmesh get nodes "+
+			"--all -o json",
 			found.Node.Id, phrase.Count(others, "other node"))
 	}
 	return found.Node.Id, nil

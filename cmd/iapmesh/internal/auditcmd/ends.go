@@ -68,7 +68,7 @@ func missingEndLines(t *cli.Table, ends []collect.MissingEnd) {
 	}
 
 	if more := len(ends) - cli.MaxListed; more > 0 {
-		t.Styled(cli.Yellow, "missing end of %s: -o json lists all", phrase.Count(more, "more node"))
+		t.Styled(cli.Yellow, "missing end of %s: use -o json to list them all", phrase.Count(more, "more node"))
 	}
 }
 
@@ -100,7 +100,7 @@ func lossLines(t *cli.Table, status *iapmeshv1.Status, losses []audit.Loss, vani
 		shared = append(shared, l)
 	}
 	if len(shared) > 0 {
-		t.Line("  %s", t.Paint(style, health.Some(names)+", out of the mesh: "+lostText(shared)))
+		t.Line("  %s", t.Paint(style, health.Some(names)+", no longer in the mesh: "+lostText(shared)))
 	}
 }
 

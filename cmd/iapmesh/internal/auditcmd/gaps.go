@@ -13,7 +13,7 @@ func gapLines(t *cli.Table, status *iapmeshv1.Status, runs []audit.RunReport) {
 	name := cli.NodeNames(status)
 	for _, run := range runs {
 		if run.Gaps > 0 {
-			t.Styled(cli.Yellow, "gap: %s could not keep %s in run %s: see iapmesh query audit --kind gap",
+			t.Styled(cli.Yellow, "gap: %s could not store %s in run %s: see iapmesh query audit --kind gap",
 				name(run.Node), phrase.Count(run.Gaps, "record"), run.Run)
 		}
 	}

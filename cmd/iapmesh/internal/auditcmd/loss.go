@@ -22,24 +22,28 @@ func newAuditAcceptLossCommand(c *cli.Context) *cobra.Command {
 	var f verifyFlags
 	var reason string
 	cmd := &cobra.Command{
-		Use: "accept-loss ID", Short: "Accept that audit records are lost, so that audit verify passes again",
-		Long: `Accept the loss that "iapmesh verify audit" has shown, by the id that it has printed. Only an owner can. The
-command verifies the log again. If anything else is lost by now, or a record was changed, it accepts nothing.
-The unknown end of a node that is out of the mesh counts as a loss. One id covers all nodes.
+		Use: "accept-loss ID", Short: "Acknowledge lost audit records so that verification passes again",
+		Long: `Acknowledge a loss reported by "iapmesh verify audit", using the ID in its output. One ID covers
+all nodes, including former nodes whose log has an unknown end. Requires the owner role.
 
-The mesh keeps for ever which records were lost, who accepted it, when and why. "iapmesh verify audit" goes on
-listing them, and fails only for new damage. An acceptance cannot be taken back.`,
+The command verifies the log again first, and accepts nothing if it finds further losses or a modified
+record.
+
+You cannot undo this. The mesh permanently records what was lost, who accepted the loss, when and why.
+"iapmesh verify audit" still lists accepted losses, but fails only on new damage.`,
 		Example: `  iapmesh accept audit-loss 5f2c9a1e07b3d846 --reason "the disk of agg-1 failed"`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if strings.TrimSpace(reason) == "" {
-				return cli.Hint(fault.New(fault.Invalid, "--reason is required"), "Say how the records were lost.")
+				return cli.Hint(fault.New(fault.Invalid, "--reason is required"), "Describe how the records were lost.")
 			}
 			return acceptLoss(cmd.Context(), c, f, args[0], reason)
 		},
 	}
-	cmd.Flags().StringVar(&reason, "reason", "", "`TEXT` for the audit log: how the records were lost (required)")
-	cmd.Flags().StringVar(&f.node, "node", "", "only the log of this `NODE`, as with audit verify")
-	cmd.Flags().StringVar(&f.bookmarks, "continue", "", "go on from this `FILE`, as with audit verify")
+	cmd.Flags().StringVar(&reason, "reason", "", "`TEXT` for the audit log explaining how the records were "+
+		"lost (required)")
+	cmd.Flags().StringVar(&f.node, "node", "", "check only the log of this `NODE`, as in \"verify audit\"")
+	cmd.Flags().StringVar(&f.bookmarks, "continue", "", "resume from this checkpoint `FILE`, as in "+
+		"\"verify audit\"")
 	return cmd
 }
 
@@ -55,8 +59,9 @@ func acceptLoss(ctx context.Context, c *cli.Context, f verifyFlags, id, reason s
 	case proof.LossID == "":
 		return cli.Hint(fmt.Errorf("nothing was accepted: %w", proof.Err), "%s", proof.Advice)
 	case proof.LossID != id:
-		return cli.Hint(fault.New(fault.Conflict, "nothing was accepted: what is lost now does not have the id %q", id),
-			"Read the list again: iapmesh verify audit%s", f.same())
+		return cli.Hint(fault.New(fault.Conflict, "nothing was accepted: the current loss does "+
+			"not match ID %q", id),
+			"Review the list again: iapmesh verify audit%s", f.same())
 	}
 	var accepted []collect.Acceptance
 	for _, req := range proof.AcceptRequests(reason) {
@@ -143,7 +148,7 @@ func lossTable(t *cli.Table, status *iapmeshv1.Status, p *collect.Proof) {
 		if len(names) < len(p.WithoutRecords) {
 			names = append(names, "…")
 		}
-		t.Styled(cli.Yellow, "no record is stored of %s (%s): if any were written, they are lost",
+		t.Styled(cli.Yellow, "no records are stored for %s (%s): if any were written, they are lost",
 			phrase.Count(len(p.WithoutRecords), "former node"), strings.Join(names, ", "))
 	}
 }

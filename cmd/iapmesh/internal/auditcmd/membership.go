@@ -20,7 +20,7 @@ import (
 // It returns how many records that were.
 func queryMembership(ctx context.Context, c *cli.Context, cmd *cobra.Command, f *auditFilter) (int, error) {
 	if other := otherFilter(cmd, f); other != "" {
-		return 0, cli.Usagef("--membership shows all that was done under a request: remove %s", other)
+		return 0, cli.Usagef("--membership shows all activity under an access request: remove %s", other)
 	}
 	mesh, err := c.AccessMesh(ctx, 0)
 	if err != nil {
@@ -28,7 +28,8 @@ func queryMembership(ctx context.Context, c *cli.Context, cmd *cobra.Command, f 
 	}
 	trail, err := mesh.Trail(ctx, f.membership)
 	if err != nil {
-		return 0, cli.Hint(err, "iapmesh get memberships lists the recent ones, and iapmesh query audit --kind admin all.")
+		return 0, cli.Hint(err, "To list recent memberships: iapmesh get memberships. For the full history: "+
+			"iapmesh query audit --kind admin")
 	}
 	status, err := c.Status(ctx)
 	if err != nil {

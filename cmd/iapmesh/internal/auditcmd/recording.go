@@ -24,39 +24,45 @@ func newAuditRecordingCommand(c *cli.Context) *cobra.Command {
 	var node string
 	var form recordingForm
 	cmd := &cobra.Command{
-		Use: "recording ID", Short: "Write what was recorded within a request, as asciicast or as text",
-		Long: `Write the recording of a request: the output of a command, or the arguments of a tool. Routes record
-this if they have audit.content. The recording of a database connection always has the full text of its masked
-statements. Only owners may read it. ID is the request id, or its first 8 characters.
+		Use: "recording ID", Short: "Export a session recording as asciicast or text",
+		Long: `Export a session recording, such as a command's output or a tool call's arguments. ID is the
+request ID or its first 8 characters. Requires the owner role.
 
-The output is asciicast, which asciinema plays. A player sends the user's bytes to your terminal. With --text,
-control characters are escaped instead. With -o json, each event is one line, with its exact bytes in base64.
-Commands and other events are markers in asciicast. In text, they are the only lines that begin with "[".
+Content is recorded on routes that set audit.content. Database recordings always include the full
+text of masked statements.
 
---screen writes what the screen showed, with the time since the beginning: a corrected command reads as it
-ran. After the time, "|" begins output, ">" a recorded command or statement, and "[" a note of the mesh.
-A note counts the lines that were erased or overwritten before they had ended. --erased writes them, after
-"~". With --screen -o json, each line is one object, also the erased ones.
+Formats:
 
-A control node records each reading first. If pieces are missing, the command writes the others, and then
-fails.`,
+  (default)  Asciicast, for replay with asciinema. Commands and other events are markers. Note that
+             a player sends the user's raw bytes to your terminal.
+  --text     Text with control characters escaped. Only event lines start with "[".
+  --screen   What appeared on screen, with elapsed times, so an edited command is shown as it ran.
+             After the time, "|" marks output, ">" a recorded command or statement, and "[" a note
+             from the mesh. Notes count lines that were erased or overwritten before they were
+             complete; --erased includes those lines, marked "~".
+  -o json    One event per line, with its exact bytes in base64. With --screen, one object per screen
+             line, including erased lines.
+
+A control node audits each export before it starts. If parts of the recording are missing, the command
+exports the rest and then fails.`,
 		Example: `  iapmesh export recording 4f1c20b7 > ana.cast
   iapmesh export recording 4f1c20b7 --screen
   iapmesh export recording 4f1c20b7 --text`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if form.text && form.screen {
-				return cli.Usagef("give either --text or --screen")
+				return cli.Usagef("use --text or --screen, not both")
 			}
 			if form.erased && !form.screen {
-				return cli.Usagef("--erased needs --screen")
+				return cli.Usagef("--erased requires --screen")
 			}
 			return writeRecording(cmd.Context(), c, strings.ToLower(args[0]), node, form)
 		},
 	}
-	cmd.Flags().BoolVar(&form.text, "text", false, "write escaped text instead of asciicast")
-	cmd.Flags().BoolVar(&form.screen, "screen", false, "write what the screen showed, with times")
-	cmd.Flags().BoolVar(&form.erased, "erased", false, "with --screen, also write the lines that were erased")
-	cmd.Flags().StringVar(&node, "node", "", "only what this `NODE` has recorded (default: the first one)")
+	cmd.Flags().BoolVar(&form.text, "text", false, "export escaped text instead of asciicast")
+	cmd.Flags().BoolVar(&form.screen, "screen", false, "export what appeared on screen, with elapsed times")
+	cmd.Flags().BoolVar(&form.erased, "erased", false, "with --screen, include erased lines")
+	cmd.Flags().StringVar(&node, "node", "", "export the recording made by this `NODE` (default: "+
+		"the first node)")
 	return cmd
 }
 
@@ -136,7 +142,7 @@ func (w *screenWriter) Finish(notes []string) error {
 
 func writeRecording(ctx context.Context, c *cli.Context, id, node string, form recordingForm) error {
 	if err := collect.CheckRequestID(id); err != nil {
-		return cli.Hint(err, "iapmesh get recordings lists the ids.")
+		return cli.Hint(err, "iapmesh get recordings lists the IDs.")
 	}
 	status, err := c.Status(ctx)
 	if err != nil {
@@ -162,7 +168,7 @@ func writeRecording(ctx context.Context, c *cli.Context, id, node string, form r
 	result, err := transcript.Read(ctx, sources, req, out.Add)
 	if fault.Is(err, fault.NotFound) {
 		err = errors.Join(err, warnOfSilentProxies(c, status, req.Node))
-		return cli.Hint(err, "Records arrive after some seconds. To see which requests have a recording: "+
+		return cli.Hint(err, "Records take a few seconds to arrive. To see which requests have a recording: "+
 			"iapmesh get recordings")
 	}
 	if err == nil {
@@ -175,8 +181,8 @@ func writeRecording(ctx context.Context, c *cli.Context, id, node string, form r
 		c.Note("%s", text)
 	}
 	if result.Incomplete {
-		return cli.Hint(fault.New(fault.NotFound, "pieces of the recording are missing"),
-			"iapmesh verify audit says whether records were lost or deleted.")
+		return cli.Hint(fault.New(fault.NotFound, "parts of the recording are missing"),
+			"To check whether records were lost or deleted: iapmesh verify audit")
 	}
 	return nil
 }

@@ -19,13 +19,13 @@ func newAuditRecordingsCommand(c *cli.Context) *cobra.Command {
 	var f recordings.Filter
 	var since, until string
 	cmd := &cobra.Command{
-		Use: "recordings", Short: "List the requests that have a recording, the newest first",
-		Long: `List the requests that have a recording: terminals, commands, connections to databases, and calls of
-tools. The list has no content, so every administrator may read it. Owners read a recording with
+		Use: "recordings", Short: "List session recordings, newest first",
+		Long: `List recordings of terminal sessions, commands, database connections and tool calls. The list
+contains only metadata, so any administrator can view it. Owners can read a recording with
 "iapmesh export recording ID".
 
-A time is written like 2026-11-24T09:00:00Z, or as how long ago: 15m, 36h. If an aggregator does not answer,
-the command lists what the others have, and then fails.`,
+Times can be absolute (2026-11-24T09:00:00Z) or relative to now (15m, 36h). If an aggregator does not
+respond, the command lists the other aggregators' results and then fails.`,
 		Example: `  iapmesh get recordings --user ana@example.com --since 24h
   iapmesh get recordings --route fleet --server web-1 -o json`,
 		RunE: func(cmd *cobra.Command, _ []string) (err error) {
@@ -40,19 +40,19 @@ the command lists what the others have, and then fails.`,
 				return err
 			}
 			if f.From != nil && f.To != nil && !f.From.AsTime().Before(f.To.AsTime()) {
-				return cli.Usagef("--since must be before --until: no time is between them")
+				return cli.Usagef("--since must be before --until")
 			}
 			return listRecordings(cmd.Context(), c, f)
 		},
 	}
 	flags := cmd.Flags()
-	flags.StringVar(&f.User, "user", "", "only recordings of this user: `SUBJECT` or e-mail address")
-	flags.StringVar(&f.Route, "route", "", "only recordings of this `ROUTE`")
+	flags.StringVar(&f.User, "user", "", "filter by user: `SUBJECT` or email address")
+	flags.StringVar(&f.Route, "route", "", "filter by `ROUTE`")
 	flags.StringVar(&f.Server, "server", "",
-		"only recordings at this `SERVER`: its host, the first label, or the upstream; also as HOST:PORT")
-	flags.StringVar(&since, "since", "", "only recordings that began at this `TIME` or later")
-	flags.StringVar(&until, "until", "", "only recordings that began before this `TIME`")
-	flags.IntVarP(&f.Limit, "limit", "n", 50, "show about this many of the newest recordings")
+		"filter by `SERVER`: host name, first DNS label, upstream or HOST:PORT")
+	flags.StringVar(&since, "since", "", "show recordings that started at or after this `TIME`")
+	flags.StringVar(&until, "until", "", "show recordings that started before this `TIME`")
+	flags.IntVarP(&f.Limit, "limit", "n", 50, "approximate number of recent recordings to show")
 	return cmd
 }
 
@@ -86,7 +86,7 @@ func listRecordings(ctx context.Context, c *cli.Context, f recordings.Filter) er
 		return err
 	}
 	if !page.Older.IsZero() {
-		c.Note("Older recordings may match. To go on, add --until %s", page.Older.UTC().Format(time.RFC3339Nano))
+		c.Note("Older recordings may match. To continue, add --until %s", page.Older.UTC().Format(time.RFC3339Nano))
 	}
 	for _, text := range page.Missing {
 		c.Note("%s", text)
@@ -100,7 +100,7 @@ func listRecordings(ctx context.Context, c *cli.Context, f recordings.Filter) er
 // noRecordingText explains an empty page, which may cover only a part of the audit log.
 func noRecordingText(page *recordings.Page) string {
 	if !page.Older.IsZero() || len(page.Missing) > 0 {
-		return "Only a part of the audit log was searched, and that part has no matching recording."
+		return "No matching recordings were found, but only part of the audit log was searched."
 	}
-	return "No recording matches. A new one arrives after some seconds."
+	return "No matching recordings. New recordings take a few seconds to arrive."
 }

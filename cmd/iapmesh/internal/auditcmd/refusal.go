@@ -41,7 +41,8 @@ func (p *recordPrinter) explain(answers []*iapmeshv1.QueryResponse) error {
 		}
 	}
 	if len(records) > 0 && !several && strings.HasPrefix(records[0].Detail["action"], "access.") {
-		p.c.Note("To see all that was done under it: iapmesh query audit --membership %s", records[0].RequestID)
+		p.c.Note("To see all activity under this membership: iapmesh query audit "+
+			"--membership %s", records[0].RequestID)
 	}
 	return nil
 }
@@ -54,7 +55,7 @@ func userFacts(records []audit.Record) string {
 			continue
 		}
 		provider, _, _ := strings.Cut(who.Subject, "/")
-		return fmt.Sprintf("They signed in with %s at %s. Their groups, as %s said at %s: %s.", provider,
+		return fmt.Sprintf("They signed in with %s at %s. Their groups, as reported by %s at %s: %s.", provider,
 			who.SignedInAt.UTC().Format(time.RFC3339), provider, who.CheckedAt.UTC().Format(time.RFC3339),
 			access.GroupsText(who.Groups))
 	}
@@ -76,7 +77,7 @@ func summaryOf(records []audit.Record) string {
 		case r.Decision == audit.Allow:
 			text = fmt.Sprintf("%s was allowed at %s: %s", who, where, cmp.Or(r.Reason, string(r.Kind)))
 		case r.Kind == audit.KindOutcome && text != "" && r.Reason != "":
-			return fmt.Sprintf("%s; but the answer was %d: %s", text, r.Status, r.Reason)
+			return fmt.Sprintf("%s; but the response was %d: %s", text, r.Status, r.Reason)
 		}
 	}
 	return text

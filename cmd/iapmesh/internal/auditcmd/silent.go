@@ -22,7 +22,7 @@ func warnOfSilentProxies(c *cli.Context, status *iapmeshv1.Status, only string) 
 	if len(names) == 0 {
 		return nil
 	}
-	text := "no answer from " + health.Some(names) + ": the newest records from there may be missing"
+	text := "no response from " + health.Some(names) + ": the newest records may be missing"
 	c.Note("warning: %s", text)
 	if c.Output == "csv" { // the file outlasts the message
 		return auditread.WriteCSVIncomplete(c.Stdout, time.Now(), text)

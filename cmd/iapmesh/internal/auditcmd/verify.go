@@ -44,35 +44,40 @@ func (f verifyFlags) same() (flags string) {
 func newAuditVerifyCommand(c *cli.Context) *cobra.Command {
 	var f verifyFlags
 	cmd := &cobra.Command{
-		Use: "verify", Short: "Check that no record of the audit log is missing or was changed",
-		Long: `Fetch the audit logs that the aggregators store, and check on this machine that no record is missing or was
-changed. Each node signs its own log, and tells the leader how far it reaches, so you need not trust the
-aggregators. The command first waits until they have all that was written before it began, at most 15 seconds.
+		Use: "verify", Short: "Check the audit log for tampering and missing records",
+		Long: `Download the audit logs from the aggregators and verify locally that no records are missing or
+modified. Each node signs its own log and reports its position to the leader, so you do not have to
+trust the aggregators. The command first waits up to 15 seconds for the aggregators to catch up.
 
-The exit status is 1 if a record was changed, if records are lost, if a trusted node wrote a record that it
-may not write, or if records are missing that an aggregator may have which was not read. It is also 1 if the
-end of a log is not proved: its node does not report, reaches no aggregator, or is out of the mesh without
-having stopped in order. The message says which. An owner can accept a loss, and the unknown end of a node
-that is out of the mesh, with "iapmesh accept audit-loss".
+The exit status is 1 if:
 
-A log that lacks only its last records, as after a node was killed, is listed as a "missing end" with its time
-span ("missing_ends" in JSON). A log with altered records, or without records that were once stored, is not.
+  - A record was modified or lost.
+  - A trusted node wrote a record it is not authorized to write.
+  - Records are missing that may be on an aggregator that was not read.
+  - The end of a log cannot be verified, because its node is not reporting, cannot reach an
+    aggregator, or left the mesh without a clean shutdown.
 
-Two kinds of unknown end do not fail the check: that of a proxy which left by its key's --leave-after, if all
-records that it reported are stored, and that of a node of 0.3 or older. The output then begins with
-"incomplete" instead of "verified", and "complete" is false in JSON, but the exit status is 0. Many nodes with
-an unknown end share one line; JSON has them all.
+An owner can acknowledge lost records, or a former node's unknown end, with "iapmesh accept audit-loss".
 
-The findings list records that aggregators deleted because of audit.keep or audit.keep_bytes. These do not
-change the exit status.
+A log that lacks only its final records, for example after a node was killed, is reported as a
+"missing end" with a time range ("missing_ends" in JSON). Modified records, and records that
+disappeared after being stored, are never reported this way.
 
-With --continue, the command reads only what is new since the last check with this file. It does not find a
-later change to older records, so add --full from time to time.
+An unknown end does not fail verification if the node ran 0.3 or older, or if it was a proxy removed
+by its key's --leave-after and every record it reported is stored. The output then starts with
+"incomplete" instead of "verified" and "complete" is false in JSON, but the exit status is 0. Large
+numbers of unknown ends are summarized on one line; the JSON output lists them all.
 
-With --full, it reads all records, also with --continue. Then it checks that searches hide none of them: each
-aggregator builds its index again and compares, and the command searches for a random sample of records.
-The exit status is then also 1 if an aggregator does not answer, or has a damaged file. It repairs this at
-once if the records have a copy.`,
+Records deleted by retention (audit.keep or audit.keep_bytes) are listed but do not affect the exit
+status.
+
+Use --continue to verify only records added since the last run with the same checkpoint file. This
+does not detect later changes to older records, so add --full periodically.
+
+Use --full to read every record, even with --continue, and to check that searches do not hide any:
+each aggregator rebuilds and compares its index, and the command searches for a random sample of
+records. The exit status is then also 1 if an aggregator does not respond or has a damaged file.
+Damaged files are restored immediately if a replica exists.`,
 		Example: "  iapmesh verify audit\n  iapmesh verify audit --node px-1 -o json\n" +
 			"  iapmesh verify audit --continue verified.json\n  iapmesh verify audit --continue verified.json --full",
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -87,11 +92,11 @@ once if the records have a copy.`,
 			return errors.Join(err, proofError(proof, f))
 		},
 	}
-	cmd.Flags().StringVar(&f.node, "node", "", "only the log of this `NODE`")
-	cmd.Flags().StringVar(&f.aggregator, "aggregator", "", "ask only this aggregator `NODE` (default: all)")
+	cmd.Flags().StringVar(&f.node, "node", "", "verify only the log of this `NODE`")
+	cmd.Flags().StringVar(&f.aggregator, "aggregator", "", "query only this aggregator `NODE` (default: all)")
 	cmd.Flags().StringVar(&f.bookmarks, "continue", "",
-		"go on where the last check with this `FILE` ended, and note there where this one ends")
-	cmd.Flags().BoolVar(&f.full, "full", false, "read all records, and also check the index of each aggregator")
+		"resume from the checkpoint in `FILE`, and update it afterward")
+	cmd.Flags().BoolVar(&f.full, "full", false, "read every record and verify each aggregator's index")
 	return cmd
 }
 
@@ -162,7 +167,8 @@ func proveAudit(ctx context.Context, c *cli.Context, f verifyFlags) (*collect.Pr
 	if err = ctx.Err(); err == nil && check.Bookmarks != nil {
 		if err := check.Bookmarks.Write(f.bookmarks); err != nil && proof.OK {
 			proof.OK, proof.Complete = false, false
-			proof.Err, proof.Advice = err, "The log has passed, but the next check cannot go on from here."
+			proof.Err, proof.Advice = err, "The log passed verification, but the next run cannot resume "+
+				"from this point."
 		} else if err != nil {
 			c.Note("warning: %s", err)
 		}
@@ -184,7 +190,7 @@ func (m *verifyMeter) show(p collect.Progress) {
 		return
 	}
 	m.shownAt = time.Now()
-	text := fmt.Sprintf("%s read, now of %.30s", phrase.Count(p.Records, "record"), m.name(p.Node))
+	text := fmt.Sprintf("%s read, now reading %.30s", phrase.Count(p.Records, "record"), m.name(p.Node))
 	switch {
 	case p.Sample:
 		text = fmt.Sprintf("searching at %.30s: %d of %d records", m.name(p.Aggregator), p.Done, p.Of)
@@ -240,8 +246,8 @@ func verifiedTable(t *cli.Table, status *iapmeshv1.Status, result *collect.Proof
 	missingEndLines(t, result.MissingEnds)
 	endLines(t, result.OpenEnds)
 	if earlier > 0 {
-		t.Styled(cli.Yellow, "not read again: %s that earlier checks have covered. A change to them since %s may be "+
-			"unnoticed", phrase.Count(earlier, "older record"), cli.ClockText(result.ReadAt))
+		t.Styled(cli.Yellow, "skipped: %s covered by earlier runs. Changes to them since %s may "+
+			"go undetected", phrase.Count(earlier, "older record"), cli.ClockText(result.ReadAt))
 	}
 	for _, a := range result.Aggregators {
 		if a.Error != "" {
@@ -272,11 +278,11 @@ func verifiedTable(t *cli.Table, status *iapmeshv1.Status, result *collect.Proof
 			t.Styled(cli.Red, "  the index of %s was wrong", name)
 		}
 		for _, id := range s.Hidden {
-			t.Styled(cli.Red, "  a search did not show %s", id)
+			t.Styled(cli.Red, "  a search did not return %s", id)
 		}
 	}
 	if n := len(result.Runs) - len(runs); n > 0 {
-		t.Styled(cli.Dim, "not shown: %s of nodes that are out of the mesh. -o json has all runs, ends and losses",
+		t.Styled(cli.Dim, "not shown: %s from former nodes. Use -o json to list all runs, ends and losses",
 			phrase.Count(n, "run"))
 	}
 	t.Line("")

@@ -42,7 +42,7 @@ func PickAggregators(s *iapmeshv1.Status, ref string) ([]*iapmeshv1.Node, error)
 			return nil, fault.New(fault.NotFound, "no aggregator %q", ref)
 		}
 		if !IsTrusted(n.Node) {
-			return nil, fault.New(fault.Denied, "aggregator %s is %s: it is not asked", n.Node.Name,
+			return nil, fault.New(fault.Denied, "aggregator %s is %s and cannot be queried", n.Node.Name,
 				EnumText(n.Node.State))
 		}
 		return []*iapmeshv1.Node{n.Node}, nil
@@ -55,8 +55,8 @@ func PickAggregators(s *iapmeshv1.Status, ref string) ([]*iapmeshv1.Node, error)
 	}
 	if len(out) == 0 {
 		return nil, Hint(fault.New(fault.NotFound, "the mesh has no aggregator"),
-			"Nodes keep their audit logs until there is one. Give a node this role: iapmesh grant role NODE "+
-				"aggregator. Or run a new node with --roles aggregator.")
+			"Nodes keep their audit logs locally until there is an aggregator. Grant the role to an existing node "+
+				"(iapmesh grant role NODE aggregator), or run a new node with --roles aggregator.")
 	}
 	return out, nil
 }
@@ -118,7 +118,7 @@ func (c *Context) askAggregator(ctx context.Context, n *iapmeshv1.Node, req *iap
 	if err != nil {
 		err = fmt.Errorf("aggregator %s (%s): %w", n.Name, n.Addresses.Mesh, err)
 		if fault.Is(err, fault.Unavailable) {
-			return Hint(err, "iapmesh status says whether the aggregator is down or has a damaged file. "+
+			return Hint(err, "Run iapmesh status to see whether the aggregator is down or has a damaged file. "+
 				"While it is down, nodes keep their records.")
 		}
 		return err
@@ -134,7 +134,7 @@ func UsesAuditStore(s *iapmeshv1.Status) bool {
 // FilterHints says what may be wrong with --user and --route, after they have matched nothing.
 func (c *Context) FilterHints(ctx context.Context, user, route string) (hints []string) {
 	if user != "" && !strings.ContainsAny(user, "@/") {
-		hints = append(hints, fmt.Sprintf("--user %.64q: give the whole e-mail address, or PROVIDER/ID.", user))
+		hints = append(hints, fmt.Sprintf("--user %.64q: specify the full email address or PROVIDER/ID.", user))
 	}
 	if route == "" {
 		return hints
@@ -145,15 +145,16 @@ func (c *Context) FilterHints(ctx context.Context, user, route string) (hints []
 		&iapmeshv1.GetResourcesRequest{Kind: "Route", Name: route})
 	if fault.Is(err, fault.NotFound) || err == nil && len(resp.Resources) == 0 {
 		hints = append(hints,
-			fmt.Sprintf("The mesh has no route %.64q today: iapmesh get routes lists them.", route))
+			fmt.Sprintf("The mesh currently has no route %.64q. To list routes: iapmesh get routes", route))
 	}
 	return hints
 }
 
 // RequestNotFound is the error for a request id without a record.
 func RequestNotFound(id string) error {
-	return Hint(fault.New(fault.NotFound, "no record has the request id %.64q", id),
-		"A record arrives some seconds after the request. Nodes only count a 401 for a program that is not signed "+
-			"in: the answer itself says why. They also only count what they refuse beyond 60 requests a minute "+
-			"from one address, and repeated refusals by a route's rate. To see the counts: iapmesh query audit --kind refusals")
+	return Hint(fault.New(fault.NotFound, "no record has the request ID %.64q", id),
+		"Records take a few seconds to arrive. Some refusals are counted rather than logged individually: 401 "+
+			"responses to programs that are not signed in (the response explains why), refusals beyond 60 per "+
+			"minute from one address, and repeated refusals by a route's rate limit. To see the counts: iapmesh "+
+			"query audit --kind refusals")
 }

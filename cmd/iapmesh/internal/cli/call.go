@@ -41,7 +41,7 @@ func (c *Context) Connect() (*profile.Client, error) {
 	if err != nil {
 		if fault.Is(err, fault.Unauthenticated) {
 			return nil, Hint(err,
-				"The profile cannot be renewed any more. Ask another administrator for a new one. %s", recoverProfileHint)
+				"The profile can no longer be renewed. Ask another administrator for a new one. %s", recoverProfileHint)
 		}
 		return nil, err
 	}
@@ -53,7 +53,7 @@ func (c *Context) Connect() (*profile.Client, error) {
 	}
 	client.WithoutLeader = sync.OnceFunc(func() {
 		c.WithoutLeader.Store(true)
-		c.Note("warning: the node that answered knows no leader, so its answer may be old. See: iapmesh status")
+		c.Note("warning: the node that responded has no leader, so its data may be stale. See: iapmesh status")
 	})
 	c.Client = client
 	return client, nil

@@ -52,7 +52,7 @@ func HintOf(err error) string {
 // HintNotFound tells the user how to list the objects of a type, if err is of kind NotFound.
 func HintNotFound(types string, err error) error {
 	if fault.Is(err, fault.NotFound) {
-		return Hint(err, "To see what there is: iapmesh get %s", types)
+		return Hint(err, "To list what exists: iapmesh get %s", types)
 	}
 	return err
 }
@@ -109,24 +109,26 @@ func (c *Context) Remedy(cmd *cobra.Command, err error) string {
 		return "" // it never came to ask the mesh, and the error names what is wrong
 	}
 	if strings.Contains(err.Error(), profile.ServerNotTrusted) {
-		return "Nothing was sent there. The server at this address is not a control node of your mesh, or it was " +
+		return "No request was sent. The server at this address is not a control node of your mesh, or it was " +
 			"revoked. Check control_nodes in the profile, or ask another administrator for a new profile."
 	}
 	asked := strings.Join(c.Profile.ControlNodes, ", ")
 	switch fault.KindOf(err) {
 	case fault.Unavailable:
 		if RefusesProfile(err) {
-			return asked + " refuses this profile. It was revoked, or it is for another mesh. Another administrator can " +
-				"look: iapmesh get admins. " + recoverProfileHint
+			return asked + " rejected this profile. It was revoked or belongs to a different mesh. Another " +
+				"administrator can check with: iapmesh get admins. " + recoverProfileHint
 		}
-		return "Asked: " + asked + ". Check that these control nodes run and can be reached. --timeout waits longer."
+		return "Tried: " + asked + ". Check that these control nodes are running and reachable, or " +
+			"increase --timeout."
 	case fault.Unauthenticated:
 		return "The mesh does not accept this profile. Use another one (--profile), or ask an administrator for a new one. " +
 			recoverProfileHint
 	case fault.Conflict:
-		return "Look at the present state, then decide again."
+		return "Review the current state before you try again."
 	case fault.Internal:
-		return "This is a bug in iapmesh. The log of the leader says more; iapmesh status shows which node that is."
+		return "This is a bug in iapmesh. See the leader's log for details; iapmesh status shows which node " +
+			"is the leader."
 	}
 	return ""
 }
@@ -135,8 +137,8 @@ func (c *Context) Remedy(cmd *cobra.Command, err error) string {
 func RefusesProfile(err error) bool { return strings.Contains(err.Error(), "tls: bad certificate") }
 
 // recoverProfileHint ends the advice for somebody without a profile that works.
-const recoverProfileHint = "If no owner has a profile that works, run as root on a control node: " +
-	"iapmesh recover admin NAME"
+const recoverProfileHint = "If no owner has a working profile, run as root on a control node: iapmesh " +
+	"recover admin NAME"
 
 // ExitStatus is the exit status of a program that a command has run. It is passed on without a message.
 type ExitStatus int
@@ -145,4 +147,4 @@ func (s ExitStatus) Error() string { return "exit status " + strconv.Itoa(int(s)
 
 // ErrNoPaging means that a control node of an older release answered a request for a further page.
 var ErrNoPaging = fault.New(fault.Conflict,
-	"a control node of an older release has answered, and cannot continue the list: upgrade it")
+	"the control node that responded is too old to return the next page: upgrade it")

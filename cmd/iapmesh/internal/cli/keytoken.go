@@ -24,13 +24,13 @@ type TokenFlags struct {
 func (t *TokenFlags) Register(cmd *cobra.Command, key string) {
 	t.flags = cmd.Flags()
 	t.flags.StringVar(&t.issuer, "issuer", "",
-		key+" admits only nodes with a token of this OpenID Connect issuer, an https `URL`; needs --claim")
+		"make "+key+" require a token from the OpenID Connect issuer at this https `URL`; requires --claim")
 	t.flags.StringArrayVar(&t.claims, "claim", nil,
-		"`NAME=VALUE` that the token must have; may be repeated. Of several values for one name, one is enough")
+		"required token claim, as `NAME=VALUE`; may be repeated (if a name is repeated, any of its values matches)")
 	t.flags.StringVar(&t.keysFile, "jwks-file", "",
-		"`FILE` with the issuer's public keys, if control nodes cannot fetch them without credentials")
+		"JWKS `FILE` with the issuer's public keys, if control nodes cannot fetch them anonymously")
 	t.flags.StringVar(&t.caFile, "issuer-ca", "",
-		"PEM `FILE` with the CA of the issuer's server (default: the system's CAs)")
+		"PEM `FILE` with the CA for the issuer's TLS certificate (default: system CAs)")
 }
 
 // Rule returns nil if none of the flags is given. A flag that is empty by mistake must not yield a key that
@@ -41,13 +41,13 @@ func (t *TokenFlags) Rule(c *Context) (*keyring.TokenRule, error) {
 		return nil, nil
 	}
 	if t.issuer == "" || len(t.claims) == 0 || !utf8.ValidString(t.issuer) {
-		return nil, Usagef("a key that demands a token needs --issuer URL and --claim NAME=VALUE")
+		return nil, Usagef("to require a token, specify both --issuer URL and --claim NAME=VALUE")
 	}
 	rule := &keyring.TokenRule{Issuer: t.issuer, Claims: map[string][]string{}}
 	for _, claim := range t.claims {
 		name, value, _ := strings.Cut(claim, "=")
 		if name == "" || value == "" || !utf8.ValidString(claim) {
-			return nil, Usagef("--claim %.80q: want NAME=VALUE", claim)
+			return nil, Usagef("--claim %.80q: expected NAME=VALUE", claim)
 		}
 		rule.Claims[name] = append(rule.Claims[name], value)
 	}
@@ -91,6 +91,6 @@ func ruleLines(r *iapmeshv1.TokenRule) []string {
 	if r == nil {
 		return nil
 	}
-	return []string{"It demands a token of " + IssuerText(r), "  claims:   " + ClaimsText(r),
+	return []string{"It requires a token from " + IssuerText(r), "  claims:   " + ClaimsText(r),
 		"  audience: " + r.Audience}
 }

@@ -19,12 +19,13 @@ func (c *Context) NewProfilePath(ref string) (string, error) {
 		return "", err
 	}
 	if _, err := os.Lstat(path); err == nil {
-		return "", Hint(fault.New(fault.Conflict, "profile %s is there already", path),
-			"Give another --profile-out. The existing profile may be the only one for its mesh.")
+		return "", Hint(fault.New(fault.Conflict, "profile %s already exists", path),
+			"Choose a different --profile-out. The existing profile may be the only one for its mesh.")
 	}
 
 	if ref == "-" {
-		c.Note(`warning: "-" is the name of a profile here, not standard output. The profile goes to %s`, path)
+		c.Note("warning: \"-\" is treated as a profile name here, not standard output. The profile will be "+
+			"written to %s", path)
 	}
 	return path, nil
 }
@@ -33,7 +34,7 @@ func (c *Context) NewProfilePath(ref string) (string, error) {
 func NewAdminKey(p *profile.Profile) ([]byte, error) {
 	_, key, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
-		return nil, fault.New(fault.Internal, "make the administrator's key: %w", err)
+		return nil, fault.New(fault.Internal, "generate the administrator's key: %w", err)
 	}
 	pkcs8, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {

@@ -17,7 +17,7 @@ import (
 func ParseRole(s string) (iapmeshv1.Role, error) {
 	v, ok := iapmeshv1.Role_value["ROLE_"+strings.ToUpper(s)]
 	if !ok || v == 0 {
-		return 0, Usagef("role %.40q: want control, proxy or aggregator", s)
+		return 0, Usagef("role %.40q: expected control, proxy or aggregator", s)
 	}
 	return iapmeshv1.Role(v), nil
 }
@@ -65,7 +65,7 @@ func (l *Lifetime) Type() string { return "duration" }
 func (l *Lifetime) Set(s string) error {
 	d, err := units.Duration(s)
 	if err != nil || d <= 0 {
-		return Usagef("want a duration such as 8h or 90d")
+		return Usagef("expected a duration such as 8h or 90d")
 	}
 	*l = Lifetime(d)
 	return nil
@@ -77,7 +77,7 @@ type Silence struct{ *Lifetime }
 // Set implements pflag.Value.
 func (s Silence) Set(text string) error {
 	if s.Lifetime.Set(text) != nil {
-		return Usagef("want a duration such as 10m or 2h")
+		return Usagef("expected a duration such as 10m or 2h")
 	}
 	return nil
 }
@@ -113,7 +113,8 @@ func ParseTime(flag, text string, now time.Time) (*timestamppb.Timestamp, error)
 	if ago, err := units.Duration(text); err == nil && ago >= 0 {
 		return timestamppb.New(now.Add(-ago)), nil
 	}
-	return nil, Usagef("--%s %.40q: want a time such as 2026-11-24T09:00:00Z, or how long ago, such as 15m",
+	return nil, Usagef("--%s %.40q: expected a time such as 2026-11-24T09:00:00Z, or a relative "+
+		"time such as 15m",
 		flag, text)
 }
 
@@ -124,5 +125,5 @@ func ParseDigest(flag, s string) ([32]byte, error) {
 			return [32]byte(b), nil
 		}
 	}
-	return [32]byte{}, Usagef("--%s: want 64 hexadecimal digits", flag)
+	return [32]byte{}, Usagef("--%s: expected 64 hexadecimal digits", flag)
 }

@@ -40,18 +40,19 @@ func RefuseSecrets(root *cobra.Command, args []string) (*cobra.Command, error) {
 		return nil, nil
 	}
 	cmd, _, _ := root.Find(args) // whatever it cannot find, it says how far it came
-	which, revoke := "", "Revoke it; iapmesh get keys shows its id."
+	which, revoke := "", "Revoke it; iapmesh get keys shows its ID."
 	if id != "" {
 		which, revoke = " "+id, "Revoke it: iapmesh revoke key "+id+" --cascade keep."
 	}
-	instead := "On the command line, use the id or name of a key."
+	instead := "On the command line, refer to keys by ID or name."
 	if flag := keyFileFlag(cmd); flag != "" {
-		instead = fmt.Sprintf("To use the key itself, write it into a file (mode 0600): --%s FILE. %s", flag, instead)
+		instead = fmt.Sprintf("To use the key itself, save it to a file (mode 0600) and pass "+
+			"--%s FILE. %s", flag, instead)
 	}
 	return cmd, usageError{Hint(
 		fmt.Errorf(
-			"the command line holds provisioning key%s itself, or a part of it: it is now in your shell's history, "+
-				"and other users of this machine could read it", which),
+			"the command line contains all or part of secret provisioning key%s: it is now in your shell history, "+
+				"and other users of this machine may have seen it", which),
 		"%s %s", revoke, instead)}
 }
 

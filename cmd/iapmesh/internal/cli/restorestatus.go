@@ -39,19 +39,19 @@ func RestoreTable(t *Table, s *iapmeshv1.RestorationStatus, dryRun bool) {
 	if len(s.Unreported) > 0 {
 		t.Line("")
 		t.Line(
-			"Not reported yet: %s. Such a node may be the only one that knows a revocation. Wait for it, or exclude it "+
-				"with --except. If it runs and does not report within a minute, read its log.",
+			"Not reported yet: %s. A node that has not reported may hold the only copy of a revocation. Wait for "+
+				"it, or exclude it with --except. If it is running but does not report within a minute, check its log.",
 			strings.Join(unreportedNames(s), ", "))
 	}
 	if len(s.ListDigest) > 0 {
 		t.Line("")
-		t.Line("If this is right:  iapmesh confirm restore --list %s", hex.EncodeToString(s.ListDigest))
+		t.Line("If this is correct:  iapmesh confirm restore --list %s", hex.EncodeToString(s.ListDigest))
 	}
 }
 
 func pendingTable(t *Table, s *iapmeshv1.RestorationStatus, now time.Time) {
 	t.Line("")
-	t.Line("This comes back when you confirm it:")
+	t.Line("Confirming will reactivate:")
 	t.Head("", "ID", "NAME", "BECOMES", "DETAIL")
 	for _, k := range s.Keys {
 		t.Row("key", k.Id, k.Name, EnumText(k.State), fmt.Sprintf("%s, expires %s", scopeText(k),
@@ -70,7 +70,7 @@ func pendingTable(t *Table, s *iapmeshv1.RestorationStatus, now time.Time) {
 			blocked += ", " + phrase.Count(r.Devices, "blocked device")
 		}
 		t.Line("")
-		t.Line("Revoked in total, and stays revoked: %s, %s, %s, %s.", phrase.Count(r.Keys, "key"),
+		t.Line("Total that stays revoked: %s, %s, %s, %s.", phrase.Count(r.Keys, "key"),
 			phrase.Count(r.Nodes, "node"), blocked, phrase.Count(r.Admins, "administrator"))
 	}
 }
@@ -80,7 +80,7 @@ func refusedTable(t *Table, s *iapmeshv1.RestorationStatus) {
 		return
 	}
 	t.Line("")
-	t.Line("This stays revoked, although the snapshot does not know it:")
+	t.Line("These revocations are not in the snapshot but stay in force:")
 	t.Head("", "WHAT", "HOW", "KNOWN FROM", "REASON")
 	for _, d := range s.Refused {
 		how := d.State

@@ -50,11 +50,11 @@ func (c *Context) PrintChange(ctx context.Context, resp ChangeResponse, about fu
 // AddChangeFlags adds the flags of a command that changes something. It has no --reason if the request has none.
 func (c *Context) AddChangeFlags(cmd *cobra.Command, reason *string) *cobra.Command {
 	if reason != nil {
-		cmd.Flags().StringVar(reason, "reason", "", "`TEXT` for the audit log")
+		cmd.Flags().StringVar(reason, "reason", "", "`TEXT` to record as the reason in the audit log")
 	}
 	cmd.Flags().BoolVar(&c.wait, "wait", false, "wait until the change is in force on every node")
 	DurationVar(cmd.Flags(), &c.waitTimeout, "wait-timeout", 5*time.Minute,
-		"with --wait: stop waiting after this time, with exit status 1")
+		"with --wait, give up after this long and exit with status 1")
 	c.outdatedFlag(cmd)
 	return cmd
 }
@@ -111,8 +111,8 @@ func (c *Context) WatchRollout(ctx context.Context, r *iapmeshv1.Rollout, summar
 	case late, err == nil && c.wait && !r.AllNodes:
 		err = fault.New(fault.Unavailable, "not in force on every node within %v: %s", c.patience(), RolloutText(r))
 		return Hint(err,
-			"The change is made. The other nodes get it as soon as they can be reached. To see how far it is: "+
-				"iapmesh status --change %s", RevisionText(r.Revision))
+			"The change was committed. The remaining nodes will receive it once they are reachable. To check "+
+				"progress: iapmesh status --change %s", RevisionText(r.Revision))
 	}
 	return err
 }
@@ -153,10 +153,10 @@ func (c *Context) FollowRotation(
 			return ctx.Err()
 		}
 		if c.wait {
-			return Hint(fault.New(fault.Unavailable, "wait for the rotation: not within %v: %s", c.waitTimeout,
-				strings.Join(last, "; ")), "The rotation continues. To see how far it is: %s", see)
+			return Hint(fault.New(fault.Unavailable, "the rotation did not finish within %v: %s", c.waitTimeout,
+				strings.Join(last, "; ")), "The rotation continues. To check progress: %s", see)
 		}
-		last = append(last, "to see how far it is: "+see)
+		last = append(last, "to check progress: "+see)
 		break
 	}
 	return c.Print(resp, func(t *Table) {
@@ -232,7 +232,7 @@ func RolloutLines(t *Table, r *iapmeshv1.Rollout) {
 	}
 	t.rows = append(t.rows, []Cell{line})
 	if open {
-		t.Line("to see how far it is: iapmesh status --change %s", RevisionText(r.Revision))
+		t.Line("to check progress: iapmesh status --change %s", RevisionText(r.Revision))
 	}
 }
 

@@ -26,8 +26,8 @@ func CreateSecretFile(path string) (*SecretFile, error) {
 	}
 	f, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if errors.Is(err, fs.ErrExist) {
-		return nil, Hint(fault.New(fault.Conflict, "%s is there already", path),
-			"Give the name of a new file.")
+		return nil, Hint(fault.New(fault.Conflict, "%s already exists", path),
+			"Choose a different file name.")
 	}
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "create the key file: %w", err)
@@ -73,7 +73,8 @@ func (c *Context) ReadKey(path string) (keyring.ProvisioningSecret, error) {
 	key, err := keyring.ParseSecret(text)
 	if err != nil {
 		return keyring.ProvisioningSecret{}, Hint(err,
-			"A key is iapk_<16 characters>_<96 characters>, whole and on one line. One that demands a token begins with iapj_.")
+			"A key is a single line of the form iapk_<16 characters>_<96 characters>. Keys that require a token "+
+				"start with iapj_.")
 	}
 	return key, nil
 }
@@ -98,14 +99,15 @@ func (c *Context) PrintNewKey(
 		return nil
 	}
 	if _, err := fmt.Fprintln(c.Stdout, secret.String()); err != nil {
-		return Hint(err, "Nobody has the key now. Revoke it and issue another: iapmesh revoke key %s --cascade keep",
+		return Hint(err, "The key was not saved. Revoke it and issue another: iapmesh revoke key %s --cascade keep",
 			secret.ID())
 	}
 	if secret.IsPublic() {
-		c.Note("It is not shown again. It is no secret: without a token, it admits nobody.")
+		c.Note("The key will not be shown again. It is not a secret: nodes cannot join with it unless they " +
+			"have a token.")
 		return nil
 	}
-	c.Note("It is not shown again. Keep it in a secret manager, or a file of mode 0600.")
+	c.Note("The key will not be shown again. Store it in a secret manager or in a file with mode 0600.")
 	return nil
 }
 

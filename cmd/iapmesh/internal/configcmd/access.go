@@ -22,17 +22,18 @@ import (
 func NewAccessCommand(c *cli.Context) *cobra.Command {
 	req := new(iapmeshv1.ListAccessRequest)
 	cmd := &cobra.Command{
-		Use: "access [USER]", Short: "Show who may open what, and why not",
-		Long: `Show which routes a user may open, or which users may open a route. The same code answers this that decides
-requests.
+		Use: "access [USER]", Short: "Review who can access which applications, and why",
+		Long: `Show which routes a user can access, or which users can access a route, for example for an
+access review. The results come from the same policy engine that authorizes requests.
 
-The mesh learns a user's groups only at a sign-in and keeps them for 30 days. People who have not signed in
-since then are not counted. For somebody who has never signed in, name the groups.
+The mesh learns a user's groups at sign-in and keeps them for 30 days, so users who have not signed in
+during that time are not included. For someone who has never signed in, specify --group.
 
-With --route, it also lists who can ask for a temporary group that gives access, and who needs no approval.
+With --route, the output also shows who can request just-in-time access through a temporary group,
+and who can get it without approval.
 
-LAST OPENED and USED IN 30 DAYS come from the audit log. They show access that nobody uses. If records may be
-missing, they say "not known", and a line below says why.`,
+LAST OPENED and USED IN 30 DAYS come from the audit log and help you find unused access. If records
+may be missing, these columns show "not known" and a note explains why.`,
 		Example: `  iapmesh access ana@example.com
   iapmesh access --route billing
   iapmesh access --group okta/finance --group okta/paris
@@ -42,16 +43,17 @@ missing, they say "not known", and a line below says why.`,
 				req.User = args[0]
 			}
 			if req.User == "" && req.Route == "" && len(req.Groups) == 0 {
-				return cli.Usagef("name a user, or use --route or --group")
+				return cli.Usagef("specify a user, --route or --group")
 			}
 			return showAccess(cmd.Context(), c, req)
 		},
 	}
 	f := cmd.Flags()
-	f.StringVar(&req.Route, "route", "", "only this `ROUTE`; without a user or a group: who may open it")
+	f.StringVar(&req.Route, "route", "", "check only this `ROUTE`; without a user or group, list who "+
+		"can access it")
 	f.StringSliceVar(&req.Groups, "group", nil,
-		"`IDP/GROUP`: ask about somebody who is in this group, instead of the groups at the last sign-in; may be repeated")
-	f.Uint32VarP(&req.Limit, "limit", "n", 1000, "with --route: show at most this many users")
+		"assume membership in `IDP/GROUP` instead of using the groups from the last sign-in; may be repeated")
+	f.Uint32VarP(&req.Limit, "limit", "n", 1000, "with --route, the maximum number of users to show")
 	return cmd
 }
 
@@ -61,7 +63,8 @@ func showAccess(ctx context.Context, c *cli.Context, req *iapmeshv1.ListAccessRe
 	case fault.Is(err, fault.NotFound) && strings.Contains(err.Error(), "there is no route"):
 		return cli.Hint(err, "iapmesh get routes lists the routes.")
 	case fault.Is(err, fault.NotFound):
-		return cli.Hint(err, "The mesh does not know their groups. Name them: iapmesh access --group IDP/GROUP")
+		return cli.Hint(err, "The mesh does not know this user's groups. Specify them: iapmesh access "+
+			"--group IDP/GROUP")
 	case err != nil:
 		return err
 	}
@@ -140,7 +143,7 @@ func accessOfUsers(t *cli.Table, resp *iapmeshv1.ListAccessResponse) {
 		t.Styled(cli.Bold, "%s %s", access.UserName(u), access.MayOpenText(u, rows))
 		t.Line("%s", access.SignInText(u))
 		if unused := access.Unused(rows); unused > 0 {
-			t.Line("They have not opened %d of these routes in 30 days.", unused)
+			t.Line("They have not accessed %d of these routes in 30 days.", unused)
 		}
 		t.Line("")
 		columns := []string{"ROUTE", "MAY OPEN IT", "WHY", "LAST OPENED", "USED IN 30 DAYS"}
@@ -158,7 +161,7 @@ func accessOfUsers(t *cli.Table, resp *iapmeshv1.ListAccessResponse) {
 // accessToRoute shows the policies of a route, and who may open it.
 func accessToRoute(t *cli.Table, route string, resp *iapmeshv1.ListAccessResponse) {
 	t.Styled(cli.Bold, "%s", access.RouteHeadline(route, resp))
-	t.Line("Users who have not signed in since %s are not known, but the policies hold for them, too.",
+	t.Line("Users who have not signed in since %s are not listed, but the policies still apply to them.",
 		resp.Since.AsTime().Format(time.DateOnly))
 	t.Line("")
 	t.Head("POLICY", "EFFECT", "WHO", "WHEN")
@@ -174,7 +177,7 @@ func accessToRoute(t *cli.Table, route string, resp *iapmeshv1.ListAccessRespons
 	}
 	t.Line("")
 	if unused := access.Unused(resp.Access); unused > 0 {
-		t.Line("%d of these users did not open it in the last 30 days.", unused)
+		t.Line("%d of these users did not access it in the last 30 days.", unused)
 	}
 	t.Head("USER", "MAY OPEN IT", "WHY", "SIGNED IN", "+ACCOUNT", "LAST OPENED", "USED IN 30 DAYS")
 	for i, u := range resp.Users {
@@ -195,7 +198,8 @@ func accessOnRequest(t *cli.Table, resp *iapmeshv1.ListAccessResponse) {
 			return strings.Contains(term.Who, "group "+identity.TemporaryPrefix)
 		}) {
 			t.Line("")
-			t.Styled(cli.Yellow, "If this is a temporary group, more users can get it: the control node did not say who.")
+			t.Styled(cli.Yellow, "If this is a temporary group, more users may be eligible: the control node did "+
+				"not list them.")
 		}
 		return
 	}

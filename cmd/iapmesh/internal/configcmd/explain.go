@@ -27,17 +27,17 @@ const (
 // NewExplainCommand returns the command "iapmesh explain".
 func NewExplainCommand(c *cli.Context) *cobra.Command {
 	return &cobra.Command{
-		Use: "explain REQUEST-ID", Short: "Say why a request was allowed or refused",
-		Long: `Find a request in the audit log, and say why it was allowed or refused. It is decided again with the
-policies and the user's groups of that moment, and with those of today.
+		Use: "explain REQUEST-ID", Short: "Explain why a request was allowed or denied",
+		Long: `Look up a request in the audit log and explain why it was allowed or denied. The request is
+re-evaluated twice: with the policies and user groups in force at the time, and with the current ones.
 
-The id is on each error page, and in a header of each answer. Its first 8 characters are enough. To ask about
-a request that nobody has sent, use "iapmesh access" or "iapmesh explain policy".`,
+The request ID appears on every error page and in a response header. Its first 8 characters are
+enough. To evaluate a hypothetical request, use "iapmesh access" or "iapmesh explain policy".`,
 		Example: `  iapmesh explain 4f1c20b7
   iapmesh explain 4f1c20b7a9d34e5f8a6b7c8d9e0f1a2b -o json`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if len(args[0]) < audit.ShortID {
-				return cli.Usagef("request id %q: give at least its first %d characters", args[0], audit.ShortID)
+				return cli.Usagef("request ID %q: specify at least the first %d characters", args[0], audit.ShortID)
 			}
 			mesh, err := c.AccessMesh(cmd.Context(), searchForExplanation)
 			if err != nil {
@@ -114,7 +114,7 @@ func previewApply(
 	if err != nil {
 		return nil, err
 	}
-	waiting := c.Await("who gains and loses access")
+	waiting := c.Await("the access impact analysis")
 	defer waiting.Stop()
 	return mesh.Preview(ctx, dryRun, requests)
 }
@@ -130,7 +130,7 @@ func withinTimeout(c *cli.Context, run func(*cobra.Command, []string) error) fun
 		cmd.SetContext(ctx)
 		err := run(cmd, args)
 		if fault.Is(err, fault.Unavailable) && errors.Is(ctx.Err(), context.DeadlineExceeded) {
-			return cli.Hint(fmt.Errorf("not finished within %s: %w", c.Timeout, err), "Give a longer --timeout.")
+			return cli.Hint(fmt.Errorf("not finished within %s: %w", c.Timeout, err), "Increase --timeout.")
 		}
 		return err
 	}

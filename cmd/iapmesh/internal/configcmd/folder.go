@@ -40,7 +40,7 @@ func yamlFiles(c *cli.Context, dir string) (files, skipped []string, err error) 
 		case err != nil || d.IsDir():
 			return err
 		case isFolder(path):
-			skip(path, "it is a link to a folder; to read it, add -f "+path)
+			skip(path, "it is a symlink to a directory; to read it, add -f "+path)
 		case yamlName.MatchString(path):
 			if target := linkTarget(path); !listed[target] {
 				files, listed[target] = append(files, path), true
@@ -60,7 +60,7 @@ func yamlFiles(c *cli.Context, dir string) (files, skipped []string, err error) 
 		}
 	}
 	if len(files) == 0 {
-		return nil, nil, fault.New(fault.Invalid, "%s: holds no .yaml or .yml file", dir)
+		return nil, nil, fault.New(fault.Invalid, "%s: contains no .yaml or .yml files", dir)
 	}
 	return files, skipped, nil
 }

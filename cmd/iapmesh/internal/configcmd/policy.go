@@ -29,13 +29,12 @@ import (
 
 // NewPolicyCommand returns the command "iapmesh policy".
 func NewPolicyCommand(c *cli.Context) *cobra.Command {
-	cmd := cli.Group("policy", "Try policies, without a mesh", newPolicyTestCommand(c), newPolicyExplainCommand(c))
-	cmd.Long = "Try the policies of a mesh.yaml as a node would decide by them, on this machine and without a " +
-		"mesh."
+	cmd := cli.Group("policy", "Test and debug policies offline", newPolicyTestCommand(c), newPolicyExplainCommand(c))
+	cmd.Long = "Evaluate the policies in a mesh.yaml locally, exactly as a node would. No mesh is required."
 	return cmd
 }
 
-const regionsUsage = "`REGIONS` of the mesh, beside those that the file names"
+const regionsUsage = "the mesh's `REGIONS`, in addition to those in the file"
 
 // compileFiles reads and compiles mesh.yaml files as a mesh would that does not have their resources yet.
 func compileFiles(c *cli.Context, files, regions []string) (*resource.Configuration, error) {
@@ -56,8 +55,8 @@ func compileFiles(c *cli.Context, files, regions []string) (*resource.Configurat
 		}
 		return config, err
 	}
-	return config, cli.Hint(err, "The files must contain the whole configuration. To write the present one to a file: "+
-		"iapmesh get all -o yaml > all.yaml")
+	return config, cli.Hint(err, "The files must contain the whole configuration. To export the current "+
+		"configuration: iapmesh get all -o yaml > all.yaml")
 }
 
 func newPolicyTestCommand(c *cli.Context) *cobra.Command {
@@ -65,12 +64,12 @@ func newPolicyTestCommand(c *cli.Context) *cobra.Command {
 	var tests string
 	var strict bool
 	cmd := &cobra.Command{
-		Use: "test -f FILE -t TESTS", Short: "Test policies offline, before you apply them",
-		Long: `Test policies offline, before you apply them.
+		Use: "test -f FILE -t TESTS", Short: "Test policies offline before you apply them",
+		Long: `Run policy tests offline, for example in CI before you apply a change.
 
-For each item under "never", the command searches for a request that is allowed, and shows it. If the rules
-are written in YAML, the search is complete. If it cannot be, as with some Cedar, the item passes as "not
-proven"; with --strict, the exit status is then 1.`,
+For each item under "never", the command searches for a counterexample: a matching request that would
+be allowed. The search is exhaustive for rules written in YAML. When it cannot be exhaustive, as with
+some Cedar policies, the item passes as "not proven". Use --strict to exit with status 1 in that case.`,
 		Example: "  iapmesh test policy -f mesh.yaml -t tests.yaml\n  iapmesh test policy -f config/ -t tests.yaml --strict",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			config, err := compileFiles(c, files, regions)
@@ -86,7 +85,7 @@ proven"; with --strict, the exit status is then 1.`,
 				return err
 			}
 			if len(parsed.Tests)+len(parsed.Never) == 0 {
-				return fault.New(fault.Invalid, "%s: there is no test in it: write some under tests or never", tests)
+				return fault.New(fault.Invalid, "%s: no tests found: add them under tests or never", tests)
 			}
 			c.HintOldFields(compat.TestsFile, tests, text)
 			for _, name := range slices.Sorted(maps.Keys(parsed.Users)) {
@@ -104,8 +103,8 @@ proven"; with --strict, the exit status is then 1.`,
 		},
 	}
 	filesFlag(cmd, &files)
-	cmd.Flags().StringVarP(&tests, "tests", "t", "", "`FILE` of tests")
-	cmd.Flags().BoolVar(&strict, "strict", false, "fail if a never is not proven")
+	cmd.Flags().StringVarP(&tests, "tests", "t", "", "`FILE` containing the tests")
+	cmd.Flags().BoolVar(&strict, "strict", false, "fail if a \"never\" assertion cannot be proven")
 	cmd.Flags().StringSliceVar(&regions, "region", nil, regionsUsage)
 	return cmd
 }
@@ -137,7 +136,7 @@ func runTests(
 	storedResults := stored.Policy.RunTestsBy(tests, target.ForTests(stored))
 
 	const warning = "warning: the tests %s if %s was stored by release 0.4 or earlier, where tool rules " +
-		"open every path. Set path or mcp.at_root"
+		"allow every path. Set path or mcp.at_root"
 	switch failsNew, failsStored := slices.ContainsFunc(results, failed),
 		slices.ContainsFunc(storedResults, failed); {
 	case failsNew && !failsStored:
@@ -180,7 +179,7 @@ func doubtNames(c *cli.Context, config *resource.Configuration, where string, al
 			c.Note("warning: %s%s: there is no IdentityProvider %.80q%s", where, n, provider,
 				names.Suggest(provider, slices.Sorted(maps.Keys(config.Providers))))
 		case alike != "" && !written.Has(n):
-			c.Note("warning: %s%s: no route names it: did you mean %+.120q?", where, n, alike)
+			c.Note("warning: %s%s: no route refers to it: did you mean %+.120q?", where, n, alike)
 		}
 	}
 }
@@ -236,7 +235,7 @@ func newPolicyExplainCommand(c *cli.Context) *cobra.Command {
 	var files []string
 	var q question
 	cmd := &cobra.Command{
-		Use: "explain -f FILE --url URL", Short: "Explain how a request would be decided, policy by policy",
+		Use: "explain -f FILE --url URL", Short: "Simulate a request and show how each policy evaluates it",
 		Example: "  iapmesh explain policy -f mesh.yaml --url https://billing.example.com/invoices --method POST " +
 			"--subject okta/ana --group okta/finance\n" +
 			"  iapmesh explain policy -f mesh.yaml --url https://shop.example.com/ --subject service/ci-shop\n" +
@@ -268,7 +267,7 @@ func newPolicyExplainCommand(c *cli.Context) *cobra.Command {
 				c.Note("warning: %s", text)
 			}
 			if got.Allow && got.Route.Gateway() != "" && q.operation.Account == "" {
-				c.Note("This is only the start of a connection. To ask about a login, add --account.")
+				c.Note("This evaluates only the initial connection. To evaluate a login, add --account.")
 			}
 			if text := stepUpText(config, got); text != "" {
 				c.Note("%s", text)
@@ -283,30 +282,34 @@ func newPolicyExplainCommand(c *cli.Context) *cobra.Command {
 	}
 	f := cmd.Flags()
 	filesFlag(cmd, &files)
-	f.StringVar(&q.url, "url", "", "`URL` that is asked for; tcp://HOST:PORT for a TCP application, ssh://ACCOUNT@HOST:PORT for a login, and likewise postgres:// or mysql://")
-	f.StringVar(&q.method, "method", "GET", "`METHOD` of the request")
-	f.StringVar(&q.operation.Tool, "tool", "", "`TOOL` of an MCP server that is called; implies --method POST")
-	f.StringVar(&q.operation.Account, "account", "", "`ACCOUNT` that is logged in to, if the route has accounts")
-	f.StringVar(&q.subject, "subject", "", "`IDP/SUBJECT` or service/NAME that asks (default: nobody)")
-	f.StringVar(&q.email, "email", "", "`ADDRESS` of who asks")
-	f.StringSliceVar(&q.groups, "group", nil, "`IDP/GROUP` of who asks; may be repeated")
-	f.StringToStringVar(&q.claims, "claim", nil, "`NAME=VALUE` from which a route takes their personal account")
+	f.StringVar(&q.url, "url", "", "request `URL`; use tcp://HOST:PORT for a TCP application, or "+
+		"ssh://ACCOUNT@HOST:PORT (also postgres:// or mysql://) for a login")
+	f.StringVar(&q.method, "method", "GET", "HTTP `METHOD`")
+	f.StringVar(&q.operation.Tool, "tool", "", "MCP `TOOL` to call; implies --method POST")
+	f.StringVar(&q.operation.Account, "account", "", "`ACCOUNT` to log in as, if the route has accounts")
+	f.StringVar(&q.subject, "subject", "", "caller, as `IDP/SUBJECT` or service/NAME (default: anonymous)")
+	f.StringVar(&q.email, "email", "", "user's email `ADDRESS`")
+	f.StringSliceVar(&q.groups, "group", nil, "user's group, as `IDP/GROUP`; may be repeated")
+	f.StringToStringVar(&q.claims, "claim", nil, "`NAME=VALUE` from which the route derives the user's "+
+		"personal account")
 	f.BoolVar(&q.groupsUnknown, "groups-unknown", false,
-		"the identity provider does not say which groups they are in")
-	f.StringSliceVar(&q.amr, "amr", nil, "`HOW` they signed in (RFC 8176), such as mfa")
-	f.StringSliceVar(&q.acr, "acr", nil, "`CLASS` of their authentication, such as phr")
-	f.StringVar(&q.device, "device", "", "DeviceAuthority `NAME` of the managed device that they use")
-	cli.DurationVar(f, &q.authAge, "auth-age", 0, "how long ago they signed in")
-	cli.DurationVar(f, &q.keyringAge, "keyring-age", 0, "how old the node's view is")
-	f.StringVar(&q.ip, "ip", "192.0.2.1", "`ADDRESS` that the request comes from")
-	f.StringVar(&q.region, "region", "", "`REGION` that the user reaches (default: the route's or mesh's first)")
-	f.StringVar(&q.at, "at", "", "`TIME` of the request, such as 2026-12-25T09:00Z (default: now)")
+		"simulate an identity provider that does not report the user's groups")
+	f.StringSliceVar(&q.amr, "amr", nil, "authentication `METHOD` (RFC 8176), such as mfa")
+	f.StringSliceVar(&q.acr, "acr", nil, "authentication context `CLASS`, such as phr")
+	f.StringVar(&q.device, "device", "", "`NAME` of the DeviceAuthority for the user's managed device")
+	cli.DurationVar(f, &q.authAge, "auth-age", 0, "time since the user signed in")
+	cli.DurationVar(f, &q.keyringAge, "keyring-age", 0, "age of the node's view of the mesh state")
+	f.StringVar(&q.ip, "ip", "192.0.2.1", "source IP `ADDRESS`")
+	f.StringVar(&q.region, "region", "", "`REGION` that receives the request (default: the route's or the "+
+		"mesh's first region)")
+	f.StringVar(&q.at, "at", "", "request `TIME`, such as 2026-12-25T09:00Z (default: now)")
 	return cmd
 }
 
 // parseURL reads --url, and takes the account from it.
 func (q *question) parseURL() (*url.URL, error) {
-	const want = "want one such as https://billing.example.com/invoices or ssh://root@bastion.example.com:22"
+	const want = "expected a URL such as https://billing.example.com/invoices or " +
+		"ssh://root@bastion.example.com:22"
 	u, err := url.Parse(q.url)
 	if err != nil || u.Host == "" {
 		if strings.Contains(q.url, "@") { // it may have a password
@@ -319,7 +322,7 @@ func (q *question) parseURL() (*url.URL, error) {
 	case !tunnel && u.Scheme != "https" && u.Scheme != "http" && u.Scheme != "wss" && u.Scheme != "":
 		return nil, cli.Usagef("--url: unknown scheme %.20q: %s", u.Scheme, want)
 	case !tunnel && u.User != nil:
-		return nil, cli.Usagef("--url: a node does not read the user in an address: say who asks with --subject")
+		return nil, cli.Usagef("--url: nodes ignore the user name in a URL: specify the caller with --subject")
 	}
 	q.operation, err = q.operation.WithAccountOf(u)
 	if err != nil {
@@ -335,16 +338,16 @@ func (q *question) decide(config *resource.Configuration, otherwise string) (*ta
 	}
 	ip, err := netip.ParseAddr(q.ip)
 	if err != nil {
-		return nil, cli.Usagef("--ip %.60q: want an address", q.ip)
+		return nil, cli.Usagef("--ip %.60q: expected an IP address", q.ip)
 	}
 	now := time.Now()
 	if q.at != "" {
 		if now, err = units.Time(q.at, time.Local); err != nil {
-			return nil, cli.Usagef("--at %.40q: want a time such as 2026-11-24T09:00:00Z", q.at)
+			return nil, cli.Usagef("--at %.40q: expected a time such as 2026-11-24T09:00:00Z", q.at)
 		}
 	}
 	if q.method != strings.ToUpper(q.method) {
-		return nil, cli.Usagef("--method %.40q: write it in capital letters; a node answers 405 to others", q.method)
+		return nil, cli.Usagef("--method %.40q: must be uppercase; nodes respond with 405 otherwise", q.method)
 	}
 	path, method := cmp.Or(u.EscapedPath(), "/"), q.method
 	if s := scheme.OfClient(u.Scheme); s.Tunnel() {
@@ -378,7 +381,7 @@ func (q *question) decide(config *resource.Configuration, otherwise string) (*ta
 			return nil, cli.Usage(err)
 		}
 	} else if len(q.groups) > 0 || q.email != "" || q.groupsUnknown {
-		return nil, cli.Usagef("--group, --groups-unknown and --email need --subject")
+		return nil, cli.Usagef("--group, --groups-unknown and --email require --subject")
 	}
 	if err := config.Policy.Assume(&r, q.acr, q.device); err != nil {
 		return nil, cli.Usage(err)

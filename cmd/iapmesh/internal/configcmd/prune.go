@@ -23,7 +23,7 @@ const terraformSource = "terraform"
 const manyRoutes = 10
 
 func pruneFlag(cmd *cobra.Command, into *bool) {
-	cmd.Flags().BoolVar(into, "prune", false, "also delete the resources that are not in the files")
+	cmd.Flags().BoolVar(into, "prune", false, "also delete resources that are not in the files")
 }
 
 // addPruned adds to the request the deletion of each resource in force that the files do not have. It also
@@ -34,7 +34,7 @@ func addPruned(ctx context.Context, c *cli.Context, a *applyRun, skipped []strin
 		given := slices.ContainsFunc(a.files, func(file string) bool { return linkTarget(file) == linkTarget(path) })
 		if !given && (isFolder(path) || hasResources(path)) {
 			return cli.Hint(fault.New(fault.Invalid, "--prune: %s was skipped, so its resources would be deleted", path),
-				"Nothing was applied. Give it to -f, too, or move it out of the folder.")
+				"Nothing was applied. Pass it with -f as well, or move it out of the directory.")
 		}
 	}
 	inForce, err := cli.Unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources, &iapmeshv1.GetResourcesRequest{})
@@ -63,18 +63,18 @@ func addPruned(ctx context.Context, c *cli.Context, a *applyRun, skipped []strin
 		switch {
 		case mentioned[refOf(r)]:
 		case r.Source == terraformSource, owned[refOf(r)]:
-			c.Note("--prune keeps %s, because Terraform has written it", refOf(r))
+			c.Note("--prune keeps %s because it is managed by Terraform", refOf(r))
 		case !kinds[r.Kind] && (r.Kind == "Settings" || r.Kind == "Route"):
-			return cli.Hint(fault.New(fault.Invalid, "--prune: the files have no %s, so they seem to be only a part "+
-				"of the configuration", r.Kind), "Nothing was applied. Give all files to -f, or name what to delete "+
-				"with --delete.")
+			return cli.Hint(fault.New(fault.Invalid, "--prune: the files have no %s, so they appear to be only "+
+				"part of the configuration", r.Kind), "Nothing was applied. Pass all files with -f, or list the resources "+
+				"to delete with --delete.")
 		default:
 			a.pruned, req.Delete = append(a.pruned, r), append(req.Delete, refOf(r))
 		}
 	}
 	if n := routesIn(a.pruned); a.yes && n >= manyRoutes && n > routesIn(req.Resources) {
-		return cli.Hint(fault.New(fault.Invalid, "--prune: it would delete %d routes, more than the files have", n),
-			"Nothing was applied. If no file is missing, confirm this at a terminal, without --yes, or use --delete.")
+		return cli.Hint(fault.New(fault.Invalid, "--prune would delete %d routes, more than the files contain", n),
+			"Nothing was applied. If no files are missing, confirm interactively (without --yes), or use --delete.")
 	}
 	return nil
 }
@@ -114,8 +114,8 @@ func confirmPrune(ctx context.Context, c *cli.Context, a *applyRun, ask func(str
 		return err
 	}
 	if ask == nil {
-		return cli.Hint(errors.New("--prune needs your confirmation"),
-			"Nothing was applied. To confirm, repeat the command with --yes.")
+		return cli.Hint(errors.New("--prune requires confirmation"),
+			"Nothing was applied. To confirm, rerun the command with --yes.")
 	}
 	answer, err := ask("Apply the files and delete "+count+"? Type yes: ", false)
 	if err != nil && !errors.Is(err, cli.ErrNoAnswer) {

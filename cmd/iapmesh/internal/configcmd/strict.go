@@ -43,7 +43,7 @@ func (a *applyRun) proveFirst(ctx context.Context, c *cli.Context) error {
 		return err
 	}
 	if err := a.requireProof(resp.Warnings, nil); err != nil {
-		return cli.Hint(err, "Nothing was applied. Simplify the rules that the warnings name, or leave out --strict.")
+		return cli.Hint(err, "Nothing was applied. Simplify the rules listed in the warnings, or omit --strict.")
 	}
 	return nil
 }

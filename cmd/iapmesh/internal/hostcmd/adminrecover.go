@@ -19,7 +19,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-const lostOwnerHint = "The key of the new owner is lost. Repeat the command with another NAME, " +
+const lostOwnerHint = "The new owner's key was not saved. Rerun the command with a different NAME, " +
 	"then revoke %s."
 
 // NewAdminRecoverCommand returns the command "iapmesh recover admin".
@@ -28,15 +28,15 @@ func NewAdminRecoverCommand(c *cli.Context) *cobra.Command {
 	var out string
 	req := &iapmeshv1.RecoverOwnerRequest{}
 	cmd := &cobra.Command{
-		Use: "recover NAME", Short: "Get a new owner's profile on a control node, if yours is lost or expired",
-		Long: `Create a new owner, if no owner has a profile that works. Run this on a control node, as root or as the user
-of the node: the command needs no profile, and proves itself with the keys in the node's data directory. The
-mesh must be running and have a leader.
+		Use: "recover NAME", Short: "Regain owner access after a profile is lost or expires",
+		Long: `Create a new owner when you are locked out because no owner has a working profile. Run this
+break-glass command on a control node, as root or as the node's user. It authenticates with the keys
+in the node's data directory instead of a profile. The mesh must be running and have a leader.
 
-NAME must be new. The lost profile stays valid until you revoke its administrator. The audit log records the
-new owner, and "iapmesh status" shows a warning for three days.
+NAME must not be in use. The lost profile remains valid until you revoke its administrator. The
+recovery is recorded in the audit log, and "iapmesh status" shows a warning for three days.
 
-With --profile-out -, the profile goes to standard output and no file is written. Use this in a container.`,
+In a container, use --profile-out - to write the profile to standard output instead of a file.`,
 		Example: `  iapmesh recover admin ana --config /etc/iapmesh/node.yaml --reason "laptop lost"
   iapmesh recover admin ana --data-dir /var/lib/iapmesh --profile-out ana.json
   (umask 077; set -C; kubectl exec mesh-0 -c node -- iapmesh recover admin ana \
@@ -51,8 +51,8 @@ With --profile-out -, the profile goes to standard output and no file is written
 	}
 	dir.register(cmd)
 	cmd.Flags().StringVar(&out, "profile-out", "",
-		"`FILE|NAME` of the new profile, or - for standard output (default: --profile, then \"default\")")
-	cmd.Flags().StringVar(&req.Reason, "reason", "", "`TEXT` for the audit log")
+		"`FILE|NAME` to save the new profile as, or - for standard output (default: --profile, then \"default\")")
+	cmd.Flags().StringVar(&req.Reason, "reason", "", "`TEXT` to record as the reason in the audit log")
 	return cmd
 }
 
@@ -117,10 +117,10 @@ func recoverOwner(
 	switch {
 	case fault.Is(err, fault.Unavailable):
 		return nil, nil, cli.Hint(err,
-			"The mesh needs a leader for this. Start the control nodes, then repeat; --timeout waits longer.")
+			"This requires a leader. Start the control nodes and try again, or increase --timeout.")
 	case fault.Is(err, fault.Conflict):
 		return nil, nil, cli.Hint(err,
-			"Repeat the command with a new NAME. With the new profile you can revoke the old administrator.")
+			"Rerun the command with a new NAME. You can then use the new profile to revoke the old administrator.")
 	case err != nil:
 		return nil, nil, err
 	}
@@ -131,7 +131,7 @@ func recoverOwner(
 func recoveredLines(t *cli.Table, admin *iapmeshv1.Admin, where string) {
 	t.Line("administrator %s (%s): profile %s, valid until %s, role owner", admin.Name, admin.Id, where,
 		admin.ExpiresAt.AsTime().UTC().Format(time.RFC3339))
-	t.Line("Next: find the lost profile in \"iapmesh get admins\", and end it with \"iapmesh revoke admin\".")
+	t.Line("Next: find the lost profile in \"iapmesh get admins\", and revoke it with \"iapmesh revoke admin\".")
 }
 
 // canWrite makes the directory of a new file, and tries to write there.

@@ -29,12 +29,16 @@ func NewCheckCommand(c *cli.Context) *cobra.Command {
 	var providers []string
 	cmd := &cobra.Command{
 		Use:   "check {--config FILE | --data-dir DIR | --key-file FILE | --snapshot FILE}",
-		Short: "Check a node.yaml, a data directory, a key or a snapshot, without asking the mesh",
-		Long: `Check something before you need it, on this machine and without asking the mesh. The exit status is 1 if
-something is wrong. With --config, this makes the checks with which "iapmesh run" begins, and tries the key
-providers of the data directory: run the command as the user of the node, and with its environment variables.
-What a later step may supply, such as "iapmesh init" or the file of join.key, is only a warning. So are
-certificates that expire soon, and files that the owner of the data directory cannot open.`,
+		Short: "Check a node.yaml, data directory, key or snapshot offline",
+		Long: `Check a node configuration, data directory, provisioning key or backup snapshot without
+contacting the mesh. The exit status is 1 if there is a problem.
+
+With --config, the command runs the same preflight checks as "iapmesh run" and tests the data
+directory's key providers. Run it as the node's user, with the node's environment variables.
+
+Anything that a later step can supply, such as the state created by "iapmesh init" or the join.key
+file, produces only a warning. So do certificates that expire soon and files that the data directory's
+owner cannot open.`,
 		Example: `  iapmesh check --config /etc/iapmesh/node.yaml
   iapmesh check --key-file bootstrap.key
   iapmesh check --snapshot mesh.snapshot --seal file:///mnt/vault/snapshot.key`,
@@ -42,7 +46,7 @@ certificates that expire soon, and files that the owner of the data directory ca
 			given := slices.DeleteFunc([]string{config, dir, key, snapshot}, func(s string) bool { return s == "" })
 			switch {
 			case len(given) != 1:
-				return cli.Usagef("want one of --config, --data-dir, --key-file and --snapshot")
+				return cli.Usagef("specify exactly one of --config, --data-dir, --key-file or --snapshot")
 			case config != "":
 				return checkConfig(cmd.Context(), c, config)
 			case dir != "":
@@ -54,13 +58,15 @@ certificates that expire soon, and files that the owner of the data directory ca
 		},
 	}
 	f := cmd.Flags()
-	f.StringVar(&config, "config", "", "node.yaml `FILE`, with its data directory; - for standard input")
-	f.StringVar(&dir, "data-dir", "", "`DIR` of a node's keys and state: which key providers open it now")
+	f.StringVar(&config, "config", "", "check a node.yaml `FILE` and its data directory; - for standard input")
+	f.StringVar(&dir, "data-dir", "", "check which key providers can unseal the data directory `DIR`")
 	f.StringVar(&key, "key-file", "",
-		"`FILE` with a provisioning key: its id, and whether it is for your profile's mesh; - for standard input")
-	f.StringVar(&snapshot, "snapshot", "", "`FILE` with a snapshot: whether it is complete, and what is in it")
+		"show the ID of the provisioning key in `FILE` and whether it matches your profile's mesh; - for "+
+			"standard input")
+	f.StringVar(&snapshot, "snapshot", "", "verify a snapshot `FILE` and summarize its contents")
 	providerURLs(cmd, &providers,
-		"with --snapshot: `URL` of a key provider that opens it; may be repeated (default: those that it names)")
+		"with --snapshot, key provider `URL` to decrypt with; may be repeated (default: the providers listed in "+
+			"the snapshot)")
 	return cmd
 }
 
@@ -78,16 +84,16 @@ func checkConfig(ctx context.Context, c *cli.Context, file string) error {
 	blocked := warnOfFiles(ctx, c, file, &checked.config)
 	err = checkSeal(ctx, c, checked.config.DataDir, checked.config.Seal)
 	if fault.Is(err, fault.NotFound) || fault.Is(err, fault.Denied) { // the file may be for another machine
-		fmt.Fprintf(c.Stdout, "seal: not tried: %v\n", err)
+		fmt.Fprintf(c.Stdout, "seal: not checked: %v\n", err)
 		err = nil
 	}
 	switch {
 	case err != nil:
 		return err
 	case blocked:
-		fmt.Fprintf(c.Stdout, "%s: valid, but the node may not start until you repair what the warnings name\n", file)
+		fmt.Fprintf(c.Stdout, "%s: valid, but the node may not start until you fix the warnings\n", file)
 	case checked.pending:
-		fmt.Fprintf(c.Stdout, "%s: OK so far, but the node starts only with what the warnings name\n", file)
+		fmt.Fprintf(c.Stdout, "%s: OK so far, but the node cannot start until the warnings are resolved\n", file)
 	default:
 		fmt.Fprintf(c.Stdout, "%s: OK\n", file)
 	}
@@ -146,8 +152,8 @@ func warnOfCertificates(c *cli.Context, config *node.Config) {
 func noteAddedRole(c *cli.Context, config *node.Config) {
 	have, err := identity.ReadPublic(config.DataDir)
 	if err == nil && have.Matches(config.IdentityConfig()) == nil && len(config.Roles) > len(have.Roles) {
-		c.Note("roles: this node joined without aggregator. It gets audit records only if an owner has granted the "+
-			"role, which is not checked here: iapmesh grant role %s aggregator", have.Name)
+		c.Note("roles: this node joined without the aggregator role. It receives audit records only if an owner "+
+			"has granted the role, which is not checked here: iapmesh grant role %s aggregator", have.Name)
 	}
 }
 
@@ -163,12 +169,12 @@ func checkSeal(ctx context.Context, c *cli.Context, dir string, urls []string) e
 			opens = true
 			fmt.Fprintf(c.Stdout, "seal: %s opens %s\n", w.URL, dir)
 		} else {
-			fmt.Fprintf(c.Stdout, "seal: %s does not open %s now: %s\n", w.URL, dir,
+			fmt.Fprintf(c.Stdout, "seal: %s cannot unseal %s: %s\n", w.URL, dir,
 				strings.Join(strings.Fields(w.Err.Error()), " "))
 		}
 	}
 	if !opens {
-		return fmt.Errorf("no key provider opens %s now: its node could not start again", dir)
+		return fmt.Errorf("no key provider can unseal %s: the node would not be able to restart", dir)
 	}
 	return nil
 }
@@ -208,7 +214,8 @@ func runCheck(c *cli.Context, name string) (*checkedConfig, error) {
 		}
 	}
 	if len(docs) > 1 {
-		second := &strictyaml.Problem{File: name, Line: docs[1].Line, Text: "a second document: a node has one"}
+		second := &strictyaml.Problem{File: name, Line: docs[1].Line, Text: "unexpected second document: " +
+			"node.yaml must contain only one"}
 		problems = append(problems, second)
 	}
 	c.HintOldFields(compat.NodeFile, name, data)
@@ -242,9 +249,10 @@ func checkKey(c *cli.Context, file string) error {
 		switch {
 		case out.Matches == nil:
 		case *out.Matches:
-			t.Row("mesh", cli.Cell{Text: out.Mesh + ": the pin is its root's", Style: cli.Green})
+			t.Row("mesh", cli.Cell{Text: out.Mesh + ": the pin matches its root CA", Style: cli.Green})
 		default:
-			t.Row("mesh", cli.Cell{Text: "another than the profile's " + out.Mesh + ": no root of it has this pin",
+			t.Row("mesh", cli.Cell{Text: "not the profile's mesh " + out.Mesh + ": the pin matches none of " +
+				"its root CAs",
 				Style: cli.Yellow})
 		}
 	})
@@ -260,7 +268,7 @@ func ShowSeal(c *cli.Context, cmd *cobra.Command) error {
 	value := func(name string) string { return cmd.Flags().Lookup(name).Value.String() }
 	d := nodeDir{file: value("config"), dir: value("data-dir")}
 	if (d.file == "") == (d.dir == "") || value("key-file")+value("snapshot") != "" {
-		return cli.Usagef("want one of --config and --data-dir")
+		return cli.Usagef("specify exactly one of --config or --data-dir")
 	}
 	config, err := d.config(c)
 	if err != nil {

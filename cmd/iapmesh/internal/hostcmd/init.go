@@ -30,12 +30,14 @@ type initFlags struct {
 func NewInitCommand(c *cli.Context) *cobra.Command {
 	var f initFlags
 	cmd := &cobra.Command{
-		Use: "init --trust-domain DOMAIN", Short: "Create a mesh: its first control node, an administrator and a bootstrap key",
-		Long: `Create a mesh on this machine, in an empty data directory. Then start the node with the same flags or
-node.yaml: iapmesh run.
+		Use: "init --trust-domain DOMAIN", Short: "Create a mesh with a control node, administrator and " +
+			"bootstrap key",
+		Long: `Create a new mesh in an empty data directory on this machine. Then start the first control node
+with "iapmesh run", using the same flags or node.yaml. For a guided installation, use "iapmesh setup".
 
-The bootstrap key lets 16 nodes join within 24 hours. It is printed once, or written to --bootstrap-key-file.
-Your administrator's profile is written to --profile-out. There is no other copy of either.`,
+The bootstrap key lets up to 16 nodes join within 24 hours. It is printed once, or saved to
+--bootstrap-key-file. Your administrator profile is saved to --profile-out. Keep both safe: there are
+no other copies.`,
 		Example: `  iapmesh init --name ctl-1 --region eu-west --listen-mesh 10.0.0.1:7443 --listen-gossip 10.0.0.1:7946 \
     --trust-domain mesh.example.com --bootstrap-key-file bootstrap.key
   iapmesh init --config node.yaml --trust-domain mesh.example.com --profile-out prod`,
@@ -45,16 +47,17 @@ Your administrator's profile is written to --profile-out. There is no other copy
 	}
 	f.flags.register(cmd)
 	cmd.Flags().StringVar(&f.trustDomain, "trust-domain",
-		"", "`DOMAIN` of the mesh's SPIFFE IDs, such as mesh.example.com")
+		"", "SPIFFE trust `DOMAIN`, such as mesh.example.com")
 	cmd.Flags().StringVar(&f.admin, "admin", "admin", "`NAME` of the first administrator")
 	cmd.Flags().StringVar(&f.keyFile, "bootstrap-key-file",
-		"", "write the bootstrap key to this new `FILE`, mode 0600, instead of printing it")
+		"", "write the bootstrap key to a new `FILE` (mode 0600) instead of printing it")
 	cmd.Flags().StringVar(&f.profileOut, "profile-out", "",
-		"`FILE|NAME` of the administrator's new profile (default: --profile, then \"default\")")
+		"`FILE|NAME` to save the administrator profile as (default: --profile, then \"default\")")
 	cmd.Flags().StringSliceVar(&f.grants, "bootstrap-grants", nil,
 		"`ROLES` that the bootstrap key grants (default control,proxy)")
 	cmd.Flags().StringSliceVar(&f.without, "without-feature", nil,
-		"begin without this `FEATURE` (see \"feature enable\"), so that nodes of an older release can join")
+		"leave this `FEATURE` disabled so that nodes running an older release can join (see \"iapmesh "+
+			"enable feature\")")
 	f.token.Register(cmd, "the bootstrap key")
 	return cmd
 }
@@ -108,15 +111,16 @@ func initMesh(ctx context.Context, c *cli.Context, f *initFlags) error {
 	if err != nil {
 		keyFile.Discard()
 		if fault.Is(err, fault.Conflict) {
-			return cli.Hint(err, "To create another mesh, use an empty --data-dir. To run this node: iapmesh run\n"+
-				"If its administrator's profile is lost, run the node, then: iapmesh recover admin NAME")
+			return cli.Hint(err, "To create another mesh, use an empty --data-dir. To run this node: iapmesh "+
+				"run\nIf the administrator profile is lost, start the node, then run: iapmesh recover admin NAME")
 		}
 		return err
 	}
 	errKey := keyFile.Write(made.Bootstrap)
 	_, errProfile := made.Profile.Save(path)
 	if err := errors.Join(errKey, errProfile); err != nil {
-		return cli.Hint(err, "The mesh was created, but its keys could not be written. Delete %s and repeat the command.",
+		return cli.Hint(err, "The mesh was created, but its keys could not be written. Delete %s and rerun "+
+			"the command.",
 			config.DataDir)
 	}
 	out := created{Mesh: made.MeshID, TrustDomain: f.trustDomain, Node: made.NodeID, Key: made.Key.ID,

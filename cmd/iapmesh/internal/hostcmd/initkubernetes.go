@@ -57,13 +57,13 @@ func NewInitKubernetesCommand(c *cli.Context) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "init-kubernetes --trust-domain DOMAIN --mesh-secret NAME --profile-secret NAME --join-secret NAME " +
 			"--aggregator-secret NAME",
-		Short: "Create a mesh once, and store its keys in Secrets of Kubernetes", Hidden: true,
-		Long: `The Job of the Helm chart runs this command on the disk of the first node. You can repeat it: it
-creates no mesh if the disk has a node, if one of the Secrets exists, or if one of --control-nodes or of
-join.addresses accepts a connection.
+		Short: "Create a mesh and store its keys in Kubernetes Secrets", Hidden: true,
+		Long: `Create a mesh on the first node's volume. The Helm chart's Job runs this command. It is safe to
+rerun: no mesh is created if the volume already holds a node, if any of the Secrets exists, or if any
+address in --control-nodes or join.addresses accepts a connection.
 
-The keys demand a token of the service accounts in IAPMESH_JOIN_ACCOUNTS and IAPMESH_AGGREGATOR_ACCOUNTS, if
-the mesh can verify the tokens of this cluster.`,
+If the mesh can verify this cluster's tokens, the keys require a token from one of the service
+accounts in IAPMESH_JOIN_ACCOUNTS or IAPMESH_AGGREGATOR_ACCOUNTS.`,
 		Example: `  iapmesh init-kubernetes --config node.yaml --trust-domain mesh.example.com \
     --mesh-secret mesh-created --profile-secret mesh-admin --join-secret iapmesh-join \
     --aggregator-secret mesh-aggregator-join`,
@@ -72,22 +72,23 @@ the mesh can verify the tokens of this cluster.`,
 	k.flags.register(cmd)
 	f := cmd.Flags()
 	f.StringVar(&k.trustDomain, "trust-domain", "",
-		"`DOMAIN` of the mesh's SPIFFE IDs, such as mesh.example.com")
+		"SPIFFE trust `DOMAIN`, such as mesh.example.com")
 	f.StringVar(&k.accountDir, "service-account-dir", kubesecret.AccountDir,
-		"`DIR` with ca.crt, namespace and token")
+		"service account `DIR` containing ca.crt, namespace and token")
 	f.StringSliceVar(&k.controlNodes, "control-nodes", nil,
-		"`HOST:PORT` of all control nodes, for the profile")
+		"`HOST:PORT` of each control node, to store in the profile")
 	cli.DurationVar(f, &k.keyTTL, "key-ttl", keyring.DefaultKeyTTL,
-		"for how long nodes can join with the two keys")
-	f.Var(cli.Silence{Lifetime: &k.leaveAfter}, "leave-after", "as for key issue, for the key of control nodes and proxies")
-	f.BoolVar(&k.requireToken, "require-token", false, "fail if the keys cannot demand a token")
-	f.StringVar(&k.meshSecret, "mesh-secret", "", "`NAME` of the Secret that says that the mesh exists")
+		"lifetime of the two provisioning keys")
+	f.Var(cli.Silence{Lifetime: &k.leaveAfter}, "leave-after", "same as in \"issue key\"; applies to the key "+
+		"for control nodes and proxies")
+	f.BoolVar(&k.requireToken, "require-token", false, "fail if the keys cannot be made to require a token")
+	f.StringVar(&k.meshSecret, "mesh-secret", "", "`NAME` of the Secret that marks the mesh as created")
 	f.StringVar(&k.profileSecret, "profile-secret", "",
-		"`NAME` of the Secret for the administrator's profile")
+		"`NAME` of the Secret for the administrator profile")
 	f.StringVar(&k.joinSecret, "join-secret", "",
-		"`NAME` of the Secret for the key of control nodes and proxies")
+		"`NAME` of the Secret for the control node and proxy key")
 	f.StringVar(&k.aggregatorSecret, "aggregator-secret", "",
-		"`NAME` of the Secret for the key of aggregators")
+		"`NAME` of the Secret for the aggregator key")
 	return cmd
 }
 
@@ -130,7 +131,8 @@ func (k *kubernetesInit) run(ctx context.Context, c *cli.Context) (err error) {
 // report says which mesh exists. It fails if that is not the one that was asked for.
 func (k *kubernetesInit) report(c *cli.Context, mesh, trustDomain string) error {
 	if trustDomain != k.trustDomain {
-		return fault.New(fault.Conflict, "mesh %s exists, and has the trust domain %q. It cannot change to %q",
+		return fault.New(fault.Conflict, "mesh %s already exists with trust domain %q, which cannot be "+
+			"changed to %q",
 			mesh, trustDomain, k.trustDomain)
 	}
 	return c.Print(struct {
@@ -143,10 +145,11 @@ func (k *kubernetesInit) handoverFile() string { return k.config.DataDir + ".han
 
 // checkNoMesh fails if anything shows that the disk is empty only because it was lost.
 func (k *kubernetesInit) checkNoMesh(ctx context.Context) error {
-	const advice = "No mesh was created. If you have one, leave create.trustDomain out, so that the pods join it."
+	const advice = "No mesh was created. If you already have one, omit create.trustDomain so that the " +
+		"pods join it."
 	for _, name := range []string{k.profileSecret, k.joinSecret, k.aggregatorSecret} {
 		if _, err := k.secrets.Get(ctx, name); err == nil {
-			return cli.Hint(fault.New(fault.Conflict, "the Secret %s exists already", name),
+			return cli.Hint(fault.New(fault.Conflict, "the Secret %s already exists", name),
 				advice+" If not, delete the Secret.")
 		} else if !fault.Is(err, fault.NotFound) {
 			return err
@@ -156,7 +159,7 @@ func (k *kubernetesInit) checkNoMesh(ctx context.Context) error {
 	for _, address := range slices.Concat(k.controlNodes, k.config.Join.Addresses) {
 		if conn, err := dialer.DialContext(ctx, "tcp", address); err == nil {
 			conn.Close()
-			return cli.Hint(fault.New(fault.Conflict, "a node runs at %s already", address), advice)
+			return cli.Hint(fault.New(fault.Conflict, "a node is already running at %s", address), advice)
 		}
 	}
 	return ctx.Err()
@@ -212,7 +215,7 @@ func (k *kubernetesInit) store(ctx context.Context, c *cli.Context, mesh string)
 		var h handover
 		if json.Unmarshal(data, &h) != nil {
 			return cli.Hint(fault.New(fault.Internal, "mesh %s was created, but its keys were not saved", mesh),
-				"Uninstall the release, delete the disk of %s, and install it again.", k.config.Name)
+				"Uninstall the release, delete the volume of %s, and reinstall.", k.config.Name)
 		}
 		if err := errors.Join(
 			k.secrets.Create(ctx, k.profileSecret, map[string][]byte{"admin.json": h.Profile}),

@@ -50,8 +50,8 @@ func (k *kubernetesInit) findTokens(ctx context.Context) (podTokens, error) {
 		t.HoldsKeys = t.issuer.Keys != nil
 		return t, nil
 	case k.requireToken || ctx.Err() != nil:
-		return t, cli.Hint(fmt.Errorf("the keys cannot demand a token: %w", err),
-			"No mesh was created. With create.token: auto, the Job stores keys that need none.")
+		return t, cli.Hint(fmt.Errorf("the keys cannot require a token: %w", err),
+			"No mesh was created. With create.token: auto, the Job falls back to keys that do not require a token.")
 	}
 	return podTokens{NoToken: err.Error()}, nil
 }
@@ -81,13 +81,13 @@ func (t *podTokens) secret(key []byte, audience string, accounts []string) map[s
 // explain says what a copy of the keys is worth.
 func (t *podTokens) explain(c *cli.Context) {
 	if len(t.JoinAccounts) == 0 {
-		c.Note("Whoever copies these keys can join the mesh. They demand no token: %s", t.NoToken)
+		c.Note("Anyone who copies these keys can join the mesh. They do not require a token: %s", t.NoToken)
 		return
 	}
-	c.Note("The keys admit only pods with a token of this cluster, of the service accounts %s.",
+	c.Note("The keys admit only pods in this cluster that run as the service accounts %s.",
 		strings.Join(t.JoinAccounts, ", "))
 	if t.HoldsKeys {
-		c.Note("They hold the cluster's public signing keys. When you rotate those, see \"Replace a key\" in the " +
-			"chart's README.md.")
+		c.Note("They pin the cluster's public signing keys. When you rotate the signing keys, see \"Replace a " +
+			"key\" in the chart's README.md.")
 	}
 }

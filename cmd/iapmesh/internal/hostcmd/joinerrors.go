@@ -17,7 +17,7 @@ func explainJoin(err error) error {
 		return nil
 	case errors.As(err, &format):
 		return cli.Hint(err,
-			"The file does not hold a complete key. To check it: iapmesh check --key-file FILE")
+			"The file does not contain a complete key. To check it: iapmesh check --key-file FILE")
 	case !strings.HasPrefix(err.Error(), "join"):
 		return err
 	}
@@ -33,13 +33,13 @@ func explainJoin(err error) error {
 			"Ask an administrator what the key allows (iapmesh describe key ID), or for another key (iapmesh issue key).")
 	case fault.Unauthenticated:
 		return cli.Hint(err,
-			"Either the addresses of --join belong to another mesh than the key, or something on the way there "+
-				"terminates TLS, or the mesh does not know the key. If the mesh was restored from a snapshot, "+
-				"it may have lost the key or the CA that the key pins: ask for a new key (iapmesh issue key).")
+			"The --join addresses may belong to a different mesh, a proxy or load balancer may be terminating TLS, "+
+				"or the mesh may not know the key. If the mesh was restored from a snapshot, it may have lost the key "+
+				"or the CA that the key pins: ask for a new key (iapmesh issue key).")
 	case fault.Unavailable:
 		return cli.Hint(err,
-			"Check that a control node listens at the addresses of --join, and that a firewall lets this machine "+
-				"through.")
+			"Check that a control node is listening at the --join addresses and that no firewall is blocking "+
+				"this machine.")
 	}
 	return err
 }

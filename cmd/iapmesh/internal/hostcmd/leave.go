@@ -17,23 +17,22 @@ import (
 func NewLeaveCommand(c *cli.Context) *cobra.Command {
 	var dir nodeDir
 	cmd := &cobra.Command{
-		Use: "leave", Short: "Let the node on this machine leave the mesh permanently",
-		Long: `Let the node on this machine leave the mesh permanently. Stop the node first. You need no administrator's
-profile for this.
+		Use: "leave", Short: "Permanently remove this machine's node from the mesh",
+		Long: `Decommission the node on this machine. Stop the node first. No administrator profile is
+required. If you cannot log in to the machine, use "iapmesh delete node" or "iapmesh revoke node".
 
-Another node can then use its name. Sessions that it signed stay valid until they expire. The data directory
-stays on the disk and still holds keys, so delete it. If you cannot log in to the machine, use "iapmesh
-delete node" or "iapmesh revoke node" elsewhere.
+The node's name can then be reused, and sessions it signed remain valid until they expire. Delete the
+data directory afterward, because it still contains keys.
 
-Of two control nodes only the leader votes. If it is to leave, run "iapmesh transfer leader" before you
-stop it.
+In a mesh with two control nodes, only the leader votes. To remove the leader, run
+"iapmesh transfer leader" before you stop it.
 
-The command uploads the rest of the node's audit log, and the mesh notes where this log ends. That also works
-for a node that has crashed, was deleted, or has left by its key's --leave-after. If it fails, the node has
-still left: the command warns, and you can repeat it.
+The command uploads the rest of the node's audit log, and the mesh records where the log ends. This
+works even if the node crashed, was deleted, or was removed by its key's --leave-after. If the upload
+fails, the node still leaves; the command prints a warning, and you can run it again.
 
-The mesh refuses an aggregator that may have the only copy of audit records: start it again until another one
-has copied them. Or an owner accepts the loss, with "iapmesh delete node --accept-loss".`,
+An aggregator cannot leave while it may hold the only copy of some audit records. Restart it and wait
+for another aggregator to replicate them, or have an owner run "iapmesh delete node --accept-loss".`,
 		Example: `  iapmesh leave --data-dir /var/lib/iapmesh
   iapmesh leave --config /etc/iapmesh/node.yaml --timeout 1m`,
 		RunE: dir.run(c, func(ctx context.Context, config node.Config, _ []string) error {
@@ -63,25 +62,27 @@ func leaveMesh(ctx context.Context, c *cli.Context, config node.Config) error {
 	gone, err := node.Leave(ctx, config, node.Env{Logger: errorLogger(c, config)})
 	waiting.Stop()
 	if fault.Is(err, fault.Unavailable) && config.Entrance != "" {
-		return cli.Hint(err, "If the node has HTTPS_PROXY, give this command the same. Then repeat; --timeout waits longer.")
+		return cli.Hint(err, "If the node uses HTTPS_PROXY, set the same value for this command. Then try "+
+			"again, or increase --timeout.")
 	}
 	if fault.Is(err, fault.Unavailable) {
-		return cli.Hint(err, "Check that control nodes run and can be reached, then repeat; --timeout waits longer.\n"+
-			"If this node uses the mesh's entrance, give its node.yaml as --config.\n"+
-			"If this node was the leader of two control nodes, start it, run \"iapmesh transfer leader\", and stop it again.")
+		return cli.Hint(err, "Check that the control nodes are running and reachable, then try again or "+
+			"increase --timeout.\nIf this node uses the tunnel endpoint (entrance), pass its node.yaml with "+
+			"--config.\nIf this node was the leader of two control nodes, start it, run \"iapmesh transfer "+
+			"leader\", and stop it again.")
 	}
 	if err != nil {
 		return err
 	}
 	if gone.Unsent > 0 {
-		c.Note("warning: no aggregator has the last %s of this node. Repeat the command when an aggregator "+
-			"runs, before you delete the data directory. If the control nodes run 0.3 or older, start the node once "+
-			"more instead: it uploads them, and ends", phrase.Count(gone.Unsent, "audit record"))
+		c.Note("warning: no aggregator has the last %s from this node. Before you delete the data directory, "+
+			"rerun the command while an aggregator is running. If the control nodes run 0.3 or older, start the "+
+			"node once more instead: it uploads the records and exits", phrase.Count(gone.Unsent, "audit record"))
 	}
 	if gone.EndUnknown {
-		c.Note("warning: the mesh has not confirmed where the audit log of this node ends. Repeat the command when " +
-			"the mesh has a leader. If that does not help, the spool is damaged or an old copy, or the leader runs " +
-			"0.3 or older: \"iapmesh verify audit\" then names the node, and an owner can accept the unknown end")
+		c.Note("warning: the mesh has not confirmed where this node's audit log ends. Rerun the command when " +
+			"the mesh has a leader. If that does not help, the spool is damaged or outdated, or the leader runs " +
+			"0.3 or older: \"iapmesh verify audit\" then reports the node, and an owner can accept the unknown end")
 	}
 	return c.Print(gone, func(t *cli.Table) {
 		if gone.Revision.IsZero() {

@@ -38,41 +38,42 @@ func (n *nodeFlags) register(cmd *cobra.Command) {
 // bind adds flags that write into c, and have its values as their defaults.
 func (n *nodeFlags) bind(f *pflag.FlagSet, c *node.Config) {
 	text := func(to *string, name, usage string) { f.StringVar(to, name, *to, usage) }
-	text(&c.Name, "name", "`NAME` of the node")
-	text(&c.Region, "region", "`REGION` of the node")
-	text(&c.DataDir, "data-dir", "`DIR` of the node's keys and state (default /var/lib/iapmesh)")
-	text(&c.Listen.Mesh, "listen-mesh", "`HOST:PORT` for other nodes and administrators")
-	text(&c.Listen.Gossip, "listen-gossip", "`HOST:PORT` (TCP and UDP) for gossip")
-	text(&c.Listen.Proxy, "listen-proxy", "`HOST:PORT` for users (HTTPS)")
-	text(&c.Listen.Device, "listen-device", "`HOST:PORT` at which browsers show the certificate of their device")
-	text(&c.Listen.Ops, "listen-ops", "`HOST:PORT` for health and metrics, on loopback")
-	text(&c.Advertise.Mesh, "advertise-mesh", "`HOST:PORT` at which others reach --listen-mesh")
-	text(&c.Advertise.Gossip, "advertise-gossip", "`HOST:PORT` at which others reach --listen-gossip")
-	text(&c.Advertise.Proxy, "advertise-proxy", "`HOST:PORT` at which users reach --listen-proxy")
-	text(&c.Log.Level, "log-level", "`LEVEL`: debug, info, warn or error (default info)")
-	text(&c.Log.Format, "log-format", "`FORMAT`: text or json (default text)")
-	f.StringSliceVar(&c.Roles, "roles", c.Roles, "`ROLES`: control, proxy, aggregator")
+	text(&c.Name, "name", "node `NAME`")
+	text(&c.Region, "region", "`REGION` that the node runs in")
+	text(&c.DataDir, "data-dir", "`DIR` for the node's keys and state (default /var/lib/iapmesh)")
+	text(&c.Listen.Mesh, "listen-mesh", "`HOST:PORT` to listen on for other nodes and administrators")
+	text(&c.Listen.Gossip, "listen-gossip", "`HOST:PORT` to listen on for gossip (TCP and UDP)")
+	text(&c.Listen.Proxy, "listen-proxy", "`HOST:PORT` to listen on for user traffic (HTTPS)")
+	text(&c.Listen.Device, "listen-device", "`HOST:PORT` to listen on for device certificate checks")
+	text(&c.Listen.Ops, "listen-ops", "loopback `HOST:PORT` to listen on for health checks and metrics")
+	text(&c.Advertise.Mesh, "advertise-mesh", "`HOST:PORT` to advertise for --listen-mesh")
+	text(&c.Advertise.Gossip, "advertise-gossip", "`HOST:PORT` to advertise for --listen-gossip")
+	text(&c.Advertise.Proxy, "advertise-proxy", "`HOST:PORT` to advertise to users for --listen-proxy")
+	text(&c.Log.Level, "log-level", "log `LEVEL`: debug, info, warn or error (default info)")
+	text(&c.Log.Format, "log-format", "log `FORMAT`: text or json (default text)")
+	f.StringSliceVar(&c.Roles, "roles", c.Roles, "node `ROLES`: control, proxy, aggregator")
 	certificate := &node.CertificateFiles{}
 	if len(c.TLS.Certificates) > 0 {
 		certificate = &c.TLS.Certificates[0]
 	}
-	text(&certificate.CertFile, "tls-cert", "PEM `FILE` with the certificate that users see, and its chain")
-	text(&certificate.KeyFile, "tls-key", "PEM `FILE` with its key")
+	text(&certificate.CertFile, "tls-cert", "PEM `FILE` with the certificate chain for the HTTPS listener")
+	text(&certificate.KeyFile, "tls-key", "PEM `FILE` with the private key for --tls-cert")
 	if !n.joins {
 		return
 	}
 	cli.DurationVar(f, (*time.Duration)(&c.StopDelay), "stop-delay", time.Duration(c.StopDelay),
-		"for how long to serve users after the signal to stop, while /readyz answers 503 (default 10s)")
+		"how long to keep serving after a shutdown signal while /readyz returns 503 (default 10s)")
 	f.StringSliceVar(&c.Join.Addresses, "join", c.Join.Addresses,
-		"`HOST:PORT` of a control node to join at; may be repeated")
-	text(&c.Join.Key.File, "join-key-file", "`FILE` (mode 0600) with the provisioning key")
-	text(&c.Join.Key.Env, "join-key-env", "`VARIABLE` with the provisioning key")
-	f.IntVar(&c.Join.Key.FD, "join-key-fd", c.Join.Key.FD, "file descriptor `N` to read the provisioning key from")
-	text(&c.Join.Key.Credential, "join-key-credential", "`NAME` of the systemd credential with the provisioning key")
-	text(&c.Join.Token.File, "join-token-file", "`FILE` with the platform's token, if the provisioning key demands one "+
-		"(default $"+tokenFileVariable+")")
+		"`HOST:PORT` of a control node to join through; may be repeated")
+	text(&c.Join.Key.File, "join-key-file", "read the provisioning key from `FILE` (mode 0600)")
+	text(&c.Join.Key.Env, "join-key-env", "read the provisioning key from this environment `VARIABLE`")
+	f.IntVar(&c.Join.Key.FD, "join-key-fd", c.Join.Key.FD, "read the provisioning key from file descriptor `N`")
+	text(&c.Join.Key.Credential, "join-key-credential", "read the provisioning key from the systemd "+
+		"credential `NAME`")
+	text(&c.Join.Token.File, "join-token-file", "`FILE` with the platform token, if the provisioning key "+
+		"requires one (default $"+tokenFileVariable+")")
 	cli.DurationVar(f, (*time.Duration)(&c.Join.Timeout), "join-timeout", time.Duration(c.Join.Timeout),
-		"give up to join after this time (default: never)")
+		"stop trying to join after this long (default: never)")
 }
 
 // config is the file with the flags on top; it is not validated.
@@ -155,8 +156,9 @@ type nodeDir struct{ file, dir string }
 
 func (d *nodeDir) register(cmd *cobra.Command) {
 	cmd.Flags().StringVar(&d.file, "config", "",
-		"node.yaml `FILE` (- for standard input) that names data_dir and seal")
-	cmd.Flags().StringVar(&d.dir, "data-dir", "", "`DIR` of the node's keys and state (default /var/lib/iapmesh)")
+		"node.yaml `FILE` to read data_dir and seal from; - for standard input")
+	cmd.Flags().StringVar(&d.dir, "data-dir", "", "`DIR` for the node's keys and state (default "+
+		"/var/lib/iapmesh)")
 }
 
 func (d *nodeDir) config(c *cli.Context) (config node.Config, err error) {

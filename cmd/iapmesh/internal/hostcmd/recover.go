@@ -21,17 +21,19 @@ func NewRecoverCommand(c *cli.Context) *cobra.Command {
 	var noAuditLog bool
 	cmd := &cobra.Command{
 		Use:   "recover",
-		Short: "Make the mesh work again from one control node, if too many others are lost forever",
-		Long: `Make the mesh work again from the control node on this machine, if so many others are lost forever that the
-rest cannot elect a leader. First stop all control nodes. Never start the others again with their old data;
-let them join again with empty data directories.
+		Short: "Recover from permanent quorum loss using one control node",
+		Long: `Rebuild the control plane from the control node on this machine. Use this for disaster recovery
+when so many control nodes are permanently lost that the rest cannot elect a leader.
 
-The node keeps everything that it knows, and becomes the only control node. All sessions end, keys are
-suspended and other nodes are quarantined until you have read and confirmed the list of what comes back. The
-command asks the aggregators for revocations that this node does not know.
+Stop all control nodes first. Never restart the other control nodes with their old data; rejoin them
+with empty data directories.
 
-If several control nodes are left, use the one with the highest revision (iapmesh_raft_applied_index in its
-last metrics). What only another one knows is lost.`,
+This node keeps its state and becomes the only control node. All sessions end. Keys are suspended and
+other nodes are quarantined until you review and confirm the list of what will be reactivated. The
+command also queries the aggregators for revocations that this node missed.
+
+If several control nodes survive, use the node with the highest revision (iapmesh_raft_applied_index
+in its last metrics). Changes that exist only on other nodes are lost.`,
 		Example: `  iapmesh recover --data-dir /var/lib/iapmesh
   iapmesh recover --config /etc/iapmesh/node.yaml --profile prod`,
 		RunE: dir.run(c, func(ctx context.Context, config node.Config, _ []string) error {
@@ -40,9 +42,9 @@ last metrics). What only another one knows is lost.`,
 	}
 	dir.register(cmd)
 	cmd.Flags().Uint64Var(&epoch, "epoch", 0,
-		"number of the new `EPOCH` (default: the next after those of this node and of your profile)")
+		"new `EPOCH` number (default: one above the highest known to this node or your profile)")
 	cmd.Flags().BoolVar(&noAuditLog, "without-audit-log", false,
-		"do not ask the aggregators what was revoked: it may become valid again")
+		"do not query the aggregators for revocations; revoked credentials may become valid again")
 	return cmd
 }
 
@@ -66,18 +68,19 @@ func recoverMesh(ctx context.Context, c *cli.Context, config node.Config, epoch 
 		c.KeepRevoked(p, p.Revoked)
 	}
 	if fault.Is(err, fault.Denied) {
-		return cli.Hint(err, "Use the profile of an administrator whom this node knows, and who is not revoked or expired.")
+		return cli.Hint(err, "Use an administrator profile that this node knows and that is not "+
+			"revoked or expired.")
 	}
 	if err != nil {
 		return err
 	}
-	c.Note("Mesh %s works again: node %s at %s is its only control node. The old state is in %s.", made.MeshID,
+	c.Note("Recovered mesh %s: node %s at %s is its only control node. The old state is in %s.", made.MeshID,
 		made.NodeID, made.Address, made.Before)
 	c.Note(`Next:
   1. Keep the other old control nodes stopped, and delete their data directories.
   2. Start this node as before: iapmesh run
-  3. Read the list of what comes back, and confirm it: iapmesh get restore, then iapmesh confirm restore.
-  4. Let two new control nodes join: iapmesh issue key --name control --grant control --max-uses 2`)
+  3. Review and confirm what will be reactivated: iapmesh get restore, then iapmesh confirm restore.
+  4. Add two new control nodes: iapmesh issue key --name control --grant control --max-uses 2`)
 	made.Status.ListDigest = nil // no node has reported its denials yet
 	return printStatus(c, made.Status, false)
 }

@@ -34,18 +34,19 @@ type restoring struct {
 func newSnapshotRestoreCommand(c *cli.Context) *cobra.Command {
 	var r restoring
 	cmd := &cobra.Command{
-		Use: "restore FILE", Short: "Restore a snapshot, into the running mesh or into a new one",
-		Long: `Restore a snapshot into the running mesh: its configuration, provisioning keys, nodes and administrators. What
-was revoked since the snapshot stays revoked; the command also asks the aggregators for revocations that the
-mesh may have lost.
+		Use: "restore FILE", Short: "Restore a backup snapshot into a running or new mesh",
+		Long: `Restore the configuration, provisioning keys, nodes and administrators from a backup snapshot
+into the running mesh. Anything revoked since the snapshot stays revoked, and the command also queries
+the aggregators for revocations that the mesh may have lost.
 
-All sessions end. Nobody can sign in and no node can join until you have read the list of what comes back
-("iapmesh get restore") and confirmed it ("iapmesh confirm restore"). If the command is interrupted, repeat
-it.
+All sessions end. Users cannot sign in and nodes cannot join until you review the restore with
+"iapmesh get restore" and approve it with "iapmesh confirm restore". If the command is interrupted,
+run it again.
 
-If all control nodes are lost, use --new-mesh: the command creates the mesh again on this machine, in an empty
-data directory. The mesh keeps its id, CA and administrators. It takes the same flags or node.yaml as "iapmesh
-init". Never start the old control nodes again; let new ones join with empty data directories.`,
+For disaster recovery after losing all control nodes, use --new-mesh with the same flags or node.yaml
+as "iapmesh init". This recreates the mesh in an empty data directory on this machine, with the same
+ID, CA and administrators. Never restart the old control nodes; join new control nodes with empty data
+directories.`,
 		Example: `  iapmesh restore snapshot mesh.snapshot --dry-run
   iapmesh restore snapshot mesh.snapshot
   iapmesh restore snapshot mesh.snapshot --new-mesh --config node.yaml`,
@@ -53,14 +54,14 @@ init". Never start the old control nodes again; let new ones join with empty dat
 			if r.found {
 				if r.dryRun {
 					return cli.Usagef(
-						"--dry-run does not go with --new-mesh: to try it, use another --data-dir")
+						"--dry-run cannot be combined with --new-mesh: to rehearse a restore, use a different --data-dir")
 				}
 				return rebootstrap(cmd.Context(), c, args[0], &r)
 			}
 			var err error
 			cmd.LocalFlags().VisitAll(func(f *pflag.Flag) {
 				if f.Changed && f.Name != "dry-run" && f.Name != "without-audit-log" && f.Name != "seal" {
-					err = cli.Usagef("--%s goes only with --new-mesh", f.Name)
+					err = cli.Usagef("--%s requires --new-mesh", f.Name)
 				}
 			})
 			if err != nil {
@@ -71,14 +72,15 @@ init". Never start the old control nodes again; let new ones join with empty dat
 	}
 	r.flags.register(cmd)
 	cmd.Flags().BoolVar(&r.dryRun, "dry-run", false,
-		"show what would come back and what stays revoked, and change nothing")
+		"preview what would be restored and what stays revoked, without making changes")
 	cmd.Flags().BoolVar(&r.noAuditLog, "without-audit-log", false,
-		"do not ask the aggregators what was revoked since the snapshot: it may become valid again")
+		"do not query the aggregators for revocations since the snapshot; revoked credentials may "+
+			"become valid again")
 	cmd.Flags().BoolVar(&r.found, "new-mesh", false,
-		"create the mesh again on this machine; only if all control nodes are lost")
+		"recreate the mesh on this machine; use only if all control nodes are lost")
 	cmd.Flags().Uint64Var(&r.epoch, "epoch", 0,
-		"with --new-mesh: number of the new `EPOCH`; by default, the next after those of the snapshot and of your profile")
-	providerURLs(cmd, &r.providers, "`URL` of a key provider that opens the file; may be repeated")
+		"with --new-mesh, the new `EPOCH` number (default: one above the highest in the snapshot or your profile)")
+	providerURLs(cmd, &r.providers, "key provider `URL` to decrypt the snapshot with; may be repeated")
 	return cmd
 }
 
@@ -126,7 +128,8 @@ func restoreSnapshot(ctx context.Context, c *cli.Context, file string, r *restor
 	waiting.Stop()
 	if fault.Is(err, fault.Unavailable) {
 		return cli.Hint(err,
-			"The restore has begun, and nobody can sign in until it ends. Repeat the command with the same file.")
+			"The restore has started, and users cannot sign in until it finishes. Rerun the command with "+
+				"the same file.")
 	}
 	if err != nil {
 		return err
@@ -141,7 +144,7 @@ func reportedDenials(ctx context.Context, c *cli.Context, q restore.Question, no
 		return nil
 	}
 	if len(q.Aggregators) == 0 && q.Store == "" {
-		c.Note("No aggregator is known, so revocations that only the audit log has are not taken into account.")
+		c.Note("No aggregator is known, so revocations recorded only in the audit log are not applied.")
 		return nil
 	}
 	auditLog := backup.AuditLog{Aggregators: q.Aggregators, Within: c.Timeout, Store: q.Store, Since: q.Since,
@@ -156,7 +159,8 @@ func reportedDenials(ctx context.Context, c *cli.Context, q restore.Question, no
 	}
 	out, err := backup.Reported(ctx, client, auditLog)
 	if err = errors.Join(unknown, err); err != nil {
-		c.Note("A part of the audit log could not be read (%s). Revocations that only this part has are not taken into account.",
+		c.Note("Part of the audit log could not be read (%s). Revocations recorded only in that part are "+
+			"not applied.",
 			strings.ReplaceAll(err.Error(), "\n", "; "))
 	}
 	return out
@@ -195,9 +199,9 @@ func rebootstrap(ctx context.Context, c *cli.Context, file string, r *restoring)
 	moved.ForgetRevoked()
 	path, err := moved.Save(c.ProfileRef)
 	if err != nil {
-		return cli.Hint(err, "The mesh is created again. Write %s into control_nodes of your profile.", made.Address)
+		return cli.Hint(err, "The mesh was recreated. Set control_nodes in your profile to %s.", made.Address)
 	}
-	c.Note("Mesh %s is created again in %s; this is its node %s. Profile %s now has only the address %s.",
+	c.Note("Recreated mesh %s in %s with node %s. Profile %s now points only to %s.",
 		made.MeshID, config.DataDir, made.NodeID, path, made.Address)
 	c.Note("Next: \"iapmesh run\" with the same --config or flags, then \"iapmesh get restore\".")
 	made.Status.ListDigest = nil // no node has reported its denials yet
@@ -208,7 +212,7 @@ func rebootstrap(ctx context.Context, c *cli.Context, file string, r *restoring)
 // into an epoch that is later than their own.
 func nextEpoch(c *cli.Context, p *profile.Profile, wanted uint64) uint64 {
 	if wanted != 0 && wanted <= p.Epoch() {
-		c.Note("--epoch %d is too low: your profile has seen the mesh in epoch %d. A later one is used.",
+		c.Note("--epoch %d is too low: your profile has seen the mesh in epoch %d. Using a later epoch.",
 			wanted, p.Epoch())
 	}
 	return max(wanted, p.Epoch()+1)
@@ -237,17 +241,18 @@ func newSnapshotConfirmCommand(c *cli.Context) *cobra.Command {
 	var unreported, lostChanges bool
 	cmd := c.AddChangeFlags(&cobra.Command{
 		Use:   "confirm {--list DIGEST | --lost-changes}",
-		Short: "Confirm what a restore brings back, and open the mesh for users",
-		Long: `Confirm the list that "iapmesh get restore" shows, by its digest. The keys and nodes of the list work again,
-and users can sign in. If the list has changed since you read it, nothing happens: read it again. Use --except
-for what should stay suspended or quarantined.
+		Short: "Confirm a restore and let users sign in again",
+		Long: `Confirm the list shown by "iapmesh get restore", identified by its digest. The listed keys and
+nodes are reactivated, and users can sign in again. If the list has changed since you reviewed it,
+nothing is confirmed and you must review it again. Use --except to keep individual keys suspended or
+nodes quarantined.
 
-If the mesh was created again from a snapshot, a node may be the only one that knows about a revocation. The
-command refuses to release nodes that have not reported this yet; they do so within seconds. --unreported
-releases them, too.
+If the mesh was recreated from a snapshot, a node may hold the only copy of a revocation. The command
+therefore does not release nodes until they have reported their revocations, which normally takes
+seconds. Use --unreported to release them anyway.
 
-With --lost-changes, confirm that you have read "iapmesh get lost-changes": "iapmesh status" then no longer
-shows the warning.`,
+Use --lost-changes to acknowledge the list shown by "iapmesh get lost-changes" and clear the warning
+in "iapmesh status".`,
 		Example: `  iapmesh confirm restore --list 5f2c9a1e…
   iapmesh confirm restore --list 5f2c9a1e… --except bootstrap --except px-7
   iapmesh confirm restore --lost-changes`,
@@ -267,7 +272,7 @@ shows the warning.`,
 				&iapmeshv1.ConfirmRestorationRequest{ListDigest: digest[:], Except: except, Unreported: unreported})
 			if fault.Is(err, fault.Conflict) {
 				return cli.Hint(err,
-					"Read the list again: iapmesh get restore. If a node will not come back, exclude it with --except.")
+					"Review the list again: iapmesh get restore. If a node will not come back, exclude it with --except.")
 			}
 			if err != nil {
 				return err
@@ -281,13 +286,13 @@ shows the warning.`,
 			})
 		},
 	}, nil)
-	cmd.Flags().StringVar(&list, "list", "", "`DIGEST` of the list that you have read")
+	cmd.Flags().StringVar(&list, "list", "", "`DIGEST` of the list that you reviewed")
 	cmd.Flags().BoolVar(&lostChanges, "lost-changes", false,
-		"remove the list of changes that control nodes have lost")
+		"acknowledge and clear the list of changes that the control nodes lost")
 	cmd.Flags().BoolVar(&unreported, "unreported", false,
-		"also release nodes that have not reported which revocations they know")
+		"also release nodes that have not reported their revocations")
 	cmd.Flags().StringArrayVar(&except, "except", nil,
-		"`KEY|NODE`, by id or name, that stays suspended or quarantined; may be repeated")
+		"keep this `KEY|NODE` (name or ID) suspended or quarantined; may be repeated")
 	return cmd
 }
 

@@ -18,14 +18,16 @@ func NewRunCommand(c *cli.Context) *cobra.Command {
 	flags := nodeFlags{joins: true}
 	parent := -1
 	cmd := &cobra.Command{
-		Use: "run", Short: "Run one node of a mesh",
-		Long: `Run one node of a mesh until it receives SIGINT or SIGTERM. At the first start, the node joins the mesh with a
-provisioning key, which it reads from a file, a variable, a file descriptor or a systemd credential. Later it
-does not need the key, except a proxy that has left by the key's --leave-after: it joins anew if it has one.
+		Use: "run", Short: "Run a mesh node",
+		Long: `Run a node until it receives SIGINT or SIGTERM.
 
-A node that was removed or revoked stops by itself. The exit status is 3 when it has handed over its audit
-log, so that it need not start again. It is 1 if no aggregator answered within 15 seconds: start it again, so
-that it can try again.`,
+On first start, the node joins the mesh with a provisioning key read from a file, environment
+variable, file descriptor or systemd credential. The key is not needed after that, except to let a
+proxy rejoin automatically after the key's --leave-after has removed it.
+
+A node that is deleted or revoked shuts down automatically. It exits with status 3 after uploading its
+audit log, meaning that it need not be restarted. If no aggregator responds within 15 seconds, it
+exits with status 1; restart it to retry the upload.`,
 		Example: `  iapmesh run --config /etc/iapmesh/node.yaml
   iapmesh run --name px-1 --region us-east --listen-mesh 10.1.0.1:7443 --listen-gossip 10.1.0.1:7946 \
     --listen-proxy :443 --advertise-proxy 10.1.0.1:443 --tls-cert cert.pem --tls-key key.pem \
@@ -63,7 +65,7 @@ that it can try again.`,
 	}
 	flags.register(cmd)
 	cmd.Flags().IntVar(&parent, "parent-fd", -1,
-		"stop when this pipe `FD` reaches its end, as it does when the parent process is gone")
+		"exit when the pipe `FD` is closed, such as when the parent process exits")
 	return cmd
 }
 

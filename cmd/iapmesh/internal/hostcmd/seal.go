@@ -14,7 +14,7 @@ import (
 
 // NewSealCommand returns the command "iapmesh seal".
 func NewSealCommand(c *cli.Context) *cobra.Command {
-	return cli.Group("seal", "The encryption of a node's data directory, and the key providers that open it",
+	return cli.Group("seal", "Manage encryption at rest for a node's data directory",
 		newSealRotateCommand(c))
 }
 
@@ -23,13 +23,16 @@ func newSealRotateCommand(c *cli.Context) *cobra.Command {
 	var to []string
 	cmd := &cobra.Command{
 		Use:   "rotate",
-		Short: "Encrypt the data key of a data directory for other key providers, or with new key files",
-		Long: `Encrypt the data key of a data directory again, while the node runs. Only the key providers that you give with
---to can open it afterwards; without --to, those of node.yaml, or else the present ones. A key file that is
-still used gets a new key. If something fails, the old key providers still work.
+		Short: "Re-encrypt a node's data key with new key providers or key files",
+		Long: `Re-encrypt the data key that protects a node's data directory, for example to move to a KMS. The
+node can keep running. Afterward, only the key providers listed with --to can unseal the directory.
+Without --to, the command uses the providers in node.yaml, or else the current providers. Key files
+that remain in use get a new key. If the rotation fails, the old providers still work.
 
-Then write the same list into "seal" in node.yaml. If a thief has both a copy of the old data directory and
-the old key, this does not help: revoke the node, and let a new one join with an empty data directory.`,
+When the command finishes, set "seal" in node.yaml to the same list.
+
+Rotation does not help if an attacker has both the old key and a copy of the old data directory. In
+that case, revoke the node and join a new node with an empty data directory.`,
 		Example: `  iapmesh rotate seal --config /etc/iapmesh/node.yaml
   iapmesh rotate seal --config /etc/iapmesh/node.yaml --to 'awskms://alias/iapmesh?region=eu-west-1' --to file:///mnt/recovery/seal.key`,
 		RunE: dir.run(c, func(ctx context.Context, config node.Config, _ []string) error {
@@ -38,7 +41,7 @@ the old key, this does not help: revoke the node, and let a new one join with an
 	}
 	dir.register(cmd)
 	cmd.Flags().StringArrayVar(&to, "to", nil,
-		"`URL` of a key provider: file://, awskms://, gcpkms://, azurekeyvault://, hashivault://; may be repeated")
+		"key provider `URL`: file://, awskms://, gcpkms://, azurekeyvault://, hashivault://; may be repeated")
 	return cmd
 }
 
@@ -46,15 +49,15 @@ func rotateSeal(ctx context.Context, c *cli.Context, config node.Config, to []st
 	for _, raw := range to {
 		if strings.HasPrefix(raw, "base64key:") { // arguments are for all to see
 			return cli.Usagef(
-				"--to base64key://…: others could read the key on the command line; write it into \"seal\" of node.yaml, and " +
-					"omit --to")
+				"--to base64key://…: other users could read the key on the command line; set it under \"seal\" in " +
+					"node.yaml and omit --to")
 		}
 	}
 	r, err := node.SealedDirectory(config.DataDir, config.Seal, c.Timeout).Rotate(ctx, to)
 	if r == nil {
 		if fault.Is(err, fault.Unavailable) {
 			return cli.Hint(err,
-				"All key providers must answer for this. The old ones still work. Repeat the command; --timeout waits longer.")
+				"All key providers must be reachable. The old providers still work. Try again, or increase --timeout.")
 		}
 		return err
 	}

@@ -35,21 +35,20 @@ type setupFlags struct {
 func NewSetupCommand(c *cli.Context) *cobra.Command {
 	var f setupFlags
 	cmd := &cobra.Command{
-		Use: "setup", Short: "Set up a first node for one application, or a node that joins, by a few questions",
-		Long: `Set up a mesh of one node that protects one application. The command asks for what no flag says, and checks
-each answer at once. Without a terminal, the flags must say everything.
+		Use: "setup", Short: "Set up a new mesh or join an existing one, interactively",
+		Long: `Set up a single-node mesh that protects one application with SSO. The command prompts for any
+settings not passed as flags and validates each answer. Without a terminal, pass them all as flags.
 
-It writes node.yaml and mesh.yaml, creates the mesh, stores the client secret, and applies mesh.yaml. The node
-has the roles control, proxy and aggregator. Afterwards, start it.
+It writes node.yaml and mesh.yaml, creates the mesh, stores the client secret, and applies mesh.yaml.
+The node has the control, proxy and aggregator roles. Start it when setup finishes. Existing files are
+never overwritten, so it is safe to rerun the command after a failure or interruption.
 
-With --join, it sets up a node of a mesh that exists; "iapmesh issue key" prints this command. It asks for the
-provisioning key, and for what the key does not say. It checks that this machine and the mesh reach each
-other, and writes node.yaml. This takes no use of the key: the node joins when you start it.
+Use --open to let other machines connect to the first node. This changes only the addresses in
+node.yaml. Restart the node afterward.
 
-It overwrites nothing. If it fails or is interrupted, run it again.
-
-With --open, it lets other machines connect to the first node: it changes the addresses in node.yaml, and
-nothing else. Afterwards, restart the node.`,
+Use --join to add a node to an existing mesh; "iapmesh issue key" prints the full command. It prompts
+for the provisioning key and any remaining settings, checks connectivity in both directions, and
+writes node.yaml. The key is not consumed until you start the node.`,
 		Example: `  iapmesh setup
   iapmesh setup --issuer https://sso.example.com --client-id iapmesh --client-secret-file client.txt \
     --host app.example.com --upstream http://10.0.0.5:8080 --allow example.com --acme
@@ -72,37 +71,43 @@ nothing else. Afterwards, restart the node.`,
 	p, flags := &f.plan, cmd.Flags()
 	flags.SortFlags = false
 	text := func(to *string, name, usage string) { flags.StringVar(to, name, "", usage) }
-	text(&p.Provider, "provider", "`NAME` of the identity provider: "+strings.Join(resource.PresetNames(), ", ")+
+	text(&p.Provider, "provider", "identity provider `NAME`: "+strings.Join(resource.PresetNames(), ", ")+
 		", or oidc for any other (default oidc)")
-	text(&p.Issuer, "issuer", "issuer `URL` of the provider; not for google and github")
-	text(&f.caFile, "provider-ca", "PEM `FILE` with the CA of the provider (default: the system's)")
-	text(&p.Host, "host", "host `NAME` at which users open the application")
-	text(&p.SignInHost, "sign-in-host", "host `NAME` at which users sign in (default: auth, in the domain of --host)")
-	text(&p.ClientID, "client-id", "`ID` of the client at the provider")
-	text(&f.secretFile, "client-secret-file", "`FILE` with the client secret; - for standard input")
-	text(&p.Upstream, "upstream", "`URL` at which the node reaches the application")
+	text(&p.Issuer, "issuer", "identity provider's issuer `URL`; not used for google or github")
+	text(&f.caFile, "provider-ca", "PEM `FILE` with the identity provider's CA (default: system CAs)")
+	text(&p.Host, "host", "application's public host `NAME`")
+	text(&p.SignInHost, "sign-in-host", "sign-in host `NAME` (default: auth, in the same domain as --host)")
+	text(&p.ClientID, "client-id", "OAuth client `ID`")
+	text(&f.secretFile, "client-secret-file", "read the OAuth client secret from `FILE`; - for standard input")
+	text(&p.Upstream, "upstream", "application's upstream `URL`, as seen from the node")
 	flags.StringArrayVar(&f.allow, "allow", nil,
-		"`WHO` may open it: a domain, an e-mail address, group:NAME, or everyone who can sign in; may be repeated")
-	text(&p.CertFile, "tls-cert", "PEM `FILE` with a certificate for both host names, and its chain; it is copied")
-	text(&p.KeyFile, "tls-key", "PEM `FILE` with its key; it is copied")
-	flags.BoolVar(&f.acme, "acme", false, "obtain certificates by ACME instead, and agree to the CA's terms")
-	text(&p.ACMEEmail, "acme-email", "`ADDRESS` to which the CA writes")
-	text(&p.ACMEDirectory, "acme-directory", "`URL` of the CA's directory (default: Let's Encrypt)")
-	text(&f.oauth2File, "from-oauth2-proxy", "take the answers from this configuration `FILE` of oauth2-proxy")
-	flags.BoolVar(&f.dryRun, "dry-run", false, "check the answers and print the files, but write nothing")
+		"`WHO` can access the application: a domain, an email address, group:NAME, or everyone (anyone who can "+
+			"sign in); may be repeated")
+	text(&p.CertFile, "tls-cert", "PEM `FILE` with a certificate chain for both host names; setup copies it")
+	text(&p.KeyFile, "tls-key", "PEM `FILE` with the private key for --tls-cert; setup copies it")
+	flags.BoolVar(&f.acme, "acme", false, "obtain certificates automatically with ACME, and agree to "+
+		"the CA's terms")
+	text(&p.ACMEEmail, "acme-email", "contact email `ADDRESS` for the ACME account")
+	text(&p.ACMEDirectory, "acme-directory", "ACME directory `URL` (default: Let's Encrypt)")
+	text(&f.oauth2File, "from-oauth2-proxy", "import settings from this oauth2-proxy configuration `FILE`")
+	flags.BoolVar(&f.dryRun, "dry-run", false, "validate the settings and print the files without writing them")
 	flags.BoolVar(&f.ignoreChecks, "ignore-checks", false,
-		"only warn if the provider or the CA refuses, if the certificate is expired or for other names, or if a "+
-			"port is closed")
-	flags.StringVar(&p.Name, "name", "ctl-1", "`NAME` of the node; with --join, that of the machine")
-	flags.StringVar(&p.Region, "region", "main", "`REGION` of the node; with --join, that of the key")
-	text(&p.TrustDomain, "trust-domain", "`DOMAIN` of the mesh's SPIFFE IDs (default: mesh, in the domain of --host)")
-	text(&p.ListenProxy, "listen-proxy", "`HOST:PORT` for users (default "+setup.DefaultListenProxy+")")
+		"warn instead of failing on identity provider or CA errors, an expired or mismatched certificate, or "+
+			"a closed port")
+	flags.StringVar(&p.Name, "name", "ctl-1", "node `NAME`; with --join, defaults to the machine's host name")
+	flags.StringVar(&p.Region, "region", "main", "node's `REGION`; with --join, defaults to the key's region")
+	text(&p.TrustDomain, "trust-domain", "SPIFFE trust `DOMAIN` (default: mesh, in the same domain as --host)")
+	text(&p.ListenProxy, "listen-proxy", "`HOST:PORT` to listen on for user traffic (default "+
+		setup.DefaultListenProxy+")")
 	flags.StringVar(&p.ListenMesh, "listen-mesh", "127.0.0.1:7443",
-		"`HOST:PORT` for administrators and other nodes; with --join and --open, "+setup.DefaultListenMesh)
-	flags.StringVar(&p.ListenOps, "listen-ops", "127.0.0.1:9464", "`HOST:PORT` for health and metrics")
+		"`HOST:PORT` to listen on for administrators and other nodes; with --join or --open, defaults to "+
+			setup.DefaultListenMesh)
+	flags.StringVar(&p.ListenOps, "listen-ops", "127.0.0.1:9464", "`HOST:PORT` to listen on for health "+
+		"checks and metrics")
 	flags.StringVar(&p.ConfigDir, "config-dir", setup.DefaultConfigDir, "`DIR` for node.yaml and mesh.yaml")
-	flags.StringVar(&p.DataDir, "data-dir", setup.DefaultDataDir, "`DIR` of the node's keys and state")
-	text(&p.Profile, "profile-out", "`FILE|NAME` of the administrator's new profile (default: --profile, then \"default\")")
+	flags.StringVar(&p.DataDir, "data-dir", setup.DefaultDataDir, "`DIR` for the node's keys and state")
+	text(&p.Profile, "profile-out", "`FILE|NAME` to save the administrator profile as (default: --profile, "+
+		"then \"default\")")
 	f.join.register(flags)
 	return cmd
 }
@@ -175,7 +180,7 @@ func (f *setupFlags) readNodeFlags() (err error) {
 	p := &f.plan
 	if f.acme || p.ACMEEmail+p.ACMEDirectory != "" {
 		if p.CertFile+p.KeyFile != "" {
-			return cli.Usagef("give either --tls-cert and --tls-key, or the flags for ACME")
+			return cli.Usagef("use either --tls-cert and --tls-key or the ACME flags, not both")
 		}
 		if f.acme {
 			p.CertFile = setup.ACME
@@ -217,7 +222,7 @@ func readSetupFlags(c *cli.Context, f *setupFlags) (err error) {
 		return cli.Usagef("--client-secret-file: there is no such file")
 	}
 	if p.ClientSecret = strings.TrimSpace(string(secret)); err == nil && p.ClientSecret == "" {
-		return cli.Usagef("--client-secret-file %s: is empty", f.secretFile)
+		return cli.Usagef("--client-secret-file %s is empty", f.secretFile)
 	}
 	return err
 }
@@ -232,9 +237,10 @@ func fromOAuth2Proxy(c *cli.Context, file string, p *setup.Plan) ([]oauth2proxy.
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "%s: %w", file, err)
 	}
-	c.Note("Only %s was read. If oauth2-proxy also has flags or variables, write them into a copy of it.", file)
+	c.Note("Only %s was read. If oauth2-proxy also uses flags or environment variables, add them to a copy "+
+		"of that file.", file)
 	if len(notes) > 0 {
-		c.Note("Not carried over, or not unchanged:")
+		c.Note("Settings that were dropped or changed:")
 	}
 	var restrictions []string
 	for _, n := range notes {
@@ -244,10 +250,10 @@ func fromOAuth2Proxy(c *cli.Context, file string, p *setup.Plan) ([]oauth2proxy.
 	}
 	switch {
 	case p.Allow != "":
-		c.Note("--allow replaces the file's rule of who may open the application.")
+		c.Note("--allow replaces the file's access rule.")
 	case len(restrictions) > 0:
-		c.Note("Because of %s, the file's rule could let more users in than before. So you must say who may open the "+
-			"application.",
+		c.Note("Because of %s, the imported rule could admit more users than before, so you must specify who "+
+			"can access the application.",
 			strings.Join(restrictions, ", "))
 	}
 	return notes, nil
@@ -273,17 +279,18 @@ func setupLines(t *cli.Table, p *setup.Plan, made *setup.Created, out *setupResu
 	t.Line("")
 	t.Line("Mesh %s is created.", out.Mesh)
 	t.Row("  "+out.NodeFile, "this node")
-	t.Row("  "+out.MeshFile, "the provider, the application and who may open it; already applied")
+	t.Row("  "+out.MeshFile, "the identity provider, the application and its access rule; already applied")
 	if cert, _ := p.Certificate(); p.CertFile != setup.ACME {
-		t.Row("  "+cert, "the certificate, beside its key. Nothing renews them: copy both here after each renewal")
+		t.Row("  "+cert, "the certificate, next to its key. Not renewed automatically: copy both here after "+
+			"each renewal")
 	}
-	t.Row("  "+out.Profile, fmt.Sprintf("your key as administrator: keep it safe, and within %d days run "+
-		"iapmesh renew admin", keyring.AdminLife/(24*time.Hour)))
+	t.Row("  "+out.Profile, fmt.Sprintf("your administrator profile: keep it safe, and renew it within %d "+
+		"days with iapmesh renew admin", keyring.AdminLife/(24*time.Hour)))
 	if made.Example != "" {
 		t.Row("  "+made.Example, "the package's sample")
 	}
 	notePlainHTTP(t, p)
-	setupWarnings(t, "Users may not get in", out.Warnings)
+	setupWarnings(t, "Users may be unable to connect", out.Warnings)
 	t.Line("")
 	t.Line("Start the node:  %s", out.Start)
 	if p.CertFile == setup.ACME {
@@ -308,7 +315,7 @@ func notePlainHTTP(t *cli.Table, p *setup.Plan) {
 func setupWarnings(t *cli.Table, danger string, warnings []string) {
 	if len(warnings) > 0 {
 		t.Line("")
-		t.Styled(cli.Yellow, "%s until you have seen to this:", danger)
+		t.Styled(cli.Yellow, "%s until you fix the following:", danger)
 	}
 	for _, w := range warnings {
 		t.Line("  - %s", w)

@@ -25,17 +25,23 @@ type joinFlags struct {
 }
 
 func (f *joinFlags) register(flags *pflag.FlagSet) {
-	flags.StringVar(&f.open, "open", "", "let other machines connect to this node, at this `HOST`")
-	flags.StringSliceVar(&f.mesh, "join", nil, "join the mesh that has nodes at these `ADDRESSES`")
-	flags.BoolVar(&f.entrance, "entrance", false, "the address of --join is the mesh's entrance, for a proxy behind NAT")
-	flags.StringVar(&f.keyFile, "key-file", "", "with --join: `FILE` with the provisioning key; - for standard input")
-	flags.StringVar(&f.tokenFile, "token-file", "", "with --join: `FILE` with the platform's token, if the key demands one")
-	flags.StringVar(&f.tokenCommand, "token-command", "", "with --join: a `COMMAND` for sh that prints this token")
-	flags.StringSliceVar(&f.roles, "roles", nil, "with --join: `ROLES` of the node (default: all that the key grants)")
-	flags.StringVar(&f.address, "address", "", "with --join: `HOST` at which other nodes reach this one, or "+
+	flags.StringVar(&f.open, "open", "", "let other machines connect to this node at `HOST`")
+	flags.StringSliceVar(&f.mesh, "join", nil, "join an existing mesh through the nodes at these `ADDRESSES`")
+	flags.BoolVar(&f.entrance, "entrance", false, "treat the --join address as the mesh's tunnel endpoint, "+
+		"for a proxy behind NAT")
+	flags.StringVar(&f.keyFile, "key-file", "", "with --join, read the provisioning key from `FILE`; - for "+
+		"standard input")
+	flags.StringVar(&f.tokenFile, "token-file", "", "with --join, read the platform token from `FILE`, if "+
+		"the key requires one")
+	flags.StringVar(&f.tokenCommand, "token-command", "", "with --join, a shell `COMMAND` that prints the "+
+		"platform token")
+	flags.StringSliceVar(&f.roles, "roles", nil, "with --join, the node's `ROLES` (default: all roles that "+
+		"the key grants)")
+	flags.StringVar(&f.address, "address", "", "with --join, the `HOST` to advertise to other nodes, or "+
 		setup.NoAddress+" for a proxy behind NAT (default: the address that the mesh sees)")
 	flags.StringVar(&f.listenGossip, "listen-gossip", "",
-		"with --join and --open: `HOST:PORT` for gossip (default "+setup.DefaultListenGossip+")")
+		"with --join or --open, the `HOST:PORT` to listen on for gossip (default "+setup.DefaultListenGossip+
+			")")
 }
 
 // The flags of setup by what it does. All others are only for a first node.
@@ -63,7 +69,7 @@ func setupMode(flags *pflag.FlagSet) (mode string, err error) {
 			err = cli.Usagef("--%s needs --join", f.Name)
 		case mode == "join" && !among(f, flagsOfAll, flagsOfNewNode, flagsOfJoin),
 			mode == "open" && !among(f, flagsOfAll, flagsOfOpen):
-			err = cli.Usagef("--%s does not go with --%s", f.Name, mode)
+			err = cli.Usagef("--%s cannot be combined with --%s", f.Name, mode)
 		}
 	})
 	return mode, err
@@ -116,9 +122,10 @@ func readJoinFlags(c *cli.Context, cmd *cobra.Command, f *setupFlags) (j *setup.
 	j.ListenProxy = cmp.Or(j.ListenProxy, setup.DefaultListenProxy)
 	switch mesh := f.join.mesh; {
 	case len(mesh) == 0 || slices.Contains(mesh, "") || f.join.entrance && len(mesh) > 1:
-		return nil, cli.Usagef("--join needs the addresses of nodes, or one entrance, as \"iapmesh issue key\" prints them")
+		return nil, cli.Usagef("--join requires node addresses or a single tunnel endpoint, as printed by " +
+			"\"iapmesh issue key\"")
 	case strings.Contains(strings.Join(mesh, ","), "/"):
-		return nil, cli.Usagef("--join takes HOST or HOST:PORT, and no URL")
+		return nil, cli.Usagef("--join takes HOST or HOST:PORT, not a URL")
 	case f.join.entrance:
 		j.Entrance = mesh[0]
 	default:
@@ -129,7 +136,7 @@ func readJoinFlags(c *cli.Context, cmd *cobra.Command, f *setupFlags) (j *setup.
 	j.Token.File = f.join.tokenFile
 	if f.join.tokenCommand != "" {
 		if j.Token.File != "" {
-			return nil, cli.Usagef("give either --token-file or --token-command")
+			return nil, cli.Usagef("use --token-file or --token-command, not both")
 		}
 		j.Token.Command = []string{"sh", "-c", f.join.tokenCommand}
 	}
@@ -171,15 +178,16 @@ func explainDryRun(err error, entrance string) error {
 	unreached := fault.Is(err, fault.Unavailable) && strings.HasPrefix(err.Error(), "join")
 	switch {
 	case unreached && entrance != "":
-		return cli.Hint(err, "This machine must reach the entrance, directly or by the proxy that HTTPS_PROXY names.")
+		return cli.Hint(err, "This machine must be able to reach the tunnel endpoint, directly or through "+
+			"HTTPS_PROXY.")
 	case unreached && strings.Contains(err.Error(), "no application protocol"):
-		return cli.Hint(err, "That port is not for nodes. If it is the mesh's entrance, add --entrance. Otherwise give the "+
-			"port of listen.mesh, usually 7443.")
+		return cli.Hint(err, "That port is not a mesh listener. If it is the tunnel endpoint, add --entrance. "+
+			"Otherwise use the listen.mesh port, usually 7443.")
 	case unreached:
-		return cli.Hint(err, "Check the address of --join, and the firewalls. A first node lets other machines connect only "+
-			"after \"iapmesh setup --open HOST\" and a restart.")
+		return cli.Hint(err, "Check the --join address and your firewalls. The first node accepts connections "+
+			"from other machines only after \"iapmesh setup --open HOST\" and a restart.")
 	case strings.Contains(err.Error(), "set join.token"):
-		return cli.Hint(err, "Give --token-file or --token-command.")
+		return cli.Hint(err, "Specify --token-file or --token-command.")
 	}
 	return explainJoin(err)
 }
@@ -201,7 +209,8 @@ func joinLines(t *cli.Table, j *setup.Joining, written *setup.Written, out *join
 		t.Row("  "+out.KeyFile, "the provisioning key. Delete it, and your own copy, once the node has joined")
 	}
 	if cert, _ := j.Certificate(); j.HasCertificate() {
-		t.Row("  "+cert, "the certificate, beside its key. Nothing renews them: copy both here after each renewal")
+		t.Row("  "+cert, "the certificate, next to its key. Not renewed automatically: copy both here after "+
+			"each renewal")
 	}
 	if written.Example != "" {
 		t.Row("  "+written.Example, "the package's sample")
@@ -215,7 +224,7 @@ func joinLines(t *cli.Table, j *setup.Joining, written *setup.Written, out *join
 	t.Line("Then check it:   iapmesh doctor, on a machine with your profile")
 	switch {
 	case j.DialsOut():
-		t.Line("To use it:       give the upstreams in this network \"region: %s\" in mesh.yaml", j.Region)
+		t.Line("To use it:       set \"region: %s\" on this network's upstreams in mesh.yaml", j.Region)
 	case j.ServesUsers():
 		t.Line("To use it:       add this machine to the DNS records of your hosts, or to their load balancer")
 	}
@@ -252,14 +261,14 @@ func setupOpen(c *cli.Context, cmd *cobra.Command, f *setupFlags) error {
 	}
 	return c.Print(out, func(t *cli.Table) {
 		if len(out.Changes) == 0 {
-			t.Line("%s has these addresses already.", out.NodeFile)
+			t.Line("%s already has these addresses.", out.NodeFile)
 		} else {
 			t.Line("Changed in %s:", out.NodeFile)
 		}
 		for _, change := range out.Changes {
 			t.Row("  "+change.Field, change.After, "was "+cmp.Or(change.Before, "not set"))
 		}
-		setupWarnings(t, "Other nodes may not get in", out.Warnings)
+		setupWarnings(t, "Other nodes may be unable to connect", out.Warnings)
 		t.Line("")
 		t.Line("Allow in firewalls:  %s (TCP) and %s (TCP and UDP), from other nodes", opened.Mesh, opened.Gossip)
 		t.Line("Restart the node:    %s", restart)

@@ -26,7 +26,7 @@ import (
 
 // NewSnapshotCommand returns the command "iapmesh snapshot".
 func NewSnapshotCommand(c *cli.Context) *cobra.Command {
-	return cli.Group("snapshot", "Save the state of the mesh, and restore it",
+	return cli.Group("snapshot", "Back up and restore the mesh state",
 		newSnapshotSaveCommand(c), newSnapshotRestoreCommand(c), newSnapshotConfirmCommand(c))
 }
 
@@ -40,8 +40,8 @@ func checkKeyProviders(providers []string) error {
 	for _, k := range providers {
 		if strings.HasPrefix(k, "base64key://") {
 			return cli.Usagef(
-				"--seal base64key://: others could read the key on the command line; write its 32 bytes into a file of mode " +
-					"0600, and use file://…")
+				"--seal base64key://: other users could read the key on the command line; save its 32 bytes to a file " +
+					"with mode 0600 and use file://…")
 		}
 	}
 	return nil
@@ -63,22 +63,24 @@ func newSnapshotSaveCommand(c *cli.Context) *cobra.Command {
 	var out string
 	var providers []string
 	cmd := &cobra.Command{
-		Use: "save --out FILE", Short: "Save the state of the mesh into an encrypted file",
-		Long: `Save the whole state of the mesh into an encrypted file: keys, nodes, administrators, revocations,
-configuration and secrets. With it you can create the mesh again if all control nodes are lost.
+		Use: "save --out FILE", Short: "Save an encrypted backup of the mesh state",
+		Long: `Back up the mesh state to an encrypted snapshot file. The backup includes keys, nodes,
+administrators, revocations, configuration and secrets, so you can recreate the mesh even if all
+control nodes are lost.
 
-The file is encrypted by a key file beside your profile, which is made at the first use, or by the key
-providers that you give with --seal: a file or a KMS, as in node.yaml. Each of them can open it. Keep the key
-file apart from the snapshots: whoever has both has the mesh's CA.`,
+By default, the snapshot is encrypted with a key file that is created next to your profile on first
+use. Use --seal to choose other key providers (a file or a KMS, as in node.yaml); any one of them can
+decrypt the snapshot. Store the key file separately from your snapshots: anyone who has both has the
+mesh's CA.`,
 		Example: "  iapmesh save snapshot --out mesh-2026-11-25.snapshot\n  iapmesh save snapshot --out " +
 			"mesh.snapshot --seal file:///mnt/vault/snapshot.key",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return saveSnapshot(cmd.Context(), c, out, providers)
 		},
 	}
-	cmd.Flags().StringVar(&out, "out", "", "write the snapshot into this new `FILE`")
+	cmd.Flags().StringVar(&out, "out", "", "write the snapshot to a new `FILE`")
 	providerURLs(cmd, &providers,
-		"`URL` of a key provider that can open the file; may be repeated (default: a key file beside the profile)")
+		"key provider `URL` to encrypt with; may be repeated (default: a key file next to the profile)")
 	return cmd
 }
 
@@ -126,8 +128,8 @@ func saveSnapshot(ctx context.Context, c *cli.Context, out string, providers []s
 		return err
 	}
 	if _, err := os.Lstat(out); err == nil {
-		return cli.Hint(fault.New(fault.Conflict, "%s is there already", out),
-			"Give the name of a new file.")
+		return cli.Hint(fault.New(fault.Conflict, "%s already exists", out),
+			"Choose a different file name.")
 	}
 	client, err := c.Connect()
 	if err != nil {
@@ -139,8 +141,8 @@ func saveSnapshot(ctx context.Context, c *cli.Context, out string, providers []s
 			return err
 		}
 		if _, err := os.Lstat(path); os.IsNotExist(err) {
-			c.Note("Your snapshots are encrypted with this new key file: %s\n"+
-				"Keep a copy of it, apart from the snapshots. Without it you cannot open them.", path)
+			c.Note("Your snapshots are encrypted with this new key file: %s\nBack it up separately from the "+
+				"snapshots. You cannot restore them without it.", path)
 		}
 		providers = []string{url}
 	}
@@ -181,11 +183,11 @@ func openSnapshot(
 	s, err := snapshotfile.Open(ctx, file, node.SealedDirectory("", providers, c.Timeout))
 	switch {
 	case fault.Is(err, fault.Unavailable):
-		return nil, cli.Hint(err, "If its key is somewhere else now, give that with --seal.")
+		return nil, cli.Hint(err, "If the snapshot's key has moved, specify its location with --seal.")
 	case errors.Is(err, fs.ErrNotExist), errors.Is(err, fs.ErrPermission), errors.Is(err, fileformat.ErrNewer):
 		return nil, err
 	case errors.Is(err, migrate.ErrRefused):
-		return nil, cli.Hint(err, "Correct this in a mesh that runs 0.1, and save another snapshot there.")
+		return nil, cli.Hint(err, "Fix this in a mesh running 0.1, then save a new snapshot from that mesh.")
 	case err != nil:
 		return nil, cli.Hint(err, "Use another copy of the file.")
 	}

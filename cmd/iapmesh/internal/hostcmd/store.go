@@ -12,7 +12,7 @@ import (
 
 // NewStoreCommand returns the command "iapmesh store".
 func NewStoreCommand(c *cli.Context) *cobra.Command {
-	return cli.Group("store", "Manage the engine that stores the replicated state: embedded Raft or etcd",
+	return cli.Group("store", "Manage the storage engine: embedded Raft or etcd",
 		newStoreMigrateCommand(c))
 }
 
@@ -20,16 +20,18 @@ func newStoreMigrateCommand(c *cli.Context) *cobra.Command {
 	var file string
 	var cancel bool
 	cmd := &cobra.Command{
-		Use: "migrate --config FILE", Short: "Move the mesh from embedded Raft to etcd, or back",
-		Long: `Move the mesh's replicated state to the engine that a new node.yaml names. Run this on a control node, while
-the mesh runs.
+		Use: "migrate --config FILE", Short: "Migrate the mesh state between embedded Raft and etcd",
+		Long: `Migrate the mesh's replicated state to the storage engine configured in a new node.yaml. Run
+this on a control node while the mesh is running.
 
-The command first ends all changes to the mesh, then copies the last state and who is signed in, and verifies
-the copy. Secrets stay encrypted for the same recipients. Users are served all the time, but nothing can be
-changed or revoked, and no node can join, until you restart the control nodes with the new node.yaml. Routes
-with max_staleness refuse users when that time has passed, so restart soon.
+The command freezes writes, copies the state and sign-in records, and verifies the copy. Secrets stay
+encrypted for the same recipients.
 
-If the command fails, repeat it, or let the mesh stay with its engine: --cancel.`,
+Proxies keep serving users, but you cannot change or revoke anything, and nodes cannot join, until you
+restart the control nodes with the new node.yaml. Restart them promptly: routes with max_staleness
+start denying requests once that limit is reached.
+
+If the migration fails, run the command again, or use --cancel to stay on the current engine.`,
 		Example: `  iapmesh migrate store --config /etc/iapmesh/node.yaml
   iapmesh migrate store --config /etc/iapmesh/node.yaml --cancel`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -41,9 +43,9 @@ If the command fails, repeat it, or let the mesh stay with its engine: --cancel.
 		},
 	}
 	cmd.Flags().StringVar(&file, "config", "",
-		"this control node's new node.yaml `FILE`, which names the new engine")
+		"this control node's new node.yaml `FILE`, which configures the target engine")
 	cmd.Flags().BoolVar(&cancel, "cancel", false,
-		"take changes again; only before a control node was restarted with the new engine")
+		"cancel the migration and resume writes; use only before any control node has restarted on the new engine")
 	return cmd
 }
 
@@ -52,7 +54,7 @@ func migrateStore(ctx context.Context, c *cli.Context, config node.Config, cance
 	if err != nil {
 		return err
 	}
-	waiting := c.Await("the mesh to move")
+	waiting := c.Await("the migration")
 	made, err := bootstrap.Migrate(ctx, bootstrap.MigrateConfig{
 		Config: config, Client: client, Cancel: cancel,
 		Logger: errorLogger(c, config),
@@ -62,15 +64,15 @@ func migrateStore(ctx context.Context, c *cli.Context, config node.Config, cance
 		return err
 	}
 	if cancel {
-		c.Note("The mesh stays with its engine, and takes changes again.")
+		c.Note("The mesh stays on its current engine and accepts changes again.")
 		return nil
 	}
 	if made.SignInsLeft {
-		c.Note("warning: a control node is too old to hand over who is signed in. Users will have to sign in again " +
-			"when their session is next renewed.")
+		c.Note("warning: a control node is too old to transfer sign-in records. Users will have to sign in " +
+			"again when their session is next renewed.")
 	}
-	c.Note("Copied and verified %d records. The mesh continues in epoch %d.\n"+
-		"Next: restart every control node with the new node.yaml, this one first. \"iapmesh status -o wide\" then names "+
+	c.Note("Copied and verified %d records. The mesh continues in epoch %d.\nNext: restart every control "+
+		"node with the new node.yaml, this one first. \"iapmesh status -o wide\" then shows "+
 		"the new engine.", made.Records, made.Epoch)
 	return nil
 }

@@ -44,7 +44,8 @@ func (f Files) Add(additions ...[]byte) error {
 	}
 	lock, err := os.OpenFile(path+".lock", os.O_CREATE|os.O_EXCL, 0o600)
 	if errors.Is(err, fs.ErrExist) {
-		return fault.New(fault.Conflict, "another program is changing it: try again, or delete %s.lock", path)
+		return fault.New(fault.Conflict, "the file is locked by another program: try again, or "+
+			"delete %s.lock", path)
 	} else if err != nil {
 		return err
 	}
@@ -66,7 +67,7 @@ func (f Files) Add(additions ...[]byte) error {
 	}
 	for _, later := range f.Later {
 		if err := leaveTo(later, path, more); err != nil {
-			return fmt.Errorf("KUBECONFIG also names %s: %w", later, err)
+			return fmt.Errorf("KUBECONFIG also lists %s: %w", later, err)
 		}
 	}
 	if text, err = merge(text, more); err != nil {

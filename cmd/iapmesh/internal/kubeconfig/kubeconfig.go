@@ -76,12 +76,13 @@ func merge(text []byte, additions []*yaml.Node) ([]byte, error) {
 		return nil, fmt.Errorf("write YAML: %w", err)
 	}
 	if _, err := parse(out.Bytes()); err != nil { // a replaced user had an anchor that others need
-		return nil, fault.New(fault.Conflict, "its YAML anchors cannot be kept: add the cluster by hand")
+		return nil, fault.New(fault.Conflict, "its YAML anchors cannot be preserved: add the cluster by hand")
 	}
 	return out.Bytes(), nil
 }
 
-var errNoKubeconfig = fault.New(fault.Invalid, `it is not a valid kubeconfig: "kubectl config view" says why`)
+var errNoKubeconfig = fault.New(fault.Invalid, "not a valid kubeconfig: run \"kubectl config "+
+	"view\" for details")
 
 // parse returns a document with one mapping.
 func parse(text []byte) (*yaml.Node, error) {
@@ -99,11 +100,12 @@ func parse(text []byte) (*yaml.Node, error) {
 	}
 	// kubectl takes both, so it would not say what is wrong.
 	if !errors.Is(decoder.Decode(new(yaml.Node)), io.EOF) {
-		return nil, fault.New(fault.Invalid, `it has a second YAML document, which kubectl ignores: remove the `+
-			`line "---" after the first one, and what follows it`)
+		return nil, fault.New(fault.Invalid, "it has a second YAML document, which kubectl ignores: remove the "+
+			"\"---\" separator and everything after it")
 	}
 	if merged := at(file.Content[0], "<<"); !merged.IsZero() { // a new list would hide the one that it brings
-		return nil, fault.New(fault.Conflict, `line %d merges fields by "<<": add the cluster by hand`, merged.Line)
+		return nil, fault.New(fault.Conflict, "line %d uses a YAML merge key (\"<<\"): add the "+
+			"cluster by hand", merged.Line)
 	}
 	file.Content[0].Style = 0 // kubectl takes what begins with { for JSON
 	return &file, nil
@@ -199,7 +201,8 @@ func checkSame(field string, have, entry *yaml.Node) error {
 	case field == "users" && slices.ContainsFunc(at(have, "user", "exec", "args").Content,
 		func(arg *yaml.Node) bool { return arg.Value == PluginFlag }):
 	default:
-		return fault.New(fault.Conflict, "its %s have another entry with the name %s: rename or delete that one",
+		return fault.New(fault.Conflict, "its %s already include a different entry named %s: rename or "+
+			"delete that entry",
 			field, at(entry, "name").Value)
 	}
 	return nil

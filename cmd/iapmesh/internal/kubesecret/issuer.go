@@ -39,11 +39,11 @@ func (c *Client) Issuer(ctx context.Context, public *http.Client) (Issuer, error
 	}
 	signed, err := jose.ParseSignedCompact(c.token, jwks.Algorithms)
 	if err != nil || json.Unmarshal(signed.UnsafePayloadWithoutVerification(), &claims) != nil {
-		return Issuer{}, fault.New(fault.Invalid, "the token of the service account is no signed JWT")
+		return Issuer{}, fault.New(fault.Invalid, "the service account token is not a signed JWT")
 	}
 	address := fetch.HTTPS(claims.Issuer)
 	if address == nil {
-		return Issuer{}, fault.New(fault.Invalid, "the cluster's issuer %.200q is no https URL", claims.Issuer)
+		return Issuer{}, fault.New(fault.Invalid, "the cluster's issuer %.200q is not an https URL", claims.Issuer)
 	}
 	issuer := Issuer{URL: claims.Issuer}
 	keys := jwks.New(jwks.Config{Client: public, Now: time.Now, Issuers: []string{issuer.URL},
@@ -60,7 +60,7 @@ func (c *Client) Issuer(ctx context.Context, public *http.Client) (Issuer, error
 		keys = jwks.Fixed(set)
 	}
 	if _, _, err := keys.Verify(ctx, signed, jwks.Always); err != nil {
-		return Issuer{}, fmt.Errorf("verify a token of %.200s: %w", issuer.URL, err)
+		return Issuer{}, fmt.Errorf("verify a token from %.200s: %w", issuer.URL, err)
 	}
 	return issuer, nil
 }
@@ -77,7 +77,7 @@ func (c *Client) ownKeys(ctx context.Context, host string) ([]byte, error) {
 		return nil, nil
 	}
 	if response.StatusCode != http.StatusOK {
-		return nil, fault.New(fault.Unavailable, "the API server answers %s for /openid/v1/jwks",
+		return nil, fault.New(fault.Unavailable, "the API server returned %s for /openid/v1/jwks",
 			response.Status)
 	}
 	set, err := io.ReadAll(io.LimitReader(response.Body, maxResponse))

@@ -122,7 +122,7 @@ func (c *Client) do(ctx context.Context, method, path string, body []byte) (*sec
 		Reason, Message string // of a Status
 	}
 	if err := json.NewDecoder(io.LimitReader(response.Body, maxResponse)).Decode(&object); err != nil {
-		return nil, fault.New(fault.Unavailable, "the API server answers %s without an object",
+		return nil, fault.New(fault.Unavailable, "the API server returned %s without an object",
 			response.Status)
 	}
 	if response.StatusCode/100 == 2 && object.Kind == "Secret" {
@@ -137,5 +137,5 @@ func (c *Client) do(ctx context.Context, method, path string, body []byte) (*sec
 	case "Forbidden", "Unauthorized":
 		kind = fault.Denied
 	}
-	return nil, fault.New(kind, "the API server answers %s: %.500s", response.Status, object.Message)
+	return nil, fault.New(kind, "the API server returned %s: %.500s", response.Status, object.Message)
 }

@@ -71,7 +71,7 @@ type conn struct {
 }
 
 var errPassword = mysqlwire.AccessDenied.With(
-	`wrong password: use the one that "iapmesh connect" has printed, or that of its --password-file`)
+	"wrong password: use the password printed by \"iapmesh connect\" or stored in its --password-file")
 
 // Read begins with the client's login, without its proof.
 func (c *conn) Read(b []byte) (int, error) {

@@ -33,8 +33,9 @@ const (
 
 // Errors of Port.Accept, of which the client has been told.
 var (
-	ErrPassword = errors.New(`wrong password: use the one that "iapmesh connect" has printed, or that of its --password-file`)
-	ErrProtocol = errors.New("the client does not speak version 3 of PostgreSQL's protocol")
+	ErrPassword = errors.New("wrong password: use the password printed by \"iapmesh connect\" or stored in " +
+		"its --password-file")
+	ErrProtocol = errors.New("the client does not support PostgreSQL protocol version 3")
 )
 
 // Port is what the connections to one port share.

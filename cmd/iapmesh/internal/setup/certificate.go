@@ -35,7 +35,7 @@ func (in *Interview) checkCertificate(ctx context.Context) (string, error) {
 		}
 	}
 	until, err := in.checkChain(chain)
-	return "it is for both names, until " + until, err
+	return "the certificate is valid for both names until " + until, err
 }
 
 // checkChain checks the dates and the issuer of the plan's certificate, and returns its last day.
@@ -50,8 +50,8 @@ func (in *Interview) checkChain(chain []*x509.Certificate) (until string, _ erro
 		intermediates.AddCert(c)
 	}
 	if _, err := leaf.Verify(x509.VerifyOptions{Intermediates: intermediates}); err != nil {
-		in.warn(fmt.Errorf("this machine does not trust %s. Unless browsers know its CA, add the chain to the "+
-			"file: %w", p.CertFile, err))
+		in.warn(fmt.Errorf("this machine does not trust %s. Unless browsers already trust its CA, add the chain "+
+			"to the file: %w", p.CertFile, err))
 	}
 	return leaf.NotAfter.UTC().Format(time.DateOnly), nil
 }
@@ -97,7 +97,7 @@ func (in *Interview) checkKey(context.Context) (string, error) {
 	if _, err := keypair.Load(p.CertFile, p.KeyFile); err != nil {
 		return "", err
 	}
-	return "the key belongs to the certificate", nil
+	return "the key matches the certificate", nil
 }
 
 func (in *Interview) checkACME(ctx context.Context) (string, error) {
@@ -111,7 +111,8 @@ func (in *Interview) checkACME(ctx context.Context) (string, error) {
 		// A suffix with a dot that ICANN does not manage is that of a company, such as duckdns.org.
 		suffix, icann := publicsuffix.PublicSuffix(host)
 		if p.ACMEDirectory == "" && !icann && !strings.Contains(suffix, ".") {
-			return "", refusedError{fmt.Errorf("%s is not a public name, so Let's Encrypt has no certificate for it",
+			return "", refusedError{fmt.Errorf("%s is not a public name, so Let's Encrypt cannot issue a "+
+				"certificate for it",
 				host)}
 		}
 	}
@@ -120,13 +121,13 @@ func (in *Interview) checkACME(ctx context.Context) (string, error) {
 	}
 	at := cmp.Or(p.ACMEDirectory, letsEncrypt)
 	if err := fetchJSON(ctx, "", at, &directory); err != nil {
-		return "", refusedError{fmt.Errorf("the CA does not answer: %w", err)}
+		return "", refusedError{fmt.Errorf("the CA is not responding: %w", err)}
 	}
 	if directory.NewOrder == "" {
-		return "", refusedError{fmt.Errorf("%s is not the directory of a CA with ACME", at)}
+		return "", refusedError{fmt.Errorf("%s is not an ACME directory", at)}
 	}
 	if p.port() != "443" {
-		in.warn(fmt.Errorf("the CA verifies both names at port 443: forward it to %s", p.ListenProxy))
+		in.warn(fmt.Errorf("the CA validates both names on port 443: forward that port to %s", p.ListenProxy))
 	}
-	return "the CA answers; whether it reaches this machine is not checked", nil
+	return "the CA is reachable; whether it can reach this machine was not checked", nil
 }

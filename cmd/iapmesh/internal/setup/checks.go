@@ -39,7 +39,7 @@ func (in *Interview) checkNode(ctx context.Context) error {
 		return err
 	}
 	if d, err := spiffeid.TrustDomainFromString(p.trustDomain()); err != nil || d.Name() != p.trustDomain() {
-		return fault.New(fault.Invalid, "--trust-domain %.80q: write a domain in lower case, such as "+
+		return fault.New(fault.Invalid, "--trust-domain %.80q: expected a lowercase domain, such as "+
 			"mesh.example.com", p.TrustDomain)
 	}
 	in.checkPort(ctx, "--listen-proxy", p.ListenProxy)
@@ -55,7 +55,7 @@ func (in *Interview) checkPort(ctx context.Context, flag, address string) {
 	}
 	// The service may open ports that this user may not.
 	if err := tryPort(ctx, address); err != nil && !errors.Is(err, syscall.EACCES) {
-		in.warn(fmt.Errorf("the node cannot start before its address is free (%s): %w", flag, err))
+		in.warn(fmt.Errorf("the node cannot start until its address is free (%s): %w", flag, err))
 	}
 }
 
@@ -81,27 +81,27 @@ func (in *Interview) checkName(ctx context.Context, name *string, taken string) 
 	*name = host
 	if _, _, err := compileWith(func(q *Plan) { q.Host = host }); err != nil || net.ParseIP(host) != nil ||
 		strings.Contains(host, "*") || !strings.Contains(host, ".") {
-		return "", fmt.Errorf("%.80q: write a full host name without a port, such as app.example.com", host)
+		return "", fmt.Errorf("%.80q: expected a full host name without a port, such as app.example.com", host)
 	}
 	if host == taken {
-		return "", fmt.Errorf("%s is the application's name: sign-in needs a name of its own", host)
+		return "", fmt.Errorf("%s is the application's host name: sign-in needs a separate host name", host)
 	}
 	if issuer, err := url.Parse(in.plan.Issuer); err == nil && issuer.Host == in.plan.withPort(host) {
-		return "", fmt.Errorf("%s is the identity provider's name: choose another", host)
+		return "", fmt.Errorf("%s is the identity provider's host name: choose another", host)
 	}
 	ctx, cancel := context.WithTimeout(ctx, checkWithin)
 	defer cancel()
 	addresses, err := in.lookupHost(ctx, host)
 	if err != nil {
-		return "", notYetError{fmt.Errorf("%s needs a DNS record that leads to this machine: %w", host, err)}
+		return "", notYetError{fmt.Errorf("%s needs a DNS record that points to this machine: %w", host, err)}
 	}
-	return host + " leads to " + strings.Join(addresses, ", "), nil
+	return host + " resolves to " + strings.Join(addresses, ", "), nil
 }
 
 func (in *Interview) checkUpstream(ctx context.Context) (string, error) {
 	p := in.plan
 	if strings.Contains(p.Upstream, "@") { // no error may repeat a password
-		return "", errors.New("write the address without a user and a password")
+		return "", errors.New("the URL must not contain a user name or password")
 	}
 	if !strings.HasPrefix(p.Upstream, "unix:") {
 		if !strings.Contains(p.Upstream, "://") {
@@ -110,7 +110,7 @@ func (in *Interview) checkUpstream(ctx context.Context) (string, error) {
 		p.Upstream = strings.TrimSuffix(p.Upstream, "/")
 	}
 	if strings.HasPrefix(p.Upstream, "tcp:") {
-		return "", errors.New("begin with a web application: add routes for TCP to mesh.yaml afterwards")
+		return "", errors.New("start with a web application: you can add TCP routes to mesh.yaml later")
 	}
 	if _, _, err := compileWith(func(q *Plan) { q.Upstream = p.Upstream }); err != nil {
 		return "", err
@@ -125,8 +125,8 @@ func (p *Plan) reach(ctx context.Context, upstream string) (string, error) {
 		return "", err
 	}
 	if p.isOwnAddress(u) {
-		return "", notYetError{fmt.Errorf("%s is an address of the mesh itself, so requests would run into a "+
-			"forwarding loop: use the application's own address", upstream)}
+		return "", notYetError{fmt.Errorf("%s points to the mesh itself, which would create a forwarding loop: "+
+			"use the application's own address", upstream)}
 	}
 	ctx, cancel := context.WithTimeout(ctx, checkWithin)
 	defer cancel()
@@ -144,7 +144,7 @@ func (p *Plan) reach(ctx context.Context, upstream string) (string, error) {
 			"mesh.yaml: %w", upstream, err)}
 	}
 	if err != nil {
-		return "", notYetError{fmt.Errorf("the application at %s does not answer: %w", upstream, err)}
+		return "", notYetError{fmt.Errorf("the application at %s is not responding: %w", upstream, err)}
 	}
 	_ = conn.Close() // nothing was sent
 	if network == "unix" {
@@ -180,7 +180,7 @@ func (in *Interview) checkAllow(ctx context.Context) (string, error) {
 		return "", err
 	}
 	if p.Allow == Everyone && p.OpenToAll() {
-		return "", errors.New("anybody in the world can get an account at this provider: name domains, e-mail " +
+		return "", errors.New("anyone can create an account with this provider: specify domains, email " +
 			"addresses or groups")
 	}
 	if len(warnings) > 0 {
@@ -195,7 +195,8 @@ func (in *Interview) checkAllow(ctx context.Context) (string, error) {
 	p.Details.Scopes = []string{"openid", "email", "profile", "groups"}
 	if _, err := in.askProvider(ctx, attempt{host: p.SignInHost}); err != nil {
 		p.Details.Scopes = nil
-		return "", refusedError{errors.New("allow the scope groups for the client, or it may get no groups")}
+		return "", refusedError{errors.New("allow the groups scope for the client, or it may not " +
+			"receive any groups")}
 	}
 	return "", nil
 }

@@ -149,7 +149,7 @@ func (j *journal) write(path string) error {
 func undo(journalFile string) error {
 	var j journal
 	if err := atomicfile.ReadJSON(journalFile, &j); err != nil {
-		return fault.New(fault.Invalid, "read %s, of an interrupted setup: %w", journalFile, err)
+		return fault.New(fault.Invalid, "read %s from an interrupted setup: %w", journalFile, err)
 	}
 	missing, changed := false, false
 	for _, f := range j.Files {

@@ -34,7 +34,7 @@ type Interview struct {
 type MissingError struct{ Flags []string }
 
 func (e *MissingError) Error() string {
-	return "there is no terminal to ask, so give " + strings.Join(e.Flags, ", ")
+	return "cannot prompt without a terminal: specify " + strings.Join(e.Flags, ", ")
 }
 
 // A check returns one of these for an answer that is well-formed and does not work. The user may keep it.
@@ -66,27 +66,28 @@ func (in *Interview) questions() []question {
 		{flag: "--provider", prompt: "Identity provider", answer: &p.Provider, check: in.checkProvider,
 			suggest: always(OtherProvider),
 			help: always("Where do your users sign in? One of " + strings.Join(resource.PresetNames(), ", ") +
-				",\nor " + OtherProvider + " for any other provider with OpenID Connect.")},
+				",\nor " + OtherProvider + " for any other OpenID Connect provider.")},
 		{flag: "--issuer", prompt: "Issuer URL", answer: &p.Issuer, check: in.checkIssuer,
 			skip: func() bool { return p.Issuer == "" && p.preset().Issuer != "" },
 			help: func() string {
-				return "The provider's address, such as " + cmp.Or(p.preset().Like, "https://sso.example.com")
+				return "The provider's URL, such as " + cmp.Or(p.preset().Like, "https://sso.example.com")
 			}},
 		{flag: "--host", prompt: "Host name of the application", answer: &p.Host, check: in.checkHost,
-			help: always("The name that users open, such as app.example.com. It must lead to this machine.")},
+			help: always("The host name that users visit, such as app.example.com. It must resolve to this machine.")},
 		{flag: "--sign-in-host", prompt: "Host name for sign-in", answer: &p.SignInHost, check: in.checkSignInHost,
 			suggest: p.suggestSignInHost, after: p.registration,
-			help: always("A second name that leads to this machine. Users sign in there, for all applications.")},
+			help: always("A second host name that resolves to this machine. Users sign in there for all " +
+				"applications.")},
 		{flag: "--client-id", prompt: "Client ID", answer: &p.ClientID, check: in.checkClient},
 		{flag: "--client-secret-file", prompt: "Client secret", answer: &p.ClientSecret, secret: true,
 			check: in.checkSecret},
 		{flag: "--upstream", prompt: "Address of the application", answer: &p.Upstream, check: in.checkUpstream,
 			skip: func() bool { return !p.hasRoot() },
-			help: always("Where this machine reaches the application, such as http://127.0.0.1:8080")},
+			help: always("The URL that this machine uses to reach the application, such as http://127.0.0.1:8080")},
 		{flag: "--allow", prompt: "Who may open it", answer: &p.Allow, check: in.checkAllow,
 			skip: func() bool { return p.Allow == "" && p.Details.Access != nil },
-			help: always("Domains, e-mail addresses or groups, such as: example.com, ana@example.org, group:staff\n" +
-				"Or " + Everyone + ", for all who can sign in at the provider.")},
+			help: always("Domains, email addresses or groups, such as: example.com, ana@example.org, " +
+				"group:staff\nOr " + Everyone + ", for anyone who can sign in with the provider.")},
 		{flag: "--tls-cert", prompt: "Certificate file, or " + ACME, answer: &p.CertFile,
 			check: in.checkCertificate,
 			help: func() string {
@@ -184,7 +185,7 @@ func (in *Interview) settle(ctx context.Context, q question) error {
 			in.warn(err)
 			return nil
 		case in.Ask == nil && refused:
-			return fault.New(fault.Invalid, "%s: %w (--ignore-checks goes on all the same)", q.flag, err)
+			return fault.New(fault.Invalid, "%s: %w (use --ignore-checks to continue anyway)", q.flag, err)
 		case in.Ask == nil:
 			return fault.New(fault.Invalid, "%s: %w", q.flag, err)
 		}
@@ -192,7 +193,7 @@ func (in *Interview) settle(ctx context.Context, q question) error {
 		if !notYet && !refused {
 			continue
 		}
-		switch keep, askErr := in.Ask("Go on all the same? [y/N]: ", false); {
+		switch keep, askErr := in.Ask("Continue anyway? [y/N]: ", false); {
 		case askErr != nil:
 			return askErr
 		case slices.Contains([]string{"y", "yes"}, strings.ToLower(strings.TrimSpace(keep))):
@@ -244,7 +245,7 @@ func (p *Plan) registration() string {
 		out += "  post-logout redirect URI:  " + origin + "/.iapmesh/sign_out/complete\n"
 	}
 	if p.Provider != OtherProvider {
-		out += "The steps: " + docsURL + "identity-providers/" + p.Provider + ".md\n"
+		out += "Instructions: " + docsURL + "identity-providers/" + p.Provider + ".md\n"
 	}
 	return out
 }

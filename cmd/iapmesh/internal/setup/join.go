@@ -150,19 +150,19 @@ func PrepareJoin(j *Joining) error {
 
 func (j *Joining) checkPlace() error {
 	if err := writable(j.ConfigDir); err != nil {
-		return fault.New(fault.Invalid, "cannot write to %s: %w: run the command as root, or give --config-dir "+
-			"and --data-dir", j.ConfigDir, err)
+		return fault.New(fault.Invalid, "cannot write to %s: %w: run the command as root, or specify "+
+			"--config-dir and --data-dir", j.ConfigDir, err)
 	}
 	if err := writable(j.DataDir); err != nil {
-		return fault.New(fault.Invalid, "cannot write to %s: %w: run the command as root, or give --data-dir",
+		return fault.New(fault.Invalid, "cannot write to %s: %w: run the command as root, or specify --data-dir",
 			j.DataDir, err)
 	}
 	if err := j.checkOwnerReaches(); err != nil {
 		return err
 	}
 	if found := firstFile(j.DataDir); found != "" {
-		return fault.New(fault.Conflict, "the data directory %s is not empty: it has %s. For another node on this "+
-			"machine, give --config-dir and --data-dir", j.DataDir, found)
+		return fault.New(fault.Conflict, "the data directory %s is not empty: it contains %s. To add another "+
+			"node on this machine, specify --config-dir and --data-dir", j.DataDir, found)
 	}
 	return j.checkFree(j.KeyPath())
 }

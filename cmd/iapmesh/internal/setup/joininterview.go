@@ -54,7 +54,8 @@ func (in *joinInterview) checkFlags(context.Context) error {
 	j.Name, j.Region, j.Address, j.CertFile = "node", "region", "node.invalid", ""
 	if in.Entrance != "" {
 		if in.Address != "" && !in.DialsOut() {
-			return fault.New(fault.Invalid, "--address: a node behind the entrance opens no port: leave it out")
+			return fault.New(fault.Invalid, "omit --address: a node that uses the tunnel endpoint accepts no "+
+				"inbound connections")
 		}
 		in.Address, j.Address = NoAddress, NoAddress
 	}
@@ -79,7 +80,7 @@ func (in *joinInterview) askKey(ctx context.Context) error {
 	}
 	var typed string
 	return in.ask(ctx, question{flag: "--key-file", prompt: "Provisioning key", answer: &typed, secret: true,
-		help: always("Paste the key that \"iapmesh issue key\" has printed. It is not shown."),
+		help: always("Paste the key printed by \"iapmesh issue key\". Your input is hidden."),
 		check: func(context.Context) (_ string, err error) {
 			in.Key, err = keyring.ParseSecret(typed)
 			return "", err
@@ -93,8 +94,8 @@ func (in *joinInterview) askToken(ctx context.Context) error {
 	}
 	return in.ask(ctx, question{flag: "--token-file or --token-command", prompt: "Token file",
 		answer: &in.Token.File,
-		help: always("The key demands a token of this machine's platform. Which file has it?\n" +
-			"If a program prints it, press Ctrl-C and give --token-command."),
+		help: always("The key requires a token from this machine's platform. Which file contains it?\nIf a " +
+			"program prints the token, press Ctrl-C and use --token-command."),
 		check: func(context.Context) (_ string, err error) {
 			if in.Token.File, err = filepath.Abs(in.Token.File); err != nil {
 				return "", err
@@ -142,7 +143,8 @@ func (in *joinInterview) greetMesh(ctx context.Context) (err error) {
 	if in.about, err = in.dryRun(ctx, body); err != nil {
 		return fmt.Errorf("join: %w", err)
 	}
-	in.Say(fmt.Sprintf("  ok: control node %s answers, and accepts key %s", in.about.NodeName, in.about.KeyName))
+	in.Say(fmt.Sprintf("  ok: control node %s is reachable and "+
+		"accepts key %s", in.about.NodeName, in.about.KeyName))
 	return nil
 }
 
@@ -153,7 +155,8 @@ func (in *joinInterview) chooseRoles(context.Context) error {
 	}
 	if in.about.Private {
 		if in.Address != "" && !in.DialsOut() {
-			return fault.New(fault.Invalid, "--address: the key is private, so the node opens no port: leave it out")
+			return fault.New(fault.Invalid, "omit --address: the key is private, so the node accepts no "+
+				"inbound connections")
 		}
 		in.Address = NoAddress
 	}
@@ -172,15 +175,15 @@ func (in *joinInterview) chooseRoles(context.Context) error {
 	}
 	in.Say("  ok: the node gets the roles: " + joined(in.Roles))
 	if in.about.Etcd && in.has(keyring.RoleControl) {
-		in.warn(errors.New("the mesh keeps its state in etcd: add store to node.yaml, as the other control nodes " +
-			"have it, before you start this one"))
+		in.warn(errors.New("the mesh keeps its state in etcd: copy the store section from another control " +
+			"node's node.yaml before you start this node"))
 	}
 	return nil
 }
 
 func (in *joinInterview) askRegion(ctx context.Context) error {
 	allowed := in.about.KeyRegions
-	help := "A name of your choice, such as us-east. The mesh has: " + joined(in.about.MeshRegions)
+	help := "A name of your choice, such as us-east. Existing regions: " + joined(in.about.MeshRegions)
 	if len(allowed) > 0 {
 		help = "The key allows: " + joined(allowed)
 	}
@@ -199,7 +202,7 @@ func (in *joinInterview) askRegion(ctx context.Context) error {
 				return "", err
 			}
 			if !slices.Contains(in.about.MeshRegions, in.Region) {
-				return "region " + in.Region + " is new. The mesh has: " + joined(in.about.MeshRegions), nil
+				return "region " + in.Region + " is new. Existing regions: " + joined(in.about.MeshRegions), nil
 			}
 			return "the node is in region " + in.Region, nil
 		}})
@@ -207,7 +210,7 @@ func (in *joinInterview) askRegion(ctx context.Context) error {
 
 func (in *joinInterview) askName(ctx context.Context) error {
 	q := question{flag: "--name", prompt: "Name of this node", answer: &in.Name,
-		help: always("A name that no other node has. It cannot change later."),
+		help: always("A unique name for this node. It cannot be changed later."),
 		check: func(ctx context.Context) (string, error) {
 			if err := names.Valid("name", in.Name); err != nil {
 				return "", err
@@ -227,20 +230,20 @@ func (in *joinInterview) askCertificate(ctx context.Context) error {
 	hosts := in.about.HostsWithoutAcme
 	switch {
 	case !in.ServesUsers() && in.CertFile != "" && in.CertFile != ACME:
-		return fault.New(fault.Invalid, "--tls-cert: no user connects to this node, so it needs no certificate")
+		return fault.New(fault.Invalid, "--tls-cert: users do not connect to this node, so it needs no certificate")
 	case !in.ServesUsers():
 		return nil
 	case in.CertFile == "" && in.about.Acme && len(hosts) == 0:
 		in.CertFile = ACME
 	}
-	why := "the mesh obtains no certificates for users"
+	why := "the mesh does not manage HTTPS certificates"
 	if len(hosts) > 0 {
-		why = "the mesh obtains no certificate for " + joined(hosts)
+		why = "the mesh does not manage a certificate for " + joined(hosts)
 	}
 	err := in.ask(ctx, question{flag: "--tls-cert with --tls-key", prompt: "Certificate file",
 		answer: &in.CertFile,
-		help: always("This proxy needs a PEM file of its own, because " + why + ".\nOr answer " + ACME +
-			", and add \"acme: {}\" to Settings: then the mesh obtains certificates for all proxies."),
+		help: always("This proxy needs its own PEM certificate file, because " + why + ".\nOr enter " + ACME +
+			" and add \"acme: {}\" to Settings to have the mesh obtain certificates for all proxies."),
 		check: func(context.Context) (string, error) { return in.checkHostsCertificate(why) }})
 	if errors.As(err, new(*MissingError)) {
 		return fmt.Errorf("%s: %w", why, err)
@@ -257,7 +260,7 @@ func (in *joinInterview) checkHostsCertificate(why string) (string, error) {
 		if !in.about.Acme || len(hosts) > 0 {
 			return "", notYetError{errors.New(why + ": see acme in Settings")}
 		}
-		return "the mesh obtains the certificates for users, so this node needs no file", nil
+		return "the mesh manages HTTPS certificates, so this node needs no certificate file", nil
 	}
 	chain, err := ReadCertificates(in.CertFile)
 	if err != nil {
@@ -267,11 +270,12 @@ func (in *joinInterview) checkHostsCertificate(why string) (string, error) {
 		return chain[0].VerifyHostname(host) == nil
 	})
 	if len(lacks) > 0 && len(lacks) == len(hosts) {
-		return "", refusedError{fmt.Errorf("%s is for none of the mesh's hosts: %s", in.CertFile, joined(hosts))}
+		return "", refusedError{fmt.Errorf("%s does not cover any of the "+
+			"mesh's hosts: %s", in.CertFile, joined(hosts))}
 	}
 	until, err := in.checkChain(chain)
 	if err == nil && len(lacks) > 0 {
-		err = notYetError{fmt.Errorf("%s is not for %s: add other certificates to tls.certificates in node.yaml",
+		err = notYetError{fmt.Errorf("%s does not cover %s: add more certificates to tls.certificates in node.yaml",
 			in.CertFile, joined(lacks))}
 	}
 	return "the certificate is valid until " + until, err

@@ -27,7 +27,7 @@ func validHost(host string) error {
 	if err == nil && !ip.IsUnspecified() || err != nil && hostName.MatchString(host) {
 		return nil
 	}
-	return fault.New(fault.Invalid, "%.80q: write a host name or an IP address of this machine, without a port",
+	return fault.New(fault.Invalid, "%.80q: expected this machine's host name or IP address, without a port",
 		host)
 }
 
@@ -44,19 +44,19 @@ func IsLoopback(address string) bool {
 func (in *joinInterview) onlyProxy() bool { return len(in.Roles) == 1 && in.has(keyring.RoleProxy) }
 
 func (in *joinInterview) askAddress(ctx context.Context) error {
-	help := "The host name or IP address at which other nodes reach this machine. A name is better."
+	help := "The host name (preferred) or IP address that other nodes use to reach this machine."
 	if in.onlyProxy() {
-		help += "\nOr " + NoAddress + ", behind NAT: then the node opens no port, and users reach its " +
-			"applications over other proxies."
+		help += "\nBehind NAT, enter " + NoAddress + ": the node then only dials out, and users reach its " +
+			"applications through other proxies."
 	}
 	suggestion := in.about.SourceAddress
 	if in.Address == "" && in.isBehindNAT(ctx) {
 		suggestion = NoAddress
-		why := fmt.Errorf("this machine seems to be behind NAT: it calls from %s, and the mesh cannot connect "+
-			"back to %s", in.about.Local, in.about.SourceAddress)
+		why := fmt.Errorf("this machine seems to be behind NAT: it connects from %s, and the mesh cannot "+
+			"connect back to %s", in.about.Local, in.about.SourceAddress)
 		if help += "\nNote: " + why.Error() + "."; in.Ask == nil {
-			in.warn(fmt.Errorf("%w. So the node dials out, and users cannot connect to it. Otherwise, open its ports "+
-				"and give --address", why))
+			in.warn(fmt.Errorf("%w. The node will dial out, and users cannot connect to it directly. To change "+
+				"that, open its ports and specify --address", why))
 		}
 	}
 	return in.ask(ctx, question{flag: "--address", prompt: "Address of this machine", answer: &in.Address,
@@ -99,9 +99,9 @@ func (in *joinInterview) tryPorts(ctx context.Context, host string) ([]*iapmeshv
 func (in *joinInterview) checkAddress(ctx context.Context) (string, error) {
 	if in.Address = strings.ToLower(in.Address); in.DialsOut() {
 		if !in.onlyProxy() {
-			return "", errors.New("only a node whose only role is proxy can be without an address: see --roles")
+			return "", errors.New("only proxy-only nodes can run without an address: see --roles")
 		}
-		return "the node dials out, so the mesh need not reach this machine", nil
+		return "the node dials out, so it needs no inbound connections", nil
 	}
 	if err := validHost(in.Address); err != nil {
 		return "", err
@@ -122,16 +122,16 @@ func (in *joinInterview) checkAddress(ctx context.Context) (string, error) {
 		case iapmeshv1.CheckResult_CHECK_RESULT_FINDING:
 			closed, cause = append(closed, text), p.Cause
 		default:
-			return "", notYetError{fmt.Errorf("it is not known whether the mesh can reach %s, because %s. If this "+
+			return "", notYetError{fmt.Errorf("cannot determine whether the mesh can reach %s, because %s. If this "+
 				"machine is behind NAT, that address may be wrong", p.Address, p.Cause)}
 		}
 	}
 	if len(closed) == 0 {
-		return "the mesh reaches this machine at " + strings.Join(open, ", "), nil
+		return "the mesh can reach this machine at " + strings.Join(open, ", "), nil
 	}
 	remedy := "Correct the address, or open the ports in the firewall"
 	if in.onlyProxy() {
-		remedy += ". Behind NAT, the address is: " + NoAddress
+		remedy += ". Behind NAT, set the address to: " + NoAddress
 	}
 	return "", refusedError{fmt.Errorf("the mesh cannot reach %s: %s. %s", joined(closed), cause, remedy)}
 }
@@ -140,8 +140,8 @@ func (in *joinInterview) checkAddress(ctx context.Context) (string, error) {
 func (in *joinInterview) preferEntrance(ctx context.Context) error {
 	if in.Entrance == "" && in.DialsOut() && in.about.Entrance != "" {
 		if err := in.tryEntrance(ctx); err != nil {
-			in.warn(fmt.Errorf("the node must reach every other node by itself, because this machine cannot use the "+
-				"mesh's entrance: %w", err))
+			in.warn(fmt.Errorf("the node must reach every other node directly, because this machine cannot use the "+
+				"mesh's tunnel endpoint: %w", err))
 			return ctx.Err()
 		}
 		in.Entrance = in.about.Entrance
@@ -149,9 +149,9 @@ func (in *joinInterview) preferEntrance(ctx context.Context) error {
 	if in.Entrance == "" {
 		return nil
 	}
-	in.Say("  ok: this machine reaches the mesh through the entrance " + in.Entrance)
+	in.Say("  ok: this machine can reach the mesh through the tunnel endpoint " + in.Entrance)
 	if os.Getenv("HTTPS_PROXY")+os.Getenv("https_proxy") != "" { // its value may have a password
-		in.warn(errors.New("this command had HTTPS_PROXY, and the node needs it, too. For the service, add it " +
+		in.warn(errors.New("this command used HTTPS_PROXY, so the node needs it too. Add it to the service " +
 			"with: systemctl edit iapmesh"))
 	}
 	return nil
@@ -187,7 +187,7 @@ func (in *joinInterview) reachControlNodes(ctx context.Context) error {
 		all.Go(func() {
 			if IsLoopback(n.Address) && !IsLoopback(in.about.SourceAddress) {
 				errs[i] = fmt.Errorf("the control node in region %s advertises %s, which other machines cannot reach. "+
-					"Run there: iapmesh setup --open HOST", n.Region, n.Address)
+					"On that node, run: iapmesh setup --open HOST", n.Region, n.Address)
 			} else if err := request.Reach(ctx, n.Address); err != nil {
 				errs[i] = fmt.Errorf("this machine cannot reach the control node in region %s: %w", n.Region, err)
 			}
@@ -199,9 +199,9 @@ func (in *joinInterview) reachControlNodes(ctx context.Context) error {
 	case ctx.Err() != nil:
 		return ctx.Err()
 	case len(errs) == 0:
-		in.Say("  ok: this machine reaches every control node")
+		in.Say("  ok: this machine can reach every control node")
 	case len(errs) == len(nodes) && !in.IgnoreChecks:
-		return fault.New(fault.Invalid, "%w (--ignore-checks goes on all the same)", errs[0])
+		return fault.New(fault.Invalid, "%w (use --ignore-checks to continue anyway)", errs[0])
 	}
 	for _, err := range errs {
 		in.warn(err)

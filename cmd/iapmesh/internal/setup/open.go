@@ -50,14 +50,14 @@ func (in *Interview) Open(ctx context.Context, o Opening) (*Opened, error) {
 	in.warnings = nil
 	data, err := readUnchanged(o.File)
 	if err != nil {
-		return nil, fault.New(fault.Invalid, "%w: run the command as root on a node, or give --config-dir", err)
+		return nil, fault.New(fault.Invalid, "%w: run the command as root on a node, or specify --config-dir", err)
 	}
 	c, err := readNode(o.File, string(data))
 	if err != nil {
 		return nil, err
 	}
 	if c.DialOut {
-		return nil, fault.New(fault.Invalid, "%s has dial_out, so the node opens no port", o.File)
+		return nil, fault.New(fault.Invalid, "%s sets dial_out, so the node accepts no inbound connections", o.File)
 	}
 	err = in.settle(ctx, question{flag: "--open", prompt: "Address of this machine", answer: &o.Address,
 		check: func(ctx context.Context) (string, error) { return in.checkOwnAddress(ctx, &o.Address) }})
@@ -115,8 +115,8 @@ func byHand(file string, changes []Change) error {
 	for _, c := range changes {
 		fields = append(fields, c.Field+": "+quote(c.After))
 	}
-	return fault.New(fault.Invalid, "setup cannot edit the layout of %s, and has changed nothing. Set these "+
-		"fields yourself: %s", file, strings.Join(fields, ", "))
+	return fault.New(fault.Invalid, "setup cannot edit %s because of its layout, so nothing was changed. Set "+
+		"these fields yourself: %s", file, strings.Join(fields, ", "))
 }
 
 // forOthers is a listener on all addresses, in place of one on loopback.
@@ -142,23 +142,24 @@ func (in *Interview) checkOwnAddress(ctx context.Context, host *string) (string,
 	defer cancel()
 	addresses, err := in.lookupHost(ctx, *host)
 	if err != nil { // with it, the node could not take part in gossip
-		return "", refusedError{fmt.Errorf("%s needs a DNS record that leads to this machine: %w", *host, err)}
+		return "", refusedError{fmt.Errorf("%s needs a DNS record that points to this machine: %w", *host, err)}
 	}
-	return *host + " leads to " + strings.Join(addresses, ", "), nil
+	return *host + " resolves to " + strings.Join(addresses, ", "), nil
 }
 
 // checkOwnIP only warns, because NAT may lead another address to this machine.
 func checkOwnIP(ip net.IP) error {
 	own, err := net.InterfaceAddrs()
 	if err != nil {
-		return notYetError{fmt.Errorf("it is not known whether %s is an address of this machine: %w", ip, err)}
+		return notYetError{fmt.Errorf("cannot determine whether %s is a local address: %w", ip, err)}
 	}
 	for _, address := range own {
 		if network, ok := address.(*net.IPNet); ok && network.IP.Equal(ip) {
 			return nil
 		}
 	}
-	return notYetError{fmt.Errorf("%s is no address of this machine: it works only if NAT leads it here", ip)}
+	return notYetError{fmt.Errorf("%s is not a local address: it works only if NAT forwards it to "+
+		"this machine", ip)}
 }
 
 // rewrite replaces a file at once. Its owner, its mode and a link to it stay.

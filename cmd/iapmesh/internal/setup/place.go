@@ -86,8 +86,8 @@ func (o owner) may(bit fs.FileMode, path string) bool {
 func (o owner) checkReach(dir string) error {
 	for ; dir != filepath.Dir(dir); dir = filepath.Dir(dir) {
 		if !o.may(mayEnter, dir) {
-			return fault.New(fault.Invalid, "the node runs as the user %s, who cannot enter %s: change its mode, "+
-				"or choose another directory", o.name, dir)
+			return fault.New(fault.Invalid, "the node runs as the user %s, who cannot access %s: change its "+
+				"permissions, or choose another directory", o.name, dir)
 		}
 	}
 	return nil
@@ -101,7 +101,7 @@ func (o owner) checkSocket(path string) error {
 		}
 	}
 	if !o.may(mayWrite, path) {
-		return fault.New(fault.Invalid, "the node runs as the user %s, who may not write to the socket %s: "+
+		return fault.New(fault.Invalid, "the node runs as the user %s, who cannot write to the socket %s: "+
 			"change its group or mode", o.name, path)
 	}
 	return o.checkReach(filepath.Dir(path))
@@ -125,7 +125,7 @@ func makeConfigDir(dir string) error {
 func (p *Plan) checkPlace() error {
 	for _, dir := range []string{p.ConfigDir, p.DataDir, filepath.Dir(p.Profile)} {
 		if err := writable(dir); err != nil {
-			return fault.New(fault.Invalid, "cannot write to %s: %w: run the command as root, or give "+
+			return fault.New(fault.Invalid, "cannot write to %s: %w: run the command as root, or specify "+
 				"--config-dir, --data-dir and --profile-out", dir, err)
 		}
 	}
@@ -133,15 +133,15 @@ func (p *Plan) checkPlace() error {
 		return err
 	}
 	if found := firstFile(p.DataDir); found != "" {
-		return fault.New(fault.Conflict, "the data directory %s is not empty: it has %s. To change a mesh that "+
-			"exists, use iapmesh apply; for another one, give --data-dir", p.DataDir, found)
+		return fault.New(fault.Conflict, "the data directory %s is not empty: it contains %s. To change an "+
+			"existing mesh, use iapmesh apply; to create another, specify --data-dir", p.DataDir, found)
 	}
 	if err := p.checkFree(p.MeshFile()); err != nil {
 		return err
 	}
 	if _, err := os.Lstat(p.Profile); err == nil {
-		return fault.New(fault.Conflict, "profile %s exists, and may be the only one for its mesh: give another "+
-			"name with --profile-out", p.Profile)
+		return fault.New(fault.Conflict, "profile %s already exists and may be the only one for its mesh: "+
+			"choose another name with --profile-out", p.Profile)
 	}
 	return nil
 }
@@ -159,8 +159,8 @@ func (p *Plan) checkFree(other string) error {
 	}
 	for _, path := range config {
 		if _, err := os.Lstat(path); err == nil {
-			return fault.New(fault.Conflict, "%s exists, and setup replaces nothing: move it away, or give "+
-				"--config-dir", path)
+			return fault.New(fault.Conflict, "%s already exists, and setup does not overwrite files: move it, or "+
+				"specify --config-dir", path)
 		}
 	}
 	return nil
@@ -237,8 +237,8 @@ func (p *Plan) certificateFiles(o owner) (files []file, err error) {
 			return nil, fault.New(fault.Invalid, "the user %s cannot read %s: run chgrp %d %[2]s; chmod 640 %[2]s",
 				o.name, c.to, o.gid)
 		case err == nil:
-			return nil, fault.New(fault.Conflict, "%s exists, and setup replaces nothing: use this file, or "+
-				"move it away", c.to)
+			return nil, fault.New(fault.Conflict, "%s already exists, and setup does not overwrite files: use this "+
+				"file, or move it", c.to)
 		}
 		content, err := usertext.ReadFile(c.from)
 		if err != nil {

@@ -103,8 +103,8 @@ func parseAllow(text string) (*Access, error) {
 		case strings.Contains(domain, ".") && !strings.ContainsAny(domain, ":; "):
 			a.Domains = append(a.Domains, domain)
 		default:
-			return nil, fault.New(fault.Invalid, "%.80q: write a domain, an e-mail address or group:NAME, with "+
-				"commas between them", word)
+			return nil, fault.New(fault.Invalid, "%.80q: expected a comma-separated list of domains, email "+
+				"addresses or group:NAME", word)
 		}
 	}
 	return a, nil

@@ -80,7 +80,7 @@ func (in *Interview) checkIssuer(ctx context.Context) (string, error) {
 	if accepted, err := in.askProvider(ctx, attempt{}); !accepted || p.Provider == resource.GitHub {
 		return "", err // GitHub has no document to fetch
 	}
-	return "the provider answers, and has keys", nil
+	return "the provider is reachable and publishes signing keys", nil
 }
 
 func (in *Interview) checkClient(ctx context.Context) (string, error) {

@@ -17,10 +17,10 @@ import (
 
 // NewApprovalCommand returns the command "iapmesh approval".
 func NewApprovalCommand(c *cli.Context) *cobra.Command {
-	cmd := cli.Group("approval", "Approve or refuse requests for temporary access", newApprovalListCommand(c),
+	cmd := cli.Group("approval", "Approve or refuse just-in-time access requests", newApprovalListCommand(c),
 		newApprovalShowCommand(c), newApproveCommand(c), newRefuseCommand(c))
-	cmd.Long = `Approve or refuse requests for temporary groups, as the user who has signed in with
-"iapmesh login". You must be among the approvers of the group. You need no administrator's profile.`
+	cmd.Long = `Approve or refuse requests to join temporary groups. You must be signed in with
+"iapmesh login" and be one of the group's approvers. No administrator profile is required.`
 	cmd.Example = `  iapmesh get requests
   iapmesh describe request 3f9c21ab
   iapmesh approve request 3f9c21ab --for 30m`
@@ -29,7 +29,7 @@ func NewApprovalCommand(c *cli.Context) *cobra.Command {
 
 func newApprovalListCommand(c *cli.Context) *cobra.Command {
 	return &cobra.Command{
-		Use: "list", Short: "List the requests that wait for your answer",
+		Use: "list", Short: "List access requests awaiting your approval",
 		Example: `  iapmesh get requests
   iapmesh get requests -o json`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -44,7 +44,7 @@ func newApprovalListCommand(c *cli.Context) *cobra.Command {
 
 func waitingTable(t *cli.Table, list login.WaitingRequests) {
 	if len(list.Requests) == 0 {
-		t.Line("no request waits for your answer")
+		t.Line("no requests are awaiting your approval")
 		return
 	}
 	t.Head("ID", "USER", "GROUP", "DURATION", "ASKED", "APPROVED BY", "REASON", "+ACCOUNT")
@@ -53,7 +53,7 @@ func waitingTable(t *cli.Table, list login.WaitingRequests) {
 			cli.SpanText(time.Since(r.AskedAt))+" ago", r.FirstApprover, r.Reason, r.Account)
 	}
 	if list.Omitted > 0 {
-		t.Line("and %s: the portal lists all", phrase.Count(list.Omitted, "older request"))
+		t.Line("and %s: see the portal for the full list", phrase.Count(list.Omitted, "older request"))
 	}
 }
 
@@ -67,7 +67,7 @@ func durationToGrant(r login.AccessRequest) string {
 
 func newApprovalShowCommand(c *cli.Context) *cobra.Command {
 	return &cobra.Command{
-		Use: "show ID", Short: "Show a request, and what its group opens",
+		Use: "show ID", Short: "Show an access request and the access it would grant",
 		Example: `  iapmesh describe request 3f9c21ab`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			r, err := userclient.Client{Timeout: c.Timeout}.RequestDetails(cmd.Context(), args[0])
@@ -115,19 +115,22 @@ func requestTable(t *cli.Table, r login.RequestDetails) {
 func newApproveCommand(c *cli.Context) *cobra.Command {
 	var duration cli.Lifetime
 	cmd := &cobra.Command{
-		Use: "approve ID", Short: "Approve a request, for its whole time or for less",
-		Long: `Approve a request. "iapmesh describe request" says what its group opens. If the group demands two
-approvers, the access begins with the second approval, and the shorter of the two times counts.`,
+		Use: "approve ID", Short: "Approve a just-in-time access request",
+		Long: `Approve a request to join a temporary group. Use "iapmesh describe request" to review the access
+it grants, and --for to grant less time than requested.
+
+If the group requires two approvers, access starts with the second approval and lasts for the shorter
+of the two approved durations.`,
 		Example: `  iapmesh approve request 3f9c21ab
   iapmesh approve request 3f9c21ab --for 30m`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if cmd.Flags().Changed("for") && duration <= 0 {
-				return cli.Usagef("--for: want a time above zero")
+				return cli.Usagef("--for: expected a positive duration")
 			}
 			return signInFirst(approveRequest(cmd.Context(), c, args[0], time.Duration(duration)))
 		},
 	}
-	cmd.Flags().Var(&duration, "for", "grant only so much time (default: all that was asked for)")
+	cmd.Flags().Var(&duration, "for", "grant access for only this long (default: the requested duration)")
 	return cmd
 }
 
@@ -145,11 +148,12 @@ func approveRequest(ctx context.Context, c *cli.Context, id string, d time.Durat
 		return err
 	}
 	if asked.State == login.RequestApproved {
-		c.Note("You had approved it already, so nothing has changed. For more time, the user must ask again.")
+		c.Note("You already approved this request, so nothing changed. For more time, the user must submit a " +
+			"new request.")
 	}
 	return c.Print(r, func(t *cli.Table) {
 		if r.State == login.RequestOpen {
-			t.Line("approved, 1 of 2: %s gets %s for %s when another person approves, too", asked.Requester, r.Group,
+			t.Line("approved, 1 of 2: %s gets %s for %s after a second approval", asked.Requester, r.Group,
 				durationToGrant(r))
 			return
 		}
@@ -161,16 +165,16 @@ func approveRequest(ctx context.Context, c *cli.Context, id string, d time.Durat
 func needsFactor(r login.RequestDetails) error {
 	page, err := url.Parse(r.URL)
 	if err != nil {
-		return fault.New(fault.Invalid, "the address of the request: %w", err)
+		return fault.New(fault.Invalid, "parse the request URL: %w", err)
 	}
-	return cli.Hint(fault.New(fault.Denied, "to approve a request for %s, you need a fresh second factor", r.Group),
-		"Confirm that it is you, and then approve again: iapmesh login %s --step-up fresh,mfa", page.Host)
+	return cli.Hint(fault.New(fault.Denied, "approving a request for %s requires recent MFA", r.Group),
+		"Verify your identity, then approve again: iapmesh login %s --step-up fresh,mfa", page.Host)
 }
 
 func newRefuseCommand(c *cli.Context) *cobra.Command {
 	var reason string
 	cmd := &cobra.Command{
-		Use: "refuse ID", Short: "Refuse a request, and say why",
+		Use: "refuse ID", Short: "Deny a just-in-time access request",
 		Example: `  iapmesh refuse request 3f9c21ab --reason "use the read-only group"`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			client := userclient.Client{Timeout: c.Timeout}
@@ -183,11 +187,11 @@ func newRefuseCommand(c *cli.Context) *cobra.Command {
 				return signInFirst(err)
 			}
 			if reason != "" && r.RefusalReason == "" {
-				c.Note("The mesh has not stored your reason. Tell it to the requester yourself.")
+				c.Note("Your reason was not saved. Send it to the requester directly.")
 			}
 			return c.Print(r, func(t *cli.Table) { t.Line("refused: %s does not get %s", asked.Requester, r.Group) })
 		},
 	}
-	cmd.Flags().StringVar(&reason, "reason", "", "the requester reads this `TEXT`, and the audit log keeps it")
+	cmd.Flags().StringVar(&reason, "reason", "", "`TEXT` to show the requester and record in the audit log")
 	return cmd
 }

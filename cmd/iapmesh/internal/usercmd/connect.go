@@ -25,27 +25,25 @@ func NewConnectCommand(c *cli.Context) *cobra.Command {
 	var listen, tokenFile, passwordFile string
 	cmd := &cobra.Command{
 		Use: "connect HOST:PORT [-- PROGRAM [ARGUMENTS]]", DisableFlagsInUseLine: true,
-		Short: "Connect to a database, to SSH, or to another TCP application",
-		Long: `Connect to a database, to SSH, or to another TCP application of the mesh, as the user who has signed in with
-"iapmesh login". There are three ways:
+		Short: "Connect to a database, SSH server or other TCP application",
+		Long: `Open a tunnel to a database, SSH server or other TCP application. Sign in with "iapmesh login"
+first. There are three modes:
 
-With -- PROGRAM, the command runs that program, and ends with its exit status. The program finds the
-address in IAPMESH_CONNECT_HOST and IAPMESH_CONNECT_PORT, and in PGHOST and PGPORT; with mysql://, also in
-MYSQL_HOST and MYSQL_TCP_PORT. Ctrl-C is for the program.
+  -- PROGRAM  Run a program and exit with its status. The tunnel's address is passed in
+              IAPMESH_CONNECT_HOST and IAPMESH_CONNECT_PORT, in PGHOST and PGPORT, and, for mysql://
+              routes, in MYSQL_HOST and MYSQL_TCP_PORT. Ctrl-C goes to the program.
+  --listen    Forward a local port until you press Ctrl-C.
+  (default)   Use standard input and output, for example as an ssh ProxyCommand. This is the only
+              mode for ssh:// routes; see "iapmesh ssh-config".
 
-With --listen, other programs on this computer connect through that address, until Ctrl-C.
+For postgres:// and mysql:// routes, the command generates a new password on each run so that other
+users of this computer cannot connect as you. The password is passed to the program in PGPASSWORD or
+MYSQL_PWD, or printed if there is no program. Use --password-file for a stable password that a GUI
+client can save; PostgreSQL clients then authenticate with SCRAM.
 
-Otherwise the command uses its standard input and output, so ssh can run it as ProxyCommand. This is
-the only way for a route with ssh://: see "iapmesh ssh-config".
+The tunnel runs over HTTPS, honors HTTPS_PROXY, and closes when your session ends.
 
-For a route with postgres:// or mysql://, the command makes a password for each run, so that other users of
-this computer cannot connect in your name. The program gets it in PGPASSWORD or MYSQL_PWD. Without a program,
-the command prints it. With --password-file, the password stays the same, so a GUI can keep it. The programs
-of PostgreSQL then log in by SCRAM.
-
-The connection uses HTTPS, also through the proxy that HTTPS_PROXY names. It ends when your session ends.
-
-With --token-file, a service connects. Its connection ends with its token.`,
+Use --token-file to connect as a service. The connection closes when the token is no longer valid.`,
 		Example: `  iapmesh connect db.example.com:5432 -- psql -U reader orders
   iapmesh connect db.example.com:5432 -- pg_dump -U reader orders > orders.sql
   iapmesh connect shop.example.com:3306 -- mysql -u reader shop
@@ -64,23 +62,24 @@ With --token-file, a service connects. Its connection ends with its token.`,
 				host, err = userclient.ParseHost(strings.TrimSuffix(host, "."))
 			}
 			if err != nil || port == "" {
-				return cli.Usagef("%.100q: want the host and port of an application, such as db.example.com:5432", args[0])
+				return cli.Usagef("%.100q: expected the host and port of an application, such as "+
+					"db.example.com:5432", args[0])
 			}
 			to := application{c, userclient.Application{Host: host, Port: port, TokenFile: tokenFile}, passwordFile}
 			if listen == "" && len(args) == 1 {
 				if passwordFile != "" {
-					return cli.Usagef("--password-file needs --listen or a program")
+					return cli.Usagef("--password-file requires --listen or a program")
 				}
 				return to.connectStreams(cmd.Context())
 			}
 			return to.listen(cmd.Context(), cmp.Or(listen, "127.0.0.1:0"), args[1:])
 		},
 	}
-	cmd.Flags().StringVar(&listen, "listen", "", "`ADDRESS:PORT` of this computer where programs connect, such as "+
-		"127.0.0.1:5432")
-	cmd.Flags().StringVar(&tokenFile, "token-file", "", "`FILE` with the token of a service; it is read for each connection")
-	cmd.Flags().StringVar(&passwordFile, "password-file", "", "`FILE` that keeps the password of the port for "+
-		"postgres:// or mysql://; it is made if it is missing")
+	cmd.Flags().StringVar(&listen, "listen", "", "loopback `ADDRESS:PORT` to listen on, such as 127.0.0.1:5432")
+	cmd.Flags().StringVar(&tokenFile, "token-file", "", "`FILE` with a service token, reread for "+
+		"each connection")
+	cmd.Flags().StringVar(&passwordFile, "password-file", "", "`FILE` that stores the local password for a "+
+		"postgres:// or mysql:// route; created if missing")
 	return cmd
 }
 
@@ -136,8 +135,8 @@ type localPort struct {
 func (a application) listen(ctx context.Context, address string, program []string) error {
 	at, err := netip.ParseAddrPort(strings.Replace(address, "localhost:", "127.0.0.1:", 1))
 	if err != nil || !at.Addr().IsLoopback() {
-		return cli.Usagef("--listen %.100q: want an address of this computer alone, such as 127.0.0.1:%s: others could "+
-			"connect in your name", address, a.Port)
+		return cli.Usagef("--listen %.100q: expected a loopback address, such as 127.0.0.1:%s, so that others "+
+			"cannot connect as you", address, a.Port)
 	}
 	if err := a.HasCredential(); err != nil {
 		return signInFirst(err)
@@ -147,11 +146,13 @@ func (a application) listen(ctx context.Context, address string, program []strin
 	case err != nil && (len(program) > 0 || a.passwordFile != ""):
 		return err
 	case a.passwordFile != "" && scheme != resource.SchemePostgres && scheme != resource.SchemeMySQL:
-		return cli.Usagef("--password-file is for a route with postgres:// or mysql://, and %s is none", a.Application)
+		return cli.Usagef("--password-file applies only to postgres:// and mysql:// routes, and "+
+			"%s is neither", a.Application)
 	case err != nil: // the mesh may be reachable later. A node then refuses all but tcp://
 	case scheme == resource.SchemeSSH:
-		return cli.Usage(cli.Hint(fmt.Errorf("%s is an SSH server, and gets no port: all users of this computer could "+
-			"log in there in your name", a.Application), "Let ssh start this command: iapmesh ssh-config %s",
+		return cli.Usage(cli.Hint(fmt.Errorf("%s is an SSH server and cannot be forwarded to a local port: any "+
+			"user of this computer could log in as you", a.Application), "Configure ssh to run this command instead: iapmesh "+
+			"ssh-config %s",
 			a.Application))
 	case scheme == resource.SchemePostgres, scheme == resource.SchemeMySQL:
 		p.Gateways = scheme
@@ -198,8 +199,8 @@ func (p *localPort) serveOtherLocalhost(ctx context.Context) (stop func(), _ err
 	free.Close()
 	other := *p
 	if other.listener, err = new(net.ListenConfig).Listen(ctx, "tcp", net.JoinHostPort(host, port)); err != nil {
-		return nil, cli.Hint(err, "A program that connects to localhost could send the password there. Choose another "+
-			"port.")
+		return nil, cli.Hint(err, "A client connecting to localhost could send the password to that listener. "+
+			"Choose another port.")
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	var serving sync.WaitGroup

@@ -47,7 +47,7 @@ func (a application) postgresPort() (*pgport.Port, error) {
 	port, err := pgport.Keep(password)
 	if err != nil {
 		return nil, cli.Hint(fault.New(fault.Invalid, "--password-file %s: %w", a.passwordFile, err),
-			"Name a file that does not exist, and the command makes a password.")
+			"To generate a password, specify a file that does not exist yet.")
 	}
 	return port, nil
 }

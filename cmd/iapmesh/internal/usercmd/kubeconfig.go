@@ -47,17 +47,17 @@ func NewKubeconfigCommand(c *cli.Context) *cobra.Command {
 	var keyFile string
 	var all, merge bool
 	cmd := &cobra.Command{
-		Use: "kubeconfig [HOST]", Short: "Print a kubeconfig, to use kubectl and helm through the mesh",
-		Long: `Print a kubeconfig for the Kubernetes cluster at HOST. With it, kubectl, helm and other programs act as the
-user who has signed in with "iapmesh login". The route of HOST must have "kubernetes: {}".
+		Use: "kubeconfig [HOST]", Short: "Generate a kubeconfig for using kubectl and helm through the mesh",
+		Long: `Print a kubeconfig for the Kubernetes cluster at HOST. kubectl, helm and other clients then
+authenticate as the user signed in with "iapmesh login". HOST's route must set "kubernetes: {}".
 
-The file has no secret and does not expire: kubectl runs "iapmesh token" whenever it needs a token. This
-command contacts the mesh only with --all.
+The kubeconfig contains no secrets and does not expire: kubectl runs "iapmesh token" whenever it needs
+a token. This command contacts the mesh only if you use --all.
 
-With --merge, it adds to your own file instead: that of KUBECONFIG, or ~/.kube/config. Your other entries and
-your current context stay.
+Use --merge to update your existing kubeconfig ($KUBECONFIG or ~/.kube/config) instead of printing.
+Your other entries and current context are preserved.
 
-With --key-file, they act as the service whose key this is ("iapmesh issue key --service").`,
+Use --key-file to authenticate as a service (see "iapmesh issue key --service").`,
 		Example: `  iapmesh login prod.k8s.example.com
   iapmesh kubeconfig --all --merge
   kubectl --context prod.k8s.example.com get pods
@@ -66,9 +66,9 @@ With --key-file, they act as the service whose key this is ("iapmesh issue key -
 		RunE: func(cmd *cobra.Command, args []string) error {
 			switch {
 			case all && (len(args) > 0 || keyFile != ""):
-				return cli.Usagef("--all is for the clusters of a user: leave out HOST and --key-file")
+				return cli.Usagef("--all selects the signed-in user's clusters: omit HOST and --key-file")
 			case !all && len(args) == 0:
-				return cli.Usagef("HOST is missing: name a cluster, or use --all")
+				return cli.Usagef("HOST is missing: specify a cluster, or use --all")
 			}
 			hosts, err := clusterHosts(cmd.Context(), c, args)
 			if err != nil {
@@ -84,9 +84,11 @@ With --key-file, they act as the service whose key this is ("iapmesh issue key -
 			return printKubeconfigs(c, files)
 		},
 	}
-	cmd.Flags().StringVar(&keyFile, "key-file", "", "`FILE` with the key of a service; kubectl reads it each time")
-	cmd.Flags().BoolVar(&all, "all", false, "all clusters that you may open now, in place of HOST")
-	cmd.Flags().BoolVar(&merge, "merge", false, "add to your kubeconfig, and do not print")
+	cmd.Flags().StringVar(&keyFile, "key-file", "", "`FILE` with a service key, read each time kubectl "+
+		"needs a token")
+	cmd.Flags().BoolVar(&all, "all", false, "include every cluster that you can currently access, "+
+		"instead of HOST")
+	cmd.Flags().BoolVar(&merge, "merge", false, "merge into your kubeconfig instead of printing")
 	return cmd
 }
 
@@ -104,7 +106,8 @@ func clusterHosts(ctx context.Context, c *cli.Context, args []string) ([]string,
 	case fault.Is(err, fault.Unauthenticated):
 		return nil, cli.Hint(err, "Sign in: iapmesh login HOST")
 	case err == nil && len(hosts) == 0:
-		return nil, fault.New(fault.NotFound, "there is no cluster that you may open now: ask an administrator")
+		return nil, fault.New(fault.NotFound, "you do not currently have access to any cluster: ask an "+
+			"administrator")
 	}
 	return hosts, err
 }
@@ -115,12 +118,12 @@ func kubeconfigs(c *cli.Context, hosts []string, keyFile string) ([][]byte, erro
 	_, err := exec.LookPath(program)
 	if err != nil {
 		if program, err = os.Executable(); err != nil {
-			return nil, fmt.Errorf("find this program, which is not in PATH: %w", err)
+			return nil, fmt.Errorf("locate the iapmesh executable, which is not in PATH: %w", err)
 		}
 	}
 	switch {
 	case keyFile == "-":
-		return nil, cli.Usagef("--key-file: want a file, because kubectl needs the key each time")
+		return nil, cli.Usagef("--key-file: expected a file, because kubectl needs the key each time")
 	case keyFile != "":
 		if _, err = c.ReadKey(keyFile); err == nil {
 			keyFile, err = filepath.Abs(keyFile)
@@ -160,7 +163,7 @@ func mergeKubeconfigs(c *cli.Context, hosts []string, files [][]byte) error {
 		return fmt.Errorf("add to %s: %w", own.Path, err)
 	}
 	all := strings.Join(append([]string{own.Path}, own.Later...), string(os.PathListSeparator))
-	_, err = fmt.Fprintf(c.Stdout, "%s has these contexts of the mesh:\n  %s\n", all, strings.Join(hosts, "\n  "))
+	_, err = fmt.Fprintf(c.Stdout, "%s has these mesh contexts:\n  %s\n", all, strings.Join(hosts, "\n  "))
 	c.Note("To choose one: kubectl config use-context %s", hosts[0])
 	return err
 }

@@ -23,19 +23,20 @@ func NewLoginCommand(c *cli.Context) *cobra.Command {
 	var signOut, noBrowser bool
 	var stepUp string
 	cmd := &cobra.Command{
-		Use: "login [HOST]", Short: "Sign in as a user, to open applications from the command line",
-		Long: `Sign in as a user, to open applications from the command line with "iapmesh token". HOST is the host of any
-application. The command opens your browser, where you sign in as always and confirm.
+		Use: "login [HOST]", Short: "Sign in with SSO to access applications from the CLI",
+		Long: `Sign in as a user, for commands such as "iapmesh token" and "iapmesh connect". HOST is the host
+name of any application in the mesh. The command opens your browser, where you sign in with your
+identity provider and confirm.
 
-On a computer without a browser, such as a server or a container, the command prints an address instead. Open
-it in a browser on any computer, confirm there, and paste the code that the page shows.
+On a headless machine, such as a server or container, the command prints a URL instead. Open the URL
+on any computer, confirm, and paste the code shown on the page.
 
-If an application needs a fresh second factor, a passkey or a managed device, its refusal prints this command
-with --step-up. Connections that are open stay open. A managed device counts only with the browser of this
-computer.
+If an application requires recent MFA, a passkey or a managed device, its error message shows the
+--step-up command to run. Step-up authentication does not interrupt open connections. To verify a
+managed device, you must use a browser on this computer.
 
-The command line uses the session of your browser. --sign-out ends it. Administrators do not need this
-command to administer the mesh: they have a profile.`,
+The CLI shares your browser's session; use --sign-out to log out of both. Administrative commands use
+a profile and do not require signing in.`,
 		Example: `  iapmesh login billing.example.com
   iapmesh login billing.example.com --no-browser
   iapmesh login db.example.com --step-up mfa
@@ -57,16 +58,17 @@ command to administer the mesh: they have a profile.`,
 			case err != nil:
 				return cli.Usage(err)
 			case noBrowser && len(way.Devices) > 0:
-				return cli.Usagef("a managed device counts only with a browser on this computer: run the command on " +
+				return cli.Usagef("verifying a managed device requires a browser on this computer: run the command on " +
 					"the device itself, without --no-browser (if it has no display variable, add --no-browser=false)")
 			}
 			return signInUser(cmd.Context(), c, args[0], noBrowser, way)
 		},
 	}
-	cmd.Flags().BoolVar(&signOut, "sign-out", false, "end the session, in every region and in your browser")
-	cmd.Flags().BoolVar(&noBrowser, "no-browser", false, "use a browser on another computer (default: if there is no display here)")
+	cmd.Flags().BoolVar(&signOut, "sign-out", false, "sign out of the CLI and your browser, in every region")
+	cmd.Flags().BoolVar(&noBrowser, "no-browser", false, "print a URL to open on another computer (default: "+
+		"true if there is no display)")
 	cmd.Flags().StringVar(&stepUp, "step-up", "",
-		"sign in anew and bring `WHAT` an application needs: mfa, fresh, acr=CLASS or device=AUTHORITY, with commas")
+		"sign in again to meet these comma-separated `REQUIREMENTS`: mfa, fresh, acr=CLASS, device=AUTHORITY")
 	return cmd
 }
 
@@ -145,14 +147,14 @@ func signOutUser(ctx context.Context, c *cli.Context) error {
 func NewTokenCommand(c *cli.Context) *cobra.Command {
 	keyFile, ttl, forKubectl := "", cli.Lifetime(time.Hour), false
 	cmd := &cobra.Command{
-		Use: "token HOST", Short: "Print a token, to open an application from the command line",
-		Long: `Print a token, to open an application from the command line, as the user who has signed in with "iapmesh
-login". The application and the policies treat the caller as this user. The token is for this host only, and
-expires within the hour. Whoever has it can act as you there: do not store it, and do not send it elsewhere.
+		Use: "token HOST", Short: "Print a bearer token for calling an application",
+		Long: `Print a bearer token for calling the application at HOST from curl or a script, as the user
+signed in with "iapmesh login". The token is valid only for that host and expires within an hour.
+Anyone who has the token can act as you on that host, so do not store it or send it anywhere else.
 
-With --key-file, the token is for the service whose key this is ("iapmesh issue key --service"). The command
-signs it on this machine, without the mesh. If a program can only store a fixed password, make a token that
-lasts longer with --ttl. It ends with the key at the latest.`,
+Use --key-file to create a token for a service (see "iapmesh issue key --service"). Service tokens are
+signed locally, without contacting the mesh. For a client that can only store a static password, use
+--ttl to create a long-lived token. A token never outlives its key.`,
 		Example: `  curl -H "Authorization: Bearer $(iapmesh token api.example.com)" https://api.example.com/
   iapmesh token shop.example.com --key-file ci-shop.key --ttl 30d`,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -164,7 +166,7 @@ lasts longer with --ttl. It ends with the key at the latest.`,
 			case keyFile != "":
 				return signToken(c, host, keyFile, time.Duration(ttl), forKubectl)
 			case cmd.Flags().Changed("ttl"):
-				return cli.Usagef("--ttl needs --key-file: the mesh says how long a user's token lasts")
+				return cli.Usagef("--ttl requires --key-file: the mesh sets the lifetime of user tokens")
 			case forKubectl:
 				return userExecCredential(cmd.Context(), c, host)
 			}
@@ -176,10 +178,10 @@ lasts longer with --ttl. It ends with the key at the latest.`,
 			return nil
 		},
 	}
-	cmd.Flags().StringVar(&keyFile, "key-file", "", "`FILE` with the key of a service, or - for standard input")
-	cmd.Flags().Var(&ttl, "ttl", "with --key-file: for how long the token lasts, such as 8h or 30d (default 1h)")
+	cmd.Flags().StringVar(&keyFile, "key-file", "", "read the service key from `FILE`; - for standard input")
+	cmd.Flags().Var(&ttl, "ttl", "with --key-file, the token lifetime, such as 8h or 30d (default 1h)")
 	cmd.Flags().BoolVar(&forKubectl, "exec-credential", false,
-		"print it as a credential plugin of kubectl does; the file of \"iapmesh kubeconfig\" uses this")
+		"print the token in kubectl's credential plugin format, as used by \"iapmesh kubeconfig\"")
 	return cmd
 }
 

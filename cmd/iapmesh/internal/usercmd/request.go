@@ -24,13 +24,16 @@ func NewRequestCommand(c *cli.Context) *cobra.Command {
 		noWait, withdraw bool
 	)
 	cmd := &cobra.Command{
-		Use: "request GROUP", Short: "Ask for temporary access, and wait for the approval",
-		Long: `Ask for a temporary group, as the user who has signed in with "iapmesh login". A refusal names the group at
-the end of its link, and the portal lists all that you may ask for.
+		Use: "request GROUP", Short: "Request just-in-time access and wait for approval",
+		Long: `Request just-in-time access by joining a temporary group. Sign in with "iapmesh login" first.
+The portal lists the groups that you can request, and an access-denied message shows the group at the
+end of its link.
 
-The command prints a link for the approvers, and waits for their answer. It succeeds when you have
-the group. You need not sign in again. After Ctrl-C, the request stays open: the same command waits again.
-Approvers use "iapmesh approval".`,
+The command prints a link for approvers and waits for their decision. It succeeds once you are a
+member; you do not need to sign in again. Ctrl-C leaves the request open, and you can rerun the
+command to resume waiting.
+
+Approvers can also use "iapmesh approve request" or "iapmesh refuse request".`,
 		Example: `  iapmesh request prod-admin --reason "INC-1234: the disk is full" --for 2h && ssh root@db1.example.com
   iapmesh request prod-admin --reason "release 4.2" --no-wait -o json
   iapmesh request prod-admin --withdraw`,
@@ -40,7 +43,7 @@ Approvers use "iapmesh approval".`,
 			var r login.AccessRequest
 			switch {
 			case withdraw && (reason != "" || duration != 0 || noWait):
-				return cli.Usagef("--withdraw takes no --reason, --for and --no-wait")
+				return cli.Usagef("--withdraw cannot be combined with --reason, --for or --no-wait")
 			case withdraw:
 				r, err = client.WithdrawAccess(ctx, group)
 			case reason == "":
@@ -57,10 +60,12 @@ Approvers use "iapmesh approval".`,
 			return printRequest(c, r, withdraw)
 		},
 	}
-	cmd.Flags().StringVar(&reason, "reason", "", "why you need access; approvers read this `TEXT`, and the audit log keeps it")
-	cmd.Flags().Var(&duration, "for", "for how long, from the approval or from the end of your access (default 1h, or the group's maximum if that is less)")
-	cmd.Flags().BoolVar(&noWait, "no-wait", false, "do not wait for the answer")
-	cmd.Flags().BoolVar(&withdraw, "withdraw", false, "withdraw your request, and end your access")
+	cmd.Flags().StringVar(&reason, "reason", "", "`TEXT` explaining why you need access; shown to approvers "+
+		"and recorded in the audit log")
+	cmd.Flags().Var(&duration, "for", "how long you need access, starting at approval or when your current "+
+		"access ends (default 1h, or the group's maximum if lower)")
+	cmd.Flags().BoolVar(&noWait, "no-wait", false, "exit without waiting for a decision")
+	cmd.Flags().BoolVar(&withdraw, "withdraw", false, "withdraw your request and end your access")
 	return cmd
 }
 
@@ -68,7 +73,7 @@ Approvers use "iapmesh approval".`,
 func awaitAnswer(
 	ctx context.Context, c *cli.Context, client userclient.Client, r login.AccessRequest,
 ) (login.AccessRequest, error) {
-	c.Note("You have asked for %s for %s. An approver can answer here:\n  %s", r.Group, secondsText(r.Seconds),
+	c.Note("Requested %s for %s. An approver can respond here:\n  %s", r.Group, secondsText(r.Seconds),
 		r.URL)
 	if r.Approvals > 1 {
 		c.Note("Two people must approve it.")
@@ -109,26 +114,27 @@ func lessTime(r login.AccessRequest) string {
 // printRequest fails unless the request is as the user wanted it. Scripts get the request in any case.
 func printRequest(c *cli.Context, r login.AccessRequest, withdrawn bool) error {
 	if r.Inactive != "" {
-		c.Note("warning: the membership gives no access, because %s", r.Inactive)
+		c.Note("warning: the membership grants no access because %s", r.Inactive)
 	}
 	var failed error
 	text := ""
 	switch {
 	case withdrawn:
-		text = cli.LineText("withdrawn: you have no request for %s, and are no member", r.Group)
+		text = cli.LineText("withdrawn: you have no request for %s and are not a member", r.Group)
 	case r.State == login.RequestOpen:
-		text = cli.LineText("asked for %s; an approver can answer at %s", r.Group, r.URL)
+		text = cli.LineText("asked for %s; an approver can respond at %s", r.Group, r.URL)
 	case r.State == login.RequestApproved && r.SelfApproved:
-		text = cli.LineText("emergency access: you have %s until %s. Your team and the administrators are told", r.Group,
+		text = cli.LineText("emergency access: you have %s until %s. Your team and the administrators "+
+			"will be notified", r.Group,
 			phrase.Time(r.Ends))
 	case r.State == login.RequestApproved:
 		text = cli.LineText("approved by %s%s: you have %s until %s", r.Approvers(), lessTime(r), r.Group,
 			phrase.Time(r.Ends))
 	case r.State == login.RequestRefused && r.RefusalReason != "":
-		failed = fault.New(fault.Denied, "%s has refused your request for %s: %s", r.AnsweredBy, r.Group,
+		failed = fault.New(fault.Denied, "%s refused your request for %s: %s", r.AnsweredBy, r.Group,
 			r.RefusalReason)
 	case r.State == login.RequestRefused:
-		failed = fault.New(fault.Denied, "%s has refused your request for %s", r.AnsweredBy, r.Group)
+		failed = fault.New(fault.Denied, "%s refused your request for %s", r.AnsweredBy, r.Group)
 	default:
 		failed = fault.New(fault.Denied, "you do not have %s: the request is %s", r.Group, r.State)
 	}

@@ -13,7 +13,8 @@ import (
 // signToken prints a token that a service's key signs here. address is HOST or HOST:PORT.
 func signToken(c *cli.Context, address, keyFile string, ttl time.Duration, forKubectl bool) error {
 	if ttl > keyring.MaxKeyTTL {
-		return cli.Usagef("--ttl: no key lasts longer than %d days", keyring.MaxKeyTTL/(24*time.Hour))
+		return cli.Usagef("--ttl: cannot exceed the maximum key "+
+			"lifetime of %d days", keyring.MaxKeyTTL/(24*time.Hour))
 	}
 	key, err := c.ReadKey(keyFile)
 	if err != nil {

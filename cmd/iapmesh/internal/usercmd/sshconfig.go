@@ -33,15 +33,15 @@ Host %s
 func NewSSHConfigCommand(c *cli.Context) *cobra.Command {
 	var tokenFile string
 	cmd := &cobra.Command{
-		Use: "ssh-config HOST...", Short: "Print lines for ~/.ssh/config, to use ssh through the mesh",
-		Long: `Print the lines for ~/.ssh/config with which ssh, scp, rsync and git reach each HOST through the mesh, as the
-user who has signed in with "iapmesh login". The route of HOST must have ssh:// upstreams. If their port
-is not 22, write HOST:PORT. A HOST such as *.ssh.example.com stands for many.
+		Use: "ssh-config HOST...", Short: "Generate ~/.ssh/config entries for using ssh through the mesh",
+		Long: `Print ~/.ssh/config entries that let ssh, scp, rsync and git use the mesh as a bastion, as the
+user signed in with "iapmesh login". Each HOST's route must have ssh:// upstreams. Use HOST:PORT for a
+port other than 22, or a wildcard such as *.ssh.example.com for a fleet.
 
-The command fetches the mesh's host key over HTTPS, and stores it in a file that the lines name. So ssh never
-asks you to trust an unknown key. The lines have no secret, and do not expire.
+The command fetches the mesh's host key over HTTPS and saves it to a known hosts file, so ssh never
+asks you to trust an unknown key. The entries contain no secrets and do not expire.
 
-With --token-file, ssh acts as the service whose token this is.`,
+Use --token-file to connect as a service.`,
 		Example: `  iapmesh login build.ssh.example.com
   iapmesh ssh-config build.ssh.example.com >> ~/.ssh/config
   ssh deploy@build.ssh.example.com
@@ -65,7 +65,7 @@ With --token-file, ssh acts as the service whose token this is.`,
 		},
 	}
 	cmd.Flags().StringVar(&tokenFile, "token-file", "",
-		"`FILE` with the token of a service; it is read for each connection")
+		"`FILE` with a service token, reread for each connection")
 	return cmd
 }
 
@@ -74,7 +74,7 @@ var sshHostRule = regexp.MustCompile(`^([a-z0-9*][a-z0-9*.-]*)(?::([1-9][0-9]{0,
 func sshConfigOf(ctx context.Context, c *cli.Context, arg, command string) (string, error) {
 	parts := sshHostRule.FindStringSubmatch(strings.ToLower(arg))
 	if parts == nil || !strings.Contains(parts[1], ".") {
-		return "", cli.Usagef("%.100q: want the host of a server, such as build.ssh.example.com", arg)
+		return "", cli.Usagef("%.100q: expected a server's host name, such as build.ssh.example.com", arg)
 	}
 	to, client := userclient.Application{Host: parts[1], Port: parts[2]}, userclient.Client{Timeout: c.Timeout}
 	if to.Port == "" {
@@ -84,7 +84,7 @@ func sshConfigOf(ctx context.Context, c *cli.Context, arg, command string) (stri
 		if scheme, err := client.Gateway(ctx, to); err != nil {
 			return "", err
 		} else if scheme != resource.SchemeSSH {
-			return "", cli.Hint(fault.New(fault.Invalid, "the route of %s has no ssh:// upstreams", to),
+			return "", cli.Hint(fault.New(fault.Invalid, "the route for %s has no ssh:// upstreams", to),
 				"For SSH over tcp://, this line is enough: ProxyCommand %s", command)
 		}
 	}
@@ -100,7 +100,7 @@ func proxyCommand(tokenFile string) (string, error) {
 	_, err := exec.LookPath(program)
 	if err != nil {
 		if program, err = os.Executable(); err != nil {
-			return "", fmt.Errorf("find this program, which is not in PATH: %w", err)
+			return "", fmt.Errorf("locate the iapmesh executable, which is not in PATH: %w", err)
 		}
 		program, err = quoteForSSH(program)
 	}
@@ -116,7 +116,8 @@ func proxyCommand(tokenFile string) (string, error) {
 func quoteForSSH(path string) (string, error) {
 	path, err := filepath.Abs(path)
 	if path = filepath.ToSlash(path); err == nil && (strings.ContainsAny(path, "\"$`\\%\n") || path != cli.Printable(path)) {
-		err = fault.New(fault.Invalid, "%q: ssh's configuration cannot have this path: use one without \" $ ` \\ %%",
+		err = fault.New(fault.Invalid, "%q: this path cannot be used in an ssh configuration: use one without "+
+			"\" $ ` \\ %%",
 			path)
 	}
 	return `"` + path + `"`, err

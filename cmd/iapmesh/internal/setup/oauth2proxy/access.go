@@ -42,12 +42,12 @@ func (c *converter) access(groups []string) *setup.Access {
 	emails := c.emails()
 	switch {
 	case !anyAddress && len(domains)+len(parents)+len(emails) == 0:
-		c.restricts("email_domains", "neither it nor authenticated_emails_file allows anybody")
+		c.restricts("email_domains", "neither this option nor authenticated_emails_file allows anyone")
 		return nil
 	case !anyAddress && len(parents)+len(groups) == 0:
 		return &setup.Access{Domains: domains, Emails: emails}
 	case anyAddress && len(groups) == 0 && c.plan.OpenToAll():
-		c.note("email_domains", `"*" is carried over: anybody in the world can get an account at this provider`)
+		c.note("email_domains", "\"*\" is carried over, but anyone can create an account with this provider")
 	}
 	// An item of allow cannot say "and", and "authenticated" would also allow users without an address.
 	all := []string{"principal has email"}
@@ -73,7 +73,8 @@ func (c *converter) access(groups []string) *setup.Access {
 // ingress looks for signs that an ingress asks oauth2-proxy, and forwards requests itself. The ingress may
 // then hold the real rule, as in /oauth2/auth?allowed_groups=staff.
 func (c *converter) ingress() {
-	const why = ": an ingress may ask oauth2-proxy, and its rules are not in this file. See docs/ingress.md"
+	const why = ": an ingress may be using oauth2-proxy for forward auth, with rules that are not in this " +
+		"file. See docs/ingress.md"
 	forwards, placeholder := false, false
 	for _, text := range c.list("upstreams") {
 		u, err := url.Parse(text)
@@ -85,9 +86,9 @@ func (c *converter) ingress() {
 	}
 	switch {
 	case placeholder:
-		c.restricts("upstreams", "static:// and file:///dev/null lead to no application"+why)
+		c.restricts("upstreams", "static:// and file:///dev/null do not point to an application"+why)
 	case !forwards:
-		c.restricts("upstreams", "there is no application among them"+why)
+		c.restricts("upstreams", "none of them is an application"+why)
 	}
 	for _, option := range []string{"set_xauthrequest", "set_authorization_header", "set_basic_auth"} {
 		if c.flag(option, false) {
@@ -114,24 +115,24 @@ func (c *converter) emails() (emails []string) {
 	}
 	data, err := usertext.ReadFile(file)
 	if err != nil {
-		c.note(option, "its users are left out: "+err.Error())
+		c.note(option, "its users were skipped: "+err.Error())
 		return nil
 	}
 	r := csv.NewReader(bytes.NewReader(data))
 	r.Comment, r.TrimLeadingSpace = '#', true
 	records, err := r.ReadAll()
 	if err != nil {
-		c.note(option, "its users are left out, as oauth2-proxy does: "+err.Error())
+		c.note(option, "its users were skipped, as in oauth2-proxy: "+err.Error())
 		return nil
 	}
 	for _, record := range records {
 		if email := strings.ToLower(strings.TrimSpace(record[0])); emailAddress.MatchString(email) {
 			emails = append(emails, email)
 		} else {
-			c.note(option, strconv.Quote(email)+" is not an e-mail address, and is left out")
+			c.note(option, strconv.Quote(email)+" is not an email address and was skipped")
 		}
 	}
-	c.note(option, "its addresses are copied to mesh.yaml: later changes of the file have no effect")
+	c.note(option, "its addresses are copied to mesh.yaml: later changes to the file have no effect")
 	slices.Sort(emails)
 	return slices.Compact(emails)
 }
@@ -148,7 +149,7 @@ func (c *converter) public() {
 			}
 			when, ok := pathCondition(pattern)
 			if !ok {
-				c.note(option, strconv.Quote(entry)+" now needs a sign-in: only ^/path$ and ^/prefix are carried over")
+				c.note(option, strconv.Quote(entry)+" now requires sign-in: only ^/path$ and ^/prefix are carried over")
 				continue
 			}
 			if method != "" {

@@ -96,10 +96,10 @@ func (c *converter) provider() (groups []string) {
 		c.tenants(issuer)
 	default:
 		issuer = c.text("oidc_issuer_url")
-		c.restricts("provider", "only google, github, gitlab, oidc, keycloak-oidc and entra-id are known")
+		c.restricts("provider", "only google, github, gitlab, oidc, keycloak-oidc and entra-id are supported")
 	}
 	if p.Provider != "" && p.Provider != preset || p.Issuer != "" && issuer != "" && p.Issuer != issuer {
-		c.restricts("provider", "the flags name another provider, which may have other users")
+		c.restricts("provider", "the flags specify a different provider, which may have different users")
 	}
 	fill(&p.Provider, preset)
 	fill(&p.Issuer, issuer)
@@ -120,15 +120,15 @@ func (c *converter) provider() (groups []string) {
 func (c *converter) openID() string {
 	c.claims()
 	if c.flag("skip_claims_from_profile_url", false) {
-		c.restricts("skip_claims_from_profile_url", "the mesh asks the userinfo endpoint for missing claims")
+		c.restricts("skip_claims_from_profile_url", "the mesh fetches missing claims from the userinfo endpoint")
 	}
 	discovers := !c.flag("skip_oidc_discovery", false)
 	if !discovers {
-		c.restricts("skip_oidc_discovery", "the mesh takes all addresses from the issuer's discovery document")
+		c.restricts("skip_oidc_discovery", "the mesh reads all endpoints from the issuer's discovery document")
 	}
 	for _, name := range []string{"login_url", "redeem_url", "profile_url", "oidc_jwks_url"} {
 		if discovers && c.text(name) != "" {
-			c.note(name, "the discovery document names this address, as it did for oauth2-proxy")
+			c.note(name, "this endpoint comes from the discovery document, as it did for oauth2-proxy")
 		}
 	}
 	return c.text("oidc_issuer_url")
@@ -160,9 +160,9 @@ func (c *converter) claims() {
 	const unverified = "insecure_oidc_allow_unverified_email"
 	switch allowed := c.flag(unverified, false); {
 	case emailOption != "":
-		c.note(emailOption, "the claim must now hold an e-mail address: the rule refuses users who have none")
+		c.note(emailOption, "the claim must now contain an email address: users without one are denied")
 	case allowed:
-		c.note(unverified, "an address that the provider calls unverified lets nobody in")
+		c.note(unverified, "email addresses that the provider marks as unverified do not grant access")
 	default:
 		d.AskUserInfo = true // oauth2-proxy looks there if the ID token has no email_verified
 	}
@@ -172,7 +172,7 @@ func (c *converter) claims() {
 func (c *converter) tenants(issuer string) {
 	allowed := c.list("entra_id_allowed_tenants")
 	if (&setup.Plan{Issuer: issuer}).OpenToAll() {
-		c.restricts("oidc_issuer_url", "it is for many tenants: give the issuer of yours with --issuer")
+		c.restricts("oidc_issuer_url", "this is a multi-tenant issuer: specify your tenant's issuer with --issuer")
 	}
 	if len(allowed) > 0 && !slices.ContainsFunc(allowed,
 		func(tenant string) bool { return issuer == "https://login.microsoftonline.com/"+tenant+"/v2.0" }) {
@@ -193,9 +193,9 @@ func (c *converter) keycloakGroups() []string {
 	realm := slices.DeleteFunc(slices.Clone(roles), func(r string) bool { return strings.Contains(r, ":") })
 	switch {
 	case len(realm) == 0:
-		c.restricts("allowed_roles", "roles of a client need oidc.groups_claim: resource_access.CLIENT.roles")
+		c.restricts("allowed_roles", "client roles require oidc.groups_claim: resource_access.CLIENT.roles")
 	case len(realm) < len(roles):
-		c.note("allowed_roles", "only the roles of the realm count, not those of a client")
+		c.note("allowed_roles", "only realm roles are used, not client roles")
 		fallthrough
 	default:
 		c.note("allowed_roles", `roles must be in the ID token: turn on "Add to ID token" in their mapper`)
@@ -215,7 +215,7 @@ func (c *converter) gitHubServer() string {
 		}
 	}
 	if len(hosts) > 1 {
-		c.wrong("login_url, redeem_url and validate_url", "addresses of one server")
+		c.wrong("login_url, redeem_url and validate_url", "URLs on the same server")
 	}
 	for host := range hosts {
 		return host
@@ -226,10 +226,11 @@ func (c *converter) gitHubServer() string {
 func (c *converter) gitHubGroups() (groups []string) {
 	org, teams := c.text("github_org"), c.text("github_team")
 	if org != "" && len(c.list("github_users")) > 0 { // without an organization, the option stays unread
-		c.note("github_users", "they must be in github_org now: or add their e-mail addresses to allow")
+		c.note("github_users", "these users must now be in github_org, unless you add their email "+
+			"addresses to allow")
 	}
 	if strings.Contains(org, "/") || strings.Contains(teams, "/") {
-		c.restricts("github_org", "it or github_team has a slash, so it matches nobody")
+		c.restricts("github_org", "this option or github_team contains a slash, so it matches no one")
 	}
 	if teams == "" && org != "" {
 		return []string{org}
@@ -267,7 +268,7 @@ func (c *converter) client() {
 	}
 	fill(&p.ProviderCA, ca)
 	if c.flag("use_system_trust_store", false) && ca != "" {
-		c.note("use_system_trust_store", "the mesh trusts only provider_ca_files for the provider")
+		c.note("use_system_trust_store", "only its host name is used: the mesh has a different redirect URI")
 	}
 	if u, err := url.Parse(c.text("redirect_url")); err != nil {
 		c.wrong("redirect_url", "a URL")
@@ -295,13 +296,14 @@ func (c *converter) upstreams() {
 		case "http", "https":
 			if !strings.HasSuffix(path, "/") {
 				upstream = ""
-				c.note("upstreams", path+" is one page, and a route has all below its path: it answers 404")
+				c.note("upstreams", path+" is a single page, but a route covers all subpaths, so the route returns 404")
 			} else if u.User != nil {
-				c.note("upstreams", "a user and a password in the address need secret_headers")
+				c.note("upstreams", "credentials in the URL must be moved to secret_headers")
 			}
 		default:
 			path, upstream = cmp.Or(u.Fragment, path), ""
-			c.note("upstreams", "the mesh serves no files, only http, https and unix: "+path+" has no upstream")
+			c.note("upstreams", "the mesh supports http, https and unix upstreams, but not files: "+path+
+				" has no upstream")
 		}
 		prefix := strings.TrimSuffix(path, "/")
 		if prefix == "" {
@@ -315,7 +317,7 @@ func (c *converter) upstreams() {
 	d.HostOfUpstream = !c.flag("pass_host_header", true)
 	d.UpstreamTimeout = c.duration("upstream_timeout")
 	if !c.flag("proxy_websockets", true) {
-		c.note("proxy_websockets", "users who may open the application may also open its WebSockets")
+		c.note("proxy_websockets", "users who can access the application can also use its WebSockets")
 	}
 }
 
@@ -345,8 +347,8 @@ func (c *converter) listener() {
 	if cert != "" { // otherwise oauth2-proxy does not listen there
 		fill(&p.ListenProxy, c.text("https_address"))
 	} else if !c.has("http_address") && p.ListenProxy == "" {
-		c.note("http_address", "by its default, only this machine reached oauth2-proxy. The node listens at port "+
-			"443 of all addresses, past any proxy in front: to change that, give --listen-proxy")
+		c.note("http_address", "by default, oauth2-proxy was reachable only from this machine. The node listens "+
+			"on port 443 on all interfaces, bypassing any reverse proxy: to change that, specify --listen-proxy")
 	}
 }
 
@@ -356,7 +358,7 @@ func (c *converter) session() {
 	switch expire := c.duration("cookie_expire"); {
 	case !c.has("cookie_expire"):
 	case expire == 0 || expire > longest:
-		c.note("cookie_expire", "a session lasts 12 hours, and cannot last longer")
+		c.note("cookie_expire", "sessions last 12 hours, which is the maximum")
 	case expire < shortest:
 		d.SessionMax = shortest
 		c.restricts("cookie_expire", "a session lasts at least a minute")
@@ -365,7 +367,7 @@ func (c *converter) session() {
 	}
 	if refresh := c.duration("cookie_refresh"); refresh > 0 {
 		if d.SessionRecheck = min(max(refresh, shortest), usualRecheck); d.SessionRecheck != refresh {
-			c.note("cookie_refresh", "the provider is asked every "+d.SessionRecheck.String())
+			c.note("cookie_refresh", "sessions are rechecked with the provider every "+d.SessionRecheck.String())
 		}
 	}
 }

@@ -26,20 +26,20 @@ type options struct {
 
 func parse(data []byte) (*options, error) {
 	if len(data) > MaxFile {
-		return nil, fault.New(fault.Invalid, "it has %d bytes, %d are allowed", len(data), MaxFile)
+		return nil, fault.New(fault.Invalid, "the file is %d bytes; the limit is %d", len(data), MaxFile)
 	}
 	var values map[string]any
 	if err := toml.Unmarshal(data, &values); err != nil {
-		where := "it is not TOML"
+		where := "the file is not TOML"
 		if e, ok := errors.AsType[*toml.DecodeError](err); ok {
 			line, _ := e.Position()
 			where = "line " + strconv.Itoa(line) + " is not TOML"
 		}
-		return nil, fault.New(fault.Invalid, `%s, or sets an option again: want the file of oauth2-proxy's `+
-			`--config, with lines such as client_id = "ID". Its alpha configuration in YAML cannot be read`, where)
+		return nil, fault.New(fault.Invalid, "%s, or repeats an option: expected an oauth2-proxy --config file, "+
+			"with lines such as client_id = \"ID\". The YAML alpha configuration is not supported", where)
 	}
 	if len(values) == 0 {
-		return nil, fault.New(fault.Invalid, "it has no option")
+		return nil, fault.New(fault.Invalid, "the file contains no options")
 	}
 	o := &options{values: map[string]any{}, read: map[string]bool{}}
 	for _, key := range slices.Sorted(maps.Keys(values)) {
@@ -53,7 +53,7 @@ func parse(data []byte) (*options, error) {
 }
 
 func (o *options) wrong(name, want string) {
-	o.errs = append(o.errs, fault.New(fault.Invalid, "%s: want %s", name, want))
+	o.errs = append(o.errs, fault.New(fault.Invalid, "%s: expected %s", name, want))
 }
 
 func scalar(value any) (string, bool) {
@@ -72,7 +72,7 @@ func (o *options) text(name string) string {
 	o.read[name] = true
 	text, ok := scalar(o.values[name])
 	if !ok {
-		o.wrong(name, "a text in quotes")
+		o.wrong(name, "a quoted string")
 	}
 	return text
 }
@@ -89,7 +89,7 @@ func (o *options) list(name string) (out []string) {
 	for _, value := range values {
 		text, ok := scalar(value)
 		if !ok {
-			o.wrong(name, "a list of texts in quotes")
+			o.wrong(name, "a list of quoted strings")
 		}
 		out = append(out, text)
 	}

@@ -9,11 +9,11 @@ import (
 // leftOut are the options that have no counterpart, and let nobody new in if they are left out. An option
 // that is in no row and was not read may keep users out. It is never written.
 var leftOut = []struct{ options, why string }{
-	{"cookie_secret cookie_secret_file", "not needed: the mesh makes and rotates its keys"},
+	{"cookie_secret cookie_secret_file", "not needed: the mesh generates and rotates its own keys"},
 	{"cookie_name cookie_domains cookie_path cookie_secure cookie_httponly cookie_samesite " +
 		"cookie_csrf_per_request cookie_csrf_per_request_limit cookie_csrf_expire cookie_csrf_samesite " +
 		"whitelist_domains",
-		"not needed: the mesh sets a cookie for each host, and returns users only to its own hosts"},
+		"not needed: the mesh sets a cookie for each host and redirects only to its own hosts"},
 	{"session_store_type session_cookie_minimal redis_connection_url redis_username redis_password " +
 		"redis_use_sentinel redis_sentinel_password redis_sentinel_master_name redis_sentinel_connection_urls " +
 		"redis_use_cluster redis_cluster_connection_urls redis_ca_path redis_insecure_skip_tls_verify " +
@@ -21,10 +21,10 @@ var leftOut = []struct{ options, why string }{
 	{"code_challenge_method force_code_challenge_method insecure_oidc_skip_nonce encode_state " +
 		"auth_request_response_mode relative_redirect_url", "not needed: the mesh always uses PKCE and a nonce"},
 	{"http_address https_address force_https",
-		"the node serves only HTTPS, at --listen-proxy (default: port 443 of all addresses)"},
-	{"tls_min_version tls_cipher_suites", "the node has fixed settings for TLS"},
+		"the node serves only HTTPS, on --listen-proxy (default: port 443 on all interfaces)"},
+	{"tls_min_version tls_cipher_suites", "the node's TLS settings are not configurable"},
 	{"reverse_proxy real_client_ip_header trusted_proxy_ips",
-		"name your load balancers in trusted_proxies of Settings"},
+		"list your load balancers under trusted_proxies in Settings"},
 	{"metrics_address metrics_secure_address metrics_tls_cert_file metrics_tls_key_file ping_path " +
 		"ping_user_agent ready_path gcp_healthchecks", "/healthz, /readyz and /metrics are at --listen-ops"},
 	{"auth_logging auth_logging_format request_logging request_logging_format standard_logging " +
@@ -36,42 +36,44 @@ var leftOut = []struct{ options, why string }{
 		"skip_provider_button proxy_prefix",
 		"the mesh has its own pages, and sends users straight to the provider"},
 	{"htpasswd_file htpasswd_user_groups display_htpasswd_form", "these users need an account at the provider"},
-	{"trusted_ips", "these addresses now need a sign-in: or add {anyone: true, ips: [NETWORK]} to allow"},
+	{"trusted_ips", "these addresses now require sign-in, unless you add {anyone: true, ips: " +
+		"[NETWORK]} to allow"},
 	{"skip_auth_preflight",
-		"OPTIONS requests now need a sign-in: name the other sites in cors.origins of the route"},
+		"OPTIONS requests now require sign-in: list the allowed origins in the route's cors.origins"},
 	{"skip_jwt_bearer_tokens extra_jwt_issuers bearer_token_login_fallback oidc_extra_audiences",
-		"the provider's tokens are not accepted: programs use iapmesh token, or are a Service"},
-	{"api_routes force_json_errors", "a route with api: true answers 401 instead of a redirect"},
+		"the provider's tokens are not accepted: programs must use iapmesh token or authenticate as a Service"},
+	{"api_routes force_json_errors", "a route with api: true returns 401 instead of a redirect"},
 	{"pass_access_token pass_authorization_header basic_auth_password signature_key",
-		"the application gets no token or password, but a signed JWT in X-Iapmesh-Jwt-Assertion"},
-	{"skip_auth_strip_headers", "the mesh always removes headers that say who the user is"},
-	{"insecure_oidc_allow_unverified_email", "an address that the provider calls unverified lets nobody in"},
+		"the application receives a signed JWT in X-Iapmesh-Jwt-Assertion instead of a token or password"},
+	{"skip_auth_strip_headers", "the mesh always strips incoming identity headers"},
+	{"insecure_oidc_allow_unverified_email", "email addresses that the provider marks as unverified do not " +
+		"grant access"},
 	{"insecure_oidc_skip_issuer_verification ssl_insecure_skip_verify",
-		"the mesh always verifies the provider: name its CA with --provider-ca"},
+		"the mesh always verifies the provider: specify its CA with --provider-ca"},
 	{"ssl_upstream_insecure_skip_verify", "the mesh always verifies the application: set upstreams[].ca"},
 	{"flush_interval disable_keep_alives allow_query_semicolons", "the mesh has no such setting"},
-	{"prompt approval_prompt", "the provider decides whether it asks a user who is signed in there again"},
-	{"backend_logout_url validate_url", "the mesh takes all addresses from the issuer's discovery document"},
+	{"prompt approval_prompt", "the provider decides whether to prompt users who are already signed in"},
+	{"backend_logout_url validate_url", "the mesh reads all endpoints from the issuer's discovery document"},
 	{"entra_id_federated_token_auth", "the mesh needs a client secret"},
 	{"google_admin_email google_service_account_json google_use_application_default_credentials " +
 		"google_target_principal google_use_organization_id google_admin_api_user_scope",
-		"the mesh does not ask Google's directory"},
+		"the mesh does not query Google's directory"},
 }
 
 // restrictions explain the best known of the other options. It is never written.
 var restrictions = []struct{ options, why string }{
-	{"google_group google_groups", "Google sends no groups, and the mesh does not ask its directory"},
+	{"google_group google_groups", "Google does not send groups, and the mesh does not query its directory"},
 	{"github_repo github_token github_users gitlab_projects bitbucket_team bitbucket_repository",
-		"the mesh knows groups, organizations and teams, but no repositories or user names"},
+		"the mesh supports groups, organizations and teams, but not repositories or user names"},
 	{"allowed_groups allowed_roles keycloak_groups gitlab_groups github_org github_team oidc_issuer_url " +
 		"oidc_email_claim oidc_groups_claim user_id_claim", "it cannot be carried over for this provider"},
-	{"acr_values", "add acr: [VALUE] to the rule, and the mesh asks for it and checks the answer"},
+	{"acr_values", "add acr: [VALUE] to the rule to have the mesh request and verify it"},
 }
 
 // rest names the options that nothing has read.
 func (c *converter) rest(environ []string) {
 	for _, name := range c.unread() {
-		c.name(name, name, "it has no counterpart or is not known, and may keep users out")
+		c.name(name, name, "this option is unknown or has no equivalent, and it may restrict access")
 	}
 	for _, variable := range environ {
 		variable, value, _ := strings.Cut(variable, "=")
@@ -79,12 +81,14 @@ func (c *converter) rest(environ []string) {
 		switch name = strings.ToLower(name); {
 		case !ours || value == "":
 		case name == "client_secret":
-			c.note(variable, "variables are not read")
+			c.note(variable, "environment variables are not read")
 		case name == "skip_auth_regex" || name == "skip_auth_routes":
 			c.plan.Details.Public = nil
-			c.note(variable, "variables are not read, and this one overrides the file: all paths need a sign-in")
+			c.note(variable, "environment variables are not read, and this one overrides the file: all paths "+
+				"require sign-in")
 		default:
-			c.name(variable, name, "variables are not read, and this one may keep users out: write it into the file")
+			c.name(variable, name, "environment variables are not read, and this one may restrict access: add "+
+				"it to the file")
 		}
 	}
 }
