@@ -31,7 +31,7 @@ func (c *Config) Addresses() (keyring.Addresses, error) {
 		}
 		if ip := net.ParseIP(host); host == "" || (ip != nil && ip.IsUnspecified()) {
 			errs = append(errs, fault.New(fault.Invalid,
-				"advertise.%s: is required, because listen.%s %s names no address that others can reach", a.field,
+				"advertise.%s: is required, because listen.%s %s is not an address that other nodes can reach", a.field,
 				a.field, a.listen))
 			continue
 		}

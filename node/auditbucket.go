@@ -20,7 +20,7 @@ func (c *Config) validateBucket() error {
 	}
 	err := c.Audit.Bucket.Validate("audit.bucket")
 	if !c.HasRole(keyring.RoleAggregator) {
-		err = errors.Join(err, fault.New(fault.Invalid, "audit.bucket: only a node with the role aggregator "+
+		err = errors.Join(err, fault.New(fault.Invalid, "audit.bucket: only a node with the aggregator role "+
 			"stores the audit log"))
 	}
 	return err

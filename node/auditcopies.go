@@ -49,8 +49,8 @@ func (a *assembly) admitAggregator(ctx context.Context) error {
 		return err
 	}
 	if !slices.Contains(a.otherAggregators(), id) && a.controlWriter(id) == nil {
-		return fault.New(fault.Denied, "node %s may not copy the audit log: only trusted aggregators may, while "+
-			"the mesh uses the feature audit-store", id)
+		return fault.New(fault.Denied, "node %s may not copy the audit log: copying requires a trusted "+
+			"aggregator and the audit-store feature", id)
 	}
 	return nil
 }
@@ -65,7 +65,7 @@ func (a *assembly) aggregatorKeyOf(id string) (ed25519.PublicKey, error) {
 	case n == nil:
 		return nil, fault.New(fault.NotFound, "no node %.80q", id)
 	case !n.HasRole(keyring.RoleAggregator):
-		return nil, fault.New(fault.Denied, "node %s is no aggregator", id)
+		return nil, fault.New(fault.Denied, "node %s is not an aggregator", id)
 	default:
 		return n.PublicKey, nil
 	}

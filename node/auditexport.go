@@ -63,8 +63,8 @@ func (a *assembly) deleteOldRecords(ctx context.Context) error {
 func (c *Config) validateExport() []error {
 	var errs []error
 	if (c.Audit.Keep != 0 || c.Audit.KeepBytes != 0) && !c.HasRole(keyring.RoleAggregator) {
-		errs = append(errs, fault.New(fault.Invalid, "audit.keep and audit.keep_bytes: only a node with the role "+
-			"aggregator stores the records of others; the size of the node's own log is audit.max_bytes"))
+		errs = append(errs, fault.New(fault.Invalid, "audit.keep and audit.keep_bytes: only a node with the "+
+			"aggregator role stores other nodes' records; use audit.max_bytes to limit the node's own log"))
 	}
 	if keep := time.Duration(c.Audit.Keep); keep != 0 && keep < 24*time.Hour {
 		errs = append(errs, fault.New(fault.Invalid, "audit.keep %s: must be at least 24h", keep))
@@ -74,7 +74,8 @@ func (c *Config) validateExport() []error {
 			keep))
 	}
 	if len(c.Audit.Export) > 0 && !c.HasRole(keyring.RoleAggregator) {
-		errs = append(errs, fault.New(fault.Invalid, "audit.export: only a node with the role aggregator exports"))
+		errs = append(errs, fault.New(fault.Invalid, "audit.export: only a node with the aggregator role can "+
+			"export records"))
 	}
 	seen := map[string]bool{}
 	for i, e := range c.Audit.Export {

@@ -43,12 +43,13 @@ func (a *assembly) clockWarnings() []*iapmeshv1.Warning {
 		return nil
 	}
 	until := phrase.Time(r.Now.Add(r.Left))
-	text := fmt.Sprintf("the clock has jumped forward from %s to %s, or the node did not run in between. "+
-		"Deletions and rotations that this makes due wait until %s by that clock. If it is right, do nothing",
+	text := fmt.Sprintf("the clock has jumped forward from %s to %s, or the node was not running in between. "+
+		"Deletions and rotations that became due are postponed until %s on that clock. If the clock is correct, "+
+		"no action is needed",
 		phrase.Time(r.Confirmed), phrase.Time(r.Now), until)
 	if r.Jump() < 0 {
-		text = fmt.Sprintf("the clock has jumped back from %s to %s, so deletions and rotations come later. "+
-			"The node doubts the new time until %s by that clock. If it is right, do nothing",
+		text = fmt.Sprintf("the clock has jumped back from %s to %s, which delays deletions and rotations. The "+
+			"node does not trust the new time until %s on that clock. If the clock is correct, no action is needed",
 			phrase.Time(r.Latest), phrase.Time(r.Now), until)
 	}
 	return []*iapmeshv1.Warning{
@@ -73,8 +74,8 @@ func (a *assembly) certificateTrouble() (trouble string, serves bool) {
 	if a.control == nil || !now.Before(leaf.NotBefore) && !now.After(leaf.NotAfter) {
 		return "", true
 	}
-	return fmt.Sprintf("the certificate of this control node is valid from %s to %s, and its clock says %s: "+
-			"commands cannot use this node until the leader has renewed it", phrase.Time(leaf.NotBefore),
+	return fmt.Sprintf("this control node's certificate is valid from %s to %s, but its clock reads %s: the "+
+			"CLI cannot use this node until the leader renews the certificate", phrase.Time(leaf.NotBefore),
 			phrase.Time(leaf.NotAfter), phrase.Time(now)),
 		a.config.HasRole(keyring.RoleProxy) && time.Since(a.membership.LastAnswer()) > keyring.LiveWithin
 }

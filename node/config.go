@@ -150,7 +150,8 @@ func ReadConfig(file string, r io.Reader) (Config, error) {
 		return c, err
 	}
 	if len(docs) > 1 {
-		return c, fault.New(fault.Invalid, "%s:%d: a second document: a node has one", file, docs[1].Line)
+		return c, fault.New(fault.Invalid, "%s:%d: found a second document: a node configuration must be a "+
+			"single YAML document", file, docs[1].Line)
 	}
 	return c, compat.Decode(compat.NodeFile, docs[0], &c)
 }
@@ -166,11 +167,11 @@ func (c *Config) Validate() error {
 		errs = append(errs, err)
 	}
 	if len(c.Roles) == 0 {
-		bad("roles: at least one of control, proxy, aggregator")
+		bad("roles: at least one of control, proxy or aggregator is required")
 	}
 	for i, r := range c.Roles {
 		if !slices.Contains([]string{"control", "proxy", "aggregator"}, r) {
-			bad("roles[%d] %.40q: want control, proxy or aggregator", i, r)
+			bad("roles[%d] %.40q: expected control, proxy or aggregator", i, r)
 		}
 		if slices.Contains(c.Roles[:i], r) {
 			bad("roles[%d]: duplicate role %.40q", i, r)
@@ -180,7 +181,7 @@ func (c *Config) Validate() error {
 		bad("data_dir: is required")
 	}
 	if c.Listen.Mesh == "" && !c.DialOut {
-		bad("listen.mesh: every node listens there")
+		bad("listen.mesh: is required")
 	}
 	for _, a := range []struct {
 		field, addr string
@@ -201,7 +202,7 @@ func (c *Config) Validate() error {
 	}
 	for i, text := range c.Listen.ProxyProtocol {
 		if _, err := netip.ParsePrefix(text); err != nil {
-			bad("listen.proxy_protocol[%d] %.60q: want a CIDR such as 10.0.0.0/8", i, text)
+			bad("listen.proxy_protocol[%d] %.60q: expected a CIDR such as 10.0.0.0/8", i, text)
 		}
 	}
 	for i, addr := range c.Join.Addresses {
@@ -209,7 +210,7 @@ func (c *Config) Validate() error {
 	}
 	errs = append(errs, c.Join.validateKey(), c.Join.Token.validate())
 	if c.HasRole(keyring.RoleProxy) && c.Listen.Proxy == "" && !c.DialOut {
-		bad("listen.proxy: a proxy listens for users")
+		bad("listen.proxy: is required for the proxy role")
 	}
 	if c.Listen.Device != "" && !c.HasRole(keyring.RoleProxy) {
 		bad("listen.device: only proxies check devices")
@@ -219,33 +220,34 @@ func (c *Config) Validate() error {
 	}
 	if c.Listen.Console != "" && len(c.TLS.Certificates) == 0 {
 		bad("listen.console: add a certificate for the console to tls.certificates. The console does not use " +
-			"those that the mesh obtains, because every proxy has their keys")
+			"ACME certificates obtained by the mesh, because every proxy has their keys")
 	}
 	errs = append(errs, c.validateSeal())
 	for i, f := range c.TLS.Certificates {
 		if f.CertFile == "" || f.KeyFile == "" {
-			bad("tls.certificates[%d]: want cert_file and key_file", i)
+			bad("tls.certificates[%d]: cert_file and key_file are required", i)
 		}
 	}
 	if c.Log.Level != "" && !slices.Contains([]string{"debug", "info", "warn", "error"}, c.Log.Level) {
-		bad("log.level %.40q: want debug, info, warn or error", c.Log.Level)
+		bad("log.level %.40q: expected debug, info, warn or error", c.Log.Level)
 	}
 	if c.Log.Format != "" && !slices.Contains([]string{"text", "json"}, c.Log.Format) {
-		bad("log.format %.40q: want text or json", c.Log.Format)
+		bad("log.format %.40q: expected text or json", c.Log.Format)
 	}
 	if c.Audit.SegmentBytes < 0 || c.Audit.MaxBytes < 0 {
-		bad("audit: segment_bytes %d and max_bytes %d: want no less than nothing", c.Audit.SegmentBytes,
+		bad("audit: segment_bytes %d and max_bytes %d: must not be negative", c.Audit.SegmentBytes,
 			c.Audit.MaxBytes)
 	}
 	if c.Listen.Ops != "" {
 		if host, _, err := net.SplitHostPort(c.Listen.Ops); err == nil && everywhere(host) {
-			bad("listen.ops %s: metrics and health have no authentication: name one address, such as 127.0.0.1",
+			bad("listen.ops %s: the metrics and health endpoints have no authentication: listen on a specific "+
+				"address, such as 127.0.0.1",
 				c.Listen.Ops)
 		}
 	}
 	errs = append(errs, c.Control.DNSChallenge.Validate("control.dns_challenge")...)
 	if c.Tracing.OTLP != "" && !c.HasRole(keyring.RoleProxy) {
-		bad("tracing: only a node with the role proxy has requests to trace")
+		bad("tracing: only a node with the proxy role has requests to trace")
 	}
 	errs = append(errs, c.Tracing.Validate("tracing"))
 	errs = append(errs, c.validateDialOut()...)
@@ -261,7 +263,7 @@ func (c *Config) Validate() error {
 func (c *Config) validateKubernetesTokens() (errs []error) {
 	if len(c.KubernetesTokens) > 0 && !c.HasRole(keyring.RoleProxy) {
 		errs = append(errs, fault.New(fault.Invalid,
-			"kubernetes_tokens: only a node with the role proxy uses them"))
+			"kubernetes_tokens: only a node with the proxy role uses these tokens"))
 	}
 	seen := map[string]bool{}
 	for i, t := range c.KubernetesTokens {
@@ -287,14 +289,14 @@ func validAddress(field, addr string, reachable bool) error {
 	}
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil {
-		return fault.New(fault.Invalid, "%s %.80q: want host:port", field, addr)
+		return fault.New(fault.Invalid, "%s %.80q: expected host:port", field, addr)
 	}
 	n, err := strconv.ParseUint(port, 10, 16)
 	if err != nil || (reachable && n == 0) {
-		return fault.New(fault.Invalid, "%s %.80q: want a port from 1 to 65535", field, addr)
+		return fault.New(fault.Invalid, "%s %.80q: expected a port from 1 to 65535", field, addr)
 	}
 	if reachable && everywhere(host) {
-		return fault.New(fault.Invalid, "%s %.80q: others cannot reach that", field, addr)
+		return fault.New(fault.Invalid, "%s %.80q: other machines cannot reach this address", field, addr)
 	}
 	return nil
 }

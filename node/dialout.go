@@ -33,7 +33,8 @@ func (c *Config) validateDialOut() (errs []error) {
 		{"advertise.gossip", c.Advertise.Gossip}, {"advertise.proxy", c.Advertise.Proxy},
 	} {
 		if a[1] != "" {
-			errs = append(errs, fault.New(fault.Invalid, "%s: remove it: nobody connects to a node with dial_out",
+			errs = append(errs, fault.New(fault.Invalid, "%s: remove it: a node with dial_out accepts no "+
+				"inbound connections",
 				a[0]))
 		}
 	}
@@ -85,7 +86,7 @@ func (a *assembly) keepSpares(context.Context) (err error) {
 func (a *assembly) dialSite(ctx context.Context, id string) (net.Conn, error) {
 	switch {
 	case a.hub == nil:
-		return nil, fault.New(fault.Unavailable, "it dials out, and so does this node")
+		return nil, fault.New(fault.Unavailable, "both nodes use dial_out, so neither can connect to the other")
 	case upstream.IsProbe(ctx):
 		return a.hub.Probe(ctx, id)
 	}
@@ -119,10 +120,11 @@ func (a *assembly) describeDialOut() *iapmeshv1.DialOutReport {
 func (a *assembly) dialOutTrouble(self *keyring.Node) string {
 	switch {
 	case self != nil && self.Addresses.DialOut != a.config.DialOut:
-		return "the mesh and node.yaml disagree about dial_out, which is set when a node joins: change it back, " +
-			"or let the node join again with an empty data_dir. The control nodes need release 0.3"
+		return "the mesh and node.yaml disagree about dial_out, which is fixed when a node joins: change it " +
+			"back, or join the node again with an empty data_dir. dial_out requires release 0.3 or later on the " +
+			"control nodes"
 	case a.site != nil && a.describeDialOut().Connected == 0:
-		return "this node dials out, and has no connection to another node"
+		return "this node dials out and is not connected to any other node"
 	}
 	return ""
 }

@@ -117,8 +117,8 @@ func (a *assembly) openRaft() error {
 	}
 	if err != nil {
 		return fmt.Errorf(
-			"%w. If a file is damaged and other control nodes run, delete %s and start the node again: "+
-				"the leader sends it the state. Without another control node, restore a snapshot", err,
+			"%w. If a file is damaged and other control nodes are running, delete %s and start the node again: the "+
+				"leader will send it the state. If there is no other control node, restore a snapshot", err,
 			filepath.Join(a.config.DataDir, RaftDir))
 	}
 	a.engine, a.store, a.raft = s, s, s
@@ -169,10 +169,10 @@ func (a *assembly) askBeforeVote(
 	}
 	switch own := a.id.NodeID; {
 	case resp.GetLeads() && a.membership.LastAnswer().IsZero():
-		return raftstore.Answer{}, fault.New(fault.Unavailable, "the leader has not heard this process yet")
+		return raftstore.Answer{}, fault.New(fault.Unavailable, "the leader has not heard from this process yet")
 	case resp.GetLeaderId() == own:
 		return raftstore.Answer{}, fault.New(fault.Unavailable,
-			"node %s still hears node %s lead, which this process does not do", who.ID, own)
+			"node %s still sees node %s as the leader, but this process is not the leader", who.ID, own)
 	}
 	return raftstore.Answer{
 		Reached: resp.GetReached(), Leads: resp.GetLeads(),

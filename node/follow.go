@@ -98,7 +98,7 @@ func (a *assembly) mayFollow(node string) error {
 	}
 	n := v.Keyring.Nodes[node]
 	if n == nil || !n.Trusted() || n.State == keyring.NodeExpired {
-		return fault.New(fault.Denied, "node %s may not follow", node)
+		return fault.New(fault.Denied, "node %s may not replicate the state", node)
 	}
 	return provision.CheckNodeFeatures(v, n.Features)
 }

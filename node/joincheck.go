@@ -51,7 +51,7 @@ func (a *assembly) presentKey(ctx context.Context, id string) (ed25519.PublicKey
 	}
 	v := a.source.Load()
 	if !current || v == nil {
-		return nil, fault.New(fault.Unavailable, "this control node has just started, or does not reach a leader")
+		return nil, fault.New(fault.Unavailable, "this control node has just started, or cannot reach a leader")
 	}
 	if key := v.Keyring.Keys[id]; key != nil {
 		return key.PublicKey, nil

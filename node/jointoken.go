@@ -39,8 +39,8 @@ func (j *Join) validateKey() error {
 		return fault.New(fault.Invalid, "join.key: set exactly one of text, file, env, fd and credential")
 	}
 	if key, err := keyring.ParseSecret(j.Key.Text); err != nil || !key.IsPublic() {
-		return fault.New(fault.Invalid, "join.key.text: want a whole key that begins with iapj_ (iapmesh key "+
-			"issue --issuer). Any other key is a secret, and belongs in a file")
+		return fault.New(fault.Invalid, "join.key.text: expected a complete key that begins with iapj_ (iapmesh "+
+			"issue key --issuer). Any other key is a secret and belongs in a file")
 	}
 	return nil
 }
@@ -52,7 +52,7 @@ func (t JoinToken) validate() error {
 	case t.File != "" && len(t.Command) > 0:
 		return fault.New(fault.Invalid, "join.token: set file or command, not both")
 	case len(t.Command) > 0 && t.Command[0] == "":
-		return fault.New(fault.Invalid, "join.token.command: the first element names the program")
+		return fault.New(fault.Invalid, "join.token.command: the first element must be the program to run")
 	}
 	return nil
 }
@@ -71,7 +71,8 @@ func (t JoinToken) read(ctx context.Context) (string, error) {
 	token := string(bytes.TrimSpace(data))
 	foreign := func(r rune) bool { return r <= ' ' || r > '~' }
 	if strings.Count(token, ".") != 2 || strings.ContainsFunc(token, foreign) {
-		return "", fault.New(fault.Unavailable, "join.token: its %d bytes are not one JSON Web Token", len(data))
+		return "", fault.New(fault.Unavailable, "join.token: the content (%d bytes) is not a single "+
+			"JSON Web Token", len(data))
 	}
 	return token, nil
 }
@@ -94,7 +95,7 @@ func (t JoinToken) runCommand(ctx context.Context) ([]byte, error) {
 	cmd.Stdout, cmd.WaitDelay = &out, tokenGrace
 	system.KillWithChildren(cmd)
 	if err := cmd.Run(); err != nil {
-		return nil, fault.New(fault.Unavailable, "command %s: %w. Run it by hand to see its messages", t.Command[0],
+		return nil, fault.New(fault.Unavailable, "command %s: %w. Run it manually to see its output", t.Command[0],
 			errors.Join(err, ctx.Err()))
 	}
 	return usertext.Read("the output of "+t.Command[0], bytes.NewReader(out), keyring.MaxJoinToken)

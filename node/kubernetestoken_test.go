@@ -17,11 +17,11 @@ func TestKubernetesTokensInNodeYAML(t *testing.T) {
 	for rest, want := range map[string]string{
 		"[" + good + "]":                                   "",
 		"[" + good + ", " + good + "]":                     "duplicate name",
-		"[" + good + "], roles: [control]":                 "only a node with the role proxy",
+		"[" + good + "], roles: [control]":                 "only a node with the proxy role",
 		"[{url: 'https://a'" + files + "]":                 "kubernetes_tokens[0].name",
-		"[{name: prod, url: 'http://a'" + files + "]":      "want https://HOST",
-		"[{name: prod, url: 'https://a/api'" + files + "]": "want https://HOST",
-		"[{name: prod, url: 'https://a', token_file: t}]":  "want ca_file",
+		"[{name: prod, url: 'http://a'" + files + "]":      "expected https://HOST",
+		"[{name: prod, url: 'https://a/api'" + files + "]": "expected https://HOST",
+		"[{name: prod, url: 'https://a', token_file: t}]":  "ca_file and token_file are required",
 	} {
 		c, err := node.ReadConfig("node.yaml", strings.NewReader(base+rest+"}"))
 		if err == nil {

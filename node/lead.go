@@ -120,7 +120,7 @@ func (a *assembly) etcdStatus(ctx context.Context) *iapmeshv1.EngineStatus {
 	for _, endpoint := range a.config.Store.Endpoints {
 		out.Members++
 		if err := problems[endpoint]; err != nil {
-			out.Problems = append(out.Problems, endpoint+" does not answer: "+err.Error())
+			out.Problems = append(out.Problems, endpoint+" is not responding: "+err.Error())
 		} else {
 			out.Answering++
 		}
@@ -184,7 +184,7 @@ func callerNode(ctx context.Context) (string, error) {
 		return "", err
 	}
 	if who.Node == nil {
-		return "", fault.New(fault.Denied, "%s is no node", who.Name())
+		return "", fault.New(fault.Denied, "%s is not a node", who.Name())
 	}
 	return who.Node.ID, nil
 }

@@ -78,7 +78,7 @@ func toHTTPS(w http.ResponseWriter, r *http.Request) {
 		}
 	}
 	if host == "" || !strings.HasPrefix(r.RequestURI, "/") {
-		http.Error(w, "This address answers only with a redirect to HTTPS.", http.StatusBadRequest)
+		http.Error(w, "This address only redirects to HTTPS.", http.StatusBadRequest)
 		return
 	}
 	http.Redirect(w, r, "https://"+host+r.RequestURI, http.StatusPermanentRedirect)

@@ -15,7 +15,7 @@ func newNodeMetrics(a *assembly) []prometheus.Collector {
 	}
 	return []prometheus.Collector{
 		gauge("iapmesh_view_age_seconds",
-			"How old this node's view of the mesh is at most; -1 if that is not known.", func() float64 {
+			"Upper bound on the age of this node's view of the mesh; -1 if unknown.", func() float64 {
 				age, known := a.freshness.Age()
 				if !known {
 					return -1
@@ -40,7 +40,7 @@ func newNodeMetrics(a *assembly) []prometheus.Collector {
 				return 0
 			}),
 		gauge("iapmesh_restoration_unconfirmed",
-			"1 while the mesh was restored and no operator has confirmed it: nobody signs in or joins.",
+			"1 while a restore awaits confirmation, which blocks sign-ins and joins.",
 			func() float64 {
 				if v := a.source.Load(); v != nil && v.Keyring.Unconfirmed() != nil {
 					return 1
@@ -48,7 +48,7 @@ func newNodeMetrics(a *assembly) []prometheus.Collector {
 				return 0
 			}),
 		gauge("iapmesh_authorities",
-			"Certificate authorities that the mesh knows; it can have 4 at most.",
+			"Number of certificate authorities in the mesh; the limit is 4.",
 			func() float64 {
 				if v := a.source.Load(); v != nil {
 					return float64(len(v.Keyring.Authorities))

@@ -68,9 +68,9 @@ func TestEntranceInNodeYAML(t *testing.T) {
 	for more, want := range map[string]string{
 		"dial_out: true\nentrance: sites.example.com":         "",
 		"dial_out: true\nentrance: '[2001:db8::1]:8443'":      "",
-		"dial_out: true\nentrance: https://sites.example.com": "want a host name",
-		"dial_out: true\nentrance: '*.example.com'":           "want a host name",
-		"dial_out: true\nentrance: sites.example.com:0":       "want a host name",
+		"dial_out: true\nentrance: https://sites.example.com": "expected a host name",
+		"dial_out: true\nentrance: '*.example.com'":           "expected a host name",
+		"dial_out: true\nentrance: sites.example.com:0":       "expected a host name",
 		"entrance: sites.example.com":                         "only a proxy with dial_out",
 	} {
 		c, err := node.ReadConfig("node.yaml", strings.NewReader("name: a\nregion: plant\n"+more))
@@ -107,7 +107,7 @@ func TestOnlyAKeyThatIsNoSecretStandsInNodeYAML(t *testing.T) {
 		"join: {key: {text: " + secret.String() + "}}":                               "begins with iapj_",
 		"join: {key: {text: " + public + ", file: k}}":                               "exactly one of text",
 		"join: {token: {file: t, command: [c]}}":                                     "not both",
-		"tracing: {otlp: 'https://otlp.example.com', token: {text: " + public + "}}": "must not stand in this file",
+		"tracing: {otlp: 'https://otlp.example.com', token: {text: " + public + "}}": "secrets are not allowed in this file",
 	} {
 		c, err := node.ReadConfig("node.yaml", strings.NewReader(
 			"name: px\nregion: eu\nlisten: {mesh: '127.0.0.1:1', proxy: '127.0.0.1:2'}\n"+yaml))
@@ -135,10 +135,10 @@ func TestAFailureToGetATokenQuotesNothing(t *testing.T) {
 		}
 	}
 	for says, from := range map[string]node.JoinToken{
-		"no such file":           {File: file + "2"},
-		"exit status 3":          sh("cat $0; cat $0 >&2; exit 3"),
-		"not one JSON Web Token": sh("echo token: $(cat $0)"),
-		"more than 8192 bytes":   sh("cat $0; printf %09000d 0"),
+		"no such file":                {File: file + "2"},
+		"exit status 3":               sh("cat $0; cat $0 >&2; exit 3"),
+		"not a single JSON Web Token": sh("echo token: $(cat $0)"),
+		"more than 8192 bytes":        sh("cat $0; printf %09000d 0"),
 	} {
 		_, err := from.Read(t.Context())
 		if !fault.Is(err, fault.Unavailable) || !strings.Contains(err.Error(), says) || strings.Contains(err.Error(), "cGF5") {

@@ -97,8 +97,8 @@ func (a *assembly) unready() []string {
 	var why []string
 	v := a.source.Load()
 	if v == nil && a.raft != nil && a.raft.Waiting() {
-		return []string{"this control node has no state, because it is new, or its disk was put back or " +
-			"replaced: it waits for a control node that leads; start those that are down"}
+		return []string{"this control node has no state because it is new or its disk was restored or replaced: " +
+			"it is waiting for a leader; start the control nodes that are down"}
 	}
 	if v == nil && a.etcd != nil && a.etcd.Healthy() != nil {
 		return []string{"no view of the mesh yet: " + a.etcd.Healthy().Error()}
@@ -120,7 +120,7 @@ func (a *assembly) unready() []string {
 		}
 	}
 	if !a.membership.Known() {
-		why = append(why, "this node has not learned yet whether the mesh still trusts it")
+		why = append(why, "this node has not yet confirmed that the mesh still trusts it")
 	}
 	if err := a.membership.OldView(); err != nil {
 		why = append(why, err.Error())
@@ -135,8 +135,8 @@ func (a *assembly) unready() []string {
 		why = append(why, trouble)
 	}
 	if off := a.membership.ClockOffset(); off.Abs() > keyring.Skew {
-		why = append(why, "the clock of this node is "+txn.ClockText(off)+
-			", so it refuses sessions that count: check NTP")
+		why = append(why, "the clock on this node is "+txn.ClockText(off)+", so it rejects valid "+
+			"sessions: check NTP")
 	}
 	if err := a.spool.Healthy(); err != nil {
 		why = append(why, "audit: "+err.Error())
@@ -149,7 +149,7 @@ func (a *assembly) unready() []string {
 	}
 	if a.config.HasRole(keyring.RoleProxy) && n != nil {
 		if v.Keyring.ActiveSessionKey(n.ID) == nil {
-			why = append(why, "no session key signs yet")
+			why = append(why, "no session key is active yet")
 		}
 		for _, name := range n.RecipientGroups() {
 			// As where it was released just now.
@@ -191,7 +191,7 @@ func (a *assembly) warnings() []string {
 		if v := a.source.Load(); v != nil && v.Keyring.Nodes[name] != nil {
 			name = v.Keyring.Nodes[name].Name + " (" + name + ")"
 		}
-		out = append(out, fmt.Sprintf("audit: aggregator %s has taken no records since %s: %v",
+		out = append(out, fmt.Sprintf("audit: aggregator %s has accepted no records since %s: %v",
 			name, f.Since.UTC().Format(time.RFC3339), f.Err))
 	}
 	if trouble := a.bucketTrouble(); trouble != nil {
@@ -200,8 +200,8 @@ func (a *assembly) warnings() []string {
 	if lag := a.spool.Lag(); lag > auditLagToWarn {
 		out = append(out,
 			fmt.Sprintf(
-				"audit: %d records have waited for an aggregator for %s; this node's log is %.0f %% full, and when it "+
-					"is full, users get 503",
+				"audit: %d records have been waiting for an aggregator for %s; this node's log is %.0f%% full, and "+
+					"when it is full, users get 503",
 				a.spool.Depth(), lag.Round(time.Second), 100*a.spool.Fullness()))
 	}
 	return out
@@ -228,7 +228,8 @@ func (a *assembly) storeTrouble() string {
 func (a *assembly) outOfReach() (trouble string, serves bool) {
 	if a.etcd != nil {
 		if err := a.etcd.Healthy(); err != nil {
-			return "this control node has no answer from etcd: " + err.Error(), a.config.HasRole(keyring.RoleProxy)
+			return "this control node gets no response from etcd: " +
+				err.Error(), a.config.HasRole(keyring.RoleProxy)
 		}
 	}
 	if a.raft == nil {
@@ -239,12 +240,12 @@ func (a *assembly) outOfReach() (trouble string, serves bool) {
 	case raft.Role == "leader" || raft.LastContact >= 0 && raft.LastContact <= keyring.LiveWithin:
 		return "", true
 	case time.Since(a.membership.LastAnswer()) < membership.AnswerWithin:
-		return "the leader answers this control node and cannot reach it at " + a.addresses.Mesh +
-			": check advertise.mesh, and that the other control nodes may connect to it", false
+		return "this control node can reach the leader, but the leader cannot reach it at " + a.addresses.Mesh +
+			": check advertise.mesh, and that the other control nodes can connect to it", false
 	case a.env.Now().Sub(a.started) <= keyring.LiveWithin:
 		return "", true // it may be the first that was started
 	}
-	return "no leader reaches this control node: it is cut off, or most control nodes are down",
+	return "this control node has no contact with a leader: it is partitioned, or most control nodes are down",
 		a.config.HasRole(keyring.RoleProxy)
 }
 

@@ -100,7 +100,7 @@ func (c *Config) foreignAddresses() (errs []error) {
 			_ = tried.Close() // nothing was sent
 		} else if errors.Is(err, syscall.EADDRNOTAVAIL) {
 			errs = append(errs, &PendingError{l.field, fault.New(fault.Invalid, "this machine does not have the "+
-				"address %s: listen on one of its own, and put a public one into advertise", at.Addr())})
+				"address %s: listen on a local address, and put the public address in advertise", at.Addr())})
 		}
 	}
 	return errs
@@ -120,7 +120,7 @@ func (c *Config) sharedPorts() (errs []error) {
 	for i, l := range all {
 		for _, earlier := range all[:i] {
 			if collide(l.address, earlier.address) {
-				errs = append(errs, fault.New(fault.Invalid, "%s %s: %s has this port already: choose another",
+				errs = append(errs, fault.New(fault.Invalid, "%s %s: %s already uses this port: choose another",
 					l.field, l.address, earlier.field))
 			}
 		}
@@ -163,8 +163,8 @@ func (c *Config) preflightJoin(elsewhere bool) error {
 	key := c.Join.Key
 	if len(c.joinAddresses()) == 0 || key == (Credential{}) {
 		// A control node may be the first one, before iapmesh init.
-		return refusal("join", fault.New(fault.Invalid, "%s has not joined a mesh: give join.addresses and "+
-			"join.key, or create one with `iapmesh init`", c.DataDir), elsewhere || c.HasRole(keyring.RoleControl))
+		return refusal("join", fault.New(fault.Invalid, "%s has not joined a mesh: set join.addresses and "+
+			"join.key, or create a mesh with `iapmesh init`", c.DataDir), elsewhere || c.HasRole(keyring.RoleControl))
 	}
 	if readsOnce(key) {
 		return nil
@@ -194,8 +194,8 @@ func (c *Config) joinSecret() (keyring.ProvisioningSecret, error) {
 	}
 	secret, err := keyring.ParseSecret(text)
 	if secret.IsPublic() && c.Join.Token.isZero() {
-		err = fault.New(fault.Invalid, "key %s demands a token of this machine's platform: set join.token.file or "+
-			"join.token.command", secret.ID())
+		err = fault.New(fault.Invalid, "key %s requires a token from this machine's platform: set "+
+			"join.token.file or join.token.command", secret.ID())
 	}
 	return secret, err
 }

@@ -45,7 +45,7 @@ func (s recordingsForOwners) ReadRecording(
 	}
 	if err := a.recordReading(ctx, by, req.GetRequestId()); err != nil {
 		return fault.ToStatus(fault.New(fault.Unavailable,
-			"a control node must record the reading first, and none has: %v", err))
+			"a control node must audit access to the recording first, but none did: %v", err))
 	}
 	return s.RecordingService.ReadRecording(req, stream)
 }
@@ -86,7 +86,7 @@ func (s readingsForAggregators) RecordReading(
 		return nil, err
 	}
 	if !a.trusts(id) || !a.source.Load().Keyring.Node(id).HasRole(keyring.RoleAggregator) {
-		return nil, fault.New(fault.Denied, "node %s is not an aggregator: it serves no recordings", id)
+		return nil, fault.New(fault.Denied, "node %s is not an aggregator and does not serve recordings", id)
 	}
 	if !isOwner(a.source.Load().Keyring, req.GetAdmin()) {
 		return nil, fault.New(fault.Denied, "the mesh has no owner %.64q", req.GetAdmin())

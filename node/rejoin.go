@@ -24,7 +24,7 @@ import (
 )
 
 // errRejoined ends a node whose next start is as another one: see StartsAnew.
-var errRejoined = errors.New("it has joined anew, and must start again")
+var errRejoined = errors.New("it has joined again and must be restarted")
 
 // rejoin lets a proxy join as a new node if it has left by its key's rule, or if the mesh has lost its
 // record. If the mesh does not take it, the data directory keeps the old identity. last is the node's last
@@ -47,7 +47,7 @@ func (n *Node) rejoin(ctx context.Context, removed *membership.RemovedError, las
 	case ctx.Err() != nil && !errors.Is(err, errAbandoned):
 		return nil
 	case fault.Is(err, fault.Unavailable) || errors.Is(err, context.DeadlineExceeded):
-		return fmt.Errorf("node %s has left, and could not join anew yet: %w", n.id.NodeID, err)
+		return fmt.Errorf("node %s has left and could not join again yet: %w", n.id.NodeID, err)
 	}
 	return errors.Join(removed, err)
 }
@@ -59,7 +59,8 @@ func (n *Node) joinSuccessor(ctx context.Context, lost *keyring.Snapshot) error 
 	}
 	err = n.join(ctx, next, lost)
 	if err == nil && next.MeshID != n.id.MeshID {
-		err = fault.New(fault.Invalid, "join.key is for mesh %s, and the data directory for mesh %s", next.MeshID,
+		err = fault.New(fault.Invalid, "join.key is for mesh %s, but the data directory "+
+			"is for mesh %s", next.MeshID,
 			n.id.MeshID)
 	}
 	// Where the answer may have been lost, the next attempt must ask with the same keys.

@@ -83,14 +83,15 @@ const maxRotate = 64
 func (c *Config) validateRotate() []error {
 	var errs []error
 	if len(c.Rotate) > maxRotate {
-		errs = append(errs, fault.New(fault.Invalid, "rotate: %d keys, at most %d", len(c.Rotate), maxRotate))
+		errs = append(errs, fault.New(fault.Invalid, "rotate: %d keys, "+
+			"expected at most %d", len(c.Rotate), maxRotate))
 	}
 	seen := map[string]bool{}
 	for i, r := range c.Rotate {
 		field := fmt.Sprintf("rotate[%d]", i)
 		switch {
 		case r.Key == "" || len(r.Key) > 80:
-			errs = append(errs, fault.New(fault.Invalid, "%s.key: want a key's name or id", field))
+			errs = append(errs, fault.New(fault.Invalid, "%s.key: expected a key name or ID", field))
 		case seen[r.Key]:
 			errs = append(errs, fault.New(fault.Invalid, "%s.key: duplicate key %q", field, r.Key))
 		}

@@ -70,7 +70,7 @@ func describeUpstreams(r *iapmeshv1.NodeReport, failing []proxy.FailingUpstream)
 	routes = slices.Compact(routes)
 	r.Warnings = health.ForReport(slices.Insert(r.Warnings, 0, &iapmeshv1.Warning{
 		Kind: iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM, Subject: routes[0],
-		Text: fmt.Sprintf("upstreams of %s do not answer either, such as %s: %v", health.Routes(routes),
+		Text: fmt.Sprintf("upstreams of %s are not responding either, such as %s: %v", health.Routes(routes),
 			rest[0].Upstream, rest[0].Err),
 	}))
 }

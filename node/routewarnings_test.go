@@ -26,7 +26,7 @@ func TestAFullReportHidesNoFailingUpstream(t *testing.T) {
 	r := &iapmeshv1.NodeReport{}
 	node.DescribeUpstreams(r, failing)
 	if len(r.FailingUpstreams) != 16 || r.FailingUpstreams[1].Route != "r99" || len(r.Warnings) != 1 ||
-		!strings.Contains(r.Warnings[0].Text, "routes r15, r16, r17 and 81 more do not answer either") {
+		!strings.Contains(r.Warnings[0].Text, "routes r15, r16, r17 and 81 more are not responding either") {
 		t.Error(r)
 	}
 }

@@ -40,7 +40,8 @@ func (c *Config) IdentityConfig() identity.Config {
 func (c *Config) validateSeal() error {
 	var errs []error
 	if len(c.Seal) > seal.MaxURLs {
-		errs = append(errs, fault.New(fault.Invalid, "seal: %d URLs, at most %d", len(c.Seal), seal.MaxURLs))
+		errs = append(errs, fault.New(fault.Invalid, "seal: %d URLs, "+
+			"expected at most %d", len(c.Seal), seal.MaxURLs))
 	}
 	d := c.SealedDirectory()
 	for i, raw := range c.Seal {
@@ -78,7 +79,7 @@ func awaitIdentity(ctx context.Context, c *Config, logger *slog.Logger) (*identi
 			ops.Go(func() error { return server.Run(serving) })
 		}
 		if err := wait.Sleep(ctx, retry.Next()); err != nil {
-			return nil, fault.New(fault.Unavailable, "wait for a key provider of the data directory: %w", err)
+			return nil, fault.New(fault.Unavailable, "wait for a key provider to unseal the data directory: %w", err)
 		}
 	}
 }

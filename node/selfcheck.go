@@ -159,7 +159,7 @@ func (s *selfCheck) restartProblems(ctx context.Context) (problems []string) {
 	// Viewers read warnings, and a mistake in node.yaml may be a misplaced secret. So name only the field.
 	invalid := fault.List(config.Validate())
 	if len(invalid) > 0 {
-		return []string{"node.yaml has a mistake in " + fieldOf(invalid[0])}
+		return []string{"node.yaml has an error in " + fieldOf(invalid[0])}
 	}
 
 	_, err := identity.ReadPublic(config.DataDir)
@@ -207,7 +207,7 @@ func describeUnreadable(err error) string {
 		return "node.yaml cannot be read: " + failed.Error()
 	}
 	if p, ok := errors.AsType[*strictyaml.Problem](err); ok && p.Line > 0 {
-		return fmt.Sprintf("node.yaml has a mistake at %s:%d", p.File, p.Line)
+		return fmt.Sprintf("node.yaml has an error at %s:%d", p.File, p.Line)
 	}
 	return "node.yaml cannot be parsed"
 }

@@ -64,7 +64,7 @@ func TestSelfCheckFindsWhatBlocksARestart(t *testing.T) {
 		{"damaged keys", file(inData("keys.sealed"), "damaged"), "keys.sealed"},
 		{"a missing identity", file(inData("node.json"), ""), "node.json is missing"},
 		{"a new name", edit(func(c *node.Config) { c.Name = "other" }), "belongs to a node with name"},
-		{"an invalid field", edit(func(c *node.Config) { c.Log.Level = secret }), "a mistake in log.level"},
+		{"an invalid field", edit(func(c *node.Config) { c.Log.Level = secret }), "an error in log.level"},
 		{"what only check refuses", edit(func(c *node.Config) {
 			c.Tracing.OTLP, c.Tracing.TLS.CAFile = "https://otel.test", inData("missing")
 		}), "tracing.tls"},
@@ -83,7 +83,7 @@ func TestSelfCheckFindsWhatBlocksARestart(t *testing.T) {
 		}), "secret_store.command names a program that cannot be run"},
 		{"a file that does not parse", config(func() (node.Config, error) {
 			return node.ReadConfig("node.yaml", strings.NewReader("name: a\n"+secret+": b\n"))
-		}), "a mistake at node.yaml:2"},
+		}), "an error at node.yaml:2"},
 	} {
 		undo := tc.spoil()
 		check.Round(t.Context())

@@ -71,7 +71,7 @@ func withDeadline(ctx context.Context, delay time.Duration, log *slog.Logger, f 
 	case <-time.After(abandonWithin):
 	}
 	return errors.Join(context.Cause(s.failed),
-		fmt.Errorf("%w: it still waits for %s; check its disk", errAbandoned, s.waitsFor()))
+		fmt.Errorf("%w: it is still waiting for %s; check its disk", errAbandoned, s.waitsFor()))
 }
 
 // closeAtDeadline closes a port even if the part that serves it does not.
@@ -135,7 +135,7 @@ func (s *shutdown) run(ctx context.Context, p part) error {
 	case err != nil && (ctx.Err() == nil || !errors.Is(err, context.Canceled)):
 		err = fmt.Errorf("%s: %w", p.name, err)
 	case err == nil && ctx.Err() == nil:
-		err = fault.New(fault.Internal, "%s: ended by itself", p.name)
+		err = fault.New(fault.Internal, "%s: exited unexpectedly", p.name)
 	default:
 		return nil
 	}

@@ -48,7 +48,7 @@ func TestEveryWayToStopHasTheDeadline(t *testing.T) {
 		}, 19 * time.Second, "raft: " + cause.Error()},
 		"a part ends without a reason": {false, func(_ *shutdown, stages func(...part) error, stuck part) error {
 			return stages(stuck, part{"view", func(context.Context) error { return nil }})
-		}, 19 * time.Second, "view: ended by itself"},
+		}, 19 * time.Second, "view: exited unexpectedly"},
 		"a part fails, and cannot return": {false, func(s *shutdown, stages func(...part) error, stuck part) error {
 			return stages(part{"raft", func(ctx context.Context) error {
 				s.fail(cause)

@@ -41,31 +41,32 @@ func (s *Store) validate() []error {
 	bad := func(format string, args ...any) { errs = append(errs, fault.New(fault.Invalid, format, args...)) }
 	switch {
 	case s.Engine != "" && s.Engine != "raft" && !s.IsEtcd():
-		bad("store.engine %.40q: want raft or etcd", s.Engine)
+		bad("store.engine %.40q: expected raft or etcd", s.Engine)
 		return errs
 	case !s.IsEtcd():
 		if len(s.Endpoints) > 0 || s.TLS != (StoreTLS{}) || s.Prefix != "" {
-			bad("store: endpoints, tls and prefix are for engine: etcd")
+			bad("store: endpoints, tls and prefix require engine: etcd")
 		}
 		return errs
 	case len(s.Endpoints) == 0:
-		bad("store.endpoints: engine etcd needs at least one")
+		bad("store.endpoints: engine etcd requires at least one endpoint")
 	}
 	for i, e := range s.Endpoints {
 		u, err := url.Parse(e)
 		if err != nil || u.Host == "" || u.Path != "" || u.User != nil || u.Scheme != "https" &&
 			u.Scheme != "http" {
-			bad("store.endpoints[%d] %.80q: want https://HOST:PORT", i, e)
+			bad("store.endpoints[%d] %.80q: expected https://HOST:PORT", i, e)
 		} else if u.Scheme == "http" && (!loopback(u.Hostname()) || s.TLS != StoreTLS{}) {
-			bad("store.endpoints[%d] %.80q: want https://; http:// is for an etcd without TLS on this machine", i, e)
+			bad("store.endpoints[%d] %.80q: expected https://; http:// is only allowed for an etcd without TLS on "+
+				"this machine", i, e)
 		}
 	}
 	if (s.TLS.CertFile == "") != (s.TLS.KeyFile == "") {
-		bad("store.tls: cert_file and key_file belong together")
+		bad("store.tls: cert_file and key_file must be set together")
 	}
 	if s.Prefix != "" && (!strings.HasPrefix(s.Prefix, "/") || !strings.HasSuffix(s.Prefix, "/") ||
 		len(s.Prefix) < 3) {
-		bad("store.prefix %.80q: want a path such as /iapmesh/, which begins and ends with a slash", s.Prefix)
+		bad("store.prefix %.80q: expected a path that begins and ends with a slash, such as /iapmesh/", s.Prefix)
 	}
 	return errs
 }
@@ -91,7 +92,7 @@ func (s *Store) EtcdConfig(nodeID, address string) (etcdstore.Config, error) {
 		}
 		c.Client.TLS.RootCAs = x509.NewCertPool()
 		if !c.Client.TLS.RootCAs.AppendCertsFromPEM(pem) {
-			return c, fault.New(fault.Invalid, "store.tls.ca_file %s: holds no certificate in PEM", s.TLS.CAFile)
+			return c, fault.New(fault.Invalid, "store.tls.ca_file %s: contains no PEM certificate", s.TLS.CAFile)
 		}
 	}
 	if s.TLS.CertFile != "" {

@@ -45,7 +45,7 @@ func (s usageServer) ListLastOpened(
 		}
 	}
 	if req.Subject == "" && req.Route == "" {
-		return nil, fault.New(fault.Invalid, "name a subject or a route")
+		return nil, fault.New(fault.Invalid, "specify a subject or a route")
 	}
 	all, oldest, err := s.lastOpened(ctx, req.Subject, req.Route)
 	if err != nil {

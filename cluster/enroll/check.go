@@ -47,8 +47,8 @@ func (s *Server) ServeChecks(c Checks) {
 	s.checks = &c
 }
 
-var errCheck = fault.New(fault.Unauthenticated, "the mesh does not know the key, or something between you "+
-	"and the mesh terminates TLS")
+var errCheck = fault.New(fault.Unauthenticated, "the mesh does not recognize the key, or something "+
+	"between you and the mesh terminates TLS")
 
 type checkServer struct {
 	iapmeshv1.UnimplementedJoinCheckServiceServer
@@ -128,7 +128,8 @@ func (r *Request) Check(
 			checked, err = r.checkAt(ctx, address, raw)
 			if errors.Is(err, keyring.ErrNoControlNode) {
 				if controlNodes, err = r.locate(ctx, address); err == nil {
-					err = fault.New(fault.Unavailable, "%s is no control node; it named %d", address, len(controlNodes))
+					err = fault.New(fault.Unavailable, "%s is not a control node; it referred to %d "+
+						"control nodes", address, len(controlNodes))
 				}
 			}
 			return controlNodes, err
@@ -137,7 +138,7 @@ func (r *Request) Check(
 			if time.Since(began) < patience {
 				return nil
 			}
-			return fault.New(fault.Unavailable, "no control node has answered: %w", errors.Join(errs...))
+			return fault.New(fault.Unavailable, "no control node responded: %w", errors.Join(errs...))
 		},
 	}.Run(ctx)
 	return checked, err
@@ -167,8 +168,8 @@ func (r *Request) checkAt(ctx context.Context, addr string, body []byte) (*Check
 	resp, err := iapmeshv1.NewJoinCheckServiceClient(client).CheckJoin(ctx,
 		&iapmeshv1.CheckJoinRequest{Body: body, Signature: signature})
 	if status.Code(err) == codes.Unimplemented {
-		return nil, fault.New(fault.Unavailable, "%s has a release before 0.4: upgrade it, or write node.yaml "+
-			"yourself", addr)
+		return nil, fault.New(fault.Unavailable, "%s runs a release older than 0.4: upgrade it, or write "+
+			"node.yaml manually", addr)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", addr, fault.FromStatus(err))

@@ -69,7 +69,7 @@ func Join(ctx context.Context, r Request) (*Enrollment, error) {
 		return nil, err
 	}
 	if len(r.Addresses) == 0 {
-		return nil, fault.New(fault.Invalid, "join: no address of a control node: set join.addresses")
+		return nil, fault.New(fault.Invalid, "join: no control node address: set join.addresses")
 	}
 	r.RetryEvery = cmp.Or(r.RetryEvery, time.Second)
 	var e *Enrollment
@@ -79,7 +79,8 @@ func Join(ctx context.Context, r Request) (*Enrollment, error) {
 			e, err = r.attempt(ctx, address, body)
 			if errors.Is(err, keyring.ErrNoControlNode) {
 				if controlNodes, err = r.locate(ctx, address); err == nil {
-					err = fault.New(fault.Unavailable, "it is no control node; it named %d", len(controlNodes))
+					err = fault.New(fault.Unavailable, "not a control node; it referred to %d "+
+						"control nodes", len(controlNodes))
 				}
 			}
 			if err != nil {
@@ -227,10 +228,10 @@ func (r *Request) attempt(ctx context.Context, addr string, body []byte) (*Enrol
 func (r *Request) accept(resp *iapmeshv1.JoinResponse) (*Enrollment, error) {
 	leaf, err := x509.ParseCertificate(resp.Certificate)
 	if err != nil {
-		return nil, fault.New(fault.Internal, "join: the certificate in the answer: %w", err)
+		return nil, fault.New(fault.Internal, "join: certificate in the response: %w", err)
 	}
 	if !r.NodeKey.Public().(ed25519.PublicKey).Equal(leaf.PublicKey) {
-		return nil, fault.New(fault.Internal, "join: the certificate in the answer is for another key")
+		return nil, fault.New(fault.Internal, "join: the certificate in the response is for a different key")
 	}
 	e := &Enrollment{
 		NodeID: resp.NodeId, MeshID: resp.MeshId, TrustDomain: resp.TrustDomain, ControlNodes: resp.ControlNodes,
@@ -239,7 +240,7 @@ func (r *Request) accept(resp *iapmeshv1.JoinResponse) (*Enrollment, error) {
 		Certificate: tls.Certificate{Certificate: [][]byte{leaf.Raw}, PrivateKey: r.NodeKey, Leaf: leaf},
 	}
 	if len(resp.Bundle) >= keyring.MaxChain {
-		return nil, fault.New(fault.Internal, "join: the answer has %d certificates, %d are allowed",
+		return nil, fault.New(fault.Internal, "join: the response has %d certificates; the limit is %d",
 			len(resp.Bundle)+1,
 			keyring.MaxChain)
 	}
@@ -247,7 +248,7 @@ func (r *Request) accept(resp *iapmeshv1.JoinResponse) (*Enrollment, error) {
 	for _, der := range resp.Bundle {
 		cert, err := x509.ParseCertificate(der)
 		if err != nil {
-			return nil, fault.New(fault.Internal, "join: a root certificate in the answer: %w", err)
+			return nil, fault.New(fault.Internal, "join: root certificate in the response: %w", err)
 		}
 		e.Certificate.Certificate = append(e.Certificate.Certificate, cert.Raw)
 		if !keyring.IsRoot(cert) {
@@ -257,15 +258,15 @@ func (r *Request) accept(resp *iapmeshv1.JoinResponse) (*Enrollment, error) {
 		e.Bundle = append(e.Bundle, cert)
 	}
 	if !pinned {
-		return nil, fault.New(fault.Internal, "join: the root certificate that the key pins is not in the answer")
+		return nil, fault.New(fault.Internal, "join: the response lacks the root certificate that the key pins")
 	}
 	id, err := keyring.ParseID(leaf)
 	if err != nil {
 		return nil, err
 	}
 	if id.Node != e.NodeID || id.TrustDomain != e.TrustDomain {
-		return nil, fault.New(fault.Internal, "join: the certificate is for %s in %s, but the answer is for %s "+
-			"in %s",
+		return nil, fault.New(fault.Internal, "join: the certificate is for %s in %s, but the response is "+
+			"for %s in %s",
 			id.Node, id.TrustDomain, e.NodeID, e.TrustDomain)
 	}
 	return e, nil

@@ -48,16 +48,16 @@ func (c *Checks) tryPort(
 	host, portText, _ := net.SplitHostPort(p.Address)
 	port, err := strconv.ParseUint(portText, 10, 16)
 	if err != nil {
-		return iapmeshv1.CheckResult_CHECK_RESULT_FINDING, "it is not host:port"
+		return iapmeshv1.CheckResult_CHECK_RESULT_FINDING, "the address is not host:port"
 	}
 	switch leads, err := c.leadsTo(ctx, host, source); {
 	case err != nil:
 		return iapmeshv1.CheckResult_CHECK_RESULT_FINDING, "it cannot resolve the name"
 	case !leads:
 		return iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED,
-			"it connects only to the address from which this machine has called, " + source.String()
+			"it only connects back to this machine's source address, " + source.String()
 	case !c.readsNonce(ctx, p.Network, netip.AddrPortFrom(source, uint16(port)), nonce):
-		return iapmeshv1.CheckResult_CHECK_RESULT_FINDING, "this machine has not answered there"
+		return iapmeshv1.CheckResult_CHECK_RESULT_FINDING, "this machine did not respond at that address"
 	}
 	return iapmeshv1.CheckResult_CHECK_RESULT_OK, ""
 }

@@ -117,7 +117,7 @@ func AskRestored(
 	}
 	client, err := grpc.NewClient("passthrough:///"+addr, conn.DialOptions()...)
 	if err != nil {
-		return fault.New(fault.Internal, "ask for a restoration: %w", err)
+		return fault.New(fault.Internal, "request the restore record: %w", err)
 	}
 	defer client.Close()
 	r.Client = iapmeshv1.NewRestorationServiceClient(client)

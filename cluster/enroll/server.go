@@ -165,8 +165,7 @@ func (s *Server) join(ctx context.Context, req *iapmeshv1.JoinRequest) (*iapmesh
 	var body iapmeshv1.JoinBody
 	if n := len(req.Body); n == 0 || n > keyring.MaxJoinBody || proto.Unmarshal(req.Body, &body) != nil ||
 		len(body.KeyId) > maxKeyID {
-		return nil, fault.New(fault.Unauthenticated, "join: unauthenticated: the message is not a request to "+
-			"join")
+		return nil, fault.New(fault.Unauthenticated, "join: unauthenticated: the message is not a join request")
 	}
 	// The leader admits a node that dials out only as a proxy.
 	if err := admitEntered(ctx, "join", body.Addresses); err != nil {
@@ -256,7 +255,7 @@ func (s *Server) place(ctx context.Context, what string) (leave func(), err erro
 	case s.slots <- struct{}{}:
 		return func() { <-s.slots }, nil
 	case <-ctx.Done():
-		return nil, fault.New(fault.Unavailable, "%s: too many attempts at the same time: try again", what)
+		return nil, fault.New(fault.Unavailable, "%s: too many concurrent attempts: try again", what)
 	}
 }
 

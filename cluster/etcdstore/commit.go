@@ -49,7 +49,7 @@ func (s *Store) Commit(ctx context.Context, t store.Txn) (store.Revision, error)
 		if g.Revision.Index > math.MaxInt64 || !g.Revision.IsZero() &&
 			e.revision(int64(g.Revision.Index)) != g.Revision {
 			return store.Revision{}, fault.New(fault.Conflict,
-				"commit: key %q was not last written at %v: that revision is of another epoch", g.Key, g.Revision)
+				"commit: key %q was not last written at %v: that revision is from another epoch", g.Key, g.Revision)
 		}
 		conditions = append(conditions, clientv3.Compare(clientv3.ModRevision(s.keys.data(g.Key)),
 			"=", int64(g.Revision.Index)))
@@ -93,7 +93,7 @@ func (s *Store) advance(ctx context.Context, e *epochs, epoch, end uint64) (stor
 		return store.Revision{}, fault.New(fault.Unavailable, "begin an epoch: this node has not read etcd's "+
 			"state yet")
 	case epoch <= e.current.Epoch:
-		return store.Revision{}, fault.New(fault.Conflict, "epoch %d is not after the present epoch %d", epoch,
+		return store.Revision{}, fault.New(fault.Conflict, "epoch %d is not after the current epoch %d", epoch,
 			e.current.Epoch)
 	case len(e.past)+2 > maxEpochs:
 		return store.Revision{}, fault.New(fault.Exhausted, "too many epochs: at most %d", maxEpochs)
@@ -171,7 +171,7 @@ func refusal(t store.Txn, e *epochs, seen *head, resp *clientv3.TxnResponse) err
 			errRewound, mod, seen.mod)
 	}
 	if _, create := revisions(resp, 2); t.Term != 0 && uint64(create) != uint64(t.Term) {
-		return fault.New(fault.Conflict, "commit under term %d: the present term is %d", t.Term, create)
+		return fault.New(fault.Conflict, "commit under term %d: the current term is %d", t.Term, create)
 	}
 	for i, g := range t.Guards {
 		if mod, _ := revisions(resp, i+3); uint64(mod) != g.Revision.Index {

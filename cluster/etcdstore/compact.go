@@ -79,6 +79,6 @@ func (s *Store) Uncompacted() error {
 	if !s.uncompacted.Load() {
 		return nil
 	}
-	return fmt.Errorf("etcd keeps more than %d old revisions, and takes no changes once it is full: start it "+
-		"with --auto-compaction-retention=1h", longHistory*s.cfg.History)
+	return fmt.Errorf("etcd retains more than %d old revisions and will reject writes once it is full: start "+
+		"it with --auto-compaction-retention=1h", longHistory*s.cfg.History)
 }

@@ -226,7 +226,7 @@ func (s *Store) ask(ctx context.Context, endpoint string) error {
 		return err
 	}
 	if list, err := s.client.AlarmList(ctx); err == nil && len(list.Alarms) > 0 { // 3.5.28 refuses this, too
-		return fmt.Errorf("etcd has the alarm %s", list.Alarms[0].Alarm)
+		return fmt.Errorf("etcd has raised the alarm %s", list.Alarms[0].Alarm)
 	}
 	return nil
 }

@@ -89,7 +89,7 @@ func (s *Store) feed(ctx context.Context, unsaved chan seen) error {
 		select {
 		case resp, open := <-changes:
 			if !open {
-				return fault.New(fault.Unavailable, "the watch of etcd ended")
+				return fault.New(fault.Unavailable, "the etcd watch ended")
 			}
 			if err := resp.Err(); err != nil {
 				return err
@@ -165,8 +165,7 @@ func (s *Store) read(ctx context.Context) error {
 	}
 	if rewound || epochs.lacks(seen) || state.Revision().Before(seen) {
 		if state.Len() == 0 && have.Len() > 0 {
-			return fault.New(fault.Unavailable, "etcd has lost the whole state of this mesh: restore etcd from a "+
-				"backup")
+			return fault.New(fault.Unavailable, "etcd has lost all state for this mesh: restore etcd from a backup")
 		}
 		if epochs.current.Epoch <= seen.Epoch {
 			return s.beginAfter(ctx, seen, epochs, state.Revision())

@@ -118,7 +118,7 @@ func validKeys(keys [][]byte) error {
 	}
 	for i, k := range keys {
 		if len(k) != 32 {
-			return fault.New(fault.Invalid, "gossip: key %d has %d bytes, must have 32", i, len(k))
+			return fault.New(fault.Invalid, "gossip: key %d has %d bytes, expected 32", i, len(k))
 		}
 	}
 	return nil

@@ -112,7 +112,7 @@ func (m *Mesh) deliver(ctx context.Context) {
 // if the size is.
 func (m *Mesh) Broadcast(msg []byte) error {
 	if len(msg) == 0 || len(msg) > MaxMessage {
-		return fault.New(fault.Invalid, "gossip: the message has %d bytes, must have 1 to %d", len(msg), MaxMessage)
+		return fault.New(fault.Invalid, "gossip: the message has %d bytes, expected 1 to %d", len(msg), MaxMessage)
 	}
 	m.messages.first(msg)
 	m.spread(arrival{msg: msg})
@@ -150,7 +150,7 @@ func encodeState(all [][]byte) []byte {
 // decodeState is the inverse. Each message is still to be judged by arrive.
 func decodeState(b []byte) ([][]byte, error) {
 	if len(b) > maxState {
-		return nil, fault.New(fault.Invalid, "gossip: the state has %d bytes, %d are allowed", len(b), maxState)
+		return nil, fault.New(fault.Invalid, "gossip: the state has %d bytes; the limit is %d", len(b), maxState)
 	}
 	var out [][]byte
 	for len(b) > 0 {

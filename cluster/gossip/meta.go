@@ -55,7 +55,7 @@ func (s Self) encode() ([]byte, error) {
 // decodeMeta reads what a member says of itself.
 func decodeMeta(b []byte) (Self, error) {
 	if len(b) > maxMeta {
-		return Self{}, fault.New(fault.Invalid, "gossip: the member's data has %d bytes, %d are allowed", len(b),
+		return Self{}, fault.New(fault.Invalid, "gossip: the member's data has %d bytes; the limit is %d", len(b),
 			maxMeta)
 	}
 	var meta iapmeshv1.GossipMeta
@@ -63,7 +63,7 @@ func decodeMeta(b []byte) (Self, error) {
 		return Self{}, fault.New(fault.Invalid, "gossip: member's data: %w", err)
 	}
 	if len(meta.Roles) > 8 {
-		return Self{}, fault.New(fault.Invalid, "gossip: the member has %d roles, 8 are allowed", len(meta.Roles))
+		return Self{}, fault.New(fault.Invalid, "gossip: the member has %d roles; the limit is 8", len(meta.Roles))
 	}
 	for _, field := range []struct {
 		name, value string

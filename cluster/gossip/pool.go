@@ -212,10 +212,10 @@ func (p *pool) member(n *memberlist.Node) (Member, error) {
 		return Member{}, err
 	}
 	if self.NodeID != n.Name {
-		return Member{}, fault.New(fault.Invalid, "gossip: member %.80q says that it is %q", n.Name, self.NodeID)
+		return Member{}, fault.New(fault.Invalid, "gossip: member %.80q claims to be %q", n.Name, self.NodeID)
 	}
 	if p.name == PoolRegion && self.Region != p.mesh.config.Self.Region {
-		return Member{}, fault.New(fault.Invalid, "gossip: member %q is of region %q", self.NodeID, self.Region)
+		return Member{}, fault.New(fault.Invalid, "gossip: member %q is in region %q", self.NodeID, self.Region)
 	}
 	addr, ok := netip.AddrFromSlice(n.Addr)
 	if !ok {

@@ -77,6 +77,6 @@ func pause(ctx context.Context, d, jitter time.Duration) error {
 
 // noLeader is the error of a search whose context has ended. errs are the errors of its last round.
 func noLeader(ctx context.Context, errs []error) error {
-	return fault.New(fault.Unavailable, "no leader answered: %w",
+	return fault.New(fault.Unavailable, "no leader responded: %w",
 		errors.Join(append(slices.Clip(errs), context.Cause(ctx))...))
 }

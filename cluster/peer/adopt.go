@@ -16,7 +16,7 @@ func (p *Port) Adopt(conn net.Conn, proto string, greeting []byte) error {
 	}
 	pr := p.choose([]string{proto})
 	if pr == nil {
-		return fault.New(fault.Unavailable, "mesh port: nothing listens for protocol %q", proto)
+		return fault.New(fault.Unavailable, "mesh port: no listener for protocol %q", proto)
 	}
 	defer pr.release()
 	if _, err := pr.check(c.cred); err != nil {

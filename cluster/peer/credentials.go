@@ -59,7 +59,7 @@ func (serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.Au
 func (serverCredentials) ClientHandshake(
 	context.Context, string, net.Conn,
 ) (net.Conn, credentials.AuthInfo, error) {
-	return nil, nil, fault.New(fault.Internal, "these credentials are for a server, and a client uses them")
+	return nil, nil, fault.New(fault.Internal, "a client cannot use server credentials")
 }
 
 func (serverCredentials) Info() credentials.ProtocolInfo            { return protocolInfo() }
@@ -111,7 +111,7 @@ func (dialed) ClientHandshake(
 }
 
 func (dialed) ServerHandshake(net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	return nil, nil, fault.New(fault.Internal, "these credentials are for a client, and a server uses them")
+	return nil, nil, fault.New(fault.Internal, "a server cannot use client credentials")
 }
 
 func (dialed) Info() credentials.ProtocolInfo            { return protocolInfo() }

@@ -160,8 +160,8 @@ func handshake(ctx context.Context, raw net.Conn, proto string, id *Identity, ve
 	if cs.NegotiatedProtocol != proto {
 		_ = raw.Close()
 		return nil, fault.New(fault.Unavailable,
-			"handshake: the server does not speak %s. If a load balancer or proxy terminates TLS in between, let "+
-				"it pass TCP through", proto)
+			"handshake: the server does not speak %s. If a load balancer or proxy terminates TLS in between, "+
+				"configure it for TCP passthrough", proto)
 	}
 	cred, err := read(cs)
 	if err != nil {

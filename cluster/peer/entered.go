@@ -39,7 +39,8 @@ var overEntrance = map[string][]string{ // never written
 }
 
 // ErrNotForEntrance is why a caller or a call is refused over the entrance.
-var ErrNotForEntrance = errors.New("the entrance is only for what a proxy with dial_out needs")
+var ErrNotForEntrance = errors.New("the tunnel endpoint (entrance) only accepts the calls that a " +
+	"dial_out proxy needs")
 
 // enteredConn is a connection that came to the entrance.
 type enteredConn struct{ net.Conn }

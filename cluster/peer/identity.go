@@ -45,7 +45,7 @@ func (i *Identity) Set(cert *tls.Certificate) error {
 		return fault.New(fault.Invalid, "set identity: the private key is missing")
 	}
 	if !pub.Equal(signer.Public()) {
-		return fault.New(fault.Invalid, "set identity: certificate and private key do not belong together")
+		return fault.New(fault.Invalid, "set identity: the certificate does not match the private key")
 	}
 	i.current.Store(&c)
 	return nil

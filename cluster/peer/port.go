@@ -168,7 +168,7 @@ func (p *Port) Listen(name string, policy Policy) (net.Listener, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.protos[name] != nil {
-		return nil, fault.New(fault.Invalid, "mesh port: protocol %q is registered already", name)
+		return nil, fault.New(fault.Invalid, "mesh port: protocol %q is already registered", name)
 	}
 	p.protos[name] = pr
 	pr.holds.Add(1)

@@ -35,7 +35,7 @@ func (p *Port) AdoptRelayed(conn net.Conn, proto string, greeting []byte, caller
 	}
 	pr := p.choose([]string{proto})
 	if pr == nil {
-		return fault.New(fault.Unavailable, "mesh port: nothing listens for protocol %q", proto)
+		return fault.New(fault.Unavailable, "mesh port: no listener for protocol %q", proto)
 	}
 	if _, err := c.Write(greeting); err != nil {
 		pr.release()

@@ -44,7 +44,7 @@ func (p *Port) shake(ctx context.Context, raw net.Conn) (*tls.Conn, *proto, erro
 				return found.configFor(hello.Conn), nil
 			}
 			if len(hello.SupportedProtos) == 0 {
-				return nil, fault.New(fault.Invalid, "the client named no protocol (ALPN)")
+				return nil, fault.New(fault.Invalid, "the client offered no protocol (ALPN)")
 			}
 			// A protocol that nobody offers makes the stack answer with the alert that RFC 7301 wants:
 			// no_application_protocol.

@@ -101,11 +101,11 @@ func byRecord(view *keyring.Snapshot, cred *credential, want requirement, now ti
 	node := view.Node(id.Node)
 	switch {
 	case node == nil || !pub.Equal(node.PublicKey):
-		return Info{}, fault.New(fault.Unauthenticated, "verify peer: its key is not the key of node/%s", id.Node)
+		return Info{}, fault.New(fault.Unauthenticated, "verify peer: its key does not belong to node/%s", id.Node)
 	case !node.Trusted() && want.policy != KnownNode:
 		return Info{}, fault.New(fault.Denied, "verify peer: node/%s is %s", node.ID, node.State)
 	case want.node != "" && want.node != node.ID:
-		return Info{}, fault.New(fault.Unauthenticated, "verify peer: node/%s answered at the address of node/%s",
+		return Info{}, fault.New(fault.Unauthenticated, "verify peer: node/%s responded at the address of node/%s",
 			node.ID, want.node)
 	case !want.policy.admitsNode(node):
 		return Info{}, fault.New(fault.Denied, "verify peer: node/%s may not use this protocol: it is for %s",
@@ -113,7 +113,7 @@ func byRecord(view *keyring.Snapshot, cred *credential, want requirement, now ti
 	case cred.entered && !node.Addresses.DialOut:
 		return Info{}, fault.New(fault.Denied, "verify peer: node/%s: %w", node.ID, ErrNotForEntrance)
 	case cred.inbound && want.policy == Proxy && node.Private: // nothing bounds these connections
-		return Info{}, fault.New(fault.Denied, "verify peer: node/%s is private: it sends no requests", node.ID)
+		return Info{}, fault.New(fault.Denied, "verify peer: node/%s is private and may not send requests", node.ID)
 	}
 	if cred.inbound && !want.self.equals(pub) {
 		if err := view.AdmitsSource(node, cred.source); err != nil {
@@ -137,7 +137,7 @@ func adminByRecord(
 	admin := view.AdminByKey(pub)
 	switch {
 	case admin == nil || admin.Name != id.Name:
-		return Info{}, fault.New(fault.Unauthenticated, "verify peer: its key is not the key of administrator %q",
+		return Info{}, fault.New(fault.Unauthenticated, "verify peer: its key does not belong to administrator %q",
 			id.Name)
 	case !admin.RevokedAt.IsZero():
 		return Info{}, fault.New(fault.Denied, "verify peer: admin/%s is revoked", admin.ID)
@@ -194,7 +194,7 @@ func (b Bundle) verify(cred *credential, node string, now time.Time) error {
 	case slices.Contains(b.Revoked, id.Node):
 		return fault.New(fault.Denied, "verify server: the mesh no longer trusts node/%s", id.Node)
 	case node != "" && node != id.Node:
-		return fault.New(fault.Unauthenticated, "verify server: node/%s answered at the address of node/%s",
+		return fault.New(fault.Unauthenticated, "verify server: node/%s responded at the address of node/%s",
 			id.Node, node)
 	}
 	between := x509.NewCertPool()

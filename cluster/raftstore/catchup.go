@@ -168,7 +168,7 @@ func (s *Store) hasApplied(r *raft.Raft, index uint64) bool {
 // readable is Unavailable while the state is hidden.
 func (s *Store) readable() error {
 	if s.catchUp.behind() {
-		return fault.New(fault.Unavailable, "this control node has not received the whole state yet")
+		return fault.New(fault.Unavailable, "this control node has not received the full state yet")
 	}
 	return nil
 }
@@ -184,6 +184,6 @@ func (s *Store) awaitReadable(ctx context.Context) error {
 	case <-s.closed:
 		return errClosed()
 	case <-ctx.Done():
-		return fmt.Errorf("wait for the whole state: %w", ctx.Err())
+		return fmt.Errorf("wait for the full state: %w", ctx.Err())
 	}
 }

@@ -87,7 +87,7 @@ func decodeCommand(b []byte) (command, error) {
 		c.txn, c.records = d.txn(), kind == commandRecords
 	default:
 		return command{}, fault.New(fault.Invalid,
-			"command of unknown kind %d: this control node runs an older version than the leader: update it", kind)
+			"command of unknown kind %d: this control node runs an older version than the leader: upgrade it", kind)
 	}
 	if d.bad || len(d.rest) > 0 {
 		return command{}, fault.New(fault.Invalid, "a command of %d bytes is malformed", len(b))

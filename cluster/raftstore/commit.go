@@ -21,9 +21,9 @@ type NotLeaderError struct {
 
 func (e *NotLeaderError) Error() string {
 	if e.ID == "" {
-		return "no leader is known: an election is under way, or there is no quorum"
+		return "no leader is known: an election is in progress, or there is no quorum"
 	}
-	return fmt.Sprintf("this node does not lead; %s at %s does", e.ID, e.Addr)
+	return fmt.Sprintf("this node is not the leader; the leader is %s at %s", e.ID, e.Addr)
 }
 
 func notLeader(r *raft.Raft) error {
@@ -85,7 +85,7 @@ func (s *Store) apply(ctx context.Context, cmd []byte) (store.Revision, error) {
 	}
 	o, ok := future.Response().(outcome)
 	if !ok {
-		return store.Revision{}, fault.New(fault.Internal, "the state machine answered %T", future.Response())
+		return store.Revision{}, fault.New(fault.Internal, "the state machine returned %T", future.Response())
 	}
 	if o.err == nil {
 		s.commitSeconds.Observe(time.Since(start).Seconds())

@@ -26,8 +26,8 @@ type Answer struct {
 // back to an earlier state. The data directory is set aside. The next Open begins an empty one, to which a
 // leader sends the present state.
 var ErrOutdated = fault.Wrap(fault.Internal,
-	errors.New("this node's disk was restored to an earlier state: entries that it had stored are missing "+
-		"in its log"))
+	errors.New("this node's disk was restored to an earlier state: previously stored entries are missing "+
+		"from its log"))
 
 // How often a member that starts asks each of the others.
 const (

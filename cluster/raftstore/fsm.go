@@ -74,7 +74,7 @@ func (f *fsm) applyAll(logs []*raft.Log, answers []any) {
 			answers[i] = outcome{err: err}
 		case c.epoch != 0:
 			if c.epoch <= at.Epoch {
-				answers[i] = outcome{err: fault.New(fault.Conflict, "epoch %d is not after the present epoch %d",
+				answers[i] = outcome{err: fault.New(fault.Conflict, "epoch %d is not after the current epoch %d",
 					c.epoch, at.Epoch)}
 				continue
 			}

@@ -109,7 +109,7 @@ func decodeSnapshot(r io.Reader) (*fsmSnapshot, error) {
 		return nil, fault.New(fault.Invalid, "snapshot: revision %v at applied index %d", at, s.applied)
 	}
 	if _, err := in.r.ReadByte(); !errors.Is(err, io.EOF) {
-		return nil, fault.New(fault.Invalid, "snapshot: bytes follow its last entry (%v)", err)
+		return nil, fault.New(fault.Invalid, "snapshot: trailing bytes after the last entry (%v)", err)
 	}
 	return s, nil
 }
@@ -159,7 +159,7 @@ func (s *snapshotReader) uvarint() uint64 {
 func (s *snapshotReader) bytes(limit uint64) []byte {
 	n := s.uvarint()
 	if s.err == nil && n > limit {
-		s.err = fault.New(fault.Invalid, "a field has %d bytes, %d are allowed", n, limit)
+		s.err = fault.New(fault.Invalid, "a field has %d bytes; the limit is %d", n, limit)
 	}
 	if s.err != nil {
 		return nil

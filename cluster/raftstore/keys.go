@@ -53,7 +53,7 @@ func openKeys(dir, node string, seal Seal) (*keys, error) {
 			err)
 	}
 	if len(root) != 32 {
-		return nil, fault.New(fault.Invalid, "decrypt %s: the key has %d bytes, must have 32", path, len(root))
+		return nil, fault.New(fault.Invalid, "decrypt %s: the key has %d bytes, expected 32", path, len(root))
 	}
 	return deriveKeys(root)
 }

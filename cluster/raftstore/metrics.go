@@ -16,7 +16,7 @@ func (s *Store) makeMetrics() {
 	gauge := func(name, help string, value func(State) float64) {
 		auto.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, func() float64 { return value(s.State()) })
 	}
-	gauge("iapmesh_raft_is_leader", "1 while this member leads, else 0.", func(st State) float64 {
+	gauge("iapmesh_raft_is_leader", "1 if this member is the leader, otherwise 0.", func(st State) float64 {
 		if st.Role == "leader" {
 			return 1
 		}
@@ -25,7 +25,8 @@ func (s *Store) makeMetrics() {
 	gauge("iapmesh_raft_term", "The current raft term.", func(st State) float64 { return float64(st.Term) })
 	gauge("iapmesh_raft_applied_index", "Index of the last log entry applied to the state.",
 		func(st State) float64 { return float64(st.AppliedIndex) })
-	gauge("iapmesh_raft_last_contact_seconds", "Time since the leader was heard; 0 on the leader, -1 if never.",
+	gauge("iapmesh_raft_last_contact_seconds", "Time since the last contact with the leader; 0 on the "+
+		"leader, -1 if never.",
 		func(st State) float64 {
 			if st.LastContact < 0 {
 				return -1

@@ -62,7 +62,7 @@ func (s *Store) setAside(ended error) error {
 		return nil
 	}
 	if err := errors.Join(os.RemoveAll(aside), os.Rename(s.cfg.Dir, aside)); err != nil {
-		return fmt.Errorf("move the old state away: %w", err)
+		return fmt.Errorf("move the old state aside: %w", err)
 	}
 	s.cfg.Logger.Error(
 		"this control node's state was moved away; start the node again, and the leader sends it the current "+
@@ -97,7 +97,7 @@ func (s *logStore) DeleteRange(from, to uint64) error {
 	}
 	if compaction := from == first && from <= snapshot.Index; !compaction && from <= s.fsm.applied.Load() {
 		s.fsm.onRewritten(nil)
-		return fmt.Errorf("cut off the log from entry %d: %w", from, ErrRewritten)
+		return fmt.Errorf("truncate the log from entry %d: %w", from, ErrRewritten)
 	}
 	return s.LogStore.DeleteRange(from, to)
 }

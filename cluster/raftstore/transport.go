@@ -86,7 +86,7 @@ func (s *streamLayer) Dial(target raft.ServerAddress, timeout time.Duration) (ne
 			_ = conn.Close()
 		}
 	}()
-	return nil, fault.New(fault.Unavailable, "dial %s: this node stops", addr)
+	return nil, fault.New(fault.Unavailable, "dial %s: this node is stopping", addr)
 }
 
 // retryTransport repeats a call that met a dead connection. Raft's pool notices that a member has restarted

@@ -131,7 +131,7 @@ func (s *session) receive(revokeSilently *time.Timer) error {
 	r := s.replica
 	var assemble assembler
 	unanswered := time.AfterFunc(5*r.cfg.Silence,
-		func() { s.stop(fault.New(fault.Unavailable, "the control node does not answer pings")) })
+		func() { s.stop(fault.New(fault.Unavailable, "the control node is not responding to pings")) })
 	defer unanswered.Stop()
 	var behindSince time.Time
 	for {

@@ -46,7 +46,7 @@ func (l *loader) all(apply func(update) error) error {
 	}
 	switch {
 	case l.snapshot == 0:
-		return fault.New(fault.Invalid, "the file is cut off or damaged at record %d, byte %d", l.record,
+		return fault.New(fault.Invalid, "the file is truncated or damaged at record %d, byte %d", l.record,
 			l.at)
 	case l.at < l.size && !l.torn():
 		return fault.New(fault.Invalid, "record %d at byte %d is damaged", l.record, l.at)

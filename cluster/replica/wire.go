@@ -72,7 +72,7 @@ func (a *assembler) add(m *iapmeshv1.Change) (update, bool, error) {
 	case a.pending != nil && (!u.Reset || a.pending.Revision != at):
 		return u, false, fault.New(fault.Invalid, "change %v within the reset %v", at, a.pending.Revision)
 	case !u.Reset && len(m.GetEntries()) > store.MaxOps:
-		return u, false, fault.New(fault.Invalid, "change %v: it has %d entries, %d are allowed", at,
+		return u, false, fault.New(fault.Invalid, "change %v has %d entries; the limit is %d", at,
 			len(m.GetEntries()),
 			store.MaxOps)
 	}

@@ -111,7 +111,7 @@ type Records interface {
 // ValidateRecords checks what every engine demands of a Txn for WriteRecords.
 func (t Txn) ValidateRecords() error {
 	if t.Term == 0 || len(t.Guards) > 0 {
-		return fault.New(fault.Invalid, "write records: a term is required, and guards are not possible")
+		return fault.New(fault.Invalid, "write records: a term is required, and guards are not supported")
 	}
 	return t.Validate()
 }
@@ -119,7 +119,7 @@ func (t Txn) ValidateRecords() error {
 // Validate checks what every engine demands of a Txn: sizes, and that each key is named once.
 func (t Txn) Validate() error {
 	if len(t.Puts)+len(t.Deletes) > MaxOps || len(t.Guards) > MaxOps {
-		return fault.New(fault.Invalid, "commit: it has %d operations and %d guards, %d of each are allowed",
+		return fault.New(fault.Invalid, "commit: %d operations and %d guards exceed the limit of %d each",
 			len(t.Puts)+len(t.Deletes), len(t.Guards), MaxOps)
 	}
 	size := 0
@@ -152,7 +152,7 @@ func (t Txn) Validate() error {
 		}
 	}
 	if size > MaxBytes {
-		return fault.New(fault.Invalid, "commit: it has %d bytes, %d are allowed", size, MaxBytes)
+		return fault.New(fault.Invalid, "commit: %d bytes exceed the limit of %d", size, MaxBytes)
 	}
 	return nil
 }

@@ -23,8 +23,9 @@ func JoinKeyWarnings(s *keyring.Snapshot, now time.Time) (out []*iapmeshv1.Warni
 		}
 		out = append(out, &iapmeshv1.Warning{
 			Kind: iapmeshv1.WarningKind_WARNING_KIND_JOIN_KEY, Subject: k.ID, Command: "iapmesh rotate key " + k.ID,
-			Text: fmt.Sprintf("join key %s (%s) %s. Its nodes (%s) keep working, but after that, no new machine "+
-				"and none with a new disk can join with it. Rotate it. If none will, revoke it with --cascade keep",
+			Text: fmt.Sprintf("join key %s (%s) %s. Its nodes (%s) keep working, but new machines and machines "+
+				"with a new disk cannot join with an expired key. Rotate it or, if no more machines will join, revoke "+
+				"it with --cascade keep",
 				k.Name, k.ID, ending(k.ExpiresAt, now), Some(nodes)),
 		})
 	}
@@ -55,7 +56,7 @@ func OwnerWarnings(s *keyring.Snapshot, now time.Time) []*iapmeshv1.Warning {
 	}
 	w := &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_OWNER_PROFILE, Subject: last.Name,
 		Command: "iapmesh renew admin",
-		Text: fmt.Sprintf("the profile of owner %s %s, and no owner has one that lasts longer", last.Name,
+		Text: fmt.Sprintf("the profile of owner %s %s, and no other owner's profile is valid for longer", last.Name,
 			ending(last.ExpiresAt, now))}
 	if !now.Before(last.ExpiresAt) {
 		w.Command = "iapmesh recover admin --help"

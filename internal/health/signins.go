@@ -9,7 +9,7 @@ import (
 // SignInsThatEnd says who must sign in again when nodes are revoked or quarantined; empty: none of them is a
 // proxy. node/signins decides it.
 func SignInsThatEnd(changes ...*iapmeshv1.NodeChange) (text string) {
-	const skew = " This includes the sign-ins of the minute after the change."
+	const skew = " This includes sign-ins up to a minute after the change."
 	where := "this proxy"
 	if len(changes) > 1 {
 		where = "one of these nodes"
@@ -18,11 +18,11 @@ func SignInsThatEnd(changes ...*iapmeshv1.NodeChange) (text string) {
 		switch {
 		case !slices.Contains(c.GetNode().GetRoles(), iapmeshv1.Role_ROLE_PROXY):
 		case c.Node.Private:
-			text = "Users must sign in again only on the hosts of the private proxy's routes, at the latest when " +
+			text = "Users must sign in again only on the hosts that the private proxy serves, no later than when " +
 				"their token expires." + skew
 		default:
-			return "All users must sign in again: at once if they signed in at " + where + ", else when their " +
-				"token expires." + skew
+			return "All users must sign in again: immediately if they signed in at " + where +
+				", otherwise when their token expires." + skew
 		}
 	}
 	return text

@@ -69,7 +69,7 @@ func AddOutages(s *iapmeshv1.Status, newLeader bool) {
 		if !serving[region] {
 			s.Warnings = append(s.Warnings, &iapmeshv1.Warning{
 				Kind: iapmeshv1.WarningKind_WARNING_KIND_REGION_DOWN, Subject: region,
-				Text: fmt.Sprintf("region %s is down or cut off: none of its proxies works (%s)", region,
+				Text: fmt.Sprintf("region %s is down or unreachable: none of its proxies is working (%s)", region,
 					Some(lost[region])),
 			})
 		}
@@ -96,9 +96,9 @@ func nodeWarning(s *iapmeshv1.NodeStatus, now time.Time, newLeader bool) *iapmes
 		w.Kind, w.Since = iapmeshv1.WarningKind_WARNING_KIND_NODE_QUARANTINED, n.StateSince
 		w.Text += "is quarantined"
 		if s.Stopped {
-			w.Text += ", and serves nobody"
+			w.Text += " and has stopped serving users"
 		} else if mayServe(s) {
-			w.Text += ", but has not confirmed it, and may still serve users"
+			w.Text += ", but has not confirmed it and may still be serving users"
 		}
 	case n.State == iapmeshv1.NodeState_NODE_STATE_EXPIRED:
 		w.Text += "is down: it has not reported for more than a day"
@@ -106,7 +106,7 @@ func nodeWarning(s *iapmeshv1.NodeStatus, now time.Time, newLeader bool) *iapmes
 		return nil
 	case Answers(s) && s.Unreached:
 		w.Kind = iapmeshv1.WarningKind_WARNING_KIND_NODE_UNREACHED
-		w.Text += "reports, but the leader cannot connect to it at " + n.Addresses.GetMesh()
+		w.Text += "is reporting, but the leader cannot connect to it at " + n.Addresses.GetMesh()
 	case Answers(s), newLeader, now.Sub(n.StateSince.AsTime()) <= keyring.LiveWithin:
 		return nil
 	case s.ReportedAt == nil:

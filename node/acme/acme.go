@@ -312,7 +312,7 @@ func (m *Manager) failed(ctx context.Context, host string, err error) {
 	}
 	// A new one, because a status may still hold the last.
 	m.failing[host] = &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE, Subject: host,
-		Since: since, Text: fmt.Sprintf("there is no new certificate for %s; the leader tries again: %.300s", host,
+		Since: since, Text: fmt.Sprintf("cannot obtain a certificate for %s; the leader will retry: %.300s", host,
 			fmt.Sprint(err))}
 	m.cfg.Logger.Warn("no certificate obtained; the leader tries again", "host", host, "error", err)
 }

@@ -43,14 +43,14 @@ func (d DNS) Validate(field string) []error {
 		errs = append(errs, fault.New(fault.Invalid, "%s: set server or command, not both", field))
 	case d.Server != "":
 		if _, _, err := net.SplitHostPort(d.Server); err != nil {
-			errs = append(errs, fault.New(fault.Invalid, "%s.server %.80q: want host:port", field, d.Server))
+			errs = append(errs, fault.New(fault.Invalid, "%s.server %.80q: expected host:port", field, d.Server))
 		}
 		if d.KeyName == "" {
 			errs = append(errs, fault.New(fault.Invalid, "%s.key_name: is required with server", field))
 		}
 		if errs = append(errs, d.Key.Validate(field+".key")); d.Key.FD != 0 {
-			errs = append(errs, fault.New(fault.Invalid, "%s.key.fd: it can be read only once: use file, env or "+
-				"credential", field))
+			errs = append(errs, fault.New(fault.Invalid, "%s.key.fd: a file descriptor can be read only once: use "+
+				"file, env or credential", field))
 		}
 	}
 	return errs
@@ -110,8 +110,8 @@ func (d records) change(ctx context.Context, action string, c acme.Challenge) er
 		return fault.New(fault.Unavailable, "update %s at %s: %w", name, d.Server, err)
 	}
 	if answer.Rcode != dns.RcodeSuccess {
-		return fault.New(fault.Denied, "update %s at %s: it answers %s: check the TSIG key and the zone's update "+
-			"policy", name, d.Server, dns.RcodeToString[answer.Rcode])
+		return fault.New(fault.Denied, "update %s at %s: the server returned %s: check the TSIG key and the "+
+			"zone's update policy", name, d.Server, dns.RcodeToString[answer.Rcode])
 	}
 	return nil
 }

@@ -52,7 +52,7 @@ func (m *Manager) binding(external resource.ExternalAccount) (*acme.EAB, error) 
 	name := external.HMACKey.Secret
 	secret, err := m.cfg.Opener.Open(m.cfg.Views.Load().Keyring, keyring.GroupProxies, keyring.UserSecret(name))
 	if fault.Is(err, fault.NotFound) {
-		return nil, fault.New(fault.NotFound, `there is no secret %s: set it by "%s"`, name,
+		return nil, fault.New(fault.NotFound, "there is no secret %s: set it with \"%s\"", name,
 			phrase.SetSecret(name))
 	}
 	if err != nil {
@@ -62,8 +62,8 @@ func (m *Manager) binding(external resource.ExternalAccount) (*acme.EAB, error) 
 	key := strings.Join(strings.Fields(string(secret)), "")
 	key = strings.NewReplacer("+", "-", "/", "_", "=", "").Replace(key)
 	if decoded, err := base64.RawURLEncoding.DecodeString(key); err != nil || len(decoded) == 0 {
-		return nil, fault.New(fault.Invalid, "secret %s is not in base64url: set it to the HMAC key as the CA "+
-			"shows it", name)
+		return nil, fault.New(fault.Invalid, "secret %s is not base64url-encoded: set it to the HMAC key "+
+			"exactly as the CA shows it", name)
 	}
 	return &acme.EAB{KeyID: external.KeyID, MACKey: key}, nil
 }

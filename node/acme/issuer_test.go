@@ -115,9 +115,9 @@ func TestExternalAccountBinding(t *testing.T) {
 	warns("set acme.external_account")
 	mesh.Apply(strings.Replace(ca.settings(host), "acme:\n",
 		"acme:\n  external_account: {key_id: kid-1, hmac_key: {secret: eab}}\n", 1))
-	warns("iapmesh secret set eab")
+	warns("iapmesh set secret eab")
 	setsKey("not base64!")
-	warns("secret eab is not in base64url")
+	warns("secret eab is not base64url-encoded")
 	setsKey(key)
 	warns("registering account")
 	setsKey(strings.NewReplacer("-", "+", "_", "/").Replace(key) + "AQ==\n")

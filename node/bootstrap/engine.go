@@ -70,7 +70,7 @@ func (e engine) fill(ctx context.Context, epoch uint64, entries []store.Entry) e
 func (e engine) anew(ctx context.Context, f func(context.Context, newStore) error) error {
 	if e.dir != "" {
 		if err := os.RemoveAll(filepath.Join(e.config.DataDir, e.dir)); err != nil { // of an earlier attempt
-			return fault.New(fault.Internal, "make a new engine: %w", err)
+			return fault.New(fault.Internal, "create a new engine: %w", err)
 		}
 	}
 	return e.run(ctx, f)

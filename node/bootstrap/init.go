@@ -63,7 +63,7 @@ type Created struct {
 // bootstrap key.
 func Init(ctx context.Context, c InitConfig) (*Created, error) {
 	if !c.HasRole(keyring.RoleControl) {
-		return nil, fault.New(fault.Invalid, "roles %v: the first node of a mesh is a control node", c.Roles)
+		return nil, fault.New(fault.Invalid, "roles %v: the first node of a mesh must be a control node", c.Roles)
 	}
 	if err := c.Validate(); err != nil {
 		return nil, err
@@ -84,7 +84,7 @@ func Init(ctx context.Context, c InitConfig) (*Created, error) {
 		return nil, err
 	}
 	if id.Enrolled() {
-		return nil, fault.New(fault.Conflict, "%s belongs to node %s of mesh %s already", c.DataDir,
+		return nil, fault.New(fault.Conflict, "%s already belongs to node %s of mesh %s", c.DataDir,
 			id.NodeID, id.MeshID)
 	}
 	f, err := newBootstrap(&c, id, advertised)
@@ -261,7 +261,7 @@ func (f *bootstrap) issueAdmin(
 ) (*keyring.Admin, error) {
 	public, private, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
-		return nil, fault.New(fault.Internal, "make the administrator's key: %w", err)
+		return nil, fault.New(fault.Internal, "generate the administrator's key: %w", err)
 	}
 	admin, err := keyring.NewAdmin(c.Admin, keyring.Owner, public, now)
 	if err != nil {

@@ -51,7 +51,7 @@ func Migrate(ctx context.Context, c MigrateConfig) (*Migrated, error) {
 	}
 	if !c.HasRole(keyring.RoleControl) {
 		return nil, fault.New(fault.Invalid,
-			"roles %v: want the node.yaml of a control node: only they use the engine", c.Roles)
+			"roles %v: expected a control node's node.yaml: only control nodes use the storage engine", c.Roles)
 	}
 	id, err := identity.Read(ctx, c.SealedDirectory())
 	if err != nil {
@@ -74,8 +74,8 @@ func Migrate(ctx context.Context, c MigrateConfig) (*Migrated, error) {
 	}
 	if v.Keyring.Mesh.EngineEpoch != epoch || last.Mesh != id.MeshID {
 		return nil, fault.New(fault.Conflict,
-			"the state is of mesh %s and ends for epoch %d, want mesh %s and epoch %d: "+
-				"another administrator cancels the migration, or the profile is of another mesh", last.Mesh,
+			"the state belongs to mesh %s and was frozen for epoch %d, expected mesh %s and epoch %d: another "+
+				"administrator is canceling the migration, or the profile is for a different mesh", last.Mesh,
 			v.Keyring.Mesh.EngineEpoch, id.MeshID, epoch)
 	}
 	// All but how far the logs of the old engine had come.
@@ -84,7 +84,7 @@ func Migrate(ctx context.Context, c MigrateConfig) (*Migrated, error) {
 	err = c.fill(ctx, id, func(ctx context.Context, s newStore) error {
 		signIns, err := copySignIns(ctx, c.Client, s) // first: the end of Fill lets nodes use the engine
 		if out.SignInsLeft = errors.Is(err, errNoExport); err != nil && !out.SignInsLeft {
-			return fmt.Errorf("copy who is signed in: %w", err)
+			return fmt.Errorf("copy sign-ins: %w", err)
 		}
 		out.Records += signIns
 		return control.Fill(ctx, s, epoch, entries)
@@ -101,8 +101,8 @@ func (c *MigrateConfig) vacant(ctx context.Context, id *identity.Identity) error
 		dir := filepath.Join(c.DataDir, node.RaftDir)
 		if _, err := os.Stat(dir); !errors.Is(err, fs.ErrNotExist) {
 			return fault.New(fault.Conflict,
-				"%s exists: this control node uses the embedded engine already, or the state was copied there "+
-					"before: then restart the node, or delete this directory to copy it again or to cancel", dir)
+				"%s exists: this control node already uses the embedded engine, or the state was already copied "+
+					"there. If it was copied, restart the node, or delete this directory to copy it again or to cancel", dir)
 		}
 		return nil
 	}
@@ -115,8 +115,8 @@ func (c *MigrateConfig) vacant(ctx context.Context, id *identity.Identity) error
 			return err
 		case !c.Cancel:
 			return fault.New(fault.Conflict,
-				"etcd holds a mesh under store.prefix already: if it is this one, the state was copied before: "+
-					"restart the control nodes; else choose another prefix")
+				"etcd already holds a mesh under store.prefix: if it is this mesh, the state was already copied, so "+
+					"restart the control nodes; otherwise choose another prefix")
 		}
 		_, last, err := s.List(ctx, state.PathMesh)
 		if err != nil {
@@ -124,7 +124,7 @@ func (c *MigrateConfig) vacant(ctx context.Context, id *identity.Identity) error
 		}
 		if leader, _ := s.Leader(); leader != "" || !mesh.Revision.Same(last) { // Fill writes it last
 			return fault.New(fault.Conflict,
-				"control nodes use this etcd already: the migration can no longer be cancelled, but you can migrate back")
+				"control nodes already use this etcd: the migration can no longer be canceled, but you can migrate back")
 		}
 		_, err = s.Commit(ctx, store.Txn{Guards: []store.Guard{{Key: mesh.Key, Revision: mesh.Revision}},
 			Deletes: []string{mesh.Key}})

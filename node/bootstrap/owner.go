@@ -28,7 +28,8 @@ func RecoverOwner(
 		return nil, nil, err
 	}
 	if !id.Enrolled() || !id.HasRole(keyring.RoleControl) {
-		return nil, nil, fault.New(fault.Denied, "%s holds no control node: run this on a control node", c.DataDir)
+		return nil, nil, fault.New(fault.Denied, "%s is not a control node's data directory: run this command "+
+			"on a control node", c.DataDir)
 	}
 	dialer, err := id.Dialer(peer.DialConfig{})
 	if err != nil {
@@ -49,7 +50,8 @@ func RecoverOwner(
 		return err
 	})
 	if tooOld && fault.Is(err, fault.Unavailable) {
-		return nil, nil, fault.New(fault.Invalid, "a control node is too old for this: upgrade the control nodes")
+		return nil, nil, fault.New(fault.Invalid, "a control node is too old for this command: upgrade the "+
+			"control nodes")
 	}
 	if err != nil {
 		return nil, nil, err

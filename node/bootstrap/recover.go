@@ -73,7 +73,8 @@ func Recover(ctx context.Context, c RecoverConfig) (*Recovered, error) {
 		return nil, err
 	}
 	if !id.Enrolled() || !id.HasRole(keyring.RoleControl) {
-		return nil, fault.New(fault.Invalid, "%s holds no control node: only those have the state", c.DataDir)
+		return nil, fault.New(fault.Invalid, "%s is not a control node's data directory: only control nodes "+
+			"have the full state", c.DataDir)
 	}
 	unlock, err := identity.LockStopped(c.DataDir)
 	if err != nil {
@@ -108,7 +109,7 @@ func Recover(ctx context.Context, c RecoverConfig) (*Recovered, error) {
 	}
 	address := plan.Address(id.NodeID)
 	if address == "" {
-		return nil, fault.New(fault.Internal, "the state has no address of node %s", id.NodeID)
+		return nil, fault.New(fault.Internal, "the state has no address for node %s", id.NodeID)
 	}
 	target := engine{dir: recoveringDir, config: &c.Config, id: id, node: id.NodeID, address: address,
 		logger: c.Logger}
@@ -147,12 +148,12 @@ func readEngine(
 	}
 	if len(entries) == 0 {
 		return nil, revision.Revision{}, fault.New(fault.Invalid,
-			"recover: this node's state is empty: it has never followed its mesh")
+			"recover: this node's state is empty: it has never synced with its mesh")
 	}
 	if mark := raftstore.CatchUpFile(dir); mark != "" {
 		return nil, revision.Revision{}, fault.New(fault.Invalid, "recover: this node was stopped before it had "+
-			"received the whole state, so its state (revision %s) may be very old. Recover another control node, "+
-			"or restore a snapshot. To use this state anyway, delete %s", at, mark)
+			"received the full state, so its state (revision %s) may be very old. Recover another control node, or "+
+			"restore a snapshot. To use this state anyway, delete %s", at, mark)
 	}
 	member, err := id.Member()
 	if err != nil {
@@ -182,7 +183,7 @@ func signRecovery(
 // completes what was begun.
 func swap(dataDir, before string) error {
 	if _, err := os.Lstat(before); !errors.Is(err, fs.ErrNotExist) {
-		return fault.New(fault.Conflict, "recover: %s exists already", before)
+		return fault.New(fault.Conflict, "recover: %s already exists", before)
 	}
 	if err := os.Rename(filepath.Join(dataDir, node.RaftDir), before); err != nil {
 		return fault.New(fault.Internal, "recover: %w", err)
@@ -202,6 +203,6 @@ func finishSwap(dataDir string) error {
 	if err := putInPlace(dataDir, recoveringDir); err != nil {
 		return err
 	}
-	return fault.New(fault.Conflict, "an earlier recovery had ended before its last step, which is done now: "+
-		"start the node")
+	return fault.New(fault.Conflict, "an earlier recovery was interrupted before its last step and has now "+
+		"been completed: start the node")
 }

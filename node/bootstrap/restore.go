@@ -42,7 +42,7 @@ func Restore(ctx context.Context, c RestoreConfig) (*Recovered, error) {
 	fallback.Logger(&c.Logger)
 	fallback.Clock(&c.Now)
 	if !c.HasRole(keyring.RoleControl) {
-		return nil, fault.New(fault.Invalid, "roles %v: the first node of a mesh is a control node", c.Roles)
+		return nil, fault.New(fault.Invalid, "roles %v: the first node of a mesh must be a control node", c.Roles)
 	}
 	if err := c.Validate(); err != nil {
 		return nil, err

@@ -18,7 +18,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-var errNoExport = errors.New("the leader is too old to hand over who is signed in")
+var errNoExport = errors.New("the leader is too old to export sign-ins")
 
 // copySignIns copies the records beside the state from the leader to an engine that no node uses yet, and
 // returns their number.
@@ -90,8 +90,8 @@ func (c *signInCopy) attempt(ctx context.Context, conn grpc.ClientConnInterface,
 		c.count++
 	}
 	if stored.Digest() != sent.Digest() {
-		return fault.New(fault.Internal, "the new engine holds %d records that are not the %d of the old one: "+
-			"repeat it", stored.Count(), sent.Count())
+		return fault.New(fault.Internal, "the new engine's %d records do not match the old engine's %d: run the "+
+			"migration again", stored.Count(), sent.Count())
 	}
 	return nil
 }

@@ -136,11 +136,11 @@ func TestAnAbsenceIsCountedDownAcrossLeaders(t *testing.T) {
 	}
 	w.pass(89*aDay-time.Hour, site)
 	nextLeader()
-	w.awaitWarningOfKind(silent, "node plant-1 in plant is silent, and counts as gone in 10 days")
+	w.awaitWarningOfKind(silent, "node plant-1 in plant is not reporting and will be considered gone in 10 days")
 	w.pass(10*aDay+time.Hour-time.Minute, site)
 	w.stay("a minute before", site)
 	nextLeader()
-	w.awaitWarningOfKind(silent, "counts as gone in 60 minutes")
+	w.awaitWarningOfKind(silent, "will be considered gone in 60 minutes")
 	w.pass(time.Hour-time.Second, site)
 	w.stay("before the new leader has listened for an hour", site)
 	w.pass(time.Second, site)

@@ -179,7 +179,7 @@ func TestALateRecordKeepsItsTimeAndRevision(t *testing.T) {
 	if now := w.view().FeaturesInUse(); !slices.Equal(now, features) {
 		t.Errorf("a revocation has switched on %v", now)
 	}
-	w.eventually("a warning", func() bool { return warns("records wait") })
+	w.eventually("a warning", func() bool { return warns("records are still queued") })
 	w.clock.advance(time.Hour)
 	log.full.Store(false)
 	w.awaitRecords()

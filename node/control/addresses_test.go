@@ -134,7 +134,7 @@ func TestAVoterOutOfReachIsNoVote(t *testing.T) {
 	}
 	wantKind(t, "take the other vote", second(w.Provision.QuarantineNode(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.QuarantineNodeRequest{Node: "near", Reason: "odd"})),
-		fault.Denied, "leave 1 live, where 2 are needed")
+		fault.Denied, "leave 1 live, but quorum requires 2")
 	_, err = w.TransferLeadership(txn.WithCaller(t.Context(), "admin/ana"), &iapmeshv1.TransferLeadershipRequest{To: "out"})
 	wantKind(t, "transfer leadership to it", err, fault.Conflict, "cannot reach")
 }

@@ -121,7 +121,7 @@ func TestTheLastAdministratorStays(t *testing.T) {
 	w.clock.advance(keyring.AdminLife/2 + 2*keyring.Skew)
 	_, err = w.Provision.RevokeAdmin(txn.WithCaller(t.Context(), "admin/ana"),
 		&iapmeshv1.RevokeAdminRequest{Admin: "bob"})
-	wantKind(t, "revoke the last", err, fault.Denied, "last that counts")
+	wantKind(t, "revoke the last", err, fault.Denied, "last valid owner")
 	if !w.view().Keyring.Admins[bob.Admin.Id].RevokedAt.IsZero() {
 		t.Error("the last administrator is revoked")
 	}

@@ -187,14 +187,14 @@ func TestWhoSignsIsToldTheRule(t *testing.T) {
 			func(j *joiner) { j.source = netip.MustParseAddr("::ffff:192.0.2.7") }), fault.Denied,
 			"source_cidrs: 192.0.2.7"},
 		"too early":        {change(later, nobody), fault.Denied, "not_before"},
-		"too many at once": {change(single, nobody), fault.Exhausted, "max_active: 1 nodes of 1"},
+		"too many at once": {change(single, nobody), fault.Exhausted, "max_active: 1 of 1 allowed nodes"},
 		"a revoked key":    {change(revoked, nobody), fault.Denied, "revoked at"},
 		"a rotated key":    {change(rotated, nobody), fault.Denied, "use its successor"},
 		"a suspended key":  {change(suspended, nobody), fault.Denied, "suspended"},
 		"a name that is taken": {change(plain, func(j *joiner) { j.body.Name = "other" }), fault.Conflict,
 			`name "other" belongs to node ` + other.id()},
 		"a name that a key could take over": {change(plain, func(j *joiner) { j.body.Name = "other" }), fault.Conflict,
-			"iapmesh delete node other. With a key that has --replace-after"},
+			"iapmesh delete node other. If a key has --replace-after"},
 		"a bad name": {change(plain, func(j *joiner) { j.body.Name = "Über" }), fault.Invalid,
 			"node name"},
 		"a bad region": {change(plain, func(j *joiner) { j.body.Region = "../.." }), fault.Invalid,
@@ -302,7 +302,7 @@ func TestALostAnswerIsAskedForAgain(t *testing.T) {
 		t.Errorf("second answer for %s, key %+v", again.NodeId, w.key(secret.ID()))
 	}
 	_, err = w.Provision.Join(t.Context(), newJoiner(t, secret, "web-2", "eu-west").attempt())
-	wantKind(t, "another one", err, fault.Exhausted, "1 of 1, the last one by "+j.id()+" (web-1) at")
+	wantKind(t, "another one", err, fault.Exhausted, "1 of 1 used, most recently by "+j.id()+" (web-1) at")
 	w.clock.advance(48 * time.Hour)
 	w.eventually("its departure, unconfirmed", func() bool { return w.node(j).State == keyring.NodeLeft })
 	_, err = w.Provision.Join(t.Context(), j.attempt())
@@ -438,7 +438,7 @@ func TestConfirmRenewLeave(t *testing.T) {
 		t.Errorf("until %v, record %v, want %v", cert.NotAfter, w.node(j).CertExpiresAt, want)
 	}
 	_, err = w.Provision.Renew(t.Context(), j.id(), w.firstNode.body.Csr)
-	wantKind(t, "renew for another key", err, fault.Denied, "another key than its own")
+	wantKind(t, "renew for another key", err, fault.Denied, "not for the node's own key")
 	_, err = w.Provision.Renew(t.Context(), j.id(), []byte("x"))
 	wantKind(t, "renew for garbage", err, fault.Invalid, "certificate request")
 

@@ -52,7 +52,7 @@ func TestTheSuccessorOfAKeyThatTookTwoAdministratorsTakesTwo(t *testing.T) {
 				}
 				_, err = w.Provision.Join(t.Context(), newJoiner(t, next, "early", "eu-west").attempt())
 				wantKind(t, "join by the successor", err, fault.Denied,
-					"awaits the approval of another administrator than admin/ana")
+					"awaits the approval of another administrator (not admin/ana)")
 				wantKind(t, "by who asked for it", fourth(w.Provision.ApproveKey(t.Context(), "admin/ana", next.ID())),
 					fault.Denied, "another administrator must")
 				must.Do(t, fourth(w.Provision.ApproveKey(t.Context(), "admin/ben", next.ID())))
@@ -74,7 +74,7 @@ func TestARotatorsSuccessorOfSuchAKeyTakesTwo(t *testing.T) {
 	must.Do(t, fourth(w.Provision.ApproveKey(t.Context(), "admin/ben", key.ID())))
 	w.ask("edge")
 	next, err := w.propose(w.firstNode, key.ID())
-	wantKind(t, "the proposal", err, fault.Denied, "the successor awaits an administrator: iapmesh key approve "+
+	wantKind(t, "the proposal", err, fault.Denied, "the successor awaits an administrator's approval: iapmesh approve key "+
 		next.ID())
 	wantKind(t, "completing it", w.complete(w.firstNode, key.ID(), next.ID()), fault.Denied,
 		"awaits the approval")

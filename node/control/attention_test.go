@@ -40,7 +40,7 @@ func TestTheStatusSaysWhatWantsAnOperatorsEye(t *testing.T) {
 	w.clock.advance(time.Hour + keyring.OverdueAfter)
 	says("due, and not for long")
 	w.clock.advance(time.Second)
-	overdue := "(" + scheduled.ID() + ") was to be rotated by node founder at "
+	overdue := "(" + scheduled.ID() + ") is overdue: node founder should have rotated it at "
 	says("overdue", overdue)
 
 	// The rotator says why; who is not asked to rotate the key says nothing that counts.
@@ -55,7 +55,7 @@ func TestTheStatusSaysWhatWantsAnOperatorsEye(t *testing.T) {
 	says("overdue, with why", overdue)
 	status, err := w.Status(t.Context())
 	must.Do(t, err)
-	if text := status.Warnings[0].Text; !strings.Contains(text, ", and was not: store: disk full") ||
+	if text := status.Warnings[0].Text; !strings.Contains(text, "Z: store: disk full") ||
 		len(text) > 500 {
 		t.Errorf("%d bytes: %s", len(text), text)
 	}
@@ -64,7 +64,7 @@ func TestTheStatusSaysWhatWantsAnOperatorsEye(t *testing.T) {
 			durationpb.New(90*24*time.Hour)
 	})
 	fails(w.firstNode.id(), failing.ID(), "store: exit status 1")
-	says("one that is not due for long", "node founder fails to rotate key", overdue)
+	says("one that is not due for long", "node founder cannot rotate key", overdue)
 	w.allNodesReport()
 	_, _, _, err = w.Provision.RevokeKey(t.Context(), "admin/ana", revokeKey(failing.ID()))
 	must.Do(t, err)
@@ -76,7 +76,7 @@ func TestTheStatusSaysWhatWantsAnOperatorsEye(t *testing.T) {
 	says("a CA that is being replaced is no warning", overdue)
 	_, _, err = w.Restores.Restore(t.Context(), "admin/ana", w.signed(saved))
 	must.Do(t, err)
-	says("restored: the key is held back", "restored under epoch 2", "has not confirmed it, and may still serve")
+	says("restored: the key is held back", "restored under epoch 2", "has not confirmed it and may still be serving")
 	w.confirm()
 	says("confirmed", overdue)
 	_, _, _, err = w.Provision.RevokeKey(t.Context(), "admin/ana", revokeKey(scheduled.ID()))
@@ -110,10 +110,10 @@ func TestTheStatusNamesAggregatorsThatTakeNothing(t *testing.T) {
 		said[a.Subject] = a.Text
 	}
 	if text := said[agg.id()]; len(said) != 2 || len(text) > 500 || !strings.HasPrefix(text,
-		"aggregator agg takes no audit records from px-1 (2 nodes in all): no space left") {
+		"aggregator agg is not accepting audit records from px-1 (2 nodes in total): no space left") {
 		t.Errorf("%d bytes of %d: %q", len(text), len(said), said)
 	}
-	if text := said[fills.id()]; !strings.Contains(text, "of 1 node; the log of px-1 is 25 % full") {
+	if text := said[fills.id()]; !strings.Contains(text, "from 1 node; the log on px-1 is 25% full") {
 		t.Errorf("%q", text)
 	}
 }
@@ -129,7 +129,7 @@ func TestTheStatusNamesUpstreamsThatFail(t *testing.T) {
 	status, err := w.Status(t.Context())
 	must.Do(t, err)
 	if len(status.Warnings) != 1 || len(status.Warnings[0].Text) > 500 || !strings.HasPrefix(status.Warnings[0].Text,
-		"upstream http://10.0.0.7:8080 of route shop does not answer px-1 (2 nodes in all): connection refused") {
+		"upstream http://10.0.0.7:8080 of route shop does not answer px-1 (2 nodes in total): connection refused") {
 		t.Errorf("%v", status.Warnings)
 	}
 }

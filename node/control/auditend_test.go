@@ -89,7 +89,7 @@ func TestOnlyANodeThatHasLeftClosesItsLogAndNeverEarlier(t *testing.T) {
 	wantKind(t, "fewer records", closeAt(5, 19), fault.Conflict, "a later end")
 	wantKind(t, "an earlier run", closeAt(4, 99), fault.Conflict, "a later end")
 	wantKind(t, "no run", w.Provision.CloseAuditLog(t.Context(), px.id(), &iapmeshv1.AuditLogEnd{Closed: true}),
-		fault.Invalid, "no end")
+		fault.Invalid, "invalid audit log end")
 	if got := w.node(px).AuditLogEnd; got.Closed || got.Size != 20 {
 		t.Fatalf("after the refusals, its record has %+v", got)
 	}
@@ -222,9 +222,9 @@ func TestTwoAggregatorsCannotLeaveOnEachOthersCopy(t *testing.T) {
 		}
 		return second(w.Provision.Leave(t.Context(), agg[1].id()))
 	}
-	wantKind(t, "a new leader", second(w.Provision.Leave(t.Context(), agg[0].id())), fault.Unavailable, "is new")
+	wantKind(t, "a new leader", second(w.Provision.Leave(t.Context(), agg[0].id())), fault.Unavailable, "was just elected")
 	w.clock.advance(keyring.LiveWithin / 2)
-	wantKind(t, "the second", second(w.Provision.Leave(t.Context(), agg[0].id())), fault.Unavailable, "have changed")
+	wantKind(t, "the second", second(w.Provision.Leave(t.Context(), agg[0].id())), fault.Unavailable, "aggregators changed")
 	if first, other := w.node(agg[0]).State, w.node(agg[1]).State; first != keyring.NodeActive || other != keyring.NodeLeft {
 		t.Errorf("they are %s and %s", first, other)
 	}

@@ -45,7 +45,7 @@ func (s *auditLossServer) AcceptLoss(
 	case strings.TrimSpace(req.Reason) == "" || len(req.Reason) > keyring.MaxReason:
 		return nil, fault.New(fault.Invalid, "reason: must have 1 to %d bytes", keyring.MaxReason)
 	case len(req.Ranges) == 0 || len(req.Ranges) > audit.MaxAccepted:
-		return nil, fault.New(fault.Invalid, "%d ranges: must be 1 to %d; accept more in several calls",
+		return nil, fault.New(fault.Invalid, "%d ranges: must be 1 to %d; split larger losses across several calls",
 			len(req.Ranges), audit.MaxAccepted)
 	}
 	var loss *iapmeshv1.AcceptedLoss
@@ -99,9 +99,9 @@ func putLoss(t *txn.Tx, loss *iapmeshv1.AcceptedLoss) error {
 		case n == nil:
 			return fault.New(fault.NotFound, "no node %.60q", r.Node)
 		case r.Run > r.ToRun || r.Run == r.ToRun && r.From >= r.To:
-			return fault.New(fault.Invalid, "a range of node %s does not end after its beginning", n.Name)
+			return fault.New(fault.Invalid, "a range for node %s must end after it starts", n.Name)
 		case r.ToRun == audit.EndOfLog && n.Trusted():
-			return fault.New(fault.Invalid, "node %s still writes records: its range needs an end", n.Name)
+			return fault.New(fault.Invalid, "node %s is still writing records, so its range needs an end", n.Name)
 		}
 	}
 	value, err := proto.Marshal(loss)

@@ -48,7 +48,7 @@ func TestAnAcceptedLossIsKeptAndRecorded(t *testing.T) {
 		"reason":          func(r *req, _ *ranged) { r.Reason = " " },
 		"id":              func(r *req, _ *ranged) { r.Id = "../node/x" },
 		"0 ranges":        func(r *req, _ *ranged) { r.Ranges = nil },
-		"does not end":    func(_ *req, r *ranged) { r.To = 10 },
+		"must end after":  func(_ *req, r *ranged) { r.To = 10 },
 		"audit run":       func(_ *req, r *ranged) { r.ToRun = "z" },
 		"needs an end":    func(_ *req, r *ranged) { r.ToRun = audit.EndOfLog },
 		"must be 1 to 50": func(r *req, _ *ranged) { r.Ranges = make([]*ranged, audit.MaxAccepted+1) },

@@ -177,12 +177,13 @@ func (w *baseWalk) conflict() error {
 	change, known := w.foreign[ref]
 	switch {
 	case !known && w.absent[ref]:
-		return fault.New(fault.Conflict, "%s: it does not exist, but has a base. Either somebody changed it "+
-			"since you read it, by deleting it, or you have renamed or copied another resource's document", ref)
+		return fault.New(fault.Conflict, "%s: the resource does not exist, but the document has a base. Either "+
+			"somebody changed it since you read it, by deleting it, or you renamed or copied another "+
+			"resource's document", ref)
 	case !known:
 		change = "the mesh has no record of that change"
 	}
 	kind, name, _ := strings.Cut(ref, "/")
-	return fault.New(fault.Conflict, "%s: somebody changed it since you read it: %s. Look at it again "+
-		"(iapmesh get %s %s)", ref, change, kind, name)
+	return fault.New(fault.Conflict, "%s: somebody changed it since you read it: %s. Review the current "+
+		"version (iapmesh get %s %s)", ref, change, kind, name)
 }

@@ -112,7 +112,7 @@ func TestRenewalsOfALargeMeshShareCommits(t *testing.T) {
 	w.clock.advance(time.Hour)
 	commits := w.countCommits()
 	errs := w.together(40, func(i int) error { return renew(w.proxies[i], w.proxies[max(i, 1)].node) })
-	wantKind(t, "with the key of another", errs[0], fault.Denied, "another key")
+	wantKind(t, "with the key of another", errs[0], fault.Denied, "not for the node's own key")
 	must.Do(t, errors.Join(errs[1:]...))
 	for i, j := range w.proxies[:40] {
 		if renewed := w.node(j).CertExpiresAt.Equal(w.clock.now().Add(keyring.NodeCertLife)); renewed != (i > 0) {
@@ -170,7 +170,7 @@ func TestAChangeThatFailsLeavesItsBatchAlone(t *testing.T) {
 	answer := make(chan error)
 	go func() { answer <- second(w.ActInBatch(t.Context(), put("late", action.Expiry, nil))) }()
 	w.Lead(0, nil)
-	wantKind(t, "at the end of the term", <-answer, fault.Unavailable, "does not lead")
+	wantKind(t, "at the end of the term", <-answer, fault.Unavailable, "is not the leader")
 }
 
 func TestBatchesThatFollowEachOtherShareTheDeletionOfTheirAuditRecords(t *testing.T) {

@@ -51,8 +51,8 @@ func blockWarnings(
 		}
 		for _, other := range slices.Sorted(maps.Keys(open)) {
 			list := phrase.Some(slices.Sorted(slices.Values(open[other])), maxNamedAccounts)
-			out = append(out, fmt.Sprintf("identity provider %[1]s: blocks and revocations of provider %[2]s do not "+
-				"hold for it (%[3]s). If it has the same users, they can sign in. Block each under the new name: "+
+			out = append(out, fmt.Sprintf("identity provider %[1]s: blocks and revocations for provider %[2]s do "+
+				"not apply to it (%[3]s). If it has the same users, they can sign in. Block each under the new name: "+
 				"iapmesh revoke user %[1]s/SUBJECT --block", p.Name, other, list))
 		}
 	}
@@ -88,8 +88,9 @@ func renameWarnings(v *state.View, changes []*iapmeshv1.ResourceChange) (out []s
 		}
 
 		slices.Sort(blocked)
-		out = append(out, fmt.Sprintf("%[1]s/%[2]s: the blocks of %[1]s/%[3]s do not hold for it (%[4]s). If this "+
-			"is a rename, block each under the new name: iapmesh revoke %[5]s --block", old.Kind, changes[at].Name,
+		out = append(out, fmt.Sprintf("%[1]s/%[2]s: the blocks for %[1]s/%[3]s do not apply to it (%[4]s). If "+
+			"this is a rename, block each under the new name: iapmesh revoke "+
+			"%[5]s --block", old.Kind, changes[at].Name,
 			old.Name, phrase.Some(blocked, maxNamedAccounts), fmt.Sprintf(command, changes[at].Name)))
 	}
 	return out

@@ -99,7 +99,7 @@ func (m *MeshServer) Limit(
 		place.CancelAt(now)
 		m.Controller.Provision.RefusedCalls.WithLabelValues(call).Inc()
 		m.Controller.Logger.WarnContext(ctx, "a node writes too often", "peer", node, "call", call)
-		return nil, fault.ToStatus(fault.New(fault.Exhausted, "node %s calls %s too often: it may again in %s",
+		return nil, fault.ToStatus(fault.New(fault.Exhausted, "node %s is calling %s too often: retry in %s",
 			node, call, wait.Round(time.Second)))
 	}
 	resp, err := handler(ctx, req)

@@ -61,7 +61,7 @@ func TestANodeThatWritesWithoutEndIsStopped(t *testing.T) {
 		for ; err == nil && taken < 1000; taken++ {
 			err = w.call("n-1", name, nil)
 		}
-		wantKind(t, name, err, fault.Exhausted, "too often: it may again in ")
+		wantKind(t, name, err, fault.Exhausted, "too often: retry in ")
 		if taken < 20 {
 			t.Errorf("%s: only %d calls were taken", name, taken)
 		}

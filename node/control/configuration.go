@@ -66,13 +66,13 @@ func (c *Controller) Apply(ctx context.Context, by string, req *iapmeshv1.ApplyR
 		ref := resource.Ref{Kind: kind, Name: name}
 		if _, both := docs[ref]; both {
 			errs = append(errs,
-				fault.New(fault.Invalid, "%s is to be deleted, but is also among those to apply", ref))
+				fault.New(fault.Invalid, "%s cannot be both applied and deleted", ref))
 		}
 		remove = append(remove, ref)
 	}
 	if len(remove) > MaxResources {
 		errs = append(errs,
-			fault.New(fault.Invalid, "delete: %d resources, at most %d", len(remove), MaxResources))
+			fault.New(fault.Invalid, "delete: %d resources, expected at most %d", len(remove), MaxResources))
 	}
 	if err := errors.Join(errs...); err != nil {
 		return nil, fault.Wrap(fault.Invalid, err)
@@ -90,7 +90,7 @@ func (c *Controller) change(
 	how *iapmeshv1.ApplyRequest,
 ) (*Applied, error) {
 	if len(how.Reason) > keyring.MaxReason {
-		return nil, fault.New(fault.Invalid, "reason: it has %d bytes, %d are allowed", len(how.Reason),
+		return nil, fault.New(fault.Invalid, "reason: %d bytes, expected at most %d", len(how.Reason),
 			keyring.MaxReason)
 	}
 	if err := cmp.Or(checkIDs("exports", how.Exports), checkIDs("owners", how.Owners)); err != nil {
@@ -184,11 +184,12 @@ const maxID = 32
 // checkIDs limits a field of ApplyRequest that has an ID for each resource.
 func checkIDs(field string, ids map[string]string) error {
 	if len(ids) > 2*MaxResources { // those to apply, and those to delete
-		return fault.New(fault.Invalid, "%s: %d entries, at most %d", field, len(ids), 2*MaxResources)
+		return fault.New(fault.Invalid, "%s: %d entries, expected at most %d", field, len(ids), 2*MaxResources)
 	}
 	for ref, id := range ids {
 		if len(id) > maxID {
-			return fault.New(fault.Invalid, "%s: the ID for %.80q has %d bytes, at most %d", field, ref, len(id),
+			return fault.New(fault.Invalid, "%s: the ID for %.80q has %d bytes, "+
+				"expected at most %d", field, ref, len(id),
 				maxID)
 		}
 	}
@@ -291,8 +292,8 @@ func checkTotalSize(old, next map[resource.Ref]resource.Document) error {
 		return n
 	}
 	if n := size(next); n > maxTotalSize && n > size(old) {
-		return fault.New(fault.Exhausted, "all resources together would have %d bytes, %d are allowed: name "+
-			"groups instead of single users", n, maxTotalSize)
+		return fault.New(fault.Exhausted, "the resources would total %d bytes; the limit is %d: use groups "+
+			"instead of listing individual users", n, maxTotalSize)
 	}
 	return nil
 }
@@ -339,7 +340,7 @@ func (c *Controller) usersFor(
 	}
 	known, err := c.KnownUsers(ctx)
 	if err != nil {
-		return nil, []string{"names were not compared with those of known users: " + err.Error()}
+		return nil, []string{"names were not checked against known users: " + err.Error()}
 	}
 	return known, nil
 }

@@ -32,7 +32,7 @@ func TestTheStatusSaysWhenRecordsHaveOneCopy(t *testing.T) {
 			t.Errorf("%s: %q, want %q", when, got, want)
 		}
 	}
-	const oneCopy = "audit records on a have one copy only: aggregator b "
+	const oneCopy = "audit records on a are not replicated: aggregator b "
 	a := join("a")
 	reports(a)
 	says("a single aggregator")

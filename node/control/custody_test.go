@@ -55,7 +55,7 @@ func TestTheCARotatesOnceEveryLiveNodeKnowsTheNext(t *testing.T) {
 		t.Fatalf("%sat %s, the record %s", w.authorities(), at, next.Revision)
 	}
 	_, _, err = w.Secrets.RotateAuthority(t.Context(), "admin/ana", false)
-	wantKind(t, "a second one meanwhile", err, fault.Conflict, "is prepared since")
+	wantKind(t, "a second one meanwhile", err, fault.Conflict, "was prepared at")
 	if chain := w.certificate(web); len(chain) != 4 || !w.view().Keyring.ActiveAuthority().Signed(chain[0]) {
 		t.Errorf("while it is prepared: a chain of %d", len(chain))
 	}

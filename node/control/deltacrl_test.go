@@ -92,7 +92,7 @@ func TestDeltaCRLSurvivesFailuresUntilABaseSupersedesIt(t *testing.T) {
 
 	delete(w.lists, deltaURL)
 	w.wantRevoked(1, 3)
-	w.wantWarning("may still get in", "answers 404")
+	w.wantWarning("may still have access", "answers 404")
 
 	w.lists[listURL] = olderBase
 	w.wantRevoked(1, 3)
@@ -129,7 +129,7 @@ func TestUnusableDeltaCRLWarnsAndLocksNobodyOut(t *testing.T) {
 		"no address":    {freshest: []string{}, warning: "no URL"},
 		"not a delta":   {warning: "not a delta CRL"},
 		"another scope": {base: 1, scope: otherURL, warning: "scope"},
-		"another CA":    {base: 1, foreign: true, warning: "has signed it"},
+		"another CA":    {base: 1, foreign: true, warning: "is not signed by"},
 		"a newer base":  {base: 2, revoked: []int{2}, warning: "requires base CRL number 2"},
 		"expired":       {base: 1, age: time.Hour, revoked: []int{2}, warning: "expired"},
 	} {
@@ -162,7 +162,7 @@ func TestDeltaCRLInCRLURL(t *testing.T) {
 	w.lists[deltaURL] = w.sign(crl{number: 1, base: 1, revoked: []int64{2}})
 	w.after(0)
 	w.wantDevice("1", true, false)
-	w.wantWarning("names only a delta CRL")
+	w.wantWarning("points only to a delta CRL")
 
 	w.applyLaptops(w.ca, deltaURL, listURL)
 	w.wantRevoked(1, 2)
@@ -216,5 +216,5 @@ func TestIncompleteCRLWarnsAtOnce(t *testing.T) {
 	must.Do(t, err)
 	w.lists[listURL] = list
 	w.wantRevoked(1)
-	w.wantWarning("incomplete CRL", "for some reasons")
+	w.wantWarning("incomplete CRL", "some revocation reasons")
 }

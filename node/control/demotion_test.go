@@ -114,7 +114,7 @@ func TestTheVoteDoesNotMoveToANodeThatHasJustStopped(t *testing.T) {
 	must.Do(t, second(w.server(as(w.others[0]), nil).Leave(t.Context(), &iapmeshv1.LeaveRequest{})))
 	w.members.revokeSilently(w.others[1].id(), keyring.LiveWithin)
 	_, err := w.TransferLeadership(txn.WithCaller(t.Context(), "admin/ana"), &iapmeshv1.TransferLeadershipRequest{})
-	wantKind(t, "a transfer", err, fault.Conflict, "gets no vote: it does not answer")
+	wantKind(t, "a transfer", err, fault.Conflict, "cannot become a voter: it is not responding")
 	if w.voters() != 1 {
 		t.Errorf("%d vote", w.voters())
 	}

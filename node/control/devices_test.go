@@ -117,7 +117,7 @@ func TestRevocationOfADeviceNamesWhoseSessionsEnd(t *testing.T) {
 		len(resp.Warnings) > 0 {
 		t.Errorf("%v, want three sessions of two users", resp)
 	}
-	for device, want := range map[string]string{"laptops/c2": "no session has", "laptops/broken": "the disk hangs"} {
+	for device, want := range map[string]string{"laptops/c2": "no current session uses", "laptops/broken": "the disk hangs"} {
 		resp, err := revoke(device)
 		if err != nil || !strings.Contains(strings.Join(resp.Warnings, "\n"), want) {
 			t.Errorf("%s: %v, %v, want the warning %q", device, resp, err, want)
@@ -255,7 +255,7 @@ func TestRevocationListFollowsItsCA(t *testing.T) {
 	w := startPKI(t, listURL)
 	w.after(0)
 	w.wantDevice("1a", true, false)
-	w.wantWarning("pass no new check", "has no revocation list", "answers 404")
+	w.wantWarning("new device checks for laptops fail", "has no revocation list", "answers 404")
 
 	w.publish(1, 0xb2)
 	w.after(devicecrl.RetryEvery)
@@ -298,7 +298,7 @@ func TestRevocationListIsNeverReplacedByAnOlderOrForeignOne(t *testing.T) {
 	for _, tc := range []struct {
 		list []byte
 		says string
-	}{{olderDate, "is older"}, {lowerNumber, "is older"}, {foreign, "has signed it"}} {
+	}{{olderDate, "is older"}, {lowerNumber, "is older"}, {foreign, "is not signed by"}} {
 		w.restart()
 		w.lists[listURL] = tc.list
 		w.after(0)
@@ -306,7 +306,7 @@ func TestRevocationListIsNeverReplacedByAnOlderOrForeignOne(t *testing.T) {
 		w.after(devicecrl.WarnAfter)
 		w.wantDevice("1a", false, false)
 		w.wantDevice("77", true, true)
-		w.wantWarning("does not learn", tc.says)
+		w.wantWarning("is not receiving CRL updates", tc.says)
 	}
 	w.publish(1, 0x77) // the CA was restored from a backup
 	w.after(devicecrl.RetryEvery)
@@ -323,7 +323,7 @@ func TestRevocationListThatIsOutOfDateRefusesOnlyNewChecks(t *testing.T) {
 	w.wantDevice("1a", true, false)
 	w.wantDevice("b2", false, false)
 	w.restart()
-	w.wantWarning("pass no new check", "out of date")
+	w.wantWarning("new device checks for laptops fail", "out of date")
 	w.after(0)
 	w.publish(2, 0xb2)
 	w.after(devicecrl.RetryEvery)

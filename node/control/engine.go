@@ -124,18 +124,18 @@ func Fill(ctx context.Context, s newEngine, epoch uint64, entries []store.Entry)
 	}
 	if at.Epoch != epoch {
 		return fault.New(fault.Conflict,
-			"the engine is in epoch %d already, after %d: it was used by a mesh before", at.Epoch, epoch)
+			"the engine is already in epoch %d, past %d: a mesh has used it before", at.Epoch, epoch)
 	}
 	isMesh := func(e store.Entry) bool { return e.Key == state.PathMesh }
 	i := slices.IndexFunc(entries, isMesh)
 	if i < 0 {
-		return fault.New(fault.Invalid, "the state names no mesh")
+		return fault.New(fault.Invalid, "the state has no mesh ID")
 	}
 	mesh, rest := entries[i], slices.DeleteFunc(slices.Clone(entries), isMesh)
 	empty := []store.Guard{{Key: state.PathMesh}}
 	for batch := range slices.Chunk(leftOver(have, rest), store.MaxOps) {
 		if _, err := s.Commit(ctx, store.Txn{Guards: empty, Deletes: batch}); err != nil {
-			return fmt.Errorf("delete what an earlier attempt left: %w", err)
+			return fmt.Errorf("clean up after an earlier attempt: %w", err)
 		}
 	}
 	for todo := rest; len(todo) > 0; {
@@ -151,7 +151,8 @@ func Fill(ctx context.Context, s newEngine, epoch uint64, entries []store.Entry)
 	same := func(a, b store.Entry) bool { return a.Key == b.Key && bytes.Equal(a.Value, b.Value) }
 	if !slices.EqualFunc(have, rest, same) {
 		return fault.New(fault.Internal,
-			"the new engine holds %d records that are not the %d of the old one: repeat it", len(have), len(rest))
+			"the new engine's %d records do not match the old engine's %d: run the "+
+				"migration again", len(have), len(rest))
 	}
 	_, err = s.Commit(ctx, store.Txn{Guards: empty, Puts: []store.Entry{mesh}})
 	return err
@@ -168,7 +169,7 @@ func readWithoutMesh(ctx context.Context, s store.Store) ([]store.Entry, store.R
 	}
 	have, at, err := s.List(ctx, "")
 	if slices.ContainsFunc(have, func(e store.Entry) bool { return e.Key == state.PathMesh }) {
-		return nil, at, fault.New(fault.Conflict, "the engine holds a mesh already")
+		return nil, at, fault.New(fault.Conflict, "the engine already holds a mesh")
 	}
 	return have, at, err
 }

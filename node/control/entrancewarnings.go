@@ -26,6 +26,7 @@ func entranceWarnings(v *state.View, next *resource.Configuration) []string {
 		return nil
 	}
 	slices.Sort(sites)
-	return []string{"Settings: without entrance, each proxy that uses it is cut off from the mesh until " +
-		"you add it again. These dial out: " + phrase.Clip(strings.Join(sites, ", "), 200)}
+	return []string{"Settings: without entrance, every proxy that uses the tunnel endpoint is disconnected " +
+		"from the mesh until you add it again. These proxies dial out: " +
+		phrase.Clip(strings.Join(sites, ", "), 200)}
 }

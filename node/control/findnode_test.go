@@ -21,7 +21,7 @@ func TestAnActByNameIsUponWhomItMeans(t *testing.T) {
 		must.Do(t, second(w.Provision.Leave(t.Context(), j.id())))
 		left = append(left, j)
 	}
-	says := "3 nodes have this name, each left; give the id: n-"
+	says := "3 nodes have this name, each left; specify the id: n-"
 	_, err := w.revoke(onNode, "px", false)
 	wantKind(t, "revoke one of three that have left", err, fault.Invalid, says)
 	_, err = w.blastRadius("px")

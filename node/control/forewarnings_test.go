@@ -73,9 +73,9 @@ func TestASilentNodeIsCountedDown(t *testing.T) {
 	away := w.joined(w.issue(nil), "plant-1", "plant")
 	w.awaitWarningOfKind(silent, "")
 	w.clock.advance(keyring.ExpireAfter)
-	w.awaitWarningOfKind(silent, "node plant-1 in plant is silent")
+	w.awaitWarningOfKind(silent, "node plant-1 in plant is not reporting")
 	w.clock.advance(2*day + day/2)
-	w.awaitWarningOfKind(silent, "node plant-1 in plant is silent, and counts as gone in 3 days")
+	w.awaitWarningOfKind(silent, "node plant-1 in plant is not reporting and will be considered gone in 3 days")
 	must.Do(t, second(w.Provision.Renew(t.Context(), away.id(), away.body.Csr)))
 	w.eventually("no warning of it", func() bool {
 		return !strings.Contains(w.warningsOfKind(w.view(), silent), "plant-1")
@@ -101,14 +101,14 @@ func TestWhichGapsInGossipAreWarnings(t *testing.T) {
 		"b has just started": {change: func(_, _ *keyring.Node, _, ofB *iapmeshv1.NodeReport) {
 			ofB.StartedAt = state.Stamp(w.Now().Add(time.Hour))
 		}},
-		"b has no gossip": {want: "there is no gossip on b",
+		"b has no gossip": {want: "gossip is disabled on b",
 			change: func(_, b *keyring.Node, _, _ *iapmeshv1.NodeReport) { b.Addresses.Gossip = "" }},
 		"b dials out": {change: func(_, b *keyring.Node, _, _ *iapmeshv1.NodeReport) {
 			b.Addresses = keyring.Addresses{DialOut: true}
 		}},
 		"b is private":       {change: func(_, b *keyring.Node, _, _ *iapmeshv1.NodeReport) { b.Private = true }},
 		"proxies of regions": {change: func(_, b *keyring.Node, _, _ *iapmeshv1.NodeReport) { b.Region = "us" }},
-		"control nodes of regions": {want: "between the regions, gossip from a does not reach b",
+		"control nodes of regions": {want: "between regions, gossip from a does not reach b",
 			change: func(a, b *keyring.Node, _, _ *iapmeshv1.NodeReport) {
 				b.Region, a.Roles, b.Roles = "us", control, control
 			}},

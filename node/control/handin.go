@@ -41,10 +41,11 @@ func (c *Controller) HandIn(
 	}
 	if !v.Keyring.IsControl(node) {
 		return none, fault.New(fault.Denied,
-			"node %s is no control node: it cannot say what the mesh has forgotten", node)
+			"node %s is not a control node and cannot report lost commits", node)
 	}
 	if len(req.Denials) > MaxHandIn {
-		return none, fault.New(fault.Invalid, "hand in: %d denials, at most %d", len(req.Denials), MaxHandIn)
+		return none, fault.New(fault.Invalid, "report lost commits: %d denials, "+
+			"expected at most %d", len(req.Denials), MaxHandIn)
 	}
 	lost := &iapmeshv1.LostCommits{After: req.After, Until: req.Until}
 	var undecided []error
@@ -120,7 +121,7 @@ func (c *Controller) keepLost(ctx context.Context, more *iapmeshv1.LostCommits) 
 func putLost(t *txn.Tx, lost *iapmeshv1.LostCommits) error {
 	value, err := proto.Marshal(lost)
 	if err != nil {
-		return fault.New(fault.Internal, "keep what was lost: %w", err)
+		return fault.New(fault.Internal, "record lost commits: %w", err)
 	}
 	t.Put(store.Entry{Key: state.PathLostCommits, Value: value})
 	return nil

@@ -135,7 +135,7 @@ func TestForgottenDenialsComeBackAndGrantsDoNot(t *testing.T) {
 	}
 
 	wantKind(t, "on a proxy's word", second(w.HandIn(ctx, proxy.id(), handIn(forgotten))), fault.Denied,
-		"no control node")
+		"not a control node")
 	if w.view().Keyring.Blocked("dev/eve") != nil {
 		t.Fatal("a proxy has blocked a user")
 	}
@@ -178,7 +178,7 @@ func TestForgottenDenialsComeBackAndGrantsDoNot(t *testing.T) {
 
 	status, err := w.Status(ctx)
 	must.Do(t, err)
-	if len(status.Warnings) != 2 || !strings.Contains(status.Warnings[0].Text, "control nodes forgot commits") ||
+	if len(status.Warnings) != 2 || !strings.Contains(status.Warnings[0].Text, "the control plane lost commits") ||
 		!strings.Contains(status.Warnings[1].Text, "node odd in eu-west is quarantined") {
 		t.Errorf("status: %v", status.Warnings)
 	}
@@ -211,9 +211,9 @@ func TestForgottenDenialsLeaveTheMeshItsLastAdministratorAndItsQuorum(t *testing
 		t.Error("the last administrator or the quorum is gone, or eve is not blocked")
 	}
 	for what, says := range map[string]string{
-		"admin " + keyring.AdminID(public(w.admin)): "the last that counts",
+		"admin " + keyring.AdminID(public(w.admin)): "the last valid owner",
 		"node " + w.firstNode.id():                  "control nodes",
-		"user no provider":                          "", "nonsense x": "want session",
+		"user no provider":                          "", "nonsense x": "expected session",
 		"user dev/eve": "in force",
 	} {
 		if rollout, listed := w.lost()[what]; !listed || !strings.Contains(rollout, says) {

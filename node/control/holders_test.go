@@ -91,7 +91,7 @@ func TestOneProcessSpeaksForANode(t *testing.T) {
 		}
 	}
 	wantKind(t, "a second process", err, fault.Conflict,
-		"another process runs as this node, at 192.0.2.7 since ")
+		"another process is running as this node, at 192.0.2.7 since ")
 
 	first.kill() // a normal restart: nobody waits
 	must.Do(t, first.heard())
@@ -105,7 +105,7 @@ func TestOneProcessSpeaksForANode(t *testing.T) {
 	must.Do(t, after.heard())
 	next.says()
 	wantKind(t, "the first, which was only slow", next.heard(), fault.Conflict,
-		"another process runs as this node")
+		"another process is running as this node")
 }
 
 // Two processes of one node come to a new leader at the same time: the one that was started first goes on, as
@@ -122,7 +122,7 @@ func TestANewLeaderHearsTheProcessThatWasStartedFirst(t *testing.T) {
 	original.says()
 	must.Do(t, original.heard())
 	copied.says()
-	wantKind(t, "the copy", copied.heard(), fault.Conflict, "another process runs as this node")
+	wantKind(t, "the copy", copied.heard(), fault.Conflict, "another process is running as this node")
 
 	w.clock.advance(time.Minute) // from then on the first stays, whatever another one says of itself
 	later.says()
@@ -131,7 +131,7 @@ func TestANewLeaderHearsTheProcessThatWasStartedFirst(t *testing.T) {
 	for {
 		select {
 		case err := <-refused:
-			wantKind(t, "one that claims to be older", err, fault.Conflict, "another process runs as this node")
+			wantKind(t, "one that claims to be older", err, fault.Conflict, "another process is running as this node")
 			return
 		default:
 			original.says()

@@ -72,7 +72,7 @@ func TestANameMeansOneKey(t *testing.T) {
 	}
 	first := w.issue(named)
 	wantKind(t, "beside an active one", again(), fault.Conflict,
-		"key "+first.ID()+` has the name "fleet", and is active: rotate or revoke that one`)
+		"key "+first.ID()+` already has the name "fleet" and is active: rotate or revoke that key`)
 	must.Do(t, errOf(w.Provision.SuspendKey(t.Context(), "admin/ana", "fleet", "")))
 	wantKind(t, "beside a suspended one", again(), fault.Conflict,
 		first.ID()+` has the name "fleet", and is suspended`)
@@ -215,13 +215,13 @@ func TestQuorumIsNeverRevoked(t *testing.T) {
 	_, _, _, err := w.Provision.RevokeKey(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: w.boot.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KILL})
 	// The first node joined under no key's signature, but counts under the bootstrap key.
-	wantKind(t, "kill all", err, fault.Denied, "add control nodes first, by another key, or choose cascade keep")
+	wantKind(t, "kill all", err, fault.Denied, "add control nodes first, using another key, or choose cascade keep")
 	second := w.joined(w.boot, "control-2", "us-east", iapmeshv1.Role_ROLE_CONTROL)
 	_, _, _, err = w.Provision.RevokeKey(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: w.boot.ID(), Cascade: iapmeshv1.Cascade_CASCADE_QUARANTINE})
 	wantKind(t, "quarantine the leader and whoever could lead", err, fault.Denied,
-		"leads; this would take 2 of 2 control nodes")
-	wantKind(t, "the same", err, fault.Denied, "add control nodes first, by another key")
+		"is the leader; this would remove 2 of 2 control nodes")
+	wantKind(t, "the same", err, fault.Denied, "add control nodes first, using another key")
 	_, _, err = w.Provision.Revoke(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "founder"})
 	wantKind(t, "revoke the leader", err, fault.Denied, "leads")
@@ -238,7 +238,7 @@ func TestQuorumIsNeverRevoked(t *testing.T) {
 	_, _, _, err = w.Provision.RevokeKey(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: w.boot.ID(), Cascade: iapmeshv1.Cascade_CASCADE_QUARANTINE})
 	wantKind(t, "quarantine the leader", err, fault.Denied,
-		"leads: transfer leadership first (iapmesh control transfer), or choose cascade keep")
+		"leads: transfer leadership first (iapmesh transfer leader), or choose cascade keep")
 }
 
 // A control node is a member of what it uses with its first view, and of all else soon after.
@@ -326,7 +326,7 @@ func TestASessionKeySignsOnceAllLiveNodesHaveIt(t *testing.T) {
 	wantKind(t, "an unknown node", announce("n-nobody", next), fault.NotFound, "n-nobody")
 	must.Do(t, announce(j.id(), next))
 	must.Do(t, announce(j.id(), next)) // again: the answer was lost
-	wantKind(t, "another one meanwhile", announce(j.id(), newKey(t)), fault.Conflict, "announced already")
+	wantKind(t, "another one meanwhile", announce(j.id(), newKey(t)), fault.Conflict, "already announced")
 	kid := keyring.SigningKID(keyring.SigningSession, public(next))
 	k := w.view().Keyring.SigningKeys[kid]
 	if k.State != keyring.SigningAnnounced {

@@ -87,7 +87,7 @@ func TestAKeyThatGrantsControlTakesTwoAdministrators(t *testing.T) {
 		t.Errorf("%+v", k)
 	}
 	_, err := w.Provision.Join(t.Context(), newJoiner(t, secret, "web-1", "eu-west").attempt())
-	wantKind(t, "join", err, fault.Denied, "awaits the approval of another administrator than admin/ana")
+	wantKind(t, "join", err, fault.Denied, "awaits the approval of another administrator (not admin/ana)")
 	_, _, _, err = w.Provision.ApproveKey(t.Context(), "admin/ana", secret.ID())
 	wantKind(t, "by who asked for it", err, fault.Denied, "another administrator must")
 	approved, predecessor, _, err := w.Provision.ApproveKey(t.Context(), "admin/ben", secret.ID())
@@ -98,7 +98,7 @@ func TestAKeyThatGrantsControlTakesTwoAdministrators(t *testing.T) {
 	}
 	w.joined(secret, "web-1", "eu-west")
 	_, _, _, err = w.Provision.ApproveKey(t.Context(), "admin/ben", secret.ID())
-	wantKind(t, "again", err, fault.Conflict, "does not wait for approval")
+	wantKind(t, "again", err, fault.Conflict, "is not awaiting approval")
 	if rs := w.auditLog.with(audit.KindAdmin, "action", "key.approve"); len(rs) != 1 ||
 		rs[0].Actor.Subject != "admin/ben" || rs[0].Detail["issued_by"] != "admin/ana" {
 		t.Errorf("records: %+v", rs)

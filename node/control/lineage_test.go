@@ -183,7 +183,7 @@ func TestADryRunSaysWhatARevocationEnds(t *testing.T) {
 	_, blast, err := w.Provision.PreviewKeyRevocation(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: w.boot.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KILL})
 	must.Do(t, err)
-	if got := blastText(blast); !strings.Contains(blast.Refusal, "leads") ||
+	if got := blastText(blast); !strings.Contains(blast.Refusal, "is the leader") ||
 		!strings.Contains(got, "founder revoked") || !strings.Contains(got, "billing/eu-west") {
 		t.Errorf("kill all: refused %q, %s", blast.Refusal, got)
 	}
@@ -257,7 +257,7 @@ func TestADryRunSaysThatQuorumWouldBeLost(t *testing.T) {
 	_, blast, err := w.Provision.PreviewKeyRevocation(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: secret.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KILL})
 	must.Do(t, err)
-	if !strings.Contains(blast.Refusal, "take 2 of 3 control nodes and leave 1 live, where 2 are needed") ||
+	if !strings.Contains(blast.Refusal, "remove 2 of 3 control nodes and leave 1 live, but quorum requires 2") ||
 		len(blast.Nodes) != 2 {
 		t.Errorf("refused %q, %s", blast.Refusal, blastText(blast))
 	}

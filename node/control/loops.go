@@ -31,9 +31,9 @@ func loopWarnings(
 
 		for _, u := range route.Upstreams {
 			if names := finder.pathTo(route, finder.nextRoute(route, u), map[string]bool{}); names != nil {
-				out = append(out, fmt.Sprintf("Route/%s: upstream %s looks like an address of the mesh itself. If "+
-					"it leads to a proxy, requests run into a forwarding loop (%s -> %s): use the application's own "+
-					"address", route.Name, u.URL, route.Name, strings.Join(names, " -> ")))
+				out = append(out, fmt.Sprintf("Route/%s: upstream %s looks like an address of the mesh itself. If it "+
+					"points to a proxy, it creates a forwarding loop (%s -> %s): use the "+
+					"application's own address", route.Name, u.URL, route.Name, strings.Join(names, " -> ")))
 				break
 			}
 		}

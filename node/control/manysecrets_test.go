@@ -155,7 +155,7 @@ func TestTwoThousandSecretsStayReadableDuringRevocations(t *testing.T) {
 		return w.view().Keyring.Secrets[keyring.GroupProxies+"/"+keyring.UserSecret(name)]
 	}
 	set("last", "the 2,000th")
-	wantKind(t, "one more", w.setSecret("more", []byte("x")), fault.Exhausted, "2001 secrets, at most 2000")
+	wantKind(t, "one more", w.setSecret("more", []byte("x")), fault.Exhausted, "2001 secrets; the limit is 2000")
 
 	w.holdReencryption()
 	var stolen []seal.GroupKey
@@ -403,7 +403,7 @@ func TestSecretsHaveALimitOfBytes(t *testing.T) {
 		values[keyring.UserSecret(fmt.Sprint("large-", i))] = make([]byte, seal.MaxSecret)
 	}
 	w.fill(keyring.GroupProxies, values)
-	wantKind(t, "too large", w.setSecret("more", make([]byte, seal.MaxSecret)), fault.Exhausted, "secret delete")
+	wantKind(t, "too large", w.setSecret("more", make([]byte, seal.MaxSecret)), fault.Exhausted, "delete secret")
 	must.Do(t, w.setSecret("more", make([]byte, seal.MaxSecret/2)))
 	// They leave the room of certificates alone, and a commit has a limit of bytes, too.
 	must.Do(t, w.Secrets.PutACME(t.Context(), keyring.GroupProxies, site(0)+".crt", make([]byte, 3000), false))

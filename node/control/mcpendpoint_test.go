@@ -54,7 +54,7 @@ func TestMCPRouteWithoutPathKeepsItsEndpointsWhenEdited(t *testing.T) {
 	hash := resource.HashOf(ref, stored.Spec)
 	w.write(state.PutBlob(hash, stored), state.PutManifest(&iapmeshv1.Manifest{
 		Entries: []*iapmeshv1.ManifestEntry{{Kind: ref.Kind, Name: ref.Name, Hash: hash[:]}}}))
-	applyAndEdit(true, "do not keep users away")
+	applyAndEdit(true, "do not protect the server's other paths")
 	if slices.Contains(w.view().FeaturesInUse(), feature.MCPEndpoints) {
 		t.Error("editing a stored route prevents a rollback")
 	}

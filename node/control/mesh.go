@@ -145,7 +145,7 @@ func (m *MeshServer) RelayJoin(
 		return nil, err
 	}
 	if !v.Keyring.IsControl(node) {
-		return nil, fault.New(fault.Denied, "node %s is no control node: it relays no joins", node)
+		return nil, fault.New(fault.Denied, "node %s is not a control node and cannot relay joins", node)
 	}
 	resp, err := m.Controller.Provision.Admit(ctx, req)
 	if errors.Is(err, keyring.ErrNotYetActive) || errors.Is(err, keyring.ErrAwaitsConfirmation) ||
@@ -255,7 +255,7 @@ func (m *MeshServer) proxy(ctx context.Context) (*keyring.Node, error) {
 	}
 	n := m.Controller.Source.Load().Keyring.Nodes[node]
 	if n == nil || !n.HasRole(keyring.RoleProxy) && !n.HasRole(keyring.RoleControl) {
-		return nil, fault.New(fault.Denied, "node %s serves no users", node)
+		return nil, fault.New(fault.Denied, "node %s does not serve users", node)
 	}
 	return n, nil
 }

@@ -58,7 +58,7 @@ func TestOnlyControlNodesRelayJoins(t *testing.T) {
 	proxy := w.joined(w.boot, "web-1", "eu-west")
 	j := newJoiner(t, w.boot, "web-2", "eu-west")
 	_, err := w.server(as(proxy), nil).RelayJoin(t.Context(), relay(j.attempt()))
-	wantKind(t, "by a proxy", err, fault.Denied, "no control node")
+	wantKind(t, "by a proxy", err, fault.Denied, "not a control node")
 	stranger := errors.New("who are you")
 	_, err = w.server(func() (string, error) { return "", stranger }, nil).RelayJoin(t.Context(),
 		relay(j.attempt()))
@@ -73,7 +73,7 @@ func TestOnlyControlNodesRelayJoins(t *testing.T) {
 		r := relay(j.attempt())
 		change(r)
 		_, err := w.server(as(w.firstNode), nil).RelayJoin(t.Context(), r)
-		wantKind(t, what, err, fault.Invalid, "want a source address")
+		wantKind(t, what, err, fault.Invalid, "expected a source address")
 	}
 	_, err = w.server(as(w.firstNode), nil).RelayJoin(t.Context(),
 		&iapmeshv1.RelayJoinRequest{SourceAddress: "192.0.2.7", ExportedKeyingMaterial: make([]byte, 32)})

@@ -256,7 +256,7 @@ func TestNodesReturnAtOnceAndManyRaiseAWarning(t *testing.T) {
 		must.Do(t, err)
 		return slices.ContainsFunc(status.Warnings, func(a *iapmeshv1.Warning) bool {
 			return a.Kind == iapmeshv1.WarningKind_WARNING_KIND_RETURNED_NODES &&
-				strings.HasPrefix(a.Text, "21 nodes returned")
+				strings.HasPrefix(a.Text, "21 nodes came back")
 		})
 	}
 

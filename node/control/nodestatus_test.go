@@ -149,7 +149,7 @@ func TestYoungerNodeReportsAreAppliedOrShown(t *testing.T) {
 		t.Errorf("the owner reads %q, want the revoked node", got)
 	}
 
-	wantKind(t, "a list without the claim", confirm(before), fault.Conflict, "read it again")
+	wantKind(t, "a list without the claim", confirm(before), fault.Conflict, "review it again")
 	wantKind(t, "amid a report", confirm(digest()), fault.Conflict, "young")
 	must.Do(t, young.report(2, true))
 	must.Do(t, confirm(digest()))

@@ -127,9 +127,9 @@ func TestAPrivateKeyHasANarrowScope(t *testing.T) {
 	w.revokeNode(old)
 	eu := w.proxyIn("eu-west", "eu-1")
 	for says, adjust := range map[string]func(*request){
-		"name the routes":      func(r *request) { r.RouteSelector = "" },
-		"name the region":      func(r *request) { r.Regions = nil },
-		"leave out the grants": func(r *request) { r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY} },
+		"specify the routes":   func(r *request) { r.RouteSelector = "" },
+		"specify the region":   func(r *request) { r.Regions = nil },
+		"combined with grants": func(r *request) { r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY} },
 		"grants: at least one": func(r *request) { r.Private = false }, // as a leader of 0.2 reads it
 	} {
 		wantKind(t, says, w.tryIssue(adjust), fault.Invalid, says)
@@ -204,7 +204,7 @@ func TestAPrivateRegionNeedsItsOwnCopyOfASecret(t *testing.T) {
 			t.Errorf("%s: warnings %q, want %q", when, got, want)
 		}
 	}
-	const command = "secret set orders --region plant --routes 'echo'"
+	const command = "set secret orders --region plant --routes 'echo'"
 	wantWarning("without a copy", "plant", command)
 	must.Do(t, w.setSecret("orders", []byte("for all")))
 	wantWarning("with the copy for all regions", "plant", command)

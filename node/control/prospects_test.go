@@ -28,10 +28,10 @@ func TestTheLeaderSaysWhenASilentProxyLeavesOrWhyNot(t *testing.T) {
 	}
 	w.reportFor(2 * time.Minute)
 	w.reportFor(30*time.Second, near[0], far[0], plain)
-	says(near[0], "it leaves by its key's --leave-after in 90 seconds, at ")
+	says(near[0], "its key's --leave-after will remove it in 90 seconds, at ")
 	says(near[1], "")
 	says(plain, "")
-	const regionIsSilent = "is paused until a proxy of b has reported for a minute"
+	const regionIsSilent = "is paused until a proxy in b has reported for a minute"
 	says(far[0], regionIsSilent)
 	status, err := w.Status(t.Context())
 	must.Do(t, err)
@@ -43,12 +43,12 @@ func TestTheLeaderSaysWhenASilentProxyLeavesOrWhyNot(t *testing.T) {
 
 	w.reportFor(2 * time.Minute)
 	w.reportFor(2*leaveAfter, near[0], near[1], near[2], far[0], plain)
-	says(near[0], "most fell silent with it")
+	says(near[0], "most stopped reporting at the same time")
 
 	stop()
 	w.configure(func(*control.Config) {})
 	w.start()
 	w.reportFor(20*time.Second, near[0])
 	says(near[0], "in 100 seconds")
-	says(near[0], "a new leader counts the time anew")
+	says(near[0], "a new leader restarts the timer")
 }

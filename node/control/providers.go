@@ -38,8 +38,8 @@ func (c *Controller) checkDocuments(
 	asked := 0
 	ask := func(ref resource.Ref, about func() []string) {
 		if asked++; asked > maxChecked {
-			skipped = append(skipped, fmt.Sprintf("%s: not checked: one apply asks at most %d providers and "+
-				"services", ref, maxChecked))
+			skipped = append(skipped, fmt.Sprintf("%s: not checked: a single apply checks at most %d providers "+
+				"and services", ref, maxChecked))
 			return
 		}
 		wait.Go(func() {

@@ -49,9 +49,9 @@ func TestApplyWarnsOfAProviderAtWhichNobodyCanSignIn(t *testing.T) {
 	applied, err := w.Apply(t.Context(), "admin/ana", apply(t, provider))
 	must.Do(t, err)
 	if diff := cmp.Diff([]string{"IdentityProvider/okta: it does not answer",
-		`IdentityProvider/okta: there is no secret okta-client: set it by "iapmesh secret set okta-client --file FILE"`,
-		`IdentityProvider/okta: there is no secret okta-signals: set it by "iapmesh secret set okta-signals --file FILE"`,
-		`Route/logs: there is no secret logs-key: set it by "iapmesh secret set logs-key --file FILE"`},
+		`IdentityProvider/okta: there is no secret okta-client: set it with "iapmesh set secret okta-client --file FILE"`,
+		`IdentityProvider/okta: there is no secret okta-signals: set it with "iapmesh set secret okta-signals --file FILE"`,
+		`Route/logs: there is no secret logs-key: set it with "iapmesh set secret logs-key --file FILE"`},
 		applied.Warnings); diff != "" {
 		t.Errorf("warnings (-want +got):\n%s", diff)
 	}

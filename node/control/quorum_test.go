@@ -47,7 +47,7 @@ func TestASilentVoterIsNoneOfTheQuorumThatRemains(t *testing.T) {
 		"leave": func() error { return second(w.Provision.Leave(t.Context(), lives.id())) },
 	}
 	for what, attempt := range attempts {
-		wantKind(t, what+", before this leader has heard anybody", attempt(), fault.Unavailable, "is not known yet")
+		wantKind(t, what+", before this leader has heard anybody", attempt(), fault.Unavailable, "cannot tell yet")
 	}
 	w.allNodesReport()
 	if blast, err := w.blastRadius("lives"); err != nil || blast.Refusal != "" {
@@ -56,7 +56,7 @@ func TestASilentVoterIsNoneOfTheQuorumThatRemains(t *testing.T) {
 
 	w.clock.advance(keyring.LiveWithin + time.Second)
 	w.allNodesReport(dies)
-	const says = "leave 1 live, where 2 are needed to commit anything; dies ("
+	const says = "leave 1 live, but quorum requires 2; dies ("
 	for what, attempt := range attempts {
 		wantKind(t, what, attempt(), fault.Denied, says)
 	}
@@ -75,7 +75,7 @@ func TestASilentVoterIsNoneOfTheQuorumThatRemains(t *testing.T) {
 	must.Do(t, err)
 	w.eventually("its removal", func() bool { member, _ := e.votes(dies); return !member })
 	wantKind(t, "one of two", attempts["revoke"](), fault.Denied,
-		"leave 1 live, where 2 are needed to commit anything; add control nodes first")
+		"leave 1 live, but quorum requires 2; add control nodes first")
 	back := w.joined(w.boot, "back", "ap-south", iapmeshv1.Role_ROLE_CONTROL)
 	w.eventually("a follower", func() bool { member, _ := e.votes(back); return member })
 	must.Do(t, e.set(back.id(), "127.0.0.1:9", true))

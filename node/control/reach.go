@@ -79,7 +79,7 @@ func (m *MeshServer) BeforeVote(
 		return nil, err
 	}
 	if !v.Keyring.IsControl(node) {
-		return nil, fault.New(fault.Denied, "node %s is no control node: it does not vote", node)
+		return nil, fault.New(fault.Denied, "node %s is not a control node and cannot vote", node)
 	}
 	reach, err := c.reach(ctx)
 	if err != nil {

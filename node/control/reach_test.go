@@ -16,7 +16,7 @@ func TestAControlNodeHearsHowFarItsLogHadCome(t *testing.T) {
 	second := w.joined(w.boot, "ctl-2", "us-east", iapmeshv1.Role_ROLE_CONTROL)
 	proxy := w.joined(w.boot, "px-1", "us-east")
 	_, err := w.server(as(proxy), nil).BeforeVote(t.Context(), &iapmeshv1.BeforeVoteRequest{})
-	wantKind(t, "asked by a proxy", err, fault.Denied, "no control node")
+	wantKind(t, "asked by a proxy", err, fault.Denied, "not a control node")
 
 	for _, n := range []*joiner{second, proxy} { // what a proxy says of a log is not written down
 		w.Reports.Set(n.id(), &iapmeshv1.NodeReport{Revision: state.RevisionProto(w.view().Revision),

@@ -154,15 +154,15 @@ func TestLimitingASecretToARegion(t *testing.T) {
 	must.Do(t, w.setSecret("orders", []byte("old")))
 	wantWarning("us-east", "")
 	shared := w.saved()
-	const both = "also for all regions"
+	const both = "both for a region and for all regions"
 	if warnings, err := w.set("orders", "us-east", "new"); err != nil || !strings.Contains(warnings, both) {
 		t.Errorf("set: %q, %v", warnings, err)
 	}
 	wantWarning("", both)
-	wantKind(t, "eu-west needs it", deleteShared(), fault.Conflict, "proxies of eu-west connect")
+	wantKind(t, "eu-west needs it", deleteShared(), fault.Conflict, "proxies in eu-west connect")
 	wantWarning("us-east", both)
 	must.Do(t, deleteShared())
-	wantWarning("", `set it by "iapmesh secret set orders --region eu-west --file FILE"`)
+	wantWarning("", `set it with "iapmesh set secret orders --region eu-west --file FILE"`)
 	wantWarning("us-east", "")
 	wantKind(t, "the last copy", w.unset("orders", "us-east"), fault.Conflict, "Route/echo refers to it")
 
@@ -192,7 +192,7 @@ func TestARoleOfPostgresNeedsItsSecretInTheRegion(t *testing.T) {
   upstreams: [{url: "postgres://a:1", region: us-east}], postgres: {accounts: {a: orders, b: shared, c: absent}}}`))
 	must.Do(t, err)
 	for _, name := range []string{"orders", "shared", "absent"} {
-		if all := strings.Join(applied.Warnings, "\n"); !strings.Contains(all, "secret set "+name+" --region us-east") {
+		if all := strings.Join(applied.Warnings, "\n"); !strings.Contains(all, "set secret "+name+" --region us-east") {
 			t.Errorf("%s: warnings: %s", name, all)
 		}
 	}

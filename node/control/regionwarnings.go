@@ -32,8 +32,8 @@ func regionWarnings(
 				continue
 			}
 			known = append(known, u.Region) // one warning for each region
-			out = append(out, fmt.Sprintf("Route %s: no node is in region %s, so the proxies of other regions "+
-				"connect to its upstreams directly. The mesh has the regions: %s", r.Name, u.Region,
+			out = append(out, fmt.Sprintf("Route %s: no node is in region %s, so proxies in other regions connect "+
+				"to its upstreams directly. Known regions: %s", r.Name, u.Region,
 				phrase.Clip(strings.Join(have, ", "), 200)))
 		}
 	}

@@ -24,7 +24,7 @@ func TestApplyWarnsOfARegionWithoutNodes(t *testing.T) {
 		must.Do(t, err)
 		got := strings.Join(resp.Warnings, "\n")
 		if strings.Contains(got, "no node is in region "+c.region) != c.warns ||
-			strings.Contains(got, "The mesh has the regions: eu-west") != c.warns {
+			strings.Contains(got, "Known regions: eu-west") != c.warns {
 			t.Errorf("%+v: %s", c, got)
 		}
 	}

@@ -114,7 +114,7 @@ func TestWhatNodesRememberOnlyRefusesMore(t *testing.T) {
 		t.Errorf("told again from %s: %v", before, w.view().Keyring.Restoration.Refused)
 	}
 	_, err = w.Restores.ConfirmRestoration(t.Context(), "admin/ana", list, nil, false)
-	wantKind(t, "a list from before the node spoke", err, fault.Conflict, "read it again")
+	wantKind(t, "a list from before the node spoke", err, fault.Conflict, "review it again")
 	w.confirm()
 	_, err = w.Restores.ReportDenials(t.Context(), tells(t, proxy.id(), proxy.node, 2, ekm, deny...), ekm)
 	wantKind(t, "after the confirmation", err, fault.Conflict, "no restore")
@@ -143,7 +143,7 @@ func TestWhatANodeRemembersIsBounded(t *testing.T) {
 	must.Do(t, say(proxy, 0, 5))
 	must.Do(t, say(proxy, 0, 5)) // it repeats itself until it is confirmed
 	must.Do(t, say(proxy, 5, 7))
-	wantKind(t, "more than it may", say(proxy, 7, 8), fault.Exhausted, "no more until")
+	wantKind(t, "more than it may", say(proxy, 7, 8), fault.Exhausted, "cannot add more until")
 	must.Do(t, say(other, 8, 9))
 	if k := w.view().Keyring; k.Blocked("dev/7") != nil || k.Blocked("dev/6") == nil ||
 		k.Blocked("dev/8") == nil {

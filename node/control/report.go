@@ -93,7 +93,7 @@ func (s *reportStream) prompt(ctx context.Context) {
 // hear checks a report and keeps it.
 func (s *reportStream) hear(ctx context.Context, req *iapmeshv1.ReportRequest) error {
 	if size := proto.Size(req.Report) + proto.Size(req.Brief); size > rollout.MaxReport {
-		return fault.New(fault.Invalid, "report: %d bytes, at most %d", size, rollout.MaxReport)
+		return fault.New(fault.Invalid, "report: %d bytes, expected at most %d", size, rollout.MaxReport)
 	}
 	if err := feature.Validate(req.Report.GetFeatures()); err != nil {
 		return err

@@ -84,7 +84,7 @@ func TestAnIdleProcessIsPromptedToProveThatItLives(t *testing.T) {
 		case <-second.out:
 			t.Fatal("the second process has taken the place of the first")
 		case err := <-second.ended:
-			wantKind(t, "the second process", err, fault.Conflict, "another process runs as this node")
+			wantKind(t, "the second process", err, fault.Conflict, "another process is running as this node")
 			return
 		}
 	}

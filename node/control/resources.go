@@ -80,7 +80,7 @@ func (c *Controller) PastResources(
 	ctx context.Context, req *iapmeshv1.GetResourcesRequest,
 ) (*iapmeshv1.GetResourcesResponse, error) {
 	if len(req.ManifestDigest) != sha256.Size {
-		return nil, fault.New(fault.Invalid, "manifest_digest: it has %d bytes, want %d", len(req.ManifestDigest),
+		return nil, fault.New(fault.Invalid, "manifest_digest: %d bytes, expected %d", len(req.ManifestDigest),
 			sha256.Size)
 	}
 	m, replaced, err := txn.FindManifest(ctx, c.Store, [32]byte(req.ManifestDigest), state.Time(req.At))

@@ -182,16 +182,16 @@ func TestWhatRevokesDuringARestoreStands(t *testing.T) {
 		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, Value: "px"})
 	must.Do(t, err)
 	_, err = w.Restores.ConfirmRestoration(t.Context(), "admin/ana", list.ListDigest, nil, false)
-	wantKind(t, "a list that has changed", err, fault.Conflict, "read it again")
+	wantKind(t, "a list that has changed", err, fault.Conflict, "review it again")
 	_, err = w.Restores.ConfirmRestoration(t.Context(), "admin/ana", restore.Status(w.view()).ListDigest,
 		[]string{"px"}, false)
-	wantKind(t, "an exception that is not on the list", err, fault.Invalid, "no key and no node")
+	wantKind(t, "an exception that is not on the list", err, fault.Invalid, "no key or node")
 	w.confirm()
 	if w.node(proxy).State != keyring.NodeRevoked {
 		t.Errorf("a node that was revoked meanwhile is %s", w.node(proxy).State)
 	}
 	_, err = w.Restores.ConfirmRestoration(t.Context(), "admin/ana", list.ListDigest, nil, false)
-	wantKind(t, "confirmed twice", err, fault.Conflict, "confirmed already")
+	wantKind(t, "confirmed twice", err, fault.Conflict, "already confirmed")
 }
 
 func TestWhoMayRestoreWhat(t *testing.T) {
@@ -211,7 +211,7 @@ func TestWhoMayRestoreWhat(t *testing.T) {
 		"signed for another": {func(in *restore.Input) { in.Statement.Digest = make([]byte, 32) },
 			fault.Denied, "does not know the administrator"},
 		"another mesh's": {func(in *restore.Input) { in.Statement.Mesh = "m-2" }, fault.Conflict, "m-2"},
-		"no state":       {func(in *restore.Input) { in.Entries = nil }, fault.Conflict, "of mesh"},
+		"no state":       {func(in *restore.Input) { in.Entries = nil }, fault.Conflict, "from mesh"},
 		"a record of nonsense": {func(in *restore.Input) {
 			in.Entries = append(in.Entries, store.Entry{Key: "node/n-x", Value: []byte{0xff}})
 		}, fault.Invalid, "cannot be decoded"},
@@ -220,10 +220,10 @@ func TestWhoMayRestoreWhat(t *testing.T) {
 		"to recover": {func(in *restore.Input) { in.Statement.Kind = keyring.RestoreSurvivor },
 			fault.Invalid, "recover"},
 		"too much is remembered": {func(in *restore.Input) { in.Reported = make([]keyring.Denial, 100_001) },
-			fault.Invalid, "at most"},
+			fault.Invalid, "the limit is"},
 		"the signer is remembered as revoked": {func(in *restore.Input) {
 			in.Reported = []keyring.Denial{{Kind: keyring.DenyAdmin, Value: keyring.AdminID(public(w.admin))}}
-		}, fault.Denied, "you would be refused"},
+		}, fault.Denied, "you would be locked out"},
 	} {
 		in := w.signed(saved)
 		tc.change(&in)

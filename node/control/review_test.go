@@ -73,7 +73,7 @@ func TestOnlyOwnersSeeAPrivateKeyThatIsStored(t *testing.T) {
 	}
 	applied, err := w.Apply(t.Context(), "admin/ana", withKey)
 	must.Do(t, err)
-	if !strings.Contains(strings.Join(applied.Warnings, "\n"), "has a private key") {
+	if !strings.Contains(strings.Join(applied.Warnings, "\n"), "contains a private key") {
 		t.Errorf("warnings for the unchanged route: %q", applied.Warnings)
 	}
 	log.full.Store(true)

@@ -75,7 +75,7 @@ func TestRevocationsOfUsersAndSessions(t *testing.T) {
 		t.Error("the lift has revived an older session")
 	}
 	_, err = w.Provision.Lift(t.Context(), "admin/ana", keyring.RevokeSubject, "okta/ana")
-	wantKind(t, "lift again", err, fault.NotFound, "no revocation")
+	wantKind(t, "lift again", err, fault.NotFound, "nothing to lift")
 	if n := len(w.auditLog.with(audit.KindRevocation, "value", "okta/ana")); n != 3 {
 		t.Errorf("%d records of it", n)
 	}

@@ -73,7 +73,7 @@ func TestARoleMustBeEnoughForACall(t *testing.T) {
 				}
 				continue
 			}
-			wantKind(t, name+" as "+string(role), err, fault.Denied, "needs the role "+string(tc.least))
+			wantKind(t, name+" as "+string(role), err, fault.Denied, "requires the role "+string(tc.least))
 			if done != "" {
 				t.Errorf("%s as %s: was done", name, role)
 			}
@@ -100,7 +100,7 @@ func TestOnlyOwnersUndoWhatProtectsControl(t *testing.T) {
 	}
 	w.revokeKey(stolen.ID(), iapmeshv1.Cascade_CASCADE_QUARANTINE)
 	w.settled()
-	const needsOwner = "needs the role owner"
+	const needsOwner = "requires the role owner"
 	wantKind(t, "a control node", release(operator, w.firstNode), fault.Denied, needsOwner)
 	wantKind(t, "a node of a revoked key", release(operator, thief), fault.Denied, needsOwner)
 	must.Do(t, release(operator, proxy))

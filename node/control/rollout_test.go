@@ -139,7 +139,7 @@ func TestANewLeaderGoesOnWithTheComparison(t *testing.T) {
 
 	// A commit of an earlier leader that this one has not inherited was forgotten.
 	forgotten := revision.Revision{Epoch: at.Epoch, Term: at.Term - 1, Index: at.Index + 5}
-	wantKind(t, "a forgotten change", <-w.watch(forgotten, true), fault.Conflict, "forgot")
+	wantKind(t, "a forgotten change", <-w.watch(forgotten, true), fault.Conflict, "lost revision")
 }
 
 func TestANodeThatDoesNotFollowDelaysARotationForTwoMinutes(t *testing.T) {

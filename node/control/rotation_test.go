@@ -73,7 +73,7 @@ func TestARotatorRotatesItsKeyInTwoPhases(t *testing.T) {
 	}
 	other := w.joined(w.boot, "other", "eu-west", iapmeshv1.Role_ROLE_CONTROL, iapmeshv1.Role_ROLE_PROXY)
 	_, err := w.propose(w.firstNode, id)
-	wantKind(t, "before its time", err, fault.Conflict, "can be rotated again")
+	wantKind(t, "before its time", err, fault.Conflict, "cannot be rotated again until")
 	w.ask("edge")
 	_, err = w.propose(other, id)
 	wantKind(t, "another control node", err, fault.Denied, "not its rotator")

@@ -31,12 +31,12 @@ func TestARouteWarningFollowsTheProxiesOfItsRegion(t *testing.T) {
 	w.wantWarning("without routes", route, "")
 	w.applies(strings.NewReplacer(`:1"}]`, `:1", region: plant}]`, "authenticated", "anyone").Replace(restoredYAML))
 	w.allNodesReport()
-	w.wantWarning("before the join", route, "route echo cannot be served: no proxy reaches the upstreams in "+
+	w.wantWarning("before the join", route, "route echo cannot be served: no proxy can reach the upstreams in "+
 		"region plant: none has joined")
 	plant := w.inPlant(key, "plant-1")
 	w.wantWarning("before its first report", route, "")
 	w.pass(keyring.LiveWithin+1, plant)
-	w.wantWarning("while it is silent", route, "plant-1 is down or cut off")
+	w.wantWarning("while it is silent", route, "plant-1 is down or unreachable")
 	w.allNodesReport()
 	w.wantWarning("when it reports", route, "")
 	w.Reports.Set(plant.id(), &iapmeshv1.NodeReport{Problem: "a newer format", Features: feature.All().Names()})
@@ -98,8 +98,8 @@ func TestUpstreamWarningFitsTheCause(t *testing.T) {
 	w.allNodesReport()
 
 	for failure, want := range map[string]string{
-		"timeout":                       "does not answer near (1 node in all): timeout",
-		health.Misconfigured + "a loop": "fails the HTTP check of near (1 node in all): a loop",
+		"timeout":                       "does not answer near (1 node in total): timeout",
+		health.Misconfigured + "a loop": "fails the HTTP check from near (1 node in total): a loop",
 		health.LoginFailure + "refused": "",
 	} {
 		w.Reports.Set(near.id(), &iapmeshv1.NodeReport{

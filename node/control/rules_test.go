@@ -33,7 +33,7 @@ func TestStatusWarnsOfStoredRulesUntilTheyAreGone(t *testing.T) {
 		apply(t, fmt.Sprintf("{kind: Policy, name: early, cedar: '%s'}", &text)))))
 	got := w.ruleWarnings()
 	if len(got) != 21 || !strings.HasPrefix(got[0], "Policy/early: p00 reads context.tool") ||
-		!strings.Contains(got[20], "leaves out 2 more warnings") {
+		!strings.Contains(got[20], "omits 2 more warnings") {
 		t.Errorf("with 22 policies for tools, and no route that has any: %q", got)
 	}
 	must.Do(t, second(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Policy", Name: "early"})))

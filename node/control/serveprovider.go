@@ -20,7 +20,7 @@ func (m *MeshServer) ServeProvider(
 	}
 	r, err := http.NewRequestWithContext(ctx, req.Method, req.Uri, bytes.NewReader(req.Body))
 	if err != nil {
-		return nil, fault.New(fault.Invalid, "request of an identity provider: %w", err)
+		return nil, fault.New(fault.Invalid, "identity provider request: %w", err)
 	}
 	for name, value := range req.Header {
 		r.Header.Set(name, value)

@@ -187,7 +187,7 @@ func TestSSHKeysBeginWithTheFirstRoute(t *testing.T) {
 
 	w.pass(time.Hour)
 	selects("b*")
-	if len(w.ca("build").Keys) != 3 || !strings.Contains(w.sshWarnings(), "servers of build need") {
+	if len(w.ca("build").Keys) != 3 || !strings.Contains(w.sshWarnings(), "servers behind build need") {
 		t.Errorf("with a new selector: the file %q, the warnings %q", w.file("build"), w.sshWarnings())
 	}
 	must.Do(t, w.applyRoute("any", ""))
@@ -231,7 +231,7 @@ func TestSSHCARotation(t *testing.T) {
 	both := w.file("build")
 	must.Do(t, second(w.Provision.Leave(t.Context(), leaving.id())))
 	w.pass(keyring.SSHOverlap - time.Minute)
-	if w.settled(); w.signer(us) != old || w.file("build") != both || !strings.Contains(w.sshWarnings(), "signs from") {
+	if w.settled(); w.signer(us) != old || w.file("build") != both || !strings.Contains(w.sshWarnings(), "starts signing at") {
 		t.Fatalf("within the day: the file %q, the warnings %q", w.file("build"), w.sshWarnings())
 	}
 	w.pass(time.Minute)
@@ -311,7 +311,7 @@ func TestRevokingAProxyReplacesItsSSHCA(t *testing.T) {
 				t.Errorf("the next CA is kept: %t", kept)
 			}
 			if w.file("home") != home || now.HostKey != before.HostKey ||
-				!strings.Contains(w.sshWarnings(), "servers of build need") {
+				!strings.Contains(w.sshWarnings(), "servers behind build need") {
 				t.Errorf("another region's file or the host key has changed, or the warnings are %q", w.sshWarnings())
 			}
 

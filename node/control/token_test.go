@@ -232,7 +232,7 @@ func TestANodeThatJoinsAnewWaitsForItsNextToken(t *testing.T) {
 	p.write(state.PutNode(&left))
 	next := p.pod("")
 	next.body.FormerNode, next.body.FormerSignature = former.id(), ed25519.Sign(former.node, keyring.RejoinMessage(next.id()))
-	wantKind(t, "without a token", p.join(next), fault.Denied, "demands a token")
+	wantKind(t, "without a token", p.join(next), fault.Denied, "requires a token")
 	next.body.Token = former.body.Token
 	wantKind(t, "with the same token", p.join(next), fault.Unavailable, "waits for the next one")
 	next.body.Token = p.token()
@@ -268,7 +268,7 @@ func TestSuccessorsAndApprovalsKeepTheTokenRule(t *testing.T) {
 	must.Do(t, second(p.Provision.CompleteRotation(t.Context(), p.firstNode.id(),
 		&iapmeshv1.CompleteRotationRequest{KeyId: p.secret.ID(), SuccessorId: next.ID()})))
 	p.secret = next
-	wantKind(t, "the third key alone", p.join(p.pod("")), fault.Denied, "demands a token")
+	wantKind(t, "the third key alone", p.join(p.pod("")), fault.Denied, "requires a token")
 	must.Do(t, p.join(p.pod(p.token())))
 }
 
@@ -282,7 +282,7 @@ func TestARestoreKeepsRulesAndUsedTokens(t *testing.T) {
 	_, _, err := p.Restores.Restore(t.Context(), "admin/ana", p.signed(saved))
 	must.Do(t, err)
 	p.confirm()
-	wantKind(t, "the key alone", p.join(p.pod("")), fault.Denied, "demands a token")
+	wantKind(t, "the key alone", p.join(p.pod("")), fault.Denied, "requires a token")
 	wantKind(t, "a token that the snapshot does not know", p.join(p.pod(used)), fault.Denied, usedToken)
 	must.Do(t, p.join(p.pod(unused)))
 
@@ -312,8 +312,8 @@ func TestNoOlderNodeMeetsATokenRule(t *testing.T) {
 	w.wantOutdated("beside a node of 0.3", issue(func(*iapmeshv1.IssueKeyRequest) {}), "feature join-tokens", "founder")
 	w.runs(w.firstNode, feature.All().Names())
 	wantKind(t, "a request that 0.3 would accept",
-		issue(func(r *iapmeshv1.IssueKeyRequest) { r.PublicKey = r.TokenPublicKey }), fault.Invalid, "no public_key")
-	wantKind(t, "no rule", issue(func(r *iapmeshv1.IssueKeyRequest) { r.TokenRule = nil }), fault.Invalid, "give both")
+		issue(func(r *iapmeshv1.IssueKeyRequest) { r.PublicKey = r.TokenPublicKey }), fault.Invalid, "omit public_key")
+	wantKind(t, "no rule", issue(func(r *iapmeshv1.IssueKeyRequest) { r.TokenRule = nil }), fault.Invalid, "set both")
 	wantKind(t, "a claim twice", issue(func(r *iapmeshv1.IssueKeyRequest) {
 		r.TokenRule.Claims = append(r.TokenRule.Claims, r.TokenRule.Claims...)
 	}), fault.Invalid, "each claim once")

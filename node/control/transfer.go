@@ -42,7 +42,7 @@ func (c *Controller) TransferLeadership(
 	// Which would end in the middle; it would go on, but only when somebody repeats it.
 	if !c.Restores.Writing.TryLock() {
 		return nil, fault.New(fault.Conflict,
-			"transfer leadership: a restore or another transfer is under way")
+			"transfer leadership: a restore or another transfer is in progress")
 	}
 	defer c.Restores.Writing.Unlock()
 	if c.Voters == nil {
@@ -109,7 +109,7 @@ func (c *Controller) resign(ctx context.Context, to string) error {
 		return err
 	}
 	if to != "" {
-		return fault.New(fault.Invalid, "with etcd, the next leader cannot be chosen: leave the node out")
+		return fault.New(fault.Invalid, "with etcd, the next leader cannot be chosen: omit the node")
 	}
 	for _, n := range v.Keyring.Nodes {
 		if n.ID != c.NodeID && n.State == keyring.NodeActive && n.HasRole(keyring.RoleControl) &&
@@ -144,7 +144,7 @@ func (c *Controller) successor(ctx context.Context, ref string) (best rollout.Vo
 		case n.ID == c.NodeID:
 			return rollout.Voter{ID: n.ID}, nil
 		case i < 0:
-			return best, fault.New(fault.Conflict, "transfer leadership: node %s does not vote", n.ID)
+			return best, fault.New(fault.Conflict, "transfer leadership: node %s is not a voter", n.ID)
 		}
 		return servers[i], c.electable(v, servers[i])
 	}
@@ -160,7 +160,7 @@ func (c *Controller) successor(ctx context.Context, ref string) (best rollout.Vo
 		}
 	}
 	if best.ID == "" {
-		err = fault.New(fault.Conflict, "transfer leadership: no other control node votes and is live")
+		err = fault.New(fault.Conflict, "transfer leadership: no other control node is a live voter")
 	}
 	return best, err
 }
@@ -173,10 +173,10 @@ func (c *Controller) electable(v *state.View, s rollout.Voter) error {
 	case n == nil || n.State != keyring.NodeActive:
 		return fault.New(fault.Conflict, "transfer leadership: node %s is not active", s.ID)
 	case !s.Voter && !c.keepsUp(v, s):
-		return fault.New(fault.Conflict, "transfer leadership: node %s does not vote, and cannot get a vote now: "+
-			"it is silent, out of reach or far behind", s.ID)
+		return fault.New(fault.Conflict, "transfer leadership: node %s is not a voter and cannot be promoted "+
+			"now: it is not reporting, unreachable or far behind", s.ID)
 	case !c.Reports.Live(s.ID):
-		return fault.New(fault.Conflict, "transfer leadership: node %s is silent", s.ID)
+		return fault.New(fault.Conflict, "transfer leadership: node %s is not reporting", s.ID)
 	case !s.Reached():
 		return fault.New(fault.Conflict, "transfer leadership: the leader cannot reach node %s at %s", s.ID,
 			s.Address)

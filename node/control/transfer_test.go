@@ -26,7 +26,7 @@ func TestTheLeadGoesToALiveVoterAlone(t *testing.T) {
 		return w.TransferLeadership(txn.WithCaller(t.Context(), "admin/ana"), &iapmeshv1.TransferLeadershipRequest{To: to, From: from})
 	}
 	_, err := transfer("", "")
-	wantKind(t, "nobody else votes", err, fault.Conflict, "no other control node votes")
+	wantKind(t, "nobody else votes", err, fault.Conflict, "no other control node is a live voter")
 
 	near, far := w.joined(w.boot, "near", "us-east", iapmeshv1.Role_ROLE_CONTROL), w.joined(w.boot, "far",
 		"ap-south", iapmeshv1.Role_ROLE_CONTROL)
@@ -35,15 +35,15 @@ func TestTheLeadGoesToALiveVoterAlone(t *testing.T) {
 		w.eventually("a follower", func() bool { member, _ := e.votes(j); return member })
 	}
 	_, err = transfer("near", "")
-	wantKind(t, "who does not vote", err, fault.Conflict, "does not vote")
+	wantKind(t, "who does not vote", err, fault.Conflict, "is not a voter")
 	must.Do(t, e.set(near.id(), "127.0.0.1:9", true))
 	must.Do(t, e.set(far.id(), "127.0.0.1:9", true))
 	_, err = transfer("near", "")
-	wantKind(t, "who is silent", err, fault.Conflict, "is silent")
+	wantKind(t, "who is silent", err, fault.Conflict, "is not reporting")
 	_, err = transfer("", "")
-	wantKind(t, "all are silent", err, fault.Conflict, "is live")
+	wantKind(t, "all are silent", err, fault.Conflict, "is a live voter")
 	_, err = transfer("px", "")
-	wantKind(t, "a proxy", err, fault.Conflict, "does not vote")
+	wantKind(t, "a proxy", err, fault.Conflict, "is not a voter")
 	_, err = transfer("nobody", "")
 	wantKind(t, "nobody", err, fault.NotFound, "nobody")
 
@@ -72,5 +72,5 @@ func TestTheLeadGoesToALiveVoterAlone(t *testing.T) {
 	}
 	w.clock.advance(keyring.LiveWithin + time.Second)
 	_, err = transfer("far", "")
-	wantKind(t, "who fell silent", err, fault.Conflict, "is silent")
+	wantKind(t, "who fell silent", err, fault.Conflict, "is not reporting")
 }

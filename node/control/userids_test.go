@@ -122,7 +122,7 @@ func TestAWarningOfIDsLastsUntilSomebodyHasSeenToIt(t *testing.T) {
 	w.wantIDWarnings("at first")
 	// The route changes in the same apply, but keeps its deny.
 	changed := samlNamed("corp", ", subject_attribute: uid") + strings.Replace(idRoute, "127.0.0.1:1", "127.0.0.1:2", 1)
-	want := []string{"keep nobody out: corp/ana.", "only by their addresses: corp/bob.", "corp/eve in Route/payroll"}
+	want := []string{"have no effect: corp/ana.", "only by email address: corp/bob.", "corp/eve in Route/payroll"}
 	for _, when := range []string{"the change", "the same file again"} {
 		said := w.applies(changed)
 		if slices.ContainsFunc(want, func(text string) bool { return !strings.Contains(said, text) }) {
@@ -247,7 +247,7 @@ func TestAMeshFrom02KeepsAskingItsSAMLProvidersAs02Did(t *testing.T) {
 	w.wantIDWarnings("beside a node of 0.2")
 	w.runs(old, feature.All().Of("0.3"))
 	w.eventually("the end of the upgrade", func() bool { return !w.view().AsksUnspecified("later") })
-	w.wantIDWarnings("beside a node of 0.3", "other ids: old.")
+	w.wantIDWarnings("beside a node of 0.3", "different IDs: old.")
 	w.runs(old, feature.All().Names())
 	w.applies(idSettings + samlNamed("corp", ", groups_attribute: teams") + samlNamed("later", ""))
 	w.joined(w.boot, "late", "eu-west") // of 0.2, too

@@ -72,8 +72,8 @@ func (c *Controller) warningsOfSet(secret secrets.Name) (out []string) {
 	}
 	region, selector := keyring.RegionOfGroup(secret.Group)
 	if region != "" && proxyGroups(s)[secret.Group] == nil {
-		out = append(out, fmt.Sprintf("region %s has no proxy with the route selector %q: the secret is used when "+
-			"one joins. \"iapmesh get groups\" lists the regions and selectors", region, selector))
+		out = append(out, fmt.Sprintf("region %s has no proxy with the route selector %q: the secret is used "+
+			"when one joins. \"iapmesh get recipient-groups\" lists the regions and selectors", region, selector))
 	}
 	return out
 }
@@ -94,8 +94,8 @@ func isAlsoShared(groups []string) bool {
 }
 
 func alsoShared(name string) string {
-	return fmt.Sprintf("secret %s is set for a region and also for all regions, and every proxy can decrypt "+
-		"that copy: delete it by \"iapmesh delete secret %[1]s\"", name)
+	return fmt.Sprintf("secret %s is set both for a region and for all regions, and every proxy can decrypt "+
+		"the global copy: delete it with \"iapmesh delete secret %[1]s\"", name)
 }
 
 // proxyGroups has one trusted proxy for each region and route selector, by their recipient group.
@@ -154,11 +154,11 @@ func secretWarnings(s *keyring.Snapshot, docs map[resource.Ref]resource.Document
 			for _, group := range lacking(s, d, name, copies[name]) {
 				whose := ""
 				if region, _ := keyring.RegionOfGroup(group); region != "" {
-					whose = " for proxies of " + region + " that connect to the application"
+					whose = " for proxies in " + region + " that connect to the application"
 				} else if len(copies[name]) > 0 {
 					whose = " for all regions"
 				}
-				out = append(out, fmt.Sprintf("%s: there is no secret %s%s: set it by \"%s\"", ref,
+				out = append(out, fmt.Sprintf("%s: there is no secret %s%s: set it with \"%s\"", ref,
 					name, whose, phrase.SetSecret(secrets.Name{Group: group, Name: name}.String())))
 			}
 		}
@@ -222,10 +222,11 @@ func (c *Controller) deleteSecret(
 				switch region, _ := keyring.RegionOfGroup(group); {
 				case slices.Contains(before, group): // this copy was of no use there
 				case region != "":
-					return fault.New(fault.Conflict, "secret %s: %s refers to it, and proxies of %s connect to the "+
-						"application: change or delete that first", name, ref, region)
+					return fault.New(fault.Conflict, "secret %s: %s refers to it, and proxies in %s connect to the "+
+						"application: change or delete that resource first", name, ref, region)
 				default:
-					return fault.New(fault.Conflict, "secret %s: %s refers to it: change or delete that first", name, ref)
+					return fault.New(fault.Conflict, "secret %s: %s refers to it: change or delete that "+
+						"resource first", name, ref)
 				}
 			}
 		}

@@ -167,7 +167,7 @@ func (c *Controller) promote(ctx context.Context, id, address string) error {
 		})
 	}) {
 		delete(c.stableSince, id)
-		return fault.New(fault.Conflict, "node %s gets no vote: it does not answer at %s", id, address)
+		return fault.New(fault.Conflict, "node %s cannot become a voter: it is not responding at %s", id, address)
 	}
 	c.Logger.Info("control node votes", "peer", id)
 	return c.Voters.AddVoter(ctx, id, address)

@@ -145,7 +145,7 @@ func TestWebhookMessageAndWarningSurviveTheLeader(t *testing.T) {
 	}
 
 	w.restart()
-	w.wantWarnings(`410 and the reason "channel_is_archived". Not delivered yet: 1 message, 1 of them about EMERGENCY`, "root fails")
+	w.wantWarnings(`410 and the reason "channel_is_archived". Not delivered yet: 1 message, 1 of them about EMERGENCY`, "root is failing")
 	w.reply = nil
 	w.after(0)
 	w.wantPosted(emergency, ordinary)
@@ -169,7 +169,7 @@ func TestWebhookTellsTheOutcome(t *testing.T) {
 		w.wantNothingStored()
 	}
 	id := w.asks("root", time.Hour)
-	posted("ana@example.com asks for root for 1 hour.")
+	posted("ana@example.com requests root for 1 hour.")
 	must.Do(t, w.approveFor("bob", id, 30*time.Minute))
 	w.wantNothingStored()
 	w.refuses(http.StatusBadGateway, "", "")
@@ -189,13 +189,13 @@ func TestWebhookTellsTheOutcome(t *testing.T) {
 	var sending sync.WaitGroup
 	must.Do(t, w.sender.Round(t.Context(), &sending))
 	sending.Wait()
-	w.wantPosted("asks for")
+	w.wantPosted(" requests ")
 	posted("Refused by bob@example.com: ana@example.com does not get root.")
 
 	must.Do(t, w.answer("ana", w.asks("root", time.Hour), withdraw))
 	posted("Withdrawn: ")
 	w.asks("fire", 15*time.Minute)
-	posted("has taken fire for 15 minutes without")
+	posted("activated fire for 15 minutes without")
 }
 
 func TestWebhookObeysRetryAfter(t *testing.T) {
@@ -204,7 +204,7 @@ func TestWebhookObeysRetryAfter(t *testing.T) {
 	w.refuses(http.StatusTooManyRequests, "rate_limited", "120")
 	ordinary := w.asks("root", time.Hour)
 	w.after(0)
-	w.wantWarnings("It wants no message before")
+	w.wantWarnings("The receiver asked not to retry before")
 	w.reply = nil
 	emergency := w.asks("fire", time.Hour)
 	w.after(time.Minute)
@@ -231,8 +231,8 @@ func TestWebhookMessagesOutOfDate(t *testing.T) {
 	w.reply = nil
 	w.pass(25 * time.Hour)
 	w.after(0)
-	if all := strings.Join(w.posted, "\n"); len(w.posted) != 4 || strings.Contains(all, "asks for") ||
-		!strings.Contains(w.posted[0], "EMERGENCY ACCESS") || strings.Count(all, "the outcome is of") != 3 {
+	if all := strings.Join(w.posted, "\n"); len(w.posted) != 4 || strings.Contains(all, " requests ") ||
+		!strings.Contains(w.posted[0], "EMERGENCY ACCESS") || strings.Count(all, "the outcome dates from") != 3 {
 		t.Errorf("want the emergency and three late outcomes: %s", all)
 	}
 	if got := w.toTell(); !slices.Equal(got, []string{expired}) {
@@ -274,7 +274,7 @@ func TestWhatEndsTheWarningOfAWebhook(t *testing.T) {
 			w.reply = nil
 			w.after(time.Hour)
 			w.wantPosted()
-			w.wantWarnings(`"invalid_token". No message waits`)
+			w.wantWarnings(`"invalid_token". No messages are queued`)
 			end(w)
 			w.after(0)
 			w.wantWarnings()

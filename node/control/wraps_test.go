@@ -219,7 +219,7 @@ func TestTheJoinThatNoLongerFitsNamesTheFeature(t *testing.T) {
 	j := newJoiner(t, w.boot, "one-more", "eu-west")
 	j.body.Features = feature.All().Names()
 	wantKind(t, "join", second(w.Provision.Join(t.Context(), j.attempt())), fault.Exhausted,
-		"iapmesh feature enable member-keys")
+		"iapmesh enable feature member-keys")
 	w.runs(w.firstNode, feature.All().Names())
 	w.enableMemberKeys()
 	must.Do(t, second(w.Provision.Join(t.Context(), j.attempt())))

@@ -83,14 +83,14 @@ func Open(c Config) (*Denials, error) {
 	d := &Denials{Config: c,
 		taken: promauto.With(c.Registerer).NewCounterVec(prometheus.CounterOpts{
 			Name: "iapmesh_denials_total",
-			Help: "Signed denials that arrived, by what became of them: taken, repeated, settled, expired, forged, " +
-				"refused, malformed, exhausted.",
+			Help: "Signed denials received, by outcome: taken, repeated, settled, expired, forged, refused, " +
+				"malformed, exhausted.",
 		}, []string{"result"}),
 	}
 	d.taken.WithLabelValues("forged") // an alert must see the first one as an increase
 	promauto.With(c.Registerer).NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "iapmesh_denials_held",
-		Help: "Signed denials that this node refuses by and the mesh has not committed yet.",
+		Help: "Signed denials that this node enforces and the mesh has not committed yet.",
 	}, func() float64 { return float64(len(d.Messages())) })
 	file := c.Identity.Path(fileName)
 	sealed, err := os.ReadFile(file)
@@ -106,8 +106,8 @@ func Open(c Config) (*Denials, error) {
 	}
 	if err != nil {
 		return nil, fault.New(fault.Invalid,
-			"%s is damaged: it says what an administrator has refused and the mesh has not committed yet; delete it "+
-				"only if the mesh has all of that (iapmesh get revocations): %w", file, err)
+			"%s is damaged: it holds administrators' revocations that the mesh has not committed yet; delete it "+
+				"only if the mesh has all of them (iapmesh get revocations): %w", file, err)
 	}
 	return d, nil
 }
@@ -162,7 +162,7 @@ func (d *Denials) replace(held []*held) error {
 }
 
 // errRepeated says that a denial is held already.
-var errRepeated = errors.New("this node refuses it already")
+var errRepeated = errors.New("this node already enforces the denial")
 
 // take checks a denial by this node's own view, and refuses what it names from now on. The leader gets it at
 // next.
@@ -223,12 +223,14 @@ func (d *Denials) try(raw []byte, next time.Time) error {
 	}
 	if len(d.held) >= maxHeld || ofAdmin >= maxOfAdmin {
 		return fault.New(fault.Exhausted,
-			"this node holds %d signed denials, %d of this administrator: no more until the mesh has committed them",
+			"this node holds %d signed denials, %d from this administrator, and cannot accept more until the mesh "+
+				"has committed them",
 			len(d.held), ofAdmin)
 	}
 	// Only administrators whose signature was valid get a bucket: there are few.
 	if !d.rates.Of(one.By, perSecond, burst).Allow() {
-		return fault.New(fault.Exhausted, "administrator %s signs too many denials: wait a few seconds", one.By)
+		return fault.New(fault.Exhausted, "administrator %s is signing too many denials: wait "+
+			"a few seconds", one.By)
 	}
 	raw = bytes.Clone(raw)
 	if one, err = state.ParseDenial(raw); err != nil { // it refers to the bytes that it was read from

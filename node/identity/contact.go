@@ -66,11 +66,12 @@ func (id *Identity) Dialer(c peer.DialConfig) (*peer.Dialer, error) {
 // Renewed stores a new certificate with its chain, and presents it.
 func (id *Identity) Renewed(own *peer.Identity, certificate []byte, chain [][]byte) error {
 	if len(chain) >= keyring.MaxChain {
-		return fault.New(fault.Internal, "a chain of %d certificates, at most %d", len(chain), keyring.MaxChain-1)
+		return fault.New(fault.Internal, "the chain has %d certificates, "+
+			"expected at most %d", len(chain), keyring.MaxChain-1)
 	}
 	for _, der := range chain {
 		if _, err := x509.ParseCertificate(der); err != nil {
-			return fault.New(fault.Internal, "a certificate of the chain: %w", err)
+			return fault.New(fault.Internal, "certificate in the chain: %w", err)
 		}
 	}
 	id.mu.Lock()

@@ -47,7 +47,7 @@ func TestADirectoryOfANewerReleaseIsRefused(t *testing.T) {
 		n := enroll(t)
 		check(t, os.WriteFile(n.Path("node.json"), []byte(file), 0o600))
 		_, err := identity.Open(t.Context(), n.config)
-		if err == nil || !strings.Contains(err.Error(), "a newer iapmesh wrote") || !strings.Contains(err.Error(), says) ||
+		if err == nil || !strings.Contains(err.Error(), "written by a newer iapmesh") || !strings.Contains(err.Error(), says) ||
 			strings.Contains(err.Error(), "delete") {
 			t.Errorf("%s: %v", file, err)
 		}

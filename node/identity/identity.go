@@ -131,8 +131,8 @@ func generate(dir string, sealer *seal.Sealer, p Public) (*Identity, error) {
 }
 
 // repair ends the errors about files that the node cannot make again.
-const repair = "If the file is damaged, restore it from a backup, or remove the node from the " +
-	"mesh, delete its data directory and let it join again"
+const repair = "If the file is damaged, restore it from a backup, or remove the node from the mesh, " +
+	"delete its data directory and join it again"
 
 // Read reads the identity in a data directory. NotFound: there is none.
 func Read(ctx context.Context, d seal.Directory) (*Identity, error) {
@@ -143,7 +143,7 @@ func read(dir string, open func() (*seal.Sealer, error)) (*Identity, error) {
 	path := filepath.Join(dir, identityFile)
 	raw, err := os.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
-		return nil, fault.New(fault.NotFound, "data_dir: %s holds no node", dir)
+		return nil, fault.New(fault.NotFound, "data_dir: %s contains no node", dir)
 	}
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "data_dir: %w", err)
@@ -233,7 +233,7 @@ func LockStopped(dataDir string) (unlock func(), err error) {
 	case errors.Is(err, fs.ErrNotExist):
 		return func() {}, nil
 	case fault.Is(err, fault.Conflict):
-		return nil, fault.New(fault.Conflict, "the node in %s still runs: stop it first", dataDir)
+		return nil, fault.New(fault.Conflict, "the node in %s is still running: stop it first", dataDir)
 	case err != nil:
 		return nil, fault.New(fault.Invalid, "data_dir: %w", err)
 	}
@@ -276,7 +276,7 @@ func ReadPublic(dataDir string) (*Public, error) {
 	raw, err := os.ReadFile(path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		return nil, fault.New(fault.NotFound, "data_dir: %s holds no node", dataDir)
+		return nil, fault.New(fault.NotFound, "data_dir: %s contains no node", dataDir)
 	case errors.Is(err, fs.ErrPermission):
 		return nil, fault.New(fault.Denied, "data_dir: %w", err)
 	case err != nil:
@@ -299,8 +299,8 @@ func (p *Public) Matches(c Config) error {
 		{"name", c.Name, p.Name}, {"region", c.Region, p.Region},
 	} {
 		if f.config != f.enrolled {
-			return fault.New(fault.Invalid, "%s %q: this data directory belongs to a node with %s %q: use that, "+
-				"or a new data_dir to join as another node", f.field, f.config, f.field, f.enrolled)
+			return fault.New(fault.Invalid, "%s %q: this data directory belongs to a node with %s %q: use that "+
+				"value, or use a new data_dir to join as another node", f.field, f.config, f.field, f.enrolled)
 		}
 	}
 	had, want := slices.Sorted(slices.Values(p.Roles)), slices.Sorted(slices.Values(c.Roles))
@@ -309,8 +309,8 @@ func (p *Public) Matches(c Config) error {
 	case slices.Equal(want, had), p.NodeID != "" && slices.Equal(want, added):
 		return nil
 	case p.NodeID == "":
-		return fault.New(fault.Invalid, "roles %v: this data directory belongs to a node with roles %v, which has "+
-			"not joined yet: use those, or an empty data_dir", want, had)
+		return fault.New(fault.Invalid, "roles %v: this data directory belongs to a node with roles %v, which "+
+			"has not joined yet: use those roles, or an empty data_dir", want, had)
 	}
 	return fault.New(fault.Invalid, "roles %v: this data directory belongs to a node with roles %v. Only "+
 		"aggregator can be added (iapmesh grant role %s aggregator). Any other change of roles needs a new "+

@@ -69,7 +69,7 @@ func Replace(dataDir string, stale ...string) error {
 			os.RemoveAll(successor))
 	}
 	if err != nil {
-		return fault.New(fault.Internal, "replace node %s by %s in %s: %w", old.NodeID, next.NodeID, dataDir, err)
+		return fault.New(fault.Internal, "replace node %s with %s in %s: %w", old.NodeID, next.NodeID, dataDir, err)
 	}
 	return nil
 }

@@ -30,8 +30,8 @@ func (m *Membership) OldView() error {
 		old = m.Now().Before(m.Presented.Certificate().Leaf.NotAfter)
 	}
 	if old {
-		return fault.New(fault.Unavailable, "this node may have been away for long, and serves nobody before a "+
-			"control node has sent it the present state")
+		return fault.New(fault.Unavailable, "this node may have been offline for a long time and will not serve "+
+			"users until a control node sends it the current state")
 	}
 	return nil
 }

@@ -188,10 +188,10 @@ func (m *Membership) renew(ctx context.Context) error {
 	}
 	leaf, err := x509.ParseCertificate(answer.Certificate)
 	if err != nil {
-		return fault.New(fault.Internal, "renew the certificate: the leader's answer: %w", err)
+		return fault.New(fault.Internal, "renew the certificate: the leader's response: %w", err)
 	}
 	if !leaf.NotAfter.After(m.leaderTime()) {
-		return fault.New(fault.Internal, "renew the certificate: the new one has expired at %s", leaf.NotAfter)
+		return fault.New(fault.Internal, "renew the certificate: the new certificate expired at %s", leaf.NotAfter)
 	}
 	if err := m.Identity.Renewed(m.Presented, answer.Certificate, answer.Bundle); err != nil {
 		return err

@@ -133,7 +133,8 @@ func (m *Membership) acceptRestore(v *state.View, s *server, trusted bool) error
 		return err
 	}
 	if !trusted {
-		return fault.New(fault.Denied, "node %s is not trusted, and the administrator has signed for another one",
+		return fault.New(fault.Denied, "node %s is not trusted, and the administrator signed the restore for a "+
+			"different node",
 			s.id)
 	}
 

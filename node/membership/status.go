@@ -49,15 +49,15 @@ func (e *RemovedError) Error() string {
 		why = ": " + e.Reason
 	}
 	if !e.LogUploaded {
-		rest = "; no aggregator has its whole audit log yet: start it again to upload the rest"
+		rest = "; no aggregator has its complete audit log yet: start it again to upload the rest"
 	}
 	if e.Aggregator && e.State == keyring.NodeLeft {
-		rest += ". To save the audit log that it has stored, copy its directory audit into the new " +
-			"data_dir before the first start there (docs/runbooks/lost-aggregator.md)"
+		rest += ". To keep the audit log that it stored, copy its audit directory into the new data_dir before " +
+			"the first start (docs/runbooks/lost-aggregator.md)"
 	}
-	next := "it cannot come back: join again with another data_dir and a key"
+	next := "this is permanent: join again with a new data_dir and a key"
 	if e.ByRule() {
-		next = "it joins anew when you start it with a valid key"
+		next = "it joins again when you start it with a valid key"
 	}
 	return fmt.Sprintf("node %s %s at %s%s; %s%s", e.NodeID, what, e.Since.UTC().Format(time.RFC3339), why, next,
 		rest)
@@ -367,8 +367,8 @@ func (m *Membership) loadStatus() error {
 	}
 	st := state.MembershipStatus{}
 	if err := json.Unmarshal(data, &st); err != nil || st.Node != m.Identity.NodeID {
-		return fault.New(fault.Invalid, "%s is damaged: it says that the mesh has removed or quarantined this "+
-			"node. If it has not, delete the file", path)
+		return fault.New(fault.Invalid, "%s is damaged: this file records that the mesh removed or quarantined "+
+			"this node. If that is not the case, delete the file", path)
 	}
 	st.ReceivedAt = time.Now()
 	m.Source.OverrideStatus(&st)

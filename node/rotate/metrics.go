@@ -11,11 +11,11 @@ import (
 func newFailures(r prometheus.Registerer, of *Rotator) *prometheus.CounterVec {
 	if r != nil {
 		r.MustRegister(overdue{of, prometheus.NewDesc("iapmesh_key_rotation_overdue_seconds",
-			"For how long a key that this node rotates has been due; 0: it is not.", []string{"key"}, nil)})
+			"How long a key that this node rotates has been overdue; 0 if it is not due.", []string{"key"}, nil)})
 	}
 	return promauto.With(r).NewCounterVec(prometheus.CounterOpts{
 		Name: "iapmesh_key_rotation_failures_total",
-		Help: "Attempts at a rotation that failed, by kind of secret store and step (find, prepare, propose, " +
+		Help: "Failed rotation attempts, by kind of secret store and step (find, prepare, propose, " +
 			"store, complete).",
 	}, []string{"secret_store", "step"})
 }

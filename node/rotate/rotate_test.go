@@ -114,7 +114,7 @@ func TestASinkThatFails(t *testing.T) {
 			t.Errorf("failures: %d series, %v", got, err)
 		}
 		if err := testutil.GatherAndCompare(metrics, strings.NewReader(`
-# HELP iapmesh_key_rotation_overdue_seconds For how long a key that this node rotates has been due; 0: it is not.
+# HELP iapmesh_key_rotation_overdue_seconds How long a key that this node rotates has been overdue; 0 if it is not due.
 # TYPE iapmesh_key_rotation_overdue_seconds gauge
 iapmesh_key_rotation_overdue_seconds{key="edge"} 3600
 `), "iapmesh_key_rotation_overdue_seconds"); err != nil {
@@ -183,7 +183,7 @@ func TestANewerPendingRotationIsLeftAlone(t *testing.T) {
 		if got, err := os.ReadFile(path); err != nil || !bytes.Equal(got, newer) || len(mesh.stored()) > 0 {
 			t.Errorf("the rotation began again: %v", err)
 		}
-		if !strings.Contains(mesh.log.String(), "a newer iapmesh wrote it") {
+		if !strings.Contains(mesh.log.String(), "written by a newer iapmesh") {
 			t.Error("the log does not say why")
 		}
 	})

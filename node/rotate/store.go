@@ -52,7 +52,7 @@ func (s store) context(predecessor string) []byte {
 
 func (s store) save(p *pending) error {
 	if !plainID(p.predecessor) {
-		return fault.New(fault.Internal, "key %.40q: it is not a key id", p.predecessor)
+		return fault.New(fault.Internal, "key %.40q: not a key ID", p.predecessor)
 	}
 	plain, err := json.Marshal(entry{Version: 1, Ref: p.ref, Predecessor: p.predecessor,
 		Secret: p.secret.String()})
@@ -74,7 +74,7 @@ func plainID(id string) bool {
 // load reads the pending rotation of a key; nil if there is none.
 func (s store) load(predecessor string) (*pending, error) {
 	if !plainID(predecessor) {
-		return nil, fault.New(fault.Internal, "key %.40q: it is not a key id", predecessor)
+		return nil, fault.New(fault.Internal, "key %.40q: not a key ID", predecessor)
 	}
 	path := s.path(predecessor)
 	info, err := os.Stat(path)

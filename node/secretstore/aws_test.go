@@ -140,7 +140,7 @@ func TestAWSSecretsManagerThatDoesNotKeepAKey(t *testing.T) {
 		"no permission":            {&secretsManager{refuse: map[string]string{"PutSecretValue": "AccessDeniedException"}}, fault.Denied, "not shown, because it contains the key"},
 		"never visible":            {&secretsManager{lag: 100}, fault.Unavailable, "cannot be read yet"},
 		"busy":                     {&secretsManager{busy: 100}, fault.Unavailable, "InternalServiceError"},
-		"another thing comes back": {&secretsManager{spoil: true}, fault.Unavailable, "another value than was written"},
+		"another thing comes back": {&secretsManager{spoil: true}, fault.Unavailable, "a different value than was written"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			tc.m.versions = map[string]string{}

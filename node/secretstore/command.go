@@ -38,10 +38,10 @@ func (c command) Put(ctx context.Context, secret keyring.ProvisioningSecret) err
 	case err == nil:
 		return nil
 	case ctx.Err() != nil:
-		return fault.New(fault.Unavailable, "command %s: it did not end in time", c.args[0])
+		return fault.New(fault.Unavailable, "command %s: timed out", c.args[0])
 	case errors.As(err, &exit):
 		return fault.New(fault.Unavailable,
-			"command %s: %s (its output of %d bytes is not logged: the key could be in it)", c.args[0],
+			"command %s: %s (its output of %d bytes is not logged because it could contain the key)", c.args[0],
 			exit.ProcessState, out)
 	}
 	return fault.New(fault.Unavailable, "command %s: %w", c.args[0], err)

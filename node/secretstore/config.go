@@ -126,7 +126,7 @@ func (c *Config) Validate(field string) error {
 			}
 		}
 		if c.Vault.Token.FD != 0 {
-			bad("vault.token.fd: it can be read only once: use file, env or credential")
+			bad("vault.token.fd: a file descriptor can be read only once: use file, env or credential")
 		} else if err := c.Vault.Token.Validate(field + ".vault.token"); err != nil {
 			errs = append(errs, err)
 		}

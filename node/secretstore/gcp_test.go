@@ -156,8 +156,8 @@ func TestGoogleSecretManagerThatDoesNotKeepAKey(t *testing.T) {
 			fault.Invalid, "create it first"},
 		"no permission": {gcpSecrets{refuse: map[string]int{"addVersion": http.StatusForbidden}},
 			fault.Denied, "not shown, because it contains the key"},
-		"another thing comes back": {gcpSecrets{spoil: true}, fault.Unavailable, "another value than was written"},
-		"it comes back damaged":    {gcpSecrets{damage: true}, fault.Unavailable, "another value than was written"},
+		"another thing comes back": {gcpSecrets{spoil: true}, fault.Unavailable, "a different value than was written"},
+		"it comes back damaged":    {gcpSecrets{damage: true}, fault.Unavailable, "a different value than was written"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			g, secret := tc.g, newSecret(t)

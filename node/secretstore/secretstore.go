@@ -96,4 +96,4 @@ func redact(err error, secret keyring.ProvisioningSecret) error {
 const fragment = 12
 
 // errReadBack is what a secret store says that gave something else back.
-var errReadBack = errors.New("the secret store returns another value than was written")
+var errReadBack = errors.New("the secret store returned a different value than was written")

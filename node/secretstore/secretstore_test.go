@@ -232,7 +232,7 @@ wait
 	cancel()
 	select {
 	case err := <-failed:
-		wantError(t, "cancelled", err, fault.Unavailable, "did not end in time", secret)
+		wantError(t, "cancelled", err, fault.Unavailable, "timed out", secret)
 	case <-time.After(patience):
 		t.Fatal("it is still waited for")
 	}

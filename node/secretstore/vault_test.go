@@ -162,7 +162,7 @@ func TestVaultThatDoesNotKeepAKey(t *testing.T) {
 			"did not match"},
 		"sealed": {kv{mayRead: true, mayWrite: true, busy: 100}, fault.Unavailable, "sealed"},
 		"another thing comes back": {kv{mayRead: true, mayWrite: true, spoil: true}, fault.Unavailable,
-			"another value than was written"},
+			"a different value than was written"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -70,7 +70,7 @@ func TestANewerFormatStopsTheNode(t *testing.T) {
 	source := state.NewSource(changes, slog.New(slog.DiscardHandler))
 	_, built := state.Build(entries, store.Revision{})
 	for _, err := range []error{source.Run(t.Context()), built} {
-		if err == nil || !strings.Contains(err.Error(), "a newer iapmesh wrote it") {
+		if err == nil || !strings.Contains(err.Error(), "written by a newer iapmesh") {
 			t.Errorf("error: %v", err)
 		}
 	}

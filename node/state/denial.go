@@ -35,7 +35,7 @@ func SignDenial(d keyring.SignedDenial, key ed25519.PrivateKey) ([]byte, error) 
 func ParseDenial(b []byte) (*keyring.SignedDenial, error) {
 	if len(b) <= ed25519.SignatureSize || len(b) > MaxSignedDenial {
 		return nil, fault.New(fault.Invalid,
-			"denial: it has %d bytes, must have more than %d and at most %d: shorten the reason", len(b),
+			"denial: %d bytes, expected more than %d and at most %d: shorten the reason", len(b),
 			ed25519.SignatureSize,
 			MaxSignedDenial)
 	}
@@ -45,7 +45,7 @@ func ParseDenial(b []byte) (*keyring.SignedDenial, error) {
 		return nil, fault.New(fault.Invalid, "denial: %w", err)
 	}
 	if !p.GetAt().IsValid() {
-		return nil, fault.New(fault.Invalid, "denial: the time of its signature is missing")
+		return nil, fault.New(fault.Invalid, "denial: the signing time is missing")
 	}
 	d := &keyring.SignedDenial{
 		Denial: keyring.Denial{Kind: keyring.DenialKind(p.Kind), Value: p.Value, Block: p.Block, Reason: p.Reason,

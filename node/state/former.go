@@ -20,7 +20,7 @@ func PutFormer(n *keyring.Node) store.Entry { return put(FormerPath(n.ID), NodeP
 func FormerOf(p *iapmeshv1.Node) (*keyring.Node, error) {
 	n, err := NodeOf(p)
 	if err == nil && !n.MayBeFormer() {
-		return nil, fault.New(fault.Internal, "node %s is no proxy that has left", n.ID)
+		return nil, fault.New(fault.Internal, "node %s is not a proxy that has left", n.ID)
 	}
 	return n, err
 }

@@ -147,7 +147,7 @@ func Build(entries []store.Entry, at store.Revision) (*View, error) {
 		return v, fault.New(fault.Internal, "a newer iapmesh wrote it: %w", p.Err)
 	}
 	if problems := b.takeProblems(); len(problems) > 0 {
-		return v, fault.New(fault.Internal, "%d records cannot be decoded, the first: %w", len(problems),
+		return v, fault.New(fault.Internal, "%d records cannot be decoded; first error: %w", len(problems),
 			problems[0])
 	}
 	if b.configErr != nil {

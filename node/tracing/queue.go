@@ -71,7 +71,7 @@ func (q *queue) run(ctx context.Context) error {
 		otlptracehttp.WithRetry(otlptracehttp.RetryConfig{Enabled: true, InitialInterval: time.Second,
 			MaxInterval: sendWait, MaxElapsedTime: sendWait}))
 	if err != nil {
-		return fmt.Errorf("make the exporter: %w", err)
+		return fmt.Errorf("create the exporter: %w", err)
 	}
 	ticker := time.NewTicker(sendEvery)
 	defer ticker.Stop()

@@ -85,7 +85,8 @@ func (s *Service) RecoverOwner(
 	ctx context.Context, nodeID string, req *iapmeshv1.RecoverOwnerRequest,
 ) (*iapmeshv1.RecoverOwnerResponse, error) {
 	if len(req.Reason) > keyring.MaxReason {
-		return nil, fault.New(fault.Invalid, "reason: %d bytes, at most %d", len(req.Reason), keyring.MaxReason)
+		return nil, fault.New(fault.Invalid, "reason: %d bytes, "+
+			"expected at most %d", len(req.Reason), keyring.MaxReason)
 	}
 	order := adminOrder{csr: req.Csr, action: action.RecoverOwner, by: "node/" + nodeID,
 		detail: map[string]string{"node": nodeID, "reason": req.Reason}}
@@ -167,7 +168,8 @@ func newAdmin(t *txn.Tx, admin keyring.Admin) (_ keyring.Admin, fresh bool, err 
 	case err == nil && have.Name == admin.Name && have.Role == admin.Role:
 		return *have, false, have.Check(t.Now)
 	case err == nil:
-		return admin, false, fault.New(fault.Conflict, "the key is administrator %s's (%s), who has the role %s",
+		return admin, false, fault.New(fault.Conflict, "the key belongs to administrator %s (%s), who "+
+			"has the role %s",
 			have.Name, have.ID, have.Role)
 	case !fault.Is(err, fault.NotFound):
 		return admin, false, err
@@ -175,7 +177,8 @@ func newAdmin(t *txn.Tx, admin keyring.Admin) (_ keyring.Admin, fresh bool, err 
 	for _, other := range t.View.Keyring.Admins {
 		if other.Name == admin.Name && other.RevokedAt.IsZero() {
 			return admin, false, fault.New(fault.Conflict,
-				"name %q is administrator %s's: choose another, or revoke that one first", admin.Name, other.ID)
+				"name %q is taken by administrator %s: choose another name, or revoke that "+
+					"administrator first", admin.Name, other.ID)
 		}
 	}
 	return admin, true, nil
@@ -232,7 +235,7 @@ func findAdmin(t *txn.Tx, ref string) (id string, err error) {
 		}
 	}
 	return "", fault.New(fault.NotFound,
-		"no administrator has the id %.64q, and none that is not revoked this name", ref)
+		"%.64q is neither an administrator's ID nor the name of an unrevoked administrator", ref)
 }
 
 // leavesAnAdmin refuses to revoke the last valid owner: there would be no way back in.
@@ -252,7 +255,7 @@ func leavesAnAdmin(t *txn.Tx, gone *keyring.Admin) error {
 			return nil
 		}
 	}
-	return fault.New(fault.Denied, "administrator %s is the last that counts as an owner: issue another first",
+	return fault.New(fault.Denied, "administrator %s is the last valid owner: issue another owner first",
 		gone.Name)
 }
 

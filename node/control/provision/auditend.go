@@ -69,7 +69,7 @@ func (s *Service) endIsDue(v *state.View, n *keyring.Node) bool {
 func (s *Service) CloseAuditLog(ctx context.Context, id string, end *iapmeshv1.AuditLogEnd) error {
 	_, err := audit.ParseRun(end.GetRun())
 	if err != nil || end.Run == audit.EndOfLog || end.Stored > end.Size || !end.Closed {
-		return fault.New(fault.Invalid, "node %s: this is no end of an audit log", id)
+		return fault.New(fault.Invalid, "node %s: invalid audit log end position", id)
 	}
 	allowed := sync.OnceValue(func() bool { return s.mayChange(id + " audit log") }) // Act may try again
 	_, err = s.Act(ctx, "close the audit log of node "+id, func(t *txn.Tx) error {
@@ -81,7 +81,7 @@ func (s *Service) CloseAuditLog(ctx context.Context, id string, end *iapmeshv1.A
 		case n.State != keyring.NodeLeft:
 			return fault.New(fault.Conflict, "node %s has not left: it is %s", id, n.State)
 		case end.Run < known.Run || end.Run == known.Run && end.Size < known.Size:
-			return fault.New(fault.Conflict, "node %s has reported a later end of its audit log before", id)
+			return fault.New(fault.Conflict, "node %s has already reported a later end of its audit log", id)
 		case kept.Closed && kept.Run == end.Run && kept.Size == end.Size:
 			return nil
 		case !allowed():

@@ -27,9 +27,9 @@ func checkAddresses(req *iapmeshv1.RevokeRequest) error {
 	case len(req.Addresses) == 0:
 		return nil
 	case !blocksUser(req) || req.AccountOnly:
-		return fault.New(fault.Invalid, "addresses: they are only for the block of a user, without account_only")
+		return fault.New(fault.Invalid, "addresses: only valid when blocking a user without account_only")
 	case len(req.Addresses) > keyring.MaxBlockedAddresses:
-		return fault.New(fault.Invalid, "addresses: there are %d, at most %d are allowed", len(req.Addresses),
+		return fault.New(fault.Invalid, "addresses: got %d, expected at most %d", len(req.Addresses),
 			keyring.MaxBlockedAddresses)
 	}
 	for _, a := range req.Addresses {
@@ -66,7 +66,8 @@ func (s *Service) withAddresses(
 	known, err := s.RelatedUsers(ctx, names...)
 	if err != nil {
 		req.Addresses = nil
-		return req, []string{"the block gets no address, because it is not known who else has it: " + err.Error()},
+		return req, []string{"the block includes no email address, because the mesh cannot tell who " +
+				"else uses it: " + err.Error()},
 			nil
 	}
 
@@ -82,7 +83,7 @@ func (s *Service) withAddresses(
 				return earlier != nil && earlier.Refuses(&identity.Identity{Subject: other, Email: a.Email})
 			})
 		if err := a.Validate(); err != nil {
-			warnings = append(warnings, fmt.Sprintf("the block does not get the address %.80q: %v", a.Email, err))
+			warnings = append(warnings, fmt.Sprintf("the block does not include the address %.80q: %v", a.Email, err))
 		}
 		addresses = addresses.With(req.Value, a)
 	}

@@ -104,10 +104,11 @@ func (s *Service) liftDevice(ctx context.Context, by, device string) (at revisio
 
 // noSessionWarning helps to find a mistake in the id of a device that no session has.
 func noSessionWarning(v *state.View, device string) string {
-	const warning = "no session has this device now. Check its id: if it is misspelt, the device still gets in"
+	const warning = "no current session uses this device. Check its ID: if it is misspelled, the device " +
+		"still has access"
 	kind := deviceIDKind(v, device)
 	if kind == resource.DeviceBySerial && identity.SerialName(device) == "" {
-		return warning + ". This id matches no device, because it is not a hexadecimal serial number"
+		return warning + ". This ID matches no device, because it is not a hexadecimal serial number"
 	}
 	return warning + ". Its authority identifies devices by " + kind
 }
@@ -122,7 +123,7 @@ func (s *Service) addEndedSessions(ctx context.Context, before *state.View, out 
 	defer cancel()
 	users, err := s.SignedInOn(ctx, before, out.Resolved)
 	if err != nil {
-		out.Warnings = append(out.Warnings, "it is not known whether a session had this device: "+err.Error())
+		out.Warnings = append(out.Warnings, "cannot tell whether a session used this device: "+err.Error())
 		return
 	}
 	if len(users) == 0 {

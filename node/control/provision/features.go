@@ -30,7 +30,8 @@ func (s *Service) EnableFeature(
 		return nil, err
 	}
 	if len(req.Reason) > keyring.MaxReason {
-		return nil, fault.New(fault.Invalid, "reason: %d bytes, at most %d", len(req.Reason), keyring.MaxReason)
+		return nil, fault.New(fault.Invalid, "reason: %d bytes, "+
+			"expected at most %d", len(req.Reason), keyring.MaxReason)
 	}
 	changed := false
 	at, err := s.Act(ctx, "enable feature "+req.Name, func(t *txn.Tx) error {

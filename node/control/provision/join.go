@@ -345,7 +345,7 @@ func (s *Service) Admit(
 ) (*iapmeshv1.JoinResponse, error) {
 	source, err := netip.ParseAddr(req.SourceAddress)
 	if err != nil || len(req.ExportedKeyingMaterial) != 32 {
-		return nil, fault.New(fault.Invalid, "join: want a source address and 32 bytes of keying material")
+		return nil, fault.New(fault.Invalid, "join: expected a source address and 32 bytes of keying material")
 	}
 	return s.Join(ctx, JoinAttempt{Request: req.Join, EKM: [32]byte(req.ExportedKeyingMaterial), Source: source})
 }

@@ -106,7 +106,8 @@ func (s *Service) revokeKeys(
 	}
 
 	if err != nil && r.done != nil {
-		err = fmt.Errorf("key %s is revoked, and %d nodes under it; the rest is not: do it again: %w",
+		err = fmt.Errorf("key %s and %d of its nodes were revoked, but the rest were not: run the "+
+			"command again: %w",
 			r.done[0].key.ID, len(r.done.nodes()), err)
 	}
 	return r.done, at, err

@@ -46,7 +46,7 @@ func (s *Service) IssueKey(
 	grants := state.RolesOf(req.Grants)
 	if req.Private {
 		if len(grants) > 0 { // with them, a leader of 0.2 would issue an ordinary key
-			return nil, revision.Revision{}, fault.New(fault.Invalid, "private: leave out the grants")
+			return nil, revision.Revision{}, fault.New(fault.Invalid, "private: cannot be combined with grants")
 		}
 		grants = []keyring.Role{keyring.RoleProxy}
 	}
@@ -83,7 +83,7 @@ func (s *Service) IssueKey(
 		}
 		if has := t.View.Keyring.NameTaken(issued.Name, t.Now); has != nil {
 			return fault.New(fault.Conflict,
-				"key %s has the name %q, and is %s: rotate or revoke that one, or choose another name", has.ID,
+				"key %s already has the name %q and is %s: rotate or revoke that key, or choose another name", has.ID,
 				has.Name, has.State)
 		}
 		if issued.AllowsAbsence() {
@@ -139,7 +139,7 @@ func (s *Service) RotateKey(
 		}
 		if waits := t.View.Keyring.SuccessorAwaiting(k.ID); waits != nil {
 			return fault.New(fault.Conflict,
-				"key %s: rotate: its successor %s awaits approval: approve or revoke that one first", k.ID, waits.ID)
+				"key %s: rotate: its successor %s awaits approval: approve or revoke the successor first", k.ID, waits.ID)
 		}
 		approval, err := needsApproval(t, k.Grants)
 		if err != nil {
@@ -173,7 +173,7 @@ func prefixes(cidrs []string) ([]netip.Prefix, error) {
 	for _, s := range cidrs {
 		p, err := netip.ParsePrefix(s)
 		if err != nil {
-			return nil, fault.New(fault.Invalid, "source_cidrs: %.60q: want a CIDR such as 10.0.0.0/8", s)
+			return nil, fault.New(fault.Invalid, "source_cidrs: %.60q: expected a CIDR such as 10.0.0.0/8", s)
 		}
 		out = append(out, p)
 	}
@@ -268,8 +268,8 @@ func needsApproval(t *txn.Tx, grants []keyring.Role) (bool, error) {
 	}
 	if t.View.Config.Digest != resource.Digest(hashes) {
 		return false, fault.New(fault.Unavailable,
-			"whether a key that grants control needs an approval: the configuration is not in force on this node, "+
-				"see its log")
+			"cannot tell whether a key that grants control requires approval: the configuration is not in force on "+
+				"this node; check its log")
 	}
 	return t.View.Config.Settings != nil && t.View.Config.Settings.ControlKeyApproval, nil
 }

@@ -60,12 +60,12 @@ func (s *Service) resumeKeys(ctx context.Context, by, ref string) ([]*keyring.Ke
 		}
 
 		if r := known.Restoration; !current && r != nil && k.Reason == r.HeldByRestore() {
-			return k, fault.New(fault.Conflict, "key %s: resume: an owner has excluded it from a restore: "+
-				"give its id", k.ID)
+			return k, fault.New(fault.Conflict, "key %s: resume: an owner excluded it from a restore: specify "+
+				"the key by ID", k.ID)
 		}
 		if open := known.OpenProposal(k.Predecessor); after.Proposed() && open != nil {
 			return k, fault.New(fault.Conflict, "key %s: resume: its rotator has proposed %s instead: "+
-				"revoke this one", k.ID, open.ID)
+				"revoke this key", k.ID, open.ID)
 		}
 		return after, nil
 	}
@@ -129,7 +129,7 @@ func (s *Service) moveKeys(
 			return nil
 		})
 		if err != nil && len(moved) > 0 {
-			err = fmt.Errorf("only %d of the keys have changed: repeat the command: %w", len(moved), err)
+			err = fmt.Errorf("only %d of the keys were changed: run the command again: %w", len(moved), err)
 		}
 		if err != nil {
 			return nil, at, err

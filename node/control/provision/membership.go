@@ -48,10 +48,10 @@ func (s *Service) Renew(ctx context.Context, nodeID string, csr []byte) (*iapmes
 			return err
 		}
 		if !n.PublicKey.Equal(request.PublicKey) {
-			return fault.New(fault.Denied, "node %s: the request is for another key than its own", nodeID)
+			return fault.New(fault.Denied, "node %s: the request is not for the node's own key", nodeID)
 		}
 		if !n.Trusted() {
-			return fault.New(fault.Denied, "node %s is %s: it gets no certificate", nodeID, n.State)
+			return fault.New(fault.Denied, "node %s is %s and cannot be issued a certificate", nodeID, n.State)
 		}
 		recovered, away, returned := t.View.Keyring.RecoverNode(*n, t.Now)
 		node = recovered

@@ -49,10 +49,10 @@ func (s *Service) ReleaseNode(
 		case err != nil:
 		case t.View.Keyring.Unconfirmed() == nil && verifying(t.View, n.ID):
 			err = fault.New(fault.Unavailable,
-				"release node %s: what it signed before is being revoked, key by key: try again", n.ID)
+				"release node %s: its earlier signing keys are still being revoked: try again", n.ID)
 		case other != nil:
-			err = fault.New(fault.Conflict, "release node %s: its name %q now belongs to node %s in %s. Let that "+
-				"node leave first. If it is gone: iapmesh delete node %[3]s", n.ID, n.Name, other.ID, other.Region)
+			err = fault.New(fault.Conflict, "release node %s: its name %q now belongs to node %s in %s. That node "+
+				"must leave first. If it is gone: iapmesh delete node %[3]s", n.ID, n.Name, other.ID, other.Region)
 		}
 		return after, err
 	})
@@ -129,7 +129,8 @@ func (s *Service) AddNodeRole(
 		role = known[0]
 	}
 	if len(req.Reason) > keyring.MaxReason {
-		return nil, fault.New(fault.Invalid, "reason: %d bytes, at most %d", len(req.Reason), keyring.MaxReason)
+		return nil, fault.New(fault.Invalid, "reason: %d bytes, "+
+			"expected at most %d", len(req.Reason), keyring.MaxReason)
 	}
 	act := nodeAct{"add a role to node", action.AddNodeRole, req.Reason}
 	node, rollout, err := s.setNode(ctx, act, req.Node, func(_ *txn.Tx, n *keyring.Node) (keyring.Node, error) {

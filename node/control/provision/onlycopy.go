@@ -32,7 +32,8 @@ type departure struct {
 	holders    []string // ids
 }
 
-var errCopiesUnchecked = fault.New(fault.Unavailable, "the aggregators have changed meanwhile: try again")
+var errCopiesUnchecked = fault.New(fault.Unavailable, "the aggregators changed during the "+
+	"operation: try again")
 
 // departing runs a commit that may call departure.complete.
 func (s *Service) departing(ctx context.Context, acceptLoss bool, commit func(*departure) error) error {
@@ -76,7 +77,8 @@ func (d *departure) checkCopies(ctx context.Context) error {
 	asked := Departure{Leaving: d.leaving}
 	for _, n := range v.Keyring.AllNodesByRegion() {
 		if n.ID != d.leaving && d.awaitsReport(n) {
-			return fault.New(fault.Unavailable, "this leader is new, and has not heard of node %s yet: try again",
+			return fault.New(fault.Unavailable, "the leader was just elected and has not heard from node %s "+
+				"yet: try again",
 				n.Name)
 		}
 		asked.Nodes = append(asked.Nodes, d.NodeWithEnd(n))

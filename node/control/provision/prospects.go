@@ -20,7 +20,7 @@ func (s *Service) ExplainLeaving(v *state.View) map[string]string {
 	out, trusted := map[string]string{}, v.Keyring.TrustedNodes()
 	for _, n := range trusted {
 		if k := v.Keyring.Keys[n.BoundKey]; k != nil && k.LeaveAfter != 0 && !n.OnlyProxy() {
-			out[n.ID] = "its key's --leave-after is only for nodes whose only role is proxy"
+			out[n.ID] = "its key's --leave-after applies only to proxy-only nodes"
 		}
 	}
 	_, leadingSince := s.Leading()
@@ -28,22 +28,23 @@ func (s *Service) ExplainLeaving(v *state.View) map[string]string {
 	newLeader, restored := now.Sub(leadingSince) < newLeaderFor, v.Keyring.Unconfirmed() != nil
 	for _, p := range v.Keyring.Prospects(s.contacts(trusted)) {
 		count, unit, _ := phrase.LargestUnit(p.DueIn)
-		text := fmt.Sprintf("it leaves by its key's --leave-after in %s, at %s", phrase.Count(count, unit),
+		text := fmt.Sprintf("its key's --leave-after will remove it in %s, at %s", phrase.Count(count, unit),
 			phrase.Time(now.Add(p.DueIn)))
 		report, _ := s.Reports.Get(p.Node.ID)
 		switch {
 		case restored:
 			text = paused + "until the restore is confirmed"
 		case p.RegionIsSilent && !newLeader:
-			text = paused + "until a proxy of " + p.Node.Region + " has reported for a minute"
+			text = paused + "until a proxy in " + p.Node.Region + " has reported for a minute"
 		case p.MeshIsSilent && !newLeader:
-			text = paused + "until more nodes have reported for a minute: most fell silent with it, or are new"
+			text = paused + "until more nodes have reported for a minute: most stopped reporting at the same " +
+				"time, or are new"
 		case p.DueIn == 0 && (p.RegionIsSilent || p.MeshIsSilent):
 			text = paused + "until the nodes have reported to the new leader for a minute"
 		case p.DueIn == 0:
-			text = "it leaves by its key's --leave-after within seconds"
+			text = "its key's --leave-after will remove it within seconds"
 		case report.At.Before(leadingSince) && !p.Node.EnrolledAt.After(leadingSince):
-			text += " (a new leader counts the time anew)"
+			text += " (a new leader restarts the timer)"
 		}
 		if end := p.Node.AuditLogEnd; end.Closed {
 			text = "it shut down at " + phrase.Time(end.At) + " and has not reported since; " + text

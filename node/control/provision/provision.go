@@ -70,7 +70,7 @@ func New(t *rollout.Tracker, keys *secrets.Service, cfg Config) *Service {
 		copies: cfg.CheckCopies, refusals: ratelimit.Limiter{Rate: refusalsOfToken, Burst: refusalBurst},
 		RefusedCalls: promauto.With(cfg.Registerer).NewCounterVec(prometheus.CounterOpts{
 			Name: "iapmesh_control_node_calls_refused_total",
-			Help: "Calls refused because a node has written more to the replicated state than one may, by call.",
+			Help: "Calls refused because a node exceeded its write limit for the replicated state, by call.",
 		}, []string{"call"}),
 	}
 }

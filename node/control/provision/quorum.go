@@ -17,10 +17,11 @@ func (s *Service) mayCascade(t *txn.Tx, ids []string) error {
 	err := s.keepsQuorum(t, ids...)
 	switch leads := slices.Contains(ids, s.NodeID); {
 	case fault.Is(err, fault.Denied) && leads:
-		return fmt.Errorf("node %s, which is under the key, leads; %w, by another key, or choose cascade keep",
+		return fmt.Errorf("node %s, which is under the key, is the leader; %w, using another key, or choose "+
+			"cascade keep",
 			s.NodeID, err)
 	case fault.Is(err, fault.Denied):
-		return fmt.Errorf("%w, by another key, or choose cascade keep", err)
+		return fmt.Errorf("%w, using another key, or choose cascade keep", err)
 	case leads:
 		return fault.New(fault.Denied,
 			"node %s, which is under the key, leads: transfer leadership first (iapmesh transfer leader), or "+
@@ -58,8 +59,8 @@ func (s *Service) keepsQuorum(t *txn.Tx, removing ...string) error {
 	}
 	err := keyring.QuorumAfter(facts, removing)
 	if err != nil && !slices.Contains(removing, s.NodeID) && s.demotesSoon(facts) {
-		return fault.New(fault.Unavailable, "two control nodes vote, until one of them has lost its vote or a "+
-			"third one has got it: try again")
+		return fault.New(fault.Unavailable, "the control plane has two voters until one is demoted or a third "+
+			"is promoted: try again")
 	}
 	return err
 }

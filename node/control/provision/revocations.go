@@ -133,7 +133,7 @@ func (s *Service) revoke(
 	case iapmeshv1.RevokeTarget_REVOKE_TARGET_SIGNING_KEY:
 		at, err = s.revokeSigningKey(ctx, req.Value, req.Reason, revoking{action.RevokeSigningKey, by, detail})
 	default:
-		return "", at, fault.New(fault.Invalid, "target: want session, user, device, node or signing-key")
+		return "", at, fault.New(fault.Invalid, "target: expected session, user, device, node or signing-key")
 	}
 	return resolved, at, err
 }

@@ -146,7 +146,8 @@ func awaited(proposed *keyring.Key) error {
 	if !proposed.AwaitsApproval() {
 		return nil
 	}
-	return fault.New(fault.Denied, "the successor awaits an administrator: iapmesh approve key %s", proposed.ID)
+	return fault.New(fault.Denied, "the successor awaits an administrator's approval: iapmesh "+
+		"approve key %s", proposed.ID)
 }
 
 // CompleteRotation activates a proposed successor and retires its predecessor, once the rotator has stored

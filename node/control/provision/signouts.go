@@ -52,7 +52,7 @@ func (s *Service) EndSession(
 	}
 	if n := v.Keyring.Nodes[node]; n == nil || !n.Trusted() || !n.HasRole(keyring.RoleProxy) {
 		return revision.Revision{}, fault.New(fault.Denied,
-			"node %s is not a proxy: users do not sign out there", node)
+			"node %s is not a proxy and cannot sign users out", node)
 	}
 	detail := map[string]string{"value": req.SessionId, "reason": reasonUnproved}
 	if s.session != nil && req.Token != "" {
@@ -122,11 +122,12 @@ func (s *signOuts) admit(v *state.View, node, reason string, now time.Time) erro
 	k := signOutKey{node, reason}
 	if s.live[k] >= limit {
 		return fault.New(fault.Exhausted,
-			"node %s has ended %d sessions within the last %s (%s): it may end more when these are forgotten",
+			"node %s has ended %d sessions within the last %s (%s): it can end more once those revocations expire",
 			node, s.live[k], keyring.SignedOutFor, reason)
 	}
 	if !s.rates.Of(k, perSecond, burst).AllowN(now, 1) {
-		return fault.New(fault.Exhausted, "node %s ends too many sessions at once (%s): at most %g a second",
+		return fault.New(fault.Exhausted, "node %s is ending too many sessions at once (%s): the limit is "+
+			"%g per second",
 			node, reason, float64(perSecond))
 	}
 	s.live[k]++

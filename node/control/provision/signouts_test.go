@@ -49,7 +49,7 @@ func TestSignOutsOfANodeAreBounded(t *testing.T) {
 	for err = nil; err == nil; {
 		err = end(false, invented)
 	}
-	wantKind(t, "invented sessions", err, fault.Exhausted, "ends too many sessions at once")
+	wantKind(t, "invented sessions", err, fault.Exhausted, "is ending too many sessions at once")
 	must.Do(t, end(true, "signed out")) // which is no reason to keep real ones
 	clear(stand)
 	for range provision.MaxUnprovedEnds + 1000 { // as many as the rate lets through

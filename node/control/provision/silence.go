@@ -21,8 +21,9 @@ func (s *Service) SilenceWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 		out = append(out, &iapmeshv1.Warning{
 			Kind: iapmeshv1.WarningKind_WARNING_KIND_NODE_SILENT, Subject: n.ID, Since: state.Stamp(n.StateSince),
 			Command: "iapmesh describe node " + n.Name,
-			Text: fmt.Sprintf("node %s in %s is silent, and counts as gone in %s, at %s. Then it must join again, "+
-				"with a valid key and an empty data_dir. Start it before that, or remove it", n.Name, n.Region,
+			Text: fmt.Sprintf("node %s in %s is not reporting and will be considered gone in %s, at %s. After that "+
+				"it must join again with a valid key and an empty data_dir. Start it before then, "+
+				"or remove it", n.Name, n.Region,
 				phrase.Count(count, unit), phrase.Time(at)),
 		})
 	}

@@ -26,11 +26,11 @@ func requestedRule(req *iapmeshv1.IssueKeyRequest) ([]byte, *keyring.TokenRule, 
 		return req.PublicKey, nil, nil
 	}
 	if req.TokenRule == nil || len(req.PublicKey) > 0 { // with it, a leader of 0.3 would issue an ordinary key
-		return nil, nil, fault.New(fault.Invalid, "token_rule and token_public_key: give both, and no public_key")
+		return nil, nil, fault.New(fault.Invalid, "token_rule and token_public_key: set both, and omit public_key")
 	}
 	rule := state.TokenRuleOf(req.TokenRule)
 	if len(rule.Claims) != len(req.TokenRule.Claims) {
-		return nil, nil, fault.New(fault.Invalid, "claims: name each claim once, with all its values")
+		return nil, nil, fault.New(fault.Invalid, "claims: list each claim once, with all its values")
 	}
 	return req.TokenPublicKey, rule, jointoken.CheckRule(rule)
 }

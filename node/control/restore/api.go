@@ -80,11 +80,11 @@ func receiveSnapshot(
 	}
 	begin := first.GetBegin()
 	if begin == nil {
-		return nil, fault.New(fault.Invalid, "restore: it begins with no begin")
+		return nil, fault.New(fault.Invalid, "restore: the first message must be a begin message")
 	}
 	if len(begin.ProtoReflect().GetUnknown()) > 0 { // 0.1 asks for a dry run by a field that is gone
-		return nil, fault.New(fault.Invalid, "restore: the request has a field that this node does not know, "+
-			"and nothing was changed: use the iapmesh of this node's version")
+		return nil, fault.New(fault.Invalid, "restore: the request has a field that this node does not "+
+			"recognize, so nothing was changed: use the same iapmesh version as this node")
 	}
 	in := &Input{
 		Statement: *state.StatementOf(begin.Statement), Signature: begin.Signature,
@@ -96,7 +96,7 @@ func receiveSnapshot(
 	for {
 		part, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
-			return nil, fault.New(fault.Invalid, "restore: it is cut off after %d records", sum.Count())
+			return nil, fault.New(fault.Invalid, "restore: the stream was truncated after %d records", sum.Count())
 		}
 		if err != nil {
 			return nil, err
@@ -104,7 +104,7 @@ func receiveSnapshot(
 		if end := part.GetEnd(); end != nil {
 			if digest := sum.Digest(); end.Trailer.GetCount() != sum.Count() ||
 				string(end.Trailer.GetDigest()) != string(digest[:]) {
-				return nil, fault.New(fault.Invalid, "restore: %d records arrived, and are not what the end says",
+				return nil, fault.New(fault.Invalid, "restore: the %d records received do not match the end message",
 					sum.Count())
 			}
 			return in, nil
@@ -114,7 +114,7 @@ func receiveSnapshot(
 			size += len(entry.Key) + len(entry.Value)
 			switch {
 			case entry.Key <= last || len(entry.Key) > store.MaxKey || len(entry.Value) > store.MaxBytes:
-				return nil, fault.New(fault.Invalid, "restore: record %.80q does not belong behind %.80q", entry.Key,
+				return nil, fault.New(fault.Invalid, "restore: record %.80q is out of order after %.80q", entry.Key,
 					last)
 			case len(in.Entries) >= snapshotfile.MaxEntries || size > snapshotfile.MaxBytes:
 				return nil, fault.New(fault.Exhausted, "restore: more than %d records or %d bytes",

@@ -39,7 +39,7 @@ func TestADryRunOfRelease01IsRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := receiveSnapshot(&sent{parts: [][]byte{part}}); err == nil ||
-		!strings.Contains(err.Error(), "a field that this node does not know") {
+		!strings.Contains(err.Error(), "a field that this node does not recognize") {
 		t.Errorf("got %v", err)
 	}
 }

@@ -156,7 +156,8 @@ func (s *Service) noteClaims(body *iapmeshv1.DenialReport, denials []keyring.Den
 
 	before, known := set.reporters[body.NodeId]
 	if body.Offset > before.received {
-		return fault.New(fault.NotFound, "report denials: this leader lacks the earlier ones: start over")
+		return fault.New(fault.NotFound, "report denials: this leader does not have the earlier "+
+			"denials: start over")
 	}
 	if !known && len(set.reporters) == maxReporters {
 		clear(set.reporters) // they start over
@@ -203,8 +204,8 @@ func (c *claims) verifiedProblem(s *keyring.Contents, now time.Time) string {
 	if list == "" || s.Unconfirmed() == nil && now.Sub(c.verified.added) > claimsLast {
 		return ""
 	}
-	return fmt.Sprintf("Not in force: %s. Reported by %s, which joined after the snapshot. Revoke again what "+
-		"is correct", list, by)
+	return fmt.Sprintf("Not in force: %s. Reported by %s, which joined after the snapshot. Repeat the "+
+		"revocations that are legitimate", list, by)
 }
 
 // unverifiedProblem describes the open claims of all other callers; empty if there are none.
@@ -215,8 +216,8 @@ func (c *claims) unverifiedProblem(s *keyring.Contents) string {
 	if list == "" {
 		return ""
 	}
-	return fmt.Sprintf("Unverified, and not in force: %s. Reported by %s, which could not prove membership in "+
-		"this mesh. Compare with your own records, and revoke again what is correct", list, by)
+	return fmt.Sprintf("Unverified, and not in force: %s. Reported by %s, which could not prove membership "+
+		"in this mesh. Check your own records, and repeat the revocations that are legitimate", list, by)
 }
 
 // digest extends the digest of a list by the verified claims, so that the owner cannot confirm without having

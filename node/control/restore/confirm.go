@@ -233,17 +233,17 @@ func (s *Service) acceptList(t *txn.Tx, by string, c confirmation) (*keyring.Res
 	case len(r.Confirmed) > 0 && bytes.Equal(r.Confirmed, c.digest):
 		return r, nil // lost answers are asked for again
 	case r.Phase == keyring.RestorationConfirmed:
-		return nil, fault.New(fault.Conflict, "the restoration is confirmed already, by %s", r.ConfirmedBy)
+		return nil, fault.New(fault.Conflict, "the restore was already confirmed by %s", r.ConfirmedBy)
 	case r.Phase != keyring.RestorationAwaiting:
 		return nil, fault.New(fault.Conflict,
-			"the snapshot is not yet restored: repeat iapmesh restore snapshot with the same file")
+			"the snapshot is not yet restored: run iapmesh restore snapshot again with the same file")
 	case len(r.Confirmed) > 0:
-		return nil, fault.New(fault.Conflict, "another list is being confirmed, by %s", r.ConfirmedBy)
+		return nil, fault.New(fault.Conflict, "another list is being confirmed by %s", r.ConfirmedBy)
 	}
 	pending := r.Pending(&t.View.Keyring.Contents)
 	if subtle.ConstantTimeCompare(s.claims.digest(&t.View.Keyring.Contents, r.Digest(pending)), c.digest) != 1 {
 		return nil, fault.New(fault.Conflict,
-			"the list is not the one that you have read: read it again (iapmesh get restore)")
+			"the list has changed since you reviewed it: review it again (iapmesh get restore)")
 	}
 	if r.Except, err = exceptions(&t.View.Keyring.Contents, pending, c.except); err != nil {
 		return nil, err
@@ -304,7 +304,7 @@ func exceptions(c *keyring.Contents, pending keyring.RestoreList, except []strin
 			}
 		}
 		if !found {
-			return nil, fault.New(fault.Invalid, "except %.80q: the list holds no key and no node of that id or name",
+			return nil, fault.New(fault.Invalid, "except %.80q: the list has no key or node with that ID or name",
 				ref)
 		}
 	}

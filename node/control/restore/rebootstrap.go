@@ -68,7 +68,7 @@ func (r *Rebootstrapped) Chain(leaf *x509.Certificate) [][]byte { return r.view.
 func (r *Rebootstrap) Plan() (*Rebootstrapped, error) {
 	view, err := state.Build(r.Entries, r.Revision)
 	if err != nil {
-		return nil, fault.New(fault.Invalid, "the state that is left: %w", err)
+		return nil, fault.New(fault.Invalid, "read the remaining state: %w", err)
 	}
 	before := &view.Keyring.Contents
 	var admin *keyring.Admin
@@ -98,13 +98,14 @@ func (r *Rebootstrap) Plan() (*Rebootstrapped, error) {
 	if r.Survivor != "" {
 		if n := before.Nodes[r.Survivor]; n == nil || !n.Trusted() || !n.HasRole(keyring.RoleControl) {
 			return nil, fault.New(fault.Denied,
-				"node %s is no control node that its own state trusts: another one must recover the mesh", r.Survivor)
+				"node %s is not a trusted control node according to its own state: recover the mesh from another "+
+					"control node", r.Survivor)
 		}
 		record.Kept, facts.Present = []string{r.Survivor}, facts.Snapshot
 	}
 	plan := keyring.PlanRestore(facts)
 	if err := plan.Admins[admin.ID].Check(r.Now); err != nil {
-		return nil, fmt.Errorf("you would be refused afterwards: let another administrator do it: %w", err)
+		return nil, fmt.Errorf("you would be locked out afterward: ask another administrator to do this: %w", err)
 	}
 	record.List, record.Refused = plan.List, clip(plan.Refused)
 
@@ -158,7 +159,7 @@ type Question struct {
 func (r *Rebootstrap) Question() (q Question, err error) {
 	view, err := state.Build(r.Entries, r.Revision)
 	if err != nil {
-		return q, fault.New(fault.Invalid, "the state that is left: %w", err)
+		return q, fault.New(fault.Invalid, "read the remaining state: %w", err)
 	}
 	q.Revision = r.Revision
 	q.Since, q.Control, q.Aggregators = txn.LatestTime(view), Writers(view), map[string]string{}
@@ -196,10 +197,11 @@ func (r *Rebootstrap) firstNode(
 	for _, other := range plan.Nodes {
 		switch {
 		case other.ID == n.ID:
-			return nil, fault.New(fault.Conflict, "node %s is in the snapshot already", n.ID)
+			return nil, fault.New(fault.Conflict, "node %s is already in the snapshot", n.ID)
 		case other.Name == n.Name && other.State == keyring.NodeQuarantined:
 			return nil, fault.New(fault.Conflict,
-				"name %q is node %s's, which may be released: give the new control node another", n.Name, other.ID)
+				"name %q belongs to node %s, which may be released: choose another name for the new "+
+					"control node", n.Name, other.ID)
 		}
 	}
 	authority, _, err := r.Authority()
@@ -256,7 +258,7 @@ func (r *Rebootstrap) Authority() (*keyring.Authority, ed25519.PrivateKey, error
 	}
 	secret := view.Keyring.Secrets[keyring.GroupControl+"/"+secrets.CASecret(a.Serial)]
 	if secret == nil {
-		return nil, nil, fault.New(fault.Invalid, "the snapshot holds no private key of authority %s", a.Serial)
+		return nil, nil, fault.New(fault.Invalid, "the snapshot has no private key for authority %s", a.Serial)
 	}
 	key, err := openGroup(r.FirstNode.Groups, r.FirstNode.OpeningKey, keyring.GroupControl, secret.Version)
 	if err != nil {
@@ -271,7 +273,7 @@ func (r *Rebootstrap) Authority() (*keyring.Authority, ed25519.PrivateKey, error
 	}
 	private := ed25519.NewKeyFromSeed(seed)
 	if !bytes.Equal(private.Public().(ed25519.PublicKey), a.Certificate.PublicKey.(ed25519.PublicKey)) {
-		return nil, nil, fault.New(fault.Invalid, "authority %s: its private key is another's", a.Serial)
+		return nil, nil, fault.New(fault.Invalid, "authority %s: the private key does not match", a.Serial)
 	}
 	return a, private, nil
 }

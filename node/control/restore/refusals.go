@@ -36,10 +36,10 @@ func (s *Service) noteRefusal(
 	}
 	switch {
 	case c.Restoration == nil || c.Restoration.Statement.NewEpoch != body.Epoch:
-		return fault.New(fault.Conflict, "report a refusal: the last restore is not that of epoch %d", body.Epoch)
+		return fault.New(fault.Conflict, "report a refusal: the last restore was not for epoch %d", body.Epoch)
 	case len(body.Refusal) > maxRefusal, body.NodeEpoch > math.MaxUint32,
 		body.NodeEpoch != 0 && body.NodeEpoch < body.Epoch:
-		return fault.New(fault.Invalid, "report a refusal: its text is too long, or its epoch is not possible")
+		return fault.New(fault.Invalid, "report a refusal: the text is too long or the epoch is invalid")
 	}
 	r := &s.restoredDenials
 	r.mu.Lock()
@@ -90,13 +90,13 @@ func (s *Service) refusalWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	}
 	for _, id := range slices.Sorted(maps.Keys(refusals)) {
 		r, name := refusals[id], nodes[id].Name
-		text := fmt.Sprintf("%s does not accept the restore, and says %q: let it join again with an empty data "+
-			"directory", name, r.text)
+		text := fmt.Sprintf("%s rejected the restore with %q: join it again with an empty "+
+			"data directory", name, r.text)
 		if r.nodeEpoch != 0 {
 			text = fmt.Sprintf("%s is in epoch %d: %s again with --epoch %d", name, r.nodeEpoch, command, latest+1)
 		}
 		out = append(out, &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_RESTORATION_REFUSED,
-			Subject: id, Text: text + ". Until then no revocation reaches it, and it may still serve users"})
+			Subject: id, Text: text + ". Until then it receives no revocations and may still serve users"})
 	}
 	return out
 }

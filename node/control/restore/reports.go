@@ -33,7 +33,7 @@ func (s *Service) ReportDenials(
 		return nil, err
 	}
 	if len(req.Body) > keyring.MaxReportedDenials {
-		return nil, fault.New(fault.Invalid, "report denials: %d bytes, at most %d", len(req.Body),
+		return nil, fault.New(fault.Invalid, "report denials: %d bytes, expected at most %d", len(req.Body),
 			keyring.MaxReportedDenials)
 	}
 	body := &iapmeshv1.DenialReport{}
@@ -120,7 +120,7 @@ func (s *Service) applyDenials(
 		s.Logger.Error("a node reports more denials than it may: check the node",
 			"peer", id, "records", s.maxRestoredDenials)
 		return fault.New(fault.Exhausted,
-			"report denials: node %s has added %d records: no more until the restore is confirmed", id,
+			"report denials: node %s has added %d records and cannot add more until the restore is confirmed", id,
 			s.maxRestoredDenials)
 	}
 
@@ -191,7 +191,7 @@ func (s *Service) mayReport(contents *keyring.Contents, report *signedReport) er
 	}
 	if r := contents.Unconfirmed(); r == nil || r.Statement.NewEpoch != body.Epoch {
 		return fault.New(fault.Conflict,
-			"report denials: no restore under epoch %d awaits an administrator", body.Epoch)
+			"report denials: no restore in epoch %d is awaiting confirmation", body.Epoch)
 	}
 	return nil
 }
@@ -205,7 +205,7 @@ func (s *Service) provesNode(
 		n = s.UnknownNode(id)
 	}
 	if n == nil || n.State == keyring.NodeRevoked {
-		return fault.New(fault.Denied, "report denials: no node %.64q that may report", id)
+		return fault.New(fault.Denied, "report denials: node %.64q is unknown or may not report", id)
 	}
 	return keyring.VerifyDenialReport(n.PublicKey, ekm, req.Body, req.Signature)
 }
@@ -265,12 +265,12 @@ func (r *restoredDenials) unreported(of *keyring.Restoration, nodes []keyring.He
 // checkReportedDenials bounds what a node says; a record of it lies in the state afterwards.
 func checkReportedDenials(d *keyring.Denial) error {
 	if len(d.Value) == 0 || len(d.Value) > 512 {
-		return fault.New(fault.Invalid, "report denials: a value of %d bytes, want 1 to 512", len(d.Value))
+		return fault.New(fault.Invalid, "report denials: a value has %d bytes, expected 1 to 512", len(d.Value))
 	}
 	if kind, ok := d.Kind.RevocationKind(); ok {
 		at := d.At
 		if at.IsZero() {
-			return fault.New(fault.Invalid, "report denials: a revocation without its time")
+			return fault.New(fault.Invalid, "report denials: a revocation has no timestamp")
 		}
 		if _, err := keyring.NewRevocation(keyring.RevocationRequest{Kind: kind, Value: d.Value,
 			Block: d.Block && kind != keyring.RevokeSession, Reason: d.Reason, By: d.By, Now: at}); err != nil {
@@ -278,7 +278,7 @@ func checkReportedDenials(d *keyring.Denial) error {
 		}
 	}
 	if len(d.Reason) > keyring.MaxReason || len(d.By) > keyring.MaxBy {
-		return fault.New(fault.Invalid, "report denials: a reason of %d bytes, at most %d", len(d.Reason),
+		return fault.New(fault.Invalid, "report denials: a reason has %d bytes, expected at most %d", len(d.Reason),
 			keyring.MaxReason)
 	}
 	return nil

@@ -100,7 +100,7 @@ func (s *Service) Restore(
 		return nil, none, err
 	}
 	if !s.Writing.TryLock() {
-		return nil, none, fault.New(fault.Unavailable, "restore: a restoration is being written just now")
+		return nil, none, fault.New(fault.Unavailable, "restore: another restore is in progress")
 	}
 	defer s.Writing.Unlock()
 	if s.epochs == nil {
@@ -141,12 +141,12 @@ func (s *Service) Restore(
 
 func newRestoring(in Input) (*restoring, error) {
 	if len(in.Reported) > maxReportedDenials {
-		return nil, fault.New(fault.Invalid, "restore: %d denials are reported, at most %d", len(in.Reported),
+		return nil, fault.New(fault.Invalid, "restore: %d denials were reported; the limit is %d", len(in.Reported),
 			maxReportedDenials)
 	}
 	if migrate.Needed(in.Entries) {
 		return nil, fault.New(fault.Invalid,
-			"restore: the snapshot is of iapmesh 0.1: restore it with a newer program than 0.2, which migrates it")
+			"restore: the snapshot is from iapmesh 0.1: restore it with a release newer than 0.2, which migrates it")
 	}
 	r := &restoring{Input: in}
 	var err error
@@ -156,11 +156,13 @@ func newRestoring(in Input) (*restoring, error) {
 	if mesh := r.snapshot.Keyring.Mesh.ID; mesh == "" || mesh != in.Statement.Mesh ||
 		in.Revision != in.Statement.SnapshotRevision {
 		return nil, fault.New(fault.Conflict,
-			"restore: the snapshot is of mesh %.80q at %s, the statement of %.80q at %s", mesh, in.Revision,
+			"restore: the snapshot is from mesh %.80q at %s, but the signed statement is "+
+				"for %.80q at %s", mesh, in.Revision,
 			in.Statement.Mesh, in.Statement.SnapshotRevision)
 	}
 	if in.Statement.Kind != keyring.RestoreSnapshot || in.Statement.SeedNode != "" {
-		return nil, fault.New(fault.Invalid, "restore: the statement is to %s, by a new engine: %t",
+		return nil, fault.New(fault.Invalid, "restore: the signed statement is for a different operation (kind: "+
+			"%s, new engine: %t)",
 			in.Statement.Kind, in.Statement.SeedNode != "")
 	}
 	if in.Statement.DryRun {
@@ -199,13 +201,14 @@ func (s *Service) beginRestoration(
 		if record = contents.Unconfirmed(); record != nil {
 			if !bytes.Equal(record.Statement.Digest, s.Digest) || record.Statement.Kind != s.Kind {
 				return fault.New(fault.Conflict,
-					"restore: the restoration of another snapshot (%s) is %s: finish it first",
+					"restore: the restore of another snapshot (%s) is %s: finish it first",
 					hex.EncodeToString(record.Statement.Digest), strings.ReplaceAll(string(record.Phase), "_", " "))
 			}
 			// It goes on under the epochs that it began with, on the word of whoever signs now.
 			if s.OldEpoch != record.Statement.OldEpoch || s.NewEpoch != record.Statement.NewEpoch ||
 				s.Mesh != contents.Mesh.ID {
-				return fault.New(fault.Conflict, "restore: it began from epoch %d to %d; sign for these",
+				return fault.New(fault.Conflict, "restore: the restore in progress goes from epoch %d to %d; sign the "+
+					"statement for these epochs",
 					record.Statement.OldEpoch, record.Statement.NewEpoch)
 			}
 			if !s.DryRun && record.Phase == keyring.RestorationRunning {
@@ -227,7 +230,8 @@ func (s *Service) beginRestoration(
 		}
 		plan := keyring.PlanRestore(r.facts(t.View, record, t))
 		if err := plan.Admins[admin.ID].Check(t.Now); err != nil {
-			return fmt.Errorf("restore: you would be refused afterwards: let another administrator do it: %w", err)
+			return fmt.Errorf("restore: you would be locked out afterward: ask another administrator "+
+				"to do this: %w", err)
 		}
 		record.List, record.Refused = plan.List, clip(plan.Refused)
 		if s.DryRun {
@@ -362,7 +366,7 @@ func (s *Service) restoreRecords(
 				return err
 			}
 			if have != nil && !understood(contents, e.Key) {
-				return fault.New(fault.Internal, "restore: %s lies there and is not understood", e.Key)
+				return fault.New(fault.Internal, "restore: cannot decode the existing record %s", e.Key)
 			}
 			if i := slices.IndexFunc(r.Entries, func(s store.Entry) bool { return s.Key == e.Key }); i >= 0 &&
 				have == nil {

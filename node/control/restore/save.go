@@ -43,7 +43,7 @@ func (s *Service) Save(
 		Time: state.Stamp(s.WriteTime()), By: by,
 	}
 	if header.MeshId == "" {
-		return nil, nil, fault.New(fault.Internal, "save: the state names no mesh")
+		return nil, nil, fault.New(fault.Internal, "save: the state has no mesh ID")
 	}
 	for _, name := range slices.Sorted(maps.Keys(v.Keyring.Groups)) {
 		if len(opening) == 0 {

@@ -102,6 +102,7 @@ func openGroup(
 			return seal.OpenFromSnapshot(opening, name, version, w.GetWrapped())
 		}
 	}
-	return seal.GroupKey{}, fault.New(fault.Invalid, "the snapshot does not open recipient group %s, version %d",
+	return seal.GroupKey{}, fault.New(fault.Invalid, "the snapshot cannot decrypt recipient group "+
+		"%s, version %d",
 		name, version)
 }

@@ -34,7 +34,8 @@ func (t *Tracker) lateReturns(v *state.View) []*iapmeshv1.Warning {
 	return []*iapmeshv1.Warning{{
 		Kind: iapmeshv1.WarningKind_WARNING_KIND_RETURNED_NODES, Subject: last.ID,
 		Since: state.Stamp(last.StateSince), Command: "iapmesh describe node " + last.Name,
-		Text: fmt.Sprintf("%s %s. If none of you started the machine, its disk may be stolen: revoke the node",
+		Text: fmt.Sprintf("%s %s. If no one on your team started the machine, its disk may have been stolen: "+
+			"revoke the node",
 			health.Some(names), keyring.ReasonReturnedLate),
 	}}
 }

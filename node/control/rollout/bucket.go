@@ -15,7 +15,7 @@ func (t *Tracker) bucketWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 		if f := report.GetBucketTrouble(); f != nil && n.HasRole(keyring.RoleAggregator) && t.Reports.Live(n.ID) {
 			out = append(out, &iapmeshv1.Warning{
 				Kind: iapmeshv1.WarningKind_WARNING_KIND_AUDIT_BUCKET, Subject: n.ID, Since: f.Since,
-				Text: fmt.Sprintf("aggregator %s has trouble with its bucket: %s", n.Name, f.Error),
+				Text: fmt.Sprintf("aggregator %s has a problem with its bucket: %s", n.Name, f.Error),
 			})
 		}
 	}

@@ -63,7 +63,7 @@ func (t *Tracker) notCopying(holder, other *keyring.Node) *iapmeshv1.Warning {
 			why = "cannot copy them: " + u.Error
 		}
 		return &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_AUDIT_COPIES, Subject: holder.ID,
-			Since: u.Since, Text: fmt.Sprintf("audit records on %s have one copy only: aggregator %s %s",
+			Since: u.Since, Text: fmt.Sprintf("audit records on %s are not replicated: aggregator %s %s",
 				holder.Name, other.Name, why)}
 	}
 	return nil

@@ -56,7 +56,7 @@ func (t *Tracker) nameClosedEntrance(v *state.View, warnings []*iapmeshv1.Warnin
 			continue
 		}
 		if report, _ := t.Reports.Get(w.Subject); report.GetDialOut().GetEntrance() != "" {
-			w.Text += "; it connects through the entrance, which is off: add entrance to Settings again"
+			w.Text += "; it connects through the tunnel endpoint, which is disabled: add entrance to Settings again"
 		}
 	}
 }

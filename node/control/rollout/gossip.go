@@ -64,7 +64,7 @@ func (t *Tracker) hasSettled(n *keyring.Node) bool {
 func (g gossipGap) warnings(pool string) (out []*iapmeshv1.Warning) {
 	where := "in region " + pool
 	if pool == betweenRegions {
-		where = "between the regions"
+		where = "between regions"
 	}
 	some := func(names []string) string {
 		return health.Some(slices.Compact(slices.Sorted(slices.Values(names))))
@@ -75,7 +75,7 @@ func (g gossipGap) warnings(pool string) (out []*iapmeshv1.Warning) {
 			Text:    fmt.Sprintf("%s, %s. Without a leader, a revocation would not reach all nodes", where, cause)})
 	}
 	if len(g.without) > 0 {
-		add("there is no gossip on " + some(g.without) + ": listen.gossip is not set")
+		add("gossip is disabled on " + some(g.without) + ": listen.gossip is not set")
 	}
 	if len(g.missing) > 0 {
 		add("gossip from " + some(g.missing) + " does not reach " + some(g.missed))

@@ -16,8 +16,8 @@ func RoleMismatch(n *keyring.Node, configured []keyring.Role) (text, command str
 	granted, runs := n.HasRole(keyring.RoleAggregator), slices.Contains(configured, keyring.RoleAggregator)
 	switch {
 	case granted && !runs:
-		return fmt.Sprintf("node %s has the role aggregator, but stores no audit records yet: add aggregator to "+
-			"roles in its node.yaml, and restart it", n.Name), ""
+		return fmt.Sprintf("node %s has the aggregator role, but is not storing audit records yet: add "+
+			"aggregator to roles in its node.yaml, and restart it", n.Name), ""
 	case runs && !granted:
 		return fmt.Sprintf("node %s has aggregator in its node.yaml, but gets no audit records until an owner "+
 				"grants this role", n.Name),
@@ -56,7 +56,7 @@ func (t *Tracker) recoveredOwnerWarnings(v *state.View) (out []*iapmeshv1.Warnin
 			Kind: iapmeshv1.WarningKind_WARNING_KIND_OWNER_RECOVERED, Subject: a.ID, Since: state.Stamp(a.CreatedAt),
 			Command: "iapmesh query audit --kind admin --since 72h",
 			Text: fmt.Sprintf("owner %s was created with the keys of control node %s (iapmesh recover admin). If "+
-				"none of you did this, revoke both. This warning ends at %s", a.Name, node,
+				"no one on your team did this, revoke both. This warning clears at %s", a.Name, node,
 				until.UTC().Format(time.RFC3339)),
 		})
 	}

@@ -21,7 +21,8 @@ type warningMetric struct {
 
 func newWarningMetric(t *Tracker) warningMetric {
 	return warningMetric{t, prometheus.NewDesc("iapmesh_warnings",
-		"The warnings of iapmesh status, on the leader. There is no series without a warning.",
+		"Warnings shown by iapmesh status, exported by the leader. A series exists only while its "+
+			"warning is active.",
 		[]string{"kind", "subject", "severity"}, nil)}
 }
 

@@ -154,9 +154,9 @@ func (t *Tracker) unknownWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	}
 
 	serving, stopped := t.unknownNodes(v)
-	warn(serving, "which may still serve users and cannot receive revocations. Stop such a node, and let it "+
-		"join again with an empty data directory")
-	warn(stopped, "which stopped serving. A proxy rejoins by itself if its key is valid and no restore awaits "+
-		"confirmation. Let other nodes join again with an empty data directory")
+	warn(serving, "which may still serve users and cannot receive revocations. Stop each such node and join "+
+		"it again with an empty data directory")
+	warn(stopped, "which stopped serving. A proxy rejoins automatically if its key is valid and no restore "+
+		"awaits confirmation. Join other nodes again with an empty data directory")
 	return out
 }

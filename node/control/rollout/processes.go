@@ -49,15 +49,14 @@ type SecondProcessError struct {
 }
 
 func (e *SecondProcessError) Error() string {
-	return "another process runs as this node, at " + e.Address + " since " +
-		e.Since.UTC().Format(time.RFC3339) +
-		": the data directory or the virtual machine was copied. Stop this one, or the other one; a further " +
-		"machine joins with a key of its own"
+	return "another process is running as this node, at " + e.Address + " since " +
+		e.Since.UTC().Format(time.RFC3339) + ": the data directory or the virtual machine was copied. Stop one " +
+		"of the two processes; each additional machine must join with its own key"
 }
 
 // Unwrap gives the kind.
 func (e *SecondProcessError) Unwrap() error {
-	return fault.New(fault.Conflict, "another process runs as this node")
+	return fault.New(fault.Conflict, "another process is running as this node")
 }
 
 // hold makes a stream the one that speaks for a node. If there is one already, it waits: until that one has
@@ -124,7 +123,7 @@ func (h *Processes) Heard(node string, mine *Process) error {
 		if now := h.nodes[node]; now != nil && !now.over {
 			return &SecondProcessError{now.Address, now.Since}
 		}
-		return fault.New(fault.Unavailable, "report: the stream was silent for too long")
+		return fault.New(fault.Unavailable, "report: the stream was idle for too long")
 	}
 	close(mine.heard)
 	mine.heard = make(chan struct{})

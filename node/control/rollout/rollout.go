@@ -190,12 +190,12 @@ func (t *Tracker) register(r prometheus.Registerer) {
 	}, func() float64 { return t.OldestPending().Seconds() })
 	auto.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "iapmesh_nodes_stuck",
-		Help: "Nodes that report and have taken no change for 2 minutes, so that rotations no longer wait for " +
-			"them, on the leader.",
+		Help: "Nodes that are reporting but have applied no change for 2 minutes, so rotations no longer wait " +
+			"for them. Exported by the leader.",
 	}, func() float64 { return float64(t.countStuck()) })
 	auto.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "iapmesh_nodes_running_twice",
-		Help: "Nodes of which a second process was refused lately, on the leader.",
+		Help: "Nodes for which a duplicate process was recently refused. Exported by the leader.",
 	}, func() float64 { return float64(len(t.Processes.copied())) })
 }
 

@@ -10,9 +10,11 @@ func (t *Tracker) roomWarnings() []*iapmeshv1.Warning {
 	text := ""
 	switch refusal := t.PendingRefused(); {
 	case refusal != nil:
-		text = "actions are in force whose audit records wait in the replicated state: " + refusal.Error()
+		text = "some actions are in force, but their audit records are still queued in the replicated state: " +
+			refusal.Error()
 	case t.Admits(action.Apply) != nil:
-		text = "the leader's audit spool takes no records, so it refuses all that grants access or reveals secrets"
+		text = "the leader's audit spool is not accepting records, so the leader refuses any action that grants " +
+			"access or reveals secrets"
 	default:
 		return nil
 	}

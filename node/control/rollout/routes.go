@@ -77,7 +77,7 @@ func (t *Tracker) troubleOf(n *keyring.Node) string {
 		min(t.Now().Sub(leading), t.Now().Sub(n.StateSince)) <= keyring.LiveWithin:
 		return ""
 	}
-	return "is down or cut off"
+	return "is down or unreachable"
 }
 
 // proxySet is the proxies that can do the same.
@@ -149,7 +149,7 @@ func (w *ways) warnings() (out []*iapmeshv1.Warning) {
 		out = append(out, health.RouteWarning(routes[cause], cause))
 	}
 	if len(rest) > 0 {
-		out = append(out, health.RouteWarning(rest, "more proxies are missing or do not work"))
+		out = append(out, health.RouteWarning(rest, "more proxies are missing or not working"))
 	}
 	for _, warning := range out {
 		warning.Command = "iapmesh get nodes"
@@ -167,7 +167,7 @@ func (w *ways) obstacle(r *resource.Route) string {
 			slices.ContainsFunc(r.Upstreams, func(u resource.Upstream) bool { return u.Region == n.Region }))
 	}
 	if why := w.lacking(w.entries, enters); why != "" {
-		return "no proxy takes the requests of users: " + why
+		return "no proxy is accepting user requests: " + why
 	}
 	if why := w.lacking(w.entries, public); why != "" && len(r.IdentityProviders) > 0 {
 		return "no proxy can sign users in: " + why
@@ -185,7 +185,7 @@ func (w *ways) obstacle(r *resource.Route) string {
 		}
 		switch {
 		case why != "":
-			causes = append(causes, fmt.Sprintf("no proxy reaches the upstreams in region %s: %s", u.Region, why))
+			causes = append(causes, fmt.Sprintf("no proxy can reach the upstreams in region %s: %s", u.Region, why))
 		case !r.IsFleet(): // no server of a fleet stands in for another
 			return ""
 		}
@@ -200,7 +200,7 @@ func (w *ways) lacking(proxies []*keyring.Node, fits func(*keyring.Node) bool) s
 	case len(proxies) == 0:
 		return "none has joined"
 	case i < 0:
-		return "those that have joined are for other routes"
+		return "the existing proxies only serve other routes"
 	case !w.works(proxies[i]):
 		return proxies[i].Name + " " + w.troubles[proxies[i].ID]
 	}
@@ -248,7 +248,7 @@ func missingProviderWarnings(c *resource.Configuration) (out []*iapmeshv1.Warnin
 		})
 	}
 	if len(rest) > 0 {
-		out = append(out, health.RouteWarning(rest, "identity_providers is missing there, too"))
+		out = append(out, health.RouteWarning(rest, "identity_providers is also missing"))
 	}
 	return out
 }
@@ -268,7 +268,7 @@ func aggregatorWarnings(v *state.View) []*iapmeshv1.Warning {
 	}
 	return []*iapmeshv1.Warning{{
 		Kind: iapmeshv1.WarningKind_WARNING_KIND_AUDIT, Command: "iapmesh grant role --help",
-		Text: "the mesh has no aggregator: audit records stay on the nodes, and when the log of a node is full, " +
-			"its users get 503",
+		Text: "the mesh has no aggregator: audit records stay on the nodes, and when a node's log is full, its " +
+			"users get 503",
 	}}
 }

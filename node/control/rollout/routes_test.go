@@ -56,9 +56,9 @@ func routeIn(name string, regions ...string) *resource.Route {
 func TestWhichRoutesCannotBeServed(t *testing.T) {
 	t.Parallel()
 	const (
-		noEntry = "no proxy takes the requests of users: "
-		noPlant = "no proxy reaches the upstreams in region plant: "
-		others  = "those that have joined are for other routes"
+		noEntry = "no proxy is accepting user requests: "
+		noPlant = "no proxy can reach the upstreams in region plant: "
+		others  = "the existing proxies only serve other routes"
 	)
 	for name, tc := range map[string]struct {
 		proxies, regions []string
@@ -82,7 +82,7 @@ func TestWhichRoutesCannotBeServed(t *testing.T) {
 		"another upstream is near": {[]string{"a eu", "p plant nat down"}, []string{"plant", "eu"}, ""},
 		"a region without a proxy": {[]string{"a eu", "b us left"}, []string{"us"}, ""}, // it is connected directly
 		"two regions are down": {[]string{"a eu", "b us down"}, []string{"us", "plant", "us"},
-			noPlant + "none has joined; no proxy reaches the upstreams in region us: b is down"},
+			noPlant + "none has joined; no proxy can reach the upstreams in region us: b is down"},
 	} {
 		var want []string
 		if tc.want != "" {

@@ -36,7 +36,7 @@ func (r *ruleReview) warnings(c *resource.Configuration) (out []*iapmeshv1.Warni
 	if more := len(r.found) - maxRuleWarnings; more > 0 {
 		out = append(out, &iapmeshv1.Warning{
 			Kind: iapmeshv1.WarningKind_WARNING_KIND_RULE, Subject: "more resources",
-			Text: fmt.Sprintf("this list leaves out %s about rules", phrase.Count(more, "more warning")),
+			Text: fmt.Sprintf("this list omits %s about rules", phrase.Count(more, "more warning")),
 		})
 	}
 	return out

@@ -24,14 +24,14 @@ func (t *Tracker) sshWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 		if len(routes) == 0 {
 			continue
 		}
-		when := "signs already. This warning ends at"
+		when := "is already signing. This warning clears at"
 		if k.State == keyring.SigningAnnounced {
-			when = "signs from"
+			when = "starts signing at"
 		}
 		out = append(out, &iapmeshv1.Warning{
 			Kind: iapmeshv1.WarningKind_WARNING_KIND_SSH_CA, Subject: k.Region, Since: state.Stamp(k.AnnouncedAt),
 			Command: "iapmesh ssh-ca " + routes[0],
-			Text: fmt.Sprintf("the SSH servers of %s need a file with the new CA %s of %s, which %s %s",
+			Text: fmt.Sprintf("the SSH servers behind %s need a file with the new CA %s for %s, which %s %s",
 				health.Some(routes), k.KID, k.Region, when, until.UTC().Format(time.RFC3339)),
 		})
 	}

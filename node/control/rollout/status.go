@@ -153,7 +153,7 @@ func raftStatus(v *state.View, members map[string]Voter, newLeader bool) *iapmes
 		case m.Reached() || newLeader:
 			out.Answering++
 		default:
-			out.Problems = append(out.Problems, n.Name+" does not answer")
+			out.Problems = append(out.Problems, n.Name+" is not responding")
 		}
 		out.Members++
 	}

@@ -56,11 +56,11 @@ func (t *Tracker) upstreamWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 		verdict := "does not answer"
 		cause, misconfigured := strings.CutPrefix(f.first.Error, health.Misconfigured)
 		if misconfigured {
-			verdict = "fails the HTTP check of"
+			verdict = "fails the HTTP check from"
 		}
 		out = append(out, &iapmeshv1.Warning{
 			Kind: iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM, Subject: where.route, Since: f.first.Since,
-			Text: fmt.Sprintf("upstream %s of route %s %s %s (%s in all): %s%s", where.upstream, where.route,
+			Text: fmt.Sprintf("upstream %s of route %s %s %s (%s in total): %s%s", where.upstream, where.route,
 				verdict, f.by, phrase.Count(f.nodes, "node"), cause, more),
 		})
 	}

@@ -26,8 +26,8 @@ func (t *Tracker) Warnings(ctx context.Context, v *state.View) []*iapmeshv1.Warn
 	if t.Moved() {
 		out = append(out, &iapmeshv1.Warning{
 			Kind: iapmeshv1.WarningKind_WARNING_KIND_ENGINE, Command: "iapmesh migrate store --help",
-			Text: "the mesh is moving to another engine and this one takes no more changes: " +
-				"finish the copy, then restart the control nodes with the new store in node.yaml",
+			Text: "the mesh is migrating to another storage engine and the current engine is read-only: finish the " +
+				"copy, then restart the control nodes with the new store in node.yaml",
 		})
 	}
 	if r := v.Keyring.Unconfirmed(); r != nil {
@@ -40,8 +40,8 @@ func (t *Tracker) Warnings(ctx context.Context, v *state.View) []*iapmeshv1.Warn
 			out = append(out, &iapmeshv1.Warning{
 				Kind: iapmeshv1.WarningKind_WARNING_KIND_KEY_ROTATION, Subject: k.ID,
 				Command: "iapmesh rotate key " + k.Name,
-				Text: fmt.Sprintf("key %s (%s) expires at %s. Then the calls of service %s are refused: rotate it, or "+
-					"revoke it", k.Name, k.ID, k.ExpiresAt.UTC().Format(time.RFC3339), k.Service),
+				Text: fmt.Sprintf("key %s (%s) expires at %s. After that, calls from service %s will be refused: "+
+					"rotate or revoke the key", k.Name, k.ID, k.ExpiresAt.UTC().Format(time.RFC3339), k.Service),
 			})
 		}
 	}
@@ -74,8 +74,9 @@ func (t *Tracker) Warnings(ctx context.Context, v *state.View) []*iapmeshv1.Warn
 		}
 		out = append(out, &iapmeshv1.Warning{
 			Kind: iapmeshv1.WarningKind_WARNING_KIND_NODE_BEHIND, Subject: id, Since: state.Stamp(since[i]),
-			Text: fmt.Sprintf("node %s reports, but has taken no change since %s: rotations no longer wait for it. "+
-				"See its log; restart it, or remove it", v.Keyring.Nodes[id].Name, since[i].UTC().Format(time.RFC3339)),
+			Text: fmt.Sprintf("node %s is reporting, but has applied no changes since %s, so rotations no longer "+
+				"wait for it. Check its log, then restart or remove it",
+				v.Keyring.Nodes[id].Name, since[i].UTC().Format(time.RFC3339)),
 		})
 	}
 	for id, held := range t.Processes.copied() {
@@ -84,8 +85,8 @@ func (t *Tracker) Warnings(ctx context.Context, v *state.View) []*iapmeshv1.Warn
 				Kind: iapmeshv1.WarningKind_WARNING_KIND_COPY, Subject: id, Since: state.Stamp(held.Since),
 				Command: "iapmesh revoke node " + n.Name,
 				Text: fmt.Sprintf(
-					"node %s runs twice: at %s, and at %s, which is refused. Stop the copy; if nobody "+
-						"of you made it, the node's keys were stolen: revoke it",
+					"node %s is running twice: at %s, and at %s, which is refused. Stop the copy. If no one on your team "+
+						"created it, the node's keys were stolen: revoke the node",
 					n.Name, held.Address, held.refused),
 			})
 		}
@@ -98,7 +99,7 @@ func (t *Tracker) Warnings(ctx context.Context, v *state.View) []*iapmeshv1.Warn
 		if off := r.clock.Ahead(t.Now()); off.Abs() > keyring.Skew {
 			out = append(out, &iapmeshv1.Warning{
 				Kind: iapmeshv1.WarningKind_WARNING_KIND_CLOCK, Subject: n.ID,
-				Text: fmt.Sprintf("the clock of node %s is %s, so it refuses sessions that count: check NTP there",
+				Text: fmt.Sprintf("the clock on node %s is %s, so it rejects valid sessions: check NTP on that node",
 					n.Name, txn.ClockText(off)),
 			})
 		}
@@ -131,7 +132,7 @@ func (t *Tracker) problemWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 		case n.State == keyring.NodeQuarantined && len(lacks) > 0:
 			w.Since = state.Stamp(n.StateSince)
 			w.Command = "iapmesh quarantine node " + n.Name + " --undo --reason upgraded"
-			w.Text = fmt.Sprintf("node %s is quarantined, and lacks %s: upgrade iapmesh on it, then release it",
+			w.Text = fmt.Sprintf("node %s is quarantined and lacks %s: upgrade iapmesh on it, then release it",
 				n.Name, feature.Text(lacks))
 		default:
 			continue
@@ -147,7 +148,7 @@ func (t *Tracker) certificateWarnings(v *state.View) (out []*iapmeshv1.Warning) 
 		if report, _ := t.Reports.Get(n.ID); report.GetCertificateProblem() != "" && t.Reports.Live(n.ID) {
 			out = append(out, &iapmeshv1.Warning{
 				Kind: iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE_FILE, Subject: n.ID,
-				Text: fmt.Sprintf("browsers may refuse a certificate of node %s: %s", n.Name,
+				Text: fmt.Sprintf("browsers may reject a certificate on node %s: %s", n.Name,
 					report.CertificateProblem),
 			})
 		}
@@ -216,8 +217,8 @@ func (t *Tracker) returnedNodes(v *state.View) *iapmeshv1.Warning {
 		Kind: iapmeshv1.WarningKind_WARNING_KIND_RETURNED_NODES, Since: state.Stamp(since),
 		Command: "iapmesh get nodes",
 		Text: fmt.Sprintf(
-			"%d nodes returned within an hour after more than a day. If none of you started them, their disks may "+
-				"be stolen: revoke them", count),
+			"%d nodes came back within an hour after more than a day offline. If no one on your team started them, "+
+				"their disks may have been stolen: revoke them", count),
 	}
 }
 
@@ -238,11 +239,11 @@ func (t *Tracker) rotationWarning(v *state.View, k *keyring.Key) *iapmeshv1.Warn
 	if overdue {
 		due := keyring.NextRotation(*k)
 		out.Since = state.Stamp(due)
-		out.Text = fmt.Sprintf("key %s (%s) was to be rotated by node %s at %s, and was not", k.Name, k.ID,
+		out.Text = fmt.Sprintf("key %s (%s) is overdue: node %s should have rotated it at %s", k.Name, k.ID,
 			rotator, due.UTC().Format(time.RFC3339))
 	} else {
 		out.Since = failing.Since
-		out.Text = fmt.Sprintf("node %s fails to rotate key %s (%s), and tries again", rotator, k.Name, k.ID)
+		out.Text = fmt.Sprintf("node %s cannot rotate key %s (%s) and will retry", rotator, k.Name, k.ID)
 	}
 	if failing != nil {
 		out.Text += ": " + failing.Error
@@ -302,7 +303,8 @@ func (t *Tracker) auditWarnings(v *state.View) []*iapmeshv1.Warning {
 	for id, f := range aggregators {
 		out = append(out, &iapmeshv1.Warning{
 			Kind: iapmeshv1.WarningKind_WARNING_KIND_AUDIT, Subject: id, Since: f.first.Since,
-			Text: fmt.Sprintf("aggregator %s takes no audit records from %s (%s in all): %s", v.Keyring.Nodes[id].Name,
+			Text: fmt.Sprintf("aggregator %s is not accepting audit records from %s (%s "+
+				"in total): %s", v.Keyring.Nodes[id].Name,
 				f.by, phrase.Count(f.nodes, "node"), f.first.Error),
 		})
 	}
@@ -310,8 +312,8 @@ func (t *Tracker) auditWarnings(v *state.View) []*iapmeshv1.Warning {
 		out = append(out, &iapmeshv1.Warning{
 			Kind: iapmeshv1.WarningKind_WARNING_KIND_AUDIT, Subject: worst.ID,
 			Text: fmt.Sprintf(
-				"no aggregator takes the audit records of %s; the log of %s is %.0f %% full, and when it is full, its "+
-					"users get 503",
+				"no aggregator is accepting audit records from %s; the log on %s is %.0f%% full, and when it is full, "+
+					"its users get 503",
 				phrase.Count(waiting, "node"), worst.Name, 100*fullest.GetAuditFullness()),
 		})
 	}
@@ -365,12 +367,12 @@ func lostCommitsWarning(lost *iapmeshv1.LostCommits) *iapmeshv1.Warning {
 	out := &iapmeshv1.Warning{
 		Kind: iapmeshv1.WarningKind_WARNING_KIND_LOST_COMMITS, Since: lost.GetNoticedAt(),
 		Command: "iapmesh get lost-changes",
-		Text: fmt.Sprintf("control nodes forgot commits after %s, up to %s: denials are in force again, other "+
-			"changes are lost", state.RevisionOf(lost.GetAfter()), state.RevisionOf(lost.GetUntil())),
+		Text: fmt.Sprintf("the control plane lost commits after %s, up to %s: denials are in force again, but "+
+			"other changes are lost", state.RevisionOf(lost.GetAfter()), state.RevisionOf(lost.GetUntil())),
 	}
 	if lost != nil && lost.After == nil {
-		out.Text = fmt.Sprintf("commits may be lost, also revocations: a node has seen revision %s, which the "+
-			"leader does not have. Follow the runbook docs/runbooks/lost-commits.md", state.RevisionOf(lost.Until))
+		out.Text = fmt.Sprintf("commits may be lost, including revocations: a node has seen revision %s, which "+
+			"the leader does not have. Follow the runbook docs/runbooks/lost-commits.md", state.RevisionOf(lost.Until))
 	}
 	return out
 }
@@ -380,14 +382,14 @@ func restoreWarning(r *keyring.Restoration) *iapmeshv1.Warning {
 		Kind: iapmeshv1.WarningKind_WARNING_KIND_RESTORATION, Subject: strconv.FormatUint(r.Statement.NewEpoch, 10),
 		Since: state.Stamp(r.Statement.Time),
 		Text: fmt.Sprintf(
-			"restored under epoch %d: nobody signs in, joins or uses a session until an administrator has "+
-				"confirmed the list", r.Statement.NewEpoch),
+			"restored under epoch %d: sign-ins, joins and sessions are blocked until an administrator "+
+				"confirms the restore", r.Statement.NewEpoch),
 		Command: "iapmesh get restore, then iapmesh confirm restore",
 	}
 	if r.Phase == keyring.RestorationRunning {
 		out.Text = fmt.Sprintf(
-			"a snapshot is being restored under epoch %d: nobody signs in, joins or uses a session; if that has "+
-				"ended early, repeat it", r.Statement.NewEpoch)
+			"a snapshot is being restored under epoch %d: sign-ins, joins and sessions are blocked; if the restore "+
+				"was interrupted, run it again", r.Statement.NewEpoch)
 		out.Command = "iapmesh restore snapshot, with the same file"
 	}
 	return out

@@ -39,7 +39,7 @@ func (s *server) RotateAuthority(
 	}
 	a := v.Keyring.Authorities[serial]
 	if a == nil {
-		return nil, fault.New(fault.Unavailable, "authority %s is made, but this node's view does not have it yet",
+		return nil, fault.New(fault.Unavailable, "authority %s was created, but is not in this node's view yet",
 			serial)
 	}
 	return &iapmeshv1.RotateAuthorityResponse{Authority: s.authorityStatus(v, a)}, nil

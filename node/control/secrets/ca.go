@@ -58,8 +58,8 @@ func (s *Service) prepareAuthority(t *txn.Tx, group seal.GroupKey) (serial strin
 	// Its certificates must be valid also if the clock is ahead: nobody could reach the mesh to replace them.
 	since := s.Clock.Confirmed().Truncate(time.Millisecond)
 	if t.Now.Sub(since) > keyring.AuthorityLife/2 {
-		return "", fault.New(fault.Conflict, "the clock of the leader has jumped by years: "+
-			"repeat this when `iapmesh status` no longer warns of that")
+		return "", fault.New(fault.Conflict, "the leader's clock has jumped by years: try again once `iapmesh "+
+			"status` no longer shows that warning")
 	}
 	next, key, err := keyring.NewAuthority(s.Random, since, t.View.Keyring.Mesh.TrustDomain)
 	if err != nil {

@@ -130,7 +130,7 @@ func checkNewGroup(t *txn.Tx, name string) error {
 	for _, key := range keys {
 		if !strings.Contains(strings.TrimPrefix(key, prefix), "/") { // else it is of a group with a longer name
 			return fault.New(fault.Internal, "recipient group %s: its record is missing, but %s is encrypted with "+
-				"its key, so no new key is made. Restore a snapshot", name, key)
+				"its key, so no new key will be generated. Restore a snapshot", name, key)
 		}
 	}
 	return nil

@@ -31,7 +31,7 @@ func (s *Service) newRing(t *txn.Tx, group seal.GroupKey) error {
 func (s *Service) beginRing(t *txn.Tx, from, to seal.GroupKey) error {
 	fresh := make([]byte, 32)
 	if _, err := io.ReadFull(s.Random, fresh); err != nil {
-		return fmt.Errorf("make a gossip key: %w", err)
+		return fmt.Errorf("generate a gossip key: %w", err)
 	}
 	return changeRing(t, from, to, func(r keyring.GossipRing,
 		keys [][]byte) (keyring.GossipRing, [][]byte, error) {
@@ -109,7 +109,7 @@ func (s *Service) RotateGossipKey(ctx context.Context, by string, force bool) (r
 			return err
 		}
 		if ring.Phase != keyring.RingStable {
-			return fault.New(fault.Conflict, "the gossip key is being replaced since %s: phase %s",
+			return fault.New(fault.Conflict, "a gossip key rotation has been in progress since %s: phase %s",
 				ring.BegunAt.UTC().Format(time.RFC3339), ring.Phase)
 		}
 		key, err := s.gossipGroupKey(t)

@@ -52,7 +52,7 @@ func (s *Service) switchGracedSecret(t *txn.Tx, k *keySwitch) error {
 		list.Earlier = slices.Insert(list.Earlier, 0, grace.Earlier{Secret: present, Until: until})
 		present = make([]byte, grace.SecretSize)
 		if _, err := io.ReadFull(s.Random, present); err != nil {
-			return fmt.Errorf("make a new value: %w", err)
+			return fmt.Errorf("generate a new value: %w", err)
 		}
 	}
 	if err := Put(t, k.key, name, present); err != nil {

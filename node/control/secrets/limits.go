@@ -85,10 +85,10 @@ func admitSecret(t *txn.Tx, s *keyring.Secret) error {
 	const advice = "Delete secrets that you no longer need (iapmesh get secrets, iapmesh delete secret)"
 	switch {
 	case after.count > max(before.count, MaxSecrets):
-		return fault.New(fault.Exhausted, "there would be %d secrets, at most %d are allowed. %s", after.count,
+		return fault.New(fault.Exhausted, "there would be %d secrets; the limit is %d. %s", after.count,
 			MaxSecrets, advice)
 	case after.bytes > max(before.bytes, MaxSecretsBytes):
-		return fault.New(fault.Exhausted, "all secrets would have %d bytes, at most %d are allowed. %s",
+		return fault.New(fault.Exhausted, "secrets would total %d bytes; the limit is %d. %s",
 			after.bytes, MaxSecretsBytes, advice)
 	}
 	t.Enables = NewFeatures(t.View, s)
@@ -106,8 +106,8 @@ func admitACME(t *txn.Tx, s *keyring.Secret) error {
 		u.otherBytes, what = u.otherBytes+u.bytes, "certificates and secrets"
 	}
 	if u.otherBytes > MaxCertificatesBytes {
-		return fault.New(fault.Exhausted, "%s would have more than %d KiB. Use wildcards, such as "+
-			`"*.example.com" in acme.hosts, with control.dns_challenge`, what, MaxCertificatesBytes>>10)
+		return fault.New(fault.Exhausted, "%s would exceed %d KiB. Use wildcards, such as \"*.example.com\" in "+
+			"acme.hosts, with control.dns_challenge", what, MaxCertificatesBytes>>10)
 	}
 	return nil
 }

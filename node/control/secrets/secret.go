@@ -20,7 +20,7 @@ import (
 func (s *Service) makeSecret(t *txn.Tx, key seal.GroupKey, name string, size int) error {
 	value := make([]byte, size)
 	if _, err := io.ReadFull(s.Random, value); err != nil {
-		return fmt.Errorf("make secret %s: %w", name, err)
+		return fmt.Errorf("generate secret %s: %w", name, err)
 	}
 	return Put(t, key, name, value)
 }
@@ -138,16 +138,17 @@ func (s *Service) SetSecretOf(
 		return revision.Revision{}, err
 	}
 	if len(value) == 0 || len(value) > seal.MaxSecret {
-		return revision.Revision{}, fault.New(fault.Invalid, "secret %s: %d bytes, want 1 to %d", name, len(value),
+		return revision.Revision{}, fault.New(fault.Invalid, "secret %s: %d bytes, "+
+			"expected 1 to %d", name, len(value),
 			seal.MaxSecret)
 	}
 	if own := keyring.UserSecret(name); own == keyring.SecretSAML || own == keyring.SecretSAMLNext {
 		if secret.Group != keyring.GroupProxies {
 			return revision.Revision{}, fault.New(fault.Invalid,
-				"secret %s is the key for SAML, which the proxies of all regions need", name)
+				"secret %s is the SAML key, which proxies in all regions need", name)
 		}
 		if _, err := saml.ParseKey(value); err != nil {
-			return revision.Revision{}, fmt.Errorf("secret %s is the key for SAML: %w", name, err)
+			return revision.Revision{}, fmt.Errorf("secret %s is the SAML key: %w", name, err)
 		}
 	}
 	return s.store(ctx, "set secret "+name, plainSecret{secret.Group, keyring.UserSecret(name), value},

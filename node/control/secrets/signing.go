@@ -173,7 +173,7 @@ func (s *Service) AnnounceSigningKey(
 	if len(req.PublicKey) != ed25519.PublicKeySize ||
 		!ed25519.Verify(req.PublicKey, keyring.AnnouncementMessage(nodeID), req.Proof) {
 		return revision.Revision{}, fault.New(fault.Denied,
-			"announce a session key: the proof that node %s holds it does not verify", nodeID)
+			"announce a session key: invalid proof of possession from node %s", nodeID)
 	}
 	v := s.Source.Load()
 	return s.ActInBatch(ctx, txn.Routine{What: "announce a session key of " + nodeID, Records: 1,

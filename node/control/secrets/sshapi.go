@@ -75,8 +75,8 @@ func (s *Service) awaitSSHKeys(ctx context.Context, route string) (*state.View, 
 		select {
 		case <-changed:
 		case <-ctx.Done():
-			return nil, nil, fault.New(fault.Unavailable, "the SSH CA of route %s is not made yet: see the "+
-				"leader's log", route)
+			return nil, nil, fault.New(fault.Unavailable, "the SSH CA for route %s has not been created yet: check "+
+				"the leader's log", route)
 		}
 	}
 }
@@ -96,8 +96,8 @@ func sshWarnings(v *state.View, route string) (out []string) {
 	at := slices.IndexFunc(v.Config.Routes, func(r *resource.Route) bool { return r.Name == route })
 	for _, u := range v.Config.Routes[at].Upstreams {
 		if u.Region == "" {
-			out = append(out, fmt.Sprintf("upstream %s has no region, so the file trusts all regions but private "+
-				"ones, and changes with each new region", u.URL))
+			out = append(out, fmt.Sprintf("upstream %s has no region, so the file trusts all non-private regions "+
+				"and changes whenever a region is added", u.URL))
 		} else if !v.HasProxy(u.Region) {
 			out = append(out, fmt.Sprintf("region %s has no proxy: nobody can log in to %s until one joins", u.Region,
 				u.URL))

@@ -83,8 +83,8 @@ func checkRoom(t *txn.Tx) error {
 	if wrapsApart(t.View) || !t.TooLarge() {
 		return nil
 	}
-	return fault.New(fault.Exhausted, "the keys of %d nodes no longer fit one commit. An owner can lift this "+
-		"limit: iapmesh enable feature %s", t.View.Keyring.CountTrusted(), feature.MemberKeys)
+	return fault.New(fault.Exhausted, "the keys for %d nodes no longer fit in one commit. An owner can lift "+
+		"this limit: iapmesh enable feature %s", t.View.Keyring.CountTrusted(), feature.MemberKeys)
 }
 
 // deleteUnusedWraps makes one commit at most, because nothing waits for it.

@@ -213,7 +213,7 @@ func (w *Writer) admit(d *declared) error {
 // noRoom is not Unavailable, because a client would only repeat the call.
 func noRoom(err error) error {
 	return fault.New(fault.Exhausted, "the leader cannot write the audit record, so nothing was done: %w. "+
-		"Start or add an aggregator, make room on the leader's disk, or run `iapmesh transfer leader`", err)
+		"Start or add an aggregator, free up space on the leader's disk, or run `iapmesh transfer leader`", err)
 }
 
 // Note records what has happened outside the state, on a node that may not lead. If the audit log does not

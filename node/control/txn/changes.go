@@ -141,7 +141,7 @@ func (w *Writer) Includes(v *state.View, at revision.Revision) error {
 		return fault.New(fault.NotFound, "no revision %s: the newest is %s", at, v.Revision)
 	case at.Epoch == began.Revision.Epoch && at.Term != 0 && at.Term < uint64(began.Term) &&
 		at.Index > began.Revision.Index:
-		return fault.New(fault.Conflict, "control nodes forgot revision %s: make the change again", at)
+		return fault.New(fault.Conflict, "the control plane lost revision %s: make the change again", at)
 	}
 	return nil
 }

@@ -23,8 +23,8 @@ func (t *Tx) mayWrite() error {
 	}
 	m, err := t.Mesh()
 	if err == nil && t.View.Revision.Epoch < m.EngineEpoch {
-		return fault.New(fault.Unavailable, "the mesh is moving to another engine (iapmesh migrate store): "+
-			"no changes until its control nodes are restarted with the new one")
+		return fault.New(fault.Unavailable, "the mesh is migrating to another storage engine (iapmesh migrate "+
+			"store): it is read-only until the control nodes are restarted with the new engine")
 	}
 	return err
 }
@@ -50,7 +50,7 @@ func (t *Tx) restoreGate() error {
 	}
 	if closed := (&keyring.Contents{Restoration: r}).Closed(); closed != nil {
 		// Not Unavailable: no program should try this again.
-		return fault.New(fault.Conflict, "it would let in again what is not let in now: %w", closed)
+		return fault.New(fault.Conflict, "the change would restore access that is currently denied: %w", closed)
 	}
 	return nil
 }

@@ -45,18 +45,19 @@ type NotLeaderError struct {
 
 func (e *NotLeaderError) Error() string {
 	if e.ID == "" && e.Forgetful != "" {
-		return "no control node leads: " + e.Forgetful +
-			" lost a part of the state (a disk was put back or replaced) and must not vote until another one leads; " +
-			"start the control nodes that are down, or, if they are lost for good, run `iapmesh recover` on this one"
+		return "there is no leader: " + e.Forgetful + " lost part of the state (a disk was restored or " +
+			"replaced) and cannot vote until another node is elected; start the control nodes that are down or, if " +
+			"they are permanently lost, run `iapmesh recover` on this node"
 	}
 	if e.ID == "" {
-		return "this node does not lead, and knows of no leader: no quorum, or an election is under way"
+		return "this node is not the leader and knows of no leader: there is no quorum, or an election " +
+			"is in progress"
 	}
-	return "this node does not lead: " + e.ID + " at " + e.Address + " does"
+	return "this node is not the leader: the leader is " + e.ID + " at " + e.Address
 }
 
 // Unwrap gives the kind.
-func (e *NotLeaderError) Unwrap() error { return fault.New(fault.Unavailable, "not leading") }
+func (e *NotLeaderError) Unwrap() error { return fault.New(fault.Unavailable, "not the leader") }
 
 // RequireLeader returns the term in which this node leads, or who leads instead.
 func (w *Writer) RequireLeader() (store.Term, error) {
@@ -145,7 +146,8 @@ func (w *Writer) CompareClocks() (off time.Duration, agreed bool, others int) {
 // and certificates would not be valid yet, and all that would stay when the clock is right again.
 func (w *Writer) CheckClock() error {
 	if off, _, _ := w.CompareClocks(); off != 0 {
-		return fault.New(fault.Unavailable, "the clock of this control node is %s: another one must lead",
+		return fault.New(fault.Unavailable, "the clock on this control node is %s: another control node must "+
+			"take over as leader",
 			ClockText(off))
 	}
 	return nil
@@ -154,7 +156,7 @@ func (w *Writer) CheckClock() error {
 // ClockText says how far a clock is ahead of the others, or behind them.
 func ClockText(ahead time.Duration) string {
 	if ahead < 0 {
-		return (-ahead).Round(time.Second).String() + " behind those of the others"
+		return (-ahead).Round(time.Second).String() + " behind the other nodes"
 	}
-	return ahead.Round(time.Second).String() + " ahead of those of the others"
+	return ahead.Round(time.Second).String() + " ahead of the other nodes"
 }

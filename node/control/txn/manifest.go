@@ -149,7 +149,7 @@ func FindManifest(
 		}
 	}
 	if found == nil {
-		return nil, replaced, fault.New(fault.NotFound, "the mesh knows no configuration %x", digest[:4])
+		return nil, replaced, fault.New(fault.NotFound, "the mesh has no record of configuration %x", digest[:4])
 	}
 	return found, replaced, nil
 }

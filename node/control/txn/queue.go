@@ -186,7 +186,7 @@ func (w *Writer) commitBatch(ctx context.Context, q *queue, batch []*queued) err
 		for i, c := range batch {
 			select {
 			case <-c.gone:
-				refused[i] = fault.New(fault.Unavailable, "the caller no longer waits")
+				refused[i] = fault.New(fault.Unavailable, "the caller is no longer waiting")
 			default:
 				refused[i] = t.try(c.Decide)
 			}

@@ -166,7 +166,7 @@ func (w *Writer) commit(
 		return store.Revision{}, err
 	}
 	return store.Revision{}, fault.New(fault.Unavailable,
-		"%s: others changed the same records %d times: try again", what, attempts)
+		"%s: conflicted with concurrent changes %d times: try again", what, attempts)
 }
 
 // showTimeout bounds how long an answer waits until this node's own view holds what was committed.

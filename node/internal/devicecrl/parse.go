@@ -36,7 +36,7 @@ const (
 const removeFromCRL = 8
 
 var errPartial = fault.New(fault.Invalid,
-	"the list is indirect, or only for CAs or for some reasons: give the address of the complete one")
+	"the CRL is indirect, or covers only CAs or some revocation reasons: use the URL of the complete CRL")
 
 // List is a revocation list that its CA has signed.
 type List struct {
@@ -53,29 +53,29 @@ type List struct {
 // may be out of date. Its error is Invalid.
 func Parse(data []byte, cas []resource.DeviceCA, now time.Time) (List, error) {
 	if len(data) > MaxBytes {
-		return List{}, fault.New(fault.Invalid, "the list has more than %d bytes", MaxBytes)
+		return List{}, fault.New(fault.Invalid, "the CRL has more than %d bytes", MaxBytes)
 	}
 	if block, rest := pem.Decode(data); block != nil {
 		if next, _ := pem.Decode(rest); next != nil {
-			return List{}, fault.New(fault.Invalid, "the file has several lists: give each an address of its own")
+			return List{}, fault.New(fault.Invalid, "the file contains several CRLs: publish each at its own URL")
 		}
 		data = block.Bytes
 	}
 	crl, err := x509.ParseRevocationList(data)
 	if err != nil {
-		return List{}, fault.New(fault.Invalid, "want a revocation list of version 2, in DER or PEM: %w", err)
+		return List{}, fault.New(fault.Invalid, "expected a version 2 CRL in DER or PEM: %w", err)
 	}
 	i := slices.IndexFunc(cas, func(ca resource.DeviceCA) bool {
 		return crl.CheckSignatureFrom(ca.Certificate) == nil
 	})
 	switch {
 	case i < 0:
-		return List{}, fault.New(fault.Invalid, "no certificate in ca that may sign lists has signed it. It "+
-			"names the issuer %.100q", crl.Issuer)
+		return List{}, fault.New(fault.Invalid, "the CRL is not signed by any certificate in ca that may sign "+
+			"CRLs. Its issuer is %.100q", crl.Issuer)
 	case crl.NextUpdate.IsZero():
-		return List{}, fault.New(fault.Invalid, "the list does not say when it is out of date (nextUpdate)")
+		return List{}, fault.New(fault.Invalid, "the CRL has no expiration time (nextUpdate)")
 	case crl.ThisUpdate.After(now.Add(maxAhead)):
-		return List{}, fault.New(fault.Invalid, "the list is dated %s, in the future", phrase.Time(crl.ThisUpdate))
+		return List{}, fault.New(fault.Invalid, "the CRL is dated %s, in the future", phrase.Time(crl.ThisUpdate))
 	}
 
 	l := List{Record: &iapmeshv1.DeviceCRL{Ca: cas[i].Fingerprint, ThisUpdate: state.Stamp(crl.ThisUpdate),
@@ -120,7 +120,7 @@ func (l *List) readExtensions(extensions []pkix.Extension) error {
 			}
 			l.Scope, l.ScopeURLs = string(e.Value), urlsOf(p.Name)
 		case e.Critical:
-			return fault.New(fault.Invalid, "the list has the unknown critical extension %.60s", id)
+			return fault.New(fault.Invalid, "the CRL has the unknown critical extension %.60s", id)
 		}
 	}
 	return nil
@@ -172,7 +172,7 @@ func (l *List) readEntries(entries []x509.RevocationListEntry) error {
 	var revoked, removed [][]byte
 	for _, e := range entries {
 		if slices.ContainsFunc(e.Extensions, func(e pkix.Extension) bool { return e.Critical }) {
-			return fault.New(fault.Invalid, "an entry of the list has a critical extension")
+			return fault.New(fault.Invalid, "a CRL entry has a critical extension")
 		}
 
 		switch serial := e.SerialNumber.Bytes(); {

@@ -65,24 +65,24 @@ func TestParse(t *testing.T) {
 		})
 	}
 	good := signed(t, ca, nil)
-	const partial = "indirect, or only for"
+	const partial = "indirect, or covers only"
 	for name, tc := range map[string]struct {
 		data    []byte
 		refusal string
 	}{
 		"DER": {good, ""},
 		"two lists in a file": {bytes.Repeat(pem.EncodeToMemory(&pem.Block{Type: "X509 CRL", Bytes: good}), 2),
-			"several lists"},
+			"several CRLs"},
 		"PEM":                         {pem.EncodeToMemory(&pem.Block{Type: "X509 CRL", Bytes: good}), ""},
 		"with its distribution point": {extension(28, true, 0x30, 7, 0xa0, 5, 0xa0, 3, 0x86, 1, 'a'), ""},
 		"a delta":                     {extension(27, true, 2, 1, 1), ""},
 		"only for end entities":       {extension(28, true, 0x30, 3, 0x81, 1, 0xff), ""},
 		"with a harmless extension":   {extension(99, false, 5, 0), ""},
 
-		"a web page":                {[]byte("<html>"), "want a revocation list"},
+		"a web page":                {[]byte("<html>"), "expected a version 2 CRL"},
 		"too large":                 {make([]byte, devicecrl.MaxBytes+1), "more than"},
-		"of a CA of the same name":  {signed(t, unknown, nil), "has signed it"},
-		"changed after signing":     {bytes.Replace(good, []byte{2, 2, 1, 2}, []byte{2, 2, 1, 3}, 1), "has signed it"},
+		"of a CA of the same name":  {signed(t, unknown, nil), "is not signed by"},
+		"changed after signing":     {bytes.Replace(good, []byte{2, 2, 1, 2}, []byte{2, 2, 1, 3}, 1), "is not signed by"},
 		"a delta without a base":    {extension(27, true, 5, 0), "invalid base number"},
 		"only for CAs":              {extension(28, true, 0x30, 3, 0x82, 1, 0xff), partial},
 		"only for some reasons":     {extension(28, true, 0x30, 4, 0x83, 2, 6, 0x40), partial},
@@ -92,7 +92,7 @@ func TestParse(t *testing.T) {
 		"with a critical entry": {signed(t, ca, func(l *x509.RevocationList) {
 			l.RevokedCertificateEntries[0].ExtraExtensions = []pkix.Extension{{Id: asn1.ObjectIdentifier{2, 5, 29, 29},
 				Critical: true, Value: []byte{0x30, 0}}}
-		}), "an entry"},
+		}), "a CRL entry"},
 		"of the future": {signed(t, ca, func(l *x509.RevocationList) {
 			l.ThisUpdate = l.ThisUpdate.Add(30 * time.Minute)
 		}), "in the future"},

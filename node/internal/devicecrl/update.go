@@ -44,7 +44,7 @@ func (f *Fetcher) update(ctx context.Context, v *state.View, last attempt) attem
 	for _, err := range errs {
 		result.problems = append(result.problems, err.Error())
 		if errors.Is(err, errPartial) {
-			result.gaps = append(result.gaps, "crl_url names an incomplete CRL")
+			result.gaps = append(result.gaps, "crl_url points to an incomplete CRL")
 		}
 	}
 
@@ -56,7 +56,8 @@ func (f *Fetcher) update(ctx context.Context, v *state.View, last attempt) attem
 		p := publishedBy(ca, lists)
 		p.partial, p.sources = len(errs) > 0, sourcesOf(v, ca, result.samples, f.cfg.Writer.Now())
 		if len(p.bases) == 0 && len(p.deltas) > 0 && !p.partial {
-			result.gaps = append(result.gaps, "crl_url names only a delta CRL: add the address of the complete CRL")
+			result.gaps = append(result.gaps, "crl_url points only to a delta CRL: add the address of the "+
+				"complete CRL")
 		}
 		if base, ok := last.bases[ca]; ok && len(p.bases) == 0 { // the delta CRL may still be reachable
 			p.bases, p.partial = []List{base}, true
@@ -187,7 +188,7 @@ func (f *Fetcher) store(ctx context.Context, p published, result *attempt) error
 		old, base := t.View.DeviceCRLs()[latest.Record.Ca], latest.Record
 		older, gap = nil, nil
 		if old != nil && compareAge(base, old) < 0 {
-			older = fmt.Errorf("the list of %s is older than the one that the mesh has, of %s",
+			older = fmt.Errorf("the CRL dated %s is older than the stored CRL, dated %s",
 				phrase.Time(state.Time(base.ThisUpdate)), phrase.Time(state.Time(old.ThisUpdate)))
 			base = old
 		}

@@ -24,12 +24,12 @@ func (f *Fetcher) Warnings(v *state.View) (out []*iapmeshv1.Warning) {
 		var text string
 		switch refused := refusals(v, a, now); {
 		case len(refused) > 0:
-			text = "devices of " + name + " pass no new check" + forRoutes(v, name) + ": " +
+			text = "new device checks for " + name + " fail" + forRoutes(v, name) + ": " +
 				strings.Join(slices.Concat(refused, last.gaps), "; ")
 		case len(last.gaps) > 0:
-			text = "revoked devices of " + name + " may still get in: " + strings.Join(last.gaps, "; ")
+			text = "revoked devices from " + name + " may still have access: " + strings.Join(last.gaps, "; ")
 		case len(last.problems) > 0 && now.Sub(last.failingSince) >= WarnAfter:
-			text = "the mesh does not learn which devices of " + name + " their CA revokes"
+			text = "the mesh is not receiving CRL updates for " + name
 		default:
 			continue
 		}

@@ -119,7 +119,7 @@ func judge(dir string, samples []sample, present sample, total uint64) string {
 	free := present.Free
 	room := fmt.Sprintf("%s of %s are free", size(float64(free)), size(float64(total)))
 	if free < total/100 || free < min(total/20, littleRoom) {
-		return fmt.Sprintf("the disk of %s is nearly full: %s", dir, room)
+		return fmt.Sprintf("the disk holding %s is nearly full: %s", dir, room)
 	}
 	for _, t := range trends {
 		first := slices.IndexFunc(samples, func(s sample) bool { return present.At.Sub(s.At) <= t.over })
@@ -130,7 +130,7 @@ func judge(dir string, samples []sample, present sample, total uint64) string {
 		if perSecond*t.ahead.Seconds() > float64(free) {
 			left := time.Duration(float64(free) / perSecond * float64(time.Second))
 			n, unit, _ := phrase.LargestUnit(left)
-			return fmt.Sprintf("the disk of %s will be full in about %s: %s, and it fills by %s a day", dir,
+			return fmt.Sprintf("the disk holding %s will be full in about %s: %s, and usage grows by %s a day", dir,
 				phrase.Count(n, unit), room, size(perSecond*day.Seconds()))
 		}
 	}

@@ -57,7 +57,7 @@ func TestWhenADiskWillBeFull(t *testing.T) {
 		want  string
 	}{
 		"idle":                {free: 100, story: []hours{{6, 0}}},
-		"full in five days":   {126, []hours{{6, 1}}, "data/audit will be full in about 5 days: 120.0 GiB of 1000.0 GiB are free, and it fills by 24.0 GiB a day"},
+		"full in five days":   {126, []hours{{6, 1}}, "data/audit will be full in about 5 days: 120.0 GiB of 1000.0 GiB are free, and usage grows by 24.0 GiB a day"},
 		"full in eight days":  {free: 198, story: []hours{{6, 1}}},
 		"too early to say":    {free: 100, story: []hours{{3, 1}}},
 		"one burst":           {free: 500, story: []hours{{3, 0}, {2, 200}, {1, 0}}},

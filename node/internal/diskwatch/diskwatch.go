@@ -126,12 +126,14 @@ func (d *Disk) judge() error {
 	defer d.mu.Unlock()
 	for began := range d.pending {
 		if d.since(began) >= HangsAfter {
-			return fault.New(fault.Unavailable, "the disk of %s hangs: a write has not returned for over %s", d.dir,
+			return fault.New(fault.Unavailable, "the disk holding %s is stalled: a write has not "+
+				"returned for over %s", d.dir,
 				HangsAfter)
 		}
 	}
 	if d.slow >= slowWrites {
-		return fault.New(fault.Unavailable, "the disk of %s hangs: each write takes over %s", d.dir, slowAfter)
+		return fault.New(fault.Unavailable, "the disk holding %s is stalled: each write "+
+			"takes over %s", d.dir, slowAfter)
 	}
 	return nil
 }

@@ -55,7 +55,7 @@ func TestWhichWritesAreTrouble(t *testing.T) {
 				stop := run(t, w)
 				time.Sleep(30 * time.Second) // nobody writes but the watch
 				err := disk.Trouble()
-				if (err != nil) != (c.trouble != "") || err != nil && !strings.HasSuffix(err.Error(), dir+" hangs: "+c.trouble) {
+				if (err != nil) != (c.trouble != "") || err != nil && !strings.HasSuffix(err.Error(), dir+" is stalled: "+c.trouble) {
 					t.Errorf("trouble: %v, want %q", err, c.trouble)
 				}
 				if err := other.Trouble(); err != nil {

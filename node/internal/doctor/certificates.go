@@ -29,27 +29,28 @@ func (h *Hosts) Check(v *state.View, now time.Time, roots *x509.CertPool) (out [
 		}
 		if behindProxy(v) && (!s.covers || c.Result == iapmeshv1.CheckResult_CHECK_RESULT_OK ||
 			text == "" && s.selfSigned()) {
-			c = area.NotChecked(object, c.Cause+". With trusted_proxies, users may get a load balancer's instead",
+			c = area.NotChecked(object, c.Cause+". With trusted_proxies, users may see a load balancer's "+
+				"certificate instead",
 				"open the host in a browser")
 		}
 		out = append(out, c)
 	}
 	_, partly := h.withSingleNames(v)
 	for _, host := range partly {
-		out = append(out, area.NotChecked("host "+host, "only single names below it have certificates",
-			"if users open other names, add certificates for them, or a wildcard certificate"))
+		out = append(out, area.NotChecked("host "+host, "only individual subdomains have certificates",
+			"if users access other subdomains, add certificates for them, or a wildcard certificate"))
 	}
 	_, others := h.ofConsole(v)
 	for _, host := range others {
 		out = append(out, area.NotChecked("host "+host, "this console has no certificate for it, but it may be "+
-			"the name of another control node", "if it leads to this node, add a certificate for it"))
+			"the name of another control node", "if the name points to this node, add a certificate for it"))
 	}
 	served := h.ofUsers(v, false)
 	if others := slices.DeleteFunc(h.ofUsers(v, true), func(host string) bool {
 		_, found := slices.BinarySearch(served, host)
 		return found
 	}); len(others) > 0 {
-		out = append(out, area.NotChecked("host "+others[0], "an ingress has the certificate of "+
+		out = append(out, area.NotChecked("host "+others[0], "an ingress serves the certificate for "+
 			health.Some(others), "open the host in a browser"))
 	}
 	return out
@@ -61,14 +62,14 @@ func (s *shown) selfSigned() bool {
 }
 
 func (s *shown) checkChain(object string, now time.Time, roots *x509.CertPool) *iapmeshv1.Check {
-	const area, complete = health.AreaCertificates, "put the certificate into the file, and after it the " +
-		"present intermediate certificates of its CA"
+	const area, complete = health.AreaCertificates, "put the certificate in the file, followed by its CA's " +
+		"current intermediate certificates"
 	leaf := s.certificate.Leaf
 	last, options := leaf, x509.VerifyOptions{Roots: roots, Intermediates: x509.NewCertPool(), CurrentTime: now}
 	for _, der := range s.certificate.Certificate[1:] {
 		var err error
 		if last, err = x509.ParseCertificate(der); err != nil {
-			return area.Finding(object, s.name()+" has a damaged chain: "+err.Error(), complete)
+			return area.Finding(object, s.name()+" has a malformed chain: "+err.Error(), complete)
 		}
 		options.Intermediates.AddCert(last)
 	}
@@ -83,7 +84,7 @@ func (s *shown) checkChain(object string, now time.Time, roots *x509.CertPool) *
 		if until.Before(leaf.NotAfter) && until.Sub(now) < certificateNotice {
 			return area.Finding(object, "a CA in the chain of "+s.name()+" expires at "+phrase.Time(until), complete)
 		}
-		return area.OK(object, "%s has the name and a trusted chain, and is valid until %s", s.name(),
+		return area.OK(object, "%s matches the hostname, has a trusted chain, and is valid until %s", s.name(),
 			phrase.Time(until))
 	}
 	// Browsers may trust a CA that this machine does not know. The rest of the chain must hold all the same.
@@ -94,13 +95,13 @@ func (s *shown) checkChain(object string, now time.Time, roots *x509.CertPool) *
 	case err != nil:
 		return area.Finding(object, s.name()+" is not valid: "+err.Error(), complete)
 	case s.selfSigned():
-		return area.Finding(object, s.name()+" is self-signed, so browsers warn of it",
-			"get one from a CA. If your users trust this one, add it to the CAs of the node's system")
+		return area.Finding(object, s.name()+" is self-signed, so browsers show a warning",
+			"get a certificate from a CA. If your users trust this one, add it to the node's system trust store")
 	case last == leaf && len(leaf.IssuingCertificateURL) > 0:
 		return area.Finding(object, s.name()+" lacks the certificate of its CA "+leaf.Issuer.String(),
-			complete+". If that is a root CA of your own, add it to the CAs of the node's system")
+			complete+". If that is your own root CA, add it to the node's system trust store")
 	}
-	return area.NotChecked(object, s.name()+" has the name and has not expired, but the node does not know its "+
-		"CA "+last.Issuer.String(), "if this is a root CA of your own, add it to the CAs of the node's system. "+
-		"Otherwise "+complete)
+	return area.NotChecked(object, s.name()+" matches the hostname and has not expired, but the node does "+
+		"not trust its CA "+last.Issuer.String(), "if this is your own root CA, add it to the node's system trust "+
+		"store. Otherwise "+complete)
 }

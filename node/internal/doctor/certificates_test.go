@@ -55,7 +55,7 @@ func TestCertificates(t *testing.T) {
 		"wrong intermediate":    {chain{issue("a", middle, 30*day, all...), own}, "FINDING", "is not valid"},
 		"expired intermediate":  {chain{issue("a", ended, 30*day, all...), ended}, "FINDING", "has expired"},
 		"expiring intermediate": {chain{issue("a", ending, 30*day, all...), ending}, "FINDING", "a CA in the chain"},
-		"a CA of one's own":     {chain{issue("a", own, 30*day, all...)}, "NOT_CHECKED", "does not know its CA CN=own"},
+		"a CA of one's own":     {chain{issue("a", own, 30*day, all...)}, "NOT_CHECKED", "does not trust its CA CN=own"},
 	} {
 		c := &tls.Certificate{Leaf: tc.chain[0]}
 		for _, link := range tc.chain {

@@ -17,10 +17,10 @@ import (
 const (
 	seenLimit = 4 << 10 // bytes
 
-	sharedAddress    = ". So rules with ips, rate limits and audit records see this address for every user"
-	useProxyProtocol = "let the load balancer send PROXY headers, and add its address to " +
-		"listen.proxy_protocol in node.yaml. trusted_proxies is only for load balancers that speak HTTP"
-	compareAudit = "open a host from another network, and compare your address with the one in " +
+	sharedAddress    = ". As a result, ips rules, rate limits and audit records see this address for every user"
+	useProxyProtocol = "enable the PROXY protocol on the load balancer, and add its address to " +
+		"listen.proxy_protocol in node.yaml. trusted_proxies is only for HTTP load balancers"
+	compareAudit = "access an application from another network, and compare your address with the one in " +
 		"iapmesh query audit"
 )
 
@@ -40,14 +40,14 @@ func (w *way) checkClientAddress(ctx context.Context, host, address string) *iap
 	token := clientaddr.Token(w.node.Hosts.NodeID, w.node.Key, w.node.Now())
 	resp, err := get(ctx, conn, host, clientaddr.Path, http.Header{clientaddr.Header: {token}})
 	if err != nil {
-		return unknown("there is no answer: "+causeOf(err), "try again")
+		return unknown("no response: "+causeOf(err), "try again")
 	}
 	defer resp.Body.Close()
 
 	var seen clientaddr.Seen
 	err = json.NewDecoder(io.LimitReader(resp.Body, seenLimit)).Decode(&seen)
 	if err != nil || resp.StatusCode != http.StatusOK || !seen.Peer.IsValid() {
-		return unknown("the proxy does not say which address it sees: it may run an older release",
+		return unknown("the proxy does not report which address it sees: it may be running an older release",
 			"upgrade the proxies, or "+compareAudit)
 	}
 	return judgeClientAddress(object, seen, endpointOf(conn.LocalAddr()), ipOf(conn.RemoteAddr()))
@@ -70,7 +70,7 @@ func judgeClientAddress(
 	case seen.Forwarded && !seen.Origin.IsValid():
 		return area.Finding(object, fmt.Sprintf("the load balancer at %s does not send the user's address in "+
 			"X-Forwarded-For%s", peer, sharedAddress),
-			"let it set X-Forwarded-For, and make sure that its address is in trusted_proxies in Settings")
+			"configure it to set X-Forwarded-For, and make sure that its address is in trusted_proxies in Settings")
 	case seen.Forwarded && (!seen.Trusted || seen.Client != seen.Origin):
 		return area.Finding(object, fmt.Sprintf("the load balancer at %s forwards requests, but is not in "+
 			"trusted_proxies%s", seen.Client, sharedAddress),
@@ -91,8 +91,8 @@ func judgeClientAddress(
 		if seen.Trusted {
 			cause += ". It is in trusted_proxies but sets no X-Forwarded-For, so users can forge that header"
 		}
-		return area.Finding(object, cause, "if it speaks HTTP, let it set X-Forwarded-For, and add it to "+
-			"trusted_proxies. Otherwise "+useProxyProtocol)
+		return area.Finding(object, cause, "if it is an HTTP load balancer, configure it to set X-Forwarded-For "+
+			"and add it to trusted_proxies. Otherwise "+useProxyProtocol)
 	}
 	return area.NotChecked(object, fmt.Sprintf("the proxy sees %s instead of the node's own address. That "+
 		"may be NAT, or a TCP load balancer that hides the addresses of all users", peer),

@@ -36,7 +36,7 @@ func TestClientAddress(t *testing.T) {
 		"a CDN before it": {public, forwarded(true, "203.0.113.7", "192.0.2.2"), "FINDING",
 			"the load balancer at 203.0.113.7 forwards"},
 		"another header": {public, forwarded(true, private, ""), "FINDING", "the load balancer at 10.0.0.9 does not"},
-		"an older proxy": {public, "", "NOT_CHECKED", "the proxy does not say"},
+		"an older proxy": {public, "", "NOT_CHECKED", "the proxy does not report"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			inBubble(t, func(t *testing.T) {

@@ -37,7 +37,8 @@ func (n *Node) tryDeviceURL(run context.Context, v *state.View, out *results) {
 func (n *Node) checkDeviceURL(ctx context.Context, u *url.URL) *iapmeshv1.Check {
 	const (
 		area   = health.AreaDNS
-		repair = "set listen.device in node.yaml of the proxies, and let device_url lead there by TCP"
+		repair = "set listen.device in the proxies' node.yaml, and point device_url at that listener with " +
+			"TCP passthrough"
 	)
 	object, host := "device_url "+u.String(), u.Hostname()
 	unknown := func(cause string) *iapmeshv1.Check {
@@ -51,11 +52,11 @@ func (n *Node) checkDeviceURL(ctx context.Context, u *url.URL) *iapmeshv1.Check 
 	dns, _ := errors.AsType[*net.DNSError](err)
 	switch {
 	case dns != nil && dns.IsNotFound:
-		return area.Finding(object, "DNS has no address for it", repair)
+		return area.Finding(object, "the name does not resolve", repair)
 	case errors.Is(err, syscall.ECONNREFUSED):
 		return area.Finding(object, "it refuses connections", repair)
 	case err != nil: // many networks do not reach their own public address
-		return unknown("it takes no connection from the node")
+		return unknown("the node cannot connect to it")
 	}
 	defer conn.Close()
 	asked := false
@@ -68,14 +69,15 @@ func (n *Node) checkDeviceURL(ctx context.Context, u *url.URL) *iapmeshv1.Check 
 	err = secure.HandshakeContext(ctx)
 	switch {
 	case errors.As(err, new(tls.RecordHeaderError)):
-		return area.Finding(object, "a server answers without TLS", repair)
+		return area.Finding(object, "a server responds without TLS", repair)
 	case err != nil:
-		return unknown("it takes the connection, but gives no answer: " + causeOf(err))
+		return unknown("it accepts the connection but does not respond: " + causeOf(err))
 	case !asked:
-		return area.Finding(object, "it answers, but asks for no certificate: it may lead to listen.proxy, or "+
-			"to a load balancer that terminates TLS", repair)
+		return area.Finding(object, "it responds but does not request a client certificate: it may point to "+
+			"listen.proxy, or to a load balancer that terminates TLS", repair)
 	case secure.ConnectionState().PeerCertificates[0].VerifyHostname(host) != nil:
-		return area.Finding(object, "its certificate does not cover "+host, "give the proxies one that does")
+		return area.Finding(object, "its certificate does not cover "+host, "give the proxies a certificate "+
+			"that covers this host")
 	}
-	return area.OK(object, "it answers, and asks for a certificate")
+	return area.OK(object, "it responds and requests a client certificate")
 }

@@ -25,12 +25,12 @@ func TestProxiesTryTheDeviceURL(t *testing.T) {
 		err           error
 		result, cause string
 	}{
-		"listen.device":       {covered, asks(), nil, "OK", "it answers, and asks"},
-		"listen.proxy":        {covered, &tls.Config{}, nil, "FINDING", "it answers, but asks for no"},
+		"listen.device":       {covered, asks(), nil, "OK", "it responds and requests"},
+		"listen.proxy":        {covered, &tls.Config{}, nil, "FINDING", "it responds but does not request"},
 		"another certificate": {"device.test", asks(), nil, "FINDING", "its certificate does not cover"},
 		"closed":              {covered, nil, syscall.ECONNREFUSED, "FINDING", "it refuses"},
-		"not in DNS":          {covered, nil, &net.DNSError{IsNotFound: true}, "FINDING", "DNS has no"},
-		"silent":              {covered, nil, os.ErrDeadlineExceeded, "NOT_CHECKED", "it takes no"},
+		"not in DNS":          {covered, nil, &net.DNSError{IsNotFound: true}, "FINDING", "the name does not resolve"},
+		"silent":              {covered, nil, os.ErrDeadlineExceeded, "NOT_CHECKED", "the node cannot connect"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

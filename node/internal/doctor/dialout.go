@@ -17,13 +17,14 @@ func checkLinks(v *state.View, r *iapmeshv1.DialOutReport) (out []*iapmeshv1.Che
 		case l.Error == "":
 			out = append(out, health.AreaNodes.OK(object, "it is open"))
 		case l.Relayed:
-			out = append(out, health.AreaNodes.OK(object, "it needs none, because a relay has one: %s", l.Error))
+			out = append(out, health.AreaNodes.OK(object, "no direct connection is needed, because a relay is "+
+				"connected: %s", l.Error))
 		case r.Entrance != "":
-			out = append(out, health.AreaNodes.Finding(object, "there is none: "+l.Error,
-				"start that node, and let the proxies at the entrance connect to "+to.Addresses.Mesh))
+			out = append(out, health.AreaNodes.Finding(object, "not connected: "+l.Error,
+				"start that node, and allow the proxies behind the tunnel endpoint to connect to "+to.Addresses.Mesh))
 		default:
-			out = append(out, health.AreaNodes.Finding(object, "there is none: "+l.Error,
-				"start that node, and let the proxy that dials out connect to "+to.Addresses.Mesh))
+			out = append(out, health.AreaNodes.Finding(object, "not connected: "+l.Error,
+				"start that node, and allow the dial_out proxy to connect to "+to.Addresses.Mesh))
 		}
 	}
 	return out

@@ -36,7 +36,7 @@ func TestEachRegionLooksUpTheHostsItself(t *testing.T) {
 			return nil, &net.DNSError{IsNotFound: true}
 		}
 		has(t, w.diagnose(), "OK dns host app.test [eu/px-1] it resolves to 192.0.2.1",
-			"FINDING dns host app.test [us/px-2] DNS has no address", "FINDING dns host slow.test [us/px-2] DNS does not answer",
+			"FINDING dns host app.test [us/px-2] the name does not resolve", "FINDING dns host slow.test [us/px-2] DNS did not respond",
 			"NOT_CHECKED dns host *.wild.test [us/px-2]", "OK dns host auth.localhost [eu/px-1 us/px-2]")
 	})
 }
@@ -47,7 +47,7 @@ func TestOldAndSilentNodesAreNotChecked(t *testing.T) {
 		w.nodes["old"], w.nodes["older"], w.hanging = nil, nil, "silent"
 		got := w.diagnose()
 		has(t, got, "NOT_CHECKED certificates node old [] it runs a release without", "NOT_CHECKED upstreams region us",
-			"NOT_CHECKED clocks node silent [] it does not answer", "NOT_CHECKED dns region ap",
+			"NOT_CHECKED clocks node silent [] it is not responding", "NOT_CHECKED dns region ap",
 			"NOT_CHECKED identity providers region ap", "OK dns host app.test [eu/px]")
 		if n := count(got, "NOT_CHECKED dns region eu") + count(got, "OK nodes node old"); n > 0 {
 			t.Error(strings.Join(got, "\n"))
@@ -95,9 +95,9 @@ func TestWhatNodesKnowOfThemselves(t *testing.T) {
 		w.nodes["late"].Unready = func() []string { return []string{"no keys"} }
 		w.nodes["ctl"].StoreTrouble = func() string { return "disk full" }
 		w.nodes["right"].DialAggregator = func(context.Context, *keyring.Node) error { return net.ErrClosed }
-		has(t, w.diagnose(), "FINDING clocks node early [] its clock differs from that of ctl by 20s",
+		has(t, w.diagnose(), "FINDING clocks node early [] its clock differs from the clock on ctl by 20s",
 			"FINDING clocks node late", "OK clocks node right", "FINDING nodes node late [us/late] it is not ready: no keys",
-			"FINDING aggregators node ctl [eu/ctl] disk full", "FINDING aggregators node ctl [ap/right] there is no connection")
+			"FINDING aggregators node ctl [eu/ctl] disk full", "FINDING aggregators node ctl [ap/right] cannot connect to it")
 	})
 }
 

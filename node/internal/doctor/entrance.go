@@ -30,11 +30,12 @@ func (n *Node) tryEntrance(run context.Context, v *state.View, out *results) {
 		object := "entrance " + name
 		switch answered, err := n.CheckEntrance(ctx, name, keyring.Pin(authority.Certificate)); {
 		case err == nil:
-			out.add(area.OK(object, "it leads to a control node"))
+			out.add(area.OK(object, "a control node is reachable through it"))
 		case answered || own:
-			out.add(area.Finding(object, err.Error(), "let the name lead to listen.proxy of the proxies, by TCP"))
+			out.add(area.Finding(object, err.Error(), "point the name at the proxies' HTTPS listener "+
+				"(listen.proxy) with TCP passthrough"))
 		default: // many networks do not reach their own public address
-			out.add(area.NotChecked(object, err.Error(), "try it from a site, with iapmesh setup --join"))
+			out.add(area.NotChecked(object, err.Error(), "test it from a remote site with iapmesh setup --join"))
 		}
 	})
 }

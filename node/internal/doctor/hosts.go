@@ -117,9 +117,9 @@ type shown struct {
 
 func (s *shown) name() string {
 	if s.file == "" {
-		return "the certificate of " + health.Some(s.hosts) + " (ACME)"
+		return "the certificate for " + health.Some(s.hosts) + " (ACME)"
 	}
-	return "the certificate of " + health.Some(s.hosts) + " (" + s.file + ")"
+	return "the certificate for " + health.Some(s.hosts) + " (" + s.file + ")"
 }
 
 // shown groups the hosts by their certificates, in the order of their first hosts.

@@ -44,7 +44,7 @@ func (n *Node) tryIssuers(ctx context.Context, v *state.View, out *results) {
 func tryIssuer(run context.Context, rule *keyring.TokenRule, object string) *iapmeshv1.Check {
 	const area = health.AreaKeys
 	if rule.Keys != "" {
-		return area.OK(object, "the key has the issuer's public keys, so no join needs the issuer")
+		return area.OK(object, "the key includes the issuer's public keys, so joins do not depend on the issuer")
 	}
 	ctx, cancel := context.WithTimeout(run, answerWait)
 	defer cancel()
@@ -54,7 +54,8 @@ func tryIssuer(run context.Context, rule *keyring.TokenRule, object string) *iap
 	case run.Err() != nil:
 		return outOfTime(area, object)
 	default:
-		return area.Finding(object, fmt.Sprintf("its public keys cannot be fetched, so joins may wait: %v", err),
-			"let all control nodes reach it without credentials, or issue a key with --jwks-file")
+		return area.Finding(object, fmt.Sprintf("its public keys cannot be fetched, so joins may "+
+			"be delayed: %v", err),
+			"make sure that all control nodes can reach it without credentials, or issue a key with --jwks-file")
 	}
 }

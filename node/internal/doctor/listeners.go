@@ -18,8 +18,8 @@ func usesHSTS(v *state.View) bool { return v.Config.Settings != nil && v.Config.
 // checkPlainHTTP tries port 80 of an address at whose port 443 the mesh answers. A closed port is never
 // a finding: many meshes serve only HTTPS on purpose, and doctor must pass there.
 func (w *way) checkPlainHTTP(ctx context.Context, ip string) *iapmeshv1.Check {
-	const remedy = "to redirect them to HTTPS, set listen.http: 0.0.0.0:80 in node.yaml of the proxies, " +
-		"and open port 80 in the firewall or load balancer. To serve only HTTPS, set hsts in Settings"
+	const remedy = "to redirect them to HTTPS, set listen.http: 0.0.0.0:80 in the proxies' node.yaml, and " +
+		"open port 80 in the firewall or load balancer. To serve only HTTPS, set hsts in Settings"
 	address := net.JoinHostPort(ip, "80")
 	object := "plain HTTP at " + address
 
@@ -30,8 +30,8 @@ func (w *way) checkPlainHTTP(ctx context.Context, ip string) *iapmeshv1.Check {
 		return health.AreaDNS.NotChecked(object, "nothing listens on port 80, so users who open an http:// link "+
 			"get a connection error. That may be intended", remedy)
 	}
-	return health.AreaDNS.NotChecked(object, "port 80 does not answer the node, so users who open an http:// "+
-		"link may get no answer", remedy)
+	return health.AreaDNS.NotChecked(object, "port 80 does not respond to the node, so http:// links may "+
+		"time out for users", remedy)
 }
 
 // checkConsole checks that some control node serves the console, if the Settings have hosts for it. It runs
@@ -58,10 +58,10 @@ func (r *round) checkConsole() []*iapmeshv1.Check {
 	}
 
 	if len(unknown) > 0 {
-		return []*iapmeshv1.Check{area.NotChecked(object, "no control node says that it has listen.console, but "+
-			"it is not known for "+health.Some(unknown), "open the console in a browser")}
+		return []*iapmeshv1.Check{area.NotChecked(object, "no control node reports listen.console, but the "+
+			"setting is unknown for "+health.Some(unknown), "open the console in a browser")}
 	}
 	return []*iapmeshv1.Check{area.Finding(object, "Settings has console.hosts ("+health.Some(s.Console.Hosts)+
 		"), but no control node has listen.console, so nothing serves it",
-		"set listen.console in node.yaml of a control node, and restart that node")}
+		"set listen.console in a control node's node.yaml, and restart that node")}
 }

@@ -27,7 +27,7 @@ func TestEachAccountHasItsResult(t *testing.T) {
 		})
 		const build = " upstreams upstream ssh://build of route build [eu/px] "
 		has(t, w.diagnose(), "OK"+build+"the mesh can log in as a", "OK"+build, "FINDING"+build+"refused for admin/ana",
-			"NOT_CHECKED"+build+"who knows", "FINDING"+build+"it does not answer within 4s")
+			"NOT_CHECKED"+build+"who knows", "FINDING"+build+"it did not respond within 4s")
 	})
 }
 

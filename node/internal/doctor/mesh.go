@@ -147,8 +147,8 @@ func (r *round) ask(ctx context.Context, n *keyring.Node) {
 	}
 	g := group{n.Region, n.RouteSelector}
 	if !bytes.Equal(resp.ManifestDigest, r.view.Config.Digest[:]) {
-		r.out.add(health.AreaNodes.NotChecked("node "+n.Name, "it uses another configuration than the control "+
-			"node, so its results may be old", "try again. If it stays so, read its log"))
+		r.out.add(health.AreaNodes.NotChecked("node "+n.Name, "its configuration differs from the control "+
+			"node's, so its results may be stale", "try again. If this persists, check its log"))
 	}
 	// This control node is asked in any case: it looks up the console's hosts, and as the leader it renews
 	// sessions at the providers.
@@ -193,11 +193,11 @@ func (r *round) checkNode(
 	if self := r.view.Keyring.Nodes[r.NodeID]; self != nil && n != self {
 		object, theirs := "node "+n.Name, resp.Clock.AsTime() // it was read between the call and the answer
 		if off := max(asked.Sub(theirs), theirs.Sub(r.Now())); off > clockNotice {
-			r.out.add(health.AreaClocks.Finding(object, fmt.Sprintf("its clock differs from that of %s by %s. From "+
-				"%s on, a node refuses its users", self.Name, off.Round(time.Second), keyring.Skew),
-				"repair NTP on the machine whose clock is wrong"))
+			r.out.add(health.AreaClocks.Finding(object, fmt.Sprintf("its clock differs from the clock on %s by %s. "+
+				"At %s or more, a node rejects user requests", self.Name, off.Round(time.Second), keyring.Skew),
+				"fix NTP on the machine whose clock is wrong"))
 		} else {
-			r.out.add(health.AreaClocks.OK(object, "its clock agrees with that of %s", self.Name))
+			r.out.add(health.AreaClocks.OK(object, "its clock is in sync with %s", self.Name))
 		}
 	}
 	return resp, nil
@@ -207,7 +207,7 @@ func (r *round) checkNode(
 func plain(err error) string {
 	s := status.Convert(err)
 	if s.Code() == codes.DeadlineExceeded {
-		return "the time ran out"
+		return "timed out"
 	}
 	if _, cause, found := strings.Cut(s.Message(), "Error while dialing: "); found {
 		return strings.TrimSuffix(cause, `"`)

@@ -84,7 +84,7 @@ func (n *Node) admit(ctx context.Context) (*state.View, error) {
 		return nil, fault.New(fault.Unavailable, "this node has no view of the mesh yet")
 	}
 	if c := v.Keyring.Nodes[id]; c == nil || !c.Trusted() || !c.HasRole(keyring.RoleControl) {
-		return nil, fault.New(fault.Denied, "node %s is not a control node: it may not ask for checks", id)
+		return nil, fault.New(fault.Denied, "node %s is not a control node and may not request checks", id)
 	}
 	return v, nil
 }
@@ -104,9 +104,9 @@ func (n *Node) CheckNode(
 	object := "node " + self.Name
 	ready := health.AreaNodes.OK(object, "it is ready")
 	if why := n.Unready(); len(why) > 0 {
-		remedy := "read its log"
+		remedy := "check its log"
 		if !self.Private && !self.Addresses.DialOut {
-			remedy += ". Meanwhile, take it out of DNS"
+			remedy += ". Until it is ready, remove it from DNS"
 		}
 		ready = health.AreaNodes.Finding(object, "it is not ready: "+strings.Join(why, "; "), remedy)
 	}
@@ -121,7 +121,7 @@ func (n *Node) CheckNode(
 	checks = append(checks, n.selfCheckFindings(object)...)
 	if trouble := n.StoreTrouble(); trouble != "" {
 		checks = append(checks,
-			health.AreaAggregators.Finding(object, trouble, "make room on its disk, or repair it"))
+			health.AreaAggregators.Finding(object, trouble, "free up space on its disk, or fix the disk"))
 	} else if self.HasRole(keyring.RoleAggregator) {
 		checks = append(checks, health.AreaAggregators.OK(object, "it can store audit records"))
 	}
@@ -171,7 +171,8 @@ func (n *Node) CheckNetwork(
 
 // outOfTime is a check that the limit of the run has cut off. That says nothing about its object.
 func outOfTime(area health.Area, object string) *iapmeshv1.Check {
-	return area.NotChecked(object, "the time ran out, because others were slow", "repair those, and try again")
+	return area.NotChecked(object, "timed out because other checks were slow", "fix the other findings, "+
+		"then try again")
 }
 
 func (n *Node) lookUpHosts(ctx context.Context, v *state.View, out *results) {
@@ -216,7 +217,7 @@ func (n *Node) lookUp(run context.Context, host string) (_ *iapmeshv1.Check, add
 	const area = health.AreaDNS
 	object, name := "host "+host, exampleOf(host)
 	if name == "localhost" || strings.HasSuffix(name, ".localhost") {
-		return area.OK(object, "browsers know without DNS that it is their own machine"), nil
+		return area.OK(object, "browsers resolve it to localhost without DNS"), nil
 	}
 	ctx, cancel := context.WithTimeout(run, answerWait)
 	defer cancel()
@@ -233,18 +234,19 @@ func failedLookup(run context.Context, host string, err error) *iapmeshv1.Check 
 	dns, _ := errors.AsType[*net.DNSError](err)
 	switch missing := dns != nil && dns.IsNotFound; {
 	case missing && name != host:
-		return area.NotChecked(object, "DNS has no wildcard record for it, but may have records for single names",
+		return area.NotChecked(object, "DNS has no wildcard record for it, but may have records for "+
+			"individual names",
 			"open one of its hosts in a browser")
 	case missing:
-		return area.Finding(object, "DNS has no address for it",
-			"add an A, AAAA or CNAME record that leads to the nodes or their load balancer")
+		return area.Finding(object, "the name does not resolve",
+			"add an A, AAAA or CNAME record that points to the nodes or their load balancer")
 	case run.Err() != nil:
 		return outOfTime(area, object)
 	case dns != nil && !dns.IsTimeout:
-		return area.Finding(object, "the lookup fails: "+dns.Err, "check the node's resolver, and the name servers")
+		return area.Finding(object, "the lookup failed: "+dns.Err, "check the node's resolver and the name servers")
 	}
-	return area.Finding(object, fmt.Sprintf("DNS does not answer within %s", answerWait),
-		"check the node's resolver, and the name servers")
+	return area.Finding(object, fmt.Sprintf("DNS did not respond within %s", answerWait),
+		"check the node's resolver and the name servers")
 }
 
 func (n *Node) tryProviders(ctx context.Context, v *state.View, out *results) {
@@ -295,10 +297,10 @@ func (n *Node) tryAggregators(ctx context.Context, v *state.View, out *results) 
 			ctx, cancel := context.WithTimeout(ctx, answerWait)
 			defer cancel()
 			if err := n.DialAggregator(ctx, a); err != nil {
-				out.add(area.Finding("node "+a.Name, "there is no connection to it: "+err.Error(),
+				out.add(area.Finding("node "+a.Name, "cannot connect to it: "+err.Error(),
 					"start it, and check that the nodes can reach "+a.Addresses.Mesh))
 			} else {
-				out.add(area.OK("node "+a.Name, "it can be reached"))
+				out.add(area.OK("node "+a.Name, "it is reachable"))
 			}
 		})
 	}

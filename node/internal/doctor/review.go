@@ -22,7 +22,7 @@ func (r *round) review(ctx context.Context) []*iapmeshv1.Check {
 	case checks := <-done:
 		return checks
 	case <-ctx.Done():
-		return []*iapmeshv1.Check{notReviewed("the time ran out")}
+		return []*iapmeshv1.Check{notReviewed("timed out")}
 	}
 }
 
@@ -42,10 +42,10 @@ func (r *round) repeatApply(ctx context.Context) (out []*iapmeshv1.Check) {
 			object = wholeConfiguration
 		}
 		out = append(out, health.AreaWarnings.Finding(object, text,
-			"iapmesh apply warns of this, too: correct what the text names"))
+			"fix the reported problem; iapmesh apply shows the same warning"))
 	}
 	if len(out) == 0 {
-		out = append(out, health.AreaWarnings.OK(wholeConfiguration, "iapmesh apply has no warning about it"))
+		out = append(out, health.AreaWarnings.OK(wholeConfiguration, "iapmesh apply reports no warnings"))
 	}
 	return out
 }

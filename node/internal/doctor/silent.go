@@ -42,7 +42,7 @@ func (r *round) untriedChecks() (out []*iapmeshv1.Check) {
 		names = append(names, r.view.Keyring.Nodes[id].Name)
 	}
 	slices.Sort(names)
-	why := fmt.Sprintf("%d proxies are silent, and were not tried: %s", len(names), health.Some(names))
+	why := fmt.Sprintf("%d proxies are not reporting and were not checked: %s", len(names), health.Some(names))
 	for _, area := range []health.Area{health.AreaNodes, health.AreaClocks, health.AreaCertificates,
 		health.AreaKeys} {
 		out = append(out, area.NotChecked(health.SubjectManyNodes, why, removeThem))
@@ -88,7 +88,7 @@ func (r *round) unansweredChecks() (out []*iapmeshv1.Check) {
 	example := all[max(slices.IndexFunc(all, failure.refused), 0)]
 	out = example.checks()
 	for _, c := range out {
-		c.Cause = health.Clip(fmt.Sprintf("%d proxies do not answer (%s), for example %s: %s", len(all),
+		c.Cause = health.Clip(fmt.Sprintf("%d proxies are not responding (%s), for example %s: %s", len(all),
 			health.Some(names), example.node.Name, plain(example.err)))
 		c.Object = health.SubjectManyNodes
 		c.Remedy = "check the network between them and the control nodes. If they are down, " + removeThem
@@ -103,7 +103,7 @@ func (f failure) refused() bool { return strings.Contains(plain(f.err), syscall.
 // checks say what is not known of a node without its answer.
 func (f failure) checks() (out []*iapmeshv1.Check) {
 	n := f.node
-	why, remedy := "it does not answer: "+plain(f.err),
+	why, remedy := "it is not responding: "+plain(f.err),
 		"start it, and check that control nodes can reach "+n.Addresses.Mesh
 	if n.Addresses.DialOut {
 		remedy = "start it, and check that it can connect to the control nodes and to proxies"

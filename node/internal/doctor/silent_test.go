@@ -46,8 +46,8 @@ func TestChecksDoNotGrowWithDeadProxies(t *testing.T) {
 		t.Errorf("of a few, %d were tried: %q", tried, few)
 	}
 	for marked, want := range map[bool]string{
-		true:  "NOT_CHECKED nodes many nodes [] 30 proxies are silent, and were not tried: dead-00, dead-01, dead-02 and 27 more",
-		false: "FINDING nodes many nodes [] 30 proxies do not answer (dead-00, dead-01, dead-02 and 27 more), for example dead-00: connection refused",
+		true:  "NOT_CHECKED nodes many nodes [] 30 proxies are not reporting and were not checked: dead-00, dead-01, dead-02 and 27 more",
+		false: "FINDING nodes many nodes [] 30 proxies are not responding (dead-00, dead-01, dead-02 and 27 more), for example dead-00: connection refused",
 	} {
 		checks, tried := withDeadProxies(t, 30, marked)
 		has(t, checks, want, "OK clocks node px")

@@ -27,14 +27,15 @@ func checkParts(v *state.View) (out []*iapmeshv1.Check) {
 	nodes := v.Keyring.TrustedNodes()
 	if !slices.ContainsFunc(nodes, func(n *keyring.Node) bool { return n.HasRole(keyring.RoleAggregator) }) {
 		out = append(out, health.AreaAggregators.Finding("the mesh", "it has no aggregator, so the audit log "+
-			"cannot be read. When the log of a node is full, its users get 503", "give a node the role aggregator"))
+			"cannot be read. When a node's log is full, its users get 503", "grant a node the aggregator role"))
 	}
 	if !slices.ContainsFunc(nodes, func(n *keyring.Node) bool { return n.HasRole(keyring.RoleProxy) }) {
-		return append(out, health.AreaNodes.Finding("the mesh", "it has no proxy, so nobody is served",
-			"join a node with the role proxy"))
+		return append(out, health.AreaNodes.Finding("the mesh", "it has no proxy, so it cannot serve users",
+			"join a node with the proxy role"))
 	}
 	if len(v.Config.Routes) == 0 {
-		out = append(out, health.AreaUpstreams.Finding("the mesh", "it has no route, so there is nothing to open",
+		out = append(out, health.AreaUpstreams.Finding("the mesh", "it has no routes, so there are no "+
+			"applications to access",
 			"add a Route to mesh.yaml, and run iapmesh apply"))
 	}
 	for _, r := range v.Config.Routes {

@@ -113,27 +113,28 @@ func judgeUpstream(
 	case finding != nil:
 		return area.Finding(object, err.Error(), finding.Remedy)
 	case errors.Is(err, healthcheck.ErrClientRefused):
-		return area.NotChecked(object, err.Error(), "open it as a user. If users get 403, too, add the proxies "+
-			"to the application's trusted proxies, and check its IP allowlist")
+		return area.NotChecked(object, err.Error(), "access it as a user. If users also get 403, add the "+
+			"proxies to the application's trusted proxies, and check its IP allowlist")
 	case err != nil && limited && !time.Now().Before(end):
 		return outOfTime(area, object)
 	case late != nil && late.Timeout() && !errors.As(err, new(*upstream.DialError)):
-		return area.Finding(object, fmt.Sprintf("it does not answer within %s", answerWait),
+		return area.Finding(object, fmt.Sprintf("it did not respond within %s", answerWait),
 			"check the application, and the firewall between it and the node")
 	case err != nil:
 		return area.Finding(object, causeOf(err), remedyFor(t, err))
 	case status == http.StatusLoopDetected:
-		return area.Finding(object, "it answers 508: requests run into a forwarding loop",
+		return area.Finding(object, "it returns 508: requests are caught in a forwarding loop",
 			"point the upstream at the application itself, not at the mesh")
 	case status >= http.StatusInternalServerError && status != http.StatusNotImplemented:
-		return area.NotChecked(object, fmt.Sprintf("it answers %d to a request without a user", status),
-			"set health in the route")
+		return area.NotChecked(object, fmt.Sprintf("it returns %d to an unauthenticated request", status),
+			"configure a health check (health) in the route")
 	case status == http.StatusBadRequest || status == http.StatusMisdirectedRequest:
 		return area.NotChecked(object,
-			fmt.Sprintf("it answers %d, as servers do to a wrong scheme or host", status),
-			"check http or https in its URL, and host in the route. Or set health in the route")
+			fmt.Sprintf("it returns %d, which often means a wrong scheme or host", status),
+			"check the URL's scheme (http or https) and the route's host field, or configure a health check "+
+				"(health) in the route")
 	case status != 0:
-		return area.OK(object, "it answers %d to a request without a user", status)
+		return area.OK(object, "it returns %d to an unauthenticated request", status)
 	case t.Config.Health != "" && t.Config.Health != upstream.HealthTCP:
 		return area.OK(object, "it passes its health check")
 	}
@@ -152,18 +153,18 @@ func causeOf(err error) string {
 func remedyFor(t *proxy.Target, err error) string {
 	switch {
 	case t.Config.Node != "":
-		return "start this proxy of another region, and check that the nodes can reach its mesh address " +
-			"(with dial_out: that it can reach theirs)"
+		return "start this proxy in the other region, and check that the nodes can reach its mesh address (or, " +
+			"with dial_out, that it can reach theirs)"
 	case strings.HasPrefix(t.Config.URL, upstream.NodeURL):
 		return "start a proxy that serves this route in the region of its upstreams"
 	case errors.As(err, new(*net.DNSError)):
-		return "add the name to DNS, or correct upstreams in the route"
+		return "add the name to DNS, or correct the route's upstreams"
 	case errors.As(err, new(*tls.CertificateVerificationError)):
-		return "give the application a valid certificate, or set ca and server_name of the upstream"
+		return "give the application a valid certificate, or set the upstream's ca and server_name"
 	case errors.Is(err, upstream.ErrExpectsTLS), errors.As(err, new(tls.RecordHeaderError)):
-		return "correct the scheme or the port in upstreams of the route"
+		return "correct the scheme or port in the route's upstreams"
 	case errors.As(err, new(*upstream.DialError)):
-		return "start the application, open the firewall for the node, or correct upstreams in the route"
+		return "start the application, allow the node through the firewall, or correct the route's upstreams"
 	}
-	return "check the application, the scheme of its URL, and health in the route"
+	return "check the application, its URL scheme, and the route's health check"
 }

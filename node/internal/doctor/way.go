@@ -79,7 +79,8 @@ func (w *way) follow(ctx context.Context, host string, addresses []string) {
 			v.hosts = append(v.hosts, host)
 			continue
 		}
-		v := &visit{hosts: []string{host}, reply: unclear, seen: ip + ", which is one address too many for a run"}
+		v := &visit{hosts: []string{host}, reply: unclear, seen: ip + ", which was skipped because this run " +
+			"reached its address limit"}
 		w.visits[ip] = v
 		if len(w.visits) <= maxVisits {
 			w.running.Go(func() { w.visit(ctx, v, exampleOf(host), ip) })
@@ -119,7 +120,7 @@ func (w *way) visit(run context.Context, v *visit, host, ip string) {
 	best := slices.Index(replies, slices.Max(replies))
 	v.reply, v.seen = replies[best], seen[best]
 	if v.reply == silence && run.Err() != nil {
-		v.reply, v.seen = unclear, ip+", and the time ran out before it answered"
+		v.reply, v.seen = unclear, ip+", but the check timed out before it responded"
 	}
 }
 
@@ -146,28 +147,28 @@ func (w *way) knock(ctx context.Context, host, address string) (reply, string) {
 	case errors.Is(err, syscall.ENETUNREACH), errors.Is(err, syscall.EADDRNOTAVAIL): // as without IPv6
 		return unclear, address + ", to which the node has no route"
 	case err != nil:
-		return silence, address + ", which takes no connection"
+		return silence, address + ", which does not accept connections"
 	}
 	defer conn.Close()
 	resp, err := get(ctx, conn, host, assertion.PathJWKS, http.Header{})
 	if errors.As(err, new(tls.RecordHeaderError)) {
-		return stranger, address + ", where a server answers without TLS"
+		return stranger, address + ", where a server responds without TLS"
 	}
 	if err != nil {
-		return unclear, address + ", which takes the connection, but gives no answer: " + causeOf(err)
+		return unclear, address + ", which accepts the connection but does not respond: " + causeOf(err)
 	}
 	defer resp.Body.Close()
 	ours, empty := w.readKeySet(resp.Body)
 	switch {
 	case ours && staysInside(conn):
-		return fromInside, address + ", where this mesh answers. That is the node's own machine, so its " +
-			"firewall was not tried"
+		return fromInside, address + ", where this mesh responds. That is the node's own machine, so its " +
+			"firewall was not checked"
 	case ours:
-		return thisMesh, address + ", where this mesh answers"
+		return thisMesh, address + ", where this mesh responds"
 	case empty || resp.StatusCode >= http.StatusInternalServerError || behindProxy(w.view):
-		return unclear, fmt.Sprintf("%s, which answers %d without the keys of this mesh", address, resp.StatusCode)
+		return unclear, fmt.Sprintf("%s, which returns %d without this mesh's keys", address, resp.StatusCode)
 	}
-	return stranger, fmt.Sprintf("%s, where another server answers (status %d)", address, resp.StatusCode)
+	return stranger, fmt.Sprintf("%s, where another server responds (status %d)", address, resp.StatusCode)
 }
 
 // get sends one HTTPS request over a connection.
@@ -211,14 +212,14 @@ func (w *way) checks() (out []*iapmeshv1.Check) {
 		}
 
 		object := "way to " + health.Some(slices.Sorted(slices.Values(v.hosts)))
-		cause := "DNS leads to " + v.seen
+		cause := "DNS points to " + v.seen
 		switch {
 		case v.reply == thisMesh:
 			out = append(out, area.OK(object, "%s", cause))
 		// A router may drop what comes from inside. A node's own address has none in front of it.
 		case v.reply < silence || v.reply == silence && w.isOfNode(ip):
 			out = append(out, area.Finding(object, cause,
-				"let DNS lead to the proxies or their load balancer, and open their port in the firewall"))
+				"point DNS at the proxies or their load balancer, and open their port in the firewall"))
 		default:
 			out = append(out, area.NotChecked(object, cause, "open the host in a browser on another machine"))
 		}

@@ -249,7 +249,7 @@ func TestCertificatesInSecrets(t *testing.T) {
 	local := &expiry.Local{NodeID: "px", Secrets: secrets}
 	for range 2 {
 		expect(t, local.SecretWarnings(v, time.Now()), expired+"secret client (client_certificate of route app)",
-			soon+"secret saml (the mesh's key for SAML)")
+			soon+"secret saml (the mesh's SAML key)")
 	}
 	if secrets.opened != 2 {
 		t.Errorf("two secrets were decrypted %d times", secrets.opened)

@@ -197,7 +197,7 @@ func (l *Local) secretsInUse(v *state.View) map[string]string {
 	}
 	for _, p := range v.Config.Providers {
 		if p.UsesSAML() {
-			purposes[strings.TrimPrefix(keyring.SecretSAML, keyring.UserSecret(""))] = "the mesh's key for SAML"
+			purposes[strings.TrimPrefix(keyring.SecretSAML, keyring.UserSecret(""))] = "the mesh's SAML key"
 		}
 	}
 	return purposes

@@ -244,7 +244,7 @@ func (r *Resources) Warnings(v *state.View, now time.Time) (out []*iapmeshv1.War
 	for kind, n := range count {
 		if n > maxExpiryWarnings {
 			out = append(out, &iapmeshv1.Warning{Kind: kind, Subject: "more resources",
-				Text: "this list leaves out " + phrase.Count(n-maxExpiryWarnings, "more certificate")})
+				Text: "this list omits " + phrase.Count(n-maxExpiryWarnings, "more certificate")})
 		}
 	}
 

@@ -49,7 +49,7 @@ type Send func(*http.Request) (*http.Response, error)
 
 // ErrClientRefused is no Finding: the application may have an allowlist that admits users, but not the client
 // address of a check.
-var ErrClientRefused = errors.New("it answers 403 to a check with forwarding headers such as " +
+var ErrClientRefused = errors.New("it returns 403 to a check with forwarding headers such as " +
 	"X-Forwarded-For, but not to a check without them")
 
 // Visitor says how a visit begins.
@@ -178,8 +178,9 @@ func (v *visit) fetch(req *http.Request) (int, http.Header, error) {
 func (v *visit) judge(req *http.Request, page *url.URL, status int) error {
 	if IsOutage(status) {
 		return &Finding{
-			Cause:  fmt.Sprintf("its path %s gives %d %s", pathOf(page), status, http.StatusText(status)),
-			Remedy: "check the application. If only this path fails, set health in the route to one that works",
+			Cause: fmt.Sprintf("its path %s returns %d %s", pathOf(page), status, http.StatusText(status)),
+			Remedy: "check the application. If only this path fails, point the route's health check (health) at a " +
+				"working path",
 		}
 	}
 	if status != http.StatusBadRequest && status != http.StatusForbidden || v.route.Forwarder == nil {
@@ -200,15 +201,16 @@ func (v *visit) judge(req *http.Request, page *url.URL, status int) error {
 		return ErrClientRefused
 	}
 	return &Finding{Misconfigured: true,
-		Cause:  "it answers 400 to requests with forwarding headers such as X-Forwarded-For, but not to others",
-		Remedy: "add the addresses of the proxies to the application's trusted proxies"}
+		Cause: "it returns 400 to requests with forwarding headers such as X-Forwarded-For, but not to " +
+			"requests without them",
+		Remedy: "add the proxies' addresses to the application's trusted proxies"}
 }
 
 func redirectLoop(page *url.URL) *Finding {
 	return &Finding{Misconfigured: true,
 		Cause: "it has a redirect loop at " + pathOf(page) + `, so browsers show "too many redirects"`,
-		Remedy: "make the application trust X-Forwarded-Proto, or use its https:// port in upstreams. " +
-			"Also compare its base URL with hosts, path and upstream_path of the route"}
+		Remedy: "make the application trust X-Forwarded-Proto, or use its https:// port in upstreams. Also " +
+			"compare its base URL with the route's hosts, path and upstream_path"}
 }
 
 func internalRedirect(location string) *Finding {

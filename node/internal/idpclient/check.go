@@ -40,8 +40,8 @@ func Check(ctx context.Context, spec *resource.IdentityProvider, hosts []string,
 		}
 	}
 	if strings.Contains(p.Issuer, anyTenant) {
-		warnings = append(warnings, "users of every tenant can sign in: for some tenants alone, write one "+
-			"IdentityProvider for each, with the tenant's own issuer")
+		warnings = append(warnings, "users of every tenant can sign in: to allow only specific tenants, create "+
+			"one IdentityProvider per tenant, with the tenant's own issuer")
 	}
 	warning, back := p.checkSignInPage(ctx, hosts)
 	if warning != "" {
@@ -77,7 +77,7 @@ func (p *Provider) checkDocument(spec *resource.IdentityProvider) (warnings []st
 			"at the provider", d.Algorithms)
 	}
 	if lacks(d.Responses, "code") {
-		warn("users cannot sign in: it has only the response types %s: turn on the authorization code flow",
+		warn("users cannot sign in: it supports only the response types %s: enable the authorization code flow",
 			d.Responses)
 	}
 	if spec.OIDC.ClientSecret.Secret != "" && lacks(d.AuthMethods, "client_secret_basic", "client_secret_post") {
@@ -85,7 +85,7 @@ func (p *Provider) checkDocument(spec *resource.IdentityProvider) (warnings []st
 			"client_secret_post", d.AuthMethods)
 	}
 	if spec.OIDC.AccessType == resource.AccessOffline && lacks(d.Grants, "refresh_token") {
-		warn("oidc.access_type: it has no refresh tokens, only the grant types %s", d.Grants)
+		warn("oidc.access_type: the provider does not support refresh tokens, only the grant types %s", d.Grants)
 	}
 	return warnings
 }
@@ -96,7 +96,7 @@ func (p *Provider) checkSignInPage(ctx context.Context, hosts []string) (warning
 		back = "https://" + host + PathCallback
 		a, err := p.Online().askSignInPage(ctx, back)
 		if err != nil {
-			return "its sign-in page does not answer: " + fetch.WithoutAddress(err).Error(), back
+			return "its sign-in page is not responding: " + fetch.WithoutAddress(err).Error(), back
 		}
 		if !a.refused {
 			return p.signInFault(a.code), back
@@ -105,18 +105,18 @@ func (p *Provider) checkSignInPage(ctx context.Context, hosts []string) (warning
 	if len(hosts) == 0 {
 		return "", ""
 	}
-	return "the provider refuses to send users back to https://" + hosts[0] + PathCallback +
-		": register this redirect address there, and check oidc.client_id", back
+	return "the provider rejects the redirect URI https://" + hosts[0] + PathCallback +
+		": register it with the provider, and check oidc.client_id", back
 }
 
 // signInFault explains an OAuth error of the sign-in page; empty if it does not keep users from signing in.
 func (p *Provider) signInFault(code string) string {
 	switch code {
 	case "invalid_scope":
-		return fmt.Sprintf("users cannot sign in: it refuses one of the scopes %q: allow it for the client, or "+
-			"set oidc.scopes", p.Online().oauth("", "").Scopes)
+		return fmt.Sprintf("users cannot sign in: it rejects one of the scopes %q: allow the scope for the "+
+			"client, or set oidc.scopes", p.Online().oauth("", "").Scopes)
 	case "unauthorized_client", "unsupported_response_type", "invalid_client":
-		return "users cannot sign in: its sign-in page answers " + code + ": allow the authorization code flow " +
+		return "users cannot sign in: its sign-in page returns " + code + ": allow the authorization code flow " +
 			"for the client"
 	}
 	return ""
@@ -139,7 +139,7 @@ func (p *Provider) askSignInPage(ctx context.Context, address string) (a signInA
 		oauth2.SetAuthURLParam("prompt", "none"), oauth2.SetAuthURLParam("nonce", verifier))
 	r, err := http.NewRequestWithContext(ctx, http.MethodGet, to, http.NoBody)
 	if err != nil {
-		return a, fault.New(fault.Unavailable, "authorization_endpoint: is no URL")
+		return a, fault.New(fault.Unavailable, "authorization_endpoint: not a valid URL")
 	}
 	client := *p.HTTP
 	client.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }

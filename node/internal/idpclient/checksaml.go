@@ -18,11 +18,11 @@ func checkSAML(spec *resource.IdentityProvider, p *saml.Provider, now time.Time)
 	case p.Expired(now):
 		warn("users cannot sign in: its metadata has expired")
 	case s.Metadata != "" && !until.IsZero():
-		warn("saml.metadata expires on %s, and users cannot sign in after that: replace it before, or write "+
+		warn("saml.metadata expires on %s, and users cannot sign in after that: replace it before then, or set "+
 			"saml.metadata_url", until.UTC().Format(time.DateOnly))
 	}
 	for _, why := range p.Skipped() {
-		warn("an entry of its metadata is skipped: %s", why)
+		warn("a metadata entry was skipped: %s", why)
 	}
 	// Providers list transient alone and send another format, so the list says nothing without a setting.
 	listed := p.NameIDFormats()
@@ -32,19 +32,20 @@ func checkSAML(spec *resource.IdentityProvider, p *saml.Provider, now time.Time)
 			s.NameIDFormat, strings.Join(listed, ", "))
 	}
 	if s.NameIDFormat == "transient" && s.SubjectAttribute == "" {
-		warn("users cannot sign in: saml.name_id_format is transient, so saml.subject_attribute must name an " +
-			"attribute that stays the same")
+		warn("users cannot sign in: saml.name_id_format is transient, so saml.subject_attribute must name a " +
+			"stable attribute")
 	}
 	if s.CA != "" && s.MetadataURL == "" {
-		warn("saml.ca has no effect without saml.metadata_url: the keys in the metadata verify answers")
+		warn("saml.ca has no effect without saml.metadata_url: SAML responses are verified with the keys in " +
+			"the metadata")
 	}
 	o := spec.OIDC
 	for _, field := range []struct {
 		name, advice string
 		set          bool
 	}{
-		{"groups_claim", "write saml.groups_attribute", o.GroupsClaim != ""},
-		{"email_claim", "write saml.email_attribute", o.EmailClaim != ""},
+		{"groups_claim", "use saml.groups_attribute", o.GroupsClaim != ""},
+		{"email_claim", "use saml.email_attribute", o.EmailClaim != ""},
 		{"microsoft_graph", "remove it", o.MicrosoftGraph != ""},
 		{"scopes", "remove it", len(o.Scopes) > 0},
 		{"client_secret", "remove it", o.ClientSecret.Secret != ""},
@@ -54,7 +55,7 @@ func checkSAML(spec *resource.IdentityProvider, p *saml.Provider, now time.Time)
 		}
 	}
 	if o.CA != "" && s.CA != "" {
-		warn("saml.ca has no effect beside oidc.ca: remove oidc.ca")
+		warn("saml.ca has no effect when oidc.ca is set: remove oidc.ca")
 	}
 	return warnings
 }

@@ -46,9 +46,9 @@ func (c *Client) diagnose(
 		out := []*iapmeshv1.Check{
 			area.Finding(name, strings.TrimPrefix(inTime(err), "discover provider "+spec.Name+": "),
 				"check its address in mesh.yaml, and that the node can reach it and trusts its certificate"),
-			area.NotChecked("redirect address at "+spec.Name, why, "repair that first")}
+			area.NotChecked("redirect address at "+spec.Name, why, "fix that first")}
 		if spec.OIDC.ClientSecret.Secret != "" {
-			out = append(out, area.NotChecked("client secret at "+spec.Name, why, "repair that first"))
+			out = append(out, area.NotChecked("client secret at "+spec.Name, why, "fix that first"))
 		}
 		if c.providers.has(spec) != nil { // sign-ins go on by what the node has read before
 			return out, verdict{unknown: true}
@@ -75,7 +75,7 @@ func (c *Client) diagnose(
 // inTime is the text of an error, with a plain word for a deadline.
 func inTime(err error) string {
 	return strings.ReplaceAll(fetch.WithoutAddress(err).Error(), context.DeadlineExceeded.Error(),
-		"no answer in time")
+		"timed out")
 }
 
 func diagnoseSAML(spec *resource.IdentityProvider, p *Provider, now time.Time) []*iapmeshv1.Check {
@@ -93,7 +93,7 @@ func diagnoseSAML(spec *resource.IdentityProvider, p *Provider, now time.Time) [
 		first = area.NotChecked(name, "its metadata is in the configuration, so nodes never contact it", trySignIn)
 	}
 	return []*iapmeshv1.Check{first, area.NotChecked("redirect address at "+spec.Name,
-		"a SAML provider shows only to a user whether it knows the mesh", trySignIn)}
+		"only a real sign-in shows whether the mesh is registered with a SAML provider", trySignIn)}
 }
 
 // diagnosis is one run for an OAuth provider.
@@ -124,7 +124,7 @@ func (d *diagnosis) passing(object, cause, remedy string) {
 func (d *diagnosis) elsewhere(object, endpoint string) bool {
 	at, issuer := fetch.HTTPS(endpoint), fetch.HTTPS(d.p.OIDC.Issuer)
 	if at == nil || issuer == nil {
-		d.add(area.NotChecked(object, "its endpoint is no https URL", trySignIn))
+		d.add(area.NotChecked(object, "its endpoint is not an https URL", trySignIn))
 		return true
 	}
 	host, port := strings.ToLower(at.Hostname()), cmp.Or(at.Port(), "443")
@@ -133,7 +133,7 @@ func (d *diagnosis) elsewhere(object, endpoint string) bool {
 			(host == "oauth2.googleapis.com" || host == "www.googleapis.com") {
 		return false
 	}
-	d.add(area.NotChecked(object, "its endpoint is at "+at.Host+", which the configuration does not name",
+	d.add(area.NotChecked(object, "its endpoint is at "+at.Host+", which is not in the configuration",
 		trySignIn))
 	return true
 }
@@ -168,8 +168,8 @@ func (d *diagnosis) redirect(ctx context.Context, hosts []string) {
 		back := "https://" + host + PathCallback
 		a, err := d.p.Online().askSignInPage(ctx, back)
 		if err != nil {
-			d.add(area.Finding(object, "its sign-in page does not answer: "+inTime(err),
-				"check that the provider runs, and that the node can reach it"))
+			d.add(area.Finding(object, "its sign-in page is not responding: "+inTime(err),
+				"check that the provider is running and that the node can reach it"))
 			return
 		}
 		if a.refused {
@@ -179,24 +179,25 @@ func (d *diagnosis) redirect(ctx context.Context, hosts []string) {
 		d.back = back
 		switch why := d.p.signInFault(a.code); {
 		case a.status >= http.StatusInternalServerError || a.status == http.StatusNotFound:
-			d.passing(object, fmt.Sprintf("its sign-in page answers %d", a.status), "check the provider")
+			d.passing(object, fmt.Sprintf("its sign-in page returns %d", a.status), "check the provider")
 		case why != "":
 			d.lasting(object, why, "change the client at the provider, or oidc in mesh.yaml")
 		case a.returns && host != hosts[0]:
-			d.add(area.NotChecked(object, "the provider sends users back to "+back+", but not to the node's port",
-				"if users open "+hosts[0]+", register https://"+hosts[0]+PathCallback+" at the provider"))
+			d.add(area.NotChecked(object, "the provider accepts the redirect URI "+back+", but not with "+
+				"the node's port",
+				"if users access "+hosts[0]+", register https://"+hosts[0]+PathCallback+" with the provider"))
 		case a.returns:
-			d.add(area.OK(object, "the provider sends users back to %s", back))
+			d.add(area.OK(object, "the provider accepts the redirect URI %s", back))
 		default:
-			d.add(area.NotChecked(object, "the provider wants a user before it shows whether it knows "+back,
+			d.add(area.NotChecked(object, "only a real sign-in shows whether the provider accepts "+back,
 				trySignIn))
 		}
 		d.clock(a.date)
 		return
 	}
-	cause := "the provider refuses to send users back to " + d.back
+	cause := "the provider rejects the redirect URI " + d.back
 	d.add(area.Finding(object, cause,
-		"register this redirect address at the provider, and check oidc.client_id"))
+		"register this redirect URI with the provider, and check oidc.client_id"))
 	if proved {
 		d.verdict.stops(errors.New(cause), false)
 	}
@@ -207,12 +208,13 @@ func (d *diagnosis) clock(theirs time.Time) {
 	object := "clock of " + d.p.Name
 	switch off := d.now().Sub(theirs).Abs(); {
 	case theirs.IsZero():
-		d.add(health.AreaClocks.NotChecked(object, "the provider's answer has no date", "compare them by hand"))
+		d.add(health.AreaClocks.NotChecked(object, "the provider's response has no Date header", "compare the "+
+			"clocks manually"))
 	case off > keyring.Skew:
-		d.add(health.AreaClocks.Finding(object, fmt.Sprintf("it differs from the node's by %s, so ID tokens "+
-			"may be refused", off.Round(10*time.Second)), "repair NTP on the node, or at the provider"))
+		d.add(health.AreaClocks.Finding(object, fmt.Sprintf("it differs from the node's clock by %s, so ID "+
+			"tokens may be rejected", off.Round(10*time.Second)), "fix NTP on the node or at the provider"))
 	default:
-		d.add(health.AreaClocks.OK(object, "it differs from the node's by less than a minute"))
+		d.add(health.AreaClocks.OK(object, "it differs from the node's clock by less than a minute"))
 	}
 }
 
@@ -238,17 +240,17 @@ func (d *diagnosis) secret(ctx context.Context, view *state.View) {
 			d.lasting(object, d.p.warningOf(err).Error(), "check oidc.client_id. Then "+store)
 		case notByVisitor(err):
 			d.passing(object, inTime(d.p.warningOf(err)),
-				"check that the provider runs, and that the node can reach it")
+				"check that the provider is running and that the node can reach it")
 		case stored == "": // a public client
 		case answered && e.refuses() && e.status != http.StatusUnauthorized && d.checksClientFirst(ctx, g):
-			d.add(area.OK(object, "the provider accepts the secret %s, and refuses another", stored))
+			d.add(area.OK(object, "the provider accepts the secret %s and rejects an incorrect one", stored))
 		default:
 			continue
 		}
 		return
 	}
-	d.add(area.NotChecked(object, "without a user, the provider's answers do not show whether the secret "+
-		stored+" is right", trySignIn))
+	d.add(area.NotChecked(object, "only a real sign-in shows whether the secret "+stored+
+		" is correct", trySignIn))
 }
 
 // checksClientFirst reports whether the provider refuses a wrong secret before it looks at the grant. It asks

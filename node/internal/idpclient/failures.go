@@ -124,11 +124,11 @@ func (p *Provider) warningOf(err error) error {
 	case !answered:
 		return fmt.Errorf("its token endpoint: %w", err)
 	case !e.wrongClient():
-		return fmt.Errorf("its token endpoint answers %d", e.status)
+		return fmt.Errorf("its token endpoint returns %d", e.status)
 	case p.OIDC.ClientSecret.Secret == "":
-		return fmt.Errorf("it refuses client %s, which has no client secret (%s)", p.OIDC.ClientID, e.code)
+		return fmt.Errorf("it rejects client %s, which has no client secret (%s)", p.OIDC.ClientID, e.code)
 	}
-	return fmt.Errorf("it refuses client %s with the client secret that is stored as %s (%s)",
+	return fmt.Errorf("it rejects client %s with the client secret stored as %s (%s)",
 		p.OIDC.ClientID, p.OIDC.ClientSecret.Secret, e.code)
 }
 

@@ -151,7 +151,7 @@ func (c *Client) Revoke(ctx context.Context, view *state.View, subject, token st
 // revoke sends a request, unless it could not be made.
 func (p *Provider) revoke(r *http.Request, notMade error) (status int, err error) {
 	if notMade != nil {
-		return 0, fault.New(fault.Unavailable, "revocation_endpoint: is no URL")
+		return 0, fault.New(fault.Unavailable, "revocation_endpoint: not a valid URL")
 	}
 	answer, err := p.HTTP.Do(r)
 	if err != nil {
@@ -159,7 +159,7 @@ func (p *Provider) revoke(r *http.Request, notMade error) (status int, err error
 	}
 	defer answer.Body.Close()
 	if status = answer.StatusCode; status != http.StatusOK && status != http.StatusNoContent {
-		return status, fault.New(fault.Unavailable, "revocation_endpoint answers %d", status)
+		return status, fault.New(fault.Unavailable, "revocation_endpoint returned %d", status)
 	}
 	return status, nil
 }

@@ -111,8 +111,8 @@ func (w *Watch) Warnings() (out []*iapmeshv1.Warning) {
 		if m.count >= missesToWarn {
 			out = append(out, &iapmeshv1.Warning{
 				Kind: iapmeshv1.WarningKind_WARNING_KIND_IDENTITY_PROVIDER, Subject: name, Since: state.Stamp(m.since),
-				Text: fmt.Sprintf("identity provider %s does not answer the leader, so users may be unable to sign "+
-					"in: %.400s", name, m.err),
+				Text: fmt.Sprintf("identity provider %s is not responding to the leader, so users may be unable to "+
+					"sign in: %.400s", name, m.err),
 			})
 		}
 	}

@@ -20,7 +20,8 @@ func Check(ctx context.Context, spec *resource.IdentityProvider, secret string) 
 	}
 	defer client.CloseIdleConnections()
 	if err := s.keys.Fetch(ctx); err != nil {
-		return []string{"shared_signals.issuer: events cannot be verified, and end no session: " + err.Error()}
+		return []string{"shared_signals.issuer: events cannot be verified, so they will not end sessions: " +
+			err.Error()}
 	}
 	if w := s.checkDelivery(ctx); w != "" {
 		return []string{w}
@@ -50,11 +51,11 @@ func (s *signals) checkDelivery(ctx context.Context) (warning string) {
 	}
 	switch {
 	case s.EndpointURL != "" && !has("urn:ietf:rfc:8936", "poll"):
-		return "shared_signals.endpoint_url: the provider does not offer polling: remove it, and let " +
-			"the provider send the events"
+		return "shared_signals.endpoint_url: the provider does not offer polling: remove this field, and " +
+			"configure the provider to push events"
 	case s.EndpointURL == "" && !has("urn:ietf:rfc:8935", "push"):
-		return "shared_signals.endpoint_url: the provider does not send events: set it, so that the leader " +
-			"fetches them"
+		return "shared_signals.endpoint_url: the provider does not push events: set this field so that the " +
+			"leader polls for them"
 	}
 	return ""
 }

@@ -100,7 +100,7 @@ func (rs *Reports) survive(ctx context.Context, provider string, f func() error)
 		if why := recover(); why != nil {
 			rs.Logger.ErrorContext(ctx, "an answer of an identity provider caused a panic", "provider", provider,
 				"panic", why, "stack", string(debug.Stack()))
-			err = fault.New(fault.Internal, "its answer caused a panic")
+			err = fault.New(fault.Internal, "its response caused a panic")
 		}
 	}()
 	return f()
@@ -144,7 +144,7 @@ func (s *signals) poll(ctx context.Context, secret string, ask pollRequest) (map
 		s.access.Store(nil) // it may have been revoked: the next poll gets another
 	}
 	if answer.StatusCode != http.StatusOK {
-		return nil, fault.New(fault.Unavailable, "poll %.200s: it answers %d", at, answer.StatusCode)
+		return nil, fault.New(fault.Unavailable, "poll %.200s: the provider returned %d", at, answer.StatusCode)
 	}
 	var found struct {
 		Sets map[string]json.RawMessage `json:"sets"`
@@ -184,7 +184,7 @@ func (s *signals) pollToken(ctx context.Context, secret string) (string, error) 
 	var refused *oauth2.RetrieveError
 	switch {
 	case errors.As(err, &refused): // its text has the whole answer, which may name the secret
-		return "", fault.New(fault.Unavailable, "shared_signals.token_url answers %d %s: check client_id, "+
+		return "", fault.New(fault.Unavailable, "shared_signals.token_url returned %d %s: check client_id, "+
 			"client_secret and scope", refused.Response.StatusCode, idpclient.Plain(refused.ErrorCode, 64))
 	case err != nil:
 		return "", fault.New(fault.Unavailable, "shared_signals.token_url: %w", fetch.WithoutAddress(err))

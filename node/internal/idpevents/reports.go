@@ -83,10 +83,9 @@ func New(cfg Config) *Reports {
 		seen: seen.New(maxReports), logs: rate.Sometimes{Interval: logEach},
 		counts: promauto.With(cfg.Registerer).NewCounterVec(prometheus.CounterOpts{
 			Name: "iapmesh_identity_provider_reports_total",
-			Help: "Reports of identity providers that users signed out or were disabled, as this node answered them " +
-				"while it led, by provider, kind (backchannel_logout, frontchannel_logout, saml_sign_out, " +
-				"shared_signal, scim) and result: ok, refused, limited (too many at once), failed (it has to be " +
-				"repeated).",
+			Help: "Identity provider notifications that users signed out or were disabled, handled by this node as " +
+				"leader, by provider, kind (backchannel_logout, frontchannel_logout, saml_sign_out, shared_signal, " +
+				"scim) and result: ok, refused, limited (too many at once), failed (must be retried).",
 		}, []string{"provider", "kind", "result"})}
 }
 
@@ -110,8 +109,8 @@ func (rs *Reports) frontChannelLogout(w http.ResponseWriter, r *http.Request) {
 	if err == nil {
 		_, ours := p.Issued(query.Get("iss"))
 		if query.Has("iss") && !ours || len(query.Get("sid")) < minFrontSession {
-			err = fault.New(fault.Invalid, "iss must be the provider's issuer, and sid have at least %d "+
-				"characters", minFrontSession)
+			err = fault.New(fault.Invalid, "iss must be the provider's issuer, and sid must have at least "+
+				"%d characters", minFrontSession)
 		}
 	}
 	if err == nil {
@@ -176,7 +175,7 @@ func (rs *Reports) party(ctx context.Context, provider string) (*sender, error) 
 	}
 	spec := view.Config.Providers[provider]
 	if spec == nil {
-		return nil, fault.New(fault.Invalid, "there is no identity provider of this name")
+		return nil, fault.New(fault.Invalid, "there is no identity provider with this name")
 	}
 	p, err := rs.Client.Provider(ctx, spec)
 	if err != nil {
@@ -292,7 +291,7 @@ func parseReport(payload []byte, now time.Time) (*report, error) {
 		return nil, fault.New(fault.Unauthenticated, "claim events: must be an object with an event")
 	}
 	if t.audience[0] == "" && json.Unmarshal(c["aud"], &t.audience) != nil {
-		return nil, fault.New(fault.Unauthenticated, "claim aud: must be a text or a list")
+		return nil, fault.New(fault.Unauthenticated, "claim aud: must be a string or a list")
 	}
 	t.issued = c.Time("iat")
 	switch _, ends := c["exp"]; {
@@ -301,7 +300,7 @@ func parseReport(payload []byte, now time.Time) (*report, error) {
 	case t.id == "" || len(t.id) > idpclient.MaxSubject:
 		return nil, fault.New(fault.Unauthenticated, "claim jti: must have 1 to %d bytes", idpclient.MaxSubject)
 	case t.issued.IsZero() || t.issued.After(now.Add(keyring.Skew)):
-		return nil, fault.New(fault.Unauthenticated, "claim iat: must be a time that has passed")
+		return nil, fault.New(fault.Unauthenticated, "claim iat: must be in the past")
 	}
 	return t, nil
 }
@@ -326,9 +325,9 @@ func (p *sender) loggedOut(t *report, now time.Time) (signins.Who, error) {
 	case t.events[eventLogout] == nil:
 		return none, fault.New(fault.Unauthenticated, "the token is not a logout token")
 	case nonce:
-		return none, fault.New(fault.Unauthenticated, "a logout token has no nonce")
+		return none, fault.New(fault.Unauthenticated, "a logout token must not have a nonce")
 	case who == none:
-		return none, fault.New(fault.Unauthenticated, "the token names neither sub nor sid")
+		return none, fault.New(fault.Unauthenticated, "the token has neither sub nor sid")
 	}
 	return who, nil
 }

@@ -31,8 +31,8 @@ const (
 
 var (
 	errNoSCIMUser = fault.New(fault.NotFound, "there is no user with this id")
-	errNoSCIM     = fault.New(fault.NotFound, "the mesh takes reports about users only: turn off the "+
-		"provisioning of groups at the identity provider")
+	errNoSCIM     = fault.New(fault.NotFound, "the mesh supports SCIM for users only: turn off group "+
+		"provisioning at the identity provider")
 )
 
 // scimUser is the SCIM resource User. Attributes that are not in it are ignored.
@@ -73,7 +73,8 @@ func (u *scimUser) identify() error {
 	}
 	for _, name := range names {
 		if len(name) > maxSCIMName || strings.Contains(name, "\n") {
-			return fault.New(fault.Invalid, "userName, externalId and emails: want one line of at most %d bytes each",
+			return fault.New(fault.Invalid, "userName, externalId and emails: expected one line of at most "+
+				"%d bytes each",
 				maxSCIMName)
 		}
 	}
@@ -151,7 +152,7 @@ func (rs *Reports) authenticateSCIM(provider, authorization string) error {
 		return err
 	}
 	if len(want) < minSCIMToken {
-		return fault.New(fault.Unavailable, "secret %s is too short for a token: want at least %d characters",
+		return fault.New(fault.Unavailable, "secret %s is too short for a token: expected at least %d characters",
 			spec.SCIMToken.Secret, minSCIMToken)
 	}
 	scheme, got, _ := strings.Cut(authorization, " ")
@@ -242,7 +243,7 @@ func parseSCIMFilter(filter string) (string, error) {
 	var name string
 	parts := scimFilter.FindStringSubmatch(filter)
 	if parts == nil || json.Unmarshal([]byte(parts[1]), &name) != nil {
-		return "", fault.New(fault.Invalid, `filter %.200q: want userName eq "NAME"`, filter)
+		return "", fault.New(fault.Invalid, "filter %.200q: expected userName eq \"NAME\"", filter)
 	}
 	return name, nil
 }
@@ -311,7 +312,7 @@ func parseSCIMPatch(body io.Reader) (active bool, err error) {
 		}
 	}
 	if err := json.NewDecoder(body).Decode(&patch); err != nil || len(patch.Operations) == 0 {
-		return false, fault.New(fault.Invalid, "Operations: a list of them is required")
+		return false, fault.New(fault.Invalid, "Operations: a list of operations is required")
 	}
 	active = true
 	for _, o := range patch.Operations {

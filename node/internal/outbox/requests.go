@@ -239,7 +239,7 @@ func (o *Outbox) deliverDisconnect(ctx context.Context, req *iapmeshv1.EndConsen
 func (o *Outbox) deliverLogout(ctx context.Context, req *iapmeshv1.ServeProviderRequest) error {
 	resp, err := o.cfg.Leader.ServeProvider(ctx, req)
 	if err == nil && ShouldRetry(resp, nil) {
-		return fault.New(fault.Internal, "the leader answered a logout request with status %d", resp.Status)
+		return fault.New(fault.Internal, "the leader responded to a logout request with status %d", resp.Status)
 	}
 	return err
 }

@@ -35,7 +35,7 @@ func (k *check) events() map[string]event {
 		for name, p := range k.view.Config.Providers {
 			if usesDefaultNameID(p) && at.After(events[name].at) {
 				events[name] = event{at: at,
-					why: "this mesh may have gone from 0.2 to 0.3, which asks for another NameID"}
+					why: "this mesh may have been upgraded from 0.2 to 0.3, which requests a different NameID"}
 			}
 		}
 	}
@@ -74,8 +74,8 @@ func (k *check) changedAddresses(provider string, fields []string) {
 		}
 	}
 	if len(fields) > 0 && len(accounts) > 0 {
-		k.warn(provider, "%s changed, so users may have other addresses. Then these blocks hold only for their "+
-			"accounts: %s", strings.Join(fields, ", "), some(accounts))
+		k.warn(provider, "%s changed, so users' email addresses may have changed. If so, these blocks apply "+
+			"only to their accounts: %s", strings.Join(fields, ", "), some(accounts))
 	}
 }
 
@@ -105,16 +105,16 @@ func (k *check) changedSettings() {
 			remedy += " --all-providers"
 		}
 		if len(lost) > 0 {
-			k.warn(provider, "%s, so users may have other ids, and these blocks may keep nobody out: %s. Block each "+
-				"again with its address: %s", e.why, some(lost), remedy)
+			k.warn(provider, "%s, so user IDs may have changed, and these blocks may have no effect: %s. Block "+
+				"each user again with their email address: %s", e.why, some(lost), remedy)
 		}
 		if len(byAddress) > 0 {
-			k.warn(provider, "%s, so users may have other ids. Then these blocks hold only by their addresses: %s. "+
-				"Check that the provider still sends the addresses as verified", e.why, some(byAddress))
+			k.warn(provider, "%s, so user IDs may have changed. If so, these blocks match only by email address: "+
+				"%s. Check that the provider still sends the addresses as verified", e.why, some(byAddress))
 		}
 		if len(denied) > 0 {
-			k.warn(provider, "%s, so users may have other ids, and a deny may keep nobody out: %s. Deny the new id "+
-				"or the e-mail address", e.why, some(denied))
+			k.warn(provider, "%s, so user IDs may have changed, and a deny rule may have no effect: %s. Deny the "+
+				"new ID or the email address", e.why, some(denied))
 		}
 	}
 }
@@ -167,8 +167,8 @@ func (k *check) mixedReleases() {
 			}
 		}
 		if len(others) > 0 {
-			k.warn(provider, "older nodes ask it for another NameID, so blocked and denied users may get in there "+
-				"with other ids: %s. Upgrade these nodes", some(others))
+			k.warn(provider, "older nodes request a different NameID, so blocked and denied users may get access "+
+				"through them under different IDs: %s. Upgrade these nodes", some(others))
 		}
 	}
 }
@@ -210,8 +210,8 @@ func (k *check) sharedAddresses() {
 	}
 	for _, provider := range slices.Sorted(maps.Keys(found)) {
 		slices.Sort(found[provider])
-		k.warn(provider, "one address has two ids, and only one is kept out: %s. If they are the same person, "+
-			"block or deny the other id, too", some(found[provider]))
+		k.warn(provider, "one email address has two IDs, and only one is blocked or denied: %s. If they are the "+
+			"same person, block or deny the other ID too", some(found[provider]))
 	}
 }
 

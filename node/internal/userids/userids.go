@@ -102,7 +102,7 @@ func (c *Checker) check(ctx context.Context, k *check) []*iapmeshv1.Warning {
 	slices.SortFunc(k.blocks, func(a, b *keyring.Revocation) int { return cmp.Compare(a.Value, b.Value) })
 	users, err := c.lookup(ctx, k.accounts()...)
 	if err != nil {
-		k.warn("", "blocks and denies were not compared with the ids of known users: %v", err)
+		k.warn("", "blocks and deny rules were not checked against known user IDs: %v", err)
 	}
 	k.known = make(map[string]*identity.Identity, len(users))
 	for i := range users {
@@ -111,7 +111,7 @@ func (c *Checker) check(ctx context.Context, k *check) []*iapmeshv1.Warning {
 	if c.history == nil {
 		c.history, err = readHistory(ctx, c.store, k.view, c.denies)
 		if err != nil {
-			k.warn("", "it is not known whether a provider has changed since a user was blocked or denied: %v", err)
+			k.warn("", "cannot tell whether a provider has changed since a user was blocked or denied: %v", err)
 		}
 	}
 	k.history = cmp.Or(c.history, &history{})
