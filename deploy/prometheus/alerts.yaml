@@ -13,8 +13,8 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: 'iapmesh status warns: {{ $labels.kind }} {{ $labels.subject }}'
-          description: Users are refused or will be soon, or a node may be stolen. iapmesh doctor says what to do.
+          summary: 'iapmesh status warning: {{ $labels.kind }} {{ $labels.subject }}'
+          description: Users are losing access or will soon, or a node may be stolen. Run iapmesh doctor for next steps.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshurgentwarning
 
       - alert: IapmeshWarning
@@ -22,8 +22,8 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: 'iapmesh status warns: {{ $labels.kind }} {{ $labels.subject }}'
-          description: iapmesh doctor says what to do.
+          summary: 'iapmesh status warning: {{ $labels.kind }} {{ $labels.subject }}'
+          description: Run iapmesh doctor for next steps.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshwarning
 
       # 503 is the node's fault, except after a revocation (ended). It counts if it is 1 % of the requests, in the last
@@ -38,8 +38,8 @@ groups:
             / clamp_min(sum by (job, instance) (rate(iapmesh_requests_total[1h])), 1) > 0.01
         labels: {severity: critical}
         annotations:
-          summary: '{{ $labels.instance }} refuses {{ $value | humanizePercentage }} of its requests'
-          description: Users who have access get an error page with status 503, because the node cannot serve them.
+          summary: '{{ $labels.instance }} is rejecting {{ $value | humanizePercentage }} of its requests'
+          description: Authorized users get a 503 error page because the node cannot serve them.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshrequestsrefused
 
       # Anybody can cause the result refused, so it does not count. A wrong client secret is an IapmeshUrgentWarning.
@@ -51,8 +51,8 @@ groups:
           sum by (job, provider) (increase(iapmesh_sign_ins_total{result!~"reused|blocked|refused"}[15m])) > 5
         labels: {severity: critical}
         annotations:
-          summary: '{{ $value | humanizePercentage }} of the sign-ins with {{ $labels.provider }} fail'
-          description: Users cannot sign in. Those who are signed in are served until their sessions end.
+          summary: '{{ $value | humanizePercentage }} of sign-ins with {{ $labels.provider }} are failing'
+          description: Users cannot sign in. Signed-in users keep their access until their sessions end.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshsigninsfail
 
       # A proxy of another region that can be reached says nothing about the application behind it.
@@ -61,7 +61,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: 'The application of route {{ $labels.route }} does not answer any node'
+          summary: 'The application behind route {{ $labels.route }} is not responding to any node'
           description: Its users get status 502 or 504.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshapplicationdown
 
@@ -72,8 +72,8 @@ groups:
         annotations:
           summary: 'The mesh {{ $labels.job }} has no leader'
           description: >-
-            Nothing can be changed, and no node can join. Users are served, but routes with max_staleness refuse them
-            after that time.
+            The control plane cannot accept changes or joins. Users keep access, but routes with max_staleness deny it
+            once that limit is exceeded.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshnoleader
 
       - alert: IapmeshNodeDown
@@ -81,8 +81,8 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.instance }} does not answer Prometheus'
-          description: Users notice nothing if other nodes of the region serve them.
+          summary: 'Prometheus cannot scrape {{ $labels.instance }}'
+          description: Users are not affected if other nodes in the region can serve them.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshnodedown
 
       # Without a leader, all nodes are cut off: IapmeshNoLeader says so once.
@@ -95,8 +95,8 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} has no connection to the leader'
           description: >-
-            It serves by its last view, so users whom you revoke still get in there. Routes with max_staleness refuse
-            everybody.
+            The node is serving from its last known state, so newly revoked users can still get access through it.
+            Routes with max_staleness deny all requests.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshnodecutoff
 
       - alert: IapmeshNodeBehind
@@ -105,7 +105,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'A change is not in force on every node of {{ $labels.job }}'
-          description: A node still decides by an old configuration or old revocations, or is silent.
+          description: A node is still using an outdated configuration or revocation list, or is not reporting.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshnodebehind
 
       - alert: IapmeshNodeCannotUseState
@@ -113,7 +113,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: '{{ $labels.instance }} cannot use the state of the mesh (cause: {{ $labels.cause }})'
+          summary: '{{ $labels.instance }} cannot use the mesh state (cause: {{ $labels.cause }})'
           description: The node is not ready. Users who reach it get status 503.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshnodecannotusestate
 
@@ -122,8 +122,8 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: 'The clock of {{ $labels.instance }} is wrong by {{ $value | humanizeDuration }}'
-          description: At 60 s, the node refuses its users.
+          summary: 'The clock on {{ $labels.instance }} is off by {{ $value | humanizeDuration }}'
+          description: At 60 seconds of clock skew, the node rejects user requests.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshclockwrong
 
       # Nodes renew their certificates 8 hours before the end.
@@ -132,8 +132,8 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: 'The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}'
-          description: The node cannot renew it. Without it, the node is cut off from the mesh.
+          summary: 'The certificate for {{ $labels.instance }} expires in {{ $value | humanizeDuration }}'
+          description: The node cannot renew its certificate and will be disconnected from the mesh when it expires.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshnodecertificateexpires
 
       - alert: IapmeshHostCertificateExpires
@@ -141,8 +141,8 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: 'The certificate of {{ $labels.host }} expires in {{ $value | humanizeDuration }}'
-          description: Then browsers and programs refuse to connect.
+          summary: 'The certificate for {{ $labels.host }} expires in {{ $value | humanizeDuration }}'
+          description: When it expires, browsers and other clients will refuse to connect.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshhostcertificateexpires
 
       - alert: IapmeshKeyRotationLate
@@ -150,23 +150,23 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} has not rotated key {{ $labels.key }}'
-          description: When the key expires, no node can join with it, and applications refuse the service that uses it.
+          description: When the key expires, no node can join with it, and a service that uses it loses access.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshkeyrotationlate
 
       - alert: IapmeshAuditNotShipped
         expr: iapmesh_audit_spool_ship_lag_seconds > 300
         labels: {severity: warning}
         annotations:
-          summary: 'No aggregator takes the audit records of {{ $labels.instance }}'
-          description: The records are on the node's disk only. When its log is full, its users are refused.
+          summary: 'No aggregator is accepting audit records from {{ $labels.instance }}'
+          description: The records exist only on the node's disk. When its log is full, the node rejects user requests.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshauditnotshipped
 
       - alert: IapmeshAuditLogUnusable
         expr: iapmesh_audit_spool_fullness_ratio > 0.8 or iapmesh_audit_spool_poisoned == 1
         labels: {severity: critical}
         annotations:
-          summary: 'The audit log of {{ $labels.instance }} is almost full, or its disk has failed'
-          description: Without an audit log, the node refuses its users, except on routes with on_failure serve.
+          summary: 'The audit log on {{ $labels.instance }} is almost full, or its disk has failed'
+          description: Without an audit log, the node rejects user requests, except on routes with on_failure serve.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshauditlogunusable
 
       - alert: IapmeshAuditExportStopped
@@ -176,16 +176,16 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: 'The receiver of the audit export {{ $labels.export }} takes no records from {{ $labels.instance }}'
-          description: The records wait on the aggregator's disk.
+          summary: 'Audit export {{ $labels.export }}: the receiver is not accepting records from {{ $labels.instance }}'
+          description: The records are queued on the aggregator's disk.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshauditexportstopped
 
       - alert: IapmeshAuditExportIncomplete
         expr: increase(iapmesh_audit_export_refused_total[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: 'The receiver of the audit export {{ $labels.export }} refuses some records from {{ $labels.instance }}'
-          description: The export has skipped them.
+          summary: 'Audit export {{ $labels.export }}: the receiver rejected some records from {{ $labels.instance }}'
+          description: The export skipped the rejected records.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshauditexportincomplete
 
       - alert: IapmeshNodeSuspicious
@@ -197,6 +197,6 @@ groups:
           or max by (job) (iapmesh_nodes_running_twice) > 0
         labels: {severity: critical}
         annotations:
-          summary: 'A node of {{ $labels.job }} may be stolen or copied'
-          description: A node does what only a stolen or copied one does.
+          summary: 'A node in {{ $labels.job }} may have been stolen or cloned'
+          description: A node is behaving in a way that indicates stolen keys or a cloned disk.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshnodesuspicious

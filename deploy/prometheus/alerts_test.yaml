@@ -72,7 +72,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: iapmesh, instance: a, cause: configuration, severity: critical}
             exp_annotations:
-              summary: 'a cannot use the state of the mesh (cause: configuration)'
+              summary: 'a cannot use the mesh state (cause: configuration)'
               description: The node is not ready. Users who reach it get status 503.
               runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshnodecannotusestate
     promql_expr_test:
@@ -121,6 +121,6 @@ tests:
             exp_annotations:
               summary: The mesh iapmesh has no leader
               description: >-
-                Nothing can be changed, and no node can join. Users are served, but routes with max_staleness refuse them
-                after that time.
+                The control plane cannot accept changes or joins. Users keep access, but routes with max_staleness deny it
+                once that limit is exceeded.
               runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshnoleader
