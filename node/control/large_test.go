@@ -54,7 +54,7 @@ func TestTooManyResourcesAreRefusedUnread(t *testing.T) {
 	t.Parallel()
 	req := &iapmeshv1.ApplyRequest{Resources: make([]*iapmeshv1.Resource, control.MaxResources+1)}
 	_, err := start(t).Apply(t.Context(), "admin/ana", req)
-	wantKind(t, "apply", err, fault.Exhausted, "at most 5000: give a route several hosts")
+	wantKind(t, "apply", err, fault.Exhausted, "the limit is 5000): give a route several hosts")
 }
 
 // numberedRoute has a host of its own, two allow rules and a deny rule.
