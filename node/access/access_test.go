@@ -158,7 +158,7 @@ func TestWhatAUserMayOpen(t *testing.T) {
 		"by account": {&iapmeshv1.ListAccessRequest{User: "okta/ana"}, []string{"db: yes db#0", "menu: yes menu#0",
 			"billing: depends billing#1 " + reading + " and " + office, "warehouse: depends warehouse#0 from address 10.0.0.0/8!"}},
 		"by e-mail address, at one route": {&iapmeshv1.ListAccessRequest{User: "Ana@example.com", Route: "billing"},
-			[]string{"billing: depends billing#1 " + reading + " and " + office, "billing: nothis route needs a sign-in with okta!"}},
+			[]string{"billing: depends billing#1 " + reading + " and " + office, "billing: nothis route requires a sign-in with okta!"}},
 		"somebody who is blocked": {&iapmeshv1.ListAccessRequest{User: "okta/mallory", Route: "billing"},
 			[]string{"billing: noan administrator has blocked this user!"}},
 		"what is open to anyone": {&iapmeshv1.ListAccessRequest{User: "okta/mallory", Route: "menu"}, []string{"menu: yes menu#0"}},
@@ -199,8 +199,8 @@ func TestAccessIsNotGuessed(t *testing.T) {
 		"no such route":                {&iapmeshv1.ListAccessRequest{Route: "biling"}, fault.NotFound, `did you mean "billing"`},
 		"groups of two providers": {&iapmeshv1.ListAccessRequest{Groups: []string{"okta/a", "google/b"}}, fault.Invalid,
 			"google/b"},
-		"nothing":  {&iapmeshv1.ListAccessRequest{}, fault.Invalid, "name a user"},
-		"too many": {&iapmeshv1.ListAccessRequest{Route: "billing", Limit: 10_001}, fault.Invalid, "at most 10000"},
+		"nothing":  {&iapmeshv1.ListAccessRequest{}, fault.Invalid, "specify a user"},
+		"too many": {&iapmeshv1.ListAccessRequest{Route: "billing", Limit: 10_001}, fault.Invalid, "the maximum is 10000"},
 	} {
 		_, err := m.server().ListAccess(t.Context(), tc.req)
 		if !fault.Is(err, tc.kind) || !strings.Contains(err.Error(), tc.says) {

@@ -21,7 +21,7 @@ func TestAccessSaysThatTheProviderHasEndedASignIn(t *testing.T) {
 	const ended = "At 2026-11-24T08:59:00Z, okta refused or ended their sign-in"
 	resp := l.ask(t, &iapmeshv1.ListAccessRequest{User: "okta/ana"})
 	user := resp.Users[0]
-	if got := access.MayOpenText(user, resp.Access); got != "may open 1 of 4 routes, and 1 more if okta lets them sign in again" ||
+	if got := access.MayOpenText(user, resp.Access); got != "can access 1 of 4 routes, and 1 more if okta lets them sign in again" ||
 		!strings.Contains(access.SignInText(user), ended) {
 		t.Errorf("%s. %s", got, access.SignInText(user))
 	}

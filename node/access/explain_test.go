@@ -53,20 +53,20 @@ func TestExplain(t *testing.T) {
 		again   access.Result
 		says    string
 	}{
-		"allowed": {records{finance, record()}, access.Same, "ana@example.com was allowed to open billing: in the group finance"},
+		"allowed": {records{finance, record()}, access.Same, "ana@example.com was allowed to access billing: in the group finance"},
 		"a check of a login": {records{record(func(r *audit.Record) {
 			r.Actor, r.Detail = audit.Actor{}, map[string]string{audit.DetailLoginCheck: "doctor", "by": "admin/bob"}
-		})}, access.NoPolicy, "admin/bob has checked the login of the mesh for billing"},
+		})}, access.NoPolicy, "admin/bob checked the mesh's login for billing"},
 		"groups that changed later": {records{finance, groups(time.Minute, "okta/eng"), record()}, access.Same,
 			"groups okta/finance"},
 		"groups that had just changed": {records{finance, groups(70*time.Minute, "okta/eng"), record()}, access.Same,
 			"groups okta/finance"},
 		"groups that had changed long before": {records{finance, groups(4*time.Hour, "okta/eng"), record()},
-			access.Different, "it is refused: not in the group finance. The record says that it was allowed."},
+			access.Different, "the request is refused: not in the group finance. The record says that it was allowed."},
 		"groups that another proxy invented": {records{finance, invented, record(func(r *audit.Record) {
 			r.Actor.CheckedAt = now.Add(-time.Hour)
 		})}, access.Same, "groups okta/finance"},
-		"no record of the groups": {records{record()}, access.Unknown, "does not say in which groups the user was"},
+		"no record of the groups": {records{record()}, access.Unknown, "does not say which groups the user was in"},
 		"a refusal has them": {records{record(refused("default deny"), func(r *audit.Record) {
 			r.Actor.Groups, r.Actor.SignedInAt = []string{"okta/eng", "…+2"}, now.Add(-2*time.Hour)
 		})}, access.Same, "groups okta/eng, and 2 others"},
@@ -78,33 +78,33 @@ func TestExplain(t *testing.T) {
 		"one that was old": {records{eng, record(atVault, refused("default deny"))}, access.Same, "They must sign in again"},
 		"no record of it":  {records{record(atVault)}, access.Unknown, "does not say how the user signed in"},
 		"allowed by an old view": {records{groups(65 * time.Minute), record(atVault, func(r *audit.Record) { r.ViewAgeMS = 3001 })},
-			access.Different, "the route allows no view older than 3s"},
+			access.Different, "the route requires a view no older than 3s"},
 		"a service": {records{record(atVault, func(r *audit.Record) {
 			r.Actor, r.Policies = audit.Actor{Subject: "service/backup"}, []string{"vault#1"}
-		})}, access.Same, "service/backup was allowed to open vault: as service backup"},
+		})}, access.Same, "service/backup was allowed to access vault: as service backup"},
 		"a TCP connection": {records{eng, record(func(r *audit.Record) {
 			r.Route, r.Method, r.Host, r.Path, r.Policies = "db", "CONNECT", "db.example.com:5432", "", []string{"db#0"}
-		})}, access.Same, "was allowed to open db: in the group eng"},
+		})}, access.Same, "was allowed to access db: in the group eng"},
 		"another provider": {records{record(refused("the session is of identity provider google, which …"), func(r *audit.Record) {
 			r.Actor.Subject, r.Actor.SignedInAt = "google/7", now
 		})}, access.Same, "signed in with google, which the route does not accept"},
 		"a blocked user": {records{record(refused("an administrator has blocked this user"), func(r *audit.Record) {
 			r.Kind = audit.KindSignIn
-		})}, access.NoPolicy, "ana@example.com may not sign in: an administrator has blocked this user"},
+		})}, access.NoPolicy, "ana@example.com cannot sign in: an administrator has blocked this user"},
 
-		"an invented allow": {records{eng, record()}, access.Different, "The record may be false"},
+		"an invented allow": {records{eng, record()}, access.Different, "The record may be forged"},
 		"an invented configuration": {records{finance, record(func(r *audit.Record) { r.Manifest = strings.Repeat("ab", 32) })},
 			access.Unknown, "the mesh knows no configuration abababab"},
 		"one of another time": {records{record(func(r *audit.Record) { r.Time = now.Add(-48 * time.Hour) })}, access.Unknown,
 			"a configuration that was not in force at that time"},
 		"a second record with the id": {records{finance, record(), record(refused("default deny"), func(r *audit.Record) {
 			r.Node = "n2"
-		})}, access.Different, "px-1 has another record with this request id: allow ana@example.com"},
+		})}, access.Different, "px-1 has another record with this request ID: allow ana@example.com"},
 		"one of a revoked node": {records{finance, record(), record(refused("default deny"), func(r *audit.Record) {
 			r.Node = "n3"
 		})}, access.Same, "stolen has another record"},
 		"only that one": {records{finance, record(func(r *audit.Record) { r.Node = "n3" })}, access.Same,
-			"stolen wrote this record, and is revoked"},
+			"stolen wrote this record and is now revoked"},
 		"a longer id": {records{finance, record(), record(func(r *audit.Record) { r.RequestID += "0" })}, access.Same, "was allowed"},
 		"forged": {records{record(func(r *audit.Record) {
 			r.Kind, r.Detail = audit.KindForged, map[string]string{"doubt": "it names another node"}

@@ -13,7 +13,7 @@ func TestHeadlineCountsPublicRoutesApart(t *testing.T) {
 	got := summaries([]Effect{
 		{Route: "billing", Users: ana}, {Route: "status", Users: ana}, {Route: "status", Anybody: []string{anyone}},
 	}, "removes access to %s for %s", "limits access to %s for %s")
-	want := []string{"takes billing from 1 user", "takes status from anyone, without a sign-in"}
+	want := []string{"removes access to billing for 1 user", "removes access to status for anyone, without a sign-in"}
 	if !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)
 	}

@@ -43,7 +43,7 @@ func TestPreviewOfALongList(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	const example, reason = "GET hr.example.com/", "with a listed e-mail address"
+	const example, reason = "GET hr.example.com/", "with a listed email address"
 	gains := []access.Effect{{Route: "hr", Before: "no", After: reason, Example: example,
 		Anybody: []string{"first.last1001@example.com"}}}
 	losses := []access.Effect{{Route: "hr", Before: reason, After: "no", Example: example,

@@ -153,7 +153,7 @@ func TestASearchAsksAllAggregators(t *testing.T) {
 		access.Aggregator{Name: "agg-3", Client: &auditLog{records: []audit.Record{at(1, "n1"), at(2, "n2")}}})
 	found, err := m.Search(t.Context(), &iapmeshv1.QueryRequest{Limit: 2})
 	if err != nil || found.Matches != 3 || len(found.Records) != 2 || found.Records[0].ID != "n2/1/1" ||
-		!slices.Equal(found.Missing, []string{"The records of aggregator agg-2 are missing: connection refused."}) {
+		!slices.Equal(found.Missing, []string{"Records from aggregator agg-2 are missing: connection refused."}) {
 		t.Errorf("%v: %+v", err, found)
 	}
 	if _, err := m.Explain(t.Context(), "00000000"); !fault.Is(err, fault.Unavailable) {

@@ -30,8 +30,8 @@ func reviewed(rules, policy string) string {
 func TestAReviewCountsWhoCanTakeAccess(t *testing.T) {
 	t.Parallel()
 	const (
-		nobody   = "0 of 4 known users may open billing"
-		twoTake  = ". 2 can take temporary access at once, without approval"
+		nobody   = "0 of 4 known users can access billing"
+		twoTake  = ". 2 can activate temporary access immediately, without approval"
 		anaTakes = "ana takes [temporary/fire], asks []"
 		eveTakes = "eve takes [temporary/fire], asks []"
 	)
@@ -45,22 +45,22 @@ func TestAReviewCountsWhoCanTakeAccess(t *testing.T) {
 		"for another path":     {rules: "allow: [{groups: [temporary/fire], paths: [/admin/]}]", want: takers},
 		"from another network": {rules: "allow: [{groups: [temporary/fire], ips: [10.0.0.0/8]}]", want: takers},
 		"both groups": {rules: "allow: [{groups: [temporary/fire, temporary/root]}]", want: []string{
-			nobody + twoTake + ". 1 can ask for temporary access", anaTakes,
+			nobody + twoTake + ". 1 can request temporary access", anaTakes,
 			"eve takes [temporary/fire], asks [temporary/root]", "aud takes [], asks [temporary/root]"}},
 		"more than they have": {rules: "allow: [{groups: [okta/eng], methods: read}, {groups: [temporary/root]}]",
-			want: []string{"1 of 4 known users may open billing. 2 can ask for temporary access",
+			want: []string{"1 of 4 known users can access billing. 2 can request temporary access",
 				"aud takes [], asks [temporary/root]", "eve takes [], asks [temporary/root], has access"}},
 		"a deny that the group does not lift": {rules: "allow: [{groups: [temporary/fire]}], deny: [{groups: [okta/eng]}]",
-			want: []string{nobody + ". 1 can take temporary access at once, without approval", anaTakes}},
+			want: []string{nobody + ". 1 can activate temporary access immediately, without approval", anaTakes}},
 		"a group that only takes away": {rules: "allow: [{groups: [okta/eng]}], deny: [{groups: [temporary/fire]}]",
-			want: []string{"1 of 4 known users may open billing"}},
+			want: []string{"1 of 4 known users can access billing"}},
 		"a forbid that the group lifts": {rules: "allow: [{groups: [okta/eng]}]",
 			policy: `forbid (principal, action, resource) unless { principal in Group::"temporary/fire" };`,
-			want:   []string{nobody + ". 1 can take temporary access at once, without approval", eveTakes}},
+			want:   []string{nobody + ". 1 can activate temporary access immediately, without approval", eveTakes}},
 		"two groups together": {rules: "allow: [{groups: [okta/nobody]}]",
 			policy: `permit (principal in Group::"temporary/fire", action, resource) ` +
 				`when { principal in Group::"temporary/root" };`,
-			want: []string{nobody + ". 1 can ask for temporary access",
+			want: []string{nobody + ". 1 can request temporary access",
 				"eve takes [], asks [temporary/fire temporary/root]"}},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -98,7 +98,7 @@ func TestAReviewNamesTheGroupsAndCountsBeyondItsLimit(t *testing.T) {
 		t.Error(diff)
 	}
 	reason := l.ask(t, &iapmeshv1.ListAccessRequest{User: "okta/eve"}).Access[0].Reason
-	if !strings.HasSuffix(reason, "; they can take temporary/fire at once, without approval; they may ask for temporary/root") {
+	if !strings.HasSuffix(reason, "; they can activate temporary/fire immediately, without approval; they can request temporary/root") {
 		t.Errorf("eve's own review: %s", reason)
 	}
 }

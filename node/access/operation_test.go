@@ -31,7 +31,7 @@ func calls(tool string) func(*audit.Record) {
 
 func TestAChangeOfToolsIsAChangeOfAccess(t *testing.T) {
 	t.Parallel()
-	const more, less = "This change gives more of tickets to 1 user", "This change limits tickets for 1 user"
+	const more, less = "This change expands access to tickets for 1 user", "This change limits access to tickets for 1 user"
 	const call = "tickets: 1 user: ana@example.com: POST tickets.example.com/ with tool "
 	tools := func(list string) string { return strings.Replace(toolRoutes, ", tools: [search, get_*]", list, 1) }
 	const noDrop = cedar + `forbid(principal, action, resource) when { context has tool && context.tool == "drop" };`
@@ -46,7 +46,7 @@ func TestAChangeOfToolsIsAChangeOfAccess(t *testing.T) {
 		"all":              {toolRoutes, tools(""), []string{more, "+" + call + "(other)"}},
 		"a deny":           {toolRoutes, toolRoutes + "deny: [{tools: [get_key]}]", []string{less, "-" + call + "get_key"}},
 		"a shared forbid":  {tools(""), tools("") + noDrop, []string{less, "-" + call + "drop"}},
-		"a route lost mcp": {tools("") + noDrop, plain + noDrop, []string{more + ", and may change more access", "+" + call + "drop"}},
+		"a route lost mcp": {tools("") + noDrop, plain + noDrop, []string{more + ", and may affect other access", "+" + call + "drop"}},
 	} {
 		l := company(t, tc.before)
 		p, err := l.client().Preview(t.Context(), l.dryRun(t, tc.after), 0)
@@ -79,7 +79,7 @@ func TestExplainUsesTheRecordedTool(t *testing.T) {
 	}
 	all, _ := json.Marshal(e)
 	if e.Again.Result != access.Same || e.Request != "POST tickets.example.com/ with tool drop" ||
-		e.Headline != "ana@example.com may not open tickets with tool drop: allowed only with tool search or get_*" ||
+		e.Headline != "ana@example.com was denied access to tickets with tool drop: allowed only with tool search or get_*" ||
 		!strings.Contains(string(all), `"had":"drop","met":false`) {
 		t.Errorf("%s", all)
 	}
@@ -97,12 +97,12 @@ allow: [{users: [okta/ana], accounts: [r*]}]
 
 func TestAChangeOfAccountsIsAChangeOfAccess(t *testing.T) {
 	t.Parallel()
-	const more, less = "This change gives more of orders to 1 user", "This change limits orders for 1 user"
+	const more, less = "This change expands access to orders for 1 user", "This change limits access to orders for 1 user"
 	const login = "orders: 1 user: ana@example.com: CONNECT orders.example.com:5432 with account "
 	for change, want := range map[[2]string][]string{
 		{", accounts: [r*]", ""}:   {more, "+" + login + "owner"},
 		{"owner: b", "replica: b"}: {more, "+" + login + "replica"},
-		{"reader: a, ", ""}:        {"This change takes orders from 1 user", "-" + login + "reader"},
+		{"reader: a, ", ""}:        {"This change removes access to orders for 1 user", "-" + login + "reader"},
 	} {
 		l := company(t, accountRoutes)
 		p, err := l.client().Preview(t.Context(), l.dryRun(t, strings.Replace(accountRoutes, change[0], change[1], 1)), 0)

@@ -73,62 +73,62 @@ func TestPreview(t *testing.T) {
 		want  []string
 	}{
 		"another group": {replace("[okta/finance]", "[okta/eng]"), []string{
-			"This change gives billing to 1 user and takes billing from 1 user",
+			"This change grants access to billing for 1 user and removes access to billing for 1 user",
 			"+billing: 1 user: eve@example.com; anybody in okta/eng: GET billing.example.com/",
 			"-billing: 1 user: ana@example.com; anybody in okta/finance: GET billing.example.com/"}},
 		"another upstream": {replace("10.0.0.5", "10.0.0.55"), []string{
-			"Nobody was found who gains or loses access"}},
+			"No one was found to gain or lose access"}},
 		"a smaller network": {replace("10.0.0.0/8", "10.0.0.0/16"), []string{
-			"This change limits warehouse for 1 user",
+			"This change limits access to warehouse for 1 user",
 			"-warehouse: 1 user: eve@example.com; anybody in okta/eng: GET any.warehouse.example.com/stock from 10.255.255.255"}},
 		"a day less": {replace("mon-fri", "mon-thu"), []string{
-			"This change limits billing for 1 user",
+			"This change limits access to billing for 1 user",
 			"-billing: 1 user: aud@example.com; anybody in okta/auditors: GET billing.example.com/ on Friday, 2026-11-27T08:00:00Z"}},
 		"a second factor": {replace("[okta/finance]}", "[okta/finance], mfa: 1h}"), []string{
-			"This change limits billing for 1 user",
+			"This change limits access to billing for 1 user",
 			"-billing: 1 user: ana@example.com; anybody in okta/finance: GET billing.example.com/"}},
 		"a deny for a group": {replace("paths: [/admin/]", "paths: [/admin/, /pay/]"), []string{
-			"This change limits billing for anybody in okta/auditors and okta/contractors, anybody in okta/contractors and okta/finance",
+			"This change limits access to billing for anybody in okta/auditors and okta/contractors, anybody in okta/contractors and okta/finance",
 			"-billing: anybody in okta/auditors and okta/contractors: GET billing.example.com/pay",
 			"-billing: anybody in okta/contractors and okta/finance: GET billing.example.com/pay"}},
 		"open to anyone": {replace("allow: [{groups: [okta/eng], ips: [10.0.0.0/8]}]", "allow: [{anyone: true}]"), []string{
-			"This change gives warehouse to anyone, without a sign-in",
+			"This change grants access to warehouse for anyone, without a sign-in",
 			"+warehouse: 3 users and 1 service: ana@example.com, aud@example.com, mallory@example.com, service/backup; anyone, without a sign-in: GET any.warehouse.example.com/stock",
 			"+warehouse: 1 user: eve@example.com; anybody in okta/eng: GET any.warehouse.example.com/stock"}},
 		"a domain": {replace("[{groups: [okta/finance]},", "[{groups: [okta/finance]}, {domains: [partner.example]},"), []string{
-			"This change gives billing to anybody at partner.example",
+			"This change grants access to billing for anybody at partner.example",
 			"+billing: anybody at partner.example: GET billing.example.com/"}},
 		"a route within another": {before + "---\nkind: Route\nname: pay\nhosts: [billing.example.com]\npath: /pay\n" +
 			"upstreams: [{url: http://10.0.0.5:8080}]\nidentity_providers: [okta]\nallow: [{users: [okta/aud]}]\n", []string{
-			"This change gives more of pay to 1 user and takes pay from 1 user",
+			"This change expands access to pay for 1 user and removes access to pay for 1 user",
 			"+pay: 1 user: aud@example.com: GET billing.example.com/pay on Tuesday, 2026-11-24T17:00:00Z",
 			"-pay: 1 user: ana@example.com; anybody in okta/finance: GET billing.example.com/pay",
 			"-pay: anybody in okta/auditors: GET billing.example.com/pay"}},
 		"another host": {replace("[db.example.com]", "[sql.example.com]"), []string{
-			"This change gives db to 1 user and takes db from 1 user",
+			"This change grants access to db for 1 user and removes access to db for 1 user",
 			"+db: 1 user: eve@example.com; anybody in okta/eng: CONNECT sql.example.com:5432",
 			"-db: 1 user: eve@example.com; anybody in okta/eng: CONNECT db.example.com:5432"}},
 		"a new name": {replace("name: db", "name: sql"), []string{
-			"Nobody was found who gains or loses access"}},
+			"No one was found to gain or lose access"}},
 		"a service is gone": {strings.Replace(replace(", {services: [backup]}", ""), "---\nkind: Service\nname: backup\ngroups: [none]\n", "", 1), []string{
-			"This change takes 2 routes from 1 service",
+			"This change removes access to 2 routes for 1 service",
 			"-menu: 1 service: service/backup: GET menu.example.com/",
 			"-vault: 1 service: service/backup: GET vault.example.com/"}},
 		"a policy for all routes": {before + cedar + `forbid (principal == User::"okta/eve", action, resource);` + "\n", []string{
-			"This change takes 3 routes from 1 user",
+			"This change removes access to 3 routes for 1 user",
 			"-db: 1 user: eve@example.com: CONNECT db.example.com:5432",
 			"-vault: 1 user: eve@example.com: GET vault.example.com/, signed in by mfa",
 			"-warehouse: 1 user: eve@example.com: GET any.warehouse.example.com/stock from 10.0.0.0"}},
 		"a pattern": {before + cedar + `forbid (principal, action in Action::"http", resource == Route::"billing") when { context.http.path like "*.pdf" };` + "\n", []string{
-			"This change limits billing for 2 users",
+			"This change limits access to billing for 2 users",
 			"-billing: 1 user: aud@example.com; anybody in okta/auditors: GET billing.example.com/.pdf",
 			"-billing: 1 user: ana@example.com; anybody in okta/finance: GET billing.example.com/.pdf"}},
 		"a deny for a domain": {replace("deny: [", "deny: [{domains: [partner.example]}, "), []string{
-			"This change takes billing from anybody at partner.example (if in okta/auditors), anybody at partner.example (if in okta/finance)",
+			"This change removes access to billing for anybody at partner.example (if in okta/auditors), anybody at partner.example (if in okta/finance)",
 			"-billing: anybody at partner.example (if in okta/auditors): GET billing.example.com/",
 			"-billing: anybody at partner.example (if in okta/finance): GET billing.example.com/"}},
 		"patterns that no sample fits": {before + denyInvoicePDFs, []string{
-			"Other policies would apply, but no request was found that gets another answer (not proven)",
+			"Different policies would apply, but no request was found that gets a different decision (not proven)",
 			"?billing: 1 user: aud@example.com; anybody in okta/auditors: ",
 			"?billing: 1 user: ana@example.com; anybody in okta/finance: "}},
 	} {
@@ -185,9 +185,9 @@ func TestRecordedRequestsFindWhatCasesDoNot(t *testing.T) {
 		slices.ContainsFunc(p.Unclear, func(e access.Effect) bool { return strings.Contains(e.Who(), "ana@") }) {
 		t.Errorf("%+v", p)
 	}
-	if d := cmp.Diff([]string{"Only the newest 6 of 7 recorded requests were read, those since 2026-11-24T08:00:00Z.",
-		"Not decided again: 1 request of users of whom the mesh knows no sign-in.",
-		`Not proven: Route/billing: the search cannot try every case of context.http.path like "/inv*7*" in p.`}, p.Notes); d != "" {
+	if d := cmp.Diff([]string{"Only the newest 6 of 7 recorded requests were read, going back to 2026-11-24T08:00:00Z.",
+		"Not re-evaluated: 1 request from users with no known sign-in.",
+		`Not proven: Route/billing: the search cannot cover every case of context.http.path like "/inv*7*" in p.`}, p.Notes); d != "" {
 		t.Error(d)
 	}
 }
@@ -218,13 +218,13 @@ func TestAPreviewNeedsNoAggregator(t *testing.T) {
 	change := l.dryRun(t, strings.Replace(routes, "okta/finance", "okta/hr", 1))
 	for why, aggregators := range map[string][]access.Aggregator{"the mesh has no aggregator": nil,
 		"aggregator agg-1: connection refused": {{Name: "agg-1", Client: &auditLog{down: true}}},
-		"aggregator agg-1: no answer in time":  {{Name: "agg-1", Client: &auditLog{silent: true}}}} {
+		"aggregator agg-1: timed out":          {{Name: "agg-1", Client: &auditLog{silent: true}}}} {
 		m := l.client()
-		if m.Aggregators = aggregators; strings.HasSuffix(why, "in time") {
+		if m.Aggregators = aggregators; strings.HasSuffix(why, "timed out") {
 			m.Patience = time.Millisecond
 		}
 		p, err := m.Preview(t.Context(), change, access.RequestsDecided)
-		if err != nil || len(p.Losses) == 0 || !slices.Equal(p.Notes, []string{"No recorded request was decided again: " + why + "."}) {
+		if err != nil || len(p.Losses) == 0 || !slices.Equal(p.Notes, []string{"No recorded requests were re-evaluated: " + why + "."}) {
 			t.Errorf("%v: %+v", err, p)
 		}
 	}
@@ -263,7 +263,7 @@ func TestPreviewOfARouteThatImpersonatesByEmailAddress(t *testing.T) {
 		"upstreams: [{url: http://127.0.0.1:1}]\nassertion: {claim_headers: {Impersonate-User: email}}\n"
 	l := newLeader(t, kube)
 	p, err := l.client().Preview(t.Context(), l.dryRun(t, kube+"allow: [{groups: [okta/new]}]"), 0)
-	if err != nil || p.Headline != "This change gives kube to anybody in okta/new" {
+	if err != nil || p.Headline != "This change grants access to kube for anybody in okta/new" {
 		t.Errorf("%v: %+v", err, p)
 	}
 }

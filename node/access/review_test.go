@@ -69,7 +69,7 @@ func TestPagedReviewAgreesWithEachUsersOwnAnswer(t *testing.T) {
 				if own.Answer != iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO {
 					want = append(want, own.Subject+" "+access.Why(own))
 				} else if strings.Contains(own.Reason, "; they ") {
-					want = append(want, fmt.Sprint(own.Subject, " at once: ", strings.Contains(own.Reason, "at once")))
+					want = append(want, fmt.Sprint(own.Subject, " at once: ", strings.Contains(own.Reason, "immediately")))
 				}
 			}
 
@@ -128,9 +128,9 @@ func TestPreviewComparesAllUsersOrSaysThatSomeAreMissing(t *testing.T) {
 	change := l.dryRun(t, reviewed(allow+", deny: [{users: [okta/u34]}]", ""))
 
 	for pages, want := range map[int]string{
-		4: "This change takes billing from 1 user",
-		2: "This change takes billing from okta/u34 (if in okta/eng), and may change more access",
-		0: "This change takes billing from okta/u34 (if in okta/eng), and may change more access",
+		4: "This change removes access to billing for 1 user",
+		2: "This change removes access to billing for okta/u34 (if in okta/eng), and may affect other access",
+		0: "This change removes access to billing for okta/u34 (if in okta/eng), and may affect other access",
 	} {
 		m := l.client()
 		m.API = &pagedLeader{l, pages}

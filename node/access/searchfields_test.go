@@ -38,7 +38,7 @@ var narrowFields = map[string]narrowRule{
 	"accounts":      {"ssh", `groups: [okta/a], accounts: [root]`, `the account is "root"`},
 	"servers":       {"ssh", "groups: [okta/a], servers: [db-7]", "the server is db-7"},
 	"acr":           {"web", "groups: [okta/a], acr: phr", "the acr is phr"},
-	"devices":       {"web", "groups: [okta/a], devices: laptops", "the device is of laptops"},
+	"devices":       {"web", "groups: [okta/a], devices: laptops", "the device belongs to laptops"},
 }
 
 var narrowAttributes = map[string]narrowRule{
@@ -66,7 +66,7 @@ var narrowAttributes = map[string]narrowRule{
 	"context.session.mfaAge":     {"web", `context.session has mfaAge && context.session.mfaAge > duration("1h")`, "the amr is mfa"},
 	"context.session.keyringAge": {"web", `context.session.keyringAge == duration("5m")`, "view is 5m0s old"},
 	"context.session.acr":        {"web", `context.session.acr.containsAll(["a", "b"])`, "the acr is a b"},
-	"context.session.devices":    {"web", `context.session.devices.contains("laptops")`, "the device is of laptops"},
+	"context.session.devices":    {"web", `context.session.devices.contains("laptops")`, "the device belongs to laptops"},
 }
 
 // A new field of a rule, or attribute of the schema, must be known to the search. Otherwise a `never` passes

@@ -53,7 +53,7 @@ func TestExplainWithAClassAndADevice(t *testing.T) {
 		says    []string
 	}{
 		"allowed": {records: []audit.Record{finance, record(onLaptop)}, says: []string{`"had":"phr","met":true`,
-			`"had":"laptops/C02XK1","met":true`, `"laptops/C02XK1, serial number 1f"`, `"ACR"`, "allowed now, too"}},
+			`"had":"laptops/C02XK1","met":true`, `"laptops/C02XK1, serial number 1f"`, `"ACR"`, "still be allowed now"}},
 		"refused": {records: []audit.Record{finance, record(refused("default deny"))},
 			says: []string{`"had":"no acr"`, `"had":"no managed device"`, "Now it would be allowed"}},
 		"a token without what its sign-in has": {records: []audit.Record{signInOnLaptop, record(refused("default deny"))},
@@ -80,12 +80,12 @@ func TestExplainWithAClassAndADevice(t *testing.T) {
 
 func TestExplainSaysWhenAStepUpHelps(t *testing.T) {
 	t.Parallel()
-	const again = "A step-up would allow it. They must sign in again "
+	const again = "Step-up authentication would allow it. They must sign in again "
 	for keys, want := range map[string]string{
-		"mfa: 1h":                       again + "with a second factor.",
-		"acr: [a, b], devices: laptops": again + "with the acr a or b and on a device of laptops.",
+		"mfa: 1h":                       again + "with MFA.",
+		"acr: [a, b], devices: laptops": again + "with the acr a or b and on a device managed by laptops.",
 		"acr: a}, {authenticated: true, devices: laptops": again +
-			"with the acr a; or on a device of laptops.",
+			"with the acr a; or on a device managed by laptops.",
 		"devices: laptops, ips: [10.0.0.1]": "",
 	} {
 		l := newLeader(t, demanding(keys))
@@ -126,7 +126,7 @@ func TestPreviewOfClassesAndDevices(t *testing.T) {
 	}{
 		"a device is added": {"", "devices: laptops", []string{"-" + ana}},
 		"a class is dropped": {"acr: phr, devices: laptops", "devices: laptops",
-			[]string{"+" + ana + ", on a device of laptops"}},
+			[]string{"+" + ana + ", on a device managed by laptops"}},
 		"another class": {"acr: phr", "acr: low",
 			[]string{"+" + ana + ", with the acr low", "-" + ana + ", with the acr phr"}},
 	} {

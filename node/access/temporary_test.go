@@ -45,7 +45,7 @@ func TestAccessKnowsMemberships(t *testing.T) {
 	for req, want := range map[*iapmeshv1.ListAccessRequest]string{
 		{User: "okta/eve"}:                   member,
 		{Route: "billing"}:                   member,
-		{User: "okta/aud"}:                   no + "; they may ask for temporary/root!",
+		{User: "okta/aud"}:                   no + "; they can request temporary/root!",
 		{User: "okta/ana"}:                   no + "!",
 		{Groups: []string{"temporary/root"}}: "billing: yes billing#0",
 	} {
@@ -68,9 +68,9 @@ func TestExplainKnowsMemberships(t *testing.T) {
 		r.Detail = map[string]string{"temporary_groups": "temporary/root", "access_requests": id}
 	})
 	for record, says := range map[*audit.Record][]string{
-		&member: {"was allowed to open billing: in the group temporary/root", "Now it would be refused",
+		&member: {"was allowed to access billing: in the group temporary/root", "Now it would be refused",
 			"approved by bob@example.com until 2026-11-24T08:30:00Z", "the disk is full"},
-		new(l.allowed(refused("default deny"))): {"They may ask for temporary/root"},
+		new(l.allowed(refused("default deny"))): {"They can request temporary/root"},
 	} {
 		l.log.records = []audit.Record{groups(6*time.Hour, "okta/eng"), step("access.request", "ana@example.com"),
 			step("access.approve", "bob@example.com"), *record}
@@ -91,7 +91,7 @@ func TestExplainKnowsMemberships(t *testing.T) {
 			t.Errorf("two approvers: %s: %v", all, err)
 		}
 	}
-	if _, err := l.client().Explain(t.Context(), id); err == nil || !strings.Contains(err.Error(), "audit query --membership "+id) {
+	if _, err := l.client().Explain(t.Context(), id); err == nil || !strings.Contains(err.Error(), "query audit --membership "+id) {
 		t.Errorf("the id of the request for access: %v", err)
 	}
 }
@@ -116,7 +116,7 @@ func TestATemporaryGroupCountsOnlyForItsRequesters(t *testing.T) {
 	l := withMember(t)
 	resp := l.ask(t, &iapmeshv1.ListAccessRequest{Groups: []string{"okta/finance", "temporary/root"}})
 	if resp.Access[0].Answer != iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO || !slices.Equal(resp.Warnings,
-		[]string{"temporary/root does not count: the user is in none of its requesters (okta/eng, okta/auditors)"}) {
+		[]string{"temporary/root is inactive: the user is not in any of its requester groups (okta/eng, okta/auditors)"}) {
 		t.Errorf("%v", resp)
 	}
 	p, err := l.client().Preview(t.Context(), l.dryRun(t, strings.Replace(onRequest, "okta/eng, ", "", 1)), 0)
@@ -133,7 +133,7 @@ func TestATemporaryGroupCountsOnlyForItsRequesters(t *testing.T) {
 func TestATemporaryGroupIsNotWhatTheProviderSaid(t *testing.T) {
 	t.Parallel()
 	got := access.SignInText(withMember(t).ask(t, &iapmeshv1.ListAccessRequest{User: "okta/eve"}).Users[0])
-	if !strings.HasSuffix(got, ": okta/eng. By a request for access, they are now in temporary/root.") {
+	if !strings.HasSuffix(got, ": okta/eng. Through an access request, they are currently in temporary/root.") {
 		t.Error(got)
 	}
 }

@@ -29,7 +29,7 @@ func TestPreviewNamesWhatItCannotJudge(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			admitted := strings.Contains(p.Headline, "cannot judge") || strings.Contains(p.Headline, "may change more access")
+			admitted := strings.Contains(p.Headline, "cannot evaluate") || strings.Contains(p.Headline, "may affect other access")
 			if !slices.Contains(p.Unjudged, want) || !admitted || len(p.Notes) == 0 {
 				t.Errorf("%+v", p)
 			}

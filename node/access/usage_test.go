@@ -108,7 +108,7 @@ func TestAccessIsUnusedOnlyIfNoRecordCanBeMissing(t *testing.T) {
 			"YES UNKNOWN UNKNOWN", "px-1"},
 		"no sign-in is needed": {func(m *usedMesh) {
 			m.resp.Access[2].Terms = termsOfPublicRoute(t)
-		}, "YES NO UNKNOWN", "no sign-in"},
+		}, "YES NO UNKNOWN", "sign-in is not required"},
 	} {
 		m := newUsedMesh()
 		c.change(m)

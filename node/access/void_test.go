@@ -136,7 +136,7 @@ func TestNeverSaysWhatItHasNotProven(t *testing.T) {
 
 	for name, tc := range map[string]struct{ yaml, never, want string }{
 		"patterns": {withApp("web", "title: App") + appPolicy("permit", patterns), "anonymous: true",
-			`the search cannot try every case of context.http.path like "/a*x" in p`},
+			`the search cannot cover every case of context.http.path like "/a*x" in p`},
 		"patterns that a deny makes irrelevant": {
 			withApp("web", "deny: [{methods: write}]") + appPolicy("permit", patterns), "methods: write", ""},
 		"patterns in a forbid, and no permit": {

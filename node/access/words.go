@@ -72,7 +72,7 @@ func endedText(u *iapmeshv1.AccessUser) string {
 		"account may be disabled.", u.ProviderEndedAt.AsTime().Format(time.RFC3339), provider)
 }
 
-// MayOpenText counts a user's rows of an answer, as "may open 3 of 4 routes".
+// MayOpenText counts a user's rows of an answer, as "can access 3 of 4 routes".
 func MayOpenText(u *iapmeshv1.AccessUser, all []*iapmeshv1.Access) string {
 	var routes, now, later int
 	withoutSignIn := func(t *iapmeshv1.AccessTerm) bool {
@@ -99,8 +99,8 @@ func MayOpenText(u *iapmeshv1.AccessUser, all []*iapmeshv1.Access) string {
 	return text
 }
 
-// RouteHeadline counts who may open a route, as "1 of 23 known users may open admin. 19 can take access at
-// once, without approval".
+// RouteHeadline counts who may open a route, as "1 of 23 known users can access admin. 19 can activate
+// temporary access immediately, without approval".
 func RouteHeadline(route string, resp *iapmeshv1.ListAccessResponse) string {
 	text := fmt.Sprintf("%d of %s can access %s", resp.Allowed, phrase.Count(resp.Counted, "known user"), route)
 	if n := resp.OnRequest.GetWithoutApproval(); n > 0 {

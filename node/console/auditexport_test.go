@@ -20,14 +20,14 @@ func findsDaysAndExports(t *testing.T, viewer *admin, user *nodetest.Session) {
 	user.Poll(viewer.at, nodetest.EchoHost, "/down/=1+1")
 	page := viewer.sees(search+"first="+day(-1)+"&last="+day(1), "2 entries", "(Asia/Tokyo)",
 		"--since "+day(-1)+"T00:00:00+09:00 --until "+day(2)+"T00:00:00+09:00")
-	viewer.sees(search+"first="+day(2), "No entry")
-	viewer.sees(search+"last="+day(-2)+"&before="+day(2), "No entry")
-	viewer.sees(search+"first="+day(1)+"&last="+day(0), "Nothing was searched. The last day is before")
-	viewer.sees(search+"from=dates", "Nothing was searched. Choose a first day")
+	viewer.sees(search+"first="+day(2), "No entries")
+	viewer.sees(search+"last="+day(-2)+"&before="+day(2), "No entries")
+	viewer.sees(search+"first="+day(1)+"&last="+day(0), "The search did not run. The last day is before")
+	viewer.sees(search+"from=dates", "The search did not run. Choose a first day")
 	for _, path := range []string{"/audit?route=biuld&q=ana", "/connections?route=biuld&user=ana"} {
-		viewer.sees(path, "no route “biuld” today", "the whole e-mail address")
+		viewer.sees(path, "currently has no route “biuld”", "the full email address")
 	}
-	viewer.sees("/connections/5c35/end", "is not the id of a connection")
+	viewer.sees("/connections/5c35/end", "is not a connection ID")
 
 	if !strings.Contains(page.html, `formaction="/audit.csv">Export as CSV</button>`) {
 		t.Errorf("no button sends the form to the export: %s", page.html)
@@ -52,8 +52,8 @@ func findsDaysAndExports(t *testing.T, viewer *admin, user *nodetest.Session) {
 		resp.Body.Close()
 		id := resp.Header.Get("X-Request-Id")
 		viewer.sees("/audit?q="+url.QueryEscape(id), "1 entry", "Refused")
-		viewer.sees("/audit?answer=sign_in&q="+url.QueryEscape(id), "No entry")
+		viewer.sees("/audit?answer=sign_in&q="+url.QueryEscape(id), "No entries")
 		viewer.sees("/requests/"+id, "was refused")
 	}
-	viewer.sees("/audit?answer=deny", "Tried to ask for temporary access to none", "Tried to read an access")
+	viewer.sees("/audit?answer=deny", "Tried to request temporary access to none", "Tried to read an access")
 }

@@ -38,13 +38,13 @@ func TestAStepOfARequestIsASentence(t *testing.T) {
 		"user": "dev/1", "email": "ana", "group": "dba", "duration": "1h0m0s"}}
 	approved := asked.With("action", "access.approve").With("granted", "20m0s")
 	for want, r := range map[string]audit.Record{
-		"ana asked to be in dba for 1 hour. Reason: “a fire”":       asked.With("reason", "a fire"),
+		"ana requested dba for 1 hour. Reason: “a fire”":            asked.With("reason", "a fire"),
 		"ana was added to dba for 20 minutes.":                      approved.With("self_approval", "no"),
 		"ana was added to dba for 20 minutes, without an approver.": approved.With("self_approval", "yes"),
-		"ana needs a second approval to be in dba for 20 minutes.":  approved.With("approval", "1 of 2"),
+		"ana needs a second approval to join dba for 20 minutes.":   approved.With("approval", "1 of 2"),
 		"It was for ana in dba.":                                    asked.With("action", "access.end"),
 
-		"It was that of ana to build.": asked.With("action", "connection.end").With("route", "build"),
+		"The connection was from ana to build.": asked.With("action", "connection.end").With("route", "build"),
 	} {
 		if got := emptyVisit().didWhat(&entry{Record: &access.Record{Record: r}}).Small; got != want {
 			t.Errorf("got %q, want %q", got, want)
@@ -125,7 +125,7 @@ func TestARowDoesNotListARegionWithANode(t *testing.T) {
 	t.Parallel()
 	v, rows := emptyVisit(), new(table)
 	v.addEntry(rows, entriesOf(connection("ssh", "far", audit.Allow, audit.Record{}, "a", "b"))[0])
-	if got := fmt.Sprint(rows.Rows); !strings.Contains(got, "passed to b") {
+	if got := fmt.Sprint(rows.Rows); !strings.Contains(got, "forwarded to b") {
 		t.Error(got)
 	}
 }
@@ -146,7 +146,7 @@ func TestARequestSpeaksOfItsProtocol(t *testing.T) {
 		"MCP tools/list":                               {plain.With("mcp_method", "tools/list"), nil},
 		"MCP page of tool search":                      {plain.With("mcp_method", "resources/read").With("tool", "search"), nil},
 		"GET h/api":                                    {plain, nil},
-		"Checked the login of the mesh at SSH as root": {
+		"Checked the mesh's login to SSH as root": {
 			audit.Record{Destination: "ssh://a:22"}.With(audit.DetailLoginCheck, "mesh").With("account", "root"), nil},
 	} {
 		c.record.Kind = audit.KindDecision
@@ -164,10 +164,10 @@ func TestDaysBeginAndEndInTheirZone(t *testing.T) {
 		{"2024-09-08", "2024-09-08", "America/Santiago"}: "2024-09-08T01:00:00-03:00 2024-09-09T00:00:00-03:00",
 		{"2024-11-03", "2024-11-03", "America/Havana"}:   "2024-11-03T00:00:00-04:00 2024-11-04T00:00:00-05:00",
 		{"2024-10-27", "2024-10-27", "Atlantic/Azores"}:  "2024-10-27T00:00:00Z 2024-10-28T00:00:00-01:00",
-		{"2026-12-01", "", "Local"}:                      "is not known",
-		{"2026-12-01", "", "Mars/Olympus"}:               "is not known",
-		{"", "2026-02-30", ""}:                           "is no day",
-		{"0001-01-01", "", ""}:                           "is no day",
+		{"2026-12-01", "", "Local"}:                      "unknown time zone",
+		{"2026-12-01", "", "Mars/Olympus"}:               "unknown time zone",
+		{"", "2026-02-30", ""}:                           "is not a date",
+		{"0001-01-01", "", ""}:                           "is not a date",
 	} {
 		d, err := daysOf(in[0], in[1], in[2])
 		got := d.from.Format(time.RFC3339) + " " + d.to.Format(time.RFC3339)
@@ -223,7 +223,7 @@ func TestANodeMakesOneExportAtATime(t *testing.T) {
 	v.w, v.r, v.exports = w, httptest.NewRequest("GET", pathExport, nil), make(chan struct{}, 1)
 	v.exports <- struct{}{}
 	v.exportAuditLog()
-	if !strings.Contains(w.Body.String(), "makes another export") {
+	if !strings.Contains(w.Body.String(), "export is running") {
 		t.Errorf("%d: %s", w.Code, w.Body)
 	}
 }

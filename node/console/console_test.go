@@ -66,7 +66,7 @@ func TestTheLeaderChecksTheRoleBeforeEachChange(t *testing.T) {
 	b := signIn(t, mesh, mesh.Follower(edge), bob)
 	session := signIn(t, mesh, b.at, ana).sees("/sessions", mallory).field(t, "value")
 	preview := b.posts("/access/change", "file", openBilling)
-	if !strings.Contains(preview.text, "gives billing to 1 user") || strings.Contains(preview.html, `value="apply"`) {
+	if !strings.Contains(preview.text, "grants access to billing for 1 user") || strings.Contains(preview.html, `value="apply"`) {
 		t.Errorf("a viewer's preview: %s", preview.text)
 	}
 	forOperators := [][]string{
@@ -129,7 +129,7 @@ func TestTheLeaderChecksTheRoleBeforeEachChange(t *testing.T) {
 		t.Errorf("a proxy of another region serves the host key %q, want %q: %v", got, hostKey, err)
 	}
 	b.sees("/nodes/edge-1/stop", "replace the secrets for all regions, and orders of edge.",
-		"Nobody can log in to the servers of build until they have the new file.")
+		"No one can log in to the servers behind build until those servers have the new CA file.")
 	for _, form := range forOwners {
 		b.changes(form[0], form[1:]...)
 	}
@@ -193,22 +193,22 @@ func TestANodeThatIsCutOffShowsWhatItKnowsAndHowOldThatIs(t *testing.T) {
 	mesh.In("eu-west").EventuallyServes(mesh.In("eu-west").SignIn(bob))
 	south := mesh.In("ap-south")
 	a := signIn(t, mesh, south, ana)
-	a.sees("/access/route/billing", bob, "Used in 30 days", "Not since", "Not known", "less than 30 days")
+	a.sees("/access/route/billing", bob, "Used in 30 days", "Not since", "Unknown", "less than 30 days")
 	a.sees("/access/user?q="+bob, "Last accessed", "UTC Yes")
 	elsewhere := signIn(t, mesh, mesh.In("us-east"), ana)
 	overview := a.watches("/")
-	overview.until("All 3 regions serve users")
+	overview.until("All 3 regions are serving users")
 
 	mesh.Cut("ap-south")
-	if !overview.until("ap-south-1 reaches no leader. This page shows what it knew") {
+	if !overview.until("ap-south-1 cannot reach a leader. This page shows data from") {
 		t.Fatal("the overview's stream has ended")
 	}
 	mesh.OutlastSilence()
-	const old = "This page shows what it knew"
-	a.sees("/", old, "is not known", "us-east-1 control not known")
+	const old = "This page shows data from"
+	a.sees("/", old, "status is unknown", "us-east-1 control unknown")
 	a.sees("/access", old, "In group dev/finance")
-	a.sees("/access/user?q="+bob, old, "may open 2 of 2 routes", "Not known", "The records of aggregator")
-	a.sees("/sessions/block?user=nobody@example.com", "not all sign-ins at the console could be searched")
+	a.sees("/access/user?q="+bob, old, "can access 2 of 2 routes", "Unknown", "Records from aggregator")
+	a.sees("/sessions/block?user=nobody@example.com", "some console sign-ins could not be searched")
 	a.sees("/sessions", old, bob)
 	a.sees("/keys/bootstrap", old, "us-east-1 in us-east")
 	a.sees("/audit", old, "The audit log cannot be read")
@@ -218,14 +218,14 @@ func TestANodeThatIsCutOffShowsWhatItKnowsAndHowOldThatIs(t *testing.T) {
 	signIn(t, mesh, south, bob).sees("/keys", old)
 
 	change := elsewhere.changes("/keys/bootstrap", "do", "suspend")
-	elsewhere.sees(change, "The key bootstrap is suspended", "in force on 2 of 3 nodes", "ap-south-1 ap-south No answer")
-	page := elsewhere.sees("/", "2 of 3 regions serve users", "No other proxy serves ap-south",
+	elsewhere.sees(change, "The key bootstrap is suspended", "in force on 2 of 3 nodes", "ap-south-1 ap-south No response")
+	page := elsewhere.sees("/", "2 of 3 regions are serving users", "No other proxy serves ap-south",
 		"If one more control node stops")
-	if strings.Contains(page.text, "No proxy of ap-south works") {
+	if strings.Contains(page.text, "No proxy in ap-south is working") {
 		t.Errorf("one node that is down is two problems: %s", page.text)
 	}
 	if file := elsewhere.get("/audit.csv"); !strings.Contains(file.html, "Z,INCOMPLETE,") ||
-		!strings.Contains(file.html, "No answer from ap-south-1") {
+		!strings.Contains(file.html, "No response from ap-south-1") {
 		t.Errorf("an export while a proxy is silent: %.600s", file.html)
 	}
 	filling := elsewhere.watches(change)
@@ -262,7 +262,7 @@ func TestKeyButtonsCoverTheWholeName(t *testing.T) {
 	current := mesh.RotateKeyWithGrace("edge", time.Hour).ID()
 	a := signIn(t, mesh, mesh.In("eu-west"), ana)
 	a.sees("/keys/"+current, "This covers 2 keys named edge")
-	a.sees("/keys/"+old, "Other keys of this name are not affected")
+	a.sees("/keys/"+old, "Other keys with this name are not affected")
 
 	a.changes("/keys/edge", "do", "suspend")
 	a.sees("/keys/"+old, "The key edge is suspended")

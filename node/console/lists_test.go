@@ -81,7 +81,7 @@ func TestTheAuditLogHasOneRowForEachRequest(t *testing.T) {
 	findsDaysAndExports(t, signIn(t, mesh, west, bob), user)
 
 	refused := west.SignIn(ana).Visit(west, nodetest.FinanceHost, "/").Header.Get("X-Request-Id")
-	page := a.sees("/requests/"+refused, "came closest: allow rule 1 of billing", "by password")
+	page := a.sees("/requests/"+refused, "Closest matching policy: allow rule 1 of billing", "by password")
 	if !strings.Contains(page.html, `<span class="copy"><code>`+refused) || strings.Contains(page.html, `"s ok"`) {
 		t.Errorf("a refusal needs a copy button, and no green mark: %s", page.html)
 	}
@@ -150,9 +150,9 @@ func TestFollowerPagesSessionsAndFindsNewUsers(t *testing.T) {
 		west.SignIn(mallory)
 	}
 
-	a.sees("/access/user?q="+bob, bob+" may open")
+	a.sees("/access/user?q="+bob, bob+" can access")
 	a.sees("/sessions?q=mallory", "2 users are signed in", "1 to 50 of 5")
 	a.sees("/sessions?q=mallory&skip=9000", "51 to 5", mallory)
 	a.sees("/sessions?q=BOB@&region=eu-west", bob)
-	a.sees("/sessions?q=BOB@&region=us-east", "No session matches")
+	a.sees("/sessions?q=BOB@&region=us-east", "No matching sessions")
 }

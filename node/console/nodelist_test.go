@@ -51,8 +51,8 @@ func wantPage(t *testing.T, name string, s *screen, want string) {
 func TestTheOverviewOfALargeMeshBeginsWithWhatIsWrong(t *testing.T) {
 	t.Parallel()
 	s := visitOfManyNodes("/").overviewWith(&refusals{})
-	wantPage(t, "overview", s, `^1 problem. 2 of 3 regions serve users.*31 nodes have the same problem.*`+
-		`href="/nodes">Show all nodes.*<h2>us .*no proxy answers.*/nodes\?region=us">Show 30 nodes.*`+
+	wantPage(t, "overview", s, `^1 problem. 2 of 3 regions are serving users.*31 nodes have the same problem.*`+
+		`href="/nodes">Show all nodes.*<h2>us .*no proxy responding.*/nodes\?region=us">Show 30 nodes.*`+
 		`<h2>eu .*29 of 30 proxies serve.*<dd>29</dd>.*>eu-29<.*<h2>ap .*serves`)
 	if down := s.Data.(overview).Regions[0].Nodes; len(down) != maxWell {
 		t.Errorf("a region shows %d nodes", len(down))
@@ -62,9 +62,9 @@ func TestTheOverviewOfALargeMeshBeginsWithWhatIsWrong(t *testing.T) {
 func TestTheListOfNodes(t *testing.T) {
 	t.Parallel()
 	for address, want := range map[string]string{
-		"/nodes":           `^59 of 90 nodes answer.*>eu-29<.*>us-29<.*>ap-00<.*runs.*1 to 50 of 90`,
-		"/nodes?region=eu": `^29 of 30 nodes answer.*>eu-29<.*>eu-00<`,
-		"/nodes?region=x":  `^0 of 0 nodes answer.*It has no nodes`,
+		"/nodes":           `^59 of 90 nodes are responding.*>eu-29<.*>us-29<.*>ap-00<.*runs.*1 to 50 of 90`,
+		"/nodes?region=eu": `^29 of 30 nodes are responding.*>eu-29<.*>eu-00<`,
+		"/nodes?region=x":  `^0 of 0 nodes are responding.*No nodes`,
 	} {
 		s, err := visitOfManyNodes(address).nodes()
 		if err != nil {
@@ -77,7 +77,7 @@ func TestTheListOfNodes(t *testing.T) {
 func TestAMergedWarningNamesTheRegionsThatNobodyServes(t *testing.T) {
 	t.Parallel()
 	v := visitOfManyNodes("/")
-	wantPage(t, "overview", v.overviewWith(&refusals{}), `No proxy serves us\. Users there may get no answer`)
+	wantPage(t, "overview", v.overviewWith(&refusals{}), `No proxy serves us\. Users there may be unable to connect`)
 	for _, r := range v.known.Regions {
 		r.Serving = max(r.Serving, 1)
 	}

@@ -96,7 +96,7 @@ func (r *region) shorten() {
 }
 
 func overviewHeading(problems, serving, all int) string {
-	served := fmt.Sprintf("%d of %s %s users.", serving, count(all, "region"), agree(serving, "serves", "serve"))
+	served := fmt.Sprintf("%d of %s %s serving users.", serving, count(all, "region"), agree(serving, "is", "are"))
 	switch {
 	case all == 0:
 		served = "No proxy has joined yet."

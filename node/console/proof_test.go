@@ -46,7 +46,7 @@ func TestTheProofKnowsAnAcceptedLoss(t *testing.T) {
 		t.Fatal(err)
 	}
 	a.changes("/audit/proof", "do", "check")
-	if page := a.sees("/audit/proof", "which an owner accepted", "the disk failed",
+	if page := a.sees("/audit/proof", "an owner accepted the loss", "the disk failed",
 		"accepted as lost: "); strings.Contains(page.text, "Not verified") {
 		t.Error(page.text)
 	}
@@ -60,6 +60,6 @@ func TestTheProofNamesAnUnknownEnd(t *testing.T) {
 	mesh.Eventually("its log is stored", func() bool { return proxy.Node().AuditLogEnd.GetStored() > 0 })
 	mesh.RevokeNode(proxy.Config().Name)
 	a.changes("/audit/proof", "do", "check")
-	a.sees("/audit/proof", "Not verified: the end of the audit log of", "End not proved", "it is out of the mesh",
+	a.sees("/audit/proof", "Not verified: the end of the audit log of", "End not verified", "it is no longer in the mesh",
 		"An owner can accept")
 }

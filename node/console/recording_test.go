@@ -68,28 +68,28 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 	for who, link := range map[*admin]string{owner: path + `/recording"`, viewer: path + `"`} {
 		list := who.sees("/recordings?route=tools&server=ECHO", "1 recording", "Tool echo.localhost",
 			id[:audit.ShortID],
-			"iapmesh audit recordings --route tools --server ECHO")
+			"iapmesh get recordings --route tools --server ECHO")
 		if !strings.Contains(list.html, link) || strings.Contains(list.text, "script") {
 			t.Errorf("the list has content, or lacks the link %s: %s", link, list.html)
 		}
 	}
 	for _, other := range []string{"user=" + bob, "route=near", "server=db",
 		"last=2020-01-01", "first=2999-01-01"} {
-		page := viewer.sees("/recordings?"+other, "No recording matches")
-		if strings.Contains(page.text, "whole address") != strings.HasPrefix(other, "user=") {
+		page := viewer.sees("/recordings?"+other, "No matching recordings")
+		if strings.Contains(page.text, "full email address") != strings.HasPrefix(other, "user=") {
 			t.Errorf("the advice for %s: %s", other, page.text)
 		}
 	}
 	viewer.sees("/recordings?first=2020-01-02&zone=Asia/Tokyo", "--since 2020-01-02T00:00:00+09:00")
-	viewer.sees("/recordings?first=2020-01-02&last=2020-01-01", "Nothing was searched", "before the first day")
-	if page := owner.get("/requests/not-a-request/recording"); !strings.Contains(page.text, "is no request id") {
+	viewer.sees("/recordings?first=2020-01-02&last=2020-01-01", "The search did not run", "before the first day")
+	if page := owner.get("/requests/not-a-request/recording"); !strings.Contains(page.text, "is not a request id") {
 		t.Errorf("a text that is no id gets %s: %s", page.Status, page.text)
 	}
 	if page := viewer.sees(path, "owners can read it"); strings.Contains(page.text, "Show the recording") {
 		t.Errorf("a viewer gets a link: %s", page.text)
 	}
 	for _, page := range []answer{viewer.get(path + "/recording"), viewer.get(path + "/recording.cast")} {
-		if page.StatusCode != http.StatusForbidden || !strings.Contains(page.text, "needs the role owner") {
+		if page.StatusCode != http.StatusForbidden || !strings.Contains(page.text, "requires the role owner") {
 			t.Errorf("a viewer gets %s: %s", page.Status, page.text)
 		}
 	}

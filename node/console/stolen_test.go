@@ -150,8 +150,8 @@ func TestAStolenProxyDoesNotChooseTheNamesOfAdministrators(t *testing.T) {
 	}
 	a.changes("/sessions/block?user=somebody", "do", "dev/somebody")
 	b.sees("/sessions", "by "+ana)
-	b.sees("/sessions/block?user="+mallory, "No account of") // and not the owner's
-	b.sees("/sessions/block?user="+ana, subject, "It signed in at the console", ana+" are refused, too")
+	b.sees("/sessions/block?user="+mallory, "No account for") // and not the owner's
+	b.sees("/sessions/block?user="+ana, subject, "It signed in to the console", ana+" are refused, too")
 }
 
 // A stolen proxy decides where an owner's browser goes, and sees the code that comes back to the sign-in host.

@@ -10,7 +10,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// usageWithin is how long a page waits for the aggregators before it says "not known".
+// usageWithin is how long a page waits for the aggregators before it says "Unknown".
 const usageWithin = 5 * time.Second
 
 // addUsage asks the aggregators which access is used, and returns why that may not be known.

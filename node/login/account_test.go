@@ -24,7 +24,7 @@ func TestSigningOutSignsOutAtTheProviderToo(t *testing.T) {
 	u := mesh.user()
 	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
 	page := u.signOut("billing")
-	mesh.refused(page, http.StatusOK, "dev now signs you out, too")
+	mesh.refused(page, http.StatusOK, "will now be signed out of dev, too")
 	at, err := url.Parse(next(page))
 	if err != nil || !strings.HasPrefix(at.String(), mesh.idps["dev"].server.URL+"/end_session?") ||
 		at.Query().Get("id_token_hint") == "" {

@@ -83,7 +83,7 @@ func (mesh *testMesh) aScriptSeesATicket(host string) {
 	}
 	for _, region := range []string{"us", "eu"} { // no node has seen the ticket yet
 		at.Host = host + ".localhost:" + mesh.port(region)
-		mesh.refused(thief.get(at.String()), http.StatusBadRequest, "cannot be finished")
+		mesh.refused(thief.get(at.String()), http.StatusBadRequest, "cannot be completed")
 		if _, has := thief.Cookie(at.String(), session.CookieName); has {
 			t.Fatalf("the thief has a session in %s", region)
 		}

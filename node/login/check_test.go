@@ -21,14 +21,14 @@ func TestAnAdministratorIsToldWhatKeepsUsersFromSigningIn(t *testing.T) {
 		want  string // empty: no warning
 	}{
 		"an address that is registered": {host: known},
-		"another address":               {host: unknown, want: "refuses to send users back to https://auth.example.com:"},
+		"another address":               {host: unknown, want: "rejects the redirect URI https://auth.example.com:"},
 		"another issuer": {spoil: document("issuer", "https://other.example"), host: known,
-			want: `"https://other.example": write that as oidc.issuer`},
+			want: `"https://other.example": if this is the intended provider, set oidc.issuer`},
 		"the issuer of any tenant": {spoil: func(e *evil) {
 			e.discovery = func(d map[string]any) { d["issuer"] = e.server.URL + "/{tenantid}/v2.0" }
 		}, host: known, want: "users of every tenant can sign in"},
 		"a sign-in page that is not there": {spoil: document("authorization_endpoint", "https://127.0.0.1:1/x"), host: known,
-			want: "sign-in page does not answer"},
+			want: "sign-in page is not responding"},
 		"no answer": {spoil: func(e *evil) { e.server.Close() }, host: known, want: "connection refused"},
 	} {
 		t.Run(name, func(t *testing.T) {

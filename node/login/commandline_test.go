@@ -192,7 +192,7 @@ func TestAPageShowsTheCodeOfACommandLineElsewhere(t *testing.T) {
 		if page, err = u.Submit(t.Context(), page, forms[0], nil); err != nil {
 			t.Fatal(err)
 		}
-		mesh.refused(page, http.StatusOK, "Do not give it to anybody")
+		mesh.refused(page, http.StatusOK, "Do not share it with anyone")
 		_, text, _ := strings.Cut(body(t, page), `<code id="copy">`)
 		text, _, _ = strings.Cut(text, "</code>")
 		if len(text) > 250 {

@@ -94,7 +94,7 @@ func TestConsent(t *testing.T) {
 
 	// Of the two providers, the route names one: there is no choice.
 	page := u.signIn(start, ana)
-	for _, text := range []string{ana, "&lt;b&gt;Desk", "<strong>127.0.0.1:40404</strong>", "Any program"} {
+	for _, text := range []string{ana, "&lt;b&gt;Desk", "<strong>127.0.0.1:40404</strong>", "Any local program"} {
 		mesh.refused(page, http.StatusOK, text)
 	}
 	if page.Request.URL.Hostname() != "auth.localhost" || page.Header.Get("X-Frame-Options") != "DENY" ||

@@ -72,8 +72,8 @@ func (p deviceProblem) words() (title, text string) {
 		return "This is not a managed device", "Your browser did not present a managed device certificate. Use a " +
 			"computer or phone managed by your organization." + restart
 	case otherAuthority:
-		return "This application requires a different device", "Your device is managed, but this application does not " +
-			"accept this type of device." + restart
+		return "This application requires a different device", "Your device is managed, but this " +
+			"application does not accept this type of device." + restart
 	case deviceRevoked:
 		return "This device is blocked", "Its certificate was revoked, or an administrator has blocked it."
 	case cannotCheck:

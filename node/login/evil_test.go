@@ -264,7 +264,7 @@ func TestADiscoveryThatLeadsAstrayIsRefused(t *testing.T) {
 			e := mesh.evil()
 			e.discovery = spoil
 			for range 3 {
-				mesh.refused(mesh.user().get(mesh.url("eu", "billing", "/")), http.StatusServiceUnavailable, "does not answer")
+				mesh.refused(mesh.user().get(mesh.url("eu", "billing", "/")), http.StatusServiceUnavailable, "is not responding")
 			}
 			if n := e.asked.Load(); n != 1 {
 				t.Errorf("asked %d times within a moment: users would add to what ails the provider", n)
@@ -281,7 +281,7 @@ func TestWhatChangesBetweenTwoStepsCounts(t *testing.T) {
 		u := mesh.user()
 		ticket := u.ticketURL(mesh.url("eu", "billing", "/"), ana)
 		mesh.apply(strings.Replace(mesh.yaml(), "identity_providers: [dev]", "identity_providers: [other]", 1))
-		mesh.refused(u.get(ticket), http.StatusBadRequest, "cannot be finished")
+		mesh.refused(u.get(ticket), http.StatusBadRequest, "cannot be completed")
 	})
 	t.Run("the route is gone", func(t *testing.T) {
 		t.Parallel()

@@ -111,7 +111,7 @@ func TestATicketWorksOnceInTheBrowserThatAskedForIt(t *testing.T) {
 	t.Run("another browser", func(t *testing.T) {
 		ticket := mesh.user().ticketURL(mesh.url("eu", "billing", "/"), ana)
 		thief := mesh.user()
-		mesh.refused(thief.get(ticket), http.StatusBadRequest, "began in another browser")
+		mesh.refused(thief.get(ticket), http.StatusBadRequest, "started in another browser")
 		if _, has := thief.Cookie(ticket, session.CookieName); has {
 			t.Error("another browser got a session")
 		}
@@ -122,7 +122,7 @@ func TestATicketWorksOnceInTheBrowserThatAskedForIt(t *testing.T) {
 		thief.stopAt("/.iapmesh/sign_in")
 		thief.get(mesh.url("eu", "billing", "/"))
 		thief.goOn()
-		mesh.refused(thief.get(ticket), http.StatusBadRequest, "began in another browser")
+		mesh.refused(thief.get(ticket), http.StatusBadRequest, "started in another browser")
 	})
 	t.Run("a second time", func(t *testing.T) {
 		u := mesh.user()
@@ -164,7 +164,7 @@ func TestATicketWorksOnceInTheBrowserThatAskedForIt(t *testing.T) {
 		state, _ := u.Cookie(ticket, "__Host-iapmesh_state")
 		elsewhere := strings.Replace(ticket, "billing.", "wiki.", 1)
 		u.keep(elsewhere, "__Host-iapmesh_state", state.Value)
-		mesh.refused(u.get(elsewhere), http.StatusBadRequest, "cannot be finished")
+		mesh.refused(u.get(elsewhere), http.StatusBadRequest, "cannot be completed")
 		if _, has := u.Cookie(elsewhere, session.CookieName); has {
 			t.Error("a ticket for billing opened wiki")
 		}
@@ -174,7 +174,7 @@ func TestATicketWorksOnceInTheBrowserThatAskedForIt(t *testing.T) {
 		ticket := u.ticketURL(mesh.url("eu", "billing", "/"), ana)
 		for _, changed := range []string{ticket[:len(ticket)-1], flip(ticket, 40), ticket + "AA",
 			strings.SplitAfter(ticket, "ticket=")[0]} {
-			mesh.refused(u.get(changed), http.StatusBadRequest, "cannot be finished")
+			mesh.refused(u.get(changed), http.StatusBadRequest, "cannot be completed")
 		}
 		mesh.greeted(u.get(ticket))
 	})

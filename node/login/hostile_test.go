@@ -104,19 +104,19 @@ func TestACallbackIsTakenFromTheBrowserThatBeganItAlone(t *testing.T) {
 		"no attempt cookie": {func(t *testing.T, u *user, c string) string {
 			u.keep(c, u.attempts()[0].Name, "")
 			return c
-		}, "began in another browser"},
+		}, "started in another browser"},
 		"changed attempt cookie": {func(t *testing.T, u *user, c string) string {
 			a := u.attempts()[0]
 			u.keep(c, a.Name, flip(a.Value, 30))
 			return c
-		}, "cannot be finished"},
+		}, "cannot be completed"},
 		"attempt cookie of another attempt": {func(t *testing.T, u *user, c string) string {
 			mine := u.attempts()[0]
 			other := mesh.user()
 			other.callbackURL(begin, mallory)
 			u.keep(c, mine.Name, other.attempts()[0].Value)
 			return c
-		}, "cannot be finished"},
+		}, "cannot be completed"},
 		"the sealed request as attempt": {func(t *testing.T, u *user, c string) string {
 			v := mesh.user()
 			v.stopAt("/.iapmesh/sign_in")
@@ -126,16 +126,16 @@ func TestACallbackIsTakenFromTheBrowserThatBeganItAlone(t *testing.T) {
 			}
 			u.keep(c, u.attempts()[0].Name, at.Query().Get("request"))
 			return c
-		}, "cannot be finished"},
+		}, "cannot be completed"},
 		"no state": {func(t *testing.T, _ *user, c string) string { return with(t, c, "state", "") },
-			"cannot be finished"},
+			"cannot be completed"},
 		"another state": {func(t *testing.T, _ *user, c string) string {
 			return with(t, c, "state", "00000000"+strings.Repeat("A", 26))
-		}, "cannot be finished"},
+		}, "cannot be completed"},
 		"a state that is no name": {func(t *testing.T, _ *user,
 			c string) string {
 			return with(t, c, "state", "=;\"")
-		}, "cannot be finished"},
+		}, "cannot be completed"},
 		"no code": {func(t *testing.T, _ *user,
 			c string) string {
 			return with(t, c, "code", "")
@@ -147,11 +147,11 @@ func TestACallbackIsTakenFromTheBrowserThatBeganItAlone(t *testing.T) {
 		"another provider's answer": {func(t *testing.T, _ *user,
 			c string) string {
 			return with(t, c, "iss", mesh.idps["other"].server.URL)
-		}, "cannot be finished"},
+		}, "cannot be completed"},
 		"a refusal of the provider": {func(t *testing.T, _ *user,
 			c string) string {
 			return with(t, c, "error", "access_denied<b>")
-		}, "dev answered: access_deniedb."},
+		}, "dev responded: access_deniedb."},
 		"another user's code": {func(t *testing.T, _ *user, c string) string {
 			theirs := mesh.user().callbackURL(begin, mallory)
 			u, err := url.Parse(theirs)
@@ -210,7 +210,7 @@ func TestAProviderThatWasChangedMeanwhileGetsNoCode(t *testing.T) {
 	u := mesh.user()
 	callback := u.callbackURL(mesh.url("eu", "billing", "/"), ana)
 	mesh.apply(strings.Replace(mesh.yaml(), mesh.idps["dev"].server.URL, mesh.idps["other"].server.URL, 1))
-	mesh.refused(u.get(callback), http.StatusBadRequest, "cannot be finished")
+	mesh.refused(u.get(callback), http.StatusBadRequest, "cannot be completed")
 }
 
 func TestTabsSignInSideBySide(t *testing.T) {
@@ -250,7 +250,7 @@ func TestTabsSignInSideBySide(t *testing.T) {
 	}
 	last := many.get(mesh.url("eu", "billing", "/last"))
 	if page, err := many.submit(last, ana); err != nil || mesh.greeted(page).URI != "/last" {
-		t.Errorf("the newest tab cannot be finished: %v", err)
+		t.Errorf("the newest tab cannot be completed: %v", err)
 	}
 }
 
@@ -286,7 +286,7 @@ func TestARevokedUserSignsInAnewAndIsNotSentInCircles(t *testing.T) {
 	held := mesh.user()
 	ticket := held.ticketURL(mesh.url("eu", "billing", "/"), ana)
 	mesh.revoke(keyring.RevokeSubject, before.Subject, false)
-	mesh.refused(held.get(ticket), http.StatusBadRequest, "cannot be finished")
+	mesh.refused(held.get(ticket), http.StatusBadRequest, "cannot be completed")
 }
 
 func TestASignInThatCannotBeRecordedDoesNotHappen(t *testing.T) {

@@ -27,7 +27,7 @@ func TestThePortalListsWhatTheUserMayOpen(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	mesh.refused(page, http.StatusOK, "You may open 2 applications")
+	mesh.refused(page, http.StatusOK, "You can access 2 applications")
 	want := []string{signOutPath, mesh.url("us", "billing", "/")} // db has a command
 	if got := links(t, page); !slices.Equal(got, want) {
 		t.Errorf("links %q, want %q: engineering may open billing, finance the wiki, nobody the rest", got, want)
@@ -61,15 +61,15 @@ allow: [{authenticated: true}]
 `)
 	u := mesh.user()
 	mesh.greeted(u.signIn(mesh.url("us", "billing", "/"), ana))
-	billing, wiki := mesh.url("us", "billing", "/"), "You may not open The Wiki"
+	billing, wiki := mesh.url("us", "billing", "/"), "You do not have access to The Wiki"
 	for name, test := range map[string]struct {
 		asked  string
 		texts  []string
 		hidden string
 		link   string
 	}{
-		"a part of a name":        {"REMIND", []string{"1 application that you may open", "Invoices"}, "db.localhost", billing},
-		"a part of another name":  {"wik", []string{"No application that you may open matches “wik”"}, "Finance", ""},
+		"a part of a name":        {"REMIND", []string{"1 of your applications matches", "Invoices"}, "db.localhost", billing},
+		"a part of another name":  {"wik", []string{"None of your applications match “wik”"}, "Finance", ""},
 		"another name":            {"the wiki", []string{wiki, "The Wiki is for people in Finance."}, "dev/finance", ""},
 		"the name of a route":     {"wiki", []string{wiki, "ask Finance Systems: "}, "dev/finance", "mailto:fin@example.com?subject=Access%20to%20The%20Wiki"},
 		"an address":              {"https://WIKI.localhost:8443/page#part", []string{wiki, ana}, "dev/finance", ""},
@@ -171,7 +171,7 @@ func TestANodeOfFewRoutesOpensNoOthersByWayOfANodeOfAll(t *testing.T) {
 		out, back := move(mesh, "eu", "us", "/.iapmesh/sign_in"), move(mesh, "us", "eu", handoffPath)
 		u.steer = func(to *url.URL) error { return errors.Join(out(to), back(to)) }
 		page := u.signIn(mesh.url("eu", "billing", "/"), ana)
-		mesh.refused(page, http.StatusBadRequest, "cannot be finished")
+		mesh.refused(page, http.StatusBadRequest, "cannot be completed")
 		if u.has("billing") {
 			t.Error("a ticket of a node that speaks for billing alone became a session of a node that speaks for all")
 		}

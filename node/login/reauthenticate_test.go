@@ -44,7 +44,7 @@ func TestARevokedUserMustAuthenticateAgain(t *testing.T) {
 			if tc.in {
 				mesh.greeted(page)
 			} else {
-				mesh.refused(page, http.StatusForbidden, "prove again who you are")
+				mesh.refused(page, http.StatusForbidden, "you must reauthenticate")
 			}
 			var prompts []string
 			for len(e.prompts) > 0 {

@@ -113,7 +113,7 @@ func TestAReturnHostPassesOnWhatTheSignInHostGaveIt(t *testing.T) {
 				t.Fatalf("the ticket goes to %s", own)
 			}
 			page := u.get(spoil(t, mesh, u, own, u.ticketURL(mesh.url("eu", "wiki.docs", "/"), ana)))
-			mesh.refused(page, http.StatusBadRequest, "cannot be finished")
+			mesh.refused(page, http.StatusBadRequest, "cannot be completed")
 			if page.Request.URL.Query().Has("ticket") || page.Request.URL.Query().Has("binding") {
 				t.Errorf("a page is shown under %s", page.Request.URL)
 			}

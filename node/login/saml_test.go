@@ -176,9 +176,9 @@ func TestASAMLAnswerCountsOnceInTheBrowserThatAskedForIt(t *testing.T) {
 	u, hr := mesh.user(), mesh.url("eu", "billing.shop", "/")
 	answer := p.answer(u, hr)
 	thief := mesh.user()
-	mesh.refused(thief.form(answer, nil), http.StatusBadRequest, "began in another browser")
+	mesh.refused(thief.form(answer, nil), http.StatusBadRequest, "started in another browser")
 	thief.get(hr) // an attempt of its own
-	mesh.refused(thief.form(answer, nil), http.StatusBadRequest, "began in another browser")
+	mesh.refused(thief.form(answer, nil), http.StatusBadRequest, "started in another browser")
 	if _, has := thief.Cookie(mesh.url("eu", "auth", "/"), session.CookieName); has {
 		t.Error("another browser got a session")
 	}
@@ -232,7 +232,7 @@ func TestSigningOutSignsOutAtTheSAMLProviderToo(t *testing.T) {
 	u := mesh.user()
 	mesh.greeted(u.form(p.answer(u, mesh.url("eu", "billing.shop", "/")), nil))
 	page := u.signOut("billing.shop")
-	mesh.refused(page, http.StatusOK, "corp now signs you out, too")
+	mesh.refused(page, http.StatusOK, "will now be signed out of corp, too")
 	mesh.refused(u.get(next(page)), http.StatusOK, "You are signed out of corp, too")
 	if sessions, err := p.Store.List("/sessions/"); err != nil || len(sessions) != 0 {
 		t.Errorf("sessions at the provider: %v, %v", sessions, err)
@@ -275,7 +275,7 @@ func TestASAMLProviderMayChangeItsKey(t *testing.T) {
 	before := p.fetched.Load()
 	for range 3 {
 		u = mesh.user()
-		mesh.refused(u.form(p.answer(u, hr), nil), http.StatusForbidden, "cannot be used")
+		mesh.refused(u.form(p.answer(u, hr), nil), http.StatusForbidden, "sent an invalid response")
 	}
 	if n := p.fetched.Load(); n != before {
 		t.Errorf("the metadata was read %d times within a minute", n-before)

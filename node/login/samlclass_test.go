@@ -43,7 +43,7 @@ func TestStepUpAtASAMLProvider(t *testing.T) {
 			if policy == idp.Deliver {
 				mesh.greeted(page)
 			} else {
-				mesh.refused(page, http.StatusForbidden, "This sign-in is not enough")
+				mesh.refused(page, http.StatusForbidden, "This sign-in does not meet the requirements")
 			}
 		})
 	}

@@ -168,7 +168,7 @@ func TestApplyWarnsOfEachSAMLSettingThatWillNotWork(t *testing.T) {
 		"an entry is skipped":   {pasted(limit, noLimit, p.server.URL+"/slo", "/slo"), `sign-out address "/slo"`},
 		"a CA for nothing":      {func(p *provider) { ca := p.SAML.CA; pasted(limit, noLimit)(p); p.SAML.CA = ca }, "saml.ca has no effect"},
 		"two CAs":               {func(p *provider) { p.OIDC.CA = p.SAML.CA }, "remove oidc.ca"},
-		"a claim":               {func(p *provider) { p.OIDC.GroupsClaim = "roles" }, "write saml.groups_attribute"},
+		"a claim":               {func(p *provider) { p.OIDC.GroupsClaim = "roles" }, "use saml.groups_attribute"},
 		"a format it lacks":     {func(p *provider) { p.SAML.NameIDFormat = "persistent" }, "may refuse persistent"},
 		"transient":             {func(p *provider) { p.SAML.NameIDFormat = "transient" }, "saml.subject_attribute"},
 		"transient and subject": {func(p *provider) { p.SAML.NameIDFormat, p.SAML.SubjectAttribute = "transient", "uid" }, ""},

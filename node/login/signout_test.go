@@ -91,7 +91,7 @@ func TestSignOutThatEndsNothingSaysSo(t *testing.T) {
 
 	for range 2 { // with and without a token at the sign-in host
 		u.keep(mesh.url("eu", "wiki", "/"), session.CookieName, "damaged")
-		mesh.refused(u.signOut("wiki"), http.StatusOK, "Nothing has been signed out yet")
+		mesh.refused(u.signOut("wiki"), http.StatusOK, "You have not been signed out yet")
 		u.keep(mesh.url("eu", "auth", "/"), session.CookieName, "")
 	}
 }
@@ -131,7 +131,7 @@ func TestSigningOutWithoutALeaderSaysWhatItCouldNotDo(t *testing.T) {
 	mesh.greeted(u.signIn(mesh.url("eu", "billing", "/"), ana))
 	mesh.ended.noLeader.Store(true)
 	mesh.auditLog.full.Store(true) // leaving is not refused for that
-	mesh.refused(u.signOut("billing"), http.StatusOK, "could not be told yet")
+	mesh.refused(u.signOut("billing"), http.StatusOK, "could not be notified yet")
 	if u.has("billing") || u.has("auth") {
 		t.Error("cookies are left")
 	}

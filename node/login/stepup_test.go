@@ -16,7 +16,7 @@ func (mesh *testMesh) stepUpURL(way string) string {
 
 func TestStepUpAsksOnceAndBelievesOnlyWhatIsSigned(t *testing.T) {
 	t.Parallel()
-	const notFresh, noFactor, noClass = "just signed in", "a second factor", "such as with a passkey"
+	const notFresh, noFactor, noClass = "just signed in", "completed MFA", "such as a passkey"
 	type signed struct {
 		ago time.Duration // of auth_time; 0: there is none
 		amr []string

@@ -44,7 +44,7 @@ func TestABrowserWithoutCookiesIsNotSentInCircles(t *testing.T) {
 	u.Client.Jar = nil
 	at := mesh.url("eu", "billing", "/x")
 	page := u.get(at)
-	mesh.refused(page, http.StatusBadRequest, "cannot be finished")
+	mesh.refused(page, http.StatusBadRequest, "cannot be completed")
 	if got := links(t, page); len(got) != 1 || got[0] != at {
 		t.Errorf("links %q", got)
 	}

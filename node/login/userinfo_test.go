@@ -120,7 +120,7 @@ func TestAnIssuerForManyTenantsNamesTheTenantOfEachUser(t *testing.T) {
 				Replace(text))
 			page := mesh.user().get(mesh.url("eu", "billing", "/"))
 			if test.refused {
-				mesh.refused(page, http.StatusForbidden, "cannot be used")
+				mesh.refused(page, http.StatusForbidden, "sent an invalid response")
 				return
 			}
 			got := mesh.greeted(page)

@@ -156,7 +156,7 @@ func TestDoctorSaysThatItChecksNoServerOfAFleet(t *testing.T) {
 	t.Parallel()
 	mesh := newFleetMesh(t, fleetServer("web-1", "eu-west"))
 	targets := mesh.proxy.Targets()
-	if len(targets) != 1 || !strings.Contains(fmt.Sprint(targets[0].LogIn(t.Context(), "", patience)), "check no server") {
+	if len(targets) != 1 || !strings.Contains(fmt.Sprint(targets[0].LogIn(t.Context(), "", patience)), "do not check a fleet's servers") {
 		t.Errorf("the targets are %+v", targets)
 	}
 }

@@ -45,7 +45,7 @@ func TestWhoseGroupsAreNotKnownIsRefusedWhereGroupsCount(t *testing.T) {
 		r.Header.Set("Accept", browser)
 		if res := mesh.do(r); res.StatusCode != http.StatusForbidden ||
 			!strings.Contains(res.body, "Your groups could not be read") ||
-			!strings.Contains(res.body, "sent no e-mail address") {
+			!strings.Contains(res.body, "did not send an email address") {
 			t.Errorf("%s: %d %s", host, res.StatusCode, res.body)
 		}
 	}

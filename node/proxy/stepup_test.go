@@ -50,7 +50,7 @@ func wantAll(t *testing.T, what, got string, parts ...string) {
 }
 
 const (
-	confirmButton = "Confirm that it is you"
+	confirmButton = "Verify your identity"
 	freshFactor   = "[{groups: [okta/finance], mfa: 1h}]"
 )
 
@@ -61,14 +61,14 @@ func TestRefusalOffersTheSignInThatWouldLiftIt(t *testing.T) {
 		allow, method string
 		want          []string // nil: it offers none
 	}{
-		"an old factor": {freshFactor, "GET", []string{"billing needs a fresh second factor", link + `mfa">` +
+		"an old factor": {freshFactor, "GET", []string{"billing requires recent MFA", link + `mfa">` +
 			confirmButton}},
 		"a class": {"[{groups: [okta/finance], acr: [phr, phrh]}]", "GET",
 			[]string{"such as a passkey", link + `acr%3Dphr%2Cacr%3Dphrh"`}},
 		"either": {"[{groups: [okta/finance], acr: [phr]}, {groups: [okta/staff], mfa: 1h}]", "GET",
-			[]string{link + `mfa">` + confirmButton, link + `acr%3Dphr">Use a stronger way`}},
+			[]string{link + `mfa">` + confirmButton, link + `acr%3Dphr">Use a stronger sign-in method`}},
 		"or a temporary group": {"[{groups: [okta/finance], mfa: 1h}, {groups: [temporary/root]}]", "GET",
-			[]string{link + `mfa">` + confirmButton, "Ask for temporary access"}},
+			[]string{link + `mfa">` + confirmButton, "Request temporary access"}},
 		"a form": {freshFactor, "POST", []string{"Nothing was sent to the application",
 			`href="/.iapmesh/sign_in?rd=%2F&step_up=mfa" target="_blank"`}},
 		"not entitled":    {"[{groups: [okta/owners], mfa: 1h}]", "GET", nil},
@@ -93,7 +93,7 @@ func TestTemporaryGroupIsOfferedAlthoughItNeedsAStepUp(t *testing.T) {
 	visit := func() string {
 		return mesh.asBrowser("GET", "billing.example.com", "Accept: "+browser, mesh.ana()).body
 	}
-	wantAll(t, "before the approval, the page", visit(), "Ask for temporary access")
+	wantAll(t, "before the approval, the page", visit(), "Request temporary access")
 	mesh.approve("r1", mesh.now.Add(time.Hour))
 	wantAll(t, "after it, the page", visit(), confirmButton)
 }
@@ -162,7 +162,7 @@ func TestMCPClientGetsTheLinkForAStepUp(t *testing.T) {
 	// A tool that is not listed would never be called, and nobody would learn what it needs.
 	wantAll(t, "the list", mesh.do(mesh.callMCP(token, rpc("tools/list", "{}"))).body, `"drop"`)
 	wantAll(t, "the refusal", mesh.do(mesh.callMCP(token, rpc("tools/call", `{"name":"drop"}`))).body,
-		"Open https://auth.example.com/.iapmesh/sign_in?step_up=mfa and then connect")
+		"Open https://auth.example.com/.iapmesh/sign_in?step_up=mfa and then reconnect")
 }
 
 func TestOpenConnectionOutlastsItsSecondFactor(t *testing.T) {

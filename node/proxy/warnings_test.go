@@ -105,7 +105,7 @@ func TestASpoolWithoutRoomIsAWarningOfTheRoutesThatNeedIt(t *testing.T) {
 
 func TestThePageOfAnOfflineSiteDoesNotBlameTheApplication(t *testing.T) {
 	t.Parallel()
-	const offline, itself = "no connection to the network where it runs", "the application itself has a problem"
+	const offline, itself = "no connection to the network where the application runs", "the application itself has a problem"
 	mesh := newFarMesh(t, options{routes: strings.ReplaceAll(farRoutesYAML, "http://APP", "unix:/nonexistent")}, "us")
 	says := func(want string) {
 		t.Helper()
@@ -124,7 +124,7 @@ func TestThePageOfAnOfflineSiteDoesNotBlameTheApplication(t *testing.T) {
 	cut := func(http.ResponseWriter, *http.Request) { (*vanishing.Load().link.Load()).Close() }
 	mesh = newFarMesh(t, options{routes: farRoutesYAML, app: http.HandlerFunc(cut)}, "us")
 	vanishing.Store(mesh)
-	says("no answer has come from the network where it runs")
+	says("no response from the network where the application runs")
 }
 
 func TestAReportCountsTheCausesThatItLeavesOut(t *testing.T) {

@@ -51,13 +51,13 @@ func TestAPageSaysWhatTheOwnerWroteToThoseWhoAreSignedIn(t *testing.T) {
 		texts      []string
 		hidden     string
 	}{
-		"denied": {"falcon.example.com", "denied", sales, []string{"You may not open Falcon",
+		"denied": {"falcon.example.com", "denied", sales, []string{"You do not have access to Falcon",
 			"You are signed in as ana@example.com. Falcon is for people in Sales.", "To get access, ask Sales Systems."}, "finance"},
-		"the application is down": {"falcon.example.com", "upstream_unreachable", finance, []string{"Falcon does not answer",
-			"If this goes on, tell Sales Systems.", `<a class="button" href="">Try again</a>`}, "127.0.0.1"},
-		"old view":         {"late.example.com", "stale", finance, []string{"Falcon cannot be opened from here at the moment"}, "2s"},
-		"old view, nobody": {"late.example.com", "stale", nil, []string{"This application cannot be opened"}, "Falcon"},
-		"another provider": {"partners.example.com", "other_provider", finance, []string{"Falcon needs another sign-in",
+		"the application is down": {"falcon.example.com", "upstream_unreachable", finance, []string{"Falcon is not responding",
+			"If the problem persists, contact Sales Systems.", `<a class="button" href="">Try again</a>`}, "127.0.0.1"},
+		"old view":         {"late.example.com", "stale", finance, []string{"Falcon is temporarily unavailable from this region"}, "2s"},
+		"old view, nobody": {"late.example.com", "stale", nil, []string{"This application is temporarily unavailable"}, "Falcon"},
+		"another provider": {"partners.example.com", "other_provider", finance, []string{"Falcon requires a different sign-in",
 			"You are signed in with okta. Falcon accepts only partner.", "Sign in with partner"}, "127.0.0.1"},
 		"unknown": {"unknown.example.com", "unknown_host", nil, []string{"There is no application at this address",
 			`href="https://auth.example.com/.iapmesh/routes">Show your applications`}, "Falcon"},

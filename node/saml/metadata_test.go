@@ -60,7 +60,7 @@ func TestOneEntryOfMetadataNeverSpoilsTheOthers(t *testing.T) {
 			skipped: "cannot be read"},
 		"a key by its name":      {text: before("<KeyDescriptor", key("<KeyName>old</KeyName>")), skipped: "no X509Certificate"},
 		"another certificate":    {text: metadata(first.from, pair(t, keys()[1]).Leaf, first.key.Leaf)},
-		"a plain address":        {text: before("<SingleSignOn", `<SingleSignOnService `+redirectBinding+` Location="http://idp.example.com"/>`), skipped: "no https URL"},
+		"a plain address":        {text: before("<SingleSignOn", `<SingleSignOnService `+redirectBinding+` Location="http://idp.example.com"/>`), skipped: "not an https URL"},
 		"an empty sign-out":      {text: before("<SingleSignOn", `<SingleLogoutService `+postBinding+` Location=""/>`), skipped: "sign-out address"},
 		"a script for sign-out":  {text: before("<SingleSignOn", `<SingleLogoutService `+redirectBinding+` Location="javascript:x"/>`), skipped: "sign-out address"},
 		"an unused service":      {text: before("<SingleSignOn", `<ArtifactResolutionService index="x" Binding="urn:oasis:names:tc:SAML:2.0:bindings:SOAP" Location="/"/>`)},

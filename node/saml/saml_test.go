@@ -444,11 +444,11 @@ func TestMetadataThatUsersCouldNotSignInBy(t *testing.T) {
 		"one":                   {one, "", ""},
 		"one of several":        {both, "https://b.example", ""},
 		"several":               {both, "", "saml.entity_id"},
-		"another":               {one, "https://b.example", "no identity provider"},
-		"a page":                {"<html><p>Sign in</html>", "", "no SAML metadata"},
+		"another":               {one, "https://b.example", "does not describe identity provider"},
+		"a page":                {"<html><p>Sign in</html>", "", "not SAML metadata"},
 		"no certificate":        {metadata("https://a.example"), "", "no signing certificate"},
 		"a damaged certificate": {strings.Replace(one, "<X509Certificate>MII", "<X509Certificate>AAA", 1), "", "cannot be read"},
-		"a plain address":       {strings.Replace(one, "https://idp", "http://idp", 1), "", "no https URL"},
+		"a plain address":       {strings.Replace(one, "https://idp", "http://idp", 1), "", "not an https URL"},
 		"no address":            {strings.Replace(one, "HTTP-Redirect", "SOAP", 1), "", "no sign-in address"},
 	} {
 		p, err := saml.ParseMetadata([]byte(test.text), test.entityID)

@@ -81,7 +81,7 @@ func TestCheckWarnsOfClaims(t *testing.T) {
 	for claims, want := range map[string]string{
 		"sub: job, aud: 'api://shop', iss: 'https://id.example.com/'": "",
 		"sub: job, aud: 'api://*'":                                    "tokens[0].claims.aud",
-		"aud: 'api://shop'":                                           "also say whose tokens count",
+		"aud: 'api://shop'":                                           "restrict whose tokens are accepted",
 		"sub: job, iss: 'https://sts.example.com'":                    "tokens[0].claims.iss",
 	} {
 		got := strings.Join(service.Check(t.Context(), newMesh(t, job(p, claims)).config.Services["job"]), "\n")

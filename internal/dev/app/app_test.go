@@ -107,13 +107,13 @@ func TestPagesGreetTheVerifiedUserOnly(t *testing.T) {
 		{"echo", app.NewEcho(m.config()), "/", assertion,
 			200, []string{"Hello, Ana &lt;script&gt;", "dev/engineering", "us-east"}},
 		{"echo, nobody", app.NewEcho(m.config()), "/", "",
-			200, []string{"whoever you are", "not verified: no X-Iapmesh"}},
+			200, []string{"anonymous user", "not verified: no X-Iapmesh"}},
 		{"upload", app.NewEcho(m.config()), "/upload", assertion, 200, []string{`type="file"`}},
 		{"billing", app.NewBilling(m.config()), "/", assertion, 200,
 			[]string{"ana@example.com", "dev/engineering", "€ 681.00", "us-east"}},
-		{"billing, nobody", app.NewBilling(m.config()), "/", "", 401, []string{"does not know you"}},
+		{"billing, nobody", app.NewBilling(m.config()), "/", "", 401, []string{"cannot identify you"}},
 		{"billing, forged", app.NewBilling(m.config()), "/", assertion[:len(assertion)-4] + "AAAA", 401,
-			[]string{"does not know you"}},
+			[]string{"cannot identify you"}},
 	} {
 		r := request(t, http.MethodGet, serve(t, test.app).URL+test.path, nil)
 		r.Header.Set("Accept", "text/html,*/*;q=0.8")

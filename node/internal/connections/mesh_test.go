@@ -166,8 +166,8 @@ func TestProxiesWithoutAnAnswerAreNamedInTime(t *testing.T) {
 			reasons[n.Reason]++
 		}
 		if resp.Complete || len(resp.Connections) != 1 || time.Since(began) != 8*time.Second ||
-			reasons["it runs an older release: upgrade it"] != 1 || reasons["it did not answer in time"] != 3*256 ||
-			reasons["the time ran out before it was asked"] != 1000-3*256 {
+			reasons["it runs an older release: upgrade it"] != 1 || reasons["it did not respond in time"] != 3*256 ||
+			reasons["timed out before it was queried"] != 1000-3*256 {
 			t.Errorf("after %s: %v, complete: %t, %v", time.Since(began), resp.Connections, resp.Complete, reasons)
 		}
 	})
@@ -217,16 +217,16 @@ func TestEndConnection(t *testing.T) {
 		"confirmed":              {"idle", id, "why", nil, "[far near]", all},
 		"beside an old":          {"old", id, "why", nil, "[far near] 1 ", all},
 		"not confirmed":          {"idle", id, "why", func(_, far *proxy) { far.stuck = true }, "may still be open: far has not", all},
-		"by itself":              {"idle", id, "why", func(near, far *proxy) { near.gone, far.gone = true, true }, "by itself", all},
+		"by itself":              {"idle", id, "why", func(near, far *proxy) { near.gone, far.gone = true, true }, "has already ended", all},
 		"unknown":                {"idle", "0" + id[1:], "why", nil, "no connection 0", nil},
-		"perhaps":                {"hangs", "0" + id[1:], "why", nil, "a proxy that did not answer: hangs", nil},
+		"perhaps":                {"hangs", "0" + id[1:], "why", nil, "a proxy that did not respond: hangs", nil},
 		"a prefix":               {"idle", "6F1C0E5A", "why", nil, "[far near]", all},
-		"too short":              {"idle", id[:7], "why", nil, "not the id", nil},
-		"a prefix beside an old": {"old", id[:8], "why", nil, "was found is " + id, nil},
-		"ambiguous":              {"idle", id[:8], "why", twin, "several connections begin", nil},
+		"too short":              {"idle", id[:7], "why", nil, "not a connection ID", nil},
+		"a prefix beside an old": {"old", id[:8], "why", nil, "was found has the ID " + id, nil},
+		"ambiguous":              {"idle", id[:8], "why", twin, "several connection IDs begin", nil},
 		"beside a twin":          {"idle", id, "why", twin, "[far near]", all},
-		"no id":                  {"idle", "", "why", nil, "not the id", nil},
-		"no reason":              {"idle", id, " ", nil, "give a reason", nil},
+		"no id":                  {"idle", "", "why", nil, "not a connection ID", nil},
+		"no reason":              {"idle", id, " ", nil, "a reason is required", nil},
 		"long reason":            {"idle", id, strings.Repeat("a", 201), nil, "longer than 200", nil},
 		"escape code":            {"idle", id, "\x1b[2J", nil, "control characters", nil},
 	} {

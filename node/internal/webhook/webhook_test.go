@@ -37,16 +37,16 @@ func TestMessages(t *testing.T) {
 		age           time.Duration
 		want          string // ~ is a zero-width space
 	}{
-		"slack":     {email: "ana@example.com", want: slack("ana@~example.~com asks for root.")},
-		"no e-mail": {format: "slack", want: slack("okta/~7 asks for root.")},
-		"emergency": {selfApproved: true, want: slack("EMERGENCY ACCESS: okta/~7 has taken root without an approval.")},
-		"late":      {age: time.Hour, want: slack("okta/~7 asks for root. This message is late: the request is of 2027-01-05T08:30:00Z.")},
+		"slack":     {email: "ana@example.com", want: slack("ana@~example.~com requests root.")},
+		"no e-mail": {format: "slack", want: slack("okta/~7 requests root.")},
+		"emergency": {selfApproved: true, want: slack("EMERGENCY ACCESS: okta/~7 activated root without approval.")},
+		"late":      {age: time.Hour, want: slack("okta/~7 requests root. This message was delayed: the request dates from 2027-01-05T08:30:00Z.")},
 		"markup": {email: "<!channel>&@here *a*\n\"#b`https://c.example",
-			want: slack("??channel??@~here??a????b?https:~/~/~c.~example asks for root.")},
+			want: slack("??channel??@~here??a????b?https:~/~/~c.~example requests root.")},
 		"teams": {format: "teams", email: "[a](b)<at>{{DATE", want: `{"type": "message", "attachments": [{
 			"contentType": "application/vnd.microsoft.card.adaptive", "contentUrl": null, "content": {
 			"$schema": "http://adaptivecards.io/schemas/adaptive-card.json", "type": "AdaptiveCard", "version": "1.2",
-			"body": [{"type": "RichTextBlock", "inlines": [{"type": "TextRun", "text": "?a??b??at???DATE asks for root."}]}],
+			"body": [{"type": "RichTextBlock", "inlines": [{"type": "TextRun", "text": "?a??b??at???DATE requests root."}]}],
 			"actions": [{"type": "Action.OpenUrl", "title": "Show the request", "url": "` + link + `"}]}}]}`},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -64,7 +64,7 @@ func TestARefusedUserLeavesTheServerNoHalfLogin(t *testing.T) {
 		number uint16
 		says   string
 	}{
-		{login("root", classic), 1045, `named the account "root": give it one with -u`},
+		{login("root", classic), 1045, `requested the account "root": specify an account with -u`},
 		{login("", classic), 1045, "denied by policy"},
 		{login("reader", classic|mysqlwire.Compress), 1043, "turn compression off"},
 		{packets(1, string((&mysqlwire.Login{Capabilities: classic | mysqlwire.TLS}).Head())), 1043, "turn TLS off"},
