@@ -45,7 +45,7 @@ func TestWhatARevocationEnds(t *testing.T) {
 ├─ session key s-2 of n-left: verify-only → revoked
 ├─ route echo has no proxy left in eu-west
 ├─ 3 to 4 live sessions end
-└─ proxies that do not report: 2; sessions that only these have seen are not counted
+└─ proxies not reporting: 2; sessions seen only by those proxies are not counted
 `},
 	} {
 		got := clitest.Render(t, blastTree("revoked", tc.blast).draw)

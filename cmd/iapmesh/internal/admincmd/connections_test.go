@@ -15,7 +15,7 @@ func TestTheEndOfAConnectionNamesProxiesWithoutAnAnswer(t *testing.T) {
 	c.Output = "table"
 	err := printEnded(c, &iapmeshv1.EndConnectionResponse{
 		Unanswered: []*iapmeshv1.UnansweredNode{{Node: "px-2"}}})
-	if err != nil || !strings.Contains(errs.String(), "warning: no answer from px-2") {
+	if err != nil || !strings.Contains(errs.String(), "warning: no response from px-2") {
 		t.Errorf("%v: %s", err, errs.String())
 	}
 }
@@ -29,7 +29,7 @@ func TestEndWarnsOfAStatementThatMayRun(t *testing.T) {
 
 		err := printEnded(c, &iapmeshv1.EndConnectionResponse{StatementMayRun: mayRun,
 			Connection: &iapmeshv1.Connection{Id: "6f1c0e5a", Protocol: "mysql"}})
-		if err != nil || strings.Contains(errs.String(), "may still run") != mayRun ||
+		if err != nil || strings.Contains(errs.String(), "may still be running") != mayRun ||
 			!strings.Contains(out.String(), "--request 6f1c0e5a") {
 			t.Errorf("may run: %t: %v: %s%s", mayRun, err, out.String(), errs.String())
 		}

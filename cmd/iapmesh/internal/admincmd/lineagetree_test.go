@@ -62,17 +62,17 @@ func TestTheDrawingOfALineage(t *testing.T) {
 logs of 1 of 3 nodes verified until 2026-11-24T12:00:00Z
   missing: edge\u001b[2J: nothing after 2026-11-24T11:59:00Z
   missing: n-3: nothing
-proxies that do not report: 2; sessions that only these have seen are not counted
+proxies not reporting: 2; sessions seen only by those proxies are not counted
 key k1 fleet: revoked, used 0, no limit, revoked 60 min ago: leaked
 └─ node web-1 (eu-west): proxy, active, seen 1 s ago, 7 to 8 live sessions
 key k2 fleet: active, used 0/3
 ├─ node edge\u001b[2J (us-east): proxy, revoked, seen 2 h ago, joined with key k0
 ├─ other routes: 9 decisions
 ├─ route billing: 5 allowed, 1 denied
-├─ route echo: 1 allowed, 0 denied; 1 of them at nodes of other keys, with sessions of this one
+├─ route echo: 1 allowed, 0 denied; 1 of them on other keys' nodes, using this key's sessions
 ├─ 1 sign-in, 2 refused
 └─ more than 2 users: dev/anaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaanaan…
-not shown: 1 other key of this rotation, without nodes and decisions
+not shown: 1 other key in this rotation chain with no nodes or decisions
 `
 	if diff := cmp.Diff(want, clitest.Render(t, u.table)); diff != "" {
 		t.Error(diff)

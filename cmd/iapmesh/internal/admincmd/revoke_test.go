@@ -19,7 +19,7 @@ func TestOnlyOneAccountIsTakenForAnEmailAddress(t *testing.T) {
 		says       []string
 	}{
 		"one":  {accounts: map[string]time.Time{"okta/1": at}, want: "okta/1"},
-		"none": {says: []string{"no sign-in of ana@example.com"}},
+		"none": {says: []string{"no sign-in by ana@example.com"}},
 		"several": {
 			accounts: map[string]time.Time{"okta/1": at, "google/2": at.Add(time.Hour)},
 			says:     []string{"2 accounts", "okta/1  last sign-in 2026-03-01 12:00", "google/2  last sign-in 2026-03-01 13:00"},

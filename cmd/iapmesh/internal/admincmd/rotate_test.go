@@ -24,7 +24,7 @@ func TestARotationDoesNotWaitForANodeThatDoesNotAnswer(t *testing.T) {
 	}
 	key.Rollout.Behind[0].Awaited = false
 	lines, done := successors([]*iapmeshv1.SigningKeyStatus{key}, []string{"s-old"}, names)
-	if !done || !strings.Contains(lines[0], "does not answer") {
+	if !done || !strings.Contains(lines[0], "is not responding") {
 		t.Errorf("a silent node: done %v, %s", done, lines)
 	}
 }

@@ -40,7 +40,7 @@ func TestDoctorHasOneLineForTheVersionsOfManySilentNodes(t *testing.T) {
 		status.Nodes = append(status.Nodes, silentProxy(fmt.Sprint("px-", i)))
 	}
 	got := withResult(checkStatus(status), iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED)
-	if len(got) != 1 || !strings.HasPrefix(got[0].Cause, "30 nodes do not report") {
+	if len(got) != 1 || !strings.HasPrefix(got[0].Cause, "30 nodes are not reporting") {
 		t.Error(got)
 	}
 }
@@ -51,7 +51,7 @@ func TestWhoseSignInsEndDependsOnTheNode(t *testing.T) {
 	private.Private = true
 	for n, want := range map[*iapmeshv1.Node]string{
 		silentProxy("px").Node: "All users must sign in again",
-		private:                "Users must sign in again only on the hosts of the private proxy's routes",
+		private:                "Users must sign in again only on the hosts that the private proxy serves",
 		{Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL}}: "",
 	} {
 		if got := clitest.Render(t, func(t *cli.Table) { signInLines(t, n) }); !strings.HasPrefix(got, want) || want == "" && got != "" {

@@ -43,7 +43,7 @@ func TestProxiesThatLeftByRuleShareOneLine(t *testing.T) {
 	vanish(p, "px", 2, collect.OpenEnd{Reason: collect.EndGone, ByRule: true}, 0, "")
 	got := verifiedText(t, p)
 	if !strings.HasPrefix(got, "incomplete: ") || strings.Contains(got, "missing") ||
-		!strings.Contains(got, "\nunknown end of 2 nodes (px-000, px-001). For each: it left by its key's") {
+		!strings.Contains(got, "\nunknown end of 2 nodes (px-000, px-001). For each: it was removed by its key's") {
 		t.Error(got)
 	}
 }
@@ -66,9 +66,9 @@ func TestTheOutputOfVerifyDoesNotGrowWithVanishedProxies(t *testing.T) {
 		t.Errorf("it grows from\n%s\nto\n%s", few, many)
 	}
 	for _, want := range []string{
-		"unknown end of 100 nodes (lost-000, lost-001, lost-002 and 97 more). For each: it is out of the mesh",
+		"unknown end of 100 nodes (lost-000, lost-001, lost-002 and 97 more). For each: it is no longer in the mesh",
 		"missing: at least 301 records of 101 nodes\n  ctl: 1 record of run 01",
-		"97 more, out of the mesh: at least 300 records of 100 nodes",
+		"97 more, no longer in the mesh: at least 300 records of 100 nodes",
 		"accepted as lost: at least 200 records of 100 nodes, by admin/ana",
 		"a forgery", "not shown: 299 runs", "\nctl ", "\nrule-000 ",
 	} {

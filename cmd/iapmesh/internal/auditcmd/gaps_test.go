@@ -23,7 +23,7 @@ func TestVerifyReportsGapsAndRecordsThatWait(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got := out.String(); strings.Count(got, "gap: ") != 1 || !strings.Contains(got, "warning: records wait") ||
-		!strings.Contains(got, "gap: ctl-1 could not keep 3 records in run a") {
+		!strings.Contains(got, "gap: ctl-1 could not store 3 records in run a") {
 		t.Errorf("the output:\n%s", got)
 	}
 }

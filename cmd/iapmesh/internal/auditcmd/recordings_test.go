@@ -13,7 +13,7 @@ func TestPartialSearchDoesNotRuleOutRecordings(t *testing.T) {
 	for page, partial := range map[*recordings.Page]bool{
 		{}: false, {Older: time.Now()}: true, {Missing: []string{"agg-1 did not answer."}}: true,
 	} {
-		if text := noRecordingText(page); strings.HasPrefix(text, "No recording matches") == partial {
+		if text := noRecordingText(page); strings.HasPrefix(text, "No matching recordings.") == partial {
 			t.Errorf("%+v: %s", page, text)
 		}
 	}

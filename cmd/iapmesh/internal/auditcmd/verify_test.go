@@ -10,7 +10,7 @@ import (
 
 func TestVerifyShowsItsProgressInOneLineOfATerminal(t *testing.T) {
 	t.Parallel()
-	for inPlace, want := range map[bool]string{true: "\r\x1b[K512 records read, now of PX-1\r\x1b[K", false: ""} {
+	for inPlace, want := range map[bool]string{true: "\r\x1b[K512 records read, now reading PX-1\r\x1b[K", false: ""} {
 		var out strings.Builder
 		m := &verifyMeter{stderr: &out, inPlace: inPlace, name: strings.ToUpper,
 			waiting: cli.New(nil, nil, &strings.Builder{}).Await("the audit logs")}

@@ -30,8 +30,8 @@ type initFlags struct {
 func NewInitCommand(c *cli.Context) *cobra.Command {
 	var f initFlags
 	cmd := &cobra.Command{
-		Use: "init --trust-domain DOMAIN", Short: "Create a mesh with a control node, administrator and " +
-			"bootstrap key",
+		Use:   "init --trust-domain DOMAIN",
+		Short: "Create a mesh with a control node, administrator and bootstrap key",
 		Long: `Create a new mesh in an empty data directory on this machine. Then start the first control node
 with "iapmesh run", using the same flags or node.yaml. For a guided installation, use "iapmesh setup".
 

@@ -56,8 +56,8 @@ func TestIssuer(t *testing.T) {
 		{name: "a public issuer with other keys", issuer: managed, inside: right, published: wrong, failure: "no key of"},
 		{name: "no right to read the keys", issuer: inCluster, published: right, failure: "403 Forbidden"},
 		{name: "other keys", issuer: inCluster, inside: wrong, failure: "no key of"},
-		{name: "no key set", issuer: inCluster, inside: "<html>", failure: "no JSON Web Key Set"},
-		{name: "no URL", issuer: "rke", inside: right, failure: "no https URL"},
+		{name: "no key set", issuer: inCluster, inside: "<html>", failure: "not a JSON Web Key Set"},
+		{name: "no URL", issuer: "rke", inside: right, failure: "not an https URL"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()

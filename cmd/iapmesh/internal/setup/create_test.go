@@ -148,7 +148,7 @@ func TestRootSetsUpForTheOwnerOfTheDataDirectory(t *testing.T) {
 	p := goodPlan(t)
 	root := filepath.Dir(p.ConfigDir)
 	must.Do(t, os.Mkdir(p.DataDir, 0o700), os.Chown(p.DataDir, service, service), os.Chmod(root, 0o700))
-	if err := setup.Prepare(t.Context(), &p); err == nil || !strings.Contains(err.Error(), "cannot enter") {
+	if err := setup.Prepare(t.Context(), &p); err == nil || !strings.Contains(err.Error(), "cannot access") {
 		t.Errorf("in a directory of root alone: %v", err)
 	}
 	must.Do(t, os.Chmod(root, 0o755), os.Chmod(filepath.Dir(root), 0o755))

@@ -104,7 +104,7 @@ func TestEachAnswerIsChecked(t *testing.T) {
 		reports, doesNotReport string
 	}{
 		{name: "missing answers", change: func(p *setup.Plan) { p.Issuer, p.ClientSecret, p.CertFile, p.KeyFile = "", "", "", "" },
-			fails: "give --issuer, --client-secret-file, and --tls-cert with --tls-key, or --acme"},
+			fails: "specify --issuer, --client-secret-file, and --tls-cert with --tls-key, or --acme"},
 		{name: "unknown provider", change: func(p *setup.Plan) { p.Provider = "okto" }, fails: `did you mean "okta"`},
 		{name: "issuer without TLS", change: func(p *setup.Plan) { p.Issuer = "http://127.0.0.1" }, ignore: true,
 			fails: "must be an https URL"},
@@ -112,17 +112,17 @@ func TestEachAnswerIsChecked(t *testing.T) {
 		{name: "a provider that is down is never ok", change: func(p *setup.Plan) { p.Issuer = "https://" + down },
 			ignore: true, warns: "connection refused", doesNotReport: "ok: the provider"},
 		{name: "host with a port", change: func(p *setup.Plan) { p.Host += ":8443" }, fails: "--host"},
-		{name: "one name for both", change: func(p *setup.Plan) { p.SignInHost = p.Host }, fails: "a name of its own"},
+		{name: "one name for both", change: func(p *setup.Plan) { p.SignInHost = p.Host }, fails: "a separate host name"},
 		{name: "no DNS record", change: func(p *setup.Plan) { p.Host = "new.example.com" }, ignore: true,
 			warns: "new.example.com needs a DNS record"},
 		{name: "redirect URI", change: func(p *setup.Plan) { p.SignInHost = "login.example.com" },
-			fails: "register this redirect address"},
+			fails: "register it with the provider"},
 		{name: "wrong secret", change: func(p *setup.Plan) { p.ClientSecret = "wrong" }, fails: "the client secret"},
 		{name: "right secret", change: func(*setup.Plan) {}, reports: "ok: the provider accepts the secret"},
 		{name: "a provider that refuses no secret", change: func(p *setup.Plan) { *p = other },
 			reports: "not checked", doesNotReport: "ok: the provider accepts the secret"},
 		{name: "application is down", change: func(p *setup.Plan) { p.Upstream = down },
-			warns: "http://" + down + " does not answer"},
+			warns: "http://" + down + " is not responding"},
 		{name: "upstream is the listener", change: func(p *setup.Plan) { p.Upstream = "https://" + p.ListenProxy },
 			warns: "forwarding loop"},
 		{name: "upstream is the host", warns: "forwarding loop", change: func(p *setup.Plan) {
@@ -130,7 +130,7 @@ func TestEachAnswerIsChecked(t *testing.T) {
 			p.Host, p.Upstream = "app.localhost", "https://app.localhost:"+port
 		}, ignore: true},
 		{name: "password in the upstream", change: func(p *setup.Plan) { p.Upstream = "http://a:the-secret@b" },
-			fails: "without a user and a password"},
+			fails: "must not contain a user name or password"},
 		{name: "group without its prefix", change: func(p *setup.Plan) { p.Allow = "staff" }, fails: "group:NAME"},
 		{name: "certificate for another name", change: func(p *setup.Plan) { p.Host = "wiki.example.com" },
 			fails: "not wiki.example.com"},
@@ -138,7 +138,7 @@ func TestEachAnswerIsChecked(t *testing.T) {
 			fails: "--tls-key"},
 		{name: "ACME for a private name", change: func(p *setup.Plan) { p.CertFile, p.Host = setup.ACME, "app.corp.internal" },
 			fails: "not a public name"},
-		{name: "a CA that is down", fails: "the CA does not answer",
+		{name: "a CA that is down", fails: "the CA is not responding",
 			change: func(p *setup.Plan) { p.CertFile, p.ACMEDirectory = setup.ACME, "https://"+down+"/dir" }},
 		{name: "port in use", change: func(p *setup.Plan) { p.ListenOps = strings.TrimPrefix(p.Upstream, "http://") },
 			warns: "address already in use"},
@@ -179,9 +179,9 @@ func TestAWrongAnswerIsAskedAgainAtOnce(t *testing.T) {
 		{"Host name of the application: ", " https://App.example.com/ "},
 		{"Host name for sign-in [auth.example.com]: ", ""},
 		{"Address of the application: ", down},
-		{"Go on all the same? [y/N]: ", ""},
+		{"Continue anyway? [y/N]: ", ""},
 		{"Address of the application [http://" + down + "]: ", ""},
-		{"Go on all the same? [y/N]: ", "y"},
+		{"Continue anyway? [y/N]: ", "y"},
 		{"Who may open it: ", ""},
 		{"Who may open it: ", `@example.com, bob@example.org, group:R&D: "x" #1`},
 	}
@@ -197,7 +197,7 @@ func TestAWrongAnswerIsAskedAgainAtOnce(t *testing.T) {
 	}
 	warnings, err := in.Complete(t.Context(), &p)
 	must.Do(t, err)
-	if len(script) > 0 || !strings.Contains(strings.Join(warnings, "\n"), "does not answer") {
+	if len(script) > 0 || !strings.Contains(strings.Join(warnings, "\n"), "is not responding") {
 		t.Errorf("not asked: %q; warnings: %q", script, warnings)
 	}
 	c, _, err := p.Compile()
@@ -222,7 +222,7 @@ func TestEveryoneIsRefusedWhereAnybodyGetsAnAccount(t *testing.T) {
 	for _, open := range []setup.Plan{{Provider: "github"}, {Provider: "google"}, {Provider: "oidc", Issuer: "https://gitlab.com"},
 		{Provider: "entra", Issuer: "https://login.microsoftonline.com/common/v2.0"}} {
 		open.Allow = setup.Everyone
-		if err := setup.CheckAllow(t.Context(), &open); err == nil || !strings.Contains(err.Error(), "in the world") {
+		if err := setup.CheckAllow(t.Context(), &open); err == nil || !strings.Contains(err.Error(), "anyone can create an account") {
 			t.Errorf("%s %s: %v", open.Provider, open.Issuer, err)
 		}
 	}

@@ -165,14 +165,14 @@ func TestJoinFindsASlipBeforeTheKeyIsUsed(t *testing.T) {
 	s := newJoinScene(t)
 	key := s.key("one")
 	for says, slip := range map[string]func(*setup.Joining){
-		"regions: ap-south is not among":  func(j *setup.Joining) { j.Region = "ap-south" },
-		"does not grant the role control": func(j *setup.Joining) { j.Roles = []string{"control"} },
-		`roles[0] "proxi"`:                func(j *setup.Joining) { j.Roles = []string{"proxi"} },
-		"Choose another name":             func(j *setup.Joining) { j.Name = "eu-west-1" },
-		"so give --key-file":              func(j *setup.Joining) { j.Key = keyring.ProvisioningSecret{} },
-		"does not know the key":           func(j *setup.Joining) { j.Key = s.NewSecret() },
-		"no control node has answered":    func(j *setup.Joining) { j.Mesh, j.Patience = []string{s.next()}, 0 },
-		"without a port":                  func(j *setup.Joining) { j.Address = "127.0.0.1:7443" },
+		"regions: ap-south is not among":         func(j *setup.Joining) { j.Region = "ap-south" },
+		"does not grant the role control":        func(j *setup.Joining) { j.Roles = []string{"control"} },
+		`roles[0] "proxi"`:                       func(j *setup.Joining) { j.Roles = []string{"proxi"} },
+		"Choose another name":                    func(j *setup.Joining) { j.Name = "eu-west-1" },
+		"without a terminal: specify --key-file": func(j *setup.Joining) { j.Key = keyring.ProvisioningSecret{} },
+		"does not recognize the key":             func(j *setup.Joining) { j.Key = s.NewSecret() },
+		"no control node responded":              func(j *setup.Joining) { j.Mesh, j.Patience = []string{s.next()}, 0 },
+		"without a port":                         func(j *setup.Joining) { j.Address = "127.0.0.1:7443" },
 	} {
 		j := s.joining(key)
 		slip(j)
@@ -183,7 +183,7 @@ func TestJoinFindsASlipBeforeTheKeyIsUsed(t *testing.T) {
 	}
 	s.refuses(s.joining(s.key("far", func(r *iapmeshv1.IssueKeyRequest) { r.SourceCidrs = []string{"192.0.2.0/24"} })),
 		"source_cidrs")
-	s.refuses(s.joining(s.key("any", func(r *iapmeshv1.IssueKeyRequest) { r.Regions = nil })), "so give --region")
+	s.refuses(s.joining(s.key("any", func(r *iapmeshv1.IssueKeyRequest) { r.Regions = nil })), "without a terminal: specify --region")
 	s.RevokeKey(key.ID, iapmeshv1.Cascade_CASCADE_KEEP)
 	s.refuses(s.joining(key), "revoked")
 }
@@ -223,7 +223,7 @@ func TestJoinSaysWhetherTheMeshReachesTheMachine(t *testing.T) {
 	t.Parallel()
 	s := newJoinScene(t)
 	s.obtainCertificates("")
-	const reaches = "ok: the mesh reaches this machine"
+	const reaches = "ok: the mesh can reach this machine"
 	key, nat := s.key("one"), behindNAT(t, s.In("eu-west").API())
 	withAddress := func(address string) *setup.Joining {
 		j := s.joining(key)
@@ -232,7 +232,7 @@ func TestJoinSaysWhetherTheMeshReachesTheMachine(t *testing.T) {
 	}
 	s.refuses(withAddress("127.0.0.2"), "the mesh cannot reach 127.0.0.2:")
 	if warnings, err := s.complete(withAddress("127.0.0.1")); err != nil ||
-		!strings.Contains(warnings, "not known whether the mesh can reach") || strings.Contains(s.said.String(), reaches) {
+		!strings.Contains(warnings, "cannot determine whether the mesh can reach") || strings.Contains(s.said.String(), reaches) {
 		t.Errorf("an address from which it has not called: %v\n%s", err, &s.said)
 	}
 
@@ -244,7 +244,7 @@ func TestJoinSaysWhetherTheMeshReachesTheMachine(t *testing.T) {
 		t.Errorf("a control node: %v\n%s", err, &s.said)
 	}
 	control.Address = setup.NoAddress
-	s.refuses(control, "only role is proxy")
+	s.refuses(control, "only proxy-only nodes")
 
 	site := withAddress("")
 	if warnings, err := s.complete(site); err != nil || !strings.Contains(warnings, "behind NAT") {
@@ -279,21 +279,21 @@ func TestAControlNodeThatDoesNotLeadAnswersWhileItsViewIsCurrent(t *testing.T) {
 	s.In("eu-west").Stop()
 	s.Drift(time.Minute)
 	j.Patience = 0
-	s.refuses(j, "does not reach a leader")
+	s.refuses(j, "cannot reach a leader")
 }
 
 func TestJoinAsksForTheCertificatesThatTheMeshLacks(t *testing.T) {
 	t.Parallel()
 	s := newJoinScene(t)
 	key := s.key("one")
-	s.refuses(s.joining(key), "the mesh obtains no certificate for auth.localhost, billing.localhost, echo.localhost: "+
-		"there is no terminal to ask, so give --tls-cert")
+	s.refuses(s.joining(key), "the mesh does not manage a certificate for auth.localhost, billing.localhost, echo.localhost: "+
+		"cannot prompt without a terminal: specify --tls-cert")
 	j := s.joining(key)
 	s.certify(j, "other.localhost")
-	s.refuses(j, "for none of the mesh's hosts")
+	s.refuses(j, "does not cover any of the mesh's hosts")
 	s.obtainCertificates(", hosts: [auth.localhost]")
 	s.certify(j, nodetest.EchoHost)
-	if warnings, err := s.complete(j); err != nil || !strings.Contains(warnings, "is not for billing.localhost:") {
+	if warnings, err := s.complete(j); err != nil || !strings.Contains(warnings, "does not cover billing.localhost:") {
 		t.Fatalf("%v: %s", err, warnings)
 	}
 	if n := s.joins(j); n.Addresses.Proxy != j.ListenProxy || !strings.Contains(j.NodeYAML(), "tls.crt") {
@@ -364,7 +364,7 @@ func TestJoinWithAKeyThatDemandsAToken(t *testing.T) {
 		write(t, j.Token.File, platform.Pod(keyring.JoinAudience(audience, "mesh.test"), s.Now(), nil))
 		return j
 	}
-	s.refuses(s.joining(key), "so give --token-file or --token-command")
+	s.refuses(s.joining(key), "without a terminal: specify --token-file or --token-command")
 	s.refuses(withToken("other"), "audience or claims")
 	stranger := s.joining(key)
 	request := enroll.Request{Addresses: stranger.Mesh, Secret: secret}
@@ -395,7 +395,7 @@ func TestASiteUsesTheEntrance(t *testing.T) {
 	}
 	setEntrance(s.next())
 	direct := s.joining(key)
-	if warnings, err := s.complete(direct); err != nil || !strings.Contains(warnings, "cannot use the mesh's entrance") ||
+	if warnings, err := s.complete(direct); err != nil || !strings.Contains(warnings, "cannot use the mesh's tunnel endpoint") ||
 		strings.Contains(direct.NodeYAML(), "entrance") {
 		t.Errorf("an entrance that does not answer: %v: %s", err, warnings)
 	}
@@ -424,7 +424,7 @@ func TestASiteUsesTheEntrance(t *testing.T) {
 	for _, body := range []*iapmeshv1.CheckJoinBody{
 		{}, {Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}, MeshAddress: told.ListenMesh, Nonce: make([]byte, 16)},
 	} {
-		if _, err := request.Check(t.Context(), body, nodetest.Patience); err == nil || !strings.Contains(err.Error(), "the entrance is only for") {
+		if _, err := request.Check(t.Context(), body, nodetest.Patience); err == nil || !strings.Contains(err.Error(), "(entrance) only accepts") {
 			t.Errorf("%v over the entrance: %v", body, err)
 		}
 	}

@@ -86,7 +86,7 @@ func TestOpenWarnsOfAnAddressOfAnotherMachine(t *testing.T) {
 	warns := func(address string) bool {
 		opened, err := open(t, file, address)
 		must.Do(t, err)
-		return strings.Contains(strings.Join(opened.Warnings, "\n"), "no address of this machine")
+		return strings.Contains(strings.Join(opened.Warnings, "\n"), "not a local address")
 	}
 	if !warns("203.0.113.213") {
 		t.Error("no warning")
@@ -106,10 +106,10 @@ func TestOpenRefusesAndChangesNothing(t *testing.T) {
 	const good = node + "roles: [control]\nlisten: {mesh: \"127.0.0.1:7443\"}\n"
 	for _, c := range []struct{ yaml, address, says string }{
 		{good, "ctl.example.com:7443", "without a port"},
-		{good, "0.0.0.0", "write a host name"},
+		{good, "0.0.0.0", "expected this machine's host name"},
 		{good, "localhost", "other machines cannot connect"},
 		{good, "new.example.com", "needs a DNS record"},
-		{node + "dial_out: true\n", "ctl.example.com", "opens no port"},
+		{node + "dial_out: true\n", "ctl.example.com", "accepts no inbound connections"},
 		{good + "nmae: x\n", "ctl.example.com", "nmae"},
 		{node + "roles: [control]\nlisten:\n  mesh: >-\n    127.0.0.1:7443\n", "ctl.example.com", `listen.mesh: "0.0.0.0:7443"`},
 	} {

@@ -299,10 +299,10 @@ func TestBadFiles(t *testing.T) {
 		"providers:\n- clientSecret: the-secret":   "alpha configuration",
 		"# nothing":                                "no option",
 		"client_id = 'a'\nCLIENT_ID = 'b'":         "set twice",
-		"client_secret = ['the-secret']":           "client_secret: want a text",
-		oidc + "allowed_groups = [['the-secret']]": "allowed_groups: want a list",
+		"client_secret = ['the-secret']":           "client_secret: expected a quoted string",
+		oidc + "allowed_groups = [['the-secret']]": "allowed_groups: expected a list",
 		oidc + "allowed_groups = true":             "allowed_groups: want",
-		"cookie_expire = '7d'":                     "want a duration",
+		"cookie_expire = '7d'":                     "expected a duration",
 		strings.Repeat("#", oauth2proxy.MaxFile+1): "bytes",
 	} {
 		_, err := oauth2proxy.Convert([]byte(text), nil, &setup.Plan{})
