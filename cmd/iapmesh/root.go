@@ -111,10 +111,10 @@ func helpSections() []cli.Section {
 			"revoke session-key",
 		}},
 		{Title: "Audit log and session recordings", Commands: []string{
-			"verify audit", "accept audit-loss", "get recordings", "export recording",
+			"verify audit", "accept-loss", "get recordings", "export recording",
 		}},
 		{Title: "Back up and recover", Commands: []string{
-			"save snapshot", "restore snapshot", "confirm restore", "recover", "recover admin",
+			"save snapshot", "restore snapshot", "confirm", "recover", "recover admin",
 		}},
 		{Title: "Other commands", Commands: []string{"version", "completion"}},
 	}

@@ -95,7 +95,7 @@ func TestNothingIsLetInBehindTheListOfARestoration(t *testing.T) {
 		if name == "join" {
 			kind = fault.Unavailable // a joiner waits
 		}
-		wantKind(t, name, act(), kind, "iapmesh get restore, then iapmesh confirm restore")
+		wantKind(t, name, act(), kind, "iapmesh get restore, then iapmesh confirm")
 	}
 	if _, _, _, err := w.Provision.ApproveKey(t.Context(), "admin/bob", awaiting.ID()); err == nil {
 		t.Error("a key that is held back was approved")

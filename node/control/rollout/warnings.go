@@ -384,7 +384,7 @@ func restoreWarning(r *keyring.Restoration) *iapmeshv1.Warning {
 		Text: fmt.Sprintf(
 			"restored under epoch %d: sign-ins, joins and sessions are blocked until an administrator "+
 				"confirms the restore", r.Statement.NewEpoch),
-		Command: "iapmesh get restore, then iapmesh confirm restore",
+		Command: "iapmesh get restore, then iapmesh confirm",
 	}
 	if r.Phase == keyring.RestorationRunning {
 		out.Text = fmt.Sprintf(

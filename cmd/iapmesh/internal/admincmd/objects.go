@@ -201,7 +201,7 @@ func lostChangesListing(l *listing, resp *iapmeshv1.GetLostCommitsResponse) {
 			cli.RevisionText(lost.Until), l.time(lost.NoticedAt))
 	}
 	say("for other changes that were lost, see iapmesh query audit --kind admin")
-	say("after reviewing the list: iapmesh confirm restore --lost-changes")
+	say("after reviewing the list: iapmesh confirm --lost-changes")
 	say("")
 	for _, d := range lost.Denials {
 		now := cli.Cell{Text: "in force again", Style: cli.Green}

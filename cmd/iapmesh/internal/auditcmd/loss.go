@@ -22,7 +22,7 @@ func newAuditAcceptLossCommand(c *cli.Context) *cobra.Command {
 	var f verifyFlags
 	var reason string
 	cmd := &cobra.Command{
-		Use: "accept audit-loss ID", Short: "Acknowledge lost audit records so that verification passes again",
+		Use: "accept-loss ID", Short: "Acknowledge lost audit records so that verification passes again",
 		Long: `Acknowledge a loss reported by "iapmesh verify audit", using the ID in its output. One ID covers
 all nodes, including former nodes whose log has an unknown end. Requires the owner role.
 
@@ -31,7 +31,7 @@ record.
 
 You cannot undo this. The mesh permanently records what was lost, who accepted the loss, when and why.
 "iapmesh verify audit" still lists accepted losses, but fails only on new damage.`,
-		Example: `  iapmesh accept audit-loss 5f2c9a1e07b3d846 --reason "the disk of agg-1 failed"`,
+		Example: `  iapmesh accept-loss 5f2c9a1e07b3d846 --reason "the disk of agg-1 failed"`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if strings.TrimSpace(reason) == "" {
 				return cli.Hint(fault.New(fault.Invalid, "--reason is required"), "Describe how the records were lost.")
@@ -162,5 +162,5 @@ func proofError(p *collect.Proof, f verifyFlags) error {
 }
 
 func acceptAdvice(p *collect.Proof, f verifyFlags) string {
-	return "An owner can accept the loss: iapmesh accept audit-loss " + p.LossID + f.same() + " --reason TEXT"
+	return "An owner can accept the loss: iapmesh accept-loss " + p.LossID + f.same() + " --reason TEXT"
 }

@@ -57,7 +57,7 @@ The exit status is 1 if:
   - The end of a log cannot be verified, because its node is not reporting, cannot reach an
     aggregator, or left the mesh without a clean shutdown.
 
-An owner can acknowledge lost records, or a former node's unknown end, with "iapmesh accept audit-loss".
+An owner can acknowledge lost records, or a former node's unknown end, with "iapmesh accept-loss".
 
 A log that lacks only its final records, for example after a node was killed, is reported as a
 "missing end" with a time range ("missing_ends" in JSON). Modified records, and records that

@@ -45,7 +45,7 @@ func RestoreTable(t *Table, s *iapmeshv1.RestorationStatus, dryRun bool) {
 	}
 	if len(s.ListDigest) > 0 {
 		t.Line("")
-		t.Line("If this is correct:  iapmesh confirm restore --list %s", hex.EncodeToString(s.ListDigest))
+		t.Line("If this is correct:  iapmesh confirm --list %s", hex.EncodeToString(s.ListDigest))
 	}
 }
 

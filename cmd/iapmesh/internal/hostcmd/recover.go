@@ -79,7 +79,7 @@ func recoverMesh(ctx context.Context, c *cli.Context, config node.Config, epoch 
 	c.Note(`Next:
   1. Keep the other old control nodes stopped, and delete their data directories.
   2. Start this node as before: iapmesh run
-  3. Review and confirm what will be reactivated: iapmesh get restore, then iapmesh confirm restore.
+  3. Review and confirm what will be reactivated: iapmesh get restore, then iapmesh confirm.
   4. Add two new control nodes: iapmesh issue key --name control --grant control --max-uses 2`)
 	made.Status.ListDigest = nil // no node has reported its denials yet
 	return printStatus(c, made.Status, false)

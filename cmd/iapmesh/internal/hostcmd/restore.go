@@ -40,7 +40,7 @@ into the running mesh. Anything revoked since the snapshot stays revoked, and th
 the aggregators for revocations that the mesh may have lost.
 
 All sessions end. Users cannot sign in and nodes cannot join until you review the restore with
-"iapmesh get restore" and approve it with "iapmesh confirm restore". If the command is interrupted,
+"iapmesh get restore" and approve it with "iapmesh confirm". If the command is interrupted,
 run it again.
 
 For disaster recovery after losing all control nodes, use --new-mesh with the same flags or node.yaml
@@ -240,7 +240,7 @@ func newSnapshotConfirmCommand(c *cli.Context) *cobra.Command {
 	var except []string
 	var unreported, lostChanges bool
 	cmd := c.AddChangeFlags(&cobra.Command{
-		Use:   "confirm restore {--list DIGEST | --lost-changes}",
+		Use:   "confirm {--list DIGEST | --lost-changes}",
 		Short: "Confirm a restore and let users sign in again",
 		Long: `Confirm the list shown by "iapmesh get restore", identified by its digest. The listed keys and
 nodes are reactivated, and users can sign in again. If the list has changed since you reviewed it,
@@ -253,9 +253,9 @@ seconds. Use --unreported to release them anyway.
 
 Use --lost-changes to acknowledge the list shown by "iapmesh get lost-changes" and clear the warning
 in "iapmesh status".`,
-		Example: `  iapmesh confirm restore --list 5f2c9a1e…
-  iapmesh confirm restore --list 5f2c9a1e… --except bootstrap --except px-7
-  iapmesh confirm restore --lost-changes`,
+		Example: `  iapmesh confirm --list 5f2c9a1e…
+  iapmesh confirm --list 5f2c9a1e… --except bootstrap --except px-7
+  iapmesh confirm --lost-changes`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if lostChanges {
 				resp, err := cli.Unary(cmd.Context(), c, iapmeshv1.HistoryServiceClient.SettleLostCommits, nil)
