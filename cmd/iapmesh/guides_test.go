@@ -50,6 +50,8 @@ func guides(t *testing.T) []string {
 	if err != nil {
 		t.Fatal(err)
 	}
+
+	runbooks = slices.DeleteFunc(runbooks, func(name string) bool { return filepath.Base(name) == "README.md" })
 	return append(runbooks, "../../docs/keys.md")
 }
 

@@ -16,7 +16,7 @@ var (
 	hiddenVerb = regexp.MustCompile(`^(! )?(exec|eventually\d? ([^\s']|'[^']*')+) `)
 	// An assertion, a command that must fail, the start or end of a node, or a command that changes nothing.
 	onlyLooks = regexp.MustCompile(`^(! )?(stdout|stderr|exists|grep|status\d|kill|wait|certificate) |` +
-		`^sh -ec 'test [^>]*$|^iapmesh (run|status|get|describe|check|doctor|audit (query|verify)) `)
+		`^sh -ec 'test [^>]*$|^iapmesh (run|status|get|describe|check|doctor|(query|verify) audit) `)
 	makesSituation = regexp.MustCompile(`^(iapmesh|cp|mv|rm) `)
 	writtenFile    = regexp.MustCompile(`(?:--key-out|--profile-out|--out|^cp .*|^mv .*) (\S+)`)
 )

@@ -45,7 +45,7 @@ func understand(t *testing.T, args ...string) (got, stderr string) {
 		for _, sub := range cmd.Commands() {
 			stub(sub)
 		}
-		if cmd.HasSubCommands() {
+		if cli.IsGroup(cmd) {
 			return
 		}
 		cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -62,7 +62,7 @@ func understand(t *testing.T, args ...string) (got, stderr string) {
 	stub(root)
 	root.SetOut(io.Discard)
 	cmd := root
-	args, err := acceptOldNames(c, root, args)
+	args, err := acceptOldNames(c, root, cli.SplitTypeName(root, args))
 	if err == nil {
 		root.SetArgs(args)
 		cmd, err = root.ExecuteContextC(t.Context())
@@ -130,13 +130,13 @@ func TestOldCommandLinesKeepTheirMeaning(t *testing.T) {
 		"node --config /etc/iapmesh/node.yaml":  "run --config=/etc/iapmesh/node.yaml",
 		"--profile node -o json key list":       "get keys --output=json --profile=node",
 		"key --timeout 1s show list":            "describe key list --timeout=1s",
-		"nodes release px-1":                    "node quarantine px-1 --reason=released --undo=true",
-		"nodes release px-1 --reason --to":      "node quarantine px-1 --reason=--to --undo=true",
-		"nodes rebind px-1 --to k --reason r":   "node rebind px-1 --reason=r --to=k",
-		"revoke node px-1 --dry-run --wait=all": "node revoke px-1 --dry-run=true --wait=true",
-		"audit tail":                            "audit query --limit=20",
-		"audit tail -Fn 5":                      "audit query --follow=true --limit=5",
-		"audit tail --lines 7":                  "audit query --limit=7",
+		"nodes release px-1":                    "quarantine node px-1 --reason=released --undo=true",
+		"nodes release px-1 --reason --to":      "quarantine node px-1 --reason=--to --undo=true",
+		"nodes rebind px-1 --to k --reason r":   "rebind node px-1 --reason=r --to=k",
+		"revoke node px-1 --dry-run --wait=all": "revoke node px-1 --dry-run=true --wait=true",
+		"audit tail":                            "query audit --limit=20",
+		"audit tail -Fn 5":                      "query audit --follow=true --limit=5",
+		"audit tail --lines 7":                  "query audit --limit=7",
 		"audit query --from 2h --to 1h":         "audit query --limit=0 --since=2h --until=1h",
 		"audit query --from 2h --limit 3":       "audit query --limit=3 --since=2h",
 		"audit query --user --from":             "audit query --user=--from",
@@ -209,7 +209,7 @@ func TestAdviceNamesTodaysCommands(t *testing.T) {
 	for _, match := range regexp.MustCompile(`"iapmesh ([^"]+)"`).FindAllStringSubmatch(advice, -1) {
 		cmd, rest, _ := newRootCommand(cli.New(nil, nil, nil)).Find(strings.Fields(match[1]))
 		cmd.InitDefaultHelpFlag()
-		bad := cmd.HasSubCommands() && len(rest) > 0
+		bad := cli.IsGroup(cmd) && len(rest) > 0
 		if cmd.Name() == "get" || cmd.Name() == "describe" {
 			bad = !slices.ContainsFunc(admincmd.ObjectTypes(), func(o admincmd.ObjectType) bool { return slices.Contains(o.Names, rest[0]) })
 		}

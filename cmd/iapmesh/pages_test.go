@@ -45,7 +45,7 @@ func twoPages(paging bool) grpc.StreamHandler {
 			req := new(iapmeshv1.ListAccessRequest)
 			stream.RecvMsg(req)
 			user, next := page(req.PageToken)
-			return stream.SendMsg(&iapmeshv1.ListAccessResponse{Allowed: 2, NextPageToken: next, Paged: req.PageToken != "",
+			return stream.SendMsg(&iapmeshv1.ListAccessResponse{Allowed: 2, Counted: 2, NextPageToken: next, Paged: req.PageToken != "",
 				Users: []*iapmeshv1.AccessUser{{Subject: user}}, Access: []*iapmeshv1.Access{{Subject: user}}})
 		case iapmeshv1.ClusterService_GetStatus_FullMethodName:
 			return stream.SendMsg(&iapmeshv1.GetStatusResponse{Status: &iapmeshv1.Status{}})
@@ -67,6 +67,9 @@ func TestListsArePagedOrCalledIncomplete(t *testing.T) {
 		{current, "get consents --all", "okta/old", false},
 		{current, "access --route app --limit 1", "not shown: 1 more", false},
 		{current, "access --route app --limit 200000", "okta/old", false},
+		{current, "get users", "okta/old", false},
+		{older, "get users", "only 1 of 2 users", true},
+		{older, "get devices", "list is incomplete", true},
 		{older, "get sessions", "not shown: 1 older", false},
 		{older, "get sessions okta/new", "warning: the list is incomplete", false},
 		{older, "get sessions okta/old", "list is incomplete", true},

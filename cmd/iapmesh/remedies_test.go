@@ -20,7 +20,7 @@ func TestTheAdvisedSecretSetRuns(t *testing.T) {
 		advice := phrase.SetSecret("token" + keyring.RegionFlags(where[0], where[1]))
 		words := strings.Fields(strings.ReplaceAll(advice, "'", ""))
 		cmd, rest, err := newRootCommand(cli.New(nil, nil, nil)).Find(words[1:])
-		if err != nil || cmd.CommandPath() != "iapmesh secret set" {
+		if err != nil || cmd.CommandPath() != "iapmesh set secret" {
 			t.Fatalf("%s: %v", advice, err)
 		}
 		if err := cmd.ParseFlags(rest); err != nil {
@@ -48,15 +48,15 @@ func TestDoctorAdvisesToReplaceTheSecretThatTheProxyUses(t *testing.T) {
 			return strings.Contains(out, command)
 		})
 	}
-	advises("iapmesh secret set token --file FILE")
+	advises("iapmesh set secret token --file FILE")
 	s.setSecret("token", "Bearer of-the-region", "--region", "eu-west")
-	advises("iapmesh secret set token --region eu-west --file FILE")
+	advises("iapmesh set secret token --region eu-west --file FILE")
 }
 
 func TestNoRemedyWritesSecretSetWithoutItsFile(t *testing.T) {
 	t.Parallel()
 	const root = "../.."
-	code := regexp.MustCompile(`(?m)^\s*[^/\s].*iapmesh secret set.*$`) // a line that is no comment
+	code := regexp.MustCompile(`(?m)^\s*[^/\s].*iapmesh set secret.*$`) // a line that is no comment
 	err := filepath.WalkDir(root, func(path string, d fs.DirEntry, err error) error {
 		switch {
 		case err != nil:
@@ -67,11 +67,11 @@ func TestNoRemedyWritesSecretSetWithoutItsFile(t *testing.T) {
 			return nil
 		}
 		source, err := os.ReadFile(path)
-		if !strings.Contains(string(source), "iapmesh secret set") {
+		if !strings.Contains(string(source), "iapmesh set secret") {
 			return err
 		}
 		for _, line := range code.FindAllString(string(source), -1) {
-			if !strings.Contains(line, " --file ") && !strings.Contains(line, `use "iapmesh secret set". `) {
+			if !strings.Contains(line, " --file ") && !strings.Contains(line, `use "iapmesh set secret". `) {
 				t.Errorf("%s: use phrase.SetSecret in: %s", path, line)
 			}
 		}

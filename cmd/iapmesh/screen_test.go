@@ -40,8 +40,8 @@ func TestNoAnswerSteersTheTerminal(t *testing.T) {
 	t.Parallel()
 	profileFile := hostileMesh(t, answerHostile)
 	refusing := hostileMesh(t, func(any, grpc.ServerStream) error { return status.Error(codes.InvalidArgument, hostile) })
-	asksNobody := regexp.MustCompile(`^iapmesh (check|connect|dev|get|describe|init|leave|login|manual|recover|run|seal|store)\b|` +
-		`-out |-f |--file |key (generate|issue)|admin renew|snapshot restore`)
+	asksNobody := regexp.MustCompile(`^iapmesh (check|connect|dev|init|leave|login|manual|recover|run|rotate seal|migrate)\b|` +
+		`-out |-f |--file |(generate|issue) key|renew admin|restore snapshot`)
 	var lines []string
 	for _, o := range admincmd.ObjectTypes() {
 		lines = append(lines, "iapmesh get "+o.Names[0], "iapmesh describe "+o.Names[0])
@@ -55,7 +55,7 @@ func TestNoAnswerSteersTheTerminal(t *testing.T) {
 			visit(sub)
 		}
 		line, _, _ := strings.Cut(strings.TrimSpace(cmd.Example), "\n")
-		if !cmd.HasSubCommands() && !asksNobody.MatchString(line) {
+		if !cli.IsGroup(cmd) && !cmd.Parent().Hidden && !asksNobody.MatchString(line) {
 			lines = append(lines, line)
 		}
 	}

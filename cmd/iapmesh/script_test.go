@@ -232,7 +232,7 @@ func TestEveryCommandHelps(t *testing.T) {
 		if cmd.Short == "" {
 			t.Errorf("%s: has no Short", cmd.CommandPath())
 		}
-		if !cmd.HasSubCommands() && cmd.Example == "" {
+		if !cli.IsGroup(cmd) && cmd.Example == "" {
 			t.Errorf("%s: has no Example", cmd.CommandPath())
 		}
 		for line := range strings.Lines(cmd.Long) {

@@ -111,3 +111,14 @@ func TestChartFollowsReleases(t *testing.T) {
 		}
 	}
 }
+
+func TestAfterPreviousRelease(t *testing.T) {
+	t.Parallel()
+	for version, want := range map[string]bool{
+		Current().Version: true, semantic(PreviousRelease, 0): false, "v0.1.0": false, "": false,
+	} {
+		if got := AfterPreviousRelease(version); got != want {
+			t.Errorf("AfterPreviousRelease(%q) = %v", version, got)
+		}
+	}
+}

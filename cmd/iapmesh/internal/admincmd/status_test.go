@@ -1,6 +1,7 @@
 package admincmd
 
 import (
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -36,7 +37,7 @@ func TestStatusCountsLiveVotersAlone(t *testing.T) {
 		"one of each": {"Lvvsu",
 			[]string{"3 of 5 control nodes vote, 1 silent, 1 out of reach; the mesh can lose 0 more"}},
 		"two, and a follower": {"Lvf", []string{"2 of 3 control nodes vote; the mesh can lose 0 more"}},
-		"two":                 {"Lf", []string{"1 of 2 control nodes vote; the mesh can lose 0 more. Two cannot replace their leader"}},
+		"two":                 {"Lf", []string{"1 of 2 control nodes vote; the mesh can lose 0 more. Automatic failover requires three"}},
 		"alone":               {"Ld", []string{"1 of 1 control nodes vote; the mesh can lose 0 more"}},
 	} {
 		status := &iapmeshv1.Status{At: timestamppb.New(now)}
@@ -65,6 +66,32 @@ func TestStatusCountsLiveVotersAlone(t *testing.T) {
 		}
 		if strings.Contains(out, "silent") != strings.ContainsAny(tc.nodes, "snl") {
 			t.Errorf("%s: who is silent?\n%s", name, out)
+		}
+	}
+}
+
+func TestRollbackNoteAppearsOnlyAroundUpgrades(t *testing.T) {
+	t.Parallel()
+	for name, tc := range map[string]struct {
+		isNew        bool
+		otherVersion string
+		want         bool
+	}{
+		"new mesh":                    {true, "v0.5.0", false},
+		"new mesh with an older node": {true, "v0.4.0", true},
+		"upgraded mesh":               {false, "v0.5.0", true},
+	} {
+		status := &iapmeshv1.Status{
+			Compatibility: &iapmeshv1.Compatibility{PreviousRelease: "0.4", CreatedAfterPreviousRelease: tc.isNew},
+			Nodes: []*iapmeshv1.NodeStatus{
+				{Node: &iapmeshv1.Node{}, Report: &iapmeshv1.NodeReport{Version: "v0.5.0"}},
+				{Node: &iapmeshv1.Node{}, Report: &iapmeshv1.NodeReport{Version: tc.otherVersion}},
+			},
+		}
+
+		lines := listStatus(cli.New(nil, nil, nil), status).above
+		if got := slices.Contains(lines, cli.Cell{Text: "nodes can go back to 0.4"}); got != tc.want {
+			t.Errorf("%s: %v", name, lines)
 		}
 	}
 }

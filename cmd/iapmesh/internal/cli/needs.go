@@ -55,7 +55,7 @@ func checkNeeds(cmd *cobra.Command, args []string) error {
 	missing := slices.IndexFunc(flags, func(f *pflag.Flag) bool {
 		return (f.Value.String() == "" || f.Value.String() == "[]") && (!dryRun || f.Name != "reason")
 	})
-	required := slices.DeleteFunc(slices.Clone(arguments), func(name string) bool { return name[0] == '[' })
+	required := slices.DeleteFunc(slices.Clone(arguments), func(name string) bool { return strings.ContainsAny(name, "[]") })
 
 	switch {
 	case len(args) < len(required):

@@ -1,0 +1,25 @@
+package main
+
+import (
+	"testing"
+
+	"github.com/iapmesh/iapmesh/node/nodetest"
+)
+
+func TestEverydayScripts(t *testing.T) {
+	t.Parallel()
+	runUserScripts(t, nodetest.Start(t, "eu-west"), "everyday")
+}
+
+func TestBlockedDeviceIsListedUntilUnblocked(t *testing.T) {
+	t.Parallel()
+	line := newCommandLine(t, nodetest.Start(t, "eu-west"))
+	addLaptops(line)
+
+	line.says(0, "blocked device", "", "revoke", "device", "laptops/C02XK1", "--block")
+	line.says(0, "laptops/c02xk1  blocked", "", "get", "device/laptops/C02XK1")
+	line.says(1, "no block found", "", "unblock", "user", "laptops/c02xk1")
+
+	line.says(0, "device laptops/c02xk1", "", "unblock", "device", "laptops/C02XK1")
+	line.says(0, `"devices": []`, "", "get", "devices", "-o", "json")
+}

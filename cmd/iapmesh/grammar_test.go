@@ -1,0 +1,137 @@
+package main
+
+import (
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/google/go-cmp/cmp"
+	"github.com/spf13/cobra"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/release/compat"
+)
+
+// outputOf runs a command that needs no mesh, and must succeed without writing to standard error.
+func outputOf(t *testing.T, line string) string {
+	t.Helper()
+	var stdout, stderr strings.Builder
+	if status := run(t.Context(), strings.Fields(line), nil, &stdout, &stderr); status != 0 || stderr.Len() > 0 {
+		t.Errorf("iapmesh %s: status %d: %s", line, status, stderr.String())
+	}
+	return stdout.String()
+}
+
+// visibleCommands returns the paths of the commands that users are meant to find.
+func visibleCommands(parent *cobra.Command) (paths []string) {
+	for _, cmd := range parent.Commands() {
+		if cmd.Hidden {
+			continue
+		}
+		if !cli.IsGroup(cmd) {
+			paths = append(paths, strings.TrimPrefix(cmd.CommandPath(), "iapmesh "))
+		}
+		paths = append(paths, visibleCommands(cmd)...)
+	}
+	return paths
+}
+
+func TestNounFirstSpellingsHaveTheFullHelp(t *testing.T) {
+	t.Parallel()
+	for _, s := range compat.Spellings() {
+		paragraphs := strings.Split(outputOf(t, s.VerbFirst+" --help"), "\n\n")
+		paragraphs = slices.DeleteFunc(paragraphs, func(p string) bool { return strings.HasPrefix(p, "Aliases:") })
+		want := strings.Join(paragraphs, "\n\n")
+
+		lastWord := func(path string) string { return path[strings.LastIndex(path, " ")+1:] }
+		got := strings.NewReplacer("Usage:\n  iapmesh "+s.NounFirst, "Usage:\n  iapmesh "+s.VerbFirst,
+			"help for "+lastWord(s.NounFirst), "help for "+lastWord(s.VerbFirst),
+		).Replace(outputOf(t, s.NounFirst+" --help"))
+
+		if diff := cmp.Diff(want, got); diff != "" {
+			t.Errorf("help of %q (-) and %q (+):\n%s", s.VerbFirst, s.NounFirst, diff)
+		}
+	}
+}
+
+func TestCommandListsShowOnlyVerbFirstSpellings(t *testing.T) {
+	t.Parallel()
+	lists := outputOf(t, "--help") + outputOf(t, "key --help") + outputOf(t, "manual --markdown")
+
+	var completions strings.Builder
+	run(t.Context(), []string{"__complete", ""}, nil, &completions, &completions)
+	if !strings.Contains(completions.String(), "\nissue\t") {
+		t.Fatalf("completion does not offer issue:\n%s", completions.String())
+	}
+
+	for _, s := range compat.Spellings() {
+		if strings.Contains(lists, "\n  "+s.NounFirst+" ") || strings.Contains(lists, "iapmesh "+s.NounFirst) {
+			t.Errorf("the help shows %q", s.NounFirst)
+		}
+		if noun, _, _ := strings.Cut(s.NounFirst, " "); strings.Contains(completions.String(), "\n"+noun+"\t") {
+			t.Errorf("completion offers %q", noun)
+		}
+	}
+}
+
+func TestHelpAndReferenceListEveryCommandOnce(t *testing.T) {
+	t.Parallel()
+	want := append(visibleCommands(newRootCommand(cli.New(nil, nil, nil))), "completion")
+	var listed []string
+	for _, section := range helpSections() {
+		listed = append(listed, section.Commands...)
+	}
+	slices.Sort(want)
+	slices.Sort(listed)
+	if diff := cmp.Diff(want, listed); diff != "" {
+		t.Errorf("commands (-) and helpSections (+):\n%s", diff)
+	}
+
+	help, reference := outputOf(t, "--help"), outputOf(t, "manual --markdown")
+	for _, path := range want {
+		if !strings.Contains(help, "\n  "+path+"  ") || !strings.Contains(reference, "\n### iapmesh "+path+"\n") {
+			t.Errorf("%q is missing from the help or the reference", path)
+		}
+	}
+}
+
+func TestUserBuildHasBothSpellings(t *testing.T) {
+	t.Parallel()
+	c := cli.New(nil, nil, nil)
+	root := newUserTree(c)
+	addNounFirstSpellings(root, newUserTree(c))
+
+	for path, want := range map[string]bool{
+		"whoami": true, "get requests": true, "approve request": true, "approval approve": true,
+		"approve key": false, "key": false,
+	} {
+		if got := cli.Lookup(root, path) != nil; got != want {
+			t.Errorf("has %q: %v, want %v", path, got, want)
+		}
+	}
+}
+
+func TestTypeSlashName(t *testing.T) {
+	t.Parallel()
+	for typed, want := range map[string]string{
+		"get route/billing":                      "get route billing",
+		"--profile a/b.json get -w -ojson key/x": "get key x --output=json --profile=a/b.json --watch=true",
+		"describe node/px-1":                     "describe node px-1",
+		"delete --reason a/b node/x node/y":      "delete node x y --reason=a/b",
+		"delete revocation/okta/ana":             "delete revocation okta/ana",
+		"delete secrets/token --region eu":       "delete secret token --region=eu",
+		"revoke user/okta/ana --block":           "revoke user okta/ana --block=true",
+		// Released command lines in which the slash belongs to a name.
+		"delete revocation okta/ana": "delete revocation okta/ana",
+		"get all Route/billing":      "get all Route/billing",
+		"revoke user user/ana":       "revoke user user/ana",
+		"access okta/ana":            "access okta/ana",
+		// These are left for the command to refuse.
+		"delete node/x route/y": "delete node/x route/y",
+		"get node/--all":        "get node/--all",
+	} {
+		if got, stderr := understand(t, strings.Fields(typed)...); got != want || stderr != "" {
+			t.Errorf("iapmesh %s\n got: %q\nwant: %q\n%s", typed, got, want, stderr)
+		}
+	}
+}
