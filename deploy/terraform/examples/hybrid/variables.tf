@@ -1,30 +1,30 @@
 variable "domain" {
-  description = "Your domain. Users sign in at auth.DOMAIN, and open APPLICATION.DOMAIN."
+  description = "Base domain. Users sign in at auth.DOMAIN and access applications at APPLICATION.DOMAIN."
   type        = string
 }
 
 variable "machines" {
-  description = "The machines of the data centre, by name: their address and their host_key."
+  description = "Data center machines, keyed by name, each with an address and host_key."
   type        = map(map(string))
 }
 
 variable "ssh" {
-  description = "How to log in to the machines, as for modules/hosts."
+  description = "SSH connection settings, as in modules/hosts."
   type        = map(string)
 }
 
 variable "package" {
-  description = "Path of iapmesh's deb or rpm package."
+  description = "Path to the iapmesh deb or rpm package."
   type        = string
 }
 
 variable "image" {
-  description = "iapmesh's image, in your registry."
+  description = "The iapmesh container image in your registry. `make release` builds it."
   type        = string
 }
 
 variable "kubeconfig" {
-  description = "Path of the kubeconfig. Its current context names the cluster."
+  description = "Path to the kubeconfig file. Its current context selects the cluster."
   type        = string
   default     = "~/.kube/config"
 }
@@ -36,29 +36,29 @@ variable "service_type" {
 }
 
 variable "key_version" {
-  description = "Raise it to rotate the provisioning key of the pods."
+  description = "Increment this number to rotate the pods' provisioning key."
   type        = number
   default     = 1
 }
 
 variable "issuer" {
-  description = "Issuer of your OpenID provider."
+  description = "Issuer URL of your OIDC identity provider."
   type        = string
 }
 
 variable "issuer_ca_file" {
-  description = "Path of the CA of the provider's certificate, if this is a private CA."
+  description = "Path to the CA certificate, if the identity provider uses a private CA."
   type        = string
   default     = null
 }
 
 variable "client_secret" {
-  description = "Secret of the client iapmesh at the provider. Set it in the environment: TF_VAR_client_secret."
+  description = "OIDC client secret for the iapmesh client. Set it with the TF_VAR_client_secret environment variable."
   type        = string
   ephemeral   = true
 }
 
 variable "applications" {
-  description = "The applications, by name: their url, the region whose proxies reach it, and the group that may open it."
+  description = "Applications, keyed by name, each with its url, the region whose proxies can reach it, and the group allowed to access it."
   type        = map(map(string))
 }

@@ -1,7 +1,7 @@
 # No variable has the type object: Terraform would drop a misspelt key without a word.
 
 variable "name" {
-  description = "Begins the names of all AWS resources. Use another one for each mesh."
+  description = "Name prefix for all AWS resources. Must be unique for each mesh."
   type        = string
   default     = "iapmesh"
 
@@ -12,17 +12,17 @@ variable "name" {
 }
 
 variable "region" {
-  description = "The AWS region. The mesh's region has the same name."
+  description = "AWS region, also used as the region name in the mesh."
   type        = string
 }
 
 variable "domain" {
-  description = "The nodes' names end with it, and it is the trust domain of the mesh, such as mesh.example.com."
+  description = "Trust domain of the mesh and DNS suffix for node names, such as mesh.example.com."
   type        = string
 }
 
 variable "zone_id" {
-  description = "Route 53 zone for the names of the nodes. All regions must be able to resolve it. The records have private addresses."
+  description = "ID of the Route 53 zone for node records, which point to private addresses. All regions must be able to resolve it."
   type        = string
 }
 
@@ -31,13 +31,13 @@ variable "vpc_id" {
 }
 
 variable "control_nodes" {
-  description = "Control nodes: a short name, such as a, and the private subnet. Three in all regions together can lose one."
+  description = "Map of short control node names, such as a, to private subnet IDs. Three control nodes across all regions tolerate one failure."
   type        = map(string)
   default     = {}
 }
 
 variable "creates_mesh" {
-  description = "Which of control_nodes creates the mesh; null: the mesh is created in another region."
+  description = "Name of the entry in control_nodes that creates the mesh. Null if another region creates it."
   type        = string
   default     = null
 
@@ -48,7 +48,7 @@ variable "creates_mesh" {
 }
 
 variable "proxies" {
-  description = "Private subnets of the proxies (subnet_ids), and how many there are: min (default 2) and max (default 6)."
+  description = "Private subnets for the proxies (subnet_ids) and the size of their Auto Scaling group: min (default 2) and max (default 6)."
   type        = any
 
   validation {
@@ -58,7 +58,7 @@ variable "proxies" {
 }
 
 variable "load_balancer" {
-  description = "Subnets of the load balancer (subnet_ids): public ones, or private ones with internal = true. Users connect from cidrs (default: everywhere)."
+  description = "Load balancer subnets (subnet_ids) and allowed client networks (cidrs, any by default). Use public subnets, or private subnets with internal = true."
   type        = any
 
   validation {
@@ -68,20 +68,20 @@ variable "load_balancer" {
 }
 
 variable "hosts" {
-  description = "Host names that users open, also the one for sign-in, and the Route 53 zone of each."
+  description = "Map of user-facing hostnames, including the sign-in host, to Route 53 zone IDs."
   type        = map(string)
   default     = {}
 }
 
 variable "devices" {
-  description = "Opens port 8444 of the load balancer, where browsers show the certificates of managed devices (listen.device). Also set device_url in Settings."
+  description = "Whether to open load balancer port 8444, where managed devices present their certificates (listen.device). Also set device_url in Settings."
   type        = bool
   default     = false
   nullable    = false
 }
 
 variable "entrance" {
-  description = "The name that sites behind NAT dial (name), and its Route 53 zone (zone_id). It leads to the load balancer. Also set entrance in Settings."
+  description = "DNS name (name) and Route 53 zone (zone_id) of the tunnel endpoint for sites behind NAT. The name points to the load balancer. Also set entrance in Settings."
   type        = map(string)
   default     = null
 
@@ -96,7 +96,7 @@ variable "entrance" {
 }
 
 variable "peer_cidrs" {
-  description = "The networks of the mesh's other regions, by region."
+  description = "CIDR blocks of the mesh's other regions, keyed by region."
   type        = map(string)
   default     = {}
 }
@@ -108,7 +108,7 @@ variable "administrator_cidrs" {
 }
 
 variable "secrets" {
-  description = "ARNs of secrets in AWS Secrets Manager: control, proxies and administrator. modules/mesh makes them, with a replica of `proxies` in each region."
+  description = "ARNs of the control, proxies and administrator secrets in AWS Secrets Manager. modules/mesh creates them and replicates `proxies` to each region."
   type        = map(string)
 
   validation {
@@ -118,7 +118,7 @@ variable "secrets" {
 }
 
 variable "package" {
-  description = "Where the machines find iapmesh's deb package for their processor (url), and its SHA-256 (sha256)."
+  description = "Download URL (url) and SHA-256 checksum (sha256) of the iapmesh deb package for the instances' architecture."
   type        = map(string)
 
   validation {
@@ -128,37 +128,37 @@ variable "package" {
 }
 
 variable "instance_type" {
-  description = "Type of all machines. The package must fit its processor."
+  description = "EC2 instance type for all nodes. Its architecture must match the package."
   type        = string
   default     = "t3.small"
 }
 
 variable "ami_id" {
-  description = "A Debian 12 with cloud-init; null: Debian's newest image."
+  description = "ID of a Debian 12 AMI with cloud-init. Defaults to the latest official image."
   type        = string
   default     = null
 }
 
 variable "disk_gb" {
-  description = "Disk of each control node. Half of it is for the audit log; then the oldest records are deleted."
+  description = "Disk size of each control node, in GB. When the audit log fills half of the disk, the oldest records are deleted."
   type        = number
   default     = 50
 }
 
 variable "ssh_keys" {
-  description = "Public keys that may log in as the user admin, from administrator_cidrs. Without one, the port is closed."
+  description = "SSH public keys that can log in as the admin user from administrator_cidrs. If empty, the SSH port is closed."
   type        = list(string)
   default     = []
 }
 
 variable "control_config" {
-  description = "More fields for the node.yaml of control nodes (docs/configuration.md), such as audit.export or control.dns_challenge."
+  description = "Additional node.yaml fields for control nodes, such as audit.export or control.dns_challenge. See docs/configuration.md."
   type        = any
   default     = {}
 }
 
 variable "dns_challenge_zones" {
-  description = "For ACME's DNS-01 challenge: domains such as example.com, and the ID of the public Route 53 zone of each. Control nodes may then write the _acme-challenge records below them, and get a control.dns_challenge that does so."
+  description = "Map of domains, such as example.com, to public Route 53 zone IDs for ACME DNS-01 challenges. Allows control nodes to write _acme-challenge records under these domains, and configures control.dns_challenge."
   type        = map(string)
   default     = {}
   nullable    = false
@@ -170,7 +170,7 @@ variable "dns_challenge_zones" {
 }
 
 variable "audit_bucket_access" {
-  description = "Lets control nodes use the S3 bucket in control_config.audit.bucket, and its kms_key_id."
+  description = "Whether to grant control nodes access to the S3 bucket in control_config.audit.bucket and to its kms_key_id."
   type        = bool
   default     = false
   nullable    = false
@@ -188,13 +188,13 @@ variable "audit_bucket_access" {
 }
 
 variable "proxy_config" {
-  description = "More fields for the node.yaml of proxies, such as log."
+  description = "Additional node.yaml fields for proxies, such as log."
   type        = any
   default     = {}
 }
 
 variable "leave_after" {
-  description = "A proxy that is silent for this time leaves the mesh; null: after seven days. It counts only when the mesh is created."
+  description = "How long a proxy can be unreachable before it is removed from the mesh. Null means seven days. Applied only when the mesh is created."
   type        = string
   default     = "10m"
 

@@ -8,7 +8,7 @@ locals {
 }
 
 output "user_data" {
-  description = "For cloud-init. Some clouds want it in base64."
+  description = "Rendered cloud-init user data. Some clouds require it to be base64-encoded."
   value       = local.user_data
 
   precondition {

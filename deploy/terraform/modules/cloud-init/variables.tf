@@ -1,7 +1,7 @@
 # No variable has the type object: Terraform would drop a misspelt key without a word.
 
 variable "package" {
-  description = "Where the machine downloads iapmesh's deb or rpm package (url), and its SHA-256 (sha256)."
+  description = "Download URL (url) and SHA-256 checksum (sha256) of the iapmesh deb or rpm package."
   type        = map(string)
 
   validation {
@@ -37,19 +37,19 @@ variable "join_addresses" {
 }
 
 variable "key_command" {
-  description = "A bash command that prints the provisioning key, such as a call of your cloud's secret store. It runs as root, and again until the node is ready."
+  description = "Bash command that prints the provisioning key, for example from your cloud's secret store. It runs as root and is retried until the node is ready."
   type        = string
   default     = null
 }
 
 variable "token_command" {
-  description = "Instead of key_command: a bash command that prints a token of the platform. The node runs it as the user iapmesh, whenever it joins."
+  description = "Bash command that prints a platform identity token, as an alternative to key_command. It runs as the iapmesh user each time the node joins."
   type        = string
   default     = null
 }
 
 variable "key" {
-  description = "With token_command: a provisioning key that demands a token. It is no secret, and stays on the machine."
+  description = "Provisioning key that requires a token, for use with token_command. It is not secret and remains on the machine."
   type        = string
   default     = null
 }
@@ -73,13 +73,13 @@ variable "name" {
 }
 
 variable "config" {
-  description = "More fields for node.yaml (docs/configuration.md). The machine replaces @ADDRESS@ and @HOSTNAME@ in them."
+  description = "Additional node.yaml fields (see docs/configuration.md). @ADDRESS@ and @HOSTNAME@ are substituted on the machine."
   type        = any
   default     = {}
 }
 
 variable "files" {
-  description = "More files for the machine, each with path, content and permissions. No secrets: user data is easy to read."
+  description = "Additional files to write, each with path, content and permissions. Do not include secrets, because user data is not confidential."
   type        = list(map(string))
   default     = []
 
@@ -96,19 +96,19 @@ variable "ssh_keys" {
 }
 
 variable "timeout_seconds" {
-  description = "If the node is not ready after this time, cloud-init reports an error."
+  description = "Seconds to wait for the node to become ready before cloud-init reports an error."
   type        = number
   default     = 1800
 }
 
 variable "start_script" {
-  description = "For modules such as modules/aws: runs instead of start.sh. Then config replaces listen and advertise as a whole, and its keys are not checked."
+  description = "Script to run instead of start.sh, for wrapper modules such as modules/aws. When set, config replaces listen and advertise entirely, and its keys are not validated."
   type        = string
   default     = null
 }
 
 variable "environment" {
-  description = "Environment variables for the commands, or for start_script. No secrets."
+  description = "Environment variables for the commands or start_script. Do not include secrets."
   type        = map(string)
   default     = {}
 }

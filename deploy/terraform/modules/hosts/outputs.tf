@@ -1,12 +1,12 @@
 output "profile" {
-  description = "Path of the profile, for the provider and for iapmesh --profile. What uses it waits until all nodes are ready."
+  description = "Path to the profile, for the provider and iapmesh --profile. Resources that depend on it wait until all nodes are ready."
   value       = pathexpand(var.profile)
   depends_on  = [terraform_data.rollout]
 }
 
 # Does not depend on the resources. Templates for machines often have create_before_destroy, which they would inherit.
 output "join_addresses" {
-  description = "HOST:PORT of the control nodes, for nodes that join in another way."
+  description = "HOST:PORT of the control nodes, for joining nodes that this module does not manage."
   value       = concat(var.join_addresses, local.control_addresses)
 }
 
@@ -18,12 +18,12 @@ output "proxy_addresses" {
 
 # Does not depend on the resources, so that Settings can have it before the first site joins.
 output "entrance" {
-  description = "For entrance in Settings. Null without the variable entrance."
+  description = "Tunnel endpoint to set as entrance in Settings. Null if var.entrance is not set."
   value       = local.entrance
 }
 
 output "entrance_targets" {
-  description = "HOST:PORT of the proxies to which the name of the entrance must lead, by DNS or by a load balancer that passes TCP."
+  description = "HOST:PORT of the proxies that the tunnel endpoint must point to, through DNS or a TCP load balancer."
   value       = { for name, host in local.hosts : name => local.advertise[name].proxy if contains(host.roles, "proxy") && length(local.placed[name]) == 0 }
   depends_on  = [terraform_data.rollout]
 }

@@ -2,17 +2,17 @@
 
 variable "hosts" {
   description = <<-EOT
-    The machines, by the name of their node. Each has these keys:
+    Machines, keyed by node name. Each has these keys:
       address      DNS name or IP address at which other nodes and Terraform reach it
       region       such as eu-west
       roles        one or more of control, proxy and aggregator
       host_key     its public SSH key, such as "ssh-ed25519 AAAA…". Optional with ssh.known_hosts_file
-      ssh_address, ssh_port, ssh_user    optional: instead of address, ssh.port and ssh.user
+      ssh_address, ssh_port, ssh_user    optional: override address, ssh.port and ssh.user
       dial_out     optional: true for a proxy behind NAT. Only Terraform has to reach its address
-      private_routes    optional: it joins with a private key for these routes, such as "plant-*"
-      https_proxy  optional, with dial_out: the HTTP proxy through which it reaches the entrance, such as http://proxy.example.com:3128
-      config       optional: more fields of its node.yaml; they win over those of the variable config
-      package      optional: instead of the variable package, for another processor or to try an upgrade
+      private_routes    optional: joins as a private proxy restricted to these routes, such as "plant-*"
+      https_proxy  optional, with dial_out: the HTTP proxy used to reach the tunnel endpoint, such as http://proxy.example.com:3128
+      config       optional: additional node.yaml fields, which override var.config
+      package      optional: overrides var.package, for a different architecture or a canary upgrade
   EOT
   type        = any
 
@@ -87,7 +87,7 @@ variable "hosts" {
 }
 
 variable "package" {
-  description = "iapmesh's deb or rpm package: a file on this machine (file), or where the machines download it (url) and its SHA-256 (sha256)."
+  description = "The iapmesh deb or rpm package: either a local path (file), or a download URL (url) and SHA-256 checksum (sha256)."
   type        = map(string)
 
   validation {
@@ -103,7 +103,7 @@ variable "trust_domain" {
 }
 
 variable "join_addresses" {
-  description = "Joins a mesh that exists: HOST:PORT of its control nodes. Set this or trust_domain."
+  description = "HOST:PORT of the control nodes of an existing mesh to join. Set this or trust_domain."
   type        = list(string)
   default     = []
 
@@ -116,7 +116,7 @@ variable "join_addresses" {
 }
 
 variable "entrance" {
-  description = "The name that sites dial, such as sites.example.com, with a port unless it is 443. Hosts with dial_out connect only to it. Also set entrance in Settings."
+  description = "Tunnel endpoint for sites, such as sites.example.com. The port defaults to 443. Hosts with dial_out connect only to this endpoint. Also set entrance in Settings."
   type        = string
   default     = null
 
@@ -127,12 +127,12 @@ variable "entrance" {
 }
 
 variable "profile" {
-  description = "Path of an owner's profile on this machine. The module writes it when it creates the mesh, and renews it. Terraform never reads it."
+  description = "Local path to an owner's profile. The module writes the profile when it creates the mesh, and renews it. Terraform never reads its contents."
   type        = string
 }
 
 variable "ssh" {
-  description = "How to log in: user, port, identity_file, known_hosts_file, config_file. What is not set comes from your SSH configuration and agent."
+  description = "SSH connection settings: user, port, identity_file, known_hosts_file and config_file. Unset values come from your SSH configuration and agent."
   type        = map(string)
   default     = {}
 
@@ -143,13 +143,13 @@ variable "ssh" {
 }
 
 variable "config" {
-  description = "More fields for the node.yaml of all nodes (docs/configuration.md), such as tls or log."
+  description = "Additional node.yaml fields for all nodes, such as tls or log. See docs/configuration.md."
   type        = any
   default     = {}
 }
 
 variable "files" {
-  description = "Certificates, keys and tokens: a name, and a path on this machine. A node whose node.yaml names /etc/iapmesh/files/NAME gets the file. Terraform stores only its SHA-256."
+  description = "Map of file names to local paths, for certificates, keys and tokens. Each file is copied to the nodes whose node.yaml references /etc/iapmesh/files/NAME. Terraform stores only its SHA-256 hash."
   type        = map(string)
   default     = {}
 
@@ -160,13 +160,13 @@ variable "files" {
 }
 
 variable "skip_plan_checks" {
-  description = "Lets the plan pass although no control node or no aggregator of this module stays, for example because another module has some. apply still asks the mesh."
+  description = "Whether to allow a plan that keeps none of this module's control nodes or aggregators, for example because another module provides them. apply still checks the live mesh."
   type        = bool
   default     = false
 }
 
 variable "timeout_seconds" {
-  description = "How long to wait for each step, such as a machine that boots or a node that gets ready."
+  description = "Seconds to wait for each step, such as a machine booting or a node becoming ready."
   type        = number
   default     = 300
 

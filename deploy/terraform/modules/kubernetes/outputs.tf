@@ -1,5 +1,5 @@
 output "service" {
-  description = "Name of the Service for users, if the nodes are proxies."
+  description = "Name of the user-facing Service, if the nodes are proxies."
   value       = helm_release.this.name
 }
 

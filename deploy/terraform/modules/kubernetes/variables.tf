@@ -1,17 +1,17 @@
 variable "name" {
-  description = "Name of the release. Nodes are named NAME-0, NAME-1 and so on, so each region of a mesh needs another name."
+  description = "Helm release name. Nodes are named NAME-0, NAME-1 and so on, so use a different name in each region."
   type        = string
   default     = "mesh"
   nullable    = false
 }
 
 variable "namespace" {
-  description = "Namespace of the release. It must exist, with the Secrets that the other variables name."
+  description = "Namespace for the release. It must already exist and contain the Secrets that other variables reference."
   type        = string
 }
 
 variable "image" {
-  description = "The image of `make release`, in your registry."
+  description = "The iapmesh container image in your registry. `make release` builds it."
   type        = string
 }
 
@@ -35,7 +35,7 @@ variable "replicas" {
 }
 
 variable "trust_domain" {
-  description = "Creates a mesh with this trust domain, once. To join a mesh, set join instead."
+  description = "Trust domain for a new mesh, which is created only once. To join an existing mesh, set join instead."
   type        = string
   default     = null
 
@@ -46,7 +46,7 @@ variable "trust_domain" {
 }
 
 variable "join" {
-  description = "Joins a mesh: addresses of its nodes, and the name of a Secret that has a provisioning key in `key`."
+  description = "Existing mesh to join: its node addresses, and the name of a Secret with a provisioning key in its `key` field."
   type        = any
   default     = null
 
@@ -68,21 +68,21 @@ variable "nodes_domain" {
 }
 
 variable "tls_secrets" {
-  description = "Names of Secrets of type kubernetes.io/tls: the certificates that users see."
+  description = "Names of the kubernetes.io/tls Secrets that hold the HTTPS listener's certificates."
   type        = list(string)
   default     = []
   nullable    = false
 }
 
 variable "values" {
-  description = "More values of the chart, each as YAML. They override the other variables. They are in the state, so they must contain no secret."
+  description = "Additional chart values as YAML strings, which override the other variables. Do not include secrets, because the values are stored in the state."
   type        = list(string)
   default     = []
   nullable    = false
 }
 
 variable "chart" {
-  description = "Directory or address of the chart. Default: the chart of the same source tree as this module."
+  description = "Path or URL of the chart. Defaults to the chart in this module's source tree."
   type        = string
   default     = null
 }
@@ -95,7 +95,7 @@ variable "wait" {
 }
 
 variable "timeout_seconds" {
-  description = "How long to wait. An update replaces one pod after the other."
+  description = "Seconds to wait for the release. Allow enough time for an update to replace the pods one at a time."
   type        = number
   default     = 1200
   nullable    = false

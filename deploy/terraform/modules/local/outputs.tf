@@ -1,5 +1,5 @@
 output "nodes" {
-  description = "The nodes by name, with their addresses."
+  description = "Nodes and their addresses, keyed by name."
   value = {
     for name, node in local.nodes : name => {
       region = node.region, mesh = node.mesh, proxy = node.proxy, ops = node.ops
@@ -9,7 +9,7 @@ output "nodes" {
 }
 
 output "profile" {
-  description = "The administrator's profile: iapmesh --profile FILE status."
+  description = "Path to the administrator profile, for iapmesh --profile."
   value       = local.common.profile
   depends_on  = [terraform_data.node]
 }

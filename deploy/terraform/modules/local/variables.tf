@@ -16,7 +16,7 @@ variable "data_dir" {
 }
 
 variable "nodes" {
-  description = "The nodes by name, each with region and port. Each one uses four ports of 127.0.0.1: port and the next three."
+  description = "Nodes keyed by name, each with a region and port. Each node uses four consecutive ports on 127.0.0.1, starting at port."
   type        = map(map(string))
   default = {
     eu-west-1  = { region = "eu-west", port = 28400 }
@@ -43,7 +43,7 @@ variable "trust_domain" {
 }
 
 variable "certificate" {
-  description = "PEM files of the certificate for users: cert_file and key_file. By default, each node gets a self-signed one for localhost."
+  description = "PEM files for the HTTPS listener: cert_file and key_file. By default, each node gets a self-signed certificate for localhost."
   type        = map(string)
   default     = null
 

@@ -9,11 +9,11 @@ output "regions" {
 }
 
 output "entrance" {
-  description = "For entrance in Settings, and in the node.yaml of sites. Null without the variable entrance."
+  description = "Tunnel endpoint to set as entrance in Settings and in each site's node.yaml. Null if var.entrance is not set."
   value       = one([for entrance in var.entrance[*] : "${entrance.name}:443"])
 }
 
 output "roles" {
-  description = "The IAM roles of each region, control and proxy, each with its name and arn. Attach your own policies to them, or name them in a bucket or key policy."
+  description = "Each region's control and proxy IAM roles, each with its name and arn. Attach your own policies to them, or reference them in a bucket or key policy."
   value       = { for name, region in module.region : name => region.roles }
 }

@@ -1,23 +1,23 @@
 # No variable has the type object: Terraform would drop a misspelt key without a word.
 
 variable "name" {
-  description = "Begins the names of all AWS resources. Use another one for each mesh."
+  description = "Name prefix for all AWS resources. Must be unique for each mesh."
   type        = string
   default     = "iapmesh"
 }
 
 variable "domain" {
-  description = "The nodes' names end with it, and it is the trust domain of the mesh, such as mesh.example.com."
+  description = "Trust domain of the mesh and DNS suffix for node names, such as mesh.example.com."
   type        = string
 }
 
 variable "zone_id" {
-  description = "Route 53 zone for the names of the nodes. All regions must be able to resolve it. The records have private addresses."
+  description = "ID of the Route 53 zone for node records, which point to private addresses. All regions must be able to resolve it."
   type        = string
 }
 
 variable "regions" {
-  description = "The AWS regions, and what is in each: vpc_id, proxies, load_balancer and, if it has any, control_nodes. modules/aws describes them."
+  description = "Settings for each AWS region: vpc_id, proxies, load_balancer and, optionally, control_nodes. See modules/aws for details."
   type        = any
 
   validation {
@@ -41,7 +41,7 @@ variable "regions" {
 }
 
 variable "first_region" {
-  description = "Its first control node creates the mesh. The secrets are there."
+  description = "Region that stores the secrets and whose first control node creates the mesh."
   type        = string
 
   validation {
@@ -51,19 +51,19 @@ variable "first_region" {
 }
 
 variable "hosts" {
-  description = "Host names that users open, also the one for sign-in, and the Route 53 zone of each."
+  description = "Map of user-facing hostnames, including the sign-in host, to Route 53 zone IDs."
   type        = map(string)
 }
 
 variable "devices" {
-  description = "Opens port 8444 of the load balancers, where browsers show the certificates of managed devices (listen.device). Also set device_url in Settings."
+  description = "Whether to open load balancer port 8444, where managed devices present their certificates (listen.device). Also set device_url in Settings."
   type        = bool
   default     = false
   nullable    = false
 }
 
 variable "entrance" {
-  description = "The name that sites behind NAT dial (name), and its Route 53 zone (zone_id). It leads to the load balancer of the nearest region. Also set entrance in Settings."
+  description = "DNS name (name) and Route 53 zone (zone_id) of the tunnel endpoint for sites behind NAT. The name points to the nearest region's load balancer. Also set entrance in Settings."
   type        = map(string)
   default     = null
 
@@ -84,7 +84,7 @@ variable "administrator_cidrs" {
 }
 
 variable "package" {
-  description = "Where the machines find iapmesh's deb package for their processor (url), and its SHA-256 (sha256)."
+  description = "Download URL (url) and SHA-256 checksum (sha256) of the iapmesh deb package for the instances' architecture."
   type        = map(string)
 
   validation {
@@ -94,57 +94,57 @@ variable "package" {
 }
 
 variable "instance_type" {
-  description = "Type of all machines. The package must fit its processor."
+  description = "EC2 instance type for all nodes. Its architecture must match the package."
   type        = string
   default     = "t3.small"
 }
 
 variable "ami_ids" {
-  description = "By region: a Debian 12 with cloud-init. By default, Debian's newest image."
+  description = "IDs of Debian 12 AMIs with cloud-init, keyed by region. Defaults to the latest official image."
   type        = map(string)
   default     = {}
 }
 
 variable "disk_gb" {
-  description = "Disk of each control node. Half of it is for the audit log; then the oldest records are deleted."
+  description = "Disk size of each control node, in GB. When the audit log fills half of the disk, the oldest records are deleted."
   type        = number
   default     = 50
 }
 
 variable "ssh_keys" {
-  description = "Public keys that may log in as the user admin, from administrator_cidrs. Without one, the port is closed."
+  description = "SSH public keys that can log in as the admin user from administrator_cidrs. If empty, the SSH port is closed."
   type        = list(string)
   default     = []
 }
 
 variable "control_config" {
-  description = "More fields for the node.yaml of control nodes (docs/configuration.md), such as audit.export or control.dns_challenge."
+  description = "Additional node.yaml fields for control nodes, such as audit.export or control.dns_challenge. See docs/configuration.md."
   type        = any
   default     = {}
 }
 
 variable "dns_challenge_zones" {
-  description = "For ACME's DNS-01 challenge: domains such as example.com, and the ID of the public Route 53 zone of each. Control nodes may then write the _acme-challenge records below them, and get a control.dns_challenge that does so."
+  description = "Map of domains, such as example.com, to public Route 53 zone IDs for ACME DNS-01 challenges. Allows control nodes to write _acme-challenge records under these domains, and configures control.dns_challenge."
   type        = map(string)
   default     = {}
   nullable    = false
 }
 
 variable "audit_bucket_access" {
-  description = "Lets control nodes use the S3 bucket in control_config.audit.bucket, and its kms_key_id."
+  description = "Whether to grant control nodes access to the S3 bucket in control_config.audit.bucket and to its kms_key_id."
   type        = bool
   default     = false
   nullable    = false
 }
 
 variable "proxy_config" {
-  description = "More fields for the node.yaml of proxies, such as log."
+  description = "Additional node.yaml fields for proxies, such as log."
   type        = any
   default     = {}
 }
 
 variable "leave_after" {
-  description = "A proxy that is silent for this time leaves the mesh; null: after seven days. It counts only when the mesh is created."
+  description = "How long a proxy can be unreachable before it is removed from the mesh. Null means seven days. Applied only when the mesh is created."
   type        = string
   default     = "10m"
 
@@ -155,7 +155,7 @@ variable "leave_after" {
 }
 
 variable "skip_plan_checks" {
-  description = "Lets one apply remove or move half of the control nodes, or more. Only for nodes that have left the mesh."
+  description = "Whether to allow removing or moving at least half of the control nodes in one apply. Use only for nodes that have already left the mesh."
   type        = bool
   default     = false
 }

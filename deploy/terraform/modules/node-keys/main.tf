@@ -1,7 +1,7 @@
 # A part of the other modules. It finds misspelt keys of node.yaml in the plan: a node refuses them, too, but only on its machine.
 
 variable "configs" {
-  description = "Parts of node.yaml, by any name."
+  description = "Fragments of node.yaml to validate, keyed by any name."
   type        = any
 }
 
@@ -29,7 +29,7 @@ locals {
 }
 
 output "unknown" {
-  description = "For each of configs, the keys that node.yaml does not have, such as log.levl."
+  description = "Unrecognized node.yaml keys, such as log.levl, for each entry in configs."
   value = { for name in keys(var.configs) : name => [
     for at in concat(local.level_1, local.level_2, local.level_3, local.level_4, local.level_5) :
     trimprefix(at.path, ".") if at.of == name && !contains(local.node_keys, at.path)
