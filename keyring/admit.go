@@ -77,8 +77,7 @@ func ruleState(k *Key, f *JoinFacts) error {
 		return refuse(k, "expired at %s", stamp(k.ExpiresAt))
 	case KeyRetiring:
 		if over(k.GraceUntil, f.Now) {
-			return refuse(k, "rotated: its grace period ended at %s; use its "+
-				"successor %s", stamp(k.GraceUntil), k.Successor)
+			return refuse(k, "rotated: its grace ended at %s; use its successor %s", stamp(k.GraceUntil), k.Successor)
 		}
 		return nil
 	case KeyRetired:
@@ -125,20 +124,20 @@ func ruleMaxUses(k *Key, _ *JoinFacts) error {
 func exhausted(k *Key) error {
 	last := k.RecentUses[max(0, len(k.RecentUses)-3):]
 	if len(last) == 0 {
-		return fault.New(fault.Exhausted, "key %s: no uses left: %d of %d used", k.ID, k.Uses, k.MaxUses)
+		return fault.New(fault.Exhausted, "key %s: all its uses are taken: %d of %d", k.ID, k.Uses, k.MaxUses)
 	}
 	by := make([]string, len(last))
 	for i, u := range last {
 		by[i] = u.Node + " (" + u.Name + ") at " + stamp(u.At)
 	}
-	return fault.New(fault.Exhausted, "key %s: no uses left: %d of %d used, most recently by %s", k.ID,
+	return fault.New(fault.Exhausted, "key %s: all its uses are taken: %d of %d, the last one by %s", k.ID,
 		k.Uses, k.MaxUses,
 		strings.Join(by, ", "))
 }
 
 func ruleGrants(k *Key, f *JoinFacts) error {
 	if k.Service != "" {
-		return refuse(k, "it belongs to service %s, so nodes cannot join with it", k.Service)
+		return refuse(k, "it is for calls of service %s: no node can join with it", k.Service)
 	}
 	for _, r := range f.Roles {
 		if !slices.Contains(k.Grants, r) {
@@ -165,13 +164,12 @@ func ruleSourceCIDRs(k *Key, f *JoinFacts) error {
 			return nil
 		}
 	}
-	return refuse(k, "source_cidrs: %s is not in %v", ip, k.SourceCIDRs)
+	return refuse(k, "source_cidrs: %s is in none of %v", ip, k.SourceCIDRs)
 }
 
 func ruleMaxActive(k *Key, f *JoinFacts) error {
 	if k.MaxActive != 0 && (f.ActiveNodes < 0 || uint64(f.ActiveNodes) >= uint64(k.MaxActive)) {
-		return fault.New(fault.Exhausted, "key %s: max_active: %d of %d allowed nodes are "+
-			"already active", k.ID, f.ActiveNodes,
+		return fault.New(fault.Exhausted, "key %s: max_active: %d nodes of %d are active", k.ID, f.ActiveNodes,
 			k.MaxActive)
 	}
 	return nil

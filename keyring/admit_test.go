@@ -112,7 +112,7 @@ func TestAdmitJoinNamesTheRuleThatRefuses(t *testing.T) {
 			join: func(f *keyring.JoinFacts) { f.SourceIP = netip.Addr{} }, kind: fault.Denied, wantText: "source_cidrs"},
 		"a place left": {key: active(3), join: func(f *keyring.JoinFacts) { f.ActiveNodes = 2 }},
 		"no place left": {key: active(3), join: func(f *keyring.JoinFacts) { f.ActiveNodes = 3 },
-			kind: fault.Exhausted, wantText: "max_active: 3 of 3 allowed nodes"},
+			kind: fault.Exhausted, wantText: "max_active: 3 nodes of 3"},
 		"a count that cannot be": {key: active(3), join: func(f *keyring.JoinFacts) { f.ActiveNodes = -1 },
 			kind: fault.Exhausted, wantText: "max_active"},
 	} {
@@ -156,7 +156,7 @@ func TestExhaustedSaysByWhomAndWhen(t *testing.T) {
 		t.Fatal(err)
 	}
 	_, err = keyring.AdmitJoin(k, facts(func(f *keyring.JoinFacts) { f.Now = now.Add(time.Hour) }))
-	wantRefusal(t, err, fault.Exhausted, "no uses left: 1 of 1 used, most recently by n-1 (edge-1) at 2026-11-23T12:00:00Z")
+	wantRefusal(t, err, fault.Exhausted, "all its uses are taken: 1 of 1, the last one by n-1 (edge-1) at 2026-11-23T12:00:00Z")
 }
 
 func TestAnUnlimitedKeyRemembersItsLastUses(t *testing.T) {

@@ -15,7 +15,7 @@ func (k *Key) AwaitsApproval() bool {
 
 // awaitedApproval says for what a key waits.
 func awaitedApproval(k *Key) string {
-	return "it awaits the approval of another administrator (not " + k.CreatedBy + ")"
+	return "it awaits the approval of another administrator than " + k.CreatedBy
 }
 
 // ApproveRequest is a second administrator's word for a key.

@@ -18,7 +18,7 @@ const MaxCSR = 4 << 10
 // request only the key counts; names are the mesh's to give. Errors are Invalid.
 func ParseCSR(der []byte) (*x509.CertificateRequest, error) {
 	if len(der) == 0 || len(der) > MaxCSR {
-		return nil, fault.New(fault.Invalid, "certificate request: it has %d bytes, expected 1 to %d", len(der),
+		return nil, fault.New(fault.Invalid, "certificate request: it has %d bytes, must have 1 to %d", len(der),
 			MaxCSR)
 	}
 	csr, err := x509.ParseCertificateRequest(der)

@@ -88,9 +88,9 @@ func validEnrol(k Key, r EnrolRequest) error {
 	}
 	switch {
 	case r.Addresses.DialOut && !slices.Equal(r.Roles, []Role{RoleProxy}):
-		return fault.New(fault.Invalid, "dial_out: the node can have only the proxy role")
+		return fault.New(fault.Invalid, "dial_out: the node can have only the role proxy")
 	case len(r.SealingPublicKey) != 32:
-		return fault.New(fault.Invalid, "sealing key: it has %d bytes, expected 32", len(r.SealingPublicKey))
+		return fault.New(fault.Invalid, "sealing key: it has %d bytes, must have 32", len(r.SealingPublicKey))
 	case len(r.JoinID) < 16 || len(r.JoinID) > 64 || strings.Trim(r.JoinID, "0123456789abcdef") != "":
 		return fault.New(fault.Invalid, "join id: must have 16 to 64 lower-case hex digits")
 	case r.PublicKey.Equal(r.SessionPublicKey), r.PublicKey.Equal(k.PublicKey),
@@ -115,7 +115,7 @@ func (a Addresses) String() string {
 // Validate bounds what a node may say of its addresses.
 func (a Addresses) Validate() error {
 	if a.DialOut && a != (Addresses{DialOut: true}) {
-		return fault.New(fault.Invalid, "dial_out: the node cannot advertise an address")
+		return fault.New(fault.Invalid, "dial_out: the node can have no address")
 	}
 	for _, addr := range []string{a.Mesh, a.Gossip, a.Proxy} {
 		if err := validText("address", addr, 261); err != nil {
@@ -150,7 +150,7 @@ func ResumeJoin(k Key, n Node, id JoinIdentity) error {
 	case k.State == KeyRevoked:
 		return refuse(&k, "revoked at %s", stamp(k.RevokedAt))
 	case !n.Trusted():
-		return fault.New(fault.Denied, "node %s is %s (since %s): join again with a new id and new keys", n.ID,
+		return fault.New(fault.Denied, "node %s is %s since %s: join again with a new id and new keys", n.ID,
 			n.State, stamp(n.StateSince))
 	}
 	return nil

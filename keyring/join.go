@@ -78,7 +78,7 @@ func VerifyJoin(signer JoinSigner, pub ed25519.PublicKey, ekm [32]byte, body, si
 	if len(signature) != ed25519.SignatureSize || !ed25519.Verify(pub, message, signature) {
 		return fault.New(fault.Unauthenticated,
 			"join: the signature by the %s key is not valid on this connection. If a load balancer or proxy "+
-				"terminates TLS in between, switch it to TCP passthrough", string(signer))
+				"terminates TLS in between, let it pass TCP through", string(signer))
 	}
 	return nil
 }

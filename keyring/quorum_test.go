@@ -42,7 +42,7 @@ func TestQuorumAfter(t *testing.T) {
 		"the one never heard":            {voters: "aan", removing: "c2", want: fine},
 		"a live one of five, one silent": {voters: "aaaas", removing: "c1", want: fine},
 		"a live one of five, two silent": {voters: "aaass", removing: "c1", want: denied,
-			wantText: "ctl-3 (c3) has been silent since 2026-11-23T11:59:00Z, ctl-4 (c4) is silent"},
+			wantText: "ctl-3 (c3) has been silent since 2026-11-23T11:59:00Z, ctl-4 (c4) has been silent"},
 		"both silent ones of five":          {voters: "aaass", removing: "c3 c4", want: fine},
 		"a live and a silent one of five":   {voters: "aaaas", removing: "c3 c4", want: fine},
 		"a live one and both silent":        {voters: "aaass", removing: "c2 c3 c4", want: denied},

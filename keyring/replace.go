@@ -31,12 +31,11 @@ func (s *Snapshot) ReplaceNode(k *Key, old Node, by *Node, silentSince time.Time
 	now, why, tip := by.EnrolledAt, "", ""
 	switch silent := now.Sub(silentSince); {
 	case k.ReplaceAfter == 0:
-		tip = ". If a key has --replace-after, a new node automatically replaces a silent node that joined " +
-			"with that key"
+		tip = ". With a key that has --replace-after, a new node replaces a silent one of that key by itself"
 	case !s.sharingPlaces(k.ID)[old.BoundKey]:
 		why = ", and key " + k.ID + " can replace only its own nodes"
 	case old.Region != by.Region:
-		why = ", and a node can replace only a node in its own region"
+		why = ", and a node can replace only one of its own region"
 	case silentSince.IsZero() || silent < k.ReplaceAfter:
 		return old, fault.New(fault.Unavailable, "name %q belongs to node %s in %s: %w for %v. If it is gone, "+
 			"an administrator can remove it at once: iapmesh delete node %[1]s",

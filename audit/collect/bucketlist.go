@@ -245,7 +245,7 @@ func (b *bucket) reconcile(listed []objects.Object, changed map[runKey]bool) err
 		default:
 			b.noteVanished(p, true)
 			b.a.cfg.Logger.Error("an object of the audit log is gone from the bucket, and no aggregator has said "+
-				"that it deleted it: run iapmesh verify audit", "object", p.Name)
+				"that it deleted it: run iapmesh audit verify", "object", p.Name)
 		}
 		if err := b.remove(p); err != nil {
 			return err

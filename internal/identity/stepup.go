@@ -73,8 +73,8 @@ func ParseStepUp(text string) (StepUp, error) {
 		case key == "device" && ValidACR(value) && len(s.Devices) < MaxChoices:
 			s.Devices = append(s.Devices, value)
 		default:
-			return StepUp{}, fault.New(fault.Invalid, "step-up %.60q: expected a comma-separated list of mfa, "+
-				"fresh, acr=CLASS or device=AUTHORITY, with at most %d of each kind", part, MaxChoices)
+			return StepUp{}, fault.New(fault.Invalid, "step-up %.60q: want mfa, fresh, acr=CLASS or "+
+				"device=AUTHORITY, with commas between them and at most %d of a kind", part, MaxChoices)
 		}
 	}
 	return s, nil

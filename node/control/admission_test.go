@@ -194,7 +194,7 @@ func TestWhoSignsIsToldTheRule(t *testing.T) {
 		"a name that is taken": {change(plain, func(j *joiner) { j.body.Name = "other" }), fault.Conflict,
 			`name "other" belongs to node ` + other.id()},
 		"a name that a key could take over": {change(plain, func(j *joiner) { j.body.Name = "other" }), fault.Conflict,
-			"iapmesh delete node other. If a key has --replace-after"},
+			"iapmesh delete node other. With a key that has --replace-after"},
 		"a bad name": {change(plain, func(j *joiner) { j.body.Name = "Über" }), fault.Invalid,
 			"node name"},
 		"a bad region": {change(plain, func(j *joiner) { j.body.Region = "../.." }), fault.Invalid,
@@ -302,7 +302,7 @@ func TestALostAnswerIsAskedForAgain(t *testing.T) {
 		t.Errorf("second answer for %s, key %+v", again.NodeId, w.key(secret.ID()))
 	}
 	_, err = w.Provision.Join(t.Context(), newJoiner(t, secret, "web-2", "eu-west").attempt())
-	wantKind(t, "another one", err, fault.Exhausted, "1 of 1 used, most recently by "+j.id()+" (web-1) at")
+	wantKind(t, "another one", err, fault.Exhausted, "1 of 1, the last one by "+j.id()+" (web-1) at")
 	w.clock.advance(48 * time.Hour)
 	w.eventually("its departure, unconfirmed", func() bool { return w.node(j).State == keyring.NodeLeft })
 	_, err = w.Provision.Join(t.Context(), j.attempt())

@@ -52,7 +52,7 @@ func TestTheSuccessorOfAKeyThatTookTwoAdministratorsTakesTwo(t *testing.T) {
 				}
 				_, err = w.Provision.Join(t.Context(), newJoiner(t, next, "early", "eu-west").attempt())
 				wantKind(t, "join by the successor", err, fault.Denied,
-					"awaits the approval of another administrator (not admin/ana)")
+					"awaits the approval of another administrator than admin/ana")
 				wantKind(t, "by who asked for it", fourth(w.Provision.ApproveKey(t.Context(), "admin/ana", next.ID())),
 					fault.Denied, "another administrator must")
 				must.Do(t, fourth(w.Provision.ApproveKey(t.Context(), "admin/ben", next.ID())))

@@ -87,7 +87,7 @@ func TestAKeyThatGrantsControlTakesTwoAdministrators(t *testing.T) {
 		t.Errorf("%+v", k)
 	}
 	_, err := w.Provision.Join(t.Context(), newJoiner(t, secret, "web-1", "eu-west").attempt())
-	wantKind(t, "join", err, fault.Denied, "awaits the approval of another administrator (not admin/ana)")
+	wantKind(t, "join", err, fault.Denied, "awaits the approval of another administrator than admin/ana")
 	_, _, _, err = w.Provision.ApproveKey(t.Context(), "admin/ana", secret.ID())
 	wantKind(t, "by who asked for it", err, fault.Denied, "another administrator must")
 	approved, predecessor, _, err := w.Provision.ApproveKey(t.Context(), "admin/ben", secret.ID())

@@ -29,10 +29,10 @@ func TestAServicesKeyIsRotatedByScheduleAndNoNodeJoinsWithIt(t *testing.T) {
 
 	secret := w.issue(forService)
 	_, err = w.Provision.Join(t.Context(), newJoiner(t, secret, "px", "eu-west").attempt())
-	wantKind(t, "join", err, fault.Denied, "nodes cannot join with it")
+	wantKind(t, "join", err, fault.Denied, "no node can join with it")
 	node := w.joined(w.boot, "px", "eu-west")
 	_, err = keyring.RebindNode(*w.view().Keyring.Nodes[node.id()], *w.key(secret.ID()), 0)
-	wantKind(t, "bind a node to it", err, fault.Denied, "nodes cannot join with it")
+	wantKind(t, "bind a node to it", err, fault.Denied, "no node can join with it")
 
 	w.clock.advance(30 * day)
 	next, err := w.propose(w.firstNode, secret.ID())

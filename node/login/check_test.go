@@ -23,7 +23,7 @@ func TestAnAdministratorIsToldWhatKeepsUsersFromSigningIn(t *testing.T) {
 		"an address that is registered": {host: known},
 		"another address":               {host: unknown, want: "rejects the redirect URI https://auth.example.com:"},
 		"another issuer": {spoil: document("issuer", "https://other.example"), host: known,
-			want: `"https://other.example": if this is the intended provider, set oidc.issuer`},
+			want: `"https://other.example": write that as oidc.issuer`},
 		"the issuer of any tenant": {spoil: func(e *evil) {
 			e.discovery = func(d map[string]any) { d["issuer"] = e.server.URL + "/{tenantid}/v2.0" }
 		}, host: known, want: "users of every tenant can sign in"},

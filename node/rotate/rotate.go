@@ -361,7 +361,7 @@ func (j *job) say(k *keyring.Key) {
 		j.logger.Info("this node rotates the key from now on", "key", k.ID, "next", keyring.NextRotation(*k))
 		return
 	}
-	j.logger.Warn("this node is not the key's rotator: choose it with iapmesh schedule key", "key", k.ID,
+	j.logger.Warn("this node is not the key's rotator: choose it with iapmesh key schedule", "key", k.ID,
 		"rotator",
 		k.Rotator)
 }

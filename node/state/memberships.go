@@ -19,7 +19,7 @@ func (v *View) WhyInactive(r *iapmeshv1.AccessRequest, member ...identity.Identi
 	case len(member) > 0 && !slices.ContainsFunc(member, mayAsk):
 		return "the user is no longer among the group's requesters"
 	case len(v.Config.RoutesOf(r.Group)) == 0 && !slices.ContainsFunc(v.Config.Routes, toldAll):
-		return "no route uses the group"
+		return "no route names the group"
 	}
 	return ""
 }

@@ -236,8 +236,8 @@ func groupNames(raw json.RawMessage, separator string) ([]string, error) {
 	case json.Unmarshal(raw, &byName) == nil:
 		for name, about := range byName {
 			if about[0] != '{' {
-				return nil, fault.New(fault.Unauthenticated, "an object whose key %.60q is not a group: select the "+
-					"right field in groups_claim", name)
+				return nil, fault.New(fault.Unauthenticated, "an object whose key %.60q does not stand for a group: "+
+					"name the right one in groups_claim", name)
 			}
 		}
 		return slices.Collect(maps.Keys(byName)), nil
@@ -296,12 +296,12 @@ func groupName(raw json.RawMessage) (string, error) {
 			break // an empty name must not count as no group
 		}
 		return "", fault.New(fault.Unauthenticated,
-			"a group is an object without a name: select the field to use, as in groups_claim: groups.title")
+			"a group is an object without a name: say which member counts, as in groups_claim: groups.title")
 	}
 	if n, err := strconv.ParseInt(string(raw), 10, 64); err == nil {
 		return strconv.FormatInt(n, 10), nil
 	}
-	return "", fault.New(fault.Unauthenticated, "group %.60q: expected a string, a number or an object", raw)
+	return "", fault.New(fault.Unauthenticated, "group %.60q: want a text, a number or an object", raw)
 }
 
 // qualify puts their owner before the names of groups: the provider, and its tenant if it has many. It

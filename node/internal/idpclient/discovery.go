@@ -53,12 +53,12 @@ func fetchDiscovery(ctx context.Context, client *http.Client, issuer string) (*d
 		return nil, fmt.Errorf("%w: check oidc.issuer", err)
 	}
 	if !sameIssuer(issuer, doc.Issuer) {
-		return nil, fault.New(fault.Unavailable, "the issuer of %.200s is %.200q: if this is the intended "+
-			"provider, set oidc.issuer to that value", at, doc.Issuer)
+		return nil, fault.New(fault.Unavailable, "the issuer of %.200s is %.200q: write that as oidc.issuer, "+
+			"if it is the provider that you mean", at, doc.Issuer)
 	}
 	for _, endpoint := range []string{doc.Authorization, doc.Token, doc.JWKS} {
 		if fetch.HTTPS(endpoint) == nil {
-			return nil, fault.New(fault.Unavailable, "endpoint %.200q is not an https URL", endpoint)
+			return nil, fault.New(fault.Unavailable, "endpoint %.200q is no https URL", endpoint)
 		}
 	}
 	return doc, nil

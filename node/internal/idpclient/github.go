@@ -143,7 +143,7 @@ func gitHubList[T any](ctx context.Context, a gitHubAPI, path string) (all []T, 
 			return nil, err
 		}
 		if page == nil {
-			return nil, fault.New(fault.Unavailable, "%s: the response is not a list", path)
+			return nil, fault.New(fault.Unavailable, "%s: the answer is no list", path)
 		}
 		all = append(all, page...)
 		if next == "" {
@@ -159,7 +159,7 @@ var nextPage = regexp.MustCompile(`<([^<>]+)>; *rel="next"`) // RFC 8288
 func (a gitHubAPI) get(ctx context.Context, address string, into any) (next string, err error) {
 	r, err := http.NewRequestWithContext(ctx, http.MethodGet, address, http.NoBody)
 	if err != nil {
-		return "", fault.New(fault.Unavailable, "invalid next page URL")
+		return "", fault.New(fault.Unavailable, "address of the next page: not understood")
 	}
 	r.Header.Set("Authorization", "Bearer "+a.accessToken)
 	r.Header.Set("Accept", "application/vnd.github+json")
@@ -174,11 +174,11 @@ func (a gitHubAPI) get(ctx context.Context, address string, into any) (next stri
 	}
 	// https://docs.github.com/rest/authentication/authenticating-to-the-rest-api
 	if a.whole && strings.HasPrefix(answer.Header.Get("X-Github-Sso"), "partial-results") {
-		return "", fault.New(fault.Unauthenticated, "%s omits organizations that require SAML single sign-on: "+
-			"the user must sign in to them at GitHub first", r.URL.Path)
+		return "", fault.New(fault.Unauthenticated, "%s leaves out organizations that need SAML single "+
+			"sign-on: the user must sign in to them at GitHub first", r.URL.Path)
 	}
 	if err := json.NewDecoder(answer.Body).Decode(into); err != nil {
-		return "", fault.New(fault.Unavailable, "%s: cannot parse the response", r.URL.Path)
+		return "", fault.New(fault.Unavailable, "%s: answer not understood", r.URL.Path)
 	}
 	if m := nextPage.FindStringSubmatch(answer.Header.Get("Link")); m != nil {
 		to, err := url.Parse(m[1])

@@ -30,7 +30,7 @@ func (f *Proof) askGraph(ctx context.Context, p *Provider, accessToken string) {
 		ids, err = qualify(OwnerOf(p.Name, f.tenant), ids)
 	}
 	if err != nil {
-		f.NoGroups = fmt.Errorf("query Microsoft Graph: %w", fetch.WithoutAddress(err))
+		f.NoGroups = fmt.Errorf("ask Microsoft Graph: %w", fetch.WithoutAddress(err))
 		return
 	}
 	f.Who.Groups, f.Who.GroupsUnknown, f.fromGraph, f.NoGroups = ids, false, true, nil
@@ -95,11 +95,11 @@ func (p *Provider) memberPage(r *http.Request) (memberPage, error) {
 			} `json:"error"`
 		}
 		_ = json.NewDecoder(answer.Body).Decode(&refused) // the status says enough
-		return page, fault.New(fault.Unavailable, "it returned %d %s", answer.StatusCode,
+		return page, fault.New(fault.Unavailable, "it answers %d %s", answer.StatusCode,
 			Plain(refused.Error.Code, 64))
 	}
 	if err := json.NewDecoder(answer.Body).Decode(&page); err != nil || page.Value == nil {
-		return page, fault.New(fault.Unavailable, "the response has no list of groups")
+		return page, fault.New(fault.Unavailable, "its answer has no list of groups")
 	}
 	return page, nil
 }
@@ -158,8 +158,8 @@ func (f *Proof) misnamed(named []string) error {
 		if f.tenant != "" {
 			var whole bool
 			if _, name, whole = strings.Cut(name, "/"); !whole {
-				return fault.New(fault.Invalid, "the provider is multi-tenant, and a policy refers to %.80q: use "+
-					"PROVIDER/TENANT/GROUP", g)
+				return fault.New(fault.Invalid, "the provider signs in users of many tenants, and a policy names "+
+					"%.80q: write PROVIDER/TENANT/GROUP", g)
 			}
 		}
 		if f.fromGraph && !isObjectID(name) {

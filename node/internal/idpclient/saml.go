@@ -85,8 +85,8 @@ func (c *Client) SAMLMesh(view *state.View, port string) (saml.Mesh, error) {
 		}
 	}
 	if len(m.Keys) == 0 {
-		return m, fault.New(fault.Unavailable, "the mesh has no SAML key yet: the leader generates one when a "+
-			"SAML identity provider is applied")
+		return m, fault.New(fault.Unavailable, "the mesh has no SAML key yet: the leader makes one once an "+
+			"identity provider with saml is applied")
 	}
 	return m, nil
 }

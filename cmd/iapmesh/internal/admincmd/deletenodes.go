@@ -40,7 +40,7 @@ func deleteNodes(ctx context.Context, c *cli.Context, like *iapmeshv1.RemoveNode
 		}
 		if stopped != nil {
 			failed = append(failed, name)
-			out.Nodes = append(out.Nodes, notRemoved(name, "was skipped", stopped))
+			out.Nodes = append(out.Nodes, notRemoved(name, "was not tried", stopped))
 			continue
 		}
 		req := proto.CloneOf(like)
@@ -54,9 +54,9 @@ func deleteNodes(ctx context.Context, c *cli.Context, like *iapmeshv1.RemoveNode
 			continue
 		case fault.Is(err, fault.Unavailable), fault.Is(err, fault.Unauthenticated), ctx.Err() != nil, c.Client == nil:
 			stopped = err
-			out.Nodes = append(out.Nodes, notRemoved(name, "may not have been removed", err))
+			out.Nodes = append(out.Nodes, notRemoved(name, "may not be removed", err))
 		default:
-			out.Nodes = append(out.Nodes, notRemoved(name, "was not removed", err))
+			out.Nodes = append(out.Nodes, notRemoved(name, "is not removed", err))
 		}
 		failed = append(failed, name)
 	}

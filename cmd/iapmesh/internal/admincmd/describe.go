@@ -56,7 +56,7 @@ func nodeTable(t *cli.Table, resp *iapmeshv1.GetNodeResponse) {
 		for _, l := range links {
 			state := cli.Cell{Text: "open", Style: cli.Green}
 			if l.Relayed {
-				state = cli.Cell{Text: "none, using a relay: " + l.Error}
+				state = cli.Cell{Text: "none, it uses a relay: " + l.Error}
 			} else if l.Error != "" {
 				state = cli.Cell{Text: l.Error, Style: cli.Yellow}
 			}
@@ -71,7 +71,7 @@ func dialOutText(n *iapmeshv1.NodeStatus) string {
 	case !n.Node.Addresses.GetDialOut():
 		return ""
 	case !n.Live:
-		return "not reporting"
+		return "it does not report"
 	}
 	return health.Connected(n.Report.GetDialOut())
 }
@@ -101,7 +101,7 @@ func keyTable(t *cli.Table, resp *iapmeshv1.GetKeyResponse) {
 	approval, grace, revoked := cli.Cell{}, "", ""
 	switch {
 	case cli.AwaitsApproval(k):
-		approval = cli.Cell{Text: "pending, from an administrator other than " + k.CreatedBy, Style: cli.Yellow}
+		approval = cli.Cell{Text: "awaited, by another administrator than " + k.CreatedBy, Style: cli.Yellow}
 		if k.Predecessor != "" {
 			grace = k.Predecessor + " retires " + cli.SpanText(k.ApprovalGrace.AsDuration()) + " after the approval"
 		}

@@ -246,8 +246,8 @@ func verifiedTable(t *cli.Table, status *iapmeshv1.Status, result *collect.Proof
 	missingEndLines(t, result.MissingEnds)
 	endLines(t, result.OpenEnds)
 	if earlier > 0 {
-		t.Styled(cli.Yellow, "skipped: %s covered by earlier runs. Changes to them since %s may "+
-			"go undetected", phrase.Count(earlier, "older record"), cli.ClockText(result.ReadAt))
+		t.Styled(cli.Yellow, "not read again: %s that earlier checks have covered. A change to them since %s may be "+
+			"unnoticed", phrase.Count(earlier, "older record"), cli.ClockText(result.ReadAt))
 	}
 	for _, a := range result.Aggregators {
 		if a.Error != "" {

@@ -47,8 +47,8 @@ the changed lines, and who would gain or lose access.
 deletions and who would gain access, then asks for confirmation; in a script, pass --yes. The files must
 include the Settings and at least one route.
 
-A new deny or forbid rule is rejected if it can never match a request, and causes a warning if it is unlikely
-to match.
+A new value in a deny or forbid rule is rejected if it can never match a request, and causes a warning if
+it is unlikely to match.
 
 "iapmesh get -o yaml" writes "# base: HASH" and "# export: ID" above each resource. You can edit and apply
 that export repeatedly. If the resource has been changed in any other way since the export, nothing is

@@ -84,7 +84,7 @@ func checkConfig(ctx context.Context, c *cli.Context, file string) error {
 	blocked := warnOfFiles(ctx, c, file, &checked.config)
 	err = checkSeal(ctx, c, checked.config.DataDir, checked.config.Seal)
 	if fault.Is(err, fault.NotFound) || fault.Is(err, fault.Denied) { // the file may be for another machine
-		fmt.Fprintf(c.Stdout, "seal: not checked: %v\n", err)
+		fmt.Fprintf(c.Stdout, "seal: not tried: %v\n", err)
 		err = nil
 	}
 	switch {

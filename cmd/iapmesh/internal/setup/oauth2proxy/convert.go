@@ -268,13 +268,13 @@ func (c *converter) client() {
 	}
 	fill(&p.ProviderCA, ca)
 	if c.flag("use_system_trust_store", false) && ca != "" {
-		c.note("use_system_trust_store", "only its host name is used: the mesh has a different redirect URI")
+		c.note("use_system_trust_store", "the mesh trusts only provider_ca_files for the provider")
 	}
 	if u, err := url.Parse(c.text("redirect_url")); err != nil {
 		c.wrong("redirect_url", "a URL")
 	} else if u.String() != "" {
 		fill(&p.Host, u.Hostname())
-		c.note("redirect_url", "only its host name is used: the mesh has another redirect URI")
+		c.note("redirect_url", "only its host name is used: the mesh has a different redirect URI")
 	}
 }
 
