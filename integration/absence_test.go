@@ -68,12 +68,12 @@ func TestAPrivateProxyReturnsAfter90DaysToOtherControlNodes(t *testing.T) {
 	deleted.Start()
 	mesh.Eventually("it waits for the present state", func() bool {
 		_, why := deleted.Health()
-		return strings.Contains(why, "present state") && !strings.Contains(why, "not learned yet")
+		return strings.Contains(why, "current state") && !strings.Contains(why, "not yet confirmed")
 	})
 	deleted.Stop()
 	mesh.Drift(day + time.Minute)
 	status := visitor.Poll(front, nodetest.EchoHost, "/whoami")
-	if _, why := plant.Health(); status != http.StatusBadGateway || !strings.Contains(why, "present state") {
+	if _, why := plant.Health(); status != http.StatusBadGateway || !strings.Contains(why, "current state") {
 		t.Fatalf("by a view that is a day old: status %d, and /readyz says %s", status, why)
 	}
 	plant.Stop()

@@ -9,7 +9,7 @@ import (
 
 func TestAnApproverConfirmsThatItIsThem(t *testing.T) {
 	t.Parallel()
-	const approver, confirm = "bob@example.com", "Confirm that it is you"
+	const approver, confirm = "bob@example.com", "Verify your identity"
 	mesh := nodetest.Start(t, "eu-west")
 	mesh.Apply(`{kind: TemporaryGroup, name: root, requesters: [dev/engineering], approvers: [dev/finance],
  approver_mfa: 1m, max: 2h}
@@ -18,9 +18,9 @@ func TestAnApproverConfirmsThatItIsThem(t *testing.T) {
  answer: {status: 200, text: welcome}, allow: [{groups: [temporary/root]}]}`)
 	ana, bob := newAsker(t, mesh, "ana@example.com"), newAsker(t, mesh, approver)
 	form := ana.at.URL(nodetest.SignInHost, "/.iapmesh/access/root")
-	request := ana.posts(form, "reason=x").is(200, "Your request waits", "!"+confirm).Request.URL.String()
+	request := ana.posts(form, "reason=x").is(200, "Your request is waiting", "!"+confirm).Request.URL.String()
 
-	link := bob.opens(request).is(200, "at most 1 minute old", "Refuse", "!Approve for").link(confirm)
+	link := bob.opens(request).is(200, "within the last 1 minute", "Refuse", "!Approve for").link(confirm)
 	bob.posts(request, "answer=approve").is(403, confirm)
 	bob.posts(request, "answer=approve", "Accept", "*/*").is(403, "!<a")
 
@@ -29,9 +29,9 @@ func TestAnApproverConfirmsThatItIsThem(t *testing.T) {
 		t.Fatalf("the button leads to %v: %v", back, err)
 	}
 	bob.opens(request).is(200, "Approve for", "!"+confirm)
-	bob.posts(request, "answer=approve").is(200, "The request of ana@example.com is approved")
+	bob.posts(request, "answer=approve").is(200, "The request from ana@example.com is approved")
 
-	next := ana.posts(form, "reason=longer").is(200, "Your request waits").Request.URL.String()
+	next := ana.posts(form, "reason=longer").is(200, "Your request is waiting").Request.URL.String()
 	mesh.Drift(2 * time.Minute)
 	bob.posts(next, "answer=approve").is(403, confirm)
 	bob.posts(next, "answer=refuse").is(200, "was refused")

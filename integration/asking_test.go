@@ -151,44 +151,44 @@ func TestAccessRequestPages(t *testing.T) {
 	form, portal := own+"access/root", own+"routes"
 
 	// Only who may ask gets the link, and only where the group would help.
-	link := ana.opens(admin).is(403).link("Ask for temporary access")
+	link := ana.opens(admin).is(403).link("Request temporary access")
 	ana.opens(admin, "Accept", "*/*").is(403, `"request_access":"`+form+`"`)
-	ana.opens(admin, "User-Agent", "kubectl/v1").is(403, `"kind":"Status"`, "Open "+form+" to ask")
-	ana.callsTool("restart").is(200, "Open "+form+" to ask")
+	ana.opens(admin, "User-Agent", "kubectl/v1").is(403, `"kind":"Status"`, "Open "+form+" to request")
+	ana.callsTool("restart").is(200, "Open "+form+" to request")
 	ana.callsTool("other").is(200, "You do not have access", "!"+form)
-	ana.opens(portal+"?q=admin").is(200, "Ask for temporary access")
-	ana.opens(portal+"?q=billing").is(200, "You may not open", "!Ask for temporary access")
-	ana.opens(portal).is(200, "Ask for root", "!fire")
+	ana.opens(portal+"?q=admin").is(200, "Request temporary access")
+	ana.opens(portal+"?q=billing").is(200, "You do not have access to", "!Request temporary access")
+	ana.opens(portal).is(200, "Request root", "!fire")
 	mallory.opens(admin).is(403, "!"+form)
-	mallory.opens(portal).is(200, "!Access on request")
+	mallory.opens(portal).is(200, "!Just-in-time access")
 	mallory.opens(form).is(403, "You may not ask")
 	mallory.posts(form, "reason=x").is(403, "You may not ask")
 
 	ana.opens(link).is(200, "15 minutes", `selected>1 hour`, "2 hours", "!4 hours")
 	ana.posts(link, "reason=x", "Origin", ana.at.URL(nodetest.EchoHost, "")).is(403, "another site")
 	ana.posts(link, "reason=%22kept&duration=3h").is(400, `role="alert"`, `value="&#34;kept"`)
-	waits := ana.posts(link, "reason=<b>confidential&duration=90m").is(200, "Your request waits", "!Approve for")
+	waits := ana.posts(link, "reason=<b>confidential&duration=90m").is(200, "Your request is waiting", "!Approve for")
 	request, back := own+strings.TrimPrefix(waits.Request.URL.Path, "/.iapmesh/"), waits.Request.URL.String()
-	ana.opens(link).is(200, "Your request waits")
+	ana.opens(link).is(200, "Your request is waiting")
 	if message := told(waits.Request.URL.Path); strings.Contains(message, "confidential") {
 		t.Errorf("the chat is told the reason: %s", message)
 	}
 
 	// Only another approver can answer, and only on the page.
-	ana.opens(portal).is(200, "Your request waits", "!wait for your answer")
+	ana.opens(portal).is(200, "Your request is waiting", "!awaiting your review")
 	ana.posts(request, "answer=approve").is(403)
 	mallory.opens(request).is(404, "!ana@")
 	mallory.opens(request, "Accept", "*/*").is(404)
 	mallory.posts(request, "answer=approve").is(404)
 	bob.posts(request, "answer=approve", "Origin", ana.at.URL(nodetest.EchoHost, "")).is(403, "another site")
 	bob.posts(strings.Replace(request, "auth.", "echo.", 1), "answer=approve").is(405)
-	bob.opens(portal).is(200, "wait for your answer", request, "!confidential")
+	bob.opens(portal).is(200, "awaiting your review", request, "!confidential")
 	page := bob.opens(request+"?answer=approve").is(200, "&lt;b&gt;confidential", "Approve for 1 hour 30 minutes",
 		"The tools restart", `value="approve-for-15m0s"`)
 	if policy := page.Header.Get("Content-Security-Policy"); !strings.Contains(policy, "frame-ancestors 'none'") {
 		t.Errorf("other pages can show the buttons in a frame: %s", policy)
 	}
-	bob.posts(request, "answer=approve").is(200, "The request of ana@example.com is approved")
+	bob.posts(request, "answer=approve").is(200, "The request from ana@example.com is approved")
 	bob.posts(request, "answer=refuse").is(409)
 
 	// Her page leads back to the application, and nowhere else.
@@ -215,7 +215,7 @@ func TestAccessRequestPages(t *testing.T) {
 	ana.opens(flood).is(200, "water", "!End this access")
 	ana.posts(flood, "answer=withdraw").is(403, "only read")
 	for _, address := range []string{flood, flood[:len(flood)-24], own + "requests/" + strings.Repeat("0", 32)} {
-		mallory.opens(address).is(404, "all who may ask for the group", "in the console", "!water", "!flood")
+		mallory.opens(address).is(404, "everyone who can request the group", "in the console", "!water", "!flood")
 	}
 	bob.opens(flood[:len(flood)-24]).is(200, "You have access")
 
@@ -224,16 +224,16 @@ func TestAccessRequestPages(t *testing.T) {
 	bob.posts(pair, "answer=approve-for-1h", "Accept", "application/json").is(200, `"first_approval_seconds":3600`)
 	bob.posts(pair, "answer=approve-for-30m", "Accept", "application/json").is(200, `"first_approval_seconds":1800`)
 	bob.posts(pair, "answer=approve-for-15m0s").is(200, "You have approved", "!Approve for",
-		"15 minutes<small>Instead of 1 hour")
+		"15 minutes<small>Instead of the requested 1 hour")
 	bob.posts(pair, "answer=approve").is(200, "For 15 minutes. It needs one more")
-	bob.opens(portal).is(200, "!wait for your answer")
-	ana.opens(pair).is(200, "waits for a second approver")
+	bob.opens(portal).is(200, "!awaiting your review")
+	ana.opens(pair).is(200, "is waiting for a second approver")
 	bob.posts(pair, "answer=refuse&reason=<i>later").is(200)
 	ana.opens(pair).is(200, "This request was refused", "&lt;i&gt;later")
 
 	// A webhook that fails does not lose the request.
 	setWebhook(t, mesh, chat.URL+"/gone")
-	second := ana.posts(form, "reason=again").is(200, "Your request waits").Request.URL.String()
+	second := ana.posts(form, "reason=again").is(200, "Your request is waiting").Request.URL.String()
 	mesh.Eventually("status warns", func() bool {
 		return slices.ContainsFunc(mesh.Status().Warnings, func(w *iapmeshv1.Warning) bool {
 			return w.Kind == iapmeshv1.WarningKind_WARNING_KIND_WEBHOOK && strings.Contains(w.Text, "404")
@@ -285,7 +285,7 @@ func TestAnUnconfirmedApprovalIsNotCalledAFailure(t *testing.T) {
 	mesh.Apply(`{kind: TemporaryGroup, name: root, requesters: [dev/engineering], approvers: [dev/finance], max: 2h}`)
 	ana, bob := newAsker(t, mesh, "ana@example.com"), newAsker(t, mesh, "bob@example.com")
 	form := ana.at.URL(nodetest.SignInHost, "/.iapmesh/access/root")
-	request := ana.posts(form, "reason=x").is(200, "Your request waits").Request.URL.String()
+	request := ana.posts(form, "reason=x").is(200, "Your request is waiting").Request.URL.String()
 	bob.opens(request).is(200, "Approve for")
 	mesh.In("us-east").Stop()
 	mesh.In("ap-south").Stop()
@@ -302,5 +302,5 @@ func TestAnUnconfirmedApprovalIsNotCalledAFailure(t *testing.T) {
 	}
 	defer resp.Body.Close()
 	text, _ := io.ReadAll(resp.Body)
-	seen{resp, t, string(text)}.is(503, "not known if this worked", "may still take effect", "!did not work")
+	seen{resp, t, string(text)}.is(503, "could not be confirmed", "may still take effect", "!action failed")
 }

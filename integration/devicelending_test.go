@@ -19,7 +19,7 @@ func TestLinkLendsNoDevice(t *testing.T) {
 	m := startDeviceMesh(t, "eu-west")
 	laptop, private := m.computer(m.issue(m.laptops, "C1")), m.computer(nil)
 	start := m.home.URL(nodetest.EchoHost, "/managed")
-	const over = "cannot be finished"
+	const over = "cannot be completed"
 
 	// The laptop follows the link of the other computer. It ends at an address without the result, and what
 	// its history has of that is used up.
@@ -99,7 +99,7 @@ func TestCommandLineGetsTheDeviceOnlyOnIt(t *testing.T) {
 		t.Errorf("the program on the device gets %d", got)
 	}
 	answer, _ = laptop.submit(page, map[string]string{login.ParamProof: ""})
-	m.wants("a form without the proof", answer, http.StatusBadRequest, "cannot be finished")
+	m.wants("a form without the proof", answer, http.StatusBadRequest, "cannot be completed")
 
 	// The browser's session has the device, and programs that could be elsewhere get another one.
 	withDevice := func() {
@@ -177,7 +177,7 @@ func TestMCPClientGetsTheDeviceOnlyOnIt(t *testing.T) {
 		return c.gets("a refresh", func() (*oauth2.Token, error) { return c.refresh(m.home, old) })
 	}
 
-	redeem := consent(c.at(m.home), "counts as the managed device <strong>laptops/C1")
+	redeem := consent(c.at(m.home), "is treated as the managed device <strong>laptops/C1")
 	own := c.http.Transport
 	c.http.Transport = fromAddress{own, "203.0.113.9"}
 	c.isRefused("the code at another address", redeem)

@@ -152,7 +152,7 @@ func (c *computer) visit(path string) shown {
 	return c.open(c.mesh.home.URL(nodetest.EchoHost, path))
 }
 
-var confirmLink = regexp.MustCompile(`href="([^"]*)">Confirm that it is you`)
+var confirmLink = regexp.MustCompile(`href="([^"]*)">Verify your identity`)
 
 // confirm presses the button of a step-up.
 func (c *computer) confirm(page shown) shown {

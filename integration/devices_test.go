@@ -25,7 +25,7 @@ import (
 )
 
 const (
-	needsDevice = "needs a managed device"
+	needsDevice = "requires a managed device"
 	served      = `"served"`
 )
 
@@ -66,7 +66,7 @@ func TestDeviceIsShownOnceAndCountsInEveryRegion(t *testing.T) {
 func TestOnlyACertificateOfTheAuthorityMakesADevice(t *testing.T) {
 	t.Parallel()
 	m := startDeviceMesh(t, "eu-west")
-	const invalid = "certificate of your device is not valid"
+	const invalid = "device certificate is not valid"
 	laptop := func(change func(*x509.Certificate)) *tls.Certificate { return m.issue(m.laptops, "C1", change) }
 	// It sends its CA along, which has the name of ours.
 	impostor := newMDM(t, "Laptops")
@@ -77,8 +77,8 @@ func TestOnlyACertificateOfTheAuthorityMakesADevice(t *testing.T) {
 		certificate *tls.Certificate
 		page        string
 	}{
-		"none":              {nil, "This is no managed device"},
-		"another authority": {m.issue(m.phones, "P1"), "needs another device"},
+		"none":              {nil, "This is not a managed device"},
+		"another authority": {m.issue(m.phones, "P1"), "requires a different device"},
 		"an unknown CA":     {m.issue(newMDM(t, "Other"), "C1"), invalid},
 		"its own chain":     {chained, invalid},
 		"no name":           {m.issue(m.laptops, ""), invalid},

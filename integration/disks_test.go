@@ -17,7 +17,7 @@ import (
 )
 
 func hangs(r *nodetest.Region, folder string) string {
-	return "the disk of " + filepath.Join(r.DataDir(), folder) + " hangs"
+	return "the disk holding " + filepath.Join(r.DataDir(), folder) + " is stalled"
 }
 
 func awaitWarning(mesh *nodetest.Mesh, of *nodetest.Region, text string) {

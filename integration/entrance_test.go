@@ -88,7 +88,7 @@ func TestASiteNeedsOneName(t *testing.T) {
 	way := startWayOut(t, first, second)
 	env := node.Env{Getenv: func(name string) string { return map[string]string{"HTTPS_PROXY": way}[name] }}
 	check := func(pin [32]byte) error { return node.CheckEntrance(t.Context(), "sites.test", pin, env) }
-	if err := check(mesh.BootstrapPin()); err == nil || !strings.Contains(err.Error(), "it is off") {
+	if err := check(mesh.BootstrapPin()); err == nil || !strings.Contains(err.Error(), "it is disabled") {
 		t.Errorf("before Settings name it: %v", err)
 	}
 	key := mesh.IssueKey("plant", func(r *iapmeshv1.IssueKeyRequest) {
@@ -222,7 +222,7 @@ func TestSwitchingTheEntranceOffEndsItsConnections(t *testing.T) {
 	stream := eu.Stream(ana)
 	without := strings.Replace(config, "entrance: "+name+"\n", "", 1)
 	for yaml, warns := range map[string]bool{config: false, without: true} {
-		if got := warningsOf(t, mesh, yaml); strings.Contains(got, "These dial out: plant") != warns {
+		if got := warningsOf(t, mesh, yaml); strings.Contains(got, "These proxies dial out: plant") != warns {
 			t.Errorf("want a warning of the site only without the entrance: %q", got)
 		}
 	}
@@ -236,7 +236,7 @@ func TestSwitchingTheEntranceOffEndsItsConnections(t *testing.T) {
 		mesh.Drift(time.Second)
 		status, _ := mesh.TryStatus()
 		return slices.ContainsFunc(status.GetWarnings(), func(w *iapmeshv1.Warning) bool {
-			return strings.Contains(w.Text, "node plant") && strings.Contains(w.Text, "the entrance, which is off")
+			return strings.Contains(w.Text, "node plant") && strings.Contains(w.Text, "the tunnel endpoint, which is disabled")
 		})
 	})
 }

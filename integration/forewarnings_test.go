@@ -14,7 +14,7 @@ func TestAFullDiskIsAWarningUntilThereIsRoom(t *testing.T) {
 	home.Stop()
 	home.ShowDiskAsFilled(99)
 	home.Start()
-	awaitWarnings(t, mesh, "disk on eu-west-1, the disk of "+home.DataDir()+" is nearly full: 100.0 MiB of")
+	awaitWarnings(t, mesh, "disk on eu-west-1, the disk holding "+home.DataDir()+" is nearly full: 100.0 MiB of")
 	home.ShowDiskAsFilled(50)
 	awaitWarnings(t, mesh)
 }
@@ -30,7 +30,7 @@ func TestANodeWithoutGossipIsAWarningUntilItHasIt(t *testing.T) {
 	}
 	address := second.Config().Listen.Gossip
 	restartWith("")
-	awaitWarnings(t, mesh, "gossip in region eu-west, there is no gossip on second-1")
+	awaitWarnings(t, mesh, "gossip in region eu-west, gossip is disabled on second-1")
 	restartWith(address)
 	awaitWarnings(t, mesh)
 }

@@ -90,7 +90,7 @@ func TestADiskThatIsPutBackUnblocksNobody(t *testing.T) {
 	}
 	rolled.Start()
 	mesh.Eventually("it says what it waits for",
-		func() bool { return strings.Contains(rolled.Unready(), "waits for a control node that leads") })
+		func() bool { return strings.Contains(rolled.Unready(), "is waiting for a leader") })
 	mesh.Eventually("the other one says it, too", func() bool {
 		client, err := mesh.Profile().Dial()
 		if err != nil {
@@ -105,7 +105,7 @@ func TestADiskThatIsPutBackUnblocksNobody(t *testing.T) {
 		if !fault.Is(err, fault.Unavailable) {
 			t.Fatalf("status without a leader: %v", err)
 		}
-		return strings.Contains(err.Error(), rolled.Config().Name+" lost a part of the state")
+		return strings.Contains(err.Error(), rolled.Config().Name+" lost part of the state")
 	})
 
 	whole.Start()

@@ -93,7 +93,7 @@ func TestALoneNodeRecoversFromAWrongClock(t *testing.T) {
 				awaitJumpWarning(mesh, "jumped back")
 			case tc.off < keyring.AdminLife:
 				awaitCertificate(mesh, eu, tc.off)
-				awaitJumpWarning(mesh, "wait until 2")
+				awaitJumpWarning(mesh, "postponed until 2")
 			default: // the administrator's credential has expired by that clock
 				awaitCertificate(mesh, eu, tc.off)
 				mesh.Eventually("that /readyz warns", func() bool {
@@ -168,7 +168,7 @@ func TestAControlNodeThatCommandsRefuseIsNotReady(t *testing.T) {
 	mesh.In("eu-west").Stop()
 	second.Jump(2 * oneDay)
 	mesh.Eventually("that it says why", func() bool {
-		return strings.Contains(second.Unready(), "commands cannot use this node")
+		return strings.Contains(second.Unready(), "the CLI cannot use this node")
 	})
 }
 

@@ -326,7 +326,7 @@ func TestAStoppedNodeLeaves(t *testing.T) {
 	mesh.AwaitVoters() // it has confirmed its join
 	ana := edge.SignIn("ana@example.com")
 	if err := edge.Leave(t.Context()); !fault.Is(err, fault.Conflict) ||
-		!strings.Contains(err.Error(), "still runs") {
+		!strings.Contains(err.Error(), "is still running") {
 		t.Errorf("a running node leaves: %v", err)
 	}
 	if got := state("edge-1"); got != iapmeshv1.NodeState_NODE_STATE_ACTIVE {

@@ -58,7 +58,7 @@ func TestRecipesForMFAOnOnePath(t *testing.T) {
 				mesh.wants("a similar path", ana.visit("/administrator"), http.StatusOK, "served /administrator.")
 
 				refusal := ana.visit(path)
-				mesh.wants(path+" with a password", refusal, http.StatusForbidden, "Confirm that it is you")
+				mesh.wants(path+" with a password", refusal, http.StatusForbidden, "Verify your identity")
 				mesh.wants(path+" after the step-up", ana.confirm(refusal), http.StatusOK, "served "+path+".")
 
 				for _, other := range tc.refused {

@@ -102,7 +102,7 @@ func TestARevokedNodeEnds(t *testing.T) {
 		err := r.AwaitEnd()
 		var removed *membership.RemovedError
 		if !errors.As(err, &removed) || removed.State != keyring.NodeRevoked ||
-			!strings.Contains(err.Error(), ": test; it cannot come back") {
+			!strings.Contains(err.Error(), ": test; this is permanent") {
 			t.Errorf("%s ended by %v", r.Name, err)
 		}
 	}
@@ -332,7 +332,7 @@ func TestQuorumIsKept(t *testing.T) {
 				if nodetest.RefusedAsLeader(err) || fault.Is(err, fault.Unavailable) {
 					return false // now: ask for the other
 				}
-				if !fault.Is(err, fault.Denied) || !strings.Contains(err.Error(), "needed to commit") {
+				if !fault.Is(err, fault.Denied) || !strings.Contains(err.Error(), "quorum requires") {
 					t.Fatalf("%s: %v", what, err)
 				}
 			}

@@ -91,5 +91,5 @@ func TestApplyAndStatusNameAForwardingLoop(t *testing.T) {
 	if status := eu.Visit(nodetest.EchoHost, "/a/").StatusCode; status != http.StatusLoopDetected {
 		t.Fatalf("status %d", status)
 	}
-	awaitOverloadWarning(m, "route a cannot be served: its requests run into a forwarding loop")
+	awaitOverloadWarning(m, "route a cannot be served: its requests are caught in a forwarding loop")
 }

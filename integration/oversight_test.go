@@ -68,17 +68,17 @@ func TestAnAdministratorOverseesTemporaryAccess(t *testing.T) {
 	app := func(path string) string { return ana.at.URL(nodetest.EchoHost, path) }
 
 	// A review counts who can take access.
-	ana.awaits(console("/access/route/admin"), "0 of 2 known users may open admin. 1 can take temporary access at once",
+	ana.awaits(console("/access/route/admin"), "0 of 2 known users can access admin. 1 can activate temporary access immediately",
 		"Nobody: the user takes it", "1 of dev/finance")
-	ana.opens(console("/access")).is(http.StatusOK, "1 can take access")
+	ana.opens(console("/access")).is(http.StatusOK, "1 can self-approve")
 	ana.opens(console("/access/requests")).is(http.StatusOK, "0 users have temporary access", "temporary/fire")
 
 	// The alarm of an emergency has its reason, and leads to all that was done.
 	ana.opens(app("/before")).is(http.StatusOK)
 	fire := path.Base(ana.posts(own+"access/fire", "reason=<i>smoke&duration=5m").is(http.StatusOK).Request.URL.Path)
 	ana.awaits(app("/admin/during"), "welcome")
-	link := ana.awaits(console("/"), "&lt;i&gt;smoke").link("Show the request, and what was done")
-	ana.awaits(link, "/admin/during", "&lt;i&gt;smoke", "taken without approval", "!/before")
+	link := ana.awaits(console("/"), "&lt;i&gt;smoke").link("Show the request and its activity")
+	ana.awaits(link, "/admin/during", "&lt;i&gt;smoke", "activated without approval", "!/before")
 	ana.posts(link, "do=end-membership&value="+fire, "Origin", console("")).is(http.StatusOK, "Withdrawn")
 	ana.opens(app("/afterwards")).is(http.StatusOK)
 	ana.awaits(console("/audit"), "/afterwards")
@@ -103,7 +103,7 @@ func TestAnAdministratorOverseesTemporaryAccess(t *testing.T) {
 		}
 		ana.opens(own+"requests/"+id).is(http.StatusOK, why, "gives you no access", "!You have access")
 		bob.opens(own+"requests/"+id).is(http.StatusOK, "!has access")
-		ana.opens(own+"routes").is(http.StatusOK, "!You have it until")
+		ana.opens(own+"routes").is(http.StatusOK, "!You are a member until")
 	}
 	mesh.Apply(overseenYAML)
 	ana.awaits(app("/admin"), "welcome")

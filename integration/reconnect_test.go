@@ -157,7 +157,7 @@ func TestProxiesFollowRestoreAfterRotations(t *testing.T) {
 	}
 	off.Start()
 	awaitStop(t, mesh, off, ana, "the mesh was restored")
-	awaitStatusText(mesh, "off-1 in off is quarantined, and serves nobody")
+	awaitStatusText(mesh, "off-1 in off is quarantined and has stopped serving users")
 	if namesOff("after") {
 		t.Error("--wait names a proxy that has stopped")
 	}

@@ -295,7 +295,7 @@ func (s *stolen) doesNotOpen(part func(dir string, sealer *seal.Sealer) error) {
 	c := s.config
 	c.DataDir = s.dir
 	if _, err := node.NewIn(s.t.Context(), c, node.Env{}); !fault.Is(err, fault.Invalid) ||
-		!strings.Contains(err.Error(), "none of the key providers opens it") {
+		!strings.Contains(err.Error(), "none of the key providers can unseal it") {
 		s.t.Errorf("the node opens without the key: %v", err)
 	}
 	own := filepath.Join(s.t.TempDir(), "own")
@@ -329,7 +329,7 @@ func (s *stolen) doesNotOpen(part func(dir string, sealer *seal.Sealer) error) {
 		s.t.Fatal(err)
 	}
 	if _, err := node.NewIn(s.t.Context(), c, node.Env{}); err == nil ||
-		!strings.Contains(err.Error(), "encrypted by another key") {
+		!strings.Contains(err.Error(), "encrypted with a different key") {
 		s.t.Errorf("the node opens under a seal of the thief's: %v", err)
 	}
 }

@@ -98,7 +98,7 @@ func TestOneOfTwoMachinesWithOneIdentityServes(t *testing.T) {
 	first.AwaitReport() // whichever reports first is the one that serves
 	second.Start()
 	mesh.Eventually("the second says why it serves nobody", func() bool {
-		return strings.Contains(second.Unready(), "another process runs as this node, at 127.0.0.1 since ")
+		return strings.Contains(second.Unready(), "another process is running as this node, at 127.0.0.1 since ")
 	})
 	if resp, err := ana.Try(second, nodetest.EchoHost, "/whoami"); err != nil ||
 		resp.StatusCode != http.StatusServiceUnavailable {
@@ -108,7 +108,7 @@ func TestOneOfTwoMachinesWithOneIdentityServes(t *testing.T) {
 	mesh.Eventually("status names it", func() bool {
 		return slices.ContainsFunc(mesh.Status().Warnings, func(a *iapmeshv1.Warning) bool {
 			return a.Kind == iapmeshv1.WarningKind_WARNING_KIND_COPY && a.Subject == id &&
-				strings.HasPrefix(a.Text, "node px-1 runs twice: at 127.0.0.1")
+				strings.HasPrefix(a.Text, "node px-1 is running twice: at 127.0.0.1")
 		})
 	})
 	first.Stop()
@@ -154,7 +154,7 @@ func TestACopyOfAControlNodeDoesNotVote(t *testing.T) {
 
 	second.Start()
 	mesh.Eventually("the second says why it serves nobody", func() bool {
-		return strings.Contains(second.Unready(), "another process runs as this node, at ")
+		return strings.Contains(second.Unready(), "another process is running as this node, at ")
 	})
 	if !second.Running() {
 		t.Errorf("it has taken part in elections, and had to end: %v", second.AwaitEnd())

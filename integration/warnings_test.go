@@ -102,7 +102,7 @@ func TestSignInsWithAWrongSecretAreAWarning(t *testing.T) {
 	for range 3 {
 		_ = mesh.In("eu-west").TrySignIn("ana@example.com")
 	}
-	awaitWarnings(t, mesh, "sign_in with the client secret that is stored as dev-client (invalid_client)")
+	awaitWarnings(t, mesh, "sign_in with the client secret stored as dev-client (invalid_client)")
 	setSecret(nodetest.ClientSecret)
 	awaitWarnings(t, mesh)
 }

@@ -14,10 +14,10 @@ func TestWhoMayOpenWhat(t *testing.T) {
 	eu.SignIn("bob@example.com")
 	eu.EventuallyServes(ana)
 	ana.SignOut(eu)
-	cli.eventually([]string{"ana@example.com may open 1 of 2 routes", "They signed in with dev at ",
+	cli.eventually([]string{"ana@example.com can access 1 of 2 routes", "They signed in with dev at ",
 		": dev/engineering.", "echo     yes          everyone who is signed in",
 		"billing  no           default deny; billing#0 would allow it in group dev/finance"}, "access", "ana@example.com")
-	cli.eventually([]string{"1 of 2 known users may open billing", "bob@example.com  yes "}, "access", "--route",
+	cli.eventually([]string{"1 of 2 known users can access billing", "bob@example.com  yes "}, "access", "--route",
 		"billing")
 
 	// The mesh is younger than 30 days, so it cannot say that bob does not use billing.

@@ -17,16 +17,16 @@ func TestABlockFollowsTheAddress(t *testing.T) {
 	mesh := nodetest.StartWithConsole(t, "eu-west")
 	eu, line := mesh.In("eu-west"), newCommandLine(t, mesh)
 	saved, colleague := mesh.Save("before"), eu.SignIn(bob)
-	line.eventually([]string{bob + " may open"}, "access", bob)
-	line.says(2, "need --block", "", "revoke", "user", "dev/1", "--all-providers")
-	line.says(1, "not its address", "", "revoke", "user", "dev/1", "--block", "--all-providers")
-	line.says(0, "bob@example.com at dev. It spares the other accounts that are known with it: "+colleague.Subject,
+	line.eventually([]string{bob + " can access"}, "access", bob)
+	line.says(2, "require --block", "", "revoke", "user", "dev/1", "--all-providers")
+	line.says(1, "its email address is not", "", "revoke", "user", "dev/1", "--block", "--all-providers")
+	line.says(0, "bob@example.com at dev. Other known accounts with this address are exempt: "+colleague.Subject,
 		"", "revoke", "user", "dev/mallory", "--block", "--email", bob, "--wait")
 	eu.Serves(colleague, http.StatusOK)
 
 	line.says(0, "ana@example.com at all providers", "", "revoke", "user", "other/earlier", "--block", "--email", ana,
 		"--all-providers", "--force", "--wait")
-	line.says(0, "the block of other/earlier also holds", "", "get", "revocations")
+	line.says(0, "the block on other/earlier also applies", "", "get", "revocations")
 	line.says(0, "has blocked", "", "access", ana, "--group", "dev/engineering")
 	if got := eu.TrySignIn(ana).Header.Get("X-Iapmesh-Response"); got != "blocked" {
 		t.Errorf("a sign-in with another id gets %q", got)
@@ -62,7 +62,7 @@ func TestASignedBlockEndsAllOfAnAddress(t *testing.T) {
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNodeWith("edge", nodetest.NodeOptions{Region: "ap-south"})
 	session, line := edge.SignIn(ana), newCommandLine(t, mesh)
-	line.eventually([]string{ana + " may open"}, "access", ana)
+	line.eventually([]string{ana + " can access"}, "access", ana)
 	stream := edge.Events(session)
 	mesh.Cut(edge.Name)
 	line.says(4, "ana@example.com at dev", "", "revoke", "user", "dev/earlier", "--block", "--email", ana,
@@ -77,7 +77,7 @@ func TestASignedBlockEndsAllOfAnAddress(t *testing.T) {
 		}
 	})
 	mesh.Heal(edge.Name)
-	line.eventually([]string{"are known with it: " + session.Subject}, "get", "revocations")
+	line.eventually([]string{"with this address are exempt: " + session.Subject}, "get", "revocations")
 	mesh.Eventually("the denial is settled",
 		func() bool { return strings.Contains(edge.Metrics(), "iapmesh_denials_held 0") })
 }

@@ -31,6 +31,6 @@ func TestStatusWarnsOfAnExpiredCertificateFile(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	line.eventually([]string{"browsers may refuse a certificate of node eu-west",
+	line.eventually([]string{"browsers may reject a certificate on node eu-west",
 		filepath.Base(files.CertFile) + ": it expired at 2020-01-01"}, "status")
 }

@@ -47,8 +47,8 @@ func TestConnectionsBehindNAT(t *testing.T) {
 	}
 	line.says(0, "none", "", "get", "connections", "--route", "echo")
 	for _, command := range [][2]string{{"get", "connections"}, {"audit", "query"}} {
-		line.says(0, `no route "perss" today`, "", command[0], command[1], "--route", "perss")
-		line.says(0, "the whole e-mail address", "", command[0], command[1], "--user", "ana")
+		line.says(0, `currently has no route "perss"`, "", command[0], command[1], "--route", "perss")
+		line.says(0, "the full email address", "", command[0], command[1], "--user", "ana")
 	}
 	out, _ := line.run("get", "connections", "--route", "press", "--user", "bob@example.com")
 	if out != "none\n" {
@@ -61,7 +61,7 @@ func TestConnectionsBehindNAT(t *testing.T) {
 	line.says(0, server, "", "describe", "connection", id)
 	short := strings.ToUpper(id[:8])
 	line.says(0, id, "", "get", "connection", short)
-	line.says(2, "only with connections", "", "get", "nodes", "--user", "ana@example.com")
+	line.says(2, "can only be used with connections", "", "get", "nodes", "--user", "ana@example.com")
 	line.says(2, "--reason is required", "", "delete", "connection", id)
 	line.says(0, "confirmed by plant-1 and eu-west-1", "", "delete", "connection", short,
 		"--reason", "the press is serviced")
@@ -77,5 +77,5 @@ func TestConnectionsBehindNAT(t *testing.T) {
 	line.eventually([]string{"ana@example.com", "press"}, "explain", short)
 
 	plant.Stop()
-	line.says(1, "no answer from plant-1 (plant)", "", "get", "connections")
+	line.says(1, "no response from plant-1 (plant)", "", "get", "connections")
 }

@@ -79,13 +79,13 @@ func TestDoctorFindsTheMistakesOfASetUp(t *testing.T) {
 		"---\n{kind: Route, name: shut, hosts: [other.localhost], answer: {status: 200}, allow: [{groups: [dev/finance]}]}")
 	const from = " [eu-west/eu-west-1] "
 	got := cli.doctorSays(1,
-		"finding identity providers client secret at dev"+from+"it refuses client iapmesh with the client secret",
-		"finding identity providers redirect address at dev"+from+"the provider refuses to send users back to https://new.",
+		"finding identity providers client secret at dev"+from+"it rejects client iapmesh with the client secret",
+		"finding identity providers redirect address at dev"+from+"the provider rejects the redirect URI https://new.",
 		"finding warnings new.localhost [] on eu-west-1, no certificate covers new.localhost, other.localhost",
 		"finding warnings shut [] nobody can sign in to route shut: allow[0] is for users who sign in",
 		"finding upstreams upstream http://127.0.0.1:1 of route down"+from+"dial tcp",
 		"finding upstreams upstream "+untrusted.URL+" of route tls"+from+"TLS with",
-		"ok upstreams upstream "+moved.URL+" of route moved"+from+"it answers 302",
+		"ok upstreams upstream "+moved.URL+" of route moved"+from+"it returns 302",
 		"ok upstreams upstream "+moved.URL+" of route checked"+from+"it passes its health check")
 	if strings.Contains(got, wrong) {
 		t.Errorf("the secret is shown:\n%s", got)

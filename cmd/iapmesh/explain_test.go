@@ -47,21 +47,21 @@ func TestARequestIsExplainedByThePoliciesOfItsDay(t *testing.T) {
 	refused := idOf(t, ana.Visit(eu, nodetest.FinanceHost, "/invoices"), http.StatusForbidden)
 	allowed := idOf(t, bob.Visit(eu, nodetest.FinanceHost, "/invoices"), http.StatusOK)
 	forbidden := idOf(t, bob.Visit(eu, nodetest.FinanceHost, "/admin/users"), http.StatusForbidden)
-	const same = "the same answer comes out"
-	cli.eventually([]string{"ana@example.com may not open billing: not in the group finance\n", same,
-		"It would be refused now, too", "in group dev/finance  groups dev/engineering  no",
+	const same = "the request gets the same decision"
+	cli.eventually([]string{"ana@example.com was denied access to billing: not in the group finance\n", same,
+		"It would still be refused now", "in group dev/finance  groups dev/engineering  no",
 		"add them to dev/finance"}, "explain", refused[:8])
 
 	mesh.Apply(billingFor(mesh, "allow: [{groups: [dev/auditors]}]"))
 	mesh.Apply(billingFor(mesh, "allow: [{emails: [ana@example.com]}]"))
-	cli.eventually([]string{"ana@example.com may not open billing: not in the group finance\n", same,
+	cli.eventually([]string{"ana@example.com was denied access to billing: not in the group finance\n", same,
 		"Now it would be allowed: with e-mail address ana@example.com.", "in force from "}, "explain", refused)
-	cli.eventually([]string{"bob@example.com was allowed to open billing: in the group finance\n", same,
+	cli.eventually([]string{"bob@example.com was allowed to access billing: in the group finance\n", same,
 		"Now it would be refused: allowed only with e-mail address ana@example.com."}, "explain", allowed)
 	var e access.Explanation
 	out := cli.eventually([]string{same}, "explain", forbidden, "-o", "json")
 	if err := json.Unmarshal([]byte(out), &e); err != nil || e.Cause != access.ByPolicy || e.Allowed ||
-		e.Headline != "bob@example.com may not open billing: billing!0 forbids it (at path /admin)" ||
+		e.Headline != "bob@example.com was denied access to billing: billing!0 forbids it (at path /admin)" ||
 		len(e.Rules) != 3 || e.Record.Path != "/admin/users" {
 		t.Errorf("%v: %s", err, out)
 	}
@@ -92,26 +92,26 @@ func TestRefusalsThatNoPolicyMadeAreExplained(t *testing.T) {
 	mesh.Apply("kind: Route\nname: gone\nhosts: [echo.localhost]\npath: /gone\n" +
 		"upstreams: [{url: http://127.0.0.1:1}]\nallow: [{anyone: true}]")
 	ana, bob := eu.SignIn("ana@example.com"), far.SignInAt("bob@example.com", nodetest.FinanceHost)
-	const nothing = "No policy made this answer"
+	const nothing = "No policy was involved in this response"
 	want := map[string][]string{
-		idOf(t, ana.Visit(eu, "localhost", "/x"), http.StatusNotFound): {"No route has the address localhost/x\n", nothing},
+		idOf(t, ana.Visit(eu, "localhost", "/x"), http.StatusNotFound): {"No route matches localhost/x\n", nothing},
 		idOf(t, ana.Visit(eu, nodetest.EchoHost, "/gone"), http.StatusBadGateway): {
-			"was allowed to open gone, but the request failed: ", "connection refused", "the same answer"},
+			"was allowed to access gone, but the request failed: ", "connection refused", "the same decision"},
 		idOf(t, ana.Visit(eu, nodetest.SignInHost, "/.iapmesh/callback?state=x&code=y"), http.StatusBadRequest): {
 			"Somebody could not sign in: ", "the state is not valid", nothing},
 		idOf(t, mesh.Program("script", "").Post(eu, nodetest.EchoHost, "/form"), http.StatusUnauthorized): {
-			"Somebody could not open echo: not signed in\n", nothing},
+			"A user could not access echo: not signed in\n", nothing},
 	}
 	mesh.Revoke(ana)
 	want[idOf(t, ana.Post(eu, nodetest.EchoHost, "/form"), http.StatusUnauthorized)] = []string{
-		"Somebody could not open echo: their session was revoked\n", nothing}
+		"A user could not access echo: their session was revoked\n", nothing}
 
 	mesh.Cut("us-east")
 	mesh.Eventually("the view of us-east is too old", func() bool {
 		return bob.Poll(far, nodetest.FinanceHost, "/") == http.StatusServiceUnavailable
 	})
 	want[idOf(t, bob.Visit(far, nodetest.FinanceHost, "/"), http.StatusServiceUnavailable)] = []string{
-		"bob@example.com could not open billing: the view of us-east-1 was too old\n", "the same answer",
+		"bob@example.com could not access billing: the view on us-east-1 was stale\n", "the same decision",
 		"Now it would be allowed: in the group finance."}
 	mesh.Heal("us-east")
 	for id, texts := range want {
@@ -131,10 +131,11 @@ func TestDiffSaysWhoGainsAndWhoLoses(t *testing.T) {
 	if err := os.WriteFile(file, []byte(billingFor(mesh, "allow: [{groups: [dev/engineering], methods: read}]")), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	cli.eventually([]string{"-      - dev/finance", "This change gives billing to 1 user and takes billing from 1 user\n",
+	cli.eventually([]string{"-      - dev/finance",
+		"This change grants access to billing for 1 user and removes access to billing for 1 user\n",
 		"in group dev/engineering, but only with method GET or HEAD or OPTIONS", "anybody in dev/engineering",
 		"ana@example.com (1 recorded request, the last at ", "anybody in dev/finance", "bob@example.com (2 recorded requests",
-		"and 3 recorded requests."}, "diff", "-f", file)
+		"and against 3 recorded requests."}, "diff", "-f", file)
 	var got struct{ Access access.Preview }
 	out := cli.eventually(nil, "diff", "-f", file, "--requests", "0", "-o", "json")
 	if err := json.Unmarshal([]byte(out), &got); err != nil || got.Access.Requests != 0 || len(got.Access.Losses) != 1 ||

@@ -36,7 +36,7 @@ func TestKeyCommandsDuringOutage(t *testing.T) {
 	mesh.In("eu-west").Stop()
 	for _, command := range []string{"suspend", "revoke --cascade quarantine"} {
 		_, errs := expect(1, command+" --timeout 100ms")
-		if !strings.Contains(errs, "iapmesh key revoke "+name+" --cascade keep") {
+		if !strings.Contains(errs, "iapmesh revoke key "+name+" --cascade keep") {
 			t.Errorf("%s gives no hint: %s", command, errs)
 		}
 	}

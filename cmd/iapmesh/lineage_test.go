@@ -156,7 +156,7 @@ func TestLineageTellsWhatAKeyTouched(t *testing.T) {
 	cli.eventually([]string{
 		"key fleet: 2 nodes, 1 to 2 live sessions, 2 users from ", "logs of 3 of 3 nodes verified until ",
 		"retiring",
-		"node far-1 (far): proxy, active", "route echo: 3 allowed, 0 denied; 1 of them at nodes of other keys",
+		"node far-1 (far): proxy, active", "route echo: 3 allowed, 0 denied; 1 of them on other keys' nodes",
 	}, "key", "lineage", first)
 	cli.eventually([]string{"nothing changed: would revoke key", "active → revoked",
 		"route echo has no proxy left in far", "route echo has no proxy left in near", "live session",

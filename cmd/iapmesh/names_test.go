@@ -26,7 +26,7 @@ func TestCommandsCheckTheNamesOfUsers(t *testing.T) {
 	eu, line := mesh.In("eu-west"), newCommandLine(t, mesh)
 	ana := eu.SignIn("ana@example.com")
 	id, meant := strings.TrimPrefix(ana.Subject, "dev/"), `"`+ana.Subject+`"`
-	line.eventually([]string{"ana@example.com may open"}, "access", "ANA@Example.com")
+	line.eventually([]string{"ana@example.com can access"}, "access", "ANA@Example.com")
 	line.eventually([]string{"ana@example.com"}, "get", "sessions", "ANA@Example.com")
 	line.eventually([]string{"sign_in"}, "audit", "query", "--user", "ANA@Example.com")
 	line.eventually([]string{"sign_in"}, "audit", "query", "ANA@Example.com")
@@ -45,7 +45,7 @@ func TestCommandsCheckTheNamesOfUsers(t *testing.T) {
 	}
 	for account, want := range map[string]string{
 		"dev/new": "has not signed in", "google/1": `no IdentityProvider "google"`,
-		"service/ci": `no service "ci"`,
+		"service/ci": `service "ci" does not exist`,
 	} {
 		line.says(0, want, "", "revoke", "user", account, "--block")
 	}

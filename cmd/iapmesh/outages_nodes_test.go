@@ -26,7 +26,7 @@ func nodeOutages() []outage {
 				return breakdown{getsIn(far), far.Quarantine, far.Release}
 			}},
 		{name: "the clock of a proxy is behind", route: "echo",
-			causes: []string{"clock the clock of node us-east-1 is"},
+			causes: []string{"clock the clock on node us-east-1 is"},
 			setUp: func(s *scene) breakdown {
 				far := s.mesh.AddNode("us-east", "proxy")
 				const off = 3 * time.Minute
@@ -34,10 +34,10 @@ func nodeOutages() []outage {
 			}},
 		{name: "users are sent to a port that is closed", route: "echo", setUp: closedPort,
 			causes: []string{"user_port there is no connection to 127.0.0.1:1"}},
-		{name: "a copy of a proxy gets users", route: "echo", causes: []string{"copy node us-east-1 runs twice"},
+		{name: "a copy of a proxy gets users", route: "echo", causes: []string{"copy node us-east-1 is running twice"},
 			setUp: copiedProxy},
 		{name: "the only aggregator stops, and a spool fills", route: "echo", failures: 1,
-			causes: []string{"audit no aggregator takes the audit records"}, setUp: fullSpool,
+			causes: []string{"audit no aggregator is accepting audit records"}, setUp: fullSpool,
 			moreRegions: []string{"us-east", "ap-south"}},
 		{name: "a snapshot is restored", route: "echo", causes: []string{"restoration restored under epoch 2"},
 			setUp: func(s *scene) breakdown {

@@ -13,7 +13,7 @@ import (
 )
 
 func routeOutages() []outage {
-	const noSite = "route no proxy reaches the upstreams in region plant: plant-1 "
+	const noSite = "route no proxy can reach the upstreams in region plant: plant-1 "
 	return []outage{
 		{name: "the only proxy of a site leaves the mesh", route: "echo",
 			causes: []string{noSite + "has left the mesh"},
@@ -28,7 +28,7 @@ func routeOutages() []outage {
 				}}
 			}},
 		{name: "the only proxy of a site restarts while a user tries", route: "echo", failures: 1,
-			causes: []string{noSite + "is down or cut off"},
+			causes: []string{noSite + "is down or unreachable"},
 			setUp: func(s *scene) breakdown {
 				plant := s.addSite()
 				return breakdown{getsIn(s.home), plant.Stop, plant.Start}
@@ -39,14 +39,14 @@ func routeOutages() []outage {
 		{name: "an application stops while nobody uses it", route: "quiet", setUp: quietApplication,
 			causes: []string{"upstream of route quiet does not answer us-east-1"}},
 		{name: "an application answers 503 to all", route: "quiet", failures: 1, setUp: outOfService,
-			causes: []string{"upstream its path /quiet/ gives 503 Service Unavailable"}},
+			causes: []string{"upstream its path /quiet/ returns 503 Service Unavailable"}},
 		{name: "an application answers 503, and only doctor has asked it", route: "quiet",
-			causes: []string{"upstream its path /quiet/ gives 503 Service Unavailable"},
+			causes: []string{"upstream its path /quiet/ returns 503 Service Unavailable"},
 			setUp: func(s *scene) breakdown {
 				fault := outOfService(s)
 				return breakdown{fault.served, func() {
 					fault.breaks()
-					s.doctorSays(1, "its path /quiet/ gives 503")
+					s.doctorSays(1, "its path /quiet/ returns 503")
 				}, fault.repairs}
 			}},
 		{name: "the URL of an application lacks its TLS", route: "quiet", failures: 1,

@@ -19,33 +19,33 @@ func signInOutages() []outage {
 					func() { certify(nodetest.SignInHost, nodetest.EchoHost) }}
 			}},
 		{name: "the certificate has expired", route: "echo",
-			causes: []string{"certificate_file browsers may refuse a certificate of node eu-west-1"},
+			causes: []string{"certificate_file browsers may reject a certificate on node eu-west-1"},
 			setUp: func(s *scene) breakdown {
 				return breakdown{getsIn(s.home), s.mesh.ExpireCertificate, func() {
 					s.mesh.CertifyHosts(nodetest.SignInHost, nodetest.EchoHost, nodetest.FinanceHost)
 				}}
 			}},
 		{name: "the identity provider is down", route: "echo",
-			causes: []string{"identity_provider identity provider dev does not answer the leader"},
+			causes: []string{"identity_provider identity provider dev is not responding to the leader"},
 			setUp: func(s *scene) breakdown {
 				s.home.RestartWithProbes()
 				return breakdown{getsIn(s.home), func() { s.mesh.ProviderDown(true) },
 					func() { s.mesh.ProviderDown(false) }}
 			}},
 		{name: "the client secret is wrong", route: "echo", failures: 3,
-			causes: []string{"sign_in with the client secret that is stored as dev-client"},
+			causes: []string{"sign_in with the client secret stored as dev-client"},
 			setUp: func(s *scene) breakdown {
 				return breakdown{getsIn(s.home), func() { s.setSecret("dev-client", "not the right one") },
 					func() { s.setSecret("dev-client", nodetest.ClientSecret) }}
 			}},
 		{name: "doctor finds a wrong client secret", route: "echo", byDoctor: true,
-			causes: []string{"sign_in with the client secret that is stored as dev-client"},
+			causes: []string{"sign_in with the client secret stored as dev-client"},
 			setUp: func(s *scene) breakdown {
 				return breakdown{getsIn(s.home), func() { s.setSecret("dev-client", "not the right one") },
 					func() { s.setSecret("dev-client", nodetest.ClientSecret) }}
 			}},
 		{name: "doctor finds that the redirect address is refused", route: "echo", byDoctor: true,
-			causes: []string{"sign_in the provider refuses to send users back to https://new.localhost"},
+			causes: []string{"sign_in the provider rejects the redirect URI https://new.localhost"},
 			setUp: func(s *scene) breakdown {
 				s.mesh.CertifyHosts(nodetest.SignInHost, nodetest.EchoHost, nodetest.FinanceHost, "new.localhost")
 				return s.misconfigured(getsIn(s.home), "sign_in_host: "+nodetest.SignInHost,

@@ -68,10 +68,10 @@ func TestPruneShowsWhatItDeletesAndNeedsAConfirmation(t *testing.T) {
 	confirmed := []string{"apply", "-f", "-", "--prune", "--yes"}
 	line.says(0, "-name: guard", files, "diff", "-f", "-", "--prune", "--requests", "0")
 	for _, want := range []string{"--prune deletes 1 resource:\n  Policy/guard", "Route/kept becomes public",
-		"Policy/guard has a forbid", "anyone, without a sign-in", "repeat the command with --yes"} {
+		"Policy/guard has a forbid", "anyone, without a sign-in", "rerun the command with --yes"} {
 		line.says(1, want, files, prune...)
 	}
-	line.says(2, "only with --prune", files, "apply", "-f", "-", "--yes")
+	line.says(2, "can only be used with --prune", files, "apply", "-f", "-", "--yes")
 	line.says(1, "standard input", "# nothing\n", confirmed...)
 	line.says(1, "the files have no Settings", keptRoute, confirmed...)
 	settings, _ := line.run("get", "settings", "-o", "yaml")
@@ -89,5 +89,5 @@ func TestPruneShowsWhatItDeletesAndNeedsAConfirmation(t *testing.T) {
 		many.WriteString(strings.ReplaceAll(keptRoute, "kept", "r"+strconv.Itoa(i)))
 	}
 	mesh.Apply(many.String())
-	line.says(1, "10 routes, more than the files have", files, confirmed...)
+	line.says(1, "10 routes, more than the files contain", files, confirmed...)
 }

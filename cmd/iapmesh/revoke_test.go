@@ -57,7 +57,7 @@ func TestALostLaptopStaysOut(t *testing.T) {
 		}
 	}
 	signIn()
-	line.eventually([]string{"must authenticate anew"}, "revoke", "user", ana, "--wait")
+	line.eventually([]string{"must reauthenticate"}, "revoke", "user", ana, "--wait")
 	staysOut()
 	signIn()
 	line.eventually([]string{"blocked user"}, "revoke", "user", ana, "--block", "--wait")
@@ -84,10 +84,10 @@ func TestAUserIsRevokedByEmailAddressWithoutALeader(t *testing.T) {
 			return strings.Contains(out.String()+errs.String(), want)
 		}
 	}
-	mesh.Eventually("a read says that it may be old", says("may be old", "get", "revocations"))
+	mesh.Eventually("a read says that it may be stale", says("may be stale", "get", "revocations"))
 	mesh.Eventually("the revocation is signed",
 		says(session.Subject+" is refused now", "revoke", "user", "ana@example.com", "--block"))
-	mesh.Eventually("it has the address", says("holds for the address ana@example.com", "get", "revocations"))
+	mesh.Eventually("it has the address", says("applies to the address ana@example.com", "get", "revocations"))
 	mesh.In("eu-west").EventuallyRefuses(session)
 }
 
@@ -107,7 +107,7 @@ func TestKeyNameIsRevokedWithoutLeader(t *testing.T) {
 		return out.String() + errs.String()
 	}
 
-	mesh.Eventually("no node leads", func() bool { return strings.Contains(output("get", "revocations"), "may be old") })
+	mesh.Eventually("no node leads", func() bool { return strings.Contains(output("get", "revocations"), "may be stale") })
 	mesh.Eventually("the revocations are signed", func() bool {
 		return strings.Contains(output("key", "revoke", "edge", "--cascade", "keep"), "is refused now")
 	})

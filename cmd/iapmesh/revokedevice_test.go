@@ -156,7 +156,7 @@ func TestRevokeDevice(t *testing.T) {
 	lost, other, none := l.connect(px, "C02XK1", "1a", time.Hour), l.connect(px, "C02XK2", "2b", time.Hour),
 		l.connect(px, "", "", 0)
 
-	l.says(2, "want AUTHORITY/ID", "", "revoke", "device", "C02XK1")
+	l.says(2, "expected AUTHORITY/ID", "", "revoke", "device", "C02XK1")
 	l.says(1, `did you mean "laptops"`, "", "revoke", "device", "laptop/C02XK1")
 	l.says(0, "revoked device laptops/c02xk1", "", "revoke", "device", "laptops/C02XK1", "--wait")
 	px.Serves(lost.Session, http.StatusUnauthorized)
@@ -173,9 +173,9 @@ func TestRevokeDevice(t *testing.T) {
 	l.wantEnded(again, l.connect(px, "C02XK1", "1a", time.Hour))
 
 	// The leader knows no sign-in of these sessions.
-	l.says(0, "warning: no session has this device", "", "revoke", "device", "laptops/x", "--block")
+	l.says(0, "warning: no current session uses this device", "", "revoke", "device", "laptops/x", "--block")
 	mesh.Block("laptops/x")
-	l.says(2, "write user:laptops/x or device:laptops/x", "", "delete", "revocation", "laptops/x")
+	l.says(2, "specify user:laptops/x or device:laptops/x", "", "delete", "revocation", "laptops/x")
 	l.says(0, "deleted the revocation of device", "", "delete", "revocation", "device:laptops/x")
 	l.says(0, "deleted the revocation of user", "", "delete", "revocation", "user:laptops/x")
 }
@@ -206,7 +206,7 @@ func TestRevokeDeviceByPrintedSerial(t *testing.T) {
 
 	lost, other := l.connect(px, "c2d", "c2d", time.Hour), l.connect(px, "c2e", "c2e", time.Hour)
 	mesh.Cut("eu-west")
-	l.says(4, "the signed revocation was given", "", "revoke", "device", "laptops/0c:2d", "--block",
+	l.says(4, "the signed revocation was sent", "", "revoke", "device", "laptops/0c:2d", "--block",
 		"--address", px.API())
 	l.wantEnded(lost, other)
 }
@@ -219,7 +219,7 @@ func TestRevokeDeviceWithoutALeader(t *testing.T) {
 	lost, other := l.connect(px, "C02XK1", "1a", time.Hour), l.connect(px, "C02XK2", "2b", time.Hour)
 
 	mesh.Cut("eu-west")
-	l.says(4, "device laptops/c02xk1: the signed revocation was given", "", "revoke", "device", "laptops/C02XK1",
+	l.says(4, "device laptops/c02xk1: the signed revocation was sent", "", "revoke", "device", "laptops/C02XK1",
 		"--block", "--address", px.API())
 	l.wantEnded(lost, other)
 
@@ -250,7 +250,7 @@ func TestCertificateOfADeviceIsRevokedOrExpires(t *testing.T) {
 func deviceOutages() []outage {
 	return []outage{
 		{name: "the revocation list of devices is out of date", route: "billing",
-			causes: []string{"device_crl devices of laptops pass no new check"},
+			causes: []string{"device_crl new device checks for laptops fail"},
 			setUp: func(s *scene) breakdown {
 				l := addLaptops(s.commandLine)
 				return breakdown{

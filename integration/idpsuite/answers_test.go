@@ -80,7 +80,7 @@ func TestAWrongClientSecretSignsNobodyOut(t *testing.T) {
 	c.doctorFindsTheSecrets(iapmeshv1.CheckResult_CHECK_RESULT_FINDING)
 	warnings := strings.Join(c.applyAgain(), "\n")
 	for _, s := range c.servers {
-		if !strings.Contains(warnings, "IdentityProvider/"+s.name+": users cannot sign in: its token endpoint answers") {
+		if !strings.Contains(warnings, "IdentityProvider/"+s.name+": users cannot sign in: its token endpoint returns") {
 			t.Errorf("apply does not warn of the secret of %s:\n%s", s.name, warnings)
 		}
 	}
@@ -285,12 +285,12 @@ func TestApplyWarnsOfWhatWillNotWork(t *testing.T) {
 		want   string
 	}{
 		"hs256":     {authentik(), lists(`"id_token_signing_alg_values_supported":["HS256"]`), `only with "HS256": choose a signing key`},
-		"implicit":  {dex(), lists(`"response_types_supported":["id_token"]`), "turn on the authorization code flow"},
+		"implicit":  {dex(), lists(`"response_types_supported":["id_token"]`), "enable the authorization code flow"},
 		"jwt":       {dex(), lists(`"token_endpoint_auth_methods_supported":["private_key_jwt"]`), "allow client_secret_basic"},
-		"grants":    {googleOffline(), lists(`"grant_types_supported":["authorization_code"]`), "it has no refresh tokens"},
+		"grants":    {googleOffline(), lists(`"grant_types_supported":["authorization_code"]`), "does not support refresh tokens"},
 		"keys":      {dex(), func(p *profile) { p.noKeys = true }, "users cannot sign in: its keys"},
-		"scope":     {dex(), sets("scopes: [openid, unknown]"), "it refuses one of the scopes"},
-		"offline":   {google(), sets("scopes: [openid, offline_access]"), "Google refuses offline_access"},
+		"scope":     {dex(), sets("scopes: [openid, unknown]"), "it rejects one of the scopes"},
+		"offline":   {google(), sets("scopes: [openid, offline_access]"), "Google rejects offline_access"},
 		"teams":     {gitHub(), sets("scopes: [user]"), "without read:org"},
 		"claim":     {gitHub(), sets("email_claim: login"), "GitHub ignores"},
 		"authelia2": {authelia(), sets("scopes: [openid]"), "Authelia sends no groups"},

@@ -84,7 +84,7 @@ func (u *user) stepsUp(route string) bool {
 	if n := u.at.requestsSoFar() - before; n != 1 {
 		u.c.t.Errorf("%s: a step-up for %s asks the provider %d times", u, route, n)
 	}
-	if status != http.StatusOK && (status != http.StatusForbidden || !strings.Contains(text, "is not enough")) {
+	if status != http.StatusOK && (status != http.StatusForbidden || !strings.Contains(text, "does not meet the requirements")) {
 		u.c.t.Errorf("%s: a step-up for %s ends with %d %s", u, route, status, text)
 	}
 	if u.opens(route) != (status == http.StatusOK) || !u.opens("any") {
