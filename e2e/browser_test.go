@@ -198,11 +198,11 @@ func (b *browser) signsInACommandLine(in harness.Region) {
 	for lines.Scan() && !strings.Contains(lines.Text(), "https://") {
 	}
 	b.visits(strings.TrimSpace(lines.Text()))
-	b.reads("Sign in a command line?", "ana")
+	b.reads("Sign in to the CLI?", "ana")
 	b.shot("command-line-1-confirm")
 	b.does("confirm", chromedp.Click(`form button`))
 	b.reads("Paste this code")
-	b.reads("Do not give it to anybody")
+	b.reads("Do not share it with anyone")
 	harness.Eventually(b.t, pageWithin, "the button copies the code", func() error {
 		said, err := chromedp.Run(ctx, chromedp.Evaluate[string](
 			`(b => (b.click(), b.textContent))(document.querySelector("main button"))`,
@@ -288,7 +288,7 @@ allow: [{anyone: true}]
 	}
 	b.mesh.Run("apply", "-f", file, "--wait")
 	b.visits(in.URL(portal, "/"))
-	b.frame().reads("Sign in first", "Sign in in a new tab")
+	b.frame().reads("Sign in first", "Sign in using a new tab")
 	b.shot("frame-1-sign-in")
 	b.visits(echo + ".iapmesh/sign_in")
 	b.arrives(echo)

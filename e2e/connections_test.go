@@ -22,7 +22,7 @@ func (b *checkedBrowser) endsAConnection() {
  upstreams: [{url: "tcp://`+address+`", region: us-east}], allow: [{authenticated: true}]}`)
 	b.mesh.Run("apply", "-f", route, "--wait")
 	b.visits(west.Console + "/connections")
-	b.reads("Nobody is connected")
+	b.reads("No open connections")
 	ended := make(chan error, 2)
 	for _, name := range []string{"ana", "bob"} {
 		user := b.mesh.Person(name)
@@ -46,9 +46,9 @@ func (b *checkedBrowser) endsAConnection() {
 	b.does("search", chromedp.SendKeys("#user", "bob@example.com"+kb.Enter))
 	b.reads("1 connection matches")
 	b.clicks("End…")
-	b.checks("connection-end", "End this connection of bob@example.com?")
+	b.checks("connection-end", "End this connection from bob@example.com?")
 	b.does("say why", chromedp.SendKeys("#reason", "the cache restarts"+kb.Enter))
-	b.reads("The connection of bob@example.com has ended", "Confirmed by us-east-1 and eu-west-1")
+	b.reads("The connection from bob@example.com has ended", "Confirmed by us-east-1 and eu-west-1")
 	if b.t.Failed() {
 		return
 	}

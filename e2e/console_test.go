@@ -36,10 +36,10 @@ func TestConsole(t *testing.T) {
 	m.Run("key", "issue", "--name", "edge", "--grant", "proxy", "--region", "eu-west", "--key-out", "edge.key")
 
 	b.signsInAs("mallory", west.Console+"/")
-	b.checks("no-role", "You may not open the console")
+	b.checks("no-role", "You do not have access to the console")
 	b.clicks("Use another account")
 	b.fillsInTheFormAs("ana")
-	b.checks("overview", "All 3 regions serve users. Nothing to do.", "1 request was refused", "Live.")
+	b.checks("overview", "All 3 regions are serving users. No action needed.", "1 request was refused", "Live.")
 	if labels := b.script(`String(document.querySelectorAll(".chart text").length)`); labels != "7" {
 		t.Errorf("the axes of the chart have %s labels, want 3 counts and 4 times", labels)
 	}
@@ -63,19 +63,19 @@ func TestConsole(t *testing.T) {
 
 func (b *checkedBrowser) seesWhoMayOpenWhat(refused string) {
 	b.clicks("Access")
-	b.checks("routes", "Who may open what", "In group dev/finance", "1 healthy")
+	b.checks("routes", "Who can access what", "In group dev/finance", "1 healthy")
 	b.clicks("billing")
-	b.checks("route", "1 of 2 known users may open billing", "bob@example.com")
+	b.checks("route", "1 of 2 known users can access billing", "bob@example.com")
 	b.clicks("Identity providers")
 	b.checks("providers", "1 identity provider", "OpenID Connect", "Answers")
 	b.clicks("Access")
 	b.does("search", chromedp.SendKeys("#q", "example"+kb.Enter))
-	b.checks("user-not-found", "No user, group or route is called", "bob@example.com")
+	b.checks("user-not-found", "No user, group or route is named", "bob@example.com")
 	b.clicks("ana@example.com")
-	b.checks("user", "ana@example.com may open 1 of 2 routes")
+	b.checks("user", "ana@example.com can access 1 of 2 routes")
 	b.clicks("Where they were refused, and why")
 	b.clicks("Why?")
-	b.checks("request", "ana@example.com may not open billing", "the same answer", refused)
+	b.checks("request", "ana@example.com was denied access to billing", "the same decision", refused)
 	if copied := b.copies(); copied != refused {
 		b.t.Errorf("the button copies %q, want %q", copied, refused)
 	}
@@ -92,7 +92,7 @@ func (b *checkedBrowser) appliesAChange() {
 			b.t.Fatal(err)
 		}
 		b.does("choose the file", chromedp.SetUploadFiles("#file", []string{file}))
-		b.clicks("Show who gains and who loses")
+		b.clicks("Preview access changes")
 	}
 	b.clicks("Access")
 	upload("kind: Route\nname: billing\nhots: [billing.localhost]\n")
@@ -135,11 +135,11 @@ func (b *checkedBrowser) handlesKeys() {
 	b.clicks("Keys")
 	b.clicks("bootstrap")
 	b.checks("key", "us-east-1 in us-east", "allowed")
-	b.clicks("Revoke this key for good…")
-	b.checks("key-revoke", "Revoke the key bootstrap for good?", "The mesh would refuse this.")
+	b.clicks("Revoke this key permanently…")
+	b.checks("key-revoke", "Revoke the key bootstrap permanently?", "The mesh would refuse this.")
 	b.clicks("Keys")
 	b.clicks("edge")
-	b.clicks("Revoke this key for good…")
+	b.clicks("Revoke this key permanently…")
 	b.does("say why", chromedp.SendKeys("#reason", "found in a repository"))
 	b.clicks("Revoke edge")
 	b.checks("key-revoked", "The key edge is revoked", "The change is in force on 3 of 3 nodes")
@@ -150,7 +150,7 @@ func (b *checkedBrowser) provesTheAuditLog() {
 	b.checks("audit", "entries in the last hour", "Live.")
 	b.readsTimesInTheOwnZone()
 	b.does("search", chromedp.SendKeys("#q", "/later"+kb.Enter))
-	b.checks("audit-nothing", "No entry for “/later”", "Live.")
+	b.checks("audit-nothing", "No entries for “/later”", "Live.")
 	ana := b.mesh.Person("ana")
 	ana.SignsIn(b.mesh.In("us-east"), b.mesh.Hosts.Echo)
 	ana.Asks(b.mesh.In("us-east"), b.mesh.Hosts.Echo, "/later", http.StatusOK)
@@ -159,7 +159,7 @@ func (b *checkedBrowser) provesTheAuditLog() {
 	b.searchesDays()
 	b.clicks("Check the whole log")
 	b.clicks("Check the whole log now")
-	b.checks("proof", "was changed, and none between them is missing", "ap-south-1")
+	b.checks("proof", "No tampering or gaps found in", "ap-south-1")
 }
 
 func (b *checkedBrowser) seesThePagesOfUsers() {
@@ -199,7 +199,7 @@ func (b *checkedBrowser) seesThePagesOfUsers() {
 	b.checks("sign-out", "Sign out?")
 	b.seesTheLogo()
 	b.visits(west.URL(b.mesh.Hosts.SignIn, "/.iapmesh/callback"))
-	b.checks("sign-in-failed", "This sign-in cannot be finished")
+	b.checks("sign-in-failed", "This sign-in cannot be completed")
 	b.visits(west.Console + "/sessions")
 	b.checks("console-logo", "signed in")
 	b.seesTheLogo()
@@ -240,22 +240,22 @@ func (b *checkedBrowser) connectsAnMCPClient() {
 // seesNodesFail watches the overview while one control node is lost, and then the quorum.
 func (b *checkedBrowser) seesNodesFail() {
 	b.visits(b.mesh.In("eu-west").Console + "/")
-	b.reads("Nothing to do.", "Live.")
+	b.reads("No action needed.", "Live.")
 	b.mesh.In("ap-south").Kill()
-	b.checks("overview-problem", "2 of 3 regions serve users", "No other proxy serves ap-south", "What to do:")
+	b.checks("overview-problem", "2 of 3 regions are serving users", "No other proxy serves ap-south", "What to do:")
 	b.clicks("Show ap-south-1")
-	b.checks("node", "ap-south-1 has not answered", "What this means", "If one more control node stops")
+	b.checks("node", "ap-south-1 has not responded", "What this means", "If one more control node stops")
 	b.clicks("Quarantine, remove or revoke it…")
-	b.checks("node-stop", "Stop ap-south-1?", "Revoke ap-south-1 for good")
+	b.checks("node-stop", "Stop ap-south-1?", "Revoke ap-south-1 permanently")
 	b.clicks("Sessions")
 	b.clicks("Connections")
-	b.checks("connections-incomplete", "This list is not complete", "ap-south-1", "It cannot be reached")
+	b.checks("connections-incomplete", "This list is incomplete", "ap-south-1", "It cannot be reached")
 	b.clicks("Overview")
 	b.reads("Live.")
 	b.mesh.In("us-east").Kill()
-	b.checks("overview-no-leader", "The state of the mesh is not known", "This page shows what it knew")
+	b.checks("overview-no-leader", "Mesh status is unknown", "This page shows data from")
 	b.clicks("Access")
-	b.reads("This page shows what it knew", "In group dev/finance")
+	b.reads("This page shows data from", "In group dev/finance")
 }
 
 // checkedBrowser is a browser that checks pages.

@@ -22,7 +22,7 @@ import (
 )
 
 const (
-	confirm = "Confirm that it is you"
+	confirm = "Verify your identity"
 	// A step-up must lead back to all of an address.
 	queryAndFragment = "?tab=a%20b#/view/1?c=(d)"
 )
@@ -102,8 +102,8 @@ func TestDevicesByOthers(t *testing.T) {
 			l.visits(c.balancer.URL(laptopsHost, "/hello"))
 			l.signsIn()
 			l.presses(confirm, "a managed device")
-			l.presses("Try again", "This is no managed device")
-			l.reads("This is no managed device")
+			l.presses("Try again", "This is not a managed device")
+			l.reads("This is not a managed device")
 			l.visits(c.balancer.URL(mixedHost, "/strong/open"))
 			l.isServedAt(c.balancer.URL(mixedHost, "/strong/open"))
 		})
@@ -122,10 +122,10 @@ func (l *laptop) stepsUp(origin string) {
 	device := origin + "/strong/device" + queryAndFragment
 	l.visits(device)
 	l.signsIn()
-	l.presses(confirm, "needs a managed device")
+	l.presses(confirm, "requires a managed device")
 	l.isServedAt(device)
 	for _, step := range []struct{ path, needs string }{
-		{"/strong/mfa", "needs a fresh second factor"}, {"/strong/passkey", "such as a passkey"},
+		{"/strong/mfa", "requires recent MFA"}, {"/strong/passkey", "such as a passkey"},
 	} {
 		l.visits(origin + step.path + queryAndFragment)
 		l.presses(confirm, step.needs)
@@ -183,7 +183,7 @@ func (l *laptop) signsInACommandLine(origin, device string) *userTerminal {
 	flags := []string{"--no-browser=false", "--step-up", "device=laptops"}
 	return l.logsIn(origin, flags, func(address string) string {
 		l.visits(address)
-		l.presses("Sign in the command line", "on the managed device "+device)
+		l.presses("Sign in to the CLI", "on the managed device "+device)
 		l.reads("http://127.0.0.1:")
 		return ""
 	})
@@ -194,7 +194,7 @@ func (l *laptop) pastesTheCode(origin string) *userTerminal {
 	l.t.Helper()
 	return l.logsIn(origin, []string{"--no-browser"}, func(address string) string {
 		l.visits(address)
-		l.presses("Sign in the command line")
+		l.presses("Sign in to the CLI")
 		l.reads("Paste this code")
 		return l.sees(`document.querySelector("code#copy").textContent`, "@")
 	})

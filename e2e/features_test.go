@@ -100,7 +100,7 @@ func TestFeatureGate(t *testing.T) {
 	t.Log("one flag quarantines it")
 	control.Stop()
 	harness.Says(admin, false, "update", "apply", "-f", change, "--quarantine-outdated")
-	harness.Says(admin, false, "node px-us is quarantined, and lacks feature posture", "status")
+	harness.Says(admin, false, "node px-us is quarantined and lacks feature posture", "status")
 	harness.Says(admin, false, "nodes cannot go back to", "status", "-o", "wide")
 	harness.Eventually(t, harness.ReadyWithin, "px-us is not ready", func() error {
 		if proxy.Readyz() == nil {
@@ -113,7 +113,7 @@ func TestFeatureGate(t *testing.T) {
 	t.Log("a node that was away returns with the release")
 	control.Start(old)
 	neverServes(control, ana)
-	harness.Says(admin, false, "node ctl-ap is quarantined, and lacks feature posture", "status")
+	harness.Says(admin, false, "node ctl-ap is quarantined and lacks feature posture", "status")
 
 	t.Log("the release cannot join")
 	address := nodetest.Addresses(t)
@@ -125,7 +125,7 @@ func TestFeatureGate(t *testing.T) {
 	t.Log("after its upgrade, a node is released and decides by the change")
 	proxy.Stop()
 	proxy.Start(next)
-	const release = "node quarantine px-us --undo --reason upgraded"
+	const release = "quarantine node px-us --undo --reason upgraded"
 	harness.Says(admin, false, "(iapmesh "+release+")", "status")
 	harness.Says(admin, false, "px-us", strings.Fields(release)...)
 	admin.Run("apply", "-f", m.Write("far.yaml", m.Route("far", "/farther", harness.FarRegion)), "--wait")

@@ -24,7 +24,7 @@ func doctorSays(m *harness.DevMesh, texts ...string) {
 // warnsOfLogin waits until status has this cause for the route. Empty: until it has none.
 func warnsOfLogin(m *harness.DevMesh, route, cause string) {
 	m.T.Helper()
-	warning := regexp.MustCompile(`cannot log in at upstream \S+ of route ` + route + `: .*`)
+	warning := regexp.MustCompile(`cannot log in to upstream \S+ of route ` + route + `: .*`)
 	harness.Eventually(m.T, harness.DoneWithin, "status says whether the mesh can log in", func() error {
 		out, err := m.Try("status", "-o", "json")
 		if got := warning.FindString(out); err == nil && ((got == "") != (cause == "") || !strings.Contains(got, cause)) {

@@ -76,9 +76,10 @@ func (s *mysqlStory) choosesTheAccount() {
 	s.ana.isRefused(databaseHost, "mysql -u reader -p"+s.password+" -e ''", `1045 .*iapmesh: wrong password`)
 	s.ana.isRefused(databaseHost, "mysql -u reader mysql -e ''", `1044 .*to database 'mysql'`)
 	signsInCommandLine(s.ana.person, s.mesh.In("eu-west"), "other.localhost", s.ana.env)
-	s.ana.isRefused("other.localhost", "mysql -u reader -e ''", `iapmesh: .*set-up is at fault`)
+	s.ana.isRefused("other.localhost", "mysql -u reader -e ''", `iapmesh: .*This is a configuration problem`)
 	harness.WriteFile(s.t, s.mesh.Dir+"/open.yaml", strings.Replace(s.route, "groups: [dev/finance]", "anyone: true", 1))
-	if out, err := s.mesh.Try("apply", "-f", "open.yaml"); err == nil || !strings.Contains(fmt.Sprint(out, err), "anyone: not possible") {
+	if out, err := s.mesh.Try("apply", "-f", "open.yaml"); err == nil ||
+		!strings.Contains(fmt.Sprint(out, err), "anyone: cannot be used") {
 		s.t.Errorf("apply with anyone: %v: %s", err, out)
 	}
 }
@@ -141,7 +142,7 @@ func (s *mysqlStory) isCheckedByDoctor() {
 	warnsOfLogin(s.mesh, "other", "TLS fails: tls: failed to verify certificate")
 	doctorSays(s.mesh, "the mesh can log in as reader", "the mesh can log in as owner", "TLS fails")
 	s.sql("ALTER USER reader IDENTIFIED BY 'another'")
-	s.ana.isRefused(databaseHost, "mysql -u reader -e ''", `iapmesh: .*set-up is at fault`)
+	s.ana.isRefused(databaseHost, "mysql -u reader -e ''", `iapmesh: .*This is a configuration problem`)
 	warnsOfLogin(s.mesh, "orders", "it refuses the password of the account reader, from the secret shop-reader")
 	s.sql("ALTER USER reader IDENTIFIED BY '" + s.password + "'")
 	s.ana.prints("mysql -u reader -Nse 'SELECT 1'", "1")
@@ -153,7 +154,8 @@ func (s *mysqlStory) noticesAnExpiredPassword() {
 	s.t.Helper()
 	s.sql("ALTER USER owner PASSWORD EXPIRE")
 	doctorSays(s.mesh, "the password of the account owner has expired")
-	s.bob.isRefused(databaseHost, `mysql -u owner -e "SET PASSWORD = PASSWORD('mine')"`, `iapmesh: .*set-up is at fault`)
+	s.bob.isRefused(databaseHost, `mysql -u owner -e "SET PASSWORD = PASSWORD('mine')"`,
+		`iapmesh: .*This is a configuration problem`)
 	s.sql("ALTER USER owner IDENTIFIED BY '" + s.password + "'")
 	s.bob.prints("mysql -u owner -Nse 'SELECT 1'", "1")
 }
@@ -202,7 +204,7 @@ func (s *mysqlStory) endsStatements() {
 	s.mesh.Run("revoke", "user", s.ana.person.Username, "--wait")
 	s.awaitEndless(0)
 	_ = cmd.Wait() // its output says more
-	if err := harness.Contains(out.String(), "iapmesh: The connection was closed, because your session has ended"); err != nil {
+	if err := harness.Contains(out.String(), "iapmesh: The connection was closed because your session has ended"); err != nil {
 		s.t.Error(err)
 	}
 	s.ana.hasRecorded(`error=interrupted event=result .*sql=SELECT BENCHMARK`, `event=cancel .*process=\d+`)

@@ -30,13 +30,13 @@ func (b *checkedBrowser) playsARecording() {
 	b.visits(b.mesh.In("eu-west").Console + "/recordings")
 	harness.Eventually(b.t, harness.DoneWithin, "both recordings have ended", func() error {
 		b.visits(b.location())
-		if text := b.script("document.body.innerText"); strings.Contains(text, "not stored yet") {
+		if text := b.script("document.body.innerText"); strings.Contains(text, "not fully stored yet") {
 			return errors.New(text)
 		}
 		return harness.Contains(b.script("document.body.innerText"), "2 recordings")
 	})
 	b.does("search", chromedp.SendKeys("#server", "build"+kb.Enter))
-	b.checks("recordings", "audit recordings --server build", "2 recordings", "ana@example.com", "as deploy")
+	b.checks("recordings", "get recordings --server build", "2 recordings", "ana@example.com", "as deploy")
 	b.clicks("Play")
 	b.reads("$ echo hello world", "<img src=x", "load average", "erased line")
 	id := strings.Split(b.location(), "/")[4]

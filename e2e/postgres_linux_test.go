@@ -77,11 +77,11 @@ func (s *postgresStory) choosesTheRole() {
 	s.t.Helper()
 	s.ana.prints(`psql -XAt -U reader -c "SELECT current_user, current_setting('application_name'), ssl FROM pg_stat_ssl `+
 		`WHERE pid = pg_backend_pid()"`, "reader|ana@example.com psql|t")
-	s.ana.isRefused(postgresHost, "psql -X -U owner -c ''", `FATAL: +iapmesh: .*/.iapmesh/access/owner to ask`)
+	s.ana.isRefused(postgresHost, "psql -X -U owner -c ''", `FATAL: +iapmesh: .*/.iapmesh/access/owner to request`)
 	s.bob.isRefused(postgresHost, "psql -X -U postgres -c ''", `FATAL: +iapmesh: .*access`)
 	s.ana.isRefused(postgresHost, "psql -X -U reader absent -c ''", `database "absent" does not exist`)
 	signsInCommandLine(s.ana.person, s.mesh.In("eu-west"), "other.localhost", s.ana.env)
-	s.ana.isRefused("other.localhost", "psql -X -U reader -c ''", `FATAL: +iapmesh: .*set-up is at fault`)
+	s.ana.isRefused("other.localhost", "psql -X -U reader -c ''", `FATAL: +iapmesh: .*This is a configuration problem`)
 	harness.Eventually(s.t, harness.DoneWithin, "the audit log says why", func() error {
 		if out, err := s.mesh.Try("audit", "query", "--route", "other"); !strings.Contains(out, "verify certificate") {
 			return fmt.Errorf("%s: %w", out, err)
@@ -119,7 +119,7 @@ func (s *postgresStory) isCheckedByDoctor() {
 	s.t.Helper()
 	warnsOfLogin(s.mesh, "other", "TLS fails: tls: failed to verify certificate")
 	s.sql("ALTER ROLE reader PASSWORD 'another'")
-	s.ana.isRefused(postgresHost, "psql -X -U reader -c ''", `FATAL: +iapmesh: .*set-up is at fault`)
+	s.ana.isRefused(postgresHost, "psql -X -U reader -c ''", `FATAL: +iapmesh: .*This is a configuration problem`)
 	warnsOfLogin(s.mesh, "orders", "it refuses the password of the role reader, from the secret orders-reader")
 	s.sql("ALTER ROLE reader PASSWORD '" + s.password + "'")
 	doctorSays(s.mesh, "the mesh can log in as reader", "the mesh can log in as owner", "TLS fails")

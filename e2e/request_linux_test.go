@@ -18,8 +18,8 @@ func (s *sshStory) asksForAnAccount() {
 	s.applies(strings.Replace(s.route(), "accounts: [deploy]}",
 		"accounts: [root]}\n  - {groups: [temporary/deploy], accounts: [deploy]}", 1) + recordsContent + `---
 {kind: TemporaryGroup, name: deploy, requesters: [dev/engineering], approvers: [dev/finance], max: 1h}`)
-	link := "Open " + s.In("eu-west").URL(s.Hosts.SignIn, "/.iapmesh/access/deploy") + " to ask"
-	s.fails("ssh "+deploy+" true", link)
+	link := "Open " + s.In("eu-west").URL(s.Hosts.SignIn, "/.iapmesh/access/deploy")
+	s.fails("ssh "+deploy+" true", link+" to request")
 	asking := s.opensTerminal("env NO_COLOR= TERM=xterm iapmesh request deploy --reason 'a release' --for 2s")
 	asking.shows("\x1b[2KWaiting for an approver (")
 	asking.types("\x03", "^C")
@@ -59,7 +59,7 @@ func (s *sshStory) asksForAnAccount() {
 		s.t.Error(err)
 	}
 	term.shows("iapmesh: Your access as deploy ends in ")
-	term.shows(link + " for more time")
+	term.shows(link + " to ask for more time")
 	s.applies(s.route() + recordsContent)
 }
 

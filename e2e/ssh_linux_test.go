@@ -287,7 +287,7 @@ func (s *sshStory) refusesOtherServers() {
 	s.t.Helper()
 	s.hostKey = s.does("ssh-keygen -q -t rsa -N '' -f host_ca; cat host_ca.pub")
 	s.applies(s.route() + recordsContent)
-	s.fails("ssh "+deploy+" true", "host key is not the one that the route names")
+	s.fails("ssh "+deploy+" true", "host key does not match the route's host_key")
 	s.showsHostCertificate("127.0.0.1")
 	s.does("ssh " + deploy + " true")
 
@@ -305,7 +305,7 @@ func (s *sshStory) floods() {
 	master.shows("$ ")
 	flood := s.opensTerminal(`bash -c 'for i in $(seq 70); do
 		ssh -S shared -o ProxyCommand=false -n -tt ` + deploy + ` yes >/dev/null & done; wait'`)
-	master.shows("64 channels at once")
+	master.shows("at most 64 open channels")
 	before, slowest := peakMemory(s.t, s.In("us-east").PID), time.Duration(0)
 	for began := time.Now(); time.Since(began) < 5*time.Second; {
 		asked := time.Now()

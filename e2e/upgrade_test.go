@@ -40,7 +40,7 @@ func upgradesAndGoesBack(t *testing.T, old, release string) {
 	u.Named("ctl-ap").Answers(bob, "/", http.StatusOK)
 	u.By(old).Run("revoke", "user", bob.Subject, "--block", "--wait")
 	if release == "0.2" {
-		harness.Says(u.By(u.current), true, "the leader's release does not know --private",
+		harness.Says(u.By(u.current), true, "the leader's version does not support --private",
 			"key", "issue", "--name", "plant", "--private", "--grant", "proxy", "--region", "plant", "--routes", "app")
 	}
 	u.load = startLoad(u.MixedMesh, ana, bob)
@@ -59,7 +59,7 @@ func upgradesAndGoesBack(t *testing.T, old, release string) {
 		}
 	}
 	harness.Eventually(t, harness.DoneWithin, "revoke user no longer warns of old nodes", func() error {
-		if out := admins[1].Run("revoke", "user", "dev/nobody"); !strings.Contains(out, "must authenticate anew") {
+		if out := admins[1].Run("revoke", "user", "dev/nobody"); !strings.Contains(out, "must reauthenticate") {
 			return errors.New(out)
 		}
 		return nil
@@ -161,7 +161,7 @@ func (u *upgrade) revokedMeansOut(*harness.MixedNode) {
 	admin, old, current := u.By(u.current), u.Named("ctl-ap"), u.Named("px-us")
 	who := old.SignsIn()
 	out := admin.Run("revoke", "user", who.Subject, "--wait")
-	warns := strings.Contains(out, "too old to ask") && strings.Contains(out, old.Name) &&
+	warns := strings.Contains(out, "too old to make a revoked user reauthenticate") && strings.Contains(out, old.Name) &&
 		strings.Contains(out, who.Subject+" --block")
 	if warns != u.oldLacks(feature.Reauthentication) {
 		u.T.Errorf("%s runs %s, and revoke user says:\n%s", old.Name, u.release, out)
@@ -179,7 +179,7 @@ func (u *upgrade) revokedMeansOut(*harness.MixedNode) {
 
 	stolen := []harness.Member{who, old.SignsInAgain(who), current.SignsInAgain(who)}
 	out = admin.Run("revoke", "user", who.Subject, "--block", "--wait")
-	_, ignoring, _ := strings.Cut(out, "refuse only the account: ")
+	_, ignoring, _ := strings.Cut(out, "block only the account: ")
 	if strings.Contains(ignoring, old.Name) != u.oldLacks(feature.BlockAddress) {
 		u.T.Errorf("%s runs %s, and revoke user --block says:\n%s", old.Name, u.release, out)
 	}

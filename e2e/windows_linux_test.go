@@ -21,7 +21,7 @@ func TestWindowsByOthers(t *testing.T) {
 		s := startSSHStory(t, "  - {services: [ci]}\n---\n{kind: Service, name: ci}\n")
 		here, windows := s.In("eu-west"), wine.program(t, s.DevMesh, sshHost)
 		host := strings.TrimPrefix(here.URL(sshHost, ""), "https://")
-		s.fails(windows+" status", `no command "status"`)
+		s.fails(windows+" status", `unknown command "status"`)
 		s.fails(windows+" token "+host, "iapmesh login")
 		signsInCommandLine(s.Person("ana"), here, sshHost, s.env)
 		for command, want := range map[string]string{

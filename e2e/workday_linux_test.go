@@ -275,7 +275,7 @@ func (d *workday) renewals(result string) int {
 // warns is nil if status says, or does not say, that the provider does not answer.
 func (d *workday) warns(wanted bool) error {
 	out, err := d.Try("status")
-	if err == nil && strings.Contains(out, "does not answer the leader") != wanted {
+	if err == nil && strings.Contains(out, "is not responding to the leader") != wanted {
 		err = errors.New(out)
 	}
 	return err

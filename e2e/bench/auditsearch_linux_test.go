@@ -280,7 +280,7 @@ func (a *auditor) overview(int) {
 
 // auditPage opens the page as it is, and with a filter.
 func (a *auditor) auditPage(round int) {
-	path, heading := "/audit", `records\. A request`
+	path, heading := "/audit", `records\. Each entry`
 	fits, early := func(request) bool { return true }, func(audit.Record) bool { return true }
 	switch round {
 	case 1:

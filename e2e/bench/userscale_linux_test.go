@@ -209,7 +209,7 @@ func (b *userBench) askAboutOneUser() {
 		b.prints(seededEmail(i), "get", "sessions", seededEmail(i))
 	})
 	b.measure(userFigure{name: "access USER", perUser: true}, rounds, func(i int) {
-		b.prints(seededEmail(i)+" may open", "access", seededEmail(i))
+		b.prints(seededEmail(i)+" can access", "access", seededEmail(i))
 	})
 	b.measure(userFigure{name: "SCIM deactivation", perUser: true}, rounds, func(i int) {
 		if err := b.deactivate(deactivated + i); err != nil {
@@ -231,7 +231,7 @@ func (b *userBench) openPages() {
 		{"/", "px-eu"},
 		{"/access", companyRoute(0)},
 		{"/access/route/" + companyRoute(0), oldest},
-		{"/access/user?q=" + oldest, oldest + " may open"},
+		{"/access/user?q=" + oldest, oldest + " can access"},
 		{"/access/user?q=nobody@example.com", "No user, group or route"},
 		{"/access/providers", "OpenID Connect"},
 		{"/sessions", "users are signed in"},
@@ -250,7 +250,7 @@ func (b *userBench) openPages() {
 func (b *userBench) askAboutAllUsers() {
 	last := seededEmail(b.seeded - 2)
 	for _, change := range []struct{ name, deny, want string }{
-		{"one user loses", "{emails: [" + last + "]}", "takes " + companyRoute(0) + " from 1 user"},
+		{"one user loses", "{emails: [" + last + "]}", "removes access to " + companyRoute(0) + " for 1 user"},
 		{"all users lose", "{domains: [example.com]}", fmt.Sprintf("for %d known users", b.seeded)},
 	} {
 		file := b.Write("change.yaml", b.scaleRoute(0)+"deny: ["+change.deny+"]\n")

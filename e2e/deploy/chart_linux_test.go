@@ -282,16 +282,17 @@ func chartCreatesOneMesh(k *harness.KubeCluster) {
 	before := k.Does(secrets)
 
 	k.Does(job("disk") + "; " + job("lost"))
-	k.Refuses(job("disk")+" --trust-domain=other.example.com", "cannot change")
+	k.Refuses(job("disk")+" --trust-domain=other.example.com", "cannot be changed")
 	k.Does("kubectl delete secret mesh-created")
-	k.Refuses(job("lost"), "the Secret mesh-admin exists already")
+	k.Refuses(job("lost"), "the Secret mesh-admin already exists")
 	k.Does(job("disk"))
 	if k.Does(secrets) != before {
 		k.T.Error("the Secrets have changed")
 	}
 	k.Does("kubectl delete secret mesh-created mesh-admin iapmesh-join mesh-aggregator-join")
-	k.Refuses(job("lost")+" --control-nodes="+harness.KubeAddress+":6443", "a node runs at")
-	k.Refuses(`sed -i 's/addresses: \[/&"`+harness.KubeAddress+`:6443",/' node.yaml; `+job("lost"), "a node runs at")
+	k.Refuses(job("lost")+" --control-nodes="+harness.KubeAddress+":6443", "a node is already running at")
+	k.Refuses(`sed -i 's/addresses: \[/&"`+harness.KubeAddress+`:6443",/' node.yaml; `+job("lost"),
+		"a node is already running at")
 	if left := k.Does("ls lost; " + secrets); left != "" {
 		k.T.Errorf("a second mesh: %s", left)
 	}

@@ -25,7 +25,7 @@ func chartAdmitsOnlyItsPods(k *harness.KubeCluster) {
 			"127.0.1.2 mesh-1.mesh-nodes.$namespace.svc" "127.0.1.3 mesh-2.mesh-nodes.$namespace.svc" \
 			"127.0.1.4 mesh-aggregator-0.mesh-aggregator-nodes.$namespace.svc" >>/etc/hosts
 		job`)
-	if !strings.Contains(log, "admit only pods with a token") || !strings.Contains(log, "signing keys") {
+	if !strings.Contains(log, "admit only pods in this cluster") || !strings.Contains(log, "signing keys") {
 		k.T.Errorf("the Job does not say what its keys demand: %s", log)
 	}
 	starts := func(pod, address string) {
@@ -50,8 +50,8 @@ func chartAdmitsOnlyItsPods(k *harness.KubeCluster) {
 	k.Does(asKubelet + `iapmesh describe node mesh-aggregator-0 | grep -E "vouched for +system:serviceaccount:$namespace:default"`)
 
 	const joins = "; pod mesh-1 127.0.1.2 --join-timeout=1m"
-	const notForKey = "audience or claims are not those"
-	k.Refuses(asKubelet+"sed -i s/IAPMESH_JOIN_TOKEN_FILE/UNUSED/ objects.json"+joins, "demands a token")
+	const notForKey = "audience or claims do not match"
+	k.Refuses(asKubelet+"sed -i s/IAPMESH_JOIN_TOKEN_FILE/UNUSED/ objects.json"+joins, "requires a token")
 	k.Does(asKubelet + "read_objects")
 	k.Refuses(asKubelet+"ACCOUNT=iapmesh project mesh-1"+joins, notForKey)
 	k.Refuses(asKubelet+"AUDIENCE=https://kubernetes.default.svc project mesh-1"+joins, notForKey)
@@ -94,8 +94,9 @@ func chartSaysThatKeysNeedNoToken(k *harness.KubeCluster) {
 	k.Does(upgrade + " --set create.token=always")
 	k.Refuses(job, "No mesh was created")
 	k.Does(upgrade)
-	const why = "no signed JWT"
-	if log := k.Does(job); !strings.Contains(log, "Whoever copies these keys can join") || !strings.Contains(log, why) {
+	const why = "not a signed JWT"
+	if log := k.Does(job); !strings.Contains(log, "Anyone who copies these keys can join") ||
+		!strings.Contains(log, why) {
 		k.T.Errorf("the Job does not say that its keys need no token: %s", log)
 	}
 	k.Does(asKubelet + "secret iapmesh-join key | grep ^iapk_; secret mesh-aggregator-join key | grep ^iapk_")

@@ -24,7 +24,7 @@ func TestOldNodeNeverLeadsWithAKeyThatDemandsAToken(t *testing.T) {
 
 	m, n := harness.StartControlNode(t, old)
 	admin := m.By(harness.Binary(t))
-	harness.Says(admin, true, "the leader's release does not know --issuer", issue...)
+	harness.Says(admin, true, "the leader's version does not support --issuer", issue...)
 	if keys := admin.Run("get", "keys", "--all"); strings.Contains(keys, "pods") {
 		t.Errorf("it has issued a key:\n%s", keys)
 	}
@@ -65,7 +65,7 @@ func TestTerraformKeepsAKeyThatDemandsAToken(t *testing.T) {
 	first := keyInForce()
 
 	admin.Run("key", "rotate", "pods")
-	tf.run("plan -detailed-exitcode", "No changes", "was rotated without Terraform")
+	tf.run("plan -detailed-exitcode", "No changes", "was rotated outside Terraform")
 	harness.ReplaceInFile(t, example, "key_wo_version = 1", "key_wo_version = 2")
 	tf.run("apply -auto-approve", "0 added, 1 changed")
 	if keyInForce() == first {

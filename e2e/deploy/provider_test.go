@@ -141,7 +141,7 @@ func TestTerraformProvider(t *testing.T) {
 	tf.run("init")
 
 	// The development mesh has Settings already.
-	tf.refuses("apply -auto-approve -target=iapmesh_settings.mesh", "Settings/mesh exists already",
+	tf.refuses("apply -auto-approve -target=iapmesh_settings.mesh", "Settings/mesh already exists",
 		"terraform import ADDRESS mesh")
 	tf.run("import iapmesh_settings.mesh mesh")
 	tf.run("apply -auto-approve", "8 added, 1 changed")

@@ -165,12 +165,12 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 		t.Errorf("a key that has expired has no successor:\n%s", keys)
 	}
 	m.Run("key", "revoke", "handed-over", "--cascade", "keep", "--reason", "in a build log")
-	tf.run("plan -detailed-exitcode", "No changes", "was revoked by", "(in a build log)", "raise key_wo_version")
+	tf.run("plan -detailed-exitcode", "No changes", "was revoked by", "(in a build log)", "increment key_wo_version")
 	hand(3)
 	tf.run("apply -auto-approve", "0 added, 1 changed")
 	keys := filepath.Join(tf.dir, "keys.tf")
 	harness.ReplaceInFile(t, keys, `["eu-west"]`, `["us-east"]`)
-	tf.refuses("plan", "A key keeps its regions", "also raise key_wo_version")
+	tf.refuses("plan", "Cannot change a key's regions", "also increment key_wo_version")
 	harness.ReplaceInFile(t, keys, `["us-east"]`, `["eu-west"]`)
 
 	if err := os.Remove(imports); err != nil {

@@ -53,7 +53,7 @@ func TestTerraformRefusesMistakes(t *testing.T) {
 			`deny = [terraform_data.later.output, { emails = [terraform_data.later.id, "*@example.com"] }]`),
 		routeWith("c", `deny = [{ groups = ["okta/“a”"] }]`))
 	tf.run("validate", "The mesh refuses to create or change this Route") // it may have them already
-	tf.refuses("plan", `allow[0]: unknown key "path"`, "Error: Invalid deny", `deny[1]: e-mail address "*@example.com"`,
+	tf.refuses("plan", `allow[0]: unknown key "path"`, "Error: Invalid deny", `deny[1]: email address "*@example.com"`,
 		`deny[0]: group "okta/“a”"`)
 }
 
@@ -123,7 +123,7 @@ func TestTerraformNestedAttributes(t *testing.T) {
 				`"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl\n" }]`, 1)+fleetAndMySQL))
 	tf.run("init")
 	tf.run("apply -auto-approve", `+ allow = [ + { + anyone = true + ips = [ + (sensitive value), ]`,
-		`+ url = (known after apply)`, `methods = "read"`, "Warning: Warnings of the mesh", "Route/b: a script on")
+		`+ url = (known after apply)`, `methods = "read"`, "Warning: The mesh reported warnings", "Route/b: a script on")
 	tf.run("plan -detailed-exitcode", "No changes")
 	if got := m.Run("get", "route", "b", "-o", "yaml"); !strings.Contains(got, "mfa: 168h") {
 		t.Errorf("the mesh has\n%s", got)

@@ -141,19 +141,19 @@ func TestTerraformRenamesAtomically(t *testing.T) {
 	}
 	const schedule = "iapmesh_schedule.s.name"
 	tf.write(config("", schedule)...)
-	tf.saysNothingOf("plan", "would refuse")
+	tf.saysNothingOf("plan", "would reject")
 	tf.run("apply -auto-approve", "8 added",
-		"Checked together with the planned changes of Schedule/office, TemporaryGroup/oncall.")
+		"Checked together with the planned changes to Schedule/office, TemporaryGroup/oncall.")
 
 	g.keepsAnaOut([]string{"/admin", "/reports", "/vault"}, func() {
 		misspelt := config("", schedule)
 		misspelt[3] = config("-2", `"offce"`)[3]
 		tf.write(misspelt...)
-		tf.run("plan", "The leader would refuse the change of Route/admin-2", `there is no schedule "offce"`)
+		tf.run("plan", "The leader would reject the change to Route/admin-2", `there is no schedule "offce"`)
 		tf.refuses("apply -auto-approve", "Cannot rename Route/admin to admin-2")
 
 		tf.write(config("-2", schedule)...)
-		tf.saysNothingOf("plan", "would refuse", "does not update the references")
+		tf.saysNothingOf("plan", "would reject", "does not update the references")
 		tf.run("apply -auto-approve", "The rename of Route/vault also updates other resources",
 			"0 added, 8 changed, 0 destroyed")
 		tf.run("plan -detailed-exitcode", "No changes")
@@ -303,7 +303,7 @@ func TestTerraformPlanShowsTheDryRun(t *testing.T) {
 	for _, as := range []*terraform{tf, tf.as("reviewer")} {
 		as.run("plan", "Route/part-0 becomes public", "Who gains access to part-1: 1 user: ana@example.com",
 			"Access may be wider without Route/part-2", "its requests go to Route/echo",
-			"The leader would refuse the change of Route/wrong", `there is no TemporaryGroup "nobody"`,
+			"The leader would reject the change to Route/wrong", `there is no TemporaryGroup "nobody"`,
 			"The leader cannot check Route/unknown yet", "known only during the apply: title",
 			"The leader checks each change separately", "The apply will overwrite the existing secret token")
 	}

@@ -219,7 +219,7 @@ func (c *customer) installsProvider(client providerClient) {
 
 	c.sees("mkdir dist; rm "+client.settings, "")
 	c.gets("root/dist", c.served+"/terraform")
-	copies := pageExample(c.t, providerPage, "Without a mirror", "sh")
+	copies := pageExample(c.t, providerPage, "`make release`", "sh")
 	c.sees(copies+initialize(">= 0.3", ""), "(unauthenticated)")
 }
 

@@ -45,11 +45,11 @@ func TestSetupInATerminal(t *testing.T) {
 	began := time.Now()
 	second := harness.OpenTerminal(t, iapmesh(setup...))
 	second.Answers(slices.Insert(slices.Clone(n.answers), secret-1,
-		harness.Exchange{Prompt: "Client ID", Answer: "iapmush"}, harness.Exchange{Prompt: "Go on all the same?", Answer: ""})...)
+		harness.Exchange{Prompt: "Client ID", Answer: "iapmush"}, harness.Exchange{Prompt: "Continue anyway?", Answer: ""})...)
 	shown := second.Ends(0)
 	for text, want := range map[string]bool{
 		n.origin("auth") + "/.iapmesh/callback": true, "check the client ID": true, "Then open:       " + n.origin("app"): true,
-		"Nothing renews them": true, "within 90 days": true, "iapmesh doctor": true,
+		"Not renewed automatically": true, "within 90 days": true, "iapmesh doctor": true,
 		"the-secret": false, "warning": false,
 	} {
 		if strings.Contains(shown, text) != want {

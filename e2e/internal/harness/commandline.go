@@ -112,8 +112,9 @@ func (c *CommandLine) VerifiesAuditLog() string {
 	c.T.Helper()
 	var out string
 	Eventually(c.T, DoneWithin, "the audit log is proved", func() (err error) {
-		if out, err = c.Try("audit", "verify"); err != nil &&
-			strings.Contains(err.Error(), "is not what the nodes wrote") {
+		out, err = c.Try("audit", "verify")
+		// Older releases start this message differently, so match only its end.
+		if err != nil && strings.Contains(err.Error(), "what the nodes wrote") {
 			c.T.Fatalf("%v\n%s", err, out)
 		}
 		return err
