@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"reflect"
+	"slices"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
@@ -16,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/system"
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
 	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/resource"
 )
 
 // Opening lets other nodes connect to a node that only its own machine could reach.
@@ -79,6 +81,7 @@ func (in *Interview) Open(ctx context.Context, o Opening) (*Opened, error) {
 		{"listen", "gossip", gossip, &c.Listen.Gossip},
 		{"advertise", "mesh", out.Mesh, &c.Advertise.Mesh},
 		{"advertise", "gossip", out.Gossip, &c.Advertise.Gossip},
+		{"advertise", "proxy", o.proxyAddress(&c), &c.Advertise.Proxy},
 	} {
 		if *f.in != f.value {
 			out.Changes = append(out.Changes, Change{f.section + "." + f.key, *f.in, f.value})
@@ -98,6 +101,38 @@ func (in *Interview) Open(ctx context.Context, o Opening) (*Opened, error) {
 		return nil, fault.New(fault.Invalid, "write %s: %w", o.File, err)
 	}
 	return out, nil
+}
+
+// proxyAddress returns advertise.proxy for the opened node. Setup advertises the application's host name at
+// first, but that name will soon resolve to other nodes too, so probing it would say nothing about this node.
+// The node therefore advertises its own address, as joining nodes do. A custom value is kept.
+func (o Opening) proxyAddress(c *node.Config) string {
+	host, port, _ := net.SplitHostPort(c.Advertise.Proxy)
+	listenHost, listenPort, err := net.SplitHostPort(c.Listen.Proxy)
+	reachable := listenHost == "" || listenHost == o.Address || net.ParseIP(listenHost).IsUnspecified()
+	if err != nil || !reachable || port != listenPort {
+		return c.Advertise.Proxy
+	}
+
+	previousHost, _, _ := net.SplitHostPort(c.Advertise.Mesh) // set by an earlier --open or --join
+	if host == previousHost || isRouteHost(filepath.Join(filepath.Dir(o.File), "mesh.yaml"), host) {
+		return net.JoinHostPort(o.Address, port)
+	}
+	return c.Advertise.Proxy
+}
+
+// isRouteHost reports whether a route in meshFile serves host. A missing or invalid file has no routes.
+func isRouteHost(meshFile, host string) bool {
+	data, err := readUnchanged(meshFile)
+	if err != nil {
+		return false
+	}
+
+	docs, err := resource.Parse(meshFile, data)
+	return err == nil && slices.ContainsFunc(docs, func(d resource.Document) bool {
+		route, ok := d.Spec.(*resource.Route)
+		return ok && slices.Contains(route.Hosts, host)
+	})
 }
 
 // readUnchanged keeps the file's line ends.

@@ -59,6 +59,37 @@ func TestOpenChangesOnlyTheAddresses(t *testing.T) {
 	}
 }
 
+func TestOpenAdvertisesOwnHTTPSListener(t *testing.T) {
+	t.Parallel()
+	const route = "kind: Route\nname: app\nhosts: [app.example.com]\nupstreams: [{url: 'http://10.0.0.5'}]\n" +
+		"identity_providers: [sso]\n"
+	for name, c := range map[string]struct{ listen, before, after string }{
+		"written by setup":  {"0.0.0.0:443", "app.example.com:443", "ctl.example.com:443"},
+		"other port":        {":8443", "app.example.com:8443", "ctl.example.com:8443"},
+		"custom host":       {"0.0.0.0:443", "edge.example.com:443", "edge.example.com:443"},
+		"forwarded port":    {"0.0.0.0:8443", "app.example.com:443", "app.example.com:443"},
+		"loopback listener": {"127.0.0.1:443", "app.example.com:443", "app.example.com:443"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			dir := t.TempDir()
+			file := filepath.Join(dir, "node.yaml")
+			write(t, filepath.Join(dir, "mesh.yaml"), route)
+			write(t, file, "name: ctl-1\nregion: main\nroles: [control, proxy]\n"+
+				"listen: {mesh: '127.0.0.1:7443', proxy: '"+c.listen+"'}\nadvertise: {proxy: \""+c.before+"\"}\n")
+
+			for _, address := range []string{"192.0.2.1", "ctl.example.com"} { // the second call corrects the first
+				_, err := open(t, file, address)
+				must.Do(t, err)
+			}
+
+			if got := read(t, file); !strings.Contains(got, `proxy: "`+c.after+`"`) {
+				t.Errorf("expected advertise.proxy %s:\n%s", c.after, got)
+			}
+		})
+	}
+}
+
 func TestOpenKeepsOwnerModeAndLink(t *testing.T) {
 	t.Parallel()
 	p := placed(t, setup.Plan{Name: "ctl-1", Region: "main", Host: "app.example.com", CertFile: setup.ACME,
