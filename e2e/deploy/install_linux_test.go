@@ -27,6 +27,12 @@ import (
 // soonSignedIn is the longest time from the first command of docs/install.md to a user who is signed in.
 const soonSignedIn = 3 * time.Minute
 
+// Headings of docs/install.md.
+const (
+	firstNodeHeading = "Set up the first node"
+	moreNodesHeading = "Add two more nodes"
+)
+
 var (
 	guideFile     = regexp.MustCompile("(?ms)^```yaml\n# (\\S+)\n.*?^```$")
 	guideCommands = regexp.MustCompile("(?ms)^```sh\n(.*?)^```$")
@@ -89,7 +95,7 @@ func (n *newcomer) prepares(listen func() (net.Listener, error), address string)
 	_, port, _ = net.SplitHostPort(application.Addr().String())
 	here := strings.NewReplacer("https://sso.example.com", issuer, "10.0.0.5:8080", net.JoinHostPort(address, port),
 		"app.example.com", n.host("app"), "auth.example.com", n.host("auth"))
-	firstNode, _, _ := strings.Cut(string(guide), threeRegionsHeading)
+	firstNode, _, _ := strings.Cut(string(guide), "\n## "+moreNodesHeading+"\n")
 	for _, m := range guideAnswer.FindAllStringSubmatch(firstNode, -1) {
 		n.answers = append(n.answers, harness.Exchange{Prompt: m[1], Answer: here.Replace(m[2])})
 	}
@@ -187,12 +193,12 @@ func TestReleaseInstallsPackage(t *testing.T) {
 	m.write("etc/ssl/certs/ca-certificates.crt", n.authority.CertPEM())
 
 	began := time.Now()
-	if count := strings.Count(commands["Package"], "\n"); count != 3 {
+	if count := strings.Count(commands[firstNodeHeading], "\n"); count != 3 {
 		t.Errorf("the guide has %d commands, want 3", count)
 	}
 	// With this umask, only what setup grants on purpose can be read by the service.
 	terminal := harness.OpenTerminal(t, exec.Command("nsenter", "-t", m.init, "-a", "sh", "-ec",
-		"cd /root; export HOME=/root; umask 077\n"+commands["Package"]))
+		"cd /root; export HOME=/root; umask 077\n"+commands[firstNodeHeading]))
 	terminal.Answers(n.answers...)
 	if shown := terminal.Ends(0); !strings.Contains(shown, "Start the node:  systemctl enable --now iapmesh") {
 		t.Errorf("setup does not name the service:\n%s", shown)

@@ -2,186 +2,250 @@ package deploy_test
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net"
-	"net/netip"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 
+	"google.golang.org/protobuf/encoding/protojson"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
-	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/testkit/hosts"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// threeRegionsHeading begins the part of docs/install.md that goes on from one node.
-const threeRegionsHeading = "\n## Three regions\n"
+// TestInstalledMeshSurvivesLossOfAnyMachine types the commands and answers of docs/install.md on three hosts,
+// and then loses each host in turn. The first host never returns, and the second administrator goes on to
+// follow docs/add-region.md.
+func TestInstalledMeshSurvivesLossOfAnyMachine(t *testing.T) {
+	t.Parallel()
+	g := newGuideMesh(t)
+	first, second, third := g.machines[0], g.machines[1], g.machines[2]
+	_, verify := guideSection(t, "install.md", "Verify", 2)
 
-// inOwnFolders stands for the program of the package, and keeps /etc and /var/lib of this machine out of it.
-const inOwnFolders = `#!/bin/sh
-case "$*" in
-"setup --open"*) exec "$PROGRAM" "$@" --config-dir "$HOME/etc" ;;
-setup*) exec "$PROGRAM" "$@" --config-dir "$HOME/etc" --data-dir "$HOME/data" ;;
-esac
-exec "$PROGRAM" "$@"
-`
+	g.installsThreeNodes()
+	g.removesSinglePointsOfFailure()
+	second.eventually(verify[0], "verified: ")
 
-// ownSettings are added to each node.yaml. They make the test short.
-const ownSettings = "# mine\nstop_delay: 0s\ncontrol: {promote_after: 1s}\naudit: {segment_bytes: 1048576}\n"
+	for _, lost := range []*guideMachine{third, second} {
+		g.survivesLossOf(lost, first)
 
-// guideMachine is a host on which a newcomer types commands. The test stands in for apt and systemd:
-// TestReleaseInstallsPackage has the real ones.
-type guideMachine struct {
+		g.network.Break()
+		lost.startsService()
+		first.awaitsVoters(3)
+	}
+
+	g.survivesLossOf(first, second)
+	second.follows(verify[1])
+	second.writesOff(first)
+
+	g.addsRegion(second)
+}
+
+const newRegionAddress = "10.4.0.1" // the machine in docs/add-region.md
+
+// guideMesh is the mesh that docs/install.md builds.
+type guideMesh struct {
 	*newcomer
-	host    *hosts.Host
-	home    string
-	service *harness.Terminal
+	network  *hosts.Network
+	machines []*guideMachine
 }
 
-func (m *guideMachine) shell(line string) *harness.Terminal {
-	m.t.Helper()
-	cmd := exec.Command("sh", "-ec", line)
-	cmd.Dir, cmd.Env = m.dir, []string{"HOME=" + m.home, "PATH=" + m.dir + ":" + os.Getenv("PATH"),
-		"PROGRAM=" + harness.Binary(m.t), "SSL_CERT_FILE=" + m.authority.CertFile(), "NO_COLOR=1"}
-	return harness.OpenTerminalBy(m.t, cmd, m.host.Start)
-}
-
-func (m *guideMachine) nodeYAML() string {
-	m.t.Helper()
-	data, err := os.ReadFile(filepath.Join(m.home, "etc", "node.yaml"))
-	if err != nil {
-		m.t.Fatal(err)
+func newGuideMesh(t *testing.T) *guideMesh {
+	t.Helper()
+	addresses := []string{"10.1.0.1", "10.2.0.1", "10.3.0.1"}
+	g := &guideMesh{
+		newcomer: &newcomer{t: t, dir: t.TempDir(), domain: "example.localhost"},
+		network:  runHosts(t, append(addresses, officeAddress, newRegionAddress)...),
 	}
-	return string(data)
+	g.prepares(func() (net.Listener, error) { return g.network.Host(officeAddress).Listen(0) }, officeAddress)
+	must.Do(t, os.WriteFile(filepath.Join(g.dir, "iapmesh"), []byte(inOwnFolders), 0o755))
+
+	for i, address := range addresses {
+		g.machines = append(g.machines, g.newMachine(fmt.Sprint("ctl-", i+1), address))
+	}
+	return g
 }
 
-// follows runs a block of the guide, and returns what it has shown. Only setup may ask, and only for the answers.
-func (m *guideMachine) follows(block string, answers ...harness.Exchange) (shown string) {
-	m.t.Helper()
-	commands := strings.Split(strings.TrimSpace(block), "\n")
-	if len(commands) > 3 || strings.ContainsAny(block, ";&|") {
-		m.t.Errorf("want at most three commands for each machine:\n%s", block)
+func (g *guideMesh) newMachine(name, address string) *guideMachine {
+	m := &guideMachine{newcomer: g.newcomer, name: name, address: address, host: g.network.Host(address),
+		home: g.t.TempDir()}
+	must.Do(g.t, harness.Exec("cp", filepath.Join(g.dir, "apps.crt"), filepath.Join(g.dir, "apps.key"), m.home))
+	return m
+}
+
+func (g *guideMesh) installsThreeNodes() {
+	first := g.machines[0]
+	_, install := guideSection(g.t, "install.md", firstNodeHeading, 1)
+	first.follows(install[0], g.answers...)
+	first.eventually("cat /etc/iapmesh/mesh.yaml", ", region: main")
+	keys := first.eventually("iapmesh get keys", "exhausted")
+	if !regexp.MustCompile(`\A.*\nsetup +exhausted .*\n\z`).Match(keys) {
+		g.t.Errorf("setup left a usable key behind:\n%s", keys)
 	}
-	for _, line := range commands {
-		switch {
-		case strings.HasPrefix(line, "apt-get install "):
-			continue
-		case line == "systemctl restart iapmesh":
-			_ = m.service.Cmd.Process.Signal(syscall.SIGTERM)
-			m.service.Ends(0)
-		case line == "systemctl enable --now iapmesh":
-			if err := os.WriteFile(filepath.Join(m.home, "etc", "node.yaml"), []byte(m.nodeYAML()+ownSettings), 0); err != nil {
-				m.t.Fatal(err)
-			}
-		default:
-			if !strings.HasPrefix(line, "iapmesh setup") {
-				line += " --timeout 1m" // for a busy machine
-			}
-			term := m.shell(line)
-			if strings.HasPrefix(line, "iapmesh setup") {
-				term.Answers(answers...)
-			}
-			shown += term.Ends(0)
-			continue
+
+	section, blocks := guideSection(g.t, "install.md", moreNodesHeading, 2)
+	shown := first.follows(blocks[0])
+	key := regexp.MustCompile(`iapk_\w+`).FindString(shown)
+	join := regexp.MustCompile(`iapmesh setup --join[^\r]*`).FindString(shown)
+	if key == "" || join == "" || !strings.Contains(blocks[1], join+"\n") {
+		g.t.Fatalf("expected a key and the guide's join command:\n%s", shown)
+	}
+	if !strings.HasSuffix(first.nodeYAML(), ownSettings) {
+		g.t.Fatalf("setup --open lost settings:\n%s", first.nodeYAML())
+	}
+
+	for i, here := range []*strings.Replacer{
+		strings.NewReplacer("iapk_…", key, "10.2.0.1", ""), // Enter accepts the address that the mesh sees
+		strings.NewReplacer("iapk_…", key, "10.2.0.1", "10.3.0.1", "us-east", "ap-south", "ctl-2", "ctl-3"),
+	} {
+		var answers []harness.Exchange
+		for _, row := range guideAnswer.FindAllStringSubmatch(section, -1) {
+			answers = append(answers, harness.Exchange{Prompt: row[1], Answer: here.Replace(row[2])})
 		}
-		m.service = m.shell(`iapmesh check --config "$HOME/etc/node.yaml"; exec iapmesh run --config "$HOME/etc/node.yaml"`)
+
+		m := g.machines[i+1]
+		shown := m.follows(blocks[1], answers...)
+		ports := fmt.Sprintf("%s:7443 (TCP), %[1]s:7946 (TCP), %[1]s:7946 (UDP)", m.address)
+		if strings.Contains(shown, key[22:40]) || strings.Contains(shown, "warning") || !strings.Contains(shown, ports) {
+			g.t.Errorf("setup showed the key or a warning, or did not check the ports:\n%s", shown)
+		}
 	}
-	return shown
+
+	first.awaitsVoters(3)
+	for _, m := range g.machines {
+		m.follows("rm -f /etc/iapmesh/join.key")
+		first.eventually("iapmesh status -o json", `"`+m.address+`:443"`) // advertise.proxy
+		g.signsInAt(m)
+	}
 }
 
-func (m *guideMachine) sees(command, pattern string) {
+func (g *guideMesh) removesSinglePointsOfFailure() {
+	first, second := g.machines[0], g.machines[1]
+	_, blocks := guideSection(g.t, "install.md", "Remove the single points of failure", 3)
+
+	first.follows(blocks[0])
+	first.follows(blocks[1])
+	first.sends("second.json", second)
+	second.follows(blocks[2])
+}
+
+// signsInAt signs in with a new browser, for which DNS resolves both host names to the machine.
+func (g *guideMesh) signsInAt(m *guideMachine) {
+	g.t.Helper()
+	g.signsIn(dev.Config{Dial: func(ctx context.Context, network, to string) (net.Conn, error) {
+		return g.network.Host(officeAddress).Dial(ctx, network, strings.Replace(to, "127.0.0.1", m.address, 1))
+	}}, time.Now())
+}
+
+// survivesLossOf crashes a machine and drops its packets, then checks sign-in, the application, the audit log
+// and administration on the others.
+func (g *guideMesh) survivesLossOf(lost, admin *guideMachine) {
+	g.t.Logf("losing %s", lost.name)
+	survivors := slices.DeleteFunc(slices.Clone(g.machines), func(m *guideMachine) bool { return m == lost })
+	query := "iapmesh query audit -o json --decision allow --node " + lost.name + " --aggregator "
+
+	// Aggregators copy asynchronously, so only records that were already copied are expected to survive.
+	g.signsInAt(lost)
+	var before collect.Proof
+	must.Do(g.t, json.Unmarshal(admin.eventually("iapmesh verify audit -o json --aggregator "+admin.name), &before))
+	records := string(admin.eventually(query+lost.name, g.user.Username))
+	admin.eventually(query+admin.name, records)
+
+	g.network.Break(hosts.Cut(lost.address, "*"))
+	must.Do(g.t, lost.service.Cmd.Process.Kill())
+	lost.service.Ends(-1)
+
+	for _, m := range survivors {
+		g.signsInAt(m)
+		admin.eventually(query+m.name, records)
+	}
+
+	secret := "without-" + lost.name
+	admin.eventually("echo value | iapmesh set secret " + secret + " --file -")
+	admin.eventually("iapmesh get secrets -o json", secret)
+
+	harness.Eventually(g.t, 2*time.Minute, "the audit log verifies without "+lost.name, func() error {
+		return admin.verifiesAuditWithout(lost, &before)
+	})
+}
+
+// verifiesAuditWithout checks that this machine still proves all records that it proved before the loss. The
+// command itself exits with status 1, because nobody knows where the crashed node's log ends.
+func (m *guideMachine) verifiesAuditWithout(lost *guideMachine, before *collect.Proof) error {
+	out, failure := m.output("iapmesh verify audit -o json --aggregator " + m.name)
+	var proof collect.Proof
+	if err := json.Unmarshal(out, &proof); err != nil {
+		return errors.Join(failure, err)
+	}
+
+	if len(proof.OpenEnds) != 1 || proof.OpenEnds[0].Name != lost.name {
+		return fmt.Errorf("expected an open end for %s only: %s", lost.name, out)
+	}
+	for _, f := range (audit.Report{Runs: proof.Runs}).Findings() {
+		if f.Alarming() && !f.Absent() {
+			return fmt.Errorf("the log was altered: %s", f)
+		}
+	}
+	for _, old := range before.Runs {
+		if !slices.ContainsFunc(proof.Runs, func(r audit.RunReport) bool {
+			return r.Node == old.Node && r.Run == old.Run && r.Proved >= old.Proved
+		}) {
+			return fmt.Errorf("expected %d proved records in run %s: %s", old.Proved, old.Run, out)
+		}
+	}
+	return nil
+}
+
+// writesOff removes a permanently lost node and accepts the unknown end of its log, as the runbooks describe.
+func (m *guideMachine) writesOff(lost *guideMachine) {
+	m.eventually("iapmesh delete node " + lost.name + " --reason lost --accept-loss")
+
+	var proof collect.Proof
+	must.Do(m.t, json.Unmarshal(m.eventually("! iapmesh verify audit -o json", `"loss_id"`), &proof))
+	m.follows("iapmesh accept audit-loss " + proof.LossID + " --reason lost")
+	m.eventually("iapmesh verify audit", "verified: ")
+}
+
+func (m *guideMachine) awaitsVoters(count int) {
 	m.t.Helper()
-	harness.Eventually(m.t, time.Minute, command+" shows "+pattern, func() error {
-		term := m.shell(command + " || true")
-		if shown := term.Ends(0); !regexp.MustCompile(pattern).MatchString(shown) {
-			return errors.New(shown)
+	harness.Eventually(m.t, 2*time.Minute, "the control nodes vote", func() error {
+		out, err := m.output("iapmesh status -o json")
+		var status iapmeshv1.Status
+		if err := errors.Join(err, protojson.UnmarshalOptions{DiscardUnknown: true}.Unmarshal(out, &status)); err != nil {
+			return err
+		}
+
+		voters := slices.DeleteFunc(status.Nodes, func(n *iapmeshv1.NodeStatus) bool { return !n.Voter || !n.Live })
+		if len(voters) != count {
+			return fmt.Errorf("%d live voters, expected %d", len(voters), count)
 		}
 		return nil
 	})
 }
 
-func runHosts(t *testing.T, addresses ...string) *hosts.Network {
-	t.Helper()
-	var places []hosts.Place
-	for _, address := range addresses {
-		places = append(places, hosts.Place{Name: address, Region: "eu", Address: netip.MustParseAddr(address)})
+func (g *guideMesh) addsRegion(admin *guideMachine) {
+	step := func(heading string) string {
+		_, blocks := guideSection(g.t, "add-region.md", heading, 1)
+		return blocks[0]
 	}
-	network, err := hosts.New(places...)
-	if fault.Is(err, fault.Unavailable) {
-		harness.Lacks(t, "root and /dev/net/tun, for hosts of their own: "+err.Error())
-	}
-	if err != nil {
-		t.Fatal(err)
-	}
-	ctx, stop := context.WithCancel(context.WithoutCancel(t.Context()))
-	carried := make(chan error, 1)
-	go func() { carried <- network.Run(ctx) }()
-	t.Cleanup(func() {
-		stop()
-		<-carried
-	})
-	return network
-}
+	proxy := g.newMachine("px-1", newRegionAddress)
 
-// TestInstallGoesOnToThreeRegions types the commands and the answers of docs/install.md on three hosts.
-func TestInstallGoesOnToThreeRegions(t *testing.T) {
-	t.Parallel()
-	const officeAddress = "10.9.0.1"
-	addresses := []string{"10.1.0.1", "10.2.0.1", "10.3.0.1"}
-	network := runHosts(t, append(addresses, officeAddress)...)
-	office := network.Host(officeAddress)
-	n := &newcomer{t: t, dir: t.TempDir(), domain: "example.localhost"}
-	install := n.prepares(func() (net.Listener, error) { return office.Listen(0) }, officeAddress)["Package"]
-	guide, err := os.ReadFile("../docs/install.md")
-	if err := errors.Join(err, os.WriteFile(filepath.Join(n.dir, "iapmesh"), []byte(inOwnFolders), 0o755)); err != nil {
-		t.Fatal(err)
-	}
-	_, section, _ := strings.Cut(string(guide), threeRegionsHeading)
-	section, _, _ = strings.Cut(section, "\n## ")
-	blocks := guideCommands.FindAllStringSubmatch(section, -1)
-	if len(blocks) != 2 {
-		t.Fatalf("%d blocks of commands, want one for the first machine and one for the others", len(blocks))
-	}
-	var machines []*guideMachine
-	for _, address := range addresses {
-		machines = append(machines, &guideMachine{newcomer: n, host: network.Host(address), home: t.TempDir()})
-	}
+	admin.follows(step("Issue a provisioning key"))
+	admin.sends("eu-north.key", proxy)
+	proxy.follows(step("Join the node"))
 
-	first := machines[0]
-	first.follows(install, n.answers...)
-	first.sees(`cat "$HOME/etc/mesh.yaml"`, `upstreams: .*region: main`)
-	first.sees("iapmesh get keys", `\A[^\n]*\nsetup +exhausted [^\n]*\n\z`)
-	shown := first.follows(blocks[0][1])
-	key, printed := regexp.MustCompile(`iapk_\w+`).FindString(shown), regexp.MustCompile(`iapmesh setup --join[^\r]*`).FindString(shown)
-	if key == "" || !slices.Contains(strings.Split(blocks[1][1], "\n"), printed) || !strings.HasSuffix(first.nodeYAML(), ownSettings) {
-		t.Fatalf("the guide does not have the command that key issue prints, or settings are lost:\n%s\n%s", shown, first.nodeYAML())
-	}
-	for i, here := range []*strings.Replacer{
-		strings.NewReplacer("iapk_…", key, addresses[1], ""), // Enter takes the address that the mesh sees
-		strings.NewReplacer("iapk_…", key, addresses[1], addresses[2], "us-east", "ap-south", "ctl-2", "ctl-3"),
-	} {
-		var answers []harness.Exchange
-		for _, m := range guideAnswer.FindAllStringSubmatch(section, -1) {
-			answers = append(answers, harness.Exchange{Prompt: m[1], Answer: here.Replace(m[2])})
-		}
-		shown := machines[i+1].follows(blocks[1][1], answers...)
-		if strings.Contains(shown, key[22:40]) || strings.Contains(shown, "warning") ||
-			!strings.Contains(shown, fmt.Sprintf("the mesh reaches this machine at %s:7443 (TCP), %[1]s:7946 (TCP), %[1]s:7946 (UDP)", addresses[i+1])) {
-			t.Errorf("it shows the key or a warning, or has not checked the ports:\n%s", shown)
-		}
-	}
-	first.sees("iapmesh status", "3 of 3 control nodes vote")
-	for _, address := range addresses {
-		n.signsIn(dev.Config{Dial: func(ctx context.Context, network, to string) (net.Conn, error) {
-			return office.Dial(ctx, network, strings.Replace(to, "127.0.0.1", address, 1))
-		}}, time.Now())
-	}
+	admin.eventually(step("Verify"), proxy.name, "active")
+	g.signsInAt(proxy)
 }
