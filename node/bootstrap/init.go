@@ -22,6 +22,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/internal/token/jointoken"
+	"github.com/iapmesh/iapmesh/internal/version"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/control"
@@ -63,7 +64,7 @@ type Created struct {
 // bootstrap key.
 func Init(ctx context.Context, c InitConfig) (*Created, error) {
 	if !c.HasRole(keyring.RoleControl) {
-		return nil, fault.New(fault.Invalid, "roles %v: the first node of a mesh is a control node", c.Roles)
+		return nil, fault.New(fault.Invalid, "roles %v: the first node of a mesh must be a control node", c.Roles)
 	}
 	if err := c.Validate(); err != nil {
 		return nil, err
@@ -84,7 +85,7 @@ func Init(ctx context.Context, c InitConfig) (*Created, error) {
 		return nil, err
 	}
 	if id.Enrolled() {
-		return nil, fault.New(fault.Conflict, "%s belongs to node %s of mesh %s already", c.DataDir,
+		return nil, fault.New(fault.Conflict, "%s already belongs to node %s of mesh %s", c.DataDir,
 			id.NodeID, id.MeshID)
 	}
 	f, err := newBootstrap(&c, id, advertised)
@@ -176,7 +177,7 @@ func newBootstrap(c *InitConfig, id *identity.Identity, advertised keyring.Addre
 		return nil, err
 	}
 	mesh := keyring.Mesh{ID: "m-" + hex.EncodeToString(derive.Random(8)), TrustDomain: c.TrustDomain,
-		CreatedAt: now}
+		CreatedWith: version.Current().Version, CreatedAt: now}
 	f.profile.Mesh, f.profile.ControlNodes = mesh.ID, []string{advertised.Mesh}
 	f.bootstrap = control.Bootstrap{
 		Mesh: mesh, Authority: &authority, AuthorityKey: caKey, Node: node, SealingKey: member.Key, Admin: admin,
@@ -261,7 +262,7 @@ func (f *bootstrap) issueAdmin(
 ) (*keyring.Admin, error) {
 	public, private, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
-		return nil, fault.New(fault.Internal, "make the administrator's key: %w", err)
+		return nil, fault.New(fault.Internal, "generate the administrator's key: %w", err)
 	}
 	admin, err := keyring.NewAdmin(c.Admin, keyring.Owner, public, now)
 	if err != nil {
