@@ -379,8 +379,7 @@ func (c *Contents) Unconfirmed() *Restoration {
 // Why Closed refuses.
 var (
 	ErrAwaitsConfirmation = errors.New(
-		"the mesh was restored, and an administrator must check it: iapmesh get restore, then iapmesh " +
-			"snapshot confirm")
+		"the mesh was restored, and an administrator must check it: iapmesh get restore, then iapmesh confirm")
 	ErrRestoring = errors.New("the mesh is being restored")
 )
 

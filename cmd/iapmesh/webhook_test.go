@@ -55,7 +55,7 @@ func TestAWebhookWarnsUntilItWorks(t *testing.T) {
 	s.home.Start()
 	s.awaitStatus("the warning after a restart", 0, func(warnings []*iapmeshv1.Warning) bool {
 		return slices.ContainsFunc(warnings, func(w *iapmeshv1.Warning) bool {
-			return strings.Contains(w.Text, "channel_is_archived") && w.Command == "iapmesh test webhook fire"
+			return strings.Contains(w.Text, "channel_is_archived") && w.Command == "iapmesh webhook test fire"
 		})
 	})
 

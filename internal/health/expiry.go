@@ -22,7 +22,7 @@ func JoinKeyWarnings(s *keyring.Snapshot, now time.Time) (out []*iapmeshv1.Warni
 			continue
 		}
 		out = append(out, &iapmeshv1.Warning{
-			Kind: iapmeshv1.WarningKind_WARNING_KIND_JOIN_KEY, Subject: k.ID, Command: "iapmesh rotate key " + k.ID,
+			Kind: iapmeshv1.WarningKind_WARNING_KIND_JOIN_KEY, Subject: k.ID, Command: "iapmesh key rotate " + k.ID,
 			Text: fmt.Sprintf("join key %s (%s) %s. Its nodes (%s) keep working, but new machines and machines "+
 				"with a new disk cannot join with an expired key. Rotate it or, if no more machines will join, revoke "+
 				"it with --cascade keep",
@@ -55,11 +55,11 @@ func OwnerWarnings(s *keyring.Snapshot, now time.Time) []*iapmeshv1.Warning {
 		return nil
 	}
 	w := &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_OWNER_PROFILE, Subject: last.Name,
-		Command: "iapmesh renew admin",
+		Command: "iapmesh admin renew",
 		Text: fmt.Sprintf("the profile of owner %s %s, and no other owner's profile is valid for longer", last.Name,
 			ending(last.ExpiresAt, now))}
 	if !now.Before(last.ExpiresAt) {
-		w.Command = "iapmesh recover admin --help"
+		w.Command = "iapmesh admin recover --help"
 	}
 	return []*iapmeshv1.Warning{w}
 }

@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/release/compat"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -236,7 +237,8 @@ func (v *visit) problemOf(w *iapmeshv1.Warning) problem {
 		}
 	}
 	return problem{Title: title, Urgent: a.Urgent,
-		Meaning: sentence(v.forPeople(w.Text)) + " " + a.Meaning, Do: a.Do, Command: w.Command, Link: link}
+		Meaning: sentence(v.forPeople(w.Text)) + " " + a.Meaning, Do: a.Do, Link: link,
+		Command: compat.VerbFirst(w.Command)}
 }
 
 // withoutManyProxies says what it means that many proxies do not work.

@@ -76,7 +76,7 @@ func TestTheStatusWarnsBeforeAServicesKeyExpires(t *testing.T) {
 	}
 	w.clock.advance(25 * time.Hour)
 	if got := warnings(); !strings.Contains(got, "After that, calls from service ci-shop will be refused") ||
-		!strings.HasSuffix(got, "iapmesh rotate key long") || strings.Contains(got, "\n") {
+		!strings.HasSuffix(got, "iapmesh key rotate long") || strings.Contains(got, "\n") {
 		t.Errorf("%q", got)
 	}
 }

@@ -16,7 +16,7 @@ func Metrics() []Metric {
 		// Only nodes without the role control had it.
 		{Old: "iapmesh_replica_revision_index", New: "iapmesh_view_revision_index unless iapmesh_nodes_stuck"},
 
-		{Old: "iapmesh_audience_key_oldest_timestamp_seconds", Instead: "iapmesh get groups"},
+		{Old: "iapmesh_audience_key_oldest_timestamp_seconds", Instead: "iapmesh get recipient-groups"},
 		{Old: "iapmesh_audit_aggregator_records_total iapmesh_audit_aggregator_refused_total " +
 			"iapmesh_audit_aggregator_streams", Instead: "iapmesh_audit_spool_ship_lag_seconds"},
 		{Old: "iapmesh_audit_spool_bytes", Instead: "iapmesh_audit_spool_fullness_ratio"},

@@ -1,5 +1,7 @@
 package compat
 
+import "strings"
+
 // Spelling is a command that was released with its noun first, and the verb-first name of the same command.
 type Spelling struct{ NounFirst, VerbFirst string }
 
@@ -44,4 +46,14 @@ func Spellings() []Spelling {
 		{"store migrate", "migrate store"},
 		{"webhook test", "test webhook"},
 	}
+}
+
+// VerbFirst respells the commands in a text for display, such as "iapmesh key rotate edge". The command field
+// of a warning keeps the noun-first spelling in the API, because scripts may run it with an older CLI.
+func VerbFirst(text string) string {
+	text = strings.ReplaceAll(text, ",", " ,") + " " // so that every word ends with a space
+	for _, s := range Spellings() {
+		text = strings.ReplaceAll(text, "iapmesh "+s.NounFirst+" ", "iapmesh "+s.VerbFirst+" ")
+	}
+	return strings.ReplaceAll(strings.TrimSuffix(text, " "), " ,", ",")
 }

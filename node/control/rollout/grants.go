@@ -21,7 +21,7 @@ func RoleMismatch(n *keyring.Node, configured []keyring.Role) (text, command str
 	case runs && !granted:
 		return fmt.Sprintf("node %s has aggregator in its node.yaml, but gets no audit records until an owner "+
 				"grants this role", n.Name),
-			"iapmesh grant role " + n.Name + " aggregator"
+			"iapmesh node add-role " + n.Name + " aggregator"
 	}
 	return "", ""
 }
@@ -54,7 +54,7 @@ func (t *Tracker) recoveredOwnerWarnings(v *state.View) (out []*iapmeshv1.Warnin
 		}
 		out = append(out, &iapmeshv1.Warning{
 			Kind: iapmeshv1.WarningKind_WARNING_KIND_OWNER_RECOVERED, Subject: a.ID, Since: state.Stamp(a.CreatedAt),
-			Command: "iapmesh query audit --kind admin --since 72h",
+			Command: "iapmesh audit query --kind admin --since 72h",
 			Text: fmt.Sprintf("owner %s was created with the keys of control node %s (iapmesh recover admin). If "+
 				"no one on your team did this, revoke both. This warning clears at %s", a.Name, node,
 				until.UTC().Format(time.RFC3339)),

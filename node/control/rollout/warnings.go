@@ -25,7 +25,7 @@ func (t *Tracker) Warnings(ctx context.Context, v *state.View) []*iapmeshv1.Warn
 	}
 	if t.Moved() {
 		out = append(out, &iapmeshv1.Warning{
-			Kind: iapmeshv1.WarningKind_WARNING_KIND_ENGINE, Command: "iapmesh migrate store --help",
+			Kind: iapmeshv1.WarningKind_WARNING_KIND_ENGINE, Command: "iapmesh store migrate --help",
 			Text: "the mesh is migrating to another storage engine and the current engine is read-only: finish the " +
 				"copy, then restart the control nodes with the new store in node.yaml",
 		})
@@ -39,7 +39,7 @@ func (t *Tracker) Warnings(ctx context.Context, v *state.View) []*iapmeshv1.Warn
 		} else if k.EndsSoon(t.Now()) {
 			out = append(out, &iapmeshv1.Warning{
 				Kind: iapmeshv1.WarningKind_WARNING_KIND_KEY_ROTATION, Subject: k.ID,
-				Command: "iapmesh rotate key " + k.Name,
+				Command: "iapmesh key rotate " + k.Name,
 				Text: fmt.Sprintf("key %s (%s) expires at %s. After that, calls from service %s will be refused: "+
 					"rotate or revoke the key", k.Name, k.ID, k.ExpiresAt.UTC().Format(time.RFC3339), k.Service),
 			})
@@ -83,7 +83,7 @@ func (t *Tracker) Warnings(ctx context.Context, v *state.View) []*iapmeshv1.Warn
 		if n := v.Keyring.Nodes[id]; n != nil {
 			out = append(out, &iapmeshv1.Warning{
 				Kind: iapmeshv1.WarningKind_WARNING_KIND_COPY, Subject: id, Since: state.Stamp(held.Since),
-				Command: "iapmesh revoke node " + n.Name,
+				Command: "iapmesh node revoke " + n.Name,
 				Text: fmt.Sprintf(
 					"node %s is running twice: at %s, and at %s, which is refused. Stop the copy. If no one on your team "+
 						"created it, the node's keys were stolen: revoke the node",
@@ -131,7 +131,7 @@ func (t *Tracker) problemWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 			w.Text = fmt.Sprintf("node %s is not ready: %s", n.Name, report.GetProblem())
 		case n.State == keyring.NodeQuarantined && len(lacks) > 0:
 			w.Since = state.Stamp(n.StateSince)
-			w.Command = "iapmesh quarantine node " + n.Name + " --undo --reason upgraded"
+			w.Command = "iapmesh node quarantine " + n.Name + " --undo --reason upgraded"
 			w.Text = fmt.Sprintf("node %s is quarantined and lacks %s: upgrade iapmesh on it, then release it",
 				n.Name, feature.Text(lacks))
 		default:
@@ -384,13 +384,13 @@ func restoreWarning(r *keyring.Restoration) *iapmeshv1.Warning {
 		Text: fmt.Sprintf(
 			"restored under epoch %d: sign-ins, joins and sessions are blocked until an administrator "+
 				"confirms the restore", r.Statement.NewEpoch),
-		Command: "iapmesh get restore, then iapmesh confirm",
+		Command: "iapmesh get restore, then iapmesh snapshot confirm",
 	}
 	if r.Phase == keyring.RestorationRunning {
 		out.Text = fmt.Sprintf(
 			"a snapshot is being restored under epoch %d: sign-ins, joins and sessions are blocked; if the restore "+
 				"was interrupted, run it again", r.Statement.NewEpoch)
-		out.Command = "iapmesh restore snapshot, with the same file"
+		out.Command = "iapmesh snapshot restore, with the same file"
 	}
 	return out
 }

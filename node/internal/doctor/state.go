@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/release/compat"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -55,7 +56,7 @@ func checkKeys(v *state.View, untried map[string]bool, now time.Time) (out []*ia
 	warned := map[string]bool{}
 	for _, w := range health.JoinKeyWarnings(v.Keyring, now) {
 		warned[w.Subject] = true
-		out = append(out, area.Finding("key "+v.Keyring.Keys[w.Subject].Name, w.Text, w.Command))
+		out = append(out, area.Finding("key "+v.Keyring.Keys[w.Subject].Name, w.Text, compat.VerbFirst(w.Command)))
 	}
 	for _, k := range v.Keyring.Keys {
 		left, life := k.ExpiresAt.Sub(now), k.ExpiresAt.Sub(k.NotBefore)

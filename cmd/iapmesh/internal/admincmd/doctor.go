@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/internal/release/compat"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -202,7 +203,7 @@ func checkStatus(s *iapmeshv1.Status) (out []*iapmeshv1.Check) {
 	for _, w := range s.Warnings {
 		remedy := strings.TrimSuffix(health.AdviceFor(w.Kind).Do, ".")
 		if w.Command != "" && w.Command != "iapmesh doctor" {
-			remedy += " (" + w.Command + ")"
+			remedy += " (" + compat.VerbFirst(w.Command) + ")"
 		}
 		object := cmp.Or(objects[w.Subject], w.Subject, "the mesh")
 		out = append(out, health.AreaWarnings.Finding(object, w.Text, remedy))

@@ -114,7 +114,7 @@ leaves the group.
 The secret values do not change. To replace a value, use "iapmesh set secret".`,
 		Example: "  iapmesh rotate group proxies --wait",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return cli.HintNotFound("groups", cli.Change(cmd.Context(), c, iapmeshv1.InternalKeyServiceClient.RotateRecipientGroup,
+			return cli.HintNotFound("recipient-groups", cli.Change(cmd.Context(), c, iapmeshv1.InternalKeyServiceClient.RotateRecipientGroup,
 				&iapmeshv1.RotateRecipientGroupRequest{Name: args[0]},
 				func(t *cli.Table, resp *iapmeshv1.RotateRecipientGroupResponse) {
 					g := resp.RecipientGroup

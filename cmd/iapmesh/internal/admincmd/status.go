@@ -11,6 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/release/compat"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -119,7 +120,7 @@ func listStatus(c *cli.Context, s *iapmeshv1.Status) *listing {
 	for _, w := range s.Warnings {
 		text := w.Text
 		if w.Command != "" {
-			text += " (" + w.Command + ")"
+			text += " (" + compat.VerbFirst(w.Command) + ")"
 		}
 		l.above = append(l.above, cli.Cell{Text: text, Style: cli.Yellow})
 	}

@@ -2,13 +2,13 @@ package cli
 
 import (
 	"io"
-	"strings"
 	"sync/atomic"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/internal/release/compat"
 )
 
 // Context holds what all commands share: their input and output, the global flags, and the connection to
@@ -80,7 +80,7 @@ func (c *Context) checkGlobalFlags(cmd *cobra.Command, _ []string) error {
 		}
 		c.Output, c.NamesOnly = "table", true
 	case "csv":
-		if verbFirst(strings.TrimPrefix(cmd.CommandPath(), "iapmesh ")) != "query audit" {
+		if compat.VerbFirst(cmd.CommandPath()) != "iapmesh query audit" {
 			return Usagef("-o csv: only \"iapmesh query audit\" prints CSV: use table, wide, json or yaml here")
 		}
 	default:

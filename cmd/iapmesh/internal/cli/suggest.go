@@ -26,7 +26,7 @@ func unknownCommand(group *cobra.Command, words []string) error {
 			continue
 		}
 
-		err := Usagef("unknown command %q: did you mean \"iapmesh %s\"?", words[0], verbFirst(a.command))
+		err := Usagef("unknown command %q: did you mean %q?", words[0], compat.VerbFirst("iapmesh "+a.command))
 		if a.advice != "" {
 			return Hint(err, "%s", a.advice)
 		}
@@ -73,13 +73,4 @@ func alternativeTo(word string) alternative {
 			`It prints the full command to run on the new machine.`}
 	}
 	return alternative{}
-}
-
-func verbFirst(command string) string {
-	for _, s := range compat.Spellings() {
-		if s.NounFirst == command {
-			return s.VerbFirst
-		}
-	}
-	return command
 }
