@@ -13,9 +13,8 @@ import (
 	"testing/fstest"
 )
 
-// retired are the words that this product used before its glossary, and what to write instead. Each has its
-// place in docs/glossary.md, or is a phrase that readers stumbled over. A word that other products use in another
-// sense is written so narrowly that only ours is found.
+// retired lists project-specific phrases that confused readers, and the standard term for each. It must never
+// ban a term that is standard in the field.
 var retired = []struct {
 	patterns []*regexp.Regexp
 	instead  string
@@ -27,9 +26,7 @@ var retired = []struct {
 	{words(`departed`), "left"},
 	{words(`lapsed`), "expired"},
 	{words(`standing (of|is|was)`, `iapmesh/standing`), "status"},
-	{words(`the trails?`, `a trails?`, `audit trails?`), "the audit log"},
 	{words(`the (seal )?keepers?`, `a (seal )?keepers?`, `of (seal )?keepers?`, `which (seal )?keepers?`), "a key provider"},
-	{words(`custody`), "secrets"},
 	{words(`hand(s|ed|ing)? (over )?the lead`, `takes? the lead`, `gives? the lead`, `loses? the lead`), "transfer leadership"},
 	{words(`refound(ed|ing)?`, `founded anew`, `found a mesh`), "create a mesh, again"},
 	{words(`awaits? an operator`), "an administrator must confirm it"},
@@ -63,7 +60,6 @@ func isLetter(b byte) bool { return 'a' <= b && b <= 'z' || '0' <= b && b <= '9'
 
 // wordsExcepted are the lines that may have a retired word, by file and a part of the line, with the reason.
 var wordsExcepted = []struct{ file, part, reason string }{
-	{"docs/glossary.md", "| audit log |", "it tells what other products call it"},
 	{"internal/release/migrate/records.go", "awaits an operator", "0.1 stored this text"},
 	{"internal/release/migrate/records.go", "string(keyring.Node", "0.1 stored these states"},
 	{"internal/release/migrate/records_test.go", "// as 0.1 wrote it", "0.1 stored this text"},
@@ -131,12 +127,11 @@ func TestRetiredWords(t *testing.T) {
 func TestRetiredWordsAreFound(t *testing.T) {
 	t.Parallel()
 	found := checkWords(t, fstest.MapFS{
-		"node/a.go":        {Data: []byte("package node\n\n// The node has departed.\n// It elapsed.\n")},
-		"docs/a.md":        {Data: []byte("A trial is no audit log.\nAsk the audit trail.\n")},
-		"docs/glossary.md": {Data: []byte("| audit log | … | audit trail |\n")},
-		"proto/a.pb.go":    {Data: []byte("// The node has departed.\n")},
+		"node/a.go":     {Data: []byte("package node\n\n// The node has departed.\n// It elapsed.\n")},
+		"docs/a.md":     {Data: []byte("Search the audit trail.\nThe key has lapsed.\n")},
+		"proto/a.pb.go": {Data: []byte("// The node has departed.\n")},
 	})
-	want := []string{`docs/a.md:2: "audit trail": write the audit log`, `node/a.go:3: "departed": write left`}
+	want := []string{`docs/a.md:2: "lapsed": write expired`, `node/a.go:3: "departed": write left`}
 	if !slices.Equal(found, want) {
 		t.Errorf("got %q, want %q", found, want)
 	}
