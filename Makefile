@@ -64,10 +64,10 @@ docs docs-serve: export NO_MKDOCS_2_WARNING := true
 docs docs-serve: export PYTHONDONTWRITEBYTECODE := 1
 
 .PHONY: docs docs-serve docs-pictures e2e-docs
-docs: $(MKDOCS)/.installed ## build the manual as a site in .build/site; fails on a broken link or anchor; needs micromamba
+docs: build $(MKDOCS)/.installed ## build the manual as a site in .build/site; fails on a broken link or anchor; needs micromamba
 	$(MKDOCS)/bin/mkdocs build
 
-docs-serve: $(MKDOCS)/.installed ## show the manual at http://127.0.0.1:8000/ until Ctrl-C
+docs-serve: build $(MKDOCS)/.installed ## show the manual at http://127.0.0.1:8000/ until Ctrl-C
 	$(MKDOCS)/bin/mkdocs serve --no-strict
 
 docs-pictures: build ## take the pictures of the portal and the console in docs/img again; needs chromium-headless-shell

@@ -1,11 +1,13 @@
 # The site that `make docs` builds. TestEachPageIsInTheNavigation, in docs/, reads `nav`.
 site_name: iapmesh
-site_description: An identity-aware proxy for several regions
+site_description: A multi-region identity-aware proxy for zero trust access
 site_dir: .build/site
 strict: true
-exclude_docs: "*.go"
+exclude_docs: |
+  *.go
+  testdata/
 extra_javascript: [search.js]
-hooks: [tools/docs/repository.py]
+hooks: [tools/docs/repository.py, tools/docs/commands.py]
 watch: [README.md, SECURITY.md, CONTRIBUTING.md, deploy]
 
 validation:
@@ -43,28 +45,28 @@ not_in_nav: decisions/0*.md
 
 # Paths are below docs/. A page that is not there is taken from the root of the repository; tour.md is its README.md.
 nav:
-  - Start:
-      - README.md
-      - Tour: tour.md
+  - Getting started:
+      - Home: README.md
+      - Why iapmesh: tour.md
+      - quickstart.md
       - install.md
       - migrating.md
-      - glossary.md
   - Guides:
-      - Add applications:
+      - Protect applications:
           - routes.md
           - applications.md
           - ssh.md
-          - PostgreSQL: postgresql.md
-          - MySQL and MariaDB: mysql.md
-          - RDS, Cloud SQL and Azure: managed-databases.md
-          - kubectl and helm: kubernetes-access.md
+          - postgresql.md
+          - mysql.md
+          - managed-databases.md
+          - kubernetes-access.md
           - mcp.md
           - clients.md
-          - Forward authentication: ingress.md
+          - ingress.md
           - private-networks.md
-      - Sign-in and access:
+      - Control access:
           - Identity providers:
-              - Overview: identity-providers/README.md
+              - identity-providers/README.md
               - identity-providers/auth0.md
               - identity-providers/authelia.md
               - identity-providers/authentik.md
@@ -75,12 +77,14 @@ nav:
               - identity-providers/keycloak.md
               - identity-providers/okta.md
               - identity-providers/saml.md
-          - Step-up: step-up.md
+          - step-up.md
           - devices.md
           - access-on-request.md
-          - Access review: access.md
+          - access.md
+          - offboarding.md
       - Deploy:
           - deploying.md
+          - add-region.md
           - keys.md
           - Helm chart: deploy/helm/iapmesh/README.md
           - Terraform modules:
@@ -89,23 +93,30 @@ nav:
               - A mesh in AWS: deploy/terraform/modules/mesh/README.md
               - One region in AWS: deploy/terraform/modules/aws/README.md
               - Kubernetes: deploy/terraform/modules/kubernetes/README.md
-              - This machine: deploy/terraform/modules/local/README.md
-              - A hybrid example: deploy/terraform/examples/hybrid/README.md
+              - Local machine: deploy/terraform/modules/local/README.md
+              - Hybrid example: deploy/terraform/examples/hybrid/README.md
       - Operate:
           - operating.md
           - console.md
           - connections.md
           - audit-log.md
-          - troubleshooting.md
           - upgrading.md
-          - compliance.md
+  - Concepts:
+      - concepts.md
+      - availability.md
+      - Security and threat model: SECURITY.md
+      - glossary.md
   - Reference:
+      - cli.md
       - configuration.md
       - metrics.md
       - limits.md
       - performance.md
-      - Security and threat model: SECURITY.md
+      - security-questionnaire.md
+      - compliance.md
   - Runbooks:
+      - runbooks/README.md
+      - troubleshooting.md
       - runbooks/alerts.md
       - runbooks/leaked-key.md
       - runbooks/lost-profile.md

@@ -99,6 +99,19 @@ func TestLinksResolve(t *testing.T) {
 	}
 }
 
+// TestReleasedLinksResolve checks the links in released programs, alerts and deployment files, which users still
+// follow after the manual has changed. Lines of the list must not be removed.
+func TestReleasedLinksResolve(t *testing.T) {
+	t.Parallel()
+	pages := markdownPages(t, os.DirFS(".."))
+	for link := range strings.FieldsSeq(page(t, "testdata/released-links.txt")) {
+		file, anchor, _ := strings.Cut(link, "#")
+		if text, ok := pages[file]; !ok || anchor != "" && !slices.Contains(anchors(text), anchor) {
+			t.Errorf("%s no longer resolves", link)
+		}
+	}
+}
+
 func TestBrokenLinksAreFound(t *testing.T) {
 	t.Parallel()
 	got := brokenLinks(t, fstest.MapFS{

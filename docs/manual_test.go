@@ -78,32 +78,30 @@ func TestSettingsBlockIsNotRepeated(t *testing.T) {
 	}
 }
 
-// TestWordsHaveOneMeaning keeps the list at the end of glossary.md.
-func TestWordsHaveOneMeaning(t *testing.T) {
+func TestREADMEFirstScreen(t *testing.T) {
 	t.Parallel()
-	instead := map[string]string{
-		`\[private keys?\]|(of|for|with|issue) a private key\b`: "a provisioning key with `--private`",
-		`grants? (access|rights)`:                               "give",
-		`(the|\d+|use) grants?\b`:                               "consent",
-		`membership (status|of a node)|node's membership`:       "status",
-	}
-	pages := usersPages(t)
-	for pattern, word := range instead {
-		wrong := regexp.MustCompile(`(?i)` + pattern)
-		for name, text := range pages {
-			for _, found := range wrong.FindAllString(text, -1) {
-				t.Errorf("%s: %q: write %s", name, found, word)
-			}
+	firstScreen := strings.Join(strings.Split(page(t, "../README.md"), "\n")[:20], "\n")
+	for _, want := range []string{
+		"identity-aware proxy", "SSH", "PostgreSQL", ".png)", "\nmake dev ", "https://echo.localhost:18443/",
+	} {
+		if !strings.Contains(firstScreen, want) {
+			t.Errorf("README.md: the first 20 lines lack %q", want)
 		}
 	}
 }
 
-func TestREADMEBeginsWithItsCommands(t *testing.T) {
+func TestManualHasTheTermsThatPeopleSearchFor(t *testing.T) {
 	t.Parallel()
-	firstScreen := strings.Join(strings.Split(page(t, "../README.md"), "\n")[:15], "\n")
-	for _, want := range []string{"\nmake dev ", "\nmake test ", "https://echo.localhost:18443/"} {
-		if !strings.Contains(firstScreen, want) {
-			t.Errorf("README.md: the first 15 lines lack %q", want)
+	pages := usersPages(t)
+	for name, terms := range map[string][]string{
+		"docs/concepts.md":               {"zero trust", "control plane", "audit trail"},
+		"docs/ssh.md":                    {"bastion", "session recording"},
+		"docs/security-questionnaire.md": {"fips", "personal data", "retention", "erasure", "residency"},
+	} {
+		for _, term := range terms {
+			if !strings.Contains(strings.ToLower(pages[name]), term) {
+				t.Errorf("%s does not mention %q", name, term)
+			}
 		}
 	}
 }

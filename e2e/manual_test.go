@@ -41,7 +41,7 @@ func TestManualSite(t *testing.T) {
 	site := httptest.NewServer(http.FileServer(http.Dir(dir)))
 	defer site.Close()
 	b.does("resize", chromedp.EmulateViewport(1400, 900))
-	for _, page := range []string{"/architecture/", "/tour/", "/"} {
+	for _, page := range []string{"/architecture/", "/quickstart/", "/cli/", "/"} {
 		b.visits(site.URL + page)
 		if others := b.script(`performance.getEntriesByType("resource").map(r => r.name)
 			.filter(name => !name.startsWith(location.origin + "/")).join(" ")`); others != "" {
@@ -52,10 +52,10 @@ func TestManualSite(t *testing.T) {
 	b.does("search", chromedp.Click(".md-search__input"), chromedp.SendKeys(".md-search__input", "retention"))
 	b.reads("matching documents")
 	b.does("open a result", chromedp.Click(`.md-search-result__link[href*="/audit-log/"]`))
-	b.reads("Audit log")
+	b.reads("audit log")
 	b.shot("found")
 	for query, page := range map[string]string{
-		"--end-approved": "/access-on-request/", "audit recording --screen": "/audit-log/", "backup": "/runbooks/restore/",
+		"--end-approved": "/access-on-request/", "export recording --screen": "/audit-log/", "backup": "/runbooks/restore/",
 	} {
 		b.visits(site.URL)
 		b.does("search", chromedp.Click(".md-search__input"), chromedp.SendKeys(".md-search__input", query))
@@ -89,7 +89,7 @@ func TestPictures(t *testing.T) {
 
 	m.In("us-east").Kill()
 	b.visits(west.Console + "/")
-	b.reads("2 of 3 regions serve users", "Live.")
+	b.reads("2 of 3 regions are serving users", "Live.")
 	b.picture(filepath.Join(dir, "console.png"))
 }
 

@@ -214,7 +214,7 @@ func (m *guideMachine) writesOff(lost *guideMachine) {
 
 	var proof collect.Proof
 	must.Do(m.t, json.Unmarshal(m.eventually("! iapmesh verify audit -o json", `"loss_id"`), &proof))
-	m.follows("iapmesh accept audit-loss " + proof.LossID + " --reason lost")
+	m.follows("iapmesh accept-loss " + proof.LossID + " --reason lost")
 	m.eventually("iapmesh verify audit", "verified: ")
 }
 
