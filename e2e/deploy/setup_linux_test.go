@@ -45,11 +45,11 @@ func TestSetupInATerminal(t *testing.T) {
 	began := time.Now()
 	second := harness.OpenTerminal(t, iapmesh(setup...))
 	second.Answers(slices.Insert(slices.Clone(n.answers), secret-1,
-		harness.Exchange{Prompt: "Client ID", Answer: "iapmush"}, harness.Exchange{Prompt: "Go on all the same?", Answer: ""})...)
+		harness.Exchange{Prompt: "Client ID", Answer: "iapmush"}, harness.Exchange{Prompt: "Continue anyway?", Answer: ""})...)
 	shown := second.Ends(0)
 	for text, want := range map[string]bool{
 		n.origin("auth") + "/.iapmesh/callback": true, "check the client ID": true, "Then open:       " + n.origin("app"): true,
-		"Nothing renews them": true, "within 90 days": true, "iapmesh doctor": true,
+		"Not renewed automatically": true, "within 90 days": true, "iapmesh doctor": true,
 		"the-secret": false, "warning": false,
 	} {
 		if strings.Contains(shown, text) != want {
@@ -62,7 +62,7 @@ func TestSetupInATerminal(t *testing.T) {
 	harness.OpenTerminal(t, iapmesh(strings.Fields(start)...))
 	n.signsIn(dev.Config{}, began)
 	harness.Eventually(t, time.Minute, "the audit log has the user", func() error {
-		out, err := iapmesh("audit", "query").CombinedOutput()
+		out, err := iapmesh("query", "audit").CombinedOutput()
 		if err != nil || !strings.Contains(string(out), n.user.Username) {
 			return errors.Join(err, errors.New(string(out)))
 		}
