@@ -62,7 +62,7 @@ func TestSetupInATerminal(t *testing.T) {
 	harness.OpenTerminal(t, iapmesh(strings.Fields(start)...))
 	n.signsIn(dev.Config{}, began)
 	harness.Eventually(t, time.Minute, "the audit log has the user", func() error {
-		out, err := iapmesh("audit", "query").CombinedOutput()
+		out, err := iapmesh("query", "audit").CombinedOutput()
 		if err != nil || !strings.Contains(string(out), n.user.Username) {
 			return errors.Join(err, errors.New(string(out)))
 		}
