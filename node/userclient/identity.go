@@ -2,17 +2,18 @@ package userclient
 
 import (
 	"context"
+	"net/http"
 
 	"github.com/go-jose/go-jose/v4"
 	"github.com/go-jose/go-jose/v4/jwt"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/login"
 )
 
 // Identity asks the mesh who is signed in, and returns the user's subject, email address, groups and device.
-// It never uses a cached token, so it fails for a revoked session. signInHost is set whenever a login is
-// stored, even if the request fails.
+// It fails for a revoked session. signInHost is set whenever a login is stored, even if the request fails.
 func (c Client) Identity(ctx context.Context) (signInHost string, user identity.Identity, err error) {
 	var in signIn
 	if err := read(signInFile, &in); err != nil {
@@ -20,6 +21,9 @@ func (c Client) Identity(ctx context.Context) (signInHost string, user identity.
 	}
 
 	fresh, err := c.newToken(ctx, in, in.SignInHost)
+	if err == nil {
+		err = c.checkToken(ctx, in, fresh.Token)
+	}
 	if err != nil {
 		return in.SignInHost, user, err
 	}
@@ -42,4 +46,23 @@ func (c Client) Identity(ctx context.Context) (signInHost string, user identity.
 	user = identity.Identity{Subject: claims.Subject, Email: claims.Email, Groups: claims.Groups}
 	user.Device = claims.Device
 	return in.SignInHost, user, nil
+}
+
+// checkToken makes a request that requires a session. Obtaining a token proves nothing: a proxy repeats its
+// last renewal for a minute, even if it has refused that token since a revocation.
+func (c Client) checkToken(ctx context.Context, in signIn, token string) error {
+	address := "https://" + in.SignInHost + login.PathClusters
+	r, err := http.NewRequestWithContext(ctx, http.MethodGet, address, http.NoBody)
+	if err != nil {
+		return fault.New(fault.Invalid, "contact %s: %w", in.SignInHost, err)
+	}
+	if r.Header, err = c.cookies(in, hostName(in.SignInHost), token); err != nil {
+		return err
+	}
+
+	err = c.do(r, nil)
+	if fault.Is(err, fault.NotFound) {
+		return fault.New(fault.NotFound, "%s runs a release that cannot verify a login", in.SignInHost)
+	}
+	return err
 }
