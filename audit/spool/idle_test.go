@@ -1,6 +1,7 @@
 package spool_test
 
 import (
+	"bytes"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -14,6 +15,7 @@ func TestWhenCheckpointsAreSigned(t *testing.T) {
 		s, stop := running(t, config(t.TempDir()))
 		defer stop()
 		reader, last := s.Reader(nil), time.Now()
+		var previous []byte
 		// next returns the next checkpoint, and fails unless it comes this long after the one before it.
 		next := func(what string, least, most time.Duration) audit.Checkpoint {
 			t.Helper()
@@ -22,9 +24,11 @@ func TestWhenCheckpointsAreSigned(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
-				if item.Checkpoint == nil {
+				// A reader may yield a checkpoint twice: from its segment, and as the latest one.
+				if item.Checkpoint == nil || bytes.Equal(item.Checkpoint, previous) {
 					continue
 				}
+				previous = item.Checkpoint
 				c, err := audit.Peek(item.Checkpoint)
 				if after := time.Since(last); err != nil || after < least || after > most {
 					t.Fatalf("%s: a checkpoint after %s: %v", what, after, err)

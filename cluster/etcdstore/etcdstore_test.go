@@ -200,15 +200,19 @@ func TestAnotherClusterIsReadWhole(t *testing.T) {
 	have := txntest.Commit(t, m, txntest.Put("k", "first", "first", ""))
 	txntest.Wait(t, m, have)
 	behind := txntest.Commit(t, there, txntest.Put("k", "second"))
-	w.Heal(second)
 	for behind.Before(have) || behind == have {
 		behind = txntest.Commit(t, there, txntest.Put("second", ""))
 	}
 	rev := txntest.Commit(t, there, txntest.Put("third", ""))
+
+	// m begins a new epoch in the second cluster, and a commit that races with that is refused.
+	w.Heal(second)
 	waittest.Eventually(t, "the second cluster's state", func() bool {
 		_, err := m.Sync(t.Context())
 		return err == nil && !m.Revision().Before(rev)
 	})
+	txntest.Wait(t, there, m.Revision())
+
 	txntest.Wait(t, m, txntest.Commit(t, there, txntest.Put("fourth", "")))
 	_, err := m.Get(t.Context(), "first")
 	if !fault.Is(err, fault.NotFound) || value(t, m, "k") != "second" {
