@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/release/compat"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
@@ -183,7 +184,7 @@ func (a *assembly) warnings() []string {
 	if v := a.source.Load(); v != nil && v.Keyring.Nodes[a.id.NodeID] != nil {
 		text, command := rollout.RoleMismatch(v.Keyring.Nodes[a.id.NodeID], a.config.KeyringRoles())
 		if text != "" {
-			out = append(out, strings.TrimSuffix(text+": "+command, ": "))
+			out = append(out, strings.TrimSuffix(text+": "+compat.VerbFirst(command), ": "))
 		}
 	}
 	for _, f := range a.failingAggregators() {

@@ -13,7 +13,7 @@ func TestEverydayScripts(t *testing.T) {
 
 func TestBlockedDeviceIsListedUntilUnblocked(t *testing.T) {
 	t.Parallel()
-	line := newCommandLine(t, nodetest.Start(t, "eu-west"))
+	line := newCommandLine(t, nodetest.StartWithDevices(t, "eu-west"))
 	addLaptops(line)
 
 	line.says(0, "blocked device", "", "revoke", "device", "laptops/C02XK1", "--block")

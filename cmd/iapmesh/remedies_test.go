@@ -71,7 +71,7 @@ func TestNoRemedyWritesSecretSetWithoutItsFile(t *testing.T) {
 			return err
 		}
 		for _, line := range code.FindAllString(string(source), -1) {
-			if !strings.Contains(line, " --file ") && !strings.Contains(line, `use "iapmesh set secret". `) {
+			if !strings.Contains(line, " --file ") && !strings.Contains(line, `use "iapmesh set secret".`) {
 				t.Errorf("%s: use phrase.SetSecret in: %s", path, line)
 			}
 		}
