@@ -35,10 +35,10 @@ func TestEveryWayToStopHasTheDeadline(t *testing.T) {
 	}{
 		"a signal": {true, func(_ *shutdown, stages func(...part) error, stuck part) error {
 			return stages(stuck)
-		}, delay + 19*time.Second, "waits for spool"},
+		}, delay + 19*time.Second, "waiting for spool"},
 		"a signal during the start": {true, func(s *shutdown, _ func(...part) error, stuck part) error {
 			return stuck.run(s.abandoned)
-		}, delay + 19*time.Second, "waits for files"},
+		}, delay + 19*time.Second, "waiting for files"},
 		"a failed start": {false, func(s *shutdown, _ func(...part) error, stuck part) error {
 			s.fail(cause)
 			return stuck.run(s.abandoned)
@@ -54,7 +54,7 @@ func TestEveryWayToStopHasTheDeadline(t *testing.T) {
 				s.fail(cause)
 				return stuck.run(ctx)
 			}})
-		}, 19 * time.Second, "waits for raft"},
+		}, 19 * time.Second, "waiting for raft"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -93,8 +93,8 @@ func TestPolicyTestsWithAClassAndADevice(t *testing.T) {
 	for text, want := range map[string]string{
 		allowed("user: ana, acr: phr, devices: laptops"):       "",
 		allowed("user: ana, acr: phr, devices: laptops/C02XK"): "",
-		allowed("user: ana, acr: phr"):                         "want allow, got deny",
-		allowed("user: ana, devices: laptops"):                 "want allow, got deny",
+		allowed("user: ana, acr: phr"):                         "expected allow, got deny",
+		allowed("user: ana, devices: laptops"):                 "expected allow, got deny",
 		allowed("user: ana, devices: laptop"):                  `there is no DeviceAuthority "laptop": did you mean "laptops"?`,
 		allowed("user: ana, acr: 'a b'"):                       `acr "a b": expected one word`,
 		allowed("anonymous: true, acr: phr"):                   "only users",

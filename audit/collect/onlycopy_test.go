@@ -46,7 +46,7 @@ func TestAnAggregatorLeavesOnlyIfOthersHaveItsRecords(t *testing.T) {
 	}{
 		"all is copied":     {running: running{"old": whole, "new": whole}},
 		"it is empty":       {running: running{"old": nil}},
-		"nothing is copied": {running: running{"old": whole, "new": nil}, refusal: "has 100 records of 1 node"},
+		"nothing is copied": {running: running{"old": whole, "new": nil}, refusal: "has 100 records from 1 node"},
 		"the others are down": {running: running{"old": whole},
 			refusal: "has 100 records from 1 node; aggregator new did not respond (it is down)"},
 		"all are down":                  {refusal: "no other aggregator is running"},

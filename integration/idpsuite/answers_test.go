@@ -80,7 +80,7 @@ func TestAWrongClientSecretSignsNobodyOut(t *testing.T) {
 	c.doctorFindsTheSecrets(iapmeshv1.CheckResult_CHECK_RESULT_FINDING)
 	warnings := strings.Join(c.applyAgain(), "\n")
 	for _, s := range c.servers {
-		if !strings.Contains(warnings, "IdentityProvider/"+s.name+": users cannot sign in: its token endpoint returns") {
+		if !strings.Contains(warnings, "IdentityProvider/"+s.name+": users cannot sign in: its token endpoint answers") {
 			t.Errorf("apply does not warn of the secret of %s:\n%s", s.name, warnings)
 		}
 	}

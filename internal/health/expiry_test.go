@@ -64,8 +64,8 @@ func TestOnlyTheLastOwnerWarns(t *testing.T) {
 		want  string
 	}{
 		"before the last quarter": {left: 23 * day},
-		"in it":                   {left: 22 * day, want: "iapmesh renew admin"},
-		"ended":                   {left: -day, want: "iapmesh recover admin"},
+		"in it":                   {left: 22 * day, want: "iapmesh admin renew"},
+		"ended":                   {left: -day, want: "iapmesh admin recover"},
 		"another owner":           {left: day, other: keyring.Admin{Role: keyring.Owner, ExpiresAt: late}},
 		"an operator":             {day, keyring.Admin{Role: keyring.Operator, ExpiresAt: late}, "owner ana expires"},
 		"a revoked owner":         {day, keyring.Admin{Role: keyring.Owner, ExpiresAt: late, RevokedAt: now}, "owner ana"},

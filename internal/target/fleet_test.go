@@ -55,7 +55,7 @@ func TestPolicyTestsTryEachServer(t *testing.T) {
 		c := fleetOf(t, upstreams, rules)
 		for test, want := range map[string]string{
 			"tests: [" + fmt.Sprintf(request, ", server: db-1") + "]":           "",
-			"tests: [" + fmt.Sprintf(request, ", server: web-1") + "]":          "want allow, got deny",
+			"tests: [" + fmt.Sprintf(request, ", server: web-1") + "]":          "expected allow, got deny",
 			"tests: [" + fmt.Sprintf(request, ", server: Db.1") + "]":           "has no server",
 			"tests: [" + fmt.Sprintf(request, "") + "]":                         "add server:",
 			"never: [{allow: true, route: fleet, account: root}]":               "the server is db-",

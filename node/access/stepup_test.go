@@ -94,7 +94,7 @@ func TestExplainSaysWhenAStepUpHelps(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		about := slices.DeleteFunc(e.Advice, func(text string) bool { return !strings.Contains(text, "sign in again") })
+		about := slices.DeleteFunc(e.Advice, func(text string) bool { return !strings.Contains(text, "must sign in again") })
 		if got := strings.Join(about, "\n"); got != want {
 			t.Errorf("%s: %q, want %q", keys, got, want)
 		}

@@ -47,7 +47,7 @@ func TestAQuarantinedNodeIsNotOfferedForRemoval(t *testing.T) {
 	owner.sees(page+"/stop", "Remove edge-1 from the mesh")
 
 	owner.changes(page+"/stop", "do", "quarantine")
-	offers := map[string]string{page: "Release edge-1", page + "/stop": "Revoke edge-1 for good"}
+	offers := map[string]string{page: "Release edge-1", page + "/stop": "Revoke edge-1 permanently"}
 	for path, offer := range offers {
 		if text := owner.sees(path, offer).text; strings.Contains(strings.ToLower(text), "remove") {
 			t.Errorf("%s offers to remove a quarantined node: %s", path, text)

@@ -187,7 +187,7 @@ func TestWhoSignsIsToldTheRule(t *testing.T) {
 			func(j *joiner) { j.source = netip.MustParseAddr("::ffff:192.0.2.7") }), fault.Denied,
 			"source_cidrs: 192.0.2.7"},
 		"too early":        {change(later, nobody), fault.Denied, "not_before"},
-		"too many at once": {change(single, nobody), fault.Exhausted, "max_active: 1 of 1 allowed nodes"},
+		"too many at once": {change(single, nobody), fault.Exhausted, "max_active: 1 nodes of 1 are active"},
 		"a revoked key":    {change(revoked, nobody), fault.Denied, "revoked at"},
 		"a rotated key":    {change(rotated, nobody), fault.Denied, "use its successor"},
 		"a suspended key":  {change(suspended, nobody), fault.Denied, "suspended"},

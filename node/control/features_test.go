@@ -123,7 +123,7 @@ func TestAnOwnerEnablesTheAuditStore(t *testing.T) {
 	}
 	old := w.joined(w.boot, "old", "eu-west")
 	w.wantOutdated("beside a node of 0.2", second(enable(feature.AuditStore)), "feature audit-store", "old")
-	wantKind(t, "a feature of a resource", second(enable("zones")), fault.Invalid, "want audit-store")
+	wantKind(t, "a feature of a resource", second(enable("zones")), fault.Invalid, "expected audit-store")
 	wantSuggested()
 	w.wantInUse()
 
@@ -172,7 +172,7 @@ func TestANodeWithoutAFeatureInUseStaysOut(t *testing.T) {
 	}
 	w.eventually("the quarantine", func() bool { return w.node(proxy).State == keyring.NodeQuarantined })
 	if warnings := w.Warnings(ctx, w.view()); !slices.ContainsFunc(warnings, func(a *iapmeshv1.Warning) bool {
-		return strings.Contains(a.Text, "node px is quarantined, and lacks feature zones")
+		return strings.Contains(a.Text, "node px is quarantined and lacks feature zones")
 	}) {
 		t.Errorf("warnings: %v", warnings)
 	}

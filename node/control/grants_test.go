@@ -28,7 +28,7 @@ func TestOnlyTheRoleAggregatorIsAdded(t *testing.T) {
 	wantKind(t, "a node of 0.2", add(iapmeshv1.Role_ROLE_AGGREGATOR), fault.Conflict, "upgrade it")
 	w.runs(j, feature.All().Names())
 	for _, role := range []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL, iapmeshv1.Role_ROLE_PROXY, 0, 99} {
-		wantKind(t, role.String(), add(role), fault.Invalid, "join again")
+		wantKind(t, role.String(), add(role), fault.Invalid, "rejoin the node")
 	}
 	must.Do(t, add(iapmeshv1.Role_ROLE_AGGREGATOR))
 	must.Do(t, add(iapmeshv1.Role_ROLE_AGGREGATOR))

@@ -75,7 +75,7 @@ func TestANameMeansOneKey(t *testing.T) {
 		"key "+first.ID()+` already has the name "fleet" and is active: rotate or revoke that key`)
 	must.Do(t, errOf(w.Provision.SuspendKey(t.Context(), "admin/ana", "fleet", "")))
 	wantKind(t, "beside a suspended one", again(), fault.Conflict,
-		first.ID()+` has the name "fleet", and is suspended`)
+		first.ID()+` already has the name "fleet" and is suspended`)
 	must.Do(t, errOf(w.Provision.ResumeKey(t.Context(), "admin/ana", "fleet")))
 
 	next, err := keyring.GenerateKey(w.pin, nil)
@@ -87,7 +87,7 @@ func TestANameMeansOneKey(t *testing.T) {
 		t.Errorf("the successor is called %s", after.Name)
 	}
 	wantKind(t, "beside a rotated one", again(), fault.Conflict,
-		next.ID()+` has the name "fleet", and is active`)
+		next.ID()+` already has the name "fleet" and is active`)
 	must.Do(t, fourth(w.Provision.RevokeKey(t.Context(), "admin/ana",
 		&iapmeshv1.RevokeKeyRequest{Key: next.ID(), Cascade: iapmeshv1.Cascade_CASCADE_KEEP})))
 	must.Do(t, again()) // its time is over in 24 hours, and with it its claim to the name

@@ -47,7 +47,7 @@ func TestWhichSignInsCountAsFailing(t *testing.T) {
 	}{
 		"a wrong secret": {answers(401, `{"error":"invalid_client","error_description":"call 555"}`),
 			"(invalid_client)"},
-		"a gateway without its provider": {answers(502, ""), "answers 502"},
+		"a gateway without its provider": {answers(502, ""), "returns 502"},
 		"tokens for another client":      {claim("aud", "other"), "cannot be verified"},
 		"a crash at a strange code":      {spoil: answers(500, "")},
 		"a firewall":                     {spoil: answers(403, "")},

@@ -77,7 +77,7 @@ allow: [{authenticated: true}]
 		"an address of a pattern": {"a.docs.localhost", []string{wiki}, "dev/finance", ""},
 		"with another provider": {"partners", []string{"accepts only other"}, "IT Help",
 			mesh.url("us", "partners", "/.iapmesh/sign_in?rd=%2F")},
-		"nothing of the kind": {"<b>", []string{"matches “&lt;b&gt;”"}, "“<b>”", ""},
+		"nothing of the kind": {"<b>", []string{"match “&lt;b&gt;”"}, "“<b>”", ""},
 	} {
 		page := u.get(mesh.url("us", "auth", "/.iapmesh/routes?q="+url.QueryEscape(test.asked)))
 		for _, text := range test.texts {

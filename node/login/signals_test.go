@@ -203,7 +203,7 @@ func TestApplyWarnsOfSharedSignalsThatCannotArrive(t *testing.T) {
 		{"issuer: 'AT/other'", push, "events cannot be verified"},
 		{"issuer: 'AT/app'", poll, "does not push events"},
 		{polled + "poll'", push, "does not offer polling"},
-		{polled + "typo'", poll, "/typo: it answers 404"},
+		{polled + "typo'", poll, "/typo: the provider returned 404"},
 		{polled + "poll', token_url: 'AT/typo', client_id: a, client_secret: {secret: dev-client}", poll, "token_url"},
 	} {
 		r.methods.Store(tc.methods)

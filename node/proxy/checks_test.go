@@ -62,7 +62,7 @@ func TestHTTPHealthBelongsToAddressAndHost(t *testing.T) {
 		"another host of the route": {appRoute("bad", "hosts: [good.example.com, bad.example.com]"),
 			"bad.example.com", "/", "for host bad.example.com"},
 		"another path of the host": {appRoute("bad", "hosts: [good.example.com]\npath: /bad") +
-			appRoute("good", ""), "good.example.com", "/bad/", "its path /bad/ gives 503"},
+			appRoute("good", ""), "good.example.com", "/bad/", "its path /bad/ returns 503"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -165,7 +165,7 @@ func TestActiveCheckFindings(t *testing.T) {
 				return
 			}
 			rootTo("/login")(w, r)
-		}, "its path /login gives 502"},
+		}, "its path /login returns 502"},
 
 		"only HEAD loops": {"", redirects(func(r *http.Request) string {
 			return map[string]string{http.MethodHead: "/login"}[r.Method]

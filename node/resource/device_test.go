@@ -66,7 +66,7 @@ func TestDeviceAuthorityValidation(t *testing.T) {
 		"too many lists": {laptops(ca, "crl_url: ["+strings.Repeat("http://a.example.com/a, ", 9)+"]"),
 			"too many URLs (9;"},
 		"one CA in two authorities": {laptops(ca) + authority("phones", seededCertificate(1, 2, true)),
-			`DeviceAuthority/phones: ca: DeviceAuthority/laptops has "CN=mdm-1", too`},
+			`DeviceAuthority/phones: ca: DeviceAuthority/laptops also has "CN=mdm-1"`},
 		"an unknown name in a rule": {laptops(ca) + deviceRoute("identity_providers: [okta], "+
 			"allow: [{authenticated: true, devices: laptop}]"), `no DeviceAuthority "laptop": did you mean "laptops"?`},
 		"no device_url":                {at(""), "add device_url to Settings"},

@@ -191,7 +191,7 @@ func TestParseRefuses(t *testing.T) {
 		"no UTF-8":              {"kind: Zone\nname: \xff\n", "not UTF-8"},
 		"alias":                 {bomb, "m.yaml:3:11: anchors, aliases"},
 		"merge key":             {"kind: Zone\nname: z\n<<: {parents: [a]}\n", "anchors, aliases and merge keys"},
-		"0.8 MB of [":           {"a: " + strings.Repeat("[", 800_000), "m.yaml:1: the document is too large 800004 bytes"},
+		"0.8 MB of [":           {"a: " + strings.Repeat("[", 800_000), "m.yaml:1: the document is too large (800004 bytes"},
 		"10,000 documents":      {strings.Repeat("---\n[\n", 10_000), "too many documents (10000; the limit is 5000): give a route"},
 		"0.2 MB of [":           {"a: " + strings.Repeat("[", 200_000), "nested more than 64 levels deep"},
 		"0.2 MB of {":           {strings.Repeat("{", 200_000), "nested more than 64 levels deep"},

@@ -32,7 +32,7 @@ func TestATokenMustSayWhoseItIs(t *testing.T) {
 		"issuer: https://id.example.com, claims: {ref: '*'}":                  "it may end in /* or :*",
 		"issuer: https://id.example.com, claims: {ref: a/*/b/*}":              "it may end in /* or :*",
 		"issuer: https://id.example.com, claims: {ref: []}":                   "must not be an empty list",
-		"issuer: https://id.example.com, claims: {ref: ''}":                   "must be text",
+		"issuer: https://id.example.com, claims: {ref: ''}":                   "must be a string",
 		"issuer: https://id.example.com":                                      "claims: is required",
 		"issuer: http://id.example.com, claims: {a: b}":                       "must be an https URL",
 		"claims: {a: b}": "either issuer or spiffe",

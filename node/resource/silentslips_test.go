@@ -145,7 +145,7 @@ func TestPersonalAccountsThatNobodyHas(t *testing.T) {
 			lasting: true},
 		{source: "claim: unix", known: users{at("ana@example.com")}},
 		{source: "claim: unix", known: users{with("Bob B"), with("ana")}},
-		{source: "claim: unix", known: users{with("ana@example.com")}, want: `one has "ana@example.com"`},
+		{source: "claim: unix", known: users{with("ana@example.com")}, want: `one user has "ana@example.com"`},
 	} {
 		text := fleetOf(template, "ssh: {personal_accounts: {provider: okta, "+tc.source+"}}"+allowOwn)
 		docs := must.Get(resource.Parse("mesh.yaml", []byte(text)))

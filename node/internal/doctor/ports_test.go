@@ -204,16 +204,16 @@ func TestWhereDNSLeads(t *testing.T) {
 		result  string
 		says    string
 	}{
-		"this mesh":          {elsewhere, answers(true, 200, `{"keys": [{"kid": "ours"}]}`), false, "OK", "where this mesh answers"},
+		"this mesh":          {elsewhere, answers(true, 200, `{"keys": [{"kid": "ours"}]}`), false, "OK", "where this mesh responds"},
 		"another mesh":       {elsewhere, answers(true, 200, `{"keys": [{"kid": "old"}]}`), false, "FINDING", "where another server"},
 		"another server":     {elsewhere, answers(true, 404, "not found"), false, "FINDING", "where another server"},
-		"one without TLS":    {elsewhere, answers(false, 200, ""), false, "FINDING", "where a server answers without TLS"},
+		"one without TLS":    {elsewhere, answers(false, 200, ""), false, "FINDING", "where a server responds without TLS"},
 		"nothing":            {elsewhere, always(closed), false, "FINDING", "which refuses connections"},
-		"a node's firewall":  {node, always(dropped), false, "FINDING", "which takes no connection"},
-		"perhaps a router":   {elsewhere, always(dropped), false, "NOT_CHECKED", "which takes no connection"},
-		"perhaps a CDN":      {elsewhere, answers(true, 403, "no robots"), true, "NOT_CHECKED", "which answers 403"},
-		"a node not ready":   {elsewhere, answers(true, 503, ""), false, "NOT_CHECKED", "which answers 503"},
-		"a set without keys": {elsewhere, answers(true, 200, `{"keys": []}`), false, "NOT_CHECKED", "which answers 200"},
+		"a node's firewall":  {node, always(dropped), false, "FINDING", "which does not accept connections"},
+		"perhaps a router":   {elsewhere, always(dropped), false, "NOT_CHECKED", "which does not accept connections"},
+		"perhaps a CDN":      {elsewhere, answers(true, 403, "no robots"), true, "NOT_CHECKED", "which returns 403"},
+		"a node not ready":   {elsewhere, answers(true, 503, ""), false, "NOT_CHECKED", "which returns 503"},
+		"a set without keys": {elsewhere, answers(true, 200, `{"keys": []}`), false, "NOT_CHECKED", "which returns 200"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			inBubble(t, func(t *testing.T) {
@@ -222,7 +222,7 @@ func TestWhereDNSLeads(t *testing.T) {
 				if tc.trusted {
 					w.view.Config.Settings.TrustedProxies = []string{"198.51.100.0/24"}
 				}
-				has(t, w.diagnose(), fmt.Sprintf("%s dns way to app.test, auth.test [eu/px] DNS leads to %s:443, %s",
+				has(t, w.diagnose(), fmt.Sprintf("%s dns way to app.test, auth.test [eu/px] DNS points to %s:443, %s",
 					tc.result, tc.dns, tc.says))
 			})
 		})
@@ -241,7 +241,7 @@ func TestTheWarningsOfApplyAreFindings(t *testing.T) {
 			<-t.Context().Done()
 			return nil, nil
 		}
-		has(t, w.diagnose(), "NOT_CHECKED warnings the configuration [] the time ran out")
+		has(t, w.diagnose(), "NOT_CHECKED warnings the configuration [] timed out")
 	})
 }
 

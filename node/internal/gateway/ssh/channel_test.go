@@ -350,7 +350,7 @@ func TestChannelsAreLimited(t *testing.T) {
 		for range 63 {
 			l.open("session", nil)
 		}
-		l.refusesChannel("session", nil, "64 channels")
+		l.refusesChannel("session", nil, "64 open channels")
 		time.Sleep(time.Second)
 		must.Do(t, user.Close())
 		synctest.Wait()

@@ -56,7 +56,7 @@ func TestRefusedUserReadsWhy(t *testing.T) {
 		"another account": {func(l *link) error { return l.connect("root") },
 			"refusal: " + gate.ErrDenied.Error(), gate.ErrDenied.Error()},
 		"another CA": {func(l *link) error { return l.connectTrusting("deploy", newKey(l.t)) },
-			`"iapmesh ssh-ca build" as TrustedUserCAKeys. (request 4f1c)`, "unable to authenticate"},
+			`TrustedUserCAKeys must contain the output of "iapmesh ssh-ca build". (request 4f1c)`, "unable to authenticate"},
 		"no CA": {func(l *link) error { l.keys.CA = noKey; return l.connect("deploy") },
 			"iapmesh: no key yet (request 4f1c)", "no key yet"},
 		"no host key": {func(l *link) error { l.keys.Host = noKey; return l.connect("deploy") },

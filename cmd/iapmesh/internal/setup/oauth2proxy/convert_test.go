@@ -301,7 +301,7 @@ func TestBadFiles(t *testing.T) {
 		"client_id = 'a'\nCLIENT_ID = 'b'":         "set twice",
 		"client_secret = ['the-secret']":           "client_secret: expected a quoted string",
 		oidc + "allowed_groups = [['the-secret']]": "allowed_groups: expected a list",
-		oidc + "allowed_groups = true":             "allowed_groups: want",
+		oidc + "allowed_groups = true":             "allowed_groups: expected",
 		"cookie_expire = '7d'":                     "expected a duration",
 		strings.Repeat("#", oauth2proxy.MaxFile+1): "bytes",
 	} {
