@@ -112,7 +112,7 @@ func (c *Client) credentials(node string) credentials.TransportCredentials {
 	}
 	config := bundle.ClientTLS(c.cert)
 	config.NextProtos = []string{peer.ProtoAdmin}
-	return credentials.NewTLS(revokeSessionKeys(config))
+	return alertCredentials{credentials.NewTLS(markUntrustedServers(config))}
 }
 
 // ServerNotTrusted begins the error about a server that cannot prove to be a control node of the profile's
@@ -120,7 +120,7 @@ func (c *Client) credentials(node string) credentials.TransportCredentials {
 // text tells.
 const ServerNotTrusted = "the server is not trusted"
 
-func revokeSessionKeys(c *tls.Config) *tls.Config {
+func markUntrustedServers(c *tls.Config) *tls.Config {
 	verify := c.VerifyConnection
 	c.VerifyConnection = func(cs tls.ConnectionState) error {
 		if err := verify(cs); err != nil {
