@@ -242,6 +242,7 @@ func (c *shortForm) paths() {
 			c.bad("path %.80q: globs, queries and fragments are not allowed: /x/ means /x and everything under it, "+
 				"=/x means exactly /x", p)
 		case !isExact && !strings.HasSuffix(path, "/"):
+			path = "/" + strings.TrimPrefix(path, "/")
 			c.bad("path %.80q: write %.80q for this path and everything under it, or %.80q for "+
 				"this path only", p, path+"/",
 				"="+path)

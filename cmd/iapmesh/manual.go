@@ -47,6 +47,8 @@ func manPage(root *cobra.Command) string {
 
 // markdownReference returns the generated part of docs/cli.md.
 func markdownReference(root *cobra.Command) string {
+	const flagColumns = 80 // what a code block on the site shows without scrolling
+
 	var b strings.Builder
 	block := func(title, text string) {
 		if text != "" {
@@ -57,7 +59,7 @@ func markdownReference(root *cobra.Command) string {
 	// Help is plain text, in which these characters stand for themselves.
 	escape := strings.NewReplacer(`\`, `\\`, "<", "&lt;", "*", `\*`, "[", `\[`, "#", `\#`)
 
-	block("## Global flags", root.PersistentFlags().FlagUsagesWrapped(100))
+	block("## Global flags", root.PersistentFlags().FlagUsagesWrapped(flagColumns))
 	for _, section := range helpSections() {
 		fmt.Fprintf(&b, "## %s\n\n", section.Title)
 		for _, cmd := range section.Resolve(root) {
@@ -70,7 +72,7 @@ func markdownReference(root *cobra.Command) string {
 				}
 			}
 			block("Examples:", cmd.Example)
-			block("Flags:", cmd.LocalFlags().FlagUsagesWrapped(100))
+			block("Flags:", cmd.LocalFlags().FlagUsagesWrapped(flagColumns))
 		}
 	}
 	return b.String()

@@ -45,6 +45,7 @@ var frozenPhrases = []struct{ file, phrase, use string }{
 	{"node/control/rollout/reported.go", "iapmesh doctor", "CLI doctor"},
 	{"node/control/rollout/upstreams.go", "does not answer", "CLI doctor, to keep outage warnings"},
 	{"node/control/rollout/upstreams.go", "upstream %s of route %s", "CLI doctor, to drop duplicates"},
+	{"node/control/txn/leader.go", "knows of no leader", "the CLI, to choose its advice"},
 	{"node/internal/doctor/ports.go", " accepts connections from its own machine",
 		"control nodes, to merge port checks"},
 	{"node/internal/doctor/upstreams.go", " of route ", "CLI doctor, to drop duplicates"},

@@ -198,7 +198,7 @@ func (v *visit) nodeFacts(n *keyring.Node) []cell {
 	}
 	if s.GetReport() != nil {
 		facts = append(facts, cell{Label: "Last seen", Text: when(s.ReportedAt.AsTime(), now)},
-			cell{Label: "Requests", Text: fmt.Sprintf("%.1f a second", s.Report.RequestsPerSecond)},
+			cell{Label: "Requests", Text: fmt.Sprintf("%.1f per second", s.Report.RequestsPerSecond)},
 			cell{Label: "Sessions", Text: number(s.Report.Sessions) + " in the last few minutes"},
 			cell{Label: "Version", Text: printable(s.Report.Version)})
 	}

@@ -145,20 +145,19 @@ func (v *visit) sumUp(r *region, refused *refusals) {
 	case r.proxies == 0:
 		r.State = cell{State: off, Text: "has no proxy"}
 	case r.serving == r.proxies:
-		r.State = cell{State: good, Text: "serves"}
+		r.State = cell{State: good, Text: "serving"}
 	case v.noLeader:
 		r.State = cell{State: off, Text: "unknown"}
 	case r.serving == 0:
 		r.State = cell{State: bad, Text: "no proxy responding"}
 	default:
-		r.State = cell{State: warning, Text: fmt.Sprintf("%d of %d proxies %s", r.serving, r.proxies,
-			agree(r.serving, "serves", "serve"))}
+		r.State = cell{State: warning, Text: fmt.Sprintf("%d of %d proxies serving", r.serving, r.proxies)}
 	}
 	if !v.noLeader && r.proxies > 0 {
 		rate := uint64(max(0, math.Round(r.rate)))
-		r.Figures = []cell{{Label: agree(rate, "request", "requests") + " a second", Text: number(rate)}}
+		r.Figures = []cell{{Label: agree(rate, "request", "requests") + " per second", Text: number(rate)}}
 		if refused.byRegion != nil {
-			r.Figures = append(r.Figures, cell{Label: "refused in 1 hour", Text: number(refused.byRegion[r.Name])})
+			r.Figures = append(r.Figures, cell{Label: "denied in the last hour", Text: number(refused.byRegion[r.Name])})
 		}
 	}
 	if all := len(r.Nodes); all > maxWell {

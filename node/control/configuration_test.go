@@ -142,7 +142,7 @@ func TestARefusedApplyWritesNothing(t *testing.T) {
 		"one changed meanwhile":  {stale, fault.Conflict, "somebody changed it"},
 		"one that is gone":       {appeared, fault.Conflict, "somebody changed it"},
 		"one that has come":      {unexpected, fault.Conflict, "somebody changed it"},
-		"more than there may be": {many, fault.Exhausted, "5001 resources"},
+		"more than there may be": {many, fault.Exhausted, "too many resources (5001;"},
 	} {
 		at, blobs := w.view().Revision, w.blobs()
 		_, err := w.Apply(t.Context(), "admin/ana", tc.req)

@@ -71,7 +71,7 @@ allow: [{authenticated: true}]
 		"a part of a name":        {"REMIND", []string{"1 of your applications matches", "Invoices"}, "db.localhost", billing},
 		"a part of another name":  {"wik", []string{"None of your applications match “wik”"}, "Finance", ""},
 		"another name":            {"the wiki", []string{wiki, "The Wiki is for people in Finance."}, "dev/finance", ""},
-		"the name of a route":     {"wiki", []string{wiki, "ask Finance Systems: "}, "dev/finance", "mailto:fin@example.com?subject=Access%20to%20The%20Wiki"},
+		"the name of a route":     {"wiki", []string{wiki, "contact Finance Systems: "}, "dev/finance", "mailto:fin@example.com?subject=Access%20to%20The%20Wiki"},
 		"an address":              {"https://WIKI.localhost:8443/page#part", []string{wiki, ana}, "dev/finance", ""},
 		"the address of a path":   {"billing.localhost/public/x", []string{"1 application"}, "db.localhost", mesh.url("us", "billing", "/public/x")},
 		"an address of a pattern": {"a.docs.localhost", []string{wiki}, "dev/finance", ""},

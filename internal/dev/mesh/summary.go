@@ -82,7 +82,8 @@ func trust(caFile string) string {
 		return "security add-trusted-cert -r trustRoot " + quote(caFile)
 	}
 	return `certutil -d "sql:$HOME/.pki/nssdb" -A -t C,, -n iapmesh-dev-ca -i ` + quote(caFile) +
-		"\n  export SSL_CERT_FILE=" + quote(caFile) + "   # for curl and iapmesh login, in their terminal"
+		"\n  export SSL_CERT_FILE=" + quote(caFile) + "   # for iapmesh login" +
+		"\n  export CURL_CA_BUNDLE=" + quote(caFile) + "   # for curl"
 }
 
 // curl signs the user's command line in, and opens an application.

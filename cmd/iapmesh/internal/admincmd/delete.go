@@ -77,8 +77,8 @@ several nodes, the command reports on each and fails unless all were deleted.`,
 			}
 			kind, err := resource.CanonicalKind(args[0])
 			if err != nil {
-				return cli.Hint(cli.Usage(err), "Keys, sessions and administrators are revoked, not deleted: iapmesh revoke key, "+
-					"iapmesh revoke session, iapmesh revoke admin")
+				return cli.Hint(cli.Usage(err), "Users, devices, sessions, keys and administrators are revoked "+
+					"rather than deleted, for example with \"iapmesh revoke user\" or \"iapmesh revoke key\".")
 			}
 			return cli.HintNotFound(args[0], deleteResource(cmd.Context(), c, resource.Ref{Kind: kind, Name: args[1]}))
 		},
@@ -118,8 +118,9 @@ func deleteRevocation(c *cli.Context, cmd *cobra.Command, value string) error {
 }
 
 // liftAccount lifts the revocation of a user or a service. A leader of 0.2 makes their old sessions valid
-// again by that, so the command ends them with a second commit.
-func liftAccount(ctx context.Context, c *cli.Context, account string) error {
+// again by that, so the command ends them with a second commit. result is the line to print, with a %s for
+// the account.
+func liftAccount(ctx context.Context, c *cli.Context, account, result string) error {
 	resp, err := cli.Unary(ctx, c, iapmeshv1.RevocationServiceClient.LiftRevocation,
 		&iapmeshv1.LiftRevocationRequest{Value: account, Kind: iapmeshv1.RevocationKind_REVOCATION_KIND_SUBJECT})
 	if err != nil {
@@ -137,7 +138,7 @@ func liftAccount(ctx context.Context, c *cli.Context, account string) error {
 		resp.Rollout = again.Rollout
 	}
 	return c.PrintChange(ctx, resp, func(t *cli.Table) {
-		t.Line("deleted the revocation of user %s; sessions and tokens from before stay ended", account)
+		t.Line(result, account)
 		if strings.HasPrefix(account, identity.ServiceProvider+"/") {
 			t.Line("tokens that are issued a minute from now or later are accepted")
 		}

@@ -84,11 +84,16 @@ func revokedDevice(
 // liftAccountOrDevice lifts the revocation of PROVIDER/SUBJECT or AUTHORITY/ID, whichever the mesh has.
 // "user:" or "device:" before the name says which.
 func liftAccountOrDevice(ctx context.Context, c *cli.Context, name string) error {
+	const (
+		userResult   = "deleted the revocation of user %s; sessions and tokens from before stay ended"
+		deviceResult = "deleted the revocation of device %s; earlier sessions remain revoked"
+	)
+
 	if account, ok := strings.CutPrefix(name, "user:"); ok {
-		return liftAccount(ctx, c, account)
+		return liftAccount(ctx, c, account, userResult)
 	}
 	if device, ok := strings.CutPrefix(name, "device:"); ok {
-		return liftDevice(ctx, c, device)
+		return liftDevice(ctx, c, device, deviceResult)
 	}
 	list, err := cli.Unary(ctx, c, iapmeshv1.RevocationServiceClient.ListRevocations, nil)
 	if err != nil {
@@ -109,18 +114,19 @@ func liftAccountOrDevice(ctx context.Context, c *cli.Context, name string) error
 		return cli.Usagef("both a user and a device with this name are revoked: specify user:%s "+
 			"or device:%s", name, name)
 	case isDevice, isSerial && !isUser:
-		return liftDevice(ctx, c, name)
+		return liftDevice(ctx, c, name, deviceResult)
 	}
-	return liftAccount(ctx, c, name)
+	return liftAccount(ctx, c, name, userResult)
 }
 
-func liftDevice(ctx context.Context, c *cli.Context, device string) error {
+// liftDevice lifts the revocation of a device, and prints result, a format with a %s for the name.
+func liftDevice(ctx context.Context, c *cli.Context, device, result string) error {
 	resp, err := cli.Unary(ctx, c, iapmeshv1.RevocationServiceClient.LiftRevocation,
 		&iapmeshv1.LiftRevocationRequest{Value: device, Kind: iapmeshv1.RevocationKind_REVOCATION_KIND_DEVICE})
 	if err != nil {
 		return err
 	}
 	return c.PrintChange(ctx, resp, func(t *cli.Table) {
-		t.Line("deleted the revocation of device %s; earlier sessions remain revoked", device)
+		t.Line(result, device)
 	})
 }

@@ -74,7 +74,7 @@ func unblock(ctx context.Context, c *cli.Context, kind, name string) error {
 		return cli.Hint(fault.New(fault.Conflict, "%q matches several blocks: %s", name, strings.Join(names, ", ")),
 			"Nothing was changed. Unblock them one at a time, for example: iapmesh unblock %s", names[0])
 	case found[0].Kind == deviceRevocation:
-		return liftDevice(ctx, c, found[0].Value)
+		return liftDevice(ctx, c, found[0].Value, "unblocked device %s; earlier sessions remain revoked")
 	}
 
 	for _, other := range blocks {
@@ -83,7 +83,7 @@ func unblock(ctx context.Context, c *cli.Context, kind, name string) error {
 			c.Note("warning: %s remains blocked with the same email address, which can still keep this user out", other.Value)
 		}
 	}
-	return liftAccount(ctx, c, found[0].Value)
+	return liftAccount(ctx, c, found[0].Value, "unblocked user %s; earlier sessions and tokens remain revoked")
 }
 
 // listBlocks returns the revocations that also refuse new sign-ins, one for each user or device.

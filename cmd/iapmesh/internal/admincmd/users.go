@@ -32,11 +32,12 @@ func listUsers(ctx context.Context, c *cli.Context, f listFilter) (*listing, err
 		return nil, cli.HintNotFound("users", err)
 	}
 
-	l := newListing(ctx, c, resp)
+	l := newListing(ctx, c, nil)
 	l.incomplete = truncatedUsers(resp)
 	addBlockedUsers(resp, blocks)
 
 	l.columns = []string{"USER", "ACCOUNT", "STATE", "SIGNED IN", "GROUPS", "+NAME", "+FROM", "+DEVICE"}
+	users := []cli.JSONMessage{}
 	for _, u := range resp.Users {
 		groups := strings.Join(slices.Concat(u.Groups, u.TemporaryGroups), ",")
 		if u.GroupsUnknown {
@@ -49,7 +50,9 @@ func listUsers(ctx context.Context, c *cli.Context, f listFilter) (*listing, err
 
 		l.add(u, []string{u.Subject, u.Email, u.UnverifiedEmail}, cmp.Or(u.Email, u.Subject), u.Subject, state,
 			l.time(u.SignedInAt), groups, u.Name, u.SourceAddress, access.DeviceName(u.Device))
+		users = append(users, cli.JSONMessage{Message: u})
 	}
+	l.answer = map[string][]cli.JSONMessage{"users": users}
 	return l, nil
 }
 
@@ -70,7 +73,6 @@ func addBlockedUsers(resp *iapmeshv1.ListAccessResponse, blocks []*iapmeshv1.Rev
 			u.Email = b.Addresses[0].Email
 		}
 		resp.Users = append(resp.Users, u)
-		resp.Counted++
 	}
 }
 

@@ -52,7 +52,7 @@ func HintOf(err error) string {
 // HintNotFound tells the user how to list the objects of a type, if err is of kind NotFound.
 func HintNotFound(types string, err error) error {
 	if fault.Is(err, fault.NotFound) {
-		return Hint(err, "To list what exists: iapmesh get %s", types)
+		return Hint(err, "To list them, run: iapmesh get %s", types)
 	}
 	return err
 }
@@ -118,6 +118,10 @@ func (c *Context) Remedy(cmd *cobra.Command, err error) string {
 		if RefusesProfile(err) {
 			return asked + " rejected this profile. It was revoked or belongs to a different mesh. Another " +
 				"administrator can check with: iapmesh get admins. " + recoverProfileHint
+		}
+		if strings.Contains(err.Error(), "knows of no leader") {
+			return "To see which nodes are down, run \"iapmesh get members\". If most control nodes are permanently " +
+				"lost, follow docs/runbooks/lost-quorum.md."
 		}
 		return "Tried: " + asked + ". Check that these control nodes are running and reachable, or " +
 			"increase --timeout."

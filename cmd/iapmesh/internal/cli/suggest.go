@@ -52,6 +52,8 @@ func alternativeTo(word string) alternative {
 	switch word {
 	case "logout", "signout", "sign-out":
 		return alternative{command: "login --sign-out"}
+	case "deny", "reject":
+		return alternative{command: "refuse request"}
 	case "backup":
 		return alternative{command: "save snapshot"}
 	case "list", "ls", "show":

@@ -84,7 +84,7 @@ applied, and the error says who changed it.`,
 	filesFlag(cmd, &a.files)
 	deleteFlag(cmd, &a.req.Delete)
 	pruneFlag(cmd, &a.prune)
-	cmd.Flags().BoolVar(&a.req.DryRun, "dry-run", false, "check the files and list the changes without applying them")
+	dryRunFlag(cmd, &a.req.DryRun)
 	cmd.Flags().BoolVar(&a.yes, "yes", false, "with --prune: do not ask for confirmation")
 	cmd.Flags().BoolVar(&a.strict, "strict", false, "apply nothing if a warning about a rule says \"not proven\"")
 	cmd.Flags().Lookup(cli.OutdatedFlag).Hidden = false
@@ -152,18 +152,6 @@ type applyRun struct {
 	req        *iapmeshv1.ApplyRequest
 	pruned     []*iapmeshv1.Resource // what --prune deletes
 	warned     map[string]bool       // the warnings that were shown
-}
-
-// reportDryRun prints the changes that apply would make, and fails if --strict would refuse them.
-func (a *applyRun) reportDryRun(c *cli.Context, resp *iapmeshv1.ApplyResponse) error {
-	err := printChanges(c, resp, nil, func(t *cli.Table) {
-		changeRows(t, resp.Changes)
-		t.Line("dry run: nothing was applied")
-	})
-	if err != nil {
-		return err
-	}
-	return a.requireProof(resp.Warnings, nil)
 }
 
 // runApply sends the files to the leader. ask is nil without a terminal.

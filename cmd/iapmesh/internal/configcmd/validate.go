@@ -1,6 +1,7 @@
 package configcmd
 
 import (
+	"errors"
 	"slices"
 
 	"github.com/spf13/cobra"
@@ -26,8 +27,8 @@ func NewValidateCommand(c *cli.Context) *cobra.Command {
 		Long: `Check configuration files without contacting a mesh, for example in a pre-commit hook. No profile is needed.
 
 Files that include the Settings resource are checked as a complete configuration, in the same way as when they
-are applied to a new mesh. Otherwise each resource is checked by itself, without compiling its access rules or
-resolving references to other resources.
+are applied to a new mesh. Otherwise each resource is checked by itself, without resolving its references to
+other resources.
 
 To also check against the resources and secrets of a running mesh, use "iapmesh apply --dry-run". To check a
 node.yaml, use "iapmesh check --config".`,
@@ -58,13 +59,18 @@ func validate(docs []resource.Document, regions []string) (validation, error) {
 		Resources: len(docs),
 		Complete:  slices.ContainsFunc(docs, func(d resource.Document) bool { return d.Ref().Kind == "Settings" }),
 	}
-	if !result.Complete {
-		return result, nil // parsing has validated each resource
-	}
-
 	for i, d := range docs {
 		docs[i] = d.Replacing(resource.Document{})
 	}
+
+	if !result.Complete {
+		var errs []error
+		for _, d := range docs {
+			errs = append(errs, d.Check())
+		}
+		return result, errors.Join(errs...)
+	}
+
 	config, err := resource.Compile(docs, regions)
 	if err != nil {
 		return result, cli.Hint(err, "If these files are only part of the configuration, use \"iapmesh apply --dry-run\".")
@@ -80,6 +86,6 @@ func (v validation) draw(t *cli.Table) {
 		return
 	}
 
-	t.Line("partly checked: no errors in the fields of %s", phrase.Count(v.Resources, "resource"))
-	t.Line("To check references and access rules too, pass the whole configuration or run \"iapmesh apply --dry-run\".")
+	t.Line("partly checked: no errors in %s", phrase.Count(v.Resources, "resource"))
+	t.Line("To check references and conflicts too, pass the whole configuration or run \"iapmesh apply --dry-run\".")
 }

@@ -50,8 +50,8 @@ func NewWhoamiCommand(c *cli.Context) *cobra.Command {
 A user login, from "iapmesh login", is used to access applications.
 
 Both are verified with the mesh, so a revoked or expired credential is shown with its error. The exit status
-is 0 if the mesh accepts at least one of them. The groups are those in your session token, which does not
-include temporary groups.`,
+is 1 if the mesh does not confirm one of them, or if you have neither. The groups are those in your session
+token, which does not include temporary groups.`,
 		Example: "  iapmesh whoami\n  iapmesh whoami --profile staging -o json",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			who := identities{Profile: currentProfile(cmd.Context(), c), Login: currentLogin(cmd.Context(), c)}
@@ -63,10 +63,10 @@ include temporary groups.`,
 			if err := c.Print(who, who.draw); err != nil {
 				return err
 			}
-			if who.Profile != nil && who.Profile.Error == "" || who.Login != nil && who.Login.Error == "" {
-				return nil
+			if who.Profile != nil && who.Profile.Error != "" || who.Login != nil && who.Login.Error != "" {
+				return cli.ErrReported
 			}
-			return cli.ErrReported
+			return nil
 		},
 	}
 }
