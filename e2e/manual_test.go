@@ -61,6 +61,19 @@ func TestManualSite(t *testing.T) {
 		b.does("search", chromedp.Click(".md-search__input"), chromedp.SendKeys(".md-search__input", query))
 		b.does("find "+query, chromedp.WaitVisible(`.md-search-result__link[href*="`+page+`"]`))
 	}
+
+	for task, page := range map[string]string{
+		"protect an application": "/routes/", "require MFA for one path": "/step-up/", "offboard a user": "/offboarding/",
+		"leaked key": "/runbooks/leaked-key/", "add a region": "/add-region/",
+	} {
+		b.visits(site.URL)
+		b.does("search", chromedp.Click(".md-search__input"), chromedp.SendKeys(".md-search__input", task))
+		b.does("find first: "+task,
+			chromedp.WaitVisible(`.md-search-result__item:first-child > a:first-child[href*="`+page+`"]`))
+	}
+
+	b.visits(site.URL + "/cli/")
+	b.reads("iapmesh revoke key", "--cascade")
 }
 
 // TestPictures writes the pictures of the manual.

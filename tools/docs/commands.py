@@ -4,6 +4,7 @@ import subprocess
 from pathlib import Path
 
 PROGRAM = Path(__file__).resolve().parents[2] / "bin" / "iapmesh"
+MARKER = "<!-- On the site, the generated reference replaces the rest of this page. -->"
 
 
 def on_page_markdown(markdown, page, config, files):
@@ -11,4 +12,5 @@ def on_page_markdown(markdown, page, config, files):
         return markdown
 
     page.meta["search"] = {"boost": 0.5}  # a search for a task should find its guide first
-    return markdown + "\n" + subprocess.check_output([PROGRAM, "manual", "--markdown"], encoding="utf-8")
+    introduction = markdown[: markdown.index(MARKER)]
+    return introduction + subprocess.check_output([PROGRAM, "manual", "--markdown"], encoding="utf-8")

@@ -13,6 +13,7 @@ from mkdocs.structure.files import File
 
 ROOT = Path(__file__).resolve().parents[2]
 RENAMED = {"tour.md": "README.md"}  # docs/ has a README.md of its own
+FOR_CONTRIBUTORS = ("decisions/", "adding-", "CONTRIBUTING", "architecture", "protocols", "state", "audit-store")
 LINK = re.compile(r"\]\(([^)\s#]+)(#[^)\s]*)?\)")
 FENCE = re.compile(r"(?ms)^( *)```.*?^\1```$")
 NESTED_ITEM = re.compile(r"(?m)^ {2,3}(?=- )")
@@ -66,6 +67,6 @@ def on_page_markdown(markdown, page, config, files):
             return f"]({git_host}{path}{anchor})"
         return link[0]
 
-    if page.file.src_uri.startswith("decisions/"):
-        page.meta["search"] = {"boost": 0.3}  # the search shows the pages for users first
+    if page.file.src_uri.startswith(FOR_CONTRIBUTORS):
+        page.meta["search"] = {"boost": 0.05}  # the search shows the pages for users first
     return LINK.sub(relink, indent_lists(markdown))
