@@ -20,6 +20,6 @@ func TestBlockedDeviceIsListedUntilUnblocked(t *testing.T) {
 	line.says(0, "laptops/c02xk1  blocked", "", "get", "device/laptops/C02XK1")
 	line.says(1, "no block found", "", "unblock", "user", "laptops/c02xk1")
 
-	line.says(0, "device laptops/c02xk1", "", "unblock", "device", "laptops/C02XK1")
+	line.says(0, "device laptops/c02xk1", "", "unblock", "devices", "laptops/C02XK1")
 	line.says(0, `"devices": []`, "", "get", "devices", "-o", "json")
 }

@@ -48,7 +48,13 @@ several nodes, the command reports on each and fails unless all were deleted.`,
   iapmesh delete node px-1 --reason "machine was scrapped"
   iapmesh delete node px-2 px-3 px-4
   iapmesh delete node agg-1 --reason "disk lost" --accept-loss`,
+		ValidArgs: deletableTypes(),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			if strings.Contains(args[0], "/") {
+				return cli.Usagef("expected one TYPE/NAME: to delete several resources in one change, use " +
+					"\"iapmesh apply --delete\"")
+			}
+
 			kind := strings.TrimSuffix(strings.ToLower(args[0]), "s")
 			if len(args) > 2 {
 				if kind != "node" {
@@ -86,6 +92,15 @@ several nodes, the command reports on each and fails unless all were deleted.`,
 	cmd.Flags().BoolVar(&node.AcceptLoss, "accept-loss", false,
 		"delete an aggregator even if it may hold the only copy of audit records")
 	return cmd
+}
+
+// deletableTypes returns the types that shell completion offers.
+func deletableTypes() []string {
+	names := []string{"node", "membership", "connection", "revocation"}
+	for _, kind := range resource.Kinds() {
+		names = append(names, strings.ToLower(kind))
+	}
+	return names
 }
 
 func deleteResource(ctx context.Context, c *cli.Context, ref resource.Ref) error {

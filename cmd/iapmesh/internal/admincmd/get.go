@@ -77,6 +77,15 @@ func ObjectTypes() []ObjectType {
 	return types
 }
 
+// typeNames returns the types that shell completion offers.
+func typeNames() []string {
+	var names []string
+	for _, t := range ObjectTypes() {
+		names = append(names, t.Names[0])
+	}
+	return names
+}
+
 func findType(name string) (*ObjectType, error) {
 	for _, t := range ObjectTypes() {
 		if slices.Contains(t.Names, strings.ToLower(name)) {
@@ -98,7 +107,7 @@ func typesTable(t *cli.Table, get *cobra.Command) {
 		t.Row(o.Names[0], o.about)
 	}
 	for _, sub := range get.Commands() {
-		t.Row(sub.Name(), strings.TrimPrefix(sub.Short, "List "))
+		t.Row(sub.Name(), strings.TrimPrefix(sub.Short, "List ")+" (see \""+sub.CommandPath()+" --help\")")
 	}
 }
 
@@ -125,6 +134,7 @@ prints what it received, reports what is missing, and exits with status 1.`,
   iapmesh get connections --user ana@example.com
   iapmesh get keys -o wide --watch
   iapmesh get all -o yaml > mesh.yaml`,
+		ValidArgs: typeNames(),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if len(args) == 0 {
 				return c.Print(nil, func(t *cli.Table) { typesTable(t, cmd) })
@@ -175,6 +185,7 @@ func NewDescribeCommand(c *cli.Context) *cobra.Command {
 get" to list the types.`,
 		Example: `  iapmesh describe node px-1
   iapmesh describe key us-east-proxies`,
+		ValidArgs: typeNames(),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			t, err := findType(args[0])
 			if err != nil {

@@ -31,7 +31,8 @@ func NewRevokeCommand(c *cli.Context) *cobra.Command {
 			Use: "session-key KEY", Short: "Revoke a leaked session or assertion key and everything it signed",
 			Example: "  iapmesh revoke session-key s-abcdefghijklmnop --reason leaked",
 		}, nil))
-	cmd.Long = `Revoke access in all regions, and close the affected connections.` + withoutLeader
+	cmd.Long = `Revoke access in all regions, and close the affected connections. Some revocations also work
+without a leader; see the help of each command.`
 	return cmd
 }
 

@@ -27,14 +27,16 @@ tokens from before the block remain revoked.
 
 TYPE is user or device, and can be omitted if the name is unambiguous. Name a user by email address or as
 PROVIDER/SUBJECT, and a device as AUTHORITY/ID.`,
-		Example: "  iapmesh unblock user ana@example.com\n  iapmesh unblock device laptops/C02XK1 --wait",
+		Example:   "  iapmesh unblock user ana@example.com\n  iapmesh unblock device laptops/C02XK1 --wait",
+		ValidArgs: []string{"user", "device"},
 		RunE: func(cmd *cobra.Command, args []string) error {
-			isType := args[0] == "user" || args[0] == "device"
+			kind := strings.TrimSuffix(strings.ToLower(args[0]), "s")
+			isType := kind == "user" || kind == "device"
 			switch {
 			case isType && len(args) == 1:
 				return cli.Usagef("NAME is missing")
 			case isType:
-				return unblock(cmd.Context(), c, args[0], args[1])
+				return unblock(cmd.Context(), c, kind, args[1])
 			}
 
 			// PROVIDER/SUBJECT has the form TYPE/NAME, so cli.SplitTypeName has split it.

@@ -30,7 +30,7 @@ respond, the command lists the other aggregators' results and then fails.`,
   iapmesh get recordings --route fleet --server web-1 -o json`,
 		RunE: func(cmd *cobra.Command, _ []string) (err error) {
 			if f.Limit < 1 || f.Limit > maxRecordings {
-				return cli.Usagef("--limit %d: want 1 to %d", f.Limit, maxRecordings)
+				return cli.Usagef("--limit %d: expected 1 to %d", f.Limit, maxRecordings)
 			}
 			now := time.Now()
 			if f.From, err = cli.ParseTime("since", since, now); err != nil {

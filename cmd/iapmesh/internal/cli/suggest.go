@@ -63,7 +63,7 @@ func alternativeTo(word string) alternative {
 	case "log", "logs":
 		return alternative{command: "query audit"}
 	case "block", "offboard":
-		return alternative{command: "revoke user --block"}
+		return alternative{"revoke user --block", `To block a managed device, use "iapmesh revoke device --block".`}
 	case "create", "add":
 		return alternative{"apply -f FILE", `Routes and other resources are created from YAML files. ` +
 			`To add a node or a region, start with "iapmesh issue key".`}
