@@ -84,7 +84,7 @@ config: {audit: {bucket: {url: "s3://logs", region: eu-west-1}}}`)
 		"config.audit.bucket.url=":             {"has the audit log in s3://logs"},
 		"config.audit.bucket.url=s3://other":   {"has the audit log in s3://logs"},
 		"roles={control}":                      {"only aggregator can be added"},
-		"config.store.engine=etcd":             {"store migrate"},
+		"config.store.engine=etcd":             {"migrate store"},
 		"region=us-east":                       {"nodes of mesh would", "nodes of mesh-aggregator would"},
 		"config.seal={awskms://alias/a}":       {"of mesh stays", "of mesh-aggregator stays"},
 		"podSecurityContext.fsGroup=2000":      {"of mesh are for runAsUser 65532", "and fsGroup 2000"},
@@ -109,8 +109,8 @@ config: {audit: {bucket: {url: "s3://logs", region: eu-west-1}}}`)
 
 func chartKeepsEtcdAndSites(k *harness.KubeCluster) {
 	installsCreatedMesh(k, chartValues+"config: {store: {engine: etcd, endpoints: [a, b]}}")
-	refusesUpgrade(k, "config.store.endpoints={c}", "store migrate")
-	refusesUpgrade(k, "config.store.prefix=/other/", "store migrate")
+	refusesUpgrade(k, "config.store.endpoints={c}", "migrate store")
+	refusesUpgrade(k, "config.store.prefix=/other/", "migrate store")
 	k.Does(chartUpgrade + " --set 'replicas=1,config.store.endpoints={b,c}'; helm uninstall mesh")
 
 	k.Write("values.yaml", "{image: iapmesh, region: plant, roles: [proxy], entrance: sites.example.com}")
@@ -145,6 +145,6 @@ func chartKeepsTheQuorum(k *harness.KubeCluster) {
 	k.Does(withPods + "ready; claim mesh-3; claim mesh-4")
 	refusesUpgrade(k, "replicas=2", "This counts mesh-3, mesh-4")
 	k.Does("kubectl delete pvc --all --wait=false; " + chartUpgrade + " --set replicas=2")
-	refusesUpgrade(k, "replicas=1", "iapmesh control transfer mesh-0")
+	refusesUpgrade(k, "replicas=1", "iapmesh transfer leader mesh-0")
 	k.Does(chartUpgrade + " --set replicas=1,acceptRisksOfRevision=3")
 }

@@ -1,13 +1,13 @@
-# README.md says how to begin. values.schema.json checks what you set.
+# See README.md to get started. Values are validated against values.schema.json.
 
 enabled: true               # for a parent chart that names it as the condition of this dependency
 image: ""                   # required: the image of `make release`, in your registry
-imagePullPolicy: ""         # empty: the default of Kubernetes
+imagePullPolicy: ""         # empty: the Kubernetes default
 imagePullSecrets: []        # names of Secrets
 region: ""                  # required, such as eu-west. It cannot change later
-roles: [control, proxy]     # control, proxy, aggregator. Later you can add only aggregator, with `iapmesh node add-role` for each pod
+roles: [control, proxy]     # control, proxy, aggregator. Later you can add only aggregator, with `iapmesh grant role` for each pod
 replicas: 3
-dialOut: false              # proxies behind NAT: they listen for nobody, and need roles: [proxy]. It cannot change later
+dialOut: false              # proxies behind NAT: they accept no inbound connections, and require roles: [proxy]. It cannot change later
 entrance: ""                # such as sites.example.com: the name that sites dial. With dialOut, these pods dial it; without, their Service offers it
 
 # An upgrade that can lose the quorum or data is refused. Its error names the number that accepts this, for that upgrade only.
@@ -16,14 +16,14 @@ acceptRisksOfRevision: 0
 # To create a mesh. It is created once, and the value can stay.
 create:
   trustDomain: ""           # such as mesh.example.com
-  keyTTL: 365d              # for how long new pods can join with the keys that the Job stores. At most 366d
+  keyTTL: 365d              # how long new pods can join with the keys that the Job stores. At most 366d
   leaveAfter: ""            # such as 10m: pods with roles: [proxy] that join with its key leave after this silence. Empty: after seven days
-  token: auto               # auto: the keys demand a token of the pod, if the mesh can verify it. always: or the Job fails. never: the keys alone admit nodes
-  serviceAccounts: []       # more accounts of this namespace whose pods may use the key in join.secret, such as those of a second release
-  activeDeadlineSeconds: 900 # then the Job fails, also if its pod has not started. `helm upgrade` starts a new one
+  token: auto               # auto: the keys require a token of the pod, if the mesh can verify it. always: the Job fails otherwise. never: the keys alone admit nodes
+  serviceAccounts: []       # more accounts of this namespace whose pods may use the key in join.secret, for example for a second release
+  activeDeadlineSeconds: 900 # the Job fails after this time, even if its pod has not started. `helm upgrade` starts a new one
   job: true                 # false: no Job. With Argo CD, set this once the mesh exists, so that no sync waits for it
 
-# Pods of their own that store the audit log.
+# Dedicated pods that store the audit log.
 aggregator:
   # enabled: true           # default: true if this release creates the mesh, and `roles` has no aggregator
   replicas: 1
@@ -34,7 +34,7 @@ aggregator:
 join:
   secret: iapmesh-join      # a Secret with a provisioning key in `key`. Each pod with a new disk needs it
   addresses: []             # nodes of a mesh that exists already, such as control.mesh.example.com:7443
-  audience: ""              # if the key demands a token: iapmesh:join:KEY-NAME@TRUST-DOMAIN. Default: `audience` of the Secret, or that of the Job's key
+  audience: ""              # if the key requires a token: iapmesh:join:KEY-NAME@TRUST-DOMAIN. Default: `audience` of the Secret, or the audience of the Job's key
 
 # Nodes and administrators outside the cluster reach each pod at POD.nodesDomain. Empty: this is not necessary.
 nodesDomain: ""             # such as eu-west.mesh.example.com
@@ -76,7 +76,7 @@ service:                    # for users, port 443
   loadBalancerSourceRanges: []
 proxyProtocol: []           # CIDRs of load balancers that send PROXY headers
 
-# How long a pod still serves as before when it is told to stop. It must be longer than your load balancer needs
+# How long a pod keeps serving after it is told to stop. It must be longer than your load balancer needs
 # to notice this.
 stopDelaySeconds: 30
 
@@ -94,10 +94,10 @@ mountSecrets: []            # names of Secrets with files that `config` names: /
 serviceAccountName: default # the pods get no token for the cluster's API
 serviceAccount:
   create: false             # true: the chart creates the account serviceAccountName
-  annotations: {}           # of this account, or of that of kubernetesAccess
+  annotations: {}           # for this service account, or for the kubernetesAccess service account
 commonLabels: {}            # of all objects of the release, and their pods
 
-# For the pods of the nodes and of the Job, as Kubernetes writes them.
+# For the pods of the nodes and of the Job, in standard Kubernetes syntax.
 podLabels: {}
 podAnnotations: {}
 env: []
@@ -112,7 +112,7 @@ priorityClassName: ""
 runtimeClassName: ""
 hostAliases: []
 dnsConfig: {}
-# These two add to what the Pod Security Standard "restricted" demands. The ids own the disks, and cannot change later.
+# These two add to what the Pod Security Standard "restricted" requires. The ids own the disks, and cannot change later.
 podSecurityContext:         # on OpenShift, set all three to null
   runAsUser: 65532
   runAsGroup: 65532
@@ -134,5 +134,5 @@ podMonitor:                 # for the Prometheus Operator. Also set networkPolic
 
 networkPolicy:
   enabled: true             # closes the port for metrics, which has no authentication
-  metricsFrom: []           # who may read them, as Kubernetes writes peers: [{namespaceSelector: {…}}]
+  metricsFrom: []           # who may read them, as NetworkPolicy peers: [{namespaceSelector: {…}}]
   consoleFrom: []           # who may reach the console. Empty: everybody who reaches its Service

@@ -21,7 +21,7 @@ Argument: root, the groups, and whether the Job has yet to create the mesh.
       {{- if $live }}
         {{- include "iapmesh.ownerRisks" (list . $live) }}
         {{- if and (has "aggregator" $before.roles) (lt (int .Values.replicas) (int $live.spec.replicas)) }}
-- replicas of {{ $name }}: an aggregator that stops may have the only copy of audit records. First "iapmesh audit verify --aggregator {{ $name }}-0" must pass.
+- replicas of {{ $name }}: an aggregator that stops may have the only copy of audit records. First "iapmesh verify audit --aggregator {{ $name }}-0" must pass.
         {{- end }}
         {{- /* With etcd, control nodes do not vote. */}}
         {{- if and (has "control" $before.roles) (ne (dig "store" "engine" "" $before) "etcd") }}
@@ -29,7 +29,7 @@ Argument: root, the groups, and whether the Job has yet to create the mesh.
         {{- end }}
       {{- end }}
     {{- else }}
-- aggregator.enabled: {{ $name }} would stop, and may have the only copy of the audit log. First "iapmesh audit verify --aggregator OTHER" must pass for an aggregator that stays.
+- aggregator.enabled: {{ $name }} would stop, and may have the only copy of the audit log. First "iapmesh verify audit --aggregator OTHER" must pass for an aggregator that stays.
     {{- end }}
   {{- end }}
 {{- end }}
@@ -54,14 +54,14 @@ Argument: root, the groups, and whether the Job has yet to create the mesh.
 {{- end }}
 {{- $keyFile := list (printf "file://%s/seal.key" $after.data_dir) }}
 {{- if not (include "iapmesh.overlap" (list ($before.seal | default $keyFile) ($after.seal | default $keyFile))) }}
-- config.seal: none of the key providers of {{ $name }} stays, so the nodes could not open their disks. Keep one until "iapmesh seal rotate" has run for each disk.
+- config.seal: none of the key providers of {{ $name }} stays, so the nodes could not open their disks. Keep one until "iapmesh rotate seal" has run for each disk.
 {{- end }}
 {{- if has "control" $before.roles }}
   {{- $old := merge dict ($before.store | default dict) (dict "engine" "raft" "prefix" "/iapmesh/") }}
   {{- $new := merge dict ($after.store | default dict) (dict "engine" "raft" "prefix" "/iapmesh/") }}
   {{- $sameEtcd := and (eq $old.prefix $new.prefix) (include "iapmesh.overlap" (list $old.endpoints $new.endpoints)) }}
   {{- if or (ne $old.engine $new.engine) (and (eq $old.engine "etcd") (not $sameEtcd)) }}
-- config.store: the control nodes would not find the mesh's state. First copy it: "iapmesh store migrate".
+- config.store: the control nodes would not find the mesh's state. First copy it: "iapmesh migrate store".
   {{- end }}
 {{- end }}
 {{- $old := ($before.audit).bucket | default dict }}
@@ -143,7 +143,7 @@ Argument: group, its StatefulSet.
 {{- $stopped := sub $members $staying }}
 {{- if and (lt $staying $running) (gt $stopped $spare) }}
   {{- if eq $members 2 }}
-- replicas: of two control nodes only the leader votes, so without {{ $name }}-1 the mesh can lose its quorum. First run "iapmesh control transfer {{ $name }}-0".
+- replicas: of two control nodes only the leader votes, so without {{ $name }}-1 the mesh can lose its quorum. First run "iapmesh transfer leader {{ $name }}-0".
   {{- else }}
 - replicas: without {{ $stopped }} of its {{ $members }} control nodes, the mesh can lose its quorum. Lower replicas in smaller steps, and delete the nodes in between.{{ $leftText }}
   {{- end }}
