@@ -169,7 +169,7 @@ func replacesLeaderWhoseDiskHangs(t *testing.T, m *harness.DevMesh) {
 		if err == nil && nameOf(status, status.Leader) == old.Name+"-1" {
 			err = errors.New("it still leads")
 		}
-		return errors.Join(err, m.WarnsOf(old.Name+"-1", "hangs"))
+		return errors.Join(err, m.WarnsOf(old.Name+"-1", "is stalled"))
 	})
 	repair()
 	harness.Eventually(t, harness.DoneWithin, old.Name+" is back", func() error {

@@ -107,8 +107,8 @@ func semantic(release string, add int) string {
 // PreviousRelease is the release before this program, such as "0.2". Their nodes can run together.
 const PreviousRelease = lastRelease
 
-// AfterPreviousRelease reports whether a [Build.Version] is newer than [PreviousRelease]. It returns false for
-// an empty or malformed version.
+// AfterPreviousRelease reports whether a [Build.Version] is newer than [PreviousRelease]. It returns false
+// for an empty or malformed version.
 func AfterPreviousRelease(version string) bool {
 	return semver.Compare(version, semantic(PreviousRelease, 0)) > 0
 }

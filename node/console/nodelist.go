@@ -40,7 +40,8 @@ func (v *visit) nodes() (*screen, error) {
 			}
 		}
 	}
-	heading := number(working) + " of " + count(len(lines), "node") + agree(working, " is", " are") + " responding"
+	heading := number(working) + " of " + count(len(lines), "node") + agree(working, " is", " are") +
+		" responding"
 	if v.noLeader {
 		heading = "Node status is unknown"
 	}

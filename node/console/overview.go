@@ -97,7 +97,8 @@ func (r *region) shorten() {
 }
 
 func overviewHeading(problems, serving, all int) string {
-	served := fmt.Sprintf("%d of %s %s serving users.", serving, count(all, "region"), agree(serving, "is", "are"))
+	served := fmt.Sprintf("%d of %s %s serving users.", serving, count(all, "region"),
+		agree(serving, "is", "are"))
 	switch {
 	case all == 0:
 		served = "No proxy has joined yet."
@@ -157,7 +158,8 @@ func (v *visit) sumUp(r *region, refused *refusals) {
 		rate := uint64(max(0, math.Round(r.rate)))
 		r.Figures = []cell{{Label: agree(rate, "request", "requests") + " per second", Text: number(rate)}}
 		if refused.byRegion != nil {
-			r.Figures = append(r.Figures, cell{Label: "denied in the last hour", Text: number(refused.byRegion[r.Name])})
+			r.Figures = append(r.Figures,
+				cell{Label: "refused last hour", Text: number(refused.byRegion[r.Name])})
 		}
 	}
 	if all := len(r.Nodes); all > maxWell {

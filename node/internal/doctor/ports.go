@@ -125,7 +125,7 @@ func (n *Node) tryUserPort(ctx context.Context, v *state.View, self, o *keyring.
 	// A name may lead to a router that takes connections only from outside.
 	ofMachine := net.ParseIP(host) != nil || host == hostOf(o.Addresses.Mesh)
 	if !a.to.IsValid() || !ofMachine || n.sendsUsersElsewhere(ctx, v, a.to) {
-		return area.NotChecked(object, cause+". Users may be connecting through a load balancer or NAT", fromOutside)
+		return area.NotChecked(object, cause+". Users may connect through a load balancer or NAT", fromOutside)
 	}
 	return area.Finding(object, cause, "open this port in the firewall, including for other nodes, or correct "+
 		"advertise.proxy in its node.yaml")
