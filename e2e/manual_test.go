@@ -100,6 +100,10 @@ func TestPictures(t *testing.T) {
 
 	b.picturesARecording(filepath.Join(dir, "recording.png"))
 
+	b.visits(west.Console + "/")
+	b.reads("Live.")
+	b.picture(filepath.Join(dir, "overview.png"))
+
 	m.In("us-east").Kill()
 	b.visits(west.Console + "/")
 	b.reads("2 of 3 regions are serving users", "Live.")
