@@ -53,7 +53,7 @@ func TestTheOverviewOfALargeMeshBeginsWithWhatIsWrong(t *testing.T) {
 	s := visitOfManyNodes("/").overviewWith(&refusals{})
 	wantPage(t, "overview", s, `^1 problem. 2 of 3 regions are serving users.*31 nodes have the same problem.*`+
 		`href="/nodes">Show all nodes.*<h2>us .*no proxy responding.*/nodes\?region=us">Show 30 nodes.*`+
-		`<h2>eu .*29 of 30 proxies serve.*<dd>29</dd>.*>eu-29<.*<h2>ap .*serves`)
+		`<h2>eu .*29 of 30 proxies serving.*<dd>29</dd>.*>eu-29<.*<h2>ap .*serving`)
 	if down := s.Data.(overview).Regions[0].Nodes; len(down) != maxWell {
 		t.Errorf("a region shows %d nodes", len(down))
 	}
