@@ -200,7 +200,12 @@ func TestMaxStalenessEndsTheDoubtAboutAProxy(t *testing.T) {
 	w.applies(zones("inner") + app + "max_staleness: 1h\n")
 	w.allNodesReport(outdated)
 	w.reportFor(leaveAfter, current, outdated)
-	w.leaveByRule(current, outdated)
+
+	// outdated fell silent first. If it left alone, the next dismissal waits until the clock has advanced.
+	w.leaveByRule(outdated)
+	w.reportFor(10*time.Second, current)
+	w.leaveByRule(current)
+
 	at := w.view().Revision
 	if got := w.unconfirmed(at); len(got) != 2 {
 		t.Errorf("at first, %v are unconfirmed", got)
