@@ -30,6 +30,7 @@ const (
 	RenewAdmin
 	RecoverOwner
 	RevokeAdmin
+	BeginAdminSession
 
 	IssueKey
 	IssueAggregatorKey
@@ -144,6 +145,8 @@ var table = [end]Row{ // never written
 	RenewAdmin:   {"admin.renew", admin, Essential, once},
 	RecoverOwner: {"admin.recover", admin, Essential, followed},
 	RevokeAdmin:  {"admin.revoke", admin, TakesAway, followed},
+
+	BeginAdminSession: {"admin.login", admin, Grants, once},
 
 	IssueKey:             {"key.issue", admin, Grants, followed},
 	IssueAggregatorKey:   {"key.issue", admin, Essential, followed},

@@ -4213,7 +4213,8 @@ func (*ListAdminsRequest) Descriptor() ([]byte, []int) {
 
 type ListAdminsResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Admins        []*Admin               `protobuf:"bytes,1,rep,name=admins,proto3" json:"admins,omitempty"` // revoked ones too; those that are not come first, then by name
+	Admins        []*Admin               `protobuf:"bytes,1,rep,name=admins,proto3" json:"admins,omitempty"`     // revoked ones too; those that are not come first, then by name
+	Sessions      []*AdminSession        `protobuf:"bytes,2,rep,name=sessions,proto3" json:"sessions,omitempty"` // the valid short-lived profiles, oldest first
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4251,6 +4252,13 @@ func (*ListAdminsResponse) Descriptor() ([]byte, []int) {
 func (x *ListAdminsResponse) GetAdmins() []*Admin {
 	if x != nil {
 		return x.Admins
+	}
+	return nil
+}
+
+func (x *ListAdminsResponse) GetSessions() []*AdminSession {
+	if x != nil {
+		return x.Sessions
 	}
 	return nil
 }
@@ -4364,7 +4372,7 @@ var File_iapmesh_v1_api_proto protoreflect.FileDescriptor
 const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\n" +
 	"\x14iapmesh/v1/api.proto\x12\n" +
-	"iapmesh.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17iapmesh/v1/denial.proto\x1a\x18iapmesh/v1/lineage.proto\x1a\x15iapmesh/v1/mesh.proto\x1a\x16iapmesh/v1/state.proto\x1a\x18iapmesh/v1/warning.proto\"a\n" +
+	"iapmesh.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eiapmesh/v1/admin_session.proto\x1a\x17iapmesh/v1/denial.proto\x1a\x18iapmesh/v1/lineage.proto\x1a\x15iapmesh/v1/mesh.proto\x1a\x16iapmesh/v1/state.proto\x1a\x18iapmesh/v1/warning.proto\"a\n" +
 	"\x10GetStatusRequest\x12\x18\n" +
 	"\asummary\x18\x01 \x01(\bR\asummary\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\tR\x06region\x12\x1b\n" +
@@ -4682,9 +4690,10 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\vcertificate\x18\x02 \x01(\fR\vcertificate\x12\x16\n" +
 	"\x06bundle\x18\x03 \x03(\fR\x06bundle\x12-\n" +
 	"\arollout\x18\x04 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"\x13\n" +
-	"\x11ListAdminsRequest\"?\n" +
+	"\x11ListAdminsRequest\"u\n" +
 	"\x12ListAdminsResponse\x12)\n" +
-	"\x06admins\x18\x01 \x03(\v2\x11.iapmesh.v1.AdminR\x06admins\"B\n" +
+	"\x06admins\x18\x01 \x03(\v2\x11.iapmesh.v1.AdminR\x06admins\x124\n" +
+	"\bsessions\x18\x02 \x03(\v2\x18.iapmesh.v1.AdminSessionR\bsessions\"B\n" +
 	"\x12RevokeAdminRequest\x12\x14\n" +
 	"\x05admin\x18\x01 \x01(\tR\x05admin\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\"m\n" +
@@ -4849,8 +4858,9 @@ var file_iapmesh_v1_api_proto_goTypes = []any{
 	(RevocationKind)(0),                // 91: iapmesh.v1.RevocationKind
 	(AdminRole)(0),                     // 92: iapmesh.v1.AdminRole
 	(*Admin)(nil),                      // 93: iapmesh.v1.Admin
-	(*DenyRequest)(nil),                // 94: iapmesh.v1.DenyRequest
-	(*DenyResponse)(nil),               // 95: iapmesh.v1.DenyResponse
+	(*AdminSession)(nil),               // 94: iapmesh.v1.AdminSession
+	(*DenyRequest)(nil),                // 95: iapmesh.v1.DenyRequest
+	(*DenyResponse)(nil),               // 96: iapmesh.v1.DenyResponse
 }
 var file_iapmesh_v1_api_proto_depIdxs = []int32{
 	5,   // 0: iapmesh.v1.GetStatusResponse.status:type_name -> iapmesh.v1.Status
@@ -4947,71 +4957,72 @@ var file_iapmesh_v1_api_proto_depIdxs = []int32{
 	93,  // 91: iapmesh.v1.IssueAdminResponse.admin:type_name -> iapmesh.v1.Admin
 	15,  // 92: iapmesh.v1.IssueAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
 	93,  // 93: iapmesh.v1.ListAdminsResponse.admins:type_name -> iapmesh.v1.Admin
-	93,  // 94: iapmesh.v1.RevokeAdminResponse.admin:type_name -> iapmesh.v1.Admin
-	15,  // 95: iapmesh.v1.RevokeAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
-	1,   // 96: iapmesh.v1.ClusterService.GetStatus:input_type -> iapmesh.v1.GetStatusRequest
-	3,   // 97: iapmesh.v1.ClusterService.WatchStatus:input_type -> iapmesh.v1.WatchStatusRequest
-	10,  // 98: iapmesh.v1.ClusterService.ListMembers:input_type -> iapmesh.v1.ListMembersRequest
-	13,  // 99: iapmesh.v1.ClusterService.WatchRollout:input_type -> iapmesh.v1.WatchRolloutRequest
-	17,  // 100: iapmesh.v1.KeyService.IssueKey:input_type -> iapmesh.v1.IssueKeyRequest
-	19,  // 101: iapmesh.v1.KeyService.ListKeys:input_type -> iapmesh.v1.ListKeysRequest
-	21,  // 102: iapmesh.v1.KeyService.GetKey:input_type -> iapmesh.v1.GetKeyRequest
-	23,  // 103: iapmesh.v1.KeyService.RotateKey:input_type -> iapmesh.v1.RotateKeyRequest
-	25,  // 104: iapmesh.v1.KeyService.RevokeKey:input_type -> iapmesh.v1.RevokeKeyRequest
-	27,  // 105: iapmesh.v1.KeyService.SuspendKey:input_type -> iapmesh.v1.SuspendKeyRequest
-	29,  // 106: iapmesh.v1.KeyService.ResumeKey:input_type -> iapmesh.v1.ResumeKeyRequest
-	31,  // 107: iapmesh.v1.KeyService.ApproveKey:input_type -> iapmesh.v1.ApproveKeyRequest
-	33,  // 108: iapmesh.v1.KeyService.ListSigningKeys:input_type -> iapmesh.v1.ListSigningKeysRequest
-	36,  // 109: iapmesh.v1.KeyService.RotateSigningKeys:input_type -> iapmesh.v1.RotateSigningKeysRequest
-	38,  // 110: iapmesh.v1.ConfigService.Apply:input_type -> iapmesh.v1.ApplyRequest
-	41,  // 111: iapmesh.v1.ConfigService.GetResources:input_type -> iapmesh.v1.GetResourcesRequest
-	43,  // 112: iapmesh.v1.ConfigService.DeleteResource:input_type -> iapmesh.v1.DeleteResourceRequest
-	45,  // 113: iapmesh.v1.ConfigService.SetSecret:input_type -> iapmesh.v1.SetSecretRequest
-	47,  // 114: iapmesh.v1.ConfigService.DeleteSecret:input_type -> iapmesh.v1.DeleteSecretRequest
-	49,  // 115: iapmesh.v1.RegionSecretService.SetRegionSecret:input_type -> iapmesh.v1.SetRegionSecretRequest
-	51,  // 116: iapmesh.v1.RegionSecretService.DeleteRegionSecret:input_type -> iapmesh.v1.DeleteRegionSecretRequest
-	53,  // 117: iapmesh.v1.RevocationService.Revoke:input_type -> iapmesh.v1.RevokeRequest
-	56,  // 118: iapmesh.v1.RevocationService.ListRevocations:input_type -> iapmesh.v1.ListRevocationsRequest
-	59,  // 119: iapmesh.v1.RevocationService.LiftRevocation:input_type -> iapmesh.v1.LiftRevocationRequest
-	94,  // 120: iapmesh.v1.RevocationService.Deny:input_type -> iapmesh.v1.DenyRequest
-	61,  // 121: iapmesh.v1.AdminService.RenewAdmin:input_type -> iapmesh.v1.RenewAdminRequest
-	63,  // 122: iapmesh.v1.AdminService.IssueAdmin:input_type -> iapmesh.v1.IssueAdminRequest
-	65,  // 123: iapmesh.v1.AdminService.ListAdmins:input_type -> iapmesh.v1.ListAdminsRequest
-	67,  // 124: iapmesh.v1.AdminService.RevokeAdmin:input_type -> iapmesh.v1.RevokeAdminRequest
-	2,   // 125: iapmesh.v1.ClusterService.GetStatus:output_type -> iapmesh.v1.GetStatusResponse
-	4,   // 126: iapmesh.v1.ClusterService.WatchStatus:output_type -> iapmesh.v1.WatchStatusResponse
-	11,  // 127: iapmesh.v1.ClusterService.ListMembers:output_type -> iapmesh.v1.ListMembersResponse
-	14,  // 128: iapmesh.v1.ClusterService.WatchRollout:output_type -> iapmesh.v1.WatchRolloutResponse
-	18,  // 129: iapmesh.v1.KeyService.IssueKey:output_type -> iapmesh.v1.IssueKeyResponse
-	20,  // 130: iapmesh.v1.KeyService.ListKeys:output_type -> iapmesh.v1.ListKeysResponse
-	22,  // 131: iapmesh.v1.KeyService.GetKey:output_type -> iapmesh.v1.GetKeyResponse
-	24,  // 132: iapmesh.v1.KeyService.RotateKey:output_type -> iapmesh.v1.RotateKeyResponse
-	26,  // 133: iapmesh.v1.KeyService.RevokeKey:output_type -> iapmesh.v1.RevokeKeyResponse
-	28,  // 134: iapmesh.v1.KeyService.SuspendKey:output_type -> iapmesh.v1.SuspendKeyResponse
-	30,  // 135: iapmesh.v1.KeyService.ResumeKey:output_type -> iapmesh.v1.ResumeKeyResponse
-	32,  // 136: iapmesh.v1.KeyService.ApproveKey:output_type -> iapmesh.v1.ApproveKeyResponse
-	34,  // 137: iapmesh.v1.KeyService.ListSigningKeys:output_type -> iapmesh.v1.ListSigningKeysResponse
-	37,  // 138: iapmesh.v1.KeyService.RotateSigningKeys:output_type -> iapmesh.v1.RotateSigningKeysResponse
-	39,  // 139: iapmesh.v1.ConfigService.Apply:output_type -> iapmesh.v1.ApplyResponse
-	42,  // 140: iapmesh.v1.ConfigService.GetResources:output_type -> iapmesh.v1.GetResourcesResponse
-	44,  // 141: iapmesh.v1.ConfigService.DeleteResource:output_type -> iapmesh.v1.DeleteResourceResponse
-	46,  // 142: iapmesh.v1.ConfigService.SetSecret:output_type -> iapmesh.v1.SetSecretResponse
-	48,  // 143: iapmesh.v1.ConfigService.DeleteSecret:output_type -> iapmesh.v1.DeleteSecretResponse
-	50,  // 144: iapmesh.v1.RegionSecretService.SetRegionSecret:output_type -> iapmesh.v1.SetRegionSecretResponse
-	52,  // 145: iapmesh.v1.RegionSecretService.DeleteRegionSecret:output_type -> iapmesh.v1.DeleteRegionSecretResponse
-	54,  // 146: iapmesh.v1.RevocationService.Revoke:output_type -> iapmesh.v1.RevokeResponse
-	57,  // 147: iapmesh.v1.RevocationService.ListRevocations:output_type -> iapmesh.v1.ListRevocationsResponse
-	60,  // 148: iapmesh.v1.RevocationService.LiftRevocation:output_type -> iapmesh.v1.LiftRevocationResponse
-	95,  // 149: iapmesh.v1.RevocationService.Deny:output_type -> iapmesh.v1.DenyResponse
-	62,  // 150: iapmesh.v1.AdminService.RenewAdmin:output_type -> iapmesh.v1.RenewAdminResponse
-	64,  // 151: iapmesh.v1.AdminService.IssueAdmin:output_type -> iapmesh.v1.IssueAdminResponse
-	66,  // 152: iapmesh.v1.AdminService.ListAdmins:output_type -> iapmesh.v1.ListAdminsResponse
-	68,  // 153: iapmesh.v1.AdminService.RevokeAdmin:output_type -> iapmesh.v1.RevokeAdminResponse
-	125, // [125:154] is the sub-list for method output_type
-	96,  // [96:125] is the sub-list for method input_type
-	96,  // [96:96] is the sub-list for extension type_name
-	96,  // [96:96] is the sub-list for extension extendee
-	0,   // [0:96] is the sub-list for field type_name
+	94,  // 94: iapmesh.v1.ListAdminsResponse.sessions:type_name -> iapmesh.v1.AdminSession
+	93,  // 95: iapmesh.v1.RevokeAdminResponse.admin:type_name -> iapmesh.v1.Admin
+	15,  // 96: iapmesh.v1.RevokeAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
+	1,   // 97: iapmesh.v1.ClusterService.GetStatus:input_type -> iapmesh.v1.GetStatusRequest
+	3,   // 98: iapmesh.v1.ClusterService.WatchStatus:input_type -> iapmesh.v1.WatchStatusRequest
+	10,  // 99: iapmesh.v1.ClusterService.ListMembers:input_type -> iapmesh.v1.ListMembersRequest
+	13,  // 100: iapmesh.v1.ClusterService.WatchRollout:input_type -> iapmesh.v1.WatchRolloutRequest
+	17,  // 101: iapmesh.v1.KeyService.IssueKey:input_type -> iapmesh.v1.IssueKeyRequest
+	19,  // 102: iapmesh.v1.KeyService.ListKeys:input_type -> iapmesh.v1.ListKeysRequest
+	21,  // 103: iapmesh.v1.KeyService.GetKey:input_type -> iapmesh.v1.GetKeyRequest
+	23,  // 104: iapmesh.v1.KeyService.RotateKey:input_type -> iapmesh.v1.RotateKeyRequest
+	25,  // 105: iapmesh.v1.KeyService.RevokeKey:input_type -> iapmesh.v1.RevokeKeyRequest
+	27,  // 106: iapmesh.v1.KeyService.SuspendKey:input_type -> iapmesh.v1.SuspendKeyRequest
+	29,  // 107: iapmesh.v1.KeyService.ResumeKey:input_type -> iapmesh.v1.ResumeKeyRequest
+	31,  // 108: iapmesh.v1.KeyService.ApproveKey:input_type -> iapmesh.v1.ApproveKeyRequest
+	33,  // 109: iapmesh.v1.KeyService.ListSigningKeys:input_type -> iapmesh.v1.ListSigningKeysRequest
+	36,  // 110: iapmesh.v1.KeyService.RotateSigningKeys:input_type -> iapmesh.v1.RotateSigningKeysRequest
+	38,  // 111: iapmesh.v1.ConfigService.Apply:input_type -> iapmesh.v1.ApplyRequest
+	41,  // 112: iapmesh.v1.ConfigService.GetResources:input_type -> iapmesh.v1.GetResourcesRequest
+	43,  // 113: iapmesh.v1.ConfigService.DeleteResource:input_type -> iapmesh.v1.DeleteResourceRequest
+	45,  // 114: iapmesh.v1.ConfigService.SetSecret:input_type -> iapmesh.v1.SetSecretRequest
+	47,  // 115: iapmesh.v1.ConfigService.DeleteSecret:input_type -> iapmesh.v1.DeleteSecretRequest
+	49,  // 116: iapmesh.v1.RegionSecretService.SetRegionSecret:input_type -> iapmesh.v1.SetRegionSecretRequest
+	51,  // 117: iapmesh.v1.RegionSecretService.DeleteRegionSecret:input_type -> iapmesh.v1.DeleteRegionSecretRequest
+	53,  // 118: iapmesh.v1.RevocationService.Revoke:input_type -> iapmesh.v1.RevokeRequest
+	56,  // 119: iapmesh.v1.RevocationService.ListRevocations:input_type -> iapmesh.v1.ListRevocationsRequest
+	59,  // 120: iapmesh.v1.RevocationService.LiftRevocation:input_type -> iapmesh.v1.LiftRevocationRequest
+	95,  // 121: iapmesh.v1.RevocationService.Deny:input_type -> iapmesh.v1.DenyRequest
+	61,  // 122: iapmesh.v1.AdminService.RenewAdmin:input_type -> iapmesh.v1.RenewAdminRequest
+	63,  // 123: iapmesh.v1.AdminService.IssueAdmin:input_type -> iapmesh.v1.IssueAdminRequest
+	65,  // 124: iapmesh.v1.AdminService.ListAdmins:input_type -> iapmesh.v1.ListAdminsRequest
+	67,  // 125: iapmesh.v1.AdminService.RevokeAdmin:input_type -> iapmesh.v1.RevokeAdminRequest
+	2,   // 126: iapmesh.v1.ClusterService.GetStatus:output_type -> iapmesh.v1.GetStatusResponse
+	4,   // 127: iapmesh.v1.ClusterService.WatchStatus:output_type -> iapmesh.v1.WatchStatusResponse
+	11,  // 128: iapmesh.v1.ClusterService.ListMembers:output_type -> iapmesh.v1.ListMembersResponse
+	14,  // 129: iapmesh.v1.ClusterService.WatchRollout:output_type -> iapmesh.v1.WatchRolloutResponse
+	18,  // 130: iapmesh.v1.KeyService.IssueKey:output_type -> iapmesh.v1.IssueKeyResponse
+	20,  // 131: iapmesh.v1.KeyService.ListKeys:output_type -> iapmesh.v1.ListKeysResponse
+	22,  // 132: iapmesh.v1.KeyService.GetKey:output_type -> iapmesh.v1.GetKeyResponse
+	24,  // 133: iapmesh.v1.KeyService.RotateKey:output_type -> iapmesh.v1.RotateKeyResponse
+	26,  // 134: iapmesh.v1.KeyService.RevokeKey:output_type -> iapmesh.v1.RevokeKeyResponse
+	28,  // 135: iapmesh.v1.KeyService.SuspendKey:output_type -> iapmesh.v1.SuspendKeyResponse
+	30,  // 136: iapmesh.v1.KeyService.ResumeKey:output_type -> iapmesh.v1.ResumeKeyResponse
+	32,  // 137: iapmesh.v1.KeyService.ApproveKey:output_type -> iapmesh.v1.ApproveKeyResponse
+	34,  // 138: iapmesh.v1.KeyService.ListSigningKeys:output_type -> iapmesh.v1.ListSigningKeysResponse
+	37,  // 139: iapmesh.v1.KeyService.RotateSigningKeys:output_type -> iapmesh.v1.RotateSigningKeysResponse
+	39,  // 140: iapmesh.v1.ConfigService.Apply:output_type -> iapmesh.v1.ApplyResponse
+	42,  // 141: iapmesh.v1.ConfigService.GetResources:output_type -> iapmesh.v1.GetResourcesResponse
+	44,  // 142: iapmesh.v1.ConfigService.DeleteResource:output_type -> iapmesh.v1.DeleteResourceResponse
+	46,  // 143: iapmesh.v1.ConfigService.SetSecret:output_type -> iapmesh.v1.SetSecretResponse
+	48,  // 144: iapmesh.v1.ConfigService.DeleteSecret:output_type -> iapmesh.v1.DeleteSecretResponse
+	50,  // 145: iapmesh.v1.RegionSecretService.SetRegionSecret:output_type -> iapmesh.v1.SetRegionSecretResponse
+	52,  // 146: iapmesh.v1.RegionSecretService.DeleteRegionSecret:output_type -> iapmesh.v1.DeleteRegionSecretResponse
+	54,  // 147: iapmesh.v1.RevocationService.Revoke:output_type -> iapmesh.v1.RevokeResponse
+	57,  // 148: iapmesh.v1.RevocationService.ListRevocations:output_type -> iapmesh.v1.ListRevocationsResponse
+	60,  // 149: iapmesh.v1.RevocationService.LiftRevocation:output_type -> iapmesh.v1.LiftRevocationResponse
+	96,  // 150: iapmesh.v1.RevocationService.Deny:output_type -> iapmesh.v1.DenyResponse
+	62,  // 151: iapmesh.v1.AdminService.RenewAdmin:output_type -> iapmesh.v1.RenewAdminResponse
+	64,  // 152: iapmesh.v1.AdminService.IssueAdmin:output_type -> iapmesh.v1.IssueAdminResponse
+	66,  // 153: iapmesh.v1.AdminService.ListAdmins:output_type -> iapmesh.v1.ListAdminsResponse
+	68,  // 154: iapmesh.v1.AdminService.RevokeAdmin:output_type -> iapmesh.v1.RevokeAdminResponse
+	126, // [126:155] is the sub-list for method output_type
+	97,  // [97:126] is the sub-list for method input_type
+	97,  // [97:97] is the sub-list for extension type_name
+	97,  // [97:97] is the sub-list for extension extendee
+	0,   // [0:97] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_api_proto_init() }
@@ -5019,6 +5030,7 @@ func file_iapmesh_v1_api_proto_init() {
 	if File_iapmesh_v1_api_proto != nil {
 		return
 	}
+	file_iapmesh_v1_admin_session_proto_init()
 	file_iapmesh_v1_denial_proto_init()
 	file_iapmesh_v1_lineage_proto_init()
 	file_iapmesh_v1_mesh_proto_init()

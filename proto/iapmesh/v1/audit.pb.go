@@ -632,19 +632,21 @@ type QueryRequest struct {
 	To              *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=to,proto3" json:"to,omitempty"`
 	ProvisioningKey string                 `protobuf:"bytes,6,opt,name=provisioning_key,json=provisioningKey,proto3" json:"provisioning_key,omitempty"` // id, of the serving or the minting node
 	Node            string                 `protobuf:"bytes,7,opt,name=node,proto3" json:"node,omitempty"`
-	Kind            string                 `protobuf:"bytes,8,opt,name=kind,proto3" json:"kind,omitempty"`    // "event" selects the events within requests, without their content. Nothing else selects them
-	Limit           uint32                 `protobuf:"varint,9,opt,name=limit,proto3" json:"limit,omitempty"` // 0: no limit
-	Follow          bool                   `protobuf:"varint,10,opt,name=follow,proto3" json:"follow,omitempty"`
-	Newest          bool                   `protobuf:"varint,11,opt,name=newest,proto3" json:"newest,omitempty"`                                   // with limit: the newest ones
-	RequestId       string                 `protobuf:"bytes,12,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`             // whole, or its first 8 or more characters
-	SessionId       string                 `protobuf:"bytes,13,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`             // whole, or its first 8 or more characters
-	SourceAddress   string                 `protobuf:"bytes,14,opt,name=source_address,json=sourceAddress,proto3" json:"source_address,omitempty"` // an IP address, or a network such as 10.0.0.0/8
-	Path            string                 `protobuf:"bytes,15,opt,name=path,proto3" json:"path,omitempty"`                                        // this path and all below it
-	Text            string                 `protobuf:"bytes,16,opt,name=text,proto3" json:"text,omitempty"`                                        // what user, request_id, session_id, source_address, path or provisioning_key would select: for a search box. With the kind "event", also a part of a statement or a command
-	Routes          []string               `protobuf:"bytes,17,rep,name=routes,proto3" json:"routes,omitempty"`                                    // one of these
-	FirstEvents     bool                   `protobuf:"varint,18,opt,name=first_events,json=firstEvents,proto3" json:"first_events,omitempty"`      // with the kind "event": only the first event of each request. Release 0.3 ignores it
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// "event" selects the events within requests, without their content. Nothing else selects them.
+	// "search" selects the records of searches and exports of the audit log. Other queries omit them, unless from and to are 1 ns apart.
+	Kind          string   `protobuf:"bytes,8,opt,name=kind,proto3" json:"kind,omitempty"`
+	Limit         uint32   `protobuf:"varint,9,opt,name=limit,proto3" json:"limit,omitempty"` // 0: no limit
+	Follow        bool     `protobuf:"varint,10,opt,name=follow,proto3" json:"follow,omitempty"`
+	Newest        bool     `protobuf:"varint,11,opt,name=newest,proto3" json:"newest,omitempty"`                                   // with limit: the newest ones
+	RequestId     string   `protobuf:"bytes,12,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`             // whole, or its first 8 or more characters
+	SessionId     string   `protobuf:"bytes,13,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`             // whole, or its first 8 or more characters
+	SourceAddress string   `protobuf:"bytes,14,opt,name=source_address,json=sourceAddress,proto3" json:"source_address,omitempty"` // an IP address, or a network such as 10.0.0.0/8
+	Path          string   `protobuf:"bytes,15,opt,name=path,proto3" json:"path,omitempty"`                                        // this path and all below it
+	Text          string   `protobuf:"bytes,16,opt,name=text,proto3" json:"text,omitempty"`                                        // what user, request_id, session_id, source_address, path or provisioning_key would select: for a search box. With the kind "event", also a part of a statement or a command
+	Routes        []string `protobuf:"bytes,17,rep,name=routes,proto3" json:"routes,omitempty"`                                    // one of these
+	FirstEvents   bool     `protobuf:"varint,18,opt,name=first_events,json=firstEvents,proto3" json:"first_events,omitempty"`      // with the kind "event": only the first event of each request. Release 0.3 ignores it
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *QueryRequest) Reset() {

@@ -11,6 +11,7 @@ package iapmeshv1
 import (
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
+	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
@@ -129,8 +130,9 @@ func (x *ReadRecordingResponse) GetRecord() []byte {
 
 type RecordReadingRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Admin         string                 `protobuf:"bytes,1,opt,name=admin,proto3" json:"admin,omitempty"`                          // the name of the owner, without admin/
-	RequestId     string                 `protobuf:"bytes,2,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"` // as in ReadRecordingRequest
+	Admin         string                 `protobuf:"bytes,1,opt,name=admin,proto3" json:"admin,omitempty"`                          // the name of the administrator, without admin/
+	RequestId     string                 `protobuf:"bytes,2,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"` // as in ReadRecordingRequest; empty for a search, which release 0.4 therefore refuses
+	Search        *AuditSearch           `protobuf:"bytes,3,opt,name=search,proto3" json:"search,omitempty"`                        // unset: an owner reads a recording
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -179,6 +181,82 @@ func (x *RecordReadingRequest) GetRequestId() string {
 	return ""
 }
 
+func (x *RecordReadingRequest) GetSearch() *AuditSearch {
+	if x != nil {
+		return x.Search
+	}
+	return nil
+}
+
+// AuditSearch is a call of AuditService that an aggregator has served.
+type AuditSearch struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`         // chosen by the aggregator, so that a retry is recorded only once
+	Time          *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=time,proto3" json:"time,omitempty"`     // when the call began
+	Action        string                 `protobuf:"bytes,3,opt,name=action,proto3" json:"action,omitempty"` // audit.search, audit.export or audit.summarize
+	Filter        string                 `protobuf:"bytes,4,opt,name=filter,proto3" json:"filter,omitempty"` // the fields of the request, such as: user=ana@example.com limit=50
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AuditSearch) Reset() {
+	*x = AuditSearch{}
+	mi := &file_iapmesh_v1_recording_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AuditSearch) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AuditSearch) ProtoMessage() {}
+
+func (x *AuditSearch) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_recording_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AuditSearch.ProtoReflect.Descriptor instead.
+func (*AuditSearch) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_recording_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *AuditSearch) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *AuditSearch) GetTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Time
+	}
+	return nil
+}
+
+func (x *AuditSearch) GetAction() string {
+	if x != nil {
+		return x.Action
+	}
+	return ""
+}
+
+func (x *AuditSearch) GetFilter() string {
+	if x != nil {
+		return x.Filter
+	}
+	return ""
+}
+
 type RecordReadingResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -187,7 +265,7 @@ type RecordReadingResponse struct {
 
 func (x *RecordReadingResponse) Reset() {
 	*x = RecordReadingResponse{}
-	mi := &file_iapmesh_v1_recording_proto_msgTypes[3]
+	mi := &file_iapmesh_v1_recording_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -199,7 +277,7 @@ func (x *RecordReadingResponse) String() string {
 func (*RecordReadingResponse) ProtoMessage() {}
 
 func (x *RecordReadingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_recording_proto_msgTypes[3]
+	mi := &file_iapmesh_v1_recording_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -212,7 +290,7 @@ func (x *RecordReadingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordReadingResponse.ProtoReflect.Descriptor instead.
 func (*RecordReadingResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_recording_proto_rawDescGZIP(), []int{3}
+	return file_iapmesh_v1_recording_proto_rawDescGZIP(), []int{4}
 }
 
 var File_iapmesh_v1_recording_proto protoreflect.FileDescriptor
@@ -220,18 +298,24 @@ var File_iapmesh_v1_recording_proto protoreflect.FileDescriptor
 const file_iapmesh_v1_recording_proto_rawDesc = "" +
 	"\n" +
 	"\x1aiapmesh/v1/recording.proto\x12\n" +
-	"iapmesh.v1\"I\n" +
+	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"I\n" +
 	"\x14ReadRecordingRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\tR\trequestId\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\"?\n" +
 	"\x15ReadRecordingResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
-	"\x06record\x18\x02 \x01(\fR\x06record\"K\n" +
+	"\x06record\x18\x02 \x01(\fR\x06record\"|\n" +
 	"\x14RecordReadingRequest\x12\x14\n" +
 	"\x05admin\x18\x01 \x01(\tR\x05admin\x12\x1d\n" +
 	"\n" +
-	"request_id\x18\x02 \x01(\tR\trequestId\"\x17\n" +
+	"request_id\x18\x02 \x01(\tR\trequestId\x12/\n" +
+	"\x06search\x18\x03 \x01(\v2\x17.iapmesh.v1.AuditSearchR\x06search\"}\n" +
+	"\vAuditSearch\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12.\n" +
+	"\x04time\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x04time\x12\x16\n" +
+	"\x06action\x18\x03 \x01(\tR\x06action\x12\x16\n" +
+	"\x06filter\x18\x04 \x01(\tR\x06filter\"\x17\n" +
 	"\x15RecordReadingResponse2j\n" +
 	"\x10RecordingService\x12V\n" +
 	"\rReadRecording\x12 .iapmesh.v1.ReadRecordingRequest\x1a!.iapmesh.v1.ReadRecordingResponse0\x012f\n" +
@@ -250,23 +334,27 @@ func file_iapmesh_v1_recording_proto_rawDescGZIP() []byte {
 	return file_iapmesh_v1_recording_proto_rawDescData
 }
 
-var file_iapmesh_v1_recording_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
+var file_iapmesh_v1_recording_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
 var file_iapmesh_v1_recording_proto_goTypes = []any{
 	(*ReadRecordingRequest)(nil),  // 0: iapmesh.v1.ReadRecordingRequest
 	(*ReadRecordingResponse)(nil), // 1: iapmesh.v1.ReadRecordingResponse
 	(*RecordReadingRequest)(nil),  // 2: iapmesh.v1.RecordReadingRequest
-	(*RecordReadingResponse)(nil), // 3: iapmesh.v1.RecordReadingResponse
+	(*AuditSearch)(nil),           // 3: iapmesh.v1.AuditSearch
+	(*RecordReadingResponse)(nil), // 4: iapmesh.v1.RecordReadingResponse
+	(*timestamppb.Timestamp)(nil), // 5: google.protobuf.Timestamp
 }
 var file_iapmesh_v1_recording_proto_depIdxs = []int32{
-	0, // 0: iapmesh.v1.RecordingService.ReadRecording:input_type -> iapmesh.v1.ReadRecordingRequest
-	2, // 1: iapmesh.v1.ReadingService.RecordReading:input_type -> iapmesh.v1.RecordReadingRequest
-	1, // 2: iapmesh.v1.RecordingService.ReadRecording:output_type -> iapmesh.v1.ReadRecordingResponse
-	3, // 3: iapmesh.v1.ReadingService.RecordReading:output_type -> iapmesh.v1.RecordReadingResponse
-	2, // [2:4] is the sub-list for method output_type
-	0, // [0:2] is the sub-list for method input_type
-	0, // [0:0] is the sub-list for extension type_name
-	0, // [0:0] is the sub-list for extension extendee
-	0, // [0:0] is the sub-list for field type_name
+	3, // 0: iapmesh.v1.RecordReadingRequest.search:type_name -> iapmesh.v1.AuditSearch
+	5, // 1: iapmesh.v1.AuditSearch.time:type_name -> google.protobuf.Timestamp
+	0, // 2: iapmesh.v1.RecordingService.ReadRecording:input_type -> iapmesh.v1.ReadRecordingRequest
+	2, // 3: iapmesh.v1.ReadingService.RecordReading:input_type -> iapmesh.v1.RecordReadingRequest
+	1, // 4: iapmesh.v1.RecordingService.ReadRecording:output_type -> iapmesh.v1.ReadRecordingResponse
+	4, // 5: iapmesh.v1.ReadingService.RecordReading:output_type -> iapmesh.v1.RecordReadingResponse
+	4, // [4:6] is the sub-list for method output_type
+	2, // [2:4] is the sub-list for method input_type
+	2, // [2:2] is the sub-list for extension type_name
+	2, // [2:2] is the sub-list for extension extendee
+	0, // [0:2] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_recording_proto_init() }
@@ -280,7 +368,7 @@ func file_iapmesh_v1_recording_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_recording_proto_rawDesc), len(file_iapmesh_v1_recording_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   4,
+			NumMessages:   5,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

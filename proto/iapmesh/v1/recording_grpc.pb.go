@@ -141,7 +141,8 @@ const (
 //
 // ReadingService is served by each control node to aggregators, which may write no record of kind admin.
 type ReadingServiceClient interface {
-	// RecordReading returns when the control node has on its disk that an owner reads a recording. It needs no leader.
+	// RecordReading returns when the control node has on its disk that an owner reads a recording, or that an administrator
+	// has searched the audit log. It needs no leader.
 	RecordReading(ctx context.Context, in *RecordReadingRequest, opts ...grpc.CallOption) (*RecordReadingResponse, error)
 }
 
@@ -169,7 +170,8 @@ func (c *readingServiceClient) RecordReading(ctx context.Context, in *RecordRead
 //
 // ReadingService is served by each control node to aggregators, which may write no record of kind admin.
 type ReadingServiceServer interface {
-	// RecordReading returns when the control node has on its disk that an owner reads a recording. It needs no leader.
+	// RecordReading returns when the control node has on its disk that an owner reads a recording, or that an administrator
+	// has searched the audit log. It needs no leader.
 	RecordReading(context.Context, *RecordReadingRequest) (*RecordReadingResponse, error)
 	mustEmbedUnimplementedReadingServiceServer()
 }

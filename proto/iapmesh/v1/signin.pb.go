@@ -727,8 +727,10 @@ type SignIn struct {
 	// The MCP clients that the user has allowed. The leader stores them in a SignIn of their own, which has no user and no node.
 	Grants          []*StoredGrant         `protobuf:"bytes,15,rep,name=grants,proto3" json:"grants,omitempty"`
 	ProviderEndedAt *timestamppb.Timestamp `protobuf:"bytes,16,opt,name=provider_ended_at,json=providerEndedAt,proto3" json:"provider_ended_at,omitempty"` // only in the record of a user's last sign-in: see AccessUser
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// A sign-in at the console. It cannot be renewed, so the leader keeps it only as the user's last sign-in.
+	Administrative bool `protobuf:"varint,17,opt,name=administrative,proto3" json:"administrative,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *SignIn) Reset() {
@@ -871,6 +873,13 @@ func (x *SignIn) GetProviderEndedAt() *timestamppb.Timestamp {
 		return x.ProviderEndedAt
 	}
 	return nil
+}
+
+func (x *SignIn) GetAdministrative() bool {
+	if x != nil {
+		return x.Administrative
+	}
+	return false
 }
 
 // StoredGrant is what the leader knows of one consent to an MCP client.
@@ -1535,7 +1544,7 @@ const file_iapmesh_v1_signin_proto_rawDesc = "" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12\x0e\n" +
 	"\x02ca\x18\x03 \x01(\tR\x02ca\x12\x16\n" +
 	"\x06serial\x18\x04 \x01(\tR\x06serial\x120\n" +
-	"\x05until\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x05until\"\xa9\x05\n" +
+	"\x05until\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x05until\"\xd1\x05\n" +
 	"\x06SignIn\x12\x1d\n" +
 	"\n" +
 	"session_id\x18\x01 \x01(\tR\tsessionId\x12\x1f\n" +
@@ -1559,7 +1568,8 @@ const file_iapmesh_v1_signin_proto_rawDesc = "" +
 	"\n" +
 	"email_lost\x18\x0e \x01(\bR\temailLost\x12/\n" +
 	"\x06grants\x18\x0f \x03(\v2\x17.iapmesh.v1.StoredGrantR\x06grants\x12F\n" +
-	"\x11provider_ended_at\x18\x10 \x01(\v2\x1a.google.protobuf.TimestampR\x0fproviderEndedAt\"\xf8\x01\n" +
+	"\x11provider_ended_at\x18\x10 \x01(\v2\x1a.google.protobuf.TimestampR\x0fproviderEndedAt\x12&\n" +
+	"\x0eadministrative\x18\x11 \x01(\bR\x0eadministrative\"\xf8\x01\n" +
 	"\vStoredGrant\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\acounter\x18\x02 \x01(\x04R\acounter\x123\n" +

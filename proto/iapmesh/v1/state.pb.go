@@ -2472,6 +2472,7 @@ type PastManifest struct {
 	At                *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=at,proto3" json:"at,omitempty"`
 	ReplacedAt        *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=replaced_at,json=replacedAt,proto3" json:"replaced_at,omitempty"`
 	ReplacedByExports []string               `protobuf:"bytes,6,rep,name=replaced_by_exports,json=replacedByExports,proto3" json:"replaced_by_exports,omitempty"` // all IDs in ApplyRequest.exports of the change that replaced it
+	ReplacedBecause   string                 `protobuf:"bytes,7,opt,name=replaced_because,json=replacedBecause,proto3" json:"replaced_because,omitempty"`         // ApplyRequest.reason of the change that replaced it
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -2546,6 +2547,13 @@ func (x *PastManifest) GetReplacedByExports() []string {
 		return x.ReplacedByExports
 	}
 	return nil
+}
+
+func (x *PastManifest) GetReplacedBecause() string {
+	if x != nil {
+		return x.ReplacedBecause
+	}
+	return ""
 }
 
 // ManifestEntry is one resource.
@@ -3163,7 +3171,7 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\bManifest\x123\n" +
 	"\aentries\x18\x01 \x03(\v2\x19.iapmesh.v1.ManifestEntryR\aentries\x12\x0e\n" +
 	"\x02by\x18\x02 \x01(\tR\x02by\x12*\n" +
-	"\x02at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\"\x8c\x02\n" +
+	"\x02at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\"\xb7\x02\n" +
 	"\fPastManifest\x12;\n" +
 	"\vdifferences\x18\x01 \x03(\v2\x19.iapmesh.v1.ManifestEntryR\vdifferences\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\fR\x06digest\x12\x0e\n" +
@@ -3171,7 +3179,8 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\x02at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12;\n" +
 	"\vreplaced_at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
 	"replacedAt\x12.\n" +
-	"\x13replaced_by_exports\x18\x06 \x03(\tR\x11replacedByExports\"\xc6\x01\n" +
+	"\x13replaced_by_exports\x18\x06 \x03(\tR\x11replacedByExports\x12)\n" +
+	"\x10replaced_because\x18\a \x01(\tR\x0freplacedBecause\"\xc6\x01\n" +
 	"\rManifestEntry\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
