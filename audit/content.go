@@ -42,6 +42,23 @@ func (r *Record) IsReading() bool {
 	return r.Kind == KindAdmin && r.Detail["action"] == ActionReadRecording
 }
 
+// The values of the detail "action" in records that say who has read the audit log.
+const (
+	ActionSearch    = "audit.search"
+	ActionExport    = "audit.export"
+	ActionSummarize = "audit.summarize"
+)
+
+// IsSearch reports whether the record says who has searched, exported or summarized the audit log.
+func (r *Record) IsSearch() bool {
+	if r.Kind != KindAdmin {
+		return false
+	}
+
+	action := r.Detail["action"]
+	return action == ActionSearch || action == ActionExport || action == ActionSummarize
+}
+
 // Content is what only owners may read, such as the output of a terminal. In a stored record it comes last:
 //
 //	…,"content_sha256":"HEX","content_salt":"SALT","content":"BASE64"}

@@ -15,7 +15,7 @@ type hit struct {
 }
 
 // hits is what the index has of a piece: a list for each clause, one for termOther, and one for the events
-// that the filter leaves out. It is nil if all are empty.
+// and searches that the filter leaves out. It is nil if all are empty.
 type hits [][]hit
 
 // none reports whether no record can be selected.
@@ -33,10 +33,16 @@ func (s *search) lookUp(pieces map[int]*piece) (map[int]hits, error) {
 		break
 	}
 	found := map[int]hits{}
-	all := append(slices.Clip(s.clauses), clause{exactly(termOther, "")}, nil)
+
+	var omitted clause
 	if s.filter.WithoutEvents {
-		all[len(all)-1] = clause{exactly(termKind, string(Events))}
+		omitted = append(omitted, exactly(termKind, string(Events)))
 	}
+	if s.filter.withoutSearches {
+		omitted = append(omitted, exactly(termKind, string(Searches)))
+	}
+
+	all := append(slices.Clip(s.clauses), clause{exactly(termOther, "")}, omitted)
 	for i, c := range all {
 		for _, probe := range c {
 			err := one.index.Scan(probe.Range, func(term []byte, postings []index.Postings) {
@@ -141,9 +147,9 @@ func (s *search) candidates(p *piece, found hits) (sel *selection, doubtful inde
 		}
 		sel.rows.Intersect(some)
 	}
-	if events := found[len(s.clauses)+1]; len(events) > 0 {
+	if omitted := found[len(s.clauses)+1]; len(omitted) > 0 {
 		some.Clear()
-		for _, h := range events {
+		for _, h := range omitted {
 			add(some, h)
 		}
 		sel.rows.Subtract(some)

@@ -14,6 +14,10 @@ import (
 // Events is the Kind by which a Filter selects events. No record has this kind: they are stored as outcomes.
 const Events audit.Kind = "event"
 
+// Searches is the Kind by which a Filter selects the records of searches and exports of the audit log. They
+// are stored as audit.KindAdmin, because older releases treat an unknown kind as forged.
+const Searches audit.Kind = "search"
+
 // kindOf is the kind by which a search finds a record.
 func kindOf(r *audit.Record) audit.Kind {
 	if r.IsEvent() {

@@ -32,7 +32,7 @@ const (
 	termSubject  = 'u' // subject, serving key, minting key, activity
 	termOther    = 'x' // a record that the index does not describe: every search reads it
 
-	termsVersion = "2"
+	termsVersion = "3"
 	// A record with a longer term has termOther alone. Else a stolen node could fill the memory.
 	maxTerm = 1024
 )
@@ -90,6 +90,9 @@ func (l *termList) of(r *audit.Record) [][]byte {
 	l.add(termKind, string(kindOf(r)))
 	if r.HasOutcome() {
 		l.add(termKind, string(audit.KindOutcome))
+	}
+	if r.IsSearch() {
+		l.add(termKind, string(Searches))
 	}
 	l.add(termDecision, r.Decision)
 	l.add(termSession, who.SessionID)

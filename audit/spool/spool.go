@@ -142,11 +142,11 @@ func (s *Spool) keepFree(r *audit.Record) int64 {
 }
 
 // ofLeader reports whether a record is of what an administrator or the leader has done. Users and strangers
-// can cause any number of sign-outs and refusals, so these are not.
+// can cause any number of sign-outs and refusals, and viewers any number of searches, so these are not.
 func ofLeader(r *audit.Record) bool {
 	switch r.Kind {
 	case audit.KindAdmin:
-		return r.Decision != audit.Deny
+		return r.Decision != audit.Deny && !r.IsSearch()
 	case audit.KindRotation:
 		return true
 	case audit.KindRevocation:
