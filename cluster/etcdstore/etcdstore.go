@@ -164,6 +164,11 @@ func (s *Store) List(ctx context.Context, prefix string) ([]store.Entry, store.R
 	return s.state.List(ctx, prefix)
 }
 
+// ListBackward returns the entries under prefix in descending key order, and reads them on demand.
+func (s *Store) ListBackward(ctx context.Context, prefix string) (iter.Seq[store.Entry], error) {
+	return s.state.ListBackward(ctx, prefix)
+}
+
 // Watch implements store.Reader.
 func (s *Store) Watch(ctx context.Context, after store.Revision) iter.Seq2[store.Change, error] {
 	return s.state.Watch(ctx, after)

@@ -26,6 +26,14 @@ func (s *Store) List(ctx context.Context, prefix string) ([]store.Entry, store.R
 	return s.fsm.state.List(ctx, prefix)
 }
 
+// ListBackward returns the entries under prefix in descending key order, and reads them on demand.
+func (s *Store) ListBackward(ctx context.Context, prefix string) (iter.Seq[store.Entry], error) {
+	if err := s.readable(); err != nil {
+		return nil, err
+	}
+	return s.fsm.state.ListBackward(ctx, prefix)
+}
+
 // Wait implements store.Reader.
 func (s *Store) Wait(ctx context.Context, at store.Revision) error {
 	if err := s.awaitReadable(ctx); err != nil {

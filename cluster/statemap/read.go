@@ -44,6 +44,25 @@ func (m *Map) List(ctx context.Context, prefix string) ([]store.Entry, store.Rev
 	return now.List(prefix), now.revision, nil
 }
 
+// ListBackward returns the current entries under prefix in descending key order. Unlike List, it costs only
+// as much as the caller consumes.
+func (m *Map) ListBackward(ctx context.Context, prefix string) (iter.Seq[store.Entry], error) {
+	now, err := m.known(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	return func(yield func(store.Entry) bool) {
+		it := now.entries.Root().ReverseIterator()
+		it.SeekPrefix([]byte(prefix))
+		for _, e, ok := it.Previous(); ok; _, e, ok = it.Previous() {
+			if !yield(e) {
+				return
+			}
+		}
+	}, nil
+}
+
 // Wait implements store.Reader.
 func (m *Map) Wait(ctx context.Context, at store.Revision) error {
 	for {
