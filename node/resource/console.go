@@ -1,12 +1,16 @@
 package resource
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
+	"net/url"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
@@ -17,7 +21,22 @@ type Console struct {
 	Viewers   []string `json:"viewers,omitempty" yaml:"viewers"`
 	Operators []string `json:"operators,omitempty" yaml:"operators"`
 	Owners    []string `json:"owners,omitempty" yaml:"owners"`
+
+	// CommandLine lets people and Services with a role get a short-lived profile with "iapmesh login admin".
+	CommandLine bool `json:"command_line,omitempty" yaml:"command_line"`
+
+	// These requirements apply to people, as in a route's allow rule. Services are exempt.
+	MFA     Duration `json:"mfa,omitzero" yaml:"mfa"`
+	ACR     []string `json:"acr,omitempty" yaml:"acr,filled,one"`
+	Devices []string `json:"devices,omitempty" yaml:"devices,filled,one"`
 }
+
+// The range of Console.MFA. A session ends when its MFA is too old, so a shorter time would leave no time to
+// work.
+const (
+	minConsoleMFA = 5 * time.Minute
+	maxConsoleMFA = 24 * time.Hour
+)
 
 // maxConsoleGroups keeps a session of the console, which lists its user's groups among these, in one cookie.
 const maxConsoleGroups = 12
@@ -34,6 +53,7 @@ func (c Console) Providers() []string {
 		provider, _, _ := strings.Cut(g, "/")
 		found[provider] = true
 	}
+	delete(found, identity.ServiceProvider)
 	return slices.Sorted(maps.Keys(found))
 }
 
@@ -57,8 +77,20 @@ func (c Console) validate() []error {
 			len(groups), maxConsoleGroups)
 	case len(c.Hosts) > 0 && len(groups) == 0:
 		bad("console: nobody could sign in: add a group to viewers, operators or owners")
-	case len(c.Hosts) == 0 && len(groups) > 0:
+	case len(c.Hosts) == 0 && (len(groups)+len(c.ACR)+len(c.Devices) > 0 || c.CommandLine || c.MFA != 0):
 		bad("console.hosts: is required, such as console.example.com")
+	}
+
+	if age := time.Duration(c.MFA); age != 0 && (age < minConsoleMFA || age > maxConsoleMFA) {
+		bad("console.mfa: must be between 5m and 24h")
+	}
+	if len(c.ACR) > identity.MaxChoices {
+		bad("console.acr: too many values (%d; the limit is %d)", len(c.ACR), identity.MaxChoices)
+	}
+	for _, class := range c.ACR {
+		if !identity.ValidACR(class) {
+			bad("console.acr %.80q: must be a single word or URI, such as phr", class)
+		}
 	}
 	return errs
 }
@@ -91,5 +123,62 @@ func (c *Configuration) checkConsole() []error {
 				names.Suggest(p, slices.Sorted(maps.Keys(c.Providers)))))
 		}
 	}
+	for _, name := range c.Settings.Console.Devices {
+		if c.DeviceAuthorities[name] == nil {
+			errs = append(errs, fault.New(fault.NotFound, "console.devices: there is no DeviceAuthority %.80q%s",
+				name, names.Suggest(name, slices.Sorted(maps.Keys(c.DeviceAuthorities)))))
+		}
+	}
+	return append(errs, c.checkConsoleServices()...)
+}
+
+// checkConsoleServices refuses a role for a Service that could never sign in.
+func (c *Configuration) checkConsoleServices() (errs []error) {
+	for _, s := range c.servicesIn(c.Settings.Console.Groups()...) {
+		if len(c.AdminTokens(s)) > 0 {
+			continue
+		}
+
+		why := "add a tokens rule with its platform's OIDC issuer. Service keys are not accepted"
+		if len(s.Tokens) > 0 {
+			why = "tokens[0]: " + c.whyNotForAdmins(s.Tokens[0])
+		}
+		errs = append(errs, fault.New(fault.Invalid, "console: %s has a role, but cannot sign in as an "+
+			"administrator: %s", s.Ref(), why))
+	}
 	return errs
+}
+
+// AdminTokens returns the rules by which a Service can sign in as an administrator. It leaves out every rule
+// whose tokens a proxy could see or forge.
+func (c *Configuration) AdminTokens(s *Service) []PlatformToken {
+	return slices.DeleteFunc(slices.Clone(s.Tokens), func(t PlatformToken) bool {
+		return c.whyNotForAdmins(t) != ""
+	})
+}
+
+func (c *Configuration) whyNotForAdmins(t PlatformToken) string {
+	switch {
+	case t.SPIFFE != "":
+		return "SPIFFE IDs are not accepted: use issuer and claims"
+	case t.Claims["aud"] != nil:
+		return "remove claims.aud: the audience is always iapmesh:admin@TRUST-DOMAIN"
+	case c.Settings != nil && strings.TrimSuffix(t.Issuer, "/") == strings.TrimSuffix(c.Settings.Issuer, "/"):
+		return "proxies sign this issuer's tokens: use your CI platform's issuer"
+	case t.Keys == "" && c.servedByProxies(cmp.Or(t.KeysURL, t.Issuer)):
+		return "proxies serve the issuer's public keys and could replace them: set keys, or a keys_url outside " +
+			"the mesh"
+	}
+	return ""
+}
+
+func (c *Configuration) servedByProxies(address string) bool {
+	u, err := url.Parse(address)
+	if err != nil {
+		return false
+	}
+
+	host := strings.TrimSuffix(strings.ToLower(u.Hostname()), ".")
+	return c.match(host, func(place) bool { return true }) != nil ||
+		c.Settings != nil && c.Settings.ForSignIn(host)
 }

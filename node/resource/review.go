@@ -47,7 +47,8 @@ func (c *Configuration) ReviewChange(ch Change) (warnings []string, err error) {
 	users, written := c.namesOfUsers(known, docs), spelling.NewKnown(c.AnyCase()...)
 	verdicts, groupless := map[spelling.Name]verdict{}, c.groupless()
 	warnings, errs := c.reviewOperations(changed)
-	for _, w := range slices.Concat(c.entraACRWarnings(), c.addressClaimWarnings(), c.reviewSSH(ch)) {
+	for _, w := range slices.Concat(c.entraACRWarnings(), c.addressClaimWarnings(), c.reviewSSH(ch),
+		c.reviewConsole(ch)) {
 		warnings = append(warnings, w.String())
 	}
 	docs = slices.Clone(docs)

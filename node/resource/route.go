@@ -70,6 +70,8 @@ type Route struct {
 	BodyTimeout Duration `json:"body_timeout,omitzero" yaml:"body_timeout"`
 	// For a connection to an upstream, with TLS; default 5s.
 	ConnectTimeout Duration `json:"connect_timeout,omitzero" yaml:"connect_timeout"`
+	// Closes an SSH, database or TCP connection after this long without activity; default: never.
+	IdleTimeout Duration `json:"idle_timeout,omitzero" yaml:"idle_timeout"`
 	// How often each user or service may send a request, at each node; default: no limit.
 	Rate Rate `json:"rate,omitzero" yaml:"rate"`
 	// A browser's requests go to the upstream that answered its first one.

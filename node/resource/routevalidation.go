@@ -47,6 +47,7 @@ func (r *Route) validate() error {
 	r.validateHost(p)
 	r.validateAnswer(p)
 	r.validateTCP(p)
+	r.validateIdleTimeout(p)
 	r.validateGateway(p)
 	r.validateFleet(p)
 	r.validateMCP(p)

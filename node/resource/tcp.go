@@ -7,6 +7,7 @@ import (
 	"net/url"
 	"slices"
 	"strconv"
+	"time"
 
 	"github.com/iapmesh/iapmesh/internal/wire/scheme"
 )
@@ -55,7 +56,20 @@ func plainPort(port string) bool {
 // tcpFields are those of a route that users reach through a tunnel. All others are about HTTP.
 var tcpFields = append(scheme.Gateways(), "kind", "name", "hosts", "upstreams", "identity_providers", "allow",
 	"deny", "zone", "sensitivity", "tags", "max_staleness", "on_stale", "audit", "connect_timeout", "health",
-	"title", "description", "for", "contact", "icon", "rate")
+	"title", "description", "for", "contact", "icon", "rate", "idle_timeout")
+
+// minIdleTimeout catches a wrong unit, such as 15ms for 15m.
+const minIdleTimeout = time.Second
+
+func (r *Route) validateIdleTimeout(p *problems) {
+	switch timeout := time.Duration(r.IdleTimeout); {
+	case timeout == 0:
+	case r.TCPPort() == "":
+		p.add("idle_timeout: applies only to routes with %s upstreams", scheme.Listed(scheme.Scheme.Tunnel, "or"))
+	case timeout < minIdleTimeout:
+		p.add("idle_timeout %s: must be at least %s. To turn it off, leave the field out", timeout, minIdleTimeout)
+	}
+}
 
 func (r *Route) validateTCP(p *problems) {
 	port, scheme := r.TCPPort(), cmp.Or(r.Gateway(), schemeTCP)

@@ -11,6 +11,11 @@ import (
 	"strings"
 )
 
+const (
+	gitHub = "https://token.actions.githubusercontent.com"
+	gitLab = "https://gitlab.com"
+)
+
 // Find returns a claim, also one within others: kubernetes.io.namespace. A name may have dots itself.
 func Find(claims map[string]any, path string) any {
 	if value, ok := claims[path]; ok {
@@ -76,10 +81,10 @@ func MissingOwner(issuer string, rule map[string][]string) []string {
 // everybody can call a public workflow.
 func ownerClaims(issuer string) map[string]string {
 	switch strings.TrimSuffix(issuer, "/") {
-	case "https://token.actions.githubusercontent.com":
+	case gitHub:
 		return map[string]string{"repository": "", "repository_id": "", "repository_owner": "",
 			"repository_owner_id": "", "enterprise": "", "enterprise_id": "", "sub": "repo:"}
-	case "https://gitlab.com":
+	case gitLab:
 		return map[string]string{"project_path": "", "project_id": "", "namespace_path": "", "namespace_id": "",
 			"sub": "project_path:"}
 	case "https://accounts.google.com":
@@ -92,4 +97,20 @@ func ownerClaims(issuer string) map[string]string {
 			"sub": "organization:"}
 	}
 	return nil
+}
+
+// AllowsAnyBranch reports whether a rule names a GitHub repository or a GitLab project, but does not restrict
+// the branch. An environment is no restriction, because any branch can use it unless it is protected.
+func AllowsAnyBranch(rule map[string][]string) bool {
+	always := func(claim string, ok func(value string) bool) bool {
+		return len(rule[claim]) > 0 && !slices.ContainsFunc(rule[claim], func(v string) bool { return !ok(v) })
+	}
+	exact := func(v string) bool { return !strings.HasSuffix(v, "*") }
+	isTrue := func(v string) bool { return v == "true" }
+	namesRef := func(v string) bool { return exact(v) && strings.Contains(v, ":ref:") }
+
+	isRepository := MissingOwner(gitHub, rule) == nil || MissingOwner(gitLab, rule) == nil
+	restricted := always("ref", exact) || always("ref_path", exact) || always("workflow_ref", exact) ||
+		always("sub", namesRef) || always("ref_protected", isTrue) || always("environment_protected", isTrue)
+	return isRepository && !restricted
 }

@@ -1,4 +1,5 @@
-// Package jointoken verifies the token of a platform that a provisioning key demands (keyring.TokenRule).
+// Package jointoken verifies the token of a platform that a provisioning key demands (keyring.TokenRule),
+// and the token with which a CI job signs in as an administrator.
 //
 // Invariants. Anybody may send a token. So an error quotes neither the token nor the rule, and the signature
 // is verified before anything is compared with the rule. The keys of an issuer are fetched only from where
@@ -34,19 +35,27 @@ import (
 // Token is what is known of a token that fulfils a rule.
 type Token struct {
 	keyring.Voucher
-	IssuedAt time.Time
+	IssuedAt, ExpiresAt time.Time
 }
 
 // Refusal is in every error of Verify. Its text is for whoever has sent the token.
 type Refusal struct {
 	text   string
 	Detail string // for administrators: it may quote the rule and single claims, but never the token
+
+	authentic bool
 }
 
 func (r *Refusal) Error() string { return r.text }
 
+// Authentic reports whether the rule's issuer signed the refused token.
+func (r *Refusal) Authentic() bool { return r.authentic }
+
+// Untimely reports whether the token was refused for its validity period. The text then says why.
+func (r *Refusal) Untimely() bool { return r.authentic && r.text != notForKey }
+
 func refuse(text, format string, args ...any) error {
-	return fault.Wrap(fault.Denied, &Refusal{text, fmt.Sprintf(format, args...)})
+	return fault.Wrap(fault.Denied, &Refusal{text: text, Detail: fmt.Sprintf(format, args...)})
 }
 
 // Each text has several causes, which a stranger must not be able to tell apart.
@@ -66,21 +75,33 @@ type Verifier struct {
 func (v *Verifier) Verify(
 	ctx context.Context, rule *keyring.TokenRule, token string, now func() time.Time,
 ) (*Token, error) {
+	return v.VerifyWithKeysAt(ctx, rule, "", token, now)
+}
+
+// VerifyWithKeysAt is like Verify, but fetches the issuer's key set from keysURL unless that is empty.
+func (v *Verifier) VerifyWithKeysAt(
+	ctx context.Context, rule *keyring.TokenRule, keysURL, token string, now func() time.Time,
+) (*Token, error) {
 	if token == "" {
 		return nil, refuse("the key requires a token from the node's platform: set join.token", "there is none")
 	}
 	if len(token) > keyring.MaxJoinToken {
 		return nil, refuse(fmt.Sprintf("the token has more than %d bytes", keyring.MaxJoinToken), "it is too long")
 	}
-	payload, err := v.signedPayload(ctx, rule, token, now)
+	payload, err := v.signedPayload(ctx, sourceOf(rule, keysURL), token, now)
 	switch {
 	case errors.Is(err, jwks.ErrSignature), fault.Is(err, fault.Invalid):
 		return nil, refuse(notOfIssuer, "%s: %v", rule.Issuer, err)
 	case err != nil:
 		return nil, fault.Wrap(fault.Unavailable,
-			&Refusal{"the leader cannot get the public keys of the token's issuer", err.Error()})
+			&Refusal{text: "the leader cannot get the public keys of the token's issuer", Detail: err.Error()})
 	}
-	return judge(rule, payload, now())
+
+	verified, err := judge(rule, payload, now())
+	if r, ok := errors.AsType[*Refusal](err); ok {
+		r.authentic = r.text != notOfIssuer
+	}
+	return verified, err
 }
 
 // judge compares what the issuer has signed with the rule.
@@ -116,7 +137,8 @@ func judge(rule *keyring.TokenRule, payload []byte, now time.Time) (*Token, erro
 		return nil, refuse(notForKey, "its claim sub must be text of 1 to %d bytes", keyring.MaxTokenText)
 	}
 	digest := sha256.Sum256(payload)
-	return &Token{keyring.Voucher{Issuer: rule.Issuer, Subject: subject, Digest: digest[:]}, issued}, nil
+	return &Token{keyring.Voucher{Issuer: rule.Issuer, Subject: subject, Digest: digest[:]}, issued,
+		registered.Expiry.Time()}, nil
 }
 
 // checkTimes returns when a token was issued, if it counts now.

@@ -18,7 +18,11 @@ import (
 const keysWait = 2 * time.Second
 
 // source is where the public keys of an issuer come from.
-type source struct{ issuer, keys, ca string }
+type source struct{ issuer, keys, keysURL, ca string }
+
+func sourceOf(rule *keyring.TokenRule, keysURL string) source {
+	return source{issuer: rule.Issuer, keys: rule.Keys, keysURL: keysURL, ca: rule.CA}
+}
 
 // CheckRule refuses public keys and a CA that cannot be used: Invalid. keyring.IssueKey checks the rest.
 func CheckRule(rule *keyring.TokenRule) error {
@@ -31,7 +35,7 @@ func CheckRule(rule *keyring.TokenRule) error {
 		return fault.New(fault.Invalid, "issuer: the input contains a private key: provide only public keys and "+
 			"certificates")
 	}
-	_, err := newCache(rule, time.Now)
+	_, err := newCache(sourceOf(rule, ""), time.Now)
 	return err
 }
 
@@ -51,38 +55,40 @@ func hasPrivateKey(rule *keyring.TokenRule) bool {
 
 // Try fetches the public keys of a rule's issuer, unless the rule has them.
 func Try(ctx context.Context, rule *keyring.TokenRule) error {
-	cache, err := newCache(rule, time.Now)
+	cache, err := newCache(sourceOf(rule, ""), time.Now)
 	if err != nil {
 		return err
 	}
 	return cache.Fetch(ctx)
 }
 
-func newCache(rule *keyring.TokenRule, now func() time.Time) (*jwks.Cache, error) {
-	if rule.Keys != "" {
-		keys, err := jwks.Parse([]byte(rule.Keys), false)
+func newCache(from source, now func() time.Time) (*jwks.Cache, error) {
+	if from.keys != "" {
+		keys, err := jwks.Parse([]byte(from.keys), false)
 		if err != nil {
 			return nil, fault.New(fault.Invalid, "the issuer's keys: %w", err)
 		}
 		return jwks.Fixed(keys), nil
 	}
-	client, err := fetch.NewClient(rule.CA, 0)
+	client, err := fetch.NewClient(from.ca, 0)
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "the issuer's %w", err)
 	}
+	if from.keysURL != "" {
+		return jwks.New(jwks.Config{Client: client, Now: now, URL: from.keysURL}), nil
+	}
 	// OpenID Connect Discovery 1.0 §4
-	return jwks.New(jwks.Config{Client: client, Now: now, Issuers: []string{rule.Issuer},
-		URL: strings.TrimSuffix(rule.Issuer, "/") + "/.well-known/openid-configuration"}), nil
+	return jwks.New(jwks.Config{Client: client, Now: now, Issuers: []string{from.issuer},
+		URL: strings.TrimSuffix(from.issuer, "/") + "/.well-known/openid-configuration"}), nil
 }
 
-func (v *Verifier) cacheOf(rule *keyring.TokenRule, now func() time.Time) (*jwks.Cache, error) {
+func (v *Verifier) cacheOf(from source, now func() time.Time) (*jwks.Cache, error) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	from := source{rule.Issuer, rule.Keys, rule.CA}
 	if cache := v.caches[from]; cache != nil {
 		return cache, nil
 	}
-	cache, err := newCache(rule, now)
+	cache, err := newCache(from, now)
 	if err != nil {
 		return nil, err
 	}
@@ -93,11 +99,11 @@ func (v *Verifier) cacheOf(rule *keyring.TokenRule, now func() time.Time) (*jwks
 	return cache, nil
 }
 
-// signedPayload returns the payload of a token that the rule's issuer has signed.
+// signedPayload returns the payload of a token that the issuer has signed.
 func (v *Verifier) signedPayload(
-	ctx context.Context, rule *keyring.TokenRule, token string, now func() time.Time,
+	ctx context.Context, from source, token string, now func() time.Time,
 ) ([]byte, error) {
-	cache, err := v.cacheOf(rule, now)
+	cache, err := v.cacheOf(from, now)
 	if err != nil {
 		return nil, err
 	}

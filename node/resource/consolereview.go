@@ -1,0 +1,132 @@
+package resource
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/token/claimrule"
+)
+
+// reviewConsole warns about console settings that lock people out, or that let too many CI jobs in.
+func (c *Configuration) reviewConsole(ch Change) (warnings []RuleWarning) {
+	if c.Settings == nil {
+		return nil
+	}
+
+	texts := c.consoleLockouts(ch)
+	if len(texts) == 0 {
+		texts = c.unprovenConsoleRequirements(ch)
+	}
+	for _, text := range slices.Concat(texts, c.consoleServiceWarnings()) {
+		warnings = append(warnings, RuleWarning{c.Settings.Ref(), text})
+	}
+	return warnings
+}
+
+// consoleLockouts finds the requirements that the configuration makes impossible to meet.
+func (c *Configuration) consoleLockouts(ch Change) (warnings []string) {
+	console := c.Settings.Console
+	providers := console.Providers()
+	warn := func(field string, affected []string, why string) {
+		who := "every person"
+		if len(affected) < len(providers) {
+			who = "the users of " + strings.Join(affected, " and ")
+		}
+		warnings = append(warnings, fmt.Sprintf("console.%s: locks %s out of the console and the CLI login: %s",
+			field, who, why))
+	}
+
+	silent := slices.DeleteFunc(slices.Clone(providers), func(name string) bool {
+		return c.Providers[name] == nil || c.Providers[name].CanReauthenticate()
+	})
+	if console.MFA != 0 && len(silent) > 0 {
+		warn("mfa", silent, "Google and GitHub do not report whether a user completed MFA")
+	}
+	if len(console.ACR) > 0 && len(silent) > 0 {
+		warn("acr", silent, "Google and GitHub do not report how a user signed in")
+	}
+
+	entra := slices.DeleteFunc(slices.Clone(providers), func(p string) bool { return !c.usesAuthContexts(p) })
+	text := c.entraACRWarning(entra, console.ACR)
+	if text != "" && !slices.ContainsFunc(console.ACR, entraContextID.MatchString) {
+		warn("acr", entra, text)
+	}
+
+	hasValidCA := slices.ContainsFunc(c.DeviceCAs, func(ca DeviceCA) bool {
+		return slices.Contains(console.Devices, ca.Authority.Name) && ch.Now.Before(ca.Certificate.NotAfter)
+	})
+	if len(console.Devices) > 0 && !hasValidCA {
+		warn("devices", providers, "all CAs of these device authorities have expired")
+	}
+	return warnings
+}
+
+// unprovenConsoleRequirements finds new requirements that no administrator met at their last sign-in. They
+// may be misspelled, or the provider may not support them.
+func (c *Configuration) unprovenConsoleRequirements(ch Change) (warnings []string) {
+	if ch.Before == nil || ch.Before.Settings == nil {
+		return nil
+	}
+	before, after := ch.Before.Settings.Console, c.Settings.Console
+
+	groups := after.Groups()
+	check := func(field string, isNew bool, meets func(identity.Identity) bool) {
+		proves := func(who identity.Identity) bool {
+			return meets(who) &&
+				slices.ContainsFunc(groups, func(g string) bool { return c.Policy.InGroup(who.Groups, g) })
+		}
+		if isNew && !slices.ContainsFunc(ch.Known, proves) {
+			warnings = append(warnings, fmt.Sprintf("console.%s: may lock every person out of the console and the "+
+				"CLI login, because no administrator's last sign-in meets this requirement. Keep a stored profile "+
+				"ready until you have signed in again", field))
+		}
+	}
+
+	check("mfa", after.MFA != 0 && before.MFA == 0, identity.Identity.HasMFA)
+	check("acr", len(after.ACR) > 0 && !slices.Equal(after.ACR, before.ACR), func(who identity.Identity) bool {
+		return slices.ContainsFunc(who.ACR, func(class string) bool { return slices.Contains(after.ACR, class) })
+	})
+	check("devices", len(after.Devices) > 0 && !slices.Equal(after.Devices, before.Devices),
+		func(who identity.Identity) bool {
+			return who.Device != nil && slices.Contains(after.Devices, who.Device.Authority)
+		})
+	return warnings
+}
+
+func (c *Configuration) consoleServiceWarnings() (warnings []string) {
+	console := c.Settings.Console
+	for _, group := range console.Groups() {
+		switch {
+		case !ofService(group):
+		case !console.CommandLine:
+			warnings = append(warnings, fmt.Sprintf("console: %s cannot sign in, because command_line is off", group))
+		case len(c.servicesIn(group)) == 0:
+			warnings = append(warnings, fmt.Sprintf("console: %s matches no Service: add %q to the groups of a "+
+				"Service", group, strings.TrimPrefix(group, identity.ServiceProvider+"/")))
+		}
+	}
+
+	for _, s := range c.servicesIn(slices.Concat(console.Owners, console.Operators)...) {
+		for i, t := range s.Tokens {
+			if c.whyNotForAdmins(t) == "" && claimrule.AllowsAnyBranch(t.Claims) {
+				warnings = append(warnings, fmt.Sprintf("console: tokens[%d] of %s matches any branch, so anyone "+
+					"who can push a branch can change the mesh: add a ref claim for a protected branch", i, s.Ref()))
+			}
+		}
+	}
+	return warnings
+}
+
+// servicesIn returns the Services that are in any of the groups, sorted by name.
+func (c *Configuration) servicesIn(groups ...string) (found []*Service) {
+	for _, name := range slices.Sorted(maps.Keys(c.Services)) {
+		own := identity.Service(name, c.Services[name].Groups).Groups
+		if slices.ContainsFunc(own, func(g string) bool { return slices.Contains(groups, g) }) {
+			found = append(found, c.Services[name])
+		}
+	}
+	return found
+}
