@@ -1,6 +1,7 @@
 package keyring
 
 import (
+	"cmp"
 	"crypto/ed25519"
 	"crypto/rand"
 	"crypto/x509"
@@ -96,6 +97,7 @@ type AdminTemplate struct {
 	TrustDomain string
 	Name        string
 	Now         time.Time
+	NotAfter    time.Time // zero: AdminLife from Now
 }
 
 // IssueAdmin issues an administrator's certificate: 90 days, for clients only.
@@ -106,7 +108,7 @@ func IssueAdmin(
 		&x509.Certificate{
 			Subject:     pkix.Name{CommonName: t.Name},
 			NotBefore:   t.Now.Add(-BackDate),
-			NotAfter:    t.Now.Add(AdminLife),
+			NotAfter:    cmp.Or(t.NotAfter, t.Now.Add(AdminLife)),
 			ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
 		})
 }

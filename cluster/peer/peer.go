@@ -87,15 +87,21 @@ type Info struct {
 	Node       *keyring.Node
 	Admin      *keyring.Admin
 	RemoteAddr net.Addr
+
+	// AdminSession is set instead of Admin for the holder of a short-lived profile. The peer has only proved
+	// the session's key: the server must check on each call that the session is still valid.
+	AdminSession string
 }
 
-// Name is how logs and records call the peer: node/<id>, admin/<id> or anonymous.
+// Name is how logs and records call the peer: node/<id>, admin/<id>, admin-session/<id> or anonymous.
 func (p Info) Name() string {
 	switch {
 	case p.Node != nil:
 		return "node/" + p.Node.ID
 	case p.Admin != nil:
 		return "admin/" + p.Admin.ID
+	case p.AdminSession != "":
+		return "admin-session/" + p.AdminSession
 	}
 	return "anonymous"
 }

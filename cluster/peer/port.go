@@ -20,6 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/internal/wait"
+	"github.com/iapmesh/iapmesh/keyring"
 )
 
 // Config is what a Port needs. Zero bounds take the defaults below.
@@ -32,6 +33,10 @@ type Config struct {
 	Logger     *slog.Logger          // nil: none
 	Registerer prometheus.Registerer // nil: none
 	Clock      func() time.Time      // nil: time.Now
+
+	// AdminSessionKey returns the public key of an administrator's session, or nil if there is no such session.
+	// It is optional.
+	AdminSessionKey func(id string) ed25519.PublicKey
 
 	HandshakeTimeout       time.Duration // 10 s
 	MaxHandshakes          int           // in flight: 512
@@ -249,8 +254,16 @@ func (p *Port) check(policy Policy) check {
 				return Info{}, bundle.verify(cred, "", p.config.Clock())
 			}
 		}
+		if policy == Admin && p.holdsSessionKey(cred) {
+			return Info{AdminSession: cred.id.Name}, nil
+		}
 		return byRecord(view, cred, requirement{policy: policy, self: p.ownKey()}, p.config.Clock())
 	}
+}
+
+func (p *Port) holdsSessionKey(cred *credential) bool {
+	return p.config.AdminSessionKey != nil && cred.id.Kind == keyring.KindAdmin &&
+		cred.pub.Equal(p.config.AdminSessionKey(cred.id.Name))
 }
 
 func (p *Port) ownKey() ownKey {

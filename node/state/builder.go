@@ -39,6 +39,8 @@ type builder struct {
 	wraps       wrapRecords
 	unusedWraps []WrapPath
 
+	adminSessions map[string]*iapmeshv1.AdminSession
+
 	expected *atomic.Pointer[resource.Configuration] // see Source.Expect; may be nil
 
 	format             *iapmeshv1.StateFormat
@@ -77,6 +79,9 @@ func (b *builder) apply(c store.Change) *View {
 	b.problems = append(b.problems, problems...)
 	b.deviceCRLs, problems = recordsAfter(b.deviceCRLs, c.Entries, PrefixDeviceCRL, (*iapmeshv1.DeviceCRL).GetCa)
 	b.problems = append(b.problems, problems...)
+	b.adminSessions, problems = recordsAfter(b.adminSessions, c.Entries, PrefixAdminSession,
+		(*iapmeshv1.AdminSession).GetId)
+	b.problems = append(b.problems, problems...)
 	b.applyCutoffs(c.Entries)
 	b.snapshot = b.snapshot.Next(c.Revision, b.contents)
 	if regions := b.snapshot.Regions(); !slices.Equal(regions, b.regions) {
@@ -89,7 +94,7 @@ func (b *builder) apply(c store.Change) *View {
 		Config: b.config, Problem: b.problem(), format: b.format, requests: b.requests, nameIDs: b.nameIDs,
 		webhooks: b.webhooks, createdWithFormat: b.format != nil && b.formatAt == b.meshAt,
 		ConfigRevision: b.manifestAt, unusedWraps: new(b.unusedWraps), deviceCRLs: new(b.deviceCRLs),
-		cutoffs: new(b.cutoffs)}
+		adminSessions: new(b.adminSessions), cutoffs: new(b.cutoffs)}
 }
 
 // recompile puts the manifest in force, or says in configErr why it cannot. Then the configuration before it

@@ -65,6 +65,8 @@ func messageAt(key string) proto.Message {
 		return &iapmeshv1.Node{}
 	case PrefixAdmin:
 		return &iapmeshv1.Admin{}
+	case PrefixAdminSession:
+		return &iapmeshv1.AdminSession{}
 	case PrefixSigningKey:
 		return &iapmeshv1.SigningKey{}
 	case PrefixAuthority:

@@ -14,6 +14,7 @@ const (
 	PrefixNode           = "node/"
 	PrefixFormer         = "former-node/"
 	PrefixAdmin          = "admin/"
+	PrefixAdminSession   = "admin-session/"
 	PrefixSigningKey     = "signing-key/"
 	PrefixAuthority      = "ca/"
 	PrefixRevocation     = "revocation/"

@@ -34,6 +34,8 @@ type View struct {
 	deviceCRLs  *map[string]*iapmeshv1.DeviceCRL // nil: none
 	cutoffs     *cutoffShards                    // nil: none
 
+	adminSessions *map[string]*iapmeshv1.AdminSession // nil: none
+
 	nameIDs *iapmeshv1.NameIDDefaults // nil: no leader after 0.3 has written them yet
 	// createdWithFormat says that one commit wrote meta/format and meta/mesh, as init of 0.3 does.
 	createdWithFormat bool
