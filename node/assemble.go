@@ -185,7 +185,7 @@ func (a *assembly) connect(ctx context.Context) error {
 	}
 	a.ownPort(listener)
 	a.port, err = peer.NewPort(peer.Config{Listener: listener, Identity: a.cert, Trust: trust, Bundle: bundled,
-		Clock: a.env.Now, Logger: a.logger, Registerer: a.registry,
+		Clock: a.env.Now, Logger: a.logger, Registerer: a.registry, AdminSessionKey: a.adminSessionKey,
 		// For the change that tells a follower that it is revoked.
 		Linger: map[string]time.Duration{peer.ProtoMesh: time.Second}})
 	if err != nil {

@@ -70,6 +70,9 @@ func (a *assembly) scope(
 		if strings.HasPrefix(key, state.PrefixFormer) || strings.HasPrefix(key, state.PrefixAuditLoss) {
 			return former
 		}
+		if strings.HasPrefix(key, state.PrefixAdminSession) { // administrators search the audit log at aggregators
+			return former
+		}
 		if key == state.PathLostCommits || strings.HasPrefix(key, state.PrefixPastManifest) ||
 			strings.HasPrefix(key, state.PrefixAuditPending) {
 			return false

@@ -70,7 +70,7 @@ func (a *assembly) outboxWarnings() []*iapmeshv1.Warning {
 // does not accept in time are logged, and do not keep the node from leaving.
 func drainOutbox(ctx context.Context, c Config, dial peer.DialConfig) error {
 	dir := filepath.Join(c.DataDir, outboxDir)
-	if files, _ := os.ReadDir(dir); len(files) == 0 { // only proxies have the directory
+	if files, _ := os.ReadDir(dir); len(files) == 0 { // only proxies and consoles have the directory
 		return nil
 	}
 

@@ -81,6 +81,7 @@ func (a *assembly) serveMesh(context.Context) error {
 			grpc.StaticStreamWindowSize(nodeWindow), grpc.StaticConnWindowSize(maxNodeMessage))
 		iapmeshv1.RegisterMeshServiceServer(compat.Server{Server: nodeServer}, mesh)
 		iapmeshv1.RegisterOwnerRecoveryServiceServer(nodeServer, mesh)
+		iapmeshv1.RegisterAdminSessionServiceServer(nodeServer, adminSessionServer{provision: a.control.Provision})
 		iapmeshv1.RegisterAccessRequestServiceServer(nodeServer, a.requests)
 		iapmeshv1.RegisterGrantServiceServer(nodeServer, mesh)
 		iapmeshv1.RegisterReadingServiceServer(nodeServer, readingsForAggregators{assembly: a})

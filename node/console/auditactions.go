@@ -53,6 +53,7 @@ var actionWords = map[string]string{ // never written
 	"access.request":            "Requested temporary access",
 	"access.withdraw":           "Withdrew temporary access",
 	"admin.issue":               "Created an administrator",
+	"admin.login":               "Signed in to the CLI as an administrator",
 	"admin.recover":             "Recovered an owner's access",
 	"admin.renew":               "Renewed an administrator's certificate",
 	"admin.revoke":              "Revoked an administrator",

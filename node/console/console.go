@@ -34,6 +34,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/adminsession"
 	"github.com/iapmesh/iapmesh/node/login"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -52,6 +53,11 @@ type Config struct {
 	// Aggregator connects to the AuditService of a node. The connection speaks for this node, and never carries
 	// a session: aggregators are trusted less than control nodes.
 	Aggregator func(*keyring.Node) (*grpc.ClientConn, error)
+
+	// AdminSessions calls the leader as this node. If it is nil, the CLI cannot sign in.
+	AdminSessions iapmeshv1.AdminSessionServiceClient
+	// ReportSignIn delivers a sign-in to the leader, or queues it if ctx ends first. It may be nil.
+	ReportSignIn func(context.Context, *iapmeshv1.SignIn) error
 
 	// Connections lists who is connected now. It needs no leader. Nil: the leader is asked.
 	Connections connectionLister
@@ -95,6 +101,7 @@ type Console struct {
 	signIns  *prometheus.CounterVec
 
 	providerAnswers providerAnswers
+	tokens          adminsession.Tokens
 
 	sources   ratelimit.Limiter // of steps of a sign-in
 	callbacks chan struct{}     // one place for each that is being read
@@ -183,6 +190,11 @@ func New(cfg Config) *Console {
 	mux.Handle("POST "+login.PathCallback, c.anybody((*visit).finishSignIn))
 	mux.Handle("GET /requests/{request}/recording.cast", c.signedIn((*visit).downloadRecording))
 	mux.Handle("GET "+pathExport, c.signedIn((*visit).exportAuditLog))
+	for _, method := range []string{"GET ", "POST "} {
+		mux.Handle(method+adminsession.PathLogin, c.anybody((*visit).cliLogin))
+		mux.Handle(method+adminsession.PathProfile, c.anybody((*visit).cliProfile))
+	}
+	mux.HandleFunc("GET "+page.PathScript, func(w http.ResponseWriter, _ *http.Request) { page.WriteScript(w) })
 	mux.Handle("POST /sign-out", c.signedIn((*visit).signOut))
 	for _, script := range []string{"audit.js", "live.js", "player.js"} {
 		mux.HandleFunc("GET /"+script, func(w http.ResponseWriter, r *http.Request) {
@@ -221,7 +233,7 @@ func (c *Console) Run(ctx context.Context, l net.Listener) error {
 	group, ctx := errgroup.WithContext(ctx)
 	server := &http.Server{
 		Handler: c.handler, BaseContext: func(net.Listener) context.Context { return ctx },
-		TLSConfig:         &tls.Config{MinVersion: tls.VersionTLS12, GetCertificate: c.cfg.Certificate},
+		TLSConfig:         c.tlsConfig(),
 		ReadHeaderTimeout: 10 * time.Second, IdleTimeout: 2 * time.Minute, MaxHeaderBytes: 32 << 10,
 		HTTP2: &http.HTTP2Config{MaxConcurrentStreams: maxStreams, MaxReceiveBufferPerConnection: 256 << 10,
 			WriteByteTimeout: writeWithin},

@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/internal/wait"
+	"github.com/iapmesh/iapmesh/node/internal/adminsession"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -80,7 +81,7 @@ func (v *visit) stream(a address, template page.Template) {
 		next := &visit{Console: v.Console, r: v.r, view: v.cfg.Views.Load(), token: v.token}
 		var err error
 		if next.session, err = verifySession(next.view, v.token, v.cfg.Now()); err != nil {
-			if errors.Is(err, errExpired) {
+			if errors.Is(err, adminsession.ErrExpired) {
 				out.send(eventExpired, nil)
 			}
 			return

@@ -4,8 +4,6 @@ import (
 	"context"
 	"crypto/ed25519"
 	"encoding/json"
-	"errors"
-	"slices"
 	"time"
 
 	"github.com/go-jose/go-jose/v4"
@@ -15,25 +13,25 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/adminsession"
+	"github.com/iapmesh/iapmesh/node/signins"
 	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // The types of what a control node signs for the console (JWS header typ). One is never taken for the other.
 const (
 	typeSession = "iapmesh-console-session"
 	typeAttempt = "iapmesh-console-attempt"
+	typePending = "iapmesh-console-pending-login"
+	typeCode    = "iapmesh-console-login-code"
 )
 
 const (
-	// sessionLife is how long after a sign-in the identity provider is asked again, at the latest.
-	sessionLife = time.Hour
-	maxToken    = 4000 // bytes; it has to fit into a cookie
+	maxToken = 4000 // bytes; it has to fit into a cookie
 	// sessionMetadata is the gRPC metadata in which a console passes the session to the leader.
 	sessionMetadata = "iapmesh-console-session"
 )
-
-// errExpired says that a session was in order until it expired.
-var errExpired = errors.New("it has expired")
 
 // Session is an administrator who has signed in at the console.
 type Session struct {
@@ -44,6 +42,12 @@ type Session struct {
 	Groups   []string `json:"groups"`
 	Revision string   `json:"rev"` // of the mesh at the sign-in: later revocations of the user end the session
 	Expires  int64    `json:"exp"` // Unix time
+
+	// What the user has proved for console.mfa, console.acr and console.devices.
+	MFATime int64            `json:"mfa,omitempty"` // Unix time; 0 without MFA
+	ACR     []string         `json:"acr,omitempty"`
+	Device  *identity.Device `json:"device,omitempty"`
+
 	// Role is what Settings gives these groups now. It is not part of the token.
 	Role keyring.AdminRole `json:"-"`
 }
@@ -63,37 +67,37 @@ func verifySession(view *state.View, token string, now time.Time) (*Session, err
 	if err := open(view, typeSession, token, s); err != nil {
 		return nil, err
 	}
-	began, err := revision.Parse(s.Revision)
-	who := &identity.Identity{Subject: s.Subject, Email: s.Email}
-	switch {
-	case err != nil || view.Keyring.Fenced(began) || view.Keyring.RevocationOf(who, s.ID, began) != nil:
-		return nil, fault.New(fault.Unauthenticated, "session of the console: it was ended")
-	case now.Unix() >= s.Expires:
-		return nil, fault.New(fault.Unauthenticated, "session of the console: %w", errExpired)
-	}
-	if s.Role = roleOf(view, s.Groups); s.Role == "" {
-		return nil, fault.New(fault.Denied, "%s is in no group that has a role at the console", s.Subject)
+	if err := s.check(view, now); err != nil {
+		return nil, err
 	}
 	return s, nil
 }
 
-// roleOf returns the highest role that one of these groups has; empty if none has any.
-func roleOf(view *state.View, groups []string) keyring.AdminRole {
-	if view.Config.Settings == nil {
-		return ""
+// check sets Role if the session is still valid.
+func (s *Session) check(view *state.View, now time.Time) error {
+	record, err := s.record()
+	if err != nil {
+		return err
 	}
-	in := func(named []string) bool {
-		return slices.ContainsFunc(named, func(g string) bool { return view.Config.Policy.InGroup(groups, g) })
+
+	s.Role, err = adminsession.Check(view, record, now)
+	return err
+}
+
+// record converts the session to the form that it shares with short-lived profiles.
+func (s *Session) record() (*iapmeshv1.AdminSession, error) {
+	began, err := revision.Parse(s.Revision)
+	if err != nil {
+		return nil, fault.New(fault.Unauthenticated, "console session: %w", err)
 	}
-	switch console := view.Config.Settings.Console; {
-	case in(console.Owners):
-		return keyring.Owner
-	case in(console.Operators):
-		return keyring.Operator
-	case in(console.Viewers):
-		return keyring.Viewer
+
+	record := &iapmeshv1.AdminSession{Id: s.ID, Subject: s.Subject, Email: s.Email, Groups: s.Groups, Acr: s.ACR,
+		Revision: state.RevisionProto(began), ExpiresAt: state.Stamp(time.Unix(s.Expires, 0)),
+		Device: signins.IdentityProto(identity.Identity{Device: s.Device}).Device}
+	if s.MFATime != 0 {
+		record.MfaAt = state.Stamp(time.Unix(s.MFATime, 0))
 	}
-	return ""
+	return record, nil
 }
 
 // sign makes a compact JWS (RFC 7515) whose kid is the node.

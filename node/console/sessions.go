@@ -18,6 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
+	"github.com/iapmesh/iapmesh/node/internal/adminsession"
 	"github.com/iapmesh/iapmesh/node/internal/directory"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -281,7 +282,7 @@ func (v *visit) candidates(user string) (accounts []candidate, complete bool, er
 	mesh, done := v.searcher(v.view, askWithin)
 	defer done()
 	found, err := mesh.Search(v.r.Context(), &iapmeshv1.QueryRequest{Kind: string(audit.KindAdmin),
-		Decision: audit.Allow, From: timestamppb.New(now.Add(-sessionLife)), Limit: 1000})
+		Decision: audit.Allow, From: timestamppb.New(now.Add(-adminsession.MaxLife)), Limit: 1000})
 	if err == nil { // a block must not wait for an aggregator
 		complete = isWhole(found) && len(found.Missing) == 0
 		for _, r := range found.Records {

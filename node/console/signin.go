@@ -2,9 +2,9 @@ package console
 
 import (
 	"cmp"
-	"crypto/rand"
 	"encoding/hex"
 	"errors"
+	"maps"
 	"net/http"
 	"net/netip"
 	"net/url"
@@ -18,7 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
-	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/node/internal/adminsession"
 	"github.com/iapmesh/iapmesh/node/internal/cookies"
 	"github.com/iapmesh/iapmesh/node/login"
 	"github.com/iapmesh/iapmesh/node/page"
@@ -90,7 +90,7 @@ func (c *Console) signedIn(serve func(*visit)) http.Handler {
 		again := page.Message{Title: "Your session has ended", Button: page.Link{Text: "Sign in again",
 			URL: signInURL(v.r.URL.RequestURI(), "", false)}}
 		switch {
-		case v.wantsEvents() && errors.Is(err, errExpired):
+		case v.wantsEvents() && errors.Is(err, adminsession.ErrExpired):
 			v.beginEvents().send(eventExpired, nil)
 		case v.r.Method == http.MethodPost:
 			again.Text, again.Button.URL = []string{"Nothing was changed."}, signInURL("/", "", false)
@@ -159,6 +159,9 @@ func (v *visit) beginSignIn(back, provider string, choose bool) {
 	}
 	if !slices.Contains(providers, provider) {
 		m := page.Message{Title: "How do you want to sign in?"}
+		if len(providers) == 0 {
+			m = page.Message{Title: "You cannot sign in here", Text: []string{"Only Services have a role."}}
+		}
 		for _, name := range providers {
 			m.Links = append(m.Links, page.Link{Text: "Sign in with " + name, URL: signInURL(back, name, choose)})
 		}
@@ -167,13 +170,18 @@ func (v *visit) beginSignIn(back, provider string, choose bool) {
 	}
 	q, err := v.cfg.Login.NewQuestion(v.r.Context(), v.view, provider, "https://"+v.r.Host, choose)
 	if err != nil {
-		v.refuseSignIn(identity.Identity{}, err)
+		v.refuseSignIn(identity.Identity{}, err, back)
 		return
 	}
-	v.askProvider(q, back)
+	v.askProvider(q.Requesting(v.wantedAuthentication()), back)
 }
 
 func (v *visit) askProvider(q login.Question, back string) {
+	if _, err := v.requiredDevice(); err != nil {
+		// This connection may be older than console.devices. The next handshake asks for a certificate.
+		v.w.Header().Set("Connection", "close")
+	}
+
 	a := attempt{Question: q, Return: back, Expires: v.cfg.Now().Add(attemptLife).Unix()}
 	cookie, err := sign(v.cfg.NodeID, v.cfg.NodeKey, typeAttempt, a)
 	if err == nil {
@@ -182,7 +190,7 @@ func (v *visit) askProvider(q login.Question, back string) {
 		err = v.cfg.Login.Ask(v.w, v.r, v.view, a.Question)
 	}
 	if err != nil {
-		v.refuseSignIn(identity.Identity{}, err)
+		v.refuseSignIn(identity.Identity{}, err, back)
 	}
 }
 
@@ -190,28 +198,40 @@ func (v *visit) askProvider(q login.Question, back string) {
 func (v *visit) finishSignIn() {
 	// Each may cost a call of the identity provider.
 	if !v.sources.Allow(ratelimit.Network(v.source()).String(), v.cfg.Now()) || !take(v.callbacks) {
-		v.refuseSignIn(identity.Identity{}, fault.New(fault.Unavailable, "too many sign-ins at once"))
+		v.refuseSignIn(identity.Identity{}, fault.New(fault.Unavailable, "too many sign-ins at once"), "/")
 		return
 	}
 	defer func() { <-v.callbacks }()
+
 	who, a, err := v.verifyReply()
-	if errors.Is(err, login.ErrReauthenticate) {
-		if q, ok := v.cfg.Login.Reauthenticate(a.Question); ok {
-			v.askProvider(q, a.Return)
-			return
-		}
-	}
 	if err == nil {
 		verified := v.view.Revision
 		v.view = v.cfg.Views.Load() // talking to the provider took time
-		err = v.beginSession(who, verified)
+		err = v.beginSession(who, verified, a.Return)
 	}
-	if err != nil {
-		v.refuseSignIn(who, err)
+
+	if q, ok := v.followUp(a.Question, err); ok {
+		v.askProvider(q, a.Return)
 		return
 	}
+	if err != nil {
+		v.refuseSignIn(who, err, a.Return)
+		return
+	}
+
 	v.signIns.WithLabelValues("ok").Inc()
 	v.redirect(a.Return)
+}
+
+// followUp returns the question that asks the provider for a new authentication, if that could fix err. The
+// provider is asked again only once, so the browser never loops.
+func (v *visit) followUp(asked login.Question, err error) (next login.Question, ok bool) {
+	u, isUnmet := errors.AsType[*unmet](err)
+	canHelp := isUnmet && u.stepUp || errors.Is(err, login.ErrReauthenticate)
+	if !canHelp || v.view.Config.Settings == nil {
+		return next, false
+	}
+	return v.cfg.Login.Reauthenticate(asked.Requesting(v.wantedAuthentication()))
 }
 
 // take takes one of these places, if one is free.
@@ -240,46 +260,11 @@ func (v *visit) verifyReply() (who identity.Identity, a attempt, err error) {
 	return who, a, err
 }
 
-// beginSession gives the browser a session, once that is on record. The provider's answer was verified by
-// the view of that revision.
-func (v *visit) beginSession(who identity.Identity, verified revision.Revision) error {
-	settings := v.view.Config.Settings
-	if err := v.view.Keyring.Closed(); err != nil {
-		return err
-	}
-	if v.view.Keyring.BlockOf(&who) != nil {
-		return fault.New(fault.Denied, "an administrator has blocked this user")
-	}
-	if v.view.Keyring.RevocationOf(&who, "", verified) != nil {
-		return fault.Wrap(fault.Denied, login.ErrReauthenticate)
-	}
-	role := roleOf(v.view, who.Groups)
-	if role == "" {
-		return fault.New(fault.Denied, "the user is in no group that has a role at the console")
-	}
-	life := min(sessionLife, time.Duration(settings.Session.Recheck), time.Duration(settings.Session.Max))
-	s := Session{ID: rand.Text(), Subject: who.Subject, Email: who.Email, Revision: v.view.Revision.Exact(),
-		Expires: v.cfg.Now().Add(life).Unix(),
-		Groups: slices.DeleteFunc(settings.Console.Groups(),
-			func(g string) bool { return !v.view.Config.Policy.InGroup(who.Groups, g) })}
-	token, err := sign(v.cfg.NodeID, v.cfg.NodeKey, typeSession, s)
-	if err != nil {
-		return err
-	}
-	record := v.signInRecord(who, audit.Allow)
-	record.Actor.SessionID, record.Detail["role"] = s.ID, string(role)
-	if err := v.cfg.AuditLog.Record(v.r.Context(), record); err != nil {
-		return fault.Wrap(fault.Unavailable, err)
-	}
-	// The cookie outlives the session, so that an open page can tell "expired" from "signed out".
-	v.setCookie(sessionCookie, token, 12*time.Hour, http.SameSiteLaxMode)
-	return nil
-}
-
 func (v *visit) signInRecord(who identity.Identity, decision string) *audit.Record {
 	r := &audit.Record{Kind: audit.KindAdmin, Time: v.cfg.Now(), Decision: decision,
 		Actor:  audit.Actor{Subject: who.Subject, Email: who.Email},
 		Detail: map[string]string{"action": "console.sign_in"}}
+	maps.Copy(r.Detail, who.SignInDetail())
 	if source := v.source(); source.IsValid() {
 		r.SourceIP = source.String()
 	}
@@ -292,18 +277,22 @@ func (v *visit) source() netip.Addr {
 }
 
 // refuseSignIn notes why, and tells the user no more than they need. who is zero if that is not known.
-func (v *visit) refuseSignIn(who identity.Identity, err error) {
+// Another attempt leads to back.
+func (v *visit) refuseSignIn(who identity.Identity, err error, back string) {
+	back = cmp.Or(back, "/")
 	id := derive.Random(16)
 	m := page.Message{Title: "You were not signed in", Request: hex.EncodeToString(id),
 		Text: []string{"The sign-in expired, was started in another tab, or was refused by the " +
 			"identity provider."},
-		Button: page.Link{Text: "Sign in again", URL: signInURL("/", "", false)},
+		Button: page.Link{Text: "Sign in again", URL: signInURL(back, "", false)},
 		Ask:    "If you need help, ask", Contact: "an owner of the mesh"}
 	status, result := http.StatusForbidden, "failed"
-	switch {
+	switch u, isUnmet := errors.AsType[*unmet](err); {
+	case isUnmet:
+		result, m.Title, m.Text = "refused", u.title, []string{u.advice}
 	case fault.Is(err, fault.Unavailable):
 		status, m.Title = http.StatusServiceUnavailable, "You cannot sign in at the moment"
-		m.Text = []string{"Try again in a minute. The CLI works without the identity provider."}
+		m.Text = []string{"Try again in a minute. A stored profile works without the identity provider."}
 	case errors.Is(err, login.ErrReauthenticate):
 		result = "refused"
 		m.Text = []string{"An administrator has ended your sessions, so you must reauthenticate. Your identity " +
@@ -312,7 +301,7 @@ func (v *visit) refuseSignIn(who identity.Identity, err error) {
 		result, m.Title = "refused", "You do not have access to the console"
 		m.Text = []string{"You are signed in as " + cmp.Or(who.Email, who.Subject) +
 			". This account has no role here."}
-		m.Button = page.Link{Text: "Use another account", URL: signInURL("/", "", true)}
+		m.Button = page.Link{Text: "Use another account", URL: signInURL(back, "", true)}
 	}
 	if who.Subject == "" { // anybody can cause these, and must not hide the changes of administrators among them
 		v.cfg.Logger.InfoContext(v.r.Context(), "a sign-in at the console failed", "request_id", m.Request,

@@ -12,6 +12,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/provision"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
@@ -131,9 +132,9 @@ func (c *Controller) GetLostCommits(
 
 // Administrator is who calls.
 type Administrator struct {
-	Name string // as the audit log has it: admin/ana, or <idp>/<subject> at the console
+	Name string // as the audit log has it: admin/ana, <idp>/<subject> or service/<name>
 	Role keyring.AdminRole
-	// Only at the console.
+	// Only for a session: at the console, or with a short-lived profile.
 	Email, SessionID string
 }
 
@@ -141,7 +142,9 @@ type Administrator struct {
 // for all but a few calls, that this node leads. The services rely on it.
 type Administrators struct {
 	Controller *Controller
-	Caller     func(context.Context) (Administrator, error) // an error if it is no administrator
+	// Caller returns an error if the caller is not an administrator. Along with the error, it may return a
+	// session without a role, which can then only sign out.
+	Caller func(context.Context) (Administrator, error)
 }
 
 // everyNodeAnswers reports whether a call needs no leader: it reads this node's own view, or is served
@@ -163,18 +166,37 @@ func everyNodeAnswers(method string) bool {
 		!strings.HasPrefix(method, "/iapmesh.") // health and reflection
 }
 
-func (a *Administrators) check(ctx context.Context, method string, req any) (context.Context, error) {
+// authorize returns the caller if they may make the call now. req is nil for a stream.
+func (a *Administrators) authorize(ctx context.Context, method string, req any) (Administrator, error) {
 	by, err := a.Caller(ctx)
+	if by.signsOut(req) { // also without a role, because the session would work again if the role came back
+		return by, nil
+	}
+	if err != nil {
+		return by, err
+	}
+
+	if by.SessionID != "" && needsStoredProfile(method) {
+		return by, fault.New(fault.Denied, "%q requires a stored profile, but %s has a short-lived session",
+			actionOf(method), cmp.Or(by.Email, by.Name))
+	}
+	return by, by.Role.Require(neededRole(method, req), cmp.Or(by.Email, by.Name), actionOf(method))
+}
+
+func (a *Administrators) check(call context.Context, method string, req any) (context.Context, error) {
+	by, err := a.authorize(call, method, req)
 	if err != nil {
 		return nil, err
 	}
-	needed := neededRole(method, req)
-	if by.signsOut(req) {
-		needed = keyring.Viewer
+
+	ctx := call
+	if by.SessionID != "" {
+		ctx = txn.WithRecheck(ctx, func() error {
+			_, err := a.authorize(call, method, req)
+			return err
+		})
 	}
-	if err := by.Role.Require(needed, cmp.Or(by.Email, by.Name), actionOf(method)); err != nil {
-		return nil, err
-	}
+
 	if !everyNodeAnswers(method) {
 		if _, err := a.Controller.RequireLeader(); err != nil {
 			return nil, err
@@ -247,7 +269,12 @@ func (a *Administrators) Stream(
 	if err != nil {
 		return err
 	}
-	return handler(srv, checkedStream{ss, ctx})
+
+	stream := checkedStream{ss, ctx}
+	if txn.Actor(ctx).SessionID == "" {
+		return handler(srv, stream)
+	}
+	return a.serveSessionStream(stream, info.FullMethod, func(s grpc.ServerStream) error { return handler(srv, s) })
 }
 
 type checkedStream struct {

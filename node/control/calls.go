@@ -56,6 +56,8 @@ func limitOf(call string) (limit callLimit, known bool) {
 		return callLimit{}, true
 	case "RecoverOwner": // control nodes alone may; each adds an administrator
 		return callLimit{10 * time.Minute, 5}, true
+	case "BeginAdminSession": // only control nodes may; provision limits the sessions of each subject
+		return callLimit{}, true
 	case "BeforeVote", "HandIn": // control nodes alone may
 		return callLimit{}, true
 	case "CheckNode", "CheckNetwork", "ProbeControlNodes": // control nodes alone may; they write nothing

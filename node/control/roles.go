@@ -118,6 +118,26 @@ var roleOf = map[string]keyring.AdminRole{ // never written
 	iapmeshv1.AuditIndexService_CheckIndex_FullMethodName: keyring.Viewer, // it replaces only what is wrong
 }
 
+// needsStoredProfile lists the calls that no session may make, whatever its role.
+func needsStoredProfile(method string) bool {
+	switch method {
+	// These would turn an hour of access into 90 days.
+	case iapmeshv1.AdminService_IssueAdmin_FullMethodName, iapmeshv1.AdminService_RenewAdmin_FullMethodName:
+		return true
+	// One person can have several accounts, and must not count as the second administrator.
+	case iapmeshv1.KeyService_ApproveKey_FullMethodName:
+		return true
+	// Proxies verify the signatures of denials and restores, and know no sessions. A restore also ends them.
+	case iapmeshv1.RevocationService_Deny_FullMethodName, iapmeshv1.SnapshotService_Restore_FullMethodName,
+		iapmeshv1.SnapshotService_ConfirmRestoration_FullMethodName:
+		return true
+	// Nobody can sign in while the store is being migrated, so an expired session could not finish or undo it.
+	case iapmeshv1.ControlService_EndWrites_FullMethodName:
+		return true
+	}
+	return false
+}
+
 // neededRole returns the role that a call needs. req is nil for a stream.
 func neededRole(method string, req any) keyring.AdminRole {
 	switch r := req.(type) {

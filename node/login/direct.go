@@ -43,6 +43,13 @@ type Question struct {
 	Attempt attempt `json:"a"`
 }
 
+// Requesting returns a question that also asks for the MFA or the authentication classes in way. It does not
+// force a new authentication, and the caller must check what the provider delivers.
+func (q Question) Requesting(way identity.StepUp) Question {
+	q.Attempt.Request.StepUp = way.String()
+	return q
+}
+
 // NewQuestion is for a provider that is to send the browser back to origin, such as
 // https://console.example.com. With choose, the provider lets the user choose an account. Errors: NotFound,
 // Unavailable.
@@ -141,6 +148,11 @@ func (d *Direct) Verify(ctx context.Context, view *state.View, q Question, r Rep
 	if found.NoGroups != nil {
 		return nobody, fault.New(fault.Denied, "provider %s does not say in which groups %s is: %w", p.Name,
 			found.Who.Subject, found.NoGroups)
+	}
+
+	// Without auth_time, the identity has the token's time of issue, which would make an old MFA look recent.
+	if found.Who.HasMFA() {
+		found.Who.AuthTime = found.AuthTime
 	}
 	return found.Who, checkAuthTime(view, q.Attempt, found, d.now())
 }

@@ -58,6 +58,7 @@ func (s *SignIns) findRecentUsers(
 
 // revokeRecentUsers revokes the users whose last sign-in has one of the names, except for the subjects that
 // the caller revokes. Idle users over the limit have only their tombstones, so a bulk deactivation succeeds.
+// Administrators are exempt from the limit, because they may have a session at the console.
 func (s *SignIns) revokeRecentUsers(ctx context.Context, provider string, names, except []string) error {
 	users, err := s.findRecentUsers(ctx, provider, names)
 	if err != nil {
@@ -70,7 +71,7 @@ func (s *SignIns) revokeRecentUsers(ctx context.Context, provider string, names,
 		case slices.Contains(except, subject):
 		case signedIn: // with an earlier address
 			err = s.EndSessions(ctx, provider, Who{Subject: subject}, reasonIdle)
-		case s.idleLimit.Allow(provider, s.cfg.Now()):
+		case s.idleLimit.Allow(provider, s.cfg.Now()), s.isAdministrator(ctx, subject):
 			_, _, err = s.cfg.Revoke(ctx, "provider/"+provider, &iapmeshv1.RevokeRequest{Value: subject,
 				Reason: reasonIdle, Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER})
 		default:

@@ -234,7 +234,11 @@ func (s *SignIns) Keep(ctx context.Context, node *keyring.Node, in *iapmeshv1.Si
 	if late, err := s.revokeIfLate(ctx, view, node.ID, in); late || err != nil {
 		return err
 	}
-	if err := s.upsert(ctx, term, view, node, in); err != nil {
+	keep := s.upsert
+	if in.Administrative {
+		keep = s.keepAdministrator
+	}
+	if err := keep(ctx, term, view, node, in); err != nil {
 		return err
 	}
 
@@ -285,7 +289,7 @@ const maxEmail, maxAddress = 254, 64 // bytes
 
 // validate refuses what no proxy sends.
 func validate(in *iapmeshv1.SignIn, now time.Time) error {
-	if in == nil || len(in.RenewalKey) < minKeySize || len(in.RenewalKey) > 2*minKeySize ||
+	if in == nil || len(in.RenewalKey) < minKeySize && !in.Administrative || len(in.RenewalKey) > 2*minKeySize ||
 		len(in.RefreshToken)+len(in.ApiToken) > maxTokenSize || len(in.ProviderSession) > MaxProviderSession ||
 		len(in.Browser) > MaxProviderSession || len(in.Grants) > 0 ||
 		proto.Size(in.Identity) > maxRecorded || len(in.Identity.GetEmail()) > maxEmail ||

@@ -234,6 +234,12 @@ func findAdmin(t *txn.Tx, ref string) (id string, err error) {
 			return a.ID, nil
 		}
 	}
+	for _, s := range t.View.AdminSessions() {
+		if ref != "" && (ref == s.Id || ref == s.Subject || ref == s.Email) {
+			return "", fault.New(fault.Invalid, "%.64q has a session, not a stored profile: use \"iapmesh revoke "+
+				"user\" to end all of their sessions, or \"iapmesh revoke session\" to end one", ref)
+		}
+	}
 	return "", fault.New(fault.NotFound,
 		"%.64q is neither an administrator's ID nor the name of an unrevoked administrator", ref)
 }
@@ -259,7 +265,7 @@ func leavesAnAdmin(t *txn.Tx, gone *keyring.Admin) error {
 		gone.Name)
 }
 
-// ListAdmins lists all administrators, revoked ones last.
+// ListAdmins lists all stored profiles, revoked ones last, and the valid sessions.
 func (s *Service) ListAdmins(
 	ctx context.Context, _ *iapmeshv1.ListAdminsRequest,
 ) (*iapmeshv1.ListAdminsResponse, error) {
@@ -267,7 +273,7 @@ func (s *Service) ListAdmins(
 	if err != nil {
 		return nil, err
 	}
-	out := &iapmeshv1.ListAdminsResponse{}
+	out := &iapmeshv1.ListAdminsResponse{Sessions: validAdminSessions(v, s.Now())}
 	for _, a := range v.Keyring.Admins {
 		out.Admins = append(out.Admins, state.AdminProto(a))
 	}

@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/internal/text/names"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/adminsession"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -125,6 +126,11 @@ func (s *Service) addEndedSessions(ctx context.Context, before *state.View, out 
 	if err != nil {
 		out.Warnings = append(out.Warnings, "cannot tell whether a session used this device: "+err.Error())
 		return
+	}
+	for _, session := range validAdminSessions(before, s.Now()) {
+		if who := adminsession.IdentityOf(session); strings.ToLower(who.Device.Name()) == out.Resolved {
+			users = append(users, who)
+		}
 	}
 	if len(users) == 0 {
 		out.Warnings = append(out.Warnings, noSessionWarning(before, out.Resolved))

@@ -40,7 +40,7 @@ func (s *Service) Sweep(ctx context.Context, v *state.View) error {
 	for batch := range slices.Chunk(over, txn.BatchSize) {
 		errs = append(errs, s.prune(ctx, batch))
 	}
-	return errors.Join(append(errs, s.pruneLifted(ctx, v))...)
+	return errors.Join(append(errs, s.pruneLifted(ctx, v), s.pruneAdminSessions(ctx, v))...)
 }
 
 // pruneLifted deletes the records of lifted revocations that are older than any denial that is still

@@ -117,6 +117,9 @@ func (s *Series) attach(t *Tx) ([]declared, error) {
 	if len(actions) == 0 && t.Writes() > 0 && t.upkeep == 0 {
 		return nil, errNoAction()
 	}
+	if err := recheckCaller(t.Ctx, actions); err != nil {
+		return nil, err
+	}
 	for i := range actions {
 		actions[i].record.Time = w.Now()
 		if err := w.admit(&actions[i]); err != nil {

@@ -2,7 +2,9 @@ package txn
 
 import (
 	"context"
+	"slices"
 
+	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
@@ -21,4 +23,20 @@ func RequireOwner(ctx context.Context, action string) error {
 		return nil // the mesh itself
 	}
 	return role.Require(keyring.Owner, Caller(ctx), action)
+}
+
+type recheckKey struct{}
+
+// WithRecheck makes Act call recheck just before it commits an action that grants access. Otherwise, a request
+// that was admitted just before its caller was blocked could lift that block.
+func WithRecheck(ctx context.Context, recheck func() error) context.Context {
+	return context.WithValue(ctx, recheckKey{}, recheck)
+}
+
+func recheckCaller(ctx context.Context, actions []declared) error {
+	recheck, ok := ctx.Value(recheckKey{}).(func() error)
+	if !ok || !slices.ContainsFunc(actions, func(d declared) bool { return d.Effect == action.Grants }) {
+		return nil
+	}
+	return recheck()
 }

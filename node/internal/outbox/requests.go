@@ -182,6 +182,20 @@ func ShouldRetry(resp *iapmeshv1.ServeProviderResponse, err error) bool {
 		resp.Status == http.StatusTooManyRequests
 }
 
+// AdminSignIn delivers a sign-in at the console, or queues it if ctx ends first. After an error, the
+// administrator must not be signed in.
+func (o *Outbox) AdminSignIn(ctx context.Context, in *iapmeshv1.SignIn) error {
+	e, err := o.newEntry(header{Kind: kindSignIn, Key: in.SessionId}, in)
+	if err != nil {
+		return err
+	}
+
+	if o.send(ctx, e) == Unsaved {
+		return fault.New(fault.Unavailable, "the sign-in could be neither delivered to the leader nor queued")
+	}
+	return nil
+}
+
 // deliver makes one attempt. It returns nil if nothing is left to do for the entry.
 func (o *Outbox) deliver(ctx context.Context, e *entry) error {
 	ctx, cancel := context.WithTimeout(ctx, attemptTimeout)

@@ -1,0 +1,65 @@
+package control
+
+import (
+	"context"
+	"time"
+
+	"google.golang.org/grpc"
+)
+
+// sessionExpiryCheck is how often an open stream checks whether its session has expired.
+const sessionExpiryCheck = time.Second
+
+// serveSessionStream runs the handler of a stream until the caller's session ends or loses the required role.
+//
+// The mesh port closes the connections of a revoked stored profile, but not those of a session. A session can
+// end itself, by signing out or by changing Settings, and must still receive the response to that call.
+func (a *Administrators) serveSessionStream(
+	stream checkedStream, method string, handle func(grpc.ServerStream) error,
+) error {
+	ctx, cancel := context.WithCancel(stream.ctx)
+	defer cancel()
+
+	ended := make(chan error, 1)
+	go func() {
+		ended <- a.awaitSessionEnd(ctx, method)
+		cancel()
+	}()
+
+	err := handle(cancelableStream{checkedStream{stream.ServerStream, ctx}})
+	cancel()
+	if reason := <-ended; reason != nil {
+		return reason
+	}
+	return err
+}
+
+// awaitSessionEnd returns why the caller may no longer call the method, or nil when ctx ends.
+func (a *Administrators) awaitSessionEnd(ctx context.Context, method string) error {
+	ticker := time.NewTicker(sessionExpiryCheck)
+	defer ticker.Stop()
+
+	for {
+		changed := a.Controller.Source.Changed()
+		if _, err := a.authorize(ctx, method, nil); err != nil {
+			return err
+		}
+
+		select {
+		case <-changed:
+		case <-ticker.C:
+		case <-ctx.Done():
+			return nil
+		}
+	}
+}
+
+// cancelableStream stops a handler that sends without watching its context, such as a snapshot download.
+type cancelableStream struct{ checkedStream }
+
+func (s cancelableStream) SendMsg(m any) error {
+	if err := s.ctx.Err(); err != nil {
+		return err
+	}
+	return s.checkedStream.SendMsg(m)
+}

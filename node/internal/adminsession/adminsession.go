@@ -1,0 +1,151 @@
+// Package adminsession decides whether an administrator's session is valid, and which role it has. The same
+// rules apply to a browser's cookie at the console and to a short-lived profile.
+//
+// A session stores only what was proved at the sign-in. Its role and the sign-in requirements come from the
+// current view on every call, so a change of the configuration or a revocation takes effect at once. Nothing
+// that a proxy says or signs counts (docs/decisions/0048).
+//
+// Package node/console authenticates administrators, and node/control/provision stores their sessions.
+package adminsession
+
+import (
+	"cmp"
+	"errors"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/signins"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// MaxLife is the longest time for which a session is valid.
+const MaxLife = time.Hour
+
+// ErrExpired is wrapped by the error for a session that was valid until it ran out.
+var ErrExpired = errors.New("it has expired")
+
+// ErrCommandLineOff refuses a login while short-lived profiles are not enabled.
+var ErrCommandLineOff = fault.New(fault.Denied, "CLI login is not enabled for this mesh: an owner can set "+
+	"console.command_line to true in Settings")
+
+// Check returns the current role of a session. The error is Unauthenticated if the session has ended, Denied
+// if its subject has no role, and Unavailable if this node cannot tell.
+func Check(view *state.View, s *iapmeshv1.AdminSession, now time.Time) (keyring.AdminRole, error) {
+	if view == nil || view.Problem != nil {
+		return "", fault.New(fault.Unavailable, "this node cannot read the latest access rules")
+	}
+
+	who := IdentityOf(s)
+	name := cmp.Or(s.Email, s.Subject)
+	if err := whyEnded(view, s, &who, now); err != nil {
+		return "", fault.New(fault.Unauthenticated, "the session of %s has ended: %w", name, err)
+	}
+
+	if service := serviceOf(view, s); service != nil {
+		who = identity.Service(service.Name, service.Groups)
+	}
+	role := RoleOf(view, who.Groups)
+	if role == "" {
+		return "", fault.New(fault.Denied, "%s is in no group that has a role at the console", name)
+	}
+	return role, nil
+}
+
+// IdentityOf returns as much of the administrator's identity as a session keeps.
+func IdentityOf(s *iapmeshv1.AdminSession) identity.Identity {
+	return identity.Identity{Subject: s.Subject, Email: s.Email, Groups: s.Groups, ACR: s.Acr,
+		Device: signins.DeviceOf(s.Device)}
+}
+
+func whyEnded(view *state.View, s *iapmeshv1.AdminSession, who *identity.Identity, now time.Time) error {
+	began := state.RevisionOf(s.Revision)
+	if r := view.Keyring.RevocationOf(who, s.Id, began); r != nil {
+		return errRevoked(r)
+	}
+
+	switch {
+	case view.Keyring.Fenced(began):
+		return errors.New("the mesh was restored")
+	case view.Config.Settings == nil:
+		return errors.New("the mesh has no Settings")
+	case !now.Before(state.Time(s.ExpiresAt)):
+		return ErrExpired
+	}
+
+	console := &view.Config.Settings.Console
+	if isProfile := len(s.PublicKey) > 0; isProfile {
+		if !console.CommandLine {
+			return errors.New("console.command_line was turned off")
+		}
+		if n := view.Keyring.Nodes[s.NodeId]; n == nil || !n.TokensCount() {
+			return errors.New("the control node that authenticated it is no longer trusted")
+		}
+	}
+
+	if who.Provider() == identity.ServiceProvider {
+		return checkTokenRule(view, s)
+	}
+	return cmp.Or(checkRequirements(console, s, now), view.DeviceHolds(who.Device))
+}
+
+func errRevoked(r *keyring.Revocation) error {
+	switch {
+	case r.Kind == keyring.RevokeDevice:
+		return errors.New("its device was revoked")
+	case r.Block:
+		return errors.New("the account is blocked")
+	}
+	return errors.New("it was revoked")
+}
+
+// checkRequirements applies console.mfa, console.acr and console.devices to a person's session.
+func checkRequirements(console *resource.Console, s *iapmeshv1.AdminSession, now time.Time) error {
+	hasClass := slices.ContainsFunc(s.Acr, func(class string) bool { return slices.Contains(console.ACR, class) })
+
+	switch {
+	case console.MFA != 0 && s.MfaAt == nil:
+		return errors.New("the mesh requires MFA")
+	case console.MFA != 0 && now.Sub(s.MfaAt.AsTime()) > time.Duration(console.MFA):
+		return ErrExpired
+	case len(console.ACR) > 0 && !hasClass:
+		return errors.New("the mesh requires a different sign-in method")
+	case len(console.Devices) > 0 && !slices.Contains(console.Devices, s.Device.GetAuthority()):
+		return errors.New("the mesh requires a managed device")
+	}
+	return nil
+}
+
+// serviceOf returns nil for a person's session, and if the Service was deleted.
+func serviceOf(view *state.View, s *iapmeshv1.AdminSession) *resource.Service {
+	name, ok := strings.CutPrefix(s.Subject, identity.ServiceProvider+"/")
+	if !ok {
+		return nil
+	}
+	return view.Config.Services[name]
+}
+
+// RoleOf returns the highest role that any of the groups has, or "".
+func RoleOf(view *state.View, groups []string) keyring.AdminRole {
+	if view.Config.Settings == nil {
+		return ""
+	}
+
+	in := func(named []string) bool {
+		return slices.ContainsFunc(named, func(g string) bool { return view.Config.Policy.InGroup(groups, g) })
+	}
+	switch console := view.Config.Settings.Console; {
+	case in(console.Owners):
+		return keyring.Owner
+	case in(console.Operators):
+		return keyring.Operator
+	case in(console.Viewers):
+		return keyring.Viewer
+	}
+	return ""
+}

@@ -1,0 +1,50 @@
+package signins
+
+import (
+	"context"
+	"slices"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// keepAdministrator stores a sign-in at the console as the user's last sign-in. Without it, neither SCIM nor
+// "revoke user" could find the account of an administrator who opens no applications by their email address.
+func (s *SignIns) keepAdministrator(
+	ctx context.Context, term store.Term, view *state.View, node *keyring.Node, in *iapmeshv1.SignIn,
+) error {
+	if !node.HasRole(keyring.RoleControl) {
+		return fault.New(fault.Denied, "node %s is not a control node and has no console", node.ID)
+	}
+
+	id, err := s.lastID(view, in.Identity.Subject)
+	if err != nil {
+		return err
+	}
+	if last, err := s.read(ctx, view, id); err == nil && last.SignedInAt.AsTime().After(in.SignedInAt.AsTime()) {
+		return nil // this sign-in has waited in an outbox
+	}
+
+	in.NodeId = node.ID
+	record, err := s.lastOf(view, in)
+	if err != nil {
+		return err
+	}
+	return s.cfg.Records.WriteRecords(ctx, store.Txn{Term: term, Puts: []store.Entry{record}})
+}
+
+// isAdministrator reports whether a user had a role at their last sign-in.
+func (s *SignIns) isAdministrator(ctx context.Context, subject string) bool {
+	view := s.cfg.Views.Load()
+	who, err := s.Latest(ctx, subject)
+	if err != nil || view.Config.Settings == nil {
+		return false
+	}
+
+	return slices.ContainsFunc(view.Config.Settings.Console.Groups(), func(group string) bool {
+		return view.Config.Policy.InGroup(who.Groups, group)
+	})
+}
