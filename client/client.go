@@ -108,6 +108,10 @@ func (c *Client) Conn() grpc.ClientConnInterface { return leaderConn{c.nodes} }
 // Admin returns the name of the profile's administrator, and when their certificate expires.
 func (c *Client) Admin() (name string, expires time.Time) { return c.profile.Name, c.expires }
 
+// ShortLived reports whether the profile is from `iapmesh admin login`. Such a profile cannot be renewed. When
+// its session ends, calls fail with Unauthenticated and the command that signs in again.
+func (c *Client) ShortLived() bool { return c.profile.Session != nil }
+
 // CA returns the mesh's CA that issued the administrator's certificate. A new provisioning key pins it,
 // unless a restore has lost this CA: then pin the active CA from InternalKeyService.ListAuthorities.
 func (c *Client) CA() (*x509.Certificate, error) { return c.profile.OwnRoot() }

@@ -27,6 +27,13 @@ func addNounFirstSpellings(root, spare *cobra.Command) {
 			root.AddCommand(group)
 		}
 
+		if current[group] == nil { // "admin" also has commands of its own
+			for _, own := range group.Commands() {
+				current[group] = append(current[group], noun+" "+own.Name())
+			}
+		}
+
+		cmd.Hidden = !group.Hidden
 		cmd.Parent().RemoveCommand(cmd)
 		cmd.Use, cmd.Aliases = verb+strings.TrimPrefix(cmd.Use, cmd.Name()), nil
 		group.AddCommand(cmd)

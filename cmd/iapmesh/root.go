@@ -71,7 +71,7 @@ func newFullTree(c *cli.Context) *cobra.Command {
 			hostcmd.NewRecoverCommand(c), hostcmd.NewAdminRecoverCommand(c), hostcmd.NewRotateSealCommand(c),
 			hostcmd.NewMigrateStoreCommand(c), hostcmd.NewDevCommand(c),
 
-			newManualCommand(c),
+			usercmd.NewAdminSessionCommands(c), newManualCommand(c),
 		},
 		admincmd.KeyCommands(c), admincmd.NodeCommands(c), admincmd.AdminCommands(c), admincmd.SecretCommands(c),
 		configcmd.PolicyCommands(c), auditcmd.AuditCommands(c), hostcmd.SnapshotCommands(c), userCommands(c),
@@ -95,8 +95,8 @@ func helpSections() []cli.Section {
 			"request", "get requests", "describe request", "approve request", "refuse request",
 		}},
 		{Title: "Manage users and administrators", Commands: []string{
-			"access", "revoke session", "revoke device", "revoke consent", "unblock", "issue admin", "renew admin",
-			"revoke admin",
+			"access", "revoke session", "revoke device", "revoke consent", "unblock", "admin login", "admin logout",
+			"issue admin", "renew admin", "revoke admin",
 		}},
 		{Title: "Manage provisioning keys", Commands: []string{
 			"issue key", "generate key", "approve key", "rotate key", "schedule key", "suspend key", "trace key",

@@ -11,6 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/client"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/profile"
 )
 
 const (
@@ -137,7 +138,7 @@ func (m *mesh) connect() (*client.Client, error) {
 	} else if m.client, err = client.DialJSON([]byte(m.json)); err != nil {
 		err = fmt.Errorf("%s: %w", profileJSON, err)
 	}
-	if fault.Is(err, fault.Unauthenticated) {
+	if fault.Is(err, fault.Unauthenticated) && !profile.SessionEnded(err) {
 		err = fmt.Errorf("%w. Ask another administrator for a new profile (iapmesh issue admin)", err)
 	}
 	return m.client, err
@@ -146,7 +147,7 @@ func (m *mesh) connect() (*client.Client, error) {
 // expiresSoon says what to do if the profile expires soon.
 func expiresSoon(c *client.Client) string {
 	name, expires := c.Admin()
-	if time.Until(expires) > renewBefore {
+	if c.ShortLived() || time.Until(expires) > renewBefore {
 		return ""
 	}
 	return fmt.Sprintf("The certificate of administrator %s expires at %s. Renew it before then: "+

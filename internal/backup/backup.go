@@ -130,6 +130,10 @@ func newStatement(
 
 // Sign signs a statement with a profile's key.
 func Sign(p *profile.Profile, s *keyring.RestorationStatement) ([]byte, error) {
+	if err := p.RequireStored("restoring or recovering a mesh"); err != nil {
+		return nil, err
+	}
+
 	key, err := p.PrivateKey()
 	if err != nil {
 		return nil, err

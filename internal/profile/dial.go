@@ -84,6 +84,9 @@ func (p *Profile) Dial() (*Client, error) {
 	}
 	clock := p.Clock
 	fallback.Clock(&clock)
+	if err := p.checkSession(cert.Leaf, clock()); err != nil {
+		return nil, err
+	}
 	if leaf := cert.Leaf; leaf != nil && clock().After(leaf.NotAfter) {
 		return nil, fault.New(fault.Unauthenticated, "the certificate of administrator %s expired at %s",
 			p.Name, leaf.NotAfter.UTC().Format(time.RFC3339))
@@ -187,6 +190,9 @@ func (c *Client) Call(ctx context.Context, f Func) error {
 			return leader, err
 		},
 		Failed: func(errs []error) error {
+			if err := c.profile.unknownSession(errs); err != nil {
+				return err
+			}
 			if !slices.ContainsFunc(errs, func(err error) bool {
 				return !strings.Contains(err.Error(),
 					ServerNotTrusted)
@@ -248,6 +254,10 @@ func (c *Client) candidates() []string {
 
 // try makes the call once. The trailer is empty if the node did not answer.
 func (c *Client) try(ctx context.Context, to target, f Func) (trailer metadata.MD, err error) {
+	if err := c.profile.checkSession(c.cert.Leaf, c.bundle.Clock()); err != nil {
+		return nil, err
+	}
+
 	conn, err := c.conn(to)
 	if err != nil {
 		return nil, err
@@ -264,6 +274,9 @@ func (c *Client) try(ctx context.Context, to target, f Func) (trailer metadata.M
 		return trailer, fault.New(fault.Unavailable, "%s: timed out waiting for a response", to.address)
 	}
 	err = fault.FromStatus(err)
+	if s := c.profile.Session; s != nil && fault.Is(err, fault.Unauthenticated) && !SessionEnded(err) {
+		return trailer, s.ended(err)
+	}
 	return trailer, fault.New(fault.KindOf(err), "%w", plainError{err})
 }
 

@@ -43,6 +43,9 @@ type Profile struct {
 	// are refused.
 	Revoked *Revoked `json:"revoked,omitempty"`
 
+	// Session is nil for a stored profile.
+	Session *Session `json:"session,omitempty"`
+
 	Clock func() time.Time `json:"-"` // by which certificates are valid; nil: time.Now
 }
 
@@ -93,7 +96,8 @@ func Load(ref string) (*Profile, error) {
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, fault.New(fault.NotFound,
 			"there is no profile %s: specify one with --profile or IAPMESH_PROFILE. `iapmesh init` creates a "+
-				"profile, and `iapmesh dev` sets its own as the default. If you lost your only profile, run as root "+
+				"profile, and `iapmesh dev` sets its own as the default. To sign in with SSO, run `iapmesh admin "+
+				"login CONSOLE`. If you lost your only profile, run as root "+
 				"on a control node: iapmesh recover admin NAME", path)
 	}
 	if err != nil {

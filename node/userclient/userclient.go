@@ -73,13 +73,29 @@ func (c Client) SignIn(ctx context.Context, host string, show func(address strin
 	if err := checkFormat(); err != nil {
 		return in, err
 	}
+
+	verifier := oauth2.GenerateVerifier()
+	from, err := listenForCode(ctx, func(query url.Values) {
+		query.Set(login.ParamProof, "form")
+		show(c.addressFor(host, verifier, query))
+	})
+	if err != nil {
+		return in, err
+	}
+	return c.redeem(ctx, from, verifier)
+}
+
+// listenForCode waits until the browser delivers a code to a loopback port (RFC 8252 §7.3). show gets the
+// query parameters that tell the server about that port.
+func listenForCode(ctx context.Context, show func(url.Values)) (from arrival, err error) {
 	var lc net.ListenConfig
 	listener, err := lc.Listen(ctx, "tcp4", "127.0.0.1:0")
 	if err != nil {
-		return in, fault.New(fault.Unavailable, "listen for the browser: %w", err)
+		return from, fault.New(fault.Unavailable, "listen for the browser: %w", err)
 	}
+
 	_, port, _ := net.SplitHostPort(listener.Addr().String())
-	verifier, state := oauth2.GenerateVerifier(), rand.Text()
+	state := rand.Text()
 	arrived := make(chan arrival, 1)
 	server := &http.Server{ReadHeaderTimeout: 10 * time.Second, Handler: awaitBrowser(state, arrived)}
 	go func() { _ = server.Serve(listener) }() // until Shutdown
@@ -88,16 +104,16 @@ func (c Client) SignIn(ctx context.Context, host string, show func(address strin
 		defer cancel()
 		_ = server.Shutdown(ctx) // an error changes nothing: the browser has its answer
 	}()
-	show(c.addressFor(host, verifier, url.Values{"port": {port}, "state": {state}, login.ParamProof: {"form"}}))
-	var from arrival
+
+	show(url.Values{"port": {port}, "state": {state}})
 	select {
 	case from = <-arrived:
+		return from, nil
 	case <-ctx.Done():
-		return in, ctx.Err()
+		return from, ctx.Err()
 	case <-time.After(confirmFor):
-		return in, fault.New(fault.Unavailable, "the sign-in was not confirmed within %s: try again", confirmFor)
+		return from, fault.New(fault.Unavailable, "the sign-in was not confirmed within %s: try again", confirmFor)
 	}
-	return c.redeem(ctx, from, verifier)
 }
 
 // SignInElsewhere is SignIn with a browser on any computer: ask shows the user the address, and returns the

@@ -61,6 +61,10 @@ func denySigned(ctx context.Context, c *cli.Context, d keyring.SignedDenial, add
 		return err
 	}
 	p := c.Profile
+	if err := p.RequireStored("revoking without a leader"); err != nil {
+		return cli.Hint(errors.Join(cause, err), "The revocation was not confirmed.")
+	}
+
 	anywhere := len(addresses) > 0
 	ids, err := idsOf(ctx, c, d.Denial, anywhere)
 	if err != nil {

@@ -112,7 +112,7 @@ func diagnose(parent context.Context, c *cli.Context, ownTimeout bool) ([]*iapme
 // withOwnProfile adds the profile of this command. A copy may expire before the one that the mesh knows.
 func withOwnProfile(c *cli.Context, checks []*iapmeshv1.Check) []*iapmeshv1.Check {
 	own, err := c.Profile.Credential()
-	if err != nil || own.Leaf == nil {
+	if err != nil || own.Leaf == nil || c.Profile.Session != nil { // a session always expires soon
 		return checks
 	}
 	check := health.CheckProfile("profile of "+c.Profile.Name, own.Leaf.NotAfter, time.Now())

@@ -132,6 +132,15 @@ func adminsListing(l *listing, resp *iapmeshv1.ListAdminsResponse) {
 		l.add(a, []string{a.Name, a.Id}, a.Name, state, cli.EnumText(a.Role), l.time(a.ExpiresAt),
 			strings.TrimSpace(a.Reason), l.time(a.CreatedAt), a.Id)
 	}
+
+	for _, s := range resp.Sessions {
+		name, state := cmp.Or(s.Email, s.Subject), cli.StateCell("session")
+		if bytes.Equal(s.PublicKey, key.Public().(ed25519.PublicKey)) {
+			state.Text += ", you"
+		}
+		l.add(s, []string{s.Id, name, s.Subject}, name, state, cli.EnumText(s.Role), l.time(s.ExpiresAt), "",
+			l.time(s.CreatedAt), s.Id)
+	}
 }
 
 func sessionsListing(l *listing, resp *iapmeshv1.ListSessionsResponse) {

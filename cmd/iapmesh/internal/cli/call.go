@@ -39,7 +39,7 @@ func (c *Context) Connect() (*profile.Client, error) {
 	}
 	client, err := p.Dial()
 	if err != nil {
-		if fault.Is(err, fault.Unauthenticated) {
+		if fault.Is(err, fault.Unauthenticated) && !profile.SessionEnded(err) {
 			return nil, Hint(err,
 				"The profile can no longer be renewed. Ask another administrator for a new one. %s", recoverProfileHint)
 		}

@@ -105,6 +105,8 @@ func (c *Context) Remedy(cmd *cobra.Command, err error) string {
 		return h.hint
 	case errors.As(err, new(usageError)):
 		return fmt.Sprintf("Run \"%s --help\".", cmd.CommandPath())
+	case profile.SessionEnded(err):
+		return "" // the error has the login command
 	case c.Client == nil:
 		return "" // it never came to ask the mesh, and the error names what is wrong
 	}

@@ -15,6 +15,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/profile"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -105,7 +106,15 @@ func (c *Context) WatchRollout(ctx context.Context, r *iapmeshv1.Rollout, summar
 	deadline, _ := ctx.Deadline()
 	late := err != nil && !errors.Is(ctx.Err(), context.Canceled) && time.Until(deadline) < time.Second/5
 	answered := r.InForce > 0 || len(r.Behind) > 0
+	// The change may have ended the caller's own session, or removed its role.
+	lostAccess := c.Profile.Session != nil && (profile.SessionEnded(err) || fault.Is(err, fault.Denied))
 	switch {
+	case lostAccess && c.wait:
+		return fmt.Errorf("the change was committed as revision %s, but its rollout cannot be followed: %w",
+			RevisionText(r.Revision), err)
+	case lostAccess:
+		c.Note("warning: %v", err)
+		return nil
 	case !c.wait && answered && (late || fault.Is(err, fault.Unavailable)):
 		return nil
 	case late, err == nil && c.wait && !r.AllNodes:

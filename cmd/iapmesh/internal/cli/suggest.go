@@ -51,7 +51,7 @@ type alternative struct{ command, advice string }
 func alternativeTo(word string) alternative {
 	switch word {
 	case "logout", "signout", "sign-out":
-		return alternative{command: "login --sign-out"}
+		return alternative{"login --sign-out", `To end an administrator session, use "iapmesh admin logout".`}
 	case "deny", "reject":
 		return alternative{command: "refuse request"}
 	case "backup":

@@ -35,8 +35,8 @@ If an application requires recent MFA, a passkey or a managed device, its error 
 --step-up command to run. Step-up authentication does not interrupt open connections. To verify a
 managed device, you must use a browser on this computer.
 
-The CLI shares your browser's session; use --sign-out to log out of both. Administrative commands use
-a profile and do not require signing in.`,
+The CLI shares your browser's session; use --sign-out to log out of both. To administer the mesh,
+use "iapmesh admin login" instead.`,
 		Example: `  iapmesh login billing.example.com
   iapmesh login billing.example.com --no-browser
   iapmesh login db.example.com --step-up mfa
@@ -87,22 +87,30 @@ func signInUser(ctx context.Context, c *cli.Context, application string, elsewhe
 	}
 	client, in := userclient.Client{Timeout: c.Timeout, StepUp: way.String()}, userclient.SignedIn{}
 	if elsewhere {
-		in, err = client.SignInElsewhere(ctx, host, func(address string) (string, error) {
-			c.Note("Open this address in a browser on any computer, and confirm:\n  %s\nPaste the code from the page here:",
-				address)
-			return readLine(ctx, c)
-		})
+		in, err = client.SignInElsewhere(ctx, host, askForCode(ctx, c))
 	} else {
-		in, err = client.SignIn(ctx, host, func(address string) {
-			c.Note("Sign in and confirm in your browser, on this computer:\n  %s", address)
-			openBrowser(ctx, address)
-		})
+		in, err = client.SignIn(ctx, host, showInBrowser(ctx, c))
 	}
 	if err != nil {
 		return err
 	}
 	fmt.Fprintf(c.Stdout, "signed in at %s; the credential is in %s\n", in.Host, in.StoredIn)
 	return nil
+}
+
+func askForCode(ctx context.Context, c *cli.Context) func(address string) (string, error) {
+	return func(address string) (string, error) {
+		c.Note("Open this address in a browser on any computer, and confirm:\n  %s\nPaste the code from the page here:",
+			address)
+		return readLine(ctx, c)
+	}
+}
+
+func showInBrowser(ctx context.Context, c *cli.Context) func(address string) {
+	return func(address string) {
+		c.Note("Sign in and confirm in your browser, on this computer:\n  %s", address)
+		openBrowser(ctx, address)
+	}
 }
 
 // readLine reads what the user enters; nothing if they cannot.

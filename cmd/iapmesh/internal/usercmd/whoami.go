@@ -29,6 +29,7 @@ type profileIdentity struct {
 	Name        string    `json:"name,omitempty"`
 	TrustDomain string    `json:"trust_domain,omitempty"`
 	Role        string    `json:"role,omitempty"`
+	Session     string    `json:"session,omitempty"` // only for a short-lived profile
 	ExpiresAt   time.Time `json:"expires_at,omitzero"`
 	Error       string    `json:"error,omitempty"` // why the mesh did not confirm the profile
 }
@@ -57,7 +58,7 @@ token, which does not include temporary groups.`,
 			who := identities{Profile: currentProfile(cmd.Context(), c), Login: currentLogin(cmd.Context(), c)}
 			if who == (identities{}) {
 				return cli.Hint(errors.New("you are not signed in and have no administrator profile"),
-					"Sign in with \"iapmesh login HOST\", or select a profile with --profile or IAPMESH_PROFILE.")
+					"Sign in with \"iapmesh login HOST\" or \"iapmesh admin login CONSOLE\", or select a profile with --profile or IAPMESH_PROFILE.")
 			}
 
 			if err := c.Print(who, who.draw); err != nil {
@@ -83,6 +84,9 @@ func currentProfile(ctx context.Context, c *cli.Context) *profileIdentity {
 	}
 
 	who := &profileIdentity{File: file, Name: p.Name, TrustDomain: p.TrustDomain}
+	if p.Session != nil {
+		who.Session = p.Session.ID
+	}
 	if certificate, err := p.Credential(); err == nil { // otherwise the call below fails
 		who.ExpiresAt = certificate.Leaf.NotAfter
 	}
@@ -91,7 +95,7 @@ func currentProfile(ctx context.Context, c *cli.Context) *profileIdentity {
 	switch {
 	case err == nil:
 		who.Name, who.Role = admin.Name, cli.EnumText(admin.Role)
-	case cli.RefusesProfile(err):
+	case cli.RefusesProfile(err) && p.Session == nil:
 		who.Error = "the mesh refuses this profile: it was revoked, or belongs to another mesh"
 	default:
 		who.Error = err.Error()
@@ -113,6 +117,11 @@ func ownAdmin(ctx context.Context, c *cli.Context, p *profile.Profile) (*iapmesh
 	for _, a := range resp.Admins {
 		if ed25519.PublicKey(a.PublicKey).Equal(key.Public()) && a.RevokedAt == nil {
 			return a, nil
+		}
+	}
+	for _, s := range resp.Sessions {
+		if ed25519.PublicKey(s.PublicKey).Equal(key.Public()) {
+			return &iapmeshv1.Admin{Name: cmp.Or(s.Email, s.Subject), Role: s.Role}, nil
 		}
 	}
 	return nil, errors.New("the mesh has no active administrator with this profile's key")
@@ -138,7 +147,7 @@ func (who identities) draw(t *cli.Table) {
 			expires = p.ExpiresAt.Format(time.RFC3339)
 		}
 		t.Fields("administrator", p.Name, "role", p.Role, "mesh", p.TrustDomain, "profile", p.File,
-			"expires", expires, "error", p.Error)
+			"session", p.Session, "expires", expires, "error", p.Error)
 	}
 
 	if who.Profile != nil && who.Login != nil {

@@ -1,0 +1,105 @@
+package userclient
+
+import (
+	"context"
+	"crypto/ed25519"
+	"encoding/base64"
+	"net/http"
+	"net/url"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/adminsession"
+	"github.com/iapmesh/iapmesh/node/login"
+)
+
+// AdminLogin is a request for a short-lived administrator profile. Set either Service and Token, Ask or Show.
+type AdminLogin struct {
+	Console string // host and port
+	CSR     []byte // for the profile's key
+
+	Service, Token string
+
+	// Ask shows the user an address to open on any computer, and returns the code that they paste.
+	Ask func(address string) (string, error)
+	// Show opens an address in a browser on this computer.
+	Show func(address string)
+}
+
+// SignInAdmin signs a person or a Service in at the console. It stores nothing.
+func (c Client) SignInAdmin(ctx context.Context, l AdminLogin) (*adminsession.Grant, error) {
+	// Asking first keeps a mistaken host from receiving the token, and the user from signing in for nothing.
+	options, err := c.adminOptions(ctx, l.Console)
+	if err != nil {
+		return nil, err
+	}
+
+	form := url.Values{adminsession.ParamCSR: {base64.RawURLEncoding.EncodeToString(l.CSR)}}
+	if l.Service != "" {
+		form.Set(adminsession.ParamService, l.Service)
+		form.Set(adminsession.ParamToken, l.Token)
+	} else {
+		from, err := l.obtainCode(ctx, options)
+		if err != nil {
+			return nil, err
+		}
+		form.Set(adminsession.ParamCode, from.code)
+		form.Set(login.ParamProof, from.proof)
+	}
+
+	grant := new(adminsession.Grant)
+	err = c.post(ctx, l.Console, adminsession.PathProfile, form, nil, grant)
+	if fault.Is(err, fault.Unavailable) && ctx.Err() == nil {
+		// The leader may have changed. A new command could not use the token again, but the same key can.
+		err = c.post(ctx, l.Console, adminsession.PathProfile, form, nil, grant)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return grant, nil
+}
+
+func (c Client) adminOptions(ctx context.Context, console string) (options adminsession.Options, err error) {
+	r, err := http.NewRequestWithContext(ctx, http.MethodGet, "https://"+console+adminsession.PathProfile, nil)
+	if err != nil {
+		return options, fault.New(fault.Invalid, "ask %s: %w", console, err)
+	}
+
+	err = c.do(r, &options)
+	switch {
+	case err == nil && options.Audience == "":
+		err = fault.New(fault.Invalid, "%s did not respond like an iapmesh console", console)
+	case err == nil && !options.Enabled:
+		return options, adminsession.ErrCommandLineOff
+	case err == nil:
+		return options, nil
+	}
+	return options, fault.New(fault.NotFound, "found no console with CLI login: %w", err)
+}
+
+// obtainCode has the user sign in and confirm in a browser.
+func (l AdminLogin) obtainCode(ctx context.Context, options adminsession.Options) (arrival, error) {
+	csr, err := keyring.ParseCSR(l.CSR)
+	if err != nil {
+		return arrival{}, err
+	}
+	address := func(query url.Values) string {
+		query.Set(adminsession.ParamKey, keyring.AdminID(csr.PublicKey.(ed25519.PublicKey)))
+		return "https://" + l.Console + adminsession.PathLogin + "?" + query.Encode()
+	}
+
+	if l.Ask == nil {
+		return listenForCode(ctx, func(query url.Values) { l.Show(address(query)) })
+	}
+	if options.RequiresDevice {
+		return arrival{}, fault.New(fault.Denied, "administrators must use a managed device: run the command on "+
+			"that device, without --no-browser (if it has no display variable, add --no-browser=false)")
+	}
+
+	code, err := l.Ask(address(url.Values{}))
+	if err == nil && strings.TrimSpace(code) == "" {
+		err = fault.New(fault.Invalid, "no code was entered: in a CI job, use --service and --token-file")
+	}
+	return arrival{code: strings.TrimSpace(code)}, err
+}
