@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
+	"regexp"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -108,5 +109,34 @@ func TestSupervisorsWaitLongerThanTheDeadline(t *testing.T) {
 		if err != nil || !strings.Contains(string(text), want) {
 			t.Errorf("deploy/%s does not say %q (%v)", file, want, err)
 		}
+	}
+}
+
+// The module promises that a replaced node drains. Without a stop delay, Proxy.Leave does not wait for the
+// next request on a keep-alive connection.
+func TestLocalTerraformModuleLetsNodesDrain(t *testing.T) {
+	t.Parallel()
+	script, err := os.ReadFile("../deploy/terraform/modules/local/scripts/node.sh")
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	flags := regexp.MustCompile(`--stop-delay[ =]([\w.]+)`).FindAllSubmatch(script, -1)
+	if len(flags) != 1 {
+		t.Fatalf("node.sh sets --stop-delay %d times, want once", len(flags))
+	}
+	delay, err := time.ParseDuration(string(flags[0][1]))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if delay <= 0 {
+		t.Errorf("node.sh sets --stop-delay to %s, so a stopping node loses HTTP/1.1 requests", delay)
+	}
+
+	const pollInterval = 100 * time.Millisecond
+	grace := delay + stopWithin + abandonWithin + time.Second
+	loop := fmt.Sprintf("$(seq 1 %d)", grace/pollInterval)
+	if !strings.Contains(string(script), loop) {
+		t.Errorf("node.sh does not wait %s before it kills a node: want a loop over %s", grace, loop)
 	}
 }

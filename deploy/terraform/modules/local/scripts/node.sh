@@ -47,8 +47,11 @@ start() {
   fi
   exec 9<&-
   if [ -n "${NODE_JOIN-}" ]; then args+=(--join "$NODE_JOIN" --join-key-file "$NODE_KEY_FILE"); fi
+  # There is no load balancer to wait for, but with 0s the node would close keep-alive connections
+  # between two requests, and clients would lose the second request.
+  args+=(--stop-delay 1s)
   # The node must not inherit any of Terraform's file descriptors, or apply would wait until the node ends.
-  setsid "$NODE_BINARY" run "${args[@]}" --stop-delay 0s </dev/null >>"$log_file" 2>&1 &
+  setsid "$NODE_BINARY" run "${args[@]}" </dev/null >>"$log_file" 2>&1 &
   echo $! >"$pid_file"
   for _ in $(seq 1 900); do
     running || { tail -n 5 "$log_file" >&2; die "the node ended: see $log_file"; }
@@ -59,17 +62,17 @@ start() {
   die "not ready after 90 s: see $log_file"
 }
 
-# stop lets the node finish its requests.
+# stop lets the node finish its requests, which can take the stop delay plus 20 seconds.
 stop() {
   if running; then
     local pid
     pid=$(cat "$pid_file")
     kill "$pid"
-    for _ in $(seq 1 150); do
+    for _ in $(seq 1 210); do
       kill -0 "$pid" 2>/dev/null || break
       sleep 0.1
     done
-    kill -9 "$pid" 2>/dev/null && say "killed, because it did not end within 15 s"
+    kill -9 "$pid" 2>/dev/null && say "killed, because it did not end within 21 s"
   fi
   rm -f "$pid_file"
 }
