@@ -85,6 +85,7 @@ func (m *module) terraform(args ...string) string {
 	defer cancel()
 	cmd, out := exec.CommandContext(ctx, "terraform", append(args, "-no-color")...), &harness.Output{}
 	cmd.Env, cmd.Dir, cmd.Stdout, cmd.Stderr = m.Env, m.Dir, out, out
+	m.T.Logf("%s: terraform %s", timestamp(), strings.Join(args, " "))
 	err := m.Start(cmd)
 	if err == nil {
 		err = cmd.Wait()
@@ -113,6 +114,7 @@ func (m *module) lives() {
 			m.terraform("destroy")
 		}
 	})
+	m.printLogsOnFailure("eu-west-1", "us-east-1", "ap-south-1")
 	bootstrap := filepath.Join(m.data, "bootstrap.key")
 	m.keepsSecret(bootstrap)
 
@@ -134,8 +136,10 @@ func (m *module) lives() {
 	if out := m.terraform("apply"); !strings.Contains(out, "1 added, 0 changed, 0 destroyed") {
 		t.Errorf("to add a node changes more:\n%s", out)
 	}
+	m.printLogsOnFailure("eu-west-2")
 	before, leader := m.isWhole(4)
 	m.terraform("apply", fmt.Sprintf("-replace=terraform_data.node[%q]", leader))
+	m.printLogsOnFailure(leader)
 	if after, _ := m.isWhole(4); after[leader] == before[leader] {
 		t.Errorf("%s is still node %s", leader, before[leader])
 	}
@@ -148,6 +152,36 @@ func (m *module) lives() {
 	m.terraform("destroy")
 	m.leavesNothing()
 }
+
+// printLogsOnFailure prints the logs of running nodes at the end of a failed test. It opens the files now,
+// because the module deletes a node's log when it replaces or destroys the node.
+func (m *module) printLogsOnFailure(nodes ...string) {
+	m.T.Helper()
+	opened := timestamp()
+
+	for _, name := range nodes {
+		file, err := os.Open(filepath.Join(m.data, name+".log"))
+		if err != nil {
+			m.T.Fatal(err)
+		}
+
+		m.T.Cleanup(func() {
+			defer file.Close()
+			if !m.T.Failed() {
+				return
+			}
+
+			text, err := io.ReadAll(file)
+			if err != nil {
+				m.T.Error(err)
+			}
+			m.T.Logf("log of the node that was %s at %s:\n%s", name, opened, text)
+		})
+	}
+}
+
+// timestamp returns the current time, for comparison with the nodes' logs.
+func timestamp() string { return time.Now().Format("15:04:05.000Z07:00") }
 
 // isWhole waits until so many nodes are live and three of them vote. It returns the nodes' ids by
 // name, and which one leads.
@@ -289,13 +323,14 @@ func sendOrders(t testing.TB, c dev.Config) (stop func()) {
 			for ; ctx.Err() == nil; n++ {
 				answer, err := client.Post("https://apps.example.com/", "text/plain", strings.NewReader("an order"))
 				if err != nil {
-					t.Errorf("over %s, request %d: %v", name, n, err)
+					t.Errorf("%s: over %s, request %d: %v", timestamp(), name, n, err)
 					return
 				}
 				text, err := io.ReadAll(answer.Body)
 				answer.Body.Close()
 				if err != nil || string(text) != "an order" {
-					t.Errorf("over %s, request %d: %s %.200s, %v", name, n, answer.Status, text, err)
+					t.Errorf("%s: over %s, request %d: %s %.200s, %v",
+						timestamp(), name, n, answer.Status, text, err)
 					return
 				}
 				if how.anew {
