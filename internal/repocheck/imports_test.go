@@ -132,6 +132,7 @@ var mayImport = map[string][]string{
 		"node/state", fault,
 	},
 	"node/console": {
+		"internal/token/jointoken", "node/internal/adminsession", "node/internal/idpclient", "node/signins",
 		"audit", "audit/collect", "internal/auditread", "internal/auditread/recordings",
 		"internal/auditread/replay", "internal/auditread/transcript", "internal/health", "internal/identity",
 		"internal/keyname", "internal/ratelimit", "keyring", "keyring/seal", "node/access",
@@ -147,6 +148,7 @@ var mayImport = map[string][]string{
 		fault, proto,
 	},
 	"node/control/provision": {
+		"node/internal/adminsession",
 		"audit", "cluster/store", "internal/action", "internal/identity", "internal/keyname",
 		"internal/ratelimit", "internal/token/jointoken", "keyring", "node/control/rollout",
 		"node/control/secrets", "node/control/txn", "node/internal/offline", "node/internal/sshca",
@@ -252,6 +254,10 @@ var mayImport = map[string][]string{
 		"keyring", "node/internal/sessionid", "node/resource", "node/state", proto,
 	},
 	"node/internal/optional": {"audit", proto},
+	"node/internal/adminsession": {
+		"internal/identity", "internal/token/jointoken", "keyring", "node/resource", "node/signins", "node/state",
+		fault, proto,
+	},
 	"node/internal/outbox": {
 		"keyring", "keyring/seal", "node/internal/idpevents", "node/internal/sessionid", "node/session",
 		atomicfile, fault, proto,
@@ -326,6 +332,7 @@ var mayImport = map[string][]string{
 	"node/tracing":  {"internal/credential", "internal/receiver", fault},
 	"node/upstream": {"node/internal/healthcheck"},
 	"node/userclient": {
+		"keyring", "node/internal/adminsession",
 		"internal/fetch", "internal/identity", "internal/profile", "internal/tunnel",
 		"node/internal/gateway/kubernetes", "node/internal/offline", "node/internal/sshca", "node/login",
 		"node/page", "node/resource", "node/session", "node/signins", atomicfile, fault,
@@ -333,7 +340,7 @@ var mayImport = map[string][]string{
 
 	// Layer: assembly.
 	"node": {
-		"internal/fileaccess", "node/internal/expiry",
+		"internal/fileaccess", "node/internal/adminsession", "node/internal/expiry",
 		"node/internal/directory", "node/internal/optional",
 		"audit", "audit/collect", "audit/export", "audit/spool", "cluster/enroll", "cluster/etcdstore",
 		"cluster/gossip", "cluster/leaderclient", "cluster/peer", "cluster/raftstore", "cluster/replica",
@@ -450,6 +457,9 @@ var mayImport = map[string][]string{
 	"internal/testkit/offlinetest":  {"internal/dev", "node/login", "node/signins"},
 	"internal/testkit/otlp":         {},
 	"internal/testkit/platformtest": {},
+	"internal/testkit/adminlogin": {
+		"internal/dev", "internal/profile", "internal/testkit/must", "keyring", "node/nodetest",
+	},
 	"internal/testkit/scenario": {
 		"audit", "audit/collect", "keyring", "node/nodetest", "node/session", proto,
 	},

@@ -70,8 +70,8 @@ var decidedForPrivateNodes = map[string]decision{
 	"MeshService/RelayJoin": refused, "MeshService/HandIn": refused, "MeshService/BeforeVote": refused,
 	"AccessRequestService/AskForAccess": refused, "AccessRequestService/AnswerAccessRequest": refused,
 	"ConsentService/ListConsents": refused, "ConsentService/EndConsent": refused,
-	"ReadingService/RecordReading": refused,
-	"GrantService/UseGrant":        refused, "OwnerRecoveryService/RecoverOwner": refused,
+	"ReadingService/RecordReading": refused, "AdminSessionService/BeginAdminSession": refused,
+	"GrantService/UseGrant": refused, "OwnerRecoveryService/RecoverOwner": refused,
 
 	"EnrollService/Join": elsewhere, "EnrollService/Locate": elsewhere, "EnrollService/MembershipStatus": elsewhere,
 	"JoinCheckService/CheckJoin":  elsewhere,

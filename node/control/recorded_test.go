@@ -217,6 +217,10 @@ func recordedCalls(w *callWorld) []recordedCall {
 		{"IssueAdmin", "admin.issue", false, with(adminRequest(t, "bob"))},
 		{"RevokeAdmin", "admin.revoke", true, with(&v1.RevokeAdminRequest{Admin: "bob"})},
 		{"RenewAdmin", "admin.renew", true, with(&v1.RenewAdminRequest{Csr: csr(w.admin)})},
+		{"BeginAdminSession", "admin.login", false, func() any {
+			w.enableAdminLogin()
+			return func(ctx context.Context) error { return w.adminLogin(ctx, "sso/ana") }
+		}},
 		{"RecoverOwner", "admin.recover", true, with(&v1.RecoverOwnerRequest{Name: "rescue", Csr: csr(newKey(t))})},
 
 		{"IssueKey", "key.issue", false, issue("k", proxy, false)},

@@ -1,0 +1,105 @@
+package resource_test
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/dev/mdm"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+func TestConsoleSignInSettingsAreReviewed(t *testing.T) {
+	t.Parallel()
+	const (
+		people = "owners: [okta/platform], "
+		ci     = "command_line: true, owners: [service/apply]"
+		gitHub = "{issuer: 'https://token.actions.githubusercontent.com', claims: {repository_id: '1'"
+	)
+	ca := must.Get(mdm.New("Laptops"))
+	load := func(console, tokens string) (*resource.Configuration, []resource.Document, error) {
+		docs, err := resource.Parse("mesh.yaml", fmt.Appendf(nil, `
+{kind: Settings, name: mesh, issuer: 'https://auth.example.com', sign_in_host: auth.example.com,
+  device_url: 'https://device.example.com', console: {hosts: [console.example.com], %s}}
+---
+{kind: IdentityProvider, name: okta, oidc: {issuer: 'https://okta.example.com', client_id: a, client_secret: {secret: s}}}
+---
+{kind: IdentityProvider, name: github, preset: github, oidc: {client_id: a, client_secret: {secret: s}}}
+---
+{kind: IdentityProvider, name: entra, oidc: {issuer: 'https://login.microsoftonline.com/t/v2.0', client_id: a, client_secret: {secret: s}}}
+---
+{kind: Route, name: git, hosts: [git.example.com], upstreams: [{url: 'http://127.0.0.1:1'}], allow: [{anyone: true}]}
+---
+{kind: DeviceAuthority, name: laptops, ca: %q}
+---
+{kind: Service, name: ci, groups: [apply], tokens: [%s]}`, console, ca.PEM(), tokens))
+		if err != nil {
+			return nil, nil, err
+		}
+		config, err := resource.Compile(docs, nil)
+		return config, docs, err
+	}
+	before, _, err := load(people, "")
+	must.Do(t, err)
+
+	withMFA := func(group string) []identity.Identity {
+		return []identity.Identity{{Subject: "okta/1", Groups: []string{group}, AMR: []string{"mfa"}}}
+	}
+	for name, tc := range map[string]struct {
+		console, tokens  string
+		known            []identity.Identity
+		years            int
+		refusal, warning string
+	}{
+		"MFA that an owner has used": {console: people + "mfa: 1h", known: withMFA("okta/platform")},
+		"MFA that only others have used": {console: people + "mfa: 1h", known: withMFA("okta/sales"),
+			warning: "console.mfa: may lock every person out"},
+		"MFA with GitHub":      {console: "owners: [github/acme], mfa: 1h", warning: "console.mfa: locks every person out"},
+		"MFA with GitHub, too": {console: people + "viewers: [github/acme], mfa: 1h", warning: "locks the users of github"},
+		"MFA too short":        {console: people + "mfa: 10s", refusal: "between 5m and 24h"},
+		"unused class":         {console: people + "acr: phr", warning: "console.acr: may lock"},
+		"class with Entra ID":  {console: "owners: [entra/x], acr: [phr]", warning: "console.acr: locks every person"},
+		"unused devices":       {console: people + "devices: [laptops]", warning: "console.devices: may lock"},
+		"expired device CA":    {console: people + "devices: [laptops]", years: 100, warning: "console.devices: locks every"},
+		"unknown devices":      {console: people + "devices: [laptop]", refusal: `no DeviceAuthority "laptop"`},
+
+		"one branch":           {console: ci, tokens: gitHub + ", ref: refs/heads/main}}"},
+		"any branch":           {console: ci, tokens: gitHub + "}}", warning: "matches any branch"},
+		"branch pattern":       {console: ci, tokens: gitHub + ", ref: 'refs/heads/*'}}", warning: "matches any branch"},
+		"viewer on any branch": {console: "command_line: true, viewers: [service/apply]", tokens: gitHub + "}}"},
+		"login is off":         {console: "viewers: [service/apply]", tokens: gitHub + "}}", warning: "command_line is off"},
+		"name as a group":      {console: "command_line: true, owners: [service/ci]", warning: "matches no Service"},
+		"only keys":            {console: ci, refusal: "Service keys are not accepted"},
+		"fixed audience":       {console: ci, tokens: gitHub + ", aud: x}}", refusal: "remove claims.aud"},
+		"SPIFFE": {console: ci, tokens: "{spiffe: 'spiffe://a.org/ci', keys_url: 'https://a.org/k'}",
+			refusal: "SPIFFE IDs are not accepted"},
+		"the mesh's issuer": {console: ci, tokens: "{issuer: 'https://auth.example.com', claims: {sub: x}}",
+			refusal: "proxies sign"},
+		"issuer behind the mesh": {console: ci, tokens: "{issuer: 'https://git.example.com', claims: {sub: x}}",
+			refusal: "proxies serve the issuer's public keys"},
+		"keys outside the mesh": {console: ci,
+			tokens: "{issuer: 'https://git.example.com', keys_url: 'https://git.internal/k', claims: {sub: x}}"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			config, docs, err := load(tc.console, tc.tokens)
+			if tc.refusal != "" {
+				if err == nil || !strings.Contains(err.Error(), tc.refusal) {
+					t.Errorf("got %v, want %q", err, tc.refusal)
+				}
+				return
+			}
+			must.Do(t, err)
+
+			warnings, err := config.ReviewChange(resource.Change{Docs: docs, Before: before, Known: tc.known,
+				Now: time.Now().AddDate(tc.years, 0, 0), Changed: func(resource.Ref) bool { return true }})
+			must.Do(t, err)
+			if got := strings.Join(warnings, "\n"); !strings.Contains(got, tc.warning) || tc.warning == "" && got != "" {
+				t.Errorf("warnings: %q, want %q", warnings, tc.warning)
+			}
+		})
+	}
+}
