@@ -98,6 +98,8 @@ nav:
       - Operate:
           - operating.md
           - console.md
+          - admin-login.md
+          - ci.md
           - connections.md
           - audit-log.md
           - upgrading.md
