@@ -46,6 +46,9 @@ type connection struct {
 	ended  atomic.Pointer[EndedError] // by the first administrator who has asked
 
 	leftRunning atomic.Bool // see Permit.LeftRunning
+
+	mu   sync.Mutex
+	idle *IdleTimer // nil: see Permit.WatchIdle
 }
 
 // connections has the permits that are connections.

@@ -8,7 +8,7 @@
 //
 // It also limits what one caller has open at a time: see Quota. And it keeps the rate of a route, whose
 // refusals are the only ones that do not all have a record: see RateError. Administrators can list and end
-// tunnels and connections to pods: see Connection.
+// tunnels and connections to pods: see Connection. A route can have idle tunnels closed: see IdleTimer.
 //
 // It leaves to the protocol how a caller is authenticated, how the application is reached, and how a refusal
 // is shown. It knows nothing of HTTP.

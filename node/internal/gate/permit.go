@@ -123,12 +123,16 @@ func (p *Permit) Close(o Outcome) {
 	p.ctx.close()
 	p.trail.Close(o)
 	if p.connection != nil {
+		p.connection.stopIdleTimer()
 		p.gate.connections.remove(p)
 	}
 }
 
 // redecide is asked by session.Live when the configuration or a membership has changed, and each minute.
-func (p *Permit) redecide(view *state.View) error { return p.decideAs(p.Session(), view) }
+func (p *Permit) redecide(view *state.View) error {
+	p.updateIdleTimeout()
+	return p.decideAs(p.Session(), view)
+}
 
 // decideAs says why this session may not make the request by another view; nil if it may.
 func (p *Permit) decideAs(who *session.Session, view *state.View) error {

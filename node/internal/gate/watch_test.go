@@ -63,7 +63,8 @@ func newSweeping(t *testing.T) *sweeping {
 
 func (s *sweeping) publish(c *resource.Configuration, at revision.Revision, revoked map[string]*keyring.Revocation) {
 	view := &state.View{Revision: at, Config: c, Keyring: keyring.NewSnapshot(at, keyring.Contents{
-		Nodes:       map[string]*keyring.Node{"n": {ID: "n", ProvisioningKey: "key"}},
+		Nodes: map[string]*keyring.Node{"n": {ID: "n", ProvisioningKey: "key", State: keyring.NodeActive,
+			Roles: []keyring.Role{keyring.RoleProxy}}},
 		Revocations: map[keyring.RevocationKind]map[string]*keyring.Revocation{keyring.RevokeSession: revoked},
 	})}
 	s.view.Store(view)
