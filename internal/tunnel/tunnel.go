@@ -48,6 +48,13 @@ type Conn interface {
 	CloseWrite() error
 }
 
+// Activity is told when a Tunnel begins to pass on data, and when the receiver has taken it. The calls of the
+// two directions overlap. Keep-alives are not reported.
+type Activity interface {
+	Begin()
+	End()
+}
+
 // Tunnel is one. The counts do not contain what the WebSocket itself adds.
 type Tunnel struct {
 	WebSocket *websocket.Conn
@@ -55,6 +62,8 @@ type Tunnel struct {
 	// Lost is called when nothing more can be sent. Run notices that only after Conn has taken all that came
 	// before, which it may never do. It may be nil, and may be called more than once.
 	Lost func()
+	// Activity may be nil.
+	Activity Activity
 
 	Received atomic.Int64 // bytes from the WebSocket
 	Sent     atomic.Int64
@@ -174,7 +183,7 @@ func (t *Tunnel) receive(ended chan<- error) {
 			var n int
 			if n, err = message.Read(buffer); n > 0 {
 				size += n
-				if _, writeErr := t.Conn.Write(buffer[:n]); writeErr != nil {
+				if writeErr := t.writeConn(buffer[:n]); writeErr != nil {
 					ended <- fmt.Errorf("write: %w", writeErr)
 					return
 				}
@@ -190,7 +199,7 @@ func (t *Tunnel) send(ended chan<- error) {
 	for {
 		n, err := t.Conn.Read(buffer)
 		if n > 0 {
-			if t.WebSocket.Write(context.Background(), websocket.MessageBinary, buffer[:n]) != nil {
+			if t.writeWebSocket(buffer[:n]) != nil {
 				t.lose()
 				return
 			}
@@ -209,6 +218,25 @@ func (t *Tunnel) send(ended chan<- error) {
 			return
 		}
 	}
+}
+
+func (t *Tunnel) writeConn(data []byte) error {
+	if t.Activity != nil {
+		t.Activity.Begin()
+		defer t.Activity.End()
+	}
+
+	_, err := t.Conn.Write(data)
+	return err
+}
+
+func (t *Tunnel) writeWebSocket(data []byte) error {
+	if t.Activity != nil {
+		t.Activity.Begin()
+		defer t.Activity.End()
+	}
+
+	return t.WebSocket.Write(context.Background(), websocket.MessageBinary, data)
 }
 
 func (t *Tunnel) keepOpen(stop <-chan struct{}) {

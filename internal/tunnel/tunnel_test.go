@@ -6,6 +6,7 @@ import (
 	"net"
 	"net/http"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -207,4 +208,43 @@ func TestOnlyAServerResetIsPassedOn(t *testing.T) {
 			time.Sleep(2 * time.Minute) // the load balancer ends
 		})
 	}
+}
+
+type countedActivity struct{ begun, ended atomic.Int64 }
+
+func (a *countedActivity) Begin() { a.begun.Add(1) }
+func (a *countedActivity) End()   { a.ended.Add(1) }
+
+func TestActivityIsDataButNotKeepAlives(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		user, near := pipe()
+		application, far := pipe()
+		defer user.Close()
+		defer application.Close()
+		ws, accepted := webSockets(t)
+		var activity countedActivity
+		go (&tunnel.Tunnel{WebSocket: accepted, Conn: far, Activity: &activity}).Run()
+		go (&tunnel.Tunnel{WebSocket: ws, Conn: near}).Run()
+
+		time.Sleep(10*time.Minute + time.Second)
+		if err := ws.Ping(t.Context()); err != nil || activity.begun.Load() != 0 {
+			t.Errorf("%d keep-alives were reported; ping: %v", activity.begun.Load(), err)
+		}
+
+		pending := func() int64 {
+			synctest.Wait()
+			return activity.begun.Load() - activity.ended.Load()
+		}
+		for name, ends := range map[string][2]end{"upload": {user, application}, "download": {application, user}} {
+			const size = 1 << 20
+			go ends[0].Write(make([]byte, size))
+			waiting := pending()
+
+			_, err := io.CopyN(io.Discard, ends[1], size)
+			if after := pending(); err != nil || waiting != 1 || after != 0 {
+				t.Errorf("%s: %d operations while the receiver is slow, and %d afterward: %v", name, waiting, after, err)
+			}
+		}
+	})
 }

@@ -68,5 +68,8 @@ func closeReason(cause error) string {
 	if e, ok := errors.AsType[*gate.EndedError](cause); ok {
 		return phrase.Clip("ended by an administrator: "+e.Reason, maxCloseReason-len("…"))
 	}
+	if idle, ok := errors.AsType[*gate.IdleError](cause); ok {
+		return idle.Error()
+	}
 	return endedBy(cause).code
 }

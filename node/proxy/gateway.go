@@ -86,6 +86,7 @@ func (x *exchange) whenOver(f func()) (stop func() bool) {
 func (x *exchange) runGateway(serve gateway.Func, t *tunnel.Tunnel, server net.Conn) {
 	client, outer := tunnel.Pipe()
 	s := x.stream(client, server)
+	s.Idle = x.permit.WatchIdle()
 	closeServer := serverCloser(s)
 	cut := func() {
 		outer.Close()
@@ -245,6 +246,8 @@ func (x *exchange) refusalLine(err error) string {
 	switch {
 	case byAdministrator != nil:
 		text = "An administrator has ended the connection: " + byAdministrator.Reason
+	case gateway.IsIdleTimeout(cause):
+		text = "The connection was " + cause.Error() + ". Connect again."
 	case x.remedy(denial) != "":
 		text = "You may not use this account. " + x.remedy(denial)
 	case errors.Is(err, gate.ErrNotRecorded):

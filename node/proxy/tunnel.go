@@ -83,14 +83,17 @@ func (x *exchange) connect(ctx context.Context) {
 		return // it has answered
 	}
 	tcp := c.(*net.TCPConn)
-	t := tunnel.Tunnel{WebSocket: ws, Conn: tcp, Lost: func() {
+	t := tunnel.Tunnel{WebSocket: ws, Lost: func() {
 		_ = tcp.SetLinger(0) // a reset, so that the application does not take a part for the whole
 		c.Close()
 	}}
 	if serve != nil {
 		x.runGateway(serve, &t, c)
-	} else if err := t.Run(); err != nil && !errors.Is(err, tunnel.ErrLost) && !errors.Is(err, net.ErrClosed) {
-		x.outcome.Reason = "the application broke the connection: " + err.Error()
+	} else {
+		t.Conn, t.Activity = tcp, x.permit.WatchIdle()
+		if err := t.Run(); err != nil && !errors.Is(err, tunnel.ErrLost) && !errors.Is(err, net.ErrClosed) {
+			x.outcome.Reason = "the application broke the connection: " + err.Error()
+		}
 	}
 	x.w.received.Store(t.Received.Load())
 	x.w.bytes.Store(t.Sent.Load())

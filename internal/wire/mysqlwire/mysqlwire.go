@@ -96,6 +96,10 @@ var (
 
 	UnknownThread = Error{Number: 1094, State: "HY000"}
 	Interrupted   = Error{Number: 1317, State: "70100"}
+
+	// IdleTimeout has the number that MySQL sends after wait_timeout. Its state marks a lost connection for
+	// drivers that do not know the number.
+	IdleTimeout = Error{Number: 4031, State: "08S01"}
 )
 
 // With returns the error with a message.

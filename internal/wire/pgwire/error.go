@@ -18,6 +18,7 @@ const (
 	QueryCanceled      = "57014"
 	AdminShutdown      = "57P01"
 	CannotConnectNow   = "57P03"
+	IdleSessionTimeout = "57P05"
 )
 
 // Error returns the ErrorResponse that ends a statement.

@@ -51,11 +51,20 @@ type Permit interface {
 	Spend(bytes int) time.Duration
 }
 
+// IdleTimer enforces a route's idle_timeout.
+type IdleTimer = gate.IdleTimer
+
+// IsIdleTimeout reports whether an error of Permit says that the connection was idle for too long.
+func IsIdleTimeout(err error) bool { return errors.As(err, new(*gate.IdleError)) }
+
 // Stream is one connection of a user. The caller closes Client, Server, Permit and Quota.
 type Stream struct {
 	Permit Permit
 	// Quota has counted the connection. The gateway counts what it buffers beyond a small, fixed amount.
 	Quota *gate.Quota
+	// Idle ends access unless the gateway reports activity. The login is activity, because it has its own
+	// deadline. Keep-alives are not.
+	Idle *IdleTimer
 	// Client leads to the user's program. It has no buffer. After Read has returned io.EOF, Write still works.
 	Client net.Conn
 	// Server is a new TCP connection to Upstream. It is closed when access ends, and when the user is lost.

@@ -92,7 +92,7 @@ func (a *answers) run() error {
 		}
 		a.next = 0
 		c.finish(a.recorder)
-		close(c.done)
+		c.markDone()
 		if flushed != nil {
 			return flushed
 		}
@@ -107,7 +107,7 @@ func (a *answers) readInternal(c *call) error {
 	}
 
 	*c.internal = internalAnswer{row, err}
-	close(c.done)
+	c.markDone()
 	return nil
 }
 

@@ -156,7 +156,7 @@ func (r *requests) parseExecute() (p *prepared, sendsTypes bool) {
 func (r *requests) fail(c *call, e *mysqlwire.Error) error {
 	c.Code, c.errno, c.Message = e.State, strconv.Itoa(int(e.Number)), e.Message
 	c.finish(r.recorder)
-	close(c.done)
+	c.markDone()
 
 	_, err := r.Client.Write(mysqlwire.Packet(c.next, e.Payload()))
 	return err

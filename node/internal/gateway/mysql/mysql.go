@@ -49,7 +49,11 @@ func (g *Gateway) Serve(s *gateway.Stream) error {
 	c := &connection{Stream: s, gateway: g, recorder: recording.New(s.Permit),
 		user: mysqlwire.Exchange{ReadWriter: s.Client}}
 	defer c.recorder.Close()
-	if err := c.open(); err != nil {
+
+	s.Idle.Begin()
+	err := c.open()
+	s.Idle.End()
+	if err != nil {
 		return c.tell(err, c.user.Next)
 	}
 	return c.relay()
@@ -127,6 +131,8 @@ func (c *connection) tell(err error, sequence byte) error {
 	var packet *mysqlwire.Error
 	var known told
 	switch ended := c.Permit.Err(); {
+	case gateway.IsIdleTimeout(ended):
+		err, packet = ended, mysqlwire.IdleTimeout.With(c.Refusal(ended))
 	case ended != nil:
 		err, packet = ended, mysqlwire.Shutdown.With(c.Refusal(ended))
 	case errors.As(err, &known):

@@ -37,15 +37,21 @@ type call struct {
 	prepares      *prepared // filled by its answer
 	done          chan struct{}
 
-	written  chan struct{}   // for a large command: closed when all of it is sent
-	kill     *killCommand    // if it is one
-	internal *internalAnswer // if it is a command of the gateway
+	written  chan struct{}      // for a large command: closed when all of it is sent
+	kill     *killCommand       // if it is one
+	internal *internalAnswer    // if it is a command of the gateway
+	idle     *gateway.IdleTimer // if it is activity
 }
 
 // internalAnswer is the result of readRow.
 type internalAnswer struct {
 	row []string
 	err error
+}
+
+func (c *call) markDone() {
+	c.idle.End()
+	close(c.done)
 }
 
 func (c *call) isDone() bool {
@@ -133,6 +139,9 @@ func (r *requests) read() error {
 			return r.own(mysqlwire.OutOfOrder.With("a packet is empty or out of order"))
 		}
 		if n == 0 && size > smallCommand {
+			r.Idle.Begin() // it may arrive slowly
+			defer r.Idle.End()
+
 			first, err := r.in.Peek(1)
 			if err == nil && isStatement(first[0]) {
 				r.beginReceiving()
@@ -200,6 +209,10 @@ func (r *requests) pass(ctx context.Context) error {
 	}
 
 	c := &call{answer: kind.answer, next: r.next, done: make(chan struct{})}
+	if r.packets[0] != comPing {
+		c.idle = r.Idle
+		c.idle.Begin()
+	}
 	if len(r.packets) > smallCommand {
 		c.written = make(chan struct{})
 		defer close(c.written)
@@ -241,7 +254,7 @@ func (r *requests) pass(ctx context.Context) error {
 	}
 
 	if c.answer == noAnswer {
-		close(c.done)
+		c.markDone()
 		return r.send()
 	}
 	select {

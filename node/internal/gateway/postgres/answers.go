@@ -99,7 +99,9 @@ func (a *answers) run() error {
 		switch kind {
 		case 'D': // DataRow
 			rows++
-		case 'd', 'c', 'N', 'A', 'S': // of COPY; notices, notifications and settings come at any time
+		case 'A': // NotificationResponse: a listener is in use, although it sends nothing
+			a.queue.idleTimer.Touch()
+		case 'd', 'c', 'N', 'S': // of COPY; notices and settings come at any time
 		default:
 			if err := a.queue.answer(kind, begin[pgwire.HeaderSize:], rows); err != nil {
 				return err

@@ -50,7 +50,7 @@ func (g *Gateway) Serve(s *gateway.Stream) error {
 	c := &connection{Stream: s, gateway: g, recorder: recording.New(s.Permit)}
 	defer c.recorder.Close()
 	defer func() { g.open.CompareAndDelete(cancelKey{s.Route.Name, string(c.key)}, c) }()
-	c.queue = newQueue(c.recorder, s.Quota)
+	c.queue = newQueue(c.recorder, s.Quota, s.Idle)
 	in := newInbox(s.Permit.Context(), s.Quota)
 	c.requests = requests{inbox: in, recorder: c.recorder, queue: c.queue, content: s.Permit.RecordsContent(),
 		meter: meter{quota: s.Quota}}
@@ -59,7 +59,11 @@ func (g *Gateway) Serve(s *gateway.Stream) error {
 	filling.Go(func() { in.fill(s.Client) })
 	defer filling.Wait()
 	defer c.stopReading()
-	if err := c.open(); err != nil || c.server == nil {
+
+	s.Idle.Begin()
+	err := c.open()
+	s.Idle.End()
+	if err != nil || c.server == nil {
 		return c.tell(err)
 	}
 	return c.relay()
@@ -143,6 +147,8 @@ func (c *connection) tell(err error) error {
 	var own *refusal
 	var known told
 	switch ended := c.Permit.Err(); {
+	case gateway.IsIdleTimeout(ended):
+		err, message = ended, pgwire.Fatal(pgwire.IdleSessionTimeout, c.Refusal(ended))
 	case ended != nil:
 		err, message = ended, pgwire.Fatal(pgwire.AdminShutdown, c.Refusal(ended))
 	case errors.As(err, &known):

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/wire/pgwire"
+	"github.com/iapmesh/iapmesh/node/internal/gateway"
 	"github.com/iapmesh/iapmesh/node/internal/recording"
 )
 
@@ -33,7 +34,8 @@ type request struct {
 // queue matches answers with requests, which the database serves in order, and records the results. See
 // https://www.postgresql.org/docs/18/protocol-flow.html.
 type queue struct {
-	recorder *recording.Recorder
+	recorder  *recording.Recorder
+	idleTimer *gateway.IdleTimer
 
 	mu       sync.Mutex
 	changed  sync.Cond
@@ -47,6 +49,7 @@ type queue struct {
 	parses   int             // among waiting
 	pauses   int             // cancel requests on their way to the database
 	watch    *cancelWatch    // nil: no cancel request waits for its outcome
+	busy     bool            // see setBusy
 	closed   bool
 
 	meter                         meter
@@ -55,8 +58,8 @@ type queue struct {
 	statementBytes, preparedBytes int
 }
 
-func newQueue(r *recording.Recorder, quota quota) *queue {
-	q := &queue{recorder: r, prepared: map[string]text{}, meter: meter{quota: quota}}
+func newQueue(r *recording.Recorder, quota quota, idle *gateway.IdleTimer) *queue {
+	q := &queue{recorder: r, idleTimer: idle, prepared: map[string]text{}, meter: meter{quota: quota}}
 	q.changed.L = &q.mu
 	return q
 }
@@ -64,6 +67,11 @@ func newQueue(r *recording.Recorder, quota quota) *queue {
 func (q *queue) add(r request) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
+
+	if q.doesWork(r) {
+		q.setBusy(true)
+	}
+
 	r.memory = 0
 	if r.statement != nil && r.statement != q.added {
 		r.memory, q.added = statementSize+len(r.statement.sql), r.statement
@@ -310,6 +318,10 @@ func (q *queue) advance() error {
 		default:
 			q.abandon(s, "skipped")
 		}
+	}
+
+	if len(q.waiting) == 0 {
+		q.setBusy(false)
 	}
 	return q.count()
 }

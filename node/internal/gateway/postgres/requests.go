@@ -98,6 +98,11 @@ func (r *requests) copyData(size int64) error {
 
 // take reads a message, and holds it unless a cancel request has made it void.
 func (r *requests) take(kind byte, size int64) error {
+	if size > maxKeepAlive { // it may arrive slowly
+		r.queue.idleTimer.Begin()
+		defer r.queue.idleTimer.End()
+	}
+
 	var rest int64 // of long parameters, which are not held
 	if kind == 'B' || kind == 'F' {
 		rest = max(0, size-maxHeld)
@@ -246,7 +251,7 @@ func (r *requests) bindAnother(name string, parsed *statement) *statement {
 			detail["prepared_by"], detail["sql"] = prepared.number, prepared.sql
 		}
 		s = r.add(sqllog.Statement, sqllog.Flag(detail, prepared.masked))
-		s.masked = prepared.masked
+		s.masked, s.empty = prepared.masked, prepared.empty
 		s.name, s.sql, s.private = name, prepared.sql, prepared.secret || prepared.number == ""
 	}
 	if r.portal != "" {
@@ -277,6 +282,7 @@ func (r *requests) withText(event, name, sql string) *statement {
 	s := r.next()
 	text := r.masking.Mask(sqlmask.PostgreSQL, sql)
 	s.secret, s.masked = text.Private, text.Masked()
+	s.empty = len(sql) <= maxKeepAlive && sqlmask.IsEmpty(sqlmask.PostgreSQL, sql)
 	s.name, s.sql, s.private = name, sqllog.Clip(text.SQL, sqllog.MaxDetail), s.secret
 	detail := sqllog.Flag(map[string]string{"statement": s.number}, s.masked)
 	if name != "" {

@@ -15,6 +15,7 @@ type text struct {
 	sql    string // its beginning
 	secret bool   // the message of an error could repeat a password
 	masked bool   // the literals of sql are masked
+	empty  bool   // it runs nothing: a keep-alive
 }
 
 // statement is what has one number in the audit log.

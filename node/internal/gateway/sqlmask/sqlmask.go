@@ -162,3 +162,16 @@ func isOneOf(word string, words ...string) bool {
 	}
 	return false
 }
+
+// IsEmpty reports whether a text has only white space, comments and semicolons.
+func IsEmpty(d Dialect, sql string) bool {
+	steps := budgetFor(sql)
+	l := lexer{reading: reading{dialect: d, budget: &steps}, sql: sql}
+
+	for {
+		t := l.next()
+		if t.kind != comment && sql[t.start:t.end] != ";" {
+			return t.kind == endOfText && !steps.isExhausted()
+		}
+	}
+}

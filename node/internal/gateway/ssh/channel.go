@@ -111,6 +111,9 @@ type side struct {
 
 // join opens the channel at the other side, and then accepts it.
 func (ch *channel) join(asked ssh.NewChannel) (user, server side, ok bool) {
+	ch.Idle.Begin()
+	defer ch.Idle.End()
+
 	admit, other, asking, answering := ch.admit, ssh.Conn(ch.upstream), &user, &server
 	if ch.byServer {
 		admit, other, asking, answering = ch.admitOffered, ch.downstream, &server, &user
@@ -225,6 +228,9 @@ func (ch *channel) request(r *ssh.Request) {
 			r.Type, r.Payload, pass = keepAlive, nil, true
 		}
 	}
+	if pass && r.Type != keepAlive {
+		ch.Idle.Touch()
+	}
 	if pass && size.Columns > 0 && size.Rows > 0 {
 		if err := ch.recorder.Resize(int(size.Columns), int(size.Rows)); err != nil {
 			ch.fail(err)
@@ -292,12 +298,22 @@ func (ch *channel) copy(to sink, from *source, recording io.Writer) bool {
 		if ended := ch.ended() != nil; ended || n == 0 && err != nil {
 			return !ended
 		}
-		if _, err := recording.Write(buffer[:n]); err != nil {
-			ch.stop(err)
-			return false
-		}
-		if _, err := to.Write(buffer[:n]); err != nil {
+		if !ch.forward(to, buffer[:n], recording) {
 			return false
 		}
 	}
+}
+
+// forward records data and passes it on, and reports whether that worked. The connection is not idle while
+// the data waits for the audit log or for a slow receiver.
+func (ch *channel) forward(to sink, data []byte, recording io.Writer) bool {
+	ch.Idle.Begin()
+	defer ch.Idle.End()
+
+	if _, err := recording.Write(data); err != nil {
+		ch.stop(err)
+		return false
+	}
+	_, err := to.Write(data)
+	return err == nil
 }

@@ -30,6 +30,9 @@ const (
 
 // run records a request that starts a program, and then passes it on.
 func (ch *channel) run(r *ssh.Request, text string) {
+	ch.Idle.Begin()
+	defer ch.Idle.End()
+
 	event, isSFTP := r.Type, r.Type == "subsystem" && text == "sftp"
 	if event == "exec" {
 		event = "command"

@@ -102,7 +102,9 @@ func (c *connection) line(format string, args ...any) string {
 }
 
 func (c *connection) serve() error {
+	c.Idle.Begin()
 	user, err := c.accept()
+	c.Idle.End()
 	if user == nil {
 		return err
 	}
@@ -119,6 +121,7 @@ func (c *connection) serveRequests(requests <-chan *ssh.Request) {
 	for r := range requests {
 		c.fromUser.while(func() {
 			if r.Type == listenRequest || r.Type == cancelRequest || r.Type == socketRequest {
+				c.Idle.Touch()
 				_ = r.Reply(c.listen(r))
 				return
 			}

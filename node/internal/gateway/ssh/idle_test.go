@@ -1,0 +1,77 @@
+package ssh_test
+
+import (
+	"io"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"golang.org/x/crypto/ssh"
+
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/node/internal/gate"
+)
+
+func TestIdleTimeout(t *testing.T) {
+	t.Parallel()
+	const timeout = 15 * time.Minute
+	for name, activity := range map[string]func(l *link, user, server end){
+		"input":          func(_ *link, user, _ end) { _, _ = io.WriteString(user, "a") },
+		"output":         func(_ *link, _, server end) { _, _ = io.WriteString(server, "a") },
+		"resize":         func(l *link, user, server end) { l.passes(user, server, "window-change", size(80, 24)) },
+		"silent command": func(l *link, _, _ end) { l.runs(false) },
+		"slow download through a forwarded port": func(l *link, _, _ end) {
+			user, server := l.open("direct-tcpip", target("db", 1))
+			data := make([]byte, 3<<20) // more than the user's window
+			_, _ = server.Write(data)
+			time.Sleep(time.Hour)
+			_, err := io.ReadFull(user, data)
+			must.Do(l.t, err)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				l := newLink(t)
+				l.stream.Route.SSH.Forward = true
+				l.stream.Idle = gate.NewIdleTimer(l.end)
+				l.stream.Idle.SetTimeout(timeout)
+				must.Do(t, l.connect("deploy"))
+				go ssh.DiscardRequests(l.requests)
+				user, server := l.runs(true)
+
+				time.Sleep(time.Minute)
+				activity(l, user, server)
+
+				time.Sleep(timeout - time.Second)
+				l.sendsKeepAlives(user, server)
+
+				time.Sleep(2 * time.Second)
+				if l.Err() == nil {
+					t.Fatal("the idle connection is still open")
+				}
+				if got := all(user.Stderr()); !strings.Contains(got, "15 minutes of inactivity") {
+					t.Errorf("the user reads %q", got)
+				}
+			})
+		})
+	}
+}
+
+// sendsKeepAlives sends global and channel keep-alives from both sides. Each must get a reply.
+func (l *link) sendsKeepAlives(user, server end) {
+	l.t.Helper()
+	go ssh.DiscardRequests(server.requests)
+
+	for _, name := range []string{"keepalive@openssh.com", "keepalive@lag.net", "winadj@putty.projects.tartarus.org"} {
+		for _, conn := range []ssh.Conn{l.user, l.server} {
+			_, _, err := conn.SendRequest(name, true, nil)
+			must.Do(l.t, err)
+		}
+		for _, channel := range []end{user, server} {
+			_, err := channel.SendRequest(name, true, nil)
+			must.Do(l.t, err)
+		}
+	}
+}
