@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/coder/websocket"
 
@@ -19,8 +20,9 @@ func TestConnectionsBehindNAT(t *testing.T) {
 	plant := mesh.AddNodeWith("plant", nodetest.NodeOptions{DialOut: true})
 	server := mesh.Serve(http.NotFoundHandler()).Listener.Addr().String()
 	_, port, _ := net.SplitHostPort(server)
-	mesh.Apply("{kind: Route, name: press, hosts: [" + nodetest.EchoHost + "], identity_providers: [dev], " +
-		"upstreams: [{url: 'tcp://" + server + "', region: plant}], allow: [{authenticated: true}]}")
+	route := "{kind: Route, name: press, hosts: [" + nodetest.EchoHost + "], identity_providers: [dev], " +
+		"upstreams: [{url: 'tcp://" + server + "', region: plant}], allow: [{authenticated: true}]"
+	mesh.Apply(route + "}")
 	client := eu.SignIn("ana@example.com").Client(func(ctx context.Context) (net.Conn, error) {
 		return new(net.Dialer).DialContext(ctx, "tcp", eu.Config().Listen.Proxy)
 	})
@@ -75,6 +77,28 @@ func TestConnectionsBehindNAT(t *testing.T) {
 	line.eventually([]string{"ana@example.com was allowed", "action=connection.end"},
 		"audit", "query", "--request", id)
 	line.eventually([]string{"ana@example.com", "press"}, "explain", short)
+
+	// The private proxy enforces an idle timeout, and its reason reaches the user through the public proxy.
+	const idle = "ended by the idle timeout after 1 second of inactivity"
+	unused, resp, err := websocket.Dial(t.Context(), eu.URL(nodetest.EchoHost, "/.iapmesh/tcp/"+port),
+		&websocket.DialOptions{HTTPClient: client})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer unused.CloseNow()
+	id = resp.Header.Get("X-Request-Id")
+
+	mesh.Apply(route + ", idle_timeout: 1s}")
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	for err == nil { // skip keep-alives
+		_, _, err = unused.Read(ctx)
+	}
+	if !strings.Contains(err.Error(), idle) {
+		t.Errorf("the idle user reads: %v", err)
+	}
+	line.eventually([]string{"later, the connection was " + idle}, "query", "audit", "--request", id)
+	line.eventually([]string{"the connection was " + idle}, "explain", id)
 
 	plant.Stop()
 	line.says(1, "no response from plant-1 (plant)", "", "get", "connections")

@@ -53,6 +53,8 @@ var frozenPhrases = []struct{ file, phrase, use string }{
 	{"node/internal/gate/decide.go", "stale: ", "explain, as prefix of an audit reason"},
 	{"node/internal/gate/gate.go", "the session is of identity provider",
 		"explain, as prefix of an audit reason"},
+	{"node/internal/gate/idle.go", "ended by the idle timeout",
+		"explain, the CLI and the console, as prefix of an audit reason"},
 	{"node/internal/grants/answer.go", "a request can be approved, refused or withdrawn",
 		"proxies, to detect an older leader"},
 	{"node/internal/grants/leader.go", "iapmesh get memberships ",

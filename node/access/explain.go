@@ -245,9 +245,21 @@ func (x *explaining) choose(records []Record) {
 			}
 		}
 	}
+	x.noteIdleTimeoutElsewhere()
 	if x.present.doubted(x.Record.Node) {
 		x.note("%s wrote this record and is now revoked or quarantined. If that node was compromised, the "+
 			"record may be forged.", x.nodeName(x.Record.Node))
+	}
+}
+
+// noteIdleTimeoutElsewhere covers a relayed connection: only the node at the server records the idle timeout.
+func (x *explaining) noteIdleTimeoutElsewhere() {
+	for _, r := range x.Others {
+		if r.Kind == audit.KindOutcome && r.Node != x.Record.Node &&
+			strings.HasPrefix(r.Reason, "ended by the idle timeout") {
+			x.note("%s recorded that the connection was %s", x.nodeName(r.Node), short(r.Reason))
+			return
+		}
 	}
 }
 
@@ -380,7 +392,11 @@ func (x *explaining) headline(why string) {
 		x.Headline = fmt.Sprintf("%s was denied access to %s: %s", who, what, why)
 	default:
 		x.Headline = fmt.Sprintf("%s was allowed to access %s: %s", who, what, why)
-		if end := x.outcome(); end != nil && end.Reason != "" {
+		switch end := x.outcome(); {
+		case end == nil || end.Reason == "":
+		case strings.HasPrefix(end.Reason, "ended by the idle timeout"):
+			x.note("Later, the connection was %s", short(end.Reason))
+		default:
 			x.Headline = fmt.Sprintf("%s was allowed to access %s, but the request failed: %s", who, what,
 				short(end.Reason))
 		}

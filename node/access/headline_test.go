@@ -2,6 +2,7 @@ package access
 
 import (
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/iapmesh/iapmesh/audit"
@@ -31,5 +32,28 @@ func TestAnExplanationSaysWhoEndedAConnection(t *testing.T) {
 	want := []string{"Later, the connection was ended by admin/eve: why"}
 	if x.Record.ID != "login" || !slices.Equal(x.Notes, want) {
 		t.Errorf("of record %s: %q", x.Record.ID, x.Notes)
+	}
+}
+
+func TestExplanationOfIdleTimeoutIsNoFailure(t *testing.T) {
+	t.Parallel()
+	const reason = "ended by the idle timeout after 15 minutes of inactivity"
+	decision := audit.ID{Node: "near", Seq: 1}
+
+	for node, want := range map[string]string{
+		"near": "Later, the connection was " + reason,
+		"far":  "far recorded that the connection was " + reason,
+	} {
+		x := &explaining{present: new(present), Explanation: &Explanation{Allowed: true}}
+		x.choose([]Record{
+			{ID: decision.String(), Record: audit.Record{Kind: audit.KindDecision, Decision: audit.Allow, Node: "near"}},
+			{ID: "outcome", Record: audit.Record{Kind: audit.KindOutcome, Reason: reason, Node: node,
+				DecisionID: audit.ID{Node: node, Seq: 1}}},
+		})
+		x.headline("a rule allows it")
+
+		if !slices.Equal(x.Notes, []string{want}) || strings.Contains(x.Headline, "failed") {
+			t.Errorf("closed by %s: %q, with notes %q", node, x.Headline, x.Notes)
+		}
 	}
 }

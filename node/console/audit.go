@@ -403,6 +403,8 @@ func answerOf(e *entry) cell {
 	case r.Decision != audit.Allow:
 	case lasts && e.status() >= http.StatusMultipleChoices:
 		c = cell{State: warning, Text: "Allowed, not connected", Small: clip(failure)}
+	case lasts && strings.HasPrefix(failure, "ended by the idle timeout"):
+		c = cell{State: good, Text: "Allowed, closed when idle", Small: clip(failure)}
 	case lasts && failure != "":
 		c = cell{State: warning, Text: "Allowed, then closed", Small: clip(failure)}
 	case failure != "": // it failed, or was cut

@@ -85,7 +85,11 @@ func TestAConnectionIsOneRowInTheWordsOfItsProtocol(t *testing.T) {
 	closed := audit.Record{Status: 101, DurationMS: 49_300}
 	commands, cut := closed.With("commands", "3"), closed
 	cut.Reason = "denied by policy"
+	idle := closed
+	idle.Reason = "ended by the idle timeout after 30 seconds of inactivity"
 	cases := map[string][]access.Record{
+		"SSH as idle, 49 s | Allowed, closed when idle": connection("ssh", "idle", audit.Allow, idle, "a", "b"),
+
 		"SSH as deploy, 49 s, 3 commands | Allowed": connection("ssh", "deploy", audit.Allow, commands, "a"),
 		"SSH as far, 49 s, 3 commands | Allowed":    connection("ssh", "far", audit.Allow, commands, "a", "b"),
 		"SSH as open | Allowed":                     connection("ssh", "open", audit.Allow, audit.Record{}, "a"),

@@ -76,6 +76,8 @@ func summaryOf(records []audit.Record) string {
 			return fmt.Sprintf("%s was refused at %s: %s", who, where, r.Reason)
 		case r.Decision == audit.Allow:
 			text = fmt.Sprintf("%s was allowed at %s: %s", who, where, cmp.Or(r.Reason, string(r.Kind)))
+		case r.Kind == audit.KindOutcome && text != "" && strings.HasPrefix(r.Reason, "ended by the idle timeout"):
+			return text + "; later, the connection was " + r.Reason
 		case r.Kind == audit.KindOutcome && text != "" && r.Reason != "":
 			return fmt.Sprintf("%s; but the response was %d: %s", text, r.Status, r.Reason)
 		}
