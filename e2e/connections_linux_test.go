@@ -1,6 +1,9 @@
 package e2e_test
 
 import (
+	"errors"
+	"fmt"
+	"os"
 	"regexp"
 	"strings"
 
@@ -28,7 +31,7 @@ func (s *sshStory) isEndedByAnAdministrator() {
 		"delete", "connection", strings.Fields(s.Run("get", "connections", "-o", "name"))[0], "--reason", "no forwarding today")
 }
 
-// isEndedByAnAdministrator has psql wait for a statement.
+// isEndedByAnAdministrator has psql wait for a statement, which first outlasts an idle timeout.
 func (s *postgresStory) isEndedByAnAdministrator() {
 	s.t.Helper()
 	psql, out := s.ana.command(postgresHost, `psql -XAt -U reader -c 'SELECT pg_sleep(1000)'`), &harness.Output{}
@@ -42,6 +45,7 @@ func (s *postgresStory) isEndedByAnAdministrator() {
 	if row == nil { // the first is the newest
 		s.t.Fatalf("psql is not listed:\n%s", listed)
 	}
+	s.ana.isClosedWhenIdle("psql -XAt -U reader -v VERBOSITY=verbose", "FATAL:  57P05: "+idleMessage)
 	s.mesh.Run("delete", "connection", row[1], "--reason", "it blocks the release")
 	s.awaitSleepers(0)
 	_ = psql.Wait() // it fails
@@ -50,15 +54,74 @@ func (s *postgresStory) isEndedByAnAdministrator() {
 	}
 }
 
-// isEndedByAnAdministrator has mysql wait for a statement.
+// isEndedByAnAdministrator has mysql wait for a statement, which first outlasts an idle timeout.
 func (s *mysqlStory) isEndedByAnAdministrator() {
 	s.t.Helper()
 	cmd, _, out := s.runsEndless("mysql", "")
 	newest := strings.Fields(s.mesh.Run("get", "connections", "-o", "name"))[0]
+	s.ana.isClosedWhenIdle("mysql -u reader -Nn --skip-reconnect", "ERROR 4031")
 	s.mesh.Run("delete", "connection", newest, "--reason", "it blocks the release")
 	s.awaitEndless(0)
 	_ = cmd.Wait() // it fails
 	if err := harness.Contains(out.String(), "iapmesh: An administrator has ended the connection: it blocks the release"); err != nil {
 		s.t.Error(err)
+	}
+}
+
+// The idle timeout is turned on only after a client has connected, so a slow client cannot run into it early.
+const (
+	idleTimeout = "idle_timeout: 2s\n"
+	idleReason  = "ended by the idle timeout after 2 seconds of inactivity"
+	idleMessage = "iapmesh: The connection was " + idleReason
+)
+
+// closesIdleShell has ssh send keep-alives more often than the timeout.
+func (s *sshStory) closesIdleShell() {
+	s.t.Helper()
+	term := s.opensTerminal("ssh -o ServerAliveInterval=1 -o ServerAliveCountMax=300 " + deploy)
+	term.shows("$ ")
+
+	resources, err := os.ReadFile(s.dir + "/route.yaml")
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	s.applies(idleTimeout + string(resources))
+	term.shows(idleMessage)
+	s.applies(string(resources))
+
+	s.ConsoleFinds("q=ana@example.com", "Allowed, closed when idle", idleReason)
+}
+
+// isClosedWhenIdle leaves a client at its prompt until the timeout. Its next statement must fail with want.
+func (u *databaseUser) isClosedWhenIdle(client, want string) {
+	t, mesh := u.db.t, u.db.mesh
+	t.Helper()
+	cmd, out := u.command(databaseHost, client), &harness.Output{}
+	cmd.Stdout, cmd.Stderr = out, out
+	shows := func(text string) {
+		t.Helper()
+		harness.Eventually(t, harness.DoneWithin, "the user reads "+text, func() error {
+			return harness.Contains(out.String(), text)
+		})
+	}
+
+	resources, readErr := os.ReadFile(mesh.Dir + "/orders.yaml")
+	input, err := cmd.StdinPipe()
+	if err = errors.Join(readErr, err, cmd.Start()); err != nil {
+		t.Fatal(err)
+	}
+	fmt.Fprintln(input, "SELECT 'at the prompt';")
+	shows("at the prompt")
+
+	harness.WriteFile(t, mesh.Dir+"/idle.yaml", idleTimeout+string(resources))
+	mesh.Run("apply", "-f", "idle.yaml", "--wait")
+	shows("the node closed the connection: " + idleReason)
+	mesh.Run("apply", "-f", "orders.yaml", "--wait")
+
+	fmt.Fprintln(input, "SELECT 1;")
+	input.Close()
+	_ = cmd.Wait() // it fails
+	if err := harness.Contains(out.String(), want); err != nil {
+		t.Error(err)
 	}
 }

@@ -42,6 +42,7 @@ func TestSSH(t *testing.T) {
 	s.servesParamiko()
 	s.asksForAnAccount()
 	s.isEndedByAnAdministrator()
+	s.closesIdleShell()
 	s.isCheckedByDoctor()
 
 	s.ConsoleFinds("q=ana@example.com", "SSH as deploy, ", " 1 command", "SSH as root")
