@@ -21,6 +21,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/identity"
 	"github.com/iapmesh/iapmesh/node/internal/diskwatch"
 	"github.com/iapmesh/iapmesh/node/internal/optional"
+	"github.com/iapmesh/iapmesh/node/internal/searchlog"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -55,7 +56,7 @@ func (a *assembly) collect(admins *grpc.Server) error {
 	}
 	auditLogServer := newGRPC(maxNodeMessage, grpc.KeepaliveParams(auditKeepalive()))
 	iapmeshv1.RegisterAuditIngestServiceServer(auditLogServer, aggregator)
-	iapmeshv1.RegisterAuditServiceServer(admins, aggregator)
+	iapmeshv1.RegisterAuditServiceServer(admins, a.newAuditLogForAdmins())
 	iapmeshv1.RegisterAuditIndexServiceServer(admins, collect.IndexService{Aggregator: aggregator})
 	iapmeshv1.RegisterAuditServiceServer(auditLogServer, auditLogForControl{assembly: a})
 	iapmeshv1.RegisterRecordingServiceServer(admins, recordingsForOwners{assembly: a,
@@ -181,6 +182,19 @@ func (a *assembly) nearAggregators(v *state.View) []*keyring.Node {
 type auditLog struct {
 	spool *spool.Spool
 	disk  *diskwatch.Disk
+	now   func() time.Time
+
+	searches *searchlog.Queue // served by this node, and not recorded yet
+	reported searchlog.Merger // searches that aggregators have reported to this node
+}
+
+var _ searchlog.Recorder = (*auditLog)(nil)
+
+// RecordSearch records a search at this node's console, as soon as the spool has room.
+func (t *auditLog) RecordSearch(s searchlog.Search) {
+	t.searches.Add(s, func(ctx context.Context) error {
+		return t.Record(context.WithoutCancel(ctx), s.Record(t.now()))
+	})
 }
 
 // Record appends a record and waits for it, but not for a disk that hangs.
@@ -256,11 +270,13 @@ func (a *assembly) record(context.Context) error {
 		return err
 	}
 	a.closers = append(a.closers, func() { _ = s.Close() })
-	a.spool, a.auditLog = s, &auditLog{s, a.disks.spool}
+	a.spool, a.auditLog = s, &auditLog{spool: s, disk: a.disks.spool, now: a.env.Now}
+	a.auditLog.searches = searchlog.NewQueue(searchlog.Config{Gap: a.auditLog.Gap, Logger: a.logger,
+		Registerer: a.registry})
 	a.refusals = spool.NewRefusals(s, a.logger)
 	// The spool ends after everything that records.
 	a.ground = append(a.ground, part{"spool", s.Run})
-	a.base = append(a.base, part{"refusals", a.refusals.Run})
+	a.base = append(a.base, part{"refusals", a.refusals.Run}, part{"audit searches", a.auditLog.searches.Run})
 	return nil
 }
 

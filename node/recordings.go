@@ -3,21 +3,60 @@ package node
 import (
 	"cmp"
 	"context"
+	"crypto/rand"
+	"fmt"
 	"strings"
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/audit/collect"
+	"github.com/iapmesh/iapmesh/cluster/leaderclient"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
+	"github.com/iapmesh/iapmesh/node/internal/searchlog"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// recordReadingWithin is how long an aggregator looks for a control node that records a reading.
-const recordReadingWithin = 8 * time.Second
+// Only control nodes may write records about administrators (audit.WhoWrites), so an aggregator reports its
+// readers to a control node. A session recording is not served without that record. A search is, and its
+// record waits.
+
+const (
+	// recordReadingWithin is how long an aggregator looks for a control node that records a reading.
+	recordReadingWithin = 8 * time.Second
+	// reportSearchWithin is how long one control node may take to record a search before the next is asked.
+	reportSearchWithin = 5 * time.Second
+)
+
+// readerName returns the name by which an aggregator reports an administrator. See resolveReader.
+func readerName(by control.Administrator) string {
+	return strings.TrimPrefix(by.Name, "admin/")
+}
+
+// resolveReader finds the administrator behind a readerName in this node's view. A revoked administrator is
+// found without a role, because the report of a search can arrive after the revocation.
+func (a *assembly) resolveReader(name string) (by control.Administrator, found bool) {
+	for _, admin := range a.source.Load().Keyring.Admins {
+		if admin.Name != name {
+			continue
+		}
+
+		by.Name, found = "admin/"+name, true
+		if admin.RevokedAt.IsZero() {
+			by.Role = admin.Role
+		}
+	}
+	return by, found
+}
+
+func actorOf(by control.Administrator) audit.Actor {
+	return audit.Actor{Subject: by.Name, Email: by.Email, SessionID: by.SessionID}
+}
 
 // admitOwner goes by the newest view, as a stream that lasts must.
 func (a *assembly) admitOwner(ctx context.Context) error {
@@ -52,21 +91,135 @@ func (s recordingsForOwners) ReadRecording(
 
 // recordReading asks another node if this one may write no record of kind admin (audit.WhoWrites).
 func (a *assembly) recordReading(ctx context.Context, by control.Administrator, request string) error {
-	r := collect.RecordOfReading(audit.Actor{Subject: by.Name, Email: by.Email, SessionID: by.SessionID},
-		request, a.env.Now())
+	r := collect.RecordOfReading(actorOf(by), request, a.env.Now())
 	a.logger.Info("an owner reads a recording", "by", by.Name, "request_id", r.Detail["request"])
 	if a.config.HasRole(keyring.RoleControl) {
 		return a.auditLog.Record(ctx, r)
 	}
 	ctx, cancel := context.WithTimeout(ctx, recordReadingWithin)
 	defer cancel()
-	req := &iapmeshv1.RecordReadingRequest{Admin: strings.TrimPrefix(by.Name, "admin/"),
-		RequestId: r.Detail["request"]}
+	req := &iapmeshv1.RecordReadingRequest{Admin: readerName(by), RequestId: r.Detail["request"]}
 	return a.link.CallConn(ctx,
 		func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 			_, err := iapmeshv1.NewReadingServiceClient(conn).RecordReading(ctx, req, o...)
 			return err
 		})
+}
+
+// auditLogForAdmins serves AuditService to administrators, and records each call. Consoles do that
+// themselves.
+type auditLogForAdmins struct {
+	iapmeshv1.UnimplementedAuditServiceServer
+	assembly *assembly
+	// controlNodes is separate from the node's link, which holds calls back while there is no leader.
+	controlNodes *leaderclient.Client
+}
+
+func (a *assembly) newAuditLogForAdmins() auditLogForAdmins {
+	client := &leaderclient.Client{Dialer: a.dialer, Leader: a.engine.Leader, ControlNodes: a.controlNodes}
+	a.closers = append(a.closers, client.Close)
+	return auditLogForAdmins{assembly: a, controlNodes: client}
+}
+
+// Query implements AuditService.
+func (s auditLogForAdmins) Query(
+	req *iapmeshv1.QueryRequest, stream iapmeshv1.AuditService_QueryServer,
+) error {
+	if err := s.record(stream.Context(), audit.ActionSearch, req); err != nil {
+		return err
+	}
+	return s.assembly.collector.Query(req, stream)
+}
+
+// Fetch implements AuditService.
+func (s auditLogForAdmins) Fetch(
+	req *iapmeshv1.FetchRequest, stream iapmeshv1.AuditService_FetchServer,
+) error {
+	if err := s.record(stream.Context(), audit.ActionExport, req); err != nil {
+		return err
+	}
+	return s.assembly.collector.Fetch(req, stream)
+}
+
+// Summarize implements AuditService.
+func (s auditLogForAdmins) Summarize(
+	ctx context.Context, req *iapmeshv1.SummarizeRequest,
+) (*iapmeshv1.SummarizeResponse, error) {
+	if err := s.record(ctx, audit.ActionSummarize, req); err != nil {
+		return nil, err
+	}
+	return s.assembly.collector.Summarize(ctx, req)
+}
+
+// record queues the record of a call. It fails only if the caller is not an administrator.
+func (s auditLogForAdmins) record(ctx context.Context, action string, call proto.Message) error {
+	a := s.assembly
+	by, err := a.callerAdmin(ctx)
+	if err != nil {
+		return err
+	}
+
+	search := searchlog.Search{By: actorOf(by), Time: a.env.Now(), Action: action,
+		Filter: searchlog.Filter(call)}
+	req := &iapmeshv1.RecordReadingRequest{Admin: readerName(by), Search: &iapmeshv1.AuditSearch{
+		Id: rand.Text(), Time: timestamppb.New(search.Time), Action: action, Filter: search.Filter}}
+
+	a.auditLog.searches.Add(search, func(ctx context.Context) error { return s.report(ctx, req) })
+	return nil
+}
+
+// report has any control node record a search. All aggregators prefer the leader, so that it can merge their
+// reports of the same search.
+func (s auditLogForAdmins) report(ctx context.Context, req *iapmeshv1.RecordReadingRequest) error {
+	a := s.assembly
+	recordedLocally := func() bool {
+		return a.control != nil && a.writeSearch(ctx, a.id.NodeID, req) == nil
+	}
+	if leader, _ := a.engine.Leader(); leader == a.id.NodeID && recordedLocally() {
+		return nil
+	}
+
+	limited, cancel := context.WithTimeout(ctx, recordReadingWithin)
+	defer cancel()
+	err := s.controlNodes.CallConn(limited,
+		func(ctx context.Context, conn grpc.ClientConnInterface, _ ...grpc.CallOption) error {
+			ctx, cancel := context.WithTimeout(ctx, reportSearchWithin)
+			defer cancel()
+
+			// Unavailable moves on to the next control node: this one may have a full spool, or run 0.4.
+			if _, err := iapmeshv1.NewReadingServiceClient(conn).RecordReading(ctx, req); err != nil {
+				return fault.ToStatus(fault.New(fault.Unavailable, "record a search: %v", err))
+			}
+			return nil
+		})
+
+	// A control node that is shutting down can no longer call itself.
+	if err != nil && recordedLocally() {
+		return nil
+	}
+	return err
+}
+
+// writeSearch writes the record of a reported search to this control node's spool.
+func (a *assembly) writeSearch(
+	ctx context.Context, aggregator string, req *iapmeshv1.RecordReadingRequest,
+) error {
+	by, found := a.resolveReader(req.Admin)
+	r := searchlog.Search{By: actorOf(by), Time: req.Search.Time.AsTime(), Action: req.Search.Action,
+		Filter: req.Search.Filter}.Record(a.env.Now())
+	if !r.IsSearch() {
+		return fault.New(fault.Invalid, "action %.64q is not a search of the audit log", req.Search.Action)
+	}
+
+	r.Detail["aggregator"] = aggregator
+	if !found { // for example, a restore has removed the administrator since the search
+		r.Detail["unknown_admin"] = fmt.Sprintf("%.256s", req.Admin)
+	}
+
+	return a.auditLog.reported.Record(aggregator, req, func() error {
+		// An appended record cannot be canceled, and a retry would duplicate it.
+		return fault.Wrap(fault.Unavailable, a.auditLog.Record(context.WithoutCancel(ctx), r))
+	})
 }
 
 // readingsForAggregators serves ReadingService on a control node.
@@ -75,7 +228,7 @@ type readingsForAggregators struct {
 	assembly *assembly
 }
 
-// RecordReading implements ReadingService. Only the aggregator has seen the owner's certificate, so the
+// RecordReading implements ReadingService. Only the aggregator has seen the caller's certificate, so the
 // record says whose word it is.
 func (s readingsForAggregators) RecordReading(
 	ctx context.Context, req *iapmeshv1.RecordReadingRequest,
@@ -88,26 +241,23 @@ func (s readingsForAggregators) RecordReading(
 	if !a.trusts(id) || !a.source.Load().Keyring.Node(id).HasRole(keyring.RoleAggregator) {
 		return nil, fault.New(fault.Denied, "node %s is not an aggregator and does not serve recordings", id)
 	}
-	if !isOwner(a.source.Load().Keyring, req.GetAdmin()) {
+
+	if req.GetSearch() != nil {
+		return &iapmeshv1.RecordReadingResponse{}, a.writeSearch(ctx, id, req)
+	}
+
+	by, _ := a.resolveReader(req.GetAdmin())
+	if by.Role != keyring.Owner {
 		return nil, fault.New(fault.Denied, "the mesh has no owner %.64q", req.GetAdmin())
 	}
 	if err := collect.CheckRequestID(req.GetRequestId()); err != nil {
 		return nil, err
 	}
-	by := audit.Actor{Subject: "admin/" + req.GetAdmin()}
-	r := collect.RecordOfReading(by, req.GetRequestId(), a.env.Now())
+
+	r := collect.RecordOfReading(actorOf(by), req.GetRequestId(), a.env.Now())
 	r.Detail["aggregator"] = id
 	if err := a.auditLog.Record(ctx, r); err != nil {
 		return nil, fault.Wrap(fault.Unavailable, err)
 	}
 	return &iapmeshv1.RecordReadingResponse{}, nil
-}
-
-func isOwner(s *keyring.Snapshot, name string) bool {
-	for _, admin := range s.Admins {
-		if admin.Name == name && admin.Role.Includes(keyring.Owner) && admin.RevokedAt.IsZero() {
-			return true
-		}
-	}
-	return false
 }

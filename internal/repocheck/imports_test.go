@@ -132,6 +132,7 @@ var mayImport = map[string][]string{
 		"node/state", fault,
 	},
 	"node/console": {
+		"node/internal/searchlog",
 		"audit", "audit/collect", "internal/auditread", "internal/auditread/recordings",
 		"internal/auditread/replay", "internal/auditread/transcript", "internal/health", "internal/identity",
 		"internal/keyname", "internal/ratelimit", "keyring", "keyring/seal", "node/access",
@@ -261,6 +262,7 @@ var mayImport = map[string][]string{
 	"node/internal/recording":    {"audit", "node/internal/gate", fault},
 	"node/internal/report":       {fault, proto},
 	"node/internal/repost":       {"internal/ratelimit", "node/page", fault},
+	"node/internal/searchlog":    {"audit", proto},
 	"node/internal/seen":         {fault},
 	"node/internal/sessionid":    {},
 	"node/internal/shed":         {},
@@ -334,7 +336,7 @@ var mayImport = map[string][]string{
 	// Layer: assembly.
 	"node": {
 		"internal/fileaccess", "node/internal/expiry",
-		"node/internal/directory", "node/internal/optional",
+		"node/internal/directory", "node/internal/optional", "node/internal/searchlog",
 		"audit", "audit/collect", "audit/export", "audit/spool", "cluster/enroll", "cluster/etcdstore",
 		"cluster/gossip", "cluster/leaderclient", "cluster/peer", "cluster/raftstore", "cluster/replica",
 		"cluster/store", "internal/action", "internal/credential", "internal/fetch", "internal/health",
@@ -363,6 +365,7 @@ var mayImport = map[string][]string{
 		"internal/proclimit", "internal/version", "node",
 	},
 	"cmd/iapmesh/internal/admincmd": {
+		"internal/action",
 		"audit", "cmd/iapmesh/internal/cli", "cmd/iapmesh/internal/cli/clitest", "cmd/iapmesh/internal/setup",
 		"internal/auditread", "internal/health", "internal/identity", "internal/keyname", "internal/profile",
 		"internal/text/strictyaml", "keyring", "node/access", "node/resource", "node/state", fault, proto,

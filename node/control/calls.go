@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // callLimit is how often one node may make a call that writes to the replicated state.
@@ -22,6 +23,10 @@ const (
 	keepSignInEvery = 20 * time.Millisecond
 	keepSignInBurst = 5000
 )
+
+// recordSearch stands for a RecordReading that reports a search. It has its own limit, so that a viewer's
+// searches cannot keep owners from reading recordings.
+const recordSearch = "RecordSearch"
 
 // limitOf lists what nodes can call, and how often. Every node stores all that is written, and each commit
 // costs the leader and its quorum, so a node that was taken over must not write without limit. A call
@@ -48,6 +53,8 @@ func limitOf(call string) (limit callLimit, known bool) {
 		return callLimit{time.Second, 300}, true
 	case "RecordReading": // aggregators alone may; each adds an audit record
 		return callLimit{time.Second, 600}, true
+	case recordSearch: // the same, but never in the spool's reserve
+		return callLimit{20 * time.Millisecond, 2000}, true
 	case "RenewSession": // writes at most what a provider answers
 		return callLimit{}, true
 	case "ServeProvider": // anybody can send such requests to a proxy; other limits apply to what they change
@@ -78,6 +85,10 @@ func (m *MeshServer) Limit(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {
 	call := path.Base(info.FullMethod)
+	if reading, ok := req.(*iapmeshv1.RecordReadingRequest); ok && reading.GetSearch() != nil {
+		call = recordSearch
+	}
+
 	limit, known := limitOf(call)
 	if !known {
 		return nil, fault.ToStatus(fault.New(fault.Denied, "%s: no node may call it: limitOf has no row for it",

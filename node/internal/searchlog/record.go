@@ -1,0 +1,123 @@
+// Package searchlog records who searches and exports the audit log.
+//
+// Unlike access to a session recording, a search is never refused for lack of a record: administrators need
+// the log most during an outage. The record waits in a bounded [Queue] instead.
+//
+// The package leaves it to its callers to authenticate the administrator and to find a control node, which
+// alone may write these records.
+package searchlog
+
+import (
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
+)
+
+// Each field of a filter has its own limit in bytes, so that a long value cannot push out the others.
+const (
+	maxValue  = 256
+	maxList   = 2 << 10
+	maxFilter = 8 << 10
+)
+
+// lateAfter is the delay after which a record also says when the search began.
+const lateAfter = 5 * time.Second
+
+// Search is one search, export or summary of the audit log.
+type Search struct {
+	By       audit.Actor
+	SourceIP string // known only at the console
+	Time     time.Time
+	Action   string // audit.ActionSearch, audit.ActionExport or audit.ActionSummarize
+	Filter   string // from Filter
+}
+
+// Recorder is an audit log that keeps the record of a search until there is room for it. The console looks
+// for this method on its audit log, whose interface is released and cannot change.
+type Recorder interface {
+	RecordSearch(Search)
+}
+
+// Record returns the audit record of the search. The filter is only a detail, so a search for a user, request
+// or key never matches it.
+func (s Search) Record(now time.Time) *audit.Record {
+	detail := map[string]string{"action": s.Action, "filter": phrase.Clip(s.Filter, maxFilter)}
+	if now.Sub(s.Time).Abs() > lateAfter {
+		detail["searched_at"] = s.Time.UTC().Format(time.RFC3339)
+	}
+
+	return &audit.Record{Kind: audit.KindAdmin, Time: now, Actor: s.By, SourceIP: s.SourceIP, Detail: detail}
+}
+
+// Filter describes the fields that are set in a request of AuditService, or returns "all". For example:
+//
+//	user=ana@example.com limit=50 text="drop table"
+func Filter(req proto.Message) string {
+	message := req.ProtoReflect()
+	fields := message.Descriptor().Fields()
+
+	var parts []string
+	for i := range fields.Len() {
+		if field := fields.Get(i); message.Has(field) {
+			parts = append(parts, string(field.Name())+"="+fieldText(field, message.Get(field)))
+		}
+	}
+
+	if len(parts) == 0 {
+		return "all"
+	}
+	return strings.Join(parts, " ")
+}
+
+func fieldText(field protoreflect.FieldDescriptor, value protoreflect.Value) string {
+	switch {
+	case field.IsList() && field.Message() != nil:
+		return strconv.Itoa(value.List().Len())
+	case field.IsList():
+		return listText(value.List())
+	case field.Message() != nil:
+		if stamp, ok := value.Message().Interface().(*timestamppb.Timestamp); ok {
+			return stamp.AsTime().Format(time.RFC3339Nano)
+		}
+		return "set"
+	}
+	return quote(value.String())
+}
+
+func listText(list protoreflect.List) string {
+	var items []string
+	size := 0
+	for i := range list.Len() {
+		item := quote(list.Get(i).String())
+		size += len(item) + 1
+		if size > maxList {
+			items = append(items, fmt.Sprintf("…+%d", list.Len()-i))
+			break
+		}
+		items = append(items, item)
+	}
+
+	return strings.Join(items, ",")
+}
+
+// quote truncates a value, and quotes it if it could pass for several values or has control characters.
+func quote(text string) string {
+	quoted := strconv.Quote(text)
+	switch {
+	case len(quoted) > maxValue:
+		// Searches ignore extra white space, so padding must not displace the words.
+		quoted = strconv.Quote(strings.Join(strings.Fields(text), " "))
+		return phrase.Clip(quoted[:len(quoted)-1], maxValue) + `"`
+	case strings.ContainsAny(quoted, ` ,=\`):
+		return quoted
+	}
+	return text
+}
