@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -347,6 +348,8 @@ type requestPage struct {
 
 // request explains why a request got its answer.
 func (v *visit) request() (*screen, error) {
+	v.recordSearch(audit.ActionSearch, &iapmeshv1.QueryRequest{RequestId: v.r.PathValue("request")})
+
 	v.needsLeader = true
 	mesh, done := v.mesh()
 	defer done()

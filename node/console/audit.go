@@ -123,7 +123,8 @@ func (v *visit) search() (req *iapmeshv1.QueryRequest, words, flags string, err 
 	case audit.Allow, audit.Deny:
 		req.Decision = answer
 		flag("decision", answer)
-	case string(audit.KindAdmin), string(audit.KindRevocation), string(audit.KindSignIn), string(collect.Events):
+	case string(audit.KindAdmin), string(audit.KindRevocation), string(audit.KindSignIn), string(collect.Events),
+		string(collect.Searches):
 		req.Kind = answer
 		flag("kind", answer)
 	}
@@ -167,7 +168,8 @@ func (v *visit) auditLog() (*screen, error) {
 		Export: "Export as CSV", Routes: options(req.Route, "", "All"),
 		Answers: options(query.Get("answer"), "", "Everything", audit.Deny, "Refused", audit.Allow, "Allowed",
 			string(audit.KindSignIn), "Sign-ins", string(audit.KindAdmin), "Changes", string(audit.KindRevocation),
-			"Revocations", string(collect.Events), "Commands and statements"),
+			"Revocations", string(collect.Events), "Commands and statements",
+			string(collect.Searches), "Searches and exports"),
 		Records: &table{Columns: auditColumns}}
 	for _, r := range v.view.Config.Routes {
 		data.Routes = append(data.Routes, options(req.Route, r.Name, r.Name)...)
@@ -188,6 +190,8 @@ func (v *visit) auditLog() (*screen, error) {
 		s.Alert = &note{Class: "urgent", Head: "The search did not run.", Text: sentence(invalid.Error())}
 		return s, nil
 	}
+
+	v.recordSearch(audit.ActionSearch, req)
 	mesh, done := v.searcher(v.view, searchWithin)
 	defer done()
 	if loaded := v.loaded(); !loaded.IsZero() { // a stream only counts what is new
@@ -223,6 +227,9 @@ func (v *visit) auditLog() (*screen, error) {
 	s.Lead = "Each entry is one request or connection. New entries appear within a few seconds."
 	if req.Kind == string(collect.Events) {
 		s.Lead = "Each entry is one command or statement. Terminal output is in the session recording."
+	}
+	if req.Kind == string(collect.Searches) {
+		s.Lead = "Each entry is one search or export of the audit log."
 	}
 	if found.Matches > 0 {
 		s.Lead = "Based on " + count(found.Matches, "record") + ". " + s.Lead

@@ -17,6 +17,8 @@ func actionSentence(r *audit.Record) (text string) {
 		length = phrase.Duration(parsed)
 	}
 	switch d["action"] {
+	case audit.ActionSearch, audit.ActionExport, audit.ActionSummarize:
+		text = "Filter: " + d["filter"]
 	case "connection.end":
 		text = "The connection was from " + user + " to " + d["route"] + "."
 	case "access.end", "access.withdraw":
@@ -58,6 +60,9 @@ var actionWords = map[string]string{ // never written
 	"admin.revoke":              "Revoked an administrator",
 	"apply":                     "Applied a configuration",
 	"audit.accept-loss":         "Accepted a loss of audit records",
+	"audit.export":              "Exported or verified the audit log",
+	"audit.search":              "Searched the audit log",
+	"audit.summarize":           "Counted audit records",
 	"ca.activate":               "Activated a new CA",
 	"ca.prepare":                "Prepared a new CA",
 	"ca.prune":                  "Removed an old CA",

@@ -7,6 +7,7 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/auditread"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/access"
@@ -36,6 +37,7 @@ func (v *visit) exportAuditLog() {
 	mesh, done := v.searcher(v.view, searchWithin)
 	defer done()
 	req.Limit = maxExport
+	v.recordSearch(audit.ActionExport, req)
 	found, err := mesh.Search(v.r.Context(), req)
 	if err != nil {
 		v.fail(err)

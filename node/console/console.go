@@ -95,6 +95,7 @@ type Console struct {
 	signIns  *prometheus.CounterVec
 
 	providerAnswers providerAnswers
+	searched        recentPages // whose search of the audit log is recorded
 
 	sources   ratelimit.Limiter // of steps of a sign-in
 	callbacks chan struct{}     // one place for each that is being read

@@ -244,6 +244,8 @@ const proofReading = "proof"
 
 // beginProof has this node fetch and verify the whole log. It changes nothing, so viewers may.
 func (v *visit) beginProof() (string, error) {
+	v.recordSearch(audit.ActionExport, &iapmeshv1.FetchRequest{})
+
 	c, view, token := v.Console, v.view, v.token
 	accepted, unasked := v.acceptedLosses()
 	v.readings.begin(v.r.Context(), proofReading, func(ctx context.Context) (any, error) {

@@ -77,7 +77,7 @@ func (v *visit) stream(a address, template page.Template) {
 	out := v.beginEvents()
 	for {
 		began := time.Now()
-		next := &visit{Console: v.Console, r: v.r, view: v.cfg.Views.Load(), token: v.token}
+		next := &visit{Console: v.Console, r: v.r, view: v.cfg.Views.Load(), token: v.token, isUpdate: true}
 		var err error
 		if next.session, err = verifySession(next.view, v.token, v.cfg.Now()); err != nil {
 			if errors.Is(err, errExpired) {

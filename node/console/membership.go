@@ -27,6 +27,8 @@ type membershipPage struct {
 // request for a day after its end, and the audit log for longer: either is enough.
 func (v *visit) accessRequest() (*screen, error) {
 	id := v.r.PathValue("request")
+	v.recordSearch(audit.ActionSearch, &iapmeshv1.QueryRequest{RequestId: id})
+
 	mesh, done := v.searcher(v.view, searchWithin)
 	defer done()
 	data := &membershipPage{Records: &table{Columns: auditColumns}}

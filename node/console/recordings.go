@@ -9,10 +9,13 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/auditread/recordings"
 	"github.com/iapmesh/iapmesh/internal/auditread/replay"
 	"github.com/iapmesh/iapmesh/internal/text/units"
 	"github.com/iapmesh/iapmesh/keyring"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 type recordingsPage struct {
@@ -77,6 +80,9 @@ func (v *visit) recordings() (*screen, error) {
 		s.Alert = &note{Class: "urgent", Head: "The search did not run.", Text: sentence(invalid.Error())}
 		return s, nil
 	}
+
+	v.recordSearch(audit.ActionSearch, &iapmeshv1.QueryRequest{Kind: string(collect.Events), FirstEvents: true,
+		User: f.User, Route: f.Route, Text: f.Server, From: f.From, To: f.To})
 	mesh, done := v.searcher(v.view, searchWithin)
 	defer done()
 	page, err := recordings.List(v.r.Context(), mesh, f)

@@ -327,6 +327,7 @@ func (v *visit) waysToBlock() (*screen, error) {
 		}
 		w := v.wayToBlock(c, sessions.Sessions)
 		w.Effects = append(w.Effects, c.addressEffects(all)...)
+		w.Effects = append(w.Effects, v.storedProfilesEffect())
 		for _, w := range v.withApprovals(w, c) {
 			if data.Needs != "" {
 				w.Button = nil
@@ -363,6 +364,25 @@ func (v *visit) wayToBlock(c candidate, sessions []*iapmeshv1.SessionStatus) way
 			"access to the console."})
 	}
 	return w
+}
+
+// storedProfilesEffect lists the valid stored profiles, all of which outlive a block.
+func (v *visit) storedProfilesEffect() cell {
+	var valid []string
+	for _, admin := range v.view.Keyring.Admins {
+		if admin.Check(v.cfg.Now()) == nil {
+			valid = append(valid, admin.Name+" ("+string(admin.Role)+")")
+		}
+	}
+	slices.Sort(valid)
+
+	const notEnded = "This block does not end any stored administrator profile."
+	if len(valid) == 0 {
+		return cell{Text: notEnded + " None is currently valid."}
+	}
+	return cell{State: warning, Text: notEnded + " These profiles remain valid: " + strings.Join(valid, ", ") +
+		". An owner or operator profile can lift the block, so revoke any that the user has with " +
+		"“iapmesh revoke admin”."}
 }
 
 // sharesAddressWith lists the other accounts that have the address of this one.

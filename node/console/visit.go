@@ -46,6 +46,8 @@ type visit struct {
 	session *Session
 	// needsLeader says that the page cannot be shown without the leader, and so waits as long as a change.
 	needsLeader bool
+	// isUpdate says that the page is rendered for a stream of events.
+	isUpdate bool
 
 	region    string            // whose nodes status lists one by one; set before it is called
 	known     *iapmeshv1.Status // see status
