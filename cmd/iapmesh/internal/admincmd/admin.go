@@ -156,6 +156,9 @@ func newAdminRevokeCommand(c *cli.Context) *cobra.Command {
 		Long: `Permanently revoke an administrator by name or ID, for example to offboard them or because
 their profile leaked. Their open connections are closed, and the name can be reused.
 
+Profiles that the administrator issued remain valid. After the revocation, the command searches the
+audit log and lists them, along with any profiles that they issued in turn.
+
 You cannot revoke yourself. If your own profile was stolen, ask another administrator to revoke it.
 If you are the only administrator, add a second one first with "iapmesh issue admin".`,
 		Example: "  iapmesh revoke admin bob --reason \"left the company\" --wait",
@@ -175,6 +178,8 @@ func revokeAdmin(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeAdmin
 	if err != nil {
 		return cli.HintNotFound("admins", err)
 	}
+
+	defer noteIssuedProfiles(ctx, c, resp.Admin.GetId())
 	return c.PrintChange(ctx, resp, func(t *cli.Table) {
 		t.Line("revoked administrator %s (%s)", resp.Admin.GetName(), resp.Admin.GetId())
 	})

@@ -124,6 +124,13 @@ func denySigned(ctx context.Context, c *cli.Context, d keyring.SignedDenial, add
 	}); err != nil {
 		return err
 	}
+
+	switch {
+	case d.Kind == keyring.DenySubject && d.Block:
+		noteStoredProfiles(ctx, c)
+	case d.Kind == keyring.DenyAdmin:
+		noteIssuedProfiles(ctx, c, out.Value)
+	}
 	return cli.ErrNotCommitted
 }
 

@@ -87,6 +87,9 @@ func runRevoke(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest
 	if err != nil {
 		return err
 	}
+	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_USER && req.Block {
+		defer noteStoredProfiles(ctx, c)
+	}
 	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_USER && !isService(req.Value) {
 		lines, failed := followApprovals(ctx, c, req, resp, endApproved)
 		defer func() {
@@ -156,6 +159,9 @@ enforce this, and the command warns you if that applies.
 A block also applies to the user's verified email address at the same provider, so a new account ID
 does not bypass it. Other accounts that signed in with that address in the last 30 days are exempt.
 The output shows the address, the exempt accounts, and any nodes too old to check the address.
+
+A block does not end stored administrator profiles. The command lists the valid profiles, so that you
+can revoke the user's with "iapmesh revoke admin".
 
 Identify the user by email address or by account (PROVIDER/SUBJECT, such as okta/00u1x2). An email
 address works if the user signed in during the last 30 days or has a sign-in in the audit log. If it

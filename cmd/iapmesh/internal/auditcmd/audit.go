@@ -62,7 +62,10 @@ spreadsheet would treat as formulas are prefixed with an apostrophe.
 Kinds: decision, outcome, sign_in, sign_out, groups (a signed-in user's groups), join, rotation,
 revocation, admin, refusals, run (a node started), gap (a node lost records), and forged (a node wrote
 a record it is not authorized to write). Events, such as chunks of a session recording, are shown
-only with --kind event.`,
+only with --kind event.
+
+Every search is itself recorded, with your name and the filter. These records are shown only with
+--kind search.`,
 		Example: `  iapmesh query audit --decision deny --follow
   iapmesh query audit 4f1c20b7
   iapmesh query audit --route billing --path /admin --source 203.0.113.0/24
@@ -151,7 +154,7 @@ func queryAudit(ctx context.Context, c *cli.Context, f *auditFilter) (shown int,
 		c.Note("warning: the range is empty because --until is not later than --since. --until is exclusive: to " +
 			"cover a whole day, set it to the next day.")
 	}
-	status, err := c.Status(ctx)
+	status, fromLeader, err := c.StatusForSearch(ctx, &iapmeshv1.GetStatusRequest{})
 	if err != nil {
 		return 0, err
 	}
@@ -191,8 +194,12 @@ func queryAudit(ctx context.Context, c *cli.Context, f *auditFilter) (shown int,
 	if explains {
 		err = errors.Join(records.explain(request), err)
 	}
-	if err == nil && !f.req.Follow {
+	switch {
+	case err != nil || f.req.Follow:
+	case fromLeader:
 		err = warnOfSilentProxies(c, status, f.req.Node)
+	case c.Output == "csv": // the file outlasts the warning that there is no leader
+		err = auditread.WriteCSVIncomplete(c.Stdout, now, "no leader responded: the newest records may be missing")
 	}
 	if err == nil && shown == 0 && f.req.RequestId != "" {
 		err = cli.RequestNotFound(f.req.RequestId)

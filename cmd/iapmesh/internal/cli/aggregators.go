@@ -34,6 +34,52 @@ func (c *Context) AccessMesh(ctx context.Context, patience time.Duration) (*acce
 	return mesh, nil
 }
 
+// leaderWithin is how long a search waits for the status before it checks whether the mesh has a leader.
+const leaderWithin = 3 * time.Second
+
+// StatusForSearch is StatusFor, but also works without a leader. In that case, fromLeader is false, and the
+// status has only the nodes that a control node knows, without their health.
+func (c *Context) StatusForSearch(
+	ctx context.Context, req *iapmeshv1.GetStatusRequest,
+) (status *iapmeshv1.Status, fromLeader bool, err error) {
+	if !c.WithoutLeader.Load() {
+		brief, cancel := context.WithTimeout(ctx, leaderWithin)
+		defer cancel()
+
+		status, err = c.StatusFor(brief, req)
+		if err == nil || brief.Err() == nil && !fault.Is(err, fault.Unavailable) {
+			return status, true, err
+		}
+	}
+
+	// Listing nodes requires a leader, but any node can list the keys and the nodes that joined with them.
+	keys, err := Unary(ctx, c, iapmeshv1.KeyServiceClient.ListKeys, &iapmeshv1.ListKeysRequest{})
+	if err != nil {
+		return nil, false, err
+	}
+	if !c.WithoutLeader.Load() { // the leader is only slow
+		status, err = c.StatusFor(ctx, req)
+		return status, true, err
+	}
+
+	status = &iapmeshv1.Status{}
+	seen := map[string]bool{}
+	for _, key := range keys.Keys {
+		resp, err := c.GetKey(ctx, key.Id)
+		if err != nil {
+			return nil, false, err
+		}
+
+		for _, n := range resp.Nodes {
+			if !seen[n.Id] {
+				seen[n.Id] = true
+				status.Nodes = append(status.Nodes, &iapmeshv1.NodeStatus{Node: n})
+			}
+		}
+	}
+	return status, false, nil
+}
+
 // PickAggregators are the nodes that store audit logs: the named one, or all that are trusted.
 func PickAggregators(s *iapmeshv1.Status, ref string) ([]*iapmeshv1.Node, error) {
 	if ref != "" {

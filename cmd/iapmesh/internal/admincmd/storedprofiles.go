@@ -1,0 +1,198 @@
+package admincmd
+
+import (
+	"context"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/action"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// These notes say which stored profiles outlive a revocation. They follow the revocation, go to standard
+// error, and never change the exit status.
+
+const (
+	listProfilesWithin = 3 * time.Second
+	findIssuersWithin  = 10 * time.Second
+
+	// issueTimeMargin allows for the clocks of different leaders.
+	issueTimeMargin = time.Hour
+)
+
+func listProfiles(ctx context.Context, c *cli.Context) ([]*keyring.Admin, error) {
+	resp, err := iapmeshv1.NewAdminServiceClient(c.LeaderConn()).ListAdmins(ctx, &iapmeshv1.ListAdminsRequest{})
+
+	var profiles []*keyring.Admin
+	for _, admin := range resp.GetAdmins() {
+		profiles = append(profiles, state.AdminOf(admin))
+	}
+	return profiles, err
+}
+
+func profileText(p *keyring.Admin) string {
+	status := "valid until " + p.ExpiresAt.UTC().Format(time.DateOnly)
+	switch {
+	case !p.RevokedAt.IsZero():
+		status = "revoked"
+	case p.Check(time.Now()) != nil:
+		status = "expired"
+	}
+	return p.Name + " (" + p.ID + "), " + string(p.Role) + ", " + status
+}
+
+// noteStoredProfiles lists the valid profiles after a user was blocked. The mesh does not know who has them.
+func noteStoredProfiles(ctx context.Context, c *cli.Context) {
+	ctx, cancel := context.WithTimeout(ctx, listProfilesWithin)
+	defer cancel()
+
+	const notEnded = "This block does not end any stored administrator profile."
+	profiles, err := listProfiles(ctx, c)
+	if err != nil {
+		c.Note("%s The profiles could not be listed; run \"iapmesh get admins\" later.", notEnded)
+	} else {
+		c.Note("%s These profiles remain valid:", notEnded)
+	}
+
+	for _, p := range profiles {
+		if p.Check(time.Now()) == nil {
+			c.Note("  %s", profileText(p))
+		}
+	}
+	c.Note("An owner or operator profile can lift the block. Revoke any that the user has: iapmesh revoke " +
+		"admin NAME")
+}
+
+// noteIssuedProfiles names the profiles that a revoked profile issued, directly or through other profiles.
+func noteIssuedProfiles(ctx context.Context, c *cli.Context, id string) {
+	ctx, cancel := context.WithTimeout(ctx, min(c.Timeout, findIssuersWithin))
+	defer cancel()
+
+	profiles, _ := listProfiles(ctx, c) // after an error, the revoked profile is not found
+	tree := issuerTree{profiles: profiles, issuers: map[string]string{}}
+	for _, p := range profiles {
+		if p.ID == id {
+			tree.revoked = p
+		}
+	}
+	if tree.revoked == nil {
+		c.Note("warning: any profiles that this administrator issued remain valid, and could not be listed. "+
+			"To check again: iapmesh revoke admin %s", id)
+		return
+	}
+
+	if err := tree.readIssuers(ctx, c); err != nil {
+		c.Note("warning: could not search the whole audit log for profiles that %s issued: %v",
+			tree.revoked.Name, err)
+	}
+	tree.note(c)
+}
+
+// issuerTree relates the stored profiles to a revoked profile.
+type issuerTree struct {
+	revoked  *keyring.Admin
+	profiles []*keyring.Admin
+	issuers  map[string]string // by profile ID: the actor in the audit log, such as admin/ana
+}
+
+// readIssuers fills in the issuers from the audit log. After an error, it keeps what it has found.
+func (t *issuerTree) readIssuers(ctx context.Context, c *cli.Context) error {
+	status, _, err := c.StatusForSearch(ctx, &iapmeshv1.GetStatusRequest{Summary: true})
+	if err != nil {
+		return err
+	}
+	aggregators, err := cli.PickAggregators(status, "")
+	if err != nil {
+		return err
+	}
+
+	req := &iapmeshv1.QueryRequest{Kind: string(audit.KindAdmin),
+		From: timestamppb.New(t.revoked.CreatedAt.Add(-issueTimeMargin))}
+	return c.AskAggregators(ctx, aggregators, req, func(found *iapmeshv1.QueryResponse) error {
+		r, err := audit.Decode(found.Record)
+		if err != nil {
+			return err
+		}
+
+		switch r.Detail["action"] {
+		case action.IssueAdmin.Row().Name, action.RecoverOwner.Row().Name:
+			t.issuers[r.Detail["id"]] = r.Actor.Subject
+		}
+		return nil
+	})
+}
+
+// descends reports whether p was issued by the revoked profile, directly or not. known is false if a record
+// is missing, for example because of retention or because it has not reached an aggregator yet.
+func (t *issuerTree) descends(p *keyring.Admin) (descends, known bool) {
+	for range t.profiles { // a longer chain would be a cycle
+		issuer, recorded := t.issuers[p.ID]
+		if !recorded {
+			return false, p.CreatedAt.Before(t.revoked.CreatedAt)
+		}
+		name, isProfile := strings.CutPrefix(issuer, "admin/")
+		if !isProfile {
+			return false, true
+		}
+
+		p = t.holderOf(name, p.CreatedAt)
+		if p == nil {
+			break
+		}
+		if p == t.revoked {
+			return true, true
+		}
+	}
+	return false, false
+}
+
+// holderOf returns the profile that had a name at a given time, or nil. Names are reused after a revocation.
+func (t *issuerTree) holderOf(name string, at time.Time) (holder *keyring.Admin) {
+	for _, p := range t.profiles {
+		if p.Name == name && !p.CreatedAt.After(at) && (holder == nil || p.CreatedAt.After(holder.CreatedAt)) {
+			holder = p
+		}
+	}
+	return holder
+}
+
+func (t *issuerTree) note(c *cli.Context) {
+	var issued, unknown []*keyring.Admin
+	for _, p := range t.profiles {
+		switch descends, known := t.descends(p); {
+		case p == t.revoked:
+		case descends:
+			issued = append(issued, p)
+		case !known && p.Check(time.Now()) == nil:
+			unknown = append(unknown, p)
+		}
+	}
+
+	name := t.revoked.Name
+	if len(issued)+len(unknown) == 0 {
+		c.Note("No valid profile was issued by %s.", name)
+	}
+
+	if len(issued) > 0 {
+		c.Note("Revoking %s does not end the profiles that it issued, directly or indirectly:", name)
+		for _, p := range issued {
+			c.Note("  %s, issued by %s", profileText(p), strings.TrimPrefix(t.issuers[p.ID], "admin/"))
+		}
+		c.Note("The issuer may have kept a copy. To revoke a profile: iapmesh revoke admin NAME")
+	}
+
+	if len(unknown) > 0 {
+		c.Note("%s may have issued these profiles, whose origin was not found in the audit log:", name)
+		for _, p := range unknown {
+			c.Note("  %s", profileText(p))
+		}
+		c.Note("Old records may have expired, and new ones take a few seconds to arrive. To check again: "+
+			"iapmesh revoke admin %s", t.revoked.ID)
+	}
+}

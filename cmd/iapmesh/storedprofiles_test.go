@@ -1,0 +1,86 @@
+package main
+
+import (
+	"encoding/json"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/node/nodetest"
+)
+
+// issueOwner returns the command line and the ID of a new owner.
+func (c *commandLine) issueOwner(name string) (*commandLine, string) {
+	c.t.Helper()
+	path := filepath.Join(c.t.TempDir(), name+".json")
+	out, status := c.run("issue", "admin", name, "--wait", "--profile-out", path)
+	if status != 0 {
+		c.t.Fatalf("issue admin %s: status %d", name, status)
+	}
+	return &commandLine{c.t, c.mesh, path}, regexp.MustCompile(`u-\w+`).FindString(out)
+}
+
+// eventuallyNotes repeats a command until it has the exit status and its standard error matches the pattern.
+func (c *commandLine) eventuallyNotes(status int, pattern string, args ...string) (stdout string) {
+	c.t.Helper()
+	c.mesh.Eventually("standard error matches "+pattern, func() bool {
+		var out, errs strings.Builder
+		got := run(c.t.Context(), append(args, "--profile", c.profile), strings.NewReader(""), &out, &errs)
+		stdout = out.String()
+		c.t.Logf("status %d: %s", got, &errs)
+		return got == status && regexp.MustCompile(pattern).MatchString(errs.String())
+	})
+	return stdout
+}
+
+func TestRevocationsListRemainingProfiles(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	line := newCommandLine(t, mesh)
+	bob, bobID := line.issueOwner("bob")
+	ci, _ := bob.issueOwner("ci")
+	ci.issueOwner("deploy")
+	_, eveID := line.issueOwner("eve")
+
+	revoked := line.eventuallyNotes(0, `indirectly:\n  ci .*by bob\n  deploy .*by ci\nThe issuer .*\n$`,
+		"revoke", "admin", bobID, "-o", "json")
+	line.eventuallyNotes(0, "No valid profile was issued by eve", "revoke", "admin", eveID)
+	blocked := line.eventuallyNotes(0, `does not end any stored .*\n  admin .*\n  ci .*\n  deploy .*\nAn owner`,
+		"revoke", "user", "dev/bob", "--block", "--force", "-o", "json")
+
+	if !json.Valid([]byte(revoked)) || !json.Valid([]byte(blocked)) {
+		t.Errorf("standard output is not JSON:\n%s\n%s", revoked, blocked)
+	}
+}
+
+func TestSearchAndProfileNotesDuringOutages(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
+	mesh.AwaitVoters()
+	line := newCommandLine(t, mesh)
+	bob, bobID := line.issueOwner("bob")
+	ci, ciID := bob.issueOwner("ci")
+	ci.issueOwner("deploy")
+	line.eventually([]string{"name=deploy"}, "query", "audit", "--user", "admin/ci")
+
+	// Without the only aggregator, the revocation succeeds and says what is unknown.
+	mesh.In("eu-west").Stop()
+	line.eventuallyNotes(0, `(?s)could not search the whole audit log.*bob may have issued .*\n  ci `,
+		"revoke", "admin", bobID)
+	mesh.In("eu-west").Start()
+	mesh.In("eu-west").AwaitReady()
+
+	mesh.In("us-east").Stop()
+	mesh.In("ap-south").Stop()
+	line.eventuallyNotes(0, "has no leader", "get", "admins")
+
+	csv := line.eventuallyNotes(0, "has no leader", "query", "audit", "admin/ci", "-o", "csv", "--timeout", "2s")
+	if !strings.Contains(csv, "admin.issue") || !strings.Contains(csv, "INCOMPLETE") {
+		t.Errorf("a search without a leader returned:\n%s", csv)
+	}
+	line.eventuallyNotes(4, `remain valid:\n  admin `,
+		"revoke", "user", "dev/bob", "--block", "--force", "--timeout", "2s")
+	line.eventuallyNotes(4, `deploy .*issued by ci`, "revoke", "admin", ciID, "--timeout", "2s")
+	line.eventually([]string{"text=admin/ci"}, "query", "audit", "--kind", "search")
+}
