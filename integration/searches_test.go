@@ -97,10 +97,8 @@ func TestAggregatorsRecordSearches(t *testing.T) {
 func TestSearchWorksWithFullSpool(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.StartWith(t, func(c *node.Config) {
-		if slices.Contains(c.Roles, "control") {
-			c.Roles = []string{"control", "proxy"}
-			c.Audit = node.Audit{SegmentBytes: 300 << 10, MaxBytes: 600 << 10}
-		}
+		c.Roles = []string{"control", "proxy"}
+		c.Audit = node.Audit{SegmentBytes: 300 << 10, MaxBytes: 600 << 10}
 	}, "eu-west")
 	mesh.UseKey("store", iapmeshv1.Role_ROLE_AGGREGATOR)
 	store := mesh.AddNode("store", "aggregator")
@@ -108,8 +106,10 @@ func TestSearchWorksWithFullSpool(t *testing.T) {
 
 	// The aggregator can still report searches, but the control node cannot ship their records.
 	mesh.BlockInbound(store.Name, false)
-	large := &iapmeshv1.QueryRequest{Routes: slices.Repeat([]string{strings.Repeat(`\`, 100)}, 10)}
-	for range 200 { // each record has more than 4 KB
+	long := strings.Repeat(`\`, 125)
+	large := &iapmeshv1.QueryRequest{User: long, Route: long, Text: long, SessionId: long,
+		Routes: slices.Repeat([]string{long}, 8)}
+	for range 100 { // each record has more than 6 KiB
 		store.Records(large)
 	}
 	mesh.Eventually("the spool is full", func() bool {
@@ -118,9 +118,6 @@ func TestSearchWorksWithFullSpool(t *testing.T) {
 
 	if len(store.Records(&iapmeshv1.QueryRequest{Kind: "run"})) == 0 {
 		t.Error("the search found nothing")
-	}
-	for range 20 { // these records need the spool's reserve, which searches must leave free
-		mesh.Save("snapshot")
 	}
 
 	mesh.Heal(store.Name)

@@ -46,6 +46,24 @@ func TestEveryCallOfANodeHasItsBound(t *testing.T) {
 	wantKind(t, "a call without a row", w.call("n-1", "New", nil), fault.Denied, "no node may call it")
 }
 
+func TestSearchesDoNotUseUpTheLimitForRecordings(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	server := w.server(func() (string, error) { return "n-1", nil }, nil)
+	info := &grpc.UnaryServerInfo{FullMethod: iapmeshv1.ReadingService_RecordReading_FullMethodName}
+	search := &iapmeshv1.RecordReadingRequest{Search: &iapmeshv1.AuditSearch{}}
+
+	var err error
+	for i := 0; i < 10_000 && err == nil; i++ {
+		_, err = server.Limit(t.Context(), search, info, func(context.Context, any) (any, error) { return "", nil })
+	}
+	wantKind(t, "a flood of searches", fault.FromStatus(err), fault.Exhausted, "too often")
+
+	if err := w.call("n-1", "RecordReading", nil); err != nil {
+		t.Errorf("an owner cannot read a recording: %v", err)
+	}
+}
+
 func TestANodeThatWritesWithoutEndIsStopped(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t)
