@@ -61,7 +61,8 @@ func TestAggregatorsRecordSearches(t *testing.T) {
 	search(&iapmeshv1.QueryRequest{Kind: "run", Follow: true})
 	control.Records(&iapmeshv1.QueryRequest{User: "dev/ana"})
 	store.Records(&iapmeshv1.QueryRequest{User: "dev/ana"})
-	if _, err := client.Summarize(ctx, &iapmeshv1.SummarizeRequest{ProvisioningKeys: []string{"k"}}); err != nil {
+	_, err := client.Summarize(ctx, &iapmeshv1.SummarizeRequest{ProvisioningKeys: []string{"k"}})
+	if err != nil {
 		t.Fatal(err)
 	}
 	if _, err := client.Fetch(ctx, &iapmeshv1.FetchRequest{}); err != nil {

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/collect"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -27,7 +28,10 @@ func (s *countingStream) Send(r *iapmeshv1.QueryResponse) error {
 
 func TestQueriesOmitRecordsOfSearches(t *testing.T) {
 	t.Parallel()
-	a, written, now := newArchiving(t, nil), &writtenRun{node: "n1", run: run}, time.Now()
+	a := newArchiving(t, func(c *collect.Config) {
+		c.Writer = func(node string) *audit.Writer { return &audit.Writer{Node: node, Control: true} }
+	})
+	written, now := &writtenRun{node: "n1", run: run}, time.Now()
 	add := func(action string) {
 		r := audit.Record{Kind: audit.KindAdmin, Time: now, Actor: audit.Actor{Subject: "admin/ana"},
 			Detail: map[string]string{"action": action, "filter": "user=dev/bob"}}

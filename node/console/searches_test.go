@@ -56,7 +56,8 @@ func TestConsoleRecordsSearches(t *testing.T) {
 	}
 
 	owner.sees("/audit?answer=search&q="+ana, "Searched the audit log", "text=live")
-	if page := owner.sees("/audit?answer=admin", "Console sign-in"); strings.Contains(page.text, "Searched the") {
+	page := owner.sees("/audit?answer=admin", "Console sign-in")
+	if strings.Contains(page.text, "Searched the") {
 		t.Errorf("searches are listed as changes: %s", page.text)
 	}
 }

@@ -45,9 +45,11 @@ func (m *Merger) Record(aggregator string, req *iapmeshv1.RecordReadingRequest, 
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
-	if slices.ContainsFunc(m.recent, func(s merged) bool { return s.key == key && s.reports[aggregator] == id }) {
-		return nil // a retry
+	isRetry := func(s merged) bool { return s.key == key && s.reports[aggregator] == id }
+	if slices.ContainsFunc(m.recent, isRetry) {
+		return nil
 	}
+
 	for _, s := range m.recent {
 		if s.key != key || s.time.Sub(began).Abs() > sameWithin {
 			continue
