@@ -102,6 +102,7 @@ type Console struct {
 
 	providerAnswers providerAnswers
 	tokens          adminsession.Tokens
+	searched        recentPages // whose search of the audit log is recorded
 
 	sources   ratelimit.Limiter // of steps of a sign-in
 	callbacks chan struct{}     // one place for each that is being read
