@@ -308,6 +308,18 @@ func TestAdminSessionWorksAtAggregatorsButNotAtProxies(t *testing.T) {
 
 	must.Do(t, search(aggregator))
 	wantErrorWith(t, search(proxy), "bad certificate")
+
+	mesh.Eventually("the search is recorded for the person", func() bool {
+		return len(mesh.Records(&iapmeshv1.QueryRequest{Kind: "search", User: ssoOwner})) > 0
+	})
+
+	must.Do(t, owner.client.CallNode(t.Context(), aggregator.NodeID(), aggregator.API(),
+		func(ctx context.Context, conn grpc.ClientConnInterface, _ ...grpc.CallOption) error {
+			stream := must.Get(iapmeshv1.NewRecordingServiceClient(conn).ReadRecording(ctx,
+				&iapmeshv1.ReadRecordingRequest{RequestId: "0123456789abcdef"}))
+			return rpc.Receive(stream, func(*iapmeshv1.ReadRecordingResponse) error { return nil })
+		}))
+	mesh.recorded(ssoOwner, audit.ActionReadRecording, "")
 }
 
 // Every RPC is called with an empty request. Those that an owner's session may call are not executed, because

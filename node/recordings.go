@@ -18,6 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
+	"github.com/iapmesh/iapmesh/node/internal/adminsession"
 	"github.com/iapmesh/iapmesh/node/internal/searchlog"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -34,13 +35,28 @@ const (
 )
 
 // readerName returns the name by which an aggregator reports an administrator. See resolveReader.
+// For a session, the name has the form "ID SUBJECT", so that it stays meaningful after the session is deleted.
 func readerName(by control.Administrator) string {
+	if by.SessionID != "" {
+		return by.SessionID + " " + by.Name
+	}
 	return strings.TrimPrefix(by.Name, "admin/")
 }
 
 // resolveReader finds the administrator behind a readerName in this node's view. A revoked administrator is
 // found without a role, because the report of a search can arrive after the revocation.
 func (a *assembly) resolveReader(name string) (by control.Administrator, found bool) {
+	if id, _, isSession := strings.Cut(name, " "); isSession {
+		view := a.source.Load()
+		s := view.AdminSessions()[id]
+		if s == nil {
+			return by, false
+		}
+
+		role, _ := adminsession.Check(view, s, a.env.Now()) // an ended session has no role
+		return control.Administrator{Name: s.Subject, Role: role, Email: s.Email, SessionID: s.Id}, true
+	}
+
 	for _, admin := range a.source.Load().Keyring.Admins {
 		if admin.Name != name {
 			continue

@@ -66,7 +66,7 @@ func TestTheLeaderChecksTheRoleBeforeEachChange(t *testing.T) {
 	b := signIn(t, mesh, mesh.Follower(edge), bob)
 	session := signIn(t, mesh, b.at, ana).sees("/sessions", mallory).field(t, "value")
 	preview := b.posts("/access/change", "file", openBilling)
-	if !strings.Contains(preview.text, "grants access to billing for 1 user") || strings.Contains(preview.html, `value="apply"`) {
+	if !strings.Contains(preview.text, "grants access to billing for 2 users") || strings.Contains(preview.html, `value="apply"`) {
 		t.Errorf("a viewer's preview: %s", preview.text)
 	}
 	forOperators := [][]string{

@@ -12,7 +12,7 @@ var (
 	// wide are the keys and values of mesh.yaml that let more requests in, or turn a protection off. They are
 	// suggested only for a slip of one letter.
 	wide = []string{"allow", "allow_paths", "authenticated", "exact_paths", "forward", "forward_agent",
-		"forward_remote", "frame_origins", "plaintext", "self_approval", "serve", "trusted_origins",
+		"command_line", "forward_remote", "frame_origins", "plaintext", "self_approval", "serve", "trusted_origins",
 		"trusted_proxies"}
 	// negations turn a word into its opposite, before or after it.
 	negations = []string{"no", "not", "non", "never", "un", "dis", "disable", "deny", "denied", "block",
