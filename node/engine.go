@@ -18,6 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/internal/directory"
 	"github.com/iapmesh/iapmesh/node/internal/diskwatch"
+	"github.com/iapmesh/iapmesh/node/internal/optional"
 	"github.com/iapmesh/iapmesh/node/membership"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -34,6 +35,7 @@ type nodeEngine interface {
 type controlEngine interface {
 	store.Store
 	store.Records
+	optional.BackwardLister
 	directory.Watcher // without it, followers would scan all sign-ins for each listing
 	Leader() (id, address string)
 	AdvanceEpoch(ctx context.Context, epoch uint64) (store.Revision, error)

@@ -9,6 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/release/migrate"
+	"github.com/iapmesh/iapmesh/node/internal/optional"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
@@ -48,7 +49,7 @@ func (a *assembly) migratingStore() store.Store {
 	if a.raft == nil {
 		return a.store
 	}
-	return migrate.Store{Store: a.store, Member: a.member,
+	migrating := migrate.Store{Store: a.store, Member: a.member,
 		Migrated: func(ctx context.Context, at store.Revision, notes []string) error {
 			for _, note := range notes {
 				a.logger.Warn("the migration has changed the configuration", "change", note)
@@ -58,6 +59,11 @@ func (a *assembly) migratingStore() store.Store {
 			_, err := a.source.WaitRevision(ctx, at)
 			return err
 		}}
+
+	return struct {
+		store.Store
+		optional.BackwardLister
+	}{migrating, a.store}
 }
 
 // snapshotAfterMigration writes a Raft snapshot, which 0.1 cannot read. Otherwise 0.1 would start on the

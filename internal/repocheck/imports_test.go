@@ -14,6 +14,7 @@ var mayImport = map[string][]string{
 	// Layer: base.
 	"internal/atomicfile":      {fault},
 	"internal/clock":           {atomicfile},
+	"internal/confighistory":   {fault, proto},
 	"internal/credential":      {fault},
 	"internal/derive":          {},
 	"internal/fallback":        {},
@@ -139,6 +140,7 @@ var mayImport = map[string][]string{
 		"node/page", "node/resource", "node/state", "policy", fault, proto,
 	},
 	"node/control": {
+		"node/internal/changelog",
 		"node/internal/expiry",
 		"audit", "cluster/peer", "cluster/store", "internal/action", "internal/identity", "internal/ratelimit",
 		"keyring", "keyring/seal", "node/control/provision", "node/control/restore", "node/control/rollout",
@@ -153,6 +155,7 @@ var mayImport = map[string][]string{
 		"node/resource", "node/state", fault, proto,
 	},
 	"node/control/restore": {
+		"node/internal/changelog",
 		"cluster/store", "internal/action", "internal/release/migrate", "internal/snapshotfile", "keyring",
 		"keyring/seal", "node/control/rollout", "node/control/secrets", "node/control/txn", "node/state", fault,
 		proto,
@@ -179,6 +182,9 @@ var mayImport = map[string][]string{
 	},
 	"node/internal/batch":      {},
 	"node/internal/clientaddr": {"keyring", "node/resource", proto},
+	"node/internal/changelog": {
+		"cluster/store", "node/internal/optional", "node/resource", "node/state", fault, proto,
+	},
 	"node/internal/connections": {
 		"audit", "internal/action", "internal/health", "keyring", "node/control/txn", "node/state", fault,
 		proto,
@@ -251,7 +257,7 @@ var mayImport = map[string][]string{
 	"node/internal/offline": {
 		"keyring", "node/internal/sessionid", "node/resource", "node/state", proto,
 	},
-	"node/internal/optional": {"audit", proto},
+	"node/internal/optional": {"audit", "cluster/store", proto},
 	"node/internal/outbox": {
 		"keyring", "keyring/seal", "node/internal/idpevents", "node/internal/sessionid", "node/session",
 		atomicfile, fault, proto,
@@ -379,6 +385,7 @@ var mayImport = map[string][]string{
 	},
 	"cmd/iapmesh/internal/cli/clitest": {"cmd/iapmesh/internal/cli", "internal/profile"},
 	"cmd/iapmesh/internal/configcmd": {
+		"internal/confighistory",
 		"audit", "cmd/iapmesh/internal/cli", "cmd/iapmesh/internal/cli/clitest", "internal/identity",
 		"internal/target", "node/access", "node/resource", "policy", fault, proto,
 	},
@@ -477,5 +484,6 @@ var anyFrom = []string{"internal/revision", "internal/text/names", "internal/tex
 // testsFrom may be imported by every test, beside what its package imports and all that lies below that.
 var testsFrom = []string{"internal/action", fault, proto, "internal/identity", "internal/dev/...", "internal/testkit/...", "cluster/storetest",
 	"cluster/peer", "cluster/raftstore", "node", "node/bootstrap", "node/identity", "node/nodetest",
+	"cluster/etcdstore", "internal/confighistory", "keyring/seal",
 	"audit/collect", "audit", "cluster/statemap", "internal/backup", "internal/profile", "internal/snapshotfile",
 	"node/session", "node/access", "node/signins", "audit/spool", "node/internal/grants", "internal/version"}

@@ -36,6 +36,7 @@ func (c *Controller) Register(r grpc.ServiceRegistrar, local Local) {
 	c.Provision.Register(r, local.Deny)  // provisioning keys, nodes, users, administrators
 	c.Restores.Register(r)               // snapshots
 	iapmeshv1.RegisterConfigServiceServer(r, &configServer{Controller: c})
+	iapmeshv1.RegisterConfigHistoryServiceServer(r, &configHistoryServer{controller: c})
 	iapmeshv1.RegisterRegionSecretServiceServer(r, &regionSecretServer{Controller: c})
 	iapmeshv1.RegisterControlServiceServer(r, c)
 	iapmeshv1.RegisterHistoryServiceServer(r, c)

@@ -146,7 +146,7 @@ func (c *Controller) change(
 			}
 			t.Enables = checked.enables
 			c.Source.Expect(checked.config)
-			return t.ReplaceManifestFrom(state.PutManifest(checked.manifest(by, t.Now)).Value, how.Exports)
+			return t.ReplaceManifestFor(state.PutManifest(checked.manifest(by, t.Now)).Value, how)
 		})
 	}
 	if err != nil {

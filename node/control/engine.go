@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/control/restore"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/changelog"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -126,6 +127,8 @@ func Fill(ctx context.Context, s newEngine, epoch uint64, entries []store.Entry)
 		return fault.New(fault.Conflict,
 			"the engine is already in epoch %d, past %d: a mesh has used it before", at.Epoch, epoch)
 	}
+
+	entries = changelog.KeepRevision(entries)
 	isMesh := func(e store.Entry) bool { return e.Key == state.PathMesh }
 	i := slices.IndexFunc(entries, isMesh)
 	if i < 0 {

@@ -36,6 +36,7 @@ import (
 // commit.
 var callsWithoutRecord = map[string]string{
 	"reads": `GetStatus WatchStatus ListMembers WatchRollout ListKeys GetKey ListSigningKeys GetResources
+		ListConfigChanges GetConfigChange
 		ListRevocations ListAdmins ListNodes GetNode GetLineage PreviewNodeRevocation GetLostCommits
 		ListAcceptedLosses ListAuthorities ListRecipientGroups GetGossipRing GetSSHCA GetRestoration ListSessions
 		ListAccess ListMemberships ListLastOpened Diagnose CheckNode CheckNetwork ProbeControlNodes Locate

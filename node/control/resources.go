@@ -135,5 +135,9 @@ func (c *Controller) shown(ctx context.Context, spec []byte) []byte {
 			return spec
 		}
 	}
+	return hidePrivateKeys(spec)
+}
+
+func hidePrivateKeys(spec []byte) []byte {
 	return privateKey.ReplaceAllLiteral(spec, []byte("(a private key that only owners can see)"))
 }

@@ -42,6 +42,9 @@ var roleOf = map[string]keyring.AdminRole{ // never written
 	iapmeshv1.ConfigService_SetSecret_FullMethodName:      keyring.Owner,
 	iapmeshv1.ConfigService_DeleteSecret_FullMethodName:   keyring.Owner,
 
+	iapmeshv1.ConfigHistoryService_ListConfigChanges_FullMethodName: keyring.Viewer,
+	iapmeshv1.ConfigHistoryService_GetConfigChange_FullMethodName:   keyring.Viewer,
+
 	iapmeshv1.RegionSecretService_SetRegionSecret_FullMethodName:    keyring.Owner,
 	iapmeshv1.RegionSecretService_DeleteRegionSecret_FullMethodName: keyring.Owner,
 

@@ -201,6 +201,7 @@ func TestSampleDirectoriesStart(t *testing.T) {
 		m.start("p2")
 		m.checkSessions("p2") // it has joined by the sample's key
 		m.checkAuditLog(control)
+		m.checkHistory(control)
 		if s.format == 1 {
 			m.eventually("a Raft snapshot that 0.1 cannot read", func() error {
 				if slices.Equal(snapshots, must.Get(filepath.Glob(s.path("c2/raft/snapshots/*[0-9]/state.bin")))) {

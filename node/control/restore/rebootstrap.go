@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/changelog"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -110,7 +111,7 @@ func (r *Rebootstrap) Plan() (*Rebootstrapped, error) {
 	record.List, record.Refused = plan.List, clip(plan.Refused)
 
 	out := map[string]store.Entry{}
-	for _, e := range r.Entries {
+	for _, e := range changelog.KeepRevision(r.Entries) {
 		out[e.Key] = store.Entry{Key: e.Key, Value: e.Value}
 	}
 	if e, ok := out[state.PathManifest]; ok {

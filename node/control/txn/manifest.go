@@ -61,11 +61,19 @@ func (h hashes) entries() (out []*iapmeshv1.ManifestEntry) {
 // ReplaceManifest puts an encoded manifest in force, or none if it is nil, and keeps the one that it
 // replaces. If that cannot be kept, the change goes on all the same, and earlier configurations are no longer
 // known.
-func (t *Tx) ReplaceManifest(value []byte) error { return t.ReplaceManifestFrom(value, nil) }
+func (t *Tx) ReplaceManifest(value []byte) error { return t.ReplaceManifestFor(value, nil) }
 
 // ReplaceManifestFrom is ReplaceManifest for a change that comes from exported files. exports has the ID of
 // each resource's export by kind/name, and is recorded with the replaced manifest.
+//
+// Deprecated: Use ReplaceManifestFor, which also records the reason.
 func (t *Tx) ReplaceManifestFrom(value []byte, exports map[string]string) error {
+	return t.ReplaceManifestFor(value, &iapmeshv1.ApplyRequest{Exports: exports})
+}
+
+// ReplaceManifestFor is ReplaceManifest for an apply. It records the request's exports and reason with the
+// replaced manifest.
+func (t *Tx) ReplaceManifestFor(value []byte, req *iapmeshv1.ApplyRequest) error {
 	have, err := t.Get(state.PathManifest)
 	if err != nil {
 		return err
@@ -75,6 +83,12 @@ func (t *Tx) ReplaceManifestFrom(value []byte, exports map[string]string) error 
 	} else {
 		t.Put(store.Entry{Key: state.PathManifest, Value: value})
 	}
+
+	// Record the empty configuration too, so that the first change can be told from a gap in the history.
+	if have == nil && value != nil && t.View != nil {
+		have = &store.Entry{Revision: t.View.Revision}
+	}
+
 	var old, next iapmeshv1.Manifest
 	if have == nil || proto.Unmarshal(have.Value, &old) != nil || proto.Unmarshal(value, &next) != nil {
 		return nil //nolint:nilerr // a restore must be able to replace a damaged manifest
@@ -93,6 +107,8 @@ func (t *Tx) ReplaceManifestFrom(value []byte, exports map[string]string) error 
 	}
 	past.Differences = append(past.Differences, before.entries()...)
 
+	exports := req.GetExports()
+	past.ReplacedBecause = req.GetReason()
 	past.ReplacedByExports = slices.Compact(slices.Sorted(maps.Values(exports)))
 	for _, e := range past.Differences {
 		e.ReplacedByExport = exports[e.Kind+"/"+e.Name]

@@ -7,9 +7,11 @@ package optional
 
 import (
 	"context"
+	"iter"
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/cluster/store"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -26,6 +28,11 @@ type AuditShipper interface {
 	Ship() (stored func() bool)
 	// Lag is how long records have waited without an aggregator taking any.
 	Lag() time.Duration
+}
+
+// BackwardLister is a store.Reader that can read the last keys under a prefix without visiting the others.
+type BackwardLister interface {
+	ListBackward(ctx context.Context, prefix string) (iter.Seq[store.Entry], error)
 }
 
 // DetailedAnswers is a login.Config.Requests that can pass on the duration of an approval and the reason for

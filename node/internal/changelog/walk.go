@@ -1,0 +1,251 @@
+// Package changelog reads the history of the configuration from the replicated state.
+//
+// The state has the current manifest and, for each earlier manifest, its differences from the next one. The
+// key of a past manifest is the revision at which that manifest was written. The package walks these records
+// backward, so the newest changes cost the same however long the history is.
+//
+// A record can be missing: release 0.1 wrote none, and a commit omits a record that is too large. The history
+// ends at the first gap, and a change is returned only if the configurations before and after it match their
+// recorded digests.
+//
+// Callers check permissions and hide private keys.
+package changelog
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"iter"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/node/internal/optional"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// Store is the replicated state of a control node.
+type Store interface {
+	Get(ctx context.Context, key string) (store.Entry, error)
+	optional.BackwardLister
+}
+
+// hashes is a configuration: the hash of each resource.
+type hashes map[resource.Ref][sha256.Size]byte
+
+func hashesOf(m *iapmeshv1.Manifest) hashes {
+	h := make(hashes, len(m.Entries))
+	for _, e := range m.Entries {
+		h.set(resource.Ref{Kind: e.Kind, Name: e.Name}, e.Hash)
+	}
+	return h
+}
+
+// set stores a resource's hash, or removes the resource if the hash is empty.
+func (h hashes) set(ref resource.Ref, hash []byte) {
+	if len(hash) == sha256.Size {
+		h[ref] = [sha256.Size]byte(hash)
+	} else {
+		delete(h, ref)
+	}
+}
+
+func (h hashes) digest() []byte {
+	digest := resource.Digest(h)
+	return digest[:]
+}
+
+// walk moves from the current configuration to earlier ones. It can be used once.
+type walk struct {
+	current *iapmeshv1.Manifest
+	records iter.Seq[store.Entry] // the past manifests, newest first
+
+	// The configuration that the walk has reached.
+	hashes   hashes
+	digest   []byte // as recorded
+	verified bool   // hashes is known to match digest
+	revision store.Revision
+	by       string
+	at       time.Time
+
+	endsAt *iapmeshv1.Revision // set when the walk stops at a gap
+}
+
+func newWalk(ctx context.Context, s Store) (*walk, error) {
+	entry, err := s.Get(ctx, state.PathManifest)
+	if err != nil && !fault.Is(err, fault.NotFound) {
+		return nil, err
+	}
+	current := new(iapmeshv1.Manifest)
+	if err := proto.Unmarshal(entry.Value, current); err != nil {
+		return nil, fault.New(fault.Internal, "decode %s: %w", entry.Key, err)
+	}
+
+	records, err := s.ListBackward(ctx, state.PrefixPastManifest)
+	if err != nil {
+		return nil, err
+	}
+
+	h := hashesOf(current)
+	return &walk{current: current, records: records, hashes: h, digest: h.digest(), verified: true,
+		revision: withoutTerm(entry.Revision), by: current.By, at: state.Time(current.At)}, nil
+}
+
+// changes yields the changes that want selects, newest first. Only those are verified, because computing a
+// digest takes time in proportion to the whole configuration.
+func (w *walk) changes(want func(*iapmeshv1.ConfigChange) bool) iter.Seq[*iapmeshv1.ConfigChange] {
+	return func(yield func(*iapmeshv1.ConfigChange) bool) {
+		gap := false
+		for entry := range w.records {
+			if !w.revision.IsZero() && entry.Key >= state.PastManifestPath(w.revision) {
+				continue // committed after the manifest was read
+			}
+
+			change, ok := w.back(entry, want)
+			if !ok {
+				gap = true
+				break
+			}
+			if change != nil && !yield(change) {
+				return
+			}
+		}
+		if !gap && w.unconfigured() {
+			return
+		}
+
+		w.endsAt = state.RevisionProto(w.revision)
+		if baseline := w.baseline(); want(baseline) && w.verify() {
+			yield(baseline)
+		}
+	}
+}
+
+// back moves to the previous configuration, and returns the change between the two if want selects it. If
+// entry is not the record of the previous configuration, back reports false and does not move.
+func (w *walk) back(
+	entry store.Entry, want func(*iapmeshv1.ConfigChange) bool,
+) (_ *iapmeshv1.ConfigChange, ok bool) {
+	// A restore can delete the manifest. Only the record that the restore wrote has the restore's revision.
+	if w.unconfigured() && (w.revision.IsZero() || entry.Revision.Before(w.revision)) {
+		w.revision = withoutTerm(entry.Revision)
+	}
+
+	past := new(iapmeshv1.PastManifest)
+	written, err := revision.Parse(strings.TrimPrefix(entry.Key, state.PrefixPastManifest))
+	if err != nil || proto.Unmarshal(entry.Value, past) != nil {
+		return nil, false
+	}
+
+	// A record is committed together with the next manifest, so an older record means that one is missing.
+	// Digests do not reveal that if both changes are to the same resources. The time is needed because
+	// copying the state to a new engine resets the revisions of all entries.
+	if entry.Revision.Before(w.revision) || state.Time(past.ReplacedAt).Before(w.at) {
+		return nil, false
+	}
+
+	// A manifest is also rewritten without a change to any resource, for example to record a new owner.
+	change := w.changeFrom(past)
+	changed := len(change.Resources) > 0
+	wanted := changed && want(change)
+	if changed && !w.revert(change, wanted) {
+		return nil, false
+	}
+
+	w.revision, w.by, w.at = written, past.By, state.Time(past.At)
+	if !wanted {
+		return nil, true
+	}
+	return change, true
+}
+
+// revert takes a change out of the hashes. With verify, it does so only if both of its digests match.
+func (w *walk) revert(change *iapmeshv1.ConfigChange, verify bool) bool {
+	if verify && !w.verify() {
+		return false
+	}
+
+	for _, r := range change.Resources {
+		w.hashes.set(refOf(r), r.HashBefore)
+	}
+	if verify && !bytes.Equal(w.hashes.digest(), change.DigestBefore) {
+		for _, r := range change.Resources {
+			w.hashes.set(refOf(r), r.HashAfter)
+		}
+		return false
+	}
+
+	w.digest, w.verified = change.DigestBefore, verify
+	return true
+}
+
+func (w *walk) verify() bool { return w.verified || bytes.Equal(w.hashes.digest(), w.digest) }
+
+// unconfigured reports whether the walk has reached a time when the mesh had no manifest.
+func (w *walk) unconfigured() bool { return len(w.hashes) == 0 && w.at.IsZero() }
+
+// changeFrom describes the change from past to the configuration that the walk has reached.
+func (w *walk) changeFrom(past *iapmeshv1.PastManifest) *iapmeshv1.ConfigChange {
+	change := &iapmeshv1.ConfigChange{Revision: state.RevisionProto(w.revision), At: past.ReplacedAt, By: w.by,
+		Reason: past.ReplacedBecause, DigestBefore: past.Digest, DigestAfter: w.digest}
+	if state.Time(past.ReplacedAt).After(w.at) { // a restored manifest keeps its original author and time
+		change.Restore, change.By = true, ""
+	}
+
+	for _, e := range past.Differences {
+		r := &iapmeshv1.ChangedResource{Kind: e.Kind, Name: e.Name, Action: "update", HashBefore: e.Hash}
+		if hash, exists := w.hashes[refOf(r)]; exists {
+			r.HashAfter = hash[:]
+		}
+
+		switch {
+		case bytes.Equal(r.HashBefore, r.HashAfter):
+			continue
+		case len(r.HashBefore) == 0:
+			r.Action = "create"
+		case len(r.HashAfter) == 0:
+			r.Action = "delete"
+		}
+		change.Resources = append(change.Resources, r)
+	}
+
+	sortAndCount(change)
+	return change
+}
+
+// baseline describes the configuration that the walk has reached, when the previous one is unknown.
+func (w *walk) baseline() *iapmeshv1.ConfigChange {
+	change := &iapmeshv1.ConfigChange{Revision: state.RevisionProto(w.revision), At: state.Stamp(w.at),
+		By: w.by, Baseline: true, DigestAfter: w.digest}
+	for ref, hash := range w.hashes {
+		change.Resources = append(change.Resources,
+			&iapmeshv1.ChangedResource{Kind: ref.Kind, Name: ref.Name, Action: "present", HashAfter: hash[:]})
+	}
+
+	sortAndCount(change)
+	return change
+}
+
+func sortAndCount(change *iapmeshv1.ConfigChange) {
+	slices.SortFunc(change.Resources, func(a, b *iapmeshv1.ChangedResource) int {
+		return cmp.Or(cmp.Compare(a.Kind, b.Kind), cmp.Compare(a.Name, b.Name))
+	})
+	change.ResourceCount = uint32(len(change.Resources))
+}
+
+func refOf(r *iapmeshv1.ChangedResource) resource.Ref {
+	return resource.Ref{Kind: r.Kind, Name: r.Name}
+}
+
+// withoutTerm returns a revision in the form that the keys of past manifests have.
+func withoutTerm(r store.Revision) store.Revision {
+	return store.Revision{Epoch: r.Epoch, Index: r.Index}
+}
