@@ -98,6 +98,7 @@ nav:
       - Operate:
           - operating.md
           - console.md
+          - history.md
           - connections.md
           - audit-log.md
           - upgrading.md

@@ -65,6 +65,7 @@ func newFullTree(c *cli.Context) *cobra.Command {
 
 			configcmd.NewApplyCommand(c), configcmd.NewDiffCommand(c), configcmd.NewValidateCommand(c),
 			configcmd.NewAccessCommand(c), configcmd.NewExplainCommand(c),
+			configcmd.NewHistoryCommand(c), configcmd.NewUndoCommand(c),
 
 			hostcmd.NewSetupCommand(c), hostcmd.NewInitCommand(c), hostcmd.NewInitKubernetesCommand(c),
 			hostcmd.NewRunCommand(c), hostcmd.NewCheckCommand(c), hostcmd.NewLeaveCommand(c),
@@ -88,7 +89,7 @@ func helpSections() []cli.Section {
 		{Title: "Set up and run nodes", Commands: []string{"dev", "setup", "init", "run", "check", "leave"}},
 		{Title: "Configure applications", Commands: []string{
 			"validate", "delete", "set secret", "delete secret", "test policy", "explain policy", "test webhook",
-			"ssh-ca",
+			"ssh-ca", "history", "undo",
 		}},
 		{Title: "Connect to applications", Commands: []string{"whoami", "token", "connect", "ssh-config", "kubeconfig"}},
 		{Title: "Request and approve access", Commands: []string{

@@ -372,18 +372,26 @@ func changeRows(t *cli.Table, changes []*iapmeshv1.ResourceChange) {
 // printDiff shows changes as a unified diff of YAML.
 func printDiff(c *cli.Context, changes []*iapmeshv1.ResourceChange) error {
 	t := c.StdoutTable()
+	if err := diffRows(t, changes, "in force", "new"); err != nil {
+		return err
+	}
+	return t.Flush(c.Stdout)
+}
+
+// diffRows adds a unified diff to a table. from and to label its two sides.
+func diffRows(t *cli.Table, changes []*iapmeshv1.ResourceChange, from, to string) error {
 	for _, ch := range changes {
 		lines, err := resource.Diff(ch.Before, ch.After)
 		if err != nil {
 			return err
 		}
 		if len(lines) > 0 {
-			t.Styled(cli.Bold, "--- in force: %s/%s", ch.Kind, ch.Name)
-			t.Styled(cli.Bold, "+++ new: %s/%s", ch.Kind, ch.Name)
+			t.Styled(cli.Bold, "--- %s: %s/%s", from, ch.Kind, ch.Name)
+			t.Styled(cli.Bold, "+++ %s: %s/%s", to, ch.Kind, ch.Name)
 		}
 		for _, line := range lines {
 			t.Styled(map[byte]cli.Style{'@': cli.Cyan, '-': cli.Red, '+': cli.Green}[line[0]], "%s", line)
 		}
 	}
-	return t.Flush(c.Stdout)
+	return nil
 }

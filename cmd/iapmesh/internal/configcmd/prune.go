@@ -117,7 +117,12 @@ func confirmPrune(ctx context.Context, c *cli.Context, a *applyRun, ask func(str
 		return cli.Hint(errors.New("--prune requires confirmation"),
 			"Nothing was applied. To confirm, rerun the command with --yes.")
 	}
-	answer, err := ask("Apply the files and delete "+count+"? Type yes: ", false)
+	return askForYes(ask, "Apply the files and delete "+count+"?")
+}
+
+// askForYes returns cli.ErrDeclined unless the user answers a question with "yes".
+func askForYes(ask func(string, bool) (string, error), question string) error {
+	answer, err := ask(question+" Type yes: ", false)
 	if err != nil && !errors.Is(err, cli.ErrNoAnswer) {
 		return err
 	}
