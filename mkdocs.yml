@@ -100,6 +100,7 @@ nav:
           - console.md
           - admin-login.md
           - ci.md
+          - history.md
           - connections.md
           - audit-log.md
           - upgrading.md

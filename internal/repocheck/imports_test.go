@@ -14,6 +14,7 @@ var mayImport = map[string][]string{
 	// Layer: base.
 	"internal/atomicfile":      {fault},
 	"internal/clock":           {atomicfile},
+	"internal/confighistory":   {fault, proto},
 	"internal/credential":      {fault},
 	"internal/derive":          {},
 	"internal/fallback":        {},
@@ -141,6 +142,7 @@ var mayImport = map[string][]string{
 		"node/page", "node/resource", "node/state", "policy", fault, proto,
 	},
 	"node/control": {
+		"node/internal/changelog",
 		"node/internal/expiry",
 		"audit", "cluster/peer", "cluster/store", "internal/action", "internal/identity", "internal/ratelimit",
 		"keyring", "keyring/seal", "node/control/provision", "node/control/restore", "node/control/rollout",
@@ -156,6 +158,7 @@ var mayImport = map[string][]string{
 		"node/resource", "node/state", fault, proto,
 	},
 	"node/control/restore": {
+		"node/internal/changelog",
 		"cluster/store", "internal/action", "internal/release/migrate", "internal/snapshotfile", "keyring",
 		"keyring/seal", "node/control/rollout", "node/control/secrets", "node/control/txn", "node/state", fault,
 		proto,
@@ -182,6 +185,9 @@ var mayImport = map[string][]string{
 	},
 	"node/internal/batch":      {},
 	"node/internal/clientaddr": {"keyring", "node/resource", proto},
+	"node/internal/changelog": {
+		"cluster/store", "node/internal/optional", "node/resource", "node/state", fault, proto,
+	},
 	"node/internal/connections": {
 		"audit", "internal/action", "internal/health", "keyring", "node/control/txn", "node/state", fault,
 		proto,
@@ -254,11 +260,11 @@ var mayImport = map[string][]string{
 	"node/internal/offline": {
 		"keyring", "node/internal/sessionid", "node/resource", "node/state", proto,
 	},
-	"node/internal/optional": {"audit", proto},
 	"node/internal/adminsession": {
 		"internal/identity", "internal/token/jointoken", "keyring", "node/resource", "node/signins", "node/state",
 		fault, proto,
 	},
+	"node/internal/optional": {"audit", "cluster/store", proto},
 	"node/internal/outbox": {
 		"keyring", "keyring/seal", "node/internal/idpevents", "node/internal/sessionid", "node/session",
 		atomicfile, fault, proto,
@@ -389,6 +395,7 @@ var mayImport = map[string][]string{
 	},
 	"cmd/iapmesh/internal/cli/clitest": {"cmd/iapmesh/internal/cli", "internal/profile"},
 	"cmd/iapmesh/internal/configcmd": {
+		"internal/confighistory",
 		"audit", "cmd/iapmesh/internal/cli", "cmd/iapmesh/internal/cli/clitest", "internal/identity",
 		"internal/target", "node/access", "node/resource", "policy", fault, proto,
 	},
@@ -490,5 +497,6 @@ var anyFrom = []string{"internal/revision", "internal/text/names", "internal/tex
 // testsFrom may be imported by every test, beside what its package imports and all that lies below that.
 var testsFrom = []string{"internal/action", fault, proto, "internal/identity", "internal/dev/...", "internal/testkit/...", "cluster/storetest",
 	"cluster/peer", "cluster/raftstore", "node", "node/bootstrap", "node/identity", "node/nodetest",
+	"cluster/etcdstore", "internal/confighistory", "keyring/seal",
 	"audit/collect", "audit", "cluster/statemap", "internal/backup", "internal/profile", "internal/snapshotfile",
 	"node/session", "node/access", "node/signins", "audit/spool", "node/internal/grants", "internal/version"}
