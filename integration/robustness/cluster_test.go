@@ -99,19 +99,20 @@ func (c *cluster) startControlNodes(s sequence) {
 	if s.engine == "etcd" {
 		etcd = startEtcd(c.t)
 	}
-	deviceAddress := nodetest.Addresses(c.t)()
+	address := nodetest.Addresses(c.t)
 
 	c.mesh = nodetest.StartWith(c.t, func(config *node.Config) {
 		m := &machine{joined: true, up: true, generation: 1}
 		c.controls = append(c.controls, m)
 		config.Roles = []string{"control", "proxy"}
+		config.Listen.Console = address()
 
 		if etcd != "" {
 			m.etcd = startRelay(c.t, etcd)
 			config.Store = node.Store{Engine: "etcd", Endpoints: []string{"http://" + m.etcd.address}}
 		}
 		if len(c.controls) == 1 {
-			config.Listen.Device = deviceAddress
+			config.Listen.Device = address()
 			for _, name := range []string{edgeKey, ciKey} {
 				config.Rotate = append(config.Rotate,
 					node.Rotate{Key: name, SecretStore: secretstore.Config{File: c.keyFile(name)}})
@@ -141,7 +142,7 @@ func (c *cluster) configure() {
 	}
 
 	c.mesh.Apply(strings.Join([]string{
-		c.controls[0].DeviceSettings(),
+		strings.Replace(c.controls[0].DeviceSettings(), "name: mesh\n", "name: mesh\n"+consoleSettings, 1),
 		fmt.Sprintf("{kind: DeviceAuthority, name: laptops, ca: %q}", authority.PEM()),
 		fmt.Sprintf("{kind: Service, name: %s}", ciKey),
 		route(openPath, "{authenticated: true}"),

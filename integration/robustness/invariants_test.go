@@ -29,7 +29,7 @@ func (c *cluster) probes(credentials []*credential) (out []probe) {
 	for _, cred := range credentials {
 		targets := c.machines
 		switch {
-		case cred.kind == adminProfile:
+		case cred.kind == adminProfile, cred.kind == adminSession:
 			targets = c.controls
 		case cred.kind == provisioningKey && c.hasQuorum():
 			targets = c.reachableControls()[:1] // every join ends at the leader

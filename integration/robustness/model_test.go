@@ -16,6 +16,7 @@ const (
 	serviceKey      credentialKind = "service key"
 	provisioningKey credentialKind = "provisioning key"
 	adminProfile    credentialKind = "profile"
+	adminSession    credentialKind = "administrator session"
 )
 
 // credential is something that grants access. The test keeps a copy of every credential, as a thief would.
@@ -37,7 +38,9 @@ type credential struct {
 
 func (c *credential) String() string { return string(c.kind) + " " + c.name }
 
-func (c *credential) isSession() bool { return c.kind == sessionToken || c.isRenewalSecret() }
+func (c *credential) isSession() bool {
+	return c.kind == sessionToken || c.kind == adminSession || c.isRenewalSecret()
+}
 
 func (c *credential) isRenewalSecret() bool { return c.kind == renewalCookie || c.kind == cliLogin }
 
@@ -98,6 +101,12 @@ func (m *model) filter(keep func(*credential) bool) []*credential {
 
 func (m *model) labelled(label string) []*credential {
 	return m.filter(func(c *credential) bool { return slices.Contains(c.labels, label) })
+}
+
+// blocksOf lists the blocks of a user's account that are in effect.
+func (m *model) blocksOf(user string) []*revocation {
+	all := m.labelled("account:" + user)[0].revocations
+	return slices.DeleteFunc(slices.Clone(all), func(r *revocation) bool { return r.void })
 }
 
 func (m *model) revoke(targets []*credential, r revocation) {

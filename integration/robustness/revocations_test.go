@@ -325,18 +325,7 @@ func (c *cluster) addAdmin() {
 	viewer.Key = string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der}))
 
 	c.model.add(&credential{kind: adminProfile, name: resp.Admin.Id, labels: []string{"admin"},
-		try: func(ctx context.Context, m *machine) error {
-			at := *viewer
-			at.ControlNodes = []string{m.API()}
-			client, err := at.Dial()
-			if err != nil {
-				return err
-			}
-			defer client.Close()
-
-			_, err = profile.Unary(ctx, client, iapmeshv1.KeyServiceClient.ListKeys, &iapmeshv1.ListKeysRequest{})
-			return err
-		}})
+		try: withProfile(viewer)})
 }
 
 func (c *cluster) revokeAdmin([]string) error {

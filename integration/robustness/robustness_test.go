@@ -130,6 +130,11 @@ func TestKnownSequences(t *testing.T) {
 			"sign-out c1 b2; rotate session-keys; work-offline p1",
 		"sign-out after a proxy's revocation": "raft 1; sign-in c1 b1 ana; step-up c1 b1 ana; " +
 			"step-up c1 b1 bob; revoke-node p1; sign-out c1 b1",
+		"administrators of revoked accounts": "raft 1; admin-login c1 ana; admin-login c1 bob; block ana; " +
+			"unblock ana; settle; admin-login c1 ana; revoke-user ana; deactivate bob; settle; " +
+			"admin-login c1 ana; snapshot; restore; admin-login c1 ana",
+		"administrators of a revoked console": "raft 3; admin-login c2 ana; admin-login c3 bob; change-leader; " +
+			"settle; replace-control c3",
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -13,7 +13,7 @@ import (
 // operation is one kind of step.
 type operation struct {
 	name   string
-	weight int
+	weight int // 0: generate does not draw it
 	// play returns an error if the step does not apply, for example because its node is down. The step is then
 	// skipped, so every subsequence of a sequence is valid, too.
 	play func(c *cluster, args []string) error
@@ -80,6 +80,9 @@ func operations(controlNodes int) []operation {
 		op("release", 6, (*cluster).release, proxies),
 		op("revoke-signing-keys", 1, (*cluster).revokeSigningKeys, servers),
 		op("revoke-admin", 1, (*cluster).revokeAdmin),
+
+		op("admin-login", 0, (*cluster).adminLogin, controls, users), // see addAdminLogins
+		op("replace-control", 0, (*cluster).replaceControl, controls),
 	}
 }
 
@@ -133,6 +136,9 @@ func generate(seed uint64, length int) sequence {
 	// steps more likely than one fixed distribution would.
 	var choices []operation
 	for _, op := range operations(s.controls) {
+		if op.weight == 0 {
+			continue
+		}
 		factor := []int{0, 1, 1, 1, 3}[random.IntN(5)]
 		choices = append(choices, slices.Repeat([]operation{op}, op.weight*factor)...)
 	}
@@ -145,7 +151,18 @@ func generate(seed uint64, length int) sequence {
 		}
 		s.steps = append(s.steps, strings.Join(words, " "))
 	}
+
+	s.addAdminLogins(rand.New(rand.NewPCG(seed, 1)))
 	return s
+}
+
+// addAdminLogins inserts one login for every ten steps. A login changes nothing for the other steps, so every
+// seed can have some.
+func (s *sequence) addAdminLogins(random *rand.Rand) {
+	for range len(s.steps) / 10 {
+		step := fmt.Sprintf("admin-login c%d %s", 1+random.IntN(s.controls), []string{"ana", "bob"}[random.IntN(2)])
+		s.steps = slices.Insert(s.steps, random.IntN(len(s.steps)), step)
+	}
 }
 
 // shrink removes ever smaller runs of steps for as long as the sequence still fails.

@@ -138,8 +138,7 @@ func (c *cluster) startSession(m *machine, b *browser, path, user string) error 
 	b.user, b.sessionID, b.signedInAt = user, claims.SessionID, m
 
 	// A node that has missed a block lets the user in, but no other node may accept the session.
-	inherited := c.model.labelled("account:" + user)[0].revocations
-	inherited = slices.DeleteFunc(slices.Clone(inherited), func(r *revocation) bool { return r.void })
+	inherited := c.model.blocksOf(user)
 
 	add := func(kind credentialKind, cookieName string, labels ...string) *credential {
 		cookie, ok := b.Cookie(address, cookieName)

@@ -12,11 +12,7 @@ import (
 // nothing.
 func StartWithConsole(t testing.TB, regions ...string) *Mesh {
 	t.Helper()
-	m := start(t, "127.0.0.1", regions, func(r *Region) {
-		r.config.Listen.Console = r.mesh.ports.next()
-		r.mesh.must("register the redirect",
-			r.mesh.services.provider.AllowRedirect(r.Console("/.iapmesh/callback")))
-	})
+	m := start(t, "127.0.0.1", regions, func(r *Region) { r.config.Listen.Console = r.mesh.ports.next() })
 	m.SetConsoleRoles("owners: [dev/engineering], viewers: [dev/finance]")
 	return m
 }

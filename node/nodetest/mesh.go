@@ -109,6 +109,9 @@ func start(t testing.TB, ip string, regions []string, adjust func(*Region)) *Mes
 		m.regions[name] = &Region{mesh: m, Name: name, config: m.config(name, i)}
 		m.services.addRegion(m.regions[name])
 		adjust(m.regions[name])
+		if r := m.regions[name]; r.config.Listen.Console != "" {
+			m.must("register the redirect", m.services.provider.AllowRedirect(r.Console("/.iapmesh/callback")))
+		}
 	}
 	m.services.startApplication()
 	first := m.regions[regions[0]]
