@@ -267,6 +267,11 @@ type checkedBrowser struct {
 
 func openCheckedBrowser(t *testing.T) *checkedBrowser {
 	t.Helper()
+	return openCheckedBrowserAt(t, harness.StartMesh(t))
+}
+
+func openCheckedBrowserAt(t *testing.T, m *harness.DevMesh) *checkedBrowser {
+	t.Helper()
 	path, err := exec.LookPath("chromium-headless-shell")
 	if err != nil {
 		harness.Lacks(t, "chromium-headless-shell")
@@ -275,7 +280,7 @@ func openCheckedBrowser(t *testing.T) *checkedBrowser {
 	if err != nil {
 		harness.Lacks(t, "axe-core, which make e2e installs with npm")
 	}
-	return (&checkedBrowser{&browser{t: t, mesh: harness.StartMesh(t)}, path, string(axe)}).beside()
+	return (&checkedBrowser{&browser{t: t, mesh: m}, path, string(axe)}).beside()
 }
 
 // beside starts another browser, for another person.

@@ -28,6 +28,7 @@ const (
 )
 
 // TestDeviceInChromium follows what `iapmesh dev` prints. It is the short form of TestDevicesByOthers.
+// Then administrators sign in to the same mesh, first without and then with a device.
 func TestDeviceInChromium(t *testing.T) {
 	t.Parallel()
 	program(t, "chromium", "debian")
@@ -46,6 +47,10 @@ func TestDeviceInChromium(t *testing.T) {
 		}
 		return nil
 	})
+
+	b := openCheckedBrowserAt(t, m)
+	b.signsInAnAdministrator()
+	b.requiresAnAdministratorsDevice()
 }
 
 // The hosts of TestDevicesByOthers. Only a wildcard in the nodes' certificate covers deviceHost.
@@ -146,23 +151,35 @@ type userTerminal struct {
 // logsIn runs `iapmesh login`. inBrowser gets the address that it prints, and returns what to enter.
 func (l *laptop) logsIn(origin string, flags []string, inBrowser func(address string) string) *userTerminal {
 	l.t.Helper()
-	u := &userTerminal{CommandLine: harness.NewCommandLine(l.t, l.mesh.Dir, l.t.TempDir()), mesh: l.mesh,
+	u := newUserTerminal(l.t, l.mesh, origin)
+	u.runsWithBrowser(append([]string{"login", u.host}, flags...), inBrowser)
+	return u
+}
+
+func newUserTerminal(t *testing.T, m *harness.DevMesh, origin string) *userTerminal {
+	u := &userTerminal{CommandLine: harness.NewCommandLine(t, m.Dir, t.TempDir()), mesh: m,
 		host: strings.TrimPrefix(origin, "https://")}
-	u.Env = append(u.Env, "SSL_CERT_FILE="+l.mesh.CAFile, "PATH=") // it finds no browser to open
-	ctx, cancel := context.WithTimeout(l.t.Context(), 3*pageWithin)
+	u.Env = append(u.Env, "SSL_CERT_FILE="+m.CAFile, "PATH=") // it finds no browser to open
+	return u
+}
+
+// runsWithBrowser runs a command that prints an address, and enters what inBrowser returns for it.
+func (u *userTerminal) runsWithBrowser(args []string, inBrowser func(address string) string) {
+	u.T.Helper()
+	ctx, cancel := context.WithTimeout(u.T.Context(), 3*pageWithin)
 	defer cancel()
-	cmd := exec.CommandContext(ctx, harness.Binary(l.t), append([]string{"login", u.host}, flags...)...)
+	cmd := exec.CommandContext(ctx, harness.Binary(u.T), args...)
 	cmd.Env = u.Env
 	keys, err := cmd.StdinPipe()
 	if err != nil {
-		l.t.Fatal(err)
+		u.T.Fatal(err)
 	}
 	screen, err := cmd.StderrPipe()
 	if err == nil {
 		err = cmd.Start()
 	}
 	if err != nil {
-		l.t.Fatal(err)
+		u.T.Fatal(err)
 	}
 	lines := bufio.NewScanner(screen)
 	for lines.Scan() && !strings.Contains(lines.Text(), "https://") {
@@ -172,9 +189,8 @@ func (l *laptop) logsIn(origin string, flags []string, inBrowser func(address st
 	}
 	rest, _ := io.ReadAll(screen) // Wait says what went wrong
 	if err := errors.Join(err, cmd.Wait()); err != nil {
-		l.t.Fatalf("iapmesh login: %v: %s", err, rest)
+		u.T.Fatalf("iapmesh %s: %v: %s", strings.Join(args, " "), err, rest)
 	}
-	return u
 }
 
 // signsInACommandLine on the laptop itself: the browser brings the form to the program's port.

@@ -1,8 +1,10 @@
 package e2e_test
 
 import (
+	"context"
 	"errors"
 	"fmt"
+	"net"
 	"net/http"
 	"os"
 	"slices"
@@ -11,6 +13,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
+	"github.com/iapmesh/iapmesh/internal/dev"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/version"
 )
@@ -45,11 +48,18 @@ func upgradesAndGoesBack(t *testing.T, old, release string) {
 	}
 	u.load = startLoad(u.MixedMesh, ana, bob)
 
+	if release == "0.4" {
+		u.console = u.Named(up[0]).AddConsole(t)
+	}
+
 	// The command lines take turns, so that each meets leaders of both programs.
 	admins := []*harness.CommandLine{u.By(old), u.By(u.current)}
 	for i, name := range up {
 		u.replace(name, u.current)
 		u.underEachLeader(func(*harness.MixedNode) { u.changesTakeEffect(admins[i%2]) })
+		if i == 0 && u.console != "" {
+			u.underEachLeader(u.consoleWorksWithoutNewSettings)
+		}
 		if i == 1 {
 			u.underEachLeader(u.rotateKeys)
 			u.underEachLeader(u.revokedMeansOut)
@@ -87,6 +97,7 @@ type upgrade struct {
 	*harness.MixedMesh
 	old, current string
 	release      string // of the old program
+	console      string // the address of the first upgraded node's console, if it has one
 	load         *load
 	began        time.Time
 	revoked      []harness.Member
@@ -191,6 +202,44 @@ func (u *upgrade) revokedMeansOut(*harness.MixedNode) {
 			n.Answers(session, "/", http.StatusUnauthorized)
 		}
 		n.Answers(who, "/", http.StatusOK)
+	}
+}
+
+// consoleWorksWithoutNewSettings signs in at an upgraded console, although a leader of 0.4 refuses the report
+// of that sign-in. The settings that a console of 0.4 would ignore cannot be applied.
+func (u *upgrade) consoleWorksWithoutNewSettings(leader *harness.MixedNode) {
+	u.T.Helper()
+	admin := u.By(u.current)
+	settings := func(more string) string {
+		console := "console: {hosts: [" + harness.MixedConsoleHost + "], owners: [dev/staff], " + more + "}\n"
+		return u.Write("console.yaml", console+u.Configuration())
+	}
+	admin.Run("apply", "-f", settings(""), "--wait")
+
+	for _, tc := range []struct{ field, value, feature string }{
+		{"command_line", "true", "admin-sessions"}, {"mfa", "1h", "console-requirements"},
+	} {
+		want := "uses feature " + tc.feature + ", which these nodes lack"
+		if leader.Program == u.old {
+			want = tc.field
+		}
+		harness.Says(admin, true, want, "apply", "-f", settings(tc.field+": "+tc.value))
+	}
+
+	browser := dev.NewBrowser(u.ClientConfig(func(ctx context.Context) (net.Conn, error) {
+		return new(net.Dialer).DialContext(ctx, "tcp", u.console)
+	}))
+	defer browser.Client.CloseIdleConnections()
+	page, err := browser.SignIn(u.T.Context(), "https://"+harness.MixedConsoleHost+"/sessions",
+		harness.UserName(0)+"@example.com", harness.UserSecret)
+	if err != nil {
+		u.T.Fatalf("sign in at the console while %s leads: %v", leader.Name, err)
+	}
+
+	// Only the leader knows the sessions, so it has accepted the console's cookie too.
+	a, err := harness.ReadAnswer(page)
+	if err != nil || a.Status != http.StatusOK || !strings.Contains(string(a.Body), "users are signed in") {
+		u.T.Errorf("the console while %s leads: status %d, %v: %s", leader.Name, a.Status, err, a.Body)
 	}
 }
 

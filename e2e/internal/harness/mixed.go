@@ -27,8 +27,9 @@ import (
 
 // Hosts of a MixedMesh.
 const (
-	MixedAppHost    = "app.localhost"
-	MixedSignInHost = "auth.localhost"
+	MixedAppHost     = "app.localhost"
+	MixedSignInHost  = "auth.localhost"
+	MixedConsoleHost = "console.localhost"
 )
 
 // FarRegion is the only region that reaches the application at /far.
@@ -71,7 +72,7 @@ func StartMixedMesh(t *testing.T, program string, initFlags ...string) *MixedMes
 		t.Fatal(err)
 	}
 	m.cert, m.key, err = m.CA.WriteLeaf(filepath.Join(m.Dir, "ca"), "all",
-		MixedAppHost, MixedSignInHost, "127.0.0.1")
+		MixedAppHost, MixedSignInHost, MixedConsoleHost, "127.0.0.1")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -156,7 +157,8 @@ func (m *MixedMesh) ServeApplications(cert, key string) {
 			Password: UserSecret, Groups: []string{"staff"}})
 	}
 	p, err := idp.New(idp.Config{Issuer: m.Provider, ClientID: "iapmesh", ClientSecret: "of the provider",
-		Users: people, RedirectURIs: []string{"https://" + MixedSignInHost + "/.iapmesh/callback"}})
+		Users: people, RedirectURIs: []string{"https://" + MixedSignInHost + "/.iapmesh/callback",
+			"https://" + MixedConsoleHost + "/.iapmesh/callback"}})
 	if err != nil {
 		m.T.Fatal(err)
 	}
@@ -282,6 +284,14 @@ func (m *MixedMesh) End() {
 
 // IsControl reports whether the node is a control node.
 func (n *MixedNode) IsControl() bool { return strings.Contains(n.Roles, "control") }
+
+// AddConsole makes the node serve the console from its next start on, and returns the console's address.
+func (n *MixedNode) AddConsole(t *testing.T) string {
+	t.Helper()
+	address := nodetest.Addresses(t)()
+	ReplaceInFile(t, n.Config, "listen: {", "listen: {console: '"+address+"', ")
+	return address
+}
 
 // Start runs the node with a program, and does not wait until it is ready.
 func (n *MixedNode) Start(program string) {
