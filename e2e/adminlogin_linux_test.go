@@ -53,7 +53,8 @@ func (b *checkedBrowser) signsInAnAdministrator() {
 	t.Log("a logout deletes the profile, and ends its copies")
 	harness.WriteFile(t, copied, textOf(t, file))
 	u.prints("signed out bob@example.com", "admin", "logout", "--profile", file)
-	u.fails("there is no profile", "status", "--profile", file)
+	u.fails("you are not signed in", "admin", "logout", "--profile", file)
+	u.fails("found no console", "admin", "login", strings.Replace(u.host, "console.", "auth.", 1))
 	u.fails("run: iapmesh "+strings.Join(login, " "), "status", "--profile", copied)
 	u.Run("status")
 }

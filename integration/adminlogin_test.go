@@ -343,6 +343,9 @@ func TestAdminSessionEndsWithRestore(t *testing.T) {
 			mesh.Drift(2 * time.Second)
 
 			tc.restore(mesh, snapshot)
+			if name == "in place" {
+				mesh.refuses(mesh.token(), `{"title":"the mesh was restored`)
+			}
 			mesh.Confirm()
 			mesh.home.AwaitReady()
 

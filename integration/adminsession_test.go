@@ -174,7 +174,7 @@ func TestAdminSessionHasCurrentRoleAndNamesThePerson(t *testing.T) {
 	viewer.hasEnded("it was revoked")
 
 	mesh.SetConsoleRoles("owners: [dev/engineering]")
-	owner.hasEnded("command_line was turned off")
+	wantErrorWith(t, owner.read(), "CLI login is not enabled")
 	wantErrorWith(t, errorOfLogin(mesh.newLogin().Person(t.Context(), ssoOwner)), "console.command_line")
 }
 

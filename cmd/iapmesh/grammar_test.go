@@ -58,7 +58,8 @@ func TestCommandListsShowOnlyVerbFirstSpellings(t *testing.T) {
 	t.Parallel()
 	lists := outputOf(t, "--help") + outputOf(t, "key --help") + outputOf(t, "manual --markdown")
 
-	var completions strings.Builder
+	var completions, afterAdmin strings.Builder
+	run(t.Context(), []string{"__complete", "admin", ""}, nil, &afterAdmin, &afterAdmin)
 	run(t.Context(), []string{"__complete", ""}, nil, &completions, &completions)
 	if !strings.Contains(completions.String(), "\nissue\t") {
 		t.Fatalf("completion does not offer issue:\n%s", completions.String())
@@ -68,8 +69,14 @@ func TestCommandListsShowOnlyVerbFirstSpellings(t *testing.T) {
 		if strings.Contains(lists, "\n  "+s.NounFirst+" ") || strings.Contains(lists, "iapmesh "+s.NounFirst) {
 			t.Errorf("the help shows %q", s.NounFirst)
 		}
-		if noun, _, _ := strings.Cut(s.NounFirst, " "); strings.Contains(completions.String(), "\n"+noun+"\t") {
-			t.Errorf("completion offers %q", noun)
+
+		word, verb, _ := strings.Cut(s.NounFirst, " ")
+		offered := completions.String()
+		if word == "admin" { // offered for "admin login"
+			word, offered = verb, "\n"+afterAdmin.String()
+		}
+		if strings.Contains(offered, "\n"+word+"\t") {
+			t.Errorf("completion offers %q", s.NounFirst)
 		}
 	}
 }

@@ -81,7 +81,7 @@ func TestHistoryAndUndo(t *testing.T) {
 		{line, "undo --reason typo --yes --wait " + updated, 0, "in force on 1 node"},
 		{line, "get route payroll -o yaml", 0, "dev/finance"},
 		{line, "history", 0, "undo " + updated + ": typo"},
-		{line, "undo --reason typo --yes " + updated, 1, "changed again"},
+		{line, "undo --reason typo --yes " + updated, 1, "already undone"},
 		{line, "undo --reason unused --yes -o json " + created, 0, `"action": "delete"`},
 	} {
 		step.who.says(step.status, step.want, "", strings.Fields(step.command)...)

@@ -9,6 +9,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"strings"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -115,6 +116,9 @@ func checkReversible(change *iapmeshv1.ConfigChange) error {
 			// The undo would either store the placeholder, or remove a key that apply does not accept again.
 			return fault.New(fault.Invalid, "a version of %s contains a private key, which an undo neither "+
 				"restores nor removes: edit the resource and apply it instead", refOf(r))
+		case strings.HasPrefix(later.GetReason(), fmt.Sprintf("undo %s: ", revisionOf(change))):
+			return fault.New(fault.Conflict, "it was already undone in revision %s, by %s at %s", revisionOf(later),
+				Author(later), phrase.Time(later.At.AsTime()))
 		case later != nil:
 			return fault.New(fault.Conflict, "%s was changed again in revision %s, by %s at %s: undo that "+
 				"change first, or edit the resource and apply it", refOf(r), revisionOf(later), Author(later),

@@ -54,6 +54,9 @@ func (v *visit) cliProfile() {
 	case !enabled:
 		v.refuseLogin(adminsession.ErrCommandLineOff)
 		return
+	case v.view.Keyring.Closed() != nil:
+		v.refuseLogin(v.view.Keyring.Closed())
+		return
 	case !v.sources.Allow(ratelimit.Network(v.source()).String(), v.cfg.Now()):
 		v.refuseLogin(fault.New(fault.Unavailable, "too many sign-ins from this address: try again in a minute"))
 		return
@@ -67,7 +70,12 @@ func (v *visit) cliProfile() {
 
 	grant, err := v.registerLogin(req)
 	if err != nil {
-		v.refuseLogin(loginError{err, adminsession.IdentityOf(req.Session), err.Error()})
+		failure := loginError{err, adminsession.IdentityOf(req.Session), err.Error()}
+		if fault.Is(err, fault.Unavailable) { // the cause lists every attempt to reach a control node
+			failure.error = fault.New(fault.Unavailable, "no leader accepted the login: try again later, or "+
+				"use a stored profile")
+		}
+		v.refuseLogin(failure)
 		return
 	}
 	writeJSON(v.w, http.StatusOK, grant)
@@ -148,7 +156,7 @@ func (v *visit) verifyToken(l adminsession.TokenLogin) (*iapmeshv1.BeginAdminSes
 	case fault.Is(err, fault.Unavailable):
 		failure.error = fault.New(fault.Unavailable, "the console cannot get the public keys of the token's issuer")
 	case refusal.Untimely():
-		failure.error = err
+		failure.error, failure.cause = err, refusal.Error()+"; "+refusal.Detail
 	}
 	if refusal.Authentic() {
 		failure.who = identity.Service(l.Service, nil)
@@ -165,10 +173,6 @@ func (v *visit) registerLogin(req *iapmeshv1.BeginAdminSessionRequest) (adminses
 	resp, err := v.cfg.AdminSessions.BeginAdminSession(ctx, req)
 	if err == nil { // the certificate may come from a CA that this node has not seen yet
 		view, err = v.cfg.Views.WaitRevision(ctx, state.RevisionOf(resp.Revision))
-	}
-	if fault.Is(err, fault.Unavailable) {
-		err = fault.New(fault.Unavailable, "a login needs a working leader, so try again or use a stored "+
-			"profile: %w", err)
 	}
 	if err != nil {
 		return adminsession.Grant{}, err

@@ -293,6 +293,9 @@ func (v *visit) refuseSignIn(who identity.Identity, err error, back string) {
 	case fault.Is(err, fault.Unavailable):
 		status, m.Title = http.StatusServiceUnavailable, "You cannot sign in at the moment"
 		m.Text = []string{"Try again in a minute. A stored profile works without the identity provider."}
+		if v.view.Keyring.Closed() != nil {
+			m.Text = []string{"The mesh was restored. An owner must first confirm the restore with a stored profile."}
+		}
 	case errors.Is(err, login.ErrReauthenticate):
 		result = "refused"
 		m.Text = []string{"An administrator has ended your sessions, so you must reauthenticate. Your identity " +
@@ -300,7 +303,7 @@ func (v *visit) refuseSignIn(who identity.Identity, err error, back string) {
 	case who.Subject != "":
 		result, m.Title = "refused", "You do not have access to the console"
 		m.Text = []string{"You are signed in as " + cmp.Or(who.Email, who.Subject) +
-			". This account has no role here."}
+			". This account has no role here, or is blocked."}
 		m.Button = page.Link{Text: "Use another account", URL: signInURL(back, "", true)}
 	}
 	if who.Subject == "" { // anybody can cause these, and must not hide the changes of administrators among them

@@ -22,7 +22,7 @@ type Console struct {
 	Operators []string `json:"operators,omitempty" yaml:"operators"`
 	Owners    []string `json:"owners,omitempty" yaml:"owners"`
 
-	// CommandLine lets people and Services with a role get a short-lived profile with "iapmesh login admin".
+	// CommandLine lets people and Services with a role get a short-lived profile with "iapmesh admin login".
 	CommandLine bool `json:"command_line,omitempty" yaml:"command_line"`
 
 	// These requirements apply to people, as in a route's allow rule. Services are exempt.

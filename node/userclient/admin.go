@@ -5,8 +5,10 @@ import (
 	"crypto/ed25519"
 	"encoding/base64"
 	"net/http"
+	"net/http/httptrace"
 	"net/url"
 	"strings"
+	"sync/atomic"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -61,6 +63,10 @@ func (c Client) SignInAdmin(ctx context.Context, l AdminLogin) (*adminsession.Gr
 }
 
 func (c Client) adminOptions(ctx context.Context, console string) (options adminsession.Options, err error) {
+	var responded atomic.Bool
+	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
+		GotFirstResponseByte: func() { responded.Store(true) },
+	})
 	r, err := http.NewRequestWithContext(ctx, http.MethodGet, "https://"+console+adminsession.PathProfile, nil)
 	if err != nil {
 		return options, fault.New(fault.Invalid, "ask %s: %w", console, err)
@@ -68,14 +74,14 @@ func (c Client) adminOptions(ctx context.Context, console string) (options admin
 
 	err = c.do(r, &options)
 	switch {
-	case err == nil && options.Audience == "":
-		err = fault.New(fault.Invalid, "%s did not respond like an iapmesh console", console)
-	case err == nil && !options.Enabled:
+	case err != nil && !responded.Load():
+		return options, err
+	case err != nil, options.Audience == "": // an application's refusal would advise a user's login
+		return options, fault.New(fault.NotFound, "found no console with CLI login at %s", console)
+	case !options.Enabled:
 		return options, adminsession.ErrCommandLineOff
-	case err == nil:
-		return options, nil
 	}
-	return options, fault.New(fault.NotFound, "found no console with CLI login: %w", err)
+	return options, nil
 }
 
 // obtainCode has the user sign in and confirm in a browser.

@@ -236,8 +236,8 @@ func findAdmin(t *txn.Tx, ref string) (id string, err error) {
 	}
 	for _, s := range t.View.AdminSessions() {
 		if ref != "" && (ref == s.Id || ref == s.Subject || ref == s.Email) {
-			return "", fault.New(fault.Invalid, "%.64q has a session, not a stored profile: use \"iapmesh revoke "+
-				"user\" to end all of their sessions, or \"iapmesh revoke session\" to end one", ref)
+			return "", fault.New(fault.Invalid, "%.64q is an SSO login, not a stored profile: use \"iapmesh "+
+				"revoke user\" to end all of a user's sessions, or \"iapmesh revoke session\" to end one", ref)
 		}
 	}
 	return "", fault.New(fault.NotFound,

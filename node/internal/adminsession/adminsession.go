@@ -30,12 +30,12 @@ const MaxLife = time.Hour
 // ErrExpired is wrapped by the error for a session that was valid until it ran out.
 var ErrExpired = errors.New("it has expired")
 
-// ErrCommandLineOff refuses a login while short-lived profiles are not enabled.
+// ErrCommandLineOff refuses logins and their sessions while short-lived profiles are not enabled.
 var ErrCommandLineOff = fault.New(fault.Denied, "CLI login is not enabled for this mesh: an owner can set "+
 	"console.command_line to true in Settings")
 
-// Check returns the current role of a session. The error is Unauthenticated if the session has ended, Denied
-// if its subject has no role, and Unavailable if this node cannot tell.
+// Check returns the current role of a session. The error is Unauthenticated if the session is not valid,
+// Denied if Settings give its subject no access, and Unavailable if this node cannot tell.
 func Check(view *state.View, s *iapmeshv1.AdminSession, now time.Time) (keyring.AdminRole, error) {
 	if view == nil || view.Problem != nil {
 		return "", fault.New(fault.Unavailable, "this node cannot read the latest access rules")
@@ -43,8 +43,11 @@ func Check(view *state.View, s *iapmeshv1.AdminSession, now time.Time) (keyring.
 
 	who := IdentityOf(s)
 	name := cmp.Or(s.Email, s.Subject)
-	if err := whyEnded(view, s, &who, now); err != nil {
-		return "", fault.New(fault.Unauthenticated, "the session of %s has ended: %w", name, err)
+	if err := whyInvalid(view, s, &who, now); err != nil {
+		return "", fault.New(fault.Unauthenticated, "the session of %s is not valid: %w", name, err)
+	}
+	if isProfile(s) && !view.Config.Settings.Console.CommandLine {
+		return "", ErrCommandLineOff
 	}
 
 	if service := serviceOf(view, s); service != nil {
@@ -52,7 +55,8 @@ func Check(view *state.View, s *iapmeshv1.AdminSession, now time.Time) (keyring.
 	}
 	role := RoleOf(view, who.Groups)
 	if role == "" {
-		return "", fault.New(fault.Denied, "%s is in no group that has a role at the console", name)
+		return "", fault.New(fault.Denied, "%s is in no group that has a role at the console: an owner can "+
+			"check the console field of Settings", name)
 	}
 	return role, nil
 }
@@ -63,7 +67,10 @@ func IdentityOf(s *iapmeshv1.AdminSession) identity.Identity {
 		Device: signins.DeviceOf(s.Device)}
 }
 
-func whyEnded(view *state.View, s *iapmeshv1.AdminSession, who *identity.Identity, now time.Time) error {
+// isProfile tells a short-lived profile from a browser's session.
+func isProfile(s *iapmeshv1.AdminSession) bool { return len(s.PublicKey) > 0 }
+
+func whyInvalid(view *state.View, s *iapmeshv1.AdminSession, who *identity.Identity, now time.Time) error {
 	began := state.RevisionOf(s.Revision)
 	if r := view.Keyring.RevocationOf(who, s.Id, began); r != nil {
 		return errRevoked(r)
@@ -78,20 +85,14 @@ func whyEnded(view *state.View, s *iapmeshv1.AdminSession, who *identity.Identit
 		return ErrExpired
 	}
 
-	console := &view.Config.Settings.Console
-	if isProfile := len(s.PublicKey) > 0; isProfile {
-		if !console.CommandLine {
-			return errors.New("console.command_line was turned off")
-		}
-		if n := view.Keyring.Nodes[s.NodeId]; n == nil || !n.TokensCount() {
-			return errors.New("the control node that authenticated it is no longer trusted")
-		}
+	if n := view.Keyring.Nodes[s.NodeId]; isProfile(s) && (n == nil || !n.TokensCount()) {
+		return errors.New("the control node that authenticated it is no longer trusted")
 	}
 
 	if who.Provider() == identity.ServiceProvider {
 		return checkTokenRule(view, s)
 	}
-	return cmp.Or(checkRequirements(console, s, now), view.DeviceHolds(who.Device))
+	return cmp.Or(checkRequirements(&view.Config.Settings.Console, s, now), view.DeviceHolds(who.Device))
 }
 
 func errRevoked(r *keyring.Revocation) error {

@@ -241,11 +241,14 @@ If the leader cannot be reached, the command fails and keeps the profile, so tha
 }
 
 func adminLogout(ctx context.Context, c *cli.Context) error {
+	path, _ := profile.Path(c.ProfileRef) // LoadProfile returns the same error
 	p, err := c.LoadProfile()
+	if fault.Is(err, fault.NotFound) {
+		return fault.New(fault.NotFound, "you are not signed in: there is no profile %s", path)
+	}
 	if err != nil {
 		return err
 	}
-	path, _ := profile.Path(c.ProfileRef) // LoadProfile has checked it
 	if p.Session == nil {
 		return cli.Hint(fault.New(fault.Invalid, "%s is a stored profile and has no session", path),
 			"Select your login with --profile. To end a stored profile, use: iapmesh revoke admin NAME")
@@ -253,8 +256,10 @@ func adminLogout(ctx context.Context, c *cli.Context) error {
 
 	_, err = cli.Unary(ctx, c, iapmeshv1.RevocationServiceClient.Revoke, &iapmeshv1.RevokeRequest{
 		Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION, Value: p.Session.ID, Reason: "signed out of the CLI"})
-	if err != nil && !profile.SessionEnded(err) {
-		return err
+	alreadyEnded := profile.SessionEnded(err) && !strings.Contains(err.Error(), profile.ServerNotTrusted)
+	if err != nil && !alreadyEnded {
+		return cli.Hint(err, "You were not signed out, and the session can stay valid for up to an hour. Try "+
+			"again, or at least delete %s.", path)
 	}
 
 	if err := os.Remove(path); err != nil {
