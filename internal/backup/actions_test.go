@@ -27,7 +27,8 @@ var meanings = map[string]string{
 	"node.quarantine": refuses, "node.remove": refuses, "node.leave": refuses, "node.left": refuses,
 	"admin.revoke": refuses, "snapshot.confirm": refuses,
 	"revocation.lift": takes, "key.resume": takes, "node.release": takes,
-	"control.transfer": neither, "admin.issue": neither, "admin.renew": neither, "apply": neither,
+	"control.transfer": neither, "admin.issue": neither, "admin.login": neither, "admin.renew": neither,
+	"apply":      neither,
 	"secret.set": neither, "secret.delete": neither, "key.issue": neither, "key.approve": neither,
 	"key.rotate": refuses, "key.close-proposal": refuses, // their successors are what counts
 	"key.schedule": neither, "key.rotate-request": neither, "key.propose": neither, "node.rebind": neither,
