@@ -35,7 +35,8 @@ const (
 )
 
 // readerName returns the name by which an aggregator reports an administrator. See resolveReader.
-// For a session, the name has the form "ID SUBJECT", so that it stays meaningful after the session is deleted.
+// For a session, the name has the form "ID SUBJECT", so that it stays meaningful after the session is
+// deleted.
 func readerName(by control.Administrator) string {
 	if by.SessionID != "" {
 		return by.SessionID + " " + by.Name

@@ -16,8 +16,8 @@ type Session struct {
 	Login string `json:"login"` // the command that signs in again
 }
 
-// sessionEndedError is the error of a short-lived profile that no longer works. Its text has the login command,
-// so that every client shows it.
+// sessionEndedError is the error of a short-lived profile that no longer works. Its text has the login
+// command, so that every client shows it.
 type sessionEndedError struct {
 	err   error
 	login string
@@ -35,7 +35,8 @@ func (s *Session) ended(why error) error {
 // SessionEnded reports whether an error means that a short-lived profile needs a new login.
 func SessionEnded(err error) bool { return errors.As(err, new(sessionEndedError)) }
 
-// RequireStored returns a Denied error if the profile is short-lived. operation is a phrase such as "a restore".
+// RequireStored returns a Denied error if the profile is short-lived. operation is a phrase such as "a
+// restore".
 func (p *Profile) RequireStored(operation string) error {
 	if p.Session == nil {
 		return nil
@@ -53,8 +54,8 @@ func (p *Profile) checkSession(leaf *x509.Certificate, now time.Time) error {
 		leaf.NotAfter.UTC().Format(time.RFC3339)))
 }
 
-// unknownSession returns an error if the profile is short-lived and no control node completed a handshake with
-// it, as after a restore or a CA rotation. Waiting would not help.
+// unknownSession returns an error if the profile is short-lived and no control node completed a handshake
+// with it, as after a restore or a CA rotation. Waiting would not help.
 func (p *Profile) unknownSession(attempts []error) error {
 	isOther := func(err error) bool {
 		return !strings.Contains(err.Error(), "tls: bad certificate") &&

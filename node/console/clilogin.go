@@ -31,8 +31,8 @@ const (
 	shownCodeLife = 3 * time.Minute // the user has to copy it
 )
 
-// pendingLogin is a session whose key is not registered yet. It is signed as a cookie until the user confirms,
-// and then as the code. The session's ID is the ID of the CLI's key.
+// pendingLogin is a session whose key is not registered yet. It is signed as a cookie until the user
+// confirms, and then as the code. The session's ID is the ID of the CLI's key.
 type pendingLogin struct {
 	Session Session `json:"s"`
 	Expires int64   `json:"exp"`

@@ -41,15 +41,15 @@ type loginError struct {
 
 func (e loginError) Unwrap() error { return e.error }
 
-// cliProfile serves adminsession.PathProfile. It ignores cookies: a profile can do more than the console, such
-// as saving a snapshot, so a stolen cookie must not be enough.
+// cliProfile serves adminsession.PathProfile. It ignores cookies: a profile can do more than the console,
+// such as saving a snapshot, so a stolen cookie must not be enough.
 func (v *visit) cliProfile() {
 	console := v.view.Config.Settings.Console
 	enabled := console.CommandLine && v.cfg.AdminSessions != nil
 	switch {
 	case v.r.Method != http.MethodPost:
-		writeJSON(v.w, http.StatusOK, adminsession.Options{Enabled: enabled, Audience: adminsession.Audience(v.view),
-			RequiresDevice: len(console.Devices) > 0})
+		writeJSON(v.w, http.StatusOK, adminsession.Options{Enabled: enabled,
+			Audience: adminsession.Audience(v.view), RequiresDevice: len(console.Devices) > 0})
 		return
 	case !enabled:
 		v.refuseLogin(adminsession.ErrCommandLineOff)
@@ -96,7 +96,8 @@ func (v *visit) authenticateLogin() (req *iapmeshv1.BeginAdminSessionRequest, er
 	}
 
 	if service := form.Get(adminsession.ParamService); service != "" {
-		req, err = v.verifyToken(adminsession.TokenLogin{Service: service, Token: form.Get(adminsession.ParamToken)})
+		token := form.Get(adminsession.ParamToken)
+		req, err = v.verifyToken(adminsession.TokenLogin{Service: service, Token: token})
 	} else {
 		key := keyring.AdminID(csr.PublicKey.(ed25519.PublicKey)) // ParseCSR accepts no other key
 		req, err = v.verifyCode(form.Get(adminsession.ParamCode), form.Get(login.ParamProof), key)
@@ -143,8 +144,8 @@ func (v *visit) verifyToken(l adminsession.TokenLogin) (*iapmeshv1.BeginAdminSes
 		return req, nil
 	}
 
-	failure := loginError{cause: err.Error(), error: fault.New(fault.Denied, "the token was refused: the Service "+
-		"must have a role, the token must match one of its rules, and its only audience must be %s",
+	failure := loginError{cause: err.Error(), error: fault.New(fault.Denied, "the token was refused: the "+
+		"Service must have a role, the token must match one of its rules, and its only audience must be %s",
 		adminsession.Audience(v.view))}
 	refusal, compared := errors.AsType[*jointoken.Refusal](err)
 	if !compared {
@@ -182,7 +183,8 @@ func (v *visit) registerLogin(req *iapmeshv1.BeginAdminSessionRequest) (adminses
 	grant := adminsession.Grant{
 		Session: s.Id, Subject: s.Subject, Email: s.Email, Role: string(state.AdminRoleOf(s.Role)),
 		ExpiresAt: s.ExpiresAt.AsTime(), Revision: view.Revision.String(),
-		Mesh: keys.Mesh.ID, TrustDomain: keys.Mesh.TrustDomain, Roots: keys.RootsDER(), Certificate: resp.Certificate,
+		Mesh: keys.Mesh.ID, TrustDomain: keys.Mesh.TrustDomain,
+		Roots: keys.RootsDER(), Certificate: resp.Certificate,
 	}
 	for _, n := range keys.NodesByRegion() {
 		switch {

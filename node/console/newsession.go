@@ -70,7 +70,7 @@ func (v *visit) admit(who identity.Identity, verified revision.Revision) error {
 
 func (v *visit) newSession(who identity.Identity) *Session {
 	settings, now := v.view.Config.Settings, v.cfg.Now()
-	life := min(adminsession.MaxLife, time.Duration(settings.Session.Recheck), time.Duration(settings.Session.Max))
+	life := min(adminsession.MaxLife, time.Duration(min(settings.Session.Recheck, settings.Session.Max)))
 
 	s := &Session{ID: rand.Text(), Subject: who.Subject, Email: who.Email, Revision: v.view.Revision.Exact(),
 		Expires: now.Add(life).Unix(), ACR: v.acceptedClasses(who), Device: who.Device,
@@ -89,8 +89,8 @@ func (v *visit) newSession(who identity.Identity) *Session {
 	return s
 }
 
-// reportSignIn tells the leader who has signed in, so that a deactivation at the provider can end the session.
-// Without a leader, the report is queued.
+// reportSignIn tells the leader who has signed in, so that a deactivation at the provider can end the
+// session. Without a leader, the report is queued.
 func (v *visit) reportSignIn(who identity.Identity, s *Session, verified revision.Revision) error {
 	if v.cfg.ReportSignIn == nil {
 		return nil

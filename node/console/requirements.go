@@ -107,7 +107,8 @@ func (v *visit) requiredDevice() (*identity.Device, error) {
 }
 
 // tlsConfig asks clients for a certificate while console.devices is set. The handshake only proves possession
-// of the key. requiredDevice verifies the certificate, because a page can explain a problem and an alert cannot.
+// of the key. requiredDevice verifies the certificate, because a page can explain a problem and an alert
+// cannot.
 func (c *Console) tlsConfig() *tls.Config {
 	base := &tls.Config{MinVersion: tls.VersionTLS12, GetCertificate: c.cfg.Certificate,
 		NextProtos: []string{"h2", "http/1.1"}}

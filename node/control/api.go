@@ -275,7 +275,9 @@ func (a *Administrators) Stream(
 	if txn.Actor(ctx).SessionID == "" {
 		return handler(srv, stream)
 	}
-	return a.serveSessionStream(stream, info.FullMethod, func(s grpc.ServerStream) error { return handler(srv, s) })
+	return a.serveSessionStream(stream, info.FullMethod, func(s grpc.ServerStream) error {
+		return handler(srv, s)
+	})
 }
 
 type checkedStream struct {

@@ -84,6 +84,8 @@ func (l *Login) Confirm(ctx context.Context, address, user string) (string, erro
 	if err != nil {
 		return "", err
 	}
+	defer page.Body.Close()
+
 	forms, err := dev.Forms(page)
 	if err != nil {
 		return "", err
@@ -96,6 +98,7 @@ func (l *Login) Confirm(ctx context.Context, address, user string) (string, erro
 	if err != nil {
 		return "", err
 	}
+	defer page.Body.Close()
 	return content(page), nil
 }
 

@@ -120,7 +120,8 @@ func checkLogin(t *txn.Tx, nodeID string, req *iapmeshv1.BeginAdminSessionReques
 	return nil
 }
 
-// earlierSession returns the stored session if the request is a retry, and nil if a new session may be stored.
+// earlierSession returns the stored session if the request is a retry, and nil if a new session may be
+// stored.
 func earlierSession(v *state.View, wanted *iapmeshv1.AdminSession) (*iapmeshv1.AdminSession, error) {
 	count := 0
 	for _, other := range v.AdminSessions() {

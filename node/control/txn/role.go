@@ -27,8 +27,8 @@ func RequireOwner(ctx context.Context, action string) error {
 
 type recheckKey struct{}
 
-// WithRecheck makes Act call recheck just before it commits an action that grants access. Otherwise, a request
-// that was admitted just before its caller was blocked could lift that block.
+// WithRecheck makes Act call recheck just before it commits an action that grants access. Otherwise, a
+// request that was admitted just before its caller was blocked could lift that block.
 func WithRecheck(ctx context.Context, recheck func() error) context.Context {
 	return context.WithValue(ctx, recheckKey{}, recheck)
 }

@@ -107,7 +107,7 @@ func errRevoked(r *keyring.Revocation) error {
 
 // checkRequirements applies console.mfa, console.acr and console.devices to a person's session.
 func checkRequirements(console *resource.Console, s *iapmeshv1.AdminSession, now time.Time) error {
-	hasClass := slices.ContainsFunc(s.Acr, func(class string) bool { return slices.Contains(console.ACR, class) })
+	hasClass := slices.ContainsFunc(s.Acr, func(acr string) bool { return slices.Contains(console.ACR, acr) })
 
 	switch {
 	case console.MFA != 0 && s.MfaAt == nil:
