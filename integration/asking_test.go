@@ -189,7 +189,8 @@ func TestAccessRequestPages(t *testing.T) {
 		t.Errorf("other pages can show the buttons in a frame: %s", policy)
 	}
 	bob.posts(request, "answer=approve").is(200, "The request from ana@example.com is approved")
-	bob.posts(request, "answer=refuse").is(409)
+	bob.posts(request, "answer=refuse").is(409, "Nothing was changed", "is approved", "End this access now")
+	bob.opens(own+"requests/"+strings.ToUpper(path.Base(request))).is(200, "is approved")
 
 	// Her page leads back to the application, and nowhere else.
 	if to := ana.opens(back).is(200, "You have access").Header.Get("Refresh"); to != "1; url="+admin {
@@ -203,7 +204,7 @@ func TestAccessRequestPages(t *testing.T) {
 		}
 	}
 	ana.opens(admin).is(200, "welcome")
-	ana.posts(request, "answer=withdraw").is(200, "This request was withdrawn")
+	ana.posts(request, "answer=withdraw").is(200, "This request was withdrawn", "If a proxy is cut off")
 	ana.opens(admin).is(403)
 
 	bob.opens(own+"access/fire").is(200, "This is for emergencies", "selected>5 minutes")

@@ -89,9 +89,15 @@ func scriptParams(t *testing.T) testscript.Params {
 			"status1":     exits(1),
 			"status2":     exits(2),
 			"status3":     exits(3),
+			"upper":       upperCaseVariable,
 			"eventually4": eventuallyExits(4),
 		},
 	}
+}
+
+// upperCaseVariable is the command "upper NAME TEXT": it sets the variable to the text in upper case.
+func upperCaseVariable(ts *testscript.TestScript, _ bool, args []string) {
+	ts.Setenv(args[0], strings.ToUpper(args[1]))
 }
 
 // first is the command "first NAME": it sets the variable to the first line of the last output.

@@ -31,10 +31,16 @@ const clockSlack = 10 * time.Minute
 // Trail finds a request for access by its id, or the first audit.ShortID or more characters of that. Only
 // control nodes can write its steps.
 func (m *Mesh) Trail(ctx context.Context, id string) (*Trail, error) {
-	if len(id) < audit.ShortID {
-		return nil, fault.New(fault.Invalid, "%.40q is too short for an access request ID: specify at least the "+
-			"first %d characters", id, audit.ShortID)
+	const notAnID = "%.40q is not an access request ID: specify at least the first %d characters of an ID. " +
+		"To find the requests for a group or user, run \"iapmesh get memberships NAME\""
+	id = strings.ToLower(id)
+	switch {
+	case len(id) < audit.ShortID:
+		return nil, fault.New(fault.Invalid, notAnID, id, audit.ShortID)
+	case strings.Trim(id, "0123456789abcdef") != "":
+		return nil, fault.New(fault.NotFound, notAnID, id, audit.ShortID)
 	}
+
 	found, err := m.Search(ctx, &iapmeshv1.QueryRequest{RequestId: id, Kind: string(audit.KindAdmin)})
 	if err != nil {
 		return nil, err

@@ -2,6 +2,7 @@ package access_test
 
 import (
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -89,5 +90,20 @@ func TestATrailIsNotGuessed(t *testing.T) {
 	refused, err := l.client().Trail(t.Context(), membership)
 	if err != nil || refused.Approved() || len(refused.Queries()) > 0 || len(refused.Select(nil)) != 2 {
 		t.Errorf("a request that was refused: %+v, %v", refused, err)
+	}
+}
+
+func TestTrailIgnoresCaseAndExplainsGroupNames(t *testing.T) {
+	t.Parallel()
+	l := company(t, onRequest)
+	l.log.records = []audit.Record{stepAt(0, "access.request")}
+
+	if trail, err := l.client().Trail(t.Context(), strings.ToUpper(membership)); err != nil || trail.ID != membership {
+		t.Errorf("an ID in upper case: %+v, %v", trail, err)
+	}
+	for _, group := range []string{"root", "dba", "temporary/release"} {
+		if _, err := l.client().Trail(t.Context(), group); err == nil || !strings.Contains(err.Error(), "for a group") {
+			t.Errorf("%s: %v, want advice for a group's name", group, err)
+		}
 	}
 }

@@ -3,6 +3,7 @@ package console
 import (
 	"cmp"
 	"slices"
+	"strings"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -26,7 +27,7 @@ type membershipPage struct {
 // accessRequest shows one request for a temporary group, and all that was done under it. The mesh keeps the
 // request for a day after its end, and the audit log for longer: either is enough.
 func (v *visit) accessRequest() (*screen, error) {
-	id := v.r.PathValue("request")
+	id := strings.ToLower(v.r.PathValue("request"))
 	v.recordSearch(audit.ActionSearch, &iapmeshv1.QueryRequest{RequestId: id})
 
 	mesh, done := v.searcher(v.view, searchWithin)

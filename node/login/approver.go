@@ -70,6 +70,7 @@ func (v *visit) details(r *iapmeshv1.AccessRequest) RequestDetails {
 // readable returns the request with this id, which may be cut as lists show it. It returns nil unless there
 // is exactly one that the user may read.
 func (v *visit) readable(id string) *iapmeshv1.AccessRequest {
+	id = strings.ToLower(id)
 	if len(id) != audit.ShortID {
 		r := v.view.AccessRequest(id)
 		if r == nil || !v.view.MayRead(&v.who, r) {

@@ -86,6 +86,8 @@ type shownRequest struct {
 	// If the user cannot approve yet: how old their second factor may be, and the address at which they give
 	// one. Confirm is empty if their provider cannot be asked for it.
 	FactorWithin, Confirm string
+	// Conflict says why the form of an outdated page changed nothing.
+	Conflict string
 }
 
 func called(p *iapmeshv1.AccessPerson) string { return cmp.Or(p.GetEmail(), p.GetSubject()) }
@@ -227,6 +229,13 @@ func (v *visit) accessRequest(id string) {
 		if s := v.show(r); fault.Is(err, fault.Denied) && strings.HasPrefix(answer, "approve") &&
 			s.NeedsFactor && page.Wanted(v.r) { // the factor got too old while the page was open
 			requestPage.Write(v.w, http.StatusForbidden, codeAccess, s, "'self'")
+			return
+		}
+
+		if fault.Is(err, fault.Conflict) && !state.IsOpen(r, v.cfg.Now()) && page.Wanted(v.r) {
+			s := v.show(r)
+			s.Conflict = whyNotChanged(err)
+			requestPage.Write(v.w, http.StatusConflict, codeAccess, s, "'self'")
 			return
 		}
 		v.changed(after, err)

@@ -158,3 +158,11 @@ func TestPersonalAccountsThatNobodyHas(t *testing.T) {
 		}
 	}
 }
+
+func TestZeroApprovalsGetsAWarning(t *testing.T) {
+	t.Parallel()
+	for field, want := range map[string]string{"approvals: 0": "needs one approval", "approvals: 1": "", "": ""} {
+		file := []byte("{kind: TemporaryGroup, name: root, requesters: [a/b], approvers: [a/c], max: 1h, " + field + "}")
+		wantOnly(t, field, strings.Join(resource.FileWarnings("mesh.yaml", file), "\n"), want)
+	}
+}

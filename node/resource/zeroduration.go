@@ -36,12 +36,16 @@ var zeroDurations = []zeroDuration{
 	{"Settings", "session", "max", usesDefault},
 }
 
+// zeroApprovals is a number with the same problem: zero reads like "needs no approval". It is never written.
+var zeroApprovals = zeroDuration{"TemporaryGroup", "", "approvals",
+	"each request needs one approval. To grant access without approval, use self_approval"}
+
 // FileWarnings returns the warnings about a mesh.yaml that only its text shows, each with its position: the
-// durations that are written as zero, such as "approver_mfa: 0s". Canonical JSON omits such a field, so the
+// values that are written as zero, such as "approver_mfa: 0s". Canonical JSON omits such a field, so the
 // leader cannot warn about it. Errors in the file are left to [Parse].
 func FileWarnings(file string, data []byte) (warnings []string) {
 	text, _ := usertext.Decode(data)
-	fields := slices.DeleteFunc(slices.Clone(zeroDurations), func(z zeroDuration) bool {
+	fields := slices.DeleteFunc(append(slices.Clone(zeroDurations), zeroApprovals), func(z zeroDuration) bool {
 		return !regexp.MustCompile(z.key + `["']?\s*:\s*["']?[-+.]?0`).Match(text)
 	})
 	if len(fields) == 0 {
@@ -67,7 +71,7 @@ func (z zeroDuration) warnings(d strictyaml.Document) (warnings []string) {
 
 	for _, f := range d.Find(z.parent, []string{z.key}) {
 		var value Duration
-		if value.UnmarshalText([]byte(f.Text())) == nil && value == 0 {
+		if f.Text() == "0" || value.UnmarshalText([]byte(f.Text())) == nil && value == 0 {
 			problem := f.Problem("%s is the same as leaving the field out, so %s", f.Text(), z.effect)
 			warnings = append(warnings, Ref{z.kind, d.Text("name")}.String()+": "+problem.Error())
 		}

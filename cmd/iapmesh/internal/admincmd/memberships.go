@@ -19,7 +19,9 @@ func membershipsListing(l *listing, resp *iapmeshv1.ListMembershipsResponse) {
 		"+ACCOUNT", "+WITHDRAWN BY", "+GRANTED", "+REFUSED BECAUSE", "+INACTIVE BECAUSE"}
 	for _, r := range resp.Requests {
 		id := r.Id[:min(len(r.Id), audit.ShortID)]
-		l.add(r, []string{r.Id, id, r.Requester.GetEmail(), r.Requester.GetSubject(), r.Group}, id,
+		names := []string{r.Id, id, strings.ToUpper(r.Id), strings.ToUpper(id),
+			r.Requester.GetEmail(), r.Requester.GetSubject(), r.Group}
+		l.add(r, names, id,
 			personText(r.Requester), identity.TemporaryPrefix+r.Group, membershipState(r, resp),
 			l.time(r.EndsAt), answeredText(r), r.Reason, l.time(r.AskedAt), r.Duration.AsDuration().String(),
 			r.Requester.GetSubject(), r.WithdrawnBy, grantedText(r), r.RefusalReason, resp.Inactive[r.Id])
@@ -64,7 +66,7 @@ func deleteMembership(ctx context.Context, c *cli.Context, id, reason string) er
 		return err
 	}
 	found := slices.DeleteFunc(list.Requests, func(r *iapmeshv1.AccessRequest) bool {
-		return len(id) < audit.ShortID || !strings.HasPrefix(r.Id, id)
+		return len(id) < audit.ShortID || !strings.HasPrefix(r.Id, strings.ToLower(id))
 	})
 	if len(found) != 1 {
 		return cli.Hint(fault.New(fault.NotFound, "%.64q does not identify exactly one membership", id),
