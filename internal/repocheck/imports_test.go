@@ -29,6 +29,7 @@ var mayImport = map[string][]string{
 	"internal/ratelimit":       {},
 	"internal/receiver":        {"internal/credential", fault},
 	"internal/release/compat":  {"internal/text/strictyaml", fault},
+	"internal/joincommand":     {},
 	"internal/rendezvous":      {},
 	"internal/revision":        {fault},
 	"internal/rpc":             {},
@@ -101,6 +102,7 @@ var mayImport = map[string][]string{
 	"node/state": {"cluster/store", "internal/identity", "keyring", "node/resource", fault, proto},
 
 	// Layer: services.
+	"internal/devicelist":           {"internal/identity", proto},
 	"internal/auditread":            {"audit", proto},
 	"internal/auditread/recordings": {"audit", "node/access", proto},
 	"internal/auditread/replay":     {"audit", "internal/auditread/transcript"},
@@ -139,6 +141,7 @@ var mayImport = map[string][]string{
 		"internal/auditread/replay", "internal/auditread/transcript", "internal/health", "internal/identity",
 		"internal/keyname", "internal/ratelimit", "keyring", "keyring/seal", "node/access",
 		"node/internal/cookies", "node/internal/directory", "node/internal/idpclient", "node/login",
+		"internal/devicelist", "internal/joincommand",
 		"node/page", "node/resource", "node/state", "policy", fault, proto,
 	},
 	"node/control": {
@@ -378,8 +381,8 @@ var mayImport = map[string][]string{
 		"internal/proclimit", "internal/version", "node",
 	},
 	"cmd/iapmesh/internal/admincmd": {
-		"internal/action",
-		"audit", "cmd/iapmesh/internal/cli", "cmd/iapmesh/internal/cli/clitest", "cmd/iapmesh/internal/setup",
+		"internal/action", "internal/devicelist", "internal/joincommand",
+		"audit", "cmd/iapmesh/internal/cli", "cmd/iapmesh/internal/cli/clitest",
 		"internal/auditread", "internal/health", "internal/identity", "internal/keyname", "internal/profile",
 		"internal/text/strictyaml", "keyring", "node/access", "node/resource", "node/state", fault, proto,
 	},
@@ -412,6 +415,7 @@ var mayImport = map[string][]string{
 	"cmd/iapmesh/internal/mysqlport":  {"internal/tunnel", "internal/wire/mysqlwire"},
 	"cmd/iapmesh/internal/pgport":     {"internal/tunnel", "internal/wire/pgwire"},
 	"cmd/iapmesh/internal/setup": {
+		"internal/joincommand",
 		"cluster/enroll", "internal/fetch", "internal/profile", "keyring", "node", "node/bootstrap",
 		"node/login", "node/resource", "node/state", atomicfile, fault, proto,
 	},

@@ -5,27 +5,22 @@ import (
 	"encoding/json"
 	"path/filepath"
 	"slices"
-	"strings"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
-	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup"
+	"github.com/iapmesh/iapmesh/internal/joincommand"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// joinAddresses are the control nodes as the leader has named them, or else as the profile has them. Those on
-// loopback count only if there are no others.
-func joinAddresses(c *cli.Context) (addresses []string, loopback bool) {
-	addresses = c.Profile.Learned
+// joinAddresses are the control nodes as the leader has named them, or else as the profile has them.
+func joinAddresses(c *cli.Context) []string {
+	addresses := c.Profile.Learned
 	if named := c.ControlNodes.Load(); named != nil {
 		addresses = *named
 	}
 	if len(addresses) == 0 {
 		addresses = c.Profile.ControlNodes
 	}
-	if others := slices.DeleteFunc(slices.Clone(addresses), setup.IsLoopback); len(others) > 0 {
-		return others, false
-	}
-	return addresses, true
+	return addresses
 }
 
 // entranceFor is the mesh's entrance, if it has one and the key is only for proxies.
@@ -60,8 +55,8 @@ func noteJoinCommand(ctx context.Context, c *cli.Context, key *iapmeshv1.Provisi
 	}
 	entrance := entranceFor(ctx, c, key)
 	if entrance == "" || !key.Private {
-		addresses, loopback := joinAddresses(c)
-		c.Note("  iapmesh setup --join %s%s", cli.ShellWord(strings.Join(addresses, ",")), keyFile)
+		command, loopback := joincommand.Direct(joinAddresses(c))
+		c.Note("  %s%s", command, keyFile)
 		if loopback {
 			c.Note("Other machines cannot connect to this address. To change that, run iapmesh setup --open HOST " +
 				"on the control node, and restart it.")
@@ -71,7 +66,7 @@ func noteJoinCommand(ctx context.Context, c *cli.Context, key *iapmeshv1.Provisi
 		if !key.Private {
 			c.Note("Or, behind NAT:")
 		}
-		c.Note("  iapmesh setup --join %s --entrance%s", cli.ShellWord(entrance), keyFile)
+		c.Note("  %s%s", joincommand.ThroughEntrance(entrance), keyFile)
 	}
 	if key.TokenRule != nil {
 		c.Note("Add --token-file FILE or --token-command COMMAND to supply that machine's token.")

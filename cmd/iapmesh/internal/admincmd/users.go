@@ -3,14 +3,13 @@ package admincmd
 import (
 	"cmp"
 	"context"
-	"maps"
 	"slices"
 	"strings"
-	"time"
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/devicelist"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/access"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -83,59 +82,27 @@ func blockedCell(blocked bool) cli.Cell {
 	return cli.StateCell("active")
 }
 
-// knownDevice is an item of "iapmesh get devices".
-type knownDevice struct {
-	Name       string    `json:"name"` // AUTHORITY/ID
-	Blocked    bool      `json:"blocked"`
-	Users      []string  `json:"users,omitempty"`
-	Sessions   int       `json:"sessions"`
-	SignedInAt time.Time `json:"signed_in_at,omitzero"`
-	Serial     string    `json:"serial,omitempty"` // of the certificate at the last sign-in
-}
-
-// deviceIndex holds devices by their lower-case name, because device IDs are case-insensitive.
-type deviceIndex map[string]*knownDevice
-
-func (x deviceIndex) device(name string) *knownDevice {
-	key := strings.ToLower(name)
-	if x[key] == nil {
-		x[key] = &knownDevice{Name: name}
-	}
-	return x[key]
-}
-
-func (x deviceIndex) addSignIn(device *iapmeshv1.Device, user string, at time.Time) *knownDevice {
-	d := x.device(access.DeviceName(device))
-	if !slices.Contains(d.Users, user) {
-		d.Users = append(d.Users, user)
-	}
-	if at.After(d.SignedInAt) {
-		d.SignedInAt, d.Serial = at, device.Serial
-	}
-	return d
-}
-
 // indexDevices derives the devices from sessions, last sign-ins and blocks. The mesh keeps no device inventory.
 func indexDevices(
 	sessions []*iapmeshv1.SessionStatus, users []*iapmeshv1.AccessUser, blocks []*iapmeshv1.Revocation,
-) deviceIndex {
-	x := deviceIndex{}
+) []*devicelist.Device {
+	x := devicelist.New()
 	for _, s := range sessions {
 		if s.Device != nil {
-			x.addSignIn(s.Device, cmp.Or(s.Email, s.Subject), s.SignedInAt.AsTime()).Sessions++
+			x.AddSignIn(s.Device, cmp.Or(s.Email, s.Subject), s.SignedInAt.AsTime()).Sessions++
 		}
 	}
 	for _, u := range users {
 		if u.Device != nil {
-			x.addSignIn(u.Device, cmp.Or(u.Email, u.Subject), u.SignedInAt.AsTime())
+			x.AddSignIn(u.Device, cmp.Or(u.Email, u.Subject), u.SignedInAt.AsTime())
 		}
 	}
 	for _, b := range blocks {
 		if b.Kind == deviceRevocation {
-			x.device(b.Value).Blocked = true
+			x.AddBlock(b.Value)
 		}
 	}
-	return x
+	return x.Sorted()
 }
 
 // listDevices lists managed devices. A name selects one device, or the devices of one user.
@@ -157,9 +124,8 @@ func listDevices(ctx context.Context, c *cli.Context, f listFilter) (*listing, e
 	l.incomplete = cmp.Or(unsearched(sessions), truncatedUsers(users))
 	l.columns = []string{"DEVICE", "STATE", "USERS", "SESSIONS", "SIGNED IN", "+SERIAL"}
 
-	index, devices := indexDevices(sessions.Sessions, users.Users, blocks), []*knownDevice{}
-	for _, key := range slices.Sorted(maps.Keys(index)) {
-		d := index[key]
+	devices := indexDevices(sessions.Sessions, users.Users, blocks)
+	for _, d := range devices {
 		names := append([]string{d.Name}, d.Users...)
 		if strings.EqualFold(d.Name, f.name()) {
 			names = append(names, f.name())
@@ -175,8 +141,7 @@ func listDevices(ctx context.Context, c *cli.Context, f listFilter) (*listing, e
 		}
 
 		l.add(d, names, d.Name, state, strings.Join(d.Users, ","), d.Sessions, signedIn, d.Serial)
-		devices = append(devices, d)
 	}
-	l.answer = map[string][]*knownDevice{"devices": devices}
+	l.answer = map[string][]*devicelist.Device{"devices": devices}
 	return l, nil
 }

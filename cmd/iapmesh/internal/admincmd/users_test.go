@@ -7,6 +7,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/iapmesh/iapmesh/internal/devicelist"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -29,10 +30,10 @@ func TestDevicesAreDerivedFromSignInsAndBlocks(t *testing.T) {
 		{Kind: userRevocation, Value: "laptops/a"},
 	})
 
-	want := deviceIndex{
-		"laptops/a": {Name: "laptops/A", Users: []string{"ana@example.com", "okta/bob"}, Sessions: 2,
+	want := []*devicelist.Device{
+		{Name: "laptops/A", Users: []string{"ana@example.com", "okta/bob"}, Sessions: 2,
 			SignedInAt: later, Serial: "02"},
-		"laptops/b": {Name: "laptops/B", Users: []string{"okta/eve"}, Blocked: true, SignedInAt: earlier, Serial: "03"},
+		{Name: "laptops/B", Users: []string{"okta/eve"}, Blocked: true, SignedInAt: earlier, Serial: "03"},
 	}
 	if diff := cmp.Diff(want, got); diff != "" {
 		t.Error(diff)

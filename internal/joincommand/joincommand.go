@@ -1,0 +1,44 @@
+// Package joincommand writes the command that joins a machine to a mesh, so that the CLI and the console
+// show the same command. Callers append the flag for the provisioning key.
+package joincommand
+
+import (
+	"net"
+	"net/netip"
+	"regexp"
+	"slices"
+	"strings"
+)
+
+// Direct returns the command that joins through the control nodes at these addresses. It uses loopback
+// addresses only if there are no others, and then reports that other machines cannot join.
+func Direct(addresses []string) (command string, onlyLoopback bool) {
+	others := slices.DeleteFunc(slices.Clone(addresses), IsLoopback)
+	if len(others) > 0 {
+		addresses = others
+	}
+	return join(strings.Join(addresses, ",")), len(others) == 0
+}
+
+// ThroughEntrance returns the command for a proxy behind NAT.
+func ThroughEntrance(entrance string) string { return join(entrance) + " --entrance" }
+
+var plainAddresses = regexp.MustCompile(`^[A-Za-z0-9_./:@,+-]+$`) // never written
+
+func join(addresses string) string {
+	if !plainAddresses.MatchString(addresses) { // a shell would expand the brackets of an IPv6 address
+		addresses = "'" + strings.ReplaceAll(addresses, "'", `'\''`) + "'"
+	}
+	return "iapmesh setup --join " + addresses
+}
+
+// IsLoopback reports whether a host, with or without a port, is reachable only from its own machine.
+func IsLoopback(address string) bool {
+	host, _, err := net.SplitHostPort(address)
+	if err != nil {
+		host = address
+	}
+
+	ip, _ := netip.ParseAddr(host)
+	return ip.IsLoopback() || host == "localhost" || strings.HasSuffix(host, ".localhost")
+}
