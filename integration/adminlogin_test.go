@@ -209,6 +209,18 @@ func TestAdminLoginAndConsoleRequireDevice(t *testing.T) {
 		t.Error("the console refuses a managed device")
 	}
 
+	for path, want := range map[string]string{
+		"/devices?user=" + ssoOwner:         "1 session", // the CLI's
+		"/devices?user=" + ssoViewer:        "has 0 devices",
+		"/devices/block?device=laptops/ONE": "Block your own device",
+	} {
+		mesh.Eventually(path+" says "+want, func() bool {
+			page := must.Get(laptop.Browser.Client.Get(laptop.At.Console(path)))
+			defer page.Body.Close()
+			return strings.Contains(readPage(page).text, want)
+		})
+	}
+
 	resp := mesh.stored().revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_DEVICE, "laptops/one", true)
 	wantErrorWith(t, awaitEnd(), "its device was revoked")
 	if consoleWorks() || resp.Ended.GetCount() != 1 {

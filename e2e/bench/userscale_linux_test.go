@@ -15,6 +15,8 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
+	"github.com/iapmesh/iapmesh/internal/dev/mdm"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
 const (
@@ -123,6 +125,9 @@ func startUserBench(t *testing.T, users int) *userBench {
 	b := &userBench{company: startCompanyNodes(t, harness.Binary(t)), seeded: users}
 	b.Run("secret", "set", "scim", "--file", b.Write("scim", scaleSCIMToken))
 	resources := []string{strings.Replace(b.withConsole(), "\noidc:", "\nscim_token: {secret: scim}\noidc:", 1)}
+	resources[0] = strings.Replace(resources[0], "\nregions:", "\ndevice_url: https://device.localhost:1\nregions:", 1)
+	resources = append(resources,
+		fmt.Sprintf("{kind: DeviceAuthority, name: laptops, ca: %q}\n", must.Get(mdm.New("Laptops")).PEM()))
 	for i := range scaleRoutes {
 		resources = append(resources, b.scaleRoute(i))
 	}
@@ -237,6 +242,15 @@ func (b *userBench) openPages() {
 		{"/sessions", "users are signed in"},
 		{"/sessions?q=person000000", oldest},
 		{"/sessions/block?user=" + oldest, "Block " + oldest},
+		{"/sessions?user=" + oldest, oldest + " has 1 session"},
+		{"/users", oldest},
+		{"/users?q=person000000", oldest},
+		{"/devices", oldest},
+		{"/devices?user=" + oldest, oldest + " has 1 device"},
+		{"/devices/block?device=laptops/" + seededDevice(0), "Used by " + oldest},
+		{"/access/new", "CLI equivalent"},
+		{"/access/resources", companyRoute(0)},
+		{"/access/history", "CLI equivalent"},
 		{"/audit", "benchmark"},
 	} {
 		b.measure(userFigure{name: "console " + page.path, target: targetPage}, 5, func(int) {

@@ -48,9 +48,13 @@ func seededSignIn(i int, random *mathrand.Rand, view *state.View) *iapmeshv1.Sig
 		RefreshToken: strings.Repeat("t", seededTokenSize), SourceAddress: "203.0.113.24",
 		Revision: state.RevisionProto(view.Revision), SignedInAt: now, CheckedAt: now,
 		Identity: &iapmeshv1.UserIdentity{Subject: "dev/" + rand.Text()[:20], Email: seededEmail(i),
-			Name: fmt.Sprint("Person Number ", i), Groups: groups, Amr: []string{"pwd"}, AuthTime: now},
+			Name: fmt.Sprint("Person Number ", i), Groups: groups, Amr: []string{"pwd"}, AuthTime: now,
+			Device: &iapmeshv1.Device{Authority: "laptops", Id: seededDevice(i), Serial: fmt.Sprintf("%x", i+1),
+				Ca: view.Config.DeviceCAs[0].Fingerprint, Until: state.Stamp(time.Now().Add(24 * time.Hour))}},
 	}
 }
+
+func seededDevice(i int) string { return fmt.Sprintf("C%06d", i) }
 
 // batchedRecords combines writes, so that seeding does not wait for the disk once for each user.
 type batchedRecords struct {

@@ -262,10 +262,7 @@ func (v *visit) accountOf(u *iapmeshv1.AccessUser, resp *iapmeshv1.ListAccessRes
 		a.Lead += " An administrator has blocked this account."
 	}
 	subject := url.QueryEscape(access.UserName(u))
-	a.Links = []cell{{Text: "Their sessions", Link: "/sessions?q=" + subject},
-		{Text: "What they accessed", Link: "/audit?from=168h&q=" + subject},
-		{Text: "Their commands and statements", Link: eventsLink("168h", "user", subject)},
-		{Text: "Where they were refused, and why", Link: "/audit?from=168h&answer=deny&q=" + subject}}
+	a.Links = accountLinks(u)
 	if !u.Blocked {
 		a.Links = append(a.Links, cell{Text: "Block them…", Link: "/sessions/block?user=" + subject})
 	}

@@ -28,7 +28,7 @@ func (v *visit) consents() (*table, error) {
 			end.Action = &action{URL: v.link(), Do: "end", Value: c.Id, Class: dangerous, Text: "Disconnect",
 				Hidden: strings.Join([]string{c.Client, "of", name, "from", c.Route}, " ")}
 		}
-		t.add(cell{Text: name, Link: userLink(name), Small: "What this session accessed",
+		t.add(cell{Text: name, Link: userLink(name), Small: "Session activity",
 			SmallLink: "/audit?from=24h&q=" + url.QueryEscape(c.SessionId)},
 			cell{Text: cmp.Or(c.Client, "unknown"), Small: c.Route},
 			cell{Text: when(c.AllowedAt.AsTime(), now)}, cell{Text: when(c.EndsAt.AsTime(), now)}, end)

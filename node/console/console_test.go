@@ -210,6 +210,9 @@ func TestANodeThatIsCutOffShowsWhatItKnowsAndHowOldThatIs(t *testing.T) {
 	a.sees("/access/user?q="+bob, old, "can access 2 of 2 routes", "Unknown", "Records from aggregator")
 	a.sees("/sessions/block?user=nobody@example.com", "some console sign-ins could not be searched")
 	a.sees("/sessions", old, bob)
+	a.sees("/users", old, bob)
+	a.sees("/devices", old, "No devices found")
+	a.sees("/nodes", old, "iapmesh setup --join 127.")
 	a.sees("/keys/bootstrap", old, "us-east-1 in us-east")
 	a.sees("/audit", old, "The audit log cannot be read")
 	if page := a.get("/audit.csv"); page.StatusCode != http.StatusServiceUnavailable {
@@ -361,6 +364,7 @@ func TestWhatOthersSendIsRefusedOrHarmless(t *testing.T) {
 		t.Errorf("a path is not made harmless: %s", page.html)
 	}
 	for _, path := range []string{"/audit?q=", "/audit?route=", "/access/user?q=", "/sessions?q=", "/sessions/block?user=",
+		"/users?q=", "/devices?q=", "/devices?user=", "/sessions?user=",
 		"/keys/", "/requests/", "/?change=", "/sessions?skip="} {
 		page := a.get(path + url.QueryEscape(script))
 		policy := page.Header.Get("Content-Security-Policy")

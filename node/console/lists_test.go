@@ -137,6 +137,11 @@ func TestASessionShowsItsClassAndDevice(t *testing.T) {
 	if got := console.HowSignedIn(s); got != "with okta, acr phr, on laptops/C02XK1" {
 		t.Errorf("with a device: %s", got)
 	}
+
+	s.Acr, s.Device = []string{"http://schemas.openid.net/pape/policies/2007/06/multi-factor"}, nil
+	if got := console.HowSignedIn(s); got != "with okta, acr multi-factor" {
+		t.Errorf("with a standard class: %s", got)
+	}
 }
 
 func TestFollowerPagesSessionsAndFindsNewUsers(t *testing.T) {

@@ -5,12 +5,14 @@ import (
 	"net/url"
 	"slices"
 
+	"github.com/iapmesh/iapmesh/internal/joincommand"
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
 type nodesPage struct {
 	Regions []option
 	Nodes   *table
+	Add     addNodeCommands
 }
 
 // nodesLink leads to the nodes of a region.
@@ -19,7 +21,7 @@ func nodesLink(region string) string { return "/nodes?region=" + url.QueryEscape
 // nodes lists all nodes, or those of one region: first those that do not work.
 func (v *visit) nodes() (*screen, error) {
 	v.region = v.r.URL.Query().Get("region")
-	data := nodesPage{Regions: options(v.region, "", "All regions"),
+	data := nodesPage{Regions: options(v.region, "", "All regions"), Add: v.commandsToAddNode(),
 		Nodes: &table{ID: "nodes", Columns: []string{"Node", "State", "Region", "Roles"},
 			Empty: "No nodes."}}
 	type line struct {
@@ -63,3 +65,37 @@ func (v *visit) nodes() (*screen, error) {
 
 // urgency is the greater, the more a state needs somebody.
 func urgency(state cell) int { return slices.Index([]string{warning, bad}, state.State) }
+
+// addNodeCommands are the commands that add a proxy to this mesh.
+type addNodeCommands struct {
+	Region, KeyFile string
+	IssueKey, Join  string
+	JoinBehindNAT   string // empty if the mesh has no entrance
+	OnlyLoopback    bool   // other machines cannot reach the control nodes
+}
+
+// commandsToAddNode uses the selected region, or else this node's region.
+func (v *visit) commandsToAddNode() addNodeCommands {
+	c := addNodeCommands{Region: v.regionOf(v.cfg.NodeID), KeyFile: "new-proxy.key"}
+	if slices.Contains(v.view.Keyring.Regions(), v.region) {
+		c.Region = v.region
+	}
+	c.IssueKey = "iapmesh issue key --name new-proxy --grant proxy --region " + word(c.Region) +
+		" --key-out " + c.KeyFile
+
+	var addresses []string
+	for _, n := range v.view.Keyring.ControlNodes() {
+		if n.Addresses.Mesh != "" {
+			addresses = append(addresses, n.Addresses.Mesh)
+		}
+	}
+	slices.Sort(addresses)
+
+	keyFlag := " --key-file ./" + c.KeyFile
+	c.Join, c.OnlyLoopback = joincommand.Direct(addresses)
+	c.Join += keyFlag
+	if entrance := v.view.Config.Settings.Entrance; entrance != "" {
+		c.JoinBehindNAT = joincommand.ThroughEntrance(entrance) + keyFlag
+	}
+	return c
+}

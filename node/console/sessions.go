@@ -107,7 +107,8 @@ func (v *visit) searchSessions(
 	query := v.r.URL.Query()
 	valid := func(text string) string { return strings.ToValidUTF8(text, "\uFFFD") }
 	req := &iapmeshv1.ListSessionsRequest{Consents: consents, Search: valid(strings.TrimSpace(query.Get("q"))),
-		Region: valid(query.Get("region")), PageSize: rowsOnPage, Skip: uint32(v.skipped(parameter))}
+		Region: valid(query.Get("region")), PageSize: rowsOnPage, Skip: uint32(v.skipped(parameter)),
+		Name: v.userFilter()}
 	resp, err := v.listSessions(req)
 	if err != nil {
 		return nil, nil, err
@@ -122,7 +123,7 @@ func (v *visit) searchSessions(
 }
 
 type sessionsPage struct {
-	Query             string
+	Query, User       string
 	Regions           []option
 	More              cell
 	Sessions, Blocked *table
@@ -136,7 +137,7 @@ func (v *visit) sessions() (*screen, error) {
 		return nil, err
 	}
 	query := v.r.URL.Query()
-	data := sessionsPage{Query: strings.TrimSpace(query.Get("q")), Blocked: v.blockedUsers(),
+	data := sessionsPage{Query: strings.TrimSpace(query.Get("q")), User: v.userFilter(), Blocked: v.blockedUsers(),
 		Regions: options(query.Get("region"), "", "All regions"),
 		Sessions: &table{Columns: []string{"User", "Signed in", "From", "Ends", ""}, Pages: pages,
 			Empty: "No one is signed in. Users appear here as soon as they access an application."}}
@@ -165,6 +166,14 @@ func (v *visit) sessions() (*screen, error) {
 		Lead: fmt.Sprintf("%s in total. A session expires at most %s after sign-in.",
 			capital(count(all, "session")),
 			span(time.Duration(v.view.Config.Settings.Session.Max)))}
+	if all > users {
+		s.Lead += " Each browser, CLI login and step-up has its own session."
+	}
+	if data.User != "" {
+		s.Heading = printable(v.userCell(data.User).Text) + " has " + count(all, "session")
+		s.Command += " " + argument(data.User)
+		data.Sessions.Empty, data.Blocked.Rows = "No matching sessions.", nil
+	}
 	return s, nil
 }
 
@@ -175,12 +184,15 @@ func (v *visit) regionOf(nodeID string) string {
 	return ""
 }
 
+// openIDClassPrefix begins OpenID's standard authentication classes, such as multi-factor.
+const openIDClassPrefix = "http://schemas.openid.net/pape/policies/2007/06/"
+
 // howSignedIn names the provider, the class and the device of a session.
 func howSignedIn(s *iapmeshv1.SessionStatus) string {
 	provider, _, _ := strings.Cut(s.Subject, "/")
 	text := "with " + provider
 	if len(s.Acr) > 0 {
-		text += ", acr " + strings.Join(s.Acr, " ")
+		text += ", acr " + strings.ReplaceAll(strings.Join(s.Acr, " "), openIDClassPrefix, "")
 	}
 	if s.Device != nil {
 		text += ", on " + access.DeviceName(s.Device)
@@ -190,7 +202,7 @@ func howSignedIn(s *iapmeshv1.SessionStatus) string {
 
 func (v *visit) addSession(t *table, s *iapmeshv1.SessionStatus) {
 	now, name := v.cfg.Now(), cmp.Or(s.Email, s.Subject)
-	user := cell{Text: name, Link: userLink(name), Small: "What this session accessed",
+	user := cell{Text: name, Link: userLink(name), Small: "Session activity",
 		SmallLink: "/audit?from=24h&q=" + url.QueryEscape(s.SessionId)}
 	var end cell
 	if v.may(keyring.Operator) {
