@@ -8,11 +8,12 @@ import (
 	"strings"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/devicelist"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity/devicelist"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/adminsession"
 	"github.com/iapmesh/iapmesh/node/internal/directory"
+	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -99,7 +100,7 @@ type deviceListPage struct {
 func (v *visit) deviceList() (*screen, error) {
 	data := deviceListPage{Query: strings.TrimSpace(v.r.URL.Query().Get("q")), User: v.userFilter(),
 		HasAuthority: len(v.view.Config.DeviceAuthorities) > 0,
-		Devices: &table{Columns: []string{"Device", "State", "Users", "Last sign-in", ""},
+		Devices: &table{ID: "devices", Columns: []string{"Device", "State", "Users", "Last sign-in", ""},
 			Empty: "No devices found. A device appears here when a user signs in with its certificate."}}
 	if !v.may(keyring.Operator) {
 		data.Needs = v.needs(keyring.Operator, "block and unblock devices")
@@ -175,7 +176,8 @@ func (v *visit) confirmDeviceBlock() (*screen, error) {
 	if err != nil {
 		return nil, err
 	}
-	if authority, _, _ := strings.Cut(value, "/"); v.view.Config.DeviceAuthorities[authority] == nil {
+	authority, _, _ := strings.Cut(value, "/")
+	if v.view.Config.DeviceAuthorities[authority] == nil {
 		return nil, fault.New(fault.NotFound, "there is no DeviceAuthority %q, so its devices cannot sign in. "+
 			"Check the spelling of the device's name", authority)
 	}
@@ -186,7 +188,13 @@ func (v *visit) confirmDeviceBlock() (*screen, error) {
 	}
 	d := cmp.Or(known.Find(name), &devicelist.Device{Name: name})
 
-	data := ways{URL: v.link(), Reason: v.reason(), Ways: []way{v.wayToBlockDevice(d)},
+	w := v.wayToBlockDevice(d)
+	if v.view.Config.DeviceAuthorities[authority].ID == resource.DeviceBySerial {
+		w.Effects = append(w.Effects, cell{State: warning, Text: "Its ID is its certificate's serial number, so " +
+			"a renewed certificate escapes the block. Also remove the device from your MDM."})
+	}
+
+	data := ways{URL: v.link(), Reason: v.reason(), Ways: []way{w},
 		Back: cell{Text: "Cancel", Link: "/devices"}}
 	if !v.may(keyring.Operator) {
 		data.Needs, data.Ways[0].Button = v.needs(keyring.Operator, "block devices"), nil

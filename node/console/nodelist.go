@@ -5,7 +5,7 @@ import (
 	"net/url"
 	"slices"
 
-	"github.com/iapmesh/iapmesh/internal/joincommand"
+	"github.com/iapmesh/iapmesh/internal/text/joincommand"
 	"github.com/iapmesh/iapmesh/keyring"
 )
 

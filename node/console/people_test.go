@@ -22,7 +22,7 @@ import (
 func startPeopleMesh(t *testing.T) *nodetest.Mesh {
 	t.Helper()
 	mesh := nodetest.StartWithConsole(t, "eu-west")
-	mesh.Apply(fmt.Sprintf(`{kind: DeviceAuthority, name: laptops, ca: %q}
+	mesh.Apply(fmt.Sprintf(`{kind: DeviceAuthority, name: laptops, id: serial, ca: %q}
 ---
 {kind: Settings, name: mesh, issuer: 'https://%[2]s', sign_in_host: %[2]s, device_url: 'https://%s:1',
  entrance: 'entrance.localhost:1', console: {hosts: [%s], owners: [dev/engineering], viewers: [dev/finance]}}`,
@@ -107,7 +107,8 @@ func TestDeviceListBlocksAndUnblocks(t *testing.T) {
 
 	owner.sees("/devices/block?device=nameless", "expected AUTHORITY/ID")
 	owner.sees("/devices/block?device=phones/1", `no DeviceAuthority "phones"`)
-	owner.sees(confirm, "Block "+device+"?", "No known sign-in used this device", "connections are closed")
+	owner.sees(confirm, "Block "+device+"?", "No known sign-in used this device", "connections are closed",
+		"a renewed certificate escapes")
 	page := owner.sees(owner.changes(confirm, "do", "block", "reason", "<b>lost"), device, "Blocked", "<b>lost")
 	if !strings.Contains(page.html, `href="/audit?device=`+url.QueryEscape(device)) {
 		t.Errorf("no link to the audit log: %s", page.html)

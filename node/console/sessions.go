@@ -137,7 +137,8 @@ func (v *visit) sessions() (*screen, error) {
 		return nil, err
 	}
 	query := v.r.URL.Query()
-	data := sessionsPage{Query: strings.TrimSpace(query.Get("q")), User: v.userFilter(), Blocked: v.blockedUsers(),
+	data := sessionsPage{Query: strings.TrimSpace(query.Get("q")), User: v.userFilter(),
+		Blocked: v.blockedUsers(),
 		Regions: options(query.Get("region"), "", "All regions"),
 		Sessions: &table{Columns: []string{"User", "Signed in", "From", "Ends", ""}, Pages: pages,
 			Empty: "No one is signed in. Users appear here as soon as they access an application."}}

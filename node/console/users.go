@@ -97,7 +97,7 @@ func (v *visit) addListedUser(t *table, last *iapmeshv1.SignIn) {
 	if who.GroupsUnknown {
 		groups.Text = "Unknown"
 	}
-	t.add(user, cell{Text: who.Subject}, status, signedIn, groups)
+	t.add(user, cell{Text: who.Subject, Code: true}, status, signedIn, groups)
 }
 
 // accountLinks lead to the lists that show one user. They use exact filters, because a text search for

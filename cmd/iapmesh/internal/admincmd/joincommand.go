@@ -7,7 +7,7 @@ import (
 	"slices"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
-	"github.com/iapmesh/iapmesh/internal/joincommand"
+	"github.com/iapmesh/iapmesh/internal/text/joincommand"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 

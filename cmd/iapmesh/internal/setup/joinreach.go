@@ -13,7 +13,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/enroll"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/joincommand"
+	"github.com/iapmesh/iapmesh/internal/text/joincommand"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"

@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/devicelist"
+	"github.com/iapmesh/iapmesh/internal/identity/devicelist"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 

@@ -3,7 +3,7 @@ package joincommand_test
 import (
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/joincommand"
+	"github.com/iapmesh/iapmesh/internal/text/joincommand"
 )
 
 func TestDirectOmitsLoopbackAndQuotesIPv6(t *testing.T) {
