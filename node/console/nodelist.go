@@ -94,8 +94,8 @@ func (v *visit) commandsToAddNode() addNodeCommands {
 	keyFlag := " --key-file ./" + c.KeyFile
 	c.Join, c.OnlyLoopback = joincommand.Direct(addresses)
 	c.Join += keyFlag
-	if entrance := v.view.Config.Settings.Entrance; entrance != "" {
-		c.JoinBehindNAT = joincommand.ThroughEntrance(entrance) + keyFlag
+	if settings := v.view.Config.Settings; settings != nil && settings.Entrance != "" {
+		c.JoinBehindNAT = joincommand.ThroughEntrance(settings.Entrance) + keyFlag
 	}
 	return c
 }
