@@ -20,6 +20,9 @@ const (
 	maxRouteNeedles = 16 // to look for more costs as much as to decode
 )
 
+// filterVersion tells clients which fields of a QueryRequest this aggregator understands.
+const filterVersion = 1
+
 // Filter selects records; a zero field selects all.
 type Filter struct {
 	User             string // subject or e-mail
@@ -37,8 +40,8 @@ type Filter struct {
 	Source           netip.Prefix
 	Path             string // and all below it
 	// Text selects what User, RequestID, SessionID, Source, Path or ProvisioningKeys would select, and the
-	// records of the server of an SSH fleet with this name or host. With the Kind Events, it also selects the
-	// statements and commands that contain it.
+	// records of the device or the SSH fleet server with this name or host. With the Kind Events, it also
+	// selects the statements and commands that contain it.
 	Text   string
 	Limit  int  // 0: none
 	Newest bool // with Limit: the newest, still oldest first
@@ -46,6 +49,10 @@ type Filter struct {
 
 	server          string // a reading of Text, in lower case
 	withoutSearches bool
+	device          string // AUTHORITY/ID, in lower case
+	region          string
+	errors          bool
+	rateLimited     bool
 }
 
 func filterOf(req *iapmeshv1.QueryRequest) (Filter, error) {
@@ -55,6 +62,9 @@ func filterOf(req *iapmeshv1.QueryRequest) (Filter, error) {
 		Path: req.GetPath(), Text: strings.TrimSpace(req.GetText()),
 		Limit: int(req.GetLimit()), Newest: req.GetNewest(), Follow: req.GetFollow(),
 		FirstEvents: req.GetFirstEvents(),
+
+		device: strings.ToLower(req.GetDevice()), region: req.GetRegion(),
+		errors: req.GetErrors(), rateLimited: req.GetRateLimited(),
 	}
 	f.WithoutEvents = f.Kind == "" // one request can have thousands
 	if text := req.GetSourceAddress(); text != "" {
@@ -115,7 +125,30 @@ func (f *Filter) readings() []Filter {
 		return []Filter{{Path: f.Text}}
 	}
 	return []Filter{{User: f.Text}, {RequestID: f.Text}, {SessionID: f.Text},
-		{ProvisioningKeys: map[string]bool{f.Text: true}}, {server: strings.ToLower(f.Text)}}
+		{ProvisioningKeys: map[string]bool{f.Text: true}}, {server: strings.ToLower(f.Text)},
+		{device: strings.ToLower(f.Text)}}
+}
+
+// deviceOf returns the device that made a request, or that was revoked or unblocked, in lower case.
+func deviceOf(r *audit.Record) string {
+	if r.Detail["action"] == "revoke.device" || r.Detail["kind"] == "device" {
+		return strings.ToLower(r.Detail["value"])
+	}
+	return strings.ToLower(r.Detail["device"])
+}
+
+// deviceWord occurs in every record for which deviceOf finds a device.
+const deviceWord = `device"`
+
+func isError(r *audit.Record) bool { return r.Status >= 500 }
+
+// isRateLimited recognizes a refusal by a route's rate limit, or a count of such refusals. The status cannot
+// tell: applications also send 429, and gRPC clients and some ingresses get another status.
+func isRateLimited(r *audit.Record) bool {
+	if r.Refusals != nil {
+		return r.Refusals.Reason == "rate_limited"
+	}
+	return r.Decision == audit.Deny && strings.Contains(r.Reason, "over the route's rate limit")
 }
 
 // serverOf returns the name and the host name of the server of an SSH fleet that a record is about. Both are
@@ -167,6 +200,10 @@ func (f *Filter) matches(r *audit.Record) bool {
 		(f.Route == "" || r.Route == f.Route) &&
 		(len(f.Routes) == 0 || f.Routes[r.Route]) &&
 		(f.server == "" || isAtServer(r, f.server)) &&
+		(f.device == "" || deviceOf(r) == f.device) &&
+		(f.region == "" || r.Region == f.region) &&
+		(!f.errors || isError(r)) &&
+		(!f.rateLimited || isRateLimited(r)) &&
 		(f.Decision == "" || r.Decision == f.Decision) &&
 		(f.From.IsZero() || !r.Time.Before(f.From)) &&
 		(f.To.IsZero() || r.Time.Before(f.To)) &&
@@ -233,6 +270,12 @@ func (f *Filter) needles() []needle {
 	default:
 		all = append(all, needleOf(string(f.Kind)))
 	}
+	if f.device != "" {
+		all = append(all, needle{[]byte(deviceWord)})
+	}
+	if f.errors {
+		all = append(all, needle{[]byte(`"status"`)})
+	}
 	if f.FirstEvents && f.Kind == Events {
 		all = append(all, needle{[]byte(`"` + audit.DetailPiece + `":"1"`)})
 	}
@@ -244,7 +287,11 @@ func (f *Filter) needles() []needle {
 	case len(readings) == 1:
 		all = append(all, readings[0].needles()...)
 	default:
-		all = append(all, textNeedle(f.Text))
+		text := textNeedle(f.Text)
+		if text != nil && strings.Contains(f.Text, "/") { // a record may spell a device in any letter case
+			text = append(text, []byte(deviceWord))
+		}
+		all = append(all, text)
 	}
 	return slices.DeleteFunc(all, func(n needle) bool { return n == nil })
 }

@@ -177,7 +177,7 @@ func (a *Aggregator) Query(req *iapmeshv1.QueryRequest, stream iapmeshv1.AuditSe
 	for e, err := range a.Records(stream.Context(), f) {
 		if err == nil {
 			err = stream.Send(&iapmeshv1.QueryResponse{Id: e.ID.String(), Record: e.Record.AppendJSON(nil),
-				Matches: e.Matches, CopiedMatches: e.Copies})
+				Matches: e.Matches, CopiedMatches: e.Copies, FilterVersion: filterVersion})
 		}
 		if err != nil {
 			return fault.ToStatus(err)

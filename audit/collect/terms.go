@@ -21,6 +21,7 @@ const (
 	termDecision = 'd'
 	termEmail    = 'e' // in one letter case
 	termRefusal  = 'f' // a refused request: its minute in 8 bytes; route, region, who
+	termRegion   = 'g'
 	termServer   = 'h' // of an SSH fleet: its name, and its host name
 	termKind     = 'k'
 	termNetwork  = 'n' // a source that is a network, as text
@@ -29,12 +30,20 @@ const (
 	termRequest  = 'q' // a hash of the first characters of the request id: other ids may have it, too
 	termRoute    = 'r' // route, decision, serving key, minting key, activity
 	termSession  = 's'
+	termResult   = 't' // resultError or resultRateLimited
 	termSubject  = 'u' // subject, serving key, minting key, activity
+	termDevice   = 'v' // in lower case
 	termOther    = 'x' // a record that the index does not describe: every search reads it
 
 	termsVersion = "3"
 	// A record with a longer term has termOther alone. Else a stolen node could fill the memory.
 	maxTerm = 1024
+)
+
+// The values of termResult.
+const (
+	resultError       = "e"
+	resultRateLimited = "r"
 )
 
 // What a record counts as for its provisioning keys.
@@ -96,6 +105,14 @@ func (l *termList) of(r *audit.Record) [][]byte {
 	}
 	l.add(termDecision, r.Decision)
 	l.add(termSession, who.SessionID)
+	l.add(termDevice, deviceOf(r))
+	l.add(termRegion, r.Region)
+	if isError(r) {
+		l.add(termResult, resultError)
+	}
+	if isRateLimited(r) {
+		l.add(termResult, resultRateLimited)
+	}
 	server, host := serverOf(r)
 	l.add(termServer, server)
 	if host != server {
@@ -215,6 +232,10 @@ func (f *Filter) clauses() (all []clause) {
 	add(f.User != "", beginning(termSubject, f.User), exactly(termEmail, string(appendFolded(nil, f.User))))
 	add(f.Route != "", beginning(termRoute, f.Route))
 	add(f.server != "", exactly(termServer, f.server))
+	add(f.device != "", exactly(termDevice, f.device))
+	add(f.region != "", exactly(termRegion, f.region))
+	add(f.errors, exactly(termResult, resultError))
+	add(f.rateLimited, exactly(termResult, resultRateLimited))
 	add(f.Decision != "", exactly(termDecision, f.Decision))
 	add(f.Kind != "", exactly(termKind, string(f.Kind)))
 	add(f.RequestID != "", exactly(termRequest, string(appendRequest(nil, f.RequestID))))

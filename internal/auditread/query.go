@@ -39,7 +39,8 @@ func AskAll[A, R any](aggregators []A, ask func(A) (R, error)) ([]R, []error) {
 // Each takes one record. An error ends the query.
 type Each = func(*iapmeshv1.QueryResponse) error
 
-// Query hands over each record that one aggregator finds. Its errors are those of gRPC and of each.
+// Query hands over each record that one aggregator finds. Its errors are those of gRPC and of each, or
+// Conflict if the aggregator is too old for a filter.
 func Query(
 	ctx context.Context, client iapmeshv1.AuditServiceClient, req *iapmeshv1.QueryRequest, each Each,
 	opts ...grpc.CallOption,
@@ -48,7 +49,13 @@ func Query(
 	if err != nil {
 		return err
 	}
-	return rpc.Receive(stream, each)
+
+	return rpc.Receive(stream, func(resp *iapmeshv1.QueryResponse) error {
+		if err := checkFilters(req, resp); err != nil {
+			return err
+		}
+		return each(resp)
+	})
 }
 
 // QueryCall is Query as a call on a connection.

@@ -101,7 +101,7 @@ var mayImport = map[string][]string{
 	"node/state": {"cluster/store", "internal/identity", "keyring", "node/resource", fault, proto},
 
 	// Layer: services.
-	"internal/auditread":            {"audit", proto},
+	"internal/auditread":            {"audit", fault, proto},
 	"internal/auditread/recordings": {"audit", "node/access", proto},
 	"internal/auditread/replay":     {"audit", "internal/auditread/transcript"},
 	"internal/auditread/transcript": {"audit", fault, proto},
@@ -134,7 +134,7 @@ var mayImport = map[string][]string{
 	},
 	"node/console": {
 		"internal/token/jointoken", "node/internal/adminsession", "node/internal/idpclient", "node/signins",
-		"node/internal/searchlog",
+		"node/internal/searchlog", "node/internal/traffic",
 		"audit", "audit/collect", "internal/auditread", "internal/auditread/recordings",
 		"internal/auditread/replay", "internal/auditread/transcript", "internal/health", "internal/identity",
 		"internal/keyname", "internal/ratelimit", "keyring", "keyring/seal", "node/access",
@@ -281,6 +281,7 @@ var mayImport = map[string][]string{
 	"node/internal/sshca":        {"keyring", "node/resource", "node/state", fault},
 	"node/internal/stepup":       {"internal/identity", "node/page"},
 	"node/internal/tokencache":   {},
+	"node/internal/traffic":      {"keyring", fault, proto},
 	"node/internal/userids": {
 		"cluster/store", "internal/identity", "keyring", "node/resource", "node/saml", "node/state", fault,
 		proto,
@@ -309,6 +310,7 @@ var mayImport = map[string][]string{
 	},
 	"node/page": {},
 	"node/proxy": {
+		"node/internal/traffic",
 		"node/internal/clientaddr",
 		"audit", "audit/spool", "internal/health", "internal/identity", "internal/nat/entrance",
 		"internal/proclimit", "internal/target", "internal/tunnel", "keyring", "node/assertion",
@@ -348,6 +350,7 @@ var mayImport = map[string][]string{
 
 	// Layer: assembly.
 	"node": {
+		"node/internal/traffic",
 		"internal/fileaccess", "node/internal/adminsession", "node/internal/expiry",
 		"node/internal/directory", "node/internal/optional", "node/internal/searchlog",
 		"audit", "audit/collect", "audit/export", "audit/spool", "cluster/enroll", "cluster/etcdstore",

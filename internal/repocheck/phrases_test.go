@@ -43,6 +43,7 @@ var frozenPhrases = []struct{ file, phrase, use string }{
 	{"node/control/provision/signouts.go", "signed out, without the session's token",
 		"later leaders, in stored revocations"},
 	{"node/control/rollout/reported.go", "iapmesh doctor", "CLI doctor"},
+	{"node/internal/gate/rate.go", "over the route's rate limit", "aggregators, for --rate-limited"},
 	{"node/control/rollout/upstreams.go", "does not answer", "CLI doctor, to keep outage warnings"},
 	{"node/control/rollout/upstreams.go", "upstream %s of route %s", "CLI doctor, to drop duplicates"},
 	{"node/control/txn/leader.go", "knows of no leader", "the CLI, to choose its advice"},

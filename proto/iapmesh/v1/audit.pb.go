@@ -645,6 +645,11 @@ type QueryRequest struct {
 	Text          string   `protobuf:"bytes,16,opt,name=text,proto3" json:"text,omitempty"`                                        // what user, request_id, session_id, source_address, path or provisioning_key would select: for a search box. With the kind "event", also a part of a statement or a command
 	Routes        []string `protobuf:"bytes,17,rep,name=routes,proto3" json:"routes,omitempty"`                                    // one of these
 	FirstEvents   bool     `protobuf:"varint,18,opt,name=first_events,json=firstEvents,proto3" json:"first_events,omitempty"`      // with the kind "event": only the first event of each request. Release 0.3 ignores it
+	// Release 0.4 ignores the following filters: check QueryResponse.filter_version.
+	Device        string `protobuf:"bytes,19,opt,name=device,proto3" json:"device,omitempty"`                               // AUTHORITY/ID, ignoring case. The text filter also matches devices
+	Region        string `protobuf:"bytes,20,opt,name=region,proto3" json:"region,omitempty"`                               // of the node that wrote the record
+	Errors        bool   `protobuf:"varint,21,opt,name=errors,proto3" json:"errors,omitempty"`                              // only records with a 5xx status
+	RateLimited   bool   `protobuf:"varint,22,opt,name=rate_limited,json=rateLimited,proto3" json:"rate_limited,omitempty"` // only requests that a route's rate limit refused
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -805,12 +810,41 @@ func (x *QueryRequest) GetFirstEvents() bool {
 	return false
 }
 
+func (x *QueryRequest) GetDevice() string {
+	if x != nil {
+		return x.Device
+	}
+	return ""
+}
+
+func (x *QueryRequest) GetRegion() string {
+	if x != nil {
+		return x.Region
+	}
+	return ""
+}
+
+func (x *QueryRequest) GetErrors() bool {
+	if x != nil {
+		return x.Errors
+	}
+	return false
+}
+
+func (x *QueryRequest) GetRateLimited() bool {
+	if x != nil {
+		return x.RateLimited
+	}
+	return false
+}
+
 type QueryResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`                                              // node/run/seq
 	Record        []byte                 `protobuf:"bytes,2,opt,name=record,proto3" json:"record,omitempty"`                                      // JSON; node and region are the writer's, and what it may not write is of kind forged
 	Matches       uint64                 `protobuf:"varint,3,opt,name=matches,proto3" json:"matches,omitempty"`                                   // with newest and limit: how many stored records match, also those beyond the limit; 0 in what follow adds
 	CopiedMatches uint64                 `protobuf:"varint,10,opt,name=copied_matches,json=copiedMatches,proto3" json:"copied_matches,omitempty"` // of matches: those that other aggregators got from their nodes. Leave them out of a sum over aggregators
+	FilterVersion uint32                 `protobuf:"varint,11,opt,name=filter_version,json=filterVersion,proto3" json:"filter_version,omitempty"` // 1 or higher if the aggregator supports the filters device, region, errors and rate_limited
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -869,6 +903,13 @@ func (x *QueryResponse) GetMatches() uint64 {
 func (x *QueryResponse) GetCopiedMatches() uint64 {
 	if x != nil {
 		return x.CopiedMatches
+	}
+	return 0
+}
+
+func (x *QueryResponse) GetFilterVersion() uint32 {
+	if x != nil {
+		return x.FilterVersion
 	}
 	return 0
 }
@@ -1284,7 +1325,7 @@ const file_iapmesh_v1_audit_proto_rawDesc = "" +
 	"\x03run\x18\x01 \x01(\tR\x03run\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12\x18\n" +
 	"\amessage\x18\x03 \x01(\tR\amessage\x12\x14\n" +
-	"\x05exact\x18\x04 \x01(\bR\x05exact\"\x91\x04\n" +
+	"\x05exact\x18\x04 \x01(\bR\x05exact\"\xfc\x04\n" +
 	"\fQueryRequest\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n" +
 	"\x05route\x18\x02 \x01(\tR\x05route\x12\x1a\n" +
@@ -1306,13 +1347,18 @@ const file_iapmesh_v1_audit_proto_rawDesc = "" +
 	"\x04path\x18\x0f \x01(\tR\x04path\x12\x12\n" +
 	"\x04text\x18\x10 \x01(\tR\x04text\x12\x16\n" +
 	"\x06routes\x18\x11 \x03(\tR\x06routes\x12!\n" +
-	"\ffirst_events\x18\x12 \x01(\bR\vfirstEvents\"x\n" +
+	"\ffirst_events\x18\x12 \x01(\bR\vfirstEvents\x12\x16\n" +
+	"\x06device\x18\x13 \x01(\tR\x06device\x12\x16\n" +
+	"\x06region\x18\x14 \x01(\tR\x06region\x12\x16\n" +
+	"\x06errors\x18\x15 \x01(\bR\x06errors\x12!\n" +
+	"\frate_limited\x18\x16 \x01(\bR\vrateLimited\"\x9f\x01\n" +
 	"\rQueryResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
 	"\x06record\x18\x02 \x01(\fR\x06record\x12\x18\n" +
 	"\amatches\x18\x03 \x01(\x04R\amatches\x12%\n" +
 	"\x0ecopied_matches\x18\n" +
-	" \x01(\x04R\rcopiedMatches\"R\n" +
+	" \x01(\x04R\rcopiedMatches\x12%\n" +
+	"\x0efilter_version\x18\v \x01(\rR\rfilterVersion\"R\n" +
 	"\fFetchRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12.\n" +
 	"\x06starts\x18\x02 \x03(\v2\x16.iapmesh.v1.FetchStartR\x06starts\"D\n" +

@@ -48,10 +48,10 @@ func newAuditQueryCommand(c *cli.Context) *cobra.Command {
 		Long: `Search the audit log for access decisions, sign-ins and administrative changes. Records are
 listed oldest first.
 
-TEXT matches a user, request ID, session ID, source address, path, SSH fleet server or provisioning
-key ID. Request and session IDs can be shortened to 8 characters. With --kind event, TEXT also matches
-part of a statement or command, ignoring case. Recorded content and the literals in statements with
-masked=true are never searched; owners can read them with "iapmesh export recording".
+TEXT matches a user, device, request ID, session ID, source address, path, SSH fleet server or
+provisioning key ID. Request and session IDs can be shortened to 8 characters. With --kind event, TEXT
+also matches part of a statement or command, ignoring case. Recorded content and the literals in
+statements with masked=true are never searched; owners can read them with "iapmesh export recording".
 
 Times can be absolute (2026-11-24T09:00:00Z) or relative to now (15m, 36h).
 
@@ -70,6 +70,8 @@ Every search is itself recorded, with your name and the filter. These records ar
   iapmesh query audit 4f1c20b7
   iapmesh query audit --route billing --path /admin --source 203.0.113.0/24
   iapmesh query audit --user ana@example.com --since 24h
+  iapmesh query audit --device laptops/C02XK1
+  iapmesh query audit --route billing --errors --since 1h
   iapmesh query audit --kind event --since 24h "drop table"
   iapmesh query audit --kind event --since 24h web-5
   iapmesh query audit --membership 3f9c21ab --limit 0
@@ -111,6 +113,10 @@ Every search is itself recorded, with your name and the filter. These records ar
 	flags := cmd.Flags()
 	flags.StringVar(&f.req.User, "user", "", "filter by user: `SUBJECT` or email address")
 	flags.StringVar(&f.req.Route, "route", "", "filter by `ROUTE`")
+	flags.StringVar(&f.req.Device, "device", "", "filter by managed device: `AUTHORITY/ID`")
+	flags.StringVar(&f.req.Region, "region", "", "filter by the `REGION` of the node that wrote the record")
+	flags.BoolVar(&f.req.Errors, "errors", false, "show only requests that ended with a 5xx status")
+	flags.BoolVar(&f.req.RateLimited, "rate-limited", false, "show only requests refused by a route's rate limit")
 	flags.StringVar(&f.req.Decision, "decision", "", "filter by `DECISION`: allow or deny")
 	flags.StringVar(&f.key, "key", "", "show only decisions whose node or session originates from this "+
 		"provisioning `KEY`")
@@ -134,6 +140,9 @@ Every search is itself recorded, with your name and the filter. These records ar
 func queryAudit(ctx context.Context, c *cli.Context, f *auditFilter) (shown int, err error) {
 	if d := f.req.Decision; d != "" && d != audit.Allow && d != audit.Deny {
 		return 0, cli.Usagef("--decision %.40q: expected allow or deny", d)
+	}
+	if d := f.req.Device; d != "" && !strings.Contains(d, "/") {
+		return 0, cli.Usagef("--device %.80q: expected AUTHORITY/ID, such as laptops/C02XK1", d)
 	}
 	for flag, id := range map[string]string{"request": f.req.RequestId, "session": f.req.SessionId} {
 		if id != "" && len(id) < audit.ShortID {
@@ -174,6 +183,15 @@ func queryAudit(ctx context.Context, c *cli.Context, f *auditFilter) (shown int,
 		}
 		f.req.ProvisioningKey = key.Key.Id
 	}
+
+	features := map[string][]string{}
+	for _, n := range aggregators {
+		features[n.Name] = n.Features
+	}
+	for _, text := range auditread.FilterWarnings(&f.req, features) {
+		c.Note("%s", text)
+	}
+
 	records, err := newRecordPrinter(c, &f.req, status)
 	if err != nil {
 		return 0, err
@@ -253,8 +271,9 @@ func (p *recordPrinter) print(r *iapmeshv1.QueryResponse) error {
 	if p.asked.Kind != string(audit.KindOutcome) {
 		lines = p.line(&record) + "\n"
 	}
-	if p.asked.Kind != string(audit.KindDecision) && p.asked.User+p.asked.Decision+p.asked.ProvisioningKey+
-		p.asked.SessionId+p.asked.SourceAddress+p.asked.Path+p.asked.Text == "" {
+	decisionFilters := p.asked.User + p.asked.Decision + p.asked.ProvisioningKey + p.asked.SessionId +
+		p.asked.SourceAddress + p.asked.Path + p.asked.Text + p.asked.Device
+	if p.asked.Errors || p.asked.Kind != string(audit.KindDecision) && decisionFilters == "" {
 		lines += p.line(&outcome) + "\n"
 	}
 	_, err = fmt.Fprint(p.c.Stdout, lines)

@@ -1,0 +1,65 @@
+package collect_test
+
+import (
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/audit/collect"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func TestQueryByDeviceRegionAndResult(t *testing.T) {
+	t.Parallel()
+	a := newArchiving(t, func(c *collect.Config) {
+		c.Writer = func(node string) *audit.Writer {
+			return &audit.Writer{Node: node, Region: "eu", Control: true, Proxy: true}
+		}
+	})
+
+	records := []audit.Record{
+		{Kind: audit.KindDecision, Decision: audit.Allow, Status: 500,
+			Detail: map[string]string{"device": "laptops/Dev-Laptop"}},
+		{Kind: audit.KindDecision, Decision: audit.Allow, Detail: map[string]string{"device": "laptops/dev-laptop2"}},
+		{Kind: audit.KindRevocation, Detail: map[string]string{"action": "revoke.device", "value": "laptops/dev-laptop"}},
+		{Kind: audit.KindOutcome, Status: 504},
+		{Kind: audit.KindDecision, Decision: audit.Deny, Reason: "over the route's rate limit of 1/h"},
+		{Kind: audit.KindRefusals, Refusals: &audit.Span{Count: 7, Reason: "rate_limited"}},
+	}
+	for len(records) < 1000 { // so that the segment is closed
+		records = append(records, audit.Record{Kind: audit.KindDecision, Decision: audit.Allow, Status: 429})
+	}
+
+	written := &writtenRun{node: "n1", run: run}
+	for _, r := range records {
+		r.Time = time.Now()
+		written.bodies = append(written.bodies, r.AppendJSON(nil))
+	}
+	written.send(t, a.Aggregator, 0, len(written.bodies))
+
+	check := func(stored string) {
+		for req, want := range map[*iapmeshv1.QueryRequest]uint64{
+			{Device: "laptops/DEV-laptop"}: 2,
+			{Text: "laptops/dev-laptop"}:   2,
+			{Device: "phones/dev-laptop"}:  0,
+			{Errors: true}:                 2,
+			{Errors: true, Region: "eu"}:   2,
+			{Region: "us"}:                 0,
+			{RateLimited: true}:            2,
+		} {
+			req.Newest, req.Limit = true, 1000
+
+			var got countingStream
+			if err := a.Query(req, &got); err != nil || got.sent != want || got.matches != want {
+				t.Errorf("%s, %v: %d records, %d matches, want %d: %v", stored, req, got.sent, got.matches, want, err)
+			}
+		}
+	}
+	check("segments")
+
+	a.archive(t, 48*time.Hour)
+	if len(a.files(t, ".parquet")) == 0 {
+		t.Fatal("there is no pack")
+	}
+	check("packs")
+}

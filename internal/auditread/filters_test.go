@@ -1,0 +1,68 @@
+package auditread_test
+
+import (
+	"context"
+	"io"
+	"strings"
+	"testing"
+
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/internal/auditread"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// oldAggregator answers any query with one record, without a filter version.
+type oldAggregator struct {
+	iapmeshv1.AuditServiceClient
+	grpc.ClientStream
+	sent bool
+}
+
+func (a *oldAggregator) Query(
+	context.Context, *iapmeshv1.QueryRequest, ...grpc.CallOption,
+) (grpc.ServerStreamingClient[iapmeshv1.QueryResponse], error) {
+	return a, nil
+}
+
+func (a *oldAggregator) Recv() (*iapmeshv1.QueryResponse, error) {
+	if a.sent {
+		return nil, io.EOF
+	}
+	a.sent = true
+	return &iapmeshv1.QueryResponse{}, nil
+}
+
+func TestIgnoredFilterIsAnError(t *testing.T) {
+	t.Parallel()
+	for req, supported := range map[*iapmeshv1.QueryRequest]bool{
+		{Route: "wiki"}: true, {Device: "laptops/a"}: false, {Region: "eu"}: false,
+		{Errors: true}: false, {RateLimited: true}: false,
+	} {
+		delivered := false
+		err := auditread.Query(t.Context(), &oldAggregator{}, req, func(*iapmeshv1.QueryResponse) error {
+			delivered = true
+			return nil
+		})
+		if delivered != supported || (err == nil) != supported {
+			t.Errorf("%v: delivered=%t, error %v", req, delivered, err)
+		}
+	}
+}
+
+func TestFilterWarnings(t *testing.T) {
+	t.Parallel()
+	features := map[string][]string{"new": feature.All().Names(), "old": feature.All().Of("0.4")}
+	for req, want := range map[*iapmeshv1.QueryRequest]string{
+		{Text: "laptops/a"}:             "Aggregator old runs",
+		{Text: "/admin"}:                "",
+		{Errors: true, Route: "wiki"}:   "",
+		{Errors: true, User: "dev/ana"}: "Some errors may be missing",
+	} {
+		got := strings.Join(auditread.FilterWarnings(req, features), " ")
+		if !strings.HasPrefix(got, want) || want == "" && got != "" {
+			t.Errorf("%v: got %q, want %q", req, got, want)
+		}
+	}
+}
