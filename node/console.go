@@ -41,6 +41,7 @@ func (a *assembly) serveConsole(ctx context.Context) error {
 		Aggregator: a.dialAggregator, AuditLog: a.auditLog, Refusals: a.refusals, Connections: a.connections,
 		AdminSessions: iapmeshv1.NewAdminSessionServiceClient(rpc.Conn(a.link.CallConn)),
 		ReportSignIn:  box.AdminSignIn,
+		DialProxy:     a.dialNode,
 		Certificate:   certificates.GetCertificate, Logger: a.quiet, Registerer: a.registry, Now: a.env.Now,
 	})
 	l, err := a.listenForUsers(ctx, "listen.console", a.config.Listen.Console)

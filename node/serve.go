@@ -90,6 +90,7 @@ func (a *assembly) serveMesh(context.Context) error {
 	iapmeshv1.RegisterReachabilityServiceServer(nodeServer, a.newProber())
 	a.serveDoctor(nodeServer, adminServer)
 	a.serveConnections(nodeServer, adminServer)
+	a.serveTraffic(nodeServer)
 	if err := a.serveJoins(); err != nil {
 		return err
 	}

@@ -31,6 +31,7 @@ func auditSearches() []auditSearch {
 	return []auditSearch{ // first those that read the last hour, which empties as time passes
 		{"console: overview", page, 3, (*auditor).overview},
 		{"console: audit page", page, 6, (*auditor).auditPage},
+		{"console: traffic and its records", time.Second, 4, (*auditor).trafficPage},
 		{"by request id", quick, 9, (*auditor).byRequest},
 		{"by session id", quick, 9, (*auditor).bySession},
 		{"explain", quick, 9, (*auditor).explain},
@@ -276,6 +277,24 @@ func (a *auditor) overview(int) {
 	began := time.Now()
 	a.page("/", "requests were refused in the last hour", func(r request) bool { return r.refused }, isRefusal)
 	a.overviewDue = time.Now().Add(max(10*time.Second, 5*time.Since(began)))
+}
+
+// trafficPage opens a route's charts, and the audit page with the filters for errors and devices.
+func (a *auditor) trafficPage(round int) {
+	page := []struct{ path, want string }{
+		{"/access/route/" + companyRoute(0) + "?period=24h", "Traffic in the last 24 hours"},
+		{"/audit?from=all&answer=errors", "in the whole log"},
+		{"/audit?from=all&answer=rate-limited", "in the whole log"},
+		{"/audit?from=all&device=laptops/lost", "No entries for the device"},
+	}[round%4]
+
+	a.measure(func() time.Duration {
+		text := a.bodyOf(a.browser.Get(a.T.Context(), "https://"+companyConsole+page.path))
+		if !strings.Contains(text, page.want) {
+			a.T.Errorf("%s lacks %q", page.path, page.want)
+		}
+		return 0
+	})
 }
 
 // auditPage opens the page as it is, and with a filter.

@@ -231,6 +231,7 @@ func (b *userBench) openPages() {
 		{"/", "px-eu"},
 		{"/access", companyRoute(0)},
 		{"/access/route/" + companyRoute(0), oldest},
+		{"/access/route/" + companyRoute(0) + "?period=24h", "Traffic in the last 24 hours"},
 		{"/access/user?q=" + oldest, oldest + " can access"},
 		{"/access/user?q=nobody@example.com", "No user, group or route"},
 		{"/access/providers", "OpenID Connect"},
@@ -238,6 +239,7 @@ func (b *userBench) openPages() {
 		{"/sessions?q=person000000", oldest},
 		{"/sessions/block?user=" + oldest, "Block " + oldest},
 		{"/audit", "benchmark"},
+		{"/audit?answer=errors", "--errors"},
 	} {
 		b.measure(userFigure{name: "console " + page.path, target: targetPage}, 5, func(int) {
 			if body := b.bodyOf(browser.Client.Get("https://" + companyConsole + page.path)); !strings.Contains(body, page.want) {

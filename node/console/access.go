@@ -128,6 +128,7 @@ type routePage struct {
 	Problems        []problem
 	Policies, Users *table
 	OnRequest       *onRequestTables
+	Traffic         *routeTraffic
 	Facts           []cell
 	More            string
 	UsageNotes      string
@@ -163,6 +164,7 @@ func (v *visit) route() (*screen, error) {
 	if more := resp.Allowed - uint64(len(resp.Users)); more > 0 {
 		data.More = count(more, "more user") + " can access this route. Use the CLI to list more."
 	}
+	data.Traffic = v.routeTraffic(r)
 	health := v.health(r)
 	health.Label = "Upstreams"
 	data.Facts = []cell{{Label: "Address", Text: strings.Join(access.Addresses(r), ", ")}, health}

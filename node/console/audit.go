@@ -70,6 +70,7 @@ func (v *visit) mesh() (mesh *access.Mesh, done func()) {
 type auditPage struct {
 	Query, First, Last       string
 	Routes, Answers, Periods []option
+	Regions                  []option
 	Missing                  []string
 	More, Older              cell
 	Records                  *table
@@ -115,11 +116,23 @@ func (v *visit) search() (req *iapmeshv1.QueryRequest, words, flags string, err 
 		words += " for “" + printable(req.RequestId) + "”"
 		flag("request", req.RequestId)
 	}
+	req.Device, req.Region = strings.TrimSpace(query.Get("device")), query.Get("region")
+	if req.Device != "" {
+		words += " for the device “" + printable(req.Device) + "”"
+		flag("device", req.Device)
+	}
 	if req.Route != "" {
 		words += " of " + printable(req.Route)
 		flag("route", req.Route)
 	}
+	if req.Region != "" {
+		words += " in " + printable(req.Region)
+		flag("region", req.Region)
+	}
 	switch answer := query.Get("answer"); answer {
+	case showErrors, showRateLimited:
+		req.Errors, req.RateLimited = answer == showErrors, answer == showRateLimited
+		flags += " --" + answer
 	case audit.Allow, audit.Deny:
 		req.Decision = answer
 		flag("decision", answer)
@@ -164,9 +177,10 @@ func (v *visit) search() (req *iapmeshv1.QueryRequest, words, flags string, err 
 func (v *visit) auditLog() (*screen, error) {
 	req, words, flags, invalid := v.search()
 	query := v.r.URL.Query()
-	data := &auditPage{Query: cmp.Or(query.Get("q"), req.User, req.RequestId), Proof: v.lastProof(),
-		Export: "Export as CSV", Routes: options(req.Route, "", "All"),
+	data := &auditPage{Query: cmp.Or(query.Get("q"), req.User, req.RequestId, req.Device), Proof: v.lastProof(),
+		Export: "Export as CSV", Routes: options(req.Route, "", "All"), Regions: v.auditRegionOptions(req.Region),
 		Answers: options(query.Get("answer"), "", "Everything", audit.Deny, "Refused", audit.Allow, "Allowed",
+			showErrors, "Errors (5xx)", showRateLimited, "Rate-limited",
 			string(audit.KindSignIn), "Sign-ins", string(audit.KindAdmin), "Changes", string(audit.KindRevocation),
 			"Revocations", string(collect.Events), "Commands and statements",
 			string(collect.Searches), "Searches and exports"),
@@ -200,7 +214,7 @@ func (v *visit) auditLog() (*screen, error) {
 			req.From = timestamppb.New(loaded)
 		}
 		// The end of a request that is on the page adds no row.
-		if found, err := mesh.Search(v.r.Context(), req); err == nil &&
+		if found, err := v.searchRows(mesh, req); err == nil &&
 			(found.Matches > rowsOnPage || len(entriesOf(found.Records)) > 0) {
 			data.More = cell{Text: "Show new entries", Link: v.link()}
 			if isWhole(found) {
@@ -209,7 +223,7 @@ func (v *visit) auditLog() (*screen, error) {
 		}
 		return s, nil
 	}
-	found, err := mesh.Search(v.r.Context(), req)
+	found, err := v.searchRows(mesh, req)
 	if err != nil {
 		s.Heading, s.Lead, s.Live = "The audit log cannot be read", sentence(err.Error()), false
 		if fault.Is(err, fault.Unavailable) {
@@ -224,6 +238,7 @@ func (v *visit) auditLog() (*screen, error) {
 	}
 	data.Records.Pages = v.olderAndNewest(len(rows), next)
 	s.Heading, data.Missing = countOfEntries(found)+words, v.missing(mesh, found)
+	data.Missing = append(data.Missing, v.filterWarnings(req)...)
 	s.Lead = "Each entry is one request or connection. New entries appear within a few seconds."
 	if req.Kind == string(collect.Events) {
 		s.Lead = "Each entry is one command or statement. Terminal output is in the session recording."
@@ -372,7 +387,12 @@ func (v *visit) didWhat(e *entry) cell {
 		return cell{Text: "The node started"}
 	case audit.KindGap:
 		return cell{State: bad, Text: count(span.Count, "record") + " lost", Small: clip(span.Reason)}
+	case kindFailure:
+		return cell{Text: "Request to " + clip(r.Route), Small: clip(r.Reason)}
 	case audit.KindRefusals:
+		if span.Reason == "rate_limited" {
+			return cell{Text: count(span.Count, "request") + " over the rate limit", Small: clip(r.Route)}
+		}
 		return cell{Text: count(span.Count, "request") + " without a session", Small: clip(span.Reason)}
 	case audit.KindForged:
 		c.State, c.Text = bad, "A forged record"
@@ -399,6 +419,8 @@ func answerOf(e *entry) cell {
 	switch failure := e.failure(); {
 	case r.Kind == audit.KindForged: // it may say anything
 		return c
+	case r.Kind == kindFailure:
+		return failureCell(&r.Record)
 	case r.IsEvent():
 		return resultCell(e)
 	case r == e.relayed: // the row must not hide that the first proxy allowed it

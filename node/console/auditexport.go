@@ -43,7 +43,7 @@ func (v *visit) exportAuditLog() {
 		v.fail(err)
 		return
 	}
-	lacks := v.missing(mesh, found)
+	lacks := append(v.missing(mesh, found), v.filterWarnings(req)...)
 	if v.noLeader {
 		lacks = append(lacks, "No leader is responding, so it is unknown whether all proxies have sent "+
 			"their records.")

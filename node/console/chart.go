@@ -3,21 +3,41 @@ package console
 import (
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/page"
 )
 
-// chart has a bar for each minute of an hour. Places are percentages, so that the chart fills any width and
-// its text keeps its size.
+// chartData is a time series with one value per interval.
+type chartData struct {
+	Title   string
+	From    time.Time
+	Step    time.Duration
+	Values  []uint64
+	Medians []uint64            // optional; drawn in front of Values
+	Gaps    []bool              // optional; true where data is missing
+	Format  func(uint64) string // optional; by default, values are counts
+}
+
+// chart has a bar for each interval. Positions are percentages, so that the chart fills any width and its
+// text keeps its size.
 type chart struct {
-	Bars           []bar
+	Bars, Medians  []bar
+	BarWidth       string
+	Gaps           []chartGap
 	Counts, Clocks []tick // of the two axes
 	Changes        []tick // of the configuration
+	Interval       string // "minute" or "30 minutes"
 	InWords        string
-	from           time.Time
+
+	from   time.Time
+	length time.Duration
 }
+
+// chartGap is a shaded period in which data is missing.
+type chartGap struct{ X, Width string }
 
 // The Text of a bar or a tick begins with its Time, if it has one. A script shows that in the reader's zone.
 type (
@@ -26,7 +46,8 @@ type (
 )
 
 const (
-	clockEvery = 15 * time.Minute
+	clockTicks = 4
+	barShare   = 0.78 // of an interval's width
 	minBar     = 0.02 // of the chart's height: one refusal stays visible beside a thousand
 )
 
@@ -34,36 +55,77 @@ func percent(part float64) string { return fmt.Sprintf("%.2f%%", 100*part) }
 
 func hourAndMinute(t time.Time) string { return t.UTC().Format("15:04") }
 
-func newChart(minutes [60]int, from time.Time) *chart {
-	most := slices.Max(minutes[:])
-	top := axisTop(most)
-	c := &chart{from: from,
-		Counts: []tick{{"0%", number(top), ""}, {"50%", number(top / 2), ""}, {"100%", "0", ""}},
-		InWords: fmt.Sprintf("Refused requests per minute since %s. Peak: %s.",
-			page.Time(from, hourAndMinute(from)+" UTC"), number(most))}
-	for i, n := range minutes {
-		if n > 0 {
-			at, height := from.Add(time.Duration(i)*time.Minute), max(float64(n)/float64(top), minBar)
-			c.Bars = append(c.Bars, bar{X: c.place(at), Y: percent(1 - height), Height: percent(height),
-				Text: hourAndMinute(at) + ": " + number(n), Time: phrase.Time(at)})
-		}
+func newChart(data chartData) *chart {
+	if data.Format == nil {
+		data.Format = number[uint64]
 	}
-	for at := from.Truncate(clockEvery).Add(clockEvery); at.Sub(from) <= time.Hour; at = at.Add(clockEvery) {
+
+	peak := slices.Max(data.Values)
+	top := axisTop(peak)
+	c := &chart{
+		from: data.From, length: time.Duration(len(data.Values)) * data.Step,
+		BarWidth: percent(barShare / float64(len(data.Values))),
+		Gaps:     chartGaps(data.Gaps),
+		Counts:   []tick{{"0%", data.Format(top), ""}, {"50%", data.Format(top / 2), ""}, {"100%", "0", ""}},
+		Interval: strings.TrimPrefix(count(int(data.Step.Minutes()), "minute"), "1 "),
+	}
+	c.Bars, c.Medians = c.bars(data, data.Values, top), c.bars(data, data.Medians, top)
+
+	c.InWords = fmt.Sprintf("%s per %s since %s.", data.Title, c.Interval,
+		page.Time(c.from, hourAndMinute(c.from)+" UTC"))
+	if peak > 0 {
+		c.InWords += " Peak: " + data.Format(peak) + "."
+	} else {
+		c.InWords += " None reported."
+		c.Counts = c.Counts[2:] // an empty chart has no scale
+	}
+	if len(c.Gaps) > 0 {
+		c.InWords += " Some data is missing."
+	}
+
+	every := c.length / clockTicks
+	for at := c.from.Truncate(every).Add(every); at.Sub(c.from) <= c.length; at = at.Add(every) {
 		c.Clocks = append(c.Clocks, tick{c.place(at), hourAndMinute(at), phrase.Time(at)})
 	}
 	return c
 }
 
-func (c *chart) place(at time.Time) string { return percent(min(max(at.Sub(c.from).Hours(), 0), 1)) }
+func (c *chart) bars(data chartData, values []uint64, top uint64) (bars []bar) {
+	for i, n := range values {
+		if n > 0 {
+			at, height := c.from.Add(time.Duration(i)*data.Step), max(float64(n)/float64(top), minBar)
+			bars = append(bars, bar{X: c.place(at), Y: percent(1 - height), Height: percent(height),
+				Text: hourAndMinute(at) + ": " + data.Format(n), Time: phrase.Time(at)})
+		}
+	}
+	return bars
+}
+
+// chartGaps merges adjacent intervals with missing data.
+func chartGaps(missing []bool) (gaps []chartGap) {
+	start, all := 0, float64(len(missing))
+	for i, isMissing := range missing {
+		if !isMissing {
+			start = i + 1
+		} else if i+1 == len(missing) || !missing[i+1] {
+			gaps = append(gaps, chartGap{percent(float64(start) / all), percent(float64(i+1-start) / all)})
+		}
+	}
+	return gaps
+}
+
+func (c *chart) place(at time.Time) string {
+	return percent(min(max(float64(at.Sub(c.from))/float64(c.length), 0), 1))
+}
 
 func (c *chart) addChange(at time.Time) {
 	c.Changes = append(c.Changes, tick{c.place(at), hourAndMinute(at), phrase.Time(at)})
 }
 
 // axisTop is the first of 2, 4, 6, 8, 10, 20, 40 and so on that is at least n. Its half is a whole number.
-func axisTop(n int) int {
-	step := 2
-	for n > 5*step {
+func axisTop(n uint64) uint64 {
+	step := uint64(2)
+	for n > 5*step && step < 1e18 {
 		step *= 10
 	}
 	return max((n+step-1)/step, 1) * step

@@ -61,6 +61,8 @@ type Config struct {
 
 	// Connections lists who is connected now. It needs no leader. Nil: the leader is asked.
 	Connections connectionLister
+	// DialProxy connects to the NodeTrafficService of a proxy. If it is nil, pages show no traffic.
+	DialProxy func(*keyring.Node) (*grpc.ClientConn, error)
 
 	AuditLog interface {
 		Record(ctx context.Context, r *audit.Record) error

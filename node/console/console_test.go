@@ -207,6 +207,7 @@ func TestANodeThatIsCutOffShowsWhatItKnowsAndHowOldThatIs(t *testing.T) {
 	const old = "This page shows data from"
 	a.sees("/", old, "status is unknown", "us-east-1 control unknown")
 	a.sees("/access", old, "In group dev/finance")
+	a.sees("/access/route/billing", old, "No traffic data from", "eu-west no data")
 	a.sees("/access/user?q="+bob, old, "can access 2 of 2 routes", "Unknown", "Records from aggregator")
 	a.sees("/sessions/block?user=nobody@example.com", "some console sign-ins could not be searched")
 	a.sees("/sessions", old, bob)

@@ -6,6 +6,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/auditread/transcript"
 )
 
+type ChartData = chartData
+
 const (
 	SessionCookie   = sessionCookie
 	SessionMetadata = sessionMetadata

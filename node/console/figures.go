@@ -136,18 +136,18 @@ func showRefusals(counts []*iapmeshv1.RefusalCount, total uint64, from time.Time
 		return out
 	}
 	out.Heading = count(total, "request") + agree(total, " was", " were") + " refused in the last hour"
-	var minutes [60]int
+	minutes := make([]uint64, 60)
 	routes, users := map[string]int{}, map[string]map[string]int{}
 	for _, c := range counts {
 		n := int(min(c.Records, math.MaxInt32))
-		minutes[min(max(time.Unix(c.Minute*60, 0).Sub(from)/time.Minute, 0), 59)] += n
+		minutes[min(max(time.Unix(c.Minute*60, 0).Sub(from)/time.Minute, 0), 59)] += uint64(n)
 		out.byRegion[c.Region] += n
 		if routes[c.Route] += n; users[c.Route] == nil {
 			users[c.Route] = map[string]int{}
 		}
 		users[c.Route][c.Who] += n
 	}
-	out.Chart = newChart(minutes, from)
+	out.Chart = newChart(chartData{Title: "Refused requests", From: from, Step: time.Minute, Values: minutes})
 	names := mostFirst(routes)
 	for _, route := range names[:min(len(names), routesShown)] {
 		user := mostFirst(users[route])[0]

@@ -24,6 +24,7 @@ type overview struct {
 	Regions  []*region
 	Many     bool // the regions are summed up
 	Refusals *refusals
+	Ranking  *routeRanking
 }
 
 type region struct {
@@ -47,7 +48,7 @@ func (v *visit) overview() (*screen, error) { return v.overviewWith(v.refusals()
 
 func (v *visit) overviewWith(refused *refusals) *screen {
 	status := v.status()
-	data := overview{Problems: v.problems(), Regions: v.regions(), Refusals: refused}
+	data := overview{Problems: v.problems(), Regions: v.regions(), Refusals: refused, Ranking: v.routeRanking()}
 	data.Many = len(status.Regions) > 0 || len(status.Nodes) > health.ManyNodes && v.noLeader
 	serving, all := 0, 0
 	for _, r := range data.Regions {

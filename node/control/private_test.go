@@ -82,6 +82,7 @@ var decidedForPrivateNodes = map[string]decision{
 	"ReachabilityService/ProbeControlNodes": elsewhere,
 
 	"NodeConnectionService/ListNodeConnections": elsewhere, "NodeConnectionService/EndNodeConnection": elsewhere,
+	"NodeTrafficService/GetNodeTraffic": elsewhere,
 }
 
 func TestEveryCallIsDecidedForPrivateNodes(t *testing.T) {

@@ -185,6 +185,7 @@ func (x *exchange) done() {
 	now := x.p.cfg.Now()
 	o := x.outcomeAt(now, cmp.Or(x.w.status, statusClientGone), x.w.bytes.Load())
 	x.p.metrics.done(x, o.Status, o.Duration)
+	x.countTraffic(now, o.Status)
 	x.endSpan(now)
 	switch {
 	case x.permit != nil:

@@ -162,6 +162,7 @@ type Proxy struct {
 	limiter  *shed.Limiter
 	metrics  *metrics
 	meter    meter
+	started  time.Time
 	buffers  buffers
 	document http.Handler
 	jwks     http.Handler
@@ -201,7 +202,7 @@ func New(cfg Config) (*Proxy, error) {
 	fallback.Logger(&cfg.Logger)
 	fallback.Clock(&cfg.Now)
 	p := &Proxy{
-		cfg: cfg, metrics: newMetrics(cfg.Registerer), tokens: tokens, limiter: newLimiter(),
+		cfg: cfg, metrics: newMetrics(cfg.Registerer), tokens: tokens, limiter: newLimiter(), started: cfg.Now(),
 		document: assertion.DocumentHandler(cfg.Views.Load), jwks: assertion.JWKSHandler(cfg.Views.Load),
 	}
 	p.gate = gate.New(gate.Config{

@@ -8,6 +8,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/node/internal/shed"
+	"github.com/iapmesh/iapmesh/node/internal/traffic"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -18,6 +19,7 @@ const warnFor = 45 * time.Second
 type routeLoad struct {
 	waiting      shed.Route
 	shed, looped lastSeen
+	history      traffic.History
 }
 
 // loadOf returns the state of a route for a new plan. The caller holds p.mu.
@@ -27,7 +29,7 @@ func (p *Proxy) loadOf(route string) *routeLoad {
 			return rp.load
 		}
 	}
-	return new(routeLoad)
+	return &routeLoad{history: traffic.History{Since: p.cfg.Now()}}
 }
 
 // lastSeen is when something last happened.

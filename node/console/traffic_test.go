@@ -1,0 +1,83 @@
+package console_test
+
+import (
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/node/nodetest"
+)
+
+func TestRouteTrafficMatchesResponses(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	west, edge := mesh.In("eu-west"), mesh.AddNode("edge", "proxy")
+	application := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path == "/far/fail" {
+			w.WriteHeader(http.StatusInsufficientStorage)
+		}
+	}))
+	t.Cleanup(application.Close)
+
+	// With before_forward, each status is in a separate outcome record, as it is for slow requests.
+	const route = "---\n{kind: Route, name: %s, hosts: [echo.localhost], path: /%[1]s, identity_providers: [dev], " +
+		"allow: [{authenticated: true}], upstreams: [{url: %q, region: edge}], %s}\n"
+	mesh.AwaitRollout(mesh.Apply(fmt.Sprintf(route, "far", application.URL, "audit: {durable: before_forward}") +
+		fmt.Sprintf(route, "limited", application.URL, "rate: 1/h")))
+	user, viewer := west.SignIn(ana), signIn(t, mesh, west, bob)
+
+	gets := func(path string, status int) {
+		mesh.Eventually(path+" responds", func() bool { return user.Poll(west, nodetest.EchoHost, path) == status })
+	}
+	gets("/far/ok", http.StatusOK)
+	gets("/far/fail", http.StatusInsufficientStorage)
+	gets("/limited", http.StatusTooManyRequests)
+	gets("/limited", http.StatusTooManyRequests) // only counted in the audit log
+	user.Visit(west, nodetest.FinanceHost, "/")
+
+	// A busy machine may have repeated requests, so the patterns accept higher counts.
+	shows := func(path, pattern string) {
+		t.Helper()
+		var text string
+		defer func() {
+			if t.Failed() {
+				t.Log(text)
+			}
+		}()
+		mesh.Eventually(path+" shows "+pattern, func() bool {
+			text = viewer.get(path).text
+			return regexp.MustCompile(pattern).MatchString(text)
+		})
+	}
+	const failingRow = ` \d+ \d+ \(\d+%\) (\d+ 0 )?[\d.]+ m?s [\d.]+ m?s`
+	shows("/", "Add application History.*Busiest routes.* limited .*Failing routes.* far"+failingRow)
+	shows("/access/route/far", "Upstream health.*edge partial data 0 0 0 0 .*eu-west partial data"+failingRow)
+	shows("/access/route/far?period=24h&region=edge", "last 24 hours in edge.* Requests 0 ")
+	shows("/access/route/limited?period=24h", "Rate-limited requests [2-9]")
+	shows("/access/route/billing", "Refusals [1-9].*Rate-limited requests 0")
+
+	const errorsLink = "/audit?from=1h&region=eu-west&route=far&answer=errors"
+	page := viewer.sees("/access/route/far?region=eu-west", "Errors in the audit log")
+	if !strings.Contains(page.html, strings.ReplaceAll(errorsLink, "&", "&amp;")) {
+		t.Errorf("no link to %s", errorsLink)
+	}
+	page = viewer.sees(errorsLink, "Failed 507 in", "--region eu-west --errors")
+	if strings.Contains(page.text, " 200 in") || strings.Contains(page.text, "edge-1 edge") {
+		t.Errorf("the errors in eu-west include other records: %s", page.text)
+	}
+	viewer.sees("/audit?answer=rate-limited", "GET echo.localhost/limited")
+	viewer.sees("/audit?device=laptops/lost", "No entries for the device “laptops/lost”", "--device laptops/lost")
+
+	if page := stranger(t, mesh, west).get("/access/route/far"); strings.Contains(page.text, "Traffic") {
+		t.Errorf("traffic is shown without a console role: %s", page.text)
+	}
+
+	edge.Stop()
+	page = viewer.sees("/access/route/far?region=edge", "No traffic data from edge-1", "Requests no data")
+	if !strings.Contains(page.html, `class="gap" x="0.00%" width="100.00%"`) {
+		t.Errorf("a stopped proxy leaves no gap: %s", page.html)
+	}
+}

@@ -1,0 +1,207 @@
+// Package traffic counts each route's recent requests for the console. Every proxy keeps a History per route
+// in memory, and a Reader on a control node adds them up on demand
+// (docs/decisions/0120-proxies-keep-a-day-of-traffic-counts.md).
+//
+// Invariants. A History has a fixed size. Nothing is stored on disk, or sent until a control node asks. An
+// interval is complete only if every proxy that belonged to the mesh at that time has reported all of it.
+//
+// It leaves to node/proxy which requests count, and with which Result.
+package traffic
+
+import (
+	"math"
+	"math/bits"
+	"sync"
+	"time"
+
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// Result classifies a completed request.
+type Result int
+
+// A request has exactly one result.
+const (
+	Served      Result = iota
+	Failed             // a 5xx response from the proxy or the application
+	Refused            // by the proxy, for any reason but the rate limit
+	RateLimited        // by the route's rate limit
+	numResults
+)
+
+// NoLatency is the latency of a request whose duration says nothing about the application, such as a stream.
+const NoLatency time.Duration = -1
+
+// latencyBuckets is the size of a histogram. Bucket i ends at 2^(i/2) ms, and the last bucket has no end.
+const latencyBuckets = 34
+
+func bucketOf(latency time.Duration) int {
+	micros := uint64(min(latency, time.Hour).Microseconds())
+	return min(bits.Len64(micros*micros/1e6), latencyBuckets-1)
+}
+
+func bucketStart(i int) float64 {
+	if i == 0 {
+		return 0
+	}
+	return math.Exp2(float64(i-1)/2) * float64(time.Millisecond)
+}
+
+const (
+	hourIntervals = 60
+	dayIntervals  = 48
+	// spareSlots keeps the oldest interval available to a control node whose clock is slightly behind.
+	spareSlots = 2
+)
+
+// Window is the last hour or day, divided into intervals. The last interval contains Until.
+type Window struct {
+	Until time.Time
+	Day   bool
+}
+
+// Intervals returns the number of intervals.
+func (w Window) Intervals() int {
+	if w.Day {
+		return dayIntervals
+	}
+	return hourIntervals
+}
+
+// Step returns the length of an interval.
+func (w Window) Step() time.Duration {
+	if w.Day {
+		return 24 * time.Hour / dayIntervals
+	}
+	return time.Hour / hourIntervals
+}
+
+// Start returns when interval i begins. Interval 0 is the oldest.
+func (w Window) Start(i int) time.Time {
+	return w.Until.Truncate(w.Step()).Add(time.Duration(i+1-w.Intervals()) * w.Step())
+}
+
+// History counts the requests of one route on one proxy. It is safe for concurrent use.
+type History struct {
+	Since time.Time // when counting began; never changes
+
+	mu    sync.Mutex
+	rings *rings // nil until the first request
+}
+
+type rings struct {
+	hour [hourIntervals + spareSlots]slot
+	day  [dayIntervals + spareSlots]slot
+}
+
+type slot struct {
+	interval uint32 // counted from the Unix epoch
+	results  [numResults]uint32
+	latency  [latencyBuckets]uint32
+}
+
+// find returns the interval that contains a time, and its slot, which may still hold another interval.
+func (r *rings) find(at time.Time, day bool) (*slot, uint32) {
+	if day {
+		interval := uint32(at.Unix() / (24 * 3600 / dayIntervals))
+		return &r.day[interval%uint32(len(r.day))], interval
+	}
+
+	interval := uint32(at.Unix() / (3600 / hourIntervals))
+	return &r.hour[interval%uint32(len(r.hour))], interval
+}
+
+// Add counts a request that has just completed. Only the first call allocates.
+func (h *History) Add(now time.Time, result Result, latency time.Duration) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	if h.rings == nil {
+		h.rings = new(rings)
+	}
+
+	for _, day := range [...]bool{false, true} {
+		s, interval := h.rings.find(now, day)
+		if s.interval != interval {
+			*s = slot{interval: interval}
+		}
+
+		s.results[result]++
+		if latency >= 0 {
+			s.latency[bucketOf(latency)]++
+		}
+	}
+}
+
+// each visits the intervals that had requests. It works on a copy, so that requests do not wait for it.
+func (h *History) each(w Window, visit func(i int, s *slot)) {
+	h.mu.Lock()
+	if h.rings == nil {
+		h.mu.Unlock()
+		return
+	}
+	snapshot := *h.rings
+	h.mu.Unlock()
+
+	for i := range w.Intervals() {
+		if s, interval := snapshot.find(w.Start(i), w.Day); s.interval == interval {
+			visit(i, s)
+		}
+	}
+}
+
+func (s *slot) addTo(m *iapmeshv1.TrafficCounts) {
+	for _, n := range s.results {
+		m.Requests += uint64(n)
+	}
+	m.Errors += uint64(s.results[Failed])
+	m.Refused += uint64(s.results[Refused])
+	m.RateLimited += uint64(s.results[RateLimited])
+
+	if m.Latency == nil {
+		m.Latency = make([]uint64, latencyBuckets)
+	}
+	for i, n := range s.latency {
+		m.Latency[i] += uint64(n)
+	}
+}
+
+// Counts is a sum over intervals or proxies. Requests includes the other three counts.
+type Counts struct {
+	Requests, Errors, Refused, RateLimited uint64
+
+	latency [latencyBuckets]uint64
+}
+
+// maxCount limits each number that a proxy reports, so that sums cannot overflow.
+const maxCount = 1 << 36
+
+func (c *Counts) add(m *iapmeshv1.TrafficCounts) {
+	c.Requests += min(m.Requests, maxCount)
+	c.Errors += min(m.Errors, m.Requests, maxCount)
+	c.Refused += min(m.Refused, maxCount)
+	c.RateLimited += min(m.RateLimited, maxCount)
+
+	for i, n := range m.Latency[:min(len(m.Latency), latencyBuckets)] {
+		c.latency[i] += min(n, maxCount)
+	}
+}
+
+// Latency estimates a quantile, such as 0.95, by interpolating within its histogram bucket. It returns zero
+// if no request was timed.
+func (c *Counts) Latency(quantile float64) time.Duration {
+	var timed uint64
+	for _, n := range c.latency {
+		timed += n
+	}
+
+	rank := quantile * float64(timed)
+	for i, n := range c.latency {
+		if n > 0 && rank <= float64(n) {
+			low, high := bucketStart(i), bucketStart(min(i+1, latencyBuckets-1))
+			return time.Duration(low + (high-low)*rank/float64(n))
+		}
+		rank -= float64(n)
+	}
+	return 0
+}
