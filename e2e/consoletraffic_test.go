@@ -57,6 +57,7 @@ func TestConsoleTraffic(t *testing.T) {
 	b.clicks("Errors in the audit log")
 	b.checks("traffic-errors", "1 entry of shop in eu-west in the last 24 hours", "500 in")
 
+	m.Run("apply", "-f", "devices.yaml", "--wait")
 	m.Run("revoke", "device", "laptops/dev-laptop")
 	harness.Eventually(t, pageWithin, "the CLI finds only the device", func() error {
 		out := m.Run("query", "audit", "--device", "laptops/DEV-laptop")

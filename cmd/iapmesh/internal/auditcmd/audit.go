@@ -116,7 +116,7 @@ Every search is itself recorded, with your name and the filter. These records ar
 	flags.StringVar(&f.req.Device, "device", "", "filter by managed device: `AUTHORITY/ID`")
 	flags.StringVar(&f.req.Region, "region", "", "filter by the `REGION` of the node that wrote the record")
 	flags.BoolVar(&f.req.Errors, "errors", false, "show only requests that ended with a 5xx status")
-	flags.BoolVar(&f.req.RateLimited, "rate-limited", false, "show only requests refused by a route's rate limit")
+	flags.BoolVar(&f.req.RateLimited, "rate-limited", false, "show only requests over a route's rate limit")
 	flags.StringVar(&f.req.Decision, "decision", "", "filter by `DECISION`: allow or deny")
 	flags.StringVar(&f.key, "key", "", "show only decisions whose node or session originates from this "+
 		"provisioning `KEY`")
