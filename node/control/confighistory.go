@@ -5,6 +5,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/internal/changelog"
+	"github.com/iapmesh/iapmesh/node/internal/privatekeys"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -45,8 +46,8 @@ func (s *configHistoryServer) GetConfigChange(
 	// Unlike GetResources, this hides private keys from owners too: diffs end up in tickets and CI logs.
 	for _, r := range change.Resources {
 		for _, version := range []*iapmeshv1.Resource{r.Before, r.After} {
-			if privateKey.Match(version.GetSpec()) {
-				version.Spec, r.Redacted = hidePrivateKeys(version.Spec), true
+			if privatekeys.In(version.GetSpec()) {
+				version.Spec, r.Redacted = privatekeys.Hide(version.Spec), true
 			}
 		}
 	}

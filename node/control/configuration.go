@@ -6,7 +6,6 @@ import (
 	"encoding/hex"
 	"errors"
 	"maps"
-	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -381,10 +380,6 @@ func (c *Controller) putBlobs(ctx context.Context, set map[resource.Ref]resource
 	}
 	return nil
 }
-
-// privateKey is a PEM block with one, within a string of JSON. Its end may be missing.
-var privateKey = regexp.MustCompile(
-	`-----BEGIN [A-Z0-9 ]*PRIVATE KEY[A-Z ]*-*(?:[^"\\-]|\\.|-[^"\\-])*(?:-----END [A-Z0-9 ]*-----)?`)
 
 func changes(old, next, set map[resource.Ref]resource.Document) []*iapmeshv1.ResourceChange {
 	var out []*iapmeshv1.ResourceChange

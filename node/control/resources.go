@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/privatekeys"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -124,7 +125,7 @@ func (c *Controller) resourcesOf(
 // shown is a spec as the caller may see it. Apply refuses private keys, but older releases stored them, and
 // old configurations are kept. Only owners get them, as from a snapshot, and only with an audit record.
 func (c *Controller) shown(ctx context.Context, spec []byte) []byte {
-	if !privateKey.Match(spec) {
+	if !privatekeys.In(spec) {
 		return spec
 	}
 	if !belowOwner(ctx) {
@@ -135,9 +136,5 @@ func (c *Controller) shown(ctx context.Context, spec []byte) []byte {
 			return spec
 		}
 	}
-	return hidePrivateKeys(spec)
-}
-
-func hidePrivateKeys(spec []byte) []byte {
-	return privateKey.ReplaceAllLiteral(spec, []byte("(a private key that only owners can see)"))
+	return privatekeys.Hide(spec)
 }
