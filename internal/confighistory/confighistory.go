@@ -21,8 +21,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// terraformSource is the source of the resources that the Terraform provider has written.
-const terraformSource = "terraform"
+// TerraformSource is the source of the resources that the Terraform provider has written.
+const TerraformSource = "terraform"
 
 // ErrUnsupported is returned by List and Get if the control node runs release 0.4 or earlier.
 var ErrUnsupported = fault.New(fault.Conflict,
@@ -59,6 +59,26 @@ func Author(change *iapmeshv1.ConfigChange) string {
 		return "a snapshot restore"
 	}
 	return cmp.Or(change.By, "an unknown administrator")
+}
+
+// Summary names up to limit resources, as in "update Route/billing, delete Policy/old and 3 more".
+func Summary(change *iapmeshv1.ConfigChange, limit int) string {
+	if change.Baseline {
+		return "baseline of " + phrase.Count(change.ResourceCount, "resource")
+	}
+
+	var parts []string
+	for _, r := range change.Resources {
+		if len(parts) < limit {
+			parts = append(parts, r.Action+" "+r.Kind+"/"+r.Name)
+		}
+	}
+
+	summary := strings.Join(parts, ", ")
+	if more := int(change.ResourceCount) - len(parts); more > 0 {
+		summary += fmt.Sprintf(" and %d more", more)
+	}
+	return summary
 }
 
 // Diff returns a change's resources in the form that Apply reports them. They have specs only if the change
@@ -129,7 +149,7 @@ func checkReversible(change *iapmeshv1.ConfigChange) error {
 }
 
 func warningsFor(r *iapmeshv1.ChangedResource) (warnings []string) {
-	if r.Owner != "" || r.Before.GetSource() == terraformSource || r.After.GetSource() == terraformSource {
+	if r.Owner != "" || r.Before.GetSource() == TerraformSource || r.After.GetSource() == TerraformSource {
 		warnings = append(warnings, refOf(r)+" is managed by Terraform: make the same change there, or the "+
 			"next terraform apply may revert this undo")
 	}

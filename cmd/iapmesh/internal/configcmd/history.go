@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"encoding/hex"
-	"fmt"
 	"math"
 	"strings"
 	"time"
@@ -167,12 +166,12 @@ func historyRows(t *cli.Table, list *iapmeshv1.ListConfigChangesResponse) {
 	}
 
 	for _, change := range list.Changes {
-		reason := change.Reason
+		reason, listed := change.Reason, len(change.Resources)
 		if !t.Wide {
-			reason = phrase.Clip(reason, reasonShown)
+			reason, listed = phrase.Clip(reason, reasonShown), resourcesShown
 		}
 		t.Row(cli.RevisionText(change.Revision), cli.ClockText(change.At.AsTime()), confighistory.Author(change),
-			changeSummary(change, t.Wide), reason)
+			confighistory.Summary(change, listed), reason)
 	}
 
 	if list.NextBefore != nil {
@@ -181,26 +180,6 @@ func historyRows(t *cli.Table, list *iapmeshv1.ListConfigChangesResponse) {
 	if list.EndsAt != nil {
 		t.Line("the history ends at revision %s: no earlier configuration is known", cli.RevisionText(list.EndsAt))
 	}
-}
-
-// changeSummary returns a text such as "update Route/billing, delete Policy/old and 3 more".
-func changeSummary(change *iapmeshv1.ConfigChange, wide bool) string {
-	if change.Baseline {
-		return "baseline of " + phrase.Count(change.ResourceCount, "resource")
-	}
-
-	var parts []string
-	for _, r := range change.Resources {
-		if wide || len(parts) < resourcesShown {
-			parts = append(parts, r.Action+" "+r.Kind+"/"+r.Name)
-		}
-	}
-
-	summary := strings.Join(parts, ", ")
-	if more := int(change.ResourceCount) - len(parts); more > 0 {
-		summary += fmt.Sprintf(" and %d more", more)
-	}
-	return summary
 }
 
 func readChange(ctx context.Context, c *cli.Context, revisionText string) (*iapmeshv1.ConfigChange, error) {
