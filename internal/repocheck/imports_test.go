@@ -132,7 +132,12 @@ var mayImport = map[string][]string{
 		"internal/identity", "keyring", "keyring/seal", "node/internal/tokencache", "node/resource",
 		"node/state", fault,
 	},
+	"node/internal/privatekeys": {},
+	"node/internal/configedit": {
+		"internal/text/strictyaml", "node/internal/privatekeys", "node/resource", "policy", fault,
+	},
 	"node/console": {
+		"internal/confighistory", "node/internal/configedit", "node/internal/privatekeys",
 		"internal/token/jointoken", "node/internal/adminsession", "node/internal/idpclient", "node/signins",
 		"node/internal/searchlog",
 		"audit", "audit/collect", "internal/auditread", "internal/auditread/recordings",
@@ -142,6 +147,7 @@ var mayImport = map[string][]string{
 		"node/page", "node/resource", "node/state", "policy", fault, proto,
 	},
 	"node/control": {
+		"node/internal/privatekeys",
 		"node/internal/changelog",
 		"node/internal/expiry",
 		"audit", "cluster/peer", "cluster/store", "internal/action", "internal/identity", "internal/ratelimit",

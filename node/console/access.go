@@ -41,7 +41,7 @@ func refusalsLink(route string) string {
 func (v *visit) routes() (*screen, error) {
 	all := v.view.Config.Routes
 	shown, pages := pageOf(v, "skip", all)
-	data := &table{Caption: whoIsCounted, Empty: "No routes yet. Add one to mesh.yaml and apply it.",
+	data := &table{Caption: whoIsCounted, Empty: "No routes yet. Add an application to create one.",
 		Columns: []string{"Route", "Who has access", "Upstreams", "#Users"}, Pages: pages}
 	for _, r := range shown {
 		resp, err := v.listAccess(&iapmeshv1.ListAccessRequest{Route: r.Name, Limit: 1})
@@ -125,6 +125,7 @@ func effectCell(deny bool) cell {
 }
 
 type routePage struct {
+	Name            string
 	Problems        []problem
 	Policies, Users *table
 	OnRequest       *onRequestTables
@@ -163,6 +164,7 @@ func (v *visit) route() (*screen, error) {
 	if more := resp.Allowed - uint64(len(resp.Users)); more > 0 {
 		data.More = count(more, "more user") + " can access this route. Use the CLI to list more."
 	}
+	data.Name = r.Name
 	health := v.health(r)
 	health.Label = "Upstreams"
 	data.Facts = []cell{{Label: "Address", Text: strings.Join(access.Addresses(r), ", ")}, health}

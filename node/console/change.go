@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -15,13 +16,14 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
+	"github.com/iapmesh/iapmesh/node/internal/privatekeys"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A change of the configuration takes two requests. The first brings a file, and its page shows what would
-// change. That page's form brings the file again, with the hash of each resource that the page showed as the
-// one in force. So Apply refuses if somebody else has changed one of them meanwhile.
+// A configuration change takes two requests. The first brings a file or a form, and gets a preview. The
+// preview's form sends the proposal again, with the hash of each resource that it showed as the one in force.
+// Apply refuses if someone else has changed one of those resources in the meantime.
 
 const fileName = "mesh.yaml"
 
@@ -34,54 +36,108 @@ var (
 // previewWithin limits how long one file may keep others waiting.
 const previewWithin = 2 * time.Minute
 
-func (v *visit) applyChange() (string, error) {
-	file, err := v.sentFile()
-	if err != nil {
-		return "", err
+// proposal is a change that has not been applied yet.
+type proposal struct {
+	file    []byte   // YAML; may be empty if there are deletes
+	deletes []string // kind/name
+	// bases has the versions that a form was built from, as in ApplyRequest. It is nil for an uploaded file,
+	// which gets a new preview after a conflict. A form's YAML would revert the other change, so it does not.
+	bases        map[string][]byte
+	notes        []string
+	reasonPrefix string // marks an undo in the history
+	next, cancel string // where the preview's buttons lead
+}
+
+func (v *visit) applyChange() (next string, err error) {
+	p := proposal{deletes: strings.Fields(v.typed("delete")), reasonPrefix: v.r.PostFormValue("reason_prefix")}
+	if len(p.deletes) == 0 || v.typed("again") != "" {
+		if p.file, err = v.sentFile(); err != nil {
+			return "", err
+		}
 	}
-	if len(file) > maxFile {
-		return "", errFileTooLarge
+	if to := v.typed("next"); to != "" { // only the preview of a form has it
+		p.next = ownPath(to)
+		if p.bases, err = decodeBases(v.typed("bases")); err != nil {
+			return "", err
+		}
 	}
+
+	err = v.whileParsing(func() error {
+		next, err = v.propose(p, v.typed("do") == "apply")
+		return err
+	})
+	return next, err
+}
+
+// whileParsing runs f as the only request that parses YAML, which takes a lot of memory.
+func (v *visit) whileParsing(f func() error) error {
 	if !take(v.uploads) {
-		return "", fault.New(fault.Exhausted, "another file is being checked: try again in a moment")
+		return fault.New(fault.Exhausted, "another file is being checked: try again in a moment")
 	}
 	defer func() { <-v.uploads }()
-	docs, err := resource.Parse(fileName, file)
+	return f()
+}
+
+// dryRun builds the request that checks the proposal.
+func (p proposal) dryRun() (*iapmeshv1.ApplyRequest, error) {
+	req := &iapmeshv1.ApplyRequest{DryRun: true, Base: p.bases, Delete: p.deletes}
+	switch {
+	case len(p.file) > maxFile:
+		return nil, errFileTooLarge
+	case len(p.file) == 0 && len(p.deletes) > 0:
+		return req, nil
+	}
+
+	docs, err := resource.Parse(fileName, p.file)
 	if err != nil {
-		return "", err
+		return nil, err
 	}
-	if len(docs) == 0 {
-		return "", fault.New(fault.Invalid, "the file has no resources")
-	}
-	bases, err := resource.Bases(fileName, file, docs)
-	if err != nil {
-		return "", err
-	}
-	exports, err := resource.Exports(fileName, file, docs)
-	if err != nil {
-		return "", err
-	}
-	req := &iapmeshv1.ApplyRequest{DryRun: true, Base: bases, Exports: exports}
 	for _, d := range docs {
 		req.Resources = append(req.Resources, &iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name,
 			Spec: d.JSON, Source: d.Source})
 	}
+	if p.bases != nil {
+		return req, nil
+	}
+
+	if req.Base, err = resource.Bases(fileName, p.file, docs); err != nil {
+		return nil, err
+	}
+	req.Exports, err = resource.Exports(fileName, p.file, docs)
+	return req, err
+}
+
+// propose applies a confirmed proposal and returns the next page. Otherwise it puts a preview in v.tried.
+func (v *visit) propose(p proposal, confirmed bool) (string, error) {
+	req, err := p.dryRun()
+	if err != nil {
+		return "", err
+	}
+
 	var refused error
-	if v.r.PostFormValue("do") == "apply" {
+	if confirmed {
 		var rollout *iapmeshv1.Rollout
-		if rollout, refused = v.applyAsShown(req.Resources, exports); refused == nil {
-			return after("/access", rollout), nil
+		if rollout, refused = v.applyAsShown(req, p.reasonPrefix+v.reason()); refused == nil {
+			return after(cmp.Or(p.next, "/access"), rollout), nil
 		}
 	}
+
+	var shown *screen
 	dryRun, err := v.apply(req)
 	if err == nil {
-		v.tried, err = v.preview(file, dryRun)
+		shown, err = v.preview(p, dryRun)
 	}
+	v.tried = cmp.Or(shown, v.tried)
+
 	switch {
 	case refused == nil && fault.Is(err, fault.Unavailable):
 		return "", fmt.Errorf("%w: %w", errNoPreview, err)
-	case err == nil && v.tried.Data == nil:
+	case err == nil && len(shown.Data.(*changePage).Diff) == 0:
 		return "", nil // the file is in force, perhaps by a first call whose answer was lost
+	case confirmed && p.bases != nil && fault.Is(err, fault.Conflict):
+		v.tried = configScreen("This preview is out of date", "Review the history, then open the form again.",
+			"iapmesh history", &configPage{Links: []cell{{Text: "Review the history", Link: configHistoryPath}}})
+		return "", err // it names the author, who may be this user if an answer was lost
 	}
 	return "", cmp.Or(refused, err)
 }
@@ -104,24 +160,46 @@ func (v *visit) sentFile() ([]byte, error) {
 	return file, fault.Wrap(fault.Invalid, err)
 }
 
-func (v *visit) applyAsShown(
-	resources []*iapmeshv1.Resource, exports map[string]string,
-) (*iapmeshv1.Rollout, error) {
-	req := &iapmeshv1.ApplyRequest{Resources: resources, Reason: v.reason(), Base: map[string][]byte{}}
-	for _, field := range strings.Fields(v.r.PostFormValue("bases")) {
+// encodeBases writes hashes as "Route/old=HEX Route/new=".
+func encodeBases(bases map[string][]byte) string {
+	var fields []string
+	for _, ref := range slices.Sorted(maps.Keys(bases)) {
+		fields = append(fields, ref+"="+hex.EncodeToString(bases[ref]))
+	}
+	return strings.Join(fields, " ")
+}
+
+func decodeBases(encoded string) (map[string][]byte, error) {
+	bases := map[string][]byte{}
+	for field := range strings.FieldsSeq(encoded) {
 		ref, text, _ := strings.Cut(field, "=")
 		hash, err := hex.DecodeString(text)
 		if err != nil {
 			return nil, errNoSuchButton
 		}
-		req.Base[ref] = hash
+		bases[ref] = hash
 	}
-	for _, r := range resources {
-		if _, shown := req.Base[r.Kind+"/"+r.Name]; !shown {
+	return bases, nil
+}
+
+func (v *visit) applyAsShown(dryRun *iapmeshv1.ApplyRequest, reason string) (*iapmeshv1.Rollout, error) {
+	bases, err := decodeBases(v.typed("bases"))
+	if err != nil {
+		return nil, err
+	}
+
+	refs := slices.Clone(dryRun.Delete)
+	for _, r := range dryRun.Resources {
+		refs = append(refs, r.Kind+"/"+r.Name)
+	}
+	for _, ref := range refs {
+		if _, shown := bases[ref]; !shown {
 			return nil, errNoSuchButton
 		}
 	}
-	resp, err := v.applyFromExports(req, exports)
+
+	resp, err := v.applyFromExports(&iapmeshv1.ApplyRequest{Resources: dryRun.Resources, Delete: dryRun.Delete,
+		Reason: reason, Base: bases}, dryRun.Exports)
 	if fault.Is(err, fault.Conflict) {
 		return nil, fault.New(fault.Conflict, "someone else has changed the configuration since you saw the "+
 			"preview. Check that your file would not undo their change")
@@ -144,7 +222,14 @@ func (v *visit) applyFromExports(
 	return v.apply(req)
 }
 
+// changePage is a preview, unless it has a Page.
 type changePage struct {
+	Page *configPage
+
+	YAML, Delete, ReasonPrefix string
+	Next, Cancel               string
+	Commands                   []cell
+
 	Effects              []effects
 	Diff                 []diffLine
 	How                  string
@@ -168,7 +253,7 @@ func changeScreen() *screen {
 // change shows what a file would change if one was sent, and otherwise asks for one.
 func (v *visit) change() (*screen, error) { return cmp.Or(v.tried, changeScreen()), nil }
 
-func (v *visit) preview(file []byte, dryRun *iapmeshv1.ApplyResponse) (*screen, error) {
+func (v *visit) preview(change proposal, dryRun *iapmeshv1.ApplyResponse) (*screen, error) {
 	s := changeScreen()
 	ctx, cancel := context.WithTimeout(v.r.Context(), previewWithin)
 	defer cancel()
@@ -178,17 +263,19 @@ func (v *visit) preview(file []byte, dryRun *iapmeshv1.ApplyResponse) (*screen, 
 	if err != nil {
 		return nil, err
 	}
-	data := &changePage{How: p.How, Reason: v.reason(), Again: base64.StdEncoding.EncodeToString(file),
-		Notes: slices.Concat(p.Notes, resource.FileWarnings(fileName, file), dryRun.Warnings)}
-	for _, ch := range dryRun.Changes {
-		if err := data.add(ch); err != nil {
-			return nil, err
-		}
+
+	data, err := newChangePage(change, dryRun)
+	if err != nil {
+		return nil, err
 	}
 	if len(data.Diff) == 0 {
-		s.Heading, s.Lead = "This file changes nothing", "All of its resources match the configuration in force."
-		return s, nil
+		return configScreen("This changes nothing", "The configuration in force already matches.", s.Command,
+			&configPage{Links: []cell{{Text: "Back", Link: data.Cancel}}}), nil
 	}
+
+	data.How, data.Reason = p.How, v.reason()
+	data.Notes = slices.Concat(change.notes, p.Notes, resource.FileWarnings(fileName, change.file),
+		dryRun.Warnings)
 	for _, e := range []effects{{"Who gains access", good, v.effectsTable(p.Gains)},
 		{"Who loses access", bad, v.effectsTable(p.Losses)},
 		{"Who may gain or lose access", warning, v.effectsTable(p.Unclear)}} {
@@ -200,39 +287,70 @@ func (v *visit) preview(file []byte, dryRun *iapmeshv1.ApplyResponse) (*screen, 
 		data.Needs = v.needs(keyring.Owner, "apply a change")
 	}
 	for i, text := range data.Notes {
-		data.Notes[i] = v.withTimes(text)
+		data.Notes[i] = v.withTimes(printable(text))
 	}
-	s.Heading, s.Lead, s.Data = printable(p.Headline), "Nothing has been changed yet.", data
+
+	s.Heading, s.Lead, s.Data = "Review this change", sentence(p.Headline)+" Nothing has been changed yet.", data
 	return s, nil
 }
 
-func (p *changePage) add(ch *iapmeshv1.ResourceChange) error {
-	ref := resource.Ref{Kind: ch.Kind, Name: ch.Name}
-	p.Bases += " " + ref.String() + "="
-	if len(ch.Before) > 0 {
-		before, err := resource.FromJSON(ref, ch.Before, "")
-		if err != nil {
-			return err
+func newChangePage(p proposal, dryRun *iapmeshv1.ApplyResponse) (_ *changePage, err error) {
+	data := &changePage{Again: base64.StdEncoding.EncodeToString(p.file), Delete: strings.Join(p.deletes, " "),
+		ReasonPrefix: p.reasonPrefix, Next: p.next, Cancel: cmp.Or(p.cancel, "/access")}
+	if p.bases != nil { // whoever uploads a file already has it
+		data.YAML = printable(string(p.file))
+	}
+
+	bases := map[string][]byte{}
+	for _, ch := range dryRun.Changes {
+		ref := resource.Ref{Kind: ch.Kind, Name: ch.Name}
+		bases[ref.String()] = nil
+		if len(ch.Before) > 0 {
+			hash := resource.HashOf(ref, ch.Before)
+			bases[ref.String()] = hash[:]
 		}
-		p.Bases += hex.EncodeToString(before.Hash[:])
-	}
-	lines, err := resource.Diff(ch.Before, ch.After)
-	if len(lines) > 0 {
-		p.Diff = append(p.Diff, diffLine{"title", ref.String()})
-	}
-	for i, line := range lines {
-		switch line[0] {
-		case '@':
-			if i > 0 {
-				p.Diff = append(p.Diff, diffLine{"", " …"})
+
+		if ch.Action == "create" && p.bases != nil {
+			created, err := resource.FromJSON(ref, ch.After, "")
+			if err != nil {
+				return nil, err
 			}
-		case '+', '-':
-			p.Diff = append(p.Diff, diffLine{line[:1], printable(line)})
-		default:
-			p.Diff = append(p.Diff, diffLine{"", printable(line)})
+			data.Commands = append(data.Commands, secretCommands(created)...)
 		}
 	}
-	return err
+	maps.Copy(bases, p.bases)
+	data.Bases = encodeBases(bases)
+
+	data.Diff, err = diffOfChanges(dryRun.Changes)
+	return data, err
+}
+
+// diffOfChanges hides private keys, which the leader includes in an owner's dry run.
+func diffOfChanges(changes []*iapmeshv1.ResourceChange) (diff []diffLine, err error) {
+	for _, ch := range changes {
+		if ch.Action == "unchanged" {
+			continue
+		}
+		lines, err := resource.Diff(privatekeys.Hide(ch.Before), privatekeys.Hide(ch.After))
+		if err != nil {
+			return nil, err
+		}
+
+		diff = append(diff, diffLine{"title", ch.Kind + "/" + ch.Name + " (" + ch.Action + ")"})
+		for i, line := range lines {
+			switch line[0] {
+			case '@':
+				if i > 0 {
+					diff = append(diff, diffLine{"", " …"})
+				}
+			case '+', '-':
+				diff = append(diff, diffLine{line[:1], printable(line)})
+			default:
+				diff = append(diff, diffLine{"", printable(line)})
+			}
+		}
+	}
+	return diff, nil
 }
 
 func (v *visit) effectsTable(all []access.Effect) *table {

@@ -146,6 +146,16 @@ func addresses() []address {
 		{requestsPath + "/{request}", "membership", (*visit).accessRequest, (*visit).endMembership},
 		{"/access/providers", "providers", (*visit).providers, nil},
 		{"/access/change", "change", (*visit).change, (*visit).applyChange},
+		formAddress("/access/new", (*visit).applicationForm),
+		formAddress("/access/route/{route}/grant", (*visit).grantForm),
+		formAddress("/access/route/{route}/revoke", (*visit).revokeGroupForm),
+		formAddress("/access/route/{route}/require", (*visit).requirementForm),
+		{"/access/route/{route}/setup", "change", (*visit).routeSetup, nil},
+		{resourcesPath, "change", (*visit).resourceList, nil},
+		formAddress(resourcesPath+"/{kind}/{name}", (*visit).resourceEditor),
+		formAddress(resourcesPath+"/{kind}/{name}/delete", (*visit).deletionForm),
+		{configHistoryPath, "change", (*visit).configHistory, nil},
+		formAddress(configHistoryPath+"/{revision}", (*visit).configRevision),
 		{"/requests/{request}", "request", (*visit).request, nil},
 		{"/requests/{request}/recording", "recording", (*visit).recording, nil},
 		{"/recordings", "recordings", (*visit).recordings, nil},
@@ -191,6 +201,8 @@ func New(cfg Config) *Console {
 	mux.Handle("POST "+login.PathCallback, c.anybody((*visit).finishSignIn))
 	mux.Handle("GET /requests/{request}/recording.cast", c.signedIn((*visit).downloadRecording))
 	mux.Handle("GET "+pathExport, c.signedIn((*visit).exportAuditLog))
+	mux.Handle("GET "+resourcesPath+"/{kind}/{name}/download", c.signedIn((*visit).downloadResource))
+	mux.Handle("POST /access/change/download", c.signedIn((*visit).downloadProposal))
 	for _, method := range []string{"GET ", "POST "} {
 		mux.Handle(method+adminsession.PathLogin, c.anybody((*visit).cliLogin))
 		mux.Handle(method+adminsession.PathProfile, c.anybody((*visit).cliProfile))

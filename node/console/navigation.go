@@ -12,7 +12,8 @@ func sections() []section {
 	return []section{
 		{"Overview", []cell{{Text: "Regions", Link: "/"}, {Text: "Nodes", Link: "/nodes"}}},
 		{"Access", []cell{{Text: "Routes", Link: "/access"}, {Text: "Requests", Link: requestsPath},
-			{Text: "Identity providers", Link: "/access/providers"}}},
+			{Text: "Identity providers", Link: "/access/providers"},
+			{Text: "Resources", Link: resourcesPath}, {Text: "History", Link: configHistoryPath}}},
 		{"Sessions", []cell{{Text: "Signed in", Link: "/sessions"}, {Text: "Connections", Link: "/connections"}}},
 		{"Keys", []cell{{Text: "Provisioning keys", Link: "/keys"}, {Text: "Session keys", Link: "/session-keys"}}},
 		{"Audit", []cell{{Text: "Log", Link: "/audit"}, {Text: "Recordings", Link: "/recordings"},

@@ -33,6 +33,7 @@ func TestAProviderIsGreenOnlyIfItHasAnswered(t *testing.T) {
 func TestTheNavigationHasEveryList(t *testing.T) {
 	t.Parallel()
 	linked := map[string]bool{"/access/user": true, "/access/change": true, "/sessions/block": true} // by forms
+	linked["/access/new"] = true                                                                     // by a button
 	for _, s := range sections() {
 		for _, page := range s.pages {
 			linked[page.Link] = true

@@ -1,0 +1,77 @@
+package e2e_test
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/chromedp/chromedp"
+	"github.com/chromedp/chromedp/kb"
+)
+
+// TestConsoleForms does each job of the console's forms by keyboard.
+func TestConsoleForms(t *testing.T) {
+	t.Parallel()
+	b := openCheckedBrowser(t)
+	west := b.mesh.In("eu-west")
+	fills := func(first string, values ...string) {
+		t.Helper()
+		b.does("fill in the form", chromedp.Focus(first), chromedp.KeyEvent(strings.Join(values, kb.Tab)))
+		b.clicks("Preview the change")
+	}
+	applies := func(words ...string) {
+		t.Helper()
+		b.reads(append(words, "Review this change")...)
+		b.does("say why", chromedp.SendKeys("#reason", "ticket"))
+		b.clicks("Apply this change")
+		b.reads("The change is in force on 3 of 3 nodes")
+	}
+
+	b.mesh.Run("apply", "-f", "devices.yaml", "--wait")
+	b.signsInAs("ana", west.Console+"/access")
+	b.clicks("Add application")
+	b.clicks("SSH server")
+	fills("#name", "s", "", "s.localhost", "ssh://127.0.0.1:1", "",
+		"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHW7pQ0m2Yc1r8kK3dVf6sLx9TgB4nZe5uJaXo0iNhRw", "deploy", "", "dev/finance")
+	b.reads("Route/s (create)")
+	b.visits(west.Console + "/access/new?type=database")
+	fills("#name", "d", "", "d.localhost", "mysql://127.0.0.1:1", "", "", "reader", "db", "", "dev/finance")
+	b.does("open the YAML", chromedp.Focus("summary"), chromedp.KeyEvent(kb.Enter))
+	b.checks("form-preview", "iapmesh set secret db", "Download the YAML")
+
+	b.visits(west.Console + "/access/new")
+	fills("#name", "wiki!", "", "wiki.localhost", "http://127.0.0.1:1", "", "", "", "dev/finance")
+	b.checks("form-error", "Correct the marked fields")
+	fills("#name", kb.End+kb.Backspace)
+	applies("Route/wiki (create)")
+	b.checks("form-setup", "Finish setting up wiki", "Certificate")
+
+	b.clicks("Open the route")
+	b.clicks("Give access")
+	fills("#group", "dev/engineering")
+	applies("Who gains access")
+	b.clicks("Remove access")
+	b.checks("form-group", "dev/finance and dev/engineering")
+	fills("#group", "dev/finance")
+	applies("Who loses access")
+	b.clicks("Require MFA")
+	b.checks("form-require", "Managed device")
+	fills("#mfa", "W", "l", "/admin")
+	applies("wiki-require-mfa", "wiki-require-device")
+
+	b.clicks("Edit YAML")
+	b.checks("form-editor", "Edit Route/wiki")
+	fills("#yaml", "title: Wiki"+kb.Enter)
+	applies("+title: Wiki")
+	b.checks("form-resources", "wiki-require-mfa")
+	b.clicks("wiki")
+	b.clicks("Delete")
+	b.clicks("Preview the deletion")
+	applies("Route/wiki (delete)")
+
+	b.clicks("History")
+	b.checks("form-history", "delete Route/wiki")
+	b.clicks(b.script(`document.querySelector("tbody a").textContent`))
+	b.checks("form-revision", "-title: Wiki")
+	b.clicks("Preview the undo")
+	applies("Route/wiki (create)")
+}

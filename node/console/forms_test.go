@@ -1,0 +1,194 @@
+package console_test
+
+import (
+	"context"
+	"fmt"
+	"html"
+	"net/http"
+	"regexp"
+	"strings"
+	"testing"
+
+	"google.golang.org/grpc"
+
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/node/resource"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// submitsForm opens a form and sends it.
+func (a *admin) submitsForm(path string, fields ...string) answer {
+	a.t.Helper()
+	return a.posts(path, append(fields, "version", a.sees(path, "Preview the").field(a.t, "version"))...)
+}
+
+// confirmsPreview presses the apply button.
+func (a *admin) confirmsPreview(preview answer) answer {
+	a.t.Helper()
+	fields := []string{"do", "apply", "reason", "<b>why</b>"}
+	for _, name := range []string{"again", "bases", "delete", "next", "reason_prefix"} {
+		fields = append(fields, name, preview.field(a.t, name))
+	}
+	return a.posts("/access/change", fields...)
+}
+
+// appliesPreview waits until the change is in force, and returns the next page.
+func (a *admin) appliesPreview(preview answer, words ...string) answer {
+	a.t.Helper()
+	page := a.confirmsPreview(preview).formSays(a.t, http.StatusSeeOther)
+	return a.sees(page.Header.Get("Location"), append(words, "in force on 1 of 1")...)
+}
+
+// formSays looks for words in the text and in the markup.
+func (p answer) formSays(t *testing.T, status int, words ...string) answer {
+	t.Helper()
+	for _, w := range append(words, "") {
+		if p.StatusCode != status || !strings.Contains(p.text+p.html, w) {
+			t.Fatalf("want %d and %q, got %s: %s", status, w, p.Status, p.text)
+		}
+	}
+	return p
+}
+
+// applicationInput is a valid form. The first value of a field counts, so fields override the defaults.
+func applicationInput(fields ...string) []string {
+	return append(fields, "name", "wiki", "host", "wiki.localhost", "upstream", "http://127.0.0.1:1",
+		"provider", "dev", "group", "dev/finance")
+}
+
+func TestFormsAddApplications(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	a := signIn(t, mesh, mesh.In("eu-west"), ana)
+	valid := map[string][]string{
+		"database": {"upstream", "postgres://127.0.0.1:1", "accounts", "reader", "secret", "db-reader"},
+		"ssh": {"upstream", "ssh://127.0.0.1:1", "accounts", "deploy, root",
+			"host_key", "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHW7pQ0m2Yc1r8kK3dVf6sLx9TgB4nZe5uJaXo0iNhRw"},
+	}
+	submit := func(kind string, fields ...string) answer {
+		return a.submitsForm("/access/new?type="+kind, applicationInput(append(fields, valid[kind]...)...)...)
+	}
+
+	for _, tc := range []struct{ kind, field, value string }{
+		{"web", "name", "billing"}, {"web", "name", `"><b>`}, {"web", "host", "billing.localhost"},
+		{"web", "host", "https://wiki"}, {"web", "upstream", "ssh://127.0.0.1:1"},
+		{"web", "upstream", "http://127.0.0.1:1/path"}, {"web", "ca", "nonsense"}, {"web", "group", "finance"},
+		{"ssh", "host_key", "nonsense"}, {"ssh", "accounts", "a<b"},
+		{"database", "accounts", "a<b"}, {"database", "secret", "Not A Name"},
+	} {
+		submit(tc.kind, tc.field, tc.value).formSays(t, http.StatusBadRequest, `id="`+tc.field+`-error"`,
+			html.EscapeString(tc.value), `value="dev" selected`)
+	}
+	pasted := submit("ssh", "host_key", "-----BEGIN OPENSSH PRIVATE KEY-----\r\nTOPSECRET\r\n")
+	if strings.Contains(pasted.formSays(t, http.StatusBadRequest, `id="host_key-error"`).html, "TOPSECRET") {
+		t.Error("a pasted private key is sent back")
+	}
+
+	submit("ssh").formSays(t, http.StatusOK, "- root")
+	submit("database", "upstream", "mysql://127.0.0.1:1").formSays(t, http.StatusOK, "+mysql:")
+	database := submit("database").formSays(t, http.StatusOK, "+postgres:", "iapmesh set secret db-reader")
+	web := submit("web").formSays(t, http.StatusOK, "<h1>Review this change</h1>", "Who gains", "Download the YAML")
+	a.posts("/access/change/download", "again", web.field(t, "again")).formSays(t, http.StatusOK, "name: wiki\n")
+	a.appliesPreview(web, "Finish setting up wiki", "DNS", "Certificate To do", "Upstream To do")
+
+	// The name was free when the database was previewed.
+	a.confirmsPreview(database).formSays(t, http.StatusConflict, "This preview is out of date")
+}
+
+func TestFormsGrantRequireRevokeDeleteAndUndo(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	a := signIn(t, mesh, mesh.In("eu-west"), ana)
+	const route, editor = "/access/route/billing", "/access/resources/Route/billing"
+	admitted := func(path string, want bool) {
+		t.Helper()
+		mesh.Eventually(fmt.Sprint("access to ", path, " is ", want),
+			func() bool { return a.at.Admits(ana, "billing.localhost", path) == want })
+	}
+
+	admitted("/", false)
+	mesh.Eventually("a known user's group is suggested",
+		func() bool { return strings.Contains(a.get(route+"/grant").html, `<option value="dev/engineering">`) })
+	a.appliesPreview(a.submitsForm(route+"/grant", "group", "dev/engineering"))
+	admitted("/admin", true)
+
+	a.appliesPreview(a.submitsForm(route+"/require", "mfa", "15m", "path", "/admin/"))
+	admitted("/admin", false)
+	admitted("/", true)
+
+	a.appliesPreview(a.submitsForm(route+"/revoke", "group", "dev/engineering").
+		formSays(t, http.StatusOK, "Who loses", "another allow rule: dev/finance"))
+	admitted("/", false)
+	a.submitsForm("/access/route/echo/revoke", "group", "dev/engineering").
+		formSays(t, http.StatusBadRequest, `id="group-error"`, "still allowed by allow rule 1")
+
+	before := a.get(editor+"/download").formSays(t, http.StatusOK, "name: billing").html
+	a.appliesPreview(a.submitsForm(editor+"/delete").formSays(t, http.StatusOK, "Policy/billing-require-mfa"))
+	a.get(editor).formSays(t, http.StatusNotFound)
+
+	newest := regexp.MustCompile(`/access/history/[\d.]+`).
+		FindString(a.sees("/access/history", "delete Route/billing", "<b>why</b>").html)
+	a.sees(newest, "-name: billing", ana)
+	a.appliesPreview(a.submitsForm(newest))
+	a.sees(newest, "already undone")
+	if after := a.get(editor + "/download").html; after != before {
+		t.Errorf("after the undo:\n%s\nwant:\n%s", after, before)
+	}
+}
+
+func TestFormsDetectConcurrentChangesAndRefuseViewers(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	a, viewer := signIn(t, mesh, mesh.In("eu-west"), ana), signIn(t, mesh, mesh.In("eu-west"), bob)
+	const route, editor = "/access/route/billing", "/access/resources/Route/billing"
+	forms := map[string][]string{
+		route + "/grant": {"group", "dev/engineering"}, route + "/revoke": {"group", "dev/finance"},
+		route + "/require": {"mfa", "1h"}, editor: {"yaml", openBilling}, editor + "/delete": nil,
+	}
+
+	versions, previews := map[string]string{}, map[string]answer{}
+	for path, fields := range forms {
+		versions[path], previews[path] = a.get(path).field(t, "version"), a.submitsForm(path, fields...)
+		viewer.sees(path, "Only owners can apply a change")
+		viewer.confirmsPreview(previews[path]).formSays(t, http.StatusForbidden)
+	}
+	viewer.confirmsPreview(a.submitsForm("/access/new", applicationInput()...)).formSays(t, http.StatusForbidden)
+	viewer.sees(route+"/setup", "Only operators can run these checks")
+
+	mesh.Apply(openBilling + "title: Theirs\n")
+	for path, fields := range forms {
+		a.confirmsPreview(previews[path]).formSays(t, http.StatusConflict, "This preview is out of date")
+		stale := a.posts(path, append(fields, "version", versions[path])...).
+			formSays(t, http.StatusConflict, append(fields, "since you opened the form")...)
+		if path == editor && stale.field(t, "version") != versions[path] {
+			t.Error("resending the editor would overwrite the other change")
+		}
+	}
+
+	a.submitsForm(editor, "yaml", strings.ReplaceAll(openBilling, "billing", "echo")).
+		formSays(t, http.StatusBadRequest, `id="yaml-error"`, "only Route/billing")
+	newest := regexp.MustCompile(`/access/history/[\d.]+`).FindString(a.sees("/access/history", "Route/billing").html)
+	viewer.confirmsPreview(a.submitsForm(newest)).formSays(t, http.StatusForbidden)
+}
+
+func TestFormsWarnOfTerraform(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	a := signIn(t, mesh, mesh.In("eu-west"), ana)
+	req := &iapmeshv1.ApplyRequest{Owners: map[string]string{"Route/billing": "state"}, Resources: []*iapmeshv1.Resource{
+		{Kind: "Route", Name: "billing", Spec: must.Get(resource.Parse("", []byte(openBilling)))[0].JSON},
+		{Kind: "Zone", Name: "prod", Spec: []byte(`{"kind":"Zone","name":"prod"}`), Source: "terraform"}}}
+	mesh.Eventually("Terraform applies", func() bool {
+		return mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
+			_, err := iapmeshv1.NewConfigServiceClient(conn).Apply(ctx, req, o...)
+			return err
+		}) == nil
+	})
+
+	for _, path := range []string{"route/billing/grant", "route/billing/revoke", "route/billing/require",
+		"resources/Route/billing", "resources/Zone/prod/delete"} {
+		a.sees("/access/"+path, "is managed by Terraform")
+	}
+	a.sees("/access/resources", "billing Managed by Terraform", "echo Route")
+}

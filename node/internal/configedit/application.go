@@ -1,0 +1,77 @@
+package configedit
+
+import (
+	"errors"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+// The types of an Application.
+const (
+	Web      = "web"
+	SSH      = "ssh"
+	Database = "database"
+)
+
+// Application is the input of the form that adds a route.
+type Application struct {
+	Type, Name, Title, Host string
+	Upstream, Region, CA    string
+	Provider, Group         string
+	Accounts                []string // of SSH, or the one account of a Database
+	HostKey                 string   // of SSH
+	Secret                  string   // the name of the secret with a Database's password
+}
+
+// NewRoute builds the route of an application. It refuses a name or a host that is already in use.
+func NewRoute(config *resource.Configuration, a Application) (*resource.Route, error) {
+	r := &resource.Route{Kind: "Route", Name: a.Name, Title: a.Title, Hosts: []string{strings.ToLower(a.Host)},
+		IdentityProviders: []string{a.Provider}, Allow: []policy.Item{{Groups: []string{a.Group}}},
+		Upstreams: []resource.Upstream{
+			{URL: strings.TrimSuffix(a.Upstream, "/"), Region: a.Region, CA: a.CA, HostKey: a.HostKey}}}
+	errs := []error{a.setProtocol(r), checkGroup(config, r, a.Group)}
+
+	if config.Route(a.Name) != nil {
+		errs = append(errs, invalid("name", "a route named %s already exists: choose another name", a.Name))
+	}
+	if other := config.Match(r.Hosts[0], "/"); other != nil && slices.Contains(other.Hosts, r.Hosts[0]) {
+		errs = append(errs, invalid("host", "the route %s already serves this host", other.Name))
+	}
+
+	_, err := resource.NewDocument(r, "")
+	if err = errors.Join(append(errs, err)...); err != nil {
+		return nil, err
+	}
+	return r, nil
+}
+
+func (a Application) setProtocol(r *resource.Route) error {
+	scheme, _, _ := strings.Cut(a.Upstream, ":")
+	schemes := map[string][]string{
+		Web: {"http", "https", "h2c"}, SSH: {"ssh"}, Database: {"postgres", "mysql"}}[a.Type]
+	if !slices.Contains(schemes, scheme) {
+		r.Upstreams = nil // avoids follow-up errors about the same mistake
+		return invalid("upstream", "the address must begin with %s://", strings.Join(schemes, ":// or "))
+	}
+
+	passwords := map[string]string{}
+	for _, account := range a.Accounts {
+		passwords[account] = a.Secret
+	}
+	switch scheme {
+	case "ssh":
+		r.SSH = &resource.SSH{Accounts: a.Accounts}
+	case "postgres":
+		r.Postgres = &resource.Postgres{Accounts: passwords}
+	case "mysql":
+		r.MySQL = &resource.MySQL{Accounts: passwords}
+	}
+
+	if a.Type == Database && len(a.Accounts) > 1 {
+		return invalid("accounts", "enter one account: you can add more in the route's YAML")
+	}
+	return nil
+}

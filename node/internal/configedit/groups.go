@@ -1,0 +1,168 @@
+package configedit
+
+import (
+	"fmt"
+	"reflect"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+// Grant adds an allow rule for a group. accounts are required if the route has accounts.
+//
+// Any matching rule grants access, so a plain rule would bypass what the others require. The new rule gets
+// the strictest mfa, acr and devices of the existing rules. If that is not possible, Grant fails.
+func Grant(
+	config *resource.Configuration, r *resource.Route, group string, accounts []string,
+) (edited *resource.Route, notes []string, err error) {
+	if err := checkGroup(config, r, group); err != nil {
+		return nil, nil, err
+	}
+	if r.Gateway() != "" && len(accounts) == 0 {
+		return nil, nil, invalid("accounts", "enter the accounts that the group may use")
+	}
+	for _, p := range cedarPermits(config, r.Name) {
+		if readsSignIn.MatchString(p.Cedar) {
+			return nil, nil, fault.New(fault.Invalid, "the Cedar policy %s has an MFA or device requirement that "+
+				"a new rule would bypass: edit that policy or the route as YAML", p.ID)
+		}
+	}
+
+	rule, err := strictest(r.Allow)
+	if err != nil {
+		return nil, nil, err
+	}
+	if rule.MFA != 0 || len(rule.ACR)+len(rule.Devices) > 0 {
+		notes = append(notes, "The new rule inherits the strictest MFA and device requirements of this route.")
+	}
+	if slices.ContainsFunc(r.Allow, hasOtherLimits) {
+		notes = append(notes, "Other rules of this route are limited by method, path, address, time, tool or "+
+			"server. The new rule has none of these limits.")
+	}
+
+	rule.Groups = []string{group}
+	if len(accounts) > 0 {
+		rule.Accounts = accounts
+	}
+	next := *r
+	if !slices.ContainsFunc(r.Allow, func(old policy.Item) bool {
+		named := slices.Contains(old.Groups, group)
+		old.Groups, old.Line = rule.Groups, 0
+		return named && reflect.DeepEqual(old, rule)
+	}) {
+		next.Allow = append(slices.Clone(r.Allow), rule)
+	}
+	return &next, notes, nil
+}
+
+// readsSignIn finds the Cedar attributes that say how a user has signed in.
+var readsSignIn = regexp.MustCompile(`(\.|has "?|\[")(mfaAge|authAge|amr|acr|devices)\b`) // never written
+
+func hasOtherLimits(rule policy.Item) bool {
+	return !rule.Until.IsZero() ||
+		len(slices.Concat(rule.Methods, rule.Paths, rule.IPs, rule.Hours, rule.Tools, rule.Servers)) > 0
+}
+
+// strictest returns a rule whose mfa, acr and devices satisfy all the rules.
+func strictest(rules []policy.Item) (out policy.Item, err error) {
+	for _, rule := range rules {
+		if rule.MFA != 0 && (out.MFA == 0 || rule.MFA < out.MFA) {
+			out.MFA = rule.MFA
+		}
+		if !narrow(&out.ACR, rule.ACR) || !narrow(&out.Devices, rule.Devices) {
+			return out, fault.New(fault.Invalid, "the rules of this route require different devices or "+
+				"authentication classes: edit the route as YAML to choose which apply to this group")
+		}
+	}
+	return out, nil
+}
+
+// narrow intersects two lists of alternatives, where an empty list accepts anything. It reports whether
+// anything is still accepted.
+func narrow(accepted *[]string, other []string) bool {
+	if len(other) == 0 {
+		return true
+	}
+
+	*accepted = slices.DeleteFunc(slices.Clone(other), func(value string) bool {
+		return len(*accepted) > 0 && !slices.Contains(*accepted, value)
+	})
+	return len(*accepted) > 0
+}
+
+func checkGroup(config *resource.Configuration, r *resource.Route, group string) error {
+	provider, name, _ := strings.Cut(group, "/")
+	switch {
+	case provider == "" || name == "":
+		return invalid("group", "write the group with its identity provider, such as okta/finance")
+	case !r.Takes(provider) && !config.IsTemporary(group):
+		return invalid("group", "this route does not accept sign-ins from %.60q", provider)
+	}
+	return nil
+}
+
+// cedarPermits lists the permits that apply to a route, other than its own allow rules.
+func cedarPermits(config *resource.Configuration, route string) []policy.Policy {
+	return slices.DeleteFunc(config.Policy.RoutePolicies(route), func(p policy.Policy) bool {
+		return p.Forbid || strings.HasPrefix(p.ID, route+"#")
+	})
+}
+
+// Revoke removes a group from a route's allow rules. A rule that loses its last group is removed too, and
+// deny rules are kept, so no one gains access. The notes say what may still let the group's members in, and
+// are returned with an error too.
+func Revoke(
+	config *resource.Configuration, r *resource.Route, group string,
+) (edited *resource.Route, notes []string, err error) {
+	same := func(named string) bool { return config.Policy.InGroup([]string{group}, named) }
+
+	next, found := *r, false
+	next.Allow = nil
+	for _, rule := range r.Allow {
+		if slices.ContainsFunc(rule.Groups, same) {
+			found = true
+			rule.Groups = slices.DeleteFunc(slices.Clone(rule.Groups), same)
+			if len(rule.Groups) == 0 {
+				continue
+			}
+		}
+		next.Allow = append(next.Allow, rule)
+	}
+
+	notes = remainingAccess(config, &next, group)
+	if !found {
+		return nil, notes, invalid("group", "no allow rule of %s names this group", r.Name)
+	}
+	return &next, notes, nil
+}
+
+func remainingAccess(config *resource.Configuration, r *resource.Route, group string) (notes []string) {
+	const listed = 5
+
+	var others, policies []string
+	for i, rule := range r.Allow {
+		if rule.Anyone || rule.Authenticated {
+			notes = append(notes, fmt.Sprintf("Members of %s are still allowed by allow rule %d, which applies "+
+				"to all users.", group, i+1))
+		}
+		others = append(others, slices.Concat(rule.Groups, rule.Domains, rule.Emails, rule.Users)...)
+	}
+
+	for _, p := range cedarPermits(config, r.Name) {
+		policies = append(policies, p.ID)
+	}
+	if len(policies) > 0 {
+		notes = append(notes, fmt.Sprintf("Members of %s may still be allowed by these Cedar policies, which "+
+			"this form does not change: %s.", group, phrase.Some(policies, listed)))
+	}
+	if len(others) > 0 {
+		notes = append(notes, fmt.Sprintf("Members of %s keep their access if they also match another allow "+
+			"rule: %s.", group, phrase.Some(others, listed)))
+	}
+	return notes
+}
