@@ -228,7 +228,6 @@ type changePage struct {
 
 	YAML, Delete, ReasonPrefix string
 	Next, Cancel               string
-	Commands                   []cell
 
 	Effects              []effects
 	Diff                 []diffLine
@@ -308,14 +307,6 @@ func newChangePage(p proposal, dryRun *iapmeshv1.ApplyResponse) (_ *changePage, 
 		if len(ch.Before) > 0 {
 			hash := resource.HashOf(ref, ch.Before)
 			bases[ref.String()] = hash[:]
-		}
-
-		if ch.Action == "create" && p.bases != nil {
-			created, err := resource.FromJSON(ref, ch.After, "")
-			if err != nil {
-				return nil, err
-			}
-			data.Commands = append(data.Commands, secretCommands(created)...)
 		}
 	}
 	maps.Copy(bases, p.bases)

@@ -1,6 +1,7 @@
 package console
 
 import (
+	"cmp"
 	"crypto/sha256"
 	"errors"
 	"fmt"
@@ -265,8 +266,21 @@ func (v *visit) editNotes(refs ...resource.Ref) (notes []string) {
 
 // secretCommands lists the commands that set the secrets of a resource.
 func secretCommands(d resource.Document) (commands []cell) {
+	regions := []string{""}
+	if r, ok := d.Spec.(*resource.Route); ok && len(r.Upstreams) > 0 {
+		regions = nil // only the proxies that connect to the application need its secrets
+		for _, u := range r.Upstreams {
+			regions = append(regions, " --region "+cmp.Or(u.Region, "REGION"))
+		}
+		regions = slices.Compact(slices.Sorted(slices.Values(regions)))
+	}
+
 	for _, name := range configedit.Secrets(d) {
-		commands = append(commands, cell{Label: "Set the secret " + name, Text: phrase.SetSecret(word(name))})
+		var lines []string
+		for _, region := range regions {
+			lines = append(lines, phrase.SetSecret(word(name)+region))
+		}
+		commands = append(commands, cell{Label: "Set the secret " + name, Text: strings.Join(lines, "\n")})
 	}
 	return commands
 }

@@ -91,6 +91,11 @@ func TestFormsAddApplications(t *testing.T) {
 	web := submit("web").formSays(t, http.StatusOK, "<h1>Review this change</h1>", "Who gains", "Download the YAML")
 	a.posts("/access/change/download", "again", web.field(t, "again")).formSays(t, http.StatusOK, "name: wiki\n")
 	a.appliesPreview(web, "Finish setting up wiki", "DNS", "Certificate To do", "Upstream To do")
+	if other := a.sees("/access/route/echo/setup", "DNS Done"); strings.Contains(other.text, "covers wiki") {
+		t.Errorf("another route shows the problem of wiki: %s", other.text)
+	}
+	a.sees("/access/new?type=database", "iapmesh set secret NAME --region REGION")
+	a.sees("/access/resources/IdentityProvider/dev", "iapmesh set secret ")
 
 	// The name was free when the database was previewed.
 	a.confirmsPreview(database).formSays(t, http.StatusConflict, "This preview is out of date")

@@ -33,6 +33,7 @@ func (v *visit) configHistory() (_ *screen, err error) {
 	}
 
 	t := &table{Columns: []string{"Revision", "Time", "By", "Changes", "Reason"}, Empty: "No changes found."}
+	v.needsLeader = !v.cutOff()
 	resp, err := ask(v, iapmeshv1.NewConfigHistoryServiceClient, confighistory.List, req)
 	if fault.Is(err, fault.Unavailable) {
 		t.Empty = "The history is unavailable until a leader responds."
@@ -64,6 +65,8 @@ func (v *visit) configRevision() (*screen, error) {
 	if err != nil {
 		return nil, err
 	}
+
+	v.needsLeader = !v.cutOff()
 	change, err := ask(v, iapmeshv1.NewConfigHistoryServiceClient, confighistory.Get,
 		&iapmeshv1.GetConfigChangeRequest{Revision: at})
 	if err != nil {

@@ -58,7 +58,8 @@ func (v *visit) applicationForm() (*screen, error) {
 	}
 
 	if kind == configedit.Database {
-		p.Commands = []cell{{Label: "Set the password with the CLI", Text: phrase.SetSecret("NAME")}}
+		p.Commands = []cell{{Label: "Set the password in each region that connects to the database",
+			Text: phrase.SetSecret("NAME --region REGION")}}
 	}
 	p.Form = &configForm{Fields: v.applicationFields(kind), Cancel: "/access", build: func() (proposal, error) {
 		r, err := configedit.NewRoute(v.view.Config, configedit.Application{Type: kind,

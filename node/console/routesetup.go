@@ -85,16 +85,19 @@ func checksOfRoute(r *resource.Route, area health.Area, checks []*iapmeshv1.Chec
 
 	var named, shared []*iapmeshv1.Check
 	for _, c := range checks {
+		// After the colon, a cause may name other hosts, such as those that a wrong certificate is for.
+		subject, _, _ := strings.Cut(c.Cause, ": ")
 		switch {
 		case c.Area != string(area):
-		case c.Object == "route "+r.Name || slices.ContainsFunc(strings.Fields(c.Object+" "+c.Cause), namesRoute):
+		case c.Object == "route "+r.Name || slices.ContainsFunc(strings.Fields(c.Object+" "+subject), namesRoute):
 			named = append(named, c)
-		case area == health.AreaCertificates && c.Result != iapmeshv1.CheckResult_CHECK_RESULT_OK:
+		case area == health.AreaCertificates && c.Result != iapmeshv1.CheckResult_CHECK_RESULT_OK &&
+			strings.Contains(subject, " more"):
 			shared = append(shared, c)
 		}
 	}
 
-	// A check of a certificate names only its first few hosts, so any problem may concern this route.
+	// A check of a certificate names only its first few hosts. This route may be among the "3 more".
 	if len(named) == 0 {
 		return shared
 	}
