@@ -5,10 +5,12 @@ import (
 	"context"
 	"crypto/rand"
 	"fmt"
+	"net/netip"
 	"strings"
 	"time"
 
 	"google.golang.org/grpc"
+	grpcpeer "google.golang.org/grpc/peer"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
@@ -112,14 +114,61 @@ func (a *assembly) recordReading(ctx context.Context, by control.Administrator, 
 	if a.config.HasRole(keyring.RoleControl) {
 		return a.auditLog.Record(ctx, r)
 	}
+	return a.reportReading(ctx, by, request)
+}
+
+// reportReading tells a control node who has asked for a recording. The control node checks the role again,
+// and records either a reading or a refusal.
+func (a *assembly) reportReading(ctx context.Context, by control.Administrator, request string) error {
 	ctx, cancel := context.WithTimeout(ctx, recordReadingWithin)
 	defer cancel()
-	req := &iapmeshv1.RecordReadingRequest{Admin: readerName(by), RequestId: r.Detail["request"]}
+	req := &iapmeshv1.RecordReadingRequest{Admin: readerName(by), RequestId: fmt.Sprintf("%.64s", request)}
 	return a.link.CallConn(ctx,
 		func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 			_, err := iapmeshv1.NewReadingServiceClient(conn).RecordReading(ctx, req, o...)
 			return err
 		})
+}
+
+// auditRefusedReadings refuses and records a request for a recording by an administrator who is not an owner.
+// It is an interceptor because the general role check rejects a stream before its request is read.
+func (a *assembly) auditRefusedReadings(
+	srv any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
+) error {
+	if info.FullMethod != iapmeshv1.RecordingService_ReadRecording_FullMethodName {
+		return handler(srv, stream)
+	}
+
+	by, err := a.callerAdmin(stream.Context())
+	if err != nil {
+		return err
+	}
+	refusal := by.Role.Require(keyring.Owner, cmp.Or(by.Email, by.Name), "read recording")
+	if refusal == nil {
+		return handler(srv, stream)
+	}
+
+	req := new(iapmeshv1.ReadRecordingRequest)
+	if stream.RecvMsg(req) != nil {
+		return refusal
+	}
+
+	ctx := context.WithoutCancel(stream.Context()) // the caller must not be able to cancel the record
+	if a.config.HasRole(keyring.RoleControl) {
+		a.recordRefusal(ctx, searchlog.RefusedReading(actorOf(by), req.RequestId, a.env.Now()))
+	} else if err := a.reportReading(ctx, by, req.RequestId); err != nil && !fault.Is(err, fault.Denied) {
+		a.logger.Warn("cannot audit a refused request for a recording", "by", by.Name, "error", err)
+	}
+	return refusal
+}
+
+// recordRefusal writes a record, within the rate limit for refusals from the caller's address.
+func (a *assembly) recordRefusal(ctx context.Context, r *audit.Record) {
+	var source netip.AddrPort
+	if p, ok := grpcpeer.FromContext(ctx); ok {
+		source, _ = netip.ParseAddrPort(p.Addr.String()) // callers without an IP address share one limit
+	}
+	a.refusals.Record(source.Addr(), r)
 }
 
 // auditLogForAdmins serves AuditService to administrators, and records each call. Consoles do that
@@ -262,8 +311,13 @@ func (s readingsForAggregators) RecordReading(
 		return &iapmeshv1.RecordReadingResponse{}, a.writeSearch(ctx, id, req)
 	}
 
-	by, _ := a.resolveReader(req.GetAdmin())
+	by, found := a.resolveReader(req.GetAdmin())
 	if by.Role != keyring.Owner {
+		if found {
+			r := searchlog.RefusedReading(actorOf(by), req.GetRequestId(), a.env.Now())
+			r.Detail["aggregator"] = id
+			a.recordRefusal(ctx, r)
+		}
 		return nil, fault.New(fault.Denied, "the mesh has no owner %.64q", req.GetAdmin())
 	}
 	if err := collect.CheckRequestID(req.GetRequestId()); err != nil {

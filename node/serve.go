@@ -47,7 +47,7 @@ func (a *assembly) serveMesh(context.Context) error {
 	check := &control.Administrators{Controller: api, Caller: a.callerAdmin}
 	adminServer := newGRPC(maxAdminMessage,
 		grpc.ChainUnaryInterceptor(api.NameRevoked, check.Unary),
-		grpc.ChainStreamInterceptor(api.NameRevokedInStream, check.Stream))
+		grpc.ChainStreamInterceptor(api.NameRevokedInStream, a.auditRefusedReadings, check.Stream))
 	local := control.Local{Members: a.members, Deny: a.deny}
 	memberships := grants.Admin{Tracker: api.Tracker}
 	if a.signIns != nil {

@@ -102,6 +102,7 @@ var actionWords = map[string]string{ // never written
 	"node.recover":              "A node rejoined",
 	"node.release":              "Released a node",
 	"node.remove":               "Removed a node",
+	"recording.denied":          "Tried to read a recording",
 	"recording.read":            "Read a recording",
 	"resource.read-private-key": "Read a private key",
 	"revocation.lift":           "Lifted a revocation",

@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"cmp"
 	"context"
+	"fmt"
 	"net/url"
 	"strings"
 	"time"
@@ -13,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/auditread/transcript"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/searchlog"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -30,14 +32,16 @@ func (v *visit) readRecording(
 	within time.Duration, each func(*transcript.Piece) error,
 ) (*transcript.Result, error) {
 	who := cmp.Or(v.session.Email, v.session.Subject)
+	by := audit.Actor{Subject: v.session.Subject, Email: v.session.Email, SessionID: v.session.ID}
+	req := &iapmeshv1.ReadRecordingRequest{RequestId: strings.ToLower(v.r.PathValue("request"))}
 	if err := v.session.Role.Require(keyring.Owner, who, "read recording"); err != nil {
+		v.cfg.Refusals.Record(v.source(), searchlog.RefusedReading(by, req.RequestId, v.cfg.Now()))
 		return nil, err
 	}
-	req := &iapmeshv1.ReadRecordingRequest{RequestId: strings.ToLower(v.r.PathValue("request"))}
 	if err := collect.CheckRequestID(req.RequestId); err != nil {
 		return nil, err
 	}
-	by := audit.Actor{Subject: v.session.Subject, Email: v.session.Email, SessionID: v.session.ID}
+
 	record := collect.RecordOfReading(by, req.RequestId, v.cfg.Now())
 	if err := v.cfg.AuditLog.Record(v.r.Context(), record); err != nil {
 		return nil, fault.Wrap(fault.Unavailable, err)
@@ -57,7 +61,14 @@ func (v *visit) readRecording(
 	}
 	ctx, cancel := context.WithTimeout(v.r.Context(), within)
 	defer cancel()
-	return transcript.Read(ctx, sources, req, each)
+
+	result, err := transcript.Read(ctx, sources, req, each)
+	if result == nil { // nothing was found
+		for _, silent := range v.silentProxies() {
+			err = fmt.Errorf("%w. %s", err, silent)
+		}
+	}
+	return result, err
 }
 
 // downloadRecording streams asciicast. What is missing is said in the file.

@@ -2,6 +2,9 @@ package console_test
 
 import (
 	"context"
+	"crypto/ed25519"
+	"crypto/x509"
+	"encoding/pem"
 	"errors"
 	"fmt"
 	"io"
@@ -20,6 +23,8 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/auditread/replay"
 	"github.com/iapmesh/iapmesh/internal/auditread/transcript"
+	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/console"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -121,7 +126,9 @@ func onlyOwnersGetContent(t *testing.T, owner *admin, edge *nodetest.Region, app
 		}
 		return read[id] == ana && read[id[:audit.ShortID]] == ana && len(read) == 2
 	})
-	for range 100 { // as many as an explanation reads at first
+	awaitRefusedReading(mesh, id, west)                 // at the console
+	awaitRefusedReading(mesh, id[:audit.ShortID], west) // over gRPC
+	for range 100 {                                     // as many as an explanation reads at first
 		owner.get(path + "/recording.cast")
 	}
 	for _, asked := range []string{id, id[:audit.ShortID]} {
@@ -152,7 +159,7 @@ func aControlNodeRecordsEachReading(t *testing.T, viewer *admin, edge *nodetest.
 		t.Fatal(err)
 	}
 	defer client.Close()
-	read := func(within time.Duration) error {
+	readAs := func(client *profile.Client, within time.Duration) error {
 		ctx, cancel := context.WithTimeout(t.Context(), within)
 		defer cancel()
 		return client.CallNode(ctx, id, store.API(),
@@ -168,6 +175,7 @@ func aControlNodeRecordsEachReading(t *testing.T, viewer *admin, edge *nodetest.
 				return err
 			})
 	}
+	read := func(within time.Duration) error { return readAs(client, within) }
 	if err := read(nodetest.Patience); err != nil {
 		t.Fatal(err)
 	}
@@ -191,6 +199,13 @@ func aControlNodeRecordsEachReading(t *testing.T, viewer *admin, edge *nodetest.
 			t.Errorf("%s says that %s reads: %v", from.Name, name, err)
 		}
 	}
+
+	asViewer := dialAsRecordingViewer(t, mesh)
+	mesh.Eventually("the aggregator refuses a viewer", func() bool {
+		err := readAs(asViewer, nodetest.Patience)
+		return err != nil && strings.Contains(err.Error(), "requires the role owner")
+	})
+	awaitRefusedReading(mesh, "0123456789", west, store)
 
 	store.Stop()
 	viewer.sees("/recordings", "ggregator store-1")
@@ -242,4 +257,45 @@ func TestALongRecordingHasParts(t *testing.T) {
 			t.Errorf("%s: the last part has %d pieces, and leads to %d", name, last, next)
 		}
 	}
+}
+
+// awaitRefusedReading waits until one of the aggregators has the record of a refused request for a recording.
+func awaitRefusedReading(mesh *nodetest.Mesh, request string, aggregators ...*nodetest.Region) {
+	mesh.Eventually("the refused reading of "+request+" is recorded", func() bool {
+		for _, aggregator := range aggregators {
+			for _, found := range aggregator.Records(&iapmeshv1.QueryRequest{Kind: "admin", Decision: audit.Deny}) {
+				r, _ := audit.Decode(found.Record)
+				if r.Detail["action"] == "recording.denied" && r.Detail["request"] == request && r.Actor.Subject != "" {
+					return true
+				}
+			}
+		}
+		return false
+	})
+}
+
+// dialAsRecordingViewer issues a profile with the role viewer, and connects as the CLI does.
+func dialAsRecordingViewer(t *testing.T, mesh *nodetest.Mesh) *profile.Client {
+	t.Helper()
+	_, key, _ := ed25519.GenerateKey(nil)
+	csr, _ := keyring.NewCSR(key)
+	der, _ := x509.MarshalPKCS8PrivateKey(key)
+
+	viewer := mesh.Profile()
+	viewer.Name, viewer.Key = "auditor", string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der}))
+	if err := mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
+		resp, err := iapmeshv1.NewAdminServiceClient(conn).IssueAdmin(ctx,
+			&iapmeshv1.IssueAdminRequest{Name: viewer.Name, Csr: csr, Role: iapmeshv1.AdminRole_ADMIN_ROLE_VIEWER}, o...)
+		viewer.Certificate = profile.CertificatePEM(resp.GetCertificate())
+		return err
+	}); err != nil {
+		t.Fatal(err)
+	}
+
+	client, err := viewer.Dial()
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { client.Close() })
+	return client
 }
