@@ -16,7 +16,6 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/directory"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
-	"github.com/iapmesh/iapmesh/policy"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -48,7 +47,7 @@ func (v *visit) routes() (*screen, error) {
 		if err != nil {
 			return nil, err
 		}
-		data.add(cell{Text: r.Name, Link: routeLink(r.Name), Small: list(access.Addresses(r))},
+		data.add(routeWithHosts(r.Name, access.Addresses(r)),
 			whoMay(v.view.Config.Policy.Terms(r.Name)), v.health(r), usersCell(resp))
 	}
 	return &screen{Section: "Access", Title: "Who can access what", Heading: "Who can access what", Data: data,
@@ -66,26 +65,6 @@ func usersCell(resp *iapmeshv1.ListAccessResponse) cell {
 		more = append(more, number(n)+" can request access")
 	}
 	return cell{Text: number(resp.Allowed), Small: strings.Join(more, ", ")}
-}
-
-// whoMay sums up the policies of a route: who may always, and below that all others.
-func whoMay(terms []policy.Term) cell {
-	var always, others []string
-	for _, t := range terms {
-		switch when := strings.Join(t.When, " and "); {
-		case t.Forbid:
-			others = append(others, "refused: "+strings.TrimSuffix(t.Who+", "+when, ", "))
-		case when == "":
-			always = append(always, t.Who)
-		default:
-			others = append(others, t.Who+", only "+when)
-		}
-	}
-	if len(always) == 0 && slices.ContainsFunc(terms, func(t policy.Term) bool { return !t.Forbid }) {
-		return cell{Text: capital(strings.Join(others, "; "))}
-	}
-	return cell{Text: capital(cmp.Or(strings.Join(always, "; "), "nobody")),
-		Small: capital(strings.Join(others, "; "))}
 }
 
 // health says if the upstreams of a route answer.
@@ -142,15 +121,16 @@ func (v *visit) route() (*screen, error) {
 	r, now := v.view.Config.Route(req.Route), v.cfg.Now()
 	data := routePage{Problems: v.problemsOf(r.Name), UsageNotes: v.addUsage(resp, r.Name),
 		OnRequest: v.onRequest(resp.OnRequest),
-		Policies: &table{Columns: []string{"Policy", "Effect", "Who", "When"},
+		Policies: &table{Columns: []string{"Policy", "Effect", "Who", "Conditions"},
 			Empty: "No policy allows anything."},
 		Users: &table{
 			Columns: []string{"User", "Has access", "Because", "Signed in", "Last accessed", "Used in 30 days"},
 			Caption: whoIsCounted + " Other members of these groups may also have access.",
 			Empty:   "No user who signed in within the last 30 days has access."}}
 	for _, t := range resp.Terms {
-		data.Policies.add(v.policyCell(t.Policy), effectCell(t.Deny), cell{Text: capital(t.Who)},
-			cell{Text: capital(cmp.Or(strings.Join(t.When, " and "), "always"))})
+		name := v.policyCell(t.Policy)
+		name.Wraps = true // leave room for the conditions
+		data.Policies.add(name, effectCell(t.Deny), cell{Text: capital(t.Who), Wraps: true}, conditionsCell(t.When))
 	}
 	for i, u := range resp.Users {
 		name, row := access.UserName(u), resp.Access[i]
@@ -373,7 +353,7 @@ func (v *visit) request() (*screen, error) {
 	for i, r := range e.Rules {
 		if i > 0 {
 			data.Others.add(v.policyCell(r.Policy), effectCell(r.Deny), yesOrNo(r.Applies, off),
-				cell{Text: capital(r.Why)})
+				cell{Text: policyText(r.Why)})
 			continue
 		}
 		if data.Nearest = "Closest matching policy: " + v.rules(r.Policy); r.Applies {
@@ -383,7 +363,7 @@ func (v *visit) request() (*screen, error) {
 			data.Conditions.Caption = "In the CLI, this policy is named " + id + "."
 		}
 		for _, c := range r.Conditions {
-			data.Conditions.add(cell{Text: capital(c.Asks)}, cell{Text: c.Had}, yesOrNo(c.Met, bad))
+			data.Conditions.add(cell{Text: policyText(c.Asks)}, cell{Text: durationsInWords(c.Had)}, yesOrNo(c.Met, bad))
 		}
 	}
 	for _, f := range e.Facts {

@@ -406,7 +406,7 @@ func answerOf(e *entry) cell {
 	case r == e.account:
 		c = cell{State: bad, Text: "Account refused"}
 	case r.Decision == audit.Deny:
-		c = cell{State: bad, Text: "Refused", Small: clip(r.Reason)}
+		c = cell{State: bad, Text: "Refused", Small: clip(durationsInWords(r.Reason))}
 	case r.Decision != audit.Allow:
 	case lasts && e.status() >= http.StatusMultipleChoices:
 		c = cell{State: warning, Text: "Allowed, not connected", Small: clip(failure)}

@@ -216,7 +216,7 @@ func (p *changePage) add(ch *iapmeshv1.ResourceChange) error {
 		}
 		p.Bases += hex.EncodeToString(before.Hash[:])
 	}
-	lines, err := resource.Diff(ch.Before, ch.After)
+	lines, err := resource.Diff(withCompactDurations(ch.Kind, ch.Before), withCompactDurations(ch.Kind, ch.After))
 	if len(lines) > 0 {
 		p.Diff = append(p.Diff, diffLine{"title", ref.String()})
 	}
@@ -242,11 +242,11 @@ func (v *visit) effectsTable(all []access.Effect) *table {
 		if len(e.Users) > 0 && e.Users[0].Requests > 0 {
 			who.Small = e.Users[0].Name + " last tried it " + on(e.Users[0].Last, v.cfg.Now())
 		}
-		after := cell{Text: capital(e.After)}
+		after := cell{Text: policyText(e.After)}
 		if e.Partly && e.Example != "" {
 			after.Small = "For example: " + v.withTimes(e.Example)
 		}
-		t.add(cell{Text: e.Route}, who, cell{Text: capital(e.Before)}, after)
+		t.add(cell{Text: e.Route}, who, cell{Text: policyText(e.Before)}, after)
 	}
 	return t
 }

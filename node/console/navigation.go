@@ -25,6 +25,8 @@ func sections() []section {
 func navigation(current, path string) (top, tabs []cell) {
 	if strings.HasSuffix(path, "/recording") { // it stands below its request
 		path = "/recordings"
+	} else if strings.HasPrefix(path, "/requests/") {
+		path = "/audit"
 	}
 	for _, s := range sections() {
 		top = append(top, cell{Text: s.name, Link: s.pages[0].Link, Current: s.name == current})

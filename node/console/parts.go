@@ -37,6 +37,11 @@ type cell struct {
 	Label             string // of its column, or of a fact
 	Number            bool   // its column has numbers
 	Current           bool   // in the navigation
+
+	// Lists below Text.
+	Hosts      []hostLine
+	Rules      []ruleSummary
+	Conditions []string
 }
 
 // Short reports whether the text is better not broken: a name, a time, or a few words.
@@ -176,7 +181,7 @@ func sentence(text string) string {
 	if !strings.HasSuffix(text, ".") && !strings.HasSuffix(text, "?") {
 		text += "."
 	}
-	return capital(text)
+	return capital(replaceDurations(text, compactDuration))
 }
 
 // These find ids of nodes, with the slash if they name a folder, and times by RFC 3339.
@@ -195,9 +200,9 @@ func (v *visit) forPeople(text string) string {
 	})
 }
 
-// withTimes is forPeople for only the times.
+// withTimes is forPeople for only the times and durations.
 func (v *visit) withTimes(text string) string {
-	return timestamp.ReplaceAllStringFunc(text, func(found string) string {
+	return timestamp.ReplaceAllStringFunc(durationsInWords(text), func(found string) string {
 		if t, err := time.Parse(time.RFC3339, strings.TrimPrefix(found, "at ")); err == nil {
 			return exactly(t, v.cfg.Now())
 		}
