@@ -5,12 +5,14 @@ import (
 	"errors"
 	"net/url"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/auditread/replay"
 	"github.com/iapmesh/iapmesh/internal/auditread/transcript"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // Users choose what is recorded, and this process also votes. So a page has only a part of a long recording.
@@ -31,20 +33,23 @@ const pieceParameter = "piece"
 var errPageFull = errors.New("the page is full")
 
 type recordingPage struct {
-	Began  string
-	Notes  []string
-	Links  []cell
-	Blocks []block
-	Marks  []transcriptLine
-	Film   *replay.Film // nil: no terminal had output
-	End    int64        // milliseconds since the recording began
-	Pages  *pager
+	Summary string
+	Notes   []string
+	Links   []cell
+	Blocks  []block
+	Marks   []transcriptLine
+	Film    *replay.Film // nil: no terminal had output
+	End     int64        // milliseconds since the recording began
+	Pages   *recordingPager
+
+	Query   string
+	Matches *table // search results, shown in place of the player
 }
 
 // besideTranscript is the most columns that are legible in half of the page.
 const besideTranscript = 100
 
-// Wide reports whether the player needs the whole width of the page.
+// Wide reports whether the player needs most of the width of the page.
 func (p recordingPage) Wide() bool {
 	return p.Film != nil && p.Film.Columns() > besideTranscript
 }
@@ -59,6 +64,8 @@ type transcriptLine struct {
 	MS          int64
 	Clock, Text string
 	Kind        replay.Kind
+	Matches     bool // it contains the text that was searched for
+	Target      bool // the search result links to it
 }
 
 // part collects one page of a recording.
@@ -66,11 +73,9 @@ type part struct {
 	recordingPage
 	renderer *replay.Renderer
 	film     replay.Film
-	from     int           // the number of its first piece
-	next     int           // that of the next part; 0: there is none
-	first    *audit.Record // of the whole recording
+	outline  recordingOutline
+	next     int // the first piece of the next part, or 0
 	pieces   int
-	start    time.Duration
 	took     time.Duration // to render the pieces
 	began    time.Time     // to render this one
 	halted   bool
@@ -79,7 +84,7 @@ type part struct {
 }
 
 func newPart(from int) *part {
-	p := &part{from: from}
+	p := &part{outline: recordingOutline{from: from}}
 	p.renderer = replay.New(p.addLine, &p.film)
 	p.renderer.Halt = func() bool {
 		p.halted = p.bytes >= overflow*maxTranscript || p.lines >= overflow*maxLines ||
@@ -89,30 +94,29 @@ func newPart(from int) *part {
 	return p
 }
 
+// add renders the pieces of the requested page. All other pieces only count toward the outline.
 func (p *part) add(piece *transcript.Piece) error {
-	p.first = cmp.Or(p.first, &piece.Record)
-	number, _ := strconv.Atoi(piece.Record.Detail[audit.DetailPiece]) // transcript.Read has checked it
+	n, o := pieceNumber(piece), &p.outline
+	err := o.add(piece)
+	full := p.bytes >= maxTranscript || p.lines >= maxLines || p.film.Size() >= maxFilm || p.took >= renderWithin
+
 	switch {
-	case number < p.from:
+	case n < o.from:
 		p.renderer.Skip(piece)
-		return nil
-	case p.bytes >= maxTranscript, p.lines >= maxLines, p.film.Size() >= maxFilm, p.took >= renderWithin:
-		p.next = number
-		return errPageFull
+	case err != nil, full, o.pageOf(n) > o.pageOf(o.from):
+		p.next = cmp.Or(p.next, n)
+	default:
+		p.began = time.Now()
+		p.renderer.Add(piece)
+		p.took += time.Since(p.began)
+		p.pieces++
 	}
-	p.began = time.Now()
-	p.renderer.Add(piece)
-	p.took += time.Since(p.began)
-	p.pieces++
-	if p.pieces == 1 {
-		p.start = p.renderer.Elapsed()
-	}
-	return nil
+	return err
 }
 
 func (p *part) addLine(l replay.Line) {
 	p.lines, p.bytes = p.lines+1, p.bytes+len(l.Text)
-	line := transcriptLine{l.At.Milliseconds(), replay.Clock(l.At), l.Text, l.Kind}
+	line := transcriptLine{MS: l.At.Milliseconds(), Clock: replay.Clock(l.At), Text: l.Text, Kind: l.Kind}
 	erased := l.Kind == replay.Erased
 	if len(p.Blocks) == 0 || erased != (p.Blocks[len(p.Blocks)-1].Erased != "") {
 		p.Blocks = append(p.Blocks, block{})
@@ -128,69 +132,102 @@ func (p *part) addLine(l replay.Line) {
 	}
 }
 
-// renderPart reads and renders the part of a recording that the address asks for.
-func (v *visit) renderPart() (*part, error) {
+// renderRecording passes the pieces of the recording to add, and then finishes the renderer. It returns notes
+// on what is missing.
+func (v *visit) renderRecording(add func(*transcript.Piece) error, r *replay.Renderer) ([]string, error) {
 	select {
 	case v.renderers <- struct{}{}:
 		defer func() { <-v.renderers }()
 	case <-v.r.Context().Done():
 		return nil, fault.Wrap(fault.Unavailable, v.r.Context().Err())
 	}
-	from, _ := strconv.Atoi(v.r.URL.Query().Get(pieceParameter)) // else from the first
-	p := newPart(from)
-	result, err := v.readRecording(searchWithin, p.add)
+
+	result, err := v.readRecording(searchWithin, add)
 	if err != nil && !errors.Is(err, errPageFull) {
 		return nil, err
 	}
-	p.renderer.Finish()
-	p.End = p.renderer.Elapsed().Milliseconds()
-	if len(p.film.Frames) > 0 {
-		p.Film = &p.film
-	}
+	r.Finish()
+
+	var notes []string
 	for _, note := range result.Notes {
-		p.Notes = append(p.Notes, printable(note))
+		notes = append(notes, printable(note))
 	}
-	if p.halted {
-		p.Notes = append(p.Notes, "The output at the end of this page is too expensive to render, so some of it "+
-			"is omitted. Run the command at the bottom of the page to export all of it.")
-	}
-	return p, nil
+	return notes, nil
 }
 
 func (v *visit) recording() (*screen, error) {
-	p, err := v.renderPart()
+	query := v.r.URL.Query()
+	from, _ := strconv.Atoi(query.Get(pieceParameter)) // else from the first
+	if text := strings.TrimSpace(query.Get("q")); text != "" {
+		return v.searchRecording(text, from)
+	}
+
+	p := newPart(from)
+	notes, err := v.renderRecording(p.add, p.renderer)
 	if err != nil {
 		return nil, err
 	}
-	id := p.first.RequestID
-	data := p.recordingPage
-	data.Began, data.Pages = exactly(p.first.Time, v.cfg.Now()), v.partsOf(p)
-	data.Links = []cell{
-		{Text: "Why this request was allowed", Link: "/requests/" + url.PathEscape(id)},
-		{Text: "Download the file for asciinema", Link: recordingLink(id) + ".cast"},
+
+	if p.pieces == 0 {
+		notes = append(notes, "This part of the recording was not found.")
 	}
-	who := cmp.Or(p.first.Actor.Email, p.first.Actor.Subject, "an unauthenticated user")
-	return &screen{Section: "Audit", Title: "Recording", Data: data,
-		Heading: printable("Recording of " + clip(who) + " at " + clip(p.first.Route)),
-		Command: "iapmesh export recording --screen " + argument(id)}, nil
+	if p.halted {
+		notes = append(notes, "The output at the end of this page is too expensive to render, so some of it "+
+			"is omitted. Run the command at the bottom of the page to export all of it.")
+	}
+	if !p.outline.ended && p.outline.unread == 0 {
+		notes = append(notes, v.silentProxies()...)
+	}
+
+	data := p.recordingPage
+	data.Notes, data.Query = notes, query.Get("mark")
+	data.End = min(p.renderer.Elapsed(), p.outline.activity).Milliseconds()
+	if len(p.film.Frames) > 0 {
+		data.Film = &p.film
+	}
+	data.Pages = p.outline.pager(p.next, func(piece int) string {
+		return v.link(pieceParameter, strconv.Itoa(piece), "at", "")
+	})
+
+	at, _ := strconv.ParseInt(query.Get("at"), 10, 64) // else the first match
+	data.highlight(data.Query, at)
+	return v.recordingScreen(&p.outline, data), nil
 }
 
-// partsOf is the pager of a recording that does not fit on one page.
-func (v *visit) partsOf(p *part) *pager {
-	if p.from <= 1 && p.next == 0 {
-		return nil
+// recordingScreen adds what the player and the search results have in common.
+func (v *visit) recordingScreen(o *recordingOutline, data recordingPage) *screen {
+	id := o.first.RequestID
+	data.Summary = "Started " + exactly(o.first.Time, v.cfg.Now()) + "."
+	if o.ended {
+		data.Summary += " Length " + replay.Clock(o.activity) + "."
 	}
-	pages := &pager{Text: "This page shows only part of the recording: " + replay.Clock(p.start) + " to " +
-		replay.Clock(p.renderer.Elapsed()) + "."}
-	if p.pieces == 0 {
-		pages.Text = "This part of the recording was not found."
+	data.Links = []cell{
+		{Text: "Why it was allowed", Link: "/requests/" + url.PathEscape(id)},
+		{Text: "Download for asciinema", Link: recordingLink(id) + ".cast"},
 	}
-	if p.from > 1 {
-		pages.Text += " It begins with an empty screen."
-		pages.Previous = cell{Text: "Show the beginning", Link: v.link(pieceParameter, "")}
+
+	who := clip(cmp.Or(o.first.Actor.Email, o.first.Actor.Subject, "an unauthenticated user"))
+	heading := "Recording of " + who + " at " + clip(o.first.Route)
+	if account := v.recordedAccount(o); account != "" {
+		heading += " as " + clip(account)
 	}
-	if p.next > 0 {
-		pages.Next = cell{Text: "Show the next part", Link: v.link(pieceParameter, strconv.Itoa(p.next))}
+	return &screen{Section: "Audit", Title: "Recording", Data: data, Heading: printable(heading),
+		Command: "iapmesh export recording --screen " + argument(id)}
+}
+
+// recordedAccount returns the account that the user had on the server, or "" if it is unknown. SSH events
+// name the account. For other protocols and older proxies, only the decision does.
+func (v *visit) recordedAccount(o *recordingOutline) string {
+	if o.account != "" {
+		return o.account
 	}
-	return pages
+
+	mesh, done := v.searcher(v.view, askWithin)
+	defer done()
+	found, err := mesh.Search(v.r.Context(), &iapmeshv1.QueryRequest{Kind: string(audit.KindDecision),
+		Decision: audit.Allow, RequestId: o.first.RequestID, Node: o.first.Node, Limit: 1})
+	if err != nil || len(found.Records) == 0 {
+		return ""
+	}
+	return found.Records[0].Detail["account"]
 }

@@ -62,7 +62,7 @@ func (v *visit) recordingsFilter() (f recordings.Filter, flags string, err error
 func (v *visit) recordings() (*screen, error) {
 	f, flags, invalid := v.recordingsFilter()
 	query := v.r.URL.Query()
-	rows := &table{Columns: []string{"Began", "User", "Route", "Server", "Length", ""}}
+	rows := &table{Columns: []string{"Began", "User", "Route", "Server", "Connected for", ""}}
 	data := &recordingsPage{User: f.User, Server: f.Server, First: query.Get("first"), Last: query.Get("last"),
 		Routes: options(f.Route, "", "All"), Recordings: rows}
 	for _, r := range v.view.Config.Routes {
@@ -90,8 +90,9 @@ func (v *visit) recordings() (*screen, error) {
 		s.Heading, s.Lead = "The recordings cannot be listed", sentence(err.Error())
 		return s, nil
 	}
+	restarts := recordings.Restarts(v.r.Context(), mesh, page.Recordings)
 	for _, r := range page.Recordings {
-		v.addRecording(rows, r)
+		v.addRecording(rows, r, restarts[r.Node])
 	}
 	data.Missing = append(page.Missing, v.silentProxies()...)
 	paged := query.Get("before") != ""
@@ -129,15 +130,11 @@ func recordingsHeading(rows int, paged, filtered bool, user string) (heading, le
 		"{content: true}, a route also records terminal output and tool arguments."
 }
 
-func (v *visit) addRecording(t *table, r recordings.Recording) {
+func (v *visit) addRecording(t *table, r recordings.Recording, restarted time.Time) {
 	id, link := shortRequestID(r.RequestID), "/requests/"+url.PathEscape(r.RequestID)
 	server := cell{Text: clip(cmp.Or(r.Server, "Unknown"))}
 	if r.Account != "" {
 		server.Small = clip("as " + r.Account)
-	}
-	length := cell{Text: "Still open, or not fully stored yet"}
-	if r.DurationMS > 0 {
-		length.Text = replay.Clock(time.Duration(r.DurationMS) * time.Millisecond)
 	}
 	open := &action{Text: "Details", URL: link, Class: "quiet", Hidden: printable(id)}
 	if v.may(keyring.Owner) {
@@ -148,5 +145,22 @@ func (v *visit) addRecording(t *table, r recordings.Recording) {
 	}
 	t.add(cell{Text: exactly(r.Time, v.cfg.Now()), Small: id, SmallLink: link},
 		cell{Text: clip(cmp.Or(r.User, "Not signed in"))}, cell{Text: clip(r.Route), Small: capital(r.Kind)},
-		server, length, cell{Action: open})
+		server, v.connectedFor(r, restarted), cell{Action: open})
+}
+
+// connectedFor says how long the proxy held the connection open, or why that is unknown. restarted is when
+// the proxy last started.
+func (v *visit) connectedFor(r recordings.Recording, restarted time.Time) cell {
+	n, name := v.view.Keyring.Node(r.Node), v.nodeName(r.Node)
+	switch {
+	case r.DurationMS > 0:
+		return cell{Text: replay.Clock(time.Duration(r.DurationMS) * time.Millisecond)}
+	case restarted.After(r.Time):
+		return cell{State: off, Text: "Ended, time unknown", Small: name + " has restarted since"}
+	case n == nil || gone(n):
+		return cell{State: off, Text: "Ended, time unknown", Small: name + " is no longer in the mesh"}
+	case !answers(n, v.statusOf(n)) && !v.noLeader:
+		return cell{State: warning, Text: "Probably interrupted", Small: name + " is not responding"}
+	}
+	return cell{Text: "Still open, or not fully stored yet"}
 }

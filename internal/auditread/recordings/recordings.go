@@ -56,6 +56,7 @@ type Recording struct {
 	Server     string    `json:"server,omitempty"` // the host that the user has asked for
 	Account    string    `json:"account,omitempty"`
 	DurationMS float64   `json:"duration_ms,omitempty"` // 0: its end was not found
+	Node       string    `json:"-"`                     // the id of the proxy that recorded it
 }
 
 // Page is the newest recordings that a Filter selects.
@@ -94,6 +95,28 @@ func List(ctx context.Context, log Searcher, f Filter) (*Page, error) {
 		return nil, err
 	}
 	return &s.page, nil
+}
+
+// Restarts returns when the proxies of unfinished recordings last started, by node id. A recording that began
+// before that time is no longer open. The result may lack nodes, and is empty if the search fails.
+func Restarts(ctx context.Context, log Searcher, all []Recording) map[string]time.Time {
+	unfinished := slices.DeleteFunc(slices.Clone(all), func(r Recording) bool { return r.DurationMS > 0 })
+	if len(unfinished) == 0 {
+		return nil
+	}
+
+	oldest := slices.MinFunc(unfinished, func(a, b Recording) int { return a.Time.Compare(b.Time) })
+	found, err := log.Search(ctx, &iapmeshv1.QueryRequest{Kind: string(audit.KindRun), Limit: maxRelated,
+		From: timestamppb.New(oldest.Time)})
+	if err != nil {
+		return nil
+	}
+
+	starts := map[string]time.Time{}
+	for _, r := range found.Records {
+		starts[r.Node] = r.Time
+	}
+	return starts
 }
 
 type search struct {
@@ -181,7 +204,8 @@ func (s *search) fill(ctx context.Context, events []access.Record, f Filter) err
 
 func (s *search) recordingOf(first *access.Record) Recording {
 	r := Recording{RequestID: first.RequestID, Time: first.Time, Route: first.Route, Kind: kindOf(first),
-		User: cmp.Or(first.Actor.Email, first.Actor.Subject), DurationMS: s.durations[requestOf(first)]}
+		User: cmp.Or(first.Actor.Email, first.Actor.Subject), DurationMS: s.durations[requestOf(first)],
+		Node: first.Node}
 	if decision := s.decisions[requestOf(first)]; decision != nil {
 		r.Server, r.Account = decision.Host, decision.Detail["account"]
 		if host, _, err := net.SplitHostPort(r.Server); err == nil {

@@ -102,3 +102,22 @@ func TestEachRecordingIsOnOnePage(t *testing.T) {
 		}
 	}
 }
+
+func TestRestartsAreSearchedOnlyForUnfinishedRecordings(t *testing.T) {
+	t.Parallel()
+	began, restarted := time.Unix(100, 0), time.Unix(200, 0)
+	l := &log{records: []access.Record{
+		{Record: audit.Record{Kind: audit.KindRun, Node: "steady", Time: time.Unix(50, 0)}},
+		{Record: audit.Record{Kind: audit.KindRun, Node: "killed", Time: restarted}},
+	}}
+
+	recordings.Restarts(t.Context(), l, []recordings.Recording{{Time: began, DurationMS: 1}})
+	if l.searches != 0 {
+		t.Errorf("a finished recording causes %d searches", l.searches)
+	}
+
+	got := recordings.Restarts(t.Context(), l, []recordings.Recording{{Time: began, Node: "killed"}})
+	if diff := cmp.Diff(map[string]time.Time{"killed": restarted}, got); diff != "" {
+		t.Error(diff)
+	}
+}

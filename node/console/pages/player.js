@@ -29,6 +29,7 @@
 
   function draw([, columns, height, x, y]) {
     screen.style.setProperty("--columns", columns)
+    screen.style.setProperty("--rows", height)
     while (drawn.length > height) drawn.pop().element.remove()
     for (let i = 0; i < height; i++) {
       if (drawn[i] && drawn[i].row === wanted[i]) continue
@@ -39,7 +40,7 @@
     }
     cursor.hidden = x < 0 || next == 0
     cursor.style.left = x + "ch"
-    cursor.style.top = y * 1.25 + "em"
+    cursor.style.top = y * 1.2 + "em"
     const box = screen.parentNode, top = cursor.offsetTop // a tall screen scrolls to its cursor
     if (!cursor.hidden && (top < box.scrollTop || top > box.scrollTop + box.clientHeight - 30)) box.scrollTop = top - box.clientHeight / 2
   }
@@ -90,6 +91,11 @@
   }
 
   play.onclick = toggle
+  document.getElementById("finish").onclick = () => goTo(end)
+  Object.assign(document.getElementById("enlarge"), {
+    hidden: !document.fullscreenEnabled,
+    onclick: () => document.fullscreenElement ? document.exitFullscreen() : player.requestFullscreen(),
+  })
   Object.assign(seek, {min: start, max: end, oninput: () => goTo(+seek.value)})
   seek.onkeydown = event => { // the slider's own step is a millisecond
     const seconds = {ArrowLeft: -5, ArrowDown: -5, ArrowRight: 5, ArrowUp: 5}[event.key]
@@ -112,5 +118,12 @@
   transcript.onclick = event => event.target.tagName == "B" && goTo(+event.target.parentNode.dataset.at + 50)
   screen.append(cursor)
   player.hidden = false
-  goTo(frames[0][0])
+
+  // A search result opens at its line.
+  const match = document.getElementById("match")
+  goTo(match ? +match.dataset.at + 50 : frames[0][0])
+  if (match) {
+    match.closest("details")?.setAttribute("open", "")
+    transcript.scrollTop = match.offsetTop - transcript.clientHeight / 3
+  }
 })()
