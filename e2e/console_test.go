@@ -250,8 +250,10 @@ func (b *checkedBrowser) seesNodesFail() {
 	b.clicks("Sessions")
 	b.clicks("Connections")
 	b.checks("connections-incomplete", "This list is incomplete", "ap-south-1", "It cannot be reached")
-	b.visits(b.mesh.In("eu-west").Console + "/requests/0123456789/recording")
-	b.reads("No response from ap-south-1")
+	harness.Eventually(b.t, harness.DoneWithin, "a missing recording names the silent proxy", func() error {
+		b.visits(b.mesh.In("eu-west").Console + "/requests/0123456789/recording")
+		return harness.Contains(b.script("document.body.innerText"), "No response from ap-south-1")
+	})
 	b.clicks("Open the overview")
 	b.reads("Live.")
 	b.mesh.In("us-east").Kill()

@@ -18,7 +18,9 @@ func TestConsoleOnALaptop(t *testing.T) {
 	term := s.opensTerminal("env TERM=xterm ssh -t " + deploy + " PS1='$\\ ' bash --norc")
 	term.shows("$ ")
 	term.resizes(160, 45)
-	term.types(`printf '\n%.0s' {1..4000}; echo full $((1 + 1))`, "full 2")
+
+	// Each line feed is followed by "cursor up", which fills a page that is cheap to render.
+	term.types(`printf '\n\e[A%.0s' {1..4000}; echo full $((1 + 1))`, "full 2")
 	term.types(`printf '%0160d\n' {1..44}; echo "<b>needle $((6 * 7))"`, "needle 42")
 	term.types("exit", "closed")
 
@@ -55,6 +57,8 @@ func (b *checkedBrowser) pagesAndSearchesARecording() {
 	b.checks("recording-search", "1 matching line in the whole recording", "<b>needle 42", "page 2")
 	b.clicks(b.script(`document.querySelector("tbody a").textContent`))
 	b.is("the player opens at the match", `match.innerText.includes("needle 42") && player.innerText.includes("needle 42")`)
+	b.is("the match is in view", `match.offsetTop >= transcript.scrollTop &&
+		match.offsetTop < transcript.scrollTop + transcript.clientHeight`)
 	b.checks("recording-match", "Page 2 of 2")
 }
 
