@@ -216,7 +216,8 @@ func (p *changePage) add(ch *iapmeshv1.ResourceChange) error {
 		}
 		p.Bases += hex.EncodeToString(before.Hash[:])
 	}
-	lines, err := resource.Diff(withCompactDurations(ch.Kind, ch.Before), withCompactDurations(ch.Kind, ch.After))
+	lines, err := resource.Diff(withCompactDurations(ch.Kind, ch.Before),
+		withCompactDurations(ch.Kind, ch.After))
 	if len(lines) > 0 {
 		p.Diff = append(p.Diff, diffLine{"title", ref.String()})
 	}
