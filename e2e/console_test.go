@@ -250,7 +250,11 @@ func (b *checkedBrowser) seesNodesFail() {
 	b.clicks("Sessions")
 	b.clicks("Connections")
 	b.checks("connections-incomplete", "This list is incomplete", "ap-south-1", "It cannot be reached")
-	b.clicks("Overview")
+	harness.Eventually(b.t, harness.DoneWithin, "a missing recording names the silent proxy", func() error {
+		b.visits(b.mesh.In("eu-west").Console + "/requests/0123456789/recording")
+		return harness.Contains(b.script("document.body.innerText"), "No response from ap-south-1")
+	})
+	b.clicks("Open the overview")
 	b.reads("Live.")
 	b.mesh.In("us-east").Kill()
 	b.checks("overview-no-leader", "Mesh status is unknown", "This page shows data from")

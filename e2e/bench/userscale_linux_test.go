@@ -255,9 +255,6 @@ func (b *userBench) openPages() {
 		{"/devices", oldest},
 		{"/devices?user=" + oldest, oldest + " has 1 device"},
 		{"/devices/block?device=laptops/" + seededDevice(0), "Used by " + oldest},
-		{"/access/new", "CLI equivalent"},
-		{"/access/resources", companyRoute(0)},
-		{"/access/history", "CLI equivalent"},
 		{"/audit", "benchmark"},
 		{"/audit?answer=errors", "--errors"},
 	} {

@@ -16,7 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
-	"github.com/iapmesh/iapmesh/node/internal/privatekeys"
+	"github.com/iapmesh/iapmesh/node/internal/configedit"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -322,7 +322,7 @@ func diffOfChanges(changes []*iapmeshv1.ResourceChange) (diff []diffLine, err er
 		if ch.Action == "unchanged" {
 			continue
 		}
-		lines, err := resource.Diff(privatekeys.Hide(ch.Before), privatekeys.Hide(ch.After))
+		lines, err := resource.Diff(configedit.Readable(ch.Kind, ch.Before), configedit.Readable(ch.Kind, ch.After))
 		if err != nil {
 			return nil, err
 		}
@@ -351,11 +351,11 @@ func (v *visit) effectsTable(all []access.Effect) *table {
 		if len(e.Users) > 0 && e.Users[0].Requests > 0 {
 			who.Small = e.Users[0].Name + " last tried it " + on(e.Users[0].Last, v.cfg.Now())
 		}
-		after := cell{Text: capital(e.After)}
+		after := cell{Text: policyText(e.After)}
 		if e.Partly && e.Example != "" {
 			after.Small = "For example: " + v.withTimes(e.Example)
 		}
-		t.add(cell{Text: e.Route}, who, cell{Text: capital(e.Before)}, after)
+		t.add(cell{Text: e.Route}, who, cell{Text: policyText(e.Before)}, after)
 	}
 	return t
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/configedit"
 	"github.com/iapmesh/iapmesh/node/page"
 )
 
@@ -37,6 +38,11 @@ type cell struct {
 	Label             string // of its column, or of a fact
 	Number            bool   // its column has numbers
 	Current           bool   // in the navigation
+
+	// Lists below Text.
+	Hosts      []hostLine
+	Rules      []ruleSummary
+	Conditions []string
 }
 
 // Short reports whether the text is better not broken: a name, a time, or a few words.
@@ -176,7 +182,7 @@ func sentence(text string) string {
 	if !strings.HasSuffix(text, ".") && !strings.HasSuffix(text, "?") {
 		text += "."
 	}
-	return capital(text)
+	return capital(replaceDurations(text, configedit.CompactDuration))
 }
 
 // These find ids of nodes, with the slash if they name a folder, and times by RFC 3339.
@@ -195,9 +201,9 @@ func (v *visit) forPeople(text string) string {
 	})
 }
 
-// withTimes is forPeople for only the times.
+// withTimes is forPeople for only the times and durations.
 func (v *visit) withTimes(text string) string {
-	return timestamp.ReplaceAllStringFunc(text, func(found string) string {
+	return timestamp.ReplaceAllStringFunc(durationsInWords(text), func(found string) string {
 		if t, err := time.Parse(time.RFC3339, strings.TrimPrefix(found, "at ")); err == nil {
 			return exactly(t, v.cfg.Now())
 		}

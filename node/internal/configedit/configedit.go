@@ -45,7 +45,7 @@ func YAML(specs ...resource.Spec) ([]byte, error) {
 				"key is removed: edit it as YAML", spec.Ref())
 		}
 
-		doc, err := strictyaml.FromJSON(body)
+		doc, err := strictyaml.FromJSON(withCompactDurations(spec.Ref().Kind, body))
 		if err != nil {
 			return nil, err
 		}
@@ -55,7 +55,9 @@ func YAML(specs ...resource.Spec) ([]byte, error) {
 }
 
 // Show writes a resource as YAML, with a placeholder for each private key.
-func Show(d resource.Document) ([]byte, error) { return strictyaml.FromJSON(privatekeys.Hide(d.JSON)) }
+func Show(d resource.Document) ([]byte, error) {
+	return strictyaml.FromJSON(Readable(d.Ref().Kind, d.JSON))
+}
 
 // CheckEdited checks that a text is a new version of exactly this resource.
 func CheckEdited(ref resource.Ref, text []byte) error {
