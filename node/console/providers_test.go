@@ -33,7 +33,7 @@ func TestAProviderIsGreenOnlyIfItHasAnswered(t *testing.T) {
 func TestTheNavigationHasEveryList(t *testing.T) {
 	t.Parallel()
 	linked := map[string]bool{"/access/user": true, "/access/change": true, "/sessions/block": true} // by forms
-	linked["/access/new"] = true                                                                     // by a button
+	linked["/access/new"], linked["/devices/block"] = true, true                                     // by buttons
 	for _, s := range sections() {
 		for _, page := range s.pages {
 			linked[page.Link] = true

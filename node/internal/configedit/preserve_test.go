@@ -131,7 +131,7 @@ func TestEditorPreservesEveryFieldOfEveryKind(t *testing.T) {
 			spec := must.Get(resource.NewSpec(kind))
 			fill(t, rand.New(rand.NewPCG(seed, 0)), reflect.ValueOf(spec).Elem())
 
-			text := must.Get(configedit.Show(resource.Document{JSON: must.Get(json.Marshal(spec))}))
+			text := must.Get(configedit.Show(resource.Document{Spec: spec, JSON: must.Get(json.Marshal(spec))}))
 			checkRoundTrip(t, text, spec, must.Get(resource.NewSpec(kind)))
 		}
 	}
