@@ -42,6 +42,8 @@ func TestConsoleForms(t *testing.T) {
 	fills("#name", "wiki!", "", "wiki.localhost", "http://127.0.0.1:1", "", "", "", "dev/finance")
 	b.checks("form-error", "Correct the marked fields")
 	fills("#name", kb.End+kb.Backspace)
+	b.clicks("Back to the form")
+	b.clicks("Preview the change")
 	applies("Route/wiki (create)")
 	b.checks("form-setup", "Finish setting up wiki", "Certificate")
 

@@ -1,8 +1,10 @@
 package bench_test
 
 import (
+	"encoding/base64"
 	"fmt"
 	"net/http"
+	"net/url"
 	"os"
 	"slices"
 	"strconv"
@@ -264,13 +266,22 @@ func (b *userBench) openPages() {
 			}
 		})
 	}
+
+	form := url.Values{"again": {base64.StdEncoding.EncodeToString(
+		[]byte(b.scaleRoute(0) + "deny: [{domains: [example.com]}]\n"))}}
+	b.measure(userFigure{name: "console preview: all users lose", target: targetPage}, 5, func(int) {
+		body := b.bodyOf(browser.Client.PostForm("https://"+companyConsole+"/access/change", form))
+		if !strings.Contains(body, "Who loses access") {
+			b.T.Fatalf("no preview:\n%s", harness.Tail(body, 30))
+		}
+	})
 }
 
 func (b *userBench) askAboutAllUsers() {
 	last := seededEmail(b.seeded - 2)
 	for _, change := range []struct{ name, deny, want string }{
 		{"one user loses", "{emails: [" + last + "]}", "removes access to " + companyRoute(0) + " for 1 user"},
-		{"all users lose", "{domains: [example.com]}", fmt.Sprintf("for %d known users", b.seeded)},
+		{"all users lose", "{domains: [example.com]}", fmt.Sprintf("for %d known users", b.seeded+1)}, // and the console's viewer
 	} {
 		file := b.Write("change.yaml", b.scaleRoute(0)+"deny: ["+change.deny+"]\n")
 		b.measure(userFigure{name: "diff of one route: " + change.name, target: targetDiff}, 1, func(int) {

@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
+	"github.com/iapmesh/iapmesh/node/internal/configedit"
 	"github.com/iapmesh/iapmesh/node/internal/directory"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -129,16 +130,20 @@ func (v *visit) route() (*screen, error) {
 			Columns: []string{"User", "Has access", "Because", "Signed in", "Last accessed", "Used in 30 days"},
 			Caption: whoIsCounted + " Other members of these groups may also have access.",
 			Empty:   "No user who signed in within the last 30 days has access."}}
+	requirements := configedit.Requirements(v.view.Config, r.Name)
 	for _, t := range resp.Terms {
 		name := v.policyCell(t.Policy)
 		name.Wraps = true // leave room for the conditions
+		if ref := (resource.Ref{Kind: "Policy", Name: t.Policy}); slices.Contains(requirements, ref) {
+			name.Link, name.Small, name.SmallLink = resourceLink(ref), "Delete…", resourceLink(ref)+"/delete"
+		}
 		data.Policies.add(name, effectCell(t.Deny), cell{Text: capital(t.Who), Wraps: true}, conditionsCell(t.When))
 	}
 	for i, u := range resp.Users {
 		name, row := access.UserName(u), resp.Access[i]
 		last, used := usageCells(resp, row)
 		data.Users.add(cell{Text: name, Link: userLink(name)}, answerCell(row),
-			cell{Text: capital(v.rules(access.Why(row)))},
+			summaryCell(v.rules(access.Why(row))),
 			cell{Text: when(u.SignedInAt.AsTime(), now)}, last, used)
 	}
 	data.Users.Rows, data.Users.Pages = pageOf(v, "skip", data.Users.Rows)
@@ -150,6 +155,9 @@ func (v *visit) route() (*screen, error) {
 	health := v.health(r)
 	health.Label = "Upstreams"
 	data.Facts = []cell{{Label: "Address", Text: strings.Join(access.Addresses(r), ", ")}, health}
+	if r.Title != "" {
+		data.Facts = slices.Insert(data.Facts, 0, cell{Label: "Title", Text: r.Title})
+	}
 	if unused := access.Unused(resp.Access); unused > 0 {
 		data.Facts = append(data.Facts, cell{Label: "Not used in 30 days", State: warning,
 			Text: "by " + number(unused) + " of " + count(len(resp.Users), "user")})
@@ -229,7 +237,7 @@ func (v *visit) accountOf(u *iapmeshv1.AccessUser, resp *iapmeshv1.ListAccessRes
 		if row.Subject != u.Subject {
 			continue
 		}
-		why := cell{Text: capital(v.reasonInWords(access.Why(row)))}
+		why := summaryCell(v.reasonInWords(access.Why(row)))
 		last, used := usageCells(resp, row)
 		cells := []cell{{Text: row.Route, Link: routeLink(row.Route)}, answerCell(row), why, last, used}
 		a.Routes.add(cells[:len(a.Routes.Columns)]...)
@@ -364,7 +372,8 @@ func (v *visit) request() (*screen, error) {
 			data.Conditions.Caption = "In the CLI, this policy is named " + id + "."
 		}
 		for _, c := range r.Conditions {
-			data.Conditions.add(cell{Text: policyText(c.Asks)}, cell{Text: durationsInWords(c.Had)}, yesOrNo(c.Met, bad))
+			data.Conditions.add(cell{Text: policyText(c.Asks)}, cell{Text: durationsInWords(c.Had)},
+				yesOrNo(c.Met, bad))
 		}
 	}
 	for _, f := range e.Facts {

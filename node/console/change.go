@@ -1,12 +1,12 @@
 package console
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"encoding/base64"
 	"encoding/hex"
 	"errors"
-	"fmt"
 	"io"
 	"maps"
 	"slices"
@@ -44,8 +44,9 @@ type proposal struct {
 	// which gets a new preview after a conflict. A form's YAML would revert the other change, so it does not.
 	bases        map[string][]byte
 	notes        []string
-	reasonPrefix string // marks an undo in the history
-	next, cancel string // where the preview's buttons lead
+	reasonPrefix string       // marks an undo in the history
+	next, cancel string       // where the preview's buttons lead
+	input        []*formField // what was entered in the form, so that the user can return to it
 }
 
 func (v *visit) applyChange() (next string, err error) {
@@ -71,8 +72,10 @@ func (v *visit) applyChange() (next string, err error) {
 
 // whileParsing runs f as the only request that parses YAML, which takes a lot of memory.
 func (v *visit) whileParsing(f func() error) error {
-	if !take(v.uploads) {
-		return fault.New(fault.Exhausted, "another file is being checked: try again in a moment")
+	select {
+	case v.uploads <- struct{}{}:
+	case <-time.After(askWithin): // long enough for the first request of a double click
+		return fault.New(fault.Exhausted, "another change is being checked: try again in a moment")
 	}
 	defer func() { <-v.uploads }()
 	return f()
@@ -120,6 +123,14 @@ func (v *visit) propose(p proposal, confirmed bool) (string, error) {
 		if rollout, refused = v.applyAsShown(req, p.reasonPrefix+v.reason()); refused == nil {
 			return after(cmp.Or(p.next, "/access"), rollout), nil
 		}
+
+		switch {
+		case fault.Is(refused, fault.Unavailable):
+			v.tried = v.retryScreen(p)
+			return "", refused
+		case p.bases != nil && v.may(keyring.Owner) && v.isApplied(req): // such as after a double click
+			return p.next, nil
+		}
 	}
 
 	var shown *screen
@@ -131,7 +142,7 @@ func (v *visit) propose(p proposal, confirmed bool) (string, error) {
 
 	switch {
 	case refused == nil && fault.Is(err, fault.Unavailable):
-		return "", fmt.Errorf("%w: %w", errNoPreview, err)
+		return "", fault.New(fault.Unavailable, "%w, because no leader responded: try again later", errNoPreview)
 	case err == nil && len(shown.Data.(*changePage).Diff) == 0:
 		return "", nil // the file is in force, perhaps by a first call whose answer was lost
 	case confirmed && p.bases != nil && fault.Is(err, fault.Conflict):
@@ -140,6 +151,37 @@ func (v *visit) propose(p proposal, confirmed bool) (string, error) {
 		return "", err // it names the author, who may be this user if an answer was lost
 	}
 	return "", cmp.Or(refused, err)
+}
+
+// isApplied reports whether the leader's configuration already is what the request would make it.
+func (v *visit) isApplied(req *iapmeshv1.ApplyRequest) bool {
+	entries, err := v.leaderManifest()
+	if err != nil {
+		return false
+	}
+	hashes := map[string][]byte{}
+	for _, e := range entries {
+		hashes[e.Kind+"/"+e.Name] = e.Hash
+	}
+
+	differs := func(r *iapmeshv1.Resource) bool {
+		ref := resource.Ref{Kind: r.Kind, Name: r.Name}
+		hash := resource.HashOf(ref, r.Spec)
+		return !bytes.Equal(hashes[ref.String()], hash[:])
+	}
+	exists := func(ref string) bool { return hashes[ref] != nil }
+	return !slices.ContainsFunc(req.Resources, differs) && !slices.ContainsFunc(req.Delete, exists)
+}
+
+// retryScreen keeps a confirmed change that no leader has acknowledged. Applying it again is safe, because it
+// still has the versions that its preview showed.
+func (v *visit) retryScreen(p proposal) *screen {
+	data := p.page()
+	data.Bases, data.Reason = v.typed("bases"), v.reason()
+
+	s := changeScreen()
+	s.Heading, s.Lead, s.Data = "Apply this change again", "Try again when the mesh has a leader.", data
+	return s
 }
 
 func (v *visit) apply(req *iapmeshv1.ApplyRequest) (*iapmeshv1.ApplyResponse, error) {
@@ -228,6 +270,7 @@ type changePage struct {
 
 	YAML, Delete, ReasonPrefix string
 	Next, Cancel               string
+	Input                      []*formField
 
 	Effects              []effects
 	Diff                 []diffLine
@@ -293,14 +336,18 @@ func (v *visit) preview(change proposal, dryRun *iapmeshv1.ApplyResponse) (*scre
 	return s, nil
 }
 
-func newChangePage(p proposal, dryRun *iapmeshv1.ApplyResponse) (_ *changePage, err error) {
+// page returns the parts of a preview that need no leader.
+func (p proposal) page() *changePage {
 	data := &changePage{Again: base64.StdEncoding.EncodeToString(p.file), Delete: strings.Join(p.deletes, " "),
-		ReasonPrefix: p.reasonPrefix, Next: p.next, Cancel: cmp.Or(p.cancel, "/access")}
+		ReasonPrefix: p.reasonPrefix, Input: p.input, Next: p.next, Cancel: cmp.Or(p.cancel, "/access")}
 	if p.bases != nil { // whoever uploads a file already has it
 		data.YAML = printable(string(p.file))
 	}
+	return data
+}
 
-	bases := map[string][]byte{}
+func newChangePage(p proposal, dryRun *iapmeshv1.ApplyResponse) (_ *changePage, err error) {
+	data, bases := p.page(), map[string][]byte{}
 	for _, ch := range dryRun.Changes {
 		ref := resource.Ref{Kind: ch.Kind, Name: ch.Name}
 		bases[ref.String()] = nil
@@ -351,11 +398,11 @@ func (v *visit) effectsTable(all []access.Effect) *table {
 		if len(e.Users) > 0 && e.Users[0].Requests > 0 {
 			who.Small = e.Users[0].Name + " last tried it " + on(e.Users[0].Last, v.cfg.Now())
 		}
-		after := cell{Text: policyText(e.After)}
+		after := summaryCell(e.After)
 		if e.Partly && e.Example != "" {
 			after.Small = "For example: " + v.withTimes(e.Example)
 		}
-		t.add(cell{Text: e.Route}, who, cell{Text: policyText(e.Before)}, after)
+		t.add(cell{Text: e.Route}, who, summaryCell(e.Before), after)
 	}
 	return t
 }

@@ -95,6 +95,8 @@ type deviceListPage struct {
 	Devices      *table
 	HasAuthority bool
 	Needs        string
+
+	Typed, Error string // of the form that blocks a device by name
 }
 
 func (v *visit) deviceList() (*screen, error) {
@@ -104,6 +106,11 @@ func (v *visit) deviceList() (*screen, error) {
 			Empty: "No devices found. A device appears here when a user signs in with its certificate."}}
 	if !v.may(keyring.Operator) {
 		data.Needs = v.needs(keyring.Operator, "block and unblock devices")
+	}
+
+	data.Typed = v.deviceToBlock()
+	if _, err := v.authorityOf(data.Typed); data.Typed != "" && err != nil {
+		data.Error = sentence(err.Error())
 	}
 
 	known, err := v.loadDevices(data.User)
@@ -170,16 +177,26 @@ func (v *visit) deviceToBlock() string {
 	return strings.ToValidUTF8(strings.TrimSpace(v.r.URL.Query().Get("device")), "\uFFFD")
 }
 
-func (v *visit) confirmDeviceBlock() (*screen, error) {
-	name := v.deviceToBlock()
-	value, err := keyring.DeviceValue(name)
+// authorityOf returns the authority of the device named AUTHORITY/ID.
+func (v *visit) authorityOf(device string) (*resource.DeviceAuthority, error) {
+	value, err := keyring.DeviceValue(device)
 	if err != nil {
 		return nil, err
 	}
-	authority, _, _ := strings.Cut(value, "/")
-	if v.view.Config.DeviceAuthorities[authority] == nil {
-		return nil, fault.New(fault.NotFound, "there is no DeviceAuthority %q, so its devices cannot sign in. "+
-			"Check the spelling of the device's name", authority)
+
+	name, _, _ := strings.Cut(value, "/")
+	if authority := v.view.Config.DeviceAuthorities[name]; authority != nil {
+		return authority, nil
+	}
+	return nil, fault.New(fault.NotFound, "there is no DeviceAuthority %q, so its devices cannot sign in. "+
+		"Check the spelling of the device's name", name)
+}
+
+func (v *visit) confirmDeviceBlock() (*screen, error) {
+	name := v.deviceToBlock()
+	authority, err := v.authorityOf(name)
+	if err != nil { // the list shows the error beside its field
+		return nil, elsewhere("/devices?device=" + url.QueryEscape(name))
 	}
 
 	known, err := v.loadDevices("")
@@ -189,7 +206,7 @@ func (v *visit) confirmDeviceBlock() (*screen, error) {
 	d := cmp.Or(known.Find(name), &devicelist.Device{Name: name})
 
 	w := v.wayToBlockDevice(d)
-	if v.view.Config.DeviceAuthorities[authority].ID == resource.DeviceBySerial {
+	if authority.ID == resource.DeviceBySerial {
 		w.Effects = append(w.Effects, cell{State: warning, Text: "Its ID is its certificate's serial number, so " +
 			"a renewed certificate escapes the block. Also remove the device from your MDM."})
 	}

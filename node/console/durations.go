@@ -11,7 +11,7 @@ import (
 // programs depend on that spelling, so the console changes it only for display.
 
 // goDuration matches a duration that is a word of its own, and not part of a path or a name.
-var goDuration = regexp.MustCompile(`(^|[ (])((?:\d+h)?\d+m\d+s)([.,:;)]*(?:\s|$))`) // never written
+var goDuration = regexp.MustCompile(`(^|[ (])((?:\d+h)?\d+m\d+(?:\.\d+)?s)([.,:;)]*(?:\s|$))`) // never written
 
 func replaceDurations(text string, format func(time.Duration) string) string {
 	return goDuration.ReplaceAllStringFunc(text, func(found string) string {
@@ -25,4 +25,11 @@ func replaceDurations(text string, format func(time.Duration) string) string {
 }
 
 // durationsInWords turns "in the last 15m0s" into "in the last 15 minutes".
-func durationsInWords(text string) string { return replaceDurations(text, phrase.Duration) }
+func durationsInWords(text string) string {
+	return replaceDurations(text, func(d time.Duration) string {
+		if whole := d.Truncate(time.Second); whole != d { // an example just beyond a limit
+			return "just over " + phrase.Duration(whole)
+		}
+		return phrase.Duration(d)
+	})
+}

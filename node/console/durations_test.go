@@ -17,6 +17,7 @@ func TestDurationsInSentences(t *testing.T) {
 		"in the last 15m0s.":      "in the last 15 minutes.",
 		"(1h0m0s), then 1h30m0s":  "(1 hour), then 1 hour 30 minutes",
 		"/a/1m0s at 1m0s.example": "/a/1m0s at 1m0s.example",
+		"mfa 15m0.001s before":    "mfa just over 15 minutes before",
 		"99999999999h0m0s":        "99999999999h0m0s",
 	} {
 		if got := emptyVisit().forPeople(text); got != want {

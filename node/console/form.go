@@ -104,6 +104,10 @@ func (v *visit) submitForm(p *configPage) error {
 		return err
 	}
 
+	if v.typed("do") == "edit" { // back from the preview
+		return nil
+	}
+
 	err := v.whileParsing(func() error {
 		change, err := f.build()
 		for _, text := range change.notes {
@@ -114,6 +118,9 @@ func (v *visit) submitForm(p *configPage) error {
 		}
 
 		change.cancel = f.Cancel
+		if len(f.Fields) > 0 {
+			change.input = append(slices.Clone(f.Fields), &formField{Name: "version", Value: f.Version})
+		}
 		_, err = v.propose(change, false)
 		return err
 	})
@@ -225,15 +232,21 @@ func (v *visit) proposalOf(next string, notes []string, specs ...resource.Spec) 
 	return proposal{file: file, bases: v.basesOf(refs...), next: next, notes: notes}, err
 }
 
+// leaderManifest returns the hash and the owner of every resource.
+func (v *visit) leaderManifest() ([]*iapmeshv1.ManifestEntry, error) {
+	// Every response has the whole manifest, so ask for a kind with small resources.
+	resp, err := ask(v, iapmeshv1.NewConfigServiceClient, iapmeshv1.ConfigServiceClient.GetResources,
+		&iapmeshv1.GetResourcesRequest{Kind: "Zone"})
+	return resp.GetManifest().GetEntries(), err
+}
+
 // terraformManaged returns a test for resources that Terraform manages. Only the leader knows their owners,
 // so without a leader the test misses a resource that was imported and never changed.
 func (v *visit) terraformManaged() func(resource.Ref) bool {
-	// Every response has the whole manifest, so ask for a kind with small resources.
-	resp, _ := ask(v, iapmeshv1.NewConfigServiceClient, iapmeshv1.ConfigServiceClient.GetResources,
-		&iapmeshv1.GetResourcesRequest{Kind: "Zone"})
+	entries, _ := v.leaderManifest()
 
 	owned := map[resource.Ref]bool{}
-	for _, e := range resp.GetManifest().GetEntries() {
+	for _, e := range entries {
 		owned[resource.Ref{Kind: e.Kind, Name: e.Name}] = e.Owner != ""
 	}
 	return func(ref resource.Ref) bool {

@@ -72,7 +72,8 @@ func TestFormsAddApplications(t *testing.T) {
 
 	for _, tc := range []struct{ kind, field, value string }{
 		{"web", "name", "billing"}, {"web", "name", `"><b>`}, {"web", "host", "billing.localhost"},
-		{"web", "host", "https://wiki"}, {"web", "upstream", "ssh://127.0.0.1:1"},
+		{"web", "host", "auth.localhost"}, {"web", "host", "console.localhost"}, {"web", "group", "dev/a, dev/b"},
+		{"web", "host", "https://wiki/page"}, {"web", "upstream", "ssh://127.0.0.1:1"},
 		{"web", "upstream", "http://127.0.0.1:1/path"}, {"web", "ca", "nonsense"}, {"web", "group", "finance"},
 		{"ssh", "host_key", "nonsense"}, {"ssh", "accounts", "a<b"},
 		{"database", "accounts", "a<b"}, {"database", "secret", "Not A Name"},
@@ -88,9 +89,11 @@ func TestFormsAddApplications(t *testing.T) {
 	submit("ssh").formSays(t, http.StatusOK, "- root")
 	submit("database", "upstream", "mysql://127.0.0.1:1").formSays(t, http.StatusOK, "+mysql:")
 	database := submit("database").formSays(t, http.StatusOK, "+postgres:", "iapmesh set secret db-reader")
-	web := submit("web").formSays(t, http.StatusOK, "<h1>Review this change</h1>", "Who gains", "Download the YAML")
+	submit("web", "do", "edit").formSays(t, http.StatusOK, "<h1>Add a web application", `value="wiki.localhost"`)
+	web := submit("web", "host", "https://wiki.localhost/").formSays(t, http.StatusOK, "<h1>Review this change</h1>", "Who gains", "Download the YAML")
 	a.posts("/access/change/download", "again", web.field(t, "again")).formSays(t, http.StatusOK, "name: wiki\n")
 	a.appliesPreview(web, "Finish setting up wiki", "DNS", "Certificate To do", "Upstream To do")
+	a.confirmsPreview(web).formSays(t, http.StatusSeeOther) // the second half of a double click
 	if other := a.sees("/access/route/echo/setup", "DNS Done"); strings.Contains(other.text, "covers wiki") {
 		t.Errorf("another route shows the problem of wiki: %s", other.text)
 	}
@@ -118,7 +121,8 @@ func TestFormsGrantRequireRevokeDeleteAndUndo(t *testing.T) {
 	a.appliesPreview(a.submitsForm(route+"/grant", "group", "dev/engineering"))
 	admitted("/admin", true)
 
-	a.appliesPreview(a.submitsForm(route+"/require", "mfa", "15m", "path", "/admin/"))
+	a.appliesPreview(a.submitsForm(route+"/require", "mfa", "15m", "path", "/admin/"),
+		"Never under the path /admin and without MFA in the last 15 minutes", "Delete…")
 	admitted("/admin", false)
 	admitted("/", true)
 
@@ -196,4 +200,20 @@ func TestFormsWarnOfTerraform(t *testing.T) {
 		a.sees("/access/"+path, "is managed by Terraform")
 	}
 	a.sees("/access/resources", "billing Managed by Terraform", "echo Route")
+}
+
+func TestFormsKeepAChangeThatNoLeaderConfirms(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.StartWithConsole(t, "eu-west", "us-east", "ap-south")
+	a := signIn(t, mesh, mesh.Follower(), ana)
+	preview := a.submitsForm("/access/route/billing/grant", "group", "dev/engineering")
+
+	mesh.Cut(a.at.Name)
+	kept := a.confirmsPreview(preview).formSays(t, http.StatusServiceUnavailable, "Apply this change again")
+
+	mesh.Heal(a.at.Name)
+	mesh.Eventually("the change is applied", func() bool {
+		return a.confirmsPreview(kept).StatusCode == http.StatusSeeOther
+	})
+	a.sees("/access/route/billing", "In group dev/engineering")
 }

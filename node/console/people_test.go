@@ -105,8 +105,8 @@ func TestDeviceListBlocksAndUnblocks(t *testing.T) {
 	const device = "laptops/<i>a&b"
 	confirm := "/devices/block?device=" + url.QueryEscape(device)
 
-	owner.sees("/devices/block?device=nameless", "expected AUTHORITY/ID")
-	owner.sees("/devices/block?device=phones/1", `no DeviceAuthority "phones"`)
+	owner.sees(owner.get("/devices/block?device=nameless").Header.Get("Location"), "expected AUTHORITY/ID")
+	owner.sees(owner.get("/devices/block?device=phones/1").Header.Get("Location"), `no DeviceAuthority "phones"`)
 	owner.sees(confirm, "Block "+device+"?", "No known sign-in used this device", "connections are closed",
 		"a renewed certificate escapes")
 	page := owner.sees(owner.changes(confirm, "do", "block", "reason", "<b>lost"), device, "Blocked", "<b>lost")

@@ -1,9 +1,11 @@
 package console
 
 import (
+	"regexp"
 	"slices"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/node/internal/configedit"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/policy"
 )
@@ -23,7 +25,24 @@ type ruleSummary struct {
 }
 
 // policyText prepares a phrase of the policy engine for display.
-func policyText(text string) string { return capital(durationsInWords(text)) }
+func policyText(text string) string { return capital(durationsInWords(configedit.InWords(text))) }
+
+// betweenRules matches what node/access puts between the rules in a summary of someone's access.
+var betweenRules = regexp.MustCompile(`; (or|never) |, (nor) `) // never written
+
+// summaryCell shows each rule of such a summary on a line of its own.
+func summaryCell(summary string) (c cell) {
+	lines := strings.Split(betweenRules.ReplaceAllString(summary, "\n$1$2 "), "\n")
+	if len(lines) == 1 {
+		return cell{Text: policyText(summary)}
+	}
+
+	for _, line := range lines {
+		c.Rules = append(c.Rules, ruleSummary{Who: policyText(line)})
+	}
+	c.Wraps = true
+	return c
+}
 
 // whoMay lists the rules of a route. Allow rules come first.
 func whoMay(terms []policy.Term) cell {

@@ -28,7 +28,8 @@ type Application struct {
 
 // NewRoute builds the route of an application. It refuses a name or a host that is already in use.
 func NewRoute(config *resource.Configuration, a Application) (*resource.Route, error) {
-	r := &resource.Route{Kind: "Route", Name: a.Name, Title: a.Title, Hosts: []string{strings.ToLower(a.Host)},
+	host := strings.TrimSuffix(strings.TrimPrefix(strings.ToLower(a.Host), "https://"), "/") // often pasted
+	r := &resource.Route{Kind: "Route", Name: a.Name, Title: a.Title, Hosts: []string{host},
 		IdentityProviders: []string{a.Provider}, Allow: []policy.Item{{Groups: []string{a.Group}}},
 		Upstreams: []resource.Upstream{
 			{URL: strings.TrimSuffix(a.Upstream, "/"), Region: a.Region, CA: a.CA, HostKey: a.HostKey}}}
@@ -37,8 +38,12 @@ func NewRoute(config *resource.Configuration, a Application) (*resource.Route, e
 	if config.Route(a.Name) != nil {
 		errs = append(errs, invalid("name", "a route named %s already exists: choose another name", a.Name))
 	}
-	if other := config.Match(r.Hosts[0], "/"); other != nil && slices.Contains(other.Hosts, r.Hosts[0]) {
+	if other := config.Match(host, "/"); other != nil && slices.Contains(other.Hosts, host) {
 		errs = append(errs, invalid("host", "the route %s already serves this host", other.Name))
+	}
+	if s := config.Settings; s != nil && host != "" &&
+		(s.ForSignIn(host) || s.DeviceHost() == host || slices.Contains(s.Console.Hosts, host)) {
+		errs = append(errs, invalid("host", "the mesh uses this host for sign-in or the console: choose another"))
 	}
 
 	_, err := resource.NewDocument(r, "")

@@ -100,6 +100,8 @@ func checkGroup(config *resource.Configuration, r *resource.Route, group string)
 	switch {
 	case provider == "" || name == "":
 		return invalid("group", "write the group with its identity provider, such as okta/finance")
+	case strings.Contains(strings.ReplaceAll(name, " ", ""), ","+provider+"/"):
+		return invalid("group", "enter one group, and use “Give access” for the next")
 	case !r.Takes(provider) && !config.IsTemporary(group):
 		return invalid("group", "this route does not accept sign-ins from %.60q", provider)
 	}

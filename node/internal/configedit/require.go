@@ -12,6 +12,7 @@ import (
 	"github.com/cedar-policy/cedar-go/types"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/policy"
 )
@@ -70,6 +71,8 @@ func checkPath(config *resource.Configuration, r *resource.Route, path string) e
 		return nil
 	case r.TCPPort() != "":
 		return invalid("path", "only web applications have paths")
+	case strings.Contains(path, " /"), strings.Contains(path, ",/"):
+		return invalid("path", "enter one path, and use the form again for the next")
 	case !strings.HasPrefix(path, "/") || strings.ContainsAny(path, `*?#%;\`) ||
 		slices.ContainsFunc(strings.Split(path[1:], "/"),
 			func(s string) bool { return strings.Trim(s, ".") == "" }):
@@ -138,4 +141,29 @@ func Requirements(config *resource.Configuration, route string) (refs []resource
 
 	slices.SortFunc(refs, resource.Ref.Compare)
 	return refs
+}
+
+// generatedCondition matches one condition of forbidUnless, as the policy engine quotes it.
+var generatedCondition = regexp.MustCompile( // never written
+	`when \{ context\.http\.under\.contains\("([^"\\]+)"\) \}|` +
+		`unless \{ context\.session has mfaAge && context\.session\.mfaAge <= duration\("([^"]+)"\) \}|` +
+		`unless \{ context\.session\.devices\.contains\("([^"\\]+)"\) \}`)
+
+// InWords replaces the Cedar conditions of requirements in a text with plain English, because someone who
+// used the form has never seen that Cedar. Other conditions are left as their author wrote them.
+func InWords(text string) string {
+	return generatedCondition.ReplaceAllStringFunc(text, func(condition string) string {
+		match := generatedCondition.FindStringSubmatch(condition)
+		path, age, authority := match[1], match[2], match[3]
+
+		switch limit, err := time.ParseDuration(age); {
+		case path != "":
+			return "under the path " + path
+		case authority != "":
+			return "without a managed device from " + authority
+		case err == nil:
+			return "without MFA in the last " + phrase.Duration(limit)
+		}
+		return condition
+	})
 }

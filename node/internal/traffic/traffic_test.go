@@ -168,8 +168,9 @@ func BenchmarkDay(b *testing.B) {
 		byName[strconv.Itoa(i)] = &histories[i]
 	}
 	start := at(-23 * 60)
-	for i := range time.Duration(requests) {
-		histories[i%1000].Add(start.Add(24*time.Hour/requests*i), traffic.Served, i%997*time.Millisecond)
+	for i := range int(requests) {
+		histories[i%1000].Add(start.Add(time.Duration(i)*(24*time.Hour/requests)), traffic.Served,
+			time.Duration(i%997)*time.Millisecond)
 	}
 	runtime.ReadMemStats(&after)
 
