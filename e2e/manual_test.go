@@ -104,6 +104,12 @@ func TestPictures(t *testing.T) {
 	b.reads("Live.")
 	b.picture(filepath.Join(dir, "overview.png"))
 
+	b.visits(west.Console + "/access/route/billing/grant")
+	b.does("enter a group", chromedp.SendKeys("#group", "dev/engineering"))
+	b.clicks("Preview the change")
+	b.reads("Who gains access")
+	b.picture(filepath.Join(dir, "preview.png"))
+
 	m.In("us-east").Kill()
 	b.visits(west.Console + "/")
 	b.reads("2 of 3 regions are serving users", "Live.")
