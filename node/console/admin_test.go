@@ -139,6 +139,16 @@ func (a *admin) sees(path string, words ...string) (page answer) {
 // posts sends a form, again while no leader answers. fields are pairs; one called file is sent as a file.
 func (a *admin) posts(path string, fields ...string) (page answer) {
 	a.t.Helper()
+	a.mesh.Eventually("a leader answers", func() bool {
+		page = a.postsOnce(path, fields...)
+		return page.StatusCode != http.StatusServiceUnavailable
+	})
+	return page
+}
+
+// postsOnce is posts without retries.
+func (a *admin) postsOnce(path string, fields ...string) answer {
+	a.t.Helper()
 	var body bytes.Buffer
 	form := multipart.NewWriter(&body)
 	for i := 0; i < len(fields); i += 2 {
@@ -150,12 +160,8 @@ func (a *admin) posts(path string, fields ...string) (page answer) {
 		}
 	}
 	form.Close()
-	a.mesh.Eventually("a leader answers", func() bool {
-		page = a.read(a.send(a.t.Context(), http.MethodPost, path, bytes.NewReader(body.Bytes()), "Content-Type",
-			form.FormDataContentType()))
-		return page.StatusCode != http.StatusServiceUnavailable
-	})
-	return page
+
+	return a.read(a.send(a.t.Context(), http.MethodPost, path, &body, "Content-Type", form.FormDataContentType()))
 }
 
 // changes is posts that must succeed. It returns the page to which the browser is sent.

@@ -26,11 +26,17 @@ func (a *admin) submitsForm(path string, fields ...string) answer {
 // confirmsPreview presses the apply button.
 func (a *admin) confirmsPreview(preview answer) answer {
 	a.t.Helper()
+	return a.posts("/access/change", a.confirmation(preview)...)
+}
+
+// confirmation returns the fields that the apply button sends.
+func (a *admin) confirmation(preview answer) []string {
+	a.t.Helper()
 	fields := []string{"do", "apply", "reason", "<b>why</b>"}
 	for _, name := range []string{"again", "bases", "delete", "next", "reason_prefix"} {
 		fields = append(fields, name, preview.field(a.t, name))
 	}
-	return a.posts("/access/change", fields...)
+	return fields
 }
 
 // appliesPreview waits until the change is in force, and returns the next page.
@@ -209,7 +215,8 @@ func TestFormsKeepAChangeThatNoLeaderConfirms(t *testing.T) {
 	preview := a.submitsForm("/access/route/billing/grant", "group", "dev/engineering")
 
 	mesh.Cut(a.at.Name)
-	kept := a.confirmsPreview(preview).formSays(t, http.StatusServiceUnavailable, "Apply this change again")
+	kept := a.postsOnce("/access/change", a.confirmation(preview)...)
+	kept.formSays(t, http.StatusServiceUnavailable, "Apply this change again")
 
 	mesh.Heal(a.at.Name)
 	mesh.Eventually("the change is applied", func() bool {
