@@ -193,8 +193,13 @@ func (c *comparison) classOf(routes []string, who *person) string {
 	}
 	class := strconv.FormatBool(c.before.blocked(who.Subject, who.Email)) + strconv.FormatBool(who.invented)
 	for _, a := range c.both() {
+		user := &who.Identity
+		if a != c.before && len(user.Temporary) > 0 { // only temporary groups depend on the configuration
+			user = new(c.identity(a, who))
+		}
+
 		for _, route := range routes {
-			class += "\n" + a.sameAccess(route, new(c.identity(a, who)))
+			class += "\n" + a.sameAccess(route, user)
 		}
 	}
 	return class

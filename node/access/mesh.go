@@ -1,6 +1,7 @@
 package access
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -197,7 +198,18 @@ func (p *present) compile(stored *iapmeshv1.GetResourcesResponse) (*resource.Con
 func (p *present) compileNext(
 	resources []*iapmeshv1.Resource, hashes map[string][]byte,
 ) (*resource.Configuration, error) {
-	docs, err := documentsOf(resources, hashes)
+	var unchanged []resource.Document // already decoded
+	var changed []*iapmeshv1.Resource
+	for _, r := range resources {
+		ref := resource.Ref{Kind: r.Kind, Name: r.Name}
+		if d := p.config.Document(ref); bytes.Equal(d.Hash[:], hashes[ref.String()]) {
+			unchanged = append(unchanged, d)
+		} else {
+			changed = append(changed, r)
+		}
+	}
+
+	docs, err := documentsOf(changed, hashes)
 	if err != nil {
 		return nil, err
 	}
@@ -205,7 +217,7 @@ func (p *present) compileNext(
 	for i, d := range docs {
 		docs[i] = d.Replacing(p.config.Document(d.Ref()))
 	}
-	return p.config.Recompile(docs, p.regions)
+	return p.config.Recompile(append(docs, unchanged...), p.regions)
 }
 
 // documentsOf takes the hashes of stored resources by kind/name, because the leader may hide a part of one.
