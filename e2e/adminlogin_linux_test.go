@@ -14,6 +14,8 @@ import (
 func (b *checkedBrowser) signsInAnAdministrator() {
 	t, m := b.t, b.mesh
 	u := newUserTerminal(t, m, m.In("us-east").Console)
+	harness.ReplaceInFile(t, m.MeshYAML, "# command_line:", "command_line:")
+	m.Run("apply", "-f", m.MeshYAML, "--wait")
 
 	t.Log("a login never replaces a stored profile")
 	stored := textOf(t, m.Profile)
