@@ -39,7 +39,7 @@ func AskAll[A, R any](aggregators []A, ask func(A) (R, error)) ([]R, []error) {
 // Each takes one record. An error ends the query.
 type Each = func(*iapmeshv1.QueryResponse) error
 
-// Query hands over each record that one aggregator finds. Its errors are those of gRPC and of each, or
+// Query calls each for every record from one aggregator. Its errors are those of gRPC and of each, or
 // Conflict if the aggregator is too old for a filter.
 func Query(
 	ctx context.Context, client iapmeshv1.AuditServiceClient, req *iapmeshv1.QueryRequest, each Each,
