@@ -1,7 +1,6 @@
 package admincmd
 
 import (
-	"context"
 	"errors"
 	"slices"
 	"strings"
@@ -40,7 +39,11 @@ Features, with the release that introduced them:
 				return cli.Usage(err)
 			}
 			if !yes {
-				if err := confirmFeature(cmd.Context(), c, req.Name, c.Prompter(cmd.Context())); err != nil {
+				status, err := c.StatusSummary(cmd.Context())
+				if err != nil {
+					return err
+				}
+				if err := confirmFeature(c, status, req.Name, c.Prompter(cmd.Context())); err != nil {
 					return err
 				}
 			}
@@ -62,13 +65,15 @@ Features, with the release that introduced them:
 	return cmd
 }
 
-// confirmFeature asks whether the mesh shall use a feature, unless it does already. ask is nil without a
-// terminal.
-func confirmFeature(ctx context.Context, c *cli.Context, name string, ask func(string, bool) (string, error)) error {
-	status, err := c.StatusSummary(ctx)
-	if err != nil || slices.Contains(status.Compatibility.GetFeaturesInUse(), name) {
-		return err
+// confirmFeature asks the user whether to enable a feature, unless the mesh already uses it. Without a
+// terminal, ask is nil.
+func confirmFeature(
+	c *cli.Context, status *iapmeshv1.Status, name string, ask func(string, bool) (string, error),
+) error {
+	if slices.Contains(status.Compatibility.GetFeaturesInUse(), name) {
+		return nil
 	}
+
 	const consequence = "You cannot undo this: nodes running the previous release can no longer start or join."
 	if ask == nil {
 		return cli.Hint(errors.New("feature "+name+" was not enabled: confirmation is required"),

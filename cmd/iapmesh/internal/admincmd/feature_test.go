@@ -1,21 +1,22 @@
 package admincmd
 
 import (
+	"errors"
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli/clitest"
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/profile"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-func TestANoToAFeatureIsNoBug(t *testing.T) {
+func TestDeclinedFeatureIsNotReportedAsBug(t *testing.T) {
 	t.Parallel()
-	tier.Long(t)
+	c := cli.New(strings.NewReader(""), t.Output(), t.Output())
+	c.Client, c.Profile = &profile.Client{}, &profile.Profile{} // only a connected command suggests a remedy
 
-	c := clitest.NewContext(t, nodetest.Start(t, "eu-west").Profile(), "")
-	err := confirmFeature(t.Context(), c, "new", func(string, bool) (string, error) { return "n", nil })
-	if err == nil || !strings.Contains(err.Error(), "nothing was changed") || c.Remedy(nil, err) != "" {
+	err := confirmFeature(c, &iapmeshv1.Status{}, "new", func(string, bool) (string, error) { return "n", nil })
+	if !errors.Is(err, cli.ErrDeclined) || c.Remedy(nil, err) != "" {
 		t.Errorf("%v: %s", err, c.Remedy(nil, err))
 	}
 }

@@ -272,18 +272,22 @@ func (k *keySource) newKey(pin [32]byte) (keyring.ProvisioningSecret, *cli.Secre
 	return secret, file, nil
 }
 
-// keyRefused takes the key's file away again, unless the mesh has taken the key, or may have: a refusal may
-// be of the second try, and the first has succeeded.
+type keyGetter interface {
+	GetKey(ctx context.Context, ref string) (*iapmeshv1.GetKeyResponse, error)
+}
+
+// keyRefused deletes the key's file, unless the mesh may have registered the key. A conflict can be the
+// response to a retry, after a first attempt that succeeded.
 func keyRefused(
-	ctx context.Context, c *cli.Context, file *cli.SecretFile, secret keyring.ProvisioningSecret, err error,
+	ctx context.Context, mesh keyGetter, file *cli.SecretFile, secret keyring.ProvisioningSecret, err error,
 ) error {
 	if file == nil {
 		return err
 	}
 	kept := fault.Is(err, fault.Unavailable)
 	if fault.Is(err, fault.Conflict) {
-		_, unknown := c.GetKey(ctx, secret.ID())
-		kept = unknown == nil
+		_, lookupErr := mesh.GetKey(ctx, secret.ID())
+		kept = !fault.Is(lookupErr, fault.NotFound)
 	}
 	if !kept {
 		file.Discard()

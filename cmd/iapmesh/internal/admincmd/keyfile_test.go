@@ -1,39 +1,52 @@
 package admincmd
 
 import (
+	"context"
 	"os"
 	"path/filepath"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli/clitest"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
-	"github.com/iapmesh/iapmesh/node/nodetest"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// An answer may be lost, and the same asked again is refused: who then loses the file has lost a key that
-// admits nodes.
-func TestAKeysFileIsKeptWhereTheMeshHasTheKey(t *testing.T) {
-	t.Parallel()
-	tier.Long(t)
+// keyLookup answers for the key with this ID, and knows no other key.
+type keyLookup struct {
+	id  string
+	err error
+}
 
-	mesh := nodetest.Start(t, "eu-west")
-	c := clitest.NewContext(t, mesh.Profile(), "")
-	for name, kept := range map[string]bool{"taken": true, "refused": false} {
-		path := filepath.Join(t.TempDir(), name+".key")
+func (k keyLookup) GetKey(_ context.Context, ref string) (*iapmeshv1.GetKeyResponse, error) {
+	if ref != k.id {
+		return nil, fault.New(fault.NotFound, "no such key")
+	}
+	return &iapmeshv1.GetKeyResponse{}, k.err
+}
+
+// If a response is lost, the retry is refused. Deleting the file then would lose a key that admits nodes.
+func TestKeyFileIsKeptIfMeshMayHaveKey(t *testing.T) {
+	t.Parallel()
+
+	for name, tc := range map[string]struct {
+		lookupErr error
+		kept      bool
+	}{
+		"registered":    {nil, true},
+		"refused":       {fault.New(fault.NotFound, "no such key"), false},
+		"lookup failed": {fault.New(fault.Unavailable, "no leader"), true},
+	} {
+		path := filepath.Join(t.TempDir(), "new.key")
 		secret, file, err := newKey([32]byte{}, path)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if kept {
-			mesh.Issue(name, secret.PublicKey(), nil)
-		}
-		err = keyRefused(t.Context(), c, file, secret, fault.New(fault.Conflict, "it has a successor"))
+		must.Do(t, err)
+
+		conflict := fault.New(fault.Conflict, "it has a successor")
+		err = keyRefused(t.Context(), keyLookup{secret.ID(), tc.lookupErr}, file, secret, conflict)
 		if !fault.Is(err, fault.Conflict) {
 			t.Errorf("%s: %v", name, err)
 		}
-		if _, err := os.Stat(path); (err == nil) != kept {
-			t.Errorf("%s: its file: %v", name, err)
+		if _, err := os.Stat(path); (err == nil) != tc.kept {
+			t.Errorf("%s: stat of the key file: %v", name, err)
 		}
 	}
 }
