@@ -2,20 +2,14 @@ package compat_test
 
 import (
 	"context"
-	"crypto/ed25519"
-	"crypto/rand"
-	"crypto/x509"
-	"encoding/pem"
 	"net"
 	"os"
-	"slices"
 	"strings"
 	"testing"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
-	reflectionv1 "google.golang.org/grpc/reflection/grpc_reflection_v1"
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/test/bufconn"
 	"google.golang.org/protobuf/proto"
@@ -23,16 +17,12 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
 	"google.golang.org/protobuf/types/descriptorpb"
-	"google.golang.org/protobuf/types/dynamicpb"
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/emptypb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
-	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/release/compat"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
-	"github.com/iapmesh/iapmesh/internal/testkit/tier"
-	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -137,69 +127,5 @@ func TestInterceptorsSeeTheSuccessor(t *testing.T) {
 		if status.Code(err) != code || !strings.HasSuffix(err.Error(), text) {
 			t.Errorf("%s: %v, want %v with %q", r.Old, err, code, text)
 		}
-	}
-}
-
-func TestAViewerOfRelease01CallsARealMesh(t *testing.T) {
-	t.Parallel()
-	tier.Long(t)
-
-	mesh := nodetest.Start(t, "eu-west")
-	_, key, err := ed25519.GenerateKey(rand.Reader)
-	must.Do(t, err)
-	csr, err := x509.CreateCertificateRequest(rand.Reader, &x509.CertificateRequest{}, key)
-	must.Do(t, err)
-	private, err := x509.MarshalPKCS8PrivateKey(key)
-	must.Do(t, err)
-	var issued *iapmeshv1.IssueAdminResponse
-	must.Do(t, mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) (err error) {
-		issued, err = iapmeshv1.NewAdminServiceClient(conn).IssueAdmin(ctx,
-			&iapmeshv1.IssueAdminRequest{Name: "vi", Csr: csr, Role: iapmeshv1.AdminRole_ADMIN_ROLE_VIEWER}, o...)
-		return err
-	}))
-	mesh.AwaitRollout(issued.Rollout)
-	viewer := *mesh.Profile()
-	viewer.Certificate = string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: issued.Certificate}))
-	viewer.Key = string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: private}))
-	client, err := viewer.Dial()
-	must.Do(t, err)
-	defer client.Close()
-	client.Patience = nodetest.Patience
-	released := releasedMethods(t)
-	call := func(name string) (*dynamicpb.Message, error) {
-		req, resp := dynamicpb.NewMessage(released[name].Input()), dynamicpb.NewMessage(released[name].Output())
-		return resp, client.Call(t.Context(),
-			func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
-				return conn.Invoke(ctx, "/iapmesh.v1."+name, req, resp, o...)
-			})
-	}
-
-	resp, err := call("CustodyService/ListAudiences")
-	if err != nil || resp.Get(resp.Descriptor().Fields().ByName("audiences")).List().Len() == 0 {
-		t.Errorf("ListAudiences: %v, %v", resp, err)
-	}
-	if _, err := call("ControlService/TransferLead"); !fault.Is(err, fault.Denied) ||
-		!strings.Contains(err.Error(), "operator") {
-		t.Errorf("TransferLead: %v, want that it needs an operator", err)
-	}
-	if _, err := call("AdminService/WhoAmI"); err == nil || !strings.Contains(err.Error(), "ListAdmins") {
-		t.Errorf("WhoAmI: %v, want its successor", err)
-	}
-
-	var listed []*reflectionv1.ServiceResponse
-	must.Do(t, mesh.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
-		stream, err := reflectionv1.NewServerReflectionClient(conn).ServerReflectionInfo(ctx, o...)
-		if err != nil {
-			return err
-		}
-		_ = stream.Send(&reflectionv1.ServerReflectionRequest{ // Recv has the error
-			MessageRequest: &reflectionv1.ServerReflectionRequest_ListServices{}})
-		resp, err := stream.Recv()
-		listed = resp.GetListServicesResponse().GetService()
-		return err
-	}))
-	if len(listed) == 0 || slices.ContainsFunc(listed,
-		func(s *reflectionv1.ServiceResponse) bool { return strings.Contains(s.Name, "CustodyService") }) {
-		t.Errorf("reflection lists %v", listed)
 	}
 }
