@@ -3,7 +3,8 @@
 # untracked files. The default is the commit where HEAD left origin/main, or else main. A file that is not Go code, such
 # as test data or an embedded page, belongs to the nearest package above it.
 set -euo pipefail
-cd "$(git rev-parse --show-toplevel)"
+root=$(git rev-parse --show-toplevel)
+cd "$root"
 
 base=${1:-$({ git merge-base HEAD origin/main || git merge-base HEAD main || echo HEAD; } 2>/dev/null)}
 git rev-parse --quiet --verify "$base^{commit}" >/dev/null || {
