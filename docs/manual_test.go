@@ -90,10 +90,37 @@ func TestREADMEFirstScreen(t *testing.T) {
 	}
 }
 
+// README repeats the headline figures, so a new measurement must change both pages.
+func TestREADMEFiguresMatchPerformancePage(t *testing.T) {
+	t.Parallel()
+	number := regexp.MustCompile(`\b\d[\d.]*\b`)
+	figures := func(name, row string) []string {
+		_, rest, _ := strings.Cut(page(t, name), "\n| "+row)
+		line, _, _ := strings.Cut(rest, "\n")
+		_, cells, _ := strings.Cut(line, "|")
+		return number.FindAllString(cells, -1)
+	}
+
+	for headline, source := range map[string]string{
+		"CPU time per HTTPS request": "Node ",
+		"Revoke a user":              "Revoke a user, until they are refused",
+		"Join a node":                "Join, until the first request",
+		"Leader failover":            "Leader failover",
+		"Idle leader":                "Idle leader, in cores",
+	} {
+		got, measured := figures("../README.md", headline), figures("performance.md", source)
+		unmeasured := func(figure string) bool { return !slices.Contains(measured, figure) }
+		if len(got) == 0 || slices.ContainsFunc(got, unmeasured) {
+			t.Errorf("README.md has %v for %q, but performance.md has %v", got, headline, measured)
+		}
+	}
+}
+
 func TestManualHasTheTermsThatPeopleSearchFor(t *testing.T) {
 	t.Parallel()
 	pages := usersPages(t)
 	for name, terms := range map[string][]string{
+		"README.md":                      {"terraform", "gossip", "raft", "provisioning key", "grpc api", "docs/tutorial.md"},
 		"docs/concepts.md":               {"zero trust", "control plane", "audit trail"},
 		"docs/ssh.md":                    {"bastion", "session recording"},
 		"docs/security-questionnaire.md": {"fips", "personal data", "retention", "erasure", "residency"},
