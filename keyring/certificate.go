@@ -60,12 +60,16 @@ func NewCSR(key ed25519.PrivateKey) ([]byte, error) {
 	return der, nil
 }
 
+// ControlName is the DNS name that the certificates of all control nodes share, so that a standard TLS client
+// can verify a control node without knowing its ID. Nodes and the CLI ignore DNS names and use [ParseID].
+const ControlName = "control.iapmesh.internal"
+
 // NodeTemplate is what a node's certificate says.
 type NodeTemplate struct {
 	TrustDomain string
 	Region      string
-	NodeID      string // the DNS name too, so that a dialer's TLS ServerName is the node it means
-	Control     bool
+	NodeID      string // also the first DNS name, so that a TLS client can ask for this node
+	Control     bool   // adds ControlName
 	Now         time.Time
 	ValidSince  time.Time // an earlier time from which it is valid; zero: Now
 }
@@ -75,17 +79,24 @@ type NodeTemplate struct {
 func IssueNode(
 	authority Authority, caKey ed25519.PrivateKey, csr *x509.CertificateRequest, t NodeTemplate,
 ) (*x509.Certificate, error) {
+	if t.NodeID == ControlName {
+		return nil, fault.New(fault.Invalid, "node id %s is reserved", t.NodeID)
+	}
+
 	id := ID{TrustDomain: t.TrustDomain, Kind: KindNode, Region: t.Region, Node: t.NodeID}
+	dnsNames := []string{t.NodeID}
 	if t.Control {
 		id.Kind = KindControl
+		dnsNames = append(dnsNames, ControlName)
 	}
+
 	since := t.Now
 	if !t.ValidSince.IsZero() {
 		since = earlier(since, t.ValidSince)
 	}
 	return issue(authority, caKey, csr, id, &x509.Certificate{
 		Subject:     pkix.Name{CommonName: t.NodeID},
-		DNSNames:    []string{t.NodeID},
+		DNSNames:    dnsNames,
 		NotBefore:   since.Add(-BackDate),
 		NotAfter:    t.Now.Add(NodeCertLife),
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth, x509.ExtKeyUsageServerAuth},
@@ -104,9 +115,16 @@ type AdminTemplate struct {
 func IssueAdmin(
 	authority Authority, caKey ed25519.PrivateKey, csr *x509.CertificateRequest, t AdminTemplate,
 ) (*x509.Certificate, error) {
+	// OpenSSL matches host names against the common name of a certificate without DNS names. The key usage
+	// already rules out a server, but not every client checks it.
+	commonName := t.Name
+	if commonName == ControlName {
+		commonName = "admin/" + t.Name
+	}
+
 	return issue(authority, caKey, csr, ID{TrustDomain: t.TrustDomain, Kind: KindAdmin, Name: t.Name},
 		&x509.Certificate{
-			Subject:     pkix.Name{CommonName: t.Name},
+			Subject:     pkix.Name{CommonName: commonName},
 			NotBefore:   t.Now.Add(-BackDate),
 			NotAfter:    cmp.Or(t.NotAfter, t.Now.Add(AdminLife)),
 			ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},

@@ -66,6 +66,7 @@ type Membership struct {
 	Config
 
 	answered    atomic.Pointer[time.Time] // when the leader last answered a report; nil: never
+	streams     atomic.Uint64             // how many report streams a leader has answered
 	leaderClock atomic.Pointer[txn.Clock] // nil: not known
 	expired     chan struct{}             // has room for one: the leader says that this node has expired
 

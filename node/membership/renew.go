@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/x509"
 	"math/rand/v2"
+	"slices"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -51,6 +52,9 @@ func (m *Membership) keepRenewing(ctx context.Context, notBefore time.Time) erro
 	// The active authority of the view before the last renewal. A certificate of another one is then newer than
 	// the view, and must not be renewed again and again.
 	renewedUnder := ""
+	// A leader of 0.5 issues certificates without the shared name. Upgrading or replacing the leader starts a new
+	// report stream, so it is enough to ask for the name once for each stream.
+	var renewedInStream uint64
 	for {
 		changed := m.Source.Changed()
 		active, outdated := m.outdated()
@@ -71,6 +75,10 @@ func (m *Membership) keepRenewing(ctx context.Context, notBefore time.Time) erro
 		if !renewBy.IsZero() {
 			left = min(left, renewBy.Sub(now))
 		}
+		stream := m.streams.Load()
+		if stream != renewedInStream && lacksControlName(m.Presented.Certificate().Leaf) {
+			left = 0
+		}
 		left = max(left, notBefore.Sub(now))
 		select {
 		case <-ctx.Done():
@@ -89,13 +97,19 @@ func (m *Membership) keepRenewing(ctx context.Context, notBefore time.Time) erro
 		plan, expired = planRenewal(m.Presented.Certificate().Leaf), false
 		if pause == 0 {
 			plan.accept(m.leaderTime())
-			renewedUnder = active
+			renewedUnder, renewedInStream = active, stream
 		}
 		if !plan.fits(m.leaderTime()) {
 			pause = max(pause, renewRetry)
 		}
 		notBefore, quiet = m.Now().Add(pause), m.Now().Add(renewRetry)
 	}
+}
+
+// lacksControlName reports whether leaf is a control node's certificate without the shared name.
+func lacksControlName(leaf *x509.Certificate) bool {
+	id, err := keyring.ParseID(leaf)
+	return err == nil && id.Kind == keyring.KindControl && !slices.Contains(leaf.DNSNames, keyring.ControlName)
 }
 
 // leaderTime is what the clock shows by which certificates are issued.

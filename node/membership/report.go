@@ -2,6 +2,7 @@ package membership
 
 import (
 	"context"
+	"sync"
 	"time"
 
 	"google.golang.org/grpc"
@@ -71,6 +72,7 @@ func (m *Membership) reportTo(
 	ctx context.Context, c iapmeshv1.MeshServiceClient, found func(), o ...grpc.CallOption,
 ) error {
 	var saved time.Time
+	countStream := sync.OnceFunc(func() { m.streams.Add(1) })
 	return report.Reporter{
 		Describe: m.Describe, Changed: m.Source.Changed, Leader: m.knownLeader, Nodes: m.meshSize, Now: m.Now,
 		Control: m.isControl(), Patience: m.Leader.Patience,
@@ -78,6 +80,7 @@ func (m *Membership) reportTo(
 			m.lastReport.Store(whole)
 			m.accept(asked, resp)
 			found()
+			countStream()
 			if time.Since(saved) >= saveFreshEvery {
 				saved = time.Now()
 				wait.Signal(m.fresh)
