@@ -75,13 +75,7 @@ func (s *opsServer) Run(ctx context.Context) error {
 func (a *assembly) serveOps(ctx context.Context) error {
 	a.registry.MustRegister(append(newNodeMetrics(a), a.problemMetrics()...)...)
 	server, err := listenOps(ctx, a.config.Listen, func() (why, warnings []string) {
-		if ctx.Err() != nil { // it still serves, so that load balancers can notice
-			return []string{"this node is stopping"}, nil
-		}
-		if err := a.disks.trouble(); err != nil { // first: other checks may wait for the disk
-			return []string{err.Error()}, nil
-		}
-		return a.unready(), a.warnings()
+		return a.readiness(ctx)
 	}, promhttp.HandlerFor(a.registry, promhttp.HandlerOpts{}))
 	if err != nil {
 		return err
@@ -91,6 +85,18 @@ func (a *assembly) serveOps(ctx context.Context) error {
 	}
 	a.base = append(a.base, part{"ops", server.Run})
 	return nil
+}
+
+// readiness is the source of both /readyz and the gRPC health service. The node is ready if why is empty. ctx
+// ends when the node is told to stop.
+func (a *assembly) readiness(ctx context.Context) (why, warnings []string) {
+	if ctx.Err() != nil { // it still serves, so that load balancers can notice
+		return []string{"this node is stopping"}, nil
+	}
+	if err := a.disks.trouble(); err != nil { // first: other checks may wait for the disk
+		return []string{err.Error()}, nil
+	}
+	return a.unready(), a.warnings()
 }
 
 // unready says why the node should get no traffic: empty if it should.

@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/health"
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/reflection"
@@ -18,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/grants"
+	"github.com/iapmesh/iapmesh/node/internal/readiness"
 	"github.com/iapmesh/iapmesh/node/internal/webhook"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -30,7 +30,7 @@ const (
 )
 
 // serveMesh puts the services on the mesh port. Nodes and administrators have a protocol each.
-func (a *assembly) serveMesh(context.Context) error {
+func (a *assembly) serveMesh(ctx context.Context) error {
 	nodes, err := a.port.Listen(peer.ProtoMesh, peer.AnyNode)
 	if err != nil {
 		return err
@@ -86,6 +86,7 @@ func (a *assembly) serveMesh(context.Context) error {
 		iapmeshv1.RegisterGrantServiceServer(nodeServer, mesh)
 		iapmeshv1.RegisterReadingServiceServer(nodeServer, readingsForAggregators{assembly: a})
 		iapmeshv1.RegisterConsentServiceServer(nodeServer, mesh)
+		a.relayStatus(nodeServer)
 	}
 	iapmeshv1.RegisterReachabilityServiceServer(nodeServer, a.newProber())
 	a.serveDoctor(nodeServer, adminServer)
@@ -101,8 +102,10 @@ func (a *assembly) serveMesh(context.Context) error {
 	if err := a.serveConsoles(adminServer); err != nil {
 		return err
 	}
-	states := health.NewServer()
-	healthv1.RegisterHealthServer(adminServer, states)
+	healthv1.RegisterHealthServer(adminServer, readiness.NewServer(func() bool {
+		why, _ := a.readiness(ctx)
+		return len(why) == 0
+	}))
 	reflection.Register(compat.Server{Server: adminServer})
 	a.front = append(a.front,
 		part{"node services", serveGRPC(nodeServer, nodes)},

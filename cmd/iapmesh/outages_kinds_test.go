@@ -42,6 +42,7 @@ var kindsWithoutOutage = map[string]noOutage{
 	"node_role":           {onlyCopies, "TestOnlyTheRoleAggregatorIsAdded"},
 	"engine":              {onlyChanges, "TestMeshMovesToEtcdAndBack"},
 	"etcd":                {onlyChanges, "TestOutages"},
+	"no_leader":           {onlyChanges, "TestStatusOverGRPCFollowsFailover"},
 	"node_unreached":      {onlyChanges, "TestOutages"},
 	"audit_copies":        {onlyCopies, "TestNoRecordIsLostWithTheDiskOfAnAggregator"},
 	"audit_bucket":        {onlyCopies, "TestBucketHasTheLogAndItsOutageRefusesNoUser"},

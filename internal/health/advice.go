@@ -154,6 +154,9 @@ var advice = map[iapmeshv1.WarningKind]Advice{ // never written
 	iapmeshv1.WarningKind_WARNING_KIND_DISK: {"The disk on %s will soon be full",
 		"When it is full, the node rejects user requests or stops accepting " +
 			"audit records.", "free up space, or expand the disk.", false},
+	iapmeshv1.WarningKind_WARNING_KIND_NO_LEADER: {"%s cannot reach a leader",
+		"Proxies keep serving, but changes need a leader.",
+		"start the control nodes that are down, and check the network between them.", true},
 	iapmeshv1.WarningKind_WARNING_KIND_OUTBOX: {"The outbox on %s is full",
 		"The proxy refuses new sign-ins. Existing sessions and sign-outs work.",
 		"if the warning persists, check the proxy's log to see why the leader is not accepting the entries.", true},

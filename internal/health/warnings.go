@@ -26,7 +26,7 @@ func Answers(n *iapmeshv1.NodeStatus) bool {
 
 // Complete adds to the status of a leader of 0.2 the warnings that later leaders add by themselves.
 func Complete(s *iapmeshv1.Status) {
-	if s != nil && s.Compatibility == nil {
+	if s != nil && s.Compatibility == nil && !s.WithoutLeader {
 		AddOutages(s, false)
 	}
 }

@@ -291,6 +291,7 @@ var mayImport = map[string][]string{
 	},
 	"node/internal/quietlog":     {},
 	"node/internal/reachability": {"internal/health", "keyring", fault, proto},
+	"node/internal/readiness":    {},
 	"node/internal/recording":    {"audit", "node/internal/gate", fault},
 	"node/internal/report":       {fault, proto},
 	"node/internal/repost":       {"internal/ratelimit", "node/page", fault},
@@ -322,6 +323,9 @@ var mayImport = map[string][]string{
 		"audit", "audit/collect", "cluster/leaderclient", "cluster/peer", "cluster/raftstore", "cluster/store",
 		"internal/action", "internal/auditread", "internal/backup", "keyring", "node/control",
 		"node/control/txn", "node/identity", "node/state", fault, proto,
+	},
+	"node/internal/statusrelay": {
+		"cluster/peer", "internal/health", "keyring", "node/control/txn", "node/state", fault, proto,
 	},
 	"node/membership": {
 		"audit", "audit/collect", "audit/spool", "cluster/enroll", "cluster/leaderclient", "cluster/peer",
@@ -371,6 +375,7 @@ var mayImport = map[string][]string{
 
 	// Layer: assembly.
 	"node": {
+		"node/internal/readiness", "node/internal/statusrelay",
 		"node/internal/traffic",
 		"internal/fileaccess", "node/internal/adminsession", "node/internal/expiry",
 		"node/internal/directory", "node/internal/optional", "node/internal/searchlog",

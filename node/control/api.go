@@ -167,6 +167,12 @@ func everyNodeAnswers(method string) bool {
 		!strings.HasPrefix(method, "/iapmesh.") // health and reflection
 }
 
+// handlerChecksLeader reports whether a call's need for the leader depends on its request.
+func handlerChecksLeader(method string) bool {
+	return method == iapmeshv1.ClusterService_GetStatus_FullMethodName ||
+		method == iapmeshv1.ClusterService_WatchStatus_FullMethodName
+}
+
 // authorize returns the caller if they may make the call now. req is nil for a stream.
 func (a *Administrators) authorize(ctx context.Context, method string, req any) (Administrator, error) {
 	by, err := a.Caller(ctx)
@@ -198,7 +204,7 @@ func (a *Administrators) check(call context.Context, method string, req any) (co
 		})
 	}
 
-	if !everyNodeAnswers(method) {
+	if !everyNodeAnswers(method) && !handlerChecksLeader(method) {
 		if _, err := a.Controller.RequireLeader(); err != nil {
 			return nil, err
 		}

@@ -69,7 +69,7 @@ func limitOf(call string) (limit callLimit, known bool) {
 		return callLimit{}, true
 	case "CheckNode", "CheckNetwork", "ProbeControlNodes": // control nodes alone may; they write nothing
 		return callLimit{}, true
-	case "ListNodeConnections", "EndNodeConnection", "GetNodeTraffic": // the same
+	case "ListNodeConnections", "EndNodeConnection", "GetNodeTraffic", "GetStatus": // the same
 		return callLimit{}, true
 	case "CommitDenial", "Deny": // each needs an administrator's signature, and writes once
 		return callLimit{}, true

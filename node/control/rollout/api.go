@@ -2,11 +2,13 @@ package rollout
 
 import (
 	"context"
+	"errors"
 	"time"
 
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/internal/wait"
+	"github.com/iapmesh/iapmesh/node/control/txn"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -25,12 +27,21 @@ type server struct {
 func (s *server) GetStatus(
 	ctx context.Context, req *iapmeshv1.GetStatusRequest,
 ) (*iapmeshv1.GetStatusResponse, error) {
-	status, err := s.StatusFor(ctx, req)
+	status, err := s.status(ctx, req)
 	if err != nil {
 		return nil, err
 	}
 	s.refresh()
 	return &iapmeshv1.GetStatusResponse{Status: status}, nil
+}
+
+// status answers as the leader if this node leads, and otherwise as a follower.
+func (s *server) status(ctx context.Context, req *iapmeshv1.GetStatusRequest) (*iapmeshv1.Status, error) {
+	status, err := s.StatusFor(ctx, req)
+	if notLeader, ok := errors.AsType[*txn.NotLeaderError](err); ok && s.FollowerStatus != nil {
+		return s.FollowerStatus(ctx, req, notLeader)
+	}
+	return status, err
 }
 
 // minInterval bounds how often a watcher gets the status.
@@ -46,7 +57,7 @@ func (s *server) WatchStatus(
 		interval = max(req.Interval.AsDuration(), minInterval)
 	}
 	for range wait.NowAndTicks(ctx, interval) {
-		status, err := s.StatusFor(ctx, req.Status)
+		status, err := s.status(ctx, req.Status)
 		if err != nil {
 			return err
 		}

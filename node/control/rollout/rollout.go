@@ -49,6 +49,10 @@ type Tracker struct {
 	Silent func(*state.View) []*iapmeshv1.Warning
 	// Leaving says by id when silent nodes leave by their key's rule, or why they do not; nil: nobody does.
 	Leaving func(*state.View) map[string]string
+	// FollowerStatus handles status requests while this node is not the leader. If nil, they are refused.
+	FollowerStatus func(
+		context.Context, *iapmeshv1.GetStatusRequest, *txn.NotLeaderError,
+	) (*iapmeshv1.Status, error)
 
 	engine   func(context.Context) *iapmeshv1.EngineStatus
 	started  time.Time

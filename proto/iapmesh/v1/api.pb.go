@@ -89,9 +89,13 @@ type GetStatusRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Like omit_gone. If more than 50 nodes are left, also sum them up in Status.regions, and leave out the proxies
 	// that have no other role, answer, are up to date and report no failure.
-	Summary       bool   `protobuf:"varint,1,opt,name=summary,proto3" json:"summary,omitempty"`
-	Region        string `protobuf:"bytes,2,opt,name=region,proto3" json:"region,omitempty"`                      // with summary: list the proxies of this region all the same
-	OmitGone      bool   `protobuf:"varint,3,opt,name=omit_gone,json=omitGone,proto3" json:"omit_gone,omitempty"` // leave out the nodes that have left or were revoked, and merge the warnings about many dead proxies in a mesh of any size
+	Summary  bool   `protobuf:"varint,1,opt,name=summary,proto3" json:"summary,omitempty"`
+	Region   string `protobuf:"bytes,2,opt,name=region,proto3" json:"region,omitempty"`                      // with summary: list the proxies of this region all the same
+	OmitGone bool   `protobuf:"varint,3,opt,name=omit_gone,json=omitGone,proto3" json:"omit_gone,omitempty"` // leave out the nodes that have left or were revoked, and merge the warnings about many dead proxies in a mesh of any size
+	// Lets any control node answer. A follower fetches the status from the leader. A control node that cannot reach a leader
+	// answers from its own state and sets Status.without_leader, which the caller must check. A follower still returns
+	// UNAVAILABLE if it lags behind the leader, or if either node runs 0.5 or earlier.
+	AnyNode       bool `protobuf:"varint,4,opt,name=any_node,json=anyNode,proto3" json:"any_node,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -147,6 +151,13 @@ func (x *GetStatusRequest) GetOmitGone() bool {
 	return false
 }
 
+func (x *GetStatusRequest) GetAnyNode() bool {
+	if x != nil {
+		return x.AnyNode
+	}
+	return false
+}
+
 type GetStatusResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Status        *Status                `protobuf:"bytes,1,opt,name=status,proto3" json:"status,omitempty"`
@@ -194,7 +205,7 @@ func (x *GetStatusResponse) GetStatus() *Status {
 type WatchStatusRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Interval      *durationpb.Duration   `protobuf:"bytes,1,opt,name=interval,proto3" json:"interval,omitempty"` // default 1 s
-	Status        *GetStatusRequest      `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`     // which nodes to list
+	Status        *GetStatusRequest      `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`     // applies to each message, as in GetStatus
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -287,7 +298,7 @@ func (x *WatchStatusResponse) GetStatus() *Status {
 	return nil
 }
 
-// Status is the mesh as the leader sees it.
+// Status is the mesh as the leader sees it, unless without_leader is set.
 type Status struct {
 	state              protoimpl.MessageState `protogen:"open.v1"`
 	MeshId             string                 `protobuf:"bytes,1,opt,name=mesh_id,json=meshId,proto3" json:"mesh_id,omitempty"`
@@ -295,18 +306,25 @@ type Status struct {
 	Leader             string                 `protobuf:"bytes,3,opt,name=leader,proto3" json:"leader,omitempty"` // node id
 	Term               uint64                 `protobuf:"varint,4,opt,name=term,proto3" json:"term,omitempty"`
 	Revision           *Revision              `protobuf:"bytes,5,opt,name=revision,proto3" json:"revision,omitempty"`
-	Nodes              []*NodeStatus          `protobuf:"bytes,6,rep,name=nodes,proto3" json:"nodes,omitempty"` // by region, name
-	AnsweredBy         string                 `protobuf:"bytes,7,opt,name=answered_by,json=answeredBy,proto3" json:"answered_by,omitempty"`
+	Nodes              []*NodeStatus          `protobuf:"bytes,6,rep,name=nodes,proto3" json:"nodes,omitempty"`                             // by region, name
+	AnsweredBy         string                 `protobuf:"bytes,7,opt,name=answered_by,json=answeredBy,proto3" json:"answered_by,omitempty"` // the ID of the node that the caller reached
 	At                 *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=at,proto3" json:"at,omitempty"`
 	ManifestDigest     []byte                 `protobuf:"bytes,9,opt,name=manifest_digest,json=manifestDigest,proto3" json:"manifest_digest,omitempty"`
 	Warnings           []*Warning             `protobuf:"bytes,10,rep,name=warnings,proto3" json:"warnings,omitempty"` // what of the mesh as a whole wants an operator's eye
 	Engine             *EngineStatus          `protobuf:"bytes,11,opt,name=engine,proto3" json:"engine,omitempty"`
-	Compatibility      *Compatibility         `protobuf:"bytes,12,opt,name=compatibility,proto3" json:"compatibility,omitempty"`                                     // unset: the leader is of 0.2
+	Compatibility      *Compatibility         `protobuf:"bytes,12,opt,name=compatibility,proto3" json:"compatibility,omitempty"`                                     // unset if the leader runs 0.2, or with without_leader
 	AnsweringUpstreams []byte                 `protobuf:"bytes,13,opt,name=answering_upstreams,json=answeringUpstreams,proto3" json:"answering_upstreams,omitempty"` // those of all live nodes, in the form of NodeReport.answering_upstreams
 	Regions            []*RegionStatus        `protobuf:"bytes,14,rep,name=regions,proto3" json:"regions,omitempty"`                                                 // by name; only in the summary of a large mesh
 	NodesGone          uint32                 `protobuf:"varint,15,opt,name=nodes_gone,json=nodesGone,proto3" json:"nodes_gone,omitempty"`                           // how many nodes were left out because they have left or were revoked
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// The answering node could not reach a leader, so this status is partial and may be stale. Only a request with any_node
+	// gets such a status. It has a single warning, of kind NO_LEADER. Each of nodes has only its node field, and each of regions
+	// only name and nodes. The fields leader, term, engine, compatibility and answering_upstreams are unset. Unset means unknown:
+	// for example, a node without live may be running.
+	WithoutLeader bool `protobuf:"varint,16,opt,name=without_leader,json=withoutLeader,proto3" json:"without_leader,omitempty"`
+	// With without_leader, how long ago the answering node last knew its state to be current. Unset if unknown.
+	ViewAge       *durationpb.Duration `protobuf:"bytes,17,opt,name=view_age,json=viewAge,proto3" json:"view_age,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Status) Reset() {
@@ -442,6 +460,20 @@ func (x *Status) GetNodesGone() uint32 {
 		return x.NodesGone
 	}
 	return 0
+}
+
+func (x *Status) GetWithoutLeader() bool {
+	if x != nil {
+		return x.WithoutLeader
+	}
+	return false
+}
+
+func (x *Status) GetViewAge() *durationpb.Duration {
+	if x != nil {
+		return x.ViewAge
+	}
+	return nil
 }
 
 // RegionStatus sums up the nodes of a region that have neither left nor were revoked.
@@ -4372,18 +4404,19 @@ var File_iapmesh_v1_api_proto protoreflect.FileDescriptor
 const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\n" +
 	"\x14iapmesh/v1/api.proto\x12\n" +
-	"iapmesh.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eiapmesh/v1/admin_session.proto\x1a\x17iapmesh/v1/denial.proto\x1a\x18iapmesh/v1/lineage.proto\x1a\x15iapmesh/v1/mesh.proto\x1a\x16iapmesh/v1/state.proto\x1a\x18iapmesh/v1/warning.proto\"a\n" +
+	"iapmesh.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eiapmesh/v1/admin_session.proto\x1a\x17iapmesh/v1/denial.proto\x1a\x18iapmesh/v1/lineage.proto\x1a\x15iapmesh/v1/mesh.proto\x1a\x16iapmesh/v1/state.proto\x1a\x18iapmesh/v1/warning.proto\"|\n" +
 	"\x10GetStatusRequest\x12\x18\n" +
 	"\asummary\x18\x01 \x01(\bR\asummary\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\tR\x06region\x12\x1b\n" +
-	"\tomit_gone\x18\x03 \x01(\bR\bomitGone\"?\n" +
+	"\tomit_gone\x18\x03 \x01(\bR\bomitGone\x12\x19\n" +
+	"\bany_node\x18\x04 \x01(\bR\aanyNode\"?\n" +
 	"\x11GetStatusResponse\x12*\n" +
 	"\x06status\x18\x01 \x01(\v2\x12.iapmesh.v1.StatusR\x06status\"\x81\x01\n" +
 	"\x12WatchStatusRequest\x125\n" +
 	"\binterval\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\binterval\x124\n" +
 	"\x06status\x18\x02 \x01(\v2\x1c.iapmesh.v1.GetStatusRequestR\x06status\"A\n" +
 	"\x13WatchStatusResponse\x12*\n" +
-	"\x06status\x18\x01 \x01(\v2\x12.iapmesh.v1.StatusR\x06status\"\xee\x04\n" +
+	"\x06status\x18\x01 \x01(\v2\x12.iapmesh.v1.StatusR\x06status\"\xcb\x05\n" +
 	"\x06Status\x12\x17\n" +
 	"\amesh_id\x18\x01 \x01(\tR\x06meshId\x12!\n" +
 	"\ftrust_domain\x18\x02 \x01(\tR\vtrustDomain\x12\x16\n" +
@@ -4402,7 +4435,9 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\x13answering_upstreams\x18\r \x01(\fR\x12answeringUpstreams\x122\n" +
 	"\aregions\x18\x0e \x03(\v2\x18.iapmesh.v1.RegionStatusR\aregions\x12\x1d\n" +
 	"\n" +
-	"nodes_gone\x18\x0f \x01(\rR\tnodesGone\"\xf8\x01\n" +
+	"nodes_gone\x18\x0f \x01(\rR\tnodesGone\x12%\n" +
+	"\x0ewithout_leader\x18\x10 \x01(\bR\rwithoutLeader\x124\n" +
+	"\bview_age\x18\x11 \x01(\v2\x19.google.protobuf.DurationR\aviewAge\"\xf8\x01\n" +
 	"\fRegionStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05nodes\x18\x02 \x01(\rR\x05nodes\x12\x16\n" +
@@ -4874,155 +4909,156 @@ var file_iapmesh_v1_api_proto_depIdxs = []int32{
 	8,   // 8: iapmesh.v1.Status.engine:type_name -> iapmesh.v1.EngineStatus
 	7,   // 9: iapmesh.v1.Status.compatibility:type_name -> iapmesh.v1.Compatibility
 	6,   // 10: iapmesh.v1.Status.regions:type_name -> iapmesh.v1.RegionStatus
-	77,  // 11: iapmesh.v1.NodeStatus.node:type_name -> iapmesh.v1.Node
-	78,  // 12: iapmesh.v1.NodeStatus.report:type_name -> iapmesh.v1.NodeReport
-	75,  // 13: iapmesh.v1.NodeStatus.reported_at:type_name -> google.protobuf.Timestamp
-	12,  // 14: iapmesh.v1.ListMembersResponse.members:type_name -> iapmesh.v1.Member
-	79,  // 15: iapmesh.v1.Member.roles:type_name -> iapmesh.v1.Role
-	74,  // 16: iapmesh.v1.WatchRolloutRequest.revision:type_name -> iapmesh.v1.Revision
-	15,  // 17: iapmesh.v1.WatchRolloutResponse.rollout:type_name -> iapmesh.v1.Rollout
-	74,  // 18: iapmesh.v1.Rollout.revision:type_name -> iapmesh.v1.Revision
-	16,  // 19: iapmesh.v1.Rollout.behind:type_name -> iapmesh.v1.NodeBehind
-	16,  // 20: iapmesh.v1.Rollout.unconfirmed:type_name -> iapmesh.v1.NodeBehind
-	75,  // 21: iapmesh.v1.NodeBehind.since:type_name -> google.protobuf.Timestamp
-	75,  // 22: iapmesh.v1.NodeBehind.last_contact:type_name -> google.protobuf.Timestamp
-	79,  // 23: iapmesh.v1.IssueKeyRequest.grants:type_name -> iapmesh.v1.Role
-	75,  // 24: iapmesh.v1.IssueKeyRequest.not_before:type_name -> google.protobuf.Timestamp
-	73,  // 25: iapmesh.v1.IssueKeyRequest.ttl:type_name -> google.protobuf.Duration
-	73,  // 26: iapmesh.v1.IssueKeyRequest.rotate_every:type_name -> google.protobuf.Duration
-	73,  // 27: iapmesh.v1.IssueKeyRequest.rotate_grace:type_name -> google.protobuf.Duration
-	73,  // 28: iapmesh.v1.IssueKeyRequest.replace_after:type_name -> google.protobuf.Duration
-	73,  // 29: iapmesh.v1.IssueKeyRequest.leave_after:type_name -> google.protobuf.Duration
-	80,  // 30: iapmesh.v1.IssueKeyRequest.token_rule:type_name -> iapmesh.v1.TokenRule
-	81,  // 31: iapmesh.v1.IssueKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	15,  // 32: iapmesh.v1.IssueKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	81,  // 33: iapmesh.v1.ListKeysResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
-	81,  // 34: iapmesh.v1.GetKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	77,  // 35: iapmesh.v1.GetKeyResponse.nodes:type_name -> iapmesh.v1.Node
-	73,  // 36: iapmesh.v1.RotateKeyRequest.grace:type_name -> google.protobuf.Duration
-	73,  // 37: iapmesh.v1.RotateKeyRequest.ttl:type_name -> google.protobuf.Duration
-	81,  // 38: iapmesh.v1.RotateKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
-	81,  // 39: iapmesh.v1.RotateKeyResponse.successor:type_name -> iapmesh.v1.ProvisioningKey
-	15,  // 40: iapmesh.v1.RotateKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	82,  // 41: iapmesh.v1.RevokeKeyRequest.cascade:type_name -> iapmesh.v1.Cascade
-	81,  // 42: iapmesh.v1.RevokeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	15,  // 43: iapmesh.v1.RevokeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	83,  // 44: iapmesh.v1.RevokeKeyResponse.blast:type_name -> iapmesh.v1.BlastRadius
-	81,  // 45: iapmesh.v1.RevokeKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
-	81,  // 46: iapmesh.v1.SuspendKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	15,  // 47: iapmesh.v1.SuspendKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	81,  // 48: iapmesh.v1.SuspendKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
-	81,  // 49: iapmesh.v1.ResumeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	15,  // 50: iapmesh.v1.ResumeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	81,  // 51: iapmesh.v1.ResumeKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
-	81,  // 52: iapmesh.v1.ApproveKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	81,  // 53: iapmesh.v1.ApproveKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
-	15,  // 54: iapmesh.v1.ApproveKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	35,  // 55: iapmesh.v1.ListSigningKeysResponse.keys:type_name -> iapmesh.v1.SigningKeyStatus
-	84,  // 56: iapmesh.v1.SigningKeyStatus.key:type_name -> iapmesh.v1.SigningKey
-	15,  // 57: iapmesh.v1.SigningKeyStatus.rollout:type_name -> iapmesh.v1.Rollout
-	74,  // 58: iapmesh.v1.SigningKeyStatus.revision:type_name -> iapmesh.v1.Revision
-	85,  // 59: iapmesh.v1.RotateSigningKeysRequest.kind:type_name -> iapmesh.v1.SigningKeyKind
-	15,  // 60: iapmesh.v1.RotateSigningKeysResponse.rollout:type_name -> iapmesh.v1.Rollout
-	86,  // 61: iapmesh.v1.ApplyRequest.resources:type_name -> iapmesh.v1.Resource
-	69,  // 62: iapmesh.v1.ApplyRequest.base:type_name -> iapmesh.v1.ApplyRequest.BaseEntry
-	70,  // 63: iapmesh.v1.ApplyRequest.exports:type_name -> iapmesh.v1.ApplyRequest.ExportsEntry
-	71,  // 64: iapmesh.v1.ApplyRequest.owners:type_name -> iapmesh.v1.ApplyRequest.OwnersEntry
-	40,  // 65: iapmesh.v1.ApplyResponse.changes:type_name -> iapmesh.v1.ResourceChange
-	15,  // 66: iapmesh.v1.ApplyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	75,  // 67: iapmesh.v1.GetResourcesRequest.at:type_name -> google.protobuf.Timestamp
-	86,  // 68: iapmesh.v1.GetResourcesResponse.resources:type_name -> iapmesh.v1.Resource
-	72,  // 69: iapmesh.v1.GetResourcesResponse.hashes:type_name -> iapmesh.v1.GetResourcesResponse.HashesEntry
-	87,  // 70: iapmesh.v1.GetResourcesResponse.manifest:type_name -> iapmesh.v1.Manifest
-	75,  // 71: iapmesh.v1.GetResourcesResponse.replaced_at:type_name -> google.protobuf.Timestamp
-	15,  // 72: iapmesh.v1.DeleteResourceResponse.rollout:type_name -> iapmesh.v1.Rollout
-	15,  // 73: iapmesh.v1.SetSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	15,  // 74: iapmesh.v1.DeleteSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	88,  // 75: iapmesh.v1.SetRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
-	15,  // 76: iapmesh.v1.SetRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	88,  // 77: iapmesh.v1.DeleteRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
-	15,  // 78: iapmesh.v1.DeleteRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	0,   // 79: iapmesh.v1.RevokeRequest.target:type_name -> iapmesh.v1.RevokeTarget
-	89,  // 80: iapmesh.v1.RevokeRequest.addresses:type_name -> iapmesh.v1.BlockedAddress
-	15,  // 81: iapmesh.v1.RevokeResponse.rollout:type_name -> iapmesh.v1.Rollout
-	88,  // 82: iapmesh.v1.RevokeResponse.region_secrets:type_name -> iapmesh.v1.RegionSecret
-	89,  // 83: iapmesh.v1.RevokeResponse.addresses:type_name -> iapmesh.v1.BlockedAddress
-	55,  // 84: iapmesh.v1.RevokeResponse.ended:type_name -> iapmesh.v1.EndedSessions
-	58,  // 85: iapmesh.v1.ListRevocationsResponse.revocations:type_name -> iapmesh.v1.RevocationStatus
-	90,  // 86: iapmesh.v1.RevocationStatus.revocation:type_name -> iapmesh.v1.Revocation
-	74,  // 87: iapmesh.v1.RevocationStatus.revision:type_name -> iapmesh.v1.Revision
-	91,  // 88: iapmesh.v1.LiftRevocationRequest.kind:type_name -> iapmesh.v1.RevocationKind
-	15,  // 89: iapmesh.v1.LiftRevocationResponse.rollout:type_name -> iapmesh.v1.Rollout
-	92,  // 90: iapmesh.v1.IssueAdminRequest.role:type_name -> iapmesh.v1.AdminRole
-	93,  // 91: iapmesh.v1.IssueAdminResponse.admin:type_name -> iapmesh.v1.Admin
-	15,  // 92: iapmesh.v1.IssueAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
-	93,  // 93: iapmesh.v1.ListAdminsResponse.admins:type_name -> iapmesh.v1.Admin
-	94,  // 94: iapmesh.v1.ListAdminsResponse.sessions:type_name -> iapmesh.v1.AdminSession
-	93,  // 95: iapmesh.v1.RevokeAdminResponse.admin:type_name -> iapmesh.v1.Admin
-	15,  // 96: iapmesh.v1.RevokeAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
-	1,   // 97: iapmesh.v1.ClusterService.GetStatus:input_type -> iapmesh.v1.GetStatusRequest
-	3,   // 98: iapmesh.v1.ClusterService.WatchStatus:input_type -> iapmesh.v1.WatchStatusRequest
-	10,  // 99: iapmesh.v1.ClusterService.ListMembers:input_type -> iapmesh.v1.ListMembersRequest
-	13,  // 100: iapmesh.v1.ClusterService.WatchRollout:input_type -> iapmesh.v1.WatchRolloutRequest
-	17,  // 101: iapmesh.v1.KeyService.IssueKey:input_type -> iapmesh.v1.IssueKeyRequest
-	19,  // 102: iapmesh.v1.KeyService.ListKeys:input_type -> iapmesh.v1.ListKeysRequest
-	21,  // 103: iapmesh.v1.KeyService.GetKey:input_type -> iapmesh.v1.GetKeyRequest
-	23,  // 104: iapmesh.v1.KeyService.RotateKey:input_type -> iapmesh.v1.RotateKeyRequest
-	25,  // 105: iapmesh.v1.KeyService.RevokeKey:input_type -> iapmesh.v1.RevokeKeyRequest
-	27,  // 106: iapmesh.v1.KeyService.SuspendKey:input_type -> iapmesh.v1.SuspendKeyRequest
-	29,  // 107: iapmesh.v1.KeyService.ResumeKey:input_type -> iapmesh.v1.ResumeKeyRequest
-	31,  // 108: iapmesh.v1.KeyService.ApproveKey:input_type -> iapmesh.v1.ApproveKeyRequest
-	33,  // 109: iapmesh.v1.KeyService.ListSigningKeys:input_type -> iapmesh.v1.ListSigningKeysRequest
-	36,  // 110: iapmesh.v1.KeyService.RotateSigningKeys:input_type -> iapmesh.v1.RotateSigningKeysRequest
-	38,  // 111: iapmesh.v1.ConfigService.Apply:input_type -> iapmesh.v1.ApplyRequest
-	41,  // 112: iapmesh.v1.ConfigService.GetResources:input_type -> iapmesh.v1.GetResourcesRequest
-	43,  // 113: iapmesh.v1.ConfigService.DeleteResource:input_type -> iapmesh.v1.DeleteResourceRequest
-	45,  // 114: iapmesh.v1.ConfigService.SetSecret:input_type -> iapmesh.v1.SetSecretRequest
-	47,  // 115: iapmesh.v1.ConfigService.DeleteSecret:input_type -> iapmesh.v1.DeleteSecretRequest
-	49,  // 116: iapmesh.v1.RegionSecretService.SetRegionSecret:input_type -> iapmesh.v1.SetRegionSecretRequest
-	51,  // 117: iapmesh.v1.RegionSecretService.DeleteRegionSecret:input_type -> iapmesh.v1.DeleteRegionSecretRequest
-	53,  // 118: iapmesh.v1.RevocationService.Revoke:input_type -> iapmesh.v1.RevokeRequest
-	56,  // 119: iapmesh.v1.RevocationService.ListRevocations:input_type -> iapmesh.v1.ListRevocationsRequest
-	59,  // 120: iapmesh.v1.RevocationService.LiftRevocation:input_type -> iapmesh.v1.LiftRevocationRequest
-	95,  // 121: iapmesh.v1.RevocationService.Deny:input_type -> iapmesh.v1.DenyRequest
-	61,  // 122: iapmesh.v1.AdminService.RenewAdmin:input_type -> iapmesh.v1.RenewAdminRequest
-	63,  // 123: iapmesh.v1.AdminService.IssueAdmin:input_type -> iapmesh.v1.IssueAdminRequest
-	65,  // 124: iapmesh.v1.AdminService.ListAdmins:input_type -> iapmesh.v1.ListAdminsRequest
-	67,  // 125: iapmesh.v1.AdminService.RevokeAdmin:input_type -> iapmesh.v1.RevokeAdminRequest
-	2,   // 126: iapmesh.v1.ClusterService.GetStatus:output_type -> iapmesh.v1.GetStatusResponse
-	4,   // 127: iapmesh.v1.ClusterService.WatchStatus:output_type -> iapmesh.v1.WatchStatusResponse
-	11,  // 128: iapmesh.v1.ClusterService.ListMembers:output_type -> iapmesh.v1.ListMembersResponse
-	14,  // 129: iapmesh.v1.ClusterService.WatchRollout:output_type -> iapmesh.v1.WatchRolloutResponse
-	18,  // 130: iapmesh.v1.KeyService.IssueKey:output_type -> iapmesh.v1.IssueKeyResponse
-	20,  // 131: iapmesh.v1.KeyService.ListKeys:output_type -> iapmesh.v1.ListKeysResponse
-	22,  // 132: iapmesh.v1.KeyService.GetKey:output_type -> iapmesh.v1.GetKeyResponse
-	24,  // 133: iapmesh.v1.KeyService.RotateKey:output_type -> iapmesh.v1.RotateKeyResponse
-	26,  // 134: iapmesh.v1.KeyService.RevokeKey:output_type -> iapmesh.v1.RevokeKeyResponse
-	28,  // 135: iapmesh.v1.KeyService.SuspendKey:output_type -> iapmesh.v1.SuspendKeyResponse
-	30,  // 136: iapmesh.v1.KeyService.ResumeKey:output_type -> iapmesh.v1.ResumeKeyResponse
-	32,  // 137: iapmesh.v1.KeyService.ApproveKey:output_type -> iapmesh.v1.ApproveKeyResponse
-	34,  // 138: iapmesh.v1.KeyService.ListSigningKeys:output_type -> iapmesh.v1.ListSigningKeysResponse
-	37,  // 139: iapmesh.v1.KeyService.RotateSigningKeys:output_type -> iapmesh.v1.RotateSigningKeysResponse
-	39,  // 140: iapmesh.v1.ConfigService.Apply:output_type -> iapmesh.v1.ApplyResponse
-	42,  // 141: iapmesh.v1.ConfigService.GetResources:output_type -> iapmesh.v1.GetResourcesResponse
-	44,  // 142: iapmesh.v1.ConfigService.DeleteResource:output_type -> iapmesh.v1.DeleteResourceResponse
-	46,  // 143: iapmesh.v1.ConfigService.SetSecret:output_type -> iapmesh.v1.SetSecretResponse
-	48,  // 144: iapmesh.v1.ConfigService.DeleteSecret:output_type -> iapmesh.v1.DeleteSecretResponse
-	50,  // 145: iapmesh.v1.RegionSecretService.SetRegionSecret:output_type -> iapmesh.v1.SetRegionSecretResponse
-	52,  // 146: iapmesh.v1.RegionSecretService.DeleteRegionSecret:output_type -> iapmesh.v1.DeleteRegionSecretResponse
-	54,  // 147: iapmesh.v1.RevocationService.Revoke:output_type -> iapmesh.v1.RevokeResponse
-	57,  // 148: iapmesh.v1.RevocationService.ListRevocations:output_type -> iapmesh.v1.ListRevocationsResponse
-	60,  // 149: iapmesh.v1.RevocationService.LiftRevocation:output_type -> iapmesh.v1.LiftRevocationResponse
-	96,  // 150: iapmesh.v1.RevocationService.Deny:output_type -> iapmesh.v1.DenyResponse
-	62,  // 151: iapmesh.v1.AdminService.RenewAdmin:output_type -> iapmesh.v1.RenewAdminResponse
-	64,  // 152: iapmesh.v1.AdminService.IssueAdmin:output_type -> iapmesh.v1.IssueAdminResponse
-	66,  // 153: iapmesh.v1.AdminService.ListAdmins:output_type -> iapmesh.v1.ListAdminsResponse
-	68,  // 154: iapmesh.v1.AdminService.RevokeAdmin:output_type -> iapmesh.v1.RevokeAdminResponse
-	126, // [126:155] is the sub-list for method output_type
-	97,  // [97:126] is the sub-list for method input_type
-	97,  // [97:97] is the sub-list for extension type_name
-	97,  // [97:97] is the sub-list for extension extendee
-	0,   // [0:97] is the sub-list for field type_name
+	73,  // 11: iapmesh.v1.Status.view_age:type_name -> google.protobuf.Duration
+	77,  // 12: iapmesh.v1.NodeStatus.node:type_name -> iapmesh.v1.Node
+	78,  // 13: iapmesh.v1.NodeStatus.report:type_name -> iapmesh.v1.NodeReport
+	75,  // 14: iapmesh.v1.NodeStatus.reported_at:type_name -> google.protobuf.Timestamp
+	12,  // 15: iapmesh.v1.ListMembersResponse.members:type_name -> iapmesh.v1.Member
+	79,  // 16: iapmesh.v1.Member.roles:type_name -> iapmesh.v1.Role
+	74,  // 17: iapmesh.v1.WatchRolloutRequest.revision:type_name -> iapmesh.v1.Revision
+	15,  // 18: iapmesh.v1.WatchRolloutResponse.rollout:type_name -> iapmesh.v1.Rollout
+	74,  // 19: iapmesh.v1.Rollout.revision:type_name -> iapmesh.v1.Revision
+	16,  // 20: iapmesh.v1.Rollout.behind:type_name -> iapmesh.v1.NodeBehind
+	16,  // 21: iapmesh.v1.Rollout.unconfirmed:type_name -> iapmesh.v1.NodeBehind
+	75,  // 22: iapmesh.v1.NodeBehind.since:type_name -> google.protobuf.Timestamp
+	75,  // 23: iapmesh.v1.NodeBehind.last_contact:type_name -> google.protobuf.Timestamp
+	79,  // 24: iapmesh.v1.IssueKeyRequest.grants:type_name -> iapmesh.v1.Role
+	75,  // 25: iapmesh.v1.IssueKeyRequest.not_before:type_name -> google.protobuf.Timestamp
+	73,  // 26: iapmesh.v1.IssueKeyRequest.ttl:type_name -> google.protobuf.Duration
+	73,  // 27: iapmesh.v1.IssueKeyRequest.rotate_every:type_name -> google.protobuf.Duration
+	73,  // 28: iapmesh.v1.IssueKeyRequest.rotate_grace:type_name -> google.protobuf.Duration
+	73,  // 29: iapmesh.v1.IssueKeyRequest.replace_after:type_name -> google.protobuf.Duration
+	73,  // 30: iapmesh.v1.IssueKeyRequest.leave_after:type_name -> google.protobuf.Duration
+	80,  // 31: iapmesh.v1.IssueKeyRequest.token_rule:type_name -> iapmesh.v1.TokenRule
+	81,  // 32: iapmesh.v1.IssueKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	15,  // 33: iapmesh.v1.IssueKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	81,  // 34: iapmesh.v1.ListKeysResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
+	81,  // 35: iapmesh.v1.GetKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	77,  // 36: iapmesh.v1.GetKeyResponse.nodes:type_name -> iapmesh.v1.Node
+	73,  // 37: iapmesh.v1.RotateKeyRequest.grace:type_name -> google.protobuf.Duration
+	73,  // 38: iapmesh.v1.RotateKeyRequest.ttl:type_name -> google.protobuf.Duration
+	81,  // 39: iapmesh.v1.RotateKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
+	81,  // 40: iapmesh.v1.RotateKeyResponse.successor:type_name -> iapmesh.v1.ProvisioningKey
+	15,  // 41: iapmesh.v1.RotateKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	82,  // 42: iapmesh.v1.RevokeKeyRequest.cascade:type_name -> iapmesh.v1.Cascade
+	81,  // 43: iapmesh.v1.RevokeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	15,  // 44: iapmesh.v1.RevokeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	83,  // 45: iapmesh.v1.RevokeKeyResponse.blast:type_name -> iapmesh.v1.BlastRadius
+	81,  // 46: iapmesh.v1.RevokeKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
+	81,  // 47: iapmesh.v1.SuspendKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	15,  // 48: iapmesh.v1.SuspendKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	81,  // 49: iapmesh.v1.SuspendKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
+	81,  // 50: iapmesh.v1.ResumeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	15,  // 51: iapmesh.v1.ResumeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	81,  // 52: iapmesh.v1.ResumeKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
+	81,  // 53: iapmesh.v1.ApproveKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	81,  // 54: iapmesh.v1.ApproveKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
+	15,  // 55: iapmesh.v1.ApproveKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	35,  // 56: iapmesh.v1.ListSigningKeysResponse.keys:type_name -> iapmesh.v1.SigningKeyStatus
+	84,  // 57: iapmesh.v1.SigningKeyStatus.key:type_name -> iapmesh.v1.SigningKey
+	15,  // 58: iapmesh.v1.SigningKeyStatus.rollout:type_name -> iapmesh.v1.Rollout
+	74,  // 59: iapmesh.v1.SigningKeyStatus.revision:type_name -> iapmesh.v1.Revision
+	85,  // 60: iapmesh.v1.RotateSigningKeysRequest.kind:type_name -> iapmesh.v1.SigningKeyKind
+	15,  // 61: iapmesh.v1.RotateSigningKeysResponse.rollout:type_name -> iapmesh.v1.Rollout
+	86,  // 62: iapmesh.v1.ApplyRequest.resources:type_name -> iapmesh.v1.Resource
+	69,  // 63: iapmesh.v1.ApplyRequest.base:type_name -> iapmesh.v1.ApplyRequest.BaseEntry
+	70,  // 64: iapmesh.v1.ApplyRequest.exports:type_name -> iapmesh.v1.ApplyRequest.ExportsEntry
+	71,  // 65: iapmesh.v1.ApplyRequest.owners:type_name -> iapmesh.v1.ApplyRequest.OwnersEntry
+	40,  // 66: iapmesh.v1.ApplyResponse.changes:type_name -> iapmesh.v1.ResourceChange
+	15,  // 67: iapmesh.v1.ApplyResponse.rollout:type_name -> iapmesh.v1.Rollout
+	75,  // 68: iapmesh.v1.GetResourcesRequest.at:type_name -> google.protobuf.Timestamp
+	86,  // 69: iapmesh.v1.GetResourcesResponse.resources:type_name -> iapmesh.v1.Resource
+	72,  // 70: iapmesh.v1.GetResourcesResponse.hashes:type_name -> iapmesh.v1.GetResourcesResponse.HashesEntry
+	87,  // 71: iapmesh.v1.GetResourcesResponse.manifest:type_name -> iapmesh.v1.Manifest
+	75,  // 72: iapmesh.v1.GetResourcesResponse.replaced_at:type_name -> google.protobuf.Timestamp
+	15,  // 73: iapmesh.v1.DeleteResourceResponse.rollout:type_name -> iapmesh.v1.Rollout
+	15,  // 74: iapmesh.v1.SetSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	15,  // 75: iapmesh.v1.DeleteSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	88,  // 76: iapmesh.v1.SetRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
+	15,  // 77: iapmesh.v1.SetRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	88,  // 78: iapmesh.v1.DeleteRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
+	15,  // 79: iapmesh.v1.DeleteRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	0,   // 80: iapmesh.v1.RevokeRequest.target:type_name -> iapmesh.v1.RevokeTarget
+	89,  // 81: iapmesh.v1.RevokeRequest.addresses:type_name -> iapmesh.v1.BlockedAddress
+	15,  // 82: iapmesh.v1.RevokeResponse.rollout:type_name -> iapmesh.v1.Rollout
+	88,  // 83: iapmesh.v1.RevokeResponse.region_secrets:type_name -> iapmesh.v1.RegionSecret
+	89,  // 84: iapmesh.v1.RevokeResponse.addresses:type_name -> iapmesh.v1.BlockedAddress
+	55,  // 85: iapmesh.v1.RevokeResponse.ended:type_name -> iapmesh.v1.EndedSessions
+	58,  // 86: iapmesh.v1.ListRevocationsResponse.revocations:type_name -> iapmesh.v1.RevocationStatus
+	90,  // 87: iapmesh.v1.RevocationStatus.revocation:type_name -> iapmesh.v1.Revocation
+	74,  // 88: iapmesh.v1.RevocationStatus.revision:type_name -> iapmesh.v1.Revision
+	91,  // 89: iapmesh.v1.LiftRevocationRequest.kind:type_name -> iapmesh.v1.RevocationKind
+	15,  // 90: iapmesh.v1.LiftRevocationResponse.rollout:type_name -> iapmesh.v1.Rollout
+	92,  // 91: iapmesh.v1.IssueAdminRequest.role:type_name -> iapmesh.v1.AdminRole
+	93,  // 92: iapmesh.v1.IssueAdminResponse.admin:type_name -> iapmesh.v1.Admin
+	15,  // 93: iapmesh.v1.IssueAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
+	93,  // 94: iapmesh.v1.ListAdminsResponse.admins:type_name -> iapmesh.v1.Admin
+	94,  // 95: iapmesh.v1.ListAdminsResponse.sessions:type_name -> iapmesh.v1.AdminSession
+	93,  // 96: iapmesh.v1.RevokeAdminResponse.admin:type_name -> iapmesh.v1.Admin
+	15,  // 97: iapmesh.v1.RevokeAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
+	1,   // 98: iapmesh.v1.ClusterService.GetStatus:input_type -> iapmesh.v1.GetStatusRequest
+	3,   // 99: iapmesh.v1.ClusterService.WatchStatus:input_type -> iapmesh.v1.WatchStatusRequest
+	10,  // 100: iapmesh.v1.ClusterService.ListMembers:input_type -> iapmesh.v1.ListMembersRequest
+	13,  // 101: iapmesh.v1.ClusterService.WatchRollout:input_type -> iapmesh.v1.WatchRolloutRequest
+	17,  // 102: iapmesh.v1.KeyService.IssueKey:input_type -> iapmesh.v1.IssueKeyRequest
+	19,  // 103: iapmesh.v1.KeyService.ListKeys:input_type -> iapmesh.v1.ListKeysRequest
+	21,  // 104: iapmesh.v1.KeyService.GetKey:input_type -> iapmesh.v1.GetKeyRequest
+	23,  // 105: iapmesh.v1.KeyService.RotateKey:input_type -> iapmesh.v1.RotateKeyRequest
+	25,  // 106: iapmesh.v1.KeyService.RevokeKey:input_type -> iapmesh.v1.RevokeKeyRequest
+	27,  // 107: iapmesh.v1.KeyService.SuspendKey:input_type -> iapmesh.v1.SuspendKeyRequest
+	29,  // 108: iapmesh.v1.KeyService.ResumeKey:input_type -> iapmesh.v1.ResumeKeyRequest
+	31,  // 109: iapmesh.v1.KeyService.ApproveKey:input_type -> iapmesh.v1.ApproveKeyRequest
+	33,  // 110: iapmesh.v1.KeyService.ListSigningKeys:input_type -> iapmesh.v1.ListSigningKeysRequest
+	36,  // 111: iapmesh.v1.KeyService.RotateSigningKeys:input_type -> iapmesh.v1.RotateSigningKeysRequest
+	38,  // 112: iapmesh.v1.ConfigService.Apply:input_type -> iapmesh.v1.ApplyRequest
+	41,  // 113: iapmesh.v1.ConfigService.GetResources:input_type -> iapmesh.v1.GetResourcesRequest
+	43,  // 114: iapmesh.v1.ConfigService.DeleteResource:input_type -> iapmesh.v1.DeleteResourceRequest
+	45,  // 115: iapmesh.v1.ConfigService.SetSecret:input_type -> iapmesh.v1.SetSecretRequest
+	47,  // 116: iapmesh.v1.ConfigService.DeleteSecret:input_type -> iapmesh.v1.DeleteSecretRequest
+	49,  // 117: iapmesh.v1.RegionSecretService.SetRegionSecret:input_type -> iapmesh.v1.SetRegionSecretRequest
+	51,  // 118: iapmesh.v1.RegionSecretService.DeleteRegionSecret:input_type -> iapmesh.v1.DeleteRegionSecretRequest
+	53,  // 119: iapmesh.v1.RevocationService.Revoke:input_type -> iapmesh.v1.RevokeRequest
+	56,  // 120: iapmesh.v1.RevocationService.ListRevocations:input_type -> iapmesh.v1.ListRevocationsRequest
+	59,  // 121: iapmesh.v1.RevocationService.LiftRevocation:input_type -> iapmesh.v1.LiftRevocationRequest
+	95,  // 122: iapmesh.v1.RevocationService.Deny:input_type -> iapmesh.v1.DenyRequest
+	61,  // 123: iapmesh.v1.AdminService.RenewAdmin:input_type -> iapmesh.v1.RenewAdminRequest
+	63,  // 124: iapmesh.v1.AdminService.IssueAdmin:input_type -> iapmesh.v1.IssueAdminRequest
+	65,  // 125: iapmesh.v1.AdminService.ListAdmins:input_type -> iapmesh.v1.ListAdminsRequest
+	67,  // 126: iapmesh.v1.AdminService.RevokeAdmin:input_type -> iapmesh.v1.RevokeAdminRequest
+	2,   // 127: iapmesh.v1.ClusterService.GetStatus:output_type -> iapmesh.v1.GetStatusResponse
+	4,   // 128: iapmesh.v1.ClusterService.WatchStatus:output_type -> iapmesh.v1.WatchStatusResponse
+	11,  // 129: iapmesh.v1.ClusterService.ListMembers:output_type -> iapmesh.v1.ListMembersResponse
+	14,  // 130: iapmesh.v1.ClusterService.WatchRollout:output_type -> iapmesh.v1.WatchRolloutResponse
+	18,  // 131: iapmesh.v1.KeyService.IssueKey:output_type -> iapmesh.v1.IssueKeyResponse
+	20,  // 132: iapmesh.v1.KeyService.ListKeys:output_type -> iapmesh.v1.ListKeysResponse
+	22,  // 133: iapmesh.v1.KeyService.GetKey:output_type -> iapmesh.v1.GetKeyResponse
+	24,  // 134: iapmesh.v1.KeyService.RotateKey:output_type -> iapmesh.v1.RotateKeyResponse
+	26,  // 135: iapmesh.v1.KeyService.RevokeKey:output_type -> iapmesh.v1.RevokeKeyResponse
+	28,  // 136: iapmesh.v1.KeyService.SuspendKey:output_type -> iapmesh.v1.SuspendKeyResponse
+	30,  // 137: iapmesh.v1.KeyService.ResumeKey:output_type -> iapmesh.v1.ResumeKeyResponse
+	32,  // 138: iapmesh.v1.KeyService.ApproveKey:output_type -> iapmesh.v1.ApproveKeyResponse
+	34,  // 139: iapmesh.v1.KeyService.ListSigningKeys:output_type -> iapmesh.v1.ListSigningKeysResponse
+	37,  // 140: iapmesh.v1.KeyService.RotateSigningKeys:output_type -> iapmesh.v1.RotateSigningKeysResponse
+	39,  // 141: iapmesh.v1.ConfigService.Apply:output_type -> iapmesh.v1.ApplyResponse
+	42,  // 142: iapmesh.v1.ConfigService.GetResources:output_type -> iapmesh.v1.GetResourcesResponse
+	44,  // 143: iapmesh.v1.ConfigService.DeleteResource:output_type -> iapmesh.v1.DeleteResourceResponse
+	46,  // 144: iapmesh.v1.ConfigService.SetSecret:output_type -> iapmesh.v1.SetSecretResponse
+	48,  // 145: iapmesh.v1.ConfigService.DeleteSecret:output_type -> iapmesh.v1.DeleteSecretResponse
+	50,  // 146: iapmesh.v1.RegionSecretService.SetRegionSecret:output_type -> iapmesh.v1.SetRegionSecretResponse
+	52,  // 147: iapmesh.v1.RegionSecretService.DeleteRegionSecret:output_type -> iapmesh.v1.DeleteRegionSecretResponse
+	54,  // 148: iapmesh.v1.RevocationService.Revoke:output_type -> iapmesh.v1.RevokeResponse
+	57,  // 149: iapmesh.v1.RevocationService.ListRevocations:output_type -> iapmesh.v1.ListRevocationsResponse
+	60,  // 150: iapmesh.v1.RevocationService.LiftRevocation:output_type -> iapmesh.v1.LiftRevocationResponse
+	96,  // 151: iapmesh.v1.RevocationService.Deny:output_type -> iapmesh.v1.DenyResponse
+	62,  // 152: iapmesh.v1.AdminService.RenewAdmin:output_type -> iapmesh.v1.RenewAdminResponse
+	64,  // 153: iapmesh.v1.AdminService.IssueAdmin:output_type -> iapmesh.v1.IssueAdminResponse
+	66,  // 154: iapmesh.v1.AdminService.ListAdmins:output_type -> iapmesh.v1.ListAdminsResponse
+	68,  // 155: iapmesh.v1.AdminService.RevokeAdmin:output_type -> iapmesh.v1.RevokeAdminResponse
+	127, // [127:156] is the sub-list for method output_type
+	98,  // [98:127] is the sub-list for method input_type
+	98,  // [98:98] is the sub-list for extension type_name
+	98,  // [98:98] is the sub-list for extension extendee
+	0,   // [0:98] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_api_proto_init() }

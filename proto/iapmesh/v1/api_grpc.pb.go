@@ -31,12 +31,19 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// ClusterService says how the mesh is.
+// ClusterService reports the health of the mesh and the progress of changes. It requires the viewer role.
 type ClusterServiceClient interface {
+	// GetStatus returns the nodes, warnings and quorum of the mesh as the leader sees them. Other nodes return UNAVAILABLE and
+	// name the leader, if they know it, in the iapmesh-leader trailer. With any_node, every control node answers.
 	GetStatus(ctx context.Context, in *GetStatusRequest, opts ...grpc.CallOption) (*GetStatusResponse, error)
+	// WatchStatus sends the status immediately and then at every interval, even if nothing has changed. The stream ends with
+	// UNAVAILABLE when the node is not the leader. With status.any_node, it continues through elections and loss of quorum.
 	WatchStatus(ctx context.Context, in *WatchStatusRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchStatusResponse], error)
+	// ListMembers returns the answering node's unverified gossip view, which omits other regions' proxies. Every node answers,
+	// even without a leader. Use GetStatus to list all nodes.
 	ListMembers(ctx context.Context, in *ListMembersRequest, opts ...grpc.CallOption) (*ListMembersResponse, error)
-	// WatchReceipt streams on which nodes a change is in force, until it is on all that are awaited.
+	// WatchRollout streams how many nodes have applied a change, and which have not. The stream ends when every awaited node
+	// has applied the change; see all_nodes. Only the leader answers.
 	WatchRollout(ctx context.Context, in *WatchRolloutRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchRolloutResponse], error)
 }
 
@@ -110,12 +117,19 @@ type ClusterService_WatchRolloutClient = grpc.ServerStreamingClient[WatchRollout
 // All implementations must embed UnimplementedClusterServiceServer
 // for forward compatibility.
 //
-// ClusterService says how the mesh is.
+// ClusterService reports the health of the mesh and the progress of changes. It requires the viewer role.
 type ClusterServiceServer interface {
+	// GetStatus returns the nodes, warnings and quorum of the mesh as the leader sees them. Other nodes return UNAVAILABLE and
+	// name the leader, if they know it, in the iapmesh-leader trailer. With any_node, every control node answers.
 	GetStatus(context.Context, *GetStatusRequest) (*GetStatusResponse, error)
+	// WatchStatus sends the status immediately and then at every interval, even if nothing has changed. The stream ends with
+	// UNAVAILABLE when the node is not the leader. With status.any_node, it continues through elections and loss of quorum.
 	WatchStatus(*WatchStatusRequest, grpc.ServerStreamingServer[WatchStatusResponse]) error
+	// ListMembers returns the answering node's unverified gossip view, which omits other regions' proxies. Every node answers,
+	// even without a leader. Use GetStatus to list all nodes.
 	ListMembers(context.Context, *ListMembersRequest) (*ListMembersResponse, error)
-	// WatchReceipt streams on which nodes a change is in force, until it is on all that are awaited.
+	// WatchRollout streams how many nodes have applied a change, and which have not. The stream ends when every awaited node
+	// has applied the change; see all_nodes. Only the leader answers.
 	WatchRollout(*WatchRolloutRequest, grpc.ServerStreamingServer[WatchRolloutResponse]) error
 	mustEmbedUnimplementedClusterServiceServer()
 }

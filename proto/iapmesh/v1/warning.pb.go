@@ -73,6 +73,7 @@ const (
 	WarningKind_WARNING_KIND_CLOCK_STEP          WarningKind = 79  // a clock has jumped, so work that cannot be undone is held back
 	WarningKind_WARNING_KIND_AUDIT_DAMAGE        WarningKind = 80  // audit records are damaged or lost, and no owner has accepted that
 	WarningKind_WARNING_KIND_USER_PORT           WarningKind = 81  // doctor has found the port for users of a proxy closed, and it still is
+	WarningKind_WARNING_KIND_NO_LEADER           WarningKind = 121 // the answering control node cannot reach a leader; only with Status.without_leader
 	WarningKind_WARNING_KIND_OUTBOX              WarningKind = 97  // the outbox of a proxy is full, so the proxy refuses new sign-ins
 	WarningKind_WARNING_KIND_DEVICE_CRL          WarningKind = 85  // a revocation list of a DeviceAuthority is missing or out of date, or cannot be renewed
 	WarningKind_WARNING_KIND_RESTART             WarningKind = 103 // a node is running, but its configuration or its files would make a restart fail
@@ -127,6 +128,7 @@ var (
 		79:  "WARNING_KIND_CLOCK_STEP",
 		80:  "WARNING_KIND_AUDIT_DAMAGE",
 		81:  "WARNING_KIND_USER_PORT",
+		121: "WARNING_KIND_NO_LEADER",
 		97:  "WARNING_KIND_OUTBOX",
 		85:  "WARNING_KIND_DEVICE_CRL",
 		103: "WARNING_KIND_RESTART",
@@ -178,6 +180,7 @@ var (
 		"WARNING_KIND_CLOCK_STEP":          79,
 		"WARNING_KIND_AUDIT_DAMAGE":        80,
 		"WARNING_KIND_USER_PORT":           81,
+		"WARNING_KIND_NO_LEADER":           121,
 		"WARNING_KIND_OUTBOX":              97,
 		"WARNING_KIND_DEVICE_CRL":          85,
 		"WARNING_KIND_RESTART":             103,
@@ -309,7 +312,7 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\x04text\x18\x03 \x01(\tR\x04text\x12\x18\n" +
 	"\acommand\x18\x04 \x01(\tR\acommand\x120\n" +
 	"\x05since\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\x12\x14\n" +
-	"\x05count\x18\x06 \x01(\rR\x05count*\xa7\v\n" +
+	"\x05count\x18\x06 \x01(\rR\x05count*\xc3\v\n" +
 	"\vWarningKind\x12\x1c\n" +
 	"\x18WARNING_KIND_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18WARNING_KIND_RESTORATION\x10\x01\x12\x1d\n" +
@@ -356,7 +359,8 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\x18WARNING_KIND_NODE_SILENT\x10N\x12\x1b\n" +
 	"\x17WARNING_KIND_CLOCK_STEP\x10O\x12\x1d\n" +
 	"\x19WARNING_KIND_AUDIT_DAMAGE\x10P\x12\x1a\n" +
-	"\x16WARNING_KIND_USER_PORT\x10Q\x12\x17\n" +
+	"\x16WARNING_KIND_USER_PORT\x10Q\x12\x1a\n" +
+	"\x16WARNING_KIND_NO_LEADER\x10y\x12\x17\n" +
 	"\x13WARNING_KIND_OUTBOX\x10a\x12\x1b\n" +
 	"\x17WARNING_KIND_DEVICE_CRL\x10U\x12\x18\n" +
 	"\x14WARNING_KIND_RESTART\x10g\x12\x1d\n" +
