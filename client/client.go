@@ -33,6 +33,9 @@ import (
 // patience covers the election of a new leader.
 const patience = time.Minute
 
+// leaderGrace is how long a distant leader has to answer after a partitioned node has sent a partial status.
+const leaderGrace = 2 * time.Second
+
 // Client calls the API of a mesh as an administrator. It is safe for concurrent use.
 //
 // It finds the leader among the control nodes. If none answers, a call tries again until its context ends,
@@ -93,11 +96,25 @@ func dial(p *profile.Profile) (*Client, error) {
 // Close ends the client's connections. Do not use the client afterwards.
 func (c *Client) Close() error { return c.nodes.Close() }
 
-// Status returns what `iapmesh status` shows. While the mesh has no leader, another control node may answer,
-// and its state may be old.
+// Status returns the status of the mesh from the leader. Like any call, it waits for a leader and fails
+// without one. To get an answer even then, use [Client.StatusFromAnyNode].
 func (c *Client) Status(ctx context.Context) (*iapmeshv1.Status, error) {
 	resp, err := iapmeshv1.NewClusterServiceClient(c.Conn()).GetStatus(ctx, &iapmeshv1.GetStatusRequest{})
 	return resp.GetStatus(), err
+}
+
+// StatusFromAnyNode is like [Client.Status], but also works through followers, such as behind a load
+// balancer, and without a quorum.
+//
+// If no control node reaches a leader, it returns within a few seconds with what one of them knows, and no
+// error. Such a status has WithoutLeader set, may be stale, and does not say which nodes are live. Control
+// nodes of 0.5 and earlier answer only as the leader.
+func (c *Client) StatusFromAnyNode(ctx context.Context) (*iapmeshv1.Status, error) {
+	got, err := c.nodes.Status(ctx, &iapmeshv1.GetStatusRequest{}, leaderGrace)
+	if got != nil {
+		return got, nil
+	}
+	return nil, withCallCode(ctx, err)
 }
 
 // Conn is the connection for the generated clients of the leader's services, such as
@@ -133,10 +150,15 @@ func (l leaderConn) call(ctx context.Context, f profile.Func) error {
 			last = f(ctx, conn, own...)
 			return last
 		})
-	switch {
-	case status.Code(last) == codes.Unimplemented:
+	if status.Code(last) == codes.Unimplemented {
 		return codedError{err, codes.Unimplemented}
-	case fault.Is(err, fault.Unavailable) && ctx.Err() != nil:
+	}
+	return withCallCode(ctx, err)
+}
+
+// withCallCode is withCode for the error of a call, whose context may have ended.
+func withCallCode(ctx context.Context, err error) error {
+	if fault.Is(err, fault.Unavailable) && ctx.Err() != nil {
 		return codedError{err, status.FromContextError(ctx.Err()).Code()}
 	}
 	return withCode(err)

@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/release/compat"
@@ -30,6 +31,9 @@ applied yet. After an upgrade, the output also says whether you can roll back to
 In a mesh with more than 50 nodes, healthy nodes are summarized by region. Use --nodes to list them all, or
 --region to list one region. JSON output is never summarized.
 
+If no leader responds within --timeout, the command shows what another control node knows, marks it as
+partial ("without_leader" in JSON), and exits with status 1.
+
 -o wide adds the leader, the revision, addresses, versions, certificates, and nodes that have left. --change
 tracks the rollout of one change. For end-to-end checks, run "iapmesh doctor".`,
 		Example: `  iapmesh status
@@ -46,9 +50,9 @@ tracks the rollout of one change. For end-to-end checks, run "iapmesh doctor".`,
 			if watch {
 				return watchStatus(cmd.Context(), c, f)
 			}
-			status, err := c.StatusFor(cmd.Context(), statusRequest(c, f))
+			status, err := statusFromAnyNode(cmd.Context(), c, f, c.Timeout)
 			if err != nil {
-				return err
+				return failWithPartialStatus(c, status, f, err)
 			}
 			return showStatus(c, status, f)
 		},
@@ -71,10 +75,18 @@ func watchStatus(ctx context.Context, c *cli.Context, f statusFlags) error {
 	if ctx.Err() != nil {
 		return nil // a watch ends by being interrupted
 	}
+	if fault.Is(err, fault.Unavailable) { // the stream has already waited for a leader
+		status, _ := statusFromAnyNode(ctx, c, f, min(c.Timeout, 3*time.Second))
+		return failWithPartialStatus(c, status, f, err)
+	}
 	return err
 }
 
 func listStatus(c *cli.Context, s *iapmeshv1.Status) *listing {
+	if s.WithoutLeader {
+		return listPartialStatus(s)
+	}
+
 	now, leader, active, up := s.At.AsTime(), s.Leader, 0, 0
 	l := &listing{answer: s, columns: []string{"NAME", "CONTROL", "ROLES", "STATE", "REGION", "BEHIND", "SESSIONS",
 		"REQUESTS/S", "+VIEW AGE", "+REVISION", "+CERTIFICATE", "+VERSION", "+ADDRESS", "+ID"}}

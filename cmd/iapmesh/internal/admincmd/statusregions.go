@@ -42,7 +42,7 @@ func showStatus(c *cli.Context, s *iapmeshv1.Status, f statusFlags) error {
 			return cli.Hint(fault.New(fault.NotFound, "region %q has no nodes", f.region),
 				"To see the regions: iapmesh status")
 		}
-	case len(s.Regions) > 0:
+	case len(s.Regions) > 0 && !s.WithoutLeader:
 		sumUp(l, s)
 	}
 	return printListing(c, l)

@@ -122,8 +122,7 @@ func (c *Context) Remedy(cmd *cobra.Command, err error) string {
 				"administrator can check with: iapmesh get admins. " + recoverProfileHint
 		}
 		if strings.Contains(err.Error(), "knows of no leader") {
-			return "To see which nodes are down, run \"iapmesh get members\". If most control nodes are permanently " +
-				"lost, follow docs/runbooks/lost-quorum.md."
+			return NoLeaderHint
 		}
 		return "Tried: " + asked + ". Check that these control nodes are running and reachable, or " +
 			"increase --timeout."
@@ -138,6 +137,10 @@ func (c *Context) Remedy(cmd *cobra.Command, err error) string {
 	}
 	return ""
 }
+
+// NoLeaderHint is the advice when control nodes respond, but have no leader.
+const NoLeaderHint = "To see which nodes are down, run \"iapmesh get members\". If most control nodes are permanently " +
+	"lost, follow docs/runbooks/lost-quorum.md."
 
 // RefusesProfile reports whether a node has rejected the certificate of the profile.
 func RefusesProfile(err error) bool { return strings.Contains(err.Error(), "tls: bad certificate") }
