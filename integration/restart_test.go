@@ -11,6 +11,10 @@ import (
 	"testing"
 	"time"
 
+	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
+
+	"github.com/iapmesh/iapmesh/internal/rpc"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
@@ -60,6 +64,7 @@ func TestUsersAreServedWhileNodesRestart(t *testing.T) {
 	for _, r := range mesh.Regions() {
 		enough := served.Load() + 20
 		mesh.Eventually("pages are served", func() bool { return served.Load() > enough || failed.Load() })
+		readiness := watchReadiness(t, mesh, r)
 		stopped := make(chan struct{})
 		go func() {
 			defer close(stopped)
@@ -69,6 +74,9 @@ func TestUsersAreServedWhileNodesRestart(t *testing.T) {
 			status, why := r.Health()
 			return status == http.StatusServiceUnavailable && strings.Contains(why, "this node is stopping")
 		})
+		if got, err := readiness.Recv(); got.GetStatus() != healthv1.HealthCheckResponse_NOT_SERVING {
+			t.Errorf("gRPC readiness of %s while it drains: %v, %v", r.Name, got, err)
+		}
 		<-stopped
 		r.Start()
 		r.AwaitReady()
@@ -106,4 +114,24 @@ func TestAStoppingNodeStillRedirectsToHTTPS(t *testing.T) {
 	if text, err := io.ReadAll(c); !strings.HasPrefix(string(text), "HTTP/1.1 308") {
 		t.Errorf("a client that has connected before gets %q, %v", text, err)
 	}
+}
+
+// watchReadiness returns a stream of a node's gRPC health service, once it has reported the node as ready.
+func watchReadiness(t *testing.T, mesh *nodetest.Mesh, r *nodetest.Region) (stream healthv1.Health_WatchClient) {
+	t.Helper()
+	admin := must.Get(mesh.Profile().Dial())
+	t.Cleanup(func() { admin.Close() })
+	health := healthv1.NewHealthClient(rpc.Conn(func(ctx context.Context, f rpc.Func) error {
+		return admin.CallAnyNode(ctx, r.API(), f)
+	}))
+
+	mesh.Eventually(r.Name+" reports readiness over gRPC", func() bool {
+		var err error
+		if stream, err = health.Watch(t.Context(), &healthv1.HealthCheckRequest{Service: "readiness"}); err != nil {
+			return false
+		}
+		got, _ := stream.Recv()
+		return got.GetStatus() == healthv1.HealthCheckResponse_SERVING
+	})
+	return stream
 }

@@ -105,7 +105,7 @@ func (a *assembly) serveMesh(ctx context.Context) error {
 	healthv1.RegisterHealthServer(adminServer, readiness.NewServer(func() bool {
 		why, _ := a.readiness(ctx)
 		return len(why) == 0
-	}))
+	}, ctx.Done()))
 	reflection.Register(compat.Server{Server: adminServer})
 	a.front = append(a.front,
 		part{"node services", serveGRPC(nodeServer, nodes)},

@@ -8,8 +8,6 @@ import (
 
 	"google.golang.org/grpc/health"
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
-
-	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 const (
@@ -21,11 +19,13 @@ const (
 type Server struct {
 	healthv1.HealthServer // answers for all other names
 	ready                 func() bool
+	stopping              <-chan struct{}
 }
 
-// NewServer returns a health service. It calls ready concurrently.
-func NewServer(ready func() bool) *Server {
-	return &Server{HealthServer: health.NewServer(), ready: ready}
+// NewServer returns a health service. It calls ready concurrently. When stopping is closed, watchers are
+// updated immediately, because the node may be gone before the next poll.
+func NewServer(ready func() bool, stopping <-chan struct{}) *Server {
+	return &Server{HealthServer: health.NewServer(), ready: ready, stopping: stopping}
 }
 
 func (s *Server) current() *healthv1.HealthCheckResponse {
@@ -64,16 +64,21 @@ func (s *Server) Watch(req *healthv1.HealthCheckRequest, stream healthv1.Health_
 		return s.HealthServer.Watch(req, stream)
 	}
 
-	sent := healthv1.HealthCheckResponse_UNKNOWN
-	for range wait.NowAndTicks(stream.Context(), pollInterval) {
-		resp := s.current()
-		if resp.Status == sent {
-			continue
+	sent, stopping := healthv1.HealthCheckResponse_UNKNOWN, s.stopping
+	for {
+		if resp := s.current(); resp.Status != sent {
+			if err := stream.Send(resp); err != nil {
+				return err
+			}
+			sent = resp.Status
 		}
-		if err := stream.Send(resp); err != nil {
-			return err
+
+		select {
+		case <-stream.Context().Done():
+			return stream.Context().Err()
+		case <-stopping:
+			stopping = nil
+		case <-time.After(pollInterval):
 		}
-		sent = resp.Status
 	}
-	return stream.Context().Err()
 }
