@@ -2,6 +2,7 @@ package e2e_test
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"net"
@@ -15,6 +16,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 	"github.com/iapmesh/iapmesh/internal/dev"
 	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/internal/version"
 )
 
@@ -79,6 +82,8 @@ func upgradesAndGoesBack(t *testing.T, old, release string) {
 		return nil
 	})
 
+	u.controlNodesGetSharedName()
+
 	// Without -o wide, status prints this line only if it sees that an earlier release created the mesh.
 	harness.Says(admins[1], false, "nodes can go back to "+version.PreviousRelease, "status")
 	for i, name := range back {
@@ -108,6 +113,27 @@ type upgrade struct {
 	load         *load
 	began        time.Time
 	revoked      []harness.Member
+}
+
+// controlNodesGetSharedName checks that upgraded control nodes do not wait for their regular renewal.
+func (u *upgrade) controlNodesGetSharedName() {
+	u.T.Helper()
+	p := must.Get(profile.Load(u.Profile))
+	dialer := tls.Dialer{Config: &tls.Config{ServerName: "control.iapmesh.internal", NextProtos: []string{"h2"},
+		RootCAs: must.Get(p.RootPool()), Certificates: []tls.Certificate{*must.Get(p.Credential())}}}
+
+	for _, n := range u.Nodes {
+		if !n.IsControl() {
+			continue
+		}
+		harness.Eventually(u.T, harness.DoneWithin, n.Name+" has the shared name", func() error {
+			conn, err := dialer.DialContext(u.T.Context(), "tcp", n.API)
+			if err != nil {
+				return err
+			}
+			return conn.Close()
+		})
+	}
 }
 
 // oldLacks reports whether the old program lacks a feature.

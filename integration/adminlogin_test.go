@@ -122,6 +122,10 @@ func TestAdminLoginAcceptsNoCookieAndNothingFromProxies(t *testing.T) {
 				ExpiresAt: soon, ProofDigest: []byte{1}, ProofExpiresAt: soon},
 		})
 	wantErrorWith(t, err, "is not a control node")
+
+	_, err = iapmeshv1.NewClusterServiceClient(rpc.Conn(link.CallConn)).GetStatus(ctx,
+		&iapmeshv1.GetStatusRequest{AnyNode: true})
+	wantErrorWith(t, err, "is not a control node")
 }
 
 func TestAdminLoginAndConsoleRequireMFAAndClass(t *testing.T) {

@@ -184,7 +184,24 @@ func TestAdminSessionEndsWithBlockAndCannotLiftIt(t *testing.T) {
 	owner := mesh.login(ssoOwner)
 	awaitEnd := owner.watch()
 
+	address := mesh.AddNode("us-east", "control").API()
+	follower := iapmeshv1.NewClusterServiceClient(rpc.Conn(func(ctx context.Context, f rpc.Func) error {
+		return owner.client.CallNode(ctx, "", address, f)
+	}))
+	anyNode := &iapmeshv1.GetStatusRequest{AnyNode: true}
+	mesh.Eventually("a follower relays the status for the session", func() bool {
+		got, err := follower.GetStatus(t.Context(), anyNode)
+		return err == nil && !got.Status.WithoutLeader
+	})
+
 	resp := mesh.stored().revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, owner.Name, true)
+	mesh.Eventually("the follower refuses the blocked administrator", func() bool {
+		got, err := follower.GetStatus(t.Context(), anyNode)
+		if err == nil && !got.Status.WithoutLeader {
+			t.Error("the follower relayed the status after the block")
+		}
+		return fault.Is(err, fault.Unauthenticated)
+	})
 	if len(resp.Addresses) != 1 || resp.Addresses[0].Email != ssoOwner {
 		t.Errorf("the block covers %v, want the address of the CLI login", resp.Addresses)
 	}

@@ -162,6 +162,35 @@ func TestWhatARequestAsksForIsNotGiven(t *testing.T) {
 	}
 }
 
+func TestOnlyControlNodesGetTheSharedName(t *testing.T) {
+	t.Parallel()
+	const shared = "control.iapmesh.internal"
+	c := newCA(t)
+	if diff := cmp.Diff([]string{"n-1", shared}, c.node(t, "n-1", true).DNSNames); diff != "" {
+		t.Error(diff)
+	}
+
+	request, err := keyring.ParseCSR(csr(t, private("n-1"), x509.CertificateRequest{DNSNames: []string{shared}}))
+	if err != nil {
+		t.Fatal(err)
+	}
+	template := keyring.NodeTemplate{TrustDomain: domain, Region: "eu-west", NodeID: "n-1", Now: now}
+	proxy, err := keyring.IssueNode(c.Authority, c.key, request, template)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, cert := range []*x509.Certificate{proxy, c.admin(t, shared)} {
+		if cert.VerifyHostname(shared) == nil || cert.Subject.CommonName == shared {
+			t.Errorf("%v has the shared name", cert.URIs)
+		}
+	}
+
+	template.NodeID = shared
+	if _, err := keyring.IssueNode(c.Authority, c.key, request, template); !fault.Is(err, fault.Invalid) {
+		t.Errorf("the shared name as a node ID: %v", err)
+	}
+}
+
 func TestNoCertificateOutlivesItsRoot(t *testing.T) {
 	t.Parallel()
 	c := newCA(t)

@@ -2,11 +2,15 @@ package core_test
 
 import (
 	"context"
+	"crypto/tls"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/status"
 
 	"github.com/iapmesh/iapmesh/client"
@@ -15,6 +19,17 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
+
+// dialSharedName connects as grpcurl does, with standard TLS verification and no knowledge of node IDs.
+func dialSharedName(t *testing.T, mesh *nodetest.Mesh, node *nodetest.Region) iapmeshv1.ClusterServiceClient {
+	t.Helper()
+	p := mesh.Profile()
+	config := &tls.Config{RootCAs: must.Get(p.RootPool()), Certificates: []tls.Certificate{*must.Get(p.Credential())}}
+	conn := must.Get(grpc.NewClient("passthrough:///"+node.API(), grpc.WithAuthority("control.iapmesh.internal"),
+		grpc.WithTransportCredentials(credentials.NewTLS(config))))
+	t.Cleanup(func() { conn.Close() })
+	return iapmeshv1.NewClusterServiceClient(conn)
+}
 
 func TestStatusOverGRPCFollowsFailover(t *testing.T) {
 	t.Parallel()
@@ -41,9 +56,42 @@ func TestStatusOverGRPCFollowsFailover(t *testing.T) {
 	}
 	mesh.Eventually("the status shows three live nodes", shows)
 
+	anyNode := &iapmeshv1.GetStatusRequest{AnyNode: true}
+	clients := map[string]iapmeshv1.ClusterServiceClient{}
+	for _, node := range mesh.Regions() {
+		id, api := node.Node().Id, dialSharedName(t, mesh, node)
+		clients[node.Name] = api
+		mesh.Eventually(node.Name+" returns the leader's status", func() bool {
+			got, err := api.GetStatus(t.Context(), anyNode)
+			return err == nil && got.Status.AnsweredBy == id && got.Status.Leader != "" && !got.Status.WithoutLeader
+		})
+	}
+	mesh.Eventually("a follower refuses a request without any_node, and names the field", func() bool {
+		_, err := clients[mesh.Follower().Name].GetStatus(t.Context(), &iapmeshv1.GetStatusRequest{})
+		return status.Code(err) == codes.Unavailable && strings.Contains(err.Error(), "any_node")
+	})
+
 	mesh.Leader().Stop()
 	mesh.OutlastSilence()
 	mesh.Eventually("the status shows a new leader and the stopped node", shows)
+
+	survivor := mesh.Leader()
+	watch := must.Get(clients[survivor.Name].WatchStatus(t.Context(), &iapmeshv1.WatchStatusRequest{Status: anyNode}))
+	for _, node := range mesh.Regions() {
+		if node != survivor && node.Running() {
+			node.Stop()
+		}
+	}
+	mesh.Eventually("the stream reports the loss of quorum", func() bool {
+		return must.Get(watch.Recv()).Status.WithoutLeader
+	})
+
+	got := must.Get(c.StatusFromAnyNode(t.Context()))
+	if !got.WithoutLeader || got.Leader != "" || len(got.Nodes) != 3 ||
+		slices.ContainsFunc(got.Nodes, func(n *iapmeshv1.NodeStatus) bool { return n.Live || n.Leader }) ||
+		len(got.Warnings) != 1 || got.Warnings[0].Kind != iapmeshv1.WarningKind_WARNING_KIND_NO_LEADER {
+		t.Errorf("status without quorum: %v", got)
+	}
 }
 
 func TestGoClientCallsTheMesh(t *testing.T) {

@@ -89,6 +89,7 @@ type node struct {
 	revoked string   // what it says of control nodes that are trusted no more
 	named   []string // where it says that the control nodes are
 	asked   atomic.Int32
+	anyNode atomic.Pointer[iapmeshv1.Status] // if set, its answer to requests with any_node
 	answer  func(asked int32) (leader string, err error)
 }
 
@@ -146,8 +147,12 @@ func (n *node) reply(point func(metadata.MD)) error {
 }
 
 func (n *node) GetStatus(
-	ctx context.Context, _ *iapmeshv1.GetStatusRequest,
+	ctx context.Context, req *iapmeshv1.GetStatusRequest,
 ) (*iapmeshv1.GetStatusResponse, error) {
+	if status := n.anyNode.Load(); status != nil && req.AnyNode {
+		return &iapmeshv1.GetStatusResponse{Status: status}, nil
+	}
+
 	// Within a call it cannot fail.
 	if err := n.reply(func(md metadata.MD) { _ = grpc.SetTrailer(ctx, md) }); err != nil {
 		return nil, err
