@@ -5,6 +5,8 @@ modules:
 lint:
   use:
     - STANDARD
+    - COMMENT_RPC
+    - COMMENT_SERVICE
   # RelayJoin hands the leader's answer on as it came: it returns Join's JoinResponse on purpose.
   ignore_only:
     RPC_REQUEST_RESPONSE_UNIQUE:
