@@ -10,6 +10,12 @@ import (
 // RoleOf returns the role in the table of calls; empty if a call has none.
 func RoleOf(method string) keyring.AdminRole { return roleOf[method] }
 
+// NeedsStoredProfile reports whether a call rejects short-lived profiles.
+func NeedsStoredProfile(method string) bool { return needsStoredProfile(method) }
+
+// EveryNodeAnswers reports whether a call never needs the leader.
+func EveryNodeAnswers(method string) bool { return everyNodeAnswers(method) }
+
 // Rounds returns what runs one round of the leader's tasks, and names those that it has run.
 func (c *Controller) Rounds() func(ctx context.Context, ticked bool) (ran []string, err error) {
 	r := c.newRounds()
