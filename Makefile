@@ -14,8 +14,8 @@ export CGO_ENABLED := 0
 
 BUILD := .build
 TOOLS := $(BUILD)/tools/bin
-# tools/prerequisites.sh installs Terraform here if the machine has none.
-export PATH := $(PATH):$(CURDIR)/$(BUILD)/terraform/bin
+# tools/prerequisites.sh installs Terraform here if the machine has none, and `make grpc` installs grpcurl.
+export PATH := $(PATH):$(CURDIR)/$(BUILD)/terraform/bin:$(CURDIR)/$(BUILD)/grpc/grpcurl/bin
 
 # make splits an absolute path at its spaces, so in "~/iapmesh copy", a plain rm -rf would delete ~/iapmesh.
 REMOVE_ABSOLUTE = $(if $(word 2,$(CURDIR)),$(error this target needs a checkout whose path has no spaces),rm -rf)
@@ -65,10 +65,10 @@ docs docs-serve: export NO_MKDOCS_2_WARNING := true
 docs docs-serve: export PYTHONDONTWRITEBYTECODE := 1
 
 .PHONY: docs docs-serve docs-pictures e2e-docs
-docs: build $(MKDOCS)/.installed ## build the manual as a site in .build/site; fails on a broken link or anchor; needs micromamba
+docs: build $(MKDOCS)/.installed $(TOOLS)/.tools ## build the manual as a site in .build/site; fails on a broken link or anchor; needs micromamba
 	$(MKDOCS)/bin/mkdocs build
 
-docs-serve: build $(MKDOCS)/.installed ## show the manual at http://127.0.0.1:8000/ until Ctrl-C
+docs-serve: build $(MKDOCS)/.installed $(TOOLS)/.tools ## show the manual at http://127.0.0.1:8000/ until Ctrl-C
 	$(MKDOCS)/bin/mkdocs serve --no-strict
 
 docs-pictures: build ## take the pictures of the portal and the console in docs/img again; needs chromium-headless-shell
@@ -174,6 +174,17 @@ $(MCP_CLIENTS)/.installed: e2e/mcp-clients/package.json e2e/mcp-clients/package-
 	PATH=$(MCP)/node/bin:$$PATH npm ci --prefix $(MCP_CLIENTS) --ignore-scripts --no-audit --no-fund
 	@touch $@
 
+GRPC := $(CURDIR)/$(BUILD)/grpc
+
+.PHONY: grpc
+grpc: $(GRPC)/.installed ## install grpcurl and the Node.js packages for the tests of docs/api.md; needs micromamba and npm
+
+$(GRPC)/.installed: docs/examples/node/package.json docs/examples/node/package-lock.json
+	$(REMOVE_ABSOLUTE) $(GRPC) && mkdir -p $(GRPC) && cp $^ $(GRPC)
+	micromamba create -y -q -p $(GRPC)/grpcurl -c conda-forge grpcurl=1.9
+	npm ci --prefix $(GRPC) --ignore-scripts --no-audit --no-fund
+	@touch $@
+
 KUBERNETES := $(CURDIR)/$(BUILD)/kubernetes
 
 .PHONY: kubernetes
@@ -195,7 +206,7 @@ $(KUBERNETES)/.pods: $(KUBERNETES)/.installed
 
 .PHONY: e2e
 e2e: build $(AXE)/.installed $(TOOLS)/.test ## real binaries, a browser, Terraform; skips what this machine lacks, under CI=true fails instead
-	$(WITH_RELEASES) IAPMESH_KUBERNETES=$(KUBERNETES) \
+	$(WITH_RELEASES) IAPMESH_KUBERNETES=$(KUBERNETES) IAPMESH_GRPC=$(GRPC) \
 		IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_AXE=$(CURDIR)/$(AXE)/node_modules/axe-core/axe.min.js IAPMESH_MCP=$(MCP) \
 		GOTESTSUM_FORMAT=testname $(GO_TEST) -count=1 -timeout 45m -parallel $(call PARALLEL,2) $(ARGS) -- ./e2e/...
 

@@ -5,10 +5,11 @@ site_dir: .build/site
 strict: true
 exclude_docs: |
   *.go
+  /examples/
   testdata/
 extra_javascript: [search.js]
-hooks: [tools/docs/repository.py, tools/docs/commands.py]
-watch: [README.md, SECURITY.md, CONTRIBUTING.md, deploy]
+hooks: [tools/docs/repository.py, tools/docs/commands.py, tools/docs/api.py]
+watch: [README.md, SECURITY.md, CONTRIBUTING.md, deploy, proto]
 
 validation:
   omitted_files: warn
@@ -98,6 +99,7 @@ nav:
       - Operate:
           - operating.md
           - console.md
+          - api.md
           - admin-login.md
           - ci.md
           - history.md
@@ -111,6 +113,7 @@ nav:
       - glossary.md
   - Reference:
       - cli.md
+      - api-reference.md
       - configuration.md
       - metrics.md
       - limits.md

@@ -74,6 +74,9 @@ func TestManualSite(t *testing.T) {
 
 	b.visits(site.URL + "/cli/")
 	b.reads("iapmesh revoke key", "--cascade")
+
+	b.visits(site.URL + "/api-reference/")
+	b.reads("IssueKey registers", "successor_public_key", "MeshService is internal")
 }
 
 // TestPictures writes the pictures of the manual.

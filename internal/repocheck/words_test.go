@@ -74,7 +74,7 @@ func checkWords(t *testing.T, fsys fs.FS) (found []string) {
 			return err
 		}
 		if entry.IsDir() {
-			if base := path.Base(name); name != "." && strings.HasPrefix(base, ".") {
+			if base := path.Base(name); name != "." && strings.HasPrefix(base, ".") || base == "node_modules" {
 				return fs.SkipDir
 			}
 			return nil
