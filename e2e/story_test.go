@@ -79,6 +79,8 @@ func TestStory(t *testing.T) {
 	appliesTheSamples(t, m)
 
 	t.Run("dashboard", func(t *testing.T) { fillsDashboard(t, prometheus) })
+
+	t.Run("API guide", func(t *testing.T) { followsAPIGuide(t, m) }) // last, because it ends the quorum
 }
 
 func featuresInUse(m *harness.DevMesh) []string {

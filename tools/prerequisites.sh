@@ -47,6 +47,8 @@ require() {
 				squid                     # a site behind an HTTP proxy
 				strace                    # a disk that hangs
 			)
+			# The Python example of docs/api.md.
+			packages+=(python3-grpcio python3-protobuf protobuf-compiler protobuf-compiler-grpc libprotobuf-dev)
 			;;
 		qualify) require e2e-apps e2e-release e2e-docs robustness chaos ;;
 		e2e-apps)
