@@ -28,9 +28,11 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// AccessService says who may open what, by the function that decides requests. Every control node answers.
+// AccessService reports who can access which routes, using the same policy evaluation as the proxies.
 type AccessServiceClient interface {
-	// ListAccess returns which routes a user may open, or which users may open a route.
+	// ListAccess returns the routes that a user can access, or the users who can access a route.
+	//
+	// Requires the viewer role. Any control node answers.
 	ListAccess(ctx context.Context, in *ListAccessRequest, opts ...grpc.CallOption) (*ListAccessResponse, error)
 }
 
@@ -56,9 +58,11 @@ func (c *accessServiceClient) ListAccess(ctx context.Context, in *ListAccessRequ
 // All implementations must embed UnimplementedAccessServiceServer
 // for forward compatibility.
 //
-// AccessService says who may open what, by the function that decides requests. Every control node answers.
+// AccessService reports who can access which routes, using the same policy evaluation as the proxies.
 type AccessServiceServer interface {
-	// ListAccess returns which routes a user may open, or which users may open a route.
+	// ListAccess returns the routes that a user can access, or the users who can access a route.
+	//
+	// Requires the viewer role. Any control node answers.
 	ListAccess(context.Context, *ListAccessRequest) (*ListAccessResponse, error)
 	mustEmbedUnimplementedAccessServiceServer()
 }
@@ -136,9 +140,13 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// UsageService says which access is used. Aggregators serve it to administrators and control nodes, each from its own audit log.
+// UsageService reports which access is actually used, according to one aggregator's audit log. Control nodes
+// also call it for the console.
 type UsageServiceClient interface {
-	// ListLastOpened returns when users were last allowed to open routes. The error is of the kind conflict while the log has no index.
+	// ListLastOpened returns when users last accessed routes, newest first. The request must name a user, a
+	// route or both. It fails with ABORTED if the audit log has no index.
+	//
+	// Requires the viewer role. Any aggregator answers.
 	ListLastOpened(ctx context.Context, in *ListLastOpenedRequest, opts ...grpc.CallOption) (*ListLastOpenedResponse, error)
 }
 
@@ -164,9 +172,13 @@ func (c *usageServiceClient) ListLastOpened(ctx context.Context, in *ListLastOpe
 // All implementations must embed UnimplementedUsageServiceServer
 // for forward compatibility.
 //
-// UsageService says which access is used. Aggregators serve it to administrators and control nodes, each from its own audit log.
+// UsageService reports which access is actually used, according to one aggregator's audit log. Control nodes
+// also call it for the console.
 type UsageServiceServer interface {
-	// ListLastOpened returns when users were last allowed to open routes. The error is of the kind conflict while the log has no index.
+	// ListLastOpened returns when users last accessed routes, newest first. The request must name a user, a
+	// route or both. It fails with ABORTED if the audit log has no index.
+	//
+	// Requires the viewer role. Any aggregator answers.
 	ListLastOpened(context.Context, *ListLastOpenedRequest) (*ListLastOpenedResponse, error)
 	mustEmbedUnimplementedUsageServiceServer()
 }

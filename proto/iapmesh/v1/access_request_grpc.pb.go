@@ -29,11 +29,14 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// AccessRequestService is served by the leader, to proxies without a route selector. They read requests from their own view.
+// AccessRequestService is internal. Proxies without a route selector call it on the leader to submit users'
+// requests for just-in-time access, and the approvers' answers.
 type AccessRequestServiceClient interface {
-	// AskForAccess stores a request. While it is open, the same call returns it again.
+	// AskForAccess stores a user's request to join a temporary group. While the request is open, repeating the
+	// call returns the same request.
 	AskForAccess(ctx context.Context, in *AskForAccessRequest, opts ...grpc.CallOption) (*AskForAccessResponse, error)
-	// AnswerAccessRequest approves, refuses or withdraws a request.
+	// AnswerAccessRequest approves, refuses or withdraws a request on behalf of a signed-in user. Requesters
+	// can only withdraw.
 	AnswerAccessRequest(ctx context.Context, in *AnswerAccessRequestRequest, opts ...grpc.CallOption) (*AnswerAccessRequestResponse, error)
 }
 
@@ -69,11 +72,14 @@ func (c *accessRequestServiceClient) AnswerAccessRequest(ctx context.Context, in
 // All implementations must embed UnimplementedAccessRequestServiceServer
 // for forward compatibility.
 //
-// AccessRequestService is served by the leader, to proxies without a route selector. They read requests from their own view.
+// AccessRequestService is internal. Proxies without a route selector call it on the leader to submit users'
+// requests for just-in-time access, and the approvers' answers.
 type AccessRequestServiceServer interface {
-	// AskForAccess stores a request. While it is open, the same call returns it again.
+	// AskForAccess stores a user's request to join a temporary group. While the request is open, repeating the
+	// call returns the same request.
 	AskForAccess(context.Context, *AskForAccessRequest) (*AskForAccessResponse, error)
-	// AnswerAccessRequest approves, refuses or withdraws a request.
+	// AnswerAccessRequest approves, refuses or withdraws a request on behalf of a signed-in user. Requesters
+	// can only withdraw.
 	AnswerAccessRequest(context.Context, *AnswerAccessRequestRequest) (*AnswerAccessRequestResponse, error)
 	mustEmbedUnimplementedAccessRequestServiceServer()
 }
@@ -177,11 +183,16 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// MembershipService is served to administrators; the leader answers.
+// MembershipService manages just-in-time access: users' requests to join temporary groups, and the resulting
+// memberships.
 type MembershipServiceClient interface {
-	// ListMemberships returns the requests that are open or in force, and those that ended within the last day.
+	// ListMemberships returns open requests, current memberships, and those that ended within the last day.
+	//
+	// Requires the viewer role. Only the leader answers.
 	ListMemberships(ctx context.Context, in *ListMembershipsRequest, opts ...grpc.CallOption) (*ListMembershipsResponse, error)
-	// DeleteMembership withdraws an open request, or ends a membership with all its extensions.
+	// DeleteMembership withdraws an open request, or ends a membership and all of its extensions.
+	//
+	// Requires the operator role. Only the leader answers.
 	DeleteMembership(ctx context.Context, in *DeleteMembershipRequest, opts ...grpc.CallOption) (*DeleteMembershipResponse, error)
 }
 
@@ -217,11 +228,16 @@ func (c *membershipServiceClient) DeleteMembership(ctx context.Context, in *Dele
 // All implementations must embed UnimplementedMembershipServiceServer
 // for forward compatibility.
 //
-// MembershipService is served to administrators; the leader answers.
+// MembershipService manages just-in-time access: users' requests to join temporary groups, and the resulting
+// memberships.
 type MembershipServiceServer interface {
-	// ListMemberships returns the requests that are open or in force, and those that ended within the last day.
+	// ListMemberships returns open requests, current memberships, and those that ended within the last day.
+	//
+	// Requires the viewer role. Only the leader answers.
 	ListMemberships(context.Context, *ListMembershipsRequest) (*ListMembershipsResponse, error)
-	// DeleteMembership withdraws an open request, or ends a membership with all its extensions.
+	// DeleteMembership withdraws an open request, or ends a membership and all of its extensions.
+	//
+	// Requires the operator role. Only the leader answers.
 	DeleteMembership(context.Context, *DeleteMembershipRequest) (*DeleteMembershipResponse, error)
 	mustEmbedUnimplementedMembershipServiceServer()
 }

@@ -28,10 +28,11 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// AdminSessionService is served by the leader to control nodes only.
+// AdminSessionService is internal. Control nodes call it on the leader to issue short-lived administrator
+// profiles.
 type AdminSessionServiceClient interface {
-	// BeginAdminSession stores a session that the calling node's console has authenticated, and certifies its key.
-	// Repeating a request returns the same session.
+	// BeginAdminSession stores a session that the calling node's console has authenticated, and issues a
+	// certificate for its key. Repeating the request returns the same session.
 	BeginAdminSession(ctx context.Context, in *BeginAdminSessionRequest, opts ...grpc.CallOption) (*BeginAdminSessionResponse, error)
 }
 
@@ -57,10 +58,11 @@ func (c *adminSessionServiceClient) BeginAdminSession(ctx context.Context, in *B
 // All implementations must embed UnimplementedAdminSessionServiceServer
 // for forward compatibility.
 //
-// AdminSessionService is served by the leader to control nodes only.
+// AdminSessionService is internal. Control nodes call it on the leader to issue short-lived administrator
+// profiles.
 type AdminSessionServiceServer interface {
-	// BeginAdminSession stores a session that the calling node's console has authenticated, and certifies its key.
-	// Repeating a request returns the same session.
+	// BeginAdminSession stores a session that the calling node's console has authenticated, and issues a
+	// certificate for its key. Repeating the request returns the same session.
 	BeginAdminSession(context.Context, *BeginAdminSessionRequest) (*BeginAdminSessionResponse, error)
 	mustEmbedUnimplementedAdminSessionServiceServer()
 }

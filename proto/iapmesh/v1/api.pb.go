@@ -1332,16 +1332,16 @@ func (x *NodeBehind) GetProblem() string {
 // IssueKeyRequest carries the public half: the secret is made by the caller and never travels.
 type IssueKeyRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	PublicKey     []byte                 `protobuf:"bytes,1,opt,name=public_key,json=publicKey,proto3" json:"public_key,omitempty"`
+	PublicKey     []byte                 `protobuf:"bytes,1,opt,name=public_key,json=publicKey,proto3" json:"public_key,omitempty"` // Ed25519, 32 bytes
 	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	Grants        []Role                 `protobuf:"varint,3,rep,packed,name=grants,proto3,enum=iapmesh.v1.Role" json:"grants,omitempty"`
-	Regions       []string               `protobuf:"bytes,4,rep,name=regions,proto3" json:"regions,omitempty"`
-	RouteSelector string                 `protobuf:"bytes,5,opt,name=route_selector,json=routeSelector,proto3" json:"route_selector,omitempty"`
-	SourceCidrs   []string               `protobuf:"bytes,6,rep,name=source_cidrs,json=sourceCidrs,proto3" json:"source_cidrs,omitempty"`
-	NotBefore     *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=not_before,json=notBefore,proto3" json:"not_before,omitempty"`
-	Ttl           *durationpb.Duration   `protobuf:"bytes,8,opt,name=ttl,proto3" json:"ttl,omitempty"`                               // default 24 h; for a service, 90 days
-	MaxUses       *uint32                `protobuf:"varint,9,opt,name=max_uses,json=maxUses,proto3,oneof" json:"max_uses,omitempty"` // default 1; none for a service
-	MaxActive     uint32                 `protobuf:"varint,10,opt,name=max_active,json=maxActive,proto3" json:"max_active,omitempty"`
+	Grants        []Role                 `protobuf:"varint,3,rep,packed,name=grants,proto3,enum=iapmesh.v1.Role" json:"grants,omitempty"`         // the roles that a joining node can have
+	Regions       []string               `protobuf:"bytes,4,rep,name=regions,proto3" json:"regions,omitempty"`                                    // the regions in which nodes can join; empty allows any
+	RouteSelector string                 `protobuf:"bytes,5,opt,name=route_selector,json=routeSelector,proto3" json:"route_selector,omitempty"`   // the routes that the key covers; empty covers all
+	SourceCidrs   []string               `protobuf:"bytes,6,rep,name=source_cidrs,json=sourceCidrs,proto3" json:"source_cidrs,omitempty"`         // the networks from which the key can be used; empty allows any
+	NotBefore     *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=not_before,json=notBefore,proto3" json:"not_before,omitempty"`               // defaults to now
+	Ttl           *durationpb.Duration   `protobuf:"bytes,8,opt,name=ttl,proto3" json:"ttl,omitempty"`                                            // default 24 h; for a service, 90 days
+	MaxUses       *uint32                `protobuf:"varint,9,opt,name=max_uses,json=maxUses,proto3,oneof" json:"max_uses,omitempty"`              // defaults to 1, and 0 is unlimited; leave unset for a service
+	MaxActive     uint32                 `protobuf:"varint,10,opt,name=max_active,json=maxActive,proto3" json:"max_active,omitempty"`             // how many nodes the key can have at a time; 0 is unlimited
 	NeedsApproval bool                   `protobuf:"varint,11,opt,name=needs_approval,json=needsApproval,proto3" json:"needs_approval,omitempty"` // by a second administrator, also where the settings do not ask for it
 	RotateEvery   *durationpb.Duration   `protobuf:"bytes,15,opt,name=rotate_every,json=rotateEvery,proto3" json:"rotate_every,omitempty"`        // unset: no schedule
 	RotateGrace   *durationpb.Duration   `protobuf:"bytes,16,opt,name=rotate_grace,json=rotateGrace,proto3" json:"rotate_grace,omitempty"`
@@ -1708,7 +1708,7 @@ func (x *GetKeyRequest) GetKey() string {
 type GetKeyResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           *ProvisioningKey       `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	Nodes         []*Node                `protobuf:"bytes,2,rep,name=nodes,proto3" json:"nodes,omitempty"` // that joined under it
+	Nodes         []*Node                `protobuf:"bytes,2,rep,name=nodes,proto3" json:"nodes,omitempty"` // the nodes that joined with the key or are bound to it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1759,10 +1759,10 @@ func (x *GetKeyResponse) GetNodes() []*Node {
 
 type RotateKeyRequest struct {
 	state              protoimpl.MessageState `protogen:"open.v1"`
-	Key                string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"` // id or name
-	SuccessorPublicKey []byte                 `protobuf:"bytes,2,opt,name=successor_public_key,json=successorPublicKey,proto3" json:"successor_public_key,omitempty"`
-	Grace              *durationpb.Duration   `protobuf:"bytes,3,opt,name=grace,proto3" json:"grace,omitempty"`
-	Ttl                *durationpb.Duration   `protobuf:"bytes,4,opt,name=ttl,proto3" json:"ttl,omitempty"` // of the successor
+	Key                string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`                                                           // id or name
+	SuccessorPublicKey []byte                 `protobuf:"bytes,2,opt,name=successor_public_key,json=successorPublicKey,proto3" json:"successor_public_key,omitempty"` // Ed25519, 32 bytes
+	Grace              *durationpb.Duration   `protobuf:"bytes,3,opt,name=grace,proto3" json:"grace,omitempty"`                                                       // how long the old key stays valid; if unset, there is no grace period
+	Ttl                *durationpb.Duration   `protobuf:"bytes,4,opt,name=ttl,proto3" json:"ttl,omitempty"`                                                           // the successor's lifetime; defaults to the old key's lifetime
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -1889,9 +1889,9 @@ type RevokeKeyRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// An id means one key. A name covers its whole rotation chain, and every other key of that name that can still be used.
 	Key           string  `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	Cascade       Cascade `protobuf:"varint,2,opt,name=cascade,proto3,enum=iapmesh.v1.Cascade" json:"cascade,omitempty"`
+	Cascade       Cascade `protobuf:"varint,2,opt,name=cascade,proto3,enum=iapmesh.v1.Cascade" json:"cascade,omitempty"` // what happens to the key's nodes; by default, they keep running
 	Reason        string  `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
-	DryRun        bool    `protobuf:"varint,4,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	DryRun        bool    `protobuf:"varint,4,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"` // report the impact without revoking anything
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2615,7 +2615,7 @@ func (x *RotateSigningKeysResponse) GetRollout() *Rollout {
 type ApplyRequest struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Resources []*Resource            `protobuf:"bytes,1,rep,name=resources,proto3" json:"resources,omitempty"`
-	DryRun    bool                   `protobuf:"varint,2,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"` // diff
+	DryRun    bool                   `protobuf:"varint,2,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"` // validate and report the changes without applying them
 	// base is the hash, by kind/name, of what the caller read; one that changed since is a conflict. Missing: not checked.
 	Base   map[string][]byte `protobuf:"bytes,3,rep,name=base,proto3" json:"base,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	Reason string            `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"` // for the audit log
@@ -3527,8 +3527,8 @@ func (x *DeleteRegionSecretResponse) GetRollout() *Rollout {
 type RevokeRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Target RevokeTarget           `protobuf:"varint,1,opt,name=target,proto3,enum=iapmesh.v1.RevokeTarget" json:"target,omitempty"`
-	Value  string                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
-	Block  bool                   `protobuf:"varint,3,opt,name=block,proto3" json:"block,omitempty"`
+	Value  string                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`  // the target's ID; for a user, <idp>/<subject> rather than an e-mail address
+	Block  bool                   `protobuf:"varint,3,opt,name=block,proto3" json:"block,omitempty"` // also prevent new sign-ins until LiftRevocation
 	Reason string                 `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
 	// With block. The leader spares the other accounts that it knows with these addresses. If there is none, or one without email, it
 	// takes the verified address of the account's last sign-in.
@@ -3985,7 +3985,7 @@ func (x *LiftRevocationResponse) GetRollout() *Rollout {
 
 type RenewAdminRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Csr           []byte                 `protobuf:"bytes,1,opt,name=csr,proto3" json:"csr,omitempty"`
+	Csr           []byte                 `protobuf:"bytes,1,opt,name=csr,proto3" json:"csr,omitempty"` // PKCS #10, DER, for the caller's existing key
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4081,9 +4081,9 @@ func (x *RenewAdminResponse) GetBundle() [][]byte {
 
 type IssueAdminRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"` // unique among administrators that are not revoked
-	Csr           []byte                 `protobuf:"bytes,2,opt,name=csr,proto3" json:"csr,omitempty"`   // PKCS #10, DER, for an Ed25519 key; only its key counts
-	Role          AdminRole              `protobuf:"varint,3,opt,name=role,proto3,enum=iapmesh.v1.AdminRole" json:"role,omitempty"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`                            // unique among administrators that are not revoked
+	Csr           []byte                 `protobuf:"bytes,2,opt,name=csr,proto3" json:"csr,omitempty"`                              // PKCS #10, DER, for an Ed25519 key; only its key counts
+	Role          AdminRole              `protobuf:"varint,3,opt,name=role,proto3,enum=iapmesh.v1.AdminRole" json:"role,omitempty"` // defaults to owner
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

@@ -31,19 +31,29 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// ClusterService reports the health of the mesh and the progress of changes. It requires the viewer role.
+// ClusterService reports the health of the mesh and the progress of changes.
 type ClusterServiceClient interface {
-	// GetStatus returns the nodes, warnings and quorum of the mesh as the leader sees them. Other nodes return UNAVAILABLE and
-	// name the leader, if they know it, in the iapmesh-leader trailer. With any_node, every control node answers.
+	// GetStatus returns the nodes, warnings and quorum of the mesh as the leader sees them. Other nodes return
+	// UNAVAILABLE and name the leader, if they know it, in the iapmesh-leader trailer. With any_node, every
+	// control node answers.
+	//
+	// Requires the viewer role. Only the leader answers, unless any_node is set.
 	GetStatus(ctx context.Context, in *GetStatusRequest, opts ...grpc.CallOption) (*GetStatusResponse, error)
-	// WatchStatus sends the status immediately and then at every interval, even if nothing has changed. The stream ends with
-	// UNAVAILABLE when the node is not the leader. With status.any_node, it continues through elections and loss of quorum.
+	// WatchStatus sends the status immediately and then at every interval, even if nothing has changed. The
+	// stream ends with UNAVAILABLE when the node is not the leader. With status.any_node, it continues through
+	// elections and loss of quorum.
+	//
+	// Requires the viewer role. Only the leader answers, unless any_node is set.
 	WatchStatus(ctx context.Context, in *WatchStatusRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchStatusResponse], error)
-	// ListMembers returns the answering node's unverified gossip view, which omits other regions' proxies. Every node answers,
-	// even without a leader. Use GetStatus to list all nodes.
+	// ListMembers returns the answering node's unverified gossip view, which omits other regions' proxies. Use
+	// GetStatus to list all nodes.
+	//
+	// Requires the viewer role. Any node answers.
 	ListMembers(ctx context.Context, in *ListMembersRequest, opts ...grpc.CallOption) (*ListMembersResponse, error)
-	// WatchRollout streams how many nodes have applied a change, and which have not. The stream ends when every awaited node
-	// has applied the change; see all_nodes. Only the leader answers.
+	// WatchRollout streams how many nodes have applied a change, and which have not. The stream ends when every
+	// awaited node has applied the change; see all_nodes.
+	//
+	// Requires the viewer role. Only the leader answers.
 	WatchRollout(ctx context.Context, in *WatchRolloutRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchRolloutResponse], error)
 }
 
@@ -117,19 +127,29 @@ type ClusterService_WatchRolloutClient = grpc.ServerStreamingClient[WatchRollout
 // All implementations must embed UnimplementedClusterServiceServer
 // for forward compatibility.
 //
-// ClusterService reports the health of the mesh and the progress of changes. It requires the viewer role.
+// ClusterService reports the health of the mesh and the progress of changes.
 type ClusterServiceServer interface {
-	// GetStatus returns the nodes, warnings and quorum of the mesh as the leader sees them. Other nodes return UNAVAILABLE and
-	// name the leader, if they know it, in the iapmesh-leader trailer. With any_node, every control node answers.
+	// GetStatus returns the nodes, warnings and quorum of the mesh as the leader sees them. Other nodes return
+	// UNAVAILABLE and name the leader, if they know it, in the iapmesh-leader trailer. With any_node, every
+	// control node answers.
+	//
+	// Requires the viewer role. Only the leader answers, unless any_node is set.
 	GetStatus(context.Context, *GetStatusRequest) (*GetStatusResponse, error)
-	// WatchStatus sends the status immediately and then at every interval, even if nothing has changed. The stream ends with
-	// UNAVAILABLE when the node is not the leader. With status.any_node, it continues through elections and loss of quorum.
+	// WatchStatus sends the status immediately and then at every interval, even if nothing has changed. The
+	// stream ends with UNAVAILABLE when the node is not the leader. With status.any_node, it continues through
+	// elections and loss of quorum.
+	//
+	// Requires the viewer role. Only the leader answers, unless any_node is set.
 	WatchStatus(*WatchStatusRequest, grpc.ServerStreamingServer[WatchStatusResponse]) error
-	// ListMembers returns the answering node's unverified gossip view, which omits other regions' proxies. Every node answers,
-	// even without a leader. Use GetStatus to list all nodes.
+	// ListMembers returns the answering node's unverified gossip view, which omits other regions' proxies. Use
+	// GetStatus to list all nodes.
+	//
+	// Requires the viewer role. Any node answers.
 	ListMembers(context.Context, *ListMembersRequest) (*ListMembersResponse, error)
-	// WatchRollout streams how many nodes have applied a change, and which have not. The stream ends when every awaited node
-	// has applied the change; see all_nodes. Only the leader answers.
+	// WatchRollout streams how many nodes have applied a change, and which have not. The stream ends when every
+	// awaited node has applied the change; see all_nodes.
+	//
+	// Requires the viewer role. Only the leader answers.
 	WatchRollout(*WatchRolloutRequest, grpc.ServerStreamingServer[WatchRolloutResponse]) error
 	mustEmbedUnimplementedClusterServiceServer()
 }
@@ -280,19 +300,55 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// KeyService handles provisioning keys and signing keys.
+// KeyService manages provisioning keys, which nodes use to join and services use to call applications, and
+// the mesh's signing keys.
 type KeyServiceClient interface {
+	// IssueKey registers a new provisioning key with its scope and limits. The caller generates the Ed25519 key
+	// pair and sends only the public key. It fails with ABORTED if the name is in use.
+	//
+	// Requires the owner role. Only the leader answers.
 	IssueKey(ctx context.Context, in *IssueKeyRequest, opts ...grpc.CallOption) (*IssueKeyResponse, error)
+	// ListKeys returns the provisioning keys in the answering node's view, including expired and revoked keys.
+	//
+	// Requires the viewer role. Any node answers.
 	ListKeys(ctx context.Context, in *ListKeysRequest, opts ...grpc.CallOption) (*ListKeysResponse, error)
+	// GetKey returns one provisioning key, by ID or name, and the nodes that joined with it or are bound to it.
+	//
+	// Requires the viewer role. Any node answers.
 	GetKey(ctx context.Context, in *GetKeyRequest, opts ...grpc.CallOption) (*GetKeyResponse, error)
+	// RotateKey replaces a provisioning key with a successor that the caller has generated. The old key stays
+	// valid for a grace period. If the successor needs approval, the rotation takes effect with ApproveKey.
+	//
+	// Requires the owner role. Only the leader answers.
 	RotateKey(ctx context.Context, in *RotateKeyRequest, opts ...grpc.CallOption) (*RotateKeyResponse, error)
+	// RevokeKey permanently revokes one provisioning key by ID, or a whole rotation chain by name. The cascade
+	// field decides whether the key's nodes are kept, quarantined or revoked. If the call fails partway, repeat
+	// it to finish. Viewers can preview the impact with dry_run.
+	//
+	// Requires the owner role. Only the leader answers.
 	RevokeKey(ctx context.Context, in *RevokeKeyRequest, opts ...grpc.CallOption) (*RevokeKeyResponse, error)
-	// SuspendKey lets nobody join by a key until it is resumed; nodes that have enrolled go on.
+	// SuspendKey prevents the use of a provisioning key until it is resumed. Nodes that have already joined
+	// keep running.
+	//
+	// Requires the operator role. Only the leader answers.
 	SuspendKey(ctx context.Context, in *SuspendKeyRequest, opts ...grpc.CallOption) (*SuspendKeyResponse, error)
+	// ResumeKey makes a suspended key usable again. Only owners can resume a key that grants the control role.
+	//
+	// Requires the operator role. Only the leader answers.
 	ResumeKey(ctx context.Context, in *ResumeKeyRequest, opts ...grpc.CallOption) (*ResumeKeyResponse, error)
-	// ApproveKey activates a key that awaits a second administrator: another than who issued it.
+	// ApproveKey activates a key that is waiting for a second administrator, who must not be its issuer.
+	// Approving a successor starts the old key's grace period.
+	//
+	// Requires the owner role and a stored profile. Only the leader answers.
 	ApproveKey(ctx context.Context, in *ApproveKeyRequest, opts ...grpc.CallOption) (*ApproveKeyResponse, error)
+	// ListSigningKeys returns the public signing keys, and how far each has been rolled out to the nodes.
+	//
+	// Requires the viewer role. Only the leader answers.
 	ListSigningKeys(ctx context.Context, in *ListSigningKeysRequest, opts ...grpc.CallOption) (*ListSigningKeysResponse, error)
+	// RotateSigningKeys starts rotating the active signing keys that match the request, and returns before the
+	// new keys are in use. Users stay signed in. To rotate SSH CAs, use SSHService.RotateSSHCA.
+	//
+	// Requires the operator role. Only the leader answers.
 	RotateSigningKeys(ctx context.Context, in *RotateSigningKeysRequest, opts ...grpc.CallOption) (*RotateSigningKeysResponse, error)
 }
 
@@ -408,19 +464,55 @@ func (c *keyServiceClient) RotateSigningKeys(ctx context.Context, in *RotateSign
 // All implementations must embed UnimplementedKeyServiceServer
 // for forward compatibility.
 //
-// KeyService handles provisioning keys and signing keys.
+// KeyService manages provisioning keys, which nodes use to join and services use to call applications, and
+// the mesh's signing keys.
 type KeyServiceServer interface {
+	// IssueKey registers a new provisioning key with its scope and limits. The caller generates the Ed25519 key
+	// pair and sends only the public key. It fails with ABORTED if the name is in use.
+	//
+	// Requires the owner role. Only the leader answers.
 	IssueKey(context.Context, *IssueKeyRequest) (*IssueKeyResponse, error)
+	// ListKeys returns the provisioning keys in the answering node's view, including expired and revoked keys.
+	//
+	// Requires the viewer role. Any node answers.
 	ListKeys(context.Context, *ListKeysRequest) (*ListKeysResponse, error)
+	// GetKey returns one provisioning key, by ID or name, and the nodes that joined with it or are bound to it.
+	//
+	// Requires the viewer role. Any node answers.
 	GetKey(context.Context, *GetKeyRequest) (*GetKeyResponse, error)
+	// RotateKey replaces a provisioning key with a successor that the caller has generated. The old key stays
+	// valid for a grace period. If the successor needs approval, the rotation takes effect with ApproveKey.
+	//
+	// Requires the owner role. Only the leader answers.
 	RotateKey(context.Context, *RotateKeyRequest) (*RotateKeyResponse, error)
+	// RevokeKey permanently revokes one provisioning key by ID, or a whole rotation chain by name. The cascade
+	// field decides whether the key's nodes are kept, quarantined or revoked. If the call fails partway, repeat
+	// it to finish. Viewers can preview the impact with dry_run.
+	//
+	// Requires the owner role. Only the leader answers.
 	RevokeKey(context.Context, *RevokeKeyRequest) (*RevokeKeyResponse, error)
-	// SuspendKey lets nobody join by a key until it is resumed; nodes that have enrolled go on.
+	// SuspendKey prevents the use of a provisioning key until it is resumed. Nodes that have already joined
+	// keep running.
+	//
+	// Requires the operator role. Only the leader answers.
 	SuspendKey(context.Context, *SuspendKeyRequest) (*SuspendKeyResponse, error)
+	// ResumeKey makes a suspended key usable again. Only owners can resume a key that grants the control role.
+	//
+	// Requires the operator role. Only the leader answers.
 	ResumeKey(context.Context, *ResumeKeyRequest) (*ResumeKeyResponse, error)
-	// ApproveKey activates a key that awaits a second administrator: another than who issued it.
+	// ApproveKey activates a key that is waiting for a second administrator, who must not be its issuer.
+	// Approving a successor starts the old key's grace period.
+	//
+	// Requires the owner role and a stored profile. Only the leader answers.
 	ApproveKey(context.Context, *ApproveKeyRequest) (*ApproveKeyResponse, error)
+	// ListSigningKeys returns the public signing keys, and how far each has been rolled out to the nodes.
+	//
+	// Requires the viewer role. Only the leader answers.
 	ListSigningKeys(context.Context, *ListSigningKeysRequest) (*ListSigningKeysResponse, error)
+	// RotateSigningKeys starts rotating the active signing keys that match the request, and returns before the
+	// new keys are in use. Users stay signed in. To rotate SSH CAs, use SSHService.RotateSSHCA.
+	//
+	// Requires the operator role. Only the leader answers.
 	RotateSigningKeys(context.Context, *RotateSigningKeysRequest) (*RotateSigningKeysResponse, error)
 	mustEmbedUnimplementedKeyServiceServer()
 }
@@ -727,14 +819,33 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// ConfigService reads and writes resources.
+// ConfigService manages configuration resources, such as routes and policies, and the secrets that they refer
+// to.
 type ConfigServiceClient interface {
-	// Apply validates all and flips the manifest by one guarded commit: all or nothing.
+	// Apply creates, updates and deletes resources in one atomic change, after validating the resulting
+	// configuration. Resources that the request does not name are kept. Viewers can preview the change with
+	// dry_run.
+	//
+	// Requires the owner role. Only the leader answers.
 	Apply(ctx context.Context, in *ApplyRequest, opts ...grpc.CallOption) (*ApplyResponse, error)
+	// GetResources returns the current resources, optionally filtered by kind and name. With manifest_digest,
+	// it returns an earlier configuration.
+	//
+	// Requires the viewer role. Only the leader answers.
 	GetResources(ctx context.Context, in *GetResourcesRequest, opts ...grpc.CallOption) (*GetResourcesResponse, error)
+	// DeleteResource deletes one resource. It fails if the remaining configuration would be invalid.
+	//
+	// Requires the owner role. Only the leader answers.
 	DeleteResource(ctx context.Context, in *DeleteResourceRequest, opts ...grpc.CallOption) (*DeleteResourceResponse, error)
+	// SetSecret creates or replaces a secret for all regions, such as an identity provider's client secret. The
+	// value is stored encrypted and cannot be read back.
+	//
+	// Requires the owner role. Only the leader answers.
 	SetSecret(ctx context.Context, in *SetSecretRequest, opts ...grpc.CallOption) (*SetSecretResponse, error)
-	// DeleteSecret is refused while a resource refers to the secret.
+	// DeleteSecret deletes a secret that was set for all regions. It fails with ABORTED while a resource needs
+	// the secret.
+	//
+	// Requires the owner role. Only the leader answers.
 	DeleteSecret(ctx context.Context, in *DeleteSecretRequest, opts ...grpc.CallOption) (*DeleteSecretResponse, error)
 }
 
@@ -800,14 +911,33 @@ func (c *configServiceClient) DeleteSecret(ctx context.Context, in *DeleteSecret
 // All implementations must embed UnimplementedConfigServiceServer
 // for forward compatibility.
 //
-// ConfigService reads and writes resources.
+// ConfigService manages configuration resources, such as routes and policies, and the secrets that they refer
+// to.
 type ConfigServiceServer interface {
-	// Apply validates all and flips the manifest by one guarded commit: all or nothing.
+	// Apply creates, updates and deletes resources in one atomic change, after validating the resulting
+	// configuration. Resources that the request does not name are kept. Viewers can preview the change with
+	// dry_run.
+	//
+	// Requires the owner role. Only the leader answers.
 	Apply(context.Context, *ApplyRequest) (*ApplyResponse, error)
+	// GetResources returns the current resources, optionally filtered by kind and name. With manifest_digest,
+	// it returns an earlier configuration.
+	//
+	// Requires the viewer role. Only the leader answers.
 	GetResources(context.Context, *GetResourcesRequest) (*GetResourcesResponse, error)
+	// DeleteResource deletes one resource. It fails if the remaining configuration would be invalid.
+	//
+	// Requires the owner role. Only the leader answers.
 	DeleteResource(context.Context, *DeleteResourceRequest) (*DeleteResourceResponse, error)
+	// SetSecret creates or replaces a secret for all regions, such as an identity provider's client secret. The
+	// value is stored encrypted and cannot be read back.
+	//
+	// Requires the owner role. Only the leader answers.
 	SetSecret(context.Context, *SetSecretRequest) (*SetSecretResponse, error)
-	// DeleteSecret is refused while a resource refers to the secret.
+	// DeleteSecret deletes a secret that was set for all regions. It fails with ABORTED while a resource needs
+	// the secret.
+	//
+	// Requires the owner role. Only the leader answers.
 	DeleteSecret(context.Context, *DeleteSecretRequest) (*DeleteSecretResponse, error)
 	mustEmbedUnimplementedConfigServiceServer()
 }
@@ -986,12 +1116,18 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// RegionSecretService is for secrets that only the proxies of one region can decrypt. It is a service of its own,
-// because an older leader would ignore a field of SetSecretRequest, and give the secret to all proxies.
-// InternalKeyService.ListRecipientGroups lists them.
+// RegionSecretService manages secrets for the proxies of one region, which other regions' proxies cannot
+// decrypt. To list them, use InternalKeyService.ListRecipientGroups. It is separate from ConfigService
+// because an older leader would ignore a region field and give the secret to all proxies.
 type RegionSecretServiceClient interface {
+	// SetRegionSecret creates or replaces a region's secret. The value is stored encrypted and cannot be read
+	// back.
+	//
+	// Requires the owner role. Only the leader answers.
 	SetRegionSecret(ctx context.Context, in *SetRegionSecretRequest, opts ...grpc.CallOption) (*SetRegionSecretResponse, error)
-	// DeleteRegionSecret is refused while a resource needs the secret.
+	// DeleteRegionSecret deletes a region's secret. It fails with ABORTED while a resource needs the secret.
+	//
+	// Requires the owner role. Only the leader answers.
 	DeleteRegionSecret(ctx context.Context, in *DeleteRegionSecretRequest, opts ...grpc.CallOption) (*DeleteRegionSecretResponse, error)
 }
 
@@ -1027,12 +1163,18 @@ func (c *regionSecretServiceClient) DeleteRegionSecret(ctx context.Context, in *
 // All implementations must embed UnimplementedRegionSecretServiceServer
 // for forward compatibility.
 //
-// RegionSecretService is for secrets that only the proxies of one region can decrypt. It is a service of its own,
-// because an older leader would ignore a field of SetSecretRequest, and give the secret to all proxies.
-// InternalKeyService.ListRecipientGroups lists them.
+// RegionSecretService manages secrets for the proxies of one region, which other regions' proxies cannot
+// decrypt. To list them, use InternalKeyService.ListRecipientGroups. It is separate from ConfigService
+// because an older leader would ignore a region field and give the secret to all proxies.
 type RegionSecretServiceServer interface {
+	// SetRegionSecret creates or replaces a region's secret. The value is stored encrypted and cannot be read
+	// back.
+	//
+	// Requires the owner role. Only the leader answers.
 	SetRegionSecret(context.Context, *SetRegionSecretRequest) (*SetRegionSecretResponse, error)
-	// DeleteRegionSecret is refused while a resource needs the secret.
+	// DeleteRegionSecret deletes a region's secret. It fails with ABORTED while a resource needs the secret.
+	//
+	// Requires the owner role. Only the leader answers.
 	DeleteRegionSecret(context.Context, *DeleteRegionSecretRequest) (*DeleteRegionSecretResponse, error)
 	mustEmbedUnimplementedRegionSecretServiceServer()
 }
@@ -1138,14 +1280,29 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// RevocationService refuses sessions, users, nodes and signing keys.
+// RevocationService revokes sessions, users, devices, nodes and signing keys.
 type RevocationServiceClient interface {
+	// Revoke revokes a session, all sessions of a user or device, a node, or a signing key. With block, the
+	// user or device cannot sign in again. Only owners can revoke nodes and signing keys. Callers with a
+	// short-lived profile can always revoke their own session.
+	//
+	// Requires the operator role. Only the leader answers.
 	Revoke(ctx context.Context, in *RevokeRequest, opts ...grpc.CallOption) (*RevokeResponse, error)
+	// ListRevocations returns the revocations and blocks in the answering node's view. A denial that is not
+	// committed yet has no revision.
+	//
+	// Requires the viewer role. Any node answers.
 	ListRevocations(ctx context.Context, in *ListRevocationsRequest, opts ...grpc.CallOption) (*ListRevocationsResponse, error)
+	// LiftRevocation unblocks a user, service or device. Earlier sessions and tokens stay revoked.
+	//
+	// Requires the operator role. Only the leader answers.
 	LiftRevocation(ctx context.Context, in *LiftRevocationRequest, opts ...grpc.CallOption) (*LiftRevocationResponse, error)
-	// Deny refuses at once, on this node and on those that its gossip reaches, what the administrator has signed. Any node takes it: it
-	// is for a region that reaches no leader, and becomes an ordinary revocation once one is reached. The node also forwards an
-	// operator's or owner's call to the other nodes, which takes up to half of the time until the call's deadline.
+	// Deny enforces a revocation that an administrator has signed, without needing quorum. The node applies it
+	// immediately and gossips it, and it is committed once a leader is reachable. The signer needs the same
+	// role as for an ordinary revocation. If the caller is an operator or owner, the node also forwards the
+	// call to the other nodes, which takes up to half of the time until the call's deadline.
+	//
+	// Requires the viewer role and a stored profile. Any node answers.
 	Deny(ctx context.Context, in *DenyRequest, opts ...grpc.CallOption) (*DenyResponse, error)
 }
 
@@ -1201,14 +1358,29 @@ func (c *revocationServiceClient) Deny(ctx context.Context, in *DenyRequest, opt
 // All implementations must embed UnimplementedRevocationServiceServer
 // for forward compatibility.
 //
-// RevocationService refuses sessions, users, nodes and signing keys.
+// RevocationService revokes sessions, users, devices, nodes and signing keys.
 type RevocationServiceServer interface {
+	// Revoke revokes a session, all sessions of a user or device, a node, or a signing key. With block, the
+	// user or device cannot sign in again. Only owners can revoke nodes and signing keys. Callers with a
+	// short-lived profile can always revoke their own session.
+	//
+	// Requires the operator role. Only the leader answers.
 	Revoke(context.Context, *RevokeRequest) (*RevokeResponse, error)
+	// ListRevocations returns the revocations and blocks in the answering node's view. A denial that is not
+	// committed yet has no revision.
+	//
+	// Requires the viewer role. Any node answers.
 	ListRevocations(context.Context, *ListRevocationsRequest) (*ListRevocationsResponse, error)
+	// LiftRevocation unblocks a user, service or device. Earlier sessions and tokens stay revoked.
+	//
+	// Requires the operator role. Only the leader answers.
 	LiftRevocation(context.Context, *LiftRevocationRequest) (*LiftRevocationResponse, error)
-	// Deny refuses at once, on this node and on those that its gossip reaches, what the administrator has signed. Any node takes it: it
-	// is for a region that reaches no leader, and becomes an ordinary revocation once one is reached. The node also forwards an
-	// operator's or owner's call to the other nodes, which takes up to half of the time until the call's deadline.
+	// Deny enforces a revocation that an administrator has signed, without needing quorum. The node applies it
+	// immediately and gossips it, and it is committed once a leader is reachable. The signer needs the same
+	// role as for an ordinary revocation. If the caller is an operator or owner, the node also forwards the
+	// call to the other nodes, which takes up to half of the time until the call's deadline.
+	//
+	// Requires the viewer role and a stored profile. Any node answers.
 	Deny(context.Context, *DenyRequest) (*DenyResponse, error)
 	mustEmbedUnimplementedRevocationServiceServer()
 }
@@ -1364,13 +1536,26 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// AdminService is for administrators and their credentials.
+// AdminService manages administrators and their certificates.
 type AdminServiceClient interface {
+	// RenewAdmin issues a new certificate for the caller's existing key.
+	//
+	// Requires the viewer role and a stored profile. Only the leader answers.
 	RenewAdmin(ctx context.Context, in *RenewAdminRequest, opts ...grpc.CallOption) (*RenewAdminResponse, error)
-	// IssueAdmin makes another administrator, for a key that never leaves its holder. The same request again has the same answer.
+	// IssueAdmin creates an administrator from a certificate signing request, and returns their certificate.
+	// Repeating the request returns the same administrator.
+	//
+	// Requires the owner role and a stored profile. Only the leader answers.
 	IssueAdmin(ctx context.Context, in *IssueAdminRequest, opts ...grpc.CallOption) (*IssueAdminResponse, error)
+	// ListAdmins returns all administrators with stored profiles, including revoked ones, and the valid
+	// short-lived sessions.
+	//
+	// Requires the viewer role. Any node answers.
 	ListAdmins(ctx context.Context, in *ListAdminsRequest, opts ...grpc.CallOption) (*ListAdminsResponse, error)
-	// RevokeAdmin refuses an administrator for good: another one, and never the last that counts.
+	// RevokeAdmin permanently revokes an administrator's stored profile. Callers cannot revoke themselves or
+	// the last valid owner.
+	//
+	// Requires the owner role. Only the leader answers.
 	RevokeAdmin(ctx context.Context, in *RevokeAdminRequest, opts ...grpc.CallOption) (*RevokeAdminResponse, error)
 }
 
@@ -1426,13 +1611,26 @@ func (c *adminServiceClient) RevokeAdmin(ctx context.Context, in *RevokeAdminReq
 // All implementations must embed UnimplementedAdminServiceServer
 // for forward compatibility.
 //
-// AdminService is for administrators and their credentials.
+// AdminService manages administrators and their certificates.
 type AdminServiceServer interface {
+	// RenewAdmin issues a new certificate for the caller's existing key.
+	//
+	// Requires the viewer role and a stored profile. Only the leader answers.
 	RenewAdmin(context.Context, *RenewAdminRequest) (*RenewAdminResponse, error)
-	// IssueAdmin makes another administrator, for a key that never leaves its holder. The same request again has the same answer.
+	// IssueAdmin creates an administrator from a certificate signing request, and returns their certificate.
+	// Repeating the request returns the same administrator.
+	//
+	// Requires the owner role and a stored profile. Only the leader answers.
 	IssueAdmin(context.Context, *IssueAdminRequest) (*IssueAdminResponse, error)
+	// ListAdmins returns all administrators with stored profiles, including revoked ones, and the valid
+	// short-lived sessions.
+	//
+	// Requires the viewer role. Any node answers.
 	ListAdmins(context.Context, *ListAdminsRequest) (*ListAdminsResponse, error)
-	// RevokeAdmin refuses an administrator for good: another one, and never the last that counts.
+	// RevokeAdmin permanently revokes an administrator's stored profile. Callers cannot revoke themselves or
+	// the last valid owner.
+	//
+	// Requires the owner role. Only the leader answers.
 	RevokeAdmin(context.Context, *RevokeAdminRequest) (*RevokeAdminResponse, error)
 	mustEmbedUnimplementedAdminServiceServer()
 }

@@ -28,8 +28,11 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// AuditIngestService is served by aggregators to enrolled nodes. The node is the caller's certificate's, never a field's.
+// AuditIngestService is internal. Nodes call it on aggregators to upload their audit logs, even after they
+// are revoked. The client certificate determines whose log it is.
 type AuditIngestServiceClient interface {
+	// Ship uploads the caller's audit log: a hello, followed by frames and signed checkpoints. The aggregator
+	// acknowledges each checkpoint after verifying and storing it.
 	Ship(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ShipRequest, ShipResponse], error)
 }
 
@@ -58,8 +61,11 @@ type AuditIngestService_ShipClient = grpc.BidiStreamingClient[ShipRequest, ShipR
 // All implementations must embed UnimplementedAuditIngestServiceServer
 // for forward compatibility.
 //
-// AuditIngestService is served by aggregators to enrolled nodes. The node is the caller's certificate's, never a field's.
+// AuditIngestService is internal. Nodes call it on aggregators to upload their audit logs, even after they
+// are revoked. The client certificate determines whose log it is.
 type AuditIngestServiceServer interface {
+	// Ship uploads the caller's audit log: a hello, followed by frames and signed checkpoints. The aggregator
+	// acknowledges each checkpoint after verifying and storing it.
 	Ship(grpc.BidiStreamingServer[ShipRequest, ShipResponse]) error
 	mustEmbedUnimplementedAuditIngestServiceServer()
 }
@@ -130,13 +136,22 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// AuditService is served by aggregators to administrators.
+// AuditService reads the audit records that one aggregator stores. Control nodes also call it for the
+// console.
 type AuditServiceClient interface {
-	// Query streams matching records, oldest first, then ends; with follow it goes on with new ones.
+	// Query streams the matching records, oldest first. With follow, the stream stays open for new records.
+	//
+	// Requires the viewer role. Any aggregator answers.
 	Query(ctx context.Context, in *QueryRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[QueryResponse], error)
-	// Fetch streams the stored audit log of one node or all, verbatim, so that the caller can verify it.
+	// Fetch streams the stored audit log of one node or all nodes, with the signed checkpoints that the caller
+	// needs to verify it. The content of session recordings is omitted.
+	//
+	// Requires the viewer role. Any aggregator answers.
 	Fetch(ctx context.Context, in *FetchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FetchResponse], error)
-	// Summarize counts what was done under provisioning keys.
+	// Summarize counts the activity under the given provisioning keys. With refusals, it counts refused
+	// requests instead.
+	//
+	// Requires the viewer role. Any aggregator answers.
 	Summarize(ctx context.Context, in *SummarizeRequest, opts ...grpc.CallOption) (*SummarizeResponse, error)
 }
 
@@ -200,13 +215,22 @@ func (c *auditServiceClient) Summarize(ctx context.Context, in *SummarizeRequest
 // All implementations must embed UnimplementedAuditServiceServer
 // for forward compatibility.
 //
-// AuditService is served by aggregators to administrators.
+// AuditService reads the audit records that one aggregator stores. Control nodes also call it for the
+// console.
 type AuditServiceServer interface {
-	// Query streams matching records, oldest first, then ends; with follow it goes on with new ones.
+	// Query streams the matching records, oldest first. With follow, the stream stays open for new records.
+	//
+	// Requires the viewer role. Any aggregator answers.
 	Query(*QueryRequest, grpc.ServerStreamingServer[QueryResponse]) error
-	// Fetch streams the stored audit log of one node or all, verbatim, so that the caller can verify it.
+	// Fetch streams the stored audit log of one node or all nodes, with the signed checkpoints that the caller
+	// needs to verify it. The content of session recordings is omitted.
+	//
+	// Requires the viewer role. Any aggregator answers.
 	Fetch(*FetchRequest, grpc.ServerStreamingServer[FetchResponse]) error
-	// Summarize counts what was done under provisioning keys.
+	// Summarize counts the activity under the given provisioning keys. With refusals, it counts refused
+	// requests instead.
+	//
+	// Requires the viewer role. Any aggregator answers.
 	Summarize(context.Context, *SummarizeRequest) (*SummarizeResponse, error)
 	mustEmbedUnimplementedAuditServiceServer()
 }
@@ -323,10 +347,12 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// AuditIndexService is served by aggregators to administrators.
+// AuditIndexService maintains an aggregator's search index.
 type AuditIndexServiceClient interface {
-	// CheckIndex builds the index of all closed files again, and compares it with the one that searches use. A wrong one is replaced.
-	// It reports after each file, and once at the end.
+	// CheckIndex rebuilds the index of every closed audit file, and replaces the stored index if it differs. It
+	// streams progress after each file and at the end. It fails with ABORTED if it finds damaged log segments.
+	//
+	// Requires the viewer role. Any aggregator answers.
 	CheckIndex(ctx context.Context, in *CheckIndexRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[CheckIndexResponse], error)
 }
 
@@ -361,10 +387,12 @@ type AuditIndexService_CheckIndexClient = grpc.ServerStreamingClient[CheckIndexR
 // All implementations must embed UnimplementedAuditIndexServiceServer
 // for forward compatibility.
 //
-// AuditIndexService is served by aggregators to administrators.
+// AuditIndexService maintains an aggregator's search index.
 type AuditIndexServiceServer interface {
-	// CheckIndex builds the index of all closed files again, and compares it with the one that searches use. A wrong one is replaced.
-	// It reports after each file, and once at the end.
+	// CheckIndex rebuilds the index of every closed audit file, and replaces the stored index if it differs. It
+	// streams progress after each file and at the end. It fails with ABORTED if it finds damaged log segments.
+	//
+	// Requires the viewer role. Any aggregator answers.
 	CheckIndex(*CheckIndexRequest, grpc.ServerStreamingServer[CheckIndexResponse]) error
 	mustEmbedUnimplementedAuditIndexServiceServer()
 }

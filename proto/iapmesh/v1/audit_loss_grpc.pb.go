@@ -29,11 +29,16 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// AuditLossService is served to administrators; the leader answers.
+// AuditLossService keeps track of audit records that are permanently lost.
 type AuditLossServiceClient interface {
-	// AcceptLoss stores that records are lost, so that verification passes without them. The same request again gets the same answer.
+	// AcceptLoss acknowledges that ranges of audit records are lost, so that verification passes without them.
+	// Repeating the request returns the same result.
+	//
+	// Requires the owner role. Only the leader answers.
 	AcceptLoss(ctx context.Context, in *AcceptLossRequest, opts ...grpc.CallOption) (*AcceptLossResponse, error)
-	// ListAcceptedLosses returns one page of them, by id.
+	// ListAcceptedLosses returns one page of accepted losses, ordered by ID.
+	//
+	// Requires the viewer role. Only the leader answers.
 	ListAcceptedLosses(ctx context.Context, in *ListAcceptedLossesRequest, opts ...grpc.CallOption) (*ListAcceptedLossesResponse, error)
 }
 
@@ -69,11 +74,16 @@ func (c *auditLossServiceClient) ListAcceptedLosses(ctx context.Context, in *Lis
 // All implementations must embed UnimplementedAuditLossServiceServer
 // for forward compatibility.
 //
-// AuditLossService is served to administrators; the leader answers.
+// AuditLossService keeps track of audit records that are permanently lost.
 type AuditLossServiceServer interface {
-	// AcceptLoss stores that records are lost, so that verification passes without them. The same request again gets the same answer.
+	// AcceptLoss acknowledges that ranges of audit records are lost, so that verification passes without them.
+	// Repeating the request returns the same result.
+	//
+	// Requires the owner role. Only the leader answers.
 	AcceptLoss(context.Context, *AcceptLossRequest) (*AcceptLossResponse, error)
-	// ListAcceptedLosses returns one page of them, by id.
+	// ListAcceptedLosses returns one page of accepted losses, ordered by ID.
+	//
+	// Requires the viewer role. Only the leader answers.
 	ListAcceptedLosses(context.Context, *ListAcceptedLossesRequest) (*ListAcceptedLossesResponse, error)
 	mustEmbedUnimplementedAuditLossServiceServer()
 }

@@ -29,11 +29,13 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// AuditCopyService is served by aggregators to the aggregators that they trust now, while the mesh uses the feature audit-store.
+// AuditCopyService is internal. Trusted aggregators call it on each other to replicate the audit log, if the
+// audit-store feature is enabled.
 type AuditCopyServiceClient interface {
-	// ListRanges says which records the aggregator has, of the runs that have changed since the last call.
+	// ListRanges returns the ranges of records that the aggregator holds, for each run that has changed since
+	// the given position.
 	ListRanges(ctx context.Context, in *ListRangesRequest, opts ...grpc.CallOption) (*ListRangesResponse, error)
-	// FetchRanges streams records of one run, with the checkpoints that prove them.
+	// FetchRanges streams records from one run, with the checkpoints needed to verify them.
 	FetchRanges(ctx context.Context, in *FetchRangesRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[FetchRangesResponse], error)
 }
 
@@ -78,11 +80,13 @@ type AuditCopyService_FetchRangesClient = grpc.ServerStreamingClient[FetchRanges
 // All implementations must embed UnimplementedAuditCopyServiceServer
 // for forward compatibility.
 //
-// AuditCopyService is served by aggregators to the aggregators that they trust now, while the mesh uses the feature audit-store.
+// AuditCopyService is internal. Trusted aggregators call it on each other to replicate the audit log, if the
+// audit-store feature is enabled.
 type AuditCopyServiceServer interface {
-	// ListRanges says which records the aggregator has, of the runs that have changed since the last call.
+	// ListRanges returns the ranges of records that the aggregator holds, for each run that has changed since
+	// the given position.
 	ListRanges(context.Context, *ListRangesRequest) (*ListRangesResponse, error)
-	// FetchRanges streams records of one run, with the checkpoints that prove them.
+	// FetchRanges streams records from one run, with the checkpoints needed to verify them.
 	FetchRanges(*FetchRangesRequest, grpc.ServerStreamingServer[FetchRangesResponse]) error
 	mustEmbedUnimplementedAuditCopyServiceServer()
 }

@@ -29,12 +29,16 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// ConfigHistoryService is served to administrators; the leader answers. To undo a change, pass its reverse to
+// ConfigHistoryService reports who changed the configuration, and how. To undo a change, pass its reverse to
 // ConfigService.Apply.
 type ConfigHistoryServiceClient interface {
-	// ListConfigChanges returns one page of changes, newest first.
+	// ListConfigChanges returns one page of configuration changes, newest first.
+	//
+	// Requires the viewer role. Only the leader answers.
 	ListConfigChanges(ctx context.Context, in *ListConfigChangesRequest, opts ...grpc.CallOption) (*ListConfigChangesResponse, error)
-	// GetConfigChange returns one change, with both versions of each resource.
+	// GetConfigChange returns one change, with each resource before and after it. Private keys are redacted.
+	//
+	// Requires the viewer role. Only the leader answers.
 	GetConfigChange(ctx context.Context, in *GetConfigChangeRequest, opts ...grpc.CallOption) (*GetConfigChangeResponse, error)
 }
 
@@ -70,12 +74,16 @@ func (c *configHistoryServiceClient) GetConfigChange(ctx context.Context, in *Ge
 // All implementations must embed UnimplementedConfigHistoryServiceServer
 // for forward compatibility.
 //
-// ConfigHistoryService is served to administrators; the leader answers. To undo a change, pass its reverse to
+// ConfigHistoryService reports who changed the configuration, and how. To undo a change, pass its reverse to
 // ConfigService.Apply.
 type ConfigHistoryServiceServer interface {
-	// ListConfigChanges returns one page of changes, newest first.
+	// ListConfigChanges returns one page of configuration changes, newest first.
+	//
+	// Requires the viewer role. Only the leader answers.
 	ListConfigChanges(context.Context, *ListConfigChangesRequest) (*ListConfigChangesResponse, error)
-	// GetConfigChange returns one change, with both versions of each resource.
+	// GetConfigChange returns one change, with each resource before and after it. Private keys are redacted.
+	//
+	// Requires the viewer role. Only the leader answers.
 	GetConfigChange(context.Context, *GetConfigChangeRequest) (*GetConfigChangeResponse, error)
 	mustEmbedUnimplementedConfigHistoryServiceServer()
 }

@@ -29,11 +29,17 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// ConnectionService is for administrators. Every control node answers, also without a leader.
+// ConnectionService lists and closes users' open connections. It works without quorum.
 type ConnectionServiceClient interface {
-	// ListConnections asks all trusted proxies, for at most 8 s.
+	// ListConnections collects the open connections from all trusted proxies. It waits up to 8 seconds, and
+	// names the proxies that did not respond.
+	//
+	// Requires the viewer role. Any control node answers.
 	ListConnections(ctx context.Context, in *ListConnectionsRequest, opts ...grpc.CallOption) (*ListConnectionsResponse, error)
-	// EndConnection succeeds only if each proxy that has listed the connection has confirmed its end. The user can connect again.
+	// EndConnection closes a connection. It succeeds only if every proxy that listed the connection confirms
+	// that it has ended. The user can reconnect.
+	//
+	// Requires the operator role. Any control node answers.
 	EndConnection(ctx context.Context, in *EndConnectionRequest, opts ...grpc.CallOption) (*EndConnectionResponse, error)
 }
 
@@ -69,11 +75,17 @@ func (c *connectionServiceClient) EndConnection(ctx context.Context, in *EndConn
 // All implementations must embed UnimplementedConnectionServiceServer
 // for forward compatibility.
 //
-// ConnectionService is for administrators. Every control node answers, also without a leader.
+// ConnectionService lists and closes users' open connections. It works without quorum.
 type ConnectionServiceServer interface {
-	// ListConnections asks all trusted proxies, for at most 8 s.
+	// ListConnections collects the open connections from all trusted proxies. It waits up to 8 seconds, and
+	// names the proxies that did not respond.
+	//
+	// Requires the viewer role. Any control node answers.
 	ListConnections(context.Context, *ListConnectionsRequest) (*ListConnectionsResponse, error)
-	// EndConnection succeeds only if each proxy that has listed the connection has confirmed its end. The user can connect again.
+	// EndConnection closes a connection. It succeeds only if every proxy that listed the connection confirms
+	// that it has ended. The user can reconnect.
+	//
+	// Requires the operator role. Any control node answers.
 	EndConnection(context.Context, *EndConnectionRequest) (*EndConnectionResponse, error)
 	mustEmbedUnimplementedConnectionServiceServer()
 }
@@ -177,9 +189,11 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// NodeConnectionService is served by every proxy, to control nodes.
+// NodeConnectionService is internal. Control nodes call it on proxies to implement ConnectionService.
 type NodeConnectionServiceClient interface {
+	// ListNodeConnections returns this proxy's open connections that match the filter.
 	ListNodeConnections(ctx context.Context, in *ListNodeConnectionsRequest, opts ...grpc.CallOption) (*ListNodeConnectionsResponse, error)
+	// EndNodeConnection closes a connection on this proxy, and reports whether it was found and closed cleanly.
 	EndNodeConnection(ctx context.Context, in *EndNodeConnectionRequest, opts ...grpc.CallOption) (*EndNodeConnectionResponse, error)
 }
 
@@ -215,9 +229,11 @@ func (c *nodeConnectionServiceClient) EndNodeConnection(ctx context.Context, in 
 // All implementations must embed UnimplementedNodeConnectionServiceServer
 // for forward compatibility.
 //
-// NodeConnectionService is served by every proxy, to control nodes.
+// NodeConnectionService is internal. Control nodes call it on proxies to implement ConnectionService.
 type NodeConnectionServiceServer interface {
+	// ListNodeConnections returns this proxy's open connections that match the filter.
 	ListNodeConnections(context.Context, *ListNodeConnectionsRequest) (*ListNodeConnectionsResponse, error)
+	// EndNodeConnection closes a connection on this proxy, and reports whether it was found and closed cleanly.
 	EndNodeConnection(context.Context, *EndNodeConnectionRequest) (*EndNodeConnectionResponse, error)
 	mustEmbedUnimplementedNodeConnectionServiceServer()
 }

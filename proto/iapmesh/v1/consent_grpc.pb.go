@@ -29,11 +29,14 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// ConsentService is served by the leader, to proxies. Administrators use ListSessions, and revoke a consent's id like that of a session.
+// ConsentService is internal. Nodes that sign users in call it on the leader to manage users' consents for
+// MCP clients. Administrators use SessionService.ListSessions instead, and revoke a consent by its ID like a
+// session.
 type ConsentServiceClient interface {
-	// ListConsents returns the consents of one user.
+	// ListConsents returns one user's consents, across all of their sign-ins.
 	ListConsents(ctx context.Context, in *ListConsentsRequest, opts ...grpc.CallOption) (*ListConsentsResponse, error)
-	// EndConsent ends one consent, with its tokens and open calls. One that does not exist is NotFound.
+	// EndConsent revokes a consent, which invalidates its tokens and closes its open calls. It fails with
+	// NOT_FOUND if there is no such consent.
 	EndConsent(ctx context.Context, in *EndConsentRequest, opts ...grpc.CallOption) (*EndConsentResponse, error)
 }
 
@@ -69,11 +72,14 @@ func (c *consentServiceClient) EndConsent(ctx context.Context, in *EndConsentReq
 // All implementations must embed UnimplementedConsentServiceServer
 // for forward compatibility.
 //
-// ConsentService is served by the leader, to proxies. Administrators use ListSessions, and revoke a consent's id like that of a session.
+// ConsentService is internal. Nodes that sign users in call it on the leader to manage users' consents for
+// MCP clients. Administrators use SessionService.ListSessions instead, and revoke a consent by its ID like a
+// session.
 type ConsentServiceServer interface {
-	// ListConsents returns the consents of one user.
+	// ListConsents returns one user's consents, across all of their sign-ins.
 	ListConsents(context.Context, *ListConsentsRequest) (*ListConsentsResponse, error)
-	// EndConsent ends one consent, with its tokens and open calls. One that does not exist is NotFound.
+	// EndConsent revokes a consent, which invalidates its tokens and closes its open calls. It fails with
+	// NOT_FOUND if there is no such consent.
 	EndConsent(context.Context, *EndConsentRequest) (*EndConsentResponse, error)
 	mustEmbedUnimplementedConsentServiceServer()
 }

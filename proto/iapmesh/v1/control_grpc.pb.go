@@ -29,11 +29,16 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// ControlService handles the control nodes as a group. The leader answers.
+// ControlService manages the control plane's leadership and storage engine.
 type ControlServiceClient interface {
-	// TransferLeadership transfers leadership to another control node, and answers once that one has been elected.
+	// TransferLeadership makes another control node the leader, and returns once that node has been elected.
+	//
+	// Requires the operator role. Only the leader answers.
 	TransferLeadership(ctx context.Context, in *TransferLeadershipRequest, opts ...grpc.CallOption) (*TransferLeadershipResponse, error)
-	// EndWrites ends all changes to the replicated state, so that another engine can continue from it (iapmesh store migrate).
+	// EndWrites makes the replicated state read-only, so that it can be migrated to another storage engine.
+	// With resume, it allows writes again.
+	//
+	// Requires the owner role and a stored profile. Only the leader answers.
 	EndWrites(ctx context.Context, in *EndWritesRequest, opts ...grpc.CallOption) (*EndWritesResponse, error)
 }
 
@@ -69,11 +74,16 @@ func (c *controlServiceClient) EndWrites(ctx context.Context, in *EndWritesReque
 // All implementations must embed UnimplementedControlServiceServer
 // for forward compatibility.
 //
-// ControlService handles the control nodes as a group. The leader answers.
+// ControlService manages the control plane's leadership and storage engine.
 type ControlServiceServer interface {
-	// TransferLeadership transfers leadership to another control node, and answers once that one has been elected.
+	// TransferLeadership makes another control node the leader, and returns once that node has been elected.
+	//
+	// Requires the operator role. Only the leader answers.
 	TransferLeadership(context.Context, *TransferLeadershipRequest) (*TransferLeadershipResponse, error)
-	// EndWrites ends all changes to the replicated state, so that another engine can continue from it (iapmesh store migrate).
+	// EndWrites makes the replicated state read-only, so that it can be migrated to another storage engine.
+	// With resume, it allows writes again.
+	//
+	// Requires the owner role and a stored profile. Only the leader answers.
 	EndWrites(context.Context, *EndWritesRequest) (*EndWritesResponse, error)
 	mustEmbedUnimplementedControlServiceServer()
 }

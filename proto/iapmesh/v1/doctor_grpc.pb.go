@@ -28,9 +28,12 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// DoctorService is for administrators. Every control node answers, also without a leader.
+// DoctorService runs the checks of `iapmesh doctor`. It works without quorum.
 type DoctorServiceClient interface {
-	// Diagnose has the nodes check the way of a user. It takes at most 13 s. Calls that overlap share one run.
+	// Diagnose runs end-to-end checks on the nodes, and returns the results with suggested fixes. It takes up
+	// to 13 seconds. Concurrent calls share one run.
+	//
+	// Requires the operator role. Any control node answers.
 	Diagnose(ctx context.Context, in *DiagnoseRequest, opts ...grpc.CallOption) (*DiagnoseResponse, error)
 }
 
@@ -56,9 +59,12 @@ func (c *doctorServiceClient) Diagnose(ctx context.Context, in *DiagnoseRequest,
 // All implementations must embed UnimplementedDoctorServiceServer
 // for forward compatibility.
 //
-// DoctorService is for administrators. Every control node answers, also without a leader.
+// DoctorService runs the checks of `iapmesh doctor`. It works without quorum.
 type DoctorServiceServer interface {
-	// Diagnose has the nodes check the way of a user. It takes at most 13 s. Calls that overlap share one run.
+	// Diagnose runs end-to-end checks on the nodes, and returns the results with suggested fixes. It takes up
+	// to 13 seconds. Concurrent calls share one run.
+	//
+	// Requires the operator role. Any control node answers.
 	Diagnose(context.Context, *DiagnoseRequest) (*DiagnoseResponse, error)
 	mustEmbedUnimplementedDoctorServiceServer()
 }
@@ -137,11 +143,12 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// NodeCheckService is served by every node, to control nodes.
+// NodeCheckService is internal. Control nodes call it on any node to implement DoctorService.
 type NodeCheckServiceClient interface {
-	// CheckNode checks what the node knows by itself, and tries the ports of a few other nodes.
+	// CheckNode checks this node's readiness and local setup, and probes the ports of a few other nodes.
 	CheckNode(ctx context.Context, in *CheckNodeRequest, opts ...grpc.CallOption) (*CheckNodeResponse, error)
-	// CheckNetwork tries DNS, identity providers, upstreams and aggregators. Calls that overlap share one run.
+	// CheckNetwork checks DNS, identity providers, upstreams and aggregators from this node. Concurrent calls
+	// share one run.
 	CheckNetwork(ctx context.Context, in *CheckNetworkRequest, opts ...grpc.CallOption) (*CheckNetworkResponse, error)
 }
 
@@ -177,11 +184,12 @@ func (c *nodeCheckServiceClient) CheckNetwork(ctx context.Context, in *CheckNetw
 // All implementations must embed UnimplementedNodeCheckServiceServer
 // for forward compatibility.
 //
-// NodeCheckService is served by every node, to control nodes.
+// NodeCheckService is internal. Control nodes call it on any node to implement DoctorService.
 type NodeCheckServiceServer interface {
-	// CheckNode checks what the node knows by itself, and tries the ports of a few other nodes.
+	// CheckNode checks this node's readiness and local setup, and probes the ports of a few other nodes.
 	CheckNode(context.Context, *CheckNodeRequest) (*CheckNodeResponse, error)
-	// CheckNetwork tries DNS, identity providers, upstreams and aggregators. Calls that overlap share one run.
+	// CheckNetwork checks DNS, identity providers, upstreams and aggregators from this node. Concurrent calls
+	// share one run.
 	CheckNetwork(context.Context, *CheckNetworkRequest) (*CheckNetworkResponse, error)
 	mustEmbedUnimplementedNodeCheckServiceServer()
 }

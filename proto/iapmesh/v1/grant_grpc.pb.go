@@ -28,9 +28,11 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// GrantService is served by the leader, to proxies.
+// GrantService is internal. Nodes that sign users in call it on the leader to redeem MCP clients' OAuth
+// grants.
 type GrantServiceClient interface {
-	// UseGrant exchanges an authorization code or a refresh token for the next refresh token. One that does not count is Unauthenticated.
+	// UseGrant exchanges an authorization code or refresh token for the next refresh token. It fails with
+	// UNAUTHENTICATED if the user must consent again.
 	UseGrant(ctx context.Context, in *UseGrantRequest, opts ...grpc.CallOption) (*UseGrantResponse, error)
 }
 
@@ -56,9 +58,11 @@ func (c *grantServiceClient) UseGrant(ctx context.Context, in *UseGrantRequest, 
 // All implementations must embed UnimplementedGrantServiceServer
 // for forward compatibility.
 //
-// GrantService is served by the leader, to proxies.
+// GrantService is internal. Nodes that sign users in call it on the leader to redeem MCP clients' OAuth
+// grants.
 type GrantServiceServer interface {
-	// UseGrant exchanges an authorization code or a refresh token for the next refresh token. One that does not count is Unauthenticated.
+	// UseGrant exchanges an authorization code or refresh token for the next refresh token. It fails with
+	// UNAUTHENTICATED if the user must consent again.
 	UseGrant(context.Context, *UseGrantRequest) (*UseGrantResponse, error)
 	mustEmbedUnimplementedGrantServiceServer()
 }

@@ -29,11 +29,17 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// HistoryService is served to administrators; the leader answers.
+// HistoryService reports committed changes that the control plane has lost. For the history of the
+// configuration, see ConfigHistoryService.
 type HistoryServiceClient interface {
-	// GetLostCommits says which commits were forgotten, and what became of their denials.
+	// GetLostCommits returns the range of lost commits, if any, and whether their revocations were reapplied.
+	//
+	// Requires the viewer role. Only the leader answers.
 	GetLostCommits(ctx context.Context, in *GetLostCommitsRequest, opts ...grpc.CallOption) (*GetLostCommitsResponse, error)
-	// SettleLostCommits removes the record of them.
+	// SettleLostCommits acknowledges the lost commits and deletes the report. It fails with NOT_FOUND if there
+	// are none.
+	//
+	// Requires the owner role. Only the leader answers.
 	SettleLostCommits(ctx context.Context, in *SettleLostCommitsRequest, opts ...grpc.CallOption) (*SettleLostCommitsResponse, error)
 }
 
@@ -69,11 +75,17 @@ func (c *historyServiceClient) SettleLostCommits(ctx context.Context, in *Settle
 // All implementations must embed UnimplementedHistoryServiceServer
 // for forward compatibility.
 //
-// HistoryService is served to administrators; the leader answers.
+// HistoryService reports committed changes that the control plane has lost. For the history of the
+// configuration, see ConfigHistoryService.
 type HistoryServiceServer interface {
-	// GetLostCommits says which commits were forgotten, and what became of their denials.
+	// GetLostCommits returns the range of lost commits, if any, and whether their revocations were reapplied.
+	//
+	// Requires the viewer role. Only the leader answers.
 	GetLostCommits(context.Context, *GetLostCommitsRequest) (*GetLostCommitsResponse, error)
-	// SettleLostCommits removes the record of them.
+	// SettleLostCommits acknowledges the lost commits and deletes the report. It fails with NOT_FOUND if there
+	// are none.
+	//
+	// Requires the owner role. Only the leader answers.
 	SettleLostCommits(context.Context, *SettleLostCommitsRequest) (*SettleLostCommitsResponse, error)
 	mustEmbedUnimplementedHistoryServiceServer()
 }

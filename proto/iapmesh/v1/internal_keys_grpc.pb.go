@@ -33,16 +33,35 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// InternalKeyService turns what several nodes hold in common. Each change goes by steps that wait until every live node has the one before.
+// InternalKeyService inspects and rotates the mesh's own keys: the CA, the gossip key, and the recipient
+// groups' keys, which encrypt secrets.
 type InternalKeyServiceClient interface {
-	// RotateAuthority prepares the next authority. The leader lets it issue once every live node knows it.
+	// RotateAuthority creates the next CA. The new CA starts issuing certificates once every live node trusts
+	// it, or without waiting if force is set.
+	//
+	// Requires the owner role. Only the leader answers.
 	RotateAuthority(ctx context.Context, in *RotateAuthorityRequest, opts ...grpc.CallOption) (*RotateAuthorityResponse, error)
+	// ListAuthorities returns the mesh's CAs and the time of the next scheduled rotation.
+	//
+	// Requires the viewer role. Only the leader answers.
 	ListAuthorities(ctx context.Context, in *ListAuthoritiesRequest, opts ...grpc.CallOption) (*ListAuthoritiesResponse, error)
+	// ListRecipientGroups returns each recipient group with its members and the names of its secrets.
+	//
+	// Requires the viewer role. Only the leader answers.
 	ListRecipientGroups(ctx context.Context, in *ListRecipientGroupsRequest, opts ...grpc.CallOption) (*ListRecipientGroupsResponse, error)
-	// RotateRecipientGroup gives a recipient group a new key, and encrypts its secrets again.
+	// RotateRecipientGroup gives a recipient group a new key and re-encrypts its secrets.
+	//
+	// Requires the owner role. Only the leader answers.
 	RotateRecipientGroup(ctx context.Context, in *RotateRecipientGroupRequest, opts ...grpc.CallOption) (*RotateRecipientGroupResponse, error)
+	// GetGossipRing returns the phase and progress of the gossip key's rotation, and the time of the next
+	// scheduled rotation. It does not return the key.
+	//
+	// Requires the viewer role. Only the leader answers.
 	GetGossipRing(ctx context.Context, in *GetGossipRingRequest, opts ...grpc.CallOption) (*GetGossipRingResponse, error)
-	// RotateGossipKey begins to replace the gossip key.
+	// RotateGossipKey starts replacing the key that encrypts gossip. The leader advances the rotation as nodes
+	// acknowledge each phase. Unless force is set, the call fails with ABORTED during another rotation.
+	//
+	// Requires the owner role. Only the leader answers.
 	RotateGossipKey(ctx context.Context, in *RotateGossipKeyRequest, opts ...grpc.CallOption) (*RotateGossipKeyResponse, error)
 }
 
@@ -118,16 +137,35 @@ func (c *internalKeyServiceClient) RotateGossipKey(ctx context.Context, in *Rota
 // All implementations must embed UnimplementedInternalKeyServiceServer
 // for forward compatibility.
 //
-// InternalKeyService turns what several nodes hold in common. Each change goes by steps that wait until every live node has the one before.
+// InternalKeyService inspects and rotates the mesh's own keys: the CA, the gossip key, and the recipient
+// groups' keys, which encrypt secrets.
 type InternalKeyServiceServer interface {
-	// RotateAuthority prepares the next authority. The leader lets it issue once every live node knows it.
+	// RotateAuthority creates the next CA. The new CA starts issuing certificates once every live node trusts
+	// it, or without waiting if force is set.
+	//
+	// Requires the owner role. Only the leader answers.
 	RotateAuthority(context.Context, *RotateAuthorityRequest) (*RotateAuthorityResponse, error)
+	// ListAuthorities returns the mesh's CAs and the time of the next scheduled rotation.
+	//
+	// Requires the viewer role. Only the leader answers.
 	ListAuthorities(context.Context, *ListAuthoritiesRequest) (*ListAuthoritiesResponse, error)
+	// ListRecipientGroups returns each recipient group with its members and the names of its secrets.
+	//
+	// Requires the viewer role. Only the leader answers.
 	ListRecipientGroups(context.Context, *ListRecipientGroupsRequest) (*ListRecipientGroupsResponse, error)
-	// RotateRecipientGroup gives a recipient group a new key, and encrypts its secrets again.
+	// RotateRecipientGroup gives a recipient group a new key and re-encrypts its secrets.
+	//
+	// Requires the owner role. Only the leader answers.
 	RotateRecipientGroup(context.Context, *RotateRecipientGroupRequest) (*RotateRecipientGroupResponse, error)
+	// GetGossipRing returns the phase and progress of the gossip key's rotation, and the time of the next
+	// scheduled rotation. It does not return the key.
+	//
+	// Requires the viewer role. Only the leader answers.
 	GetGossipRing(context.Context, *GetGossipRingRequest) (*GetGossipRingResponse, error)
-	// RotateGossipKey begins to replace the gossip key.
+	// RotateGossipKey starts replacing the key that encrypts gossip. The leader advances the rotation as nodes
+	// acknowledge each phase. Unless force is set, the call fails with ABORTED during another rotation.
+	//
+	// Requires the owner role. Only the leader answers.
 	RotateGossipKey(context.Context, *RotateGossipKeyRequest) (*RotateGossipKeyResponse, error)
 	mustEmbedUnimplementedInternalKeyServiceServer()
 }

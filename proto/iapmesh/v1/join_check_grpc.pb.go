@@ -28,9 +28,12 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// JoinCheckService is served by control nodes under ALPN iapmesh-join/1, to whoever holds a provisioning key.
+// JoinCheckService is internal. Holders of a provisioning key call it on any control node before joining,
+// using the ALPN protocol iapmesh-join/1.
 type JoinCheckServiceClient interface {
-	// CheckJoin is a dry run of a join. It takes no use of the key, and writes nothing. Its error is the one that the join would have.
+	// CheckJoin is a dry run of EnrollService.Join that also probes the caller's ports. It returns what the key
+	// allows, or the reason that a join would be refused. It changes nothing and does not count as a use of the
+	// key.
 	CheckJoin(ctx context.Context, in *CheckJoinRequest, opts ...grpc.CallOption) (*CheckJoinResponse, error)
 }
 
@@ -56,9 +59,12 @@ func (c *joinCheckServiceClient) CheckJoin(ctx context.Context, in *CheckJoinReq
 // All implementations must embed UnimplementedJoinCheckServiceServer
 // for forward compatibility.
 //
-// JoinCheckService is served by control nodes under ALPN iapmesh-join/1, to whoever holds a provisioning key.
+// JoinCheckService is internal. Holders of a provisioning key call it on any control node before joining,
+// using the ALPN protocol iapmesh-join/1.
 type JoinCheckServiceServer interface {
-	// CheckJoin is a dry run of a join. It takes no use of the key, and writes nothing. Its error is the one that the join would have.
+	// CheckJoin is a dry run of EnrollService.Join that also probes the caller's ports. It returns what the key
+	// allows, or the reason that a join would be refused. It changes nothing and does not count as a use of the
+	// key.
 	CheckJoin(context.Context, *CheckJoinRequest) (*CheckJoinResponse, error)
 	mustEmbedUnimplementedJoinCheckServiceServer()
 }

@@ -29,11 +29,17 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// LineageService is answered by the leader: it alone hears what every node reports.
+// LineageService traces nodes and sessions back to their provisioning keys.
 type LineageServiceClient interface {
-	// GetLineage returns a key's rotation chain, with nodes and live sessions. Decisions are counted by AuditService.Summarize.
+	// GetLineage returns a key's rotation chain, the nodes that joined with each key, and counts of their live
+	// sessions. To count their access decisions, use AuditService.Summarize.
+	//
+	// Requires the viewer role. Only the leader answers.
 	GetLineage(ctx context.Context, in *GetLineageRequest, opts ...grpc.CallOption) (*GetLineageResponse, error)
-	// PreviewNodeRevocation says what the revocation of a node would end. A key's is RevokeKey with dry_run.
+	// PreviewNodeRevocation returns the impact of revoking or quarantining a node, without changing anything.
+	// For a key, use KeyService.RevokeKey with dry_run.
+	//
+	// Requires the viewer role. Only the leader answers.
 	PreviewNodeRevocation(ctx context.Context, in *PreviewNodeRevocationRequest, opts ...grpc.CallOption) (*PreviewNodeRevocationResponse, error)
 }
 
@@ -69,11 +75,17 @@ func (c *lineageServiceClient) PreviewNodeRevocation(ctx context.Context, in *Pr
 // All implementations must embed UnimplementedLineageServiceServer
 // for forward compatibility.
 //
-// LineageService is answered by the leader: it alone hears what every node reports.
+// LineageService traces nodes and sessions back to their provisioning keys.
 type LineageServiceServer interface {
-	// GetLineage returns a key's rotation chain, with nodes and live sessions. Decisions are counted by AuditService.Summarize.
+	// GetLineage returns a key's rotation chain, the nodes that joined with each key, and counts of their live
+	// sessions. To count their access decisions, use AuditService.Summarize.
+	//
+	// Requires the viewer role. Only the leader answers.
 	GetLineage(context.Context, *GetLineageRequest) (*GetLineageResponse, error)
-	// PreviewNodeRevocation says what the revocation of a node would end. A key's is RevokeKey with dry_run.
+	// PreviewNodeRevocation returns the impact of revoking or quarantining a node, without changing anything.
+	// For a key, use KeyService.RevokeKey with dry_run.
+	//
+	// Requires the viewer role. Only the leader answers.
 	PreviewNodeRevocation(context.Context, *PreviewNodeRevocationRequest) (*PreviewNodeRevocationResponse, error)
 	mustEmbedUnimplementedLineageServiceServer()
 }

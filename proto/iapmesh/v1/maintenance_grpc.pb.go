@@ -28,9 +28,11 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// NodeRoleService is served to administrators; the leader answers.
+// NodeRoleService adds roles to nodes that have already joined.
 type NodeRoleServiceClient interface {
-	// AddNodeRole grants a role to an active node. Only the aggregator's can be added: the others need a new join.
+	// AddNodeRole grants the aggregator role to an active node. For any other role, the node must join again.
+	//
+	// Requires the owner role. Only the leader answers.
 	AddNodeRole(ctx context.Context, in *AddNodeRoleRequest, opts ...grpc.CallOption) (*AddNodeRoleResponse, error)
 }
 
@@ -56,9 +58,11 @@ func (c *nodeRoleServiceClient) AddNodeRole(ctx context.Context, in *AddNodeRole
 // All implementations must embed UnimplementedNodeRoleServiceServer
 // for forward compatibility.
 //
-// NodeRoleService is served to administrators; the leader answers.
+// NodeRoleService adds roles to nodes that have already joined.
 type NodeRoleServiceServer interface {
-	// AddNodeRole grants a role to an active node. Only the aggregator's can be added: the others need a new join.
+	// AddNodeRole grants the aggregator role to an active node. For any other role, the node must join again.
+	//
+	// Requires the owner role. Only the leader answers.
 	AddNodeRole(context.Context, *AddNodeRoleRequest) (*AddNodeRoleResponse, error)
 	mustEmbedUnimplementedNodeRoleServiceServer()
 }
@@ -136,10 +140,13 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// FeatureService is served to administrators; the leader answers.
+// FeatureService enables features that need an explicit opt-in after an upgrade.
 type FeatureServiceClient interface {
-	// EnableFeature begins to use a feature that no field switches on, such as audit-store. This cannot be undone, and nodes of older releases can no longer run.
-	// It is refused while a trusted node lacks the feature. The same request again changes nothing.
+	// EnableFeature enables a feature such as audit-store. This cannot be undone, and releases without the
+	// feature can no longer run in the mesh. It fails while a trusted node lacks the feature. Repeating the
+	// request has no effect.
+	//
+	// Requires the owner role. Only the leader answers.
 	EnableFeature(ctx context.Context, in *EnableFeatureRequest, opts ...grpc.CallOption) (*EnableFeatureResponse, error)
 }
 
@@ -165,10 +172,13 @@ func (c *featureServiceClient) EnableFeature(ctx context.Context, in *EnableFeat
 // All implementations must embed UnimplementedFeatureServiceServer
 // for forward compatibility.
 //
-// FeatureService is served to administrators; the leader answers.
+// FeatureService enables features that need an explicit opt-in after an upgrade.
 type FeatureServiceServer interface {
-	// EnableFeature begins to use a feature that no field switches on, such as audit-store. This cannot be undone, and nodes of older releases can no longer run.
-	// It is refused while a trusted node lacks the feature. The same request again changes nothing.
+	// EnableFeature enables a feature such as audit-store. This cannot be undone, and releases without the
+	// feature can no longer run in the mesh. It fails while a trusted node lacks the feature. Repeating the
+	// request has no effect.
+	//
+	// Requires the owner role. Only the leader answers.
 	EnableFeature(context.Context, *EnableFeatureRequest) (*EnableFeatureResponse, error)
 	mustEmbedUnimplementedFeatureServiceServer()
 }
@@ -246,9 +256,11 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// OwnerRecoveryService is served under ALPN iapmesh-mesh/1, to callers with the key of a trusted control node; the leader answers.
+// OwnerRecoveryService is internal. The CLI calls it on the leader with a trusted control node's key, using
+// the ALPN protocol iapmesh-mesh/1.
 type OwnerRecoveryServiceClient interface {
-	// RecoverOwner makes another administrator with the role owner. The same request again gets the same answer.
+	// RecoverOwner creates an administrator with the owner role, to regain access after profiles are lost.
+	// Repeating the request returns the same administrator.
 	RecoverOwner(ctx context.Context, in *RecoverOwnerRequest, opts ...grpc.CallOption) (*RecoverOwnerResponse, error)
 }
 
@@ -274,9 +286,11 @@ func (c *ownerRecoveryServiceClient) RecoverOwner(ctx context.Context, in *Recov
 // All implementations must embed UnimplementedOwnerRecoveryServiceServer
 // for forward compatibility.
 //
-// OwnerRecoveryService is served under ALPN iapmesh-mesh/1, to callers with the key of a trusted control node; the leader answers.
+// OwnerRecoveryService is internal. The CLI calls it on the leader with a trusted control node's key, using
+// the ALPN protocol iapmesh-mesh/1.
 type OwnerRecoveryServiceServer interface {
-	// RecoverOwner makes another administrator with the role owner. The same request again gets the same answer.
+	// RecoverOwner creates an administrator with the owner role, to regain access after profiles are lost.
+	// Repeating the request returns the same administrator.
 	RecoverOwner(context.Context, *RecoverOwnerRequest) (*RecoverOwnerResponse, error)
 	mustEmbedUnimplementedOwnerRecoveryServiceServer()
 }
@@ -354,9 +368,12 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// MigrationService is served to administrators; the leader answers.
+// MigrationService exports the data outside the replicated state that a new storage engine needs.
 type MigrationServiceClient interface {
-	// ExportSignIns streams the records of who is signed in, encrypted as they are stored. It is refused before ControlService.EndWrites.
+	// ExportSignIns streams users' sign-in records in their stored, encrypted form. It fails unless
+	// ControlService.EndWrites has been called.
+	//
+	// Requires the owner role. Only the leader answers.
 	ExportSignIns(ctx context.Context, in *ExportSignInsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ExportSignInsResponse], error)
 }
 
@@ -391,9 +408,12 @@ type MigrationService_ExportSignInsClient = grpc.ServerStreamingClient[ExportSig
 // All implementations must embed UnimplementedMigrationServiceServer
 // for forward compatibility.
 //
-// MigrationService is served to administrators; the leader answers.
+// MigrationService exports the data outside the replicated state that a new storage engine needs.
 type MigrationServiceServer interface {
-	// ExportSignIns streams the records of who is signed in, encrypted as they are stored. It is refused before ControlService.EndWrites.
+	// ExportSignIns streams users' sign-in records in their stored, encrypted form. It fails unless
+	// ControlService.EndWrites has been called.
+	//
+	// Requires the owner role. Only the leader answers.
 	ExportSignIns(*ExportSignInsRequest, grpc.ServerStreamingServer[ExportSignInsResponse]) error
 	mustEmbedUnimplementedMigrationServiceServer()
 }

@@ -30,14 +30,17 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// EnrollService is served under ALPN iapmesh-join/1 to whoever holds a key. Join is for control nodes alone.
+// EnrollService is internal. Nodes call it without a client certificate, using the ALPN protocol
+// iapmesh-join/1.
 type EnrollServiceClient interface {
-	// Join turns a provisioning key's signature into a node certificate.
+	// Join enrolls a node that proves possession of a provisioning key, and issues its first certificate. Any
+	// control node accepts the call and relays it to the leader. Repeating a join returns the same node.
 	Join(ctx context.Context, in *JoinRequest, opts ...grpc.CallOption) (*JoinResponse, error)
-	// Locate says where control nodes are. Every node answers it; what it says is a hint, proved by the join that follows.
+	// Locate returns the control nodes' addresses. Any node answers, and the caller needs no key. The result is
+	// only a hint: the caller verifies the control node when it joins.
 	Locate(ctx context.Context, in *LocateRequest, opts ...grpc.CallOption) (*LocateResponse, error)
-	// MembershipStatus tells a node that nobody else answers any more what became of it, on proof that it holds its key: so that one that was
-	// revoked while it was away stops. Control nodes answer it.
+	// MembershipStatus returns a node's state to a caller that proves possession of the node's key. This is how
+	// a node that its peers reject learns that it was revoked or quarantined. Any control node answers.
 	MembershipStatus(ctx context.Context, in *MembershipStatusRequest, opts ...grpc.CallOption) (*MembershipStatusResponse, error)
 }
 
@@ -83,14 +86,17 @@ func (c *enrollServiceClient) MembershipStatus(ctx context.Context, in *Membersh
 // All implementations must embed UnimplementedEnrollServiceServer
 // for forward compatibility.
 //
-// EnrollService is served under ALPN iapmesh-join/1 to whoever holds a key. Join is for control nodes alone.
+// EnrollService is internal. Nodes call it without a client certificate, using the ALPN protocol
+// iapmesh-join/1.
 type EnrollServiceServer interface {
-	// Join turns a provisioning key's signature into a node certificate.
+	// Join enrolls a node that proves possession of a provisioning key, and issues its first certificate. Any
+	// control node accepts the call and relays it to the leader. Repeating a join returns the same node.
 	Join(context.Context, *JoinRequest) (*JoinResponse, error)
-	// Locate says where control nodes are. Every node answers it; what it says is a hint, proved by the join that follows.
+	// Locate returns the control nodes' addresses. Any node answers, and the caller needs no key. The result is
+	// only a hint: the caller verifies the control node when it joins.
 	Locate(context.Context, *LocateRequest) (*LocateResponse, error)
-	// MembershipStatus tells a node that nobody else answers any more what became of it, on proof that it holds its key: so that one that was
-	// revoked while it was away stops. Control nodes answer it.
+	// MembershipStatus returns a node's state to a caller that proves possession of the node's key. This is how
+	// a node that its peers reject learns that it was revoked or quarantined. Any control node answers.
 	MembershipStatus(context.Context, *MembershipStatusRequest) (*MembershipStatusResponse, error)
 	mustEmbedUnimplementedEnrollServiceServer()
 }
@@ -233,40 +239,55 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// MeshService is served to enrolled nodes by control nodes.
+// MeshService is internal. Enrolled nodes call it on the leader, except that any control node answers Follow
+// and BeforeVote.
 type MeshServiceClient interface {
-	// Confirm, over the new certificate, turns enrolled into active.
+	// Confirm completes a join. The node calls it with its new certificate, and changes from enrolled to
+	// active.
 	Confirm(ctx context.Context, in *ConfirmRequest, opts ...grpc.CallOption) (*ConfirmResponse, error)
-	// RelayJoin passes a join from the control node that terminated TLS to the leader, which verifies all itself.
+	// RelayJoin forwards a join from the control node that received it to the leader, which verifies the
+	// signatures itself. Only control nodes can call it.
 	RelayJoin(ctx context.Context, in *RelayJoinRequest, opts ...grpc.CallOption) (*JoinResponse, error)
-	// Follow streams the state down; pings go up.
+	// Follow streams the replicated state and its changes to the caller, which sends pings to measure the age
+	// of its view. A node's new stream replaces its previous stream.
 	Follow(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[FollowRequest, FollowResponse], error)
-	// Report streams what a node serves to the leader. Others answer Unavailable with the leader's address.
+	// Report streams the caller's status to the leader, which acknowledges each report. Only one process can
+	// report for a node at a time.
 	Report(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[ReportRequest, ReportResponse], error)
-	// Renew issues the next certificate for the caller's node.
+	// Renew issues a new certificate for the calling node's existing key, and reactivates the node if it had
+	// expired.
 	Renew(ctx context.Context, in *RenewRequest, opts ...grpc.CallOption) (*RenewResponse, error)
-	// AnnounceSigningKey publishes the caller's next session key.
+	// AnnounceSigningKey publishes the caller's next session key. The caller must prove possession of the
+	// private key.
 	AnnounceSigningKey(ctx context.Context, in *AnnounceSigningKeyRequest, opts ...grpc.CallOption) (*AnnounceSigningKeyResponse, error)
-	// EndSession revokes one session at its own user's sign-out.
+	// EndSession revokes a session when its user signs out. Only proxies can call it.
 	EndSession(ctx context.Context, in *EndSessionRequest, opts ...grpc.CallOption) (*EndSessionResponse, error)
-	// KeepSignIn has the leader keep a sign-in, so that its sessions can be renewed. Again, it changes nothing.
+	// KeepSignIn stores a user's sign-in, so that its sessions can be renewed. Repeating the request has no
+	// effect. Only proxies and control nodes can call it.
 	KeepSignIn(ctx context.Context, in *KeepSignInRequest, opts ...grpc.CallOption) (*KeepSignInResponse, error)
-	// RenewSession says whether a sign-in still holds. The leader asks the identity provider from time to time.
+	// RenewSession checks that a sign-in is still valid, and returns the identity for a new session token. The
+	// leader rechecks with the identity provider when that is due. Only proxies and control nodes can call it.
 	RenewSession(ctx context.Context, in *RenewSessionRequest, opts ...grpc.CallOption) (*RenewSessionResponse, error)
-	// ServeProvider passes on what an identity provider sent to a proxy, unread. The leader verifies it: a proxy proves nothing by it.
+	// ServeProvider forwards an identity provider's HTTP request to the leader and returns the response. The
+	// leader authenticates the request itself. Only proxies and control nodes can call it.
 	ServeProvider(ctx context.Context, in *ServeProviderRequest, opts ...grpc.CallOption) (*ServeProviderResponse, error)
-	// Leave marks the caller's node as left.
+	// Leave removes the calling node from the mesh. It fails for an aggregator that may hold the only copy of
+	// audit records.
 	Leave(ctx context.Context, in *LeaveRequest, opts ...grpc.CallOption) (*LeaveResponse, error)
-	// ProposeSuccessor registers the successor of a key whose rotator the caller is: pending, until its secret is stored.
+	// ProposeSuccessor registers a pending successor for a provisioning key. Only the key's rotator, the node
+	// assigned to rotate it, can call it.
 	ProposeSuccessor(ctx context.Context, in *ProposeSuccessorRequest, opts ...grpc.CallOption) (*ProposeSuccessorResponse, error)
-	// CompleteRotation makes a proposed successor active, and sends its predecessor into retirement.
+	// CompleteRotation activates the proposed successor and starts the old key's grace period. The key's
+	// rotator calls it after storing the new secret.
 	CompleteRotation(ctx context.Context, in *CompleteRotationRequest, opts ...grpc.CallOption) (*CompleteRotationResponse, error)
-	// HandIn gives the leader the denials that the caller had committed and the mesh forgot. Only control nodes may. They are in force again
-	// when it returns.
+	// HandIn reports revocations from commits that the caller has but the mesh has lost. The leader reapplies
+	// them, and lists any that it must refuse in HistoryService.GetLostCommits. Only control nodes can call it.
 	HandIn(ctx context.Context, in *HandInRequest, opts ...grpc.CallOption) (*HandInResponse, error)
-	// CommitDenial hands the leader what an administrator has signed while no leader could be reached. Again, it changes nothing.
+	// CommitDenial commits a revocation that an administrator signed while no leader was reachable. Repeating
+	// the request has no effect.
 	CommitDenial(ctx context.Context, in *CommitDenialRequest, opts ...grpc.CallOption) (*CommitDenialResponse, error)
-	// BeforeVote tells a control node that starts what it must know before it takes part in elections. Only control nodes may ask.
+	// BeforeVote tells a starting control node who the leader is and how far the caller's Raft log is known to
+	// have reached, so that the caller can detect lost entries before it votes. Only control nodes can call it.
 	BeforeVote(ctx context.Context, in *BeforeVoteRequest, opts ...grpc.CallOption) (*BeforeVoteResponse, error)
 }
 
@@ -448,40 +469,55 @@ func (c *meshServiceClient) BeforeVote(ctx context.Context, in *BeforeVoteReques
 // All implementations must embed UnimplementedMeshServiceServer
 // for forward compatibility.
 //
-// MeshService is served to enrolled nodes by control nodes.
+// MeshService is internal. Enrolled nodes call it on the leader, except that any control node answers Follow
+// and BeforeVote.
 type MeshServiceServer interface {
-	// Confirm, over the new certificate, turns enrolled into active.
+	// Confirm completes a join. The node calls it with its new certificate, and changes from enrolled to
+	// active.
 	Confirm(context.Context, *ConfirmRequest) (*ConfirmResponse, error)
-	// RelayJoin passes a join from the control node that terminated TLS to the leader, which verifies all itself.
+	// RelayJoin forwards a join from the control node that received it to the leader, which verifies the
+	// signatures itself. Only control nodes can call it.
 	RelayJoin(context.Context, *RelayJoinRequest) (*JoinResponse, error)
-	// Follow streams the state down; pings go up.
+	// Follow streams the replicated state and its changes to the caller, which sends pings to measure the age
+	// of its view. A node's new stream replaces its previous stream.
 	Follow(grpc.BidiStreamingServer[FollowRequest, FollowResponse]) error
-	// Report streams what a node serves to the leader. Others answer Unavailable with the leader's address.
+	// Report streams the caller's status to the leader, which acknowledges each report. Only one process can
+	// report for a node at a time.
 	Report(grpc.BidiStreamingServer[ReportRequest, ReportResponse]) error
-	// Renew issues the next certificate for the caller's node.
+	// Renew issues a new certificate for the calling node's existing key, and reactivates the node if it had
+	// expired.
 	Renew(context.Context, *RenewRequest) (*RenewResponse, error)
-	// AnnounceSigningKey publishes the caller's next session key.
+	// AnnounceSigningKey publishes the caller's next session key. The caller must prove possession of the
+	// private key.
 	AnnounceSigningKey(context.Context, *AnnounceSigningKeyRequest) (*AnnounceSigningKeyResponse, error)
-	// EndSession revokes one session at its own user's sign-out.
+	// EndSession revokes a session when its user signs out. Only proxies can call it.
 	EndSession(context.Context, *EndSessionRequest) (*EndSessionResponse, error)
-	// KeepSignIn has the leader keep a sign-in, so that its sessions can be renewed. Again, it changes nothing.
+	// KeepSignIn stores a user's sign-in, so that its sessions can be renewed. Repeating the request has no
+	// effect. Only proxies and control nodes can call it.
 	KeepSignIn(context.Context, *KeepSignInRequest) (*KeepSignInResponse, error)
-	// RenewSession says whether a sign-in still holds. The leader asks the identity provider from time to time.
+	// RenewSession checks that a sign-in is still valid, and returns the identity for a new session token. The
+	// leader rechecks with the identity provider when that is due. Only proxies and control nodes can call it.
 	RenewSession(context.Context, *RenewSessionRequest) (*RenewSessionResponse, error)
-	// ServeProvider passes on what an identity provider sent to a proxy, unread. The leader verifies it: a proxy proves nothing by it.
+	// ServeProvider forwards an identity provider's HTTP request to the leader and returns the response. The
+	// leader authenticates the request itself. Only proxies and control nodes can call it.
 	ServeProvider(context.Context, *ServeProviderRequest) (*ServeProviderResponse, error)
-	// Leave marks the caller's node as left.
+	// Leave removes the calling node from the mesh. It fails for an aggregator that may hold the only copy of
+	// audit records.
 	Leave(context.Context, *LeaveRequest) (*LeaveResponse, error)
-	// ProposeSuccessor registers the successor of a key whose rotator the caller is: pending, until its secret is stored.
+	// ProposeSuccessor registers a pending successor for a provisioning key. Only the key's rotator, the node
+	// assigned to rotate it, can call it.
 	ProposeSuccessor(context.Context, *ProposeSuccessorRequest) (*ProposeSuccessorResponse, error)
-	// CompleteRotation makes a proposed successor active, and sends its predecessor into retirement.
+	// CompleteRotation activates the proposed successor and starts the old key's grace period. The key's
+	// rotator calls it after storing the new secret.
 	CompleteRotation(context.Context, *CompleteRotationRequest) (*CompleteRotationResponse, error)
-	// HandIn gives the leader the denials that the caller had committed and the mesh forgot. Only control nodes may. They are in force again
-	// when it returns.
+	// HandIn reports revocations from commits that the caller has but the mesh has lost. The leader reapplies
+	// them, and lists any that it must refuse in HistoryService.GetLostCommits. Only control nodes can call it.
 	HandIn(context.Context, *HandInRequest) (*HandInResponse, error)
-	// CommitDenial hands the leader what an administrator has signed while no leader could be reached. Again, it changes nothing.
+	// CommitDenial commits a revocation that an administrator signed while no leader was reachable. Repeating
+	// the request has no effect.
 	CommitDenial(context.Context, *CommitDenialRequest) (*CommitDenialResponse, error)
-	// BeforeVote tells a control node that starts what it must know before it takes part in elections. Only control nodes may ask.
+	// BeforeVote tells a starting control node who the leader is and how far the caller's Raft log is known to
+	// have reached, so that the caller can detect lost entries before it votes. Only control nodes can call it.
 	BeforeVote(context.Context, *BeforeVoteRequest) (*BeforeVoteResponse, error)
 	mustEmbedUnimplementedMeshServiceServer()
 }

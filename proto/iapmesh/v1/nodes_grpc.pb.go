@@ -33,19 +33,38 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// NodeService handles enrolled nodes. The leader answers all of it: it is the one that nodes report to. A node is named by its id, or
-// by its name where no other trusted node has it. For good revokes RevocationService.
+// NodeService manages enrolled nodes. Requests identify a node by its ID, or by its name if no other trusted
+// node has that name. To revoke a node permanently, use RevocationService.Revoke.
 type NodeServiceClient interface {
+	// ListNodes returns the nodes, each with its latest report to the leader.
+	//
+	// Requires the viewer role. Only the leader answers.
 	ListNodes(ctx context.Context, in *ListNodesRequest, opts ...grpc.CallOption) (*ListNodesResponse, error)
+	// GetNode returns one node's status, the provisioning key that it joined with, and the key that it is now
+	// bound to.
+	//
+	// Requires the viewer role. Only the leader answers.
 	GetNode(ctx context.Context, in *GetNodeRequest, opts ...grpc.CallOption) (*GetNodeResponse, error)
-	// QuarantineNode cuts a node off until it is released; what it has signed counts no more.
+	// QuarantineNode stops trusting a node until it is released, and revokes its signing keys. It fails for the
+	// leader, and for a control node that is needed for quorum.
+	//
+	// Requires the operator role. Only the leader answers.
 	QuarantineNode(ctx context.Context, in *QuarantineNodeRequest, opts ...grpc.CallOption) (*QuarantineNodeResponse, error)
-	// ReleaseNode lets a quarantined node come back, which it does by itself.
+	// ReleaseNode ends a node's quarantine, after which the node reconnects automatically. Only owners can
+	// release a control node, or a node whose key is revoked or deleted.
+	//
+	// Requires the operator role. Only the leader answers.
 	ReleaseNode(ctx context.Context, in *ReleaseNodeRequest, opts ...grpc.CallOption) (*ReleaseNodeResponse, error)
-	// RemoveNode says that a node is gone: it departs, and its place under max_active is free. What it has signed counts until it expires.
-	// It refuses an aggregator that may have the only copy of audit records.
+	// RemoveNode marks a node as having left, which frees its place under its key's max_active limit. Sessions
+	// that the node signed stay valid until they expire. Unless accept_loss is set, the call fails for an
+	// aggregator that may hold the only copy of audit records.
+	//
+	// Requires the owner role. Only the leader answers.
 	RemoveNode(ctx context.Context, in *RemoveNodeRequest, opts ...grpc.CallOption) (*RemoveNodeResponse, error)
-	// RebindNode binds one node to another provisioning key, for example because its own was revoked.
+	// RebindNode binds a node to another provisioning key, for example because its own key was revoked. The new
+	// key must be active, and its scope must cover the node.
+	//
+	// Requires the owner role. Only the leader answers.
 	RebindNode(ctx context.Context, in *RebindNodeRequest, opts ...grpc.CallOption) (*RebindNodeResponse, error)
 }
 
@@ -121,19 +140,38 @@ func (c *nodeServiceClient) RebindNode(ctx context.Context, in *RebindNodeReques
 // All implementations must embed UnimplementedNodeServiceServer
 // for forward compatibility.
 //
-// NodeService handles enrolled nodes. The leader answers all of it: it is the one that nodes report to. A node is named by its id, or
-// by its name where no other trusted node has it. For good revokes RevocationService.
+// NodeService manages enrolled nodes. Requests identify a node by its ID, or by its name if no other trusted
+// node has that name. To revoke a node permanently, use RevocationService.Revoke.
 type NodeServiceServer interface {
+	// ListNodes returns the nodes, each with its latest report to the leader.
+	//
+	// Requires the viewer role. Only the leader answers.
 	ListNodes(context.Context, *ListNodesRequest) (*ListNodesResponse, error)
+	// GetNode returns one node's status, the provisioning key that it joined with, and the key that it is now
+	// bound to.
+	//
+	// Requires the viewer role. Only the leader answers.
 	GetNode(context.Context, *GetNodeRequest) (*GetNodeResponse, error)
-	// QuarantineNode cuts a node off until it is released; what it has signed counts no more.
+	// QuarantineNode stops trusting a node until it is released, and revokes its signing keys. It fails for the
+	// leader, and for a control node that is needed for quorum.
+	//
+	// Requires the operator role. Only the leader answers.
 	QuarantineNode(context.Context, *QuarantineNodeRequest) (*QuarantineNodeResponse, error)
-	// ReleaseNode lets a quarantined node come back, which it does by itself.
+	// ReleaseNode ends a node's quarantine, after which the node reconnects automatically. Only owners can
+	// release a control node, or a node whose key is revoked or deleted.
+	//
+	// Requires the operator role. Only the leader answers.
 	ReleaseNode(context.Context, *ReleaseNodeRequest) (*ReleaseNodeResponse, error)
-	// RemoveNode says that a node is gone: it departs, and its place under max_active is free. What it has signed counts until it expires.
-	// It refuses an aggregator that may have the only copy of audit records.
+	// RemoveNode marks a node as having left, which frees its place under its key's max_active limit. Sessions
+	// that the node signed stay valid until they expire. Unless accept_loss is set, the call fails for an
+	// aggregator that may hold the only copy of audit records.
+	//
+	// Requires the owner role. Only the leader answers.
 	RemoveNode(context.Context, *RemoveNodeRequest) (*RemoveNodeResponse, error)
-	// RebindNode binds one node to another provisioning key, for example because its own was revoked.
+	// RebindNode binds a node to another provisioning key, for example because its own key was revoked. The new
+	// key must be active, and its scope must cover the node.
+	//
+	// Requires the owner role. Only the leader answers.
 	RebindNode(context.Context, *RebindNodeRequest) (*RebindNodeResponse, error)
 	mustEmbedUnimplementedNodeServiceServer()
 }

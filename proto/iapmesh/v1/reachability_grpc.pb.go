@@ -28,9 +28,10 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// ReachabilityService is served by every node, to control nodes.
+// ReachabilityService is internal. Control nodes call it on any node to find out whether they can be reached.
 type ReachabilityServiceClient interface {
-	// ProbeControlNodes opens a new connection to the mesh port of each control node. It takes at most 4 s.
+	// ProbeControlNodes opens a new connection to every other control node's mesh port, and reports the
+	// results. It takes up to 4 seconds.
 	ProbeControlNodes(ctx context.Context, in *ProbeControlNodesRequest, opts ...grpc.CallOption) (*ProbeControlNodesResponse, error)
 }
 
@@ -56,9 +57,10 @@ func (c *reachabilityServiceClient) ProbeControlNodes(ctx context.Context, in *P
 // All implementations must embed UnimplementedReachabilityServiceServer
 // for forward compatibility.
 //
-// ReachabilityService is served by every node, to control nodes.
+// ReachabilityService is internal. Control nodes call it on any node to find out whether they can be reached.
 type ReachabilityServiceServer interface {
-	// ProbeControlNodes opens a new connection to the mesh port of each control node. It takes at most 4 s.
+	// ProbeControlNodes opens a new connection to every other control node's mesh port, and reports the
+	// results. It takes up to 4 seconds.
 	ProbeControlNodes(context.Context, *ProbeControlNodesRequest) (*ProbeControlNodesResponse, error)
 	mustEmbedUnimplementedReachabilityServiceServer()
 }

@@ -28,9 +28,13 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// RecordingService is served by aggregators to owners. No other call gives an administrator the content of a record.
+// RecordingService reads session recordings. No other service returns their content. Control nodes also call
+// it for the console.
 type RecordingServiceClient interface {
-	// ReadRecording streams the stored events of a request, those of each node in their order, and then ends.
+	// ReadRecording streams the recorded events of one request, in order for each node. The access is audited
+	// first, so the call fails with UNAVAILABLE if no control node can record it.
+	//
+	// Requires the owner role. Any aggregator answers.
 	ReadRecording(ctx context.Context, in *ReadRecordingRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadRecordingResponse], error)
 }
 
@@ -65,9 +69,13 @@ type RecordingService_ReadRecordingClient = grpc.ServerStreamingClient[ReadRecor
 // All implementations must embed UnimplementedRecordingServiceServer
 // for forward compatibility.
 //
-// RecordingService is served by aggregators to owners. No other call gives an administrator the content of a record.
+// RecordingService reads session recordings. No other service returns their content. Control nodes also call
+// it for the console.
 type RecordingServiceServer interface {
-	// ReadRecording streams the stored events of a request, those of each node in their order, and then ends.
+	// ReadRecording streams the recorded events of one request, in order for each node. The access is audited
+	// first, so the call fails with UNAVAILABLE if no control node can record it.
+	//
+	// Requires the owner role. Any aggregator answers.
 	ReadRecording(*ReadRecordingRequest, grpc.ServerStreamingServer[ReadRecordingResponse]) error
 	mustEmbedUnimplementedRecordingServiceServer()
 }
@@ -139,10 +147,11 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// ReadingService is served by each control node to aggregators, which may write no record of kind admin.
+// ReadingService is internal. Aggregators call it on any control node, because they cannot write
+// administrative audit records themselves. It works without quorum.
 type ReadingServiceClient interface {
-	// RecordReading returns when the control node has on its disk that an owner reads a recording, or that an administrator
-	// has searched the audit log. It needs no leader.
+	// RecordReading records that an owner is reading a session recording, or that an administrator has searched
+	// the audit log. It returns once the record is on disk.
 	RecordReading(ctx context.Context, in *RecordReadingRequest, opts ...grpc.CallOption) (*RecordReadingResponse, error)
 }
 
@@ -168,10 +177,11 @@ func (c *readingServiceClient) RecordReading(ctx context.Context, in *RecordRead
 // All implementations must embed UnimplementedReadingServiceServer
 // for forward compatibility.
 //
-// ReadingService is served by each control node to aggregators, which may write no record of kind admin.
+// ReadingService is internal. Aggregators call it on any control node, because they cannot write
+// administrative audit records themselves. It works without quorum.
 type ReadingServiceServer interface {
-	// RecordReading returns when the control node has on its disk that an owner reads a recording, or that an administrator
-	// has searched the audit log. It needs no leader.
+	// RecordReading records that an owner is reading a session recording, or that an administrator has searched
+	// the audit log. It returns once the record is on disk.
 	RecordReading(context.Context, *RecordReadingRequest) (*RecordReadingResponse, error)
 	mustEmbedUnimplementedReadingServiceServer()
 }

@@ -29,11 +29,17 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// RotationService sets which node rotates a provisioning key, and how often.
+// RotationService manages the automatic rotation of provisioning keys. A key's rotator is the node that
+// generates each successor and stores its secret.
 type RotationServiceClient interface {
-	// ScheduleKey sets a key's schedule, or takes it away.
+	// ScheduleKey sets a key's rotator and rotation interval, or removes the schedule if rotate_every is unset.
+	//
+	// Requires the owner role. Only the leader answers.
 	ScheduleKey(ctx context.Context, in *ScheduleKeyRequest, opts ...grpc.CallOption) (*ScheduleKeyResponse, error)
-	// RequestKeyRotation asks a key's rotator for a successor now. It can be repeated.
+	// RequestKeyRotation asks a key's rotator to rotate it now, and returns without waiting for the successor.
+	// Repeating the request while the rotation is pending does not cause a second rotation.
+	//
+	// Requires the operator role. Only the leader answers.
 	RequestKeyRotation(ctx context.Context, in *RequestKeyRotationRequest, opts ...grpc.CallOption) (*RequestKeyRotationResponse, error)
 }
 
@@ -69,11 +75,17 @@ func (c *rotationServiceClient) RequestKeyRotation(ctx context.Context, in *Requ
 // All implementations must embed UnimplementedRotationServiceServer
 // for forward compatibility.
 //
-// RotationService sets which node rotates a provisioning key, and how often.
+// RotationService manages the automatic rotation of provisioning keys. A key's rotator is the node that
+// generates each successor and stores its secret.
 type RotationServiceServer interface {
-	// ScheduleKey sets a key's schedule, or takes it away.
+	// ScheduleKey sets a key's rotator and rotation interval, or removes the schedule if rotate_every is unset.
+	//
+	// Requires the owner role. Only the leader answers.
 	ScheduleKey(context.Context, *ScheduleKeyRequest) (*ScheduleKeyResponse, error)
-	// RequestKeyRotation asks a key's rotator for a successor now. It can be repeated.
+	// RequestKeyRotation asks a key's rotator to rotate it now, and returns without waiting for the successor.
+	// Repeating the request while the rotation is pending does not cause a second rotation.
+	//
+	// Requires the operator role. Only the leader answers.
 	RequestKeyRotation(context.Context, *RequestKeyRotationRequest) (*RequestKeyRotationResponse, error)
 	mustEmbedUnimplementedRotationServiceServer()
 }

@@ -28,9 +28,12 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// SessionService lists who is signed in.
+// SessionService reports who is signed in.
 type SessionServiceClient interface {
-	// ListSessions returns the newest sign-ins that the leader keeps: sessions of a proxy that reaches no leader are missing.
+	// ListSessions returns one page of users' sessions, or of their consents for MCP clients, newest first.
+	// Sign-ins that a proxy has not yet delivered to the leader are missing.
+	//
+	// Requires the viewer role. Only the leader answers.
 	ListSessions(ctx context.Context, in *ListSessionsRequest, opts ...grpc.CallOption) (*ListSessionsResponse, error)
 }
 
@@ -56,9 +59,12 @@ func (c *sessionServiceClient) ListSessions(ctx context.Context, in *ListSession
 // All implementations must embed UnimplementedSessionServiceServer
 // for forward compatibility.
 //
-// SessionService lists who is signed in.
+// SessionService reports who is signed in.
 type SessionServiceServer interface {
-	// ListSessions returns the newest sign-ins that the leader keeps: sessions of a proxy that reaches no leader are missing.
+	// ListSessions returns one page of users' sessions, or of their consents for MCP clients, newest first.
+	// Sign-ins that a proxy has not yet delivered to the leader are missing.
+	//
+	// Requires the viewer role. Only the leader answers.
 	ListSessions(context.Context, *ListSessionsRequest) (*ListSessionsResponse, error)
 	mustEmbedUnimplementedSessionServiceServer()
 }

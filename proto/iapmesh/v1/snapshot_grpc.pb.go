@@ -31,16 +31,30 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// SnapshotService is served to administrators; the leader answers.
+// SnapshotService backs up and restores the replicated state.
 type SnapshotServiceClient interface {
-	// Save streams the whole state at one revision: a header, entries, a trailer.
+	// Save streams a snapshot of the replicated state at one revision: a header, the entries and a trailer. The
+	// holder of the private key for opening_key can decrypt every secret in the snapshot.
+	//
+	// Requires the owner role. Only the leader answers.
 	Save(ctx context.Context, in *SaveRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SaveResponse], error)
-	// Restore takes a snapshot back into the mesh that it is of: a begin, entries, an end. Nothing that is refused now is accepted
-	// afterwards. The same snapshot again goes on where a crash has ended it; another one meanwhile is a Conflict.
+	// Restore uploads a snapshot into the mesh that it was taken from: a begin message, the entries and an end
+	// message. Current revocations stay in force, and the mesh stays closed until ConfirmRestoration. Sending
+	// the same snapshot again resumes an interrupted restore. A different snapshot fails with ABORTED until the
+	// first is confirmed.
+	//
+	// Requires the owner role and a stored profile. Only the leader answers.
 	Restore(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[RestoreRequest, RestoreResponse], error)
-	// GetRestoration says how far the last restoration has come, and what awaits confirmation.
+	// GetRestoration returns the progress of the latest restore, and the keys and nodes that are waiting for
+	// confirmation.
+	//
+	// Requires the viewer role. Only the leader answers.
 	GetRestoration(ctx context.Context, in *GetRestorationRequest, opts ...grpc.CallOption) (*GetRestorationResponse, error)
-	// Confirm gives back what the list holds, but for the exceptions, and opens the mesh.
+	// ConfirmRestoration reopens the mesh after a restore, and reinstates the keys and nodes that
+	// GetRestoration lists, apart from the given exceptions. It fails if the list no longer matches
+	// list_digest.
+	//
+	// Requires the owner role and a stored profile. Only the leader answers.
 	ConfirmRestoration(ctx context.Context, in *ConfirmRestorationRequest, opts ...grpc.CallOption) (*ConfirmRestorationResponse, error)
 }
 
@@ -108,16 +122,30 @@ func (c *snapshotServiceClient) ConfirmRestoration(ctx context.Context, in *Conf
 // All implementations must embed UnimplementedSnapshotServiceServer
 // for forward compatibility.
 //
-// SnapshotService is served to administrators; the leader answers.
+// SnapshotService backs up and restores the replicated state.
 type SnapshotServiceServer interface {
-	// Save streams the whole state at one revision: a header, entries, a trailer.
+	// Save streams a snapshot of the replicated state at one revision: a header, the entries and a trailer. The
+	// holder of the private key for opening_key can decrypt every secret in the snapshot.
+	//
+	// Requires the owner role. Only the leader answers.
 	Save(*SaveRequest, grpc.ServerStreamingServer[SaveResponse]) error
-	// Restore takes a snapshot back into the mesh that it is of: a begin, entries, an end. Nothing that is refused now is accepted
-	// afterwards. The same snapshot again goes on where a crash has ended it; another one meanwhile is a Conflict.
+	// Restore uploads a snapshot into the mesh that it was taken from: a begin message, the entries and an end
+	// message. Current revocations stay in force, and the mesh stays closed until ConfirmRestoration. Sending
+	// the same snapshot again resumes an interrupted restore. A different snapshot fails with ABORTED until the
+	// first is confirmed.
+	//
+	// Requires the owner role and a stored profile. Only the leader answers.
 	Restore(grpc.ClientStreamingServer[RestoreRequest, RestoreResponse]) error
-	// GetRestoration says how far the last restoration has come, and what awaits confirmation.
+	// GetRestoration returns the progress of the latest restore, and the keys and nodes that are waiting for
+	// confirmation.
+	//
+	// Requires the viewer role. Only the leader answers.
 	GetRestoration(context.Context, *GetRestorationRequest) (*GetRestorationResponse, error)
-	// Confirm gives back what the list holds, but for the exceptions, and opens the mesh.
+	// ConfirmRestoration reopens the mesh after a restore, and reinstates the keys and nodes that
+	// GetRestoration lists, apart from the given exceptions. It fails if the list no longer matches
+	// list_digest.
+	//
+	// Requires the owner role and a stored profile. Only the leader answers.
 	ConfirmRestoration(context.Context, *ConfirmRestorationRequest) (*ConfirmRestorationResponse, error)
 	mustEmbedUnimplementedSnapshotServiceServer()
 }
@@ -256,12 +284,14 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// RestorationService is served under ALPN iapmesh-join/1 by control nodes, to nodes that a restoration holds back: they cannot speak
-// any other protocol.
+// RestorationService is internal. Nodes that a restore has locked out call it on control nodes, using the
+// ALPN protocol iapmesh-join/1.
 type RestorationServiceClient interface {
-	// AnnounceRestore proves a restoration to a node that knows nothing of it: by the statement that an administrator has signed.
+	// AnnounceRestore returns the statement that an administrator signed for the restore, so that a node can
+	// verify that the restore was authorized.
 	AnnounceRestore(ctx context.Context, in *AnnounceRestoreRequest, opts ...grpc.CallOption) (*AnnounceRestoreResponse, error)
-	// ReportDenials tells denials that the restored state lacks. It can only make the mesh refuse more.
+	// ReportDenials reports revocations that the caller knows and the restored state lacks. A report can only
+	// take access away. Only the leader accepts it.
 	ReportDenials(ctx context.Context, in *ReportDenialsRequest, opts ...grpc.CallOption) (*ReportDenialsResponse, error)
 }
 
@@ -297,12 +327,14 @@ func (c *restorationServiceClient) ReportDenials(ctx context.Context, in *Report
 // All implementations must embed UnimplementedRestorationServiceServer
 // for forward compatibility.
 //
-// RestorationService is served under ALPN iapmesh-join/1 by control nodes, to nodes that a restoration holds back: they cannot speak
-// any other protocol.
+// RestorationService is internal. Nodes that a restore has locked out call it on control nodes, using the
+// ALPN protocol iapmesh-join/1.
 type RestorationServiceServer interface {
-	// AnnounceRestore proves a restoration to a node that knows nothing of it: by the statement that an administrator has signed.
+	// AnnounceRestore returns the statement that an administrator signed for the restore, so that a node can
+	// verify that the restore was authorized.
 	AnnounceRestore(context.Context, *AnnounceRestoreRequest) (*AnnounceRestoreResponse, error)
-	// ReportDenials tells denials that the restored state lacks. It can only make the mesh refuse more.
+	// ReportDenials reports revocations that the caller knows and the restored state lacks. A report can only
+	// take access away. Only the leader accepts it.
 	ReportDenials(context.Context, *ReportDenialsRequest) (*ReportDenialsResponse, error)
 	mustEmbedUnimplementedRestorationServiceServer()
 }

@@ -29,11 +29,17 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// SSHService publishes and rotates the SSH CAs. There is one for each region and route selector.
+// SSHService publishes and rotates the SSH CAs. There is one CA for each region and route selector.
 type SSHServiceClient interface {
-	// GetSSHCA returns the file for the servers of a route. It waits for a CA that is being made or replaced.
+	// GetSSHCA returns the TrustedUserCAKeys file for a route's SSH servers, and the proxies' public host key.
+	// It waits if a CA is being created or replaced.
+	//
+	// Requires the viewer role. Only the leader answers.
 	GetSSHCA(ctx context.Context, in *GetSSHCARequest, opts ...grpc.CallOption) (*GetSSHCAResponse, error)
-	// RotateSSHCA publishes the next CAs, which sign a day later. It can be repeated.
+	// RotateSSHCA publishes the next SSH CAs, which start signing a day later. With force, they sign
+	// immediately and the old CAs are revoked.
+	//
+	// Requires the owner role. Only the leader answers.
 	RotateSSHCA(ctx context.Context, in *RotateSSHCARequest, opts ...grpc.CallOption) (*RotateSSHCAResponse, error)
 }
 
@@ -69,11 +75,17 @@ func (c *sSHServiceClient) RotateSSHCA(ctx context.Context, in *RotateSSHCAReque
 // All implementations must embed UnimplementedSSHServiceServer
 // for forward compatibility.
 //
-// SSHService publishes and rotates the SSH CAs. There is one for each region and route selector.
+// SSHService publishes and rotates the SSH CAs. There is one CA for each region and route selector.
 type SSHServiceServer interface {
-	// GetSSHCA returns the file for the servers of a route. It waits for a CA that is being made or replaced.
+	// GetSSHCA returns the TrustedUserCAKeys file for a route's SSH servers, and the proxies' public host key.
+	// It waits if a CA is being created or replaced.
+	//
+	// Requires the viewer role. Only the leader answers.
 	GetSSHCA(context.Context, *GetSSHCARequest) (*GetSSHCAResponse, error)
-	// RotateSSHCA publishes the next CAs, which sign a day later. It can be repeated.
+	// RotateSSHCA publishes the next SSH CAs, which start signing a day later. With force, they sign
+	// immediately and the old CAs are revoked.
+	//
+	// Requires the owner role. Only the leader answers.
 	RotateSSHCA(context.Context, *RotateSSHCARequest) (*RotateSSHCAResponse, error)
 	mustEmbedUnimplementedSSHServiceServer()
 }

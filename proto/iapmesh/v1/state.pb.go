@@ -151,9 +151,9 @@ type Cascade int32
 
 const (
 	Cascade_CASCADE_UNSPECIFIED Cascade = 0
-	Cascade_CASCADE_KEEP        Cascade = 1
-	Cascade_CASCADE_QUARANTINE  Cascade = 2
-	Cascade_CASCADE_KILL        Cascade = 3
+	Cascade_CASCADE_KEEP        Cascade = 1 // the nodes keep running
+	Cascade_CASCADE_QUARANTINE  Cascade = 2 // the nodes are quarantined, and can be released
+	Cascade_CASCADE_KILL        Cascade = 3 // the nodes are revoked permanently
 )
 
 // Enum value maps for Cascade.

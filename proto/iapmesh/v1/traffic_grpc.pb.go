@@ -28,9 +28,10 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// NodeTrafficService is served by every proxy, to control nodes.
+// NodeTrafficService is internal. Control nodes call it on proxies for the console's traffic charts.
 type NodeTrafficServiceClient interface {
-	// GetNodeTraffic returns the requests that clients sent to this proxy. Requests relayed by other proxies are not included.
+	// GetNodeTraffic returns recent counts of the requests that clients sent to this proxy. Requests relayed by
+	// other proxies are not included.
 	GetNodeTraffic(ctx context.Context, in *GetNodeTrafficRequest, opts ...grpc.CallOption) (*GetNodeTrafficResponse, error)
 }
 
@@ -56,9 +57,10 @@ func (c *nodeTrafficServiceClient) GetNodeTraffic(ctx context.Context, in *GetNo
 // All implementations must embed UnimplementedNodeTrafficServiceServer
 // for forward compatibility.
 //
-// NodeTrafficService is served by every proxy, to control nodes.
+// NodeTrafficService is internal. Control nodes call it on proxies for the console's traffic charts.
 type NodeTrafficServiceServer interface {
-	// GetNodeTraffic returns the requests that clients sent to this proxy. Requests relayed by other proxies are not included.
+	// GetNodeTraffic returns recent counts of the requests that clients sent to this proxy. Requests relayed by
+	// other proxies are not included.
 	GetNodeTraffic(context.Context, *GetNodeTrafficRequest) (*GetNodeTrafficResponse, error)
 	mustEmbedUnimplementedNodeTrafficServiceServer()
 }

@@ -28,9 +28,12 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// WebhookService is served to administrators; the leader answers.
+// WebhookService tests the webhooks that announce requests for just-in-time access.
 type WebhookServiceClient interface {
-	// TestWebhook posts one test message. If the receiver does not accept it, the call still succeeds, and the response says why.
+	// TestWebhook posts a test message to a temporary group's webhook. If delivery fails, the call still
+	// succeeds and the response gives the reason.
+	//
+	// Requires the operator role. Only the leader answers.
 	TestWebhook(ctx context.Context, in *TestWebhookRequest, opts ...grpc.CallOption) (*TestWebhookResponse, error)
 }
 
@@ -56,9 +59,12 @@ func (c *webhookServiceClient) TestWebhook(ctx context.Context, in *TestWebhookR
 // All implementations must embed UnimplementedWebhookServiceServer
 // for forward compatibility.
 //
-// WebhookService is served to administrators; the leader answers.
+// WebhookService tests the webhooks that announce requests for just-in-time access.
 type WebhookServiceServer interface {
-	// TestWebhook posts one test message. If the receiver does not accept it, the call still succeeds, and the response says why.
+	// TestWebhook posts a test message to a temporary group's webhook. If delivery fails, the call still
+	// succeeds and the response gives the reason.
+	//
+	// Requires the operator role. Only the leader answers.
 	TestWebhook(context.Context, *TestWebhookRequest) (*TestWebhookResponse, error)
 	mustEmbedUnimplementedWebhookServiceServer()
 }
