@@ -50,6 +50,7 @@ nav:
       - Home: README.md
       - Why iapmesh: tour.md
       - quickstart.md
+      - Tutorial: tutorial.md
       - install.md
       - migrating.md
   - Guides:
