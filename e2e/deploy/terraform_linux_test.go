@@ -14,8 +14,10 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 
@@ -31,20 +33,9 @@ import (
 // three regions, a key that is rotated, a node that is added, the leader replaced, and the end. Users notice none of it.
 func TestTerraformDeploysAMesh(t *testing.T) {
 	t.Parallel()
-	if _, err := exec.LookPath("terraform"); err != nil {
-		harness.Lacks(t, "terraform")
-	}
-	network, err := hosts.New(hosts.Place{Name: "tests", Address: netip.MustParseAddr("10.0.0.1")},
-		hosts.Place{Name: "story", Address: netip.MustParseAddr("10.0.0.2")})
-	if fault.Is(err, fault.Unavailable) {
-		harness.Lacks(t, "root and /dev/net/tun, for hosts of their own: "+err.Error())
-	} else if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(network.Close)
 	t.Run("the module's own tests", func(t *testing.T) {
 		t.Parallel()
-		m := newModule(t, network.Host("tests"))
+		m := newModule(t, terraformHost(t))
 		if out := m.terraform("test"); !strings.Contains(out, "3 passed, 0 failed") {
 			t.Errorf("terraform test:\n%s", out)
 		}
@@ -52,8 +43,25 @@ func TestTerraformDeploysAMesh(t *testing.T) {
 	})
 	t.Run("the life of a mesh", func(t *testing.T) {
 		t.Parallel()
-		newModule(t, network.Host("story")).lives()
+		newModule(t, terraformHost(t)).lives()
 	})
+}
+
+// terraformHost returns a network namespace for one test, in which the local module's ports are free.
+func terraformHost(t *testing.T) *hosts.Host {
+	t.Helper()
+	if _, err := exec.LookPath("terraform"); err != nil {
+		harness.Lacks(t, "terraform")
+	}
+
+	network, err := hosts.New(hosts.Place{Name: "local", Address: netip.MustParseAddr("10.0.0.1")})
+	if fault.Is(err, fault.Unavailable) {
+		harness.Lacks(t, "root and /dev/net/tun, for hosts of their own: "+err.Error())
+	} else if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(network.Close)
+	return network.Host("local")
 }
 
 // module is a copy of deploy/terraform/modules/local, for one host.
@@ -66,7 +74,7 @@ type module struct {
 func newModule(t *testing.T, host *hosts.Host) *module {
 	t.Helper()
 	m := &module{CommandLine: harness.NewCommandLine(t, t.TempDir(), t.TempDir()), host: host,
-		data: filepath.Join(t.TempDir(), "mesh")}
+		data: filepath.Join(t.TempDir(), "my mesh")}
 	m.Start, m.Profile = host.Start, filepath.Join(m.data, "admin.json")
 	m.Env = append(m.Env, "CHECKPOINT_DISABLE=1", "TF_IN_AUTOMATION=1", "TF_CLI_CONFIG_FILE=/dev/null",
 		"TF_CLI_ARGS_apply=-auto-approve -input=false", "TF_CLI_ARGS_destroy=-auto-approve -input=false",
@@ -74,12 +82,22 @@ func newModule(t *testing.T, host *hosts.Host) *module {
 	if err := os.CopyFS(m.Dir, os.DirFS("../deploy/terraform/modules/local")); err != nil {
 		t.Fatal(err)
 	}
+	t.Cleanup(func() { killProcessesOn(t, host) })
 	m.terraform("init")
 	return m
 }
 
 // terraform runs a command of Terraform, which must succeed.
 func (m *module) terraform(args ...string) string {
+	m.T.Helper()
+	out, err := m.tryTerraform(args...)
+	if err != nil {
+		m.T.Fatal(err)
+	}
+	return out
+}
+
+func (m *module) tryTerraform(args ...string) (string, error) {
 	m.T.Helper()
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(m.T.Context()), 5*time.Minute)
 	defer cancel()
@@ -91,9 +109,9 @@ func (m *module) terraform(args ...string) string {
 		err = cmd.Wait()
 	}
 	if err != nil {
-		m.T.Fatalf("terraform %s: %v\n%s", strings.Join(args, " "), err, out)
+		return "", fmt.Errorf("terraform %s: %w\n%s", strings.Join(args, " "), err, out)
 	}
-	return out.String()
+	return out.String(), nil
 }
 
 func (m *module) lives() {
@@ -108,12 +126,6 @@ func (m *module) lives() {
 	}
 	m.Env = append(m.Env, fmt.Sprintf("TF_VAR_certificate={cert_file=%q, key_file=%q}", cert, key))
 	m.terraform("apply")
-	ended := false
-	t.Cleanup(func() {
-		if !ended { // no node outlives a test that fails
-			m.terraform("destroy")
-		}
-	})
 	m.printLogsOnFailure("eu-west-1", "us-east-1", "ap-south-1")
 	bootstrap := filepath.Join(m.data, "bootstrap.key")
 	m.keepsSecret(bootstrap)
@@ -148,7 +160,6 @@ func (m *module) lives() {
 	}
 
 	stopOrders()
-	ended = true
 	m.terraform("destroy")
 	m.leavesNothing()
 }
@@ -286,22 +297,43 @@ func (m *module) leavesNothing() {
 	if left, err := os.ReadDir(filepath.Dir(m.data)); err != nil || len(left) > 0 {
 		m.T.Errorf("the mesh leaves %v behind (%v)", left, err)
 	}
-	var host string
-	if err := m.host.Do(func() (err error) {
-		host, err = os.Readlink("/proc/thread-self/ns/net")
+	if running := processesOn(m.T, m.host); len(running) > 0 {
+		m.T.Errorf("processes still run: %v", running)
+	}
+}
+
+// processesOn returns the command lines of the processes in a host's network namespace, by process ID.
+func processesOn(t testing.TB, host *hosts.Host) map[int]string {
+	t.Helper()
+	var want string
+	if err := host.Do(func() (err error) {
+		want, err = os.Readlink("/proc/thread-self/ns/net")
 		return err
 	}); err != nil {
-		m.T.Fatal(err)
+		t.Fatal(err)
 	}
-	processes, err := filepath.Glob("/proc/[0-9]*")
+
+	dirs, err := filepath.Glob("/proc/[0-9]*")
 	if err != nil {
-		m.T.Fatal(err)
+		t.Fatal(err)
 	}
-	for _, p := range processes {
-		if namespace, err := os.Readlink(p + "/ns/net"); err == nil && namespace == host {
-			command, _ := os.ReadFile(p + "/cmdline")
-			m.T.Errorf("process %s still runs: %s", filepath.Base(p), bytes.ReplaceAll(command, []byte{0}, []byte(" ")))
+
+	processes := map[int]string{}
+	for _, dir := range dirs {
+		pid, _ := strconv.Atoi(filepath.Base(dir))
+		if namespace, err := os.Readlink(dir + "/ns/net"); err == nil && namespace == want && pid != os.Getpid() {
+			command, _ := os.ReadFile(dir + "/cmdline")
+			processes[pid] = strings.ReplaceAll(string(command), "\x00", " ")
 		}
+	}
+	return processes
+}
+
+// killProcessesOn keeps the nodes of a failed test from outliving it.
+func killProcessesOn(t testing.TB, host *hosts.Host) {
+	t.Helper()
+	for pid := range processesOn(t, host) {
+		_ = syscall.Kill(pid, syscall.SIGKILL) // it may have ended
 	}
 }
 

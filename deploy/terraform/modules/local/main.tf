@@ -25,14 +25,14 @@ locals {
   }
 }
 
-# Is created first and destroyed last: whatever has failed, nothing is left behind.
+# Is created first and destroyed last: whatever has failed, none of the mesh's files are left behind.
 resource "terraform_data" "data_dir" {
   input            = local.common
   triggers_replace = var.data_dir
 
   provisioner "local-exec" {
-    command     = "mkdir -p -m 700 \"$NODE_DATA_DIR\""
-    environment = { NODE_DATA_DIR = self.input.data_dir }
+    command     = "\"$NODE_SCRIPT\" prepare"
+    environment = { for k, v in self.input : "NODE_${upper(k)}" => v }
   }
   # A destroy provisioner can only read self, so input has everything that it needs.
   provisioner "local-exec" {

@@ -6,7 +6,7 @@ variable "binary" {
 }
 
 variable "data_dir" {
-  description = "Absolute path of a directory for the nodes' data. Destroying the mesh removes it."
+  description = "Absolute path of a directory for the nodes' data. Destroying the mesh deletes only what the module and its nodes created there."
   type        = string
 
   validation {

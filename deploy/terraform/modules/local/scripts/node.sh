@@ -1,14 +1,30 @@
 #!/usr/bin/env bash
-# Starts one node of the local mesh, lets it leave, or removes all that is left. The resource's input is in the environment, as NODE_….
+# Prepares data_dir, starts one node of the local mesh, lets it leave, or removes what is left of the mesh.
+# The resource's input is in the environment, as NODE_….
 set -euo pipefail
 
 say() { printf '%s: %s\n' "${NODE_NAME-mesh}" "$*" >&2; }
 die() { say "$*"; exit 1; }
 
+# shellcheck source-path=SCRIPTDIR source=files.sh
+. "$(dirname "$0")/files.sh"
+
 pid_file="${NODE_DIR-}.pid"
 log_file="${NODE_DIR-}.log"
 
-running() { [ -s "$pid_file" ] && kill -0 "$(cat "$pid_file")" 2>/dev/null; }
+# running checks the process's arguments, because its ID may have been reused, for example after a reboot.
+running() { [ -s "$pid_file" ] && grep -qszxF -- "$NODE_DIR" "/proc/$(cat "$pid_file")/cmdline"; }
+
+prepare() {
+  if [ ! -d "$NODE_DATA_DIR" ]; then
+    # shellcheck disable=SC2174 # parent directories keep the default mode
+    mkdir -p -m 700 "$NODE_DATA_DIR" "$records"
+    touch "$records/created-data-dir"
+  fi
+
+  [ -e "$records/mesh" ] || set_aside .mesh
+  record_existing mesh mesh_paths
+}
 
 # certificate makes a self-signed certificate for localhost if none was given.
 certificate() {
@@ -33,15 +49,28 @@ ready() {
 }
 
 start() {
+  if [ -e "$records/node-$NODE_NAME" ]; then
+    record_existing "node-$NODE_NAME" node_paths
+  elif ! is_legacy_node; then
+    running || set_aside "$NODE_NAME.pid"
+    if [[ -z $NODE_CERT_FILE && ! -s $NODE_DIR.tls.crt ]]; then set_aside "$NODE_NAME.tls.key"; fi
+    record_existing "node-$NODE_NAME" node_paths
+  fi
+
+  launch
+}
+
+launch() {
   if running; then say "already running"; return; fi
   certificate
-  local args=(--name "$NODE_NAME" --region "$NODE_REGION" --roles control,proxy,aggregator --data-dir "$NODE_DIR"
+  local args=(--name "$NODE_NAME" --region "$NODE_REGION" --roles aggregator,control,proxy --data-dir "$NODE_DIR"
     --listen-mesh "$NODE_MESH" --listen-gossip "$NODE_GOSSIP" --listen-proxy "$NODE_PROXY" --listen-ops "$NODE_OPS"
     --tls-cert "$NODE_CERT_FILE" --tls-key "$NODE_KEY_PEM")
   # Whichever node comes first creates the mesh, and the others join it.
   exec 9<"$NODE_DATA_DIR"
   flock 9
   if [ ! -e "$NODE_PROFILE" ]; then
+    is_legacy_mesh || record_existing mesh mesh_paths
     "$NODE_BINARY" init "${args[@]}" --trust-domain "$NODE_DOMAIN" --bootstrap-key-file "$NODE_KEY_FILE" \
       --bootstrap-grants control,proxy,aggregator --profile-out "$NODE_PROFILE" >&2
   fi
@@ -54,7 +83,7 @@ start() {
   setsid "$NODE_BINARY" run "${args[@]}" </dev/null >>"$log_file" 2>&1 &
   echo $! >"$pid_file"
   for _ in $(seq 1 900); do
-    running || { tail -n 5 "$log_file" >&2; die "the node ended: see $log_file"; }
+    kill -0 $! 2>/dev/null || { tail -n 5 "$log_file" >&2; die "the node ended: see $log_file"; }
     if ready 2>/dev/null; then say "ready"; return; fi
     sleep 0.1
   done
@@ -82,20 +111,59 @@ leave() {
     "$NODE_BINARY" --profile "$NODE_PROFILE" admin renew >&2 # the profile then names the nodes that stay, too
     stop
     if ! "$NODE_BINARY" leave --data-dir "$NODE_DIR" --timeout 30s >&2; then
-      start
+      launch
       die "it could not leave the mesh, so it runs again: replace one node at a time, and wait until 3 control nodes vote"
     fi
   fi
+  delete_node
+}
+
+delete_node() {
   stop
-  rm -rf "$NODE_DIR" "$NODE_DIR".{pid,log,tls.crt,tls.key}
+  delete_created "node-$NODE_NAME" node_paths
+  put_back "$NODE_NAME.pid"
+  put_back "$NODE_NAME.tls.key"
+  report_kept "$NODE_DIR"
+}
+
+report_kept() {
+  if [ -d "$1" ]; then say "kept $1, which existed before or contains other files"; fi
+}
+
+# delete_failed_nodes cleans up after nodes that did not start, for which Terraform runs no destroy provisioner.
+delete_failed_nodes() {
+  local NODE_NAME NODE_DIR pid_file file
+  for file in "$records"/node-* "$NODE_DATA_DIR"/*.{pid,tls.crt}; do
+    case $file in
+    "$records"/*) NODE_NAME=${file#"$records"/node-} ;;
+    *.pid) NODE_NAME=$(basename "$file" .pid) ;;
+    *) NODE_NAME=$(basename "$file" .tls.crt) ;;
+    esac
+
+    NODE_DIR=$NODE_DATA_DIR/$NODE_NAME pid_file=$NODE_DATA_DIR/$NODE_NAME.pid
+    if [ -e "$records/node-$NODE_NAME" ] || is_legacy_node; then delete_node; fi
+  done
 }
 
 remove() {
-  for pid_file in "$NODE_DATA_DIR"/*.pid; do stop; done
-  rm -rf "${NODE_DATA_DIR:?}"
+  [ -d "$NODE_DATA_DIR" ] || return 0
+  delete_failed_nodes
+
+  # Without a record, the directory's mode is the only sign that the module created it.
+  local created=false
+  if [ -e "$records/created-data-dir" ] || { is_legacy_mesh && [[ $(stat -c %a "$NODE_DATA_DIR") == *700 ]]; }; then
+    created=true
+  fi
+
+  delete_created mesh mesh_paths
+  put_back .mesh
+  rm -f "$records/created-data-dir"
+  rmdir "$records" 2>/dev/null || true
+  if $created; then rmdir "$NODE_DATA_DIR" 2>/dev/null || true; fi
+  report_kept "$NODE_DATA_DIR"
 }
 
 case "${1:-}" in
-start | leave | remove) "$1" ;;
-*) die "usage: node.sh start|leave|remove" ;;
+prepare | start | leave | remove) "$1" ;;
+*) die "usage: node.sh prepare|start|leave|remove" ;;
 esac
