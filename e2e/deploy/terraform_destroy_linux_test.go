@@ -5,11 +5,13 @@ import (
 	"fmt"
 	"io/fs"
 	"maps"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/google/go-cmp/cmp"
 
@@ -73,8 +75,13 @@ func TestLocalModuleCleansUpAfterFailedApply(t *testing.T) {
 	want := fileTree{filepath.Base(m.data): isDirectory}
 	want.write(t, filepath.Dir(m.data))
 
-	occupied := must.Get(m.host.Listen(28402))
-	defer occupied.Close()
+	// Another mesh's node has the ops port, and its readiness must not count.
+	occupied := must.Get(m.host.Listen(28403))
+	other := &http.Server{Handler: http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}),
+		ReadHeaderTimeout: time.Minute}
+	go func() { _ = other.Serve(occupied) }()
+	defer other.Close()
+
 	for range 2 { // the retry must not take the first attempt's files for the user's
 		if out, err := m.tryTerraform("apply"); err == nil {
 			t.Fatalf("the node started although its port is in use:\n%s", out)

@@ -48,6 +48,14 @@ ready() {
   return 1
 }
 
+# owns_ops_port PID reports whether this process answered the readiness check, rather than another node that
+# was given the same ports.
+owns_ops_port() {
+  local inode
+  inode=$(awk -v port="$(printf ':%04X$' "${NODE_OPS#*:}")" '$2 ~ port && $4 == "0A" {print $10}' /proc/net/tcp)
+  [[ $(readlink /proc/"$1"/fd/*) == *"socket:[$inode]"* ]]
+}
+
 start() {
   if [ -e "$records/node-$NODE_NAME" ]; then
     record_existing "node-$NODE_NAME" node_paths
@@ -84,7 +92,7 @@ launch() {
   echo $! >"$pid_file"
   for _ in $(seq 1 900); do
     kill -0 $! 2>/dev/null || { tail -n 5 "$log_file" >&2; die "the node ended: see $log_file"; }
-    if ready 2>/dev/null; then say "ready"; return; fi
+    if ready 2>/dev/null && owns_ops_port $!; then say "ready"; return; fi
     sleep 0.1
   done
   tail -n 5 "$log_file" >&2
