@@ -50,7 +50,13 @@ func keysListing(l *listing, resp *iapmeshv1.ListKeysResponse) {
 		if k.Service != "" {
 			grants = "service " + k.Service
 		}
-		l.add(k, []string{k.Id, k.Name}, k.Name, cli.StateCell(keyState(k)), grants, cli.UsesText(k), l.time(k.ExpiresAt),
+
+		expires := k.ExpiresAt
+		if k.GraceUntil != nil && (expires == nil || k.GraceUntil.AsTime().Before(expires.AsTime())) {
+			expires = k.GraceUntil
+		}
+
+		l.add(k, []string{k.Id, k.Name}, k.Name, cli.StateCell(keyState(k)), grants, cli.UsesText(k), l.time(expires),
 			k.Id, strings.Join(k.Regions, ","), l.time(k.CreatedAt), k.CreatedBy)
 	}
 }

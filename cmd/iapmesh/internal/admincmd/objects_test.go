@@ -3,11 +3,29 @@ package admincmd
 import (
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/google/go-cmp/cmp"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
+
+func TestRotatedKeyExpiresWithItsGracePeriod(t *testing.T) {
+	t.Parallel()
+	l := &listing{now: time.Now()}
+	soon, later := timestamppb.New(l.now.Add(time.Hour)), timestamppb.New(l.now.Add(24*time.Hour))
+
+	keysListing(l, &iapmeshv1.ListKeysResponse{Keys: []*iapmeshv1.ProvisioningKey{
+		{ExpiresAt: soon}, {ExpiresAt: later, GraceUntil: soon}, {ExpiresAt: soon, GraceUntil: later},
+	}})
+
+	for i := range 3 {
+		if got := l.items[i].cells[slices.Index(l.columns, "EXPIRES")]; got != l.time(soon) {
+			t.Errorf("key %d expires %v, want %s", i, got, l.time(soon))
+		}
+	}
+}
 
 func TestSessionsShowTheirDevicesIfThereAreAny(t *testing.T) {
 	t.Parallel()
