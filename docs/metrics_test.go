@@ -101,38 +101,65 @@ func TestMetricsAreExplainedAndNoOthersNamed(t *testing.T) {
 	}
 }
 
-// TestEachAlertHasARunbook also finds sections that no alert has any more.
-func TestEachAlertHasARunbook(t *testing.T) {
+type alertRule struct {
+	Alert               string
+	Labels, Annotations map[string]string
+}
+
+// alertRules returns the shipped alerts, without the recording rules.
+func alertRules(t *testing.T) (rules []alertRule) {
+	t.Helper()
+	var file struct{ Groups []struct{ Rules []alertRule } }
+	if err := yaml.Unmarshal([]byte(page(t, "../deploy/prometheus/alerts.yaml")), &file); err != nil {
+		t.Fatal(err)
+	}
+
+	for _, group := range file.Groups {
+		rules = append(rules, group.Rules...)
+	}
+	return slices.DeleteFunc(rules, func(r alertRule) bool { return r.Alert == "" })
+}
+
+// An alert resolves when its series disappear, which looks like a recovery. TestAlerts in e2e runs the cases.
+func TestEachCriticalAlertHasACaseForDisappearingSeries(t *testing.T) {
 	t.Parallel()
-	var rules struct {
-		Groups []struct {
-			Rules []struct {
-				Alert               string
-				Labels, Annotations map[string]string
+	cases := page(t, "../deploy/prometheus/outages_test.yaml")
+
+	for _, r := range alertRules(t) {
+		if r.Labels["severity"] != "critical" {
+			continue
+		}
+
+		name := "the series of " + r.Alert + " disappear"
+		_, body, _ := strings.Cut(cases, "- name: "+name+"\n")
+		body, _, _ = strings.Cut(body, "- name: ")
+		for _, want := range []string{`alertname="` + r.Alert + `"`, " stale'", "*stillPaging"} {
+			if !strings.Contains(body, want) {
+				t.Errorf("outages_test.yaml needs a case %q that contains %s", name, want)
 			}
 		}
 	}
-	if err := yaml.Unmarshal([]byte(page(t, "../deploy/prometheus/alerts.yaml")), &rules); err != nil {
-		t.Fatal(err)
-	}
+}
+
+// TestEachAlertHasARunbook also finds sections that no alert has any more.
+func TestEachAlertHasARunbook(t *testing.T) {
+	t.Parallel()
 	var alerts, sections []string
-	tests := page(t, "../deploy/prometheus/alerts_test.yaml")
-	for _, group := range rules.Groups {
-		for _, r := range group.Rules {
-			alerts = append(alerts, r.Alert)
-			if severity := r.Labels["severity"]; severity != "critical" && severity != "warning" {
-				t.Errorf("%s: severity %q", r.Alert, severity)
-			}
-			if !strings.Contains(tests, `alertname="`+r.Alert+`"`) {
-				t.Errorf("%s: no test in alerts_test.yaml makes it fire", r.Alert)
-			}
-			if r.Annotations["summary"] == "" || r.Annotations["description"] == "" {
-				t.Errorf("%s: needs a summary and a description", r.Alert)
-			}
-			want := "https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#" + strings.ToLower(r.Alert)
-			if r.Annotations["runbook_url"] != want {
-				t.Errorf("%s: runbook_url is %q, want %q", r.Alert, r.Annotations["runbook_url"], want)
-			}
+	tests := page(t, "../deploy/prometheus/alerts_test.yaml") + page(t, "../deploy/prometheus/long-outages_test.yaml")
+	for _, r := range alertRules(t) {
+		alerts = append(alerts, r.Alert)
+		if severity := r.Labels["severity"]; severity != "critical" && severity != "warning" {
+			t.Errorf("%s: severity %q", r.Alert, severity)
+		}
+		if !strings.Contains(tests, `alertname="`+r.Alert+`"`) {
+			t.Errorf("%s: no test in alerts_test.yaml makes it fire", r.Alert)
+		}
+		if r.Annotations["summary"] == "" || r.Annotations["description"] == "" {
+			t.Errorf("%s: needs a summary and a description", r.Alert)
+		}
+		want := "https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#" + strings.ToLower(r.Alert)
+		if r.Annotations["runbook_url"] != want {
+			t.Errorf("%s: runbook_url is %q, want %q", r.Alert, r.Annotations["runbook_url"], want)
 		}
 	}
 	for _, m := range regexp.MustCompile(`(?m)^## (.+)$`).FindAllStringSubmatch(page(t, "runbooks/alerts.md"), -1) {

@@ -22,7 +22,7 @@ func TestAlerts(t *testing.T) {
 		harness.Lacks(t, "promtool, which is in Debian's package prometheus")
 	}
 	for _, args := range [][]string{{"check", "rules", "alerts.yaml", "old-names.yaml"},
-		{"test", "rules", "alerts_test.yaml", "old-names_test.yaml"}} {
+		{"test", "rules", "alerts_test.yaml", "outages_test.yaml", "long-outages_test.yaml", "old-names_test.yaml"}} {
 		cmd := exec.CommandContext(t.Context(), "promtool", args...)
 		cmd.Dir = "../deploy/prometheus"
 		if out, err := cmd.CombinedOutput(); err != nil {

@@ -2,10 +2,34 @@
 # because a node may be stolen; a warning within a day. Prometheus must scrape each mesh with a job of its own, whose
 # name begins with "iapmesh".
 #
-# To test a change: promtool test rules alerts_test.yaml
+# To test a change: promtool test rules *_test.yaml
 groups:
   - name: iapmesh
     rules:
+      # The alerts depend on these two recording rules, so keep them first and in the same group.
+      #
+      # The number of nodes that respond, or 0 while all of a mesh's targets are down. A job with another name counts
+      # as a mesh once it has had a node.
+      - record: job:iapmesh:nodes
+        expr: |
+          count by (job) (iapmesh_view_age_seconds or iapmesh_raft_is_leader)
+          or max by (job) (up{job=~"iapmesh.*"}) == 0
+          or (max by (job) (up) == 0 and last_over_time(job:iapmesh:nodes[7d]))
+
+      # The same number, but only for meshes that show no sign of a leader. A mesh whose targets have vanished from
+      # service discovery is remembered for seven days.
+      #
+      # Prometheus may scrape only a part of the mesh, so a Raft follower that hears from the leader is enough. Without
+      # Raft metrics (with etcd, or with only proxies), a fresh view on any node is enough.
+      - record: job:iapmesh:leaderless_nodes
+        expr: |
+          (job:iapmesh:nodes or 0 * last_over_time(job:iapmesh:nodes[7d]))
+          unless on (job) (
+            iapmesh_raft_is_leader == 1
+            or (0 <= iapmesh_view_age_seconds <= 60 and 0 <= iapmesh_raft_last_contact_seconds <= 10)
+            or (0 <= iapmesh_view_age_seconds <= 60 unless on (job) iapmesh_raft_is_leader)
+          )
+
       # These two are the warnings of "iapmesh status". The other rules also work without a leader, and see what the
       # leader does not.
       - alert: IapmeshUrgentWarning
@@ -28,11 +52,17 @@ groups:
 
       # 503 is the node's fault, except after a revocation (ended). It counts if it is 1 % of the requests, in the last
       # hour and still now: that uses up a budget of 0.1 % a month in three days. A node with less than one request a
-      # second counts as if it had one: a single refusal is no alert.
+      # second counts as if it had one: a single refusal is no alert. IapmeshNoLeader covers the requests that
+      # max_staleness refuses without a leader.
       - alert: IapmeshRequestsRefused
         expr: |
-          sum by (job, instance) (rate(iapmesh_requests_refused_total{code="503", reason!="ended"}[5m]))
-            / clamp_min(sum by (job, instance) (rate(iapmesh_requests_total[5m])), 1) > 0.01
+          sum by (job, instance) (
+            rate(iapmesh_requests_refused_total{code="503", reason!~"ended|stale"}[5m])
+            or (
+              rate(iapmesh_requests_refused_total{code="503", reason="stale"}[5m])
+              unless on (job) last_over_time(job:iapmesh:leaderless_nodes[10m])
+            )
+          ) / clamp_min(sum by (job, instance) (rate(iapmesh_requests_total[5m])), 1) > 0.01
           and
           sum by (job, instance) (rate(iapmesh_requests_refused_total{code="503", reason!="ended"}[1h]))
             / clamp_min(sum by (job, instance) (rate(iapmesh_requests_total[1h])), 1) > 0.01
@@ -65,16 +95,30 @@ groups:
           description: Its users get status 502 or 504.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshapplicationdown
 
+      # One alert covers both a lost quorum and a dead mesh, so that an outage that spreads does not page again.
       - alert: IapmeshNoLeader
-        expr: max by (job) (iapmesh_raft_is_leader) == 0
-        for: 1m
+        expr: job:iapmesh:leaderless_nodes
+        for: 2m
         labels: {severity: critical}
         annotations:
-          summary: 'The mesh {{ $labels.job }} has no leader'
+          summary: 'The mesh {{ $labels.job }} {{ if eq $value 0.0 }}is down{{ else }}has no leader{{ end }}'
           description: >-
+            {{ if eq $value 0.0 -}}
+            No node responds to Prometheus. Unless only monitoring has failed, users cannot reach any application.
+            {{- else -}}
             The control plane cannot accept changes or joins. Users keep access, but routes with max_staleness deny it
             once that limit is exceeded.
+            {{- end }}
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshnoleader
+
+      - alert: IapmeshNotMonitored
+        expr: absent(job:iapmesh:nodes or job:iapmesh:leaderless_nodes)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Prometheus is not scraping any iapmesh node
+          description: No other iapmesh alert can fire.
+          runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshnotmonitored
 
       - alert: IapmeshNodeDown
         expr: up{job=~"iapmesh.*"} == 0
@@ -89,7 +133,7 @@ groups:
       - alert: IapmeshNodeCutOff
         expr: |
           (iapmesh_view_age_seconds > 60 or iapmesh_view_age_seconds < 0)
-          unless on (job) max by (job) (iapmesh_raft_is_leader) == 0
+          unless on (job) job:iapmesh:leaderless_nodes
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -126,9 +170,11 @@ groups:
           description: At 60 seconds of clock skew, the node rejects user requests.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshclockwrong
 
-      # Nodes renew their certificates 8 hours before the end.
+      # Nodes renew their certificates 8 hours before the end. Without a leader no node can, and IapmeshNoLeader fires.
       - alert: IapmeshNodeCertificateExpires
-        expr: iapmesh_certificate_expiry_timestamp_seconds - time() < 6 * 3600
+        expr: |
+          iapmesh_certificate_expiry_timestamp_seconds - time() < 6 * 3600
+          unless on (job) job:iapmesh:leaderless_nodes
         for: 5m
         labels: {severity: critical}
         annotations:
