@@ -211,12 +211,7 @@ func checkStatus(s *iapmeshv1.Status) (out []*iapmeshv1.Check) {
 	if len(s.Warnings) == 0 {
 		out = append(out, health.AreaWarnings.OK("the mesh", "the leader has no warnings"))
 	}
-	if line := quorumLine(s); line.Style == cli.Plain {
-		out = append(out, health.AreaQuorum.OK("control nodes", "%s", line.Text))
-	} else {
-		out = append(out, health.AreaQuorum.Finding("control nodes", line.Text,
-			"start the nodes that are down, or remove any that are permanently lost"))
-	}
+	out = append(out, checkQuorum(s))
 	var parts []string
 	for _, version := range slices.Sorted(maps.Keys(versions)) {
 		parts = append(parts, version+" on "+health.Some(versions[version]))
@@ -228,6 +223,33 @@ func checkStatus(s *iapmeshv1.Status) (out []*iapmeshv1.Check) {
 		out = append(out, health.AreaVersions.OK("the mesh", "%s", parts[0]))
 	}
 	return out
+}
+
+// checkQuorum finds voters that are down, and a Raft control plane that has several nodes but no failover.
+// A single control node is a deliberate choice, and with etcd any control node can take over.
+func checkQuorum(s *iapmeshv1.Status) *iapmeshv1.Check {
+	const object = "control nodes"
+	all, working := 0, 0
+	for _, n := range s.Nodes {
+		if cli.HasRole(n.Node, iapmeshv1.Role_ROLE_CONTROL) && !gone(n.Node) {
+			all++
+			if health.Answers(n) {
+				working++
+			}
+		}
+	}
+
+	line := quorumLine(s)
+	lacksFailover := (s.Engine == nil || s.Engine.Name == "raft") && all > 1 && working < 3
+	switch {
+	case line.Style != cli.Plain, lacksFailover && working < all:
+		return health.AreaQuorum.Finding(object, line.Text,
+			"start the nodes that are down, or replace any that are permanently lost: docs/runbooks/lost-node.md")
+	case lacksFailover:
+		return health.AreaQuorum.Finding(object, line.Text, "join a third control node. If it replaces a lost "+
+			"machine, give it all of that machine's roles: docs/runbooks/lost-node.md")
+	}
+	return health.AreaQuorum.OK(object, "%s", line.Text)
 }
 
 // unknownVersions is about the nodes that do not report.

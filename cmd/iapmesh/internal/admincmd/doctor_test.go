@@ -88,3 +88,28 @@ func TestDoctorShowsEachFindingWithItsRemedy(t *testing.T) {
 		}
 	}
 }
+
+func TestDoctorFindsControlPlaneWithoutFailover(t *testing.T) {
+	t.Parallel()
+	// v: votes, f: follows without a vote, s: is silent and has no vote, d: was deleted.
+	for _, tc := range []struct{ engine, nodes, remedy string }{
+		{"raft", "v", ""}, {"raft", "vd", ""}, {"raft", "vvv", ""}, {"raft", "vvvf", ""}, {"etcd", "ff", ""},
+		{"raft", "vff", ""}, // about to be promoted
+		{"raft", "vf", "join a third"}, {"raft", "vfd", "join a third"}, {"raft", "vfs", "start the nodes"},
+	} {
+		status := &iapmeshv1.Status{Engine: &iapmeshv1.EngineStatus{Name: tc.engine}}
+		for _, c := range tc.nodes {
+			n := &iapmeshv1.Node{Roles: []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL},
+				State: iapmeshv1.NodeState_NODE_STATE_ACTIVE}
+			if c == 'd' {
+				n.State = iapmeshv1.NodeState_NODE_STATE_LEFT
+			}
+			status.Nodes = append(status.Nodes, &iapmeshv1.NodeStatus{Node: n, Voter: c == 'v', Live: c != 's'})
+		}
+
+		got := withResult(checkStatus(status), iapmeshv1.CheckResult_CHECK_RESULT_FINDING)
+		if (len(got) == 0) != (tc.remedy == "") || len(got) > 0 && !strings.HasPrefix(got[0].Remedy, tc.remedy) {
+			t.Errorf("%s, %s: findings %v, want remedy %q", tc.engine, tc.nodes, got, tc.remedy)
+		}
+	}
+}
