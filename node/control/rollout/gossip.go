@@ -71,7 +71,7 @@ func (g gossipGap) warnings(pool string) (out []*iapmeshv1.Warning) {
 	}
 	add := func(cause string) {
 		out = append(out, &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_GOSSIP, Subject: pool,
-			Command: "iapmesh get members",
+			Command: "iapmesh doctor",
 			Text:    fmt.Sprintf("%s, %s. Without a leader, a revocation would not reach all nodes", where, cause)})
 	}
 	if len(g.without) > 0 {

@@ -28,7 +28,7 @@ func ObjectTypes() []ObjectType {
 	types := []ObjectType{
 		{[]string{"nodes", "node"}, "the nodes of the mesh",
 			listBy(iapmeshv1.NodeServiceClient.ListNodes, nodesListing), describeNode},
-		{[]string{"members", "member"}, "gossip membership; available even without a leader",
+		{[]string{"members", "member"}, "one control node's gossip peers, without other regions' proxies; needs no leader",
 			listBy(iapmeshv1.ClusterServiceClient.ListMembers, membersListing), nil},
 		{[]string{"keys", "key"}, "provisioning keys for nodes and services",
 			listBy(iapmeshv1.KeyServiceClient.ListKeys, keysListing), describeKey},
@@ -126,6 +126,8 @@ that you can edit and pass to "iapmesh apply".
 "get sessions" and "get consents" list the newest 10,000 unless you pass a name or --all. "get devices" also
 accepts a user's email address.
 
+"get members" shows only control nodes and the responding node's region. Use "get nodes" to list every node.
+
 "get connections" queries every proxy. If a proxy does not respond or has too many connections, the command
 prints what it received, reports what is missing, and exits with status 1.`,
 		Example: `  iapmesh get nodes
@@ -150,6 +152,7 @@ prints what it received, reports what is missing, and exits with status 1.`,
 				c.Note("hint: these are recipient groups, which encrypt secrets. For your users' groups, run " +
 					"\"iapmesh get users\" or \"iapmesh get temporarygroups\".")
 			}
+			noteOmissions(c, t)
 
 			filter.names = args[1:]
 			show := func(ctx context.Context) error {
@@ -191,6 +194,8 @@ get" to list the types.`,
 			if err != nil {
 				return err
 			}
+			noteOmissions(c, t)
+
 			if t.Describe != nil && len(args) > 1 {
 				answer, table, err := t.Describe(cmd.Context(), c, args[1])
 				if err != nil {
@@ -204,6 +209,15 @@ get" to list the types.`,
 			}
 			return cmp.Or(c.Print(l.answer, l.details), l.incomplete)
 		},
+	}
+}
+
+// noteOmissions says on standard error what a list never contains, so that nobody takes it for complete.
+func noteOmissions(c *cli.Context, t *ObjectType) {
+	if t.Names[0] == "members" {
+		c.Note("note: this is one control node's gossip view. It omits other regions' proxies and aggregators " +
+			"unless they are control nodes, and all private and dial-out proxies. The leader lists every node: " +
+			"iapmesh get nodes")
 	}
 }
 

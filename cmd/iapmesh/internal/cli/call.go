@@ -53,7 +53,7 @@ func (c *Context) Connect() (*profile.Client, error) {
 	}
 	client.WithoutLeader = sync.OnceFunc(func() {
 		c.WithoutLeader.Store(true)
-		c.Note("warning: the node that responded has no leader, so its data may be stale. See: iapmesh get members")
+		c.Note("warning: the node that responded has no leader, so its data may be stale. See: iapmesh status")
 	})
 	c.Client = client
 	return client, nil

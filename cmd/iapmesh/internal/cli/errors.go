@@ -139,8 +139,8 @@ func (c *Context) Remedy(cmd *cobra.Command, err error) string {
 }
 
 // NoLeaderHint is the advice when control nodes respond, but have no leader.
-const NoLeaderHint = "To see which nodes are down, run \"iapmesh get members\". If most control nodes are permanently " +
-	"lost, follow docs/runbooks/lost-quorum.md."
+const NoLeaderHint = "To see which control nodes are down, run \"iapmesh get members\". " +
+	"If most control nodes are permanently lost, follow docs/runbooks/lost-quorum.md."
 
 // RefusesProfile reports whether a node has rejected the certificate of the profile.
 func RefusesProfile(err error) bool { return strings.Contains(err.Error(), "tls: bad certificate") }
