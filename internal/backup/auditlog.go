@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit/collect"
 	"github.com/iapmesh/iapmesh/internal/auditread"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/keyname"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -24,9 +25,6 @@ import (
 
 // leftIn01 is the action node.left in the audit log of release 0.1.
 const leftIn01 = "node.depart"
-
-// rotatedTo begins the reason why a key that has a successor is refused.
-const rotatedTo = "rotated to "
 
 // memory is what records say is refused, by what it is.
 type memory map[string]keyring.Denial
@@ -119,7 +117,7 @@ func (m memory) see(r audit.Record) {
 func (m memory) key(as func(keyring.DenialKind, string) keyring.Denial, d map[string]string) {
 	out := as(keyring.DenyKey, d["key"])
 	out.State = string(keyring.KeySuspended)
-	rotated := strings.HasPrefix(m[string(out.Kind)+" "+out.Value].Reason, rotatedTo)
+	rotated := strings.HasPrefix(m[string(out.Kind)+" "+out.Value].Reason, keyname.RotatedTo)
 	switch d["action"] {
 	case "key.suspend":
 		if rotated {
@@ -137,9 +135,9 @@ func (m memory) key(as func(keyring.DenialKind, string) keyring.Denial, d map[st
 		if d["state"] == string(keyring.KeyPending) { // its successor awaits an approval first
 			return
 		}
-		out.Reason = rotatedTo + d["successor"]
+		out.Reason = keyname.RotatedTo + d["successor"]
 	case "key.approve":
-		out.Value, out.Reason = d["predecessor"], rotatedTo+d["key"]
+		out.Value, out.Reason = d["predecessor"], keyname.RotatedTo+d["key"]
 	}
 	m.deny(out)
 }
@@ -163,7 +161,7 @@ func (m memory) node(as func(keyring.DenialKind, string) keyring.Denial, d map[s
 func (m memory) heldByRestore(as func(keyring.DenialKind, string) keyring.Denial, d map[string]string) {
 	for _, id := range strings.Fields(d["except"]) {
 		out := as(keyring.DenyKey, id)
-		out.State, out.Reason = string(keyring.KeySuspended), "held back when a restoration was confirmed"
+		out.State, out.Reason = string(keyring.KeySuspended), keyname.Excluded
 		if strings.HasPrefix(id, "n-") {
 			out.Kind, out.State = keyring.DenyNode, string(keyring.NodeQuarantined)
 		}

@@ -108,7 +108,7 @@ var mayImport = map[string][]string{
 	"internal/auditread/replay":     {"audit", "internal/auditread/transcript"},
 	"internal/auditread/transcript": {"audit", fault, proto},
 	"internal/backup": {
-		"audit", "audit/collect", "internal/auditread", "internal/identity", "internal/profile",
+		"audit", "audit/collect", "internal/auditread", "internal/identity", "internal/keyname", "internal/profile",
 		"internal/snapshotfile", "keyring", "node/state", fault, proto,
 	},
 	"internal/nat/entrance": {"cluster/peer", "internal/ratelimit", "keyring", fault},
@@ -168,7 +168,7 @@ var mayImport = map[string][]string{
 		"node/resource", "node/state", fault, proto,
 	},
 	"node/control/restore": {
-		"node/internal/changelog",
+		"internal/keyname", "node/internal/changelog",
 		"cluster/store", "internal/action", "internal/release/migrate", "internal/snapshotfile", "keyring",
 		"keyring/seal", "node/control/rollout", "node/control/secrets", "node/control/txn", "node/state", fault,
 		proto,

@@ -87,7 +87,7 @@ func (v *visit) keys() (*screen, error) {
 	}
 	stateOf := func(k *keyring.Key) (cell, bool) {
 		state, works := keyState(k, now)
-		if failing[k.ID] {
+		if failing[k.ID] && k.State != keyring.KeySuspended {
 			state = cell{State: warning, Text: "needs a successor"}
 		}
 		return state, works

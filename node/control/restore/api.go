@@ -146,6 +146,6 @@ func (s *server) ConfirmRestoration(
 	if err != nil {
 		return nil, err
 	}
-	return &iapmeshv1.ConfirmRestorationResponse{Status: Status(s.Source.Load()),
+	return &iapmeshv1.ConfirmRestorationResponse{Status: s.Restoration(s.Source.Load()),
 		Rollout: s.Rollout(at)}, nil
 }

@@ -115,11 +115,14 @@ func claimOf(d *keyring.Denial) (claim, bool) {
 }
 
 // isHold reports whether a reason only says that some restore was waiting for its confirmation.
-func isHold(reason string) bool {
-	epoch, err := strconv.ParseUint(strings.TrimFunc(reason, func(r rune) bool { return !unicode.IsDigit(r) }),
-		10, 64)
-	earlier := keyring.Restoration{Statement: keyring.RestorationStatement{NewEpoch: epoch}}
-	return err == nil && reason == earlier.Reason()
+func isHold(reason string) bool { return reason == restorationIn(reason).Reason() }
+
+// restorationIn returns a restore with the epoch that a stored reason names, so that the caller can compare
+// the reason with the ones that this restore writes. The epoch is 0 if the reason names none.
+func restorationIn(reason string) *keyring.Restoration {
+	digits := strings.TrimFunc(reason, func(r rune) bool { return !unicode.IsDigit(r) })
+	epoch, _ := strconv.ParseUint(digits, 10, 64)
+	return &keyring.Restoration{Statement: keyring.RestorationStatement{NewEpoch: epoch}}
 }
 
 // refusesNode reports whether a restore lists a node as revoked or quarantined.

@@ -29,7 +29,7 @@ func (s *Service) Restoration(v *state.View) *iapmeshv1.RestorationStatus {
 
 	// The digest comes first, so that it never covers a claim that the problems omit.
 	out.ListDigest = s.claims.digest(contents, out.ListDigest)
-	for _, w := range s.refusalWarnings(v) {
+	for _, w := range slices.Concat(s.refusalWarnings(v), disabledKeyWarnings(v, s.Now())) {
 		out.Problems = append(out.Problems, w.Text)
 	}
 	if text := s.claims.verifiedProblem(contents, s.Now()); text != "" {

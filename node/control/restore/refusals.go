@@ -52,14 +52,14 @@ func (s *Service) noteRefusal(
 	return nil
 }
 
-// RefusalWarnings has one for each node that runs and does not follow the restored mesh, and one for
-// reported revocations that are not in force.
+// RefusalWarnings has one for each node that runs and does not follow the restored mesh, one for each
+// key that a restore has disabled, and one for reported revocations that are not in force.
 func (s *Service) RefusalWarnings(v *state.View) []*iapmeshv1.Warning {
 	if v == nil || v.Keyring.Restoration == nil {
 		return nil
 	}
 
-	out := s.refusalWarnings(v)
+	out := append(s.refusalWarnings(v), disabledKeyWarnings(v, s.Now())...)
 	if s.claims.verifiedProblem(&v.Keyring.Contents, s.Now()) != "" {
 		out = append(out, &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_LOST_COMMITS,
 			Subject: "restore", Command: "iapmesh get restore",

@@ -357,7 +357,9 @@ func (s *Service) restoreRecords(
 			return err
 		}
 		contents := &t.View.Keyring.Contents
-		plan := keyring.PlanRestore(r.facts(t.View, record, t))
+		facts := r.facts(t.View, record, t)
+		plan := keyring.PlanRestore(facts)
+		markSuspendedAgain(facts.Present.Keys, facts.Snapshot.Keys, plan.Keys)
 		writes := recordWrites(contents, &plan)
 		batch := firstBatch(contents, writes)
 		for _, e := range batch {

@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/internal/snapshotfile"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/bootstrap"
 	"github.com/iapmesh/iapmesh/node/control/restore"
@@ -277,13 +278,7 @@ in "iapmesh status".`,
 			if err != nil {
 				return err
 			}
-			return c.PrintChange(cmd.Context(), resp, func(t *cli.Table) {
-				t.Line("the restore is confirmed (epoch %d): users can sign in",
-					resp.Status.Restoration.Statement.GetNewEpoch())
-				if held := resp.Status.Restoration.Except; len(held) > 0 {
-					t.Line("still suspended or quarantined: %s", strings.Join(held, " "))
-				}
-			})
+			return c.PrintChange(cmd.Context(), resp, func(t *cli.Table) { confirmedTable(t, resp.Status) })
 		},
 	}, nil)
 	cmd.Flags().StringVar(&list, "list", "", "`DIGEST` of the list that you reviewed")
@@ -294,6 +289,25 @@ in "iapmesh status".`,
 	cmd.Flags().StringArrayVar(&except, "except", nil,
 		"keep this `KEY|NODE` (name or ID) suspended or quarantined; may be repeated")
 	return cmd
+}
+
+// confirmedTable shows a confirmed restore, and what is left to repair.
+func confirmedTable(t *cli.Table, s *iapmeshv1.RestorationStatus) {
+	statement := s.Restoration.Statement
+	t.Line("the restore is confirmed (epoch %d): users can sign in", statement.GetNewEpoch())
+	if held := s.Restoration.Except; len(held) > 0 {
+		t.Line("still suspended or quarantined: %s", strings.Join(held, " "))
+	}
+
+	for _, problem := range s.Problems {
+		t.Styled(cli.Yellow, "warning: %s", problem)
+	}
+
+	if statement.GetKind() == iapmeshv1.RestorationKind_RESTORATION_KIND_RESTORE && statement.GetCarrier() != "" {
+		t.Line(`note: keys created after %s are lost, including successors. Compare the ID from "iapmesh check `+
+			`--key-file FILE" with "iapmesh get keys" for each deployed key, and replace the missing keys`,
+			phrase.Time(statement.GetSnapshotTime().AsTime()))
+	}
 }
 
 // printStatus shows a restoration.
