@@ -27,7 +27,7 @@ import (
 
 // TestInstalledMeshSurvivesLossOfAnyMachine types the commands and answers of docs/install.md on three hosts,
 // and then loses each host in turn. The first host never returns, and the second administrator goes on to
-// follow docs/add-region.md.
+// follow docs/runbooks/lost-node.md and docs/add-region.md.
 func TestInstalledMeshSurvivesLossOfAnyMachine(t *testing.T) {
 	t.Parallel()
 	g := newGuideMesh(t)
@@ -49,11 +49,15 @@ func TestInstalledMeshSurvivesLossOfAnyMachine(t *testing.T) {
 	g.survivesLossOf(first, second)
 	second.follows(verify[1])
 	second.writesOff(first)
+	g.replacesFirstMachine(second)
 
 	g.addsRegion(second)
 }
 
-const newRegionAddress = "10.4.0.1" // the machine in docs/add-region.md
+const (
+	newRegionAddress   = "10.4.0.1" // the machine in docs/add-region.md
+	replacementAddress = "10.1.0.2" // the machine in docs/runbooks/lost-node.md
+)
 
 // guideMesh is the mesh that docs/install.md builds.
 type guideMesh struct {
@@ -67,7 +71,7 @@ func newGuideMesh(t *testing.T) *guideMesh {
 	addresses := []string{"10.1.0.1", "10.2.0.1", "10.3.0.1"}
 	g := &guideMesh{
 		newcomer: &newcomer{t: t, dir: t.TempDir(), domain: "example.localhost"},
-		network:  runHosts(t, append(addresses, officeAddress, newRegionAddress)...),
+		network:  runHosts(t, append(addresses, officeAddress, newRegionAddress, replacementAddress)...),
 	}
 	g.prepares(func() (net.Listener, error) { return g.network.Host(officeAddress).Listen(0) }, officeAddress)
 	must.Do(t, os.WriteFile(filepath.Join(g.dir, "iapmesh"), []byte(inOwnFolders), 0o755))
@@ -233,6 +237,20 @@ func (m *guideMachine) awaitsVoters(count int) {
 		}
 		return nil
 	})
+}
+
+// replacesFirstMachine follows the runbook, and checks that the new node votes, serves users and has the audit log.
+func (g *guideMesh) replacesFirstMachine(admin *guideMachine) {
+	const runbook, heading = "docs/runbooks/lost-node.md", "## Replace the node"
+	m := g.newMachine("ctl-4", replacementAddress)
+
+	admin.follows(pageExample(g.t, runbook, heading, "sh"))
+	admin.sends("replacement.key", m)
+	m.follows(pageExample(g.t, runbook, heading, "bash"))
+
+	admin.awaitsVoters(3)
+	g.signsInAt(m)
+	admin.eventually("iapmesh verify audit --aggregator "+m.name, "verified: ")
 }
 
 func (g *guideMesh) addsRegion(admin *guideMachine) {

@@ -1,0 +1,56 @@
+package docs_test
+
+import (
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// Only the application's own host publishes the keys of proxies that are restricted to its route.
+func TestJWKSExamplesUseTheApplicationsHost(t *testing.T) {
+	t.Parallel()
+	address := regexp.MustCompile(`https://([a-z][a-z0-9.-]+)(?::\d+)?/\.well-known/iapmesh/jwks\.json`)
+	files := []string{"client/example_test.go"}
+	for name := range markdownPages(t, os.DirFS("..")) {
+		files = append(files, name)
+	}
+
+	found := 0
+	for _, name := range files {
+		for example := range strings.SplitSeq(page(t, "../"+name), "```") {
+			for _, m := range address.FindAllStringSubmatch(example, -1) {
+				found++
+				audience := regexp.MustCompile(`(?i)\b(aud|audience|host)\W+` + regexp.QuoteMeta(m[1]))
+				if !audience.MatchString(example) {
+					t.Errorf("%s: the host of %s is not the example's audience", name, m[0])
+				}
+			}
+		}
+	}
+	if found < 3 {
+		t.Errorf("only %d addresses were found: does the pattern still fit?", found)
+	}
+}
+
+// A reader who copies a runbook's commands must get back every role that install.md gave the lost machine.
+func TestRunbooksRestoreAllRoles(t *testing.T) {
+	t.Parallel()
+	roles := regexp.MustCompile(`--(?:grant|roles) (\S+)`)
+	want := roles.FindStringSubmatch(page(t, "install.md"))[1]
+	singleRole := []string{"leaked-key.md", "lost-aggregator.md"} // these link to the general steps
+
+	for name, text := range markdownPages(t, os.DirFS("runbooks")) {
+		if slices.Contains(singleRole, name) && strings.Contains(text, "(lost-node.md#replace-the-node)") {
+			continue
+		}
+
+		commands := strings.Join(shellBlock.FindAllString(page(t, "runbooks/"+name), -1), "\n")
+		for _, m := range roles.FindAllStringSubmatch(commands, -1) {
+			if m[1] != want {
+				t.Errorf("runbooks/%s: %s, but install.md gives each node %s", name, m[0], want)
+			}
+		}
+	}
+}
