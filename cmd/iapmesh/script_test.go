@@ -162,12 +162,13 @@ func eventually(ts *testscript.TestScript, neg bool, args []string) {
 }
 
 // eventuallyExits makes eventuallyN PATTERN COMMAND…: runs the command until it ends with that status, and
-// its stderr matches. It is statusN for what gives up soon: where it was stopped meanwhile, it may have given
+// its output matches. It is statusN for what gives up soon: where it was stopped meanwhile, it may have given
 // up before it came to what is wanted.
 func eventuallyExits(status int) func(*testscript.TestScript, bool, []string) {
 	return func(ts *testscript.TestScript, neg bool, args []string) {
 		repeat(ts, neg, args, func(pattern *regexp.Regexp, err error) bool {
-			return ended(err, status) && pattern.MatchString(ts.ReadFile("stderr"))
+			return ended(err, status) &&
+				(pattern.MatchString(ts.ReadFile("stderr")) || pattern.MatchString(ts.ReadFile("stdout")))
 		})
 	}
 }

@@ -52,8 +52,8 @@ func (m *Membership) keepRenewing(ctx context.Context, notBefore time.Time) erro
 	// The active authority of the view before the last renewal. A certificate of another one is then newer than
 	// the view, and must not be renewed again and again.
 	renewedUnder := ""
-	// A leader of 0.5 issues certificates without the shared name. Upgrading or replacing the leader starts a new
-	// report stream, so it is enough to ask for the name once for each stream.
+	// A leader of 0.5 issues certificates without the shared name. Upgrading or replacing the leader starts a
+	// new report stream, so it is enough to ask for the name once for each stream.
 	var renewedInStream uint64
 	for {
 		changed := m.Source.Changed()
