@@ -241,7 +241,7 @@ func (c *Config) Validate() error {
 	if c.Listen.Ops != "" {
 		if host, _, err := net.SplitHostPort(c.Listen.Ops); err == nil && everywhere(host) {
 			bad("listen.ops %s: the metrics and health endpoints have no authentication: listen on a specific "+
-				"address, such as 127.0.0.1",
+				"address, such as 127.0.0.1 or this machine's private IP",
 				c.Listen.Ops)
 		}
 	}
