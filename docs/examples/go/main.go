@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/client"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 func main() {
@@ -45,11 +46,17 @@ func printNodes(out io.Writer, profile string) error {
 	}
 
 	for _, entry := range status.GetNodes() {
+		node := entry.GetNode()
+		if node.GetState() == iapmeshv1.NodeState_NODE_STATE_LEFT ||
+			node.GetState() == iapmeshv1.NodeState_NODE_STATE_REVOKED {
+			continue
+		}
+
 		liveness := "down"
 		if entry.GetLive() {
 			liveness = "live"
 		}
-		fmt.Fprintln(out, entry.GetNode().GetName(), entry.GetNode().GetRegion(), liveness)
+		fmt.Fprintln(out, node.GetName(), node.GetRegion(), liveness)
 	}
 
 	return nil

@@ -28,7 +28,8 @@ const definition = protoLoader.loadSync("iapmesh/v1/api.proto", { includeDirs: [
 const { ClusterService } = grpc.loadPackageDefinition(definition).iapmesh.v1;
 const cluster = new ClusterService(address, credentials, { "grpc.ssl_target_name_override": serverName });
 
-cluster.getStatus({ anyNode: true }, { deadline: Date.now() + 30_000 }, (error, response) => {
+// omitGone leaves out the nodes that have left or were revoked.
+cluster.getStatus({ anyNode: true, omitGone: true }, { deadline: Date.now() + 30_000 }, (error, response) => {
   cluster.close();
   if (error) {
     console.error(error.message);

@@ -22,10 +22,13 @@ def main(profile_path, address):
         certificate_chain=profile["certificate"].encode(),
     )
 
+    # omit_gone leaves out the nodes that have left or were revoked.
+    request = api_pb2.GetStatusRequest(any_node=True, omit_gone=True)
+
     options = [("grpc.ssl_target_name_override", SERVER_NAME)]
     with grpc.secure_channel(address, credentials, options) as channel:
         cluster = api_pb2_grpc.ClusterServiceStub(channel)
-        status = cluster.GetStatus(api_pb2.GetStatusRequest(any_node=True), timeout=30).status
+        status = cluster.GetStatus(request, timeout=30).status
 
     if status.without_leader:
         sys.exit("the control node cannot reach a leader")
