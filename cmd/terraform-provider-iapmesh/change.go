@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -30,9 +31,12 @@ type stored struct {
 
 // fetch reads one resource from the leader, or all for the zero Ref. A missing resource is no error.
 func (m *mesh) fetch(ctx context.Context, only resource.Ref) (*stored, error) {
-	resp, err := iapmeshv1.NewConfigServiceClient(m).GetResources(ctx,
-		&iapmeshv1.GetResourcesRequest{Kind: only.Kind, Name: only.Name})
-	if err != nil && (only.Name == "" || !fault.Is(err, fault.NotFound)) {
+	return m.get(ctx, &iapmeshv1.GetResourcesRequest{Kind: only.Kind, Name: only.Name})
+}
+
+func (m *mesh) get(ctx context.Context, req *iapmeshv1.GetResourcesRequest) (*stored, error) {
+	resp, err := iapmeshv1.NewConfigServiceClient(m).GetResources(ctx, req)
+	if err != nil && (req.Name == "" || !fault.Is(err, fault.NotFound)) {
 		return nil, err
 	}
 
@@ -59,6 +63,29 @@ func (s *stored) hasIdentical(doc resource.Document) bool {
 func (s *stored) belongsTo(ref resource.Ref, owner string) bool {
 	has := s.owners[ref.String()]
 	return s.has(ref) && (has == "" || has == owner)
+}
+
+// isOwnedBy is belongsTo, but false for a resource without an owner.
+func (s *stored) isOwnedBy(ref resource.Ref, owner string) bool {
+	return owner != "" && s.has(ref) && s.owners[ref.String()] == owner
+}
+
+// isFromTerraform reports whether any Terraform state has written or adopted a resource.
+func (s *stored) isFromTerraform(doc resource.Document) bool {
+	return doc.Source == terraformSource || s.owners[doc.Ref().String()] != ""
+}
+
+func (s *stored) isReferenced(ref resource.Ref) bool {
+	return slices.ContainsFunc(s.docs, func(doc resource.Document) bool { return refersTo(doc, ref) })
+}
+
+func (s *stored) document(ref resource.Ref) (resource.Document, bool) {
+	for _, doc := range s.docs {
+		if doc.Ref() == ref {
+			return doc, true
+		}
+	}
+	return resource.Document{}, false
 }
 
 // change is the creation, update or rename of one resource.
@@ -90,7 +117,7 @@ func (c change) request(
 	case now.hasIdentical(c.after): // it is adopted, or the answer to an earlier attempt was lost
 		add(c.after, c.after.Hash[:])
 	case c.takesName():
-		add(c.after, nil)
+		add(c.after, now.hashes[c.after.Ref().String()])
 	default:
 		add(c.after, run.base(c.before, now))
 	}
@@ -108,11 +135,21 @@ func (c change) request(
 
 	req.Delete = []string{old.String()}
 	req.Base[old.String()], req.Owners[old.String()] = run.base(c.before, now), c.owner
-	followers, _ = c.followers(now)
-	for _, f := range followers {
-		add(f.after, now.hashes[f.after.Ref().String()])
+
+	// A route that keeps its address is the same application. Of other kinds, two elements of a list may differ
+	// only in their names, and must not inherit each other's rules.
+	if old.Kind == "Route" || !c.shifts(now, run) {
+		followers, _ = c.followers(now)
 	}
+	addFollowers(req, followers, now)
 	return req, followers
+}
+
+func addFollowers(req *iapmeshv1.ApplyRequest, followers []follower, now *stored) {
+	for _, f := range followers {
+		ref := f.after.Ref().String()
+		req.Resources, req.Base[ref] = append(req.Resources, messageOf(f.after)), now.hashes[ref]
+	}
 }
 
 func messageOf(doc resource.Document) *iapmeshv1.Resource {
@@ -123,14 +160,15 @@ func messageOf(doc resource.Document) *iapmeshv1.Resource {
 type outcome struct {
 	*iapmeshv1.ApplyResponse
 	owner   string // for the state
-	adopted bool   // the mesh had the resource already
+	keptOld bool   // the old name of a rename is now a leftover
+	shifted bool   // see change.shifts
 }
 
 // write makes a change, unless somebody else has changed the resource since Terraform read it.
 func (m *mesh) write(ctx context.Context, c change) (out outcome, err error) {
 	out.owner = c.owner
 	if c.takesName() {
-		out.owner = rand.Text()
+		out.owner = cmp.Or(c.owner, rand.Text())
 	}
 
 	err = m.change(ctx, func() error { return m.attempt(ctx, c, &out) })
@@ -141,17 +179,8 @@ func (m *mesh) write(ctx context.Context, c change) (out outcome, err error) {
 const maxConflicts = 5
 
 func (m *mesh) attempt(ctx context.Context, c change, out *outcome) (err error) {
-	ref, scope := c.after.Ref(), c.after.Ref()
-	if c.renames() {
-		scope = resource.Ref{}
-	}
-	defer m.run.lock(scope)()
-
-	// The configuration may have kept those references for this resource, which would then lack its rules.
-	if c.takesName() && m.run.hasVacated(ref) {
-		return fault.New(fault.Conflict, "this run renamed another resource that had this name, and updated the "+
-			"rules that referred to it. Plan and apply again so that Terraform corrects those rules too")
-	}
+	scope, unlock := m.run.lockFor(c)
+	defer unlock()
 
 	var last *iapmeshv1.ApplyRequest
 	for range maxConflicts {
@@ -159,30 +188,73 @@ func (m *mesh) attempt(ctx context.Context, c change, out *outcome) (err error) 
 		if fetchErr != nil {
 			return fetchErr
 		}
-		if c.takesName() && now.has(ref) && !now.hasIdentical(c.after) {
+		if c.takesName() && !c.mayTake(now, &m.run) {
+			// Two resources that swap their names would otherwise wait for each other.
+			if c.renames() && now.belongsTo(c.before.Ref(), c.owner) &&
+				m.run.release(c.before.Ref(), release{owner: c.owner, state: c.before}) {
+				m.nextChange(true)
+			}
 			return fault.Wrap(fault.Invalid, errExists)
 		}
 
+		returning, reuseErr := c.returningFollowers(now, &m.run)
+		if reuseErr != nil {
+			return reuseErr
+		}
 		req, followers := c.request(now, &m.run, out.owner)
+		addFollowers(req, returning, now)
 		if proto.Equal(req, last) {
 			break // the conflict is real
 		}
 		last = req
 
-		m.run.noteFollowers(followers)
-		out.adopted = c.takesName() && now.has(ref)
-		out.ApplyResponse, err = iapmeshv1.NewConfigServiceClient(m).Apply(ctx, req)
-		if err == nil && c.takesName() {
-			m.run.claim(ref)
-		}
-		if err == nil && len(followers) > 0 {
-			m.run.vacate(c.before.Ref())
-		}
+		m.run.noteFollowers(slices.Concat(followers, returning))
+		err = m.commit(ctx, prepared{c, now, req, followers}, out)
 		if !fault.Is(err, fault.Conflict) {
 			break
 		}
 	}
 	return err
+}
+
+// prepared is a change with its request, and the configuration for which the request was made.
+type prepared struct {
+	change
+	now       *stored
+	req       *iapmeshv1.ApplyRequest
+	followers []follower
+}
+
+// commit sends a change to the leader, and records it in the ledger.
+func (m *mesh) commit(ctx context.Context, c prepared, out *outcome) (err error) {
+	api, deletes := iapmeshv1.NewConfigServiceClient(m), len(c.req.Delete) > 0
+	out.shifted = c.shifts(c.now, &m.run)
+
+	out.ApplyResponse, err = api.Apply(ctx, c.req)
+	if fault.Is(err, fault.Invalid) && deletes && len(c.followers) == 0 && c.mayKeepOldName(c.now, &m.run) {
+		resp, again := api.Apply(ctx, c.keepingOldName(c.req, c.now))
+		if !fault.Is(again, fault.Invalid) { // otherwise, the first refusal explains more
+			out.ApplyResponse, out.keptOld, err = resp, again == nil, again
+		}
+	}
+	if err != nil {
+		return err
+	}
+
+	m.run.noteWritten(c.after.Ref())
+	if c.takesName() {
+		m.run.claim(c.after.Ref())
+	}
+
+	switch {
+	case out.keptOld:
+		m.deleteLater(c.before.Ref(), out.owner)
+	case len(c.followers) > 0:
+		m.run.vacate(vacancy{c.change, c.followers})
+	case deletes:
+		m.run.release(c.before.Ref(), release{owner: c.owner})
+	}
+	return nil
 }
 
 // deleted reports whether an Apply has deleted anything.
@@ -207,6 +279,9 @@ func (m *mesh) remove(
 			return nil
 		}
 		resp, err = iapmeshv1.NewConfigServiceClient(m).DeleteResource(ctx, req)
+		if !resp.GetKept() && m.run.release(ref, release{owner: as.Owner}) {
+			m.nextChange(true)
+		}
 		return err
 	})
 	return resp, err

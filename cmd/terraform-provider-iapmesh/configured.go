@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"regexp"
+	"slices"
 	"strings"
 
 	"github.com/hashicorp/terraform-plugin-framework/diag"
@@ -93,9 +94,10 @@ func (c *configured) spelling(v tftypes.Value) (spelling, error) {
 func (c *configured) Create(
 	ctx context.Context, req framework.CreateRequest, resp *framework.CreateResponse,
 ) {
-	if owner, ok := c.apply(ctx, change{}, req.Plan.Raw, &resp.Diagnostics); ok {
+	if out, ok := c.apply(ctx, change{}, req.Plan.Raw, &resp.Diagnostics); ok {
 		resp.State.Raw = req.Plan.Raw
-		ownership{Owner: owner}.save(ctx, resp.Private, &resp.Diagnostics)
+		ownership{Owner: out.owner}.save(ctx, resp.Private, &resp.Diagnostics)
+		c.mesh.deleteLeftovers(ctx, &resp.Diagnostics)
 	}
 }
 
@@ -109,58 +111,116 @@ func (c *configured) Update(
 		return
 	}
 
-	from := change{before: old, owner: loadOwnership(ctx, req.Private, &resp.Diagnostics).Owner}
-	if owner, ok := c.apply(ctx, from, req.Plan.Raw, &resp.Diagnostics); ok {
-		resp.State.Raw = req.Plan.Raw
-		ownership{Owner: owner}.save(ctx, resp.Private, &resp.Diagnostics)
+	was := loadOwnership(ctx, req.Private, &resp.Diagnostics)
+	leftovers, err := c.mesh.ownedNames(ctx, c.kind, was)
+	if err != nil {
+		resp.Diagnostics.AddError("Cannot read "+old.Ref().String(), err.Error())
+		return
 	}
+
+	out, ok := c.apply(ctx, change{before: old, owner: was.Owner}, req.Plan.Raw, &resp.Diagnostics)
+	if !ok {
+		return
+	}
+	resp.State.Raw = req.Plan.Raw
+
+	name := c.refOf(ctx, resp.State, &resp.Diagnostics).Name
+	leftovers = without(leftovers, []string{name, old.Ref().Name})
+	for _, leftover := range leftovers {
+		c.mesh.deleteLater(resource.Ref{Kind: c.kind, Name: leftover}, out.owner)
+	}
+	if out.keptOld {
+		leftovers = append(leftovers, old.Ref().Name)
+	}
+	c.mesh.deleteLeftovers(ctx, &resp.Diagnostics)
+	c.mesh.warnOfLeftovers(c.kind, leftovers, &resp.Diagnostics)
+
+	is := ownership{Owner: out.owner}
+	if len(leftovers) > 0 {
+		is.Names = slices.Concat(leftovers, []string{name})
+	}
+	is.save(ctx, resp.Private, &resp.Diagnostics)
 }
 
-// apply completes a change with the plan and makes it. It returns the owner that the state must keep.
+// apply completes a change with the plan and makes it.
 func (c *configured) apply(
 	ctx context.Context, ch change, plan tftypes.Value, diags *diag.Diagnostics,
-) (owner string, ok bool) {
+) (out outcome, ok bool) {
 	var err error
 	if ch.after, err = c.document(plan); err != nil {
 		diags.AddError("Invalid "+c.kind, err.Error())
-		return "", false
+		return out, false
 	}
 
 	ref := ch.after.Ref()
-	out, err := c.mesh.write(ctx, ch)
+	out, err = c.mesh.write(ctx, ch)
 	switch {
 	case err == nil:
+	case ch.renames() && errors.Is(err, errExists):
+		diags.AddError("Cannot rename "+ch.before.Ref().String()+" to "+ref.Name, err.Error()+
+			"\n\nIf this plan also renames or deletes that resource, apply again. "+useForEach)
+		return out, false
 	case ch.renames():
 		diags.AddError("Cannot rename "+ch.before.Ref().String()+" to "+ref.Name, err.Error())
-		return "", false
+		return out, false
 	case errors.Is(err, errExists):
 		diags.AddError(ref.String()+" already exists", "Import it: terraform import ADDRESS "+ref.Name+
 			"\nReplace ADDRESS with the resource's address in your Terraform files. "+useMoved)
-		return "", false
+		return out, false
 	default:
 		diags.AddError("Cannot apply "+ref.String(), err.Error())
-		return "", false
+		return out, false
 	}
 
 	if ch.takesName() && !out.TracksOwners {
 		warnOfOldLeader(diags)
 	}
-	if ch.renames() && !out.deleted() && !out.adopted {
+	if ch.renames() && !out.deleted() && !out.shifted && !out.keptOld &&
+		!c.mesh.run.hasClaimed(ch.before.Ref()) {
 		diags.AddWarning("The rename did not delete "+ch.before.Ref().String(),
 			"It was already gone, or another Terraform resource has adopted it.")
 	}
-	// One for all: of warnings with the same summary, Terraform shows only the first.
-	if texts := c.mesh.newWarnings(out.Warnings); len(texts) > 0 {
-		diags.AddWarning("The mesh reported warnings after changing "+ref.String(), strings.Join(texts, "\n\n"))
+	c.mesh.warnOfApplied(ctx, ref, out.ApplyResponse, diags)
+	return out, true
+}
+
+// nameToRead returns the name in the state. After a rename whose old name is still in the mesh, it returns
+// the old name, so that Terraform plans the rename again.
+func (c *configured) nameToRead(ctx context.Context, resp *framework.ReadResponse) string {
+	diags := &resp.Diagnostics
+	ref, o := c.refOf(ctx, resp.State, diags), loadOwnership(ctx, resp.Private, diags)
+	if len(o.Names) == 0 {
+		return ref.Name
 	}
-	return out.owner, true
+
+	names, err := c.mesh.ownedNames(ctx, c.kind, o)
+	if err != nil {
+		diags.AddError("Cannot read "+ref.String(), err.Error())
+		return ref.Name
+	}
+	if len(names) > 0 {
+		ref.Name = names[0]
+	}
+
+	o.Names = nil
+	if len(names) > 1 {
+		o.Names = names
+		diags.AddWarning("The rename of "+ref.String()+" is incomplete", "The mesh has this resource as "+
+			strings.Join(names, " and ")+", because the old name was still in use. Remove the references to the "+
+			"old name and apply, or delete the unwanted resource with iapmesh delete.")
+	}
+	o.save(ctx, resp.Private, diags)
+	return ref.Name
 }
 
 // Read implements resource.Resource.
 func (c *configured) Read(ctx context.Context, req framework.ReadRequest, resp *framework.ReadResponse) {
-	var name types.String
-	resp.Diagnostics.Append(req.State.GetAttribute(ctx, path.Root("name"), &name)...)
-	now, err := c.read(ctx, name.ValueString())
+	name := c.nameToRead(ctx, resp)
+	if resp.Diagnostics.HasError() {
+		return
+	}
+
+	now, err := c.read(ctx, name)
 	if fault.Is(err, fault.NotFound) {
 		resp.State.RemoveResource(ctx)
 		return
@@ -171,7 +231,7 @@ func (c *configured) Read(ctx context.Context, req framework.ReadRequest, resp *
 		}
 	}
 	if err != nil {
-		resp.Diagnostics.AddError("Cannot read "+c.kind+"/"+name.ValueString(), err.Error())
+		resp.Diagnostics.AddError("Cannot read "+c.kind+"/"+name, err.Error())
 		return
 	}
 	resp.State.Raw = c.stateOf(now.value, req.State.Raw)
@@ -227,20 +287,32 @@ func (c *configured) Delete(
 		return
 	}
 
-	deleted, err := c.mesh.remove(ctx, ref, as)
-	if texts := deleted.GetWarnings(); len(texts) > 0 {
-		resp.Diagnostics.AddWarning("Access may be wider without "+ref.String(), strings.Join(texts, "\n\n"))
+	others, err := c.mesh.ownedNames(ctx, c.kind, as)
+	if err != nil {
+		resp.Diagnostics.AddError("Cannot delete "+ref.String(), err.Error())
+		return
 	}
+
+	for _, name := range append(without(others, []string{ref.Name}), ref.Name) {
+		c.delete(ctx, resource.Ref{Kind: c.kind, Name: name}, as, &resp.Diagnostics)
+	}
+	c.mesh.deleteLeftovers(ctx, &resp.Diagnostics)
+}
+
+func (c *configured) delete(ctx context.Context, ref resource.Ref, as ownership, diags *diag.Diagnostics) {
+	deleted, err := c.mesh.remove(ctx, ref, as)
+	c.mesh.warnOfDeletion(ref, deleted.GetWarnings(), diags)
+
 	switch {
 	case deleted.GetKept():
-		resp.Diagnostics.AddWarning(ref.String()+" stays in the mesh", "Another Terraform resource has adopted "+
+		diags.AddWarning(ref.String()+" stays in the mesh", "Another Terraform resource has adopted "+
 			"it, so it is only removed from this state. To delete it anyway, run: iapmesh delete "+
 			strings.ToLower(ref.Kind)+" "+ref.Name)
 	case fault.Is(err, fault.Invalid): // Terraform deletes it before it changes what used it
-		resp.Diagnostics.AddError(ref.String()+" is still in use", err.Error()+"\n\nRemove the references to "+
-			"it and apply; then remove the resource and apply again.")
+		diags.AddError(ref.String()+" is still in use", err.Error()+"\n\n"+removeReferencesFirst+
+			" If it only moves to another address or index, just apply again.")
 	case err != nil && !fault.Is(err, fault.NotFound):
-		resp.Diagnostics.AddError("Cannot delete "+ref.String(), err.Error())
+		diags.AddError("Cannot delete "+ref.String(), err.Error())
 	}
 }
 

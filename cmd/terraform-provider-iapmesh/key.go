@@ -182,7 +182,7 @@ func (r *provisioningKey) issue(
 	if err != nil {
 		return nil, err
 	}
-	resp, err := iapmeshv1.NewKeyServiceClient(r.mesh).IssueKey(ctx, want)
+	resp, err := r.issueWhenNameIsFree(ctx, want)
 	if want.Private && fault.Is(err, fault.Invalid) { // request has checked all that the leader's release knows
 		return nil, fmt.Errorf("%w. If the leader's release does not support private, upgrade all nodes first", err)
 	}
@@ -208,6 +208,17 @@ func (r *provisioningKey) issue(
 			"is read from", keyring.KeyID(public), whyNot(k))
 	}
 	return k, nil
+}
+
+// issueWhenNameIsFree retries after a conflict, because this run may still revoke the key that has the name.
+func (r *provisioningKey) issueWhenNameIsFree(
+	ctx context.Context, want *iapmeshv1.IssueKeyRequest,
+) (resp *iapmeshv1.IssueKeyResponse, err error) {
+	err = r.mesh.retry(ctx, fault.Conflict, func() (err error) {
+		resp, err = iapmeshv1.NewKeyServiceClient(r.mesh).IssueKey(ctx, want)
+		return err
+	})
+	return resp, err
 }
 
 // Read implements resource.Resource.
@@ -391,6 +402,7 @@ func (r *provisioningKey) Delete(
 	}
 	if err == nil {
 		err = r.revoke(ctx, chain)
+		r.mesh.nextChange(true)
 	}
 	if err != nil {
 		resp.Diagnostics.AddError("Cannot revoke provisioning key "+id.ValueString(), err.Error())

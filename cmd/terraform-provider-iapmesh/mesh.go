@@ -33,12 +33,12 @@ type mesh struct {
 
 	plan     previewer
 	run      ledger
+	report   reporter
 	applying atomic.Bool // this run has begun to make changes
 
 	mu      sync.Mutex
-	client  *client.Client  // guarded by mu
-	changed chan struct{}   // closed with the next change of this run; guarded by mu
-	warned  map[string]bool // the warnings that this run has shown; guarded by mu
+	client  *client.Client // guarded by mu
+	changed chan struct{}  // closed with the next change of this run; guarded by mu
 }
 
 // Invoke implements grpc.ClientConnInterface: it makes one call of the leader. The error carries a kind.
@@ -68,13 +68,18 @@ func (m *mesh) NewStream(
 // again after each other change of this run.
 func (m *mesh) change(ctx context.Context, do func() error) error {
 	m.applying.Store(true)
+	return m.retry(ctx, fault.Invalid, do)
+}
+
+// retry repeats a change after each other change of this run, while it fails with this kind of error.
+func (m *mesh) retry(ctx context.Context, refused fault.Kind, do func() error) error {
 	for {
 		next := m.nextChange(false)
 		err := do()
 		if err == nil {
 			m.nextChange(true)
 		}
-		if !fault.Is(err, fault.Invalid) {
+		if !fault.Is(err, refused) {
 			return err
 		}
 		select {
@@ -104,22 +109,6 @@ func (m *mesh) nextChange(now bool) <-chan struct{} {
 		m.changed = nil
 	}
 	return next
-}
-
-// newWarnings returns the warnings that this run has not shown yet. With each change, the leader sends those
-// of the whole configuration.
-func (m *mesh) newWarnings(all []string) (texts []string) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if m.warned == nil {
-		m.warned = map[string]bool{}
-	}
-	for _, text := range all {
-		if !m.warned[text] {
-			m.warned[text], texts = true, append(texts, text)
-		}
-	}
-	return texts
 }
 
 func (m *mesh) connect() (*client.Client, error) {

@@ -20,6 +20,10 @@ type ownership struct {
 	// Replaced is set in the plan of a creation. Delete sees it only as the first half of a replacement.
 	// For a tainted resource, Terraform has dropped the owner by then.
 	Replaced bool `json:"replaced,omitempty"`
+	// Names is set after a rename that left an old name in the mesh. It lists all names, the oldest first.
+	Names []string `json:"names,omitempty"`
+	// HandedOver is set in the plan to delete a secret that another address has. Secrets have no owners.
+	HandedOver bool `json:"handed_over,omitempty"`
 }
 
 const ownershipKey = "ownership"
@@ -66,7 +70,9 @@ type ledger struct {
 	mu       sync.Mutex
 	locks    map[resource.Ref]*sync.Mutex
 	claimed  map[resource.Ref]bool
-	vacated  map[resource.Ref]bool // the old names of renames that other resources have followed
+	written  map[resource.Ref]bool // the resources that are as the configuration says
+	released map[resource.Ref]release
+	vacated  map[resource.Ref]vacancy
 	original map[[32]byte][32]byte // the hash of a resource that has followed renames → its hash before them
 }
 
@@ -93,11 +99,37 @@ func (l *ledger) lock(ref resource.Ref) (unlock func()) {
 	}
 }
 
+// lockFor locks what a change reads and writes: its own resource, or all resources for the zero scope.
+func (l *ledger) lockFor(c change) (scope resource.Ref, unlock func()) {
+	if ref := c.after.Ref(); !c.renames() {
+		unlock = l.lock(ref)
+		if _, vacated := l.vacancyOf(ref); !vacated {
+			return ref, unlock
+		}
+		unlock()
+	}
+	return resource.Ref{}, l.lock(resource.Ref{})
+}
+
+func (l *ledger) noteWritten(ref resource.Ref) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	put(&l.written, ref, true)
+}
+
+func (l *ledger) hasWritten(ref resource.Ref) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.written[ref]
+}
+
 // claim records that this run has created or adopted a resource.
 func (l *ledger) claim(ref resource.Ref) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	put(&l.claimed, ref, true)
+	delete(l.released, ref)
+	delete(l.vacated, ref)
 }
 
 func (l *ledger) hasClaimed(ref resource.Ref) bool {
@@ -107,16 +139,17 @@ func (l *ledger) hasClaimed(ref resource.Ref) bool {
 }
 
 // vacate records that the references to a name have moved to another one.
-func (l *ledger) vacate(ref resource.Ref) {
+func (l *ledger) vacate(v vacancy) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	put(&l.vacated, ref, true)
+	put(&l.vacated, v.rename.before.Ref(), v)
 }
 
-func (l *ledger) hasVacated(ref resource.Ref) bool {
+func (l *ledger) vacancyOf(ref resource.Ref) (vacancy, bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.vacated[ref]
+	v, ok := l.vacated[ref]
+	return v, ok
 }
 
 // noteFollowers records the versions that a rename is about to write, so that the planned updates of these

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -135,7 +134,9 @@ func (c *configured) ModifyPlan(
 	resp.Plan.Raw = plan
 
 	if req.State.Raw.IsNull() {
-		ownership{Replaced: true}.save(ctx, resp.Private, &resp.Diagnostics)
+		o := loadOwnership(ctx, req.Private, &resp.Diagnostics)
+		o.Replaced = true
+		o.save(ctx, resp.Private, &resp.Diagnostics)
 	}
 	if c.mesh.isPlanning() && !resp.Diagnostics.HasError() {
 		c.preview(ctx, req, resp)
@@ -152,33 +153,59 @@ func (c *configured) preview(
 		p.note(&p.kept, ref, diags)
 	}
 
-	if unknown := unknownAttributes(resp.Plan.Raw); len(unknown) > 0 {
-		diags.AddWarning("The leader cannot check "+c.kind+"/"+cmp.Or(ref.Name, "(known after apply)")+" yet",
-			"Not checked: errors and wider access, because these attributes are known only during the apply: "+
-				strings.Join(unknown, ", ")+".")
+	if resp.Plan.Raw.Equal(req.State.Raw) {
 		return
 	}
 
 	ch := change{owner: loadOwnership(ctx, req.Private, diags).Owner}
 	var err error
-	if ch.after, err = c.document(resp.Plan.Raw); err == nil && !req.State.Raw.IsNull() {
+	if !req.State.Raw.IsNull() {
 		ch.before, err = c.document(req.State.Raw)
 	}
-	switch {
-	case resp.Plan.Raw.Equal(req.State.Raw):
-	case err != nil:
+	unknown := unknownAttributes(resp.Plan.Raw)
+	if err == nil && len(unknown) == 0 {
+		ch.after, err = c.document(resp.Plan.Raw)
+	}
+	if err != nil {
 		warnUnchecked(ref, err.Error(), diags)
-	case ch.before.Hash == ch.after.Hash:
-	case ch.renames():
+		return
+	}
+
+	if !ch.creates() && ref.Name != "" && ref != ch.before.Ref() {
 		ch.before = p.afterPlannedRenames(ch.before)
-		if p.mustReplace(ctx, ch, diags) {
+		if movesAway(ch.before, resp.Plan.Raw) && p.mustReplaceRoute(ctx, ch, ref, diags) ||
+			len(unknown) == 0 && p.mustReplace(ctx, ch, diags) {
 			resp.RequiresReplace.Append(path.Root("name"))
 			ch = change{after: ch.after}
 		}
-		p.showChange(ctx, ch, diags)
-	default:
+	}
+
+	switch {
+	case len(unknown) > 0:
+		p.showUnknown(ref, strings.Join(unknown, ", "), diags)
+	case ch.before.Hash != ch.after.Hash:
 		p.showChange(ctx, ch, diags)
 	}
+}
+
+// movesAway reports whether the plan of a route keeps none of its addresses, as far as they are known.
+func movesAway(before resource.Document, plan tftypes.Value) bool {
+	route, ok := before.Spec.(*resource.Route)
+	if !ok {
+		return false
+	}
+
+	var prefix string
+	var hosts []tftypes.Value
+	if attributes(plan)["path"].As(&prefix) != nil || attributes(plan)["hosts"].As(&hosts) != nil {
+		return true
+	}
+
+	return strings.Trim(prefix, "/") != strings.Trim(route.Path, "/") ||
+		!slices.ContainsFunc(hosts, func(v tftypes.Value) bool {
+			var host string
+			return v.As(&host) == nil && slices.Contains(route.Hosts, strings.ToLower(host))
+		})
 }
 
 // unknownAttributes lists the attributes of a plan that are not fully known.

@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -14,7 +15,6 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
-	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -25,30 +25,36 @@ const (
 	leaderTimeout = 10 * time.Second
 	// dryRunBudget limits the time of all dry runs of one plan, added up.
 	dryRunBudget = 5 * time.Minute
+	// otherResources is how long a plan waits, once, for resources that may make a warning unnecessary.
+	otherResources = time.Second
 
 	uncheckedSummary = "The plan has changes that the leader has not checked"
-	checkedAlone     = "Not checked: the effect of this plan's other changes, because the provider sees one " +
-		"resource at a time."
-	useMoved = "If only the resource's address changes, use a moved block."
+	useForEach       = "If the names come from a list, use for_each instead of count."
+	useMoved         = "If only the resource's address changes, use a moved block."
 )
 
 // previewer shows the leader's dry runs during one plan. It only ever adds warnings, so that a plan passes
 // whatever the leader answers.
 type previewer struct {
-	mesh *mesh
+	mesh   *mesh
+	report reporter
 
 	once         sync.Once
 	now          *stored
-	known        map[string]bool // the warnings that the mesh has without any change
+	compiled     compiled // of now
+	known        []string // the warnings that the mesh has without any change
 	tracksOwners bool
 	err          error // why there are no dry runs
 
-	mu      sync.Mutex
-	planned map[resource.Ref]plannedChange
-	kept    map[resource.Ref]bool // resources that stay in the state under some address
-	deleted map[resource.Ref]bool
-	checked int
-	spent   time.Duration
+	mu         sync.Mutex
+	planned    map[resource.Ref]plannedChange
+	kept       map[resource.Ref]bool // resources that stay in the state under some address
+	deleted    map[resource.Ref]bool
+	inUse      map[resource.Ref]bool // deleted resources whose users must be deleted too
+	unknown    map[resource.Ref]bool // resources that cannot be checked before the apply
+	newSecrets map[string]bool
+	waitUntil  time.Time // see awaitOtherResources
+	spent      time.Duration
 }
 
 // plannedChange is a change together with what its request does to other resources.
@@ -81,22 +87,25 @@ func (p *previewer) ask(ctx context.Context) (err error) {
 		return err
 	}
 	p.tracksOwners = err != nil || resp.TracksOwners
-	for _, text := range resp.GetWarnings() {
-		put(&p.known, text, true)
-	}
+	p.known, p.compiled = resp.GetWarnings(), p.mesh.compile(ctx, p.now)
 	return nil
 }
 
-// send makes a dry run of a request. It leaves out the bases: Terraform shows others' changes by itself.
-func (p *previewer) send(ctx context.Context, req *iapmeshv1.ApplyRequest) (*iapmeshv1.ApplyResponse, error) {
-	return iapmeshv1.NewConfigServiceClient(p.mesh).Apply(ctx,
-		&iapmeshv1.ApplyRequest{DryRun: true, Resources: req.Resources, Delete: req.Delete})
-}
+// awaitOtherResources gives Terraform time to plan the resources that no reference orders before this one.
+// It reports whether it has waited.
+func (p *previewer) awaitOtherResources(ctx context.Context) bool {
+	p.mu.Lock()
+	if p.waitUntil.IsZero() {
+		p.waitUntil = time.Now().Add(otherResources)
+	}
+	remaining := time.Until(p.waitUntil)
+	p.mu.Unlock()
 
-// isRefusal tells the leader's verdict on a change from a failure to get one.
-func isRefusal(err error) bool {
-	return fault.Is(err, fault.Invalid) || fault.Is(err, fault.NotFound) || fault.Is(err, fault.Conflict) ||
-		fault.Is(err, fault.Exhausted)
+	select {
+	case <-time.After(remaining):
+	case <-ctx.Done():
+	}
+	return remaining > 0
 }
 
 // ready reports whether another dry run is possible, and otherwise warns that there is none.
@@ -112,14 +121,6 @@ func (p *previewer) ready(ctx context.Context, ref resource.Ref, diags *diag.Dia
 		warnUnchecked(ref, "the plan has too many changes to dry-run each one", diags)
 		return false
 	}
-
-	// Two changes that are harmless by themselves would otherwise pass without a word.
-	p.checked++
-	if p.checked == 2 {
-		diags.AddWarning("The leader checks each change separately", "The provider sees one resource at a "+
-			"time, and Terraform applies them one by one. Not checked: errors and wider access that only result "+
-			"from several changes together.")
-	}
 	return true
 }
 
@@ -128,77 +129,16 @@ func warnUnchecked(ref resource.Ref, why string, diags *diag.Diagnostics) {
 		"%s. It still checks each change during the apply.", ref, strings.TrimSuffix(why, ".")))
 }
 
-// findings is the result of one dry run.
-type findings struct {
-	refusal   error
-	failure   error    // why there is no result
-	warnings  []string // that the change adds
-	access    []string // who gains access
-	unchecked []string
-}
+// showUnknown says that a resource cannot be checked, because these attributes are unknown.
+func (p *previewer) showUnknown(ref resource.Ref, attributes string, diags *diag.Diagnostics) {
+	p.mu.Lock()
+	put(&p.unknown, ref, true)
+	p.mu.Unlock()
 
-func (p *previewer) dryRun(ctx context.Context, req *iapmeshv1.ApplyRequest) (f findings) {
-	defer func(start time.Time) {
-		p.mu.Lock()
-		defer p.mu.Unlock()
-		p.spent += time.Since(start)
-	}(time.Now())
-
-	resp, err := p.send(ctx, req)
-	switch {
-	case isRefusal(err):
-		return findings{refusal: err}
-	case err != nil:
-		return findings{failure: err}
-	}
-	f.warnings = slices.DeleteFunc(slices.Clone(resp.Warnings), func(text string) bool { return p.known[text] })
-
-	ctx, cancel := context.WithTimeout(ctx, patience)
-	defer cancel()
-	preview, err := (&access.Mesh{API: p.mesh}).Preview(ctx, resp, 0)
-	if err != nil {
-		f.unchecked = []string{"Not checked: who gains access: " + err.Error()}
-		return f
-	}
-	f.access, f.unchecked = gains(preview), preview.Notes
-	return f
-}
-
-// gains describes who gains access or may gain it; nil if nobody does.
-func gains(p *access.Preview) []string {
-	if len(p.Gains)+len(p.Unclear)+len(p.Unjudged) == 0 {
-		return nil
-	}
-
-	texts := []string{p.Headline + "."}
-	describe := func(title string, effects []access.Effect) {
-		for _, e := range effects {
-			text := fmt.Sprintf("%s access to %s: %s\n  before: %s\n  after: %s", title, e.Route, e.Who(), e.Before,
-				e.After)
-			if e.Example != "" {
-				text += "\n  for example: " + e.Example
-			}
-			texts = append(texts, text)
-		}
-	}
-	describe("Who gains", p.Gains)
-	describe("Who may gain or lose", p.Unclear)
-	return texts
-}
-
-// show adds the findings as one warning: of warnings with the same summary, Terraform shows only the first.
-// notes are added only if there is something to show.
-func (f findings) show(ref resource.Ref, summary string, diags *diag.Diagnostics, notes ...string) {
-	texts := slices.Concat(f.warnings, f.access, f.unchecked)
-	switch {
-	case f.failure != nil:
-		warnUnchecked(ref, f.failure.Error(), diags)
-	case f.refusal != nil:
-		diags.AddWarning("The leader would reject the change to "+ref.String(), f.refusal.Error()+
-			"\n\nThe apply will fail unless another change in this plan resolves the problem. "+checkedAlone)
-	case len(texts) > 0:
-		diags.AddWarning(summary, strings.Join(slices.Concat(texts, notes, []string{checkedAlone}), "\n\n"))
-	}
+	ref.Name = cmp.Or(ref.Name, "(known after apply)")
+	p.report.add(warning{about: ref, summary: "The leader cannot check " + ref.String() + " yet",
+		topic: "unknown", texts: []string{"Not checked: errors and wider access, because these attributes are " +
+			"known only during the apply: " + attributes + "."}}, diags)
 }
 
 // showChange previews a creation, an update or a rename.
@@ -209,28 +149,80 @@ func (p *previewer) showChange(ctx context.Context, c change, diags *diag.Diagno
 	}
 
 	req, followers := c.request(p.now, new(ledger), "")
-	if c.takesName() && p.now.has(ref) {
+	own := plannedChange{c, req.Delete, followers}
+	if !p.remember(own) { // Terraform plans a replacement twice, and drops the second plan's warnings
+		return
+	}
+
+	if c.renames() {
+		p.showRename(own, diags)
+	} else if c.creates() && p.now.has(ref) {
 		p.showExisting(ctx, c, diags)
-		if c.creates() && p.now.hasIdentical(c.after) {
+		if p.now.hasIdentical(c.after) {
 			return
 		}
 	}
-	if len(followers) > 0 {
-		var names []string
-		for _, f := range followers {
-			names = append(names, f.after.Ref().String())
-		}
-		diags.AddWarning("The rename of "+c.before.Ref().String()+" also updates other resources",
-			fmt.Sprintf("The same atomic change updates these resources to refer to %q: %s. Your configuration "+
-				"must use the new name there, too.", ref.Name, strings.Join(names, ", ")))
+
+	f := p.check(ctx, own, diags)
+	if (f.refusal != nil || len(f.warnings) > 0) && p.awaitOtherResources(ctx) {
+		f = p.check(ctx, own, diags)
+	}
+	if other, ok := p.unknownDependency(c.after); ok && f.refusal != nil {
+		p.showUnknown(ref, "attributes of "+other.String(), diags)
+		return
 	}
 
-	var notes []string
-	req, with := p.withDependencies(plannedChange{c, req.Delete, followers})
-	if len(with) > 0 {
-		notes = []string{"Checked together with the planned changes to " + strings.Join(with, ", ") + "."}
+	w := warning{about: ref, summary: "Access may be wider after changing " + ref.String(),
+		texts: p.show(ref, f, diags)}
+	if len(f.wider) == 0 {
+		w.topic = f.gainers
 	}
-	p.dryRun(ctx, req).show(ref, "The leader's dry run of "+ref.String(), diags, notes...)
+	p.report.add(w, diags)
+}
+
+// check makes the dry run of a change. Like mesh.commit, it keeps an old name that is still in use.
+func (p *previewer) check(ctx context.Context, own plannedChange, diags *diag.Diagnostics) findings {
+	f := p.dryRun(ctx, p.withDependencies(own))
+	if f.refusal == nil || len(own.deletes) == 0 || len(own.followers) > 0 ||
+		!own.mayKeepOldName(p.now, new(ledger)) {
+		return f
+	}
+
+	own.deletes = nil
+	kept := p.dryRun(ctx, p.withDependencies(own))
+	if kept.refusal != nil {
+		return f
+	}
+
+	p.remember(own)
+	old := own.before.Ref()
+	p.mesh.warnOfDeletion(old, p.show(old, p.routeDeletionWithUsers(old), diags), diags)
+	return kept
+}
+
+// showRename says what a rename means for other resources.
+func (p *previewer) showRename(c plannedChange, diags *diag.Diagnostics) {
+	old, ref := c.before.Ref(), c.after.Ref()
+	if p.now.has(ref) && !p.now.isOwnedBy(ref, c.owner) {
+		text := "Terraform moves the name to this address. The resource may be missing for a moment, together " +
+			"with any protection that it gives. "
+		if !p.now.hasIdentical(c.after) {
+			text = "It differs from the plan, so the apply fails unless this plan also deletes or renames it. "
+		}
+		p.report.add(warning{about: ref, summary: "The mesh already has " + ref.String(), topic: text,
+			texts: []string{text + useForEach}}, diags)
+	}
+
+	var names []string
+	for _, f := range c.followers {
+		names = append(names, f.after.Ref().String())
+	}
+	if len(names) > 0 {
+		p.report.add(warning{about: old, summary: "The rename of " + old.String() + " also updates other resources",
+			topic: "followers of " + old.Kind,
+			texts: []string{fmt.Sprintf("The same atomic change updates these resources to refer to %q: %s. Your "+
+				"configuration must use the new name there, too.", ref.Name, strings.Join(names, ", "))}}, diags)
+	}
 }
 
 // showExisting warns of a new resource whose name is in use. It may be tainted, or have a new address.
@@ -245,35 +237,77 @@ func (p *previewer) showExisting(ctx context.Context, c change, diags *diag.Diag
 		}
 	}
 
-	f := p.dryRun(ctx, &iapmeshv1.ApplyRequest{Delete: []string{ref.String()}})
-	if wider := slices.Concat(f.warnings, f.access); len(wider) > 0 {
+	topic := texts[0]
+	f := p.dryRun(ctx, deletionOf(ref))
+	if wider := slices.Concat(f.wider, f.gains); len(wider) > 0 {
 		texts = append(append(texts, "If Terraform deletes it first, as it does for a tainted resource without "+
 			"create_before_destroy, access may be wider until it is back:"), wider...)
+		topic += ref.Kind + strings.Join(f.public, " ")
 	}
-	diags.AddWarning("The mesh already has "+ref.String(), strings.Join(texts, "\n\n"))
+	p.report.add(warning{about: ref, summary: "The mesh already has " + ref.String(), texts: texts,
+		topic: topic}, diags)
 }
 
-// withDependencies remembers a planned change, and returns it together with the planned changes of the
-// resources that it needs. Terraform has planned those first, if the configuration has references to them.
-func (p *previewer) withDependencies(own plannedChange) (_ *iapmeshv1.ApplyRequest, with []string) {
+// remember records a planned change. It reports whether the change is new.
+func (p *previewer) remember(c plannedChange) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
-	others := maps.Clone(p.planned)
+	earlier := p.planned[c.after.Ref()]
+	put(&p.planned, c.after.Ref(), c)
+	return earlier.after.Hash != c.after.Hash || earlier.before.Hash != c.before.Hash
+}
+
+// unknownDependency finds a new resource that a document needs, but that no dry run can include.
+func (p *previewer) unknownDependency(doc resource.Document) (resource.Ref, bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for ref := range p.unknown {
+		if !p.now.has(ref) && needs(doc, ref) {
+			return ref, true
+		}
+	}
+	return resource.Ref{}, false
+}
+
+// plannedSoFar returns the planned changes. If another resource takes the old name of a rename, the name and
+// the references to it stay.
+func (p *previewer) plannedSoFar() map[resource.Ref]plannedChange {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	all := maps.Clone(p.planned)
+	for ref, c := range all {
+		if c.renames() && all[c.before.Ref()].after.Spec != nil {
+			all[ref] = plannedChange{change: c.change}
+		}
+	}
+	return all
+}
+
+// withDependencies returns a change together with the planned changes of the resources that it needs, and of
+// its zone's policies. Terraform has planned those first, if the configuration has references to them.
+func (p *previewer) withDependencies(own plannedChange) *iapmeshv1.ApplyRequest {
+	others := p.plannedSoFar()
 	delete(others, own.after.Ref())
-	put(&p.planned, own.after.Ref(), own)
 
 	all := []plannedChange{own}
 	for i := 0; i < len(all); i++ {
 		for ref, other := range others {
-			if needs(all[i].after, ref) {
-				all, with = append(all, other), append(with, ref.String())
+			if needs(all[i].after, ref) || coversZoneOf(other.after, all[i].after) {
+				all = append(all, other)
 				delete(others, ref)
 			}
 		}
 	}
-	slices.Sort(with)
-	return merge(all), with
+	return merge(all)
+}
+
+// coversZoneOf reports whether one document is a policy that names the zone of the other, a route.
+func coversZoneOf(policy, route resource.Document) bool {
+	r, ok := route.Spec.(*resource.Route)
+	return ok && r.Zone != "" && policy.Ref().Kind == "Policy" &&
+		refersTo(policy, resource.Ref{Kind: "Zone", Name: r.Zone})
 }
 
 // needs reports whether a document may be valid only together with another resource.
@@ -323,43 +357,44 @@ func follow(doc resource.Document, changes []plannedChange) resource.Document {
 
 // afterPlannedRenames returns a resource of the state as it will be when its own change begins.
 func (p *previewer) afterPlannedRenames(doc resource.Document) resource.Document {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return follow(doc, slices.Collect(maps.Values(p.planned)))
+	return follow(doc, slices.Collect(maps.Values(p.plannedSoFar())))
 }
 
-// showDeletion previews the deletion of a resource that the state has with this owner.
-func (p *previewer) showDeletion(
-	ctx context.Context, ref resource.Ref, owner string, diags *diag.Diagnostics,
-) {
-	if !p.ready(ctx, ref, diags) || !p.now.belongsTo(ref, owner) {
-		return
+// mayReplace reports whether a renamed resource is this address's to delete. Terraform plans again during the
+// apply and rejects a different action, so the answer must not depend on what the apply has already changed.
+func (p *previewer) mayReplace(ctx context.Context, c change) bool {
+	return p.load(ctx) == nil && p.mesh.isPlanning() && p.now.belongsTo(c.before.Ref(), c.owner)
+}
+
+// mustReplaceRoute decides about a route that gets both another name and another address, and so is a
+// different application. Terraform deletes a replaced route before it changes the policies that the route
+// depends on, whereas an updated route would outlive its forbid. c.after is zero if the plan has unknowns.
+func (p *previewer) mustReplaceRoute(
+	ctx context.Context, c change, to resource.Ref, diags *diag.Diagnostics,
+) bool {
+	old := c.before.Ref()
+	if !p.mayReplace(ctx, c) {
+		return false
 	}
 
-	p.note(&p.deleted, ref, diags)
-	f := p.dryRun(ctx, &iapmeshv1.ApplyRequest{Delete: []string{ref.String()}})
-	f.show(ref, "Access may be wider without "+ref.String(), diags, useMoved)
-}
-
-// note adds a resource to p.kept or p.deleted, and warns if it is in both. That happens if the plan imports a
-// resource at a new address: an import writes nothing to the mesh, so it cannot take over the ownership.
-func (p *previewer) note(set *map[resource.Ref]bool, ref resource.Ref, diags *diag.Diagnostics) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-
-	put(set, ref, true)
-	if p.kept[ref] && p.deleted[ref] {
-		diags.AddWarning("This plan deletes "+ref.String()+", although another address keeps it",
-			"The resource will be missing until the next apply. "+useMoved+" Otherwise, give the old address a "+
-				"removed block with destroy = false.")
+	// Deleting first also frees the names of a list whose routes cannot adopt each other.
+	occupied := p.now.has(to) && (c.after.Spec == nil || !p.now.hasIdentical(c.after))
+	if !occupied && len(forbidsOn(p.compiled.config, old.Name)) == 0 {
+		return false
 	}
+	if _, err := p.send(ctx, deletionOf(old)); err != nil || !p.mesh.isPlanning() { // it is in use
+		return false
+	}
+
+	p.showDeletion(ctx, old, c.owner, diags)
+	return true
 }
 
-// mustReplace reports whether a rename cannot be one change, because the old name stays in use. Terraform
-// then replaces the resource, which works with create_before_destroy. Without it, the leader refuses the
-// deletion, and nothing changes.
+// mustReplace reports whether a rename can neither update the references to its old name nor keep that name
+// for now. Terraform then replaces the resource, which works with create_before_destroy. Without it, the
+// leader refuses the deletion, and nothing changes.
 func (p *previewer) mustReplace(ctx context.Context, c change, diags *diag.Diagnostics) bool {
-	if p.load(ctx) != nil {
+	if !p.mayReplace(ctx, c) || p.now.has(c.after.Ref()) {
 		return false
 	}
 	old := c.before.Ref()
@@ -368,18 +403,18 @@ func (p *previewer) mustReplace(ctx context.Context, c change, diags *diag.Diagn
 		return false
 	}
 
-	// A route is never replaced: its old and new version cannot both exist, so it would be deleted first.
+	// The old and the new version of a route may share an address, and then cannot both exist.
 	replace := false
-	if old.Kind != "Route" {
-		_, err := p.send(ctx, &iapmeshv1.ApplyRequest{Delete: []string{old.String()}})
+	if old.Kind != "Route" && !c.mayKeepOldName(p.now, new(ledger)) {
+		_, err := p.send(ctx, deletionOf(old))
 		replace = fault.Is(err, fault.Invalid)
 	}
 
-	text := obstacle + ". The provider updates references only in resources that Terraform has written, and " +
-		"only if nothing but the name changes."
+	text := obstacle + ". Rules apply to the new name only after they have been updated."
 	if replace {
 		text += " Terraform replaces the resource instead, which fails without create_before_destroy."
 	}
-	diags.AddWarning("The rename of "+old.String()+" does not update the references to it", text)
+	p.report.add(warning{about: old, texts: []string{text}, topic: fmt.Sprint("references ", replace),
+		summary: "The rename of " + old.String() + " does not update the references to it"}, diags)
 	return replace
 }

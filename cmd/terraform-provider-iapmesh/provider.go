@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"os"
+	"sync"
 
 	"github.com/hashicorp/terraform-plugin-framework/datasource"
 	"github.com/hashicorp/terraform-plugin-framework/ephemeral"
@@ -72,7 +73,9 @@ func (iapmesh) Resources(context.Context) []func() resource.Resource {
 		func() resource.Resource { return &secret{} },
 	}
 	for _, kind := range config.Kinds() {
-		out = append(out, func() resource.Resource { return newConfigured(kind) })
+		// The framework asks for a new resource in every call, and deriving the schema is slow.
+		template := sync.OnceValue(func() *configured { return newConfigured(kind) })
+		out = append(out, func() resource.Resource { return new(*template()) })
 	}
 	return out
 }

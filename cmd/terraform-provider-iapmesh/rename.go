@@ -43,7 +43,7 @@ func (c change) followers(now *stored) (followers []follower, obstacle string) {
 			return nil, fmt.Sprintf("%s refers to it, and other attributes change together with the name", doc.Ref())
 		case now.has(c.after.Ref()):
 			return nil, fmt.Sprintf("%s refers to it, and %s already exists", doc.Ref(), c.after.Ref())
-		case doc.Source != terraformSource && now.owners[doc.Ref().String()] == "":
+		case !now.isFromTerraform(doc):
 			return nil, fmt.Sprintf("%s refers to it, and Terraform has not written that resource", doc.Ref())
 		}
 

@@ -78,19 +78,31 @@ func (*secret) Schema(_ context.Context, _ framework.SchemaRequest, resp *framew
 func (s *secret) ModifyPlan(
 	ctx context.Context, req framework.ModifyPlanRequest, resp *framework.ModifyPlanResponse,
 ) {
-	if req.Plan.Raw.IsNull() || !s.mesh.isPlanning() {
+	if !s.mesh.isPlanning() {
 		return
 	}
 
 	var planned, prior secretModel
-	resp.Diagnostics.Append(req.Plan.Get(ctx, &planned)...)
-	if !req.State.Raw.IsNull() {
+	if req.State.Raw.IsNull() {
+		ownership{Replaced: true}.save(ctx, resp.Private, &resp.Diagnostics)
+	} else {
 		resp.Diagnostics.Append(req.State.Get(ctx, &prior)...)
+	}
+	if req.Plan.Raw.IsNull() {
+		ownership{HandedOver: s.mesh.plan.keepsSecret(ctx, prior)}.save(ctx, resp.Private, &resp.Diagnostics)
+		return
+	}
+
+	resp.Diagnostics.Append(req.Plan.Get(ctx, &planned)...)
+	if !planned.Region.IsUnknown() && !planned.Routes.IsUnknown() {
+		s.mesh.plan.note(&s.mesh.plan.kept, planned.ref(), &resp.Diagnostics)
 	}
 	if planned.Name.Equal(prior.Name) && planned.Region.Equal(prior.Region) &&
 		planned.Routes.Equal(prior.Routes) {
 		return
 	}
+
+	s.mesh.plan.noteNewSecret(planned.Name.ValueString())
 
 	const unchecked = "The plan cannot tell whether a secret would be overwritten"
 	if planned.Name.IsUnknown() || planned.Region.IsUnknown() || planned.Routes.IsUnknown() {
@@ -110,6 +122,23 @@ func (s *secret) ModifyPlan(
 	}
 }
 
+func (p *previewer) noteNewSecret(name string) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if name != "" { // otherwise, it is not known yet
+		put(&p.newSecrets, name, true)
+	}
+}
+
+// keepsSecret reports whether the plan has a deleted secret at another address.
+func (p *previewer) keepsSecret(ctx context.Context, m secretModel) bool {
+	p.awaitOtherResources(ctx)
+
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.kept[m.ref()]
+}
+
 // Create implements resource.Resource. It overwrites an existing secret, which can be an earlier attempt's,
 // and warns of that: the secret may have appeared after the plan.
 func (s *secret) Create(ctx context.Context, req framework.CreateRequest, resp *framework.CreateResponse) {
@@ -121,8 +150,10 @@ func (s *secret) Create(ctx context.Context, req framework.CreateRequest, resp *
 		return
 	}
 
+	_, released := s.mesh.run.releaseOf(m.ref())
 	s.set(ctx, req.Config, &resp.State, &resp.Diagnostics)
-	if existed && !resp.Diagnostics.HasError() {
+	s.mesh.deleteLeftovers(ctx, &resp.Diagnostics)
+	if existed && !released && !resp.Diagnostics.HasError() {
 		resp.Diagnostics.AddWarning("Terraform has overwritten the existing secret "+m.Name.ValueString(),
 			"The resources that use the secret now get the value of value_wo.")
 	}
@@ -205,28 +236,50 @@ func (s *secret) exists(ctx context.Context, m secretModel) (bool, error) {
 func (s *secret) Delete(ctx context.Context, req framework.DeleteRequest, resp *framework.DeleteResponse) {
 	var m secretModel
 	resp.Diagnostics.Append(req.State.Get(ctx, &m)...)
-	name := m.Name
-	err := s.mesh.change(ctx, func() (err error) {
+	as, name := loadOwnership(ctx, req.Private, &resp.Diagnostics), m.Name.ValueString()
+	if as.HandedOver {
+		return
+	}
+
+	err := s.mesh.change(ctx, func() error {
 		defer s.mesh.run.lock(m.ref())()
 		if s.mesh.run.hasClaimed(m.ref()) { // it has a new address
 			return nil
 		}
 
-		if secret := m.ofRegion(); secret != nil {
-			_, err = iapmeshv1.NewRegionSecretServiceClient(s.mesh).DeleteRegionSecret(ctx,
-				&iapmeshv1.DeleteRegionSecretRequest{Secret: secret})
-		} else {
-			_, err = iapmeshv1.NewConfigServiceClient(s.mesh).DeleteSecret(ctx,
-				&iapmeshv1.DeleteSecretRequest{Name: name.ValueString()})
+		err := s.delete(ctx, m)
+		if !as.Replaced || !fault.Is(err, fault.Invalid) {
+			return err
 		}
-		if fault.Is(err, fault.Conflict) { // it is in use, maybe by a resource that this run deletes, too
-			return fault.Wrap(fault.Invalid, err)
-		}
-		return err
+
+		// Terraform updates the secret's users only after it has created the replacement.
+		s.mesh.run.release(m.ref(), release{
+			deleteLeftover: func(ctx context.Context) ([]string, error) { return nil, s.delete(ctx, m) }})
+		resp.Diagnostics.AddWarning("Secret "+name+" was still in use when it was replaced", "This apply deletes "+
+			"it when nothing refers to it anymore, unless it is set again. If a reference remains, the secret "+
+			"stays in the mesh until you run iapmesh delete secret.")
+		return nil
 	})
 	if err != nil && !fault.Is(err, fault.NotFound) {
-		resp.Diagnostics.AddError("Cannot delete secret "+name.ValueString(), err.Error())
+		resp.Diagnostics.AddError("Cannot delete secret "+name, err.Error())
 	}
+	s.mesh.deleteLeftovers(ctx, &resp.Diagnostics)
+}
+
+// delete makes one attempt. The error is Invalid if the secret is in use.
+func (s *secret) delete(ctx context.Context, m secretModel) (err error) {
+	if secret := m.ofRegion(); secret != nil {
+		_, err = iapmeshv1.NewRegionSecretServiceClient(s.mesh).DeleteRegionSecret(ctx,
+			&iapmeshv1.DeleteRegionSecretRequest{Secret: secret})
+	} else {
+		_, err = iapmeshv1.NewConfigServiceClient(s.mesh).DeleteSecret(ctx,
+			&iapmeshv1.DeleteSecretRequest{Name: m.Name.ValueString()})
+	}
+
+	if fault.Is(err, fault.Conflict) {
+		return fault.Wrap(fault.Invalid, err)
+	}
+	return err
 }
 
 // ImportState takes NAME, NAME/REGION or NAME/REGION/ROUTES.

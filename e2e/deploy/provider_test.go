@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
 const providerDir = "../cmd/terraform-provider-iapmesh"
@@ -56,6 +57,15 @@ func newTerraform(t *testing.T, env []string) *terraform {
 	harness.WriteFile(t, rc, fmt.Sprintf("provider_installation {\n  filesystem_mirror { path = %q }\n}\n", mirror))
 	return &terraform{t: t, dir: t.TempDir(), program: program, env: append(slices.Clone(env),
 		"TF_CLI_CONFIG_FILE="+rc, "TF_IN_AUTOMATION=1", "CHECKPOINT_DISABLE=1")}
+}
+
+// withFastStartup is for tests that run many commands, and needs no init. Otherwise, most of a small command's
+// CPU time goes into hashing the provider and into the TLS handshakes on its Unix socket.
+func (tf *terraform) withFastStartup() *terraform {
+	programs := must.Get(filepath.Glob(filepath.Join(must.Get(providerMirror()), "*/*/*/*/*/terraform-provider-*")))
+	fast := tf.released(programs[0])
+	fast.env = append(fast.env, "TF_DISABLE_PLUGIN_TLS=1", "GOGC=400")
+	return fast
 }
 
 func (tf *terraform) try(args ...string) (string, error) {
@@ -167,10 +177,12 @@ func TestTerraformProvider(t *testing.T) {
 	tf.run("plan -detailed-exitcode", "No changes")
 
 	harness.ReplaceInFile(t, route, `["okta/finance"]`, `[]`)
+	tf.refuses("plan", "allow[0].groups: must not be an empty list")
+	harness.ReplaceInFile(t, route, `groups = []`, `groups = ["okta/finance"]`)
+
 	nights := filepath.Join(tf.dir, "iapmesh_policy-resource.tf")
 	harness.ReplaceInFile(t, nights, "time.active", "time.activ")
-	tf.refuses("plan", "allow[0].groups: must not be an empty list", "attribute `activ`")
-	harness.ReplaceInFile(t, route, `groups = []`, `groups = ["okta/finance"]`)
+	tf.refuses("plan", "attribute `activ`")
 	harness.ReplaceInFile(t, nights, "time.activ", "time.active")
 
 	tf.run("state rm iapmesh_settings.mesh") // the routes of the development mesh need it

@@ -142,8 +142,7 @@ func TestTerraformRenamesAtomically(t *testing.T) {
 	const schedule = "iapmesh_schedule.s.name"
 	tf.write(config("", schedule)...)
 	tf.saysNothingOf("plan", "would reject")
-	tf.run("apply -auto-approve", "8 added",
-		"Checked together with the planned changes to Schedule/office, TemporaryGroup/oncall.")
+	tf.run("apply -auto-approve", "8 added")
 
 	g.keepsAnaOut([]string{"/admin", "/reports", "/vault"}, func() {
 		misspelt := config("", schedule)
@@ -158,12 +157,12 @@ func TestTerraformRenamesAtomically(t *testing.T) {
 			"0 added, 8 changed, 0 destroyed")
 		tf.run("plan -detailed-exitcode", "No changes")
 
-		// References do not follow a schedule that also changes, but the way of 0.4 still works.
+		// References do not follow a schedule that also changes, so its old name stays until they are updated.
 		replaced := config("-2", schedule)
 		replaced[0] = block("schedule", "s", `name = "late"`, `time_zone = "UTC"`, `from = "12:00"`, `to = "20:00"`,
 			`lifecycle { create_before_destroy = true }`)
 		tf.write(replaced...)
-		tf.run("apply -auto-approve", "does not update the references", "1 added, 1 changed, 1 destroyed")
+		tf.run("apply -auto-approve", "does not update the references", "0 added, 2 changed, 0 destroyed")
 
 		// The documented way to replace a route.
 		replaced[3] = strings.Replace(replaced[3], "allow =", "lifecycle { create_before_destroy = true }\nallow =", 1)
@@ -213,7 +212,7 @@ func TestTerraformNewAddressesLoseNothing(t *testing.T) {
 	tf.write(g.parts("old", 20))
 	tf.run("apply -auto-approve", "20 added")
 	tf.write(g.parts("new", 20))
-	tf.run("apply -auto-approve", "The mesh already has Route/part-0", "Access may be wider without Route/part-0",
+	tf.run("apply -auto-approve", "The mesh already has Route/part-", "Access may be wider without Route/part-",
 		"use a moved block", "20 added, 0 changed, 20 destroyed")
 	g.hasParts(20)
 
@@ -316,11 +315,11 @@ func TestTerraformPlanShowsTheDryRun(t *testing.T) {
 		g.route("unknown", "unknown", "/unknown", `title = terraform_data.later.id`),
 		g.route("wrong", "wrong", "/wrong", `allow = [{ groups = ["temporary/nobody"] }]`))
 	for _, as := range []*terraform{tf, tf.as("reviewer")} {
-		as.run("plan", "Route/part-0 becomes public", "Who gains access to part-1: 1 user: ana@example.com",
+		as.run("plan", "Warning: Route/part-0 becomes public", "Who gains access to part-1: 1 user: ana@example.com",
 			"Access may be wider without Route/part-2", "its requests go to Route/echo",
 			"The leader would reject the change to Route/wrong", `there is no TemporaryGroup "nobody"`,
 			"The leader cannot check Route/unknown yet", "known only during the apply: title",
-			"The leader checks each change separately", "The apply will overwrite the existing secret token")
+			"The apply will overwrite the existing secret token")
 	}
 	tf.run("apply -auto-approve -target=iapmesh_secret.second", "has overwritten the existing secret token")
 

@@ -1,0 +1,189 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"fmt"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/hashicorp/terraform-plugin-framework/diag"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/access"
+	"github.com/iapmesh/iapmesh/node/resource"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// findings is the result of one dry run.
+type findings struct {
+	refusal error
+	failure error // why there is no result
+
+	public    []string // the routes that become public
+	wider     []string // the warnings about wider access
+	warnings  []string // the other warnings that the change adds
+	gains     []string // who gains access to which route
+	gainers   string   // the same without the routes
+	unchecked []string
+}
+
+// send makes a dry run of a request. It leaves out the bases: Terraform shows others' changes by itself.
+func (p *previewer) send(ctx context.Context, req *iapmeshv1.ApplyRequest) (*iapmeshv1.ApplyResponse, error) {
+	return iapmeshv1.NewConfigServiceClient(p.mesh).Apply(ctx,
+		&iapmeshv1.ApplyRequest{DryRun: true, Resources: req.Resources, Delete: req.Delete})
+}
+
+// isRefusal tells the leader's verdict on a change from a failure to get one.
+func isRefusal(err error) bool {
+	return fault.Is(err, fault.Invalid) || fault.Is(err, fault.NotFound) || fault.Is(err, fault.Conflict) ||
+		fault.Is(err, fault.Exhausted)
+}
+
+func (p *previewer) dryRun(ctx context.Context, req *iapmeshv1.ApplyRequest) (f findings) {
+	defer func(start time.Time) {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		p.spent += time.Since(start)
+	}(time.Now())
+
+	resp, err := p.send(ctx, req)
+	switch {
+	case isRefusal(err):
+		return findings{refusal: err}
+	case err != nil:
+		return findings{failure: err}
+	}
+
+	e := p.compiled.effectOf(resp.Changes)
+	f.public, f.wider = e.public(), e.widenings()
+	f.warnings = p.withoutPlannedSecrets(ctx, req, without(without(resp.Warnings, p.known), f.wider))
+
+	// If an update leaves a forbid without routes, that is worth a warning.
+	updates := slices.ContainsFunc(resp.Changes,
+		func(ch *iapmeshv1.ResourceChange) bool { return ch.Action == "update" })
+	if !updates && len(f.warnings) > 0 {
+		f.warnings = without(f.warnings, e.emptyZoneWarnings())
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, patience)
+	defer cancel()
+	preview, err := (&access.Mesh{API: p.mesh}).Preview(ctx, resp, 0)
+	if err != nil {
+		f.unchecked = []string{"Not checked: who gains access: " + err.Error()}
+		return f
+	}
+
+	f.describe("Who gains", preview.Gains, e)
+	f.describe("Who may gain or lose", preview.Unclear, e)
+
+	// The preview cannot evaluate some kinds, such as a TemporaryGroup. Creating or deleting one is routine.
+	reroutes := slices.ContainsFunc(resp.Changes,
+		func(ch *iapmeshv1.ResourceChange) bool { return ch.Kind == "Route" && !e.isNewAddress(ch.Name) })
+	if updates || reroutes || len(preview.Unjudged) == 0 || len(preview.NotProven) > 0 {
+		f.unchecked = preview.Notes
+	}
+	return f
+}
+
+// describe adds who gains access. It leaves out new applications, whose rules the plan shows anyway.
+func (f *findings) describe(title string, gains []access.Effect, e effect) {
+	for _, g := range gains {
+		if e.isNewAddress(g.Route) && len(f.public) == 0 {
+			continue
+		}
+
+		text := fmt.Sprintf("%s access to %s: %s\n  before: %s\n  after: %s", title, g.Route, g.Who(), g.Before,
+			g.After)
+		if g.Example != "" {
+			text += "\n  for example: " + g.Example
+		}
+		f.gains = append(f.gains, text)
+		f.gainers += g.Who() + ": " + g.After + "\n"
+	}
+}
+
+// withoutPlannedSecrets drops the warnings about secrets that the plan creates. A dry run cannot include a
+// secret, so a second dry run gives those secrets another name: the warnings that change are about them.
+func (p *previewer) withoutPlannedSecrets(
+	ctx context.Context, req *iapmeshv1.ApplyRequest, warnings []string,
+) []string {
+	p.mu.Lock()
+	planned := maps.Clone(p.newSecrets)
+	p.mu.Unlock()
+	if len(warnings) == 0 || len(planned) == 0 {
+		return warnings
+	}
+
+	other := &iapmeshv1.ApplyRequest{Delete: req.Delete}
+	for _, r := range req.Resources {
+		doc, err := withSecretsRenamed(r, planned)
+		if err != nil {
+			return warnings
+		}
+		other.Resources = append(other.Resources, messageOf(doc))
+	}
+
+	resp, err := p.send(ctx, other)
+	if err != nil {
+		return warnings
+	}
+	return slices.DeleteFunc(warnings, func(text string) bool { return !slices.Contains(resp.Warnings, text) })
+}
+
+// withSecretsRenamed returns a resource that has random names in place of these secrets.
+func withSecretsRenamed(r *iapmeshv1.Resource, secrets map[string]bool) (resource.Document, error) {
+	random := func() string { return "x" + strings.ToLower(rand.Text()) }
+	field := func(name string) []byte { return []byte(`"secret":` + strconv.Quote(name)) }
+
+	spec := r.Spec
+	for name := range secrets {
+		spec = bytes.ReplaceAll(spec, field(name), field(random()))
+	}
+
+	doc, err := resource.FromJSON(resource.Ref{Kind: r.Kind, Name: r.Name}, spec, r.Source)
+	route, isRoute := doc.Spec.(*resource.Route)
+	if err != nil || !isRoute {
+		return doc, err
+	}
+
+	for _, names := range []map[string]string{route.SecretHeaders, route.AccountSecrets()} {
+		for key, name := range names {
+			if secrets[name] {
+				names[key] = random()
+			}
+		}
+	}
+	return resource.NewDocument(route, r.Source)
+}
+
+// show adds the findings as warnings, but returns the texts about wider access unless a route becomes public.
+func (p *previewer) show(ref resource.Ref, f findings, diags *diag.Diagnostics) (wider []string) {
+	report := &p.report
+	switch {
+	case !p.mesh.isPlanning(): // the apply began during the dry run
+		return nil
+	case f.failure != nil:
+		warnUnchecked(ref, f.failure.Error(), diags)
+		return nil
+	case f.refusal != nil:
+		report.add(warning{about: ref, summary: "The leader would reject the change to " + ref.String(),
+			texts: []string{f.refusal.Error(),
+				"The apply will fail unless another change in this plan resolves the problem."}}, diags)
+		return nil
+	}
+
+	report.add(warning{about: ref, summary: "The leader's dry run of " + ref.String(),
+		texts: report.unseen(slices.Concat(f.warnings, f.unchecked))}, diags)
+
+	wider = report.unseen(slices.Concat(f.wider, f.gains))
+	if len(f.public) > 0 && len(f.wider) > 0 && len(wider) > 0 {
+		warnOfPublic(f.public, wider, diags)
+		return nil
+	}
+	return wider
+}

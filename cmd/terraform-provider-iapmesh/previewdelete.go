@@ -1,0 +1,133 @@
+package main
+
+import (
+	"context"
+	"slices"
+
+	"github.com/hashicorp/terraform-plugin-framework/diag"
+
+	"github.com/iapmesh/iapmesh/node/resource"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const removeReferencesFirst = "Remove the references to it and apply; then remove the resource and apply " +
+	"again."
+
+// showDeletion previews the deletion of a resource that the state has with this owner.
+func (p *previewer) showDeletion(
+	ctx context.Context, ref resource.Ref, owner string, diags *diag.Diagnostics,
+) {
+	if !p.ready(ctx, ref, diags) || !p.now.belongsTo(ref, owner) {
+		return
+	}
+	p.note(&p.deleted, ref, diags)
+
+	f := p.dryRun(ctx, deletionOf(ref))
+	if ref.Kind == "Policy" && len(f.wider) > 0 {
+		p.awaitOtherResources(ctx)
+		if routes := p.deletedRoutesOf(ref); len(routes) > 0 {
+			f = p.dryRun(ctx, deletionOf(p.now.withUsers(append(routes, ref)...)...))
+		}
+	}
+
+	// Terraform may plan the deletion of the resource's users later, so only a user that stays is a problem.
+	if f.refusal != nil {
+		if _, err := p.send(ctx, deletionOf(p.now.withUsers(ref)...)); err == nil {
+			p.note(&p.inUse, ref, diags)
+			f = p.routeDeletionWithUsers(ref)
+		}
+	}
+
+	if wider := p.show(ref, f, diags); len(wider) > 0 {
+		if ref.Kind == "Policy" {
+			wider = append(wider, "This does not affect routes that the same apply deletes first.")
+		}
+		p.mesh.warnOfDeletion(ref, append(wider, useMoved), diags)
+	}
+}
+
+// routeDeletionWithUsers finds where the requests of a route go once its policies and the route are deleted.
+// Other kinds of resources have no effect after their users are gone.
+func (p *previewer) routeDeletionWithUsers(ref resource.Ref) findings {
+	if ref.Kind != "Route" {
+		return findings{}
+	}
+
+	// The policies may be edited rather than deleted, so compare with a configuration that already lacks them.
+	var changes []*iapmeshv1.ResourceChange
+	for _, gone := range p.now.withUsers(ref) {
+		changes = append(changes, &iapmeshv1.ResourceChange{Kind: gone.Kind, Name: gone.Name})
+	}
+	doc, _ := p.now.document(ref)
+	changes[0].Before = doc.JSON
+
+	e := p.compiled.effectOf(changes)
+	return findings{public: e.public(), wider: e.widenings()}
+}
+
+func deletionOf(refs ...resource.Ref) *iapmeshv1.ApplyRequest {
+	req := new(iapmeshv1.ApplyRequest)
+	for _, ref := range refs {
+		req.Delete = append(req.Delete, ref.String())
+	}
+	return req
+}
+
+// withUsers appends the resources from Terraform that need the given resources, directly or indirectly.
+func (s *stored) withUsers(refs ...resource.Ref) []resource.Ref {
+	for i := 0; i < len(refs); i++ {
+		for _, doc := range s.docs {
+			if s.isFromTerraform(doc) && needs(doc, refs[i]) && !slices.Contains(refs, doc.Ref()) {
+				refs = append(refs, doc.Ref())
+			}
+		}
+	}
+	return refs
+}
+
+// deletedRoutesOf returns the routes under a policy's forbid that the plan deletes. It leaves out the routes
+// that the policy names, because they always outlive the policy.
+func (p *previewer) deletedRoutesOf(policy resource.Ref) (routes []resource.Ref) {
+	doc, _ := p.now.document(policy)
+
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for ref := range p.deleted {
+		if ref.Kind == "Route" && !refersTo(doc, ref) &&
+			slices.Contains(forbidsOn(p.compiled.config, ref.Name), policy.Name) {
+			routes = append(routes, ref)
+		}
+	}
+	return routes
+}
+
+// note adds a resource to p.kept, p.deleted or p.inUse, and warns of conflicts between them. Terraform plans
+// the two sides of a conflict in either order.
+func (p *previewer) note(set *map[resource.Ref]bool, ref resource.Ref, diags *diag.Diagnostics) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	put(set, ref, true)
+
+	// An import at a new address writes nothing to the mesh, so it cannot take over the ownership.
+	if p.kept[ref] && p.deleted[ref] {
+		diags.AddWarning("This plan deletes "+ref.String()+", although another address keeps it",
+			"The resource will be missing until the next apply. "+useMoved+" Otherwise, give the old address a "+
+				"removed block with destroy = false.")
+	}
+
+	for used := range p.inUse {
+		if _, handedOver := p.planned[used]; handedOver {
+			continue
+		}
+
+		for _, doc := range p.now.docs {
+			if user := doc.Ref(); (ref == used || ref == user) && p.kept[user] && needs(doc, used) {
+				diags.AddWarning("The leader would reject the deletion of "+used.String(), user.String()+
+					" uses it, and without create_before_destroy, Terraform deletes before it updates. "+
+					removeReferencesFirst)
+				delete(p.inUse, used)
+				break
+			}
+		}
+	}
+}

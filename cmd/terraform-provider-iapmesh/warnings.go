@@ -1,0 +1,267 @@
+package main
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/hashicorp/terraform-plugin-framework/diag"
+
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/policy"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// reporter keeps the warnings of one plan or apply short.
+type reporter struct {
+	mu    sync.Mutex
+	seen  map[string]bool
+	first map[string]resource.Ref // by topic
+}
+
+// unseen returns the texts that are new in this run. With each change, the leader sends the warnings of the
+// whole configuration.
+func (r *reporter) unseen(all []string) (texts []string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, text := range all {
+		if !r.seen[text] {
+			put(&r.seen, text, true)
+			texts = append(texts, text)
+		}
+	}
+	return texts
+}
+
+// warning is one Terraform diagnostic about a resource.
+type warning struct {
+	about   resource.Ref
+	summary string
+	texts   []string
+	topic   string // what similar warnings have in common; by default, the texts without the resource's name
+}
+
+// add shows a warning, unless it has no texts. Further warnings on the same topic share one summary, so that
+// Terraform prints one of them and counts the rest. Its -json output has them all.
+func (r *reporter) add(w warning, diags *diag.Diagnostics) {
+	if len(w.texts) == 0 {
+		return
+	}
+
+	detail := strings.Join(w.texts, "\n\n")
+	if w.topic == "" {
+		w.topic = strings.ReplaceAll(detail, w.about.Name, "")
+	}
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	first, repeated := r.first[w.topic]
+	if !repeated {
+		put(&r.first, w.topic, w.about)
+		diags.AddWarning(w.summary, detail)
+		return
+	}
+	diags.AddWarning(strings.Replace(w.summary, w.about.String(), "others like "+first.String(), 1),
+		w.summary+":\n\n"+detail)
+}
+
+// warnOfDeletion shows how a deletion widens access.
+func (m *mesh) warnOfDeletion(ref resource.Ref, texts []string, diags *diag.Diagnostics) {
+	m.report.add(warning{about: ref, summary: "Access may be wider without " + ref.String(), texts: texts,
+		topic: "deleted " + ref.Kind}, diags)
+}
+
+// warnOfPublic gives the routes that become public a summary that no other warning has.
+func warnOfPublic(routes, texts []string, diags *diag.Diagnostics) {
+	verb := " becomes public"
+	if len(routes) > 1 {
+		verb = " become public"
+	}
+	diags.AddWarning(phrase.Some(routes, 3)+verb, strings.Join(texts, "\n\n"))
+}
+
+// warnOfApplied shows the new warnings with which the leader has accepted a change.
+func (m *mesh) warnOfApplied(
+	ctx context.Context, ref resource.Ref, resp *iapmeshv1.ApplyResponse, diags *diag.Diagnostics,
+) {
+	texts := m.report.unseen(resp.Warnings)
+	if len(texts) == 0 {
+		return
+	}
+
+	var e effect // if the configuration cannot be read, the warnings are shown unsorted
+	if now, err := m.get(ctx, &iapmeshv1.GetResourcesRequest{ManifestDigest: resp.ManifestDigest}); err == nil {
+		e = m.compile(ctx, now).effectOf(resp.Changes)
+	}
+
+	texts = without(texts, e.emptyZoneWarnings())
+	if public, wider := e.public(), e.widenings(); len(public) > 0 && len(wider) > 0 {
+		warnOfPublic(public, wider, diags)
+		texts = without(texts, wider)
+	}
+	m.report.add(warning{about: ref, summary: "The mesh reported warnings after changing " + ref.String(),
+		texts: texts}, diags)
+}
+
+func without(texts, unwanted []string) []string {
+	return slices.DeleteFunc(slices.Clone(texts), func(s string) bool { return slices.Contains(unwanted, s) })
+}
+
+// compiled is a configuration of the mesh. config is nil if the provider cannot compile it, for example
+// because the mesh is newer.
+type compiled struct {
+	config  *resource.Configuration
+	regions []string
+}
+
+func (m *mesh) compile(ctx context.Context, s *stored) (c compiled) {
+	resp, err := iapmeshv1.NewNodeServiceClient(m).ListNodes(ctx, new(iapmeshv1.ListNodesRequest))
+	if err != nil || len(s.docs) < len(s.hashes) {
+		return c
+	}
+
+	for _, n := range resp.Nodes {
+		c.regions = append(c.regions, n.Node.Region)
+	}
+	c.config, _ = resource.Compile(s.docs, c.regions) // nil after an error
+	return c
+}
+
+// effect is the configuration before and after a change, or zero if they are unknown. The leader's warnings
+// are plain text, so the provider classifies them by running the same checks itself. A warning that it does
+// not reproduce is shown under a general summary.
+type effect struct{ before, after *resource.Configuration }
+
+// effectOf works whether or not the configuration already has the changes.
+func (c compiled) effectOf(changes []*iapmeshv1.ResourceChange) effect {
+	if c.config == nil {
+		return effect{}
+	}
+
+	e := effect{before: c.with(changes, (*iapmeshv1.ResourceChange).GetBefore),
+		after: c.with(changes, (*iapmeshv1.ResourceChange).GetAfter)}
+	if e.before == nil || e.after == nil {
+		return effect{}
+	}
+	return e
+}
+
+// with returns the configuration with one version of each changed resource; nil if it is invalid.
+func (c compiled) with(
+	changes []*iapmeshv1.ResourceChange, version func(*iapmeshv1.ResourceChange) []byte,
+) *resource.Configuration {
+	docs := map[resource.Ref]resource.Document{}
+	for _, doc := range c.config.Documents() {
+		docs[doc.Ref()] = doc
+	}
+
+	for _, ch := range changes {
+		ref := resource.Ref{Kind: ch.Kind, Name: ch.Name}
+		if len(version(ch)) == 0 {
+			delete(docs, ref)
+			continue
+		}
+
+		doc, err := resource.FromJSON(ref, version(ch), terraformSource)
+		if err != nil {
+			return nil
+		}
+		docs[ref] = doc
+	}
+
+	config, _ := c.config.Recompile(slices.Collect(maps.Values(docs)), c.regions) // nil after an error
+	return config
+}
+
+func (e effect) widenings() []string {
+	if e.after == nil {
+		return nil
+	}
+	return e.after.Widenings(e.before)
+}
+
+// public names the routes that no longer require a sign-in, and the addresses that fall to a public route.
+func (e effect) public() (names []string) {
+	if e.after == nil {
+		return nil
+	}
+	isPublic := func(c *resource.Configuration, r *resource.Route) bool {
+		return r != nil && len(c.Policy.Exposure(r.Name).Permits()) > 0
+	}
+
+	for _, r := range e.after.Routes {
+		if isPublic(e.after, r) && !isPublic(e.before, r) {
+			names = append(names, r.Ref().String())
+		}
+	}
+
+	for _, old := range e.before.Routes {
+		for _, host := range old.Hosts {
+			next := e.after.Match(host, pathOf(old))
+			if isPublic(e.after, next) && isPublic(e.before, next) && !isPublic(e.before, old) {
+				names = append(names, host+old.Path)
+			}
+		}
+	}
+	return names
+}
+
+// isNewAddress reports whether a route is new, and takes no requests from an existing route.
+func (e effect) isNewAddress(route string) bool {
+	if e.after == nil || e.before.Route(route) != nil {
+		return false
+	}
+
+	r := e.after.Route(route)
+	return r != nil && !slices.ContainsFunc(r.Hosts,
+		func(host string) bool { return e.before.Match(host, pathOf(r)) != nil })
+}
+
+// pathOf returns the path at which Configuration.Match finds a route.
+func pathOf(r *resource.Route) string {
+	if port := r.TCPPort(); port != "" {
+		return resource.TunnelPrefix + port
+	}
+	return "/" + strings.Trim(r.Path, "/")
+}
+
+// emptyZoneWarnings returns the warnings that the forbid of a zone applies to no route. That is normal for a
+// moment, because the policy must be created before the zone's routes and deleted after them.
+func (e effect) emptyZoneWarnings() (texts []string) {
+	if e.after == nil {
+		return nil
+	}
+
+	docs := e.after.Documents()
+	for _, doc := range docs {
+		ref := doc.Ref()
+		if ref.Kind != "Policy" {
+			continue
+		}
+
+		isItsZone := func(d resource.Document) bool { return d.Ref().Kind == "Zone" && refersTo(doc, d.Ref()) }
+		isGuarded := func(r *resource.Route) bool { return slices.Contains(forbidsOn(e.after, r.Name), ref.Name) }
+		if !slices.ContainsFunc(docs, isItsZone) || slices.ContainsFunc(e.after.Routes, isGuarded) {
+			continue
+		}
+
+		for _, slip := range e.after.Policy.Slips([]policy.Owner{{Policy: ref.Name}}, time.Time{}) {
+			if len(slip.Values) == 0 { // it is about the whole rule
+				texts = append(texts, resource.RuleWarning{Resource: ref, Text: slip.Text}.String())
+			}
+		}
+	}
+	return texts
+}
+
+// forbidsOn names the policies with a forbid that may apply to a route. config may be nil.
+func forbidsOn(config *resource.Configuration, route string) []string {
+	if config == nil {
+		return nil
+	}
+	return config.Policy.Texts(route, true, func(string) bool { return true })
+}
