@@ -39,9 +39,8 @@ func TestTerraformAppliesTheManual(t *testing.T) {
 	}
 
 	m, _ := harness.StartControlNode(t, harness.Binary(t))
-	tf := newTerraform(t, append(m.Env, "IAPMESH_PROFILE="+m.Profile))
+	tf := newTerraform(t, append(m.Env, "IAPMESH_PROFILE="+m.Profile)).withFastStartup()
 	tf.write()
-	tf.run("init")
 
 	pages := []string{"../README.md"}
 	must.Do(t, filepath.WalkDir("../docs", func(path string, _ fs.DirEntry, err error) error {
@@ -69,7 +68,7 @@ func TestTerraformAppliesTheManual(t *testing.T) {
 			}
 		}
 		tf.run("plan -detailed-exitcode", "No changes")
-		tf.run("destroy -auto-approve -parallelism=100")
+		tf.run("destroy -auto-approve -parallelism=100 -refresh=false") // the plan has just read everything
 		applied++
 	}
 	if applied < 10 {
