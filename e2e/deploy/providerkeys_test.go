@@ -234,6 +234,7 @@ func TestTerraformExamplesAreRun(t *testing.T) {
 		"resource.tf", "import-by-string-id.tf", // TestTerraformProvider
 		"data-source.tf", "ephemeral-resource.tf", "resource-variable.tf", "resource-rotated.tf", "import.sh", // the keys
 		"resource-token.tf",    // TestTerraformKeepsAKeyThatDemandsAToken
+		"resource-mfa.tf",      // TestTerraformNeverOpensAForbiddenPath
 		"resource-stored.tf",   // TestReleaseRunsInAWS
 		"data-source-route.tf", // TestTerraformProvider
 	}

@@ -15,4 +15,7 @@ resource "iapmesh_route" "billing" {
   ]
   zone          = iapmesh_zone.internal.name
   max_staleness = "30s"
+
+  # Create the route after the forbid of its zone, and delete the route first.
+  depends_on = [iapmesh_policy.nights]
 }

@@ -1,0 +1,112 @@
+package deploy_test
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/e2e/internal/harness"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+)
+
+// TestTerraformNeverOpensAForbiddenPath sends requests throughout the life of the documented pattern. The
+// example's route takes the host of the echo application, where Ana has signed in without MFA.
+func TestTerraformNeverOpensAForbiddenPath(t *testing.T) {
+	t.Parallel()
+	g := newGuardedPaths(t, harness.StartMesh(t))
+	tf, ana, region := g.tf, g.Person("ana"), g.In("eu-west")
+	ana.SignsIn(region, g.Hosts.Echo)
+	g.Run("delete", "route", "echo")
+
+	served := func(want bool) {
+		t.Helper()
+		harness.Eventually(t, harness.DoneWithin, fmt.Sprint("the route serves Ana: ", want), func() error {
+			if a, err := ana.Tries(region, g.Hosts.Echo, "/"); err != nil || (a.Status == http.StatusOK) != want {
+				return fmt.Errorf("status %d, error %w", a.Status, err)
+			}
+			return nil
+		})
+	}
+	served(false)
+
+	ctx, stop := context.WithCancel(t.Context())
+	statuses := make(chan map[int]int)
+	go func() {
+		count := map[int]int{}
+		for tick := time.Tick(5 * time.Millisecond); ctx.Err() == nil; <-tick {
+			a, _ := ana.Tries(region, g.Hosts.Echo, "/admin/users")
+			count[a.Status]++
+		}
+		statuses <- count
+	}()
+	defer func() {
+		stop()
+		count := <-statuses
+		t.Logf("responses by status: %v", count)
+		if count[http.StatusOK] > 0 || count[http.StatusForbidden] == 0 {
+			t.Error("the path was not forbidden throughout")
+		}
+	}()
+
+	file := filepath.Join(providerDir, "examples/resources/iapmesh_policy/resource-mfa.tf")
+	example := strings.NewReplacer("handbook.example.com", g.Hosts.Echo, "iapmesh_identity_provider.okta.name", `"dev"`,
+		"okta/eng", "dev/engineering",
+		`upstreams          = [{ url = "http://10.0.0.9:8080" }]`, "answer = { status = 200 }",
+	).Replace(string(must.Get(os.ReadFile(file))))
+
+	tf.write(strings.Replace(example, ".handbook.name}", ".handbook.name}x", 1))
+	tf.refuses("apply -auto-approve", "The leader would reject the change to Policy/handbook-admin-mfa")
+	served(false)
+
+	tf.write(example)
+	tf.saysNothingOf("apply -auto-approve", "Warning")
+	served(true)
+
+	// Another application takes these addresses, as it does when a count list shifts.
+	tf.write(strings.NewReplacer(`= "handbook`, `= "other`, g.Hosts.Echo, "other.localhost",
+		`"/admin"`, `"/settings"`).Replace(example))
+	tf.run("apply -auto-approve")
+	served(false)
+
+	tf.write(example)
+	tf.run("apply -auto-approve")
+	served(true)
+
+	tf.saysNothingOf("destroy -auto-approve", "Warning")
+	served(false)
+}
+
+func TestTerraformIsQuietAboutACorrectPlan(t *testing.T) {
+	t.Parallel()
+	tf := newListMesh(t, harness.Binary(t)).tf
+	tf.run("init")
+
+	upstream := harness.FreeAddress(t)
+	config := func(secret, allow string) []string {
+		return []string{
+			block("secret", "s", `name = "token"`, `value_wo = "s3cret"`, `value_wo_version = 1`),
+			block("service", "ci", `name = "ci"`),
+			block("route", "app", `count = 4`, `name = "app-${count.index}"`, `hosts = ["app-${count.index}.example.com"]`,
+				`upstreams = [{ url = "http://`+upstream+`" }]`, `secret_headers = { X-Token = `+secret+` }`,
+				`allow = [[{ services = [iapmesh_service.ci.name] }, `+allow+`][count.index == 3 ? 1 : 0]]`),
+		}
+	}
+
+	tf.write(config(`"${iapmesh_secret.s.name}x"`, `{ anyone = true }`)...)
+	tf.run("plan", "Warning: Route/app-3 becomes public", "there is no secret tokenx", "2 more similar warnings")
+
+	correct := config("iapmesh_secret.s.name", `{ services = ["ci"] }`)
+	tf.write(correct...)
+	tf.saysNothingOf("apply -auto-approve", "Warning")
+
+	tf.write(correct[0], strings.ReplaceAll(correct[2], "iapmesh_service.ci.name", `"ci"`))
+	tf.run("plan", "The leader would reject the deletion of Service/ci")
+
+	tf.write(correct...)
+	tf.saysNothingOf("destroy -auto-approve", "Warning")
+}
