@@ -173,7 +173,9 @@ func (c *configured) preview(
 
 	if !ch.creates() && ref.Name != "" && ref != ch.before.Ref() {
 		ch.before = p.afterPlannedRenames(ch.before)
-		if movesAway(ch.before, resp.Plan.Raw) && p.mustReplaceRoute(ctx, ch, ref, diags) ||
+		moves := movesAway(ch.before, resp.Plan.Raw)
+		if (moves || c.kind != "Route") && p.blocksDeletion(ctx, ch, diags) ||
+			moves && p.mustReplaceRoute(ctx, ch, ref, diags) ||
 			len(unknown) == 0 && p.mustReplace(ctx, ch, diags) {
 			resp.RequiresReplace.Append(path.Root("name"))
 			ch = change{after: ch.after}

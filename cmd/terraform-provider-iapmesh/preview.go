@@ -13,7 +13,6 @@ import (
 
 	"github.com/hashicorp/terraform-plugin-framework/diag"
 
-	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -46,15 +45,16 @@ type previewer struct {
 	tracksOwners bool
 	err          error // why there are no dry runs
 
-	mu         sync.Mutex
-	planned    map[resource.Ref]plannedChange
-	kept       map[resource.Ref]bool // resources that stay in the state under some address
-	deleted    map[resource.Ref]bool
-	inUse      map[resource.Ref]bool // deleted resources whose users must be deleted too
-	unknown    map[resource.Ref]bool // resources that cannot be checked before the apply
-	newSecrets map[string]bool
-	waitUntil  time.Time // see awaitOtherResources
-	spent      time.Duration
+	mu             sync.Mutex
+	planned        map[resource.Ref]plannedChange
+	kept           map[resource.Ref]bool // resources that stay in the state under some address
+	deleted        map[resource.Ref]bool
+	inUse          map[resource.Ref]bool // deleted resources whose users must be deleted too
+	unknown        map[resource.Ref]bool // resources that cannot be checked before the apply
+	newSecrets     map[string]bool
+	deletedSecrets map[resource.Ref]string // their names
+	waitUntil      time.Time               // see awaitOtherResources
+	spent          time.Duration
 }
 
 // plannedChange is a change together with what its request does to other resources.
@@ -358,63 +358,4 @@ func follow(doc resource.Document, changes []plannedChange) resource.Document {
 // afterPlannedRenames returns a resource of the state as it will be when its own change begins.
 func (p *previewer) afterPlannedRenames(doc resource.Document) resource.Document {
 	return follow(doc, slices.Collect(maps.Values(p.plannedSoFar())))
-}
-
-// mayReplace reports whether a renamed resource is this address's to delete. Terraform plans again during the
-// apply and rejects a different action, so the answer must not depend on what the apply has already changed.
-func (p *previewer) mayReplace(ctx context.Context, c change) bool {
-	return p.load(ctx) == nil && p.mesh.isPlanning() && p.now.belongsTo(c.before.Ref(), c.owner)
-}
-
-// mustReplaceRoute decides about a route that gets both another name and another address, and so is a
-// different application. Terraform deletes a replaced route before it changes the policies that the route
-// depends on, whereas an updated route would outlive its forbid. c.after is zero if the plan has unknowns.
-func (p *previewer) mustReplaceRoute(
-	ctx context.Context, c change, to resource.Ref, diags *diag.Diagnostics,
-) bool {
-	old := c.before.Ref()
-	if !p.mayReplace(ctx, c) {
-		return false
-	}
-
-	// Deleting first also frees the names of a list whose routes cannot adopt each other.
-	occupied := p.now.has(to) && (c.after.Spec == nil || !p.now.hasIdentical(c.after))
-	if !occupied && len(forbidsOn(p.compiled.config, old.Name)) == 0 {
-		return false
-	}
-	if _, err := p.send(ctx, deletionOf(old)); err != nil || !p.mesh.isPlanning() { // it is in use
-		return false
-	}
-
-	p.showDeletion(ctx, old, c.owner, diags)
-	return true
-}
-
-// mustReplace reports whether a rename can neither update the references to its old name nor keep that name
-// for now. Terraform then replaces the resource, which works with create_before_destroy. Without it, the
-// leader refuses the deletion, and nothing changes.
-func (p *previewer) mustReplace(ctx context.Context, c change, diags *diag.Diagnostics) bool {
-	if !p.mayReplace(ctx, c) || p.now.has(c.after.Ref()) {
-		return false
-	}
-	old := c.before.Ref()
-	_, obstacle := c.followers(p.now)
-	if obstacle == "" {
-		return false
-	}
-
-	// The old and the new version of a route may share an address, and then cannot both exist.
-	replace := false
-	if old.Kind != "Route" && !c.mayKeepOldName(p.now, new(ledger)) {
-		_, err := p.send(ctx, deletionOf(old))
-		replace = fault.Is(err, fault.Invalid)
-	}
-
-	text := obstacle + ". Rules apply to the new name only after they have been updated."
-	if replace {
-		text += " Terraform replaces the resource instead, which fails without create_before_destroy."
-	}
-	p.report.add(warning{about: old, texts: []string{text}, topic: fmt.Sprint("references ", replace),
-		summary: "The rename of " + old.String() + " does not update the references to it"}, diags)
-	return replace
 }

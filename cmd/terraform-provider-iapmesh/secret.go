@@ -89,7 +89,8 @@ func (s *secret) ModifyPlan(
 		resp.Diagnostics.Append(req.State.Get(ctx, &prior)...)
 	}
 	if req.Plan.Raw.IsNull() {
-		ownership{HandedOver: s.mesh.plan.keepsSecret(ctx, prior)}.save(ctx, resp.Private, &resp.Diagnostics)
+		kept := s.mesh.plan.noteDeletedSecret(ctx, prior)
+		ownership{HandedOver: kept}.save(ctx, resp.Private, &resp.Diagnostics)
 		return
 	}
 
@@ -130,12 +131,13 @@ func (p *previewer) noteNewSecret(name string) {
 	}
 }
 
-// keepsSecret reports whether the plan has a deleted secret at another address.
-func (p *previewer) keepsSecret(ctx context.Context, m secretModel) bool {
+// noteDeletedSecret reports whether the plan has the secret at another address.
+func (p *previewer) noteDeletedSecret(ctx context.Context, m secretModel) (kept bool) {
 	p.awaitOtherResources(ctx)
 
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	put(&p.deletedSecrets, m.ref(), m.Name.ValueString())
 	return p.kept[m.ref()]
 }
 
