@@ -264,7 +264,7 @@ func (o outcome) deleted() bool {
 }
 
 // remove deletes a resource, unless another Terraform resource has adopted it. The response is nil if that
-// has happened in this run.
+// happens in this run.
 func (m *mesh) remove(
 	ctx context.Context, ref resource.Ref, as ownership,
 ) (resp *iapmeshv1.DeleteResourceResponse, err error) {
@@ -281,6 +281,9 @@ func (m *mesh) remove(
 		resp, err = iapmeshv1.NewConfigServiceClient(m).DeleteResource(ctx, req)
 		if !resp.GetKept() && m.run.release(ref, release{owner: as.Owner}) {
 			m.nextChange(true)
+		}
+		if as.HandedOver && fault.Is(err, fault.Invalid) {
+			return nil
 		}
 		return err
 	})

@@ -293,9 +293,10 @@ func (c *configured) Delete(
 		return
 	}
 
-	for _, name := range append(without(others, []string{ref.Name}), ref.Name) {
-		c.delete(ctx, resource.Ref{Kind: c.kind, Name: name}, as, &resp.Diagnostics)
+	for _, name := range without(others, []string{ref.Name}) {
+		c.delete(ctx, resource.Ref{Kind: c.kind, Name: name}, ownership{Owner: as.Owner}, &resp.Diagnostics)
 	}
+	c.delete(ctx, ref, as, &resp.Diagnostics)
 	c.mesh.deleteLeftovers(ctx, &resp.Diagnostics)
 }
 

@@ -22,7 +22,7 @@ type ownership struct {
 	Replaced bool `json:"replaced,omitempty"`
 	// Names is set after a rename that left an old name in the mesh. It lists all names, the oldest first.
 	Names []string `json:"names,omitempty"`
-	// HandedOver is set in the plan to delete a secret that another address has. Secrets have no owners.
+	// HandedOver is set in the plan of a deletion if another address of the same plan has the resource.
 	HandedOver bool `json:"handed_over,omitempty"`
 }
 

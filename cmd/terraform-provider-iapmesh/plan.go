@@ -117,8 +117,10 @@ func (c *configured) ModifyPlan(
 ) {
 	if req.Plan.Raw.IsNull() {
 		if c.mesh.isPlanning() {
-			owner := loadOwnership(ctx, req.Private, &resp.Diagnostics).Owner
-			c.mesh.plan.showDeletion(ctx, c.refOf(ctx, req.State, &resp.Diagnostics), owner, &resp.Diagnostics)
+			ref, o := c.refOf(ctx, req.State, &resp.Diagnostics), loadOwnership(ctx, req.Private, &resp.Diagnostics)
+			c.mesh.plan.showDeletion(ctx, ref, o.Owner, &resp.Diagnostics)
+			o.HandedOver = c.mesh.plan.handsOver(ctx, ref)
+			o.save(ctx, resp.Private, &resp.Diagnostics)
 		}
 		return
 	}
@@ -135,7 +137,7 @@ func (c *configured) ModifyPlan(
 
 	if req.State.Raw.IsNull() {
 		o := loadOwnership(ctx, req.Private, &resp.Diagnostics)
-		o.Replaced = true
+		o.Replaced, o.HandedOver = true, false
 		o.save(ctx, resp.Private, &resp.Diagnostics)
 	}
 	if c.mesh.isPlanning() && !resp.Diagnostics.HasError() {

@@ -24,7 +24,7 @@ const (
 	leaderTimeout = 10 * time.Second
 	// dryRunBudget limits the time of all dry runs of one plan, added up.
 	dryRunBudget = 5 * time.Minute
-	// otherResources is how long a plan waits, once, for resources that may make a warning unnecessary.
+	// otherResources is how long a plan waits for resources that may make a warning unnecessary.
 	otherResources = time.Second
 
 	uncheckedSummary = "The plan has changes that the leader has not checked"
@@ -53,6 +53,7 @@ type previewer struct {
 	unknown        map[resource.Ref]bool // resources that cannot be checked before the apply
 	newSecrets     map[string]bool
 	deletedSecrets map[resource.Ref]string // their names
+	awaitedKinds   map[string]bool         // see handsOver
 	waitUntil      time.Time               // see awaitOtherResources
 	spent          time.Duration
 }

@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"slices"
+	"time"
 
 	"github.com/hashicorp/terraform-plugin-framework/diag"
 
@@ -44,6 +45,26 @@ func (p *previewer) showDeletion(
 		}
 		p.mesh.warnOfDeletion(ref, append(wider, useMoved), diags)
 	}
+}
+
+// handsOver reports whether a deleted resource is in use, and another address of the plan adopts it. The
+// deletion must then not fail, because Terraform may start the adoption only after it.
+func (p *previewer) handsOver(ctx context.Context, ref resource.Ref) bool {
+	if p.load(ctx) != nil || !p.now.isReferenced(ref) {
+		return false
+	}
+
+	// Each kind is planned after the kinds that it needs, so it gets its own wait, unless the plan only deletes.
+	p.mu.Lock()
+	if !p.awaitedKinds[ref.Kind] && len(p.kept)+len(p.planned) > 0 {
+		put(&p.awaitedKinds, ref.Kind, true)
+		p.waitUntil = time.Time{}
+	}
+	p.mu.Unlock()
+	p.awaitOtherResources(ctx)
+
+	c, planned := p.plannedSoFar()[ref]
+	return planned && c.takesName() && p.now.hasIdentical(c.after)
 }
 
 // routeDeletionWithUsers finds where the requests of a route go once its policies and the route are deleted.

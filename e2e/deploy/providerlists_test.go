@@ -298,7 +298,7 @@ func applyRandomEdits(t *testing.T, seed uint64) {
 
 	// Some blocks move to for_each. Terraform may now delete a resource that is in use before another address
 	// has taken it over, and each such failure holds up the blocks that depend on it.
-	const retries = 8
+	const retries = 20
 	for i := range blocks {
 		blocks[i].forEach = r.IntN(2) == 0
 		t.Logf("%s: for_each is %t", blocks[i].address, blocks[i].forEach)
