@@ -56,16 +56,15 @@ func newTerraform(t *testing.T, env []string) *terraform {
 	rc := filepath.Join(t.TempDir(), "terraformrc")
 	harness.WriteFile(t, rc, fmt.Sprintf("provider_installation {\n  filesystem_mirror { path = %q }\n}\n", mirror))
 	return &terraform{t: t, dir: t.TempDir(), program: program, env: append(slices.Clone(env),
-		"TF_CLI_CONFIG_FILE="+rc, "TF_IN_AUTOMATION=1", "CHECKPOINT_DISABLE=1")}
+		"TF_CLI_CONFIG_FILE="+rc, "TF_IN_AUTOMATION=1", "CHECKPOINT_DISABLE=1",
+		"TF_DISABLE_PLUGIN_TLS=1", "GOGC=400")} // these two save CPU time at each start of the provider
 }
 
-// withFastStartup is for tests that run many commands, and needs no init. Otherwise, most of a small command's
-// CPU time goes into hashing the provider and into the TLS handshakes on its Unix socket.
+// withFastStartup is for tests that run many commands, and needs no init. Otherwise, much of a small command's
+// CPU time goes into hashing the provider.
 func (tf *terraform) withFastStartup() *terraform {
 	programs := must.Get(filepath.Glob(filepath.Join(must.Get(providerMirror()), "*/*/*/*/*/terraform-provider-*")))
-	fast := tf.released(programs[0])
-	fast.env = append(fast.env, "TF_DISABLE_PLUGIN_TLS=1", "GOGC=400")
-	return fast
+	return tf.released(programs[0])
 }
 
 func (tf *terraform) try(args ...string) (string, error) {
@@ -149,6 +148,10 @@ func TestTerraformProvider(t *testing.T) {
 	harness.WriteFile(t, filepath.Join(tf.dir, "provider.tf"), string(text))
 	tf.addExamples("resource.tf")
 	tf.run("init")
+
+	withTLS := *tf // as users run it
+	withTLS.env = append(slices.Clone(tf.env), "TF_DISABLE_PLUGIN_TLS=")
+	withTLS.run("validate", "Success")
 
 	// The development mesh has Settings already.
 	tf.refuses("apply -auto-approve -target=iapmesh_settings.mesh", "Settings/mesh already exists",
