@@ -24,6 +24,9 @@ func TestPagesHaveNoDiaryAndNoFigures(t *testing.T) {
 				t.Errorf("%s: %q: say what is true today, and leave the history to the commit", name, phrase)
 			}
 		}
+		if name == "README.md" { // see TestREADMEFiguresMatchPerformancePage
+			continue
+		}
 		for _, unit := range figures {
 			if strings.Contains(text, unit) && name != "docs/performance.md" {
 				t.Errorf("%s: %q: put a measured figure in docs/performance.md, and link to it", name, unit)

@@ -467,7 +467,7 @@ var mayImport = map[string][]string{
 	// Layer: tests.
 	"cluster/storetest": {"cluster/store", fault},
 	"docs":              {"node/resource"},
-	"docs/examples/go":  {"client"},
+	"docs/examples/go":  {"client", proto},
 	// End-to-end tests drive the binary, as a user does. They parse only the examples of released manuals, and a
 	// benchmark seeds sign-ins into the store of a stopped node.
 	"e2e":        {"e2e/internal/harness"},
