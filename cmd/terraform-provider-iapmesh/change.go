@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"crypto/rand"
 	"errors"
 	"slices"
 
@@ -168,7 +167,7 @@ type outcome struct {
 func (m *mesh) write(ctx context.Context, c change) (out outcome, err error) {
 	out.owner = c.owner
 	if c.takesName() {
-		out.owner = cmp.Or(c.owner, rand.Text())
+		out.owner = cmp.Or(c.owner, m.run.newOwner())
 	}
 
 	err = m.change(ctx, func() error { return m.attempt(ctx, c, &out) })

@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"crypto/rand"
 	"encoding/json"
 	"sync"
 
@@ -68,12 +69,31 @@ type ledger struct {
 	all sync.RWMutex // see lock
 
 	mu       sync.Mutex
+	id       string // see newOwner
 	locks    map[resource.Ref]*sync.Mutex
 	claimed  map[resource.Ref]bool
 	written  map[resource.Ref]bool // the resources that are as the configuration says
 	released map[resource.Ref]release
 	vacated  map[resource.Ref]vacancy
 	original map[[32]byte][32]byte // the hash of a resource that has followed renames → its hash before them
+}
+
+const runIDLength = 8
+
+// newOwner returns a random owner ID that begins with the ID of this run.
+func (l *ledger) newOwner() string {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	if l.id == "" {
+		l.id = rand.Text()[:runIDLength]
+	}
+	return l.id + rand.Text()[runIDLength:]
+}
+
+// fromSameRun reports whether one apply created both owners, and so put them into the same Terraform state.
+func fromSameRun(a, b string) bool {
+	return min(len(a), len(b)) > runIDLength && a[:runIDLength] == b[:runIDLength]
 }
 
 // lock keeps this run's other changes away from a resource, or from all resources for the zero Ref.

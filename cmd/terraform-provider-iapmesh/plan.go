@@ -151,8 +151,13 @@ func (c *configured) preview(
 ) {
 	p, diags := &c.mesh.plan, &resp.Diagnostics
 	ref := c.refOf(ctx, tfsdk.State(resp.Plan), diags)
-	if !req.State.Raw.IsNull() && c.refOf(ctx, req.State, diags) == ref {
-		p.note(&p.kept, ref, diags)
+	p.noteRemaining(ref, diags)
+	if !req.State.Raw.IsNull() {
+		old := c.refOf(ctx, req.State, diags)
+		p.noteRemaining(old, diags)
+		if old == ref {
+			p.note(&p.kept, ref, diags)
+		}
 	}
 
 	if resp.Plan.Raw.Equal(req.State.Raw) {

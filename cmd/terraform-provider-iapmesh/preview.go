@@ -51,6 +51,8 @@ type previewer struct {
 	deleted        map[resource.Ref]bool
 	inUse          map[resource.Ref]bool // deleted resources whose users must be deleted too
 	unknown        map[resource.Ref]bool // resources that cannot be checked before the apply
+	remaining      map[resource.Ref]bool // the old and new names of the resources that the plan does not delete
+	postponed      []postponedWarning
 	newSecrets     map[string]bool
 	deletedSecrets map[resource.Ref]string // their names
 	awaitedKinds   map[string]bool         // see handsOver

@@ -39,11 +39,69 @@ func (p *previewer) showDeletion(
 		}
 	}
 
-	if wider := p.show(ref, f, diags); len(wider) > 0 {
-		if ref.Kind == "Policy" {
-			wider = append(wider, "This does not affect routes that the same apply deletes first.")
+	wider := p.show(ref, f, diags)
+	if len(wider) == 0 {
+		return
+	}
+
+	if ref.Kind == "Policy" {
+		wider = append(wider, "This does not affect routes that the same apply deletes first.")
+		if p.postpone(ref, wider) {
+			return
 		}
-		p.mesh.warnOfDeletion(ref, append(wider, useMoved), diags)
+	}
+	p.mesh.warnOfDeletion(ref, append(wider, useMoved), diags)
+}
+
+// postponedWarning is about a deleted policy, and is true only if one of its routes remains.
+type postponedWarning struct {
+	policy resource.Ref
+	routes []resource.Ref
+	texts  []string
+}
+
+// postpone holds back the warning about a zone's deleted policy, and reports whether it did. Routes that
+// depend on the policy are planned after it, and may be deleted too. The warning is held back only if all of
+// them are in the policy's Terraform state, because this plan never hears of other routes.
+func (p *previewer) postpone(policy resource.Ref, texts []string) bool {
+	config := p.compiled.config
+	if config == nil {
+		return false
+	}
+	doc, _ := p.now.document(policy)
+
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	var routes []resource.Ref
+	for _, route := range p.now.docs {
+		ref := route.Ref()
+		if ref.Kind != "Route" || !slices.Contains(forbidsOn(config, ref.Name), policy.Name) {
+			continue
+		}
+
+		sameState := fromSameRun(p.now.owners[policy.String()], p.now.owners[ref.String()])
+		if !sameState || p.remaining[ref] || !coversZoneOf(doc, route) || refersTo(doc, ref) {
+			return false
+		}
+		routes = append(routes, ref)
+	}
+
+	p.postponed = append(p.postponed, postponedWarning{policy, routes, texts})
+	return len(routes) > 0
+}
+
+// noteRemaining records that the plan does not delete a resource, and shows the warnings that waited for it.
+func (p *previewer) noteRemaining(ref resource.Ref, diags *diag.Diagnostics) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	put(&p.remaining, ref, true)
+
+	for i, w := range p.postponed {
+		if slices.Contains(w.routes, ref) {
+			p.mesh.warnOfDeletion(w.policy, append(w.texts, useMoved), diags)
+			p.postponed[i].routes = nil
+		}
 	}
 }
 

@@ -110,3 +110,34 @@ func TestTerraformIsQuietAboutACorrectPlan(t *testing.T) {
 	tf.write(correct...)
 	tf.saysNothingOf("destroy -auto-approve", "Warning")
 }
+
+// With for_each, Terraform plans the deletion of a policy before it plans the routes that depend on it.
+func TestTerraformWarnsOfDeletedForbidOnlyIfRouteRemains(t *testing.T) {
+	t.Parallel()
+	m := newListMesh(t, harness.Binary(t))
+	tf := m.tf
+	tf.run("init")
+
+	write := func(policies, routes string) {
+		tf.write(
+			block("zone", "app", `for_each = toset(["a", "b"])`, `name = each.key`),
+			block("policy", "app", "for_each = toset("+policies+")", `name = each.key`,
+				`cedar = "@id(\"${each.key}\") forbid (principal, action, resource in `+
+					`Zone::\"${iapmesh_zone.app[each.key].name}\") when { context.http.under.contains(\"/admin\") };"`),
+			block("route", "app", "for_each = toset("+routes+")", `name = each.key`, `zone = each.key`,
+				`hosts = ["${each.key}.example.com"]`, `answer = { status = 200 }`, `allow = [{ anyone = true }]`,
+				`depends_on = [iapmesh_policy.app]`))
+	}
+	write(`["a", "b"]`, `["a", "b"]`)
+	tf.run("apply -auto-approve")
+
+	write(`["b"]`, `["a", "b"]`)
+	tf.run("plan", "Access may be wider without Policy/a")
+
+	write(`["b"]`, `["b"]`)
+	tf.saysNothingOf("plan", "Warning")
+
+	m.Run("apply", "-f", m.Write("route.yaml", `{kind: Route, name: unmanaged, zone: a, hosts: [u.example.com],
+  answer: {status: 200}, allow: [{anyone: true}]}`))
+	tf.run("plan", "Access may be wider without Policy/a")
+}
