@@ -192,9 +192,33 @@ func (c *configured) preview(
 	switch {
 	case len(unknown) > 0:
 		p.showUnknown(ref, strings.Join(unknown, ", "), diags)
-	case ch.before.Hash != ch.after.Hash:
-		p.showChange(ctx, ch, diags)
+	case ch.before.Hash == ch.after.Hash, p.showChange(ctx, ch, diags):
+		return
 	}
+
+	// The most important warning must not depend on a dry run.
+	if c.allowsAnyone(resp.Plan.Raw) && !c.allowsAnyone(req.State.Raw) {
+		warnOfPublic([]string{ref.String()}, []string{"The route gains an allow rule with anyone = true, which " +
+			"requires no sign-in. The leader has not checked whether other rules restrict it."}, diags)
+	}
+}
+
+// allowsAnyone reports whether a plan or a state is known to have an allow rule with anyone = true.
+func (c *configured) allowsAnyone(raw tftypes.Value) bool {
+	if c.kind != "Route" || raw.IsNull() {
+		return false
+	}
+
+	route, _ := c.typed(raw) // ValidateConfig has refused its problems
+	var rules []tftypes.Value
+	if attributes(route)["allow"].As(&rules) != nil {
+		return false
+	}
+
+	return slices.ContainsFunc(rules, func(rule tftypes.Value) bool {
+		var anyone bool
+		return attributes(rule)["anyone"].As(&anyone) == nil && anyone
+	})
 }
 
 // movesAway reports whether the plan of a route keeps none of its addresses, as far as they are known.

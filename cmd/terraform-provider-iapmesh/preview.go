@@ -144,17 +144,17 @@ func (p *previewer) showUnknown(ref resource.Ref, attributes string, diags *diag
 			"known only during the apply: " + attributes + "."}}, diags)
 }
 
-// showChange previews a creation, an update or a rename.
-func (p *previewer) showChange(ctx context.Context, c change, diags *diag.Diagnostics) {
+// showChange previews a creation, an update or a rename. It reports whether the effect on access is known.
+func (p *previewer) showChange(ctx context.Context, c change, diags *diag.Diagnostics) (checked bool) {
 	ref := c.after.Ref()
 	if !p.ready(ctx, ref, diags) {
-		return
+		return false
 	}
 
 	req, followers := c.request(p.now, new(ledger), "")
 	own := plannedChange{c, req.Delete, followers}
 	if !p.remember(own) { // Terraform plans a replacement twice, and drops the second plan's warnings
-		return
+		return true
 	}
 
 	if c.renames() {
@@ -162,7 +162,7 @@ func (p *previewer) showChange(ctx context.Context, c change, diags *diag.Diagno
 	} else if c.creates() && p.now.has(ref) {
 		p.showExisting(ctx, c, diags)
 		if p.now.hasIdentical(c.after) {
-			return
+			return true
 		}
 	}
 
@@ -172,7 +172,7 @@ func (p *previewer) showChange(ctx context.Context, c change, diags *diag.Diagno
 	}
 	if other, ok := p.unknownDependency(c.after); ok && f.refusal != nil {
 		p.showUnknown(ref, "attributes of "+other.String(), diags)
-		return
+		return false
 	}
 
 	w := warning{about: ref, summary: "Access may be wider after changing " + ref.String(),
@@ -181,6 +181,7 @@ func (p *previewer) showChange(ctx context.Context, c change, diags *diag.Diagno
 		w.topic = f.gainers
 	}
 	p.report.add(w, diags)
+	return f.failure == nil && f.refusal == nil
 }
 
 // check makes the dry run of a change. Like mesh.commit, it keeps an old name that is still in use.

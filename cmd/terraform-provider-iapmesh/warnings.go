@@ -65,7 +65,7 @@ func (r *reporter) add(w warning, diags *diag.Diagnostics) {
 		diags.AddWarning(w.summary, detail)
 		return
 	}
-	diags.AddWarning(strings.Replace(w.summary, w.about.String(), "others like "+first.String(), 1),
+	diags.AddWarning(strings.Replace(w.summary, w.about.String(), "resources similar to "+first.String(), 1),
 		w.summary+":\n\n"+detail)
 }
 

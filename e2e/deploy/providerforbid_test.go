@@ -141,3 +141,21 @@ func TestTerraformWarnsOfDeletedForbidOnlyIfRouteRemains(t *testing.T) {
   answer: {status: 200}, allow: [{anyone: true}]}`))
 	tf.run("plan", "Access may be wider without Policy/a")
 }
+
+func TestTerraformWarnsOfPublicRouteWithoutDryRun(t *testing.T) {
+	t.Parallel()
+	tf := newTerraform(t, harness.NewCommandLine(t, t.TempDir(), t.TempDir()).Env) // has no mesh
+
+	route := func(name, host, allow string) string {
+		return block("route", name, `name = "`+name+`"`, "hosts = ["+host+"]", `answer = { status = 200 }`,
+			"allow = "+allow)
+	}
+	tf.write(`resource "terraform_data" "later" { input = { methods = ["read"] } }`,
+		route("known", `"a.example.com"`, `[{ anyone = true }]`),
+		route("later", `terraform_data.later.id`, `[{ services = ["ci"] }, { anyone = true }]`),
+		route("private", `"c.example.com"`, `[{ services = ["ci"] }, terraform_data.later.output]`))
+	tf.run("init")
+
+	tf.run("plan", "Warning: Route/known becomes public", "Warning: Route/later becomes public")
+	tf.saysNothingOf("plan", "Route/private becomes public")
+}
