@@ -88,9 +88,9 @@ func (c *Caller) Probe(ctx context.Context, site string) (net.Conn, error) {
 func (c *Caller) dial(ctx context.Context, to call) (net.Conn, error) {
 	own := c.Pool.of(to.site)
 	to.arrival = own.arrival()
-	tried := own.connected()
+	tried := own.connected(0) // without patience, because waiting here would delay the fallback to relays
 	if tried {
-		conn, err := own.take(ctx, to.take)
+		conn, err := own.take(ctx, 0, to.take)
 		if err == nil || errors.Is(err, errRefused) || ctx.Err() != nil {
 			return conn, err
 		}
@@ -102,7 +102,7 @@ func (c *Caller) dial(ctx context.Context, to call) (net.Conn, error) {
 	// A site that has just started, or has not noticed yet that this node has, is about to connect.
 	if !tried && slices.Contains(plan.Wanted(func(string) bool { return false }), c.Self) {
 		ways = append(ways, func(ctx context.Context) outcome {
-			conn, err := own.take(ctx, to.take)
+			conn, err := own.take(ctx, 0, to.take)
 			return outcome{conn: conn, err: err}
 		})
 	}

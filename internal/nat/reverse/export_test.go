@@ -53,10 +53,10 @@ func (h *Hub) Entries() int {
 // DialProxy takes a connection for peer.ProtoProxy from the proxy with this id. It waits for one until ctx
 // ends, unless that proxy is known to be gone. Errors are Unavailable.
 func (p *Pool) DialProxy(ctx context.Context, node string) (net.Conn, error) {
-	return p.of(node).take(ctx, takeProxy)
+	return p.of(node).take(ctx, 0, takeProxy)
 }
 
 // DialMesh is DialProxy for peer.ProtoMesh.
 func (p *Pool) DialMesh(ctx context.Context, node string) (net.Conn, error) {
-	return p.of(node).take(ctx, takeMesh)
+	return p.of(node).take(ctx, 0, takeMesh)
 }

@@ -47,12 +47,13 @@ type spares struct {
 }
 
 // connected reports whether there is a connection, or the proxy is about to replace its last one.
-func (s *spares) connected() bool {
+// Here and below, patience extends replaceWait.
+func (s *spares) connected(patience time.Duration) bool {
 	if s.held.Load() > 0 {
 		return true
 	}
 	heard := s.heardAt.Load()
-	return heard != nil && !s.gone() && time.Since(*heard) < pingEvery+s.answerWait+replaceWait
+	return heard != nil && !s.gone(patience) && time.Since(*heard) < pingEvery+s.answerWait+replaceWait
 }
 
 // arrival returns a context that ends when the next connection comes.
@@ -176,16 +177,18 @@ func (s *spares) ask(ctx context.Context, c net.Conn, question []byte) error {
 func (s *spares) lost() { s.lostAt.CompareAndSwap(nil, new(time.Now())) }
 
 // gone reports whether it is of no use to wait for a connection.
-func (s *spares) gone() bool {
+func (s *spares) gone(patience time.Duration) bool {
 	at := s.lostAt.Load()
-	return at != nil && s.held.Load() == 0 && time.Since(*at) >= replaceWait
+	return at != nil && s.held.Load() == 0 && time.Since(*at) >= replaceWait+patience
 }
 
 var errNoSpare = fault.New(fault.Unavailable, "it dials out, and has no connection to this node")
 
 // take sends more after the question.
-func (s *spares) take(ctx context.Context, what byte, more ...byte) (net.Conn, error) {
-	for ctx.Err() == nil && !s.gone() {
+func (s *spares) take(
+	ctx context.Context, patience time.Duration, what byte, more ...byte,
+) (net.Conn, error) {
+	for ctx.Err() == nil && !s.gone(patience) {
 		c := s.next(ctx)
 		if c == nil {
 			continue

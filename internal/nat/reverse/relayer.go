@@ -113,7 +113,9 @@ func (r *Relayer) idle() bool {
 func (r *Relayer) serve(ctx context.Context, c net.Conn, pass byte) {
 	defer abort(c)
 	defer context.AfterFunc(ctx, func() { abort(c) })()
-	_ = c.SetDeadline(time.Now().Add(answerWait + dialWait)) // if it is closed, the read says so
+
+	patience := r.pool.Patience
+	_ = c.SetDeadline(time.Now().Add(answerWait + dialWait + patience)) // if it is closed, the read says so
 	what, site, err := readRequest(c)
 	if err != nil {
 		return
@@ -127,9 +129,9 @@ func (r *Relayer) serve(ctx context.Context, c net.Conn, pass byte) {
 		_, _ = c.Write([]byte{yes}) // nothing follows
 		return
 	}
-	taking, cancel := context.WithTimeout(ctx, dialWait)
+	taking, cancel := context.WithTimeout(ctx, dialWait+patience)
 	from, _ := netip.ParseAddrPort(c.RemoteAddr().String()) // without one, no --cidr admits the caller
-	spare, err := r.pool.of(site).take(taking, pass, appendAddress(nil, from)...)
+	spare, err := r.pool.of(site).take(taking, patience, pass, appendAddress(nil, from)...)
 	cancel()
 	switch {
 	case errors.Is(err, errRefused):
@@ -168,7 +170,7 @@ func (r *Relayer) enter(site string) refusal {
 	if !r.admits(site) { // first: the pool makes an entry for each id
 		return denied
 	}
-	if !r.pool.of(site).connected() {
+	if !r.pool.of(site).connected(r.pool.Patience) {
 		return notConnected
 	}
 	r.mu.Lock()
