@@ -131,7 +131,12 @@ func (r *Request) RoleHint(role keyring.AdminRole, what string) string {
 // ReadForm parses a size-limited form. Route.Post is called with the form already parsed.
 func (r *Request) ReadForm() error {
 	r.Body = http.MaxBytesReader(r.Writer, r.Body, maxForm)
-	err := r.ParseMultipartForm(maxForm)
+
+	// ParseMultipartForm alone would drop the error of a URL-encoded form.
+	err := r.ParseForm()
+	if err == nil {
+		err = r.ParseMultipartForm(maxForm)
+	}
 	if _, tooLarge := errors.AsType[*http.MaxBytesError](err); tooLarge {
 		return ErrFileTooLarge
 	}
