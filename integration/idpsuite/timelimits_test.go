@@ -125,7 +125,8 @@ func disable(c *company, found results) {
 		for _, u := range users {
 			switch {
 			case out[u] == 0 && !u.fetches("any"):
-				if out[u] = c.elapsed; u.opens("any") {
+				out[u] = c.elapsed
+				if u.opens("any") {
 					c.t.Errorf("%s: the browser is still let in", u)
 				}
 				found.note(u, disabledUser, c.lasted())

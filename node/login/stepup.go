@@ -134,13 +134,14 @@ func checkStepUp(a attempt, found idpclient.Proof, who identity.Identity, now ti
 	way, at := a.Request.stepUp(), found.AuthTime
 	has := func(class string) bool { return slices.Contains(who.ACR, class) }
 	switch {
+	case way.Fresh && at.IsZero():
+		return &shortfall{"did not report when you authenticated (auth_time), which this application requires. " +
+			"Give an administrator the request ID on this page.",
+			fault.New(fault.Denied, "step-up: asked for a new authentication; its auth_time is none")}
 	case way.Fresh && (at.Before(time.Unix(a.Began, 0).Add(-keyring.Skew)) || at.After(now.Add(keyring.Skew))):
-		said := "none"
-		if !at.IsZero() {
-			said = at.UTC().Format(time.RFC3339)
-		}
 		return &shortfall{"did not confirm that you have just signed in. Sign out there, then try again.",
-			fault.New(fault.Denied, "step-up: asked for a new authentication; its auth_time is %s", said)}
+			fault.New(fault.Denied, "step-up: asked for a new authentication; its auth_time is %s",
+				at.UTC().Format(time.RFC3339))}
 	case way.MFA && !who.HasMFA() && len(who.ACR) > 0:
 		return noFactor(fault.New(fault.Denied, "its amr is %.200q, and its acr %.200q is not in mfa_acr",
 			who.AMR, who.ACR))
