@@ -43,6 +43,7 @@ type Limiter struct {
 
 	total       atomic.Int64 // the cost of all waiting requests
 	streamFiles atomic.Int64 // the cost of the sockets of all open streams
+	windows     atomic.Int64 // the bytes reserved for optional windows
 	live        atomic.Int64
 	nextMeasure atomic.Int64 // as a duration since created
 }
@@ -110,12 +111,13 @@ func (l *Limiter) hasRoomForStream(streams int64) bool {
 	return l.total.Load()+l.streamFiles.Load() < files && l.liveMemory() < memory
 }
 
+// liveMemory is what the process uses apart from optional windows, which are assumed to be full.
 func (l *Limiter) liveMemory() int64 {
 	now, due := int64(time.Since(l.created)), l.nextMeasure.Load()
 	if now >= due && l.nextMeasure.CompareAndSwap(due, now+int64(measureEvery)) {
 		l.live.Store(l.cfg.LiveMemory())
 	}
-	return l.live.Load()
+	return l.live.Load() - l.windows.Load()
 }
 
 // StartStream ends the wait of a request whose response stays open. Call Release when the stream has ended.
