@@ -13,6 +13,7 @@ import (
 	"math/rand/v2"
 	"net/netip"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -100,62 +101,84 @@ func (n *Network) Run(ctx context.Context) error {
 	return nil
 }
 
-// packet is one that is on its way.
-type packet struct {
-	due  time.Time
-	data []byte
-}
-
-// forward carries what a host sends. Each way has a queue of its own, so that packets keep their order.
+// forward carries what a host sends. Each destination has its own queue, so that packets keep their order.
 func (n *Network) forward(ctx context.Context, g *errgroup.Group, from *Host) error {
-	ways := map[*Host]chan packet{}
-	buf := make([]byte, 65536)
+	queues := map[*Host]*delayQueue{}
+	buf := make(frame, maxFrame)
 	for {
 		size, err := from.device.Read(buf)
 		if err != nil {
 			return err
 		}
-		const header, destination = 20, 16 // of IPv4
-		if size < header || buf[0]>>4 != 4 {
+		to := n.at(buf[:size].destination())
+		if to == nil {
 			continue
 		}
-		to := n.at(netip.AddrFrom4([4]byte(buf[destination:header])))
-		if to == nil || n.loses(from, to) {
-			continue
-		}
+
 		var delay time.Duration
 		if n.Delay != nil {
 			delay = n.Delay(from.region, to.region)
 		}
-		if delay == 0 {
-			_, _ = to.device.Write(buf[:size]) // a host whose queue is full loses packets, as any does
-			continue
+		if delay > 0 && queues[to] == nil {
+			q := &delayQueue{frames: make(chan delayed, queueLength)}
+			queues[to] = q
+			g.Go(func() error { return q.deliver(ctx, to) })
 		}
-		way := ways[to]
-		if way == nil {
-			way = make(chan packet, 8192)
-			ways[to] = way
-			g.Go(func() error { return deliver(ctx, to, way) })
-		}
-		select {
-		case way <- packet{time.Now().Add(delay), slices.Clone(buf[:size])}:
-		default:
+
+		for _, f := range buf[:size].survivors(func() bool { return n.loses(from, to) }) {
+			if delay == 0 {
+				_, _ = to.device.Write(f) // a host whose queue is full loses packets, as any does
+			} else {
+				queues[to].add(ctx, f, delay)
+			}
 		}
 	}
 }
 
-func deliver(ctx context.Context, to *Host, way <-chan packet) error {
+const queueLength = 1 << 15
+
+// delayQueue holds the frames that are in flight from one host to another.
+type delayQueue struct {
+	frames  chan delayed
+	buffers sync.Pool // of *frame
+}
+
+type delayed struct {
+	due  time.Time
+	data *frame
+}
+
+// add queues a copy of f. It blocks while the queue is full, so any overflow shows in the sending device's
+// drop counter.
+func (q *delayQueue) add(ctx context.Context, f frame, delay time.Duration) {
+	data, ok := q.buffers.Get().(*frame)
+	if !ok {
+		data = new(frame)
+	}
+	*data = append((*data)[:0], f...)
+
+	select {
+	case q.frames <- delayed{time.Now().Add(delay), data}:
+	case <-ctx.Done():
+	}
+}
+
+func (q *delayQueue) deliver(ctx context.Context, to *Host) error {
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
-		case p := <-way:
-			select {
-			case <-ctx.Done():
-				return nil
-			case <-time.After(time.Until(p.due)):
-				_, _ = to.device.Write(p.data)
+		case f := <-q.frames:
+			if wait := time.Until(f.due); wait > 0 {
+				select {
+				case <-ctx.Done():
+					return nil
+				case <-time.After(wait):
+				}
 			}
+
+			_, _ = to.device.Write(*f.data)
+			q.buffers.Put(f.data)
 		}
 	}
 }
