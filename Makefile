@@ -337,6 +337,14 @@ bench-peers: build ## compare a node with other proxies: CPU time, latency, memo
 		IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_OLD=$(abspath $(OLD)) PATH="$$PATH:/usr/sbin" \
 		go test -count=1 -v -timeout=2h -run '^TestPeers$$' $(ARGS) ./e2e/bench
 
+RTT ?= 150ms
+
+.PHONY: bench-distance
+bench-distance: $(if $(BINARY),,build) ## latency and throughput between regions RTT (150ms) apart; needs root, nginx and nftables. ROWS and PATHS (regexps) measure less; BINARY=file replaces the nodes, OLD=file only those in OLD_AT (far)
+	IAPMESH_RTT=$(RTT) IAPMESH_ROWS='$(value ROWS)' IAPMESH_PATHS='$(value PATHS)' IAPMESH_OLD=$(abspath $(OLD)) IAPMESH_OLD_AT=$(OLD_AT) \
+		IAPMESH_BIN=$(abspath $(or $(BINARY),bin/iapmesh)) PATH="$$PATH:/usr/sbin" \
+		go test -count=1 -v -timeout=1h -run '^TestDistance$$' $(ARGS) ./e2e/bench
+
 MEMBERS ?= 3200
 
 .PHONY: bench-gossip

@@ -63,6 +63,8 @@ type MixedNode struct {
 	Out     *Output       // of all its processes
 	ended   chan struct{} // closed when the process has ended
 	Drained atomic.Bool   // an operator has taken it out of the load balancer
+
+	Launch func(*exec.Cmd) error // if not nil, starts the process in another network namespace
 }
 
 // StartMixedMesh has a program create the mesh, and run all nodes.
@@ -310,7 +312,11 @@ func (n *MixedNode) Start(program string) {
 	cmd, ended := exec.Command(program, "run", "--config", n.Config), make(chan struct{})
 	cmd.Env, cmd.Dir, cmd.Stdout, cmd.Stderr = n.Mesh.Env, n.Mesh.Dir, n.Out, n.Out
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL} // no node outlives a test that is killed
-	if err := cmd.Start(); err != nil {
+	start := (*exec.Cmd).Start
+	if n.Launch != nil {
+		start = n.Launch
+	}
+	if err := start(cmd); err != nil {
 		n.Mesh.T.Fatal(err)
 	}
 	n.Program, n.Cmd, n.ended = program, cmd, ended
