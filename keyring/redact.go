@@ -1,8 +1,9 @@
 package keyring
 
 import (
-	"regexp"
 	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
 const redactedMark = "[redacted]"
@@ -10,9 +11,9 @@ const redactedMark = "[redacted]"
 // Sixteen characters of the body in a row give something away: fewer leave more of the seed unknown than
 // anybody can try, and the names of files and keys are shorter (iapk_us-east.key).
 var (
-	secretWord = regexp.MustCompile(secretPrefix + "[^\\s\"'`,;/]*")
-	secretRun  = regexp.MustCompile(`[0-9A-Za-z]{16,}`)
-	tornWord   = regexp.MustCompile(`^iapk_([a-z2-7]{0,16}|[a-z2-7]{16}_[0-9A-Za-z]*)[^0-9A-Za-z]*$`)
+	secretWord = lazy.MustCompile(secretPrefix + "[^\\s\"'`,;/]*")
+	secretRun  = lazy.MustCompile(`[0-9A-Za-z]{16,}`)
+	tornWord   = lazy.MustCompile(`^iapk_([a-z2-7]{0,16}|[a-z2-7]{16}_[0-9A-Za-z]*)[^0-9A-Za-z]*$`)
 )
 
 // Redact hides every provisioning key in a text, for what people and logs are shown: also one that is cut

@@ -2,7 +2,6 @@ package policy
 
 import (
 	"errors"
-	"regexp"
 	"slices"
 	"strings"
 
@@ -11,6 +10,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
@@ -112,9 +112,9 @@ func hasWildcard(p types.Pattern) bool {
 // schemaWord finds the words of the schema; backticked, those that the validator complains about; forAction,
 // where.
 var (
-	schemaWord = regexp.MustCompile(`[A-Za-z]+`)
-	backticked = regexp.MustCompile("`([^`]+)`")
-	forAction  = regexp.MustCompile(` for Action::"(\w+)"`)
+	schemaWord = lazy.MustCompile(`[A-Za-z]+`)
+	backticked = lazy.MustCompile("`([^`]+)`")
+	forAction  = lazy.MustCompile(` for Action::"(\w+)"`)
 )
 
 // explain merges what the validator says once per action, sorts it, and adds suggestions.
@@ -141,7 +141,7 @@ func (l *linter) explain(problems []error) []error {
 
 // hint suggests a word of the schema for the first that the message names and the schema does not have.
 func (l *linter) hint(message string) string {
-	for _, m := range backticked.FindAllStringSubmatch(message, -1) {
+	for _, m := range backticked.Compiled().FindAllStringSubmatch(message, -1) {
 		for _, word := range schemaWord.FindAllString(m[1], -1) {
 			if slices.Contains(l.words, word) {
 				continue

@@ -4,13 +4,14 @@ import (
 	"cmp"
 	"crypto/sha256"
 	"fmt"
-	"regexp"
 	"slices"
 	"strings"
 	"time"
 
 	publicast "github.com/cedar-policy/cedar-go/ast"
 	"github.com/cedar-policy/cedar-go/x/exp/ast"
+
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
 // Limits of a suggested Policy and its explanation.
@@ -228,4 +229,4 @@ func policyLine(p *ast.Policy) string {
 }
 
 // milliseconds matches a duration of whole seconds, as the short form writes it. Never written.
-var milliseconds = regexp.MustCompile(`duration\("\d{1,9}000ms"\)`)
+var milliseconds = lazy.MustCompile(`duration\("\d{1,9}000ms"\)`)

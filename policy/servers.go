@@ -1,7 +1,6 @@
 package policy
 
 import (
-	"regexp"
 	"slices"
 	"strings"
 
@@ -9,12 +8,13 @@ import (
 	"github.com/cedar-policy/cedar-go/x/exp/ast"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
 // The server of a request to a fleet is the first label of its host. So a rule for servers is a rule for
 // hosts, and Cedar needs no attribute for it.
 
-var serverName = regexp.MustCompile(`^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$`)
+var serverName = lazy.MustCompile(`^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$`)
 
 // IsServerName reports whether a name is one label of DNS, in lower case.
 func IsServerName(name string) bool { return serverName.MatchString(name) }

@@ -2,11 +2,12 @@ package policy
 
 import (
 	"path"
-	"regexp"
 	"strings"
 	"unicode"
 
 	"golang.org/x/text/unicode/norm"
+
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
 // Many applications take several spellings of a path for the same page: /admin, /Admin, /admin/, /admin.json.
@@ -44,7 +45,7 @@ func Fold(p string) string {
 }
 
 // cookieless is a session or a sign-in that ASP.NET takes out of the path: /(S(x))/admin is /admin.
-var cookieless = regexp.MustCompile(`^\(([asf]\([^()]*\))+\)$`) // never written
+var cookieless = lazy.MustCompile(`^\(([asf]\([^()]*\))+\)$`) // never written
 
 // folded reports whether Fold has nothing to do but to cut a final slash.
 func folded(p string) bool {

@@ -2,12 +2,12 @@ package policy
 
 import (
 	"fmt"
-	"regexp"
 	"slices"
 	"strings"
 
 	"github.com/cedar-policy/cedar-go/types"
 
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
@@ -51,12 +51,12 @@ var (
 		"resources/unsubscribe", "tasks/cancel", "tasks/get", "tasks/list", "tasks/result"}
 
 	// toolExpression finds what only a regular expression or a list has. Tools can have dots: admin.users.list.
-	toolExpression = regexp.MustCompile(`(^|[^\pL\pN])\.\*|\.\+|\$$|[\\^|,?()\[\]{}]`)
+	toolExpression = lazy.MustCompile(`(^|[^\pL\pN])\.\*|\.\+|\$$|[\\^|,?()\[\]{}]`)
 	// pathTemplate finds the parameters of routers, regular expressions and lists.
-	pathTemplate = regexp.MustCompile(`[{}<>\[\]^|]|/:\pL|/\$\pL+/|/\.\+|\$/?$|[, ]/`)
+	pathTemplate = lazy.MustCompile(`[{}<>\[\]^|]|/:\pL|/\$\pL+/|/\.\+|\$/?$|[, ]/`)
 	// pathDotStar finds the .* of a regular expression in a pattern: /admin/.* and /admin.*, but not the usual
 	// patterns for dot files and extensions, such as /.*, */.*, /.env.* and /*.*.
-	pathDotStar = regexp.MustCompile(`[^*]/\.\*|/[^/.*]+\.\*`)
+	pathDotStar = lazy.MustCompile(`[^*]/\.\*|/[^/.*]+\.\*`)
 )
 
 // notAToolName says why no server is likely to have a tool that fits a name or a prefix.

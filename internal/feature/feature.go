@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
 // Format is the newest layout of the state and of a data directory that this program reads. 0.1 wrote format
@@ -211,7 +212,7 @@ func Text(names []string) string {
 // maxReported bounds the features of a node, which its record holds.
 const maxReported = 128
 
-var nameRule = regexp.MustCompile(`^[a-z][a-z0-9-]{0,39}$`)
+var nameRule = lazy.MustCompile(`^[a-z][a-z0-9-]{0,39}$`)
 
 // Validate checks the features that a node reports. They may be of a newer release.
 func Validate(names []string) error {

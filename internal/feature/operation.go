@@ -2,13 +2,14 @@ package feature
 
 import (
 	"encoding/json"
-	"regexp"
 	"slices"
 	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
 // cedarToken finds comments, strings, words and single signs.
-var cedarToken = regexp.MustCompile(`(?s)//[^\n]*|"(?:\\.|[^"\\])*"|\w+|\S`)
+var cedarToken = lazy.MustCompile(`(?s)//[^\n]*|"(?:\\.|[^"\\])*"|\w+|\S`)
 
 // readsOperation reports whether a resource is a Cedar policy that reads context.tool or context.account.
 func readsOperation(kind string, spec []byte) bool {
@@ -26,7 +27,7 @@ func endsOperand(token string) bool {
 	return operandEnd.MatchString(token) && !slices.Contains([]string{"in", "if", "then", "else"}, token)
 }
 
-var operandEnd = regexp.MustCompile(`^[\w)\]}]`)
+var operandEnd = lazy.MustCompile(`^[\w)\]}]`)
 
 // readsAttribute reports whether a resource is a Cedar policy that reads one of these attributes.
 // A pattern in Values would also find the path "/account" in a policy that 0.2 has stored.

@@ -2,12 +2,13 @@ package identity
 
 import (
 	"fmt"
-	"regexp"
 	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
 // objectID matches an Entra ID object ID, such as 3f2504e0-4f89-11d3-9a0c-0305e82c3301.
-var objectID = regexp.MustCompile(`^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$`)
+var objectID = lazy.MustCompile(`^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$`)
 
 // GroupFormat is the form in which a provider reports groups. The zero value accepts every name.
 type GroupFormat struct {

@@ -2,9 +2,10 @@ package identity
 
 import (
 	"cmp"
-	"regexp"
 	"strings"
 	"unicode"
+
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
 // maxPrintedSerial limits the input of ParseSerial, in bytes.
@@ -12,7 +13,7 @@ const maxPrintedSerial = 2 * MaxDeviceID
 
 // printedSerial matches a serial number in lower case and without separators: an optional label, and then
 // either hexadecimal digits or OpenSSL's DECIMAL(0xHEX).
-var printedSerial = regexp.MustCompile(
+var printedSerial = lazy.MustCompile(
 	`^(?:serial(?:_?number)?=?)?(?:(?:0x)?([0-9a-f]+)|[0-9]+\(0x([0-9a-f]+)\))$`)
 
 // ParseSerial converts a certificate's serial number to the form of Device.Serial. It accepts the output of

@@ -1,11 +1,11 @@
 package identity
 
 import (
-	"regexp"
 	"slices"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
 // StepUpParameter carries a StepUp in the query of the sign-in pages.
@@ -92,7 +92,7 @@ func ValidACR(class string) bool {
 // HasMFA reports whether the provider has said that the user gave several factors.
 func (i Identity) HasMFA() bool { return slices.Contains(i.AMR, "mfa") }
 
-var entraIssuer = regexp.MustCompile(
+var entraIssuer = lazy.MustCompile(
 	`^https://login\.(microsoftonline\.(com|us)|partner\.microsoftonline\.cn)/`)
 
 // UsesAuthContexts reports whether an OpenID provider with this preset and issuer is Entra ID, which has

@@ -38,6 +38,7 @@ var mayImport = withConsoleRows(map[string][]string{
 	"internal/revision":         {fault},
 	"internal/rpc":              {},
 	"internal/system":           {},
+	"internal/text/lazy":        {},
 	"internal/text/names":       {fault},
 	"internal/text/phrase":      {},
 	"internal/text/spelling":    {fault},
@@ -541,7 +542,7 @@ var anyFrom = []string{"internal/revision", "internal/text/names", "internal/tex
 	"internal/release/compat", "internal/feature", "internal/text/units", "internal/text/spelling", "internal/keypair", "internal/wait",
 	"internal/rpc", "internal/text/phrase", "internal/fallback", "internal/derive", "internal/system", "internal/clock",
 	"internal/wire/scheme", "internal/wire/wsframe", "internal/rendezvous", "internal/diag",
-	"internal/diag/finding", "internal/diag/legacy", "internal/diag/warn"}
+	"internal/diag/finding", "internal/diag/legacy", "internal/diag/warn", "internal/text/lazy"}
 
 // testsFrom may be imported by every test, beside what its package imports and all that lies below that.
 var testsFrom = []string{"internal/action", fault, proto, "internal/identity", "internal/dev/...", "internal/testkit/...", "cluster/storetest",

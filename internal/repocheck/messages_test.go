@@ -120,7 +120,10 @@ func (s *messageScanner) constant(expr ast.Expr) string {
 	case *ast.BinaryExpr:
 		return s.constant(e.X) + s.constant(e.Y)
 	case *ast.CallExpr:
-		wrappers := []string{"string", "[]byte", "fmt.Sprintf", "regexp.MustCompile"}
+		if method, ok := e.Fun.(*ast.SelectorExpr); ok && method.Sel.Name == "Compiled" { // of a lazy.Regexp
+			return s.constant(method.X)
+		}
+		wrappers := []string{"string", "[]byte", "fmt.Sprintf", "regexp.MustCompile", "lazy.MustCompile"}
 		if slices.Contains(wrappers, types.ExprString(e.Fun)) {
 			return s.constant(e.Args[0])
 		}
@@ -368,6 +371,7 @@ func TestMessageMatchingIsFound(t *testing.T) {
 		`for _, w := range r.Warnings { strings.HasSuffix(w, name) }`:                         1,
 		`slices.ContainsFunc(r.Warnings, func(w string) bool { return w == "proven" })`:       1,
 		`pattern.FindStringSubmatch(record.Reason)`:                                           1,
+		`p := lazy.MustCompile("ended by (.*)"); p.Compiled().FindString(unknown)`:            1,
 		`pattern := regexp.MustCompile("ended by (.*)"); pattern.FindStringSubmatch(unknown)`: 1,
 		`fmt.Sscanf(record.Reason, format, &n)`:                                               1,
 		`strings.Contains(unknown, gone)`:                                                     1,

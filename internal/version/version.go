@@ -3,13 +3,14 @@
 package version
 
 import (
-	"regexp"
 	"runtime/debug"
 	"strconv"
 	"strings"
 	"time"
 
 	"golang.org/x/mod/semver"
+
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
 // A test holds both against the file RELEASES. CONTRIBUTING.md says when they change.
@@ -52,8 +53,8 @@ const (
 )
 
 var (
-	stampFormat   = regexp.MustCompile(`^([0-9a-f]{40,64}),([0-9]{1,11}),(true|false)$`)
-	pseudoVersion = regexp.MustCompile(`[-.]([0-9]{14})-([0-9a-f]{12})$`)
+	stampFormat   = lazy.MustCompile(`^([0-9a-f]{40,64}),([0-9]{1,11}),(true|false)$`)
+	pseudoVersion = lazy.MustCompile(`[-.]([0-9]{14})-([0-9a-f]{12})$`)
 )
 
 func originOf(stamp string, info *debug.BuildInfo) origin {

@@ -3,7 +3,6 @@ package control
 import (
 	"context"
 	"encoding/hex"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -14,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -24,7 +24,7 @@ import (
 const lossPageBytes = 1 << 20
 
 // nodeID matches the results of keyring.NodeID.
-var nodeID = regexp.MustCompile(`^n-[a-z2-7]{16}$`)
+var nodeID = lazy.MustCompile(`^n-[a-z2-7]{16}$`)
 
 // auditLossServer keeps accepted losses in the replicated state. In the audit log they would be deleted for
 // their age, or be lost with the next disk.

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/text/units"
 	"github.com/iapmesh/iapmesh/node/page"
@@ -53,7 +54,7 @@ type accessRequests interface {
 //go:embed access.html
 var accessText string
 
-var accessPage = page.Parse(accessText) // never written
+var accessPage = lazy.Parse(page.Parse, accessText) // never written
 
 // offer is a temporary group, as a user sees it who may ask for it.
 type offer struct {
@@ -204,7 +205,7 @@ func (v *visit) access(name string) {
 		f.Reason, f.Alert, status = v.form("reason"), whyNotChanged(err), fault.KindOf(err).HTTPStatus()
 	}
 	f.Durations, f.Longest = durations(time.Duration(f.Max), d), phrase.Duration(time.Duration(f.Max))
-	accessPage.Write(v.w, status, codeAccess, f, "'self'")
+	accessPage().Write(v.w, status, codeAccess, f, "'self'")
 }
 
 func (v *visit) mayNotAsk() {

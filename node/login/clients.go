@@ -9,6 +9,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/node/internal/oauth"
 	"github.com/iapmesh/iapmesh/node/internal/outbox"
 	"github.com/iapmesh/iapmesh/node/page"
@@ -36,7 +37,7 @@ type connected struct {
 
 type connectedClient struct{ ID, Name, Route, Allowed, Ends string }
 
-var clientsPage = page.Parse(`{{define "title"}}Your MCP clients{{end}}
+var clientsPage = lazy.Parse(page.Parse, `{{define "title"}}Your MCP clients{{end}}
 {{define "body"}}<h1>Your MCP clients</h1>
 <p>{{if .Clients}}These clients can use tools{{else}}No client can use tools{{end}} as <strong>{{.User}}</strong>.</p>
 {{range .Clients}}<form method="post" class="note"><p><strong>{{.Route}}</strong>: <bdi>{{.Name}}</bdi></p>
@@ -68,7 +69,7 @@ func (v *visit) clients() {
 		data.Clients = append(data.Clients, connectedClient{c.Id, cmp.Or(c.Client, "a client"), route,
 			v.when(c.AllowedAt.AsTime()), v.when(c.EndsAt.AsTime())})
 	}
-	clientsPage.Write(v.w, http.StatusOK, "mcp_clients", data, "'self'")
+	clientsPage().Write(v.w, http.StatusOK, "mcp_clients", data, "'self'")
 }
 
 func (v *visit) disconnect() {

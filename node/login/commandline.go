@@ -15,6 +15,7 @@ import (
 	"golang.org/x/oauth2"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/node/internal/offline"
 	"github.com/iapmesh/iapmesh/node/page"
@@ -115,19 +116,19 @@ type confirmation struct {
 }
 
 // The form has no action: it is sent to the address of the page.
-var commandLinePage = page.Parse(`{{define "title"}}Sign in to the CLI{{end}}
+var commandLinePage = lazy.Parse(page.Parse, `{{define "title"}}Sign in to the CLI{{end}}
 {{define "body"}}<h1>Sign in to the CLI?</h1>
 <p>You are signed in as <strong>{{.User}}</strong>{{with .Device}}, on the managed device <strong>{{.}}</strong>{{end}}.</p>
 <p>The CLI can access your applications on your behalf until you sign out or the login expires{{with .Expires}} {{.}}{{end}}.</p>
 <p>Continue only if you have just run <code>iapmesh login</code>. If someone sent you to this page, close it: they want to access your applications as you.</p>
-<form method="post">{{with .Proof}}<input type="hidden" name="` + ParamProof + `" value="{{.}}">{{end}}<button>Sign in to the CLI</button></form>{{end}}`) // never written
+<form method="post">{{with .Proof}}<input type="hidden" name="`+ParamProof+`" value="{{.}}">{{end}}<button>Sign in to the CLI</button></form>{{end}}`) // never written
 
-var codePage = page.Parse(`{{define "title"}}Sign in to the CLI{{end}}
+var codePage = lazy.Parse(page.Parse, `{{define "title"}}Sign in to the CLI{{end}}
 {{define "body"}}<h1>Paste this code into your terminal</h1>
 <pre><code id="copy">{{.}}</code></pre>
 <p class="note urgent">Paste this only into a terminal where you have just run <code>iapmesh login</code>. Do not share it with anyone: they could access your applications as you.</p>
 <p class="soft">The code expires in 3 minutes.</p>
-` + page.CopyButton + `{{end}}`) // never written
+`+page.CopyButton+`{{end}}`) // never written
 
 // commandLine shows the page on which the user confirms, and handles its form.
 func (v *visit) commandLine() {
@@ -191,7 +192,7 @@ func (v *visit) commandLine() {
 		if p.port != "" {
 			allowed = append(allowed, p.address())
 		}
-		commandLinePage.Write(v.w, http.StatusOK, "command_line", shown, allowed...)
+		commandLinePage().Write(v.w, http.StatusOK, "command_line", shown, allowed...)
 	}
 }
 
@@ -233,7 +234,7 @@ func (v *visit) admitCommandLine(p program, s *session.Session, key string) {
 		sealed += "." + statement
 	}
 	if p.port == "" {
-		codePage.Write(v.w, http.StatusOK, "command_line", sealed+"@"+v.host+v.port)
+		codePage().Write(v.w, http.StatusOK, "command_line", sealed+"@"+v.host+v.port)
 		return
 	}
 	query := url.Values{"code": {sealed}, "state": {p.state}, "host": {v.host + v.port}}

@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/node/internal/oauth"
 	"github.com/iapmesh/iapmesh/node/internal/stepup"
 	"github.com/iapmesh/iapmesh/node/page"
@@ -47,13 +48,13 @@ type question struct {
 }
 
 // The form has no action: it is sent to the address of the page.
-var consentPage = page.Parse(`{{define "title"}}Allow access to {{.Route}}{{end}}
+var consentPage = lazy.Parse(page.Parse, `{{define "title"}}Allow access to {{.Route}}{{end}}
 {{define "body"}}<h1>Allow access to {{.Route}}?</h1>
 <p>{{if .Publisher}}A client that <strong>{{.Publisher}}</strong> calls “<bdi>{{.Name}}</bdi>”{{else}}An MCP client{{end}} wants to use the tools of {{.Route}} ({{.Host}}) as <strong>{{.User}}</strong>.</p>
 <p>If you allow it, access goes to <strong>{{.Receiver}}</strong>.</p>
 {{if .Local}}<p class="note urgent">That is a program on this computer. Any local program can make this request, under any name.</p>{{end}}
 {{with .Device}}<p>The client is treated as the managed device <strong>{{.}}</strong>.</p>{{end}}
-{{if .StepUp}}<p class="note urgent">{{.Route}} requires {{.Needs}}. First: <a href="{{.StepUp}}">` + stepup.Confirm + `</a></p>
+{{if .StepUp}}<p class="note urgent">{{.Route}} requires {{.Needs}}. First: <a href="{{.StepUp}}">`+stepup.Confirm+`</a></p>
 {{else if .Needs}}<p class="note urgent">{{.Route}} requires {{.Needs}}, and this client does not run on your device. It will be refused.</p>{{end}}
 <p>Access ends {{.Ends}} at the latest. It ends earlier if you sign out, or <a href="{{.Clients}}">disconnect the client</a>.</p>
 <p>Continue only if you have just connected this client yourself. If someone sent you to this page, click Deny.</p>
@@ -157,7 +158,7 @@ func (v *visit) askUser(req *oauth.Request, s *session.Session, name string, her
 	q.Device = deviceFor(v.view, req, s).Name()
 	v.offerStepUp(&q, req, s, here)
 	// Whole schemes, because a client may redirect further, and a policy cannot name [::1].
-	consentPage.Write(v.w, http.StatusOK, "mcp_consent", q, "https:", "http:", to.Scheme+":")
+	consentPage().Write(v.w, http.StatusOK, "mcp_consent", q, "https:", "http:", to.Scheme+":")
 }
 
 // deviceFor is the device that the tokens of a client have; nil if they have none. A hosted client gets none.

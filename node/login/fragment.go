@@ -8,6 +8,7 @@ import (
 	"net/url"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/node/page"
 )
 
@@ -40,13 +41,15 @@ location.replace(to)`
 
 // fragmentPage is not one of package page. These cut a window off from its opener, and applications that sign
 // users in in a popup need that link.
-var fragmentPage = template.Must(template.New("").Parse(`<!doctype html>
+var fragmentPage = lazy.Parse(parseHTML, `<!doctype html>
 <html lang="en"><head><meta charset="utf-8"><meta name="color-scheme" content="light dark">
 <title>Sign in</title>
 <noscript><meta http-equiv="refresh" content="0; url={{.To}}"></noscript></head>
 <body><a href="{{.To}}" data-key="{{.Key}}" data-saved="{{.Saved}}">Continue to sign in</a>
-<script>` + fragmentScript + `</script></body></html>
-`)) // never written
+<script>`+fragmentScript+`</script></body></html>
+`) // never written
+
+func parseHTML(text string) *template.Template { return template.Must(template.New("").Parse(text)) }
 
 // runsScripts reports whether a request comes from a browser's tab. Programs that only follow redirects may
 // copy a browser's other headers, but they do not ask for Brotli, which they would have to decode.
@@ -87,5 +90,5 @@ func (v *visit) writeFragmentPage(t target, to, saved string) {
 	h.Set("Referrer-Policy", "no-referrer")
 	// The key names the target, so that no application gets the fragment of another.
 	data := struct{ To, Saved, Key string }{to, saved, stateHash(t.Host, t.URI)}
-	_ = fragmentPage.Execute(v.w, data) // it fails only if the client has disconnected
+	_ = fragmentPage().Execute(v.w, data) // it fails only if the client has disconnected
 }

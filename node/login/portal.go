@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	requesttarget "github.com/iapmesh/iapmesh/internal/target"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -23,7 +24,7 @@ import (
 //go:embed portal.html
 var portalText string
 
-var portalPage = page.Parse(portalText) // never written
+var portalPage = lazy.Parse(page.Parse, portalText) // never written
 
 // searchFrom is the number of applications from which on the portal has a search box. Fewer fit on a screen.
 const searchFrom = 13
@@ -109,7 +110,7 @@ func (v *visit) portal() {
 		data.Refused = v.whyNot(refused, s, data.Name)
 		v.offerToAsk(data.Refused, *refused, s, token)
 	}
-	portalPage.Write(v.w, http.StatusOK, "portal", data, "'self'")
+	portalPage().Write(v.w, http.StatusOK, "portal", data, "'self'")
 }
 
 // awaitSession is identify, and waits for a newer view if the token needs one.

@@ -13,6 +13,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/text/units"
 	"github.com/iapmesh/iapmesh/node/internal/optional"
@@ -71,7 +72,7 @@ func (a AccessRequest) Approvers() string {
 //go:embed request.html
 var requestText string
 
-var requestPage = page.Parse(requestText) // never written
+var requestPage = lazy.Parse(page.Parse, requestText) // never written
 
 // shownRequest is what requestPage shows.
 type shownRequest struct {
@@ -228,14 +229,14 @@ func (v *visit) accessRequest(id string) {
 		after, err := v.answerRequest(r.Id, answer)
 		if s := v.show(r); fault.Is(err, fault.Denied) && strings.HasPrefix(answer, "approve") &&
 			s.NeedsFactor && page.Wanted(v.r) { // the factor got too old while the page was open
-			requestPage.Write(v.w, http.StatusForbidden, codeAccess, s, "'self'")
+			requestPage().Write(v.w, http.StatusForbidden, codeAccess, s, "'self'")
 			return
 		}
 
 		if fault.Is(err, fault.Conflict) && !state.IsOpen(r, v.cfg.Now()) && page.Wanted(v.r) {
 			s := v.show(r)
 			s.Conflict = whyNotChanged(err)
-			requestPage.Write(v.w, http.StatusConflict, codeAccess, s, "'self'")
+			requestPage().Write(v.w, http.StatusConflict, codeAccess, s, "'self'")
 			return
 		}
 		v.changed(after, err)
@@ -249,7 +250,7 @@ func (v *visit) accessRequest(id string) {
 			s.Back = v.aim.address(v.port)
 			v.w.Header().Set("Refresh", "1; url="+s.Back)
 		}
-		requestPage.Write(v.w, http.StatusOK, codeAccess, s, "'self'")
+		requestPage().Write(v.w, http.StatusOK, codeAccess, s, "'self'")
 	}
 }
 

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/saml"
@@ -39,7 +40,7 @@ func (v *visit) describe() {
 	_, _ = v.w.Write(body) // it fails only if the client has disconnected
 }
 
-var samlFormPage = page.Parse(`{{define "title"}}{{.Title}}{{end}}
+var samlFormPage = lazy.Parse(page.Parse, `{{define "title"}}{{.Title}}{{end}}
 {{define "body"}}<h1>{{.Title}}</h1>{{template "message" .Message}}
 <form method="post" action="{{.Form.Address}}">{{range $name, $value := .Form.Fields}}<input type="hidden" name="{{$name}}" value="{{$value}}">{{end}}<button type="submit">Continue</button></form>{{end}}`) // never written
 
@@ -49,7 +50,7 @@ func writeSAMLForm(w http.ResponseWriter, p *idpclient.Provider, form *saml.Form
 
 // writeForm shows a message, and a button that sends the form to the provider.
 func writeForm(w http.ResponseWriter, code string, m page.Message, form *saml.Form) {
-	samlFormPage.Write(w, http.StatusOK, code, struct {
+	samlFormPage().Write(w, http.StatusOK, code, struct {
 		page.Message
 		Form *saml.Form
 	}{m, form}, "https:") // the provider may redirect to any site

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/node/internal/outbox"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -51,10 +52,10 @@ func statusOf(r outbox.Result) signOutStatus {
 	return signOutStatus{Ended: r == outbox.Delivered, Queued: r == outbox.Queued}
 }
 
-var signOutPage = page.Parse(`{{define "title"}}Sign out{{end}}
+var signOutPage = lazy.Parse(page.Parse, `{{define "title"}}Sign out{{end}}
 {{define "body"}}<h1>Sign out?</h1>
 {{if .Name}}<p>You are signed in as <strong>{{.Name}}</strong>.</p>{{end}}<p>This ends your session on every application, in every region, and at your identity provider if it supports sign-out.</p>
-<form method="post" action="` + PathSignOut + `"><button>Sign out</button></form>{{end}}`) // never written
+<form method="post" action="`+PathSignOut+`"><button>Sign out</button></form>{{end}}`) // never written
 
 // confirmSignOut shows the form: a link must not sign anybody out.
 func (v *visit) confirmSignOut() {
@@ -70,7 +71,7 @@ func (v *visit) confirmSignOut() {
 		name = cmp.Or(s.Identity.Email, s.Identity.Subject)
 	}
 	// The answer to the form leads on to the sign-in host.
-	signOutPage.Write(v.w, http.StatusOK, "sign_out", struct{ Name string }{name}, "'self'",
+	signOutPage().Write(v.w, http.StatusOK, "sign_out", struct{ Name string }{name}, "'self'",
 		"https://"+v.settings.SignInHost+v.port)
 }
 

@@ -19,8 +19,9 @@ import (
 	"io"
 	"net/http"
 	"net/url"
-	"regexp"
 	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
 // ResponseHeader tells our own answers from an application's: it names the answer.
@@ -31,9 +32,21 @@ var source string
 
 // Style is the stylesheet of all pages. It has no comments: html/template removes them, and the policy names the
 // hash of what the browser gets.
-var Style = regexp.MustCompile(`(?s)/\*.*?\*/\n*`).ReplaceAllString(source, "") // never written
+var Style = stripCSSComments(source) // never written
 
 var styleSource = hashSource(Style) // never written
+
+// stripCSSComments removes comments and the line breaks after them. It runs at every start of the program,
+// where a regular expression would be too slow.
+func stripCSSComments(css string) string {
+	var parts []string
+	for css != "" {
+		before, comment, _ := strings.Cut(css, "/*")
+		_, after, _ := strings.Cut(comment, "*/")
+		parts, css = append(parts, before), strings.TrimLeft(after, "\n")
+	}
+	return strings.Join(parts, "")
+}
 
 // hashSource allows a style or a script with exactly this text.
 func hashSource(text string) string {
@@ -137,7 +150,7 @@ func (t Template) write(w http.ResponseWriter, status int, code string, data any
 	needs := t.sources
 	needs.images = needs.images || hasLogo
 	if hasTimes {
-		needs.scripts += " " + timeSource
+		needs.scripts += " " + timeSource()
 	}
 	h := w.Header()
 	h.Set(ResponseHeader, code)
@@ -175,7 +188,7 @@ type Message struct {
 	Continue bool // it has a button that loads the page again, once the user has signed in in another tab
 }
 
-var address = regexp.MustCompile(`https://[^\s<>"]*[^\s<>".,;:!?)]|[\w.+-]+@[\w-]+(\.[\w-]+)+`) // never written
+var address = lazy.MustCompile(`https://[^\s<>"]*[^\s<>".,;:!?)]|[\w.+-]+@[\w-]+(\.[\w-]+)+`) // never written
 
 // Whom is Contact in parts. E-mail addresses and https URLs in it are links; a mail gets a subject that says what
 // it is about.
@@ -186,7 +199,7 @@ func (m Message) Whom() []Link {
 		subject += ", request " + m.Request
 	}
 	at := 0
-	for _, found := range address.FindAllStringIndex(contact, -1) {
+	for _, found := range address.Compiled().FindAllStringIndex(contact, -1) {
 		link := Link{Text: contact[found[0]:found[1]], URL: contact[found[0]:found[1]]}
 		if !strings.HasPrefix(link.URL, "https:") {
 			link.URL = "mailto:" + link.URL + "?subject=" + url.PathEscape(subject)
@@ -201,18 +214,18 @@ func (m Message) Whom() []Link {
 func (m Message) Write(w http.ResponseWriter, status int, code string) {
 	switch {
 	case len(m.Frames) == 0:
-		message.Write(w, status, code, m)
+		message().Write(w, status, code, m)
 	case m.Continue:
-		continued.write(w, status, code, m, origins{frames: m.Frames})
+		continued().write(w, status, code, m, origins{frames: m.Frames})
 	default:
-		message.write(w, status, code, m, origins{frames: m.Frames})
+		message().write(w, status, code, m, origins{frames: m.Frames})
 	}
 }
 
 // These are parsed once and never change.
 var (
-	message   = Parse(messagePage(""))
-	continued = Parse(messagePage(continueButton))
+	message   = lazy.Parse(Parse, messagePage(""))
+	continued = lazy.Parse(Parse, messagePage(continueButton))
 )
 
 func messagePage(button string) string {

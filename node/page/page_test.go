@@ -5,6 +5,8 @@ import (
 	"encoding/base64"
 	"net/http"
 	"net/http/httptest"
+	"os"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -154,5 +156,17 @@ func TestEachSheetShowsTheBrandOfItsWriter(t *testing.T) {
 		if !strings.Contains(w.Body.String(), want) || images != (logo != "") {
 			t.Errorf("want %s; images are allowed: %t: %s", want, images, w.Body)
 		}
+	}
+}
+
+func TestStyleIsStylesheetWithoutComments(t *testing.T) {
+	t.Parallel()
+	css, err := os.ReadFile("style.css")
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	if want := regexp.MustCompile(`(?s)/\*.*?\*/\n*`).ReplaceAllString(string(css), ""); page.Style != want {
+		t.Errorf("Style is\n%s\nwant\n%s", page.Style, want)
 	}
 }

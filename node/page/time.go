@@ -7,8 +7,10 @@ import (
 	"fmt"
 	"regexp"
 	"strconv"
+	"sync"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
@@ -20,9 +22,13 @@ import (
 var timeFile string
 
 var (
-	timeScript = regexp.MustCompile(`(?m)^ *//.*\n`).ReplaceAllString(timeFile, "") // never written
-	timeSource = hashSource(timeScript)                                             // never written
+	timeScript = lazy.Parse(stripLineComments, timeFile)                           // never written
+	timeSource = sync.OnceValue(func() string { return hashSource(timeScript()) }) // never written
 )
+
+func stripLineComments(script string) string {
+	return regexp.MustCompile(`(?m)^ *//.*\n`).ReplaceAllString(script, "")
+}
 
 // zoneText is the line that names the zone. Only the script shows it: without one, each time says UTC.
 const (
@@ -33,8 +39,8 @@ const (
 // Times stand within sentences, beside text of users. So the mark of a time is secret: a user's text cannot
 // become an element, whose content the script would replace.
 var (
-	timeMark   = "\uE000" + rand.Text()[:12]                                             // never written
-	markedTime = regexp.MustCompile(timeMark + `(?:(-?\d+)(o?) ([\w ,:]*)` + "\uE001)?") // never written
+	timeMark   = "\uE000" + rand.Text()[:12]                                           // never written
+	markedTime = lazy.MustCompile(timeMark + `(?:(-?\d+)(o?) ([\w ,:]*)` + "\uE001)?") // never written
 )
 
 // Time marks text as the UTC form of t, such as "3 December, 09:00 UTC" or "today". The result can be part of
@@ -53,13 +59,13 @@ func OnTime(t time.Time, text string) string {
 func Plain(text string) string { return markedTime.ReplaceAllString(text, "$3") }
 
 // onlyText finds the start tag of an element that cannot have a time element in it.
-var onlyText = regexp.MustCompile(`^<(title|option|textarea|text|time)[ >]`) // never written
+var onlyText = lazy.MustCompile(`^<(title|option|textarea|text|time)[ >]`) // never written
 
 // withTimeElements replaces the marks of Time. html/template has escaped each < and > that is not of a tag.
 func withTimeElements(html []byte) []byte {
 	var out []byte
 	done := 0
-	for _, at := range markedTime.FindAllSubmatchIndex(html, -1) {
+	for _, at := range markedTime.Compiled().FindAllSubmatchIndex(html, -1) {
 		out, done = append(out, html[done:at[0]]...), at[1]
 		if at[2] < 0 { // a text was clipped within the mark
 			continue
@@ -85,7 +91,7 @@ func withTimeScript(html []byte) (_ []byte, added bool) {
 	if !bytes.Contains(html, []byte("<time ")) {
 		return html, false
 	}
-	end := `<script type="module">` + timeScript + `</script></body>`
+	end := `<script type="module">` + timeScript() + `</script></body>`
 	if !bytes.Contains(html, []byte(zoneText)) {
 		end = `<footer class="foot">` + zoneText + `</footer>` + end
 	}

@@ -2,16 +2,16 @@ package resource
 
 import (
 	"fmt"
-	"regexp"
 	"slices"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/policy"
 )
 
 // entraContextID matches the IDs that an authentication context of Entra ID can have.
-var entraContextID = regexp.MustCompile(`^c[1-9][0-9]?$`)
+var entraContextID = lazy.MustCompile(`^c[1-9][0-9]?$`)
 
 // entraACRWarnings finds the acr values that a step-up cannot obtain from Entra ID, which has authentication
 // contexts instead of classes.

@@ -3,7 +3,6 @@ package resource
 import (
 	"bytes"
 	"encoding/hex"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -11,6 +10,7 @@ import (
 	"github.com/rogpeppe/go-internal/diff"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/strictyaml"
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
 )
@@ -22,7 +22,7 @@ const BasePrefix = "# base: "
 // "iapmesh get -o yaml" has an ID of its own: 16 hexadecimal digits.
 const ExportPrefix = "# export: "
 
-var exportID = regexp.MustCompile(`^[0-9a-f]{16}$`)
+var exportID = lazy.MustCompile(`^[0-9a-f]{16}$`)
 
 // Bases returns the hashes of the BasePrefix comments by kind/name, as ApplyRequest takes them. docs is what
 // Parse read from data. A comment belongs to the document below it. Errors: Invalid.

@@ -3,13 +3,13 @@ package resource
 import (
 	"cmp"
 	"fmt"
-	"regexp"
 	"slices"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/names"
 	"github.com/iapmesh/iapmesh/internal/text/spelling"
 	"github.com/iapmesh/iapmesh/policy"
@@ -39,10 +39,10 @@ var systemAccounts = strings.Fields(`
 
 // personalName is stricter than any system: some take Root for root, a number for a user id, or _apt for
 // one of their own.
-var personalName = regexp.MustCompile(`^[a-z][a-z0-9._-]{0,31}$`)
+var personalName = lazy.MustCompile(`^[a-z][a-z0-9._-]{0,31}$`)
 
 // manyTenants matches the issuers of Entra ID that take accounts of every company.
-var manyTenants = regexp.MustCompile(
+var manyTenants = lazy.MustCompile(
 	`^https://login\.[^/]*microsoftonline\.[^/]+/(common|organizations)(/|$)`)
 
 // maxAccountClaims is how many claims of one provider a session carries.

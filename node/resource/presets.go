@@ -3,9 +3,10 @@ package resource
 import (
 	"cmp"
 	"maps"
-	"regexp"
 	"slices"
 	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
 // The presets that code refers to.
@@ -68,7 +69,7 @@ func PresetNames() []string { return slices.Sorted(maps.Keys(presets)) }
 // Special returns what is special about the provider; nothing without a preset.
 func (p *IdentityProvider) Special() Preset { return presets[p.Preset] }
 
-var keycloakIssuer = regexp.MustCompile(`^https://[^/]+(/[^/]+)?/realms/[^/]+$`)
+var keycloakIssuer = lazy.MustCompile(`^https://[^/]+(/[^/]+)?/realms/[^/]+$`)
 
 // Product names the provider's software as a preset does. Without a preset, Google and Keycloak are known by
 // their issuers: what keeps the wrong user out must not depend on one. Empty: it is not known.

@@ -3,11 +3,11 @@ package resource
 import (
 	"fmt"
 	"net/http"
-	"regexp"
 	"slices"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/policy"
 )
 
@@ -143,7 +143,7 @@ func (c *Configuration) addressObstacle(r *Route, host, path string) policy.Obst
 	return policy.Obstacle{}
 }
 
-var percentEscape = regexp.MustCompile(`%[[:xdigit:]]{2}`)
+var percentEscape = lazy.MustCompile(`%[[:xdigit:]]{2}`)
 
 // refusesPath says why policies never see a path at this route; empty if they can.
 func (r *Route) refusesPath(path string) string {

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -16,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/keypair"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/names"
 	"github.com/iapmesh/iapmesh/internal/text/spelling"
 	"github.com/iapmesh/iapmesh/policy"
@@ -136,13 +136,13 @@ func (c *Configuration) namesOfUsers(users []identity.Identity, docs []Document)
 }
 
 // privateKey finds one in canonical JSON, with the name of its field.
-var privateKey = regexp.MustCompile(`"([\w-]{1,128})":\[?"(?:[^"\\]|\\.)*-----BEGIN [A-Z0-9 ]*PRIVATE KEY`)
+var privateKey = lazy.MustCompile(`"([\w-]{1,128})":\[?"(?:[^"\\]|\\.)*-----BEGIN [A-Z0-9 ]*PRIVATE KEY`)
 
 // pemMistakes finds private keys, and certificates that would be left out.
 func (d Document) pemMistakes() []error {
 	var p problems
 	if bytes.Contains(d.JSON, []byte("PRIVATE KEY")) { // the expression is slow
-		for _, m := range privateKey.FindAllSubmatch(d.JSON, -1) {
+		for _, m := range privateKey.Compiled().FindAllSubmatch(d.JSON, -1) {
 			p.at(string(m[1]), " contains a private key: include only certificates. The configuration is not secret "+
 				"and old revisions are kept, so replace the key if it was ever applied")
 		}

@@ -14,7 +14,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"regexp"
 	"slices"
 	"strings"
 	"unicode/utf16"
@@ -23,6 +22,7 @@ import (
 	"github.com/crewjam/saml"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
 const (
@@ -67,10 +67,10 @@ func (e entity) speaksSAML2() bool {
 }
 
 // declaration is removed, because encoding/xml refuses all encodings but UTF-8 and all versions but 1.0.
-var declaration = regexp.MustCompile(`<\?xml\s[^>]*\?>`) // never written
+var declaration = lazy.MustCompile(`<\?xml\s[^>]*\?>`) // never written
 
 func readEntities(body []byte) (all []entity, err error) {
-	for d := xml.NewDecoder(bytes.NewReader(declaration.ReplaceAll(toUTF8(body), nil))); ; {
+	for d := xml.NewDecoder(bytes.NewReader(declaration.Compiled().ReplaceAll(toUTF8(body), nil))); ; {
 		token, err := d.Token()
 		if errors.Is(err, io.EOF) {
 			return all, nil
@@ -118,7 +118,7 @@ func toUTF8(body []byte) []byte {
 }
 
 // pemLine is the first or last line of PEM, which some administrators paste with a certificate.
-var pemLine = regexp.MustCompile(`-----(BEGIN|END) CERTIFICATE-----`) // never written
+var pemLine = lazy.MustCompile(`-----(BEGIN|END) CERTIFICATE-----`) // never written
 
 const minRSABits = 1024 // Go verifies with no smaller key
 

@@ -9,7 +9,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 
@@ -17,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/system"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
 )
 
@@ -73,7 +73,7 @@ func (c *Config) Kind() Kind {
 	return found[0]
 }
 
-var gcpSecret = regexp.MustCompile(
+var gcpSecret = lazy.MustCompile(
 	`^projects/[a-zA-Z0-9.:_-]+(/locations/[a-z0-9-]+)?/secrets/[a-zA-Z0-9_-]+$`)
 
 // Validate reports all that is wrong, as of the field.

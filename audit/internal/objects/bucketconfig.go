@@ -5,12 +5,12 @@ import (
 	"errors"
 	"net/http"
 	"net/url"
-	"regexp"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/credential"
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/receiver"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
 // BucketConfig names a bucket of S3-compatible object storage. It names secrets, and holds none.
@@ -30,9 +30,9 @@ type BucketConfig struct {
 }
 
 var (
-	bucketURL  = regexp.MustCompile(`^s3://([a-z0-9][a-z0-9.-]{1,61}[a-z0-9])((?:/\w[\w.=-]{0,99}){0,8})/?$`)
-	regionName = regexp.MustCompile(`^[A-Za-z0-9_-]{1,64}$`)
-	kmsKeyID   = regexp.MustCompile(`^[\w:/.=@+-]{1,512}$`)
+	bucketURL  = lazy.MustCompile(`^s3://([a-z0-9][a-z0-9.-]{1,61}[a-z0-9])((?:/\w[\w.=-]{0,99}){0,8})/?$`)
+	regionName = lazy.MustCompile(`^[A-Za-z0-9_-]{1,64}$`)
+	kmsKeyID   = lazy.MustCompile(`^[\w:/.=@+-]{1,512}$`)
 )
 
 // Validate reports all that is wrong, as of the field.

@@ -9,6 +9,8 @@ import (
 	"html/template"
 	"net/http"
 	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
 const style = `:root{color-scheme:light dark;--bg:#f5f6f8;--card:#fff;--ink:#16191d;--soft:#59626e;--line:#d9dee4;--accent:#0b57d0;--on:#fff;--bad:#b3261e;--badbg:#fdecea;--good:#146c2e}
@@ -45,20 +47,22 @@ const frame = `<!doctype html>
 `
 
 // Template is a page: a body within the common frame.
-type Template struct{ html *template.Template }
+type Template struct{ html func() *template.Template }
 
-// Parse makes a page of html/template text that defines "title" and "body"; it panics on a mistake in it, as
-// template.Must does, for the text is part of the program.
-func Parse(text string) Template {
+// Parse makes a page of html/template text that defines "title" and "body". The text is parsed on first use,
+// as [lazy.Parse] describes, and causes a panic if it is invalid.
+func Parse(text string) Template { return Template{html: lazy.Parse(parseInFrame, text)} }
+
+func parseInFrame(text string) *template.Template {
 	t := template.Must(template.New("page").Funcs(template.FuncMap{"join": strings.Join}).Parse(frame))
-	return Template{html: template.Must(t.Parse(text))}
+	return template.Must(t.Parse(text))
 }
 
 // Write answers with the page. A form on it may be submitted to the origins in formAction only, and so may no
 // later redirect of that submission lead elsewhere: browsers apply form-action to the whole chain.
 func (t Template) Write(w http.ResponseWriter, status int, data any, formAction ...string) {
 	var out bytes.Buffer
-	if err := t.html.Execute(&out, data); err != nil {
+	if err := t.html().Execute(&out, data); err != nil {
 		http.Error(w, "render page: "+err.Error(), http.StatusInternalServerError)
 		return
 	}

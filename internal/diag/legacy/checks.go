@@ -1,10 +1,10 @@
 package legacy
 
 import (
-	"regexp"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -26,11 +26,11 @@ var checkPatterns = []checkPattern{
 
 type checkPattern struct {
 	code string
-	*regexp.Regexp
+	*lazy.Regexp
 }
 
 func newCheckPattern(code, pattern string) checkPattern {
-	return checkPattern{code, regexp.MustCompile("^" + pattern)}
+	return checkPattern{code, lazy.MustCompile("^" + pattern)}
 }
 
 // Check fills in the code and objects of a check that has no code. The text has only the name of a node, so
@@ -48,7 +48,7 @@ func Check(c *iapmeshv1.Check) (nodeName string) {
 		}
 
 		c.Code = p.code
-		for i, kind := range p.SubexpNames()[1:] {
+		for i, kind := range p.Compiled().SubexpNames()[1:] {
 			names, _, shortened := strings.Cut(match[i+1], " and ")
 			if diag.Kind(kind) == diag.Node {
 				return names

@@ -1,12 +1,12 @@
 package legacy
 
 import (
-	"regexp"
 	"slices"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -42,7 +42,7 @@ func accessTerms(terms []*iapmeshv1.AccessTerm) {
 	}
 }
 
-var termGroups = regexp.MustCompile(`^in group (.+?)( or \d+ others)?( and | \(the user's groups|$)`)
+var termGroups = lazy.MustCompile(`^in group (.+?)( or \d+ others)?( and | \(the user's groups|$)`)
 
 const reroutedText = `: its requests go to (\S+) instead of (\S+)$`
 
@@ -50,26 +50,26 @@ const reroutedText = `: its requests go to (\S+) instead of (\S+)$`
 // is a template for a comma-separated list.
 var findingTexts = []struct {
 	code, objects string
-	text          *regexp.Regexp
+	text          *lazy.Regexp
 }{
-	{diag.FindingRoutePublic, "$1", regexp.MustCompile(`^(Route/\S+) becomes public: `)},
-	{diag.FindingRouteMorePublic, "$1", regexp.MustCompile(`^(Route/\S+) is public, and may now `)},
+	{diag.FindingRoutePublic, "$1", lazy.MustCompile(`^(Route/\S+) becomes public: `)},
+	{diag.FindingRouteMorePublic, "$1", lazy.MustCompile(`^(Route/\S+) is public, and may now `)},
 	{diag.FindingAddressPublic, "$3, $2, address/$1",
-		regexp.MustCompile(`^(.+) may become public` + reroutedText)},
+		lazy.MustCompile(`^(.+) may become public` + reroutedText)},
 	{diag.FindingAddressRerouted, "$3, $2, address/$1",
-		regexp.MustCompile(`^(.+) (?:falls under different|gets other) rules` + reroutedText)},
+		lazy.MustCompile(`^(.+) (?:falls under different|gets other) rules` + reroutedText)},
 	{diag.FindingForbidRemoved, "$1, $2",
-		regexp.MustCompile(`^(Policy/\S+) has a forbid: .* allowed on (.+?)(?: and more)?$`)},
-	{diag.FindingForbidNoRoute, "$1", regexp.MustCompile(`^(Policy/\S+): .*: it applies to no route$`)},
-	{diag.FindingSecretMissing, "$1, secret/$2", regexp.MustCompile(`^(\S+): there is no secret ([^\s:]+)`)},
+		lazy.MustCompile(`^(Policy/\S+) has a forbid: .* allowed on (.+?)(?: and more)?$`)},
+	{diag.FindingForbidNoRoute, "$1", lazy.MustCompile(`^(Policy/\S+): .*: it applies to no route$`)},
+	{diag.FindingSecretMissing, "$1, secret/$2", lazy.MustCompile(`^(\S+): there is no secret ([^\s:]+)`)},
 	{diag.FindingSecretShared, "$1, secret/$2",
-		regexp.MustCompile(`^(?:(\S+): )?secret (\S+) is set (?:both )?for a region and `)},
-	{diag.FindingOmitted, "$1", regexp.MustCompile(`^(\S+): and \d+ more values?$`)},
-	{diag.FindingUnclassified, "$1", regexp.MustCompile(`^([A-Z]\w+/[^\s:]+)?`)},
+		lazy.MustCompile(`^(?:(\S+): )?secret (\S+) is set (?:both )?for a region and `)},
+	{diag.FindingOmitted, "$1", lazy.MustCompile(`^(\S+): and \d+ more values?$`)},
+	{diag.FindingUnclassified, "$1", lazy.MustCompile(`^([A-Z]\w+/[^\s:]+)?`)},
 }
 
 // unprovenText matches the marker of 0.5, and the inconclusive results that 0.4 did not mark.
-var unprovenText = regexp.MustCompile(`\(not proven|: it could not be checked: |: found no request with |` +
+var unprovenText = lazy.MustCompile(`\(not proven|: it could not be checked: |: found no request with |` +
 	`: it has too many combinations | matches no request that could be found`)
 
 // Findings returns the findings of a response, which it derives from the warnings if the leader sent none.
@@ -91,13 +91,14 @@ func Findings(findings finding.List, warnings []string) finding.List {
 func classifyFinding(text string) *iapmeshv1.Finding {
 	f := &iapmeshv1.Finding{Text: text}
 	for _, known := range findingTexts {
-		match := known.text.FindStringSubmatchIndex(text)
+		match := known.text.Compiled().FindStringSubmatchIndex(text)
 		if match == nil {
 			continue
 		}
 
 		f.Code = known.code
-		for ref := range strings.SplitSeq(string(known.text.ExpandString(nil, known.objects, text, match)), ", ") {
+		refs := known.text.Compiled().ExpandString(nil, known.objects, text, match)
+		for ref := range strings.SplitSeq(string(refs), ", ") {
 			if ref != "" {
 				f.Objects = append(f.Objects, finding.Object(ref))
 			}

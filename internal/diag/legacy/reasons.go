@@ -1,18 +1,19 @@
 package legacy
 
 import (
-	"regexp"
 	"strconv"
 	"strings"
 	"unicode"
+
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
 // Keys, nodes, administrators and configuration changes store a reason without a code, even in the current
 // release, because older control nodes rewrite these records. Their producers must keep the texts below.
 
 var (
-	rotatedOut  = regexp.MustCompile(`^rotated to [a-z2-7]{16}$`)
-	restoreHold = regexp.MustCompile(`^restored under epoch \d+: an administrator must confirm it`)
+	rotatedOut  = lazy.MustCompile(`^rotated to [a-z2-7]{16}$`)
+	restoreHold = lazy.MustCompile(`^restored under epoch \d+: an administrator must confirm it`)
 )
 
 // IsRotation reports whether a suspended key's reason says that the key was rotated.

@@ -1,11 +1,11 @@
 package legacy
 
 import (
-	"regexp"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/warn"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -30,14 +30,14 @@ var warningCauses = []struct{ kind, phrase, code string }{ // never written
 }
 
 var (
-	warningSecret   = regexp.MustCompile(`: .*?\bsecret:? (?:\S*/user-)?([\w.-]+)`)
-	warningUpstream = regexp.MustCompile(`\bupstream (\S+) of route `)
-	warningRoutes   = regexp.MustCompile(`\broutes ([\w.-]+(?:, [\w.-]+)+)`)
-	warningHosts    = regexp.MustCompile(`certificate (?:for|covers) ([\w.*-]+(?:, [\w.*-]+)*)`)
+	warningSecret   = lazy.MustCompile(`: .*?\bsecret:? (?:\S*/user-)?([\w.-]+)`)
+	warningUpstream = lazy.MustCompile(`\bupstream (\S+) of route `)
+	warningRoutes   = lazy.MustCompile(`\broutes ([\w.-]+(?:, [\w.-]+)+)`)
+	warningHosts    = lazy.MustCompile(`certificate (?:for|covers) ([\w.*-]+(?:, [\w.*-]+)*)`)
 
 	// warningOmits matches a text that leaves out objects. The routes after "This affects" count as left out,
 	// because 0.5 also listed working routes there.
-	warningOmits = regexp.MustCompile(` \d+ more\b|\. This affects |\. It is also in | \(nor `)
+	warningOmits = lazy.MustCompile(` \d+ more\b|\. This affects |\. It is also in | \(nor `)
 )
 
 // Status fills in the codes and objects of an older leader's warnings. It returns s, which may be nil.
@@ -62,7 +62,7 @@ func Warning(w *iapmeshv1.Warning) {
 		}
 	}
 
-	add := func(kind diag.Kind, list *regexp.Regexp) {
+	add := func(kind diag.Kind, list *lazy.Regexp) {
 		if match := list.FindStringSubmatch(w.Text); match != nil {
 			w.Objects = append(w.Objects, kind.Refs(strings.Split(match[1], ", ")...)...)
 		}

@@ -6,12 +6,12 @@ package warn
 
 import (
 	"cmp"
-	"regexp"
 	"slices"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -34,7 +34,7 @@ func Complete(w *iapmeshv1.Warning) *iapmeshv1.Warning {
 	return w
 }
 
-var nodeID = regexp.MustCompile(`^n-[a-z2-7]{16}$`)
+var nodeID = lazy.MustCompile(`^n-[a-z2-7]{16}$`)
 
 // subjectRef returns the reference to a warning's subject, or "" if the subject is not an object.
 func subjectRef(w *iapmeshv1.Warning) string {

@@ -1,13 +1,14 @@
 package migrate
 
 import (
-	"regexp"
 	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
 // cedarToken finds what convertCedar replaces, and the names of services. It also matches comments, strings,
 // attributes and other words as a whole, so that nothing is found within them.
-var cedarToken = regexp.MustCompile(strings.Join([]string{ // never written
+var cedarToken = lazy.MustCompile(strings.Join([]string{ // never written
 	`Service::"([^"\\]+)"`, `Action::"any"`, `principal\.suspended\b`,
 	`context\.session\.(?:mtls|directoryAge)\b`, `context\.session\s+has\s+(?:(?:country|device)\b|"\w+")`,
 	`//.*`, `"(?:[^"\\]|\\.)*"`, `\.\s*\w+`, `\w+`,
@@ -42,7 +43,7 @@ func withSession(condition string) string { return "(context has session && " + 
 
 // cedarServices lists the services that a text names.
 func cedarServices(text string) (names []string) {
-	for _, match := range cedarToken.FindAllStringSubmatch(text, -1) {
+	for _, match := range cedarToken.Compiled().FindAllStringSubmatch(text, -1) {
 		if match[1] != "" {
 			names = append(names, match[1])
 		}

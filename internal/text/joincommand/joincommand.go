@@ -5,9 +5,10 @@ package joincommand
 import (
 	"net"
 	"net/netip"
-	"regexp"
 	"slices"
 	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
 // Direct returns the command that joins through the control nodes at these addresses. It uses loopback
@@ -23,7 +24,7 @@ func Direct(addresses []string) (command string, onlyLoopback bool) {
 // ThroughEntrance returns the command for a proxy behind NAT.
 func ThroughEntrance(entrance string) string { return join(entrance) + " --entrance" }
 
-var plainAddresses = regexp.MustCompile(`^[A-Za-z0-9_./:@,+-]+$`) // never written
+var plainAddresses = lazy.MustCompile(`^[A-Za-z0-9_./:@,+-]+$`) // never written
 
 func join(addresses string) string {
 	if !plainAddresses.MatchString(addresses) { // a shell would expand the brackets of an IPv6 address

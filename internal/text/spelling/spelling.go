@@ -4,11 +4,11 @@ package spelling
 
 import (
 	"fmt"
-	"regexp"
 	"strings"
 	"unicode"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
 // Kind is what a name stands for.
@@ -61,9 +61,9 @@ const (
 )
 
 var (
-	domainRule = regexp.MustCompile(`^` + domainText + `(\.` + domainText + `)*$`)
-	localRule  = regexp.MustCompile("^[\\pL\\pM\\pN.!#$%&'+/=?^_`{|}~-]+$")
-	bracketed  = regexp.MustCompile(`^[^<>@]*<([^<>]*)>$`)
+	domainRule = lazy.MustCompile(`^` + domainText + `(\.` + domainText + `)*$`)
+	localRule  = lazy.MustCompile("^[\\pL\\pM\\pN.!#$%&'+/=?^_`{|}~-]+$")
+	bracketed  = lazy.MustCompile(`^[^<>@]*<([^<>]*)>$`)
 	// typeset undoes what word processors and input methods do to an address.
 	typeset = strings.NewReplacer("’", "'", "‐", "-", "‑", "-", "–", "-", "—", "-", "＠", "@", "．", ".", "。", ".")
 )

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"regexp"
 	"strconv"
 	"strings"
 	"unicode"
@@ -12,6 +11,8 @@ import (
 
 	"go.yaml.in/yaml/v4"
 	"go.yaml.in/yaml/v4/plugin/loaderlimits"
+
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
 // maxDepth bounds how deeply a document may nest, by brackets and by indentation.
@@ -112,11 +113,11 @@ func (c *checker) beginsWithTag(n *yaml.Node) bool {
 const maskedBackslash = "\U0010FFF3"
 
 var (
-	standIn       = regexp.MustCompile(`(?i)[\x{10FFF0}-\x{10FFF3}]|\\U0010FFF[0-3]`)
+	standIn       = lazy.MustCompile(`(?i)[\x{10FFF0}-\x{10FFF3}]|\\U0010FFF[0-3]`)
 	maskBreaks    = strings.NewReplacer("\u0085", "\U0010FFF0", "\u2028", "\U0010FFF1", "\u2029", "\U0010FFF2")
 	unmaskBreaks  = strings.NewReplacer("\U0010FFF0", "\u0085", "\U0010FFF1", "\u2028", "\U0010FFF2", "\u2029")
-	surrogatePair = regexp.MustCompile(`\\\\|\\u[dD][89abAB][[:xdigit:]]{2}\\u[dD][c-fC-F][[:xdigit:]]{2}`)
-	maskedPair    = regexp.MustCompile(`(?:\x{10FFF3}u....){2}`)
+	surrogatePair = lazy.MustCompile(`\\\\|\\u[dD][89abAB][[:xdigit:]]{2}\\u[dD][c-fC-F][[:xdigit:]]{2}`)
+	maskedPair    = lazy.MustCompile(`(?:\x{10FFF3}u....){2}`)
 )
 
 func mask(text string) (_ string, changed bool) {

@@ -4,11 +4,11 @@ import (
 	"bytes"
 	"encoding/json"
 	"fmt"
-	"regexp"
 	"strconv"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
 // FromJSON turns JSON into YAML that reads as the same values; the order of fields stays. A text of several
@@ -111,7 +111,7 @@ func (w *writer) text(text, indent string) {
 
 // needsQuotes matches text that YAML 1.1 or 1.2 would read as something else: indicators, then words,
 // numbers, times and dates.
-var needsQuotes = regexp.MustCompile(`^[-?:,\[\]{}&*!|>'"%@ ` + "`" + `]|^\.\.\.|[#\\]|: |[: ]$|` +
+var needsQuotes = lazy.MustCompile(`^[-?:,\[\]{}&*!|>'"%@ ` + "`" + `]|^\.\.\.|[#\\]|: |[: ]$|` +
 	`(?i:^(null|~|true|false|yes|no|on|off|y|n|<<|=|\+?\.(inf|nan))$|` +
 	`^\+?(0[xob][-+0-9a-f_]+|[0-9_]*\.?[0-9_]*(e[-+]?[0-9]+)?|[0-9_]+(:[0-5]?[0-9])+(\.[0-9_]*)?)$|` +
 	`^[0-9]{4}-[0-9]{1,2}-[0-9]{1,2}($|[t ]))`)

@@ -5,18 +5,18 @@ package units
 import (
 	"math"
 	"math/big"
-	"regexp"
 	"strings"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
 const maxText = 100 // bytes; no sensible value is longer
 
 var (
-	longUnit = regexp.MustCompile(`^([0-9]+(?:\.[0-9]+)?)([wd])`)
-	size     = regexp.MustCompile(`^([0-9]+(?:_[0-9]+)*(?:\.[0-9]+)?) ?(?:([kKMGTP])(i?)B|([KMGTP])i|B)?$`)
+	longUnit = lazy.MustCompile(`^([0-9]+(?:\.[0-9]+)?)([wd])`)
+	size     = lazy.MustCompile(`^([0-9]+(?:_[0-9]+)*(?:\.[0-9]+)?) ?(?:([kKMGTP])(i?)B|([KMGTP])i|B)?$`)
 )
 
 // Duration reads what [time.ParseDuration] reads, and weeks and days before it: 90s, 7d, 1w, 1d12h. A day

@@ -2,12 +2,12 @@ package rollout
 
 import (
 	"cmp"
-	"regexp"
 	"slices"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -63,7 +63,7 @@ func (m reportMerger) warnings() (out []*iapmeshv1.Warning) {
 }
 
 // plainName matches the name of a host or a secret, which need not exist in the state.
-var plainName = regexp.MustCompile(`^[\w.:*-]{1,253}$`)
+var plainName = lazy.MustCompile(`^[\w.:*-]{1,253}$`)
 
 // mayList reports whether a node may list an object in a warning. A compromised node must not be able to
 // blame other nodes, keys, users, or routes that it does not serve.

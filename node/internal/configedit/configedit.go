@@ -9,10 +9,10 @@ import (
 	"encoding/json"
 	"fmt"
 	"maps"
-	"regexp"
 	"slices"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/strictyaml"
 	"github.com/iapmesh/iapmesh/node/internal/privatekeys"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -76,11 +76,11 @@ func CheckEdited(ref resource.Ref, text []byte) error {
 }
 
 // secretRef finds a resource.SecretRef in canonical JSON.
-var secretRef = regexp.MustCompile(`"secret":"([a-z0-9][a-z0-9._-]*)"`) // never written
+var secretRef = lazy.MustCompile(`"secret":"([a-z0-9][a-z0-9._-]*)"`) // never written
 
 // Secrets lists the names of the secrets that a resource refers to.
 func Secrets(d resource.Document) (names []string) {
-	for _, match := range secretRef.FindAllSubmatch(d.JSON, -1) {
+	for _, match := range secretRef.Compiled().FindAllSubmatch(d.JSON, -1) {
 		names = append(names, string(match[1]))
 	}
 	if r, ok := d.Spec.(*resource.Route); ok {

@@ -3,11 +3,11 @@ package configedit
 import (
 	"fmt"
 	"reflect"
-	"regexp"
 	"slices"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/text/spelling"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -67,7 +67,7 @@ func Grant(
 }
 
 // readsSignIn finds the Cedar attributes that say how a user has signed in.
-var readsSignIn = regexp.MustCompile(`(\.|has "?|\[")(mfaAge|authAge|amr|acr|devices)\b`) // never written
+var readsSignIn = lazy.MustCompile(`(\.|has "?|\[")(mfaAge|authAge|amr|acr|devices)\b`) // never written
 
 func hasOtherLimits(rule policy.Item) bool {
 	return !rule.Until.IsZero() ||

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"crypto/sha256"
 	"fmt"
-	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -12,6 +11,7 @@ import (
 	"github.com/cedar-policy/cedar-go/types"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/policy"
@@ -123,7 +123,7 @@ func forbidUnless(route, path, what, condition string) *resource.Policy {
 }
 
 // generated matches exactly the texts of forbidUnless, and captures the route.
-var generated = regexp.MustCompile( // never written
+var generated = lazy.MustCompile( // never written
 	`^@id\("[^"]+"\)\nforbid \(principal, action, resource == Route::"([^"]+)"\)\n` +
 		`(?:when \{ context\.http\.under\.contains\("(?:[^"\\]|\\.)+"\) \}\n)?` +
 		`unless \{ context\.session(?: has mfaAge && context\.session\.mfaAge <= duration|\.devices\.contains)` +
@@ -144,7 +144,7 @@ func Requirements(config *resource.Configuration, route string) (refs []resource
 }
 
 // generatedCondition matches one condition of forbidUnless, as the policy engine quotes it.
-var generatedCondition = regexp.MustCompile( // never written
+var generatedCondition = lazy.MustCompile( // never written
 	`when \{ context\.http\.under\.contains\("([^"\\]+)"\) \}|` +
 		`unless \{ context\.session has mfaAge && context\.session\.mfaAge <= duration\("([^"]+)"\) \}|` +
 		`unless \{ context\.session\.devices\.contains\("([^"\\]+)"\) \}`)

@@ -3,7 +3,6 @@ package idpclient
 import (
 	"encoding/json"
 	"net/url"
-	"regexp"
 	"slices"
 	"strings"
 
@@ -11,6 +10,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/node/saml"
 )
 
@@ -27,7 +27,7 @@ const (
 	classOktaTwoFactors = "urn:okta:loa:2fa:any"
 )
 
-var entraContext = regexp.MustCompile(`^c\d+$`)
+var entraContext = lazy.MustCompile(`^c\d+$`)
 
 // hasContexts reports whether the provider is Entra ID, which has authentication contexts instead of acr.
 func (p *Provider) hasContexts() bool { return identity.UsesAuthContexts(p.product, p.Issuer) }

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"net/http"
 	"net/url"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -17,6 +16,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/fetch"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/signins"
 )
@@ -153,7 +153,7 @@ func gitHubList[T any](ctx context.Context, a gitHubAPI, path string) (all []T, 
 	return nil, tooManyGroups(fault.New(fault.Unavailable, "%s: more than %d pages", path, maxGitHubPages))
 }
 
-var nextPage = regexp.MustCompile(`<([^<>]+)>; *rel="next"`) // RFC 8288
+var nextPage = lazy.MustCompile(`<([^<>]+)>; *rel="next"`) // RFC 8288
 
 // get reads an answer, and returns the address of the next page, if there is one.
 func (a gitHubAPI) get(ctx context.Context, address string, into any) (next string, err error) {

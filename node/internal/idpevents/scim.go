@@ -8,11 +8,11 @@ import (
 	"encoding/json"
 	"io"
 	"net/http"
-	"regexp"
 	"strconv"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
@@ -234,7 +234,7 @@ func (rs *Reports) disable(ctx context.Context, provider string, u *scimUser) er
 	return nil
 }
 
-var scimFilter = regexp.MustCompile(
+var scimFilter = lazy.MustCompile(
 	`(?is)^\s*(?:id|userName|externalId|emails(?:\[type eq "work"\])?(?:\.value)?)\s+eq\s+(".*")\s*$`)
 
 // parseSCIMFilter returns the name that a filter looks for. RFC 7644 §3.4.2.2 has more filters, but providers

@@ -2,17 +2,17 @@
 // keys, but older releases stored them. Callers decide who may see one.
 package privatekeys
 
-import "regexp"
+import "github.com/iapmesh/iapmesh/internal/text/lazy"
 
 // Placeholder replaces a hidden key.
 const Placeholder = "(a private key that only owners can see)"
 
 // block is a PEM block with a private key, within a string. Its end may be missing.
-var block = regexp.MustCompile( // never written
+var block = lazy.MustCompile( // never written
 	`-----BEGIN [A-Z0-9 ]*PRIVATE KEY[A-Z ]*-*(?:[^"\\-]|\\.|-[^"\\-])*(?:-----END [A-Z0-9 ]*-----)?`)
 
 // In reports whether the text contains a private key.
 func In(text []byte) bool { return block.Match(text) }
 
 // Hide returns the text with Placeholder instead of each private key.
-func Hide(text []byte) []byte { return block.ReplaceAllLiteral(text, []byte(Placeholder)) }
+func Hide(text []byte) []byte { return block.Compiled().ReplaceAllLiteral(text, []byte(Placeholder)) }

@@ -7,13 +7,13 @@ import (
 	"io"
 	"net/http"
 	"net/url"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
 	"time"
 	"unicode"
 
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
@@ -37,7 +37,7 @@ team_disabled too_many_attachments user_not_found`
 // publicParts are in the URLs of all customers of Slack or Teams, and in their errors.
 const publicParts = "https services workflows triggers"
 
-var htmlTag = regexp.MustCompile(`<[^<>]*>`)
+var htmlTag = lazy.MustCompile(`<[^<>]*>`)
 
 // resultOf reads the response to a message that was sent to address.
 func resultOf(resp *http.Response, address string, now time.Time) result {

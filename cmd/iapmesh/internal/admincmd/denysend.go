@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"maps"
-	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -15,6 +14,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -29,7 +29,7 @@ const (
 )
 
 // plainAddress matches a HOST:PORT that is safe to paste into a shell. Nodes choose their own addresses.
-var plainAddress = regexp.MustCompile(`^[\w.:%\[\]-]+$`)
+var plainAddress = lazy.MustCompile(`^[\w.:%\[\]-]+$`)
 
 // denialReach says how far a signed denial has spread. It is empty if no node has forwarded the denial.
 type denialReach struct {
@@ -149,7 +149,7 @@ func newDenialCoverage(answers []*iapmeshv1.DenyResponse) *denialCoverage {
 			if !listed[n.NodeId] {
 				listed[n.NodeId] = true
 				c.missing = append(c.missing, unreachedNode{ID: n.NodeId, Name: n.Name, Region: n.Region,
-					Address: plainAddress.FindString(n.Address), Reason: n.Reason})
+					Address: plainAddress.Compiled().FindString(n.Address), Reason: n.Reason})
 			}
 		}
 	}

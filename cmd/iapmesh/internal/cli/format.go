@@ -2,7 +2,6 @@ package cli
 
 import (
 	"fmt"
-	"regexp"
 	"strings"
 	"time"
 
@@ -10,6 +9,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -140,7 +140,7 @@ func ShellWord(text string) string {
 	return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
 }
 
-var plainShellWord = regexp.MustCompile(`^[A-Za-z0-9_./:@,+-]+$`)
+var plainShellWord = lazy.MustCompile(`^[A-Za-z0-9_./:@,+-]+$`)
 
 // AwaitsApproval is keyring's Key.AwaitsApproval, of a message.
 func AwaitsApproval(k *iapmeshv1.ProvisioningKey) bool {

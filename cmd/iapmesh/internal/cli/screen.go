@@ -5,12 +5,13 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"regexp"
 	"strings"
 	"unicode"
 	"unicode/utf8"
 
 	"golang.org/x/term"
+
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
 // screen is where all output of a command goes. Users and other nodes, also a stolen one, choose a part of
@@ -21,13 +22,13 @@ type screen struct{ w io.Writer }
 // ours begins our own colours on their way to the screen. It is random, so that no text of others can hold it.
 var ours = rand.Text()
 
-var lineOrColour = regexp.MustCompile("\n|" + ours + "\\[[0-9]+m")
+var lineOrColour = lazy.MustCompile("\n|" + ours + "\\[[0-9]+m")
 
 // Write writes p as printable shows it. Whoever writes, writes whole lines.
 func (s screen) Write(p []byte) (int, error) {
 	var out strings.Builder
 	for rest := string(p); rest != ""; {
-		next := lineOrColour.FindStringIndex(rest)
+		next := lineOrColour.Compiled().FindStringIndex(rest)
 		if next == nil {
 			next = []int{len(rest), len(rest)}
 		}

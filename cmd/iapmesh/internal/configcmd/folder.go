@@ -4,19 +4,19 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"regexp"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
 var (
-	yamlName = regexp.MustCompile(`(?i)\.ya?ml$`)
+	yamlName = lazy.MustCompile(`(?i)\.ya?ml$`)
 	// Such as mesh.yaml.txt, which Notepad makes.
-	configurationName = regexp.MustCompile(`(?i)\.ya?ml|\.(json|cedar)$`)
+	configurationName = lazy.MustCompile(`(?i)\.ya?ml|\.(json|cedar)$`)
 )
 
 // yamlFiles lists the files to read in a folder and below it, each once. It also returns, and warns about, the

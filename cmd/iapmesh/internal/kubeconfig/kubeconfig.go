@@ -12,13 +12,13 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"regexp"
 	"slices"
 	"strconv"
 
 	"go.yaml.in/yaml/v4"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
 )
 
@@ -116,7 +116,7 @@ func withoutJSONEscapes(text []byte) []byte {
 	if !json.Valid(text) {
 		return text
 	}
-	return jsonString.ReplaceAllFunc(text, func(quoted []byte) []byte {
+	return jsonString.Compiled().ReplaceAllFunc(text, func(quoted []byte) []byte {
 		var s string
 		if !bytes.Contains(quoted, []byte(`\`)) || json.Unmarshal(quoted, &s) != nil {
 			return quoted
@@ -125,7 +125,7 @@ func withoutJSONEscapes(text []byte) []byte {
 	})
 }
 
-var jsonString = regexp.MustCompile(`"(?:[^"\\]|\\.)*"`)
+var jsonString = lazy.MustCompile(`"(?:[^"\\]|\\.)*"`)
 
 func mergeField(root, key, value *yaml.Node) error {
 	have := at(root, key.Value)

@@ -7,13 +7,13 @@ import (
 	"os"
 	"os/user"
 	"path/filepath"
-	"regexp"
 	"strconv"
 	"strings"
 	"syscall"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/system"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
 )
 
@@ -196,7 +196,7 @@ func firstFile(dir string) (found string) {
 	return found
 }
 
-var sampleName = regexp.MustCompile(`(?m)^name: NAME\b.*\nregion: REGION\b`)
+var sampleName = lazy.MustCompile(`(?m)^name: NAME\b.*\nregion: REGION\b`)
 
 // isSample reports whether a node.yaml is that of the package, with which no node can start.
 func isSample(path string) bool {

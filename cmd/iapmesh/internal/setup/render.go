@@ -4,13 +4,13 @@ import (
 	"fmt"
 	"maps"
 	"net"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
@@ -42,8 +42,8 @@ func (t *text) block(key, value string) {
 }
 
 var (
-	plainWord   = regexp.MustCompile(`^[A-Za-z/][A-Za-z0-9/@._-]*$`)
-	specialWord = regexp.MustCompile(`^(?i:true|false|null|yes|no|on|off|y|n)$`)
+	plainWord   = lazy.MustCompile(`^[A-Za-z/][A-Za-z0-9/@._-]*$`)
+	specialWord = lazy.MustCompile(`^(?i:true|false|null|yes|no|on|off|y|n)$`)
 )
 
 // quote writes a value so that YAML reads exactly this string.

@@ -7,13 +7,13 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"strings"
 
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/userclient"
 )
@@ -70,7 +70,7 @@ Use --token-file to connect as a service.`,
 	return cmd
 }
 
-var sshHostRule = regexp.MustCompile(`^([a-z0-9*][a-z0-9*.-]*)(?::([1-9][0-9]{0,4}))?$`)
+var sshHostRule = lazy.MustCompile(`^([a-z0-9*][a-z0-9*.-]*)(?::([1-9][0-9]{0,4}))?$`)
 
 func sshConfigOf(ctx context.Context, c *cli.Context, arg, command string) (string, error) {
 	parts := sshHostRule.FindStringSubmatch(strings.ToLower(arg))

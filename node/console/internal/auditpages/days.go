@@ -2,10 +2,10 @@ package auditpages
 
 import (
 	"cmp"
-	"regexp"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
 // betweenDates is the value of the period selector for a custom date range.
@@ -17,7 +17,7 @@ type days struct {
 	words    string    // the range as a phrase for headings; empty if no date was given
 }
 
-var zoneName = regexp.MustCompile(`^[A-Z][\w/+-]{0,63}$`)
+var zoneName = lazy.MustCompile(`^[A-Z][\w/+-]{0,63}$`)
 
 // daysOf parses a form's date range. JavaScript fills in the time zone, which otherwise defaults to UTC.
 func daysOf(first, last, zone string) (d days, err error) {

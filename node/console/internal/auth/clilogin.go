@@ -6,10 +6,10 @@ import (
 	"crypto/sha256"
 	"net/http"
 	"net/url"
-	"regexp"
 	"strconv"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/node/console/internal/session"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
@@ -48,8 +48,8 @@ type pendingLogin struct {
 type cliRequest struct{ key, port, state string }
 
 var (
-	keyPattern   = regexp.MustCompile(`^u-[a-z2-7]{16}$`)
-	statePattern = regexp.MustCompile(`^[A-Za-z0-9]{16,64}$`)
+	keyPattern   = lazy.MustCompile(`^u-[a-z2-7]{16}$`)
+	statePattern = lazy.MustCompile(`^[A-Za-z0-9]{16,64}$`)
 )
 
 // parseCLIRequest parses a console URL and reports whether it is a valid CLI login. The URL can choose the
@@ -81,8 +81,9 @@ func (r cliRequest) address() string {
 func (r cliRequest) loopback() string { return "http://127.0.0.1:" + r.port }
 
 var (
-	confirmPage = page.Parse(web.MustRead(files, "cliconfirm"))
-	codePage    = page.Parse(web.MustRead(files, "clicode") + `{{define "copy-button"}}` + page.CopyButton + `{{end}}`)
+	confirmPage = lazy.Parse(page.Parse, web.MustRead(files, "cliconfirm"))
+	codePage    = lazy.Parse(page.Parse,
+		web.MustRead(files, "clicode")+`{{define "copy-button"}}`+page.CopyButton+`{{end}}`)
 )
 
 // cliLogin serves adminsession.PathLogin.
@@ -153,7 +154,7 @@ func askToConfirm(r *web.Request, request cliRequest, s *session.Session) {
 	if request.port != "" {
 		shown.Proof, formTargets = rand.Text(), append(formTargets, request.loopback())
 	}
-	confirmPage.Write(r.Writer, http.StatusOK, "command_line", shown, formTargets...)
+	confirmPage().Write(r.Writer, http.StatusOK, "command_line", shown, formTargets...)
 }
 
 // sendCode redirects the browser to the CLI with a code, or shows the code.
@@ -173,7 +174,7 @@ func (h *Handler) sendCode(r *web.Request, request cliRequest, s *session.Sessio
 
 	setCookie(r, pendingCookie, "", -time.Second, http.SameSiteLaxMode)
 	if request.port == "" {
-		codePage.Write(r.Writer, http.StatusOK, "command_line", code)
+		codePage().Write(r.Writer, http.StatusOK, "command_line", code)
 		return
 	}
 

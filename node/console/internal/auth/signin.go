@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/node/console/internal/session"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
@@ -288,9 +289,9 @@ func (h *Handler) refuseSignIn(r *web.Request, who identity.Identity, err error,
 	m.Write(r.Writer, status, "sign_in_failed")
 }
 
-var signOutPage = page.Parse(`{{define "title"}}Sign out of the console{{end}}
+var signOutPage = lazy.Parse(page.Parse, `{{define "title"}}Sign out of the console{{end}}
 {{define "body"}}<h1>Sign out of the console?</h1><p>You are signed in as <strong>{{.}}</strong>.</p>
-<form method="post" action="` + adminsession.PathSignOut + `"><button>Sign out</button></form>{{end}}`) // never written
+<form method="post" action="`+adminsession.PathSignOut+`"><button>Sign out</button></form>{{end}}`) // never written
 
 // confirmSignOut shows a form, because a link must not sign anybody out. It never starts a sign-in, which the
 // identity provider could complete without asking the user.
@@ -303,7 +304,7 @@ func confirmSignOut(r *web.Request) {
 		return
 	}
 
-	signOutPage.Write(r.Writer, http.StatusOK, "sign_out", cmp.Or(s.Email, s.Subject), "'self'")
+	signOutPage().Write(r.Writer, http.StatusOK, "sign_out", cmp.Or(s.Email, s.Subject), "'self'")
 }
 
 // signOut clears the cookie, and asks the leader to revoke the session in case the cookie was copied.

@@ -3,13 +3,13 @@ package policyview
 
 import (
 	"maps"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/diag/legacy"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
@@ -94,7 +94,7 @@ func RouteCell(name string, addresses []string) ui.Cell {
 }
 
 // ruleID finds the ids of the items of allow and deny: billing#0, billing!2.
-var ruleID = regexp.MustCompile(`(^|[ (])([a-z0-9][a-z0-9._-]*)([#!])(\d{1,6})\b`) // never written
+var ruleID = lazy.MustCompile(`(^|[ (])([a-z0-9][a-z0-9._-]*)([#!])(\d{1,6})\b`) // never written
 
 // NameRules replaces IDs such as billing#0 with "allow rule 1 of billing".
 func NameRules(r *web.Request, text string) string {

@@ -1,12 +1,12 @@
 package ui
 
 import (
-	"regexp"
 	"strings"
 	"time"
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/page"
 )
@@ -65,7 +65,7 @@ func NoResponse(last *timestamppb.Timestamp, now time.Time) string {
 // programs depend on that spelling, so the console changes it only for display.
 
 // goDuration matches a duration that is a word of its own, and not part of a path or a name.
-var goDuration = regexp.MustCompile(`(^|[ (])((?:\d+h)?\d+m\d+(?:\.\d+)?s)([.,:;)]*(?:\s|$))`)
+var goDuration = lazy.MustCompile(`(^|[ (])((?:\d+h)?\d+m\d+(?:\.\d+)?s)([.,:;)]*(?:\s|$))`)
 
 func replaceDurations(text string, format func(time.Duration) string) string {
 	return goDuration.ReplaceAllStringFunc(text, func(found string) string {

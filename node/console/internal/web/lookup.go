@@ -2,11 +2,11 @@ package web
 
 import (
 	"context"
-	"regexp"
 	"strings"
 	"sync"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/internal/directory"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -68,8 +68,8 @@ func (r *Request) UserCell(subject string) ui.Cell {
 
 // These match RFC 3339 timestamps and node IDs. An ID with a trailing slash is a directory name.
 var (
-	idOfNode  = regexp.MustCompile(`\b(node/)?n-[a-z2-7]{16}\b/?`)
-	timestamp = regexp.MustCompile(`(\bat )?\b\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ`)
+	idOfNode  = lazy.MustCompile(`\b(node/)?n-[a-z2-7]{16}\b/?`)
+	timestamp = lazy.MustCompile(`(\bat )?\b\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ`)
 )
 
 // Humanize prepares a message from the API for display, with node names instead of IDs and readable times.

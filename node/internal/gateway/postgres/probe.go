@@ -6,13 +6,13 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"regexp"
 	"slices"
 	"strings"
 
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgproto3"
 
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/wire/pgwire"
 	"github.com/iapmesh/iapmesh/node/internal/gateway"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
@@ -24,8 +24,8 @@ const checkQuery = "SELECT 1"
 
 // PgBouncer gives all its errors the code for a protocol violation, so only their texts tell them apart.
 var (
-	poolerPassword = regexp.MustCompile(`(?i)auth(entication)? failed|wrong password|^no such user`)
-	poolerOutage   = regexp.MustCompile(`\((max_\w+|server down)\)$|cannot connect|shutting down|starting up`)
+	poolerPassword = lazy.MustCompile(`(?i)auth(entication)? failed|wrong password|^no such user`)
+	poolerOutage   = lazy.MustCompile(`\((max_\w+|server down)\)$|cannot connect|shutting down|starting up`)
 )
 
 // Probe is a probe.Func. It runs checkQuery if the role may use the database.

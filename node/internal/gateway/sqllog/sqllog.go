@@ -8,7 +8,6 @@ package sqllog
 
 import (
 	"maps"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -16,6 +15,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/node/internal/recording"
 )
 
@@ -115,7 +115,7 @@ func Clip(text string, n int) string {
 	return strings.Clone(short)
 }
 
-var plainWord = regexp.MustCompile(`^[\w.]+$`)
+var plainWord = lazy.MustCompile(`^[\w.]+$`)
 
 // Setting is one word of the detail settings of Connect.
 func Setting(name, value string) string {

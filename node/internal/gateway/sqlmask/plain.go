@@ -1,8 +1,9 @@
 package sqlmask
 
 import (
-	"regexp"
 	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
 // A plain statement is one account statement without a comment, in which every server finds the strings where
@@ -28,9 +29,9 @@ const (
 
 // spaced compiles a pattern in which a space stands for any white space, and LITERAL, NAME and TOKEN for the
 // patterns of MySQL.
-func spaced(pattern string) *regexp.Regexp {
+func spaced(pattern string) *lazy.Regexp {
 	parts := strings.NewReplacer(" ", space, "LITERAL", mysqlLiteral, "NAME", mysqlName, "TOKEN", mysqlToken)
-	return regexp.MustCompile(`(?i)` + parts.Replace(pattern))
+	return lazy.MustCompile(`(?i)` + parts.Replace(pattern))
 }
 
 var (
@@ -40,10 +41,10 @@ var (
 	setPassword = spaced(`^ *set +password\b(?: +for(?:NAME|[@%.()]| )+)? *= *` +
 		`(?:LITERAL|(?:old_)?password *\( *LITERAL *\))(?: *replace *LITERAL)?` +
 		`(?: +retain +current +password)?` + statementEnd)
-	accountToken = regexp.MustCompile(mysqlToken + `|=`)
+	accountToken = lazy.MustCompile(mysqlToken + `|=`)
 
 	roleStatement = spaced(`^ *(?:create|alter) +(?:role|user)\b(?:` + postgresToken + `| )*` + statementEnd)
-	roleToken     = regexp.MustCompile(postgresToken)
+	roleToken     = lazy.MustCompile(postgresToken)
 )
 
 // hidePlain replaces the passwords of a plain statement, and reports whether there was one.

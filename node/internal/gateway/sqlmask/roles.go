@@ -1,8 +1,9 @@
 package sqlmask
 
 import (
-	"regexp"
 	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
 // role is what a token is for, as far as the tokens before it tell.
@@ -236,7 +237,7 @@ func isPasswordWord(w string) bool {
 }
 
 // sqlStart matches the start of statements that no passphrase is likely to resemble.
-var sqlStart = regexp.MustCompile(`(?is)^\s*(?:` +
+var sqlStart = lazy.MustCompile(`(?is)^\s*(?:` +
 	`(?:create|alter|drop|truncate|rename)\s+(?:or|table|database|schema|user|role|view|index|function|` +
 	`procedure|trigger|event|server|system|extension)\s|insert\s+into\s|delete\s+from\s|update\s+\S+\s+set\s|` +
 	`set\s+(?:password|global)\s|(?:select|revoke)\s.*\sfrom\s|grant\s.*\sto\s)`)

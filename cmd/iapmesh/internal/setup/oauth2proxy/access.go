@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"encoding/csv"
 	"net/url"
-	"regexp"
 	"regexp/syntax"
 	"slices"
 	"strconv"
@@ -13,12 +12,13 @@ import (
 	"github.com/cedar-policy/cedar-go/types"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/setup"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
 )
 
 var (
-	domainName   = regexp.MustCompile(`^[\pL\pN_-]+(\.[\pL\pN_-]+)*$`)
-	emailAddress = regexp.MustCompile(`^[^@\s*"<>;]+@[\pL\pN_-]+(\.[\pL\pN_-]+)*$`)
+	domainName   = lazy.MustCompile(`^[\pL\pN_-]+(\.[\pL\pN_-]+)*$`)
+	emailAddress = lazy.MustCompile(`^[^@\s*"<>;]+@[\pL\pN_-]+(\.[\pL\pN_-]+)*$`)
 )
 
 // access is the rule of oauth2-proxy: a user needs an e-mail address that the provider does not call
@@ -137,7 +137,7 @@ func (c *converter) emails() (emails []string) {
 	return slices.Compact(emails)
 }
 
-var methodAndPath = regexp.MustCompile(`^([A-Za-z]*)=([^=]*)$`)
+var methodAndPath = lazy.MustCompile(`^([A-Za-z]*)=([^=]*)$`)
 
 // public carries over the requests that need no sign-in.
 func (c *converter) public() {
@@ -160,7 +160,7 @@ func (c *converter) public() {
 	}
 }
 
-var plainPath = regexp.MustCompile(`^/[A-Za-z0-9/._~-]*$`)
+var plainPath = lazy.MustCompile(`^/[A-Za-z0-9/._~-]*$`)
 
 // pathCondition is Cedar for paths that a regular expression matches, if that is a path or a prefix. A dot
 // counts as a dot alone, which is what people mean.
