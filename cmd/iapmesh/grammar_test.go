@@ -118,6 +118,20 @@ func TestUserBuildHasBothSpellings(t *testing.T) {
 	}
 }
 
+func TestTokenAndConnectSkipAdministrativeCommands(t *testing.T) {
+	t.Parallel()
+	for _, name := range []string{"token", "connect"} {
+		if cli.Lookup(newRootCommandFor(cli.New(nil, nil, nil), []string{name}), "apply") != nil {
+			t.Errorf("%s builds the full command tree", name)
+		}
+
+		// "help" uses the full tree.
+		if got, want := outputOf(t, name+" --help"), outputOf(t, "help "+name); got != want {
+			t.Errorf("%s --help prints\n%s\nwant\n%s", name, got, want)
+		}
+	}
+}
+
 func TestTypeSlashName(t *testing.T) {
 	t.Parallel()
 	for typed, want := range map[string]string{

@@ -11,6 +11,7 @@ import (
 	"syscall"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	_ "github.com/iapmesh/iapmesh/cmd/iapmesh/internal/startupgc" // postpones the first GC
 	"github.com/iapmesh/iapmesh/internal/system/proclimit"
 )
 
@@ -26,7 +27,7 @@ func main() {
 func run(ctx context.Context, args []string, stdin io.Reader, stdout, stderr io.Writer) int {
 	stdout, stderr = cli.SafeOutput(stdout, stderr)
 	c := cli.New(stdin, stdout, stderr)
-	root := newRootCommand(c)
+	root := newRootCommandFor(c, args)
 	root.SetIn(stdin)
 	root.SetOut(stdout)
 	root.SetErr(stderr)

@@ -417,8 +417,9 @@ var mayImport = withConsoleRows(map[string][]string{
 	"cmd/iapmesh": {
 		"cmd/iapmesh/internal/admincmd", "cmd/iapmesh/internal/auditcmd", "cmd/iapmesh/internal/cli",
 		"cmd/iapmesh/internal/configcmd", "cmd/iapmesh/internal/hostcmd", "cmd/iapmesh/internal/usercmd",
-		"internal/system/proclimit", "internal/version", "node",
+		"cmd/iapmesh/internal/startupgc", "internal/system/proclimit", "internal/version", "node",
 	},
+	"cmd/iapmesh/internal/startupgc": {},
 	"cmd/iapmesh/internal/admincmd": {
 		"internal/action", "internal/identity/blockaddr", "internal/identity/devicelist", "internal/text/joincommand",
 		"audit", "cmd/iapmesh/internal/cli", "cmd/iapmesh/internal/cli/clitest",
@@ -443,7 +444,7 @@ var mayImport = withConsoleRows(map[string][]string{
 		"internal/target", "node/access", "node/resource", "policy", fault, proto,
 	},
 	"cmd/iapmesh/internal/hostcmd": {
-		"internal/fileaccess",
+		"cmd/iapmesh/internal/startupgc", "internal/fileaccess",
 		"cmd/iapmesh/internal/cli", "cmd/iapmesh/internal/kubesecret", "cmd/iapmesh/internal/setup",
 		"cmd/iapmesh/internal/setup/oauth2proxy", "internal/backup", "internal/dev/mesh", "internal/fetch",
 		"internal/profile", "internal/release/migrate", "internal/snapshotfile", "internal/text/strictyaml",

@@ -7,6 +7,7 @@ import (
 	"runtime/metrics"
 	"time"
 
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/startupgc"
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
@@ -26,6 +27,8 @@ func adjustGC(ctx context.Context, controlNode bool) {
 	if os.Getenv("GOGC") != "" {
 		return
 	}
+	startupgc.End()
+
 	samples := []metrics.Sample{{Name: "/gc/heap/allocs:bytes"}, {Name: "/gc/heap/live:bytes"},
 		{Name: "/gc/scan/stack:bytes"}, {Name: "/gc/scan/globals:bytes"}}
 	metrics.Read(samples)
