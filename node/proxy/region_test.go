@@ -11,6 +11,7 @@ import (
 	"net/http/httptest"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -36,7 +37,7 @@ type farMesh struct {
 	passed atomic.Int64               // on its clock
 	ahead  atomic.Pointer[state.View] // which only the other regions have; nil: all have the same
 	down   atomic.Pointer[string]     // the node that cannot be reached
-	link   atomic.Pointer[net.Conn]   // the newest connection to a node
+	links  sync.Map                   // its keys are the connections to nodes
 }
 
 // farViews are those of the other regions.
@@ -101,7 +102,9 @@ func newFarMesh(t testing.TB, o options, names ...string) *farMesh {
 			return nil, fmt.Errorf("%s is down", id)
 		}
 		c, err := (&tls.Dialer{Config: &tls.Config{InsecureSkipVerify: true}}).DialContext(ctx, "tcp", addresses[id])
-		mesh.link.Store(&c)
+		if err == nil {
+			mesh.links.Store(c, nil)
+		}
 		return c, err
 	}
 	cfg.DialNode = mesh.dial

@@ -126,7 +126,11 @@ func TestThePageOfAnOfflineSiteDoesNotBlameTheApplication(t *testing.T) {
 	says(itself)
 
 	var vanishing atomic.Pointer[farMesh] // while the request is on its way
-	cut := func(http.ResponseWriter, *http.Request) { (*vanishing.Load().link.Load()).Close() }
+	cut := func(http.ResponseWriter, *http.Request) {
+		for c := range vanishing.Load().links.Range {
+			c.(io.Closer).Close()
+		}
+	}
 	mesh = newFarMesh(t, options{routes: farRoutesYAML, app: http.HandlerFunc(cut)}, "us")
 	vanishing.Store(mesh)
 	says("no response from the network where the application runs")

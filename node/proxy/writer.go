@@ -71,7 +71,8 @@ func (w *writer) begin(status int, expected gate.Outcome) bool {
 		x.body.early = x.body.duplex && x.in.ProtoMajor == 1 && !x.body.read.Load()
 		// The node may have begun to stop while the application worked.
 		last := x.in.ProtoMajor == 1 && status != http.StatusSwitchingProtocols && draining(x.in)
-		if last || x.body.early || endsUnclearly(x.in) {
+		// Another proxy writes its own framing, over a connection that nothing in between can read.
+		if last || x.body.early || x.req.Caller.Via == nil && endsUnclearly(x.in) {
 			w.Header().Set("Connection", "close")
 		}
 	}

@@ -8,6 +8,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/iapmesh/iapmesh/node/internal/peerpool"
 )
 
 const (
@@ -31,7 +33,7 @@ type link struct {
 	took  atomic.Int64             // the time of the last connection
 	spare atomic.Pointer[net.Conn] // made by an attempt whose request does not wait for it
 
-	transports atomic.Pointer[nodeTransports] // for new requests
+	pool atomic.Pointer[peerpool.Pool] // for new requests
 
 	dials chan struct{} // has one value for each attempt that runs
 
@@ -132,6 +134,21 @@ func (u *Upstream) connectNode(ctx context.Context) (net.Conn, error) {
 		u.health.Unreachable(err)
 	}
 	return nil, nodeError{err}
+}
+
+// connectAhead opens a connection that no request needs yet. The outcome does not affect the node's health,
+// because a node that refuses further connections may still serve the open ones.
+func (u *Upstream) connectAhead(ctx context.Context) (net.Conn, error) {
+	ctx, cancel := context.WithTimeout(ctx, 2*u.dialer.wait) // a proxy behind NAT supplies a few at a time
+	defer cancel()
+
+	select {
+	case u.link.dials <- struct{}{}:
+		defer func() { <-u.link.dials }()
+		return u.nodes.Dial(ctx, u.config.Node)
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
 }
 
 // connectDetached is connectNode for an attempt that goes on when its request has gone elsewhere.

@@ -6,8 +6,9 @@ import (
 	"net"
 	"net/http"
 	"slices"
-	"strings"
 	"time"
+
+	"github.com/iapmesh/iapmesh/node/internal/peerpool"
 )
 
 // Nodes reaches nodes of other regions, which forward requests to applications there.
@@ -26,15 +27,9 @@ const NodeURL = schemeNode + "://"
 const (
 	// SmallBody is the length of a request's body up to which it goes over the connection that all requests to a
 	// node share. There, one application that reads a long body slowly would hold up the bodies of others.
-	SmallBody = 64 << 10
+	SmallBody = peerpool.SmallBody
 
 	schemeNode = "node"
-	// How long the connection stays open without requests.
-	nodeIdleWait = 10 * time.Minute
-	// The same for HTTP/1.1. It has no pings, so nothing shows that the node has vanished meanwhile.
-	nodeIdleWaitHTTP1 = 30 * time.Second
-	// How much of each answer a node keeps for a user who is slower.
-	nodeBuffer = 1 << 20
 )
 
 var errNoNode = errors.New("no proxy that can reach the application serves this route")
@@ -43,17 +38,11 @@ var errNoNode = errors.New("no proxy that can reach the application serves this 
 func (u *Upstream) IsNode() bool { return u.connections != nil }
 
 // connectionsFor returns the connections to the node for a request.
-func (u *Upstream) connectionsFor(r *http.Request) *http.Transport {
-	t := u.connections.link.transports.Load()
-	switch {
-	case len(r.Header["Upgrade"]) > 0:
-		return t.upgrade
-	case r.Body == nil || r.ContentLength > 0 && r.ContentLength <= SmallBody:
-		return t.usual
-	case strings.HasPrefix(r.Header.Get("Content-Type"), "application/grpc"): // which needs HTTP/2
-		return t.grpc
+func (u *Upstream) connectionsFor(r *http.Request) http.RoundTripper {
+	if u.config.Answer > 0 && peerpool.IsGRPCStream(r) { // the pool applies the timeout to all requests
+		return u.connections.grpc
 	}
-	return t.upgrade
+	return u.connections.link.pool.Load().For(u.config.Route)
 }
 
 // dialNode connects to the node.

@@ -7,10 +7,11 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/wait"
+	"github.com/iapmesh/iapmesh/node/internal/peerpool"
 )
 
 // A connection to a node may lead through a relay, which says when it is about to stop. net/http cannot take
-// one connection out of use. So new requests get new transports, and the old ones close each connection when
+// one connection out of use. So new requests get a new pool, and the old pool closes each connection when
 // its requests have ended.
 
 const (
@@ -21,41 +22,38 @@ const (
 // retiring is a connection that can ask for no new requests.
 type retiring interface{ OnRetire(func()) }
 
-// nodeTransports have the connections to a node.
-type nodeTransports struct{ usual, grpc, upgrade *http.Transport }
+type dialFunc = func(context.Context) (net.Conn, error)
 
-func (u *Upstream) newNodeTransports() *nodeTransports {
-	var shared, single http.Protocols
-	shared.SetUnencryptedHTTP2(true) // the connection itself is encrypted
-	single.SetHTTP1(true)
-	t := &nodeTransports{usual: newTransport(u.dialer, u.config.Answer, shared),
-		grpc: newTransport(u.dialer, 0, shared), upgrade: newTransport(u.dialer, u.config.Answer, single)}
-	dial := func(ctx context.Context, _, _ string) (net.Conn, error) {
-		c, err := u.dialer.dial(ctx)
-		if r, ok := c.(retiring); ok {
-			r.OnRetire(func() { u.retire(t) })
+func (u *Upstream) newPeerPool() (pool *peerpool.Pool) {
+	watched := func(dial dialFunc) dialFunc {
+		return func(ctx context.Context) (net.Conn, error) {
+			c, err := dial(ctx)
+			if r, ok := c.(retiring); ok {
+				r.OnRetire(func() { u.retire(pool) })
+			}
+			return c, err
 		}
-		return c, err
 	}
-	t.usual.DialContext, t.grpc.DialContext, t.upgrade.DialContext = dial, dial, dial
-	return t
+
+	host, _ := u.nodes.(peerpool.Host) // optional, because the released interface cannot change
+	return peerpool.New(peerpool.Config{
+		Name: u.URL.Host, Host: host, Dial: watched(u.dialer.dial), DialAhead: watched(u.connectAhead),
+		DialTime: func() time.Duration { return time.Duration(u.link.took.Load()) },
+		NewTransport: func(protocols http.Protocols) *http.Transport {
+			return newTransport(u.dialer, u.config.Answer, protocols)
+		},
+	})
 }
 
-func (u *Upstream) retire(t *nodeTransports) {
-	if !u.link.transports.CompareAndSwap(t, u.newNodeTransports()) {
+func (u *Upstream) retire(pool *peerpool.Pool) {
+	if !u.link.pool.CompareAndSwap(pool, u.newPeerPool()) {
 		return // another of its connections was first
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), retireFor)
 	defer cancel()
 	for range wait.NowAndTicks(ctx, retireLook) {
-		t.closeIdle()
+		pool.Close()
 	}
-}
-
-func (t *nodeTransports) closeIdle() {
-	t.usual.CloseIdleConnections()
-	t.grpc.CloseIdleConnections()
-	t.upgrade.CloseIdleConnections()
 }
 
 type probeMark struct{}

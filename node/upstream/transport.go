@@ -75,7 +75,7 @@ func (u *Upstream) connectBy(c Config, p *Pool) error {
 	case schemeNode:
 		u.dialer.network = schemeNode
 		u.dialer.node, u.link = u.dialNode, newLink()
-		u.link.transports.Store(u.newNodeTransports())
+		u.link.pool.Store(u.newPeerPool())
 		first = http.Protocols{}
 		first.SetUnencryptedHTTP2(true) // the connection itself is encrypted
 	}
@@ -100,7 +100,7 @@ func newTransport(d *dialer, answer time.Duration, protocols http.Protocols) *ht
 	if protocols.HTTP2() {
 		offer = []string{"h2", "http/1.1"}
 	}
-	t := &http.Transport{
+	return &http.Transport{
 		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) { return d.dial(ctx) },
 		DialTLSContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
 			return d.dialTLS(ctx, offer)
@@ -118,15 +118,6 @@ func newTransport(d *dialer, answer time.Duration, protocols http.Protocols) *ht
 			MaxReceiveBufferPerStream: 1 << 20, // what a user who does not read takes in memory
 		},
 	}
-	if d.node != nil {
-		t.IdleConnTimeout = nodeIdleWaitHTTP1
-	}
-	if d.node != nil && !protocols.HTTP1() { // if this connection is lost, that concerns many users
-		t.IdleConnTimeout = nodeIdleWait
-		t.HTTP2 = &http.HTTP2Config{SendPingTimeout: 10 * time.Second, PingTimeout: 5 * time.Second,
-			MaxReceiveBufferPerStream: nodeBuffer}
-	}
-	return t
 }
 
 // Certificate returns the certificate and the private key of a client, by the name of their secret.

@@ -193,7 +193,7 @@ func (u *Upstream) closeIdle() {
 			at.plain.close()
 		}
 		if at.link != nil {
-			at.link.transports.Load().closeIdle()
+			at.link.pool.Load().Close()
 		}
 		at.usual.CloseIdleConnections()
 		at.upgrade.CloseIdleConnections()

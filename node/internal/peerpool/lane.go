@@ -1,0 +1,267 @@
+package peerpool
+
+import (
+	"cmp"
+	"context"
+	"net"
+	"net/http"
+	"net/url"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+const (
+	eagerLanes = 9 // eight downloads that start together, and small requests
+	freeLanes  = 2 // in addition to the lanes of downloads and gRPC streams
+	maxLanes   = 32
+)
+
+// lane is normally one HTTP/2 connection. Its transport opens another after a GOAWAY, or at the peer's limit
+// of concurrent streams.
+//
+// A TCP connection carries one send buffer per round trip, and whatever shares it waits behind that buffer.
+// So a request prefers a lane to itself, but shares a lane rather than wait for a dial.
+type lane struct {
+	transport *http.Transport
+	conns     atomic.Int32
+	release   func() // returns the memory of an optional lane; idempotent
+
+	// Pool.mu guards the rest.
+	opening  bool // in the background
+	requests int
+	usedAt   time.Time // when the newest request or ping began
+	// Unread gRPC streams can fill the connection's upload window, so their route has the lane to itself.
+	grpcStreams int
+	grpcRoute   string
+
+	newest *transfer // the newest request; nil once it has ended
+	bulk   *transfer // the last one that received bulkBytes; nil once it has ended
+	bulkAt time.Time
+}
+
+// laneState orders lanes from the best to the worst for a new request.
+type laneState int
+
+const (
+	laneFree    laneState = iota // it may have idle streams
+	lanePaused                   // its download is slow or has stalled, and may resume
+	laneWaiting                  // for a response that may turn out to be a download
+	laneDownloading
+	laneUnconnected
+)
+
+// state disregards transfers that have been quiet since the given time.
+func (l *lane) state(since time.Time) laneState {
+	switch {
+	case l.conns.Load() == 0:
+		return laneUnconnected
+	case l.bulk != nil && l.bulkAt.After(since):
+		return laneDownloading
+	case l.newest != nil && l.usedAt.After(since):
+		return laneWaiting
+	case l.bulk != nil && l.bulk.mayGrow:
+		return lanePaused
+	}
+	return laneFree
+}
+
+func compareLanes(a, b *lane, since time.Time) int {
+	state := a.state(since)
+	if order := cmp.Compare(state, b.state(since)); order != 0 {
+		return order
+	}
+
+	switch state {
+	case laneFree:
+		return b.bulkAt.Compare(a.bulkAt) // the last download has left its congestion window open
+	case laneUnconnected:
+		return cmp.Compare(a.requests, b.requests)
+	}
+	return cmp.Or(a.usedAt.Compare(b.usedAt), cmp.Compare(a.requests, b.requests))
+}
+
+// chooseLane returns the lane for a new request; p.mu is held.
+func (p *Pool) chooseLane(route string, grpc bool, now time.Time) *lane {
+	since := now.Add(-max(time.Second, 4*p.cfg.DialTime())) // enough for slow start to reach bulkBytes
+
+	var best *lane
+	for i, l := range p.lanes {
+		switch {
+		case grpc && l.grpcStreams > 0 && l.grpcRoute == route:
+			return l
+		case l.grpcStreams > 0, grpc && i == 0:
+		case best == nil || compareLanes(l, best, since) < 0:
+			best = l
+		}
+	}
+
+	if best == nil {
+		return p.addLane()
+	}
+
+	// If the request has to wait for a dial anyway, it may as well get its own lane.
+	if best.conns.Load() == 0 && best.requests > 0 && len(p.lanes) < p.wantedLanes(now) && p.opensExtras(now) {
+		return cmp.Or(p.addOptionalLane(), best)
+	}
+	return best
+}
+
+// addLane adds a lane without a connection; p.mu is held.
+func (p *Pool) addLane() *lane {
+	var protocols http.Protocols
+	protocols.SetUnencryptedHTTP2(true) // the connection itself is encrypted
+
+	l := &lane{transport: p.cfg.NewTransport(protocols), release: func() {}}
+	l.transport.IdleConnTimeout = laneIdleWait
+	l.transport.DialContext = func(ctx context.Context, _, _ string) (net.Conn, error) {
+		return p.dialLane(ctx, l)
+	}
+	l.transport.HTTP2 = &http.HTTP2Config{
+		MaxReceiveBufferPerStream: maxWindow, // see windowConn
+		MaxReadFrameSize:          32 << 10,  // what the peer copies at a time
+		SendPingTimeout:           10 * time.Second,
+		PingTimeout:               5 * time.Second,
+	}
+
+	p.lanes = append(p.lanes, l)
+	if len(p.lanes) > 1 {
+		p.scheduleSweep()
+	}
+	return l
+}
+
+// aheadKey marks the context of a background dial.
+type aheadKey struct{}
+
+func (p *Pool) dialLane(ctx context.Context, l *lane) (net.Conn, error) {
+	dial := p.cfg.Dial
+	ahead := ctx.Value(aheadKey{}) != nil
+	if ahead {
+		dial = p.cfg.DialAhead
+	}
+	c, err := dial(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	l.conns.Add(1)
+	if !ahead {
+		p.prepare()
+	}
+	return &windowConn{Conn: c, closed: sync.OnceFunc(func() {
+		if l.conns.Add(-1) == 0 {
+			go p.disconnected(l) // net/http may hold its locks
+		}
+	})}, nil
+}
+
+// disconnected is called when a lane's last connection has ended. Unless the lane was removed or has timed
+// out, the cause is a GOAWAY, a lost ping or a revocation, which also concerns the other connections.
+func (p *Pool) disconnected(l *lane) {
+	p.mu.Lock()
+	timedOut := l.requests == 0 && time.Since(l.usedAt) >= laneIdleWait
+	expected := timedOut || !slices.Contains(p.lanes, l)
+	if timedOut {
+		p.fill(time.Now()) // other lanes may have had traffic
+	}
+	p.mu.Unlock()
+
+	if !expected {
+		p.suspect()
+	}
+}
+
+// prepare opens extra connections for the requests that may follow a dial.
+func (p *Pool) prepare() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	now := time.Now()
+
+	p.noteTraffic(now) // the first dial has just shown how far away the peer is
+	p.fill(now)
+}
+
+func (p *Pool) wantedLanes(now time.Time) int {
+	if now.Before(p.eagerUntil) {
+		return max(p.wantLanes.at(now), eagerLanes)
+	}
+	return p.wantLanes.at(now)
+}
+
+// fillLanes starts to connect the missing lanes; p.mu is held.
+func (p *Pool) fillLanes(now time.Time) {
+	for i, wanted := 0, p.wantedLanes(now); wanted > 0; i++ {
+		if i == len(p.lanes) && p.addOptionalLane() == nil {
+			return
+		}
+		l := p.lanes[i]
+		if l.grpcStreams > 0 {
+			continue
+		}
+
+		wanted--
+		if !l.opening && l.requests == 0 && l.conns.Load() == 0 {
+			l.opening, l.usedAt = true, now
+			go p.openLane(l)
+		}
+	}
+}
+
+// addOptionalLane is addLane, but returns nil if there is no memory to spare.
+func (p *Pool) addOptionalLane() *lane {
+	release := p.cfg.Host.Reserve(extraCost)
+	if release == nil {
+		return nil
+	}
+
+	l := p.addLane()
+	l.release = sync.OnceFunc(release)
+	return l
+}
+
+// openLane sends a ping, because a transport only connects for a request.
+func (p *Pool) openLane(l *lane) {
+	ctx, cancel := context.WithTimeout(context.WithValue(context.Background(), aheadKey{}, true), extraFor)
+	defer cancel()
+
+	ping := &http.Request{Method: http.MethodHead, Header: http.Header{},
+		URL: &url.URL{Scheme: "http", Host: p.cfg.Name, Path: pingPath}}
+	if res, err := l.transport.RoundTrip(ping.WithContext(ctx)); err != nil {
+		p.suspect()
+	} else {
+		res.Body.Close()
+	}
+
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	l.opening = false
+}
+
+func (p *Pool) isExtra(l *lane) bool { return l != p.lanes[0] && l != p.lastGRPC }
+
+// trimLanes removes the idle lanes that are no longer wanted; p.mu is held.
+func (p *Pool) trimLanes(now time.Time) {
+	if !p.eagerUntil.IsZero() && !now.Before(p.eagerUntil) { // fill may have reconnected the first lane
+		p.eagerUntil = time.Time{}
+		for _, l := range p.lanes {
+			go l.transport.CloseIdleConnections()
+		}
+	}
+
+	wanted := p.wantedLanes(now)
+	p.lanes = slices.DeleteFunc(p.lanes, func(l *lane) bool {
+		if l.grpcStreams == 0 {
+			wanted--
+		}
+		needed := !p.closed && (wanted >= 0 || now.Sub(l.usedAt) < extraFor)
+		if needed || l.requests > 0 || l.opening || !p.isExtra(l) {
+			return false
+		}
+
+		l.release()
+		go l.transport.CloseIdleConnections()
+		return true
+	})
+}

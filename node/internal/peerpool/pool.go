@@ -1,0 +1,228 @@
+// Package peerpool manages a proxy's connections to one proxy in another region, and chooses the connection
+// for each request (docs/decisions/0041-requests-for-another-region-go-over-a-proxy-there.md).
+//
+//   - Most requests use a lane, which is one of several HTTP/2 connections (lane.go). A response's
+//     flow-control window grows if it limits a download (transfer.go, window.go).
+//   - A large upload has an HTTP/1.1 connection to itself, which later uploads reuse.
+//   - A WebSocket or tunnel consumes an HTTP/1.1 connection, if possible a spare one (spare.go).
+//
+// Extra lanes and spare connections are opened in the background, only to a distant peer, and only while
+// there is traffic. They and the larger windows are optional: without them, requests are merely slower.
+//
+// The package leaves the peer's health and failover to node/upstream, and authentication to cluster/peer.
+package peerpool
+
+import (
+	"context"
+	"net"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+)
+
+const (
+	// SmallBody is the longest request body that is sent over a shared connection.
+	SmallBody = 64 << 10
+
+	// distantFrom is the dial time from which it pays to open connections in advance.
+	distantFrom = 20 * time.Millisecond
+	// extraFor is how long extra connections outlast the traffic that they were opened for.
+	extraFor   = time.Minute
+	sweepEvery = 5 * time.Second
+	// extraCost estimates the memory of an idle connection, in bytes.
+	extraCost = 64 << 10
+
+	laneIdleWait = 10 * time.Minute
+	// HTTP/1.1 has no pings, so nothing shows that the peer of an idle connection has vanished.
+	http1IdleWait = 30 * time.Second
+)
+
+// Host is the proxy that owns the pool.
+type Host interface {
+	// Reserve takes optional memory from the budget. It returns nil if there is none to spare.
+	Reserve(bytes int64) (release func())
+	// IsStream reports whether the request with this context may stay open indefinitely.
+	IsStream(ctx context.Context) bool
+	// SmallMesh reports whether every proxy can afford extra connections from all other proxies.
+	SmallMesh() bool
+}
+
+// Config describes the peer. All fields but Host are required.
+type Config struct {
+	Name string // the host in the URLs of requests
+	Host Host   // nil: no extra connections, and no larger windows
+
+	Dial      func(context.Context) (net.Conn, error) // for a request that is waiting
+	DialAhead func(context.Context) (net.Conn, error) // in the background; must have a timeout
+	DialTime  func() time.Duration                    // of the last Dial: at least one round trip
+
+	// NewTransport returns a transport whose dialer, idle timeout and HTTP/2 settings the pool replaces.
+	NewTransport func(http.Protocols) *http.Transport
+}
+
+// Pool has the connections to one peer. It is safe for concurrent use.
+type Pool struct {
+	cfg               Config
+	uploads, upgrades *http.Transport
+
+	mu            sync.Mutex
+	lanes         []*lane // the first one is never removed, and never carries gRPC streams
+	lastGRPC      *lane   // is not removed either
+	downloads     int
+	spares        []*spare // the oldest first
+	dialingSpares int
+	wantLanes     demand    // not counting the lanes that gRPC streams occupy
+	eagerUntil    time.Time // at least eagerLanes are wanted until this time
+	wantSpares    demand
+	pausedUntil   time.Time // no background dials before this time
+	sweeping      bool      // a sweep is scheduled
+	closed        bool
+}
+
+// demand is the highest number of connections that was asked for recently.
+type demand struct {
+	count int
+	until time.Time
+}
+
+func (d *demand) at(now time.Time) int {
+	if now.Before(d.until) {
+		return d.count
+	}
+	return 0
+}
+
+func (d *demand) raise(count int, now time.Time) {
+	if count >= d.at(now) {
+		d.count, d.until = count, now.Add(extraFor)
+	}
+}
+
+// New returns a pool without connections.
+func New(cfg Config) *Pool {
+	p := &Pool{cfg: cfg}
+	p.uploads, p.upgrades = p.newHTTP1(cfg.Dial), p.newHTTP1(p.dialForUpgrade)
+	p.addLane()
+	return p
+}
+
+func (p *Pool) newHTTP1(dial func(context.Context) (net.Conn, error)) *http.Transport {
+	var protocols http.Protocols
+	protocols.SetHTTP1(true)
+
+	t := p.cfg.NewTransport(protocols)
+	t.IdleConnTimeout = http1IdleWait
+	t.DialContext = func(ctx context.Context, _, _ string) (net.Conn, error) { return dial(ctx) }
+	return t
+}
+
+// For returns the connections for the requests of a route.
+func (p *Pool) For(route string) http.RoundTripper { return routeTransport{p, route} }
+
+type routeTransport struct {
+	pool  *Pool
+	route string
+}
+
+func (t routeTransport) RoundTrip(r *http.Request) (*http.Response, error) {
+	upgrade := len(r.Header["Upgrade"]) > 0
+	switch {
+	case upgrade && r.Body == nil && r.Method == http.MethodGet:
+		return t.pool.upgrade(r)
+	case upgrade: // it could not fail over if a spare connection turned out to be dead
+		return t.pool.uploads.RoundTrip(r)
+	case hasSmallBody(r):
+		return t.pool.begin(t.route, false).send(r)
+	case IsGRPCStream(r):
+		return t.pool.begin(t.route, true).send(r)
+	}
+	return t.pool.uploads.RoundTrip(r)
+}
+
+func hasSmallBody(r *http.Request) bool {
+	return r.Body == nil || r.ContentLength > 0 && r.ContentLength <= SmallBody
+}
+
+// IsGRPCStream reports whether a request needs HTTP/2 although its body may be long.
+func IsGRPCStream(r *http.Request) bool {
+	return !hasSmallBody(r) && strings.HasPrefix(r.Header.Get("Content-Type"), "application/grpc")
+}
+
+// noteTraffic asks for extra connections. A request does not reveal whether it starts a download, so in a
+// small mesh any request prepares for downloads and tunnels. p.mu is held.
+func (p *Pool) noteTraffic(now time.Time) {
+	if p.opensExtras(now) && p.cfg.Host.SmallMesh() {
+		// These lanes last as long as the first one. Otherwise downloads that start together after a pause
+		// would all find the same open connection.
+		p.eagerUntil = now.Add(laneIdleWait)
+		p.wantSpares.raise(eagerSpares, now)
+	}
+}
+
+// opensExtras reports whether extra connections may be opened now; p.mu is held.
+func (p *Pool) opensExtras(now time.Time) bool {
+	return p.cfg.Host != nil && !p.closed && !now.Before(p.pausedUntil) && p.cfg.DialTime() >= distantFrom
+}
+
+// fill starts to open the missing extra connections. A request that dials must get a head start, because a
+// proxy behind NAT supplies only a few connections at a time. p.mu is held.
+func (p *Pool) fill(now time.Time) {
+	if p.opensExtras(now) {
+		p.fillSpares(now)
+		p.fillLanes(now)
+	}
+}
+
+// scheduleSweep must follow the creation of an extra connection; p.mu is held.
+func (p *Pool) scheduleSweep() {
+	if !p.sweeping {
+		p.sweeping = true
+		time.AfterFunc(sweepEvery, p.sweep)
+	}
+}
+
+// sweep closes the extra connections that are no longer wanted. An idle pool has no timer.
+func (p *Pool) sweep() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	now := time.Now()
+
+	p.trimLanes(now)
+	p.trimSpares(now)
+
+	p.sweeping = false
+	if len(p.spares) > 0 || slices.ContainsFunc(p.lanes, p.isExtra) {
+		p.scheduleSweep()
+	}
+}
+
+// suspect closes idle connections after a sign that the peer is stopping or has vanished. The next request
+// then dials, and a dial can fail over quickly and safely.
+func (p *Pool) suspect() {
+	p.mu.Lock()
+	p.pausedUntil = time.Now().Add(sweepEvery)
+	p.dropSpares(len(p.spares))
+	idle := []*http.Transport{p.uploads, p.upgrades}
+	for _, l := range p.lanes {
+		if p.closed || p.isExtra(l) && l.requests == 0 {
+			idle = append(idle, l.transport)
+		}
+	}
+	p.mu.Unlock()
+
+	for _, t := range idle {
+		t.CloseIdleConnections()
+	}
+}
+
+// Close closes the idle connections, and opens no more in advance. Requests can still finish. Call it again
+// to close their connections without delay.
+func (p *Pool) Close() {
+	p.mu.Lock()
+	p.closed = true
+	p.mu.Unlock()
+
+	p.suspect()
+}

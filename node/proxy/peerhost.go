@@ -1,0 +1,37 @@
+package proxy
+
+import (
+	"context"
+
+	"github.com/iapmesh/iapmesh/node/internal/peerpool"
+)
+
+// smallMeshProxies is the most proxies of a mesh in which any cross-region request opens extra connections.
+// In a larger mesh, only downloads, tunnels and gRPC streams do.
+const smallMeshProxies = 32
+
+var _ peerpool.Host = poolHooks{}
+
+// Reserve implements peerpool.Host.
+func (h poolHooks) Reserve(bytes int64) (release func()) {
+	limiter := h.p.limiter
+	if !limiter.ReserveWindow(bytes) {
+		return nil
+	}
+	return func() { limiter.ReleaseWindow(bytes) }
+}
+
+// IsStream implements peerpool.Host.
+func (poolHooks) IsStream(ctx context.Context) bool { return exchangeOf(ctx).req.Stream }
+
+// SmallMesh implements peerpool.Host.
+func (h poolHooks) SmallMesh() bool {
+	nodes, proxies := h.p.cfg.Views.Load().Keyring, 0
+	for region := range nodes.RelayedRegions {
+		proxies += len(nodes.ProxiesIn(region))
+		if proxies > smallMeshProxies {
+			return false
+		}
+	}
+	return true
+}

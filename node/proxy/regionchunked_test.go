@@ -1,0 +1,39 @@
+package proxy_test
+
+import (
+	"context"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+)
+
+func TestChunkedRequestClosesOnlyAUsersConnection(t *testing.T) {
+	t.Parallel()
+	mesh := newFarMesh(t, options{routes: farRoutesYAML}, "us")
+	node := &http.Transport{DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
+		return mesh.dial(ctx, "us")
+	}}
+	defer node.CloseIdleConnections()
+
+	closes := func(over http.RoundTripper, r *http.Request) bool {
+		t.Helper()
+		r.Body, r.ContentLength = io.NopCloser(strings.NewReader("twelve bytes")), -1
+		r.Header.Set("X-Iapmesh-Relay", strings.Repeat("0a", 16)+" 192.0.2.1:5")
+		res, err := over.RoundTrip(r)
+		if err != nil || res.StatusCode != http.StatusOK {
+			t.Fatal(res, err)
+		}
+		res.Body.Close()
+		return res.Close
+	}
+
+	if closes(node, httptest.NewRequest(http.MethodPost, "http://prefix.example.com/outside/", nil)) {
+		t.Error("another proxy's connection is closed")
+	}
+	if !closes(mesh.server.Client().Transport, mesh.request(http.MethodPost, "prefix.example.com", "/outside/", nil)) {
+		t.Error("a user's connection stays open")
+	}
+}
