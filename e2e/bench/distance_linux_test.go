@@ -82,7 +82,7 @@ func (s distanceScenario) slow() bool { return s.loss > 0 && s.congestion != "bb
 // not end it early, so the results are repeatable.
 func distanceScenarios(rtt time.Duration) []distanceScenario {
 	const loss = 0.001
-	pair := []string{viaDirect, viaMesh}
+	mesh := []string{viaMesh}
 	buffers := []string{"net.ipv4.tcp_wmem=4096 16384 16777216", "net.ipv4.tcp_rmem=4096 131072 33554432"}
 
 	return []distanceScenario{
@@ -91,11 +91,14 @@ func distanceScenarios(rtt time.Duration) []distanceScenario {
 		{name: "long", rtt: 3 * rtt, congestion: "reno", targets: true, rows: []string{"eight"},
 			paths: []string{viaNginx, viaMesh}},
 		{name: "loss", rtt: rtt, loss: loss, congestion: "cubic", rows: []string{"small", "download", "eight"}},
-		{name: "loss-bbr", rtt: rtt, loss: loss, congestion: "bbr", rows: []string{"download"}, paths: pair},
-		{name: "bbr", rtt: rtt, congestion: "bbr", rows: []string{"chunked", "pause", "download"}, paths: pair},
+
+		// Each of these changes one kernel setting of "loss" or "base".
+		{name: "loss-bbr", rtt: rtt, loss: loss, congestion: "bbr", rows: []string{"download"},
+			paths: []string{viaDirect, viaMesh}},
+		{name: "bbr", rtt: rtt, congestion: "bbr", rows: []string{"chunked", "download"}, paths: mesh},
 		{name: "idle", rtt: rtt, congestion: "reno", sysctls: []string{"net.ipv4.tcp_slow_start_after_idle=0"},
-			rows: []string{"pause"}, paths: pair},
-		{name: "buffers", rtt: rtt, congestion: "reno", sysctls: buffers, rows: []string{"download", "upload"}, paths: pair},
+			rows: []string{"pause"}, paths: mesh},
+		{name: "buffers", rtt: rtt, congestion: "reno", sysctls: buffers, rows: []string{"download", "upload"}, paths: mesh},
 	}
 }
 
