@@ -46,7 +46,8 @@ func (c *distanceClient) measure(ctx context.Context, row distanceRow) distanceC
 	defer c.timed.close()
 
 	values, err := row.run(c, ctx)
-	return distanceCell{values: values, busy: readMachineCPU().busySince(c.cpu), err: cmp.Or(context.Cause(ctx), err)}
+	return distanceCell{values: values, busy: readMachineCPU().busySince(c.cpu),
+		err: cmp.Or(context.Cause(ctx), err, checkTCPMemory())}
 }
 
 // background runs a transfer for each of n users until the row ends. A transfer that ends earlier fails the row.

@@ -2,6 +2,7 @@ package bench_test
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"io"
 	"math"
@@ -48,6 +49,17 @@ func readMachineCPU() (m machineCPU) {
 
 func (m machineCPU) busySince(start machineCPU) float64 {
 	return 1 - (m.idle-start.idle)/(m.total-start.total)
+}
+
+// checkTCPMemory fails if the kernel is short of TCP memory, which all network namespaces share. Receive windows
+// then stop growing.
+func checkTCPMemory() error {
+	const pressure = 3 // the column after the protocol's name
+	_, row, _ := strings.Cut(string(must.Get(os.ReadFile("/proc/net/protocols"))), "\nTCP ")
+	if strings.Fields(row)[pressure] == "yes" {
+		return errors.New("the kernel is short of TCP memory: stop other programs, or raise net.ipv4.tcp_mem")
+	}
+	return nil
 }
 
 // printDistanceTables prints the tables of docs/performance.md.
