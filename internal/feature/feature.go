@@ -89,13 +89,15 @@ func (t Table) where(is func(Feature) bool) []string {
 
 // OfResource lists the features that a resource uses. spec is its canonical JSON.
 func (t Table) OfResource(kind string, spec []byte) []string {
+	doc := &document{found: []json.RawMessage{spec}}
 	values := func(field string) []json.RawMessage {
-		path := strings.Split(field, ".")
-		if path[0] != kind {
+		of, path, _ := strings.Cut(field, ".")
+		if of != kind {
 			return nil
 		}
-		return valuesAt(spec, path[1:])
+		return doc.valuesAt(path)
 	}
+
 	return t.where(func(f Feature) bool {
 		if f.UsedBy != nil && f.UsedBy(kind, spec) {
 			return true
@@ -109,20 +111,45 @@ func (t Table) OfResource(kind string, spec []byte) []string {
 	})
 }
 
-// valuesAt returns what a JSON document has at a path of field names, in every element of the lists on the
-// way.
-func valuesAt(doc json.RawMessage, path []string) []json.RawMessage {
-	if len(path) == 0 {
-		return []json.RawMessage{doc}
+// document holds the JSON values at one path of a resource. It parses them once, when a field is first read.
+type document struct {
+	found  []json.RawMessage
+	fields map[string]*document
+}
+
+// valuesAt returns the values at a path such as "allow.tools", in every element of the lists on the way.
+func (d *document) valuesAt(path string) []json.RawMessage {
+	if path == "" {
+		return d.found
 	}
-	var found []json.RawMessage
-	for _, element := range elements(doc) {
-		var fields map[string]json.RawMessage
-		if json.Unmarshal(element, &fields) == nil && fields[path[0]] != nil {
-			found = append(found, valuesAt(fields[path[0]], path[1:])...)
+	if d.fields == nil {
+		d.parse()
+	}
+
+	name, rest, _ := strings.Cut(path, ".")
+	if d.fields[name] == nil {
+		return nil
+	}
+	return d.fields[name].valuesAt(rest)
+}
+
+func (d *document) parse() {
+	d.fields = map[string]*document{}
+	for _, value := range d.found {
+		for _, element := range elements(value) {
+			var fields map[string]json.RawMessage
+			if json.Unmarshal(element, &fields) != nil {
+				continue
+			}
+
+			for name, field := range fields {
+				if d.fields[name] == nil {
+					d.fields[name] = new(document)
+				}
+				d.fields[name].found = append(d.fields[name].found, field)
+			}
 		}
 	}
-	return found
 }
 
 // elements returns those of a list, or the value itself if it is no list.

@@ -26,6 +26,21 @@ func examples() feature.Table {
 	}
 }
 
+func TestOfResourceParsesOnlyOnce(t *testing.T) {
+	spec := []byte(`{"hosts":["a"],"allow":[{"groups":["a"]},{"groups":["b"]}]}`)
+	allocations := func(rows int) float64 {
+		table := make(feature.Table, rows)
+		for i := range table {
+			table[i].Resources = []string{"Route.allow.tools"}
+		}
+		return testing.AllocsPerRun(20, func() { table.OfResource("Route", spec) })
+	}
+
+	if one, many := allocations(1), allocations(50); many > 2*one {
+		t.Errorf("%.0f allocations for one feature, but %.0f for 50", one, many)
+	}
+}
+
 func TestOfResource(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct {
