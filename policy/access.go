@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 
 	"github.com/cedar-policy/cedar-go/types"
 	"github.com/cedar-policy/cedar-go/x/exp/ast"
@@ -69,12 +70,18 @@ func (s *Set) AccessBy(r *Request, reaches func(*Request) bool, decide func(*Req
 	found := accessSearch{slice: &Slice{set: s, request: *r, rules: rt.applicable(t)}, reaches: reaches,
 		decide: decide, allows: map[string]bool{}}
 	found.run(t)
+	cases := sync.OnceValue(func() (trials []*trial) {
+		for _, c := range found.cases {
+			trials = append(trials, s.try(c, rt, needAll))
+		}
+		return trials
+	})
 
 	for _, rule := range found.slice.rules {
 		switch {
 		case rule.forbid:
 			out.Deny = append(out.Deny, s.term(rule, t))
-		case found.allows[string(rule.id)] || !found.complete && !s.allowsNothing(rule, rt, found.cases):
+		case found.allows[string(rule.id)] || !found.complete && !allowsNothing(rule, cases()):
 			out.Allow = append(out.Allow, s.term(rule, t))
 		}
 	}
@@ -153,10 +160,17 @@ func (a *accessSearch) try(r *Request) {
 // allowsNothing reports whether a permit that allowed none of the cases allows nothing at all: others forbid
 // what it applies to, that never reaches the route, or its time is over. Otherwise the cases do not fit it,
 // and it may allow something.
-func (s *Set) allowsNothing(permit *rule, rt *route, cases []*Request) bool {
+func allowsNothing(permit *rule, cases []*trial) bool {
+	parts := permit.breakdown()
+	paths := parts.requiredKeys(&parts.logic, needPath|needUnder)
+
 	over := true
 	for _, c := range cases {
-		missing := s.try(c, rt, needAll).misses(permit)
+		if !over && paths != nil && !paths.fitPath(c.request.Path) {
+			continue
+		}
+
+		missing := c.misses(permit)
 		if len(missing) == 0 {
 			return true
 		}

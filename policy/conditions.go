@@ -1,15 +1,12 @@
 package policy
 
 import (
-	"iter"
 	"slices"
 	"strings"
 
 	"github.com/cedar-policy/cedar-go"
 	publicast "github.com/cedar-policy/cedar-go/ast"
-	"github.com/cedar-policy/cedar-go/types"
 	"github.com/cedar-policy/cedar-go/x/exp/ast"
-	"github.com/cedar-policy/cedar-go/x/exp/eval"
 )
 
 // truth is a value of three-valued logic.
@@ -63,6 +60,7 @@ type condition struct {
 	builtIn func(*route, *Request) bool
 	// heads are set if the condition holds only for a path or a name that begins with one of them.
 	heads []string
+	keys  *indexKeys // nil if the condition cannot be indexed
 }
 
 // logic says how the conditions of a rule combine: it is one of them, or parts of which all or any must hold.
@@ -189,25 +187,6 @@ func newCondition(r *rule, n ast.IsNode, negated bool, f *formula) *condition {
 			}
 		}
 	}
+	c.keys = newIndexKeys(c, f)
 	return c
-}
-
-// evaluate reports whether a condition's policy holds. ok is false if Cedar could not evaluate it.
-func evaluate(p *cedar.Policy, env *eval.Env) (holds, ok bool) {
-	principal, _ := env.Principal.(types.EntityUID)
-	action, _ := env.Action.(types.EntityUID)
-	resource, _ := env.Resource.(types.EntityUID)
-	context, _ := env.Context.(types.Record)
-
-	decision, diagnostic := cedar.Authorize(onePolicy{p}, env.Entities,
-		cedar.Request{Principal: principal, Action: action, Resource: resource, Context: context})
-	return decision == cedar.Allow, len(diagnostic.Errors) == 0
-}
-
-// onePolicy is a cedar.PolicyIterator.
-type onePolicy struct{ *cedar.Policy }
-
-// All implements cedar.PolicyIterator.
-func (p onePolicy) All() iter.Seq2[cedar.PolicyID, *cedar.Policy] {
-	return func(yield func(cedar.PolicyID, *cedar.Policy) bool) { yield("", p.Policy) }
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"iter"
 	"net/http"
+	"net/netip"
 	"slices"
 	"strconv"
 )
@@ -47,7 +48,7 @@ type question struct {
 	budget    int  // in steps; zero: maxWalkSteps
 }
 
-// A step is one evaluation of a condition, and takes less than a microsecond.
+// A step is one evaluation of a condition. docs/performance.md says how long a search takes.
 const (
 	maxWalkSteps = 4_000_000
 	sampleSteps  = 5
@@ -65,6 +66,10 @@ type walk struct {
 	yielding   bool
 	visited    map[string]bool
 	steps      int
+
+	// update reuses this memory.
+	due   []dueCondition
+	batch batch
 
 	// obstacle is why the last request that was left out does not reach the route.
 	obstacle string
@@ -137,10 +142,16 @@ func (w *walk) descend(b *branch, depth int) bool {
 	indexes := make([]*headIndex, len(b.sides))
 	for i, st := range b.sides {
 		if w.goal != findLimits && p.reads&w.fixed == 0 && !(p.reads == needAccount && w.sides[i].opens) {
-			indexes[i] = newHeadIndex(st.open, p.reads)
+			indexes[i] = newHeadIndex(w.sides[i], st.open, p.reads)
 		}
 	}
 
+	// Many rules name the same values, and a repeated sample only leads to a branch that was visited.
+	skipRepeats := p.reads&(needPath|needMethod|needIP) != 0 && !distinct &&
+		(w.goal == findAllowed || w.goal == findEachRule)
+	tried := triedSamples{}
+
+	var next branch
 	n := 0
 	for to := range w.samples(b, p) {
 		w.steps += sampleSteps
@@ -150,8 +161,11 @@ func (w *walk) descend(b *branch, depth int) bool {
 		}
 
 		n++
-		next := *b
+		next = *b
 		to(&next.request)
+		if skipRepeats && !tried.add(&next.request) {
+			continue
+		}
 		if distinct {
 			next.tag += " " + strconv.Itoa(n)
 		}
@@ -163,6 +177,21 @@ func (w *walk) descend(b *branch, depth int) bool {
 		}
 	}
 	return true
+}
+
+// triedSamples is a set of paths, methods or addresses.
+type triedSamples map[sampleKey]bool
+
+type sampleKey struct {
+	path, method string
+	ip           netip.Addr
+}
+
+// add reports whether the sample of a request is new.
+func (t triedSamples) add(r *Request) bool {
+	before := len(t)
+	t[sampleKey{r.Path, r.Method, r.SourceIP}] = true
+	return len(t) > before
 }
 
 // later returns the attributes of the properties after depth.

@@ -25,3 +25,31 @@ func TestWalkBeyondItsBudgetIsNotProven(t *testing.T) {
 		}
 	}
 }
+
+func TestWalkStepsGrowLinearlyWithTheRules(t *testing.T) {
+	t.Parallel()
+	const rules, maxStepsPerRule = 300, 400
+
+	for name, item := range map[string]func(int) Item{
+		"paths":    func(i int) Item { return Item{Paths: []string{fmt.Sprintf("/p%d/", i)}} },
+		"networks": func(i int) Item { return Item{IPs: []string{fmt.Sprintf("10.%d.%d.0/24", i/256, i%256)}} },
+	} {
+		route := Route{Name: "app"}
+		for i := range rules {
+			allow, deny := item(i), item(i)
+			allow.Anyone, deny.Methods = true, []string{"write"}
+			route.Allow, route.Deny = append(route.Allow, allow), append(route.Deny, deny)
+		}
+		set, err := Compile(Source{Routes: []Route{route}})
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		first := set.firstRequest(set.cachedSite("app"))
+		w := explore(question{base: first, sides: []*Slice{set.Slice(&first)}, budget: rules * maxStepsPerRule},
+			func(*Request) bool { return true })
+		if why := w.notProven(); why != "" {
+			t.Errorf("%s: after %d steps: %s", name, w.steps, why)
+		}
+	}
+}

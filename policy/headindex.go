@@ -1,62 +1,197 @@
 package policy
 
-import "slices"
+import (
+	"net/netip"
+	"slices"
+	"strings"
 
-// headIndex finds the open rules that may match a path, host, tool or account. Without it, a walk over a
-// thousand rules with a name each would evaluate a million conditions.
-type headIndex struct {
-	open    []candidate
-	reads   needs
-	general []int            // the places in open of the rules that any value may match
-	byHead  map[string][]int // see condition.heads
+	"github.com/cedar-policy/cedar-go/types"
+	"github.com/cedar-policy/cedar-go/x/exp/ast"
+)
+
+// indexKeys describe the values for which a condition can hold. For any other value, it fails in every
+// reading. They may describe too many values, because Cedar still evaluates the rules that an index returns.
+type indexKeys struct {
+	heads     []string // prefixes of a name, or of a path with a slash appended
+	respelled []string // prefixes of a path's other readings
+	networks  []netip.Prefix
 }
 
-// newHeadIndex returns nil if an index would not help.
-func newHeadIndex(open []candidate, reads needs) *headIndex {
-	if len(open) < minIndexed || reads&(needPath|needHost|needOperation) == 0 {
+// newIndexKeys returns nil if a condition cannot be indexed. f is the condition's formula.
+func newIndexKeys(c *condition, f *formula) *indexKeys {
+	if c.heads != nil && c.reads&(needHost|needOperation) != 0 {
+		return &indexKeys{heads: c.heads}
+	}
+
+	keys := new(indexKeys)
+	if !keys.add(f) {
+		return nil
+	}
+	if c.policies[asRespelled] == nil {
+		keys.respelled = nil
+	}
+	return keys
+}
+
+// add collects the paths and networks of a formula. It reports whether the formula needs one of them to hold.
+func (k *indexKeys) add(f *formula) bool {
+	t := f.term
+	if t == nil {
+		return len(f.parts) > 0 && !slices.ContainsFunc(f.parts, func(part *formula) bool { return !k.add(part) })
+	}
+	if t.negated || t.attribute == "" || len(t.literals)+len(t.patterns) != 1 {
+		return false
+	}
+
+	isPath := t.reads == needPath || t.reads == needUnder
+	switch t.written.(type) {
+	case ast.NodeTypeLike:
+		head, rest, _ := strings.Cut(t.patterns[0], wildcard)
+		k.heads, k.respelled = append(k.heads, head), append(k.respelled, foldText(head))
+		return isPath && rest == "" // other patterns must stay open, to be reported as not proven
+	case ast.NodeTypeEquals, ast.NodeTypeContains:
+		k.heads = append(k.heads, strings.TrimSuffix(t.text(), "/")+"/")
+		k.respelled = append(k.respelled, strings.TrimSuffix(Fold(t.text()), "/")+"/")
+		return isPath
+	case ast.NodeTypeExtensionCall: // isInRange
+		network, ok := t.literals[0].(types.IPAddr)
+		k.networks = append(k.networks, network.Prefix().Masked())
+		return ok && t.reads == needIP
+	}
+	return false
+}
+
+// fitPath reports whether the condition can hold for a path as it is written.
+func (k *indexKeys) fitPath(path string) bool {
+	path += "/"
+	return slices.ContainsFunc(k.heads, func(head string) bool { return strings.HasPrefix(path, head) })
+}
+
+// requiredKeys returns the keys of a condition on a property without which l cannot hold, or nil.
+func (b *breakdown) requiredKeys(l *logic, reads needs) *indexKeys {
+	if l.condition >= 0 && b.conditions[l.condition].reads&reads != 0 {
+		return b.conditions[l.condition].keys
+	}
+	if l.anyPart {
 		return nil
 	}
 
-	x := &headIndex{open: open, reads: reads, byHead: map[string][]int{}}
+	for i := range l.parts {
+		if keys := b.requiredKeys(&l.parts[i], reads); keys != nil {
+			return keys
+		}
+	}
+	return nil
+}
+
+// headIndex finds the open rules that may match a path, address, host, tool or account. Without it, a walk
+// over a thousand rules with a name each would evaluate a million conditions.
+type headIndex struct {
+	open  []candidate
+	reads needs
+
+	// These hold positions in open.
+	general     []int // the rules that any value may match
+	byHead      map[string][]int
+	byRespelled map[string][]int
+	byNetwork   map[netip.Prefix][]int
+
+	networkBits []int // the prefix lengths in byNetwork
+}
+
+// newHeadIndex returns nil if an index would not help.
+func newHeadIndex(sd *side, open []candidate, reads needs) *headIndex {
+	manyNames := reads&(needHost|needOperation) != 0 && len(open) >= minIndexed
+	if len(open) == 0 || reads&(needPath|needIP) == 0 && !manyNames {
+		return nil
+	}
+
+	x := &headIndex{open: open, reads: reads, byHead: map[string][]int{}, byRespelled: map[string][]int{},
+		byNetwork: map[netip.Prefix][]int{}}
 	for i, c := range open {
-		at := slices.IndexFunc(c.parts.conditions,
-			func(part *condition) bool { return part.reads&reads != 0 && part.heads != nil })
-		if at < 0 {
+		keys := c.parts.requiredKeys(&c.parts.logic, reads)
+		if keys == nil || sd.skipsClauses(c.rule) {
 			x.general = append(x.general, i)
 			continue
 		}
 
-		for _, head := range c.parts.conditions[at].heads {
+		for _, head := range keys.heads {
 			x.byHead[head] = append(x.byHead[head], i)
 		}
+		for _, head := range keys.respelled {
+			x.byRespelled[head] = append(x.byRespelled[head], i)
+		}
+		for _, network := range keys.networks {
+			x.byNetwork[network] = append(x.byNetwork[network], i)
+			if !slices.Contains(x.networkBits, network.Bits()) {
+				x.networkBits = append(x.networkBits, network.Bits())
+			}
+		}
+	}
+
+	if len(x.general) == len(open) {
+		return nil
 	}
 	return x
 }
 
-// matching returns the rules that may match a request, in their order.
+// matching returns the rules that may match a request, in their order. It returns none if no permit can match
+// the request as it is written, because other readings can only deny a request.
 func (x *headIndex) matching(r *Request) []candidate {
-	value := r.Path
-	switch x.reads {
-	case needHost:
-		value = r.Host
-	case needTool:
-		value = r.Operation.Tool
-	case needAccount:
-		value = r.Operation.Account
-	}
-	if value == "" || value == OwnAccount { // a permit also matches without a name, and a forbid the real name
+	places, ok := x.lookUp(r)
+	if !ok {
 		return x.open
 	}
 
-	places := slices.Clone(x.general)
-	for end := range len(value) + 1 {
-		places = append(places, x.byHead[value[:end]]...)
+	places = slices.Concat(x.general, places)
+	if !slices.ContainsFunc(places, func(i int) bool { return !x.open[i].forbid }) {
+		return nil
+	}
+
+	if len(x.byRespelled) > 0 {
+		for _, p := range readingsOf(r.Path) {
+			if strings.HasSuffix(p, "/") { // the other readings are prefixes of these
+				places = append(places, byPrefix(x.byRespelled, p)...)
+			}
+		}
 	}
 	slices.Sort(places)
 
-	var out []candidate
+	out := make([]candidate, 0, len(places))
 	for _, i := range slices.Compact(places) {
 		out = append(out, x.open[i])
 	}
 	return out
+}
+
+// lookUp returns the positions of the rules whose keys fit a request as it is written. ok is false if any
+// rule may match.
+func (x *headIndex) lookUp(r *Request) (places []int, ok bool) {
+	name := r.Host
+	switch x.reads {
+	case needIP:
+		for _, bits := range x.networkBits {
+			if network, err := r.SourceIP.Unmap().Prefix(bits); err == nil {
+				places = append(places, x.byNetwork[network]...)
+			}
+		}
+		return places, true
+	case needPath | needUnder:
+		return byPrefix(x.byHead, r.Path+"/"), r.Path != ""
+	case needTool:
+		name = r.Operation.Tool
+	case needAccount:
+		name = r.Operation.Account
+	}
+
+	// A permit also matches without a name, and a forbid matches the real name of a personal account.
+	return byPrefix(x.byHead, name), name != "" && name != OwnAccount
+}
+
+// byPrefix returns the entries for all prefixes of a value.
+func byPrefix(index map[string][]int, value string) (places []int) {
+	for end := range len(value) + 1 {
+		places = append(places, index[value[:end]]...)
+	}
+	return places
 }

@@ -78,9 +78,11 @@ func (x *search) respellings(named, all []string) (out []string) {
 	if len(named) == 0 {
 		return nil
 	}
-	folded := make([]string, len(all))
+	byFolded := map[string][]int{} // positions in all
 	for i, p := range all {
-		folded[i] = Fold(p)
+		if as := Fold(p); as != "/" {
+			byFolded[as] = append(byFolded[as], i)
+		}
 	}
 
 	for _, name := range named {
@@ -89,9 +91,12 @@ func (x *search) respellings(named, all []string) (out []string) {
 		}
 
 		as, spellings := Fold(name), []string{strings.TrimSuffix(name, "/")}
-		for i, above := range folded {
-			if above != "/" && below(as, above) && !below(name, all[i]) {
-				spellings = append(spellings, strings.TrimSuffix(all[i], "/")+as[len(above):])
+		var above []int
+		ancestors(as, func(p string) { above = append(above, byFolded[p]...) })
+		slices.Sort(above)
+		for _, i := range above {
+			if !below(name, all[i]) {
+				spellings = append(spellings, strings.TrimSuffix(all[i], "/")+as[len(Fold(all[i])):])
 			}
 		}
 

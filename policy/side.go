@@ -7,8 +7,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/cedar-policy/cedar-go/x/exp/eval"
-
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
@@ -174,15 +172,17 @@ func (w *walk) inexactTerm(sd *side, r *rule, c *condition) *term {
 	return nil
 }
 
+// dueCondition is a condition that a walk is about to evaluate.
+type dueCondition struct {
+	*condition
+	of      *candidate
+	outcome *outcome
+}
+
 // update evaluates the pending conditions that read none of the later attributes, and drops the rules that
 // cannot match any more. With literally, it evaluates the request only as it is written.
 func (w *walk) update(sd *side, st sideState, later needs, literally bool) sideState {
-	type due struct {
-		*condition
-		of      *candidate
-		outcome *outcome
-	}
-	var all []due
+	all := w.due[:0]
 	var reads needs
 	open := st.open
 
@@ -197,7 +197,7 @@ func (w *walk) update(sd *side, st sideState, later needs, literally bool) sideS
 			if len(all) == 0 || all[len(all)-1].of != &open[i] {
 				open[i].outcomes = slices.Clone(open[i].outcomes)
 			}
-			all = append(all, due{part, &open[i], &open[i].outcomes[j]})
+			all = append(all, dueCondition{part, &open[i], &open[i].outcomes[j]})
 			if part.builtIn == nil {
 				reads |= part.reads
 			}
@@ -207,16 +207,17 @@ func (w *walk) update(sd *side, st sideState, later needs, literally bool) sideS
 		return st
 	}
 
+	w.due = all
 	w.steps += len(all)
 	for how := range reading(readingCount) {
 		if how != asWritten && literally || how == asOpening && !sd.opens {
 			break
 		}
-		ev := evaluation{side: sd, how: how, reads: reads}
+		ev := evaluation{side: sd, how: how, reads: reads, batch: &w.batch}
 		for _, d := range all {
 			ev.apply(d.condition, d.outcome)
 		}
-		ev.release()
+		ev.finish()
 	}
 
 	for _, d := range all {
@@ -226,12 +227,14 @@ func (w *walk) update(sd *side, st sideState, later needs, literally bool) sideS
 	}
 
 	st.open = slices.DeleteFunc(open, func(c candidate) bool {
-		// Such a rule is evaluated without the clauses that ask for groups.
-		blind := !c.short && c.blindTo(&sd.request.Principal)
-		return w.goal != findLimits && !blind && c.parts.logic.truth(c.outcomes) == no
+		return w.goal != findLimits && !sd.skipsClauses(c.rule) && c.parts.logic.truth(c.outcomes) == no
 	})
 	return st
 }
+
+// skipsClauses reports whether a decision evaluates a Cedar rule without the clauses that ask for groups.
+// Such a rule can match even if one of its conditions fails.
+func (sd *side) skipsClauses(r *rule) bool { return !r.short && r.blindTo(&sd.slice.request.Principal) }
 
 // isUnsure reports whether a decision may evaluate a condition with other values than the walk has.
 func (w *walk) isUnsure(sd *side, c *candidate, part *condition) bool {
@@ -281,20 +284,20 @@ type evaluation struct {
 	*side
 	how   reading
 	reads needs
-
-	// They are set at the first use.
-	tmp *scratch
-	env eval.Env
+	batch *batch
 }
 
-// apply sets the bit of its reading in an outcome. asWritten comes first, and sets all bits.
-func (e *evaluation) apply(c *condition, o *outcome) {
-	bits := holds
-	if e.how != asWritten {
-		bits = 1 << e.how
+// bits returns the bits of an outcome that the reading sets. asWritten comes first, and sets all bits.
+func (e *evaluation) bits() outcome {
+	if e.how == asWritten {
+		return holds
 	}
+	return 1 << e.how
+}
 
-	result, ok := false, true
+// apply evaluates a condition, or queues it for Cedar. The outcome is valid after finish.
+func (e *evaluation) apply(c *condition, o *outcome) {
+	bits, result := e.bits(), false
 	switch {
 	case c.builtIn != nil && e.how == asWritten:
 		result = c.builtIn(e.at.route, &e.request)
@@ -303,15 +306,12 @@ func (e *evaluation) apply(c *condition, o *outcome) {
 	case c.policies[e.how] == nil, e.how == asRespelled && !e.respells(c):
 		return
 	default:
-		result, ok = evaluate(c.policies[e.how], e.environment())
+		e.batch.add(c.policies[e.how], o)
 	}
 
 	*o &^= pending | bits
 	if result {
 		*o |= bits
-	}
-	if !ok {
-		*o |= unsure
 	}
 }
 
@@ -323,9 +323,10 @@ func (e *evaluation) respells(c *condition) bool {
 	return byRealName(&e.request) != nil
 }
 
-func (e *evaluation) environment() *eval.Env {
-	if e.tmp != nil {
-		return &e.env
+// finish evaluates the queued conditions.
+func (e *evaluation) finish() {
+	if len(e.batch.policies) == 0 {
+		return
 	}
 
 	x := e.search
@@ -337,13 +338,7 @@ func (e *evaluation) environment() *eval.Env {
 		x.request.Operation.Account = ""
 	}
 
-	e.tmp = e.set.scratch.Get().(*scratch)
-	e.env = x.environment(e.reads, e.tmp)
-	return &e.env
-}
-
-func (e *evaluation) release() {
-	if e.tmp != nil {
-		e.tmp.release(&e.set.scratch)
-	}
+	tmp := e.set.scratch.Get().(*scratch)
+	defer tmp.release(&e.set.scratch)
+	e.batch.evaluate(x.environment(e.reads, tmp), e.bits())
 }

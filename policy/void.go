@@ -209,7 +209,8 @@ func (c *voidCheck) others(sl *Slice) *Slice {
 func (c *voidCheck) disjoint(other *rule) bool {
 	for _, own := range c.rule.breakdown().conditions {
 		for _, theirs := range other.breakdown().conditions {
-			if own.heads == nil || theirs.heads == nil || propertiesIn(own.reads|theirs.reads) > 1 {
+			if own.heads == nil || theirs.heads == nil ||
+				own.reads != theirs.reads && propertiesIn(own.reads|theirs.reads) > 1 {
 				continue
 			}
 

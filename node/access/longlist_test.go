@@ -72,6 +72,20 @@ func BenchmarkDiffOfAddresses(b *testing.B) {
 }
 
 func benchmarkDiff(b *testing.B, l *leader, dryRun *iapmeshv1.ApplyResponse) {
+	reportCPU(b, func() {
+		for _, ch := range dryRun.Changes {
+			if _, err := resource.Diff(ch.Before, ch.After); err != nil {
+				b.Fatal(err)
+			}
+		}
+		if _, err := l.client().Preview(b.Context(), dryRun, 0); err != nil {
+			b.Fatal(err)
+		}
+	})
+}
+
+// reportCPU runs a benchmark and reports its CPU time.
+func reportCPU(b *testing.B, run func()) {
 	cpuTime := func() time.Duration {
 		var u syscall.Rusage
 		if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {
@@ -81,14 +95,7 @@ func benchmarkDiff(b *testing.B, l *leader, dryRun *iapmeshv1.ApplyResponse) {
 	}
 	began := cpuTime()
 	for b.Loop() {
-		for _, ch := range dryRun.Changes {
-			if _, err := resource.Diff(ch.Before, ch.After); err != nil {
-				b.Fatal(err)
-			}
-		}
-		if _, err := l.client().Preview(b.Context(), dryRun, 0); err != nil {
-			b.Fatal(err)
-		}
+		run()
 	}
 	b.ReportMetric((cpuTime()-began).Seconds()*1000/float64(b.N), "cpu-ms/op")
 }
