@@ -17,7 +17,7 @@ import (
 
 // proceed asks the gate, and serves the request if it is allowed.
 func (x *exchange) proceed() {
-	defer x.slot.Release()
+	defer x.releaseSlot()
 	detach, ok := x.admit()
 	if !ok || !x.prepare() {
 		return
@@ -54,7 +54,7 @@ func (x *exchange) admit() (detach func() bool, ok bool) {
 	}
 	permit, err := x.p.gate.Admit(x.ctx, r)
 	if err != nil {
-		x.slot.Release() // a refused client must not keep it by reading slowly
+		x.releaseSlot() // a refused client must not keep it by reading slowly
 		x.notAdmitted(err)
 		return nil, false
 	}

@@ -1,9 +1,11 @@
 package proxy
 
 import (
+	"context"
 	"io"
 	"net/http"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 )
@@ -15,6 +17,7 @@ type bodyState struct {
 	read   atomic.Bool // to its end
 	broken atomic.Bool // it could not be read to its end
 	slow   atomic.Bool // because the client sent nothing for too long
+	upload *upload     // nil unless it is long and is forwarded
 }
 
 // bodyTimedOut ends the read of a body whose client sends nothing any more.
@@ -47,6 +50,25 @@ func (x *exchange) dropBody() {
 	tooLarge := http.MaxBytesReader(x.w.ResponseWriter, io.NopCloser(strings.NewReader("x")), 0)
 	_, _ = tooLarge.Read(make([]byte, 1)) // which is how it is told so
 }
+
+// closeOnCancel closes an HTTP/2 response when ctx ends. Once the response has begun, Go's transport does not
+// notice a cancellation while it waits for the upstream to read the request's body.
+func closeOnCancel(ctx context.Context, res *http.Response) (stop func() bool) {
+	body := closeOnce(res.Body)
+	res.Body = body
+	return context.AfterFunc(ctx, func() { _ = body.Close() })
+}
+
+// closedOnce is an HTTP/2 response body that may be closed repeatedly. Go's transport would add the unread
+// bytes to the connection's window each time.
+type closedOnce struct {
+	io.Reader
+	close func() error
+}
+
+func closeOnce(body io.ReadCloser) closedOnce { return closedOnce{body, sync.OnceValue(body.Close)} }
+
+func (c closedOnce) Close() error { return c.close() }
 
 // counted counts a request's body, and says when it was read to its end, or how that failed.
 type counted struct {

@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/nat/entrance"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/drain"
+	"github.com/iapmesh/iapmesh/node/internal/inflow"
 )
 
 // Entrance takes the connections of proxies with dial_out that come to the port for users.
@@ -62,7 +63,7 @@ func (p *Proxy) serveUntilMoved(
 	})
 	closed := make(chan struct{})
 	l := &singleListener{addr: c.LocalAddr(),
-		conn: nodeConn{&closingConn{nodeConn{c}, sync.OnceFunc(func() { close(closed) })}}}
+		conn: inflow.NewConn(&closingConn{c, sync.OnceFunc(func() { close(closed) })})}
 	end := func(conns *drain.Server) {
 		defer stop()
 		select {
@@ -84,13 +85,18 @@ func (p *Proxy) serveUntilMoved(
 
 // closingConn tells when it is closed.
 type closingConn struct {
-	nodeConn
+	net.Conn
 	closed func()
 }
 
 func (c *closingConn) Close() error {
 	defer c.closed()
-	return c.nodeConn.Close()
+	return c.Conn.Close()
+}
+
+// CloseWrite ends one direction.
+func (c *closingConn) CloseWrite() error {
+	return c.Conn.(interface{ CloseWrite() error }).CloseWrite()
 }
 
 // singleListener has one connection, which Accept returns also after Close.

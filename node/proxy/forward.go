@@ -352,6 +352,12 @@ func endedBy(cause error) answer {
 		return answer{status: http.StatusForbidden, code: ended.code, title: ended.title,
 			text: "An administrator has ended it: " + e.Reason}
 	}
+	if errors.Is(cause, errUploadShed) {
+		return uploadShed
+	}
+	if errors.Is(cause, errWindowExceeded) {
+		return badRequest.because(cause)
+	}
 	switch fault.KindOf(cause) {
 	case fault.Unauthenticated:
 		return sessionEnded

@@ -3,9 +3,11 @@ package proxy
 import (
 	"net/http"
 	"strings"
+	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/system/proclimit"
+	"github.com/iapmesh/iapmesh/node/internal/inflow"
 	"github.com/iapmesh/iapmesh/node/internal/shed"
 )
 
@@ -13,10 +15,7 @@ import (
 const (
 	requestCost    = 44 << 10 // its goroutine, its state and a plain connection to the upstream
 	headerLineCost = 64       // in addition to the line's text
-	maxBodyCost    = 1 << 20  // an HTTP/2 window
-	// An HTTP/1 body only needs a buffer, and a body of unknown length is often an idle gRPC stream. If it takes
-	// more, the limiter's measurement of live memory shows that.
-	bodyBufferCost = 64 << 10
+	bodyBufferCost = 64 << 10 // a long body whose upstream keeps up; type upload charges the rest
 )
 
 var overloaded = answer{status: http.StatusServiceUnavailable, code: "overloaded", retry: true,
@@ -32,18 +31,35 @@ func newLimiter() *shed.Limiter {
 // acquireSlot reserves room for the request to wait for its upstream. If it returns false, it has answered.
 // It comes before the decision: shed requests would pile up, too, if each waited for an audit record.
 func (x *exchange) acquireSlot() (ok bool) {
-	x.slot, ok = x.p.limiter.Acquire(&x.route.load.waiting, memoryCost(x.in), x.socketCost())
+	upload := newUpload(x)
+	cost := memoryCost(x.in, upload != nil && upload.metered)
+	x.slot, ok = x.p.limiter.Acquire(&x.route.load.waiting, cost, x.socketCost())
 	if ok {
+		if upload != nil {
+			x.body.upload, x.ctx = upload, upload.start(x.ctx)
+		}
 		return true
 	}
 
-	x.route.load.shed.note(x.started)
-	x.p.metrics.shed.WithLabelValues(x.req.Route.Name).Inc()
+	x.noteShed(x.started)
 	if x.in.ProtoMajor == 1 { // an idle connection costs about as much as a waiting request
 		x.w.Header().Set("Connection", "close")
 	}
 	x.refuse(overloaded)
 	return false
+}
+
+// releaseSlot gives back all that the request was charged. Further calls do nothing.
+func (x *exchange) releaseSlot() {
+	x.slot.Release()
+	if x.body.upload != nil {
+		x.body.upload.end()
+	}
+}
+
+func (x *exchange) noteShed(now time.Time) {
+	x.route.load.shed.note(now)
+	x.p.metrics.shed.WithLabelValues(x.req.Route.Name).Inc()
 }
 
 // noteStream ends the wait if the response opens a stream, or counts against its caller's quota.
@@ -52,10 +68,15 @@ func (x *exchange) noteStream(res *http.Response) {
 	if x.req.Stream || x.quota != nil ||
 		res.ContentLength < 0 && strings.HasPrefix(res.Header.Get("Content-Type"), "text/event-stream") {
 		x.slot.StartStream()
+		if x.body.upload != nil {
+			x.body.upload.startStream()
+		}
 	}
 }
 
-func memoryCost(r *http.Request) int64 {
+// memoryCost is what a request is charged on admission. An HTTP/2 body that is not metered as it arrives,
+// such as on another program's http.Server, pays for its window in advance.
+func memoryCost(r *http.Request, metered bool) int64 {
 	cost := requestCost + len(r.RequestURI)
 	for name, lines := range r.Header {
 		for _, line := range lines {
@@ -63,10 +84,10 @@ func memoryCost(r *http.Request) int64 {
 		}
 	}
 
-	if r.ContentLength < 0 || r.ProtoMajor == 1 && r.ContentLength > bodyBufferCost {
+	if metered || r.ContentLength < 0 || r.ProtoMajor == 1 && r.ContentLength > bodyBufferCost {
 		return int64(cost) + bodyBufferCost
 	}
-	return int64(cost) + min(r.ContentLength, maxBodyCost)
+	return int64(cost) + min(r.ContentLength, inflow.Window)
 }
 
 // socketCost counts the connections that the request does not share with other requests.

@@ -84,7 +84,7 @@ func (x *exchange) countWindow(res *http.Response) *window {
 	if x.quota == nil || res.ProtoMajor != 2 || res.Body == http.NoBody || !isLong(res.ContentLength) {
 		return nil
 	}
-	w := &window{body: res.Body, quota: x.quota, behind: time.Now()}
+	w := &window{body: closeOnce(res.Body), quota: x.quota, behind: time.Now()}
 	w.timer = time.AfterFunc(behindAfter, w.count)
 	res.Body = w
 	return w

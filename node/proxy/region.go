@@ -18,6 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/drain"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
+	"github.com/iapmesh/iapmesh/node/internal/inflow"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
@@ -114,13 +115,8 @@ func (x *exchange) forNode(r *http.Request) *http.Request {
 
 type nodeKey struct{}
 
-// nodeConn is a connection of another node. net/http must not see that it is encrypted, because then it would
-// expect HTTP/2 only after a negotiation.
-type nodeConn struct{ net.Conn }
-
-// CloseWrite ends one direction.
-func (c nodeConn) CloseWrite() error { return c.Conn.(interface{ CloseWrite() error }).CloseWrite() }
-
+// nodeListener wraps the connections of other nodes. This also hides their encryption from net/http, which
+// would otherwise expect HTTP/2 only after a negotiation.
 type nodeListener struct {
 	net.Listener
 	takes func(net.Conn) bool // reports whether it serves a connection itself
@@ -133,7 +129,7 @@ func (l nodeListener) Accept() (net.Conn, error) {
 			return nil, err
 		}
 		if !l.takes(c) {
-			return nodeConn{c}, nil
+			return inflow.NewConn(c), nil
 		}
 	}
 }
@@ -160,13 +156,16 @@ func (p *Proxy) newNodeServer(sender func(net.Conn) *keyring.Node) *http.Server 
 	s := &http.Server{
 		Handler: http.HandlerFunc(p.serveNode), Protocols: new(http.Protocols),
 		ConnContext: func(ctx context.Context, c net.Conn) context.Context {
-			return context.WithValue(ctx, nodeKey{}, sender(c.(nodeConn).Conn))
+			conn := c.(*inflow.Conn)
+			return context.WithValue(conn.Context(ctx), nodeKey{}, sender(conn.Conn))
 		},
 		ReadHeaderTimeout: headWait,
 		MaxHeaderBytes:    2 * maxHead, // the other node has applied the limit
 		ErrorLog:          slog.NewLogLogger(p.cfg.Logger.Handler(), slog.LevelDebug),
 		// A stream that an application does not read keeps back an eighth of what others may send.
-		HTTP2: &http.HTTP2Config{MaxReceiveBufferPerConnection: 4<<20 - 1, MaxReceiveBufferPerStream: 512 << 10},
+		HTTP2: &http.HTTP2Config{MaxReceiveBufferPerConnection: 4<<20 - 1, MaxReceiveBufferPerStream: 512 << 10,
+			MaxReadFrameSize: 16 << 10, // the other node keeps a buffer of this size for each gRPC stream
+		},
 	}
 	s.Protocols.SetHTTP1(true) // for WebSockets
 	s.Protocols.SetUnencryptedHTTP2(true)

@@ -25,6 +25,9 @@ func (x *exchange) relay(ctx context.Context) {
 		out.Body, _ = out.GetBody()
 	} else if x.in.ContentLength != 0 {
 		body := &guardedBody{ReadCloser: x.in.Body}
+		if x.body.upload != nil {
+			body.ReadCloser = x.body.upload
+		}
 		defer body.Close()
 		out.Body = body
 	}
@@ -36,6 +39,9 @@ func (x *exchange) relay(ctx context.Context) {
 	if err != nil {
 		x.unanswered(err)
 		return
+	}
+	if x.body.duplex && res.ProtoMajor == 2 && res.Body != http.NoBody {
+		defer closeOnCancel(ctx, res)()
 	}
 	if w := x.countWindow(res); w != nil {
 		defer w.explain(&x.outcome)

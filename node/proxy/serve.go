@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/node/internal/batch"
 	"github.com/iapmesh/iapmesh/node/internal/drain"
+	"github.com/iapmesh/iapmesh/node/internal/inflow"
 )
 
 // The bounds of connections. There is none on how long a request or an answer may take: streams are what
@@ -107,6 +108,9 @@ func (p *Proxy) Run(ctx context.Context, l net.Listener) error {
 		ErrorLog: slog.NewLogLogger(p.cfg.Logger.Handler(), slog.LevelDebug),
 	}
 	p.offerEntrance(ctx, s)
+	if err := inflow.Configure(s); err != nil {
+		return err
+	}
 	err := p.serve(ctx, l, s, func(*drain.Server) error {
 		return s.ServeTLS(&batch.Listener{Listener: l}, "", "")
 	})

@@ -76,17 +76,26 @@ func (l *Limiter) Acquire(route *Route, bytes, sockets int64) (Slot, bool) {
 
 	files := sockets * l.fileCost
 	cost := max(bytes, files)
-	held := route.held.Add(cost) - cost
+	if !l.charge(route, cost, 1) {
+		return Slot{}, false
+	}
+	return Slot{limiter: l, route: route, cost: cost, files: files}, true
+}
+
+// charge adds a cost to the route and the total if there is room. The factor multiplies the route's share of
+// the free memory.
+func (l *Limiter) charge(route *Route, cost, factor int64) bool {
+	held := (route.held.Add(cost) - cost) / factor
 
 	// A request that is shed never enters the total, so it cannot displace a request of another route.
 	for total := l.total.Load(); l.admits(held, total+cost); total = l.total.Load() {
 		if l.total.CompareAndSwap(total, total+cost) {
-			return Slot{limiter: l, route: route, cost: cost, files: files}, true
+			return true
 		}
 	}
 
 	route.held.Add(-cost)
-	return Slot{}, false
+	return false
 }
 
 // admits decides by what the route held before the request, and by the total including the request.

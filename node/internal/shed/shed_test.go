@@ -134,3 +134,15 @@ func TestAcquireDoesNotAllocate(t *testing.T) {
 		t.Errorf("%v allocations", allocations)
 	}
 }
+
+func TestAdmittedRequestsCanGrowAfterNewOnesAreShed(t *testing.T) {
+	t.Parallel()
+	l, route := newLimiter(1e6, 0), new(shed.Route)
+	admitted, buffer := len(fill(l, route)), l.Buffer(route)
+	for size := int64(0); size < room*cost; size += cost {
+		buffer.Resize(size)
+	}
+	if grown := int(buffer.Size() / cost); grown < room/20 || admitted+grown > room*7/8 {
+		t.Errorf("%d requests grew by the cost of %d, with memory for %d", admitted, grown, room)
+	}
+}

@@ -1,0 +1,366 @@
+package proxy_test
+
+import (
+	"bytes"
+	"context"
+	"crypto/tls"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"golang.org/x/net/http2"
+	"golang.org/x/net/http2/hpack"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/node/internal/inflow"
+	"github.com/iapmesh/iapmesh/node/internal/shed"
+	"github.com/iapmesh/iapmesh/node/proxy"
+)
+
+// uploadMesh has a proxy with the real listener and a small budget. The routes "near" and "far" lead to the
+// same application through one proxy and two.
+type uploadMesh struct {
+	*farMesh
+	front   *proxy.Proxy
+	address string
+	client  *http.Transport
+}
+
+func newUploadMesh(t *testing.T, memory int64, frameSize int, handler http.HandlerFunc) *uploadMesh {
+	// With HTTP/2, the application's window bounds what it takes. Otherwise the kernel's buffers would.
+	app := httptest.NewUnstartedServer(handler)
+	app.Config.Protocols = new(http.Protocols)
+	app.Config.Protocols.SetUnencryptedHTTP2(true)
+	app.Config.HTTP2 = &http.HTTP2Config{MaxReadFrameSize: frameSize, MaxReceiveBufferPerStream: 64 << 10,
+		MaxReceiveBufferPerConnection: 4<<20 - 1}
+	app.Start()
+	t.Cleanup(app.Close)
+
+	url := "h2c://" + app.Listener.Addr().String()
+	mesh := &uploadMesh{
+		farMesh: newFarMesh(t, options{routes: publicRoute("near", url, "health: passive") +
+			publicRoute("far", url+", region: us-east", "health: passive") + publicRoute("other", "http://APP", "")}, "us"),
+		client: &http.Transport{ForceAttemptHTTP2: true, TLSClientConfig: &tls.Config{InsecureSkipVerify: true}},
+	}
+
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	cfg, now := mesh.cfg, time.Now()
+	cfg.DialNode, cfg.Now = mesh.dial, func() time.Time { return now } // every upload is fast
+	cfg.Certificates, err = proxy.LoadCertificates([]proxy.CertificateFiles{writePair(t, t.TempDir(), "c", "*.example.com")}, nil, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if mesh.front, err = proxy.New(cfg); err != nil {
+		t.Fatal(err)
+	}
+
+	mesh.address = l.Addr().String()
+	mesh.front.SetLimits(memory, manyFiles)
+	mesh.far[0].SetLimits(memory, manyFiles)
+	mesh.run(func(ctx context.Context) error { return mesh.front.Run(ctx, l) })
+	t.Cleanup(mesh.client.CloseIdleConnections)
+	return mesh
+}
+
+type uploadKind struct {
+	route       string
+	length      int64
+	contentType string
+}
+
+// post returns the proxy's refusal, the gRPC message or the error. A success is empty.
+func (mesh *uploadMesh) post(ctx context.Context, kind uploadKind, body io.Reader) string {
+	r, _ := http.NewRequestWithContext(ctx, http.MethodPost, "https://"+mesh.address+"/upload", body)
+	r.Host, r.ContentLength = kind.route+".example.com", kind.length
+	r.Header.Set("Content-Type", kind.contentType)
+	res, err := mesh.client.RoundTrip(r)
+	if err != nil {
+		return err.Error()
+	}
+	defer res.Body.Close()
+	defer context.AfterFunc(ctx, func() { res.Body.Close() })() // see closeOnCancel
+
+	if _, err := io.Copy(io.Discard, res.Body); err != nil {
+		return err.Error()
+	}
+	return res.Header.Get("X-Iapmesh-Response") + res.Trailer.Get("Grpc-Message")
+}
+
+// pause is an empty reader that waits for its context.
+type pause struct{ context.Context }
+
+func (p pause) Read([]byte) (int, error) {
+	<-p.Done()
+	return 0, io.EOF
+}
+
+// startPaused starts an upload, and waits until the application has its first byte.
+func (mesh *uploadMesh) startPaused(ctx context.Context, kind uploadKind, size int64, began, results chan string) (resume func()) {
+	paused, resume := context.WithCancel(ctx)
+	body := io.MultiReader(strings.NewReader("x"), pause{paused}, io.LimitReader(&zeros{after: -1}, size-1))
+	go func() { results <- mesh.post(ctx, kind, body) }()
+
+	select {
+	case <-began:
+	case result := <-results:
+		mesh.t.Fatalf("an upload that holds one byte ended with %q", result)
+	}
+	return resume
+}
+
+func (mesh *uploadMesh) releasesAll(p *proxy.Proxy, memory int64) {
+	mesh.eventually("all memory is free", func() bool {
+		slot, ok := p.Limiter().Acquire(new(shed.Route), memory, 0)
+		slot.Release()
+		return ok && p.Limiter().ReserveWindow(memory/8)
+	})
+}
+
+func TestSlowUploadsAreNotShed(t *testing.T) {
+	t.Parallel()
+	const memory, size, count = 4 << 20, 1 << 20, 12
+	for name, kind := range map[string]uploadKind{
+		"known length":      {"near", size, ""},
+		"unknown length":    {"near", -1, ""},
+		"two proxies":       {"far", size, ""},
+		"gRPC, two proxies": {"far", -1, "application/grpc"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			began, results := make(chan string, count), make(chan string, count)
+			mesh := newUploadMesh(t, memory, 16<<10, func(_ http.ResponseWriter, r *http.Request) {
+				io.CopyN(io.Discard, r.Body, 1)
+				began <- ""
+				io.Copy(io.Discard, r.Body)
+			})
+
+			var uploads []func()
+			for range count {
+				uploads = append(uploads, mesh.startPaused(t.Context(), kind, size, began, results))
+			}
+			for _, resume := range uploads {
+				resume()
+				if result := <-results; result != "" {
+					t.Error(result)
+				}
+			}
+			mesh.releasesAll(mesh.front, memory)
+		})
+	}
+}
+
+func TestUploadsAreShedWhenTheApplicationStopsReading(t *testing.T) {
+	t.Parallel()
+	const memory, size, count = 2 << 20, 8 << 20, 5
+	for name, c := range map[string]struct {
+		uploadKind
+		responds bool
+	}{
+		"known length":             {uploadKind{"near", size, ""}, false},
+		"unknown length":           {uploadKind{"near", -1, ""}, false},
+		"open gRPC stream":         {uploadKind{"near", -1, "application/grpc"}, true},
+		"gRPC at the second proxy": {uploadKind{"far", -1, "application/grpc"}, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			began, results := make(chan string, count), make(chan string, count)
+			mesh := newUploadMesh(t, memory, 16<<10, func(w http.ResponseWriter, r *http.Request) {
+				io.CopyN(io.Discard, r.Body, 1)
+				if c.responds {
+					w.Header().Set("Content-Type", c.contentType)
+					http.NewResponseController(w).Flush()
+				}
+				began <- ""
+				<-r.Context().Done()
+			})
+			limited := mesh.front
+			if c.route == "far" {
+				limited = mesh.far[0]
+				mesh.front.SetLimits(1<<30, manyFiles)
+			}
+
+			ctx, leave := context.WithTimeout(t.Context(), patience)
+			defer leave()
+			var uploads []func()
+			for range count {
+				uploads = append(uploads, mesh.startPaused(ctx, c.uploadKind, size, began, results))
+			}
+			for _, resume := range uploads {
+				resume()
+			}
+
+			if result := <-results; result != "overloaded" {
+				t.Errorf("the first upload ended with %q", result)
+			}
+			if got := warningTexts(limited); !strings.Contains(got, c.route+" is overloaded") {
+				t.Errorf("warnings: %q", got)
+			}
+			if result := mesh.post(ctx, uploadKind{route: "other"}, nil); result != "" {
+				t.Errorf("another route: %s", result)
+			}
+
+			mesh.eventually("the reason in the audit log", func() bool {
+				return slices.ContainsFunc(mesh.kind(audit.KindOutcome, 0), func(r audit.Record) bool {
+					return strings.Contains(r.Reason, "no room for more request data")
+				})
+			})
+
+			leave()
+			mesh.releasesAll(limited, memory)
+			if len(began) > 0 {
+				t.Error("an upload was sent twice")
+			}
+		})
+	}
+}
+
+func TestFrameBufferForTheUpstreamIsCharged(t *testing.T) {
+	t.Parallel()
+	mesh := newUploadMesh(t, 512<<10, 1<<20, func(_ http.ResponseWriter, r *http.Request) { io.Copy(io.Discard, r.Body) })
+	mesh.client.ForceAttemptHTTP2 = false
+
+	mesh.post(t.Context(), uploadKind{route: "near"}, nil) // the proxy learns the frame size
+	mesh.post(t.Context(), uploadKind{"near", -1, ""}, strings.NewReader("x"))
+	if got := warningTexts(mesh.front); !strings.Contains(got, "near is overloaded") {
+		t.Errorf("warnings: %q", got)
+	}
+}
+
+// rawClient sends uploads frame by frame on one connection.
+type rawClient struct {
+	*http2.Framer
+	t         *testing.T
+	initial   int
+	credit    map[uint32]int // granted minus sent, without the initial window of a stream
+	responded bool
+	pinged    bool
+}
+
+func (mesh *uploadMesh) rawClient(t *testing.T) (*rawClient, io.Closer) {
+	conn, err := tls.Dial("tcp", mesh.address, &tls.Config{InsecureSkipVerify: true, NextProtos: []string{"h2"}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	conn.SetDeadline(time.Now().Add(patience))
+	io.WriteString(conn, http2.ClientPreface)
+
+	c := &rawClient{Framer: http2.NewFramer(conn, conn), t: t, credit: map[uint32]int{0: 65535}}
+	c.WriteSettings()
+	c.readFrame()
+	return c, conn
+}
+
+func (c *rawClient) readFrame() {
+	frame, err := c.ReadFrame()
+	if err != nil {
+		c.t.Fatal(err)
+	}
+
+	switch f := frame.(type) {
+	case *http2.SettingsFrame:
+		if window, ok := f.Value(http2.SettingInitialWindowSize); ok {
+			c.initial = int(window)
+		}
+	case *http2.WindowUpdateFrame:
+		c.credit[f.StreamID] += int(f.Increment)
+	case *http2.PingFrame:
+		c.pinged = true
+	case *http2.HeadersFrame:
+		c.responded = true
+	}
+}
+
+// upload opens a stream, and sends so many bytes as flow control permits.
+func (c *rawClient) upload(id uint32, size int) {
+	var block bytes.Buffer
+	encoder := hpack.NewEncoder(&block)
+	for name, value := range map[string]string{":method": "PUT", ":scheme": "https", ":authority": "near.example.com", ":path": "/"} {
+		encoder.WriteField(hpack.HeaderField{Name: name, Value: value})
+	}
+	c.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: block.Bytes(), EndHeaders: true})
+
+	piece := make([]byte, 16<<10)
+	for size > 0 && !c.responded {
+		n := min(size, len(piece), c.credit[0], c.initial+c.credit[id])
+		if n == 0 {
+			c.readFrame()
+			continue
+		}
+		c.WriteData(id, false, piece[:n])
+		size, c.credit[0], c.credit[id] = size-n, c.credit[0]-n, c.credit[id]-n
+	}
+}
+
+func readsOneWindow(_ http.ResponseWriter, r *http.Request) {
+	io.CopyN(io.Discard, r.Body, inflow.Window)
+	<-r.Context().Done()
+}
+
+func TestFastUploadGetsALargerWindowFromTheBudget(t *testing.T) {
+	t.Parallel()
+	const memory = 8 * inflow.Extra
+	mesh := newUploadMesh(t, memory, 16<<10, readsOneWindow)
+	c, conn := mesh.rawClient(t)
+	defer conn.Close()
+
+	c.upload(1, 2*inflow.Window+inflow.Extra)
+	if mesh.front.Limiter().ReserveWindow(1) {
+		t.Error("the larger window is not reserved")
+	}
+
+	// Three stalled uploads leave room for a fourth on the connection.
+	c.upload(3, 2*inflow.Window)
+	c.upload(5, 2*inflow.Window)
+	c.upload(7, inflow.Window)
+	if c.responded {
+		t.Error("an upload was refused")
+	}
+
+	conn.Close()
+	mesh.releasesAll(mesh.front, memory)
+}
+
+func TestStalledUploadsWithinTheRoutesShareAreNotInterrupted(t *testing.T) {
+	t.Parallel()
+	mesh := newUploadMesh(t, 17*inflow.Window/4, 16<<10, readsOneWindow)
+	c, conn := mesh.rawClient(t)
+	defer conn.Close()
+
+	for _, id := range []uint32{1, 3, 5} {
+		c.upload(id, 2*inflow.Window)
+	}
+	c.WritePing(false, [8]byte{})
+	for !c.pinged {
+		c.readFrame()
+	}
+
+	if got := warningTexts(mesh.front); strings.Contains(got, "overloaded") {
+		t.Errorf("warnings: %q", got)
+	}
+}
+
+func TestUploadIsHeldToTheSmallWindowWithoutSpareMemory(t *testing.T) {
+	t.Parallel()
+	mesh := newUploadMesh(t, 7*inflow.Extra, 16<<10, readsOneWindow)
+	c, conn := mesh.rawClient(t)
+	defer conn.Close()
+
+	c.upload(1, 2*inflow.Window)
+	if c.initial != inflow.Window || c.credit[1] > 0 || c.responded {
+		t.Fatalf("initial window %d, further credit %d, refused: %t", c.initial, c.credit[1], c.responded)
+	}
+
+	c.initial += inflow.Extra // a client that ignores its window is refused
+	c.upload(3, 3*inflow.Window)
+	for !c.responded {
+		c.readFrame()
+	}
+}

@@ -1,0 +1,6 @@
+package proxy
+
+import "github.com/iapmesh/iapmesh/node/internal/shed"
+
+// Limiter returns the memory budget.
+func (p *Proxy) Limiter() *shed.Limiter { return p.limiter }
