@@ -4,6 +4,19 @@ package shed
 // New requests are therefore shed before running ones.
 const admittedFactor = 2
 
+// admitsGrowth is like admits, for a request that is already running. Measured memory may take half of the
+// reserve here, so that uploads within the route's share can fill their windows beside the node's own state.
+func (l *Limiter) admitsGrowth(held, total int64) bool {
+	held /= admittedFactor
+	if l.admits(held, total) {
+		return true
+	}
+
+	reserve := l.cfg.Memory / reserveShare
+	used := max(total+l.streamFiles.Load(), l.liveMemory()-reserve/2)
+	return held <= busyFactor*(l.cfg.Memory-reserve-used)
+}
+
 // Buffer is memory that an admitted request holds in addition to its Slot, such as body bytes that the
 // upstream has not read yet. It is not safe for concurrent use.
 type Buffer struct {
@@ -25,7 +38,7 @@ func (b *Buffer) Resize(size int64) bool {
 	case change < 0:
 		b.route.held.Add(change)
 		b.limiter.total.Add(change)
-	case change > 0 && !b.limiter.charge(b.route, change, admittedFactor):
+	case change > 0 && !b.limiter.charge(b.route, change, b.limiter.admitsGrowth):
 		return false
 	}
 

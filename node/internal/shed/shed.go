@@ -76,19 +76,18 @@ func (l *Limiter) Acquire(route *Route, bytes, sockets int64) (Slot, bool) {
 
 	files := sockets * l.fileCost
 	cost := max(bytes, files)
-	if !l.charge(route, cost, 1) {
+	if !l.charge(route, cost, l.admits) {
 		return Slot{}, false
 	}
 	return Slot{limiter: l, route: route, cost: cost, files: files}, true
 }
 
-// charge adds a cost to the route and the total if there is room. The factor multiplies the route's share of
-// the free memory.
-func (l *Limiter) charge(route *Route, cost, factor int64) bool {
-	held := (route.held.Add(cost) - cost) / factor
+// charge adds a cost to the route and the total if it fits.
+func (l *Limiter) charge(route *Route, cost int64, fits func(held, total int64) bool) bool {
+	held := route.held.Add(cost) - cost
 
 	// A request that is shed never enters the total, so it cannot displace a request of another route.
-	for total := l.total.Load(); l.admits(held, total+cost); total = l.total.Load() {
+	for total := l.total.Load(); fits(held, total+cost); total = l.total.Load() {
 		if l.total.CompareAndSwap(total, total+cost) {
 			return true
 		}

@@ -146,3 +146,14 @@ func TestAdmittedRequestsCanGrowAfterNewOnesAreShed(t *testing.T) {
 		t.Errorf("%d requests grew by the cost of %d, with memory for %d", admitted, grown, room)
 	}
 }
+
+func TestMeasuredMemoryStopsGrowthOnlyWithinTheReserve(t *testing.T) {
+	t.Parallel()
+	const memory = room * cost
+	for live, want := range map[int64]bool{memory * 7 / 8: true, memory: false} {
+		buffer := newLimiter(1e6, live).Buffer(new(shed.Route))
+		if got := buffer.Resize(memory/2) && buffer.Resize(memory*3/4); got != want {
+			t.Errorf("with %d of %d bytes live, growth is allowed: %t", live, memory, got)
+		}
+	}
+}
