@@ -12,10 +12,13 @@ import (
 // indexKeys describe the values for which a condition can hold. For any other value, it fails in every
 // reading. They may describe too many values, because Cedar still evaluates the rules that an index returns.
 type indexKeys struct {
-	heads     []string // prefixes of a name, or of a path with a slash appended
+	heads     []string // prefixes of a name, or of a path with endOfPath appended
 	respelled []string // prefixes of a path's other readings
 	networks  []netip.Prefix
 }
+
+// endOfPath lets a prefix match a whole path. No path contains it.
+const endOfPath = "\x00"
 
 // newIndexKeys returns nil if a condition cannot be indexed. f is the condition's formula.
 func newIndexKeys(c *condition, f *formula) *indexKeys {
@@ -50,7 +53,8 @@ func (k *indexKeys) add(f *formula) bool {
 		k.heads, k.respelled = append(k.heads, head), append(k.respelled, foldText(head))
 		return isPath && rest == "" // other patterns must stay open, to be reported as not proven
 	case ast.NodeTypeEquals, ast.NodeTypeContains:
-		k.heads = append(k.heads, strings.TrimSuffix(t.text(), "/")+"/")
+		path := strings.TrimSuffix(t.text(), "/")
+		k.heads = append(k.heads, path+"/", path+endOfPath)
 		k.respelled = append(k.respelled, strings.TrimSuffix(Fold(t.text()), "/")+"/")
 		return isPath
 	case ast.NodeTypeExtensionCall: // isInRange
@@ -63,7 +67,7 @@ func (k *indexKeys) add(f *formula) bool {
 
 // fitPath reports whether the condition can hold for a path as it is written.
 func (k *indexKeys) fitPath(path string) bool {
-	path += "/"
+	path += endOfPath
 	return slices.ContainsFunc(k.heads, func(head string) bool { return strings.HasPrefix(path, head) })
 }
 
@@ -177,7 +181,7 @@ func (x *headIndex) lookUp(r *Request) (places []int, ok bool) {
 		}
 		return places, true
 	case needPath | needUnder:
-		return byPrefix(x.byHead, r.Path+"/"), r.Path != ""
+		return byPrefix(x.byHead, r.Path+endOfPath), r.Path != ""
 	case needTool:
 		name = r.Operation.Tool
 	case needAccount:
