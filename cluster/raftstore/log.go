@@ -174,7 +174,7 @@ func (s *logStore) replay(f *fsm, snapshot, marked uint64) error {
 		if l.Type == raft.LogConfiguration && i > snapshot {
 			s.members = raft.DecodeConfiguration(l.Data)
 		}
-		if i <= committed {
+		if i <= committed && i > f.applied.Load() { // the snapshot contains the earlier entries
 			logs = append(logs, l)
 		}
 		if len(logs) == batch || i == last || i == committed {

@@ -109,7 +109,7 @@ func (s *snapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, erro
 	context := snapshotContext(meta)
 	meta.Size = plainSize(meta.Size)
 	return meta, &openingReader{id: id, inner: r, left: meta.Size,
-		chunks: chunks{aead: aead, context: context}}, nil
+		buf: make([]byte, snapshotChunk+snapshotTag), chunks: chunks{aead: aead, context: context}}, nil
 }
 
 // restore loads the latest snapshot into f and returns its index, 0 if there is none. Every snapshot must be
@@ -250,8 +250,9 @@ type openingReader struct {
 	id    string
 	inner io.ReadCloser
 	chunks
-	left  int64 // plaintext not yet decrypted
-	plain []byte
+	left  int64  // plaintext not yet decrypted
+	buf   []byte // holds one chunk at a time
+	plain []byte // the unread part of buf
 	done  bool
 }
 
@@ -274,7 +275,7 @@ func (r *openingReader) Read(p []byte) (int, error) {
 
 func (r *openingReader) next() error {
 	size := min(r.left, snapshotChunk)
-	sealed := make([]byte, size+snapshotTag)
+	sealed := r.buf[:size+snapshotTag]
 	if _, err := io.ReadFull(r.inner, sealed); err != nil {
 		return fmt.Errorf("read chunk %d: %w", r.n, noEOF(err))
 	}
