@@ -208,7 +208,7 @@ var mayImport = withConsoleRows(map[string][]string{
 		"internal/action", "internal/fetch", "internal/identity", "node/control/txn", "node/internal/quietlog",
 		"node/resource", "node/state", fault, proto,
 	},
-	"node/internal/directory": {"cluster/store", fault, proto},
+	"node/internal/directory": {"cluster/store", "node/internal/ranked", fault, proto},
 	"node/internal/diskspace": {atomicfile},
 	"node/internal/diskwatch": {fault},
 	"node/internal/doctor": {
@@ -297,6 +297,7 @@ var mayImport = withConsoleRows(map[string][]string{
 		atomicfile, fault, proto,
 	},
 	"node/internal/quietlog":     {},
+	"node/internal/ranked":       {},
 	"node/internal/reachability": {"internal/health", "keyring", fault, proto},
 	"node/internal/readiness":    {},
 	"node/internal/recording":    {"audit", "node/internal/gate", fault},
@@ -374,8 +375,8 @@ var mayImport = withConsoleRows(map[string][]string{
 	},
 	"node/signins": {
 		"audit", "cluster/store", "internal/health", "internal/identity", "internal/ratelimit", "keyring",
-		"node/internal/directory", "node/internal/offline", "node/internal/sessionid", "node/resource",
-		"node/state", fault, proto,
+		"node/internal/directory", "node/internal/offline", "node/internal/ranked", "node/internal/sessionid",
+		"node/resource", "node/state", fault, proto,
 	},
 	"node/tracing":  {"internal/credential", "internal/receiver", fault},
 	"node/upstream": {"node/internal/healthcheck", "node/internal/peerpool"},

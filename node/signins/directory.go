@@ -13,7 +13,7 @@ import (
 // mirrorRecords sets up the directory, and routes all writes of this node through it.
 func (s *SignIns) mirrorRecords() {
 	s.mirror = directory.NewMirror(directory.Config{
-		Records: s.cfg.Records, Prefix: prefix, Decode: s.decodeEntry,
+		Records: s.cfg.Records, Prefix: prefix, Decode: (&entryDecoder{s: s}).decode,
 		Term: func() store.Term {
 			term, _ := s.cfg.Leading()
 			return term
@@ -23,34 +23,6 @@ func (s *SignIns) mirrorRecords() {
 }
 
 func isUserRecord(id string) bool { return strings.HasPrefix(id, userPrefix) }
-
-func (s *SignIns) decodeEntry(e store.Entry) (*directory.Entry, error) {
-	if strings.HasPrefix(e.Key, prefix+tombstonePrefix) || strings.HasPrefix(e.Key, prefix+sharedPrefix) {
-		return nil, nil
-	}
-	view := s.cfg.Views.Load()
-	if view == nil {
-		return nil, errNoView
-	}
-
-	id, stored, err := decodeStored(e)
-	if err != nil {
-		return nil, err
-	}
-	in, err := s.open(view, id, stored)
-	if err != nil {
-		return nil, err
-	}
-
-	kind := directory.Session
-	switch {
-	case isUserRecord(id):
-		kind = directory.User
-	case strings.HasPrefix(id, grantsPrefix):
-		kind = directory.Grants
-	}
-	return directory.NewEntry(kind, id, in), nil
-}
 
 // storedSessions returns the directory, or an error if it lacks a session.
 func (s *SignIns) storedSessions(ctx context.Context) (*directory.Snapshot, error) {

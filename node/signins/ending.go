@@ -10,10 +10,9 @@ import (
 	"strings"
 	"time"
 
-	"github.com/google/btree"
-
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/internal/directory"
+	"github.com/iapmesh/iapmesh/node/internal/ranked"
 	"github.com/iapmesh/iapmesh/node/internal/sessionid"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -72,10 +71,12 @@ func (k known) provider() string {
 	return provider
 }
 
+const maxNames = 4 // of one sign-in
+
 // names are the keys of a sign-in in an index. Anybody can make the leader search for a session, so that must
 // be fast.
 func (k known) names(id string) []string {
-	names := append(make([]string, 0, 4), k.subject, browserName(id))
+	names := append(make([]string, 0, maxNames), k.subject, browserName(id))
 	if k.session != "" {
 		names = append(names, k.provider()+" "+k.session)
 	}
@@ -91,40 +92,55 @@ func addressKey(email string) string { return "@" + directory.Fold(email) }
 // index finds sign-ins by their names.
 type index struct {
 	of        map[string]known // by session
-	byName    *btree.BTreeG[posting]
+	byName    *ranked.Set[string]
 	seed      maphash.Seed
 	count     map[string]int // by provider
 	checkable map[string]int // the same of those that are known.checkable
 }
 
 // posting says that a session has a name. It holds only the name's hash, to save memory.
-type posting struct {
-	hash uint64
-	id   string
+func (x *index) posting(name, id string) ranked.Item[string] {
+	return ranked.Item[string]{Rank: maphash.String(x.seed, name), Value: id}
 }
 
-func (p posting) less(other posting) bool {
-	return p.hash < other.hash || p.hash == other.hash && p.id < other.id
-}
-
-func newIndex() *index {
-	const degree = 32
-	return &index{of: map[string]known{}, byName: btree.NewG(degree, posting.less), seed: maphash.MakeSeed(),
+// newIndex indexes sessions by their names, and takes ownership of the map, which may be nil.
+func newIndex(sessions map[string]known) *index {
+	if sessions == nil {
+		sessions = map[string]known{}
+	}
+	x := &index{of: sessions, byName: ranked.New(strings.Compare), seed: maphash.MakeSeed(),
 		count: map[string]int{}, checkable: map[string]int{}}
+
+	postings := make([]ranked.Item[string], 0, maxNames*len(sessions))
+	for id, k := range sessions {
+		x.addCount(k, 1)
+		for _, name := range k.names(id) {
+			postings = append(postings, x.posting(name, id))
+		}
+	}
+	x.byName.Add(postings...)
+	return x
+}
+
+func (x *index) addCount(k known, n int) {
+	x.count[k.provider()] += n
+	if k.checkable {
+		x.checkable[k.provider()] += n
+	}
 }
 
 // ids returns the sessions that have a name.
 func (x *index) ids(name string) (found []string) {
-	hash := maphash.String(x.seed, name)
-	x.byName.AscendGreaterOrEqual(posting{hash: hash}, func(p posting) bool {
-		if p.hash != hash {
-			return false
+	first := x.posting(name, "")
+	for p := range x.byName.From(first) {
+		if p.Rank != first.Rank {
+			break
 		}
-		if k := x.of[p.id]; k.subject == name || slices.Contains(k.names(p.id), name) { // hashes can collide
-			found = append(found, p.id)
+		id := p.Value
+		if k := x.of[id]; k.subject == name || slices.Contains(k.names(id), name) { // hashes can collide
+			found = append(found, id)
 		}
-		return true
-	})
+	}
 	return found
 }
 
@@ -134,12 +150,9 @@ func (x *index) put(id string, k known) {
 	}
 	x.drop(id)
 	x.of[id] = k
-	x.count[k.provider()]++
-	if k.checkable {
-		x.checkable[k.provider()]++
-	}
+	x.addCount(k, 1)
 	for _, name := range k.names(id) {
-		x.byName.ReplaceOrInsert(posting{maphash.String(x.seed, name), id})
+		x.byName.Add(x.posting(name, id))
 	}
 }
 
@@ -149,12 +162,9 @@ func (x *index) drop(id string) {
 		return
 	}
 	delete(x.of, id)
-	x.count[k.provider()]--
-	if k.checkable {
-		x.checkable[k.provider()]--
-	}
+	x.addCount(k, -1)
 	for _, name := range k.names(id) {
-		x.byName.Delete(posting{maphash.String(x.seed, name), id})
+		x.byName.Delete(x.posting(name, id))
 	}
 }
 

@@ -118,7 +118,7 @@ func TestANewLeaderReadsOnceWhoIsSignedIn(t *testing.T) {
 			})
 		}
 		all.Wait()
-		if c.reads != 1 {
+		if c.reads != 2 { // once for the directory, and once for the sweep
 			t.Errorf("all sign-ins were read %d times", c.reads)
 		}
 	})

@@ -67,7 +67,7 @@ func (g *groupWatch) of(view *state.View, provider string) *groupsSeen {
 
 // note takes a sign-in, and whether its provider has sent groups.
 func (g *groupWatch) note(view *state.View, in *iapmeshv1.SignIn, hasGroups bool) {
-	who := IdentityOf(in.GetIdentity())
+	who := identity.Identity{Subject: in.Identity.GetSubject(), GroupsCause: in.Identity.GetGroupsCause()}
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	seen := g.of(view, who.Provider())
@@ -79,7 +79,7 @@ func (g *groupWatch) note(view *state.View, in *iapmeshv1.SignIn, hasGroups bool
 	case !hasGroups:
 		seen.addWithout(mark)
 	case seen.with == nil || mark.at.After(seen.with.at):
-		seen.with = &mark
+		seen.with = new(mark)
 	}
 }
 

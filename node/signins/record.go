@@ -22,6 +22,9 @@ import (
 
 const prefix = "sign-in/" // of the records' keys; the session's id follows
 
+// keyLabel and a record's ID are the HKDF label of the record's encryption key.
+const keyLabel = "iapmesh/sign-in/v1 "
+
 // opened is the decrypted secret. It is kept because decryption takes longer than to read many records.
 type opened struct {
 	from  *keyring.Secret
@@ -48,7 +51,7 @@ func (s *SignIns) box(view *state.View, id string) (cipher.AEAD, error) {
 	if err != nil {
 		return nil, err
 	}
-	return derive.Cipher(secret, "iapmesh/sign-in/v1 "+id)
+	return derive.Cipher(secret, keyLabel+id)
 }
 
 // read returns NotFound for a session that is not kept.
@@ -64,8 +67,7 @@ func (s *SignIns) read(ctx context.Context, view *state.View, id string) (*iapme
 	return s.open(view, id, stored)
 }
 
-func (s *SignIns) open(view *state.View, id string, stored *iapmeshv1.StoredSignIn) (*iapmeshv1.SignIn,
-	error) {
+func (s *SignIns) open(view *state.View, id string, stored directory.Envelope) (*iapmeshv1.SignIn, error) {
 	box, err := s.box(view, id)
 	if err != nil {
 		return nil, err
@@ -81,10 +83,11 @@ func (s *SignIns) open(view *state.View, id string, stored *iapmeshv1.StoredSign
 	return in, nil
 }
 
-func decodeStored(e store.Entry) (id string, stored *iapmeshv1.StoredSignIn, err error) {
-	id, stored = strings.TrimPrefix(e.Key, prefix), &iapmeshv1.StoredSignIn{}
-	if err := proto.Unmarshal(e.Value, stored); err != nil {
-		return id, nil, fault.New(fault.Internal, "sign-in of session %s: %w", id, err)
+func decodeStored(e store.Entry) (id string, stored directory.Envelope, err error) {
+	id = strings.TrimPrefix(e.Key, prefix)
+	stored, err = directory.DecodeEnvelope(e.Value)
+	if err != nil {
+		return id, directory.Envelope{}, fault.New(fault.Internal, "sign-in of session %s: %w", id, err)
 	}
 	return id, stored, nil
 }

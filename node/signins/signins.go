@@ -198,7 +198,7 @@ func (s *SignIns) forget(term store.Term) {
 	s.term, s.checked, s.kept = term, map[string]time.Time{}, nil
 	s.failed, s.outages = map[string]failure{}, map[string]outage{}
 	s.tombstones = map[string]revision.Revision{}
-	s.known, s.ended, s.refused = newIndex(), map[ending]map[string]time.Time{}, map[string]time.Time{}
+	s.known, s.ended, s.refused = newIndex(nil), map[ending]map[string]time.Time{}, map[string]time.Time{}
 }
 
 // leading returns the term in which this node leads, and whether it has led for settleFor.
@@ -385,17 +385,27 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 		return fault.New(fault.Unavailable, "this node has no view of the mesh yet")
 	}
 
+	indexed, err := s.mirror.Snapshot(ctx)
+	if err != nil {
+		return err
+	}
+
 	in, last := new(iapmeshv1.SignIn), new(iapmeshv1.SignIn)
-	kept, found, over, ended, now := map[string]int{}, newIndex(), []string(nil), 0, s.cfg.Clock.Confirmed()
+	kept, over, ended, now := map[string]int{}, []string(nil), 0, s.cfg.Clock.Confirmed()
 	users := map[string]int{} // by node: last sign-ins
 	first := !s.counted()
+	var sessions map[string]known // only the first sweep collects them
+	if first {
+		sessions = make(map[string]known, indexed.SessionCount())
+	}
+
 	s.names.expire(now)
 	for e, err := range s.cfg.Records.Records(ctx) {
 		if err != nil {
 			return err
 		}
 		id, stored, err := decodeStored(e)
-		if err != nil || !now.Before(stored.EndsAt.AsTime()) {
+		if err != nil || !now.Before(stored.EndsAt) {
 			over = append(over, id)
 			continue
 		}
@@ -407,8 +417,10 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 		if strings.HasPrefix(id, grantsPrefix) {
 			continue
 		}
+
+		node := string(stored.NodeID)
 		if strings.HasPrefix(id, userPrefix) {
-			if users[stored.NodeId]++; users[stored.NodeId] > maxPerNode {
+			if users[node]++; users[node] > maxPerNode {
 				over = append(over, id)
 			} else if first { // later ones are noted when they are written
 				if user, err := s.mirror.Decode(ctx, e); err == nil {
@@ -423,7 +435,7 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 			return err
 		}
 		if err != nil { // a damaged record stays until it expires
-			kept[stored.NodeId]++
+			kept[node]++
 			continue
 		}
 
@@ -440,11 +452,11 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 			continue
 		}
 
-		kept[stored.NodeId]++
+		kept[node]++
 		if first {
 			k := knownOf(in)
 			k.checkable = session.Checkable
-			found.put(session.ID, k)
+			sessions[session.ID] = k
 		}
 		s.groups.note(view, in, session.HasGroups)
 	}
@@ -462,6 +474,7 @@ func (s *SignIns) Sweep(ctx context.Context) error {
 		}
 	}
 
+	found := newIndex(sessions)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.term != term {

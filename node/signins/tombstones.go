@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/directory"
 	"github.com/iapmesh/iapmesh/node/internal/sessionid"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -209,7 +210,7 @@ func (s *SignIns) noteTombstone(id string, before revision.Revision) {
 }
 
 // loadTombstone reads a tombstone that an earlier leader has stored. A damaged record is skipped.
-func (s *SignIns) loadTombstone(view *state.View, id string, stored *iapmeshv1.StoredSignIn) error {
+func (s *SignIns) loadTombstone(view *state.View, id string, stored directory.Envelope) error {
 	record, err := s.open(view, id, stored)
 	if fault.Is(err, fault.Unavailable) {
 		return err

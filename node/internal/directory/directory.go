@@ -12,17 +12,19 @@ package directory
 
 import (
 	"cmp"
+	"encoding/binary"
+	"hash/maphash"
 	"iter"
 	"maps"
+	"math"
 	"slices"
 	"strings"
 
-	"github.com/google/btree"
-
+	"github.com/iapmesh/iapmesh/node/internal/ranked"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-type tree = btree.BTreeG[*Entry]
+type item = ranked.Item[*Entry]
 
 // The indexes of a snapshot.
 const (
@@ -35,32 +37,54 @@ const (
 	indexCount
 )
 
-// index defines which entries a tree has, and their order. The ID breaks ties.
+// index defines which entries a set has, and their order: by rank, then by compare, then by ID. Entries of
+// one kind that compare as equal have the same rank. An index that only serves exact lookups ranks by a hash.
 type index struct {
 	has     func(*Entry) bool
+	rank    func(*Entry) uint64
 	compare func(a, b *Entry) int
 }
 
 var indexes = [indexCount]index{ // never written
 	byID: {
 		func(*Entry) bool { return true },
-		func(_, _ *Entry) int { return 0 }},
+		func(e *Entry) uint64 { return prefixRank(e.ID) },
+		func(a, b *Entry) int { return strings.Compare(a.ID, b.ID) }},
 	bySubject: {
 		func(e *Entry) bool { return e.Subject != "" },
+		func(e *Entry) uint64 { return hashRank(e.Kind, e.Subject) },
 		func(a, b *Entry) int { return strings.Compare(a.Subject, b.Subject) }},
 	byAddress: {
 		func(e *Entry) bool { return e.address != "" },
+		func(e *Entry) uint64 { return hashRank(e.Kind, e.address) },
 		func(a, b *Entry) int { return strings.Compare(a.address, b.address) }},
 	byDevice: {
 		func(e *Entry) bool { return e.Kind == Session && e.Device != nil },
+		func(e *Entry) uint64 { return hashRank(e.Kind, e.Device.Id) },
 		func(a, b *Entry) int { return strings.Compare(a.Device.Id, b.Device.Id) }},
 	newestSessions: {
 		func(e *Entry) bool { return e.Kind == Session },
+		func(e *Entry) uint64 { return math.MaxInt64 - uint64(e.signedIn) },
 		func(a, b *Entry) int { return cmp.Compare(b.signedIn, a.signedIn) }},
 	usersByEmail: {
 		func(e *Entry) bool { return e.Kind == User },
+		func(e *Entry) uint64 { return prefixRank(e.Email) },
 		func(a, b *Entry) int { return a.Position().Compare(b.Position()) }},
 }
+
+var rankSeed = maphash.MakeSeed() // never written
+
+// hashRank includes the kind to avoid a tie between each user and their session.
+func hashRank(kind Kind, key string) uint64 { return maphash.String(rankSeed, key) + uint64(kind) }
+
+// prefixRank preserves the order of keys.
+func prefixRank(key string) uint64 {
+	var prefix [8]byte
+	copy(prefix[:], key)
+	return binary.BigEndian.Uint64(prefix[:])
+}
+
+func (x index) item(e *Entry) item { return item{Rank: x.rank(e), Value: e} }
 
 func (x index) order(a, b *Entry) int {
 	if c := x.compare(a, b); c != 0 {
@@ -71,34 +95,38 @@ func (x index) order(a, b *Entry) int {
 
 // Snapshot is the directory at one moment. It is safe for concurrent use.
 type Snapshot struct {
-	trees   [indexCount]*tree
+	sets    [indexCount]*ranked.Set[*Entry]
 	damaged map[string]error // by ID: records that cannot be decoded
 }
 
 func newSnapshot() *Snapshot {
-	const degree = 32
 	s := &Snapshot{damaged: map[string]error{}}
 	for i, x := range indexes {
-		s.trees[i] = btree.NewG(degree, func(a, b *Entry) bool { return x.order(a, b) < 0 })
+		s.sets[i] = ranked.New(x.order)
 	}
 	return s
 }
 
-// clone takes constant time, because the trees are copied on write.
+// clone is cheap, because the sets are copied on write.
 func (s *Snapshot) clone() *Snapshot {
 	out := &Snapshot{damaged: maps.Clone(s.damaged)}
-	for i, t := range s.trees {
-		out.trees[i] = t.Clone()
+	for i, t := range s.sets {
+		out.sets[i] = t.Clone()
 	}
 	return out
 }
 
-// insert adds an entry whose ID is not present.
-func (s *Snapshot) insert(e *Entry) {
+// insert adds entries whose IDs are not present.
+func (s *Snapshot) insert(entries []*Entry) {
+	items := make([]item, 0, len(entries))
 	for i, x := range indexes {
-		if x.has(e) {
-			s.trees[i].ReplaceOrInsert(e)
+		items = items[:0]
+		for _, e := range entries {
+			if x.has(e) {
+				items = append(items, x.item(e))
+			}
 		}
+		s.sets[i].Add(items...)
 	}
 }
 
@@ -106,23 +134,27 @@ func (s *Snapshot) insert(e *Entry) {
 func (s *Snapshot) remove(e *Entry) {
 	for i, x := range indexes {
 		if e != nil && x.has(e) {
-			s.trees[i].Delete(e)
+			s.sets[i].Delete(x.item(e))
 		}
 	}
 }
 
-func (s *Snapshot) get(id string) *Entry {
-	e, _ := s.trees[byID].Get(&Entry{ID: id})
-	return e
-}
+func (s *Snapshot) get(id string) *Entry { return s.sets[byID].Get(indexes[byID].item(&Entry{ID: id})) }
 
-func (s *Snapshot) all(index int) iter.Seq[*Entry] {
-	return func(yield func(*Entry) bool) { s.trees[index].Ascend(yield) }
+func (s *Snapshot) all(index int) iter.Seq[*Entry] { return s.sets[index].All() }
+
+// ascend visits the entries of an index from a pivot on, until visit returns false.
+func (s *Snapshot) ascend(index int, pivot *Entry, visit func(*Entry) bool) {
+	for it := range s.sets[index].From(indexes[index].item(pivot)) {
+		if !visit(it.Value) {
+			return
+		}
+	}
 }
 
 // find returns the entries of the pivot's kind that an index does not distinguish from the pivot.
 func (s *Snapshot) find(index int, pivot *Entry) (found []*Entry) {
-	s.trees[index].AscendGreaterOrEqual(pivot, func(e *Entry) bool {
+	s.ascend(index, pivot, func(e *Entry) bool {
 		equal := indexes[index].compare(e, pivot) == 0
 		if equal && e.Kind == pivot.Kind {
 			found = append(found, e)
@@ -164,7 +196,7 @@ func (s *Snapshot) ofUser(kind Kind, name string) []*Entry {
 func (s *Snapshot) Sessions() iter.Seq[*Entry] { return s.all(newestSessions) }
 
 // SessionCount returns the number of stored sessions.
-func (s *Snapshot) SessionCount() int { return s.trees[newestSessions].Len() }
+func (s *Snapshot) SessionCount() int { return s.sets[newestSessions].Len() }
 
 // SessionsNamed is Sessions for one session ID, subject, verified e-mail address or device name.
 func (s *Snapshot) SessionsNamed(name string) iter.Seq[*Entry] {
@@ -187,7 +219,10 @@ func (s *Snapshot) SessionsNamed(name string) iter.Seq[*Entry] {
 // Grants returns the grants in the records whose IDs begin with a prefix, by record ID.
 func (s *Snapshot) Grants(prefix string) map[string][]*iapmeshv1.StoredGrant {
 	found := map[string][]*iapmeshv1.StoredGrant{}
-	s.trees[byID].AscendRange(&Entry{ID: prefix}, &Entry{ID: prefix + "\xff"}, func(e *Entry) bool {
+	s.ascend(byID, &Entry{ID: prefix}, func(e *Entry) bool {
+		if !strings.HasPrefix(e.ID, prefix) {
+			return false
+		}
 		if e.Kind == Grants {
 			found[e.ID] = e.details.grants
 		}

@@ -40,6 +40,9 @@ func newEngine(t *testing.T) *engine {
 	e := &engine{t: t, values: map[string]string{"1": "ana", "2": "bob"}, stopWatch: make(chan struct{})}
 	e.Mirror = directory.NewMirror(directory.Config{Records: e, Term: func() store.Term { return e.term },
 		Decode: func(r store.Entry) (*directory.Entry, error) {
+			if string(r.Value) == "unavailable" {
+				return nil, fault.New(fault.Unavailable, "no secret yet")
+			}
 			e.decodes++
 			return directory.NewEntry(directory.Session, r.Key,
 				&iapmeshv1.SignIn{Identity: &iapmeshv1.UserIdentity{Subject: string(r.Value)}}), nil
@@ -172,6 +175,18 @@ func TestLeaderSeesAllWritesWithoutAWatch(t *testing.T) {
 	e.lists("[joe eve], 3 scans, 4 decoded")
 }
 
+func TestInterruptedScanKeepsItsWorkAndSeesLaterChanges(t *testing.T) {
+	t.Parallel()
+	e := newEngine(t)
+	e.values = map[string]string{"1": "ana", "2": "bob", "4": "eve", "5": "joe", "6": "unavailable"}
+	if _, err := e.Snapshot(t.Context()); err == nil {
+		t.Fatal("an interrupted scan gave a snapshot")
+	}
+
+	e.values = map[string]string{"2": "bob", "3": "kim", "4": "lee"}
+	e.lists("[bob kim lee], 2 scans, 6 decoded")
+}
+
 func TestEntryKeepsEveryFieldOfAUser(t *testing.T) {
 	t.Parallel()
 	at := func(s int64) *timestamppb.Timestamp { return &timestamppb.Timestamp{Seconds: s, Nanos: 7} }
@@ -208,7 +223,7 @@ func TestFoldIgnoresLetterCase(t *testing.T) {
 	}
 }
 
-func TestDecodeSharesItsWorkWithScans(t *testing.T) {
+func TestDecodeReusesTheWorkOfScans(t *testing.T) {
 	t.Parallel()
 	e := newEngine(t)
 	decode := func(key, subject string) {
@@ -219,7 +234,6 @@ func TestDecodeSharesItsWorkWithScans(t *testing.T) {
 		}
 	}
 
-	decode("1", "ana")
 	decode("2", "outdated")
 	decode("3", "deleted")
 	e.lists("[ana bob], 1 scans, 4 decoded")

@@ -66,18 +66,18 @@ type withDetails[T sessionDetails | details] struct {
 	details T
 }
 
-// NewEntry copies a decrypted record.
+// NewEntry copies a decrypted record. Decoder must read each field that is used here.
 func NewEntry(kind Kind, id string, in *iapmeshv1.SignIn) *Entry {
 	who, at := in.GetIdentity(), in.GetRevision()
 	common := Entry{
 		ID: id, Subject: who.GetSubject(), Email: who.GetEmail(), Device: who.GetDevice(), Kind: kind,
-		NodeID: unique.Make(in.NodeId).Value(), SourceAddress: in.SourceAddress, acr: who.GetAcr(),
+		NodeID: in.NodeId, SourceAddress: in.SourceAddress, acr: who.GetAcr(),
 		Checkable: in.RefreshToken != "" || in.ApiToken != "",
 		HasGroups: HasGroups(who), groupsCause: unique.Make(who.GetGroupsCause()),
 		signedIn: instantOf(in.SignedInAt), checked: instantOf(in.CheckedAt),
 	}
 
-	// An entry shares one allocation with its details, for the same reason as in pack.
+	// An entry shares one allocation with its details, which saves cache misses.
 	var e *Entry
 	if kind == Session {
 		both := &withDetails[sessionDetails]{common, sessionDetails{
@@ -85,11 +85,9 @@ func NewEntry(kind Kind, id string, in *iapmeshv1.SignIn) *Entry {
 			unverifiedEmail: who.GetUnverifiedEmail(), providerSession: in.ProviderSession, browser: in.Browser,
 		}}
 		e, both.entry.session = &both.entry, &both.details
-		pack(&e.Subject, &e.Email, &e.SourceAddress, &e.session.providerSession, &e.session.browser)
 	} else {
 		both := &withDetails[details]{common, detailsOf(in)}
 		e, both.entry.details = &both.entry, &both.details
-		pack(&e.Subject, &e.Email, &e.details.name, &e.SourceAddress)
 	}
 
 	e.address = Fold(cmp.Or(e.Email, who.GetUnverifiedEmail()))
@@ -99,19 +97,6 @@ func NewEntry(kind Kind, id string, in *iapmeshv1.SignIn) *Entry {
 // HasGroups reports whether the identity provider has sent groups, even if none of them was kept.
 func HasGroups(who *iapmeshv1.UserIdentity) bool {
 	return len(who.GetGroups()) > 0 || who.GetGroupsAmong() != ""
-}
-
-// pack moves strings into one allocation, which saves cache misses in scans and in garbage collection.
-func pack(texts ...*string) {
-	joined := make([]byte, 0, 256)
-	for _, text := range texts {
-		joined = append(joined, *text...)
-	}
-
-	rest := string(joined)
-	for _, text := range texts {
-		*text, rest = rest[:len(*text)], rest[len(*text):]
-	}
 }
 
 func detailsOf(in *iapmeshv1.SignIn) details {

@@ -35,7 +35,7 @@ type Config struct {
 	// Term is the term in which this node leads, or zero.
 	Term func() store.Term
 	// Decode returns nil for a record that is not to be indexed. After an error of kind Unavailable it is
-	// called again later. Any other error marks the record as damaged.
+	// called again later. Any other error marks the record as damaged. Calls are never concurrent.
 	Decode func(store.Entry) (*Entry, error)
 }
 
@@ -45,10 +45,11 @@ type Mirror struct {
 	cfg  Config
 	seed maphash.Seed
 
-	refreshing chan struct{} // a lock that respects contexts; it guards the next three fields
+	refreshing chan struct{} // a lock that respects contexts; it guards the next four fields
 	working    *Snapshot
 	published  *Snapshot
-	probe      Entry // see find
+	pending    []*Entry // decoded by the running refresh, and not yet in working
+	probe      Entry    // see find
 
 	mu       sync.Mutex
 	dirty    map[string]bool // by key; nil: any record may have changed
@@ -148,6 +149,11 @@ func (m *Mirror) Snapshot(ctx context.Context) (*Snapshot, error) {
 
 // refresh reads some records again, or all if keys is nil.
 func (m *Mirror) refresh(ctx context.Context, keys []string) error {
+	defer func() { // also after an error, so that the next attempt does not decode these records again
+		m.working.insert(m.pending)
+		m.pending = nil
+	}()
+
 	if keys == nil {
 		return m.scan(ctx)
 	}
@@ -168,7 +174,8 @@ func (m *Mirror) refresh(ctx context.Context, keys []string) error {
 			case errs[i] != nil:
 				return errs[i]
 			default:
-				if err := m.update(store.Entry{Key: key, Value: values[i]}); err != nil {
+				old := m.find(m.idOf(key))
+				if err := m.update(store.Entry{Key: key, Value: values[i]}, old); err != nil {
 					return err
 				}
 			}
@@ -179,52 +186,48 @@ func (m *Mirror) refresh(ctx context.Context, keys []string) error {
 
 func (m *Mirror) idOf(key string) string { return strings.TrimPrefix(key, m.cfg.Prefix) }
 
-// find is working.get without an allocation, because scans call it for each record.
+// find is working.get without an allocation, because a sweep calls it for each record.
 func (m *Mirror) find(id string) *Entry {
 	m.probe.ID = id
-	e, _ := m.working.trees[byID].Get(&m.probe)
-	return e
+	return m.working.sets[byID].Get(indexes[byID].item(&m.probe))
 }
 
+// scan compares all records with the directory. Both are ordered by ID.
 func (m *Mirror) scan(ctx context.Context) error {
 	clear(m.working.damaged)
-	stored := make([]string, 0, m.working.trees[byID].Len())
-	for e, err := range m.cfg.Records.Records(ctx) {
+	rest := slices.AppendSeq(make([]*Entry, 0, m.working.sets[byID].Len()), m.working.all(byID))
+
+	for record, err := range m.cfg.Records.Records(ctx) {
 		if err != nil {
 			return err
 		}
-		if err := m.update(e); err != nil {
+
+		var old *Entry
+		for id := m.idOf(record.Key); len(rest) > 0 && rest[0].ID <= id; rest = rest[1:] {
+			if rest[0].ID == id {
+				old = rest[0]
+			} else {
+				m.working.remove(rest[0])
+			}
+		}
+		if err := m.update(record, old); err != nil {
 			return err
 		}
-		stored = append(stored, m.idOf(e.Key))
 	}
 
-	slices.Sort(stored)
-	for e := range m.working.clone().all(byID) {
-		for len(stored) > 0 && stored[0] < e.ID {
-			stored = stored[1:]
-		}
-		if len(stored) == 0 || stored[0] != e.ID {
-			m.working.remove(e)
-		}
+	for _, deleted := range rest {
+		m.working.remove(deleted)
 	}
 	return nil
 }
 
 // Decode returns the entry of a record that the caller has read. It calls Config.Decode only if the directory
-// lacks this version of the record.
+// lacks this version of the record, so call Snapshot first.
 func (m *Mirror) Decode(ctx context.Context, record store.Entry) (*Entry, error) {
 	if err := m.lock(ctx); err != nil {
 		return nil, err
 	}
 	defer m.unlock()
-
-	// The first scan reuses the entry, or corrects it. Later, an outdated record must not replace a newer one.
-	if m.published == nil {
-		if err := m.update(record); err != nil {
-			return nil, err
-		}
-	}
 
 	if e := m.find(m.idOf(record.Key)); e != nil && e.checksum == maphash.Bytes(m.seed, record.Value) {
 		return e, nil
@@ -232,10 +235,10 @@ func (m *Mirror) Decode(ctx context.Context, record store.Entry) (*Entry, error)
 	return m.cfg.Decode(record)
 }
 
-// update decodes a record only if it has changed, so a repeated or interrupted scan is cheap.
-func (m *Mirror) update(record store.Entry) error {
+// update decodes a record only if it has changed, so a repeated or interrupted scan is cheap. old is the
+// record's current entry, or nil.
+func (m *Mirror) update(record store.Entry, old *Entry) error {
 	id, checksum := m.idOf(record.Key), maphash.Bytes(m.seed, record.Value)
-	old := m.find(id)
 	if old != nil && old.checksum == checksum {
 		return nil
 	}
@@ -252,7 +255,7 @@ func (m *Mirror) update(record store.Entry) error {
 		m.working.damaged[id] = err
 	case e != nil:
 		e.checksum = checksum
-		m.working.insert(e)
+		m.pending = append(m.pending, e)
 	}
 	return nil
 }

@@ -67,10 +67,13 @@ func Load(ctx context.Context, from Lister) (*Users, error) {
 
 // UsersOf indexes a list of last sign-ins.
 func UsersOf(all []*iapmeshv1.SignIn) *Users {
-	s := newSnapshot()
+	entries := make([]*Entry, len(all))
 	for i, last := range all {
-		s.insert(NewEntry(User, fmt.Sprintf("%010d", i), last))
+		entries[i] = NewEntry(User, fmt.Sprintf("%010d", i), last)
 	}
+
+	s := newSnapshot()
+	s.insert(entries)
 	return s.Users(func(*Entry) bool { return true })
 }
 
@@ -110,7 +113,7 @@ func (u *Users) Related(names ...string) []*Entry {
 func (u *Users) After(p Position) iter.Seq[*Entry] {
 	return func(yield func(*Entry) bool) {
 		pivot := &Entry{Email: p.Email, Subject: p.Subject}
-		u.snapshot.trees[usersByEmail].AscendGreaterOrEqual(pivot, func(e *Entry) bool {
+		u.snapshot.ascend(usersByEmail, pivot, func(e *Entry) bool {
 			return e.Position() == p || !u.valid(e) || yield(e)
 		})
 	}
@@ -119,7 +122,7 @@ func (u *Users) After(p Position) iter.Seq[*Entry] {
 // All returns all users in the order of their positions. The caller must not modify the slice.
 func (u *Users) All() []*Entry {
 	if u.all == nil {
-		room := make([]*Entry, 0, u.snapshot.trees[usersByEmail].Len())
+		room := make([]*Entry, 0, u.snapshot.sets[usersByEmail].Len())
 		u.all = u.onlyValid(slices.AppendSeq(room, u.snapshot.all(usersByEmail)))
 	}
 	return u.all

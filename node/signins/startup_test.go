@@ -1,0 +1,70 @@
+package signins_test
+
+import (
+	"crypto/rand"
+	"fmt"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/iapmesh/iapmesh/node/signins"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// Allocations drive the CPU time that a leader with many users needs before it serves. The test is not
+// parallel, because allocations are counted for the whole process.
+func TestNewLeaderAllocatesLittlePerUser(t *testing.T) {
+	const users = 500
+	c, now := newCluster(t), state.Stamp(time.Now())
+	for i := range users {
+		who := &iapmeshv1.UserIdentity{Subject: fmt.Sprint("okta/u", i), Email: fmt.Sprint(i, "@example.com")}
+		for team := range 10 {
+			who.Groups = append(who.Groups, fmt.Sprint("okta/team-", team))
+		}
+		err := c.present().Keep(t.Context(), c.proxy, &iapmeshv1.SignIn{SessionId: rand.Text(), Identity: who,
+			RenewalKey: rand.Text(), RefreshToken: rand.Text(), ProviderSession: rand.Text(),
+			Revision: state.RevisionProto(c.view.Revision), SignedInAt: now, CheckedAt: now})
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	// AllocsPerRun warms up with node 1 and measures node 2. In the second round, both have their directories.
+	for _, round := range []struct {
+		name  string
+		limit float64
+	}{{"startup", 25}, {"failover", 12}} {
+		node := 0
+		perUser := testing.AllocsPerRun(1, func() {
+			node++
+			c.elect(node)
+			if found, err := c.present().Users(t.Context(), "okta", "7@example.com"); len(found) != 1 {
+				t.Errorf("found %v, %v", found, err)
+			}
+		}) / users
+
+		t.Logf("%s: %.1f allocations per user", round.name, perUser)
+		if perUser > round.limit {
+			t.Errorf("%s: want at most %.0f", round.name, round.limit)
+		}
+	}
+}
+
+func TestDeactivationWaitsForTheIndex(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := newCluster(t)
+		c.signIn(ana, false)
+		c.elect(1)
+		c.reading = time.Second
+		go c.present().KnownUsers(t.Context()) // starts to load the directory
+		synctest.Wait()
+
+		err := c.present().EndSessions(t.Context(), "okta", signins.Who{Email: "ana@example.com"}, "left")
+		if err != nil || !slices.Contains(c.revoked, ana) {
+			t.Errorf("revoked %v, %v", c.revoked, err)
+		}
+	})
+}
