@@ -103,7 +103,7 @@ func startCompanyNodes(t *testing.T, program string) *company {
 	}
 	c.serveOthers(cert, key)
 	m.Run("init", "--config", c.control.Config, "--trust-domain", "mesh.test", "--bootstrap-key-file",
-		bootstrapKey, "--bootstrap-grants", "proxy,aggregator", "--profile-out", m.Profile)
+		bootstrapKey, "--bootstrap-grants", "control,proxy,aggregator", "--profile-out", m.Profile)
 	t.Cleanup(m.End)
 	c.control.Start(program)
 	c.control.IsReady()

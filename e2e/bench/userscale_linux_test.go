@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"net/url"
 	"os"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -27,6 +28,7 @@ const (
 
 	// The targets, for the largest number of users.
 	targetGrowth = 2      // of a question about one user, from the smallest number
+	targetStart  = 10_000 // ms
 	targetPage   = 1000   // ms
 	targetDiff   = 10_000 // ms
 	targetMemory = 1000   // MB
@@ -55,16 +57,22 @@ func TestUserScale(t *testing.T) {
 		t.Skip("only make bench-users runs it")
 	}
 	slices.Sort(sizes)
+	rows := must.Get(regexp.Compile(os.Getenv("IAPMESH_ROWS")))
 	t.Setenv("GOGC", "") // the nodes inherit it
 
 	var columns [][]userFigure
 	for _, users := range sizes {
 		t.Run(strconv.Itoa(users), func(t *testing.T) {
 			b := startUserBench(t, users)
-			b.askAboutOneUser()
-			b.openPages()
-			b.askAboutAllUsers()
+			if rows.MatchString("queries") {
+				b.askAboutOneUser()
+				b.openPages()
+				b.askAboutAllUsers()
+			}
 			b.memory("peak", "VmHWM")
+			if rows.MatchString("failover") {
+				b.failOver()
+			}
 			columns = append(columns, b.figures)
 		})
 	}
@@ -142,7 +150,7 @@ func startUserBench(t *testing.T, users int) *userBench {
 	b.prints(seededEmail(0), "get", "sessions", seededEmail(0))
 	harness.Eventually(t, harness.ReadyWithin, "the leader takes a deactivation", func() error { return b.deactivate(users - 1) })
 
-	b.add(userFigure{name: "start of the leader, ms", value: b.control.CPU().Seconds() * 1000})
+	b.add(userFigure{name: "start of the leader, ms", target: targetStart, value: b.control.CPU().Seconds() * 1000})
 	b.memory("after its start", "VmRSS")
 	return b
 }
@@ -224,10 +232,14 @@ func (b *userBench) askAboutOneUser() {
 		}
 	})
 
-	for _, user := range []int{blocked, deactivated} {
-		if _, err := b.Try("get", "sessions", seededEmail(user)); !strings.Contains(fmt.Sprint(err), "no session") {
-			b.T.Fatalf("the session of %s has not ended: %v", seededEmail(user), err)
-		}
+	b.hasNoSession(blocked)
+	b.hasNoSession(deactivated)
+}
+
+func (b *userBench) hasNoSession(user int) {
+	b.T.Helper()
+	if _, err := b.Try("get", "sessions", seededEmail(user)); !strings.Contains(fmt.Sprint(err), "no session") {
+		b.T.Fatalf("the session of %s has not ended: %v", seededEmail(user), err)
 	}
 }
 
