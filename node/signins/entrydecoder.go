@@ -6,7 +6,6 @@ import (
 	"crypto/hkdf"
 	"crypto/hmac"
 	"crypto/sha256"
-	"hash"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/cluster/store"
@@ -21,9 +20,9 @@ type entryDecoder struct {
 	s       *SignIns
 	entries directory.Decoder
 
-	secret []byte
-	expand hash.Hash // HMAC under the key that HKDF extracts from secret
-	buf    []byte    // holds a record's label, then its key, then its plaintext
+	secret    []byte
+	extracted []byte // the result of HKDF-Extract for secret
+	buf       []byte // a record's plaintext
 }
 
 // decode implements directory.Config.Decode.
@@ -71,20 +70,19 @@ func (d *entryDecoder) box(view *state.View, id string) (cipher.AEAD, error) {
 	if err != nil {
 		return nil, err
 	}
-	if d.expand == nil || !hmac.Equal(secret, d.secret) {
+	if d.extracted == nil || !hmac.Equal(secret, d.secret) {
 		key, err := hkdf.Extract(sha256.New, secret, nil)
 		if err != nil {
 			return nil, err
 		}
-		d.secret, d.expand = secret, hmac.New(sha256.New, key)
+		d.secret, d.extracted = secret, key
 	}
 
-	// A 32-byte key is the first block of HKDF-Expand: HMAC(label ‖ 0x01). See RFC 5869, section 2.3.
-	d.buf = append(append(append(d.buf[:0], keyLabel...), id...), 1)
-	d.expand.Reset()
-	d.expand.Write(d.buf)
-
-	block, err := aes.NewCipher(d.expand.Sum(d.buf[:0]))
+	key, err := hkdf.Expand(sha256.New, d.extracted, keyLabel+id, 32)
+	if err != nil {
+		return nil, err
+	}
+	block, err := aes.NewCipher(key)
 	if err != nil {
 		return nil, err
 	}

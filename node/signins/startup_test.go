@@ -35,7 +35,7 @@ func TestNewLeaderAllocatesLittlePerUser(t *testing.T) {
 	for _, round := range []struct {
 		name  string
 		limit float64
-	}{{"startup", 25}, {"failover", 12}} {
+	}{{"startup", 50}, {"failover", 12}} {
 		node := 0
 		perUser := testing.AllocsPerRun(1, func() {
 			node++
