@@ -29,6 +29,7 @@ type entities struct {
 
 // scratch is memory that decisions reuse: Cedar copies what it is given.
 type scratch struct {
+	request                      Request
 	entities                     entities
 	context, http, session, time types.RecordMap
 	values                       []types.Value
@@ -45,7 +46,7 @@ func newScratch() *scratch {
 
 // release forgets the request and gives the memory back.
 func (s *scratch) release(pool *sync.Pool) {
-	s.entities, s.readings = entities{}, nil
+	s.request, s.entities, s.readings = Request{}, entities{}, nil
 	for _, m := range []types.RecordMap{s.context, s.http, s.session, s.time} {
 		clear(m)
 	}

@@ -146,7 +146,8 @@ func (s *Set) evaluate(r *Request, rt *route) Decision {
 	if len(tmp.candidates) == 1 && only.allowed != "" && (!only.signedIn || !r.Anonymous) { // no need for Cedar
 		return Decision{Allow: true, Reason: only.allowed, Policies: []string{string(only.id)}}
 	}
-	tmp.entities = entities{set: s, request: r, needs: n, principal: principal, route: &rt.entity,
+	tmp.request = *r // a pointer to r would move every caller's request to the heap
+	tmp.entities = entities{set: s, request: &tmp.request, needs: n, principal: principal, route: &rt.entity,
 		groups: tmp.groups}
 	request := cedar.Request{
 		Principal: principal,
