@@ -108,7 +108,7 @@ func ClearCookie(w http.ResponseWriter, r *http.Request) {
 // others as they are.
 func StripCookies(h http.Header) {
 	lines := h["Cookie"]
-	kept := make([]string, 0, len(lines))
+	var kept []string
 	changed := false
 	for _, line := range lines {
 		rest, stripped := strip(line)
@@ -130,7 +130,10 @@ func StripCookies(h http.Header) {
 func strip(line string) (string, bool) {
 	found := false
 	for pair := range strings.SplitSeq(line, ";") {
-		found = found || ours(pair)
+		if ours(pair) {
+			found = true
+			break
+		}
 	}
 	if !found {
 		return line, false
@@ -152,7 +155,8 @@ func strip(line string) (string, bool) {
 // ours folds case: an application's framework might.
 func ours(pair string) bool {
 	pair = trim(pair)
-	return len(pair) >= len(CookiePrefix) && strings.EqualFold(pair[:len(CookiePrefix)], CookiePrefix)
+	return strings.HasPrefix(pair, CookiePrefix) ||
+		len(pair) >= len(CookiePrefix) && strings.EqualFold(pair[:len(CookiePrefix)], CookiePrefix)
 }
 
 // NewCookie makes a cookie of the mesh, named CookiePrefix and name, for as long as the browser is open.
@@ -179,7 +183,7 @@ func find(lines []string, name string) string {
 			return ""
 		}
 		for pair := range strings.SplitSeq(line, ";") {
-			value, ok := strings.CutPrefix(trim(pair), name+"=")
+			value, ok := valueOf(pair, name)
 			if !ok || value == "" {
 				continue
 			}
@@ -195,7 +199,7 @@ func find(lines []string, name string) string {
 func has(lines []string, name string) bool {
 	for _, line := range lines {
 		for pair := range strings.SplitSeq(line, ";") {
-			if strings.HasPrefix(trim(pair), name+"=") {
+			if _, ok := valueOf(pair, name); ok {
 				return true
 			}
 		}
@@ -203,4 +207,22 @@ func has(lines []string, name string) bool {
 	return false
 }
 
-func trim(s string) string { return strings.Trim(s, " \t") }
+// valueOf returns the value of a name=value pair, if the pair has that name.
+func valueOf(pair, name string) (value string, ok bool) {
+	rest, ok := strings.CutPrefix(trim(pair), name)
+	if !ok {
+		return "", false
+	}
+	return strings.CutPrefix(rest, "=")
+}
+
+// trim removes surrounding spaces and tabs. strings.Trim would build a character set for each cookie.
+func trim(s string) string {
+	for s != "" && (s[0] == ' ' || s[0] == '\t') {
+		s = s[1:]
+	}
+	for s != "" && (s[len(s)-1] == ' ' || s[len(s)-1] == '\t') {
+		s = s[:len(s)-1]
+	}
+	return s
+}
