@@ -31,12 +31,16 @@ type conn struct {
 	since time.Time // idle; zero: it is new
 	soon  time.Time // the deadline at which watch is called; several requests share it
 
+	onReadable func(fd uintptr) bool // sendOnce, bound once because a method value allocates
+
 	// Of the present request.
-	ctx    context.Context
-	stop   func() bool // keeps the end of ctx from closing the connection; nil: ctx is not watched yet
-	headBy time.Time   // when the head of the answer must be there; zero: it is
-	left   int64       // bytes that may be read
-	heard  bool        // something of the answer has come
+	unsent  *http.Request // nil once sendOnce has taken it
+	sendErr error
+	ctx     context.Context
+	stop    func() bool // keeps the end of ctx from closing the connection; nil: ctx is not watched yet
+	headBy  time.Time   // when the head of the answer must be there; zero: it is
+	left    int64       // bytes that may be read
+	heard   bool        // something of the answer has come
 }
 
 var (
@@ -53,6 +57,7 @@ func newConn(to net.Conn) (*conn, error) {
 	}
 	c := &conn{Conn: to, raw: raw}
 	c.r, c.w = bufio.NewReader(c), bufio.NewWriter(c)
+	c.onReadable = c.sendOnce
 	return c, nil
 }
 
@@ -146,28 +151,32 @@ func (c *conn) exchange(r *http.Request, wait time.Duration) (*http.Response, er
 // ask sends a request, unless the connection was not idle, and waits until there is something to read. It
 // has just found nothing there, so it saves the read that Go tries before it waits.
 func (c *conn) ask(r *http.Request) error {
-	var tried bool
-	var failed error
-	err := c.raw.Read(func(fd uintptr) (done bool) {
-		if tried {
-			return true
-		}
-		tried = true
-		quiet := c.quiet(fd)
-		if !quiet && !c.since.IsZero() {
-			failed = errNotIdle
-		} else {
-			failed = c.write(r)
-		}
-		return !quiet || failed != nil
-	})
+	c.unsent, c.sendErr = r, nil
+	err := c.raw.Read(c.onReadable)
 	switch {
 	case !c.watch(err):
-		return cmp.Or(failed, err)
-	case !tried:
+		return cmp.Or(c.sendErr, err)
+	case c.unsent != nil:
 		return c.ask(r)
 	}
 	return nil
+}
+
+// sendOnce is the callback for RawConn.Read. The first call sends the request, and the second ends the wait.
+func (c *conn) sendOnce(fd uintptr) (done bool) {
+	r := c.unsent
+	if r == nil {
+		return true
+	}
+	c.unsent = nil
+
+	quiet := c.quiet(fd)
+	if !quiet && !c.since.IsZero() {
+		c.sendErr = errNotIdle
+	} else {
+		c.sendErr = c.write(r)
+	}
+	return !quiet || c.sendErr != nil
 }
 
 func (c *conn) write(r *http.Request) error {
