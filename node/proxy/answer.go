@@ -417,10 +417,11 @@ func (x *exchange) write(status int, contentType string, body []byte) {
 
 // mark sets what every answer carries, an application's too.
 func (x *exchange) mark(h http.Header) {
-	values := []string{x.req.ID, x.p.cfg.Region} // one allocation for both
-	h[headerRequestID], h[headerRegion] = values[:1:1], values[1:]
+	values := []string{x.req.ID, x.p.cfg.Region, ""} // one allocation for all
+	h[headerRequestID], h[headerRegion] = values[:1:1], values[1:2:2]
 	if x.plan != nil && x.plan.hsts != "" && h[headerHSTS] == nil && !x.asked() {
-		h[headerHSTS] = []string{x.plan.hsts}
+		values[2] = x.plan.hsts
+		h[headerHSTS] = values[2:]
 	}
 }
 

@@ -25,8 +25,7 @@ func (x *exchange) authenticate() error {
 func (x *exchange) verify(token string) error {
 	x.req.Caller.Session, x.req.Caller.Foreign = nil, nil
 	s, err := x.verifyToken(token)
-	var unknown *session.UnknownKeyError
-	if errors.As(err, &unknown) && unknown.Newer {
+	if unknown, ok := errors.AsType[*session.UnknownKeyError](err); ok && unknown.Newer {
 		view, awaitErr := x.p.cfg.Verifier.Await(x.ctx, x.p.cfg.Views, err)
 		if awaitErr != nil {
 			return awaitErr
@@ -42,12 +41,12 @@ func (x *exchange) verify(token string) error {
 		}
 		s, err = x.verifyToken(token)
 	}
-	var other *session.ProviderError
+	other, _ := errors.AsType[*session.ProviderError](err)
 	switch {
 	case err == nil:
 		x.req.Caller.Session = s
 		err = s.On(x.req.Host)
-	case errors.As(err, &other):
+	case other != nil:
 		x.req.Caller.Foreign = other.Session
 		err = other.Session.On(x.req.Host)
 	}

@@ -147,13 +147,19 @@ func BenchmarkTracing(b *testing.B) {
 // BenchmarkOneAtATime is for -benchmem: the allocations of a request, with those of the client and the
 // application. With one connection, their number does not depend on the machine's load.
 func BenchmarkOneAtATime(b *testing.B) {
-	mesh := newTestMesh(b, options{plain: true, app: short})
-	s := dialSide(b, mesh.server.Listener.Addr().String(), 1, "Host: billing.example.com\r\nUser-Agent: bench"+
-		"\r\nAccept: */*\r\nCookie: "+mesh.ana().String()+"\r\n\r\n")
+	s := dialOneAtATime(b)
 	s.round(b, "warm", 10)
 	b.ReportAllocs()
 	b.ResetTimer()
 	s.round(b, "ours", b.N)
+}
+
+// dialOneAtATime starts a proxy and opens one connection of a signed-in user.
+func dialOneAtATime(t testing.TB) *side {
+	t.Helper()
+	mesh := newTestMesh(t, options{plain: true, app: short})
+	return dialSide(t, mesh.server.Listener.Addr().String(), 1, "Host: billing.example.com\r\nUser-Agent: bench"+
+		"\r\nAccept: */*\r\nCookie: "+mesh.ana().String()+"\r\n\r\n")
 }
 
 // takeTurns has the sides send requests in ten rounds, and returns the median of a side's CPU time for each
@@ -186,7 +192,7 @@ type side struct {
 	request []byte
 }
 
-func dialSide(b *testing.B, address string, n int, head string) *side {
+func dialSide(b testing.TB, address string, n int, head string) *side {
 	b.Helper()
 	s := &side{request: []byte("GET /x HTTP/1.1\r\n" + head)}
 	for range n {
@@ -208,7 +214,7 @@ func (s *side) round(b *testing.B, name string, n int) {
 		if i < n%len(s.conns) {
 			share++
 		}
-		wg.Go(func() { errs <- s.ask(c, share) })
+		wg.Go(func() { errs <- s.ask(c, bufio.NewReader(c), share) })
 	}
 	wg.Wait()
 	for range s.conns {
@@ -219,8 +225,7 @@ func (s *side) round(b *testing.B, name string, n int) {
 }
 
 // ask costs as little as it can: it looks at the status and finds the end of the head.
-func (s *side) ask(c net.Conn, n int) error {
-	r := bufio.NewReader(c)
+func (s *side) ask(c net.Conn, r *bufio.Reader, n int) error {
 	for range n {
 		if _, err := c.Write(s.request); err != nil {
 			return err

@@ -19,14 +19,6 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-type exchangeKey struct{}
-
-// exchangeOf finds the exchange that a request to an application belongs to; forward put it there.
-func exchangeOf(ctx context.Context) *exchange {
-	x, _ := ctx.Value(exchangeKey{}).(*exchange)
-	return x
-}
-
 // forward hands the request to the application.
 func (x *exchange) forward(detach func() bool) {
 	if !x.addHop() {
@@ -41,12 +33,11 @@ func (x *exchange) forward(detach func() bool) {
 		_ = http.NewResponseController(x.w.ResponseWriter).EnableFullDuplex()
 		defer x.endBody()
 	}
-	ctx := context.WithValue(x.ctx, exchangeKey{}, x)
 	if x.isTunnel() {
-		x.connect(ctx)
+		x.connect(x.ctx)
 	} else {
 		defer x.endCall()
-		x.relay(ctx)
+		x.relay(x.ctx)
 	}
 	if x.accepted != nil {
 		x.outlive(detach)
@@ -95,7 +86,9 @@ func (x *exchange) rewrite(out *http.Request) {
 	setURL(out.URL, x)
 	out.Host = x.hostFor()
 	trailer := x.in.Trailer
-	stripTrailer(trailer, x.route.own)
+	if len(trailer) > 0 {
+		stripTrailer(trailer, x.route.own)
+	}
 	out.Trailer = trailer // filled in when the body has been read, and stripped again then
 	if out.Body != nil && out.GetBody == nil {
 		body := &counted{ReadCloser: out.Body, n: &x.w.received, ended: func(err error) {
@@ -112,7 +105,6 @@ func (x *exchange) rewrite(out *http.Request) {
 		out.Body = body
 	}
 
-	ours := 10 + len(x.route.requests) + len(x.secrets) + len(x.route.assertions) + len(x.route.claims)
 	h := out.Header
 	stripIdentity(h, x.route.own)
 	session.StripCookies(h)
@@ -125,7 +117,7 @@ func (x *exchange) rewrite(out *http.Request) {
 
 	x.passTrace(h)
 
-	values := make([]string, 0, ours) // one allocation for all
+	values := make([]string, 0, x.route.addedHeaders()) // one allocation for all
 	set := func(name, value string) {
 		values = append(values, value)
 		h[name] = values[len(values)-1 : len(values) : len(values)]

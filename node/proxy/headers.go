@@ -16,11 +16,15 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// plainOnly are headers that steer a request: an alias of one, such as Transfer_Encoding, is not let through.
-var plainOnly = map[string]bool{
-	"authorization": true, "connection": true, "content-length": true, "content-type": true, "cookie": true,
-	"host": true,
-	"te":   true, "trailer": true, "transfer-encoding": true, "upgrade": true,
+// plainOnly reports whether a header steers a request. An alias of such a header, like Transfer_Encoding, is
+// not let through.
+func plainOnly(folded []byte) bool {
+	switch string(folded) {
+	case "authorization", "connection", "content-length", "content-type", "cookie", "host", "te", "trailer",
+		"transfer-encoding", "upgrade":
+		return true
+	}
+	return false
 }
 
 // ownHeaders are the headers that clients cannot send to one route, beside those that they can send to none.
@@ -39,7 +43,7 @@ func stripIdentity(h http.Header, own ownHeaders) {
 	for name := range h {
 		folded := identity.FoldHeader(&buf, name)
 		if identity.BelievedHeader(folded) || own.has(folded) ||
-			plainOnly[string(folded)] && strings.ContainsFunc(name, unusual) {
+			plainOnly(folded) && strings.ContainsFunc(name, unusual) {
 			delete(h, name)
 		}
 	}
@@ -51,7 +55,7 @@ func stripTrailer(h http.Header, own ownHeaders) {
 	stripIdentity(h, own)
 	var buf [128]byte
 	for name := range h {
-		if plainOnly[string(identity.FoldHeader(&buf, name))] {
+		if plainOnly(identity.FoldHeader(&buf, name)) {
 			delete(h, name)
 		}
 	}
@@ -98,10 +102,10 @@ func stripAnswer(h http.Header) (rollout string) {
 // 4559). The application may take all that follows on the connection for the same user's, so nobody else may
 // use it.
 func authenticatesConnection(h http.Header) bool {
-	return len(h["Upgrade"]) == 0 && slices.ContainsFunc(h["Authorization"], func(line string) bool {
+	return slices.ContainsFunc(h["Authorization"], func(line string) bool {
 		scheme, _, _ := strings.Cut(strings.TrimSpace(line), " ")
 		return strings.EqualFold(scheme, "NTLM") || strings.EqualFold(scheme, "Negotiate")
-	})
+	}) && len(h["Upgrade"]) == 0
 }
 
 // oneLine makes a claim fit for a header.

@@ -91,7 +91,7 @@ func (x *exchange) forNode(r *http.Request) *http.Request {
 	out.URL = &url.URL{Scheme: r.URL.Scheme, Host: r.URL.Host, RawQuery: x.in.URL.RawQuery,
 		ForceQuery: x.in.URL.ForceQuery}
 	setPath(out.URL, x.in.URL.Path, x.req.Path.Raw)
-	h := endToEnd(x.in, x.upgrades())
+	h := endToEnd(x.in, x.upgrades(), 1)
 	x.stripImpersonation(h)
 	if x.program != nil { // its header may be hop-by-hop, but the other node has to verify the token, too
 		h[x.program.Header] = x.in.Header[x.program.Header]

@@ -7,9 +7,7 @@ import (
 	"iter"
 	"maps"
 	"net/http"
-	"net/http/httptrace"
 	"net/textproto"
-	"net/url"
 	"strings"
 	"sync"
 )
@@ -18,9 +16,8 @@ import (
 // It follows httputil.ReverseProxy, and costs less (docs/decisions/0049-net-http-reads-all-requests.md). If
 // the application accepts a WebSocket, outlive does the rest.
 func (x *exchange) relay(ctx context.Context) {
-	early := interim{x: x}
-	out := x.in.WithContext(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{Got1xxResponse: early.pass}))
-	out.URL, out.Header, out.Body = new(url.URL), endToEnd(x.in, x.upgrades()), nil
+	call := newOutbound(ctx, x)
+	out := &call.request
 	if out.GetBody != nil { // it has been read
 		out.Body, _ = out.GetBody()
 	} else if x.in.ContentLength != 0 {
@@ -35,7 +32,7 @@ func (x *exchange) relay(ctx context.Context) {
 	x.handedOver = true
 	res, u, err := x.groupWithSecrets(out.Header).Do(out, x.upstream)
 	x.upstream, x.sent = u, err == nil
-	early.end()
+	call.interim.end()
 	if err != nil {
 		x.unanswered(err)
 		return
@@ -122,17 +119,25 @@ func (x *exchange) passBody(res *http.Response) error {
 // flush sends what was written. If it cannot, the next write fails, too.
 func (x *exchange) flush() { _ = x.w.FlushError() }
 
-// hopByHop are headers that are for one connection only (RFC 9110 §7.6.1).
-var hopByHop = [...]string{"Connection", "Proxy-Connection", "Keep-Alive", "Proxy-Authenticate",
-	"Proxy-Authorization", "Te", "Trailer", "Transfer-Encoding", "Upgrade"}
+// isHopByHop reports whether a header always applies to one connection only (RFC 9110 §7.6.1).
+func isHopByHop(name string) bool {
+	switch name {
+	case "Connection", "Proxy-Connection", "Keep-Alive", "Proxy-Authenticate", "Proxy-Authorization", "Te",
+		"Trailer", "Transfer-Encoding", "Upgrade":
+		return true
+	}
+	return false
+}
 
-// dropHopByHop removes them, and what Connection names.
+// dropHopByHop removes the hop-by-hop headers, including those that Connection names.
 func dropHopByHop(h http.Header) {
 	for name := range elements(h["Connection"]) {
 		h.Del(name)
 	}
-	for _, name := range hopByHop {
-		delete(h, name)
+	for name := range h {
+		if isHopByHop(name) {
+			delete(h, name)
+		}
 	}
 }
 
@@ -149,26 +154,38 @@ func elements(lines []string) iter.Seq[string] {
 	}
 }
 
-// endToEnd returns the headers of a user's request that are for the application. It has room for ours.
-func endToEnd(in *http.Request, upgrades bool) http.Header {
-	h := make(http.Header, len(in.Header)+12)
-	add(h, in.Header)
-	dropHopByHop(h)
-	// A request may ask for no other protocol than exchange.upgrades permits. Over a connection upgraded to h2c,
-	// say, a client would send its application requests that nobody has decided on.
-	delete(h, "Http2-Settings")
-	for name := range elements(in.Header["Connection"]) {
-		if strings.EqualFold(name, "upgrade") && upgrades {
-			h["Connection"], h["Upgrade"] = []string{"Upgrade"}, in.Header["Upgrade"]
+// endToEnd returns the headers of a user's request that are for the application, with room for more.
+func endToEnd(in *http.Request, upgrades bool, room int) http.Header {
+	h := make(http.Header, len(in.Header)+room)
+	for name, lines := range in.Header {
+		switch name {
+		case "Forwarded", "X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto": // the proxy sets these
+		case "Http2-Settings": // only for an upgrade to h2c
+		default:
+			if !isHopByHop(name) {
+				h[name] = lines
+			}
 		}
 	}
+	if len(h) == len(in.Header) { // it has neither Connection nor Te
+		return h
+	}
+
+	asksToUpgrade := false
+	for name := range elements(in.Header["Connection"]) {
+		h.Del(name)
+		asksToUpgrade = asksToUpgrade || strings.EqualFold(name, "upgrade")
+	}
+	// A request may ask for no other protocol than exchange.upgrades permits. Over a connection upgraded to h2c,
+	// say, a client would send its application requests that nobody has decided on.
+	if asksToUpgrade && upgrades {
+		h["Connection"], h["Upgrade"] = []string{"Upgrade"}, in.Header["Upgrade"]
+	}
+
 	for coding := range elements(in.Header["Te"]) {
 		if strings.EqualFold(coding, "trailers") {
 			h["Te"] = []string{"trailers"} // we support them, too
 		}
-	}
-	for _, name := range [...]string{"Forwarded", "X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto"} {
-		delete(h, name) // we say that
 	}
 	return h
 }

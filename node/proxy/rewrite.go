@@ -25,10 +25,14 @@ func (x *exchange) scheme() string {
 // userHost is the host by which the request was decided, with the port that the user knows. An application
 // that has several hosts could take another spelling of it, such as one with a final dot, for none of them.
 func (x *exchange) userHost() string {
-	if port := (&url.URL{Host: x.in.Host}).Port(); port != "" {
-		return x.req.Host + ":" + port
+	port := (&url.URL{Host: x.in.Host}).Port()
+	switch {
+	case port == "":
+		return x.req.Host
+	case strings.TrimSuffix(x.in.Host, ":"+port) == x.req.Host: // saves an allocation
+		return x.in.Host
 	}
-	return x.req.Host
+	return x.req.Host + ":" + port
 }
 
 // hostFor is the Host that the application gets. Empty: the address of the upstream.
@@ -108,7 +112,7 @@ func (x *exchange) locate(set func(name, value string), chain string) {
 	set("X-Forwarded-For", chain)
 	set("X-Forwarded-Host", host)
 	set("X-Forwarded-Proto", scheme)
-	set("X-Forwarded-Port", addressOf(scheme, host).port)
+	set("X-Forwarded-Port", cmp.Or((&url.URL{Host: host}).Port(), usualPort(scheme)))
 	set("Forwarded", forwarded(chain, host, scheme))
 	// What the application has to write before the paths that it gets.
 	from, to := target.Prefixes(x.req.Route)

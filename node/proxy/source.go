@@ -25,7 +25,12 @@ func sourceOf(r *http.Request, trusted []netip.Prefix) source {
 		return source{} // no address: policy refuses
 	}
 	s := source{peer: at.Addr().Unmap().WithZone("")}
-	s.client, s.text = s.peer, s.peer.String()
+	s.client = s.peer
+	if at.Addr().Is4() { // netip accepts only the canonical spelling
+		s.text, _, _ = strings.Cut(r.RemoteAddr, ":")
+	} else {
+		s.text = s.peer.String()
+	}
 	if !within(trusted, s.peer) {
 		return s
 	}
@@ -51,6 +56,9 @@ func sourceOf(r *http.Request, trusted []netip.Prefix) source {
 // brackets.
 func forwardedAddr(text string) (netip.Addr, error) {
 	text = strings.TrimSpace(text)
+	if addr, err := netip.ParseAddr(text); err == nil {
+		return addr, nil
+	}
 	if at, err := netip.ParseAddrPort(text); err == nil {
 		return at.Addr(), nil
 	}

@@ -5,6 +5,10 @@ package proxy
 //
 //go:noinline
 func growStack(i int) byte {
+	if i >= 0 { // always: the call reserves the whole frame, and returning here avoids zeroing it
+		return 0
+	}
+
 	var room [12 << 10]byte
-	return room[i%len(room)]
+	return room[-i%len(room)]
 }

@@ -123,7 +123,7 @@ func (v *verdict) addTo(rec *audit.Record, r *Request) {
 		addDetail(rec, target.RecordedPaths[i], path)
 	}
 	for i, path := range [...]target.Path{r.Path, r.MovesTo} {
-		if r.Route != nil && path.Ambiguous(r.Route) {
+		if r.Route != nil && path.Raw != "" && path.Ambiguous(r.Route) {
 			addDetail(rec, target.RecordedRawPaths[i], path.Raw)
 		}
 	}
