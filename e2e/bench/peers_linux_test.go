@@ -73,6 +73,7 @@ func TestPeers(t *testing.T) {
 			t.Log("the turns begin")
 			takeTurns(t, all, turns, length)
 			printFigures(t, table, l.name, all)
+			printCounts(table, l.name, all)
 		})
 	}
 }
@@ -98,7 +99,7 @@ func printFigures(t *testing.T, table io.Writer, load string, all []*measured) {
 		if old != nil && m.node {
 			aim := ""
 			if strings.HasSuffix(load, "-64B") {
-				aim = map[string]string{"new": "0.88", "copy": "0.88", "after_answer": "0.72"}[m.name]
+				aim = map[string]string{"new": "0.92", "copy": "0.92"}[m.name] // against release 0.5
 			}
 			fmt.Fprintf(table, "%s\t%s\t%.2f\t%.2f\t", m.cpuComparedWith(old), aim,
 				m.percentile(99)/old.percentile(99), m.memory()/old.memory())
@@ -149,6 +150,7 @@ type peer struct {
 	onlyHTTP1 bool
 	pid       int
 	address   string
+	ops       string // the address of a node's metrics
 	host      string // with the port, as in a URL
 	cookie    string
 	roots     *x509.CertPool

@@ -119,7 +119,7 @@ func nodeAsPeer(m *harness.DevMesh, application, durable string) *peer {
 	for _, c := range ana.API.Jar.Cookies(page) {
 		cookies = append(cookies, c.Name+"="+c.Value)
 	}
-	return &peer{node: true, pid: in.PID, address: in.Proxy, host: page.Host, roots: m.Roots,
+	return &peer{node: true, pid: in.PID, address: in.Proxy, ops: in.Ops, host: page.Host, roots: m.Roots,
 		cookie: strings.Join(cookies, "; ")}
 }
 

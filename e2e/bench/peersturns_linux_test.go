@@ -42,6 +42,8 @@ type measured struct {
 	load    peerLoad
 	turns   []turn
 	latency []float64 // in ms, sorted
+
+	before, after []float64 // nodeCounters, read before the first turn and after the last
 }
 
 type turn struct {
@@ -53,6 +55,10 @@ type turn struct {
 // other. A turn's CPU time is read one turn later, and so includes what a peer does after its responses.
 func takeTurns(t *testing.T, all []*measured, rounds int, length time.Duration) {
 	t.Helper()
+	for _, m := range all {
+		m.before = m.readCounters(t)
+	}
+
 	var last *measured
 	closeLast := func() {
 		if last != nil {
@@ -77,6 +83,7 @@ func takeTurns(t *testing.T, all []*measured, rounds int, length time.Duration) 
 	<-time.After(min(length, time.Second))
 	closeLast()
 	for _, m := range all {
+		m.after = m.readCounters(t)
 		m.count(t)
 	}
 }

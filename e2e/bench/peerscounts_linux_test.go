@@ -1,0 +1,75 @@
+package bench_test
+
+import (
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"strconv"
+	"strings"
+	"testing"
+)
+
+// nodeCounters are reported per request, because they vary much less between runs than CPU time. A key is
+// the name of a metric, or of a line in /proc/PID/io.
+var nodeCounters = []struct{ title, key, format string }{
+	{"allocations", "go_memstats_mallocs_total", "%.1f"},
+	{"bytes", "go_memstats_alloc_bytes_total", "%.0f"},
+	{"read calls", "syscr:", "%.2f"},
+	{"write calls", "syscw:", "%.2f"},
+	{"disk syncs", "iapmesh_audit_spool_fsync_seconds_count", "%.3f"},
+}
+
+// readCounters returns the values of nodeCounters, or nil if the peer is not a node.
+func (p *peer) readCounters(t *testing.T) (values []float64) {
+	t.Helper()
+	if !p.node {
+		return nil
+	}
+
+	response, err := http.Get("http://" + p.ops + "/metrics")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer response.Body.Close()
+	metrics, err := io.ReadAll(response.Body)
+	if err != nil {
+		t.Fatal(err)
+	}
+	calls, err := os.ReadFile(fmt.Sprintf("/proc/%d/io", p.pid))
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	for _, counter := range nodeCounters {
+		_, rest, _ := strings.Cut(string(metrics)+string(calls), "\n"+counter.key+" ")
+		text, _, _ := strings.Cut(rest, "\n")
+		value, err := strconv.ParseFloat(text, 64)
+		if err != nil {
+			t.Fatalf("%s: read %s: %v", p.name, counter.key, err)
+		}
+		values = append(values, value)
+	}
+	return values
+}
+
+// printCounts prints a row for each node. The counts include the node's background work between its turns.
+func printCounts(table io.Writer, load string, all []*measured) {
+	fmt.Fprint(table, "\n\tper request\t")
+	for _, counter := range nodeCounters {
+		fmt.Fprintf(table, "%s\t", counter.title)
+	}
+	fmt.Fprintln(table)
+
+	for _, m := range all {
+		if !m.node {
+			continue
+		}
+		requests := m.requests() * float64(len(m.turns))
+		fmt.Fprintf(table, "%s\t%s\t", load, m.name)
+		for i, counter := range nodeCounters {
+			fmt.Fprintf(table, counter.format+"\t", (m.after[i]-m.before[i])/requests)
+		}
+		fmt.Fprintln(table)
+	}
+}
