@@ -116,11 +116,12 @@ func (mesh *uploadMesh) startPaused(ctx context.Context, kind uploadKind, size i
 	return resume
 }
 
+// releasesAll ignores optional memory, which idle connections to another proxy may still hold.
 func (mesh *uploadMesh) releasesAll(p *proxy.Proxy, memory int64) {
 	mesh.eventually("all memory is free", func() bool {
 		slot, ok := p.Limiter().Acquire(new(shed.Route), memory, 0)
 		slot.Release()
-		return ok && p.Limiter().ReserveWindow(memory/8)
+		return ok
 	})
 }
 
@@ -326,6 +327,9 @@ func TestFastUploadGetsALargerWindowFromTheBudget(t *testing.T) {
 
 	conn.Close()
 	mesh.releasesAll(mesh.front, memory)
+	mesh.eventually("the window is released", func() bool {
+		return mesh.front.Limiter().ReserveWindow(inflow.Extra)
+	})
 }
 
 func TestStalledUploadsWithinTheRoutesShareAreNotInterrupted(t *testing.T) {
