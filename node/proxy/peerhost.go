@@ -24,6 +24,12 @@ func (h poolHooks) Reserve(bytes int64) (release func()) {
 // IsStream implements peerpool.Host.
 func (poolHooks) IsStream(ctx context.Context) bool { return exchangeOf(ctx).req.Stream }
 
+// HasSideEffects implements peerpool.Host.
+func (poolHooks) HasSideEffects(ctx context.Context) bool {
+	_, own := exchangeOf(ctx).protocol.(upgrader)
+	return own
+}
+
 // SmallMesh implements peerpool.Host.
 func (h poolHooks) SmallMesh() bool {
 	nodes, proxies := h.p.cfg.Views.Load().Keyring, 0

@@ -26,9 +26,10 @@ func newEagerFleet(f *fleet, room int64) *eagerFleet {
 	return eager
 }
 
-func (*eagerFleet) Reserve(int64) func()          { return func() {} }
-func (*eagerFleet) IsStream(context.Context) bool { return false }
-func (*eagerFleet) SmallMesh() bool               { return true }
+func (*eagerFleet) Reserve(int64) func()                { return func() {} }
+func (*eagerFleet) IsStream(context.Context) bool       { return false }
+func (*eagerFleet) HasSideEffects(context.Context) bool { return false }
+func (*eagerFleet) SmallMesh() bool                     { return true }
 
 func (f *eagerFleet) Dial(ctx context.Context, id string) (net.Conn, error) {
 	if f.room.Add(-1) < 0 {

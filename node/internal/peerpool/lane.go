@@ -229,7 +229,7 @@ func (p *Pool) openLane(l *lane) {
 	ping := &http.Request{Method: http.MethodHead, Header: http.Header{},
 		URL: &url.URL{Scheme: "http", Host: p.cfg.Name, Path: pingPath}}
 	if res, err := l.transport.RoundTrip(ping.WithContext(ctx)); err != nil {
-		p.suspect()
+		p.pause()
 	} else {
 		res.Body.Close()
 	}

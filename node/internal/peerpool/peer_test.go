@@ -29,15 +29,16 @@ type peer struct {
 	budget    int64
 	largeMesh bool
 
-	draining, vanished     atomic.Bool
-	dials, open            atomic.Int64 // connections
-	reserved, sent, served atomic.Int64
-	severed                chan struct{} // closing it ends the connections that exist
+	draining, vanished, busy atomic.Bool
+	dials, open              atomic.Int64 // connections
+	reserved, sent, served   atomic.Int64
+	severed                  chan struct{} // closing it ends the connections that exist
 }
 
 type (
 	connKey   struct{}
 	streamKey struct{}
+	execKey   struct{}
 )
 
 func withPeer(t *testing.T, test func(*testing.T, *peer)) {
@@ -82,6 +83,8 @@ func advance(d time.Duration) {
 func (p *peer) SmallMesh() bool                 { return !p.largeMesh }
 func (*peer) IsStream(ctx context.Context) bool { return ctx.Value(streamKey{}) != nil }
 
+func (*peer) HasSideEffects(ctx context.Context) bool { return ctx.Value(execKey{}) != nil }
+
 func (p *peer) Reserve(bytes int64) func() {
 	release := func() { p.reserved.Add(-bytes) }
 	if p.reserved.Add(bytes) > p.budget {
@@ -107,8 +110,8 @@ func (p *peer) Accept() (net.Conn, error) {
 
 func (p *peer) dial(context.Context) (net.Conn, error) {
 	p.dials.Add(1)
-	wait.Sleep(context.Background(), 2 * p.rtt) // TCP and TLS
-	if p.vanished.Load() {
+	wait.Sleep(context.Background(), 2*p.rtt) // TCP and TLS
+	if p.vanished.Load() || p.busy.Load() {
 		return nil, errUnreachable
 	}
 
@@ -181,6 +184,8 @@ func (p *peer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		for n, err := w.Write(block); err == nil; n, err = w.Write(block) {
 			p.sent.Add(int64(n))
 		}
+	case "/slow":
+		wait.Sleep(context.Background(), time.Minute)
 	default:
 		io.Copy(io.Discard, r.Body)
 	}

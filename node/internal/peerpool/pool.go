@@ -3,7 +3,7 @@
 //
 //   - Most requests use a lane, which is one of several HTTP/2 connections (lane.go). A response's
 //     flow-control window grows if it limits a download (transfer.go, window.go).
-//   - A large upload has an HTTP/1.1 connection to itself, which later uploads reuse.
+//   - A large upload has an HTTP/1.1 connection to itself, which later uploads reuse (upload.go).
 //   - A WebSocket or tunnel consumes an HTTP/1.1 connection, if possible a spare one (spare.go).
 //
 // Extra lanes and spare connections are opened in the background, only to a distant peer, and only while
@@ -45,6 +45,8 @@ type Host interface {
 	Reserve(bytes int64) (release func())
 	// IsStream reports whether the request with this context may stay open indefinitely.
 	IsStream(ctx context.Context) bool
+	// HasSideEffects reports whether the upgrade request with this context acts by itself, as kubectl exec does.
+	HasSideEffects(ctx context.Context) bool
 	// SmallMesh reports whether every proxy can afford extra connections from all other proxies.
 	SmallMesh() bool
 }
@@ -129,16 +131,16 @@ type routeTransport struct {
 func (t routeTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	upgrade := len(r.Header["Upgrade"]) > 0
 	switch {
-	case upgrade && r.Body == nil && r.Method == http.MethodGet:
+	case upgrade && t.pool.mayUseSpare(r):
 		return t.pool.upgrade(r)
-	case upgrade: // it could not fail over if a spare connection turned out to be dead
-		return t.pool.uploads.RoundTrip(r)
+	case upgrade:
+		return t.pool.upload(r)
 	case hasSmallBody(r):
 		return t.pool.begin(t.route, false).send(r)
 	case IsGRPCStream(r):
 		return t.pool.begin(t.route, true).send(r)
 	}
-	return t.pool.uploads.RoundTrip(r)
+	return t.pool.upload(r)
 }
 
 func hasSmallBody(r *http.Request) bool {
@@ -198,11 +200,19 @@ func (p *Pool) sweep() {
 	}
 }
 
+// pause stops background dials after one has failed. The peer may only be busy, so open connections stay.
+func (p *Pool) pause() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.pausedUntil = time.Now().Add(sweepEvery)
+}
+
 // suspect closes idle connections after a sign that the peer is stopping or has vanished. The next request
 // then dials, and a dial can fail over quickly and safely.
 func (p *Pool) suspect() {
+	p.pause()
+
 	p.mu.Lock()
-	p.pausedUntil = time.Now().Add(sweepEvery)
 	p.dropSpares(len(p.spares))
 	idle := []*http.Transport{p.uploads, p.upgrades}
 	for _, l := range p.lanes {

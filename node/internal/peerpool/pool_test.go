@@ -328,3 +328,42 @@ func TestSmallRequestsOpenNoExtraConnections(t *testing.T) {
 		})
 	}
 }
+
+func TestUpgradeWithSideEffectsIsNotSentToAVanishedPeer(t *testing.T) {
+	withPeer(t, func(t *testing.T, p *peer) {
+		p.warmUp()
+		p.vanished.Store(true)
+
+		r := p.request("/tunnel").WithContext(context.WithValue(t.Context(), execKey{}, true))
+		if _, err := p.pool.For("app").RoundTrip(r); !errors.Is(err, errUnreachable) {
+			t.Errorf("got %v, want the error of a dial", err)
+		}
+	})
+}
+
+func TestUploadWaitsForASlowPeerButNotForAVanishedOne(t *testing.T) {
+	withPeer(t, func(t *testing.T, p *peer) {
+		p.send("app", p.post("/", "text/plain", 5))
+		p.send("app", p.post("/slow", "text/plain", 5))
+		p.vanished.Store(true)
+
+		ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+		defer cancel()
+		_, err := p.pool.For("app").RoundTrip(p.post("/", "text/plain", 5).WithContext(ctx))
+		if err == nil || ctx.Err() != nil || errors.Is(err, errUnreachable) {
+			t.Errorf("got %v, want a closed connection without a second attempt", err)
+		}
+	})
+}
+
+func TestFailedBackgroundDialKeepsOpenConnections(t *testing.T) {
+	withPeer(t, func(_ *testing.T, p *peer) {
+		p.warmUp()
+		p.busy.Store(true)
+
+		for range 2 {
+			p.inOneRoundTrip("app", p.request("/tunnel"))
+			advance(time.Second)
+		}
+	})
+}

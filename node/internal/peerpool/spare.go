@@ -51,6 +51,13 @@ type spare struct {
 	err     error
 }
 
+// mayUseSpare reports whether an upgrade request could safely fail over after a spare connection's ping has
+// timed out. The peer may have received the request by then.
+func (p *Pool) mayUseSpare(r *http.Request) bool {
+	host := p.cfg.Host
+	return host != nil && r.Body == nil && r.Method == http.MethodGet && !host.HasSideEffects(r.Context())
+}
+
 // upgrade sends a GET request that switches protocols.
 func (p *Pool) upgrade(r *http.Request) (*http.Response, error) {
 	res, err := p.upgrades.RoundTrip(r)
@@ -112,7 +119,7 @@ func (p *Pool) runSpare(s *spare) {
 		s.err = s.ping()
 	}
 	if s.err != nil {
-		p.suspect()
+		p.pause()
 	}
 	if !p.offerSpare(s) {
 		return
