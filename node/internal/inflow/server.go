@@ -1,3 +1,5 @@
+//go:build !go1.27 || http2legacy
+
 package inflow
 
 import (
@@ -25,6 +27,7 @@ func Configure(s *http.Server) error {
 	windows.MaxReceiveBufferPerStream = Window + Extra
 	windows.MaxReceiveBufferPerConnection += Extra
 	base := &http.Server{HTTP2: &windows, MaxHeaderBytes: s.MaxHeaderBytes, ErrorLog: s.ErrorLog,
+		ReadHeaderTimeout: s.ReadHeaderTimeout,
 		ConnState: func(c net.Conn, state http.ConnState) {
 			if s.ConnState != nil {
 				s.ConnState(c.(tlsConn).secure, state)
