@@ -51,7 +51,7 @@ func exchangeOf(ctx context.Context) *exchange {
 }
 
 // addedHeaders estimates how many headers the proxy adds to a request, for preallocation.
-func (r *routePlan) addedHeaders() int {
+func (rp *routePlan) addedHeaders() int {
 	const onEveryRoute = 8 // five forwarding headers, the request ID, the region and the hops
-	return onEveryRoute + len(r.requests) + len(r.secrets) + len(r.assertions) + len(r.claims)
+	return onEveryRoute + len(rp.requests) + len(rp.secrets) + len(rp.assertions) + len(rp.claims)
 }

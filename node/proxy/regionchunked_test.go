@@ -18,22 +18,25 @@ func TestChunkedRequestClosesOnlyAUsersConnection(t *testing.T) {
 	}}
 	defer node.CloseIdleConnections()
 
-	closes := func(over http.RoundTripper, r *http.Request) bool {
+	closes := func(over http.RoundTripper, r *http.Request, status int) bool {
 		t.Helper()
 		r.Body, r.ContentLength = io.NopCloser(strings.NewReader("twelve bytes")), -1
 		r.Header.Set("X-Iapmesh-Relay", strings.Repeat("0a", 16)+" 192.0.2.1:5")
 		res, err := over.RoundTrip(r)
-		if err != nil || res.StatusCode != http.StatusOK {
+		if err != nil || res.StatusCode != status {
 			t.Fatal(res, err)
 		}
 		res.Body.Close()
 		return res.Close
 	}
 
-	if closes(node, httptest.NewRequest(http.MethodPost, "http://prefix.example.com/outside/", nil)) {
+	if closes(node, httptest.NewRequest(http.MethodPost, "http://prefix.example.com/outside/", nil), http.StatusOK) {
 		t.Error("another proxy's connection is closed")
 	}
-	if !closes(mesh.server.Client().Transport, mesh.request(http.MethodPost, "prefix.example.com", "/outside/", nil)) {
+	if !closes(node, httptest.NewRequest(http.MethodPost, "http://unknown.example.com/", nil), http.StatusNotFound) {
+		t.Error("a refusal waits for the rest of the body")
+	}
+	if !closes(mesh.server.Client().Transport, mesh.request(http.MethodPost, "prefix.example.com", "/outside/", nil), http.StatusOK) {
 		t.Error("a user's connection stays open")
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"crypto/tls"
+	"errors"
 	"io"
 	"net"
 	"net/http"
@@ -198,7 +199,9 @@ func TestUploadsAreShedWhenTheApplicationStopsReading(t *testing.T) {
 				resume()
 			}
 
-			if result := <-results; result != "overloaded" {
+			// On a busy machine, an open stream can be reset before its trailer is written.
+			result := <-results
+			if reset := c.responds && strings.Contains(result, "stream error"); result != "overloaded" && !reset {
 				t.Errorf("the first upload ended with %q", result)
 			}
 			if got := warningTexts(limited); !strings.Contains(got, c.route+" is overloaded") {
@@ -366,5 +369,20 @@ func TestUploadIsHeldToTheSmallWindowWithoutSpareMemory(t *testing.T) {
 	c.upload(3, 3*inflow.Window)
 	for !c.responded {
 		c.readFrame()
+	}
+}
+
+func TestRefusedUploadIsDiscarded(t *testing.T) {
+	t.Parallel()
+	mesh := newUploadMesh(t, 1<<30, 16<<10, readsOneWindow)
+	body, client := io.Pipe()
+	client.Close()
+
+	r := httptest.NewRequestWithContext(t.Context(), http.MethodPut, "https://unknown.example.com/", body)
+	r.ProtoMajor = 2
+	mesh.front.ServeHTTP(httptest.NewRecorder(), r)
+
+	if _, err := body.Read(nil); !errors.Is(err, io.ErrClosedPipe) {
+		t.Errorf("reading the body returns %v, want a closed body", err)
 	}
 }

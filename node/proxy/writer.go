@@ -72,8 +72,13 @@ func (w *writer) begin(status int, expected gate.Outcome) bool {
 		// The node may have begun to stop while the application worked.
 		last := x.in.ProtoMajor == 1 && status != http.StatusSwitchingProtocols && draining(x.in)
 		// Another proxy writes its own framing, over a connection that nothing in between can read.
-		if last || x.body.early || x.req.Caller.Via == nil && endsUnclearly(x.in) {
+		// If its body is still arriving, net/http would hold the response back to keep that connection.
+		framed := x.req.Caller.Via != nil && x.body.read.Load()
+		if last || x.body.early || !framed && endsUnclearly(x.in) {
 			w.Header().Set("Connection", "close")
+		}
+		if x.in.ProtoMajor == 2 && !x.handedOver && x.in.Body != nil {
+			_ = x.in.Body.Close() // or a client that does not read the response could keep a full window here
 		}
 	}
 	w.ResponseWriter.WriteHeader(status)
