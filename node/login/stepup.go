@@ -135,8 +135,8 @@ func checkStepUp(a attempt, found idpclient.Proof, who identity.Identity, now ti
 	has := func(class string) bool { return slices.Contains(who.ACR, class) }
 	switch {
 	case way.Fresh && at.IsZero():
-		return &shortfall{"did not report when you authenticated (auth_time), which this application requires. " +
-			"Give an administrator the request ID on this page.",
+		return &shortfall{"did not confirm when you authenticated (auth_time), which this application requires. " +
+			"An administrator must change the provider or the rule.",
 			fault.New(fault.Denied, "step-up: asked for a new authentication; its auth_time is none")}
 	case way.Fresh && (at.Before(time.Unix(a.Began, 0).Add(-keyring.Skew)) || at.After(now.Add(keyring.Skew))):
 		return &shortfall{"did not confirm that you have just signed in. Sign out there, then try again.",

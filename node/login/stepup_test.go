@@ -31,7 +31,7 @@ func TestStepUpAsksOnceAndBelievesOnlyWhatIsSigned(t *testing.T) {
 	}{
 		"a fresh factor":        {"mfa", "login", signed{ago: time.Second, amr: mfa}, "", ""},
 		"an old factor":         {"mfa", "login", signed{ago: time.Hour, amr: mfa}, "", notFresh},
-		"no auth_time":          {"mfa", "login", signed{amr: mfa}, "", "did not report when you authenticated"},
+		"no auth_time":          {"mfa", "login", signed{amr: mfa}, "", "did not confirm when you authenticated"},
 		"a time to come":        {"mfa", "login", signed{ago: -time.Hour, amr: mfa}, "", notFresh},
 		"only a password":       {"mfa", "login", signed{ago: time.Second, amr: mfa[:1]}, "", noFactor},
 		"no amr":                {"mfa", "login", signed{ago: time.Second}, "", noFactor},
