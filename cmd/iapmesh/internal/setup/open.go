@@ -71,6 +71,11 @@ func (in *Interview) Open(ctx context.Context, o Opening) (*Opened, error) {
 	if c.Listen.Gossip == "" {
 		in.checkPort(ctx, "--listen-gossip", gossip)
 	}
+	if IsLoopback(c.Listen.Mesh) && !stillListens(mesh, c.Listen.Mesh) {
+		in.warn(fmt.Errorf("the node will no longer listen on %s: replace that address with %s in control_nodes "+
+			"of your profile", c.Listen.Mesh, advertised(o.Address, mesh)))
+	}
+
 	out := &Opened{NodeYAML: string(data), DataDir: c.DataDir, Owner: ownerOf(c.DataDir).name,
 		Mesh: advertised(o.Address, mesh), Gossip: advertised(o.Address, gossip)}
 	for _, f := range []struct {
@@ -152,6 +157,13 @@ func byHand(file string, changes []Change) error {
 	}
 	return fault.New(fault.Invalid, "setup cannot edit %s because of its layout, so nothing was changed. Set "+
 		"these fields yourself: %s", file, strings.Join(fields, ", "))
+}
+
+// stillListens reports whether a listener accepts connections to the previous listener's address.
+func stillListens(listen, previous string) bool {
+	host, _, _ := net.SplitHostPort(listen)
+	everywhere := host == "" || net.ParseIP(host).IsUnspecified()
+	return listen == previous || everywhere && listen == advertised(host, previous)
 }
 
 // forOthers is a listener on all addresses, in place of one on loopback.

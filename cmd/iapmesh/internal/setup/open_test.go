@@ -131,6 +131,23 @@ func TestOpenWarnsOfAnAddressOfAnotherMachine(t *testing.T) {
 	}
 }
 
+func TestOpenWarnsIfTheProfileLosesItsAddress(t *testing.T) {
+	t.Parallel()
+	file := filepath.Join(t.TempDir(), "node.yaml")
+	write(t, file, "name: ctl-1\nregion: main\nroles: [control]\nlisten: {mesh: '127.0.0.1:7443'}\n")
+
+	for listen, want := range map[string]bool{"": false, ":7443": false, ":7000": true, "192.0.2.1:7443": true} {
+		in := interview(&strings.Builder{})
+		opened, err := in.Open(t.Context(),
+			setup.Opening{File: file, Address: "192.0.2.1", ListenMesh: listen, DryRun: true})
+		must.Do(t, err)
+
+		if strings.Contains(strings.Join(opened.Warnings, "\n"), "control_nodes") != want {
+			t.Errorf("--listen-mesh %q: warnings %q", listen, opened.Warnings)
+		}
+	}
+}
+
 func TestOpenRefusesAndChangesNothing(t *testing.T) {
 	t.Parallel()
 	const node = "name: ctl-1\nregion: main\n"
