@@ -162,7 +162,8 @@ func (p *Pool) dialLane(ctx context.Context, l *lane) (net.Conn, error) {
 func (p *Pool) disconnected(l *lane) {
 	p.mu.Lock()
 	timedOut := l.requests == 0 && time.Since(l.usedAt) >= laneIdleWait
-	expected := timedOut || !slices.Contains(p.lanes, l)
+	// If lanes time out together, the first one to get here has already begun to reopen the others.
+	expected := timedOut || l.opening || !slices.Contains(p.lanes, l)
 	if timedOut {
 		p.fill(time.Now()) // other lanes may have had traffic
 	}

@@ -31,6 +31,7 @@ type peer struct {
 
 	draining, vanished, busy atomic.Bool
 	dials, open              atomic.Int64 // connections
+	forgotten                atomic.Int64 // a firewall resets this many of the first connections when they are used
 	reserved, sent, served   atomic.Int64
 	severed                  chan struct{} // closing it ends the connections that exist
 }
@@ -109,7 +110,7 @@ func (p *peer) Accept() (net.Conn, error) {
 }
 
 func (p *peer) dial(context.Context) (net.Conn, error) {
-	p.dials.Add(1)
+	number := p.dials.Add(1)
 	wait.Sleep(context.Background(), 2*p.rtt) // TCP and TLS
 	if p.vanished.Load() || p.busy.Load() {
 		return nil, errUnreachable
@@ -118,9 +119,9 @@ func (p *peer) dial(context.Context) (net.Conn, error) {
 	client, near := net.Pipe()
 	far, server := net.Pipe()
 	p.open.Add(1)
-	go p.delay(near, far)
+	go p.delay(near, far, number)
 	go func() {
-		p.delay(far, near)
+		p.delay(far, near, number)
 		p.open.Add(-1)
 	}()
 	go func(severed chan struct{}) {
@@ -133,7 +134,7 @@ func (p *peer) dial(context.Context) (net.Conn, error) {
 	return client, nil
 }
 
-func (p *peer) delay(to, from net.Conn) {
+func (p *peer) delay(to, from net.Conn, number int64) {
 	type packet struct {
 		due  time.Time
 		data []byte
@@ -143,7 +144,9 @@ func (p *peer) delay(to, from net.Conn) {
 		defer close(line)
 		buffer := make([]byte, 32<<10)
 		for n, err := from.Read(buffer); err == nil; n, err = from.Read(buffer) {
-			if !p.vanished.Load() {
+			if number <= p.forgotten.Load() {
+				from.Close()
+			} else if !p.vanished.Load() {
 				line <- packet{time.Now().Add(p.rtt / 2), bytes.Clone(buffer[:n])}
 			}
 		}

@@ -216,7 +216,7 @@ func (p *Pool) suspect() {
 	p.dropSpares(len(p.spares))
 	idle := []*http.Transport{p.uploads, p.upgrades}
 	for _, l := range p.lanes {
-		if p.closed || p.isExtra(l) && l.requests == 0 {
+		if p.closed || l.requests == 0 {
 			idle = append(idle, l.transport)
 		}
 	}

@@ -367,3 +367,37 @@ func TestFailedBackgroundDialKeepsOpenConnections(t *testing.T) {
 		}
 	})
 }
+
+func TestForgottenConnectionsFailOnlyOneRequest(t *testing.T) {
+	t.Parallel()
+	for _, length := range []int64{-1, 5} {
+		t.Run(fmt.Sprint("length ", length), func(t *testing.T) {
+			withPeer(t, func(t *testing.T, p *peer) {
+				post := func() *http.Request {
+					r := p.post("/", "text/plain", 5)
+					r.ContentLength = length
+					return r
+				}
+
+				p.warmUp()
+				var all sync.WaitGroup
+				for range 3 {
+					all.Go(func() { p.send("app", post()).Body.Close() })
+				}
+				all.Wait()
+				first, preferred := p.get("/idle"), p.get("/endless") // so the next request avoids the first lane
+				p.read(preferred, mib/8)
+				first.Body.Close()
+				preferred.Body.Close()
+				advance(time.Second)
+
+				p.forgotten.Store(p.dials.Load())
+				if _, err := p.pool.For("app").RoundTrip(post()); err == nil {
+					t.Fatal("a POST succeeded on a reset connection")
+				}
+				advance(0)
+				p.send("app", post())
+			})
+		})
+	}
+}

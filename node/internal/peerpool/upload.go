@@ -23,7 +23,12 @@ func (p *Pool) upload(r *http.Request) (*http.Response, error) {
 			go p.closeIfVanished(pending, info.Conn)
 		}
 	}}
-	return p.uploads.RoundTrip(r.WithContext(httptrace.WithClientTrace(r.Context(), trace)))
+
+	res, err := p.uploads.RoundTrip(r.WithContext(httptrace.WithClientTrace(r.Context(), trace)))
+	if err != nil && r.Context().Err() == nil {
+		p.uploads.CloseIdleConnections() // a firewall that has forgotten this one has probably forgotten them too
+	}
+	return res, err
 }
 
 // closeIfVanished ends a pending upload if the peer vanished while the connection was idle. TCP would need
