@@ -69,17 +69,22 @@ func (f *fleet) openTunnel(g *upstream.Group) (by string, took time.Duration) {
 
 func TestExtraConnectionsToAProxy(t *testing.T) {
 	t.Parallel()
-	inBubble(t, "a tunnel fails over if the proxy vanishes", func(t *testing.T, f *fleet) {
+	inBubble(t, "an unconfirmed tunnel is not repeated, and the next one fails over", func(t *testing.T, f *fleet) {
 		newEagerFleet(f, 100)
 		both := proxies("p", 2, false)
 		g := f.route("app", false, f.region("us", both...))
 		f.openTunnel(g)
 
 		f.setVanished(true, both[0])
-		for _, most := range []time.Duration{4 * time.Second, 400 * time.Millisecond} {
-			if by, took := f.openTunnel(g); by != "node://p1" || took > most {
-				t.Errorf("by %s, after %s", by, took)
-			}
+		r, _ := http.NewRequestWithContext(t.Context(), http.MethodGet, "/", nil)
+		kinds["a tunnel"](r)
+		if res, u, err := g.Do(r, g.Upstreams()[0]); err == nil {
+			res.Body.Close()
+			t.Errorf("the request was sent again, to %s", u.Name)
+		}
+
+		if by, took := f.openTunnel(g); by != "node://p1" || took > 400*time.Millisecond {
+			t.Errorf("by %s, after %s", by, took)
 		}
 	})
 

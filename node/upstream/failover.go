@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/node/internal/healthcheck"
+	"github.com/iapmesh/iapmesh/node/internal/peerpool"
 )
 
 // Do sends the request to u, and to others as try says. It sets the scheme and the host of r.URL, and leaves
@@ -123,7 +124,7 @@ func (g *Group) try(
 			u.health.NoResponse(err)
 		}
 		if !unreachable {
-			if sent.repeats == 0 || isTimeout(err) && !u.silent(since) {
+			if sent.repeats == 0 || errors.Is(err, peerpool.ErrUnconfirmed) || isTimeout(err) && !u.silent(since) {
 				return u, all
 			}
 			sent.repeats--

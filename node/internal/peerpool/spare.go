@@ -33,6 +33,10 @@ const (
 // errDraining means that the peer has closed a spare connection without reading the request.
 var errDraining = errors.New("the proxy is draining the connection")
 
+// ErrUnconfirmed means that a spare connection's ping has timed out. The link may only have stalled, and the
+// peer may still serve the request, so it must not be repeated.
+var ErrUnconfirmed = errors.New("the proxy did not confirm the request")
+
 // spare is an HTTP/1.1 connection that is opened in advance. It sends two pings.
 //
 // The first ping makes it an idle connection: the peer would soon close a connection without any request,
@@ -51,8 +55,8 @@ type spare struct {
 	err     error
 }
 
-// mayUseSpare reports whether an upgrade request could safely fail over after a spare connection's ping has
-// timed out. The peer may have received the request by then.
+// mayUseSpare reports whether an upgrade request could safely fail over if a spare connection turned out
+// to be closed.
 func (p *Pool) mayUseSpare(r *http.Request) bool {
 	host := p.cfg.Host
 	return host != nil && r.Body == nil && r.Method == http.MethodGet && !host.HasSideEffects(r.Context())
@@ -195,6 +199,9 @@ func (s *spare) readPings() error {
 
 	for range 2 {
 		res, err := http.ReadResponse(s.reader, &http.Request{Method: http.MethodHead})
+		if timeout, ok := errors.AsType[net.Error](err); ok && timeout.Timeout() {
+			return fmt.Errorf("%w: %w", ErrUnconfirmed, err)
+		}
 		if err != nil {
 			return fmt.Errorf("ping the proxy: %w", err)
 		}
