@@ -11,6 +11,7 @@ const (
 	ErrorNodeIsLeader       = "node_is_leader"      // the change would remove the leader
 	ErrorNotLeader          = "not_leader"          // another node is the leader
 	ErrorResourceChanged    = "resource_changed"    // the resource has changed since the caller read it
+	ErrorRevertRefused      = "revert_refused"      // the change would undo another writer's later change
 	ErrorRestoreUnconfirmed = "restore_unconfirmed" // an administrator must first confirm a restore
 	ErrorRoleRequired       = "role_required"       // the administrator needs a higher role
 	ErrorServerNotTrusted   = "server_not_trusted"  // the server is not a trusted node of the profile's mesh

@@ -43,3 +43,13 @@ const (
 	FindingNotChecked       = "not_checked"        // a check could not run
 	FindingUnclassified     = "unclassified"       // another warning from an older leader
 )
+
+// Codes of findings about the side effects of a change.
+const (
+	FindingRevert        = "revert"         // the change undoes another writer's later change
+	FindingAdminRole     = "admin_role"     // someone gains or loses an administrative role
+	FindingKeyStranded   = "key_stranded"   // a key or its nodes lose a route that was in their scope
+	FindingRollbackEnds  = "rollback_ends"  // the first use of a feature prevents a rollback
+	FindingLiteralSecret = "literal_secret" // a resource appears to contain a credential
+	FindingOtherRoutes   = "other_routes"   // the change also affects routes that it does not edit
+)
