@@ -164,6 +164,8 @@ func All() Table {
 		{Name: "export-history", Since: "0.5",
 			Optional: []string{"PastManifest.replaced_by_exports", "ManifestEntry.replaced_by_export"}},
 		{Name: "change-reasons", Since: "0.5", Optional: []string{"PastManifest.replaced_because"}},
+		{Name: "change-writers", Since: "0.6",
+			Optional: []string{"PastManifest.replaced_via", "PastManifest.reapplied"}},
 		{Name: "creation-version", Since: "0.5", Optional: []string{"Mesh.created_with"}},
 		{Name: "resource-owners", Since: "0.5", Optional: []string{"ManifestEntry.owner"}},
 		{Name: "audit-content", Since: "0.3", Resources: []string{"Route.audit.content"}},

@@ -2638,7 +2638,10 @@ type ApplyRequest struct {
 	// Owners by kind/name, such as a resource in a Terraform state; at most 32 bytes. A resource in resources gets this
 	// owner, even if it is unchanged. A resource in delete is kept if it has a different owner. Missing: the owner stays,
 	// and is not checked. A leader of 0.4 ignores this: see tracks_owners.
-	Owners        map[string]string `protobuf:"bytes,8,rep,name=owners,proto3" json:"owners,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Owners map[string]string `protobuf:"bytes,8,rep,name=owners,proto3" json:"owners,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// How the caller makes the change: file, upload, edit, terraform, setup or undo. Each counts as a separate writer when
+	// the leader looks for reverts. Empty: inferred from the other fields. A leader of 0.5 ignores this.
+	Via           string `protobuf:"bytes,9,opt,name=via,proto3" json:"via,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2727,6 +2730,13 @@ func (x *ApplyRequest) GetOwners() map[string]string {
 		return x.Owners
 	}
 	return nil
+}
+
+func (x *ApplyRequest) GetVia() string {
+	if x != nil {
+		return x.Via
+	}
+	return ""
 }
 
 type ApplyResponse struct {
@@ -2898,6 +2908,7 @@ type GetResourcesRequest struct {
 	ManifestDigest []byte `protobuf:"bytes,3,opt,name=manifest_digest,json=manifestDigest,proto3" json:"manifest_digest,omitempty"`
 	// If that configuration was in force several times: the last time that began before this. Unset: the last time.
 	At            *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=at,proto3" json:"at,omitempty"`
+	WithWriters   bool                   `protobuf:"varint,5,opt,name=with_writers,json=withWriters,proto3" json:"with_writers,omitempty"` // also return writers, which reads the history; ignored with manifest_digest
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2960,6 +2971,13 @@ func (x *GetResourcesRequest) GetAt() *timestamppb.Timestamp {
 	return nil
 }
 
+func (x *GetResourcesRequest) GetWithWriters() bool {
+	if x != nil {
+		return x.WithWriters
+	}
+	return false
+}
+
 type GetResourcesResponse struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	Resources      []*Resource            `protobuf:"bytes,1,rep,name=resources,proto3" json:"resources,omitempty"`
@@ -2967,6 +2985,7 @@ type GetResourcesResponse struct {
 	Hashes         map[string][]byte      `protobuf:"bytes,3,rep,name=hashes,proto3" json:"hashes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by kind/name
 	Manifest       *Manifest              `protobuf:"bytes,4,opt,name=manifest,proto3" json:"manifest,omitempty"`
 	ReplacedAt     *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=replaced_at,json=replacedAt,proto3" json:"replaced_at,omitempty"` // of an earlier configuration: when the next one came
+	Writers        *ResourceWriters       `protobuf:"bytes,6,opt,name=writers,proto3" json:"writers,omitempty"`                         // only with with_writers; a leader of 0.5 never sets it
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -3036,6 +3055,67 @@ func (x *GetResourcesResponse) GetReplacedAt() *timestamppb.Timestamp {
 	return nil
 }
 
+func (x *GetResourcesResponse) GetWriters() *ResourceWriters {
+	if x != nil {
+		return x.Writers
+	}
+	return nil
+}
+
+// ResourceWriters says who has applied the existing resources from files since they were created, even without changing
+// them. It covers all resources, by kind/name, whatever the request's kind and name.
+type ResourceWriters struct {
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Services        map[string]string      `protobuf:"bytes,1,rep,name=services,proto3" json:"services,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // the Service that most recently applied each resource, such as "service/mesh-apply"
+	AppliedByCaller []string               `protobuf:"bytes,2,rep,name=applied_by_caller,json=appliedByCaller,proto3" json:"applied_by_caller,omitempty"`                                    // sorted; without the resources that another Service has taken over since
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *ResourceWriters) Reset() {
+	*x = ResourceWriters{}
+	mi := &file_iapmesh_v1_api_proto_msgTypes[42]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ResourceWriters) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ResourceWriters) ProtoMessage() {}
+
+func (x *ResourceWriters) ProtoReflect() protoreflect.Message {
+	mi := &file_iapmesh_v1_api_proto_msgTypes[42]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ResourceWriters.ProtoReflect.Descriptor instead.
+func (*ResourceWriters) Descriptor() ([]byte, []int) {
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{42}
+}
+
+func (x *ResourceWriters) GetServices() map[string]string {
+	if x != nil {
+		return x.Services
+	}
+	return nil
+}
+
+func (x *ResourceWriters) GetAppliedByCaller() []string {
+	if x != nil {
+		return x.AppliedByCaller
+	}
+	return nil
+}
+
 type DeleteResourceRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
@@ -3047,7 +3127,7 @@ type DeleteResourceRequest struct {
 
 func (x *DeleteResourceRequest) Reset() {
 	*x = DeleteResourceRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[42]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3059,7 +3139,7 @@ func (x *DeleteResourceRequest) String() string {
 func (*DeleteResourceRequest) ProtoMessage() {}
 
 func (x *DeleteResourceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[42]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3072,7 +3152,7 @@ func (x *DeleteResourceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResourceRequest.ProtoReflect.Descriptor instead.
 func (*DeleteResourceRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{42}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *DeleteResourceRequest) GetKind() string {
@@ -3108,7 +3188,7 @@ type DeleteResourceResponse struct {
 
 func (x *DeleteResourceResponse) Reset() {
 	*x = DeleteResourceResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[43]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3120,7 +3200,7 @@ func (x *DeleteResourceResponse) String() string {
 func (*DeleteResourceResponse) ProtoMessage() {}
 
 func (x *DeleteResourceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[43]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3133,7 +3213,7 @@ func (x *DeleteResourceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResourceResponse.ProtoReflect.Descriptor instead.
 func (*DeleteResourceResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{43}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *DeleteResourceResponse) GetRollout() *Rollout {
@@ -3174,7 +3254,7 @@ type SetSecretRequest struct {
 
 func (x *SetSecretRequest) Reset() {
 	*x = SetSecretRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[44]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3186,7 +3266,7 @@ func (x *SetSecretRequest) String() string {
 func (*SetSecretRequest) ProtoMessage() {}
 
 func (x *SetSecretRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[44]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3199,7 +3279,7 @@ func (x *SetSecretRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetSecretRequest.ProtoReflect.Descriptor instead.
 func (*SetSecretRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{44}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *SetSecretRequest) GetName() string {
@@ -3227,7 +3307,7 @@ type SetSecretResponse struct {
 
 func (x *SetSecretResponse) Reset() {
 	*x = SetSecretResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[45]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3239,7 +3319,7 @@ func (x *SetSecretResponse) String() string {
 func (*SetSecretResponse) ProtoMessage() {}
 
 func (x *SetSecretResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[45]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3252,7 +3332,7 @@ func (x *SetSecretResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetSecretResponse.ProtoReflect.Descriptor instead.
 func (*SetSecretResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{45}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *SetSecretResponse) GetRollout() *Rollout {
@@ -3285,7 +3365,7 @@ type DeleteSecretRequest struct {
 
 func (x *DeleteSecretRequest) Reset() {
 	*x = DeleteSecretRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[46]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3297,7 +3377,7 @@ func (x *DeleteSecretRequest) String() string {
 func (*DeleteSecretRequest) ProtoMessage() {}
 
 func (x *DeleteSecretRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[46]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3310,7 +3390,7 @@ func (x *DeleteSecretRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteSecretRequest.ProtoReflect.Descriptor instead.
 func (*DeleteSecretRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{46}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *DeleteSecretRequest) GetName() string {
@@ -3329,7 +3409,7 @@ type DeleteSecretResponse struct {
 
 func (x *DeleteSecretResponse) Reset() {
 	*x = DeleteSecretResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[47]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3341,7 +3421,7 @@ func (x *DeleteSecretResponse) String() string {
 func (*DeleteSecretResponse) ProtoMessage() {}
 
 func (x *DeleteSecretResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[47]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3354,7 +3434,7 @@ func (x *DeleteSecretResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteSecretResponse.ProtoReflect.Descriptor instead.
 func (*DeleteSecretResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{47}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *DeleteSecretResponse) GetRollout() *Rollout {
@@ -3374,7 +3454,7 @@ type SetRegionSecretRequest struct {
 
 func (x *SetRegionSecretRequest) Reset() {
 	*x = SetRegionSecretRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[48]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3386,7 +3466,7 @@ func (x *SetRegionSecretRequest) String() string {
 func (*SetRegionSecretRequest) ProtoMessage() {}
 
 func (x *SetRegionSecretRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[48]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3399,7 +3479,7 @@ func (x *SetRegionSecretRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetRegionSecretRequest.ProtoReflect.Descriptor instead.
 func (*SetRegionSecretRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{48}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *SetRegionSecretRequest) GetSecret() *RegionSecret {
@@ -3427,7 +3507,7 @@ type SetRegionSecretResponse struct {
 
 func (x *SetRegionSecretResponse) Reset() {
 	*x = SetRegionSecretResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[49]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3439,7 +3519,7 @@ func (x *SetRegionSecretResponse) String() string {
 func (*SetRegionSecretResponse) ProtoMessage() {}
 
 func (x *SetRegionSecretResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[49]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3452,7 +3532,7 @@ func (x *SetRegionSecretResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetRegionSecretResponse.ProtoReflect.Descriptor instead.
 func (*SetRegionSecretResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{49}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *SetRegionSecretResponse) GetRollout() *Rollout {
@@ -3485,7 +3565,7 @@ type DeleteRegionSecretRequest struct {
 
 func (x *DeleteRegionSecretRequest) Reset() {
 	*x = DeleteRegionSecretRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[50]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3497,7 +3577,7 @@ func (x *DeleteRegionSecretRequest) String() string {
 func (*DeleteRegionSecretRequest) ProtoMessage() {}
 
 func (x *DeleteRegionSecretRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[50]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3510,7 +3590,7 @@ func (x *DeleteRegionSecretRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRegionSecretRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRegionSecretRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{50}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *DeleteRegionSecretRequest) GetSecret() *RegionSecret {
@@ -3529,7 +3609,7 @@ type DeleteRegionSecretResponse struct {
 
 func (x *DeleteRegionSecretResponse) Reset() {
 	*x = DeleteRegionSecretResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[51]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3541,7 +3621,7 @@ func (x *DeleteRegionSecretResponse) String() string {
 func (*DeleteRegionSecretResponse) ProtoMessage() {}
 
 func (x *DeleteRegionSecretResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[51]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3554,7 +3634,7 @@ func (x *DeleteRegionSecretResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRegionSecretResponse.ProtoReflect.Descriptor instead.
 func (*DeleteRegionSecretResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{51}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *DeleteRegionSecretResponse) GetRollout() *Rollout {
@@ -3580,7 +3660,7 @@ type RevokeRequest struct {
 
 func (x *RevokeRequest) Reset() {
 	*x = RevokeRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[52]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3592,7 +3672,7 @@ func (x *RevokeRequest) String() string {
 func (*RevokeRequest) ProtoMessage() {}
 
 func (x *RevokeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[52]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3605,7 +3685,7 @@ func (x *RevokeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeRequest.ProtoReflect.Descriptor instead.
 func (*RevokeRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{52}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *RevokeRequest) GetTarget() RevokeTarget {
@@ -3666,7 +3746,7 @@ type RevokeResponse struct {
 
 func (x *RevokeResponse) Reset() {
 	*x = RevokeResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[53]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3678,7 +3758,7 @@ func (x *RevokeResponse) String() string {
 func (*RevokeResponse) ProtoMessage() {}
 
 func (x *RevokeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[53]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3691,7 +3771,7 @@ func (x *RevokeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeResponse.ProtoReflect.Descriptor instead.
 func (*RevokeResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{53}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *RevokeResponse) GetRollout() *Rollout {
@@ -3761,7 +3841,7 @@ type EndedSessions struct {
 
 func (x *EndedSessions) Reset() {
 	*x = EndedSessions{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[54]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3773,7 +3853,7 @@ func (x *EndedSessions) String() string {
 func (*EndedSessions) ProtoMessage() {}
 
 func (x *EndedSessions) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[54]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3786,7 +3866,7 @@ func (x *EndedSessions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndedSessions.ProtoReflect.Descriptor instead.
 func (*EndedSessions) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{54}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *EndedSessions) GetCount() uint32 {
@@ -3811,7 +3891,7 @@ type ListRevocationsRequest struct {
 
 func (x *ListRevocationsRequest) Reset() {
 	*x = ListRevocationsRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[55]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3823,7 +3903,7 @@ func (x *ListRevocationsRequest) String() string {
 func (*ListRevocationsRequest) ProtoMessage() {}
 
 func (x *ListRevocationsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[55]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3836,7 +3916,7 @@ func (x *ListRevocationsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRevocationsRequest.ProtoReflect.Descriptor instead.
 func (*ListRevocationsRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{55}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{56}
 }
 
 type ListRevocationsResponse struct {
@@ -3848,7 +3928,7 @@ type ListRevocationsResponse struct {
 
 func (x *ListRevocationsResponse) Reset() {
 	*x = ListRevocationsResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[56]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3860,7 +3940,7 @@ func (x *ListRevocationsResponse) String() string {
 func (*ListRevocationsResponse) ProtoMessage() {}
 
 func (x *ListRevocationsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[56]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3873,7 +3953,7 @@ func (x *ListRevocationsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRevocationsResponse.ProtoReflect.Descriptor instead.
 func (*ListRevocationsResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{56}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *ListRevocationsResponse) GetRevocations() []*RevocationStatus {
@@ -3893,7 +3973,7 @@ type RevocationStatus struct {
 
 func (x *RevocationStatus) Reset() {
 	*x = RevocationStatus{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[57]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3905,7 +3985,7 @@ func (x *RevocationStatus) String() string {
 func (*RevocationStatus) ProtoMessage() {}
 
 func (x *RevocationStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[57]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3918,7 +3998,7 @@ func (x *RevocationStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevocationStatus.ProtoReflect.Descriptor instead.
 func (*RevocationStatus) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{57}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *RevocationStatus) GetRevocation() *Revocation {
@@ -3945,7 +4025,7 @@ type LiftRevocationRequest struct {
 
 func (x *LiftRevocationRequest) Reset() {
 	*x = LiftRevocationRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[58]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3957,7 +4037,7 @@ func (x *LiftRevocationRequest) String() string {
 func (*LiftRevocationRequest) ProtoMessage() {}
 
 func (x *LiftRevocationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[58]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3970,7 +4050,7 @@ func (x *LiftRevocationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LiftRevocationRequest.ProtoReflect.Descriptor instead.
 func (*LiftRevocationRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{58}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *LiftRevocationRequest) GetKind() RevocationKind {
@@ -3996,7 +4076,7 @@ type LiftRevocationResponse struct {
 
 func (x *LiftRevocationResponse) Reset() {
 	*x = LiftRevocationResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[59]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4008,7 +4088,7 @@ func (x *LiftRevocationResponse) String() string {
 func (*LiftRevocationResponse) ProtoMessage() {}
 
 func (x *LiftRevocationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[59]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4021,7 +4101,7 @@ func (x *LiftRevocationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LiftRevocationResponse.ProtoReflect.Descriptor instead.
 func (*LiftRevocationResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{59}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *LiftRevocationResponse) GetRollout() *Rollout {
@@ -4040,7 +4120,7 @@ type RenewAdminRequest struct {
 
 func (x *RenewAdminRequest) Reset() {
 	*x = RenewAdminRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[60]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4052,7 +4132,7 @@ func (x *RenewAdminRequest) String() string {
 func (*RenewAdminRequest) ProtoMessage() {}
 
 func (x *RenewAdminRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[60]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4065,7 +4145,7 @@ func (x *RenewAdminRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewAdminRequest.ProtoReflect.Descriptor instead.
 func (*RenewAdminRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{60}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *RenewAdminRequest) GetCsr() []byte {
@@ -4085,7 +4165,7 @@ type RenewAdminResponse struct {
 
 func (x *RenewAdminResponse) Reset() {
 	*x = RenewAdminResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[61]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4097,7 +4177,7 @@ func (x *RenewAdminResponse) String() string {
 func (*RenewAdminResponse) ProtoMessage() {}
 
 func (x *RenewAdminResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[61]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4110,7 +4190,7 @@ func (x *RenewAdminResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewAdminResponse.ProtoReflect.Descriptor instead.
 func (*RenewAdminResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{61}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *RenewAdminResponse) GetCertificate() []byte {
@@ -4138,7 +4218,7 @@ type IssueAdminRequest struct {
 
 func (x *IssueAdminRequest) Reset() {
 	*x = IssueAdminRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[62]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4150,7 +4230,7 @@ func (x *IssueAdminRequest) String() string {
 func (*IssueAdminRequest) ProtoMessage() {}
 
 func (x *IssueAdminRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[62]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4163,7 +4243,7 @@ func (x *IssueAdminRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IssueAdminRequest.ProtoReflect.Descriptor instead.
 func (*IssueAdminRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{62}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *IssueAdminRequest) GetName() string {
@@ -4199,7 +4279,7 @@ type IssueAdminResponse struct {
 
 func (x *IssueAdminResponse) Reset() {
 	*x = IssueAdminResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[63]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4211,7 +4291,7 @@ func (x *IssueAdminResponse) String() string {
 func (*IssueAdminResponse) ProtoMessage() {}
 
 func (x *IssueAdminResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[63]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4224,7 +4304,7 @@ func (x *IssueAdminResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IssueAdminResponse.ProtoReflect.Descriptor instead.
 func (*IssueAdminResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{63}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *IssueAdminResponse) GetAdmin() *Admin {
@@ -4263,7 +4343,7 @@ type ListAdminsRequest struct {
 
 func (x *ListAdminsRequest) Reset() {
 	*x = ListAdminsRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[64]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4275,7 +4355,7 @@ func (x *ListAdminsRequest) String() string {
 func (*ListAdminsRequest) ProtoMessage() {}
 
 func (x *ListAdminsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[64]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4288,7 +4368,7 @@ func (x *ListAdminsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAdminsRequest.ProtoReflect.Descriptor instead.
 func (*ListAdminsRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{64}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{65}
 }
 
 type ListAdminsResponse struct {
@@ -4301,7 +4381,7 @@ type ListAdminsResponse struct {
 
 func (x *ListAdminsResponse) Reset() {
 	*x = ListAdminsResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[65]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4313,7 +4393,7 @@ func (x *ListAdminsResponse) String() string {
 func (*ListAdminsResponse) ProtoMessage() {}
 
 func (x *ListAdminsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[65]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4326,7 +4406,7 @@ func (x *ListAdminsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAdminsResponse.ProtoReflect.Descriptor instead.
 func (*ListAdminsResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{65}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *ListAdminsResponse) GetAdmins() []*Admin {
@@ -4353,7 +4433,7 @@ type RevokeAdminRequest struct {
 
 func (x *RevokeAdminRequest) Reset() {
 	*x = RevokeAdminRequest{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[66]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4365,7 +4445,7 @@ func (x *RevokeAdminRequest) String() string {
 func (*RevokeAdminRequest) ProtoMessage() {}
 
 func (x *RevokeAdminRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[66]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4378,7 +4458,7 @@ func (x *RevokeAdminRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeAdminRequest.ProtoReflect.Descriptor instead.
 func (*RevokeAdminRequest) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{66}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *RevokeAdminRequest) GetAdmin() string {
@@ -4405,7 +4485,7 @@ type RevokeAdminResponse struct {
 
 func (x *RevokeAdminResponse) Reset() {
 	*x = RevokeAdminResponse{}
-	mi := &file_iapmesh_v1_api_proto_msgTypes[67]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4417,7 +4497,7 @@ func (x *RevokeAdminResponse) String() string {
 func (*RevokeAdminResponse) ProtoMessage() {}
 
 func (x *RevokeAdminResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_iapmesh_v1_api_proto_msgTypes[67]
+	mi := &file_iapmesh_v1_api_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4430,7 +4510,7 @@ func (x *RevokeAdminResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeAdminResponse.ProtoReflect.Descriptor instead.
 func (*RevokeAdminResponse) Descriptor() ([]byte, []int) {
-	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{67}
+	return file_iapmesh_v1_api_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *RevokeAdminResponse) GetAdmin() *Admin {
@@ -4652,7 +4732,7 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\x05force\x18\x04 \x01(\bR\x05force\"f\n" +
 	"\x19RotateSigningKeysResponse\x12\x1a\n" +
 	"\brotating\x18\x01 \x03(\tR\brotating\x12-\n" +
-	"\arollout\x18\x02 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"\x91\x04\n" +
+	"\arollout\x18\x02 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"\xa3\x04\n" +
 	"\fApplyRequest\x122\n" +
 	"\tresources\x18\x01 \x03(\v2\x14.iapmesh.v1.ResourceR\tresources\x12\x17\n" +
 	"\adry_run\x18\x02 \x01(\bR\x06dryRun\x126\n" +
@@ -4662,7 +4742,8 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\n" +
 	"from_files\x18\x06 \x01(\bR\tfromFiles\x12?\n" +
 	"\aexports\x18\a \x03(\v2%.iapmesh.v1.ApplyRequest.ExportsEntryR\aexports\x12<\n" +
-	"\x06owners\x18\b \x03(\v2$.iapmesh.v1.ApplyRequest.OwnersEntryR\x06owners\x1a7\n" +
+	"\x06owners\x18\b \x03(\v2$.iapmesh.v1.ApplyRequest.OwnersEntryR\x06owners\x12\x10\n" +
+	"\x03via\x18\t \x01(\tR\x03via\x1a7\n" +
 	"\tBaseEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\x1a:\n" +
@@ -4684,22 +4765,30 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
 	"\x06action\x18\x03 \x01(\tR\x06action\x12\x16\n" +
 	"\x06before\x18\x04 \x01(\fR\x06before\x12\x14\n" +
-	"\x05after\x18\x05 \x01(\fR\x05after\"\x92\x01\n" +
+	"\x05after\x18\x05 \x01(\fR\x05after\"\xb5\x01\n" +
 	"\x13GetResourcesRequest\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12'\n" +
 	"\x0fmanifest_digest\x18\x03 \x01(\fR\x0emanifestDigest\x12*\n" +
-	"\x02at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\"\xe3\x02\n" +
+	"\x02at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12!\n" +
+	"\fwith_writers\x18\x05 \x01(\bR\vwithWriters\"\x9a\x03\n" +
 	"\x14GetResourcesResponse\x122\n" +
 	"\tresources\x18\x01 \x03(\v2\x14.iapmesh.v1.ResourceR\tresources\x12'\n" +
 	"\x0fmanifest_digest\x18\x02 \x01(\fR\x0emanifestDigest\x12D\n" +
 	"\x06hashes\x18\x03 \x03(\v2,.iapmesh.v1.GetResourcesResponse.HashesEntryR\x06hashes\x120\n" +
 	"\bmanifest\x18\x04 \x01(\v2\x14.iapmesh.v1.ManifestR\bmanifest\x12;\n" +
 	"\vreplaced_at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
-	"replacedAt\x1a9\n" +
+	"replacedAt\x125\n" +
+	"\awriters\x18\x06 \x01(\v2\x1b.iapmesh.v1.ResourceWritersR\awriters\x1a9\n" +
 	"\vHashesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\"d\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\"\xc1\x01\n" +
+	"\x0fResourceWriters\x12E\n" +
+	"\bservices\x18\x01 \x03(\v2).iapmesh.v1.ResourceWriters.ServicesEntryR\bservices\x12*\n" +
+	"\x11applied_by_caller\x18\x02 \x03(\tR\x0fappliedByCaller\x1a;\n" +
+	"\rServicesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"d\n" +
 	"\x15DeleteResourceRequest\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x19\n" +
@@ -4851,7 +4940,7 @@ func file_iapmesh_v1_api_proto_rawDescGZIP() []byte {
 }
 
 var file_iapmesh_v1_api_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_iapmesh_v1_api_proto_msgTypes = make([]protoimpl.MessageInfo, 72)
+var file_iapmesh_v1_api_proto_msgTypes = make([]protoimpl.MessageInfo, 74)
 var file_iapmesh_v1_api_proto_goTypes = []any{
 	(RevokeTarget)(0),                  // 0: iapmesh.v1.RevokeTarget
 	(*GetStatusRequest)(nil),           // 1: iapmesh.v1.GetStatusRequest
@@ -4896,229 +4985,233 @@ var file_iapmesh_v1_api_proto_goTypes = []any{
 	(*ResourceChange)(nil),             // 40: iapmesh.v1.ResourceChange
 	(*GetResourcesRequest)(nil),        // 41: iapmesh.v1.GetResourcesRequest
 	(*GetResourcesResponse)(nil),       // 42: iapmesh.v1.GetResourcesResponse
-	(*DeleteResourceRequest)(nil),      // 43: iapmesh.v1.DeleteResourceRequest
-	(*DeleteResourceResponse)(nil),     // 44: iapmesh.v1.DeleteResourceResponse
-	(*SetSecretRequest)(nil),           // 45: iapmesh.v1.SetSecretRequest
-	(*SetSecretResponse)(nil),          // 46: iapmesh.v1.SetSecretResponse
-	(*DeleteSecretRequest)(nil),        // 47: iapmesh.v1.DeleteSecretRequest
-	(*DeleteSecretResponse)(nil),       // 48: iapmesh.v1.DeleteSecretResponse
-	(*SetRegionSecretRequest)(nil),     // 49: iapmesh.v1.SetRegionSecretRequest
-	(*SetRegionSecretResponse)(nil),    // 50: iapmesh.v1.SetRegionSecretResponse
-	(*DeleteRegionSecretRequest)(nil),  // 51: iapmesh.v1.DeleteRegionSecretRequest
-	(*DeleteRegionSecretResponse)(nil), // 52: iapmesh.v1.DeleteRegionSecretResponse
-	(*RevokeRequest)(nil),              // 53: iapmesh.v1.RevokeRequest
-	(*RevokeResponse)(nil),             // 54: iapmesh.v1.RevokeResponse
-	(*EndedSessions)(nil),              // 55: iapmesh.v1.EndedSessions
-	(*ListRevocationsRequest)(nil),     // 56: iapmesh.v1.ListRevocationsRequest
-	(*ListRevocationsResponse)(nil),    // 57: iapmesh.v1.ListRevocationsResponse
-	(*RevocationStatus)(nil),           // 58: iapmesh.v1.RevocationStatus
-	(*LiftRevocationRequest)(nil),      // 59: iapmesh.v1.LiftRevocationRequest
-	(*LiftRevocationResponse)(nil),     // 60: iapmesh.v1.LiftRevocationResponse
-	(*RenewAdminRequest)(nil),          // 61: iapmesh.v1.RenewAdminRequest
-	(*RenewAdminResponse)(nil),         // 62: iapmesh.v1.RenewAdminResponse
-	(*IssueAdminRequest)(nil),          // 63: iapmesh.v1.IssueAdminRequest
-	(*IssueAdminResponse)(nil),         // 64: iapmesh.v1.IssueAdminResponse
-	(*ListAdminsRequest)(nil),          // 65: iapmesh.v1.ListAdminsRequest
-	(*ListAdminsResponse)(nil),         // 66: iapmesh.v1.ListAdminsResponse
-	(*RevokeAdminRequest)(nil),         // 67: iapmesh.v1.RevokeAdminRequest
-	(*RevokeAdminResponse)(nil),        // 68: iapmesh.v1.RevokeAdminResponse
-	nil,                                // 69: iapmesh.v1.ApplyRequest.BaseEntry
-	nil,                                // 70: iapmesh.v1.ApplyRequest.ExportsEntry
-	nil,                                // 71: iapmesh.v1.ApplyRequest.OwnersEntry
-	nil,                                // 72: iapmesh.v1.GetResourcesResponse.HashesEntry
-	(*durationpb.Duration)(nil),        // 73: google.protobuf.Duration
-	(*Revision)(nil),                   // 74: iapmesh.v1.Revision
-	(*timestamppb.Timestamp)(nil),      // 75: google.protobuf.Timestamp
-	(*Warning)(nil),                    // 76: iapmesh.v1.Warning
-	(*Node)(nil),                       // 77: iapmesh.v1.Node
-	(*NodeReport)(nil),                 // 78: iapmesh.v1.NodeReport
-	(Role)(0),                          // 79: iapmesh.v1.Role
-	(*TokenRule)(nil),                  // 80: iapmesh.v1.TokenRule
-	(*ProvisioningKey)(nil),            // 81: iapmesh.v1.ProvisioningKey
-	(Cascade)(0),                       // 82: iapmesh.v1.Cascade
-	(*BlastRadius)(nil),                // 83: iapmesh.v1.BlastRadius
-	(*SigningKey)(nil),                 // 84: iapmesh.v1.SigningKey
-	(SigningKeyKind)(0),                // 85: iapmesh.v1.SigningKeyKind
-	(*Resource)(nil),                   // 86: iapmesh.v1.Resource
-	(*Finding)(nil),                    // 87: iapmesh.v1.Finding
-	(*Manifest)(nil),                   // 88: iapmesh.v1.Manifest
-	(*RegionSecret)(nil),               // 89: iapmesh.v1.RegionSecret
-	(*BlockedAddress)(nil),             // 90: iapmesh.v1.BlockedAddress
-	(*Revocation)(nil),                 // 91: iapmesh.v1.Revocation
-	(RevocationKind)(0),                // 92: iapmesh.v1.RevocationKind
-	(AdminRole)(0),                     // 93: iapmesh.v1.AdminRole
-	(*Admin)(nil),                      // 94: iapmesh.v1.Admin
-	(*AdminSession)(nil),               // 95: iapmesh.v1.AdminSession
-	(*DenyRequest)(nil),                // 96: iapmesh.v1.DenyRequest
-	(*DenyResponse)(nil),               // 97: iapmesh.v1.DenyResponse
+	(*ResourceWriters)(nil),            // 43: iapmesh.v1.ResourceWriters
+	(*DeleteResourceRequest)(nil),      // 44: iapmesh.v1.DeleteResourceRequest
+	(*DeleteResourceResponse)(nil),     // 45: iapmesh.v1.DeleteResourceResponse
+	(*SetSecretRequest)(nil),           // 46: iapmesh.v1.SetSecretRequest
+	(*SetSecretResponse)(nil),          // 47: iapmesh.v1.SetSecretResponse
+	(*DeleteSecretRequest)(nil),        // 48: iapmesh.v1.DeleteSecretRequest
+	(*DeleteSecretResponse)(nil),       // 49: iapmesh.v1.DeleteSecretResponse
+	(*SetRegionSecretRequest)(nil),     // 50: iapmesh.v1.SetRegionSecretRequest
+	(*SetRegionSecretResponse)(nil),    // 51: iapmesh.v1.SetRegionSecretResponse
+	(*DeleteRegionSecretRequest)(nil),  // 52: iapmesh.v1.DeleteRegionSecretRequest
+	(*DeleteRegionSecretResponse)(nil), // 53: iapmesh.v1.DeleteRegionSecretResponse
+	(*RevokeRequest)(nil),              // 54: iapmesh.v1.RevokeRequest
+	(*RevokeResponse)(nil),             // 55: iapmesh.v1.RevokeResponse
+	(*EndedSessions)(nil),              // 56: iapmesh.v1.EndedSessions
+	(*ListRevocationsRequest)(nil),     // 57: iapmesh.v1.ListRevocationsRequest
+	(*ListRevocationsResponse)(nil),    // 58: iapmesh.v1.ListRevocationsResponse
+	(*RevocationStatus)(nil),           // 59: iapmesh.v1.RevocationStatus
+	(*LiftRevocationRequest)(nil),      // 60: iapmesh.v1.LiftRevocationRequest
+	(*LiftRevocationResponse)(nil),     // 61: iapmesh.v1.LiftRevocationResponse
+	(*RenewAdminRequest)(nil),          // 62: iapmesh.v1.RenewAdminRequest
+	(*RenewAdminResponse)(nil),         // 63: iapmesh.v1.RenewAdminResponse
+	(*IssueAdminRequest)(nil),          // 64: iapmesh.v1.IssueAdminRequest
+	(*IssueAdminResponse)(nil),         // 65: iapmesh.v1.IssueAdminResponse
+	(*ListAdminsRequest)(nil),          // 66: iapmesh.v1.ListAdminsRequest
+	(*ListAdminsResponse)(nil),         // 67: iapmesh.v1.ListAdminsResponse
+	(*RevokeAdminRequest)(nil),         // 68: iapmesh.v1.RevokeAdminRequest
+	(*RevokeAdminResponse)(nil),        // 69: iapmesh.v1.RevokeAdminResponse
+	nil,                                // 70: iapmesh.v1.ApplyRequest.BaseEntry
+	nil,                                // 71: iapmesh.v1.ApplyRequest.ExportsEntry
+	nil,                                // 72: iapmesh.v1.ApplyRequest.OwnersEntry
+	nil,                                // 73: iapmesh.v1.GetResourcesResponse.HashesEntry
+	nil,                                // 74: iapmesh.v1.ResourceWriters.ServicesEntry
+	(*durationpb.Duration)(nil),        // 75: google.protobuf.Duration
+	(*Revision)(nil),                   // 76: iapmesh.v1.Revision
+	(*timestamppb.Timestamp)(nil),      // 77: google.protobuf.Timestamp
+	(*Warning)(nil),                    // 78: iapmesh.v1.Warning
+	(*Node)(nil),                       // 79: iapmesh.v1.Node
+	(*NodeReport)(nil),                 // 80: iapmesh.v1.NodeReport
+	(Role)(0),                          // 81: iapmesh.v1.Role
+	(*TokenRule)(nil),                  // 82: iapmesh.v1.TokenRule
+	(*ProvisioningKey)(nil),            // 83: iapmesh.v1.ProvisioningKey
+	(Cascade)(0),                       // 84: iapmesh.v1.Cascade
+	(*BlastRadius)(nil),                // 85: iapmesh.v1.BlastRadius
+	(*SigningKey)(nil),                 // 86: iapmesh.v1.SigningKey
+	(SigningKeyKind)(0),                // 87: iapmesh.v1.SigningKeyKind
+	(*Resource)(nil),                   // 88: iapmesh.v1.Resource
+	(*Finding)(nil),                    // 89: iapmesh.v1.Finding
+	(*Manifest)(nil),                   // 90: iapmesh.v1.Manifest
+	(*RegionSecret)(nil),               // 91: iapmesh.v1.RegionSecret
+	(*BlockedAddress)(nil),             // 92: iapmesh.v1.BlockedAddress
+	(*Revocation)(nil),                 // 93: iapmesh.v1.Revocation
+	(RevocationKind)(0),                // 94: iapmesh.v1.RevocationKind
+	(AdminRole)(0),                     // 95: iapmesh.v1.AdminRole
+	(*Admin)(nil),                      // 96: iapmesh.v1.Admin
+	(*AdminSession)(nil),               // 97: iapmesh.v1.AdminSession
+	(*DenyRequest)(nil),                // 98: iapmesh.v1.DenyRequest
+	(*DenyResponse)(nil),               // 99: iapmesh.v1.DenyResponse
 }
 var file_iapmesh_v1_api_proto_depIdxs = []int32{
 	5,   // 0: iapmesh.v1.GetStatusResponse.status:type_name -> iapmesh.v1.Status
-	73,  // 1: iapmesh.v1.WatchStatusRequest.interval:type_name -> google.protobuf.Duration
+	75,  // 1: iapmesh.v1.WatchStatusRequest.interval:type_name -> google.protobuf.Duration
 	1,   // 2: iapmesh.v1.WatchStatusRequest.status:type_name -> iapmesh.v1.GetStatusRequest
 	5,   // 3: iapmesh.v1.WatchStatusResponse.status:type_name -> iapmesh.v1.Status
-	74,  // 4: iapmesh.v1.Status.revision:type_name -> iapmesh.v1.Revision
+	76,  // 4: iapmesh.v1.Status.revision:type_name -> iapmesh.v1.Revision
 	9,   // 5: iapmesh.v1.Status.nodes:type_name -> iapmesh.v1.NodeStatus
-	75,  // 6: iapmesh.v1.Status.at:type_name -> google.protobuf.Timestamp
-	76,  // 7: iapmesh.v1.Status.warnings:type_name -> iapmesh.v1.Warning
+	77,  // 6: iapmesh.v1.Status.at:type_name -> google.protobuf.Timestamp
+	78,  // 7: iapmesh.v1.Status.warnings:type_name -> iapmesh.v1.Warning
 	8,   // 8: iapmesh.v1.Status.engine:type_name -> iapmesh.v1.EngineStatus
 	7,   // 9: iapmesh.v1.Status.compatibility:type_name -> iapmesh.v1.Compatibility
 	6,   // 10: iapmesh.v1.Status.regions:type_name -> iapmesh.v1.RegionStatus
-	73,  // 11: iapmesh.v1.Status.view_age:type_name -> google.protobuf.Duration
-	77,  // 12: iapmesh.v1.NodeStatus.node:type_name -> iapmesh.v1.Node
-	78,  // 13: iapmesh.v1.NodeStatus.report:type_name -> iapmesh.v1.NodeReport
-	75,  // 14: iapmesh.v1.NodeStatus.reported_at:type_name -> google.protobuf.Timestamp
+	75,  // 11: iapmesh.v1.Status.view_age:type_name -> google.protobuf.Duration
+	79,  // 12: iapmesh.v1.NodeStatus.node:type_name -> iapmesh.v1.Node
+	80,  // 13: iapmesh.v1.NodeStatus.report:type_name -> iapmesh.v1.NodeReport
+	77,  // 14: iapmesh.v1.NodeStatus.reported_at:type_name -> google.protobuf.Timestamp
 	12,  // 15: iapmesh.v1.ListMembersResponse.members:type_name -> iapmesh.v1.Member
-	79,  // 16: iapmesh.v1.Member.roles:type_name -> iapmesh.v1.Role
-	74,  // 17: iapmesh.v1.WatchRolloutRequest.revision:type_name -> iapmesh.v1.Revision
+	81,  // 16: iapmesh.v1.Member.roles:type_name -> iapmesh.v1.Role
+	76,  // 17: iapmesh.v1.WatchRolloutRequest.revision:type_name -> iapmesh.v1.Revision
 	15,  // 18: iapmesh.v1.WatchRolloutResponse.rollout:type_name -> iapmesh.v1.Rollout
-	74,  // 19: iapmesh.v1.Rollout.revision:type_name -> iapmesh.v1.Revision
+	76,  // 19: iapmesh.v1.Rollout.revision:type_name -> iapmesh.v1.Revision
 	16,  // 20: iapmesh.v1.Rollout.behind:type_name -> iapmesh.v1.NodeBehind
 	16,  // 21: iapmesh.v1.Rollout.unconfirmed:type_name -> iapmesh.v1.NodeBehind
-	75,  // 22: iapmesh.v1.NodeBehind.since:type_name -> google.protobuf.Timestamp
-	75,  // 23: iapmesh.v1.NodeBehind.last_contact:type_name -> google.protobuf.Timestamp
-	79,  // 24: iapmesh.v1.IssueKeyRequest.grants:type_name -> iapmesh.v1.Role
-	75,  // 25: iapmesh.v1.IssueKeyRequest.not_before:type_name -> google.protobuf.Timestamp
-	73,  // 26: iapmesh.v1.IssueKeyRequest.ttl:type_name -> google.protobuf.Duration
-	73,  // 27: iapmesh.v1.IssueKeyRequest.rotate_every:type_name -> google.protobuf.Duration
-	73,  // 28: iapmesh.v1.IssueKeyRequest.rotate_grace:type_name -> google.protobuf.Duration
-	73,  // 29: iapmesh.v1.IssueKeyRequest.replace_after:type_name -> google.protobuf.Duration
-	73,  // 30: iapmesh.v1.IssueKeyRequest.leave_after:type_name -> google.protobuf.Duration
-	80,  // 31: iapmesh.v1.IssueKeyRequest.token_rule:type_name -> iapmesh.v1.TokenRule
-	81,  // 32: iapmesh.v1.IssueKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	77,  // 22: iapmesh.v1.NodeBehind.since:type_name -> google.protobuf.Timestamp
+	77,  // 23: iapmesh.v1.NodeBehind.last_contact:type_name -> google.protobuf.Timestamp
+	81,  // 24: iapmesh.v1.IssueKeyRequest.grants:type_name -> iapmesh.v1.Role
+	77,  // 25: iapmesh.v1.IssueKeyRequest.not_before:type_name -> google.protobuf.Timestamp
+	75,  // 26: iapmesh.v1.IssueKeyRequest.ttl:type_name -> google.protobuf.Duration
+	75,  // 27: iapmesh.v1.IssueKeyRequest.rotate_every:type_name -> google.protobuf.Duration
+	75,  // 28: iapmesh.v1.IssueKeyRequest.rotate_grace:type_name -> google.protobuf.Duration
+	75,  // 29: iapmesh.v1.IssueKeyRequest.replace_after:type_name -> google.protobuf.Duration
+	75,  // 30: iapmesh.v1.IssueKeyRequest.leave_after:type_name -> google.protobuf.Duration
+	82,  // 31: iapmesh.v1.IssueKeyRequest.token_rule:type_name -> iapmesh.v1.TokenRule
+	83,  // 32: iapmesh.v1.IssueKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
 	15,  // 33: iapmesh.v1.IssueKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	81,  // 34: iapmesh.v1.ListKeysResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
-	81,  // 35: iapmesh.v1.GetKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	77,  // 36: iapmesh.v1.GetKeyResponse.nodes:type_name -> iapmesh.v1.Node
-	73,  // 37: iapmesh.v1.RotateKeyRequest.grace:type_name -> google.protobuf.Duration
-	73,  // 38: iapmesh.v1.RotateKeyRequest.ttl:type_name -> google.protobuf.Duration
-	81,  // 39: iapmesh.v1.RotateKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
-	81,  // 40: iapmesh.v1.RotateKeyResponse.successor:type_name -> iapmesh.v1.ProvisioningKey
+	83,  // 34: iapmesh.v1.ListKeysResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
+	83,  // 35: iapmesh.v1.GetKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	79,  // 36: iapmesh.v1.GetKeyResponse.nodes:type_name -> iapmesh.v1.Node
+	75,  // 37: iapmesh.v1.RotateKeyRequest.grace:type_name -> google.protobuf.Duration
+	75,  // 38: iapmesh.v1.RotateKeyRequest.ttl:type_name -> google.protobuf.Duration
+	83,  // 39: iapmesh.v1.RotateKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
+	83,  // 40: iapmesh.v1.RotateKeyResponse.successor:type_name -> iapmesh.v1.ProvisioningKey
 	15,  // 41: iapmesh.v1.RotateKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	82,  // 42: iapmesh.v1.RevokeKeyRequest.cascade:type_name -> iapmesh.v1.Cascade
-	81,  // 43: iapmesh.v1.RevokeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	84,  // 42: iapmesh.v1.RevokeKeyRequest.cascade:type_name -> iapmesh.v1.Cascade
+	83,  // 43: iapmesh.v1.RevokeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
 	15,  // 44: iapmesh.v1.RevokeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	83,  // 45: iapmesh.v1.RevokeKeyResponse.blast:type_name -> iapmesh.v1.BlastRadius
-	81,  // 46: iapmesh.v1.RevokeKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
-	81,  // 47: iapmesh.v1.SuspendKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	85,  // 45: iapmesh.v1.RevokeKeyResponse.blast:type_name -> iapmesh.v1.BlastRadius
+	83,  // 46: iapmesh.v1.RevokeKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
+	83,  // 47: iapmesh.v1.SuspendKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
 	15,  // 48: iapmesh.v1.SuspendKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	81,  // 49: iapmesh.v1.SuspendKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
-	81,  // 50: iapmesh.v1.ResumeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	83,  // 49: iapmesh.v1.SuspendKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
+	83,  // 50: iapmesh.v1.ResumeKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
 	15,  // 51: iapmesh.v1.ResumeKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	81,  // 52: iapmesh.v1.ResumeKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
-	81,  // 53: iapmesh.v1.ApproveKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
-	81,  // 54: iapmesh.v1.ApproveKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
+	83,  // 52: iapmesh.v1.ResumeKeyResponse.keys:type_name -> iapmesh.v1.ProvisioningKey
+	83,  // 53: iapmesh.v1.ApproveKeyResponse.key:type_name -> iapmesh.v1.ProvisioningKey
+	83,  // 54: iapmesh.v1.ApproveKeyResponse.predecessor:type_name -> iapmesh.v1.ProvisioningKey
 	15,  // 55: iapmesh.v1.ApproveKeyResponse.rollout:type_name -> iapmesh.v1.Rollout
 	35,  // 56: iapmesh.v1.ListSigningKeysResponse.keys:type_name -> iapmesh.v1.SigningKeyStatus
-	84,  // 57: iapmesh.v1.SigningKeyStatus.key:type_name -> iapmesh.v1.SigningKey
+	86,  // 57: iapmesh.v1.SigningKeyStatus.key:type_name -> iapmesh.v1.SigningKey
 	15,  // 58: iapmesh.v1.SigningKeyStatus.rollout:type_name -> iapmesh.v1.Rollout
-	74,  // 59: iapmesh.v1.SigningKeyStatus.revision:type_name -> iapmesh.v1.Revision
-	85,  // 60: iapmesh.v1.RotateSigningKeysRequest.kind:type_name -> iapmesh.v1.SigningKeyKind
+	76,  // 59: iapmesh.v1.SigningKeyStatus.revision:type_name -> iapmesh.v1.Revision
+	87,  // 60: iapmesh.v1.RotateSigningKeysRequest.kind:type_name -> iapmesh.v1.SigningKeyKind
 	15,  // 61: iapmesh.v1.RotateSigningKeysResponse.rollout:type_name -> iapmesh.v1.Rollout
-	86,  // 62: iapmesh.v1.ApplyRequest.resources:type_name -> iapmesh.v1.Resource
-	69,  // 63: iapmesh.v1.ApplyRequest.base:type_name -> iapmesh.v1.ApplyRequest.BaseEntry
-	70,  // 64: iapmesh.v1.ApplyRequest.exports:type_name -> iapmesh.v1.ApplyRequest.ExportsEntry
-	71,  // 65: iapmesh.v1.ApplyRequest.owners:type_name -> iapmesh.v1.ApplyRequest.OwnersEntry
+	88,  // 62: iapmesh.v1.ApplyRequest.resources:type_name -> iapmesh.v1.Resource
+	70,  // 63: iapmesh.v1.ApplyRequest.base:type_name -> iapmesh.v1.ApplyRequest.BaseEntry
+	71,  // 64: iapmesh.v1.ApplyRequest.exports:type_name -> iapmesh.v1.ApplyRequest.ExportsEntry
+	72,  // 65: iapmesh.v1.ApplyRequest.owners:type_name -> iapmesh.v1.ApplyRequest.OwnersEntry
 	40,  // 66: iapmesh.v1.ApplyResponse.changes:type_name -> iapmesh.v1.ResourceChange
 	15,  // 67: iapmesh.v1.ApplyResponse.rollout:type_name -> iapmesh.v1.Rollout
-	87,  // 68: iapmesh.v1.ApplyResponse.findings:type_name -> iapmesh.v1.Finding
-	75,  // 69: iapmesh.v1.GetResourcesRequest.at:type_name -> google.protobuf.Timestamp
-	86,  // 70: iapmesh.v1.GetResourcesResponse.resources:type_name -> iapmesh.v1.Resource
-	72,  // 71: iapmesh.v1.GetResourcesResponse.hashes:type_name -> iapmesh.v1.GetResourcesResponse.HashesEntry
-	88,  // 72: iapmesh.v1.GetResourcesResponse.manifest:type_name -> iapmesh.v1.Manifest
-	75,  // 73: iapmesh.v1.GetResourcesResponse.replaced_at:type_name -> google.protobuf.Timestamp
-	15,  // 74: iapmesh.v1.DeleteResourceResponse.rollout:type_name -> iapmesh.v1.Rollout
-	87,  // 75: iapmesh.v1.DeleteResourceResponse.findings:type_name -> iapmesh.v1.Finding
-	15,  // 76: iapmesh.v1.SetSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	87,  // 77: iapmesh.v1.SetSecretResponse.findings:type_name -> iapmesh.v1.Finding
-	15,  // 78: iapmesh.v1.DeleteSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	89,  // 79: iapmesh.v1.SetRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
-	15,  // 80: iapmesh.v1.SetRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	87,  // 81: iapmesh.v1.SetRegionSecretResponse.findings:type_name -> iapmesh.v1.Finding
-	89,  // 82: iapmesh.v1.DeleteRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
-	15,  // 83: iapmesh.v1.DeleteRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
-	0,   // 84: iapmesh.v1.RevokeRequest.target:type_name -> iapmesh.v1.RevokeTarget
-	90,  // 85: iapmesh.v1.RevokeRequest.addresses:type_name -> iapmesh.v1.BlockedAddress
-	15,  // 86: iapmesh.v1.RevokeResponse.rollout:type_name -> iapmesh.v1.Rollout
-	89,  // 87: iapmesh.v1.RevokeResponse.region_secrets:type_name -> iapmesh.v1.RegionSecret
-	90,  // 88: iapmesh.v1.RevokeResponse.addresses:type_name -> iapmesh.v1.BlockedAddress
-	55,  // 89: iapmesh.v1.RevokeResponse.ended:type_name -> iapmesh.v1.EndedSessions
-	87,  // 90: iapmesh.v1.RevokeResponse.findings:type_name -> iapmesh.v1.Finding
-	58,  // 91: iapmesh.v1.ListRevocationsResponse.revocations:type_name -> iapmesh.v1.RevocationStatus
-	91,  // 92: iapmesh.v1.RevocationStatus.revocation:type_name -> iapmesh.v1.Revocation
-	74,  // 93: iapmesh.v1.RevocationStatus.revision:type_name -> iapmesh.v1.Revision
-	92,  // 94: iapmesh.v1.LiftRevocationRequest.kind:type_name -> iapmesh.v1.RevocationKind
-	15,  // 95: iapmesh.v1.LiftRevocationResponse.rollout:type_name -> iapmesh.v1.Rollout
-	93,  // 96: iapmesh.v1.IssueAdminRequest.role:type_name -> iapmesh.v1.AdminRole
-	94,  // 97: iapmesh.v1.IssueAdminResponse.admin:type_name -> iapmesh.v1.Admin
-	15,  // 98: iapmesh.v1.IssueAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
-	94,  // 99: iapmesh.v1.ListAdminsResponse.admins:type_name -> iapmesh.v1.Admin
-	95,  // 100: iapmesh.v1.ListAdminsResponse.sessions:type_name -> iapmesh.v1.AdminSession
-	94,  // 101: iapmesh.v1.RevokeAdminResponse.admin:type_name -> iapmesh.v1.Admin
-	15,  // 102: iapmesh.v1.RevokeAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
-	1,   // 103: iapmesh.v1.ClusterService.GetStatus:input_type -> iapmesh.v1.GetStatusRequest
-	3,   // 104: iapmesh.v1.ClusterService.WatchStatus:input_type -> iapmesh.v1.WatchStatusRequest
-	10,  // 105: iapmesh.v1.ClusterService.ListMembers:input_type -> iapmesh.v1.ListMembersRequest
-	13,  // 106: iapmesh.v1.ClusterService.WatchRollout:input_type -> iapmesh.v1.WatchRolloutRequest
-	17,  // 107: iapmesh.v1.KeyService.IssueKey:input_type -> iapmesh.v1.IssueKeyRequest
-	19,  // 108: iapmesh.v1.KeyService.ListKeys:input_type -> iapmesh.v1.ListKeysRequest
-	21,  // 109: iapmesh.v1.KeyService.GetKey:input_type -> iapmesh.v1.GetKeyRequest
-	23,  // 110: iapmesh.v1.KeyService.RotateKey:input_type -> iapmesh.v1.RotateKeyRequest
-	25,  // 111: iapmesh.v1.KeyService.RevokeKey:input_type -> iapmesh.v1.RevokeKeyRequest
-	27,  // 112: iapmesh.v1.KeyService.SuspendKey:input_type -> iapmesh.v1.SuspendKeyRequest
-	29,  // 113: iapmesh.v1.KeyService.ResumeKey:input_type -> iapmesh.v1.ResumeKeyRequest
-	31,  // 114: iapmesh.v1.KeyService.ApproveKey:input_type -> iapmesh.v1.ApproveKeyRequest
-	33,  // 115: iapmesh.v1.KeyService.ListSigningKeys:input_type -> iapmesh.v1.ListSigningKeysRequest
-	36,  // 116: iapmesh.v1.KeyService.RotateSigningKeys:input_type -> iapmesh.v1.RotateSigningKeysRequest
-	38,  // 117: iapmesh.v1.ConfigService.Apply:input_type -> iapmesh.v1.ApplyRequest
-	41,  // 118: iapmesh.v1.ConfigService.GetResources:input_type -> iapmesh.v1.GetResourcesRequest
-	43,  // 119: iapmesh.v1.ConfigService.DeleteResource:input_type -> iapmesh.v1.DeleteResourceRequest
-	45,  // 120: iapmesh.v1.ConfigService.SetSecret:input_type -> iapmesh.v1.SetSecretRequest
-	47,  // 121: iapmesh.v1.ConfigService.DeleteSecret:input_type -> iapmesh.v1.DeleteSecretRequest
-	49,  // 122: iapmesh.v1.RegionSecretService.SetRegionSecret:input_type -> iapmesh.v1.SetRegionSecretRequest
-	51,  // 123: iapmesh.v1.RegionSecretService.DeleteRegionSecret:input_type -> iapmesh.v1.DeleteRegionSecretRequest
-	53,  // 124: iapmesh.v1.RevocationService.Revoke:input_type -> iapmesh.v1.RevokeRequest
-	56,  // 125: iapmesh.v1.RevocationService.ListRevocations:input_type -> iapmesh.v1.ListRevocationsRequest
-	59,  // 126: iapmesh.v1.RevocationService.LiftRevocation:input_type -> iapmesh.v1.LiftRevocationRequest
-	96,  // 127: iapmesh.v1.RevocationService.Deny:input_type -> iapmesh.v1.DenyRequest
-	61,  // 128: iapmesh.v1.AdminService.RenewAdmin:input_type -> iapmesh.v1.RenewAdminRequest
-	63,  // 129: iapmesh.v1.AdminService.IssueAdmin:input_type -> iapmesh.v1.IssueAdminRequest
-	65,  // 130: iapmesh.v1.AdminService.ListAdmins:input_type -> iapmesh.v1.ListAdminsRequest
-	67,  // 131: iapmesh.v1.AdminService.RevokeAdmin:input_type -> iapmesh.v1.RevokeAdminRequest
-	2,   // 132: iapmesh.v1.ClusterService.GetStatus:output_type -> iapmesh.v1.GetStatusResponse
-	4,   // 133: iapmesh.v1.ClusterService.WatchStatus:output_type -> iapmesh.v1.WatchStatusResponse
-	11,  // 134: iapmesh.v1.ClusterService.ListMembers:output_type -> iapmesh.v1.ListMembersResponse
-	14,  // 135: iapmesh.v1.ClusterService.WatchRollout:output_type -> iapmesh.v1.WatchRolloutResponse
-	18,  // 136: iapmesh.v1.KeyService.IssueKey:output_type -> iapmesh.v1.IssueKeyResponse
-	20,  // 137: iapmesh.v1.KeyService.ListKeys:output_type -> iapmesh.v1.ListKeysResponse
-	22,  // 138: iapmesh.v1.KeyService.GetKey:output_type -> iapmesh.v1.GetKeyResponse
-	24,  // 139: iapmesh.v1.KeyService.RotateKey:output_type -> iapmesh.v1.RotateKeyResponse
-	26,  // 140: iapmesh.v1.KeyService.RevokeKey:output_type -> iapmesh.v1.RevokeKeyResponse
-	28,  // 141: iapmesh.v1.KeyService.SuspendKey:output_type -> iapmesh.v1.SuspendKeyResponse
-	30,  // 142: iapmesh.v1.KeyService.ResumeKey:output_type -> iapmesh.v1.ResumeKeyResponse
-	32,  // 143: iapmesh.v1.KeyService.ApproveKey:output_type -> iapmesh.v1.ApproveKeyResponse
-	34,  // 144: iapmesh.v1.KeyService.ListSigningKeys:output_type -> iapmesh.v1.ListSigningKeysResponse
-	37,  // 145: iapmesh.v1.KeyService.RotateSigningKeys:output_type -> iapmesh.v1.RotateSigningKeysResponse
-	39,  // 146: iapmesh.v1.ConfigService.Apply:output_type -> iapmesh.v1.ApplyResponse
-	42,  // 147: iapmesh.v1.ConfigService.GetResources:output_type -> iapmesh.v1.GetResourcesResponse
-	44,  // 148: iapmesh.v1.ConfigService.DeleteResource:output_type -> iapmesh.v1.DeleteResourceResponse
-	46,  // 149: iapmesh.v1.ConfigService.SetSecret:output_type -> iapmesh.v1.SetSecretResponse
-	48,  // 150: iapmesh.v1.ConfigService.DeleteSecret:output_type -> iapmesh.v1.DeleteSecretResponse
-	50,  // 151: iapmesh.v1.RegionSecretService.SetRegionSecret:output_type -> iapmesh.v1.SetRegionSecretResponse
-	52,  // 152: iapmesh.v1.RegionSecretService.DeleteRegionSecret:output_type -> iapmesh.v1.DeleteRegionSecretResponse
-	54,  // 153: iapmesh.v1.RevocationService.Revoke:output_type -> iapmesh.v1.RevokeResponse
-	57,  // 154: iapmesh.v1.RevocationService.ListRevocations:output_type -> iapmesh.v1.ListRevocationsResponse
-	60,  // 155: iapmesh.v1.RevocationService.LiftRevocation:output_type -> iapmesh.v1.LiftRevocationResponse
-	97,  // 156: iapmesh.v1.RevocationService.Deny:output_type -> iapmesh.v1.DenyResponse
-	62,  // 157: iapmesh.v1.AdminService.RenewAdmin:output_type -> iapmesh.v1.RenewAdminResponse
-	64,  // 158: iapmesh.v1.AdminService.IssueAdmin:output_type -> iapmesh.v1.IssueAdminResponse
-	66,  // 159: iapmesh.v1.AdminService.ListAdmins:output_type -> iapmesh.v1.ListAdminsResponse
-	68,  // 160: iapmesh.v1.AdminService.RevokeAdmin:output_type -> iapmesh.v1.RevokeAdminResponse
-	132, // [132:161] is the sub-list for method output_type
-	103, // [103:132] is the sub-list for method input_type
-	103, // [103:103] is the sub-list for extension type_name
-	103, // [103:103] is the sub-list for extension extendee
-	0,   // [0:103] is the sub-list for field type_name
+	89,  // 68: iapmesh.v1.ApplyResponse.findings:type_name -> iapmesh.v1.Finding
+	77,  // 69: iapmesh.v1.GetResourcesRequest.at:type_name -> google.protobuf.Timestamp
+	88,  // 70: iapmesh.v1.GetResourcesResponse.resources:type_name -> iapmesh.v1.Resource
+	73,  // 71: iapmesh.v1.GetResourcesResponse.hashes:type_name -> iapmesh.v1.GetResourcesResponse.HashesEntry
+	90,  // 72: iapmesh.v1.GetResourcesResponse.manifest:type_name -> iapmesh.v1.Manifest
+	77,  // 73: iapmesh.v1.GetResourcesResponse.replaced_at:type_name -> google.protobuf.Timestamp
+	43,  // 74: iapmesh.v1.GetResourcesResponse.writers:type_name -> iapmesh.v1.ResourceWriters
+	74,  // 75: iapmesh.v1.ResourceWriters.services:type_name -> iapmesh.v1.ResourceWriters.ServicesEntry
+	15,  // 76: iapmesh.v1.DeleteResourceResponse.rollout:type_name -> iapmesh.v1.Rollout
+	89,  // 77: iapmesh.v1.DeleteResourceResponse.findings:type_name -> iapmesh.v1.Finding
+	15,  // 78: iapmesh.v1.SetSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	89,  // 79: iapmesh.v1.SetSecretResponse.findings:type_name -> iapmesh.v1.Finding
+	15,  // 80: iapmesh.v1.DeleteSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	91,  // 81: iapmesh.v1.SetRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
+	15,  // 82: iapmesh.v1.SetRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	89,  // 83: iapmesh.v1.SetRegionSecretResponse.findings:type_name -> iapmesh.v1.Finding
+	91,  // 84: iapmesh.v1.DeleteRegionSecretRequest.secret:type_name -> iapmesh.v1.RegionSecret
+	15,  // 85: iapmesh.v1.DeleteRegionSecretResponse.rollout:type_name -> iapmesh.v1.Rollout
+	0,   // 86: iapmesh.v1.RevokeRequest.target:type_name -> iapmesh.v1.RevokeTarget
+	92,  // 87: iapmesh.v1.RevokeRequest.addresses:type_name -> iapmesh.v1.BlockedAddress
+	15,  // 88: iapmesh.v1.RevokeResponse.rollout:type_name -> iapmesh.v1.Rollout
+	91,  // 89: iapmesh.v1.RevokeResponse.region_secrets:type_name -> iapmesh.v1.RegionSecret
+	92,  // 90: iapmesh.v1.RevokeResponse.addresses:type_name -> iapmesh.v1.BlockedAddress
+	56,  // 91: iapmesh.v1.RevokeResponse.ended:type_name -> iapmesh.v1.EndedSessions
+	89,  // 92: iapmesh.v1.RevokeResponse.findings:type_name -> iapmesh.v1.Finding
+	59,  // 93: iapmesh.v1.ListRevocationsResponse.revocations:type_name -> iapmesh.v1.RevocationStatus
+	93,  // 94: iapmesh.v1.RevocationStatus.revocation:type_name -> iapmesh.v1.Revocation
+	76,  // 95: iapmesh.v1.RevocationStatus.revision:type_name -> iapmesh.v1.Revision
+	94,  // 96: iapmesh.v1.LiftRevocationRequest.kind:type_name -> iapmesh.v1.RevocationKind
+	15,  // 97: iapmesh.v1.LiftRevocationResponse.rollout:type_name -> iapmesh.v1.Rollout
+	95,  // 98: iapmesh.v1.IssueAdminRequest.role:type_name -> iapmesh.v1.AdminRole
+	96,  // 99: iapmesh.v1.IssueAdminResponse.admin:type_name -> iapmesh.v1.Admin
+	15,  // 100: iapmesh.v1.IssueAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
+	96,  // 101: iapmesh.v1.ListAdminsResponse.admins:type_name -> iapmesh.v1.Admin
+	97,  // 102: iapmesh.v1.ListAdminsResponse.sessions:type_name -> iapmesh.v1.AdminSession
+	96,  // 103: iapmesh.v1.RevokeAdminResponse.admin:type_name -> iapmesh.v1.Admin
+	15,  // 104: iapmesh.v1.RevokeAdminResponse.rollout:type_name -> iapmesh.v1.Rollout
+	1,   // 105: iapmesh.v1.ClusterService.GetStatus:input_type -> iapmesh.v1.GetStatusRequest
+	3,   // 106: iapmesh.v1.ClusterService.WatchStatus:input_type -> iapmesh.v1.WatchStatusRequest
+	10,  // 107: iapmesh.v1.ClusterService.ListMembers:input_type -> iapmesh.v1.ListMembersRequest
+	13,  // 108: iapmesh.v1.ClusterService.WatchRollout:input_type -> iapmesh.v1.WatchRolloutRequest
+	17,  // 109: iapmesh.v1.KeyService.IssueKey:input_type -> iapmesh.v1.IssueKeyRequest
+	19,  // 110: iapmesh.v1.KeyService.ListKeys:input_type -> iapmesh.v1.ListKeysRequest
+	21,  // 111: iapmesh.v1.KeyService.GetKey:input_type -> iapmesh.v1.GetKeyRequest
+	23,  // 112: iapmesh.v1.KeyService.RotateKey:input_type -> iapmesh.v1.RotateKeyRequest
+	25,  // 113: iapmesh.v1.KeyService.RevokeKey:input_type -> iapmesh.v1.RevokeKeyRequest
+	27,  // 114: iapmesh.v1.KeyService.SuspendKey:input_type -> iapmesh.v1.SuspendKeyRequest
+	29,  // 115: iapmesh.v1.KeyService.ResumeKey:input_type -> iapmesh.v1.ResumeKeyRequest
+	31,  // 116: iapmesh.v1.KeyService.ApproveKey:input_type -> iapmesh.v1.ApproveKeyRequest
+	33,  // 117: iapmesh.v1.KeyService.ListSigningKeys:input_type -> iapmesh.v1.ListSigningKeysRequest
+	36,  // 118: iapmesh.v1.KeyService.RotateSigningKeys:input_type -> iapmesh.v1.RotateSigningKeysRequest
+	38,  // 119: iapmesh.v1.ConfigService.Apply:input_type -> iapmesh.v1.ApplyRequest
+	41,  // 120: iapmesh.v1.ConfigService.GetResources:input_type -> iapmesh.v1.GetResourcesRequest
+	44,  // 121: iapmesh.v1.ConfigService.DeleteResource:input_type -> iapmesh.v1.DeleteResourceRequest
+	46,  // 122: iapmesh.v1.ConfigService.SetSecret:input_type -> iapmesh.v1.SetSecretRequest
+	48,  // 123: iapmesh.v1.ConfigService.DeleteSecret:input_type -> iapmesh.v1.DeleteSecretRequest
+	50,  // 124: iapmesh.v1.RegionSecretService.SetRegionSecret:input_type -> iapmesh.v1.SetRegionSecretRequest
+	52,  // 125: iapmesh.v1.RegionSecretService.DeleteRegionSecret:input_type -> iapmesh.v1.DeleteRegionSecretRequest
+	54,  // 126: iapmesh.v1.RevocationService.Revoke:input_type -> iapmesh.v1.RevokeRequest
+	57,  // 127: iapmesh.v1.RevocationService.ListRevocations:input_type -> iapmesh.v1.ListRevocationsRequest
+	60,  // 128: iapmesh.v1.RevocationService.LiftRevocation:input_type -> iapmesh.v1.LiftRevocationRequest
+	98,  // 129: iapmesh.v1.RevocationService.Deny:input_type -> iapmesh.v1.DenyRequest
+	62,  // 130: iapmesh.v1.AdminService.RenewAdmin:input_type -> iapmesh.v1.RenewAdminRequest
+	64,  // 131: iapmesh.v1.AdminService.IssueAdmin:input_type -> iapmesh.v1.IssueAdminRequest
+	66,  // 132: iapmesh.v1.AdminService.ListAdmins:input_type -> iapmesh.v1.ListAdminsRequest
+	68,  // 133: iapmesh.v1.AdminService.RevokeAdmin:input_type -> iapmesh.v1.RevokeAdminRequest
+	2,   // 134: iapmesh.v1.ClusterService.GetStatus:output_type -> iapmesh.v1.GetStatusResponse
+	4,   // 135: iapmesh.v1.ClusterService.WatchStatus:output_type -> iapmesh.v1.WatchStatusResponse
+	11,  // 136: iapmesh.v1.ClusterService.ListMembers:output_type -> iapmesh.v1.ListMembersResponse
+	14,  // 137: iapmesh.v1.ClusterService.WatchRollout:output_type -> iapmesh.v1.WatchRolloutResponse
+	18,  // 138: iapmesh.v1.KeyService.IssueKey:output_type -> iapmesh.v1.IssueKeyResponse
+	20,  // 139: iapmesh.v1.KeyService.ListKeys:output_type -> iapmesh.v1.ListKeysResponse
+	22,  // 140: iapmesh.v1.KeyService.GetKey:output_type -> iapmesh.v1.GetKeyResponse
+	24,  // 141: iapmesh.v1.KeyService.RotateKey:output_type -> iapmesh.v1.RotateKeyResponse
+	26,  // 142: iapmesh.v1.KeyService.RevokeKey:output_type -> iapmesh.v1.RevokeKeyResponse
+	28,  // 143: iapmesh.v1.KeyService.SuspendKey:output_type -> iapmesh.v1.SuspendKeyResponse
+	30,  // 144: iapmesh.v1.KeyService.ResumeKey:output_type -> iapmesh.v1.ResumeKeyResponse
+	32,  // 145: iapmesh.v1.KeyService.ApproveKey:output_type -> iapmesh.v1.ApproveKeyResponse
+	34,  // 146: iapmesh.v1.KeyService.ListSigningKeys:output_type -> iapmesh.v1.ListSigningKeysResponse
+	37,  // 147: iapmesh.v1.KeyService.RotateSigningKeys:output_type -> iapmesh.v1.RotateSigningKeysResponse
+	39,  // 148: iapmesh.v1.ConfigService.Apply:output_type -> iapmesh.v1.ApplyResponse
+	42,  // 149: iapmesh.v1.ConfigService.GetResources:output_type -> iapmesh.v1.GetResourcesResponse
+	45,  // 150: iapmesh.v1.ConfigService.DeleteResource:output_type -> iapmesh.v1.DeleteResourceResponse
+	47,  // 151: iapmesh.v1.ConfigService.SetSecret:output_type -> iapmesh.v1.SetSecretResponse
+	49,  // 152: iapmesh.v1.ConfigService.DeleteSecret:output_type -> iapmesh.v1.DeleteSecretResponse
+	51,  // 153: iapmesh.v1.RegionSecretService.SetRegionSecret:output_type -> iapmesh.v1.SetRegionSecretResponse
+	53,  // 154: iapmesh.v1.RegionSecretService.DeleteRegionSecret:output_type -> iapmesh.v1.DeleteRegionSecretResponse
+	55,  // 155: iapmesh.v1.RevocationService.Revoke:output_type -> iapmesh.v1.RevokeResponse
+	58,  // 156: iapmesh.v1.RevocationService.ListRevocations:output_type -> iapmesh.v1.ListRevocationsResponse
+	61,  // 157: iapmesh.v1.RevocationService.LiftRevocation:output_type -> iapmesh.v1.LiftRevocationResponse
+	99,  // 158: iapmesh.v1.RevocationService.Deny:output_type -> iapmesh.v1.DenyResponse
+	63,  // 159: iapmesh.v1.AdminService.RenewAdmin:output_type -> iapmesh.v1.RenewAdminResponse
+	65,  // 160: iapmesh.v1.AdminService.IssueAdmin:output_type -> iapmesh.v1.IssueAdminResponse
+	67,  // 161: iapmesh.v1.AdminService.ListAdmins:output_type -> iapmesh.v1.ListAdminsResponse
+	69,  // 162: iapmesh.v1.AdminService.RevokeAdmin:output_type -> iapmesh.v1.RevokeAdminResponse
+	134, // [134:163] is the sub-list for method output_type
+	105, // [105:134] is the sub-list for method input_type
+	105, // [105:105] is the sub-list for extension type_name
+	105, // [105:105] is the sub-list for extension extendee
+	0,   // [0:105] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_api_proto_init() }
@@ -5133,14 +5226,14 @@ func file_iapmesh_v1_api_proto_init() {
 	file_iapmesh_v1_state_proto_init()
 	file_iapmesh_v1_warning_proto_init()
 	file_iapmesh_v1_api_proto_msgTypes[16].OneofWrappers = []any{}
-	file_iapmesh_v1_api_proto_msgTypes[42].OneofWrappers = []any{}
+	file_iapmesh_v1_api_proto_msgTypes[43].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_iapmesh_v1_api_proto_rawDesc), len(file_iapmesh_v1_api_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   72,
+			NumMessages:   74,
 			NumExtensions: 0,
 			NumServices:   6,
 		},

@@ -2473,8 +2473,11 @@ type PastManifest struct {
 	ReplacedAt        *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=replaced_at,json=replacedAt,proto3" json:"replaced_at,omitempty"`
 	ReplacedByExports []string               `protobuf:"bytes,6,rep,name=replaced_by_exports,json=replacedByExports,proto3" json:"replaced_by_exports,omitempty"` // all IDs in ApplyRequest.exports of the change that replaced it
 	ReplacedBecause   string                 `protobuf:"bytes,7,opt,name=replaced_because,json=replacedBecause,proto3" json:"replaced_because,omitempty"`         // ApplyRequest.reason of the change that replaced it
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	ReplacedVia       string                 `protobuf:"bytes,8,opt,name=replaced_via,json=replacedVia,proto3" json:"replaced_via,omitempty"`                     // ApplyRequest.via of the change that replaced it; empty for a restore, and before release 0.6
+	// The resources that this change left as they were, in a version that its writer had not applied yet. No hashes.
+	Reapplied     []*ManifestEntry `protobuf:"bytes,9,rep,name=reapplied,proto3" json:"reapplied,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PastManifest) Reset() {
@@ -2554,6 +2557,20 @@ func (x *PastManifest) GetReplacedBecause() string {
 		return x.ReplacedBecause
 	}
 	return ""
+}
+
+func (x *PastManifest) GetReplacedVia() string {
+	if x != nil {
+		return x.ReplacedVia
+	}
+	return ""
+}
+
+func (x *PastManifest) GetReapplied() []*ManifestEntry {
+	if x != nil {
+		return x.Reapplied
+	}
+	return nil
 }
 
 // ManifestEntry is one resource.
@@ -3171,7 +3188,7 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\bManifest\x123\n" +
 	"\aentries\x18\x01 \x03(\v2\x19.iapmesh.v1.ManifestEntryR\aentries\x12\x0e\n" +
 	"\x02by\x18\x02 \x01(\tR\x02by\x12*\n" +
-	"\x02at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\"\xb7\x02\n" +
+	"\x02at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\"\x93\x03\n" +
 	"\fPastManifest\x12;\n" +
 	"\vdifferences\x18\x01 \x03(\v2\x19.iapmesh.v1.ManifestEntryR\vdifferences\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\fR\x06digest\x12\x0e\n" +
@@ -3180,7 +3197,9 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\vreplaced_at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
 	"replacedAt\x12.\n" +
 	"\x13replaced_by_exports\x18\x06 \x03(\tR\x11replacedByExports\x12)\n" +
-	"\x10replaced_because\x18\a \x01(\tR\x0freplacedBecause\"\xc6\x01\n" +
+	"\x10replaced_because\x18\a \x01(\tR\x0freplacedBecause\x12!\n" +
+	"\freplaced_via\x18\b \x01(\tR\vreplacedVia\x127\n" +
+	"\treapplied\x18\t \x03(\v2\x19.iapmesh.v1.ManifestEntryR\treapplied\"\xc6\x01\n" +
 	"\rManifestEntry\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
@@ -3387,14 +3406,15 @@ var file_iapmesh_v1_state_proto_depIdxs = []int32{
 	29, // 58: iapmesh.v1.PastManifest.differences:type_name -> iapmesh.v1.ManifestEntry
 	36, // 59: iapmesh.v1.PastManifest.at:type_name -> google.protobuf.Timestamp
 	36, // 60: iapmesh.v1.PastManifest.replaced_at:type_name -> google.protobuf.Timestamp
-	36, // 61: iapmesh.v1.Mesh.created_at:type_name -> google.protobuf.Timestamp
-	35, // 62: iapmesh.v1.LogReach.index:type_name -> iapmesh.v1.LogReach.IndexEntry
-	36, // 63: iapmesh.v1.NameIDDefaults.unknown_before:type_name -> google.protobuf.Timestamp
-	64, // [64:64] is the sub-list for method output_type
-	64, // [64:64] is the sub-list for method input_type
-	64, // [64:64] is the sub-list for extension type_name
-	64, // [64:64] is the sub-list for extension extendee
-	0,  // [0:64] is the sub-list for field type_name
+	29, // 61: iapmesh.v1.PastManifest.reapplied:type_name -> iapmesh.v1.ManifestEntry
+	36, // 62: iapmesh.v1.Mesh.created_at:type_name -> google.protobuf.Timestamp
+	35, // 63: iapmesh.v1.LogReach.index:type_name -> iapmesh.v1.LogReach.IndexEntry
+	36, // 64: iapmesh.v1.NameIDDefaults.unknown_before:type_name -> google.protobuf.Timestamp
+	65, // [65:65] is the sub-list for method output_type
+	65, // [65:65] is the sub-list for method input_type
+	65, // [65:65] is the sub-list for extension type_name
+	65, // [65:65] is the sub-list for extension extendee
+	0,  // [0:65] is the sub-list for field type_name
 }
 
 func init() { file_iapmesh_v1_state_proto_init() }

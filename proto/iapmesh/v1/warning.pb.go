@@ -332,6 +332,7 @@ type Finding struct {
 	Incomplete    bool                   `protobuf:"varint,3,opt,name=incomplete,proto3" json:"incomplete,omitempty"` // the problem may affect more objects than are listed
 	Text          string                 `protobuf:"bytes,4,opt,name=text,proto3" json:"text,omitempty"`              // for a person; the wording may change
 	Unproven      bool                   `protobuf:"varint,5,opt,name=unproven,proto3" json:"unproven,omitempty"`     // the analysis of a rule was inconclusive, which `apply --strict` treats as an error
+	Revision      string                 `protobuf:"bytes,6,opt,name=revision,proto3" json:"revision,omitempty"`      // for the code "revert": the change that is reverted, as `iapmesh history` shows it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -401,6 +402,13 @@ func (x *Finding) GetUnproven() bool {
 	return false
 }
 
+func (x *Finding) GetRevision() string {
+	if x != nil {
+		return x.Revision
+	}
+	return ""
+}
+
 var File_iapmesh_v1_warning_proto protoreflect.FileDescriptor
 
 const file_iapmesh_v1_warning_proto_rawDesc = "" +
@@ -418,7 +426,7 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\aobjects\x18\b \x03(\tR\aobjects\x12\x1e\n" +
 	"\n" +
 	"incomplete\x18\t \x01(\bR\n" +
-	"incomplete\"\x87\x01\n" +
+	"incomplete\"\xa3\x01\n" +
 	"\aFinding\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\tR\x04code\x12\x18\n" +
 	"\aobjects\x18\x02 \x03(\tR\aobjects\x12\x1e\n" +
@@ -426,7 +434,8 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"incomplete\x18\x03 \x01(\bR\n" +
 	"incomplete\x12\x12\n" +
 	"\x04text\x18\x04 \x01(\tR\x04text\x12\x1a\n" +
-	"\bunproven\x18\x05 \x01(\bR\bunproven*\xc3\v\n" +
+	"\bunproven\x18\x05 \x01(\bR\bunproven\x12\x1a\n" +
+	"\brevision\x18\x06 \x01(\tR\brevision*\xc3\v\n" +
 	"\vWarningKind\x12\x1c\n" +
 	"\x18WARNING_KIND_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18WARNING_KIND_RESTORATION\x10\x01\x12\x1d\n" +
