@@ -111,7 +111,7 @@ func Reverse(change *iapmeshv1.ConfigChange, reason string) (*Undo, error) {
 		return nil, fmt.Errorf("cannot undo revision %s: %w", revisionOf(change), err)
 	}
 
-	req := &iapmeshv1.ApplyRequest{Base: map[string][]byte{},
+	req := &iapmeshv1.ApplyRequest{Base: map[string][]byte{}, Via: ViaUndo,
 		Reason: fmt.Sprintf("undo %s: %s", revisionOf(change), reason)}
 	undo := &Undo{Request: req}
 	for _, r := range change.Resources {

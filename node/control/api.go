@@ -81,7 +81,12 @@ func (s *configServer) GetResources(
 	if len(req.ManifestDigest) > 0 {
 		return s.PastResources(ctx, req)
 	}
-	return s.Controller.Resources(ctx, req.Kind, req.Name)
+
+	resp, err := s.Controller.Resources(ctx, req.Kind, req.Name)
+	if err == nil && req.WithWriters {
+		resp.Writers, err = resourceWriters(ctx, s.Store)
+	}
+	return resp, err
 }
 
 // DeleteResource implements ConfigService.

@@ -21,6 +21,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/changelog"
 	"github.com/iapmesh/iapmesh/node/internal/notice"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -40,6 +41,7 @@ type Applied struct {
 	findings  finding.List // the source of Warnings
 	widenings finding.List // the findings that say where this change widens access
 	adopted   []string     // kind/name of the unchanged resources that get a new owner
+	reapplied bool         // the history must record that this writer has applied unchanged resources
 }
 
 // Apply makes resources part of the configuration, all or none: it compiles the whole that would result,
@@ -103,6 +105,7 @@ func (c *Controller) change(
 	known, unread := c.usersFor(ctx, set)
 	r := request{set: set, remove: remove, base: how.Base, exports: how.Exports, owners: how.Owners,
 		known: known, files: how.FromFiles}
+	r.proposal = changelog.Proposal{By: by, Request: how, ReadOnly: belowOwner(ctx)}
 	applied := &Applied{}
 	var checked *checkedChange
 	decide := func(t *txn.Tx) error {
@@ -116,6 +119,7 @@ func (c *Controller) change(
 				return err
 			}
 		}
+		applied.reapplied = len(checked.reapplied) > 0
 		applied.Changes, applied.Digest = checked.changes, checked.config.Digest
 		applied.widenings, applied.adopted = checked.widenings, checked.adopted
 		applied.findings = slices.Concat(checked.findings, unread)
@@ -149,7 +153,7 @@ func (c *Controller) change(
 			}
 			t.Enables = checked.enables
 			c.Source.Expect(checked.config)
-			return t.ReplaceManifestFor(state.PutManifest(checked.manifest(by, t.Now)).Value, how)
+			return t.ReplaceManifestFor(state.PutManifest(checked.manifest(by, t.Now)).Value, checked.forHistory(how))
 		})
 	}
 	if err != nil {
@@ -177,7 +181,8 @@ type request struct {
 	files  bool                // set is all that somebody's files hold
 	again  bool                // see resource.Change
 
-	exports, owners map[string]string // see ApplyRequest
+	exports, owners map[string]string  // see ApplyRequest
+	proposal        changelog.Proposal // without its changes
 
 	old map[resource.Ref]resource.Document // all that are stored
 }
@@ -215,6 +220,8 @@ type checkedChange struct {
 	action    action.Action
 	owners    owners   // of docs
 	adopted   []string // see Applied
+
+	reapplied []*iapmeshv1.Resource // see changelog.Comparison
 }
 
 func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*checkedChange, error) {
@@ -234,6 +241,10 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 	r.old = old
 	out, err := c.review(t.Ctx, t.View, t.Now, r)
 	if err != nil {
+		return nil, err
+	}
+
+	if err := out.findReverts(t.Ctx, c.Store, r.proposal); err != nil {
 		return nil, err
 	}
 
@@ -358,7 +369,7 @@ func (c *Controller) usersFor(
 }
 
 func (a *Applied) changed() bool {
-	return len(a.adopted) > 0 || slices.ContainsFunc(a.Changes,
+	return a.reapplied || len(a.adopted) > 0 || slices.ContainsFunc(a.Changes,
 		func(ch *iapmeshv1.ResourceChange) bool { return ch.Action != "unchanged" })
 }
 

@@ -1,6 +1,7 @@
 package legacy
 
 import (
+	"fmt"
 	"strconv"
 	"strings"
 	"unicode"
@@ -46,3 +47,14 @@ func RecoveredOn(reason string) (node string, recovered bool) {
 
 // IsUndoOf reports whether a configuration change with this reason undid the revision.
 func IsUndoOf(reason, revision string) bool { return strings.HasPrefix(reason, "undo "+revision+": ") }
+
+// IsUndo reports whether a configuration change with this reason undid any revision. It is for requests and
+// records without ApplyRequest.via.
+func IsUndo(reason string) bool {
+	var epoch, index uint64
+	_, err := fmt.Sscanf(reason, "undo %d.%d:", &epoch, &index)
+	return err == nil
+}
+
+// IsSetup reports whether "iapmesh setup" made a configuration change that has no ApplyRequest.via.
+func IsSetup(reason string) bool { return reason == "iapmesh setup" }

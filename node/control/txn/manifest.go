@@ -71,8 +71,8 @@ func (t *Tx) ReplaceManifestFrom(value []byte, exports map[string]string) error 
 	return t.ReplaceManifestFor(value, &iapmeshv1.ApplyRequest{Exports: exports})
 }
 
-// ReplaceManifestFor is ReplaceManifest for an apply. It records the request's exports and reason with the
-// replaced manifest.
+// ReplaceManifestFor is ReplaceManifest for an apply. It records the request's exports, reason and via with
+// the replaced manifest, and which of the request's resources are unchanged.
 func (t *Tx) ReplaceManifestFor(value []byte, req *iapmeshv1.ApplyRequest) error {
 	have, err := t.Get(state.PathManifest)
 	if err != nil {
@@ -97,6 +97,11 @@ func (t *Tx) ReplaceManifestFor(value []byte, req *iapmeshv1.ApplyRequest) error
 	after := make(hashes, len(next.Entries)).with(next.Entries)
 	digest := before.digest()
 	past := &iapmeshv1.PastManifest{Digest: digest[:], By: old.By, At: old.At, ReplacedAt: state.Stamp(t.Now)}
+	for _, r := range req.GetResources() {
+		if ref := (resource.Ref{Kind: r.Kind, Name: r.Name}); before[ref] == after[ref] {
+			past.Reapplied = append(past.Reapplied, &iapmeshv1.ManifestEntry{Kind: r.Kind, Name: r.Name})
+		}
+	}
 	for _, e := range next.Entries {
 		ref := resource.Ref{Kind: e.Kind, Name: e.Name}
 		if hash, had := before[ref]; !had {
@@ -108,17 +113,23 @@ func (t *Tx) ReplaceManifestFor(value []byte, req *iapmeshv1.ApplyRequest) error
 	past.Differences = append(past.Differences, before.entries()...)
 
 	exports := req.GetExports()
-	past.ReplacedBecause = req.GetReason()
+	past.ReplacedBecause, past.ReplacedVia = req.GetReason(), req.GetVia()
 	past.ReplacedByExports = slices.Compact(slices.Sorted(maps.Values(exports)))
-	for _, e := range past.Differences {
+	for _, e := range slices.Concat(past.Differences, past.Reapplied) {
 		e.ReplacedByExport = exports[e.Kind+"/"+e.Name]
+	}
+
+	// Unchanged resources must not cause a gap in the history. The writer's next apply records the rest.
+	room := store.MaxBytes - recordRoom - len(value)
+	for len(past.Reapplied) > 0 && proto.Size(past) > room {
+		past.Reapplied = past.Reapplied[:len(past.Reapplied)/2]
 	}
 
 	kept, err := proto.Marshal(past)
 	if err != nil {
 		return fault.New(fault.Internal, "encode a past manifest: %w", err)
 	}
-	if len(value)+len(kept) <= store.MaxBytes-recordRoom {
+	if len(kept) <= room {
 		t.Put(store.Entry{Key: state.PastManifestPath(have.Revision), Value: kept})
 	}
 	return nil

@@ -8,6 +8,8 @@
 // ends at the first gap, and a change is returned only if the configurations before and after it match their
 // recorded digests.
 //
+// The same records tell what each writer last applied, which Compare uses to find reverts.
+//
 // Callers check permissions and hide private keys.
 package changelog
 
@@ -75,6 +77,7 @@ type walk struct {
 	revision store.Revision
 	by       string
 	at       time.Time
+	passed   step // the step that replaced it
 
 	endsAt *iapmeshv1.Revision // set when the walk stops at a gap
 }
@@ -105,8 +108,8 @@ func (w *walk) changes(want func(*iapmeshv1.ConfigChange) bool) iter.Seq[*iapmes
 	return func(yield func(*iapmeshv1.ConfigChange) bool) {
 		gap := false
 		for entry := range w.records {
-			if !w.revision.IsZero() && entry.Key >= state.PastManifestPath(w.revision) {
-				continue // committed after the manifest was read
+			if w.isAhead(entry) {
+				continue
 			}
 
 			change, ok := w.back(entry, want)
@@ -127,6 +130,11 @@ func (w *walk) changes(want func(*iapmeshv1.ConfigChange) bool) iter.Seq[*iapmes
 			yield(baseline)
 		}
 	}
+}
+
+// isAhead reports whether a record was committed after the walk read the manifest.
+func (w *walk) isAhead(entry store.Entry) bool {
+	return !w.revision.IsZero() && entry.Key >= state.PastManifestPath(w.revision)
 }
 
 // back moves to the previous configuration, and returns the change between the two if want selects it. If
@@ -161,6 +169,7 @@ func (w *walk) back(
 	}
 
 	w.revision, w.by, w.at = written, past.By, state.Time(past.At)
+	w.passed = step{change, past}
 	if !wanted {
 		return nil, true
 	}

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
+	"github.com/iapmesh/iapmesh/internal/confighistory"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -155,7 +156,7 @@ func (p *Plan) configure(ctx context.Context, admin profile.Profile) error {
 		&iapmeshv1.SetSecretRequest{Name: p.secretName(), Value: []byte(p.ClientSecret)}); err != nil {
 		return fmt.Errorf("set the client secret: %w", err)
 	}
-	request := &iapmeshv1.ApplyRequest{Reason: "iapmesh setup"}
+	request := &iapmeshv1.ApplyRequest{Reason: "iapmesh setup", Via: confighistory.ViaSetup}
 	for _, d := range docs {
 		request.Resources = append(request.Resources,
 			&iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name, Spec: d.JSON, Source: d.Source})

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/confighistory"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/access"
@@ -79,9 +80,20 @@ func (h *handlers) whileParsing(r *web.Request, f func() error) error {
 	return f()
 }
 
+// via returns the proposal's ApplyRequest.via.
+func (p proposal) via() string {
+	switch {
+	case p.reasonPrefix != "":
+		return confighistory.ViaUndo
+	case p.bases == nil && len(p.file) > 0:
+		return confighistory.ViaUpload
+	}
+	return confighistory.ViaEdit
+}
+
 // dryRun builds the request that checks the proposal.
 func (p proposal) dryRun() (*iapmeshv1.ApplyRequest, error) {
-	req := &iapmeshv1.ApplyRequest{DryRun: true, Base: p.bases, Delete: p.deletes}
+	req := &iapmeshv1.ApplyRequest{DryRun: true, Base: p.bases, Delete: p.deletes, Via: p.via()}
 	switch {
 	case len(p.file) > web.MaxUpload:
 		return nil, web.ErrFileTooLarge
@@ -241,7 +253,7 @@ func applyAsShown(r *web.Request, dryRun *iapmeshv1.ApplyRequest, reason string)
 	}
 
 	resp, err := applyFromExports(r, &iapmeshv1.ApplyRequest{Resources: dryRun.Resources, Delete: dryRun.Delete,
-		Reason: reason, Base: bases}, dryRun.Exports)
+		Reason: reason, Base: bases, Via: dryRun.Via}, dryRun.Exports)
 	if fault.Is(err, fault.Conflict) {
 		return nil, fault.New(fault.Conflict, "someone else has changed the configuration since you saw the "+
 			"preview. Check that your file would not undo their change")

@@ -1,0 +1,43 @@
+package control
+
+import (
+	"context"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/changelog"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// findReverts compares the change with what its writer last applied. It does nothing with a storage engine
+// that cannot read the history.
+func (c *checkedChange) findReverts(ctx context.Context, s store.Reader, p changelog.Proposal) error {
+	history, ok := s.(changelog.Store)
+	if !ok {
+		return nil
+	}
+
+	p.Changes = c.changes
+	compared, err := changelog.Compare(ctx, history, p)
+	if err != nil {
+		return err
+	}
+
+	c.findings, c.reapplied = append(compared.Reverts, c.findings...), compared.Reapplied
+	return nil
+}
+
+// forHistory returns the parts of a request that are kept with the replaced manifest.
+func (c *checkedChange) forHistory(req *iapmeshv1.ApplyRequest) *iapmeshv1.ApplyRequest {
+	return &iapmeshv1.ApplyRequest{Reason: req.Reason, Exports: req.Exports, Via: changelog.Via(req),
+		Resources: c.reapplied}
+}
+
+// resourceWriters returns nil with a storage engine that cannot read the history.
+func resourceWriters(ctx context.Context, s store.Reader) (*iapmeshv1.ResourceWriters, error) {
+	history, ok := s.(changelog.Store)
+	if !ok {
+		return nil, nil
+	}
+	return changelog.Writers(ctx, history, txn.Caller(ctx))
+}

@@ -1,0 +1,246 @@
+package control_test
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/action"
+	"github.com/iapmesh/iapmesh/internal/confighistory"
+	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/control"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// writersWorld is a leader on which several writers change zones.
+type writersWorld struct {
+	*world
+	config iapmeshv1.ConfigServiceServer
+}
+
+func startWriters(t *testing.T) *writersWorld {
+	t.Helper()
+	w := &writersWorld{world: start(t)}
+	w.Register(w, control.Local{})
+	must.Get(w.Apply(t.Context(), "admin/root", apply(t, zones("a", "b", "c"))))
+	return w
+}
+
+func (w *writersWorld) RegisterService(_ *grpc.ServiceDesc, impl any) {
+	if service, ok := impl.(iapmeshv1.ConfigServiceServer); ok {
+		w.config = service
+	}
+}
+
+// write runs a step such as "ana file a,b": who, how, and the zone's parents or "-" to delete the zone. With
+// a fourth word, "old", the step is recorded as by release 0.5.
+func (w *writersWorld) write(zone, step string, dryRun bool) *iapmeshv1.ApplyResponse {
+	w.t.Helper()
+	w.clock.advance(time.Second)
+	words, ref := strings.Fields(step), "Zone/"+zone
+	who, how, parents := words[0], words[1], words[2]
+
+	req := &iapmeshv1.ApplyRequest{Delete: []string{ref}}
+	if parents != "-" {
+		req = apply(w.t, zones(zone)+"parents: ["+parents+"]\n")
+	}
+	req.Reason, req.DryRun = "because of "+who, dryRun
+
+	switch how {
+	case "gap":
+		w.forgetLastChange()
+		return nil
+	case "file":
+		req.FromFiles = true
+	case "export1", "export2":
+		req.FromFiles, req.Exports = true, map[string]string{ref: how}
+	case "terraform":
+		req.Resources[0].Source = confighistory.TerraformSource
+	case "old-undo":
+		req.Reason = "undo 1.2: a mistake"
+	case "setup":
+		req.Via, req.Reason = how, "iapmesh setup"
+		fallthrough
+	case "setup-file":
+		req.Resources = append(req.Resources, apply(w.t, zones(zone+"-2")).Resources...)
+	default:
+		req.Via = how
+	}
+
+	ctx := txn.WithCaller(w.t.Context(), writerName(who))
+	if who == "ci-plan" {
+		ctx, req.DryRun = txn.WithRole(ctx, keyring.Viewer), true
+	}
+	resp, err := w.config.Apply(ctx, req)
+	must.Do(w.t, err)
+
+	if len(words) > 3 {
+		w.forgetVia()
+	}
+	return resp
+}
+
+func writerName(who string) string {
+	if strings.HasPrefix(who, "ci") {
+		return "service/" + who
+	}
+	return who + "@example.com (okta/" + who + ")"
+}
+
+func (w *writersWorld) forgetVia() {
+	entries, _, err := w.engine.List(w.t.Context(), state.PrefixPastManifest)
+	must.Do(w.t, err)
+
+	newest, past := entries[len(entries)-1], new(iapmeshv1.PastManifest)
+	must.Do(w.t, proto.Unmarshal(newest.Value, past))
+	past.ReplacedVia = ""
+
+	must.Get(w.Act(w.t.Context(), "forget", func(t *txn.Tx) error {
+		t.Upkeep(action.Step)
+		t.Put(store.Entry{Key: newest.Key, Value: must.Get(proto.Marshal(past))})
+		return nil
+	}))
+}
+
+func revertsOf(resp *iapmeshv1.ApplyResponse) []*iapmeshv1.Finding {
+	return slices.DeleteFunc(resp.Findings, func(f *iapmeshv1.Finding) bool { return f.Code != diag.FindingRevert })
+}
+
+func TestApplyNamesTheChangesThatItReverts(t *testing.T) {
+	t.Parallel()
+	w := startWriters(t)
+
+	// The last step reverts the steps that are marked with "!".
+	for name, script := range map[string]string{
+		"stale":             "ci file a,b; !ana edit a; ci file a,b",
+		"stale-and-edited":  "ci file a,b; !ana edit a; ci file a,b,c",
+		"two-changes":       "ci file a; !ana edit a,b; !bob edit a,b,c; ci file a",
+		"one-of-two":        "ci file a; !ana edit a,b; bob edit a,b,c; ci file a,c",
+		"merged":            "ci file a,b; ana edit a; ci file a,c",
+		"merged-earlier":    "ci file a,b; ana edit a; ci file a; ci file a,b",
+		"adopted":           "ana file a,b; ci file a,b; !ana edit a; ci file a,b",
+		"no-op-by-another":  "ci file a,b; !ana edit a; bob file a; ci file a,b",
+		"pull-request":      "ci file a,b; !ana edit a; ci-plan file a,b",
+		"own-pull-request":  "ci file a,b; ci file a; ci-plan file a,b",
+		"first-apply":       "ci file a,b; ana edit a; ci2 file a,b",
+		"own-change":        "ana file a; ana file b; ana file a",
+		"own-console":       "ana file a; !ana edit b; ana file a",
+		"own-export":        "ana file a; !ana export1 b; ana file a",
+		"own-upload":        "ana upload a; !ana edit b; ana upload a",
+		"two-exports":       "ana export1 a; !ana export2 b; bob export1 a",
+		"shared-export":     "ana export1 a; bob export1 b; ana export1 a",
+		"terraform":         "ana terraform a; !ana file b; bob terraform a",
+		"shared-terraform":  "ana terraform a; bob terraform b; ana terraform a",
+		"form":              "ana edit a; !ci file a,b; ana edit a",
+		"ordinary-form":     "ana edit a; ci file a,b,c; ana edit a,c",
+		"undo":              "ana undo a; bob edit b; ana undo a",
+		"undo-by-old-cli":   "ana file a; bob edit b; ana old-undo a",
+		"after-undo":        "ana file a; ana file b; !ana undo a; ana file b",
+		"already-undone":    "ci file a; ana edit b; ana undo a; ci file a,c",
+		"created-again":     "ci file a; !ana edit -; ci file b",
+		"deleted-again":     "ci file a; ci file -; !ana edit a; bob edit b; ci file -",
+		"replaced":          "ci file a,b; ana edit -; !bob edit a; ci file a,b",
+		"ordinary-deletion": "ci file a; ana edit b; ci file -",
+		"setup":             "ana setup a; !ana export1 b; ana file a",
+		"setup-edited":      "ana setup a; ana file b; ana file a",
+		"setup-colleague":   "ana setup a; !ana edit b; bob setup-file a,c",
+		"setup-other-file":  "ana setup a; ana edit b; bob file a",
+		"old-setup":         "ana setup a old; !ana export1 b old; bob setup-file a",
+		"old-history":       "ci file a old; !ana edit b old; ci file a",
+		"gap":               "ci file a; ci file b; - gap -; ana edit b,c; ci file a,c",
+	} {
+		steps := strings.Split(script, "; ")
+		var want []string
+		for _, step := range steps[:len(steps)-1] {
+			step, reverted := strings.CutPrefix(step, "!")
+			if resp := w.write(name, step, false); reverted {
+				who := strings.Fields(step)[0]
+				at := state.Time(must.Get(w.Resources(t.Context(), "Zone", "a")).Manifest.At)
+				want = slices.Insert(want, 0, fmt.Sprintf(`%s by %s at %s (reason: "because of %s")`,
+					state.RevisionOf(resp.Rollout.Revision), writerName(who), phrase.Time(at), who))
+			}
+		}
+
+		matches := func(f *iapmeshv1.Finding, text string) bool {
+			return strings.Contains(f.Text, text) && strings.HasPrefix(text, f.Revision+" ") &&
+				f.Objects[0] == "zone/"+name
+		}
+		for _, dryRun := range []bool{true, false} {
+			if got := revertsOf(w.write(name, steps[len(steps)-1], dryRun)); !slices.EqualFunc(got, want, matches) {
+				t.Errorf("%s, dry run %t: got %v, want %q", name, dryRun, got, want)
+			}
+		}
+	}
+}
+
+func TestApplyNamesARevertedRestore(t *testing.T) {
+	t.Parallel()
+	w := startHistory(t)
+	w.set(titledRoute("r", "A"))
+	snapshot := w.saveSnapshot()
+	w.set(titledRoute("r", "B"))
+	restored := w.restoreSnapshot(snapshot)
+
+	got := must.Get(w.Apply(t.Context(), "admin/ana", apply(t, titledRoute("r", "B")))).Warnings
+	want := fmt.Sprintf("title, which reverts revision %s by a snapshot restore", restored)
+	if !strings.Contains(strings.Join(got, "\n"), want) {
+		t.Errorf("the warnings are %q, want %q", got, want)
+	}
+}
+
+func TestUnchangedApplyIsRecordedOncePerWriter(t *testing.T) {
+	t.Parallel()
+	w := startWriters(t)
+	for _, step := range []string{"ana file a", "ci file a", "bob export1 a"} {
+		w.write("z", step, false)
+	}
+
+	before := must.Get(w.engine.Get(t.Context(), state.PathManifest)).Revision
+	for _, step := range []string{"ana file a", "ci file a", "bob export2 a", "bob edit a"} {
+		w.write("z", step, false)
+		if must.Get(w.engine.Get(t.Context(), state.PathManifest)).Revision != before {
+			t.Fatalf("%q rewrote the manifest", step)
+		}
+	}
+}
+
+func TestGetResourcesReportsWriters(t *testing.T) {
+	t.Parallel()
+	w := startWriters(t)
+	for name, tc := range map[string]struct{ script, service string }{
+		"edited":       {"ci file a; ana edit b; bob file c", "service/ci"},
+		"adopted":      {"ana file a; ci file a", "service/ci"},
+		"exported":     {"ana file a; ci export1 a", "service/ci"},
+		"from-setup":   {"ana setup a; ci setup-file a", "service/ci"},
+		"old-history":  {"ci file a old", "service/ci"},
+		"undeleted":    {"ci file a; ana edit -; ana undo a", "service/ci"},
+		"taken-over":   {"ci file a; ci2 file a", "service/ci2"},
+		"manual":       {"ana edit a", ""},
+		"terraform":    {"ci terraform a", ""},
+		"deleted":      {"ci file a; ana edit -", ""},
+		"name-reused":  {"ci file a; ana edit -; ana edit a", ""},
+		"prune-undone": {"ci file a; ci file -; ana undo a", ""},
+	} {
+		for step := range strings.SplitSeq(tc.script, "; ") {
+			w.write(name, step, false)
+		}
+
+		got := must.Get(w.config.GetResources(txn.WithCaller(t.Context(), "service/ci"),
+			&iapmeshv1.GetResourcesRequest{Kind: "Route", WithWriters: true})).Writers
+		service, own := got.Services["Zone/"+name], slices.Contains(got.AppliedByCaller, "Zone/"+name)
+		if service != tc.service || own != (tc.service == "service/ci") {
+			t.Errorf("%s: applied by %q, by the caller: %t; want %q", name, service, own, tc.service)
+		}
+	}
+}

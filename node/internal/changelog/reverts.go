@@ -1,0 +1,237 @@
+package changelog
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/iapmesh/iapmesh/internal/confighistory"
+	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/diag/finding"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// maxNamedFields limits the fields in the text of one finding.
+const maxNamedFields = 5
+
+// Proposal is a change that has not been committed yet.
+type Proposal struct {
+	By      string // as in ConfigChange
+	Request *iapmeshv1.ApplyRequest
+	Changes []*iapmeshv1.ResourceChange // including the request's unchanged resources
+
+	// ReadOnly is set if the caller cannot apply the change. Such a Service, like the CI job of a pull request,
+	// gets the reverts of the Service that last applied each resource.
+	ReadOnly bool
+}
+
+// Comparison is how a proposal relates to what its writer last applied.
+type Comparison struct {
+	// Reverts has a finding for each resource and each later change to it that the proposal reverts.
+	Reverts finding.List
+	// Reapplied names the unchanged resources whose current version the writer applies for the first time. The
+	// caller must record them, because the writer's next proposal is compared with that version.
+	Reapplied []*iapmeshv1.Resource
+}
+
+// trail is the history of a resource since the proposal's writer last applied it.
+type trail struct {
+	ref      resource.Ref
+	proposed *iapmeshv1.ResourceChange
+	writer   writer
+	later    []write // changes by other writers, newest first
+	found    bool    // the history has a write by this writer just before those changes
+}
+
+func (t *trail) unchanged() bool { return t.proposed.Action == "unchanged" }
+
+// Compare finds where a proposal restores what its writer last applied, over another writer's later change
+// (docs/decisions/0124). It reads the history at most once, back to the writer's last apply of each resource.
+func Compare(ctx context.Context, s Store, p Proposal) (Comparison, error) {
+	var out Comparison
+	trails := p.trails()
+	if len(trails) == 0 {
+		return out, nil
+	}
+
+	history, err := newWalk(ctx, s)
+	if err != nil {
+		return out, err
+	}
+	p.follow(history, trails)
+
+	for _, t := range trails {
+		switch {
+		case t.unchanged() && !t.found:
+			out.Reapplied = append(out.Reapplied, &iapmeshv1.Resource{Kind: t.ref.Kind, Name: t.ref.Name})
+		case t.found && len(t.later) > 0:
+			reverts, err := t.reverts(ctx, s)
+			if err != nil {
+				// A damaged version must not block the change, which may be the repair.
+				effect := fmt.Sprintf("cannot be compared (%v), and may revert", err)
+				reverts = finding.List{t.finding(t.later[0], effect)}
+			}
+			out.Reverts = append(out.Reverts, reverts...)
+		}
+	}
+	return out, ctx.Err()
+}
+
+// trails returns an empty trail for each resource whose history matters.
+func (p Proposal) trails() (trails []*trail) {
+	via := Via(p.Request)
+	if via == confighistory.ViaUndo {
+		return nil
+	}
+
+	for _, ch := range p.Changes {
+		if ch.Action == "unchanged" && (p.Request.DryRun || via == confighistory.ViaEdit) {
+			continue
+		}
+
+		ref := resource.Ref{Kind: ch.Kind, Name: ch.Name}
+		trails = append(trails,
+			&trail{ref: ref, proposed: ch, writer: writer{p.By, via, p.Request.Exports[ref.String()]}})
+	}
+	return trails
+}
+
+// follow fills in the trails.
+func (p Proposal) follow(history *walk, trails []*trail) {
+	pending := make(map[resource.Ref]*trail, len(trails))
+	for _, t := range trails {
+		pending[t.ref] = t
+	}
+
+	for w := range history.writes() {
+		t := pending[w.ref]
+		switch {
+		case t == nil:
+		case p.isOwn(t, w):
+			t.found = true
+			delete(pending, w.ref)
+		case w.changed == nil:
+		case t.unchanged():
+			delete(pending, w.ref)
+		default:
+			t.later = append(t.later, w)
+		}
+
+		if len(pending) == 0 {
+			return
+		}
+	}
+}
+
+// isOwn reports whether an earlier write counts as an apply by the trail's writer.
+func (p Proposal) isOwn(t *trail, w write) bool {
+	switch {
+	case t.writer.same(w.writer):
+		return true
+	case !t.writer.usesFiles():
+		return false
+	case t.writer.export != "":
+		// Each export has a new ID, so recording every unchanged export would fill the history.
+		return t.unchanged() && w.writer.by == p.By && w.writer.via == t.writer.via
+	case w.writer.via == confighistory.ViaSetup:
+		return w.writer.by == p.By || !t.unchanged() && p.derivesFrom(w.change)
+	}
+	return p.ReadOnly && t.writer.isService() && w.writer.isService() && w.writer.usesFiles() &&
+		w.writer.export == ""
+}
+
+// derivesFrom recognizes the file that setup wrote when another administrator applies it: the proposal has
+// most of setup's resources, and at least one of them is unedited.
+func (p Proposal) derivesFrom(setup *iapmeshv1.ConfigChange) bool {
+	shared, unedited := 0, false
+	for _, r := range setup.Resources {
+		for _, ch := range p.Changes {
+			if ch.Kind == r.Kind && ch.Name == r.Name && ch.Action != "delete" {
+				hash := resource.HashOf(refOf(r), ch.After)
+				shared++
+				unedited = unedited || bytes.Equal(hash[:], r.HashAfter)
+			}
+		}
+	}
+	return unedited && 2*shared > len(setup.Resources)
+}
+
+// reverts compares the writer's last version, the current version and the proposed version.
+func (t *trail) reverts(ctx context.Context, s Store) (finding.List, error) {
+	lastHash := t.later[len(t.later)-1].changed.HashBefore
+	existed, proposedHash := len(lastHash) > 0, resource.HashOf(t.ref, t.proposed.After)
+
+	switch {
+	case !existed && t.proposed.Action == "delete":
+		created := slices.IndexFunc(t.later, func(w write) bool { return w.changed.Action == "create" })
+		return finding.List{t.finding(t.later[created], "deletes the resource again, which reverts")}, nil
+	case !existed || t.proposed.Action == "delete":
+		return nil, nil
+	case t.writer.via == confighistory.ViaEdit && !bytes.Equal(lastHash, proposedHash[:]):
+		return nil, nil // an edit starts from the current version, so it has no stale fields
+	case t.proposed.Action == "create":
+		return finding.List{t.finding(t.later[0], "creates the resource again, which reverts")}, nil
+	}
+
+	last, err := readVersion(ctx, s, t.ref, lastHash)
+	if err != nil {
+		return nil, err
+	}
+	current := flatten(t.proposed.Before)
+	return t.attribute(ctx, s, current, restored(flatten(last.GetSpec()), current, flatten(t.proposed.After)))
+}
+
+// attribute returns a finding for each change that was the last to alter one of the restored values.
+func (t *trail) attribute(ctx context.Context, s Store, after fields, values []value) (finding.List, error) {
+	var out finding.List
+	for i, w := range t.later {
+		if len(values) == 0 {
+			break
+		}
+
+		previous := w.changed.HashBefore
+		if w.changed.Action == "create" {
+			previous = t.later[i+1].changed.HashBefore // the version that was deleted
+		}
+		version, err := readVersion(ctx, s, t.ref, previous)
+		if err != nil {
+			return nil, err
+		}
+		before := flatten(version.GetSpec())
+
+		var paths []string
+		values = slices.DeleteFunc(values, func(v value) bool {
+			altered := v.differs(before, after)
+			if altered {
+				paths = append(paths, v.path)
+			}
+			return altered
+		})
+		if len(paths) > 0 {
+			slices.Sort(paths)
+			out = append(out, t.finding(w,
+				"restores the earlier "+phrase.Some(slices.Compact(paths), maxNamedFields)+", which reverts"))
+		}
+		after = before
+	}
+	return out, nil
+}
+
+// finding describes the revert of a write. effect is the part of the sentence before the revision.
+func (t *trail) finding(w write, effect string) *iapmeshv1.Finding {
+	revision, reason := state.RevisionOf(w.change.Revision).String(), "no reason given"
+	if w.change.Reason != "" {
+		reason = fmt.Sprintf("reason: %q", w.change.Reason)
+	}
+
+	text := fmt.Sprintf("%s: this change %s revision %s by %s at %s (%s). To review that revision, run: "+
+		"iapmesh history %s", t.ref, effect, revision, confighistory.Author(w.change),
+		phrase.Time(state.Time(w.change.At)), reason, revision)
+	f := finding.New(diag.FindingRevert, text, finding.Object(t.ref.String()))
+	f.Revision = revision
+	return f
+}

@@ -1,0 +1,163 @@
+package changelog
+
+import (
+	"context"
+	"iter"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/confighistory"
+	"github.com/iapmesh/iapmesh/internal/diag/legacy"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/resource"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// Via returns how a request makes its change. It infers that for clients that do not say.
+func Via(req *iapmeshv1.ApplyRequest) string {
+	switch req.Via {
+	case confighistory.ViaFile, confighistory.ViaUpload, confighistory.ViaEdit, confighistory.ViaTerraform,
+		confighistory.ViaSetup, confighistory.ViaUndo:
+		return req.Via
+	}
+
+	fromTerraform := func(r *iapmeshv1.Resource) bool { return r.Source == confighistory.TerraformSource }
+	switch {
+	case req.FromFiles || len(req.Exports) > 0:
+		return confighistory.ViaFile
+	case legacy.IsUndo(req.Reason):
+		return confighistory.ViaUndo
+	case len(req.Owners) > 0 || slices.ContainsFunc(req.Resources, fromTerraform):
+		return confighistory.ViaTerraform
+	case len(req.Base) > 0 || len(req.Resources) == 0:
+		return confighistory.ViaEdit
+	}
+	return confighistory.ViaFile
+}
+
+// writer is a source of changes that keeps its own copy of a resource. A restore has the zero value.
+type writer struct {
+	by     string // as in ConfigChange
+	via    string
+	export string
+}
+
+// same reports whether two changes came from one writer. An export and a Terraform configuration are the same
+// whoever applies them.
+func (w writer) same(other writer) bool {
+	switch {
+	case w.export != "" || other.export != "":
+		return w.export == other.export
+	case w.via == confighistory.ViaTerraform:
+		return w.via == other.via
+	}
+	return w == other
+}
+
+func (w writer) usesFiles() bool {
+	return w.via == confighistory.ViaFile || w.via == confighistory.ViaUpload
+}
+
+// isPerson reports whether the writer signed in with an email address: "ana@example.com (okta/00u1)".
+func (w writer) isPerson() bool { return strings.Contains(w.by, "@") }
+
+func (w writer) isService() bool {
+	return strings.HasPrefix(w.by, identity.ServiceProvider+"/") && !w.isPerson()
+}
+
+// step is one replacement of the manifest.
+type step struct {
+	change *iapmeshv1.ConfigChange
+	past   *iapmeshv1.PastManifest
+}
+
+// via returns how the change was made. Leaders before release 0.6 did not record that.
+func (s step) via() string {
+	switch {
+	case s.past.ReplacedVia != "" || s.change.Restore:
+		return s.past.ReplacedVia
+	case legacy.IsUndo(s.change.Reason):
+		return confighistory.ViaUndo
+	case legacy.IsSetup(s.change.Reason):
+		return confighistory.ViaSetup
+	}
+	return confighistory.ViaFile
+}
+
+// write is what one step did to one resource.
+type write struct {
+	step
+	writer  writer
+	ref     resource.Ref
+	changed *iapmeshv1.ChangedResource // nil if the writer applied the version that was already in force
+}
+
+// writes yields the writes since the last gap in the history, newest first. It verifies no digests.
+func (w *walk) writes() iter.Seq[write] {
+	return func(yield func(write) bool) {
+		for entry := range w.records {
+			if w.isAhead(entry) {
+				continue
+			}
+			if _, ok := w.back(entry, func(*iapmeshv1.ConfigChange) bool { return false }); !ok {
+				return
+			}
+
+			s, via := w.passed, w.passed.via()
+			changed := make(map[resource.Ref]*iapmeshv1.ChangedResource, len(s.change.Resources))
+			for _, r := range s.change.Resources {
+				changed[refOf(r)] = r
+			}
+
+			for _, e := range slices.Concat(s.past.Differences, s.past.Reapplied) {
+				ref := resource.Ref{Kind: e.Kind, Name: e.Name}
+				if !yield(write{s, writer{s.change.By, via, e.ReplacedByExport}, ref, changed[ref]}) {
+					return
+				}
+			}
+		}
+	}
+}
+
+// Writers returns who has applied the existing resources from files. caller is named as in ConfigChange.
+func Writers(ctx context.Context, s Store, caller string) (*iapmeshv1.ResourceWriters, error) {
+	history, err := newWalk(ctx, s)
+	if err != nil {
+		return nil, err
+	}
+
+	out := &iapmeshv1.ResourceWriters{Services: map[string]string{}}
+	pending := hashesOf(history.current)
+	for w := range history.writes() {
+		if len(pending) == 0 {
+			break
+		}
+		if _, ok := pending[w.ref]; !ok {
+			continue
+		}
+
+		// The result decides what is pruned, so it omits old changes that may have been made in the console.
+		uncertain := w.past.ReplacedVia == "" && w.writer.isPerson()
+		fromFile := !uncertain && (w.writer.via == confighistory.ViaFile || w.writer.via == confighistory.ViaSetup)
+		if fromFile && w.changed.GetAction() == "delete" {
+			delete(pending, w.ref) // it was pruned and brought back, so it is no longer in the files
+			continue
+		}
+
+		if fromFile && w.writer.by == caller {
+			out.AppliedByCaller = append(out.AppliedByCaller, w.ref.String())
+		}
+
+		switch {
+		case fromFile && w.writer.isService():
+			out.Services[w.ref.String()] = w.writer.by
+			delete(pending, w.ref)
+		case w.changed.GetAction() == "create" && w.writer.via != confighistory.ViaUndo && !w.change.Restore:
+			delete(pending, w.ref) // earlier writes were to another resource with this name
+		}
+	}
+
+	slices.Sort(out.AppliedByCaller)
+	out.AppliedByCaller = slices.Compact(out.AppliedByCaller)
+	return out, nil
+}
