@@ -195,6 +195,7 @@ var mayImport = withConsoleRows(map[string][]string{
 	"node/internal/batch":      {},
 	"node/internal/clientaddr": {"keyring", "node/resource", proto},
 	"node/internal/changelog": {
+		"internal/confighistory", "internal/identity",
 		"cluster/store", "node/internal/optional", "node/resource", "node/state", fault, proto,
 	},
 	"node/internal/connections": {
@@ -458,7 +459,7 @@ var mayImport = withConsoleRows(map[string][]string{
 	"cmd/iapmesh/internal/mysqlport":  {"internal/tunnel", "internal/wire/mysqlwire"},
 	"cmd/iapmesh/internal/pgport":     {"internal/tunnel", "internal/wire/pgwire"},
 	"cmd/iapmesh/internal/setup": {
-		"internal/text/joincommand",
+		"internal/confighistory", "internal/text/joincommand",
 		"cluster/enroll", "internal/fetch", "internal/profile", "keyring", "node", "node/bootstrap",
 		"node/login", "node/resource", "node/state", atomicfile, fault, proto,
 	},

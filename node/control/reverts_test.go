@@ -67,6 +67,8 @@ func (w *writersWorld) write(zone, step string, dryRun bool) *iapmeshv1.ApplyRes
 		req.FromFiles, req.Exports = true, map[string]string{ref: how}
 	case "terraform":
 		req.Resources[0].Source = confighistory.TerraformSource
+	case "delete":
+		req.Reason = ""
 	case "old-undo":
 		req.Reason = "undo 1.2: a mistake"
 	case "setup":
@@ -142,6 +144,7 @@ func TestApplyNamesTheChangesThatItReverts(t *testing.T) {
 		"shared-export":     "ana export1 a; bob export1 b; ana export1 a",
 		"terraform":         "ana terraform a; !ana file b; bob terraform a",
 		"shared-terraform":  "ana terraform a; bob terraform b; ana terraform a",
+		"terraform-replace": "ana terraform a; ana delete -; ana terraform a",
 		"form":              "ana edit a; !ci file a,b; ana edit a",
 		"ordinary-form":     "ana edit a; ci file a,b,c; ana edit a,c",
 		"undo":              "ana undo a; bob edit b; ana undo a",

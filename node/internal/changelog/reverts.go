@@ -132,6 +132,9 @@ func (p Proposal) isOwn(t *trail, w write) bool {
 	switch {
 	case t.writer.same(w.writer):
 		return true
+	case t.writer.via == confighistory.ViaTerraform:
+		// Terraform can replace a resource with a call to DeleteResource that has no owner, and so no via.
+		return w.writer.by == p.By && w.changed.GetAction() == "delete" && w.change.Reason == ""
 	case !t.writer.usesFiles():
 		return false
 	case t.writer.export != "":
