@@ -3,6 +3,8 @@ package console_test
 import (
 	"encoding/hex"
 	"net/http"
+	"regexp"
+	"strings"
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
@@ -37,4 +39,25 @@ func TestAnExportCanBeUploadedRepeatedly(t *testing.T) {
 	outdated := preview("Two")
 	apply(preview("Three"), http.StatusSeeOther)
 	apply(outdated, http.StatusConflict)
+
+	// The same person's hand-written file and forms are separate writers.
+	const editor, warning = "/access/resources/Route/billing", "which reverts revision"
+	upload := func() answer { return a.posts("/access/change", "file", openBilling+"title: File\n") }
+	quiet := func(shown answer) answer {
+		t.Helper()
+		if strings.Contains(shown.formSays(t, http.StatusOK, "Review this change").text, warning) {
+			t.Errorf("unexpected warning: %s", shown.text)
+		}
+		return shown
+	}
+
+	apply(quiet(upload()), http.StatusSeeOther)
+	a.sees(editor, "title: File")
+	a.appliesPreview(quiet(a.submitsForm(editor, "yaml", openBilling+"title: Form\n")))
+	apply(upload().formSays(t, http.StatusOK, warning, "by "+ana), http.StatusSeeOther)
+
+	a.sees(editor, "title: File")
+	a.submitsForm(editor, "yaml", openBilling+"title: Form\n").formSays(t, http.StatusOK, warning)
+	undo := regexp.MustCompile(`/access/history/[\d.]+`).FindString(a.get("/access/history").html)
+	quiet(a.submitsForm(undo))
 }

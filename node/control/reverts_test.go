@@ -116,7 +116,8 @@ func (w *writersWorld) forgetVia() {
 }
 
 func revertsOf(resp *iapmeshv1.ApplyResponse) []*iapmeshv1.Finding {
-	return slices.DeleteFunc(resp.Findings, func(f *iapmeshv1.Finding) bool { return f.Code != diag.FindingRevert })
+	return slices.DeleteFunc(resp.Findings,
+		func(f *iapmeshv1.Finding) bool { return f.Code != diag.FindingRevert })
 }
 
 func TestApplyNamesTheChangesThatItReverts(t *testing.T) {

@@ -141,6 +141,12 @@ func firstPage(t testing.TB, s changelog.Store) {
 	}
 }
 
+func compareUnchanged(t testing.TB, s changelog.Store, route string, dryRun bool) {
+	must.Get(changelog.Compare(t.Context(), s, changelog.Proposal{By: "admin/ana",
+		Request: &iapmeshv1.ApplyRequest{FromFiles: true, DryRun: dryRun},
+		Changes: []*iapmeshv1.ResourceChange{{Kind: "Route", Name: route, Action: "unchanged"}}}))
+}
+
 // allocatedBy returns the bytes that f allocates. It takes the minimum of many runs, which excludes what the
 // engines allocate in the background.
 func allocatedBy(f func()) uint64 {
@@ -165,6 +171,14 @@ func TestFirstPageCostsTheSameWith100And10000Changes(t *testing.T) {
 			t.Errorf("%s, %d changes: %d entries were read, want 22", name, changes, counted.reads)
 		}
 
+		for dryRun, want := range map[bool]int{true: 0, false: 2} { // the manifest, and the writer's last apply
+			counted.reads = 0
+			compareUnchanged(t, counted, "r0", dryRun)
+			if counted.reads != want {
+				t.Errorf("%s, dry run %t: Compare read %d entries, want %d", name, dryRun, counted.reads, want)
+			}
+		}
+
 		// This catches an engine that copies all entries before it yields the first.
 		allocated := allocatedBy(func() { firstPage(t, s) })
 		if changes == 100 {
@@ -186,6 +200,16 @@ func BenchmarkHistoryFirstPage(b *testing.B) {
 			b.ReportAllocs()
 			for b.Loop() {
 				firstPage(b, s)
+			}
+		})
+	})
+}
+
+func BenchmarkCompareWithWholeHistory(b *testing.B) {
+	eachHistory(b, func(name string, changes int, s changelog.Store) {
+		b.Run(fmt.Sprintf("%s/%d", name, changes), func(b *testing.B) {
+			for b.Loop() {
+				compareUnchanged(b, s, "r1", false)
 			}
 		})
 	})
