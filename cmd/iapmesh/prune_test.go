@@ -37,6 +37,11 @@ func TestApplyDiffAndDeleteSayWhatOpensARoute(t *testing.T) {
 	line.says(0, "warning: Route/kept becomes public", keptRoute+"allow: [{anyone: true}]", "apply", "-f", "-")
 	line.says(0, "", keptRoute+"allow: [{anyone: true}]", "apply", "-f", "-")
 
+	line.says(0, "", "{kind: Service, name: bot}", "apply", "-f", "-")
+	line.says(0, "nightly", "", "issue", "key", "--name", "nightly", "--service", "bot", "--routes", "kept",
+		"--key-out", filepath.Join(t.TempDir(), "key"))
+	line.says(0, "This affects key nightly", "", "delete", "route", "kept")
+
 	const ssh = "kind: Route\nname: shell\nhosts: [shell.localhost]\nssh: {accounts: [root]}\nallow: [{anyone: true}]\n" +
 		"upstreams: [{url: 'ssh://127.0.0.1:9', region: eu-west, host_key: " +
 		"'ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHW7pQ0m2Yc1r8kK3dVf6sLx9TgB4nZe5uJaXo0iNhRw'}]"

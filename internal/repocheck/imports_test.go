@@ -20,6 +20,7 @@ var mayImport = withConsoleRows(map[string][]string{
 	"internal/diag":             {fault},
 	"internal/diag/finding":     {proto},
 	"internal/diag/legacy":      {fault, proto},
+	"internal/diag/sideeffect":  {},
 	"internal/diag/warn":        {"internal/identity", proto},
 	"internal/fallback":         {},
 	"internal/fault":            {},
@@ -133,6 +134,7 @@ var mayImport = withConsoleRows(map[string][]string{
 	},
 	"internal/target": {"internal/identity", "node/resource", "policy", fault},
 	"node/access": {
+		"node/internal/impact",
 		"audit", "internal/auditread", "internal/health", "internal/identity", "internal/target", "keyring",
 		"node/internal/directory", "node/resource", "node/signins", "node/state", "policy", fault, proto,
 	},
@@ -149,6 +151,7 @@ var mayImport = withConsoleRows(map[string][]string{
 	},
 	"node/control": {
 		"node/saml", "policy",
+		"node/internal/impact",
 		"node/internal/notice",
 		"node/internal/privatekeys",
 		"node/internal/changelog",
@@ -232,6 +235,9 @@ var mayImport = withConsoleRows(map[string][]string{
 	},
 	"node/internal/cachecontrol": {},
 	"node/internal/public":       {"internal/identity", "node/resource", "policy"},
+	"node/internal/impact": {
+		"internal/identity", "keyring", "node/internal/adminsession", "node/resource", proto,
+	},
 	"node/internal/notice": {
 		"internal/identity", "internal/token/claimrule", "keyring", "node/internal/cachecontrol",
 		"node/internal/public", "node/resource", "policy",
@@ -546,7 +552,7 @@ var anyFrom = []string{"internal/revision", "internal/text/names", "internal/tex
 	"internal/release/compat", "internal/feature", "internal/text/units", "internal/text/spelling", "internal/keypair", "internal/wait",
 	"internal/rpc", "internal/text/phrase", "internal/fallback", "internal/derive", "internal/system", "internal/clock",
 	"internal/wire/scheme", "internal/wire/wsframe", "internal/rendezvous", "internal/diag",
-	"internal/diag/finding", "internal/diag/legacy", "internal/diag/warn", "internal/text/lazy"}
+	"internal/diag/finding", "internal/diag/legacy", "internal/diag/sideeffect", "internal/diag/warn", "internal/text/lazy"}
 
 // testsFrom may be imported by every test, beside what its package imports and all that lies below that.
 var testsFrom = []string{"internal/action", fault, proto, "internal/identity", "internal/dev/...", "internal/testkit/...", "cluster/storetest",

@@ -29,6 +29,7 @@ type comparison struct {
 	affected        map[affectedKey]*Affected
 	unproven        map[string]string // by route: why its comparison is not complete
 	unseenUsers     uint64            // known users whom an older control node has not listed
+	sideEffects     []string          // parts of the headline, from the leader's findings
 	out             *Preview
 }
 

@@ -31,7 +31,7 @@ type Preview struct {
 	Unclear []Effect `json:"unclear,omitempty"`
 	How     string   `json:"how,omitempty"`   // how this was found, with the three numbers below
 	Notes   []string `json:"notes,omitempty"` // what could not be looked at
-	// Changed fields whose effect on access was not looked at, such as "console.owners of Settings/mesh".
+	// Changed fields whose effect on access was not looked at, such as "console.mfa of Settings/mesh".
 	Unjudged []string `json:"unjudged,omitempty"`
 	// NotProven names the routes to which more access may change than is listed, each with the reason.
 	NotProven []string `json:"not_proven,omitempty"`
@@ -146,6 +146,7 @@ func (m *Mesh) Preview(
 	if err := c.noteUnjudged(dryRun.Changes); err != nil {
 		return nil, err
 	}
+	c.noteSideEffects(dryRun.Findings)
 	routes, everybody := c.concerned(changed)
 	for _, name := range routes {
 		if err := c.compareRoute(ctx, name, everybody[name]); err != nil {
@@ -343,7 +344,7 @@ func (c *comparison) finish() *Preview {
 	}
 
 	parts := slices.Concat(summaries(out.Gains, "grants access to %s for %s", "expands access to %s for %s"),
-		summaries(out.Losses, "removes access to %s for %s", "limits access to %s for %s"))
+		summaries(out.Losses, "removes access to %s for %s", "limits access to %s for %s"), c.sideEffects)
 	switch {
 	case len(parts) > 0:
 		out.Headline = "This change " + strings.Join(parts, " and ")

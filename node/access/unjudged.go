@@ -21,7 +21,8 @@ var judged = map[string]string{ // never written
 		"contact api response_headers timeout body_timeout connect_timeout affinity health postgres mysql rate " +
 		"idle_timeout",
 	"Settings": "contact acme hsts jwks_max_age session_key_rotation assertion_key_rotation ca_rotation " +
-		"group_key_rotation gossip_key_rotation",
+		"group_key_rotation gossip_key_rotation " +
+		"console.hosts console.port console.viewers console.operators console.owners console.command_line",
 }
 
 // refusing are the fields by which a route refuses requests, and that a comparison does not try.
@@ -60,7 +61,9 @@ func (c *comparison) unjudgedFields(ch *iapmeshv1.ResourceChange) ([]string, err
 		return c.takenOver(ch.Name)
 	}
 	fields, err := changedFields(ch.Before, ch.After)
-	return slices.DeleteFunc(fields, func(f string) bool { return slices.Contains(known, topField(f)) }), err
+	return slices.DeleteFunc(fields, func(f string) bool {
+		return slices.Contains(known, f) || slices.Contains(known, topField(f))
+	}), err
 }
 
 // takenOver compares a route that is created or deleted with those that have its addresses otherwise.

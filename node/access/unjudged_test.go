@@ -4,6 +4,9 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/diag/finding"
 )
 
 func TestPreviewNamesWhatItCannotJudge(t *testing.T) {
@@ -12,7 +15,7 @@ func TestPreviewNamesWhatItCannotJudge(t *testing.T) {
 		"tokens: [{issuer: 'https://ci.example.com', claims: {repository: acme/shop}}]\n"
 	const host, billing = "sign_in_host: auth.example.com", "name: billing"
 	for want, change := range map[string][2]string{
-		"console.owners of Settings/mesh": {host,
+		"administrative roles": {host, // an older leader sends no findings about them
 			host + "\nconsole: {hosts: [console.example.com], owners: [okta/finance]}"},
 		"trusted_proxies of Settings/mesh":           {host, host + "\ntrusted_proxies: [10.0.0.0/8]"},
 		"exact_paths of Route/billing":               {billing, billing + "\nexact_paths: true"},
@@ -34,5 +37,21 @@ func TestPreviewNamesWhatItCannotJudge(t *testing.T) {
 				t.Errorf("%+v", p)
 			}
 		})
+	}
+}
+
+func TestHeadlineIncludesLeadersFindings(t *testing.T) {
+	t.Parallel()
+	const host = "sign_in_host: auth.example.com"
+	l := company(t, routes)
+	dryRun := l.dryRun(t, strings.Replace(routes, host,
+		host+"\nconsole: {hosts: [console.example.com], owners: [okta/finance], command_line: true}", 1))
+	dryRun.Findings = finding.List{{Code: diag.FindingAdminRole}, {Code: diag.FindingKeyStranded}}
+
+	p, err := l.client().Preview(t.Context(), dryRun, 0)
+
+	const want = "This change affects administrative roles and removes access for keys or nodes"
+	if err != nil || p.Headline != want || len(p.Notes) > 0 {
+		t.Errorf("%+v, %v", p, err)
 	}
 }

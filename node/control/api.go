@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
+	"github.com/iapmesh/iapmesh/internal/diag/sideeffect"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/provision"
@@ -102,8 +103,10 @@ func (s *configServer) DeleteResource(
 	if err != nil {
 		return nil, err
 	}
+
+	findings := append(sideeffect.Filter(applied.findings), applied.widenings...)
 	return &iapmeshv1.DeleteResourceResponse{Rollout: s.Rollout(applied.Revision),
-		Warnings: finding.Texts(applied.widenings), Findings: applied.widenings, Kept: !applied.changed()}, nil
+		Warnings: finding.Texts(findings), Findings: findings, Kept: !applied.changed()}, nil
 }
 
 // SetSecret implements ConfigService.

@@ -102,7 +102,7 @@ func (c *Controller) change(
 		return nil, err
 	}
 
-	known, unread := c.usersFor(ctx, set)
+	known, unread := c.usersFor(ctx, set, remove...)
 	r := request{set: set, remove: remove, base: how.Base, exports: how.Exports, owners: how.Owners,
 		known: known, files: how.FromFiles}
 	r.proposal = changelog.Proposal{By: by, Request: how, ReadOnly: belowOwner(ctx)}
@@ -247,6 +247,7 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 	if err := out.findReverts(t.Ctx, c.Store, r.proposal); err != nil {
 		return nil, err
 	}
+	out.findings = append(out.findings, impactFindings(t, out.config, r.known)...)
 
 	// Notices are not part of review, whose warnings make doctor fail.
 	for _, n := range notice.All(out.config, t.View.Keyring, t.Now) {
@@ -355,9 +356,10 @@ func endpointFeatures(config *resource.Configuration) []string {
 // usersFor returns the users with whom the names in an apply are compared. If they cannot be read, the apply
 // goes on with a warning: it may be the repair.
 func (c *Controller) usersFor(
-	ctx context.Context, set map[resource.Ref]resource.Document,
+	ctx context.Context, set map[resource.Ref]resource.Document, remove ...resource.Ref,
 ) (known []identity.Identity, unchecked finding.List) {
-	if c.KnownUsers == nil || len(set) == 0 {
+	removesRoles := slices.ContainsFunc(remove, func(ref resource.Ref) bool { return ref.Kind == "Settings" })
+	if c.KnownUsers == nil || len(set) == 0 && !removesRoles {
 		return nil, nil
 	}
 	known, err := c.KnownUsers(ctx)

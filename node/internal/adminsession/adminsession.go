@@ -53,7 +53,7 @@ func Check(view *state.View, s *iapmeshv1.AdminSession, now time.Time) (keyring.
 		return "", ErrCommandLineOff
 	}
 
-	if service := serviceOf(view, s); service != nil {
+	if service := serviceOf(view.Config, s); service != nil {
 		who = identity.Service(service.Name, service.Groups)
 	}
 	role := RoleOf(view, &who)
@@ -93,9 +93,17 @@ func whyInvalid(view *state.View, s *iapmeshv1.AdminSession, who *identity.Ident
 	}
 
 	if who.Provider() == identity.ServiceProvider {
-		return checkTokenRule(view, s)
+		return checkTokenRule(view.Config, s)
 	}
 	return cmp.Or(checkRequirements(&view.Config.Settings.Console, s, now), view.DeviceHolds(who.Device))
+}
+
+// MeetsRequirements reports whether a session's sign-in satisfies a configuration, which must have Settings.
+func MeetsRequirements(config *resource.Configuration, s *iapmeshv1.AdminSession, now time.Time) bool {
+	if IdentityOf(s).Provider() == identity.ServiceProvider {
+		return checkTokenRule(config, s) == nil
+	}
+	return checkRequirements(&config.Settings.Console, s, now) == nil
 }
 
 func errRevoked(r *keyring.Revocation) error {
@@ -126,25 +134,30 @@ func checkRequirements(console *resource.Console, s *iapmeshv1.AdminSession, now
 }
 
 // serviceOf returns nil for a person's session, and if the Service was deleted.
-func serviceOf(view *state.View, s *iapmeshv1.AdminSession) *resource.Service {
+func serviceOf(config *resource.Configuration, s *iapmeshv1.AdminSession) *resource.Service {
 	name, ok := strings.CutPrefix(s.Subject, identity.ServiceProvider+"/")
 	if !ok {
 		return nil
 	}
-	return view.Config.Services[name]
+	return config.Services[name]
 }
 
 // RoleOf returns the highest role that a user has by group or verified email address, or "".
 func RoleOf(view *state.View, who *identity.Identity) keyring.AdminRole {
-	if view.Config.Settings == nil {
+	return RoleIn(view.Config, who)
+}
+
+// RoleIn is [RoleOf] for a configuration that may not be in force yet.
+func RoleIn(config *resource.Configuration, who *identity.Identity) keyring.AdminRole {
+	if config.Settings == nil {
 		return ""
 	}
 
-	matching := view.Config.Settings.Console.EntriesFor(view.Config.Policy, who)
+	matching := config.Settings.Console.EntriesFor(config.Policy, who)
 	in := func(named []string) bool {
 		return slices.ContainsFunc(matching, func(entry string) bool { return slices.Contains(named, entry) })
 	}
-	switch console := view.Config.Settings.Console; {
+	switch console := config.Settings.Console; {
 	case in(console.Owners):
 		return keyring.Owner
 	case in(console.Operators):

@@ -81,14 +81,14 @@ func relevance(err error) int {
 
 // checkTokenRule ends a Service's session when the rule that admitted it is gone, because an owner who
 // tightens a rule expects the jobs that it wrongly admitted to lose access.
-func checkTokenRule(view *state.View, s *iapmeshv1.AdminSession) error {
-	service := serviceOf(view, s)
+func checkTokenRule(config *resource.Configuration, s *iapmeshv1.AdminSession) error {
+	service := serviceOf(config, s)
 	if service == nil {
 		return errors.New("its Service was deleted")
 	}
 
 	admitted := func(rule resource.PlatformToken) bool { return bytes.Equal(ruleDigest(rule), s.TokenRule) }
-	if !slices.ContainsFunc(view.Config.AdminTokens(service), admitted) {
+	if !slices.ContainsFunc(config.AdminTokens(service), admitted) {
 		return errors.New("the Service's token rule has changed")
 	}
 	return nil

@@ -8,6 +8,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
+	"github.com/iapmesh/iapmesh/internal/diag/sideeffect"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
@@ -42,6 +43,7 @@ node.yaml, use "iapmesh check --config".`,
 			}
 
 			result, err := validate(in.docs, regions)
+			result.Warnings = finding.Texts(result.Findings)
 			for _, text := range result.Warnings {
 				c.Note("warning: %s", text)
 			}
@@ -64,6 +66,9 @@ func validate(docs []resource.Document, regions []string) (validation, error) {
 	}
 	for i, d := range docs {
 		docs[i] = d.Replacing(resource.Document{})
+		if r, ok := d.Spec.(*resource.Route); ok {
+			result.Findings = append(result.Findings, sideeffect.LiteralCredentials(r.Ref(), r.RequestHeaders)...)
+		}
 	}
 
 	if !result.Complete {
@@ -79,9 +84,9 @@ func validate(docs []resource.Document, regions []string) (validation, error) {
 		return result, cli.Hint(err, "If these files are only part of the configuration, use \"iapmesh apply --dry-run\".")
 	}
 
-	result.Findings, err = config.ReviewFindings(
+	findings, err := config.ReviewFindings(
 		resource.Change{Docs: docs, Changed: func(resource.Ref) bool { return true }})
-	result.Warnings = finding.Texts(result.Findings)
+	result.Findings = append(result.Findings, findings...)
 	return result, err
 }
 

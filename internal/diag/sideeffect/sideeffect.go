@@ -1,0 +1,20 @@
+// Package sideeffect holds what the leader, the CLI and the Terraform provider share about the side effects
+// of a configuration change: which findings describe one, and the check that needs no mesh.
+package sideeffect
+
+import (
+	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/diag/finding"
+)
+
+// Filter returns the findings that describe a side effect of a change.
+func Filter(all finding.List) (effects finding.List) {
+	for _, f := range all {
+		switch f.Code {
+		case diag.FindingRevert, diag.FindingAdminRole, diag.FindingKeyStranded, diag.FindingRollbackEnds,
+			diag.FindingLiteralSecret, diag.FindingOtherRoutes:
+			effects = append(effects, f)
+		}
+	}
+	return effects
+}

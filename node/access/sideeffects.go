@@ -1,0 +1,29 @@
+package access
+
+import (
+	"slices"
+
+	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/node/internal/impact"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// noteSideEffects adds the changes of access that the leader has found to the headline.
+func (c *comparison) noteSideEffects(findings []*iapmeshv1.Finding) {
+	has := func(code string) bool {
+		return slices.ContainsFunc(findings, func(f *iapmeshv1.Finding) bool { return f.Code == code })
+	}
+
+	switch {
+	case has(diag.FindingAdminRole):
+		c.sideEffects = append(c.sideEffects, "affects administrative roles")
+	case c.before.config.Settings != nil && impact.RolesDiffer(c.before.config, c.after.config):
+		c.out.Unjudged = append(c.out.Unjudged, "administrative roles")
+		c.note("Not evaluated: who gains or loses an administrative role. Review the changed lines manually, " +
+			"or upgrade the control nodes.")
+	}
+
+	if has(diag.FindingKeyStranded) {
+		c.sideEffects = append(c.sideEffects, "removes access for keys or nodes")
+	}
+}

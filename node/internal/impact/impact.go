@@ -1,0 +1,57 @@
+// Package impact finds the consequences of a configuration change that no comparison of policies shows: who
+// gains or loses an administrative role, which keys and nodes lose routes, and which credentials get stored.
+//
+// Every check is silent if nothing changes, and none does I/O. The findings name users, keys and nodes, so
+// they are only for callers who may list those.
+package impact
+
+import (
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/diag/finding"
+	"github.com/iapmesh/iapmesh/internal/diag/sideeffect"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/resource"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// Limits of one finding.
+const (
+	namesShown = 10  // for each list in its text
+	maxObjects = 100 // beyond that, it is marked as incomplete
+)
+
+// Change is a proposed configuration, and the state of the mesh that it would apply to.
+type Change struct {
+	Before, After *resource.Configuration
+	Keyring       *keyring.Snapshot
+	Now           time.Time
+
+	Users   []identity.Identity     // as of their last sign-in
+	Caller  string                  // the caller's subject; empty for a stored profile
+	Session *iapmeshv1.AdminSession // the caller's; nil unless it is from "iapmesh admin login"
+}
+
+// LiteralCredentials finds credentials in the request_headers of new and updated routes.
+func (c Change) LiteralCredentials() (out finding.List) {
+	for _, r := range c.After.Routes {
+		if c.edits(r) {
+			out = append(out, sideeffect.LiteralCredentials(r.Ref(), r.RequestHeaders)...)
+		}
+	}
+	return out
+}
+
+// edits reports whether the change creates, updates or deletes a route.
+func (c Change) edits(r *resource.Route) bool {
+	return c.Before.Document(r.Ref()).Hash != c.After.Document(r.Ref()).Hash
+}
+
+// newFinding returns a finding about a resource and other objects.
+func newFinding(code string, about resource.Ref, text string, objects ...string) *iapmeshv1.Finding {
+	f := finding.About(code, about, text)[0]
+	f.Objects = append(f.Objects, objects[:min(len(objects), maxObjects)]...)
+	f.Incomplete = len(objects) > maxObjects
+	return f
+}
