@@ -302,7 +302,7 @@ func (c *configured) Delete(
 
 func (c *configured) delete(ctx context.Context, ref resource.Ref, as ownership, diags *diag.Diagnostics) {
 	deleted, err := c.mesh.remove(ctx, ref, as)
-	c.mesh.warnOfDeletion(ref, deleted.GetWarnings(), diags)
+	c.mesh.warnOfDeleted(ref, deleted.GetFindings(), diags)
 
 	switch {
 	case deleted.GetKept():

@@ -12,7 +12,10 @@ import (
 
 	"github.com/hashicorp/terraform-plugin-framework/diag"
 
+	"github.com/iapmesh/iapmesh/internal/confighistory"
 	meshdiag "github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/diag/finding"
+	"github.com/iapmesh/iapmesh/internal/diag/sideeffect"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -24,18 +27,19 @@ type findings struct {
 	refusal error
 	failure error // why there is no result
 
-	public    []string // the routes that become public
-	wider     []string // the warnings about wider access
-	warnings  []string // the other warnings that the change adds
-	gains     []string // who gains access to which route
-	gainers   string   // the same without the routes
-	unchecked []string
+	public      []string // the routes that become public
+	wider       []string // the warnings about wider access
+	sideEffects []string // such as a lost role or a stranded key
+	warnings    []string // the other warnings that the change adds
+	gains       []string // who gains access to which route
+	gainers     string   // the same without the routes
+	unchecked   []string
 }
 
 // send makes a dry run of a request. It leaves out the bases: Terraform shows others' changes by itself.
 func (p *previewer) send(ctx context.Context, req *iapmeshv1.ApplyRequest) (*iapmeshv1.ApplyResponse, error) {
-	return iapmeshv1.NewConfigServiceClient(p.mesh).Apply(ctx,
-		&iapmeshv1.ApplyRequest{DryRun: true, Resources: req.Resources, Delete: req.Delete})
+	return iapmeshv1.NewConfigServiceClient(p.mesh).Apply(ctx, &iapmeshv1.ApplyRequest{DryRun: true,
+		Resources: req.Resources, Delete: req.Delete, Via: confighistory.ViaTerraform})
 }
 
 // isRefusal tells the leader's verdict on a change from a failure to get one.
@@ -60,8 +64,7 @@ func (p *previewer) dryRun(ctx context.Context, req *iapmeshv1.ApplyRequest) (f 
 	}
 
 	e := p.compiled.effectOf(resp.Changes)
-	f.public, f.wider = e.widenings(resp.Findings)
-	f.warnings = without(p.withoutPlannedSecrets(resp.Findings), slices.Concat(p.known, f.wider))
+	f = p.classify(resp.Findings, e)
 
 	// If an update leaves a forbid without routes, that is worth a warning.
 	updates := slices.ContainsFunc(resp.Changes,
@@ -87,6 +90,14 @@ func (p *previewer) dryRun(ctx context.Context, req *iapmeshv1.ApplyRequest) (f 
 	if updates || reroutes || len(preview.Unjudged) == 0 || len(preview.NotProven) > 0 {
 		f.unchecked = preview.Notes
 	}
+	return f
+}
+
+// classify sorts the leader's findings by the heading under which the plan shows them.
+func (p *previewer) classify(all finding.List, e effect) (f findings) {
+	f.public, f.wider = e.widenings(all)
+	f.sideEffects = finding.Texts(sideeffect.Filter(all))
+	f.warnings = without(p.withoutPlannedSecrets(all), slices.Concat(p.known, f.wider, f.sideEffects))
 	return f
 }
 
@@ -165,6 +176,7 @@ func (p *previewer) show(ref resource.Ref, f findings, diags *diag.Diagnostics) 
 		return nil
 	}
 
+	report.addSideEffects(ref, f.sideEffects, diags)
 	report.add(warning{about: ref, summary: "The leader's dry run of " + ref.String(),
 		texts: report.unseen(slices.Concat(f.warnings, f.unchecked))}, diags)
 

@@ -9,6 +9,7 @@ import (
 
 	"github.com/hashicorp/terraform-plugin-framework/diag"
 
+	"github.com/iapmesh/iapmesh/internal/diag/finding"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -24,7 +25,7 @@ type release struct {
 	owner string
 	state resource.Document // if set, the mesh must still have this version when another resource takes over
 	// deleteLeftover is set if Terraform considers the name gone, so that the provider has to delete it.
-	deleteLeftover func(context.Context) (warnings []string, err error)
+	deleteLeftover func(context.Context) (finding.List, error)
 }
 
 // release lets other resources take a name. It reports whether that is new.
@@ -103,10 +104,10 @@ func (c change) keepingOldName(req *iapmeshv1.ApplyRequest, now *stored) *iapmes
 
 // deleteLater makes a resource a leftover.
 func (m *mesh) deleteLater(ref resource.Ref, owner string) {
-	m.run.release(ref, release{owner: owner, deleteLeftover: func(ctx context.Context) ([]string, error) {
+	m.run.release(ref, release{owner: owner, deleteLeftover: func(ctx context.Context) (finding.List, error) {
 		resp, err := iapmeshv1.NewConfigServiceClient(m).DeleteResource(ctx,
 			&iapmeshv1.DeleteResourceRequest{Kind: ref.Kind, Name: ref.Name, Owner: &owner})
-		return resp.GetWarnings(), err
+		return resp.GetFindings(), err
 	}})
 }
 
@@ -147,7 +148,7 @@ func (m *mesh) deleteLeftover(ctx context.Context, ref resource.Ref, diags *diag
 	}
 
 	m.run.release(ref, release{owner: r.owner})
-	m.warnOfDeletion(ref, warnings, diags)
+	m.warnOfDeleted(ref, warnings, diags)
 	return true
 }
 

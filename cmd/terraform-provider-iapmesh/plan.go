@@ -14,6 +14,8 @@ import (
 	"github.com/hashicorp/terraform-plugin-go/tftypes"
 
 	meshdiag "github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/diag/finding"
+	"github.com/iapmesh/iapmesh/internal/diag/sideeffect"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
@@ -180,11 +182,32 @@ func (c *configured) preview(
 		return
 	}
 
-	// The most important warning must not depend on a dry run.
+	// The most important warnings must not depend on a dry run.
+	if c.kind == "Route" {
+		credentials := sideeffect.LiteralCredentials(ref, knownRequestHeaders(resp.Plan.Raw))
+		p.report.addSideEffects(ref, finding.Texts(credentials), diags)
+	}
 	if c.allowsAnyone(resp.Plan.Raw) && !c.allowsAnyone(req.State.Raw) {
 		warnOfPublic([]string{ref.String()}, []string{"The route gains an allow rule with anyone = true, which " +
 			"requires no sign-in. The leader has not checked whether other rules restrict it."}, diags)
 	}
+}
+
+// knownRequestHeaders returns the request_headers of a route's plan whose values are known.
+func knownRequestHeaders(plan tftypes.Value) map[string]string {
+	var values map[string]tftypes.Value
+	if attributes(plan)["request_headers"].As(&values) != nil {
+		return nil
+	}
+
+	headers := map[string]string{}
+	for name, v := range values {
+		var text string
+		if v.As(&text) == nil {
+			headers[name] = text
+		}
+	}
+	return headers
 }
 
 // allowsAnyone reports whether a plan or a state is known to have an allow rule with anyone = true.

@@ -200,7 +200,9 @@ func (p *previewer) check(ctx context.Context, own plannedChange, diags *diag.Di
 
 	p.remember(own)
 	old := own.before.Ref()
-	p.mesh.warnOfDeletion(old, p.show(old, p.routeDeletionWithUsers(old), diags), diags)
+	deletion := p.routeDeletionWithUsers(old)
+	deletion.sideEffects, _ = p.sideEffectsWithUsers(ctx, old)
+	p.mesh.warnOfDeletion(old, p.show(old, deletion, diags), diags)
 	return kept
 }
 
@@ -247,6 +249,11 @@ func (p *previewer) showExisting(ctx context.Context, c change, diags *diag.Diag
 		texts = append(append(texts, "If Terraform deletes it first, as it does for a tainted resource without "+
 			"create_before_destroy, access may be wider until it is back:"), wider...)
 		topic += ref.Kind + strings.Join(f.public, " ")
+	}
+	if len(f.sideEffects) > 0 {
+		texts = append(append(texts, "If Terraform deletes it first, the deletion has these side effects until "+
+			"it is back:"), f.sideEffects...)
+		topic += ref.String()
 	}
 	p.report.add(warning{about: ref, summary: "The mesh already has " + ref.String(), texts: texts,
 		topic: topic}, diags)

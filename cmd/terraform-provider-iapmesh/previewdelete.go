@@ -7,6 +7,8 @@ import (
 
 	"github.com/hashicorp/terraform-plugin-framework/diag"
 
+	"github.com/iapmesh/iapmesh/internal/diag/finding"
+	"github.com/iapmesh/iapmesh/internal/diag/sideeffect"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -33,9 +35,10 @@ func (p *previewer) showDeletion(
 
 	// Terraform may plan the deletion of the resource's users later, so only a user that stays is a problem.
 	if f.refusal != nil {
-		if _, err := p.send(ctx, deletionOf(p.now.withUsers(ref)...)); err == nil {
+		if effects, ok := p.sideEffectsWithUsers(ctx, ref); ok {
 			p.note(&p.inUse, ref, diags)
 			f = p.routeDeletionWithUsers(ref)
+			f.sideEffects = effects
 		}
 	}
 
@@ -51,6 +54,18 @@ func (p *previewer) showDeletion(
 		}
 	}
 	p.mesh.warnOfDeletion(ref, append(wider, useMoved), diags)
+}
+
+// sideEffectsWithUsers returns the side effects of deleting a resource that is in use, and whether the leader
+// would delete it together with its users. The users may only be edited, so their side effects are left out.
+func (p *previewer) sideEffectsWithUsers(ctx context.Context, ref resource.Ref) (texts []string, ok bool) {
+	resp, err := p.send(ctx, deletionOf(p.now.withUsers(ref)...))
+	for _, f := range sideeffect.Filter(resp.GetFindings()) {
+		if slices.Contains(f.Objects, finding.Object(ref.String())) {
+			texts = append(texts, f.Text)
+		}
+	}
+	return texts, err == nil
 }
 
 // postponedWarning is about a deleted policy, and is true only if one of its routes remains.

@@ -14,6 +14,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/tfsdk"
 	"github.com/hashicorp/terraform-plugin-framework/types"
 
+	"github.com/iapmesh/iapmesh/internal/diag/finding"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -256,7 +257,7 @@ func (s *secret) Delete(ctx context.Context, req framework.DeleteRequest, resp *
 
 		// Terraform updates the secret's users only after it has created the replacement.
 		s.mesh.run.release(m.ref(), release{
-			deleteLeftover: func(ctx context.Context) ([]string, error) { return nil, s.delete(ctx, m) }})
+			deleteLeftover: func(ctx context.Context) (finding.List, error) { return nil, s.delete(ctx, m) }})
 		resp.Diagnostics.AddWarning("Secret "+name+" was still in use when it was replaced", "This apply deletes "+
 			"it when nothing refers to it anymore, unless it is set again. If a reference remains, the secret "+
 			"stays in the mesh until you run iapmesh delete secret.")

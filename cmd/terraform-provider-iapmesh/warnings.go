@@ -11,6 +11,8 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/diag"
 
 	meshdiag "github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/diag/finding"
+	"github.com/iapmesh/iapmesh/internal/diag/sideeffect"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -67,6 +69,19 @@ func (r *reporter) add(w warning, diags *diag.Diagnostics) {
 	}
 	diags.AddWarning(strings.Replace(w.summary, w.about.String(), "resources similar to "+first.String(), 1),
 		w.summary+":\n\n"+detail)
+}
+
+// addSideEffects shows the side effects of a change that this run has not shown yet.
+func (r *reporter) addSideEffects(ref resource.Ref, texts []string, diags *diag.Diagnostics) {
+	r.add(warning{about: ref, summary: "Side effects of the change to " + ref.String(), texts: r.unseen(texts)},
+		diags)
+}
+
+// warnOfDeleted shows the findings with which the leader has accepted a deletion.
+func (m *mesh) warnOfDeleted(ref resource.Ref, all finding.List, diags *diag.Diagnostics) {
+	effects := finding.Texts(sideeffect.Filter(all))
+	m.report.addSideEffects(ref, effects, diags)
+	m.warnOfDeletion(ref, without(finding.Texts(all), effects), diags)
 }
 
 // warnOfDeletion shows how a deletion widens access.

@@ -4,8 +4,11 @@ import (
 	"slices"
 	"testing"
 
+	tfdiag "github.com/hashicorp/terraform-plugin-framework/diag"
+
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
+	"github.com/iapmesh/iapmesh/node/resource"
 )
 
 func TestWideningsAreClassifiedByCode(t *testing.T) {
@@ -20,5 +23,23 @@ func TestWideningsAreClassifiedByCode(t *testing.T) {
 	if !slices.Equal(public, []string{"Route/wiki", "example.com/admin"}) ||
 		!slices.Equal(texts, []string{"a", "b", "c"}) {
 		t.Errorf("public: %q, texts: %q", public, texts)
+	}
+}
+
+func TestSideEffectsHaveTheirOwnHeading(t *testing.T) {
+	t.Parallel()
+	ref := resource.Ref{Kind: "Route", Name: "wiki"}
+	for _, code := range []string{diag.FindingRevert, diag.FindingAdminRole, diag.FindingKeyStranded,
+		diag.FindingRollbackEnds, diag.FindingLiteralSecret, diag.FindingOtherRoutes} {
+		p, all := &previewer{mesh: new(mesh)}, finding.List{finding.New(code, "text", "key/other")}
+
+		var planned, deleted tfdiag.Diagnostics
+		p.show(ref, p.classify(all, effect{}), &planned)
+		p.mesh.warnOfDeleted(ref, all, &deleted)
+
+		want := tfdiag.Diagnostics{tfdiag.NewWarningDiagnostic("Side effects of the change to Route/wiki", "text")}
+		if !planned.Equal(want) || !deleted.Equal(want) {
+			t.Errorf("%s: the plan shows %v, and a deletion %v", code, planned, deleted)
+		}
 	}
 }

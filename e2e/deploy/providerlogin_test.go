@@ -85,6 +85,10 @@ func TestTerraformWithCILogin(t *testing.T) {
 	tf.run("apply -auto-approve", "1 added")
 	m.Run("get", "service", "reports")
 
+	t.Log("a deletion names the keys that it strands")
+	m.Run("issue", "key", "--name", "nightly", "--service", "reports", "--key-out", filepath.Join(job.Dir, "nightly.key"))
+	tf.run("plan -destroy", "Side effects of the change to Service/reports", "nightly")
+
 	t.Log("a session that has ended prints the login command")
 	command := "run: iapmesh admin login " + console + " --profile-out " + job.Profile +
 		" --service apply --token-file -"
