@@ -136,7 +136,7 @@ func (a *accessSearch) run(t *trial) {
 	if a.slice.set.cachedSite(t.request.Route).Accounts != nil {
 		q.fixed, q.ignored = needAccount, needAccount
 	}
-	a.slice.unsure = t.parts != nil || t.request.Principal.GroupsUnknown
+	a.slice.unsure = t.parts != nil || t.set.blindAt(t.set.routes[t.request.Route], &t.request.Principal)
 	a.complete = explore(q, more).notProven() == "" && len(a.cases) < maxCases
 }
 
@@ -197,7 +197,7 @@ func clauseNeeds(c ast.ConditionType) needs {
 // term describes a policy: for everybody, or as it applies to the principal of a trial.
 func (s *Set) term(r *rule, t *trial) Term {
 	out := Term{Policy: string(r.id), Forbid: r.forbid}
-	blind := t != nil && r.blindTo(&t.request.Principal)
+	blind := t != nil && s.blindTo(r, &t.request.Principal)
 	var who []string
 	if ids := r.who.ids(); len(ids) > 0 || r.who.is != "" {
 		as := r.who
@@ -280,8 +280,8 @@ func (s *Set) SameAccess(route string, who *identity.Identity) string {
 		return ""
 	}
 	key := who.Provider() // no name holds a control character
-	if who.GroupsUnknown {
-		key += "\t?"
+	if s.blindAt(rt, who) {
+		key += "\t?" + who.GroupsAmong
 	}
 	for _, group := range s.Matched(route, slices.Concat(who.Groups, who.Temporary)) {
 		key += "\t" + group

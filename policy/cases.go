@@ -29,7 +29,7 @@ func (s *Set) Slice(r *Request) *Slice {
 
 	t := s.tryCaller(r, rt)
 	sl.rules, sl.has = rt.applicable(t), rt.operations
-	sl.unsure = t.parts != nil || r.Principal.GroupsUnknown || r.Principal.UnverifiedEmail != ""
+	sl.unsure = t.parts != nil || s.blindAt(rt, &r.Principal) || r.Principal.UnverifiedEmail != ""
 	if r.Principal.UnverifiedEmail != "" { // a forbid holds for this address, too
 		sl.rules = uniqueRules(append(sl.rules, rt.applicable(s.tryCaller(asVerified(r), rt))...))
 	}

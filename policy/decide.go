@@ -33,6 +33,8 @@ func (s *Set) Decide(r *Request) (d Decision) {
 	}
 	if r.Principal.GroupsUnknown && len(s.Groups(r.Principal.Provider())) > 0 {
 		d.Reason += "; the groups of this user are not known"
+	} else if !r.Principal.GroupsUnknown && s.blindAt(rt, &r.Principal) {
+		d.Reason += "; a rule uses a group in which this user's membership is unknown"
 	}
 	return d
 }
@@ -128,7 +130,7 @@ func (s *Set) evaluate(r *Request, rt *route) Decision {
 			if elsewhere && rule.permitsTools() || rule.withholds(r.Operation) {
 				continue
 			}
-			if rule.blindTo(&r.Principal) {
+			if s.blindTo(rule, &r.Principal) {
 				if rule = rule.blind; rule == nil {
 					continue
 				}

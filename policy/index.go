@@ -10,8 +10,6 @@ import (
 	publicast "github.com/cedar-policy/cedar-go/ast"
 	"github.com/cedar-policy/cedar-go/types"
 	"github.com/cedar-policy/cedar-go/x/exp/ast"
-
-	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
 // The index goes by resource and action scope, and each request's candidates by principal scope. It is sound
@@ -117,12 +115,6 @@ func newRule(id, source string, tree *ast.Policy, emails *emailList, actions map
 	r.breakdown = sync.OnceValue(func() *breakdown { return newBreakdown(r) })
 	r.personal = emails == nil && r.readsUser()
 	return r
-}
-
-// blindTo reports whether the rule asks for groups of a user's identity provider, and nobody knows in which
-// they are. A user is in no group of another provider.
-func (r *rule) blindTo(who *identity.Identity) bool {
-	return who.GroupsUnknown && slices.Contains(r.asks, who.Provider())
 }
 
 // withoutGroups returns the rule for users whose groups are not known: what asks for a group counts as

@@ -5,6 +5,7 @@ import (
 	"encoding/base64"
 	"slices"
 	"strings"
+	"sync"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
@@ -19,6 +20,8 @@ type namedGroups struct {
 
 	restricting  []string // sorted; see Set.RestrictsGroup
 	strictDigest string
+
+	traits func() map[string]groupTraits // by name; most meshes never need them
 }
 
 func nameGroups(groups map[string]bool) map[string]namedGroups {
@@ -40,7 +43,7 @@ func nameGroups(groups map[string]bool) map[string]namedGroups {
 func (s *Set) findRestrictingGroups() {
 	restricting := map[string]bool{}
 	for _, r := range s.byID {
-		if r.refusesGroups() && (r.forbid || !r.short) {
+		if r.restricts() {
 			for _, group := range r.groups {
 				restricting[group] = true
 			}
@@ -51,6 +54,7 @@ func (s *Set) findRestrictingGroups() {
 	for provider, g := range s.named {
 		g.restricting = byProvider[provider].names
 		g.strictDigest = digestOf([]string{g.digest, byProvider[provider].digest})
+		g.traits = sync.OnceValue(func() map[string]groupTraits { return traitsOf(g.names) })
 		s.named[provider] = g
 	}
 }
@@ -124,8 +128,9 @@ func (s *Set) StrictGroupsDigest(provider string) string {
 	return s.named[provider].strictDigest
 }
 
-// GroupsOutdated reports whether a user's groups were selected for other policies, and must be read again.
-// digest is the user's GroupsAmong.
-func (s *Set) GroupsOutdated(provider, digest string) bool {
+// GroupsOutdated reports whether a user's groups were selected for other policies, so that some named groups
+// may be missing. among is the user's GroupsAmong.
+func (s *Set) GroupsOutdated(provider, among string) bool {
+	digest, _, _ := strings.Cut(among, ".")
 	return digest != "" && digest != s.GroupsDigest(provider) && digest != s.StrictGroupsDigest(provider)
 }

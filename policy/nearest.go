@@ -15,6 +15,7 @@ import (
 
 // trial evaluates the policies of a route for one request, one by one, to find out why they do not apply.
 type trial struct {
+	set       *Set
 	request   *Request
 	principal types.EntityUID
 	groups    []types.EntityUID // the caller's, as far as policies name them
@@ -29,7 +30,7 @@ type trial struct {
 
 // try prepares a trial of policies that read these attributes.
 func (s *Set) try(r *Request, rt *route, n needs) *trial {
-	t := &trial{request: r, principal: principalOf(r), action: actionNumber(r.Method),
+	t := &trial{set: s, request: r, principal: principalOf(r), action: actionNumber(r.Method),
 		groups: s.index.appendOf(nil, &r.Principal), lacks: rt.operations.lacks()}
 	if rt.endpoints.exclude(r) {
 		t.endpoints = &rt.endpoints
@@ -88,7 +89,7 @@ func (t *trial) misses(r *rule) []miss {
 
 func (t *trial) unmet(r *rule, action int) []miss {
 	var out []miss
-	blind, scope, clauses := r.blindTo(&t.request.Principal), &r.who, r.tree.Conditions
+	blind, scope, clauses := t.set.blindTo(r, &t.request.Principal), &r.who, r.tree.Conditions
 	if blind && r.forbid {
 		scope = &r.blind.who
 	}

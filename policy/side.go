@@ -234,7 +234,9 @@ func (w *walk) update(sd *side, st sideState, later needs, literally bool) sideS
 
 // skipsClauses reports whether a decision evaluates a Cedar rule without the clauses that ask for groups.
 // Such a rule can match even if one of its conditions fails.
-func (sd *side) skipsClauses(r *rule) bool { return !r.short && r.blindTo(&sd.slice.request.Principal) }
+func (sd *side) skipsClauses(r *rule) bool {
+	return !r.short && sd.slice.set.blindTo(r, &sd.slice.request.Principal)
+}
 
 // isUnsure reports whether a decision may evaluate a condition with other values than the walk has.
 func (w *walk) isUnsure(sd *side, c *candidate, part *condition) bool {

@@ -129,7 +129,7 @@ func keysOf(principal types.EntityUID, who *identity.Identity) (keys [4]types.En
 	}
 	_, domain, _ := strings.Cut(email, "@")
 	keys[0], keys[1], keys[2] = principal, uid(keyEmail, email), uid(keyDomain, cleanDomain(domain))
-	if who.GroupsUnknown {
+	if who.GroupsUnknown || who.GroupsAmong != "" {
 		keys[3] = uid(keyUnknown, "")
 	}
 	return keys

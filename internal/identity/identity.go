@@ -47,8 +47,8 @@ type Identity struct {
 	// GroupsCause says why groups are missing, such as GroupsTooMany. It is only used in messages.
 	GroupsCause string
 	// GroupsAmong says that Groups is cut down to those that policies name, because the user is in too many for
-	// a session. It is the digest of the names that were looked for (policy.Set.GroupsDigest). Empty: Groups
-	// holds all. A session that ignores misnamed groups has policy.Set.StrictGroupsDigest instead.
+	// a session. It describes the names that were looked for, and the format in which names can be compared
+	// (policy.Set.GroupsAmong). Empty: Groups holds all.
 	GroupsAmong string
 
 	// Temporary lists the temporary groups in which the user is at this moment. A node adds them from its view

@@ -1,0 +1,181 @@
+package policy
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
+)
+
+// A session may prove a user's membership in some groups and say nothing about others (docs/decisions/0026).
+// Identity.GroupsAmong then has the form DIGEST.FORMAT.CHECKED, where each part may be empty:
+//
+//   - DIGEST is the Set.GroupsDigest of the policies for which the groups were filtered.
+//   - FORMAT has "t" if the user's groups include a tenant, and "o" if they are object IDs. Membership in a
+//     group that is written in another format is always unknown.
+//   - CHECKED has the hashes of groups that were looked up, which stay known when the digest changes.
+//
+// Older nodes write only a digest, and treat every other value as an expired session.
+
+const (
+	maxCheckedGroups = 64
+	groupHashSize    = 10 // characters of base64url, or 60 bits
+)
+
+// groupTraits is what a named group is compared with GroupsAmong by.
+type groupTraits struct {
+	hash     string
+	misnamed []string // the values of FORMAT that the name does not fit
+}
+
+func formatCode(f identity.GroupFormat) (code string) {
+	if f.Tenant {
+		code = "t"
+	}
+	if f.ObjectID {
+		code += "o"
+	}
+	return code
+}
+
+func traitsOf(groups []string) map[string]groupTraits {
+	formats := []identity.GroupFormat{{Tenant: true}, {ObjectID: true}, {Tenant: true, ObjectID: true}}
+
+	all := make(map[string]groupTraits, len(groups))
+	for _, group := range groups {
+		traits := groupTraits{hash: digestOf([]string{group})[:groupHashSize]}
+		for _, f := range formats {
+			if f.Check(group) != nil {
+				traits.misnamed = append(traits.misnamed, formatCode(f))
+			}
+		}
+		all[group] = traits
+	}
+	return all
+}
+
+// GroupsAmong returns the Identity.GroupsAmong for groups that a provider has just reported. filtered means
+// that only the groups which satisfy [Set.Names] were kept. tenant and objectID describe the groups' format.
+func (s *Set) GroupsAmong(provider string, filtered, tenant, objectID bool) string {
+	among := "." + formatCode(identity.GroupFormat{Tenant: tenant, ObjectID: objectID}) + "."
+	if !filtered {
+		return among
+	}
+
+	// Restricting groups come first, because an unknown group in an allow rule interrupts nobody.
+	var checked []string
+	for _, restricting := range []bool{true, false} {
+		for _, group := range s.Groups(provider) {
+			if len(checked) < maxCheckedGroups && s.RestrictsGroup(group) == restricting {
+				checked = append(checked, s.named[provider].traits()[group].hash)
+			}
+		}
+	}
+	return s.GroupsDigest(provider) + among + strings.Join(checked, "")
+}
+
+// AssumeCurrentGroups returns a user as if the provider had just reported no further groups. It is for
+// predicting the user's access after a renewal, and must not be used to admit a request.
+func AssumeCurrentGroups(who identity.Identity) identity.Identity {
+	if who.GroupsAmong != "" {
+		_, format, _ := splitAmong(who.GroupsAmong)
+		who.GroupsAmong = "." + format + "."
+	}
+	return who
+}
+
+func splitAmong(among string) (digest, format, checked string) {
+	digest, rest, _ := strings.Cut(among, ".")
+	format, checked, _ = strings.Cut(rest, ".")
+	return digest, format, checked
+}
+
+// groupStatus is what a session says about the user's membership in a named group.
+type groupStatus int
+
+const (
+	groupKnown    groupStatus = iota
+	groupStale                // unknown until the provider is asked again
+	groupMisnamed             // unknown until the policy is corrected
+)
+
+func (s *Set) statusOf(who *identity.Identity, group string) groupStatus {
+	provider := who.Provider()
+	named, ok := s.named[provider]
+	if !ok || who.GroupsAmong == "" {
+		return groupKnown
+	}
+
+	traits, ok := named.traits()[group]
+	_, format, checked := splitAmong(who.GroupsAmong)
+	switch {
+	case !ok: // a group of another provider
+		return groupKnown
+	case slices.Contains(traits.misnamed, format):
+		return groupMisnamed
+	case !s.GroupsOutdated(provider, who.GroupsAmong):
+		return groupKnown
+	}
+
+	for ; len(checked) >= groupHashSize; checked = checked[groupHashSize:] {
+		if checked[:groupHashSize] == traits.hash {
+			return groupKnown
+		}
+	}
+	for _, own := range who.Groups {
+		for same := range s.index.same(own) {
+			if same == group {
+				return groupKnown
+			}
+		}
+	}
+	return groupStale
+}
+
+// HasStaleGroup reports whether the provider must be asked again to learn if a user is in one of these named
+// groups.
+func (s *Set) HasStaleGroup(who *identity.Identity, groups []string) bool {
+	return slices.ContainsFunc(groups, func(group string) bool { return s.statusOf(who, group) == groupStale })
+}
+
+// HasStaleGroupAt is [Set.HasStaleGroup] for all groups that the policies of a route name.
+func (s *Set) HasStaleGroupAt(who *identity.Identity, route string) bool {
+	rt := s.routes[route]
+	if rt == nil {
+		return false
+	}
+
+	for _, groups := range rt.groups {
+		for group := range groups {
+			if s.statusOf(who, group) == groupStale {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// blindTo reports whether a rule must fail closed, because it depends on a group in which the user's
+// membership is unknown. A user is in no group of another provider.
+func (s *Set) blindTo(r *rule, who *identity.Identity) bool {
+	if who.GroupsUnknown {
+		return slices.Contains(r.asks, who.Provider())
+	}
+
+	return who.GroupsAmong != "" && r.restricts() &&
+		slices.ContainsFunc(r.groups, func(group string) bool { return s.statusOf(who, group) != groupKnown })
+}
+
+// blindAt reports whether a user's groups are unknown, or a rule of the route depends on an unknown group.
+func (s *Set) blindAt(rt *route, who *identity.Identity) bool {
+	if who.GroupsUnknown || who.GroupsAmong == "" || !rt.refusesGroups {
+		return who.GroupsUnknown
+	}
+
+	return slices.ContainsFunc(rt.buckets, func(b *bucket) bool {
+		return slices.ContainsFunc(b.rules, func(r *rule) bool { return s.blindTo(r, who) })
+	})
+}
+
+// restricts reports whether membership in one of the rule's groups may take access away.
+func (r *rule) restricts() bool { return r.refusesGroups() && (r.forbid || !r.short) }
