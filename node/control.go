@@ -164,7 +164,7 @@ func (c *controlRole) addLeaderTasks() error {
 		Writer: c.controller.Secrets, DNS: c.config.Control.DNSChallenge, Logger: c.logger,
 		Record: func(context.Context, string) {}}) // the commit that stores a certificate has its own record
 	c.requests = grants.New(grants.Config{Writer: writer, Caller: callerNode, Latest: c.signIns.Latest,
-		Identify: session.NewVerifier(session.Config{Now: c.env.Now, CacheSize: 64}).Identify})
+		Identify: session.NewVerifier(session.Config{Now: c.env.Now, CacheSize: 64, PartialGroups: true}).Identify})
 	c.webhooks = webhook.New(webhook.Config{Writer: writer, Secrets: c.member, Client: client})
 	providers := &idpclient.Watch{Views: c.views.Source, Every: c.env.ProbeEvery,
 		Leading: func() bool { return c.leads() && !c.env.PassiveProbes }}

@@ -99,9 +99,9 @@ func (p *proxyRole) addSignIn() error {
 	}
 
 	p.live = session.NewLive(session.LiveConfig{Node: p.id.NodeID, Registerer: p.registry, Now: p.env.Now,
-		Sweeps: p.env.Sweeps, Check: p.outbox.Check})
+		Sweeps: p.env.Sweeps, Check: p.outbox.Check, PartialGroups: true})
 	p.verifier = session.NewVerifier(session.Config{Registerer: p.registry, Now: p.env.Now,
-		Check: p.outbox.Check})
+		Check: p.outbox.Check, PartialGroups: true})
 	p.signIn, err = login.New(login.Config{
 		Node: p.id.NodeID, Region: p.config.Region, Views: p.views.Source, Age: p.views.freshness.Age,
 		Minter: session.NewMinter(keys, p.env.Now), Verifier: p.verifier, Secrets: p.member, Outbox: p.outbox,

@@ -16,6 +16,10 @@ const AddedRole = "added-role"
 // such a session as expired, so the feature does not prevent a rollback.
 const StrictGroupsDigest = "strict-groups-digest"
 
+// PartialGroups means that a node accepts sessions with policy.Set.GroupsAmong, and keeps them when policies
+// name other groups. Older nodes treat such a session as expired, so the feature does not prevent a rollback.
+const PartialGroups = "partial-groups"
+
 // AuditStore is that aggregators keep the audit log in packs with an index, and copy it from each other. No
 // field switches it on: a new mesh begins with it, and in an older one an owner enables it.
 const AuditStore = "audit-store"
@@ -97,6 +101,7 @@ func All() Table {
 		{Name: Reauthentication, Since: "0.3"},
 		{Name: AddedRole, Since: "0.3"},
 		{Name: StrictGroupsDigest, Since: "0.6"},
+		{Name: PartialGroups, Since: "0.6"},
 		{Name: AuditStore, Since: "0.3", Explicit: true},
 		{Name: ManySecrets, Since: "0.3", Optional: []string{"RecipientGroup.earlier_keys", "EarlierKey.version",
 			"EarlierKey.ciphertext", "EarlierKey.exposed"}},

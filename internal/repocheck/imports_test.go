@@ -161,6 +161,7 @@ var mayImport = withConsoleRows(map[string][]string{
 		"node/control/secrets", "node/control/txn", "node/internal/devicecrl", "node/internal/quietlog",
 		"node/internal/report", "node/internal/userids", "node/internal/webhook", "node/resource", "node/state",
 		fault, proto,
+		"node/internal/stalegroups",
 	},
 	"node/control/provision": {
 		"node/internal/adminsession",
@@ -232,6 +233,7 @@ var mayImport = withConsoleRows(map[string][]string{
 		"node/internal/public",
 		"audit", "audit/spool", "internal/identity", "internal/ratelimit", "internal/target", "keyring",
 		"node/resource", "node/service", "node/session", "node/state", "policy", fault, proto,
+		"node/internal/stalegroups",
 	},
 	"node/internal/cachecontrol": {},
 	"node/internal/public":       {"internal/identity", "node/resource", "policy"},
@@ -278,6 +280,7 @@ var mayImport = withConsoleRows(map[string][]string{
 	"node/internal/idpclient": {
 		"internal/fetch", "internal/health", "internal/identity", "internal/token/jwks", "keyring",
 		"node/resource", "node/saml", "node/signins", "node/state", "policy", fault, proto,
+		"node/internal/stalegroups",
 	},
 	"node/internal/idpevents": {
 		"node/internal/optional",
@@ -321,6 +324,9 @@ var mayImport = withConsoleRows(map[string][]string{
 	"node/internal/stepup":       {"internal/identity", "node/page"},
 	"node/internal/tokencache":   {},
 	"node/internal/traffic":      {"node/internal/fanout", "keyring", fault, proto},
+	"node/internal/stalegroups": {
+		"internal/identity", "node/resource", "node/state", "policy",
+	},
 	"node/internal/userids": {
 		"cluster/store", "internal/identity", "keyring", "node/resource", "node/saml", "node/state", fault,
 		proto,
@@ -336,6 +342,7 @@ var mayImport = withConsoleRows(map[string][]string{
 		"node/internal/oauth", "node/internal/offline", "node/internal/outbox", "node/internal/seen",
 		"node/internal/sessionid", "node/internal/stepup", "node/page", "node/resource", "node/saml",
 		"node/session", "node/signins", "node/state", "policy", fault, proto,
+		"node/internal/stalegroups",
 	},
 	"node/lostcommits": {
 		"internal/auditlog/verify",
@@ -368,6 +375,7 @@ var mayImport = withConsoleRows(map[string][]string{
 		"node/internal/peerpool", "node/internal/repost",
 		"node/internal/shed", "node/internal/sshca", "node/internal/stepup", "node/page", "node/resource",
 		"node/service", "node/session", "node/state", "node/tracing", "node/upstream", "policy", fault, proto,
+		"node/internal/stalegroups",
 	},
 	"node/rotate":      {"keyring", "keyring/seal", "node/secretstore", fault},
 	"node/saml":        {"internal/identity", "node/resource", fault},
@@ -384,6 +392,7 @@ var mayImport = withConsoleRows(map[string][]string{
 		"audit", "cluster/store", "internal/health", "internal/identity", "internal/ratelimit", "keyring",
 		"node/internal/directory", "node/internal/offline", "node/internal/ranked", "node/internal/sessionid",
 		"node/resource", "node/state", fault, proto,
+		"node/internal/stalegroups",
 	},
 	"node/tracing":  {"internal/credential", "internal/receiver", fault},
 	"node/upstream": {"node/internal/healthcheck", "node/internal/peerpool"},

@@ -160,7 +160,8 @@ func (x *explaining) whoWas(ctx context.Context) (out []*user) {
 		if at.After(cmp.Or(who.CheckedAt, r.Time)) && at.After(g.Actor.SignedInAt) {
 			continue
 		}
-		out = append(out, &user{Identity: signins.IdentityIn(&g.Record), signedIn: g.Actor.SignedInAt, checked: at})
+		recorded := policy.AssumeCurrentGroups(signins.IdentityIn(&g.Record))
+		out = append(out, &user{Identity: recorded, signedIn: g.Actor.SignedInAt, checked: at})
 		if !who.CheckedAt.IsZero() || r.Time.Sub(at) > resource.MaxTokenLife+keyring.Skew {
 			break
 		}

@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/signins"
 	"github.com/iapmesh/iapmesh/node/state"
+	"github.com/iapmesh/iapmesh/policy"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -259,9 +260,10 @@ func (p *present) doubted(id string) bool {
 }
 
 func identityOf(u *iapmeshv1.AccessUser) identity.Identity {
-	return identity.Identity{Subject: u.Subject, Email: u.Email, Name: u.Name, Groups: u.Groups,
+	who := identity.Identity{Subject: u.Subject, Email: u.Email, Name: u.Name, Groups: u.Groups,
 		Temporary: u.TemporaryGroups, Claims: u.Claims,
 		UnverifiedEmail: u.UnverifiedEmail, GroupsUnknown: u.GroupsUnknown, GroupsCause: u.GroupsCause,
 		GroupsAmong: u.GroupsAmong, AMR: u.Amr, AuthTime: state.Time(u.AuthTime), ACR: u.Acr,
 		Device: signins.DeviceOf(u.Device)}
+	return policy.AssumeCurrentGroups(who)
 }

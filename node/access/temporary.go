@@ -28,7 +28,7 @@ func (a *asked) memberships(who *identity.Identity) state.Memberships {
 
 // identity is who a user is now, with their temporary groups.
 func (a *asked) identity(last *iapmeshv1.SignIn) identity.Identity {
-	who := signins.IdentityOf(last.Identity)
+	who := policy.AssumeCurrentGroups(signins.IdentityOf(last.Identity))
 	if a.invented {
 		return a.asMember(madeUp(who))
 	}

@@ -249,6 +249,8 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 	}
 	out.findings = append(out.findings, impactFindings(t, out.config, r.known)...)
 
+	out.findings = append(out.findings, c.namedGroupFindings(t, r, out.config)...)
+
 	// Notices are not part of review, whose warnings make doctor fail.
 	for _, n := range notice.All(out.config, t.View.Keyring, t.Now) {
 		out.findings = append(out.findings,

@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/text/units"
+	"github.com/iapmesh/iapmesh/node/internal/stalegroups"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -120,7 +121,8 @@ func (v *visit) signedIn() bool {
 	switch {
 	case err != nil:
 		v.failOn(err)
-	case !post && page.Wanted(v.r) && (s == nil || v.mustCheck(s)):
+	case !post && page.Wanted(v.r) &&
+		(s == nil || stalegroups.ForRequests(v.view, &s.Identity) || v.mustCheck(s)):
 		v.begin(here, nil, wish{})
 	case s == nil: // browsers block a form that is redirected to an identity provider
 		v.fail(failure{kind: fault.Unauthenticated, title: "Your session has ended", text: "Nothing was changed.",

@@ -116,7 +116,8 @@ func (v *visit) consent() {
 		return
 	}
 	id, key := session.ReadRenewal(v.r)
-	over := s == nil || !req.Route.Takes(s.Identity.Provider()) || v.mustCheck(s)
+	over := s == nil || !req.Route.Takes(s.Identity.Provider()) || v.needsGroups(v.view, s, req.Host) ||
+		v.mustCheck(s)
 	switch {
 	case answered && (over || id != s.ID): // browsers block a form that is redirected to an identity provider
 		v.fail(failure{kind: fault.Unauthenticated, title: "Your session has ended",

@@ -144,6 +144,9 @@ func (v *visit) exchange(req *oauth.TokenRequest) (*oauth.Tokens, error) {
 	if err == nil { // else the client would refresh again and again, where only a new sign-in helps
 		_, err = v.cfg.Verifier.VerifyBearer(v.view, req.Route, token)
 	}
+	if err == nil && v.clientNeedsSignIn(v.view, s, req.Route, !in.NoRefreshToken) {
+		err = fault.New(fault.Unauthenticated, "the policies use a group that only a new sign-in can look up")
+	}
 	if fault.Is(err, fault.Denied) { // the user is blocked, or the route no longer names their provider
 		return nil, fault.Wrap(fault.Unauthenticated, err)
 	} else if err != nil {

@@ -220,6 +220,9 @@ func (v *visit) redeemToken(t target, token string) error {
 	if _, err := v.cfg.Verifier.Verify(v.view, route, minted); err != nil {
 		return fault.New(fault.Unavailable, "the new session is not valid for route %s: %w", route.Name, err)
 	}
+	if v.needsGroups(v.view, s, v.host) {
+		return fault.New(fault.Unavailable, "the new session's groups were read for other policies")
+	}
 	if err := v.recordSignIn(s, t, s.Identity.Provider(), "host"); err != nil {
 		return err
 	}
@@ -255,7 +258,8 @@ func (v *visit) signedInFor(t target) bool {
 		return false
 	}
 	s, err := v.cfg.Verifier.Verify(v.view, route, token)
-	return err == nil && s.On(v.host) == nil && slices.Contains(providers, s.Identity.Provider())
+	return err == nil && s.On(v.host) == nil && slices.Contains(providers, s.Identity.Provider()) &&
+		!v.needsGroups(v.view, s, v.host)
 }
 
 // minterOf is the node that signed a token which was verified just before; empty if it is unknown.

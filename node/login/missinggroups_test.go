@@ -144,4 +144,26 @@ func TestEntraGroupByNameIsIgnoredOnlyInAllow(t *testing.T) {
 			t.Errorf("%s added after the sign-in: %+v", name, got)
 		}
 	}
+
+	// Once all nodes support it, only the rule with the name fails closed.
+	mesh.commit(func(c *keyring.Contents) {
+		for id, n := range c.Nodes {
+			upgraded := *n
+			upgraded.Features = []string{feature.PartialGroups}
+			c.Nodes[id] = &upgraded
+		}
+	})
+	mesh.apply(text)
+	earlier := mesh.user()
+	mesh.greeted(earlier.get(billing))
+
+	mesh.apply(strings.Replace(text, "allow: [{groups: [dev/finance]}]",
+		"allow: [{authenticated: true}]\ndeny: [{groups: [dev/finance]}]", 1))
+	later := mesh.user()
+	if !mesh.greeted(earlier.get(billing)).Allowed || !mesh.greeted(later.get(billing)).Allowed {
+		t.Error("a deny on a name must not affect another route")
+	}
+	if mesh.greeted(earlier.get(wiki)).Allowed || mesh.greeted(later.get(wiki)).Allowed {
+		t.Error("a deny on a name must fail closed")
+	}
 }

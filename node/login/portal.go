@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 	requesttarget "github.com/iapmesh/iapmesh/internal/target"
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
+	"github.com/iapmesh/iapmesh/node/internal/stalegroups"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -36,6 +37,7 @@ type portal struct {
 	Heading, Lead string
 	Name          string // of the user
 	Self, SignOut string // addresses
+	Update        string // the address that reads the user's groups again; empty if they are current
 	Search        bool
 	Asked         string // what the user searches for
 	Websites      []application
@@ -133,6 +135,9 @@ func (v *visit) emptyPortal(s *session.Session) *portal {
 			Contact: v.settings.Contact}}
 	if p.Missing.Contact == "" {
 		p.Missing.Text = []string{"Is an application missing? Go to its URL to see who to contact."}
+	}
+	if stalegroups.Anywhere(v.view, &s.Identity) {
+		p.Update = pathSignIn
 	}
 	return p
 }

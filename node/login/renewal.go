@@ -13,9 +13,11 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/clock"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
 	"github.com/iapmesh/iapmesh/node/internal/offline"
+	"github.com/iapmesh/iapmesh/node/internal/stalegroups"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/signins"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -127,6 +129,9 @@ type renewal struct {
 	kid   string    // the key that signed its token; empty without a token; guarded by renewals.mu
 	// proofKey is the leader's offline.ProofKey for the sign-in. Read it only after the renewal has finished.
 	proofKey []byte
+
+	who         *identity.Identity // nil without a session; guarded by renewals.mu
+	namedGroups string             // the digest of the named groups when it began; guarded by renewals.mu
 }
 
 // Renew begins a renewal, or returns the one that another request of this browser has begun. have is the
@@ -215,7 +220,7 @@ func (l *Login) beginRenewal(r *http.Request, view *state.View, key renewing, e 
 		maps.DeleteFunc(l.renewals.of, func(_ renewing, n *renewal) bool { return n.over(now) })
 		l.renewals.pruned = now
 	}
-	if n := l.renewals.of[key]; n != nil && !n.over(now) && !n.keyIsRevoked(view) {
+	if n := l.renewals.of[key]; n != nil && !n.over(now) && !n.keyIsRevoked(view) && !n.predatesGroups(view) {
 		return n, nil
 	}
 
@@ -248,11 +253,14 @@ func (l *Login) beginRenewal(r *http.Request, view *state.View, key renewing, e 
 			lasts = renewAgain
 		case unanswered:
 			lasts = renewAgainSoon
+		case s != nil && resp.GetUnchecked() && stalegroups.Outdated(view, &s.Identity):
+			lasts = renewAgainSoon // the leader may have read the groups by then
 		}
 		l.renewals.mu.Lock()
 		n.until = l.cfg.Now().Add(lasts)
 		if s != nil {
-			n.kid = s.KID
+			n.kid, n.who = s.KID, &s.Identity
+			n.namedGroups = view.Config.Policy.GroupsDigest(s.Identity.Provider())
 		}
 		l.renewals.mu.Unlock()
 		n.Finish(token, s, err)

@@ -174,7 +174,8 @@ func (v *visit) signIn() {
 // suffices reports whether the session of the sign-in host may be used for a request. A step-up never uses it,
 // so that whoever has stolen an older cookie gains nothing.
 func (v *visit) suffices(s *session.Session, asked request) bool {
-	return asked.stepUp().IsZero() && (s.Identity.Device == nil || v.takesDevice(asked.Target)) && !v.mustCheck(s)
+	return asked.stepUp().IsZero() && (s.Identity.Device == nil || v.takesDevice(asked.Target)) &&
+		!v.needsGroups(v.view, s, asked.Target.Host) && !v.mustCheck(s)
 }
 
 // wantsNewSignIn reports whether the browser should visit the provider although its session suffices.

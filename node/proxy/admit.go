@@ -83,6 +83,11 @@ func (x *exchange) notAdmitted(err error) {
 	case !errors.As(err, &x.denial):
 		x.logger().Warn("cannot record a decision", "error", err)
 		x.refuse(notRecorded)
+	case errors.Is(err, gate.ErrStaleGroups) && x.program != nil:
+		x.refuse(x.forProgram(tokenInvalid).after(err))
+	case errors.Is(err, gate.ErrStaleGroups):
+		x.invalid = err
+		x.askToSignIn()
 	case errors.Is(err, gate.ErrStale):
 		x.refuse(stale)
 	case errors.Is(err, gate.ErrOtherSpelling):

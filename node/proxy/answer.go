@@ -271,10 +271,11 @@ func (x *exchange) say(a answer) {
 	if a.status == http.StatusMethodNotAllowed {
 		h.Set("Allow", "GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS")
 	}
-	if s := x.req.Caller.Session; a.code == denied.code && s != nil && s.Identity.GroupsUnknown {
+	if s := x.req.Caller.Session; a.code == denied.code && s != nil && x.req.Route != nil {
 		// Unknown groups can only be the reason if this route's rules use groups.
-		set, route := x.req.View.Config.Policy, x.req.Route
-		if route != nil && len(set.Matched(route.Name, set.Groups(s.Identity.Provider()))) > 0 {
+		set, route := x.req.View.Config.Policy, x.req.Route.Name
+		if s.Identity.GroupsUnknown && len(set.Matched(route, set.Groups(s.Identity.Provider()))) > 0 ||
+			s.Identity.GroupsCause == identity.GroupsMisnamed && len(set.Interacting(route)) > 0 {
 			a.text = identity.ExplainMissingGroups(s.Identity.GroupsCause)
 		}
 	}

@@ -263,6 +263,8 @@ func (x *exchange) refusalLine(err error) string {
 		text = "You may not use this account. " + x.remedy(denial)
 	case errors.Is(err, gate.ErrNotRecorded):
 		text = notRecorded.text
+	case errors.Is(err, gate.ErrStaleGroups):
+		text = "The access rules have changed. Sign in again: iapmesh login " + x.in.Host
 	case errors.Is(err, gate.ErrStale):
 		text = stale.text
 	case denial != nil, cause == nil && errors.Is(err, gate.ErrDenied):

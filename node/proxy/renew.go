@@ -8,6 +8,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
+	"github.com/iapmesh/iapmesh/node/internal/stalegroups"
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
@@ -20,13 +21,14 @@ const (
 // renew gets the browser a new token where its own is over or past the middle of its life, and its sign-in
 // lasts. err is why there is no session now, if that is so. A request whose token still counts waits for
 // none, but for the last tenth of its life. Whoever has to see the identity provider again is sent there
-// while they follow links, before the token ends.
+// while they follow links, before the token ends. A token is also renewed if the route uses a stale group.
 func (x *exchange) renew(err error) error {
 	if x.req.Caller.Foreign != nil || fault.Is(err, fault.Unavailable) || errors.Is(err, session.ErrRevoked) {
 		return err
 	}
 	have, now := x.req.Caller.Session, x.p.cfg.Now()
-	if have != nil && !have.Due(now) {
+	staleGroups := have != nil && stalegroups.AtRoute(x.req.View, &have.Identity, x.req.Route, now)
+	if have != nil && !have.Due(now) && !staleGroups {
 		return nil
 	}
 	x.renewal = x.p.cfg.SignIn.Renew(x.req.View, x.req.Host, x.in, have)
@@ -34,7 +36,7 @@ func (x *exchange) renew(err error) error {
 		return err
 	}
 	wait := waitOver
-	if have != nil {
+	if have != nil && (!staleGroups || x.accessIsProven()) {
 		if wait = 0; have.Ending(now) {
 			wait = waitEnding
 		}
@@ -45,11 +47,19 @@ func (x *exchange) renew(err error) error {
 	switch {
 	case renewErr == nil:
 		return x.verify(token)
-	case have != nil && fault.Is(renewErr, fault.Unauthenticated) && x.signsInUnnoticed():
+	case have != nil && have.Due(now) && fault.Is(renewErr, fault.Unauthenticated) && x.signsInUnnoticed():
 		x.req.Caller.Session = nil
 		return renewErr
 	}
 	return err
+}
+
+// accessIsProven reports whether the current session suffices for the request. A gateway cannot tell before
+// it has learned the account.
+func (x *exchange) accessIsProven() bool {
+	x.req.Protocol = x
+	allowed, _ := x.p.gate.Preview(&x.req, x.req.Op)
+	return allowed && x.req.Route.Gateway() == ""
 }
 
 // signsInUnnoticed reports whether the request can go through sign-in and come back as if nothing had

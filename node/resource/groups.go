@@ -72,8 +72,8 @@ func misnamedGroup(c *Configuration, m mention) string {
 	case err == nil:
 		return ""
 	case c.Policy.RestrictsGroup(m.Text):
-		return fmt.Sprintf("%s: %v. A deny or a Cedar policy uses this name, so the affected users' groups are "+
-			"unknown on every route", m.field, err)
+		return fmt.Sprintf("%s: %v. A deny or a Cedar policy uses this name, so the affected users' membership is "+
+			"unknown on every route that has this rule, and the rule fails closed", m.field, err)
 	default:
 		return fmt.Sprintf("%s: %v. Until then, it matches none of the affected users", m.field, err)
 	}

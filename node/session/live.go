@@ -64,6 +64,8 @@ type LiveConfig struct {
 	Sweeps <-chan chan struct{}
 	// Check is the same as Config.Check. Run ends the entries that it refuses within a second.
 	Check func(*Session) error
+	// PartialGroups is the same as Config.PartialGroups. It applies only to entries with Decide.
+	PartialGroups bool
 }
 
 const (
@@ -179,6 +181,7 @@ func (l *Live) Recheck(view *state.View) {
 type checker struct {
 	view      *state.View
 	nodeEnded bool
+	partial   bool // LiveConfig.PartialGroups
 	keys      map[string]*membershipOf
 }
 
@@ -188,7 +191,8 @@ type membershipOf struct {
 }
 
 func (l *Live) checker(view *state.View) *checker {
-	c := &checker{view: view, keys: map[string]*membershipOf{}, nodeEnded: view.Problem != nil}
+	c := &checker{view: view, keys: map[string]*membershipOf{}, nodeEnded: view.Problem != nil,
+		partial: l.cfg.PartialGroups}
 	if l.cfg.Node != "" {
 		n := view.Keyring.Nodes[l.cfg.Node]
 		c.nodeEnded = c.nodeEnded || n == nil || !n.Trusted()
@@ -226,7 +230,7 @@ func (c *checker) membership(o *openEntry) error {
 	case o.Holds != nil:
 		return o.Holds(c.view)
 	}
-	if err := unrevoked(c.view, s); err != nil {
+	if err := unrevoked(c.view, s, c.partial && o.Decide != nil); err != nil {
 		return err
 	}
 	at := c.membershipOf(s.KID)

@@ -14,7 +14,7 @@ func (l *Live) Minted(view *state.View, recent iter.Seq[*Session]) map[string]in
 	c := l.checker(view)
 	distinct := map[string]map[string]bool{}
 	see := func(s *Session) {
-		if unrevoked(c.view, s) != nil || c.membershipOf(s.KID).err != nil {
+		if unrevoked(c.view, s, c.partial) != nil || c.membershipOf(s.KID).err != nil {
 			return
 		}
 		if distinct[s.MintingNode] == nil {

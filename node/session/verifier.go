@@ -39,6 +39,10 @@ type Config struct {
 	// Check refuses sessions that have ended on this node before the view says so. It runs for every request, so
 	// it must be fast. It may be nil.
 	Check func(*Session) error
+	// PartialGroups accepts a session whose groups were filtered for other policies, which is otherwise
+	// ErrExpired. The caller must not conclude from Identity.Groups that a user is not in a group, and must
+	// leave that to policy.Set.Decide.
+	PartialGroups bool
 }
 
 // verified is a token whose signature counts: all but permission never changes.
@@ -52,6 +56,7 @@ type verified struct {
 type Verifier struct {
 	now     func() time.Time
 	check   func(*Session) error
+	partial bool // Config.PartialGroups
 	cache   *tokencache.Cache[verified]
 	waiters atomic.Int64
 	metrics *verifierMetrics
@@ -60,7 +65,7 @@ type Verifier struct {
 // NewVerifier makes a Verifier.
 func NewVerifier(cfg Config) *Verifier {
 	v := &Verifier{now: cfg.Now, cache: tokencache.New[verified](cmp.Or(cfg.CacheSize, 1<<14)),
-		check: cfg.Check, metrics: newVerifierMetrics(cfg.Registerer)}
+		check: cfg.Check, partial: cfg.PartialGroups, metrics: newVerifierMetrics(cfg.Registerer)}
 	fallback.Clock(&v.now)
 	return v
 }
@@ -135,7 +140,7 @@ func (v *Verifier) verify(view *state.View, route *resource.Route, token, access
 	}
 	at := e.Value.permission.Load()
 	if at == nil || at.view != view {
-		at = e.Value.judge(view, at)
+		at = e.Value.judge(view, at, v.partial)
 		e.Value.permission.Store(at)
 	}
 	if at.err != nil {
@@ -236,7 +241,7 @@ func (c *claims) session(kid string) (*Session, error) {
 
 // judge looks the permission up in a view. The session is the one of the verdict before, as long as its
 // lineage is the same.
-func (t *verified) judge(view *state.View, before *permission) *permission {
+func (t *verified) judge(view *state.View, before *permission, partialGroups bool) *permission {
 	key, node, err := membership(view, t.session.KID, t.public)
 	if err == nil {
 		err = inTime(node, t.session.IssuedAt)
@@ -245,7 +250,7 @@ func (t *verified) judge(view *state.View, before *permission) *permission {
 		err = invalid("minting node %s does not speak for the session's host", node.ID)
 	}
 	if err == nil {
-		err = unrevoked(view, t.session)
+		err = unrevoked(view, t.session, partialGroups)
 	}
 	if err != nil {
 		return &permission{view: view, err: err}
@@ -263,13 +268,13 @@ func (t *verified) judge(view *state.View, before *permission) *permission {
 }
 
 // unrevoked checks issuer, revocations, that the mesh was not restored since, and that the session knows the
-// groups that policies ask for.
-func unrevoked(view *state.View, s *Session) error {
+// groups that policies ask for, unless partialGroups is set.
+func unrevoked(view *state.View, s *Session, partialGroups bool) error {
 	if s.issuer != "" && (view.Config.Settings == nil || view.Config.Settings.Issuer != s.issuer) {
 		return invalid("issuer %.100q", s.issuer)
 	}
 	who := &s.Identity
-	if view.Config.Policy.GroupsOutdated(who.Provider(), who.GroupsAmong) {
+	if !partialGroups && view.Config.Policy.GroupsOutdated(who.Provider(), who.GroupsAmong) {
 		return fmt.Errorf("%w: policies use other groups now than at the sign-in", ErrExpired)
 	}
 	if view.Keyring.Fenced(s.Minted) {

@@ -38,6 +38,9 @@ func (s *SignIns) recordGroups(in *iapmeshv1.SignIn) {
 	if who.GroupsUnknown {
 		r.Detail["groups"] = groupsUnknown
 	}
+	if who.GroupsCause == identity.GroupsMisnamed && who.GroupsAmong != "" { // explains why a rule fails closed
+		r.Detail["groups_among"] = who.GroupsAmong
+	}
 	if who.UnverifiedEmail != "" {
 		r.Detail["unverified_email"] = who.UnverifiedEmail
 	}
@@ -54,7 +57,7 @@ const groupsUnknown = "not known"
 func IdentityIn(r *audit.Record) identity.Identity {
 	who := identity.Identity{Subject: r.Actor.Subject, Email: r.Actor.Email, Groups: r.Actor.Groups,
 		GroupsUnknown: r.Detail["groups"] == groupsUnknown, AMR: strings.Fields(r.Detail["amr"]),
-		UnverifiedEmail: r.Detail["unverified_email"]}
+		UnverifiedEmail: r.Detail["unverified_email"], GroupsAmong: r.Detail["groups_among"]}
 	who.ReadSignInDetail(r.Detail)
 	who.AuthTime, _ = time.Parse(time.RFC3339, r.Detail["auth_time"]) // zero if the provider did not say it
 	_ = json.Unmarshal([]byte(r.Detail["claims"]), &who.Claims)       // most records have none

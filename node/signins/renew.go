@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/offline"
+	"github.com/iapmesh/iapmesh/node/internal/stalegroups"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -111,13 +112,14 @@ func (s *SignIns) renew(ctx context.Context, id, host, secret string) (*iapmeshv
 			return nil, ErrOver
 		}
 	}
-	times := view.Config.SessionTimesOf(IdentityOf(in.Identity).Provider())
+	who := IdentityOf(in.Identity)
+	times := view.Config.SessionTimesOf(who.Provider())
 	recheck, age := time.Duration(times.Recheck), clock.Elapsed(s.checkedAt(in), s.cfg.Now())
 	if age < -keyring.Skew { // it was checked while the clock was ahead
 		age = recheck
 	}
 	switch {
-	case age < recheck/2:
+	case age < recheck/2 && (tokenOf(in) == "" || !stalegroups.Outdated(view, &who)):
 		return s.answer(ctx, view, in, false)
 	case tokenOf(in) == "":
 		return s.openOnly(ctx, view, in, false)

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/internal/stalegroups"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/service"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -57,6 +58,10 @@ func (g *Gate) decideWith(
 	if who != nil {
 		q.Principal, v.held = who.Identity, held
 		q.Principal.Temporary = append(v.held.Groups(), assumed...)
+		if stalegroups.HidesRestriction(view, &who.Identity, now) {
+			v.Reason, v.err = "the user may be in a temporary group that restricts access", ErrDenied
+			return v
+		}
 	}
 	// The key of a service may not be for another route, whatever the policies of that one say.
 	barred := func(other *resource.Route) (err error) {

@@ -173,6 +173,11 @@ func (g *Gate) Admit(ctx context.Context, r *Request) (*Permit, error) {
 
 // deny records a denial, and returns it when the record is on disk.
 func (g *Gate) deny(r *Request, v *verdict, now time.Time) error {
+	if v.needsGroups(r.Host, r.Caller.Session, r.View, r.Route, now) {
+		v.err = ErrStaleGroups
+		v.Reason += "; " + staleGroupsReason
+	}
+
 	var stepUps []identity.StepUp
 	if errors.Is(v.err, ErrDenied) {
 		stepUps = g.stepUps(r, r.Caller.Session, r.View, r.Route, now)

@@ -143,6 +143,9 @@ func (p *Permit) decideAs(who *session.Session, view *state.View) error {
 	}
 	now := p.gate.cfg.Now()
 	v := p.gate.decide(p.current(), p.asOpened(who, now), view, route, now)
+	if v.needsGroups(p.request.Host, who, view, route, now) {
+		return ErrStaleGroups
+	}
 	if v.err != nil && !errors.Is(v.err, ErrStale) || p.member.lost(v.held) {
 		return ErrDenied
 	}

@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/fetch"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/internal/stalegroups"
 	"github.com/iapmesh/iapmesh/node/state"
 	"github.com/iapmesh/iapmesh/policy"
 )
@@ -110,8 +111,7 @@ func (p *Provider) memberPage(r *http.Request) (memberPage, error) {
 }
 
 // KeepGroups returns the user as the session is to know them: with all their groups or, where these are too
-// many, with those that policies name. The session ends when policies name others (session.Verifier). An
-// error is why their groups are not known.
+// many, with those that policies name. An error is why their groups are not known.
 func KeepGroups(
 	ctx context.Context, view *state.View, logger *slog.Logger, found Proof,
 ) (identity.Identity, error) {
@@ -130,6 +130,11 @@ func KeepGroups(
 		}
 	}
 
+	if why == nil && stalegroups.Supported(view) {
+		return found.withCheckedGroups(set, who), nil
+	}
+
+	// Older nodes cannot tell which of the groups are known.
 	ignored := false
 	if why == nil {
 		ignored, why = found.checkNames(view)
@@ -151,6 +156,31 @@ func KeepGroups(
 	return who, why
 }
 
+// withCheckedGroups records in an identity which of the named groups it has an answer for.
+func (f *Proof) withCheckedGroups(set *policy.Set, who identity.Identity) identity.Identity {
+	format, filtered := f.groupFormat(), who.GroupsAmong != ""
+
+	misnamed := false
+	for _, group := range set.Groups(who.Provider()) {
+		if format.Check(group) == nil {
+			continue
+		}
+		misnamed = true
+		if set.RestrictsGroup(group) {
+			who.GroupsCause = identity.GroupsMisnamed
+		}
+	}
+
+	if filtered || misnamed {
+		who.GroupsAmong = set.GroupsAmong(who.Provider(), filtered, format.Tenant, format.ObjectID)
+	}
+	return who
+}
+
+func (f *Proof) groupFormat() identity.GroupFormat {
+	return identity.GroupFormat{Tenant: f.tenant != "", ObjectID: f.fromGraph}
+}
+
 // namesUnsplit reports whether policies name a group with a comma that the mesh has split into several: a
 // deny would let its members pass.
 func (f *Proof) namesUnsplit(set *policy.Set) bool {
@@ -167,7 +197,7 @@ func (f *Proof) namesUnsplit(set *policy.Set) bool {
 // group would bypass a deny.
 func (f *Proof) checkNames(view *state.View) (ignored bool, err error) {
 	set := view.Config.Policy
-	format := identity.GroupFormat{Tenant: f.tenant != "", ObjectID: f.fromGraph}
+	format := f.groupFormat()
 
 	for _, group := range set.Groups(f.Who.Provider()) {
 		err := format.Check(group)

@@ -1,0 +1,96 @@
+// Package stalegroups finds out when a session's groups must be read from the identity provider again. The
+// session of a user with many groups holds only the groups that were named when it was issued, so a group
+// that is named later is stale: the user may or may not be a member (docs/decisions/0026).
+//
+// Policies fail closed on such groups by themselves. The gate and the sign-in host share this package, so
+// that the sign-in host never hands out a session which the gate has just sent back.
+package stalegroups
+
+import (
+	"slices"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+)
+
+// Supported reports whether all nodes accept sessions whose groups are partly known.
+func Supported(view *state.View) bool {
+	for _, n := range view.Keyring.TrustedNodes() {
+		if !slices.Contains(n.Features, feature.PartialGroups) && !view.Keyring.Absent(n) {
+			return false
+		}
+	}
+	return true
+}
+
+// Outdated reports whether the user's groups were filtered for other policies. Otherwise, no group is stale.
+func Outdated(view *state.View, who *identity.Identity) bool {
+	return who.GroupsAmong != "" && view.Config.Policy.GroupsOutdated(who.Provider(), who.GroupsAmong)
+}
+
+// Anywhere reports whether any named group is stale.
+func Anywhere(view *state.View, who *identity.Identity) bool {
+	set := view.Config.Policy
+	return Outdated(view, who) && set.HasStaleGroup(who, set.Groups(who.Provider()))
+}
+
+// AtRoute reports whether a stale group could change a decision at a route.
+func AtRoute(view *state.View, who *identity.Identity, route *resource.Route, now time.Time) bool {
+	if !Outdated(view, who) {
+		return false
+	}
+
+	c := view.Config
+	for name := range c.TemporaryGroups {
+		named := c.Policy.Matched(route.Name, []string{identity.TemporaryPrefix + name})
+		if len(named) > 0 && mayBeRequester(c, who, name) {
+			return true
+		}
+	}
+	return c.Policy.HasStaleGroupAt(who, route.Name) || HidesRestriction(view, who, now)
+}
+
+// AtHost is AtRoute for all routes of a host, which share a cookie and can decide each other's paths.
+func AtHost(view *state.View, who *identity.Identity, host string, now time.Time) bool {
+	return Outdated(view, who) &&
+		view.Config.HasRoute(host, func(r *resource.Route) bool { return AtRoute(view, who, r, now) })
+}
+
+// ForRequests reports whether a stale group could let the user request or approve temporary access.
+func ForRequests(view *state.View, who *identity.Identity) bool {
+	if !Outdated(view, who) {
+		return false
+	}
+
+	c := view.Config
+	for name, g := range c.TemporaryGroups {
+		if mayBeRequester(c, who, name) || !c.MayApprove(who, name) && c.Policy.HasStaleGroup(who, g.Approvers) {
+			return true
+		}
+	}
+	return false
+}
+
+// HidesRestriction reports whether the user may be in a temporary group that takes access away. A membership
+// counts only while its user is among the group's requesters, which a stale group leaves open.
+func HidesRestriction(view *state.View, who *identity.Identity, now time.Time) bool {
+	if !Outdated(view, who) {
+		return false
+	}
+
+	for _, r := range view.AccessRequestsOf(who.Subject) {
+		if state.IsInForce(r, now) && view.Config.Policy.RestrictsGroup(identity.TemporaryPrefix+r.Group) &&
+			mayBeRequester(view.Config, who, r.Group) {
+			return true
+		}
+	}
+	return false
+}
+
+func mayBeRequester(c *resource.Configuration, who *identity.Identity, name string) bool {
+	g := c.TemporaryGroups[name]
+	return g != nil && !c.MayAsk(who, name) && c.Policy.HasStaleGroup(who, g.Requesters)
+}
