@@ -18,7 +18,7 @@ import (
 )
 
 // buildNextRelease builds this source with two more fields of a route: require_device, with its row in the
-// table of features, and forgotten, without one.
+// table of features, and forgotten, without one. It also adds a setting, a value of on_stale and a kind.
 func buildNextRelease(t *testing.T) string {
 	t.Helper()
 	dir := t.TempDir()
@@ -27,6 +27,14 @@ func buildNextRelease(t *testing.T) string {
 		{"../node/resource/route.go", "type Route struct {\n",
 			"RequireDevice bool `json:\"require_device,omitempty\" yaml:\"require_device\"`\n" +
 				"Forgotten bool `json:\"forgotten,omitempty\" yaml:\"forgotten\"`\n"},
+		{"../node/resource/kinds.go", "type Settings struct {\n",
+			"Lockdown bool `json:\"lockdown,omitempty\" yaml:\"lockdown\"`\n"},
+		{"../node/resource/routevalidation.go", `p.oneOf("on_stale", r.OnStale, `, `"queue", `},
+		{"../node/resource/resource.go", "switch kind {\n", "case \"Quota\": return &quota{}, nil\n"},
+		{"../node/resource/parse.go", "\n)\n", `type quota Zone
+			func (q *quota) Ref() Ref { return Ref{"Quota", q.Name} }
+			func (*quota) validate() error { return nil }
+			func (*quota) setSource(string, int) {}` + "\n"},
 		{"../internal/feature/features.go", "return Table{\n",
 			`{Name: "posture", Since: "99.0", Resources: []string{"Route.require_device"}},` + "\n"},
 	} {
@@ -131,6 +139,8 @@ func TestFeatureGate(t *testing.T) {
 	admin.Run("apply", "-f", m.Write("far.yaml", m.Route("far", "/farther", harness.FarRegion)), "--wait")
 	proxy.IsReady()
 	proxy.Answers(ana, "/", http.StatusForbidden)
+
+	checkOlderCLI(t, m, next, ana)
 
 	t.Log("older programs do not start on its data")
 	proxy.Stop()

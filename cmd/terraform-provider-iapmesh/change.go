@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/release/skew"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -26,6 +27,8 @@ type stored struct {
 	docs   []resource.Document // those that this provider can decode
 	hashes map[string][]byte
 	owners map[string]string
+
+	unreadable []unreadable
 }
 
 // fetch reads one resource from the leader, or all for the zero Ref. A missing resource is no error.
@@ -44,7 +47,9 @@ func (m *mesh) get(ctx context.Context, req *iapmeshv1.GetResourcesRequest) (*st
 		s.owners[e.Kind+"/"+e.Name] = e.Owner
 	}
 	for _, r := range resp.GetResources() {
-		if doc, err := resource.FromJSON(resource.Ref{Kind: r.Kind, Name: r.Name}, r.Spec, r.Source); err == nil {
+		if doc, gap := skew.Decode(r); gap != nil {
+			s.unreadable = append(s.unreadable, unreadable{gap, r.Spec})
+		} else {
 			s.docs = append(s.docs, doc)
 		}
 	}
@@ -194,6 +199,10 @@ func (m *mesh) attempt(ctx context.Context, c change, out *outcome) (err error) 
 				m.nextChange(true)
 			}
 			return fault.Wrap(fault.Invalid, errExists)
+		}
+
+		if err := c.checkUnreadable(now); err != nil {
+			return err
 		}
 
 		returning, reuseErr := c.returningFollowers(now, &m.run)

@@ -9,6 +9,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/path"
 	"github.com/hashicorp/terraform-plugin-framework/types"
 
+	"github.com/iapmesh/iapmesh/internal/release/skew"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/assertion"
@@ -232,7 +233,7 @@ func newJWKSData() datasource.DataSource {
 			view.Keyring.Keys[k.Id] = &keyring.Key{Private: k.Private, Regions: k.Regions}
 		}
 		for _, kind := range []string{"Route", "Settings"} {
-			if err := m.readInto(ctx, view.Config, kind); err != nil {
+			if err := m.readInto(ctx, view.Config, kind, name); err != nil {
 				return nil, err
 			}
 		}
@@ -242,16 +243,17 @@ func newJWKSData() datasource.DataSource {
 	}}
 }
 
-// readInto adds the mesh's routes or its settings to a configuration that is not compiled.
-func (m *mesh) readInto(ctx context.Context, c *config.Configuration, kind string) error {
+// readInto adds the mesh's routes or its settings to a configuration that is not compiled. It fails if a
+// resource that affects the host is too new for this provider.
+func (m *mesh) readInto(ctx context.Context, c *config.Configuration, kind, host string) error {
 	all, err := iapmeshv1.NewConfigServiceClient(m).GetResources(ctx, &iapmeshv1.GetResourcesRequest{Kind: kind})
 	if err != nil {
 		return err
 	}
 	for _, r := range all.Resources {
-		doc, err := config.FromJSON(config.Ref{Kind: r.Kind, Name: r.Name}, r.Spec, r.Source)
-		if err != nil {
-			return err
+		doc, gap := skew.Decode(r)
+		if gap != nil && gap.Affects(host) {
+			return errTooOld(gap)
 		}
 		switch spec := doc.Spec.(type) {
 		case *config.Route:

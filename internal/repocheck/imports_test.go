@@ -125,6 +125,7 @@ var mayImport = withConsoleRows(map[string][]string{
 	"internal/nat/reverse": {
 		"cluster/peer", "internal/nat/entrance", "keyring", "node/resource", "node/state", fault,
 	},
+	"internal/release/skew": {"node/resource", fault, proto},
 	"internal/release/migrate": {
 		"cluster/store", "keyring", "keyring/seal", "node/resource", "node/state", "policy", atomicfile, fault,
 		proto,
@@ -135,6 +136,7 @@ var mayImport = withConsoleRows(map[string][]string{
 	"internal/target": {"internal/identity", "node/resource", "policy", fault},
 	"node/access": {
 		"node/internal/impact",
+		"internal/release/skew",
 		"audit", "internal/auditread", "internal/health", "internal/identity", "internal/target", "keyring",
 		"node/internal/directory", "node/resource", "node/signins", "node/state", "policy", fault, proto,
 	},
@@ -439,6 +441,7 @@ var mayImport = withConsoleRows(map[string][]string{
 	},
 	"cmd/iapmesh/internal/startupgc": {},
 	"cmd/iapmesh/internal/admincmd": {
+		"internal/release/skew",
 		"internal/action", "internal/identity/blockaddr", "internal/identity/devicelist", "internal/text/joincommand",
 		"audit", "cmd/iapmesh/internal/cli", "cmd/iapmesh/internal/cli/clitest",
 		"internal/auditread", "internal/health", "internal/identity", "internal/keyname", "internal/profile",
@@ -457,6 +460,7 @@ var mayImport = withConsoleRows(map[string][]string{
 	},
 	"cmd/iapmesh/internal/cli/clitest": {"cmd/iapmesh/internal/cli", "internal/profile"},
 	"cmd/iapmesh/internal/configcmd": {
+		"internal/release/skew", "internal/text/strictyaml",
 		"internal/auditread", "internal/confighistory",
 		"audit", "cmd/iapmesh/internal/cli", "cmd/iapmesh/internal/cli/clitest", "internal/identity",
 		"internal/target", "node/access", "node/resource", "policy", fault, proto,

@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag/legacy"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/release/skew"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -258,11 +259,13 @@ func (x *explaining) configurationThen(ctx context.Context) (*resource.Configura
 		x.note("The record refers to a configuration that was not in force at that time. Either the clock on %s "+
 			"was wrong or the record is forged.", x.nodeName(r.Node))
 	}
-	config, err := x.present.compile(resp)
-	if err != nil {
-		return nil, fault.New(fault.Invalid, "this version cannot read the configuration from that time: %w", err)
+
+	past := decode(resp)
+	config, err := past.Compile(x.present.config, x.present.regions)
+	if gaps := past.Gaps.Affecting(requestOf(r).Host); len(gaps) > 0 {
+		return nil, fault.New(fault.Invalid, "%s", gaps)
 	}
-	return config, nil
+	return config, err
 }
 
 // then decides with the policies and the groups of that moment.
@@ -341,6 +344,11 @@ func (p *present) entryRegion(r *audit.Record) string {
 // today decides as if the request came now, in each region on its way.
 func (x *explaining) today(ctx context.Context) error {
 	r := requestOf(&x.Record.Record)
+	if gaps := x.present.decoded.Gaps.Affecting(r.Host); len(gaps) > 0 {
+		x.Today = Answer{Unknown, fmt.Sprintf("The current decision is unknown: %s. %s", gaps, skew.Advice)}
+		return nil
+	}
+
 	r.Now, r.KeyringAge, r.Region = x.mesh.now(), 0, x.present.entryRegion(&x.Record.Record)
 	u, blocked, source, subject := x.user, false, "", x.Record.Actor.Subject
 	if u.Provider() == identity.ServiceProvider {
@@ -372,7 +380,7 @@ func (x *explaining) today(ctx context.Context) error {
 	}
 	v := a.decideRecorded(&x.Record.Record, r, u.Identity)
 	_, checks, why := a.rules(&v, u)
-	if u.others != "" && x.Record.Manifest != hex.EncodeToString(a.config.Digest[:]) {
+	if u.others != "" && x.Record.Manifest != hex.EncodeToString(x.present.resources.ManifestDigest) {
 		u = &user{noGroups: true} // the policies may name other groups now
 	}
 	switch lacks := u.lacks(checks); {

@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/release/skew"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/policy"
@@ -30,6 +31,7 @@ type comparison struct {
 	unproven        map[string]string // by route: why its comparison is not complete
 	unseenUsers     uint64            // known users whom an older control node has not listed
 	sideEffects     []string          // parts of the headline, from the leader's findings
+	gaps            skew.Gaps         // those that can affect the result
 	out             *Preview
 }
 

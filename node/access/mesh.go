@@ -1,11 +1,12 @@
 package access
 
 import (
-	"bytes"
 	"cmp"
 	"context"
+	"crypto/sha256"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
@@ -16,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/auditread"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/release/skew"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/signins"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -152,7 +154,8 @@ func (a Aggregator) search(ctx context.Context, req *iapmeshv1.QueryRequest) (ou
 // present is the mesh as it is now.
 type present struct {
 	resources *iapmeshv1.GetResourcesResponse
-	config    *resource.Configuration
+	decoded   skew.Resources
+	config    *resource.Configuration // without decoded.Gaps
 	nodes     []*iapmeshv1.NodeStatus
 	regions   []string
 }
@@ -172,67 +175,57 @@ func (m *Mesh) present(ctx context.Context) (*present, error) {
 	if err != nil {
 		return nil, fault.FromStatus(err)
 	}
-	if p.config, err = p.compile(p.resources); err != nil {
-		return nil, fmt.Errorf("read the configuration (is this program older than the mesh?): %w", err)
+
+	p.decoded = decode(p.resources)
+	if p.config, err = p.decoded.Compile(nil, p.regions); err != nil {
+		return nil, err
 	}
 	return p, nil
 }
 
-// compile compiles a stored configuration.
-func (p *present) compile(stored *iapmeshv1.GetResourcesResponse) (*resource.Configuration, error) {
-	docs, err := documentsOf(stored.Resources, stored.Hashes)
-	if err != nil {
-		return nil, err
-	}
-
+// decode decodes a stored configuration.
+func decode(stored *iapmeshv1.GetResourcesResponse) (out skew.Resources) {
 	conventional := map[resource.Ref]bool{}
 	for _, e := range stored.Manifest.GetEntries() {
 		conventional[resource.Ref{Kind: e.Kind, Name: e.Name}] = e.ConventionalEndpoints
 	}
-	for i, d := range docs {
-		docs[i].ConventionalEndpoints = conventional[d.Ref()]
+
+	for _, r := range stored.Resources {
+		doc, gap := skew.Decode(r)
+		if gap == nil {
+			doc.Hash, doc.ConventionalEndpoints = hashOf(r, stored.Hashes), conventional[doc.Ref()]
+		}
+		out.Add(doc, gap)
 	}
-	return p.config.Recompile(docs, p.regions)
+	return out
 }
 
-// compileNext compiles the resources that would replace the present configuration.
-func (p *present) compileNext(
-	resources []*iapmeshv1.Resource, hashes map[string][]byte,
-) (*resource.Configuration, error) {
-	var unchanged []resource.Document // already decoded
-	var changed []*iapmeshv1.Resource
-	for _, r := range resources {
-		ref := resource.Ref{Kind: r.Kind, Name: r.Name}
-		if d := p.config.Document(ref); bytes.Equal(d.Hash[:], hashes[ref.String()]) {
-			unchanged = append(unchanged, d)
-		} else {
-			changed = append(changed, r)
+// decodeNext decodes the resources that would replace the present configuration, and returns their digest.
+func (p *present) decodeNext(
+	resources map[resource.Ref]*iapmeshv1.Resource, storedHashes map[string][]byte,
+) (out skew.Resources, digest [32]byte) {
+	hashes := make(map[resource.Ref][32]byte, len(resources))
+	for _, ref := range slices.SortedFunc(maps.Keys(resources), resource.Ref.Compare) {
+		hashes[ref] = hashOf(resources[ref], storedHashes)
+		old := p.config.Document(ref)
+		if old.Hash == hashes[ref] {
+			out.Add(old, nil)
+			continue
 		}
-	}
 
-	docs, err := documentsOf(changed, hashes)
-	if err != nil {
-		return nil, err
+		doc, gap := skew.Decode(resources[ref])
+		out.Add(doc.Replacing(old), gap)
 	}
-
-	for i, d := range docs {
-		docs[i] = d.Replacing(p.config.Document(d.Ref()))
-	}
-	return p.config.Recompile(append(docs, unchanged...), p.regions)
+	return out, resource.Digest(hashes)
 }
 
-// documentsOf takes the hashes of stored resources by kind/name, because the leader may hide a part of one.
-func documentsOf(resources []*iapmeshv1.Resource, hashes map[string][]byte) ([]resource.Document, error) {
-	docs := make([]resource.Document, len(resources))
-	for i, r := range resources {
-		doc, err := resource.FromJSON(resource.Ref{Kind: r.Kind, Name: r.Name}, r.Spec, r.Source)
-		if err != nil {
-			return nil, err
-		}
-		copy(doc.Hash[:], hashes[doc.Ref().String()])
-		docs[i] = doc
+// hashOf prefers the stored hash, by kind/name, because the leader may hide a part of a resource.
+func hashOf(r *iapmeshv1.Resource, stored map[string][]byte) [32]byte {
+	ref := resource.Ref{Kind: r.Kind, Name: r.Name}
+	if hash := stored[ref.String()]; len(hash) == sha256.Size {
+		return [32]byte(hash)
 	}
-	return docs, nil
+	return resource.HashOf(ref, r.Spec)
 }
 
 // node returns a node by its id; nil if the mesh has none.

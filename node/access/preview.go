@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/release/skew"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/signins"
@@ -28,12 +29,14 @@ type Preview struct {
 	Gains    []Effect `json:"gains"`
 	Losses   []Effect `json:"losses"`
 	// Other policies apply to them. No request was found that gets another answer, but that is not proven.
+	// Also the effects that depend on a resource which is too new for this version.
 	Unclear []Effect `json:"unclear,omitempty"`
 	How     string   `json:"how,omitempty"`   // how this was found, with the three numbers below
 	Notes   []string `json:"notes,omitempty"` // what could not be looked at
 	// Changed fields whose effect on access was not looked at, such as "console.mfa of Settings/mesh".
 	Unjudged []string `json:"unjudged,omitempty"`
-	// NotProven names the routes to which more access may change than is listed, each with the reason.
+	// NotProven names the routes to which more access may change than is listed, each with the reason. It
+	// also names the resources that may affect the result, but are too new for this version.
 	NotProven []string `json:"not_proven,omitempty"`
 
 	Requests int `json:"requests"` // recorded ones that were decided again
@@ -127,7 +130,11 @@ func (m *Mesh) Preview(
 	if err != nil {
 		return nil, err
 	}
-	after, changed, err := p.changedBy(dryRun)
+	next, changed, err := p.changedBy(dryRun)
+	if err != nil {
+		return nil, err
+	}
+	after, err := next.Compile(p.config, p.regions)
 	if err != nil {
 		return nil, err
 	}
@@ -147,7 +154,10 @@ func (m *Mesh) Preview(
 		return nil, err
 	}
 	c.noteSideEffects(dryRun.Findings)
-	routes, everybody := c.concerned(changed)
+
+	gaps := slices.Concat(p.decoded.Gaps, next.Gaps)
+	concerned, everybody := c.concerned(changed)
+	routes := c.withoutHidden(concerned, gaps)
 	for _, name := range routes {
 		if err := c.compareRoute(ctx, name, everybody[name]); err != nil {
 			return nil, err
@@ -169,13 +179,15 @@ func (m *Mesh) Preview(
 		c.out.How += ". Known users signed in within the last 30 days, and are evaluated with the groups from " +
 			"their last sign-in."
 	}
+
+	c.noteGaps(gaps, changed, concerned)
 	return c.finish(), nil
 }
 
 // changedBy returns the configuration that a dry run describes, and the resources in which it differs.
 func (p *present) changedBy(
 	dryRun *iapmeshv1.ApplyResponse,
-) (*resource.Configuration, []resource.Ref, error) {
+) (*skew.Resources, []resource.Ref, error) {
 	all := map[resource.Ref]*iapmeshv1.Resource{}
 	for _, r := range p.resources.Resources {
 		all[resource.Ref{Kind: r.Kind, Name: r.Name}] = r
@@ -194,11 +206,11 @@ func (p *present) changedBy(
 			delete(all, ref)
 		}
 	}
-	after, err := p.compileNext(slices.Collect(maps.Values(all)), hashes)
-	if moved || err != nil || !bytes.Equal(after.Digest[:], dryRun.ManifestDigest) {
+	next, digest := p.decodeNext(all, hashes)
+	if moved || !bytes.Equal(digest[:], dryRun.ManifestDigest) {
 		return nil, nil, fault.New(fault.Conflict, "the configuration was changed concurrently: try again")
 	}
-	return after, changed, nil
+	return &next, changed, nil
 }
 
 // concerned returns the routes to which access can change. everybody has those for which this is not only
@@ -338,6 +350,9 @@ func (c *comparison) finish() *Preview {
 			return cmp.Or(cmp.Compare(a.Route, b.Route), cmp.Compare(len(b.Users), len(a.Users)),
 				cmp.Compare(a.Before, b.Before), cmp.Compare(a.After, b.After))
 		})
+	}
+	for _, name := range c.gaps.Names() {
+		out.NotProven = append(out.NotProven, name+": it may affect this change")
 	}
 	for _, route := range slices.Sorted(maps.Keys(c.unproven)) {
 		out.NotProven = append(out.NotProven, "Route/"+route+": "+c.unproven[route])

@@ -23,6 +23,9 @@ type Route struct {
 	Addresses []string // host and path, or host and port
 	Upstreams []Upstream
 	Who       string // who may open it, by its policies
+
+	// NotEvaluated describes the resources that may affect Who, but are too new for this version.
+	NotEvaluated []string
 }
 
 // Upstream is what the proxies say of an upstream.
@@ -59,11 +62,26 @@ func (m *Mesh) Routes(ctx context.Context) ([]Route, error) {
 		return nil, fault.FromStatus(err)
 	}
 	upstreams := UpstreamsIn(resp.Status)
-	out := make([]Route, len(p.config.Routes))
-	for i, r := range p.config.Routes {
-		out[i] = Route{Name: r.Name, Title: r.Called(), Addresses: Addresses(r), Upstreams: upstreams(r),
-			Who: whoMay(p.config.Policy.Terms(r.Name))}
+
+	out := make([]Route, 0, len(p.config.Routes))
+	for _, doc := range p.decoded.Docs {
+		r, ok := doc.Spec.(*resource.Route)
+		if !ok {
+			continue
+		}
+
+		gaps, who := p.decoded.Gaps.Affecting(r.Hosts...), "not evaluated"
+		if !gaps.Hide(r.Hosts...) && len(r.Hosts) > 0 {
+			who = whoMay(p.config.Policy.Terms(r.Name))
+			if len(gaps) > 0 {
+				who = "not proven: " + who
+			}
+		}
+		out = append(out, Route{Name: r.Name, Title: r.Called(), Addresses: Addresses(r),
+			Upstreams: upstreams(r), Who: who, NotEvaluated: gaps.Texts()})
 	}
+
+	slices.SortFunc(out, func(a, b Route) int { return strings.Compare(a.Name, b.Name) })
 	return out, nil
 }
 

@@ -2,7 +2,6 @@ package admincmd
 
 import (
 	"context"
-	"encoding/json"
 	"time"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
@@ -32,9 +31,10 @@ func lockoutAdvice(
 	name := identity.Identity{Subject: account}.Provider()
 	found, _ := cli.Unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
 		&iapmeshv1.GetResourcesRequest{Kind: "IdentityProvider", Name: name})
-	if len(found.GetResources()) == 0 || json.Unmarshal(found.Resources[0].Spec, &l.Provider) != nil {
+	if len(found.GetResources()) == 0 {
 		return nil, false
 	}
+	l.Provider, _ = decodeProvider(name, found.Resources[0].Spec) // without a provider, there is no remedy
 
 	known, _ := cli.Unary(ctx, c, iapmeshv1.AccessServiceClient.ListAccess,
 		&iapmeshv1.ListAccessRequest{User: account, OnlyUsers: true})

@@ -241,6 +241,8 @@ type fetched struct {
 	// Of a route, unless all resources are listed.
 	Upstreams []access.Upstream `json:"upstreams,omitempty"`
 	Who       string            `json:"who,omitempty"` // may open it
+
+	NotEvaluated []string `json:"not_evaluated,omitempty"`
 }
 
 // newExportLine returns the comment that identifies one export. The ID is random, so that two exports of the
@@ -253,7 +255,7 @@ func newExportLine() string {
 
 // listResources lists the configuration's resources of a kind, or all.
 func listResources(kind string) lister {
-	return func(ctx context.Context, c *cli.Context, _ listFilter) (*listing, error) {
+	return func(ctx context.Context, c *cli.Context, f listFilter) (*listing, error) {
 		resp, err := cli.Unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
 			&iapmeshv1.GetResourcesRequest{Kind: kind})
 		if err != nil {
@@ -276,7 +278,7 @@ func listResources(kind string) lister {
 			ref := r.Kind + "/" + r.Name
 			route := routes[r.Name]
 			one := fetched{r.Kind, r.Name, hex.EncodeToString(resp.Hashes[ref]), r.Source, r.Spec, route.Upstreams,
-				route.Who}
+				route.Who, notEvaluated(r, routes)}
 			text, err := strictyaml.FromJSON(r.Spec)
 			if err != nil {
 				return nil, err
@@ -292,6 +294,7 @@ func listResources(kind string) lister {
 			out.Resources = append(out.Resources, one)
 			l.add(one, names, cells...).yaml = resource.BasePrefix + one.Hash + "\n" + exportLine + string(text)
 		}
+		warnOfNotEvaluated(c, out.Resources, f.name())
 		l.answer = out
 		return l, nil
 	}

@@ -2,7 +2,6 @@ package admincmd
 
 import (
 	"context"
-	"encoding/json"
 	"fmt"
 	"slices"
 	"strings"
@@ -12,6 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/release/skew"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -91,14 +91,23 @@ func nodesWithout(ctx context.Context, c *cli.Context, name string) (old []strin
 
 // providerObstacle is reauthenticationObstacle for an identity provider as it is stored.
 func providerObstacle(ref resource.Ref, spec []byte) (string, error) {
-	var provider resource.IdentityProvider
-	if err := json.Unmarshal(spec, &provider); err != nil {
-		return "", fault.New(fault.Internal, "read %s: %w", ref, err)
+	provider, err := decodeProvider(ref.Name, spec)
+	if err != nil {
+		return "", err
 	}
 	if !provider.MustReauthenticate() {
 		return "identity provider " + ref.Name + " cannot prove that a user has reauthenticated", nil
 	}
 	return "", nil
+}
+
+// decodeProvider fails for a provider that is too new for this version, whose behavior would be a guess.
+func decodeProvider(name string, spec []byte) (*resource.IdentityProvider, error) {
+	doc, gap := skew.Decode(&iapmeshv1.Resource{Kind: "IdentityProvider", Name: name, Spec: spec})
+	if gap != nil {
+		return nil, fault.New(fault.Invalid, "%s", gap)
+	}
+	return doc.Spec.(*resource.IdentityProvider), nil
 }
 
 // changedUser is changed for a command that leaves a revocation without block. It adds what that means for

@@ -41,6 +41,14 @@ func TestOnlyOneAccountIsTakenForAnEmailAddress(t *testing.T) {
 	}
 }
 
+func TestRevokePromisesNothingForUnknownPreset(t *testing.T) {
+	t.Parallel()
+	spec := `{"kind":"IdentityProvider","name":"idp","preset":"planet","oidc":{"client_id":"x"}}`
+	if _, err := providerObstacle(resource.Ref{Kind: "IdentityProvider", Name: "idp"}, []byte(spec)); err == nil {
+		t.Error("an unknown preset counts as able to reauthenticate")
+	}
+}
+
 func TestRevokeWarnsOfProvidersThatCannotReauthenticate(t *testing.T) {
 	t.Parallel()
 	const client = "client_id: x, client_secret: {secret: s}}"

@@ -2,25 +2,24 @@ package admincmd
 
 import (
 	"context"
+	"slices"
 	"strings"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
-	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/release/skew"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/access"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 func routeColumns() []string {
 	return []string{"NAME", "HOSTS", "UPSTREAMS", "HEALTH", "WHO MAY OPEN IT", "+SOURCE", "+HASH"}
 }
 
-// fetchRoutes returns the routes by name. If this program cannot read the configuration, there are none: it can
-// still print the resources.
+// fetchRoutes returns the routes by name.
 func fetchRoutes(ctx context.Context, c *cli.Context) (map[string]access.Route, error) {
 	routes, err := (&access.Mesh{API: c.LeaderConn()}).Routes(ctx)
-	if fault.Is(err, fault.Invalid) {
-		c.Note("warning: %s", err)
-	} else if err != nil {
+	if err != nil {
 		return nil, err
 	}
 	out := map[string]access.Route{}
@@ -28,6 +27,32 @@ func fetchRoutes(ctx context.Context, c *cli.Context) (map[string]access.Route, 
 		out[r.Name] = r
 	}
 	return out, nil
+}
+
+// notEvaluated describes what is too new for this version in a resource, or in what its route depends on.
+func notEvaluated(r *iapmeshv1.Resource, routes map[string]access.Route) []string {
+	if route, ok := routes[r.Name]; ok {
+		return route.NotEvaluated
+	}
+	if _, gap := skew.Decode(r); gap != nil {
+		return []string{gap.String()}
+	}
+	return nil
+}
+
+// warnOfNotEvaluated prints each gap of the listed resources once. An empty name selects all resources.
+func warnOfNotEvaluated(c *cli.Context, all []fetched, name string) {
+	var texts []string
+	for _, r := range all {
+		if name == "" || name == r.Name || name == r.Kind+"/"+r.Name {
+			texts = append(texts, r.NotEvaluated...)
+		}
+	}
+
+	slices.Sort(texts)
+	for _, text := range slices.Compact(texts) {
+		c.Note("warning: %s. %s", text, skew.Advice)
+	}
 }
 
 func routeCells(r *fetched, addresses []string) []any {

@@ -159,11 +159,12 @@ type applyRun struct {
 func runApply(
 	ctx context.Context, c *cli.Context, a *applyRun, ask func(string, bool) (string, error),
 ) (*iapmeshv1.ApplyResponse, error) {
-	in, err := readResources(c, a.files)
+	in, err := readResourcesToApply(ctx, c, a.files)
 	if err != nil {
 		return nil, err
 	}
 	req := a.req
+	req.Resources = in.verbatim
 	for _, d := range in.docs {
 		ref := d.Ref()
 		req.Resources = append(req.Resources, &iapmeshv1.Resource{Kind: ref.Kind, Name: ref.Name, Spec: d.JSON,
@@ -171,6 +172,9 @@ func runApply(
 	}
 	req.Base, req.Exports, req.FromFiles, a.warned = in.bases, in.exports, true, map[string]bool{}
 	if err := canonicalRefs(req.Delete); err != nil {
+		return nil, err
+	}
+	if err := guardUnreadable(ctx, c, req, in); err != nil {
 		return nil, err
 	}
 	if a.prune {
@@ -257,6 +261,7 @@ func checkLeaderDeletes(ctx context.Context, c *cli.Context, req *iapmeshv1.Appl
 // resourceFiles is the content of the files and folders that -f names.
 type resourceFiles struct {
 	docs     []resource.Document
+	verbatim []*iapmeshv1.Resource // see parse
 	bases    map[string][]byte
 	exports  map[string]string
 	skipped  []string     // paths in the folders that were not read
@@ -264,11 +269,11 @@ type resourceFiles struct {
 }
 
 // readResources reads files, and those of directories, and the bases that they name.
-func readResources(c *cli.Context, names []string) (*resourceFiles, error) {
+func readResources(c *cli.Context, names []string, stored storedResources) (*resourceFiles, error) {
 	in := &resourceFiles{bases: map[string][]byte{}, exports: map[string]string{}}
 	sources := map[resource.Ref]string{}
 	for _, name := range names {
-		files, folder, before := []string{name}, isFolder(name), len(in.docs)
+		files, folder, before := []string{name}, isFolder(name), len(in.docs)+len(in.verbatim)
 		if folder {
 			found, skipped, err := yamlFiles(c, name)
 			if err != nil {
@@ -289,7 +294,7 @@ func readResources(c *cli.Context, names []string) (*resourceFiles, error) {
 			if file == "-" {
 				title = "standard input"
 			}
-			read, err := resource.Parse(title, data)
+			read, data, err := in.parse(c, title, data, stored)
 			if folder && errors.Is(err, resource.ErrNoResource) {
 				continue
 			}
@@ -324,7 +329,7 @@ func readResources(c *cli.Context, names []string) (*resourceFiles, error) {
 				return nil, fmt.Errorf("%s: %w", title, err)
 			}
 		}
-		if len(in.docs) == before {
+		if len(in.docs)+len(in.verbatim) == before {
 			return nil, fault.New(fault.Invalid, "%s: %w", name, resource.ErrNoResource)
 		}
 	}

@@ -36,7 +36,7 @@ const regionsUsage = "the mesh's `REGIONS`, in addition to those in the file"
 
 // compileFiles reads and compiles mesh.yaml files as a mesh would that does not have their resources yet.
 func compileFiles(c *cli.Context, files, regions []string) (*resource.Configuration, error) {
-	in, err := readResources(c, files)
+	in, err := readResources(c, files, nil)
 	if err != nil {
 		return nil, err
 	}

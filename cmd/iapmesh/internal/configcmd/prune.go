@@ -12,6 +12,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/release/skew"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -64,6 +65,8 @@ func addPruned(ctx context.Context, c *cli.Context, a *applyRun, skipped []strin
 		case mentioned[refOf(r)]:
 		case r.Source == terraformSource, owned[refOf(r)]:
 			c.Note("--prune keeps %s because it is managed by Terraform", refOf(r))
+		case isUnreadable(r):
+			c.Note("warning: %s is not pruned, because this version cannot read it. %s", refOf(r), skew.Advice)
 		case !kinds[r.Kind] && (r.Kind == "Settings" || r.Kind == "Route"):
 			return cli.Hint(fault.New(fault.Invalid, "--prune: the files have no %s, so they appear to be only "+
 				"part of the configuration", r.Kind), "Nothing was applied. Pass all files with -f, or list the resources "+

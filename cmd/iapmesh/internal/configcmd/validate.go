@@ -37,7 +37,7 @@ To also check against the resources and secrets of a running mesh, use "iapmesh 
 node.yaml, use "iapmesh check --config".`,
 		Example: "  iapmesh validate -f mesh.yaml\n  iapmesh validate -f config/ -o json",
 		RunE: func(*cobra.Command, []string) error {
-			in, err := readResources(c, files)
+			in, err := readResources(c, files, nil)
 			if err != nil {
 				return err
 			}

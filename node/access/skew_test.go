@@ -1,0 +1,90 @@
+package access_test
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/node/access"
+	"github.com/iapmesh/iapmesh/node/resource"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// openBillingToEngineers returns the dry run of that change, without decoding the stored resources.
+func openBillingToEngineers(stored []*iapmeshv1.Resource) *iapmeshv1.ApplyResponse {
+	out, hashes := new(iapmeshv1.ApplyResponse), map[resource.Ref][32]byte{}
+	for _, r := range stored {
+		ref, spec := resource.Ref{Kind: r.Kind, Name: r.Name}, r.Spec
+		if r.Name == "billing" {
+			spec = bytes.Replace(spec, []byte(`"okta/finance"`), []byte(`"okta/finance","okta/eng"`), 1)
+			out.Changes = append(out.Changes,
+				&iapmeshv1.ResourceChange{Kind: r.Kind, Name: r.Name, Action: "update", Before: r.Spec, After: spec})
+		}
+		hashes[ref] = resource.HashOf(ref, spec)
+	}
+
+	out.ManifestDigest = new(resource.Digest(hashes))[:]
+	return out
+}
+
+func TestResourcesOfNewerMesh(t *testing.T) {
+	t.Parallel()
+	const (
+		// What remains known about billing, as the start of Route.Who.
+		proven, unproven, hidden = "in group okta/finance", "not proven: in group okta/finance", "not evaluated"
+
+		other    = `"hosts":["new.example.com"],`
+		upstream = `"upstreams":[{"url":"http://10.0.0.9"}],`
+		forbid   = `"cedar":"@id(\"n\") forbid (principal, action, resource)`
+	)
+
+	for name, tc := range map[string]struct{ kind, fields, want string }{
+		"field":         {"Route", other + upstream + `"planet":1`, proven},
+		"nested field":  {"Route", other + upstream + `"allow":[{"anyone":true,"planet":1}]`, proven},
+		"enum value":    {"Route", other + upstream + `"cross_origin":"ask"`, proven},
+		"value format":  {"Route", `"timeout":"never",` + other + upstream + `"api":{"v":2}`, proven},
+		"URL scheme":    {"Route", other + `"upstreams":[{"url":"rdp://10.0.0.9:3389"}]`, proven},
+		"same host":     {"Route", `"hosts":["billing.example.com"],"path":"/x",` + upstream + `"planet":1`, hidden},
+		"wildcard":      {"Route", `"hosts":["*.example.com"],` + upstream + `"planet":1`, hidden},
+		"no hosts":      {"Route", upstream + `"networks":["10.0.0.0/8"]`, unproven},
+		"cannot link":   {"Route", other + upstream + `"identity_providers":["built-in"]`, hidden},
+		"zone":          {"Zone", `"planet":1`, unproven},
+		"provider":      {"IdentityProvider", `"preset":"planet"`, unproven},
+		"policy":        {"Policy", forbid + `;","planet":1`, unproven},
+		"Cedar context": {"Policy", forbid + ` when { context.planet == 1 };"`, unproven},
+		"kind":          {"Quota", `"planet":1`, unproven},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			l := company(t, routes)
+			l.log.records = []audit.Record{l.allowed()}
+			l.resources.Resources = append(l.resources.Resources, &iapmeshv1.Resource{Kind: tc.kind, Name: "new",
+				Spec: fmt.Appendf(nil, `{"kind":%q,"name":"new",%s}`, tc.kind, tc.fields)})
+			mesh, isProven := l.client(), tc.want == proven
+
+			all := must.Get(mesh.Routes(t.Context()))
+			if r := all[0]; !strings.HasPrefix(r.Who, tc.want) || (len(r.NotEvaluated) == 0) != isProven ||
+				!slices.Equal(r.Addresses, []string{"billing.example.com"}) {
+				t.Errorf("billing is listed as %+v", r)
+			}
+			if tc.kind == "Route" && (all[3].Who != hidden || len(all[3].NotEvaluated) == 0) {
+				t.Errorf("the new route is listed as %+v", all[3])
+			}
+
+			p := must.Get(mesh.Preview(t.Context(), openBillingToEngineers(l.resources.Resources), 10))
+			if (len(p.Gains) > 0) != isProven || (len(p.NotProven) == 0) != isProven ||
+				(len(p.Unclear) > 0) != (tc.want == unproven) || !strings.Contains(fmt.Sprint(p.Notes), tc.kind+"/new") {
+				t.Errorf("preview: %+v", p)
+			}
+
+			e := must.Get(mesh.Explain(t.Context(), requestID))
+			if (e.Today.Result == access.Unknown) == isProven || strings.Contains(e.Again.Text, tc.kind+"/new") == isProven {
+				t.Errorf("explanation: then %+v, now %+v", e.Again, e.Today)
+			}
+		})
+	}
+}
