@@ -39,4 +39,15 @@ func TestAnExportCanBeEditedAndAppliedRepeatedly(t *testing.T) {
 
 	line.says(0, "update", keptRoute+"title: By hand\n", apply...)
 	line.says(1, "Route/kept: somebody changed it since you read it: admin/", titled(export, "Four"), apply...)
+
+	// An export without an ID is reproducible, and is still another writer than the hand-written file.
+	plain, _ := line.run("get", "all", "-o", "yaml", "--no-export-id")
+	line.says(0, plain, "", "get", "all", "-o", "yaml", "--no-export-id")
+	line.says(0, "update", strings.Replace(plain, "By hand", "Five", 1), apply...)
+	line.says(1, "somebody changed it", strings.Replace(plain, "By hand", "Six", 1), apply...)
+	for _, command := range [][]string{{"apply"}, {"apply", "--dry-run"}, {"diff", "--requests", "0"}} {
+		line.says(1, "would revert 1 later change", keptRoute+"title: By hand\n",
+			append(command, "-f", "-", "--refuse-reverts")...)
+	}
+	line.says(2, "only be used with --refuse-reverts", "", "apply", "-f", "-", "--allow-revert", "1.1")
 }

@@ -100,4 +100,10 @@ func TestPruneShowsWhatItDeletesAndNeedsAConfirmation(t *testing.T) {
 	}
 	mesh.Apply(many.String())
 	line.says(1, "10 routes, more than the files contain", files, confirmed...)
+
+	applied := []string{"apply", "-f", "-", "--prune-applied", "--yes"}
+	line.says(1, "10 routes, more than the files contain", files, applied...)
+	line.says(1, "the files have no Settings", keptRoute, applied...)
+	line.says(0, "keeps Zone/adopted because it is managed by Terraform", files+many.String(), applied...)
+	line.says(2, "cannot be combined", files, append(applied, "--prune")...)
 }

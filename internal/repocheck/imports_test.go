@@ -42,6 +42,7 @@ var mayImport = withConsoleRows(map[string][]string{
 	"internal/text/lazy":        {},
 	"internal/text/names":       {fault},
 	"internal/text/phrase":      {},
+	"internal/text/requirement": {},
 	"internal/text/spelling":    {fault},
 	"internal/text/strictyaml":  {fault},
 	"internal/text/units":       {fault},
@@ -149,6 +150,7 @@ var mayImport = withConsoleRows(map[string][]string{
 	},
 	"node/internal/privatekeys": {},
 	"node/internal/configedit": {
+		"internal/text/requirement",
 		"internal/text/strictyaml", "node/internal/privatekeys", "node/resource", "policy", fault,
 	},
 	"node/control": {
@@ -442,6 +444,7 @@ var mayImport = withConsoleRows(map[string][]string{
 	"cmd/iapmesh/internal/startupgc": {},
 	"cmd/iapmesh/internal/admincmd": {
 		"internal/release/skew",
+		"internal/confighistory",
 		"internal/action", "internal/identity/blockaddr", "internal/identity/devicelist", "internal/text/joincommand",
 		"audit", "cmd/iapmesh/internal/cli", "cmd/iapmesh/internal/cli/clitest",
 		"internal/auditread", "internal/health", "internal/identity", "internal/keyname", "internal/profile",
@@ -461,7 +464,7 @@ var mayImport = withConsoleRows(map[string][]string{
 	"cmd/iapmesh/internal/cli/clitest": {"cmd/iapmesh/internal/cli", "internal/profile"},
 	"cmd/iapmesh/internal/configcmd": {
 		"internal/release/skew", "internal/text/strictyaml",
-		"internal/auditread", "internal/confighistory",
+		"internal/auditread", "internal/confighistory", "internal/revision", "internal/text/requirement",
 		"audit", "cmd/iapmesh/internal/cli", "cmd/iapmesh/internal/cli/clitest", "internal/identity",
 		"internal/target", "node/access", "node/resource", "policy", fault, proto,
 	},

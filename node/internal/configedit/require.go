@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/internal/text/requirement"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/policy"
 )
@@ -106,6 +107,7 @@ func uncoveredRoutes(config *resource.Configuration, r *resource.Route, path str
 
 func quote(text string) string { return string(types.String(text).MarshalCedar()) }
 
+// forbidUnless writes a policy in the form that requirement.Route recognizes.
 func forbidUnless(route, path, what, condition string) *resource.Policy {
 	const maxPrefix = 38 // leaves room for the suffixes within the longest name
 
@@ -122,20 +124,11 @@ func forbidUnless(route, path, what, condition string) *resource.Policy {
 	return &resource.Policy{Kind: "Policy", Name: name, Cedar: text + "unless { " + condition + " };\n"}
 }
 
-// generated matches exactly the texts of forbidUnless, and captures the route.
-var generated = lazy.MustCompile( // never written
-	`^@id\("[^"]+"\)\nforbid \(principal, action, resource == Route::"([^"]+)"\)\n` +
-		`(?:when \{ context\.http\.under\.contains\("(?:[^"\\]|\\.)+"\) \}\n)?` +
-		`unless \{ context\.session(?: has mfaAge && context\.session\.mfaAge <= duration|\.devices\.contains)` +
-		`\("[^"]+"\) \};\n$`)
-
 // Requirements lists the policies that contain nothing but a Requirement of this route.
 func Requirements(config *resource.Configuration, route string) (refs []resource.Ref) {
 	for _, d := range config.Documents() {
-		if p, ok := d.Spec.(*resource.Policy); ok {
-			if match := generated.FindStringSubmatch(p.Cedar); match != nil && match[1] == route {
-				refs = append(refs, p.Ref())
-			}
+		if p, ok := d.Spec.(*resource.Policy); ok && requirement.Route(p.Cedar) == route {
+			refs = append(refs, p.Ref())
 		}
 	}
 

@@ -122,7 +122,7 @@ func NewGetCommand(c *cli.Context) *cobra.Command {
 arguments to list the types.
 
 Use -o wide for more columns and -o name for names only. For configuration resources, -o yaml prints a file
-that you can edit and pass to "iapmesh apply".
+that you can edit and pass to "iapmesh apply". Each export has a new ID; use --no-export-id to compare exports.
 
 "get sessions" and "get consents" list the newest 10,000 unless you pass a name or --all. "get devices" also
 accepts a user's email address.
@@ -177,6 +177,8 @@ prints what it received, reports what is missing, and exits with status 1.`,
 		"include nodes that left or were revoked (always in -o json), and sessions or consents beyond 10,000")
 	cmd.Flags().StringVar(&filter.user, "user", "", "filter connections by `USER`: an email address or PROVIDER/ID")
 	cmd.Flags().StringVar(&filter.route, "route", "", "filter connections by `ROUTE`")
+	cmd.Flags().BoolVar(&filter.noExportID, "no-export-id", false,
+		"with -o yaml: omit the export's ID, so that the same configuration gives the same output")
 	cmd.Flags().BoolVarP(&watch, "watch", "w", false, "refresh the list whenever it changes")
 	return cmd
 }

@@ -49,6 +49,7 @@ type listFilter struct {
 	names       []string // none, or the one object to show
 	all         bool
 	user, route string // only for connections
+	noExportID  bool   // only for configuration resources
 }
 
 func (f listFilter) name() string {

@@ -5,7 +5,6 @@ import (
 	"cmp"
 	"context"
 	"crypto/ed25519"
-	"crypto/rand"
 	"encoding/hex"
 	"encoding/json"
 	"fmt"
@@ -17,6 +16,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/confighistory"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/text/strictyaml"
 	"github.com/iapmesh/iapmesh/node/access"
@@ -245,14 +245,6 @@ type fetched struct {
 	NotEvaluated []string `json:"not_evaluated,omitempty"`
 }
 
-// newExportLine returns the comment that identifies one export. The ID is random, so that two exports of the
-// same configuration cannot overwrite each other's changes (docs/decisions/0110).
-func newExportLine() string {
-	var id [8]byte
-	rand.Read(id[:])
-	return resource.ExportPrefix + hex.EncodeToString(id[:]) + "\n"
-}
-
 // listResources lists the configuration's resources of a kind, or all.
 func listResources(kind string) lister {
 	return func(ctx context.Context, c *cli.Context, f listFilter) (*listing, error) {
@@ -266,7 +258,10 @@ func listResources(kind string) lister {
 			ManifestDigest string    `json:"manifest_digest"`
 		}{Resources: []fetched{}, ManifestDigest: hex.EncodeToString(resp.ManifestDigest)}
 		l := &listing{columns: []string{"KIND", "NAME", "SOURCE", "+HASH"}, yaml: true}
-		exportLine := newExportLine()
+		exportLine := resource.ExportPrefix + confighistory.NewExportID() + "\n"
+		if f.noExportID {
+			exportLine = ""
+		}
 		var routes map[string]access.Route
 		if kind == "Route" {
 			l.columns = routeColumns()

@@ -1,6 +1,7 @@
 package configcmd
 
 import (
+	"cmp"
 	"context"
 	"encoding/hex"
 	"encoding/json"
@@ -13,6 +14,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/confighistory"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/release/compat"
@@ -46,7 +48,11 @@ the changed lines, and who would gain or lose access.
 
 --prune deletes every resource that is not in the files, except those that Terraform manages. It lists the
 deletions and who would gain access, then asks for confirmation; in a script, pass --yes. The files must
-include the Settings and at least one route.
+include the Settings and at least one route. --prune-applied deletes only the resources that you have applied
+from files before, and lists the rest. Use it in CI.
+
+If the files restore what you last applied over someone's later change, apply warns about the revert.
+With --refuse-reverts, it applies nothing unless --allow-revert names the revision of that change.
 
 A new value in a deny or forbid rule is rejected if it can never match a request, and causes a warning if
 it is unlikely to match.
@@ -58,8 +64,8 @@ applied, and the error says who changed it.`,
   iapmesh apply -f mesh.yaml --dry-run
   iapmesh apply -f config/ --prune`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if a.yes && !a.prune {
-				return cli.Usagef("--yes can only be used with --prune")
+			if err := a.checkFlags(); err != nil {
+				return err
 			}
 			if a.req.DryRun && cmd.Flags().Changed(cli.OutdatedFlag) {
 				return cli.Usagef("--dry-run cannot be combined with --%s, which changes the mesh", cli.OutdatedFlag)
@@ -70,7 +76,7 @@ applied, and the error says who changed it.`,
 				return err
 			}
 			if a.req.DryRun {
-				return a.reportDryRun(c, resp)
+				return a.reportDryRun(cmd.Context(), c, resp)
 			}
 
 			if err := c.AwaitRollout(cmd.Context(), resp.Rollout); err != nil {
@@ -84,9 +90,10 @@ applied, and the error says who changed it.`,
 	}, &a.req.Reason)
 	filesFlag(cmd, &a.files)
 	deleteFlag(cmd, &a.req.Delete)
-	pruneFlag(cmd, &a.prune)
+	a.addPruneFlags(cmd)
+	a.reverts.addFlags(cmd)
 	dryRunFlag(cmd, &a.req.DryRun)
-	cmd.Flags().BoolVar(&a.yes, "yes", false, "with --prune: do not ask for confirmation")
+	cmd.Flags().BoolVar(&a.yes, "yes", false, "when pruning: do not ask for confirmation")
 	cmd.Flags().BoolVar(&a.strict, "strict", false, "apply nothing if a warning about a rule says \"not proven\"")
 	cmd.Flags().Lookup(cli.OutdatedFlag).Hidden = false
 	return cmd
@@ -106,10 +113,15 @@ configuration: a test request for each case that the rules distinguish, and reco
 days. Users are evaluated with the groups from their last sign-in. Use -o wide to list every affected user.
 
 For rules written in YAML, the test requests cover all cases. Where they cannot, as with some Cedar policies,
-the output says "not proven", and --strict makes the command exit with status 1.`,
+the output says "not proven", and --strict makes the command exit with status 1.
+
+With --refuse-reverts, the exit status is also 1 if the files would revert another writer's change.`,
 		Example: "  iapmesh diff -f mesh.yaml\n  iapmesh diff -f mesh.yaml --requests 0 -o json\n" +
 			"  iapmesh diff -f config/ --prune",
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			if err := a.checkFlags(); err != nil {
+				return err
+			}
 			if requests > access.MaxRequestsDecided {
 				return cli.Usagef("--requests %d: at most %d", requests, access.MaxRequestsDecided)
 			}
@@ -129,6 +141,9 @@ the output says "not proven", and --strict makes the command exit with status 1.
 			if err := printChanges(c, resp, preview, func(t *cli.Table) { previewRows(t, preview) }); err != nil {
 				return err
 			}
+			if err := a.checkOtherWriters(cmd.Context(), c, resp); err != nil {
+				return err
+			}
 			if err := a.requireProof(resp.Findings, preview); err != nil {
 				return cli.Hint(err, "Simplify the rules that are named above, or leave out --strict.")
 			}
@@ -141,19 +156,32 @@ the output says "not proven", and --strict makes the command exit with status 1.
 	cmd.Flags().BoolVar(&a.strict, "strict", false, "fail if a result is not proven")
 	filesFlag(cmd, &a.files)
 	deleteFlag(cmd, &a.req.Delete)
-	pruneFlag(cmd, &a.prune)
+	a.addPruneFlags(cmd)
+	a.reverts.addFlags(cmd)
+	cmd.Flags().StringVar(&a.appliedBy, "applied-by", "",
+		"with --prune-applied: show what this `SERVICE` would delete, such as service/mesh-apply")
 	return cmd
 }
 
 // applyRun is one run of apply or diff.
 type applyRun struct {
-	files      []string
-	prune, yes bool
-	strict     bool
-	req        *iapmeshv1.ApplyRequest
-	pruned     []*iapmeshv1.Resource // what --prune deletes
-	warned     map[string]bool       // the warnings that were shown
+	files        []string
+	prune, yes   bool
+	pruneApplied bool
+	appliedBy    string
+	strict       bool
+	reverts      revertCheck
+
+	req          *iapmeshv1.ApplyRequest
+	pruned       []*iapmeshv1.Resource // what --prune or --prune-applied deletes
+	requirements []string              // the pruned policies of other writers, which are deleted with their routes
+	warned       map[string]bool       // the warnings that were shown
 }
+
+func (a *applyRun) checkFlags() error { return cmp.Or(a.checkPruneFlags(), a.reverts.parseFlags()) }
+
+// pins reports whether the request depends on the configuration that the command has read.
+func (a *applyRun) pins() bool { return a.prunes() || a.reverts.refuse }
 
 // runApply sends the files to the leader. ask is nil without a terminal.
 func runApply(
@@ -171,29 +199,34 @@ func runApply(
 			Source: d.Source})
 	}
 	req.Base, req.Exports, req.FromFiles, a.warned = in.bases, in.exports, true, map[string]bool{}
+	identifyExport(req)
 	if err := canonicalRefs(req.Delete); err != nil {
 		return nil, err
 	}
 	if err := guardUnreadable(ctx, c, req, in); err != nil {
 		return nil, err
 	}
-	if a.prune {
-		if err := addPruned(ctx, c, a, in.skipped); err != nil {
+
+	if a.pins() {
+		inForce, err := getResources(ctx, c, &iapmeshv1.GetResourcesRequest{WithWriters: a.pruneApplied || a.reverts.refuse})
+		if err == nil && a.prunes() {
+			err = addPruned(ctx, c, a, inForce, in.skipped)
+		}
+		if err != nil {
 			return nil, err
 		}
+		a.pinVersions(inForce)
 	}
+
 	if err := checkLeaderDeletes(ctx, c, req); err != nil {
+		if a.pruneApplied && fault.Is(err, fault.Invalid) {
+			err = cli.Hint(err, "Nothing was applied. If a resource that is kept refers to a deleted resource, change or "+
+				"delete it first.")
+		}
 		return nil, err
 	}
-	if a.strict && !req.DryRun {
-		if err := a.proveFirst(ctx, c); err != nil {
-			return nil, err
-		}
-	}
-	if len(a.pruned) > 0 && !req.DryRun {
-		if err := confirmPrune(ctx, c, a, ask); err != nil {
-			return nil, err
-		}
+	if err := a.dryRunFirst(ctx, c, ask); err != nil {
+		return nil, err
 	}
 
 	resp, err := sendApply(ctx, c, a, req)
@@ -203,13 +236,22 @@ func runApply(
 	return resp, err
 }
 
+// identifyExport gives an ID to the resources that were exported without one. The leader would otherwise count
+// them as the caller's hand-written file, and miss it when that file reverts them.
+func identifyExport(req *iapmeshv1.ApplyRequest) {
+	id := confighistory.NewExportID()
+	for ref := range req.Base {
+		req.Exports[ref] = cmp.Or(req.Exports[ref], id)
+	}
+}
+
 // sendApply makes one call, and shows the warnings that are new.
 func sendApply(ctx context.Context, c *cli.Context, a *applyRun, req *iapmeshv1.ApplyRequest) (*iapmeshv1.ApplyResponse, error) {
 	resp, err := cli.Unary(ctx, c, iapmeshv1.ConfigServiceClient.Apply, req)
 	switch {
-	case fault.Is(err, fault.Conflict) && a.prune:
-		return nil, cli.Hint(err, "Nothing was applied. Run the command again. If your file has a \"# base:\" line for "+
-			"this resource, merge the current version first.")
+	case fault.Is(err, fault.Conflict) && a.pins():
+		return nil, cli.Hint(err, "Nothing was applied. Run the command again. If your file has a \"# base:\" or "+
+			"\"# export:\" line for this resource, merge the current version first, or remove both lines to replace it.")
 	case fault.Is(err, fault.Conflict) && len(req.Base) > 0:
 		return nil, cli.Hint(err,
 			"Nothing was applied. Export the resource again and merge your changes into it, with its new "+

@@ -1,10 +1,12 @@
 package configcmd
 
 import (
+	"context"
 	"errors"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -34,8 +36,8 @@ func (v dryRunValue) Set(text string) error {
 	return nil
 }
 
-// reportDryRun prints the changes that apply would make, and fails if --strict would refuse them.
-func (a *applyRun) reportDryRun(c *cli.Context, resp *iapmeshv1.ApplyResponse) error {
+// reportDryRun prints the changes that apply would make, and fails if apply would refuse them.
+func (a *applyRun) reportDryRun(ctx context.Context, c *cli.Context, resp *iapmeshv1.ApplyResponse) error {
 	err := printChanges(c, resp, nil, func(t *cli.Table) {
 		changeRows(t, resp.Changes)
 		t.Line("dry run: nothing was applied")
@@ -43,5 +45,39 @@ func (a *applyRun) reportDryRun(c *cli.Context, resp *iapmeshv1.ApplyResponse) e
 	if err != nil {
 		return err
 	}
+
+	if err := a.checkOtherWriters(ctx, c, resp); err != nil {
+		return err
+	}
 	return a.requireProof(resp.Findings, nil)
+}
+
+// checkOtherWriters fails if the dry run discards a change by another writer that the flags protect.
+func (a *applyRun) checkOtherWriters(ctx context.Context, c *cli.Context, dryRun *iapmeshv1.ApplyResponse) error {
+	if err := a.checkRequirements(dryRun); err != nil {
+		return err
+	}
+	return a.reverts.check(ctx, c, dryRun.Findings)
+}
+
+// dryRunFirst makes a dry run before an apply, if a flag can refuse the change or needs a confirmation.
+func (a *applyRun) dryRunFirst(ctx context.Context, c *cli.Context, ask func(string, bool) (string, error)) error {
+	if a.req.DryRun || !a.strict && !a.reverts.refuse && len(a.pruned) == 0 {
+		return nil
+	}
+
+	req := proto.CloneOf(a.req)
+	req.DryRun = true
+	dryRun, err := sendApply(ctx, c, a, req)
+	if err != nil {
+		return err
+	}
+
+	if err := a.requireProof(dryRun.Findings, nil); err != nil {
+		return cli.Hint(err, "Nothing was applied. Simplify the rules listed in the warnings, or omit --strict.")
+	}
+	if err := a.checkOtherWriters(ctx, c, dryRun); err != nil || len(a.pruned) == 0 {
+		return err
+	}
+	return confirmPrune(ctx, c, a, dryRun, ask)
 }

@@ -8,7 +8,6 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
-	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -23,34 +22,52 @@ const terraformSource = "terraform"
 // manyRoutes is the number of routes from which a script may not prune more of them than its files have.
 const manyRoutes = 10
 
-func pruneFlag(cmd *cobra.Command, into *bool) {
-	cmd.Flags().BoolVar(into, "prune", false, "also delete resources that are not in the files")
+func (a *applyRun) addPruneFlags(cmd *cobra.Command) {
+	cmd.Flags().BoolVar(&a.prune, "prune", false, "also delete resources that are not in the files")
+	cmd.Flags().BoolVar(&a.pruneApplied, "prune-applied", false,
+		"like --prune, but only for resources that you have applied from files")
 }
 
-// addPruned adds to the request the deletion of each resource in force that the files do not have. It also
-// makes the request fail if somebody changes any of the resources in between.
-func addPruned(ctx context.Context, c *cli.Context, a *applyRun, skipped []string) error {
+func (a *applyRun) checkPruneFlags() error {
+	switch {
+	case a.prune && a.pruneApplied:
+		return cli.Usagef("--prune cannot be combined with --prune-applied")
+	case a.yes && !a.prunes():
+		return cli.Usagef("--yes can only be used with --prune or --prune-applied")
+	case a.appliedBy != "" && !a.pruneApplied:
+		return cli.Usagef("--applied-by can only be used with --prune-applied")
+	case a.appliedBy != "" && !strings.HasPrefix(a.appliedBy, servicePrefix):
+		return cli.Usagef("--applied-by %.80q: expected service/NAME", a.appliedBy)
+	}
+	return nil
+}
+
+func (a *applyRun) prunes() bool { return a.prune || a.pruneApplied }
+
+// pruneFlag names the flag that is in use, for messages.
+func (a *applyRun) pruneFlag() string {
+	if a.pruneApplied {
+		return "--prune-applied"
+	}
+	return "--prune"
+}
+
+// addPruned adds to the request the deletion of the resources in force that the files do not have.
+func addPruned(
+	ctx context.Context, c *cli.Context, a *applyRun, inForce *iapmeshv1.GetResourcesResponse, skipped []string,
+) (err error) {
 	req := a.req
 	for _, path := range skipped {
 		given := slices.ContainsFunc(a.files, func(file string) bool { return linkTarget(file) == linkTarget(path) })
 		if !given && (isFolder(path) || hasResources(path)) {
-			return cli.Hint(fault.New(fault.Invalid, "--prune: %s was skipped, so its resources would be deleted", path),
+			return cli.Hint(fault.New(fault.Invalid, "%s: %s was skipped, so its resources would be deleted", a.pruneFlag(), path),
 				"Nothing was applied. Pass it with -f as well, or move it out of the directory.")
 		}
 	}
-	inForce, err := cli.Unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources, &iapmeshv1.GetResourcesRequest{})
-	if err != nil {
-		return err
-	}
+
 	mentioned, kinds := map[string]bool{}, map[string]bool{}
-	guard := func(ref string) {
-		if _, named := req.Base[ref]; !named {
-			req.Base[ref] = inForce.Hashes[ref] // empty: it must not exist
-		}
-	}
 	for _, r := range req.Resources {
 		mentioned[refOf(r)], kinds[r.Kind] = true, true
-		guard(refOf(r))
 	}
 	for _, ref := range req.Delete {
 		mentioned[ref] = true
@@ -59,27 +76,42 @@ func addPruned(ctx context.Context, c *cli.Context, a *applyRun, skipped []strin
 	for _, e := range inForce.Manifest.GetEntries() {
 		owned[e.Kind+"/"+e.Name] = e.Owner != ""
 	}
+
 	for _, r := range inForce.Resources {
-		guard(refOf(r))
 		switch {
 		case mentioned[refOf(r)]:
 		case r.Source == terraformSource, owned[refOf(r)]:
-			c.Note("--prune keeps %s because it is managed by Terraform", refOf(r))
+			c.Note("%s keeps %s because it is managed by Terraform", a.pruneFlag(), refOf(r))
 		case isUnreadable(r):
 			c.Note("warning: %s is not pruned, because this version cannot read it. %s", refOf(r), skew.Advice)
-		case !kinds[r.Kind] && (r.Kind == "Settings" || r.Kind == "Route"):
-			return cli.Hint(fault.New(fault.Invalid, "--prune: the files have no %s, so they appear to be only "+
-				"part of the configuration", r.Kind), "Nothing was applied. Pass all files with -f, or list the resources "+
-				"to delete with --delete.")
+		case a.prune && !kinds[r.Kind] && (r.Kind == "Settings" || r.Kind == "Route"):
+			return a.incompleteFiles(r.Kind)
 		default:
-			a.pruned, req.Delete = append(a.pruned, r), append(req.Delete, refOf(r))
+			a.pruned = append(a.pruned, r)
 		}
 	}
-	if n := routesIn(a.pruned); a.yes && n >= manyRoutes && n > routesIn(req.Resources) {
-		return cli.Hint(fault.New(fault.Invalid, "--prune would delete %d routes, more than the files contain", n),
+	if a.pruneApplied {
+		if a.pruned, err = a.selectApplied(ctx, c, a.pruned, inForce.Writers); err != nil {
+			return err
+		}
+	}
+
+	unattended := a.yes || a.appliedBy != ""
+	if n := routesIn(a.pruned); unattended && n >= manyRoutes && n > routesIn(req.Resources) {
+		return cli.Hint(fault.New(fault.Invalid, "%s would delete %d routes, more than the files contain", a.pruneFlag(), n),
 			"Nothing was applied. If no files are missing, confirm interactively (without --yes), or use --delete.")
 	}
+
+	for _, r := range a.pruned {
+		req.Delete = append(req.Delete, refOf(r))
+	}
 	return nil
+}
+
+func (a *applyRun) incompleteFiles(missing string) error {
+	return cli.Hint(fault.New(fault.Invalid, "%s: the files have no %s, so they appear to be only part of the "+
+		"configuration", a.pruneFlag(), missing),
+		"Nothing was applied. Pass all files with -f, or list the resources to delete with --delete.")
 }
 
 func routesIn(resources []*iapmeshv1.Resource) (n int) {
@@ -95,20 +127,16 @@ func refOf(r *iapmeshv1.Resource) string { return r.Kind + "/" + r.Name }
 
 // confirmPrune shows on stderr what a request would delete and who would gain access. Unless the user has
 // said yes already, it then asks them. ask is nil without a terminal.
-func confirmPrune(ctx context.Context, c *cli.Context, a *applyRun, ask func(string, bool) (string, error)) error {
-	dryRun := proto.CloneOf(a.req)
-	dryRun.DryRun = true
-	resp, err := sendApply(ctx, c, a, dryRun)
-	if err != nil {
-		return err
-	}
+func confirmPrune(
+	ctx context.Context, c *cli.Context, a *applyRun, dryRun *iapmeshv1.ApplyResponse, ask func(string, bool) (string, error),
+) error {
 	// Also an older leader, which warns of nothing, must not lift a forbid in silence.
-	preview, err := previewApply(ctx, c, resp, 0)
+	preview, err := previewApply(ctx, c, dryRun, 0)
 	if err != nil {
 		return cli.Hint(fmt.Errorf("find who gains and loses access: %w", err), "Nothing was applied.")
 	}
 	count, t := phrase.Count(len(a.pruned), "resource"), c.StdoutTable()
-	t.Line("--prune deletes %s:", count)
+	t.Line("%s deletes %s:", a.pruneFlag(), count)
 	for _, r := range a.pruned {
 		t.Row("  "+refOf(r), r.Source)
 	}
@@ -117,7 +145,7 @@ func confirmPrune(ctx context.Context, c *cli.Context, a *applyRun, ask func(str
 		return err
 	}
 	if ask == nil {
-		return cli.Hint(errors.New("--prune requires confirmation"),
+		return cli.Hint(errors.New(a.pruneFlag()+" requires confirmation"),
 			"Nothing was applied. To confirm, rerun the command with --yes.")
 	}
 	return askForYes(ask, "Apply the files and delete "+count+"?")

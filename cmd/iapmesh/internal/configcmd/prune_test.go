@@ -6,6 +6,8 @@ import (
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli/clitest"
+	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -70,4 +72,23 @@ func TestPruneChangesNothingAfterANoOrAConcurrentEdit(t *testing.T) {
 	if policy, route := stored("Policy", "old-rule"), stored("Route", "kept"); policy != "" || !strings.Contains(route, `"New"`) {
 		t.Errorf("after a confirmed prune, the policy is %q and the route is %s", policy, route)
 	}
+
+	// The dry run's warning about the public route is printed between the check for reverts and the apply.
+	c := clitest.NewContext(t, mesh.Profile(), keptRoute+"allow: [{anyone: true}]\n")
+	c.Stderr = onWarning(func() { mesh.Apply(keptRoute + "title: Theirs\n") })
+	_, err := runApply(t.Context(), c,
+		&applyRun{files: []string{"-"}, reverts: revertCheck{refuse: true}, req: &iapmeshv1.ApplyRequest{}}, nil)
+	if fault.CodeOf(err) != diag.ErrorResourceChanged {
+		t.Errorf("--refuse-reverts with a change after the check: got %v, want a conflict", err)
+	}
+}
+
+// onWarning is a standard error stream that calls a function for each warning.
+type onWarning func()
+
+func (f onWarning) Write(p []byte) (int, error) {
+	if strings.HasPrefix(string(p), "warning:") {
+		f()
+	}
+	return len(p), nil
 }

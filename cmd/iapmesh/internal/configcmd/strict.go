@@ -1,11 +1,6 @@
 package configcmd
 
 import (
-	"context"
-
-	"google.golang.org/protobuf/proto"
-
-	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -32,19 +27,4 @@ func (a *applyRun) requireProof(findings finding.List, preview *access.Preview) 
 		return nil
 	}
 	return fault.New(fault.Invalid, "--strict: %s not proven%s", phrase.Count(n, "result"), note)
-}
-
-// proveFirst makes a dry run, and fails if one of its warnings is not proven.
-func (a *applyRun) proveFirst(ctx context.Context, c *cli.Context) error {
-	dryRun := proto.CloneOf(a.req)
-	dryRun.DryRun = true
-
-	resp, err := sendApply(ctx, c, a, dryRun)
-	if err != nil {
-		return err
-	}
-	if err := a.requireProof(resp.Findings, nil); err != nil {
-		return cli.Hint(err, "Nothing was applied. Simplify the rules listed in the warnings, or omit --strict.")
-	}
-	return nil
 }

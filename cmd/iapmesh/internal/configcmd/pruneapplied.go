@@ -1,0 +1,118 @@
+package configcmd
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/confighistory"
+	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/internal/text/requirement"
+	"github.com/iapmesh/iapmesh/node/resource"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// servicePrefix begins the name under which the history records a Service.
+const servicePrefix = identity.ServiceProvider + "/"
+
+// selectApplied implements --prune-applied. It returns the missing resources that the caller, or the Service in
+// --applied-by, has applied from files, and lists the others.
+func (a *applyRun) selectApplied(
+	ctx context.Context, c *cli.Context, missing []*iapmeshv1.Resource, writers *iapmeshv1.ResourceWriters,
+) (pruned []*iapmeshv1.Resource, err error) {
+	var others []*iapmeshv1.Resource
+	routes := map[string]bool{}
+	for _, r := range missing {
+		service := writers.Services[refOf(r)]
+		_, applied := slices.BinarySearch(writers.AppliedByCaller, refOf(r))
+		if a.appliedBy != "" {
+			applied = service == a.appliedBy
+		}
+
+		switch {
+		case !applied:
+			others = append(others, r)
+			continue
+		case r.Kind == "Settings", r.Kind == "Service" && service == servicePrefix+r.Name:
+			return nil, a.incompleteFiles(refOf(r))
+		case r.Kind == "Route":
+			routes[r.Name] = true
+		}
+
+		pruned = append(pruned, r)
+		if err := noteOtherAuthor(ctx, c, r, service); err != nil {
+			return nil, err
+		}
+	}
+
+	for _, r := range others {
+		switch route, service := requirementRoute(r), writers.Services[refOf(r)]; {
+		case service != "":
+			c.Note("--prune-applied keeps %s because it is managed by %s", refOf(r), service)
+		case routes[route]: // a Policy cannot name a route that does not exist
+			c.Note("--prune-applied also deletes %s, a requirement of Route/%s", refOf(r), route)
+			pruned, a.requirements = append(pruned, r), append(a.requirements, refOf(r))
+		default:
+			c.Note("--prune-applied keeps %s because %s has not applied it", refOf(r), cmp.Or(a.appliedBy, c.Profile.Name))
+		}
+	}
+	return pruned, nil
+}
+
+// requirementRoute returns the route of an MFA or device requirement from the console, or "".
+func requirementRoute(r *iapmeshv1.Resource) string {
+	var p resource.Policy
+	if r.Kind != "Policy" || json.Unmarshal(r.Spec, &p) != nil {
+		return ""
+	}
+	return requirement.Route(p.Cedar)
+}
+
+// noteOtherAuthor reports if someone else was the last to change a resource that a Service manages.
+func noteOtherAuthor(ctx context.Context, c *cli.Context, r *iapmeshv1.Resource, service string) error {
+	if service == "" {
+		return nil
+	}
+
+	resp, err := cli.Unary(ctx, c, confighistory.List,
+		&iapmeshv1.ListConfigChangesRequest{Kind: r.Kind, Name: r.Name, PageSize: 1})
+	for _, last := range resp.GetChanges() {
+		if last.By != service && !last.Baseline {
+			c.Note("--prune-applied deletes %s, which %s last changed at %s (revision %s, reason: %q)", refOf(r),
+				confighistory.Author(last), phrase.Time(last.At.AsTime()), cli.RevisionText(last.Revision), last.Reason)
+		}
+	}
+	return err
+}
+
+// checkRequirements refuses to delete another writer's MFA or device requirement if the application may stay
+// reachable through another route, as it does after a rename.
+func (a *applyRun) checkRequirements(dryRun *iapmeshv1.ApplyResponse) error {
+	reroutes := slices.ContainsFunc(dryRun.Findings, func(f *iapmeshv1.Finding) bool {
+		return f.Code == diag.FindingAddressRerouted || f.Code == diag.FindingAddressPublic
+	})
+	if len(a.requirements) == 0 || !reroutes && !slices.ContainsFunc(dryRun.Changes, givesNewAddress) {
+		return nil
+	}
+
+	return cli.Hint(fault.New(fault.Invalid, "--prune-applied: another route may serve the application without %s",
+		strings.Join(a.requirements, ", ")), "Nothing was applied. To keep a requirement, copy its Policy into your "+
+		"files and change the route's name in it. Otherwise, delete the Policy first.")
+}
+
+// givesNewAddress reports whether a change creates a route, or changes a route's hosts or path.
+func givesNewAddress(ch *iapmeshv1.ResourceChange) bool {
+	if ch.Kind != "Route" || ch.Action == "delete" || ch.Action == "unchanged" {
+		return false
+	}
+
+	var before, after resource.Route
+	return json.Unmarshal(ch.Before, &before) != nil || json.Unmarshal(ch.After, &after) != nil ||
+		!slices.Equal(before.Hosts, after.Hosts) || before.Path != after.Path
+}
