@@ -113,11 +113,12 @@ func (s *configServer) DeleteResource(
 func (s *configServer) SetSecret(
 	ctx context.Context, req *iapmeshv1.SetSecretRequest,
 ) (*iapmeshv1.SetSecretResponse, error) {
+	before := s.Source.Load()
 	at, err := s.Secrets.SetSecret(ctx, txn.Caller(ctx), req.Name, req.Value)
 	if err != nil {
 		return nil, err
 	}
-	findings := s.warningsOfSet(secrets.Name{Group: keyring.GroupProxies, Name: req.Name})
+	findings := s.warningsOfSet(before, secrets.Name{Group: keyring.GroupProxies, Name: req.Name})
 	return &iapmeshv1.SetSecretResponse{Rollout: s.Rollout(at),
 		Warnings: finding.Texts(findings), Findings: findings}, nil
 }

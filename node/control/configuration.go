@@ -129,10 +129,15 @@ func (c *Controller) change(
 		t.Record(checked.action, by, map[string]string{"reason": how.Reason,
 			"manifest": hex.EncodeToString(applied.Digest[:]), "changes": applied.summary()})
 	}
+	var rollback finding.List
 	// Decided once without writing anything: what is refused leaves no blobs behind.
 	at, err := c.Act(ctx, "apply the configuration", func(t *txn.Tx) error {
-		if err := decide(t); err != nil || how.DryRun {
+		if err := decide(t); err != nil {
 			return err
+		}
+		rollback = rollbackFindings(c.Features, t.View, checked) // storing the blobs already uses the features
+		if how.DryRun {
+			return nil
 		}
 		if !applied.changed() {
 			record(t)
@@ -167,7 +172,7 @@ func (c *Controller) change(
 	answers, skipped := c.checkDocuments(ctx, checked.config, set, func(resource.Ref) bool {
 		return !belowOwner(ctx)
 	})
-	applied.findings = slices.Concat(applied.findings, answers, skipped)
+	applied.findings = slices.Concat(rollback, applied.findings, answers, skipped)
 	applied.Warnings = finding.Texts(applied.findings)
 	return applied, nil
 }

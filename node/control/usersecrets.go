@@ -37,11 +37,12 @@ func (s *regionSecretServer) SetRegionSecret(
 	if err != nil {
 		return nil, err
 	}
+	before := s.Source.Load()
 	at, err := s.Secrets.SetSecretOf(ctx, txn.Caller(ctx), secret, req.Value)
 	if err != nil {
 		return nil, err
 	}
-	findings := s.warningsOfSet(secret)
+	findings := s.warningsOfSet(before, secret)
 	return &iapmeshv1.SetRegionSecretResponse{Rollout: s.Rollout(at),
 		Warnings: finding.Texts(findings), Findings: findings}, nil
 }
@@ -62,7 +63,7 @@ func (s *regionSecretServer) DeleteRegionSecret(
 }
 
 // warningsOfSet says what an administrator who has just set a secret may not expect.
-func (c *Controller) warningsOfSet(secret secrets.Name) (out finding.List) {
+func (c *Controller) warningsOfSet(before *state.View, secret secrets.Name) (out finding.List) {
 	v := c.Source.Load()
 	s, object := v.Keyring, diag.Secret.Ref(secret.Name)
 	for _, g := range v.Config.TemporaryGroups {
@@ -80,7 +81,7 @@ func (c *Controller) warningsOfSet(secret secrets.Name) (out finding.List) {
 			"when one joins. \"iapmesh get recipient-groups\" lists the regions and selectors", region, selector)
 		out = append(out, finding.New(diag.FindingUnknownRegion, text, object, diag.Region.Ref(region)))
 	}
-	return out
+	return append(out, findLostRollback(c.Features, before, v.FeaturesInUse()).findings(object)...)
 }
 
 // copiesOf lists, by the names that resources use, the recipient groups that have a secret.

@@ -25,6 +25,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/clocktest"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
+	"github.com/iapmesh/iapmesh/internal/version"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control"
@@ -152,6 +153,11 @@ type world struct {
 
 func newWorld(t testing.TB) *world {
 	t.Helper()
+	return newWorldCreatedWith(t, version.Current().Version)
+}
+
+func newWorldCreatedWith(t testing.TB, createdWith string) *world {
+	t.Helper()
 	w := &world{t: t, clock: &clock{t: time.Now().UTC().Truncate(time.Second)}, auditLog: &auditLog{}}
 	authority, caKey, err := keyring.NewAuthority(nil, w.clock.now(), "mesh.test")
 	must.Do(t, err)
@@ -179,9 +185,9 @@ func newWorld(t testing.TB) *world {
 	engine := newEngine(w, firstNode.ID)
 	w.engine = &watched{Store: engine}
 	found := control.Bootstrap{
-		Mesh: keyring.Mesh{ID: "m-1", TrustDomain: "mesh.test", CreatedAt: w.clock.now()}, Authority: &authority,
-		AuthorityKey: caKey,
-		Node:         firstNode, SealingKey: w.firstNode.sealing, Admin: &admin, Keys: []keyring.Key{key},
+		Mesh:      keyring.Mesh{ID: "m-1", TrustDomain: "mesh.test", CreatedAt: w.clock.now(), CreatedWith: createdWith},
+		Authority: &authority, AuthorityKey: caKey,
+		Node: firstNode, SealingKey: w.firstNode.sealing, Admin: &admin, Keys: []keyring.Key{key},
 	}
 	lead, stop := context.WithTimeout(t.Context(), patience)
 	err = errors.New("the engine does not lead")
