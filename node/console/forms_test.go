@@ -11,7 +11,10 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/internal/testkit/adminlogin"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/internal/testkit/platformtest"
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -205,7 +208,7 @@ func TestFormsDetectConcurrentChangesAndRefuseViewers(t *testing.T) {
 	viewer.confirmsPreview(a.submitsForm(newest)).formSays(t, http.StatusForbidden)
 }
 
-func TestFormsWarnOfTerraform(t *testing.T) {
+func TestFormsWarnOfTerraformAndCI(t *testing.T) {
 	t.Parallel()
 	tier.Long(t)
 
@@ -226,6 +229,46 @@ func TestFormsWarnOfTerraform(t *testing.T) {
 		a.sees("/access/"+path, "is managed by Terraform")
 	}
 	a.sees("/access/resources", "billing Managed by Terraform", "echo Route")
+
+	const note = "Route/crm is managed by CI (service/deploy)"
+	crm, applyAsCI := strings.ReplaceAll(openBilling, "billing", "crm"), signInAsCI(t, mesh)
+	applyAsCI(crm)
+	a.appliesPreview(a.submitsForm("/access/resources/Route/crm", "yaml", crm+"title: Edited\n"))
+
+	edit := regexp.MustCompile(`history/[\d.]+`).FindString(a.sees("/access/history", "Route/crm").html)
+	for _, path := range []string{"route/crm/grant", "route/crm/revoke", "route/crm/require",
+		"resources/Route/crm", "resources/Route/crm/delete", edit} {
+		a.sees("/access/"+path, note)
+	}
+	a.sees("/access/resources", "crm Managed by CI", "echo Route")
+
+	// One person's uploads and forms are different writers.
+	upload := func() answer { return a.posts("/access/change", "file", crm+"title: Uploaded\n") }
+	a.appliesPreview(upload().formSays(t, http.StatusOK, note))
+	a.appliesPreview(a.submitsForm("/access/resources/Route/crm", "yaml", crm+"title: Edited again\n"))
+	upload().formSays(t, http.StatusOK, "Check before you apply", "View that change")
+}
+
+// signInAsCI returns a function that applies one resource as the Service deploy.
+func signInAsCI(t *testing.T, mesh *nodetest.Mesh) func(file string) {
+	t.Helper()
+	platform := platformtest.Start(t)
+	mesh.Apply(fmt.Sprintf("{kind: Service, name: deploy, groups: [apply], "+
+		"tokens: [{issuer: %q, ca: %q, claims: {ref: main}}]}", platform.URL, platform.CA))
+	mesh.SetConsoleRoles("command_line: true, owners: [dev/engineering, service/apply]")
+
+	token := platform.Pod("iapmesh:admin@"+mesh.Profile().TrustDomain, mesh.Now(), platformtest.Claims{"ref": "main"})
+	job := must.Get(adminlogin.New(mesh, mesh.In("eu-west")).Service(t.Context(), "deploy", token))
+	client := must.Get(job.Dial())
+	client.Patience = nodetest.Patience
+	t.Cleanup(func() { client.Close() })
+
+	return func(file string) {
+		d := must.Get(resource.Parse("mesh.yaml", []byte(file)))[0]
+		req := &iapmeshv1.ApplyRequest{FromFiles: true,
+			Resources: []*iapmeshv1.Resource{{Kind: d.Ref().Kind, Name: d.Ref().Name, Spec: d.JSON, Source: d.Source}}}
+		mesh.AwaitRollout(must.Get(profile.Unary(t.Context(), client, iapmeshv1.ConfigServiceClient.Apply, req)).Rollout)
+	}
 }
 
 func TestFormsKeepAChangeThatNoLeaderConfirms(t *testing.T) {

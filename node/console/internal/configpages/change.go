@@ -167,12 +167,12 @@ func propose(r *web.Request, p proposal, confirmed bool) (string, error) {
 
 // isApplied reports whether the leader's configuration already matches the request.
 func isApplied(r *web.Request, req *iapmeshv1.ApplyRequest) bool {
-	entries, err := leaderManifest(r)
+	resp, err := leaderManifest(r, false)
 	if err != nil {
 		return false
 	}
 	hashes := map[string][]byte{}
-	for _, e := range entries {
+	for _, e := range resp.GetManifest().GetEntries() {
 		hashes[e.Kind+"/"+e.Name] = e.Hash
 	}
 
@@ -284,6 +284,7 @@ type changePage struct {
 	Next, Cancel               string
 	Input                      []*formField
 
+	SideEffects          []ui.Cell
 	Effects              []effects
 	Diff                 []diffLine
 	How                  string
@@ -327,9 +328,13 @@ func preview(r *web.Request, change proposal, dryRun *iapmeshv1.ApplyResponse) (
 			&configPage{Links: []ui.Cell{{Text: "Back", Link: data.Cancel}}}), nil
 	}
 
-	data.How, data.Reason = p.How, r.Reason()
-	data.Notes = slices.Concat(change.notes, p.Notes, resource.FileWarnings(fileName, change.file),
-		dryRun.Warnings)
+	if change.bases == nil { // an upload has no form that could have shown these notes
+		change.notes = loadManagers(r).changeNotes(dryRun.Changes)
+	}
+
+	sideEffects, warnings := splitWarnings(r, dryRun)
+	data.How, data.Reason, data.SideEffects = p.How, r.Reason(), sideEffects
+	data.Notes = slices.Concat(change.notes, p.Notes, resource.FileWarnings(fileName, change.file), warnings)
 	for _, e := range []effects{{"Who gains access", ui.OK, effectsTable(r, p.Gains)},
 		{"Who loses access", ui.Bad, effectsTable(r, p.Losses)},
 		{"Who may gain or lose access", ui.Warn, effectsTable(r, p.Unclear)}} {

@@ -8,7 +8,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/internal/confighistory"
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
@@ -275,26 +274,11 @@ func proposalOf(r *web.Request, next string, notes []string, specs ...resource.S
 	return proposal{file: file, bases: basesOf(r, refs...), next: next, notes: notes}, err
 }
 
-// leaderManifest returns the hash and the owner of every resource.
-func leaderManifest(r *web.Request) ([]*iapmeshv1.ManifestEntry, error) {
+// leaderManifest returns the hash and the owner of every resource, and optionally its writers.
+func leaderManifest(r *web.Request, withWriters bool) (*iapmeshv1.GetResourcesResponse, error) {
 	// Every response has the whole manifest, so ask for a kind with small resources.
-	resp, err := web.Call(r, iapmeshv1.NewConfigServiceClient, iapmeshv1.ConfigServiceClient.GetResources,
-		&iapmeshv1.GetResourcesRequest{Kind: "Zone"})
-	return resp.GetManifest().GetEntries(), err
-}
-
-// terraformManaged returns a test for resources that Terraform manages. Only the leader knows their owners,
-// so without a leader the test misses a resource that was imported and never changed.
-func terraformManaged(r *web.Request) func(resource.Ref) bool {
-	entries, _ := leaderManifest(r)
-
-	owned := map[resource.Ref]bool{}
-	for _, e := range entries {
-		owned[resource.Ref{Kind: e.Kind, Name: e.Name}] = e.Owner != ""
-	}
-	return func(ref resource.Ref) bool {
-		return owned[ref] || r.View.Config.Document(ref).Source == confighistory.TerraformSource
-	}
+	return web.Call(r, iapmeshv1.NewConfigServiceClient, iapmeshv1.ConfigServiceClient.GetResources,
+		&iapmeshv1.GetResourcesRequest{Kind: "Zone", WithWriters: withWriters})
 }
 
 // editNotes says what to know before changing these resources.
@@ -306,12 +290,9 @@ func editNotes(r *web.Request, refs ...resource.Ref) (notes []string) {
 		return notes
 	}
 
-	managed := terraformManaged(r)
+	managed := loadManagers(r)
 	for _, ref := range refs {
-		if managed(ref) {
-			notes = append(notes, ref.String()+" is managed by Terraform. Change it there, or the next terraform "+
-				"apply may revert your change.")
-		}
+		notes = append(notes, managed.notes(ref)...)
 		if privatekeys.In(r.View.Config.Document(ref).JSON) {
 			notes = append(notes, ref.String()+" contains a private key, which the console hides. To change the "+
 				"resource, first remove the key's placeholder from its YAML.")

@@ -2,6 +2,7 @@ package configpages
 
 import (
 	"cmp"
+	"slices"
 
 	"github.com/iapmesh/iapmesh/internal/confighistory"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -85,7 +86,7 @@ func showRevision(r *web.Request) (*web.Page, error) {
 	if undo, err := confighistory.Reverse(change, ""); err != nil {
 		p.Notes = []string{r.HumanizeTimes(ui.Sentence(err.Error()))}
 	} else {
-		p.Notes = append(editNotes(r), undo.Warnings...)
+		p.Notes = slices.Concat(editNotes(r), loadManagers(r).undoNotes(change), undo.Warnings)
 		p.Form = &configForm{Button: "Preview the undo", Cancel: ui.HistoryPath,
 			build: func() (proposal, error) { return undoProposal(undo) }}
 	}

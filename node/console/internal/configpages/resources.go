@@ -32,13 +32,10 @@ func showResources(r *web.Request) (*web.Page, error) {
 		p.Links = append(p.Links, ui.Cell{Text: k, Link: ui.ResourcesPath + "?kind=" + k, Current: k == kind})
 	}
 
-	managed := terraformManaged(r)
+	managed := loadManagers(r)
 	refs, p.Table.Pages = web.Paginate(r, "skip", refs)
 	for _, ref := range refs {
-		name := ui.Cell{Text: ref.Name, Link: ui.ResourceURL(ref)}
-		if managed(ref) {
-			name.Small = "Managed by Terraform"
-		}
+		name := ui.Cell{Text: ref.Name, Link: ui.ResourceURL(ref), Small: managed.label(ref)}
 		p.Table.Add(name, ui.Cell{Text: ref.Kind},
 			ui.Cell{Text: "Download", Link: ui.ResourceURL(ref) + "/download"})
 	}

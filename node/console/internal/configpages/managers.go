@@ -1,0 +1,76 @@
+package configpages
+
+import (
+	"github.com/iapmesh/iapmesh/internal/confighistory"
+	"github.com/iapmesh/iapmesh/node/console/internal/web"
+	"github.com/iapmesh/iapmesh/node/resource"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// managers says which resources Terraform or CI may overwrite after an edit in the console.
+type managers struct {
+	config   *resource.Configuration
+	owned    map[resource.Ref]bool // by a Terraform state
+	services map[string]string     // by kind/name, the Service that applies the resource from files
+}
+
+// loadManagers makes the leader read the history, so call it once per page. Without a leader, the result
+// has only the resources that Terraform wrote last.
+func loadManagers(r *web.Request) managers {
+	resp, _ := leaderManifest(r, true)
+
+	m := managers{config: r.View.Config, owned: map[resource.Ref]bool{},
+		services: resp.GetWriters().GetServices()}
+	for _, e := range resp.GetManifest().GetEntries() {
+		m.owned[resource.Ref{Kind: e.Kind, Name: e.Name}] = e.Owner != ""
+	}
+	return m
+}
+
+func (m managers) isTerraform(ref resource.Ref) bool {
+	return m.owned[ref] || m.config.Document(ref).Source == confighistory.TerraformSource
+}
+
+// label returns the caption for a list of resources, or "".
+func (m managers) label(ref resource.Ref) string {
+	switch {
+	case m.isTerraform(ref):
+		return "Managed by Terraform"
+	case m.services[ref.String()] != "":
+		return "Managed by CI"
+	}
+	return ""
+}
+
+// notes returns a warning if Terraform or CI manages the resource.
+func (m managers) notes(ref resource.Ref) []string {
+	switch service := m.services[ref.String()]; {
+	case m.isTerraform(ref):
+		return []string{ref.String() + " is managed by Terraform. Change it there, or the next terraform " +
+			"apply may revert your change."}
+	case service != "":
+		return []string{ref.String() + " is managed by CI (" + service + "). Change it in the repository, " +
+			"or the next CI run may fail or revert your change."}
+	}
+	return nil
+}
+
+// changeNotes returns the notes for the resources that a change modifies.
+func (m managers) changeNotes(changes []*iapmeshv1.ResourceChange) (notes []string) {
+	for _, ch := range changes {
+		if ch.Action != "unchanged" {
+			notes = append(notes, m.notes(resource.Ref{Kind: ch.Kind, Name: ch.Name})...)
+		}
+	}
+	return notes
+}
+
+// undoNotes leaves out Terraform, which confighistory.Undo already warns about.
+func (m managers) undoNotes(change *iapmeshv1.ConfigChange) (notes []string) {
+	for _, ch := range confighistory.Diff(change) {
+		if ref := (resource.Ref{Kind: ch.Kind, Name: ch.Name}); !m.isTerraform(ref) {
+			notes = append(notes, m.notes(ref)...)
+		}
+	}
+	return notes
+}
