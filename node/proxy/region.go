@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/drain"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 	"github.com/iapmesh/iapmesh/node/internal/inflow"
+	"github.com/iapmesh/iapmesh/node/internal/peerpool"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
@@ -175,6 +176,10 @@ func (p *Proxy) newNodeServer(sender func(net.Conn) *keyring.Node) *http.Server 
 // serveNode serves a request that a user has sent to another node.
 func (p *Proxy) serveNode(w http.ResponseWriter, r *http.Request) {
 	from, _ := r.Context().Value(nodeKey{}).(*keyring.Node)
+	if from != nil && peerpool.ServePing(w, r) {
+		return
+	}
+
 	id, client, _ := strings.Cut(r.Header.Get(headerRelay), " ")
 	if from == nil || len(id) != len(newID()) || strings.Trim(id, "0123456789abcdefABCDEF") != "" {
 		http.Error(w, "only a trusted proxy of the mesh can send this request", http.StatusBadRequest)

@@ -69,7 +69,7 @@ func (f *fleet) openTunnel(g *upstream.Group) (by string, took time.Duration) {
 
 func TestExtraConnectionsToAProxy(t *testing.T) {
 	t.Parallel()
-	inBubble(t, "an unconfirmed tunnel is not repeated, and the next one fails over", func(t *testing.T, f *fleet) {
+	inBubble(t, "a tunnel to an older proxy is not repeated, but the next fails over", func(t *testing.T, f *fleet) {
 		newEagerFleet(f, 100)
 		both := proxies("p", 2, false)
 		g := f.route("app", false, f.region("us", both...))

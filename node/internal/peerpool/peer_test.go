@@ -25,13 +25,15 @@ type peer struct {
 	pool     *peerpool.Pool
 	accepted chan net.Conn
 
-	rtt       time.Duration
-	budget    int64
-	largeMesh bool
+	rtt        time.Duration
+	budget     int64
+	largeMesh  bool
+	oldRelease bool // pings do not expire
 
 	draining, vanished, busy atomic.Bool
 	dials, open              atomic.Int64 // connections
 	forgotten                atomic.Int64 // a firewall resets this many of the first connections when they are used
+	stalled                  atomic.Int64 // this many of the first connections deliver their packets ten seconds late
 	reserved, sent, served   atomic.Int64
 	severed                  chan struct{} // closing it ends the connections that exist
 }
@@ -146,6 +148,8 @@ func (p *peer) delay(to, from net.Conn, number int64) {
 		for n, err := from.Read(buffer); err == nil; n, err = from.Read(buffer) {
 			if number <= p.forgotten.Load() {
 				from.Close()
+			} else if number <= p.stalled.Load() {
+				line <- packet{time.Now().Add(10 * time.Second), bytes.Clone(buffer[:n])}
 			} else if !p.vanished.Load() {
 				line <- packet{time.Now().Add(p.rtt / 2), bytes.Clone(buffer[:n])}
 			}
@@ -164,7 +168,9 @@ func (p *peer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		if p.draining.Load() {
 			w.Header().Set("Connection", "close")
 		}
-		http.Error(w, "not a forwarded request", http.StatusBadRequest)
+		if p.oldRelease || !peerpool.ServePing(w, r) {
+			http.Error(w, "not a forwarded request", http.StatusBadRequest)
+		}
 		return
 	}
 

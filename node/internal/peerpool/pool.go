@@ -4,7 +4,7 @@
 //   - Most requests use a lane, which is one of several HTTP/2 connections (lane.go). A response's
 //     flow-control window grows if it limits a download (transfer.go, window.go).
 //   - A large upload has an HTTP/1.1 connection to itself, which later uploads reuse (upload.go).
-//   - A WebSocket or tunnel consumes an HTTP/1.1 connection, if possible a spare one (spare.go).
+//   - A WebSocket or tunnel consumes an HTTP/1.1 connection, if possible a spare one (spare.go, ping.go).
 //
 // Extra lanes and spare connections are opened in the background, only to a distant peer, and only while
 // there is traffic. They and the larger windows are optional: without them, requests are merely slower.
@@ -19,6 +19,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -68,6 +69,7 @@ type Config struct {
 type Pool struct {
 	cfg               Config
 	uploads, upgrades *http.Transport
+	clock             atomic.Pointer[peerClock] // from the latest ping on a spare connection
 
 	mu            sync.Mutex
 	lanes         []*lane // the first one is never removed, and never carries gRPC streams

@@ -9,6 +9,8 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/iapmesh/iapmesh/node/internal/peerpool"
 )
 
 var errUnreachable = errors.New("no route to host")
@@ -251,8 +253,8 @@ func TestSparesOfAVanishedPeerAreDropped(t *testing.T) {
 		"by the first tunnel": func(p *peer) {
 			began := time.Now()
 			_, err := p.pool.For("app").RoundTrip(p.request("/tunnel"))
-			if took := time.Since(began); err == nil || errors.Is(err, errUnreachable) || took > 4*time.Second {
-				p.t.Errorf("after %s: %v, want a timeout without a second attempt", took, err)
+			if took := time.Since(began); !errors.Is(err, errUnreachable) || took > 4*time.Second {
+				p.t.Errorf("after %s: %v, want the error of a dial", took, err)
 			}
 		},
 	} {
@@ -264,6 +266,30 @@ func TestSparesOfAVanishedPeerAreDropped(t *testing.T) {
 
 				if _, err := p.pool.For("app").RoundTrip(p.request("/tunnel")); !errors.Is(err, errUnreachable) {
 					t.Errorf("got %v, want the error of a dial", err)
+				}
+			})
+		})
+	}
+}
+
+func TestUpgradeOnAStalledConnectionIsServedOnce(t *testing.T) {
+	t.Parallel()
+	for name, want := range map[string]error{"current peer": nil, "older peer": peerpool.ErrUnconfirmed} {
+		t.Run(name, func(t *testing.T) {
+			withPeer(t, func(t *testing.T, p *peer) {
+				p.oldRelease = want != nil
+				p.warmUp()
+				p.stalled.Store(p.dials.Load())
+				p.served.Store(0)
+
+				res, err := p.pool.For("app").RoundTrip(p.request("/tunnel"))
+				if err == nil {
+					res.Body.Close()
+				}
+				advance(time.Minute)
+
+				if served := p.served.Load(); !errors.Is(err, want) || served != 1 {
+					t.Errorf("served %d times with error %v, want once with %v", served, err, want)
 				}
 			})
 		})

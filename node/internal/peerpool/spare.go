@@ -23,17 +23,14 @@ const (
 	// maxSpareAge keeps a long-lived tunnel from starting on a connection with outdated certificates.
 	maxSpareAge = 2 * time.Minute
 
-	// A ping lacks the header of a forwarded request, so the peer rejects it at once, without an audit record.
-	pingPath     = "/.iapmesh/ping"
-	pingRequest  = "HEAD " + pingPath + " HTTP/1.1\r\nHost: peer\r\n\r\n"
-	pingWait     = 3 * time.Second
 	maxPingBytes = 16 << 10 // of both responses
 )
 
-// errDraining means that the peer has closed a spare connection without reading the request.
-var errDraining = errors.New("the proxy is draining the connection")
+// errDiscarded means that the peer will not read the request on a spare connection, because it is draining
+// or because the ping has expired.
+var errDiscarded = errors.New("the proxy did not accept the request")
 
-// ErrUnconfirmed means that a spare connection's ping has timed out. The link may only have stalled, and the
+// ErrUnconfirmed means that a ping without an expiry has timed out. The link may only have stalled, and the
 // peer may still serve the request, so it must not be repeated.
 var ErrUnconfirmed = errors.New("the proxy did not confirm the request")
 
@@ -49,6 +46,7 @@ type spare struct {
 	opened  time.Time
 	release func()      // returns its memory; idempotent
 	closed  atomic.Bool // by this side, which says nothing about the peer
+	expires atomic.Bool // the second ping has an expiry
 
 	checked chan struct{} // closed when the following fields are set
 	reader  *bufio.Reader
@@ -65,14 +63,14 @@ func (p *Pool) mayUseSpare(r *http.Request) bool {
 // upgrade sends a GET request that switches protocols.
 func (p *Pool) upgrade(r *http.Request) (*http.Response, error) {
 	res, err := p.upgrades.RoundTrip(r)
-	if errors.Is(err, errDraining) { // the other spare connections are gone, so this attempt dials
+	if errors.Is(err, errDiscarded) { // the other spare connections are gone, so this attempt dials
 		return p.upgrades.RoundTrip(r)
 	}
 	return res, err
 }
 
 func (p *Pool) dialForUpgrade(ctx context.Context) (c net.Conn, err error) {
-	if s := p.takeSpare(); s != nil && s.ping() == nil {
+	if s := p.takeSpare(); s != nil && s.ping(p.clock.Load()) == nil {
 		c = s
 	} else if c, err = p.cfg.Dial(ctx); err != nil {
 		return nil, err
@@ -120,7 +118,7 @@ func (p *Pool) runSpare(s *spare) {
 
 	s.Conn, s.err = p.cfg.DialAhead(context.Background())
 	if s.err == nil {
-		s.err = s.ping()
+		s.err = s.ping(nil)
 	}
 	if s.err != nil {
 		p.pause()
@@ -129,7 +127,7 @@ func (p *Pool) runSpare(s *spare) {
 		return
 	}
 
-	s.err = s.readPings()
+	s.err = s.readPings(&p.clock)
 
 	p.mu.Lock()
 	unused := slices.Contains(p.spares, s)
@@ -185,29 +183,37 @@ func (s *spare) Close() error {
 }
 
 // ping closes the connection if it fails.
-func (s *spare) ping() error {
-	_, err := io.WriteString(s.Conn, pingRequest)
+func (s *spare) ping(clock *peerClock) error {
+	s.expires.Store(clock != nil)
+
+	_, err := io.WriteString(s.Conn, pingRequest(clock))
 	if err != nil {
 		_ = s.Close()
 	}
 	return err
 }
 
-func (s *spare) readPings() error {
+// readPings waits for both responses, and updates clock from them.
+func (s *spare) readPings(clock *atomic.Pointer[peerClock]) error {
 	limited := &io.LimitedReader{R: s.Conn, N: maxPingBytes}
 	s.reader = bufio.NewReaderSize(limited, 256)
 
 	for range 2 {
 		res, err := http.ReadResponse(s.reader, &http.Request{Method: http.MethodHead})
 		if timeout, ok := errors.AsType[net.Error](err); ok && timeout.Timeout() {
+			if s.expires.Load() {
+				return errDiscarded
+			}
 			return fmt.Errorf("%w: %w", ErrUnconfirmed, err)
 		}
 		if err != nil {
 			return fmt.Errorf("ping the proxy: %w", err)
 		}
+
 		res.Body.Close()
+		clock.Store(clockOf(res))
 		if res.Close { // a server processes no further request after this (RFC 9112, section 9.6)
-			return errDraining
+			return errDiscarded
 		}
 	}
 
