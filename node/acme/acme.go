@@ -220,12 +220,18 @@ func (m *Manager) manage(ctx context.Context, w work) error {
 	config.Issuers = []certmagic.Issuer{issuer}
 	template.Issuers = []certmagic.Issuer{oneAttempt{issuer}}
 	first := certmagic.New(cache, template)
-	if err := files.tidy(ctx, issuer.IssuerKey(), w.hosts); err != nil {
+	outgoing, err := files.tidy(ctx, issuer.IssuerKey(), w.hosts)
+	if err != nil {
 		return err
 	}
 	for _, host := range w.hosts {
 		// Nobody waits for these either: they clean up at the CA and in DNS, also after ctx has ended.
-		go m.retry(ctx, []string{host}, func() error { return m.obtain(ctx, first, config, host) })
+		go m.retry(ctx, []string{host}, func() error {
+			if err := m.obtain(ctx, first, config, host); err != nil {
+				return err
+			}
+			return files.delete(ctx, outgoing.replaced(files))
+		})
 	}
 	<-ctx.Done()
 	return nil

@@ -164,12 +164,14 @@ func (s *storage) Unlock(_ context.Context, name string) error {
 // tidy deletes challenges that a former leader has left, and the certificates of hosts that are no longer
 // wanted. Those of an earlier issuer stay until there is one of the present issuer. If a former leader has
 // written a new private key but not its certificate, the notes go, so that certmagic obtains both anew.
-func (s *storage) tidy(ctx context.Context, issuer string, hosts []string) error {
+// Unwanted certificates that may still serve a wanted host stay until they are replaced: see handover.
+func (s *storage) tidy(ctx context.Context, issuer string, hosts []string) (handover, error) {
 	wanted := map[string]bool{}
 	for _, host := range hosts {
 		wanted[certmagic.StorageKeys.Safe(host)] = true
 	}
 	var old []string
+	outgoing := handover{}
 	for _, key := range s.keys("") {
 		if isChallenge(key) {
 			old = append(old, key)
@@ -180,14 +182,16 @@ func (s *storage) tidy(ctx context.Context, issuer string, hosts []string) error
 			continue
 		}
 		mine := certmagic.StorageKeys.CertsPrefix(issuer)
-		if !wanted[part[2]] ||
-			path.Join(part[:2]...) != mine && s.find(path.Join(mine, part[2], part[2]+".crt")) != nil {
+		if !wanted[part[2]] {
+			outgoing[key] = replacements(issuer, part[2], wanted)
+		} else if path.Join(part[:2]...) != mine && s.find(path.Join(mine, part[2], part[2]+".crt")) != nil {
 			old = append(old, key)
 		} else if site, notes := strings.CutSuffix(key, ".json"); notes && s.torn(ctx, site) {
 			old = append(old, key)
 		}
 	}
-	return s.delete(ctx, old)
+
+	return outgoing, s.delete(ctx, append(outgoing.replaced(s), old...))
 }
 
 // torn reports whether a certificate and its private key do not belong together.

@@ -1,0 +1,42 @@
+package acme
+
+import (
+	"path"
+	"slices"
+	"strings"
+
+	"github.com/caddyserver/certmagic"
+)
+
+// handover keeps other routes' hosts served when a wildcard route is added or removed. A wildcard certificate
+// replaces the certificates of the hosts that it covers, and the reverse, but issuance takes time and can
+// fail. The map has the files of the outgoing certificates, each with the certificates that replace it.
+type handover map[string][]string
+
+// replacements returns the storage keys of the wanted certificates that overlap with an unwanted certificate.
+// All names are in the form of certmagic.KeyBuilder.Safe.
+func replacements(issuer, name string, wanted map[string]bool) (keys []string) {
+	_, domain, _ := strings.Cut(name, ".")
+	wildcard := certmagic.StorageKeys.Safe("*." + domain)
+
+	for other := range wanted {
+		_, otherDomain, _ := strings.Cut(other, ".")
+		if other == wildcard || name == wildcard && otherDomain == domain {
+			keys = append(keys, path.Join(certmagic.StorageKeys.CertsPrefix(issuer), other, other+".crt"))
+		}
+	}
+	return keys
+}
+
+// replaced returns the remaining files of the outgoing certificates whose replacements all exist.
+func (h handover) replaced(s *storage) []string {
+	missing := func(key string) bool { return s.find(key) == nil }
+
+	var replaced []string
+	for key, needed := range h {
+		if !missing(key) && !slices.ContainsFunc(needed, missing) {
+			replaced = append(replaced, key)
+		}
+	}
+	return replaced
+}
