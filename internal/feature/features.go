@@ -80,6 +80,10 @@ const StepUp = "step-up"
 // nodes would open every path, so the first such route with a rule that allows tools enables the feature.
 const MCPEndpoints = "mcp-endpoints"
 
+// AppHeaders means that a node reserves a route's assertion.headers only for that application.
+// Older nodes reject a configuration in which any route sets such a header, so the first one enables it.
+const AppHeaders = "app-headers"
+
 // Devices is that sessions carry a managed device, which rules can demand and administrators can revoke.
 const Devices = "devices"
 
@@ -164,6 +168,7 @@ func All() Table {
 			"SignInCutoff.name", "SignInCutoff.checked_until", "SignInCutoff.ended"}},
 		{Name: "mcp", Since: "0.3", Resources: []string{"Route.mcp"}},
 		{Name: Consents, Since: "0.4"},
+		{Name: AppHeaders, Since: "0.6"},
 		{Name: "mcp-at-root", Since: "0.4", Resources: []string{"Route.mcp.at_root"}},
 		{Name: MCPEndpoints, Since: "0.5", Optional: []string{"ManifestEntry.conventional_endpoints"}},
 		{Name: "export-history", Since: "0.5",

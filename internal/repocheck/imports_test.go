@@ -158,6 +158,7 @@ var mayImport = withConsoleRows(map[string][]string{
 		"node/internal/impact",
 		"node/internal/notice",
 		"node/internal/privatekeys",
+		"node/internal/crossroute",
 		"node/internal/changelog",
 		"node/internal/expiry",
 		"audit", "cluster/peer", "cluster/store", "internal/action", "internal/identity", "internal/ratelimit",
@@ -240,6 +241,7 @@ var mayImport = withConsoleRows(map[string][]string{
 		"node/internal/stalegroups",
 	},
 	"node/internal/cachecontrol": {},
+	"node/internal/crossroute":   {"internal/feature", "internal/identity", "keyring", "node/resource"},
 	"node/internal/public":       {"internal/identity", "node/resource", "policy"},
 	"node/internal/impact": {
 		"internal/identity", "keyring", "node/internal/adminsession", "node/resource", proto,

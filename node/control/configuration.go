@@ -22,6 +22,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/changelog"
+	"github.com/iapmesh/iapmesh/node/internal/crossroute"
 	"github.com/iapmesh/iapmesh/node/internal/notice"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -256,6 +257,9 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 
 	out.findings = append(out.findings, c.namedGroupFindings(t, r, out.config)...)
 
+	change := crossroute.Change{Before: t.View.Config, After: out.config, Nodes: t.View.Keyring.TrustedNodes()}
+	out.findings = append(out.findings, change.Findings()...)
+
 	// Notices are not part of review, whose warnings make doctor fail.
 	for _, n := range notice.All(out.config, t.View.Keyring, t.Now) {
 		out.findings = append(out.findings,
@@ -305,7 +309,8 @@ func (c *Controller) compile(v *state.View, now time.Time, r request) (_ *checke
 	}
 	out.widenings = out.config.WideningFindings(v.Config)
 	out.action = actionOfChanges(out.changes, out.config)
-	out.enables = feature.Missing(endpointFeatures(out.config), v.FeaturesInUse())
+	needed := feature.Union(endpointFeatures(out.config), crossroute.Features(out.config))
+	out.enables = feature.Missing(needed, v.FeaturesInUse())
 	out.features = feature.Union(c.featuresOf(out.changes), out.enables)
 	return out, nil
 }

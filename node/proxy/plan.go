@@ -51,9 +51,9 @@ type plan struct {
 	byName   map[string]*routePlan
 	fleets   []*routePlan
 	public   *public.Checker
-	// own are the folded names of all headers by which some route tells its application who is calling. They are
-	// stripped on every route: one application may stand behind an open route and another that needs a session.
-	own map[string]bool
+	// claimed has the folded names of all routes' claim_headers. They are stripped on every route, because the
+	// values are unsigned, and another route may reach the same application at a different address.
+	claimed map[string]bool
 }
 
 type routePlan struct {
@@ -71,7 +71,7 @@ type routePlan struct {
 	requests   []header        // that the route sets
 	secrets    []*secretHeader // the same, with secrets
 	answers    []header        // that the route sets or, if the value is empty, removes
-	// The plan's own, and the folded names of the headers that the route sets or removes in requests.
+	// The headers that clients cannot send to this route.
 	own     ownHeaders
 	seconds prometheus.Observer
 	usual   prometheus.Counter // requests with code 200, allowed
@@ -125,7 +125,7 @@ func (p *Proxy) planFor(view *state.View) *plan {
 func (p *Proxy) makePlan(view *state.View) *plan {
 	c := view.Config
 	n := &plan{view: view, hosts: map[string]bool{}, public: public.NewChecker(c),
-		routes: map[*resource.Route]*routePlan{}, byName: map[string]*routePlan{}, own: map[string]bool{},
+		routes: map[*resource.Route]*routePlan{}, byName: map[string]*routePlan{}, claimed: map[string]bool{},
 		relayed: p.namedRegions(view), private: view.Keyring.IsPrivate(p.cfg.Node)}
 	n.checked.Store(view)
 	if c.Settings != nil {
@@ -152,8 +152,10 @@ func (p *Proxy) makePlan(view *state.View) *plan {
 		n.routes[r] = p.planRoute(n, r)
 		n.byName[r.Name] = n.routes[r]
 	}
-	for _, rp := range n.routes {
-		rp.planHeaders(n.own)
+
+	asserted := resource.AssertionHeaders(c)
+	for r, rp := range n.routes {
+		rp.planHeaders(n.claimed, asserted[r])
 	}
 	return n
 }
@@ -166,16 +168,13 @@ func (p *Proxy) planRoute(n *plan, r *resource.Route) *routePlan {
 		usual:   p.metrics.requests.WithLabelValues(r.Name, "200", "allow"),
 		digest:  sync.OnceValue(func() [32]byte { return routeDigest(r) }),
 	}
-	own := func(name string) string {
-		var buf [128]byte
-		n.own[string(identity.FoldHeader(&buf, name))] = true
-		return http.CanonicalHeaderKey(name)
-	}
 	for _, name := range r.Assertion.Headers {
-		rp.assertions = append(rp.assertions, own(name))
+		rp.assertions = append(rp.assertions, http.CanonicalHeaderKey(name))
 	}
 	for _, name := range slices.Sorted(maps.Keys(r.Assertion.ClaimHeaders)) {
-		rp.claims = append(rp.claims, claimHeader{own(name), r.Assertion.ClaimHeaders[name]})
+		var buf [128]byte
+		n.claimed[string(identity.FoldHeader(&buf, name))] = true
+		rp.claims = append(rp.claims, claimHeader{http.CanonicalHeaderKey(name), r.Assertion.ClaimHeaders[name]})
 	}
 	timeout := time.Duration(r.Timeout)
 	if timeout == 0 {
@@ -214,14 +213,18 @@ func (p *Proxy) planRoute(n *plan, r *resource.Route) *routePlan {
 	return rp
 }
 
-// planHeaders is called when own is complete.
-func (rp *routePlan) planHeaders(own map[string]bool) {
+// planHeaders is called when claimed is complete. asserted is the route's resource.AssertionHeaders.
+func (rp *routePlan) planHeaders(claimed map[string]bool, asserted map[string]*resource.Route) {
 	r := rp.route
-	rp.own = ownHeaders{names: own, impersonation: rp.namesImpersonation()}
-	if len(r.RequestHeaders)+len(r.SecretHeaders) > 0 {
-		rp.own.names = maps.Clone(own)
+	rp.own = ownHeaders{names: claimed, impersonation: rp.namesImpersonation()}
+	if len(r.RequestHeaders)+len(r.SecretHeaders)+len(asserted) > 0 {
+		rp.own.names = maps.Clone(claimed)
 	}
+
 	var buf [128]byte
+	for name := range asserted {
+		rp.own.names[string(identity.FoldHeader(&buf, name))] = true
+	}
 	for name, value := range r.RequestHeaders {
 		rp.own.names[string(identity.FoldHeader(&buf, name))] = true
 		if value != "" {

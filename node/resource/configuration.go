@@ -1,10 +1,10 @@
 package resource
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"maps"
-	"net/textproto"
 	"slices"
 	"strings"
 
@@ -172,13 +172,15 @@ func (c *Configuration) checkRoutes() []error {
 	var errs []error
 	owner := make(map[string]string, len(c.Routes)) // host + path → route
 	alike := make(map[string]*Route, len(c.Routes)) // the same, with the path as policy.Fold spells it
-	claimed := map[string]string{}                  // header that says who the caller is → its route
+	claimed := map[string]*Route{}                  // lowercase name in claim_headers → its route
 	framed := map[string]*Route{}                   // host → a route with the frame_origins of all there
 	for _, r := range c.Routes {
-		for _, h := range r.claimHeaderNames() {
-			claimed[textproto.CanonicalMIMEHeaderKey(h)] = r.Name
+		for h := range r.Assertion.ClaimHeaders {
+			claimed[strings.ToLower(h)] = r
 		}
 	}
+	asserted := AssertionHeaders(c)
+
 	for _, r := range c.Routes {
 		for _, h := range r.Hosts {
 			at := h + r.prefix()
@@ -213,9 +215,10 @@ func (c *Configuration) checkRoutes() []error {
 				"route has redirect or answer, or Settings has ingresses"))
 		}
 		for _, h := range r.requestHeaders() {
-			if other := claimed[h]; other != "" {
+			name := strings.ToLower(h)
+			if other := cmp.Or(claimed[name], asserted[r][name]); other != nil {
 				errs = append(errs, r.Ref().errorf(fault.Invalid, "header %s cannot be set: Route/%s uses it to pass "+
-					"the user's identity, and both routes may point to the same application", h, other))
+					"the user's identity, and both routes may point to the same application", h, other.Name))
 			}
 		}
 		for _, p := range r.IdentityProviders {

@@ -1,0 +1,162 @@
+package crossroute
+
+import (
+	"maps"
+	"net/textproto"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/diag/finding"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+// Features returns feature.AppHeaders if a node without it would reject the configuration,
+// because one route sets a header in which another application receives the assertion.
+func Features(c *resource.Configuration) []string {
+	asserted := usedHeaders(c, assertionNames)
+	if len(asserted) == 0 {
+		return nil
+	}
+
+	for header := range usedHeaders(c, staticNames) {
+		if asserted[header] != nil {
+			return []string{feature.AppHeaders}
+		}
+	}
+	return nil
+}
+
+// claimHeaders warns about the first and the last use of a name in claim_headers. The values are unsigned and
+// an application can have several addresses, so proxies strip these headers on every route.
+func (c Change) claimHeaders() (out finding.List) {
+	before, after := usedHeaders(c.Before, claimNames), usedHeaders(c.After, claimNames)
+	asserted := resource.AssertionHeaders(c.After)
+	affected := func(header string) []string {
+		return c.routes(func(r *resource.Route) bool { return forwards(r, header) && asserted[r][header] == nil })
+	}
+
+	for _, header := range after.without(before) {
+		out = append(out, warn(after[header], affected(header), display(header)+" is new in "+
+			"assertion.claim_headers, so proxies strip it from clients' requests on every route. If an "+
+			"application needs that header, use a reserved name such as X-Forwarded-User instead")...)
+	}
+	for _, header := range before.without(after) {
+		out = append(out, warn(before[header], affected(header), "no route has "+display(header)+" in "+
+			"assertion.claim_headers anymore, so clients can send that header. If an application still trusts "+
+			"it, remove it with an empty value in request_headers")...)
+	}
+	return out
+}
+
+// assertionHeaders warns if an existing route starts or stops stripping a header because of another route to
+// the same application.
+func (c Change) assertionHeaders() (out finding.List) {
+	type effect struct {
+		cause *resource.Route
+		text  string
+	}
+	var effects []effect
+	affected := map[effect][]string{}
+
+	claimedBefore, claimed := usedHeaders(c.Before, claimNames), usedHeaders(c.After, claimNames)
+	before, after := resource.AssertionHeaders(c.Before), resource.AssertionHeaders(c.After)
+	for _, r := range c.After.Routes {
+		old := c.Before.Route(r.Name)
+		if old == nil {
+			continue
+		}
+
+		note := func(cause *resource.Route, header, text string) {
+			ownEdit := c.edits(r.Ref()) && !c.edits(cause.Ref())
+			if ownEdit || !forwards(old, header) || !forwards(r, header) {
+				return
+			}
+
+			e := effect{cause, display(header) + text}
+			if affected[e] == nil {
+				effects = append(effects, e)
+			}
+			affected[e] = append(affected[e], r.Name)
+		}
+
+		was, now := headerUses(before[old]), headerUses(after[r])
+		for _, header := range now.without(was, claimedBefore) {
+			note(now[header], header, " carries the assertion to the same application (assertion.headers), so "+
+				"proxies strip it from clients' requests there too")
+		}
+		for _, header := range was.without(now, claimed) {
+			note(was[header], header, " no longer carries the assertion to the same application "+
+				"(assertion.headers), so clients can send that header")
+		}
+	}
+
+	for _, e := range effects {
+		out = append(out, warn(e.cause, affected[e], e.text)...)
+	}
+	return out
+}
+
+// headersOnOlderProxies warns about a new name in assertion.headers while some proxy strips it everywhere.
+func (c Change) headersOnOlderProxies() (out finding.List) {
+	if !slices.ContainsFunc(c.Nodes, func(n *keyring.Node) bool {
+		return n.HasRole(keyring.RoleProxy) && !slices.Contains(n.Features, feature.AppHeaders)
+	}) {
+		return nil
+	}
+
+	after, asserted := usedHeaders(c.After, assertionNames), resource.AssertionHeaders(c.After)
+	added := after.without(usedHeaders(c.Before, assertionNames), usedHeaders(c.After, claimNames))
+	for _, header := range added {
+		affected := c.routes(func(r *resource.Route) bool {
+			return forwards(r, header) && asserted[r][header] == nil
+		})
+		out = append(out, warn(after[header], affected, display(header)+" is new in assertion.headers, and "+
+			"proxies that have not been upgraded strip it on every route. Upgrade them first")...)
+	}
+	return out
+}
+
+// headerUses maps lowercase header names to a route that uses the header.
+type headerUses map[string]*resource.Route
+
+// usedHeaders collects a field of all routes, except for the headers that proxies always strip.
+func usedHeaders(c *resource.Configuration, field func(*resource.Route) []string) headerUses {
+	uses := headerUses{}
+	for _, r := range c.Routes {
+		for _, name := range field(r) {
+			if name = strings.ToLower(name); !identity.BelievedHeader([]byte(name)) {
+				uses[name] = r
+			}
+		}
+	}
+	return uses
+}
+
+// without returns the sorted names that none of the others has.
+func (u headerUses) without(others ...headerUses) []string {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(u)), func(name string) bool {
+		return slices.ContainsFunc(others, func(other headerUses) bool { return other[name] != nil })
+	})
+}
+
+func assertionNames(r *resource.Route) []string { return r.Assertion.Headers }
+
+func claimNames(r *resource.Route) []string {
+	return slices.Collect(maps.Keys(r.Assertion.ClaimHeaders))
+}
+
+func staticNames(r *resource.Route) []string {
+	return slices.AppendSeq(slices.Collect(maps.Keys(r.RequestHeaders)), maps.Keys(r.SecretHeaders))
+}
+
+// forwards reports whether the route's own settings let a client's header reach an application.
+func forwards(r *resource.Route, header string) bool {
+	return !r.AnswersItself() && r.TCPPort() == "" &&
+		!slices.ContainsFunc(slices.Concat(assertionNames(r), claimNames(r), staticNames(r)),
+			func(name string) bool { return strings.EqualFold(name, header) })
+}
+
+func display(header string) string { return textproto.CanonicalMIMEHeaderKey(header) }
