@@ -397,7 +397,7 @@ var mayImport = withConsoleRows(map[string][]string{
 	"node/signins": {
 		"audit", "cluster/store", "internal/health", "internal/identity", "internal/ratelimit", "keyring",
 		"node/internal/directory", "node/internal/offline", "node/internal/ranked", "node/internal/sessionid",
-		"node/resource", "node/state", fault, proto,
+		"node/resource", "node/state", "policy", fault, proto,
 		"node/internal/stalegroups",
 	},
 	"node/tracing":  {"internal/credential", "internal/receiver", fault},

@@ -47,6 +47,8 @@ func TestExplain(t *testing.T) {
 	finance, eng := groups(6*time.Hour, "okta/finance"), groups(6*time.Hour, "okta/eng")
 	invented := groups(2*time.Hour, "okta/eng")
 	invented.Actor.MintingNode = "n2"
+	byObjectID := groups(6*time.Hour, "okta/finance")
+	byObjectID.Detail["groups_among"] = ".o."
 	type records = []audit.Record
 	for name, tc := range map[string]struct {
 		records records
@@ -66,6 +68,9 @@ func TestExplain(t *testing.T) {
 		"groups that another proxy invented": {records{finance, invented, record(func(r *audit.Record) {
 			r.Actor.CheckedAt = now.Add(-time.Hour)
 		})}, access.Same, "groups okta/finance"},
+		"a deny on a misnamed group": {records{byObjectID, record(refused("default deny"), func(r *audit.Record) {
+			r.Path = "/admin/"
+		})}, access.Same, "gets the same decision"},
 		"no record of the groups": {records{record()}, access.Unknown, "does not say which groups the user was in"},
 		"a refusal has them": {records{record(refused("default deny"), func(r *audit.Record) {
 			r.Actor.Groups, r.Actor.SignedInAt = []string{"okta/eng", "…+2"}, now.Add(-2*time.Hour)

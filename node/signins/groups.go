@@ -10,6 +10,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/policy"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -38,8 +39,8 @@ func (s *SignIns) recordGroups(in *iapmeshv1.SignIn) {
 	if who.GroupsUnknown {
 		r.Detail["groups"] = groupsUnknown
 	}
-	if who.GroupsCause == identity.GroupsMisnamed && who.GroupsAmong != "" { // explains why a rule fails closed
-		r.Detail["groups_among"] = who.GroupsAmong
+	if who.GroupsAmong != "" { // the format explains why a rule fails closed, even one that is added later
+		r.Detail["groups_among"] = policy.AssumeCurrentGroups(who).GroupsAmong
 	}
 	if who.UnverifiedEmail != "" {
 		r.Detail["unverified_email"] = who.UnverifiedEmail

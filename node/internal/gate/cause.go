@@ -16,7 +16,7 @@ func (v *verdict) cause() string {
 		return diag.CauseOtherProvider
 	case v.barred:
 		return diag.CauseOther
-	case v.Spelling && !v.Refused:
+	case v.Spelling && !v.Refused && !errors.Is(v.err, ErrStaleGroups):
 		return diag.CauseSpelling
 	}
 	return causeOf(v.err)
