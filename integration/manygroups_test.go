@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"maps"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"slices"
@@ -13,13 +14,18 @@ import (
 	"testing"
 	"time"
 
+	"github.com/coder/websocket"
 	"golang.org/x/oauth2"
 	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/internal/dev/idp"
 	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/internal/testkit/offlinetest"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/signins"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -95,6 +101,22 @@ func previewOtherRoutes(t *testing.T, mesh *nodetest.Mesh, yaml string) (routes 
 	return routes
 }
 
+// openCLITunnel connects to a TCP route of the echo host with the cookies that "iapmesh connect" sends.
+func openCLITunnel(t *testing.T, cli *offlinetest.Terminal, token, address string) *websocket.Conn {
+	t.Helper()
+	r := &http.Request{Header: http.Header{}}
+	session.AddCookie(r, token)
+	r.AddCookie(&http.Cookie{Name: session.RenewalCookie,
+		Value: cli.Session + "." + signins.RenewalSecret(cli.Key, nodetest.EchoHost)})
+
+	//nolint:bodyclose // Dial closes it
+	ws, _, err := websocket.Dial(t.Context(), address, &websocket.DialOptions{HTTPHeader: r.Header,
+		HTTPClient: &http.Client{Transport: cli.Browser.Client.Transport}})
+	must.Do(t, err)
+	t.Cleanup(func() { _ = ws.CloseNow() })
+	return ws
+}
+
 func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 	t.Parallel()
 	const echo, billing = nodetest.EchoHost, nodetest.FinanceHost
@@ -119,14 +141,30 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 			"upstreams: [{url: '%s', region: eu-west, ca: %q}]}\n", name, host, rules, server.URL, mesh.CertPEM())
 	}
 	allow := func(team int) string { return fmt.Sprintf("allow: [{groups: [big/team-%d]}]", team) }
+	database := httptest.NewServer(http.NotFoundHandler())
+	t.Cleanup(database.Close)
+	_, port, _ := net.SplitHostPort(database.Listener.Addr().String())
+	tcpRoute := func(team int) string {
+		return fmt.Sprintf("---\n{kind: Route, name: db, hosts: [%s], identity_providers: [big], %s, "+
+			"upstreams: [{url: 'tcp://127.0.0.1:%s', region: eu-west}]}\n", echo, allow(team), port)
+	}
 	mesh.Apply(route("echo", echo, allow(0)+", deny: [{groups: [big/guests]}]") + route("billing", billing, allow(1)) +
-		route("mcp", echo, "path: /mcp, mcp: {}, "+allow(0)))
+		route("mcp", echo, "path: /mcp, mcp: {}, "+allow(0)) + tcpRoute(0))
 
 	// Only Ana's groups can be read again without her browser.
 	c := &mcpClient{t, mesh, mesh.Browser(), mesh.Browser().Client, oauth2.GenerateVerifier()}
 	code := c.authorize(us)
 	tokens := c.gets("redeem", func() (*oauth2.Token, error) { return c.redeem(us, code) })
 	ana := us.SignInAt("ana@example.com", echo)
+	cli := &offlinetest.Terminal{Browser: mesh.Browser()}
+	const user = "ana@example.com"
+	logInCLI := func() bool {
+		return cli.Login(t.Context(), us.URL(nodetest.SignInHost, ""), user, mesh.Password(user)) == nil
+	}
+	mesh.Eventually("a CLI login", func() bool {
+		page, err := cli.Browser.SignIn(t.Context(), us.URL(billing, "/"), user, mesh.Password(user)) // selects "big"
+		return err == nil && page.Body.Close() == nil && logInCLI()
+	})
 	provider.noRefreshTokens.Store(true)
 	bob := us.SignInAt("bob@example.com", echo)
 	provider.noRefreshTokens.Store(false)
@@ -149,6 +187,14 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 	}
 	want("first visit", ana.Visit(us, billing, "/"), http.StatusOK)
 	want("first visit", bob.Visit(us, billing, "/"), http.StatusOK)
+	cached := map[string]string{}
+	for _, host := range []string{echo, billing} {
+		mesh.Eventually("a token for the CLI", func() bool {
+			cached[host], _ = cli.Token(t.Context(), us.URL(host, ""))
+			return cached[host] != ""
+		})
+	}
+	tunnel := openCLITunnel(t, cli, cached[echo], us.URL(echo, resource.TunnelPrefix+port))
 	stream, calls := us.Events(bob), provider.calls.Load()
 
 	// Another route drops one group and names another.
@@ -160,6 +206,7 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 	want("unrelated route", ana.Post(eu, echo, "/"), http.StatusOK)
 	want("unrelated route, across regions", bob.Post(us, echo, "/"), http.StatusOK)
 	want("unrelated MCP server", callMCP(), http.StatusOK)
+	openCLITunnel(t, cli, cached[echo], us.URL(echo, resource.TunnelPrefix+port))
 	portal := want("portal", bob.Visit(us, nodetest.SignInHost, "/.iapmesh/routes"), http.StatusOK)
 	if !strings.Contains(portal, echo) || !strings.Contains(portal, `href="/.iapmesh/sign_in"`) {
 		t.Error("the portal must list the proven application and offer a sign-in")
@@ -185,6 +232,27 @@ func TestNamingAGroupKeepsProvenAccess(t *testing.T) {
 		t.Fatal("changes to other routes have closed a stream")
 	default:
 	}
+
+	must.Do(t, tunnel.Write(t.Context(), websocket.MessageBinary, []byte("GET / HTTP/1.0\r\n\r\n")))
+	if _, reply, err := tunnel.Read(t.Context()); err != nil || len(reply) == 0 {
+		t.Fatalf("changes to other routes have closed the CLI's tunnel: %v", err)
+	}
+
+	// A new tunnel renews the CLI's cached token. A bearer token cannot be renewed, so its user needs advice.
+	mesh.Apply(tcpRoute(7))
+	openCLITunnel(t, cli, cached[echo], us.URL(echo, resource.TunnelPrefix+port))
+	resp, text := c.send(c.http, http.MethodGet, us.URL(billing, "/"), "",
+		"Authorization", "Bearer "+cached[billing])
+	if resp.StatusCode != http.StatusUnauthorized ||
+		!strings.Contains(text, "The access rules have changed. Sign in again: iapmesh login "+billing) {
+		t.Errorf("new allow, cached token: %s: %s", resp.Status, text)
+	}
+	previous := cli.Session
+	mesh.Eventually("a new CLI login", logInCLI)
+	if cli.Session == previous {
+		t.Error("the new login has the same session ID, so the CLI would keep its cached tokens")
+	}
+	mesh.Eventually("a new token works", func() bool { return terminalStatus(t, cli, us, billing) == http.StatusOK })
 
 	// A deny on a group that the sessions have left out fails closed.
 	mesh.Apply(route("echo", echo, allow(0)+", deny: [{groups: [big/team-4]}], assertion: {groups: all}"))

@@ -84,6 +84,7 @@ func (x *exchange) notAdmitted(err error) {
 		x.logger().Warn("cannot record a decision", "error", err)
 		x.refuse(notRecorded)
 	case errors.Is(err, gate.ErrStaleGroups) && x.program != nil:
+		x.invalid = err
 		x.refuse(x.forProgram(tokenInvalid).after(err))
 	case errors.Is(err, gate.ErrStaleGroups):
 		x.invalid = err

@@ -1,9 +1,11 @@
 package proxy
 
 import (
+	"errors"
 	"net/http"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/node/internal/gate"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/session"
 )
@@ -24,12 +26,16 @@ func (x *exchange) challenges(signIn string) []string {
 	return []string{`Basic realm="iapmesh"`, cookie}
 }
 
+const staleGroupsAdvice = "The access rules have changed. Sign in again: iapmesh login "
+
 // forProgram adds to an answer how a user's program gets a token.
 func (x *exchange) forProgram(a answer) answer {
 	own, _ := x.protocol.(ownCredential)
 	switch {
 	case own != nil:
 		a.text += " " + own.advice(x)
+	case !fromBrowser(x.in) && errors.Is(x.invalid, gate.ErrStaleGroups):
+		a.text = staleGroupsAdvice + x.in.Host // "iapmesh token" would print the cached token again
 	case !fromBrowser(x.in):
 		a.text += " Get a token: iapmesh token " + x.in.Host + ". Send it as the password or as a Bearer token."
 		if a.code == tokenInvalid.code { // a revoked session has a token that has not expired

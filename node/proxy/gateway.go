@@ -264,7 +264,7 @@ func (x *exchange) refusalLine(err error) string {
 	case errors.Is(err, gate.ErrNotRecorded):
 		text = notRecorded.text
 	case errors.Is(err, gate.ErrStaleGroups):
-		text = "The access rules have changed. Sign in again: iapmesh login " + x.in.Host
+		text = staleGroupsAdvice + x.in.Host
 	case errors.Is(err, gate.ErrStale):
 		text = stale.text
 	case denial != nil, cause == nil && errors.Is(err, gate.ErrDenied):
