@@ -50,4 +50,10 @@ func TestAnExportCanBeEditedAndAppliedRepeatedly(t *testing.T) {
 			append(command, "-f", "-", "--refuse-reverts")...)
 	}
 	line.says(2, "only be used with --refuse-reverts", "", "apply", "-f", "-", "--allow-revert", "1.1")
+
+	// Once the route is back at its base, the export applies again, but as a revert.
+	line.says(0, "update", keptRoute+"title: By hand\n", apply...)
+	stale := strings.Replace(plain, "By hand", "Five", 1)
+	line.says(1, "would revert 1 later change", stale, append(apply, "--refuse-reverts")...)
+	line.says(0, "which reverts revision", stale, apply...)
 }

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"sync/atomic"
 	"testing"
 
 	"google.golang.org/grpc"
@@ -36,4 +37,52 @@ func TestApplyReplacesUnreadableResourceOnlyToRepairMesh(t *testing.T) {
 		line := &commandLine{t: t, profile: profile}
 		line.says(status, `unknown field "planet"`, "kind: Zone\nname: new\n", "apply", "-f", "-")
 	}
+}
+
+func TestPruneAppliedKeepsUnreadableResource(t *testing.T) {
+	t.Parallel()
+	stored := &iapmeshv1.GetResourcesResponse{
+		Resources: []*iapmeshv1.Resource{
+			{Kind: "Zone", Name: "new", Spec: []byte(`{"kind":"Zone","name":"new","planet":"mars"}`)}},
+		Writers: &iapmeshv1.ResourceWriters{AppliedByCaller: []string{"Zone/new"}},
+	}
+	profile := hostileMesh(t, func(_ any, s grpc.ServerStream) error {
+		if method, _ := grpc.Method(s.Context()); method == iapmeshv1.ConfigService_GetResources_FullMethodName {
+			return s.SendMsg(stored)
+		}
+
+		req := new(iapmeshv1.ApplyRequest)
+		if err := s.RecvMsg(req); err != nil {
+			return err
+		}
+		if len(req.Delete) > 0 {
+			t.Errorf("the request deletes %q", req.Delete)
+		}
+		return s.SendMsg(&iapmeshv1.ApplyResponse{Rollout: &iapmeshv1.Rollout{AllNodes: true}})
+	})
+
+	line := &commandLine{t: t, profile: profile}
+	line.says(0, "Zone/new is not pruned", "{kind: Zone, name: other}",
+		"apply", "-f", "-", "--prune-applied", "--yes")
+}
+
+func TestApplyDoesNotPinUnreadableVersion(t *testing.T) {
+	t.Parallel()
+	var wasRead atomic.Bool
+	profile := hostileMesh(t, func(_ any, s grpc.ServerStream) error {
+		if method, _ := grpc.Method(s.Context()); method != iapmeshv1.ConfigService_GetResources_FullMethodName {
+			return s.SendMsg(&iapmeshv1.ApplyResponse{Rollout: &iapmeshv1.Rollout{AllNodes: true}})
+		}
+
+		// Someone creates the resource after the command's first read.
+		stored := &iapmeshv1.GetResourcesResponse{Writers: &iapmeshv1.ResourceWriters{}}
+		if wasRead.Swap(true) {
+			stored.Resources = []*iapmeshv1.Resource{
+				{Kind: "Zone", Name: "new", Spec: []byte(`{"kind":"Zone","name":"new","planet":"mars"}`)}}
+		}
+		return s.SendMsg(stored)
+	})
+
+	line := &commandLine{t: t, profile: profile}
+	line.says(1, `unknown field "planet"`, "{kind: Zone, name: new}", "apply", "-f", "-", "--refuse-reverts")
 }

@@ -174,7 +174,8 @@ func TestCIRecipes(t *testing.T) {
 		byHand(ciRoute("crm") + "title: Theirs\n")
 		allow := regexp.MustCompile(`--allow-revert \S+`).FindString(both(first, 1, "urgent", "--allow-revert"))
 		repo.apply.script = strings.Replace(repo.apply.script, "--yes", "--yes "+allow, 1)
-		r.run(repo.apply, first, 0, "update")
+		repo.plan.script = strings.Replace(repo.plan.script, "--refuse-reverts", "--refuse-reverts "+allow, 1)
+		both(first, 0, "Route/crm")
 		byHand(ciRoute("crm") + "title: Theirs\n---\n" + fmt.Sprintf(consoleRequirement, mfa))
 		r.run(repo.apply, first, 1, "--allow-revert")
 
@@ -185,8 +186,14 @@ func TestCIRecipes(t *testing.T) {
 		r.run(repo.apply, r.commit(services[i], takeover), 1, "without Policy/"+mfa)
 		r.run(repo.apply, first, 1, "Superseded by")
 
+		t.Log("a hand-written Policy prevents the deletion of its route")
+		byHand(`{kind: Policy, name: guard, cedar: '@id("g") forbid (principal, action, resource == Route::"crm");'}`)
+		last := r.commit(services[i])
+		both(last, 1, "policy guard: ", "change or delete it first")
+		m.Run("delete", "policy", "guard")
+
 		t.Log("the repository's last route is deleted")
-		both(r.commit(services[i]), 0, "deletes Route/crm, which admin/", "deletes Policy/"+mfa, repo.keeps)
+		both(last, 0, "deletes Route/crm, which admin/", "deletes Policy/"+mfa, repo.keeps)
 	}
 
 	t.Log("everything else is left, and the drift checks notice a change")

@@ -5,6 +5,10 @@ import (
 	"encoding/hex"
 )
 
+// NoExportID is the prefix of the one-time ID that apply gives to an export without an ID. Such exports count as
+// one writer, but cannot accept each other's stale bases. The prefix is stored in the history.
+const NoExportID = "none-"
+
 // NewExportID returns a value for ApplyRequest.exports. The ID is random, so that two exports of the same
 // configuration cannot overwrite each other's changes (docs/decisions/0110).
 func NewExportID() string {

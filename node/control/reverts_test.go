@@ -65,6 +65,11 @@ func (w *writersWorld) write(zone, step string, dryRun bool) *iapmeshv1.ApplyRes
 		req.FromFiles = true
 	case "export1", "export2":
 		req.FromFiles, req.Exports = true, map[string]string{ref: how}
+	case "no-id":
+		req.FromFiles, req.Exports = true, map[string]string{ref: confighistory.NoExportID + confighistory.NewExportID()}
+	case "rename":
+		req.FromFiles, req.Delete = true, []string{ref}
+		req.Resources = apply(w.t, zones(zone+"-2")+"parents: ["+parents+"]\n").Resources
 	case "terraform":
 		req.Resources[0].Source = confighistory.TerraformSource
 	case "delete":
@@ -160,6 +165,16 @@ func TestApplyNamesTheChangesThatItReverts(t *testing.T) {
 		"setup-edited":      "ana setup a; ana file b; ana file a",
 		"setup-colleague":   "ana setup a; !ana edit b; bob setup-file a,c",
 		"setup-other-file":  "ana setup a; ana edit b; bob file a",
+		"setup-service":     "ana setup a; !ana edit b; ci setup-file a",
+		"no-id":             "ana no-id a; !ana file b; ana no-id a",
+		"no-id-after-setup": "ana setup a; ana edit b; ana no-id a",
+		"no-id-plan":        "ci no-id a; !ana edit b; ci-plan no-id a",
+		"renamed":           "ci file a,b; !ana edit a; ci rename a,b",
+		"renamed-export":    "ci export1 a,b; !ana edit a; ci rename a,b",
+		"renamed-plan":      "ci export1 a,b; !ana edit a; ci-plan rename a,b",
+		"renamed-merged":    "ci file a,b; ana edit a; ci rename a",
+		"pruned-elsewhere":  "ci2 file a; ci2 file -; ci-plan file a",
+		"deleted-elsewhere": "ci2 file a; !ana edit -; ci-plan file a",
 		"old-setup":         "ana setup a old; !ana export1 b old; bob setup-file a",
 		"old-history":       "ci file a old; !ana edit b old; ci file a",
 		"gap":               "ci file a; ci file b; - gap -; ana edit b,c; ci file a,c",
@@ -230,6 +245,7 @@ func TestGetResourcesReportsWriters(t *testing.T) {
 		"old-history":  {"ci file a old", "service/ci"},
 		"undeleted":    {"ci file a; ana edit -; ana undo a", "service/ci"},
 		"taken-over":   {"ci file a; ci2 file a", "service/ci2"},
+		"taken-back":   {"ci file a; ci2 file a; ci file a", "service/ci"},
 		"manual":       {"ana edit a", ""},
 		"terraform":    {"ci terraform a", ""},
 		"deleted":      {"ci file a; ana edit -", ""},
@@ -246,5 +262,92 @@ func TestGetResourcesReportsWriters(t *testing.T) {
 		if service != tc.service || own != (tc.service == "service/ci") {
 			t.Errorf("%s: applied by %q, by the caller: %t; want %q", name, service, own, tc.service)
 		}
+	}
+}
+
+func TestPersonDoesNotAdoptOtherWritersResources(t *testing.T) {
+	t.Parallel()
+	w := startWriters(t)
+	for name, script := range map[string]string{
+		"own":         "ana file a; ana export1 b",
+		"own-export":  "ana export1 a",
+		"own-adopted": "bob edit a; ana export1 a; ana file a",
+		"console":     "bob edit a; ana export1 a",
+		"no-id":       "bob edit a; ana no-id b",
+		"ci":          "ci file a; ana export1 a",
+		"hotfix":      "ci file a; ana file b",
+	} {
+		for step := range strings.SplitSeq(script, "; ") {
+			w.write(name, step, false)
+		}
+	}
+
+	want := []string{"Zone/own", "Zone/own-adopted", "Zone/own-export"}
+	if got := w.appliedBy(writerName("ana")); !slices.Equal(got, want) {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
+func (w *writersWorld) appliedBy(caller string) []string {
+	return must.Get(w.config.GetResources(txn.WithCaller(w.t.Context(), caller),
+		&iapmeshv1.GetResourcesRequest{Kind: "Route", WithWriters: true})).Writers.AppliedByCaller
+}
+
+func TestRenamedRouteIsComparedWithItsPredecessor(t *testing.T) {
+	t.Parallel()
+	w := startHistory(t)
+	route := func(name, host, upstream, title string) string {
+		return fmt.Sprintf("{kind: Route, name: %s, hosts: [%s.example.com], title: %s, "+
+			"upstreams: [{url: 'http://%s.localhost', region: eu-west}]}", name, host, title, upstream)
+	}
+	must.Get(w.Apply(t.Context(), "service/ci", apply(t, route("crm", "crm", "crm", "Old"))))
+	w.set(route("crm", "crm", "crm", "New"))
+
+	for file, want := range map[string]bool{
+		route("crm2", "crm", "other", "Old"):   true,
+		route("crm2", "other", "crm", "Old"):   true,
+		route("crm2", "crm", "crm", "New"):     false,
+		route("crm2", "other", "other", "Old"): false,
+	} {
+		req := apply(t, file)
+		req.Delete, req.DryRun = []string{"Route/crm"}, true
+		got := strings.Join(must.Get(w.Apply(t.Context(), "service/ci", req)).Warnings, "\n")
+		if strings.Contains(got, "title in Route/crm2, which reverts") != want {
+			t.Errorf("%s: the warnings are %q, want a revert: %t", file, got, want)
+		}
+	}
+}
+
+func TestLargeUnchangedApplyConvergesWithoutGap(t *testing.T) {
+	t.Parallel()
+	w := startWriters(t)
+	names := make([]string, control.MaxResources-10)
+	for i := range names {
+		names[i] = fmt.Sprintf("z%062d", i)
+	}
+	req := apply(t, zones(names...))
+	must.Get(w.Apply(t.Context(), "admin/root", req))
+
+	// Long names and a long export ID make the record too large for one commit.
+	req.Exports = map[string]string{}
+	for _, name := range names {
+		req.Exports["Zone/"+name] = strings.Repeat("e", 32)
+	}
+
+	var recorded []int
+	for !slices.Contains(recorded, len(names)) {
+		if len(recorded) == 8 {
+			t.Fatalf("the applies recorded %v of %d resources", recorded, len(names))
+		}
+		w.clock.advance(time.Second)
+		must.Get(w.Apply(t.Context(), "service/ci", req))
+		recorded = append(recorded, len(w.appliedBy("service/ci")))
+	}
+
+	if len(recorded) == 1 {
+		t.Error("the resources fit in one record, so the test needs more of them")
+	}
+	if got := w.appliedBy("admin/root"); !slices.Contains(got, "Zone/a") {
+		t.Errorf("the history no longer reaches the first apply: %q", got)
 	}
 }

@@ -71,7 +71,10 @@ func (all fields) add(path string, raw json.RawMessage, isItem bool) {
 }
 
 // value is a leaf or a whole of a field. With neither, it stands for the value of a scalar field.
-type value struct{ path, leaf, whole string }
+type value struct {
+	path, leaf, whole string
+	where             string // follows the path in messages if the resource is renamed: " in Route/crm2"
+}
 
 func (v value) differs(a, b fields) bool {
 	x, y := a[v.path], b[v.path]

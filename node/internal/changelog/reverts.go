@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"sync"
 
 	"github.com/iapmesh/iapmesh/internal/confighistory"
 	"github.com/iapmesh/iapmesh/internal/diag"
@@ -64,12 +65,13 @@ func Compare(ctx context.Context, s Store, p Proposal) (Comparison, error) {
 	}
 	p.follow(history, trails)
 
+	created := sync.OnceValue(p.created)
 	for _, t := range trails {
 		switch {
 		case t.unchanged() && !t.found:
 			out.Reapplied = append(out.Reapplied, &iapmeshv1.Resource{Kind: t.ref.Kind, Name: t.ref.Name})
 		case t.found && len(t.later) > 0:
-			reverts, err := t.reverts(ctx, s)
+			reverts, err := t.reverts(ctx, s, created)
 			if err != nil {
 				// A damaged version must not block the change, which may be the repair.
 				effect := fmt.Sprintf("cannot be compared (%v), and may revert", err)
@@ -95,7 +97,7 @@ func (p Proposal) trails() (trails []*trail) {
 
 		ref := resource.Ref{Kind: ch.Kind, Name: ch.Name}
 		trails = append(trails,
-			&trail{ref: ref, proposed: ch, writer: writer{p.By, via, p.Request.Exports[ref.String()]}})
+			&trail{ref: ref, proposed: ch, writer: newWriter(p.By, via, p.Request.Exports[ref.String()])})
 	}
 	return trails
 }
@@ -111,6 +113,8 @@ func (p Proposal) follow(history *walk, trails []*trail) {
 		t := pending[w.ref]
 		switch {
 		case t == nil:
+		case t.unchanged() && t.writer.isPipeline() && w.writer.isPipeline() && w.writer.by != p.By:
+			delete(pending, w.ref) // record the apply, so that the other Service no longer prunes the resource
 		case p.isOwn(t, w):
 			t.found = true
 			delete(pending, w.ref)
@@ -140,11 +144,15 @@ func (p Proposal) isOwn(t *trail, w write) bool {
 	case t.writer.export != "":
 		// Each export has a new ID, so recording every unchanged export would fill the history.
 		return t.unchanged() && w.writer.by == p.By && w.writer.via == t.writer.via
+	case t.writer.exported:
+		return false
 	case w.writer.via == confighistory.ViaSetup:
 		return w.writer.by == p.By || !t.unchanged() && p.derivesFrom(w.change)
 	}
-	return p.ReadOnly && t.writer.isService() && w.writer.isService() && w.writer.usesFiles() &&
-		w.writer.export == ""
+
+	// A deletion has no export ID, even if the pipeline's files are an export.
+	return t.writer.isPipeline() && w.writer.isPipeline() && (p.ReadOnly || w.writer.by == p.By) &&
+		(w.writer.export == "" || t.proposed.Action == "delete")
 }
 
 // derivesFrom recognizes the file that setup wrote when another administrator applies it: the proposal has
@@ -164,15 +172,15 @@ func (p Proposal) derivesFrom(setup *iapmeshv1.ConfigChange) bool {
 }
 
 // reverts compares the writer's last version, the current version and the proposed version.
-func (t *trail) reverts(ctx context.Context, s Store) (finding.List, error) {
+func (t *trail) reverts(ctx context.Context, s Store, created func() []newResource) (finding.List, error) {
 	lastHash := t.later[len(t.later)-1].changed.HashBefore
 	existed, proposedHash := len(lastHash) > 0, resource.HashOf(t.ref, t.proposed.After)
 
 	switch {
 	case !existed && t.proposed.Action == "delete":
-		created := slices.IndexFunc(t.later, func(w write) bool { return w.changed.Action == "create" })
-		return finding.List{t.finding(t.later[created], "deletes the resource again, which reverts")}, nil
-	case !existed || t.proposed.Action == "delete":
+		i := slices.IndexFunc(t.later, func(w write) bool { return w.changed.Action == "create" })
+		return finding.List{t.finding(t.later[i], "deletes the resource again, which reverts")}, nil
+	case !existed:
 		return nil, nil
 	case t.writer.via == confighistory.ViaEdit && !bytes.Equal(lastHash, proposedHash[:]):
 		return nil, nil // an edit starts from the current version, so it has no stale fields
@@ -184,8 +192,21 @@ func (t *trail) reverts(ctx context.Context, s Store) (finding.List, error) {
 	if err != nil {
 		return nil, err
 	}
-	current := flatten(t.proposed.Before)
-	return t.attribute(ctx, s, current, restored(flatten(last.GetSpec()), current, flatten(t.proposed.After)))
+	applied, current := flatten(last.GetSpec()), flatten(t.proposed.Before)
+	if t.proposed.Action != "delete" {
+		return t.attribute(ctx, s, current, restored(applied, current, flatten(t.proposed.After)))
+	}
+
+	var values []value
+	for _, next := range created() {
+		if next.ref.Kind == t.ref.Kind && (next.replaces(applied) || next.replaces(current)) {
+			for _, v := range restored(applied, current, next.fields) {
+				v.where = " in " + next.ref.String()
+				values = append(values, v)
+			}
+		}
+	}
+	return t.attribute(ctx, s, current, values)
 }
 
 // attribute returns a finding for each change that was the last to alter one of the restored values.
@@ -210,7 +231,7 @@ func (t *trail) attribute(ctx context.Context, s Store, after fields, values []v
 		values = slices.DeleteFunc(values, func(v value) bool {
 			altered := v.differs(before, after)
 			if altered {
-				paths = append(paths, v.path)
+				paths = append(paths, v.path+v.where)
 			}
 			return altered
 		})

@@ -39,7 +39,19 @@ func Via(req *iapmeshv1.ApplyRequest) string {
 type writer struct {
 	by     string // as in ConfigChange
 	via    string
-	export string
+	export string // an export's ID
+
+	exported bool // the copy is an export, with or without an ID
+}
+
+// newWriter takes export as in ApplyRequest.exports. A Service has one set of files, so its exports without an
+// ID are not a separate writer.
+func newWriter(by, via, export string) writer {
+	w := writer{by: by, via: via, export: export, exported: export != ""}
+	if strings.HasPrefix(export, confighistory.NoExportID) {
+		w.export, w.exported = "", !w.isService()
+	}
+	return w
 }
 
 // same reports whether two changes came from one writer. An export and a Terraform configuration are the same
@@ -64,6 +76,8 @@ func (w writer) isPerson() bool { return strings.Contains(w.by, "@") }
 func (w writer) isService() bool {
 	return strings.HasPrefix(w.by, identity.ServiceProvider+"/") && !w.isPerson()
 }
+
+func (w writer) isPipeline() bool { return w.isService() && w.usesFiles() }
 
 // step is one replacement of the manifest.
 type step struct {
@@ -111,7 +125,7 @@ func (w *walk) writes() iter.Seq[write] {
 
 			for _, e := range slices.Concat(s.past.Differences, s.past.Reapplied) {
 				ref := resource.Ref{Kind: e.Kind, Name: e.Name}
-				if !yield(write{s, writer{s.change.By, via, e.ReplacedByExport}, ref, changed[ref]}) {
+				if !yield(write{s, newWriter(s.change.By, via, e.ReplacedByExport), ref, changed[ref]}) {
 					return
 				}
 			}
@@ -144,7 +158,9 @@ func Writers(ctx context.Context, s Store, caller string) (*iapmeshv1.ResourceWr
 			continue
 		}
 
-		if fromFile && w.writer.by == caller {
+		// An administrator's export includes other writers' resources, and does not take them over.
+		adopts := !w.writer.exported || w.writer.isService() || w.changed.GetAction() == "create"
+		if fromFile && adopts && w.writer.by == caller {
 			out.AppliedByCaller = append(out.AppliedByCaller, w.ref.String())
 		}
 
@@ -158,6 +174,9 @@ func Writers(ctx context.Context, s Store, caller string) (*iapmeshv1.ResourceWr
 	}
 
 	slices.Sort(out.AppliedByCaller)
-	out.AppliedByCaller = slices.Compact(out.AppliedByCaller)
+	out.AppliedByCaller = slices.DeleteFunc(slices.Compact(out.AppliedByCaller), func(ref string) bool {
+		service, managed := out.Services[ref]
+		return managed && service != caller
+	})
 	return out, nil
 }

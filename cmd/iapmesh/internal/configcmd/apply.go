@@ -203,9 +203,6 @@ func runApply(
 	if err := canonicalRefs(req.Delete); err != nil {
 		return nil, err
 	}
-	if err := guardUnreadable(ctx, c, req, in); err != nil {
-		return nil, err
-	}
 
 	if a.pins() {
 		inForce, err := getResources(ctx, c, &iapmeshv1.GetResourcesRequest{WithWriters: a.pruneApplied || a.reverts.refuse})
@@ -218,6 +215,10 @@ func runApply(
 		a.pinVersions(inForce)
 	}
 
+	// This follows pinVersions, so that a pinned resource cannot gain an unknown field after the check.
+	if err := guardUnreadable(ctx, c, req, in); err != nil {
+		return nil, err
+	}
 	if err := checkLeaderDeletes(ctx, c, req); err != nil {
 		if a.pruneApplied && fault.Is(err, fault.Invalid) {
 			err = cli.Hint(err, "Nothing was applied. If a resource that is kept refers to a deleted resource, change or "+
@@ -239,7 +240,7 @@ func runApply(
 // identifyExport gives an ID to the resources that were exported without one. The leader would otherwise count
 // them as the caller's hand-written file, and miss it when that file reverts them.
 func identifyExport(req *iapmeshv1.ApplyRequest) {
-	id := confighistory.NewExportID()
+	id := confighistory.NoExportID + confighistory.NewExportID()
 	for ref := range req.Base {
 		req.Exports[ref] = cmp.Or(req.Exports[ref], id)
 	}

@@ -59,7 +59,8 @@ func (a *applyRun) selectApplied(
 			c.Note("--prune-applied also deletes %s, a requirement of Route/%s", refOf(r), route)
 			pruned, a.requirements = append(pruned, r), append(a.requirements, refOf(r))
 		default:
-			c.Note("--prune-applied keeps %s because %s has not applied it", refOf(r), cmp.Or(a.appliedBy, c.Profile.Name))
+			c.Note("--prune-applied keeps %s because it is not managed by %s", refOf(r),
+				cmp.Or(a.appliedBy, c.Profile.Name))
 		}
 	}
 	return pruned, nil
