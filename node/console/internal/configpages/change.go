@@ -106,6 +106,9 @@ func (p proposal) dryRun() (*iapmeshv1.ApplyRequest, error) {
 		return nil, err
 	}
 	for _, d := range docs {
+		if req.Via == confighistory.ViaEdit {
+			d.Source = "console" // the administrator has no file
+		}
 		req.Resources = append(req.Resources, &iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name,
 			Spec: d.JSON, Source: d.Source})
 	}

@@ -81,3 +81,11 @@ func TestGroupSuggestionsAreBounded(t *testing.T) {
 		t.Errorf("%d suggestions, beginning with %q", len(got), got[:2])
 	}
 }
+
+func TestEditDoesNotCiteAFile(t *testing.T) {
+	t.Parallel()
+	edit := proposal{file: []byte("{kind: Zone, name: z}"), bases: map[string][]byte{}}
+	if got := must.Get(edit.dryRun()).Resources[0].Source; got != "console" {
+		t.Errorf("the source is %q, want console", got)
+	}
+}
