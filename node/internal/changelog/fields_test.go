@@ -6,6 +6,18 @@ import (
 	"testing"
 )
 
+// allow takes rules such as "1,2 mfa": the groups, and an optional condition.
+func allow(rules ...string) string {
+	conditions := map[string]string{"mfa": `,"mfa":"1h"`, "get": `,"methods":["GET"]`}
+	for i, rule := range rules {
+		groups, condition, _ := strings.Cut(rule, " ")
+		rules[i] = `{"groups":[` + groups + `]` + conditions[condition] + `}`
+	}
+	return `"allow":[` + strings.Join(rules, ",") + `]`
+}
+
+func when(condition string) string { return `"cedar":"permit (...)\nwhen { ` + condition + ` };"` }
+
 func TestRestoredFields(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct{ last, current, next, want string }{
@@ -14,7 +26,25 @@ func TestRestoredFields(t *testing.T) {
 		"new field":      {``, `"a":{"b":true}`, `"c":1`, "a.b"},
 		"empty object":   {``, `"a":{}`, ``, "a"},
 		"object adopted": {``, `"a":{}`, `"a":{"b":1}`, ""},
-		"order":          {`"a":[1,2]`, `"a":[2,1]`, `"a":[1,2]`, "a"},
+		"order":          {`"hosts":[1,2]`, `"hosts":[2,1]`, `"hosts":[1,2]`, "hosts"},
+		"email case":     {`"emails":["a@x","b@x"]`, `"emails":["a@x"]`, `"emails":["a@x","B@x"]`, "emails"},
+
+		"group order":     {allow("1,2"), allow("2,1"), allow("1,2"), ""},
+		"rule replaced":   {allow("1 mfa", "2 mfa"), allow("1 mfa"), allow("1 mfa", "3 mfa"), ""},
+		"same methods":    {allow("1 get", "2 get"), allow("1 get"), allow("1 get", "3 get"), ""},
+		"rule returns":    {allow("1 mfa", "2 mfa"), allow("1 mfa"), allow("1,2,3 mfa"), "allow.groups"},
+		"rules merged":    {allow("1 mfa"), allow("1 mfa", "2 mfa"), allow("1,2 mfa"), ""},
+		"rule split":      {allow("1 mfa"), allow("1,2 mfa"), allow("1 mfa", "2 mfa"), ""},
+		"merge drops mfa": {allow("1"), allow("1", "2 mfa"), allow("1,2"), "allow.mfa"},
+		"mfa dropped":     {allow("1 mfa", "2"), allow("1 mfa", "2 mfa"), allow("1 mfa", "2"), "allow.mfa"},
+		"mfa elsewhere":   {allow("1"), allow("1 mfa"), allow("1,2", "3 mfa"), "allow.mfa"},
+		"group replaced":  {allow("1"), allow("1 mfa"), allow("2"), "allow.mfa"},
+		"rule deleted":    {allow("1", "2"), allow("1", "2 mfa"), allow("1"), ""},
+
+		"cedar extended":  {when("a"), when("a && b"), when("a && b && c"), ""},
+		"cedar stale":     {when("a"), when("a && b"), when("a && c"), "cedar"},
+		"cedar shortened": {when("a || b"), when("a"), when("a || b || c"), "cedar"},
+
 		"item returns":   {`"a":[{"g":[1,2]}]`, `"a":[{"g":[1]}]`, `"a":[{"g":[4]},{"g":[1,2,3]}]`, "a.g"},
 		"item dropped":   {``, `"a":[{"g":[1]}]`, `"a":[{"g":[2]}]`, "a.g"},
 		"item adopted":   {`"a":[{"g":[1]}]`, `"a":[{"g":[1]},{"g":[2]}]`, `"a":[{"g":[2,3]}]`, ""},

@@ -25,14 +25,14 @@ func (p Proposal) created() (out []newResource) {
 // it only in its name.
 func (n newResource) replaces(deleted fields) bool {
 	for _, path := range []string{"hosts", "upstreams.url"} {
-		for leaf := range deleted[path].leaves {
-			if n.fields[path].leaves[leaf] > 0 {
+		for leaf := range deleted[key{path: path}].leaves {
+			if n.fields[key{path: path}].leaves[leaf] > 0 {
 				return true
 			}
 		}
 	}
 
-	return !slices.ContainsFunc(keysOfBoth(deleted, n.fields), func(path string) bool {
-		return path != "name" && value{path: path}.differs(deleted, n.fields)
+	return !slices.ContainsFunc(keysOfBoth(deleted, n.fields), func(k key) bool {
+		return k.path != "name" && value{key: k}.differs(deleted, n.fields)
 	})
 }
