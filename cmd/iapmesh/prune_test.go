@@ -92,7 +92,7 @@ func TestPruneShowsWhatItDeletesAndNeedsAConfirmation(t *testing.T) {
 
 	line.says(0, "delete  Policy/guard", files, confirmed...)
 	line.says(1, "guard", "", "get", "policy", "guard")
-	line.says(0, "keeps Zone/theirs", files, prune...) // nothing to confirm
+	line.says(0, "Zone/theirs because", files, prune...) // nothing to confirm
 
 	var many strings.Builder
 	for i := range 10 { // from this number on, a script may not prune most routes
@@ -104,6 +104,8 @@ func TestPruneShowsWhatItDeletesAndNeedsAConfirmation(t *testing.T) {
 	applied := []string{"apply", "-f", "-", "--prune-applied", "--yes"}
 	line.says(1, "10 routes, more than the files contain", files, applied...)
 	line.says(1, "the files have no Settings", keptRoute, applied...)
-	line.says(0, "keeps Zone/adopted because it is managed by Terraform", files+many.String(), applied...)
+	line.says(0, "keeps Zone/adopted, Zone/theirs because they are managed by Terraform",
+		files+many.String(), applied...)
+	line.says(2, "no such Service", files, "diff", "-f", "-", "--prune-applied", "--applied-by", "service/typo")
 	line.says(2, "cannot be combined", files, append(applied, "--prune")...)
 }

@@ -173,6 +173,8 @@ func TestCIRecipes(t *testing.T) {
 		t.Log("a revert is refused, and allowing it does not allow the next one")
 		byHand(ciRoute("crm") + "title: Theirs\n")
 		allow := regexp.MustCompile(`--allow-revert \S+`).FindString(both(first, 1, "urgent", "--allow-revert"))
+		r.shell("iapmesh diff -f mesh.yaml --refuse-reverts --prune-applied --applied-by service/"+repo.apply.service,
+			1, allow) // as an owner
 		repo.apply.script = strings.Replace(repo.apply.script, "--yes", "--yes "+allow, 1)
 		repo.plan.script = strings.Replace(repo.plan.script, "--refuse-reverts", "--refuse-reverts "+allow, 1)
 		both(first, 0, "Route/crm")

@@ -64,6 +64,14 @@ func Author(change *iapmeshv1.ConfigChange) string {
 	return cmp.Or(change.By, "an unknown administrator")
 }
 
+// Reason formats the reason of a change for a message.
+func Reason(reason string) string {
+	if reason == "" {
+		return "no reason given"
+	}
+	return fmt.Sprintf("reason: %q", reason)
+}
+
 // Summary names up to limit resources, as in "update Route/billing, delete Policy/old and 3 more".
 func Summary(change *iapmeshv1.ConfigChange, limit int) string {
 	if change.Baseline {

@@ -204,7 +204,7 @@ var mayImport = withConsoleRows(map[string][]string{
 	"node/internal/batch":      {},
 	"node/internal/clientaddr": {"keyring", "node/resource", proto},
 	"node/internal/changelog": {
-		"internal/confighistory", "internal/identity",
+		"internal/confighistory", "internal/identity", "internal/text/requirement",
 		"cluster/store", "node/internal/optional", "node/resource", "node/state", fault, proto,
 	},
 	"node/internal/connections": {

@@ -11,8 +11,10 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/confighistory"
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -28,7 +30,7 @@ func (c *Controller) checkBases(t *txn.Tx, current *iapmeshv1.Manifest, r reques
 		return nil
 	}
 
-	history, err := c.pastManifests(t)
+	history, written, err := c.pastManifests(t)
 	if err != nil {
 		return err
 	}
@@ -37,27 +39,31 @@ func (c *Controller) checkBases(t *txn.Tx, current *iapmeshv1.Manifest, r reques
 		if err := proto.Unmarshal(e.Value, past); err != nil {
 			return fault.New(fault.Internal, "decode %s: %w", e.Key, err)
 		}
-		if !walk.back(past) {
+		if !walk.back(past, written) {
 			break
+		}
+		if written, err = revision.Parse(strings.TrimPrefix(e.Key, state.PrefixPastManifest)); err != nil {
+			return fault.New(fault.Internal, "decode %s: %w", e.Key, err)
 		}
 	}
 
 	return walk.conflict()
 }
 
-// pastManifests lists the records of the manifests before the one that t has read, the oldest first.
-func (c *Controller) pastManifests(t *txn.Tx) ([]store.Entry, error) {
+// pastManifests lists the records of the manifests before the one that t has read, the oldest first. It also
+// returns the revision of that manifest.
+func (c *Controller) pastManifests(t *txn.Tx) ([]store.Entry, store.Revision, error) {
 	current, err := t.Get(state.PathManifest)
 	if err != nil || current == nil {
-		return nil, err
+		return nil, store.Revision{}, err
 	}
 
 	entries, _, err := c.Store.List(t.Ctx, state.PrefixPastManifest)
 	if err != nil {
-		return nil, err
+		return nil, store.Revision{}, err
 	}
 	replacedMeanwhile := func(e store.Entry) bool { return e.Key >= state.PastManifestPath(current.Revision) }
-	return slices.DeleteFunc(slices.Clone(entries), replacedMeanwhile), nil
+	return slices.DeleteFunc(slices.Clone(entries), replacedMeanwhile), current.Revision, nil
 }
 
 // baseWalk follows resources with a stale base back through the past manifests. Its maps are keyed by
@@ -107,8 +113,8 @@ func newBaseWalk(current *iapmeshv1.Manifest, r request) *baseWalk {
 	return w
 }
 
-// back undoes one change, and reports whether the walk should continue.
-func (w *baseWalk) back(past *iapmeshv1.PastManifest) bool {
+// back undoes the change at a revision, and reports whether the walk should continue.
+func (w *baseWalk) back(past *iapmeshv1.PastManifest, at store.Revision) bool {
 	// An apply writes a manifest at the time at which it replaces the previous one.
 	replacedAt, by := state.Time(past.ReplacedAt), w.by
 	switch {
@@ -118,10 +124,15 @@ func (w *baseWalk) back(past *iapmeshv1.PastManifest) bool {
 		by = "a restore"
 	}
 
+	when := func() string {
+		return fmt.Sprintf("%s (revision %s, %s)", phrase.Time(replacedAt), at,
+			confighistory.Reason(past.ReplacedBecause))
+	}
+
 	for _, before := range past.Differences {
 		ref := before.Kind + "/" + before.Name
 		w.noteFresh(ref, before.ReplacedByExport, func() string {
-			return fmt.Sprintf("%s changed it back at %s", by, phrase.Time(replacedAt))
+			return fmt.Sprintf("%s changed it back at %s", by, when())
 		})
 
 		after, undecided := w.stale[ref]
@@ -142,7 +153,7 @@ func (w *baseWalk) back(past *iapmeshv1.PastManifest) bool {
 		delete(w.stale, ref)
 		switch {
 		case export == "" || !sameExport:
-			w.foreign[ref] = fmt.Sprintf("%s %s it at %s", by, verb, phrase.Time(replacedAt))
+			w.foreign[ref] = fmt.Sprintf("%s %s it at %s", by, verb, when())
 		case !bytes.Equal(before.Hash, w.bases[ref]):
 			w.stale[ref] = before.Hash
 		}

@@ -86,6 +86,16 @@ func TestStaleBaseIsAcceptedOnlyAfterChangesFromTheSameExport(t *testing.T) {
 	copied.Base = map[string][]byte{"Zone/copy": must.Get(w.Resources(t.Context(), "Zone", "a")).Hashes["Zone/a"]}
 	wantKind(t, "a copy", second(w.Apply(t.Context(), "admin/ana", copied)), fault.Conflict, "does not exist")
 
+	stale, hers := apply(t, zones("a")), apply(t, zones("a")+"parents: [b]\n")
+	stale.Base, hers.Reason = must.Get(w.Resources(t.Context(), "Zone", "a")).Hashes, "urgent"
+	must.Get(w.Apply(t.Context(), "admin/olga", hers))
+	want := "(revision " + must.Get(w.engine.Get(t.Context(), state.PathManifest)).Revision.String() +
+		`, reason: "urgent")`
+	for _, later := range []string{"d", "e"} {
+		wantKind(t, "her change", second(w.Apply(t.Context(), "admin/ana", stale)), fault.Conflict, want)
+		must.Get(w.Apply(t.Context(), "admin/bob", apply(t, zones(later))))
+	}
+
 	long := apply(t, zones("a"))
 	long.Exports = map[string]string{"Zone/a": strings.Repeat("x", 33)}
 	wantKind(t, "a long ID", second(w.Apply(t.Context(), "admin/ana", long)), fault.Invalid, "at most 32")

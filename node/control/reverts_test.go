@@ -159,6 +159,7 @@ func TestApplyNamesTheChangesThatItReverts(t *testing.T) {
 		"already-undone":    "ci file a; ana edit b; ana undo a; ci file a,c",
 		"created-again":     "ci file a; !ana edit -; ci file b",
 		"deleted-again":     "ci file a; ci file -; !ana edit a; bob edit b; ci file -",
+		"prune-undone":      "ci file a; ci file -; !ana undo a; ci file -",
 		"replaced":          "ci file a,b; ana edit -; !bob edit a; ci file a,b",
 		"ordinary-deletion": "ci file a; ana edit b; ci file -",
 		"setup":             "ana setup a; !ana export1 b; ana file a",
@@ -238,19 +239,20 @@ func TestGetResourcesReportsWriters(t *testing.T) {
 	t.Parallel()
 	w := startWriters(t)
 	for name, tc := range map[string]struct{ script, service string }{
-		"edited":       {"ci file a; ana edit b; bob file c", "service/ci"},
-		"adopted":      {"ana file a; ci file a", "service/ci"},
-		"exported":     {"ana file a; ci export1 a", "service/ci"},
-		"from-setup":   {"ana setup a; ci setup-file a", "service/ci"},
-		"old-history":  {"ci file a old", "service/ci"},
-		"undeleted":    {"ci file a; ana edit -; ana undo a", "service/ci"},
-		"taken-over":   {"ci file a; ci2 file a", "service/ci2"},
-		"taken-back":   {"ci file a; ci2 file a; ci file a", "service/ci"},
-		"manual":       {"ana edit a", ""},
-		"terraform":    {"ci terraform a", ""},
-		"deleted":      {"ci file a; ana edit -", ""},
-		"name-reused":  {"ci file a; ana edit -; ana edit a", ""},
-		"prune-undone": {"ci file a; ci file -; ana undo a", ""},
+		"edited":        {"ci file a; ana edit b; bob file c", "service/ci"},
+		"adopted":       {"ana file a; ci file a", "service/ci"},
+		"exported":      {"ana file a; ci export1 a", "service/ci"},
+		"from-setup":    {"ana setup a; ci setup-file a", "service/ci"},
+		"old-history":   {"ci file a old", "service/ci"},
+		"undeleted":     {"ci file a; ana edit -; ana undo a", "service/ci"},
+		"taken-over":    {"ci file a; ci2 file a", "service/ci2"},
+		"taken-back":    {"ci file a; ci2 file a; ci file a", "service/ci"},
+		"manual":        {"ana edit a", ""},
+		"terraform":     {"ci terraform a", ""},
+		"deleted":       {"ci file a; ana edit -", ""},
+		"name-reused":   {"ci file a; ana edit -; ana edit a", ""},
+		"prune-undone":  {"ci file a; ci file -; ana undo a", "service/ci"},
+		"never-applied": {"ana edit a; ci file -; ana undo a", ""},
 	} {
 		for step := range strings.SplitSeq(tc.script, "; ") {
 			w.write(name, step, false)
@@ -316,6 +318,77 @@ func TestRenamedRouteIsComparedWithItsPredecessor(t *testing.T) {
 			t.Errorf("%s: the warnings are %q, want a revert: %t", file, got, want)
 		}
 	}
+}
+
+func TestOnlyDryRunComparesForAnotherService(t *testing.T) {
+	t.Parallel()
+	w := startWriters(t)
+	w.write("z", "ci file a,b", false)
+	w.write("z", "ana edit a", false)
+
+	for _, dryRun := range []bool{true, false} {
+		if got := revertsOf(w.write("z", "bob service/ci a,b", dryRun)); (len(got) == 1) != dryRun {
+			t.Errorf("dry run %t: got %v", dryRun, got)
+		}
+	}
+}
+
+func TestRouteThatComesBack(t *testing.T) {
+	t.Parallel()
+	const (
+		route = "{kind: Route, name: crm, hosts: [crm.example.com], answer: {status: 200}}\n"
+		mfa   = `---
+kind: Policy
+name: mfa
+cedar: |
+  @id("mfa")
+  forbid (principal, action, resource == Route::"crm")
+  unless { context.session has mfaAge && context.session.mfaAge <= duration("1h") };
+`
+	)
+	w := startHistory(t)
+	ci := func(req *iapmeshv1.ApplyRequest, revert string) {
+		t.Helper()
+		w.clock.advance(time.Second)
+		req.FromFiles = true
+		got := strings.Join(must.Get(w.Apply(t.Context(), "service/ci", req)).Warnings, "\n")
+		if !strings.Contains(got, revert) || strings.Contains(got, "revert") != (revert != "") {
+			t.Errorf("the warnings are %q, want %q", got, revert)
+		}
+	}
+	prune := &iapmeshv1.ApplyRequest{Delete: []string{"Route/crm", "Policy/mfa"}}
+
+	t.Log("without another writer's requirement")
+	ci(apply(t, route), "")
+	w.set(mfa)
+	ci(prune, "")
+	ci(apply(t, route), "without Policy/mfa, which reverts")
+
+	t.Log("with the requirement, which then belongs to the files")
+	w.set(mfa)
+	ci(prune, "deletes the resource again")
+	ci(apply(t, route+mfa), "")
+	ci(prune, "")
+	ci(apply(t, route), "")
+
+	t.Log("by a restore")
+	prune.Delete = prune.Delete[:1]
+	snapshot := w.saveSnapshot()
+	ci(prune, "")
+	w.restoreSnapshot(snapshot)
+	writers := &writersWorld{world: w.world}
+	w.Register(writers, control.Local{})
+	if got := writers.appliedBy("service/ci"); !slices.Contains(got, "Route/crm") {
+		t.Errorf("the Service would prune only %q", got)
+	}
+	ci(prune, "by a snapshot restore")
+
+	t.Log("after an administrator deleted it, and as another application")
+	ci(apply(t, route), "")
+	must.Get(w.Apply(t.Context(), "admin/ana", prune))
+	ci(apply(t, route), "creates the resource again")
+	must.Get(w.Apply(t.Context(), "admin/ana", prune))
+	ci(apply(t, strings.Replace(route, "crm.", "other.", 1)), "")
 }
 
 func TestLargeUnchangedApplyConvergesWithoutGap(t *testing.T) {

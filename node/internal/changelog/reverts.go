@@ -46,6 +46,7 @@ type trail struct {
 	writer   writer
 	later    []write // changes by other writers, newest first
 	found    bool    // the history has a write by this writer just before those changes
+	pruned   *write  // that write, if it pruned a route
 }
 
 func (t *trail) unchanged() bool { return t.proposed.Action == "unchanged" }
@@ -53,6 +54,10 @@ func (t *trail) unchanged() bool { return t.proposed.Action == "unchanged" }
 // Compare finds where a proposal restores what its writer last applied, over another writer's later change
 // (docs/decisions/0124). It reads the history at most once, back to the writer's last apply of each resource.
 func Compare(ctx context.Context, s Store, p Proposal) (Comparison, error) {
+	if service := (writer{by: p.Request.Via}); p.Request.DryRun && service.isService() {
+		p.By, p.ReadOnly = service.by, false // diff --applied-by
+	}
+
 	var out Comparison
 	trails := p.trails()
 	if len(trails) == 0 {
@@ -70,17 +75,26 @@ func Compare(ctx context.Context, s Store, p Proposal) (Comparison, error) {
 		switch {
 		case t.unchanged() && !t.found:
 			out.Reapplied = append(out.Reapplied, &iapmeshv1.Resource{Kind: t.ref.Kind, Name: t.ref.Name})
+		case t.pruned != nil && len(t.later) == 0:
+			lost, err := p.lostRequirements(ctx, s, t)
+			if err != nil {
+				lost = t.uncertain(*t.pruned, err)
+			}
+			out.Reverts = append(out.Reverts, lost...)
 		case t.found && len(t.later) > 0:
 			reverts, err := t.reverts(ctx, s, created)
 			if err != nil {
-				// A damaged version must not block the change, which may be the repair.
-				effect := fmt.Sprintf("cannot be compared (%v), and may revert", err)
-				reverts = finding.List{t.finding(t.later[0], effect)}
+				reverts = t.uncertain(t.later[0], err)
 			}
 			out.Reverts = append(out.Reverts, reverts...)
 		}
 	}
 	return out, ctx.Err()
+}
+
+// uncertain reports a damaged version, which must not block the change because that may be the repair.
+func (t *trail) uncertain(w write, err error) finding.List {
+	return finding.List{t.finding(w, fmt.Sprintf("cannot be compared (%v), and may revert", err))}
 }
 
 // trails returns an empty trail for each resource whose history matters.
@@ -117,6 +131,10 @@ func (p Proposal) follow(history *walk, trails []*trail) {
 			delete(pending, w.ref) // record the apply, so that the other Service no longer prunes the resource
 		case p.isOwn(t, w):
 			t.found = true
+			if t.ref.Kind == "Route" && t.writer.usesFiles() && w.changed.GetAction() == "delete" {
+				deletion := w
+				t.pruned = &deletion
+			}
 			delete(pending, w.ref)
 		case w.changed == nil:
 		case t.unchanged():
@@ -184,8 +202,6 @@ func (t *trail) reverts(ctx context.Context, s Store, created func() []newResour
 		return nil, nil
 	case t.writer.via == confighistory.ViaEdit && !bytes.Equal(lastHash, proposedHash[:]):
 		return nil, nil // an edit starts from the current version, so it has no stale fields
-	case t.proposed.Action == "create":
-		return finding.List{t.finding(t.later[0], "creates the resource again, which reverts")}, nil
 	}
 
 	last, err := readVersion(ctx, s, t.ref, lastHash)
@@ -193,6 +209,12 @@ func (t *trail) reverts(ctx context.Context, s Store, created func() []newResour
 		return nil, err
 	}
 	applied, current := flatten(last.GetSpec()), flatten(t.proposed.Before)
+	if t.proposed.Action == "create" {
+		if t.ref.Kind == "Route" && !(newResource{t.ref, flatten(t.proposed.After)}).replaces(applied) {
+			return nil, nil // another application reuses the name
+		}
+		return finding.List{t.finding(t.later[0], "creates the resource again, which reverts")}, nil
+	}
 	if t.proposed.Action != "delete" {
 		return t.attribute(ctx, s, current, restored(applied, current, flatten(t.proposed.After)))
 	}
@@ -247,11 +269,7 @@ func (t *trail) attribute(ctx context.Context, s Store, after fields, values []v
 
 // finding describes the revert of a write. effect is the part of the sentence before the revision.
 func (t *trail) finding(w write, effect string) *iapmeshv1.Finding {
-	revision, reason := state.RevisionOf(w.change.Revision).String(), "no reason given"
-	if w.change.Reason != "" {
-		reason = fmt.Sprintf("reason: %q", w.change.Reason)
-	}
-
+	revision, reason := state.RevisionOf(w.change.Revision).String(), confighistory.Reason(w.change.Reason)
 	text := fmt.Sprintf("%s: this change %s revision %s by %s at %s (%s). To review that revision, run: "+
 		"iapmesh history %s", t.ref, effect, revision, confighistory.Author(w.change),
 		phrase.Time(state.Time(w.change.At)), reason, revision)

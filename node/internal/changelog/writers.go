@@ -154,8 +154,7 @@ func Writers(ctx context.Context, s Store, caller string) (*iapmeshv1.ResourceWr
 		uncertain := w.past.ReplacedVia == "" && w.writer.isPerson()
 		fromFile := !uncertain && (w.writer.via == confighistory.ViaFile || w.writer.via == confighistory.ViaSetup)
 		if fromFile && w.changed.GetAction() == "delete" {
-			delete(pending, w.ref) // it was pruned and brought back, so it is no longer in the files
-			continue
+			continue // an undo or a restore brought it back, so it belongs to whoever had applied it
 		}
 
 		// An administrator's export includes other writers' resources, and does not take them over.

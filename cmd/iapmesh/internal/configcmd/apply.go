@@ -159,7 +159,7 @@ With --refuse-reverts, the exit status is also 1 if the files would revert anoth
 	a.addPruneFlags(cmd)
 	a.reverts.addFlags(cmd)
 	cmd.Flags().StringVar(&a.appliedBy, "applied-by", "",
-		"with --prune-applied: show what this `SERVICE` would delete, such as service/mesh-apply")
+		"with --prune-applied: show what this `SERVICE` would delete or revert, such as service/mesh-apply")
 	return cmd
 }
 
@@ -174,6 +174,7 @@ type applyRun struct {
 
 	req          *iapmeshv1.ApplyRequest
 	pruned       []*iapmeshv1.Resource // what --prune or --prune-applied deletes
+	kept         map[string][]string   // the missing resources that are not pruned, by reason
 	requirements []string              // the pruned policies of other writers, which are deleted with their routes
 	warned       map[string]bool       // the warnings that were shown
 }
@@ -199,6 +200,7 @@ func runApply(
 			Source: d.Source})
 	}
 	req.Base, req.Exports, req.FromFiles, a.warned = in.bases, in.exports, true, map[string]bool{}
+	req.Via = cmp.Or(a.appliedBy, req.Via)
 	identifyExport(req)
 	if err := canonicalRefs(req.Delete); err != nil {
 		return nil, err
@@ -251,8 +253,9 @@ func sendApply(ctx context.Context, c *cli.Context, a *applyRun, req *iapmeshv1.
 	resp, err := cli.Unary(ctx, c, iapmeshv1.ConfigServiceClient.Apply, req)
 	switch {
 	case fault.Is(err, fault.Conflict) && a.pins():
-		return nil, cli.Hint(err, "Nothing was applied. Run the command again. If your file has a \"# base:\" or "+
-			"\"# export:\" line for this resource, merge the current version first, or remove both lines to replace it.")
+		return nil, cli.Hint(err, "Nothing was applied. If your file is an export, export the resource again and "+
+			"merge your changes into it, with its new \"# base:\" and \"# export:\" lines. To replace it "+
+			"regardless, remove both lines. For any other file, run the command again.")
 	case fault.Is(err, fault.Conflict) && len(req.Base) > 0:
 		return nil, cli.Hint(err,
 			"Nothing was applied. Export the resource again and merge your changes into it, with its new "+

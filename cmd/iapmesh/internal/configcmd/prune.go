@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 
@@ -77,11 +78,18 @@ func addPruned(
 		owned[e.Kind+"/"+e.Name] = e.Owner != ""
 	}
 
+	if name, given := strings.CutPrefix(a.appliedBy, servicePrefix); given {
+		if ref := "Service/" + name; !mentioned[ref] && inForce.Hashes[ref] == nil {
+			return cli.Usagef("--applied-by %.80q: no such Service in the mesh or in the files", a.appliedBy)
+		}
+	}
+
+	a.kept = map[string][]string{}
 	for _, r := range inForce.Resources {
 		switch {
 		case mentioned[refOf(r)]:
 		case r.Source == terraformSource, owned[refOf(r)]:
-			c.Note("%s keeps %s because it is managed by Terraform", a.pruneFlag(), refOf(r))
+			a.keep(r, "managed by Terraform")
 		case isUnreadable(r):
 			c.Note("warning: %s is not pruned, because this version cannot read it. %s", refOf(r), skew.Advice)
 		case a.prune && !kinds[r.Kind] && (r.Kind == "Settings" || r.Kind == "Route"):
@@ -95,6 +103,7 @@ func addPruned(
 			return err
 		}
 	}
+	a.listKept(c)
 
 	unattended := a.yes || a.appliedBy != ""
 	if n := routesIn(a.pruned); unattended && n >= manyRoutes && n > routesIn(req.Resources) {
@@ -106,6 +115,21 @@ func addPruned(
 		req.Delete = append(req.Delete, refOf(r))
 	}
 	return nil
+}
+
+func (a *applyRun) keep(r *iapmeshv1.Resource, reason string) {
+	a.kept[reason] = append(a.kept[reason], refOf(r))
+}
+
+// listKept prints one line for each reason.
+func (a *applyRun) listKept(c *cli.Context) {
+	for _, reason := range slices.Sorted(maps.Keys(a.kept)) {
+		subject := "it is"
+		if len(a.kept[reason]) > 1 {
+			subject = "they are"
+		}
+		c.Note("%s keeps %s because %s %s", a.pruneFlag(), strings.Join(a.kept[reason], ", "), subject, reason)
+	}
 }
 
 func (a *applyRun) incompleteFiles(missing string) error {

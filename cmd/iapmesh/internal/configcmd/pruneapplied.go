@@ -54,13 +54,12 @@ func (a *applyRun) selectApplied(
 	for _, r := range others {
 		switch route, service := requirementRoute(r), writers.Services[refOf(r)]; {
 		case service != "":
-			c.Note("--prune-applied keeps %s because it is managed by %s", refOf(r), service)
+			a.keep(r, "managed by "+service)
 		case routes[route]: // a Policy cannot name a route that does not exist
 			c.Note("--prune-applied also deletes %s, a requirement of Route/%s", refOf(r), route)
 			pruned, a.requirements = append(pruned, r), append(a.requirements, refOf(r))
 		default:
-			c.Note("--prune-applied keeps %s because it is not managed by %s", refOf(r),
-				cmp.Or(a.appliedBy, c.Profile.Name))
+			a.keep(r, "not managed by "+cmp.Or(a.appliedBy, c.Profile.Name))
 		}
 	}
 	return pruned, nil
@@ -85,8 +84,9 @@ func noteOtherAuthor(ctx context.Context, c *cli.Context, r *iapmeshv1.Resource,
 		&iapmeshv1.ListConfigChangesRequest{Kind: r.Kind, Name: r.Name, PageSize: 1})
 	for _, last := range resp.GetChanges() {
 		if last.By != service && !last.Baseline {
-			c.Note("--prune-applied deletes %s, which %s last changed at %s (revision %s, reason: %q)", refOf(r),
-				confighistory.Author(last), phrase.Time(last.At.AsTime()), cli.RevisionText(last.Revision), last.Reason)
+			c.Note("--prune-applied deletes %s, which %s last changed at %s (revision %s, %s)", refOf(r),
+				confighistory.Author(last), phrase.Time(last.At.AsTime()), cli.RevisionText(last.Revision),
+				confighistory.Reason(last.Reason))
 		}
 	}
 	return err
