@@ -107,7 +107,7 @@ func (p proposal) dryRun() (*iapmeshv1.ApplyRequest, error) {
 	}
 	for _, d := range docs {
 		if req.Via == confighistory.ViaEdit {
-			d.Source = "console" // the administrator has no file
+			d.Source = "console" + strings.TrimPrefix(d.Source, fileName) // the administrator has no file
 		}
 		req.Resources = append(req.Resources, &iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name,
 			Spec: d.JSON, Source: d.Source})

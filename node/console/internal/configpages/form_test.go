@@ -85,7 +85,7 @@ func TestGroupSuggestionsAreBounded(t *testing.T) {
 func TestEditDoesNotCiteAFile(t *testing.T) {
 	t.Parallel()
 	edit := proposal{file: []byte("{kind: Zone, name: z}"), bases: map[string][]byte{}}
-	if got := must.Get(edit.dryRun()).Resources[0].Source; got != "console" {
-		t.Errorf("the source is %q, want console", got)
+	if got := must.Get(edit.dryRun()).Resources[0].Source; got != "console:1" {
+		t.Errorf("the source is %q, want console:1", got)
 	}
 }
