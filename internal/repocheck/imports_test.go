@@ -159,7 +159,7 @@ var mayImport = withConsoleRows(map[string][]string{
 		"node/internal/notice",
 		"node/internal/privatekeys",
 		"node/internal/crossroute",
-		"node/internal/changelog",
+		"internal/confighistory", "node/internal/changelog",
 		"node/internal/expiry",
 		"audit", "cluster/peer", "cluster/store", "internal/action", "internal/identity", "internal/ratelimit",
 		"keyring", "keyring/seal", "node/control/provision", "node/control/restore", "node/control/rollout",
