@@ -26,7 +26,7 @@ var (
 	// placeholder matches template variables, sample values and flags, after an optional scheme.
 	placeholder = lazy.MustCompile(`(?i)^(\w+ +)?(\$[a-z_]\w*|\$?\{.*\}|\$\(.*\)|<.*>|%\w+%|__\w+__|[x*.]*|` +
 		`(change|replace)[-_]?me|your[-_][a-z_-]+|placeholder|redacted|todo|dummy|unused|bearer|basic|` +
-		`true|false|yes|no|on|off|none|null|enabled|disabled|required|optional|no-?check|\d)$`)
+		`true|false|yes|no|on|off|none|null|enabled|disabled|required|optional|no-?check|fetch|\d)$`)
 )
 
 // LiteralCredentials returns a finding for each of a route's request_headers that appears to hold a

@@ -29,6 +29,7 @@ func TestLiteralCredentials(t *testing.T) {
 		"X-Api-Key: {{ .Values.key }}":           false,
 		"X-Api-Key: CHANGE_ME":                   false,
 		"X-Atlassian-Token: no-check":            false,
+		"X-CSRF-Token: Fetch":                    false,
 		"X-Scope-OrgID: finance":                 false,
 		"X-Token-Type: opaque":                   false,
 		"X-Cache-Key: shop":                      false,
