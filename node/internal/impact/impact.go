@@ -6,6 +6,7 @@
 package impact
 
 import (
+	"slices"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
@@ -51,7 +52,7 @@ func (c Change) edits(r *resource.Route) bool {
 // newFinding returns a finding about a resource and other objects.
 func newFinding(code string, about resource.Ref, text string, objects ...string) *iapmeshv1.Finding {
 	f := finding.About(code, about, text)[0]
-	f.Objects = append(f.Objects, objects[:min(len(objects), maxObjects)]...)
+	f.Objects = slices.Compact(append(f.Objects, objects[:min(len(objects), maxObjects)]...))
 	f.Incomplete = len(objects) > maxObjects
 	return f
 }

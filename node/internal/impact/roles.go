@@ -9,6 +9,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
+	"github.com/iapmesh/iapmesh/internal/diag/sideeffect"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -111,11 +112,13 @@ func (c Change) AdminRoles() finding.List {
 
 	r := roleReview{Change: c, before: tableOf(c.Before), after: tableOf(c.After)}
 	r.checkCaller()
+	r.checkOwnerSignIn()
 	if !maps.Equal(r.before.people, r.after.people) {
 		r.checkLastOwner()
 		r.listPeople()
 	}
 	r.listServices()
+	r.checkTokenRules()
 
 	switch {
 	case r.before.commandLine && !r.after.commandLine:
@@ -128,7 +131,7 @@ func (c Change) AdminRoles() finding.List {
 
 func (r *roleReview) add(text string, objects ...string) {
 	settings := cmp.Or(r.After.Settings, r.Before.Settings)
-	r.findings = append(r.findings, newFinding(diag.FindingAdminRole, settings.Ref(), text, objects...))
+	r.addAbout(settings.Ref(), text, objects...)
 }
 
 func (r *roleReview) transitionOf(who *identity.Identity) transition {
@@ -170,6 +173,7 @@ func (r *roleReview) checkCaller() {
 	user, session := r.caller()
 	now := r.transitionOf(&session)
 	next := transition{now.from, r.transitionOf(&user).to}
+	service, isService := strings.CutPrefix(user.Subject, identity.ServiceProvider+"/")
 
 	var text string
 	switch {
@@ -182,10 +186,15 @@ func (r *roleReview) checkCaller() {
 		text = fmt.Sprintf("are locked out of the CLI, and keep the %s role only in the console", now.from)
 	case now.isLoss(), r.Session != nil && !adminsession.MeetsRequirements(r.After, r.Session, r.Now):
 		text = fmt.Sprintf("lose the %s role until you sign in again under the new rules", now.from)
+		if isService {
+			text = "lose this session, and cannot sign in again or undo this change unless your token matches " +
+				"the new rules"
+		}
 	default:
 		return
 	}
-	r.add("you ("+cmp.Or(user.Email, user.Subject)+") "+text, diag.User.Ref(user.Subject))
+	r.addAbout(r.causeFor(service), "you ("+cmp.Or(user.Email, user.Subject)+") "+text,
+		diag.User.Ref(user.Subject), sideeffect.LockedRole.Ref(string(now.from)))
 }
 
 // checkLastOwner counts only people, because a Service can do no more than its job's script.
@@ -199,15 +208,15 @@ func (r *roleReview) checkLastOwner() {
 		hadKnownOwner = hadKnownOwner || t.from == keyring.Owner
 	}
 
-	const remedy = ". Make sure that you have an owner's stored profile"
+	lockout := sideeffect.LockedRole.Ref(string(keyring.Owner))
 	hasOwners := func(t roleTable) bool {
 		return slices.Contains(slices.Collect(maps.Values(t.people)), keyring.Owner)
 	}
 	switch {
 	case hasOwners(r.before) && !hasOwners(r.after):
-		r.add("this change removes the last SSO owner: no person can sign in as an owner any more" + remedy)
+		r.add("this change removes the last SSO owner: no person can sign in as an owner any more"+remedy, lockout)
 	case hadKnownOwner:
-		r.add("this change may lock out the last SSO owner: no known user matches console.owners" + remedy)
+		r.add("this change may lock out the last SSO owner: no known user matches console.owners"+remedy, lockout)
 	}
 }
 
@@ -256,7 +265,7 @@ func (r *roleReview) listServices() {
 	for _, name := range keysOf(r.before.services, r.after.services) {
 		t := transition{r.before.services[name], r.after.services[name]}
 		if t.from != t.to {
-			r.add(t.event().text(t.label("Service/"+name)), diag.Resource("Service").Ref(name))
+			r.addAbout(r.causeFor(name), t.event().text(t.label("Service/"+name)), diag.Resource("Service").Ref(name))
 		}
 	}
 }
