@@ -47,6 +47,7 @@ func TestFindings(t *testing.T) {
 	scoped := func(selector string, private bool) keyring.Node {
 		return keyring.Node{Roles: roles, Features: features, RouteSelector: selector, Private: private}
 	}
+	subpath := strings.Replace(shop(shared), "name: shop", "name: api\npath: /api", 1)
 	wildcard := strings.Replace(shop(signed), "shop.example.com", "'*.example.com'", 1)
 
 	for name, tc := range map[string]struct {
@@ -61,6 +62,9 @@ func TestFindings(t *testing.T) {
 			after: shop("assertion: {headers: [X-Token], audience: wiki.example.com}\n"), want: "shop wiki"},
 		"assertion for the rest of a host": {
 			before: route("api", "path: /v1\n"), after: route("api", "path: /v1\n") + wildcard, want: "shop api"},
+		"moved to an upstream with an assertion": {before: shop(own+signed) + route("api", shared),
+			after: shop(own+signed) + route("api", own), want: "shop api"},
+		"same host, other upstream": {before: shop(own) + subpath, after: shop(own+signed) + subpath},
 		"upstream no longer shared": {before: shop(shared + signed), after: shop(own + signed), want: "shop billing"},
 		"assertion removed":         {before: shop(own + signed), after: shop(own)},
 		"older proxy":               {after: shop(own + signed), node: keyring.Node{Roles: roles}, want: "shop billing wiki"},

@@ -70,8 +70,7 @@ func (c Change) assertionHeaders() (out finding.List) {
 		}
 
 		note := func(cause *resource.Route, header, text string) {
-			ownEdit := c.edits(r.Ref()) && !c.edits(cause.Ref())
-			if ownEdit || !forwards(old, header) || !forwards(r, header) {
+			if !forwards(old, header) || !forwards(r, header) {
 				return
 			}
 
