@@ -29,6 +29,7 @@ type comparison struct {
 	effects         map[effectKey]*effect
 	affected        map[affectedKey]*Affected
 	unproven        map[string]string // by route: why its comparison is not complete
+	differing       []string          // routes at whose addresses the access of users may change
 	unseenUsers     uint64            // known users whom an older control node has not listed
 	sideEffects     []string          // parts of the headline, from the leader's findings
 	gaps            skew.Gaps         // those that can affect the result
@@ -161,6 +162,7 @@ func (c *comparison) compareRoute(ctx context.Context, name string, everybody bo
 			people = append(people, c.known[subject])
 		}
 	}
+	differs := policyText(c.before, name) != policyText(c.after, name)
 	classes := map[string][]finding{}
 	told := map[*person][]finding{} // of invented people who are listed, and may include others
 	for _, who := range people {
@@ -169,6 +171,7 @@ func (c *comparison) compareRoute(ctx context.Context, name string, everybody bo
 		if !have {
 			found = c.compare(ctx, name, routes, addresses, who)
 			classes[class] = found
+			differs = differs || len(found) > 0
 		}
 		if err := ctx.Err(); err != nil { // found may be incomplete
 			return fault.New(fault.Unavailable, "compare the policies of route %s: %w", name, err)
@@ -189,6 +192,10 @@ func (c *comparison) compareRoute(ctx context.Context, name string, everybody bo
 				told[who] = append(told[who], f)
 			}
 		}
+	}
+
+	if everybody && differs {
+		c.differing = append(c.differing, routes...)
 	}
 	return nil
 }

@@ -232,17 +232,10 @@ func (c *comparison) concerned(changed []resource.Ref) (routes []string, everybo
 			c.changedServices = append(c.changedServices, identity.ServiceProvider+"/"+ref.Name)
 		}
 	}
-	text := func(a *asked, route string) string {
-		var out strings.Builder
-		for _, p := range a.config.Policy.RoutePolicies(route) {
-			out.WriteString(p.ID + "\n" + p.Cedar + "\n")
-		}
-		return out.String()
-	}
 	for _, r := range c.after.config.Routes {
-		now := text(c.after, r.Name)
+		now := policyText(c.after, r.Name)
 		if everybody[r.Name] || kinds["Zone"] && (r.Zone != "" || strings.Contains(now, "Zone::")) ||
-			kinds["Policy"] && now != text(c.before, r.Name) ||
+			kinds["Policy"] && now != policyText(c.before, r.Name) ||
 			slices.ContainsFunc(quoted, func(name string) bool { return strings.Contains(now, name) }) {
 			everybody[r.Name] = true
 		}
@@ -253,11 +246,24 @@ func (c *comparison) concerned(changed []resource.Ref) (routes []string, everybo
 	return sorted(slices.AppendSeq(routes, maps.Keys(everybody))), everybody
 }
 
-// noteCutGroups counts the users of whom the mesh cannot know whether they are in a group that is named now.
+// policyText returns all policies that apply to a route.
+func policyText(a *asked, route string) string {
+	var out strings.Builder
+	for _, p := range a.config.Policy.RoutePolicies(route) {
+		out.WriteString(p.ID + "\n" + p.Cedar + "\n")
+	}
+	return out.String()
+}
+
+// noteCutGroups counts the users for whom a route whose access changes names a group that is unknown.
 func (c *comparison) noteCutGroups(users []*iapmeshv1.AccessUser) {
 	n := 0
 	for _, u := range users {
-		if c.after.config.Policy.GroupsOutdated(identityOf(u).Provider(), u.GroupsAmong) {
+		who := identity.Identity{Subject: u.Subject, Groups: u.Groups, GroupsAmong: u.GroupsAmong}
+		before, after := c.before.config.Policy, c.after.config.Policy
+		if who.GroupsAmong != "" && slices.ContainsFunc(c.differing, func(route string) bool {
+			return before.HasStaleGroupAt(&who, route) || after.HasStaleGroupAt(&who, route)
+		}) {
 			n++
 		}
 	}

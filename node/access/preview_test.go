@@ -281,3 +281,23 @@ func TestADenyOfOneAddressDoesNotKeepOutAWholeGroup(t *testing.T) {
 		t.Errorf("%+v, %v", p, err)
 	}
 }
+
+func TestPreviewNotesOnlyRelevantUnknownGroups(t *testing.T) {
+	t.Parallel()
+	among := newMesh(t, routes).view.Config.Policy.GroupsAmong("okta", true, false, false)
+	before := strings.Replace(routes, "okta/eng", "okta/unknown", 1)
+	l := company(t, before)
+	l.signIn("max@example.com", identity.Identity{Subject: "okta/max", GroupsAmong: among})
+
+	for edit, want := range map[[2]string]bool{
+		{"10.0.0.6:8080", "10.0.0.6:8081"}: false,
+		{"okta/finance", "okta/eng"}:       false,
+		{"okta/finance", "okta/new"}:       true,
+		{"okta/unknown", "okta/eng"}:       true,
+	} {
+		p, err := l.client().Preview(t.Context(), l.dryRun(t, strings.Replace(before, edit[0], edit[1], 1)), 0)
+		if err != nil || strings.Contains(fmt.Sprint(p.Notes), "may be wrong for 1 user") != want {
+			t.Errorf("%q: %+v, %v", edit, p, err)
+		}
+	}
+}
