@@ -134,7 +134,11 @@ With --refuse-reverts, the exit status is also 1 if the files would revert anoth
 					return err
 				}
 			}
-			preview, err := previewApply(cmd.Context(), c, resp, requests)
+			resp, preview, err := previewWithRetries(resp,
+				func() (*iapmeshv1.ApplyResponse, error) { return a.send(cmd.Context(), c) },
+				func(dryRun *iapmeshv1.ApplyResponse) (*access.Preview, error) {
+					return previewApply(cmd.Context(), c, dryRun, requests)
+				})
 			if err != nil {
 				return fmt.Errorf("find who gains and loses access: %w", err)
 			}
@@ -177,6 +181,7 @@ type applyRun struct {
 	kept         map[string][]string   // the missing resources that are not pruned, by reason
 	requirements []string              // the pruned policies of other writers, which are deleted with their routes
 	warned       map[string]bool       // the warnings that were shown
+	fileFindings finding.List
 }
 
 func (a *applyRun) checkFlags() error { return cmp.Or(a.checkPruneFlags(), a.reverts.parseFlags()) }
@@ -232,9 +237,15 @@ func runApply(
 		return nil, err
 	}
 
-	resp, err := sendApply(ctx, c, a, req)
+	a.fileFindings = in.findings
+	return a.send(ctx, c)
+}
+
+// send sends the request that runApply has prepared.
+func (a *applyRun) send(ctx context.Context, c *cli.Context) (*iapmeshv1.ApplyResponse, error) {
+	resp, err := sendApply(ctx, c, a, a.req)
 	if err == nil {
-		resp.Findings = slices.Concat(in.findings, resp.Findings)
+		resp.Findings = slices.Concat(a.fileFindings, resp.Findings)
 	}
 	return resp, err
 }
