@@ -21,6 +21,7 @@ func TestPreviewShowsSideEffectsFirst(t *testing.T) {
 		findings = append(findings, finding.New(code, "<"+code+">"))
 	}
 	findings[1].Revision = "1.42"
+	findings[2].Objects = []string{"role/owner"}
 
 	r, page := webtest.NewRequest("/", nil, nil), &changePage{}
 	dryRun := &iapmeshv1.ApplyResponse{Findings: findings, Warnings: finding.Texts(findings)}
@@ -35,6 +36,11 @@ func TestPreviewShowsSideEffectsFirst(t *testing.T) {
 	}
 	if !strings.Contains(first, `href="/access/history/1.42"`) || !strings.Contains(rest, "an ordinary warning") {
 		t.Errorf("the link or the ordinary warning is missing: %s", html)
+	}
+	for _, want := range []string{`urgent"><p><strong>Lockout risk. &lt;admin_role`, "<br><a", "notes</h2>"} {
+		if !strings.Contains(html, want) {
+			t.Errorf("%s is missing: %s", want, html)
+		}
 	}
 
 	dryRun.Findings = nil
