@@ -9,7 +9,7 @@ import (
 
 // LockedRole is the kind of object that marks an admin_role finding as a possible lockout. It names the role
 // that the caller or the SSO owners may be unable to use, as in role/owner.
-const LockedRole diag.Kind = "role"
+const LockedRole = diag.AdminRole
 
 // Filter returns the findings that describe a side effect of a change.
 func Filter(all finding.List) (effects finding.List) {

@@ -214,7 +214,8 @@ func (r *roleReview) checkLastOwner() {
 	}
 	switch {
 	case hasOwners(r.before) && !hasOwners(r.after):
-		r.add("this change removes the last SSO owner: no person can sign in as an owner any more"+remedy, lockout)
+		r.add("this change removes the last SSO owner: no person can sign in as an owner any more"+remedy,
+			lockout)
 	case hadKnownOwner:
 		r.add("this change may lock out the last SSO owner: no known user matches console.owners"+remedy, lockout)
 	}
@@ -265,7 +266,8 @@ func (r *roleReview) listServices() {
 	for _, name := range keysOf(r.before.services, r.after.services) {
 		t := transition{r.before.services[name], r.after.services[name]}
 		if t.from != t.to {
-			r.addAbout(r.causeFor(name), t.event().text(t.label("Service/"+name)), diag.Resource("Service").Ref(name))
+			r.addAbout(r.causeFor(name), t.event().text(t.label("Service/"+name)),
+				diag.Resource("Service").Ref(name))
 		}
 	}
 }

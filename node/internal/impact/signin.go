@@ -115,7 +115,8 @@ func (r *roleReview) checkTokenRules() {
 	for _, name := range slices.Sorted(maps.Keys(r.after.services)) {
 		if r.before.services[name] != "" && !maps.Equal(jobsOf(r.Before, name), jobsOf(r.After, name)) {
 			r.addAbout(r.causeFor(name), fmt.Sprintf("this change affects which jobs can sign in as %s with the "+
-				"%s role. A job whose token matches none of the new rules is locked out", name, r.after.services[name]))
+				"%s role. A job whose token matches none of the new rules is locked out",
+				name, r.after.services[name]))
 		}
 	}
 }
