@@ -122,7 +122,7 @@ func NewGetCommand(c *cli.Context) *cobra.Command {
 arguments to list the types.
 
 Use -o wide for more columns and -o name for names only. For configuration resources, -o yaml prints a file
-that you can edit and pass to "iapmesh apply". Each export has a new ID; use --no-export-id to compare exports.
+that you can edit and pass to "iapmesh apply". To compare exports, omit their IDs with --no-export-id.
 
 "get sessions" and "get consents" list the newest 10,000 unless you pass a name or --all. "get devices" also
 accepts a user's email address.
