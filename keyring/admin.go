@@ -23,6 +23,10 @@ const (
 	Owner    AdminRole = "owner"
 )
 
+// Editor is the role of a session that only Zones name. It is not among AdminRoles, so it includes no other
+// role, and a stored profile cannot have it.
+const Editor AdminRole = "editor"
+
 // AdminRoles lists the roles, the least first.
 func AdminRoles() []AdminRole { return []AdminRole{Viewer, Operator, Owner} }
 

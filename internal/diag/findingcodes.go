@@ -39,6 +39,7 @@ const (
 	FindingWebhookURL       = "webhook_url"        // a webhook has no usable URL
 	FindingBlockBypass      = "block_bypass"       // a block or deny may not apply under a new name or ID
 	FindingDeviceUnused     = "device_unused"      // no current session uses the revoked device
+	FindingZoneBounds       = "zone_bounds"        // a route exceeds its zone's bounds, or the bounds are risky
 	FindingNotice           = "notice"             // the configuration has an effect that may be unintended
 	FindingNotChecked       = "not_checked"        // a check could not run
 	FindingUnclassified     = "unclassified"       // another warning from an older leader

@@ -20,6 +20,9 @@ const StrictGroupsDigest = "strict-groups-digest"
 // name other groups. Older nodes treat such a session as expired, so the feature does not prevent a rollback.
 const PartialGroups = "partial-groups"
 
+// ZoneEditors means that teams can edit the routes of a delegated zone.
+const ZoneEditors = "zone-editors"
+
 // AuditStore is that aggregators keep the audit log in packs with an index, and copy it from each other. No
 // field switches it on: a new mesh begins with it, and in an older one an owner enables it.
 const AuditStore = "audit-store"
@@ -235,6 +238,8 @@ func All() Table {
 			"DeviceCRL.delta_this_update", "DeviceCRL.sources", "DeviceCRLSource.crl_urls",
 			"DeviceCRLSource.delta_urls", "DeviceCRLSource.expires_at"}},
 		{Name: "dex-preset", Since: "0.6", Values: map[string]string{"IdentityProvider.preset": "^dex$"}},
+		{Name: ZoneEditors, Since: "0.6", Resources: []string{"Zone.editors"},
+			Optional: []string{"AdminSession.zones"}},
 		{Name: "mfa-acr", Since: "0.6", Resources: []string{"IdentityProvider.mfa_acr"}},
 		{Name: "console-port", Since: "0.6", Resources: []string{"Settings.console.port"}},
 		{Name: "always-ask-userinfo", Since: "0.3",

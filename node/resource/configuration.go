@@ -30,6 +30,7 @@ type Configuration struct {
 	slipCache *slipCache
 
 	TemporaryGroups map[string]*TemporaryGroup // by name
+	DelegatedZones  map[string]*ZoneEditors    // the zones that have editors, by name
 
 	DeviceAuthorities map[string]*DeviceAuthority // by name
 	DeviceCAs         []DeviceCA                  // of all of them
@@ -94,7 +95,7 @@ func compileAfter(earlier *policy.Set, docs []Document, regions []string) (*Conf
 	c := &Configuration{Providers: map[string]*IdentityProvider{}, Services: map[string]*Service{},
 		table: map[string][]place{}, docs: make(map[Ref]Document, len(docs)), regions: slices.Clone(regions),
 		TemporaryGroups: map[string]*TemporaryGroup{}, slipCache: &slipCache{}, fleets: map[string]*fleet{},
-		DeviceAuthorities: map[string]*DeviceAuthority{}}
+		DeviceAuthorities: map[string]*DeviceAuthority{}, DelegatedZones: map[string]*ZoneEditors{}}
 	hashes := make(map[Ref][32]byte, len(docs))
 	src := policy.Source{Reach: c.reach}
 	var errs []error
@@ -116,6 +117,9 @@ func compileAfter(earlier *policy.Set, docs []Document, regions []string) (*Conf
 			src.Policies = append(src.Policies, policy.CedarPolicy{Name: s.Name, Cedar: s.Cedar, File: s.file})
 		case *Zone:
 			src.Zones = append(src.Zones, policy.Zone{Name: s.Name, Parents: s.Parents})
+			if s.Editors != nil {
+				c.DelegatedZones[s.Name] = s.Editors
+			}
 		case *Schedule:
 			src.Schedules = append(src.Schedules, policy.Schedule{Name: s.Name, TimeZone: s.TimeZone, Days: s.Days,
 				From: s.From, To: s.To})

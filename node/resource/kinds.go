@@ -84,13 +84,6 @@ type Schedule struct {
 	To       string   `json:"to" yaml:"to"`
 }
 
-// Zone groups routes.
-type Zone struct {
-	Kind    string   `json:"kind" yaml:"kind"`
-	Name    string   `json:"name" yaml:"name"`
-	Parents []string `json:"parents,omitempty" yaml:"parents"`
-}
-
 // Settings hold for the whole mesh; there is one, named mesh.
 type Settings struct {
 	Kind string `json:"kind" yaml:"kind"`
@@ -258,8 +251,6 @@ func (s *Schedule) validate() error {
 	}
 	return errors.Join(errs...)
 }
-
-func (z *Zone) validate() error { return validHead(z.Ref(), z.Kind) }
 
 func (s *Settings) validate() error {
 	errs := []error{validHead(s.Ref(), s.Kind)}

@@ -43,6 +43,7 @@ type AdminSession struct {
 	ProofDigest    []byte                 `protobuf:"bytes,14,opt,name=proof_digest,json=proofDigest,proto3" json:"proof_digest,omitempty"`            // SHA-256 of the login code or of the token's claims; each admits one key
 	ProofExpiresAt *timestamppb.Timestamp `protobuf:"bytes,15,opt,name=proof_expires_at,json=proofExpiresAt,proto3" json:"proof_expires_at,omitempty"` // the record is kept at least until then, to detect replays
 	Role           AdminRole              `protobuf:"varint,16,opt,name=role,proto3,enum=iapmesh.v1.AdminRole" json:"role,omitempty"`                  // in responses only: the role under the current configuration
+	Zones          []string               `protobuf:"bytes,17,rep,name=zones,proto3" json:"zones,omitempty"`                                           // in responses only: the zones whose routes the session may edit
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -189,6 +190,13 @@ func (x *AdminSession) GetRole() AdminRole {
 	return AdminRole_ADMIN_ROLE_UNSPECIFIED
 }
 
+func (x *AdminSession) GetZones() []string {
+	if x != nil {
+		return x.Zones
+	}
+	return nil
+}
+
 type BeginAdminSessionRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Session       *AdminSession          `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"`                                    // the leader sets id, public_key, created_at and node_id
@@ -330,7 +338,7 @@ var File_iapmesh_v1_admin_session_proto protoreflect.FileDescriptor
 const file_iapmesh_v1_admin_session_proto_rawDesc = "" +
 	"\n" +
 	"\x1eiapmesh/v1/admin_session.proto\x12\n" +
-	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17iapmesh/v1/signin.proto\x1a\x16iapmesh/v1/state.proto\"\xea\x04\n" +
+	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17iapmesh/v1/signin.proto\x1a\x16iapmesh/v1/state.proto\"\x80\x05\n" +
 	"\fAdminSession\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1d\n" +
 	"\n" +
@@ -352,7 +360,8 @@ const file_iapmesh_v1_admin_session_proto_rawDesc = "" +
 	"token_rule\x18\r \x01(\fR\ttokenRule\x12!\n" +
 	"\fproof_digest\x18\x0e \x01(\fR\vproofDigest\x12D\n" +
 	"\x10proof_expires_at\x18\x0f \x01(\v2\x1a.google.protobuf.TimestampR\x0eproofExpiresAt\x12)\n" +
-	"\x04role\x18\x10 \x01(\x0e2\x15.iapmesh.v1.AdminRoleR\x04role\"\xf0\x01\n" +
+	"\x04role\x18\x10 \x01(\x0e2\x15.iapmesh.v1.AdminRoleR\x04role\x12\x14\n" +
+	"\x05zones\x18\x11 \x03(\tR\x05zones\"\xf0\x01\n" +
 	"\x18BeginAdminSessionRequest\x122\n" +
 	"\asession\x18\x01 \x01(\v2\x18.iapmesh.v1.AdminSessionR\asession\x12\x10\n" +
 	"\x03csr\x18\x02 \x01(\fR\x03csr\x12B\n" +

@@ -269,6 +269,7 @@ const (
 	AdminRole_ADMIN_ROLE_VIEWER      AdminRole = 1 // reads
 	AdminRole_ADMIN_ROLE_OPERATOR    AdminRole = 2 // ends sessions, and does what can be undone
 	AdminRole_ADMIN_ROLE_OWNER       AdminRole = 3 // everything
+	AdminRole_ADMIN_ROLE_EDITOR      AdminRole = 4 // in responses only: edits the routes of some zones, and includes no other role
 )
 
 // Enum value maps for AdminRole.
@@ -278,12 +279,14 @@ var (
 		1: "ADMIN_ROLE_VIEWER",
 		2: "ADMIN_ROLE_OPERATOR",
 		3: "ADMIN_ROLE_OWNER",
+		4: "ADMIN_ROLE_EDITOR",
 	}
 	AdminRole_value = map[string]int32{
 		"ADMIN_ROLE_UNSPECIFIED": 0,
 		"ADMIN_ROLE_VIEWER":      1,
 		"ADMIN_ROLE_OPERATOR":    2,
 		"ADMIN_ROLE_OWNER":       3,
+		"ADMIN_ROLE_EDITOR":      4,
 	}
 )
 
@@ -3260,12 +3263,13 @@ const file_iapmesh_v1_state_proto_rawDesc = "" +
 	"\x12NODE_STATE_EXPIRED\x10\x03\x12\x13\n" +
 	"\x0fNODE_STATE_LEFT\x10\x04\x12\x1a\n" +
 	"\x16NODE_STATE_QUARANTINED\x10\x05\x12\x16\n" +
-	"\x12NODE_STATE_REVOKED\x10\x06*m\n" +
+	"\x12NODE_STATE_REVOKED\x10\x06*\x84\x01\n" +
 	"\tAdminRole\x12\x1a\n" +
 	"\x16ADMIN_ROLE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11ADMIN_ROLE_VIEWER\x10\x01\x12\x17\n" +
 	"\x13ADMIN_ROLE_OPERATOR\x10\x02\x12\x14\n" +
-	"\x10ADMIN_ROLE_OWNER\x10\x03*\x8a\x01\n" +
+	"\x10ADMIN_ROLE_OWNER\x10\x03\x12\x15\n" +
+	"\x11ADMIN_ROLE_EDITOR\x10\x04*\x8a\x01\n" +
 	"\x0eSigningKeyKind\x12 \n" +
 	"\x1cSIGNING_KEY_KIND_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18SIGNING_KEY_KIND_SESSION\x10\x01\x12\x1e\n" +
