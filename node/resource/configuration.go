@@ -141,6 +141,7 @@ func compileAfter(earlier *policy.Set, docs []Document, regions []string) (*Conf
 	errs = append(errs, c.noteAccountClaims()...)
 	errs = append(errs, c.checkServices()...)
 	errs = append(errs, c.checkConsole()...)
+	errs = append(errs, checkEditorGroups(c)...)
 	errs = append(errs, c.checkTemporary()...)
 	errs = append(errs, c.noteDevices()...)
 	src.Regions, src.AnyCase = knownRegions(c, regions), c.AnyCase()

@@ -54,15 +54,7 @@ func (c Console) validate() []error {
 	}
 
 	entries, groups := c.entries(), c.Groups()
-	for _, text := range entries {
-		switch e := parseRoleEntry(text); {
-		case e.isEmail && !e.isValidEmail(), e.name == "" && strings.Contains(text, "@"):
-			errs.at("console", ": %.80q: write one person as email:PROVIDER/ADDRESS, such as "+
-				"email:google/ana@example.com, or a group as PROVIDER/GROUP", text)
-		case !e.isEmail && (e.provider == "" || e.name == "" || len(text) > 128):
-			errs.at("console", ": group %.80q: must have the form PROVIDER/GROUP, and at most 128 bytes", text)
-		}
-	}
+	errs = append(errs, entries.validate("console")...)
 	switch {
 	case len(groups) > maxConsoleGroups:
 		errs.at("console", ": %d groups have a role, but the limit is %d: put these users into fewer groups",
@@ -99,29 +91,41 @@ func (c *Configuration) checkConsole() []error {
 		errs = append(errs, diag.FieldError("console.hosts", ": proxies serve %s for %s, so they would see "+
 			"administrators' sessions: use a dedicated host for the console", h, user))
 	}
-	for _, group := range c.Settings.Console.Groups() {
-		if c.IsTemporary(group) { // an owner could make themselves an administrator
-			return append(errs, diag.InField("console", notPermanent(group)))
-		}
-	}
-	for _, p := range c.Settings.Console.Providers() {
-		if c.Providers[p] == nil {
-			errs = append(errs, fault.New(fault.NotFound, "console: there is no IdentityProvider %q%s", p,
-				names.Suggest(p, slices.Sorted(maps.Keys(c.Providers)))))
-		}
-	}
 	for _, name := range c.Settings.Console.Devices {
 		if c.DeviceAuthorities[name] == nil {
 			errs = append(errs, fault.New(fault.NotFound, "console.devices: there is no DeviceAuthority %.80q%s",
 				name, names.Suggest(name, slices.Sorted(maps.Keys(c.DeviceAuthorities)))))
 		}
 	}
-	return append(errs, c.checkConsoleServices()...)
+	return append(errs, c.Settings.Console.entries().check(c, "console")...)
 }
 
-// checkConsoleServices refuses a role for a Service that could never sign in.
-func (c *Configuration) checkConsoleServices() (errs []error) {
-	for _, s := range c.servicesIn(c.Settings.Console.Groups()...) {
+// checkEditorGroups applies the rules for console roles to the editors of each zone.
+func checkEditorGroups(c *Configuration) (errs []error) {
+	for _, name := range slices.Sorted(maps.Keys(c.DelegatedZones)) {
+		for _, err := range RoleEntries(c.DelegatedZones[name].Groups).check(c, "editors.groups") {
+			errs = append(errs, diag.At(Ref{"Zone", name}.String(), err))
+		}
+	}
+	return errs
+}
+
+// check refuses temporary groups, unknown providers, and Services that could never sign in.
+func (r RoleEntries) check(c *Configuration, field string) (errs []error) {
+	for _, group := range r.Groups() {
+		if c.IsTemporary(group) { // an owner could make themselves an administrator
+			return []error{diag.InField(field, notPermanent(group))}
+		}
+	}
+
+	for _, p := range r.Providers() {
+		if c.Providers[p] == nil {
+			errs = append(errs, diag.InField(field, fault.New(fault.NotFound, "there is no IdentityProvider %q%s", p,
+				names.Suggest(p, slices.Sorted(maps.Keys(c.Providers))))))
+		}
+	}
+
+	for _, s := range c.servicesIn(r...) {
 		if len(c.AdminTokens(s)) > 0 {
 			continue
 		}
@@ -130,7 +134,7 @@ func (c *Configuration) checkConsoleServices() (errs []error) {
 		if len(s.Tokens) > 0 {
 			why = "tokens[0]: " + c.whyNotForAdmins(s.Tokens[0])
 		}
-		errs = append(errs, diag.FieldError("console", ": %s has a role, but cannot sign in as an "+
+		errs = append(errs, diag.FieldError(field, ": %s has a role, but cannot sign in as an "+
 			"administrator: %s", s.Ref(), why))
 	}
 	return errs

@@ -20,10 +20,39 @@ func (c *Configuration) reviewConsole(ch Change) (warnings []RuleWarning) {
 	if len(texts) == 0 {
 		texts = c.unprovenConsoleRequirements(ch)
 	}
-	texts = append(texts, c.Settings.Console.missedPersonWarnings(c.Policy, ch)...)
-	texts = append(texts, c.Settings.Console.customClaimWarnings(c.Providers)...)
-	for _, text := range slices.Concat(texts, c.consoleServiceWarnings()) {
+	for _, text := range texts {
 		warnings = append(warnings, RuleWarning{c.Settings.Ref(), text})
+	}
+
+	var old []string
+	if ch.Before != nil && ch.Before.Settings != nil {
+		old = ch.Before.Settings.Console.entries()
+	}
+	console := c.Settings.Console
+	for _, text := range slices.Concat(console.entries().warnings(c, ch, old),
+		anyBranchWarnings(c, slices.Concat(console.Owners, console.Operators), "the mesh")) {
+		warnings = append(warnings, RuleWarning{c.Settings.Ref(), "console: " + text})
+	}
+	return warnings
+}
+
+// reviewEditorGroups warns about editors who cannot sign in, and about entries that admit too many callers.
+func reviewEditorGroups(c *Configuration, ch Change) (warnings []RuleWarning) {
+	for _, name := range slices.Sorted(maps.Keys(c.DelegatedZones)) {
+		var old, texts []string
+		if ch.Before != nil && ch.Before.DelegatedZones[name] != nil {
+			old = ch.Before.DelegatedZones[name].Groups
+		}
+
+		switch entries := RoleEntries(c.DelegatedZones[name].Groups); {
+		case c.Settings != nil && c.Settings.Console.CommandLine:
+			texts = append(entries.warnings(c, ch, old), anyBranchWarnings(c, entries, "the zone's routes")...)
+		case len(entries) > 0:
+			texts = []string{"editors cannot sign in: set console.command_line to true in Settings"}
+		}
+		for _, text := range texts {
+			warnings = append(warnings, RuleWarning{Ref{"Zone", name}, "editors.groups: " + text})
+		}
 	}
 	return warnings
 }
@@ -31,7 +60,7 @@ func (c *Configuration) reviewConsole(ch Change) (warnings []RuleWarning) {
 // consoleLockouts finds the requirements that the configuration makes impossible to meet.
 func (c *Configuration) consoleLockouts(ch Change) (warnings []string) {
 	console := c.Settings.Console
-	providers := console.Providers()
+	providers := AdminEntries(c).Providers()
 	warn := func(field string, affected []string, why string) {
 		who := "every person"
 		if len(affected) < len(providers) {
@@ -97,24 +126,30 @@ func (c *Configuration) unprovenConsoleRequirements(ch Change) (warnings []strin
 	return warnings
 }
 
-func (c *Configuration) consoleServiceWarnings() (warnings []string) {
-	console := c.Settings.Console
-	for _, group := range console.Groups() {
+// warnings finds entries that do not match whom they seem to. c must have Settings, and old has the entries
+// before the change.
+func (r RoleEntries) warnings(c *Configuration, ch Change, old []string) []string {
+	warnings := append(r.missedPersonWarnings(c.Policy, ch, old), r.customClaimWarnings(c.Providers)...)
+	for _, group := range r {
 		switch {
 		case !ofService(group):
-		case !console.CommandLine:
-			warnings = append(warnings, fmt.Sprintf("console: %s cannot sign in, because command_line is off", group))
+		case !c.Settings.Console.CommandLine:
+			warnings = append(warnings, group+" cannot sign in, because command_line is off")
 		case len(c.servicesIn(group)) == 0:
-			warnings = append(warnings, fmt.Sprintf("console: %s matches no Service: add %q to the groups of a "+
-				"Service", group, strings.TrimPrefix(group, identity.ServiceProvider+"/")))
+			warnings = append(warnings, fmt.Sprintf("%s matches no Service: add %q to the groups of a Service",
+				group, strings.TrimPrefix(group, identity.ServiceProvider+"/")))
 		}
 	}
+	return warnings
+}
 
-	for _, s := range c.servicesIn(slices.Concat(console.Owners, console.Operators)...) {
+// anyBranchWarnings finds the Services in the groups that let a job on any branch change target.
+func anyBranchWarnings(c *Configuration, groups []string, target string) (warnings []string) {
+	for _, s := range c.servicesIn(groups...) {
 		for i, t := range s.Tokens {
 			if c.whyNotForAdmins(t) == "" && claimrule.AllowsAnyBranch(t.Claims) {
-				warnings = append(warnings, fmt.Sprintf("console: tokens[%d] of %s matches any branch, so anyone "+
-					"who can push a branch can change the mesh: add a ref claim for a protected branch", i, s.Ref()))
+				warnings = append(warnings, fmt.Sprintf("tokens[%d] of %s matches any branch, so anyone who can "+
+					"push a branch can change %s: add a ref claim for a protected branch", i, s.Ref(), target))
 			}
 		}
 	}
@@ -123,11 +158,14 @@ func (c *Configuration) consoleServiceWarnings() (warnings []string) {
 
 // servicesIn returns the Services that are in any of the groups, sorted by name.
 func (c *Configuration) servicesIn(groups ...string) (found []*Service) {
-	for _, name := range slices.Sorted(maps.Keys(c.Services)) {
-		own := identity.Service(name, c.Services[name].Groups).Groups
-		if slices.ContainsFunc(own, func(g string) bool { return slices.Contains(groups, g) }) {
-			found = append(found, c.Services[name])
+	for _, s := range c.Services {
+		if slices.ContainsFunc(s.Groups, func(g string) bool {
+			return slices.Contains(groups, identity.ServiceProvider+"/"+g)
+		}) {
+			found = append(found, s)
 		}
 	}
+
+	slices.SortFunc(found, func(a, b *Service) int { return strings.Compare(a.Name, b.Name) })
 	return found
 }

@@ -18,10 +18,14 @@ func TestConsoleSignInSettingsAreReviewed(t *testing.T) {
 		people = "owners: [okta/platform], "
 		person = "owners: [email:okta/ana@example.com]"
 		ci     = "command_line: true, owners: [service/apply]"
+		cli    = people + "command_line: true"
 		gitHub = "{issuer: 'https://token.actions.githubusercontent.com', claims: {repository_id: '1'"
 	)
 	ca := must.Get(mdm.New("Laptops"))
-	load := func(console, tokens string) (*resource.Configuration, []resource.Document, error) {
+	load := func(console, tokens, editors string) (*resource.Configuration, []resource.Document, error) {
+		if editors != "" {
+			editors = "editors: {hosts: [shop.example.com], groups: [" + editors + "]}"
+		}
 		docs, err := resource.Parse("mesh.yaml", fmt.Appendf(nil, `
 {kind: Settings, name: mesh, issuer: 'https://auth.example.com', sign_in_host: auth.example.com,
   device_url: 'https://device.example.com', console: {hosts: [console.example.com], %s}}
@@ -36,14 +40,16 @@ func TestConsoleSignInSettingsAreReviewed(t *testing.T) {
 ---
 {kind: DeviceAuthority, name: laptops, ca: %q}
 ---
-{kind: Service, name: ci, groups: [apply], tokens: [%s]}`, console, ca.PEM(), tokens))
+{kind: Service, name: ci, groups: [apply], tokens: [%s]}
+---
+{kind: Zone, name: shop, %s}`, console, ca.PEM(), tokens, editors))
 		if err != nil {
 			return nil, nil, err
 		}
 		config, err := resource.Compile(docs, nil)
 		return config, docs, err
 	}
-	before, _, err := load(people, "")
+	before, _, err := load(people, "", "")
 	must.Do(t, err)
 
 	verified := []identity.Identity{{Subject: "okta/1", Email: "ana@example.com", AMR: []string{"mfa"}}}
@@ -52,6 +58,7 @@ func TestConsoleSignInSettingsAreReviewed(t *testing.T) {
 	}
 	for name, tc := range map[string]struct {
 		console, tokens  string
+		editors          string
 		known            []identity.Identity
 		years            int
 		refusal, warning string
@@ -103,10 +110,24 @@ func TestConsoleSignInSettingsAreReviewed(t *testing.T) {
 			refusal: "proxies serve the issuer's public keys"},
 		"keys outside the mesh": {console: ci,
 			tokens: "{issuer: 'https://git.example.com', keys_url: 'https://git.internal/k', claims: {sub: x}}"},
+
+		"editors": {console: cli, editors: "okta/shop, email:okta/ana@example.com, service/apply",
+			tokens: gitHub + ", ref: refs/heads/main}}", known: verified},
+		"editors without the login": {console: people, editors: "okta/shop", warning: "set console.command_line"},
+		"editor without a provider": {console: cli, editors: "ana@example.com", refusal: "email:PROVIDER/ADDRESS"},
+		"editor's unknown provider": {console: cli, editors: "otka/shop",
+			refusal: `Zone/shop: editors.groups: there is no IdentityProvider "otka"`},
+		"temporary editors":        {console: cli, editors: identity.TemporaryProvider + "/oncall", refusal: "is a temporary group"},
+		"editor with only keys":    {console: cli, editors: "service/apply", refusal: "Service keys are not accepted"},
+		"editor's unknown Service": {console: cli, editors: "service/cd", warning: "matches no Service"},
+		"editor on any branch":     {console: cli, editors: "service/apply", tokens: gitHub + "}}", warning: "change the zone's routes"},
+		"editor by a custom claim": {console: cli, editors: "email:entra/a@b.com", warning: `trust the claim "upn"`},
+		"misspelled editors":       {console: cli, editors: "okta/platfrom", known: withMFA("okta/platform"), warning: "okta/platform"},
+		"editors without MFA":      {console: cli + ", mfa: 1h", editors: "github/acme", warning: "locks the users of github"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			config, docs, err := load(tc.console, tc.tokens)
+			config, docs, err := load(tc.console, tc.tokens, tc.editors)
 			if tc.refusal != "" {
 				if err == nil || !strings.Contains(err.Error(), tc.refusal) {
 					t.Errorf("got %v, want %q", err, tc.refusal)

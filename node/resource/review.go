@@ -56,7 +56,7 @@ func (c *Configuration) ReviewFindings(ch Change) (finding.List, error) {
 	out, errs := c.reviewOperations(changed)
 	out = slices.Concat(out, findingsOf(diag.FindingProviderMismatch, c.entraACRWarnings()),
 		findingsOf(diag.FindingSSHSettings, slices.Concat(c.addressClaimWarnings(), c.reviewSSH(ch))),
-		findingsOf(diag.FindingConsoleAccess, c.reviewConsole(ch)))
+		findingsOf(diag.FindingConsoleAccess, append(c.reviewConsole(ch), reviewEditorGroups(c, ch)...)))
 
 	docs = slices.Clone(docs)
 	slices.SortFunc(docs, func(a, b Document) int { return a.Ref().Compare(b.Ref()) })
@@ -221,6 +221,10 @@ func mentions(spec Spec) (all []mention) {
 		all = append(all, roleMentions("console.viewers", s.Console.Viewers)...)
 		all = append(all, roleMentions("console.operators", s.Console.Operators)...)
 		all = append(all, roleMentions("console.owners", s.Console.Owners)...)
+	case *Zone:
+		if s.Editors != nil {
+			all = roleMentions("editors.groups", s.Editors.Groups)
+		}
 	case *TemporaryGroup:
 		add("requesters", spelling.Group, s.Requesters)
 		add("approvers", spelling.Group, s.Approvers)

@@ -7,6 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/directory"
+	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -42,13 +43,16 @@ func (s *SignIns) keepAdministrator(
 	return s.cfg.Records.WriteRecords(ctx, store.Txn{Term: term, Puts: []store.Entry{record}})
 }
 
-// isAdministrator reports whether a user had a role at their last sign-in.
+// isAdministrator reports whether a user has a CLI session, or had a role or a zone at their last sign-in.
 func (s *SignIns) isAdministrator(ctx context.Context, subject string) bool {
+	// A later sign-in to an application may have stored only the groups that policies name.
 	view := s.cfg.Views.Load()
-	who, err := s.Latest(ctx, subject)
-	if err != nil || view.Config.Settings == nil {
-		return false
+	for _, session := range view.AdminSessions() {
+		if session.Subject == subject {
+			return true
+		}
 	}
 
-	return len(view.Config.Settings.Console.EntriesFor(view.Config.Policy, &who)) > 0
+	who, err := s.Latest(ctx, subject)
+	return err == nil && len(resource.AdminEntries(view.Config).Matching(view.Config.Policy, &who)) > 0
 }

@@ -168,7 +168,7 @@ func (g *groupWatch) warnings(view *state.View) (out []*iapmeshv1.Warning) {
 		case len(routes) > 0:
 			neededFor = phrase.Noun(len(routes), "route") + " " + health.Some(routes)
 		// It is normal for only the administrators to be in a group, so other causes say nothing about them.
-		case seen.cause() == identity.GroupsNeedScope && view.Config.Settings.ConsoleUsesGroupsOf(name):
+		case seen.cause() == identity.GroupsNeedScope && resource.AdminEntries(view.Config).HasGroupOf(name):
 			neededFor = "the console's roles"
 		default:
 			continue

@@ -10,6 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
@@ -66,7 +67,7 @@ func (d *diagnosis) groupsScope(view *state.View) {
 		return
 	}
 
-	if len(view.Config.Policy.Groups(d.p.Name)) > 0 || view.Config.Settings.ConsoleUsesGroupsOf(d.p.Name) {
+	if len(view.Config.Policy.Groups(d.p.Name)) > 0 || resource.AdminEntries(view.Config).HasGroupOf(d.p.Name) {
 		d.add(area.NotChecked(about(diag.CheckGroupsScope, "groups from ", d.p.Name),
 			"the provider offers a groups scope, which the mesh does not request",
 			"if users have no groups, add groups to oidc.scopes"))

@@ -88,8 +88,8 @@ func (r *review) hasKey(s *resource.Service) bool {
 }
 
 func (r *review) hasRole(s *resource.Service) bool {
-	return r.config.Settings != nil && slices.ContainsFunc(identity.Service(s.Name, s.Groups).Groups,
-		func(group string) bool { return slices.Contains(r.config.Settings.Console.Groups(), group) })
+	who := identity.Service(s.Name, s.Groups)
+	return len(resource.AdminEntries(r.config).Matching(r.config.Policy, &who)) > 0
 }
 
 // removeApplicationAccess says how to remove the Service's credentials for applications. It returns "" if

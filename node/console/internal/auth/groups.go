@@ -7,6 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
+	"github.com/iapmesh/iapmesh/node/resource"
 )
 
 // missingGroupsError is a sign-in without groups by a user whom a group could have given a role.
@@ -20,7 +21,7 @@ func (e *missingGroupsError) Error() string { return "no role: " + e.reason }
 // noRole returns the error for a user without a role.
 func noRole(r *web.Request, who identity.Identity) error {
 	switch {
-	case len(who.Groups) > 0 || !r.View.Config.Settings.ConsoleUsesGroupsOf(who.Provider()):
+	case len(who.Groups) > 0 || !resource.AdminEntries(r.View.Config).HasGroupOf(who.Provider()):
 		return fault.New(fault.Denied, "the user has no console role, by group or by verified email")
 	case who.GroupsCause == "": // the provider sent an empty list
 		return fault.Wrap(fault.Denied, &missingGroupsError{reason: "the user is in no group",
