@@ -273,7 +273,7 @@ func (g *gossiper) forwardDenials(
 	}
 
 	// A viewer can replay a denial, but must not be able to make this node call the whole mesh.
-	if by, err := g.views.callerAdmin(ctx); err != nil || by.Role == keyring.Viewer {
+	if by, err := g.views.callerAdmin(ctx); err != nil || !by.Role.Includes(keyring.Operator) {
 		return own, nil
 	}
 

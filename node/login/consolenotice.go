@@ -25,7 +25,7 @@ const (
 )
 
 func isAdministrator(view *state.View, who identity.Identity) bool {
-	return adminsession.RoleOf(view, &who) != ""
+	return adminsession.ConsoleRole(view.Config, &who) != ""
 }
 
 // consoleNotice has a sign-out link for each console host, because each host has its own cookie. It is empty

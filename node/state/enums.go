@@ -70,6 +70,7 @@ var (
 		keyring.Viewer:   iapmeshv1.AdminRole_ADMIN_ROLE_VIEWER,
 		keyring.Operator: iapmeshv1.AdminRole_ADMIN_ROLE_OPERATOR,
 		keyring.Owner:    iapmeshv1.AdminRole_ADMIN_ROLE_OWNER,
+		keyring.Editor:   iapmeshv1.AdminRole_ADMIN_ROLE_EDITOR,
 	}
 	revocationKinds = table[keyring.RevocationKind, iapmeshv1.RevocationKind]{
 		keyring.RevokeSession: iapmeshv1.RevocationKind_REVOCATION_KIND_SESSION,

@@ -267,7 +267,8 @@ func leavesAnAdmin(t *txn.Tx, gone *keyring.Admin) error {
 		gone.Name)
 }
 
-// ListAdmins lists all stored profiles, revoked ones last, and the valid sessions.
+// ListAdmins lists all stored profiles, revoked ones last, and the valid sessions. An editor sees only the
+// session that makes the call.
 func (s *Service) ListAdmins(
 	ctx context.Context, _ *iapmeshv1.ListAdminsRequest,
 ) (*iapmeshv1.ListAdminsResponse, error) {
@@ -276,6 +277,13 @@ func (s *Service) ListAdmins(
 		return nil, err
 	}
 	out := &iapmeshv1.ListAdminsResponse{Sessions: validAdminSessions(v, s.Now())}
+	if !txn.HasRole(ctx, keyring.Viewer) {
+		out.Sessions = slices.DeleteFunc(out.Sessions, func(session *iapmeshv1.AdminSession) bool {
+			return session.Id != txn.Actor(ctx).SessionID
+		})
+		return out, nil
+	}
+
 	for _, a := range v.Keyring.Admins {
 		out.Admins = append(out.Admins, state.AdminProto(a))
 	}

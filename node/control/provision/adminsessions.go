@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/adminsession"
@@ -24,6 +25,9 @@ import (
 // maxAdminSessions limits the stored sessions of one person or Service. Ended sessions count until they
 // expire, because their records detect replays.
 const maxAdminSessions = 250
+
+// zonesRecorded limits the zones that a login's audit record names.
+const zonesRecorded = 10
 
 // BeginAdminSession stores a session that a control node's console has authenticated, and certifies its key.
 // Repeating a request returns the same session.
@@ -69,11 +73,11 @@ func (s *Service) BeginAdminSession(
 			return err
 		}
 
-		resp.Session, resp.Certificate = withRole(session, role), cert.Raw
+		resp.Session, resp.Certificate = withRole(t.View, session, role), cert.Raw
 		t.Certain = true
 		if earlier == nil {
 			t.Put(state.PutAdminSession(session))
-			t.RecordWith(action.BeginAdminSession, loginRecord(session, role, req))
+			t.RecordWith(action.BeginAdminSession, loginRecord(resp.Session, role, req))
 		}
 		return nil
 	})
@@ -154,6 +158,9 @@ func loginRecord(
 	if s.MfaAt != nil {
 		detail["mfa_at"] = s.MfaAt.AsTime().Format(time.RFC3339)
 	}
+	if len(s.Zones) > 0 {
+		detail["zones"] = phrase.Some(s.Zones, zonesRecorded)
+	}
 	if req.TokenSubject != "" {
 		detail["vouched_for"] = req.TokenSubject
 	}
@@ -162,9 +169,13 @@ func loginRecord(
 		Decision: audit.Allow, SourceIP: req.SourceAddress, Detail: detail}
 }
 
-func withRole(s *iapmeshv1.AdminSession, role keyring.AdminRole) *iapmeshv1.AdminSession {
+// withRole returns a copy of a session with its role and zones. Owners are not limited to zones.
+func withRole(v *state.View, s *iapmeshv1.AdminSession, role keyring.AdminRole) *iapmeshv1.AdminSession {
 	s = proto.CloneOf(s)
 	s.Role = state.AdminProto(&keyring.Admin{Role: role}).Role
+	if role != keyring.Owner {
+		s.Zones = adminsession.ZonesOf(v.Config, s)
+	}
 	return s
 }
 
@@ -172,7 +183,7 @@ func withRole(s *iapmeshv1.AdminSession, role keyring.AdminRole) *iapmeshv1.Admi
 func validAdminSessions(v *state.View, now time.Time) (valid []*iapmeshv1.AdminSession) {
 	for _, session := range v.AdminSessions() {
 		if role, err := adminsession.Check(v, session, now); err == nil {
-			valid = append(valid, withRole(session, role))
+			valid = append(valid, withRole(v, session, role))
 		}
 	}
 

@@ -15,6 +15,12 @@ func WithRole(ctx context.Context, role keyring.AdminRole) context.Context {
 	return context.WithValue(ctx, roleKey{}, role)
 }
 
+// HasRole reports whether the caller's role includes another role. The mesh itself has every role.
+func HasRole(ctx context.Context, needed keyring.AdminRole) bool {
+	role, known := ctx.Value(roleKey{}).(keyring.AdminRole)
+	return !known || role.Includes(needed)
+}
+
 // RequireOwner returns a Denied error if an administrator calls who is no owner. It is for calls whose role
 // depends on the records that they change.
 func RequireOwner(ctx context.Context, action string) error {

@@ -38,7 +38,7 @@ var ErrCommandLineOff = fault.New(fault.Denied, "CLI login is not enabled for th
 	"console.command_line to true in Settings")
 
 // Check returns the current role of a session. The error is Unauthenticated if the session is not valid,
-// Denied if Settings give its subject no access, and Unavailable if this node cannot tell.
+// Denied if its subject has no role and no zone, and Unavailable if this node cannot tell.
 func Check(view *state.View, s *iapmeshv1.AdminSession, now time.Time) (keyring.AdminRole, error) {
 	if view == nil || view.Problem != nil {
 		return "", fault.New(fault.Unavailable, "this node cannot read the latest access rules")
@@ -59,7 +59,7 @@ func Check(view *state.View, s *iapmeshv1.AdminSession, now time.Time) (keyring.
 	role := RoleOf(view, &who)
 	if role == "" {
 		return "", fault.New(fault.Denied, "%s is in no group that has a role at the console, and has no role "+
-			"by email address: an owner can check the console field of Settings", name)
+			"by email address: an owner can check the console field of Settings, or the editors of the Zone", name)
 	}
 	return role, nil
 }
@@ -142,13 +142,17 @@ func serviceOf(config *resource.Configuration, s *iapmeshv1.AdminSession) *resou
 	return config.Services[name]
 }
 
-// RoleOf returns the highest role that a user has by group or verified email address, or "".
+// RoleOf returns a user's console role. Without one, it returns Editor if a Zone names the user, or else "".
 func RoleOf(view *state.View, who *identity.Identity) keyring.AdminRole {
-	return RoleIn(view.Config, who)
+	role := ConsoleRole(view.Config, who)
+	if role == "" && len(ZonesIn(view.Config, who)) > 0 {
+		return keyring.Editor
+	}
+	return role
 }
 
-// RoleIn is [RoleOf] for a configuration that may not be in force yet.
-func RoleIn(config *resource.Configuration, who *identity.Identity) keyring.AdminRole {
+// ConsoleRole returns the highest role that Settings give a user by group or verified email address, or "".
+func ConsoleRole(config *resource.Configuration, who *identity.Identity) keyring.AdminRole {
 	if config.Settings == nil {
 		return ""
 	}

@@ -24,7 +24,7 @@ func ZonesOf(config *resource.Configuration, s *iapmeshv1.AdminSession) []string
 // ZonesIn returns the sorted names of the zones that name a user or Service as an editor.
 func ZonesIn(config *resource.Configuration, who *identity.Identity) (zones []string) {
 	for name, editors := range config.DelegatedZones {
-		if len(resource.Console{Viewers: editors.Groups}.EntriesFor(config.Policy, who)) > 0 {
+		if len(resource.RoleEntries(editors.Groups).Matching(config.Policy, who)) > 0 {
 			zones = append(zones, name)
 		}
 	}

@@ -90,6 +90,32 @@ func TestAdminRoles(t *testing.T) {
 	})
 }
 
+func TestZoneEditors(t *testing.T) {
+	t.Parallel()
+	c := impact.Change{Keyring: new(keyring.Snapshot), Users: []identity.Identity{
+		{Subject: "corp/1", Email: "olga@example.com", Groups: []string{"corp/platform", "corp/eng"}},
+		{Subject: "corp/2", Email: "ana@example.com", Groups: []string{"corp/eng"}},
+		{Subject: "corp/3", Email: "bob@example.com", Groups: []string{"corp/eng", "corp/leads"}},
+	}}
+	const (
+		zone = "---\n{kind: Zone, name: shop, editors: {groups: [corp/leads, service/team], hosts: [shop.example.com]}}\n"
+		job  = "---\n{kind: Service, name: job, groups: [team], tokens: [{issuer: 'https://ci.example.com', claims: {sub: x}}]}\n"
+		all  = "removes the editor role for zone shop from Service/job, corp/leads, which affects 1 known user: bob@"
+	)
+
+	for name, s := range map[string]scenario{
+		"other bounds": {edits: []string{"shop.example", "store.example"}},
+		"new group": {[]string{"corp/leads", "corp/leads, corp/eng"},
+			[]string{"grants the editor role for zone shop to corp/eng, which affects 1 known user: ana@"}},
+		"another person":   {[]string{"corp/leads", "'email:corp/ana@example.com'"}, []string{"user: bob@", "user: ana@"}},
+		"Service's groups": {[]string{"[team]", "[other]"}, []string{"zone shop from Service/job"}},
+		"deleted zone":     {[]string{zone, ""}, []string{all}},
+		"no command_line":  {[]string{"command_line: true,", ""}, []string{"Service/ci", "turns off", all}},
+	} {
+		t.Run(name, func(t *testing.T) { s.check(t, c, people+zone+job) })
+	}
+}
+
 func TestStrandedKeysAndCredentials(t *testing.T) {
 	t.Parallel()
 	route := func(name, more string) string {

@@ -45,7 +45,7 @@ func tableOf(config *resource.Configuration) roleTable {
 	t.commandLine = console.CommandLine
 	for name, s := range config.Services {
 		who := identity.Service(name, s.Groups)
-		if role := adminsession.RoleIn(config, &who); role != "" && t.commandLine {
+		if role := adminsession.ConsoleRole(config, &who); role != "" && t.commandLine {
 			t.services[name] = role
 		}
 	}
@@ -56,7 +56,7 @@ func tableOf(config *resource.Configuration) roleTable {
 func RolesDiffer(before, after *resource.Configuration) bool {
 	a, b := tableOf(before), tableOf(after)
 	return a.commandLine != b.commandLine || !maps.Equal(a.people, b.people) ||
-		!maps.Equal(a.services, b.services)
+		!maps.Equal(a.services, b.services) || !maps.EqualFunc(editorsOf(before), editorsOf(after), slices.Equal)
 }
 
 // transition is somebody's role before and after the change. Either may be empty.
@@ -103,7 +103,7 @@ type roleReview struct {
 	findings      finding.List
 }
 
-// AdminRoles finds who gains or loses an administrative role. Lockouts come first.
+// AdminRoles finds who gains or loses an administrative role or a zone. Lockouts come first.
 func (c Change) AdminRoles() finding.List {
 	// The first Settings of a mesh that nobody has signed in to hold no surprise.
 	if c.Before.Digest == c.After.Digest || c.Before.Settings == nil && len(c.Users) == 0 {
@@ -126,7 +126,7 @@ func (c Change) AdminRoles() finding.List {
 	case !r.before.commandLine && r.after.commandLine && len(r.findings) == 0:
 		r.add(`this change lets administrators use their roles through "iapmesh admin login"`)
 	}
-	return r.findings
+	return append(r.findings, c.zoneEditors()...)
 }
 
 func (r *roleReview) add(text string, objects ...string) {
@@ -141,7 +141,7 @@ func (r *roleReview) transitionOf(who *identity.Identity) transition {
 	if r.Keyring.BlockOf(who) != nil {
 		return transition{}
 	}
-	return transition{adminsession.RoleIn(r.Before, who), adminsession.RoleIn(r.After, who)}
+	return transition{adminsession.ConsoleRole(r.Before, who), adminsession.ConsoleRole(r.After, who)}
 }
 
 // hasUnknownGroups reports whether a user may be in more groups than the mesh has stored.
@@ -251,12 +251,12 @@ func (r *roleReview) listPeople() {
 }
 
 // affects completes a finding with the known users whose role changes.
-func (r *roleReview) affects(users []string) (text string) {
+func (c Change) affects(users []string) (text string) {
 	if len(users) > 0 {
 		slices.Sort(users)
 		text = ", which affects " + phrase.Count(len(users), "known user") + ": " + phrase.Some(users, namesShown)
 	}
-	if slices.ContainsFunc(r.Users, hasUnknownGroups) {
+	if slices.ContainsFunc(c.Users, hasUnknownGroups) {
 		text += " (some users' groups are only partly known)"
 	}
 	return text
@@ -273,7 +273,7 @@ func (r *roleReview) listServices() {
 }
 
 // keysOf returns the keys of both maps, sorted.
-func keysOf(a, b map[string]keyring.AdminRole) []string {
+func keysOf[V keyring.AdminRole | resource.RoleEntries](a, b map[string]V) []string {
 	all := maps.Clone(a)
 	maps.Copy(all, b)
 	return slices.Sorted(maps.Keys(all))

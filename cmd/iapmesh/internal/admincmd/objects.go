@@ -144,7 +144,11 @@ func adminsListing(l *listing, resp *iapmeshv1.ListAdminsResponse) {
 		if bytes.Equal(s.PublicKey, key.Public().(ed25519.PublicKey)) {
 			state.Text += ", you"
 		}
-		l.add(s, []string{s.Id, name, s.Subject}, name, state, cli.EnumText(s.Role), l.time(s.ExpiresAt), "",
+		role := cli.EnumText(s.Role)
+		if len(s.Zones) > 0 {
+			role += " (" + phrase.Noun(len(s.Zones), "zone") + " " + strings.Join(s.Zones, ", ") + ")"
+		}
+		l.add(s, []string{s.Id, name, s.Subject}, name, state, role, l.time(s.ExpiresAt), "",
 			l.time(s.CreatedAt), s.Id)
 	}
 }

@@ -38,6 +38,10 @@ func ParseRoles(in []string) ([]iapmeshv1.Role, error) {
 // ParseAdminRole parses the role of an administrator.
 func ParseAdminRole(s string) (iapmeshv1.AdminRole, error) {
 	v, ok := iapmeshv1.AdminRole_value["ADMIN_ROLE_"+strings.ToUpper(s)]
+	if iapmeshv1.AdminRole(v) == iapmeshv1.AdminRole_ADMIN_ROLE_EDITOR {
+		return 0, Usagef("--role %.40q: must be viewer, operator or owner. Editors are named in a Zone, and sign "+
+			"in with \"iapmesh admin login\"", s)
+	}
 	if !ok || v == 0 {
 		return 0, Usagef("--role %.40q: must be viewer, operator or owner", s)
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/internal/revision"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/userclient"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -42,6 +43,7 @@ type adminLoginResult struct {
 	Subject   string    `json:"subject"`
 	Email     string    `json:"email,omitempty"`
 	Role      string    `json:"role"`
+	Zones     []string  `json:"zones,omitempty"`
 	ExpiresAt time.Time `json:"expires_at"`
 }
 
@@ -52,6 +54,8 @@ func newAdminLoginCommand(c *cli.Context) *cobra.Command {
 		Long: `Sign in as an administrator, and write a profile that is valid for up to an hour. CONSOLE is the host
 and port of the web console. Your role comes from your groups, and the audit log records your name. Commands,
 Terraform and gRPC clients use the profile like any other. It never replaces a stored profile.
+
+If a Zone names you as an editor, the profile can manage that zone's routes.
 
 The command opens your browser, where you sign in with your identity provider and confirm. On a headless
 machine, it prints a URL to open on any computer instead, and asks for the code shown there.
@@ -133,15 +137,19 @@ func (l adminLogin) run(ctx context.Context, c *cli.Context) error {
 
 	selected, _ := profile.Path("") // without a default profile, the hint below applies
 	c.Profile, c.ProfileRef = p, ref
-	if err := awaitSession(ctx, c, grant.Revision); err != nil {
+	zones, err := awaitSession(ctx, c, grant.Revision)
+	if err != nil {
 		return fmt.Errorf("signed in and wrote %s, but cannot use the profile: %w", path, err)
 	}
 
 	result := adminLoginResult{Profile: path, Session: grant.Session, Subject: grant.Subject, Email: grant.Email,
-		Role: grant.Role, ExpiresAt: grant.ExpiresAt}
+		Role: grant.Role, Zones: zones, ExpiresAt: grant.ExpiresAt}
 	return c.Print(result, func(t *cli.Table) {
 		t.Line("signed in to %s as %s: role %s, valid until %s, profile %s", p.TrustDomain, p.Name, grant.Role,
 			cli.ClockText(grant.ExpiresAt), path)
+		if len(zones) > 0 {
+			t.Line("You can edit the routes of the %s %s.", phrase.Noun(len(zones), "zone"), strings.Join(zones, ", "))
+		}
 		if path != selected {
 			t.Line("To use it: export IAPMESH_PROFILE=%s", cli.ShellWord(ref))
 		}
@@ -214,19 +222,20 @@ func checkReplaceable(ref string) error {
 }
 
 // awaitSession checks that this machine can reach the mesh port, and gives the session a moment to reach the
-// aggregators and the other control nodes.
-func awaitSession(ctx context.Context, c *cli.Context, begun string) error {
+// aggregators and the other control nodes. It returns the session's zones.
+func awaitSession(ctx context.Context, c *cli.Context, begun string) ([]string, error) {
 	at, err := revision.Parse(begun)
 	if err != nil {
-		return err
+		return nil, err
 	}
-	if _, err := cli.Unary(ctx, c, iapmeshv1.AdminServiceClient.ListAdmins, nil); err != nil {
-		return err
+	_, zones, err := ownAdmin(ctx, c, c.Profile)
+	if err != nil {
+		return nil, err
 	}
 
 	rollout := &iapmeshv1.Rollout{Revision: &iapmeshv1.Revision{Epoch: at.Epoch, Term: at.Term, Index: at.Index}}
 	_ = c.WatchRollout(ctx, rollout, true) // a slow node does not make the login fail
-	return nil
+	return zones, nil
 }
 
 func newAdminLogoutCommand(c *cli.Context) *cobra.Command {

@@ -29,6 +29,7 @@ type profileIdentity struct {
 	Name        string    `json:"name,omitempty"`
 	TrustDomain string    `json:"trust_domain,omitempty"`
 	Role        string    `json:"role,omitempty"`
+	Zones       []string  `json:"zones,omitempty"`   // whose routes the session may edit
 	Session     string    `json:"session,omitempty"` // only for a short-lived profile
 	ExpiresAt   time.Time `json:"expires_at,omitzero"`
 	Error       string    `json:"error,omitempty"` // why the mesh did not confirm the profile
@@ -91,10 +92,10 @@ func currentProfile(ctx context.Context, c *cli.Context) *profileIdentity {
 		who.ExpiresAt = certificate.Leaf.NotAfter
 	}
 
-	admin, err := ownAdmin(ctx, c, p)
+	admin, zones, err := ownAdmin(ctx, c, p)
 	switch {
 	case err == nil:
-		who.Name, who.Role = admin.Name, cli.EnumText(admin.Role)
+		who.Name, who.Role, who.Zones = admin.Name, cli.EnumText(admin.Role), zones
 	case cli.RefusesProfile(err) && p.Session == nil:
 		who.Error = "the mesh refuses this profile: it was revoked, or belongs to another mesh"
 	default:
@@ -103,28 +104,28 @@ func currentProfile(ctx context.Context, c *cli.Context) *profileIdentity {
 	return who
 }
 
-// ownAdmin returns the mesh's record of the administrator who holds the profile's key.
-func ownAdmin(ctx context.Context, c *cli.Context, p *profile.Profile) (*iapmeshv1.Admin, error) {
+// ownAdmin returns the mesh's record of the administrator who holds the profile's key, and their zones.
+func ownAdmin(ctx context.Context, c *cli.Context, p *profile.Profile) (*iapmeshv1.Admin, []string, error) {
 	key, err := p.PrivateKey()
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	resp, err := cli.Unary(ctx, c, iapmeshv1.AdminServiceClient.ListAdmins, nil)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 
 	for _, a := range resp.Admins {
 		if ed25519.PublicKey(a.PublicKey).Equal(key.Public()) && a.RevokedAt == nil {
-			return a, nil
+			return a, nil, nil
 		}
 	}
 	for _, s := range resp.Sessions {
 		if ed25519.PublicKey(s.PublicKey).Equal(key.Public()) {
-			return &iapmeshv1.Admin{Name: cmp.Or(s.Email, s.Subject), Role: s.Role}, nil
+			return &iapmeshv1.Admin{Name: cmp.Or(s.Email, s.Subject), Role: s.Role}, s.Zones, nil
 		}
 	}
-	return nil, errors.New("the mesh has no active administrator with this profile's key")
+	return nil, nil, errors.New("the mesh has no active administrator with this profile's key")
 }
 
 // currentLogin returns nil if no login is stored.
@@ -146,8 +147,8 @@ func (who identities) draw(t *cli.Table) {
 		if !p.ExpiresAt.IsZero() {
 			expires = p.ExpiresAt.Format(time.RFC3339)
 		}
-		t.Fields("administrator", p.Name, "role", p.Role, "mesh", p.TrustDomain, "profile", p.File,
-			"session", p.Session, "expires", expires, "error", p.Error)
+		t.Fields("administrator", p.Name, "role", p.Role, "zones", strings.Join(p.Zones, ", "),
+			"mesh", p.TrustDomain, "profile", p.File, "session", p.Session, "expires", expires, "error", p.Error)
 	}
 
 	if who.Profile != nil && who.Login != nil {

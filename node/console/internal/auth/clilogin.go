@@ -4,12 +4,18 @@ import (
 	"cmp"
 	"crypto/rand"
 	"crypto/sha256"
+	"fmt"
 	"net/http"
 	"net/url"
 	"strconv"
+	"strings"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/console/internal/session"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
@@ -123,8 +129,15 @@ func (h *Handler) cliLogin(r *web.Request) {
 
 // setPendingLogin remembers in the browser who has signed in for a CLI.
 func (h *Handler) setPendingLogin(r *web.Request, s *session.Session) error {
+	// The blank proof reserves space, so that the code fits whenever this cookie does.
 	cookie, err := session.Sign(r.NodeID, h.cfg.NodeKey, session.TypePending,
-		pendingLogin{Session: *s, Expires: r.Now().Add(pendingLife).Unix()})
+		pendingLogin{Session: *s, Expires: r.Now().Add(pendingLife).Unix(), Proof: make([]byte, sha256.Size)})
+	if fault.Is(err, fault.Invalid) {
+		return &requirementError{title: "You are in too many groups",
+			advice: fmt.Sprintf("%d of your groups have a role or edit a zone, which is more than a session can "+
+				"hold. An owner can name fewer groups as editors, such as one group for several zones.", len(s.Groups)),
+			err: fault.New(fault.Denied, "%d of the user's groups have a role or edit a zone: %w", len(s.Groups), err)}
+	}
 	if err != nil {
 		return err
 	}
@@ -144,10 +157,22 @@ func pendingSession(r *web.Request, request cliRequest) *session.Session {
 	return &p.Session
 }
 
+// zonesText names the zones that a user may edit, as in "the zone shop". It returns "" if there are none.
+func zonesText(r *web.Request, who identity.Identity) string {
+	zones := adminsession.ZonesIn(r.View.Config, &who)
+	if len(zones) == 0 {
+		return ""
+	}
+	return "the " + phrase.Noun(len(zones), "zone") + " " + strings.Join(zones, ", ")
+}
+
 func askToConfirm(r *web.Request, request cliRequest, s *session.Session) {
-	shown := struct{ User, Role, Mesh, Device, Until, Proof string }{
+	shown := struct{ User, Role, Zones, Mesh, Device, Until, Proof string }{
 		User: cmp.Or(s.Email, s.Subject), Role: string(s.Role), Mesh: r.View.Keyring.Mesh.TrustDomain,
 		Device: s.Device.Name(), Until: ui.Clock(time.Unix(s.Expires, 0)),
+	}
+	if s.Role != keyring.Owner {
+		shown.Zones = zonesText(r, identity.Identity{Subject: s.Subject, Email: s.Email, Groups: s.Groups})
 	}
 
 	formTargets := []string{"'self'"}

@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/adminsession"
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
 	"github.com/iapmesh/iapmesh/node/login"
+	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/signins"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -30,6 +31,12 @@ func (h *Handler) beginSession(
 	if err := admit(r, who, verified); err != nil {
 		return err
 	}
+	request, forCLI := parseCLIRequest(back)
+	role := adminsession.RoleOf(r.View, &who)
+	if role == keyring.Editor && !forCLI {
+		return errOnlyEditor
+	}
+
 	who.Device, err = requiredDevice(r)
 	if err != nil {
 		return err
@@ -39,9 +46,11 @@ func (h *Handler) beginSession(
 	}
 
 	s := newSession(r, who)
-	request, forCLI := parseCLIRequest(back)
 	if forCLI {
 		s.ID = request.key
+	}
+	if forCLI && role != keyring.Owner { // an owner needs no zones, and too many would prevent the sign-in
+		s.Groups = adminGroups(r, who)
 	}
 	if err := s.Check(r.View, r.Now()); err != nil {
 		return err
@@ -56,7 +65,15 @@ func (h *Handler) beginSession(
 	return h.setSession(r, who, s)
 }
 
-var errBlocked = fault.New(fault.Denied, "an administrator has blocked this user")
+var (
+	errBlocked    = fault.New(fault.Denied, "an administrator has blocked this user")
+	errOnlyEditor = fault.New(fault.Denied, "the user is a zone editor, and has no console role")
+)
+
+// adminGroups returns the user's groups that have a console role or edit a zone.
+func adminGroups(r *web.Request, who identity.Identity) []string {
+	return resource.AdminEntries(r.View.Config).Matching(r.View.Config.Policy, &who).Groups()
+}
 
 // admit refuses a user who cannot become an administrator, however they authenticate.
 func admit(r *web.Request, who identity.Identity, verified revision.Revision) error {
@@ -106,10 +123,12 @@ func (h *Handler) reportSignIn(
 		return nil
 	}
 
+	withRoles := adminGroups(r, who)
+
 	// The error only says that the groups are recorded as unknown.
 	who, _ = idpclient.KeepGroups(r.Context(), r.View, r.Logger, idpclient.Proof{Who: who})
 	if who.GroupsAmong != "" { // only the groups that policies name were kept
-		who.Groups = slices.Compact(slices.Sorted(slices.Values(slices.Concat(who.Groups, s.Groups))))
+		who.Groups = slices.Compact(slices.Sorted(slices.Values(slices.Concat(who.Groups, withRoles))))
 	}
 
 	now := state.Stamp(r.Now())
@@ -145,7 +164,8 @@ func (h *Handler) setSession(r *web.Request, who identity.Identity, s *session.S
 	return nil
 }
 
-// requirementError is a sign-in that does not meet console.mfa, console.acr or console.devices.
+// requirementError is a sign-in that does not meet console.mfa, console.acr or console.devices, or that
+// exceeds a limit.
 type requirementError struct {
 	title, advice string // for the user
 	stepUp        bool   // a new authentication at the provider could help

@@ -25,6 +25,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
 	"github.com/iapmesh/iapmesh/node/login"
 	"github.com/iapmesh/iapmesh/node/page"
+	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -111,6 +112,9 @@ func (h *Handler) beginSignIn(r *web.Request, back, provider string, choose bool
 		back = cookies.KeepAddress(r.Writer, pathReturn, back)
 	}
 	providers := r.View.Config.Settings.Console.Providers()
+	if _, forCLI := parseCLIRequest(back); forCLI || len(providers) == 0 {
+		providers = resource.AdminEntries(r.View.Config).Providers() // with those of editors
+	}
 	if len(providers) == 1 {
 		provider = providers[0]
 	}
@@ -260,6 +264,11 @@ func (h *Handler) refuseSignIn(r *web.Request, who identity.Identity, err error,
 	case errors.Is(err, login.ErrReauthenticate):
 		result = "refused"
 		m.Text = []string{login.ReauthenticationText(who.Provider(), err)}
+	case errors.Is(err, errOnlyEditor):
+		result, m.Title = "refused", "Zone editors cannot use the console"
+		m.Text = []string{"You are signed in as " + cmp.Or(who.Email, who.Subject) + ". You can edit the routes " +
+			"of " + zonesText(r, who) + " with the CLI or Terraform.", "To begin, run: iapmesh admin login " + r.Host}
+		m.Button = page.Link{Text: "Use another account", URL: signInURL(back, "", true)}
 	case who.Subject != "":
 		result, m.Title = "refused", "You do not have access to the console"
 		m.Text = []string{"You are signed in as " + cmp.Or(who.Email, who.Subject) +

@@ -55,13 +55,16 @@ type Session struct {
 	Role keyring.AdminRole `json:"-"`
 }
 
-// Verify returns the session in a token, if the session is still valid and its user has a role.
+// Verify returns the session in a token, if the session is still valid and its user has a console role.
 func Verify(view *state.View, token string, now time.Time) (*Session, error) {
 	s := new(Session)
 	if err := Open(view, TypeSession, token, s); err != nil {
 		return nil, err
 	}
 	if err := s.Check(view, now); err != nil {
+		return nil, err
+	}
+	if err := s.Role.Require(keyring.Viewer, s.Subject, "open the console"); err != nil {
 		return nil, err
 	}
 	return s, nil
@@ -94,7 +97,8 @@ func (s *Session) Proto() (*iapmeshv1.AdminSession, error) {
 	return record, nil
 }
 
-// Sign returns a compact JWS (RFC 7515) of the given type, with the node's ID as the key ID.
+// Sign returns a compact JWS (RFC 7515) of the given type, with the node's ID as the key ID. The error is
+// Invalid if the token is too large.
 func Sign(nodeID string, key ed25519.PrivateKey, kind string, claims any) (string, error) {
 	payload, err := json.Marshal(claims)
 	if err != nil {
