@@ -144,6 +144,7 @@ func compileAfter(earlier *policy.Set, docs []Document, regions []string) (*Conf
 	errs = append(errs, checkEditorGroups(c)...)
 	errs = append(errs, c.checkTemporary()...)
 	errs = append(errs, c.noteDevices()...)
+	errs = append(errs, checkDelegatedZones(c)...)
 	src.Regions, src.AnyCase = knownRegions(c, regions), c.AnyCase()
 	src.Routes = make([]policy.Route, 0, len(c.Routes))
 	for _, r := range c.Routes {

@@ -58,6 +58,14 @@ func (p *IdentityProvider) doubtSplit(group spelling.Name) string {
 	return ""
 }
 
+// CheckGroupName returns an error if a group lacks the tenant or object ID that the provider reports.
+func (p *IdentityProvider) CheckGroupName(group string) error {
+	format := identity.GroupFormat{
+		Tenant: manyTenants.MatchString(p.OIDC.Issuer), ObjectID: p.OIDC.MicrosoftGraph != "" && p.Preset != GitHub,
+	}
+	return format.Check(group)
+}
+
 // misnamedGroup returns a warning for an Entra ID group that lacks its object ID or its tenant, or "".
 func misnamedGroup(c *Configuration, m mention) string {
 	p := c.Providers[m.provider()]
@@ -65,10 +73,7 @@ func misnamedGroup(c *Configuration, m mention) string {
 		return ""
 	}
 
-	format := identity.GroupFormat{
-		Tenant: manyTenants.MatchString(p.OIDC.Issuer), ObjectID: p.OIDC.MicrosoftGraph != "" && p.Preset != GitHub,
-	}
-	switch err := format.Check(m.Text); {
+	switch err := p.CheckGroupName(m.Text); {
 	case err == nil:
 		return ""
 	case c.Policy.RestrictsGroup(m.Text):

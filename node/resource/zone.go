@@ -1,5 +1,19 @@
 package resource
 
+import (
+	"cmp"
+	"errors"
+	"maps"
+	"net/url"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/hostpattern"
+	"github.com/iapmesh/iapmesh/internal/text/names"
+)
+
 // Zone groups routes.
 type Zone struct {
 	Kind    string   `json:"kind" yaml:"kind"`
@@ -19,7 +33,7 @@ type ZoneEditors struct {
 	IdentityProviders []string        `json:"identity_providers,omitempty" yaml:"identity_providers"`
 	// Public lets editors open routes to callers who have not signed in.
 	Public    bool `json:"public,omitempty" yaml:"public"`
-	MaxRoutes int  `json:"max_routes,omitempty" yaml:"max_routes"` // default 100
+	MaxRoutes int  `json:"max_routes,omitempty" yaml:"max_routes,positive"` // default 100
 }
 
 // ZoneUpstreams lists the addresses in one region that editors may use as upstreams.
@@ -29,4 +43,145 @@ type ZoneUpstreams struct {
 	To []string `json:"to" yaml:"to"`
 }
 
-func (z *Zone) validate() error { return validHead(z.Ref(), z.Kind) }
+func (z *Zone) validate() error {
+	p := problems{validHead(z.Ref(), z.Kind)}
+	if z.Editors != nil {
+		if strings.Contains(z.Name, ".") {
+			p.at("name", " %.80q: a zone with editors cannot have a dot in its name, because its routes are "+
+				"named ZONE.NAME", z.Name)
+		}
+		z.Editors.validate(&p)
+	}
+	return errors.Join(p...)
+}
+
+func (e *ZoneEditors) validate(p *problems) {
+	if e.Groups == nil {
+		p.at("editors.groups", ": is required. To suspend all editors, write an empty list")
+	}
+	*p = append(*p, RoleEntries(e.Groups).validate("editors.groups")...)
+
+	if len(e.Hosts) == 0 {
+		p.at("editors.hosts", ": at least one is required")
+	}
+	for _, host := range e.Hosts {
+		if err := validHost(host); err != nil {
+			p.at("editors.hosts", ": %w", err)
+		}
+	}
+
+	for i, u := range e.Upstreams {
+		field := element("editors.upstreams", i)
+		if err := names.ValidRegion(u.Region); err != nil {
+			p.at(field, ": %w", err)
+		}
+		if len(u.To) == 0 {
+			p.at(field+".to", ": at least one CIDR or host name is required")
+		}
+		for _, pattern := range u.To {
+			if !hostpattern.ValidUpstream(pattern) {
+				p.at(field+".to", " %.80q: expected an IP address, a network such as 10.4.0.0/16, or a host name "+
+					"such as *.shop.svc.cluster.local, without a scheme or port", pattern)
+			}
+		}
+	}
+
+	if e.MaxRoutes < 0 || e.MaxRoutes > MaxResources {
+		p.at("editors.max_routes", ": must be between 1 and %d", MaxResources)
+	}
+}
+
+// checkDelegatedZones checks what the zones refer to, and that nothing outside a zone uses its hosts.
+func checkDelegatedZones(c *Configuration) (errs []error) {
+	if len(c.DelegatedZones) == 0 {
+		return nil
+	}
+
+	uses := hostUses(c)
+	for _, name := range slices.Sorted(maps.Keys(c.DelegatedZones)) {
+		editors := c.DelegatedZones[name]
+		refuse := func(kind fault.Kind, field, format string, args ...any) {
+			errs = append(errs, Ref{"Zone", name}.errorf(kind, "%w", diag.FieldError(field, format, args...)))
+		}
+		owns := func(host string) bool { return hostpattern.Overlaps(editors.Hosts, host) }
+
+		for _, provider := range editors.IdentityProviders {
+			if c.Providers[provider] == nil {
+				refuse(fault.NotFound, "editors.identity_providers", ": there is no IdentityProvider %.80q%s",
+					provider, names.Suggest(provider, slices.Sorted(maps.Keys(c.Providers))))
+			}
+		}
+
+		for _, use := range uses {
+			if use.zone != name && owns(use.host) {
+				refuse(fault.Invalid, "editors.hosts", ": overlaps with %s in %s of %s, which is outside the zone. "+
+					"Editors control all of their zone's hosts, so change one of the two", use.host, use.field, use.by)
+			}
+		}
+
+		if c.Settings == nil {
+			continue
+		}
+		for _, list := range c.Settings.SignInTogether {
+			if outside := slices.DeleteFunc(slices.Clone(list), owns); len(outside) > 0 && len(outside) < len(list) {
+				refuse(fault.Invalid, "editors.hosts", ": sign_in_together links one of these hosts with %s, so "+
+					"editors could affect sign-in outside the zone: split that list", outside[0])
+			}
+		}
+	}
+	return errs
+}
+
+// hostUse is a host name or wildcard on which a resource depends.
+type hostUse struct {
+	host, field string
+	by          Ref
+	zone        string // the only zone that may have the host; empty if none may
+}
+
+func hostUses(c *Configuration) (uses []hostUse) {
+	for _, d := range c.Documents() {
+		add := func(zone, field string, hosts ...string) {
+			for _, host := range hosts {
+				if host != "" {
+					uses = append(uses, hostUse{host, field, d.Ref(), zone})
+				}
+			}
+		}
+
+		switch s := d.Spec.(type) {
+		case *Route:
+			add(s.Zone, "hosts", s.Hosts...)
+			add(s.Zone, "assertion.audience", s.Assertion.RecipientGroup) // a host is its routes' default audience
+		case *Zone:
+			if s.Editors != nil {
+				add(s.Name, "editors.hosts", s.Editors.Hosts...)
+			}
+		case *Settings:
+			add("", "sign_in_host", s.SignInHost)
+			add("", "sign_in_return_hosts", s.SignInReturnHosts...)
+			add("", "console.hosts", s.Console.Hosts...)
+			add("", "issuer", hostOfURL(s.Issuer))
+			add("", "device_url", hostOfURL(s.DeviceURL))
+			add("", "entrance", hostOfURL("//"+s.Entrance))
+		case *IdentityProvider: // whoever serves an issuer's keys can sign in as anyone
+			add("", "oidc.issuer", hostOfURL(s.OIDC.Issuer))
+			add("", "saml.metadata_url", hostOfURL(s.SAML.MetadataURL))
+		case *Service:
+			for _, t := range s.Tokens {
+				if t.Keys == "" {
+					add("", "tokens", hostOfURL(cmp.Or(t.KeysURL, t.Issuer)))
+				}
+			}
+		}
+	}
+	return uses
+}
+
+func hostOfURL(address string) string {
+	u, err := url.Parse(address)
+	if err != nil {
+		return ""
+	}
+	return hostpattern.Normalize(u.Hostname())
+}
