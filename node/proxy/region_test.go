@@ -257,6 +257,7 @@ func TestAnotherNodeServesWhereOneCannot(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		upstreams string
+		zone      string
 		nodes     string
 		down      string            // a node that cannot be reached
 		state     keyring.NodeState // of all nodes of other regions; default active
@@ -273,6 +274,10 @@ func TestAnotherNodeServesWhereOneCannot(t *testing.T) {
 		"the application is down everywhere": {
 			upstreams: "{url: http://127.0.0.1:1, region: us-east}, {url: http://127.0.0.1:1}", nodes: "us"},
 		"its region has no proxy": {upstreams: "{url: http://APP, region: us-east}", nodes: "ap", want: "eu-west"},
+		"a delegated route's region has no proxy": {upstreams: "{url: http://APP, region: us-east}", nodes: "ap",
+			zone: "shop"},
+		"one of a delegated route's regions has a proxy": {nodes: "ap", zone: "shop", want: "ap-south",
+			upstreams: "{url: http://APP, region: us-east}, {url: http://APP, region: ap-south}"},
 		"the proxy of its region is in quarantine": {upstreams: "{url: http://APP, region: us-east}", nodes: "us",
 			state: keyring.NodeQuarantined},
 	} {
@@ -284,6 +289,11 @@ name: open
 hosts: [open.example.com]
 upstreams: [` + tc.upstreams + `]
 allow: [{anyone: true}]
+zone: "` + tc.zone + `"
+---
+kind: Zone
+name: shop
+editors: {groups: [okta/shop], hosts: [shop.example.net]}
 `}, strings.Fields(tc.nodes)...)
 			mesh.down.Store(&tc.down)
 			if tc.state != "" {

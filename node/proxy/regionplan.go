@@ -112,6 +112,8 @@ func (p *Proxy) planUpstreams(n *plan, rp *routePlan, members []upstream.Member)
 		case p.cfg.DialsOut: // it checks only what it uses
 		case n.relayed[m.Region]:
 			relay.Weights[p.farRegionAt(m.Region, n.view)] += max(m.Weight, 1)
+		case n.view.Config.DelegatedZones[rp.route.Zone] != nil:
+			// The zone permits the address only in its region. Here, it may belong to another server.
 		default:
 			direct = append(direct, m)
 		}

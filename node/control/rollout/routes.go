@@ -219,7 +219,8 @@ func (w *ways) obstacle(r *resource.Route) string {
 		}
 		seen[u.Region] = true
 		why := ""
-		if w.relayed[u.Region] { // otherwise proxies connect to it directly, and report if that fails
+		delegated := u.Region != "" && w.view.Config.DelegatedZones[r.Zone] != nil
+		if w.relayed[u.Region] || delegated { // otherwise proxies connect to it directly, and report if that fails
 			why = w.lacking(w.inRegion[u.Region], serves)
 		}
 		switch {

@@ -39,6 +39,7 @@ func warningsOf(proxies []string, routes ...*resource.Route) (texts []string) {
 		c.Nodes[n.ID] = n
 	}
 	v := &state.View{Keyring: &keyring.Snapshot{Contents: c}, Config: &resource.Configuration{Routes: routes}}
+	v.Config.DelegatedZones = map[string]*resource.ZoneEditors{"shop": {}}
 	for _, w := range newWays(v, troubles).warnings() {
 		texts = append(texts, w.Text)
 	}
@@ -91,6 +92,17 @@ func TestWhichRoutesCannotBeServed(t *testing.T) {
 		if diff := cmp.Diff(want, warningsOf(tc.proxies, routeIn("wiki", tc.regions...))); diff != "" {
 			t.Errorf("%s: -want +got:\n%s", name, diff)
 		}
+	}
+}
+
+func TestDelegatedRouteNeedsAProxyInItsRegion(t *testing.T) {
+	t.Parallel()
+	route := routeIn("shop.web", "us")
+	route.Zone = "shop"
+
+	want := []string{"route shop.web cannot be served: no proxy can reach the upstreams in region us: none has joined"}
+	if diff := cmp.Diff(want, warningsOf([]string{"a eu"}, route)); diff != "" {
+		t.Errorf("-want +got:\n%s", diff)
 	}
 }
 
