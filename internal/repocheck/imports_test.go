@@ -39,6 +39,7 @@ var mayImport = withConsoleRows(map[string][]string{
 	"internal/revision":         {fault},
 	"internal/rpc":              {},
 	"internal/system":           {},
+	"internal/text/hostpattern": {},
 	"internal/text/lazy":        {},
 	"internal/text/names":       {fault},
 	"internal/text/phrase":      {},
@@ -108,11 +109,13 @@ var mayImport = withConsoleRows(map[string][]string{
 	// Layer: view.
 	"node/resource": {
 		"internal/identity", "internal/text/strictyaml", "internal/token/claimrule", "policy", fault,
+		"internal/text/hostpattern",
 	},
 	"node/state": {"cluster/store", "internal/identity", "keyring", "node/resource", fault, proto},
 
 	// Layer: services.
 	"internal/identity/blockaddr":   {"internal/identity", proto},
+	"internal/identity/zonecheck":   {"internal/identity", "internal/text/hostpattern", "node/resource", "policy", fault},
 	"internal/identity/devicelist":  {"internal/identity", proto},
 	"internal/auditread":            {"audit", fault, proto},
 	"internal/auditread/recordings": {"audit", "node/access", proto},
@@ -158,7 +161,7 @@ var mayImport = withConsoleRows(map[string][]string{
 		"node/internal/impact",
 		"node/internal/notice",
 		"node/internal/privatekeys",
-		"node/internal/crossroute",
+		"node/internal/crossroute", "internal/identity/zonecheck",
 		"internal/confighistory", "node/internal/changelog",
 		"node/internal/expiry",
 		"audit", "cluster/peer", "cluster/store", "internal/action", "internal/identity", "internal/ratelimit",

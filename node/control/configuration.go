@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/identity/zonecheck"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/changelog"
@@ -259,6 +260,8 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 
 	change := crossroute.Change{Before: t.View.Config, After: out.config, Nodes: t.View.Keyring.TrustedNodes()}
 	out.findings = append(out.findings, change.Findings()...)
+
+	out.findings = append(out.findings, zonecheck.Findings(t.View.Config, out.config)...)
 
 	// Notices are not part of review, whose warnings make doctor fail.
 	for _, n := range notice.All(out.config, t.View.Keyring, t.Now) {

@@ -1,0 +1,109 @@
+package zonecheck
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"net/url"
+	"slices"
+
+	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/diag/finding"
+	"github.com/iapmesh/iapmesh/internal/text/hostpattern"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+// outOfBounds returns the parts of a route that its zone does not list.
+func outOfBounds(e *resource.ZoneEditors, r *resource.Route) (found violations) {
+	refuse := func(field, value, what string, permitted []string) {
+		found.add(field, "Zone/%s does not permit %.100q (permitted %s: %s)", r.Zone, value, what, list(permitted))
+	}
+
+	for _, host := range r.Hosts {
+		if !hostpattern.Covers(e.Hosts, host) {
+			refuse("hosts", host, "hosts", e.Hosts)
+		}
+	}
+
+	patterns := map[string][]string{}
+	for _, u := range e.Upstreams {
+		patterns[u.Region] = append(patterns[u.Region], u.To...)
+	}
+	regions := slices.Sorted(maps.Keys(patterns))
+	for i, u := range r.Upstreams {
+		at, err := url.Parse(u.URL)
+		admits := func(pattern string) bool {
+			return err == nil && hostpattern.MatchUpstream(pattern, at.Hostname())
+		}
+
+		switch field := fmt.Sprintf("upstreams[%d]", i); {
+		case u.Region == "":
+			found.add(field+".region", "is required in Zone/%s (permitted regions: %s)", r.Zone, list(regions))
+		case patterns[u.Region] == nil:
+			refuse(field+".region", u.Region, "regions", regions)
+		case !slices.ContainsFunc(patterns[u.Region], admits):
+			refuse(field+".url", u.URL, "in "+u.Region, patterns[u.Region])
+		}
+	}
+
+	for _, provider := range r.IdentityProviders {
+		if !slices.Contains(e.IdentityProviders, provider) {
+			refuse("identity_providers", provider, "identity providers", e.IdentityProviders)
+		}
+	}
+	for _, g := range groupsOf(r) { // naming a group affects the sessions of its provider
+		if !slices.Contains(e.IdentityProviders, providerOf(g.name)) {
+			refuse(g.field, g.name, "identity providers", e.IdentityProviders)
+		}
+	}
+
+	for i, rule := range r.Allow {
+		if rule.Anyone && !e.Public {
+			found.add(fmt.Sprintf("allow[%d].anyone", i), "Zone/%s does not permit access without sign-in "+
+				"(editors.public is false)", r.Zone)
+		}
+	}
+	return found
+}
+
+// Findings tells an owner which routes a change leaves outside their zone's bounds, and warns about a risky
+// delegation. It is silent about resources that the change does not concern.
+func Findings(before, after *resource.Configuration) (out finding.List) {
+	changed := func(ref resource.Ref) bool { return before.Document(ref).Hash != after.Document(ref).Hash }
+
+	for _, name := range slices.Sorted(maps.Keys(after.DelegatedZones)) {
+		zone, editors := resource.Ref{Kind: "Zone", Name: name}, after.DelegatedZones[name]
+		isNew, zoneChanged := before.DelegatedZones[name] == nil, changed(zone)
+		warn := func(ref resource.Ref, format string, args ...any) {
+			objects := slices.Compact([]string{finding.Object(ref.String()), finding.Object(zone.String())})
+			text := ref.String() + ": " + fmt.Sprintf(format, args...)
+			out = append(out, finding.New(diag.FindingZoneBounds, text, objects...))
+		}
+
+		routes := 0
+		for _, r := range after.Routes {
+			if r.Zone != name || !zoneChanged && !changed(r.Ref()) || len(ownersOnly(after, r)) > 0 {
+				continue
+			}
+
+			routes++
+			if found := outOfBounds(editors, r); len(found) > 0 {
+				warn(r.Ref(), "%s. The route stays in force, but editors can only correct or delete it", found[0])
+			}
+		}
+
+		if limit := cmp.Or(editors.MaxRoutes, defaultMaxRoutes); zoneChanged && routes > limit {
+			warn(zone, "editors.max_routes is %d, but editors have %d routes. The routes stay in force, and "+
+				"editors cannot add more", limit, routes)
+		}
+		if certifiesAllHosts(after) && (isNew || !certifiesAllHosts(before)) {
+			warn(zone, "ACME requests a certificate for each host that editors add, so they could exhaust the "+
+				"mesh's limit of about 150: set acme.hosts in Settings, with a wildcard for the zone")
+		}
+	}
+	return out
+}
+
+func certifiesAllHosts(c *resource.Configuration) bool {
+	return c.Settings != nil && c.Settings.ACME != nil && len(c.Settings.ACME.Hosts) == 0
+}

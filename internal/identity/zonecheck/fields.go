@@ -1,0 +1,127 @@
+package zonecheck
+
+import (
+	"cmp"
+	"encoding"
+	"fmt"
+	"maps"
+	"reflect"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+// editableFields lists the fields that editors may set, for Route and the types within it. Every other field
+// is for owners only; TestEveryRouteFieldIsClassified gives the reasons. It is never written.
+var editableFields = map[reflect.Type][]string{
+	reflect.TypeFor[resource.Route](): {
+		"kind", "title", "description", "for", "contact", "icon", "path", "upstream_path", "allow_paths",
+		"exact_paths", "timeout", "body_timeout", "connect_timeout", "idle_timeout", "api", "health", "affinity",
+		"rate", "redirect", "answer", "cross_origin", "trusted_origins", "cors", "frame_origins",
+		// The values of these fields are restricted.
+		"name", "zone", "hosts", "upstreams", "identity_providers", "allow", "deny", "assertion",
+		"response_headers",
+	},
+	reflect.TypeFor[resource.Upstream]():  {"url", "region", "ca", "weight"},
+	reflect.TypeFor[resource.Answer]():    {"status", "text", "content_type"},
+	reflect.TypeFor[resource.CORS]():      {"origins"},
+	reflect.TypeFor[resource.Assertion](): {"groups", "claim_headers"},
+	reflect.TypeFor[policy.Item](): {
+		"groups", "users", "emails", "domains", "services", "authenticated", "anyone", "methods", "paths", "ips",
+		"mfa", "hours", "until", "acr", "devices",
+	},
+}
+
+var (
+	plainUpstream = lazy.MustCompile(`^(http|https|h2c|tcp)://`)
+
+	// Proxies also strip headers such as X-Original-URL, which could steer a request to another application.
+	identityHeader = lazy.MustCompile(`user|mail|group|role|name|sub|login|principal`)
+
+	// Browsers can apply these response headers to other hosts, and an nginx in front obeys X-Accel-Redirect.
+	crossHostHeader = lazy.MustCompile(
+		`(?i)^(clear-site-data|strict-transport-security|nel|report-to|x-accel-redirect)$`)
+)
+
+// ownersOnly returns the parts of a route that no zone can permit.
+func ownersOnly(c *resource.Configuration, r *resource.Route) (found violations) {
+	if !strings.HasPrefix(r.Name, r.Zone+".") {
+		found.add("name", "must begin with %q for editors of Zone/%s", r.Zone+".", r.Zone)
+	}
+	checkFields(&found, "", reflect.ValueOf(r))
+
+	for i, u := range r.Upstreams {
+		if !plainUpstream.MatchString(u.URL) {
+			found.add(fmt.Sprintf("upstreams[%d].url", i), "editors can use only http://, https://, h2c:// and tcp://")
+		}
+	}
+
+	// Any other name would be stripped from the requests of every route.
+	for _, name := range slices.Sorted(maps.Keys(r.Assertion.ClaimHeaders)) {
+		if lower := strings.ToLower(name); !identity.BelievedHeader([]byte(lower)) ||
+			!identityHeader.MatchString(lower) {
+			found.add("assertion.claim_headers", "only owners can use %s. Editors can use the identity headers "+
+				"that proxies always strip, such as X-Forwarded-User and X-Forwarded-Email", name)
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(r.ResponseHeaders)) {
+		if crossHostHeader.MatchString(name) {
+			found.add("response_headers", "only owners can set %s, because it can affect other hosts", name)
+		}
+	}
+
+	// Naming a temporary group changes what its approvers grant. A deny also affects sessions on other routes.
+	for _, g := range groupsOf(r) {
+		if c.IsTemporary(g.name) {
+			found.add(g.field, "only owners can use the temporary group %.80q", g.name)
+		}
+	}
+	return found
+}
+
+// checkFields reports each field within v that is set, but not listed in editableFields.
+func checkFields(found *violations, path string, v reflect.Value) {
+	switch v = reflect.Indirect(v); {
+	case v.Kind() == reflect.Slice && v.Type().Elem().Kind() != reflect.String:
+		for i := range v.Len() {
+			checkFields(found, fmt.Sprintf("%s[%d]", path, i), v.Index(i))
+		}
+
+	case hasFields(v.Type()):
+		for i := range v.NumField() {
+			if isEmpty(v.Field(i)) {
+				continue
+			}
+
+			name := fieldName(v.Type().Field(i))
+			field := strings.TrimPrefix(path+"."+name, ".")
+			if slices.Contains(editableFields[v.Type()], name) {
+				checkFields(found, field, v.Field(i))
+			} else if name != "" {
+				found.add(field, "only owners can set this field")
+			}
+		}
+	}
+}
+
+// hasFields reports whether a type is a struct that is encoded as a JSON object.
+func hasFields(t reflect.Type) bool {
+	return t.Kind() == reflect.Struct && !t.Implements(reflect.TypeFor[encoding.TextMarshaler]())
+}
+
+// fieldName returns a field's name in JSON, or "" if the field is not stored.
+func fieldName(f reflect.StructField) string {
+	name, _, _ := strings.Cut(f.Tag.Get("json"), ",")
+	if name == "-" || !f.IsExported() && !f.Anonymous {
+		return ""
+	}
+	return cmp.Or(name, f.Name)
+}
+
+func isEmpty(v reflect.Value) bool {
+	return v.IsZero() || (v.Kind() == reflect.Slice || v.Kind() == reflect.Map) && v.Len() == 0
+}

@@ -1,0 +1,79 @@
+package zonecheck
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+// maxDeniedGroups is how many lookups the session of a user with many groups remembers. If deny rules name
+// more groups of one provider, each newly named group interrupts such users on other routes.
+const maxDeniedGroups = 64
+
+// groupUse is a group that a rule names.
+type groupUse struct {
+	name, field string
+	denied      bool
+}
+
+// groupsOf returns the groups of users that a route names. The groups of Services are in no session.
+func groupsOf(r *resource.Route) (uses []groupUse) {
+	add := func(field string, rules []policy.Item, denied bool) {
+		for i, rule := range rules {
+			for _, name := range rule.Groups {
+				if providerOf(name) != identity.ServiceProvider {
+					uses = append(uses, groupUse{name, fmt.Sprintf("%s[%d].groups", field, i), denied})
+				}
+			}
+		}
+	}
+
+	add("allow", r.Allow, false)
+	add("deny", r.Deny, true)
+	return uses
+}
+
+// checkNewGroups refuses to introduce group names that would affect sessions on other routes. The route is
+// within its bounds, so the groups' providers exist.
+func (c *change) checkNewGroups(r *resource.Route) (found violations) {
+	for _, g := range groupsOf(r) {
+		provider := providerOf(g.name)
+		_, named := slices.BinarySearch(c.Config.Policy.Groups(provider), g.name)
+		if named && (!g.denied || c.Config.Policy.RestrictsGroup(g.name)) {
+			continue
+		}
+
+		switch err := c.Config.Providers[provider].CheckGroupName(g.name); {
+		case err != nil:
+			found.add(g.field, "%v", err)
+		case !named && strings.Contains(g.name, "="):
+			// Sessions keep every group of which a part is named, and dc=com may be a part of them all.
+			found.add(g.field, "%.80q looks like an LDAP name, which can match part of many groups and overflow "+
+				"users' sessions: ask an owner to use it in a rule first", g.name)
+		case g.denied && c.countDenied(g.name) > maxDeniedGroups:
+			found.add(g.field, "with %.80q, the mesh's deny rules and policies would name more than %d groups of "+
+				"%s: use allow rules, or ask an owner", g.name, maxDeniedGroups, provider)
+		}
+	}
+	return found
+}
+
+// countDenied adds a group to its provider's groups that restrict access, and returns their number.
+func (c *change) countDenied(group string) int {
+	provider := providerOf(group)
+	if c.denied[provider] == nil {
+		c.denied[provider] = map[string]bool{}
+		for _, name := range c.Config.Policy.Groups(provider) {
+			if c.Config.Policy.RestrictsGroup(name) {
+				c.denied[provider][name] = true
+			}
+		}
+	}
+
+	c.denied[provider][group] = true
+	return len(c.denied[provider])
+}

@@ -1,0 +1,177 @@
+// Package zonecheck decides whether the editors of delegated zones may make a change. It does no I/O.
+//
+// There are three kinds of restriction:
+//
+//   - Some fields and values are for owners only. A stored route that has one is read-only for editors.
+//   - Each route in a request must be within its zone's bounds. The stored version need not be, so editors
+//     can correct or delete a route after an owner has narrowed the zone.
+//   - Quotas, and conflicts with other routes, restrict only what a change adds.
+//
+// resource.Compile ensures that nothing outside a zone uses the zone's hosts.
+package zonecheck
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/node/resource"
+)
+
+const (
+	maxErrors = 50 // in one refusal
+	maxListed = 10 // names in one message
+)
+
+// Request is a change that a caller who is not an owner wants to make.
+type Request struct {
+	Config *resource.Configuration            // the stored configuration
+	Zones  []string                           // the zones that the caller may edit
+	Set    map[resource.Ref]resource.Document // including unchanged resources
+	Remove []resource.Ref                     // a route that does not exist is ignored
+}
+
+// Check returns nil if the caller's zones permit the request. Otherwise, it joins one Denied error for each
+// problem, with the code diag.ErrorZoneBounds, the resource and the field.
+func Check(r Request) error {
+	c := newChange(r)
+
+	var errs []error
+	refuse := func(ref resource.Ref, found violations) {
+		for _, v := range found[:min(len(found), maxErrors-len(errs))] {
+			err := diag.At(phrase.Clip(ref.String(), 100), fault.New(fault.Denied, "%s", v))
+			errs = append(errs, fault.WithCode(err, diag.ErrorZoneBounds,
+				diag.Resource(ref.Kind).Ref(ref.Name), diag.Field.Ref(v.field)))
+		}
+	}
+
+	// Quotas come first, because they limit the cost of the other checks.
+	for _, zone := range c.Zones {
+		refuse(resource.Ref{Kind: "Zone", Name: zone}, c.checkQuotas(zone))
+	}
+	if len(errs) > 0 {
+		return errors.Join(errs...)
+	}
+
+	for _, ref := range r.Remove {
+		refuse(ref, c.checkStored(ref))
+	}
+	for _, ref := range slices.SortedFunc(maps.Keys(r.Set), resource.Ref.Compare) {
+		found := c.checkStored(ref)
+		if len(found) == 0 {
+			found = c.checkRoute(r.Set[ref].Spec.(*resource.Route))
+		}
+		refuse(ref, found)
+	}
+	return errors.Join(errs...)
+}
+
+// violation is a reason why editors cannot write a field.
+type violation struct{ field, text string }
+
+func (v violation) String() string { return v.field + ": " + v.text }
+
+type violations []violation
+
+func (v *violations) add(field, format string, args ...any) {
+	if len(*v) < maxErrors {
+		*v = append(*v, violation{field, fmt.Sprintf(format, args...)})
+	}
+}
+
+// change is a request with indexes of the routes that would result.
+type change struct {
+	Request
+	before, after map[string][]resource.Document // the editable routes, by zone
+	readOnly      map[string][]*resource.Route   // the other routes, by zone
+	endpoints     map[endpoint][]endpointUse
+	denied        map[string]map[string]bool // see countDenied
+}
+
+func newChange(r Request) *change {
+	r.Zones = slices.DeleteFunc(slices.Clone(r.Zones),
+		func(zone string) bool { return r.Config.DelegatedZones[zone] == nil })
+	c := &change{Request: r, before: map[string][]resource.Document{}, after: map[string][]resource.Document{},
+		readOnly: map[string][]*resource.Route{}, endpoints: map[endpoint][]endpointUse{},
+		denied: map[string]map[string]bool{}}
+
+	removed := map[resource.Ref]bool{}
+	for _, ref := range r.Remove {
+		removed[ref] = true
+	}
+
+	for _, route := range r.Config.Routes {
+		if len(c.checkEditable(route)) > 0 {
+			c.readOnly[route.Zone] = append(c.readOnly[route.Zone], route)
+			c.indexEndpoints(route, "")
+			continue
+		}
+
+		d := r.Config.Document(route.Ref())
+		c.before[route.Zone] = append(c.before[route.Zone], d)
+		if _, replaced := r.Set[d.Ref()]; !replaced && !removed[d.Ref()] {
+			c.after[route.Zone] = append(c.after[route.Zone], d)
+			c.indexEndpoints(route, route.Zone)
+		}
+	}
+
+	for _, d := range r.Set {
+		if route, ok := d.Spec.(*resource.Route); ok && slices.Contains(c.Zones, route.Zone) {
+			c.after[route.Zone] = append(c.after[route.Zone], d)
+			c.indexEndpoints(route, route.Zone)
+		}
+	}
+	return c
+}
+
+// checkStored checks that the caller may replace or delete whatever is stored under a name.
+func (c *change) checkStored(ref resource.Ref) (found violations) {
+	if ref.Kind != "Route" {
+		found.add("kind", "editors can change only Routes: ask an owner")
+		return found
+	}
+
+	if stored := c.Config.Route(ref.Name); stored != nil {
+		for _, v := range c.checkEditable(stored) {
+			found.add(v.field, "%s. The stored route is therefore read-only for you: ask an owner", v.text)
+		}
+	}
+	return found
+}
+
+func (c *change) checkEditable(r *resource.Route) (found violations) {
+	if !slices.Contains(c.Zones, r.Zone) {
+		found.add("zone", "must be a zone that you can edit (%s)", list(c.Zones))
+		return found
+	}
+	return ownersOnly(c.Config, r)
+}
+
+// checkRoute checks the new version of a route. The route cannot change zones, because the names of both
+// versions begin with their zone.
+func (c *change) checkRoute(r *resource.Route) violations {
+	if found := c.checkEditable(r); len(found) > 0 {
+		return found
+	}
+	if found := outOfBounds(c.Config.DelegatedZones[r.Zone], r); len(found) > 0 {
+		return found
+	}
+	return slices.Concat(c.checkConflicts(r), c.checkNewGroups(r))
+}
+
+func list(names []string) string {
+	if len(names) == 0 {
+		return "none"
+	}
+	return phrase.Some(names, maxListed)
+}
+
+func providerOf(group string) string {
+	provider, _, _ := strings.Cut(group, "/")
+	return provider
+}
