@@ -25,6 +25,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/legacy"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/profile"
@@ -173,6 +174,10 @@ func (l leaderConn) NewStream(
 	err := l.call(ctx, func(ctx context.Context, conn grpc.ClientConnInterface, own ...grpc.CallOption) error {
 		leader = conn
 		_, err := iapmeshv1.NewClusterServiceClient(conn).GetStatus(ctx, &iapmeshv1.GetStatusRequest{}, own...)
+		if fault.CodeOf(fault.FromStatus(err)) == diag.ErrorRoleRequired { // editors cannot read the status
+			probe := &iapmeshv1.GetResourcesRequest{Kind: "Zone"}
+			_, err = iapmeshv1.NewConfigServiceClient(conn).GetResources(ctx, probe, own...)
+		}
 		return err
 	})
 	if err != nil {
