@@ -168,7 +168,7 @@ var mayImport = withConsoleRows(map[string][]string{
 		"keyring", "keyring/seal", "node/control/provision", "node/control/restore", "node/control/rollout",
 		"node/control/secrets", "node/control/txn", "node/internal/devicecrl", "node/internal/quietlog",
 		"node/internal/report", "node/internal/userids", "node/internal/webhook", "node/resource", "node/state",
-		"node/internal/stalegroups",
+		"node/internal/stalegroups", "node/internal/adminsession",
 		"internal/version", fault, proto,
 	},
 	"node/control/provision": {

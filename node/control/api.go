@@ -198,7 +198,12 @@ func (a *Administrators) authorize(ctx context.Context, method string, req any) 
 		return by, fault.New(fault.Denied, "%q requires a stored profile, but %s has a short-lived session",
 			actionOf(method), cmp.Or(by.Email, by.Name))
 	}
-	return by, by.Role.Require(neededRole(method, req), cmp.Or(by.Email, by.Name), actionOf(method))
+
+	err = by.Role.Require(neededRole(method, req), cmp.Or(by.Email, by.Name), actionOf(method))
+	if err != nil && editorsMayCall(method) && len(by.zones(a.Controller.Source.Load())) > 0 {
+		return by, nil
+	}
+	return by, err
 }
 
 func (a *Administrators) check(call context.Context, method string, req any) (context.Context, error) {
@@ -209,8 +214,10 @@ func (a *Administrators) check(call context.Context, method string, req any) (co
 
 	ctx := call
 	if by.SessionID != "" {
+		authorize := func() (Administrator, error) { return a.authorize(call, method, req) }
+		ctx = context.WithValue(ctx, authorizeKey{}, authorize)
 		ctx = txn.WithRecheck(ctx, func() error {
-			_, err := a.authorize(call, method, req)
+			_, err := authorize()
 			return err
 		})
 	}

@@ -46,7 +46,12 @@ func (s *configHistoryServer) GetConfigChange(
 	// Unlike GetResources, this hides private keys from owners too: diffs end up in tickets and CI logs.
 	for _, r := range change.Resources {
 		for _, version := range []*iapmeshv1.Resource{r.Before, r.After} {
-			if privatekeys.In(version.GetSpec()) {
+			if version == nil {
+				continue
+			}
+
+			version.Spec = hideRequestHeaders(ctx, version.Spec)
+			if privatekeys.In(version.Spec) {
 				version.Spec, r.Redacted = privatekeys.Hide(version.Spec), true
 			}
 		}

@@ -107,7 +107,7 @@ func (c *Controller) change(
 	known, unread := c.usersFor(ctx, set, remove...)
 	r := request{set: set, remove: remove, base: how.Base, exports: how.Exports, owners: how.Owners,
 		known: known, files: how.FromFiles}
-	r.proposal = changelog.Proposal{By: by, Request: how, ReadOnly: belowOwner(ctx)}
+	r.proposal = changelog.Proposal{By: by, Request: how}
 	applied := &Applied{}
 	var checked *checkedChange
 	decide := func(t *txn.Tx) error {
@@ -116,11 +116,23 @@ func (c *Controller) change(
 		if err != nil {
 			return err
 		}
+
+		// An editor's rights are checked on every attempt, and are never part of the cached result.
+		if r.editor, err = editorOf(t, how.DryRun); err != nil {
+			return err
+		}
+		if err := r.editor.checkRequest(r); err != nil {
+			return err
+		}
 		if !checked.isOf(m, t.View) {
 			if checked, err = c.check(t, m, r); err != nil {
 				return err
 			}
 		}
+		if err := r.editor.checkResult(checked, c.Features); err != nil {
+			return err
+		}
+
 		applied.reapplied = len(checked.reapplied) > 0
 		applied.Changes, applied.Digest = checked.changes, checked.config.Digest
 		applied.widenings, applied.adopted = checked.widenings, checked.adopted
@@ -175,6 +187,7 @@ func (c *Controller) change(
 		return !belowOwner(ctx)
 	})
 	applied.findings = slices.Concat(rollback, applied.findings, answers, skipped)
+	r.editor.adjustFindings(ctx, applied, checked.config)
 	applied.Warnings = finding.Texts(applied.findings)
 	return applied, nil
 }
@@ -190,6 +203,7 @@ type request struct {
 
 	exports, owners map[string]string  // see ApplyRequest
 	proposal        changelog.Proposal // without its changes
+	editor          *editor            // nil unless zones bound the change
 
 	old map[resource.Ref]resource.Document // all that are stored
 }
@@ -216,6 +230,7 @@ func checkIDs(field string, ids map[string]string) error {
 // else has changed something in between.
 type checkedChange struct {
 	from      *iapmeshv1.Manifest
+	before    [32]byte // the digest of the view's configuration, which can lag behind from
 	regions   []string
 	docs      []resource.Document     // all that result, sorted
 	config    *resource.Configuration // of docs
@@ -228,10 +243,15 @@ type checkedChange struct {
 	owners    owners   // of docs
 	adopted   []string // see Applied
 
-	reapplied []*iapmeshv1.Resource // see changelog.Comparison
+	reapplied  []*iapmeshv1.Resource // see changelog.Comparison
+	crossRoute finding.List          // the effects on other routes that an editor may cause only within their zones
 }
 
 func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*checkedChange, error) {
+	if err := refuseHiddenHeaders(r.set); err != nil {
+		return nil, err
+	}
+
 	owned := ownersOf(from)
 	r.remove = owned.removable(r.remove, r.owners)
 
@@ -251,25 +271,33 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 		return nil, err
 	}
 
+	if r.editor != nil {
+		out.action = action.Apply // editors cannot use the audit log's reserve, which revocations depend on
+	}
+
+	r.proposal.ReadOnly = belowOwner(t.Ctx) && !r.editor.mayApply()
 	if err := out.findReverts(t.Ctx, c.Store, r.proposal); err != nil {
 		return nil, err
 	}
 	out.findings = append(out.findings, impactFindings(t, out.config, r.known)...)
 
-	out.findings = append(out.findings, c.namedGroupFindings(t, r, out.config)...)
-
+	// Editors are only warned about asserted groups. Otherwise, a single route with assertion.groups: all could
+	// keep every team from naming or dropping a group.
+	interruptions, assertedGroups := c.namedGroupFindings(t, r, out.config)
 	change := crossroute.Change{Before: t.View.Config, After: out.config, Nodes: t.View.Keyring.TrustedNodes()}
-	out.findings = append(out.findings, change.Findings()...)
+	out.crossRoute = slices.Concat(interruptions, change.Findings())
+	out.findings = slices.Concat(out.findings, out.crossRoute, assertedGroups)
 
 	out.findings = append(out.findings, zonecheck.Findings(t.View.Config, out.config)...)
 
 	// Notices are not part of review, whose warnings make doctor fail.
+	out.findings = append(out.findings, delegationNotices(t.View.Config, out.config)...)
 	for _, n := range notice.All(out.config, t.View.Keyring, t.Now) {
 		out.findings = append(out.findings,
 			finding.New(diag.FindingNotice, n.String(), finding.Object(n.Resource.String())))
 	}
 
-	out.from, out.owners = from, owned
+	out.from, out.before, out.owners = from, t.View.Config.Digest, owned
 	out.adopted = owned.assign(out.changes, r.owners)
 	return out, nil
 }
@@ -337,7 +365,8 @@ func checkTotalSize(old, next map[resource.Ref]resource.Document) error {
 }
 
 func (c *checkedChange) isOf(m *iapmeshv1.Manifest, v *state.View) bool {
-	return c != nil && proto.Equal(c.from, m) && slices.Equal(c.regions, v.Keyring.Regions())
+	return c != nil && proto.Equal(c.from, m) && c.before == v.Config.Digest &&
+		slices.Equal(c.regions, v.Keyring.Regions())
 }
 
 // featuresOf lists the features that the created and updated resources use.
@@ -369,12 +398,12 @@ func endpointFeatures(config *resource.Configuration) []string {
 }
 
 // usersFor returns the users with whom the names in an apply are compared. If they cannot be read, the apply
-// goes on with a warning: it may be the repair.
+// goes on with a warning: it may be the repair. Editors get no users, because suggestions would reveal them.
 func (c *Controller) usersFor(
 	ctx context.Context, set map[resource.Ref]resource.Document, remove ...resource.Ref,
 ) (known []identity.Identity, unchecked finding.List) {
 	removesRoles := slices.ContainsFunc(remove, func(ref resource.Ref) bool { return ref.Kind == "Settings" })
-	if c.KnownUsers == nil || len(set) == 0 && !removesRoles {
+	if c.KnownUsers == nil || belowViewer(ctx) || len(set) == 0 && !removesRoles {
 		return nil, nil
 	}
 	known, err := c.KnownUsers(ctx)

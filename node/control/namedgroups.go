@@ -11,7 +11,9 @@ import (
 )
 
 // namedGroupFindings warns if a change of the named groups affects sessions on other routes.
-func (c *Controller) namedGroupFindings(t *txn.Tx, r request, next *resource.Configuration) finding.List {
+func (c *Controller) namedGroupFindings(
+	t *txn.Tx, r request, next *resource.Configuration,
+) (interruptions, assertedGroups finding.List) {
 	change := stalegroups.Change{View: t.View, Next: next}
 	change.Edited = append(change.Edited, r.remove...)
 	for ref, d := range r.set {
@@ -22,7 +24,7 @@ func (c *Controller) namedGroupFindings(t *txn.Tx, r request, next *resource.Con
 	slices.SortFunc(change.Edited, resource.Ref.Compare)
 
 	change.Users = func() ([]identity.Identity, error) {
-		if len(r.set) == 0 { // a deletion has not loaded the users
+		if len(r.set) == 0 || r.editor != nil && r.known == nil { // usersFor has not loaded the users
 			return c.knownUsers(t.Ctx)
 		}
 		return r.known, nil

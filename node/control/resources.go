@@ -126,6 +126,7 @@ func (c *Controller) resourcesOf(
 // shown is a spec as the caller may see it. Apply refuses private keys, but older releases stored them, and
 // old configurations are kept. Only owners get them, as from a snapshot, and only with an audit record.
 func (c *Controller) shown(ctx context.Context, spec []byte) []byte {
+	spec = hideRequestHeaders(ctx, spec)
 	if !privatekeys.In(spec) {
 		return spec
 	}

@@ -24,27 +24,29 @@ type Change struct {
 }
 
 // Findings warns if naming or dropping a group affects users with many groups on routes that are not edited.
-func (c Change) Findings() (out finding.List) {
+// Their sessions may be interrupted, or an application may receive different groups.
+func (c Change) Findings() (interruptions, assertedGroups finding.List) {
 	providers := slices.DeleteFunc(slices.Sorted(maps.Keys(c.Next.Providers)), func(name string) bool {
 		return c.View.Config.Providers[name] == nil ||
 			c.View.Config.Policy.GroupsDigest(name) == c.Next.Policy.GroupsDigest(name)
 	})
 	if len(providers) == 0 {
-		return nil
+		return nil, nil
 	}
 
 	users, err := c.Users()
 	if err != nil {
 		return finding.List{finding.New(diag.FindingNotChecked,
-			"the effect on users with many groups was not checked: "+err.Error())}
+			"the effect on users with many groups was not checked: "+err.Error())}, nil
 	}
 
 	for _, provider := range providers {
 		if sessions := c.filteredSessions(users, provider); len(sessions) > 0 {
-			out = append(out, c.findingsFor(provider, sessions)...)
+			interrupted, asserted := c.findingsFor(provider, sessions)
+			interruptions, assertedGroups = append(interruptions, interrupted...), append(assertedGroups, asserted...)
 		}
 	}
-	return out
+	return interruptions, assertedGroups
 }
 
 // filteredSessions returns an identity without groups for each way in which users' groups were filtered.
@@ -59,7 +61,9 @@ func (c Change) filteredSessions(users []identity.Identity, provider string) []i
 	return slices.Collect(maps.Values(distinct))
 }
 
-func (c Change) findingsFor(provider string, sessions []identity.Identity) (out finding.List) {
+func (c Change) findingsFor(
+	provider string, sessions []identity.Identity,
+) (interruptions, assertedGroups finding.List) {
 	edited := map[resource.Ref]bool{}
 	var objects []string
 	for _, ref := range c.Edited {
@@ -85,7 +89,7 @@ func (c Change) findingsFor(provider string, sessions []identity.Identity) (out 
 		}
 	}
 
-	warn := func(routes []string, effect string) {
+	warn := func(routes []string, effect string) (out finding.List) {
 		if len(routes) > 0 {
 			text := "this change names or drops a group of " + provider + ". Some users are in so many groups " +
 				"that their sessions hold only the named groups. On " + phrase.Noun(len(routes), "route") + " " +
@@ -93,15 +97,18 @@ func (c Change) findingsFor(provider string, sessions []identity.Identity) (out 
 			out = append(out,
 				finding.New(diag.FindingOtherRoutes, text, slices.Concat(objects, diag.Route.Refs(routes...))...))
 		}
+		return out
 	}
 
 	cause := "a deny or a Cedar policy uses a group that these sessions have no record of"
 	if !supported {
 		cause = "some nodes have not been upgraded"
 	}
-	warn(interrupted, "their open connections may close and they may have to sign in again, because "+cause)
-	warn(asserted, "assertion.groups is all, so the application may receive different groups for these users")
-	return out
+	interruptions = warn(interrupted,
+		"their open connections may close and they may have to sign in again, because "+cause)
+	assertedGroups = warn(asserted,
+		"assertion.groups is all, so the application may receive different groups for these users")
+	return interruptions, assertedGroups
 }
 
 // restricting returns the groups that may take access to a route away.

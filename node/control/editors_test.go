@@ -1,0 +1,364 @@
+package control_test
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/iapmesh/iapmesh/internal/action"
+	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/feature"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/node/control"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/adminsession"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
+	v1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const (
+	shopZone = `{kind: Zone, name: shop, editors: {groups: [sso/platform], hosts: ["*.shop.example.com"],
+  upstreams: [{region: eu-west, to: [127.0.0.0/8]}], identity_providers: [sso], public: true}}`
+	ssoProvider = `{kind: IdentityProvider, name: sso, oidc: {issuer: "https://127.0.0.1:1", client_id: a, client_secret: {secret: sso}}}`
+	allowAll    = "allow: [{authenticated: true}]"
+)
+
+func shopRoute(name, fields string) string {
+	return fmt.Sprintf(`{kind: Route, name: shop.%[1]s, zone: shop, hosts: [%[1]s.shop.example.com],
+  identity_providers: [sso], upstreams: [{url: "http://127.0.0.1:2", region: eu-west}], %s}`, name, fields)
+}
+
+func outsideRoute(fields string) string {
+	return `{kind: Route, name: wiki, hosts: [wiki.example.com], identity_providers: [sso],
+  upstreams: [{url: "http://127.0.0.1:1"}], ` + fields + "}"
+}
+
+// settingsWith gives the editors' group a role, such as "viewers", or none.
+func settingsWith(role string) string {
+	roles := map[string]string{"": "owners: [sso/root]", "owners": "owners: [sso/platform]",
+		"viewers": "owners: [sso/root], viewers: [sso/platform]"}
+	return `{kind: Settings, name: mesh, issuer: "https://auth.example.com", sign_in_host: auth.example.com,
+  console: {hosts: [console.example.com], command_line: true, ` + roles[role] + "}}"
+}
+
+// editorWorld is a leader with one session, whose group edits the zone "shop".
+type editorWorld struct {
+	*world
+	api     v1.ConfigServiceServer
+	history v1.ConfigHistoryServiceServer
+
+	session     *v1.AdminSession
+	name        string // under which the session's changes are recorded
+	onAuthorize func() // runs after each check of the session
+
+	providerChecks int
+}
+
+func startEditor(t *testing.T) *editorWorld {
+	t.Helper()
+	w := &editorWorld{world: newWorld(t), name: "sso/eve", onAuthorize: func() {}}
+
+	// Route.icon stands for a field of a later release. Its feature needs a name that views accept.
+	later := feature.Feature{Name: "console-port", Since: "9.0", Resources: []string{"Route.icon"}}
+	features := append(slices.DeleteFunc(feature.All(), func(f feature.Feature) bool { return f.Name == later.Name }), later)
+	w.configure(func(c *control.Config) {
+		c.Features = features
+		c.CheckProvider = func(context.Context, *resource.IdentityProvider, []string) []string {
+			w.providerChecks++
+			return nil
+		}
+	})
+	w.start().runs(w.firstNode, features.Names())
+	w.Register(w, control.Local{})
+
+	w.ownerApplies(settingsWith(""), shopZone, outsideRoute(allowAll), ssoProvider)
+	must.Do(t, (&callWorld{world: w.world}).adminLogin(t.Context(), w.name))
+	for _, s := range w.view().AdminSessions() {
+		w.session = s
+	}
+	return w
+}
+
+func (w *editorWorld) RegisterService(_ *grpc.ServiceDesc, impl any) {
+	switch service := impl.(type) {
+	case v1.ConfigServiceServer:
+		w.api = service
+	case v1.ConfigHistoryServiceServer:
+		w.history = service
+	}
+}
+
+func (w *editorWorld) ownerApplies(docs ...string) *control.Applied {
+	w.t.Helper()
+	w.clock.advance(time.Second)
+	applied, err := w.Apply(w.t.Context(), "admin/ana", apply(w.t, strings.Join(docs, "\n---\n")))
+	must.Do(w.t, err)
+	return applied
+}
+
+// asEditor calls a handler through the interceptor.
+func asEditor[Req, Resp proto.Message](
+	w *editorWorld, method string, handler func(context.Context, Req) (Resp, error), req Req,
+) (resp Resp, err error) {
+	admins := control.Administrators{Controller: w.Controller, Caller: func(context.Context) (control.Administrator, error) {
+		defer w.onAuthorize()
+		role, err := adminsession.Check(w.view(), w.session, w.Now())
+		return control.Administrator{Name: w.name, Role: role, SessionID: w.session.Id}, err
+	}}
+
+	w.clock.advance(time.Second)
+	_, err = admins.Unary(w.t.Context(), req, &grpc.UnaryServerInfo{FullMethod: method},
+		func(ctx context.Context, _ any) (_ any, err error) {
+			resp, err = handler(ctx, req)
+			return nil, err
+		})
+	return resp, err
+}
+
+func (w *editorWorld) send(req *v1.ApplyRequest) (*v1.ApplyResponse, error) {
+	return asEditor(w, v1.ConfigService_Apply_FullMethodName, w.api.Apply, req)
+}
+
+func (w *editorWorld) applies(yaml string) (*v1.ApplyResponse, error) {
+	return w.send(apply(w.t, yaml))
+}
+
+func (w *editorWorld) previews(yaml string) (*v1.ApplyResponse, error) {
+	req := apply(w.t, yaml)
+	req.DryRun = true
+	return w.send(req)
+}
+
+func (w *editorWorld) deletes(route string) (*v1.DeleteResourceResponse, error) {
+	return asEditor(w, v1.ConfigService_DeleteResource_FullMethodName, w.api.DeleteResource,
+		&v1.DeleteResourceRequest{Kind: "Route", Name: route})
+}
+
+func (w *editorWorld) reads(req *v1.GetResourcesRequest) *v1.GetResourcesResponse {
+	return must.Get(asEditor(w, v1.ConfigService_GetResources_FullMethodName, w.api.GetResources, req))
+}
+
+func (w *editorWorld) outOfBounds(err error, says string) {
+	w.t.Helper()
+	wantKind(w.t, "the editor's change", err, fault.Denied, says)
+	if code := fault.CodeOf(err); code != diag.ErrorZoneBounds {
+		w.t.Errorf("got the code %q for %v", code, err)
+	}
+}
+
+func warnsWith(resp *v1.ApplyResponse, code string) bool {
+	return slices.ContainsFunc(resp.Findings, func(f *v1.Finding) bool { return f.Code == code })
+}
+
+func TestEditorWritesOnlyWithinBounds(t *testing.T) {
+	t.Parallel()
+	w := startEditor(t)
+	tagged := shopRoute("web", allowAll+", tags: {a: b}")
+	w.outOfBounds(second(w.previews(tagged)), "tags")
+
+	for _, role := range []string{"", "viewers"} {
+		w.ownerApplies(settingsWith(role))
+		must.Get(w.applies(shopRoute("web", allowAll)))
+		w.outOfBounds(second(w.applies(tagged)), "tags")
+		w.outOfBounds(second(w.applies(shopZone)), "only Routes")
+		w.outOfBounds(second(w.deletes("wiki")), "Route/wiki")
+
+		adopt := apply(t, outsideRoute(allowAll))
+		adopt.Owners = map[string]string{"Route/wiki": "mine"}
+		w.outOfBounds(second(w.send(adopt)), "Route/wiki")
+		must.Get(w.deletes("shop.web"))
+	}
+
+	if resp := must.Get(w.previews(tagged)); !warnsWith(resp, diag.FindingZoneBounds) {
+		t.Errorf("a viewer's dry run lacks the violation: %q", resp.Warnings)
+	}
+
+	w.ownerApplies("{kind: Zone, name: shop}")
+	wantKind(t, "a viewer without zones", second(w.applies(tagged)), fault.Denied, "requires the role owner")
+	if resp := must.Get(w.previews(tagged)); warnsWith(resp, diag.FindingZoneBounds) {
+		t.Errorf("a viewer without zones is warned: %q", resp.Warnings)
+	}
+
+	w.ownerApplies(outsideRoute(allowAll + ", assertion: {groups: all}"))
+	for _, first := range []bool{true, false} {
+		got := strings.Join(w.ownerApplies(shopZone).Warnings, "\n")
+		if strings.Contains(got, "CLIs of release") != first || strings.Contains(got, "all in Route/wiki") != first {
+			t.Errorf("first delegation: %v; warnings: %s", first, got)
+		}
+	}
+}
+
+func TestEditorMetadataIsLimited(t *testing.T) {
+	t.Parallel()
+	w := startEditor(t)
+
+	for _, source := range []string{strings.Repeat("x", 1025), "a\nb"} {
+		req := apply(t, shopRoute("web", allowAll))
+		req.Resources[0].Source = source
+		wantKind(t, "source", second(w.send(req)), fault.Invalid, "source:")
+	}
+
+	req := apply(t, shopRoute("web", allowAll))
+	req.Exports = map[string]string{"Route/shop.web": "1", "Route/other": "2"}
+	wantKind(t, "exports", second(w.send(req)), fault.Invalid, "exports:")
+}
+
+// The session is checked on admission, in both decisions, and before the commit. The owner's change arrives
+// just after each of these checks in turn.
+func TestEditorLosesRightsInFlight(t *testing.T) {
+	t.Parallel()
+	w := startEditor(t)
+	web := shopRoute("web", allowAll)
+
+	for name, tc := range map[string]struct{ role, change, request string }{
+		"removed":            {"", "{kind: Zone, name: shop}", web},
+		"removed but viewer": {"viewers", "{kind: Zone, name: shop}", web},
+		"narrowed":           {"", strings.Replace(shopZone, "*.shop", "api.shop", 1), web},
+		"owner demoted":      {"owners", settingsWith(""), shopRoute("web", allowAll+", tags: {a: b}")},
+	} {
+		w.ownerApplies(settingsWith(tc.role), shopZone)
+		w.ownerApplies(tc.change)
+		changed := must.Get(w.Store.Get(t.Context(), state.PathManifest)).Value
+
+		for after := 1; after <= 4; after++ {
+			w.ownerApplies(settingsWith(tc.role), shopZone)
+			checks := 0
+			w.onAuthorize = func() {
+				checks++
+				if checks == after {
+					must.Get(w.ActConcurrently(t.Context(), name, func(tx *txn.Tx) error {
+						tx.Record(action.Apply, "admin/ana", nil)
+						return tx.ReplaceManifest(changed)
+					}))
+				}
+			}
+
+			if _, err := w.applies(tc.request); !fault.Is(err, fault.Denied) || w.view().Config.Route("shop.web") != nil {
+				t.Fatalf("%s after check %d: got %v, want a refusal", name, after, err)
+			}
+		}
+	}
+}
+
+func TestEditorCannotStartUsingLaterFeature(t *testing.T) {
+	t.Parallel()
+	w := startEditor(t)
+	route := shopRoute("web", allowAll+", icon: S")
+	w.outOfBounds(second(w.applies(route)), "first use")
+
+	w.ownerApplies(outsideRoute(allowAll + ", icon: W"))
+	must.Get(w.applies(route))
+}
+
+func TestEditorCannotInterruptOutsideSessions(t *testing.T) {
+	t.Parallel()
+	w := startEditor(t)
+	w.ownerApplies(outsideRoute(allowAll + ", deny: [{groups: [sso/interns]}], assertion: {groups: all}"))
+	route, set := shopRoute("web", "allow: [{groups: [sso/sales]}]"), w.view().Config.Policy
+
+	// This session has no record of the groups that were looked up.
+	user := identity.Identity{Subject: "sso/many", GroupsAmong: set.GroupsDigest("sso")}
+	w.KnownUsers = func(context.Context) ([]identity.Identity, error) { return []identity.Identity{user}, nil }
+	w.outOfBounds(second(w.applies(route)), "route wiki")
+
+	user.GroupsAmong = set.GroupsAmong("sso", true, false, false)
+	if resp := must.Get(w.applies(route)); !warnsWith(resp, diag.FindingOtherRoutes) {
+		t.Errorf("no warning about the asserted groups: %q", resp.Warnings)
+	}
+}
+
+func TestEditorSeesNoUsersKeysOrOutsideFindings(t *testing.T) {
+	t.Parallel()
+	w := startEditor(t)
+	w.KnownUsers = func(context.Context) ([]identity.Identity, error) {
+		return []identity.Identity{{Subject: "sso/1", Email: "margaret@example.com"}}, nil
+	}
+	w.ownerApplies(outsideRoute(allowAll+", response_headers: {Cache-Control: public}"), shopRoute("old", allowAll))
+	w.issue(func(r *v1.IssueKeyRequest) { r.Name, r.RouteSelector = "branch-key", "shop.old" })
+
+	req := apply(t, shopRoute("web", "allow: [{emails: [margarte@example.com]}, {anyone: true, paths: [/open/]}]"))
+	req.Delete, req.DryRun = []string{"Route/shop.old"}, true
+	for _, role := range []string{"viewers", ""} {
+		w.ownerApplies(settingsWith(role))
+		resp := must.Get(w.send(req))
+		for _, text := range []string{"margaret@", "branch-key", "Route/wiki"} {
+			if strings.Contains(resp.String(), text) != (role == "viewers") {
+				t.Errorf("role %q, looking for %s: %q", role, text, resp.Warnings)
+			}
+		}
+		if !warnsWith(resp, diag.FindingRoutePublic) {
+			t.Errorf("role %q: no finding about the editor's own route: %q", role, resp.Warnings)
+		}
+	}
+
+	if resp := must.Get(w.deletes("shop.old")); len(resp.Findings)+len(resp.Warnings) > 0 {
+		t.Errorf("the deletion reveals %q", resp.Warnings)
+	}
+}
+
+func TestEditorSeesNoRequestHeaderValues(t *testing.T) {
+	t.Parallel()
+	w := startEditor(t)
+	first := w.ownerApplies(outsideRoute(allowAll + `, request_headers: {X-Plain: "sesame<1>", X-Gone: ""}`))
+	last := w.ownerApplies(outsideRoute(allowAll + ", request_headers: {X-Plain: sesame2}"))
+
+	for _, role := range []string{"viewers", ""} {
+		w.ownerApplies(settingsWith(role))
+		for name, resp := range map[string]fmt.Stringer{
+			"current": w.reads(&v1.GetResourcesRequest{}),
+			"past":    w.reads(&v1.GetResourcesRequest{ManifestDigest: first.Digest[:]}),
+			"history": must.Get(asEditor(w, v1.ConfigHistoryService_GetConfigChange_FullMethodName,
+				w.history.GetConfigChange, &v1.GetConfigChangeRequest{Revision: state.RevisionProto(last.Revision)})),
+		} {
+			if got := resp.String(); !strings.Contains(got, "X-Plain") || strings.Contains(got, "sesame") != (role != "") {
+				t.Errorf("role %q, %s: %s", role, name, got)
+			}
+		}
+	}
+
+	export := &v1.ApplyRequest{Resources: w.reads(&v1.GetResourcesRequest{}).Resources}
+	wantKind(t, "an owner applies the export", second(w.Apply(t.Context(), "admin/ana", export)), fault.Invalid,
+		"placeholder")
+}
+
+func TestEditorServiceHasItsOwnHistory(t *testing.T) {
+	t.Parallel()
+	w := startEditor(t)
+	route := shopRoute("web", allowAll)
+	w.name = "service/shop-ci"
+	must.Get(w.applies(route))
+	w.ownerApplies(shopRoute("web", "allow: [{groups: [sso/sales]}]"))
+
+	// A Service that can write does not stand in for another Service, as a read-only one does.
+	for name, wrote := range map[string]bool{"service/shop-ci": true, "service/other-ci": false} {
+		w.name = name
+		resp, writers := must.Get(w.previews(route)), w.reads(&v1.GetResourcesRequest{WithWriters: true}).Writers
+		if warnsWith(resp, diag.FindingRevert) != wrote || slices.Contains(writers.AppliedByCaller, "Route/shop.web") != wrote {
+			t.Errorf("%s: warnings %q, applied %q", name, resp.Warnings, writers.AppliedByCaller)
+		}
+	}
+}
+
+func TestEditorCannotMakeLeaderConnect(t *testing.T) {
+	t.Parallel()
+	w := startEditor(t)
+	provider := strings.Replace(ssoProvider, ":1", ":2", 1)
+	before := w.providerChecks
+
+	w.outOfBounds(second(w.previews(provider)), "only Routes")
+	w.ownerApplies(settingsWith("viewers"))
+	must.Get(w.previews(provider))
+
+	if before != 1 || w.providerChecks != before {
+		t.Errorf("%d checks for the owner, and %d in all", before, w.providerChecks)
+	}
+}
