@@ -23,6 +23,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/idp"
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/internal/testkit/adminlogin"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -31,12 +32,25 @@ import (
 var isolationSeed = flag.Uint64("isolation-seed", 1, "the seed of TestRouteChangesAreIsolated")
 
 // After a random change to one route, the other routes (the bystanders) must behave as before and keep their
-// connections, unless the dry run named them in a finding.
+// connections, unless the dry run named them in a finding. For a zone's editor, there is no such exception.
 func TestRouteChangesAreIsolated(t *testing.T) {
 	t.Parallel()
 	m := startIsolationMesh(t)
 	m.checkChangesBy(routeWriter{call: m.Try})
+
+	m.Apply(teamZone)
+	editor := must.Get(must.Get(adminlogin.New(m.Mesh, m.In("eu-west")).Person(t.Context(), "bob@example.com")).Dial())
+	editor.Patience = nodetest.Patience
+	defer editor.Close()
+
+	m.generator.asEditor = true
+	m.checkChangesBy(routeWriter{call: func(f profile.Func) error { return editor.Call(t.Context(), f) }})
 }
+
+// teamZone is as wide as it can be: its upstreams include the bystanders' applications.
+const teamZone = `{kind: Zone, name: team, editors: {groups: [dev/finance], public: true,
+  hosts: [edited.localhost, "*.edited.localhost", alias.localhost], identity_providers: [dev, corp],
+  upstreams: [{region: eu-west, to: [127.0.0.0/8]}, {region: us-east, to: [127.0.0.0/8]}]}}`
 
 // routeWriter is the administrator who changes the route. The owner sets up everything else.
 type routeWriter struct {
@@ -45,13 +59,13 @@ type routeWriter struct {
 
 // apply stores a version of the edited route, or deletes the route if fields is nil.
 func (w routeWriter) apply(fields routeFields, dryRun bool) (resp *iapmeshv1.ApplyResponse, err error) {
-	req := &iapmeshv1.ApplyRequest{DryRun: dryRun, Delete: []string{"Route/edited"}}
+	req := &iapmeshv1.ApplyRequest{DryRun: dryRun, Delete: []string{"Route/team.edited"}}
 	if fields != nil {
 		doc, err := fields.document()
 		if err != nil {
 			return nil, err
 		}
-		req.Delete, req.Resources = nil, []*iapmeshv1.Resource{{Kind: "Route", Name: "edited", Spec: doc.JSON}}
+		req.Delete, req.Resources = nil, []*iapmeshv1.Resource{{Kind: "Route", Name: "team.edited", Spec: doc.JSON}}
 	}
 
 	err = w.call(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) (err error) {
@@ -80,7 +94,7 @@ func (m *isolationMesh) checkChangesBy(writer routeWriter) {
 		preview, err := writer.apply(fields, true)
 		must.Do(t, err)
 		announced := func(route string) bool {
-			return slices.ContainsFunc(preview.Findings, func(f *iapmeshv1.Finding) bool {
+			return !m.generator.asEditor && slices.ContainsFunc(preview.Findings, func(f *iapmeshv1.Finding) bool {
 				return f.Code == diag.FindingOtherRoutes && slices.Contains(f.Objects, diag.Route.Ref(route))
 			})
 		}
@@ -110,7 +124,8 @@ func (m *isolationMesh) checkChangesBy(writer routeWriter) {
 }
 
 const bystandersYAML = `
-{kind: Settings, name: mesh, issuer: "https://auth.localhost", sign_in_host: auth.localhost, ingresses: [127.0.0.1/32]}
+{kind: Settings, name: mesh, issuer: "https://auth.localhost", sign_in_host: auth.localhost, ingresses: [127.0.0.1/32],
+  console: {hosts: [` + nodetest.ConsoleHost + `], command_line: true, owners: [dev/engineering]}}
 ---
 {kind: IdentityProvider, name: corp, oidc: {issuer: %[1]q, ca: %[2]q, client_id: mesh,
   client_secret: {secret: dev-client}, scopes: [openid, email, profile, User.Read], microsoft_graph: %[1]q}}

@@ -18,7 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-const initialRoute = `kind: Route, name: edited, hosts: [edited.localhost], identity_providers: [corp],
+const initialRoute = `kind: Route, name: team.edited, hosts: [edited.localhost], identity_providers: [corp],
   upstreams: [{url: "http://$OWN"}], allow: [{authenticated: true}]`
 
 // routeEdits replace fields of the edited route. $OWN is the address of its own application, and $SHARED the
@@ -66,6 +66,18 @@ var routeEdits = []string{
 	`upstreams: [{url: "mysql://$OWN", plaintext: true}], mysql: {accounts: {reader: dev-client}}`,
 }
 
+// editorEdits have the fields that routeEdits combines only with values that an editor cannot use.
+var editorEdits = []string{
+	`timeout: 1ms, body_timeout: 1s, connect_timeout: 1ms`,
+	`upstreams: [{url: "https://$OWN", region: us-east, weight: 3, ca: $CA}], health: /broken, affinity: true`,
+	`upstreams: [{url: "tcp://$OWN"}], idle_timeout: 1m`,
+	`allow: [{groups: [$GROUP], mfa: 1h, acr: [phr], hours: [office], until: "2100-01-01T00:00Z"}]`,
+	`assertion: {groups: all}, response_headers: {X-App: "", Cache-Control: public}`,
+}
+
+// hostileEdits would take requests away from a bystander, so only the editor tries them.
+var hostileEdits = []string{`hosts: [near.localhost], path: /admin`, `hosts: [auth.localhost]`, `zone: ""`}
+
 // uneditedFields says why routeEdits leaves a field out.
 var uneditedFields = map[string]string{
 	"Item.Services": "needs a Service, and compiles to a principal of the route's own rule, like users",
@@ -85,12 +97,17 @@ type routeGenerator struct {
 	random      *rand.Rand
 	own, shared string
 	ca          []byte
+	asEditor    bool
 }
 
 type routeFields map[string]any
 
 // edit returns a copy of the fields with an edit applied.
 func (g routeGenerator) edit(fields routeFields, edit string) routeFields {
+	if g.asEditor && !strings.Contains(edit, "region:") {
+		edit = strings.ReplaceAll(edit, "{url:", "{region: eu-west, url:")
+	}
+
 	edit = strings.NewReplacer("$OWN", g.own, "$SHARED", g.shared, "$CA", fmt.Sprintf("%q", g.ca),
 		"$HEADER", clientHeaders[g.random.IntN(len(clientHeaders))],
 		"$GROUP", "corp/"+groupName(g.random.IntN(2*manyGroups)),
@@ -104,6 +121,9 @@ func (g routeGenerator) edit(fields routeFields, edit string) routeFields {
 	}
 
 	out := routeFields{}
+	if g.asEditor {
+		out["zone"] = "team"
+	}
 	maps.Copy(out, fields)
 	maps.Copy(out, changed)
 	return out
@@ -118,21 +138,32 @@ func (f routeFields) document() (resource.Document, error) {
 }
 
 // versions makes every edit once, in random order, and sometimes yields nil to delete the route. Edits
-// accumulate until they make a combination that is not valid.
+// accumulate until they make a combination that is not valid. An editor skips the edits that are refused,
+// except for editorEdits, which must succeed.
 func (g routeGenerator) versions(valid func(routeFields) bool) iter.Seq[routeFields] {
 	return func(yield func(routeFields) bool) {
+		edits := routeEdits
+		if g.asEditor {
+			edits = slices.Concat(routeEdits, editorEdits, hostileEdits)
+		}
+
 		initial := g.edit(nil, initialRoute)
 		current := initial
-		for step, i := range g.random.Perm(len(routeEdits)) {
-			current = g.edit(current, routeEdits[i])
-			if !valid(current) {
-				current = g.edit(initial, routeEdits[i])
+		for step, i := range g.random.Perm(len(edits)) {
+			next := g.edit(current, edits[i])
+			if !valid(next) {
+				next = g.edit(initial, edits[i])
 			}
+			if g.asEditor && !slices.Contains(editorEdits, edits[i]) && !valid(next) {
+				continue
+			}
+
+			current = next
 			if !yield(current) {
 				return
 			}
 
-			if g.random.IntN(5) == 0 || step == len(routeEdits)-1 {
+			if g.random.IntN(5) == 0 || step == len(edits)-1 {
 				current = initial
 				if !yield(nil) {
 					return

@@ -579,5 +579,5 @@ var anyFrom = []string{"internal/revision", "internal/text/names", "internal/tex
 var testsFrom = []string{"internal/action", fault, proto, "internal/identity", "internal/dev/...", "internal/testkit/...", "cluster/storetest",
 	"cluster/peer", "cluster/raftstore", "node", "node/bootstrap", "node/identity", "node/nodetest",
 	"cluster/etcdstore", "internal/confighistory", "keyring/seal",
-	"audit/collect", "audit", "cluster/statemap", "internal/backup", "internal/profile", "internal/snapshotfile",
+	"client", "audit/collect", "audit", "cluster/statemap", "internal/backup", "internal/profile", "internal/snapshotfile",
 	"node/session", "node/access", "node/signins", "audit/spool", "node/internal/grants", "internal/version"}

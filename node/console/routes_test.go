@@ -25,6 +25,20 @@ func allRoutes() (routes []web.Route) {
 	return routes
 }
 
+// allPatterns returns the method and path of every page, form and download.
+func allPatterns() (patterns []string) {
+	for _, s := range console.Sections(console.Config{}) {
+		patterns = slices.AppendSeq(patterns, maps.Keys(s.Downloads))
+	}
+	for _, route := range allRoutes() {
+		patterns = append(patterns, "GET "+strings.TrimSuffix(route.Path, "{$}"))
+		if route.Post != nil {
+			patterns = append(patterns, "POST "+route.Path)
+		}
+	}
+	return patterns
+}
+
 // A page that no link leads to is of no use, and a link to no page is worse.
 func TestTheNavigationHasEveryList(t *testing.T) {
 	t.Parallel()
@@ -56,18 +70,7 @@ func TestEveryRouteRequiresASessionAndRefusesForeignForms(t *testing.T) {
 	view.Config.Settings.Console.Hosts = []string{"example.com"}
 	handler := console.HandlerOf(console.New(console.Config{Views: fixedView{view}, Now: time.Now}))
 
-	var patterns []string
-	for _, s := range console.Sections(console.Config{}) {
-		patterns = slices.AppendSeq(patterns, maps.Keys(s.Downloads))
-	}
-	for _, route := range allRoutes() {
-		patterns = append(patterns, "GET "+strings.TrimSuffix(route.Path, "{$}"))
-		if route.Post != nil {
-			patterns = append(patterns, "POST "+route.Path)
-		}
-	}
-
-	for _, pattern := range patterns {
+	for _, pattern := range allPatterns() {
 		method, path, _ := strings.Cut(pattern, " ")
 		refusals := map[string]string{"same-origin": "Your session has ended"}
 		if method == http.MethodPost {

@@ -244,7 +244,7 @@ type checkedChange struct {
 	adopted   []string // see Applied
 
 	reapplied  []*iapmeshv1.Resource // see changelog.Comparison
-	crossRoute finding.List          // the effects on other routes that an editor may cause only within their zones
+	crossRoute finding.List          // the effects that editors may not have outside their zones
 }
 
 func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*checkedChange, error) {

@@ -61,6 +61,7 @@ type editorWorld struct {
 	onAuthorize func() // runs after each check of the session
 
 	providerChecks int
+	log            *fullLog
 }
 
 func startEditor(t *testing.T) *editorWorld {
@@ -77,6 +78,7 @@ func startEditor(t *testing.T) *editorWorld {
 			return nil
 		}
 	})
+	w.log = w.withFullLog()
 	w.start().runs(w.firstNode, features.Names())
 	w.Register(w, control.Local{})
 
@@ -274,6 +276,27 @@ func TestEditorCannotInterruptOutsideSessions(t *testing.T) {
 	if resp := must.Get(w.applies(route)); !warnsWith(resp, diag.FindingOtherRoutes) {
 		t.Errorf("no warning about the asserted groups: %q", resp.Warnings)
 	}
+}
+
+func TestEditorCannotBreakSelectorCoverage(t *testing.T) {
+	t.Parallel()
+	w := startEditor(t)
+	proxy := newJoiner(t, w.issue(func(r *v1.IssueKeyRequest) { r.RouteSelector = "wiki,shop.api" }), "px", "eu-west")
+	proxy.body.Features = feature.All().Names()
+	must.Get(w.Provision.Join(t.Context(), proxy.attempt()))
+	must.Get(w.Provision.Confirm(t.Context(), proxy.id()))
+
+	must.Get(w.applies(shopRoute("api", allowAll)))
+	w.outOfBounds(second(w.applies(shopRoute("web", allowAll))), "route selector")
+}
+
+func TestEditorCannotUseAuditReserve(t *testing.T) {
+	t.Parallel()
+	w := startEditor(t)
+	must.Get(w.applies(shopRoute("web", allowAll)))
+
+	w.log.full.Store(true)
+	wantKind(t, "delete", second(w.deletes("shop.web")), fault.Exhausted, "audit record")
 }
 
 func TestEditorSeesNoUsersKeysOrOutsideFindings(t *testing.T) {

@@ -145,7 +145,10 @@ func start(t testing.TB, ip string, regions []string, adjust func(*Region)) *Mes
 // for each other (see node.Env.Patience), so a busy machine does not look like an outage.
 func StartPatient(t testing.TB, regions ...string) *Mesh {
 	t.Helper()
-	return start(t, "127.0.0.1", regions, func(r *Region) { r.mesh.patience = Patience / 4 })
+	return start(t, "127.0.0.1", regions, func(r *Region) {
+		r.mesh.patience = Patience / 4
+		r.config.Listen.Console = r.mesh.ports.next() // unused unless the test's Settings have a console
+	})
 }
 
 // useKey writes a key's file. Nodes that are added from now on join with it.
