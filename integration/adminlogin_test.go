@@ -185,6 +185,8 @@ func TestAdminLoginAndConsoleRequireDevice(t *testing.T) {
 			func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &certificate, nil }
 		return l
 	}
+	mesh.nameEditors("shop", "email:dev/mallory@example.com")
+	editor := mesh.login("mallory@example.com")
 	laptop, withoutDevice := on(laptops), mesh.login(ssoOwner)
 	mesh.openConsole(laptop, ssoOwner) // leaves a connection without a certificate
 
@@ -196,6 +198,7 @@ func TestAdminLoginAndConsoleRequireDevice(t *testing.T) {
   console: {hosts: [%s], devices: [laptops], %s}}`,
 		laptops.PEM(), phones.PEM(), nodetest.SignInHost, nodetest.DeviceHost, nodetest.ConsoleHost, ssoRoles))
 	withoutDevice.hasEnded("requires a managed device")
+	editor.hasEnded("requires a managed device")
 
 	for l, want := range map[*adminlogin.Login]string{mesh.newLogin(): "This is not a managed device",
 		on(phones): "certificate is not valid", on(impostor): "certificate is not valid"} {

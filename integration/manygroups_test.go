@@ -32,6 +32,7 @@ import (
 // manyGroupsProvider is the identity provider "big", whose users are in the groups team-0 to team-89,
 // and in too many others for a session.
 type manyGroupsProvider struct {
+	*idp.Provider
 	noRefreshTokens atomic.Bool
 	calls           atomic.Int64 // to the token endpoint
 }
@@ -55,7 +56,7 @@ func startManyGroupsProvider(t *testing.T, mesh *nodetest.Mesh, users ...string)
 		t.Fatal(err)
 	}
 
-	p := new(manyGroupsProvider)
+	p := &manyGroupsProvider{Provider: provider}
 	mux.Handle("/", provider.Handler())
 	mux.HandleFunc("/oauth/token", func(w http.ResponseWriter, r *http.Request) {
 		p.calls.Add(1)

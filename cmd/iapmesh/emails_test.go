@@ -92,6 +92,12 @@ func TestUnverifiedAddressIsReportedButGrantsNoRole(t *testing.T) {
 	mesh.SetConsoleRoles("command_line: true, operators: [corp/staff], viewers: " + entry)
 	ana.says(1, "has the role viewer", "", "revoke", "user", claimant)
 
+	// The address also makes an editor.
+	mesh.Apply("{kind: Zone, name: shop, editors: {hosts: [shop.example.com], groups: " + entry + "}}")
+	mesh.SetConsoleRoles("command_line: true, operators: [corp/staff]")
+	ana.says(0, "shop", "", "whoami")
+	ana.says(0, "editor (zone shop)", "", "get", "admins")
+
 	// A block by address hits only the verified account, and still reports the other one.
 	line.eventually([]string{"corp/ana"}, "get", "users")
 	line.says(0, "revoke user "+quotedClaimant+" --block", "", "revoke", "user", sharedAddress, "--block", "--wait")

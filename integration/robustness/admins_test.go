@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/internal/testkit/adminlogin"
 	"github.com/iapmesh/iapmesh/node/nodetest"
@@ -14,6 +16,55 @@ import (
 // consoleSettings makes ana an owner and bob a viewer.
 const consoleSettings = "console: {hosts: [" + nodetest.ConsoleHost + "], command_line: true, " +
 	"owners: [dev/engineering], viewers: [dev/finance]}\n"
+
+const zoneEditor = "mallory"
+
+// shopZone returns the delegated zone. Only a "wide" zone permits the upstream that editRoute uses.
+func shopZone(bounds string) string {
+	network := map[string]string{"wide": "127.0.0.0/8", "narrow": "127.0.0.2/32"}[bounds]
+	return fmt.Sprintf(`{"kind": "Zone", "name": "shop", "editors": {"groups": ["email:dev/%s@example.com"],
+  "hosts": ["shop.localhost"], "identity_providers": ["dev"], "upstreams": [{"region": "c1", "to": [%q]}]}}`,
+		zoneEditor, network)
+}
+
+// delegate has the owner change the zone's bounds. It does not wait for the rollout.
+func (c *cluster) delegate(args []string) error {
+	_, err := call(c, iapmeshv1.ConfigServiceClient.Apply, &iapmeshv1.ApplyRequest{
+		Resources: []*iapmeshv1.Resource{{Kind: "Zone", Name: "shop", Spec: []byte(shopZone(args[0]))}}})
+	return err
+}
+
+// editRoute changes a route with the editor's latest session. Its argument is the expected result.
+func (c *cluster) editRoute(args []string) error {
+	if c.editor == nil || !c.hasQuorum() {
+		return errNotApplicable
+	}
+
+	client, err := c.editor.Dial()
+	c.must(err)
+	defer client.Close()
+	client.Patience = c.patience
+
+	route := fmt.Appendf(nil, `{"kind": "Route", "name": "shop.web", "zone": "shop", "hosts": ["shop.localhost"],
+  "path": "/step-%d", "identity_providers": ["dev"], "allow": [{"authenticated": true}],
+  "upstreams": [{"region": "c1", "url": "http://127.0.0.1:1"}]}`, c.model.now)
+	_, err = profile.Unary(c.t.Context(), client, iapmeshv1.ConfigServiceClient.Apply, &iapmeshv1.ApplyRequest{
+		Resources: []*iapmeshv1.Resource{{Kind: "Route", Name: "shop.web", Spec: route}}})
+
+	got := "ok"
+	switch {
+	case profile.SessionEnded(err):
+		got = "signed-out"
+	case fault.CodeOf(err) == diag.ErrorZoneBounds:
+		got = "out-of-bounds"
+	default:
+		c.must(err)
+	}
+	if got != args[0] {
+		c.t.Fatalf("safety: the editor's change is %s, want %s: %v", got, args[0], err)
+	}
+	return nil
+}
 
 // withProfile returns a function that tries a profile with a call that every control node answers itself.
 func withProfile(p *profile.Profile) func(context.Context, *machine) error {
@@ -26,7 +77,7 @@ func withProfile(p *profile.Profile) func(context.Context, *machine) error {
 		}
 		defer client.Close()
 
-		_, err = profile.Unary(ctx, client, iapmeshv1.KeyServiceClient.ListKeys, &iapmeshv1.ListKeysRequest{})
+		_, err = profile.Unary(ctx, client, iapmeshv1.AdminServiceClient.ListAdmins, nil)
 		return err
 	}
 }
@@ -44,6 +95,10 @@ func (c *cluster) adminLogin(args []string) error {
 	p, err := login.Person(c.t.Context(), user+"@example.com")
 	if err != nil {
 		return err
+	}
+
+	if user == zoneEditor {
+		c.editor = p
 	}
 
 	session := c.model.add(&credential{

@@ -59,6 +59,7 @@ type cluster struct {
 	disabled []string // users whose accounts are disabled at the provider
 	browsers map[string]*browser
 	laptop   tls.Certificate
+	editor   *profile.Profile // from the latest login of zoneEditor
 
 	joinMu sync.Mutex
 	joiner *machine // tries provisioning keys
@@ -148,6 +149,7 @@ func (c *cluster) configure() {
 		strings.Replace(c.controls[0].DeviceSettings(), "name: mesh\n", settings, 1),
 		fmt.Sprintf("{kind: DeviceAuthority, name: laptops, ca: %q}", authority.PEM()),
 		fmt.Sprintf("{kind: Service, name: %s}", ciKey),
+		shopZone("wide"),
 		route(openPath, "{authenticated: true}"),
 		route(managedPath, "{authenticated: true, devices: [laptops]}"),
 	}, "\n---\n"))

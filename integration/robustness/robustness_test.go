@@ -135,6 +135,9 @@ func TestKnownSequences(t *testing.T) {
 			"admin-login c1 ana; snapshot; restore; admin-login c1 ana",
 		"administrators of a revoked console": "raft 3; admin-login c2 ana; admin-login c3 bob; change-leader; " +
 			"settle; replace-control c3",
+		"zone editor": "raft 3; admin-login c2 mallory; settle; edit-route ok; delegate narrow; change-leader; " +
+			"edit-route out-of-bounds; snapshot; delegate wide; edit-route ok; restore; edit-route signed-out; " +
+			"admin-login c1 mallory; settle; edit-route out-of-bounds; delegate wide; block mallory; edit-route signed-out",
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

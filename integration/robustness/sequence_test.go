@@ -82,6 +82,8 @@ func operations(controlNodes int) []operation {
 		op("revoke-admin", 1, (*cluster).revokeAdmin),
 
 		op("admin-login", 0, (*cluster).adminLogin, controls, users), // see addAdminLogins
+		op("delegate", 0, (*cluster).delegate, []string{"wide", "narrow"}),
+		op("edit-route", 0, (*cluster).editRoute, []string{"ok", "out-of-bounds", "signed-out"}),
 		op("replace-control", 0, (*cluster).replaceControl, controls),
 		op("disable", 0, (*cluster).disable, users), // see addDisabledAccount
 		op("outlast-recheck", 0, (*cluster).outlastRecheck),
@@ -163,7 +165,8 @@ func generate(seed uint64, length int) sequence {
 // seed can have some.
 func (s *sequence) addAdminLogins(random *rand.Rand) {
 	for range len(s.steps) / 10 {
-		step := fmt.Sprintf("admin-login c%d %s", 1+random.IntN(s.controls), []string{"ana", "bob"}[random.IntN(2)])
+		step := fmt.Sprintf("admin-login c%d %s", 1+random.IntN(s.controls),
+			[]string{"ana", "bob", zoneEditor}[random.IntN(3)])
 		s.steps = slices.Insert(s.steps, random.IntN(len(s.steps)), step)
 	}
 }

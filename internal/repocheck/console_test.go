@@ -59,7 +59,7 @@ var consoleMayImport = map[string][]string{
 		"audit", "internal/identity", "internal/ratelimit", "internal/token/jointoken", "keyring",
 		"node/console/internal/session", "node/console/internal/ui", "node/console/internal/web",
 		"node/internal/adminsession", "node/internal/cookies", "node/internal/idpclient", "node/login", "node/page",
-		"node/signins", "node/state", fault, proto,
+		"node/resource", "node/signins", "node/state", fault, proto,
 	},
 	"node/console/internal/configpages": {
 		"internal/confighistory", "internal/health", "keyring", "node/access", "node/console/internal/auditview",

@@ -7,6 +7,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
@@ -61,8 +62,11 @@ func TestBulkDeactivationOfIdleUsersSucceeds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const users = 1010
 		c := newCluster(t)
+		c.view.Config.DelegatedZones["shop"] = &resource.ZoneEditors{Groups: []string{"email:okta/1005@example.com"}}
 		for i := range users {
-			c.deliver(c.pendingSignIn(fmt.Sprint("user-", i), ""))
+			in := c.pendingSignIn(fmt.Sprint("user-", i), "")
+			in.Identity.Email = fmt.Sprint(i, "@example.com")
+			c.deliver(in)
 		}
 		time.Sleep(24 * time.Hour)
 		c.mustSweep()
@@ -72,8 +76,8 @@ func TestBulkDeactivationOfIdleUsersSucceeds(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if len(c.revoked) != 1000 {
-			t.Errorf("%d revocations, want 1000", len(c.revoked))
+		if len(c.revoked) != 1001 || c.revoked[1000] != "okta/user-1005" {
+			t.Errorf("%d revocations, want 1000 and the editor's", len(c.revoked))
 		}
 		if err := c.present().EndSessions(t.Context(), "okta", signins.Who{Subject: ana}, ""); err != nil {
 			t.Errorf("a logout after the bulk deactivation: %v", err)

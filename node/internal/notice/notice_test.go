@@ -71,6 +71,8 @@ func TestNotices(t *testing.T) {
 		"admin_only is listed": {route: "allow: [{services: [ci]}]", adminOnly: true, want: "do not open Route/wiki"},
 		"listed, with a key":   {route: "allow: [{services: [ci]}]", adminOnly: true, key: true},
 		"admin_only, no role":  {route: other + "{repository: blog}, admin_only: true}]}", want: "it has no role"},
+		"admin_only editor": {route: other + "{repository: blog}, admin_only: true}], groups: [blog]}\n---\n" +
+			"{kind: Zone, name: blog, editors: {groups: [service/blog], hosts: [blog.example.com]}}"},
 
 		"override":             {route: cached + users, adminOnly: true, want: shares},
 		"override with ips":    {route: cached + "allow: [{anyone: true, ips: [10.0.0.0/8]}]", want: shares},

@@ -1,0 +1,124 @@
+package integration_test
+
+import (
+	"crypto/ed25519"
+	"fmt"
+	"net/url"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/dev/idp"
+	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/internal/testkit/scenario"
+	"github.com/iapmesh/iapmesh/keyring"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+func (m *ssoMesh) nameEditors(zone string, entries ...string) {
+	m.t.Helper()
+	m.Apply(fmt.Sprintf("{kind: Zone, name: %s, editors: {hosts: [%[1]s.example.com], groups: [%s]}}",
+		zone, strings.Join(entries, ", ")))
+}
+
+// isOnlyEditorOf checks the session's role and zones, and that it sees no other administrator.
+func (a *ssoAdmin) isOnlyEditorOf(zones ...string) {
+	a.t.Helper()
+	resp := must.Get(profile.Unary(a.t.Context(), a.client, iapmeshv1.AdminServiceClient.ListAdmins, nil))
+	if s := resp.Sessions; len(resp.Admins) > 0 || len(s) != 1 || s[0].Id != a.Session.ID ||
+		s[0].Role != iapmeshv1.AdminRole_ADMIN_ROLE_EDITOR || !slices.Equal(s[0].Zones, zones) {
+		a.t.Errorf("%s sees %v, want only an editor's session for %v", a.Name, resp, zones)
+	}
+}
+
+func TestEditorLogin(t *testing.T) {
+	t.Parallel()
+	const (
+		person = "mallory@example.com"
+		roles  = "command_line: true, owners: [dev/engineering]"
+	)
+	mesh, ctx := startCIMesh(t, "eu-west"), t.Context()
+	mesh.SetConsoleRoles(ssoRoles)
+	mesh.nameEditors("shop", "dev/finance", "email:dev/"+person, "service/apply")
+	mesh.nameEditors("wiki", "email:dev/"+person)
+
+	editor, viewer, job := mesh.login(person), mesh.login(ssoViewer), mesh.job(mesh.token())
+	editor.isOnlyEditorOf("shop", "wiki")
+	job.isOnlyEditorOf("shop")
+	if d := mesh.recorded(person, "admin.login", audit.Allow).Detail; d["role"] != "editor" || d["zones"] != "shop, wiki" {
+		t.Errorf("the login's record has %v", d)
+	}
+
+	_, err := profile.Unary(ctx, mesh.stored().client, iapmeshv1.AdminServiceClient.IssueAdmin,
+		&iapmeshv1.IssueAdminRequest{Name: "team", Role: iapmeshv1.AdminRole_ADMIN_ROLE_EDITOR,
+			Csr: must.Get(keyring.NewCSR(ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))))})
+	wantErrorWith(t, err, "choose viewer, operator or owner")
+
+	// A viewer gains the zone, and after a demotion keeps nothing else.
+	consoleWorks := mesh.openConsole(mesh.newLogin(), ssoViewer)
+	if s := viewer.sessions(); len(s) != 3 || len(s[1].Zones) != 1 || !consoleWorks() {
+		t.Errorf("a viewer with a zone sees %v, or cannot open the console", s)
+	}
+	mesh.SetConsoleRoles(roles)
+	viewer.isOnlyEditorOf("shop")
+	if consoleWorks() {
+		t.Error("a demoted viewer can still open the console")
+	}
+	_, err = mesh.newLogin().Confirm(ctx, mesh.home.Console("/"), ssoViewer)
+	wantErrorWith(t, err, "403", "Zone editors cannot use the console", "the zone shop", "iapmesh admin login")
+
+	mesh.SetConsoleRoles(roles + ", mfa: 1h")
+	editor.hasEnded("requires MFA")
+	mesh.ProviderStepUp(idp.Ignore)
+	wantErrorWith(t, errorOfLogin(mesh.newLogin().Person(ctx, person)), "did not confirm that you completed MFA")
+	mesh.SetConsoleRoles(roles)
+
+	scenario.AwaitEmptyOutbox(mesh.Mesh, mesh.home)
+	mesh.deactivate(mesh.home, ssoViewer)
+	viewer.hasEnded("it was revoked")
+
+	mesh.nameEditors("shop")
+	editor.isOnlyEditorOf("wiki")
+	wantErrorWith(t, job.read(), "the editors of the Zone")
+	mesh.refuses(mesh.token(), "must have a role")
+
+	mesh.Block(editor.Name)
+	editor.hasEnded("the account is blocked")
+
+	checkEditorInManyGroups(t, mesh.ssoMesh)
+}
+
+// checkEditorInManyGroups uses a provider that has no console role.
+func checkEditorInManyGroups(t *testing.T, mesh *ssoMesh) {
+	provider := startManyGroupsProvider(t, mesh.Mesh, ssoOwner)
+	must.Do(t, provider.AllowRedirect(mesh.home.Console("/.iapmesh/callback")))
+	login := func() (*profile.Profile, error) {
+		l := mesh.newLogin()
+		query := url.Values{"provider": {"big"}, "rd": {must.Get(url.Parse(l.URL())).RequestURI()}}
+		page, err := l.Confirm(t.Context(), l.At.Console("/sign-in?"+query.Encode()), ssoOwner)
+		if err != nil {
+			return nil, err
+		}
+
+		_, code, _ := strings.Cut(page, `<code id="copy">`)
+		code, _, _ = strings.Cut(code, "<")
+		return l.Redeem(t.Context(), url.Values{"code": {code}})
+	}
+
+	var short, long []string
+	for i := range 40 {
+		short = append(short, fmt.Sprint("big/team-", i), fmt.Sprintf("big/strangers-%0100d", i))
+		long = append(long, fmt.Sprintf("big/other-%0100d", i))
+	}
+	mesh.nameEditors("shop", short...)
+	mesh.use(login()).isOnlyEditorOf("shop")
+
+	mesh.nameEditors("shop", long...)
+	wantErrorWith(t, errorOfLogin(login()), "You are in too many groups", "40 of your groups")
+
+	// Zones never lock an owner out.
+	mesh.SetConsoleRoles("command_line: true, owners: [big/team-0]")
+	must.Do(t, mesh.use(login()).write())
+}
