@@ -83,3 +83,8 @@ func misnamedGroup(c *Configuration, m mention) string {
 		return fmt.Sprintf("%s: %v. Until then, it matches none of the affected users", m.field, err)
 	}
 }
+
+// ConsoleUsesGroupsOf reports whether a group of an identity provider has a console role. s may be nil.
+func (s *Settings) ConsoleUsesGroupsOf(provider string) bool {
+	return s != nil && s.Console.entries().HasGroupOf(provider)
+}
