@@ -205,6 +205,9 @@ func (t httpTarget) followUp(parent context.Context, route *healthcheck.Route, s
 	if parent.Err() != nil {
 		return
 	}
+	if visitor.Host != cmp.Or(route.Host(s), t.host) { // a name below a wildcard has worked meanwhile
+		return
+	}
 	if isDialError(err) && t.config.Passive && !t.health.Failing() && s.Status() == healthcheck.Suspect {
 		s.Reset() // it has been turned off since, and no user has missed it
 		return
