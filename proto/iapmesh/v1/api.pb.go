@@ -2641,6 +2641,7 @@ type ApplyRequest struct {
 	Owners map[string]string `protobuf:"bytes,8,rep,name=owners,proto3" json:"owners,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// How the caller makes the change: file, upload, edit, terraform, setup or undo. Each counts as a separate writer when
 	// the leader looks for reverts. Empty: inferred from the other fields. A leader of 0.5 ignores this.
+	// In a dry run, "service/NAME" asks for the reverts that this Service would get.
 	Via           string `protobuf:"bytes,9,opt,name=via,proto3" json:"via,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -54,6 +54,7 @@ type ClusterServiceClient interface {
 	// awaited node has applied the change; see all_nodes.
 	//
 	// Requires the viewer role. Only the leader answers.
+	// Zone editors can call it.
 	WatchRollout(ctx context.Context, in *WatchRolloutRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchRolloutResponse], error)
 }
 
@@ -150,6 +151,7 @@ type ClusterServiceServer interface {
 	// awaited node has applied the change; see all_nodes.
 	//
 	// Requires the viewer role. Only the leader answers.
+	// Zone editors can call it.
 	WatchRollout(*WatchRolloutRequest, grpc.ServerStreamingServer[WatchRolloutResponse]) error
 	mustEmbedUnimplementedClusterServiceServer()
 }
@@ -827,15 +829,18 @@ type ConfigServiceClient interface {
 	// dry_run.
 	//
 	// Requires the owner role. Only the leader answers.
+	// Zone editors can change the routes of their zones.
 	Apply(ctx context.Context, in *ApplyRequest, opts ...grpc.CallOption) (*ApplyResponse, error)
 	// GetResources returns the current resources, optionally filtered by kind and name. With manifest_digest,
 	// it returns an earlier configuration.
 	//
 	// Requires the viewer role. Only the leader answers.
+	// Zone editors can call it, but do not see the values of request_headers.
 	GetResources(ctx context.Context, in *GetResourcesRequest, opts ...grpc.CallOption) (*GetResourcesResponse, error)
 	// DeleteResource deletes one resource. It fails if the remaining configuration would be invalid.
 	//
 	// Requires the owner role. Only the leader answers.
+	// Zone editors can delete the routes of their zones.
 	DeleteResource(ctx context.Context, in *DeleteResourceRequest, opts ...grpc.CallOption) (*DeleteResourceResponse, error)
 	// SetSecret creates or replaces a secret for all regions, such as an identity provider's client secret. The
 	// value is stored encrypted and cannot be read back.
@@ -919,15 +924,18 @@ type ConfigServiceServer interface {
 	// dry_run.
 	//
 	// Requires the owner role. Only the leader answers.
+	// Zone editors can change the routes of their zones.
 	Apply(context.Context, *ApplyRequest) (*ApplyResponse, error)
 	// GetResources returns the current resources, optionally filtered by kind and name. With manifest_digest,
 	// it returns an earlier configuration.
 	//
 	// Requires the viewer role. Only the leader answers.
+	// Zone editors can call it, but do not see the values of request_headers.
 	GetResources(context.Context, *GetResourcesRequest) (*GetResourcesResponse, error)
 	// DeleteResource deletes one resource. It fails if the remaining configuration would be invalid.
 	//
 	// Requires the owner role. Only the leader answers.
+	// Zone editors can delete the routes of their zones.
 	DeleteResource(context.Context, *DeleteResourceRequest) (*DeleteResourceResponse, error)
 	// SetSecret creates or replaces a secret for all regions, such as an identity provider's client secret. The
 	// value is stored encrypted and cannot be read back.
@@ -1551,6 +1559,7 @@ type AdminServiceClient interface {
 	// short-lived sessions.
 	//
 	// Requires the viewer role. Any node answers.
+	// Zone editors get only their own session.
 	ListAdmins(ctx context.Context, in *ListAdminsRequest, opts ...grpc.CallOption) (*ListAdminsResponse, error)
 	// RevokeAdmin permanently revokes an administrator's stored profile. Callers cannot revoke themselves or
 	// the last valid owner.
@@ -1626,6 +1635,7 @@ type AdminServiceServer interface {
 	// short-lived sessions.
 	//
 	// Requires the viewer role. Any node answers.
+	// Zone editors get only their own session.
 	ListAdmins(context.Context, *ListAdminsRequest) (*ListAdminsResponse, error)
 	// RevokeAdmin permanently revokes an administrator's stored profile. Callers cannot revoke themselves or
 	// the last valid owner.

@@ -35,10 +35,12 @@ type ConfigHistoryServiceClient interface {
 	// ListConfigChanges returns one page of configuration changes, newest first.
 	//
 	// Requires the viewer role. Only the leader answers.
+	// Zone editors can call it.
 	ListConfigChanges(ctx context.Context, in *ListConfigChangesRequest, opts ...grpc.CallOption) (*ListConfigChangesResponse, error)
 	// GetConfigChange returns one change, with each resource before and after it. Private keys are redacted.
 	//
 	// Requires the viewer role. Only the leader answers.
+	// Zone editors can call it, but do not see the values of request_headers.
 	GetConfigChange(ctx context.Context, in *GetConfigChangeRequest, opts ...grpc.CallOption) (*GetConfigChangeResponse, error)
 }
 
@@ -80,10 +82,12 @@ type ConfigHistoryServiceServer interface {
 	// ListConfigChanges returns one page of configuration changes, newest first.
 	//
 	// Requires the viewer role. Only the leader answers.
+	// Zone editors can call it.
 	ListConfigChanges(context.Context, *ListConfigChangesRequest) (*ListConfigChangesResponse, error)
 	// GetConfigChange returns one change, with each resource before and after it. Private keys are redacted.
 	//
 	// Requires the viewer role. Only the leader answers.
+	// Zone editors can call it, but do not see the values of request_headers.
 	GetConfigChange(context.Context, *GetConfigChangeRequest) (*GetConfigChangeResponse, error)
 	mustEmbedUnimplementedConfigHistoryServiceServer()
 }
