@@ -165,11 +165,12 @@ func (m *Mesh) present(ctx context.Context) (*present, error) {
 	if err != nil {
 		return nil, fault.FromStatus(err)
 	}
-	p := &present{nodes: nodes.Nodes}
-	for _, n := range p.nodes {
-		p.regions = append(p.regions, n.Node.Region)
-	}
-	p.regions = sorted(p.regions)
+	return m.presentWith(ctx, nodes.Nodes)
+}
+
+// presentWith reads the configuration. nodes is nil if the caller cannot list them.
+func (m *Mesh) presentWith(ctx context.Context, nodes []*iapmeshv1.NodeStatus) (p *present, err error) {
+	p = &present{nodes: nodes}
 	p.resources, err = iapmeshv1.NewConfigServiceClient(m.API).GetResources(ctx,
 		new(iapmeshv1.GetResourcesRequest))
 	if err != nil {
@@ -177,6 +178,7 @@ func (m *Mesh) present(ctx context.Context) (*present, error) {
 	}
 
 	p.decoded = decode(p.resources)
+	p.regions = skew.Regions(nodes, p.decoded.Docs)
 	if p.config, err = p.decoded.Compile(nil, p.regions); err != nil {
 		return nil, err
 	}

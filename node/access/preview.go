@@ -118,7 +118,8 @@ const (
 // Preview says who gains and who loses access by what a dry run of Apply has answered. It decides again the
 // newest requests of the last 30 days to the routes that the change can concern, at most so many. Without an
 // aggregator, a note says that these are missing. The error is Conflict if somebody has changed the
-// configuration since the dry run, and Unavailable if ctx ends before all routes are compared.
+// configuration since the dry run (with delegated zones: one of the dry run's resources), and Unavailable if
+// ctx ends before all routes are compared.
 func (m *Mesh) Preview(
 	ctx context.Context, dryRun *iapmeshv1.ApplyResponse, requests uint32,
 ) (*Preview, error) {
@@ -206,8 +207,11 @@ func (p *present) changedBy(
 			delete(all, ref)
 		}
 	}
+
+	// Teams change their routes at any time, and must not be able to fail an owner's diff, prune or undo. With
+	// delegated zones, the change is therefore previewed on top of the latest configuration.
 	next, digest := p.decodeNext(all, hashes)
-	if moved || !bytes.Equal(digest[:], dryRun.ManifestDigest) {
+	if moved || len(p.config.DelegatedZones) == 0 && !bytes.Equal(digest[:], dryRun.ManifestDigest) {
 		return nil, nil, fault.New(fault.Conflict, "the configuration was changed concurrently: try again")
 	}
 	return &next, changed, nil

@@ -239,6 +239,22 @@ func TestAPreviewIsOfOneConfiguration(t *testing.T) {
 	}
 }
 
+func TestPreviewToleratesOtherChangesIfZonesAreDelegated(t *testing.T) {
+	t.Parallel()
+	const delegated = routes + "\n---\n{kind: Zone, name: shop, editors: {groups: [okta/shop], hosts: [shop.example.org]}}\n"
+	change := company(t, delegated).dryRun(t, strings.Replace(delegated, "okta/finance", "okta/hr", 1))
+
+	added := company(t, delegated+"---\n{kind: Route, name: shop.web, zone: shop, hosts: [shop.example.org], answer: {status: 200}}")
+	if p, err := added.client().Preview(t.Context(), change, 0); err != nil || len(p.Losses) == 0 {
+		t.Errorf("after a team added a route: %+v, %v", p, err)
+	}
+
+	edited := company(t, strings.Replace(delegated, "okta/finance", "okta/ops", 1))
+	if _, err := edited.client().Preview(t.Context(), change, 0); !fault.Is(err, fault.Conflict) {
+		t.Errorf("after a change to the same route: got %v, want a conflict", err)
+	}
+}
+
 // BenchmarkPreview changes one route, and a schedule that all routes use.
 func BenchmarkPreview(b *testing.B) {
 	yaml := largeMesh()

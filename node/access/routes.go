@@ -50,9 +50,14 @@ type Failure struct {
 	Since time.Time `json:"since"`
 }
 
-// Routes lists all routes by name.
+// Routes lists all routes by name. A zone's editor may call it too, but sees every upstream as Unreported.
 func (m *Mesh) Routes(ctx context.Context) ([]Route, error) {
 	p, err := m.present(ctx)
+	if fault.CodeOf(err) == diag.ErrorRoleRequired {
+		if p, err = m.presentWith(ctx, nil); err == nil {
+			return p.routes(nil), nil
+		}
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -61,7 +66,11 @@ func (m *Mesh) Routes(ctx context.Context) ([]Route, error) {
 	if err != nil {
 		return nil, fault.FromStatus(err)
 	}
-	upstreams := UpstreamsIn(resp.Status)
+	return p.routes(resp.Status), nil
+}
+
+func (p *present) routes(status *iapmeshv1.Status) []Route {
+	upstreams := UpstreamsIn(status)
 
 	out := make([]Route, 0, len(p.config.Routes))
 	for _, doc := range p.decoded.Docs {
@@ -82,7 +91,7 @@ func (m *Mesh) Routes(ctx context.Context) ([]Route, error) {
 	}
 
 	slices.SortFunc(out, func(a, b Route) int { return strings.Compare(a.Name, b.Name) })
-	return out, nil
+	return out
 }
 
 // Addresses are where a route is: host and path, or host and port.
