@@ -471,7 +471,7 @@ var mayImport = withConsoleRows(map[string][]string{
 		"internal/release/skew", "internal/text/strictyaml",
 		"internal/auditread", "internal/confighistory", "internal/revision", "internal/text/requirement",
 		"audit", "cmd/iapmesh/internal/cli", "cmd/iapmesh/internal/cli/clitest", "internal/identity",
-		"internal/target", "node/access", "node/resource", "policy", fault, proto,
+		"internal/target", "keyring", "node/access", "node/resource", "policy", fault, proto,
 	},
 	"cmd/iapmesh/internal/hostcmd": {
 		"cmd/iapmesh/internal/startupgc", "internal/fileaccess",

@@ -15,6 +15,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/confighistory"
+	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/release/compat"
@@ -46,10 +47,10 @@ example to rename a route without downtime.
 --dry-run has the mesh check the files and list the changes without applying them. "iapmesh diff" also shows
 the changed lines, and who would gain or lose access.
 
---prune deletes every resource that is not in the files, except those that Terraform manages. It lists the
-deletions and who would gain access, then asks for confirmation; in a script, pass --yes. The files must
-include the Settings and at least one route. --prune-applied deletes only the resources that you have applied
-from files before, and lists the rest. Use it in CI.
+--prune deletes every resource that is not in the files, except those that Terraform manages and the routes
+of zones with editors. It lists the deletions and who would gain access, then asks for confirmation; in a
+script, pass --yes. The files must include the Settings and at least one route. --prune-applied deletes only
+the resources that you have applied from files before, and lists the rest. Use it in CI, or as an editor.
 
 If the files restore what you last applied over someone's later change, apply warns about the revert.
 With --refuse-reverts, it applies nothing unless --allow-revert names the revision of that change.
@@ -180,6 +181,7 @@ type applyRun struct {
 	pruned       []*iapmeshv1.Resource // what --prune or --prune-applied deletes
 	kept         map[string][]string   // the missing resources that are not pruned, by reason
 	requirements []string              // the pruned policies of other writers, which are deleted with their routes
+	zones        []string              // if the caller prunes as an editor: the caller's zones
 	warned       map[string]bool       // the warnings that were shown
 	fileFindings finding.List
 }
@@ -210,10 +212,15 @@ func runApply(
 	if err := canonicalRefs(req.Delete); err != nil {
 		return nil, err
 	}
+	if err := a.checkEditor(ctx, c); err != nil {
+		return nil, err
+	}
 
 	if a.pins() {
 		inForce, err := getResources(ctx, c, &iapmeshv1.GetResourcesRequest{WithWriters: a.pruneApplied || a.reverts.refuse})
 		if err == nil && a.prunes() {
+			// What is out of scope is not pinned either, so that a team's change cannot fail an owner's.
+			inForce.Resources = a.pruneScope(c, inForce.Resources)
 			err = addPruned(ctx, c, a, inForce, in.skipped)
 		}
 		if err != nil {
@@ -271,7 +278,7 @@ func sendApply(ctx context.Context, c *cli.Context, a *applyRun, req *iapmeshv1.
 		return nil, cli.Hint(err,
 			"Nothing was applied. Export the resource again and merge your changes into it, with its new "+
 				"\"# base:\" and \"# export:\" lines. To replace it regardless, remove the \"# base:\" line.")
-	case fault.Is(err, fault.Invalid):
+	case fault.Is(err, fault.Invalid), fault.CodeOf(err) == diag.ErrorZoneBounds:
 		return nil, cli.Hint(err, "Nothing was applied.")
 	}
 	for _, f := range resp.GetFindings() {

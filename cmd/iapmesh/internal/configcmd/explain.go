@@ -11,6 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/access"
@@ -102,7 +103,7 @@ func yesCell(yes bool) cli.Cell {
 	return cli.Cell{Text: "no", Style: cli.Red}
 }
 
-// previewApply says who gains and loses by a dry run; nil if it changes nothing.
+// previewApply says who gains and loses by a dry run; nil if it changes nothing, or for an editor.
 func previewApply(
 	ctx context.Context, c *cli.Context, dryRun *iapmeshv1.ApplyResponse, requests uint32,
 ) (*access.Preview, error) {
@@ -111,6 +112,10 @@ func previewApply(
 		return nil, nil
 	}
 	mesh, err := c.AccessMesh(ctx, searchForDiff)
+	if fault.CodeOf(err) == diag.ErrorRoleRequired {
+		c.Note("note: who gains or loses access is not shown, because editors cannot list users")
+		return nil, nil
+	}
 	if err != nil {
 		return nil, err
 	}

@@ -66,12 +66,9 @@ func addPruned(
 		}
 	}
 
-	mentioned, kinds := map[string]bool{}, map[string]bool{}
+	mentioned, kinds := a.mentioned(), map[string]bool{}
 	for _, r := range req.Resources {
-		mentioned[refOf(r)], kinds[r.Kind] = true, true
-	}
-	for _, ref := range req.Delete {
-		mentioned[ref] = true
+		kinds[r.Kind] = true
 	}
 	owned := map[string]bool{} // a resource that Terraform has adopted keeps its first source
 	for _, e := range inForce.Manifest.GetEntries() {
@@ -130,6 +127,18 @@ func (a *applyRun) listKept(c *cli.Context) {
 		}
 		c.Note("%s keeps %s because %s %s", a.pruneFlag(), strings.Join(a.kept[reason], ", "), subject, reason)
 	}
+}
+
+// mentioned returns the resources that the request applies or deletes.
+func (a *applyRun) mentioned() map[string]bool {
+	refs := map[string]bool{}
+	for _, r := range a.req.Resources {
+		refs[refOf(r)] = true
+	}
+	for _, ref := range a.req.Delete {
+		refs[ref] = true
+	}
+	return refs
 }
 
 func (a *applyRun) incompleteFiles(missing string) error {

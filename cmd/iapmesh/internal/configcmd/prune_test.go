@@ -22,8 +22,10 @@ func TestPruneChangesNothingAfterANoOrAConcurrentEdit(t *testing.T) {
 		keptRoute = "---\nkind: Route\nname: kept\nhosts: [kept.localhost]\nanswer: {status: 200}\n"
 		oldPermit = "---\nkind: Policy\nname: old-rule\ncedar: '@id(\"old\") permit (principal, action, " +
 			"resource == Route::\"kept\");'\n"
+		teamZone  = "---\n{kind: Zone, name: shop, editors: {groups: [], hosts: [shop.localhost]}}\n"
+		teamRoute = "---\nkind: Route\nname: shop.web\nzone: shop\nhosts: [shop.localhost]\nanswer: {status: 200}\n"
 	)
-	mesh.Apply(keptRoute + oldPermit)
+	mesh.Apply(keptRoute + oldPermit + teamRoute + "---\n{kind: Zone, name: shop}\n")
 
 	admin := clitest.NewContext(t, mesh.Profile(), "")
 	stored := func(kind, name string) string {
@@ -39,7 +41,7 @@ func TestPruneChangesNothingAfterANoOrAConcurrentEdit(t *testing.T) {
 		return ""
 	}
 	prune := func(answer, meanwhile string) error {
-		c := clitest.NewContext(t, mesh.Profile(), mesh.Configuration()+"\n"+keptRoute+"title: New\n")
+		c := clitest.NewContext(t, mesh.Profile(), mesh.Configuration()+"\n"+keptRoute+"title: New\n"+teamZone)
 		_, err := runApply(t.Context(), c, &applyRun{files: []string{"-"}, prune: true, req: &iapmeshv1.ApplyRequest{}},
 			func(string, bool) (string, error) {
 				if meanwhile != "" {
@@ -66,8 +68,9 @@ func TestPruneChangesNothingAfterANoOrAConcurrentEdit(t *testing.T) {
 		}
 	}
 
-	if err := prune("yes", ""); err != nil {
-		t.Fatal(err)
+	// The files delegate a zone, so its route is neither pruned nor pinned.
+	if err := prune("yes", teamRoute+"title: Theirs\n"); err != nil || stored("Route", "shop.web") == "" {
+		t.Fatalf("got %v, want success, and the team's route to stay", err)
 	}
 	if policy, route := stored("Policy", "old-rule"), stored("Route", "kept"); policy != "" || !strings.Contains(route, `"New"`) {
 		t.Errorf("after a confirmed prune, the policy is %q and the route is %s", policy, route)

@@ -11,6 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/confighistory"
+	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/access"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -143,7 +144,7 @@ func (u *undoRun) apply(
 	case fault.Is(err, fault.Conflict):
 		// After a failover, the conflicting change can be the first attempt of this same call.
 		return nil, cli.Hint(err, "To see the latest changes, run: iapmesh history")
-	case fault.Is(err, fault.Invalid):
+	case fault.Is(err, fault.Invalid), fault.CodeOf(err) == diag.ErrorZoneBounds:
 		return nil, cli.Hint(err, "Nothing was applied.")
 	case err != nil:
 		return nil, err

@@ -1,0 +1,103 @@
+package configcmd
+
+import (
+	"context"
+	"encoding/json"
+	"maps"
+	"slices"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/keyring"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// checkEditor refuses the flags that a zone's editor cannot use, and limits --prune-applied to the editor's
+// zones. This is for clear messages only: the leader enforces the bounds.
+func (a *applyRun) checkEditor(ctx context.Context, c *cli.Context) error {
+	if !a.strict && !a.prunes() {
+		return nil
+	}
+
+	own, err := ownSession(ctx, c)
+	if len(own.GetZones()) == 0 || own.Role == iapmeshv1.AdminRole_ADMIN_ROLE_OWNER {
+		return err
+	}
+
+	// An editor who is also a viewer can still preview what an owner would do.
+	isViewer := own.Role != iapmeshv1.AdminRole_ADMIN_ROLE_EDITOR
+	switch {
+	case a.strict && !isViewer:
+		return cli.Hint(flagRequires("--strict", keyring.Viewer),
+			"Nothing was applied. Editors do not get the full access analysis, so omit --strict.")
+	case a.prune && (!isViewer || !a.req.DryRun):
+		return cli.Hint(flagRequires("--prune", keyring.Owner),
+			"Nothing was applied. To delete routes of your zone, use --prune-applied or --delete.")
+	case a.pruneApplied && (!isViewer || a.appliedBy == ""):
+		a.zones = own.Zones
+	}
+	return nil
+}
+
+func flagRequires(flag string, role keyring.AdminRole) error {
+	return fault.WithCode(fault.New(fault.Denied, "%s requires the role %s", flag, role),
+		diag.ErrorRoleRequired, diag.AdminRole.Ref(string(role)))
+}
+
+// ownSession returns the caller's session, or nil for a stored profile.
+func ownSession(ctx context.Context, c *cli.Context) (*iapmeshv1.AdminSession, error) {
+	p, err := c.LoadProfile()
+	if err != nil || p.Session == nil {
+		return nil, err
+	}
+
+	resp, err := cli.Unary(ctx, c, iapmeshv1.AdminServiceClient.ListAdmins, nil)
+	for _, s := range resp.GetSessions() {
+		if s.Id == p.Session.ID {
+			return s, nil
+		}
+	}
+	return nil, err
+}
+
+// pruneScope returns the stored resources that pruning considers. For an editor, these are the routes of the
+// editor's zones. --prune leaves out the routes of zones that are delegated before or after the change.
+func (a *applyRun) pruneScope(c *cli.Context, stored []*iapmeshv1.Resource) (scope []*iapmeshv1.Resource) {
+	delegated := map[string]bool{}
+	for _, r := range slices.Concat(stored, a.req.Resources) {
+		if r.Kind == "Zone" && zoneFieldsOf(r).Editors != nil {
+			delegated[r.Name] = true
+		}
+	}
+	if len(delegated) == 0 {
+		return stored
+	}
+
+	mentioned, kept := a.mentioned(), map[string]int{}
+	for _, r := range stored {
+		switch zone := zoneFieldsOf(r).Zone; {
+		case a.prune && delegated[zone] && !mentioned[refOf(r)]:
+			kept[zone]++
+		case a.zones == nil, slices.Contains(a.zones, zone):
+			scope = append(scope, r)
+		}
+	}
+
+	for _, zone := range slices.Sorted(maps.Keys(kept)) {
+		c.Note("--prune keeps %s in Zone/%s because the zone has editors", phrase.Count(kept[zone], "route"), zone)
+	}
+	return scope
+}
+
+// zoneFields can be read even from a resource that is too new for this version.
+type zoneFields struct {
+	Zone    string          `json:"zone"`    // of a Route
+	Editors json.RawMessage `json:"editors"` // of a Zone
+}
+
+func zoneFieldsOf(r *iapmeshv1.Resource) (f zoneFields) {
+	_ = json.Unmarshal(r.Spec, &f) // an unreadable resource is never pruned
+	return f
+}
