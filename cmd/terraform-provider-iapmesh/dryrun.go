@@ -45,8 +45,11 @@ func (p *previewer) send(ctx context.Context, req *iapmeshv1.ApplyRequest) (*iap
 // isRefusal tells the leader's verdict on a change from a failure to get one.
 func isRefusal(err error) bool {
 	return fault.Is(err, fault.Invalid) || fault.Is(err, fault.NotFound) || fault.Is(err, fault.Conflict) ||
-		fault.Is(err, fault.Exhausted)
+		fault.Is(err, fault.Exhausted) || fault.CodeOf(err) == meshdiag.ErrorZoneBounds
 }
+
+// isDeniedToEditor reports whether a read failed because the caller is only the editor of a zone.
+func isDeniedToEditor(err error) bool { return fault.CodeOf(err) == meshdiag.ErrorRoleRequired }
 
 func (p *previewer) dryRun(ctx context.Context, req *iapmeshv1.ApplyRequest) (f findings) {
 	defer func(start time.Time) {
@@ -76,6 +79,9 @@ func (p *previewer) dryRun(ctx context.Context, req *iapmeshv1.ApplyRequest) (f 
 	ctx, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
 	preview, err := (&access.Mesh{API: p.mesh}).Preview(ctx, resp, 0)
+	if isDeniedToEditor(err) { // a warning would be in every plan, and the team could not resolve it
+		return f
+	}
 	if err != nil {
 		f.unchecked = []string{"Not checked: who gains access: " + err.Error()}
 		return f

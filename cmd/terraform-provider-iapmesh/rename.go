@@ -110,6 +110,10 @@ func (r *renamer) spec(spec resource.Spec) {
 		r.cedar(&s.Cedar)
 	case *resource.Zone:
 		r.names("Zone", s.Parents)
+		if s.Editors != nil {
+			r.qualifiedNames(s.Editors.Groups)
+			r.names("IdentityProvider", s.Editors.IdentityProviders)
+		}
 	case *resource.TemporaryGroup:
 		r.qualifiedNames(s.Requesters, s.Approvers)
 	case *resource.Settings:

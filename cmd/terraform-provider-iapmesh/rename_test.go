@@ -44,7 +44,10 @@ cedar: |
   unless { principal == User::"<IdentityProvider>/ana" || context.time.active.contains("<Schedule>") }
   unless { context.session.devices.containsAny(["older", "<DeviceAuthority>"]) };
 ---
-{kind: Zone, name: child, parents: [<Zone>]}
+kind: Zone
+name: child
+parents: [<Zone>]
+editors: {groups: [<IdentityProvider>/old, service/old], hosts: [old.example.org], identity_providers: [<IdentityProvider>]}
 ---
 kind: TemporaryGroup
 name: oncall

@@ -13,6 +13,7 @@ import (
 	meshdiag "github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 	"github.com/iapmesh/iapmesh/internal/diag/sideeffect"
+	"github.com/iapmesh/iapmesh/internal/release/skew"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -135,13 +136,11 @@ type compiled struct {
 
 func (m *mesh) compile(ctx context.Context, s *stored) (c compiled) {
 	resp, err := iapmeshv1.NewNodeServiceClient(m).ListNodes(ctx, new(iapmeshv1.ListNodesRequest))
-	if err != nil || len(s.docs) < len(s.hashes) {
+	if err != nil && !isDeniedToEditor(err) || len(s.docs) < len(s.hashes) {
 		return c
 	}
 
-	for _, n := range resp.Nodes {
-		c.regions = append(c.regions, n.Node.Region)
-	}
+	c.regions = skew.Regions(resp.GetNodes(), s.docs)
 	c.config, _ = resource.Compile(s.docs, c.regions) // nil after an error
 	return c
 }
