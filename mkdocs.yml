@@ -105,6 +105,7 @@ nav:
           - api.md
           - admin-login.md
           - ci.md
+          - teams.md
           - history.md
           - connections.md
           - audit-log.md
