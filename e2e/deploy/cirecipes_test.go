@@ -142,8 +142,10 @@ func TestCIRecipes(t *testing.T) {
 
 	r := &ciRunner{CommandLine: harness.NewCommandLine(t, t.TempDir(), t.TempDir()), platform: platformtest.Start(t)}
 	issuer := fmt.Sprintf("%s\n  ca: %q", r.platform.URL, r.platform.CA)
-	r.guide = strings.NewReplacer("console.example.com:8443", console, "https://gitlab.com", issuer,
-		"https://token.actions.githubusercontent.com", issuer).Replace(string(must.Get(os.ReadFile("../docs/ci.md"))))
+	local := strings.NewReplacer("console.example.com:8443", console, "https://gitlab.com", issuer,
+		"https://token.actions.githubusercontent.com", issuer,
+		"10.4.0.0/16", "127.0.0.0/8", "10.4.0.7:8080", harness.FreeAddress(t))
+	r.guide = local.Replace(string(must.Get(os.ReadFile("../docs/ci.md"))))
 	r.Env = append(r.Env, "PATH="+r.Dir+":"+os.Getenv("PATH"), "IAPMESH_PROFILE="+m.Profile,
 		"SSL_CERT_FILE="+m.Write("console-ca.pem", string(m.CA.CertPEM())))
 	must.Do(t, os.Symlink(harness.Binary(t), filepath.Join(r.Dir, "iapmesh")))
@@ -199,13 +201,17 @@ func TestCIRecipes(t *testing.T) {
 	}
 
 	t.Log("everything else is left, and the drift checks notice a change")
-	r.commit(base)
+	head := r.commit(base)
 	compareFiles := r.blocks("iapmesh diff")[0]
 	export, compareExport, _ := strings.Cut(r.blocks("iapmesh get all")[0], "\n")
 	r.shell(compareFiles+export+"\n"+compareExport, 0)
 	byHand(ciRoute("drift"))
 	r.shell(compareFiles, 1, "false")
 	r.shell(compareExport, 1, "+name: drift")
+
+	t.Log("a team applies its routes as an editor")
+	r.guide = local.Replace(string(must.Get(os.ReadFile("../docs/teams.md"))))
+	r.followTeamsGuide(head)
 }
 
 func TestCIFlagsRefuseOlderLeader(t *testing.T) {

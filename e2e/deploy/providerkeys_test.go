@@ -235,6 +235,7 @@ func TestTerraformExamplesAreRun(t *testing.T) {
 		"data-source.tf", "ephemeral-resource.tf", "resource-variable.tf", "resource-rotated.tf", "import.sh", // the keys
 		"resource-token.tf",    // TestTerraformKeepsAKeyThatDemandsAToken
 		"resource-mfa.tf",      // TestTerraformNeverOpensAForbiddenPath
+		"resource-editors.tf",  // TestTerraformWithCILogin
 		"resource-stored.tf",   // TestReleaseRunsInAWS
 		"data-source-route.tf", // TestTerraformProvider
 	}

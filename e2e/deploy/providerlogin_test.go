@@ -41,6 +41,7 @@ resource "iapmesh_service" "reports" {
 `
 
 // TestTerraformWithCILogin runs a pipeline that stores no secret: a pull request plans, and main applies.
+// Two teams then manage their own routes as editors.
 func TestTerraformWithCILogin(t *testing.T) {
 	t.Parallel()
 	job := harness.NewCommandLine(t, t.TempDir(), t.TempDir())
@@ -88,6 +89,8 @@ func TestTerraformWithCILogin(t *testing.T) {
 	t.Log("a deletion names the keys that it strands")
 	m.Run("issue", "key", "--name", "nightly", "--service", "reports", "--key-out", filepath.Join(job.Dir, "nightly.key"))
 	tf.run("plan -destroy", "Side effects of the change to Service/reports", "nightly")
+
+	teams{t, m, console, platform}.run(tf)
 
 	t.Log("a session that has ended prints the login command")
 	command := "run: iapmesh admin login " + console + " --profile-out " + job.Profile +
