@@ -186,7 +186,7 @@ func delegationNotices(before, after *resource.Configuration) (out finding.List)
 
 		var texts, asserting []string
 		if i == 0 && len(before.DelegatedZones) == 0 {
-			texts = append(texts, "once a zone has editors, CLIs of release 0.5 can no longer run diff, access, "+
+			texts = append(texts, "once a zone has editors, CLIs of release 0.5 can no longer run diff, "+
 				"explain, undo, get routes or apply --prune: upgrade the CLIs of all administrators and CI runners")
 		}
 
