@@ -115,7 +115,7 @@ var mayImport = withConsoleRows(map[string][]string{
 
 	// Layer: services.
 	"internal/identity/blockaddr":   {"internal/identity", proto},
-	"internal/identity/zonecheck":   {"internal/identity", "internal/text/hostpattern", "node/resource", "policy", fault},
+	"internal/identity/zonecheck":   {"internal/identity", "internal/text/hostpattern", "keyring", "node/resource", "policy", fault},
 	"internal/identity/devicelist":  {"internal/identity", proto},
 	"internal/auditread":            {"audit", fault, proto},
 	"internal/auditread/recordings": {"audit", "node/access", proto},

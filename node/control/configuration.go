@@ -104,6 +104,16 @@ func (c *Controller) change(
 		return nil, err
 	}
 
+	// Editors and viewers take turns, so that an owner waits for at most one of them at the write lock.
+	if belowOwner(ctx) {
+		select {
+		case c.nonOwnerChange <- struct{}{}:
+			defer func() { <-c.nonOwnerChange }()
+		case <-ctx.Done():
+			return nil, fault.New(fault.Unavailable, "wait for other changes to the configuration: %w", ctx.Err())
+		}
+	}
+
 	known, unread := c.usersFor(ctx, set, remove...)
 	r := request{set: set, remove: remove, base: how.Base, exports: how.Exports, owners: how.Owners,
 		known: known, files: how.FromFiles}
@@ -121,7 +131,7 @@ func (c *Controller) change(
 		if r.editor, err = editorOf(t, how.DryRun); err != nil {
 			return err
 		}
-		if err := r.editor.checkRequest(r); err != nil {
+		if err := r.editor.checkRequest(m, r); err != nil {
 			return err
 		}
 		if !checked.isOf(m, t.View) {
@@ -288,7 +298,7 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 	out.crossRoute = slices.Concat(interruptions, change.Findings())
 	out.findings = slices.Concat(out.findings, out.crossRoute, assertedGroups)
 
-	out.findings = append(out.findings, zonecheck.Findings(t.View.Config, out.config)...)
+	out.findings = append(out.findings, zonecheck.Findings(t.View.Config, out.config, change.Nodes)...)
 
 	// Notices are not part of review, whose warnings make doctor fail.
 	out.findings = append(out.findings, delegationNotices(t.View.Config, out.config)...)

@@ -88,13 +88,23 @@ func editorOf(t *txn.Tx, dryRun bool) (*editor, error) {
 
 // checkRequest applies the zones' bounds. If the view is older than the manifest that the transaction has
 // read, Act discards the result and decides again.
-func (e *editor) checkRequest(r request) error {
+func (e *editor) checkRequest(m *iapmeshv1.Manifest, r request) error {
 	if e == nil {
 		return nil
 	}
 
+	// A deletion that claims the wrong owner is skipped, so the route still counts toward quotas and conflicts.
+	spared := map[resource.Ref]bool{}
+	for _, ref := range r.remove {
+		spared[ref] = true
+	}
+	for _, ref := range ownersOf(m).removable(r.remove, r.owners) {
+		delete(spared, ref)
+	}
+
 	return e.enforce(errors.Join(checkMetadata(r), zonecheck.Check(zonecheck.Request{
-		Config: e.view.Config, Zones: e.zones, Set: r.set, Remove: r.remove,
+		Config: e.view.Config, Zones: e.zones, Set: r.set, Remove: r.remove, Spared: spared,
+		Nodes: e.view.Keyring.TrustedNodes(),
 	})))
 }
 

@@ -385,3 +385,59 @@ func TestEditorCannotMakeLeaderConnect(t *testing.T) {
 		t.Errorf("%d checks for the owner, and %d in all", before, w.providerChecks)
 	}
 }
+
+func TestEditorQuotaCountsSkippedDeletions(t *testing.T) {
+	t.Parallel()
+	w := startEditor(t)
+	w.ownerApplies(strings.Replace(shopZone, "public: true", "max_routes: 1", 1))
+	req := apply(t, shopRoute("old", allowAll)+"\n---\n"+outsideRoute(allowAll))
+	req.Owners = map[string]string{"Route/shop.old": "a", "Route/wiki": "a"}
+	must.Get(w.Apply(t.Context(), "admin/ana", req))
+
+	claims := map[string]string{"Route/shop.old": "b", "Route/wiki": "b"}
+	w.outOfBounds(second(w.send(&v1.ApplyRequest{Delete: []string{"Route/wiki"}, Owners: claims})), "Route/wiki")
+
+	req = apply(t, shopRoute("new", allowAll))
+	req.Delete, req.Owners = []string{"Route/shop.old"}, claims
+	w.outOfBounds(second(w.send(req)), "max_routes")
+
+	claims["Route/shop.old"] = "a"
+	must.Get(w.send(req))
+}
+
+func TestEditorCannotPublishNode(t *testing.T) {
+	t.Parallel()
+	w := startEditor(t)
+	address := w.view().Keyring.TrustedNodes()[0].Addresses.Mesh
+	host, _, _ := strings.Cut(address, ":")
+	w.ownerApplies(strings.Replace(shopZone, "127.0.0.0/8", host, 1))
+	must.Get(w.Delete(t.Context(), "admin/ana", resource.Ref{Kind: "Route", Name: "wiki"})) // it has that address
+
+	route := strings.Replace(shopRoute("web", allowAll), "127.0.0.1:2", address, 1)
+	w.outOfBounds(second(w.previews(route)), "mesh node")
+}
+
+func TestEditorsWaitForEachOtherButOwnersDoNot(t *testing.T) {
+	t.Parallel()
+	w := startEditor(t)
+	w.ownerApplies(settingsWith("viewers"))
+	route := shopRoute("web", allowAll)
+	impatient := func(ctx context.Context, req *v1.ApplyRequest) (*v1.ApplyResponse, error) {
+		ctx, cancel := context.WithTimeout(ctx, 10*time.Millisecond)
+		defer cancel()
+		return w.api.Apply(ctx, req)
+	}
+
+	// KnownUsers runs during the first editor's turn, before that editor takes the write lock.
+	var err error
+	w.KnownUsers = func(context.Context) ([]identity.Identity, error) {
+		w.KnownUsers = nil
+		w.ownerApplies(shopZone)
+		_, err = asEditor(w, v1.ConfigService_Apply_FullMethodName, impatient, apply(t, route))
+		return nil, nil
+	}
+	must.Get(w.previews(route))
+
+	wantKind(t, "the second editor", err, fault.Unavailable, "wait for other changes")
+	must.Get(w.applies(route))
+}

@@ -153,6 +153,20 @@ func hostUses(c *Configuration) (uses []hostUse) {
 		case *Route:
 			add(s.Zone, "hosts", s.Hosts...)
 			add(s.Zone, "assertion.audience", s.Assertion.RecipientGroup) // a host is its routes' default audience
+
+			// Only owners can set host and mcp, so an editor's route cannot prevent a delegation.
+			if s.Host == HostOfUpstream {
+				for _, u := range s.Upstreams {
+					add(s.Zone, "upstreams", hostOfURL(u.URL))
+				}
+			} else {
+				add(s.Zone, "host", hostOfURL("//"+s.Host))
+			}
+			if s.MCP != nil {
+				for _, host := range s.MCP.MetadataHosts {
+					add(s.Zone, "mcp.metadata_hosts", hostOfURL("//"+host))
+				}
+			}
 		case *Zone:
 			if s.Editors != nil {
 				add(s.Name, "editors.hosts", s.Editors.Hosts...)
@@ -164,9 +178,20 @@ func hostUses(c *Configuration) (uses []hostUse) {
 			add("", "issuer", hostOfURL(s.Issuer))
 			add("", "device_url", hostOfURL(s.DeviceURL))
 			add("", "entrance", hostOfURL("//"+s.Entrance))
+			if s.ACME != nil {
+				add("", "acme.directory_url", hostOfURL(s.ACME.DirectoryURL))
+			}
 		case *IdentityProvider: // whoever serves an issuer's keys can sign in as anyone
 			add("", "oidc.issuer", hostOfURL(s.OIDC.Issuer))
 			add("", "saml.metadata_url", hostOfURL(s.SAML.MetadataURL))
+			add("", "oidc.microsoft_graph", hostOfURL(s.OIDC.MicrosoftGraph))
+			add("", "shared_signals.issuer", hostOfURL(s.SharedSignals.Issuer))
+			add("", "shared_signals.endpoint_url", hostOfURL(s.SharedSignals.EndpointURL))
+			add("", "shared_signals.token_url", hostOfURL(s.SharedSignals.TokenURL))
+		case *DeviceAuthority:
+			for _, address := range s.CRLURL {
+				add("", "crl_url", hostOfURL(address))
+			}
 		case *Service:
 			for _, t := range s.Tokens {
 				if t.Keys == "" {

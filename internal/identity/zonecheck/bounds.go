@@ -10,6 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 	"github.com/iapmesh/iapmesh/internal/text/hostpattern"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
@@ -68,7 +69,11 @@ func outOfBounds(e *resource.ZoneEditors, r *resource.Route) (found violations) 
 
 // Findings tells an owner which routes a change leaves outside their zone's bounds, and warns about a risky
 // delegation. It is silent about resources that the change does not concern.
-func Findings(before, after *resource.Configuration) (out finding.List) {
+func Findings(before, after *resource.Configuration, nodes []*keyring.Node) (out finding.List) {
+	if len(after.DelegatedZones) == 0 {
+		return nil
+	}
+
 	changed := func(ref resource.Ref) bool { return before.Document(ref).Hash != after.Document(ref).Hash }
 
 	for _, name := range slices.Sorted(maps.Keys(after.DelegatedZones)) {
@@ -100,8 +105,19 @@ func Findings(before, after *resource.Configuration) (out finding.List) {
 			warn(zone, "ACME requests a certificate for each host that editors add, so they could exhaust the "+
 				"mesh's limit of about 150: set acme.hosts in Settings, with a wildcard for the zone")
 		}
+
+		var covered []string
+		for _, n := range nodes {
+			if zoneChanged && coversNode(editors, n) && !coversNode(before.DelegatedZones[name], n) {
+				covered = append(covered, n.Name)
+			}
+		}
+		if len(covered) > 0 {
+			warn(zone, "editors.upstreams includes the addresses of nodes (%s), so editors could publish their ops "+
+				"port and any other port that they do not advertise: exclude these addresses", list(covered))
+		}
 	}
-	return out
+	return append(out, conflictFindings(before, after)...)
 }
 
 func certifiesAllHosts(c *resource.Configuration) bool {

@@ -50,16 +50,28 @@ func (c *change) checkNewGroups(r *resource.Route) (found violations) {
 		switch err := c.Config.Providers[provider].CheckGroupName(g.name); {
 		case err != nil:
 			found.add(g.field, "%v", err)
-		case !named && strings.Contains(g.name, "="):
-			// Sessions keep every group of which a part is named, and dc=com may be a part of them all.
-			found.add(g.field, "%.80q looks like an LDAP name, which can match part of many groups and overflow "+
-				"users' sessions: ask an owner to use it in a rule first", g.name)
+		case !named && hasListSyntax(g.name):
+			found.add(g.field, "%.80q looks like part of a list or an LDAP name, so it could match other groups and "+
+				"affect sessions on other routes: ask an owner to use it in a rule first", g.name)
 		case g.denied && c.countDenied(g.name) > maxDeniedGroups:
 			found.add(g.field, "with %.80q, the mesh's deny rules and policies would name more than %d groups of "+
 				"%s: use allow rules, or ask an owner", g.name, maxDeniedGroups, provider)
 		}
 	}
 	return found
+}
+
+// hasListSyntax reports whether a group's name has the separators or padding with which package policy
+// splits lists of groups. For example, "everyone," matches within "eng,everyone" without being one of the
+// user's groups, which makes those groups unknown. And dc=com can match enough groups to overflow a
+// session.
+func hasListSyntax(group string) bool {
+	const tenantSize = 36 // of the UUID in PROVIDER/TENANT/GROUP
+	padded := func(name string) bool { return strings.Trim(name, " \u00a0'") != name }
+
+	_, name, _ := strings.Cut(group, "/")
+	tenant, rest, _ := strings.Cut(name, "/")
+	return strings.ContainsAny(name, `=,;|"<>[]{}`) || padded(name) || len(tenant) == tenantSize && padded(rest)
 }
 
 // countDenied adds a group to its provider's groups that restrict access, and returns their number.

@@ -20,6 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
@@ -34,6 +35,8 @@ type Request struct {
 	Zones  []string                           // the zones that the caller may edit
 	Set    map[resource.Ref]resource.Document // including unchanged resources
 	Remove []resource.Ref                     // a route that does not exist is ignored
+	Spared map[resource.Ref]bool              // entries of Remove that will not be deleted after all
+	Nodes  []*keyring.Node                    // their ports cannot become upstreams
 }
 
 // Check returns nil if the caller's zones permit the request. Otherwise, it joins one Denied error for each
@@ -88,8 +91,8 @@ func (v *violations) add(field, format string, args ...any) {
 type change struct {
 	Request
 	before, after map[string][]resource.Document // the editable routes, by zone
-	readOnly      map[string][]*resource.Route   // the other routes, by zone
-	endpoints     map[endpoint][]endpointUse
+	index         routeIndex
+	nodePorts     map[endpoint]bool
 	denied        map[string]map[string]bool // see countDenied
 }
 
@@ -97,18 +100,16 @@ func newChange(r Request) *change {
 	r.Zones = slices.DeleteFunc(slices.Clone(r.Zones),
 		func(zone string) bool { return r.Config.DelegatedZones[zone] == nil })
 	c := &change{Request: r, before: map[string][]resource.Document{}, after: map[string][]resource.Document{},
-		readOnly: map[string][]*resource.Route{}, endpoints: map[endpoint][]endpointUse{},
-		denied: map[string]map[string]bool{}}
+		index: newRouteIndex(), nodePorts: nodePorts(r.Nodes), denied: map[string]map[string]bool{}}
 
 	removed := map[resource.Ref]bool{}
 	for _, ref := range r.Remove {
-		removed[ref] = true
+		removed[ref] = !r.Spared[ref]
 	}
 
 	for _, route := range r.Config.Routes {
 		if len(c.checkEditable(route)) > 0 {
-			c.readOnly[route.Zone] = append(c.readOnly[route.Zone], route)
-			c.indexEndpoints(route, "")
+			c.index.add(route, "")
 			continue
 		}
 
@@ -116,14 +117,14 @@ func newChange(r Request) *change {
 		c.before[route.Zone] = append(c.before[route.Zone], d)
 		if _, replaced := r.Set[d.Ref()]; !replaced && !removed[d.Ref()] {
 			c.after[route.Zone] = append(c.after[route.Zone], d)
-			c.indexEndpoints(route, route.Zone)
+			c.index.add(route, route.Zone)
 		}
 	}
 
 	for _, d := range r.Set {
 		if route, ok := d.Spec.(*resource.Route); ok && slices.Contains(c.Zones, route.Zone) {
 			c.after[route.Zone] = append(c.after[route.Zone], d)
-			c.indexEndpoints(route, route.Zone)
+			c.index.add(route, route.Zone)
 		}
 	}
 	return c

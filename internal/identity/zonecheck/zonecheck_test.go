@@ -1,6 +1,10 @@
 package zonecheck_test
 
 import (
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/x509"
+	"encoding/pem"
 	"fmt"
 	"slices"
 	"strings"
@@ -9,6 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity/zonecheck"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
@@ -103,6 +109,13 @@ func compile(t *testing.T, text string) *resource.Configuration {
 	return c
 }
 
+func nodes() []*keyring.Node {
+	return []*keyring.Node{
+		{Name: "edge", Addresses: keyring.Addresses{Mesh: "10.4.8.1:7443", Proxy: "edge.example.com:443"}},
+		{Name: "local", Addresses: keyring.Addresses{Mesh: "127.0.0.1:7443"}},
+	}
+}
+
 func TestCheck(t *testing.T) {
 	t.Parallel()
 	const url, quota, claims = "upstreams[0].url", "editors.max_routes", "assertion.claim_headers"
@@ -185,6 +198,19 @@ func TestCheck(t *testing.T) {
 		"65 denied groups": {stored: route("shop.old", "deny: [{groups: ["+numbered(64, "okta/g#,")+"]}]"),
 			set: web("deny: [{groups: [okta/new]}]"), field: "deny[0].groups"},
 
+		"a separator": {set: web(`allow: [{groups: ["okta/everyone,"]}]`), field: "allow[0].groups"},
+		"brackets":    {set: web(`allow: [{groups: ["okta/[everyone]"]}]`), field: "allow[0].groups"},
+		"padding":     {set: web(`allow: [{groups: ["okta/everyone'"]}]`), field: "allow[0].groups"},
+		"padding after a tenant": {field: "allow[0].groups",
+			set: web(`allow: [{groups: ["okta/3f2504e0-4f89-11d3-9a0c-0305e82c3301/'everyone"]}]`)},
+		"ordinary names": {set: web(`allow: [{groups: ["okta/Sales / EU (all)", "okta/Ana's team", okta//a/b]}]`)},
+
+		"a node's mesh port":                   {set: web(to("tcp://10.4.8.1:7443", "us")), field: url, says: "mesh node"},
+		"a node's proxy port":                  {set: web(to("https://10.4.8.1", "eu")), field: url, says: "mesh node"},
+		"beside a node":                        {set: web(to("http://10.4.8.1:8080", "eu"))},
+		"a node, by an owner":                  {stored: web(to("https://10.4.8.1", "eu")), set: web(to("https://10.4.8.1", "eu"))},
+		"an upstream named like a zone's host": {stored: route("blog.a", to("https://a.shop.example.com", "eu"))},
+
 		"100 routes":        {set: numbered(100, route("shop.r#"))},
 		"101 routes":        {stored: web(), set: numbered(100, route("shop.r#")), field: quota},
 		"beyond max_routes": {stored: route("blog.a"), set: route("blog.b"), alsoBlog: true, field: quota},
@@ -199,7 +225,7 @@ func TestCheck(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			r := zonecheck.Request{Config: compile(t, mesh+tc.stored), Zones: []string{"shop", "deleted"},
-				Set: map[resource.Ref]resource.Document{}}
+				Set: map[resource.Ref]resource.Document{}, Nodes: nodes()}
 			if tc.alsoBlog {
 				r.Zones = append(r.Zones, "blog")
 			}
@@ -233,20 +259,31 @@ func TestFindings(t *testing.T) {
 	narrowed := strings.Replace(working, "10.4.0.0/16", "10.4.1.0/24", 1)
 	acme := func(value string) string { return strings.Replace(mesh, "console:", "acme: "+value+"\nconsole:", 1) }
 	twoRoutes := mesh + route("blog.a") + route("blog.b")
+	billing := to("http://10.4.9.1", "eu")
+	shared := mesh + web(billing)
+	undelegated := shared[:strings.Index(shared, "editors:")] + shared[strings.Index(shared, "---\nkind: Zone\nname: blog"):]
+	readOnly := func(lines ...string) string { return route("shop.x", append(lines, "sensitivity: 3")...) }
 
 	for name, tc := range map[string]struct{ before, after, want string }{
 		"delegating":         {"", working, ""},
 		"suspending editors": {working, strings.Replace(working, "[okta/shop]", "[]", 1), ""},
 		"narrowing":          {working, narrowed, "route/shop.web"},
-		"a later change":     {narrowed, narrowed + route("blog.a"), ""},
+		"a later change":     {narrowed, narrowed + route("blog.a", to("http://10.4.0.2", "eu")), ""},
 		"an owner's route":   {mesh, mesh + web("allow: [{anyone: true}]"), "route/shop.web"},
 		"a lower max_routes": {strings.Replace(twoRoutes, "max_routes: 1", "max_routes: 2", 1), twoRoutes, "zone/blog"},
 		"enabling ACME":      {mesh, acme("{}"), "zone/blog zone/shop"},
 		"a zone under ACME":  {strings.ReplaceAll(acme("{}"), "blog", "news"), acme("{}"), "zone/blog"},
 		"ACME with hosts":    {mesh, acme("{hosts: [login.example.com]}"), ""},
+
+		"sharing an endpoint":        {mesh + web(), shared, "route/shop.web"},
+		"delegating a shared route":  {undelegated, shared, "route/shop.web"},
+		"retitling a shared route":   {shared, mesh + web(billing, "title: Shop"), ""},
+		"sharing with another route": {shared, shared + readOnly(billing), "route/shop.web"},
+		"sharing a host":             {working, working + readOnly(billing, "hosts: [web.shop.example.com]", "path: /x"), "route/shop.web"},
+		"sharing an audience":        {working, working + readOnly(billing, "assertion: {audience: web.shop.example.com}"), "route/shop.web"},
 	} {
 		var got []string
-		for _, f := range zonecheck.Findings(compile(t, tc.before), compile(t, tc.after)) {
+		for _, f := range zonecheck.Findings(compile(t, tc.before), compile(t, tc.after), nodes()[1:]) {
 			got = append(got, f.Objects[0])
 		}
 		if strings.Join(got, " ") != tc.want {
@@ -255,11 +292,43 @@ func TestFindings(t *testing.T) {
 	}
 }
 
+func TestFindingsAboutCoveredNodes(t *testing.T) {
+	t.Parallel()
+	for before, want := range map[string]int{
+		"": 2,
+		strings.Replace(mesh, "10.4.0.0/16", "10.4.0.0/24", 2): 1,
+		strings.Replace(mesh, "[okta/shop]", "[]", 1):          0,
+	} {
+		if got := zonecheck.Findings(compile(t, before), compile(t, mesh), nodes()); len(got) != want {
+			t.Errorf("got %v, want %d findings", got, want)
+		}
+	}
+}
+
 // Check relies on these refusals, which also apply to owners.
 func TestInvalidDelegation(t *testing.T) {
 	t.Parallel()
 	const hosts, inZone = "editors.hosts", "a.shop.example.com"
+	signals := "name: entra\nshared_signals: {issuer: 'https://HOST', audience: a, endpoint_url: 'https://HOST/poll', " +
+		"token_url: 'https://HOST/token', client_id: a, client_secret: {secret: a}}"
+	signals = strings.ReplaceAll(signals, "HOST", inZone)
+
+	public, private, _ := ed25519.GenerateKey(nil)
+	ca := &x509.Certificate{IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageCRLSign}
+	der := must.Get(x509.CreateCertificate(rand.Reader, ca, ca, public, private))
+	authority := fmt.Sprintf("---\n{kind: DeviceAuthority, name: mdm, ca: %q, crl_url: 'https://%s/crl'}\n---",
+		pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), inZone)
+
 	for _, tc := range []struct{ old, new, says string }{
+		{"name: entra", signals, "in shared_signals.issuer of"},
+		{"name: entra", signals, "in shared_signals.endpoint_url of"},
+		{"name: entra", signals, "in shared_signals.token_url of"},
+		{"---", authority, hosts},
+		{"graph.example.com", inZone, hosts},
+		{"console:", "acme: {directory_url: 'https://" + inZone + "'}\nconsole:", hosts},
+		{"name: billing", "name: billing\nmcp: {metadata_hosts: ['" + inZone + ":444']}", hosts},
+		{"name: billing", "name: billing\nhost: " + inZone + ":444", hosts},
+		{"---", route("blog.a", "host: upstream", to("https://"+inZone, "eu")) + "---", hosts},
 		{"name: blog", "name: shop.blog", "cannot have a dot"},
 		{"  groups: [okta/shop]", "", "editors.groups"},
 		{"[okta/shop]", "[shop]", "editors.groups"},
