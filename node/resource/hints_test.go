@@ -14,7 +14,7 @@ import (
 // widens says of each switch of mesh.yaml whether true lets more requests in, or turns a protection off.
 var widens = map[string]bool{
 	"anyone": true, "authenticated": true, "exact_paths": true, "forward": true, "plaintext": true,
-	"self_approval": true, "forward_agent": true, "forward_remote": true, "command_line": true,
+	"self_approval": true, "forward_agent": true, "forward_remote": true, "command_line": true, "public": true,
 	"affinity": false, "always_ask_userinfo": false, "api": false, "content": false,
 	"control_key_approval": false, "input": false, "refuse_sftp": false, "shell_needs_terminal": false,
 	"at_root": false, "admin_only": false,

@@ -12,8 +12,8 @@ var (
 	// wide are the keys and values of mesh.yaml that let more requests in, or turn a protection off. They are
 	// suggested only for a slip of one letter.
 	wide = []string{"allow", "allow_paths", "authenticated", "exact_paths", "forward", "forward_agent",
-		"command_line", "forward_remote", "frame_origins", "plaintext", "self_approval", "serve", "trusted_origins",
-		"trusted_proxies"}
+		"command_line", "forward_remote", "frame_origins", "plaintext", "public", "self_approval", "serve",
+		"trusted_origins", "trusted_proxies"}
 	// negations turn a word into its opposite, before or after it.
 	negations = []string{"no", "not", "non", "never", "un", "dis", "disable", "deny", "denied", "block",
 		"blocked", "except", "exclude", "excluded", "unless", "without", "skip", "ignore"}
