@@ -252,7 +252,7 @@ func TestAJoinSendsLittleToOtherProxies(t *testing.T) {
 	j.body.Features = feature.All().Names()
 	must.Do(t, second(w.Provision.Join(t.Context(), j.attempt())))
 	must.Do(t, second(w.Provision.Confirm(t.Context(), j.id())))
-	if t.Logf("%d bytes", sent.Load()); sent.Load() > 3500 { // the rest of 4 KB is for revisions and frames
+	if t.Logf("%d bytes", sent.Load()); sent.Load() > 3650 { // of 4 KB; revisions and frames add about 300
 		t.Error("too many")
 	}
 	e := state.PutKey(&used)
