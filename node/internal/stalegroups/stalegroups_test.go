@@ -127,7 +127,7 @@ func TestFindings(t *testing.T) {
 			}}
 
 		var got []string
-		for _, f := range change.Findings() {
+		for _, f := range slices.Concat(change.Findings()) {
 			got = append(got, diag.Route.Names(f.Objects)...)
 		}
 		got = slices.DeleteFunc(got, func(route string) bool { return route == "billing" })
