@@ -6,6 +6,7 @@ import (
 	"maps"
 	"net/url"
 	"slices"
+	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
@@ -53,7 +54,10 @@ func outOfBounds(e *resource.ZoneEditors, r *resource.Route) (found violations) 
 		}
 	}
 	for _, g := range groupsOf(r) { // naming a group affects the sessions of its provider
-		if !slices.Contains(e.IdentityProviders, providerOf(g.name)) {
+		if !strings.Contains(g.name, "/") {
+			found.add(g.field, "write %.100q as PROVIDER/GROUP (permitted identity providers: %s)", g.name,
+				list(e.IdentityProviders))
+		} else if !slices.Contains(e.IdentityProviders, providerOf(g.name)) {
 			refuse(g.field, g.name, "identity providers", e.IdentityProviders)
 		}
 	}

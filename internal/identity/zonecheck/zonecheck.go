@@ -139,7 +139,8 @@ func (c *change) checkStored(ref resource.Ref) (found violations) {
 
 	if stored := c.Config.Route(ref.Name); stored != nil {
 		for _, v := range c.checkEditable(stored) {
-			found.add(v.field, "%s. The stored route is therefore read-only for you: ask an owner", v.text)
+			found.add(v.field, "%s. This concerns the stored route with this name, which is therefore "+
+				"read-only for you: ask an owner", v.text)
 		}
 	}
 	return found
