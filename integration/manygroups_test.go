@@ -110,7 +110,6 @@ func openCLITunnel(t *testing.T, cli *offlinetest.Terminal, token, address strin
 	r.AddCookie(&http.Cookie{Name: session.RenewalCookie,
 		Value: cli.Session + "." + signins.RenewalSecret(cli.Key, nodetest.EchoHost)})
 
-	//nolint:bodyclose // Dial closes it
 	ws, _, err := websocket.Dial(t.Context(), address, &websocket.DialOptions{HTTPHeader: r.Header,
 		HTTPClient: &http.Client{Transport: cli.Browser.Client.Transport}})
 	must.Do(t, err)

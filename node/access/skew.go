@@ -19,7 +19,8 @@ func (c *comparison) hostsOf(name string) (hosts []string) {
 
 // withoutHidden removes the routes that cannot be compared because their rules are missing.
 func (c *comparison) withoutHidden(routes []string, gaps skew.Gaps) []string {
-	return slices.DeleteFunc(slices.Clone(routes), func(name string) bool { return gaps.Hide(c.hostsOf(name)...) })
+	return slices.DeleteFunc(slices.Clone(routes),
+		func(name string) bool { return gaps.Hide(c.hostsOf(name)...) })
 }
 
 // noteGaps reports what this version cannot evaluate. If a gap can affect the change, the result is not

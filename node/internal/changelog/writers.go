@@ -44,8 +44,8 @@ type writer struct {
 	exported bool // the copy is an export, with or without an ID
 }
 
-// newWriter takes export as in ApplyRequest.exports. A Service has one set of files, so its exports without an
-// ID are not a separate writer.
+// newWriter takes export as in ApplyRequest.exports. A Service has one set of files, so its exports without
+// an ID are not a separate writer.
 func newWriter(by, via, export string) writer {
 	w := writer{by: by, via: via, export: export, exported: export != ""}
 	if strings.HasPrefix(export, confighistory.NoExportID) {
