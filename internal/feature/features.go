@@ -239,7 +239,7 @@ func All() Table {
 			"DeviceCRLSource.delta_urls", "DeviceCRLSource.expires_at"}},
 		{Name: "dex-preset", Since: "0.6", Values: map[string]string{"IdentityProvider.preset": "^dex$"}},
 		{Name: ZoneEditors, Since: "0.6", Resources: []string{"Zone.editors"},
-			Optional: []string{"AdminSession.zones"}},
+			Optional: []string{"AdminSession.zones", "ADMIN_ROLE_EDITOR"}},
 		{Name: "mfa-acr", Since: "0.6", Resources: []string{"IdentityProvider.mfa_acr"}},
 		{Name: "console-port", Since: "0.6", Resources: []string{"Settings.console.port"}},
 		{Name: "always-ask-userinfo", Since: "0.3",
