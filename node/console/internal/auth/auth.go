@@ -7,6 +7,7 @@ import (
 	"crypto/ed25519"
 	"embed"
 	"net/http"
+	"sync/atomic"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
@@ -41,6 +42,7 @@ type Handler struct {
 	callbacks chan struct{}     // a semaphore for reading the responses of identity providers
 
 	expiredForms chan struct{} // a semaphore for returnForm
+	nextSlot     atomic.Uint32 // see chooseSlot
 }
 
 // New returns a Handler.

@@ -30,19 +30,10 @@ import (
 )
 
 const (
-	pathSignIn    = "/sign-in"
-	pathReturn    = "/sign-in/return/"
-	attemptCookie = "__Host-iapmesh_console_attempt"
-	attemptLife   = 10 * time.Minute
-	maxReturn     = 500 // longer return URLs do not fit in the attempt cookie, and get separate cookies
+	pathSignIn = "/sign-in"
+	pathReturn = "/sign-in/return/"
+	maxReturn  = 500 // longer return URLs do not fit in the attempt cookie, and get separate cookies
 )
-
-// attempt is the cookie that tracks a sign-in in progress. Each browser has at most one.
-type attempt struct {
-	Question login.Question `json:"q"`
-	Return   string         `json:"r"`
-	Expires  int64          `json:"exp"`
-}
 
 // Require returns a handler that calls serve for signed-in administrators, and asks anyone else to sign in.
 func (h *Handler) Require(serve func(*web.Request)) http.Handler {
@@ -142,12 +133,9 @@ func (h *Handler) askProvider(r *web.Request, q login.Question, back string) {
 		r.Writer.Header().Set("Connection", "close")
 	}
 
-	a := attempt{Question: q, Return: back, Expires: r.Now().Add(attemptLife).Unix()}
-	cookie, err := session.Sign(r.NodeID, h.cfg.NodeKey, session.TypeAttempt, a)
+	err := h.saveAttempt(r, q, back)
 	if err == nil {
-		// A SAML provider's cross-site POST carries only SameSite=None cookies (docs/decisions/0034).
-		setCookie(r, attemptCookie, cookie, attemptLife, http.SameSiteNoneMode)
-		err = h.cfg.Login.Ask(r.Writer, r.Request, r.View, a.Question)
+		err = h.cfg.Login.Ask(r.Writer, r.Request, r.View, q)
 	}
 	if err != nil {
 		h.refuseSignIn(r, identity.Identity{}, err, back)
@@ -212,18 +200,14 @@ func tryAcquire(places chan<- struct{}) bool {
 }
 
 func (h *Handler) verifyReply(r *web.Request) (who identity.Identity, a attempt, err error) {
-	if session.Open(r.View, session.TypeAttempt, cookie(r, attemptCookie), &a) != nil ||
-		r.Now().Unix() >= a.Expires {
-		return who, a, fault.New(fault.Unauthenticated, "this browser did not begin this sign-in within %s",
-			attemptLife)
-	}
 	reply, err := login.ReadReply(r.Writer, r.Request)
 	if err != nil {
 		return who, a, err
 	}
-	if reply.State == a.Question.State { // otherwise the cookie belongs to a sign-in in another tab
-		setCookie(r, attemptCookie, "", -time.Second, http.SameSiteNoneMode)
+	if a, err = takeAttempt(r, reply.State); err != nil {
+		return who, a, err
 	}
+
 	who, err = h.cfg.Login.Verify(r.Context(), r.View, a.Question, reply)
 	return who, a, tolerateUnknownGroups(r, who, err)
 }
@@ -243,7 +227,7 @@ func (h *Handler) refuseSignIn(r *web.Request, who identity.Identity, err error,
 	back = cmp.Or(back, "/")
 	id := derive.Random(16)
 	m := page.Message{Title: "You were not signed in", Request: hex.EncodeToString(id),
-		Text: []string{"The sign-in expired, was started in another tab, or was refused by the " +
+		Text: []string{"The sign-in expired, was already completed, or was refused by the " +
 			"identity provider."},
 		Button: page.Link{Text: "Sign in again", URL: signInURL(back, "", false)},
 		Ask:    "If you need help, ask", Contact: "an owner of the mesh"}
