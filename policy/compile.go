@@ -242,7 +242,7 @@ func (c *compiler) items(
 			if err != nil {
 				rule := fmt.Sprintf("%s[%d]", part.key, i)
 				for _, e := range fault.List(err) {
-					c.bad(place+": "+what, "%w", diag.InField(rule, e))
+					c.bad(locate(what, file, at, 0), "%w", diag.InField(rule, e))
 				}
 				continue
 			}
@@ -260,7 +260,7 @@ func (c *compiler) items(
 func (c *compiler) text(in CedarPolicy) {
 	defer c.attribute(len(c.problems), diag.Policy.Ref(in.Name))
 
-	what := fmt.Sprintf("%s: policy %s", location(in.File, in.Line, 0), in.Name)
+	what := locate("policy "+in.Name, in.File, in.Line, 0)
 	if err := checkCaps(in.Cedar); err != nil {
 		c.bad(what, "%v", err)
 		return
@@ -276,8 +276,9 @@ func (c *compiler) text(in CedarPolicy) {
 	for i, p := range list {
 		tree := (*ast.Policy)(p.AST())
 		pos := p.Position()
-		place := location(in.File, max(in.Line, 1)+pos.Line-1, pos.Column)
-		label := fmt.Sprintf("%s: policy %s", place, in.Name)
+		line := max(in.Line, 1) + pos.Line - 1
+		place := location(in.File, line, pos.Column)
+		label := locate("policy "+in.Name, in.File, line, pos.Column)
 		id := string(p.Annotations()["id"])
 		if err := checkName(id); err != nil {
 			c.bad(label, `policy %d of the text needs an id, as in @id("no-contractors-at-night"): %v`, i+1, err)
@@ -378,6 +379,18 @@ func (c *compiler) index() {
 		}
 		take(r, types.EntityUID{})
 	}
+}
+
+// locate names a resource and its position for an error message. Resources from Terraform or an Ingress have
+// no file.
+func locate(resource, file string, line, column int) string {
+	switch {
+	case file != "":
+		return location(file, line, column) + ": " + resource
+	case column > 0:
+		return fmt.Sprintf("%s, line %d", resource, line)
+	}
+	return resource
 }
 
 // location writes file:line:column, as far as known.

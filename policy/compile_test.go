@@ -310,3 +310,16 @@ func FuzzCompileCedar(f *testing.F) {
 		}
 	})
 }
+
+func TestErrorsWithoutAFileStartWithTheResource(t *testing.T) {
+	t.Parallel()
+	for want, src := range map[string]policy.Source{
+		"route wiki: allow[0]: ": {Routes: []policy.Route{{Name: "wiki", Allow: []policy.Item{{}}}}},
+		"zone a: parent: ":       {Zones: []policy.Zone{{Name: "a", Parents: []string{"b"}}}},
+		"policy text, line 2: ":  {Policies: []policy.CedarPolicy{{Name: "text", Cedar: "\n" + anywhere + ";"}}},
+	} {
+		if _, err := policy.Compile(src); err == nil || !strings.HasPrefix(err.Error(), want) {
+			t.Errorf("got %v, want an error that starts with %q", err, want)
+		}
+	}
+}

@@ -33,9 +33,9 @@ func (c *compiler) names() {
 	policies := map[string]bool{}
 	for _, p := range c.src.Policies {
 		if err := checkName(p.Name); err != nil {
-			c.bad(location(p.File, p.Line, 0)+": policy", "name: %v", err)
+			c.bad(locate("policy", p.File, p.Line, 0), "name: %v", err)
 		} else if policies[p.Name] {
-			c.bad(location(p.File, p.Line, 0)+": policy "+p.Name, "the name is already in use")
+			c.bad(locate("policy "+p.Name, p.File, p.Line, 0), "the name is already in use")
 		}
 		policies[p.Name] = true
 	}
@@ -65,7 +65,7 @@ func (c *compiler) serviceGroups() []string {
 func (c *compiler) zoneEntities() {
 	parents := map[string][]string{}
 	for _, z := range c.src.Zones {
-		place := location(z.File, z.Line, 0) + ": zone " + z.Name
+		place := locate("zone "+z.Name, z.File, z.Line, 0)
 		if err := checkName(z.Name); err != nil {
 			c.bad(place, "name: %v", err)
 		}
@@ -75,7 +75,7 @@ func (c *compiler) zoneEntities() {
 		parents[z.Name] = z.Parents
 	}
 	for _, z := range c.src.Zones {
-		place := location(z.File, z.Line, 0) + ": zone " + z.Name
+		place := locate("zone "+z.Name, z.File, z.Line, 0)
 		for _, p := range z.Parents {
 			if _, ok := parents[p]; !ok {
 				c.bad(place, "parent: %w", noSuch("zone", p, sortedKeys(parents)))
@@ -95,7 +95,7 @@ func (c *compiler) routeEntities() {
 		parents[z.Name] = z.Parents
 	}
 	for _, r := range c.src.Routes {
-		place := location(r.File, r.Line, 0) + ": route " + r.Name
+		place := locate("route "+r.Name, r.File, r.Line, 0)
 		if err := checkName(r.Name); err != nil {
 			c.bad(place, "name: %v", err)
 		}
