@@ -4,7 +4,6 @@ package devicelist
 
 import (
 	"cmp"
-	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -25,27 +24,50 @@ type Device struct {
 
 // Index collects devices. Add all sign-ins before the blocks.
 type Index struct {
-	byName  map[string]*Device // in lower case, because device IDs are case-insensitive
-	users   map[deviceUser]bool
-	signIns map[*Device][]SignIn
+	byKey   map[string]*entry
+	entries []*entry
 }
 
-type deviceUser struct {
-	device *Device
-	user   string
+type entry struct {
+	Device
+	key string // the name in lower case, because device IDs are case-insensitive
+
+	first  account         // most devices have only one user, and need neither of the next fields
+	others []account       // may contain duplicates
+	listed map[string]bool // the elements of Users
 }
+
+type account struct{ subject, email string }
 
 // New returns an empty Index.
-func New() *Index {
-	return &Index{byName: map[string]*Device{}, users: map[deviceUser]bool{}, signIns: map[*Device][]SignIn{}}
+func New() *Index { return &Index{byKey: map[string]*entry{}} }
+
+func (x *Index) add(name string) *entry {
+	key := strings.ToLower(name)
+	e := x.byKey[key]
+	if e == nil {
+		e = &entry{Device: Device{Name: name}, key: key}
+		x.byKey[key], x.entries = e, append(x.entries, e)
+	}
+	return e
 }
 
-func (x *Index) add(name string) *Device {
-	key := strings.ToLower(name)
-	if x.byName[key] == nil {
-		x.byName[key] = &Device{Name: name}
+func (e *entry) addUser(a account) {
+	name := cmp.Or(a.email, a.subject)
+	switch {
+	case len(e.Users) == 0:
+		e.first, e.Users = a, []string{name}
+		return
+	case a == e.first:
+		return
+	case e.listed == nil:
+		e.listed = map[string]bool{e.Users[0]: true}
 	}
-	return x.byName[key]
+
+	e.others = append(e.others, a)
+	if !e.listed[name] {
+		e.listed[name], e.Users = true, append(e.Users, name)
+	}
 }
 
 // SignIn is a user's current session or last sign-in.
@@ -69,12 +91,8 @@ func (x *Index) AddSignIn(s SignIn) {
 		return
 	}
 
-	d, user := x.add(s.Device.Authority+"/"+s.Device.Id), cmp.Or(s.Email, s.Subject)
-	x.signIns[d] = append(x.signIns[d], s)
-	if key := (deviceUser{d, user}); !x.users[key] {
-		x.users[key] = true
-		d.Users = append(d.Users, user)
-	}
+	d := x.add(s.Device.Authority + "/" + s.Device.Id)
+	d.addUser(account{s.Subject, s.Email})
 
 	if s.Current {
 		d.Sessions++
@@ -84,18 +102,24 @@ func (x *Index) AddSignIn(s SignIn) {
 	}
 }
 
-// UsedBy reports whether the user with this account ID or email address signed in on a device.
-func (x *Index) UsedBy(d *Device, user string) bool {
-	return slices.ContainsFunc(x.signIns[d], func(s SignIn) bool {
-		return s.Subject == user || strings.EqualFold(s.Email, user)
-	})
+// UsedBy returns the devices on which the user with this account ID or email address signed in, by name.
+func (x *Index) UsedBy(user string) []*Device {
+	matches := func(a account) bool { return a.subject == user || strings.EqualFold(a.email, user) }
+
+	var found []*entry
+	for _, e := range x.entries {
+		if matches(e.first) || slices.ContainsFunc(e.others, matches) {
+			found = append(found, e)
+		}
+	}
+	return sortByName(found)
 }
 
 // AddBlock marks a device as blocked, even if no one has signed in on it.
 func (x *Index) AddBlock(name string) *Device {
 	d := x.Find(name)
 	if d == nil {
-		d = x.add(name)
+		d = &x.add(name).Device
 	}
 
 	d.Blocked = true
@@ -105,20 +129,24 @@ func (x *Index) AddBlock(name string) *Device {
 // Find returns the device to which a revocation of AUTHORITY/ID applies, or nil. If a device's ID is its
 // serial number, any spelling of that number matches.
 func (x *Index) Find(name string) *Device {
-	if d := x.byName[strings.ToLower(name)]; d != nil {
-		return d
+	if e := x.byKey[strings.ToLower(name)]; e != nil {
+		return &e.Device
 	}
-	if d := x.byName[identity.SerialName(name)]; d != nil && strings.HasSuffix(d.Name, "/"+d.Serial) {
-		return d
+	if e := x.byKey[identity.SerialName(name)]; e != nil && strings.HasSuffix(e.Name, "/"+e.Serial) {
+		return &e.Device
 	}
 	return nil
 }
 
 // Sorted returns all devices by name. The result is never nil.
-func (x *Index) Sorted() []*Device {
-	all := make([]*Device, 0, len(x.byName))
-	for _, key := range slices.Sorted(maps.Keys(x.byName)) {
-		all = append(all, x.byName[key])
+func (x *Index) Sorted() []*Device { return sortByName(x.entries) }
+
+func sortByName(entries []*entry) []*Device {
+	slices.SortFunc(entries, func(a, b *entry) int { return strings.Compare(a.key, b.key) })
+
+	devices := make([]*Device, len(entries))
+	for i, e := range entries {
+		devices[i] = &e.Device
 	}
-	return all
+	return devices
 }

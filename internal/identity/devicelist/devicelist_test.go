@@ -1,6 +1,7 @@
 package devicelist_test
 
 import (
+	"slices"
 	"testing"
 	"time"
 
@@ -32,8 +33,29 @@ func TestUsedByMatchesAccountOrAddress(t *testing.T) {
 	})
 
 	for user, want := range map[string]bool{"okta/1": true, "Ana@example.com": true, "okta/2": false} {
-		if got := x.UsedBy(x.Find("laptops/A"), user); got != want {
+		if got := slices.Contains(x.UsedBy(user), x.Find("laptops/A")); got != want {
 			t.Errorf("UsedBy(%s) = %t", user, got)
+		}
+	}
+}
+
+func TestSharedDeviceListsEachUserOnce(t *testing.T) {
+	t.Parallel()
+	x, kiosk := devicelist.New(), &iapmeshv1.Device{Authority: "laptops", Id: "kiosk"}
+	sessions := []*iapmeshv1.SessionStatus{
+		{Subject: "okta/1", Email: "ana@example.com", Device: kiosk},
+		{Subject: "entra/1", Email: "ana@example.com", Device: kiosk},
+		{Subject: "okta/2", Device: kiosk},
+	}
+	x.AddSessions(slices.Repeat(sessions, 2))
+
+	d := x.Find("laptops/KIOSK")
+	if !slices.Equal(d.Users, []string{"ana@example.com", "okta/2"}) || d.Sessions != 6 {
+		t.Errorf("got %+v", d)
+	}
+	for _, s := range sessions {
+		if !slices.Contains(x.UsedBy(s.Subject), d) {
+			t.Errorf("UsedBy(%s) lacks the device", s.Subject)
 		}
 	}
 }

@@ -117,9 +117,14 @@ func showDevices(r *web.Request) (*web.Page, error) {
 	if err != nil {
 		return nil, err
 	}
-	devices := slices.DeleteFunc(known.Sorted(), func(d *devicelist.Device) bool {
-		return data.User != "" && !known.UsedBy(d, data.User)
-	})
+
+	var devices []*devicelist.Device
+	if data.User == "" {
+		devices = known.Sorted()
+	} else {
+		devices = known.UsedBy(data.User)
+	}
+
 	total, search, named := len(devices), directory.NewSearch(data.Query), known.Find(data.Query)
 	devices = slices.DeleteFunc(devices, func(d *devicelist.Device) bool {
 		return d != named && !search.In(d.Name, d.Users...)
