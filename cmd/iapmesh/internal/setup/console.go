@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -64,6 +65,11 @@ func (c *Console) admins() (*Access, error) {
 	a, err := parseAllow(c.Admin)
 	if err != nil || a.Everyone || len(a.Domains) > 0 {
 		return nil, fault.New(fault.Invalid, "%.80q: expected an email address or group:NAME", c.Admin)
+	}
+
+	isRoleEntry := func(s string) bool { return strings.HasPrefix(s, resource.ConsoleEmailPrefix) }
+	if slices.ContainsFunc(a.Emails, isRoleEntry) {
+		return nil, fault.New(fault.Invalid, "%.80q: write only the address, without email:PROVIDER/", c.Admin)
 	}
 	return a, nil
 }
@@ -171,12 +177,13 @@ func (in *Interview) checkConsoleHost(ctx context.Context) (string, error) {
 // checkConsoleAdmin checks that the administrator will be able to sign in.
 func (in *Interview) checkConsoleAdmin(ctx context.Context) (string, error) {
 	p, c := in.plan, &in.plan.Console
+	c.Admin = strings.ReplaceAll(c.Admin, resource.ConsoleEmailPrefix+p.ProviderName()+"/", "") // as in Settings
 	admins, err := c.admins()
 	if err != nil {
 		return "", err
 	}
 	_, warnings, err := compileWith(func(q *Plan) {
-		q.Provider, q.Issuer, q.Allow, q.Console = p.Provider, p.Issuer, c.Admin, *c
+		q.Provider, q.Issuer, q.Console = p.Provider, p.Issuer, *c
 	})
 	if err != nil {
 		return "", err

@@ -76,7 +76,7 @@ func TestConsoleHasOwnCertificateWithACME(t *testing.T) {
 	t.Parallel()
 	p := consolePlan(t)
 	p.CertFile, p.ACMEDirectory = setup.ACME, "https://"+freeAddress(t)+"/directory"
-	p.Console.Admin = "ana@example.com, group:platform"
+	p.Console.Admin = "ana@example.com, email:sso/bob@example.com, group:platform"
 
 	in := interview(&strings.Builder{})
 	in.IgnoreChecks = true // the CA is down
@@ -91,7 +91,7 @@ func TestConsoleHasOwnCertificateWithACME(t *testing.T) {
 
 	c, _, err := p.Compile()
 	must.Do(t, err)
-	console, owners := c.Settings.Console, []string{"email:sso/ana@example.com", "sso/platform"}
+	console, owners := c.Settings.Console, []string{"email:sso/ana@example.com", "email:sso/bob@example.com", "sso/platform"}
 	if !slices.Equal(console.Owners, owners) || console.CommandLine || console.Port != 18443 {
 		t.Errorf("console settings: %+v", console)
 	}
@@ -109,4 +109,23 @@ func TestJoiningProxyCannotServeConsole(t *testing.T) {
 	j.Console.Enabled = true
 	j.Console.CertFile, j.Console.KeyFile = certificateFor(t, "console.example.com")
 	s.refuses(j, "only control nodes serve the console")
+}
+
+func TestConsoleAdminErrorsDoNotBlameTheRoute(t *testing.T) {
+	t.Parallel()
+	good := consolePlan(t)
+	for admin, want := range map[string]string{
+		"email:ana@example.com": "write only the address",
+		"group:sso/eng":         "the provider appears twice",
+		"ana@example.com;":      "ana@example.com;",
+	} {
+		p := good
+		p.Console.Admin = admin
+
+		in := interview(&strings.Builder{})
+		_, err := in.Complete(t.Context(), &p)
+		if got := fmt.Sprint(err); !strings.Contains(got, want) || strings.Contains(got, "allow[0]") {
+			t.Errorf("%s: %s", admin, got)
+		}
+	}
 }
