@@ -26,7 +26,8 @@ func NewStatusCommand(c *cli.Context) *cobra.Command {
 		Use: "status", Short: "Show the health of the mesh and its nodes",
 		Long: `Show the health of the mesh: how many nodes are up, any warnings, the quorum of the control plane, and the
 nodes. Each warning names a command that shows more. BEHIND is the number of changes that a node has not
-applied yet. After an upgrade, the output also says whether you can roll back to the previous release.
+applied yet. SESSIONS counts the sessions that it served in the last few minutes, even if they have ended.
+After an upgrade, the output also says whether you can roll back to the previous release.
 
 In a mesh with more than 50 nodes, healthy nodes are summarized by region. Use --nodes to list them all, or
 --region to list one region. JSON output is never summarized.
