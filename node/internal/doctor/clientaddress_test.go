@@ -95,6 +95,25 @@ func TestConsoleNeedsAListener(t *testing.T) {
 	})
 }
 
+func TestConsoleAddressThatRefusesConnections(t *testing.T) {
+	t.Parallel()
+	const dns = "198.51.100.1"
+	for name, console := range map[string]port{"open": open, "refused": closed, "dropped": dropped} {
+		t.Run(name, func(t *testing.T) {
+			inBubble(t, func(t *testing.T) {
+				w := newTestMesh(t, []string{"app.test"}, "eu/px")
+				w.wire(dns, map[string]port{dns + ":443": server(t, true, 200, meshAnswer("")), dns + ":8443": console})
+				w.view.Config.Settings.Console.Hosts = []string{"console.test"}
+
+				got := strings.Join(w.diagnose(), "\n")
+				if strings.Contains(got, "NOT_CHECKED dns the console at console.test") != (name == "refused") {
+					t.Error(got)
+				}
+			})
+		})
+	}
+}
+
 func TestSelfCheckNeedsNoLeader(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		w := newTestMesh(t, []string{"app.test"}, "eu/px")

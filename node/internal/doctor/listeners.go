@@ -1,10 +1,14 @@
 package doctor
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"net"
+	"slices"
+	"strconv"
 	"syscall"
+	"time"
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/health"
@@ -66,4 +70,40 @@ func (r *round) checkConsole() []*iapmeshv1.Check {
 	return []*iapmeshv1.Check{area.Finding(object, "Settings has console.hosts ("+health.Some(s.Console.Hosts)+
 		"), but no control node has listen.console, so nothing serves it",
 		"set listen.console in a control node's node.yaml, and restart that node")}
+}
+
+const (
+	defaultConsolePort = 8443
+	consolePortWait    = time.Second // short, because firewalls often admit only administrators
+)
+
+// checkConsolePort reports the addresses of a console host that refuse connections. That is never a finding,
+// because a firewall may refuse nodes on purpose.
+func (n *Node) checkConsolePort(
+	ctx context.Context, v *state.View, host string, addresses []string,
+) []*iapmeshv1.Check {
+	s := v.Config.Settings
+	if s == nil || n.Dial == nil || !slices.Contains(s.Console.Hosts, host) {
+		return nil
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, consolePortWait)
+	defer cancel()
+
+	var refusing []string
+	for _, ip := range slices.Sorted(slices.Values(addresses)) {
+		address := net.JoinHostPort(ip, strconv.Itoa(cmp.Or(s.Console.Port, defaultConsolePort)))
+		if errors.Is(n.connect(ctx, address).err, syscall.ECONNREFUSED) {
+			refusing = append(refusing, address)
+		}
+	}
+	if len(refusing) == 0 {
+		return nil
+	}
+
+	object := health.About(diag.CheckConsole, "the console at "+host, diag.Host.Ref(host))
+	return []*iapmeshv1.Check{health.AreaDNS.NotChecked(object,
+		"connections to "+health.Some(refusing)+" are refused. That may be a firewall",
+		"point the name only at control nodes that have listen.console. If they use another port, set "+
+			"console.port in Settings")}
 }

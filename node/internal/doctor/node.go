@@ -210,6 +210,7 @@ func (n *Node) lookUpHosts(ctx context.Context, v *state.View, out *results) {
 			defer running.free()
 			check, addresses := n.lookUp(ctx, host)
 			out.add(check)
+			out.add(n.checkConsolePort(ctx, v, host, addresses)...)
 			if _, served := slices.BinarySearch(ofProxies, host); served && n.Dial != nil {
 				ways.follow(ctx, host, addresses)
 			}
