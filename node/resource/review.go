@@ -6,7 +6,9 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"net/url"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -72,6 +74,7 @@ func (c *Configuration) ReviewFindings(ch Change) (finding.List, error) {
 				warn(diag.FindingSSHSettings, err.Error())
 			}
 			warn(diag.FindingNameSuspect, slices.Concat(r.unknownServers(), r.unknownAccounts())...)
+			warn(diag.FindingNotice, r.impossiblePorts()...)
 		}
 
 		named := mentions(d.Spec)
@@ -92,7 +95,7 @@ func (c *Configuration) ReviewFindings(ch Change) (finding.List, error) {
 				wrong[nameIn{d.Ref(), m.Text}] = true
 				continue
 			}
-			doubt := cmp.Or(c.doubt(d.Spec, m), v.doubt)
+			doubt := cmp.Or(c.doubt(d.Spec, m), v.doubt, m.personAsGroup(d.Spec, users))
 			if doubt == "" && (ch.Again || changed(d.Ref())) {
 				doubt = m.Typo(users)
 			}
@@ -133,6 +136,20 @@ func (c *Configuration) namesOfUsers(users []identity.Identity, docs []Document)
 		known.AddUser(who.Subject, who.Email, who.Groups)
 	}
 	return known
+}
+
+// impossiblePorts warns about upstreams to which no proxy can connect.
+func (r *Route) impossiblePorts() (warnings []string) {
+	for i, u := range r.Upstreams {
+		at, err := url.Parse(u.URL)
+		if err != nil || at.Port() == "" {
+			continue
+		}
+		if port, err := strconv.ParseUint(at.Port(), 10, 16); err != nil || port == 0 {
+			warnings = append(warnings, element("upstreams", i)+".url: the port must be between 1 and 65535")
+		}
+	}
+	return warnings
 }
 
 // privateKey finds one in canonical JSON, with the name of its field.
@@ -292,4 +309,15 @@ func (m mention) writtenOtherwise(users, written *spelling.Known) string {
 		return fmt.Sprintf("%s: the configuration also has %+.120q, which is a different group", m.Name, other)
 	}
 	return ""
+}
+
+// personAsGroup warns about a route's group that is a known user's address, and has no known members.
+func (m mention) personAsGroup(spec Spec, users *spelling.Known) string {
+	_, isRoute := spec.(*Route)
+	if !isRoute || m.Kind != spelling.Group || users.Has(m.Name) || users.AccountOf(m.Name) == "" {
+		return ""
+	}
+
+	_, address, _ := strings.Cut(m.Text, "/")
+	return fmt.Sprintf("%s: no known user is in this group: for the person, use emails: [%s]", m.Name, address)
 }

@@ -21,7 +21,8 @@ func TestReviewRefusesOnlyChangedResources(t *testing.T) {
 		return "---\nkind: Policy\nname: p\ncedar: |\n  @id(\"p\") forbid (principal is User, action, resource) " +
 			"when { " + when + " };\n"
 	}
-	known := []identity.Identity{{Subject: "okta/1", Groups: []string{"okta/eng", "okta/odd "}}}
+	known := []identity.Identity{{Subject: "okta/1", Email: "zoe@example.com", Groups: []string{"okta/eng", "okta/odd "}}}
+	const upstream = "---\nkind: Route\nname: u\nhosts: [u.example.com]\nupstreams: "
 	const settings = "---\nkind: Settings\nname: mesh\nissuer: https://a.example.com\n" +
 		"sign_in_host: a.example.com\n"
 	const service = "---\nkind: Service\nname: ci\ntokens: [{issuer: 'https://ci.example.com', claims: "
@@ -37,6 +38,10 @@ func TestReviewRefusesOnlyChangedResources(t *testing.T) {
 		{"allow: [{groups: [okta/eng]}]\nidentity_providers: [other]\n" + settings +
 			"---\nkind: IdentityProvider\nname: other\noidc: {issuer: https://other.example.com, client_id: c}",
 			"okta is not among the route's identity_providers", false},
+		{`deny: [{groups: [okta/zoe@example.com]}]`, "use emails: [zoe@example.com]", false},
+		{`deny: [{groups: [okta/team@example.com]}]`, "", false},
+		{upstream + `[{url: "http://10.0.0.5:80800"}]`, "upstreams[0].url: the port must be", false},
+		{upstream + `[{url: "http://10.0.0.5:65535"}]`, "", false},
 		{`deny: [{groups: [okta/Eng]}]`, `did you mean "okta/eng"`, false},
 		{`deny: [{groups: [okat/eng]}]`, `did you mean "okta"`, true},
 		{`deny: [{groups: [“okta/eng”]}]`, `write "okta/eng"`, true},

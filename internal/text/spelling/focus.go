@@ -12,7 +12,7 @@ func NewKnownFor(names []Name, anyCase ...string) *Known {
 	k.focus = map[uint64]bool{}
 
 	for _, n := range names {
-		if n.Kind != User && n.Kind != Email {
+		if n.Kind != User && n.Kind != Email && (n.Kind != Group || !strings.Contains(n.Text, "@")) {
 			continue
 		}
 		sum, letters := fingerprint(n.Text)
