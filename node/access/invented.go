@@ -161,3 +161,24 @@ func (p *person) isTold(f finding, told map[*person][]finding) bool {
 	}
 	return false
 }
+
+// distinguishAddresses renames an invented person who has the address of a known user in another effect on
+// the same route. Otherwise one person would seem to get two different results.
+func distinguishAddresses(effects []Effect) {
+	type key struct{ route, name string }
+	invented := map[key][]*string{}
+	for _, e := range effects {
+		for i, name := range e.Anybody {
+			invented[key{e.Route, name}] = append(invented[key{e.Route, name}], &e.Anybody[i])
+		}
+	}
+
+	for _, e := range effects {
+		for _, u := range e.Users {
+			address := strings.ToLower(u.Name)
+			for _, name := range invented[key{e.Route, address}] {
+				*name = "any other account with the address " + address
+			}
+		}
+	}
+}

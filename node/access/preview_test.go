@@ -320,3 +320,18 @@ func TestPreviewNotesOnlyRelevantUnknownGroups(t *testing.T) {
 		}
 	}
 }
+
+func TestPreviewGivesAKnownUserOneResult(t *testing.T) {
+	t.Parallel()
+	l := newLeader(t, routes)
+	l.signIn("zoe@example.com", identity.Identity{Subject: "okta/zoe", Groups: []string{"okta/eng"}})
+
+	p, err := l.client().Preview(t.Context(), l.dryRun(t, routes+`
+---
+{kind: Route, name: tracker, hosts: [tracker.example.com], identity_providers: [okta], answer: {status: 200},
+ allow: [{groups: [okta/eng]}, {emails: [zoe@example.com], methods: read}]}`), 0)
+	if err != nil || len(p.Gains) != 3 || p.Gains[0].Who() != "1 user: zoe@example.com" ||
+		p.Gains[2].Who() != "any other account with the address zoe@example.com" {
+		t.Errorf("%+v, %v", p, err)
+	}
+}
