@@ -42,3 +42,11 @@ func TestUserPagesShowAdministrativeRoles(t *testing.T) {
 	a.changes("/sessions/block?user="+bob, "do", user.Subject)
 	a.sees("/users", "Owner", "editor of zone shop (suspended while blocked)")
 }
+
+func TestNodeListMarksTheLeader(t *testing.T) {
+	t.Parallel()
+	tier.Long(t)
+
+	mesh := nodetest.StartWithConsole(t, "eu-west")
+	signIn(t, mesh, mesh.In("eu-west"), ana).sees("/nodes", "(leader)")
+}

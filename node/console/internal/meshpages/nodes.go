@@ -120,8 +120,10 @@ func rolesText(n *keyring.Node) string {
 		return "a private proxy"
 	}
 	var out []string
-	for _, r := range n.Roles {
-		out = append(out, roleWords[r].one)
+	for _, r := range []keyring.Role{keyring.RoleControl, keyring.RoleProxy, keyring.RoleAggregator} {
+		if n.HasRole(r) {
+			out = append(out, roleWords[r].one)
+		}
 	}
 	return ui.List(out)
 }
@@ -413,8 +415,12 @@ func showNodes(r *web.Request) (*web.Page, error) {
 	})
 	lines, data.Nodes.Pages = web.Paginate(r, "skip", lines)
 	for _, l := range lines {
+		roles := rolesText(l.node)
+		if r.NodeStatus(l.node).GetLeader() {
+			roles += " (leader)"
+		}
 		data.Nodes.Add(ui.Cell{Text: l.node.Name, Link: "/nodes/" + l.node.ID}, l.state,
-			ui.Cell{Text: l.node.Region, Link: nodesLink(l.node.Region)}, ui.Cell{Text: rolesText(l.node)})
+			ui.Cell{Text: l.node.Region, Link: nodesLink(l.node.Region)}, ui.Cell{Text: roles})
 	}
 	command := "iapmesh status --nodes"
 	if r.StatusRegion != "" {
