@@ -33,6 +33,9 @@ func TestConsoleForms(t *testing.T) {
 	fills("#name", "s", "", "s.localhost", "ssh://127.0.0.1:1", "",
 		"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHW7pQ0m2Yc1r8kK3dVf6sLx9TgB4nZe5uJaXo0iNhRw", "deploy", "", "dev/finance")
 	b.reads("Route/s (create)")
+	b.does("use the browser's Back button", chromedp.Evaluate[chromedp.Void]("history.back()"), chromedp.WaitVisible("#name"))
+	b.clicks("Preview the change")
+	b.reads("Route/s (create)")
 	b.visits(west.Console + "/access/new?type=database")
 	fills("#name", "d", "", "d.localhost", "mysql://127.0.0.1:1", "", "", "reader", "db", "", "dev/finance")
 	b.does("open the YAML", chromedp.Focus("summary"), chromedp.KeyEvent(kb.Enter))
