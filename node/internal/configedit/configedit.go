@@ -61,7 +61,7 @@ func Show(d resource.Document) ([]byte, error) {
 
 // CheckEdited checks that a text is a new version of exactly this resource.
 func CheckEdited(ref resource.Ref, text []byte) error {
-	docs, err := resource.Parse("mesh.yaml", text)
+	docs, err := resource.Parse("console", text)
 	switch {
 	case err != nil:
 		return err
