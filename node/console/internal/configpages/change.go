@@ -62,8 +62,9 @@ func (h *handlers) applyChange(r *web.Request) (next string, err error) {
 		}
 	}
 
+	r.IsPreview = formValue(r, "do") != "apply"
 	err = h.whileParsing(r, func() error {
-		next, err = propose(r, p, formValue(r, "do") == "apply")
+		next, err = propose(r, p, !r.IsPreview)
 		return err
 	})
 	return next, err

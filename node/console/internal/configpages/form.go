@@ -83,6 +83,7 @@ func (h *handlers) formRoute(path string, open func(*web.Request) (*web.Page, er
 		return open(r)
 	}
 	submit := func(r *web.Request) (_ string, err error) {
+		r.IsPreview = true
 		if r.Result, err = open(r); err != nil {
 			return "", err
 		}

@@ -34,12 +34,12 @@ func (r *Request) LeaderConn() rpc.Conn {
 
 // withLeader calls the leader with the session. Most pages fail fast if the leader is known to be down.
 func (r *Request) withLeader(f rpc.Func) error {
-	within := ChangeTimeout
-	if r.Method != http.MethodPost && !r.NeedsLeader {
+	isQuery, within := r.Method != http.MethodPost && !r.NeedsLeader, ChangeTimeout
+	switch {
+	case isQuery && (r.NoLeader || r.CutOff()), r.IsPreview && r.NoLeader:
+		return fault.New(fault.Unavailable, "%s cannot reach a leader", r.NodeName(r.NodeID))
+	case isQuery, r.IsPreview && r.CutOff():
 		within = QueryTimeout
-		if r.NoLeader || r.CutOff() {
-			return fault.New(fault.Unavailable, "%s cannot reach a leader", r.NodeName(r.NodeID))
-		}
 	}
 
 	err := r.CallLeader(r.Context(), r.Token, within, f)

@@ -167,7 +167,8 @@ func alertOf(err error) *ui.Note {
 	}
 	if fault.Is(err, fault.Unavailable) && !errors.Is(err, ErrNoPreview) {
 		return &ui.Note{Class: "warnbg", Head: "The change could not be confirmed.",
-			Text: "No leader responded. Reload the page and check whether the change was applied before you retry."}
+			Text: "No leader responded. Before you retry, check in another tab whether the change was applied. " +
+				"Reloading this page sends it again."}
 	}
 	if errors.As(err, new(UnconfirmedError)) {
 		return &ui.Note{Class: "warnbg", Head: "The change could not be confirmed.", Text: ui.Sentence(err.Error())}

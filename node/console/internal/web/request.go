@@ -35,6 +35,7 @@ type Request struct {
 
 	// Handlers may set these fields.
 	NeedsLeader  bool   // wait for the leader as long as a change does
+	IsPreview    bool   // the POST changes nothing, so it gives up early if the leader is known to be down
 	StatusRegion string // the region whose nodes Status lists in full; set it before calling Status
 	Result       *Page  // a page that Route.Post passes to Route.Get, such as a preview
 
