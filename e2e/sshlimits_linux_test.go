@@ -3,6 +3,7 @@ package e2e_test
 import (
 	"context"
 	"crypto/tls"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -11,6 +12,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -33,7 +35,8 @@ func TestSSHByOthersUnderAMemoryCap(t *testing.T) {
 	bob.SignsIn(node, s.Hosts.Echo)
 	defer capMemory(t, node.PID, room)()
 
-	target, err := net.Listen("tcp", "127.0.0.1:0")
+	listener, dialer := net.ListenConfig{Control: smallBuffers}, net.Dialer{Control: smallBuffers}
+	target, err := listener.Listen(t.Context(), "tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -53,14 +56,13 @@ func TestSSHByOthersUnderAMemoryCap(t *testing.T) {
 		term.shows("$ ")
 		terminals = append(terminals, term)
 		for range forwardings {
-			keep(net.Dial("tcp", here))
+			keep(dialer.DialContext(t.Context(), "tcp", here))
 			keep(target.Accept())
 		}
 	}
 	data := make([]byte, 16<<20)
 	for _, c := range ends {
-		_ = c.(*net.TCPConn).SetWriteBuffer(16 << 10) // it only spares the kernel's memory
-		go func() { _, _ = c.Write(data) }()          // nobody reads
+		go func() { _, _ = c.Write(data) }() // nobody reads
 	}
 
 	harness.Eventually(t, 3*time.Minute, "a stalled connection ends, and says why", func() error {
@@ -72,6 +74,20 @@ func TestSSHByOthersUnderAMemoryCap(t *testing.T) {
 		return harness.Contains(shown, "iapmesh: Too much of your data waits in this proxy")
 	})
 	s.prints("ssh "+deploy+" echo hello", "hello")
+}
+
+// smallBuffers limits the kernel's buffers at both ends of a connection. Linux sizes the peer's buffers by the
+// segment size, which is 64 KiB on loopback. Hundreds of such stalled connections exceed net.ipv4.tcp_mem,
+// and the kernel then drops packets on all connections.
+func smallBuffers(_, _ string, c syscall.RawConn) error {
+	var err error
+	controlErr := c.Control(func(fd uintptr) {
+		err = errors.Join(
+			unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_MAXSEG, 1400),
+			unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_SNDBUF, 16<<10),
+			unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_RCVBUF, 16<<10))
+	})
+	return errors.Join(controlErr, err)
 }
 
 // capMemory has the kernel let a process grow by so many bytes. The result checks that it has kept to that.
