@@ -93,8 +93,27 @@ func (c *cluster) restore([]string) error {
 				&iapmeshv1.ReleaseNodeRequest{Node: m.id(), Reason: reason})
 			c.must(err)
 		}
+		if m.etcd != nil {
+			c.awaitGroupKeys(m)
+		}
 	}
 	return nil
+}
+
+// awaitGroupKeys follows the runbook: until another control node is back in every recipient group, the
+// leader holds the only copy of the keys, and must keep running.
+func (c *cluster) awaitGroupKeys(m *machine) {
+	id := m.id()
+	c.eventually("a control node receives all group keys after a restore", func() error {
+		resp, err := call(c, iapmeshv1.InternalKeyServiceClient.ListRecipientGroups,
+			&iapmeshv1.ListRecipientGroupsRequest{})
+		for _, group := range resp.GetRecipientGroups() {
+			if !slices.Contains(group.Members, id) {
+				return fmt.Errorf("%s is not in the group %s", m.Name, group.Name)
+			}
+		}
+		return err
+	})
 }
 
 // restoreNewMesh destroys all control nodes, and follows "All control nodes are lost" in the runbook. It does
