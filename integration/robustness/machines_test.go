@@ -154,6 +154,10 @@ func (c *cluster) join(args []string) error {
 		return err
 	}
 
+	if m.joined { // the disk is replaced, and the node may have rejoined under a new ID since it was distrusted
+		c.audit.mayLose(m.id())
+	}
+
 	c.must(c.provision(m, c.keyFile(k.id)))
 	m.key = k
 	return nil
