@@ -33,6 +33,11 @@ func (c *cluster) outlastRecheck([]string) error {
 	for _, user := range c.disabled {
 		sessions = append(sessions, c.model.labelled("user:"+user)...)
 	}
+
+	// The leader cannot check a sign-in that it has lost, so session.offline applies too (SECURITY.md).
+	sessions = slices.DeleteFunc(sessions, func(cred *credential) bool {
+		return cred.rolledBack && cred.isRenewalSecret()
+	})
 	if len(sessions) == 0 {
 		return errNotApplicable
 	}

@@ -34,6 +34,8 @@ type credential struct {
 	revocations []*revocation
 	// unspecified means that the credential is not required to work. Its revocations still apply.
 	unspecified bool
+	// rolledBack means that the credential is newer than a disk to which the leader was rolled back.
+	rolledBack bool
 }
 
 func (c *credential) String() string { return string(c.kind) + " " + c.name }

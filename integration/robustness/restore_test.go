@@ -243,6 +243,10 @@ func (c *cluster) loseCommits([]string) error {
 
 	c.kill(m)
 	c.loseState(nil)
+	for _, cred := range c.model.filter(func(cred *credential) bool { return cred.createdAt > c.backup.at }) {
+		cred.rolledBack = true
+	}
+
 	c.audit.erase(m.id(), c.backup.requests)
 	c.writeDisk(m, disk)
 	return c.restart([]string{m.Name})
