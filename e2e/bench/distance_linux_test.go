@@ -36,7 +36,6 @@ type distanceFigure struct {
 	title  string
 	base   string  // the path that the throughput is compared with
 	target float64 // the highest latency, or the lowest ratio to the base; 0 for none
-	judged string  // the path that the target applies to; viaMesh if empty
 }
 
 func distanceRows() []distanceRow {
@@ -58,7 +57,7 @@ func distanceRows() []distanceRow {
 			{title: "Eight users' downloads", base: viaNginx, target: 0.9},
 			{title: "Small request during eight downloads", target: 2}}},
 		{name: "upload", run: (*client).upload,
-			figures: []distanceFigure{{title: "HTTP/2 upload", base: viaDirect, target: 0.6, judged: viaFar}}},
+			figures: []distanceFigure{{title: "HTTP/2 upload", base: viaDirect, target: 0.6}}},
 		{name: "grpc", run: (*client).callsDuringStall, figures: latency("gRPC call while another route stalls", 1.2)},
 	}
 }

@@ -1,7 +1,6 @@
 package bench_test
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -144,7 +143,7 @@ func (r distanceResult) format(path string, figure int) string {
 
 func (r distanceResult) latencyVerdict(figure int) string {
 	f := r.row.figures[figure]
-	v, ok := r.value(cmp.Or(f.judged, viaMesh), figure)
+	v, ok := r.value(viaMesh, figure)
 	if !ok {
 		return ""
 	}
@@ -153,17 +152,12 @@ func (r distanceResult) latencyVerdict(figure int) string {
 
 func (r distanceResult) throughputVerdict(figure int) (ratio, verdict string) {
 	f := r.row.figures[figure]
-	path := viaMesh
-	if r.scenario.targets {
-		path = cmp.Or(f.judged, path)
-	}
-
-	v, ok := r.value(path, figure)
+	v, ok := r.value(viaMesh, figure)
 	base, hasBase := r.value(f.base, figure)
 	if !ok || !hasBase {
 		return "", ""
 	}
-	return fmt.Sprintf("`%s` / `%s`: %.2f", path, f.base, v/base), r.verdict(f.target, v/base >= f.target)
+	return fmt.Sprintf("`%s` / `%s`: %.2f", viaMesh, f.base, v/base), r.verdict(f.target, v/base >= f.target)
 }
 
 func (r distanceResult) verdict(target float64, met bool) string {

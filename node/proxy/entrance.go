@@ -30,9 +30,6 @@ func (p *Proxy) offerEntrance(ctx context.Context, s *http.Server) {
 	if p.cfg.Entrance == nil {
 		return
 	}
-	s.Protocols = new(http.Protocols) // with TLSNextProto, the default is without HTTP/2
-	s.Protocols.SetHTTP1(true)
-	s.Protocols.SetHTTP2(true)
 	s.TLSNextProto = map[string]func(*http.Server, *tls.Conn, http.Handler){
 		entrance.Proto: func(s *http.Server, c *tls.Conn, _ http.Handler) {
 			s.ConnState(c, http.StateHijacked) // a server that stops need not wait for a request on it
@@ -62,8 +59,7 @@ func (p *Proxy) serveUntilMoved(
 		p.serveNode(w, r)
 	})
 	closed := make(chan struct{})
-	l := &singleListener{addr: c.LocalAddr(),
-		conn: inflow.NewConn(&closingConn{c, sync.OnceFunc(func() { close(closed) })})}
+	l := drain.NewSingleListener(inflow.NewConn(&closingConn{c, sync.OnceFunc(func() { close(closed) })}))
 	end := func(conns *drain.Server) {
 		defer stop()
 		select {
@@ -98,21 +94,3 @@ func (c *closingConn) Close() error {
 func (c *closingConn) CloseWrite() error {
 	return c.Conn.(interface{ CloseWrite() error }).CloseWrite()
 }
-
-// singleListener has one connection, which Accept returns also after Close.
-type singleListener struct {
-	addr net.Addr
-	conn net.Conn
-}
-
-func (l *singleListener) Accept() (net.Conn, error) {
-	c := l.conn
-	if c == nil {
-		return nil, net.ErrClosed
-	}
-	l.conn = nil
-	return c, nil
-}
-
-func (l *singleListener) Close() error   { return nil }
-func (l *singleListener) Addr() net.Addr { return l.addr }

@@ -347,9 +347,6 @@ func endedBy(cause error) answer {
 	if errors.Is(cause, errUploadShed) {
 		return uploadShed
 	}
-	if errors.Is(cause, errWindowExceeded) {
-		return badRequest.because(cause)
-	}
 	switch fault.KindOf(cause) {
 	case fault.Unauthenticated:
 		return sessionEnded

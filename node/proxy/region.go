@@ -18,6 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/drain"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
+	"github.com/iapmesh/iapmesh/node/internal/httpcompat"
 	"github.com/iapmesh/iapmesh/node/internal/inflow"
 	"github.com/iapmesh/iapmesh/node/internal/peerpool"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -170,6 +171,7 @@ func (p *Proxy) newNodeServer(sender func(net.Conn) *keyring.Node) *http.Server 
 	}
 	s.Protocols.SetHTTP1(true) // for WebSockets
 	s.Protocols.SetUnencryptedHTTP2(true)
+	httpcompat.ConfigureServer(s)
 	return s
 }
 

@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/node/internal/batch"
 	"github.com/iapmesh/iapmesh/node/internal/drain"
+	"github.com/iapmesh/iapmesh/node/internal/httpcompat"
 	"github.com/iapmesh/iapmesh/node/internal/inflow"
 )
 
@@ -99,6 +100,7 @@ func (p *Proxy) Run(ctx context.Context, l net.Listener) error {
 		// It would leave connections open after an "OPTIONS *" that ends unclearly.
 		DisableGeneralOptionsHandler: true,
 		HTTP2: &http.HTTP2Config{
+			MaxReceiveBufferPerStream: inflow.Window,
 			// An upload may fill 1 MB if its application does not read. This leaves room for others of the same user.
 			MaxReceiveBufferPerConnection: 4<<20 - 1, // the most that is valid
 			// A connection keeps a buffer for the largest frame that it has received. The default is 1 MiB.
@@ -108,11 +110,10 @@ func (p *Proxy) Run(ctx context.Context, l net.Listener) error {
 		ErrorLog: slog.NewLogLogger(p.cfg.Logger.Handler(), slog.LevelDebug),
 	}
 	p.offerEntrance(ctx, s)
-	if err := inflow.Configure(s); err != nil {
-		return err
-	}
+	httpcompat.ConfigureServer(s)
+
 	err := p.serve(ctx, l, s, func(*drain.Server) error {
-		return s.ServeTLS(&batch.Listener{Listener: l}, "", "")
+		return inflow.ServeTLS(s, &batch.Listener{Listener: l})
 	})
 	p.upstreams.Keep()
 	return err

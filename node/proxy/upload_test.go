@@ -18,6 +18,7 @@ import (
 	"golang.org/x/net/http2/hpack"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/node/internal/httpcompat"
 	"github.com/iapmesh/iapmesh/node/internal/inflow"
 	"github.com/iapmesh/iapmesh/node/internal/shed"
 	"github.com/iapmesh/iapmesh/node/proxy"
@@ -39,6 +40,7 @@ func newUploadMesh(t *testing.T, memory int64, frameSize int, handler http.Handl
 	app.Config.Protocols.SetUnencryptedHTTP2(true)
 	app.Config.HTTP2 = &http.HTTP2Config{MaxReadFrameSize: frameSize, MaxReceiveBufferPerStream: 64 << 10,
 		MaxReceiveBufferPerConnection: 4<<20 - 1}
+	httpcompat.ConfigureServer(app.Config)
 	app.Start()
 	t.Cleanup(app.Close)
 
@@ -53,8 +55,8 @@ func newUploadMesh(t *testing.T, memory int64, frameSize int, handler http.Handl
 	if err != nil {
 		t.Fatal(err)
 	}
-	cfg, now := mesh.cfg, time.Now()
-	cfg.DialNode, cfg.Now = mesh.dial, func() time.Time { return now } // every upload is fast
+	cfg := mesh.cfg
+	cfg.DialNode = mesh.dial
 	cfg.Certificates, err = proxy.LoadCertificates([]proxy.CertificateFiles{writePair(t, t.TempDir(), "c", "*.example.com")}, nil, nil)
 	if err != nil {
 		t.Fatal(err)
@@ -277,7 +279,7 @@ func (c *rawClient) readFrame() {
 		c.credit[f.StreamID] += int(f.Increment)
 	case *http2.PingFrame:
 		c.pinged = true
-	case *http2.HeadersFrame:
+	case *http2.HeadersFrame, *http2.RSTStreamFrame:
 		c.responded = true
 	}
 }
@@ -308,19 +310,14 @@ func readsOneWindow(_ http.ResponseWriter, r *http.Request) {
 	<-r.Context().Done()
 }
 
-func TestFastUploadGetsALargerWindowFromTheBudget(t *testing.T) {
+func TestStalledUploadsLeaveRoomOnTheirConnection(t *testing.T) {
 	t.Parallel()
-	const memory = 8 * inflow.Extra
+	const memory = 16 * inflow.Window
 	mesh := newUploadMesh(t, memory, 16<<10, readsOneWindow)
 	c, conn := mesh.rawClient(t)
 	defer conn.Close()
 
-	c.upload(1, 2*inflow.Window+inflow.Extra)
-	if mesh.front.Limiter().ReserveWindow(1) {
-		t.Error("the larger window is not reserved")
-	}
-
-	// Three stalled uploads leave room for a fourth on the connection.
+	c.upload(1, 2*inflow.Window)
 	c.upload(3, 2*inflow.Window)
 	c.upload(5, 2*inflow.Window)
 	c.upload(7, inflow.Window)
@@ -330,9 +327,6 @@ func TestFastUploadGetsALargerWindowFromTheBudget(t *testing.T) {
 
 	conn.Close()
 	mesh.releasesAll(mesh.front, memory)
-	mesh.eventually("the window is released", func() bool {
-		return mesh.front.Limiter().ReserveWindow(inflow.Extra)
-	})
 }
 
 func TestStalledUploadsWithinTheRoutesShareAreNotInterrupted(t *testing.T) {
@@ -354,9 +348,9 @@ func TestStalledUploadsWithinTheRoutesShareAreNotInterrupted(t *testing.T) {
 	}
 }
 
-func TestUploadIsHeldToTheSmallWindowWithoutSpareMemory(t *testing.T) {
+func TestUploadIsHeldToItsWindow(t *testing.T) {
 	t.Parallel()
-	mesh := newUploadMesh(t, 7*inflow.Extra, 16<<10, readsOneWindow)
+	mesh := newUploadMesh(t, 16*inflow.Window, 16<<10, readsOneWindow)
 	c, conn := mesh.rawClient(t)
 	defer conn.Close()
 
@@ -365,7 +359,7 @@ func TestUploadIsHeldToTheSmallWindowWithoutSpareMemory(t *testing.T) {
 		t.Fatalf("initial window %d, further credit %d, refused: %t", c.initial, c.credit[1], c.responded)
 	}
 
-	c.initial += inflow.Extra // a client that ignores its window is refused
+	c.initial += 2 * inflow.Window // a client that ignores its window is refused
 	c.upload(3, 3*inflow.Window)
 	for !c.responded {
 		c.readFrame()
@@ -384,5 +378,29 @@ func TestRefusedUploadIsDiscarded(t *testing.T) {
 
 	if _, err := body.Read(nil); !errors.Is(err, io.ErrClosedPipe) {
 		t.Errorf("reading the body returns %v, want a closed body", err)
+	}
+}
+
+// By default, Go 1.27 refuses more than 500 header lines, and Go 1.26 does not.
+func TestHeadersAreLimitedOnlyBySize(t *testing.T) {
+	t.Parallel()
+	const lines = 600
+	mesh := newUploadMesh(t, 1<<30, 16<<10, func(http.ResponseWriter, *http.Request) {})
+
+	for _, useHTTP2 := range []bool{false, true} {
+		client := &http.Transport{ForceAttemptHTTP2: useHTTP2, TLSClientConfig: &tls.Config{InsecureSkipVerify: true}}
+		t.Cleanup(client.CloseIdleConnections)
+
+		r, _ := http.NewRequestWithContext(t.Context(), http.MethodGet, "https://"+mesh.address, nil)
+		r.Host, r.Header["X-Tag"] = "far.example.com", slices.Repeat([]string{"a"}, lines)
+		res, err := client.RoundTrip(r)
+		if err != nil {
+			t.Fatal(err)
+		}
+		res.Body.Close()
+
+		if res.StatusCode != http.StatusOK {
+			t.Errorf("%s: got %s", res.Proto, res.Status)
+		}
 	}
 }

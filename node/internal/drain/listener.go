@@ -3,6 +3,7 @@ package drain
 import (
 	"net"
 	"sync"
+	"sync/atomic"
 )
 
 // Stopper is a listener that can refuse new connections without closing those that clients have already.
@@ -75,3 +76,30 @@ func (l *Listener) Close() error {
 	l.backlog = nil
 	return nil
 }
+
+// SingleListener hands one established connection to http.Server.Serve. Accept returns the connection even
+// after Close, so that a server that is draining still serves it.
+type SingleListener struct {
+	conn     net.Conn
+	accepted atomic.Bool
+}
+
+// NewSingleListener returns a listener for the connection.
+func NewSingleListener(c net.Conn) *SingleListener { return &SingleListener{conn: c} }
+
+// Accept returns the connection on the first call, and net.ErrClosed afterwards.
+func (l *SingleListener) Accept() (net.Conn, error) {
+	if l.accepted.Swap(true) {
+		return nil, net.ErrClosed
+	}
+	return l.conn, nil
+}
+
+// Accepted reports whether Accept has returned the connection.
+func (l *SingleListener) Accepted() bool { return l.accepted.Load() }
+
+// Addr implements net.Listener.
+func (l *SingleListener) Addr() net.Addr { return l.conn.LocalAddr() }
+
+// Close implements net.Listener. It leaves the connection open.
+func (l *SingleListener) Close() error { return nil }

@@ -1,5 +1,6 @@
-// Package h2frame follows the frame boundaries of an HTTP/2 connection, so that a wrapper can announce a
-// smaller stream window than Go is configured for, and grant the difference later. It validates nothing.
+// Package h2frame follows the frame boundaries of an HTTP/2 connection, so that a wrapper can count a
+// stream's bytes, or announce a smaller stream window than Go is configured for and grant the difference
+// later. It validates nothing.
 package h2frame
 
 import (

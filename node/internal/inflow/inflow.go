@@ -1,15 +1,11 @@
-// Package inflow adds two things that Go's HTTP/2 server lacks: it reports how much of a request's body has
-// arrived, and it enlarges the flow-control window of a single stream
+// Package inflow reports how much of an HTTP/2 request's body has arrived, which Go's server does not expose
 // (docs/decisions/0101-load-shedding-and-loop-detection.md).
 //
-// It only follows frame boundaries, and never changes what the client has sent. The server still parses and
+// It only follows frame boundaries, and changes no byte in either direction. The server still parses and
 // validates everything.
 //
-// The server accepts a large window on every stream, but clients are told a small one until the budget has
-// room to enlarge it. A fixed large window would triple the memory of every stalled upload, and choosing the
-// window per connection would spend the budget on idle browsers. inflow needs the deprecated ServeConn of
-// x/net/http2, and reads the stream ID by reflection. The upload tests in node/proxy fail if an upgrade
-// breaks either.
+// net/http has no API for a request's stream ID, so StreamOf reads it by reflection. If a Go release breaks
+// that, this package's tests fail, and the proxy charges each upload in advance.
 package inflow
 
 import (
@@ -29,8 +25,6 @@ import (
 const (
 	// Window is how many bytes of a body a user's client may send before the handler reads them.
 	Window = 1 << 20
-	// Extra is what Stream.Enlarge adds to the Window.
-	Extra = 2 << 20
 
 	// maxStreams is far more than a server accepts. Only a client that ignores the refusals reaches it.
 	maxStreams = 1 << 14
@@ -41,17 +35,13 @@ var errTooManyStreams = errors.New("the client has opened too many HTTP/2 stream
 // Conn is the server's end of a connection, above any encryption. It ignores protocols other than HTTP/2.
 type Conn struct {
 	net.Conn
-	isHTTP2   atomic.Bool
-	resizable bool // the server accepts Window+Extra on each stream, but the client is told Window
+	isHTTP2 atomic.Bool
 
 	preface int // how much of the client preface was read; -1 for another protocol
 	in, out h2frame.Scanner
-	wrote   bool
 
-	mu       sync.Mutex
-	bodies   map[uint32]body // by stream, for open requests that have one
-	enlarged uint32          // the stream that has the Extra; 0: none
-	granted  bool            // its client has been told
+	mu     sync.Mutex
+	bodies map[uint32]body // by stream, for open requests that have one
 }
 
 type body struct {
@@ -143,43 +133,26 @@ func (c *Conn) Write(b []byte) (int, error) {
 	if !c.isHTTP2.Load() {
 		return c.Conn.Write(b)
 	}
-	if c.resizable && !c.wrote {
-		b, c.wrote = h2frame.WithInitialWindow(b, Window), true
-	}
 
-	written := 0
-	for end := 0; end < len(b); {
-		length, f := c.out.Next(b[end:])
-		end += length
-		if f == nil || !c.noteSent(f) {
-			continue
+	for rest := b; len(rest) > 0; {
+		length, f := c.out.Next(rest)
+		rest = rest[length:]
+
+		if f != nil && (f.Kind() == http2.FrameRSTStream || f.EndsStream()) {
+			c.forgetUnwatched(f.Stream())
 		}
-
-		grant := h2frame.WindowUpdate(f.Stream(), Extra)
-		if _, err := c.Conn.Write(append(b[written:end:end], grant...)); err != nil {
-			return written, err
-		}
-		written = end
 	}
-
-	n, err := c.Conn.Write(b[written:])
-	return written + n, err
+	return c.Conn.Write(b)
 }
 
-// noteSent reports whether the grant of the Extra must follow the frame. The grant follows the server's own
-// WINDOW_UPDATE for the stream, where a second one is always valid.
-func (c *Conn) noteSent(f *h2frame.Frame) (grant bool) {
+// forgetUnwatched forgets a stream that the server has ended, unless its handler will call Unwatch.
+func (c *Conn) forgetUnwatched(id uint32) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	switch id := f.Stream(); {
-	case f.Kind() == http2.FrameWindowUpdate && id != 0 && id == c.enlarged && !c.granted:
-		c.granted = true
-		return true
-	case (f.Kind() == http2.FrameRSTStream || f.EndsStream()) && c.bodies[id].notify == nil:
+	if c.bodies[id].notify == nil {
 		delete(c.bodies, id)
 	}
-	return false
 }
 
 // Stream is an HTTP/2 request on a Conn.
@@ -222,26 +195,10 @@ func (s Stream) Watch(notify func(received int64)) {
 	notify(received)
 }
 
-// Unwatch forgets the stream, and lets another stream be enlarged. One more notification may be under way.
+// Unwatch forgets the stream. One more notification may be under way.
 func (s Stream) Unwatch() {
 	s.conn.mu.Lock()
 	defer s.conn.mu.Unlock()
 
 	delete(s.conn.bodies, s.id)
-	if s.conn.enlarged == s.id {
-		s.conn.enlarged = 0
-	}
-}
-
-// Enlarge adds Extra to the window of a watched stream, and reports whether it could. Only one stream of a
-// connection is enlarged at a time, and only on a server that was set up by Configure.
-func (s Stream) Enlarge() bool {
-	s.conn.mu.Lock()
-	defer s.conn.mu.Unlock()
-
-	if !s.conn.resizable || s.conn.enlarged != 0 {
-		return false
-	}
-	s.conn.enlarged, s.conn.granted = s.id, false
-	return true
 }

@@ -50,47 +50,6 @@ func TestCountsBodyBytesWhereverReadsEnd(t *testing.T) {
 	}
 }
 
-func TestGrantFollowsTheStreamsWindowUpdate(t *testing.T) {
-	t.Parallel()
-	frames := func(grant bool) []byte {
-		var b bytes.Buffer
-		f := http2.NewFramer(&b, nil)
-		f.WriteWindowUpdate(0, 5)
-		f.WriteWindowUpdate(3, 5)
-		f.WriteData(1, false, []byte("response"))
-		f.WriteWindowUpdate(1, 5)
-		if grant {
-			f.WriteWindowUpdate(1, Extra)
-		}
-		f.WriteWindowUpdate(1, 6)
-		return b.Bytes()
-	}
-
-	for step := 1; step < 80; step++ {
-		c, w, _ := connect(100)
-		c.resizable = true
-		io.Copy(io.Discard, c)
-		first, second := Stream{c, 1}, Stream{c, 3}
-		if !first.Enlarge() || second.Enlarge() {
-			t.Fatal("want exactly one enlarged stream")
-		}
-
-		for part := range slices.Chunk(frames(false), step) {
-			if n, err := c.Write(part); n != len(part) || err != nil {
-				t.Fatal(n, err)
-			}
-		}
-		if !bytes.Equal(w.out.Bytes(), frames(true)) {
-			t.Fatalf("writes of %d bytes: % x", step, w.out.Bytes())
-		}
-
-		first.Unwatch()
-		if !second.Enlarge() {
-			t.Fatal("an ended stream still has the large window")
-		}
-	}
-}
-
 func TestStreamsAreForgottenAndBounded(t *testing.T) {
 	t.Parallel()
 	c, _, client := connect(1000)

@@ -1,61 +1,113 @@
-//go:build !go1.27 || http2legacy
-
 package inflow
 
 import (
 	"context"
 	"crypto/tls"
-	"fmt"
 	"net"
 	"net/http"
 
 	"golang.org/x/net/http2"
+
+	"github.com/iapmesh/iapmesh/node/internal/drain"
+	"github.com/iapmesh/iapmesh/node/internal/httpcompat"
 )
 
-// Configure makes a TLS server use a Conn for each HTTP/2 connection. The server's HTTP2 field must set
-// MaxReceiveBufferPerConnection. The Extra comes on top of that, so an enlarged stream that stalls leaves the
-// other streams as much room as any stalled stream does.
+// ServeTLS is like s.ServeTLS, but reads each HTTP/2 connection through a Conn. The server must have a
+// Handler, a TLSConfig and the BaseContext, ConnContext and ConnState hooks. The hooks always receive the
+// *tls.Conn, and the two context hooks run a second time for an HTTP/2 connection.
 //
-//nolint:staticcheck // ServeConn is deprecated, but net/http has no way to wrap a connection above TLS
-func Configure(s *http.Server) error {
-	h2 := new(http2.Server)
-	if err := http2.ConfigureServer(s, h2); err != nil {
-		return fmt.Errorf("configure HTTP/2: %w", err)
+// Go 1.26 cannot serve HTTP/2 on a wrapped TLS connection. So after the handshake, s hands the connection to
+// a second server, which reads the decrypted bytes as unencrypted HTTP/2. Stopping s stops both servers.
+func ServeTLS(s *http.Server, l net.Listener) error {
+	inner := newInnerServer(s)
+	s.RegisterOnShutdown(func() {
+		// Only send GOAWAY. The outer server waits for the connections, because it still tracks them.
+		expired, cancel := context.WithCancel(context.Background())
+		cancel()
+		_ = inner.Shutdown(expired)
+	})
+
+	if s.TLSNextProto == nil {
+		s.TLSNextProto = map[string]func(*http.Server, *tls.Conn, http.Handler){}
 	}
+	s.TLSNextProto["h2"] = func(_ *http.Server, c *tls.Conn, _ http.Handler) { serveDecrypted(inner, c) }
 
-	windows := *s.HTTP2
-	windows.MaxReceiveBufferPerStream = Window + Extra
-	windows.MaxReceiveBufferPerConnection += Extra
-	base := &http.Server{HTTP2: &windows, MaxHeaderBytes: s.MaxHeaderBytes, ErrorLog: s.ErrorLog,
-		ReadHeaderTimeout: s.ReadHeaderTimeout,
-		ConnState: func(c net.Conn, state http.ConnState) {
-			if s.ConnState != nil {
-				s.ConnState(c.(tlsConn).secure, state)
-			}
-		}}
-
-	unwrapped := s.TLSNextProto[http2.NextProtoTLS]
-	s.TLSNextProto[http2.NextProtoTLS] = func(_ *http.Server, secure *tls.Conn, h http.Handler) {
-		// This is how net/http passes the connection's context to package http2.
-		parent, ok := h.(interface{ BaseContext() context.Context })
-		if !ok {
-			unwrapped(s, secure, h)
-			return
-		}
-
-		c := NewConn(secure)
-		c.resizable = true
-		c.isHTTP2.Store(true) // the server writes before it reads the preface
-		h2.ServeConn(tlsConn{c, secure},
-			&http2.ServeConnOpts{Context: c.Context(parent.BaseContext()), Handler: h, BaseConfig: base})
-	}
-	return nil
+	return s.ServeTLS(l, "", "")
 }
 
-// tlsConn lets the server check the TLS version and cipher suite, and set Request.TLS.
-type tlsConn struct {
+// decryptedConn is a TLS connection that net/http does not recognize as one.
+type decryptedConn struct {
 	*Conn
 	secure *tls.Conn
+	state  tls.ConnectionState
+	closed chan struct{} // closed when the inner server has finished with the connection
 }
 
-func (c tlsConn) ConnectionState() tls.ConnectionState { return c.secure.ConnectionState() }
+type tlsStateKey struct{}
+
+// newInnerServer returns a server for decryptedConns that has the outer server's handler, limits and hooks.
+func newInnerServer(outer *http.Server) *http.Server {
+	s := &http.Server{
+		Protocols:                    new(http.Protocols),
+		HTTP2:                        outer.HTTP2,
+		ReadHeaderTimeout:            outer.ReadHeaderTimeout,
+		ReadTimeout:                  outer.ReadTimeout,
+		WriteTimeout:                 outer.WriteTimeout,
+		IdleTimeout:                  outer.IdleTimeout,
+		MaxHeaderBytes:               outer.MaxHeaderBytes,
+		DisableGeneralOptionsHandler: outer.DisableGeneralOptionsHandler,
+		ErrorLog:                     outer.ErrorLog,
+		BaseContext:                  outer.BaseContext,
+	}
+	s.Protocols.SetUnencryptedHTTP2(true)
+	httpcompat.ConfigureServer(s)
+
+	s.ConnContext = func(ctx context.Context, conn net.Conn) context.Context {
+		c := conn.(*decryptedConn)
+		return context.WithValue(c.Context(outer.ConnContext(ctx, c.secure)), tlsStateKey{}, &c.state)
+	}
+	s.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		r.TLS = r.Context().Value(tlsStateKey{}).(*tls.ConnectionState)
+		outer.Handler.ServeHTTP(w, r)
+	})
+
+	s.ConnState = func(conn net.Conn, state http.ConnState) {
+		c := conn.(*decryptedConn)
+		switch state {
+		case http.StateActive, http.StateIdle: // the outer server reports the other states itself
+			outer.ConnState(c.secure, state)
+		case http.StateClosed:
+			close(c.closed)
+		}
+	}
+	return s
+}
+
+// serveDecrypted serves one HTTP/2 connection until it ends.
+func serveDecrypted(inner *http.Server, secure *tls.Conn) {
+	c := &decryptedConn{
+		Conn: NewConn(secure), secure: secure, state: secure.ConnectionState(), closed: make(chan struct{}),
+	}
+	if !permitsHTTP2(&c.state) {
+		reason := "HTTP/2 prohibits the cipher suite " + tls.CipherSuiteName(c.state.CipherSuite)
+		_ = http2.NewFramer(secure, nil).WriteGoAway(0, http2.ErrCodeInadequateSecurity, []byte(reason))
+		return
+	}
+
+	l := drain.NewSingleListener(c)
+	_ = inner.Serve(l) // returns as soon as it has taken the connection, or if it is shutting down
+	if l.Accepted() {
+		<-c.closed
+	}
+}
+
+// permitsHTTP2 applies the TLS requirements of RFC 9113 §9.2, which the inner server cannot check.
+func permitsHTTP2(state *tls.ConnectionState) bool {
+	switch state.CipherSuite {
+	case tls.TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256, tls.TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
+		tls.TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384, tls.TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384,
+		tls.TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256, tls.TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256:
+		return true
+	}
+	return state.Version >= tls.VersionTLS13
+}
