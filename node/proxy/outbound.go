@@ -22,6 +22,10 @@ type outbound struct {
 func newOutbound(ctx context.Context, x *exchange) *outbound {
 	o := &outbound{Context: ctx, interim: interim{x: x}}
 	o.trace.Got1xxResponse = o.interim.pass
+	if x.body.upload != nil {
+		o.trace.WroteRequest = x.body.upload.wroteRequest
+	}
+
 	// Given ctx, WithClientTrace would search all its parents for another trace.
 	o.traced = httptrace.WithClientTrace(context.Background(), &o.trace)
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"io"
 	"net/http"
+	"net/http/httptrace"
 	"sync"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -106,6 +107,15 @@ func (u *upload) beginRead(size int64) bool {
 	}
 	u.shed()
 	return false
+}
+
+// wroteRequest stops charging for the transport's buffer, which is free long before a slow upstream responds.
+// The end of the body would be too early, because the last bytes may still wait in the buffer.
+func (u *upload) wroteRequest(httptrace.WroteRequestInfo) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+
+	u.copying.Resize(0)
 }
 
 // startStream corresponds to Slot.StartStream. Unread bytes still count as waiting.

@@ -240,6 +240,48 @@ func TestFrameBufferForTheUpstreamIsCharged(t *testing.T) {
 	}
 }
 
+func TestWaitingRequestsAreNotChargedForTheFrameBuffer(t *testing.T) {
+	t.Parallel()
+	const memory, count = 8 << 20, 30 // the budget holds fewer than 20 frame buffers
+	for name, c := range map[string]struct {
+		uploadKind
+		size int64
+	}{
+		"gRPC":              {uploadKind{"near", -1, "application/grpc"}, 5},
+		"gRPC, two proxies": {uploadKind{"far", -1, "application/grpc"}, 5},
+		"unknown length":    {uploadKind{"near", -1, ""}, 5},
+		"known length":      {uploadKind{"near", 400 << 10, ""}, 400 << 10},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			arrived, results := make(chan struct{}, count), make(chan string, count)
+			waiting, respond := context.WithCancel(t.Context())
+			defer respond()
+			mesh := newUploadMesh(t, memory, 1<<20, func(_ http.ResponseWriter, r *http.Request) {
+				io.Copy(io.Discard, r.Body)
+				arrived <- struct{}{}
+				<-waiting.Done()
+			})
+
+			for i := range count {
+				go func() { results <- mesh.post(t.Context(), c.uploadKind, io.LimitReader(&zeros{after: -1}, c.size)) }()
+				select {
+				case <-arrived:
+				case result := <-results:
+					t.Fatalf("request %d ended with %q", i, result)
+				}
+			}
+
+			respond()
+			for range count {
+				if result := <-results; result != "" {
+					t.Error(result)
+				}
+			}
+		})
+	}
+}
+
 // rawClient sends uploads frame by frame on one connection.
 type rawClient struct {
 	*http2.Framer
