@@ -119,6 +119,14 @@ test: $(TOOLS)/.test ## unit tests, and the core tests of whole meshes; needs on
 	@$(GO_TEST) -short -timeout 20m -p $(AT_ONCE) -parallel $(call PARALLEL,4) $(ARGS) \
 		-- $(filter-out $(LONG_PACKAGES),$(PACKAGES)) ./$(PROVIDER)/...
 
+# The supported Go releases, each with the patch release that is tested. The go command downloads a missing one.
+TOOLCHAIN_go1.26 := go1.26.8
+TOOLCHAIN_go1.27 := go1.27.3
+
+.PHONY: test-go1.26 test-go1.27
+test-go1.26 test-go1.27: test-%:
+	GOTOOLCHAIN=$(TOOLCHAIN_$*) $(MAKE) --no-print-directory test ARGS="-v -count=1 $$ARGS"
+
 .PHONY: test-all
 test-all: $(TOOLS)/.test ## make test and the long tests: all mesh scenarios, CLI scripts and exhaustive searches
 	@$(GO_TEST) -timeout 45m -p $(AT_ONCE) -parallel $(call PARALLEL,4) $(ARGS) \
@@ -315,7 +323,7 @@ chaos: build ## break a cluster by chance for CHAOS (30m): network, disks, clock
 		go test -vet=off -count=1 -timeout 0 -parallel 2 -v -artifacts -outputdir $(abspath $(BUILD))/chaos -run '^TestFaultsMend$$' $(ARGS) ./e2e
 
 .PHONY: qualify
-qualify: ## e2e-docs, e2e-apps, e2e-release and ten minutes each of robustness and chaos, with a table of results; SUITES='chaos e2e-docs' selects some
+qualify: ## make test with both Go releases, e2e-docs, e2e-apps, e2e-release and ten minutes each of robustness and chaos, with a table of results; SUITES='chaos e2e-docs' selects some
 	@exec tools/qualify.sh $(SUITES) $(SUITE)
 
 # A pipe fails where any part of it fails.

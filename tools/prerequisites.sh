@@ -88,7 +88,7 @@ require() {
 			needs_micromamba=true
 			packages+=(chromium-headless-shell)
 			;;
-		robustness) ;;
+		robustness | test-go*) ;;
 		chaos) packages+=(mount strace) ;; # disks that are full or hang
 		release) packages+=(apt-utils createrepo-c gpg gpg-agent gpgv jq rpm zip) ;; # signed repositories
 		*) fail "unknown target \"$target\"; choose from: $targets" ;;

@@ -32,3 +32,17 @@ jobs:
           init-shell: none
       - name: make test, make deb and make check
         run: .ci/run
+
+  # The job above uses the oldest supported Go release.
+  test-newest-go:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    container:
+      image: golang:1.27-bookworm
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: make build test
