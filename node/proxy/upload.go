@@ -77,10 +77,16 @@ func (u *upload) noteReceived(total int64) {
 func (u *upload) backlog() int64 { return u.received - u.read }
 
 func (u *upload) Read(p []byte) (int, error) {
-	if !u.beginRead(int64(len(p))) {
+	// An upload will fill the transport's buffer. Most gRPC streams never touch more than its first page, so
+	// they are charged for what they have used, and measured memory covers the rest.
+	if !u.x.req.Stream && !u.chargeBuffer(len(p)) {
 		return 0, errUploadShed
 	}
+
 	n, err := u.ReadCloser.Read(p)
+	if !u.chargeBuffer(n) {
+		return 0, errUploadShed
+	}
 
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -97,12 +103,12 @@ func (u *upload) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// beginRead charges the reader's buffer. It returns false if the upload was shed instead.
-func (u *upload) beginRead(size int64) bool {
+// chargeBuffer charges at least size bytes of the reader's buffer. It returns false if the upload was shed.
+func (u *upload) chargeBuffer(size int) bool {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 
-	if u.ended || u.open || u.copying.Resize(max(u.copying.Size(), size-prepaidBytes)) {
+	if u.ended || u.open || u.copying.Resize(max(u.copying.Size(), int64(size)-prepaidBytes)) {
 		return true
 	}
 	u.shed()

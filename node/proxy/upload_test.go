@@ -282,6 +282,29 @@ func TestWaitingRequestsAreNotChargedForTheFrameBuffer(t *testing.T) {
 	}
 }
 
+func TestQuietGRPCStreamsAreNotChargedForTheFrameBuffer(t *testing.T) {
+	t.Parallel()
+	const memory, count = 8 << 20, 30
+	began, results := make(chan string, count), make(chan string, count)
+	mesh := newUploadMesh(t, memory, 1<<20, func(_ http.ResponseWriter, r *http.Request) {
+		io.CopyN(io.Discard, r.Body, 1)
+		began <- ""
+		io.Copy(io.Discard, r.Body)
+	})
+
+	var streams []func()
+	for range count {
+		streams = append(streams, mesh.startPaused(t.Context(), uploadKind{"near", -1, "application/grpc"}, 5, began, results))
+	}
+
+	for _, finish := range streams {
+		finish()
+		if result := <-results; result != "" {
+			t.Error(result)
+		}
+	}
+}
+
 // rawClient sends uploads frame by frame on one connection.
 type rawClient struct {
 	*http2.Framer
