@@ -230,7 +230,7 @@ func reduceHeaders(h http.Header) {
 func (u *Upstream) visit(ctx context.Context, route *healthcheck.Route, v healthcheck.Visitor) (int, error) {
 	status, err := route.Visit(ctx, func(r *http.Request) (*http.Response, error) {
 		r.URL.Scheme, r.URL.Host = u.URL.Scheme, u.URL.Host
-		return u.usual.RoundTrip(r)
+		return u.conns().usual.RoundTrip(r)
 	}, v)
 
 	// This is how TLS servers react to plain HTTP.

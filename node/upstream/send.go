@@ -10,9 +10,11 @@ func (p *Pool) Send(c Config, r *http.Request) (*http.Response, error) {
 		return nil, err
 	}
 	r.URL.Scheme, r.URL.Host = u.URL.Scheme, u.URL.Host
-	u.usual.DisableKeepAlives = true
 	if r, err = u.withCredential(r); err != nil {
 		return nil, err
 	}
-	return u.usual.RoundTrip(r)
+
+	once := newTransport(u.dialer, c.Answer, u.protocols)
+	once.DisableKeepAlives = true
+	return once.RoundTrip(r)
 }

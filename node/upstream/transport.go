@@ -33,16 +33,7 @@ func (u *Upstream) roundTrip(r *http.Request) (*http.Response, error) {
 	if err != nil {
 		return nil, err
 	}
-	if len(r.Header["Upgrade"]) > 0 {
-		return u.upgrade.RoundTrip(r)
-	}
-	if strings.HasPrefix(r.Header.Get("Content-Type"), "application/grpc") {
-		return u.grpc.RoundTrip(r)
-	}
-	if u.plain != nil && u.plain.takes(r) {
-		return u.plain.RoundTrip(r)
-	}
-	return u.usual.RoundTrip(r)
+	return u.conns().RoundTrip(r)
 }
 
 // connectBy prepares the connections to the upstream.
@@ -54,9 +45,8 @@ func (u *Upstream) connectBy(c Config, p *Pool) error {
 	u.URL, u.Name = &url.URL{Scheme: "http", Host: at.Host}, at.Scheme+"://"+at.Host
 	u.dialer = &dialer{network: "tcp", wait: c.Connect, resolver: p.Resolver, authorize: u.authorize}
 	port := cmp.Or(at.Port(), "80")
-	var first, upgrades http.Protocols // upgrades exist only in HTTP/1.1
+	var first http.Protocols
 	first.SetHTTP1(true)
-	upgrades.SetHTTP1(true)
 	u.opaque = scheme.Of(at.Scheme).Tunnel()
 	if scheme.Of(at.Scheme).StartsTLS {
 		u.startTLS = newTLS(c, at.Hostname(), p.certificate)
@@ -78,6 +68,7 @@ func (u *Upstream) connectBy(c Config, p *Pool) error {
 		u.link.pool.Store(u.newPeerPool())
 		first = http.Protocols{}
 		first.SetUnencryptedHTTP2(true) // the connection itself is encrypted
+		u.grpc = newTransport(u.dialer, 0, first)
 	}
 	u.dialer.address = at.Path
 	if u.dialer.network == "tcp" {
@@ -86,12 +77,7 @@ func (u *Upstream) connectBy(c Config, p *Pool) error {
 			u.name = &name{host: at.Hostname(), port: port}
 		}
 	}
-	if at.Scheme == "http" || at.Scheme == "unix" {
-		u.plain = &plain{dialer: u.dialer, answer: c.Answer}
-	}
-	u.usual = newTransport(u.dialer, c.Answer, first)
-	u.grpc = newTransport(u.dialer, 0, first) // many streams begin their answer with the first event
-	u.upgrade = newTransport(u.dialer, c.Answer, upgrades)
+	u.protocols = first
 	return nil
 }
 

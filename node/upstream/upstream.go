@@ -58,15 +58,15 @@ type Upstream struct {
 	Name string   // as in the configuration, for logs and records
 	URL  *url.URL // http or https: the address by which the application knows itself
 
-	config         Config
-	opaque         bool // it does not speak HTTP
-	dialer         *dialer
-	startTLS       *tls.Config // see StartTLS
-	usual, upgrade *http.Transport
-	grpc           *http.Transport            // for gRPC
-	plain          *plain                     // only for HTTP/1.1 without TLS
-	prepareCheck   *func(*http.Request) error // nil: nothing to add. A pointer keeps Upstream comparable
-	name           *name                      // in the URL; nil: none that is looked up
+	config       Config
+	opaque       bool // it does not speak HTTP
+	dialer       *dialer
+	startTLS     *tls.Config // see StartTLS
+	protocols    http.Protocols
+	currentConns atomic.Pointer[connPool]   // to an application; see conns
+	grpc         *http.Transport            // for gRPC streams to a node
+	prepareCheck *func(*http.Request) error // nil: nothing to add. A pointer keeps Upstream comparable
+	name         *name                      // in the URL; nil: none that is looked up
 	// Nil without Config.Credential.
 	authorize *func(*http.Request) (string, error)
 	// Those that get the requests: the addresses of the name, or this one alone.
@@ -126,6 +126,8 @@ type Pool struct {
 	unrouted    *healthcheck.Route // the HTTP health of groups without a route
 	halfOpen    func() bool        // see halfOpenWorks
 
+	maxConnectionAge time.Duration
+
 	mu        sync.Mutex
 	upstreams map[Config]*Upstream
 }
@@ -136,7 +138,7 @@ func NewPool(log *slog.Logger, certificate Certificate, nodes Nodes) *Pool {
 	return &Pool{log: log, certificate: certificate, nodes: nodes, routes: routes, Every: checkEvery,
 		unrouted:  &healthcheck.Route{Path: "/", States: new(healthcheck.States)},
 		halfOpen:  sync.OnceValue(func() bool { return halfOpenWorks(context.Background()) }),
-		upstreams: map[Config]*Upstream{}}
+		upstreams: map[Config]*Upstream{}, maxConnectionAge: maxConnectionAge}
 }
 
 // get returns the upstream with this Config; p.mu is held.
@@ -188,15 +190,12 @@ func (p *Pool) Keep(groups ...*Group) {
 }
 
 func (u *Upstream) closeIdle() {
+	u.retireConns(u.currentConns.Load()) // checks connect by name until the addresses are known
 	for _, at := range *u.addresses.Load() {
-		if at.plain != nil {
-			at.plain.close()
-		}
+		at.retireConns(at.currentConns.Load())
 		if at.link != nil {
 			at.link.pool.Load().Close()
+			at.grpc.CloseIdleConnections()
 		}
-		at.usual.CloseIdleConnections()
-		at.upgrade.CloseIdleConnections()
-		at.grpc.CloseIdleConnections()
 	}
 }

@@ -1,0 +1,113 @@
+package upstream
+
+import (
+	"math/rand/v2"
+	"net/http"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+// maxConnectionAge is how long a connection to an application is used for new requests. Behind a virtual
+// address, such as a Kubernetes ClusterIP, only a new connection reaches the current backends.
+const maxConnectionAge = time.Minute
+
+// connPool is one generation of connections to an application. net/http cannot take a single connection out
+// of use, so the whole pool is replaced when it gets old. Requests in progress finish on the old pool.
+type connPool struct {
+	plain                *plain // only for HTTP/1.1 without TLS
+	usual, grpc, upgrade transport
+}
+
+// conns returns the pool for a new request. The first request after a retirement creates the pool.
+func (u *Upstream) conns() *connPool {
+	if p := u.currentConns.Load(); p != nil {
+		return p
+	}
+
+	p := u.newConnPool()
+	if !u.currentConns.CompareAndSwap(nil, p) {
+		return u.conns()
+	}
+
+	// Jitter keeps the proxies from reconnecting at the same moment.
+	age := u.pool.maxConnectionAge
+	time.AfterFunc(age-rand.N(age/4), func() { u.retireConns(p) }) //nolint:gosec // no secret
+	return p
+}
+
+func (u *Upstream) newConnPool() *connPool {
+	var http1 http.Protocols // upgrades exist only in HTTP/1.1
+	http1.SetHTTP1(true)
+
+	p := &connPool{
+		usual:   transport{base: newTransport(u.dialer, u.config.Answer, u.protocols)},
+		grpc:    transport{base: newTransport(u.dialer, 0, u.protocols)}, // headers may wait for the first event
+		upgrade: transport{base: newTransport(u.dialer, u.config.Answer, http1)},
+	}
+	if u.protocols == http1 {
+		p.plain = &plain{dialer: u.dialer, answer: u.config.Answer}
+	}
+	return p
+}
+
+// retireConns takes a pool out of use, unless it is nil or already retired.
+func (u *Upstream) retireConns(p *connPool) {
+	if p == nil || !u.currentConns.CompareAndSwap(p, nil) {
+		return
+	}
+
+	if p.plain != nil {
+		p.plain.close()
+	}
+	p.usual.retire()
+	p.grpc.retire()
+	p.upgrade.retire()
+}
+
+func (p *connPool) RoundTrip(r *http.Request) (*http.Response, error) {
+	switch {
+	case len(r.Header["Upgrade"]) > 0:
+		return p.upgrade.RoundTrip(r)
+	case strings.HasPrefix(r.Header.Get("Content-Type"), "application/grpc"):
+		return p.grpc.RoundTrip(r)
+	case p.plain != nil && p.plain.takes(r):
+		return p.plain.RoundTrip(r)
+	}
+	return p.usual.RoundTrip(r)
+}
+
+// transport is an http.Transport that can be retired without failing a request.
+//
+// net/http marks a connection as idle just before it delivers a response without a body, so
+// CloseIdleConnections can fail a concurrent RoundTrip. The last RoundTrip to return therefore does the
+// closing. An HTTP/2 connection that still has streams at that point is closed by its idle timeout.
+type transport struct {
+	base    *http.Transport
+	retired atomic.Bool
+	inUse   sync.RWMutex // read-locked during RoundTrip
+}
+
+func (t *transport) RoundTrip(r *http.Request) (*http.Response, error) {
+	t.inUse.RLock()
+	res, err := t.base.RoundTrip(r)
+	t.inUse.RUnlock()
+
+	if t.retired.Load() {
+		t.closeIfUnused()
+	}
+	return res, err
+}
+
+func (t *transport) retire() {
+	t.retired.Store(true)
+	t.closeIfUnused()
+}
+
+func (t *transport) closeIfUnused() {
+	if t.inUse.TryLock() {
+		defer t.inUse.Unlock()
+		t.base.CloseIdleConnections()
+	}
+}
