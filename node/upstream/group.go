@@ -248,7 +248,7 @@ func (g *Group) nextAfterLookup(ctx context.Context, tried []*Upstream) *Upstrea
 	}
 	for _, u := range g.all {
 		if u.name != nil && u.resolved() {
-			_ = u.find(ctx) // the old addresses stay
+			_ = u.find(ctx) // the request fails with the errors of its attempts
 		}
 	}
 	return g.next(tried)

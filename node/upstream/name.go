@@ -2,8 +2,10 @@ package upstream
 
 import (
 	"context"
+	"errors"
 	"math/rand/v2"
 	"net"
+	"net/netip"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -14,16 +16,23 @@ import (
 // connections and health: one that fails is ejected, HTTP/2 uses all of them, and a browser can stay at one.
 //
 // The first request looks the addresses up. As long as there are requests, Check looks them up again, and so
-// does a request that reaches none of them. If that fails, the old addresses stay.
+// does a request that reaches none of them. The addresses outlast a resolver's outage, but not the name
+// itself: they may be reassigned to another application, which must get no requests or secret headers.
 type name struct {
 	host, port string
 	ip6        atomic.Bool // the application listens on IPv6, not on IPv4
 
-	mu sync.Mutex // for changes of Upstream.addresses
+	mu           sync.Mutex // for changes of Upstream.addresses, and for missingSince
+	missingSince time.Time  // since when every lookup has returned "not found"; zero: the last one did not
 }
 
 // forgetAfter is how long the addresses of a name are looked up without requests.
 const forgetAfter = 10 * time.Minute
+
+// dropAfter is how long a name keeps its addresses while DNS says that the name does not exist.
+const dropAfter = 30 * time.Second
+
+var errAddressDropped = errors.New("its host name no longer exists in DNS")
 
 // resolve returns u, or an address of its name, and counts the request there. Its errors are DialErrors.
 func (u *Upstream) resolve(ctx context.Context) (*Upstream, error) {
@@ -91,15 +100,22 @@ func (u *Upstream) lookUpAgain(ctx context.Context) {
 		return at.open.Load() > 0 || at.health.Unresponsive() || time.Now().UnixNano()-lastUse < int64(forgetAfter)
 	})
 	if unused {
-		u.closeIdle()
-		u.addresses.Store(&[]*Upstream{u})
+		u.name.mu.Lock()
+		defer u.name.mu.Unlock()
+		u.forgetAddresses()
 		return
 	}
-	if u.Healthy() || u.opaque && !u.pool.halfOpen() {
-		_ = u.find(ctx) // the old addresses stay
-	} else {
-		_ = u.detectNetwork(ctx)
+
+	err := u.find(ctx)
+	if !isTimeout(err) && !u.Healthy() && (!u.opaque || u.pool.halfOpen()) {
+		_ = u.detectNetwork(ctx) // the application may have moved between IPv4 and IPv6
 	}
+}
+
+// forgetAddresses makes the next request look up the name; name.mu is held.
+func (u *Upstream) forgetAddresses() {
+	u.closeIdle()
+	u.addresses.Store(&[]*Upstream{u})
 }
 
 // detectNetwork finds out by a handshake if the application listens on IPv4 or IPv6, and looks up the name.
@@ -117,18 +133,19 @@ func (u *Upstream) detectNetwork(ctx context.Context) error {
 
 // find looks up the name, and sends requests to the addresses that it has now.
 func (u *Upstream) find(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, u.dialer.wait)
-	defer cancel()
-	n, network := u.name, "ip4"
-	if n.ip6.Load() {
-		network = "ip6"
-	}
-	found, err := u.pool.Resolver.LookupNetIP(ctx, network, n.host)
+	found, err := u.queryDNS(ctx)
 	if err != nil {
+		if ctx.Err() == nil { // a client that disconnects says nothing about the name
+			u.recordLookupFailure(err)
+		}
 		return &DialError{err}
 	}
+
+	n := u.name
 	n.mu.Lock()
 	defer n.mu.Unlock()
+	n.missingSince = time.Time{}
+
 	have := *u.addresses.Load()
 	var next []*Upstream
 	for _, ip := range found {
@@ -148,6 +165,58 @@ func (u *Upstream) find(ctx context.Context) error {
 	return nil
 }
 
+// queryDNS returns the addresses of the name in the IP family that the application listens on.
+func (u *Upstream) queryDNS(ctx context.Context) ([]netip.Addr, error) {
+	ctx, cancel := context.WithTimeout(ctx, u.dialer.wait)
+	defer cancel()
+
+	resolver, network := u.pool.Resolver, "ip4"
+	if u.name.ip6.Load() {
+		network = "ip6"
+	}
+	found, err := resolver.LookupNetIP(ctx, network, u.name.host)
+	if !isNotFound(err) {
+		return found, err
+	}
+
+	// Without StrictErrors, "not found" for the bare name hides a timeout or SERVFAIL in a search domain. The
+	// first lookup is not strict, because one broken search domain would then hide the names in all later ones.
+	strict := net.Resolver{StrictErrors: true}
+	if resolver != nil {
+		strict.PreferGo, strict.Dial = resolver.PreferGo, resolver.Dial
+	}
+	return strict.LookupNetIP(ctx, network, u.name.host)
+}
+
+// isNotFound reports whether a lookup has shown that a name has no address. An AddrError means that the
+// hosts file lists the name only in the other IP family.
+func isNotFound(err error) bool {
+	dnsErr, ok := errors.AsType[*net.DNSError](err)
+	return ok && dnsErr.IsNotFound || errors.As(err, new(*net.AddrError))
+}
+
+// recordLookupFailure drops the addresses of a name that has been missing for dropAfter.
+func (u *Upstream) recordLookupFailure(err error) {
+	n, now := u.name, u.pool.now()
+	n.mu.Lock()
+	defer n.mu.Unlock()
+
+	switch {
+	case !isNotFound(err):
+		n.missingSince = time.Time{}
+	case n.missingSince.IsZero():
+		n.missingSince = now
+	case now.Sub(n.missingSince) >= dropAfter && u.resolved():
+		if !u.config.Passive || !u.Healthy() { // otherwise, the application has only scaled to zero
+			u.health.Unreachable(err)
+		}
+		for _, at := range *u.addresses.Load() {
+			at.dropped.Store(true) // a slow request may have picked the address long before it connects
+		}
+		u.forgetAddresses()
+	}
+}
+
 // at returns the upstream for an address of the name.
 func (u *Upstream) at(have []*Upstream, address string) (*Upstream, error) {
 	for _, at := range have {
@@ -160,6 +229,7 @@ func (u *Upstream) at(have []*Upstream, address string) (*Upstream, error) {
 		return nil, err
 	}
 	at.name, at.dialer.address, at.dialer.tls = nil, address, u.dialer.tls
+	at.dialer.dropped = &at.dropped
 	at.health.Resolved = address
 	at.health.SetLastResponse(time.Now().UnixNano()) // it is needed now
 	return at, nil

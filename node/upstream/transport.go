@@ -12,6 +12,7 @@ import (
 	"net/netip"
 	"net/url"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -164,6 +165,8 @@ type dialer struct {
 	control func(network, address string, c syscall.RawConn) error
 	// That of the Upstream. Where it refuses, nothing connects, so probes fail with the same error as requests.
 	authorize *func(*http.Request) (string, error)
+	// Upstream.dropped, for an address of a name; otherwise nil.
+	dropped *atomic.Bool
 }
 
 func (d *dialer) dial(ctx context.Context) (net.Conn, error) {
@@ -197,6 +200,9 @@ func (d *dialer) dialTLS(ctx context.Context, protocols []string) (net.Conn, err
 }
 
 func (d *dialer) connect(ctx context.Context) (net.Conn, error) {
+	if d.dropped != nil && d.dropped.Load() {
+		return nil, errAddressDropped
+	}
 	if d.authorize != nil {
 		if _, err := (*d.authorize)(new(http.Request)); err != nil {
 			return nil, err

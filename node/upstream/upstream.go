@@ -84,6 +84,7 @@ type Upstream struct {
 	checkStatus  atomic.Int32 // of the last health check with all headers
 	checkForm    atomic.Int32 // see checkCompatibly
 	oneOfSeveral atomic.Bool  // its name has other addresses, too
+	dropped      atomic.Bool  // it was an address of a name that no longer exists
 	detached     bool         // it exists for one call of Pool.Try
 }
 
@@ -127,6 +128,7 @@ type Pool struct {
 	halfOpen    func() bool        // see halfOpenWorks
 
 	maxConnectionAge time.Duration
+	now              func() time.Time // measures how long a name has been missing
 
 	mu        sync.Mutex
 	upstreams map[Config]*Upstream
@@ -138,7 +140,7 @@ func NewPool(log *slog.Logger, certificate Certificate, nodes Nodes) *Pool {
 	return &Pool{log: log, certificate: certificate, nodes: nodes, routes: routes, Every: checkEvery,
 		unrouted:  &healthcheck.Route{Path: "/", States: new(healthcheck.States)},
 		halfOpen:  sync.OnceValue(func() bool { return halfOpenWorks(context.Background()) }),
-		upstreams: map[Config]*Upstream{}, maxConnectionAge: maxConnectionAge}
+		upstreams: map[Config]*Upstream{}, maxConnectionAge: maxConnectionAge, now: time.Now}
 }
 
 // get returns the upstream with this Config; p.mu is held.

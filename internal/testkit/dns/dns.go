@@ -16,6 +16,7 @@ import (
 type Server struct {
 	conn      net.PacketConn
 	addresses atomic.Pointer[[]netip.Addr] // nil: it fails
+	failing   atomic.Pointer[string]       // see FailName
 	asked     atomic.Int64
 }
 
@@ -39,6 +40,9 @@ func (s *Server) Set(addresses ...string) {
 
 // Fail has the server answer that it failed.
 func (s *Server) Fail() { s.addresses.Store(nil) }
+
+// FailName has the server answer SERVFAIL for one name, such as "app.example.com.", until the next call.
+func (s *Server) FailName(name string) { s.failing.Store(&name) }
 
 // Asked is how many questions have come.
 func (s *Server) Asked() int64 { return s.asked.Load() }
@@ -75,9 +79,9 @@ func (s *Server) Run() {
 func (s *Server) answer(m *dnsmessage.Message) {
 	q := m.Questions[0]
 	m.Response, m.RecursionAvailable, m.Additionals = true, true, nil
-	addresses := s.addresses.Load()
+	addresses, failing := s.addresses.Load(), s.failing.Load()
 	switch {
-	case addresses == nil:
+	case addresses == nil, failing != nil && *failing == q.Name.String():
 		m.RCode = dnsmessage.RCodeServerFailure
 		return
 	case len(*addresses) == 0:

@@ -1,0 +1,149 @@
+package upstream_test
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/testkit/dns"
+	"github.com/iapmesh/iapmesh/node/upstream"
+)
+
+// namedApp is an application whose name has been resolved. It keeps listening whatever DNS says.
+type namedApp struct {
+	t     *testing.T
+	dns   *dns.Server
+	pool  *upstream.Pool
+	group *upstream.Group
+
+	seconds, requests atomic.Int64
+}
+
+// startNamedApp takes a Config whose URL has no port.
+func startNamedApp(t *testing.T, c upstream.Config) *namedApp {
+	app := &namedApp{t: t}
+	s := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		app.requests.Add(1)
+		if r.URL.Path == "/failing" {
+			w.WriteHeader(http.StatusServiceUnavailable)
+		}
+	}))
+	s.Config.Protocols = new(http.Protocols)
+	s.Config.Protocols.SetHTTP1(true)
+	s.Config.Protocols.SetUnencryptedHTTP2(true)
+	s.Start()
+	t.Cleanup(s.Close)
+
+	app.dns, app.pool = startDNS(t)
+	app.dns.Set("127.0.0.1")
+	app.pool.SetClock(func() time.Time { return time.Unix(app.seconds.Load(), 0) })
+	c.URL += strings.TrimPrefix(s.URL, "http://127.0.0.1")
+	c.Connect, c.Answer = patience, patience
+	app.group = app.pool.Group("", []upstream.Member{{Config: c}})
+
+	app.checkAfter(0, 0)
+	app.wantReached("at first", true)
+	return app
+}
+
+// checkAfter runs a round of lookups and health checks after each of the intervals.
+func (app *namedApp) checkAfter(seconds ...int64) {
+	for _, interval := range seconds {
+		app.seconds.Add(interval)
+		app.pool.Check(app.t.Context(), []*upstream.Group{app.group})
+	}
+}
+
+func (app *namedApp) reach(ctx context.Context, u *upstream.Upstream) error {
+	if strings.HasPrefix(u.Name, "tcp:") {
+		c, _, err := app.group.Dial(ctx, u)
+		if err == nil {
+			c.Close()
+		}
+		return err
+	}
+
+	r, _ := http.NewRequestWithContext(ctx, http.MethodGet, "http://app/", nil)
+	res, _, err := app.group.Do(r, u)
+	if err == nil {
+		res.Body.Close()
+	}
+	return err
+}
+
+func (app *namedApp) wantReached(when string, want bool) {
+	app.t.Helper()
+	if err := app.reach(app.t.Context(), app.group.Pick()); (err == nil) != want {
+		app.t.Fatalf("%s: want to reach the application: %t, got error %v", when, want, err)
+	}
+}
+
+func TestVanishedNameLosesItsAddresses(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]upstream.Config{
+		"HTTP/1.1":             {URL: "http://app.test."},
+		"HTTP/2":               {URL: "h2c://app.test."},
+		"TCP":                  {URL: "tcp://app.test.", Health: upstream.HealthTCP},
+		"health check":         {URL: "http://app.test.", Health: "/healthz"},
+		"failing health check": {URL: "http://app.test.", Health: "/failing"},
+		"scaled to zero":       {URL: "http://app.test.", Passive: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			app := startNamedApp(t, c)
+			u, pickedEarlier := app.group.Upstreams()[0], app.group.Pick()
+
+			app.dns.Set()
+			app.checkAfter(0, 29)
+			app.wantReached("after 29 s", true)
+
+			before := app.requests.Load()
+			app.checkAfter(1, 5)
+			if err := u.Failure().Err; strings.Contains(fmt.Sprint(err), "no such host") == c.Passive {
+				t.Errorf("before any request has failed, the reported failure is %v", err)
+			}
+			app.wantReached("after 30 s", false)
+			if err := app.reach(t.Context(), pickedEarlier); !upstream.Unreached(err) {
+				t.Errorf("a request that had already picked the address: %v", err)
+			}
+
+			app.dns.Fail()
+			app.checkAfter(5)
+			app.wantReached("during a later resolver outage", false)
+			if got := app.requests.Load() - before; got != 0 {
+				t.Errorf("the old address got %d requests", got)
+			}
+
+			app.dns.Set("127.0.0.1")
+			app.wantReached("when the name is back", true)
+			if err := u.Failure().Err; err != nil {
+				t.Errorf("the failure is still reported: %v", err)
+			}
+		})
+	}
+}
+
+func TestAddressesStayUnlessNameIsMissingContinuously(t *testing.T) {
+	t.Parallel()
+	for name, interrupt := range map[string]func(*dns.Server){
+		"resolver outage": (*dns.Server).Fail,
+		"name is back":    func(s *dns.Server) { s.Set("127.0.0.1") },
+	} {
+		app := startNamedApp(t, upstream.Config{URL: "http://app.test."})
+		app.dns.Set()
+		app.checkAfter(0, 20)
+
+		interrupt(app.dns)
+		app.checkAfter(5, 3600)
+		app.wantReached(name, true)
+
+		app.dns.Set()
+		app.checkAfter(0, 20)
+		app.wantReached(name+", then missing for 20 s", true)
+	}
+}
