@@ -127,7 +127,7 @@ func (n leaderCalls) ServeProvider(
 func (n leaderCalls) RenewSession(
 	ctx context.Context, sessionID, host, secret string,
 ) (*iapmeshv1.RenewSessionResponse, error) {
-	return n.link.Mesh("renew a session").RenewSession(ctx,
+	return n.link.Mesh("renew a session").RenewSession(rpc.WithIdempotent(ctx),
 		&iapmeshv1.RenewSessionRequest{SessionId: sessionID, Secret: secret, Host: host, KnowsOpenOnly: true})
 }
 
@@ -135,7 +135,7 @@ func (n leaderCalls) RenewSession(
 func (n leaderCalls) RenewOpen(
 	ctx context.Context, sessionID, host string,
 ) (*iapmeshv1.RenewSessionResponse, error) {
-	return n.link.Mesh("renew the session of a call").RenewSession(ctx,
+	return n.link.Mesh("renew the session of a call").RenewSession(rpc.WithIdempotent(ctx),
 		&iapmeshv1.RenewSessionRequest{SessionId: sessionID, Host: host, ForOpenCall: true})
 }
 
@@ -143,7 +143,7 @@ func (n leaderCalls) RenewOpen(
 func (n leaderCalls) RenewUndelivered(
 	ctx context.Context, req *iapmeshv1.RenewSessionRequest,
 ) (*iapmeshv1.RenewSessionResponse, error) {
-	return n.link.Mesh("renew a session").RenewSession(ctx, req)
+	return n.link.Mesh("renew a session").RenewSession(rpc.WithIdempotent(ctx), req)
 }
 
 // ListConsents asks the leader for the MCP clients of a user.
@@ -163,5 +163,6 @@ func (n leaderCalls) EndConsent(ctx context.Context, req *iapmeshv1.EndConsentRe
 func (n leaderCalls) UseGrant(
 	ctx context.Context, req *iapmeshv1.UseGrantRequest,
 ) (*iapmeshv1.UseGrantResponse, error) {
+	ctx = rpc.WithIdempotent(ctx) // the leader recognizes a repeated call by req.Attempt
 	return iapmeshv1.NewGrantServiceClient(rpc.Conn(n.link.CallConn)).UseGrant(ctx, req)
 }

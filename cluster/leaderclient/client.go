@@ -103,6 +103,7 @@ func (c *Client) callFor(ctx context.Context, what string, f rpc.Func) error {
 func (c *Client) CallConn(
 	ctx context.Context, f func(context.Context, grpc.ClientConnInterface, ...grpc.CallOption) error,
 ) error {
+	watch := c.newLeaderWatch(ctx)
 	for {
 		if o := c.outage.Load(); o != nil {
 			if err := o.awaitTurn(ctx); err != nil {
@@ -110,8 +111,8 @@ func (c *Client) CallConn(
 			}
 		}
 
-		answered, errs, err := c.round(ctx, func(_ ControlNode, conn *grpc.ClientConn, o grpc.CallOption) error {
-			return f(ctx, conn, o)
+		answered, errs, err := c.round(ctx, func(n ControlNode, conn *grpc.ClientConn, o grpc.CallOption) error {
+			return watch.attempt(ctx, n, func(ctx context.Context) error { return f(ctx, conn, o) })
 		})
 		if answered {
 			return err
