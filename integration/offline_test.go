@@ -337,3 +337,21 @@ func TestUndeliveredSignInEndsWithItsSigningKey(t *testing.T) {
 	bystander.Serves(ana, http.StatusUnauthorized) // without a leader
 	leader.Serves(ana, http.StatusUnauthorized)
 }
+
+func TestReturningBrowserCanRetryUntilLeaderIsBack(t *testing.T) {
+	t.Parallel()
+	mesh := nodetest.Start(t, "eu-west")
+	proxy := mesh.AddNode("us-east", "proxy")
+	ana := proxy.SignIn("ana@example.com")
+	scenario.AwaitEmptyOutbox(mesh, proxy)
+	mesh.Drift(62 * time.Minute)
+	scenario.AwaitFreshViews(mesh, proxy)
+
+	mesh.Cut(proxy.Name)
+	proxy.Serves(ana, http.StatusServiceUnavailable)
+
+	mesh.Heal(proxy.Name)
+	mesh.Eventually("the same cookies are served", func() bool {
+		return ana.Poll(proxy, nodetest.EchoHost, "/whoami") == http.StatusOK
+	})
+}

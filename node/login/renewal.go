@@ -2,6 +2,7 @@ package login
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"net/http"
@@ -38,6 +39,11 @@ const (
 	renewAgainSoon = 5 * time.Second  // the same, for a client that has no valid token
 	maxRenewals    = 100_000
 	pruneRenewal   = time.Minute
+
+	// failoverWait is the total time for a renewal that needs the next leader. The CLI and Envoy wait 10 s.
+	failoverWait = 8 * time.Second
+	// renewAgainInFailover matches the Retry-After that the proxy sends if there is no leader by then.
+	renewAgainInFailover = time.Second
 
 	// Clients without evidence of a sign-in leave room for the others.
 	maxAnonymousRenewals = maxRenewals * 3 / 4
@@ -148,8 +154,14 @@ func (l *Login) Renew(
 	if id == "" || have != nil && have.ID != id {
 		return nil
 	}
-	n, _ := l.renewBy(r, view, host, id, secret, have) // without one, the browser signs in again
-	return n
+
+	n, err := l.renewBy(r, view, host, id, secret, have)
+	limitedByOutage := errors.Is(err, errRenewalLimit) && have == nil && l.renewals.unanswered.Load()
+	if limitedByOutage || fault.Is(err, fault.Unavailable) { // the sign-in may still be valid
+		n = session.NewRenewal()
+		n.Finish("", nil, err)
+	}
+	return n // without a renewal, the browser signs in again
 }
 
 // RenewOpen is Renew for a call that was admitted with have, and whose client has no renewal cookie. The
@@ -240,11 +252,9 @@ func (l *Login) beginRenewal(r *http.Request, view *state.View, key renewing, e 
 	l.renewals.of[key] = n
 	ctx := context.WithoutCancel(r.Context()) // it is all requests' that come meanwhile
 	l.renewals.calls.Go(func() {
-		resp, err := l.askLeaderToRenew(ctx, view, key, e)
-		n.proofKey = resp.GetProofKey()
-		skipCheck := fault.Is(err, fault.Unavailable) && l.mayRenewOffline(view, key.host, e) &&
-			l.maySkipCheck(ctx, view, e, err)
-		token, s, err := l.renew(view, key, e, leaderAnswer{resp, err, skipCheck})
+		answer := l.checkSignIn(ctx, view, key, e)
+		n.proofKey = answer.resp.GetProofKey()
+		token, s, err := l.renew(view, key, e, answer)
 		if s != nil {
 			finish(nil)
 		} else {
@@ -253,11 +263,13 @@ func (l *Login) beginRenewal(r *http.Request, view *state.View, key renewing, e 
 
 		lasts := renewedFor
 		switch unanswered := fault.Is(err, fault.Unavailable); {
+		case unanswered && l.awaitsFailover(e):
+			lasts = renewAgainInFailover
 		case unanswered && e.valid:
 			lasts = renewAgain
 		case unanswered:
 			lasts = renewAgainSoon
-		case s != nil && resp.GetUnchecked() && stalegroups.Outdated(view, &s.Identity):
+		case s != nil && answer.resp.GetUnchecked() && stalegroups.Outdated(view, &s.Identity):
 			lasts = renewAgainSoon // the leader may have read the groups by then
 		}
 		l.renewals.mu.Lock()
@@ -286,6 +298,31 @@ type leaderAnswer struct {
 	resp      *iapmeshv1.RenewSessionResponse
 	err       error
 	skipCheck bool // there is no answer, and maySkipCheck allows a renewal without one
+}
+
+// checkSignIn asks the leader about a sign-in. If the leader does not answer and the sign-in cannot continue
+// unchecked, it waits for the next leader.
+func (l *Login) checkSignIn(ctx context.Context, view *state.View, key renewing, e evidence) leaderAnswer {
+	deadline := time.Now().Add(failoverWait)
+	resp, err := l.askLeaderToRenew(ctx, view, key, e)
+	if !fault.Is(err, fault.Unavailable) {
+		return leaderAnswer{resp: resp, err: err}
+	}
+
+	if l.mayRenewOffline(view, key.host, e) && l.maySkipCheck(ctx, view, e, err) {
+		return leaderAnswer{err: err, skipCheck: true}
+	}
+
+	ended := e.proven && offline.StatusOf(view, key.id, e.session.CheckedAt) == offline.Ended
+	if !ended && !errors.Is(err, errUndelivered) && l.awaitsFailover(e) {
+		resp, err = l.askLeaderUntil(ctx, deadline, view, key, e)
+	}
+	return leaderAnswer{resp: resp, err: err}
+}
+
+// awaitsFailover reports whether a new leader is likely soon, and the client's token may not last until then.
+func (l *Login) awaitsFailover(e evidence) bool {
+	return offline.MayBeFailover(l.cfg.Age()) && (!e.valid || e.session.Ending(l.cfg.Now()))
 }
 
 // renew makes the token that the leader allows or, if the leader has not answered, that the evidence allows.
@@ -340,8 +377,14 @@ func (l *Login) renew(
 
 func (l *Login) askLeaderToRenew(
 	ctx context.Context, view *state.View, key renewing, e evidence,
+) (*iapmeshv1.RenewSessionResponse, error) {
+	return l.askLeaderUntil(ctx, time.Now().Add(l.leaderTimeout(view, key.host, e)), view, key, e)
+}
+
+func (l *Login) askLeaderUntil(
+	ctx context.Context, deadline time.Time, view *state.View, key renewing, e evidence,
 ) (resp *iapmeshv1.RenewSessionResponse, err error) {
-	asking, cancel := context.WithTimeout(ctx, l.leaderTimeout(view, key.host, e))
+	asking, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
 
 	queued := l.cfg.Outbox.HasSignIn(key.id)

@@ -66,6 +66,11 @@ var (
 		text: "You are not signed in."}
 	sessionOver = answer{status: http.StatusUnauthorized, code: "unauthenticated", title: "Sign in again",
 		text: "Your session has expired or was revoked."}
+	signInDuringOutage = answer{status: sessionOver.status, code: sessionOver.code, title: sessionOver.title,
+		text: "Your session cannot be checked because of an outage. Sign in again to continue."}
+	renewalUnavailable = answer{status: http.StatusServiceUnavailable, code: "renewal_unavailable",
+		title: "Try again in a few seconds", retry: true,
+		text: "Your session cannot be checked at the moment. Nothing was sent to the application."}
 	tokenInvalid = answer{status: http.StatusUnauthorized, code: "invalid_token",
 		title: "The token is not valid",
 		text:  "It has expired, was revoked, or is for another host."}

@@ -91,6 +91,8 @@ func (x *exchange) askToSignIn() {
 			return
 		}
 		switch {
+		case x.unchecked != nil:
+			x.refuseUnchecked()
 		case errors.Is(x.invalid, service.ErrNotOurs):
 			x.refuse(signInNeeded.because(x.invalid))
 		case x.invalid != nil:

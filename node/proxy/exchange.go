@@ -40,9 +40,10 @@ type exchange struct {
 	serverGroup *upstream.Group // takes the place of the route's, if that is a fleet
 	localOnly   bool            // no node of another region may get the request
 
-	program *session.Credential // in which the session came; nil: in a cookie
-	invalid error               // why the token that came does not count
-	renewal *session.Renewal    // of the session's token; nil: not needed, or not possible
+	program   *session.Credential // in which the session came; nil: in a cookie
+	invalid   error               // why the token that came does not count
+	unchecked error               // why the renewal neither confirmed nor refused the sign-in
+	renewal   *session.Renewal    // of the session's token; nil: not needed, or not possible
 
 	quota  *gate.Quota  // nil: plain HTTP, or it has not come to the gate
 	permit *gate.Permit // nil unless the request was allowed

@@ -38,7 +38,7 @@ var notPredicted = map[string]string{
 	"by headers or the body": "cross_origin impersonation invalid_token not_for_pages not_in_frames old_client " +
 		"not_reposted repost session_ended sign_in_outside slow_body unknown_session",
 	"by the state of a node": "ended no_assertion no_gateway no_secret not_here not_ready not_recorded " +
-		"not_understood other_region overloaded restored second_process unknown_key",
+		"not_understood other_region overloaded renewal_unavailable restored second_process unknown_key",
 	"by what else the user has open": "too_many_connections too_much_data",
 	"by what the user sent before":   "rate_limited",
 	"by the application":             "loop_detected upstream_login upstream_timeout upstream_unreachable",

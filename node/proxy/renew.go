@@ -8,6 +8,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/node/internal/gate"
+	"github.com/iapmesh/iapmesh/node/internal/offline"
 	"github.com/iapmesh/iapmesh/node/internal/stalegroups"
 	"github.com/iapmesh/iapmesh/node/session"
 )
@@ -50,8 +51,20 @@ func (x *exchange) renew(err error) error {
 	case have != nil && have.Due(now) && fault.Is(renewErr, fault.Unauthenticated) && x.signsInUnnoticed():
 		x.req.Caller.Session = nil
 		return renewErr
+	case fault.Is(renewErr, fault.Unavailable), fault.Is(renewErr, fault.Exhausted):
+		x.unchecked = renewErr // not refused here, because the route may need no session
 	}
 	return err
+}
+
+// refuseUnchecked answers a request that cannot be sent to sign in, and whose session could not be checked.
+// Retrying helps during a failover. In a longer outage only a new sign-in does, which needs no leader.
+func (x *exchange) refuseUnchecked() {
+	if offline.MayBeFailover(x.p.cfg.Age()) {
+		x.refuse(renewalUnavailable.after(x.unchecked))
+		return
+	}
+	x.refuse(signInDuringOutage.after(x.unchecked))
 }
 
 // accessIsProven reports whether the current session suffices for the request. A gateway cannot tell before

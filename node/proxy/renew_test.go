@@ -66,7 +66,10 @@ func TestATokenIsRenewedWithoutTheUserNoticing(t *testing.T) {
 		"over":                           {3 * time.Hour, nil, "GET", true, "", 200, true},
 		"over, a form is sent":           {3 * time.Hour, nil, "POST", true, "", 200, true},
 		"over, and so is the sign-in":    {3 * time.Hour, over, "POST", true, "", 401, false},
-		"over, and no leader":            {3 * time.Hour, down, "GET", false, "", 401, false},
+		"over, and no leader":            {3 * time.Hour, down, "GET", false, "", 503, false},
+		"over, no leader, a form":        {3 * time.Hour, down, "POST", true, "", 503, false},
+		"over, no leader, a link":        {3 * time.Hour, down, "GET", true, "", 302, false},
+		"over, and the leader is busy":   {3 * time.Hour, fault.New(fault.Exhausted, "busy"), "GET", false, "", 503, false},
 		"the sign-in is over, a link":    {40 * time.Minute, over, "GET", true, "", 302, false},
 		"the sign-in is over, a script":  {40 * time.Minute, over, "GET", false, "", 200, false},
 		"the sign-in is over, a form":    {40 * time.Minute, over, "POST", true, "", 200, false},
@@ -126,5 +129,57 @@ func TestWhoMustSignInAgainIsToldHow(t *testing.T) {
 	if page := mesh.do(form); page.StatusCode != http.StatusUnauthorized ||
 		!strings.Contains(page.body, `target="_blank"`) {
 		t.Errorf("a form gets %d %s", page.StatusCode, page.body)
+	}
+}
+
+func TestUncheckedSessionIsNotReportedAsEnded(t *testing.T) {
+	t.Parallel()
+	const host = "billing.example.com"
+	for outage, want := range map[time.Duration]int{
+		10 * time.Second: http.StatusServiceUnavailable,
+		time.Minute:      http.StatusUnauthorized, // only a new sign-in helps
+	} {
+		start := func(http2 bool) (*testMesh, string) {
+			mesh := newTestMesh(t, options{routes: askRoutes, asking: "127.0.0.0/8", http2: http2,
+				age: func() (time.Duration, bool) { return outage, true }})
+			cookies, _ := mesh.renewable(3*time.Hour, fault.New(fault.Unavailable, "no leader"))
+			return mesh, cookies[0].Name + "=" + cookies[0].Value + "; " + cookies[1].String()
+		}
+		check := func(client string, res response) {
+			t.Helper()
+			retryable := res.Header.Get("Retry-After") != ""
+			if res.StatusCode != want || retryable != (want == http.StatusServiceUnavailable) ||
+				!strings.Contains(res.body, "cannot be checked") || res.Header.Get("Set-Cookie") != "" {
+				t.Errorf("%s after %s: %d %v %s", client, outage, res.StatusCode, res.Header, res.body)
+			}
+		}
+
+		mesh, cookies := start(false)
+		for client, tc := range map[string]struct {
+			method string
+			header http.Header
+		}{
+			"script":    {http.MethodGet, http.Header{}},
+			"form":      {http.MethodPost, http.Header{"Accept": {browser}}},
+			"WebSocket": {http.MethodGet, http.Header{"Connection": {"Upgrade"}, "Upgrade": {"websocket"}}},
+			"gRPC":      {http.MethodPost, http.Header{"Content-Type": {"application/grpc"}}},
+		} {
+			r := mesh.request(tc.method, host, "/", nil)
+			r.Header = tc.header
+			r.Header.Set("Cookie", cookies)
+			check(client, mesh.do(r))
+		}
+
+		withCookies := map[string]string{"Cookie": cookies}
+		check("nginx", mesh.ask(byURL(http.MethodGet, host, "/"), nil, withCookies))
+		check("Traefik", mesh.ask(byParts(http.MethodGet, host, "/"), nil, withCookies))
+		if res := mesh.ask(byParts(http.MethodGet, "logs.example.com", "/"), nil, withCookies); res.StatusCode/100 != 2 {
+			t.Errorf("a public route after %s: status %d", outage, res.StatusCode)
+		}
+
+		mesh, cookies = start(true)
+		if got := status(mesh.envoyAsks(http.MethodGet, host, "/", false, "cookie: "+cookies)); got != want {
+			t.Errorf("Envoy after %s: status %d, want %d", outage, got, want)
+		}
 	}
 }
