@@ -35,3 +35,30 @@ func TestNoWindowUnderPressure(t *testing.T) {
 		t.Error("granted while a route hangs")
 	}
 }
+
+func TestUnreadResponsesLeaveRoomForOtherTraffic(t *testing.T) {
+	t.Parallel()
+	const mib = 1 << 20
+	l := shed.New(shed.Config{Memory: 120 * mib, StreamMemory: 120 * mib, Files: 1e6, LiveMemory: func() int64 { return 0 }})
+	buffers := func(route *shed.Route, size int64) bool {
+		b := l.ResponseBuffer(route)
+		return b.Resize(size)
+	}
+
+	slow, count := new(shed.Route), 0
+	for buffers(slow, mib) {
+		count++
+	}
+	if count != 70 {
+		t.Errorf("slow downloads hold %d MiB of 120, want 70", count)
+	}
+
+	if !buffers(slow, mib/4) || !buffers(new(shed.Route), mib) {
+		t.Error("a small response or another route's download was shed")
+	}
+	for i := range 400 {
+		if _, ok := l.Acquire(slow, 44<<10, 0); !ok {
+			t.Fatalf("request %d was shed", i)
+		}
+	}
+}
