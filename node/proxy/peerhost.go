@@ -2,6 +2,8 @@ package proxy
 
 import (
 	"context"
+	"net/http"
+	"time"
 
 	"github.com/iapmesh/iapmesh/node/internal/peerpool"
 )
@@ -19,6 +21,27 @@ func (h poolHooks) Reserve(bytes int64) (release func()) {
 		return nil
 	}
 	return func() { limiter.ReleaseWindow(bytes) }
+}
+
+// ResponseBuffer implements peerpool.Host.
+func (h poolHooks) ResponseBuffer(ctx context.Context) func(int64) bool {
+	x := exchangeOf(ctx)
+	buffer := h.p.limiter.ResponseBuffer(&x.route.load.waiting)
+
+	return func(bytes int64) bool {
+		if buffer.Resize(bytes) {
+			return true
+		}
+
+		x.w.shed.Store(true)
+		x.noteShed(h.p.cfg.Now())
+		go x.w.unlessReleased(func(c *http.ResponseController) { // the handler may be blocked on the client
+			if x.w.began.Load() {
+				_ = c.SetWriteDeadline(time.Now())
+			}
+		})
+		return false
+	}
 }
 
 // IsStream implements peerpool.Host.

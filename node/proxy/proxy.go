@@ -43,6 +43,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gateway/postgres"
 	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
 	"github.com/iapmesh/iapmesh/node/internal/grace"
+	"github.com/iapmesh/iapmesh/node/internal/peerpool"
 	"github.com/iapmesh/iapmesh/node/internal/repost"
 	"github.com/iapmesh/iapmesh/node/internal/shed"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -160,6 +161,7 @@ type Proxy struct {
 	cfg      Config
 	gate     *gate.Gate
 	limiter  *shed.Limiter
+	tickets  *peerpool.Ledger
 	metrics  *metrics
 	meter    meter
 	started  time.Time
@@ -203,6 +205,7 @@ func New(cfg Config) (*Proxy, error) {
 	fallback.Clock(&cfg.Now)
 	p := &Proxy{
 		cfg: cfg, metrics: newMetrics(cfg.Registerer), tokens: tokens, limiter: newLimiter(), started: cfg.Now(),
+		tickets:  peerpool.NewLedger(),
 		document: assertion.DocumentHandler(cfg.Views.Load), jwks: assertion.JWKSHandler(cfg.Views.Load),
 	}
 	p.gate = gate.New(gate.Config{

@@ -31,7 +31,7 @@ import (
 
 // headerRelay is what a node tells another one about a request: its id, and the address of the client. Nobody
 // but a proxy is believed. In an answer, it says that no application got the request.
-const headerRelay = "X-Iapmesh-Relay"
+const headerRelay = peerpool.HeaderRelay
 
 // relayTraces is a second line of headerRelay. It says that the node has tracing on. One that has not passes
 // on the trace context of the client, which must not be taken for that of a node.
@@ -178,7 +178,7 @@ func (p *Proxy) newNodeServer(sender func(net.Conn) *keyring.Node) *http.Server 
 // serveNode serves a request that a user has sent to another node.
 func (p *Proxy) serveNode(w http.ResponseWriter, r *http.Request) {
 	from, _ := r.Context().Value(nodeKey{}).(*keyring.Node)
-	if from != nil && peerpool.ServePing(w, r) {
+	if from != nil && p.tickets.Intercept(w, r, from.ID) {
 		return
 	}
 

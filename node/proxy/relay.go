@@ -10,6 +10,8 @@ import (
 	"net/textproto"
 	"strings"
 	"sync"
+
+	"github.com/iapmesh/iapmesh/node/internal/peerpool"
 )
 
 // relay sends the request to the application, and its answer to the user, as RFC 9110 §7.6 asks of a proxy.
@@ -74,6 +76,9 @@ func (x *exchange) relay(ctx context.Context) {
 		return
 	}
 	if x.passBody(res) != nil {
+		if x.w.shed.Load() {
+			x.outcome.Reason = peerpool.ErrShed.Error()
+		}
 		panic(http.ErrAbortHandler) // the user must not take what has come for all
 	}
 	res.Body.Close() // now the trailer is complete

@@ -20,9 +20,10 @@ type writer struct {
 	bytes    atomic.Int64 // a hijacked connection is written by another goroutine
 	received atomic.Int64
 	began    atomic.Bool
-	expect   int64 // bytes of the answer, if its length is known
-	withheld bool  // the user got a refusal in place of the response
-	outlives bool  // it is a WebSocket that stays open when the handler returns
+	shed     atomic.Bool // the response was dropped to stay within the memory budget
+	expect   int64       // bytes of the answer, if its length is known
+	withheld bool        // the user got a refusal in place of the response
+	outlives bool        // it is a WebSocket that stays open when the handler returns
 
 	mu       sync.Mutex
 	released bool // other goroutines may no longer set deadlines

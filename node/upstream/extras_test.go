@@ -31,6 +31,10 @@ func (*eagerFleet) IsStream(context.Context) bool       { return false }
 func (*eagerFleet) HasSideEffects(context.Context) bool { return false }
 func (*eagerFleet) SmallMesh() bool                     { return true }
 
+func (*eagerFleet) ResponseBuffer(context.Context) func(int64) bool {
+	return func(int64) bool { return true }
+}
+
 func (f *eagerFleet) Dial(ctx context.Context, id string) (net.Conn, error) {
 	if f.room.Add(-1) < 0 {
 		return nil, net.ErrClosed
@@ -69,18 +73,15 @@ func (f *fleet) openTunnel(g *upstream.Group) (by string, took time.Duration) {
 
 func TestExtraConnectionsToAProxy(t *testing.T) {
 	t.Parallel()
-	inBubble(t, "a tunnel to an older proxy is not repeated, but the next fails over", func(t *testing.T, f *fleet) {
+	inBubble(t, "a tunnel to an older proxy that has vanished fails over", func(t *testing.T, f *fleet) {
 		newEagerFleet(f, 100)
 		both := proxies("p", 2, false)
 		g := f.route("app", false, f.region("us", both...))
 		f.openTunnel(g)
 
 		f.setVanished(true, both[0])
-		r, _ := http.NewRequestWithContext(t.Context(), http.MethodGet, "/", nil)
-		kinds["a tunnel"](r)
-		if res, u, err := g.Do(r, g.Upstreams()[0]); err == nil {
-			res.Body.Close()
-			t.Errorf("the request was sent again, to %s", u.Name)
+		if by, took := f.openTunnel(g); by != "node://p1" || took > 3*time.Second {
+			t.Errorf("first tunnel: by %s, after %s", by, took)
 		}
 
 		if by, took := f.openTunnel(g); by != "node://p1" || took > 400*time.Millisecond {

@@ -43,6 +43,9 @@ func newFleet(t *testing.T) *fleet {
 	f.pool = upstream.NewPool(slog.New(slog.DiscardHandler), nil, f)
 	s := &http.Server{Protocols: new(http.Protocols),
 		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			if r.URL.Path == "/.iapmesh/ping" {
+				return
+			}
 			f.served.Add(1)
 			body, _ := io.ReadAll(r.Body)
 			_, _ = w.Write(body)

@@ -2,50 +2,261 @@ package peerpool
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"net"
 	"net/http"
 	"net/http/httptrace"
+	"net/url"
+	"sync"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-// vanishedAfter is how long an upload on a reused connection waits for a sign that the peer still exists.
-const vanishedAfter = 20 * time.Second
+const (
+	http1Retries = 2
 
-// upload sends a request over an HTTP/1.1 connection that it has to itself.
-func (p *Pool) upload(r *http.Request) (*http.Response, error) {
-	pending, stop := context.WithCancel(context.Background())
-	defer stop()
+	// failOverAfter replaces lostAfter for a request that another proxy could serve. It outlasts a short
+	// outage, but ends before node/upstream stops trying other proxies.
+	failOverAfter = 9 * time.Second
+	redialEvery   = 250 * time.Millisecond
+)
 
-	trace := &httptrace.ClientTrace{GotConn: func(info httptrace.GotConnInfo) {
-		if info.Reused {
-			go p.closeIfVanished(pending, info.Conn)
+var (
+	// ErrUnconfirmed means that a connection was lost while the peer may have the request, so the request must
+	// not be repeated.
+	ErrUnconfirmed = errors.New("the proxy did not confirm the request")
+
+	// errDiscarded means that the peer has not served the request and never will.
+	errDiscarded = errors.New("the proxy did not accept the request")
+	errBroken    = errors.New("the connection to the proxy broke before the response")
+)
+
+// attempt is one try to send a request over an HTTP/1.1 connection that it has to itself.
+//
+// An idle connection may be dead without any sign, so a ping precedes the request. To a distant peer, the
+// request is pipelined behind the ping and costs no extra round trip.
+type attempt struct {
+	pool    *Pool
+	request *http.Request
+	body    *replayBody
+	started bool // by the transport
+
+	// These are set if the connection has been idle.
+	conn        *http1Conn
+	ticket      ticket
+	pipelined   bool
+	canFailOver bool // the request was not written, or it expires
+}
+
+type attemptKey struct{}
+
+func (p *Pool) newTransport(dial dialFunc) *http.Transport {
+	var protocols http.Protocols
+	protocols.SetHTTP1(true)
+
+	t := p.cfg.NewTransport(protocols)
+	t.IdleConnTimeout = http1IdleWait
+	t.DialContext = func(ctx context.Context, _, _ string) (net.Conn, error) { return dial(ctx) }
+	return t
+}
+
+// newHTTP1 returns a transport for sendHTTP1. The dial must return an *http1Conn.
+func (p *Pool) newHTTP1(dial dialFunc) *http.Transport {
+	t := p.newTransport(dial)
+
+	// net/http repeats a GET if a reused connection breaks, even a kubectl exec. Proxy is the only hook that is
+	// called before each try and can refuse it.
+	t.Proxy = func(r *http.Request) (*url.URL, error) {
+		a := r.Context().Value(attemptKey{}).(*attempt)
+		if a.started {
+			return nil, errBroken
 		}
-	}}
-
-	res, err := p.uploads.RoundTrip(r.WithContext(httptrace.WithClientTrace(r.Context(), trace)))
-	if err != nil && r.Context().Err() == nil {
-		p.uploads.CloseIdleConnections() // a firewall that has forgotten this one has probably forgotten them too
+		a.started = true
+		return nil, nil
 	}
+	return t
+}
+
+func (p *Pool) dialHTTP1(ctx context.Context) (net.Conn, error) {
+	c, err := p.cfg.Dial(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return p.newHTTP1Conn(c), nil
+}
+
+// sendHTTP1 sends an upload or an upgrade request, and retries it if the peer is certain not to serve it.
+func (p *Pool) sendHTTP1(t *http.Transport, r *http.Request, retries int) (*http.Response, error) {
+	a := &attempt{pool: p, request: r.WithContext(r.Context())}
+	a.body = recordBody(a.request, p.cfg.Host)
+	defer a.body.forget()
+
+	res, err := a.send(t)
+	if !errors.Is(err, errDiscarded) || retries == 0 {
+		return res, err
+	}
+
+	body, ok := a.body.rewind()
+	if !ok {
+		return nil, err
+	}
+	r = r.WithContext(r.Context())
+	r.Body = body
+
+	res, err = p.sendHTTP1(t, r, retries-1)
+	return res, a.body.retryError(err)
+}
+
+func (a *attempt) send(t *http.Transport) (*http.Response, error) {
+	idle, mayWrite := make(chan *http1Conn), make(chan struct{})
+	ctx := httptrace.WithClientTrace(context.WithValue(a.request.Context(), attemptKey{}, a),
+		&httptrace.ClientTrace{GotConn: func(info httptrace.GotConnInfo) {
+			if c := info.Conn.(*http1Conn); info.Reused || c.watched != nil {
+				idle <- c
+				<-mayWrite
+			} else {
+				a.body.forget()
+			}
+		}})
+
+	// RoundTrip does not return while it waits for the client's body, and a retry must not wait for that.
+	var res *http.Response
+	var err error
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		res, err = t.RoundTrip(a.request.WithContext(ctx)) //nolint:bodyclose // or its connection is closed
+	}()
+
+	select {
+	case <-done:
+		return res, err
+	case a.conn = <-idle:
+	}
+
+	write := sync.OnceFunc(func() { close(mayWrite) })
+	if err := a.checkConn(write); err != nil {
+		a.body.rewind()
+		_ = a.conn.Close()
+		write()
+		if !a.pipelined {
+			<-done
+		}
+		return nil, err
+	}
+
+	a.body.forget()
+	write()
+	<-done
 	return res, err
 }
 
-// closeIfVanished ends a pending upload if the peer vanished while the connection was idle. TCP would need
-// a quarter of an hour to give up. One successful dial shows that the response is merely slow.
-func (p *Pool) closeIfVanished(pending context.Context, c net.Conn) {
-	ctx, cancel := context.WithTimeout(pending, vanishedAfter)
+// checkConn pings the connection, and returns nil once the peer has answered. If the request can be
+// pipelined, checkConn calls write right after sending the ping.
+func (a *attempt) checkConn(write func()) error {
+	p, ctx := a.pool, a.request.Context()
+	clock, expires := p.clock.Load(), p.mayUseSpare(a.request)
+
+	// A pipelined upload can only be retried with the peer's consent, so the peer must seem to be alive.
+	// Trailers cannot be shared between two attempts.
+	a.pipelined = clock != nil && (expires || p.isDistantAndAlive() && len(a.request.Trailer) == 0)
+	a.canFailOver = expires || !a.pipelined
+	a.ticket = p.newTicket()
+
+	ping := p.newPing(ctx)
+	ping.Header.Set(HeaderRelay, a.ticket.String())
+	if expires && clock != nil {
+		ping.Header.Set(headerExpires, clock.expiry())
+	}
+
+	pending, answered := context.WithCancel(ctx)
+	defer answered()
+	a.conn.ping(ping, answered)
+	if a.pipelined {
+		write()
+	}
+
+	select {
+	case <-pending.Done():
+	case <-a.conn.alive.Done():
+	case <-time.After(pingWait + p.cfg.DialTime()):
+	}
+
+	if err := a.body.sourceError(); err != nil { // net/http has closed a healthy connection
+		return err
+	}
+
+	noticed := p.age()
+	err := a.resolve(pending)
+	if pending.Err() != nil {
+		return context.Cause(ctx)
+	}
+	p.distrustBefore(noticed)
+	return err
+}
+
+// resolve finds out what became of a request whose ping is late or has failed. A link that is down looks like
+// a lost connection until a new connection succeeds. The result is meaningless once pending has ended.
+func (a *attempt) resolve(pending context.Context) error {
+	limit := lostAfter
+	if a.canFailOver {
+		limit = failOverAfter
+	}
+	ctx, cancel := context.WithDeadline(pending, a.ticket.issued.Add(limit+a.pool.cfg.DialTime()))
 	defer cancel()
 
-	for wait.Sleep(ctx, pingWait) == nil {
-		if probe, err := p.cfg.DialAhead(ctx); err == nil {
-			_ = probe.Close()
-			return
-		}
+	failure := ErrUnconfirmed
+	if !a.pipelined {
+		failure = errDiscarded
 	}
 
-	if pending.Err() == nil {
-		p.suspect()
-		_ = c.Close()
+	for ctx.Err() == nil && !a.discarded() {
+		withdrawn, err := a.pool.withdraw(ctx, a.ticket, a.canFailOver)
+		switch {
+		case withdrawn, err == nil && !a.pipelined:
+			return errDiscarded
+		case err == nil:
+			return a.awaitConn(pending)
+		case ctx.Err() != nil:
+		case a.canFailOver && !isTimeout(err): // the peer has stopped, or another proxy is ready
+			return err
+		case a.canFailOver:
+			failure = err
+		case a.conn.alive.Err() != nil && !isTimeout(err):
+			return a.awaitConn(pending)
+		}
+		_ = wait.Sleep(ctx, redialEvery)
 	}
+
+	if a.discarded() {
+		return errDiscarded
+	}
+	return failure
+}
+
+// discarded reports whether the way in which the connection ended shows that the request is not served.
+func (a *attempt) discarded() bool {
+	cause := context.Cause(a.conn.alive)
+	return errors.Is(cause, errDiscarded) || cause != nil && !a.pipelined
+}
+
+// awaitConn gives the connection time to recover, because the request cannot be withdrawn.
+func (a *attempt) awaitConn(pending context.Context) error {
+	select {
+	case <-pending.Done():
+	case <-time.After(time.Until(a.ticket.issued.Add(lostAfter))):
+	case <-a.conn.alive.Done():
+		if a.discarded() {
+			return errDiscarded
+		}
+		return fmt.Errorf("%w: %w", ErrUnconfirmed, context.Cause(a.conn.alive))
+	}
+	return ErrUnconfirmed
+}
+
+func isTimeout(err error) bool {
+	timeout, ok := errors.AsType[net.Error](err)
+	return ok && timeout.Timeout()
 }

@@ -5,7 +5,6 @@ import (
 	"context"
 	"net"
 	"net/http"
-	"net/url"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -26,7 +25,8 @@ const (
 type lane struct {
 	transport *http.Transport
 	conns     atomic.Int32
-	release   func() // returns the memory of an optional lane; idempotent
+	heard     atomic.Int64 // the pool's age when the lane last connected or received data
+	release   func()       // returns the memory of an optional lane; idempotent
 
 	// Pool.mu guards the rest.
 	opening  bool // in the background
@@ -85,10 +85,12 @@ func compareLanes(a, b *lane, since time.Time) int {
 // chooseLane returns the lane for a new request; p.mu is held.
 func (p *Pool) chooseLane(route string, grpc bool, now time.Time) *lane {
 	since := now.Add(-max(time.Second, 4*p.cfg.DialTime())) // enough for slow start to reach bulkBytes
+	trustedFrom := max(p.trustedFrom, p.age()-int64(staleAfter))
 
 	var best *lane
 	for i, l := range p.lanes {
 		switch {
+		case l.conns.Load() > 0 && l.heard.Load() < trustedFrom:
 		case grpc && l.grpcStreams > 0 && l.grpcRoute == route:
 			return l
 		case l.grpcStreams > 0, grpc && i == 0:
@@ -121,8 +123,8 @@ func (p *Pool) addLane() *lane {
 	l.transport.HTTP2 = &http.HTTP2Config{
 		MaxReceiveBufferPerStream: maxWindow, // see windowConn
 		MaxReadFrameSize:          32 << 10,  // what the peer copies at a time
-		SendPingTimeout:           10 * time.Second,
-		PingTimeout:               5 * time.Second,
+		SendPingTimeout:           pingEvery,
+		PingTimeout:               lostAfter,
 	}
 
 	p.lanes = append(p.lanes, l)
@@ -146,11 +148,18 @@ func (p *Pool) dialLane(ctx context.Context, l *lane) (net.Conn, error) {
 		return nil, err
 	}
 
+	heard := func() {
+		age := p.age()
+		l.heard.Store(age)
+		p.heard.Store(age)
+	}
+	heard()
+
 	l.conns.Add(1)
 	if !ahead {
 		p.prepare()
 	}
-	return &windowConn{Conn: c, closed: sync.OnceFunc(func() {
+	return &windowConn{Conn: c, heard: heard, streams: map[uint32]*transfer{}, closed: sync.OnceFunc(func() {
 		if l.conns.Add(-1) == 0 {
 			go p.disconnected(l) // net/http may hold its locks
 		}
@@ -227,9 +236,7 @@ func (p *Pool) openLane(l *lane) {
 	ctx, cancel := context.WithTimeout(context.WithValue(context.Background(), aheadKey{}, true), extraFor)
 	defer cancel()
 
-	ping := &http.Request{Method: http.MethodHead, Header: http.Header{},
-		URL: &url.URL{Scheme: "http", Host: p.cfg.Name, Path: pingPath}}
-	if res, err := l.transport.RoundTrip(ping.WithContext(ctx)); err != nil {
+	if res, err := l.transport.RoundTrip(p.newPing(ctx)); err != nil {
 		p.pause()
 	} else {
 		res.Body.Close()

@@ -25,15 +25,21 @@ type peer struct {
 	pool     *peerpool.Pool
 	accepted chan net.Conn
 
-	rtt        time.Duration
-	budget     int64
-	largeMesh  bool
-	oldRelease bool // pings do not expire
+	rtt          time.Duration
+	budget       int64
+	largeMesh    bool
+	oldRelease   bool // it has no ledger
+	ledger       atomic.Pointer[peerpool.Ledger]
+	unreadBudget int64
+	outage       atomic.Pointer[time.Time] // the link is down until this time
 
 	draining, vanished, busy atomic.Bool
 	dials, open              atomic.Int64 // connections
 	forgotten                atomic.Int64 // a firewall resets this many of the first connections when they are used
 	stalled                  atomic.Int64 // this many of the first connections deliver their packets ten seconds late
+	dropped                  atomic.Int64 // a firewall drops the packets of this many of the first connections
+	muted                    atomic.Int64 // the same, but only the packets from the peer
+	charged                  atomic.Int64 // for unread responses
 	reserved, sent, served   atomic.Int64
 	severed                  chan struct{} // closing it ends the connections that exist
 }
@@ -48,10 +54,14 @@ func withPeer(t *testing.T, test func(*testing.T, *peer)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		p := &peer{t: t, accepted: make(chan net.Conn), severed: make(chan struct{}),
-			rtt: 150 * time.Millisecond, budget: 1 << 30}
+			rtt: 150 * time.Millisecond, budget: 1 << 30, unreadBudget: 1 << 30}
+		p.ledger.Store(peerpool.NewLedger())
+		p.outage.Store(new(time.Time))
 		p.pool = peerpool.New(peerpool.Config{Name: "peer", Host: p, Dial: p.dial, DialAhead: p.dial,
-			DialTime:     func() time.Duration { return 2 * p.rtt },
-			NewTransport: func(p http.Protocols) *http.Transport { return &http.Transport{Protocols: &p} }})
+			DialTime: func() time.Duration { return 2 * p.rtt },
+			NewTransport: func(p http.Protocols) *http.Transport {
+				return &http.Transport{Protocols: &p, MaxIdleConnsPerHost: 8}
+			}})
 
 		conns := 0
 		s := &http.Server{Handler: p, Protocols: new(http.Protocols), ReadHeaderTimeout: 10 * time.Second,
@@ -67,7 +77,7 @@ func withPeer(t *testing.T, test func(*testing.T, *peer)) {
 		t.Cleanup(func() {
 			p.pool.Close()
 			advance(time.Minute)
-			if n := p.reserved.Load(); n != 0 {
+			if n := p.reserved.Load() + p.charged.Load(); n != 0 {
 				t.Errorf("%d bytes are still reserved", n)
 			}
 			close(p.severed)
@@ -97,6 +107,27 @@ func (p *peer) Reserve(bytes int64) func() {
 	return release
 }
 
+func (p *peer) ResponseBuffer(context.Context) func(int64) bool {
+	var size int64
+	return func(bytes int64) bool {
+		if p.charged.Add(bytes-size) > p.unreadBudget && bytes > size {
+			p.charged.Add(size - bytes)
+			return false
+		}
+		size = bytes
+		return true
+	}
+}
+
+// retransmitted returns when TCP gets a packet through that is first sent now.
+func (p *peer) retransmitted(timeout time.Duration) time.Time {
+	at := time.Now()
+	for ; at.Before(*p.outage.Load()); timeout *= 2 {
+		at = at.Add(timeout)
+	}
+	return at
+}
+
 func (*peer) Addr() net.Addr { return &net.TCPAddr{} }
 
 func (p *peer) Close() error {
@@ -113,6 +144,13 @@ func (p *peer) Accept() (net.Conn, error) {
 
 func (p *peer) dial(context.Context) (net.Conn, error) {
 	number := p.dials.Add(1)
+	const timeout = 5 * time.Second
+	delay := time.Until(p.retransmitted(time.Second))
+	wait.Sleep(context.Background(), min(delay, timeout))
+	if delay > timeout {
+		return nil, context.DeadlineExceeded
+	}
+
 	wait.Sleep(context.Background(), 2*p.rtt) // TCP and TLS
 	if p.vanished.Load() || p.busy.Load() {
 		return nil, errUnreachable
@@ -121,9 +159,9 @@ func (p *peer) dial(context.Context) (net.Conn, error) {
 	client, near := net.Pipe()
 	far, server := net.Pipe()
 	p.open.Add(1)
-	go p.delay(near, far, number)
+	go p.delay(near, far, number, true)
 	go func() {
-		p.delay(far, near, number)
+		p.delay(far, near, number, false)
 		p.open.Add(-1)
 	}()
 	go func(severed chan struct{}) {
@@ -136,7 +174,7 @@ func (p *peer) dial(context.Context) (net.Conn, error) {
 	return client, nil
 }
 
-func (p *peer) delay(to, from net.Conn, number int64) {
+func (p *peer) delay(to, from net.Conn, number int64, fromPeer bool) {
 	type packet struct {
 		due  time.Time
 		data []byte
@@ -148,10 +186,12 @@ func (p *peer) delay(to, from net.Conn, number int64) {
 		for n, err := from.Read(buffer); err == nil; n, err = from.Read(buffer) {
 			if number <= p.forgotten.Load() {
 				from.Close()
+			} else if number <= p.dropped.Load() || fromPeer && number <= p.muted.Load() {
+				continue
 			} else if number <= p.stalled.Load() {
 				line <- packet{time.Now().Add(10 * time.Second), bytes.Clone(buffer[:n])}
 			} else if !p.vanished.Load() {
-				line <- packet{time.Now().Add(p.rtt / 2), bytes.Clone(buffer[:n])}
+				line <- packet{p.retransmitted(3 * p.rtt).Add(p.rtt / 2), bytes.Clone(buffer[:n])}
 			}
 		}
 	}()
@@ -164,13 +204,14 @@ func (p *peer) delay(to, from net.Conn, number int64) {
 }
 
 func (p *peer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	if r.Method == http.MethodHead && p.draining.Load() {
+		w.Header().Set("Connection", "close")
+	}
+	if !p.oldRelease && p.ledger.Load().Intercept(w, r, "sender") {
+		return
+	}
 	if r.Method == http.MethodHead {
-		if p.draining.Load() {
-			w.Header().Set("Connection", "close")
-		}
-		if p.oldRelease || !peerpool.ServePing(w, r) {
-			http.Error(w, "not a forwarded request", http.StatusBadRequest)
-		}
+		http.Error(w, "not a forwarded request", http.StatusBadRequest)
 		return
 	}
 
@@ -193,6 +234,13 @@ func (p *peer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		for n, err := w.Write(block); err == nil; n, err = w.Write(block) {
 			p.sent.Add(int64(n))
 		}
+	case "/echo":
+		body, _ := io.ReadAll(r.Body)
+		w.Write(body)
+	case "/burst":
+		w.Write(make([]byte, mib/2))
+		http.NewResponseController(w).Flush()
+		<-r.Context().Done()
 	case "/slow":
 		wait.Sleep(context.Background(), time.Minute)
 	default:

@@ -1,62 +1,85 @@
 package peerpool
 
 import (
+	"context"
 	"net/http"
+	"net/url"
 	"strconv"
 	"time"
 )
 
 const (
-	// A ping lacks the header of a forwarded request, so a peer without ServePing rejects it at once, and
+	// A ping lacks the ID of a forwarded request, so a peer that does not know pings rejects it at once, and
 	// without an audit record. Any response will do.
 	pingPath = "/.iapmesh/ping"
-	pingWait = 3 * time.Second
+	pingWait = 2 * time.Second
 
 	// Both headers hold Unix milliseconds on the peer's clock, so the two clocks need not agree.
 	headerClock   = "X-Iapmesh-Clock"   // in the response
 	headerExpires = "X-Iapmesh-Expires" // in the ping
+
+	headerWithdraw = "X-Iapmesh-Withdraw" // in the ping: a ticket
+	// In every response of a peer that has a Ledger: the result of Ledger.withdraw in milliseconds, or 0.
+	headerUnseenFor = "X-Iapmesh-Unseen-For"
 )
 
-// ServePing answers r if it is a ping, and reports whether it was.
+// Intercept must see every request from another proxy, whose node ID is sender. It answers pings and
+// withdrawn requests, and reports whether it has answered.
 //
-// An expired ping closes the connection. That discards the request that is pipelined behind the ping, which
-// the sender may have given to another proxy by now.
-//
-// Like any GET, a WebSocket handshake is repeated if a proxy received it in time but no answer came back.
-func ServePing(w http.ResponseWriter, r *http.Request) bool {
+// An expired or withdrawn ping closes the connection. That discards the request that is pipelined behind the
+// ping, which the sender may have retried by now.
+func (l *Ledger) Intercept(w http.ResponseWriter, r *http.Request, sender string) bool {
+	number, hasTicket := parseTicket(r.Header[HeaderRelay])
+	withdrawn := hasTicket && !l.receive(sender, number)
+
 	if r.Method != http.MethodHead || r.URL.Path != pingPath {
-		return false
+		if withdrawn {
+			http.Error(w, "the sending proxy has withdrawn this request", http.StatusBadGateway)
+		}
+		return withdrawn
 	}
 
 	now := time.Now().UnixMilli()
-	if expires, err := strconv.ParseInt(r.Header.Get(headerExpires), 10, 64); err == nil && now > expires {
+	expiry, err := strconv.ParseInt(r.Header.Get(headerExpires), 10, 64)
+	expires := err == nil
+	switch {
+	case withdrawn, expires && now > expiry:
 		w.Header().Set("Connection", "close")
+	case hasTicket && !expires: // an upload follows and cannot fail over, so even a draining proxy serves it
+		w.Header().Del("Connection")
 	}
 
+	var unseenFor time.Duration
+	if number, ok := parseTicket(r.Header[headerWithdraw]); ok {
+		unseenFor = l.withdraw(sender, number)
+	}
+
+	w.Header().Set(headerUnseenFor, strconv.FormatInt(unseenFor.Milliseconds(), 10))
 	w.Header().Set(headerClock, strconv.FormatInt(now, 10))
 	w.WriteHeader(http.StatusNoContent)
 	return true
+}
+
+func (p *Pool) newPing(ctx context.Context) *http.Request {
+	r := &http.Request{Method: http.MethodHead, Header: http.Header{},
+		URL: &url.URL{Scheme: "http", Host: p.cfg.Name, Path: pingPath}}
+	return r.WithContext(ctx)
 }
 
 // peerClock is a reading of the peer's clock. It lags by the response's travel time, so pings expire early
 // rather than late.
 type peerClock struct{ value, readAt time.Time }
 
-// clockOf returns nil if the peer does not let pings expire.
+// clockOf returns nil if the peer has no Ledger.
 func clockOf(res *http.Response) *peerClock {
 	millis, err := strconv.ParseInt(res.Header.Get(headerClock), 10, 64)
-	if err != nil {
+	if err != nil || res.Header.Get(headerUnseenFor) == "" {
 		return nil
 	}
 	return &peerClock{value: time.UnixMilli(millis), readAt: time.Now()}
 }
 
-// pingRequest returns an HTTP/1.1 ping. Unless clock is nil, the ping expires after pingWait.
-func pingRequest(clock *peerClock) string {
-	head := "HEAD " + pingPath + " HTTP/1.1\r\nHost: peer\r\n"
-	if clock != nil {
-		expires := clock.value.Add(time.Since(clock.readAt) + pingWait)
-		head += headerExpires + ": " + strconv.FormatInt(expires.UnixMilli(), 10) + "\r\n"
-	}
-	return head + "\r\n"
+// expiry returns the headerExpires of a ping that is sent now.
+func (c *peerClock) expiry() string {
+	return strconv.FormatInt(c.value.Add(time.Since(c.readAt)+pingWait).UnixMilli(), 10)
 }

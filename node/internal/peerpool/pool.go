@@ -3,8 +3,11 @@
 //
 //   - Most requests use a lane, which is one of several HTTP/2 connections (lane.go). A response's
 //     flow-control window grows if it limits a download (transfer.go, window.go).
-//   - A large upload has an HTTP/1.1 connection to itself, which later uploads reuse (upload.go).
+//   - A large upload has an HTTP/1.1 connection to itself, which later uploads reuse (http1.go).
 //   - A WebSocket or tunnel consumes an HTTP/1.1 connection, if possible a spare one (spare.go, ping.go).
+//
+// A pooled connection can die unnoticed, for example when a firewall loses its state. A request on such a
+// connection is retried once the peer has promised not to serve it (ticket.go, ledger.go, replay.go).
 //
 // Extra lanes and spare connections are opened in the background, only to a distant peer, and only while
 // there is traffic. They and the larger windows are optional: without them, requests are merely slower.
@@ -17,6 +20,7 @@ package peerpool
 
 import (
 	"context"
+	"math/rand/v2"
 	"net"
 	"net/http"
 	"slices"
@@ -38,6 +42,14 @@ const (
 	// extraCost estimates the memory of an idle connection, in bytes.
 	extraCost = 64 << 10
 
+	// A quiet lane sends an HTTP/2 ping after pingEvery, and a connection is lost if a ping stays unanswered for
+	// lostAfter. TCP doubles its retransmission timeout, so an outage of 7 s can delay a ping by 15 s.
+	pingEvery = 5 * time.Second
+	lostAfter = 16 * time.Second
+	// staleAfter is how long a lane may be silent and still get new requests. During a short outage, they are
+	// better off waiting on a connection than dialing.
+	staleAfter = pingEvery + 8*time.Second
+
 	laneIdleWait = 10 * time.Minute
 	// HTTP/1.1 has no pings, so nothing shows that the peer of an idle connection has vanished.
 	http1IdleWait = 30 * time.Second
@@ -47,6 +59,9 @@ const (
 type Host interface {
 	// Reserve takes optional memory from the budget. It returns nil if there is none to spare.
 	Reserve(bytes int64) (release func())
+	// ResponseBuffer returns a function that sets how many unread response bytes are charged to the request
+	// with this context. The function must not block. If it returns false, the pool drops the response.
+	ResponseBuffer(ctx context.Context) (resize func(bytes int64) bool)
 	// IsStream reports whether the request with this context may stay open indefinitely.
 	IsStream(ctx context.Context) bool
 	// HasSideEffects reports whether the upgrade request with this context acts by itself, as kubectl exec does.
@@ -68,11 +83,16 @@ type Config struct {
 	NewTransport func(http.Protocols) *http.Transport
 }
 
+type dialFunc = func(context.Context) (net.Conn, error)
+
 // Pool has the connections to one peer. It is safe for concurrent use.
 type Pool struct {
 	cfg               Config
 	uploads, upgrades *http.Transport
-	clock             atomic.Pointer[peerClock] // from the latest ping on a spare connection
+	clock             atomic.Pointer[peerClock] // from the latest HTTP/1.1 ping; nil: no Ledger is known
+	lastTicket        atomic.Uint64
+	created           time.Time
+	heard             atomic.Int64 // the pool's age when any connection last received data
 
 	mu            sync.Mutex
 	lanes         []*lane // the first one is never removed, and never carries gRPC streams
@@ -84,6 +104,7 @@ type Pool struct {
 	eagerUntil    time.Time // at least eagerLanes are wanted until this time
 	wantSpares    demand
 	pausedUntil   time.Time // no background dials before this time
+	trustedFrom   int64     // a lane gets no requests if it was last heard before this age of the pool
 	sweeping      bool      // a sweep is scheduled
 	closed        bool
 }
@@ -109,20 +130,21 @@ func (d *demand) raise(count int, now time.Time) {
 
 // New returns a pool without connections.
 func New(cfg Config) *Pool {
-	p := &Pool{cfg: cfg}
-	p.uploads, p.upgrades = p.newHTTP1(cfg.Dial), p.newHTTP1(p.dialForUpgrade)
+	p := &Pool{cfg: cfg, created: time.Now()}
+	p.lastTicket.Store(rand.Uint64()) //nolint:gosec // no secret: it only avoids the tickets of earlier pools
+	p.uploads, p.upgrades = p.newHTTP1(p.dialHTTP1), p.newHTTP1(p.dialForUpgrade)
 	p.addLane()
 	return p
 }
 
-func (p *Pool) newHTTP1(dial func(context.Context) (net.Conn, error)) *http.Transport {
-	var protocols http.Protocols
-	protocols.SetHTTP1(true)
+// age is a monotonic clock in nanoseconds, whose readings fit into an atomic integer.
+func (p *Pool) age() int64 { return int64(time.Since(p.created)) }
 
-	t := p.cfg.NewTransport(protocols)
-	t.IdleConnTimeout = http1IdleWait
-	t.DialContext = func(ctx context.Context, _, _ string) (net.Conn, error) { return dial(ctx) }
-	return t
+// isDistantAndAlive reports whether a round trip is worth saving, and the peer has been heard as recently as
+// a lane's pings would ensure.
+func (p *Pool) isDistantAndAlive() bool {
+	dialTime := p.cfg.DialTime()
+	return p.cfg.Host != nil && dialTime >= distantFrom && p.age()-p.heard.Load() <= int64(pingEvery+dialTime)
 }
 
 // For returns the connections for the requests of a route.
@@ -134,19 +156,17 @@ type routeTransport struct {
 }
 
 func (t routeTransport) RoundTrip(r *http.Request) (*http.Response, error) {
-	upgrade := len(r.Header["Upgrade"]) > 0
+	p := t.pool
 	switch {
-	case upgrade && t.pool.mayUseSpare(r):
-		return t.pool.upgrade(r)
-	case upgrade:
-		return t.pool.upload(r)
-	case hasSmallBody(r):
-		return t.pool.begin(t.route, false).send(r)
-	case IsGRPCStream(r):
-		return t.pool.begin(t.route, true).send(r)
+	case p.mayUseSpare(r):
+		return p.sendHTTP1(p.upgrades, r, http1Retries)
+	case !isUpgrade(r) && (hasSmallBody(r) || IsGRPCStream(r)):
+		return p.sendOnLane(t.route, r)
 	}
-	return t.pool.upload(r)
+	return p.sendHTTP1(p.uploads, r, http1Retries)
 }
+
+func isUpgrade(r *http.Request) bool { return len(r.Header["Upgrade"]) > 0 }
 
 func hasSmallBody(r *http.Request) bool {
 	return r.Body == nil || r.ContentLength > 0 && r.ContentLength <= SmallBody
@@ -230,6 +250,16 @@ func (p *Pool) suspect() {
 	for _, t := range idle {
 		t.CloseIdleConnections()
 	}
+}
+
+// distrustBefore is called when a connection was found dead at the given age of the pool. A firewall that has
+// forgotten one connection has probably forgotten all, so busy lanes get no requests until they are heard.
+func (p *Pool) distrustBefore(age int64) {
+	p.mu.Lock()
+	p.trustedFrom = max(p.trustedFrom, age)
+	p.mu.Unlock()
+
+	p.suspect()
 }
 
 // Close closes the idle connections, and opens no more in advance. Requests can still finish. Call it again

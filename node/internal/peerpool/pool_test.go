@@ -249,7 +249,7 @@ func TestTunnelRedialsInsteadOfUsingAnEndedSpare(t *testing.T) {
 func TestSparesOfAVanishedPeerAreDropped(t *testing.T) {
 	t.Parallel()
 	for name, notice := range map[string]func(*peer){
-		"by HTTP/2 pings": func(*peer) { advance(16 * time.Second) },
+		"by HTTP/2 pings": func(*peer) { advance(22 * time.Second) },
 		"by the first tunnel": func(p *peer) {
 			began := time.Now()
 			_, err := p.pool.For("app").RoundTrip(p.request("/tunnel"))
@@ -266,30 +266,6 @@ func TestSparesOfAVanishedPeerAreDropped(t *testing.T) {
 
 				if _, err := p.pool.For("app").RoundTrip(p.request("/tunnel")); !errors.Is(err, errUnreachable) {
 					t.Errorf("got %v, want the error of a dial", err)
-				}
-			})
-		})
-	}
-}
-
-func TestUpgradeOnAStalledConnectionIsServedOnce(t *testing.T) {
-	t.Parallel()
-	for name, want := range map[string]error{"current peer": nil, "older peer": peerpool.ErrUnconfirmed} {
-		t.Run(name, func(t *testing.T) {
-			withPeer(t, func(t *testing.T, p *peer) {
-				p.oldRelease = want != nil
-				p.warmUp()
-				p.stalled.Store(p.dials.Load())
-				p.served.Store(0)
-
-				res, err := p.pool.For("app").RoundTrip(p.request("/tunnel"))
-				if err == nil {
-					res.Body.Close()
-				}
-				advance(time.Minute)
-
-				if served := p.served.Load(); !errors.Is(err, want) || served != 1 {
-					t.Errorf("served %d times with error %v, want once with %v", served, err, want)
 				}
 			})
 		})
@@ -394,36 +370,37 @@ func TestFailedBackgroundDialKeepsOpenConnections(t *testing.T) {
 	})
 }
 
-func TestForgottenConnectionsFailOnlyOneRequest(t *testing.T) {
-	t.Parallel()
-	for _, length := range []int64{-1, 5} {
-		t.Run(fmt.Sprint("length ", length), func(t *testing.T) {
-			withPeer(t, func(t *testing.T, p *peer) {
-				post := func() *http.Request {
-					r := p.post("/", "text/plain", 5)
-					r.ContentLength = length
-					return r
-				}
+func TestUnreadResponseBytesAreCharged(t *testing.T) {
+	withPeer(t, func(t *testing.T, p *peer) {
+		p.largeMesh, p.budget, p.unreadBudget = true, 0, 2*mib
+		expect := func(when string, want int64) {
+			t.Helper()
+			advance(time.Second)
+			if got := p.charged.Load(); got > want || got < want*7/8 {
+				t.Errorf("%d bytes are charged %s, want about %d", got, when, want)
+			}
+		}
 
-				p.warmUp()
-				var all sync.WaitGroup
-				for range 3 {
-					all.Go(func() { p.send("app", post()).Body.Close() })
-				}
-				all.Wait()
-				first, preferred := p.get("/idle"), p.get("/endless") // so the next request avoids the first lane
-				p.read(preferred, mib/8)
-				first.Body.Close()
-				preferred.Body.Close()
-				advance(time.Second)
+		p.together(20, "/idle")
+		expect("for quiet streams", 0)
 
-				p.forgotten.Store(p.dials.Load())
-				if _, err := p.pool.For("app").RoundTrip(post()); err == nil {
-					t.Fatal("a POST succeeded on a reset connection")
-				}
-				advance(0)
-				p.send("app", post())
-			})
-		})
-	}
+		stream := p.send("app", p.request("/burst").WithContext(context.WithValue(t.Context(), streamKey{}, true)))
+		expect("for an unread burst", mib/2)
+		p.read(stream, mib/2)
+		expect("after the client has caught up", 0)
+
+		downloads := p.together(2, "/endless")
+		expect("for two stalled downloads", 2*mib)
+		third := p.get("/endless")
+		expect("after a third download was shed", 2*mib)
+		if _, err := third.Body.Read(make([]byte, 1)); !errors.Is(err, peerpool.ErrShed) {
+			t.Errorf("the third download got %v, want ErrShed", err)
+		}
+
+		for _, res := range downloads {
+			p.read(res, 2*mib)
+			res.Body.Close()
+		}
+		expect("at the end", 0)
+	})
 }

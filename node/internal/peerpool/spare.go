@@ -1,18 +1,11 @@
 package peerpool
 
 import (
-	"bufio"
-	"cmp"
 	"context"
-	"errors"
-	"fmt"
-	"io"
-	"math"
 	"net"
 	"net/http"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 )
 
@@ -22,57 +15,30 @@ const (
 	maxSpares   = 6
 	// maxSpareAge keeps a long-lived tunnel from starting on a connection with outdated certificates.
 	maxSpareAge = 2 * time.Minute
-
-	maxPingBytes = 16 << 10 // of both responses
 )
 
-// errDiscarded means that the peer will not read the request on a spare connection, because it is draining
-// or because the ping has expired.
-var errDiscarded = errors.New("the proxy did not accept the request")
-
-// ErrUnconfirmed means that a ping without an expiry has timed out. The link may only have stalled, and the
-// peer may still serve the request, so it must not be repeated.
-var ErrUnconfirmed = errors.New("the proxy did not confirm the request")
-
-// spare is an HTTP/1.1 connection that is opened in advance. It sends two pings.
+// spare is an HTTP/1.1 connection that is opened in advance.
 //
-// The first ping makes it an idle connection: the peer would soon close a connection without any request,
-// and would wait for it when stopping.
-//
-// The second ping is pipelined before the request, so it costs no round trip. It stands in for the dial that
-// would have shown that the peer is stopping or has vanished, however slow the application is.
+// A first ping makes it an idle connection: the peer would soon close a connection without any request, and
+// would wait for it when stopping.
 type spare struct {
-	net.Conn
+	*http1Conn
 	opened  time.Time
-	release func()      // returns its memory; idempotent
-	closed  atomic.Bool // by this side, which says nothing about the peer
-	expires atomic.Bool // the second ping has an expiry
-
-	checked chan struct{} // closed when the following fields are set
-	reader  *bufio.Reader
-	err     error
+	release func() // returns its memory; idempotent
 }
 
-// mayUseSpare reports whether an upgrade request could safely fail over if a spare connection turned out
-// to be closed.
+// mayUseSpare reports whether a request is an upgrade that could safely fail over if the peer of a spare
+// connection had vanished. Like any GET, it then goes to another proxy even if the peer may have received it.
 func (p *Pool) mayUseSpare(r *http.Request) bool {
 	host := p.cfg.Host
-	return host != nil && r.Body == nil && r.Method == http.MethodGet && !host.HasSideEffects(r.Context())
-}
-
-// upgrade sends a GET request that switches protocols.
-func (p *Pool) upgrade(r *http.Request) (*http.Response, error) {
-	res, err := p.upgrades.RoundTrip(r)
-	if errors.Is(err, errDiscarded) { // the other spare connections are gone, so this attempt dials
-		return p.upgrades.RoundTrip(r)
-	}
-	return res, err
+	return host != nil && isUpgrade(r) && r.Body == nil && r.Method == http.MethodGet &&
+		!host.HasSideEffects(r.Context())
 }
 
 func (p *Pool) dialForUpgrade(ctx context.Context) (c net.Conn, err error) {
-	if s := p.takeSpare(); s != nil && s.ping(p.clock.Load()) == nil {
-		c = s
-	} else if c, err = p.cfg.Dial(ctx); err != nil {
+	if s := p.takeSpare(); s != nil {
+		c = s.http1Conn
+	} else if c, err = p.dialHTTP1(ctx); err != nil {
 		return nil, err
 	}
 
@@ -95,7 +61,6 @@ func (p *Pool) takeSpare() *spare {
 	s := p.spares[0]
 	p.spares = slices.Delete(p.spares, 0, 1)
 	s.release()
-	_ = s.SetReadDeadline(now.Add(pingWait + p.cfg.DialTime())) // if it is closed, the ping fails
 	return s
 }
 
@@ -107,33 +72,31 @@ func (p *Pool) fillSpares(now time.Time) {
 			return
 		}
 		p.dialingSpares++
-		go p.runSpare(&spare{opened: now, release: sync.OnceFunc(release), checked: make(chan struct{})})
+		go p.runSpare(&spare{opened: now, release: sync.OnceFunc(release)})
 	}
 }
 
 // runSpare opens a spare connection, and watches it until it carries a request or ends.
 func (p *Pool) runSpare(s *spare) {
-	defer close(s.checked)
 	defer s.release()
 
-	s.Conn, s.err = p.cfg.DialAhead(context.Background())
-	if s.err == nil {
-		s.err = s.ping(nil)
-	}
-	if s.err != nil {
+	if c, err := p.cfg.DialAhead(context.Background()); err != nil {
 		p.pause()
+	} else {
+		s.http1Conn = p.newHTTP1Conn(c)
+		s.watched = make(chan struct{})
+		s.ping(p.newPing(context.Background()), func() {})
 	}
 	if !p.offerSpare(s) {
 		return
 	}
 
-	s.err = s.readPings(&p.clock)
+	s.watch()
 
 	p.mu.Lock()
 	unused := slices.Contains(p.spares, s)
-	failed := s.err != nil && !s.closed.Load()
 	p.mu.Unlock()
-	if failed || unused {
+	if unused {
 		p.suspect()
 	}
 }
@@ -144,7 +107,7 @@ func (p *Pool) offerSpare(s *spare) bool {
 	defer p.mu.Unlock()
 
 	p.dialingSpares--
-	if s.err != nil {
+	if s.http1Conn == nil {
 		return false
 	}
 	if !p.opensExtras(time.Now()) {
@@ -176,73 +139,3 @@ func (p *Pool) dropSpares(count int) {
 
 // drop closes the connection without waiting for the peer.
 func (s *spare) drop() { go func() { _ = s.Close() }() }
-
-func (s *spare) Close() error {
-	s.closed.Store(true)
-	return s.Conn.Close()
-}
-
-// ping closes the connection if it fails.
-func (s *spare) ping(clock *peerClock) error {
-	s.expires.Store(clock != nil)
-
-	_, err := io.WriteString(s.Conn, pingRequest(clock))
-	if err != nil {
-		_ = s.Close()
-	}
-	return err
-}
-
-// readPings waits for both responses, and updates clock from them.
-func (s *spare) readPings(clock *atomic.Pointer[peerClock]) error {
-	limited := &io.LimitedReader{R: s.Conn, N: maxPingBytes}
-	s.reader = bufio.NewReaderSize(limited, 256)
-
-	for range 2 {
-		res, err := http.ReadResponse(s.reader, &http.Request{Method: http.MethodHead})
-		if timeout, ok := errors.AsType[net.Error](err); ok && timeout.Timeout() {
-			if s.expires.Load() {
-				return errDiscarded
-			}
-			return fmt.Errorf("%w: %w", ErrUnconfirmed, err)
-		}
-		if err != nil {
-			return fmt.Errorf("ping the proxy: %w", err)
-		}
-
-		res.Body.Close()
-		clock.Store(clockOf(res))
-		if res.Close { // a server processes no further request after this (RFC 9112, section 9.6)
-			return errDiscarded
-		}
-	}
-
-	limited.N = math.MaxInt64
-	return s.SetReadDeadline(time.Time{})
-}
-
-func (s *spare) Read(b []byte) (int, error) {
-	<-s.checked
-	if s.err != nil {
-		return 0, s.err
-	}
-	return s.reader.Read(b)
-}
-
-// Write prefers the ping's error, which can show that the request is safe to retry.
-func (s *spare) Write(b []byte) (int, error) {
-	n, err := s.Conn.Write(b)
-	if err != nil {
-		<-s.checked
-		err = cmp.Or(s.err, err)
-	}
-	return n, err
-}
-
-// CloseWrite ends one direction.
-func (s *spare) CloseWrite() error {
-	if half, ok := s.Conn.(interface{ CloseWrite() error }); ok {
-		return half.CloseWrite()
-	}
-	return errors.ErrUnsupported
-}

@@ -1,9 +1,13 @@
 package peerpool
 
 import (
+	"context"
+	"errors"
 	"io"
+	"maps"
 	"net/http"
 	"net/http/httptrace"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -18,13 +22,21 @@ const (
 	// ahead of TCP's slow start, and leaves the window of a slow client small.
 	windowFactor = 3
 	windowStep   = 1 << 20
+
+	// Unread response bytes are charged in whole steps, rounded down, so a small response is never shed.
+	chargeStep = 64 << 10
 )
+
+// ErrShed is returned by the body of a response that was dropped to stay within the memory budget.
+var ErrShed = errors.New("the proxy has no room for more response data that waits for this route's clients")
 
 // transfer is one request on a lane, and the body of its response.
 type transfer struct {
 	pool   *Pool
 	lane   *lane
 	grpc   bool
+	ctx    context.Context
+	ticket ticket
 	trace  httptrace.ClientTrace
 	body   io.ReadCloser
 	closed atomic.Bool
@@ -34,12 +46,73 @@ type transfer struct {
 	mu          sync.Mutex // comes before Pool.mu
 	conn        *windowConn
 	stream      uint32
-	received    int64
+	arrived     int64 // from the peer
+	received    int64 // by the reader of the body
+	charged     int64
+	resize      func(int64) bool // from Host.ResponseBuffer; nil until something is charged
+	shed        bool
 	periodStart time.Time
 	periodBytes int
 	reserved    []func() // releases one windowStep each
 	download    bool     // it counts in Pool.downloads
 	ended       bool
+}
+
+// sendOnLane sends a request over HTTP/2, and retries it once if its connection turns out to have been dead.
+func (p *Pool) sendOnLane(route string, r *http.Request) (*http.Response, error) {
+	grpc := IsGRPCStream(r)
+
+	var recorded *replayBody
+	if r.Body != nil && r.GetBody == nil && len(r.Trailer) == 0 {
+		r = r.WithContext(r.Context())
+		recorded = recordBody(r, nil)
+		defer recorded.forget()
+	}
+
+	t := p.begin(route, grpc)
+	res, err := t.send(r)
+	if err == nil || !t.lostConn() || !t.withdraw(r) {
+		return res, err
+	}
+
+	body, ok := recorded.rewind()
+	if r.Body != nil && r.GetBody != nil {
+		var bodyErr error
+		body, bodyErr = r.GetBody()
+		ok = bodyErr == nil
+	}
+	if !ok || r.Body != nil && body == nil {
+		return nil, err
+	}
+	r = r.WithContext(r.Context())
+	r.Body = body
+
+	res, err = p.begin(route, grpc).send(r)
+	return res, recorded.retryError(err)
+}
+
+// lostConn reports whether the request failed because its connection did.
+func (t *transfer) lostConn() bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	// After a lost ping, net/http fails the requests before it closes the connection.
+	silent := t.pool.age()-t.lane.heard.Load() > int64(lostAfter)
+	return t.conn != nil && t.ctx.Err() == nil && (silent || t.conn.broken.Load())
+}
+
+// withdraw reports whether the failed request can safely be retried.
+func (t *transfer) withdraw(r *http.Request) bool {
+	p := t.pool
+	if time.Since(t.ticket.issued) > 2*lostAfter { // the connection has answered pings since the request
+		return false
+	}
+	p.distrustBefore(p.age())
+
+	ctx, cancel := context.WithTimeout(t.ctx, pingWait+2*p.cfg.DialTime())
+	defer cancel()
+	withdrawn, _ := p.withdraw(ctx, t.ticket, canFailOver(r)) // the request's own error says more
+	return withdrawn
 }
 
 // begin assigns a lane to a request.
@@ -75,10 +148,13 @@ func (p *Pool) begin(route string, grpc bool) *transfer {
 }
 
 func (t *transfer) send(r *http.Request) (*http.Response, error) {
-	if host := t.pool.cfg.Host; host != nil && !host.IsStream(r.Context()) {
-		t.mayGrow = true
+	if host := t.pool.cfg.Host; host != nil {
+		t.ctx, t.ticket, t.mayGrow = r.Context(), t.pool.newTicket(), !host.IsStream(r.Context())
 		t.trace.GotConn, t.trace.WroteHeaders = t.gotConn, t.wroteHeaders
+
 		r = r.WithContext(httptrace.WithClientTrace(r.Context(), &t.trace))
+		r.Header = maps.Clone(r.Header)
+		r.Header[HeaderRelay] = append(slices.Clip(r.Header[HeaderRelay]), t.ticket.String())
 	}
 
 	res, err := t.lane.transport.RoundTrip(r)
@@ -88,13 +164,23 @@ func (t *transfer) send(r *http.Request) (*http.Response, error) {
 	}
 
 	t.mayGrow = t.mayGrow && !strings.HasPrefix(res.Header.Get("Content-Type"), "text/event-stream")
+
+	t.mu.Lock()
+	defer t.mu.Unlock()
 	t.body, res.Body = res.Body, t
+	if t.shed {
+		t.drop()
+	}
 	return res, nil
 }
 
 func (t *transfer) gotConn(info httptrace.GotConnInfo) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
+	if t.conn != nil { // net/http tries again after a GOAWAY
+		t.conn.detach(t.stream)
+	}
 	t.conn, _ = info.Conn.(*windowConn)
 	t.stream = 0
 }
@@ -104,17 +190,60 @@ func (t *transfer) gotConn(info httptrace.GotConnInfo) {
 func (t *transfer) wroteHeaders() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.conn != nil {
-		t.stream = t.conn.lastHeaders.Load()
+	if t.conn != nil && !t.ended {
+		t.stream, t.arrived = t.conn.attach(t)
+		t.chargeUnread()
 	}
 }
 
+func (t *transfer) noteArrived(bytes int64) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	t.arrived += bytes
+	t.chargeUnread()
+}
+
+// chargeUnread charges what net/http has buffered, apart from what a larger window has reserved. A window
+// cannot be taken back, so the response is shed if there is no room. t.mu is held.
+func (t *transfer) chargeUnread() {
+	unread := t.arrived - t.received - int64(len(t.reserved))*windowStep
+	charge := max(unread-1, 0) / chargeStep * chargeStep
+
+	// A slow download keeps its charge while its window refills, so that newer downloads are shed first.
+	if t.ended || t.shed || charge <= t.charged && charge >= t.charged/4 {
+		return
+	}
+
+	if t.resize == nil {
+		t.resize = t.pool.cfg.Host.ResponseBuffer(t.ctx)
+	}
+	if t.resize(charge) {
+		t.charged = charge
+		return
+	}
+
+	// Release the charge at once, or the next frames would shed other responses for the same shortage.
+	t.shed = true
+	t.resize(0)
+	if t.body != nil {
+		t.drop()
+	}
+}
+
+// drop frees the unread bytes without blocking the connection's reader.
+func (t *transfer) drop() { go func() { _ = t.Close() }() }
+
 func (t *transfer) Read(b []byte) (int, error) {
 	n, err := t.body.Read(b)
-	if err != nil {
-		t.end()
-	} else {
+	if err == nil {
 		t.count(n)
+		return n, nil
+	}
+
+	t.end()
+	if t.shed && !errors.Is(err, io.EOF) { // shed does not change after end
+		err = ErrShed
 	}
 	return n, err
 }
@@ -134,6 +263,8 @@ func (t *transfer) count(n int) {
 
 	before := t.received
 	t.received += int64(n)
+	t.chargeUnread()
+
 	steps := int(t.received/bulkBytes - before/bulkBytes)
 	if steps == 0 || t.ended {
 		return
@@ -191,6 +322,12 @@ func (t *transfer) end() {
 	}
 	t.ended = true
 
+	if t.conn != nil {
+		t.conn.detach(t.stream)
+	}
+	if t.resize != nil {
+		t.resize(0)
+	}
 	for _, release := range t.reserved {
 		release()
 	}

@@ -23,19 +23,73 @@ const (
 //
 // net/http gives all streams of a connection the same fixed window. So the transport is configured for
 // maxWindow, while windowConn announces only firstWindow to the peer, and grants the difference later. The
-// peer sees standard HTTP/2. windowConn only looks at what this process writes.
+// peer sees standard HTTP/2.
+//
+// net/http does not tell how much of a response it has buffered either, so windowConn counts the DATA frames.
 type windowConn struct {
 	net.Conn
-	closed      func()
-	lastHeaders atomic.Uint32 // the stream of the last HEADERS frame
+	heard, closed func()
+	broken        atomic.Bool // a read or write has failed, or it is closed
 
-	mu      sync.Mutex
-	updates []byte // WINDOW_UPDATE frames that have not been sent
+	mu          sync.Mutex // comes after transfer.mu
+	updates     []byte     // WINDOW_UPDATE frames that have not been sent
+	streams     map[uint32]*transfer
+	newest      uint32 // the stream of the last HEADERS frame
+	newestBytes int64  // what that stream has received
+
+	incoming h2frame.Scanner // only Read uses it
 
 	// Only Write uses these, and net/http does not call it concurrently.
 	started  bool
 	narrowed bool // the peer was told firstWindow; otherwise no window grows
 	frames   h2frame.Scanner
+}
+
+// attach reports the newest stream's data to t from now on. It returns the stream, and what it has received.
+func (c *windowConn) attach(t *transfer) (stream uint32, bytes int64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	c.streams[c.newest] = t
+	return c.newest, c.newestBytes
+}
+
+func (c *windowConn) detach(stream uint32) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	delete(c.streams, stream)
+}
+
+func (c *windowConn) Read(b []byte) (int, error) {
+	n, err := c.Conn.Read(b)
+	if n > 0 {
+		c.heard()
+	}
+	if err != nil {
+		c.broken.Store(true)
+	}
+
+	for rest := b[:n]; len(rest) > 0; {
+		used, f := c.incoming.Next(rest)
+		rest = rest[used:]
+		if f != nil && f.Kind() == http2.FrameData {
+			c.noteData(f.Stream(), int64(f.DataLength()))
+		}
+	}
+	return n, err
+}
+
+func (c *windowConn) noteData(stream uint32, bytes int64) {
+	c.mu.Lock()
+	t := c.streams[stream]
+	if stream == c.newest {
+		c.newestBytes += bytes
+	}
+	c.mu.Unlock()
+
+	if t != nil {
+		t.noteArrived(bytes)
+	}
 }
 
 // grow enlarges a stream's window. The frame goes out together with net/http's next WINDOW_UPDATE, which
@@ -54,15 +108,17 @@ func (c *windowConn) Write(b []byte) (int, error) {
 		c.started, c.narrowed = true, !bytes.Equal(out, b)
 	}
 
-	for c.narrowed && len(frames) > 0 {
+	for len(frames) > 0 {
 		n, f := c.frames.Next(frames)
 		frames = frames[n:]
 
 		switch {
 		case f == nil:
 		case f.Kind() == http2.FrameHeaders:
-			c.lastHeaders.Store(f.Stream())
-		case f.Kind() == http2.FrameWindowUpdate && len(frames) == 0: // another one may always follow
+			c.mu.Lock()
+			c.newest, c.newestBytes = f.Stream(), 0
+			c.mu.Unlock()
+		case c.narrowed && f.Kind() == http2.FrameWindowUpdate && len(frames) == 0: // another one may always follow
 			c.mu.Lock()
 			out, c.updates = append(slices.Clip(out), c.updates...), nil
 			c.mu.Unlock()
@@ -70,10 +126,14 @@ func (c *windowConn) Write(b []byte) (int, error) {
 	}
 
 	n, err := c.Conn.Write(out)
+	if err != nil {
+		c.broken.Store(true)
+	}
 	return min(n, len(b)), err
 }
 
 func (c *windowConn) Close() error {
+	c.broken.Store(true)
 	c.closed()
 	return c.Conn.Close()
 }

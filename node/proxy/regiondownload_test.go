@@ -1,0 +1,43 @@
+package proxy_test
+
+import (
+	"context"
+	"io"
+	"net/http"
+	"slices"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/node/internal/peerpool"
+)
+
+func TestSlowDownloadsFromAnotherRegionAreShed(t *testing.T) {
+	t.Parallel()
+	const memory = 4 << 20
+	mesh := newUploadMesh(t, memory, 16<<10, func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path == "/download" {
+			io.Copy(w, &zeros{after: -1})
+		}
+	})
+	mesh.client.HTTP2 = &http.HTTP2Config{MaxReceiveBufferPerStream: 64 << 10}
+
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	for range 6 {
+		r, _ := http.NewRequestWithContext(ctx, http.MethodGet, "https://"+mesh.address+"/download", nil)
+		r.Host = "far.example.com"
+		mesh.client.RoundTrip(r) // nobody reads the response
+	}
+
+	mesh.eventually("a download is shed", func() bool {
+		return slices.ContainsFunc(mesh.kind(audit.KindOutcome, 1), func(r audit.Record) bool {
+			return r.Reason == peerpool.ErrShed.Error()
+		})
+	})
+	if refusal := mesh.post(ctx, uploadKind{route: "far"}, nil); refusal != "" {
+		t.Errorf("a small request got %q", refusal)
+	}
+
+	cancel()
+	mesh.releasesAll(mesh.front, memory)
+}
