@@ -14,6 +14,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -56,6 +57,8 @@ type wideCluster struct {
 	network *hosts.Network
 	ca      *ca.Authority
 	servers []*server
+	orders  orderApp
+	distant atomic.Bool // packets between regions are delayed
 }
 
 func threeRegions() []*server {
@@ -105,6 +108,7 @@ func startWideCluster(t *testing.T, servers []*server) *wideCluster {
 	if err != nil {
 		t.Fatal(err)
 	}
+	w.network.Delay = w.delay
 	ctx, stop := context.WithCancel(context.WithoutCancel(t.Context()))
 	carried := make(chan struct{})
 	go func() {
@@ -151,7 +155,7 @@ func (w *wideCluster) serveApplications() {
 			_,
 				_ = io.WriteString(rw, "hello from "+region)
 		})
-		w.serve("app-"+region, 8080, hello, (*http.Server).Serve)
+		w.serve("app-"+region, 8080, w.orders.before(hello), (*http.Server).Serve)
 	}
 }
 
