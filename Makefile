@@ -317,7 +317,7 @@ robustness: ## check random sequences of faults, rotations, restores and revocat
 CHAOS ?= 30m
 
 .PHONY: chaos
-chaos: build ## break a cluster by chance for CHAOS (30m): network, disks, clocks, processes, copies; needs root and strace. SEED=n repeats, SCENARIO='disk' LASTS=20s chooses
+chaos: build ## break a cluster by chance for CHAOS (30m): network, disks, clocks, processes, copies; needs root, strace and nftables. SEED=n repeats, SCENARIO='disk' LASTS=20s chooses
 	mkdir -p $(BUILD)/chaos
 	IAPMESH_BIN=$(CURDIR)/bin/iapmesh $(if $(SCENARIO),,CHAOS=$(CHAOS)) \
 		go test -vet=off -count=1 -timeout 0 -parallel 2 -v -artifacts -outputdir $(abspath $(BUILD))/chaos -run '^TestFaultsMend$$' $(ARGS) ./e2e

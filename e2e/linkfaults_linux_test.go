@@ -131,6 +131,7 @@ func (tr *traffic) losesFirewallState(verdict string) {
 	u := tr.signsIn(near)
 	w.distant.Store(true)
 	defer w.distant.Store(false)
+	finishUpload := w.startsUpload(u)
 	w.placesEachKind(u)
 	w.placesEachKind(u)
 
@@ -146,6 +147,53 @@ func (tr *traffic) losesFirewallState(verdict string) {
 	defer far.command("nft", "delete table ip forgotten")
 
 	w.placesEachKind(u)
+	finishUpload()
+}
+
+// startsUpload sends half of an upload from eu to us. The returned function sends the rest after the
+// connection was lost, and expects a gateway error instead of a hang or a second delivery.
+func (w *wideCluster) startsUpload(u *user) (finish func()) {
+	id, o, half := rand.Text(), &order{name: "upload"}, make([]byte, 32<<10)
+	w.orders.byID.Store(id, o)
+
+	body, sender := io.Pipe()
+	r, _ := http.NewRequestWithContext(w.T.Context(), http.MethodPost, "https://"+appHost+orderPath+"?"+id, body)
+	r.Header.Set("Origin", "https://"+appHost)
+	client := *u.to[w.named("ctl-eu")]
+	client.Timeout = 2 * time.Minute
+
+	result := make(chan error, 1)
+	go func() {
+		res, err := client.Do(r)
+		if err == nil {
+			res.Body.Close()
+			if res.StatusCode != http.StatusBadGateway && res.StatusCode != http.StatusGatewayTimeout {
+				err = fmt.Errorf("status %d", res.StatusCode)
+			}
+		}
+		result <- err
+	}()
+
+	sender.Write(half)
+	w.awaitsArrival(o)
+
+	return func() {
+		sender.Write(half)
+		sender.Close()
+		if err := <-result; err != nil || o.arrivals.Load() != 1 {
+			w.T.Errorf("the interrupted upload arrived %d times and ended with %v, want once and a gateway error",
+				o.arrivals.Load(), err)
+		}
+	}
+}
+
+func (w *wideCluster) awaitsArrival(o *order) {
+	harness.Eventually(w.T, harness.DoneWithin, "the application has the request", func() error {
+		if o.arrivals.Load() == 0 {
+			return fmt.Errorf("the %s has not arrived", o.name)
+		}
+		return nil
+	})
 }
 
 // command runs a program in the server's network namespace, and returns its output.
@@ -185,12 +233,7 @@ func (tr *traffic) waitsThroughOutage(time.Duration) {
 	for _, o := range append(ordersOfEachKind(), ordersOfEachKind()...) {
 		o.release = release
 		waiting.Go(func() { w.places(u, o) })
-		harness.Eventually(w.T, harness.DoneWithin, "the application has the request", func() error {
-			if o.arrivals.Load() == 0 {
-				return fmt.Errorf("the %s has not arrived", o.name)
-			}
-			return nil
-		})
+		w.awaitsArrival(o)
 		lasts(500 * time.Millisecond)
 	}
 

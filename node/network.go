@@ -167,6 +167,10 @@ func (m *meshNetwork) dialNode(n *keyring.Node) (*grpc.ClientConn, error) {
 	return conn, nil
 }
 
+// proxyLostAfter ends an upload or tunnel whose connection to another proxy is dropped while it is in use.
+// These connections carry no pings, and TCP would keep retransmitting for a quarter of an hour.
+const proxyLostAfter = 50 * time.Second
+
 // dialProxy connects to a proxy in another region.
 func (m *meshNetwork) dialProxy(ctx context.Context, id string) (net.Conn, error) {
 	n := m.views.Load().Keyring.Nodes[id]
@@ -180,6 +184,8 @@ func (m *meshNetwork) dialProxy(ctx context.Context, id string) (net.Conn, error
 	if err != nil {
 		return nil, err
 	}
+
+	reverse.CloseIfUnacknowledged(c, proxyLostAfter)
 	return c, nil
 }
 

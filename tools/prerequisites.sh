@@ -89,7 +89,7 @@ require() {
 			packages+=(chromium-headless-shell)
 			;;
 		robustness | test-go*) ;;
-		chaos) packages+=(mount strace) ;; # disks that are full or hang
+		chaos) packages+=(mount strace iproute2 nftables) ;; # disks that are full or hang, and firewalls
 		release) packages+=(apt-utils createrepo-c gpg gpg-agent gpgv jq rpm zip) ;; # signed repositories
 		*) fail "unknown target \"$target\"; choose from: $targets" ;;
 		esac

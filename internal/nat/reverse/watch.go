@@ -32,8 +32,16 @@ func watch(c net.Conn) {
 	const probe = lostAfter / 4
 	// It fails only if the connection is closed.
 	_ = tcp.SetKeepAliveConfig(net.KeepAliveConfig{Enable: true, Idle: probe, Interval: probe, Count: 3})
-	watchUnacknowledged(tcp)
+	watchUnacknowledged(tcp, lostAfter)
 }
 
 // Watch is watch for the TCP connections of the entrance, which carry those of this package.
 func Watch(c net.Conn) { watch(c) }
+
+// CloseIfUnacknowledged closes a TCP or TLS connection when it has been waiting for an acknowledgment and has
+// received no packet for the given time. Unlike Watch, it sends no extra probes. It only works on Linux.
+func CloseIfUnacknowledged(c net.Conn, limit time.Duration) {
+	if tcp, ok := below(c).(*net.TCPConn); ok {
+		watchUnacknowledged(tcp, limit)
+	}
+}

@@ -12,7 +12,7 @@ const lookEvery = 2 * time.Second
 // watchUnacknowledged closes a connection whose data or window probes get no answer. TCP sends no keep-alive
 // then, and would try for 15 minutes. TCP_USER_TIMEOUT cannot do this: it also ends a connection whose reader
 // only pauses.
-func watchUnacknowledged(c *net.TCPConn) {
+func watchUnacknowledged(c *net.TCPConn, limit time.Duration) {
 	raw, err := c.SyscallConn()
 	if err != nil {
 		return // it is closed
@@ -35,7 +35,7 @@ func watchUnacknowledged(c *net.TCPConn) {
 		waits := info.Unacked > 0 || info.Probes > 0
 		if info.Segs_in != segments {
 			segments, heard = info.Segs_in, time.Now()
-		} else if waits && waited && time.Since(heard) >= lostAfter {
+		} else if waits && waited && time.Since(heard) >= limit {
 			_ = c.SetLinger(0) // else the kernel goes on trying
 			_ = c.Close()
 			return

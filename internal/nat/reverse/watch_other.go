@@ -2,7 +2,10 @@
 
 package reverse
 
-import "net"
+import (
+	"net"
+	"time"
+)
 
 // watchUnacknowledged leaves it to the system how long it sends data that gets no answer.
-func watchUnacknowledged(*net.TCPConn) {}
+func watchUnacknowledged(*net.TCPConn, time.Duration) {}
