@@ -5,7 +5,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/node/internal/cachecontrol"
+	"github.com/iapmesh/iapmesh/internal/wire/cachecontrol"
 	"github.com/iapmesh/iapmesh/node/session"
 )
 

@@ -12,8 +12,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/wire/cachecontrol"
 	"github.com/iapmesh/iapmesh/keyring"
-	"github.com/iapmesh/iapmesh/node/internal/cachecontrol"
 	"github.com/iapmesh/iapmesh/node/internal/public"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/policy"

@@ -12,7 +12,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/target"
-	"github.com/iapmesh/iapmesh/node/internal/cachecontrol"
+	"github.com/iapmesh/iapmesh/internal/wire/cachecontrol"
 )
 
 // maxAnswer is the longest message of a server in an answer that may have a list of tools.

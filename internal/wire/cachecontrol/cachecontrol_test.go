@@ -7,7 +7,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"github.com/iapmesh/iapmesh/node/internal/cachecontrol"
+	"github.com/iapmesh/iapmesh/internal/wire/cachecontrol"
 )
 
 // headers parses lines that are separated by "|". A line without a name belongs to Cache-Control.
