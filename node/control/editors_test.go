@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/internal/action"
+	"github.com/iapmesh/iapmesh/internal/confighistory"
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/feature"
@@ -440,4 +441,26 @@ func TestEditorsWaitForEachOtherButOwnersDoNot(t *testing.T) {
 
 	wantKind(t, "the second editor", err, fault.Unavailable, "wait for other changes")
 	must.Get(w.applies(route))
+}
+
+func TestEditorCannotAddSharedCaching(t *testing.T) {
+	t.Parallel()
+	w := startEditor(t)
+	const cached = allowAll + ", response_headers: {Cache-Control: public}"
+	must.Get(w.applies(shopRoute("web", cached)))
+
+	got := w.ownerApplies(strings.Replace(shopZone, "public: true", "public: false", 1)).Warnings
+	if !strings.Contains(fmt.Sprint(got), "to anyone, although editors.public is false in Zone/shop") {
+		t.Errorf("the owner is not told about the stored route: %q", got)
+	}
+
+	must.Get(w.applies(shopRoute("web", cached+", title: Shop")))
+	must.Get(w.applies(shopRoute("web", allowAll+", response_headers: {Cache-Control: max-age=60}")))
+	w.outOfBounds(second(w.previews(shopRoute("web", cached))), "editors.public")
+
+	undo := apply(t, shopRoute("web", cached))
+	undo.Via = confighistory.ViaUndo
+	w.outOfBounds(second(w.send(undo)), "editors.public")
+
+	w.ownerApplies(shopRoute("web", cached))
 }

@@ -5,7 +5,7 @@
 //   - Some fields and values are for owners only. A stored route that has one is read-only for editors.
 //   - Each route in a request must be within its zone's bounds. The stored version need not be, so editors
 //     can correct or delete a route after an owner has narrowed the zone.
-//   - Quotas, and conflicts with other routes, restrict only what a change adds.
+//   - Quotas, conflicts with other routes, and the rule against shared caching restrict only what a change adds.
 //
 // resource.Compile ensures that nothing outside a zone uses the zone's hosts.
 package zonecheck
@@ -181,7 +181,7 @@ func (c *change) checkRoute(r *resource.Route) violations {
 	if found := outOfBounds(c.Config.DelegatedZones[r.Zone], r); len(found) > 0 {
 		return found
 	}
-	return slices.Concat(c.checkConflicts(r), c.checkNewGroups(r))
+	return slices.Concat(c.checkConflicts(r), c.checkNewGroups(r), checkCaching(c.Config, r))
 }
 
 func list(names []string) string {

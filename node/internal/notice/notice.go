@@ -55,12 +55,12 @@ func (r *review) cacheOverrides() (notices []Notice) {
 			continue
 		}
 
-		notices = append(notices, Notice{
-			Resource: route.Ref(),
-			Cause: fmt.Sprintf("response_headers: with this %s, a CDN or other shared cache may store protected "+
-				"responses and serve them to anyone", strings.Join(slices.Sorted(maps.Keys(overrides)), " and ")),
-			Remedy: "remove public and s-maxage",
-		})
+		cause := fmt.Sprintf("response_headers: with this %s, a CDN or other shared cache may store protected "+
+			"responses and serve them to anyone", strings.Join(slices.Sorted(maps.Keys(overrides)), " and "))
+		if editors := r.config.DelegatedZones[route.Zone]; editors != nil && !editors.Public {
+			cause += ", although editors.public is false in Zone/" + route.Zone
+		}
+		notices = append(notices, Notice{route.Ref(), cause, "remove public and s-maxage"})
 	}
 	return notices
 }

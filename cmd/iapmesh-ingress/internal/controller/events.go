@@ -73,6 +73,9 @@ func (r *reporter) publishedEvents(
 		events = append(events, newEvent(corev1.EventTypeNormal, reasonTLSIgnored, "spec.tls is ignored. The "+
 			"proxies serve HTTPS with certificates from ACME or from tlsSecrets in the iapmesh chart."))
 	}
+	if result.Warning != "" {
+		events = append(events, newEvent(corev1.EventTypeWarning, reasonRouteWarning, sentence(result.Warning)))
+	}
 	for _, f := range findings[:min(len(findings), maxFindings)] {
 		events = append(events,
 			newEvent(corev1.EventTypeWarning, reasonRouteWarning, phrase.Clip(f.Text, maxDetail)))

@@ -97,6 +97,11 @@ func (r *reporter) reportResults(
 			return fmt.Errorf("the Service %s from --publish-service does not exist", r.PublishService)
 		}
 
+		// An edit that only adds an omitted header causes no commit, and may predate this process.
+		if !rep.compared && result.Warning != "" {
+			rep.outdated = true
+		}
+
 		rep.compared = true
 		version, err := r.setAddresses(ctx, rep.ingress, addresses)
 		if err == nil && (rep.outdated || rep.warning != event{} || version != rep.ingress.ResourceVersion) {

@@ -47,6 +47,8 @@ type Result struct {
 
 	// Problem says why the Ingress cannot be published, or why a deleted Ingress still has routes.
 	Problem error
+	// Warning says what the routes of a published Ingress omit. It is usually empty.
+	Warning string
 }
 
 // Change is the part of a commit that belongs to one Ingress. It must not be split.
@@ -158,7 +160,7 @@ func (p *planner) planIngress(ing *networkingv1.Ingress) Result {
 	o := ownerOfIngress(p.Region, ing.Namespace, ing.Name)
 	r := Result{Key: Key(ing), Ingress: ing, Stored: p.stored[o]}
 
-	r.Change, r.Problem = p.publish(o, ing)
+	r.Change, r.Warning, r.Problem = p.publish(o, ing)
 	if r.Problem != nil {
 		r.Change = p.failClosed(o, p.closed(ing, r.Stored), nil, p.emptied(r.Stored))
 		r.Stored = slices.Concat(r.Stored, p.outside[o])
@@ -179,25 +181,30 @@ func (p *planner) planDeleted(o owner) Result {
 
 // publish returns the change that gives an Ingress its routes, and reserves their hosts. A host that another
 // Ingress is giving up becomes free in the next plan, so that the changes of one plan are independent.
-func (p *planner) publish(o owner, ing *networkingv1.Ingress) (*Change, error) {
-	routes, err := p.routesOf(ing)
+func (p *planner) publish(o owner, ing *networkingv1.Ingress) (_ *Change, warning string, _ error) {
+	template, err := p.templateOf(ing)
 	if err != nil {
-		return nil, err
+		return nil, "", err
+	}
+
+	routes, err := p.routesOf(ing, template)
+	if err != nil {
+		return nil, "", err
 	}
 	for _, rule := range ing.Spec.Rules {
 		if err := p.checkHost(o, rule.Host); err != nil {
-			return nil, err
+			return nil, "", err
 		}
 	}
 
 	change, err := p.changeTo(o, routes)
 	if err != nil {
-		return nil, err
+		return nil, "", err
 	}
 	for _, rule := range ing.Spec.Rules {
 		p.holders[rule.Host] = []holder{{owner: o}}
 	}
-	return change, nil
+	return change, omissionWarning(&template, routes), nil
 }
 
 func (p *planner) checkHost(o owner, host string) error {

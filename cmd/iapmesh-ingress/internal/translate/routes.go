@@ -26,12 +26,9 @@ import (
 const maxIngressBytes = 256 << 10
 
 // routesOf returns one route for each host and path of an Ingress, or the first problem.
-func (in *Input) routesOf(ing *networkingv1.Ingress) (routes []resource.Document, err error) {
-	template, err := in.templateOf(ing)
-	if err != nil {
-		return nil, err
-	}
-
+func (in *Input) routesOf(
+	ing *networkingv1.Ingress, template resource.Route,
+) (routes []resource.Document, err error) {
 	size, usesTLS := 0, false
 	for _, rule := range ing.Spec.Rules {
 		template.Hosts = []string{rule.Host}
@@ -159,6 +156,7 @@ func (in *Input) routeOf(
 	route.Name = ownerOfIngress(in.Region, ing.Namespace, ing.Name).routeName(ing.Name, &route)
 	route.Title = cmp.Or(route.Title, phrase.Clip(ing.Name+route.Path, 100))
 	route.Upstreams = []resource.Upstream{upstream}
+	in.omitCacheHeaders(&route)
 
 	doc, err = resource.NewDocument(&route, Key(ing))
 	if err != nil {

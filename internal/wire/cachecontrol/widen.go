@@ -1,0 +1,55 @@
+package cachecontrol
+
+import (
+	"net/http"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// Widened compares two versions of a route's response_headers. It returns the sorted keys of after that let
+// shared caches store protected responses, unless before has the same header with lifetimes that are at least
+// as long. before may be nil.
+func Widened(before, after map[string]string) (names []string) {
+	had, has := sharingHeaders(before), sharingHeaders(after)
+	for name := range after {
+		canonical := http.CanonicalHeaderKey(name)
+		if value, ok := has[canonical]; ok && !sameOrShorter(value, had[canonical]) {
+			names = append(names, name)
+		}
+	}
+
+	slices.Sort(names)
+	return names
+}
+
+// sharingHeaders returns the headers that permit shared caching and survive [MakePrivate]. Next to an
+// override of Cache-Control, a CDN's own header survives even without public or s-maxage.
+func sharingHeaders(responseHeaders map[string]string) map[string]string {
+	found := OverridesIn(responseHeaders)
+	if found[cacheControl] == "" {
+		return found
+	}
+
+	for name, value := range responseHeaders {
+		name = http.CanonicalHeaderKey(name)
+		if targetsCDN(name) && value != "" && value != "0" && !forbidsSharing([]string{value}) {
+			found[name] = value
+		}
+	}
+	return found
+}
+
+// sameOrShorter reports whether a header has the same directives as its old value, with no longer lifetime.
+// Dropping a directive is not safe: without s-maxage, for example, a longer max-age applies.
+func sameOrShorter(value, old string) bool {
+	sorted := func(line string) []string { return slices.Sorted(directives([]string{strings.ToLower(line)})) }
+
+	return slices.EqualFunc(sorted(value), sorted(old), func(directive, oldDirective string) bool {
+		name, argument, _ := strings.Cut(directive, "=")
+		oldName, oldArgument, _ := strings.Cut(oldDirective, "=")
+		seconds, err := strconv.ParseUint(argument, 10, 64)
+		oldSeconds, oldErr := strconv.ParseUint(oldArgument, 10, 64)
+		return directive == oldDirective || name == oldName && err == nil && oldErr == nil && seconds <= oldSeconds
+	})
+}
