@@ -41,6 +41,9 @@ type monitor struct {
 
 func newMonitor(c core, r roles, roleWarnings []warningSource) *monitor {
 	m := &monitor{core: c, roles: r, hosts: doctor.Hosts{NodeID: c.id.NodeID}}
+	if r.proxy != nil {
+		m.hosts.Proxy = r.proxy.certificates
+	}
 	if r.proxy != nil && !c.config.DialOut {
 		m.certificates, m.hosts.Users = r.proxy.certificates, r.proxy.certificates
 	}

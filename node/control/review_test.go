@@ -82,3 +82,35 @@ func TestOnlyOwnersSeeAPrivateKeyThatIsStored(t *testing.T) {
 		t.Errorf("without room for a record, the owner gets %v, %v", got, err)
 	}
 }
+
+func TestApplyWarnsIfACMECoversConsole(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	must.Get(w.Apply(t.Context(), "admin/ana", apply(t, ssoProvider)))
+	warns := func(warnings []string) bool {
+		return strings.Contains(strings.Join(warnings, "\n"), "acme.hosts covers the console's host")
+	}
+
+	for _, step := range []struct {
+		acme, console string
+		want          bool
+	}{
+		{"", "console.example.com", false},
+		{"console.example.com", "console.example.com", true},
+		{"'*.example.com'", "console.admin.example.com", false},
+		{"'*.example.com'", "console.admin.example.com, console.example.com", true},
+	} {
+		req := apply(t, `{kind: Settings, name: mesh, issuer: "https://auth.example.com", sign_in_host: auth.example.com,
+  acme: {directory_url: "https://127.0.0.1:1", hosts: [`+step.acme+`]},
+  console: {owners: [sso/root], hosts: [`+step.console+`]}}`)
+		for _, req.DryRun = range []bool{true, false} {
+			if got := must.Get(w.Apply(t.Context(), "admin/ana", req)).Warnings; warns(got) != step.want {
+				t.Errorf("%+v, dry run %v: %q", step, req.DryRun, got)
+			}
+		}
+
+		if findings, _ := w.Review(t.Context(), w.view()); warns(findings) {
+			t.Errorf("%+v would make doctor fail", step)
+		}
+	}
+}

@@ -2,13 +2,16 @@ package doctor
 
 import (
 	"bytes"
+	"cmp"
 	"crypto/x509"
+	"fmt"
 	"slices"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -56,6 +59,29 @@ func (h *Hosts) Check(v *state.View, now time.Time, roots *x509.CertPool) (out [
 	}); len(others) > 0 {
 		out = append(out, area.NotChecked(aboutHosts(diag.CheckHostCertificate, others...),
 			"an ingress serves the certificate for "+health.Some(others), "open the host in a browser"))
+	}
+	return out
+}
+
+// checkConsoleCertificates reports the certificates with which a proxy could impersonate the console. They
+// are not findings, because the mesh works, and its administrators may have accepted the risk.
+func (h *Hosts) checkConsoleCertificates(v *state.View, self *keyring.Node) (out []*iapmeshv1.Check) {
+	if h.Proxy == nil || v.Config.Settings == nil || self.HasRole(keyring.RoleControl) {
+		return nil
+	}
+
+	for _, host := range v.Config.Settings.Console.Hosts {
+		if !covers(h.Proxy, host) {
+			continue
+		}
+
+		_, file := h.Proxy.Shown(host)
+		cause := fmt.Sprintf("this proxy is not a control node, but holds a certificate (%s) that covers the "+
+			"console's host %s. If the proxy is compromised, it could impersonate the console",
+			cmp.Or(file, "ACME"), host)
+		out = append(out, health.AreaCertificates.NotChecked(aboutNode(diag.FindingNotice, self), cause,
+			"move the console to a host that the certificate does not cover, or replace and revoke the "+
+				"certificate: docs/console.md"))
 	}
 	return out
 }

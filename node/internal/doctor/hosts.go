@@ -41,6 +41,7 @@ type Hosts struct {
 	NodeID  string
 	Users   certificates // nil: the node does not listen for users
 	Console certificates // nil: it has no console
+	Proxy   certificates // like Users, but also set for a proxy that only dials out
 }
 
 // ofUsers lists the hosts that users open at this node, sorted. Those that an ingress serves are left out

@@ -128,3 +128,31 @@ func TestACertificateOfManyHostsIsReadOnce(t *testing.T) {
 		t.Errorf("%.0f allocations for 200 hosts", allocations)
 	}
 }
+
+// issued has certificates from ACME, which have no file.
+type issued struct{ files }
+
+func (i issued) Shown(name string) (*tls.Certificate, string) {
+	c, _ := i.files.Shown(name)
+	return c, ""
+}
+
+func TestProxiesWithConsoleCertificateAreNamed(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		w := newTestMesh(t, nil, "eu/file", "eu/acme", "eu/other")
+		w.view.Config.Settings.Console.Hosts = []string{"console.admin.test"}
+		wildcard, _ := newFiles(t, map[string]int{"*.admin.test": 90})
+		exact, _ := newFiles(t, map[string]int{"console.admin.test": 90})
+		parent, _ := newFiles(t, map[string]int{"*.test": 90})
+		w.nodes["ctl"].Hosts.Proxy = wildcard
+		w.nodes["file"].Hosts.Proxy = wildcard
+		w.nodes["acme"].Hosts.Proxy = issued{exact}
+		w.nodes["other"].Hosts.Proxy = oneFile{parent["*.test"]}
+
+		got := slices.DeleteFunc(w.diagnose(), func(line string) bool { return !strings.Contains(line, "certificates node") })
+		has(t, got, "NOT_CHECKED certificates node file", "NOT_CHECKED certificates node acme")
+		if len(got) != 2 {
+			t.Errorf("want only two nodes: %q", got)
+		}
+	})
+}

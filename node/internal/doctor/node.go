@@ -114,6 +114,7 @@ func (n *Node) CheckNode(
 		ready = health.AreaNodes.Finding(object, "it is not ready: "+strings.Join(why, "; "), remedy)
 	}
 	checks := append(n.Hosts.Check(v, now, nil), ready)
+	checks = append(checks, n.Hosts.checkConsoleCertificates(v, self)...)
 	checks = append(checks, n.tryPorts(ctx, v, self)...)
 	if n.DialOut != nil {
 		checks = append(checks, checkLinks(v, n.DialOut())...)

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/iapmesh/iapmesh/internal/text/hostpattern"
 	"github.com/iapmesh/iapmesh/internal/wire/cachecontrol"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/public"
@@ -36,7 +37,7 @@ func All(config *resource.Configuration, keys *keyring.Snapshot, now time.Time) 
 	if regions := keys.Regions(); len(regions) > 0 {
 		r.region = regions[0]
 	}
-	return slices.Concat(r.adminServices(), r.unusableTokens(), r.cacheOverrides())
+	return slices.Concat(r.adminServices(), r.unusableTokens(), r.cacheOverrides(), r.consoleCertificates())
 }
 
 type review struct {
@@ -61,6 +62,27 @@ func (r *review) cacheOverrides() (notices []Notice) {
 			cause += ", although editors.public is false in Zone/" + route.Zone
 		}
 		notices = append(notices, Notice{route.Ref(), cause, "remove public and s-maxage"})
+	}
+	return notices
+}
+
+// consoleCertificates finds the console hosts that an ACME certificate covers. Proxies get the private keys
+// of these certificates.
+func (r *review) consoleCertificates() (notices []Notice) {
+	settings := r.config.Settings
+	if settings == nil || settings.ACME == nil {
+		return nil
+	}
+
+	for _, host := range settings.Console.Hosts {
+		if hostpattern.Covers(settings.ACME.Hosts, host) {
+			notices = append(notices, Notice{
+				Resource: settings.Ref(),
+				Cause: "acme.hosts covers the console's host " + host + ". Proxies get the certificate and its " +
+					"private key, so a compromised proxy could impersonate the console",
+				Remedy: "narrow acme.hosts, or move the console to a host that acme.hosts does not cover",
+			})
+		}
 	}
 	return notices
 }
