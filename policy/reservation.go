@@ -55,7 +55,10 @@ func (c *voidCheck) reserve() *reservation {
 		v.target, _ = split(v.target, needMethod)
 	}
 
-	for _, other := range c.others(&Slice{rules: c.at.rules()}).rules {
+	if c.all == nil {
+		c.all = &Slice{rules: c.at.rules()}
+	}
+	for _, other := range c.others(c.all).rules {
 		named, onlyNamed := v.namedPart(other)
 		switch {
 		case c.rule.onlyWrites() && !sharesMethod(other, c.rule):

@@ -121,11 +121,18 @@ type scoped struct {
 	reads needs
 }
 
+func (v *review) siteOf(name string) *site {
+	if v.sites[name] == nil {
+		v.sites[name] = v.set.siteOf(name)
+	}
+	return v.sites[name]
+}
+
 // sitesOf returns one route of each class among those of a rule.
 func (v *review) sitesOf(r *rule, reads needs) []*site {
 	key := scoped{scopeEntity(r.tree.Resource), reads}
 	if key.scope.Type == typeRoute {
-		return []*site{v.set.siteOf(string(key.scope.ID))}
+		return []*site{v.siteOf(string(key.scope.ID))}
 	}
 	sites, known := v.classes[key]
 	if known {
@@ -136,10 +143,7 @@ func (v *review) sitesOf(r *rule, reads needs) []*site {
 		if key.scope.Type != "" && !v.set.routes[name].entity.Parents.Contains(key.scope) {
 			continue
 		}
-		if v.sites[name] == nil {
-			v.sites[name] = v.set.siteOf(name)
-		}
-		if class := v.sites[name].class(reads); !seen[class] {
+		if class := v.siteOf(name).class(reads); !seen[class] {
 			seen[class], sites = true, append(sites, v.sites[name])
 		}
 	}

@@ -58,6 +58,9 @@ type voidCheck struct {
 	slices map[string]*Slice // by the kind of caller
 	steps  int
 
+	all      *Slice // every rule of the route; nil until reserve needs it
+	overlaps map[overlapKey]*overlapIndex
+
 	rule     *rule   // the permit that is being checked
 	ignored  []*rule // permits that are treated as absent
 	unproven string  // of the present finding
@@ -199,7 +202,7 @@ func (c *voidCheck) audiences(permit *rule) (out [][]*Slice) {
 // others returns a slice with only the other permits that may overlap with the permit.
 func (c *voidCheck) others(sl *Slice) *Slice {
 	others := *sl
-	others.rules = slices.DeleteFunc(slices.Clone(sl.rules),
+	others.rules = slices.DeleteFunc(c.overlapCandidates(sl),
 		func(r *rule) bool { return r.forbid || r == c.rule || c.disjoint(r) })
 	c.steps += len(sl.rules)/16 + ruleSteps*len(others.rules)
 	return &others
@@ -209,8 +212,7 @@ func (c *voidCheck) others(sl *Slice) *Slice {
 func (c *voidCheck) disjoint(other *rule) bool {
 	for _, own := range c.rule.breakdown().conditions {
 		for _, theirs := range other.breakdown().conditions {
-			if own.heads == nil || theirs.heads == nil ||
-				own.reads != theirs.reads && propertiesIn(own.reads|theirs.reads) > 1 {
+			if own.heads == nil || !theirs.listsValuesOf(own.reads) {
 				continue
 			}
 
