@@ -3,7 +3,6 @@ package control
 import (
 	"cmp"
 	"context"
-	"encoding/hex"
 	"errors"
 	"maps"
 	"slices"
@@ -23,6 +22,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/changelog"
+	"github.com/iapmesh/iapmesh/node/internal/configreview"
 	"github.com/iapmesh/iapmesh/node/internal/crossroute"
 	"github.com/iapmesh/iapmesh/node/internal/notice"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -104,91 +104,29 @@ func (c *Controller) change(
 		return nil, err
 	}
 
-	// Editors and viewers take turns, so that an owner waits for at most one of them at the write lock.
+	// Editors and viewers take turns, which limits the CPU and memory that their reviews can use.
 	if belowOwner(ctx) {
-		select {
-		case c.nonOwnerChange <- struct{}{}:
-			defer func() { <-c.nonOwnerChange }()
-		case <-ctx.Done():
-			return nil, fault.New(fault.Unavailable, "wait for other changes to the configuration: %w", ctx.Err())
+		if err := c.nonOwnerChange.take(ctx); err != nil {
+			return nil, err
 		}
+		defer c.nonOwnerChange.release()
 	}
 
 	known, unread := c.usersFor(ctx, set, remove...)
 	r := request{set: set, remove: remove, base: how.Base, exports: how.Exports, owners: how.Owners,
 		known: known, files: how.FromFiles}
 	r.proposal = changelog.Proposal{By: by, Request: how}
-	applied := &Applied{}
-	var checked *checkedChange
-	decide := func(t *txn.Tx) error {
-		*applied = Applied{}
-		m, err := t.Manifest()
-		if err != nil {
-			return err
-		}
 
-		// An editor's rights are checked on every attempt, and are never part of the cached result.
-		if r.editor, err = editorOf(t, how.DryRun); err != nil {
-			return err
-		}
-		if err := r.editor.checkRequest(m, r); err != nil {
-			return err
-		}
-		if !checked.isOf(m, t.View) {
-			if checked, err = c.check(t, m, r); err != nil {
-				return err
-			}
-		}
-		if err := r.editor.checkResult(checked, c.Features); err != nil {
-			return err
-		}
-
-		applied.reapplied = len(checked.reapplied) > 0
-		applied.Changes, applied.Digest = checked.changes, checked.config.Digest
-		applied.widenings, applied.adopted = checked.widenings, checked.adopted
-		applied.findings = slices.Concat(checked.findings, unread)
-		return t.Require(checked.features)
+	run := &applyRun{controller: c, request: r}
+	perform := run.apply
+	if how.DryRun {
+		perform = run.review
 	}
-	record := func(t *txn.Tx) {
-		t.Record(checked.action, by, map[string]string{"reason": how.Reason,
-			"manifest": hex.EncodeToString(applied.Digest[:]), "changes": applied.summary()})
-	}
-	var rollback finding.List
-	// Decided once without writing anything: what is refused leaves no blobs behind.
-	at, err := c.Act(ctx, "apply the configuration", func(t *txn.Tx) error {
-		if err := decide(t); err != nil {
-			return err
-		}
-		rollback = rollbackFindings(c.Features, t.View, checked) // storing the blobs already uses the features
-		if how.DryRun {
-			return nil
-		}
-		if !applied.changed() {
-			record(t)
-		}
-		return c.Admits(checked.action)
-	})
-	if err == nil && !how.DryRun && applied.changed() {
-		if err := c.putBlobs(ctx, set); err != nil {
-			return nil, err
-		}
-		at, err = c.Act(ctx, "apply the configuration", func(t *txn.Tx) error {
-			if err := decide(t); err != nil {
-				return err
-			}
-			record(t)
-			if !applied.changed() {
-				return nil
-			}
-			t.Enables = checked.enables
-			c.Source.Expect(checked.config)
-			return t.ReplaceManifestFor(state.PutManifest(checked.manifest(by, t.Now)).Value, checked.forHistory(how))
-		})
-	}
-	if err != nil {
+	if err := perform(ctx); err != nil {
 		return nil, err
 	}
-	applied.Revision = at
+
+	applied, checked := &run.applied, run.checked
 	for _, ch := range applied.Changes {
 		ch.Before, ch.After = c.shown(ctx, ch.Before), c.shown(ctx, ch.After)
 	}
@@ -196,8 +134,8 @@ func (c *Controller) change(
 	answers, skipped := c.checkDocuments(ctx, checked.config, set, func(resource.Ref) bool {
 		return !belowOwner(ctx)
 	})
-	applied.findings = slices.Concat(rollback, applied.findings, answers, skipped)
-	r.editor.adjustFindings(ctx, applied, checked.config)
+	applied.findings = slices.Concat(run.rollback, checked.findings, unread, answers, skipped)
+	run.editor.adjustFindings(ctx, applied, checked.config)
 	applied.Warnings = finding.Texts(applied.findings)
 	return applied, nil
 }
@@ -236,8 +174,7 @@ func checkIDs(field string, ids map[string]string) error {
 	return nil
 }
 
-// checkedChange is what a request makes of a manifest. Apply decides twice, and checks again only if somebody
-// else has changed something in between.
+// checkedChange is what a request makes of a manifest. It stays valid as long as isOf reports true.
 type checkedChange struct {
 	from      *iapmeshv1.Manifest
 	before    [32]byte // the digest of the view's configuration, which can lag behind from
@@ -253,8 +190,8 @@ type checkedChange struct {
 	owners    owners   // of docs
 	adopted   []string // see Applied
 
-	reapplied  []*iapmeshv1.Resource // see changelog.Comparison
-	crossRoute finding.List          // the effects that editors may not have outside their zones
+	reapplied     []*iapmeshv1.Resource // see changelog.Comparison
+	interruptions finding.List          // of sessions on other routes; see namedGroupFindings
 }
 
 func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*checkedChange, error) {
@@ -295,16 +232,19 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 	// keep every team from naming or dropping a group.
 	interruptions, assertedGroups := c.namedGroupFindings(t, r, out.config)
 	change := crossroute.Change{Before: t.View.Config, After: out.config, Nodes: t.View.Keyring.TrustedNodes()}
-	out.crossRoute = slices.Concat(interruptions, change.Findings())
-	out.findings = slices.Concat(out.findings, out.crossRoute, assertedGroups)
+	out.interruptions = interruptions
+	out.findings = slices.Concat(out.findings, interruptions, change.Findings(), assertedGroups)
 
 	out.findings = append(out.findings, zonecheck.Findings(t.View.Config, out.config, change.Nodes)...)
 
 	// Notices are not part of review, whose warnings make doctor fail.
 	out.findings = append(out.findings, delegationNotices(t.View.Config, out.config)...)
-	for _, n := range notice.All(out.config, t.View.Keyring, t.Now) {
+	for _, n := range notice.All(t.Ctx, out.config, t.View.Keyring, t.Now) {
 		out.findings = append(out.findings,
 			finding.New(diag.FindingNotice, n.String(), finding.Object(n.Resource.String())))
+	}
+	if err := configreview.Interrupted(t.Ctx); err != nil {
+		return nil, err
 	}
 
 	out.from, out.before, out.owners = from, t.View.Config.Digest, owned
@@ -313,7 +253,9 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 }
 
 // compile is the part of review that needs only the resources.
-func (c *Controller) compile(v *state.View, now time.Time, r request) (_ *checkedChange, err error) {
+func (c *Controller) compile(
+	ctx context.Context, v *state.View, now time.Time, r request,
+) (_ *checkedChange, err error) {
 	old := r.old
 	next := maps.Clone(old)
 	for ref, d := range r.set {
@@ -336,7 +278,7 @@ func (c *Controller) compile(v *state.View, now time.Time, r request) (_ *checke
 	if out.config, err = v.Config.Recompile(docs, out.regions); err != nil {
 		return nil, err
 	}
-	doubts, err := out.config.ReviewFindings(resource.Change{
+	doubts, err := configreview.Run(ctx, out.config, resource.Change{
 		Docs: docs, Known: r.known, Before: v.Config, Now: now, Again: r.again,
 		Changed: func(ref resource.Ref) bool { return old[ref].Hash != next[ref].Hash },
 	})

@@ -91,7 +91,9 @@ type Controller struct {
 	reportedMissing map[string]store.Term
 	lostJoinTerm    atomic.Uint64 // the last term in which a node without a record has raised that warning
 
-	nonOwnerChange chan struct{} // a semaphore; see change
+	// These are taken in this order, and before the write lock.
+	nonOwnerChange turn // held for the whole change or dry run of an editor or viewer
+	configChange   turn // keeps other changes to the configuration from committing; see applyRun
 
 	voting      sync.Mutex           // held while the members of the engine are changed
 	stableSince map[string]time.Time // control node → since when it keeps up; guarded by voting
@@ -109,7 +111,7 @@ func New(cfg Config) *Controller {
 		Registerer: cfg.Registerer, Voters: cfg.Voters, Engine: cfg.Engine})
 	keys := secrets.New(tracker, cfg.Secrets, cfg.Random)
 	c := &Controller{
-		Tracker: tracker, Secrets: keys, nonOwnerChange: make(chan struct{}, 1),
+		Tracker: tracker, Secrets: keys, nonOwnerChange: make(turn, 1), configChange: make(turn, 1),
 		Restores: restore.New(tracker, keys,
 			restore.Config{Epochs: cfg.Epochs, MaxRestoredDenials: cfg.MaxRestoredDenials}),
 		checkProvider: cfg.CheckProvider, checkService: cfg.CheckService, promoteAfter: cfg.PromoteAfter,

@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/adminsession"
+	"github.com/iapmesh/iapmesh/node/internal/crossroute"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -120,8 +121,11 @@ func (e *editor) checkResult(change *checkedChange, features feature.Table) erro
 			"which can prevent a rollback: ask an owner to apply it", feature.Text(first)), diag.ErrorZoneBounds))
 	}
 
+	// Nodes may have joined since the review.
+	effects := crossroute.Change{Before: e.view.Config, After: change.config,
+		Nodes: e.view.Keyring.TrustedNodes()}
 	own := e.routes(change.config)
-	for _, f := range change.crossRoute {
+	for _, f := range slices.Concat(change.interruptions, effects.Findings()) {
 		isInside := len(f.Objects) > 0 && !f.Incomplete &&
 			!slices.ContainsFunc(f.Objects, func(object string) bool { return !own[object] })
 		if !isInside {

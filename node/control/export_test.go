@@ -35,3 +35,9 @@ func (c *Controller) Rounds() func(ctx context.Context, ticked bool) (ran []stri
 
 // MaxTurn is after how many ticks each task has run.
 const MaxTurn = maxTurn
+
+// MaxOvertaken is how often owners can make an editor's change start over.
+const MaxOvertaken = maxOvertaken
+
+// OwnersWait reports whether an owner's change to the configuration would have to wait.
+func (c *Controller) OwnersWait() bool { return len(c.configChange) > 0 }

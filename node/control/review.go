@@ -17,7 +17,7 @@ import (
 func (c *Controller) review(
 	ctx context.Context, v *state.View, now time.Time, r request,
 ) (*checkedChange, error) {
-	out, err := c.compile(v, now, r)
+	out, err := c.compile(ctx, v, now, r)
 	if err != nil {
 		return nil, err
 	}
@@ -45,6 +45,9 @@ func (c *Controller) ReviewFindings(ctx context.Context, v *state.View) (finding
 	}
 	known, unchecked := c.usersFor(ctx, docs)
 	checked, err := c.review(ctx, v, c.Now(), request{old: docs, set: docs, known: known, again: true})
+	if err != nil && ctx.Err() != nil {
+		return nil, append(unchecked, finding.New(diag.FindingNotChecked, err.Error()))
+	}
 	if err != nil {
 		return finding.List{finding.New(diag.FindingInvalidResource, err.Error())}, unchecked
 	}

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/diag"
@@ -21,26 +22,74 @@ const maxSlips = 10
 
 // slipCache keeps what policy.Set.Slips has found in a configuration, for requests at any time.
 type slipCache struct {
-	once  sync.Once
-	slips []policy.Slip
+	slips memo[[]policy.Slip]
+	void  memo[[]policy.Slip] // of policy.Set.VoidConditions
 
-	voidOnce sync.Once
-	void     []policy.Slip // of policy.Set.VoidConditions
+	// These keep the progress of an interrupted review, so that a caller who timed out can succeed by retrying.
+	voidByRoute routeMemo[[]policy.Slip]
+	openRoutes  routeMemo[bool] // see hasOpenPaths
+}
 
-	openOnce   sync.Once
-	openRoutes map[string]bool // see routesWithOpenPaths
+// memo caches the result of a search. Unlike sync.Once, it forgets a search that was interrupted, and never
+// makes one caller wait for another caller's search.
+type memo[T any] struct{ result atomic.Pointer[T] }
+
+func (m *memo[T]) get(search func() T) T {
+	if m.result.Load() == nil {
+		m.result.CompareAndSwap(nil, new(search()))
+	}
+	return *m.result.Load()
+}
+
+// routeMemo has a memo for each route's name.
+type routeMemo[T any] struct{ memos sync.Map }
+
+func (m *routeMemo[T]) get(route string, search func() T) T {
+	own, _ := m.memos.LoadOrStore(route, new(memo[T]))
+	return own.(*memo[T]).get(search)
+}
+
+// checkpoint precedes each search of a resource's rules. Package node/internal/configreview interrupts a
+// review by panicking in Changed.
+func (ch Change) checkpoint(ref Ref) {
+	if ch.Changed != nil {
+		ch.Changed(ref)
+	}
+}
+
+// policiesPerSearch is how many Policies share one search, which has to classify all routes first.
+const policiesPerSearch = 16
+
+// searchSlips is policy.Set.Slips with checkpoints.
+func (c *Configuration) searchSlips(ch Change, owners []policy.Owner, since time.Time) (found []policy.Slip) {
+	var searches [][]policy.Owner
+	var policies []policy.Owner
+	for _, owner := range owners {
+		if owner.Policy != "" {
+			policies = append(policies, owner)
+		} else {
+			searches = append(searches, []policy.Owner{owner})
+		}
+	}
+
+	for _, batch := range slices.AppendSeq(searches, slices.Chunk(policies, policiesPerSearch)) {
+		ch.checkpoint(refOf(batch[0]))
+		found = append(found, c.Policy.Slips(batch, since)...)
+	}
+	slices.SortStableFunc(found, byResource)
+	return found
 }
 
 // slips returns those of all denies and forbids. It takes from before, which may be nil, what the change
 // cannot have affected.
-func (c *Configuration) slips(before *Configuration) []policy.Slip {
+func (c *Configuration) slips(ch Change, before *Configuration) []policy.Slip {
 	if c.slipCache == nil { // it was not compiled
 		return nil
 	}
 	if before == c || before != nil && before.slipCache == nil {
 		before = nil
 	}
-	c.slipCache.once.Do(func() {
+	return c.slipCache.slips.get(func() []policy.Slip {
 		affected := c.affectedSince(before)
 		var owners []policy.Owner
 		for ref, d := range c.docs {
@@ -48,18 +97,17 @@ func (c *Configuration) slips(before *Configuration) []policy.Slip {
 				owners = append(owners, ownerOf(ref))
 			}
 		}
-		found := c.Policy.Slips(owners, time.Time{})
+		found := c.searchSlips(ch, owners, time.Time{})
 		if before != nil {
-			for _, s := range before.slips(nil) {
+			for _, s := range before.slips(ch, nil) {
 				if r := c.Route(s.Owner.Route); r != nil && !affected(r) {
 					found = append(found, s)
 				}
 			}
 		}
 		slices.SortStableFunc(found, byResource)
-		c.slipCache.slips = found
+		return found
 	})
-	return c.slipCache.slips
 }
 
 // affectedSince returns a function that reports whether a route, or the requests that it gets, may have
@@ -155,14 +203,14 @@ func (c *Configuration) reviewSlips(ch Change, wrong map[nameIn]bool) (out findi
 	}
 	return slices.Concat(slipFindings(diag.FindingDenyIneffective, doubted),
 		onlyUnproven(diag.FindingDenyIneffective, superseded),
-		slipFindings(diag.FindingWiderRule, c.voidConditions(ch.Before)),
+		slipFindings(diag.FindingWiderRule, c.voidConditions(ch, ch.Before)),
 		slipFindings(diag.FindingWiderRule, c.openPaths(ch))), errs
 }
 
 // slipsAt is slips, but the rules of changed resources must match a request that is still to come. That the
 // others end at some time is what they were written for.
 func (c *Configuration) slipsAt(ch Change) []policy.Slip {
-	slips := c.slips(ch.Before)
+	slips := c.slips(ch, ch.Before)
 	if ch.Now.IsZero() {
 		return slips
 	}
@@ -174,14 +222,15 @@ func (c *Configuration) slipsAt(ch Change) []policy.Slip {
 	}
 	timed := c.Policy.ReadClock(changed)
 	isTimed := func(s policy.Slip) bool { return slices.Contains(timed, s.Owner) }
-	return append(slices.DeleteFunc(slices.Clone(slips), isTimed), c.Policy.Slips(timed, ch.Now)...)
+	return append(slices.DeleteFunc(slices.Clone(slips), isTimed), c.searchSlips(ch, timed, ch.Now)...)
 }
 
 // slipWarnings are about stored denies and forbids.
 func (c *Configuration) slipWarnings() []RuleWarning {
 	misspelt, wrong := c.misspeltDenies()
 	said := func(s policy.Slip) bool { return s.Once || wrong[nameIn{refOf(s.Owner), s.Literal}] }
-	return append(slipTexts(slices.DeleteFunc(slices.Clone(c.slips(nil)), said)), slipTexts(misspelt)...)
+	slips := slices.DeleteFunc(slices.Clone(c.slips(Change{}, nil)), said)
+	return append(slipTexts(slips), slipTexts(misspelt)...)
 }
 
 // misspeltDenies finds the names in denies and Cedar policies that Review refuses. A user could have any

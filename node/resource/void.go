@@ -7,40 +7,41 @@ import (
 )
 
 // voidWarnings are about allow rules whose conditions have no effect.
-func (c *Configuration) voidWarnings() []RuleWarning { return slipTexts(c.voidConditions(nil)) }
+func (c *Configuration) voidWarnings() []RuleWarning {
+	return slipTexts(c.voidConditions(Change{}, nil))
+}
 
 // voidConditions returns the findings for all routes. It takes from before, which may be nil, those that the
 // change cannot have affected.
-func (c *Configuration) voidConditions(before *Configuration) []policy.Slip {
+func (c *Configuration) voidConditions(ch Change, before *Configuration) []policy.Slip {
 	if c.slipCache == nil { // it was not compiled
 		return nil
 	}
 
-	c.slipCache.voidOnce.Do(func() {
+	return c.slipCache.void.get(func() (found []policy.Slip) {
 		if before == c || before != nil && (before.slipCache == nil || !c.differsOnlyInRoutes(before)) {
 			before = nil
 		}
 
 		affected := c.affectedSince(before)
-		var routes []string
 		for _, r := range c.Routes {
 			if affected(r) {
-				routes = append(routes, r.Name)
+				ch.checkpoint(r.Ref())
+				search := func() []policy.Slip { return c.Policy.VoidConditions([]string{r.Name}) }
+				found = append(found, c.slipCache.voidByRoute.get(r.Name, search)...)
 			}
 		}
-		found := c.Policy.VoidConditions(routes)
 
 		if before != nil {
-			for _, s := range before.voidConditions(nil) {
+			for _, s := range before.voidConditions(ch, nil) {
 				if r := c.Route(s.Owner.Route); r != nil && !affected(r) {
 					found = append(found, s)
 				}
 			}
 		}
 		slices.SortStableFunc(found, byResource)
-		c.slipCache.void = found
+		return found
 	})
-	return c.slipCache.void
 }
 
 // openPaths returns the findings of policy.Set.OpenPaths for a change. They rest on a guess at the author's
@@ -54,13 +55,14 @@ func (c *Configuration) openPaths(ch Change) []policy.Slip {
 	if ch.Before != nil {
 		before = ch.Before.Policy
 		if ch.Before.slipCache != nil && c.differsOnlyInRoutes(ch.Before) {
-			affected, open := c.affectedSince(ch.Before), ch.Before.routesWithOpenPaths()
-			needsCheck = func(r *Route) bool { return open[r.Name] || affected(r) }
+			affected := c.affectedSince(ch.Before)
+			needsCheck = func(r *Route) bool { return affected(r) || ch.Before.hasOpenPaths(r.Name) }
 		}
 	}
 
 	var found []policy.Slip
 	for _, r := range c.Routes {
+		ch.checkpoint(r.Ref())
 		if needsCheck(r) {
 			found = append(found, c.Policy.OpenPaths(r.Name, before, ch.Known)...)
 		}
@@ -69,17 +71,11 @@ func (c *Configuration) openPaths(ch Change) []policy.Slip {
 	return found
 }
 
-// routesWithOpenPaths returns the routes for which openPaths can have a finding although nothing changes.
-func (c *Configuration) routesWithOpenPaths() map[string]bool {
-	c.slipCache.openOnce.Do(func() {
-		c.slipCache.openRoutes = map[string]bool{}
-		for _, r := range c.Routes {
-			if len(c.Policy.OpenPaths(r.Name, c.Policy, nil)) > 0 {
-				c.slipCache.openRoutes[r.Name] = true
-			}
-		}
+// hasOpenPaths reports whether openPaths can have a finding for a route although nothing changes.
+func (c *Configuration) hasOpenPaths(route string) bool {
+	return c.slipCache.openRoutes.get(route, func() bool {
+		return len(c.Policy.OpenPaths(route, c.Policy, nil)) > 0
 	})
-	return c.slipCache.openRoutes
 }
 
 func (c *Configuration) differsOnlyInRoutes(other *Configuration) bool {

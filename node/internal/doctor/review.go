@@ -53,12 +53,15 @@ func (r *round) repeatApply(ctx context.Context) (out []*iapmeshv1.Check) {
 	}
 
 	// Only the administrator knows whether these are intended, so they are not findings.
-	for _, n := range notice.All(r.view.Config, r.view.Keyring, r.Now()) {
+	for _, n := range notice.All(ctx, r.view.Config, r.view.Keyring, r.Now()) {
 		topic := health.About(diag.FindingNotice, n.Resource.String(),
 			diag.Resource(n.Resource.Kind).Ref(n.Resource.Name))
 		out = append(out, health.AreaWarnings.NotChecked(topic, n.Cause, "if this is not intended, "+n.Remedy))
 	}
 
+	if ctx.Err() != nil {
+		return []*iapmeshv1.Check{notReviewed("timed out")}
+	}
 	if len(out) == 0 {
 		out = append(out, health.AreaWarnings.OK(health.About(diag.CheckConfiguration, wholeConfiguration),
 			"iapmesh apply reports no warnings"))

@@ -4,6 +4,7 @@
 package notice
 
 import (
+	"context"
 	"fmt"
 	"maps"
 	"net/http"
@@ -31,13 +32,14 @@ func (n Notice) String() string {
 	return fmt.Sprintf("%s: %s. If this is not intended, %s", n.Resource, n.Cause, n.Remedy)
 }
 
-// All returns the notices about a configuration in a mesh with this keyring.
-func All(config *resource.Configuration, keys *keyring.Snapshot, now time.Time) []Notice {
+// All returns the notices about a configuration in a mesh with this keyring. If ctx ends, the result is
+// incomplete.
+func All(ctx context.Context, config *resource.Configuration, keys *keyring.Snapshot, now time.Time) []Notice {
 	r := review{config: config, keys: keys, now: now}
 	if regions := keys.Regions(); len(regions) > 0 {
 		r.region = regions[0]
 	}
-	return slices.Concat(r.adminServices(), r.unusableTokens(), r.cacheOverrides(), r.consoleCertificates())
+	return slices.Concat(r.adminServices(ctx), r.unusableTokens(), r.cacheOverrides(ctx), r.consoleCertificates())
 }
 
 type review struct {
@@ -48,9 +50,13 @@ type review struct {
 }
 
 // cacheOverrides finds the routes whose response_headers let shared caches store protected responses.
-func (r *review) cacheOverrides() (notices []Notice) {
+func (r *review) cacheOverrides(ctx context.Context) (notices []Notice) {
 	checker := public.NewChecker(r.config)
 	for _, route := range r.config.Routes {
+		if ctx.Err() != nil {
+			break
+		}
+
 		overrides := cachecontrol.OverridesIn(route.ResponseHeaders)
 		if len(overrides) == 0 || len(route.Upstreams) == 0 || checker.Always(route) || r.isOpen(route) {
 			continue

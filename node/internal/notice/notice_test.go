@@ -96,7 +96,7 @@ func TestNotices(t *testing.T) {
 				contents.Keys = map[string]*keyring.Key{key.ID: &key}
 			}
 
-			got := notice.All(config, keyring.NewSnapshot(revision.Revision{}, contents), now)
+			got := notice.All(t.Context(), config, keyring.NewSnapshot(revision.Revision{}, contents), now)
 			if len(got) != min(len(tc.want), 1) || !strings.Contains(fmt.Sprint(got), tc.want) {
 				t.Errorf("got %q, want %q", got, tc.want)
 			}

@@ -1,6 +1,7 @@
 package notice
 
 import (
+	"context"
 	"fmt"
 	"maps"
 	"slices"
@@ -17,7 +18,7 @@ import (
 const namesShown = 8
 
 // adminServices finds the Services with an administrative role that affect applications by accident.
-func (r *review) adminServices() (notices []Notice) {
+func (r *review) adminServices(ctx context.Context) (notices []Notice) {
 	for _, name := range slices.Sorted(maps.Keys(r.config.Services)) {
 		s := r.config.Services[name]
 		if !r.hasRole(s) {
@@ -30,7 +31,7 @@ func (r *review) adminServices() (notices []Notice) {
 
 		var opened []string
 		for _, route := range r.config.Routes {
-			if r.opensUnnamed(s, route) {
+			if ctx.Err() == nil && r.opensUnnamed(s, route) {
 				opened = append(opened, route.Ref().String())
 			}
 		}

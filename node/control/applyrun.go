@@ -1,0 +1,175 @@
+package control
+
+import (
+	"context"
+	"encoding/hex"
+	"errors"
+
+	"github.com/iapmesh/iapmesh/internal/diag/finding"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const (
+	// maxOvertaken is how often owners can invalidate the review of an editor's change before they have to
+	// wait for it. Without a limit, an owner's long Terraform run would starve every editor.
+	maxOvertaken = 3
+
+	maxReviews = 16 // of one change
+)
+
+var errStaleReview = errors.New("the mesh changed during the review")
+
+// turn is a mutex whose waiters can give up. Its capacity is 1.
+type turn chan struct{}
+
+func (t turn) take(ctx context.Context) error {
+	select {
+	case t <- struct{}{}:
+		return nil
+	case <-ctx.Done():
+		return fault.New(fault.Unavailable, "wait for other changes to the configuration: %w", ctx.Err())
+	}
+}
+
+func (t turn) release() { <-t }
+
+// applyRun is one call of Apply or Delete. Reviewing a change can take many seconds, so the review runs
+// without the write lock, which revocations need. The commit takes the lock, checks the caller's rights
+// again, and proceeds only if the configuration is still the one that was reviewed.
+type applyRun struct {
+	controller *Controller
+	request
+
+	checked  *checkedChange
+	rollback finding.List
+	applied  Applied
+}
+
+// apply reviews and commits the change, and starts over if the review has become stale.
+func (a *applyRun) apply(ctx context.Context) error {
+	for overtaken := range maxReviews {
+		err := a.attempt(ctx, belowOwner(ctx) && overtaken < maxOvertaken)
+		if !errors.Is(err, errStaleReview) {
+			return err
+		}
+	}
+	return fault.New(fault.Unavailable, "apply the configuration: %w %d times: try again", errStaleReview,
+		maxReviews)
+}
+
+// attempt reviews and commits once. An optimistic attempt lets other changes to the configuration commit
+// during its review.
+func (a *applyRun) attempt(ctx context.Context, optimistic bool) error {
+	if optimistic {
+		if err := a.review(ctx); err != nil {
+			return err
+		}
+	}
+
+	if err := a.controller.configChange.take(ctx); err != nil {
+		return err
+	}
+	defer a.controller.configChange.release()
+
+	if !optimistic {
+		if err := a.review(ctx); err != nil {
+			return err
+		}
+	}
+	return a.commit(ctx)
+}
+
+// review compiles and analyzes the change. It writes nothing, so a refused change leaves no blobs behind.
+func (a *applyRun) review(ctx context.Context) (err error) {
+	c := a.controller
+	a.applied.Revision, err = c.ActConcurrently(ctx, "apply the configuration", func(t *txn.Tx) error {
+		m, err := a.authorize(t)
+		if err != nil {
+			return err
+		}
+
+		if !a.checked.isOf(m, t.View) {
+			a.checked, err = c.check(t, m, a.request)
+			if err != nil {
+				return err
+			}
+		}
+		if err := a.accept(t); err != nil {
+			return err
+		}
+
+		// Storing the blobs already uses the features, so a repeated review would miss this warning.
+		if a.rollback == nil {
+			a.rollback = rollbackFindings(c.Features, t.View, a.checked)
+		}
+		if a.proposal.Request.DryRun {
+			return nil
+		}
+		return c.Admits(a.checked.action)
+	})
+	return err
+}
+
+// commit puts the reviewed change in force, or returns errStaleReview.
+func (a *applyRun) commit(ctx context.Context) (err error) {
+	c, by, how := a.controller, a.proposal.By, a.proposal.Request
+	if a.applied.changed() {
+		if err := c.putBlobs(ctx, a.set); err != nil {
+			return err
+		}
+	}
+
+	a.applied.Revision, err = c.Act(ctx, "apply the configuration", func(t *txn.Tx) error {
+		m, err := a.authorize(t)
+		if err != nil {
+			return err
+		}
+		if !a.checked.isOf(m, t.View) {
+			return errStaleReview
+		}
+		if err := a.accept(t); err != nil {
+			return err
+		}
+
+		t.Record(a.checked.action, by, map[string]string{"reason": how.Reason,
+			"manifest": hex.EncodeToString(a.applied.Digest[:]), "changes": a.applied.summary()})
+		if !a.applied.changed() {
+			return nil
+		}
+
+		t.Enables = a.checked.enables
+		c.Source.Expect(a.checked.config)
+		manifest := state.PutManifest(a.checked.manifest(by, t.Now))
+		return t.ReplaceManifestFor(manifest.Value, a.checked.forHistory(how))
+	})
+	return err
+}
+
+// authorize reads the manifest and checks an editor's rights, which are never part of a cached review.
+func (a *applyRun) authorize(t *txn.Tx) (*iapmeshv1.Manifest, error) {
+	m, err := t.Manifest()
+	if err != nil {
+		return nil, err
+	}
+
+	a.editor, err = editorOf(t, a.proposal.Request.DryRun)
+	if err != nil {
+		return nil, err
+	}
+	return m, a.editor.checkRequest(m, a.request)
+}
+
+// accept checks the reviewed change against the current nodes and features, and notes it as the result.
+func (a *applyRun) accept(t *txn.Tx) error {
+	checked := a.checked
+	if err := a.editor.checkResult(checked, a.controller.Features); err != nil {
+		return err
+	}
+
+	a.applied = Applied{Changes: checked.changes, Digest: checked.config.Digest, widenings: checked.widenings,
+		adopted: checked.adopted, reapplied: len(checked.reapplied) > 0}
+	return t.Require(checked.features)
+}
