@@ -5,7 +5,7 @@
 //   - Some fields and values are for owners only. A stored route that has one is read-only for editors.
 //   - Each route in a request must be within its zone's bounds. The stored version need not be, so editors
 //     can correct or delete a route after an owner has narrowed the zone.
-//   - Quotas, conflicts with other routes, and the rule against shared caching restrict only what a change adds.
+//   - Quotas, conflicts with other routes and the ban on shared caching restrict only what a change adds.
 //
 // resource.Compile ensures that nothing outside a zone uses the zone's hosts.
 package zonecheck

@@ -34,12 +34,15 @@ func (n Notice) String() string {
 
 // All returns the notices about a configuration in a mesh with this keyring. If ctx ends, the result is
 // incomplete.
-func All(ctx context.Context, config *resource.Configuration, keys *keyring.Snapshot, now time.Time) []Notice {
+func All(
+	ctx context.Context, config *resource.Configuration, keys *keyring.Snapshot, now time.Time,
+) []Notice {
 	r := review{config: config, keys: keys, now: now}
 	if regions := keys.Regions(); len(regions) > 0 {
 		r.region = regions[0]
 	}
-	return slices.Concat(r.adminServices(ctx), r.unusableTokens(), r.cacheOverrides(ctx), r.consoleCertificates())
+	return slices.Concat(r.adminServices(ctx), r.unusableTokens(), r.cacheOverrides(ctx),
+		r.consoleCertificates())
 }
 
 type review struct {
