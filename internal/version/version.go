@@ -15,7 +15,7 @@ import (
 
 // A test holds both against the file RELEASES. CONTRIBUTING.md says when they change.
 const (
-	lastRelease = "0.5" // the last line of RELEASES
+	lastRelease = "0.6" // the last line of RELEASES
 	thisRelease = ""    // set only in the commit that is a release, which RELEASES cannot name yet
 )
 
