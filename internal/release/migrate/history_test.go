@@ -33,6 +33,9 @@ func (m *mesh) checkHistory(control []string) {
 	if m.format >= 5 {
 		want += 2 // one with an owner, and one from an export
 	}
+	if m.format >= 6 {
+		want++ // by an editor
+	}
 	partial := m.format < 5 // since 0.5, the history reaches back to the empty mesh
 	if len(page.Changes) != want || page.Changes[want-1].Baseline != partial || (page.EndsAt != nil) != partial {
 		t.Fatalf("the history is %v", page)

@@ -220,7 +220,11 @@ func TestSampleDirectoriesStart(t *testing.T) {
 		if s.format >= 5 {
 			m.checkOutboxIsDelivered(control)
 			m.checkAdminSessions()
-			m.checkJobOpensRoute()
+			m.checkJobToken("job.jwt", http.StatusOK)
+		}
+		if s.format >= 6 {
+			m.checkEditorSession(control)
+			m.checkJobToken("team-job.jwt", http.StatusUnauthorized) // its rule has admin_only
 		}
 		m.checkAuditLog(control)
 		m.checkHistory(control)

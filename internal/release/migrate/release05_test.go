@@ -60,6 +60,9 @@ func (s *sample) checkFieldsOf05(c *resource.Configuration) {
 	want := resource.Console{Hosts: []string{"console.localhost"}, CommandLine: true,
 		Viewers: []string{"service/plan"}, Owners: []string{"idp/leads"},
 		MFA: resource.Duration(8 * time.Hour), ACR: []string{"phr"}, Devices: []string{"tablets"}}
+	if s.format >= 6 {
+		want.Port, want.Operators = 27441, []string{"email:idp/noah@example.com"}
+	}
 	if diff := cmp.Diff(want, c.Settings.Console); diff != "" {
 		t.Errorf("the console's settings differ (-want +got):\n%s", diff)
 	}
@@ -135,14 +138,14 @@ func (m *mesh) checkAdminSessions() {
 	}
 }
 
-// checkJobOpensRoute checks that the stored token rule of a Service with a role still admits its jobs to a
-// route for all authenticated callers.
-func (m *mesh) checkJobOpensRoute() {
+// checkJobToken sends the token of a CI job, whose Service has a role, to a route for all authenticated
+// callers, and checks the response's status.
+func (m *mesh) checkJobToken(file string, want int) {
 	m.t.Helper()
 	const address = "https://preview.sample.test"
 	req := must.Get(http.NewRequestWithContext(m.t.Context(), http.MethodGet, address, nil))
-	req.Header.Set("Authorization", "Bearer "+string(m.read("job.jwt")))
-	m.eventually("the job's token", func() error { return m.responds("p1", req, http.StatusOK) })
+	req.Header.Set("Authorization", "Bearer "+string(m.read(file)))
+	m.eventually("the token in "+file, func() error { return m.responds("p1", req, want) })
 }
 
 // checkExportAndOwner edits the export of the latest change again. Its base is stale by now, which is a
@@ -178,7 +181,15 @@ func (m *mesh) checkExportAndOwner(config iapmeshv1.ConfigServiceClient, latest 
 // active when the leader was lost. It refuses lena, who had signed out, and mia, whose sign-out is queued.
 func TestSampleSessionsRenewWithoutLeader(t *testing.T) {
 	t.Parallel()
-	s := unpack(t, 5, "p1")
+	for _, format := range []int{5, 6} {
+		t.Run(fmt.Sprint("format ", format), func(t *testing.T) {
+			t.Parallel()
+			sessionsRenewWithoutLeader(t, unpack(t, format, "p1"))
+		})
+	}
+}
+
+func sessionsRenewWithoutLeader(t *testing.T, s *sample) {
 	s.Time = s.Time.Add(3 * time.Hour)
 	m := newMesh(s)
 	m.start("p1")

@@ -158,6 +158,9 @@ func (s *sample) checkWhole(entries []store.Entry, at store.Revision, m seal.Mem
 	if s.format >= 5 {
 		s.checkFeaturesOf05(v)
 	}
+	if s.format >= 6 {
+		s.checkFeaturesOf06(v)
+	}
 	if r := v.Keyring.Revocations[keyring.RevokeSubject]["idp/bob"]; r == nil || !r.Block || r.Reason != "left" {
 		t.Errorf("the block of bob is %+v", r)
 	}

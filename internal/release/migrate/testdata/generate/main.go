@@ -47,6 +47,7 @@ type mesh struct {
 	issuer           string // of the identity provider
 	laptops, tablets *mdm.CA
 	platform         jose.Signer // signs the tokens of CI jobs
+	platformKeys     []byte      // the JWKS that verifies these tokens
 }
 
 func main() {
@@ -89,6 +90,10 @@ func main() {
 		"bob": cookie(bob, app)}
 	if m.since04() {
 		cookies["carl-sign-in"] = m.useFeaturesOf04(root)
+	}
+	if m.since06() {
+		m.useFeaturesOf06(root)
+		cookies["olga"] = cookie(browser(root, "olga"), app)
 	}
 	var mia *dev.Browser
 	if m.since05() {
@@ -156,6 +161,7 @@ func (m *mesh) apply(root *ca.Authority) {
 			{Username: "mia@example.com", Subject: "mia", Password: "password", Groups: []string{"eng", "leads"}},
 			{Username: "carl@example.com", Subject: "carl", Password: "password", Groups: []string{"eng"}},
 			{Username: "noah@example.com", Subject: "noah", Password: "password", Groups: []string{"eng"}},
+			{Username: "olga@example.com", Subject: "olga", Password: "password", Groups: manyGroups()},
 		},
 	})).Handler()
 	server.TLS = &tls.Config{Certificates: []tls.Certificate{must(root.Leaf("127.0.0.1"))}}
@@ -176,6 +182,9 @@ func (m *mesh) apply(root *ca.Authority) {
 	}
 	if m.since05() {
 		text += m.resourcesOf05()
+	}
+	if m.since06() {
+		text += m.resourcesOf06()
 	}
 	for _, version := range []string{strings.Replace(text, "  - {paths: [/admin/]}\n", "", 1), text} {
 		m.write("mesh.yaml", version)

@@ -47,11 +47,11 @@ func (m *mesh) resourcesOf05() string {
 
 	key := must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))
 	m.platform = must(jose.NewSigner(jose.SigningKey{Algorithm: jose.ES256, Key: key}, nil))
-	keys := must(json.Marshal(jose.JSONWebKeySet{Keys: []jose.JSONWebKey{{Key: key.Public(), Use: "sig"}}}))
+	m.platformKeys = must(json.Marshal(jose.JSONWebKeySet{Keys: []jose.JSONWebKey{{Key: key.Public(), Use: "sig"}}}))
 
 	return fmt.Sprintf("--- {kind: DeviceAuthority, name: tablets, id: san_dns, ca: %q}\n"+
 		"--- {kind: Service, name: plan, groups: [plan], tokens: [{issuer: %q, keys: %q, claims: {sub: job}}]}\n",
-		m.tablets.PEM(), platformIssuer, keys)
+		m.tablets.PEM(), platformIssuer, m.platformKeys)
 }
 
 // withDelta signs the laptops' CRL again, with a link to a delta CRL that revokes serial number de17a.
@@ -74,9 +74,9 @@ func (m *mesh) useFeaturesOf05(root *ca.Authority) {
 	m.loginAsPerson(root)
 
 	job := m.adminLogin(root, "--profile-out plan.json --service plan --token-file -")
-	job.Stdin = strings.NewReader(m.jobToken("iapmesh:admin@mesh.example.com"))
+	job.Stdin = strings.NewReader(m.jobToken("job", "iapmesh:admin@mesh.example.com"))
 	check(job.Run())
-	m.write("job.jwt", m.jobToken("https://preview.sample.test"))
+	m.write("job.jwt", m.jobToken("job", "https://preview.sample.test"))
 
 	// The CLI cannot set an owner, so call the API as the Terraform provider does.
 	api := must(client.Dial(filepath.Join(m.dir, "admin.json")))
@@ -124,10 +124,10 @@ func (m *mesh) loginAsPerson(root *ca.Authority) {
 	check(cmd.Wait())
 }
 
-func (m *mesh) jobToken(audience string) string {
+func (m *mesh) jobToken(subject, audience string) string {
 	now := time.Now()
 	return must(jwt.Signed(m.platform).Claims(jwt.Claims{
-		Issuer: platformIssuer, Subject: "job", Audience: jwt.Audience{audience}, ID: rand.Text(),
+		Issuer: platformIssuer, Subject: subject, Audience: jwt.Audience{audience}, ID: rand.Text(),
 		IssuedAt: jwt.NewNumericDate(now), Expiry: jwt.NewNumericDate(now.Add(time.Hour)),
 	}).Serialize())
 }
