@@ -160,8 +160,9 @@ released: ## build the newest release of RELEASES once, into the user's cache or
 
 # Builds the releases that end-to-end tests run, and names them in the environment of the command that follows.
 WITH_RELEASES = newest=$$(tools/released.sh) && v02=$$(tools/released.sh 0.2) && v03=$$(tools/released.sh 0.3) && \
-	v04=$$(tools/released.sh 0.4) && IAPMESH_RELEASED=$$newest/bin/iapmesh \
-	IAPMESH_RELEASE_02=$$v02/bin/iapmesh IAPMESH_RELEASE_03=$$v03/bin/iapmesh IAPMESH_RELEASE_04=$$v04/bin/iapmesh
+	v04=$$(tools/released.sh 0.4) && v05=$$(tools/released.sh 0.5) && IAPMESH_RELEASED=$$newest/bin/iapmesh \
+	IAPMESH_RELEASE_02=$$v02/bin/iapmesh IAPMESH_RELEASE_03=$$v03/bin/iapmesh IAPMESH_RELEASE_04=$$v04/bin/iapmesh \
+	IAPMESH_RELEASE_05=$$v05/bin/iapmesh
 
 AXE := $(BUILD)/axe
 

@@ -28,7 +28,7 @@ func TestReleaseRollsBackFromSnapshot(t *testing.T) {
 }
 
 func rollsBackFromSnapshot(t *testing.T, dedicatedAggregator bool) {
-	old := harness.Released(t)
+	old := harness.Release05(t) // lacks console.port
 	m := &snapshotRollback{MixedMesh: harness.StartMixedMesh(t, old), old: old}
 	m.aggregator = m.Nodes[0]
 	if dedicatedAggregator {
@@ -57,7 +57,7 @@ func rollsBackFromSnapshot(t *testing.T, dedicatedAggregator bool) {
 	proxy.Stop()
 	proxy.Start(old)
 	if proxy.ExitCode() == 0 {
-		t.Fatal("the previous release accepts the data directory")
+		t.Fatal("the old release accepts the data directory")
 	}
 	proxy.Start(harness.Binary(t))
 	proxy.IsReady()

@@ -37,6 +37,7 @@ func TestReleaseUpgradesFromOlderReleases(t *testing.T) {
 	t.Run("0.2", func(t *testing.T) { upgradesAndGoesBack(t, harness.Release02(t), "0.2") })
 	t.Run("0.3", func(t *testing.T) { upgradesAndGoesBack(t, harness.Release03(t), "0.3") })
 	t.Run("0.4", func(t *testing.T) { upgradesAndGoesBack(t, harness.Release04(t), "0.4") })
+	t.Run("0.5", func(t *testing.T) { upgradesAndGoesBack(t, harness.Release05(t), "0.5") })
 }
 
 func upgradesAndGoesBack(t *testing.T, old, release string) {

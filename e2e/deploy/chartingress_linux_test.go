@@ -51,6 +51,7 @@ networkPolicy: {metricsFrom: [{ipBlock: {cidr: 10.1.0.0/16}}], consoleFrom: [{ip
 }
 
 // chartAddsIngressControllerToRelease upgrades with --reuse-values, which ignores the new chart's defaults.
+// It starts from 0.5, whose chart has no values for the controller.
 func chartAddsIngressControllerToRelease(k *harness.KubeCluster) {
 	const (
 		upgrade     = "helm upgrade mesh " + chart
@@ -58,7 +59,7 @@ func chartAddsIngressControllerToRelease(k *harness.KubeCluster) {
 		controller  = "kubectl get deployment mesh-ingress -o jsonpath={.spec.template.spec}"
 	)
 	k.Write("values.yaml", createValues)
-	k.Does("helm install mesh -f values.yaml " + filepath.Join(harness.Released(k.T), "../../src", chart))
+	k.Does("helm install mesh -f values.yaml " + filepath.Join(harness.Release05(k.T), "../../src", chart))
 	k.Does(upgrade + " --reuse-values")
 	before := k.Does(generations)
 

@@ -216,7 +216,7 @@ func TestCIRecipes(t *testing.T) {
 
 func TestCIFlagsRefuseOlderLeader(t *testing.T) {
 	t.Parallel()
-	m, _ := harness.StartControlNode(t, harness.Released(t))
+	m, _ := harness.StartControlNode(t, harness.Release05(t))
 	file := m.Write("mesh.yaml", "{kind: Zone, name: new}")
 
 	for _, flag := range []string{"--refuse-reverts", "--prune-applied"} {

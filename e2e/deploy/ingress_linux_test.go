@@ -317,7 +317,7 @@ func controllerRefusesOwnerRole(f ingressFixture) {
 
 // Release 0.5 has no editors. It refuses the login, unless the Service has another role.
 func controllerExplainsOldMesh(f ingressFixture) {
-	f.mesh, f.console = startConsoleNodeOf(f.t, harness.Released(f.t))
+	f.mesh, f.console = startConsoleNodeOf(f.t, harness.Release05(f.t))
 	for _, viewer := range []string{"reader", "ingress"} {
 		f.applyAsOwner(f.meshService("ingress", controllerAccount, ""), f.meshService("reader", "reader", ""),
 			roleSettings("viewers: [service/"+viewer+"]"))

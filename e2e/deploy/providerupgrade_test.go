@@ -57,6 +57,9 @@ func releasedStateHasEmptyPlan(t *testing.T, program string) {
 	current := newTerraform(t, append(m.Env, "TF_VAR_shop_client_secret=s3cret"))
 	released := current.released(program)
 
+	// One example assumes that the identity provider exists already. Here, the same apply creates it.
+	afterProvider := strings.NewReplacer(`["okta"]`, "[iapmesh_identity_provider.okta.name]")
+
 	files, err := filepath.Glob(filepath.Join(examples, "*", "*", "*.tf"))
 	if err != nil {
 		t.Fatal(err)
@@ -68,7 +71,7 @@ func releasedStateHasEmptyPlan(t *testing.T, program string) {
 		}
 		if !strings.HasPrefix(filepath.Base(file), "import") && !strings.Contains(string(text), `resource "aws_`) {
 			name := filepath.Base(filepath.Dir(file)) + "-" + filepath.Base(file)
-			harness.WriteFile(t, filepath.Join(current.dir, name), withOwnUpstreams(t, string(text)))
+			harness.WriteFile(t, filepath.Join(current.dir, name), withOwnUpstreams(t, afterProvider.Replace(string(text))))
 		}
 	}
 	harness.WriteFile(t, filepath.Join(current.dir, "handed-over.tf"), handedOverKey)

@@ -115,7 +115,7 @@ func (s teams) run(ownerTF *terraform) {
 
 	t.Run("released clients", func(t *testing.T) {
 		s.t, shop.t = t, t
-		s.useReleasedClients(shop)
+		s.useClientsOf05(shop)
 	})
 
 	t.Log("an empty list suspends the editors")
@@ -178,8 +178,8 @@ func (s teams) pruneWhileTeamsApply(owner, blog *ciRunner, shop *terraform) {
 	}
 }
 
-func (s teams) useReleasedClients(shop *terraform) {
-	program := harness.Released(s.t)
+func (s teams) useClientsOf05(shop *terraform) {
+	program := harness.Release05(s.t)
 	s.writeBlog("Released", "a", "d")
 	s.signIn(program, "blog").shell("iapmesh apply -f blog.yaml --wait; iapmesh delete route blog.c", 0, "Route/blog.d")
 

@@ -95,10 +95,11 @@ func TestLocalModuleCleansUpAfterFailedApply(t *testing.T) {
 	want.check(t, filepath.Dir(m.data))
 }
 
+// The module of release 0.5 did not record which files it created.
 func TestLocalModuleDestroysReleasedDeployment(t *testing.T) {
 	t.Parallel()
 	const source = "/deploy/terraform/modules/local/."
-	released := harness.Released(t)
+	released := harness.Release05(t)
 	m := newModule(t, terraformHost(t))
 	useModuleOf := func(checkout string) {
 		if err := harness.Exec("cp", "-r", checkout+source, m.Dir); err != nil {

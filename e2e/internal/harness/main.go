@@ -107,6 +107,12 @@ func Release04(t *testing.T) string {
 	return releaseIn(t, "IAPMESH_RELEASE_04")
 }
 
+// Release05 is the binary of 0.5, the last release without zone editors and the Ingress controller.
+func Release05(t *testing.T) string {
+	t.Helper()
+	return releaseIn(t, "IAPMESH_RELEASE_05")
+}
+
 func releaseIn(t *testing.T, variable string) string {
 	t.Helper()
 	path, err := exec.LookPath(os.Getenv(variable))
