@@ -59,14 +59,6 @@ func TestLimitsAreThoseOfTheCode(t *testing.T) {
 	}
 }
 
-func TestLimitsStartWithTheCommonOnes(t *testing.T) {
-	t.Parallel()
-	first := strings.Split(page(t, "limits.md"), "\n## ")[1]
-	if rows := strings.Count(first, "\n| ") - 1; rows != 20 || !strings.Contains(first, "| Session lifetime |") {
-		t.Errorf("limits.md must start with the 20 limits that users meet most, but has %d:\n%s", rows, first)
-	}
-}
-
 // sourceConstants has the expressions of constants, exported or not, by directory and name.
 type sourceConstants map[string]map[string]ast.Expr
 

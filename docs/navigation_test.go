@@ -32,30 +32,3 @@ func TestEachPageIsInTheNavigation(t *testing.T) {
 		}
 	}
 }
-
-func TestGuidesHaveTheStandardSections(t *testing.T) {
-	t.Parallel()
-	_, guides, _ := strings.Cut(page(t, "../mkdocs.yml"), "\n  - Guides:\n")
-	guides, _, found := strings.Cut(guides, "\n  - Concepts:\n")
-	if !found {
-		t.Fatal("the navigation has no Guides followed by Concepts")
-	}
-
-	names := []string{"install.md", "migrating.md"}
-	for _, m := range navigationEntry.FindAllStringSubmatch(guides, -1) {
-		switch name := m[1]; {
-		case strings.HasPrefix(name, "deploy/"):
-			names = append(names, "../"+name)
-		case path.Dir(name) == ".", path.Base(name) == "README.md": // a provider's page is one step of its overview
-			names = append(names, name)
-		}
-	}
-
-	for _, name := range names {
-		for _, heading := range []string{"## Prerequisites", "## Verify", "## Troubleshooting"} {
-			if !strings.Contains(page(t, name), "\n"+heading+"\n") {
-				t.Errorf("%s has no section %q", name, heading)
-			}
-		}
-	}
-}

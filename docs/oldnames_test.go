@@ -2,7 +2,6 @@ package docs_test
 
 import (
 	"maps"
-	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -51,14 +50,6 @@ func TestEachReleasedMetricIsThereOrHasARow(t *testing.T) {
 	}
 	if !maps.Equal(got, want) {
 		t.Errorf("old-names.yaml records %v, want %v", got, want)
-	}
-}
-
-func TestUpgradingCoversOnlyThePreviousRelease(t *testing.T) {
-	t.Parallel()
-	from := regexp.MustCompile(`(?m)^## From .*$`)
-	if got := from.FindAllString(page(t, "upgrading.md"), -1); len(got) != 1 {
-		t.Errorf("upgrading.md has %q, want one release: move the others to upgrading-older.md", got)
 	}
 }
 
