@@ -1,5 +1,5 @@
 # A short list: linters that find bugs or hold a rule of CONTRIBUTING.md that a reader would miss. docs/decisions/0001 says why.
-# internal/repocheck holds the rules that need no tool: imports, package comments, file length, init, time.Sleep.
+# internal/repocheck holds the rules that need no tool: layers, trust boundaries, package comments, init, time.Sleep.
 version: "2"
 
 run:

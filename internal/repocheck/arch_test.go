@@ -37,11 +37,6 @@ func TestArchitecture(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for dir := range mayImport {
-		if tree[dir] == nil {
-			t.Errorf("%s: has a row in the table, and is not there", dir)
-		}
-	}
 	for _, dir := range importable {
 		if !tree.isImportable(dir) {
 			t.Errorf("%s: is listed as importable, and is not", dir)

@@ -1,5 +1,5 @@
 // Package repocheck_test checks the rules of the repository that a compiler does not: the layers of
-// docs/architecture.md, which package may import which, and the habits of CONTRIBUTING.md that a program can
+// docs/architecture.md, the trust boundaries, and the conventions of CONTRIBUTING.md that a program can
 // check. It reads only the source, so `make test` runs it everywhere.
 package repocheck_test
 

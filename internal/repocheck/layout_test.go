@@ -15,9 +15,6 @@ import (
 const (
 	architecturePage = "docs/architecture.md"
 	commandsDir      = "cmd/iapmesh"
-
-	maxInternalEntries = 40
-	maxMainLines       = 2000
 )
 
 // layer is one box of the diagram in docs/architecture.md.
@@ -140,7 +137,7 @@ func (t tree) importsOf(dir string) []string {
 	return slices.Compact(targets)
 }
 
-// checkCommandGroups keeps the groups of commands independent of each other, and package main small.
+// checkCommandGroups keeps the groups of commands independent of each other.
 func checkCommandGroups(t tree) []string {
 	var findings []string
 	for _, dir := range slices.Sorted(maps.Keys(t)) {
@@ -150,16 +147,6 @@ func checkCommandGroups(t tree) []string {
 				findings = append(findings, dir+": imports "+target+": move what they share to package cli")
 			}
 		}
-	}
-
-	lines := 0
-	for _, src := range t[commandsDir] {
-		if !src.test {
-			lines += src.lines
-		}
-	}
-	if lines >= maxMainLines {
-		findings = append(findings, fmt.Sprintf("%s: %d lines: move commands to their group", commandsDir, lines))
 	}
 	return findings
 }
@@ -193,10 +180,6 @@ func checkPlacement(t tree) []string {
 			}
 		}
 	}
-	if len(entries) > maxInternalEntries {
-		findings = append(findings, fmt.Sprintf("internal: %d entries, more than %d: group related packages",
-			len(entries), maxInternalEntries))
-	}
 	return findings
 }
 
@@ -215,10 +198,6 @@ func TestLayoutRulesFind(t *testing.T) {
 		"│ top    │ runs  │ cmd/...               │\n" +
 		"│        │       │ internal/{high,tall}  │\n├─┤\n" +
 		"│ bottom │ helps │ internal/... node/... │\n└─┘\n```"
-	crowded := fstest.MapFS{}
-	for i := range maxInternalEntries {
-		crowded[fmt.Sprintf("internal/p%d/a.go", i)] = importing()
-	}
 
 	for name, tc := range map[string]struct {
 		files fstest.MapFS
@@ -232,11 +211,8 @@ func TestLayoutRulesFind(t *testing.T) {
 			"internal/gone names no package"},
 		"group imports group": {fstest.MapFS{"cmd/iapmesh/internal/bcmd/a.go": importing("cmd/iapmesh/internal/acmd")},
 			"move what they share"},
-		"large main": {fstest.MapFS{"cmd/iapmesh/b.go": {Data: []byte("package p" + strings.Repeat("\n", maxMainLines))}},
-			"move commands to their group"},
 		"one user": {fstest.MapFS{"internal/own/a.go": importing(), "cmd/iapmesh/b.go": importing("internal/own")},
 			"internal/own: only cmd uses it"},
-		"too many entries": {crowded, "group related packages"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

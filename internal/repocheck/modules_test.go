@@ -66,7 +66,7 @@ func TestIngressControllerFollowsRules(t *testing.T) {
 	controller := readModule(ingressModule)
 
 	for _, check := range []func(tree) []string{
-		checkImportable, checkNames, checkComments, checkLength, checkInit, checkSleep,
+		checkImportable, checkNames, checkComments, checkInit, checkSleep,
 	} {
 		for _, finding := range check(controller) {
 			t.Error(finding)

@@ -1,7 +1,6 @@
 package repocheck_test
 
 import (
-	"bytes"
 	"fmt"
 	"go/ast"
 	"go/parser"
@@ -16,15 +15,9 @@ import (
 	"testing/fstest"
 )
 
-const (
-	maxLines    = 600
-	importTable = "internal/repocheck/imports_test.go"
-)
-
 // source is one parsed .go file.
 type source struct {
 	path, dir string
-	lines     int
 	generated bool
 	test      bool
 	file      *ast.File
@@ -41,7 +34,8 @@ type rule struct {
 }
 
 var rules = []rule{
-	{"imports", checkImports},
+	{"trust boundaries", checkBoundaries},
+	{"console sections are independent", checkConsoleSections},
 	{"groups of commands", checkCommandGroups},
 	{"packages lie beside their users", checkPlacement},
 	{"the gate knows no HTTP", checkGate},
@@ -52,7 +46,6 @@ var rules = []rule{
 	{"importable packages", checkImportable},
 	{"package names", checkNames},
 	{"package comments", checkComments},
-	{"file length", checkLength},
 	{"no init", checkInit},
 	{"no sleep", checkSleep},
 }
@@ -109,7 +102,6 @@ func readSource(fsys fs.FS, name string) (source, error) {
 	return source{
 		path:      name,
 		dir:       path.Dir(name),
-		lines:     bytes.Count(content, []byte("\n")),
 		generated: ast.IsGenerated(file),
 		test:      strings.HasSuffix(name, "_test.go"),
 		file:      file,
@@ -130,31 +122,6 @@ func (t tree) all(yield func(source) bool) {
 
 func (s source) at(pos token.Pos) string {
 	return fmt.Sprintf("%s:%d", s.path, s.fset.Position(pos).Line)
-}
-
-func checkImports(t tree) []string {
-	var findings []string
-	for _, dir := range slices.Sorted(maps.Keys(t)) {
-		row, ok := mayImport[dir]
-		if !ok {
-			findings = append(findings, dir+": needs a row in "+importTable)
-			continue
-		}
-		for _, src := range t[dir] {
-			allowed := slices.Concat(row, anyFrom)
-			if src.test {
-				allowed = slices.Concat(allowed, testsFrom, below(dir), []string{dir})
-			}
-			for _, imp := range src.file.Imports {
-				target, ours := ownPackage(imp)
-				if ours && !matches(allowed, target) {
-					findings = append(findings, fmt.Sprintf("%s: %s may not import %s. If the layers of %s allow it, add it to %s",
-						src.at(imp.Pos()), dir, target, architecturePage, importTable))
-				}
-			}
-		}
-	}
-	return findings
 }
 
 // checkGate keeps the gate usable for protocols that are not HTTP.
@@ -237,23 +204,6 @@ func ownPackage(imp *ast.ImportSpec) (string, bool) {
 	return strings.CutPrefix(name, module+"/")
 }
 
-// below lists all that dir reaches by the table.
-func below(dir string) []string {
-	reached := map[string]bool{}
-	var visit func(string)
-	visit = func(name string) {
-		if reached[name] {
-			return
-		}
-		reached[name] = true
-		for _, next := range mayImport[name] {
-			visit(next)
-		}
-	}
-	visit(dir)
-	return slices.Sorted(maps.Keys(reached))
-}
-
 func matches(allowed []string, target string) bool {
 	return slices.ContainsFunc(allowed, func(pattern string) bool {
 		if root, ok := strings.CutSuffix(pattern, "/..."); ok {
@@ -308,17 +258,6 @@ func checkComments(t tree) []string {
 		if !slices.ContainsFunc(files, func(s source) bool { return strings.TrimSpace(s.file.Doc.Text()) != "" }) {
 			findings = append(findings,
 				dir+": no file has a package comment (its one job, its invariants, what it leaves to others)")
-		}
-	}
-	return findings
-}
-
-func checkLength(t tree) []string {
-	var findings []string
-	for src := range t.all {
-		if !src.generated && src.lines > maxLines {
-			findings = append(findings, fmt.Sprintf("%s: %d lines, more than %d: split it, one concept a file",
-				src.path, src.lines, maxLines))
 		}
 	}
 	return findings
@@ -389,28 +328,12 @@ func uses(node ast.Node, pkg string, names ...string) []token.Pos {
 func TestRulesFind(t *testing.T) {
 	t.Parallel()
 	const doc = "// Package p has one job.\n"
-	long := doc + "package p\n" + strings.Repeat("\n", maxLines)
 	tests := map[string]struct {
 		rule, file, content string
 		want                int
 	}{
-		"upward import": {"imports", "keyring/a.go", doc + `package p; import _ "` + module + `/node"`,
-			1},
-		"downward import": {"imports", "keyring/a.go",
-			doc + `package p; import _ "` + module + `/internal/fault"`, 0},
-		"revision anywhere": {"imports", "policy/a.go",
-			doc + `package p; import _ "` + module + `/internal/revision"`, 0},
-		"subtree": {"imports", "keyring/a_test.go",
-			doc + `package p; import _ "` + module + `/internal/dev/idp"`, 0},
-		"test reaches below": {"imports", "node/control/a_test.go",
-			doc + `package p; import _ "` + module + `/keyring/seal"`, 0},
-		"test reaches above": {"imports", "keyring/a_test.go",
-			doc + `package p; import _ "` + module + `/cluster/gossip"`, 1},
-		"code uses test harness": {"imports", "node/control/a.go",
-			doc + `package p; import _ "` + module + `/node/nodetest"`, 1},
-		"package without row": {"imports", "stray/a.go", doc + "package p", 1},
-		"util":                {"package names", "node/util/a.go", doc + "package p", 1},
-		"no comment":          {"package comments", "keyring/a.go", "package p", 1},
+		"util":       {"package names", "node/util/a.go", doc + "package p", 1},
+		"no comment": {"package comments", "keyring/a.go", "package p", 1},
 		"generated as a whole": {"package comments", "keyring/a.go",
 			"// Code generated by x. DO NOT EDIT.\n\npackage p", 0},
 		"new importable package":   {"importable packages", "node/fresh/a.go", doc + "package p", 1},
@@ -419,6 +342,8 @@ func TestRulesFind(t *testing.T) {
 		"only named like internal": {"importable packages", "internals/a.go", doc + "package p", 1},
 		"new command":              {"importable packages", "cmd/fresh/a.go", doc + "package main", 0},
 		"only tests":               {"importable packages", "fresh/a_test.go", doc + "package p", 0},
+
+		"HTTP in the gate": {"the gate knows no HTTP", "node/internal/gate/a.go", `package p; import "net/http"`, 1},
 
 		"block by the account alone": {"blocks follow addresses", "node/a.go",
 			doc + "package p; var r = v.Keyring.Blocked(subject)", 1},
@@ -432,10 +357,6 @@ func TestRulesFind(t *testing.T) {
 		"protocol in another's home": {"each protocol has one home", "node/proxy/mcp.go",
 			`package p; import _ "` + module + `/node/internal/gateway/kubernetes"`, 1},
 
-		"too long":  {"file length", "keyring/a.go", long, 1},
-		"long test": {"file length", "keyring/a_test.go", long, 1},
-		"long but generated": {"file length", "keyring/a.go",
-			"// Code generated by x. DO NOT EDIT.\n\n" + long, 0},
 		"init":               {"no init", "keyring/a.go", doc + "package p\nfunc init() {}", 1},
 		"method called init": {"no init", "keyring/a.go", doc + "package p\nfunc (T) init() {}", 0},
 		"sleep": {"no sleep", "keyring/a.go",

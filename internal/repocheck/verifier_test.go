@@ -13,7 +13,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 )
 
-const verifierPackage = "internal/auditlog/verify"
+const (
+	verifierPackage = "internal/auditlog/verify"
+	proto           = "proto/iapmesh/v1"
+)
 
 var (
 	// verifierClients are the only RPC clients that the verifier may accept. The first two fetch untrusted
@@ -33,7 +36,7 @@ var (
 )
 
 // checkVerifier keeps the verifier, and every package of this module that it reaches, independent of
-// aggregators. It follows the actual imports, so a new row in mayImport cannot weaken it.
+// aggregators.
 func checkVerifier(t tree) []string {
 	if t[verifierPackage] == nil {
 		return []string{verifierPackage + ": the verifier has moved: update verifierPackage"}
