@@ -12,7 +12,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	_ "github.com/iapmesh/iapmesh/cmd/iapmesh/internal/startupgc" // postpones the first GC
-	"github.com/iapmesh/iapmesh/internal/system/proclimit"
+	"github.com/iapmesh/iapmesh/internal/proclimit"
 )
 
 func main() {

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/system/proclimit"
+	"github.com/iapmesh/iapmesh/internal/proclimit"
 	"github.com/iapmesh/iapmesh/node/internal/inflow"
 	"github.com/iapmesh/iapmesh/node/internal/shed"
 )
