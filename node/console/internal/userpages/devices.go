@@ -7,8 +7,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/iapmesh/iapmesh/internal/devicelist"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/identity/devicelist"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/identity/devicelist"
+	"github.com/iapmesh/iapmesh/internal/devicelist"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
 	"github.com/iapmesh/iapmesh/node/internal/directory"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/iapmesh/iapmesh/internal/identity/devicelist"
+	"github.com/iapmesh/iapmesh/internal/devicelist"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
