@@ -60,7 +60,7 @@ var matchExceptions = []matchException{
 	{"node/console/internal/auditpages/recordingsearch.go", "highlight", 1, "recorded terminal output"},
 	{"node/internal/routetext/requirement.go", "InWords", 1, "Cedar source"},
 	{"node/internal/routetext/requirement.go", "parseCondition", 1, "Cedar source"},
-	{"internal/text/requirement/requirement.go", "Route", 1, "Cedar source"},
+	{"internal/requirement/requirement.go", "Route", 1, "Cedar source"},
 	{"node/internal/idpevents/scim.go", "parseSCIMFilter", 1, "a SCIM filter"},
 	{"node/resource/groups.go", "doubtSplit", 1, "a group name"},
 	{"node/userclient/connect.go", "endOf", 1, "a code in a WebSocket close frame"},

@@ -6,7 +6,7 @@ import (
 	"slices"
 
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
-	"github.com/iapmesh/iapmesh/internal/text/requirement"
+	"github.com/iapmesh/iapmesh/internal/requirement"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
