@@ -10,7 +10,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
-	"github.com/iapmesh/iapmesh/internal/text/hostpattern"
+	"github.com/iapmesh/iapmesh/internal/hostpattern"
 	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 

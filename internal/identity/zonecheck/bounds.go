@@ -10,7 +10,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
-	"github.com/iapmesh/iapmesh/internal/text/hostpattern"
+	"github.com/iapmesh/iapmesh/internal/hostpattern"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 )

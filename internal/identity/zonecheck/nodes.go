@@ -4,7 +4,7 @@ import (
 	"net"
 	"slices"
 
-	"github.com/iapmesh/iapmesh/internal/text/hostpattern"
+	"github.com/iapmesh/iapmesh/internal/hostpattern"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/resource"
 )

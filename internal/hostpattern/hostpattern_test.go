@@ -4,7 +4,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/iapmesh/iapmesh/internal/text/hostpattern"
+	"github.com/iapmesh/iapmesh/internal/hostpattern"
 )
 
 func TestMatchUpstream(t *testing.T) {
