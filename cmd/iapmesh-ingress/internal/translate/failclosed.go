@@ -7,7 +7,7 @@ import (
 
 	networkingv1 "k8s.io/api/networking/v1"
 
-	"github.com/iapmesh/iapmesh/internal/identity/zonecheck"
+	"github.com/iapmesh/iapmesh/internal/zonecheck"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/policy"
 )

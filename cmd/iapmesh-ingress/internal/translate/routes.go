@@ -16,8 +16,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/hostpattern"
-	"github.com/iapmesh/iapmesh/internal/identity/zonecheck"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/internal/zonecheck"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
