@@ -5,8 +5,8 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/iapmesh/iapmesh/internal/identity/zonecheck"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/internal/zonecheck"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 

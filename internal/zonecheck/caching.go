@@ -4,7 +4,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/iapmesh/iapmesh/internal/text/hostpattern"
+	"github.com/iapmesh/iapmesh/internal/hostpattern"
 	"github.com/iapmesh/iapmesh/internal/wire/cachecontrol"
 	"github.com/iapmesh/iapmesh/node/resource"
 )
