@@ -22,7 +22,6 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/changelog"
-	"github.com/iapmesh/iapmesh/node/internal/configreview"
 	"github.com/iapmesh/iapmesh/node/internal/crossroute"
 	"github.com/iapmesh/iapmesh/node/internal/notice"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -243,8 +242,8 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 		out.findings = append(out.findings,
 			finding.New(diag.FindingNotice, n.String(), finding.Object(n.Resource.String())))
 	}
-	if err := configreview.Interrupted(t.Ctx); err != nil {
-		return nil, err
+	if err := t.Ctx.Err(); err != nil { // the notices may be incomplete
+		return nil, fault.New(fault.Unavailable, "review the configuration: %w", err)
 	}
 
 	out.from, out.before, out.owners = from, t.View.Config.Digest, owned
@@ -278,7 +277,7 @@ func (c *Controller) compile(
 	if out.config, err = v.Config.Recompile(docs, out.regions); err != nil {
 		return nil, err
 	}
-	doubts, err := configreview.Run(ctx, out.config, resource.Change{
+	doubts, err := out.config.ReviewContext(ctx, resource.Change{
 		Docs: docs, Known: r.known, Before: v.Config, Now: now, Again: r.again,
 		Changed: func(ref resource.Ref) bool { return old[ref].Hash != next[ref].Hash },
 	})

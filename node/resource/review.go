@@ -3,6 +3,7 @@ package resource
 import (
 	"bytes"
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"maps"
@@ -52,6 +53,12 @@ func (c *Configuration) ReviewChange(ch Change) (warnings []string, err error) {
 
 // ReviewFindings is [Configuration.ReviewChange] with structured results.
 func (c *Configuration) ReviewFindings(ch Change) (finding.List, error) {
+	return c.ReviewContext(context.Background(), ch)
+}
+
+// ReviewContext is [Configuration.ReviewFindings] with a context. If ctx ends, it finishes the resource that
+// it is analyzing, and returns no findings and an Unavailable error.
+func (c *Configuration) ReviewContext(ctx context.Context, ch Change) (finding.List, error) {
 	docs, changed, known, wrong := ch.Docs, ch.Changed, ch.Known, map[nameIn]bool{}
 	users, written := c.namesOfUsers(known, docs), spelling.NewKnown(c.AnyCase()...)
 	verdicts, groupless := map[spelling.Name]verdict{}, c.groupless()
@@ -63,6 +70,10 @@ func (c *Configuration) ReviewFindings(ch Change) (finding.List, error) {
 	docs = slices.Clone(docs)
 	slices.SortFunc(docs, func(a, b Document) int { return a.Ref().Compare(b.Ref()) })
 	for _, d := range docs {
+		if ctx.Err() != nil {
+			break
+		}
+
 		warn := func(code string, texts ...string) { out = append(out, finding.About(code, d.Ref(), texts...)...) }
 		found := d.pemMistakes()
 		if r, ok := d.Spec.(*Route); ok {
@@ -114,7 +125,11 @@ func (c *Configuration) ReviewFindings(ch Change) (finding.List, error) {
 			}
 		}
 	}
-	doubts, refusals := c.reviewSlips(ch, wrong)
+
+	doubts, refusals := c.reviewSlips(ctx, ch, wrong)
+	if err := ctx.Err(); err != nil {
+		return nil, fault.New(fault.Unavailable, "review the configuration: %w", err)
+	}
 	return append(out, doubts...), fault.Wrap(fault.Invalid, errors.Join(append(errs, refusals...)...))
 }
 

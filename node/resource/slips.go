@@ -1,6 +1,7 @@
 package resource
 
 import (
+	"context"
 	"fmt"
 	"iter"
 	"slices"
@@ -34,11 +35,16 @@ type slipCache struct {
 // makes one caller wait for another caller's search.
 type memo[T any] struct{ result atomic.Pointer[T] }
 
-func (m *memo[T]) get(search func() T) T {
-	if m.result.Load() == nil {
-		m.result.CompareAndSwap(nil, new(search()))
+func (m *memo[T]) get(ctx context.Context, search func() T) T {
+	if cached := m.result.Load(); cached != nil {
+		return *cached
 	}
-	return *m.result.Load()
+
+	found := search()
+	if ctx.Err() == nil {
+		m.result.Store(&found)
+	}
+	return found
 }
 
 // routeMemo has a memo for each route's name.
@@ -46,22 +52,16 @@ type routeMemo[T any] struct{ memos sync.Map }
 
 func (m *routeMemo[T]) get(route string, search func() T) T {
 	own, _ := m.memos.LoadOrStore(route, new(memo[T]))
-	return own.(*memo[T]).get(search)
-}
-
-// checkpoint precedes each search of a resource's rules. Package node/internal/configreview interrupts a
-// review by panicking in Changed.
-func (ch Change) checkpoint(ref Ref) {
-	if ch.Changed != nil {
-		ch.Changed(ref)
-	}
+	return own.(*memo[T]).get(context.Background(), search) // one route's search always finishes
 }
 
 // policiesPerSearch is how many Policies share one search, which has to classify all routes first.
 const policiesPerSearch = 16
 
-// searchSlips is policy.Set.Slips with checkpoints.
-func (c *Configuration) searchSlips(ch Change, owners []policy.Owner, since time.Time) (found []policy.Slip) {
+// searchSlips is policy.Set.Slips in steps. Like the other searches, it stops early if ctx ends.
+func (c *Configuration) searchSlips(
+	ctx context.Context, owners []policy.Owner, since time.Time,
+) (found []policy.Slip) {
 	var searches [][]policy.Owner
 	var policies []policy.Owner
 	for _, owner := range owners {
@@ -73,7 +73,9 @@ func (c *Configuration) searchSlips(ch Change, owners []policy.Owner, since time
 	}
 
 	for _, batch := range slices.AppendSeq(searches, slices.Chunk(policies, policiesPerSearch)) {
-		ch.checkpoint(refOf(batch[0]))
+		if ctx.Err() != nil {
+			break
+		}
 		found = append(found, c.Policy.Slips(batch, since)...)
 	}
 	slices.SortStableFunc(found, byResource)
@@ -82,14 +84,14 @@ func (c *Configuration) searchSlips(ch Change, owners []policy.Owner, since time
 
 // slips returns those of all denies and forbids. It takes from before, which may be nil, what the change
 // cannot have affected.
-func (c *Configuration) slips(ch Change, before *Configuration) []policy.Slip {
+func (c *Configuration) slips(ctx context.Context, before *Configuration) []policy.Slip {
 	if c.slipCache == nil { // it was not compiled
 		return nil
 	}
 	if before == c || before != nil && before.slipCache == nil {
 		before = nil
 	}
-	return c.slipCache.slips.get(func() []policy.Slip {
+	return c.slipCache.slips.get(ctx, func() []policy.Slip {
 		affected := c.affectedSince(before)
 		var owners []policy.Owner
 		for ref, d := range c.docs {
@@ -97,9 +99,9 @@ func (c *Configuration) slips(ch Change, before *Configuration) []policy.Slip {
 				owners = append(owners, ownerOf(ref))
 			}
 		}
-		found := c.searchSlips(ch, owners, time.Time{})
+		found := c.searchSlips(ctx, owners, time.Time{})
 		if before != nil {
-			for _, s := range before.slips(ch, nil) {
+			for _, s := range before.slips(ctx, nil) {
 				if r := c.Route(s.Owner.Route); r != nil && !affected(r) {
 					found = append(found, s)
 				}
@@ -168,8 +170,10 @@ type nameIn struct {
 
 // reviewSlips refuses the values of denies and forbids that a change adds, that provably match no request,
 // and that look like mistakes. It warns of all other slips. wrong are names that already have a message.
-func (c *Configuration) reviewSlips(ch Change, wrong map[nameIn]bool) (out finding.List, errs []error) {
-	slips := c.slipsAt(ch)
+func (c *Configuration) reviewSlips(
+	ctx context.Context, ch Change, wrong map[nameIn]bool,
+) (out finding.List, errs []error) {
+	slips := c.slipsAt(ctx, ch)
 	var owners []policy.Owner
 	for _, s := range slips {
 		if ch.Changed(refOf(s.Owner)) {
@@ -203,14 +207,14 @@ func (c *Configuration) reviewSlips(ch Change, wrong map[nameIn]bool) (out findi
 	}
 	return slices.Concat(slipFindings(diag.FindingDenyIneffective, doubted),
 		onlyUnproven(diag.FindingDenyIneffective, superseded),
-		slipFindings(diag.FindingWiderRule, c.voidConditions(ch, ch.Before)),
-		slipFindings(diag.FindingWiderRule, c.openPaths(ch))), errs
+		slipFindings(diag.FindingWiderRule, c.voidConditions(ctx, ch.Before)),
+		slipFindings(diag.FindingWiderRule, c.openPaths(ctx, ch))), errs
 }
 
 // slipsAt is slips, but the rules of changed resources must match a request that is still to come. That the
 // others end at some time is what they were written for.
-func (c *Configuration) slipsAt(ch Change) []policy.Slip {
-	slips := c.slips(ch, ch.Before)
+func (c *Configuration) slipsAt(ctx context.Context, ch Change) []policy.Slip {
+	slips := c.slips(ctx, ch.Before)
 	if ch.Now.IsZero() {
 		return slips
 	}
@@ -222,14 +226,14 @@ func (c *Configuration) slipsAt(ch Change) []policy.Slip {
 	}
 	timed := c.Policy.ReadClock(changed)
 	isTimed := func(s policy.Slip) bool { return slices.Contains(timed, s.Owner) }
-	return append(slices.DeleteFunc(slices.Clone(slips), isTimed), c.searchSlips(ch, timed, ch.Now)...)
+	return append(slices.DeleteFunc(slices.Clone(slips), isTimed), c.searchSlips(ctx, timed, ch.Now)...)
 }
 
 // slipWarnings are about stored denies and forbids.
 func (c *Configuration) slipWarnings() []RuleWarning {
 	misspelt, wrong := c.misspeltDenies()
 	said := func(s policy.Slip) bool { return s.Once || wrong[nameIn{refOf(s.Owner), s.Literal}] }
-	slips := slices.DeleteFunc(slices.Clone(c.slips(Change{}, nil)), said)
+	slips := slices.DeleteFunc(slices.Clone(c.slips(context.Background(), nil)), said)
 	return append(slipTexts(slips), slipTexts(misspelt)...)
 }
 

@@ -1,6 +1,7 @@
 package resource
 
 import (
+	"context"
 	"slices"
 
 	"github.com/iapmesh/iapmesh/policy"
@@ -8,32 +9,31 @@ import (
 
 // voidWarnings are about allow rules whose conditions have no effect.
 func (c *Configuration) voidWarnings() []RuleWarning {
-	return slipTexts(c.voidConditions(Change{}, nil))
+	return slipTexts(c.voidConditions(context.Background(), nil))
 }
 
 // voidConditions returns the findings for all routes. It takes from before, which may be nil, those that the
 // change cannot have affected.
-func (c *Configuration) voidConditions(ch Change, before *Configuration) []policy.Slip {
+func (c *Configuration) voidConditions(ctx context.Context, before *Configuration) []policy.Slip {
 	if c.slipCache == nil { // it was not compiled
 		return nil
 	}
 
-	return c.slipCache.void.get(func() (found []policy.Slip) {
+	return c.slipCache.void.get(ctx, func() (found []policy.Slip) {
 		if before == c || before != nil && (before.slipCache == nil || !c.differsOnlyInRoutes(before)) {
 			before = nil
 		}
 
 		affected := c.affectedSince(before)
 		for _, r := range c.Routes {
-			if affected(r) {
-				ch.checkpoint(r.Ref())
+			if affected(r) && ctx.Err() == nil {
 				search := func() []policy.Slip { return c.Policy.VoidConditions([]string{r.Name}) }
 				found = append(found, c.slipCache.voidByRoute.get(r.Name, search)...)
 			}
 		}
 
 		if before != nil {
-			for _, s := range before.voidConditions(ch, nil) {
+			for _, s := range before.voidConditions(ctx, nil) {
 				if r := c.Route(s.Owner.Route); r != nil && !affected(r) {
 					found = append(found, s)
 				}
@@ -46,7 +46,7 @@ func (c *Configuration) voidConditions(ch Change, before *Configuration) []polic
 
 // openPaths returns the findings of policy.Set.OpenPaths for a change. They rest on a guess at the author's
 // intent, so they stay out of status and doctor, where a warning counts as a fault.
-func (c *Configuration) openPaths(ch Change) []policy.Slip {
+func (c *Configuration) openPaths(ctx context.Context, ch Change) []policy.Slip {
 	if c.slipCache == nil || ch.Again {
 		return nil
 	}
@@ -62,8 +62,7 @@ func (c *Configuration) openPaths(ch Change) []policy.Slip {
 
 	var found []policy.Slip
 	for _, r := range c.Routes {
-		ch.checkpoint(r.Ref())
-		if needsCheck(r) {
+		if ctx.Err() == nil && needsCheck(r) {
 			found = append(found, c.Policy.OpenPaths(r.Name, before, ch.Known)...)
 		}
 	}

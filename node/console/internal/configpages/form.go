@@ -16,7 +16,6 @@ import (
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
 	"github.com/iapmesh/iapmesh/node/internal/configedit"
-	"github.com/iapmesh/iapmesh/node/internal/configreview"
 	"github.com/iapmesh/iapmesh/node/internal/privatekeys"
 	"github.com/iapmesh/iapmesh/node/resource"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -169,7 +168,7 @@ func validate(r *web.Request, change proposal) error {
 				Groups: user.SignIn().GetIdentity().GetGroups()})
 		}
 	}
-	_, err = configreview.Run(r.Context(), after, review)
+	_, err = after.ReviewContext(r.Context(), review)
 	return err
 }
 
