@@ -2,6 +2,7 @@ package repocheck_test
 
 import (
 	"io/fs"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
@@ -48,6 +49,14 @@ func TestArchitecture(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, finding := range layers.check(tree) {
+		t.Error(finding)
+	}
+
+	// The nested modules also import internal packages.
+	allModules := maps.Clone(tree)
+	maps.Copy(allModules, readModule(ingressModule))
+	maps.Copy(allModules, readModule(providerModule))
+	for _, finding := range checkPlacement(allModules) {
 		t.Error(finding)
 	}
 

@@ -37,7 +37,6 @@ var rules = []rule{
 	{"trust boundaries", checkBoundaries},
 	{"console sections are independent", checkConsoleSections},
 	{"groups of commands", checkCommandGroups},
-	{"packages lie beside their users", checkPlacement},
 	{"the gate knows no HTTP", checkGate},
 	{"the verifier is independent of aggregators", checkVerifier},
 	{"each protocol has one home", checkProtocols},
