@@ -200,9 +200,9 @@ func (a *attempt) checkConn(write func()) error {
 // resolve finds out what became of a request whose ping is late or has failed. A link that is down looks like
 // a lost connection until a new connection succeeds. The result is meaningless once pending has ended.
 func (a *attempt) resolve(pending context.Context) error {
-	limit := lostAfter
+	limit, dial := lostAfter, a.pool.cfg.DialAhead
 	if a.canFailOver {
-		limit = failOverAfter
+		limit, dial = failOverAfter, a.pool.cfg.Dial // ends as soon as another proxy is ready
 	}
 	ctx, cancel := context.WithDeadline(pending, a.ticket.issued.Add(limit+a.pool.cfg.DialTime()))
 	defer cancel()
@@ -213,7 +213,10 @@ func (a *attempt) resolve(pending context.Context) error {
 	}
 
 	for ctx.Err() == nil && !a.discarded() {
-		withdrawn, err := a.pool.withdraw(ctx, a.ticket, a.canFailOver)
+		once := a.pool.newTransport(dial)
+		once.DisableKeepAlives = true
+
+		withdrawn, err := a.pool.withdraw(ctx, once, a.ticket)
 		switch {
 		case withdrawn, err == nil && !a.pipelined:
 			return errDiscarded

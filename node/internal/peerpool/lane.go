@@ -134,7 +134,7 @@ func (p *Pool) addLane() *lane {
 	return l
 }
 
-// aheadKey marks the context of a background dial.
+// aheadKey marks the context of a dial that uses Config.DialAhead.
 type aheadKey struct{}
 
 func (p *Pool) dialLane(ctx context.Context, l *lane) (net.Conn, error) {

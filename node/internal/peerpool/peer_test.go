@@ -31,6 +31,7 @@ type peer struct {
 	oldRelease   bool // it has no ledger
 	ledger       atomic.Pointer[peerpool.Ledger]
 	unreadBudget int64
+	dialSlots    chan struct{}             // if set, it limits concurrent dials
 	outage       atomic.Pointer[time.Time] // the link is down until this time
 
 	draining, vanished, busy atomic.Bool
@@ -143,6 +144,11 @@ func (p *peer) Accept() (net.Conn, error) {
 }
 
 func (p *peer) dial(context.Context) (net.Conn, error) {
+	if p.dialSlots != nil {
+		p.dialSlots <- struct{}{}
+		defer func() { <-p.dialSlots }()
+	}
+
 	number := p.dials.Add(1)
 	const timeout = 5 * time.Second
 	delay := time.Until(p.retransmitted(time.Second))

@@ -28,6 +28,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"golang.org/x/sync/singleflight"
 )
 
 const (
@@ -91,6 +93,7 @@ type Pool struct {
 	uploads, upgrades *http.Transport
 	clock             atomic.Pointer[peerClock] // from the latest HTTP/1.1 ping; nil: no Ledger is known
 	lastTicket        atomic.Uint64
+	reconnects        singleflight.Group // see transfer.withdraw
 	created           time.Time
 	heard             atomic.Int64 // the pool's age when any connection last received data
 

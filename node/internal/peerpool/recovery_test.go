@@ -2,6 +2,7 @@ package peerpool_test
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -179,6 +180,34 @@ func TestRetryAvoidsOtherForgottenLanes(t *testing.T) {
 			t.Error(err)
 		}
 	})
+}
+
+// A proxy behind NAT supplies only a few connections at a time.
+func TestBurstOnDeadLanesIsRetried(t *testing.T) {
+	t.Parallel()
+	for _, largeMesh := range []bool{false, true} {
+		t.Run(fmt.Sprint("large mesh: ", largeMesh), func(t *testing.T) {
+			withPeer(t, func(t *testing.T, p *peer) {
+				p.largeMesh, p.dialSlots = largeMesh, make(chan struct{}, 4)
+				p.fillPool()
+				p.dropped.Store(p.dials.Load())
+
+				const requests = 100
+				kinds := []requestKind{smallPost, {name: "GET", path: "/echo"}}
+				errs := make([]error, requests)
+				var all sync.WaitGroup
+				for i := range errs {
+					all.Go(func() { errs[i] = p.try(kinds[i%len(kinds)]) })
+				}
+				all.Wait()
+
+				advance(time.Minute)
+				if served, err := p.served.Load(), cmp.Or(errs...); served != requests || err != nil {
+					t.Errorf("%d requests were served %d times: %v", requests, served, err)
+				}
+			})
+		})
+	}
 }
 
 func TestRetryDoesNotWaitForPausedClient(t *testing.T) {

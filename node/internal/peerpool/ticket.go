@@ -18,7 +18,7 @@ const ticketPrefix = "ticket="
 // ticket identifies one attempt to send a request.
 //
 // When a connection is reset or goes silent, the sender cannot tell whether the request has arrived. So the
-// sender withdraws the ticket over a new connection. If the peer's Ledger confirms that the ticket has not
+// sender withdraws the ticket over another connection. If the peer's Ledger confirms that the ticket has not
 // arrived and will be refused, the request can be retried whatever its method.
 type ticket struct {
 	number uint64
@@ -45,16 +45,7 @@ func parseTicket(lines []string) (uint64, bool) {
 
 // withdraw reports whether the peer guarantees never to serve the ticket's request. An error means that the
 // peer could not be asked.
-//
-// If the request can fail over, the dial ends as soon as another proxy is ready to take the request.
-func (p *Pool) withdraw(ctx context.Context, t ticket, canFailOver bool) (bool, error) {
-	dial := p.cfg.DialAhead
-	if canFailOver {
-		dial = p.cfg.Dial
-	}
-	transport := p.newTransport(dial)
-	transport.DisableKeepAlives = true
-
+func (p *Pool) withdraw(ctx context.Context, transport *http.Transport, t ticket) (bool, error) {
 	r := p.newPing(ctx)
 	r.Header.Set(headerWithdraw, t.String())
 	res, err := transport.RoundTrip(r)

@@ -71,7 +71,7 @@ func (p *Pool) sendOnLane(route string, r *http.Request) (*http.Response, error)
 
 	t := p.begin(route, grpc)
 	res, err := t.send(r)
-	if err == nil || !t.lostConn() || !t.withdraw(r) {
+	if err == nil || !t.lostConn() || !t.withdraw(route, r) {
 		return res, err
 	}
 
@@ -102,16 +102,35 @@ func (t *transfer) lostConn() bool {
 }
 
 // withdraw reports whether the failed request can safely be retried.
-func (t *transfer) withdraw(r *http.Request) bool {
+func (t *transfer) withdraw(route string, r *http.Request) bool {
 	p := t.pool
 	if time.Since(t.ticket.issued) > 2*lostAfter { // the connection has answered pings since the request
 		return false
 	}
 	p.distrustBefore(p.age())
 
-	ctx, cancel := context.WithTimeout(t.ctx, pingWait+2*p.cfg.DialTime())
-	defer cancel()
-	withdrawn, _ := p.withdraw(ctx, t.ticket, canFailOver(r)) // the request's own error says more
+	ctx, group := context.WithoutCancel(t.ctx), route // the route determines which other proxies a dial races
+	if !canFailOver(r) {
+		ctx, group = context.WithValue(ctx, aheadKey{}, true), ""
+	}
+
+	var withdrawn, asked bool
+	ask := func() (_ any, err error) {
+		ctx, cancel := context.WithTimeout(ctx, pingWait+2*p.cfg.DialTime())
+		defer cancel()
+		ping := p.begin(route, false)
+		defer ping.end()
+
+		asked = true
+		withdrawn, err = p.withdraw(ctx, ping.lane.transport, t.ticket)
+		return nil, err
+	}
+
+	// All requests on a connection fail together, and net/http would dial for each of them. So one request
+	// reconnects a lane, which the others then share.
+	if _, err, _ := p.reconnects.Do(group, ask); err == nil && !asked {
+		_, _ = ask() // the request's own error says more
+	}
 	return withdrawn
 }
 
