@@ -210,25 +210,36 @@ func TestBurstOnDeadLanesIsRetried(t *testing.T) {
 	}
 }
 
+// The client of a bidirectional gRPC stream may send nothing more until it has a response.
 func TestRetryDoesNotWaitForPausedClient(t *testing.T) {
-	withPeer(t, func(t *testing.T, p *peer) {
-		p.fillPool()
-		p.forgotten.Store(p.dials.Load())
+	t.Parallel()
+	for name, fault := range map[string]func(*peer){
+		"dropped": func(p *peer) { p.dropped.Store(p.dials.Load()) },
+		"reset":   func(p *peer) { p.forgotten.Store(p.dials.Load()) },
+	} {
+		for _, contentType := range []string{"text/plain", "application/grpc"} {
+			t.Run(name+"/"+contentType, func(t *testing.T) {
+				withPeer(t, func(t *testing.T, p *peer) {
+					p.fillPool()
+					fault(p)
 
-		r := p.post("/echo", "text/plain", 0)
-		body, client := io.Pipe()
-		r.Body = body
-		go func() {
-			io.WriteString(client, "first, ")
-			p.expectServedOnce()
-			io.WriteString(client, "second")
-			client.Close()
-		}()
+					r := p.post("/echo", contentType, 0)
+					body, client := io.Pipe()
+					r.Body = body
+					go func() {
+						io.WriteString(client, "first, ")
+						p.expectServedOnce()
+						io.WriteString(client, "second")
+						client.Close()
+					}()
 
-		if echo, _ := io.ReadAll(p.send("app", r).Body); string(echo) != "first, second" {
-			t.Errorf("the peer received %q", echo)
+					if echo, _ := io.ReadAll(p.send("app", r).Body); string(echo) != "first, second" {
+						t.Errorf("the peer received %q", echo)
+					}
+				})
+			})
 		}
-	})
+	}
 }
 
 // After a dial error, node/upstream sends the body to another proxy.

@@ -174,6 +174,11 @@ func (t *transfer) send(r *http.Request) (*http.Response, error) {
 		r = r.WithContext(httptrace.WithClientTrace(r.Context(), &t.trace))
 		r.Header = maps.Clone(r.Header)
 		r.Header[HeaderRelay] = append(slices.Clip(r.Header[HeaderRelay]), t.ticket.String())
+		if t.grpc {
+			ctx, cancel := context.WithCancel(r.Context())
+			r = r.WithContext(ctx)
+			r.Body = streamBody{r.Body, t, cancel}
+		}
 	}
 
 	res, err := t.lane.transport.RoundTrip(r)
@@ -191,6 +196,21 @@ func (t *transfer) send(r *http.Request) (*http.Response, error) {
 		t.drop()
 	}
 	return res, nil
+}
+
+// streamBody is the request body of a gRPC stream. When a connection is lost, net/http closes the body and
+// waits for the pending Read, while the client may be waiting for the response. Canceling ends that wait.
+type streamBody struct {
+	io.ReadCloser
+	transfer *transfer
+	cancel   context.CancelFunc
+}
+
+func (b streamBody) Close() error {
+	if b.transfer.lostConn() {
+		b.cancel()
+	}
+	return b.ReadCloser.Close()
 }
 
 func (t *transfer) gotConn(info httptrace.GotConnInfo) {
