@@ -150,6 +150,10 @@ func (a *attempt) send(t *http.Transport) (*http.Response, error) {
 	a.body.forget()
 	write()
 	<-done
+
+	if host := a.pool.cfg.Host; err != nil && host != nil && isUpgrade(a.request) && host.HasSideEffects(ctx) {
+		return nil, fmt.Errorf("%w: %w", ErrUnconfirmed, err)
+	}
 	return res, err
 }
 

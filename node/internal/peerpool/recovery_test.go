@@ -162,6 +162,23 @@ func TestRequestThatArrivedIsNotRetried(t *testing.T) {
 	}
 }
 
+// An exec is a GET, which node/upstream would repeat at another proxy after any other error.
+func TestExecThatArrivedDoesNotFailOver(t *testing.T) {
+	withPeer(t, func(t *testing.T, p *peer) {
+		p.fillPool()
+
+		result := make(chan error)
+		go func() { result <- p.try(requestKind{path: "/slow-tunnel", exec: true}) }()
+		advance(time.Second)
+		p.sever()
+
+		if err := <-result; !errors.Is(err, peerpool.ErrUnconfirmed) {
+			t.Errorf("got %v, want ErrUnconfirmed", err)
+		}
+		p.expectServedOnce()
+	})
+}
+
 // sever ends the connections that exist.
 func (p *peer) sever() {
 	old := p.severed
