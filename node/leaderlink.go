@@ -163,6 +163,6 @@ func (n leaderCalls) EndConsent(ctx context.Context, req *iapmeshv1.EndConsentRe
 func (n leaderCalls) UseGrant(
 	ctx context.Context, req *iapmeshv1.UseGrantRequest,
 ) (*iapmeshv1.UseGrantResponse, error) {
-	ctx = rpc.WithIdempotent(ctx) // the leader recognizes a repeated call by req.Attempt
+	ctx = rpc.WithIdempotent(ctx) // req.Attempt covers a repeated code, and a grace period a refresh token
 	return iapmeshv1.NewGrantServiceClient(rpc.Conn(n.link.CallConn)).UseGrant(ctx, req)
 }

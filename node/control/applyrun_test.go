@@ -133,3 +133,21 @@ func TestReviewStopsWhenCallerLeaves(t *testing.T) {
 		t.Errorf("doctor's interrupted review: findings %q, unchecked %q", findings, unchecked)
 	}
 }
+
+func TestRevocationPreviewsDoNotTakeWriteLock(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	key := w.issue(nil)
+	node := w.joined(key, "web-1", "eu-west")
+	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	defer cancel()
+
+	must.Do(t, second(w.Act(ctx, "hold the write lock", func(*txn.Tx) error {
+		_, _, err := w.Provision.PreviewKeyRevocation(ctx, "admin/ana",
+			&v1.RevokeKeyRequest{Key: key.ID(), Cascade: v1.Cascade_CASCADE_KILL})
+		if err != nil {
+			return err
+		}
+		return second(w.Provision.PreviewNodeRevocation(ctx, &v1.PreviewNodeRevocationRequest{Node: node.id()}))
+	})))
+}

@@ -107,7 +107,7 @@ func (s *Service) PreviewKeyRevocation(
 func (s *Service) previewKeyRevocations(
 	ctx context.Context, by string, req *iapmeshv1.RevokeKeyRequest,
 ) (plan keyRevocations, blast *iapmeshv1.BlastRadius, err error) {
-	_, err = s.Act(ctx, "preview the revocation of a key", func(t *txn.Tx) (err error) {
+	_, err = s.ActConcurrently(ctx, "preview the revocation of a key", func(t *txn.Tx) (err error) {
 		if plan, err = (&keyRevoker{Service: s, by: by, req: req}).plan(t); err != nil {
 			return err
 		}
@@ -122,7 +122,7 @@ func (s *Service) PreviewNodeRevocation(
 	ctx context.Context, req *iapmeshv1.PreviewNodeRevocationRequest,
 ) (*iapmeshv1.PreviewNodeRevocationResponse, error) {
 	out := &iapmeshv1.PreviewNodeRevocationResponse{}
-	_, err := s.Act(ctx, "preview the revocation of a node", func(t *txn.Tx) error {
+	_, err := s.ActConcurrently(ctx, "preview the revocation of a node", func(t *txn.Tx) error {
 		n, err := t.FindNode(req.Node)
 		if err != nil {
 			return err
