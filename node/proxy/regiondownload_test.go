@@ -5,6 +5,7 @@ import (
 	"io"
 	"net/http"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/iapmesh/iapmesh/audit"
@@ -14,8 +15,11 @@ import (
 func TestSlowDownloadsFromAnotherRegionAreShed(t *testing.T) {
 	t.Parallel()
 	const memory = 4 << 20
+	admitted, admit := context.WithCancel(t.Context())
 	mesh := newUploadMesh(t, memory, 16<<10, func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/download" {
+			http.NewResponseController(w).Flush()
+			<-admitted.Done()
 			io.Copy(w, &zeros{after: -1})
 		}
 	})
@@ -28,14 +32,18 @@ func TestSlowDownloadsFromAnotherRegionAreShed(t *testing.T) {
 		r.Host = "far.example.com"
 		mesh.client.RoundTrip(r) // nobody reads the response
 	}
+	admit()
 
 	mesh.eventually("a download is shed", func() bool {
 		return slices.ContainsFunc(mesh.kind(audit.KindOutcome, 1), func(r audit.Record) bool {
 			return r.Reason == peerpool.ErrShed.Error()
 		})
 	})
-	if refusal := mesh.post(ctx, uploadKind{route: "far"}, nil); refusal != "" {
-		t.Errorf("a small request got %q", refusal)
+	if refusal := mesh.post(ctx, uploadKind{route: "other"}, nil); refusal != "" {
+		t.Errorf("another route got %q", refusal)
+	}
+	if got := warningTexts(mesh.front); !strings.Contains(got, "slow clients") {
+		t.Errorf("warnings: %q", got)
 	}
 
 	cancel()

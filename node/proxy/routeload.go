@@ -60,9 +60,10 @@ func (p *Proxy) loadWarnings(now time.Time) (out []*iapmeshv1.Warning) {
 		case rp.load.shed.recent(now):
 			out = append(out, &iapmeshv1.Warning{
 				Kind: iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM, Subject: route.Name, Code: diag.WarnUpstreamOverloaded,
-				Text: "route " + route.Name + " is overloaded: too many requests are waiting for its upstream, or " +
-					"too many streams are open, and the excess is shed with 503. Check the application. If it is " +
-					"healthy, add proxies, or raise their limits on memory and open files",
+				Text: "route " + route.Name + " is overloaded: too many requests are waiting for its upstream or for " +
+					"slow clients, or too many streams are open. The excess is shed with 503, and transfers may be " +
+					"interrupted. Check the application. If it is healthy, add proxies, or raise their limits on " +
+					"memory and open files",
 			})
 		}
 	}

@@ -1,7 +1,5 @@
 package shed
 
-import "sync/atomic"
-
 // admittedFactor is how much more of the free memory a route may take for requests that are already admitted.
 // New requests are therefore shed before running ones.
 const admittedFactor = 2
@@ -19,39 +17,28 @@ func (l *Limiter) admitsGrowth(held, total int64) bool {
 	return held <= busyFactor*(l.cfg.Memory-reserve-used)
 }
 
-const (
-	// A route's unread responses may hold responseFactor times what is free outside the reserve: alone, 7/12 of
-	// the memory. That leaves room for new requests, and for responses of up to smallResponse bytes.
-	responseFactor = 2
-	smallResponse  = 256 << 10
-)
-
-// admitsResponse decides whether a response's buffer may grow to the given size. It disregards measured
-// memory, which includes shed responses until the next garbage collection and would get all others shed, too.
-func (l *Limiter) admitsResponse(size, held, total int64) bool {
-	memory, factor := l.cfg.Memory, int64(responseFactor)
-	if size <= smallResponse {
-		factor = busyFactor
-	}
-	return held <= memory/quietShare && total <= memory || held <= factor*(memory-memory/reserveShare-total)
+// admitsResponse is admitsGrowth without measured memory. The measurement includes shed responses until the
+// next garbage collection, so a burst of downloads would lose all of them instead of only the excess.
+func (l *Limiter) admitsResponse(held, total int64) bool {
+	held /= admittedFactor
+	return l.admits(held, total) || held <= busyFactor*(l.cfg.Memory-l.cfg.Memory/reserveShare-total)
 }
 
 // Buffer is memory that an admitted request holds in addition to its Slot, such as body bytes that the
 // upstream has not read yet. It is not safe for concurrent use.
 type Buffer struct {
 	limiter  *Limiter
-	counter  *atomic.Int64 // of the route
-	response bool
+	route    *Route
 	size     int64
+	response bool
 }
 
 // Buffer returns an empty Buffer that counts towards the route's waiting requests.
-func (l *Limiter) Buffer(route *Route) Buffer { return Buffer{limiter: l, counter: &route.held} }
+func (l *Limiter) Buffer(route *Route) Buffer { return Buffer{limiter: l, route: route} }
 
-// ResponseBuffer returns an empty Buffer for response bytes that the client has not read yet. They have their
-// own share, so that slow clients do not use up the share of the route's waiting requests.
+// ResponseBuffer is like Buffer, for response bytes that the client has not read yet.
 func (l *Limiter) ResponseBuffer(route *Route) Buffer {
-	return Buffer{limiter: l, counter: &route.responses, response: true}
+	return Buffer{limiter: l, route: route, response: true}
 }
 
 // Size returns the bytes that are charged.
@@ -62,14 +49,14 @@ func (b *Buffer) Size() int64 { return b.size }
 func (b *Buffer) Resize(size int64) bool {
 	fits := b.limiter.admitsGrowth
 	if b.response {
-		fits = func(held, total int64) bool { return b.limiter.admitsResponse(size, held, total) }
+		fits = b.limiter.admitsResponse
 	}
 
 	switch change := size - b.size; {
 	case change < 0:
-		b.counter.Add(change)
+		b.route.held.Add(change)
 		b.limiter.total.Add(change)
-	case change > 0 && !b.limiter.charge(b.counter, change, fits):
+	case change > 0 && !b.limiter.charge(b.route, change, fits):
 		return false
 	}
 

@@ -50,9 +50,8 @@ type Limiter struct {
 	nextMeasure atomic.Int64 // as a duration since created
 }
 
-// Route holds the cost of one route's waiting requests, open streams and unread responses. The zero value is
-// ready to use.
-type Route struct{ held, streams, responses atomic.Int64 }
+// Route holds the cost of one route's waiting requests and open streams. The zero value is ready to use.
+type Route struct{ held, streams atomic.Int64 }
 
 // Slot is the room for one request. The zero value holds nothing.
 type Slot struct {
@@ -79,15 +78,15 @@ func (l *Limiter) Acquire(route *Route, bytes, sockets int64) (Slot, bool) {
 
 	files := sockets * l.fileCost
 	cost := max(bytes, files)
-	if !l.charge(&route.held, cost, l.admits) {
+	if !l.charge(route, cost, l.admits) {
 		return Slot{}, false
 	}
 	return Slot{limiter: l, route: route, cost: cost, files: files}, true
 }
 
-// charge adds a cost to one of a route's counters and to the total if it fits.
-func (l *Limiter) charge(counter *atomic.Int64, cost int64, fits func(held, total int64) bool) bool {
-	held := counter.Add(cost) - cost
+// charge adds a cost to the route and the total if it fits.
+func (l *Limiter) charge(route *Route, cost int64, fits func(held, total int64) bool) bool {
+	held := route.held.Add(cost) - cost
 
 	// A request that is shed never enters the total, so it cannot displace a request of another route.
 	for total := l.total.Load(); fits(held, total+cost); total = l.total.Load() {
@@ -96,7 +95,7 @@ func (l *Limiter) charge(counter *atomic.Int64, cost int64, fits func(held, tota
 		}
 	}
 
-	counter.Add(-cost)
+	route.held.Add(-cost)
 	return false
 }
 

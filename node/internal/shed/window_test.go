@@ -36,29 +36,35 @@ func TestNoWindowUnderPressure(t *testing.T) {
 	}
 }
 
-func TestUnreadResponsesLeaveRoomForOtherTraffic(t *testing.T) {
+func TestNewRequestsAreShedBeforeRunningDownloads(t *testing.T) {
 	t.Parallel()
 	const mib = 1 << 20
 	l := shed.New(shed.Config{Memory: 120 * mib, StreamMemory: 120 * mib, Files: 1e6, LiveMemory: func() int64 { return 0 }})
-	buffers := func(route *shed.Route, size int64) bool {
+	admits := func(route *shed.Route) bool {
+		_, ok := l.Acquire(route, 44<<10, 0)
+		return ok
+	}
+	buffers := func(route *shed.Route) bool {
 		b := l.ResponseBuffer(route)
-		return b.Resize(size)
+		return b.Resize(mib)
 	}
 
-	slow, count := new(shed.Route), 0
-	for buffers(slow, mib) {
-		count++
-	}
-	if count != 70 {
-		t.Errorf("slow downloads hold %d MiB of 120, want 70", count)
-	}
-
-	if !buffers(slow, mib/4) || !buffers(new(shed.Route), mib) {
-		t.Error("a small response or another route's download was shed")
-	}
-	for i := range 400 {
-		if _, ok := l.Acquire(slow, 44<<10, 0); !ok {
-			t.Fatalf("request %d was shed", i)
+	slow, gradual := new(shed.Route), 0
+	for ; admits(slow); gradual++ {
+		if !buffers(slow) {
+			t.Fatalf("download %d was admitted and then interrupted", gradual)
 		}
+	}
+
+	burst := 0
+	for burst < 120 && buffers(slow) {
+		burst++
+	}
+	if gradual < 80 || burst < 5 || gradual+burst > 100 {
+		t.Errorf("of 120 MiB, downloads hold %d when requests are shed, and %d more when they are interrupted", gradual, burst)
+	}
+
+	if other := new(shed.Route); !admits(other) || !buffers(other) {
+		t.Error("another route's download was shed")
 	}
 }
