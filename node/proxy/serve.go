@@ -123,6 +123,11 @@ type connKey struct{}
 
 // serveUser serves a request that came to Run. Over HTTP/1.1, a short answer is one write anyway.
 func (p *Proxy) serveUser(w http.ResponseWriter, r *http.Request) {
+	if !r.ProtoAtLeast(1, 1) {
+		p.serveHTTP10(w, r)
+		return
+	}
+
 	if r.TLS != nil && r.TLS.NegotiatedProtocol == "h2" {
 		r.Context().Value(connKey{}).(*batch.Conn).Begin()
 	}
