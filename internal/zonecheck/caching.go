@@ -40,7 +40,7 @@ func checkCaching(c *resource.Configuration, r *resource.Route) (found violation
 	for _, name := range RefusedCacheHeaders(c, r) {
 		found.add("response_headers", "this %s lets a CDN or other shared cache serve protected responses to "+
 			"anyone. Editors of Zone/%s cannot add such a header, widen it, or extend it to other hosts or paths "+
-			"(editors.public is false): remove public and s-maxage, or ask an owner", name, r.Zone)
+			"(editors.public is false): remove the header or make it private, or ask an owner", name, r.Zone)
 	}
 	return found
 }

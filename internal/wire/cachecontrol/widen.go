@@ -41,15 +41,24 @@ func sharingHeaders(responseHeaders map[string]string) map[string]string {
 }
 
 // sameOrShorter reports whether a header has the same directives as its old value, with no longer lifetime.
-// Dropping a directive is not safe: without s-maxage, for example, a longer max-age applies.
+// It may add restrictions. Dropping a directive is not safe: without s-maxage, a longer max-age may apply.
 func sameOrShorter(value, old string) bool {
 	sorted := func(line string) []string { return slices.Sorted(directives([]string{strings.ToLower(line)})) }
+	had := sorted(old)
+	has := slices.DeleteFunc(sorted(value), func(directive string) bool {
+		return onlyRestricts(directive) && !slices.Contains(had, directive)
+	})
 
-	return slices.EqualFunc(sorted(value), sorted(old), func(directive, oldDirective string) bool {
+	return slices.EqualFunc(has, had, func(directive, oldDirective string) bool {
 		name, argument, _ := strings.Cut(directive, "=")
 		oldName, oldArgument, _ := strings.Cut(oldDirective, "=")
 		seconds, err := strconv.ParseUint(argument, 10, 64)
 		oldSeconds, oldErr := strconv.ParseUint(oldArgument, 10, 64)
 		return directive == oldDirective || name == oldName && err == nil && oldErr == nil && seconds <= oldSeconds
 	})
+}
+
+// onlyRestricts reports whether a lowercase directive permits nothing that public or s-maxage does not.
+func onlyRestricts(directive string) bool {
+	return slices.Contains([]string{"must-revalidate", "proxy-revalidate", "no-cache", "no-transform"}, directive)
 }
