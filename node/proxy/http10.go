@@ -3,6 +3,10 @@ package proxy
 import (
 	"net"
 	"net/http"
+
+	"github.com/pires/go-proxyproto"
+
+	"github.com/iapmesh/iapmesh/node/internal/batch"
 )
 
 // serveHTTP10 resets the connection unless the response is complete. An HTTP/1.0 response of unknown length
@@ -32,10 +36,13 @@ func (p *Proxy) serveHTTP10(w http.ResponseWriter, r *http.Request) {
 
 // underlyingTCP returns the TCP connection below any wrappers, or nil.
 func underlyingTCP(c net.Conn) *net.TCPConn {
-	if wrapper, ok := c.(interface{ NetConn() net.Conn }); ok {
-		return underlyingTCP(wrapper.NetConn())
+	switch c := c.(type) {
+	case *net.TCPConn:
+		return c
+	case *batch.Conn:
+		return underlyingTCP(c.NetConn())
+	case *proxyproto.Conn:
+		return underlyingTCP(c.Raw())
 	}
-
-	tcp, _ := c.(*net.TCPConn)
-	return tcp
+	return nil
 }
