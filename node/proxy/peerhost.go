@@ -29,7 +29,8 @@ func (h poolHooks) ResponseBuffer(ctx context.Context) func(int64) bool {
 	buffer := h.p.limiter.ResponseBuffer(&x.route.load.waiting)
 
 	return func(bytes int64) bool {
-		if buffer.Resize(bytes) {
+		// The extra eighth covers partly filled buffers, and garbage that awaits collection.
+		if buffer.Resize(bytes + bytes/8) {
 			return true
 		}
 
