@@ -2,6 +2,7 @@ package cli
 
 import (
 	"io"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -16,6 +17,8 @@ import (
 type Context struct {
 	Stdin          io.Reader
 	Stdout, Stderr io.Writer
+
+	noting sync.Mutex // held by Note, which a WaitNotice calls from its own goroutine
 
 	Args []string // the command line, without the program's name
 

@@ -164,7 +164,12 @@ func LineText(format string, args ...any) string {
 }
 
 // Note says something beside the output. If nobody can read it, nothing is lost.
-func (c *Context) Note(format string, args ...any) { fmt.Fprintln(c.Stderr, LineText(format, args...)) }
+func (c *Context) Note(format string, args ...any) {
+	c.noting.Lock()
+	defer c.noting.Unlock()
+
+	fmt.Fprintln(c.Stderr, LineText(format, args...))
+}
 
 // Head begins columns. One that is written +COLUMN is shown with -o wide only.
 func (t *Table) Head(columns ...string) {
