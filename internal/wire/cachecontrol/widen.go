@@ -60,5 +60,6 @@ func sameOrShorter(value, old string) bool {
 
 // onlyRestricts reports whether a lowercase directive permits nothing that public or s-maxage does not.
 func onlyRestricts(directive string) bool {
-	return slices.Contains([]string{"must-revalidate", "proxy-revalidate", "no-cache", "no-transform"}, directive)
+	restrictions := []string{"must-revalidate", "proxy-revalidate", "no-cache", "no-transform"}
+	return slices.Contains(restrictions, directive)
 }
