@@ -1,6 +1,7 @@
 package e2e_test
 
 import (
+	"encoding/json"
 	"fmt"
 	"net/http"
 	"net/http/httptest"
@@ -47,7 +48,7 @@ func TestOffboardingSurvivesRestartAndPowerCut(t *testing.T) {
 	t.Log("the leader restarts")
 	leader := s.leader()
 	leader.Stop()
-	s.getsNothing(idleUntilRestart)
+	s.getsNothing(refusedOrPostponed, idleUntilRestart)
 	harness.PowerOn(leader)
 	s.nodes.IsHealthy()
 	s.servesOnly(active, blocked, idleUntilRestart)
@@ -55,7 +56,8 @@ func TestOffboardingSurvivesRestartAndPowerCut(t *testing.T) {
 	t.Log("the power fails, and the database's region returns without a quorum")
 	harness.CutPower(s.nodes.Nodes...)
 	harness.PowerOn(s.nodes.Named("ctl-us"), s.nodes.Named("px-us"))
-	s.servesOnly(active, blocked, idleUntilRestart, idleUntilPowerCut)
+	s.servesOnly(active, blocked)
+	s.getsNothing(refusedOrPostponed, idleUntilRestart, idleUntilPowerCut)
 
 	t.Log("the other regions return")
 	harness.PowerOn(s.nodes.Named("ctl-eu"), s.nodes.Named("ctl-ap"))
@@ -228,7 +230,7 @@ func (s *offboardingStory) leader() *harness.MixedNode {
 func (s *offboardingStory) servesOnly(valid *databaseUser, others ...*databaseUser) {
 	s.t.Helper()
 	s.isServed(valid)
-	s.getsNothing(others...)
+	s.getsNothing(refused, others...)
 	s.mesh.PersonOf(dev.User{Username: "a stranger"}).Asks(s.cache, harness.MixedAppHost, protectedFile, http.StatusUnauthorized)
 }
 
@@ -240,15 +242,25 @@ func (s *offboardingStory) isServed(u *databaseUser) {
 	u.prints(countOrders, "1")
 }
 
+func refused(a harness.Answer) bool { return a.Status == http.StatusUnauthorized }
+
+// refusedOrPostponed also accepts the retryable error that an idle user gets while no leader can check the
+// session. The proxy cannot know yet that the account is disabled.
+func refusedOrPostponed(a harness.Answer) bool {
+	var problem struct{ Code string }
+	return refused(a) || a.Status == http.StatusServiceUnavailable &&
+		json.Unmarshal(a.Body, &problem) == nil && problem.Code == "renewal_unavailable"
+}
+
 // getsNothing tries all browsers and CLIs at the same time, because each may wait for an election.
-func (s *offboardingStory) getsNothing(users ...*databaseUser) {
+func (s *offboardingStory) getsNothing(expected func(harness.Answer) bool, users ...*databaseUser) {
 	var attempts sync.WaitGroup
 	for _, u := range users {
 		attempts.Go(func() { u.isRefused(databaseHost, countOrders, "iapmesh login") })
 		for range s.nodes.Nodes {
 			attempts.Go(func() {
 				a, err := u.person.Tries(s.cache, harness.MixedAppHost, protectedFile)
-				if err != nil || a.Status != http.StatusUnauthorized {
+				if err != nil || !expected(a) {
 					s.t.Errorf("%s asks for the file: status %d, %v: %.200s", u.person.Username, a.Status, err, a.Body)
 				}
 			})
