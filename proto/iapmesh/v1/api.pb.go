@@ -733,17 +733,20 @@ func (x *EngineStatus) GetProblems() []string {
 
 // NodeStatus is one node.
 type NodeStatus struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Node          *Node                  `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
-	Report        *NodeReport            `protobuf:"bytes,2,opt,name=report,proto3" json:"report,omitempty"` // unset: none since the leader stood
-	ReportedAt    *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=reported_at,json=reportedAt,proto3" json:"reported_at,omitempty"`
-	Live          bool                   `protobuf:"varint,4,opt,name=live,proto3" json:"live,omitempty"` // reported within 15 s
-	Leader        bool                   `protobuf:"varint,5,opt,name=leader,proto3" json:"leader,omitempty"`
-	Voter         bool                   `protobuf:"varint,6,opt,name=voter,proto3" json:"voter,omitempty"`
-	Behind        uint64                 `protobuf:"varint,7,opt,name=behind,proto3" json:"behind,omitempty"`       // how many changes it lacks
-	Unreached     bool                   `protobuf:"varint,8,opt,name=unreached,proto3" json:"unreached,omitempty"` // a control node that the leader could not reach for 15 s: it hears of no change, and its vote does not count
-	Leaving       string                 `protobuf:"bytes,9,opt,name=leaving,proto3" json:"leaving,omitempty"`      // for a person, of a silent node whose key has leave_after: when it leaves by this rule, or why it does not
-	Stopped       bool                   `protobuf:"varint,10,opt,name=stopped,proto3" json:"stopped,omitempty"`    // a quarantined node has confirmed to this leader that it refuses all requests
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Node       *Node                  `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
+	Report     *NodeReport            `protobuf:"bytes,2,opt,name=report,proto3" json:"report,omitempty"` // unset: none since the leader stood
+	ReportedAt *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=reported_at,json=reportedAt,proto3" json:"reported_at,omitempty"`
+	Live       bool                   `protobuf:"varint,4,opt,name=live,proto3" json:"live,omitempty"` // reported within 15 s
+	Leader     bool                   `protobuf:"varint,5,opt,name=leader,proto3" json:"leader,omitempty"`
+	Voter      bool                   `protobuf:"varint,6,opt,name=voter,proto3" json:"voter,omitempty"`
+	Behind     uint64                 `protobuf:"varint,7,opt,name=behind,proto3" json:"behind,omitempty"`       // how many changes it lacks
+	Unreached  bool                   `protobuf:"varint,8,opt,name=unreached,proto3" json:"unreached,omitempty"` // a control node that the leader could not reach for 15 s: it hears of no change, and its vote does not count
+	Leaving    string                 `protobuf:"bytes,9,opt,name=leaving,proto3" json:"leaving,omitempty"`      // for a person, of a silent node whose key has leave_after: when it leaves by this rule, or why it does not
+	Stopped    bool                   `protobuf:"varint,10,opt,name=stopped,proto3" json:"stopped,omitempty"`    // a quarantined node has confirmed to this leader that it refuses all requests
+	// The node does not report, but the nodes that gossip with it still see it, so it is running and may serve users. False
+	// if no such node reports, and in release 0.6 and earlier.
+	CutOff        bool `protobuf:"varint,11,opt,name=cut_off,json=cutOff,proto3" json:"cut_off,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -844,6 +847,13 @@ func (x *NodeStatus) GetLeaving() string {
 func (x *NodeStatus) GetStopped() bool {
 	if x != nil {
 		return x.Stopped
+	}
+	return false
+}
+
+func (x *NodeStatus) GetCutOff() bool {
+	if x != nil {
+		return x.CutOff
 	}
 	return false
 }
@@ -4587,7 +4597,7 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\amembers\x18\x02 \x01(\rR\amembers\x12\x1c\n" +
 	"\tanswering\x18\x03 \x01(\rR\tanswering\x12\x1a\n" +
-	"\bproblems\x18\x04 \x03(\tR\bproblems\"\xcb\x02\n" +
+	"\bproblems\x18\x04 \x03(\tR\bproblems\"\xe4\x02\n" +
 	"\n" +
 	"NodeStatus\x12$\n" +
 	"\x04node\x18\x01 \x01(\v2\x10.iapmesh.v1.NodeR\x04node\x12.\n" +
@@ -4601,7 +4611,8 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\tunreached\x18\b \x01(\bR\tunreached\x12\x18\n" +
 	"\aleaving\x18\t \x01(\tR\aleaving\x12\x18\n" +
 	"\astopped\x18\n" +
-	" \x01(\bR\astopped\"\x14\n" +
+	" \x01(\bR\astopped\x12\x17\n" +
+	"\acut_off\x18\v \x01(\bR\x06cutOff\"\x14\n" +
 	"\x12ListMembersRequest\"C\n" +
 	"\x13ListMembersResponse\x12,\n" +
 	"\amembers\x18\x01 \x03(\v2\x12.iapmesh.v1.MemberR\amembers\"\xd3\x01\n" +

@@ -151,8 +151,10 @@ func (x *SignedDenial) GetAccountOnly() bool {
 }
 
 type DenyRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Denial        []byte                 `protobuf:"bytes,1,opt,name=denial,proto3" json:"denial,omitempty"` // signature, then SignedDenial
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Denial []byte                 `protobuf:"bytes,1,opt,name=denial,proto3" json:"denial,omitempty"` // signature, then SignedDenial
+	// Count a node as reached only if it has accepted the denial itself, and leave passed_on empty. Release 0.6 ignores this field.
+	Confirm       bool `protobuf:"varint,2,opt,name=confirm,proto3" json:"confirm,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -192,6 +194,13 @@ func (x *DenyRequest) GetDenial() []byte {
 		return x.Denial
 	}
 	return nil
+}
+
+func (x *DenyRequest) GetConfirm() bool {
+	if x != nil {
+		return x.Confirm
+	}
+	return false
 }
 
 type DenyResponse struct {
@@ -280,7 +289,7 @@ func (x *DenyResponse) GetUnreached() []*UnreachedNode {
 	return nil
 }
 
-// UnreachedNode has not accepted a denial, and does not gossip with a node that has.
+// UnreachedNode has not accepted a denial, and does not gossip with a node that has. With DenyRequest.confirm, it may gossip with one.
 type UnreachedNode struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NodeId        string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -455,9 +464,10 @@ const file_iapmesh_v1_denial_proto_rawDesc = "" +
 	"\x05nonce\x18\t \x01(\fR\x05nonce\x128\n" +
 	"\taddresses\x18\n" +
 	" \x03(\v2\x1a.iapmesh.v1.BlockedAddressR\taddresses\x12!\n" +
-	"\faccount_only\x18\v \x01(\bR\vaccountOnly\"%\n" +
+	"\faccount_only\x18\v \x01(\bR\vaccountOnly\"?\n" +
 	"\vDenyRequest\x12\x16\n" +
-	"\x06denial\x18\x01 \x01(\fR\x06denial\"\xdb\x01\n" +
+	"\x06denial\x18\x01 \x01(\fR\x06denial\x12\x18\n" +
+	"\aconfirm\x18\x02 \x01(\bR\aconfirm\"\xdb\x01\n" +
 	"\fDenyResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x1b\n" +
 	"\tnode_name\x18\x02 \x01(\tR\bnodeName\x12\x16\n" +

@@ -65,7 +65,7 @@ const (
 	WarningKind_WARNING_KIND_ROUTE               WarningKind = 71  // by the configuration and the nodes that work, the users of a route cannot be served
 	WarningKind_WARNING_KIND_UPSTREAM_LOGIN      WarningKind = 72  // the mesh cannot log in at the server of a route
 	WarningKind_WARNING_KIND_NO_GROUPS           WarningKind = 73  // sign-ins with an identity provider never have groups, and rules need them
-	WarningKind_WARNING_KIND_GOSSIP              WarningKind = 74  // the nodes of a region do not reach each other by gossip
+	WarningKind_WARNING_KIND_GOSSIP              WarningKind = 74  // the nodes of a region do not reach each other by gossip, or advertise the same address
 	WarningKind_WARNING_KIND_DISK                WarningKind = 75  // the disk of a node will be full within a week
 	WarningKind_WARNING_KIND_JOIN_KEY            WarningKind = 76  // a key with which nodes still join ends soon, or has ended
 	WarningKind_WARNING_KIND_OWNER_PROFILE       WarningKind = 77  // the profile of the last owner ends soon, or has ended
@@ -219,14 +219,15 @@ func (WarningKind) EnumDescriptor() ([]byte, []int) {
 type Warning struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Kind          WarningKind            `protobuf:"varint,1,opt,name=kind,proto3,enum=iapmesh.v1.WarningKind" json:"kind,omitempty"`
-	Subject       string                 `protobuf:"bytes,2,opt,name=subject,proto3" json:"subject,omitempty"`        // the key's id; the restoration's epoch; the aggregator's or the node's id; the name of the route, region, host or provider
-	Text          string                 `protobuf:"bytes,3,opt,name=text,proto3" json:"text,omitempty"`              // for a person
-	Command       string                 `protobuf:"bytes,4,opt,name=command,proto3" json:"command,omitempty"`        // that tells more, or ends it
-	Since         *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=since,proto3" json:"since,omitempty"`            // unset: not known
-	Count         uint32                 `protobuf:"varint,6,opt,name=count,proto3" json:"count,omitempty"`           // for how many warnings it stands, if its subject is "many nodes" or "many regions"; else 0
-	Code          string                 `protobuf:"bytes,7,opt,name=code,proto3" json:"code,omitempty"`              // a stable identifier of the problem, more specific than kind; empty before release 0.6
-	Objects       []string               `protobuf:"bytes,8,rep,name=objects,proto3" json:"objects,omitempty"`        // the affected objects as KIND/NAME, such as "route/wiki"
-	Incomplete    bool                   `protobuf:"varint,9,opt,name=incomplete,proto3" json:"incomplete,omitempty"` // the problem may affect more objects than are listed
+	Subject       string                 `protobuf:"bytes,2,opt,name=subject,proto3" json:"subject,omitempty"`               // the key's id; the restoration's epoch; the aggregator's or the node's id; the name of the route, region, host or provider
+	Text          string                 `protobuf:"bytes,3,opt,name=text,proto3" json:"text,omitempty"`                     // for a person
+	Command       string                 `protobuf:"bytes,4,opt,name=command,proto3" json:"command,omitempty"`               // that tells more, or ends it
+	Since         *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=since,proto3" json:"since,omitempty"`                   // unset: not known
+	Count         uint32                 `protobuf:"varint,6,opt,name=count,proto3" json:"count,omitempty"`                  // for how many warnings it stands, if its subject is "many nodes" or "many regions"; else 0
+	Code          string                 `protobuf:"bytes,7,opt,name=code,proto3" json:"code,omitempty"`                     // a stable identifier of the problem, more specific than kind; empty before release 0.6
+	Objects       []string               `protobuf:"bytes,8,rep,name=objects,proto3" json:"objects,omitempty"`               // the affected objects as KIND/NAME, such as "route/wiki"
+	Incomplete    bool                   `protobuf:"varint,9,opt,name=incomplete,proto3" json:"incomplete,omitempty"`        // the problem may affect more objects than are listed
+	CutOff        bool                   `protobuf:"varint,10,opt,name=cut_off,json=cutOff,proto3" json:"cut_off,omitempty"` // with NODE_DOWN and REGION_DOWN: the node, or a proxy of the region, is running; see NodeStatus.cut_off
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -324,6 +325,13 @@ func (x *Warning) GetIncomplete() bool {
 	return false
 }
 
+func (x *Warning) GetCutOff() bool {
+	if x != nil {
+		return x.CutOff
+	}
+	return false
+}
+
 // Finding is a problem with a change that the mesh nevertheless accepts.
 type Finding struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -414,7 +422,7 @@ var File_iapmesh_v1_warning_proto protoreflect.FileDescriptor
 const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\n" +
 	"\x18iapmesh/v1/warning.proto\x12\n" +
-	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\x94\x02\n" +
+	"iapmesh.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\xad\x02\n" +
 	"\aWarning\x12+\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x17.iapmesh.v1.WarningKindR\x04kind\x12\x18\n" +
 	"\asubject\x18\x02 \x01(\tR\asubject\x12\x12\n" +
@@ -426,7 +434,9 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\aobjects\x18\b \x03(\tR\aobjects\x12\x1e\n" +
 	"\n" +
 	"incomplete\x18\t \x01(\bR\n" +
-	"incomplete\"\xa3\x01\n" +
+	"incomplete\x12\x17\n" +
+	"\acut_off\x18\n" +
+	" \x01(\bR\x06cutOff\"\xa3\x01\n" +
 	"\aFinding\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\tR\x04code\x12\x18\n" +
 	"\aobjects\x18\x02 \x03(\tR\aobjects\x12\x1e\n" +
