@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/sha256"
 	"encoding/binary"
+	"slices"
 	"sync"
 	"time"
 
@@ -21,6 +22,9 @@ const (
 	maxState    = 256 << 10        // bytes of messages told in one exchange of states
 	keepSeen    = 10 * time.Minute // how long a genuine message is remembered
 	keepRefused = 5 * time.Second  // a refused one may become genuine once the view knows its signer
+
+	maxRecent  = 32              // broadcasts that are repeated in exchanges of states
+	keepRecent = 2 * time.Minute // for how long
 )
 
 type digest [sha256.Size]byte
@@ -39,6 +43,13 @@ type messages struct {
 	seen map[digest]time.Time // until when
 	ring []digest             // in the order of arrival, at most maxSeen
 	head int
+
+	recent []recentBroadcast // oldest first, at most maxRecent
+}
+
+type recentBroadcast struct {
+	msg   []byte
+	until time.Time
 }
 
 func newMessages() *messages {
@@ -79,6 +90,26 @@ func (ms *messages) forget(msg []byte, after time.Duration) {
 	}
 }
 
+// repeat adds msg to the next exchanges of states.
+func (ms *messages) repeat(msg []byte) {
+	ms.mu.Lock()
+	defer ms.mu.Unlock()
+	ms.recent = append(ms.recent, recentBroadcast{bytes.Clone(msg), time.Now().Add(keepRecent)})
+	ms.recent = slices.Delete(ms.recent, 0, max(len(ms.recent)-maxRecent, 0))
+}
+
+// repeated returns the messages that repeat has added, until they expire.
+func (ms *messages) repeated() (out [][]byte) {
+	ms.mu.Lock()
+	defer ms.mu.Unlock()
+	for _, b := range ms.recent {
+		if time.Now().Before(b.until) {
+			out = append(out, b.msg)
+		}
+	}
+	return out
+}
+
 // arrive takes a message from another node. It never blocks: memberlist's receive loop calls it.
 func (ms *messages) arrive(pool string, msg []byte) {
 	if len(msg) == 0 || len(msg) > MaxMessage || !ms.first(msg) {
@@ -110,11 +141,15 @@ func (m *Mesh) deliver(ctx context.Context) {
 // Broadcast spreads a message of 1 to MaxMessage bytes to every node that gossip reaches; this node's own
 // Receive is not asked. It neither waits nor guarantees: what must arrive is also in Config.Messages. Invalid
 // if the size is.
+//
+// The latest broadcasts are also part of this node's exchanges of states for two minutes. Otherwise one lost
+// packet would lose a message that only one member needs, because the other members do not relay it.
 func (m *Mesh) Broadcast(msg []byte) error {
 	if len(msg) == 0 || len(msg) > MaxMessage {
 		return fault.New(fault.Invalid, "gossip: the message has %d bytes, expected 1 to %d", len(msg), MaxMessage)
 	}
 	m.messages.first(msg)
+	m.messages.repeat(msg)
 	m.spread(arrival{msg: msg})
 	return nil
 }

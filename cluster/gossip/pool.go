@@ -5,6 +5,7 @@ import (
 	"math/rand/v2"
 	"net"
 	"net/netip"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -186,7 +187,9 @@ func (p *pool) GetBroadcasts(overhead, limit int) [][]byte {
 }
 
 // LocalState implements memberlist.Delegate: what a node that was away should hear.
-func (p *pool) LocalState(bool) []byte { return encodeState(p.mesh.config.Messages()) }
+func (p *pool) LocalState(bool) []byte {
+	return encodeState(slices.Concat(p.mesh.config.Messages(), p.mesh.messages.repeated()))
+}
 
 // MergeRemoteState implements memberlist.Delegate.
 func (p *pool) MergeRemoteState(b []byte, _ bool) {
