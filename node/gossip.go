@@ -177,10 +177,7 @@ func (g *gossiper) describeMembers() (out []*iapmeshv1.Member) {
 	return out
 }
 
-const (
-	lookForGapsEvery = 5 * time.Second
-	maxGaps          = 8 // in a report
-)
+const lookForGapsEvery = 5 * time.Second
 
 // findGaps tracks the nodes that this node should see in gossip but does not, even if it has no gossip
 // itself. Only the leader knows whether they are down, so it words the warning
@@ -190,7 +187,7 @@ func (g *gossiper) findGaps(ctx context.Context) error {
 	for range wait.Ticks(ctx, lookForGapsEvery) {
 		missed, still := g.missingNodes(), map[string]time.Time{}
 		var gaps []*iapmeshv1.Warning
-		for _, n := range missed[:min(len(missed), maxGaps)] {
+		for _, n := range missed[:min(len(missed), health.MaxGossipGaps)] {
 			still[n.ID] = cmp.Or(since[n.ID], g.env.Now())
 			gaps = append(gaps, &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_GOSSIP, Subject: n.ID,
 				Since: state.Stamp(still[n.ID])})
@@ -285,7 +282,11 @@ func (g *gossiper) forwardDenials(
 		defer conn.Close()
 		return iapmeshv1.NewRevocationServiceClient(conn).Deny(ctx, denial)
 	}
-	denialfanout.Forward(ctx, own, g.views.Load().Keyring.TrustedNodes(), send)
+	forward := denialfanout.Forward
+	if denial.Confirm {
+		forward = denialfanout.ForwardAndConfirm
+	}
+	forward(ctx, own, g.views.Load().Keyring.TrustedNodes(), send)
 	return own, nil
 }
 

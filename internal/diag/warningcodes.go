@@ -8,6 +8,7 @@ const (
 	WarnAuditAggregator       = "audit_aggregator"       // an aggregator is not accepting audit records
 	WarnAuditBacklog          = "audit_backlog"          // audit records are piling up on nodes
 	WarnAuditNoAggregator     = "audit_no_aggregator"    // the mesh has no aggregator
+	WarnDuplicateAddress      = "duplicate_address"      // running nodes advertise the same mesh or gossip address
 	WarnListenerCertificate   = "listener_certificate"   // a file in a node's tls.certificates is not valid
 	WarnRouteAudit            = "route_audit"            // a route requires audit records that a proxy cannot write
 	WarnRouteLoop             = "route_loop"             // a route's upstream points back to the mesh

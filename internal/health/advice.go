@@ -1,6 +1,7 @@
 package health
 
 import (
+	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -19,6 +20,26 @@ func AdviceFor(kind iapmeshv1.WarningKind) Advice {
 		return a
 	}
 	return Advice{Title: "Warning from the leader", Do: "use a newer version of iapmesh to see the details."}
+}
+
+// CutOffRemedy says what to do about nodes that are running, but do not report to the leader.
+const CutOffRemedy = "check the firewall, routes and MTU between the cut-off nodes and the control nodes' " +
+	"mesh ports. Until then, repeat each revocation with --address, or stop those nodes"
+
+// AdviceAbout returns the advice for a warning. It is more specific than [AdviceFor], and equally urgent.
+func AdviceAbout(w *iapmeshv1.Warning) Advice {
+	a := AdviceFor(w.Kind)
+	switch {
+	case w.CutOff:
+		a.Title, a.Do = "%s is running, but cut off", CutOffRemedy+"."
+		a.Meaning = "A cut-off node receives no changes, so it may still serve revoked users."
+	case w.Code == diag.WarnDuplicateAddress:
+		a.Title = "Nodes in %s advertise the same address"
+		a.Meaning = "Connections that are meant for one of these nodes go to another, and fail."
+		a.Do = "correct advertise.mesh and advertise.gossip in the node.yaml of the node that does not own the " +
+			"address, then restart that node."
+	}
+	return a
 }
 
 // advice has a row for each kind of warning.

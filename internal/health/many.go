@@ -61,24 +61,29 @@ func merge(
 	all []*iapmeshv1.Warning, mergeable func(*iapmeshv1.Warning) bool, subject string,
 	who func([]*iapmeshv1.Warning) string,
 ) (out []*iapmeshv1.Warning) {
-	byCode := map[string][]*iapmeshv1.Warning{}
+	type cause struct {
+		code   string
+		cutOff bool // nodes that are running must not hide among nodes that have stopped
+	}
+	byCause := map[cause][]*iapmeshv1.Warning{}
 	for _, w := range all {
 		if mergeable(w) {
-			byCode[w.Code] = append(byCode[w.Code], w)
+			c := cause{w.Code, w.CutOff}
+			byCause[c] = append(byCause[c], w)
 		} else {
 			out = append(out, w)
 		}
 	}
 
-	for code, same := range byCode {
+	for c, same := range byCause {
 		if len(same) <= MaxOfKind {
 			out = append(out, same...)
 			continue
 		}
 
 		oldest := slices.MinFunc(same, compareSince)
-		merged := &iapmeshv1.Warning{Kind: oldest.Kind, Code: code, Subject: subject, Count: uint32(len(same)),
-			Since: oldest.Since, Command: "iapmesh status --nodes",
+		merged := &iapmeshv1.Warning{Kind: oldest.Kind, Code: c.code, CutOff: c.cutOff, Subject: subject,
+			Count: uint32(len(same)), Since: oldest.Since, Command: "iapmesh status --nodes",
 			Text: who(same) + " have the same warning, for example: " + oldest.Text}
 		for _, w := range same {
 			merged.Objects = append(merged.Objects, w.Objects...)

@@ -9,7 +9,7 @@ import (
 
 // What a node's report may hold of its own warnings.
 const (
-	maxReported       = 32
+	MaxReported       = 32 // warnings of all kinds
 	maxReportedOfKind = 16
 	maxReportedText   = 400 // bytes
 	maxReportedName   = 128 // bytes
@@ -23,7 +23,7 @@ func ForReport(warnings []*iapmeshv1.Warning) (out []*iapmeshv1.Warning) {
 	for _, w := range warnings {
 		code := phrase.Clip(cmp.Or(w.GetCode(), KindName(w.GetKind())), maxReportedName)
 		count[w.GetKind()]++
-		if w == nil || count[w.Kind] > maxReportedOfKind || len(out) == maxReported {
+		if w == nil || count[w.Kind] > maxReportedOfKind || len(out) == MaxReported {
 			omitted[code] = true
 			continue
 		}

@@ -42,6 +42,7 @@ func AddOutages(s *iapmeshv1.Status, newLeader bool) {
 		}
 	}
 	lost, serving := map[string][]string{}, map[string]bool{} // proxies, by region
+	cutOff := map[string][]string{}                           // the lost proxies that are running
 	for _, r := range s.Regions {                             // a summary does not list the proxies that work
 		serving[r.Name] = r.Serving > 0
 	}
@@ -61,17 +62,16 @@ func AddOutages(s *iapmeshv1.Status, newLeader bool) {
 		case !slices.Contains(n.Node.Roles, iapmeshv1.Role_ROLE_PROXY):
 		case w != nil && !Answers(n):
 			lost[region] = append(lost[region], n.Node.Name)
+			if n.CutOff {
+				cutOff[region] = append(cutOff[region], n.Node.Name)
+			}
 		case n.Node.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE:
 			serving[region] = true
 		}
 	}
 	for _, region := range slices.Sorted(maps.Keys(lost)) {
 		if !serving[region] {
-			s.Warnings = append(s.Warnings, &iapmeshv1.Warning{
-				Kind: iapmeshv1.WarningKind_WARNING_KIND_REGION_DOWN, Subject: region,
-				Text: fmt.Sprintf("region %s is down or unreachable: none of its proxies is working (%s)", region,
-					Some(lost[region])),
-			})
+			s.Warnings = append(s.Warnings, regionWarning(region, lost[region], cutOff[region]))
 		}
 	}
 	if e := s.Engine; e.GetName() == "etcd" && len(e.Problems) > 0 {
@@ -83,6 +83,19 @@ func AddOutages(s *iapmeshv1.Status, newLeader bool) {
 		warn.Complete(w)
 	}
 	Sort(s.Warnings)
+}
+
+// regionWarning is about a region in which no proxy reports. The cutOff proxies are among the lost proxies.
+func regionWarning(region string, lost, cutOff []string) *iapmeshv1.Warning {
+	w := &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_REGION_DOWN, Subject: region,
+		Text: fmt.Sprintf("region %s is down or unreachable: none of its proxies is working (%s)", region,
+			Some(lost))}
+	if len(cutOff) > 0 {
+		w.CutOff = true
+		w.Text = fmt.Sprintf("region %s is running, but cut off: none of its proxies reports to the leader, "+
+			"but gossip still sees %s", region, Some(cutOff))
+	}
+	return w
 }
 
 // mayServe reports whether a quarantined node is a proxy that has not said that it stopped.
@@ -113,16 +126,27 @@ func nodeWarning(s *iapmeshv1.NodeStatus, now time.Time, newLeader bool) *iapmes
 		w.Text += "is reporting, but the leader cannot connect to it at " + n.Addresses.GetMesh()
 	case Answers(s), newLeader, now.Sub(n.StateSince.AsTime()) <= keyring.LiveWithin:
 		return nil
-	case s.ReportedAt == nil:
-		w.Text += "is down: it has not reported to this leader"
+	case s.CutOff:
+		w.Since, w.CutOff = s.ReportedAt, true
+		w.Text += "is running, but cut off: gossip still sees it, but " + silence(s)
+		if mayServe(s) {
+			w.Text += ", so it may be serving revoked users"
+		}
 	default:
 		w.Since = s.ReportedAt
-		w.Text += "is down: it has not reported since " + s.ReportedAt.AsTime().UTC().Format(time.RFC3339)
+		w.Text += "is down: " + silence(s)
 	}
 	if s.Leaving != "" {
 		w.Text += "; " + s.Leaving
 	}
 	return w
+}
+
+func silence(s *iapmeshv1.NodeStatus) string {
+	if s.ReportedAt == nil {
+		return "it has not reported to this leader"
+	}
+	return "it has not reported since " + s.ReportedAt.AsTime().UTC().Format(time.RFC3339)
 }
 
 // Sort puts the urgent warnings first. Those of one kind are sorted by age, but dead nodes by name: they

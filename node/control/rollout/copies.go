@@ -26,7 +26,7 @@ func (t *Tracker) copyWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 			if other == holder {
 				continue
 			}
-			w := t.notCopying(holder, other)
+			w := t.notCopying(v, holder, other)
 			if first = cmp.Or(first, w); w == nil {
 				first = nil
 				break
@@ -47,7 +47,7 @@ func (t *Tracker) runsAggregator(n *keyring.Node) bool {
 
 // notCopying warns that the other aggregator lacks records of the holder; nil: it has them. Of one that is
 // down, the holder knows for how long: it has been unable to copy from there.
-func (t *Tracker) notCopying(holder, other *keyring.Node) *iapmeshv1.Warning {
+func (t *Tracker) notCopying(v *state.View, holder, other *keyring.Node) *iapmeshv1.Warning {
 	reporter, about, up := holder, other, t.runsAggregator(other)
 	if up {
 		reporter, about = other, holder
@@ -62,6 +62,8 @@ func (t *Tracker) notCopying(holder, other *keyring.Node) *iapmeshv1.Warning {
 			why = "is still copying them"
 		} else if up {
 			why = "cannot copy them: " + u.Error
+		} else if t.newWitnesses(v).verdict(other) == nodeCutOff {
+			why = "is running, but cut off"
 		}
 		return &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_AUDIT_COPIES, Subject: holder.ID,
 			Objects: diag.Node.Refs(other.ID),

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"maps"
+	"math"
 	"slices"
 	"time"
 
@@ -20,7 +21,7 @@ const gossipSettles = keyring.LiveWithin + 5*time.Second
 // betweenRegions is the subject of a warning about the gossip of control nodes.
 const betweenRegions = "the mesh"
 
-// gossipGap has the nodes of one pool between which gossip fails.
+// gossipGap has the nodes of one pool between which gossip fails. missing[i] does not see missed[i].
 type gossipGap struct{ without, missing, missed []*keyring.Node }
 
 // gossipWarnings are about nodes that report to the leader, but miss each other in gossip.
@@ -79,8 +80,52 @@ func (g gossipGap) warnings(pool string) (out []*iapmeshv1.Warning) {
 	if len(g.without) > 0 {
 		add(g.without, "gossip is disabled on "+some(g.without)+": listen.gossip is not set")
 	}
-	if len(g.missing) > 0 {
-		add(slices.Concat(g.missing, g.missed), "gossip from "+some(g.missing)+" does not reach "+some(g.missed))
+
+	all := slices.Concat(g.missing, g.missed)
+	switch faulty := g.atFault(); {
+	case len(all) == 0:
+	case len(faulty) == 1:
+		add(append(faulty, all...), fmt.Sprintf("gossip does not reach %s: check that its gossip address %s is "+
+			"correct, and open for TCP and UDP", faulty[0].Name, faulty[0].Addresses.Gossip))
+	case len(faulty) > 1:
+		add(append(faulty, all...), "gossip does not reach "+some(faulty)+
+			": check that their gossip addresses are correct, and open for TCP and UDP")
+	case slices.ContainsFunc(g.missing, func(n *keyring.Node) bool { return slices.Contains(g.missed, n) }):
+		add(all, "gossip fails between "+some(all))
+	default:
+		add(all, "gossip from "+some(g.missing)+" does not reach "+some(g.missed))
 	}
 	return out
+}
+
+// atFault returns the nodes that fail with the most peers, as many as it takes to explain every failure. An
+// isolated node fails with all of its peers, while each peer fails only with that node. The result is empty
+// if no node stands out, as in a pool of two.
+func (g gossipGap) atFault() (faulty []*keyring.Node) {
+	peers := map[*keyring.Node]int{}
+	counted := map[[2]*keyring.Node]bool{}
+	for i, a := range g.missing {
+		if b := g.missed[i]; !counted[[2]*keyring.Node{b, a}] {
+			counted[[2]*keyring.Node{a, b}] = true
+			peers[a]++
+			peers[b]++
+		}
+	}
+
+	// Each failure is blamed on the end with more failures.
+	threshold := math.MaxInt
+	for pair := range counted {
+		threshold = min(threshold, max(peers[pair[0]], peers[pair[1]]))
+	}
+	for n, count := range peers {
+		if count >= threshold {
+			faulty = append(faulty, n)
+		}
+	}
+	if len(faulty) == len(peers) {
+		return nil
+	}
+
+	slices.SortFunc(faulty, keyring.CompareNodes)
+	return faulty
 }

@@ -26,14 +26,14 @@ func (t *Tracker) scaledToZero(v *state.View, region string) bool {
 }
 
 // withoutLeavingProxies drops the warning that a proxy is down while it is on its way to leave by its key's
-// rule: that is how autoscaling works. It stays if the proxy has vanished and its region is down, and returns
-// if the proxy does not leave.
+// rule: that is how autoscaling works. It stays if the proxy has vanished and its region is down, or is only
+// cut off, and returns if the proxy does not leave.
 func (t *Tracker) withoutLeavingProxies(v *state.View, all []*iapmeshv1.Warning) []*iapmeshv1.Warning {
 	regionIsDown := map[string]bool{}
 	for _, w := range all {
 		if w.Kind == iapmeshv1.WarningKind_WARNING_KIND_REGION_DOWN {
 			regionIsDown[w.Subject] = true
-			if t.scaledToZero(v, w.Subject) {
+			if !w.CutOff && t.scaledToZero(v, w.Subject) {
 				w.Text = "region " + w.Subject + " is down: all its proxies shut down, and none has reported since"
 			}
 		}
@@ -41,7 +41,7 @@ func (t *Tracker) withoutLeavingProxies(v *state.View, all []*iapmeshv1.Warning)
 	_, leadingSince := t.Leading()
 	return slices.DeleteFunc(all, func(w *iapmeshv1.Warning) bool {
 		n := v.Keyring.Nodes[w.Subject]
-		if w.Kind != iapmeshv1.WarningKind_WARNING_KIND_NODE_DOWN || n == nil ||
+		if w.Kind != iapmeshv1.WarningKind_WARNING_KIND_NODE_DOWN || n == nil || w.CutOff ||
 			regionIsDown[n.Region] && !t.scaledIn(v, n) {
 			return false
 		}

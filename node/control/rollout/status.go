@@ -80,6 +80,7 @@ func (t *Tracker) newCensus(ctx context.Context) (*census, error) {
 	if c.view, err = t.View(); err != nil {
 		return nil, err
 	}
+	c.gossip = t.newWitnesses(c.view)
 	if t.Voters != nil {
 		servers, err := t.Voters.Servers(ctx)
 		if err != nil {
@@ -122,6 +123,7 @@ func (t *Tracker) unmergedStatus(
 	c.addNodes(out, req)
 	health.AddOutages(out, c.newLeader)
 	out.Warnings = t.withoutLeavingProxies(v, out.Warnings)
+	c.gossip.noteUndecided(out.Warnings)
 	t.nameClosedEntrance(v, out.Warnings)
 	t.addAffectedRoutes(v, out.Warnings)
 	return c, out, nil

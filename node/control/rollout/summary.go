@@ -23,6 +23,7 @@ type census struct {
 	newLeader bool              // it has yet to reach all
 	present   int               // nodes that have neither left nor were revoked
 	leaving   map[string]string // of Leaving; nil: no node has needed it yet
+	gossip    *witnesses
 }
 
 func (c *census) many() bool { return c.present > health.ManyNodes }
@@ -93,7 +94,7 @@ func (c *census) unreached(n *keyring.Node) bool { return !c.members[n.ID].Reach
 func (c *census) statusOf(n *keyring.Node) *iapmeshv1.NodeStatus {
 	s := &iapmeshv1.NodeStatus{
 		Node: c.NodeWithEnd(n), Live: c.Reports.Live(n.ID), Leader: n.ID == c.NodeID, Voter: c.members[n.ID].Voter,
-		Unreached: c.unreached(n), Stopped: c.hasStopped(n),
+		Unreached: c.unreached(n), Stopped: c.hasStopped(n), CutOff: c.gossip.verdict(n) == nodeCutOff,
 	}
 	if report, ok := c.Reports.Get(n.ID); ok {
 		s.Report, s.ReportedAt = report.NodeReport, state.Stamp(report.At)

@@ -2,7 +2,8 @@
 // regions without a running control node, and nodes that do not gossip, such as proxies behind NAT.
 //
 // Invariants. Every node either accepts the denial, gossips with a node of its own region that has accepted
-// it, or is reported as unreached. Time and concurrency are bounded, whatever the size of the mesh.
+// it, or is reported as unreached. With [ForwardAndConfirm], gossip does not count. Time and concurrency are
+// bounded, whatever the size of the mesh.
 //
 // It leaves verifying, storing and committing a denial to node/denial.
 package denialfanout
@@ -38,6 +39,18 @@ type Send func(context.Context, *keyring.Node) (*iapmeshv1.DenyResponse, error)
 // most half of the time until ctx's deadline, since a caller may send several denials within one deadline.
 // It continues if ctx is cancelled.
 func Forward(ctx context.Context, own *iapmeshv1.DenyResponse, nodes []*keyring.Node, send Send) {
+	(&fanout{send: send}).run(ctx, own, nodes)
+}
+
+// ForwardAndConfirm is like [Forward], but calls every node, and reports each node that has not accepted the
+// denial itself. Nodes do not relay gossip about a denial that they know to be committed, so being a member
+// of gossip says little about a node that has missed the commit.
+func ForwardAndConfirm(ctx context.Context, own *iapmeshv1.DenyResponse, nodes []*keyring.Node, send Send) {
+	(&fanout{send: send, confirm: true}).run(ctx, own, nodes)
+	own.PassedOn = nil
+}
+
+func (f *fanout) run(ctx context.Context, own *iapmeshv1.DenyResponse, nodes []*keyring.Node) {
 	within := forwardWithin
 	if deadline, ok := ctx.Deadline(); ok {
 		within = min(within, time.Until(deadline)/2)
@@ -45,7 +58,7 @@ func Forward(ctx context.Context, own *iapmeshv1.DenyResponse, nodes []*keyring.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), within)
 	defer cancel()
 
-	f := &fanout{send: send, results: map[string]error{}, gossiped: map[member]bool{}}
+	f.results, f.gossiped = map[string]error{}, map[member]bool{}
 	f.record(&keyring.Node{ID: own.NodeId, Region: own.Region}, own, nil)
 	nodes = interleave(nodes)
 
@@ -65,6 +78,9 @@ func Forward(ctx context.Context, own *iapmeshv1.DenyResponse, nodes []*keyring.
 		}
 		missed := &iapmeshv1.UnreachedNode{NodeId: n.ID, Name: n.Name, Region: n.Region,
 			Reason: reason(f.results[n.ID])}
+		if f.gossipReaches(n) {
+			missed.Reason = "it has not confirmed the revocation, but is running and should receive it by gossip"
+		}
 		if !n.Addresses.DialOut {
 			missed.Address = n.Addresses.Mesh
 		}
@@ -101,7 +117,8 @@ type member struct{ region, name string }
 
 // fanout tracks the delivery of one denial.
 type fanout struct {
-	send Send
+	send    Send
+	confirm bool // gossip does not count as reaching a node
 
 	mu       sync.Mutex
 	results  map[string]error // by node ID; nil: the node has accepted the denial
@@ -138,13 +155,18 @@ func (f *fanout) record(n *keyring.Node, resp *iapmeshv1.DenyResponse, err error
 
 func (f *fanout) reached(n *keyring.Node) bool {
 	f.mu.Lock()
+	err, called := f.results[n.ID]
+	f.mu.Unlock()
+
+	return called && err == nil || !f.confirm && f.gossipReaches(n)
+}
+
+// gossipReaches reports whether a node is likely to get the denial from a node that has accepted it.
+func (f *fanout) gossipReaches(n *keyring.Node) bool {
+	f.mu.Lock()
 	defer f.mu.Unlock()
 
-	err, called := f.results[n.ID]
-	if called && err == nil {
-		return true
-	}
-	switch status.Code(err) {
+	switch status.Code(f.results[n.ID]) {
 	case codes.OK, codes.Unavailable, codes.DeadlineExceeded, codes.Unimplemented:
 		return gossips(n) && f.gossiped[member{n.Region, n.Name}]
 	default: // the node has rejected the denial, and will also reject the gossiped copy

@@ -97,3 +97,23 @@ func TestUnreachedNodesHaveReasons(t *testing.T) {
 		}
 	})
 }
+
+func TestGossipIsNoConfirmation(t *testing.T) {
+	t.Parallel()
+	eu, members := region("eu", 20)
+	var calls atomic.Int32
+	send := func(_ context.Context, n *keyring.Node) (*iapmeshv1.DenyResponse, error) {
+		calls.Add(1)
+		if n.ID == "eu-7" {
+			return nil, status.Error(codes.Unavailable, "the port is closed")
+		}
+		return &iapmeshv1.DenyResponse{PassedOn: members}, nil
+	}
+
+	own := &iapmeshv1.DenyResponse{NodeId: "eu-0", Region: "eu", PassedOn: members}
+	denialfanout.ForwardAndConfirm(t.Context(), own, eu, send)
+
+	if len(own.Unreached) != 1 || own.Unreached[0].Name != "eu-7" || len(own.PassedOn) > 0 || calls.Load() != 19 {
+		t.Errorf("after %d calls: %v", calls.Load(), own)
+	}
+}

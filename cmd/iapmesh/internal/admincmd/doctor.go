@@ -102,6 +102,7 @@ func diagnose(parent context.Context, c *cli.Context, ownTimeout bool) ([]*iapme
 		health.Complete(resp.Status)
 		checks = slices.Concat(withoutDiagnosed(checkStatus(resp.Status), checks),
 			withoutRepeats(checks, resp.Status.Warnings))
+		adviseOnCutOffNodes(checks, resp.Status)
 	}
 	checks = withOwnProfile(c, checks)
 	slices.SortStableFunc(checks, func(a, b *iapmeshv1.Check) int {
@@ -109,6 +110,44 @@ func diagnose(parent context.Context, c *cli.Context, ownTimeout bool) ([]*iapme
 			slices.Index(health.Areas(), health.Area(b.Area)))
 	})
 	return checks, nil
+}
+
+// adviseOnCutOffNodes corrects the advice to start nodes that are in fact running. The control node that runs
+// the checks only sees that they do not respond.
+func adviseOnCutOffNodes(checks []*iapmeshv1.Check, s *iapmeshv1.Status) {
+	silent := map[string]*iapmeshv1.NodeStatus{}
+	for _, n := range s.Nodes {
+		if !health.Answers(n) {
+			silent[n.Node.Id] = n
+		}
+	}
+
+	aboutSilence := []string{diag.CheckNodeReady, diag.CheckSkipped, diag.CheckVersions, diag.CheckQuorum}
+	for _, c := range checks {
+		if c.Remedy == "" || len(c.Nodes) > 0 || !slices.Contains(aboutSilence, c.Code) {
+			continue
+		}
+
+		var running []string
+		stopped := false
+		for _, id := range diag.Node.Names(c.Objects) {
+			if n := silent[id]; n.GetCutOff() {
+				running = append(running, n.Node.Name)
+			} else if n != nil {
+				stopped = true
+			}
+		}
+		if len(running) == 0 {
+			continue
+		}
+
+		remedy := health.CutOffRemedy
+		if stopped {
+			remedy += ". For the other nodes: " + c.Remedy
+		}
+		c.Cause += " (running, but cut off: " + health.Some(running) + ")"
+		c.Remedy = remedy
+	}
 }
 
 // withOwnProfile adds the profile of this command. A copy may expire before the one that the mesh knows.
@@ -230,7 +269,7 @@ func checkStatus(s *iapmeshv1.Status) (out []*iapmeshv1.Check) {
 	}
 	out = unknownVersions(silent, silentRefs)
 	for _, w := range s.Warnings {
-		remedy := strings.TrimSuffix(health.AdviceFor(w.Kind).Do, ".")
+		remedy := strings.TrimSuffix(health.AdviceAbout(w).Do, ".")
 		if w.Command != "" && w.Command != "iapmesh doctor" {
 			remedy += " (" + compat.VerbFirst(w.Command) + ")"
 		}

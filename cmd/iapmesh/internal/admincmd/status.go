@@ -235,6 +235,9 @@ func membershipCell(n *iapmeshv1.NodeStatus, now time.Time) cli.Cell {
 		if n.ReportedAt != nil {
 			state.Text = "silent for " + cli.SpanText(now.Sub(n.ReportedAt.AsTime()))
 		}
+		if n.CutOff {
+			state.Text += ", cut off"
+		}
 	case health.Unreachable:
 		state = cli.Cell{Text: state.Text + ", out of reach", Style: cli.Red}
 	}

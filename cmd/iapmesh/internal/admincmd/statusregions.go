@@ -63,6 +63,12 @@ func sumUp(l *listing, s *iapmeshv1.Status) {
 	for _, r := range regions {
 		others += int(r.Nodes)
 	}
+	cutOff := map[string]bool{} // by region; a summary lists every node that does not report
+	for _, n := range s.Nodes {
+		if n.CutOff && cli.HasRole(n.Node, iapmeshv1.Role_ROLE_PROXY) {
+			cutOff[n.Node.Region] = true
+		}
+	}
 	nodes, below := *l, l.below
 	nodes.below = []string{fmt.Sprintf("not shown: %s (iapmesh status --nodes, or --region REGION)",
 		phrase.Count(others, "other node")), ""}
@@ -70,7 +76,7 @@ func sumUp(l *listing, s *iapmeshv1.Status) {
 		nodes.draw(t)
 		t.Head("REGION", "STATE", "NODES UP", "BEHIND", "SESSIONS", "REQUESTS/S")
 		for _, r := range regions {
-			t.Row(r.Name, regionCell(r), fmt.Sprintf("%d of %d", r.Up, r.Nodes), r.Behind, r.Sessions,
+			t.Row(r.Name, regionCell(r, cutOff[r.Name]), fmt.Sprintf("%d of %d", r.Up, r.Nodes), r.Behind, r.Sessions,
 				fmt.Sprintf("%.1f", r.RequestsPerSecond))
 		}
 		for _, line := range below {
@@ -90,10 +96,12 @@ func nodeRank(n *iapmeshv1.NodeStatus) (rank int) {
 	return rank
 }
 
-func regionCell(r *iapmeshv1.RegionStatus) cli.Cell {
+func regionCell(r *iapmeshv1.RegionStatus, cutOff bool) cli.Cell {
 	switch {
 	case r.Proxies == 0:
 		return cli.Cell{Text: "no proxy"}
+	case r.Serving == 0 && cutOff:
+		return cli.Cell{Text: "running, but cut off", Style: cli.Red}
 	case r.Serving == 0:
 		return cli.Cell{Text: "down", Style: cli.Red}
 	case r.Serving < r.Proxies:

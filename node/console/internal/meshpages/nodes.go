@@ -31,6 +31,8 @@ func nodeState(r *web.Request, n *keyring.Node) ui.Cell {
 		return ui.Cell{State: ui.OK, Text: "running"}
 	case r.NoLeader:
 		return ui.Cell{State: ui.Off, Text: "unknown"}
+	case s.GetCutOff():
+		return ui.Cell{State: ui.Bad, Text: "running, but cut off"}
 	case condition == health.Silent:
 		return ui.Cell{State: ui.Bad, Text: strings.ToLower(ui.NoResponse(s.GetReportedAt(), r.Now()))}
 	case s.Node == nil:
@@ -52,6 +54,11 @@ func nodeProblems(r *web.Request, n *keyring.Node) []ui.Problem {
 		return nil
 	case n.State == keyring.NodeQuarantined:
 		p.Title, p.Do = n.Name+" is quarantined", "inspect its machine, then release or revoke the node."
+	case s.GetCutOff():
+		a := health.AdviceAbout(&iapmeshv1.Warning{CutOff: true})
+		p.Title, p.Meaning, p.Do = strings.Replace(a.Title, "%s", n.Name, 1), a.Meaning, a.Do
+		_, p.Urgent = outageImpact(r, n)
+		return []ui.Problem{p}
 	case !web.IsResponding(n, s):
 		p.Title, p.Do = n.Name+" is not responding", "restart the node. If its machine is permanently gone, "+
 			"remove the node."

@@ -219,8 +219,8 @@ func overviewProblem(r *web.Request, w *iapmeshv1.Warning) ui.Problem {
 		}
 	}
 
-	a := health.AdviceFor(w.Kind)
-	if w.Count > 0 && statusview.IsOutage(w) {
+	a := health.AdviceAbout(w)
+	if w.Count > 0 && !w.CutOff && statusview.IsOutage(w) {
 		a.Meaning = proxyOutageImpact(r)
 		a.Do = "restart the nodes. Remove any whose machines are permanently gone."
 		if w.Kind == iapmeshv1.WarningKind_WARNING_KIND_NODE_QUARANTINED {

@@ -17,7 +17,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Problem combines a warning with advice, usually from health.AdviceFor, and links to the warning's subject.
+// Problem combines a warning with advice, usually from health.AdviceAbout, and links to its subject.
 func Problem(r *web.Request, w *iapmeshv1.Warning, a health.Advice) ui.Problem {
 	name, link := ui.Printable(w.Subject), ui.Cell{}
 	if slices.Contains(ProviderWarnings, w.Kind) {
@@ -64,7 +64,7 @@ func Problems(r *web.Request, kind diag.Kind, name string) (problems []ui.Proble
 				w = proto.CloneOf(w)
 				w.Subject = name
 			}
-			p := Problem(r, w, health.AdviceFor(w.Kind))
+			p := Problem(r, w, health.AdviceAbout(w))
 			if w.Subject == name {
 				p.Link = ui.Cell{}
 			}

@@ -1,0 +1,21 @@
+package meshpages
+
+import (
+	"strings"
+	"testing"
+)
+
+func TestCutOffProxyIsNotShownAsStopped(t *testing.T) {
+	t.Parallel()
+	r := requestWithManyNodes("/")
+	s := r.Status().Nodes[0]
+	s.CutOff = true
+	n := r.View.Keyring.Nodes[s.Node.Id]
+
+	if got := nodeState(r, n).Text; got != "running, but cut off" {
+		t.Errorf("state: %q", got)
+	}
+	if p := nodeProblems(r, n)[0]; p.Title != n.Name+" is running, but cut off" || !strings.Contains(p.Do, "firewall") {
+		t.Errorf("problem: %+v", p)
+	}
+}

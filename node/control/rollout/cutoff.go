@@ -1,0 +1,146 @@
+package rollout
+
+import (
+	"slices"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const (
+	// maxWitnesses is how many reports of one gossip pool are consulted about a silent node.
+	maxWitnesses = 5
+	// slowGossipSettles replaces gossipSettles between regions, where gossip is slower to detect a failure.
+	slowGossipSettles = 2 * gossipSettles
+)
+
+// verdict is what gossip says about a node that does not report to the leader.
+type verdict int
+
+const (
+	noEvidence verdict = iota // the node reports, gossip has lost it, or no witness can tell
+	undecided                 // gossip sees the node, but may not have detected a failure yet
+	nodeCutOff                // gossip has kept seeing the node, so it is running
+)
+
+// witnesses tells nodes that are cut off from nodes that have stopped. The leader's own gossip covers only
+// its region, so it relies on reports: each node lists the peers that are missing from its gossip, and
+// therefore sees the others. A witnesses value serves one request, and is not safe for concurrent use.
+type witnesses struct {
+	*Tracker
+	view   *state.View
+	byPool map[string][]witness // by region, or betweenRegions
+}
+
+// witness is a node that reports to the leader and takes part in gossip.
+type witness struct {
+	node   *keyring.Node
+	missed []*keyring.Node // nil for a node that the leader does not know
+}
+
+func (t *Tracker) newWitnesses(v *state.View) *witnesses {
+	return &witnesses{Tracker: t, view: v, byPool: map[string][]witness{}}
+}
+
+// verdict asks the node's region. For a control node that has no witness there, it asks the control nodes.
+func (ws *witnesses) verdict(n *keyring.Node) verdict {
+	if n.ID == ws.NodeID || n.Addresses.Gossip == "" || ws.Reports.Live(n.ID) {
+		return noEvidence
+	}
+
+	pool, settles := ws.in(n.Region), gossipSettles
+	if len(pool) == 0 && n.HasRole(keyring.RoleControl) {
+		pool, settles = ws.in(betweenRegions), slowGossipSettles
+	}
+	seen, missed := 0, 0
+	for _, w := range pool {
+		switch {
+		case slices.Contains(w.missed, n):
+			missed++
+		case w.covers(n):
+			seen++
+		}
+	}
+	if seen == 0 || seen < missed {
+		return noEvidence
+	}
+
+	report, _ := ws.Reports.Get(n.ID)
+	_, leading := ws.Leading()
+	silence := min(ws.since(report.At), ws.since(leading), ws.since(n.StateSince))
+	switch shutDown := ws.AuditLogEnd(n).Closed; {
+	case shutDown && silence < slowGossipSettles: // only later does gossip prove that it has started again
+		return noEvidence
+	case silence < settles:
+		return undecided
+	}
+	return nodeCutOff
+}
+
+func (ws *witnesses) since(at time.Time) time.Duration { return ws.Now().Sub(at) }
+
+// in returns the witnesses of a pool.
+func (ws *witnesses) in(pool string) []witness {
+	if found, known := ws.byPool[pool]; known {
+		return found
+	}
+
+	nodes := ws.view.Keyring.NodesIn(pool)
+	if pool == betweenRegions {
+		nodes = ws.view.Keyring.ControlNodes()
+	}
+	var found []witness
+	for n, report := range ws.liveReports(nodes) {
+		if !listsGaps(n, report) || ws.since(report.GetStartedAt().AsTime()) < gossipSettles {
+			continue
+		}
+
+		w := witness{node: n}
+		for _, gap := range report.GetWarnings() {
+			if gap.Kind == iapmeshv1.WarningKind_WARNING_KIND_GOSSIP {
+				w.missed = append(w.missed, ws.view.Keyring.Nodes[gap.Subject])
+			}
+		}
+		found = append(found, w)
+		if len(found) == maxWitnesses {
+			break
+		}
+	}
+
+	ws.byPool[pool] = found
+	return found
+}
+
+// listsGaps reports whether a node's report is sure to list the peers that are missing from its gossip.
+// Releases before 0.4 list none, and can be recognized by the missing end of the audit log.
+func listsGaps(n *keyring.Node, report Report) bool {
+	return n.Addresses.Gossip != "" && !n.Private && report.GetAuditLogEnd() != nil &&
+		report.GetProblem() == "" && len(report.GetWarnings()) < health.MaxReported
+}
+
+// covers reports whether the witness would list a node if it were missing. A full list may omit the nodes
+// whose certificates are older than the last one listed.
+func (w witness) covers(n *keyring.Node) bool {
+	if !health.Gossips(w.node, n) {
+		return false
+	}
+	if len(w.missed) < health.MaxGossipGaps {
+		return true
+	}
+
+	last := w.missed[len(w.missed)-1]
+	return last != nil && n.CertExpiresAt.After(last.CertExpiresAt)
+}
+
+// noteUndecided qualifies the warning that a node is down, during the seconds in which gossip cannot tell.
+func (ws *witnesses) noteUndecided(warnings []*iapmeshv1.Warning) {
+	for _, w := range warnings {
+		n := ws.view.Keyring.Nodes[w.Subject]
+		if w.Kind == iapmeshv1.WarningKind_WARNING_KIND_NODE_DOWN && n != nil && ws.verdict(n) == undecided {
+			w.Text += "; gossip has not confirmed this yet"
+		}
+	}
+}
