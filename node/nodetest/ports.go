@@ -65,6 +65,7 @@ func (p *ports) next() string {
 		packets.Close()
 		return addr
 	}
-	p.t.Fatalf("no free port is left in the block from %d", p.base)
-	return ""
+
+	*p = *reservePorts(p.t, p.ip) // a large mesh takes several blocks
+	return p.next()
 }

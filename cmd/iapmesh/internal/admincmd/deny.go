@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/derive"
 	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -104,9 +105,9 @@ func denySigned(ctx context.Context, c *cli.Context, d keyring.SignedDenial, add
 			out.GivenTo = append(out.GivenTo, addresses[i])
 		default:
 			out.RefusedAt = append(out.RefusedAt, answer.NodeName+" ("+answer.Region+")")
-			for _, name := range answer.PassedOn {
-				out.PassedOn = append(out.PassedOn, name+" ("+answer.Region+")")
-			}
+		}
+		for _, name := range answer.GetPassedOn() {
+			out.PassedOn = append(out.PassedOn, name+" ("+answer.Region+")")
 		}
 	}
 	if len(out.RefusedAt) == 0 && len(out.Keys) > 1 {
@@ -154,9 +155,10 @@ func deniedLines(t *cli.Table, d *denied, cause error) {
 	}
 	if len(d.GivenTo) > 0 {
 		t.Line("%s: the signed revocation was sent to %s", what, strings.Join(d.GivenTo, ", "))
-		t.Line(
-			"The CLI cannot verify the node's identity or whether it accepted the revocation. If it did, the nodes " +
-				"in its region enforce the revocation within seconds.")
+		t.Line("The CLI cannot verify the node's identity or whether it accepted the revocation.")
+		if len(d.PassedOn) > 0 { // the node is too old to ask for confirmations
+			t.Styled(cli.Yellow, "sent by gossip, but not confirmed: %s", phrase.Some(d.PassedOn, regionsInLine))
+		}
 	} else {
 		t.Line("%s is refused now at %s", what, strings.Join(d.RefusedAt, ", "))
 		for _, id := range d.Keys[min(1, len(d.Keys)):] {
@@ -173,8 +175,8 @@ func deniedLines(t *cli.Table, d *denied, cause error) {
 	if d.Kind == keyring.DenyKey {
 		check = "iapmesh get keys"
 	}
-	t.Styled(cli.Yellow, "The revocation is committed as soon as a node that has it reaches a leader. "+
-		"To check: %s", check)
+	t.Styled(cli.Yellow, "Unless the revocation is already committed, that happens as soon as a node "+
+		"that has it reaches a leader. To check: %s", check)
 	if d.Kind == keyring.DenyKey {
 		t.Line("Rerun the command once a leader is available: the key may have been rotated in the meantime.")
 	}

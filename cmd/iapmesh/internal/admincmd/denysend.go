@@ -78,7 +78,7 @@ func (s denialSender) sendTo(ctx context.Context, target denialTarget) (*iapmesh
 	for i, raw := range s.denials {
 		deny := func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) (err error) {
 			answers[i], err = iapmeshv1.NewRevocationServiceClient(conn).Deny(ctx,
-				&iapmeshv1.DenyRequest{Denial: raw}, o...)
+				&iapmeshv1.DenyRequest{Denial: raw, Confirm: s.anywhere}, o...)
 			return err
 		}
 		group.Go(func() error {

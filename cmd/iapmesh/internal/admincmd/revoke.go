@@ -42,7 +42,10 @@ Revocation also works without a leader, for example during a network partition. 
 revocation and sends it to the control nodes it can reach. They enforce it immediately, forward it
 to every region that they can reach, and submit it to the leader once one is available. The output
 names the regions that were not reached. If no control node is reachable, use --address to send it to
-any node. In these cases the exit status is 4, meaning that the revocation is not committed yet.`
+any node. In these cases the exit status is 4, meaning that the revocation is not committed yet.
+
+If the revocation is committed but some nodes lack it, they may be cut off from the control plane and
+still serving. The output then names these nodes, and prints a command with --address that reaches them.`
 
 // newRevokeTargetCommand completes a command that revokes its argument. If prepare is not nil, it may change
 // the request, or do something else and return done.
@@ -66,7 +69,7 @@ func newRevokeTargetCommand(
 		return runRevoke(cmd.Context(), c, req, endApproved)
 	}
 	cmd.Flags().StringSliceVar(&addresses, "address", nil,
-		"send the signed revocation to the node at `HOST:PORT`; use when no leader is reachable")
+		"send the signed revocation to the node at `HOST:PORT`; use without a leader, or for cut-off nodes")
 	return c.AddChangeFlags(cmd, &req.Reason)
 }
 
@@ -86,6 +89,9 @@ func runRevoke(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest
 	}
 	if err != nil {
 		return err
+	}
+	c.AdviseOnLag = func(ctx context.Context, r *iapmeshv1.Rollout) []string {
+		return laggingAdvice(ctx, c, revokeCommandLine(req, resp), r)
 	}
 	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_USER && req.Block {
 		defer noteStoredProfiles(ctx, c)

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"context"
 	"io"
 	"sync"
 	"sync/atomic"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/internal/release/compat"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // Context holds what all commands share: their input and output, the global flags, and the connection to
@@ -31,6 +33,10 @@ type Context struct {
 
 	wait        bool // of commands that change something: until every node has it
 	waitTimeout time.Duration
+
+	// AdviseOnLag says what to do about the nodes that still lack this command's change after two seconds. It
+	// may be nil, and is called at most once.
+	AdviseOnLag func(context.Context, *iapmeshv1.Rollout) (lines []string)
 
 	mayQuarantine bool     // proxies that lack a feature that the change uses
 	quarantined   []string // their ids

@@ -40,12 +40,38 @@ func Change[S, Req any, Resp ChangeResponse](
 // PrintChange waits for the rollout of a change, and prints the response. It is the second half of [Change].
 func (c *Context) PrintChange(ctx context.Context, resp ChangeResponse, about func(*Table)) error {
 	if err := c.AwaitRollout(ctx, resp.GetRollout()); err != nil {
+		c.noteLines(c.lagAdvice(ctx, resp.GetRollout()))
 		return err
 	}
-	return c.Print(resp, func(t *Table) {
+
+	advice := c.lagAdvice(ctx, resp.GetRollout())
+	err := c.Print(resp, func(t *Table) {
 		about(t)
 		RolloutLines(t, resp.GetRollout())
+		for _, line := range advice {
+			t.Line("%s", line)
+		}
+		advice = nil
 	})
+	c.noteLines(advice) // with -o json or yaml
+	return err
+}
+
+// lagAdvice calls AdviseOnLag the first time that nodes are behind.
+func (c *Context) lagAdvice(ctx context.Context, r *iapmeshv1.Rollout) []string {
+	advise := c.AdviseOnLag
+	if advise == nil || len(r.GetBehind()) == 0 || ctx.Err() != nil {
+		return nil
+	}
+
+	c.AdviseOnLag = nil
+	return advise(ctx, r)
+}
+
+func (c *Context) noteLines(lines []string) {
+	for _, line := range lines {
+		c.Note("%s", line)
+	}
 }
 
 // AddChangeFlags adds the flags of a command that changes something. It has no --reason if the request has none.
@@ -88,6 +114,7 @@ func (c *Context) WatchRollout(ctx context.Context, r *iapmeshv1.Rollout, summar
 	}
 	defer func(before time.Duration) { client.Patience = before }(client.Patience)
 	client.Patience = c.patience() // for the next leader, too
+	command, began := ctx, time.Now()
 	ctx, cancel := context.WithTimeout(ctx, c.patience())
 	defer cancel()
 	shown := ""
@@ -99,6 +126,9 @@ func (c *Context) WatchRollout(ctx context.Context, r *iapmeshv1.Rollout, summar
 			if text := RolloutText(r); c.wait && text != shown && len(r.Behind) > 0 {
 				shown = text
 				c.Note("%s", text)
+			}
+			if c.wait && time.Since(began) >= glance { // the wait may take minutes, during which those nodes serve
+				c.noteLines(c.lagAdvice(command, r))
 			}
 			return nil
 		})

@@ -1,0 +1,94 @@
+package main
+
+import (
+	"fmt"
+	"net/http"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/testkit/tier"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+)
+
+// The proxy is in a region of 20 nodes, without a control node. Neither the nodes nor the CLI can connect to its
+// mesh port, so only gossip from its neighbors reaches it.
+func TestPrintedCommandReachesCutOffProxy(t *testing.T) {
+	t.Parallel()
+	tier.LongWithoutRace(t)
+
+	mesh := nodetest.StartPatient(t, "eu-west")
+	options := nodetest.NodeOptions{Region: "us-east", Key: mesh.IssueKey("fleet", nil)}
+	var proxies []*nodetest.Region
+	for i := range 20 {
+		proxies = append(proxies, mesh.AddNodeWith(fmt.Sprintf("px%02d", i), options))
+	}
+	cut, stopped := proxies[7], proxies[12]
+	cut.Stop()
+	cut.AdvertiseUnusedAddress()
+	cut.Start()
+	cut.AwaitReady()
+	mesh.Eventually("the record has the closed port", func() bool { return cut.Node().Addresses.Mesh != cut.API() })
+
+	ana, bob := mesh.In("eu-west").SignIn("ana@example.com"), mesh.In("eu-west").SignIn("bob@example.com")
+	cut.EventuallyServes(ana)
+	cut.EventuallyServes(bob)
+	line := newCommandLine(t, mesh)
+	if out, _ := line.run("revoke", "user", "dev/nobody", "--block", "--wait"); strings.Contains(out, "--address") {
+		t.Errorf("all nodes have the block:\n%s", out)
+	}
+
+	mesh.Cut(cut.Name)
+	stopped.Stop()
+	for range 2 {
+		mesh.OutlastSilence()
+	}
+	line.eventually([]string{"node px07-1 in us-east is running, but cut off", "node px12-1 in us-east is down"}, "status")
+	checkDoctorsAdvice(t, line)
+
+	// While the command waits, it prints the remedy.
+	var out, errs strings.Builder
+	args := []string{"revoke", "user", ana.Subject, "--block", "--profile", line.profile, "--timeout", patience.String()}
+	status := run(t.Context(), append(args, "--wait", "--wait-timeout", "3s"), strings.NewReader(""), &out, &errs)
+	if status != 1 || strings.Count(errs.String(), " --address ") != 1 {
+		t.Errorf("with --wait, status %d:\n%s", status, errs.String())
+	}
+
+	printed := line.eventually([]string{"allow access: px07-1 (running, but cut off)"},
+		"revoke", "user", "ana@example.com", "--block")
+	command := regexp.MustCompile(`(?m)^  iapmesh (revoke .* --address .*)$`).FindStringSubmatch(printed)
+	if command == nil {
+		t.Fatalf("no command was printed:\n%s", printed)
+	}
+	cut.Serves(ana, http.StatusOK)
+
+	out.Reset()
+	status = run(t.Context(), strings.Fields(command[1]), strings.NewReader(""), &out, &out)
+	if status != 4 || !strings.Contains(out.String(), "px07-1 (--address ") {
+		t.Errorf("the pasted command must list the proxy as unconfirmed, but has status %d:\n%s", status, out.String())
+	}
+	cut.EventuallyRefuses(ana)
+	cut.Serves(bob, http.StatusOK)
+
+	// Once the proxy really stops, it is down.
+	cut.Stop()
+	line.eventually([]string{"node px07-1 in us-east is down"}, "status")
+}
+
+func checkDoctorsAdvice(t *testing.T, line *commandLine) {
+	t.Helper()
+	line.doctorSays(1, "node px07-1 in us-east is running, but cut off")
+
+	out, _ := line.run("doctor")
+	seen := map[string]bool{}
+	details := regexp.MustCompile(`(?m)^.*: node (px07|px12)-1 \([^)]*\)\n  cause: .*\n  remedy: (.*)$`)
+	for _, m := range details.FindAllStringSubmatch(out, -1) {
+		seen[m[1]] = true
+		if strings.Contains(m[2], "firewall") != (m[1] == "px07") {
+			t.Errorf("wrong advice:\n%s", m[0])
+		}
+	}
+	if len(seen) != 2 {
+		t.Errorf("doctor has advice for %v:\n%s", seen, out)
+	}
+}

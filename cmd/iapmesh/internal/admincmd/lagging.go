@@ -1,0 +1,135 @@
+package admincmd
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"strings"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/internal/text/spelling"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+const (
+	// maxLagging is how many lagging nodes the advice names, and how many of their addresses it includes.
+	maxLagging = 20
+	// maxRepeatedReason is the longest reason, in bytes, that is sure to fit in a signed revocation.
+	maxRepeatedReason = 200
+)
+
+// laggingAdvice names the nodes that lack a committed revocation and may be serving, and prints the command
+// that sends it to them. command is the revocation, without --address and --profile.
+//
+// The command goes to the control nodes, which forward it to every node that they can reach, so that gossip
+// takes it to a cut-off node in any region. It also goes to the lagging nodes, which the CLI may reach when
+// no other node can.
+func laggingAdvice(ctx context.Context, c *cli.Context, command []string, r *iapmeshv1.Rollout) []string {
+	// Without a status, the names and the control nodes are still enough.
+	status, _ := c.StatusFor(ctx, &iapmeshv1.GetStatusRequest{OmitGone: true})
+	names, own := laggingNodes(r, status)
+	if len(names) == 0 {
+		return nil
+	}
+
+	addresses := slices.Clone(c.Profile.ControlNodes)
+	for _, address := range own {
+		if !slices.Contains(addresses, address) {
+			addresses = append(addresses, address)
+		}
+	}
+	command = append(command, "--address", strings.Join(addresses, ","))
+
+	run := "run:"
+	switch {
+	case c.Profile.Session != nil: // a profile from "admin login" cannot sign
+		run, command = "run this with a stored profile:", append(command, "--profile", "STORED_PROFILE")
+	case c.ProfileRef != "":
+		command = append(command, "--profile", c.ProfileRef)
+	}
+	for i, word := range command {
+		command[i] = cli.ShellWord(word)
+	}
+
+	return []string{
+		"warning: these nodes have not confirmed the revocation, and may still allow access: " +
+			phrase.Some(names, maxLagging),
+		"To send it to them directly and by gossip, " + run,
+		"  " + strings.Join(command, " "),
+	}
+}
+
+// laggingNodes returns the names of the nodes that are behind, and the mesh addresses of a few in each region.
+// Nodes that are known to be running come first, and nodes that have shut down are left out. status may be nil.
+func laggingNodes(r *iapmeshv1.Rollout, status *iapmeshv1.Status) (names, addresses []string) {
+	byID := map[string]*iapmeshv1.NodeStatus{}
+	var lagging []*iapmeshv1.NodeBehind
+	for _, s := range status.GetNodes() {
+		byID[s.Node.Id] = s
+		// The rollout may be a summary, in which stopped nodes have displaced this one.
+		if s.CutOff {
+			lagging = append(lagging, &iapmeshv1.NodeBehind{NodeId: s.Node.Id, Region: s.Node.Region,
+				Name: s.Node.Name + " (running, but cut off)"})
+		}
+	}
+	for _, n := range r.Behind {
+		if s := byID[n.NodeId]; !s.GetCutOff() && !s.GetNode().GetAuditLogEnd().GetClosed() {
+			lagging = append(lagging, n)
+		}
+	}
+
+	inRegion := map[string]int{}
+	for _, n := range lagging {
+		names = append(names, n.Name)
+
+		address := byID[n.NodeId].GetNode().GetAddresses().GetMesh()
+		if plainAddress.MatchString(address) && inRegion[n.Region] < nodesPerRegion && len(addresses) < maxLagging {
+			inRegion[n.Region]++
+			addresses = append(addresses, address)
+		}
+	}
+	return names, addresses
+}
+
+// revokeCommandLine returns the words of a command that repeats a committed revocation. It uses IDs, because
+// --address resolves no names.
+func revokeCommandLine(req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse) []string {
+	noun := strings.Replace(cli.EnumText(req.Target), "signing-key", "session-key", 1)
+	if isConsent(req) {
+		noun = "consent"
+	}
+
+	value := cmp.Or(resp.Resolved, req.Value)
+	words := []string{"iapmesh", "revoke", noun, value}
+	if req.Block {
+		words = append(words, "--block")
+	}
+	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_USER {
+		if req.Block && !isService(value) {
+			words = append(words, blockedAddressFlags(resp.Addresses)...)
+		}
+		if spelling.OfUser(value).Check() != nil {
+			words = append(words, "--force")
+		}
+	}
+	if req.Reason != "" && len(req.Reason) <= maxRepeatedReason && cli.Printable(req.Reason) == req.Reason {
+		words = append(words, "--reason", req.Reason)
+	}
+	return words
+}
+
+// blockedAddressFlags returns flags that block no more than the committed block does. No flag can exempt
+// other accounts, so an address that has exemptions is left out.
+func blockedAddressFlags(addresses []*iapmeshv1.BlockedAddress) []string {
+	for _, a := range addresses {
+		switch {
+		case len(a.Spared) > 0, spelling.Name{Kind: spelling.Email, Text: a.Email}.Check() != nil:
+		case a.AllProviders:
+			return []string{"--email", a.Email, "--all-providers"}
+		default:
+			return []string{"--email", a.Email}
+		}
+	}
+	return []string{"--account-only"}
+}
