@@ -10,33 +10,16 @@ import (
 	grpcpeer "google.golang.org/grpc/peer"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/rpctable"
 )
 
-// overEntrance is all that a node accepts over the entrance: the protocols, and the gRPC methods of each. It
-// is what a proxy with dial_out needs, and only such a proxy gets further than ProtoJoin.
-var overEntrance = map[string][]string{ // never written
-	ProtoJoin: {
-		"/iapmesh.v1.EnrollService/Join",
-		"/iapmesh.v1.EnrollService/Locate",
-		"/iapmesh.v1.EnrollService/MembershipStatus",
-		"/iapmesh.v1.JoinCheckService/CheckJoin",
-		"/iapmesh.v1.RestorationService/AnnounceRestore",
-		"/iapmesh.v1.RestorationService/ReportDenials",
-	},
-	ProtoMesh: {
-		"/iapmesh.v1.MeshService/Confirm",
-		"/iapmesh.v1.MeshService/Follow",
-		"/iapmesh.v1.MeshService/Report",
-		"/iapmesh.v1.MeshService/Renew",
-		"/iapmesh.v1.MeshService/AnnounceSigningKey",
-		"/iapmesh.v1.MeshService/RenewSession",
-		"/iapmesh.v1.MeshService/Leave",
-		"/iapmesh.v1.MeshService/CommitDenial",
-		"/iapmesh.v1.MeshService/ProposeSuccessor",
-		"/iapmesh.v1.MeshService/CompleteRotation",
-	},
-	ProtoAudit:   {"/iapmesh.v1.AuditIngestService/Ship"},
-	ProtoReverse: nil, // the other node is the client there
+// entranceProtocols are the protocols that a node accepts over the entrance. rpctable says which methods each
+// of them carries. Only a proxy with dial_out gets further than ProtoJoin.
+var entranceProtocols = map[string]rpctable.Protocol{ // never written
+	ProtoJoin:    rpctable.Join,
+	ProtoMesh:    rpctable.Mesh,
+	ProtoAudit:   rpctable.Audit,
+	ProtoReverse: "", // the other node is the client there
 }
 
 // ErrNotForEntrance is why a caller or a call is refused over the entrance.
@@ -70,7 +53,7 @@ func offeredOver(raw net.Conn, offered []string) []string {
 		return offered
 	}
 	return slices.DeleteFunc(slices.Clone(offered), func(proto string) bool {
-		_, listed := overEntrance[proto]
+		_, listed := entranceProtocols[proto]
 		return !listed
 	})
 }
@@ -89,7 +72,13 @@ func enteredCall(ctx context.Context) *Conn {
 func Entered(ctx context.Context) bool { return enteredCall(ctx) != nil }
 
 func admitMethod(ctx context.Context, method string) error {
-	if c := enteredCall(ctx); c != nil && !slices.Contains(overEntrance[c.proto], method) {
+	c := enteredCall(ctx)
+	if c == nil {
+		return nil
+	}
+
+	row, _ := rpctable.Of(method)
+	if row.Entrance == "" || row.Entrance != entranceProtocols[c.proto] {
 		return fault.New(fault.Denied, "%s: %w", method, ErrNotForEntrance)
 	}
 	return nil

@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 	"github.com/iapmesh/iapmesh/internal/diag/sideeffect"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/rpctable"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/provision"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
@@ -159,31 +160,6 @@ type Administrators struct {
 	Caller func(context.Context) (Administrator, error)
 }
 
-// everyNodeAnswers reports whether a call needs no leader: it reads this node's own view, or is served
-// beside the Controller.
-func everyNodeAnswers(method string) bool {
-	switch method {
-	case iapmeshv1.AccessService_ListAccess_FullMethodName, iapmeshv1.AdminService_ListAdmins_FullMethodName,
-		iapmeshv1.ClusterService_ListMembers_FullMethodName, iapmeshv1.DoctorService_Diagnose_FullMethodName,
-		iapmeshv1.ConnectionService_ListConnections_FullMethodName,
-		iapmeshv1.ConnectionService_EndConnection_FullMethodName,
-		iapmeshv1.KeyService_ListKeys_FullMethodName, iapmeshv1.KeyService_GetKey_FullMethodName,
-		iapmeshv1.AuditIndexService_CheckIndex_FullMethodName,
-		iapmeshv1.RecordingService_ReadRecording_FullMethodName,
-		iapmeshv1.RevocationService_ListRevocations_FullMethodName,
-		iapmeshv1.RevocationService_Deny_FullMethodName, iapmeshv1.UsageService_ListLastOpened_FullMethodName:
-		return true
-	}
-	return strings.HasPrefix(method, "/"+iapmeshv1.AuditService_ServiceDesc.ServiceName+"/") ||
-		!strings.HasPrefix(method, "/iapmesh.") // health and reflection
-}
-
-// handlerChecksLeader reports whether a call's need for the leader depends on its request.
-func handlerChecksLeader(method string) bool {
-	return method == iapmeshv1.ClusterService_GetStatus_FullMethodName ||
-		method == iapmeshv1.ClusterService_WatchStatus_FullMethodName
-}
-
 // authorize returns the caller if they may make the call now. req is nil for a stream.
 func (a *Administrators) authorize(ctx context.Context, method string, req any) (Administrator, error) {
 	by, err := a.Caller(ctx)
@@ -194,13 +170,14 @@ func (a *Administrators) authorize(ctx context.Context, method string, req any) 
 		return by, err
 	}
 
-	if by.SessionID != "" && needsStoredProfile(method) {
+	rules := rulesOf(method)
+	if by.SessionID != "" && rules.StoredProfile {
 		return by, fault.New(fault.Denied, "%q requires a stored profile, but %s has a short-lived session",
 			actionOf(method), cmp.Or(by.Email, by.Name))
 	}
 
-	err = by.Role.Require(neededRole(method, req), cmp.Or(by.Email, by.Name), actionOf(method))
-	if err != nil && editorsMayCall(method) && len(by.zones(a.Controller.Source.Load())) > 0 {
+	err = by.Role.Require(neededRole(rules, req), cmp.Or(by.Email, by.Name), actionOf(method))
+	if err != nil && rules.Editors && len(by.zones(a.Controller.Source.Load())) > 0 {
 		return by, nil
 	}
 	return by, err
@@ -222,7 +199,7 @@ func (a *Administrators) check(call context.Context, method string, req any) (co
 		})
 	}
 
-	if !everyNodeAnswers(method) && !handlerChecksLeader(method) {
+	if rulesOf(method).AnsweredBy == rpctable.Leader {
 		if _, err := a.Controller.RequireLeader(); err != nil {
 			return nil, err
 		}
@@ -234,7 +211,8 @@ func (a *Administrators) check(call context.Context, method string, req any) (co
 
 // markWithoutLeader tells the caller of a read that this node knows no leader, so that its state may be old.
 func (a *Administrators) markWithoutLeader(ctx context.Context, method string) {
-	if !everyNodeAnswers(method) || !strings.Contains(method, "/List") && !strings.Contains(method, "/Get") {
+	isRead := strings.Contains(method, "/List") || strings.Contains(method, "/Get")
+	if rulesOf(method).AnsweredBy != rpctable.AnyNode || !isRead {
 		return
 	}
 	var notLeader *txn.NotLeaderError

@@ -15,10 +15,11 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// call is one call of a node, as its server takes it; answer is the handler's.
+// call is one call of a node, as its server takes it. method is like MeshService/Renew, and answer is the
+// handler's.
 func (w *world) call(node, method string, answer error) error {
 	server := w.server(func() (string, error) { return node, nil }, nil)
-	info := &grpc.UnaryServerInfo{FullMethod: "/" + iapmeshv1.MeshService_ServiceDesc.ServiceName + "/" + method}
+	info := &grpc.UnaryServerInfo{FullMethod: "/iapmesh.v1." + method}
 	_, err := server.Limit(w.t.Context(), nil, info,
 		func(context.Context, any) (any, error) { return "answer", answer })
 	return fault.FromStatus(err)
@@ -30,20 +31,22 @@ func TestEveryCallOfANodeHasItsBound(t *testing.T) {
 	w := newWorld(t)
 	var calls []string
 	for _, m := range iapmeshv1.MeshService_ServiceDesc.Methods {
-		calls = append(calls, m.MethodName)
+		calls = append(calls, "MeshService/"+m.MethodName)
 	}
 	for _, s := range iapmeshv1.MeshService_ServiceDesc.Streams {
-		calls = append(calls, s.StreamName)
+		calls = append(calls, "MeshService/"+s.StreamName)
 	}
 	if len(calls) < 12 {
 		t.Errorf("only %d calls: %v", len(calls), calls)
 	}
 	for _, name := range calls {
 		if err := w.call("n-1", name, nil); err != nil {
-			t.Errorf("%s: limitOf has no row for it: %v", name, err)
+			t.Errorf("%s: rpctable does not admit nodes: %v", name, err)
 		}
 	}
-	wantKind(t, "a call without a row", w.call("n-1", "New", nil), fault.Denied, "no node may call it")
+	wantKind(t, "a call without a row", w.call("n-1", "MeshService/New", nil), fault.Denied, "no node may call it")
+	wantKind(t, "a call for administrators", w.call("n-1", "KeyService/IssueKey", nil), fault.Denied,
+		"no node may call it")
 }
 
 func TestSearchesDoNotUseUpTheLimitForRecordings(t *testing.T) {
@@ -59,7 +62,7 @@ func TestSearchesDoNotUseUpTheLimitForRecordings(t *testing.T) {
 	}
 	wantKind(t, "a flood of searches", fault.FromStatus(err), fault.Exhausted, "too often")
 
-	if err := w.call("n-1", "RecordReading", nil); err != nil {
+	if err := w.call("n-1", "ReadingService/RecordReading", nil); err != nil {
 		t.Errorf("an owner cannot read a recording: %v", err)
 	}
 }
@@ -69,6 +72,7 @@ func TestANodeThatWritesWithoutEndIsStopped(t *testing.T) {
 	w := newWorld(t)
 	for _, name := range []string{"Confirm", "Renew", "AnnounceSigningKey", "Leave", "ProposeSuccessor",
 		"CompleteRotation"} {
+		name = "MeshService/" + name
 		for range 1000 { // an honest node repeats what failed
 			if err := w.call("n-1", name, errors.New("no leader")); fault.Is(err, fault.Exhausted) {
 				t.Fatalf("%s: a call that failed counts: %v", name, err)
@@ -88,7 +92,7 @@ func TestANodeThatWritesWithoutEndIsStopped(t *testing.T) {
 		}
 	}
 	w.clock.advance(time.Minute)
-	must.Do(t, w.call("n-1", "Renew", nil))
+	must.Do(t, w.call("n-1", "MeshService/Renew", nil))
 }
 
 func TestANodeEndsItsUsersSessions(t *testing.T) {

@@ -26,22 +26,6 @@ import (
 // maxEditorSource limits the file name and line that are stored with an editor's route.
 const maxEditorSource = 1024
 
-// editorsMayCall lists the calls that are open to the editors of any zone, whatever their role. The handlers
-// limit what editors can change and see.
-func editorsMayCall(method string) bool {
-	switch method {
-	case iapmeshv1.ConfigService_GetResources_FullMethodName,
-		iapmeshv1.ConfigService_Apply_FullMethodName,
-		iapmeshv1.ConfigService_DeleteResource_FullMethodName,
-		iapmeshv1.ConfigHistoryService_ListConfigChanges_FullMethodName,
-		iapmeshv1.ConfigHistoryService_GetConfigChange_FullMethodName,
-		iapmeshv1.ClusterService_WatchRollout_FullMethodName,
-		iapmeshv1.AdminService_ListAdmins_FullMethodName:
-		return true
-	}
-	return false
-}
-
 // zones returns the zones that an administrator may edit. Stored profiles and console sessions have none.
 func (a Administrator) zones(v *state.View) []string {
 	if v == nil || a.SessionID == "" {

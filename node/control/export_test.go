@@ -3,18 +3,16 @@ package control
 import (
 	"context"
 
+	"github.com/iapmesh/iapmesh/internal/rpctable"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
 // RoleOf returns the role in the table of calls; empty if a call has none.
-func RoleOf(method string) keyring.AdminRole { return roleOf[method] }
-
-// NeedsStoredProfile reports whether a call rejects short-lived profiles.
-func NeedsStoredProfile(method string) bool { return needsStoredProfile(method) }
-
-// EveryNodeAnswers reports whether a call never needs the leader.
-func EveryNodeAnswers(method string) bool { return everyNodeAnswers(method) }
+func RoleOf(method string) keyring.AdminRole {
+	row, _ := rpctable.Of(method)
+	return row.Role
+}
 
 // Rounds returns what runs one round of the leader's tasks, and names those that it has run.
 func (c *Controller) Rounds() func(ctx context.Context, ticked bool) (ran []string, err error) {

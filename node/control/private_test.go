@@ -53,7 +53,7 @@ func (w *regionWorld) inPlant(key keyring.ProvisioningSecret, name string) *join
 type decision int
 
 const (
-	allowed decision = iota + 1 // privateMayCall lists it
+	allowed decision = iota + 1 // its row in rpctable has Private
 	refused                     // by the interceptor
 	// Another server has it, which admits only control nodes or aggregators, or treats all proxies alike.
 	elsewhere
@@ -90,18 +90,18 @@ func TestEveryCallIsDecidedForPrivateNodes(t *testing.T) {
 	w := startRegions(t)
 	plant, eu := w.inPlant(w.issue(private), "plant-1"), w.proxyIn("eu-west", "eu-1")
 	check := func(m protoreflect.MethodDescriptor) {
-		name, call := string(m.Parent().Name()+"/"+m.Name()), string(m.Name())
+		name := string(m.Parent().Name() + "/" + m.Name())
 		switch d := decidedForPrivateNodes[name]; {
 		case d == elsewhere, d == 0 && control.RoleOf("/iapmesh.v1."+name) != "":
 		case d == 0:
 			t.Errorf("%s: may a private node call it? Add it to decidedForPrivateNodes", name)
 		case d == allowed:
-			must.Do(t, w.call(plant.id(), call, nil))
+			must.Do(t, w.call(plant.id(), name, nil))
 		case m.IsStreamingClient() || m.IsStreamingServer():
 			t.Errorf("%s: no interceptor refuses a stream", name)
 		default:
-			wantKind(t, name, w.call(plant.id(), call, nil), fault.Denied, "is private")
-			must.Do(t, w.call(eu.id(), call, nil))
+			wantKind(t, name, w.call(plant.id(), name, nil), fault.Denied, "is private")
+			must.Do(t, w.call(eu.id(), name, nil))
 		}
 	}
 	protoregistry.GlobalFiles.RangeFilesByPackage("iapmesh.v1", func(f protoreflect.FileDescriptor) bool {

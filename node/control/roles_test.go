@@ -23,7 +23,7 @@ func TestEachCallHasARole(t *testing.T) {
 	for service, info := range s.GetServiceInfo() {
 		for _, method := range info.Methods {
 			if name := "/" + service + "/" + method.Name; control.RoleOf(name) == "" {
-				t.Errorf("%s: roleOf has no row, so it needs an owner: give it one", name)
+				t.Errorf("%s: rpctable has no role for it, so it needs an owner: give it one", name)
 			}
 		}
 	}

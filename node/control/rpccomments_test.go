@@ -11,11 +11,12 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
 
+	"github.com/iapmesh/iapmesh/internal/rpctable"
 	"github.com/iapmesh/iapmesh/node/control"
 )
 
 // TestRPCCommentsMatchAuthorization keeps the API reference, which is generated from the comments in proto/,
-// in line with the tables that decide who can call an RPC and which node answers.
+// in line with the table that decides who can call an RPC and which node answers.
 func TestRPCCommentsMatchAuthorization(t *testing.T) {
 	t.Parallel()
 
@@ -29,7 +30,7 @@ func TestRPCCommentsMatchAuthorization(t *testing.T) {
 			comment := protoComment(t, "rpc", rpc)
 
 			if internal != (control.RoleOf(method) == "") {
-				t.Errorf("%s: needs either a row in roleOf or a service comment that begins \"%s is internal.\"",
+				t.Errorf("%s: needs either a role in rpctable or a service comment that begins \"%s is internal.\"",
 					method, service.Name())
 			} else if want := accessNote(method); !internal && !want.MatchString(comment) {
 				t.Errorf("%s: the comment must match %s", method, want)
@@ -40,13 +41,14 @@ func TestRPCCommentsMatchAuthorization(t *testing.T) {
 
 // accessNote matches the last paragraph of an administrative RPC's comment.
 func accessNote(method string) *regexp.Regexp {
-	requires := fmt.Sprintf("Requires the %s role", control.RoleOf(method))
-	if control.NeedsStoredProfile(method) {
+	row, _ := rpctable.Of(method)
+	requires := fmt.Sprintf("Requires the %s role", row.Role)
+	if row.StoredProfile {
 		requires += " and a stored profile"
 	}
 
 	node := "Only the leader"
-	if control.EveryNodeAnswers(method) {
+	if row.AnsweredBy == rpctable.AnyNode {
 		node = "Any (node|control node|aggregator)"
 	}
 

@@ -1,0 +1,201 @@
+package rpctable
+
+import (
+	"sync"
+	"time"
+
+	"github.com/iapmesh/iapmesh/keyring"
+)
+
+// How often one proxy may ask the leader to store a sign-in.
+const (
+	keepSignInEvery = 20 * time.Millisecond
+	keepSignInBurst = 5000
+)
+
+// ownRecord limits the calls with which a node updates its own record or keys.
+var ownRecord = Limit{10 * time.Second, 60} // never written
+
+// rows indexes the table on first use, because most CLI commands never read it.
+var rows = sync.OnceValue(func() map[string]Row {
+	index := make(map[string]Row, len(table))
+	for _, entry := range table {
+		index["/iapmesh.v1."+entry.method] = entry.row
+	}
+	return index
+})
+
+// table is never written. A row for nodes that mutates without a Limit says what limits its writes instead.
+var table = []struct {
+	method string
+	row    Row
+}{
+	{"ClusterService/GetStatus", Row{Role: keyring.Viewer, AnsweredBy: ByRequest, Nodes: true}},
+	{"ClusterService/WatchStatus", Row{Role: keyring.Viewer, AnsweredBy: ByRequest}},
+	{"ClusterService/ListMembers", Row{Role: keyring.Viewer, AnsweredBy: AnyNode}},
+	{"ClusterService/WatchRollout", Row{Role: keyring.Viewer, Editors: true}},
+
+	// It makes nodes send requests, some with client secrets.
+	{"DoctorService/Diagnose", Row{Role: keyring.Operator, AnsweredBy: AnyNode}},
+	{"WebhookService/TestWebhook", Row{Role: keyring.Operator}},
+
+	// An operator must never get a key: whoever chooses a provisioning key's successor can join nodes with it.
+	{"KeyService/ListKeys", Row{Role: keyring.Viewer, AnsweredBy: AnyNode}},
+	{"KeyService/GetKey", Row{Role: keyring.Viewer, AnsweredBy: AnyNode}},
+	{"KeyService/IssueKey", Row{Mutates: true, Role: keyring.Owner}},
+	{"KeyService/RotateKey", Row{Mutates: true, Role: keyring.Owner}},
+	{"KeyService/RevokeKey", Row{Mutates: true, Role: keyring.Owner}},
+	{"KeyService/SuspendKey", Row{Mutates: true, Role: keyring.Operator}},
+	{"KeyService/ResumeKey", Row{Mutates: true, Role: keyring.Operator}},
+	// One person can have several accounts, and must not count as the second administrator.
+	{"KeyService/ApproveKey", Row{Mutates: true, Role: keyring.Owner, StoredProfile: true}},
+	// The rotating node generates the successor, and stores it where an owner has configured.
+	{"RotationService/RequestKeyRotation", Row{Mutates: true, Role: keyring.Operator}},
+	{"RotationService/ScheduleKey", Row{Mutates: true, Role: keyring.Owner}},
+
+	{"KeyService/ListSigningKeys", Row{Role: keyring.Viewer}},
+	{"KeyService/RotateSigningKeys", Row{Mutates: true, Role: keyring.Operator}},
+	{"InternalKeyService/ListAuthorities", Row{Role: keyring.Viewer}},
+	{"InternalKeyService/ListRecipientGroups", Row{Role: keyring.Viewer}},
+	{"InternalKeyService/GetGossipRing", Row{Role: keyring.Viewer}},
+	{"InternalKeyService/RotateAuthority", Row{Mutates: true, Role: keyring.Owner}},
+	{"InternalKeyService/RotateRecipientGroup", Row{Mutates: true, Role: keyring.Owner}},
+	{"InternalKeyService/RotateGossipKey", Row{Mutates: true, Role: keyring.Owner}},
+	{"SSHService/GetSSHCA", Row{Role: keyring.Viewer}},
+	{"SSHService/RotateSSHCA", Row{Mutates: true, Role: keyring.Owner}},
+
+	{"ConfigService/GetResources", Row{Role: keyring.Viewer, Editors: true}},
+	{"ConfigService/Apply", Row{Mutates: true, Role: keyring.Owner, Editors: true}},
+	{"ConfigService/DeleteResource", Row{Mutates: true, Role: keyring.Owner, Editors: true}},
+	{"ConfigService/SetSecret", Row{Mutates: true, Role: keyring.Owner}},
+	{"ConfigService/DeleteSecret", Row{Mutates: true, Role: keyring.Owner}},
+	{"RegionSecretService/SetRegionSecret", Row{Mutates: true, Role: keyring.Owner}},
+	{"RegionSecretService/DeleteRegionSecret", Row{Mutates: true, Role: keyring.Owner}},
+	{"ConfigHistoryService/ListConfigChanges", Row{Role: keyring.Viewer, Editors: true}},
+	{"ConfigHistoryService/GetConfigChange", Row{Role: keyring.Viewer, Editors: true}},
+
+	{"RevocationService/ListRevocations", Row{Role: keyring.Viewer, AnsweredBy: AnyNode}},
+	{"RevocationService/LiftRevocation", Row{Mutates: true, Role: keyring.Operator}},
+	// Revoking a node or a signing key needs an owner: see neededRole in node/control.
+	{"RevocationService/Revoke", Row{Mutates: true, Role: keyring.Operator}},
+	// The signer's role counts (keyring.Snapshot.CheckDenial). Proxies verify the signature, and do not know
+	// sessions. Nodes forward denials to each other, and each denial is written once.
+	{"RevocationService/Deny",
+		Row{Mutates: true, Role: keyring.Viewer, StoredProfile: true, AnsweredBy: AnyNode, Nodes: true}},
+
+	{"AdminService/ListAdmins", Row{Role: keyring.Viewer, Editors: true, AnsweredBy: AnyNode}},
+	{"AdminService/RevokeAdmin", Row{Mutates: true, Role: keyring.Owner}},
+	// With these, a session could turn an hour of access into 90 days. A viewer renews only their own profile.
+	{"AdminService/IssueAdmin", Row{Mutates: true, Role: keyring.Owner, StoredProfile: true}},
+	{"AdminService/RenewAdmin", Row{Mutates: true, Role: keyring.Viewer, StoredProfile: true}},
+
+	{"NodeService/ListNodes", Row{Role: keyring.Viewer}},
+	{"NodeService/GetNode", Row{Role: keyring.Viewer}},
+	{"NodeService/QuarantineNode", Row{Mutates: true, Role: keyring.Operator}},
+	{"NodeService/ReleaseNode", Row{Mutates: true, Role: keyring.Operator}},
+	{"NodeService/RemoveNode", Row{Mutates: true, Role: keyring.Owner}},
+	{"NodeService/RebindNode", Row{Mutates: true, Role: keyring.Owner}},
+	// An aggregator can read all audit logs.
+	{"NodeRoleService/AddNodeRole", Row{Mutates: true, Role: keyring.Owner}},
+	{"LineageService/GetLineage", Row{Role: keyring.Viewer}},
+	{"LineageService/PreviewNodeRevocation", Row{Role: keyring.Viewer}},
+
+	// Enabling a feature rules out a rollback.
+	{"FeatureService/EnableFeature", Row{Mutates: true, Role: keyring.Owner}},
+	{"ControlService/TransferLeadership", Row{Mutates: true, Role: keyring.Operator}},
+	// Nobody can sign in during a migration, so an expired session could neither finish nor undo it.
+	{"ControlService/EndWrites", Row{Mutates: true, Role: keyring.Owner, StoredProfile: true}},
+	{"MigrationService/ExportSignIns", Row{Role: keyring.Owner}},
+	{"HistoryService/GetLostCommits", Row{Role: keyring.Viewer}},
+	{"HistoryService/SettleLostCommits", Row{Mutates: true, Role: keyring.Owner}},
+
+	{"SnapshotService/GetRestoration", Row{Role: keyring.Viewer}},
+	// A snapshot holds every shared secret.
+	{"SnapshotService/Save", Row{Role: keyring.Owner}},
+	// Proxies verify a restore's signature, and do not know sessions. A restore also ends all sessions.
+	{"SnapshotService/Restore", Row{Mutates: true, Role: keyring.Owner, StoredProfile: true}},
+	{"SnapshotService/ConfirmRestoration", Row{Mutates: true, Role: keyring.Owner, StoredProfile: true}},
+
+	{"SessionService/ListSessions", Row{Role: keyring.Viewer}},
+	{"AccessService/ListAccess", Row{Role: keyring.Viewer, AnsweredBy: AnyNode}},
+	{"UsageService/ListLastOpened", Row{Role: keyring.Viewer, AnsweredBy: AnyNode}},
+	{"MembershipService/ListMemberships", Row{Role: keyring.Viewer}},
+	{"MembershipService/DeleteMembership", Row{Mutates: true, Role: keyring.Operator}},
+	{"ConnectionService/ListConnections", Row{Role: keyring.Viewer, AnsweredBy: AnyNode}},
+	{"ConnectionService/EndConnection", Row{Mutates: true, Role: keyring.Operator, AnsweredBy: AnyNode}},
+
+	{"AuditService/Query", Row{Role: keyring.Viewer, AnsweredBy: AnyNode}},
+	{"AuditService/Fetch", Row{Role: keyring.Viewer, AnsweredBy: AnyNode}},
+	{"AuditService/Summarize", Row{Role: keyring.Viewer, AnsweredBy: AnyNode}},
+	{"RecordingService/ReadRecording", Row{Role: keyring.Owner, AnsweredBy: AnyNode}},
+	{"AuditLossService/ListAcceptedLosses", Row{Role: keyring.Viewer}},
+	{"AuditLossService/AcceptLoss", Row{Mutates: true, Role: keyring.Owner}},
+	// It only repairs an index, which is derived from the log.
+	{"AuditIndexService/CheckIndex", Row{Role: keyring.Viewer, AnsweredBy: AnyNode}},
+
+	// The remaining RPCs are not for administrators.
+	{"EnrollService/Join", Row{Mutates: true, Entrance: Join}},
+	{"EnrollService/Locate", Row{Entrance: Join}},
+	{"EnrollService/MembershipStatus", Row{Entrance: Join}},
+	{"JoinCheckService/CheckJoin", Row{Entrance: Join}},
+	{"RestorationService/AnnounceRestore", Row{Entrance: Join}},
+	{"RestorationService/ReportDenials", Row{Mutates: true, Entrance: Join}},
+	{"AuditIngestService/Ship", Row{Mutates: true, Entrance: Audit}},
+	{"AuditCopyService/ListRanges", Row{}},
+	{"AuditCopyService/FetchRanges", Row{}},
+
+	{"MeshService/Confirm", Row{Mutates: true, Nodes: true, Limit: ownRecord, Private: true, Entrance: Mesh}},
+	{"MeshService/Renew", Row{Mutates: true, Nodes: true, Limit: ownRecord, Private: true, Entrance: Mesh}},
+	{"MeshService/Leave", Row{Mutates: true, Nodes: true, Limit: ownRecord, Private: true, Entrance: Mesh}},
+	// keyring.MaxSessionKeys verify at a time, and keyring.ForgetSigningKeys limits the destroyed ones.
+	{"MeshService/AnnounceSigningKey",
+		Row{Mutates: true, Nodes: true, Limit: ownRecord, Private: true, Entrance: Mesh}},
+	{"MeshService/Follow", Row{Nodes: true, Private: true, Entrance: Mesh}},
+	// Reports stay in the leader's memory, except for addresses.
+	{"MeshService/Report", Row{Mutates: true, Nodes: true, Private: true, Entrance: Mesh}},
+	// It needs an administrator's signature, and writes once.
+	{"MeshService/CommitDenial", Row{Mutates: true, Nodes: true, Private: true, Entrance: Mesh}},
+	// Only for keys that the node rotates, when they are due, and keyring.MaxProposals for each key.
+	{"MeshService/ProposeSuccessor",
+		Row{Mutates: true, Nodes: true, Limit: Limit{time.Second, 200}, Entrance: Mesh}},
+	{"MeshService/CompleteRotation",
+		Row{Mutates: true, Nodes: true, Limit: Limit{time.Second, 200}, Entrance: Mesh}},
+
+	// node/signins also limits the sign-ins of each node.
+	{"MeshService/KeepSignIn",
+		Row{Mutates: true, Nodes: true, Limit: Limit{keepSignInEvery, keepSignInBurst}}},
+	// It writes one record of limited size for each sign-in.
+	{"GrantService/UseGrant", Row{Mutates: true, Nodes: true, Limit: Limit{keepSignInEvery, keepSignInBurst}}},
+	// It writes at most what a provider answers. A private node can renew only on its own hosts, and needs the
+	// secret of a user's cookie to get a token.
+	{"MeshService/RenewSession", Row{Mutates: true, Nodes: true, Private: true, Entrance: Mesh}},
+	// Anyone can send these requests to a proxy. Other limits apply to what they change.
+	{"MeshService/ServeProvider", Row{Mutates: true, Nodes: true, Limit: Limit{10 * time.Millisecond, 1000}}},
+	// provision/signouts.go has its own limits.
+	{"MeshService/EndSession", Row{Mutates: true, Nodes: true}},
+	{"ConsentService/EndConsent", Row{Mutates: true, Nodes: true}},
+	{"ConsentService/ListConsents", Row{Nodes: true}},
+	// node/internal/grants limits what is stored.
+	{"AccessRequestService/AskForAccess", Row{Mutates: true, Nodes: true, Limit: Limit{time.Second, 300}}},
+	{"AccessRequestService/AnswerAccessRequest",
+		Row{Mutates: true, Nodes: true, Limit: Limit{time.Second, 300}}},
+
+	// Only aggregators can call it. Searches have a separate limit in node/control.
+	{"ReadingService/RecordReading", Row{Mutates: true, Nodes: true, Limit: Limit{time.Second, 600}}},
+
+	// Only control nodes can call the rest.
+	{"MeshService/BeforeVote", Row{Nodes: true}},
+	{"MeshService/HandIn", Row{Mutates: true, Nodes: true}},
+	// It needs a provisioning key, whose uses are counted.
+	{"MeshService/RelayJoin", Row{Mutates: true, Nodes: true}},
+	// Each call adds an administrator.
+	{"OwnerRecoveryService/RecoverOwner", Row{Mutates: true, Nodes: true, Limit: Limit{10 * time.Minute, 5}}},
+	// node/control/provision limits the sessions of each subject.
+	{"AdminSessionService/BeginAdminSession", Row{Mutates: true, Nodes: true}},
+	{"NodeCheckService/CheckNode", Row{Nodes: true}},
+	{"NodeCheckService/CheckNetwork", Row{Nodes: true}},
+	{"ReachabilityService/ProbeControlNodes", Row{Nodes: true}},
+	{"NodeConnectionService/ListNodeConnections", Row{Nodes: true}},
+	{"NodeConnectionService/EndNodeConnection", Row{Mutates: true, Nodes: true}},
+	{"NodeTrafficService/GetNodeTraffic", Row{Nodes: true}},
+}

@@ -1,0 +1,109 @@
+package rpctable
+
+import (
+	"fmt"
+	"os"
+	"path"
+	"strings"
+	"testing"
+
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/reflect/protoregistry"
+
+	_ "github.com/iapmesh/iapmesh/proto/iapmesh/v1" // registers the descriptors
+)
+
+func TestEveryRPCHasARow(t *testing.T) {
+	t.Parallel()
+
+	declared := map[string]bool{}
+	protoregistry.GlobalFiles.RangeFilesByPackage("iapmesh.v1", func(file protoreflect.FileDescriptor) bool {
+		for i := range file.Services().Len() {
+			service := file.Services().Get(i)
+			for j := range service.Methods().Len() {
+				declared[fmt.Sprintf("/%s/%s", service.FullName(), service.Methods().Get(j).Name())] = true
+			}
+		}
+		return true
+	})
+
+	for method := range declared {
+		if _, ok := Of(method); !ok {
+			t.Errorf("%s has no row: add one to rows.go", method)
+		}
+	}
+	for method := range All() {
+		if !declared[method] {
+			t.Errorf("%s has a row, but is not declared in proto/", method)
+		}
+	}
+	if len(table) != len(rows()) {
+		t.Errorf("the table has %d rows for %d methods: remove the duplicate", len(table), len(rows()))
+	}
+}
+
+func TestUnknownMethodIsGrantedNothing(t *testing.T) {
+	t.Parallel()
+	for _, method := range []string{"", "Renew", "MeshService/Renew", "/iapmesh.v1.NewService/Renew"} {
+		if row, ok := Of(method); ok || row != (Row{}) {
+			t.Errorf("Of(%q) = %+v, %v", method, row, ok)
+		}
+	}
+}
+
+// Forgetting Mutates is the unsafe mistake, so an RPC whose name does not say that it reads must be listed here.
+func TestOnlyReadsLackMutates(t *testing.T) {
+	t.Parallel()
+	otherReads := map[string]bool{"BeforeVote": true, "AnnounceRestore": true, "Diagnose": true,
+		"ExportSignIns": true, "Follow": true, "Locate": true, "MembershipStatus": true, "Query": true,
+		"Save": true, "Summarize": true, "TestWebhook": true}
+
+	for method, row := range All() {
+		name := path.Base(method)
+		reads := otherReads[name]
+		for _, verb := range []string{"Get", "List", "Watch", "Check", "Fetch", "Read", "Preview", "Probe"} {
+			reads = reads || strings.HasPrefix(name, verb)
+		}
+
+		if row.Mutates == reads {
+			t.Errorf("%s: Mutates is %v, which contradicts its name", method, row.Mutates)
+		}
+	}
+}
+
+// Mixed meshes and existing clients depend on the rules of released RPCs.
+func TestRowsMatchRelease06(t *testing.T) {
+	t.Parallel()
+	golden, err := os.ReadFile("testdata/release-0.6.txt")
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	for _, want := range strings.Split(strings.TrimSpace(string(golden)), "\n")[1:] {
+		method, _, _ := strings.Cut(want, " ")
+		row, _ := Of(method)
+		if got := method + describe(row); got != want {
+			t.Errorf("the rules have changed:\n got %s\nwant %s", got, want)
+		}
+	}
+}
+
+// describe formats a row as the golden file does.
+func describe(row Row) (text string) {
+	add := func(applies bool, word string) {
+		if applies {
+			text += " " + word
+		}
+	}
+
+	add(row.Role != "", "role="+string(row.Role))
+	add(row.StoredProfile, "stored-profile")
+	add(row.Editors, "editors")
+	add(row.AnsweredBy == AnyNode, "any-node")
+	add(row.AnsweredBy == ByRequest, "handler-checks-leader")
+	add(row.Nodes, "nodes")
+	add(row.Limit != Limit{}, fmt.Sprintf("limit=%s/%d", row.Limit.Every, row.Limit.Burst))
+	add(row.Private, "private")
+	add(row.Entrance != "", "entrance="+string(row.Entrance))
+	return text
+}
