@@ -41,7 +41,9 @@ const leaderGrace = 2 * time.Second
 // Client calls the API of a mesh as an administrator. It is safe for concurrent use.
 //
 // It finds the leader among the control nodes. If none answers, a call tries again until its context ends,
-// for a minute at most. So a change whose response was lost may be sent twice.
+// for a minute at most. A change whose response was lost is sent again with the same request ID, so the leader
+// applies it once and reports success, even after a failover. Leaders of 0.6 and earlier ignore the ID, and
+// may refuse or repeat the change. Before you treat a change as failed, check [OutcomeUnknown].
 //
 // The errors of Dial, DialJSON and all calls have a gRPC code: see [status.Code]. It is Unimplemented if the
 // mesh is too old for a call, and Canceled or DeadlineExceeded if the call's context has ended.
@@ -207,6 +209,11 @@ type ErrorInfo struct {
 // InfoOf returns the code and objects of an error from a [Client], or from a call or stream on [Client.Conn].
 // The error may be wrapped. The result is zero if err is nil.
 func InfoOf(err error) ErrorInfo { return ErrorInfo(fault.InfoOf(err)) }
+
+// OutcomeUnknown reports whether a unary call on [Client.Conn] may have changed the mesh although it returned
+// err, for example because the context ended before the response arrived. Keep any key that you generated for
+// the call, and read the current state before you call again: a new call is a new change.
+func OutcomeUnknown(err error) bool { return profile.OutcomeUnknown(err) }
 
 func withCode(err error) error {
 	if err == nil {

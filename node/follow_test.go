@@ -36,6 +36,7 @@ func TestWhatAFollowerMayHold(t *testing.T) {
 		state.PastManifestPath(change.Revision):      false,
 		state.PrefixAuditLoss + "0123456789abcdef":   false,
 		state.PrefixAuditPending + "1":               false,
+		state.PrefixReceipt + "1":                    false,
 		state.PathLostCommits:                        false,
 		state.RecipientGroupPath("assert/eu-west/_"): true, state.SecretPath("assert/eu-west/_", "kid"): true,
 		wrap("assert/eu-west/_", "n-member", "n-member"): true, wrap("assert/eu-west/_", "n-a", "n-z"): true,

@@ -56,6 +56,8 @@ type Client struct {
 	ControlNodes func(addresses []string)
 	// WithoutLeader, if set, is told that a node which knows no leader has answered Call: its state may be old.
 	WithoutLeader func()
+	// Changed, if set, is told when a Call has changed the mesh, or has failed with an unknown outcome.
+	Changed func(Change)
 
 	profile *Profile
 	cert    *tls.Certificate
@@ -163,7 +165,16 @@ func (c *Client) retire() {
 
 // Call makes one call of the leader: it follows whom others name, and tries every control node of the
 // profile, until one gives an answer that is not Unavailable. The error carries a kind.
+//
+// All attempts of a change carry the same request ID, so the leader applies it once. If a change fails but
+// may have been applied, [OutcomeUnknown] reports that.
 func (c *Client) Call(ctx context.Context, f Func) error {
+	made := &attempts{}
+	err := c.search(context.WithValue(ctx, attemptsKey{}, made), made, f)
+	return made.settle(err, c.Changed)
+}
+
+func (c *Client) search(ctx context.Context, made *attempts, f Func) error {
 	patience := c.Patience
 	fallback.Positive(&patience, 10*time.Second)
 	started := time.Now()
@@ -174,6 +185,9 @@ func (c *Client) Call(ctx context.Context, f Func) error {
 	err := leaderclient.Search[string]{
 		Candidates: c.candidates, Pause: retryEvery,
 		Ask: func(ctx context.Context, address string) (leader []string, err error) {
+			if made.tooLate() {
+				return nil, last
+			}
 			answer, err := c.try(ctx, target{address: address}, f)
 			if err == nil {
 				c.lead(address)
@@ -208,7 +222,7 @@ func (c *Client) Call(ctx context.Context, f Func) error {
 			if heard := time.Unix(0, c.heard.Load()); heard.After(started) {
 				started = heard
 			}
-			if time.Since(started) > patience {
+			if time.Since(started) > patience || made.tooLate() {
 				return last
 			}
 			if c.Waiting != nil && ctx.Err() == nil {
@@ -330,7 +344,7 @@ func (c *Client) conn(to target) (*grpc.ClientConn, error) {
 	}
 	conn, err := grpc.NewClient("passthrough:///"+to.address,
 		grpc.WithTransportCredentials(c.credentials(to.node)),
-		grpc.WithChainUnaryInterceptor(upgradeResponse),
+		grpc.WithChainUnaryInterceptor(upgradeResponse, trackChange),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(MaxAnswer), grpc.MaxCallSendMsgSize(maxMessage)),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff: backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 1.6,
@@ -357,7 +371,7 @@ func (c *Client) listen(
 	if err != nil {
 		return nil, err
 	}
-	return &heardStream{ClientStream: s, heard: &c.heard}, nil
+	return &heardStream{ClientStream: trackStream(ctx, method, s), heard: &c.heard}, nil
 }
 
 type heardStream struct {

@@ -13,7 +13,6 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 	"github.com/iapmesh/iapmesh/cluster/peer"
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
-	"github.com/iapmesh/iapmesh/internal/diag/sideeffect"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/rpctable"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -68,8 +67,7 @@ func (s *configServer) Apply(
 	if err != nil {
 		return nil, err
 	}
-	out := &iapmeshv1.ApplyResponse{Changes: applied.Changes, ManifestDigest: applied.Digest[:],
-		Warnings: applied.Warnings, Findings: applied.findings, TracksOwners: true}
+	out := applied.applyResponse()
 	if !req.DryRun {
 		out.Rollout = s.Rollout(applied.Revision)
 	}
@@ -105,9 +103,9 @@ func (s *configServer) DeleteResource(
 		return nil, err
 	}
 
-	findings := append(sideeffect.Filter(applied.findings), applied.widenings...)
-	return &iapmeshv1.DeleteResourceResponse{Rollout: s.Rollout(applied.Revision),
-		Warnings: finding.Texts(findings), Findings: findings, Kept: !applied.changed()}, nil
+	out := applied.deleteResponse()
+	out.Rollout = s.Rollout(applied.Revision)
+	return out, nil
 }
 
 // SetSecret implements ConfigService.
@@ -241,7 +239,7 @@ func (a *Administrators) Unary(
 	if err != nil {
 		return nil, err
 	}
-	resp, err := handler(ctx, req)
+	resp, err := a.Controller.serveOnce(ctx, info.FullMethod, req, handler)
 	if outdated, ok := errors.AsType[*txn.OutdatedError](err); ok {
 		_ = grpc.SetTrailer(ctx, outdatedProxies(outdated)) // the error names them, too
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/receipt"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -58,6 +59,7 @@ func (s *auditLossServer) AcceptLoss(
 			loss = &iapmeshv1.AcceptedLoss{Id: req.Id, Ranges: req.Ranges, By: txn.Caller(ctx),
 				At: state.Stamp(t.Now), Reason: req.Reason}
 			recordLoss(t, loss)
+			receipt.Complete(ctx, &iapmeshv1.AcceptLossResponse{Loss: loss})
 			return putLoss(t, loss)
 		}
 		if loss, err = decodeLoss(*have); err == nil && !slices.EqualFunc(loss.Ranges, req.Ranges,

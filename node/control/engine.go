@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/restore"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/changelog"
+	"github.com/iapmesh/iapmesh/node/internal/receipt"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -42,6 +43,7 @@ func (c *Controller) EndWrites(
 			t.Put(state.PutMesh(m))
 			t.Record(act, txn.Caller(ctx),
 				map[string]string{"resume": txn.YesNo(req.Resume), "epoch": strconv.FormatUint(epoch, 10)})
+			receipt.Complete(ctx, &iapmeshv1.EndWritesResponse{Epoch: epoch})
 		}
 		return nil
 	})

@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/receipt"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -131,6 +132,10 @@ func putLost(t *txn.Tx, lost *iapmeshv1.LostCommits) error {
 func (c *Controller) SettleLostCommits(
 	ctx context.Context, _ *iapmeshv1.SettleLostCommitsRequest,
 ) (*iapmeshv1.SettleLostCommitsResponse, error) {
+	if at, done := receipt.Earlier(ctx, nil); done {
+		return &iapmeshv1.SettleLostCommitsResponse{Revision: state.RevisionProto(at)}, nil
+	}
+
 	at, err := c.Act(ctx, "settle lost commits", func(t *txn.Tx) error {
 		lost, err := t.LostCommits()
 		if err == nil && lost == nil {
@@ -145,6 +150,7 @@ func (c *Controller) SettleLostCommits(
 			detail["after"] = state.RevisionOf(lost.After).String()
 		}
 		t.Record(action.SettleLostCommits, txn.Caller(ctx), detail)
+		receipt.Checkpoint(ctx)
 		return err
 	})
 	if err != nil {

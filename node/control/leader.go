@@ -43,6 +43,7 @@ func (c *Controller) tasks() []task {
 		{"mark silent nodes", c.Provision.MarkSilentNodes, onNews},
 		{"let silent proxies leave", c.Provision.DismissSilentProxies, inTurn},
 		{"expire keys, nodes and revocations", c.Provision.Sweep, onDistrust | atOnce},
+		{"delete old receipts", c.expireReceipts(), inTurn},
 		{"move the records of former nodes", c.Provision.MoveFormer, inTurn},
 		{"bind nodes to rotated keys", c.Provision.FollowRotations, onView},
 		{"rotate the CA", c.Secrets.AdvanceAuthorities, onView | onAcks},

@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/receipt"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -23,6 +24,8 @@ const (
 	transferPoll = 20 * time.Millisecond
 	// demotedWithin is how long it then waits until the new leader has taken its vote, if they are only two.
 	demotedWithin = 5 * time.Second
+	// receiptWithin is how long a transfer waits for its receipt. The leader may be unable to commit.
+	receiptWithin = time.Second
 )
 
 // TransferLeadership makes another control node the leader: the one that is named, or the live one that is
@@ -36,8 +39,10 @@ func (c *Controller) TransferLeadership(
 	if err != nil {
 		return nil, err
 	}
-	if req.From != "" && req.From != c.NodeID {
-		return &iapmeshv1.TransferLeadershipResponse{From: req.From, Leader: c.NodeID}, nil
+	begun := &iapmeshv1.TransferLeadershipResponse{From: req.From}
+	receipt.Earlier(ctx, begun) // a retry must not move the leadership a second time
+	if begun.From != "" && begun.From != c.NodeID {
+		return &iapmeshv1.TransferLeadershipResponse{From: begun.From, Leader: c.NodeID}, nil
 	}
 	// Which would end in the middle; it would go on, but only when somebody repeats it.
 	if !c.Restores.Writing.TryLock() {
@@ -99,6 +104,12 @@ func (c *Controller) announceTransfer(ctx context.Context, to string) {
 		return nil
 	}); err != nil {
 		c.Note(ctx, action.RequestTransfer, by, detail)
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, receiptWithin)
+	defer cancel()
+	if err := receipt.Save(ctx, &iapmeshv1.TransferLeadershipResponse{From: c.NodeID}); err != nil {
+		c.Logger.Warn("cannot store the receipt of a leadership transfer", "error", err)
 	}
 }
 

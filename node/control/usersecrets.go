@@ -18,6 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/receipt"
 	"github.com/iapmesh/iapmesh/node/internal/webhook"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -244,6 +245,7 @@ func (c *Controller) deleteSecret(
 		}
 		t.Delete(path)
 		t.Record(action.DeleteSecret, by, secret.AddTo(map[string]string{}))
+		receipt.Complete(ctx)
 		return nil
 	})
 }

@@ -93,7 +93,7 @@ func messageAt(key string) proto.Message {
 		return &iapmeshv1.SignInCutoffs{}
 	case PrefixAuditLoss:
 		return &iapmeshv1.AcceptedLoss{}
-	case PrefixAuditPending:
+	case PrefixAuditPending, PrefixReceipt:
 		return &wrapperspb.BytesValue{}
 	}
 	return nil

@@ -25,6 +25,7 @@ const (
 	PrefixPastManifest   = "past-manifest/"
 	PrefixAuditLoss      = "audit-loss/"
 	PrefixAuditPending   = "audit-pending/"
+	PrefixReceipt        = "receipt/"
 	PrefixAccessRequest  = "access-request/"
 	PrefixWebhookMessage = "webhook-message/"
 	PrefixWebhookFailure = "webhook-failure/"

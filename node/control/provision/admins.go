@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/receipt"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -40,8 +41,12 @@ func (s *Service) RenewAdmin(
 		if admin, err = keyring.RenewAdmin(*a, t.Now); err != nil {
 			return err
 		}
+		if _, done := receipt.Earlier(ctx, nil); done { // only the certificate was lost
+			return nil
+		}
 		t.Put(state.PutAdmin(&admin))
 		t.Record(action.RenewAdmin, by, map[string]string{"name": admin.Name})
+		receipt.Checkpoint(ctx)
 		return nil
 	})
 	if err != nil {
@@ -155,6 +160,8 @@ func (s *Service) issueAdmin(
 			detail := map[string]string{"name": out.admin.Name, "id": out.admin.ID, "role": string(out.admin.Role)}
 			maps.Copy(detail, order.detail)
 			t.Record(order.action, order.by, detail)
+			receipt.Complete(ctx, &iapmeshv1.IssueAdminResponse{Admin: state.AdminProto(&out.admin),
+				Certificate: out.cert.Raw, Bundle: out.roots})
 		}
 		return nil
 	})
@@ -217,6 +224,7 @@ func (s *Service) RevokeAdmin(
 		t.Put(state.PutAdmin(&admin))
 		t.Record(action.RevokeAdmin, txn.Caller(ctx),
 			map[string]string{"name": admin.Name, "id": admin.ID, "reason": req.Reason})
+		receipt.Complete(ctx, &iapmeshv1.RevokeAdminResponse{Admin: state.AdminProto(&admin)})
 		return nil
 	})
 	if err != nil {

@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/receipt"
 	"github.com/iapmesh/iapmesh/node/internal/sshca"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -166,10 +167,8 @@ func (s *keyServer) ApproveKey(
 	if err != nil {
 		return nil, err
 	}
-	out := &iapmeshv1.ApproveKeyResponse{Key: state.KeyProto(key), Rollout: s.Rollout(at)}
-	if predecessor != nil {
-		out.Predecessor = state.KeyProto(predecessor)
-	}
+	out := approvalResponse(key, predecessor)
+	out.Rollout = s.Rollout(at)
 	return out, nil
 }
 
@@ -222,12 +221,19 @@ func (s *revocationServer) Revoke(
 	if err != nil {
 		return nil, err
 	}
-	resolved, at, err := s.revoke(ctx, txn.Caller(ctx), req, nil)
-	if err != nil {
-		return nil, err
+
+	out := &iapmeshv1.RevokeResponse{}
+	at, retried := receipt.Earlier(ctx, out)
+	if !retried {
+		if out.Resolved, at, err = s.revoke(ctx, txn.Caller(ctx), req, nil); err != nil {
+			return nil, err
+		}
+		out.SshRoutes = affectedSSHRoutes(before, req.Target, out.Resolved)
 	}
-	out := &iapmeshv1.RevokeResponse{Resolved: resolved, Rollout: s.Rollout(at), Findings: findings}
-	if namesDevice(req) {
+
+	resolved := out.Resolved
+	out.Rollout, out.Findings = s.Rollout(at), findings
+	if namesDevice(req) && !retried { // a retry comes too late to count the sessions
 		s.addEndedSessions(ctx, before, out)
 	}
 	out.Warnings = finding.Texts(out.Findings)
@@ -238,13 +244,19 @@ func (s *revocationServer) Revoke(
 	}
 	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE && v.Nodes[resolved] != nil {
 		out.RegionSecrets = secrets.KnownTo(v, v.Nodes[resolved])
-		known := sshca.KnownTo(before.Keyring, before.Keyring.Node(resolved))
-		out.SshRoutes = sshca.NeedsOf(before).Routes(known...)
-	}
-	if k := before.Keyring.SigningKeys[resolved]; k != nil && k.Kind == keyring.SigningSSH && k.Verifies() {
-		out.SshRoutes = sshca.NeedsOf(before).Routes(k)
 	}
 	return out, nil
+}
+
+// affectedSSHRoutes lists the routes whose SSH CA is replaced because a node or a signing key is revoked.
+func affectedSSHRoutes(before *state.View, target iapmeshv1.RevokeTarget, id string) []string {
+	if n := before.Keyring.Nodes[id]; n != nil && target == iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE {
+		return sshca.NeedsOf(before).Routes(sshca.KnownTo(before.Keyring, n)...)
+	}
+	if k := before.Keyring.SigningKeys[id]; k != nil && k.Kind == keyring.SigningSSH && k.Verifies() {
+		return sshca.NeedsOf(before).Routes(k)
+	}
+	return nil
 }
 
 // ListRevocations implements RevocationService. What an administrator has signed and the mesh has not

@@ -97,8 +97,8 @@ func (s *Service) liftDevice(ctx context.Context, by, device string) (at revisio
 		blocks = []string{name} // lift reports why there is nothing to do
 	}
 
-	for _, value := range blocks {
-		if at, err = s.lift(ctx, by, keyring.RevokeDevice, value); err != nil {
+	for i, value := range blocks {
+		if at, err = s.lift(ctx, by, keyring.RevokeDevice, value, i == len(blocks)-1); err != nil {
 			return at, err
 		}
 	}

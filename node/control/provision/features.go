@@ -10,6 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/receipt"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -39,6 +40,7 @@ func (s *Service) EnableFeature(
 			t.Enables = []string{req.Name}
 			t.Record(action.EnableFeature, txn.Caller(ctx),
 				map[string]string{"feature": req.Name, "reason": req.Reason})
+			receipt.Complete(ctx, &iapmeshv1.EnableFeatureResponse{Changed: true})
 		}
 		return nil
 	})

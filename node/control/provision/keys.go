@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/names"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/receipt"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -92,6 +93,7 @@ func (s *Service) IssueKey(
 		}
 		t.Put(state.PutKey(&issued))
 		recordIssue(t, by, &issued)
+		receipt.Complete(ctx, &iapmeshv1.IssueKeyResponse{Key: state.KeyProto(&issued)})
 		return nil
 	})
 	if err != nil {
@@ -161,6 +163,8 @@ func (s *Service) RotateKey(
 		before, after = &predecessor, &successor
 		t.Record(action.RotateKey, by,
 			map[string]string{"key": before.ID, "successor": after.ID, "state": string(after.State)})
+		receipt.Complete(ctx,
+			&iapmeshv1.RotateKeyResponse{Predecessor: state.KeyProto(before), Successor: state.KeyProto(after)})
 		return nil
 	})
 	if err != nil {
@@ -242,12 +246,22 @@ func (s *Service) ApproveKey(
 		}
 		t.Record(act, by, detail)
 		approved, predecessor = &active, retired
+		receipt.Complete(ctx, approvalResponse(approved, predecessor))
 		return nil
 	})
 	if err != nil {
 		return nil, nil, at, err
 	}
 	return approved, predecessor, at, nil
+}
+
+// approvalResponse returns the response to ApproveKey, without its rollout. predecessor may be nil.
+func approvalResponse(approved, predecessor *keyring.Key) *iapmeshv1.ApproveKeyResponse {
+	out := &iapmeshv1.ApproveKeyResponse{Key: state.KeyProto(approved)}
+	if predecessor != nil {
+		out.Predecessor = state.KeyProto(predecessor)
+	}
+	return out
 }
 
 // needsApproval reports whether a key with these grants needs a second administrator. The manifest guards

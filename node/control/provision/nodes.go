@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/feature"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/receipt"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -154,6 +155,11 @@ type nodeAct struct {
 func (s *Service) setNode(
 	ctx context.Context, act nodeAct, ref string, rule func(*txn.Tx, *keyring.Node) (keyring.Node, error),
 ) (*iapmeshv1.Node, *iapmeshv1.Rollout, error) {
+	earlier := &iapmeshv1.Node{}
+	if at, done := receipt.Earlier(ctx, earlier); done {
+		return earlier, s.Rollout(at), nil
+	}
+
 	var after keyring.Node
 	at, err := s.Act(ctx, act.what+" "+ref, func(t *txn.Tx) error {
 		n, err := t.FindNode(ref)
@@ -174,6 +180,7 @@ func (s *Service) setNode(
 			detail["role"] = string(keyring.RoleAggregator)
 		}
 		t.Record(act.action, txn.Caller(ctx), detail)
+		receipt.Checkpoint(ctx, state.NodeProto(&after))
 		return nil
 	})
 	if err != nil {

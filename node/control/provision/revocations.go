@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/offline"
+	"github.com/iapmesh/iapmesh/node/internal/receipt"
 	"github.com/iapmesh/iapmesh/node/internal/sshca"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -195,6 +196,7 @@ func (s *Service) writeRevocation(
 		// Again, at a later revision, if it stands already: sessions since then are refused, too.
 		t.Put(state.PutRevocation(&r))
 		t.Record(record.action, record.by, record.detail)
+		receipt.Checkpoint(ctx, &iapmeshv1.RevokeResponse{Resolved: req.Value})
 		return nil
 	})
 }
@@ -207,12 +209,12 @@ func (s *Service) Lift(
 	if kind == keyring.RevokeDevice {
 		return s.liftDevice(ctx, by, value)
 	}
-	return s.lift(ctx, by, kind, value)
+	return s.lift(ctx, by, kind, value, true)
 }
 
-// lift lifts the revocation that has exactly this value.
+// lift lifts the revocation that has exactly this value. last says that this completes the call.
 func (s *Service) lift(
-	ctx context.Context, by string, kind keyring.RevocationKind, value string,
+	ctx context.Context, by string, kind keyring.RevocationKind, value string, last bool,
 ) (revision.Revision, error) {
 	return s.Act(ctx, "lift the revocation of "+string(kind)+" "+value, func(t *txn.Tx) error {
 		old, err := t.Revocation(kind, value)
@@ -230,6 +232,9 @@ func (s *Service) lift(
 		t.Put(state.PutLifted(&keyring.Revocation{Kind: kind, Value: value}, by, t.Now))
 		t.Record(action.LiftRevocation, by,
 			map[string]string{"kind": string(kind), "value": value, "unblocked": txn.YesNo(old.Block)})
+		if last {
+			receipt.Complete(ctx)
+		}
 		return nil
 	})
 }
@@ -264,6 +269,8 @@ func (s *Service) revokeNode(
 			}
 			t.Put(state.PutNode(&revoked))
 			t.Record(record.action, record.by, record.detail)
+			receipt.Checkpoint(ctx, &iapmeshv1.RevokeResponse{Resolved: id,
+				SshRoutes: affectedSSHRoutes(t.View, iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, id)})
 			return revokeSigningKeysOf(t, id, "node revoked")
 		})
 		if err != nil {
@@ -307,6 +314,8 @@ func (s *Service) revokeSigningKey(
 			t.Put(state.PutSignInCutoffs(offline.IncompleteUntil(t.View.Revision)))
 		}
 		t.Record(record.action, record.by, record.detail)
+		receipt.Checkpoint(ctx, &iapmeshv1.RevokeResponse{Resolved: kid,
+			SshRoutes: affectedSSHRoutes(t.View, iapmeshv1.RevokeTarget_REVOKE_TARGET_SIGNING_KEY, kid)})
 		return nil // its holder, or the leader for an assertion key, sees the slot empty and announces the next
 	})
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/receipt"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -52,6 +53,7 @@ func (s *Service) ScheduleKey(
 			"key": scheduled.ID, "name": scheduled.Name, "every": scheduled.RotateEvery.String(),
 			"grace": scheduled.RotateGrace.String(), "rotator": scheduled.Rotator,
 		})
+		receipt.Complete(ctx, &iapmeshv1.ScheduleKeyResponse{Key: state.KeyProto(&scheduled)})
 		return nil
 	})
 	if err != nil {
@@ -78,6 +80,8 @@ func (s *Service) RequestKeyRotation(
 		}
 		t.Record(action.RequestKeyRotation, txn.Caller(ctx),
 			map[string]string{"key": asked.ID, "rotator": asked.Rotator})
+		t.Certain = receipt.From(ctx) != nil // even if it was requested before: a retry must not request another
+		receipt.Complete(ctx, &iapmeshv1.RequestKeyRotationResponse{Key: state.KeyProto(&asked)})
 		return nil
 	})
 	if err != nil {

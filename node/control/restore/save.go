@@ -4,6 +4,7 @@ import (
 	"context"
 	"maps"
 	"slices"
+	"strings"
 
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/action"
@@ -34,6 +35,10 @@ func (s *Service) Save(
 	if err != nil {
 		return nil, nil, err
 	}
+	// Receipts are of no use to a restore, and older releases would never delete them.
+	entries = slices.DeleteFunc(entries, func(e store.Entry) bool {
+		return strings.HasPrefix(e.Key, state.PrefixReceipt)
+	})
 	v, err := state.Build(entries, at)
 	if err != nil {
 		s.Logger.Warn("snapshot of a state that is not understood as a whole", "error", err)

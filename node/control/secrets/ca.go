@@ -14,7 +14,9 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/receipt"
 	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // RotateAuthority makes the next authority and cross-signs it with those that the mesh trusts. Nodes trust
@@ -24,6 +26,15 @@ import (
 func (s *Service) RotateAuthority(
 	ctx context.Context, by string, force bool,
 ) (serial string, at revision.Revision, err error) {
+	begun := &iapmeshv1.Authority{}
+	if at, done := receipt.Earlier(ctx, begun); done {
+		a := s.Source.Load().Keyring.Authorities[begun.Serial]
+		if force && a != nil && a.State == keyring.AuthorityPrepared {
+			s.Force(ctx, by, rollout.CA) // a new leader does not know that the rotation was forced
+		}
+		return begun.Serial, at, nil
+	}
+
 	if force {
 		if _, err := s.RequireLeader(); err != nil {
 			return "", at, err
@@ -31,7 +42,7 @@ func (s *Service) RotateAuthority(
 		s.Force(ctx, by, rollout.CA)
 		for _, a := range s.Source.Load().Keyring.Authorities {
 			if a.State == keyring.AuthorityPrepared {
-				return a.Serial, a.Revision, nil
+				return a.Serial, a.Revision, receipt.Save(ctx, &iapmeshv1.Authority{Serial: a.Serial})
 			}
 		}
 	}
@@ -39,6 +50,7 @@ func (s *Service) RotateAuthority(
 		func(t *txn.Tx, key seal.GroupKey) error {
 			serial, err = s.prepareAuthority(t, key)
 			t.Record(action.PrepareCA, by, map[string]string{"serial": serial})
+			receipt.Checkpoint(ctx, &iapmeshv1.Authority{Serial: serial})
 			return err
 		})
 	if err != nil {

@@ -15,7 +15,9 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/receipt"
 	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // newRing makes the first gossip key.
@@ -94,13 +96,20 @@ func putRing(t *txn.Tx, r keyring.GossipRing) error {
 // RotateGossipKey begins to replace the gossip key. The leader takes the other steps as nodes acknowledge
 // each one. With force, it waits for no node. Neither does a rotation that is under way.
 func (s *Service) RotateGossipKey(ctx context.Context, by string, force bool) (revision.Revision, error) {
+	if at, done := receipt.Earlier(ctx, nil); done {
+		if force && s.Source.Load().Keyring.GossipRing.Phase != keyring.RingStable {
+			s.Force(ctx, by, rollout.GossipKey) // a new leader does not know that the rotation was forced
+		}
+		return at, nil
+	}
+
 	if force {
 		if _, err := s.RequireLeader(); err != nil {
 			return revision.Revision{}, err
 		}
 		s.Force(ctx, by, rollout.GossipKey)
 		if r := s.Source.Load().Keyring.GossipRing; r.Phase == keyring.RingInstall || r.Phase == keyring.RingUse {
-			return r.Revision, nil
+			return r.Revision, receipt.Save(ctx, &iapmeshv1.GossipRing{})
 		}
 	}
 	return s.Act(ctx, "rotate the gossip key", func(t *txn.Tx) error {
@@ -117,6 +126,7 @@ func (s *Service) RotateGossipKey(ctx context.Context, by string, force bool) (r
 			return err
 		}
 		t.Record(action.InstallGossipKey, by, nil)
+		receipt.Checkpoint(ctx)
 		return s.beginRing(t, key, key)
 	})
 }

@@ -15,17 +15,23 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/receipt"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
 // RotateRecipientGroup gives a recipient group a new key for the members that it should have, and encrypts
 // its secrets again. What they hold stays, unless a node is removed by that.
 func (s *Service) RotateRecipientGroup(ctx context.Context, by, name string) (revision.Revision, error) {
+	if at, done := receipt.Earlier(ctx, nil); done {
+		return at, nil
+	}
+
 	return s.rotateGroup(ctx, name, rotationCause{
 		due: func(*state.View, *keyring.RecipientGroup) bool { return true },
 		record: func(t *txn.Tx, version uint32, _ exposure) {
 			t.Record(action.RotateGroup, by,
 				map[string]string{"group": name, "version": strconv.FormatUint(uint64(version), 10)})
+			receipt.Checkpoint(ctx)
 		},
 	})
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/receipt"
 	"github.com/iapmesh/iapmesh/node/saml"
 	"github.com/iapmesh/iapmesh/node/state"
 )
@@ -151,9 +152,13 @@ func (s *Service) SetSecretOf(
 			return revision.Revision{}, fmt.Errorf("secret %s is the SAML key: %w", name, err)
 		}
 	}
+	if at, done := receipt.Earlier(ctx, nil); done {
+		return at, nil
+	}
 	return s.store(ctx, "set secret "+name, plainSecret{secret.Group, keyring.UserSecret(name), value},
 		func(t *txn.Tx, stored *keyring.Secret) error {
 			t.Record(action.SetSecret, by, secret.AddTo(map[string]string{}))
+			receipt.Checkpoint(ctx)
 			return admitSecret(t, stored)
 		})
 }

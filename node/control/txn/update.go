@@ -113,7 +113,10 @@ func (w *Writer) commit(
 			return store.Revision{}, err
 		}
 		t := NewTx(ctx, w.Store, view, w.WriteTime())
-		if err = decide(t); err == nil {
+		if err = t.checkReceipt(); err == nil {
+			err = decide(t)
+		}
+		if err == nil {
 			err = t.restoreGate()
 		}
 		if err == nil {
@@ -127,6 +130,9 @@ func (w *Writer) commit(
 		}
 		if err == nil {
 			err = t.keepCompatible(w.Features)
+		}
+		if err == nil {
+			err = t.addReceipt()
 		}
 		if newest := t.newest(); view.Revision.Before(newest) {
 			// The view is older than a record that was read: what was decided on both is worth nothing.
@@ -145,6 +151,7 @@ func (w *Writer) commit(
 			return view.Revision, nil
 		}
 		at, err := w.Store.Commit(ctx, t.Txn(term))
+		t.noteCommit(at, err)
 		switch {
 		case err == nil && t.Writes() == 0:
 			return view.Revision, nil

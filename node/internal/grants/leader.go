@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/quietlog"
+	"github.com/iapmesh/iapmesh/node/internal/receipt"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -201,6 +202,7 @@ func (a Admin) DeleteMembership(
 		for _, e := range ended {
 			step{action.WithdrawAccess, txn.Actor(ctx), e, reason}.record(t)
 		}
+		receipt.Complete(ctx, &iapmeshv1.DeleteMembershipResponse{Request: r})
 		return err
 	})
 	if err != nil {

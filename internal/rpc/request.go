@@ -1,0 +1,20 @@
+package rpc
+
+import "time"
+
+// The metadata that makes it safe to retry an administrator's change. See
+// docs/decisions/0127-a-retry-finds-its-receipt.md.
+const (
+	// RequestIDHeader holds a random value that is the same in all attempts of one call. It must stay secret,
+	// because the key that encrypts the stored response is derived from it.
+	RequestIDHeader = "iapmesh-request-id"
+	// ChangedTrailer accompanies an error from the leader. It is "no" if the attempt has changed nothing, and
+	// "maybe" otherwise. Leaders of 0.6 and earlier do not send it.
+	ChangedTrailer = "iapmesh-changed"
+	// Unchanged and MaybeChanged are the values of ChangedTrailer.
+	Unchanged, MaybeChanged = "no", "maybe"
+)
+
+// RetryWindow is how long a client may retry a change after an attempt with an unknown outcome. The leader
+// remembers the call for longer.
+const RetryWindow = 10 * time.Minute

@@ -1,0 +1,68 @@
+package txn
+
+import (
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/internal/receipt"
+)
+
+// checkReceipt stops an attempt that another attempt of the same call has overtaken. It also drops the
+// receipt of a decision that was refused.
+func (t *Tx) checkReceipt() error {
+	call := receipt.From(t.Ctx)
+	if call == nil {
+		return nil
+	}
+	call.Take(0)
+
+	stored, err := t.store.Get(t.Ctx, call.Key())
+	switch {
+	case fault.Is(err, fault.NotFound):
+		return nil
+	case err != nil:
+		return err
+	}
+	return call.Check(&stored)
+}
+
+// addReceipt adds the receipt that the decision has asked for. It never causes a commit, and it passes no
+// gate, because nodes do not act on it.
+func (t *Tx) addReceipt() error {
+	call := receipt.From(t.Ctx)
+	if call == nil {
+		return nil
+	}
+	moved := t.View.Revision.Epoch < t.View.Keyring.Mesh.EngineEpoch // the engine takes no more changes
+	if t.Writes() == 0 && (!t.Certain || moved) {
+		return nil
+	}
+
+	// The audit records need one more write. A revocation without a receipt is better than none.
+	e, wanted := call.Take(batchBytes - t.size())
+	if !wanted || max(t.Writes()+2, len(t.guards)+1) > store.MaxOps {
+		return nil
+	}
+
+	stored, err := t.Get(e.Key) // the guard lets only one of two concurrent attempts commit
+	if err != nil {
+		return err
+	}
+	t.Put(e)
+	return call.Check(stored)
+}
+
+// noteCommit tells the call what has become of a commit.
+func (t *Tx) noteCommit(at store.Revision, err error) {
+	call := receipt.From(t.Ctx)
+	if call == nil || fault.Is(err, fault.Conflict) {
+		return
+	}
+
+	_, hasReceipt := t.puts[call.Key()]
+	if hasReceipt || len(t.actions) > 0 {
+		call.MarkChanged()
+	}
+	if hasReceipt && err == nil {
+		call.Stored(at)
+	}
+}
