@@ -182,7 +182,7 @@ func (c *controlRole) addLeaderTasks() error {
 	c.controller.AddWarningSources(
 		rollout.WithoutView(providers.Warnings), rollout.WithoutView(c.signIns.Warnings),
 		rollout.WithoutView(certificates.Warnings), rollout.WithoutView(reachable.Warnings),
-		rollout.WithView(grants.Warnings), rollout.WithView(c.webhooks.Warnings),
+		rollout.WithView(grants.Warnings), c.requests.OperationWarnings, rollout.WithView(c.webhooks.Warnings),
 		rollout.WithView(c.controller.Restores.RefusalWarnings), rollout.WithView(crls.Warnings))
 	return nil
 }

@@ -50,7 +50,8 @@ func (s *viewSource) followerScope(
 			return former
 		}
 		if key == state.PathLostCommits || strings.HasPrefix(key, state.PrefixPastManifest) ||
-			strings.HasPrefix(key, state.PrefixAuditPending) || strings.HasPrefix(key, state.PrefixReceipt) {
+			strings.HasPrefix(key, state.PrefixAuditPending) || strings.HasPrefix(key, state.PrefixReceipt) ||
+			strings.HasPrefix(key, state.PrefixOperation) {
 			return false
 		}
 		if name, ok := strings.CutPrefix(key, state.PrefixRecipientGroup); ok {

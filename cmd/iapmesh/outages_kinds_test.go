@@ -54,6 +54,7 @@ var kindsWithoutOutage = map[string]noOutage{
 	"lost_commits":        {tooMany, "TestWhoWasBlockedByForgottenCommitsIsBlockedAgain"},
 	"node_behind":         {tooMany, "TestANodeThatDoesNotFollowDelaysARotationForTwoMinutes"},
 	"restoration_refused": {tooMany, "TestARestoreIntoAUsedEpochSaysWhichEpochToUse"},
+	"unfinished":          {tooMany, "TestCascadeIsStuckOnTheLeaderUntilItMoves"},
 	"user_ids":            {tooMany, "TestAWarningOfIDsLastsUntilSomebodyHasSeenToIt"},
 }
 

@@ -249,5 +249,9 @@ func All() Table {
 			"BlockedAddress.email", "BlockedAddress.all_providers", "BlockedAddress.spared"}},
 		{Name: NameIDDefaults, Since: "0.4", Optional: []string{"meta/name-id-defaults",
 			"NameIDDefaults.unspecified", "NameIDDefaults.upgrading", "NameIDDefaults.unknown_before"}},
+		{Name: "operations", Since: "0.7", Optional: []string{"operation/", "Operation.id", "Operation.kind",
+			"Operation.by", "Operation.ordered_at", "Operation.ordered_revision", "Operation.reason",
+			"Operation.command", "Operation.items", "Operation.done", "Operation.force", "Operation.cascade",
+			"Operation.completes", "Operation.unsettled", "Operation.replaces"}},
 	}
 }

@@ -191,6 +191,10 @@ var advice = map[iapmeshv1.WarningKind]Advice{ // never written
 	iapmeshv1.WarningKind_WARNING_KIND_NODE_SILENT: {"%s will soon be considered gone",
 		"Until then, it reconnects automatically when it starts.", "start it before then, or remove it.", false},
 
+	iapmeshv1.WarningKind_WARNING_KIND_UNFINISHED: {"A revocation or rotation is unfinished",
+		"Some of the nodes, keys or memberships that it covers are unchanged.",
+		"fix the cause that the warning names. If the warning stays, run its command.", true},
+
 	iapmeshv1.WarningKind_WARNING_KIND_CLOCK_STEP: {"The clock on %s has jumped",
 		"Deletions and rotations that depend on the new time wait until it " +
 			"is confirmed.", "check NTP on its machine.", false},

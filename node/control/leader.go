@@ -30,6 +30,9 @@ func (c *Controller) tasks() []task {
 	return []task{
 		{"write pending audit records", c.WritePending, onTick},
 		{"correct dates of the future", c.correctDates, onTick},
+		{"finish revoking and suspending keys", c.Provision.FinishOperations, onTick},
+		{"finish rotating signing keys", c.Secrets.FinishOperations, onTick},
+		{"finish confirming the restore", c.Restores.FinishConfirmation, onTick},
 		{"record the features of nodes", c.Provision.FollowFeatures, onNews},
 		{"record how SAML providers are asked", c.settleNameIDDefaults, inTurn},
 		{"update recipient groups", c.Secrets.ReconcileGroups, onNodes | onGroups | atOnce},

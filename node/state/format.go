@@ -93,6 +93,8 @@ func messageAt(key string) proto.Message {
 		return &iapmeshv1.SignInCutoffs{}
 	case PrefixAuditLoss:
 		return &iapmeshv1.AcceptedLoss{}
+	case PrefixOperation:
+		return &iapmeshv1.Operation{}
 	case PrefixAuditPending, PrefixReceipt:
 		return &wrapperspb.BytesValue{}
 	}

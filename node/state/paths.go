@@ -26,6 +26,7 @@ const (
 	PrefixAuditLoss      = "audit-loss/"
 	PrefixAuditPending   = "audit-pending/"
 	PrefixReceipt        = "receipt/"
+	PrefixOperation      = "operation/"
 	PrefixAccessRequest  = "access-request/"
 	PrefixWebhookMessage = "webhook-message/"
 	PrefixWebhookFailure = "webhook-failure/"

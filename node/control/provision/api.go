@@ -238,6 +238,11 @@ func (s *revocationServer) Revoke(
 	}
 	out.Warnings = finding.Texts(out.Findings)
 
+	if req.EndApproved && req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_USER {
+		out.EndedMemberships, at = s.awaitEndOfApprovals(ctx, before, resolved)
+		out.Rollout = s.Rollout(at)
+	}
+
 	v := s.Source.Load().Keyring
 	if r := v.BlockOf(&identity.Identity{Subject: resolved}); r != nil && blocksUser(req) {
 		out.Addresses = state.BlockedAddressesProto(r.Addresses)

@@ -3,7 +3,6 @@ package provision
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"slices"
 	"strings"
 
@@ -13,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/operation"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -25,19 +25,29 @@ const (
 )
 
 // coveredKeys returns the keys that an id or a name covers, as they are committed: the transaction's view
-// would also show signed denials. A call that needs several commits passes the result of its first commit as
-// earlier, because from then on the name can be given to a new key.
-func (s *Service) coveredKeys(t *txn.Tx, idOrName string, earlier []*keyring.Key) ([]*keyring.Key, error) {
-	all := s.Source.Followed().Keyring.Keys
-	if earlier == nil {
-		return keyname.Covered(all, idOrName, t.Now)
-	}
+// would also show signed denials.
+func (s *Service) coveredKeys(t *txn.Tx, idOrName string) ([]*keyring.Key, error) {
+	return keyname.Covered(s.Source.Followed().Keyring.Keys, idOrName, t.Now)
+}
 
-	var keys []*keyring.Key
-	for _, k := range earlier {
-		keys = append(keys, cmp.Or(all[k.ID], k))
+// committedKeys returns the keys of an operation. It goes by ids, because after the first commit their name
+// can be given to a new key.
+func (s *Service) committedKeys(ids []string) (keys []*keyring.Key, _ error) {
+	all := s.Source.Followed().Keyring.Keys
+	for _, id := range ids {
+		if all[id] == nil {
+			return nil, fault.New(fault.Internal, "the record of key %s is missing or damaged", id)
+		}
+		keys = append(keys, all[id])
 	}
 	return keys, nil
+}
+
+func keyIDs(keys []*keyring.Key) (ids []string) {
+	for _, k := range keys {
+		ids = append(ids, k.ID)
+	}
+	return ids
 }
 
 // keyRevocation is what the revocation of one key changes.
@@ -74,18 +84,24 @@ func (all keyRevocations) sessionKeys() (keys []*keyring.SigningKey) {
 	return keys
 }
 
-// keyRevoker carries out one request to revoke keys.
-type keyRevoker struct {
-	*Service
-	by   string
-	req  *iapmeshv1.RevokeKeyRequest
-	done keyRevocations // what is committed so far; nil before the first commit
+// with returns all with the changes of a later commit. all may be nil.
+func (all keyRevocations) with(later keyRevocations) keyRevocations {
+	sum := slices.Clone(later)
+	for i, r := range all {
+		sum[i].keyChanges = r.keyChanges || later[i].keyChanges
+		sum[i].nodes = slices.Concat(r.nodes, later[i].nodes)
+		sum[i].sessionKeys = slices.Concat(r.sessionKeys, later[i].sessionKeys)
+	}
+	return sum
 }
 
 // RevokeKey revokes the key with an id, or all keys that a name covers, and returns the current one. As the
 // cascade says, it also stops the nodes that joined with them, and revokes the session keys of nodes that
-// have left. Many keys or nodes need several commits: if one fails, the same call continues where it ended.
-// If everything is revoked already, nothing changes and nothing is recorded.
+// have left. Many keys or nodes need several commits: if the call ends after the first, the leader makes the
+// others. If everything is revoked already, nothing changes and nothing is recorded.
+//
+// While a cascade is unfinished, the same call completes it, and skips the nodes that were released since.
+// Afterwards, the same call stops those nodes again.
 func (s *Service) RevokeKey(
 	ctx context.Context, by string, req *iapmeshv1.RevokeKeyRequest,
 ) (*keyring.Key, []keyring.Node, revision.Revision, error) {
@@ -99,78 +115,218 @@ func (s *Service) RevokeKey(
 // revokeKeys is RevokeKey, and returns what has happened to each key.
 func (s *Service) revokeKeys(
 	ctx context.Context, by string, req *iapmeshv1.RevokeKeyRequest,
-) (_ keyRevocations, at revision.Revision, err error) {
-	r := &keyRevoker{Service: s, by: by, req: req}
-	for first := 0; err == nil && (r.done == nil || first < len(r.done)); first += keyBatch {
-		at, err = r.revokeBatch(ctx, first)
+) (keyRevocations, revision.Revision, error) {
+	run := s.operations.Start(ctx, func(t *txn.Tx) (*iapmeshv1.Operation, error) {
+		return s.orderRevocation(t, by, req)
+	})
+	defer run.End()
+
+	r := &keyRevoker{Service: s, run: run}
+	if err := r.revoke(ctx); err != nil || r.done != nil {
+		return r.done, run.At, err
 	}
 
-	if err != nil && r.done != nil {
-		err = fmt.Errorf("key %s and %d of its nodes were revoked, but the rest were not: run the "+
-			"command again: %w",
-			r.done[0].key.ID, len(r.done.nodes()), err)
+	// This is a retry, and the revocation was finished without it.
+	keys, err := s.committedKeys(run.Op.Items)
+	if err == nil && len(keys) == 0 { // too many for the receipt
+		keys, err = keyname.Covered(s.Source.Followed().Keyring.Keys, req.Key, s.WriteTime())
 	}
-	return r.done, at, err
-}
-
-// revokeBatch revokes keyBatch of the covered keys, starting at the index first, with their nodes.
-func (r *keyRevoker) revokeBatch(ctx context.Context, first int) (at revision.Revision, err error) {
-	series := r.Series()
-	defer series.End(ctx)
-
-	for more := true; more; {
-		var done keyRevocations
-		at, err = series.Act(ctx, "revoke key", func(t *txn.Tx) error {
-			plan, err := r.plan(t)
-			if err != nil {
-				return err
-			}
-			if err := r.mayCascade(t, nodeIDs(plan.nodes())); err != nil {
-				return err
-			}
-
-			done = make(keyRevocations, len(plan))
-			copy(done, r.done)
-			for i := range plan {
-				done[i].key = plan[i].key
-			}
-
-			end := min(first+keyBatch, len(plan))
-			more, err = writeRevocations(t, plan[first:end], done[first:end])
-			if t.Writes() > 0 {
-				r.record(t, done[first:end])
-			}
-			return err
-		})
-		if err != nil {
-			return at, err
-		}
-		r.done = done
+	for _, k := range keys {
+		r.done = append(r.done, keyRevocation{key: *k})
 	}
-	return at, nil
+	return r.done, run.At, err
 }
 
-func (r *keyRevoker) cascade() keyring.Cascade {
-	return cmp.Or(state.CascadeOf(r.req.Cascade), keyring.CascadeKeep)
+func (s *Service) continueRevocation(ctx context.Context, run *operation.Run) error {
+	return (&keyRevoker{Service: s, run: run}).revoke(ctx)
 }
 
-// plan returns what is left to do.
-func (r *keyRevoker) plan(t *txn.Tx) (keyRevocations, error) {
-	keys, err := r.coveredKeys(t, r.req.Key, r.done.keys())
+// orderRevocation checks a request, and returns its operation.
+func (s *Service) orderRevocation(
+	t *txn.Tx, by string, req *iapmeshv1.RevokeKeyRequest,
+) (*iapmeshv1.Operation, error) {
+	keys, err := s.coveredKeys(t, req.Key)
 	if err != nil {
 		return nil, err
 	}
 
-	under := nodesByKey(t.View.Keyring, keys)
-	request := keyring.RevokeRequest{Cascade: r.cascade(), Reason: r.req.Reason, By: r.by, Now: t.Now,
-		Unconfirmed: t.View.Keyring.Unconfirmed()}
+	cascade := cmp.Or(state.CascadeOf(req.Cascade), keyring.CascadeKeep)
+	if keys[0].ID == req.Key { // a key that is named by its id must not have a stronger cascade
+		_, _, err := keyring.RevokeKey(*keys[0], nil, keyring.RevokeRequest{Cascade: cascade, Reason: req.Reason})
+		if err != nil {
+			return nil, err
+		}
+	}
+
+	ids, under := keyIDs(keys), nodesByKey(t.View.Keyring, keys)
+	op := operation.New(t, operation.RevokeKey, by,
+		append(slices.Sorted(slices.Values(ids)), string(cascade))...)
+	op.Items, op.Cascade, op.Reason = ids, req.Cascade, req.Reason
+	op.Unsettled = unsettledNodes(under, t.Now)
+	op.Completes = slices.ContainsFunc(keys, func(k *keyring.Key) bool {
+		return k.Cascade == cascade && len(missedNodes(t.View.Keyring, k, under[k.ID])) > 0
+	})
+	return op, nil
+}
+
+func cascadeOf(op *iapmeshv1.Operation) keyring.Cascade {
+	return cmp.Or(state.CascadeOf(op.Cascade), keyring.CascadeKeep)
+}
+
+// keyRevoker makes the commits of a revocation, for a request or for the leader's task.
+type keyRevoker struct {
+	*Service
+	run  *operation.Run
+	done keyRevocations // what it has committed; nil before the first commit
+}
+
+func (r *keyRevoker) revoke(ctx context.Context) error {
+	for r.run.More() {
+		if err := r.revokeBatch(ctx); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// revokeBatch revokes the next keyBatch keys with their nodes. Each key gets one audit record for all these
+// commits.
+func (r *keyRevoker) revokeBatch(ctx context.Context) error {
+	series := r.Series()
+	defer series.End(ctx)
+
+	var recorded keyRevocations
+	for batchDone := false; !batchDone && r.run.More(); {
+		var written keyRevocations
+		err := r.run.Next(ctx, "revoke key", series.Act, func(t *txn.Tx, op *iapmeshv1.Operation) (bool, error) {
+			step, err := r.step(t, op)
+			if err != nil {
+				return false, err
+			}
+
+			written, batchDone = step.written, step.batchDone
+			if t.Writes() > 0 {
+				r.record(t, op, recorded.with(written))
+			}
+			return step.more, nil
+		})
+		if err != nil {
+			return err
+		}
+
+		if written != nil { // else another run has finished the operation
+			recorded, r.done = recorded.with(written), r.done.with(written)
+		}
+	}
+	return nil
+}
+
+// revocationStep is what one commit of a revocation does.
+type revocationStep struct {
+	written         keyRevocations
+	batchDone, more bool
+}
+
+func (r *keyRevoker) step(t *txn.Tx, op *iapmeshv1.Operation) (step revocationStep, _ error) {
+	plan, err := r.planRevocation(t, op)
+	if err != nil {
+		return step, err
+	}
+	op.Command = []string{"revoke", "key", plan.lastToFinish(), "--cascade", string(cascadeOf(op))}
+
+	// A guard refuses a request as a whole. If it comes up later, only the control nodes wait for it.
+	refusal := r.guardCascade(t, plan)
+	if refusal != nil {
+		for i := range plan {
+			plan[i].nodes = slices.DeleteFunc(plan[i].nodes, isControl)
+		}
+		if r.run.Op == nil || plan.firstDue() == len(plan) {
+			return step, refusal
+		}
+	}
+
+	step.written = make(keyRevocations, len(plan))
+	for i := range plan {
+		step.written[i].key = plan[i].key
+	}
+
+	first := plan.firstDue()
+	end := min(first+keyBatch, len(plan))
+	more, err := writeRevocations(t, plan[first:end], step.written[first:end])
+	step.batchDone = !more
+	step.more = more || refusal != nil || end+plan[end:].firstDue() < len(plan)
+
+	for _, n := range step.written.nodes() {
+		op.Unsettled = slices.DeleteFunc(op.Unsettled, func(id string) bool { return id == n.ID })
+	}
+	return step, err
+}
+
+func isControl(n keyring.Node) bool { return n.HasRole(keyring.RoleControl) }
+
+// firstDue returns the index of the first key with work left, or the number of keys.
+func (all keyRevocations) firstDue() int {
+	for i := range all {
+		if !all[i].empty() {
+			return i
+		}
+	}
+	return len(all)
+}
+
+// lastToFinish returns the id of the key to name if the revocation gets stuck: a key with control nodes, for
+// which the guards can make it wait, or else the last key with work left.
+func (all keyRevocations) lastToFinish() (id string) {
+	for i := range all {
+		if slices.ContainsFunc(all[i].nodes, isControl) {
+			return all[i].key.ID
+		}
+		if !all[i].empty() || id == "" {
+			id = all[i].key.ID
+		}
+	}
+	return id
+}
+
+// guardCascade refuses to stop the leader, or nodes whose votes the mesh needs.
+func (s *Service) guardCascade(t *txn.Tx, plan keyRevocations) error {
+	ids := nodeIDs(plan.nodes())
+	switch {
+	case plan[0].keyChanges:
+		return s.mayCascade(t, ids)
+	case slices.Contains(ids, s.NodeID): // it is too late for the advice to choose cascade keep
+		return s.mayRemove(t, s.NodeID)
+	}
+	return s.keepsQuorum(t, ids...)
+}
+
+// planRevocation returns what is left to do.
+func (s *Service) planRevocation(t *txn.Tx, op *iapmeshv1.Operation) (keyRevocations, error) {
+	keys, err := s.committedKeys(op.Items)
+	if err != nil {
+		return nil, err
+	}
+
+	known := t.View.Keyring
+	under := nodesByKey(known, keys)
+	request := keyring.RevokeRequest{Cascade: cascadeOf(op), Reason: op.Reason, By: op.By, Now: t.Now,
+		Unconfirmed: known.Unconfirmed()}
+	ordered := cascadeStart{state.Time(op.OrderedAt), state.RevisionOf(op.OrderedRevision), op.Unsettled}
+
 	plan := make(keyRevocations, len(keys))
 	for i, k := range keys {
+		start := ordered
+		if op.Completes && k.Cascade == request.Cascade && k.CascadeRevision.Before(ordered.revision) {
+			start = storedStart(k, under[k.ID])
+			start.unsettled = op.Unsettled
+		}
+		nodes := slices.DeleteFunc(under[k.ID], func(n *keyring.Node) bool { return start.released(known, n) })
+
 		p := &plan[i]
-		p.key, p.nodes, err = keyring.RevokeKey(*k, under[k.ID], request)
-		if fault.Is(err, fault.Conflict) && k.ID != r.req.Key {
+		p.key, p.nodes, err = keyring.RevokeKey(*k, nodes, request)
+		if fault.Is(err, fault.Conflict) {
 			// The key keeps its stronger cascade. That may have been interrupted, so this one applies, too.
-			_, p.nodes, err = keyring.RevokeKey(keyring.Key{ID: k.ID}, under[k.ID], request)
+			_, p.nodes, err = keyring.RevokeKey(keyring.Key{ID: k.ID}, nodes, request)
 		}
 		if err != nil {
 			return nil, err
@@ -178,7 +334,7 @@ func (r *keyRevoker) plan(t *txn.Tx) (keyRevocations, error) {
 
 		p.keyChanges = p.key.State != k.State || p.key.Cascade != k.Cascade
 		if request.Cascade == keyring.CascadeQuarantine {
-			p.sessionKeys = sessionKeysOfDeparted(t.View.Keyring, under[k.ID])
+			p.sessionKeys = sessionKeysOfDeparted(known, nodes)
 		}
 	}
 	return plan, nil
@@ -276,13 +432,13 @@ func stopNode(t *txn.Tx, n *keyring.Node) (fits bool, err error) {
 }
 
 // record gives each key its own audit record, which is the form that a restore of any release reads.
-func (r *keyRevoker) record(t *txn.Tx, done keyRevocations) {
+func (r *keyRevoker) record(t *txn.Tx, op *iapmeshv1.Operation, done keyRevocations) {
 	for _, d := range done {
 		if d.empty() {
 			continue
 		}
 
-		detail := map[string]string{"key": d.key.ID, "cascade": string(r.cascade()), "reason": r.req.Reason,
+		detail := map[string]string{"key": d.key.ID, "cascade": string(cascadeOf(op)), "reason": op.Reason,
 			"nodes": strings.Join(nodeIDs(d.nodes), " ")}
 		var kids []string
 		for _, k := range d.sessionKeys {
@@ -291,7 +447,7 @@ func (r *keyRevoker) record(t *txn.Tx, done keyRevocations) {
 		if len(kids) > 0 {
 			detail["session_keys"] = strings.Join(kids, " ")
 		}
-		t.Record(action.RevokeKey, r.by, detail)
+		t.Record(action.RevokeKey, op.By, r.run.Detail(detail))
 	}
 }
 

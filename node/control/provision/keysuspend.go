@@ -3,8 +3,9 @@ package provision
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"slices"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -12,7 +13,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/operation"
 	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // SuspendKey stops the use of the key with an id, or of all keys that a name covers, until they are resumed.
@@ -38,6 +41,22 @@ func firstKey(keys []*keyring.Key, at revision.Revision, err error) (*keyring.Ke
 func (s *Service) suspendKeys(
 	ctx context.Context, by, ref, reason string,
 ) ([]*keyring.Key, revision.Revision, error) {
+	return s.moveKeys(ctx, suspension(reason), by, ref)
+}
+
+func (s *Service) resumeKeys(ctx context.Context, by, ref string) ([]*keyring.Key, revision.Revision, error) {
+	return s.moveKeys(ctx, resumption(), by, ref)
+}
+
+// keyMove is a change of state that an administrator asks for.
+type keyMove struct {
+	action             action.Action
+	kind, verb, reason string
+	// to returns a Conflict error for a key to which the change does not apply.
+	to func(t *txn.Tx, k keyring.Key, current bool) (keyring.Key, error)
+}
+
+func suspension(reason string) keyMove {
 	suspend := func(t *txn.Tx, k keyring.Key, _ bool) (keyring.Key, error) {
 		restore := t.View.Keyring.Unconfirmed()
 		if restore != nil && k.State == keyring.KeySuspended && k.Reason == restore.Reason() {
@@ -45,15 +64,15 @@ func (s *Service) suspendKeys(
 		}
 		return keyname.Suspend(k, reason, t.Now)
 	}
-	return s.moveKeys(ctx, by, keyMove{action.SuspendKey, ref, "suspend", reason, suspend})
+	return keyMove{action.SuspendKey, operation.SuspendKey, "suspend", reason, suspend}
 }
 
-func (s *Service) resumeKeys(ctx context.Context, by, ref string) ([]*keyring.Key, revision.Revision, error) {
+func resumption() keyMove {
 	resume := func(t *txn.Tx, k keyring.Key, current bool) (keyring.Key, error) {
 		known := t.View.Keyring
 		after, err := keyring.ResumeKey(k, known.Keys[k.Predecessor], t.Now)
 		if slices.Contains(k.Grants, keyring.RoleControl) && (current || err == nil) {
-			err = cmp.Or(txn.RequireOwner(ctx, "resume a key that grants control"), err)
+			err = cmp.Or(txn.RequireOwner(t.Ctx, "resume a key that grants control"), err)
 		}
 		if err != nil {
 			return k, err
@@ -69,72 +88,138 @@ func (s *Service) resumeKeys(ctx context.Context, by, ref string) ([]*keyring.Ke
 		}
 		return after, nil
 	}
-	return s.moveKeys(ctx, by, keyMove{action.ResumeKey, ref, "resume", "", resume})
+	return keyMove{action.ResumeKey, operation.ResumeKey, "resume", "", resume}
 }
 
-// keyMove is a change of state that an administrator asks for.
-type keyMove struct {
-	action            action.Action
-	key, verb, reason string
-	// to returns a Conflict error for a key to which the change does not apply.
-	to func(t *txn.Tx, k keyring.Key, current bool) (keyring.Key, error)
-}
-
-// plan returns the covered keys that are still to change, as they are afterwards. If the change applies to
-// none at all, it returns the reason of the current key.
-func (m keyMove) plan(t *txn.Tx, covered, moved []*keyring.Key) (due []*keyring.Key, _ error) {
-	var conflict error
-	for i, k := range covered {
-		after, err := m.to(t, *k, i == 0)
+// due returns the keys to which the change applies, as they are afterwards, and why it does not apply to the
+// first of the others. current is the id of the key that the request names, if that is among keys.
+func (m keyMove) due(t *txn.Tx, keys []*keyring.Key, current string) (due []*keyring.Key, conflict, _ error) {
+	for _, k := range keys {
+		after, err := m.to(t, *k, k.ID == current)
 		switch {
 		case fault.Is(err, fault.Conflict):
 			conflict = cmp.Or(conflict, err)
 		case err != nil:
-			return nil, err
-		case !slices.ContainsFunc(moved, func(done *keyring.Key) bool { return done.ID == k.ID }):
+			return nil, nil, err
+		default:
 			due = append(due, &after)
 		}
 	}
-
-	if len(due)+len(moved) == 0 {
-		return nil, conflict
-	}
-	return due, nil
+	return due, conflict, nil
 }
 
 // moveKeys returns the keys that have changed, at least one.
 func (s *Service) moveKeys(
-	ctx context.Context, by string, m keyMove,
-) (moved []*keyring.Key, at revision.Revision, err error) {
-	var earlier []*keyring.Key
-	for more := true; more; {
-		var covered, due []*keyring.Key
-		at, err = s.Act(ctx, m.verb+" key", func(t *txn.Tx) (err error) {
-			if covered, err = s.coveredKeys(t, m.key, earlier); err != nil {
-				return err
-			}
-			if due, err = m.plan(t, covered, moved); err != nil {
-				return err
-			}
-
-			due, more = due[:min(len(due), keyBatch)], len(due) > keyBatch
-			for _, k := range due {
-				if _, err := t.Key(k.ID); err != nil { // guards it
-					return err
-				}
-				t.Put(state.PutKey(k))
-				t.Record(m.action, by,
-					map[string]string{"key": k.ID, "name": k.Name, "reason": m.reason, "state": string(k.State)})
-			}
-			return nil
-		})
-		if err != nil && len(moved) > 0 {
-			err = fmt.Errorf("only %d of the keys were changed: run the command again: %w", len(moved), err)
-		}
+	ctx context.Context, m keyMove, by, ref string,
+) ([]*keyring.Key, revision.Revision, error) {
+	var current string
+	var ordered *iapmeshv1.Operation
+	run := s.operations.Start(ctx, func(t *txn.Tx) (*iapmeshv1.Operation, error) {
+		covered, err := s.coveredKeys(t, ref)
 		if err != nil {
-			return nil, at, err
+			return nil, err
 		}
-		earlier, moved = covered, append(moved, due...)
+
+		current = covered[0].ID
+		due, conflict, err := m.due(t, covered, current)
+		if len(due) == 0 {
+			return nil, cmp.Or(err, conflict)
+		}
+
+		op := operation.New(t, m.kind, by, ref, current)
+		op.Items, op.Reason, op.Command = keyIDs(due), m.reason, []string{"suspend", "key", ref}
+		if m.kind == operation.ResumeKey {
+			op.Command = append(op.Command, "--undo")
+		}
+		ordered = proto.CloneOf(op)
+		return op, nil
+	})
+	defer run.End()
+
+	step := func(t *txn.Tx, op *iapmeshv1.Operation) (bool, error) {
+		if run.Op == nil { // a repeat starts over, because keys may have been added or changed back since
+			proto.Reset(op)
+			proto.Merge(op, ordered)
+		}
+		return s.moveBatch(t, run, op, current)
 	}
-	return moved, at, nil
+	for run.More() {
+		if err := run.Next(ctx, m.verb+" key", s.Act, step); err != nil {
+			return nil, run.At, err
+		}
+	}
+
+	moved, err := s.committedKeys(run.Op.Items)
+	if err == nil && len(moved) == 0 { // a retry, with too many keys for its receipt
+		moved, err = keyname.Covered(s.Source.Followed().Keyring.Keys, ref, s.WriteTime())
+	}
+	return moved, run.At, err
+}
+
+// continueSuspension is the leader's task for an interrupted suspension.
+func (s *Service) continueSuspension(ctx context.Context, run *operation.Run) error {
+	for run.More() {
+		err := run.Next(ctx, "suspend key", s.Act, func(t *txn.Tx, op *iapmeshv1.Operation) (bool, error) {
+			if !anyKey(t, op.Items[:op.Done], isSuspended) { // the suspension was undone meanwhile
+				return false, nil
+			}
+			return s.moveBatch(t, run, op, "")
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// reportResumption is the leader's task for an interrupted resumption. It resumes no key, because the order
+// to grant access may be outdated, and only keeps the warning up until the keys agree again.
+func (s *Service) reportResumption(ctx context.Context, run *operation.Run) error {
+	return run.Next(ctx, "resume key", s.Act, func(t *txn.Tx, op *iapmeshv1.Operation) (bool, error) {
+		resumed := func(k *keyring.Key) bool { return !isSuspended(k) && keyname.Usable(k, t.Now) }
+		if anyKey(t, op.Items[:op.Done], resumed) && anyKey(t, op.Items[op.Done:], isSuspended) {
+			return true, fault.New(fault.Conflict, "some keys are still suspended, and the leader does not "+
+				"restore access by itself: run the command again")
+		}
+		return false, nil
+	})
+}
+
+func isSuspended(k *keyring.Key) bool { return k.State == keyring.KeySuspended }
+
+func anyKey(t *txn.Tx, ids []string, is func(*keyring.Key) bool) bool {
+	return slices.ContainsFunc(ids, func(id string) bool {
+		k := t.View.Keyring.Keys[id]
+		return k != nil && is(k)
+	})
+}
+
+// moveBatch changes the next keyBatch keys of an operation.
+func (s *Service) moveBatch(
+	t *txn.Tx, run *operation.Run, op *iapmeshv1.Operation, current string,
+) (more bool, _ error) {
+	m := resumption()
+	if op.Kind == operation.SuspendKey {
+		m = suspension(op.Reason)
+	}
+
+	batch, more := operation.Take(op, keyBatch)
+	keys, err := s.committedKeys(batch)
+	if err != nil {
+		return false, err
+	}
+	due, _, err := m.due(t, keys, current)
+	if err != nil {
+		return false, err
+	}
+
+	for _, k := range due {
+		if _, err := t.Key(k.ID); err != nil { // guards it
+			return false, err
+		}
+		t.Put(state.PutKey(k))
+		t.Record(m.action, op.By, run.Detail(
+			map[string]string{"key": k.ID, "name": k.Name, "reason": m.reason, "state": string(k.State)}))
+	}
+	return more, nil
 }

@@ -107,12 +107,16 @@ func (s *Service) PreviewKeyRevocation(
 func (s *Service) previewKeyRevocations(
 	ctx context.Context, by string, req *iapmeshv1.RevokeKeyRequest,
 ) (plan keyRevocations, blast *iapmeshv1.BlastRadius, err error) {
-	_, err = s.ActConcurrently(ctx, "preview the revocation of a key", func(t *txn.Tx) (err error) {
-		if plan, err = (&keyRevoker{Service: s, by: by, req: req}).plan(t); err != nil {
+	_, err = s.ActConcurrently(ctx, "preview the revocation of a key", func(t *txn.Tx) error {
+		op, err := s.orderRevocation(t, by, req)
+		if err != nil {
+			return err
+		}
+		if plan, err = s.planRevocation(t, op); err != nil {
 			return err
 		}
 		blast = s.snapshotOf(t.View).blast(plan.nodes(), plan.sessionKeys())
-		return refusal(blast, s.mayCascade(t, nodeIDs(plan.nodes())))
+		return refusal(blast, s.guardCascade(t, plan))
 	})
 	return plan, blast, err
 }

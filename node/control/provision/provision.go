@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/token/jointoken"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/secrets"
+	"github.com/iapmesh/iapmesh/node/internal/operation"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -51,6 +52,8 @@ type Service struct {
 	Heard        heardAddresses
 	RefusedCalls *prometheus.CounterVec // by call
 
+	operations *operation.Runner
+
 	session  ReadToken
 	copies   func(context.Context, Departure) error
 	signOuts signOuts                  // how many sessions each node has ended
@@ -66,11 +69,28 @@ func New(t *rollout.Tracker, keys *secrets.Service, cfg Config) *Service {
 		cfg.KnownUsers = func(context.Context) ([]identity.Identity, error) { return nil, nil }
 	}
 	all := func(ctx context.Context, _ ...string) ([]identity.Identity, error) { return cfg.KnownUsers(ctx) }
-	return &Service{Tracker: t, Secrets: keys, session: cfg.Session, RelatedUsers: all,
+	s := &Service{Tracker: t, Secrets: keys, session: cfg.Session, RelatedUsers: all,
 		copies: cfg.CheckCopies, refusals: ratelimit.Limiter{Rate: refusalsOfToken, Burst: refusalBurst},
 		RefusedCalls: promauto.With(cfg.Registerer).NewCounterVec(prometheus.CounterOpts{
 			Name: "iapmesh_control_node_calls_refused_total",
 			Help: "Calls refused because a node exceeded its write limit for the replicated state, by call.",
 		}, []string{"call"}),
 	}
+	if t == nil {
+		return s
+	}
+
+	s.operations = operation.NewRunner(t.Writer, operation.Handlers{
+		operation.RevokeKey:  s.continueRevocation,
+		operation.SuspendKey: s.continueSuspension,
+		operation.ResumeKey:  s.reportResumption,
+	})
+	t.AddWarningSources(s.operations.Warnings, s.cascadeWarnings)
+	return s
+}
+
+// FinishOperations is the leader's task to finish the revocations and suspensions of keys whose requests
+// have ended.
+func (s *Service) FinishOperations(ctx context.Context, _ *state.View) error {
+	return s.operations.Finish(ctx)
 }

@@ -104,11 +104,12 @@ func (s *Service) revoke(
 		// From when on it was refused where no leader could be reached.
 		detail["signed_at"] = signed.At.UTC().Format(time.RFC3339)
 	}
+	recordAs := func(a action.Action) revoking { return revoking{action: a, by: by, detail: detail} }
 	resolved = req.Value
 	switch req.Target {
 	case iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION:
 		at, err = s.writeRevocation(ctx, keyring.RevocationRequest{Kind: keyring.RevokeSession, Value: req.Value,
-			Reason: req.Reason, By: by}, signed, revoking{action.RevokeSession, by, detail})
+			Reason: req.Reason, By: by}, signed, recordAs(action.RevokeSession))
 	case iapmeshv1.RevokeTarget_REVOKE_TARGET_USER:
 		life := keyring.RevocationLife(keyring.RevokeSubject, req.Value, by)
 		if life == keyring.ReauthenticationPeriod {
@@ -118,9 +119,12 @@ func (s *Service) revoke(
 		if addresses != "" {
 			detail["addresses"] = addressesDetail(addresses)
 		}
+		if req.EndApproved {
+			detail["end_approved"] = "yes"
+		}
 		at, err = s.writeRevocation(ctx, keyring.RevocationRequest{Kind: keyring.RevokeSubject, Value: req.Value,
 			Block: req.Block, Addresses: addresses, Reason: req.Reason, By: by, For: life}, signed,
-			revoking{action.RevokeUser, by, detail})
+			revoking{action: action.RevokeUser, by: by, detail: detail, endApproved: req.EndApproved})
 	case iapmeshv1.RevokeTarget_REVOKE_TARGET_DEVICE:
 		resolved, err = keyring.DeviceValue(req.Value)
 		if err != nil {
@@ -128,11 +132,11 @@ func (s *Service) revoke(
 		}
 		detail["value"] = resolved
 		at, err = s.writeRevocation(ctx, keyring.RevocationRequest{Kind: keyring.RevokeDevice, Value: resolved,
-			Block: req.Block, Reason: req.Reason, By: by}, signed, revoking{action.RevokeDevice, by, detail})
+			Block: req.Block, Reason: req.Reason, By: by}, signed, recordAs(action.RevokeDevice))
 	case iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE:
-		return s.revokeNode(ctx, req.Value, req.Reason, revoking{action.RevokeNode, by, detail})
+		return s.revokeNode(ctx, req.Value, req.Reason, recordAs(action.RevokeNode))
 	case iapmeshv1.RevokeTarget_REVOKE_TARGET_SIGNING_KEY:
-		at, err = s.revokeSigningKey(ctx, req.Value, req.Reason, revoking{action.RevokeSigningKey, by, detail})
+		at, err = s.revokeSigningKey(ctx, req.Value, req.Reason, recordAs(action.RevokeSigningKey))
 	default:
 		return "", at, fault.New(fault.Invalid, "target: expected session, user, device, node or signing-key")
 	}
@@ -144,6 +148,8 @@ type revoking struct {
 	action action.Action
 	by     string
 	detail map[string]string
+
+	endApproved bool // the revocation of a user also ends the memberships that the user approved
 }
 
 // latest dates what must not end early. By a clock that was set back, a revocation would be over once the
@@ -197,6 +203,9 @@ func (s *Service) writeRevocation(
 		t.Put(state.PutRevocation(&r))
 		t.Record(record.action, record.by, record.detail)
 		receipt.Checkpoint(ctx, &iapmeshv1.RevokeResponse{Resolved: req.Value})
+		if record.endApproved {
+			return orderEndOfApprovals(t, &r, record.by)
+		}
 		return nil
 	})
 }

@@ -89,7 +89,7 @@ func (s *Service) signOut(
 	return s.writeRevocation(ctx, keyring.RevocationRequest{
 		Kind: keyring.RevokeSession, Value: detail["value"], Reason: detail["reason"], By: "node/" + node,
 		For: keyring.SignedOutFor,
-	}, nil, revoking{action.SignOut, "node/" + node, detail})
+	}, nil, revoking{action: action.SignOut, by: "node/" + node, detail: detail})
 }
 
 // signOuts limits the sessions that nodes end. It counts them in the state, so a new leader counts the

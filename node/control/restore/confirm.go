@@ -28,7 +28,9 @@ func (s *Service) Restoration(v *state.View) *iapmeshv1.RestorationStatus {
 	}
 
 	// The digest comes first, so that it never covers a claim that the problems omit.
-	out.ListDigest = s.claims.digest(contents, out.ListDigest)
+	if len(contents.Restoration.Confirmed) == 0 {
+		out.ListDigest = s.claims.digest(contents, out.ListDigest)
+	}
 	for _, w := range slices.Concat(s.refusalWarnings(v), disabledKeyWarnings(v, s.Now())) {
 		out.Problems = append(out.Problems, w.Text)
 	}
@@ -90,7 +92,10 @@ func statusOf(c *keyring.Contents, at revision.Revision) *iapmeshv1.RestorationS
 	}
 	out.Revoked = revokedCount(c)
 	pending := r.Pending(c)
-	if r.Phase == keyring.RestorationAwaiting {
+	switch {
+	case len(r.Confirmed) > 0: // the list shrinks from now on, and only this digest is accepted
+		out.ListDigest = r.Confirmed
+	case r.Phase == keyring.RestorationAwaiting:
 		out.ListDigest = r.Digest(pending)
 	}
 	for _, h := range pending.Keys {
@@ -146,52 +151,84 @@ const confirmBatch = 80
 // ConfirmRestoration opens the mesh and accepts again what the list holds, except the keys and nodes in
 // except (ids or names). The digest is that of the list that the administrator has read; if the list has
 // changed, nothing happens. A node that has not reported its denials is released only if unreported is set:
-// it may be the only one that knows of a revocation. The same call again continues where it ended.
+// it may be the only one that knows of a revocation.
+//
+// The first commit accepts the list. If the call ends after that, FinishConfirmation does the rest. The same
+// call again waits for the result, and a call with other exceptions is a Conflict.
 func (s *Service) ConfirmRestoration(
 	ctx context.Context, by string, digest []byte, except []string, unreported bool,
 ) (revision.Revision, error) {
-	var none revision.Revision
+	s.confirming.Add(1)
+	defer s.confirming.Add(-1)
 	series := s.Series()
 	defer series.End(ctx)
-	fresh := false
+
 	_, err := series.Act(ctx, "confirm the restoration", func(t *txn.Tx) error {
 		r, err := s.acceptList(t, by, confirmation{digest, except, unreported})
-		fresh = err == nil && r.Phase != keyring.RestorationConfirmed
-		if fresh {
+		if err == nil && r.Phase != keyring.RestorationConfirmed {
 			t.Certain = true // also if the call is repeated, the last commit replaces this record
 			recordConfirmation(t, by, r)
 		}
 		return err
 	})
 	if err != nil {
-		return none, err
+		return revision.Revision{}, err
 	}
+	return s.openMesh(ctx, series, by)
+}
+
+// FinishConfirmation is the leader's task to open the mesh if a confirmation was accepted and its request has
+// ended.
+func (s *Service) FinishConfirmation(ctx context.Context, v *state.View) error {
+	r := v.Keyring.Unconfirmed()
+	if r == nil || len(r.Confirmed) == 0 || s.confirming.Load() > 0 {
+		return nil
+	}
+
+	series := s.Series()
+	defer series.End(ctx)
+	_, err := s.openMesh(ctx, series, r.ConfirmedBy)
+	return err
+}
+
+// openMesh makes the remaining commits of a confirmation whose list was accepted.
+func (s *Service) openMesh(
+	ctx context.Context, series *txn.Series, by string,
+) (at revision.Revision, err error) {
 	for more := true; more; {
 		if more, err = s.release(ctx); err != nil {
-			return none, err
+			return at, err
 		}
 	}
-	var record *keyring.Restoration
-	at, err := series.Act(ctx, "confirm the restoration", func(t *txn.Tx) error {
-		if record, err = t.Restoration(); err != nil {
+
+	var opened *keyring.Restoration
+	at, err = series.Act(ctx, "confirm the restoration", func(t *txn.Tx) error {
+		opened = nil
+		r, err := acceptedRestoration(t)
+		if err != nil || r.Phase == keyring.RestorationConfirmed {
 			return err
 		}
-		if record.Phase == keyring.RestorationConfirmed {
-			return nil
-		}
-		record.Phase = keyring.RestorationConfirmed
-		t.Put(state.PutRestoration(record))
-		recordConfirmation(t, by, record)
+
+		r.Phase, opened = keyring.RestorationConfirmed, r
+		t.Put(state.PutRestoration(r))
+		recordConfirmation(t, by, r)
 		return nil
 	})
-	if err != nil {
-		return none, err
-	}
-	if fresh {
-		s.Logger.Info("restoration confirmed: the mesh is open", "by", by, "epoch", record.Statement.NewEpoch,
+	if err == nil && opened != nil {
+		s.Logger.Info("restoration confirmed: the mesh is open", "by", by, "epoch", opened.Statement.NewEpoch,
 			"revision", at.String())
 	}
-	return at, nil
+	return at, err
+}
+
+// acceptedRestoration reads the restoration. Another call may have finished the confirmation, and a new
+// restore may have begun since.
+func acceptedRestoration(t *txn.Tx) (*keyring.Restoration, error) {
+	r, err := t.Restoration()
+	if err == nil && len(r.Confirmed) == 0 {
+		return nil, fault.New(fault.Conflict, "the mesh was restored again: review the list (iapmesh get restore)")
+	}
+	return r, err
 }
 
 func recordConfirmation(t *txn.Tx, by string, r *keyring.Restoration) {
@@ -231,7 +268,7 @@ func (s *Service) acceptList(t *txn.Tx, by string, c confirmation) (*keyring.Res
 	case err != nil:
 		return nil, err
 	case len(r.Confirmed) > 0 && bytes.Equal(r.Confirmed, c.digest):
-		return r, nil // lost answers are asked for again
+		return r, sameExceptions(&t.View.Keyring.Contents, r, c.except) // lost answers are asked for again
 	case r.Phase == keyring.RestorationConfirmed:
 		return nil, fault.New(fault.Conflict, "the restore was already confirmed by %s", r.ConfirmedBy)
 	case r.Phase != keyring.RestorationAwaiting:
@@ -254,6 +291,33 @@ func (s *Service) acceptList(t *txn.Tx, by string, c confirmation) (*keyring.Res
 	r.Confirmed, r.ConfirmedBy = c.digest, by
 	t.Put(state.PutRestoration(r))
 	return r, nil
+}
+
+// sameExceptions refuses a repeated confirmation with other exceptions than the first. Keys and nodes may
+// have been released already, so it cannot take effect.
+func sameExceptions(c *keyring.Contents, r *keyring.Restoration, except []string) error {
+	// A name also matches entries of the list that were stopped before the confirmation. They do not count.
+	var list keyring.RestoreList
+	for _, h := range r.List.Keys {
+		k := c.Keys[h.ID]
+		if k != nil && (slices.Contains(r.Except, h.ID) || k.Reason == r.Reason() ||
+			k.State != keyring.KeyRevoked && k.State != keyring.KeySuspended) {
+			list.Keys = append(list.Keys, h)
+		}
+	}
+	for _, h := range r.List.Nodes {
+		n := c.Node(h.ID)
+		if n != nil && (slices.Contains(r.Except, h.ID) || n.Reason == r.Reason() || n.Trusted()) {
+			list.Nodes = append(list.Nodes, h)
+		}
+	}
+
+	if ids, err := exceptions(c, list, except); err == nil && slices.Equal(ids, r.Except) {
+		return nil
+	}
+	return fault.New(fault.Conflict, "%s already confirmed this list with different exceptions (%s), which "+
+		"cannot be changed. To stop another key or node, use iapmesh suspend key or iapmesh quarantine node",
+		r.ConfirmedBy, cmp.Or(strings.Join(r.Except, " "), "none"))
 }
 
 // awaitApproval refuses to release nodes that have not reported their denials.
@@ -299,7 +363,7 @@ func exceptions(c *keyring.Contents, pending keyring.RestoreList, except []strin
 			}
 		}
 		for _, n := range pending.Nodes {
-			if n.ID == ref || c.Nodes[n.ID].Name == ref {
+			if n.ID == ref || c.Node(n.ID).Name == ref {
 				out, found = append(out, n.ID), true
 			}
 		}
@@ -315,7 +379,7 @@ func exceptions(c *keyring.Contents, pending keyring.RestoreList, except []strin
 // release writes one commit of what the confirmed list accepts again or refuses for good.
 func (s *Service) release(ctx context.Context) (more bool, err error) {
 	_, err = s.Act(ctx, "confirm the restoration", func(t *txn.Tx) error {
-		r, err := t.Restoration()
+		r, err := acceptedRestoration(t)
 		if err != nil {
 			return err
 		}

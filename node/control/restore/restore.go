@@ -14,6 +14,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -56,6 +57,7 @@ type Service struct {
 	maxRestoredDenials int
 	restoredDenials    restoredDenials // how many records each node has added by its reports
 	claims             claims
+	confirming         atomic.Int32 // how many calls of ConfirmRestoration are running
 }
 
 // New makes a Service.

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/diag"
@@ -361,6 +362,13 @@ func restoreWarning(r *keyring.Restoration) *iapmeshv1.Warning {
 			"a snapshot is being restored under epoch %d: sign-ins, joins and sessions are blocked; if the restore "+
 				"was interrupted, run it again", r.Statement.NewEpoch)
 		out.Command = "iapmesh snapshot restore, with the same file"
+	}
+	if len(r.Confirmed) > 0 {
+		out.Text = fmt.Sprintf("%s confirmed the restore under epoch %d, but sign-ins, joins and sessions are "+
+			"blocked until the leader has finished. If this lasts, confirm again to see why",
+			r.ConfirmedBy, r.Statement.NewEpoch)
+		out.Command = strings.Join(append([]string{fmt.Sprintf("iapmesh confirm --list %x", r.Confirmed)},
+			r.Except...), " --except ")
 	}
 	return out
 }

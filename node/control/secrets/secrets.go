@@ -5,6 +5,7 @@
 package secrets
 
 import (
+	"context"
 	"io"
 	"sync"
 	"sync/atomic"
@@ -13,6 +14,8 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/operation"
+	"github.com/iapmesh/iapmesh/node/state"
 )
 
 // Service makes and rotates these keys.
@@ -24,6 +27,8 @@ type Service struct {
 	// Session key that verifies only → since when its node knows; leader's loop only.
 	stopped map[string]time.Time
 
+	operations *operation.Runner
+
 	surveyed     atomic.Pointer[survey]
 	makeLock     sync.Once
 	rotating     chan struct{} // see lockRotations
@@ -32,7 +37,23 @@ type Service struct {
 
 // New makes a Service.
 func New(t *rollout.Tracker, member seal.Member, random io.Reader) *Service {
-	return &Service{Tracker: t, Member: member, Random: random, stopped: map[string]time.Time{}}
+	s := &Service{Tracker: t, Member: member, Random: random, stopped: map[string]time.Time{}}
+	if t == nil { // only for the first commit of a mesh
+		return s
+	}
+
+	s.operations = operation.NewRunner(t.Writer, operation.Handlers{
+		operation.RotateSigningKeys: s.askForSuccessors,
+		operation.RotateSSHCA:       s.continueSSHRotation,
+	})
+	t.AddWarningSources(s.operations.Warnings)
+	return s
+}
+
+// FinishOperations is the leader's task to finish the rotations of signing keys and SSH CAs whose requests
+// have ended.
+func (s *Service) FinishOperations(ctx context.Context, _ *state.View) error {
+	return s.operations.Finish(ctx)
 }
 
 // GroupKey opens the key of a recipient group.

@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/operation"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -206,61 +207,105 @@ func announceSessionKey(t *txn.Tx, nodeID string, pub ed25519.PublicKey) error {
 }
 
 // RotateSigningKeys asks for successors of the active signing keys of a kind, a node or a region, or of
-// all but the SSH CAs. It can be repeated.
+// all but the SSH CAs. It can be repeated. If the call ends after its first commit, the leader asks the rest.
 func (s *Service) RotateSigningKeys(
 	ctx context.Context, by string, req *iapmeshv1.RotateSigningKeysRequest,
 ) ([]string, revision.Revision, error) {
-	var matching, rotating []string
-	at, err := s.Act(ctx, "rotate signing keys", func(t *txn.Tx) error {
-		node := ""
-		if req.Node != "" {
-			n, err := t.View.Keyring.FindNode(req.Node)
-			if err != nil {
-				return err
-			}
-			node = n.ID
-		}
-		kind := state.SigningKindOf(req.Kind)
-		matching = nil
-		for _, k := range t.View.Keyring.SigningKeys {
-			if k.State == keyring.SigningActive && (kind == "" || k.Kind == kind) && (node == "" || k.Node == node) &&
-				(req.Region == "" || k.Region == req.Region) && k.Kind != keyring.SigningSSH {
-				matching = append(matching, k.KID)
-			}
-		}
-		if len(matching) == 0 {
-			return fault.New(fault.NotFound, "no active signing key matches")
-		}
-		slices.Sort(matching)
-		return nil
+	run := s.operations.Start(ctx, func(t *txn.Tx) (*iapmeshv1.Operation, error) {
+		return orderSigningRotation(t, by, req)
 	})
+	defer run.End()
+
+	if err := s.askForSuccessors(ctx, run); err != nil {
+		return nil, run.At, err
+	}
+	return run.Op.Items, run.At, nil
+}
+
+func orderSigningRotation(
+	t *txn.Tx, by string, req *iapmeshv1.RotateSigningKeysRequest,
+) (*iapmeshv1.Operation, error) {
+	node := ""
+	if req.Node != "" {
+		n, err := t.View.Keyring.FindNode(req.Node)
+		if err != nil {
+			return nil, err
+		}
+		node = n.ID
+	}
+
+	kind := state.SigningKindOf(req.Kind)
+	var matching []string
+	for _, k := range t.View.Keyring.SigningKeys {
+		if k.State == keyring.SigningActive && (kind == "" || k.Kind == kind) && (node == "" || k.Node == node) &&
+			(req.Region == "" || k.Region == req.Region) && k.Kind != keyring.SigningSSH {
+			matching = append(matching, k.KID)
+		}
+	}
+	if len(matching) == 0 {
+		return nil, fault.New(fault.NotFound, "no active signing key matches")
+	}
+	slices.Sort(matching)
+
+	command := rotateCommand("session-keys", req.Force, "--kind", string(kind), "--node", node,
+		"--region", req.Region)
+	op := operation.New(t, operation.RotateSigningKeys, by, command...)
+	op.Items, op.Force, op.Command = matching, req.Force, command
+	return op, nil
+}
+
+// rotateCommand returns the arguments of "iapmesh rotate". flags are pairs of a name and a value, of which
+// those without a value are left out.
+func rotateCommand(what string, force bool, flags ...string) []string {
+	command := []string{"rotate", what}
+	for flag := range slices.Chunk(flags, 2) {
+		if flag[1] != "" {
+			command = append(command, flag...)
+		}
+	}
+
+	if force {
+		command = append(command, "--force")
+	}
+	return command
+}
+
+// askForSuccessors makes the commits of a rotation of signing keys.
+func (s *Service) askForSuccessors(ctx context.Context, run *operation.Run) error {
 	series := s.Series()
 	defer series.End(ctx)
-	for batch := range slices.Chunk(matching, txn.FullBatch) {
-		if err != nil {
-			break
-		}
+
+	var rotating []string
+	for run.More() {
 		var asked []string
-		if at, err = series.Act(ctx, "rotate signing keys", func(t *txn.Tx) (err error) {
-			if asked, err = askToRotate(t, batch); len(asked) > 0 {
-				t.Record(action.RotateSigningKeys, by,
-					map[string]string{"kids": strings.Join(slices.Concat(rotating, asked), ",")})
-			}
+		err := run.Next(ctx, "rotate signing keys", series.Act,
+			func(t *txn.Tx, op *iapmeshv1.Operation) (_ bool, err error) {
+				batch, more := operation.Take(op, txn.FullBatch)
+				if asked, err = askToRotate(t, batch); len(asked) > 0 {
+					t.Record(action.RotateSigningKeys, op.By,
+						run.Detail(map[string]string{"kids": strings.Join(slices.Concat(rotating, asked), ",")}))
+				}
+				return more, err
+			})
+		if err != nil {
 			return err
-		}); err == nil {
-			rotating = append(rotating, asked...)
 		}
+		rotating = append(rotating, asked...)
 	}
-	if len(rotating) > 0 && req.Force {
-		s.Force(ctx, by, rollout.SigningKeys)
+
+	if len(rotating) > 0 && run.Op.Force {
+		s.Force(ctx, run.Op.By, rollout.SigningKeys)
 	}
-	return rotating, at, err
+	return nil
 }
 
 // askToRotate asks the keys that still sign for successors.
 func askToRotate(t *txn.Tx, kids []string) (asked []string, err error) {
 	for _, kid := range kids {
 		k, err := t.SigningKey(kid)
+		if fault.Is(err, fault.NotFound) { // it has ended since the rotation was ordered
+			continue
+		}
 		if err != nil {
 			return nil, err
 		}

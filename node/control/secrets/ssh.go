@@ -24,7 +24,9 @@ func (s *Service) MakeSSHKeys(ctx context.Context, v *state.View) error {
 	var errs []error
 	for _, group := range sshGroups(v) {
 		if s.sshStepDue(v, group) != sshKeep {
-			_, _, err := s.stepSSH(ctx, "leader", group, s.sshStepDue)
+			_, err := s.actOnSSH(ctx, group, func(t *txn.Tx, key seal.GroupKey) error {
+				return s.stepSSH(t, key, s.sshStepDue(t.View, group), "leader", nil)
+			})
 			errs = append(errs, err) // one that fails does not stop the others
 		}
 	}
@@ -69,42 +71,54 @@ func (s *Service) sshStepDue(v *state.View, group string) sshStep {
 	return sshKeep
 }
 
-// stepSSH takes the step that due chooses within the commit, and returns the newest CA.
-func (s *Service) stepSSH(
-	ctx context.Context, by, group string, due func(*state.View, string) sshStep,
-) (next *keyring.SigningKey, at revision.Revision, err error) {
+// actOnSSH is ActWithKey for a commit that calls stepSSH.
+func (s *Service) actOnSSH(
+	ctx context.Context, group string, decide func(*txn.Tx, seal.GroupKey) error,
+) (revision.Revision, error) {
 	if err := s.makeHostKey(ctx); err != nil {
-		return nil, at, err
+		return revision.Revision{}, err
 	}
-	at, err = s.ActWithKey(ctx, "make the SSH CA of "+group, group, func(t *txn.Tx, key seal.GroupKey) error {
-		step := due(t.View, group)
-		if step == sshKeep {
-			return nil
-		}
-		var revoked []*keyring.SigningKey
-		before := t.Writes()
-		if step == sshReplace {
-			revoked = slices.DeleteFunc(sshca.InForce(t.View.Keyring, group),
-				func(k *keyring.SigningKey) bool { return k.State == keyring.SigningAnnounced })
-		}
-		for _, k := range revoked {
-			if err := revokeSSHKey(t, k); err != nil {
-				return err
-			}
-		}
-		revoked = append(revoked, awaitingSuccessor(t.View.Keyring, group)...)
-		if next, err = s.nextSSHKey(t, key, step != sshAnnounce); err != nil || t.Writes() == before {
+	return s.ActWithKey(ctx, "make the SSH CA of "+group, group, decide)
+}
+
+// stepSSH takes a step for the recipient group of a key. extra has further details for its audit record.
+func (s *Service) stepSSH(
+	t *txn.Tx, key seal.GroupKey, step sshStep, by string, extra map[string]string,
+) error {
+	if step == sshKeep {
+		return nil
+	}
+
+	var revoked []*keyring.SigningKey
+	group, before := key.RecipientGroup(), t.Writes()
+	if step == sshReplace {
+		revoked = replaceableCAs(t.View.Keyring, group)
+	}
+	for _, k := range revoked {
+		if err := revokeSSHKey(t, k); err != nil {
 			return err
 		}
-		t.Record(action.RotateSSHCA, by,
-			map[string]string{"group": group, "kid": next.KID, "to": string(next.State)})
-		for _, k := range revoked { // a restore reads this record, and keeps the key revoked
-			t.Record(action.RevokeSSHCA, by,
-				map[string]string{"value": k.KID, "reason": cmp.Or(k.Reason, sshReplaced)})
-		}
-		return nil
-	})
-	return next, at, err
+	}
+	revoked = append(revoked, awaitingSuccessor(t.View.Keyring, group)...)
+
+	next, err := s.nextSSHKey(t, key, step != sshAnnounce)
+	if err != nil || t.Writes() == before {
+		return err
+	}
+
+	detail := map[string]string{"group": group, "kid": next.KID, "to": string(next.State)}
+	maps.Copy(detail, extra)
+	t.Record(action.RotateSSHCA, by, detail)
+	for _, k := range revoked { // a restore reads this record, and keeps the key revoked
+		t.Record(action.RevokeSSHCA, by, map[string]string{"value": k.KID, "reason": cmp.Or(k.Reason, sshReplaced)})
+	}
+	return nil
+}
+
+// replaceableCAs lists the CAs that a forced rotation revokes: all in force but the announced one.
+func replaceableCAs(s *keyring.Snapshot, groups ...string) []*keyring.SigningKey {
+	return slices.DeleteFunc(sshca.InForce(s, groups...),
+		func(k *keyring.SigningKey) bool { return k.State == keyring.SigningAnnounced })
 }
 
 // awaitingSuccessor lists the revoked CAs of a recipient group in which none has begun to sign since. The

@@ -1,6 +1,7 @@
 package secrets
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -10,7 +11,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/keyring/seal"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/operation"
 	"github.com/iapmesh/iapmesh/node/internal/sshca"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -108,7 +111,8 @@ func sshWarnings(v *state.View, route string) (out []string) {
 	return out
 }
 
-// RotateSSHCA implements SSHService.
+// RotateSSHCA implements SSHService. Each recipient group takes a commit. If the call ends after the first,
+// the leader makes the others.
 func (s *sshServer) RotateSSHCA(
 	ctx context.Context, req *iapmeshv1.RotateSSHCARequest,
 ) (*iapmeshv1.RotateSSHCAResponse, error) {
@@ -116,28 +120,87 @@ func (s *sshServer) RotateSSHCA(
 	if err != nil {
 		return nil, err
 	}
-	step := func(*state.View, string) sshStep {
-		if req.Force {
-			return sshReplace
-		}
-		return sshAnnounce
-	}
-	out := &iapmeshv1.RotateSSHCAResponse{}
-	var keys []*keyring.SigningKey
-	for _, group := range sshGroups(v) {
-		if region, _ := keyring.RegionOfGroup(group); req.Region != "" && req.Region != region {
-			continue
-		}
-		next, at, err := s.stepSSH(ctx, txn.Caller(ctx), group, step)
-		if err != nil {
-			return nil, err
-		}
-		keys = append(keys, next)
-		out.Keys, out.Rollout = append(out.Keys, state.SigningKeyProto(next)), s.Rollout(at)
-	}
-	if len(keys) == 0 {
+
+	groups := slices.DeleteFunc(sshGroups(v), func(group string) bool {
+		region, _ := keyring.RegionOfGroup(group)
+		return req.Region != "" && req.Region != region
+	})
+	if len(groups) == 0 {
 		return nil, fault.New(fault.NotFound, "no SSH CA matches: a region gets one with its first ssh:// route")
+	}
+
+	run := s.operations.Start(ctx, func(t *txn.Tx) (*iapmeshv1.Operation, error) {
+		command := rotateCommand("ssh-ca", req.Force, "--region", req.Region)
+		op := operation.New(t, operation.RotateSSHCA, txn.Caller(ctx), slices.Concat(command, groups)...)
+		op.Items, op.Force, op.Command = groups, req.Force, command
+		for _, k := range replaceableCAs(t.View.Keyring, groups...) {
+			op.Replaces = append(op.Replaces, k.KID)
+		}
+		return op, nil
+	})
+	defer run.End()
+
+	if err := s.rotateSSHGroup(ctx, run, groups[0]); err != nil {
+		return nil, err
+	}
+	if err := s.continueSSHRotation(ctx, run); err != nil {
+		return nil, err
+	}
+
+	out := &iapmeshv1.RotateSSHCAResponse{Rollout: s.Rollout(run.At)}
+	var keys []*keyring.SigningKey
+	after := s.Source.Load().Keyring
+	for _, group := range groups {
+		next := cmp.Or(sshca.Find(after, group, keyring.SigningAnnounced),
+			sshca.Find(after, group, keyring.SigningActive))
+		if next != nil { // else it was revoked just now
+			keys, out.Keys = append(keys, next), append(out.Keys, state.SigningKeyProto(next))
+		}
 	}
 	out.Routes = sshca.NeedsOf(v).Routes(keys...)
 	return out, nil
+}
+
+func (s *Service) continueSSHRotation(ctx context.Context, run *operation.Run) error {
+	for run.More() {
+		if err := s.rotateSSHGroup(ctx, run, run.Op.Items[run.Op.Done]); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// rotateSSHGroup rotates the CA of a recipient group, if that group is the next one of the operation.
+func (s *Service) rotateSSHGroup(ctx context.Context, run *operation.Run, group string) error {
+	var key seal.GroupKey
+	act := func(ctx context.Context, _ string, decide func(*txn.Tx) error) (revision.Revision, error) {
+		return s.actOnSSH(ctx, group, func(t *txn.Tx, opened seal.GroupKey) error {
+			key = opened
+			return decide(t)
+		})
+	}
+
+	return run.Next(ctx, "rotate the SSH CA", act, func(t *txn.Tx, op *iapmeshv1.Operation) (bool, error) {
+		if op.Items[op.Done] != group { // another run was faster
+			return true, nil
+		}
+
+		_, more := operation.Take(op, 1)
+		step := orderedSSHStep(t.View.Keyring, op, group)
+		return more, s.stepSSH(t, key, step, op.By, run.Detail(map[string]string{}))
+	})
+}
+
+// orderedSSHStep keeps a CA that has replaced those of the order already. Another rotation would lock users
+// out of the servers that have just been given the new CA.
+func orderedSSHStep(s *keyring.Snapshot, op *iapmeshv1.Operation, group string) sshStep {
+	inForce := replaceableCAs(s, group)
+	isOld := func(k *keyring.SigningKey) bool { return slices.Contains(op.Replaces, k.KID) }
+	switch {
+	case len(inForce) > 0 && !slices.ContainsFunc(inForce, isOld):
+		return sshKeep
+	case op.Force:
+		return sshReplace
+	}
+	return sshAnnounce
 }

@@ -30,6 +30,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/operation"
 	"github.com/iapmesh/iapmesh/node/internal/webhook"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -66,11 +67,16 @@ type Config struct {
 // Service implements AccessRequestService.
 type Service struct {
 	iapmeshv1.UnimplementedAccessRequestServiceServer
-	cfg Config
+	cfg        Config
+	operations *operation.Runner
 }
 
 // New makes a Service.
-func New(cfg Config) *Service { return &Service{cfg: cfg} }
+func New(cfg Config) *Service {
+	s := &Service{cfg: cfg}
+	s.operations = operation.NewRunner(cfg.Writer, operation.Handlers{operation.EndApproved: s.endApproved})
+	return s
+}
 
 // updateWithin bounds an update, instead of its caller.
 const updateWithin = 30 * time.Second

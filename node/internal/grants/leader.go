@@ -2,6 +2,7 @@ package grants
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -16,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/operation"
 	"github.com/iapmesh/iapmesh/node/internal/quietlog"
 	"github.com/iapmesh/iapmesh/node/internal/receipt"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -64,8 +66,49 @@ func (s *Service) Run(ctx context.Context) error {
 		if err := s.sweep(ctx); err != nil && ctx.Err() == nil {
 			quiet.Warn("leader task failed, will retry", "task", "delete access requests", "error", err)
 		}
+		if term, _ := w.Leading(); term == 0 {
+			continue
+		}
+		if err := s.operations.Finish(ctx); err != nil && ctx.Err() == nil {
+			quiet.Warn("leader task failed, will retry", "task", "end approved memberships", "error", err)
+		}
 	}
 	return nil
+}
+
+// endApproved ends the memberships that a revoked user approved, one with each commit.
+func (s *Service) endApproved(ctx context.Context, run *operation.Run) error {
+	endNext := func(t *txn.Tx, op *iapmeshv1.Operation) (bool, error) {
+		next, more := operation.Take(op, 1)
+		r, err := read(t, next[0])
+		if errors.Is(err, errNoRequest) || err == nil && r.State != approved {
+			return more, nil
+		}
+		if err != nil {
+			return false, err
+		}
+
+		ended, err := withdraw(t, r, op.By)
+		if errors.Is(err, errOver) {
+			return more, nil
+		}
+		for _, e := range ended {
+			step{action.WithdrawAccess, txn.Actor(ctx), e, op.Reason}.record(t)
+		}
+		return more, err
+	}
+
+	for run.More() {
+		if err := run.Next(ctx, "end the membership", s.cfg.Writer.Act, endNext); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// OperationWarnings reports memberships that should have ended with the revocation of their approver.
+func (s *Service) OperationWarnings(ctx context.Context, v *state.View) []*iapmeshv1.Warning {
+	return s.operations.Warnings(ctx, v)
 }
 
 // due lists the requests to delete, each with the reason why it no longer counts; empty if it is only old.

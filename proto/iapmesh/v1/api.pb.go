@@ -3663,8 +3663,10 @@ type RevokeRequest struct {
 	Reason string                 `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
 	// With block. The leader spares the other accounts that it knows with these addresses. If there is none, or one without email, it
 	// takes the verified address of the account's last sign-in.
-	Addresses     []*BlockedAddress `protobuf:"bytes,5,rep,name=addresses,proto3" json:"addresses,omitempty"`
-	AccountOnly   bool              `protobuf:"varint,6,opt,name=account_only,json=accountOnly,proto3" json:"account_only,omitempty"` // with block: add no address
+	Addresses   []*BlockedAddress `protobuf:"bytes,5,rep,name=addresses,proto3" json:"addresses,omitempty"`
+	AccountOnly bool              `protobuf:"varint,6,opt,name=account_only,json=accountOnly,proto3" json:"account_only,omitempty"` // with block: add no address
+	// For a user: also end the temporary group memberships that the user approved or extended. A leader of 0.6 or older ignores this.
+	EndApproved   bool `protobuf:"varint,7,opt,name=end_approved,json=endApproved,proto3" json:"end_approved,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3741,18 +3743,26 @@ func (x *RevokeRequest) GetAccountOnly() bool {
 	return false
 }
 
+func (x *RevokeRequest) GetEndApproved() bool {
+	if x != nil {
+		return x.EndApproved
+	}
+	return false
+}
+
 type RevokeResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Rollout       *Rollout               `protobuf:"bytes,1,opt,name=rollout,proto3" json:"rollout,omitempty"`
-	Resolved      string                 `protobuf:"bytes,2,opt,name=resolved,proto3" json:"resolved,omitempty"`                                // what value was understood as
-	RegionSecrets []*RegionSecret        `protobuf:"bytes,3,rep,name=region_secrets,json=regionSecrets,proto3" json:"region_secrets,omitempty"` // that a revoked node could decrypt, beside the secrets for all regions
-	SshRoutes     []string               `protobuf:"bytes,4,rep,name=ssh_routes,json=sshRoutes,proto3" json:"ssh_routes,omitempty"`             // whose SSH CA is replaced, so that their servers need the new file
-	Addresses     []*BlockedAddress      `protobuf:"bytes,5,rep,name=addresses,proto3" json:"addresses,omitempty"`                              // for which the block of a user holds now
-	Warnings      []string               `protobuf:"bytes,6,rep,name=warnings,proto3" json:"warnings,omitempty"`                                // why it does not hold for an address; that no session has a device
-	Ended         *EndedSessions         `protobuf:"bytes,7,opt,name=ended,proto3" json:"ended,omitempty"`                                      // by the revocation of a device; unset: the leader could not count them
-	Findings      []*Finding             `protobuf:"bytes,8,rep,name=findings,proto3" json:"findings,omitempty"`                                // the warnings in structured form; empty before release 0.6
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	Rollout          *Rollout               `protobuf:"bytes,1,opt,name=rollout,proto3" json:"rollout,omitempty"`
+	Resolved         string                 `protobuf:"bytes,2,opt,name=resolved,proto3" json:"resolved,omitempty"`                                         // what value was understood as
+	RegionSecrets    []*RegionSecret        `protobuf:"bytes,3,rep,name=region_secrets,json=regionSecrets,proto3" json:"region_secrets,omitempty"`          // that a revoked node could decrypt, beside the secrets for all regions
+	SshRoutes        []string               `protobuf:"bytes,4,rep,name=ssh_routes,json=sshRoutes,proto3" json:"ssh_routes,omitempty"`                      // whose SSH CA is replaced, so that their servers need the new file
+	Addresses        []*BlockedAddress      `protobuf:"bytes,5,rep,name=addresses,proto3" json:"addresses,omitempty"`                                       // for which the block of a user holds now
+	Warnings         []string               `protobuf:"bytes,6,rep,name=warnings,proto3" json:"warnings,omitempty"`                                         // why it does not hold for an address; that no session has a device
+	Ended            *EndedSessions         `protobuf:"bytes,7,opt,name=ended,proto3" json:"ended,omitempty"`                                               // by the revocation of a device; unset: the leader could not count them
+	Findings         []*Finding             `protobuf:"bytes,8,rep,name=findings,proto3" json:"findings,omitempty"`                                         // the warnings in structured form; empty before release 0.6
+	EndedMemberships []string               `protobuf:"bytes,9,rep,name=ended_memberships,json=endedMemberships,proto3" json:"ended_memberships,omitempty"` // with end_approved: the IDs of those that have ended so far
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *RevokeResponse) Reset() {
@@ -3837,6 +3847,13 @@ func (x *RevokeResponse) GetEnded() *EndedSessions {
 func (x *RevokeResponse) GetFindings() []*Finding {
 	if x != nil {
 		return x.Findings
+	}
+	return nil
+}
+
+func (x *RevokeResponse) GetEndedMemberships() []string {
+	if x != nil {
+		return x.EndedMemberships
 	}
 	return nil
 }
@@ -4832,14 +4849,15 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\x19DeleteRegionSecretRequest\x120\n" +
 	"\x06secret\x18\x01 \x01(\v2\x18.iapmesh.v1.RegionSecretR\x06secret\"K\n" +
 	"\x1aDeleteRegionSecretResponse\x12-\n" +
-	"\arollout\x18\x01 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"\xe2\x01\n" +
+	"\arollout\x18\x01 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\"\x85\x02\n" +
 	"\rRevokeRequest\x120\n" +
 	"\x06target\x18\x01 \x01(\x0e2\x18.iapmesh.v1.RevokeTargetR\x06target\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value\x12\x14\n" +
 	"\x05block\x18\x03 \x01(\bR\x05block\x12\x16\n" +
 	"\x06reason\x18\x04 \x01(\tR\x06reason\x128\n" +
 	"\taddresses\x18\x05 \x03(\v2\x1a.iapmesh.v1.BlockedAddressR\taddresses\x12!\n" +
-	"\faccount_only\x18\x06 \x01(\bR\vaccountOnly\"\xf3\x02\n" +
+	"\faccount_only\x18\x06 \x01(\bR\vaccountOnly\x12!\n" +
+	"\fend_approved\x18\a \x01(\bR\vendApproved\"\xa0\x03\n" +
 	"\x0eRevokeResponse\x12-\n" +
 	"\arollout\x18\x01 \x01(\v2\x13.iapmesh.v1.RolloutR\arollout\x12\x1a\n" +
 	"\bresolved\x18\x02 \x01(\tR\bresolved\x12?\n" +
@@ -4849,7 +4867,8 @@ const file_iapmesh_v1_api_proto_rawDesc = "" +
 	"\taddresses\x18\x05 \x03(\v2\x1a.iapmesh.v1.BlockedAddressR\taddresses\x12\x1a\n" +
 	"\bwarnings\x18\x06 \x03(\tR\bwarnings\x12/\n" +
 	"\x05ended\x18\a \x01(\v2\x19.iapmesh.v1.EndedSessionsR\x05ended\x12/\n" +
-	"\bfindings\x18\b \x03(\v2\x13.iapmesh.v1.FindingR\bfindings\";\n" +
+	"\bfindings\x18\b \x03(\v2\x13.iapmesh.v1.FindingR\bfindings\x12+\n" +
+	"\x11ended_memberships\x18\t \x03(\tR\x10endedMemberships\";\n" +
 	"\rEndedSessions\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\rR\x05count\x12\x14\n" +
 	"\x05users\x18\x02 \x03(\tR\x05users\"\x18\n" +

@@ -77,6 +77,7 @@ const (
 	WarningKind_WARNING_KIND_OUTBOX              WarningKind = 97  // the outbox of a proxy is full, so the proxy refuses new sign-ins
 	WarningKind_WARNING_KIND_DEVICE_CRL          WarningKind = 85  // a revocation list of a DeviceAuthority is missing or out of date, or cannot be renewed
 	WarningKind_WARNING_KIND_RESTART             WarningKind = 103 // a node is running, but its configuration or its files would make a restart fail
+	WarningKind_WARNING_KIND_UNFINISHED          WarningKind = 104 // a change of several commits is stuck, or an older release left a cascade unfinished
 	WarningKind_WARNING_KIND_UNRECOGNIZED        WarningKind = 98  // a node reports a warning that the leader does not expect from nodes, for example because the node is newer
 )
 
@@ -132,6 +133,7 @@ var (
 		97:  "WARNING_KIND_OUTBOX",
 		85:  "WARNING_KIND_DEVICE_CRL",
 		103: "WARNING_KIND_RESTART",
+		104: "WARNING_KIND_UNFINISHED",
 		98:  "WARNING_KIND_UNRECOGNIZED",
 	}
 	WarningKind_value = map[string]int32{
@@ -184,6 +186,7 @@ var (
 		"WARNING_KIND_OUTBOX":              97,
 		"WARNING_KIND_DEVICE_CRL":          85,
 		"WARNING_KIND_RESTART":             103,
+		"WARNING_KIND_UNFINISHED":          104,
 		"WARNING_KIND_UNRECOGNIZED":        98,
 	}
 )
@@ -445,7 +448,7 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"incomplete\x12\x12\n" +
 	"\x04text\x18\x04 \x01(\tR\x04text\x12\x1a\n" +
 	"\bunproven\x18\x05 \x01(\bR\bunproven\x12\x1a\n" +
-	"\brevision\x18\x06 \x01(\tR\brevision*\xc3\v\n" +
+	"\brevision\x18\x06 \x01(\tR\brevision*\xe0\v\n" +
 	"\vWarningKind\x12\x1c\n" +
 	"\x18WARNING_KIND_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18WARNING_KIND_RESTORATION\x10\x01\x12\x1d\n" +
@@ -496,7 +499,8 @@ const file_iapmesh_v1_warning_proto_rawDesc = "" +
 	"\x16WARNING_KIND_NO_LEADER\x10y\x12\x17\n" +
 	"\x13WARNING_KIND_OUTBOX\x10a\x12\x1b\n" +
 	"\x17WARNING_KIND_DEVICE_CRL\x10U\x12\x18\n" +
-	"\x14WARNING_KIND_RESTART\x10g\x12\x1d\n" +
+	"\x14WARNING_KIND_RESTART\x10g\x12\x1b\n" +
+	"\x17WARNING_KIND_UNFINISHED\x10h\x12\x1d\n" +
 	"\x19WARNING_KIND_UNRECOGNIZED\x10bB7Z5github.com/iapmesh/iapmesh/proto/iapmesh/v1;iapmeshv1b\x06proto3"
 
 var (

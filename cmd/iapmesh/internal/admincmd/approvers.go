@@ -20,7 +20,8 @@ import (
 )
 
 // followApprovals comes after the revocation of a user. It names the memberships that they approved, which
-// outlast it, or ends them. The rollout of resp is then that of the last change.
+// outlast it. With end, it names those that the leader has ended, and ends the others: a leader of 0.6 or
+// older ends none. The rollout of resp is then that of the last change.
 func followApprovals(
 	ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse, end bool,
 ) (lines []string, _ error) {
@@ -41,10 +42,15 @@ func followApprovals(
 		return who.Subject == account ||
 			slices.ContainsFunc(addresses, func(a keyring.BlockedAddress) bool { return a.Matches(account, who) })
 	})
+	for _, r := range list.Requests {
+		if slices.Contains(resp.EndedMemberships, r.Id) {
+			lines = append(lines, "ended "+membershipText(r)+", which they approved or extended")
+		}
+	}
+
 	var failed error
 	for _, r := range approved {
-		what := fmt.Sprintf("the membership %.*s of %s in %s%s", audit.ShortID, r.Id, personText(r.Requester),
-			identity.TemporaryPrefix, r.Group)
+		what := membershipText(r)
 		if !end {
 			lines = append(lines, fmt.Sprintf("warning: they approved or extended %s, which remains "+
 				"active until %s", what,
@@ -63,12 +69,17 @@ func followApprovals(
 		resp.Rollout, lines = ended.Rollout, append(lines, "ended "+what+", which they approved or extended")
 	}
 	switch {
-	case end && len(approved) == 0:
+	case end && len(approved)+len(lines) == 0:
 		lines = []string{"no membership that they approved is in force"}
 	case len(approved) > 0 && !end:
 		lines = append(lines, "To end the memberships they approved, rerun the command with --end-approved.")
 	}
 	return lines, failed
+}
+
+func membershipText(r *iapmeshv1.AccessRequest) string {
+	return fmt.Sprintf("the membership %.*s of %s in %s%s", audit.ShortID, r.Id, personText(r.Requester),
+		identity.TemporaryPrefix, r.Group)
 }
 
 func notEnded(account string, err error) error {

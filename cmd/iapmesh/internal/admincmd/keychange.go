@@ -94,6 +94,8 @@ with it. Use --cascade to choose what happens to nodes that already joined with 
   quarantine  They are untrusted until you release each one with "iapmesh quarantine node --undo".
   kill        They are permanently revoked, along with every session they signed.
 
+Once the key is revoked, the leader finishes the cascade even if this command is interrupted.
+
 Service keys have no nodes, so they do not need --cascade.` + coversText + `
 
 Use --dry-run to preview the blast radius: the affected nodes, sessions and routes. The exit status
@@ -120,13 +122,15 @@ is 1 if the revocation would be rejected, for example because too few control no
 	return cmd
 }
 
-func revokeKey(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeKeyRequest) error {
-	resp, err := cli.Unary(ctx, c, iapmeshv1.KeyServiceClient.RevokeKey, req)
+func revokeKey(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeKeyRequest) (err error) {
+	var resp *iapmeshv1.RevokeKeyResponse
+	if req.DryRun || req.Cascade == iapmeshv1.Cascade_CASCADE_KEEP {
+		resp, err = cli.Unary(ctx, c, iapmeshv1.KeyServiceClient.RevokeKey, req)
+	} else {
+		resp, err = awaitCascade(ctx, c, req)
+	}
 	if fault.Is(err, fault.Unavailable) && !req.DryRun && req.Cascade == iapmeshv1.Cascade_CASCADE_KEEP {
 		return denyAlone(ctx, c, keyring.Denial{Kind: keyring.DenyKey, Value: req.Key, Reason: req.Reason}, nil, err)
-	}
-	if !req.DryRun {
-		noteLeaderlessRevoke(c, req.Key, err)
 	}
 	if err != nil {
 		return cli.HintNotFound("keys", err)

@@ -8,9 +8,11 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/internal/keyname"
+	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -91,9 +93,11 @@ func changedKeys(ctx context.Context, c *cli.Context, resp cli.ChangeResponse, a
 	}))
 }
 
-// noteLeaderlessRevoke says how to stop a key if err may mean that there is no leader.
+// noteLeaderlessRevoke says how to stop a key if err may mean that there is no leader. A timeout of a request
+// that the leader has received does not.
 func noteLeaderlessRevoke(c *cli.Context, idOrName string, err error) {
-	if fault.Is(err, fault.Unavailable) {
+	if fault.CodeOf(err) == diag.ErrorNoLeader ||
+		fault.Is(err, fault.Unavailable) && !profile.OutcomeUnknown(err) {
 		c.Note("note: this command requires a leader. Without one, any control node can still revoke the key "+
 			"permanently and leave its nodes running: iapmesh revoke key %s --cascade keep", idOrName)
 	}

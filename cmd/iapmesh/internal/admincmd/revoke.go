@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/internal/text/spelling"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -76,12 +77,16 @@ func newRevokeTargetCommand(
 const endApprovedFlag = "end-approved"
 
 func runRevoke(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest, endApproved bool) (err error) {
+	req.EndApproved = endApproved
 	unlisted := isConsent(req) && consentIsUnlisted(ctx, c, req.Value)
 	resp, err := cli.Unary(ctx, c, iapmeshv1.RevocationServiceClient.Revoke,
 		req)
 	if fault.Is(err, fault.Unavailable) {
 		addKnownAddresses(ctx, c, req)
-		if endApproved {
+		if endApproved && profile.OutcomeUnknown(err) {
+			defer c.Note("warning: the memberships end only if the leader has received the request. To check: " +
+				"iapmesh get memberships")
+		} else if endApproved {
 			defer c.Note("warning: no memberships were ended, because that requires a leader. Revoke the " +
 				"members as well.")
 		}

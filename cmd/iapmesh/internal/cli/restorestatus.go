@@ -43,7 +43,13 @@ func RestoreTable(t *Table, s *iapmeshv1.RestorationStatus, dryRun bool) {
 				"it, or exclude it with --except. If it is running but does not report within a minute, check its log.",
 			strings.Join(unreportedNames(s), ", "))
 	}
-	if len(s.ListDigest) > 0 {
+	switch {
+	case len(r.Confirmed) > 0:
+		t.Line("")
+		t.Line("%s has confirmed this restore, but the mesh is not open yet. To wait for it:  iapmesh confirm "+
+			"--list %s", r.ConfirmedBy,
+			strings.Join(append([]string{hex.EncodeToString(r.Confirmed)}, r.Except...), " --except "))
+	case len(s.ListDigest) > 0:
 		t.Line("")
 		t.Line("If this is correct:  iapmesh confirm --list %s", hex.EncodeToString(s.ListDigest))
 	}

@@ -246,7 +246,8 @@ func newSnapshotConfirmCommand(c *cli.Context) *cobra.Command {
 		Long: `Confirm the list shown by "iapmesh get restore", identified by its digest. The listed keys and
 nodes are reactivated, and users can sign in again. If the list has changed since you reviewed it,
 nothing is confirmed and you must review it again. Use --except to keep individual keys suspended or
-nodes quarantined.
+nodes quarantined. Once the list is accepted, the leader finishes even if this command is interrupted,
+and the exceptions cannot be changed.
 
 If the mesh was recreated from a snapshot, a node may hold the only copy of a revocation. The command
 therefore does not release nodes until they have reported their revocations, which normally takes
@@ -274,6 +275,9 @@ in "iapmesh status".`,
 			if fault.Is(err, fault.Conflict) {
 				return cli.Hint(err,
 					"Review the list again: iapmesh get restore. If a node will not come back, exclude it with --except.")
+			}
+			if profile.OutcomeUnknown(err) {
+				c.Note("note: if the leader has accepted the list, it opens the mesh by itself")
 			}
 			if err != nil {
 				return err

@@ -467,8 +467,19 @@ func revokeKey(r *web.Request) (string, error) {
 	}
 	resp, err := web.Call(r, iapmeshv1.NewKeyServiceClient, iapmeshv1.KeyServiceClient.RevokeKey,
 		&iapmeshv1.RevokeKeyRequest{Key: r.PathValue("key"), Cascade: cascades[at].cascade, Reason: r.Reason()})
+	if fault.Is(err, fault.Unavailable) && cascadeHasBegun(r, cascades[at].cascade) {
+		return "", web.PartialError{Err: err, Done: "The key is revoked, and the leader continues to stop its " +
+			"nodes. The overview shows a warning if it cannot."}
+	}
 	return web.RolloutURL("/keys/"+resp.GetKey().GetId(), resp.GetRollout()),
 		cmp.Or(err, requireWholeName(r, resp, keyring.KeyRevoked))
+}
+
+// cascadeHasBegun reports whether this node has seen the key of a request revoked with a cascade that stops
+// nodes.
+func cascadeHasBegun(r *web.Request, c iapmeshv1.Cascade) bool {
+	k, err := r.Views.Load().Keyring.FindKey(r.PathValue("key"))
+	return err == nil && c != iapmeshv1.Cascade_CASCADE_KEEP && k.Cascade == state.CascadeOf(c)
 }
 
 // keysAnswer is the leader's answer to a revocation or a suspension.

@@ -190,7 +190,7 @@ func (c candidate) addressEffects(all []candidate) []ui.Cell {
 func blockUser(r *web.Request) (string, error) {
 	account, andApproved := strings.CutPrefix(r.PostFormValue("do"), endApproved)
 	req := &iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: account,
-		Block: true, Reason: r.Reason()}
+		Block: true, Reason: r.Reason(), EndApproved: andApproved}
 	// The leader may not know console-only users. If this lookup fails, it still adds the addresses it knows.
 	all, _, _ := candidates(r, account)
 	req.Addresses = blockedAddresses(account, all)
@@ -239,7 +239,8 @@ func withApprovals(r *web.Request, block ui.Choice, c candidate) []ui.Choice {
 func (c candidate) approver(p *iapmeshv1.AccessPerson) bool { return p.GetSubject() == c.subject }
 
 // endApprovedBy ends the memberships that a blocked account has approved, and returns the last rollout. It
-// asks the leader, because the local view could miss an approval made just before the block.
+// asks the leader, because the local view could miss an approval made just before the block. It normally
+// finds none, unless the leader runs 0.6 or older and has ignored EndApproved.
 func endApprovedBy(r *web.Request, account string, last *iapmeshv1.Rollout) (*iapmeshv1.Rollout, error) {
 	all, err := web.Call(r, iapmeshv1.NewMembershipServiceClient,
 		iapmeshv1.MembershipServiceClient.ListMemberships, &iapmeshv1.ListMembershipsRequest{})

@@ -1,0 +1,170 @@
+package operation
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/iapmesh/iapmesh/internal/text/lazy"
+	"github.com/iapmesh/iapmesh/internal/text/phrase"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/receipt"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// Handlers has a function for each kind of operation, which calls Run.Next while Run.More is true.
+type Handlers map[string]func(context.Context, *Run) error
+
+// Runner finishes the operations of one service, and warns of those that are stuck.
+type Runner struct {
+	writer   *txn.Writer
+	handlers Handlers
+
+	mu       sync.Mutex
+	running  map[*Run]*iapmeshv1.Operation // guarded by mu
+	failures map[string]error              // of the task's last attempt, by ID; guarded by mu
+}
+
+// NewRunner makes a Runner. It leaves operations of other kinds alone.
+func NewRunner(w *txn.Writer, handlers Handlers) *Runner {
+	return &Runner{writer: w, handlers: handlers, running: map[*Run]*iapmeshv1.Operation{}}
+}
+
+// Start begins the work of a request. The caller must call Run.End. A client's automatic retry orders nothing
+// new: it continues the operation of its earlier attempt, or finds it finished.
+func (r *Runner) Start(ctx context.Context, order Order) *Run {
+	run, earlier := &Run{runner: r, order: order}, &iapmeshv1.Operation{}
+	if _, retried := receipt.Earlier(ctx, earlier); retried && earlier.Id != "" {
+		run.Op = earlier
+	}
+	return run
+}
+
+func (r *Runner) attend(run *Run, op *iapmeshv1.Operation) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.running[run].GetId() != op.Id {
+		r.running[run] = proto.CloneOf(op)
+	}
+}
+
+func (r *Runner) leave(run *Run) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	delete(r.running, run)
+}
+
+// attended reports whether a request or a task is working on an operation.
+func (r *Runner) attended(id string) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, op := range r.running {
+		if op.Id == id {
+			return true
+		}
+	}
+	return false
+}
+
+// stored lists this runner's operations. With an error, it still returns those that it could read.
+func (r *Runner) stored(ctx context.Context) (ops []*iapmeshv1.Operation, _ error) {
+	entries, _, err := r.writer.Store.List(ctx, state.PrefixOperation)
+	if err != nil {
+		return nil, fmt.Errorf("list operations: %w", err)
+	}
+
+	var errs []error
+	for _, e := range entries {
+		op, err := decode(e)
+		errs = append(errs, err)
+		if r.handlers[op.GetKind()] != nil {
+			ops = append(ops, op)
+		}
+	}
+	return ops, errors.Join(errs...)
+}
+
+// Unfinished lists the operations whose last commit may be missing from this node's newest view.
+func (r *Runner) Unfinished(ctx context.Context) ([]*iapmeshv1.Operation, error) {
+	ops, err := r.stored(ctx)
+
+	// A run ends only after the view has its last commit.
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, op := range r.running {
+		ops = append(ops, op)
+	}
+	return ops, err
+}
+
+// Finish is the leader's task. It continues each operation that no request is working on.
+func (r *Runner) Finish(ctx context.Context) error {
+	ops, err := r.stored(ctx)
+	errs, failures := []error{err}, map[string]error{}
+	for _, op := range ops {
+		if r.attended(op.Id) {
+			continue
+		}
+
+		run := &Run{runner: r, Op: op}
+		if err := r.handlers[op.Kind](txn.WithCaller(ctx, op.By), run); err != nil && ctx.Err() == nil {
+			errs, failures[op.Id] = append(errs, err), err
+		}
+		run.End()
+	}
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.failures = failures
+	return errors.Join(errs...)
+}
+
+// overdueAfter is when an operation is reported although no attempt has failed. The leader may be running no
+// tasks at all, for example because its clock is wrong.
+const overdueAfter = time.Minute
+
+// Warnings reports the operations that have failed or are overdue.
+func (r *Runner) Warnings(ctx context.Context, _ *state.View) (out []*iapmeshv1.Warning) {
+	ops, _ := r.stored(ctx) // Finish logs the error
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, op := range ops {
+		ordered, failure := state.Time(op.OrderedAt), r.failures[op.Id]
+		if failure == nil && r.writer.Now().Sub(ordered) < overdueAfter {
+			continue
+		}
+
+		progress := "is still in progress"
+		if failure != nil {
+			progress = "is stuck: " + failure.Error()
+		}
+		command := commandLine(op.Command)
+		out = append(out, &iapmeshv1.Warning{
+			Kind: iapmeshv1.WarningKind_WARNING_KIND_UNFINISHED, Subject: op.Id, Since: op.OrderedAt,
+			Command: command,
+			Text:    fmt.Sprintf("`%s`, which %s ran at %s, %s", command, op.By, phrase.Time(ordered), progress),
+		})
+	}
+	return out
+}
+
+var plainWord = lazy.MustCompile(`^[\w./:@=+-]+$`)
+
+// commandLine quotes the arguments for a shell. The ID of a user can contain any character.
+func commandLine(args []string) string {
+	words := []string{"iapmesh"}
+	for _, arg := range args {
+		if !plainWord.MatchString(arg) {
+			arg = "'" + strings.ReplaceAll(arg, "'", `'\''`) + "'"
+		}
+		words = append(words, arg)
+	}
+	return strings.Join(words, " ")
+}
