@@ -55,7 +55,9 @@ func unsettledNodes(under map[string][]*keyring.Node, now time.Time) (ids []stri
 // notReleased reports whether it is certain that no release since the start is in force for a node.
 func (c cascadeStart) notReleased(s *keyring.Snapshot, n *keyring.Node) bool {
 	keys := s.SigningKeysOf(n.ID)
-	survived := func(k *keyring.SigningKey) bool { return k.Verifies() && k.AnnouncedAt.Before(c.at) }
+	survived := func(k *keyring.SigningKey) bool {
+		return k.Verifies() && (k.AnnouncedAt.Before(c.at) || !c.revision.Before(k.Revision))
+	}
 	revoked := func(k *keyring.SigningKey) bool { return k.State == keyring.SigningRevoked }
 
 	return n.State == keyring.NodeQuarantined || n.StateSince.Before(c.at) ||
@@ -68,8 +70,10 @@ func (c cascadeStart) released(s *keyring.Snapshot, n *keyring.Node) bool {
 		return false
 	}
 
+	// The quarantine lies between the start and the node's last change of state.
 	revokedSince := func(k *keyring.SigningKey) bool {
-		return k.State == keyring.SigningRevoked && !k.StateSince.Before(c.at) && c.revision.Before(k.Revision)
+		return k.State == keyring.SigningRevoked && c.revision.Before(k.Revision) &&
+			!k.StateSince.Before(c.at) && !k.StateSince.After(n.StateSince)
 	}
 	return slices.ContainsFunc(s.SigningKeysOf(n.ID), revokedSince) ||
 		n.State == keyring.NodeActive && n.Reason == "" && n.StateSince.After(c.at) &&

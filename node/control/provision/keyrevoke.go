@@ -199,7 +199,7 @@ func (r *keyRevoker) revokeBatch(ctx context.Context) error {
 	for batchDone := false; !batchDone && r.run.More(); {
 		var written keyRevocations
 		err := r.run.Next(ctx, "revoke key", series.Act, func(t *txn.Tx, op *iapmeshv1.Operation) (bool, error) {
-			step, err := r.step(t, op)
+			step, err := r.writeNext(t, op)
 			if err != nil {
 				return false, err
 			}
@@ -227,7 +227,8 @@ type revocationStep struct {
 	batchDone, more bool
 }
 
-func (r *keyRevoker) step(t *txn.Tx, op *iapmeshv1.Operation) (step revocationStep, _ error) {
+// writeNext adds as much of what is left as the commit has room for.
+func (r *keyRevoker) writeNext(t *txn.Tx, op *iapmeshv1.Operation) (step revocationStep, _ error) {
 	plan, err := r.planRevocation(t, op)
 	if err != nil {
 		return step, err
