@@ -12,6 +12,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/types"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/iapmesh/iapmesh/client"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -345,6 +346,9 @@ func (r *provisioningKey) rotate(
 	resp, err := iapmeshv1.NewKeyServiceClient(r.mesh).RotateKey(ctx, &iapmeshv1.RotateKeyRequest{Key: k.Id,
 		SuccessorPublicKey: public, Grace: durationpb.New(duration(plan.RotateGrace)),
 		Ttl: durationpb.New(duration(plan.TTL))})
+	if client.OutcomeUnknown(err) && !fault.Is(err, fault.Unavailable) {
+		resp, err = r.findRotation(ctx, k.Id, keyring.KeyID(public), err)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -353,6 +357,24 @@ func (r *provisioningKey) rotate(
 		return resp.Predecessor, nil
 	}
 	return resp.Successor, nil
+}
+
+// findRotation returns the result of a rotation whose retry a leader of 0.6 or earlier has refused. If the
+// rotation has not happened, it returns the refusal.
+func (r *provisioningKey) findRotation(
+	ctx context.Context, from, to string, refusal error,
+) (*iapmeshv1.RotateKeyResponse, error) {
+	keys := iapmeshv1.NewKeyServiceClient(r.mesh)
+	successor, err := keys.GetKey(ctx, &iapmeshv1.GetKeyRequest{Key: to})
+	if err != nil || successor.Key.Predecessor != from {
+		return nil, refusal
+	}
+
+	predecessor, err := keys.GetKey(ctx, &iapmeshv1.GetKeyRequest{Key: from})
+	if err != nil {
+		return nil, refusal
+	}
+	return &iapmeshv1.RotateKeyResponse{Predecessor: predecessor.Key, Successor: successor.Key}, nil
 }
 
 // storeTimeout is how long the rotator of a key may take to store its secret.

@@ -26,6 +26,20 @@ func NewKey(p *Profile) ([]byte, error) {
 	return keyring.NewCSR(key)
 }
 
+// CSRFor returns a certificate request for a key from [NewKey].
+func CSRFor(keyPEM string) ([]byte, error) {
+	var parsed any
+	if block, _ := pem.Decode([]byte(keyPEM)); block != nil {
+		parsed, _ = x509.ParsePKCS8PrivateKey(block.Bytes)
+	}
+
+	key, ok := parsed.(ed25519.PrivateKey)
+	if !ok {
+		return nil, fault.New(fault.Invalid, "expected an Ed25519 private key in PEM format")
+	}
+	return keyring.NewCSR(key)
+}
+
 // Grant is everything that a client needs for a short-lived profile, except for the key that it generated.
 type Grant struct {
 	Session   string    `json:"session"`

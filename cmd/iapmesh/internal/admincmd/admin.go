@@ -127,23 +127,25 @@ func issueAdmin(ctx context.Context, c *cli.Context, name, role, out string) err
 	if err != nil {
 		return err
 	}
-	made := profile.Profile{Mesh: own.Mesh, TrustDomain: own.TrustDomain, Name: name,
-		ControlNodes: own.ControlNodes, Learned: own.Learned}
-	csr, err := profile.NewKey(&made)
+	key, err := cli.NewPendingKey(path, name)
 	if err != nil {
 		return err
 	}
+
 	resp, err := cli.Unary(ctx, c, iapmeshv1.AdminServiceClient.IssueAdmin,
-		&iapmeshv1.IssueAdminRequest{Name: name, Csr: csr, Role: wanted})
+		&iapmeshv1.IssueAdminRequest{Name: name, Csr: key.CSR, Role: wanted})
 	if err != nil {
-		return err
+		return key.Failed(err, profile.OutcomeUnknown(err))
 	}
+
+	made := profile.Profile{Mesh: own.Mesh, TrustDomain: own.TrustDomain, Name: name,
+		ControlNodes: own.ControlNodes, Learned: own.Learned, Key: key.PEM}
 	_, until, err := saveProfile(ctx, c, &made, path, resp.Certificate, resp.Bundle)
 	if err != nil {
-		return cli.Hint(err,
-			"The new administrator's key was not saved. Revoke the administrator (iapmesh revoke admin %s), make "+
-				"sure the profile is writable, then try again.", name)
+		return key.Failed(err, true)
 	}
+	key.Remove()
+
 	return c.PrintChange(ctx, resp, func(t *cli.Table) {
 		t.Line("administrator %s (%s): profile %s, valid until %s, role %s", name, resp.Admin.GetId(), path, until, role)
 	})

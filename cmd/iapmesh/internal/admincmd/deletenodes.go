@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/profile"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -54,6 +55,8 @@ func deleteNodes(ctx context.Context, c *cli.Context, like *iapmeshv1.RemoveNode
 			continue
 		case fault.Is(err, fault.Unavailable), fault.Is(err, fault.Unauthenticated), ctx.Err() != nil, c.Client == nil:
 			stopped = err
+			out.Nodes = append(out.Nodes, notRemoved(name, "may not be removed", err))
+		case profile.OutcomeUnknown(err):
 			out.Nodes = append(out.Nodes, notRemoved(name, "may not be removed", err))
 		default:
 			out.Nodes = append(out.Nodes, notRemoved(name, "is not removed", err))

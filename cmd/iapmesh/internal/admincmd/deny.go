@@ -120,7 +120,11 @@ func denySigned(ctx context.Context, c *cli.Context, d keyring.SignedDenial, add
 			remedy = "If no control node is reachable, rerun the command with --address HOST:PORT, pointing to the " +
 				"mesh port of any running node. That node forwards the revocation to the other regions."
 		}
-		return cli.Hint(errors.Join(append([]error{cause}, failed...)...), "Nothing was revoked. %s", remedy)
+		result := "Nothing was revoked."
+		if profile.OutcomeUnknown(cause) {
+			result = "The revocation was not confirmed."
+		}
+		return cli.Hint(errors.Join(append([]error{cause}, failed...)...), "%s %s", result, remedy)
 	}
 
 	out.denialReach = sender.reachRemaining(ctx, answers, addresses)

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"fmt"
 	"slices"
 	"time"
 
@@ -157,8 +158,8 @@ func checkPrivate(req *iapmeshv1.IssueKeyRequest) error {
 	return nil
 }
 
-// issueKey registers a key. If it was made here, it is new: a conflict then means that the answer to a first
-// try was lost.
+// issueKey registers a key. If it was made here, it is new: a conflict then means that a leader of 0.6
+// or earlier has not recognized a retry.
 func issueKey(
 	ctx context.Context, c *cli.Context, req *iapmeshv1.IssueKeyRequest, elsewhere bool,
 ) (*iapmeshv1.IssueKeyResponse, error) {
@@ -186,6 +187,7 @@ func issueKey(
 	case elsewhere:
 		return nil, cli.Hint(err, "To see the existing key: iapmesh describe key %s", have.Key.Id)
 	}
+	c.ConfirmChange()
 	return &iapmeshv1.IssueKeyResponse{Key: have.Key}, nil
 }
 
@@ -233,6 +235,11 @@ func registerKey(
 		return err
 	}
 	resp, err := register(secret.PublicKey())
+	if file == nil && profile.OutcomeUnknown(err) {
+		fmt.Fprintln(c.Stdout, secret.String())
+		return cli.Hint(err, "Key %[1]s may have been registered, so it was printed. It will not be shown again. "+
+			"To check: iapmesh describe key %[1]s", secret.ID())
+	}
 	if err != nil {
 		return keyRefused(cmd.Context(), c, file, secret, err)
 	}
@@ -277,16 +284,15 @@ type keyGetter interface {
 	GetKey(ctx context.Context, ref string) (*iapmeshv1.GetKeyResponse, error)
 }
 
-// keyRefused deletes the key's file, unless the mesh may have registered the key. A conflict can be the
-// response to a retry, after a first attempt that succeeded.
+// keyRefused deletes the key's file, unless the mesh may have registered the key.
 func keyRefused(
 	ctx context.Context, mesh keyGetter, file *cli.SecretFile, secret keyring.ProvisioningSecret, err error,
 ) error {
 	if file == nil {
 		return err
 	}
-	kept := fault.Is(err, fault.Unavailable)
-	if fault.Is(err, fault.Conflict) {
+	kept := profile.OutcomeUnknown(err) || fault.Is(err, fault.Unavailable)
+	if !kept && fault.Is(err, fault.Conflict) {
 		_, lookupErr := mesh.GetKey(ctx, secret.ID())
 		kept = !fault.Is(lookupErr, fault.NotFound)
 	}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/keyring"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -55,7 +56,7 @@ If the new key requires approval, the old key is unchanged until another adminis
 			var resp *iapmeshv1.RotateKeyResponse
 			return cli.HintNotFound("keys", registerKey(c, cmd, source, func(publicKey []byte) (_ cli.ChangeResponse, err error) {
 				req.SuccessorPublicKey = publicKey
-				resp, err = cli.Unary(cmd.Context(), c, iapmeshv1.KeyServiceClient.RotateKey, req)
+				resp, err = rotateKey(cmd.Context(), c, req)
 				return resp, err
 			}, func(t *cli.Table) { rotatedLines(t, resp) }))
 		},
@@ -66,6 +67,29 @@ If the new key requires approval, the old key is unchanged until another adminis
 	cmd.Flags().BoolVar(&byRotator, "by-rotator", false,
 		"have the schedule's rotator node generate the new key now")
 	return cmd
+}
+
+// rotateKey rotates a key. A leader of 0.6 or earlier refuses the retry of a rotation that has succeeded, so
+// rotateKey then looks for the successor.
+func rotateKey(
+	ctx context.Context, c *cli.Context, req *iapmeshv1.RotateKeyRequest,
+) (*iapmeshv1.RotateKeyResponse, error) {
+	resp, err := cli.Unary(ctx, c, iapmeshv1.KeyServiceClient.RotateKey, req)
+	if !profile.OutcomeUnknown(err) || fault.Is(err, fault.Unavailable) {
+		return resp, err
+	}
+
+	successor, lookupErr := c.GetKey(ctx, keyring.KeyID(req.SuccessorPublicKey))
+	if lookupErr != nil || successor.Key.Predecessor == "" {
+		return nil, err
+	}
+	old, lookupErr := c.GetKey(ctx, successor.Key.Predecessor)
+	if lookupErr != nil || req.Key != old.Key.Id && req.Key != old.Key.Name {
+		return nil, err
+	}
+
+	c.ConfirmChange()
+	return &iapmeshv1.RotateKeyResponse{Predecessor: old.Key, Successor: successor.Key}, nil
 }
 
 func rotatedLines(t *cli.Table, resp *iapmeshv1.RotateKeyResponse) {

@@ -45,7 +45,7 @@ func (c *Context) Connect() (*profile.Client, error) {
 		}
 		return nil, err
 	}
-	client.Patience = c.Timeout
+	client.Patience, client.Changed = c.Timeout, c.noteChange
 	client.Revoked = func(r *profile.Revoked) { c.KeepRevoked(p, r) }
 	client.ControlNodes = func(addresses []string) {
 		c.ControlNodes.Store(&addresses)
@@ -81,7 +81,7 @@ func Unary[S, Req, Resp any](
 			return method(s, ctx, req, append(o, grpc.Trailer(&trailer))...)
 		}, req)
 		outdated := trailer.Get(peer.OutdatedTrailer)
-		if err == nil || len(outdated) == 0 {
+		if err == nil || len(outdated) == 0 || profile.OutcomeUnknown(err) {
 			return resp, err
 		}
 		if err := c.quarantineOutdated(ctx, strings.Fields(outdated[0]), err); err != nil {

@@ -44,6 +44,8 @@ type Context struct {
 	Profile *profile.Profile // loaded once it is needed
 	Client  *profile.Client
 
+	outcomes outcomes
+
 	WithoutLeader atomic.Bool              // a node has answered that knows no leader
 	ControlNodes  atomic.Pointer[[]string] // as the leader has named them; nil: as the profile has learned
 }

@@ -53,7 +53,7 @@ func HintOf(err error) string {
 
 // HintNotFound tells the user how to list the objects of a type, if err is of kind NotFound.
 func HintNotFound(types string, err error) error {
-	if fault.Is(err, fault.NotFound) {
+	if fault.Is(err, fault.NotFound) && !profile.OutcomeUnknown(err) {
 		return Hint(err, "To list them, run: iapmesh get %s", types)
 	}
 	return err
@@ -72,6 +72,7 @@ func (c *Context) Report(ctx context.Context, cmd *cobra.Command, err error) int
 		return 0
 	}
 	if errors.Is(err, ErrReported) {
+		c.reportOutcome(ctx.Err() != nil)
 		return 1
 	}
 	if errors.Is(err, ErrNotCommitted) {
@@ -82,6 +83,10 @@ func (c *Context) Report(ctx context.Context, cmd *cobra.Command, err error) int
 	}
 	if ctx.Err() != nil {
 		c.Note("%s: interrupted", cmd.CommandPath())
+		if help := HintOf(err); help != "" && c.outcomeUnknown() { // it says where a new key was kept
+			fmt.Fprintln(c.Stderr, help)
+		}
+		c.reportOutcome(true)
 		return 1
 	}
 	// An error may have several lines, also of others. None of them looks like the beginning of another error.
@@ -90,6 +95,7 @@ func (c *Context) Report(ctx context.Context, cmd *cobra.Command, err error) int
 	if help := c.Remedy(cmd, err); help != "" {
 		fmt.Fprintln(c.Stderr, help)
 	}
+	c.reportOutcome(false)
 	if c.Output == "json" {
 		c.printErrorInfo(err)
 	}
@@ -110,11 +116,13 @@ func (c *Context) printErrorInfo(err error) {
 		err = fault.Wrap(fault.Invalid, err)
 	}
 
+	info := fault.InfoOf(err)
 	line, _ := EncodeJSON(struct { // strings always encode
 		Code       string   `json:"code"`
 		Objects    []string `json:"objects,omitempty"`
 		Incomplete bool     `json:"incomplete,omitempty"`
-	}(fault.InfoOf(err)))
+		Unknown    bool     `json:"outcome_unknown,omitempty"`
+	}{info.Code, info.Objects, info.Incomplete, c.outcomeUnknown()})
 	fmt.Fprintf(c.Stderr, "%s\n", bytes.TrimSpace(line))
 }
 

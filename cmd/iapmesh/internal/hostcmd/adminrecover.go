@@ -4,14 +4,12 @@ import (
 	"cmp"
 	"context"
 	"os"
-	"path/filepath"
 	"time"
 
 	"github.com/spf13/cobra"
 	"golang.org/x/term"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
-	"github.com/iapmesh/iapmesh/internal/atomicfile"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/node"
@@ -63,16 +61,22 @@ func recoverOwnerToFile(
 	if err != nil {
 		return err
 	}
-	if err := canWrite(path); err != nil { // before an owner exists whose key would be lost
-		return fault.New(fault.Invalid, "profile %s cannot be written: %w", path, err)
-	}
-	made, admin, err := recoverOwner(ctx, c, config, req)
+	key, err := cli.NewPendingKey(path, req.Name)
 	if err != nil {
 		return err
 	}
-	if _, err := made.Save(path); err != nil {
-		return cli.Hint(err, lostOwnerHint, req.Name)
+
+	req.Csr = key.CSR
+	made, admin, err := recoverOwner(ctx, c, config, req)
+	if err != nil {
+		return key.Failed(err, mayHaveRecovered(err))
 	}
+
+	made.Key = key.PEM
+	if _, err := made.Save(path); err != nil {
+		return key.Failed(err, true)
+	}
+	key.Remove()
 	return c.Print(admin, func(t *cli.Table) { recoveredLines(t, admin, path) })
 }
 
@@ -85,10 +89,18 @@ func recoverOwnerToStdout(
 		return cli.Usagef("--profile-out - does not print a private key on a terminal: redirect the output to " +
 			"a file, and run kubectl exec or docker exec without -t")
 	}
+
+	var key profile.Profile
+	var err error
+	if req.Csr, err = profile.NewKey(&key); err != nil {
+		return err
+	}
 	made, admin, err := recoverOwner(ctx, c, config, req)
 	if err != nil {
 		return err
 	}
+
+	made.Key = key.Key
 	data, err := made.Encode()
 	if err == nil {
 		_, err = c.Stdout.Write(data)
@@ -101,14 +113,10 @@ func recoverOwnerToStdout(
 	return t.Flush(c.Stderr)
 }
 
-// recoverOwner creates the owner. Only the profile that it returns has their key.
+// recoverOwner creates the owner. The profile that it returns lacks the private key.
 func recoverOwner(
 	ctx context.Context, c *cli.Context, config node.Config, req *iapmeshv1.RecoverOwnerRequest,
-) (_ *profile.Profile, _ *iapmeshv1.Admin, err error) {
-	var key profile.Profile
-	if req.Csr, err = profile.NewKey(&key); err != nil {
-		return nil, nil, err
-	}
+) (*profile.Profile, *iapmeshv1.Admin, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
 	waiting := c.Await("the mesh")
@@ -116,6 +124,7 @@ func recoverOwner(
 	waiting.Stop()
 	switch {
 	case fault.Is(err, fault.Unavailable):
+		c.MayHaveChanged("iapmesh get admins")
 		return nil, nil, cli.Hint(err,
 			"This requires a leader. Start the control nodes and try again, or increase --timeout.")
 	case fault.Is(err, fault.Conflict):
@@ -124,24 +133,17 @@ func recoverOwner(
 	case err != nil:
 		return nil, nil, err
 	}
-	made.Key = key.Key
 	return made, admin, nil
+}
+
+// mayHaveRecovered reports whether the owner may exist despite an error. The leader accepts the same key again,
+// so a retry is only refused by the rate limit.
+func mayHaveRecovered(err error) bool {
+	return fault.Is(err, fault.Unavailable) || fault.Is(err, fault.Exhausted)
 }
 
 func recoveredLines(t *cli.Table, admin *iapmeshv1.Admin, where string) {
 	t.Line("administrator %s (%s): profile %s, valid until %s, role owner", admin.Name, admin.Id, where,
 		admin.ExpiresAt.AsTime().UTC().Format(time.RFC3339))
 	t.Line("Next: find the lost profile in \"iapmesh get admins\", and revoke it with \"iapmesh revoke admin\".")
-}
-
-// canWrite makes the directory of a new file, and tries to write there.
-func canWrite(path string) error {
-	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
-		return err
-	}
-	f, err := atomicfile.Create(path)
-	if err == nil {
-		f.Discard()
-	}
-	return err
 }
