@@ -6,6 +6,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 	"github.com/iapmesh/iapmesh/internal/diag/sideeffect"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/privatekeys"
 	"github.com/iapmesh/iapmesh/node/internal/receipt"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -24,15 +25,17 @@ func (a *Applied) deleteResponse() *iapmeshv1.DeleteResourceResponse {
 		Kept: !a.changed()}
 }
 
-// complete stores the response for a retry. It lacks the findings of the checks that run after the commit. If
-// it is too large, it loses the specs first, and then the list of changes.
-func (a *applyRun) complete(ctx context.Context) {
+// complete stores the response for a retry. It lacks the findings about identity providers, which are contacted
+// after the commit. If it is too large, it loses the specs first, and then the list of changes.
+func (a *applyRun) complete(ctx context.Context, s *keyring.Snapshot) {
 	if receipt.From(ctx) == nil {
 		return
 	}
 
 	full := a.applied
-	full.findings, full.widenings = slices.Concat(a.rollback, a.checked.findings), slices.Clone(full.widenings)
+	full.findings = slices.Concat(a.rollback, a.checked.findings, secretWarnings(s, a.set),
+		a.controller.webhookWarnings(s, a.set))
+	full.widenings = slices.Clone(full.widenings)
 	a.editor.adjustFindings(ctx, &full, a.checked.config)
 
 	brief, bare := full, full

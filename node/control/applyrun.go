@@ -140,7 +140,7 @@ func (a *applyRun) commit(ctx context.Context) (err error) {
 			return nil
 		}
 
-		a.complete(ctx)
+		a.complete(ctx, t.View.Keyring)
 		t.Enables = a.checked.enables
 		c.Source.Expect(a.checked.config)
 		manifest := state.PutManifest(a.checked.manifest(by, t.Now))

@@ -28,8 +28,9 @@ func (s *Service) RotateAuthority(
 ) (serial string, at revision.Revision, err error) {
 	begun := &iapmeshv1.Authority{}
 	if at, done := receipt.Earlier(ctx, begun); done {
-		a := s.Source.Load().Keyring.Authorities[begun.Serial]
-		if force && a != nil && a.State == keyring.AuthorityPrepared {
+		v := s.Source.Load()
+		a := v.Keyring.Authorities[begun.Serial]
+		if force && a != nil && a.State == keyring.AuthorityPrepared && !s.Facts(v, rollout.CA).Force {
 			s.Force(ctx, by, rollout.CA) // a new leader does not know that the rotation was forced
 		}
 		return begun.Serial, at, nil

@@ -97,7 +97,8 @@ func putRing(t *txn.Tx, r keyring.GossipRing) error {
 // each one. With force, it waits for no node. Neither does a rotation that is under way.
 func (s *Service) RotateGossipKey(ctx context.Context, by string, force bool) (revision.Revision, error) {
 	if at, done := receipt.Earlier(ctx, nil); done {
-		if force && s.Source.Load().Keyring.GossipRing.Phase != keyring.RingStable {
+		v := s.Source.Load()
+		if force && v.Keyring.GossipRing.Phase != keyring.RingStable && !s.Facts(v, rollout.GossipKey).Force {
 			s.Force(ctx, by, rollout.GossipKey) // a new leader does not know that the rotation was forced
 		}
 		return at, nil

@@ -187,7 +187,7 @@ func issueKey(
 	case elsewhere:
 		return nil, cli.Hint(err, "To see the existing key: iapmesh describe key %s", have.Key.Id)
 	}
-	c.ConfirmChange()
+	c.NoteChange(profile.Change{Method: iapmeshv1.KeyService_IssueKey_FullMethodName, Request: req})
 	return &iapmeshv1.IssueKeyResponse{Key: have.Key}, nil
 }
 

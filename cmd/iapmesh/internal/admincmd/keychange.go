@@ -88,7 +88,7 @@ func rotateKey(
 		return nil, err
 	}
 
-	c.ConfirmChange()
+	c.NoteChange(profile.Change{Method: iapmeshv1.KeyService_RotateKey_FullMethodName, Request: req})
 	return &iapmeshv1.RotateKeyResponse{Predecessor: old.Key, Successor: successor.Key}, nil
 }
 

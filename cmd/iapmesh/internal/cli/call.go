@@ -45,7 +45,7 @@ func (c *Context) Connect() (*profile.Client, error) {
 		}
 		return nil, err
 	}
-	client.Patience, client.Changed = c.Timeout, c.noteChange
+	client.Patience, client.Changed = c.Timeout, c.NoteChange
 	client.Revoked = func(r *profile.Revoked) { c.KeepRevoked(p, r) }
 	client.ControlNodes = func(addresses []string) {
 		c.ControlNodes.Store(&addresses)

@@ -10,42 +10,25 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// outcomes remembers what a command has changed, so that a failure can say so. Each change is represented by
-// the command that shows it.
+// outcomes remembers what a command has changed, so that a failure can say so.
 type outcomes struct {
 	mu      sync.Mutex
-	applied string   // the last change that succeeded
-	unknown []string // the changes that may have been applied
+	applied *profile.Change  // the last change that succeeded
+	unknown []profile.Change // the changes that may have been applied
 }
 
-func (c *Context) noteChange(change profile.Change) {
-	if change.Unknown {
-		c.MayHaveChanged(CommandThatShows(change))
-		return
-	}
-
-	c.outcomes.mu.Lock()
-	defer c.outcomes.mu.Unlock()
-	c.outcomes.applied = CommandThatShows(change)
-}
-
-// MayHaveChanged records a change with an unknown outcome, and the command that shows it. If the running command
-// fails, [Context.Report] prints both. Calls through [Context.Client] are recorded automatically.
-func (c *Context) MayHaveChanged(command string) {
-	c.outcomes.mu.Lock()
-	defer c.outcomes.mu.Unlock()
-	if !slices.Contains(c.outcomes.unknown, command) {
-		c.outcomes.unknown = append(c.outcomes.unknown, command)
-	}
-}
-
-// ConfirmChange records that the last change with an unknown outcome was found to be applied.
-func (c *Context) ConfirmChange() {
+// NoteChange records a change for [Context.Report]. Calls through [Context.Client] are recorded automatically.
+func (c *Context) NoteChange(change profile.Change) {
 	o := &c.outcomes
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if last := len(o.unknown) - 1; last >= 0 {
-		o.applied, o.unknown = o.unknown[last], o.unknown[:last]
+
+	// A command that sends the same request again learns the outcome from the last call.
+	o.unknown = slices.DeleteFunc(o.unknown, func(old profile.Change) bool { return old.Request == change.Request })
+	if change.Unknown {
+		o.unknown = append(o.unknown, change)
+	} else {
+		o.applied = &change
 	}
 }
 
@@ -64,11 +47,15 @@ func (c *Context) reportOutcome(interrupted bool) {
 	if c.ProfileRef != "" {
 		flags = " --profile " + c.ProfileRef
 	}
-	for _, command := range c.outcomes.unknown {
+	var commands []string
+	for _, change := range c.outcomes.unknown {
+		commands = append(commands, CommandThatShows(change))
+	}
+	for _, command := range slices.Compact(commands) {
 		c.Note("The outcome is unknown: the change may have been applied. To check: %s%s", command, flags)
 	}
-	if interrupted && len(c.outcomes.unknown) == 0 && c.outcomes.applied != "" {
-		c.Note("A change was applied before the interruption. To see it: %s%s", c.outcomes.applied, flags)
+	if interrupted && len(commands) == 0 && c.outcomes.applied != nil {
+		c.Note("A change was applied before the interruption. To see it: %s%s", CommandThatShows(*c.outcomes.applied), flags)
 	}
 }
 
@@ -103,7 +90,7 @@ func CommandThatShows(change profile.Change) string {
 		return "iapmesh get secrets"
 	case "RevocationService":
 		return "iapmesh get revocations"
-	case "AdminService":
+	case "AdminService", "OwnerRecoveryService":
 		return "iapmesh get admins"
 	case "NodeService", "NodeRoleService":
 		return "iapmesh get nodes --all"
@@ -120,8 +107,5 @@ func CommandThatShows(change profile.Change) string {
 	case "ControlService", "FeatureService":
 		return "iapmesh status"
 	}
-	return auditCommand
+	return "iapmesh query audit" // it shows every change, but needs an aggregator
 }
-
-// auditCommand shows every change, but needs an aggregator.
-const auditCommand = "iapmesh query audit"

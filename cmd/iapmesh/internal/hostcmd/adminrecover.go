@@ -124,7 +124,8 @@ func recoverOwner(
 	waiting.Stop()
 	switch {
 	case fault.Is(err, fault.Unavailable):
-		c.MayHaveChanged("iapmesh get admins")
+		c.NoteChange(profile.Change{Method: iapmeshv1.OwnerRecoveryService_RecoverOwner_FullMethodName,
+			Request: req, Unknown: true})
 		return nil, nil, cli.Hint(err,
 			"This requires a leader. Start the control nodes and try again, or increase --timeout.")
 	case fault.Is(err, fault.Conflict):

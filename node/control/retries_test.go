@@ -1,0 +1,256 @@
+package control_test
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"fmt"
+	"maps"
+	"path"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/google/go-cmp/cmp"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/testing/protocmp"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/rpc"
+	"github.com/iapmesh/iapmesh/internal/rpctable"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/control"
+	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/grants"
+	"github.com/iapmesh/iapmesh/node/state"
+	v1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// retryingClient makes unary calls with a request ID, through the interceptor for administrators.
+type retryingClient struct {
+	world   *world
+	as      control.Administrator
+	methods map[string]func(context.Context, proto.Message) (any, error)
+}
+
+func newRetryingClient(w *world) *retryingClient {
+	c := &retryingClient{world: w, as: control.Administrator{Name: "admin/ana", Role: keyring.Owner},
+		methods: map[string]func(context.Context, proto.Message) (any, error){}}
+	w.Register(c, control.Local{})
+	v1.RegisterMembershipServiceServer(c, grants.Admin{Tracker: w.Tracker})
+	return c
+}
+
+func (c *retryingClient) RegisterService(desc *grpc.ServiceDesc, server any) {
+	admins := &control.Administrators{Controller: c.world.Controller,
+		Caller: func(context.Context) (control.Administrator, error) { return c.as, nil }}
+	for _, m := range desc.Methods {
+		c.methods[m.MethodName] = func(ctx context.Context, req proto.Message) (any, error) {
+			return m.Handler(server, ctx, oneRequest{req: req}.RecvMsg, admins.Unary)
+		}
+	}
+}
+
+func (c *retryingClient) call(id, method string, req any) (any, error) {
+	ctx := metadata.NewIncomingContext(c.world.t.Context(), metadata.Pairs(rpc.RequestIDHeader, id))
+	return c.methods[method](ctx, req.(proto.Message))
+}
+
+func (w *world) receipts() []store.Entry {
+	entries, _, err := w.engine.List(w.t.Context(), state.PrefixReceipt)
+	must.Do(w.t, err)
+	return entries
+}
+
+func isReceipt(e store.Entry) bool { return strings.HasPrefix(e.Key, state.PrefixReceipt) }
+
+// stableFields ignores what a retry reports as of now.
+var stableFields = cmp.Options{protocmp.Transform(), protocmp.IgnoreMessages(&v1.Rollout{}),
+	protocmp.IgnoreFields(&v1.RenewAdminResponse{}, "certificate"),
+	protocmp.IgnoreFields(&v1.RevokeResponse{}, "ended"),
+	protocmp.IgnoreFields(&v1.RotateGossipKeyResponse{}, "ring"),
+	protocmp.IgnoreFields(&v1.AuthorityStatus{}, "holds"),
+	protocmp.IgnoreFields(&v1.Authority{}, "state", "active_at"),
+	protocmp.IgnoreFields(&v1.ConfirmRestorationResponse{}, "status"),
+}
+
+func TestEveryChangeIsAppliedOnce(t *testing.T) {
+	t.Parallel()
+
+	untested := map[string]bool{}
+	for method, row := range rpctable.All() {
+		if row.Mutates && row.Role != "" && row.AnsweredBy == rpctable.Leader {
+			untested[path.Base(method)] = true
+		}
+	}
+	delete(untested, "Restore") // a stream, which continues where its last attempt ended
+
+	w := startCalls(t)
+	client, ctx := newRetryingClient(w.world), txn.WithCaller(t.Context(), "admin/ana")
+	isChange := maps.Clone(untested)
+	for _, tc := range recordedCalls(w) {
+		req := tc.prepare()
+		if call, ok := req.(func(context.Context) error); ok {
+			must.Do(t, call(ctx))
+			continue
+		}
+		if !isChange[tc.rpc] {
+			must.Do(t, w.handlers[tc.rpc](ctx, req.(proto.Message)))
+			continue
+		}
+		delete(untested, tc.rpc)
+
+		id, records, receipts := rand.Text(), w.count(tc.action), len(w.receipts())
+		first, err := client.call(id, tc.rpc, req)
+		if err != nil {
+			t.Fatalf("%s: %v", tc.rpc, err)
+		}
+		if len(w.receipts()) != receipts+1 {
+			t.Errorf("%s stores no receipt: call receipt.Complete in its commit", tc.rpc)
+		}
+		if tc.rpc == "TransferLeadership" { // this node no longer leads, so it cannot answer a retry
+			continue
+		}
+
+		commits := w.commits.Load()
+		again, err := client.call(id, tc.rpc, req)
+		if err != nil {
+			t.Fatalf("the retry of %s: %v", tc.rpc, err)
+		}
+		if diff := cmp.Diff(first, again, stableFields); diff != "" {
+			t.Errorf("the retry of %s has another response (-first +retry):\n%s", tc.rpc, diff)
+		}
+		if r, ok := again.(interface{ GetRollout() *v1.Rollout }); ok && r.GetRollout().GetRevision() == nil {
+			t.Errorf("the retry of %s has no rollout to wait for", tc.rpc)
+		}
+		if n, more := w.count(tc.action)-records, w.commits.Load()-commits; n != 1 || more != 0 {
+			t.Errorf("%s: %d audit records, and %d commits by the retry", tc.rpc, n, more)
+		}
+	}
+
+	for method := range untested {
+		t.Errorf("%s has no case in recordedCalls", method)
+	}
+}
+
+func TestNewLeaderAnswersRetry(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	stop := w.lead(w.Controller)
+	old, successor := w.issue(nil), public(newKey(t))
+	id, req := rand.Text(), &v1.RotateKeyRequest{Key: w.key(old.ID()).Name, SuccessorPublicKey: successor}
+	first, err := newRetryingClient(w).call(id, "RotateKey", req)
+	must.Do(t, err)
+
+	stop()
+	w.configure(func(*control.Config) {})
+	client := newRetryingClient(w.start())
+	again, err := client.call(id, "RotateKey", req)
+	must.Do(t, err)
+	if diff := cmp.Diff(first, again, stableFields); diff != "" {
+		t.Errorf("the responses differ (-first +retry):\n%s", diff)
+	}
+
+	_, err = client.call(rand.Text(), "RotateKey", req)
+	wantKind(t, "a new call", err, fault.Invalid, "generate a new key")
+	client.as.Name = "admin/bob"
+	_, err = client.call(id, "RotateKey", req)
+	wantKind(t, "another caller", err, fault.Invalid, "generate a new key")
+	client.as = control.Administrator{Name: "admin/ana", Role: keyring.Viewer}
+	_, err = client.call(id, "RotateKey", req)
+	wantKind(t, "a caller who has lost the role", err, fault.Denied, "owner")
+	client.as.Role = keyring.Owner
+	_, err = client.call("short", "RotateKey", req)
+	wantKind(t, "a guessable ID", err, fault.Invalid, "request ID")
+}
+
+func TestCommitInDoubtIsResolvedByItsReceipt(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	w.engine.setSpoil(func(t store.Txn) (bool, error) {
+		if slices.ContainsFunc(t.Puts, isReceipt) {
+			return true, store.ErrInDoubt
+		}
+		return false, nil
+	})
+
+	_, err := newRetryingClient(w).call(rand.Text(), "RotateAuthority", &v1.RotateAuthorityRequest{})
+	if n := len(w.view().Keyring.Authorities); err != nil || n != 2 {
+		t.Errorf("%d CAs: %v", n, err)
+	}
+}
+
+func TestConcurrentAttemptsCommitOnce(t *testing.T) {
+	t.Parallel()
+	w := startCalls(t)
+	client, id := newRetryingClient(w.world), rand.Text()
+
+	var attempts sync.WaitGroup
+	for range 8 {
+		attempts.Go(func() {
+			req := &v1.RevokeRequest{Target: v1.RevokeTarget_REVOKE_TARGET_USER, Value: "okta/eve"}
+			if _, err := client.call(id, "Revoke", req); err != nil {
+				t.Error(err)
+			}
+		})
+	}
+	attempts.Wait()
+
+	if n := w.count("revoke.user"); n != 1 {
+		t.Errorf("%d revocations, want 1", n)
+	}
+}
+
+func TestRetryOfLargeApplyListsItsChanges(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	var routes []string
+	for i := range 200 {
+		routes = append(routes, fmt.Sprintf("{kind: Route, name: r%d, hosts: [r%[1]d.example.com], "+
+			"upstreams: [{url: 'http://127.0.0.1:1'}], request_headers: {X-Padding: %s}}", i, strings.Repeat("x", 1000)))
+	}
+	client, id, req := newRetryingClient(w), rand.Text(), apply(t, strings.Join(routes, "\n---\n"))
+	must.Do(t, second(client.call(id, "Apply", req)))
+
+	again, err := client.call(id, "Apply", req)
+	must.Do(t, err)
+	changes := again.(*v1.ApplyResponse).Changes
+	if len(changes) != 200 || changes[0].Action != "create" || len(changes[0].After) > 0 {
+		t.Errorf("the retry lists %d changes, want 200 creations without specs", len(changes))
+	}
+}
+
+func TestReceiptsArePrivateAndExpire(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	const name = "a-recognizable-name"
+	req := &v1.IssueKeyRequest{Name: name, PublicKey: public(newKey(t)), Grants: []v1.Role{v1.Role_ROLE_PROXY}}
+	must.Do(t, second(newRetryingClient(w).call(rand.Text(), "IssueKey", req)))
+
+	if stored := w.receipts(); len(stored) != 1 || bytes.Contains(stored[0].Value, []byte(name)) {
+		t.Fatalf("want one encrypted receipt: %v", stored)
+	}
+	if slices.ContainsFunc(w.saved().Entries, isReceipt) {
+		t.Error("a snapshot has the receipt")
+	}
+	if used := w.view().FeaturesInUse(); len(used) > 0 {
+		t.Errorf("the receipt has enabled %v, which prevents a rollback", used)
+	}
+
+	w.pass(rpc.RetryWindow)
+	w.settled()
+	if len(w.receipts()) != 1 {
+		t.Fatal("the receipt is gone while a client may still retry")
+	}
+	for range 2 {
+		w.pass(20 * time.Minute)
+		w.settled()
+	}
+	w.eventually("the deletion of the receipt", func() bool { return len(w.receipts()) == 0 })
+}
