@@ -75,8 +75,9 @@ var stableFields = cmp.Options{protocmp.Transform(), protocmp.IgnoreMessages(&v1
 	protocmp.IgnoreFields(&v1.RenewAdminResponse{}, "certificate"),
 	protocmp.IgnoreFields(&v1.RevokeResponse{}, "ended"),
 	protocmp.IgnoreFields(&v1.RotateGossipKeyResponse{}, "ring"),
-	protocmp.IgnoreFields(&v1.AuthorityStatus{}, "holds"),
-	protocmp.IgnoreFields(&v1.Authority{}, "state", "active_at"),
+	protocmp.IgnoreFields(&v1.ProvisioningKey{}, "cascade_revision"),
+	protocmp.IgnoreFields(&v1.AuthorityStatus{}, "holds", "authority"), // its pin remains
+	protocmp.IgnoreMessages(&v1.RecipientGroupStatus{}),
 	protocmp.IgnoreFields(&v1.ConfirmRestorationResponse{}, "status"),
 }
 
@@ -168,6 +169,30 @@ func TestNewLeaderAnswersRetry(t *testing.T) {
 	client.as.Role = keyring.Owner
 	_, err = client.call("short", "RotateKey", req)
 	wantKind(t, "a guessable ID", err, fault.Invalid, "request ID")
+}
+
+// The retry must still tell the administrator what the cascade has stopped, and must not stop a node again
+// that was released in between.
+func TestRetriedCascadeReportsItsNodes(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	key := w.issue(nil)
+	px := w.joined(key, "px", "eu-west")
+	client, id := newRetryingClient(w), rand.Text()
+	req := &v1.RevokeKeyRequest{Key: key.ID(), Cascade: v1.Cascade_CASCADE_QUARANTINE}
+	first, err := client.call(id, "RevokeKey", req)
+	must.Do(t, err)
+	must.Do(t, second(client.call(rand.Text(), "ReleaseNode", &v1.ReleaseNodeRequest{Node: "px"})))
+
+	again, err := client.call(id, "RevokeKey", req)
+	must.Do(t, err)
+	want, got := first.(*v1.RevokeKeyResponse).Blast, again.(*v1.RevokeKeyResponse).Blast
+	if diff := cmp.Diff(want, got, stableFields); diff != "" || len(got.Nodes) != 1 {
+		t.Errorf("the retry reports %d nodes (-first +retry):\n%s", len(got.Nodes), diff)
+	}
+	if !w.node(px).Trusted() {
+		t.Error("the retry has quarantined the node again")
+	}
 }
 
 func TestCommitInDoubtIsResolvedByItsReceipt(t *testing.T) {

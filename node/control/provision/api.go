@@ -118,9 +118,11 @@ func (s *keyServer) RevokeKey(
 		return nil, err
 	}
 
-	keys := keyProtos(done.keys())
-	return &iapmeshv1.RevokeKeyResponse{Key: keys[0], Keys: keys, Rollout: s.Rollout(at),
-		Blast: before.blast(done.nodes(), done.sessionKeys())}, nil
+	keys, blast := keyProtos(done.keys()), &iapmeshv1.BlastRadius{}
+	if !receipt.Attached(ctx, blast) {
+		blast = before.blast(done.nodes(), done.sessionKeys())
+	}
+	return &iapmeshv1.RevokeKeyResponse{Key: keys[0], Keys: keys, Rollout: s.Rollout(at), Blast: blast}, nil
 }
 
 // keyProtos leaves out the recent uses of all keys but the first, so that a long chain fits into a response.
@@ -239,7 +241,11 @@ func (s *revocationServer) Revoke(
 	out.Warnings = finding.Texts(out.Findings)
 
 	if req.EndApproved && req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_USER {
-		out.EndedMemberships, at = s.awaitEndOfApprovals(ctx, before, resolved)
+		r := s.Source.Load().Keyring.Revocations[keyring.RevokeSubject][resolved]
+		if r != nil && !retried { // a retry has them from its receipt
+			out.EndedMemberships = approvedBy(before, r, s.Now())
+		}
+		out.EndedMemberships, at = s.awaitEndOfApprovals(ctx, out.EndedMemberships)
 		out.Rollout = s.Rollout(at)
 	}
 

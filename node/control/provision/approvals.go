@@ -46,15 +46,9 @@ func orderEndOfApprovals(t *txn.Tx, r *keyring.Revocation, by string) error {
 // committed by then, so it must not look failed.
 const approvalsWait = 5 * time.Second
 
-// awaitEndOfApprovals returns the memberships that have ended since a user was revoked, and a revision that
-// has both. before is a view without the revocation.
-func (s *Service) awaitEndOfApprovals(
-	ctx context.Context, before *state.View, account string,
-) (ended []string, _ revision.Revision) {
-	var ids []string
-	if r := s.Source.Load().Keyring.Revocations[keyring.RevokeSubject][account]; r != nil {
-		ids = approvedBy(before, r, s.Now())
-	}
+// awaitEndOfApprovals returns which of the memberships that a revoked user approved have ended, and a revision
+// that includes their end and the revocation.
+func (s *Service) awaitEndOfApprovals(ctx context.Context, ids []string) ([]string, revision.Revision) {
 	endedIn := func(v *state.View) []string {
 		return slices.DeleteFunc(slices.Clone(ids), func(id string) bool {
 			request := v.AccessRequest(id)

@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strings"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/keyname"
@@ -13,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/operation"
+	"github.com/iapmesh/iapmesh/node/internal/receipt"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -246,6 +249,10 @@ func (r *keyRevoker) writeNext(t *txn.Tx, op *iapmeshv1.Operation) (step revocat
 		}
 	}
 
+	if r.run.Op == nil && receipt.From(t.Ctx) != nil {
+		attachBlast(t.Ctx, r.snapshotOf(t.View).blast(plan.nodes(), plan.sessionKeys()))
+	}
+
 	step.written = make(keyRevocations, len(plan))
 	for i := range plan {
 		step.written[i].key = plan[i].key
@@ -261,6 +268,20 @@ func (r *keyRevoker) writeNext(t *txn.Tx, op *iapmeshv1.Operation) (step revocat
 		op.Unsettled = slices.DeleteFunc(op.Unsettled, func(id string) bool { return id == n.ID })
 	}
 	return step, err
+}
+
+// attachBlast keeps the blast radius for a retry, which cannot compute it once the nodes are stopped. A large
+// one loses the details of its nodes and keys, and then the nodes.
+func attachBlast(ctx context.Context, full *iapmeshv1.BlastRadius) {
+	bare := &iapmeshv1.BlastRadius{Sessions: full.Sessions, Routes: full.Routes,
+		RegionSecrets: full.RegionSecrets, SshRoutes: full.SshRoutes}
+	brief := proto.CloneOf(bare)
+	for _, change := range full.Nodes {
+		n := change.Node
+		brief.Nodes = append(brief.Nodes, &iapmeshv1.NodeChange{Before: change.Before,
+			Node: &iapmeshv1.Node{Id: n.Id, Name: n.Name, Region: n.Region, Roles: n.Roles, State: n.State}})
+	}
+	receipt.Attach(ctx, full, brief, bare)
 }
 
 func isControl(n keyring.Node) bool { return n.HasRole(keyring.RoleControl) }

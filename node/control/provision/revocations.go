@@ -202,8 +202,10 @@ func (s *Service) writeRevocation(
 		// Again, at a later revision, if it stands already: sessions since then are refused, too.
 		t.Put(state.PutRevocation(&r))
 		t.Record(record.action, record.by, record.detail)
-		receipt.Checkpoint(ctx, &iapmeshv1.RevokeResponse{Resolved: req.Value})
+		result := &iapmeshv1.RevokeResponse{Resolved: req.Value}
+		receipt.Checkpoint(ctx, result, &iapmeshv1.RevokeResponse{Resolved: req.Value})
 		if record.endApproved {
+			result.EndedMemberships = approvedBy(t.View, &r, t.Now)
 			return orderEndOfApprovals(t, &r, record.by)
 		}
 		return nil

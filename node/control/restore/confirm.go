@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/receipt"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -163,11 +164,16 @@ func (s *Service) ConfirmRestoration(
 	series := s.Series()
 	defer series.End(ctx)
 
+	if _, accepted := receipt.Earlier(ctx, nil); accepted {
+		return s.openMesh(ctx, series, by)
+	}
+
 	_, err := series.Act(ctx, "confirm the restoration", func(t *txn.Tx) error {
 		r, err := s.acceptList(t, by, confirmation{digest, except, unreported})
 		if err == nil && r.Phase != keyring.RestorationConfirmed {
 			t.Certain = true // also if the call is repeated, the last commit replaces this record
 			recordConfirmation(t, by, r)
+			receipt.Checkpoint(ctx)
 		}
 		return err
 	})

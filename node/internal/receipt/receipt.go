@@ -15,9 +15,11 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
@@ -37,11 +39,35 @@ const (
 	overhead = 128
 )
 
-// The first byte of a receipt's plaintext. The encoded result follows.
+// The first byte of a receipt's plaintext. The result and the attachment follow, each with its length.
 const (
 	checkpoint byte = iota + 1
 	complete
 )
+
+// contents is a decrypted receipt.
+type contents struct {
+	kind               byte
+	result, attachment []byte
+}
+
+func (c contents) encode() []byte {
+	return protowire.AppendBytes(protowire.AppendBytes([]byte{c.kind}, c.result), c.attachment)
+}
+
+func parseContents(plain []byte) (c contents) {
+	if len(plain) == 0 {
+		return c
+	}
+
+	c.kind = plain[0]
+	result, n := protowire.ConsumeBytes(plain[1:])
+	if n > 0 {
+		c.result = result
+		c.attachment, _ = protowire.ConsumeBytes(plain[1+n:])
+	}
+	return c
+}
 
 // ErrOvertaken stops an attempt when another attempt of the same call has committed first.
 var ErrOvertaken = fault.New(fault.Unavailable, "an earlier attempt of this call has committed: try again")
@@ -62,13 +88,14 @@ type Call struct {
 	aead     cipher.AEAD
 	response protoreflect.MessageType
 
-	mu      sync.Mutex
-	earlier []byte         // the plaintext of the receipt that Load has found
-	foundAt store.Revision // of that receipt
-	known   store.Revision // of the receipt that this attempt has last loaded or written
-	kind    byte           // of the receipt for the next commit; 0 if there is none
-	results []proto.Message
-	changed bool
+	mu          sync.Mutex
+	earlier     contents       // of the receipt that Load has found
+	foundAt     store.Revision // of that receipt
+	known       store.Revision // of the receipt that this attempt has last loaded or written
+	kind        byte           // of the receipt for the next commit; 0 if there is none
+	results     []proto.Message
+	attachments []proto.Message
+	changed     bool
 }
 
 // New prepares an attempt. The error is Invalid for a malformed ID or an unknown method.
@@ -127,6 +154,27 @@ func Checkpoint(ctx context.Context, results ...proto.Message) {
 	}
 }
 
+// Attach adds details to the [Checkpoint] of the commit being decided: the first of the messages that fits.
+func Attach(ctx context.Context, attachments ...proto.Message) {
+	if c := From(ctx); c != nil {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		c.attachments = attachments
+	}
+}
+
+// Attached reports whether an earlier attempt has attached a message to its checkpoint, and decodes it.
+func Attached(ctx context.Context, into proto.Message) bool {
+	c := From(ctx)
+	if c == nil {
+		return false
+	}
+
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return len(c.earlier.attachment) > 0 && proto.Unmarshal(c.earlier.attachment, into) == nil
+}
+
 // Save commits a [Checkpoint] by itself, for a call whose effect is outside the state.
 func Save(ctx context.Context, result proto.Message) error {
 	c := From(ctx)
@@ -158,12 +206,12 @@ func (c *Call) Response() (proto.Message, store.Revision, bool) {
 func (c *Call) decode(kind byte, into proto.Message) (store.Revision, bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if len(c.earlier) == 0 || c.earlier[0] != kind {
+	if c.earlier.kind != kind {
 		return store.Revision{}, false
 	}
 
 	if into != nil {
-		_ = proto.Unmarshal(c.earlier[1:], into) // the change was made even if its result is unreadable
+		_ = proto.Unmarshal(c.earlier.result, into) // the change was made even if its result is unreadable
 	}
 	return c.foundAt, true
 }
@@ -190,7 +238,7 @@ func (c *Call) Load(ctx context.Context, r store.Reader) (bool, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	fresh := e.Revision != c.known
-	c.earlier, c.foundAt, c.known, c.changed = plain, e.Revision, e.Revision, true
+	c.earlier, c.foundAt, c.known, c.changed = parseContents(plain), e.Revision, e.Revision, true
 	return fresh, nil
 }
 
@@ -218,26 +266,35 @@ func (c *Call) Check(stored *store.Entry) error {
 func (c *Call) Take(room int) (store.Entry, bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	kind, results := c.kind, c.results
-	c.kind, c.results = 0, nil
+	kind, results, attachments := c.kind, c.results, c.attachments
+	c.kind, c.results, c.attachments = 0, nil, nil
 	if kind == 0 {
 		return store.Entry{}, false
 	}
 
-	plain := []byte{kind}
-	for _, result := range results {
-		otherType := kind == complete && result.ProtoReflect().Descriptor() != c.response.Descriptor()
-		if otherType || proto.Size(result) > min(maxResult, room-overhead) {
-			continue
-		}
-		if encoded, err := proto.Marshal(result); err == nil {
-			plain = append(plain, encoded...)
-			break
-		}
+	if kind == complete {
+		results = slices.DeleteFunc(slices.Clone(results), func(m proto.Message) bool {
+			return m.ProtoReflect().Descriptor() != c.response.Descriptor()
+		})
 	}
+	room = min(maxResult, room-overhead)
+	result := firstThatFits(results, room)
+	plain := contents{kind, result, firstThatFits(attachments, room-len(result))}.encode()
 
 	value, _ := proto.Marshal(wrapperspb.Bytes(c.aead.Seal(nil, nil, plain, nil))) // bytes always encode
 	return store.Entry{Key: c.key, Value: value}, true
+}
+
+func firstThatFits(messages []proto.Message, room int) []byte {
+	for _, m := range messages {
+		if proto.Size(m) > room {
+			continue
+		}
+		if encoded, err := proto.Marshal(m); err == nil {
+			return encoded
+		}
+	}
+	return nil
 }
 
 // Stored notes that this attempt has committed a receipt.
