@@ -108,10 +108,15 @@ func (c *controlRole) newController(refresher *login.Refresher) *control.Control
 
 // migratingStore wraps the engine so that a new leader first migrates any state from release 0.1.
 func (c *controlRole) migratingStore() store.Store {
-	if c.engine.raft == nil {
-		return c.engine.store
+	engine := c.engine.store
+	if c.env.AfterCommit != nil {
+		engine = observedStore{engine, c.env.AfterCommit}
 	}
-	migrating := migrate.Store{Store: c.engine.store, Member: c.member,
+	if c.engine.raft == nil {
+		return engine
+	}
+
+	migrating := migrate.Store{Store: engine, Member: c.member,
 		Migrated: func(ctx context.Context, at store.Revision, notes []string) error {
 			for _, note := range notes {
 				c.logger.Warn("the migration has changed the configuration", "change", note)

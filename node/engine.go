@@ -62,6 +62,20 @@ type controlStore interface {
 	QuorumRound(ctx context.Context) error
 }
 
+// observedStore calls Env.AfterCommit.
+type observedStore struct {
+	controlStore
+	afterCommit func(context.Context, store.Txn)
+}
+
+func (s observedStore) Commit(ctx context.Context, t store.Txn) (store.Revision, error) {
+	at, err := s.controlStore.Commit(ctx, t)
+	if err == nil {
+		s.afterCommit(ctx, t)
+	}
+	return at, err
+}
+
 // openEngine opens Raft or etcd on a control node, and a replica elsewhere. The engine then feeds views.
 func openEngine(
 	ctx context.Context, self *local, views *viewSource, network *meshNetwork,

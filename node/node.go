@@ -20,6 +20,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/collectors"
 
 	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/clock"
 	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -65,6 +66,10 @@ type Env struct {
 	BeforeWrite   func(dir string) // for tests of a disk that hangs: they hold its writes there; may be nil
 	ProbeEvery    time.Duration    // see upstream.Prober.Every
 	PassiveProbes bool             // see upstream.Prober.Passive
+
+	// AfterCommit is for tests that interrupt an operation. The leader calls it after each successful commit,
+	// with the committer's context, and continues when it returns. It may be nil.
+	AfterCommit func(context.Context, store.Txn)
 
 	// Patience is for tests on a busy machine. It extends the timeouts of a few seconds for connecting to
 	// applications and proxies, and for listing and ending connections. Zero keeps the documented limits.

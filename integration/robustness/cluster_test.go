@@ -61,6 +61,8 @@ type cluster struct {
 	laptop   tls.Certificate
 	editor   *profile.Profile // from the latest login of zoneEditor
 
+	unusedAddress string // reserved for this mesh, but nothing listens there
+
 	joinMu sync.Mutex
 	joiner *machine // tries provisioning keys
 
@@ -103,6 +105,7 @@ func (c *cluster) startControlNodes(s sequence) {
 		etcd = startEtcd(c.t)
 	}
 	address := nodetest.Addresses(c.t)
+	c.unusedAddress = address()
 
 	c.mesh = nodetest.StartWith(c.t, func(config *node.Config) {
 		m := &machine{joined: true, up: true, generation: 1}

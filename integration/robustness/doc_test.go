@@ -1,5 +1,5 @@
 // Package robustness_test is a model-based test of a whole mesh. It plays seeded random sequences of joins,
-// faults, rotations, restores, sign-ins and revocations, and checks three invariants:
+// faults, rotations, restores, sign-ins and revocations, and checks four invariants:
 //
 //  1. Safety: once a revocation is reported as in force, the credential never works again on a node that the
 //     report covered or that joined later, unless an administrator lifts the revocation or confirms its loss
@@ -7,6 +7,8 @@
 //  2. Liveness: every other valid credential works once the faults have healed, except for sessions that a
 //     documented operation ends.
 //  3. Audit: the audit log verifies, or reports exactly what was lost.
+//  4. Atomicity: an interrupted change settles as zero or one executions, or a warning's command completes it.
+//     A change that the client retries happens once and succeeds. A refusal means that nothing changed.
 //
 // A failure prints its seed and a shortened sequence, which can be replayed:
 //

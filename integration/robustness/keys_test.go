@@ -254,11 +254,22 @@ func (c *cluster) rotate(args []string) (err error) {
 	return err
 }
 
-// rotateCA waits until the new CA is active, unless a fault delays that.
 func (c *cluster) rotateCA() error {
 	_, err := call(c, iapmeshv1.InternalKeyServiceClient.RotateAuthority, &iapmeshv1.RotateAuthorityRequest{})
-	if err != nil || slices.ContainsFunc(c.machines, func(m *machine) bool { return m.joined && !m.reachable() }) {
-		return err
+	if err == nil {
+		c.awaitNewCA()
+	}
+	return err
+}
+
+func (c *cluster) allReachable() bool {
+	return !slices.ContainsFunc(c.machines, func(m *machine) bool { return m.joined && !m.reachable() })
+}
+
+// awaitNewCA waits until the newest CA is active, unless a fault delays that.
+func (c *cluster) awaitNewCA() {
+	if !c.allReachable() {
+		return
 	}
 
 	c.eventually("liveness", func() error {
@@ -270,5 +281,4 @@ func (c *cluster) rotateCA() error {
 		c.awaitRollout(newest.Rollout)
 		return nil
 	})
-	return nil
 }

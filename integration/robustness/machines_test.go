@@ -186,7 +186,10 @@ func (c *cluster) crash(args []string) error {
 
 // kill has the effect of SIGKILL on a node that runs in this process: nothing that it sends or writes while
 // it shuts down has any effect.
-func (c *cluster) kill(m *machine) {
+func (c *cluster) kill(m *machine) { c.killThen(m, func() {}) }
+
+// killThen is kill, and calls dead as soon as the node can have no effect anymore.
+func (c *cluster) killThen(m *machine, dead func()) {
 	if !m.up {
 		return
 	}
@@ -194,6 +197,7 @@ func (c *cluster) kill(m *machine) {
 	c.setCut(m, true)
 
 	disk := c.readDisk(m)
+	dead()
 	_ = m.TryStop() // a killed process has no exit status of its own
 	m.up = false
 	c.writeDisk(m, disk)

@@ -85,8 +85,12 @@ func (c *cluster) restore([]string) error {
 
 	c.rewind()
 	c.confirm()
+	c.readmitControls()
+	return nil
+}
 
-	// With etcd, a restore keeps only the leader. The owner releases the control nodes that the snapshot lacks.
+// readmitControls releases the control nodes that the snapshot lacks. With etcd, a restore keeps only the leader.
+func (c *cluster) readmitControls() {
 	for _, m := range c.controls {
 		if m.etcd != nil && m.Node().State == iapmeshv1.NodeState_NODE_STATE_QUARANTINED {
 			_, err := call(c, iapmeshv1.NodeServiceClient.ReleaseNode,
@@ -97,7 +101,6 @@ func (c *cluster) restore([]string) error {
 			c.awaitGroupKeys(m)
 		}
 	}
-	return nil
 }
 
 // awaitGroupKeys follows the runbook: until another control node is back in every recipient group, the
@@ -161,36 +164,42 @@ func (c *cluster) restoreNewMesh([]string) error {
 	return nil
 }
 
-// confirm confirms a restore after every reachable proxy has noticed it. All earlier sessions end.
+// confirm confirms a restore after every reachable proxy has noticed it.
 func (c *cluster) confirm() {
-	var confirmed *iapmeshv1.ConfirmRestorationResponse
+	var resp *iapmeshv1.ConfirmRestorationResponse
 	c.eventually("liveness", func() error {
-		list := c.mesh.Pending()
-		for _, m := range c.machines[len(c.controls):] {
-			switch {
-			case !m.reachable():
-			case slices.Contains(list.Unreported, m.id()):
-				return fmt.Errorf("%s has not reported to the restored mesh", m.nodeName())
-			case m.Name != aggregator && m.ready() == nil && m.Answer(nodetest.EchoHost, openPath) == "":
-				return fmt.Errorf("%s offers a sign-in before the restore is confirmed", m.nodeName())
-			}
+		list, err := c.listToConfirm()
+		if err == nil {
+			resp, err = call(c, iapmeshv1.SnapshotServiceClient.ConfirmRestoration,
+				&iapmeshv1.ConfirmRestorationRequest{ListDigest: list.ListDigest, Unreported: true})
 		}
-
-		if err := c.listHasRevocations(list); err != nil {
-			return err
-		}
-
-		var err error
-		confirmed, err = call(c, iapmeshv1.SnapshotServiceClient.ConfirmRestoration,
-			&iapmeshv1.ConfirmRestorationRequest{ListDigest: list.ListDigest, Unreported: true})
 		return err
 	})
+	c.confirmed(resp.Rollout)
+}
 
-	c.epoch = confirmed.Rollout.Revision.Epoch
+// listToConfirm returns the list of a restore, or an error if it is too early to confirm it.
+func (c *cluster) listToConfirm() (*iapmeshv1.RestorationStatus, error) {
+	list := c.mesh.Pending()
+	for _, m := range c.machines[len(c.controls):] {
+		switch {
+		case !m.reachable():
+		case slices.Contains(list.Unreported, m.id()):
+			return nil, fmt.Errorf("%s has not reported to the restored mesh", m.nodeName())
+		case m.Name != aggregator && m.ready() == nil && m.Answer(nodetest.EchoHost, openPath) == "":
+			return nil, fmt.Errorf("%s offers a sign-in before the restore is confirmed", m.nodeName())
+		}
+	}
+	return list, c.listHasRevocations(list)
+}
+
+// confirmed records that a restore was confirmed. All earlier sessions end.
+func (c *cluster) confirmed(rollout *iapmeshv1.Rollout) {
+	c.epoch = rollout.Revision.Epoch
 	for _, m := range c.machines {
 		m.stale = !m.reachable()
 	}
-	c.model.revoke(c.model.filter((*credential).isSession), revocation{covers: c.awaitRollout(confirmed.Rollout)})
+	c.model.revoke(c.model.filter((*credential).isSession), revocation{covers: c.awaitRollout(rollout)})
 	c.checkSafety(c.model.credentials)
 }
 

@@ -323,22 +323,30 @@ func (c *cluster) revokeSigningKeys(args []string) error {
 
 // addAdmin issues a profile for a second administrator.
 func (c *cluster) addAdmin() {
+	viewer, id := c.newAdmin("viewer", iapmeshv1.AdminRole_ADMIN_ROLE_VIEWER)
+	c.model.add(&credential{kind: adminProfile, name: id, labels: []string{"admin"}, try: withProfile(viewer)})
+}
+
+func (c *cluster) newAdmin(name string, role iapmeshv1.AdminRole) (p *profile.Profile, id string) {
+	private, csr := c.newCSR()
+	resp, err := call(c, iapmeshv1.AdminServiceClient.IssueAdmin,
+		&iapmeshv1.IssueAdminRequest{Name: name, Csr: csr, Role: role})
+	c.must(err)
+
+	p = c.mesh.Profile()
+	p.Name, p.Certificate = name, profile.CertificatePEM(resp.Certificate)
+	der, err := x509.MarshalPKCS8PrivateKey(private)
+	c.must(err)
+	p.Key = string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der}))
+	return p, resp.Admin.Id
+}
+
+func (c *cluster) newCSR() (ed25519.PrivateKey, []byte) {
 	_, private, err := ed25519.GenerateKey(nil)
 	c.must(err)
 	csr, err := keyring.NewCSR(private)
 	c.must(err)
-	resp, err := call(c, iapmeshv1.AdminServiceClient.IssueAdmin,
-		&iapmeshv1.IssueAdminRequest{Name: "viewer", Csr: csr, Role: iapmeshv1.AdminRole_ADMIN_ROLE_VIEWER})
-	c.must(err)
-
-	viewer := c.mesh.Profile()
-	viewer.Name, viewer.Certificate = "viewer", profile.CertificatePEM(resp.Certificate)
-	der, err := x509.MarshalPKCS8PrivateKey(private)
-	c.must(err)
-	viewer.Key = string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der}))
-
-	c.model.add(&credential{kind: adminProfile, name: resp.Admin.Id, labels: []string{"admin"},
-		try: withProfile(viewer)})
+	return private, csr
 }
 
 func (c *cluster) revokeAdmin([]string) error {

@@ -141,14 +141,18 @@ func TestKnownSequences(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			s := parseSequence(t, text)
-
-			got := playAndKeepLogs(t, s, *logsFlag, "known")
-
-			if got.failure != "" || len(got.played.steps) != len(s.steps) {
-				t.Errorf("a step failed or was skipped: %s", got.report())
-			}
+			playEveryStep(t, text)
 		})
+	}
+}
+
+func playEveryStep(t *testing.T, text string) {
+	s := parseSequence(t, text)
+
+	got := playAndKeepLogs(t, s, *logsFlag, "known")
+
+	if got.failure != "" || len(got.played.steps) != len(s.steps) {
+		t.Errorf("a step failed or was skipped: %s", got.report())
 	}
 }
 

@@ -87,6 +87,7 @@ func operations(controlNodes int) []operation {
 		op("replace-control", 0, (*cluster).replaceControl, controls),
 		op("disable", 0, (*cluster).disable, users), // see addDisabledAccount
 		op("outlast-recheck", 0, (*cluster).outlastRecheck),
+		op("interrupt", 0, (*cluster).interrupt, changeNames(), faults, faultPoints), // see addInterrupts
 	}
 }
 
@@ -158,6 +159,7 @@ func generate(seed uint64, length int) sequence {
 
 	s.addAdminLogins(rand.New(rand.NewPCG(seed, 1)))
 	s.addDisabledAccount(rand.New(rand.NewPCG(seed, 2)))
+	s.addInterrupts(rand.New(rand.NewPCG(seed, 3)))
 	return s
 }
 
@@ -179,6 +181,20 @@ func (s *sequence) addDisabledAccount(random *rand.Rand) {
 
 	s.steps = slices.Insert(s.steps, at, "sign-in c1 b2 "+user, "login b2", "disable "+user)
 	s.steps = append(s.steps, "outlast-recheck")
+}
+
+// addInterrupts inserts one interrupted change for every twenty steps. Half of them are changes of several
+// commits, which have the most ways to go wrong.
+func (s *sequence) addInterrupts(random *rand.Rand) {
+	all := changes()
+	long := slices.DeleteFunc(changes(), func(ch change) bool { return !ch.long })
+
+	for range len(s.steps) / 20 {
+		from := [][]change{all, long}[random.IntN(2)]
+		step := fmt.Sprintf("interrupt %s %s %s", from[random.IntN(len(from))].name,
+			faults[random.IntN(len(faults))], faultPoints[random.IntN(len(faultPoints))])
+		s.steps = slices.Insert(s.steps, random.IntN(len(s.steps)), step)
+	}
 }
 
 // shrink removes ever smaller runs of steps for as long as the sequence still fails.

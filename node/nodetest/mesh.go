@@ -28,6 +28,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/internal/testkit/clocktest"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -62,6 +63,8 @@ type Mesh struct {
 	order    []string
 	joiners  map[string]node.Config // TryJoin's, by name
 	patience time.Duration          // see StartPatient
+
+	onCommit atomic.Pointer[func(context.Context, *Region, store.Txn)] // see OnCommit
 }
 
 // Region is one node, and the user's way in there.
@@ -370,7 +373,7 @@ func (r *Region) start() error {
 	n, err := node.NewIn(context.WithoutCancel(m.t.Context()), r.config, node.Env{
 		Sweeps: r.sweeps, Logger: m.logger(), NetDial: r.dialer(),
 		Now: now, BeforeWrite: r.beforeWrite, ProbeEvery: time.Second, PassiveProbes: !r.probes,
-		DiskSpace: r.diskSpace, Getenv: r.getenv, Patience: m.patience,
+		DiskSpace: r.diskSpace, Getenv: r.getenv, Patience: m.patience, AfterCommit: r.afterCommit,
 	})
 	if err != nil {
 		return err

@@ -1,0 +1,174 @@
+package robustness_test
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/internal/rpctable"
+	"github.com/iapmesh/iapmesh/internal/testkit/tier"
+)
+
+// change is an administrative operation that an interrupt step can make.
+type change struct {
+	name   string
+	method string
+	// long means that the change takes several commits, because it has more objects than fit into one batch.
+	long bool
+	// prepare creates the objects of the change. It returns nil if the change does not apply.
+	prepare func(*fixture) *trial
+}
+
+const apiPrefix = "/iapmesh.v1."
+
+func changes() []change {
+	atomic := func(name, method string, prepare func(*fixture) *trial) change {
+		return change{name, apiPrefix + method, false, prepare}
+	}
+	long := func(name, method string, prepare func(*fixture) *trial) change {
+		return change{name, apiPrefix + method, true, prepare}
+	}
+
+	return []change{
+		atomic("issue-key", "KeyService/IssueKey", (*fixture).issueKeyTrial),
+		atomic("rotate-key", "KeyService/RotateKey", (*fixture).rotateKeyTrial),
+		atomic("approve-key", "KeyService/ApproveKey", (*fixture).approveKeyTrial),
+		atomic("schedule-key", "RotationService/ScheduleKey", (*fixture).scheduleKeyTrial),
+		atomic("request-rotation", "RotationService/RequestKeyRotation", (*fixture).requestRotationTrial),
+		long("suspend-keys", "KeyService/SuspendKey", (*fixture).suspendKeysTrial),
+		long("resume-keys", "KeyService/ResumeKey", (*fixture).resumeKeysTrial),
+		long("revoke-keys", "KeyService/RevokeKey", (*fixture).revokeKeysTrial),
+		long("cascade-kill", "KeyService/RevokeKey", (*fixture).cascadeKillTrial),
+		long("cascade-quarantine", "KeyService/RevokeKey", (*fixture).cascadeQuarantineTrial),
+
+		atomic("rotate-ca", "InternalKeyService/RotateAuthority", (*fixture).rotateCATrial),
+		atomic("rotate-gossip-key", "InternalKeyService/RotateGossipKey", (*fixture).rotateGossipKeyTrial),
+		atomic("rotate-group", "InternalKeyService/RotateRecipientGroup", (*fixture).rotateGroupTrial),
+		long("rotate-session-keys", "KeyService/RotateSigningKeys", (*fixture).rotateSessionKeysTrial),
+		long("replace-ssh-cas", "SSHService/RotateSSHCA", (*fixture).replaceSSHCAsTrial),
+
+		atomic("quarantine-node", "NodeService/QuarantineNode", (*fixture).quarantineNodeTrial),
+		atomic("release-node", "NodeService/ReleaseNode", (*fixture).releaseNodeTrial),
+		atomic("remove-node", "NodeService/RemoveNode", (*fixture).removeNodeTrial),
+		atomic("rebind-node", "NodeService/RebindNode", (*fixture).rebindNodeTrial),
+		atomic("grant-role", "NodeRoleService/AddNodeRole", (*fixture).grantRoleTrial),
+		atomic("revoke-node", "RevocationService/Revoke", (*fixture).revokeNodeTrial),
+		atomic("accept-loss", "AuditLossService/AcceptLoss", (*fixture).acceptLossTrial),
+
+		atomic("issue-admin", "AdminService/IssueAdmin", (*fixture).issueAdminTrial),
+		atomic("renew-admin", "AdminService/RenewAdmin", (*fixture).renewAdminTrial),
+		atomic("revoke-admin", "AdminService/RevokeAdmin", (*fixture).revokeAdminTrial),
+		atomic("block", "RevocationService/Revoke", (*fixture).blockTrial),
+		atomic("unblock", "RevocationService/LiftRevocation", (*fixture).unblockTrial),
+		atomic("deny", "RevocationService/Deny", (*fixture).denyTrial),
+
+		long("apply", "ConfigService/Apply", (*fixture).applyTrial),
+		atomic("delete-resource", "ConfigService/DeleteResource", (*fixture).deleteResourceTrial),
+		atomic("set-secret", "ConfigService/SetSecret", (*fixture).setSecretTrial),
+		atomic("delete-secret", "ConfigService/DeleteSecret", (*fixture).deleteSecretTrial),
+		atomic("set-region-secret", "RegionSecretService/SetRegionSecret", (*fixture).setRegionSecretTrial),
+		atomic("delete-region-secret", "RegionSecretService/DeleteRegionSecret", (*fixture).deleteRegionSecretTrial),
+
+		atomic("end-writes", "ControlService/EndWrites", (*fixture).endWritesTrial),
+		long("restore", "SnapshotService/Restore", (*fixture).restoreTrial),
+		long("confirm", "SnapshotService/ConfirmRestoration", (*fixture).confirmTrial),
+	}
+}
+
+func changeNames() (names []string) {
+	for _, ch := range changes() {
+		names = append(names, ch.name)
+	}
+	return names
+}
+
+// notInterrupted says why no change covers a mutating RPC.
+func notInterrupted() map[string]string {
+	const (
+		byNode = "a node sends it from its own retry loop, and the step can only interrupt an administrator's client"
+		byUser = "a proxy or console sends it within a user's request, and the step can only interrupt an " +
+			"administrator's client"
+		noCommit = "it makes no commit after which the step could strike"
+	)
+
+	return map[string]string{
+		"ControlService/TransferLeadership":       noCommit,
+		"ConnectionService/EndConnection":         noCommit,
+		"NodeConnectionService/EndNodeConnection": noCommit,
+		"AuditIngestService/Ship":                 noCommit + "; invariant 3 checks shipping across crashes",
+
+		"FeatureService/EnableFeature": "a new mesh has every feature enabled, so the call changes nothing here",
+		"HistoryService/SettleLostCommits": "it makes one commit, and needs a leader that has detected lost " +
+			"commits, which a step cannot arrange without touching the other steps' objects",
+		"MembershipService/DeleteMembership": "it makes one commit, and needs an approved access request, " +
+			"which the model's users cannot make",
+		"OwnerRecoveryService/RecoverOwner": "it needs a control node's identity instead of a profile; it shares " +
+			"its only commit's code with IssueAdmin",
+
+		"EnrollService/Join": byNode, "MeshService/RelayJoin": byNode, "MeshService/Confirm": byNode,
+		"MeshService/Renew": byNode, "MeshService/Leave": byNode, "MeshService/Report": byNode,
+		"MeshService/AnnounceSigningKey": byNode, "MeshService/ProposeSuccessor": byNode,
+		"MeshService/CompleteRotation": byNode, "MeshService/CommitDenial": byNode, "MeshService/HandIn": byNode,
+		"RestorationService/ReportDenials": byNode, "ReadingService/RecordReading": byNode,
+
+		"MeshService/KeepSignIn": byUser, "MeshService/RenewSession": byUser, "MeshService/EndSession": byUser,
+		"MeshService/ServeProvider": byUser, "GrantService/UseGrant": byUser, "ConsentService/EndConsent": byUser,
+		"AccessRequestService/AskForAccess": byUser, "AccessRequestService/AnswerAccessRequest": byUser,
+		"AdminSessionService/BeginAdminSession": byUser,
+	}
+}
+
+func TestEveryMutatingRPCIsInterrupted(t *testing.T) {
+	t.Parallel()
+	excused := notInterrupted()
+
+	for method, row := range rpctable.All() {
+		name := strings.TrimPrefix(method, apiPrefix)
+		covered := slices.ContainsFunc(changes(), func(ch change) bool { return ch.method == method })
+		switch why := excused[name]; {
+		case row.Mutates && !covered && why == "":
+			t.Errorf("%s changes state: add it to changes, or give the reason in notInterrupted", name)
+		case why != "" && (covered || !row.Mutates):
+			t.Errorf("%s needs no entry in notInterrupted", name)
+		}
+		delete(excused, name)
+	}
+
+	for name := range excused {
+		t.Errorf("notInterrupted lists %s, which is not an RPC", name)
+	}
+	for _, ch := range changes() {
+		if row, _ := rpctable.Of(ch.method); !row.Mutates {
+			t.Errorf("change %s: %s is not a mutating RPC", ch.name, ch.method)
+		}
+	}
+}
+
+// Random sequences may miss a change for a long time, so this test plays each of them.
+func TestInterruptedChanges(t *testing.T) {
+	t.Parallel()
+	tier.LongWithoutRace(t)
+
+	steps := func(fault string, keep func(change) bool) (text string) {
+		for _, ch := range changes() {
+			if keep(ch) {
+				text += fmt.Sprintf("; interrupt %s %s 1", ch.name, fault)
+			}
+		}
+		return text
+	}
+
+	for name, text := range map[string]string{
+		"retried":   "raft 1" + steps(dropResponse, func(change) bool { return true }),
+		"cancelled": "etcd 1" + steps(cancelCaller, func(ch change) bool { return ch.long }),
+		"Raft failover": "raft 3; interrupt rotate-key crash 1; interrupt cascade-kill crash 1; " +
+			"interrupt confirm crash 2",
+		"etcd failover": "etcd 3; interrupt rotate-ca crash end; interrupt cascade-quarantine crash 1",
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			playEveryStep(t, text)
+		})
+	}
+}

@@ -1,0 +1,220 @@
+package robustness_test
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"maps"
+	"net"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/iapmesh/iapmesh/cluster/enroll"
+	"github.com/iapmesh/iapmesh/cluster/leaderclient"
+	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/profile"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/keyring/seal"
+	"github.com/iapmesh/iapmesh/node/identity"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// fixture creates the objects of one interrupt step. They are not in the model, and no other step uses them,
+// so only the interrupted change can alter them.
+type fixture struct {
+	*cluster
+	name string // of its key, region, administrator, user and so on
+}
+
+// unary returns a function that sends a request.
+func unary[S, Req, Resp any](
+	method func(S, context.Context, *Req, ...grpc.CallOption) (Resp, error), req *Req,
+) profile.Func {
+	return func(ctx context.Context, conn grpc.ClientConnInterface, opts ...grpc.CallOption) error {
+		_, err := method(profile.ServiceClient[S](conn), ctx, req, opts...)
+		return err
+	}
+}
+
+// mustCall is call for a request that must succeed.
+func mustCall[S, Req, Resp any](
+	c *cluster, method func(S, context.Context, *Req, ...grpc.CallOption) (Resp, error), req *Req,
+) Resp {
+	resp, err := call(c, method, req)
+	c.must(err)
+	return resp
+}
+
+// read asks the leader, even if any node could answer from an older view.
+func read[S, Req, Resp any](
+	c *cluster, method func(S, context.Context, *Req, ...grpc.CallOption) (Resp, error), req *Req,
+) (resp Resp) {
+	client := c.dial()
+	defer client.Close()
+
+	c.eventually("liveness", func() error {
+		return client.CallNode(c.t.Context(), "", c.leader().API(),
+			func(ctx context.Context, conn grpc.ClientConnInterface, opts ...grpc.CallOption) (err error) {
+				resp, err = method(profile.ServiceClient[S](conn), ctx, req, opts...)
+				return err
+			})
+	})
+	return resp
+}
+
+func (c *cluster) leader() (leader *machine) {
+	c.eventually("liveness", func() error {
+		for _, n := range c.status().Nodes {
+			if n.Leader {
+				leader = c.machine(n.Node.Region)
+				return nil
+			}
+		}
+		return errNoQuorum
+	})
+	return leader
+}
+
+// tally describes a list by how often each word occurs, such as "2 ACTIVE, 1 REVOKED". It ignores empty words.
+func tally[T any](items []T, word func(T) string) string {
+	counts := map[string]int{}
+	for _, item := range items {
+		counts[word(item)]++
+	}
+	delete(counts, "")
+
+	var parts []string
+	for _, w := range slices.Sorted(maps.Keys(counts)) {
+		parts = append(parts, fmt.Sprint(counts[w], " ", w))
+	}
+	return strings.Join(parts, ", ")
+}
+
+// only returns the word if the condition holds.
+func only(condition bool, word string) string {
+	if condition {
+		return word
+	}
+	return ""
+}
+
+// short removes the prefix from an enum's value, such as KEY_STATE_ACTIVE.
+func short(state fmt.Stringer) string {
+	_, name, _ := strings.Cut(state.String(), "_STATE_")
+	return name
+}
+
+func (f *fixture) keyRequest(name string, secret keyring.ProvisioningSecret) *iapmeshv1.IssueKeyRequest {
+	return &iapmeshv1.IssueKeyRequest{Name: name, PublicKey: secret.PublicKey(),
+		Grants: []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}, MaxUses: proto.Uint32(0)}
+}
+
+func (f *fixture) newKey(name string) keyring.ProvisioningSecret {
+	secret := f.mesh.NewSecret()
+	mustCall(f.cluster, iapmeshv1.KeyServiceClient.IssueKey, f.keyRequest(name, secret))
+	return secret
+}
+
+// describeKeys returns an observer of the keys whose names begin with the fixture's name.
+func (f *fixture) describeKeys(word func(*iapmeshv1.ProvisioningKey) string) func() string {
+	return func() string {
+		keys := read(f.cluster, iapmeshv1.KeyServiceClient.ListKeys, &iapmeshv1.ListKeysRequest{}).Keys
+		return tally(keys, func(k *iapmeshv1.ProvisioningKey) string {
+			return only(k.Name == f.name || strings.HasPrefix(k.Name, f.name+"-"), word(k))
+		})
+	}
+}
+
+func (f *fixture) keyStates() string {
+	return f.describeKeys(func(k *iapmeshv1.ProvisioningKey) string { return short(k.State) })()
+}
+
+// describeNodes returns an observer of the fixture's nodes.
+func (f *fixture) describeNodes(word func(*iapmeshv1.Node) string) func() string {
+	return func() string {
+		nodes := read(f.cluster, iapmeshv1.NodeServiceClient.ListNodes, &iapmeshv1.ListNodesRequest{}).Nodes
+		return tally(nodes, func(n *iapmeshv1.NodeStatus) string { return only(n.Node.Region == f.name, word(n.Node)) })
+	}
+}
+
+func (f *fixture) nodeStates() string {
+	return f.describeNodes(func(n *iapmeshv1.Node) string { return short(n.State) })()
+}
+
+// joinsPerKey is how many nodes can join with one key without waiting for the rate limit.
+const joinsPerKey = 40
+
+// newNodes enrolls proxies that never run, with a new key, and returns their IDs. Call revokeNodes afterwards.
+func (f *fixture) newNodes(count int) (ids []string) {
+	secret := f.newKey(f.name)
+	for i := range count {
+		if i > 0 && i%joinsPerKey == 0 {
+			secret = f.mesh.NewSecret()
+			mustCall(f.cluster, iapmeshv1.KeyServiceClient.RotateKey, f.rotation(secret))
+		}
+
+		id, err := f.enroll(secret, i)
+		f.must(err)
+		f.audit.mayLose(id)
+		ids = append(ids, id)
+	}
+
+	// The nodes could have seen any renewal cookie, so these end when the nodes are revoked (SECURITY.md).
+	unspecify(f.model.filter((*credential).isRenewalSecret))
+	return ids
+}
+
+// enroll joins and confirms a node, as a real node does before it starts its roles.
+func (f *fixture) enroll(secret keyring.ProvisioningSecret, index int) (string, error) {
+	ctx, cancel := context.WithTimeout(f.t.Context(), f.patience)
+	defer cancel()
+
+	// Like a machine, each node has its own address, and so its own rate limit.
+	name := fmt.Sprint(f.name, "-", index)
+	from := &net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 1, byte(1+index))}}
+
+	id, err := identity.Open(ctx, identity.Config{Directory: seal.Directory{Path: filepath.Join(f.dir, name)},
+		Name: name, Region: f.name, Roles: []string{"proxy"}})
+	f.must(err)
+	member, err := id.Member()
+	f.must(err)
+
+	var contact identity.Contact
+	var addresses []string
+	for _, m := range f.reachableControls() {
+		addresses = append(addresses, m.API())
+		contact.ControlNodes = append(contact.ControlNodes, leaderclient.ControlNode{NodeID: m.id(), Address: m.API()})
+	}
+
+	joined, err := enroll.Join(ctx, enroll.Request{
+		Addresses: addresses, Secret: secret, JoinID: [16]byte(id.JoinID), NodeKey: id.NodeKey(),
+		SessionKey: id.SessionKey(), SealingKey: member.Key.PublicKey(), Name: name, Region: f.name,
+		Roles:     []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY},
+		Advertise: &iapmeshv1.Addresses{Mesh: f.unusedAddress, Gossip: f.unusedAddress, Proxy: f.unusedAddress},
+		Pinned:    func(pin [32]byte) peer.Pinned { return peer.Pinned{Pin: pin, NetDial: from.DialContext} },
+		Logger:    slog.New(slog.DiscardHandler),
+	})
+	if err != nil {
+		return "", err
+	}
+	contact.Certificate, contact.Bundle = joined.Certificate.Leaf.Raw, joined.Certificate.Certificate[1:]
+	f.must(id.Enroll(joined.NodeID, joined.MeshID, joined.TrustDomain, joined.Revision, contact))
+
+	dialer, err := id.Dialer(peer.DialConfig{})
+	f.must(err)
+	leader := &leaderclient.Client{Dialer: dialer, ControlNodes: id.ControlNodes}
+	defer leader.Close()
+	_, err = leader.Mesh("confirm the join").Confirm(ctx, &iapmeshv1.ConfirmRequest{})
+	return joined.NodeID, err
+}
+
+// revokeNodes ends the nodes of newNodes, so that later steps do not wait for them.
+func (f *fixture) revokeNodes() {
+	resp := mustCall(f.cluster, iapmeshv1.KeyServiceClient.RevokeKey,
+		&iapmeshv1.RevokeKeyRequest{Key: f.name, Cascade: iapmeshv1.Cascade_CASCADE_KILL, Reason: reason})
+	f.awaitRollout(resp.Rollout)
+}
