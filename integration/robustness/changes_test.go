@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 )
 
-// change is an administrative operation that an interrupt step can make.
+// change is an operation that an interrupt step can make.
 type change struct {
 	name   string
 	method string
@@ -70,6 +70,17 @@ func changes() []change {
 		atomic("set-region-secret", "RegionSecretService/SetRegionSecret", (*fixture).setRegionSecretTrial),
 		atomic("delete-region-secret", "RegionSecretService/DeleteRegionSecret", (*fixture).deleteRegionSecretTrial),
 
+		atomic("join", "EnrollService/Join", (*fixture).joinTrial),
+		atomic("confirm-join", "MeshService/Confirm", (*fixture).confirmJoinTrial),
+		atomic("leave", "MeshService/Leave", (*fixture).leaveTrial),
+		atomic("announce-session-key", "MeshService/AnnounceSigningKey", (*fixture).announceSessionKeyTrial),
+		atomic("propose-successor", "MeshService/ProposeSuccessor", (*fixture).proposeSuccessorTrial),
+		atomic("complete-rotation", "MeshService/CompleteRotation", (*fixture).completeRotationTrial),
+		atomic("commit-denial", "MeshService/CommitDenial", (*fixture).commitDenialTrial),
+		atomic("end-session", "MeshService/EndSession", (*fixture).endSessionTrial),
+		atomic("delete-membership", "MembershipService/DeleteMembership", (*fixture).deleteMembershipTrial),
+
+		atomic("settle-lost-commits", "HistoryService/SettleLostCommits", (*fixture).settleLostCommitsTrial),
 		atomic("end-writes", "ControlService/EndWrites", (*fixture).endWritesTrial),
 		long("restore", "SnapshotService/Restore", (*fixture).restoreTrial),
 		long("confirm", "SnapshotService/ConfirmRestoration", (*fixture).confirmTrial),
@@ -86,10 +97,11 @@ func changeNames() (names []string) {
 // notInterrupted says why no change covers a mutating RPC.
 func notInterrupted() map[string]string {
 	const (
-		byNode = "a node sends it from its own retry loop, and the step can only interrupt an administrator's client"
-		byUser = "a proxy or console sends it within a user's request, and the step can only interrupt an " +
-			"administrator's client"
-		noCommit = "it makes no commit after which the step could strike"
+		noCommit   = "it makes no commit after which the step could strike"
+		byControl  = "only a control node can call it, and the step has only the identities of proxies"
+		ofSignIns  = "it works on stored sign-ins, which are outside the replicated state that the step observes"
+		ofRequests = "a user's form causes one commit, and the page then shows the stored request; " +
+			"the model has no approvers and no such pages"
 	)
 
 	return map[string]string{
@@ -98,24 +110,26 @@ func notInterrupted() map[string]string {
 		"NodeConnectionService/EndNodeConnection": noCommit,
 		"AuditIngestService/Ship":                 noCommit + "; invariant 3 checks shipping across crashes",
 
+		"MeshService/RelayJoin":                 byControl + "; it makes the same commit as Join",
+		"OwnerRecoveryService/RecoverOwner":     byControl + "; it makes the same commit as IssueAdmin",
+		"MeshService/HandIn":                    byControl,
+		"AdminSessionService/BeginAdminSession": byControl,
+
+		"MeshService/KeepSignIn":    ofSignIns,
+		"MeshService/RenewSession":  ofSignIns,
+		"MeshService/ServeProvider": ofSignIns,
+		"GrantService/UseGrant":     ofSignIns,
+		"ConsentService/EndConsent": ofSignIns,
+
+		"AccessRequestService/AskForAccess":        ofRequests,
+		"AccessRequestService/AnswerAccessRequest": ofRequests,
+
 		"FeatureService/EnableFeature": "a new mesh has every feature enabled, so the call changes nothing here",
-		"HistoryService/SettleLostCommits": "it makes one commit, and needs a leader that has detected lost " +
-			"commits, which a step cannot arrange without touching the other steps' objects",
-		"MembershipService/DeleteMembership": "it makes one commit, and needs an approved access request, " +
-			"which the model's users cannot make",
-		"OwnerRecoveryService/RecoverOwner": "it needs a control node's identity instead of a profile; it shares " +
-			"its only commit's code with IssueAdmin",
-
-		"EnrollService/Join": byNode, "MeshService/RelayJoin": byNode, "MeshService/Confirm": byNode,
-		"MeshService/Renew": byNode, "MeshService/Leave": byNode, "MeshService/Report": byNode,
-		"MeshService/AnnounceSigningKey": byNode, "MeshService/ProposeSuccessor": byNode,
-		"MeshService/CompleteRotation": byNode, "MeshService/CommitDenial": byNode, "MeshService/HandIn": byNode,
-		"RestorationService/ReportDenials": byNode, "ReadingService/RecordReading": byNode,
-
-		"MeshService/KeepSignIn": byUser, "MeshService/RenewSession": byUser, "MeshService/EndSession": byUser,
-		"MeshService/ServeProvider": byUser, "GrantService/UseGrant": byUser, "ConsentService/EndConsent": byUser,
-		"AccessRequestService/AskForAccess": byUser, "AccessRequestService/AnswerAccessRequest": byUser,
-		"AdminSessionService/BeginAdminSession": byUser,
+		"MeshService/Renew":            "a retry is meant to repeat it: the node needs a certificate from a response",
+		"MeshService/Report":           "it is a stream without an end, and each report replaces the previous one",
+		"ReadingService/RecordReading": "it only adds an audit record, and a duplicate is safer than a missing one",
+		"RestorationService/ReportDenials": "only a node that a restore has locked out can call it; " +
+			"the restore steps check that no reported revocation is lost",
 	}
 }
 
@@ -160,8 +174,9 @@ func TestInterruptedChanges(t *testing.T) {
 	}
 
 	for name, text := range map[string]string{
-		"retried":   "raft 1" + steps(dropResponse, func(change) bool { return true }),
-		"cancelled": "etcd 1" + steps(cancelCaller, func(ch change) bool { return ch.long }),
+		"retried":      "raft 1" + steps(dropResponse, func(ch change) bool { return ch.name != "settle-lost-commits" }),
+		"lost commits": "raft 1; block ana; lose-commits; settle; interrupt settle-lost-commits drop 1",
+		"cancelled":    "etcd 1" + steps(cancelCaller, func(ch change) bool { return ch.long }),
 		"Raft failover": "raft 3; interrupt rotate-key crash 1; interrupt cascade-kill crash 1; " +
 			"interrupt confirm crash 2",
 		"etcd failover": "etcd 3; interrupt rotate-ca crash end; interrupt cascade-quarantine crash 1",

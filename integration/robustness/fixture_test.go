@@ -2,6 +2,7 @@ package robustness_test
 
 import (
 	"context"
+	"crypto/ed25519"
 	"fmt"
 	"log/slog"
 	"maps"
@@ -27,17 +28,15 @@ import (
 // so only the interrupted change can alter them.
 type fixture struct {
 	*cluster
-	name string // of its key, region, administrator, user and so on
+	name string             // of its key, region, administrator, user and so on
+	node *identity.Identity // the newest of its nodes
 }
 
 // unary returns a function that sends a request.
 func unary[S, Req, Resp any](
 	method func(S, context.Context, *Req, ...grpc.CallOption) (Resp, error), req *Req,
 ) profile.Func {
-	return func(ctx context.Context, conn grpc.ClientConnInterface, opts ...grpc.CallOption) error {
-		_, err := method(profile.ServiceClient[S](conn), ctx, req, opts...)
-		return err
-	}
+	return unaryOf(profile.ServiceClient[S], method, req)
 }
 
 // mustCall is call for a request that must succeed.
@@ -157,64 +156,98 @@ func (f *fixture) newNodes(count int) (ids []string) {
 			mustCall(f.cluster, iapmeshv1.KeyServiceClient.RotateKey, f.rotation(secret))
 		}
 
-		id, err := f.enroll(secret, i)
-		f.must(err)
-		f.audit.mayLose(id)
-		ids = append(ids, id)
+		f.must(f.newJoin(secret, i)(f.t.Context()))
+		f.asNode(meshCall(iapmeshv1.MeshServiceClient.Confirm, &iapmeshv1.ConfirmRequest{}))
+		ids = append(ids, f.node.NodeID)
 	}
-
-	// The nodes could have seen any renewal cookie, so these end when the nodes are revoked (SECURITY.md).
-	unspecify(f.model.filter((*credential).isRenewalSecret))
 	return ids
 }
 
-// enroll joins and confirms a node, as a real node does before it starts its roles.
-func (f *fixture) enroll(secret keyring.ProvisioningSecret, index int) (string, error) {
-	ctx, cancel := context.WithTimeout(f.t.Context(), f.patience)
-	defer cancel()
-
-	// Like a machine, each node has its own address, and so its own rate limit.
+// newJoin makes a new identity the fixture's node, and returns a function that joins the mesh with it.
+func (f *fixture) newJoin(secret keyring.ProvisioningSecret, index int) func(context.Context) error {
 	name := fmt.Sprint(f.name, "-", index)
-	from := &net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 1, byte(1+index))}}
-
-	id, err := identity.Open(ctx, identity.Config{Directory: seal.Directory{Path: filepath.Join(f.dir, name)},
+	id, err := identity.Open(f.t.Context(), identity.Config{Directory: seal.Directory{Path: filepath.Join(f.dir, name)},
 		Name: name, Region: f.name, Roles: []string{"proxy"}})
 	f.must(err)
 	member, err := id.Member()
 	f.must(err)
 
-	var contact identity.Contact
-	var addresses []string
-	for _, m := range f.reachableControls() {
-		addresses = append(addresses, m.API())
-		contact.ControlNodes = append(contact.ControlNodes, leaderclient.ControlNode{NodeID: m.id(), Address: m.API()})
-	}
+	// The node never writes an audit log. It could have seen any renewal cookie, so these end when it is
+	// revoked (SECURITY.md).
+	f.node = id
+	f.audit.mayLose(keyring.NodeID(id.NodeKey().Public().(ed25519.PublicKey)))
+	unspecify(f.model.filter((*credential).isRenewalSecret))
 
-	joined, err := enroll.Join(ctx, enroll.Request{
-		Addresses: addresses, Secret: secret, JoinID: [16]byte(id.JoinID), NodeKey: id.NodeKey(),
-		SessionKey: id.SessionKey(), SealingKey: member.Key.PublicKey(), Name: name, Region: f.name,
+	// Like a machine, each node has its own address, and so its own rate limit.
+	from := &net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 1, byte(1+index))}}
+	req := enroll.Request{
+		Secret: secret, JoinID: [16]byte(id.JoinID), NodeKey: id.NodeKey(), SessionKey: id.SessionKey(),
+		SealingKey: member.Key.PublicKey(), Name: name, Region: f.name,
 		Roles:     []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY},
 		Advertise: &iapmeshv1.Addresses{Mesh: f.unusedAddress, Gossip: f.unusedAddress, Proxy: f.unusedAddress},
 		Pinned:    func(pin [32]byte) peer.Pinned { return peer.Pinned{Pin: pin, NetDial: from.DialContext} },
 		Logger:    slog.New(slog.DiscardHandler),
-	})
-	if err != nil {
-		return "", err
 	}
-	contact.Certificate, contact.Bundle = joined.Certificate.Leaf.Raw, joined.Certificate.Certificate[1:]
-	f.must(id.Enroll(joined.NodeID, joined.MeshID, joined.TrustDomain, joined.Revision, contact))
+	var contact identity.Contact
+	for _, m := range f.reachableControls() {
+		req.Addresses = append(req.Addresses, m.API())
+		contact.ControlNodes = append(contact.ControlNodes, leaderclient.ControlNode{NodeID: m.id(), Address: m.API()})
+	}
 
-	dialer, err := id.Dialer(peer.DialConfig{})
-	f.must(err)
-	leader := &leaderclient.Client{Dialer: dialer, ControlNodes: id.ControlNodes}
-	defer leader.Close()
-	_, err = leader.Mesh("confirm the join").Confirm(ctx, &iapmeshv1.ConfirmRequest{})
-	return joined.NodeID, err
+	return func(ctx context.Context) error {
+		ctx, cancel := context.WithTimeout(ctx, f.patience)
+		defer cancel()
+		joined, err := enroll.Join(ctx, req)
+		if err != nil || id.Enrolled() {
+			return err
+		}
+
+		contact.Certificate, contact.Bundle = joined.Certificate.Leaf.Raw, joined.Certificate.Certificate[1:]
+		return id.Enroll(joined.NodeID, joined.MeshID, joined.TrustDomain, joined.Revision, contact)
+	}
 }
+
+// unaryOf is unary for any service, including those that only nodes call.
+func unaryOf[S, Req, Resp any](
+	newClient func(grpc.ClientConnInterface) S,
+	method func(S, context.Context, *Req, ...grpc.CallOption) (Resp, error), req *Req,
+) profile.Func {
+	return func(ctx context.Context, conn grpc.ClientConnInterface, opts ...grpc.CallOption) error {
+		_, err := method(newClient(conn), ctx, req, opts...)
+		return err
+	}
+}
+
+// callAs calls the leader with the client of a node, or with the owner's client if the node is nil.
+func (c *cluster) callAs(ctx context.Context, node *identity.Identity, send profile.Func) error {
+	ctx, cancel := context.WithTimeout(ctx, c.patience)
+	defer cancel()
+
+	if node == nil {
+		client := c.dial()
+		defer client.Close()
+		return client.Call(ctx, send)
+	}
+
+	dialer, err := node.Dialer(peer.DialConfig{})
+	c.must(err)
+	client := &leaderclient.Client{Dialer: dialer, ControlNodes: node.ControlNodes}
+	defer client.Close()
+	return client.CallConn(ctx, send)
+}
+
+func (f *fixture) asNode(send profile.Func)  { f.must(f.callAs(f.t.Context(), f.node, send)) }
+func (f *fixture) asOwner(send profile.Func) { f.must(f.callAs(f.t.Context(), nil, send)) }
 
 // revokeNodes ends the nodes of newNodes, so that later steps do not wait for them.
 func (f *fixture) revokeNodes() {
 	resp := mustCall(f.cluster, iapmeshv1.KeyServiceClient.RevokeKey,
 		&iapmeshv1.RevokeKeyRequest{Key: f.name, Cascade: iapmeshv1.Cascade_CASCADE_KILL, Reason: reason})
 	f.awaitRollout(resp.Rollout)
+}
+
+func meshCall[Req, Resp any](
+	method func(iapmeshv1.MeshServiceClient, context.Context, *Req, ...grpc.CallOption) (Resp, error), req *Req,
+) profile.Func {
+	return unaryOf(iapmeshv1.NewMeshServiceClient, method, req)
 }

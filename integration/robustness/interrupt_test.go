@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/internal/release/compat"
+	"github.com/iapmesh/iapmesh/node/identity"
 	"github.com/iapmesh/iapmesh/node/nodetest"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
@@ -38,6 +39,8 @@ var (
 // trial is a change that is ready to be sent.
 type trial struct {
 	send profile.Func
+	// node, if set, makes the call instead of the owner.
+	node *identity.Identity
 	// observe describes the objects of the change, and want is the description after exactly one execution.
 	observe func() string
 	want    string
@@ -53,7 +56,7 @@ type trial struct {
 	finish func()
 }
 
-// interrupt makes an administrative change, injects a fault after one of its commits, and checks invariant 4.
+// interrupt makes a change, injects a fault after one of its commits, and checks invariant 4.
 // Its arguments are the change, the fault and the fault point.
 func (c *cluster) interrupt(args []string) error {
 	if !c.hasQuorum() {
@@ -162,17 +165,15 @@ func (in *interruption) onCommit(ctx context.Context, leader *nodetest.Region, t
 	}
 }
 
-// call sends the change through the client that the CLI uses, including its retries.
+// call sends the change through the client that the CLI or a node uses, including its retries.
 func (in *interruption) call() error {
-	client := in.dial()
-	defer client.Close()
 	ctx, cancel := context.WithTimeout(in.t.Context(), in.patience)
 	defer cancel()
 
 	resume := sync.OnceFunc(func() { close(in.resumed) })
 	defer resume()
 
-	err := client.Call(ctx, func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
+	err := in.callAs(ctx, in.node, func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
 		if in.struck {
 			return in.send(ctx, conn, o...)
 		}
@@ -272,12 +273,7 @@ func (in *interruption) completes(w *iapmeshv1.Warning) bool {
 
 // repeat sends the change again, as an administrator who follows a warning would.
 func (in *interruption) repeat() {
-	client := in.dial()
-	defer client.Close()
-	ctx, cancel := context.WithTimeout(in.t.Context(), in.patience)
-	defer cancel()
-
-	if err := client.Call(ctx, in.send); err != nil {
+	if err := in.callAs(in.t.Context(), in.node, in.send); err != nil {
 		in.t.Fatalf("atomicity: the warning's command %q fails: %v", in.command, err)
 	}
 }

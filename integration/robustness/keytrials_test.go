@@ -94,7 +94,7 @@ func (f *fixture) suspendKeysTrial() *trial {
 	f.newChain()
 	return &trial{
 		send:    unary(iapmeshv1.KeyServiceClient.SuspendKey, &iapmeshv1.SuspendKeyRequest{Key: f.name, Reason: reason}),
-		observe: f.keyStates, want: fmt.Sprint(manyKeys, " SUSPENDED"), command: "iapmesh suspend key " + f.name,
+		observe: f.keyStates, want: fmt.Sprint(manyKeys, " SUSPENDED"),
 	}
 }
 
@@ -105,7 +105,7 @@ func (f *fixture) resumeKeysTrial() *trial {
 
 	return &trial{
 		send:    unary(iapmeshv1.KeyServiceClient.ResumeKey, &iapmeshv1.ResumeKeyRequest{Key: f.name}),
-		observe: f.keyStates, want: resumed, command: "iapmesh suspend key " + f.name + " --undo",
+		observe: f.keyStates, want: resumed,
 	}
 }
 
@@ -125,7 +125,6 @@ func (f *fixture) cascadeQuarantineTrial() *trial {
 	return f.cascadeTrial(iapmeshv1.Cascade_CASCADE_QUARANTINE, "QUARANTINED")
 }
 
-// cascadeTrial accepts no warning's command: the leader must finish a cascade by itself.
 func (f *fixture) cascadeTrial(cascade iapmeshv1.Cascade, nodeState string) *trial {
 	f.newNodes(manyNodes)
 	return &trial{
@@ -203,7 +202,7 @@ func (f *fixture) rotateSessionKeysTrial() *trial {
 	return &trial{
 		send: unary(iapmeshv1.KeyServiceClient.RotateSigningKeys, &iapmeshv1.RotateSigningKeysRequest{
 			Kind: iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SESSION, Region: f.name}),
-		observe: observe, want: fmt.Sprint(count, " ACTIVE due"), command: "iapmesh rotate session-keys",
+		observe: observe, want: fmt.Sprint(count, " ACTIVE due"),
 		finish: f.revokeNodes,
 	}
 }

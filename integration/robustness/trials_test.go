@@ -129,11 +129,19 @@ func (f *fixture) unblockTrial() *trial {
 	return &trial{send: unary(iapmeshv1.RevocationServiceClient.LiftRevocation, req), observe: f.blocks, want: ""}
 }
 
-func (f *fixture) denyTrial() *trial {
-	if f.epoch > 1 { // SignDenial signs for the first epoch
+// denial returns a signed block, or nil after a restore, because SignDenial signs for the first epoch.
+func (f *fixture) denial() []byte {
+	if f.epoch > 1 {
 		return nil
 	}
-	denial := f.mesh.SignDenial(keyring.Denial{Kind: keyring.DenySubject, Value: f.subject(), Block: true, Reason: reason})
+	return f.mesh.SignDenial(keyring.Denial{Kind: keyring.DenySubject, Value: f.subject(), Block: true, Reason: reason})
+}
+
+func (f *fixture) denyTrial() *trial {
+	denial := f.denial()
+	if denial == nil {
+		return nil
+	}
 	return &trial{send: unary(iapmeshv1.RevocationServiceClient.Deny, &iapmeshv1.DenyRequest{Denial: denial}),
 		observe: f.blocks, want: "1 block"}
 }
@@ -177,7 +185,7 @@ func (f *fixture) setSecretTrial() *trial {
 
 func (f *fixture) deleteSecretTrial() *trial {
 	tr := f.setSecretTrial()
-	f.must(f.mesh.Try(tr.send))
+	f.asOwner(tr.send)
 	tr.send = unary(iapmeshv1.ConfigServiceClient.DeleteSecret, &iapmeshv1.DeleteSecretRequest{Name: f.name})
 	return tr
 }
@@ -197,7 +205,7 @@ func (f *fixture) setRegionSecretTrial() *trial {
 
 func (f *fixture) deleteRegionSecretTrial() *trial {
 	tr := f.setRegionSecretTrial()
-	f.must(f.mesh.Try(tr.send))
+	f.asOwner(tr.send)
 	tr.send = unary(iapmeshv1.RegionSecretServiceClient.DeleteRegionSecret,
 		&iapmeshv1.DeleteRegionSecretRequest{Secret: f.regionSecret()})
 	return tr
@@ -209,6 +217,20 @@ func (f *fixture) endWritesTrial() *trial {
 		finish: func() {
 			mustCall(f.cluster, iapmeshv1.ControlServiceClient.EndWrites, &iapmeshv1.EndWritesRequest{Resume: true})
 		}}
+}
+
+func (f *fixture) lostCommits() string {
+	resp := read(f.cluster, iapmeshv1.HistoryServiceClient.GetLostCommits, &iapmeshv1.GetLostCommitsRequest{})
+	return only(resp.Lost != nil, "lost commits")
+}
+
+// settleLostCommitsTrial applies only after a lose-commits step that the mesh has noticed.
+func (f *fixture) settleLostCommitsTrial() *trial {
+	if f.lostCommits() == "" {
+		return nil
+	}
+	return &trial{record: state.PathLostCommits,
+		send: unary(iapmeshv1.HistoryServiceClient.SettleLostCommits, &iapmeshv1.SettleLostCommitsRequest{})}
 }
 
 // restoration describes the latest restore. Its epoch shows whether it has happened twice.
