@@ -105,7 +105,7 @@ func (f *fixture) resumeKeysTrial() *trial {
 
 	return &trial{
 		send:    unary(iapmeshv1.KeyServiceClient.ResumeKey, &iapmeshv1.ResumeKeyRequest{Key: f.name}),
-		observe: f.keyStates, want: resumed,
+		observe: f.keyStates, want: resumed, command: "iapmesh suspend key " + f.name + " --undo",
 	}
 }
 

@@ -63,8 +63,11 @@ func (f *fixture) announceSessionKeyTrial() *trial {
 
 	req := &iapmeshv1.AnnounceSigningKeyRequest{Kid: keyring.SigningKID(keyring.SigningSession, public),
 		PublicKey: public, Proof: ed25519.Sign(private, keyring.AnnouncementMessage(id))}
+	countKeys := func() string {
+		return fmt.Sprint(len(f.signingKeys(func(k *iapmeshv1.SigningKey) bool { return k.Node == id })), " keys")
+	}
 	return f.byNode(&trial{send: meshCall(iapmeshv1.MeshServiceClient.AnnounceSigningKey, req),
-		record: state.SigningKeyPath(req.Kid)})
+		observe: countKeys, want: "2 keys"})
 }
 
 // dueRotation has the fixture's node rotate a key, and returns its two requests.
@@ -110,7 +113,7 @@ func (f *fixture) endSessionTrial() *trial {
 		send: meshCall(iapmeshv1.MeshServiceClient.EndSession, &iapmeshv1.EndSessionRequest{SessionId: f.name})})
 }
 
-// deleteMembershipTrial has a node ask for ana's membership, as a proxy does for her form.
+// deleteMembershipTrial withdraws a request that a node has made for ana, as a proxy does for her form.
 func (f *fixture) deleteMembershipTrial() *trial {
 	b, address := f.newBrowser(false), f.leader().URL(nodetest.EchoHost, openPath)
 	if _, err := f.authenticate(f.t.Context(), b, address, "ana"); err != nil {
@@ -119,7 +122,7 @@ func (f *fixture) deleteMembershipTrial() *trial {
 	cookie, _ := b.Cookie(address, session.CookieName)
 
 	f.mesh.ApplyWithoutWaiting(fmt.Sprintf(
-		"{kind: TemporaryGroup, name: %s, requesters: [dev/engineering], self_approval: true, max: 1h}", f.name))
+		"{kind: TemporaryGroup, name: %s, requesters: [dev/engineering], approvers: [dev/finance], max: 1h}", f.name))
 	f.newNodes(1)
 	f.asNode(unaryOf(iapmeshv1.NewAccessRequestServiceClient, iapmeshv1.AccessRequestServiceClient.AskForAccess,
 		&iapmeshv1.AskForAccessRequest{Token: cookie.Value, Group: f.name, Reason: reason, Duration: durationpb.New(time.Hour)}))
