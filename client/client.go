@@ -41,9 +41,9 @@ const leaderGrace = 2 * time.Second
 // Client calls the API of a mesh as an administrator. It is safe for concurrent use.
 //
 // It finds the leader among the control nodes. If none answers, a call tries again until its context ends,
-// for a minute at most. A change whose response was lost is sent again with the same request ID, so the leader
-// applies it once and reports success, even after a failover. Leaders of 0.6 and earlier ignore the ID, and
-// may refuse or repeat the change. Before you treat a change as failed, check [OutcomeUnknown].
+// for a minute at most. A change whose response was lost is sent again with the same request ID, so the
+// leader applies it once and reports success, even after a failover. Leaders of 0.6 and earlier ignore the
+// ID, and may refuse or repeat the change. Before you treat a change as failed, check [OutcomeUnknown].
 //
 // The errors of Dial, DialJSON and all calls have a gRPC code: see [status.Code]. It is Unimplemented if the
 // mesh is too old for a call, and Canceled or DeadlineExceeded if the call's context has ended.

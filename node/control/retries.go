@@ -29,7 +29,8 @@ func (c *Controller) serveOnce(
 	}
 
 	by := txn.Actor(ctx)
-	call, err := receipt.New(receipt.Request{ID: ids[0], Caller: by.Subject + " " + by.SessionID, Method: method})
+	caller := by.Subject + " " + by.SessionID
+	call, err := receipt.New(receipt.Request{ID: ids[0], Caller: caller, Method: method})
 	if err != nil {
 		return nil, err
 	}

@@ -46,8 +46,8 @@ func orderEndOfApprovals(t *txn.Tx, r *keyring.Revocation, by string) error {
 // committed by then, so it must not look failed.
 const approvalsWait = 5 * time.Second
 
-// awaitEndOfApprovals returns which of the memberships that a revoked user approved have ended, and a revision
-// that includes their end and the revocation.
+// awaitEndOfApprovals returns which of the memberships that a revoked user approved have ended, and a
+// revision that includes their end and the revocation.
 func (s *Service) awaitEndOfApprovals(ctx context.Context, ids []string) ([]string, revision.Revision) {
 	endedIn := func(v *state.View) []string {
 		return slices.DeleteFunc(slices.Clone(ids), func(id string) bool {
