@@ -33,6 +33,7 @@ func awaitCascade(
 			return nil, err
 		}
 
+		c.NoteChange(profile.Change{Method: iapmeshv1.KeyService_RevokeKey_FullMethodName, Request: req})
 		left := nodesLeft(key.Nodes, req.Cascade)
 		if left >= before || fault.CodeOf(err) == diag.ErrorNoLeader {
 			return nil, cli.Hint(err, "Key %s is revoked, with %s left to stop. The leader finishes the cascade by "+
