@@ -63,12 +63,11 @@ func (c *cluster) tryJoin(id string) error {
 
 // activeKey returns the key that the mesh currently uses under a name.
 func (c *cluster) activeKey(name string) (*key, error) {
-	list, err := call(c, iapmeshv1.KeyServiceClient.ListKeys, &iapmeshv1.ListKeysRequest{})
-	if err != nil {
-		return nil, err
+	if !c.hasQuorum() {
+		return nil, errNoQuorum
 	}
 
-	for _, k := range list.Keys {
+	for _, k := range read(c, iapmeshv1.KeyServiceClient.ListKeys, &iapmeshv1.ListKeysRequest{}).Keys {
 		if known := c.keys[k.Id]; known != nil && !known.revoked() && k.Name == name &&
 			k.State == iapmeshv1.KeyState_KEY_STATE_ACTIVE {
 			return known, nil
