@@ -31,6 +31,9 @@ func changes() []change {
 	}
 
 	return []change{
+		// This comes first, because the leader rotates the gossip key by itself after each revocation of a node.
+		atomic("rotate-gossip-key", "InternalKeyService/RotateGossipKey", (*fixture).rotateGossipKeyTrial),
+
 		atomic("issue-key", "KeyService/IssueKey", (*fixture).issueKeyTrial),
 		atomic("rotate-key", "KeyService/RotateKey", (*fixture).rotateKeyTrial),
 		atomic("approve-key", "KeyService/ApproveKey", (*fixture).approveKeyTrial),
@@ -43,7 +46,6 @@ func changes() []change {
 		long("cascade-quarantine", "KeyService/RevokeKey", (*fixture).cascadeQuarantineTrial),
 
 		atomic("rotate-ca", "InternalKeyService/RotateAuthority", (*fixture).rotateCATrial),
-		atomic("rotate-gossip-key", "InternalKeyService/RotateGossipKey", (*fixture).rotateGossipKeyTrial),
 		atomic("rotate-group", "InternalKeyService/RotateRecipientGroup", (*fixture).rotateGroupTrial),
 		long("rotate-session-keys", "KeyService/RotateSigningKeys", (*fixture).rotateSessionKeysTrial),
 		long("replace-ssh-cas", "SSHService/RotateSSHCA", (*fixture).replaceSSHCAsTrial),

@@ -91,7 +91,8 @@ func (c *cluster) interrupt(args []string) error {
 		in.awaitOutcome(before)
 	}
 
-	if ch.long && !refused && in.after == 1 && in.count().commits < 2 && tr.observe() == tr.want {
+	// If a batch size grows, the change would no longer be interrupted halfway.
+	if ch.long && in.fault == dropResponse && !refused && in.count().commits < 2 {
 		c.t.Fatalf("unexpected error: %s needs only one commit: give it more objects", ch.name)
 	}
 	if tr.finish != nil {
