@@ -5,6 +5,7 @@ import (
 	"crypto/ed25519"
 	"fmt"
 	"path/filepath"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc"
@@ -115,10 +116,14 @@ func (f *fixture) endSessionTrial() *trial {
 
 // deleteMembershipTrial withdraws a request that a node has made for ana, as a proxy does for her form.
 func (f *fixture) deleteMembershipTrial() *trial {
-	b, address := f.newBrowser(false), f.leader().URL(nodetest.EchoHost, openPath)
-	if _, err := f.authenticate(f.t.Context(), b, address, "ana"); err != nil {
-		return nil // she may be blocked
+	if !f.model.labelled("account:ana")[0].valid() || slices.Contains(f.disabled, "ana") {
+		return nil
 	}
+	b, address := f.newBrowser(false), f.leader().URL(nodetest.EchoHost, openPath)
+	f.eventually("liveness", func() error {
+		_, err := f.authenticate(f.t.Context(), b, address, "ana")
+		return err
+	})
 	cookie, _ := b.Cookie(address, session.CookieName)
 
 	f.mesh.ApplyWithoutWaiting(fmt.Sprintf(
