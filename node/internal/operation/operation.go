@@ -85,7 +85,7 @@ func decode(e store.Entry) (*iapmeshv1.Operation, error) {
 func Take(op *iapmeshv1.Operation, n int) (batch []string, more bool) {
 	left := op.Items[op.Done:]
 	batch = left[:min(n, len(left))]
-	op.Done += uint32(len(batch)) //nolint:gosec // a record holds far fewer items
+	op.Done += uint32(len(batch))
 	return batch, len(batch) < len(left)
 }
 
