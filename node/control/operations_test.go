@@ -16,6 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/restore"
+	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/receipt"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -73,9 +74,11 @@ func (w *world) wantUnfinished(command, text string) {
 }
 
 // failOver replaces the controller, so that only the stored state is left.
-func (w *crowd) failOver() {
+func (w *crowd) failOver() { w.failOverTo(func(*control.Config) {}) }
+
+func (w *crowd) failOverTo(change func(*control.Config)) {
 	term, _ := w.Leading()
-	w.configure(func(*control.Config) {})
+	w.configure(change)
 	w.Lead(term, func() {})
 	w.next = w.Rounds()
 }
@@ -290,6 +293,35 @@ func TestCascadeIsStuckOnTheLeaderUntilItMoves(t *testing.T) {
 
 	w.edit(leader, func(n *keyring.Node) { n.BoundKey = w.boot.ID() })
 	w.round(true)
+	w.wantFinished()
+}
+
+// fixedVoters is an engine whose members the leader cannot change.
+type fixedVoters struct {
+	*electorate
+	servers []rollout.Voter
+}
+
+func (e *fixedVoters) Servers(context.Context) ([]rollout.Voter, error) { return e.servers, nil }
+
+func TestCascadeIsStuckWhileQuorumNeedsItsNode(t *testing.T) {
+	t.Parallel()
+	w := newFleet(t)
+	w.begin(t.Context(), cascadeKill)
+
+	// The cascade has yet to reach one of three voters, and another voter is lost.
+	needed := w.trusted()[0]
+	w.edit(needed, func(n *keyring.Node) { n.Roles = []keyring.Role{keyring.RoleControl} })
+	voters := &fixedVoters{&electorate{members: map[string]rollout.Voter{}},
+		[]rollout.Voter{{ID: w.firstNode.id(), Voter: true}, {ID: needed, Voter: true}, {ID: "n-lost", Voter: true}}}
+	w.failOverTo(func(c *control.Config) { c.Voters = voters })
+	wantKind(t, "the leader's task", w.Provision.FinishOperations(t.Context(), w.view()), fault.Denied, "quorum")
+	w.wantTrusted(needed)
+	w.wantUnfinished("iapmesh revoke key "+w.keyID+" --cascade kill", "quorum requires 2")
+
+	voters.servers = voters.servers[:1]
+	must.Do(t, w.Provision.FinishOperations(t.Context(), w.view()))
+	w.wantTrusted()
 	w.wantFinished()
 }
 
