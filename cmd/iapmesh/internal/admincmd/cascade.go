@@ -20,6 +20,10 @@ func awaitCascade(
 ) (*iapmeshv1.RevokeKeyResponse, error) {
 	for before := math.MaxInt; ; {
 		resp, err := cli.Unary(ctx, c, iapmeshv1.KeyServiceClient.RevokeKey, req)
+		if err == nil && before != math.MaxInt {
+			c.Note("the output lists only the nodes that were stopped last. To list all: iapmesh describe key %s",
+				resp.Key.GetId())
+		}
 		if !fault.Is(err, fault.Unavailable) {
 			return resp, err
 		}
