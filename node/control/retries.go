@@ -29,8 +29,9 @@ func (c *Controller) serveOnce(
 	}
 
 	by := txn.Actor(ctx)
-	caller := by.Subject + " " + by.SessionID
-	call, err := receipt.New(receipt.Request{ID: ids[0], Caller: caller, Method: method})
+	message, _ := req.(proto.Message)
+	call, err := receipt.New(receipt.Request{ID: ids[0], Caller: by.Subject + " " + by.SessionID,
+		Method: method, Message: message})
 	if err != nil {
 		return nil, err
 	}

@@ -171,6 +171,21 @@ func TestNewLeaderAnswersRetry(t *testing.T) {
 	wantKind(t, "a guessable ID", err, fault.Invalid, "request ID")
 }
 
+func TestReusedIDDoesNotSkipAnotherChange(t *testing.T) {
+	t.Parallel()
+	w := startCalls(t)
+	client, id := newRetryingClient(w.world), rand.Text()
+
+	for _, user := range []string{"okta/eve", "okta/mallory"} {
+		req := &v1.RevokeRequest{Target: v1.RevokeTarget_REVOKE_TARGET_USER, Value: user}
+		must.Do(t, second(client.call(id, "Revoke", req)))
+	}
+
+	if n := w.count("revoke.user"); n != 2 {
+		t.Errorf("%d revocations, want 2", n)
+	}
+}
+
 // The retry must still tell the administrator what the cascade has stopped, and must not stop a node again
 // that was released in between.
 func TestRetriedCascadeReportsItsNodes(t *testing.T) {

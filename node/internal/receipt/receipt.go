@@ -1,6 +1,6 @@
 // Package receipt lets the leader recognize the retry of an administrator's call, even after a failover. The
 // commit that makes a change also stores a receipt: the call's result, under a key that is derived from the
-// request ID, the caller and the method. See docs/decisions/0127-a-retry-finds-its-receipt.md.
+// request, its ID and its caller. See docs/decisions/0127-a-retry-finds-its-receipt.md.
 //
 // A handler calls [Complete] or [Checkpoint] in the decide function of its commit, and package txn adds the
 // receipt to that commit. All functions do nothing if the context has no [Call], as in a leader task.
@@ -77,6 +77,9 @@ type Request struct {
 	ID     string // from rpc.RequestIDHeader
 	Caller string
 	Method string // such as "/iapmesh.v1.KeyService/RotateKey"
+	// Message is part of the identity, so that a client which reuses an ID cannot get the response to another
+	// change.
+	Message proto.Message
 }
 
 // Call is one attempt of a call. Its commits must not overlap.
@@ -115,7 +118,12 @@ func New(r Request) (*Call, error) {
 		return nil, fmt.Errorf("find the response type of %s: %w", r.Method, err)
 	}
 
-	secret := fmt.Appendf(nil, "%q %q %q", r.ID, r.Caller, r.Method)
+	message, err := proto.MarshalOptions{Deterministic: true}.Marshal(r.Message)
+	if err != nil {
+		return nil, fault.New(fault.Invalid, "encode the request: %w", err)
+	}
+
+	secret := fmt.Appendf(nil, "%q %q %q %x", r.ID, r.Caller, r.Method, sha256.Sum256(message))
 	aead, err := derive.Cipher(secret, "iapmesh receipt")
 	if err != nil {
 		return nil, fmt.Errorf("derive the key of a receipt: %w", err)
