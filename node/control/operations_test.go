@@ -222,6 +222,44 @@ func TestNextLeaderFinishesCascadeAndSkipsReleasedNodes(t *testing.T) {
 	}
 }
 
+// A commit is limited in what it reads as well as in what it writes.
+func TestCascadeStopsNodesWithManyEndedSessionKeys(t *testing.T) {
+	t.Parallel()
+	for _, cascade := range []iapmeshv1.Cascade{cascadeKill, cascadeQuarantine} {
+		t.Run(cascade.String(), func(t *testing.T) {
+			t.Parallel()
+			w := newFleet(t)
+			w.addRevokedSessionKeys(w.proxies[0], 2*store.MaxOps)
+			for _, j := range w.proxies[1:40] {
+				w.addRevokedSessionKeys(j, 6)
+			}
+
+			must.Do(t, w.revoke(t.Context(), cascade))
+			w.wantTrusted()
+			for _, k := range w.view().Keyring.VerifyingKeys(keyring.SigningSession) {
+				if k.Node != w.firstNode.id() {
+					t.Errorf("session key %s of node %s is still valid", k.KID, k.Node)
+				}
+			}
+		})
+	}
+}
+
+func (w *fleet) addRevokedSessionKeys(j *joiner, count int) {
+	w.t.Helper()
+	var puts []store.Entry
+	for range count {
+		past := w.clock.now().Add(-time.Hour)
+		k := must.Get(keyring.AnnounceSessionKey(*w.node(j), public(newKey(w.t)), nil, past))
+		k = must.Get(keyring.RevokeSigningKey(k, "an earlier quarantine", past))
+		puts = append(puts, state.PutSigningKey(&k))
+	}
+
+	for batch := range slices.Chunk(puts, store.MaxOps) {
+		w.write(batch...)
+	}
+}
+
 // Confirming a join or falling silent changes a node's record as a release does.
 func TestCascadeStopsNodesThatChangedStateWithoutRelease(t *testing.T) {
 	t.Parallel()

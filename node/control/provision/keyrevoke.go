@@ -435,7 +435,7 @@ func writeRevocations(t *txn.Tx, plan, done keyRevocations) (more bool, err erro
 
 // stopNode writes a node that a cascade quarantines or revokes, if the commit has room for it.
 func stopNode(t *txn.Tx, n *keyring.Node) (fits bool, err error) {
-	if t.Writes() >= commitRoom {
+	if isFull(t) {
 		return false, nil
 	}
 
@@ -492,7 +492,10 @@ func revokeSigningKeys(
 	t *txn.Tx, keys []*keyring.SigningKey, reason string,
 ) (done []*keyring.SigningKey, more bool, err error) {
 	for _, k := range keys {
-		if t.Writes() >= commitRoom {
+		if !k.Verifies() { // ended keys accumulate, and reading them would fill the commit with guards
+			continue
+		}
+		if isFull(t) {
 			return done, true, nil
 		}
 		fresh, err := t.SigningKey(k.KID)

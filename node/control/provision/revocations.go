@@ -7,7 +7,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/action"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
@@ -51,14 +50,13 @@ func knownAssertionKeys(v *state.View, was *keyring.Node) []*keyring.SigningKey 
 	return known
 }
 
-// commitRoom is how many records a commit may write and still have room for one more revoked node with its
-// session keys.
-const commitRoom = store.MaxOps * 4 / 5
+// isFull reports whether a commit lacks room to read and write one more revoked node with its session keys.
+func isFull(t *txn.Tx) bool { return !t.HasRoom(10, 0) }
 
 // revokeKnownKeys revokes the assertion keys and SSH CAs that a revoked node could read. If the commit has no
 // room for all of them, the node must wait for the next one.
 func revokeKnownKeys(t *txn.Tx, was *keyring.Node) (all bool, err error) {
-	if t.Writes() >= commitRoom {
+	if isFull(t) {
 		return false, nil
 	}
 	known := knownAssertionKeys(t.View, was)
@@ -75,7 +73,7 @@ func revokeKnownKeys(t *txn.Tx, was *keyring.Node) (all bool, err error) {
 			return false, err
 		}
 		t.Put(state.PutSigningKey(&revoked))
-		if t.Writes() >= commitRoom {
+		if isFull(t) {
 			return false, nil
 		}
 	}
