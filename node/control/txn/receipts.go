@@ -54,7 +54,8 @@ func (t *Tx) addReceipt() error {
 // noteCommit tells the call what has become of a commit.
 func (t *Tx) noteCommit(at store.Revision, err error) {
 	call := receipt.From(t.Ctx)
-	if call == nil || fault.Is(err, fault.Conflict) {
+	refused := fault.Is(err, fault.Conflict) || fault.Is(err, fault.Invalid)
+	if call == nil || refused {
 		return
 	}
 
