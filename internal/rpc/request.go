@@ -11,8 +11,12 @@ const (
 	// ChangedTrailer accompanies an error from the leader. It is "no" if the attempt has changed nothing, and
 	// "maybe" otherwise. Leaders of 0.6 and earlier do not send it.
 	ChangedTrailer = "iapmesh-changed"
-	// Unchanged and MaybeChanged are the values of ChangedTrailer.
-	Unchanged, MaybeChanged = "no", "maybe"
+)
+
+// The values of ChangedTrailer.
+const (
+	Unchanged    = "no"
+	MaybeChanged = "maybe"
 )
 
 // RetryWindow is how long a client may retry a change after an attempt with an unknown outcome. The leader
