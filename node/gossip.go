@@ -282,11 +282,16 @@ func (g *gossiper) forwardDenials(
 		defer conn.Close()
 		return iapmeshv1.NewRevocationServiceClient(conn).Deny(ctx, denial)
 	}
-	forward := denialfanout.Forward
-	if denial.Confirm {
+
+	nodes, forward := g.views.Load().Keyring.TrustedNodes(), denialfanout.Forward
+	if denial.Confirm || len(nodes) <= denialfanout.ConfirmUpTo {
 		forward = denialfanout.ForwardAndConfirm
 	}
-	forward(ctx, own, g.views.Load().Keyring.TrustedNodes(), send)
+	forward(ctx, own, nodes, send)
+
+	if denial.Confirm {
+		own.PassedOn = nil
+	}
 	return own, nil
 }
 

@@ -4,11 +4,14 @@ import (
 	"fmt"
 	"net/http"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
 	"github.com/iapmesh/iapmesh/internal/testkit/tier"
+	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // The proxy is in a region of 20 nodes, without a control node. Neither the nodes nor the CLI can connect to its
@@ -69,6 +72,13 @@ func TestPrintedCommandReachesCutOffProxy(t *testing.T) {
 	}
 	cut.EventuallyRefuses(ana)
 	cut.Serves(bob, http.StatusOK)
+
+	// A revocation without a leader takes the same way, and does not ask for confirmations explicitly.
+	answer, err := mesh.In("eu-west").Deny(mesh.SignDenial(keyring.Denial{Kind: keyring.DenySubject, Value: "dev/eve"}))
+	isCut := func(n *iapmeshv1.UnreachedNode) bool { return n.Name == "px07-1" }
+	if err != nil || !slices.ContainsFunc(answer.Unreached, isCut) {
+		t.Errorf("the proxy counts as reached: %v, %v", answer, err)
+	}
 
 	// Once the proxy really stops, it is down.
 	cut.Stop()

@@ -32,6 +32,10 @@ const (
 	atOnce        = 256             // calls to nodes that gossip, and as many to nodes that do not
 )
 
+// ConfirmUpTo is the number of nodes that [ForwardAndConfirm] can call at once, so that it takes no longer than
+// a single call.
+const ConfirmUpTo = atOnce
+
 // Send gives the denial to one node. Its errors are gRPC statuses.
 type Send func(context.Context, *keyring.Node) (*iapmeshv1.DenyResponse, error)
 
@@ -47,7 +51,12 @@ func Forward(ctx context.Context, own *iapmeshv1.DenyResponse, nodes []*keyring.
 // of gossip says little about a node that has missed the commit.
 func ForwardAndConfirm(ctx context.Context, own *iapmeshv1.DenyResponse, nodes []*keyring.Node, send Send) {
 	(&fanout{send: send, confirm: true}).run(ctx, own, nodes)
-	own.PassedOn = nil
+
+	unreached := map[string]bool{}
+	for _, n := range own.Unreached {
+		unreached[n.Name] = true
+	}
+	own.PassedOn = slices.DeleteFunc(slices.Clone(own.PassedOn), func(name string) bool { return unreached[name] })
 }
 
 func (f *fanout) run(ctx context.Context, own *iapmeshv1.DenyResponse, nodes []*keyring.Node) {

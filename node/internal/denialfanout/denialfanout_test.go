@@ -113,7 +113,8 @@ func TestGossipIsNoConfirmation(t *testing.T) {
 	own := &iapmeshv1.DenyResponse{NodeId: "eu-0", Region: "eu", PassedOn: members}
 	denialfanout.ForwardAndConfirm(t.Context(), own, eu, send)
 
-	if len(own.Unreached) != 1 || own.Unreached[0].Name != "eu-7" || len(own.PassedOn) > 0 || calls.Load() != 19 {
+	if len(own.Unreached) != 1 || own.Unreached[0].Name != "eu-7" || slices.Contains(own.PassedOn, "eu-7") ||
+		!slices.Contains(own.PassedOn, "eu-8") || calls.Load() != 19 {
 		t.Errorf("after %d calls: %v", calls.Load(), own)
 	}
 }

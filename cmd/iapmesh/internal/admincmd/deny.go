@@ -169,7 +169,7 @@ func deniedLines(t *cli.Table, d *denied, cause error) {
 			t.Line("key %s is refused there, too", id)
 		}
 		if len(d.PassedOn) > 0 {
-			t.Line("within seconds also refused at %s", strings.Join(d.PassedOn, ", "))
+			t.Line("also sent by gossip to %s", phrase.Some(d.PassedOn, regionsInLine))
 		}
 	}
 
