@@ -36,8 +36,8 @@ var waysAround = map[string][]string{
 	"UpdateWithKey":      nil,
 	"RecordChange":       nil,
 	"Record(ctx, kind)":  nil,
-	// Into an engine that no leader uses yet.
-	"Commit":       {"control/found.go", "control/engine.go", "bootstrap/migrate.go"},
+	// Into an engine that no leader uses yet. engine.go only passes on the commits of others.
+	"Commit":       {"control/found.go", "control/engine.go", "bootstrap/migrate.go", "engine.go"},
 	"AdvanceEpoch": {"control/engine.go", "control/restore/restore.go", "bootstrap/engine.go"},
 	// A refused join, a transfer, the migration from 0.1 and the end of a connection are no commits of Act.
 	"Note": {"control/provision/join.go", "control/transfer.go", "control.go",

@@ -35,7 +35,7 @@ func (c *Controller) serveOnce(
 	if err != nil {
 		return nil, err
 	}
-	call.Commit = c.commitReceipt
+	call.Act = c.commitReceipt
 	ctx = receipt.WithCall(ctx, call)
 
 	attempt := func() (any, error) {

@@ -84,8 +84,8 @@ type Request struct {
 
 // Call is one attempt of a call. Its commits must not overlap.
 type Call struct {
-	// Commit makes a commit that holds only the receipt which stage describes. [Save] needs it.
-	Commit func(ctx context.Context, stage func()) error
+	// Act commits only the receipt that stage describes, as txn.Writer.Act does. [Save] needs it.
+	Act func(ctx context.Context, stage func()) error
 
 	key      string
 	aead     cipher.AEAD
@@ -191,7 +191,7 @@ func Save(ctx context.Context, result proto.Message) error {
 	}
 
 	c.MarkChanged()
-	return c.Commit(ctx, func() { Checkpoint(ctx, result) })
+	return c.Act(ctx, func() { Checkpoint(ctx, result) })
 }
 
 // Earlier reports whether an earlier attempt has committed a [Checkpoint], and at which revision. It decodes
