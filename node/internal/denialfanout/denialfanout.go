@@ -32,8 +32,8 @@ const (
 	atOnce        = 256             // calls to nodes that gossip, and as many to nodes that do not
 )
 
-// ConfirmUpTo is the number of nodes that [ForwardAndConfirm] can call at once, so that it takes no longer than
-// a single call.
+// ConfirmUpTo is the number of nodes that [ForwardAndConfirm] can call at once, so that it takes no longer
+// than a single call.
 const ConfirmUpTo = atOnce
 
 // Send gives the denial to one node. Its errors are gRPC statuses.
@@ -56,7 +56,8 @@ func ForwardAndConfirm(ctx context.Context, own *iapmeshv1.DenyResponse, nodes [
 	for _, n := range own.Unreached {
 		unreached[n.Name] = true
 	}
-	own.PassedOn = slices.DeleteFunc(slices.Clone(own.PassedOn), func(name string) bool { return unreached[name] })
+	own.PassedOn = slices.DeleteFunc(slices.Clone(own.PassedOn),
+		func(name string) bool { return unreached[name] })
 }
 
 func (f *fanout) run(ctx context.Context, own *iapmeshv1.DenyResponse, nodes []*keyring.Node) {
