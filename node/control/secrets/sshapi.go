@@ -191,8 +191,8 @@ func (s *Service) rotateSSHGroup(ctx context.Context, run *operation.Run, group 
 	})
 }
 
-// orderedSSHStep keeps a CA that has replaced those of the order already. Another rotation would lock users
-// out of the servers that have just been given the new CA.
+// orderedSSHStep keeps a CA that was created after the operation was ordered. Another rotation would lock
+// users out of the servers that have just been given the new CA.
 func orderedSSHStep(s *keyring.Snapshot, op *iapmeshv1.Operation, group string) sshStep {
 	inForce := replaceableCAs(s, group)
 	isOld := func(k *keyring.SigningKey) bool { return slices.Contains(op.Replaces, k.KID) }

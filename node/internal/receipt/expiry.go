@@ -18,7 +18,7 @@ const (
 )
 
 // Expiry chooses the receipts to delete. It compares revisions instead of dates, so a receipt needs no
-// timestamp, and those of one period are deleted together. The zero value is ready to use.
+// timestamp, and the receipts of one period are deleted together. The zero value is ready to use.
 type Expiry struct {
 	term     store.Term
 	marked   store.Revision // the newest revision when the current period began

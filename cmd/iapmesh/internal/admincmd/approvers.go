@@ -21,7 +21,7 @@ import (
 
 // followApprovals comes after the revocation of a user. It names the memberships that they approved, which
 // outlast it. With end, it names those that the leader has ended, and ends the others: a leader of 0.6 or
-// older ends none. The rollout of resp is then that of the last change.
+// older ends none. It then sets resp.Rollout to the rollout of the last change.
 func followApprovals(
 	ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse, end bool,
 ) (lines []string, _ error) {
