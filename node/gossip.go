@@ -283,11 +283,7 @@ func (g *gossiper) forwardDenials(
 		return iapmeshv1.NewRevocationServiceClient(conn).Deny(ctx, denial)
 	}
 
-	nodes, forward := g.views.Load().Keyring.TrustedNodes(), denialfanout.Forward
-	if denial.Confirm || len(nodes) <= denialfanout.ConfirmUpTo {
-		forward = denialfanout.ForwardAndConfirm
-	}
-	forward(ctx, own, nodes, send)
+	denialfanout.Forward(ctx, own, g.views.Load().Keyring.TrustedNodes(), send)
 
 	if denial.Confirm {
 		own.PassedOn = nil

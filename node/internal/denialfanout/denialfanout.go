@@ -1,9 +1,9 @@
 // Package denialfanout forwards a signed denial to the other nodes of the mesh. Gossip alone would miss
 // regions without a running control node, and nodes that do not gossip, such as proxies behind NAT.
 //
-// Invariants. Every node either accepts the denial, gossips with a node of its own region that has accepted
-// it, or is reported as unreached. With [ForwardAndConfirm], gossip does not count. Time and concurrency are
-// bounded, whatever the size of the mesh.
+// Invariants. Every node either accepts the denial or is reported as unreached. Being a member of gossip is
+// no confirmation, because nodes do not relay a denial that they know to be committed. Time and concurrency
+// are bounded, whatever the size of the mesh, and nodes that gossip cannot reach are called first.
 //
 // It leaves verifying, storing and committing a denial to node/denial.
 package denialfanout
@@ -32,10 +32,6 @@ const (
 	atOnce        = 256             // calls to nodes that gossip, and as many to nodes that do not
 )
 
-// ConfirmUpTo is the number of nodes that [ForwardAndConfirm] can call at once, so that it takes no longer
-// than a single call.
-const ConfirmUpTo = atOnce
-
 // Send gives the denial to one node. Its errors are gRPC statuses.
 type Send func(context.Context, *keyring.Node) (*iapmeshv1.DenyResponse, error)
 
@@ -43,24 +39,6 @@ type Send func(context.Context, *keyring.Node) (*iapmeshv1.DenyResponse, error)
 // most half of the time until ctx's deadline, since a caller may send several denials within one deadline.
 // It continues if ctx is cancelled.
 func Forward(ctx context.Context, own *iapmeshv1.DenyResponse, nodes []*keyring.Node, send Send) {
-	(&fanout{send: send}).run(ctx, own, nodes)
-}
-
-// ForwardAndConfirm is like [Forward], but calls every node, and reports each node that has not accepted the
-// denial itself. Nodes do not relay gossip about a denial that they know to be committed, so being a member
-// of gossip says little about a node that has missed the commit.
-func ForwardAndConfirm(ctx context.Context, own *iapmeshv1.DenyResponse, nodes []*keyring.Node, send Send) {
-	(&fanout{send: send, confirm: true}).run(ctx, own, nodes)
-
-	unreached := map[string]bool{}
-	for _, n := range own.Unreached {
-		unreached[n.Name] = true
-	}
-	own.PassedOn = slices.DeleteFunc(slices.Clone(own.PassedOn),
-		func(name string) bool { return unreached[name] })
-}
-
-func (f *fanout) run(ctx context.Context, own *iapmeshv1.DenyResponse, nodes []*keyring.Node) {
 	within := forwardWithin
 	if deadline, ok := ctx.Deadline(); ok {
 		within = min(within, time.Until(deadline)/2)
@@ -68,7 +46,7 @@ func (f *fanout) run(ctx context.Context, own *iapmeshv1.DenyResponse, nodes []*
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), within)
 	defer cancel()
 
-	f.results, f.gossiped = map[string]error{}, map[member]bool{}
+	f := &fanout{send: send, results: map[string]error{}, gossiped: map[member]bool{}}
 	f.record(&keyring.Node{ID: own.NodeId, Region: own.Region}, own, nil)
 	nodes = interleave(nodes)
 
@@ -80,23 +58,40 @@ func (f *fanout) run(ctx context.Context, own *iapmeshv1.DenyResponse, nodes []*
 	}
 	kinds.Wait()
 
-	regions := map[string]bool{own.Region: true}
-	for _, n := range nodes {
+	f.report(own, nodes)
+}
+
+// report adds the outcome to own. Nodes whose confirmation is merely missing for lack of time come last.
+func (f *fanout) report(own *iapmeshv1.DenyResponse, nodes []*keyring.Node) {
+	regions, unreached := map[string]bool{own.Region: true}, map[string]bool{}
+	var notAsked []*iapmeshv1.UnreachedNode
+	for _, n := range slices.SortedFunc(slices.Values(nodes), keyring.CompareNodes) {
 		if f.reached(n) {
 			regions[n.Region] = true
 			continue
 		}
+
+		unreached[n.Name] = true
 		missed := &iapmeshv1.UnreachedNode{NodeId: n.ID, Name: n.Name, Region: n.Region,
 			Reason: reason(f.results[n.ID])}
-		if f.gossipReaches(n) {
-			missed.Reason = "it has not confirmed the revocation, but is running and should receive it by gossip"
-		}
 		if !n.Addresses.DialOut {
 			missed.Address = n.Addresses.Mesh
 		}
-		own.Unreached = append(own.Unreached, missed)
+		if f.gossipReaches(n) {
+			missed.Reason = "it has not confirmed the revocation, but is running and should receive it by gossip"
+		}
+
+		if f.gossipReaches(n) && f.results[n.ID] == nil {
+			notAsked = append(notAsked, missed)
+		} else {
+			own.Unreached = append(own.Unreached, missed)
+		}
 	}
+
+	own.Unreached = append(own.Unreached, notAsked...)
 	own.ReachedRegions = slices.Sorted(maps.Keys(regions))
+	own.PassedOn = slices.DeleteFunc(slices.Clone(own.PassedOn),
+		func(name string) bool { return unreached[name] })
 }
 
 func gossips(n *keyring.Node) bool { return n.Addresses.Gossip != "" }
@@ -127,18 +122,18 @@ type member struct{ region, name string }
 
 // fanout tracks the delivery of one denial.
 type fanout struct {
-	send    Send
-	confirm bool // gossip does not count as reaching a node
+	send Send
 
 	mu       sync.Mutex
 	results  map[string]error // by node ID; nil: the node has accepted the denial
 	gossiped map[member]bool
 }
 
+// sendAll calls the nodes in order, except that those which gossip is known to reach wait until the end.
 func (f *fanout) sendAll(ctx context.Context, nodes []*keyring.Node) {
 	var calls errgroup.Group
 	calls.SetLimit(atOnce)
-	for _, n := range nodes {
+	call := func(n *keyring.Node) {
 		calls.Go(func() error {
 			if ctx.Err() != nil || f.reached(n) {
 				return nil
@@ -150,6 +145,18 @@ func (f *fanout) sendAll(ctx context.Context, nodes []*keyring.Node) {
 			f.record(n, resp, err)
 			return nil
 		})
+	}
+
+	var last []*keyring.Node
+	for _, n := range nodes {
+		if f.gossipReaches(n) {
+			last = append(last, n)
+		} else {
+			call(n)
+		}
+	}
+	for _, n := range last {
+		call(n)
 	}
 	_ = calls.Wait() // the errors are in results
 }
@@ -165,10 +172,10 @@ func (f *fanout) record(n *keyring.Node, resp *iapmeshv1.DenyResponse, err error
 
 func (f *fanout) reached(n *keyring.Node) bool {
 	f.mu.Lock()
-	err, called := f.results[n.ID]
-	f.mu.Unlock()
+	defer f.mu.Unlock()
 
-	return called && err == nil || !f.confirm && f.gossipReaches(n)
+	err, called := f.results[n.ID]
+	return called && err == nil
 }
 
 // gossipReaches reports whether a node is likely to get the denial from a node that has accepted it.

@@ -56,8 +56,16 @@ func TestDeadRegionDoesNotStarveOthers(t *testing.T) {
 		own, began := &iapmeshv1.DenyResponse{NodeId: "self", Region: "home"}, time.Now()
 		denialfanout.Forward(ctx, own, slices.Concat(dead, large, sites), send)
 
-		if !slices.Equal(own.ReachedRegions, []string{"home", "large", "sites"}) || len(own.Unreached) != len(dead) {
-			t.Errorf("reached %v, and missed %d nodes", own.ReachedRegions, len(own.Unreached))
+		// The dead region leaves no time to confirm all of the large one.
+		unconfirmed := len(large) - int(callsToLarge.Load())
+		if !slices.Equal(own.ReachedRegions, []string{"home", "large", "sites"}) ||
+			len(own.Unreached) != len(dead)+unconfirmed {
+			t.Fatalf("reached %v, and missed %d nodes", own.ReachedRegions, len(own.Unreached))
+		}
+		if slices.ContainsFunc(own.Unreached[:len(dead)], func(n *iapmeshv1.UnreachedNode) bool {
+			return n.Region != "dead"
+		}) {
+			t.Error("a node that gossip reaches is listed before a dead one")
 		}
 		if took := time.Since(began); took > 2500*time.Millisecond || callsToLarge.Load() > 256 {
 			t.Errorf("took %s, with %d calls to a region that gossips", took, callsToLarge.Load())
@@ -88,6 +96,7 @@ func TestUnreachedNodesHaveReasons(t *testing.T) {
 			got[n.Address] = n.Reason
 		}
 		want := map[string]string{
+			"eu-1:7443": "it has not confirmed the revocation, but is running and should receive it by gossip",
 			"eu-2:7443": "it rejected the revocation: too old",
 			"eu-3:7443": "it is down or unreachable",
 			"us-0:7443": "its release does not accept forwarded revocations",
@@ -100,7 +109,7 @@ func TestUnreachedNodesHaveReasons(t *testing.T) {
 
 func TestGossipIsNoConfirmation(t *testing.T) {
 	t.Parallel()
-	eu, members := region("eu", 20)
+	eu, members := region("eu", 1000)
 	var calls atomic.Int32
 	send := func(_ context.Context, n *keyring.Node) (*iapmeshv1.DenyResponse, error) {
 		calls.Add(1)
@@ -111,10 +120,10 @@ func TestGossipIsNoConfirmation(t *testing.T) {
 	}
 
 	own := &iapmeshv1.DenyResponse{NodeId: "eu-0", Region: "eu", PassedOn: members}
-	denialfanout.ForwardAndConfirm(t.Context(), own, eu, send)
+	denialfanout.Forward(t.Context(), own, eu, send)
 
 	if len(own.Unreached) != 1 || own.Unreached[0].Name != "eu-7" || slices.Contains(own.PassedOn, "eu-7") ||
-		!slices.Contains(own.PassedOn, "eu-8") || calls.Load() != 19 {
-		t.Errorf("after %d calls: %v", calls.Load(), own)
+		!slices.Contains(own.PassedOn, "eu-8") || calls.Load() != 999 {
+		t.Errorf("unreached after %d calls: %v", calls.Load(), own.Unreached)
 	}
 }

@@ -186,9 +186,9 @@ func (c *denialCoverage) add(answer *iapmeshv1.DenyResponse, regions []string) {
 
 func (c *denialCoverage) reach() denialReach {
 	out := denialReach{ReachedRegions: slices.Sorted(maps.Keys(c.reached)), UnreachedNodes: c.missing}
-	slices.SortFunc(out.UnreachedNodes, func(a, b unreachedNode) int {
-		return cmp.Or(strings.Compare(a.Region, b.Region), strings.Compare(a.Name, b.Name))
-	})
+	// Within a region, the responses list the most urgent nodes first.
+	slices.SortStableFunc(out.UnreachedNodes,
+		func(a, b unreachedNode) int { return strings.Compare(a.Region, b.Region) })
 
 	for _, n := range out.UnreachedNodes {
 		if !c.reached[n.Region] {
