@@ -14,6 +14,15 @@ import (
 
 // NewKey puts a new key into a profile and returns the request for its certificate.
 func NewKey(p *Profile) ([]byte, error) {
+	key, err := GenerateKey(p)
+	if err != nil {
+		return nil, err
+	}
+	return keyring.NewCSR(key)
+}
+
+// GenerateKey gives a profile a new private key, and returns that key.
+func GenerateKey(p *Profile) (ed25519.PrivateKey, error) {
 	_, key, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
 		return nil, fault.New(fault.Internal, "generate the administrator's key: %w", err)
@@ -23,7 +32,7 @@ func NewKey(p *Profile) ([]byte, error) {
 		return nil, fault.New(fault.Internal, "encode the administrator's key: %w", err)
 	}
 	p.Key = string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: pkcs8}))
-	return keyring.NewCSR(key)
+	return key, nil
 }
 
 // CSRFor returns a certificate request for a key from [NewKey].

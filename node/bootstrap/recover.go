@@ -37,6 +37,8 @@ type RecoverConfig struct {
 	node.Config
 	Sign  Sign
 	Epoch uint64 // to begin; 0: the next
+	// NewOwner has the name and public key of the signer, if the signer is to become an owner.
+	NewOwner *keyring.Admin
 	// Ask asks others for newer denials; nil: nobody is asked.
 	Ask    func(context.Context, restore.Question) []keyring.Denial
 	Logger *slog.Logger
@@ -49,6 +51,13 @@ type Recovered struct {
 	Address        string // of the only control node's mesh port
 	Before         string // where the old engine is now; empty after a restore
 	Status         *iapmeshv1.RestorationStatus
+
+	// For the signer's profile: see profile.UseRecovered.
+	TrustDomain string
+	Certificate []byte   // DER; valid for 90 days
+	Roots       [][]byte // DER
+
+	ReplacedCA bool // the CA had expired, so all other nodes must rejoin with new provisioning keys
 }
 
 // Beside the engine's directory: the new one until it is complete, and the old one.
@@ -88,7 +97,11 @@ func Recover(ctx context.Context, c RecoverConfig) (*Recovered, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := &restore.Rebootstrap{Entries: entries, Revision: at,
+	member, err := id.Member()
+	if err != nil {
+		return nil, err
+	}
+	r := &restore.Rebootstrap{Entries: entries, Revision: at, Member: member, NewOwner: c.NewOwner,
 		Now: c.Now().UTC().Truncate(time.Millisecond), Survivor: id.NodeID}
 	if c.Ask != nil {
 		question, err := r.Question()
@@ -104,6 +117,10 @@ func Recover(ctx context.Context, c RecoverConfig) (*Recovered, error) {
 		return nil, err
 	}
 	plan, err := r.Plan()
+	if err != nil {
+		return nil, err
+	}
+	certificate, roots, err := plan.IssueOwner()
 	if err != nil {
 		return nil, err
 	}
@@ -125,7 +142,8 @@ func Recover(ctx context.Context, c RecoverConfig) (*Recovered, error) {
 		return nil, err
 	}
 	return &Recovered{MeshID: id.MeshID, NodeID: id.NodeID, Address: address, Before: before,
-		Status: plan.Status}, nil
+		Status: plan.Status, TrustDomain: id.TrustDomain, Certificate: certificate, Roots: roots,
+		ReplacedCA: plan.ReplacedCA}, nil
 }
 
 func isDir(path string) bool {

@@ -2,6 +2,8 @@ package bootstrap
 
 import (
 	"context"
+	"crypto/ed25519"
+	"crypto/x509"
 	"errors"
 	"io/fs"
 	"log/slog"
@@ -34,6 +36,8 @@ type RestoreConfig struct {
 	Reported []keyring.Denial
 	Logger   *slog.Logger
 	Now      func() time.Time // nil: time.Now
+	// NewOwner has the name and public key of the signer, if the signer is to become an owner.
+	NewOwner *keyring.Admin
 }
 
 // Restore makes a mesh again from a snapshot, in an empty data directory, if no control node is left. The
@@ -110,11 +114,51 @@ func restoreIn(
 	if err != nil {
 		return nil, err
 	}
+	plan, err := planRestore(c, node, id.NodeKey(), now)
+	if err != nil {
+		return nil, err
+	}
+
+	cert := plan.nodeCertificate
+	target := engine{config: &c.Config, id: id, node: node.ID, address: advertised.Mesh, logger: c.Logger}
+	if err := target.fill(ctx, plan.Epoch(), plan.Entries); err != nil {
+		return nil, err
+	}
+	if err := id.RaiseFormat(plan.FeaturesInUse()); err != nil {
+		return nil, err
+	}
+	err = id.Enroll(node.ID, s.Mesh, s.TrustDomain, revision.Revision{Epoch: plan.Epoch()},
+		identity.Contact{
+			Certificate: cert.Raw, Bundle: plan.Chain(cert),
+			ControlNodes: []leaderclient.ControlNode{{NodeID: node.ID, Region: c.Region, Address: advertised.Mesh}},
+		})
+	if err != nil {
+		return nil, err
+	}
+	return &Recovered{MeshID: s.Mesh, NodeID: node.ID, Address: advertised.Mesh, Status: plan.Status,
+		TrustDomain: s.TrustDomain, Certificate: plan.ownerCertificate, Roots: plan.roots,
+		ReplacedCA: plan.ReplacedCA}, nil
+}
+
+// plannedRestore is everything that a restore computes before it writes.
+type plannedRestore struct {
+	*restore.Rebootstrapped
+	nodeCertificate  *x509.Certificate
+	ownerCertificate []byte
+	roots            [][]byte
+}
+
+// planRestore has every check of the snapshot and the signer, so that CheckRestore cannot miss one.
+func planRestore(
+	c *RestoreConfig, node *keyring.Node, nodeKey ed25519.PrivateKey, now time.Time,
+) (_ *plannedRestore, err error) {
+	s := c.Snapshot
 	r := &restore.Rebootstrap{Entries: s.Entries, Revision: s.Revision, Reported: c.Reported, Now: now,
-		FirstNode: &restore.FirstNode{Node: node}}
+		FirstNode: &restore.FirstNode{Node: node}, NewOwner: c.NewOwner}
 	if err := openSnapshot(r.FirstNode, s); err != nil {
 		return nil, err
 	}
+
 	r.Statement = keyring.RestorationStatement{
 		Mesh: s.Mesh, Kind: keyring.RestoreSnapshot, OldEpoch: s.Revision.Epoch,
 		NewEpoch: max(c.Epoch, s.Revision.Epoch+1), Digest: s.Digest[:],
@@ -124,34 +168,19 @@ func restoreIn(
 	if r.Signature, err = c.Sign(&r.Statement); err != nil {
 		return nil, err
 	}
-	plan, err := r.Plan()
+
+	out := &plannedRestore{}
+	if out.Rebootstrapped, err = r.Plan(); err != nil {
+		return nil, err
+	}
+
+	authority, caKey := out.Authority()
+	out.nodeCertificate, err = issueNodeCertificate(*authority, caKey, nodeKey, node, s.TrustDomain, now)
 	if err != nil {
 		return nil, err
 	}
-	authority, caKey, err := r.Authority()
-	if err != nil {
-		return nil, err
-	}
-	cert, err := issueNodeCertificate(*authority, caKey, id.NodeKey(), node, s.TrustDomain, now)
-	if err != nil {
-		return nil, err
-	}
-	target := engine{config: &c.Config, id: id, node: node.ID, address: advertised.Mesh, logger: c.Logger}
-	if err := target.fill(ctx, plan.Epoch(), plan.Entries); err != nil {
-		return nil, err
-	}
-	if err := id.RaiseFormat(plan.FeaturesInUse()); err != nil {
-		return nil, err
-	}
-	err = id.Enroll(node.ID, s.Mesh, s.TrustDomain, revision.Revision{Epoch: r.Statement.NewEpoch},
-		identity.Contact{
-			Certificate: cert.Raw, Bundle: plan.Chain(cert),
-			ControlNodes: []leaderclient.ControlNode{{NodeID: node.ID, Region: c.Region, Address: advertised.Mesh}},
-		})
-	if err != nil {
-		return nil, err
-	}
-	return &Recovered{MeshID: s.Mesh, NodeID: node.ID, Address: advertised.Mesh, Status: plan.Status}, nil
+	out.ownerCertificate, out.roots, err = out.IssueOwner()
+	return out, err
 }
 
 func openSnapshot(f *restore.FirstNode, s *snapshotfile.Snapshot) (err error) {

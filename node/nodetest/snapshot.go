@@ -293,9 +293,12 @@ func (r *Region) Recover(reported ...keyring.Denial) (*bootstrap.Recovered, erro
 		}
 		return slices.Concat(reported, own)
 	}
-	return bootstrap.Recover(r.mesh.t.Context(), bootstrap.RecoverConfig{Config: r.config, Sign: r.mesh.sign,
-		Ask:    ask,
-		Logger: r.mesh.logger(), Now: r.mesh.now})
+	made, err := bootstrap.Recover(r.mesh.t.Context(), bootstrap.RecoverConfig{Config: r.config,
+		Sign: r.mesh.sign, Ask: ask, Logger: r.mesh.logger(), Now: r.mesh.now})
+	if err == nil {
+		profile.UseRecovered(&r.mesh.created.Profile, made.Certificate, made.Roots)
+	}
+	return made, err
 }
 
 // Wipe takes away all that a stopped node has, and lets it join anew at another, by the newest key.
@@ -318,6 +321,7 @@ func (r *Region) Rebootstrap(s Snapshot, reported ...keyring.Denial) {
 	if made.MeshID != m.created.MeshID {
 		m.t.Fatalf("mesh %s, want %s", made.MeshID, m.created.MeshID)
 	}
+	profile.UseRecovered(&m.created.Profile, made.Certificate, made.Roots)
 }
 
 // Answer is which answer of its own (X-Iapmesh-Response) the node gives to a new browser; empty if it is

@@ -1,7 +1,6 @@
 package restore
 
 import (
-	"bytes"
 	"crypto/ed25519"
 	"crypto/x509"
 	"fmt"
@@ -15,7 +14,6 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/keyring/seal"
-	"github.com/iapmesh/iapmesh/node/control/secrets"
 	"github.com/iapmesh/iapmesh/node/control/txn"
 	"github.com/iapmesh/iapmesh/node/internal/changelog"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -35,6 +33,11 @@ type Rebootstrap struct {
 
 	Survivor  string     // node id; empty: from a snapshot
 	FirstNode *FirstNode // from a snapshot: the new control node
+
+	// Member decrypts the CA's key for a survivor. Without it, the plan has no CA and no owner certificate.
+	Member seal.Member
+	// NewOwner has the name and public key of a signer whom the state does not know, and who becomes an owner.
+	NewOwner *keyring.Admin
 }
 
 // FirstNode is a control node that did not exist when the snapshot was taken.
@@ -48,7 +51,34 @@ type FirstNode struct {
 type Rebootstrapped struct {
 	Entries []store.Entry
 	Status  *iapmeshv1.RestorationStatus
-	view    *state.View
+
+	ReplacedCA bool // the CA had expired, so no earlier certificate or provisioning key works
+
+	view   *state.View
+	issuer issuer
+	owner  *keyring.Admin
+	now    time.Time
+}
+
+// Authority returns the active CA of the new engine, and its private key.
+func (r *Rebootstrapped) Authority() (*keyring.Authority, ed25519.PrivateKey) {
+	return r.issuer.authority, r.issuer.key
+}
+
+// IssueOwner issues a certificate for the signer's renewed record, and returns it with the mesh's CAs (DER).
+func (r *Rebootstrapped) IssueOwner() (certificate []byte, roots [][]byte, err error) {
+	if r.issuer.authority == nil {
+		return nil, nil, fault.New(fault.Invalid, "issue the owner's certificate: the CA's key is not available")
+	}
+
+	// The signed statement has proved possession of the key, as a signed request would.
+	request := &x509.CertificateRequest{PublicKey: r.owner.PublicKey, SignatureAlgorithm: x509.PureEd25519}
+	cert, err := keyring.IssueAdmin(*r.issuer.authority, r.issuer.key, request,
+		keyring.AdminTemplate{TrustDomain: r.view.Keyring.Mesh.TrustDomain, Name: r.owner.Name, Now: r.now})
+	if err != nil {
+		return nil, nil, err
+	}
+	return cert.Raw, r.view.Keyring.RootsDER(), nil
 }
 
 // Address is where a node is reached for the mesh; empty if the state does not say.
@@ -65,21 +95,19 @@ func (r *Rebootstrapped) FeaturesInUse() []string { return r.view.FeaturesInUse(
 // Chain is what a node presents behind its certificate, DER.
 func (r *Rebootstrapped) Chain(leaf *x509.Certificate) [][]byte { return r.view.Keyring.Chain(leaf) }
 
-// Plan makes the first state of the new engine. It refuses what no administrator of that state has signed.
+// Plan makes the first state of the new engine. The signer must be NewOwner, or an owner of that state who
+// is not revoked. The signer is renewed, even if expired.
 func (r *Rebootstrap) Plan() (*Rebootstrapped, error) {
 	view, err := state.Build(r.Entries, r.Revision)
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "read the remaining state: %w", err)
 	}
 	before := &view.Keyring.Contents
-	var admin *keyring.Admin
-	for _, a := range before.Admins {
-		if a.RevokedAt.IsZero() && r.Statement.VerifySignature(a.PublicKey, r.Signature) == nil {
-			admin = a
-		}
-	}
-	if err := r.Statement.Verify(before.Mesh.ID, r.Revision.Epoch, admin, r.Signature, r.Now); err != nil {
-		return nil, err
+	if n := before.Nodes[r.Survivor]; r.Survivor != "" &&
+		(n == nil || !n.Trusted() || !n.HasRole(keyring.RoleControl)) {
+		return nil, fault.New(fault.Denied,
+			"node %s is not a trusted control node according to its own state: recover the mesh from another "+
+				"control node", r.Survivor)
 	}
 	seedNode := r.Survivor
 	if r.FirstNode != nil {
@@ -89,19 +117,23 @@ func (r *Rebootstrap) Plan() (*Rebootstrapped, error) {
 		return nil, fault.New(fault.Conflict, "signed for control node %q, not for %q", r.Statement.SeedNode,
 			seedNode)
 	}
+
+	admin, err := r.owner(before)
+	if err != nil {
+		return nil, err
+	}
+	if err := r.Statement.Verify(before.Mesh.ID, r.Revision.Epoch, admin, r.Signature, r.Now); err != nil {
+		return nil, err
+	}
+
 	record := &keyring.Restoration{
 		Statement: r.Statement, By: admin.ID, ByName: admin.Name, Signature: r.Signature,
 		Phase:        keyring.RestorationAwaiting,
 		SessionsFrom: revision.Revision{Epoch: r.Statement.NewEpoch},
 	}
-	facts := keyring.RestoreFacts{Snapshot: before.Unheld(), Denials: r.Reported, Restoration: record,
-		ControlLeaves: true, Now: r.Now}
+	facts := keyring.RestoreFacts{Snapshot: withAdmin(before.Unheld(), admin), Denials: r.Reported,
+		Restoration: record, ControlLeaves: true, Now: r.Now}
 	if r.Survivor != "" {
-		if n := before.Nodes[r.Survivor]; n == nil || !n.Trusted() || !n.HasRole(keyring.RoleControl) {
-			return nil, fault.New(fault.Denied,
-				"node %s is not a trusted control node according to its own state: recover the mesh from another "+
-					"control node", r.Survivor)
-		}
 		record.Kept, facts.Present = []string{r.Survivor}, facts.Snapshot
 	}
 	plan := keyring.PlanRestore(facts)
@@ -126,8 +158,16 @@ func (r *Rebootstrap) Plan() (*Rebootstrapped, error) {
 		out[e.Key] = state.KeepUnknown(out[e.Key], e)
 		delete(out, state.ReplacedBy(e.Key))
 	}
+
+	result := &Rebootstrapped{owner: admin, now: r.Now}
+	if r.FirstNode != nil || r.Member.Node != "" {
+		if result.issuer, err = r.usableAuthority(view.Keyring, out); err != nil {
+			return nil, err
+		}
+		result.ReplacedCA = before.Authorities[result.issuer.authority.Serial] == nil
+	}
 	if r.FirstNode != nil {
-		added, err := r.firstNode(before, &plan.Contents, record)
+		added, err := r.firstNode(before, &plan.Contents, record, result.issuer.authority)
 		if err != nil {
 			return nil, err
 		}
@@ -143,7 +183,8 @@ func (r *Rebootstrap) Plan() (*Rebootstrapped, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Rebootstrapped{Entries: made, Status: Status(after), view: after}, nil
+	result.Entries, result.Status, result.view = made, Status(after), after
+	return result, nil
 }
 
 // Question is what has to be asked of other nodes, because the state that is left may lack it.
@@ -192,7 +233,7 @@ func Writers(v *state.View) map[string]bool {
 // recipient group, and a provisioning key that only its lineage needs. The old members stay: the leader
 // sees that they have gone, and rotates the keys.
 func (r *Rebootstrap) firstNode(
-	before, plan *keyring.Contents, record *keyring.Restoration,
+	before, plan *keyring.Contents, record *keyring.Restoration, authority *keyring.Authority,
 ) ([]store.Entry, error) {
 	n := *r.FirstNode.Node
 	for _, other := range plan.Nodes {
@@ -204,10 +245,6 @@ func (r *Rebootstrap) firstNode(
 				"name %q belongs to node %s, which may be released: choose another name for the new "+
 					"control node", n.Name, other.ID)
 		}
-	}
-	authority, _, err := r.Authority()
-	if err != nil {
-		return nil, err
 	}
 	secret, err := keyring.GenerateKey(keyring.Pin(authority.Certificate), nil)
 	if err != nil {
@@ -245,38 +282,6 @@ func (r *Rebootstrap) firstNode(
 	}
 	record.Kept = []string{n.ID}
 	return out, nil
-}
-
-// Authority is the snapshot's active authority and its private key, opened by the snapshot's opening key.
-func (r *Rebootstrap) Authority() (*keyring.Authority, ed25519.PrivateKey, error) {
-	view, err := state.Build(r.Entries, r.Revision)
-	if err != nil {
-		return nil, nil, fault.New(fault.Invalid, "the snapshot: %w", err)
-	}
-	a := view.Keyring.ActiveAuthority()
-	if a == nil {
-		return nil, nil, fault.New(fault.Invalid, "the snapshot holds no active authority")
-	}
-	secret := view.Keyring.Secrets[keyring.GroupControl+"/"+secrets.CASecret(a.Serial)]
-	if secret == nil {
-		return nil, nil, fault.New(fault.Invalid, "the snapshot has no private key for authority %s", a.Serial)
-	}
-	key, err := openGroup(r.FirstNode.Groups, r.FirstNode.OpeningKey, keyring.GroupControl, secret.Version)
-	if err != nil {
-		return nil, nil, err
-	}
-	seed, err := seal.OpenSecret(key, *secret)
-	if err != nil {
-		return nil, nil, err
-	}
-	if len(seed) != ed25519.SeedSize {
-		return nil, nil, fault.New(fault.Invalid, "authority %s: private key of %d bytes", a.Serial, len(seed))
-	}
-	private := ed25519.NewKeyFromSeed(seed)
-	if !bytes.Equal(private.Public().(ed25519.PublicKey), a.Certificate.PublicKey.(ed25519.PublicKey)) {
-		return nil, nil, fault.New(fault.Invalid, "authority %s: the private key does not match", a.Serial)
-	}
-	return a, private, nil
 }
 
 // Epoch is the one that the new engine begins with.

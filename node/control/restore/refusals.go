@@ -90,8 +90,8 @@ func (s *Service) refusalWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	}
 	for _, id := range slices.Sorted(maps.Keys(refusals)) {
 		r, name := refusals[id], nodes[id].Name
-		text := fmt.Sprintf("%s rejected the restore with %q: join it again with an empty "+
-			"data directory", name, r.text)
+		text := fmt.Sprintf("%s rejected the restore with %q: restart it, and if it still does, join it again "+
+			"with an empty data directory", name, r.text)
 		if r.nodeEpoch != 0 {
 			text = fmt.Sprintf("%s is in epoch %d: %s again with --epoch %d", name, r.nodeEpoch, command, latest+1)
 		}

@@ -30,6 +30,7 @@ func NewAdminRecoverCommand(c *cli.Context) *cobra.Command {
 		Long: `Create a new owner when you are locked out because no owner has a working profile. Run this
 break-glass command on a control node, as root or as the node's user. It authenticates with the keys
 in the node's data directory instead of a profile. The mesh must be running and have a leader.
+If quorum is permanently lost, use "iapmesh recover --new-owner NAME" instead.
 
 NAME must not be in use. The lost profile remains valid until you revoke its administrator. The
 recovery is recorded in the audit log, and "iapmesh status" shows a warning for three days.
@@ -127,7 +128,8 @@ func recoverOwner(
 		c.NoteChange(profile.Change{Method: iapmeshv1.OwnerRecoveryService_RecoverOwner_FullMethodName,
 			Request: req, Unknown: true})
 		return nil, nil, cli.Hint(err,
-			"This requires a leader. Start the control nodes and try again, or increase --timeout.")
+			"This requires a leader. Start the control nodes and try again, or increase --timeout. If quorum "+
+				"is permanently lost, stop this node and run: iapmesh recover --new-owner NAME")
 	case fault.Is(err, fault.Conflict):
 		return nil, nil, cli.Hint(err,
 			"Rerun the command with a new NAME. You can then use the new profile to revoke the old administrator.")

@@ -37,6 +37,10 @@ contacting the mesh. The exit status is 1 if there is a problem.
 With --config, the command runs the same preflight checks as "iapmesh run" and tests the data
 directory's key providers. Run it as the node's user, with the node's environment variables.
 
+With --snapshot, the command decrypts the file and runs the checks of "iapmesh restore snapshot
+--new-mesh" in memory. It lists what it could not check. If your profile cannot restore the snapshot,
+the command only warns, because another owner can.
+
 Anything that a later step can supply, such as the state created by "iapmesh init" or the join.key
 file, produces only a warning. So do certificates that expire soon and files that the data directory's
 owner cannot open.`,
@@ -64,7 +68,7 @@ owner cannot open.`,
 	f.StringVar(&key, "key-file", "",
 		"show the ID of the provisioning key in `FILE` and whether it matches your profile's mesh; - for "+
 			"standard input")
-	f.StringVar(&snapshot, "snapshot", "", "verify a snapshot `FILE` and summarize its contents")
+	f.StringVar(&snapshot, "snapshot", "", "check that a snapshot `FILE` can be restored, and summarize it")
 	providerURLs(cmd, &providers,
 		"with --snapshot, key provider `URL` to decrypt with; may be repeated (default: the providers listed in "+
 			"the snapshot)")

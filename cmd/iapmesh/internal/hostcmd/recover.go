@@ -6,19 +6,23 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
-	"github.com/iapmesh/iapmesh/internal/backup"
-	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/bootstrap"
 	"github.com/iapmesh/iapmesh/node/control/restore"
 )
 
+// recovering holds the flags of "iapmesh recover".
+type recovering struct {
+	epoch      uint64
+	noAuditLog bool
+	owner      ownerFlags
+}
+
 // NewRecoverCommand returns the command "iapmesh recover".
 func NewRecoverCommand(c *cli.Context) *cobra.Command {
 	var dir nodeDir
-	var epoch uint64
-	var noAuditLog bool
+	var r recovering
 	cmd := &cobra.Command{
 		Use:   "recover",
 		Short: "Recover from permanent quorum loss using one control node",
@@ -32,52 +36,53 @@ This node keeps its state and becomes the only control node. All sessions end. K
 other nodes are quarantined until you review and confirm the list of what will be reactivated. The
 command also queries the aggregators for revocations that this node missed.
 
+Use the stored profile of an owner who has not been revoked. The profile may have expired, and the
+command renews it. If you have no such profile, use --new-owner.
+
 If several control nodes survive, use the node with the highest revision (iapmesh_raft_applied_index
 in its last metrics). Changes that exist only on other nodes are lost.`,
 		Example: `  iapmesh recover --data-dir /var/lib/iapmesh
-  iapmesh recover --config /etc/iapmesh/node.yaml --profile prod`,
+  iapmesh recover --config /etc/iapmesh/node.yaml --profile prod
+  iapmesh recover --config /etc/iapmesh/node.yaml --new-owner ana --profile-out ana.json`,
 		RunE: dir.run(c, func(ctx context.Context, config node.Config, _ []string) error {
-			return recoverMesh(ctx, c, config, epoch, noAuditLog)
+			return recoverMesh(ctx, c, config, &r)
 		}),
 	}
 	dir.register(cmd)
-	cmd.Flags().Uint64Var(&epoch, "epoch", 0,
+	r.owner.register(cmd)
+	cmd.Flags().Uint64Var(&r.epoch, "epoch", 0,
 		"new `EPOCH` number (default: one above the highest known to this node or your profile)")
-	cmd.Flags().BoolVar(&noAuditLog, "without-audit-log", false,
+	cmd.Flags().BoolVar(&r.noAuditLog, "without-audit-log", false,
 		"do not query the aggregators for revocations; revoked credentials may become valid again")
 	return cmd
 }
 
-func recoverMesh(ctx context.Context, c *cli.Context, config node.Config, epoch uint64, noAuditLog bool) error {
-	p, err := c.LoadProfile()
+func recoverMesh(ctx context.Context, c *cli.Context, config node.Config, r *recovering) error {
+	owner, err := r.owner.owner(c)
 	if err != nil {
 		return err
 	}
+
 	waiting := c.Await("the mesh to be recovered")
 	made, err := bootstrap.Recover(ctx, bootstrap.RecoverConfig{
-		Config: config, Epoch: nextEpoch(c, p, epoch),
-		Sign: func(s *keyring.RestorationStatement) ([]byte, error) { return backup.Sign(p, s) },
+		Config: config, Epoch: nextEpoch(c, owner.profile, r.epoch), Sign: owner.sign, NewOwner: owner.created,
 		Ask: func(ctx context.Context, q restore.Question) []keyring.Denial {
-			return reportedDenials(ctx, c, q, noAuditLog)
+			return owner.askAuditLog(ctx, c, q, r.noAuditLog)
 		},
 		Logger: errorLogger(c, config),
 	})
 	waiting.Stop()
-	if err == nil && p.Revoked != nil {
-		p.ForgetRevoked()
-		c.KeepRevoked(p, p.Revoked)
-	}
-	if fault.Is(err, fault.Denied) {
-		return cli.Hint(err, "Use an administrator profile that this node knows and that is not "+
-			"revoked or expired.")
-	}
 	if err != nil {
-		return err
+		return owner.explain(err)
 	}
+
 	c.Note("Recovered mesh %s: node %s at %s is its only control node. The old state is in %s.", made.MeshID,
 		made.NodeID, made.Address, made.Before)
+	if err := owner.save(c, made); err != nil {
+		return err
+	}
 	c.Note(`Next:
-  1. Keep the other old control nodes stopped, and delete their data directories.
+  1. Keep the other old control nodes stopped. Their data directories may hold audit records, so keep those.
   2. Start this node as before: iapmesh run
   3. Review and confirm what will be reactivated: iapmesh get restore, then iapmesh confirm.
   4. Add two new control nodes: iapmesh issue key --name control --grant control --max-uses 2`)

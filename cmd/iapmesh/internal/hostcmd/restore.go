@@ -30,6 +30,7 @@ type restoring struct {
 	found      bool
 	epoch      uint64
 	flags      nodeFlags
+	owner      ownerFlags
 }
 
 func newSnapshotRestoreCommand(c *cli.Context) *cobra.Command {
@@ -47,15 +48,22 @@ run it again.
 For disaster recovery after losing all control nodes, use --new-mesh with the same flags or node.yaml
 as "iapmesh init". This recreates the mesh in an empty data directory on this machine, with the same
 ID, CA and administrators. Never restart the old control nodes; join new control nodes with empty data
-directories.`,
+directories.
+
+--new-mesh accepts a snapshot of any age. Use the stored profile of an owner who is in the snapshot
+and has not been revoked. The profile may have expired, and the command renews it. If you have no such
+profile, use --new-owner. With an expired profile or a new owner, you may have to restart or rejoin
+the surviving nodes.`,
 		Example: `  iapmesh restore snapshot mesh.snapshot --dry-run
   iapmesh restore snapshot mesh.snapshot
-  iapmesh restore snapshot mesh.snapshot --new-mesh --config node.yaml`,
+  iapmesh restore snapshot mesh.snapshot --new-mesh --config node.yaml
+  iapmesh restore snapshot mesh.snapshot --new-mesh --config node.yaml --new-owner ana --profile-out ana.json`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if r.found {
 				if r.dryRun {
 					return cli.Usagef(
-						"--dry-run cannot be combined with --new-mesh: to rehearse a restore, use a different --data-dir")
+						"--dry-run cannot be combined with --new-mesh: use \"iapmesh check --snapshot\", or restore " +
+							"into a different --data-dir")
 				}
 				return rebootstrap(cmd.Context(), c, args[0], &r)
 			}
@@ -72,6 +80,7 @@ directories.`,
 		},
 	}
 	r.flags.register(cmd)
+	r.owner.register(cmd)
 	cmd.Flags().BoolVar(&r.dryRun, "dry-run", false,
 		"preview what would be restored and what stays revoked, without making changes")
 	cmd.Flags().BoolVar(&r.noAuditLog, "without-audit-log", false,
@@ -123,8 +132,9 @@ func restoreSnapshot(ctx context.Context, c *cli.Context, file string, r *restor
 		}
 	}
 	waiting := c.Await("the mesh to be restored")
+	reported, _ := reportedDenials(ctx, c, question, r.noAuditLog)
 	resp, err := backup.Restore(ctx, client, backup.Restoring{
-		Snapshot: s, Statement: statement, Signature: signature, Reported: reportedDenials(ctx, c, question, r.noAuditLog),
+		Snapshot: s, Statement: statement, Signature: signature, Reported: reported,
 	})
 	waiting.Stop()
 	if fault.Is(err, fault.Unavailable) {
@@ -138,15 +148,17 @@ func restoreSnapshot(ctx context.Context, c *cli.Context, file string, r *restor
 	return printStatus(c, resp.Status, r.dryRun)
 }
 
-// reportedDenials asks the audit log what was revoked since. What cannot be asked is said: the present state counts in
-// any case.
-func reportedDenials(ctx context.Context, c *cli.Context, q restore.Question, noAuditLog bool) []keyring.Denial {
+// reportedDenials asks the audit log what was revoked since. If part of the log cannot be read, it prints a
+// note, and returns the reason along with the revocations from the rest.
+func reportedDenials(
+	ctx context.Context, c *cli.Context, q restore.Question, noAuditLog bool,
+) (denials []keyring.Denial, unread error) {
 	if noAuditLog {
-		return nil
+		return nil, nil
 	}
 	if len(q.Aggregators) == 0 && q.Store == "" {
 		c.Note("No aggregator is known, so revocations recorded only in the audit log are not applied.")
-		return nil
+		return nil, nil
 	}
 	auditLog := backup.AuditLog{Aggregators: q.Aggregators, Within: c.Timeout, Store: q.Store, Since: q.Since,
 		Revision: q.Revision, Writers: q.Control}
@@ -164,7 +176,7 @@ func reportedDenials(ctx context.Context, c *cli.Context, q restore.Question, no
 			"not applied.",
 			strings.ReplaceAll(err.Error(), "\n", "; "))
 	}
-	return out
+	return out, err
 }
 
 func rebootstrap(ctx context.Context, c *cli.Context, file string, r *restoring) error {
@@ -179,31 +191,27 @@ func rebootstrap(ctx context.Context, c *cli.Context, file string, r *restoring)
 	if err != nil {
 		return err
 	}
-	p, err := c.LoadProfile()
+	owner, err := r.owner.owner(c)
 	if err != nil {
 		return err
 	}
+
 	waiting := c.Await("the new mesh")
 	made, err := bootstrap.Restore(ctx, bootstrap.RestoreConfig{
-		Config: config, Snapshot: s,
-		Sign:     func(st *keyring.RestorationStatement) ([]byte, error) { return backup.Sign(p, st) },
-		Epoch:    nextEpoch(c, p, r.epoch),
-		Reported: reportedDenials(ctx, c, questionOf(s), r.noAuditLog),
+		Config: config, Snapshot: s, Sign: owner.sign, NewOwner: owner.created,
+		Epoch:    nextEpoch(c, owner.profile, r.epoch),
+		Reported: owner.askAuditLog(ctx, c, questionOf(s), r.noAuditLog),
 		Logger:   errorLogger(c, config),
 	})
 	waiting.Stop()
 	if err != nil {
+		return owner.explain(err)
+	}
+
+	c.Note("Recreated mesh %s in %s with node %s.", made.MeshID, config.DataDir, made.NodeID)
+	if err := owner.save(c, made); err != nil {
 		return err
 	}
-	moved := *p
-	moved.ControlNodes, moved.Learned = []string{made.Address}, []string{made.Address}
-	moved.ForgetRevoked()
-	path, err := moved.Save(c.ProfileRef)
-	if err != nil {
-		return cli.Hint(err, "The mesh was recreated. Set control_nodes in your profile to %s.", made.Address)
-	}
-	c.Note("Recreated mesh %s in %s with node %s. Profile %s now points only to %s.",
-		made.MeshID, config.DataDir, made.NodeID, path, made.Address)
 	c.Note("Next: \"iapmesh run\" with the same --config or flags, then \"iapmesh get restore\".")
 	made.Status.ListDigest = nil // no node has reported its denials yet
 	return printStatus(c, made.Status, false)

@@ -161,15 +161,6 @@ func saveSnapshot(ctx context.Context, c *cli.Context, out string, providers []s
 	return c.Print(info, info.table)
 }
 
-func checkSnapshot(ctx context.Context, c *cli.Context, file string, providers []string) error {
-	s, err := openSnapshot(ctx, c, file, providers)
-	if err != nil {
-		return err
-	}
-	info := infoOf(file, s)
-	return c.Print(info, info.table)
-}
-
 func openSnapshot(
 	ctx context.Context, c *cli.Context, file string, providers []string,
 ) (*snapshotfile.Snapshot, error) {

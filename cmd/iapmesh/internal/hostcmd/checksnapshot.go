@@ -1,0 +1,96 @@
+package hostcmd
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/snapshotfile"
+	"github.com/iapmesh/iapmesh/node/bootstrap"
+)
+
+// checkedSnapshot is the result of "check --snapshot" for a snapshot that can be restored.
+type checkedSnapshot struct {
+	snapshotInfo
+	RestorableBy string   `json:"restorable_by,omitempty"` // the profile's owner; empty: it needs another one
+	Warnings     []string `json:"warnings,omitempty"`
+	NotChecked   []string `json:"not_checked"`
+}
+
+func checkSnapshot(ctx context.Context, c *cli.Context, file string, providers []string) error {
+	s, err := openSnapshot(ctx, c, file, providers)
+	if fault.Is(err, fault.Unavailable) {
+		c.Note("not checked: without its key, neither the snapshot's integrity nor a restore can be tested")
+	}
+	if err != nil {
+		return err
+	}
+
+	out := checkedSnapshot{snapshotInfo: infoOf(file, s)}
+	if err := out.rehearse(c, s); err != nil {
+		return cli.Hint(fmt.Errorf("snapshot %s cannot be restored: %w", file, err),
+			"Use the release that saved the snapshot, or save a new snapshot.")
+	}
+	out.NotChecked = append(out.NotChecked, "whether the owner was revoked after the snapshot",
+		"the new control node's settings, disk and store")
+
+	for _, warning := range out.Warnings {
+		c.Note("warning: %s", warning)
+	}
+	return c.Print(out, out.table)
+}
+
+// rehearse runs the checks of "restore snapshot --new-mesh". A missing or unsuitable profile is not an error,
+// because another profile or --new-owner can still restore the snapshot.
+func (out *checkedSnapshot) rehearse(c *cli.Context, s *snapshotfile.Snapshot) error {
+	p, err := c.LoadProfile()
+	if err != nil {
+		why := err.Error()
+		if fault.Is(err, fault.NotFound) {
+			why = "no profile was found (--profile)"
+		}
+		out.NotChecked = append(out.NotChecked, "whether your profile can restore it: "+why)
+		return out.rehearseAsNewOwner(s)
+	}
+
+	refusal := out.rehearseAs(&offlineOwner{profile: p}, s)
+	if refusal == nil {
+		out.RestorableBy = p.Name
+		return nil
+	}
+
+	out.Warnings = append(out.Warnings, fmt.Sprintf("the profile of %s cannot restore this snapshot into a new "+
+		"mesh: %v", p.Name, refusal))
+	return out.rehearseAsNewOwner(s)
+}
+
+func (out *checkedSnapshot) rehearseAsNewOwner(s *snapshotfile.Snapshot) error {
+	// The name must not belong to an administrator in the snapshot, which cannot contain its own digest.
+	owner, err := newOfflineOwner("check-" + out.SHA256[:16])
+	if err != nil {
+		return err
+	}
+	return out.rehearseAs(owner, s)
+}
+
+func (out *checkedSnapshot) rehearseAs(o *offlineOwner, s *snapshotfile.Snapshot) error {
+	made, err := bootstrap.CheckRestore(bootstrap.RestoreConfig{Snapshot: s, Sign: o.sign, NewOwner: o.created})
+	if err == nil && made.ReplacedCA {
+		out.Warnings = append(out.Warnings, replacedCANote)
+	}
+	return err
+}
+
+func (out *checkedSnapshot) table(t *cli.Table) {
+	out.snapshotInfo.table(t)
+
+	if out.RestorableBy != "" {
+		t.Row("restorable", "yes, with the profile of "+out.RestorableBy)
+	} else {
+		t.Row("restorable", "with the profile of one of its owners, or with --new-owner")
+	}
+	for _, what := range out.NotChecked {
+		t.Row("not checked", what)
+	}
+}
