@@ -142,7 +142,7 @@ func (d Directory) open(ctx context.Context, f file) (key []byte, url string, pr
 	// While a rotation swaps a key file, seal.json holds a wrap for either content of it. Seen once, it is one
 	// of the two.
 	d.read = map[string][keySize]byte{}
-	for _, w := range f.Wraps {
+	for _, w := range d.locate(ctx, f).Wraps {
 		key, err := d.unwrap(ctx, w)
 		if err == nil {
 			return key, w.URL, nil

@@ -32,7 +32,7 @@ func (d Directory) Wraps(ctx context.Context) ([]Wrap, error) {
 		return nil, err
 	}
 	var wraps []Wrap
-	for _, w := range f.Wraps {
+	for _, w := range d.locate(ctx, f).Wraps {
 		_, err := d.unwrap(ctx, w)
 		wraps = append(wraps, Wrap{w.URL, err})
 	}
@@ -73,6 +73,7 @@ func (d Directory) Rotate(ctx context.Context, to []string) (*Rotated, error) {
 	if err != nil {
 		return nil, err
 	}
+	f = d.locate(ctx, f)
 	r := &rotation{Directory: d, ours: map[string]bool{}}
 	if err := r.open(ctx, f); err != nil {
 		return nil, err

@@ -93,7 +93,13 @@ func Open(ctx context.Context, c Config) (*Identity, error) {
 	if err != nil {
 		return nil, err
 	}
-	return id, id.Matches(c)
+	if err := id.Matches(c); err != nil {
+		return id, err
+	}
+
+	// Only older releases need the new path, so a failure must not stop the node. The next start tries again.
+	_ = c.Directory.Relocate(ctx)
+	return id, nil
 }
 
 func create(ctx context.Context, c Config) (*Identity, error) {
@@ -132,8 +138,13 @@ func generate(dir string, sealer *seal.Sealer, p Public) (*Identity, error) {
 }
 
 // repair ends the errors about files that the node cannot make again.
-const repair = "If the file is damaged, restore it from a backup, or remove the node from the mesh, " +
-	"delete its data directory and join it again"
+const repair = "If the file is damaged, restore it from a backup. Otherwise, move the data directory aside " +
+	"and join the node again, or restore a snapshot if it is the only control node"
+
+// findKey ends the errors about a data directory that no key provider opens.
+const findKey = "Keep the data directory: it opens again once its key is back. If a key file has moved, " +
+	"set its new path under \"seal\" in node.yaml. If seal.json or a key file is damaged, restore it from a " +
+	"backup"
 
 // Read reads the identity in a data directory. NotFound: there is none.
 func Read(ctx context.Context, d seal.Directory) (*Identity, error) {
@@ -161,7 +172,7 @@ func read(dir string, open func() (*seal.Sealer, error)) (*Identity, error) {
 	id.format = public.format
 	if id.Sealer, err = open(); err != nil {
 		if !fault.Is(err, fault.Unavailable) {
-			err = fmt.Errorf("%w. %s", err, repair)
+			err = fmt.Errorf("%w. %s", err, findKey)
 		}
 		return nil, err
 	}
