@@ -182,8 +182,8 @@ func (e *stateEngine) openRaft(network *meshNetwork) error {
 	}
 	if err != nil {
 		return fmt.Errorf(
-			"%w. If a file is damaged and other control nodes are running, delete %s and start the node again: the "+
-				"leader will send it the state. If there is no other control node, restore a snapshot", err,
+			"%w. If a file is damaged and other control nodes are running, move %s aside and start the node "+
+				"again: the leader will send it the state. If there is no other control node, restore a snapshot", err,
 			filepath.Join(e.config.DataDir, RaftDir))
 	}
 

@@ -74,7 +74,7 @@ func (a *Aggregator) NewExporter(name string, send func(context.Context, []Entry
 		runs: map[runKey]*exportedRun{}, taken: map[string]exportPosition{}}
 	if err := atomicfile.ReadJSON(e.path, &e.taken); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, fault.New(fault.Unavailable, "audit export %s: cannot read the saved position: %w; if you "+
-			"delete %s, the export resends all records", name, err, e.path)
+			"move %s aside, the export resends all records", name, err, e.path)
 	}
 	e.sent, e.refused = a.metrics.export(name, e.waiting)
 	a.mu.Lock()

@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/internal/snapshotfile"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring/seal"
@@ -17,7 +18,8 @@ func TestCheckFailsForAnIntactSnapshotThatCannotBeRestored(t *testing.T) {
 	opening, _, err := snapshotfile.NewOpeningKey()
 	must.Do(t, err)
 	must.Do(t, snapshotfile.Create(t.Context(), file, seal.Directory{URLs: []string{"file://snapshot.key"}},
-		&snapshotfile.Snapshot{Header: snapshotfile.Header{Mesh: "m-1", OpeningKey: opening}}))
+		&snapshotfile.Snapshot{Header: snapshotfile.Header{Mesh: "m-1", TrustDomain: "mesh.test",
+			Revision: revision.Revision{Epoch: 1, Index: 1}, OpeningKey: opening}}))
 
 	var out strings.Builder
 	args := []string{"check", "--snapshot", file, "--profile", filepath.Join(dir, "none.json")}

@@ -108,7 +108,8 @@ func TestRelocateWritesOnlyAfterAMove(t *testing.T) {
 
 	d.move()
 	must.Do(t, d.Relocate(t.Context()))
-	if url := seal.KeyFileURL(filepath.Join(d.Path, "seal.key")); !bytes.Contains(d.read(seal.FileName), []byte(url)) {
+	url := seal.KeyFileURL(filepath.Join(d.Path, "seal.key"))
+	if !bytes.Contains(d.read(seal.FileName), []byte(url)) {
 		t.Errorf("seal.json does not name %s:\n%s", url, d.read(seal.FileName))
 	}
 	d.opens()

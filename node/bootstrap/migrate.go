@@ -102,7 +102,8 @@ func (c *MigrateConfig) vacant(ctx context.Context, id *identity.Identity) error
 		if _, err := os.Stat(dir); !errors.Is(err, fs.ErrNotExist) {
 			return fault.New(fault.Conflict,
 				"%s exists: this control node already uses the embedded engine, or the state was already copied "+
-					"there. If it was copied, restart the node, or delete this directory to copy it again or to cancel", dir)
+					"there. If it was copied, restart the node, or move this directory aside to copy it again or to "+
+					"cancel", dir)
 		}
 		return nil
 	}

@@ -43,7 +43,8 @@ func TestOfflineRecoveryIgnoresOnlyTheOwnersExpiry(t *testing.T) {
 
 		bob.ExpiresAt = r.Now.Add(keyring.AdminLife)
 		want := state.PutAdmin(&bob)
-		if !slices.ContainsFunc(plan.Entries, func(e store.Entry) bool { return slices.Equal(e.Value, want.Value) }) {
+		isRenewed := func(e store.Entry) bool { return slices.Equal(e.Value, want.Value) }
+		if !slices.ContainsFunc(plan.Entries, isRenewed) {
 			t.Errorf("%s: the owner was not renewed: %v", name, plan.Status.Admins)
 		}
 	}

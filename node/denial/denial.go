@@ -109,8 +109,8 @@ func Open(c Config) (*Denials, error) {
 	}
 	if err != nil {
 		return nil, fault.New(fault.Invalid,
-			"%s is damaged: it holds administrators' revocations that the mesh has not committed yet; delete it "+
-				"only if the mesh has all of them (iapmesh get revocations): %w", file, err)
+			"%s is damaged: it holds administrators' revocations that the mesh has not committed yet; move it "+
+				"aside only if the mesh has all of them (iapmesh get revocations): %w", file, err)
 	}
 	return d, nil
 }

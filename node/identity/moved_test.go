@@ -15,7 +15,8 @@ import (
 func TestOpenSavesTheNewPathOfAMovedDirectory(t *testing.T) {
 	t.Parallel()
 	before, after := filepath.Join(t.TempDir(), "a"), filepath.Join(t.TempDir(), "b")
-	c := identity.Config{Directory: seal.Directory{Path: before}, Name: "n", Region: "eu", Roles: []string{"proxy"}}
+	c := identity.Config{Directory: seal.Directory{Path: before}, Name: "n", Region: "eu",
+		Roles: []string{"proxy"}}
 	key := must.Get(identity.Open(t.Context(), c)).NodeKey()
 
 	must.Do(t, os.Rename(before, after))

@@ -368,7 +368,7 @@ func (m *Membership) loadStatus() error {
 	st := state.MembershipStatus{}
 	if err := json.Unmarshal(data, &st); err != nil || st.Node != m.Identity.NodeID {
 		return fault.New(fault.Invalid, "%s is damaged: this file records that the mesh removed or quarantined "+
-			"this node. If that is not the case, delete the file", path)
+			"this node. If that is not the case, move the file aside", path)
 	}
 	st.ReceivedAt = time.Now()
 	m.Source.OverrideStatus(&st)

@@ -60,7 +60,8 @@ func readKeys(dir, node string, s Sealer) (map[string]*ownKey, error) {
 		}
 		if err != nil {
 			return nil, fmt.Errorf(
-				"session key %s: %w; if the file is damaged, delete it and the node will generate a new session key",
+				"session key %s: %w; if the file is damaged, move it out of its directory and the node will "+
+					"generate a new session key",
 				filepath.Join(dir, f.Name()), err)
 		}
 		own[kid] = key

@@ -358,8 +358,8 @@ func TestANewerKeyFileIsNotCalledDamaged(t *testing.T) {
 		t.Fatal(err)
 	}
 	_, err = session.OpenKeys(session.KeysConfig{Node: "eu", Dir: dir, Sealer: sealer{}})
-	if !errors.Is(err, fileformat.ErrNewer) || bytes.Contains([]byte(err.Error()), []byte("delete it")) {
-		t.Errorf("%v, want that it is newer, and no advice to delete it", err)
+	if !errors.Is(err, fileformat.ErrNewer) || bytes.Contains([]byte(err.Error()), []byte("damaged")) {
+		t.Errorf("%v, want that it is newer, and no advice for a damaged file", err)
 	}
 }
 

@@ -135,7 +135,8 @@ func (c *Check) Prove(ctx context.Context) *Proof {
 	began := time.Now()
 	report, errs, err := c.read(ctx)
 	if err != nil {
-		return &Proof{Err: err, Advice: "Delete the --continue file. The next verification then reads all records."}
+		return &Proof{Err: err, Advice: "Move the --continue file aside. The next verification then reads " +
+			"all records."}
 	}
 
 	p := &Proof{Runs: report.Runs}

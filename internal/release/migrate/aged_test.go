@@ -32,7 +32,8 @@ func TestOldSamplesGiveAUsableMesh(t *testing.T) {
 			c := m.configs["c2"]
 			c.Name, c.DataDir = "c9", filepath.Join(m.dir, "c9")
 			m.configs["c2"] = c
-			file := must.Get(snapshotfile.Open(m.t.Context(), m.path("mesh.snapshot"), node.SealedDirectory("", nil, 0)))
+			file := must.Get(snapshotfile.Open(m.t.Context(), m.path("mesh.snapshot"),
+				node.SealedDirectory("", nil, 0)))
 			return bootstrap.Restore(m.t.Context(),
 				bootstrap.RestoreConfig{Config: c, Snapshot: file, Sign: m.sign, Now: m.now})
 		},

@@ -119,8 +119,8 @@ func initMesh(ctx context.Context, c *cli.Context, f *initFlags) error {
 	errKey := keyFile.Write(made.Bootstrap)
 	_, errProfile := made.Profile.Save(path)
 	if err := errors.Join(errKey, errProfile); err != nil {
-		return cli.Hint(err, "The mesh was created, but its keys could not be written. Delete %s and rerun "+
-			"the command.",
+		return cli.Hint(err, "The mesh was created, but its keys could not be written. Move %s aside and "+
+			"rerun the command.",
 			config.DataDir)
 	}
 	out := created{Mesh: made.MeshID, TrustDomain: f.trustDomain, Node: made.NodeID, Key: made.Key.ID,

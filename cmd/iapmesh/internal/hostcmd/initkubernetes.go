@@ -150,7 +150,7 @@ func (k *kubernetesInit) checkNoMesh(ctx context.Context) error {
 	for _, name := range []string{k.profileSecret, k.joinSecret, k.aggregatorSecret} {
 		if _, err := k.secrets.Get(ctx, name); err == nil {
 			return cli.Hint(fault.New(fault.Conflict, "the Secret %s already exists", name),
-				advice+" If not, delete the Secret.")
+				advice+" If not, save a copy of the Secret, which a restore may need, and then remove the Secret.")
 		} else if !fault.Is(err, fault.NotFound) {
 			return err
 		}
@@ -215,7 +215,7 @@ func (k *kubernetesInit) store(ctx context.Context, c *cli.Context, mesh string)
 		var h handover
 		if json.Unmarshal(data, &h) != nil {
 			return cli.Hint(fault.New(fault.Internal, "mesh %s was created, but its keys were not saved", mesh),
-				"Uninstall the release, delete the volume of %s, and reinstall.", k.config.Name)
+				"Uninstall the release, and reinstall it with a new volume for %s.", k.config.Name)
 		}
 		if err := errors.Join(
 			k.secrets.Create(ctx, k.profileSecret, map[string][]byte{"admin.json": h.Profile}),

@@ -57,7 +57,7 @@ the surviving nodes.`,
 		Example: `  iapmesh restore snapshot mesh.snapshot --dry-run
   iapmesh restore snapshot mesh.snapshot
   iapmesh restore snapshot mesh.snapshot --new-mesh --config node.yaml
-  iapmesh restore snapshot mesh.snapshot --new-mesh --config node.yaml --new-owner ana --profile-out ana.json`,
+  iapmesh restore snapshot mesh.snapshot --new-mesh --config node.yaml --new-owner ana`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if r.found {
 				if r.dryRun {
