@@ -23,6 +23,11 @@ func Openers(Config) map[string]secrets.KeeperURLOpener {
 		"hashivault": missing{}}
 }
 
+// RenewVaultToken does nothing, because this build cannot use Vault.
+func RenewVaultToken(context.Context, Config) (left, lifetime time.Duration, err error) {
+	return 0, 0, nil
+}
+
 type missing struct{}
 
 // OpenKeeperURL implements secrets.KeeperURLOpener.
