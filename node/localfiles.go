@@ -129,7 +129,7 @@ func (c *Config) accessErrors() (errs []error) {
 }
 
 // checkIdentity decrypts the node's keys as a start does. It never calls a key management service, because
-// each call is billed and logged there.
+// each call is billed and logged there. A running node does that daily: see rehearsals.planSeal.
 func (c *Config) checkIdentity(ctx context.Context) error {
 	_, err := identity.ReadPublic(c.DataDir)
 	if err != nil {

@@ -56,6 +56,7 @@ func newMonitor(c core, r roles, roleWarnings []warningSource) *monitor {
 	m.addTask(stageBackground, "disks", m.suspendWhileDiskHangs)
 	m.addTask(stageBackground, "disk space", m.space.Run)
 	m.addTask(stageBackground, "self-check", m.selfCheck.Run)
+	m.include(m.selfCheck.rehearsals.parts)
 
 	// These are all of the node's warning sources. Earlier ones take priority if the report is full. The leader
 	// shows a kind as "unrecognized" unless node/control/rollout/reported.go lists it.
@@ -147,7 +148,7 @@ func (m *monitor) newDoctor() *doctor.Node {
 		Caller: callerNode, Unready: m.unready, StoreTrouble: m.auditStoreTrouble, SelfCheck: m.selfCheck.Warnings,
 		Dial: m.network.dialPlain, DialAggregator: m.network.handshake(peer.ProtoAudit), Key: m.id.NodeKey(),
 		LookupHost: m.env.LookupHost, CheckEntrance: m.network.checkEntrance, Now: m.env.Now,
-		DialOut: func() *iapmeshv1.DialOutReport { return nil },
+		DialOut: func() *iapmeshv1.DialOutReport { return nil }, Rehearse: m.selfCheck.rehearsals.request,
 	}
 	if p := m.proxy; p != nil {
 		n.Targets, n.Forwarders, n.DialOut = p.server.Targets, p.server.UntrustedForwarders, p.describeDialOut

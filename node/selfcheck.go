@@ -30,7 +30,8 @@ import (
 const selfCheckEvery = 15 * time.Second
 
 // selfCheck finds what will break later on a node that works now: certificates that expire, and whatever
-// would make a restart fail. It runs the checks of "iapmesh check". See docs/decisions/0116.
+// would make a restart or a replacement fail. It runs the checks of "iapmesh check", and the rehearsals in
+// rehearsals.go. See docs/decisions/0116.
 type selfCheck struct {
 	nodeID    string
 	running   Config                 // what the node was started with
@@ -41,6 +42,8 @@ type selfCheck struct {
 	every     time.Duration
 	now       func() time.Time
 	logger    *slog.Logger
+
+	rehearsals *rehearsals // may be nil
 
 	blockedSince time.Time // zero: the last round found that the node could restart
 	logged       string
@@ -58,15 +61,21 @@ func newSelfCheck(self *local, views *viewSource, hosts *doctor.Hosts) *selfChec
 	if self.env.ProbeEvery > 0 && !self.env.PassiveProbes {
 		s.every = self.env.ProbeEvery
 	}
+
+	s.rehearsals = newRehearsals(self, views, s.every)
 	return s
 }
 
 // Warnings returns the result of the last round. It never waits for a disk.
 func (s *selfCheck) Warnings() []*iapmeshv1.Warning {
-	if s.warnings.Load() == nil {
-		return nil
+	var warnings []*iapmeshv1.Warning
+	if last := s.warnings.Load(); last != nil {
+		warnings = *last
 	}
-	return *s.warnings.Load()
+	if s.rehearsals == nil {
+		return warnings
+	}
+	return s.rehearsals.addWarnings(warnings)
 }
 
 // Run checks until ctx ends.

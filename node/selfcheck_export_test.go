@@ -19,3 +19,9 @@ func NewSelfCheck(running Config, reload func() (Config, error)) *SelfCheck {
 
 // Round checks once.
 func (s *selfCheck) Round(ctx context.Context) { s.round(ctx) }
+
+// RereadJoinKey returns the key that the self-check examines, or "".
+func RereadJoinKey(key Credential, configIsReread bool) string {
+	text, _ := rereadJoinKey(key, configIsReread)
+	return text
+}

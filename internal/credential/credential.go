@@ -105,11 +105,12 @@ func OpenToOthers(path string, info fs.FileInfo) bool {
 	if !info.Mode().IsRegular() || !system.Shared(path, info) {
 		return false
 	}
-	return info.Mode().Perm() != 0o440 || !fromSystemd(path)
+	return info.Mode().Perm() != 0o440 || !FromSystemd(path)
 }
 
-// fromSystemd reports whether a path leads to a file in $CREDENTIALS_DIRECTORY.
-func fromSystemd(path string) bool {
+// FromSystemd reports whether a path leads to a file in $CREDENTIALS_DIRECTORY, where systemd puts a copy
+// of each credential when the service starts.
+func FromSystemd(path string) bool {
 	credentials, err := os.Stat(os.Getenv("CREDENTIALS_DIRECTORY"))
 	if err != nil {
 		return false

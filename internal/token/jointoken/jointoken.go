@@ -13,6 +13,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/sha256"
+	"encoding/base64"
 	"errors"
 	"fmt"
 	"maps"
@@ -141,6 +142,21 @@ func judge(rule *keyring.TokenRule, payload []byte, now time.Time) (*Token, erro
 	digest := sha256.Sum256(payload)
 	return &Token{keyring.Voucher{Issuer: rule.Issuer, Subject: subject, Digest: digest[:]}, issued,
 		registered.Expiry.Time()}, nil
+}
+
+// Peek returns the digest and the expiry of a token without verifying it. A node uses it for its own token.
+func Peek(token string) (digest []byte, expires time.Time, ok bool) {
+	_, rest, _ := strings.Cut(token, ".")
+	encoded, _, _ := strings.Cut(rest, ".")
+	payload, err := base64.RawURLEncoding.DecodeString(encoded)
+
+	var claims jwt.Claims
+	if err != nil || json.Unmarshal(payload, &claims) != nil || claims.Expiry == nil {
+		return nil, time.Time{}, false
+	}
+
+	sum := sha256.Sum256(payload)
+	return sum[:], claims.Expiry.Time(), true
 }
 
 // checkTimes returns when a token was issued, if it counts now.

@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/expiry"
+	"github.com/iapmesh/iapmesh/node/internal/rehearsal"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -49,6 +50,13 @@ func aboutOwnCertificate(v *state.View, by *keyring.Node, subject string) bool {
 	return v.Keyring.Secrets[v.Keyring.GroupOfUserSecret(by.ID, name)+"/"+keyring.UserSecret(name)] != nil
 }
 
+// aboutJoinKey accepts any key for later joins, because a node may hold a key that it is not bound to. A
+// private node is trusted less, and may name only private keys.
+func aboutJoinKey(v *state.View, by *keyring.Node, subject string) bool {
+	key := v.Keyring.Keys[subject]
+	return rehearsal.IsForLaterJoins(key) && (key.Private || !by.Private)
+}
+
 var reportables = map[iapmeshv1.WarningKind]reportable{ // never written
 	iapmeshv1.WarningKind_WARNING_KIND_AUDIT: {about: aboutItself},
 	iapmeshv1.WarningKind_WARNING_KIND_ROUTE: {about: aboutRoute,
@@ -73,6 +81,7 @@ var reportables = map[iapmeshv1.WarningKind]reportable{ // never written
 	iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE_EXPIRES: {about: aboutOwnCertificate},
 	iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE_FILE:    {about: aboutOwnCertificate},
 	iapmeshv1.WarningKind_WARNING_KIND_RESTART:             {about: aboutItself},
+	iapmeshv1.WarningKind_WARNING_KIND_JOIN_KEY:            {about: aboutJoinKey},
 }
 
 // liveReports yields each of the nodes that is trusted and live, with its last report.

@@ -47,7 +47,8 @@ func (n *Node) tryIssuers(ctx context.Context, v *state.View, out *results) {
 func tryIssuer(run context.Context, rule *keyring.TokenRule, object health.Topic) *iapmeshv1.Check {
 	const area = health.AreaKeys
 	if rule.Keys != "" {
-		return area.OK(object, "the key includes the issuer's public keys, so joins do not depend on the issuer")
+		return area.OK(object, "the key includes a copy of the issuer's public keys. Joins do not depend on the "+
+			"issuer, but fail once the issuer rotates its keys")
 	}
 	ctx, cancel := context.WithTimeout(run, answerWait)
 	defer cancel()

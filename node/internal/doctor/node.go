@@ -72,6 +72,9 @@ type Node struct {
 	Forwarders func() []netip.Addr
 	// SelfCheck returns the node's warnings about its certificates and its next restart. It may be nil.
 	SelfCheck func() []*iapmeshv1.Warning
+	// Rehearse repeats the rehearsals whose results SelfCheck returns. If ctx ends first, it names those that
+	// are still waiting for a response. It may be nil.
+	Rehearse func(ctx context.Context) (unfinished []string)
 
 	gate gate
 }
@@ -104,6 +107,10 @@ func (n *Node) CheckNode(
 	if self == nil {
 		return nil, fault.New(fault.Unavailable, "this node is not in its own view yet")
 	}
+
+	var rehearsed results
+	rehearsed.Go(func() { rehearsed.add(n.rehearse(ctx, self)...) })
+
 	object := aboutNode(diag.CheckNodeReady, self)
 	ready := health.AreaNodes.OK(object, "it is ready")
 	if why := n.Unready(); len(why) > 0 {
@@ -122,6 +129,7 @@ func (n *Node) CheckNode(
 	if n.Forwarders != nil {
 		checks = append(checks, checkForwarders(aboutNode(diag.CheckClientAddress, self), n.Forwarders())...)
 	}
+	checks = append(checks, rehearsed.all()...)
 	checks = append(checks, n.selfCheckFindings("node "+self.Name)...)
 	object = aboutNode(diag.CheckAggregator, self)
 	if trouble := n.StoreTrouble(); trouble != "" {
@@ -135,6 +143,26 @@ func (n *Node) CheckNode(
 		ServesConsole: new(n.Hosts.Console != nil)}, nil
 }
 
+// rehearse starts the node's rehearsals, and waits for as long as the caller's deadline safely allows.
+func (n *Node) rehearse(ctx context.Context, self *keyring.Node) (out []*iapmeshv1.Check) {
+	if n.Rehearse == nil {
+		return nil
+	}
+
+	limit := nodeWait
+	if deadline, ok := ctx.Deadline(); ok {
+		limit = min(limit, time.Until(deadline))
+	}
+	ctx, cancel := context.WithTimeout(ctx, limit/2)
+	defer cancel()
+
+	for _, what := range n.Rehearse(ctx) {
+		out = append(out, health.AreaNodes.NotChecked(aboutNode(diag.CheckSkipped, self),
+			"it is still trying to "+what, "run iapmesh status in a minute: it shows a warning if this fails"))
+	}
+	return out
+}
+
 // selfCheckFindings repeats warnings of the node's report, so that doctor also shows them without a leader,
 // or with an older leader that drops them.
 func (n *Node) selfCheckFindings(object string) (out []*iapmeshv1.Check) {
@@ -145,6 +173,9 @@ func (n *Node) selfCheckFindings(object string) (out []*iapmeshv1.Check) {
 		about := object
 		if w.Subject != n.Hosts.NodeID {
 			about = w.Subject
+		}
+		if w.Kind == iapmeshv1.WarningKind_WARNING_KIND_JOIN_KEY {
+			about = "key " + w.Subject
 		}
 		w = proto.CloneOf(w) // the report shares it
 		warn.Complete(w)

@@ -1,0 +1,20 @@
+package doctor_test
+
+import (
+	"context"
+	"testing"
+)
+
+func TestSlowRehearsalDoesNotHideOtherChecks(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		w := newTestMesh(t, []string{"app.test"}, "eu/px")
+		w.nodes["px"].Rehearse = func(ctx context.Context) []string {
+			<-ctx.Done()
+			return []string{"unseal"}
+		}
+
+		checks := w.diagnose()
+		has(t, checks, "NOT_CHECKED nodes node px [eu/px] it is still trying to unseal")
+		has(t, checks, "OK nodes node px [eu/px] it is ready")
+	})
+}

@@ -1,0 +1,187 @@
+package node
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/cluster/enroll"
+	"github.com/iapmesh/iapmesh/cluster/peer"
+	"github.com/iapmesh/iapmesh/internal/credential"
+	"github.com/iapmesh/iapmesh/internal/health"
+	"github.com/iapmesh/iapmesh/internal/wait"
+	"github.com/iapmesh/iapmesh/keyring/kms"
+	"github.com/iapmesh/iapmesh/keyring/seal"
+	"github.com/iapmesh/iapmesh/node/identity"
+	"github.com/iapmesh/iapmesh/node/internal/rehearsal"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// rehearsals is the part of the self-check that contacts other machines. It gives package rehearsal the
+// inputs that a restart or a replacement of this node would use.
+type rehearsals struct {
+	parts
+	nodeID  string
+	running Config
+	env     Env
+	view    func() *state.View
+	viewAge func() (age time.Duration, known bool)
+
+	seal, join *rehearsal.Trial
+	vaultToken *rehearsal.VaultToken
+}
+
+func newRehearsals(self *local, views *viewSource, round time.Duration) *rehearsals {
+	r := &rehearsals{nodeID: self.id.NodeID, running: self.config, env: self.env, view: views.Load,
+		viewAge: views.freshness.Age}
+
+	r.seal = rehearsal.NewTrial(rehearsal.Config{Kind: iapmeshv1.WarningKind_WARNING_KIND_RESTART,
+		Prepare: r.planSeal, FleetSize: r.fleetSize, Round: round, Now: r.env.Now, PassedAtStart: true})
+	r.join = rehearsal.NewTrial(rehearsal.Config{Kind: iapmeshv1.WarningKind_WARNING_KIND_JOIN_KEY,
+		Prepare: r.planJoin, FleetSize: r.fleetSize, Round: round, Now: r.env.Now, Passive: r.env.PassiveProbes})
+	r.vaultToken = rehearsal.NewVaultToken(func(ctx context.Context) (left, lifetime time.Duration, err error) {
+		return kms.RenewVaultToken(ctx, kms.Config{})
+	}, r.seal.Suspect, self.logger)
+
+	r.addTask(stageBackground, "seal rehearsal", r.seal.Run)
+	r.addTask(stageBackground, "join rehearsal", r.join.Run)
+	r.addTask(stageBackground, "Vault token", r.vaultToken.Run)
+	return r
+}
+
+// addWarnings returns the self-check's other warnings together with the rehearsals' warnings.
+func (r *rehearsals) addWarnings(others []*iapmeshv1.Warning) []*iapmeshv1.Warning {
+	out := slices.Clip(others)
+	for _, w := range []*iapmeshv1.Warning{r.seal.Warning(), r.join.Warning()} {
+		// The leader shows one warning for each kind and subject, and a problem with a file comes first.
+		if w != nil && !slices.ContainsFunc(others, func(o *iapmeshv1.Warning) bool { return o.Kind == w.Kind }) {
+			out = append(out, health.ForReport([]*iapmeshv1.Warning{w})...)
+		}
+	}
+	return out
+}
+
+// request implements doctor.Node.Rehearse.
+func (r *rehearsals) request(ctx context.Context) (unfinished []string) {
+	sealDone, joinDone := r.seal.Request(), r.join.Request()
+
+	if wait.For(ctx, sealDone) != nil && r.seal.Attempting() {
+		unfinished = append(unfinished, "unseal its data directory with the KMS")
+	}
+	if wait.For(ctx, joinDone) != nil && r.join.Attempting() {
+		unfinished = append(unfinished, "complete a dry run of a join")
+	}
+	return unfinished
+}
+
+func (r *rehearsals) fleetSize() int {
+	v := r.view()
+	if v == nil {
+		return 0
+	}
+	return len(v.Keyring.TrustedNodes())
+}
+
+// nextConfig returns what the node would be started with now. If that is not valid, the self-check warns.
+func (r *rehearsals) nextConfig() (c Config, valid bool) {
+	if r.env.Reload == nil {
+		return r.running, true
+	}
+	c, err := r.env.Reload()
+	return c, err == nil && c.Validate() == nil
+}
+
+// planSeal plans to open the data directory as a start does, if one of its key providers is a service.
+func (r *rehearsals) planSeal(ctx context.Context) rehearsal.Plan {
+	config, valid := r.nextConfig()
+	if !valid {
+		config = r.running // the token must stay alive while somebody fixes node.yaml
+	}
+
+	// Without openers, this calls no service. The self-check reports a seal.json that cannot be read.
+	wraps, _ := seal.Directory{Path: config.DataDir, URLs: config.Seal}.Wraps(ctx)
+	var services []string
+	hasVault, hasAlternative := false, false
+	for _, w := range wraps {
+		if isKeyService(w.URL) {
+			services = append(services, w.URL)
+		}
+		if strings.HasPrefix(w.URL, "hashivault://") {
+			hasVault = true
+		} else if w.Err == nil || isKeyService(w.URL) {
+			hasAlternative = true
+		}
+	}
+	if len(services) == 0 {
+		return rehearsal.Plan{}
+	}
+
+	plan := rehearsal.Plan{Subject: r.nodeID, Inputs: fmt.Sprint(config.DataDir, services, hasAlternative)}
+	plan.Attempt = func(ctx context.Context) error {
+		_, err := identity.Read(ctx, config.SealedDirectory())
+		if err != nil {
+			return fmt.Errorf("a restart would probably fail: %s", strings.Join(strings.Fields(err.Error()), " "))
+		}
+		return nil
+	}
+
+	if hasVault {
+		r.vaultToken.Start()
+	}
+	if hasVault && !hasAlternative {
+		plan.Problem = r.vaultToken.Problem()
+	}
+	return plan
+}
+
+// planJoin plans to check the join settings that a replacement with the same node.yaml would use.
+func (r *rehearsals) planJoin(context.Context) rehearsal.Plan {
+	config, valid := r.nextConfig()
+	if !valid {
+		return rehearsal.Plan{}
+	}
+
+	join := rehearsal.Join{NodeID: r.nodeID, Roles: config.KeyringRoles(), Region: config.Region,
+		TokenFile: config.Join.Token.File != "", View: r.view, Now: r.env.Now,
+		Inputs: fmt.Sprint(config.joinAddresses(), config.Join.Token, config.Roles, config.Region)}
+	join.Key, join.Source = rereadJoinKey(config.Join.Key, r.env.Reload != nil)
+
+	// While the node is cut off from the leader, every address may fail, and other warnings say why.
+	if age, known := r.viewAge(); join.Key != "" && known && age <= maxAgeForDryRun {
+		join.Request = r.dryRunRequest(config)
+	}
+	return join.Plan()
+}
+
+// dryRunRequest returns a request without a key, or nil if the entrance is not valid.
+func (r *rehearsals) dryRunRequest(config Config) *enroll.Request {
+	via, err := config.viaEntrance(r.env)
+	if err != nil {
+		return nil
+	}
+
+	request := &enroll.Request{Addresses: config.joinAddresses(), Pinned: func(pin [32]byte) peer.Pinned {
+		return peer.Pinned{Pin: pin, NetDial: r.env.NetDial, Via: via, Clock: r.env.Now}
+	}}
+	if !config.Join.Token.isZero() {
+		request.Token = config.Join.Token.read
+	}
+	return request
+}
+
+// rereadJoinKey returns the key that is at its source now, or "". Environment variables, file descriptors and
+// systemd credentials are copies from the node's start, which say nothing about a replacement's key.
+func rereadJoinKey(key Credential, configIsReread bool) (text, source string) {
+	if key.Text != "" && configIsReread {
+		return key.Text, "in node.yaml"
+	}
+	if key.File == "" || readsOnce(key) || credential.FromSystemd(key.File) {
+		return "", ""
+	}
+
+	text, _ = key.Read() // the file is often deleted after the join
+	return text, key.File
+}
