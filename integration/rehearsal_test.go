@@ -68,7 +68,10 @@ func TestStaleJoinAddressesAreAWarning(t *testing.T) {
 
 	// One working address is enough, even if it is not a control node's.
 	front.Start()
-	awaitWarnings(t, mesh)
+	mesh.Eventually("doctor has checked the proxy, and finds nothing about its key", func() bool {
+		checks := fmt.Sprint(diagnose(t, mesh))
+		return strings.Contains(checks, "px/px-1") && !strings.Contains(checks, "a replacement could not")
+	})
 }
 
 func TestJoinTokenIsRehearsedWithoutUsingTheKey(t *testing.T) {

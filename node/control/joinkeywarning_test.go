@@ -11,20 +11,18 @@ import (
 func TestNodesWarnOnlyAboutKeysForLaterJoins(t *testing.T) {
 	t.Parallel()
 	const kind = iapmeshv1.WarningKind_WARNING_KIND_JOIN_KEY
-	w := start(t)
+	w := startRegions(t)
 	fleet := w.issue(nil)
 	oneOff := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.MaxUses = proto.Uint32(1) })
-	site := w.issue(func(r *iapmeshv1.IssueKeyRequest) {
-		r.Private, r.Grants, r.Regions, r.RouteSelector = true, nil, []string{"plant"}, "plant-*"
-	})
-	proxy, private := w.joined(fleet, "px-1", "eu-west").id(), w.joined(site, "plant-1", "plant").id()
+	site := w.issue(private)
+	proxy, plant := w.proxyIn("eu-west", "px-1").id(), w.inPlant(site, "plant-1").id()
 
 	for name, tc := range map[string]struct{ node, key, want string }{
 		"a key for later joins":          {proxy, fleet.ID(), "on px-1, it is dead"},
 		"a one-off key":                  {proxy, oneOff.ID(), ""},
 		"an unknown key":                 {proxy, "unknown", ""},
-		"a private node's key":           {private, site.ID(), "on plant-1, it is dead"},
-		"another key, by a private node": {private, fleet.ID(), ""},
+		"a private node's key":           {plant, site.ID(), "on plant-1, it is dead"},
+		"another key, by a private node": {plant, fleet.ID(), ""},
 	} {
 		w.Reports.Set(tc.node, &iapmeshv1.NodeReport{
 			Warnings: []*iapmeshv1.Warning{{Kind: kind, Subject: tc.key, Text: "it is dead"}}})

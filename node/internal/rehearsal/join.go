@@ -95,8 +95,8 @@ func (j Join) unknownKey(s *keyring.Snapshot, reason string) Plan {
 }
 
 func (j Join) refusedText(reason string) string {
-	return fmt.Sprintf("a replacement could not join with join.key (%s): %s. Store a valid key there, or delete "+
-		"it if no more machines will join", j.Source, reason)
+	return fmt.Sprintf("a replacement could not join with join.key (%s): %s. Store a valid key there, or "+
+		"delete it if no more machines will join", j.Source, reason)
 }
 
 // refusal applies the rules of a join, except those that only a control node can judge. It ignores

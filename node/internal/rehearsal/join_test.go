@@ -79,7 +79,7 @@ func TestJoinKeyIsComparedWithTheView(t *testing.T) {
 		}},
 
 		"of another mesh": {change: func(d *deployment) { d.file = foreign.String() }, want: "does not know"},
-		"truncated":       {change: func(d *deployment) { d.file = d.file[:len(d.file)-3] }, want: "not a complete"},
+		"truncated":       {change: func(d *deployment) { d.file = d.file[:60] }, want: "not a complete"},
 		"of another mesh, on a node that joined with a one-off key": {change: func(d *deployment) {
 			d.file, d.own.MaxUses = foreign.String(), 1
 		}},

@@ -1,8 +1,8 @@
 // Package rehearsal tries out what only a restart or a replacement of a running node would use: the KMS that
 // seals its data directory, and the key, addresses and token with which it would join.
 //
-// Invariants. A rehearsal changes nothing in the mesh, and writes no audit record. Calls to other machines are
-// rare, and are spread over time in proportion to the size of the mesh. See docs/decisions/0130.
+// Invariants. A rehearsal changes nothing in the mesh, and writes no audit record. Calls to other machines
+// are rare, and are spread over time in proportion to the size of the mesh. See docs/decisions/0130.
 package rehearsal
 
 import (
