@@ -220,7 +220,7 @@ type Restoration struct {
 	Phase        RestorationPhase
 	SessionsFrom revision.Revision // sessions minted before are refused, for good
 	List         RestoreList       // what confirming gives back
-	Kept         []string          // control nodes that stayed trusted: they carry the commits
+	Kept         []string          // control nodes that stayed trusted
 	// What the snapshot would accept and stays refused, as far as the record holds it.
 	Refused     []Denial
 	Confirmed   []byte // digest of the list that an operator confirmed; empty until then

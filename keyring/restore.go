@@ -51,6 +51,8 @@ type RestoreFacts struct {
 	Denials       []Denial     // reported elsewhere
 	Restoration   *Restoration // its statement and signer; Kept: control nodes that stay trusted
 	ControlLeaves bool         // the logs of the other control nodes are of another history: they must join anew
+	// Standbys are the kept control nodes that neither lead nor vote. Denials apply to them.
+	Standbys []string
 	// Add the denials to the present state, which is the snapshot too, and hold nothing back.
 	DenyOnly bool
 	Now      time.Time
@@ -205,8 +207,9 @@ func (m *merger) nodes() {
 			n.State, n.Reason, n.StateSince = s.State, s.Reason, s.StateSince
 		}
 		// What is only remembered ends no quorum.
-		if d, ok := m.denied[DenyNode][id]; ok &&
-			!(p != nil && p.Trusted() && slices.Contains(m.Restoration.Kept, id)) {
+		kept := slices.Contains(m.Restoration.Kept, id)
+		needed := kept && p != nil && p.Trusted() && !slices.Contains(m.Standbys, id)
+		if d, ok := m.denied[DenyNode][id]; ok && !needed {
 			state := NodeRevoked
 			if d.State == string(NodeQuarantined) || d.State == string(NodeLeft) {
 				state = NodeState(d.State)
@@ -219,7 +222,6 @@ func (m *merger) nodes() {
 			n.Reason != s.Reason)) && !n.Trusted() && n.Reason != m.Restoration.Reason() {
 			m.refused(Denial{Kind: DenyNode, Value: id, State: string(n.State), Reason: n.Reason, Source: source})
 		}
-		kept := slices.Contains(m.Restoration.Kept, id)
 		switch {
 		case m.ControlLeaves && !kept && n.HasRole(RoleControl) && (n.Trusted() || n.State == NodeQuarantined):
 			n = n.to(NodeLeft, ReasonLeftBehind, m.Now)

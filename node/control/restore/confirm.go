@@ -92,6 +92,10 @@ func statusOf(c *keyring.Contents, at revision.Revision) *iapmeshv1.RestorationS
 		return out
 	}
 	out.Revoked = revokedCount(c)
+	if text := soleSurvivorProblem(c, r); text != "" {
+		out.Problems = append(out.Problems, text)
+	}
+
 	pending := r.Pending(c)
 	switch {
 	case len(r.Confirmed) > 0: // the list shrinks from now on, and only this digest is accepted
@@ -153,6 +157,8 @@ const confirmBatch = 80
 // except (ids or names). The digest is that of the list that the administrator has read; if the list has
 // changed, nothing happens. A node that has not reported its denials is released only if unreported is set:
 // it may be the only one that knows of a revocation.
+//
+// An exception can also quarantine a control node that the restore has kept, unless it leads or votes.
 //
 // The first commit accepts the list. If the call ends after that, FinishConfirmation does the rest. The same
 // call again waits for the result, and a call with other exceptions is a Conflict.
@@ -288,7 +294,7 @@ func (s *Service) acceptList(t *txn.Tx, by string, c confirmation) (*keyring.Res
 		return nil, fault.New(fault.Conflict,
 			"the list has changed since you reviewed it: review it again (iapmesh get restore)")
 	}
-	if r.Except, err = exceptions(&t.View.Keyring.Contents, pending, c.except); err != nil {
+	if err := s.applyExceptions(t, r, pending, c.except); err != nil {
 		return nil, err
 	}
 	if err := s.awaitApproval(&t.View.Keyring.Contents, r, pending, c.unreported); err != nil {
@@ -315,6 +321,11 @@ func sameExceptions(c *keyring.Contents, r *keyring.Restoration, except []string
 		n := c.Node(h.ID)
 		if n != nil && (slices.Contains(r.Except, h.ID) || n.Reason == r.Reason() || n.Trusted()) {
 			list.Nodes = append(list.Nodes, h)
+		}
+	}
+	for _, id := range r.Kept {
+		if slices.Contains(r.Except, id) && c.Node(id) != nil {
+			list.Nodes = append(list.Nodes, keyring.HeldNode{ID: id})
 		}
 	}
 
@@ -374,8 +385,7 @@ func exceptions(c *keyring.Contents, pending keyring.RestoreList, except []strin
 			}
 		}
 		if !found {
-			return nil, fault.New(fault.Invalid, "except %.80q: the list has no key or node with that ID or name",
-				ref)
+			return nil, unknownException(c, ref)
 		}
 	}
 	slices.Sort(out)

@@ -147,8 +147,12 @@ func (s *Service) denialReportBatch(
 		if err != nil {
 			return err
 		}
+		standbys, err := s.standbys(t, r)
+		if err != nil {
+			return err
+		}
 		plan := keyring.PlanRestore(keyring.RestoreFacts{Present: contents, Snapshot: contents, Denials: denials,
-			Restoration: r, DenyOnly: true, Now: t.Now})
+			Restoration: r, Standbys: standbys, DenyOnly: true, Now: t.Now})
 		all := recordWrites(contents, &plan)
 		batch := firstBatch(contents, all)
 		writes, more = len(batch), len(all) > len(batch)

@@ -119,7 +119,7 @@ func (s *Service) Restore(
 	if err != nil {
 		return nil, none, err
 	}
-	record, err := s.beginRestoration(ctx, v, by, r)
+	record, err := s.beginRestoration(ctx, by, r)
 	if err != nil {
 		return nil, none, err
 	}
@@ -184,41 +184,37 @@ func (r *restoring) facts(v *state.View, record *keyring.Restoration, t *txn.Tx)
 // beginRestoration commits the record that closes the mesh, unless there is one already. A dry run commits
 // nothing.
 func (s *Service) beginRestoration(
-	ctx context.Context, v *state.View, by string, r *restoring,
+	ctx context.Context, by string, r *restoring,
 ) (*keyring.Restoration, error) {
-	kept, err := s.seedNodes(ctx, v)
-	if err != nil {
-		return nil, err
-	}
 	var record *keyring.Restoration
 	begun := false
 	at, err := s.Act(ctx, "restore", func(t *txn.Tx) error {
 		contents := &t.View.Keyring.Contents
-		s := &r.Statement
+		statement := &r.Statement
 		if _, err := t.Get(state.PathRestoration); err != nil { // guards it
 			return err
 		}
-		admin := signer(contents, by, s, r.Signature)
+		admin := signer(contents, by, statement, r.Signature)
 		begun = false
 		if record = contents.Unconfirmed(); record != nil {
-			if !bytes.Equal(record.Statement.Digest, s.Digest) || record.Statement.Kind != s.Kind {
+			if !bytes.Equal(record.Statement.Digest, statement.Digest) || record.Statement.Kind != statement.Kind {
 				return fault.New(fault.Conflict,
 					"restore: the restore of another snapshot (%s) is %s: finish it first",
 					hex.EncodeToString(record.Statement.Digest), strings.ReplaceAll(string(record.Phase), "_", " "))
 			}
 			// It goes on under the epochs that it began with, on the word of whoever signs now.
-			if s.OldEpoch != record.Statement.OldEpoch || s.NewEpoch != record.Statement.NewEpoch ||
-				s.Mesh != contents.Mesh.ID {
+			if statement.OldEpoch != record.Statement.OldEpoch || statement.NewEpoch != record.Statement.NewEpoch ||
+				statement.Mesh != contents.Mesh.ID {
 				return fault.New(fault.Conflict, "restore: the restore in progress goes from epoch %d to %d; sign the "+
 					"statement for these epochs",
 					record.Statement.OldEpoch, record.Statement.NewEpoch)
 			}
-			if !s.DryRun && record.Phase == keyring.RestorationRunning {
+			if !statement.DryRun && record.Phase == keyring.RestorationRunning {
 				recordRestore(t, by, r, true)
 			}
-			return s.VerifySigner(admin, r.Signature, t.Now)
+			return statement.VerifySigner(admin, r.Signature, t.Now)
 		}
-		if err := s.Verify(contents.Mesh.ID, t.View.Revision.Epoch, admin, r.Signature, t.Now); err != nil {
+		if err := statement.Verify(contents.Mesh.ID, t.View.Revision.Epoch, admin, r.Signature, t.Now); err != nil {
 			return err
 		}
 		if err := t.Require(slices.Concat(r.snapshot.FeaturesInUse(),
@@ -226,17 +222,22 @@ func (s *Service) beginRestoration(
 			return err
 		}
 		record = &keyring.Restoration{
-			Statement: *s, By: admin.ID, ByName: admin.Name, Signature: r.Signature, Phase: keyring.RestorationRunning,
-			SessionsFrom: revision.Revision{Epoch: s.NewEpoch}, Kept: kept,
+			Statement: *statement, By: admin.ID, ByName: admin.Name, Signature: r.Signature,
+			Phase: keyring.RestorationRunning, SessionsFrom: revision.Revision{Epoch: statement.NewEpoch},
 			Founding: founding(contents.Restoration),
 		}
-		plan := keyring.PlanRestore(r.facts(t.View, record, t))
+		facts := r.facts(t.View, record, t)
+		if err := s.keepControlNodes(t, facts); err != nil {
+			return err
+		}
+
+		plan := keyring.PlanRestore(facts)
 		if err := plan.Admins[admin.ID].Check(t.Now); err != nil {
 			return fmt.Errorf("restore: you would be locked out afterward: ask another administrator "+
 				"to do this: %w", err)
 		}
 		record.List, record.Refused = plan.List, clip(plan.Refused)
-		if s.DryRun {
+		if statement.DryRun {
 			return nil
 		}
 		t.Put(state.PutRestoration(record))
@@ -282,26 +283,6 @@ func signer(
 		}
 	}
 	return nil
-}
-
-// seedNodes lists the trusted control nodes that vote now. They stay, because nothing could be committed
-// without them.
-func (s *Service) seedNodes(ctx context.Context, v *state.View) ([]string, error) {
-	kept := []string{s.NodeID}
-	if s.Voters == nil { // an external engine needs none but who leads
-		return kept, nil
-	}
-	servers, err := s.Voters.Servers(ctx)
-	if err != nil {
-		return nil, err
-	}
-	for _, voter := range servers {
-		if voter.Voter && voter.ID != s.NodeID && v.Keyring.IsControl(voter.ID) {
-			kept = append(kept, voter.ID)
-		}
-	}
-	slices.Sort(kept)
-	return kept, nil
 }
 
 // finishRestoration writes until nothing differs, and begins the new epoch. That comes last, so that every
@@ -362,6 +343,9 @@ func (s *Service) restoreRecords(
 		}
 		contents := &t.View.Keyring.Contents
 		facts := r.facts(t.View, record, t)
+		if facts.Standbys, err = s.standbys(t, record); err != nil {
+			return err
+		}
 		plan := keyring.PlanRestore(facts)
 		markSuspendedAgain(facts.Present.Keys, facts.Snapshot.Keys, plan.Keys)
 		writes := recordWrites(contents, &plan)

@@ -69,6 +69,10 @@ func pendingTable(t *Table, s *iapmeshv1.RestorationStatus, now time.Time) {
 	for _, a := range s.Admins {
 		t.Row("admin", a.Id, a.Name, AdminState(a, now), "expires "+StampText(a.ExpiresAt, now))
 	}
+	if r := s.Restoration; r.Statement.GetCarrier() == "" && len(r.Kept) > 0 {
+		t.Line("")
+		t.Line("The restore does not quarantine these control nodes: %s.", strings.Join(r.Kept, ", "))
+	}
 	refusedTable(t, s)
 	if r := s.Revoked; r.GetKeys()+r.GetNodes()+r.GetAdmins()+r.GetUsers()+r.GetDevices() > 0 {
 		blocked := phrase.Count(r.Users, "blocked user")
