@@ -53,6 +53,7 @@ type cluster struct {
 	backup     backupState
 	epoch      uint64
 	firewalled bool // a leader has been replaced because of a one-way partition
+	readmitted bool // a restore has quarantined control nodes that were newer than its snapshot
 
 	client   *http.Client // without cookies
 	subjects map[string]string

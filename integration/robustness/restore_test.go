@@ -23,6 +23,8 @@ type backupState struct {
 	requests int
 	// left are the ids of the nodes that have left since the backup.
 	left []string
+	// controls are the ids of the control nodes in the snapshot.
+	controls []string
 }
 
 func (c *cluster) snapshot([]string) error {
@@ -31,6 +33,9 @@ func (c *cluster) snapshot([]string) error {
 	}
 
 	c.backup = backupState{at: c.model.now, snapshot: c.mesh.Save(fmt.Sprint("snapshot-", c.model.now))}
+	for _, m := range c.controls {
+		c.backup.controls = append(c.backup.controls, m.id())
+	}
 	if len(c.controls) == 1 && c.controls[0].etcd == nil {
 		c.backup.requests = c.audit.count()
 		c.backup.disk = c.readDisk(c.controls[0])
@@ -89,22 +94,27 @@ func (c *cluster) restore([]string) error {
 	return nil
 }
 
-// readmitControls releases the control nodes that the snapshot lacks. With etcd, a restore keeps only the leader.
+// dependsOnLeader reports whether a restore quarantines control nodes because they are newer than the
+// snapshot. It keeps the voters, but etcd has none.
+func (c *cluster) dependsOnLeader() bool {
+	isNewer := func(m *machine) bool { return !slices.Contains(c.backup.controls, m.id()) }
+	return c.controls[0].etcd != nil && slices.ContainsFunc(c.controls, isNewer)
+}
+
+// readmitControls releases the control nodes that the snapshot lacks, and waits as the restore's warning asks.
 func (c *cluster) readmitControls() {
 	for _, m := range c.controls {
-		if m.etcd != nil && m.Node().State == iapmeshv1.NodeState_NODE_STATE_QUARANTINED {
-			_, err := call(c, iapmeshv1.NodeServiceClient.ReleaseNode,
-				&iapmeshv1.ReleaseNodeRequest{Node: m.id(), Reason: reason})
-			c.must(err)
+		if !c.dependsOnLeader() || m.Node().State != iapmeshv1.NodeState_NODE_STATE_QUARANTINED {
+			continue
 		}
-		if m.etcd != nil {
-			c.awaitGroupKeys(m)
-		}
+		mustCall(c, iapmeshv1.NodeServiceClient.ReleaseNode,
+			&iapmeshv1.ReleaseNodeRequest{Node: m.id(), Reason: reason})
+		c.awaitGroupKeys(m)
+		c.readmitted = true
 	}
 }
 
-// awaitGroupKeys follows the runbook: until another control node is back in every recipient group, the
-// leader holds the only copy of the keys, and must keep running.
+// awaitGroupKeys waits until a released control node is back in every recipient group.
 func (c *cluster) awaitGroupKeys(m *machine) {
 	id := m.id()
 	c.eventually("a control node receives all group keys after a restore", func() error {
@@ -165,8 +175,10 @@ func (c *cluster) restoreNewMesh([]string) error {
 }
 
 // confirm confirms a restore after every reachable proxy has noticed it.
-func (c *cluster) confirm() {
-	var resp *iapmeshv1.ConfirmRestorationResponse
+func (c *cluster) confirm() { c.confirmed(c.sendConfirmation().Rollout) }
+
+// sendConfirmation is confirm without waiting for the rollout.
+func (c *cluster) sendConfirmation() (resp *iapmeshv1.ConfirmRestorationResponse) {
 	c.eventually("liveness", func() error {
 		list, err := c.listToConfirm()
 		if err == nil {
@@ -175,7 +187,7 @@ func (c *cluster) confirm() {
 		}
 		return err
 	})
-	c.confirmed(resp.Rollout)
+	return resp
 }
 
 // listToConfirm returns the list of a restore, or an error if it is too early to confirm it.

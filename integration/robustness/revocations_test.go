@@ -271,9 +271,8 @@ func (c *cluster) release(args []string) error {
 		return errNotApplicable
 	}
 
-	// With etcd, a restore quarantines every node but the leader. A proxy that stayed in quarantine trusts only
-	// that control node until it has caught up, as the runbook says.
-	needsRestorer := m.optional && c.controls[0].etcd != nil
+	// A proxy refuses the control nodes that it last saw in quarantine, until it has caught up through another.
+	needsRestorer := m.optional && c.readmitted
 	isAway := func(m *machine) bool { return !m.reachable() }
 	if needsRestorer && (isAway(m) || slices.ContainsFunc(c.controls, isAway)) {
 		return errNotApplicable

@@ -52,6 +52,7 @@ func operations(controlNodes int) []operation {
 		op("rotate-key-by-schedule", 3, (*cluster).rotateKeyBySchedule, keys),
 
 		op("snapshot", 2, (*cluster).snapshot),
+		op("restore-and-crash", 0, (*cluster).restoreAndCrash, []string{duringReview, afterConfirm}),
 		op("restore", 2, (*cluster).restore),
 		op("restore-new-mesh", 2, (*cluster).restoreNewMesh),
 		op("lose-commits", 2, (*cluster).loseCommits),

@@ -260,7 +260,7 @@ func (f *fixture) restoreTrial() *trial {
 				backup.Restoring{Snapshot: snapshot, Statement: statement, Signature: signature})
 			return err
 		},
-		observe: f.restoration, want: restored, command: "iapmesh restore snapshot", needsLeader: true,
+		observe: f.restoration, want: restored, command: "iapmesh restore snapshot", needsLeader: f.dependsOnLeader(),
 		finish: func() {
 			if f.restoration() == restored {
 				f.rewind()
@@ -296,7 +296,7 @@ func (f *fixture) confirmTrial() *trial {
 	return &trial{
 		send:    unary(iapmeshv1.SnapshotServiceClient.ConfirmRestoration, req),
 		observe: func() string { return f.restoration() + "; keys: " + f.keyStates() },
-		want:    fmt.Sprintf("%s; keys: %d ACTIVE, 1 SUSPENDED", open, count-1), needsLeader: true,
+		want:    fmt.Sprintf("%s; keys: %d ACTIVE, 1 SUSPENDED", open, count-1),
 		finish: func() {
 			if f.restoration() == open {
 				f.confirmed(&iapmeshv1.Rollout{Revision: f.status().Revision})
