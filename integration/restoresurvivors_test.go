@@ -6,6 +6,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // With two control nodes, only the leader votes. The other one must be able to recover the mesh.
@@ -22,8 +23,7 @@ func TestSecondControlNodeRecoversMeshAfterRestore(t *testing.T) {
 			saved := mesh.Save("mesh.snapshot")
 			mesh.Block(bob.Subject)
 
-			mesh.Restore(saved)
-			closed(t, mesh, []string{survivor.Name})
+			mesh.AwaitRollout(&iapmeshv1.Rollout{Revision: mesh.Restore(saved).Revision})
 			if confirm {
 				must.Do(t, mesh.TryConfirm())
 			}

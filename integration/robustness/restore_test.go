@@ -101,7 +101,7 @@ func (c *cluster) dependsOnLeader() bool {
 	return c.controls[0].etcd != nil && slices.ContainsFunc(c.controls, isNewer)
 }
 
-// readmitControls releases the control nodes that the snapshot lacks, and waits as the restore's warning asks.
+// readmitControls releases the control nodes that the snapshot lacks, and waits as the warning asks.
 func (c *cluster) readmitControls() {
 	for _, m := range c.controls {
 		if !c.dependsOnLeader() || m.Node().State != iapmeshv1.NodeState_NODE_STATE_QUARANTINED {

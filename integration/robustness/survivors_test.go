@@ -35,8 +35,8 @@ func (c *cluster) restoreAndCrash(args []string) error {
 	return nil
 }
 
-// The killed leader stays down until the sequence ends. A snapshot needs the key of every recipient group, and
-// a join needs the CA key.
+// The killed leader stays down until the sequence ends. A snapshot needs the key of every recipient group,
+// and a join needs the CA key.
 func TestRestoreSurvivesLossOfLeader(t *testing.T) {
 	t.Parallel()
 	tier.LongWithoutRace(t)

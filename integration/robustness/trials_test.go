@@ -260,7 +260,8 @@ func (f *fixture) restoreTrial() *trial {
 				backup.Restoring{Snapshot: snapshot, Statement: statement, Signature: signature})
 			return err
 		},
-		observe: f.restoration, want: restored, command: "iapmesh restore snapshot", needsLeader: f.dependsOnLeader(),
+		observe: f.restoration, want: restored, command: "iapmesh restore snapshot",
+		needsLeader: f.dependsOnLeader(),
 		finish: func() {
 			if f.restoration() == restored {
 				f.rewind()

@@ -21,7 +21,9 @@ import (
 
 // addControl joins a control node with a key of its own.
 func (w *world) addControl(name string) *joiner {
-	key := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL} })
+	key := w.issue(func(r *iapmeshv1.IssueKeyRequest) {
+		r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_CONTROL}
+	})
 	return w.joined(key, name, "us-east", iapmeshv1.Role_ROLE_CONTROL)
 }
 
@@ -34,7 +36,8 @@ func (w *world) mustRestore(in restore.Input) *iapmeshv1.RestorationStatus {
 
 // replaceRecord replaces the record with the same key in a snapshot.
 func replaceRecord(in *restore.Input, e store.Entry) {
-	in.Entries[slices.IndexFunc(in.Entries, func(have store.Entry) bool { return have.Key == e.Key })].Value = e.Value
+	i := slices.IndexFunc(in.Entries, func(have store.Entry) bool { return have.Key == e.Key })
+	in.Entries[i].Value = e.Value
 }
 
 // startWithOneVoter starts a mesh on Raft in which only the leader votes.
@@ -154,7 +157,8 @@ func TestConfirmationExcludesKeptControlNode(t *testing.T) {
 	if len(w.auditLog.with(audit.KindAdmin, "except", suspect.id())) == 0 {
 		t.Error("the audit log lacks the exception")
 	}
-	w.eventually("the excluded node loses the keys", func() bool { return !w.opens(suspect, keyring.GroupControl) })
+	w.eventually("the excluded node loses the keys",
+		func() bool { return !w.opens(suspect, keyring.GroupControl) })
 
 	must.Do(t, confirm("suspect"))
 	wantKind(t, "repeat without it", confirm(), fault.Conflict, "different exceptions")
@@ -170,8 +174,9 @@ func TestReportedRevocationStopsKeptControlNode(t *testing.T) {
 			must.Do(w.t, second(w.Restores.ReportDenials(w.t.Context(), req, [32]byte{1})))
 		},
 		"in a repeated restore": func(w *world, saved restore.Input, proxy *joiner, denials []keyring.Denial) {
+			isProxy := func(e store.Entry) bool { return e.Key == state.NodePath(proxy.id()) }
 			w.engine.setSpoil(func(txn store.Txn) (bool, error) {
-				if slices.ContainsFunc(txn.Puts, func(e store.Entry) bool { return e.Key == state.NodePath(proxy.id()) }) {
+				if slices.ContainsFunc(txn.Puts, isProxy) {
 					return false, fault.New(fault.Internal, "interrupted")
 				}
 				return false, nil

@@ -16,8 +16,8 @@ import (
 // A restore into the running mesh quarantines every node except the control nodes in Restoration.Kept:
 //
 //   - The leader and the voters, because nothing can be committed without them.
-//   - The standbys, which are the other control nodes that both the snapshot and the current state trust. They
-//     keep their keys, so the mesh can lose its leader. Unlike a voter, a standby can be excluded by the
+//   - The standbys, which are the other control nodes that both the snapshot and the current state trust.
+//     They keep their keys, so the mesh can lose its leader. Unlike a voter, a standby can be excluded by the
 //     confirmation, and is stopped by a reported revocation.
 //
 // See docs/decisions/0132.
@@ -65,9 +65,9 @@ func (s *Service) keepControlNodes(t *txn.Tx, f keyring.RestoreFacts) (err error
 	slices.Sort(record.Kept)
 
 	if noVoter || len(record.Kept) == 0 {
-		return fault.New(fault.Conflict, "restore: the snapshot does not trust the leader %s, and no other control "+
-			"node could take over: transfer leadership first (iapmesh transfer leader), or use another snapshot",
-			s.NodeID)
+		return fault.New(fault.Conflict, "restore: the snapshot does not trust the leader %s, and no other "+
+			"control node could take over: transfer leadership first (iapmesh transfer leader), or use another "+
+			"snapshot", s.NodeID)
 	}
 	return nil
 }
@@ -153,8 +153,8 @@ func unknownException(c *keyring.Contents, ref string) error {
 	return fault.New(fault.Invalid, "except %.80q: the list has no key or node with that ID or name", ref)
 }
 
-// soleSurvivorProblem warns that an unconfirmed restore has quarantined all control nodes but one. It is empty
-// otherwise.
+// soleSurvivorProblem warns that an unconfirmed restore has quarantined all control nodes but one. It is
+// empty otherwise.
 func soleSurvivorProblem(c *keyring.Contents, r *keyring.Restoration) string {
 	var trusted, quarantined []string
 	for _, n := range c.Nodes {
@@ -171,7 +171,7 @@ func soleSurvivorProblem(c *keyring.Contents, r *keyring.Restoration) string {
 	}
 
 	slices.Sort(quarantined)
-	return fmt.Sprintf("This restore quarantines %s, so only control node %s has the mesh's keys. Keep it running "+
-		"until you have released the quarantined nodes, and \"iapmesh get groups -o wide\" lists another control "+
-		"node in every group", strings.Join(quarantined, ", "), trusted[0])
+	return fmt.Sprintf("This restore quarantines %s, so only control node %s has the mesh's keys. Keep it "+
+		"running until you have released the quarantined nodes, and \"iapmesh get groups -o wide\" lists another "+
+		"control node in every group", strings.Join(quarantined, ", "), trusted[0])
 }
