@@ -244,6 +244,7 @@ func (r *provisioningKey) Read(ctx context.Context, req framework.ReadRequest, r
 	m.take(k)
 	m.follow(k, chain.Nodes)
 	m.warnOfReplacedKey(chain, &resp.Diagnostics)
+	warnOfExpiry(k, time.Now(), &resp.Diagnostics)
 	if k.State == iapmeshv1.KeyState_KEY_STATE_REVOKED || k.State == iapmeshv1.KeyState_KEY_STATE_SUSPENDED {
 		resp.Diagnostics.AddWarning("Provisioning key "+k.Name+" cannot be used", "Key "+k.Id+" "+
 			whyNot(k)+". Terraform does not undo this.")

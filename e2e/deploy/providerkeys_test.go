@@ -140,7 +140,7 @@ func TestTerraformProvisioningKeys(t *testing.T) {
 	}
 	tf.env = append(tf.env, "IAPMESH_PROFILE=none", "IAPMESH_PROFILE_JSON="+string(content))
 	m.Run("key", "rotate", "eu-west-proxies", "--by-rotator", "--wait")
-	tf.run("plan -detailed-exitcode", "No changes")
+	tf.run("plan -detailed-exitcode", "No changes", "Provisioning key short has expired")
 	if err := os.Remove(filepath.Join(tf.dir, "terraform.tfstate")); err != nil {
 		t.Fatal(err)
 	}
