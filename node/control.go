@@ -20,6 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/provision"
 	"github.com/iapmesh/iapmesh/node/control/rollout"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/activity"
 	"github.com/iapmesh/iapmesh/node/internal/auditaccess"
 	"github.com/iapmesh/iapmesh/node/internal/connections"
 	"github.com/iapmesh/iapmesh/node/internal/devicecrl"
@@ -188,8 +189,9 @@ func (c *controlRole) addLeaderTasks() error {
 		rollout.WithoutView(providers.Warnings), rollout.WithoutView(c.signIns.Warnings),
 		rollout.WithoutView(certificates.Warnings), rollout.WithoutView(reachable.Warnings),
 		rollout.WithView(grants.Warnings), c.requests.OperationWarnings, rollout.WithView(c.webhooks.Warnings),
-		rollout.WithView(c.controller.Restores.RefusalWarnings), rollout.WithView(crls.Warnings))
-	return nil
+		rollout.WithView(c.controller.Restores.RefusalWarnings), rollout.WithView(crls.Warnings),
+		activity.Profiles{Writer: writer}.Warnings)
+	return c.registry.Register(activity.NewSnapshotMetric(writer))
 }
 
 // addLostCommitRecovery adds the task that reapplies revocations that Raft or etcd has lost.

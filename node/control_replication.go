@@ -51,7 +51,7 @@ func (s *viewSource) followerScope(
 		}
 		if key == state.PathLostCommits || strings.HasPrefix(key, state.PrefixPastManifest) ||
 			strings.HasPrefix(key, state.PrefixAuditPending) || strings.HasPrefix(key, state.PrefixReceipt) ||
-			strings.HasPrefix(key, state.PrefixOperation) {
+			strings.HasPrefix(key, state.PrefixOperation) || strings.HasPrefix(key, state.PrefixActivity) {
 			return false
 		}
 		if name, ok := strings.CutPrefix(key, state.PrefixRecipientGroup); ok {

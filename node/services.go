@@ -19,6 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/access"
 	"github.com/iapmesh/iapmesh/node/control"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/activity"
 	"github.com/iapmesh/iapmesh/node/internal/connections"
 	"github.com/iapmesh/iapmesh/node/internal/grants"
 	"github.com/iapmesh/iapmesh/node/internal/readiness"
@@ -119,9 +120,11 @@ func newAdminServer(c core, role *controlRole) *grpc.Server {
 	memberships.Tracker = api.Tracker
 
 	authorize := &control.Administrators{Controller: api, Caller: c.views.callerAdmin}
+	profiles := activity.Profiles{Writer: api.Writer}
 	server := newGRPC(maxAdminMessage,
-		grpc.ChainUnaryInterceptor(api.NameRevoked, authorize.Unary, c.gossip.forwardDenials),
-		grpc.ChainStreamInterceptor(api.NameRevokedInStream, c.auditAccess.RefuseNonOwners, authorize.Stream))
+		grpc.ChainUnaryInterceptor(api.NameRevoked, profiles.Unary, authorize.Unary, c.gossip.forwardDenials),
+		grpc.ChainStreamInterceptor(api.NameRevokedInStream, c.auditAccess.RefuseNonOwners, authorize.Stream,
+			profiles.Stream))
 	api.Register(compat.Server{Server: server}, own)
 	iapmeshv1.RegisterMembershipServiceServer(server, memberships)
 	iapmeshv1.RegisterWebhookServiceServer(server, webhooks)

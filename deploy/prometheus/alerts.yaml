@@ -199,6 +199,16 @@ groups:
           description: When the key expires, no node can join with it, and a service that uses it loses access.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshkeyrotationlate
 
+      # A nightly job may miss one night. A mesh that has never saved a snapshot has no series, and so no alert. Only the
+      # leader exports the series, and the range bridges a failover.
+      - alert: IapmeshBackupsStopped
+        expr: time() - max by (job) (last_over_time(iapmesh_last_snapshot_timestamp_seconds[1h])) > 50 * 3600
+        labels: {severity: warning}
+        annotations:
+          summary: 'The newest snapshot of {{ $labels.job }} is {{ $value | humanizeDuration }} old'
+          description: If all control nodes are lost, so are the changes since that snapshot. Check the backup job.
+          runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshbackupsstopped
+
       - alert: IapmeshAuditNotShipped
         expr: iapmesh_audit_spool_ship_lag_seconds > 300
         labels: {severity: warning}

@@ -270,6 +270,8 @@ const (
 	OfDeviceCRLs
 	// A sign-in has ended or changed, so proxies must not renew its older tokens without a leader.
 	OfSignIns
+	// The time of the last snapshot, or of the last use of a stored profile.
+	OfActivity
 	// Another commit of the same action has the record: resources before their manifest, a restore's batches.
 	Step
 )

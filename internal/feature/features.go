@@ -135,6 +135,7 @@ func All() Table {
 			"TokenClaim.values", "Node.voucher", "Voucher.issuer", "Voucher.subject", "Voucher.token_digest"}},
 		{Name: "pending-audit-records", Since: "0.4", Optional: []string{"audit-pending/"}},
 		{Name: "receipts", Since: "0.7", Optional: []string{"receipt/"}},
+		{Name: "activity", Since: "0.7", Optional: []string{"activity/"}},
 		{Name: "webhook-messages", Since: "0.4", Optional: []string{"webhook-message/", "webhook-failure/",
 			"WebhookMessage.request_id", "WebhookMessage.group", "WebhookMessage.requester",
 			"WebhookMessage.emergency", "WebhookMessage.asked_at", "WebhookFailure.group", "WebhookFailure.reason",

@@ -33,6 +33,11 @@ func AdviceAbout(w *iapmeshv1.Warning) Advice {
 	case w.CutOff:
 		a.Title, a.Do = "%s is running, but cut off", CutOffRemedy+"."
 		a.Meaning = "A cut-off node receives no changes, so it may still serve revoked users."
+	case w.Code == diag.WarnProfileInUse, w.Code == diag.WarnProfileCopy:
+		a.Title = "The profile of administrator %s needs renewal"
+		a.Meaning = "The jobs and people that use an expired profile lose access to the mesh's API."
+		a.Do = "renew the profile, and replace all its copies with the renewed file. If it has expired, revoke " +
+			"the administrator and issue a new profile."
 	case w.Code == diag.WarnDuplicateAddress:
 		a.Title = "Nodes in %s advertise the same address"
 		a.Meaning = "Connections that are meant for one of these nodes go to another, and fail."

@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/timestamppb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/iapmesh/iapmesh/cluster/store"
@@ -95,6 +96,8 @@ func messageAt(key string) proto.Message {
 		return &iapmeshv1.AcceptedLoss{}
 	case PrefixOperation:
 		return &iapmeshv1.Operation{}
+	case PrefixActivity:
+		return &timestamppb.Timestamp{}
 	case PrefixAuditPending, PrefixReceipt:
 		return &wrapperspb.BytesValue{}
 	}

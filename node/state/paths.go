@@ -27,6 +27,7 @@ const (
 	PrefixAuditPending   = "audit-pending/"
 	PrefixReceipt        = "receipt/"
 	PrefixOperation      = "operation/"
+	PrefixActivity       = "activity/"
 	PrefixAccessRequest  = "access-request/"
 	PrefixWebhookMessage = "webhook-message/"
 	PrefixWebhookFailure = "webhook-failure/"

@@ -11,6 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/snapshotfile"
 	"github.com/iapmesh/iapmesh/node/control/txn"
+	"github.com/iapmesh/iapmesh/node/internal/activity"
 	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
@@ -45,10 +46,14 @@ func (s *server) Save(
 	}
 	sum := snapshotfile.NewSum(entries...)
 	digest := sum.Digest()
-	return stream.Send(
+	err = stream.Send(
 		&iapmeshv1.SaveResponse{Part: &iapmeshv1.SaveResponse_Trailer{
 			Trailer: &iapmeshv1.SnapshotTrailer{Count: sum.Count(), Digest: digest[:]},
 		}})
+	if err == nil && len(req.OpeningKey) > 0 { // without that key, the copy is not a backup
+		activity.RecordSnapshot(s.Writer)
+	}
+	return err
 }
 
 // Restore implements SnapshotService.
