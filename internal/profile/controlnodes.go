@@ -62,3 +62,17 @@ func (p *Profile) KeepControlNodes(ref string, addresses []string) error {
 		}
 	})
 }
+
+// FormerControlNodes returns the addresses in a profile that the mesh once named, but that are not among the
+// addresses it names now.
+func FormerControlNodes(p *Profile, named []string) []string {
+	return slices.DeleteFunc(slices.Clone(p.ControlNodes), func(address string) bool {
+		return !slices.Contains(p.Learned, address) || slices.Contains(named, address)
+	})
+}
+
+// LearnControlNodes replaces the addresses that the mesh once named with those it names now. Addresses that
+// a user has added stay.
+func LearnControlNodes(p *Profile, named []string) {
+	p.ControlNodes, p.Learned = p.controlNodesWith(named), slices.Sorted(slices.Values(named))
+}

@@ -114,6 +114,14 @@ type sealer interface {
 // Create writes a snapshot into a new file, mode 0600, sealed by the key providers; it sets Digest. Conflict:
 // the file is there already.
 func Create(ctx context.Context, path string, providers seal.Directory, s *Snapshot) error {
+	return CreateFrom(ctx, path, providers, func() (*Snapshot, error) { return s, nil })
+}
+
+// CreateFrom is [Create] for a snapshot that has yet to be fetched. It calls fetch only after the key
+// providers and the directory have proved usable, because the mesh counts each fetched snapshot as a backup.
+func CreateFrom(
+	ctx context.Context, path string, providers seal.Directory, fetch func() (*Snapshot, error),
+) error {
 	if _, err := os.Lstat(path); !errors.Is(err, fs.ErrNotExist) {
 		if err == nil {
 			return fault.New(fault.Conflict, "snapshot %s: the file already exists: choose another name", path)
@@ -131,6 +139,12 @@ func Create(ctx context.Context, path string, providers seal.Directory, s *Snaps
 		return fault.New(fault.Invalid, "snapshot: %w", err)
 	}
 	defer f.Discard()
+
+	s, err := fetch()
+	if err != nil {
+		return err
+	}
+
 	sum := sha256.New()
 	if err := write(io.MultiWriter(f, sum), envelope, sealer, s); err != nil {
 		return fault.New(fault.Internal, "snapshot %s: %w", path, err)

@@ -2,7 +2,6 @@ package admincmd
 
 import (
 	"context"
-	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -25,7 +24,7 @@ func newAdminRenewCommand(c *cli.Context) *cobra.Command {
 	return &cobra.Command{
 		Use: "renew admin", Short: "Renew your administrator certificate for 90 days",
 		Long: `Renew the certificate in your administrator profile for 90 days. This also refreshes the CA
-certificates and control node addresses that the profile stores.
+certificates and control node addresses that the profile stores. Copies of the file are not renewed.
 
 An expired certificate cannot be renewed. Ask another administrator to issue you a new profile, or,
 if there is no other administrator, use "iapmesh recover admin".`,
@@ -84,7 +83,7 @@ func saveProfile(
 		}
 	}
 	if len(addresses) > 0 { // else the old ones have served until now
-		p.ControlNodes, p.Learned = addresses, slices.Sorted(slices.Values(addresses))
+		profile.LearnControlNodes(p, addresses)
 	}
 	path, err = p.Save(ref)
 	return path, credential.Leaf.NotAfter.UTC().Format(time.RFC3339), err
@@ -139,7 +138,8 @@ func issueAdmin(ctx context.Context, c *cli.Context, name, role, out string) err
 	}
 
 	made := profile.Profile{Mesh: own.Mesh, TrustDomain: own.TrustDomain, Name: name,
-		ControlNodes: own.ControlNodes, Learned: own.Learned, Key: key.PEM}
+		ControlNodes: own.ControlNodes, Key: key.PEM}
+	made.Learned = own.ControlNodes // so that the mesh's addresses replace the issuer's own, such as a tunnel
 	_, until, err := saveProfile(ctx, c, &made, path, resp.Certificate, resp.Bundle)
 	if err != nil {
 		return key.Failed(err, true)

@@ -47,9 +47,11 @@ func (c *Context) Connect() (*profile.Client, error) {
 	}
 	client.Patience, client.Changed = c.Timeout, c.NoteChange
 	client.Revoked = func(r *profile.Revoked) { c.KeepRevoked(p, r) }
+	var warnOnce sync.Once
 	client.ControlNodes = func(addresses []string) {
 		c.ControlNodes.Store(&addresses)
 		_ = p.KeepControlNodes(c.ProfileRef, addresses) // if it fails, the next command hears them again
+		warnOnce.Do(func() { c.warnOfFormerControlNodes(addresses) })
 	}
 	client.WithoutLeader = sync.OnceFunc(func() {
 		c.WithoutLeader.Store(true)
@@ -57,6 +59,21 @@ func (c *Context) Connect() (*profile.Client, error) {
 	})
 	c.Client = client
 	return client, nil
+}
+
+// warnOfFormerControlNodes warns if a profile that cannot be updated lists control nodes that have moved or
+// left. The profile stops working when the last of its addresses does.
+func (c *Context) warnOfFormerControlNodes(current []string) {
+	stored, err := profile.Load(c.ProfileRef)
+	if err != nil {
+		return
+	}
+
+	if former := profile.FormerControlNodes(stored, current); len(former) > 0 {
+		c.Note("warning: the profile cannot be updated, and lists addresses that no control node has anymore "+
+			"(%s). Set control_nodes in the profile to %s, or make the file writable.",
+			strings.Join(former, ", "), strings.Join(current, ", "))
+	}
 }
 
 // KeepRevoked notes in the profile which control nodes the mesh no longer trusts, so that the next command

@@ -137,25 +137,35 @@ func saveSnapshot(ctx context.Context, c *cli.Context, out string, providers []s
 		return err
 	}
 	if len(providers) == 0 {
-		url, path, err := defaultKeyProvider(c)
+		url, _, err := defaultKeyProvider(c)
 		if err != nil {
 			return err
 		}
-		if _, err := os.Lstat(path); os.IsNotExist(err) {
-			c.Note("Your snapshots are encrypted with this new key file: %s\nBack it up separately from the "+
-				"snapshots. You cannot restore them without it.", path)
-		}
 		providers = []string{url}
 	}
-	waiting := c.Await("the snapshot")
-	s, err := backup.Save(ctx, client)
-	waiting.Stop()
+
+	var s *snapshotfile.Snapshot
+	newKeys := missingKeyFiles(filepath.Dir(out), providers)
+	fetch := func() (_ *snapshotfile.Snapshot, err error) {
+		waiting := c.Await("the snapshot")
+		defer waiting.Stop()
+		s, err = backup.Save(ctx, client)
+		return s, err
+	}
+	err = snapshotfile.CreateFrom(ctx, out, node.SealedDirectory("", providers, c.Timeout), fetch)
+
+	// A failed save can also have created a key file, which the next save would use silently.
+	for _, path := range newKeys {
+		if _, err := os.Lstat(path); err == nil {
+			c.Note("Your snapshots are encrypted with this new key file: %s\nBack it up separately from the "+
+				"snapshots. You cannot restore them without it.\nIf this job runs in a disposable container, the "+
+				"key is lost when the job ends. Mount a key that you keep, and pass it with --seal.", path)
+		}
+	}
 	if err != nil {
 		return err
 	}
-	if err := snapshotfile.Create(ctx, out, node.SealedDirectory("", providers, c.Timeout), s); err != nil {
-		return err
-	}
+
 	info := infoOf(out, s)
 	info.KeyProviders = providers
 	return c.Print(info, info.table)
