@@ -1,0 +1,198 @@
+package integration_test
+
+import (
+	"context"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/pem"
+	"fmt"
+	"net"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/iapmesh/iapmesh/internal/snapshotfile"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/node"
+	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// A mesh whose operator does nothing but follow the warnings must still restart, admit a proxy and restore
+// its backups. If this test fails, add a warning or fix the product. Do not give the operator more to do.
+func TestAgedMeshRecovers(t *testing.T) {
+	t.Parallel()
+	for _, days := range []int{30, 100, 400} {
+		t.Run(fmt.Sprint(days, " days"), func(t *testing.T) {
+			t.Parallel()
+			m := startAgingMesh(t)
+			first := m.runBackupJob("first")
+
+			for left := time.Duration(days) * oneDay; left > 0; left -= visitEvery {
+				letPass(m.Mesh, min(left, visitEvery), m.control, m.edge)
+				m.terraform.plan()
+				m.runBackupJob("")
+				m.followWarnings()
+			}
+
+			t.Log("all nodes restart")
+			m.edge.Stop()
+			m.control.Stop()
+			must.Do(t, m.control.TryStart())
+			must.Do(t, m.edge.TryStart())
+			m.awaitServing(m.edge)
+
+			t.Log("the proxy is replaced, with the deployed key")
+			m.edge.Stop()
+			m.edge.Remove()
+			m.edge = m.AddNodeWith("replacement", nodetest.NodeOptions{Region: "edge", Key: m.deployedKey})
+			m.awaitServing(m.edge)
+			last := m.runBackupJob("last")
+
+			t.Log("the last snapshot is restored into the running mesh")
+			m.Restore(last)
+			m.Confirm()
+			m.awaitServing(m.edge)
+
+			t.Log("the first snapshot is restored into the running mesh")
+			m.Restore(first)
+			m.Confirm()
+			m.awaitServing(m.control)
+
+			t.Log("all nodes are lost, once for each snapshot")
+			m.edge.Stop()
+			m.restoreIntoNewMesh(last, "replacement-1")
+			m.restoreIntoNewMesh(first, "edge-1")
+		})
+	}
+}
+
+// visitEvery is how often the operator reads the warnings. The warnings about profiles and keys that are
+// valid for 90 days begin 22 days before they expire.
+const visitEvery = 20 * oneDay
+
+// agingMesh is a mesh with the files that its operator has deployed.
+type agingMesh struct {
+	*nodetest.Mesh
+	t             *testing.T
+	control, edge *nodetest.Region
+
+	backupJob, terraform storedProfile
+	backups              string       // the directory of the snapshots and their key
+	deployedKey          nodetest.Key // the file in the proxies' join.key
+	browser              *tls.Config
+}
+
+func startAgingMesh(t *testing.T) *agingMesh {
+	m := &agingMesh{Mesh: nodetest.Start(t, "eu-west"), t: t, backups: t.TempDir()}
+	m.control = m.In("eu-west")
+	m.installLongLivedCertificate()
+	// The identity provider runs on the real clock, so nobody could sign in.
+	m.Apply(strings.Replace(m.Configuration(), "authenticated: true", "anyone: true", 1))
+
+	m.deployedKey = m.IssueKey("edge", func(r *iapmeshv1.IssueKeyRequest) { r.Ttl = durationpb.New(90 * oneDay) })
+	m.edge = m.AddNodeWith("edge", nodetest.NodeOptions{Key: m.deployedKey})
+	m.backupJob, m.terraform = issueStoredProfile(t, m.Mesh, "backup"), issueStoredProfile(t, m.Mesh, "terraform")
+	return m
+}
+
+// installLongLivedCertificate gives the proxies a certificate that outlasts the test. They report a
+// certificate's expiry with a delay, so an operator in virtual time could miss that warning.
+func (m *agingMesh) installLongLivedCertificate() {
+	files := m.control.Config().TLS.Certificates[0]
+	old := must.Get(tls.LoadX509KeyPair(files.CertFile, files.KeyFile))
+	leaf := &x509.Certificate{DNSNames: old.Leaf.DNSNames, NotBefore: old.Leaf.NotBefore,
+		NotAfter: m.Now().Add(1000 * oneDay)}
+	der := must.Get(x509.CreateCertificate(rand.Reader, leaf, leaf, old.Leaf.PublicKey, old.PrivateKey))
+	must.Do(m.t, os.WriteFile(files.CertFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o600))
+
+	m.browser = &tls.Config{RootCAs: x509.NewCertPool(), Time: m.Now}
+	m.browser.RootCAs.AddCert(must.Get(x509.ParseCertificate(der)))
+}
+
+// runBackupJob does what the job in docs/runbooks/restore.md does. It keeps the snapshot if it has a name.
+func (m *agingMesh) runBackupJob(name string) nodetest.Snapshot {
+	m.t.Helper()
+	s := m.backupJob.saveSnapshot()
+	m.backupJob = m.backupJob.renewed()
+	if name == "" {
+		return nodetest.Snapshot{}
+	}
+
+	file := nodetest.Snapshot{Path: filepath.Join(m.backups, name), KeyProvider: "file://snapshot.key"}
+	must.Do(m.t, snapshotfile.Create(m.t.Context(), file.Path,
+		node.SealedDirectory("", []string{file.KeyProvider}, 0), s))
+	return file
+}
+
+// followWarnings does what the warnings ask, until none is left. Any other warning must clear by itself.
+func (m *agingMesh) followWarnings() {
+	m.t.Helper()
+	var warnings []*iapmeshv1.Warning
+	defer func() {
+		if m.t.Failed() {
+			m.t.Logf("the warnings on %s: %v", m.Now().Format(time.DateOnly), warnings)
+		}
+	}()
+
+	m.Eventually("no warning is left", func() bool {
+		warnings = m.Status().Warnings
+		for _, w := range warnings {
+			m.follow(w)
+		}
+		return len(warnings) == 0
+	})
+}
+
+func (m *agingMesh) follow(w *iapmeshv1.Warning) {
+	m.t.Helper()
+	isAboutProfile := w.Kind == iapmeshv1.WarningKind_WARNING_KIND_OWNER_PROFILE
+
+	switch {
+	case isAboutProfile && w.Subject == m.Profile().Name:
+		m.RenewProfile()
+	case isAboutProfile && w.Subject == m.terraform.file.Name:
+		m.terraform = m.terraform.renewed()
+	case w.Kind == iapmeshv1.WarningKind_WARNING_KIND_JOIN_KEY && w.Subject == m.deployedKey.ID:
+		next := m.RotateKey(w.Subject)
+		must.Do(m.t, os.Rename(next.File, m.deployedKey.File))
+		m.deployedKey.ID = next.ID
+	}
+}
+
+// restoreIntoNewMesh replaces the control node with one from a snapshot. lostProxy is the snapshot's proxy.
+func (m *agingMesh) restoreIntoNewMesh(s nodetest.Snapshot, lostProxy string) {
+	m.t.Helper()
+	m.control.Stop()
+	m.control.Rebootstrap(s)
+	m.control.Start()
+
+	m.Confirm(lostProxy)
+	m.awaitServing(m.control)
+	m.Save(filepath.Base(s.Path) + "-again")
+}
+
+func (m *agingMesh) awaitServing(r *nodetest.Region) {
+	m.t.Helper()
+	client := &http.Client{Timeout: nodetest.Patience, Transport: &http.Transport{
+		TLSClientConfig: m.browser, DisableKeepAlives: true,
+		DialContext: func(ctx context.Context, network, _ string) (net.Conn, error) {
+			return new(net.Dialer).DialContext(ctx, network, r.Config().Listen.Proxy)
+		},
+	}}
+
+	m.Eventually(r.Name+" serves users", func() bool {
+		resp, err := client.Get(r.URL(nodetest.EchoHost, "/whoami"))
+		if err != nil {
+			return false
+		}
+		resp.Body.Close()
+		return resp.StatusCode == http.StatusOK
+	})
+}
