@@ -5,7 +5,6 @@ import (
 	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
-	"encoding/pem"
 	"fmt"
 	"net"
 	"net/http"
@@ -17,6 +16,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/iapmesh/iapmesh/internal/profile"
 	"github.com/iapmesh/iapmesh/internal/snapshotfile"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/node"
@@ -84,8 +84,9 @@ type agingMesh struct {
 	control, edge *nodetest.Region
 
 	backupJob, terraform storedProfile
-	backups              string       // the directory of the snapshots and their key
-	deployedKey          nodetest.Key // the file in the proxies' join.key
+	backups              string        // the directory of the snapshots and their key
+	deployedKey          nodetest.Key  // the file in the proxies' join.key
+	successor            *nodetest.Key // of deployedKey, until it is deployed
 	browser              *tls.Config
 }
 
@@ -96,9 +97,12 @@ func startAgingMesh(t *testing.T) *agingMesh {
 	// The identity provider runs on the real clock, so nobody could sign in.
 	m.Apply(strings.Replace(m.Configuration(), "authenticated: true", "anyone: true", 1))
 
-	m.deployedKey = m.IssueKey("edge", func(r *iapmeshv1.IssueKeyRequest) { r.Ttl = durationpb.New(90 * oneDay) })
-	m.edge = m.AddNodeWith("edge", nodetest.NodeOptions{Key: m.deployedKey})
-	m.backupJob, m.terraform = issueStoredProfile(t, m.Mesh, "backup"), issueStoredProfile(t, m.Mesh, "terraform")
+	m.deployedKey = m.IssueKey("edge", func(r *iapmeshv1.IssueKeyRequest) {
+		r.Ttl = durationpb.New(90 * oneDay)
+	})
+	m.edge = m.AddNodeWith("edge", nodetest.NodeOptions{Key: m.deployedKey, Probes: true})
+	m.backupJob = issueStoredProfile(t, m.Mesh, "backup")
+	m.terraform = issueStoredProfile(t, m.Mesh, "terraform")
 	return m
 }
 
@@ -110,7 +114,7 @@ func (m *agingMesh) installLongLivedCertificate() {
 	leaf := &x509.Certificate{DNSNames: old.Leaf.DNSNames, NotBefore: old.Leaf.NotBefore,
 		NotAfter: m.Now().Add(1000 * oneDay)}
 	der := must.Get(x509.CreateCertificate(rand.Reader, leaf, leaf, old.Leaf.PublicKey, old.PrivateKey))
-	must.Do(m.t, os.WriteFile(files.CertFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o600))
+	must.Do(m.t, os.WriteFile(files.CertFile, []byte(profile.CertificatePEM(der)), 0o600))
 
 	m.browser = &tls.Config{RootCAs: x509.NewCertPool(), Time: m.Now}
 	m.browser.RootCAs.AddCert(must.Get(x509.ParseCertificate(der)))
@@ -141,12 +145,12 @@ func (m *agingMesh) followWarnings() {
 		}
 	}()
 
-	m.Eventually("no warning is left", func() bool {
+	m.Eventually("no warning is left, and a warning has led to the deployment of any rotated key", func() bool {
 		warnings = m.Status().Warnings
 		for _, w := range warnings {
 			m.follow(w)
 		}
-		return len(warnings) == 0
+		return len(warnings) == 0 && m.successor == nil
 	})
 }
 
@@ -160,9 +164,12 @@ func (m *agingMesh) follow(w *iapmeshv1.Warning) {
 	case isAboutProfile && w.Subject == m.terraform.file.Name:
 		m.terraform = m.terraform.renewed()
 	case w.Kind == iapmeshv1.WarningKind_WARNING_KIND_JOIN_KEY && w.Subject == m.deployedKey.ID:
-		next := m.RotateKey(w.Subject)
-		must.Do(m.t, os.Rename(next.File, m.deployedKey.File))
-		m.deployedKey.ID = next.ID
+		if m.successor == nil {
+			m.successor = new(m.RotateKey(w.Subject))
+			return // the operator forgets to deploy it until the proxy warns
+		}
+		must.Do(m.t, os.Rename(m.successor.File, m.deployedKey.File))
+		m.deployedKey.ID, m.successor = m.successor.ID, nil
 	}
 }
 

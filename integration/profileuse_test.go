@@ -137,7 +137,8 @@ func TestStatusNamesExpiringProfilesThatAreInUse(t *testing.T) {
 
 	nightly.saveSnapshot()
 	terraform = terraform.renewed()
-	callWith(terraform, iapmeshv1.AdminServiceClient.RevokeAdmin, &iapmeshv1.RevokeAdminRequest{Admin: "leaver"})
+	callWith(terraform, iapmeshv1.AdminServiceClient.RevokeAdmin,
+		&iapmeshv1.RevokeAdminRequest{Admin: "leaver"})
 	wantProfileWarnings(t, mesh, "after a renewal and a revocation", "profile_copy container",
 		"profile_in_use nightly")
 
