@@ -2,9 +2,12 @@ package etcdstore
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"math"
+	mathrand "math/rand/v2"
+	"slices"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -27,6 +30,10 @@ func (s *Store) Commit(ctx context.Context, t store.Txn) (store.Revision, error)
 	if e == nil {
 		return store.Revision{}, fault.New(fault.Unavailable, "commit: this node has not read etcd's state yet")
 	}
+	if err := s.stateLost(); err != nil {
+		return store.Revision{}, fmt.Errorf("commit: %w", err)
+	}
+
 	// The epoch that the revision is to name.
 	conditions := []clientv3.Cmp{clientv3.Compare(clientv3.ModRevision(s.keys.epoch()), "=",
 		int64(e.current.Index))}
@@ -111,21 +118,69 @@ func (s *Store) advance(ctx context.Context, e *epochs, epoch, end uint64) (stor
 	return store.Revision{Epoch: epoch, Index: uint64(resp.Header.Revision)}, nil
 }
 
+// commitSlots is the number of keys that hold the IDs of recent commits.
+const commitSlots = 256
+
+// commit runs a transaction at most once, however often failover sends it. The transaction writes a random ID
+// to a slot, on the condition that the slot has not changed since before the first attempt. Once one attempt
+// is applied, all others therefore fail, and find the ID.
+//
+// If the transaction has succeeded, the response's header has the revision at which it was applied.
 func (s *Store) commit(
 	ctx context.Context, conditions []clientv3.Cmp, writes, reasons []clientv3.Op,
+) (*clientv3.TxnResponse, error) {
+	ctx, cancel := s.withRequestTimeout(ctx)
+	defer cancel()
+
+	id, before := rand.Text(), int64(0)
+	if seen := s.head.Load(); seen != nil {
+		before = seen.mod
+	}
+
+	for {
+		slot := s.keys.slot(mathrand.IntN(commitSlots)) //nolint:gosec // the choice is not a secret
+		var d delivery
+		resp, err := s.send(ctx, &d,
+			append(slices.Clip(conditions), clientv3.Compare(clientv3.ModRevision(slot), "<", before+1)),
+			append(slices.Clip(writes), clientv3.OpPut(slot, id)),
+			append(slices.Clip(reasons), clientv3.OpGet(slot)))
+		if err != nil || resp.Succeeded {
+			return resp, err
+		}
+
+		found := resp.Responses[len(reasons)].GetResponseRange().GetKvs()
+		resp.Responses = resp.Responses[:len(reasons)]
+		switch {
+		case len(found) == 1 && string(found[0].Value) == id:
+			resp.Succeeded, resp.Header.Revision = true, found[0].ModRevision
+			return resp, nil
+		case d.unanswered:
+			return nil, fmt.Errorf("%w: an etcd member did not respond", store.ErrInDoubt)
+		case len(found) == 0 || found[0].ModRevision <= before:
+			return resp, nil // one of the caller's conditions has failed
+		}
+		before = resp.Header.Revision // a concurrent commit has used the slot
+	}
+}
+
+// send sends a transaction that writes.
+func (s *Store) send(
+	ctx context.Context, d *delivery, conditions []clientv3.Cmp, writes, reasons []clientv3.Op,
 ) (*clientv3.TxnResponse, error) {
 	if err := s.ended(ctx); err != nil {
 		return nil, err // nothing was sent: not in doubt
 	}
 
-	ctx, cancel := s.withRequestTimeout(ctx)
-	defer cancel()
 	start := time.Now()
-	resp, err := s.client.Txn(ctx).If(conditions...).Then(writes...).Else(reasons...).Commit()
-	if err != nil {
+	resp, err := s.client.Txn(withDelivery(ctx, d)).If(conditions...).Then(writes...).Else(reasons...).Commit()
+	switch {
+	case err != nil && d.unanswered:
+		return nil, fmt.Errorf("%w: etcd: %w", store.ErrInDoubt, err)
+	case d.unserved:
+		return nil, fault.New(fault.Unavailable, "commit: etcd: %w", err)
+	case err != nil:
 		return nil, failure(err)
-	}
-	if resp.Succeeded {
+	case resp.Succeeded:
 		s.commitSeconds.Observe(time.Since(start).Seconds())
 	}
 	return resp, nil
@@ -141,8 +196,7 @@ func (s *Store) withRequestTimeout(ctx context.Context) (context.Context, contex
 func failure(err error) error {
 	// A full etcd may apply a write that it answers so (https://etcd.io/docs/v3.6/op-guide/maintenance/).
 	if errors.Is(err, rpctypes.ErrNoSpace) {
-		return fmt.Errorf("%w: etcd is full: compact and defragment it, then disarm its alarm: %w",
-			store.ErrInDoubt, err)
+		return fmt.Errorf("%w: %w", store.ErrInDoubt, explainNoSpace(err))
 	}
 	var refused rpctypes.EtcdError
 	code := status.Code(err)
@@ -155,6 +209,14 @@ func failure(err error) error {
 		return fault.New(fault.FromCode(code), "commit: etcd: %w", err)
 	}
 	return fmt.Errorf("%w: %w", store.ErrInDoubt, err)
+}
+
+// explainNoSpace adds the remedy to the error of a full etcd, and returns other errors as they are.
+func explainNoSpace(err error) error {
+	if !errors.Is(err, rpctypes.ErrNoSpace) {
+		return err
+	}
+	return fmt.Errorf("etcd is full (NOSPACE): compact and defragment it, then disarm its alarm: %w", err)
 }
 
 // refusal says which condition failed; reasons holds epoch, head, leader and the guards' keys as they were.
@@ -216,8 +278,7 @@ func (s *Store) Sync(ctx context.Context) (store.Revision, error) {
 	}
 	epoch, head := resp.Responses[0].GetResponseRange().GetKvs(), resp.Responses[1].GetResponseRange().GetKvs()
 	if len(epoch) != 1 || len(head) != 1 {
-		return store.Revision{}, fault.New(fault.Unavailable, "sync: etcd has no mesh under the prefix %s",
-			s.keys.prefix)
+		return store.Revision{}, fmt.Errorf("sync: %w", s.noMesh())
 	}
 	e, err := parseEpochs(epoch[0].Value, epoch[0].ModRevision)
 	if err != nil {

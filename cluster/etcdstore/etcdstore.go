@@ -1,6 +1,7 @@
 // Package etcdstore is the external engine of the replicated state: cluster/store on an etcd v3 cluster that
 // the user already runs. All lies under one prefix:
 //
+//	commit/<n>   the ID of a recent commit, which makes it safe to send that commit again
 //	data/<key>   the values, as they are
 //	head         written by every commit: its mod revision is the index of the mesh's revision
 //	epoch        the present epoch, and where earlier ones began
@@ -18,8 +19,9 @@
 //
 // An etcd that was restored from a backup, or put back with its machine, lacks commits that nodes have read.
 // The head shows it (see rewound.go): the first node that notices begins the next epoch, under which every
-// node reads the state that etcd has. Restore with `etcdutl snapshot restore --bump-revision 1000000000
-// --mark-compacted`, so that no other client mixes the two.
+// node reads the state that etcd has. The leader's term ends, so a term never spans two histories. Restore
+// with `etcdutl snapshot restore --bump-revision 1000000000 --mark-compacted`, so that no other client mixes
+// the two. If the state disappears from etcd, nodes keep their copy and wait for a restore.
 package etcdstore
 
 import (
@@ -39,11 +41,13 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
+	"google.golang.org/grpc"
 
 	"github.com/iapmesh/iapmesh/cluster/statemap"
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
 // Config is all that a Store needs. Client's Endpoints and NodeID are required; zero elsewhere means the
@@ -86,6 +90,9 @@ func (c *Config) applyDefaults() error {
 	c.Client.DialTimeout = cmp.Or(c.Client.DialTimeout, 5*time.Second)
 	c.Client.DialKeepAliveTime = cmp.Or(c.Client.DialKeepAliveTime, 5*time.Second)
 	c.Client.DialKeepAliveTimeout = cmp.Or(c.Client.DialKeepAliveTimeout, 3*time.Second)
+	c.Client.DialOptions = append(
+		[]grpc.DialOption{grpc.WithChainUnaryInterceptor(failover(len(c.Client.Endpoints)))},
+		c.Client.DialOptions...)
 	c.Prefix = cmp.Or(c.Prefix, "/iapmesh/")
 	c.LeaseTTL = cmp.Or(c.LeaseTTL, 3*time.Second)
 	c.History = cmp.Or(c.History, 1024)
@@ -102,19 +109,33 @@ type Store struct {
 	leader        atomic.Pointer[leader] // nil while nobody leads
 	head          atomic.Pointer[head]   // of the last commit that Run has read; nil until then
 	trouble       atomic.Pointer[error]  // why Run does not follow etcd now; nil while it does
+	campaignErr   atomic.Pointer[error]  // why etcd has refused this node's last campaign; nil if it has not
 	uncompacted   atomic.Bool            // see Uncompacted
 	commitSeconds prometheus.Histogram
 	once          sync.Once
 	closed        chan struct{}
 	doubt         chan struct{} // see distrust
 
+	resign atomic.Pointer[context.CancelCauseFunc] // ends the current campaign or term
+	led    sync.Map                                // the terms that this process has led in
+
 	before store.Revision // that this node had read when it ended last; zero: not known
 	saved  *head          // what SeenFile holds; Run's
 
 	next int64 // mod revision from which to watch; 0: read everything; Run's
+	// wiped is the etcd revision at which all keys under data/ were deleted by hand, or 0. Only Run uses it.
+	wiped int64
+
+	// These outlive a single watch, and only Run uses them.
+	checks  *time.Ticker
+	stalled wait.Backoff // how long the watch may take to deliver a commit that etcd has
 }
 
-type leader struct{ id, address string }
+type leader struct {
+	id, address string
+	term        int64
+	lease       clientv3.LeaseID
+}
 
 var _ store.Store = (*Store)(nil)
 
@@ -129,8 +150,9 @@ func Open(cfg Config) (*Store, error) {
 	}
 	s := &Store{
 		cfg: cfg, keys: keys{cfg.Prefix}, client: client, state: statemap.New(store.Revision{}, cfg.History),
-		closed: make(chan struct{}),
-		doubt:  make(chan struct{}, 1),
+		closed:  make(chan struct{}),
+		doubt:   make(chan struct{}, 1),
+		stalled: wait.Backoff{First: failoverAfter, Max: readIn},
 		commitSeconds: promauto.With(cfg.Registerer).NewHistogram(prometheus.HistogramOpts{
 			Name:    "iapmesh_etcd_commit_seconds",
 			Help:    "Time from a commit's proposal until etcd had acknowledged it.",
@@ -180,9 +202,13 @@ func (s *Store) Wait(ctx context.Context, at store.Revision) error { return s.st
 // Revision is that of the state which reads see; zero until it is known.
 func (s *Store) Revision() store.Revision { return s.state.Revision() }
 
-// Healthy says why this node does not follow etcd now; nil if it does. Reads then go on by the last state.
+// Healthy returns an error if this node does not follow etcd, or if there is no leader because etcd refuses
+// the election, as it does when it is full. Reads continue from the last known state.
 func (s *Store) Healthy() error {
 	if err := s.trouble.Load(); err != nil {
+		return *err
+	}
+	if err := s.campaignErr.Load(); err != nil && s.leader.Load() == nil {
 		return *err
 	}
 	return nil
@@ -248,6 +274,7 @@ func (s *Store) Leader() (id, address string) {
 type keys struct{ prefix string }
 
 func (k keys) data(key string) string    { return k.prefix + "data/" + key }
+func (k keys) slot(n int) string         { return fmt.Sprintf("%scommit/%d", k.prefix, n) }
 func (k keys) head() string              { return k.prefix + "head" }
 func (k keys) epoch() string             { return k.prefix + "epoch" }
 func (k keys) leader() string            { return k.prefix + "leader" }

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"strconv"
 	"strings"
@@ -28,6 +29,9 @@ const (
 
 var errStateReplaced = errors.New("etcd is in another epoch, or was restored from a backup")
 
+// errWatchAgain means that the member which serves the watch has a problem. Other members may be fine.
+var errWatchAgain = errors.New("the watch must move to another etcd member")
+
 // Run reads the state and follows it until ctx ends, then closes everything; it returns nil. It is called
 // once.
 func (s *Store) Run(ctx context.Context) error {
@@ -35,6 +39,8 @@ func (s *Store) Run(ctx context.Context) error {
 	unsaved := make(chan seen, 1)
 	tasks.Go(func() { s.compactAlways(ctx) })
 	tasks.Go(func() { s.writeSeen(unsaved) })
+	s.checks = time.NewTicker(checkEvery)
+	defer s.checks.Stop()
 	for ctx.Err() == nil {
 		err := s.feed(ctx, unsaved)
 		if ctx.Err() != nil {
@@ -45,7 +51,13 @@ func (s *Store) Run(ctx context.Context) error {
 			s.next = 0
 			continue
 		}
-		s.note(err)
+		if !errors.Is(err, errWatchAgain) {
+			s.note(err)
+		}
+		if s.stateLost() != nil {
+			s.leader.Store(nil)
+			s.endTerm(err)
+		}
 		if err := wait.Sleep(ctx, retryFeed); err != nil {
 			break
 		}
@@ -58,61 +70,87 @@ func (s *Store) Run(ctx context.Context) error {
 
 // note takes whether etcd answers, and logs when that changes.
 func (s *Store) note(err error) {
-	last := s.Healthy()
+	last := s.trouble.Load()
 	switch {
 	case err == nil && last != nil:
 		s.trouble.Store(nil)
 		s.cfg.Logger.Info("etcd answers again", "revision", s.Revision().String())
-	case err != nil && (last == nil || last.Error() != err.Error()):
+	case err != nil && (last == nil || (*last).Error() != err.Error()):
 		s.trouble.Store(&err)
-		s.cfg.Logger.Warn("no answer from etcd; trying again", "revision", s.Revision().String(), "error", err)
+		s.cfg.Logger.Warn("cannot follow etcd; trying again", "revision", s.Revision().String(), "error", err)
 	}
 }
 
 // feed brings the map up to date and keeps it so; it returns why that ended.
 func (s *Store) feed(ctx context.Context, unsaved chan seen) error {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
 	if s.next == 0 {
+		if _, err := s.readHead(ctx); err != nil { // reports a connection problem sooner than read would
+			return cmp.Or(s.stateLost(), err)
+		}
 		if err := s.read(ctx); err != nil {
 			return err
 		}
+		s.note(nil)
 	}
-	// A member that has lost its quorum says so, instead of nothing.
-	changes := s.client.Watch(clientv3.WithRequireLeader(ctx), s.keys.prefix,
-		clientv3.WithRange(s.keys.records("")),
-		clientv3.WithRev(s.next),
-		clientv3.WithProgressNotify(), clientv3.WithPrevKV())
-	tick := time.NewTicker(checkEvery)
-	defer tick.Stop()
+
+	// A watcher of its own has a stream of its own, which goes to the next member. A member that has lost its
+	// quorum says so, instead of nothing.
+	watcher := clientv3.NewWatcher(s.client)
+	defer watcher.Close() //nolint:errcheck // it only reports that a context has ended
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	created := make(chan clientv3.WatchChan, 1)
+	go func(from int64) { // Watch blocks until a member responds
+		created <- watcher.Watch(clientv3.WithRequireLeader(ctx), s.keys.prefix,
+			clientv3.WithRange(s.keys.records("")), clientv3.WithRev(from),
+			clientv3.WithProgressNotify(), clientv3.WithPrevKV())
+	}(s.next)
+
+	var changes clientv3.WatchChan
+	var overdue <-chan time.Time // set while etcd has a commit that the watch has not delivered
 	for {
 		select {
+		case changes = <-created:
 		case resp, open := <-changes:
-			if !open {
-				return fault.New(fault.Unavailable, "the etcd watch ended")
-			}
-			if err := resp.Err(); err != nil {
+			if err := s.receive(resp, open); err != nil {
 				return err
 			}
-			if resp.IsProgressNotify() { // nothing was written up to here: a compaction of it costs nothing
-				s.next = resp.Header.Revision + 1
-			}
-			if err := s.apply(resp.Events); err != nil {
-				return err
-			}
-		case <-tick.C:
+			overdue = nil
+			s.stalled.Reset()
+		case <-s.checks.C:
 			s.saveSeen(unsaved)
-			missed, err := s.missed(ctx)
-			if ctx.Err() == nil {
-				s.note(err)
+			behind, err := s.check(ctx)
+			if err != nil {
+				return err
 			}
-			if missed {
-				return errStateReplaced
+			if behind && overdue == nil && len(s.cfg.Client.Endpoints) > 1 {
+				overdue = time.After(s.stalled.Next())
 			}
+		case <-overdue:
+			return errWatchAgain
 		case <-s.doubt:
 			return errStateReplaced
+		case <-ctx.Done():
+			return ctx.Err()
 		}
 	}
+}
+
+// receive handles one response of the watch.
+func (s *Store) receive(resp clientv3.WatchResponse, open bool) error {
+	switch err := resp.Err(); {
+	case !open:
+		return fault.New(fault.Unavailable, "the etcd watch ended")
+	case errors.Is(err, rpctypes.ErrNoLeader):
+		return errWatchAgain // check notices if no member has a leader
+	case err != nil:
+		return err
+	}
+
+	if resp.IsProgressNotify() { // nothing was written up to here: a compaction of it costs nothing
+		s.next = resp.Header.Revision + 1
+	}
+	return s.apply(resp.Events)
 }
 
 // distrust makes Run read everything: etcd is in another epoch than this node, or was put back. Of
@@ -153,7 +191,7 @@ func (s *Store) read(ctx context.Context) error {
 	}
 	last := s.lastOf(all)
 	if last == nil {
-		return fault.New(fault.Invalid, "etcd has no key %s", s.keys.head())
+		return s.noMesh()
 	}
 	rewound, err := s.rewound(ctx, last)
 	if err != nil {
@@ -163,21 +201,36 @@ func (s *Store) read(ctx context.Context) error {
 	if seen.IsZero() {
 		seen = s.before
 	}
-	if rewound || epochs.lacks(seen) || state.Revision().Before(seen) {
-		if state.Len() == 0 && have.Len() > 0 {
-			return fault.New(fault.Unavailable, "etcd has lost all state for this mesh: restore etcd from a backup")
-		}
+	lost := rewound || epochs.lacks(seen) || state.Revision().Before(seen)
+	if have.Len() > 0 && (lost && state.Len() == 0 || !rewound && s.stillWiped(all)) {
+		return s.noMesh()
+	}
+	s.wiped = 0
+
+	if lost {
 		if epochs.current.Epoch <= seen.Epoch {
 			return s.beginAfter(ctx, seen, epochs, state.Revision())
+		}
+		// The backup may contain the leader's lease, so its term would otherwise continue.
+		if leads != nil && uint64(leads.term) < epochs.current.Index {
+			if err := s.revoke(ctx, leads.lease); err != nil {
+				return fmt.Errorf("etcd was restored from a backup: end the leader's term: %w", err)
+			}
+			leads = nil
+		}
+		if leads == nil || leads.id != s.cfg.NodeID {
+			s.endTerm(errRewound)
 		}
 		if have.Len() > 0 {
 			s.cfg.Forgotten(have.List(""))
 		}
 	}
+
 	s.head.Store(last) // before the epochs: whoever commits reads both
 	s.epochs.Store(epochs)
 	s.leader.Store(leads)
-	if have.Revision().Before(state.Revision()) {
+	// The lengths differ at the same revision if this node started while data/ was deleted.
+	if have.Revision().Before(state.Revision()) || have.Len() < state.Len() {
 		s.state.Publish(state, nil)
 	}
 	s.next = at + 1
@@ -209,7 +262,7 @@ func (s *Store) stateOf(all []*mvccpb.KeyValue) (*statemap.State, *epochs, *lead
 		}
 	}
 	if found == nil {
-		return nil, nil, nil, fault.New(fault.Unavailable, "etcd has no mesh under the prefix %s", s.keys.prefix)
+		return nil, nil, nil, s.noMesh()
 	}
 	txn := statemap.NewTxn()
 	var at int64
@@ -244,8 +297,12 @@ func (s *Store) apply(events []*clientv3.Event) error {
 		}
 		group := events[:n]
 		events = events[n:]
-		if slices.ContainsFunc(group, func(e *clientv3.Event) bool { return string(e.Kv.Key) == s.keys.epoch() }) {
+		if s.touches(group, s.keys.epoch()) || !s.touches(group, s.keys.head()) {
 			flush()
+		}
+		if !s.continues(group, edit) {
+			flush()
+			return errStateReplaced
 		}
 		c, err := s.change(txn, group)
 		if err != nil {
@@ -279,9 +336,6 @@ func (s *Store) change(txn *statemap.Txn, events []*clientv3.Event) (store.Chang
 			s.epochs.Store(next)
 			commit = true
 		case name == s.keys.head():
-			if !s.head.Load().is(e.PrevKv) {
-				return store.Change{}, errStateReplaced // these commits follow others than those that this node has read
-			}
 			s.head.Store(headOf(e.Kv))
 			commit = true
 		case name == s.keys.leader() && e.Type == clientv3.EventTypePut:
@@ -314,5 +368,5 @@ func (s *Store) change(txn *statemap.Txn, events []*clientv3.Event) (store.Chang
 
 func parseLeader(kv *mvccpb.KeyValue) *leader {
 	id, address, _ := strings.Cut(string(kv.Value), " ")
-	return &leader{id, address}
+	return &leader{id, address, kv.CreateRevision, clientv3.LeaseID(kv.Lease)}
 }

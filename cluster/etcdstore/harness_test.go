@@ -71,6 +71,14 @@ type member struct {
 // open opens and runs a store, and waits until it knows the state; the test's end stops it.
 func open(t testing.TB, cfg etcdstore.Config) member {
 	t.Helper()
+	m := run(t, cfg)
+	txntest.Wait(t, m, store.Revision{Epoch: 1})
+	return m
+}
+
+// run is open without the wait.
+func run(t testing.TB, cfg etcdstore.Config) member {
+	t.Helper()
 	cfg.History = cmp.Or(cfg.History, history)
 	s, err := etcdstore.Open(cfg)
 	if err != nil {
@@ -86,7 +94,6 @@ func open(t testing.TB, cfg etcdstore.Config) member {
 		}
 	})
 	t.Cleanup(stop)
-	txntest.Wait(t, s, store.Revision{Epoch: 1})
 	return member{s, stop}
 }
 

@@ -1,13 +1,15 @@
 package etcdstore
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.etcd.io/etcd/client/v3/concurrency"
 
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -18,6 +20,8 @@ import (
 // whoever commits can compare its create revision without knowing who leads. When f begins, local reads
 // include every commit of earlier terms.
 func (s *Store) RunAsLeader(ctx context.Context, f func(context.Context, store.Term) error) error {
+	defer s.campaignErr.Store(nil)
+
 	for {
 		err := s.leadOnce(ctx, f)
 		if ctx.Err() != nil {
@@ -38,32 +42,108 @@ func (s *Store) RunAsLeader(ctx context.Context, f func(context.Context, store.T
 
 // leadOnce waits for a term, runs f in it, and gives the term up.
 func (s *Store) leadOnce(ctx context.Context, f func(context.Context, store.Term) error) error {
+	ctx, resign := context.WithCancelCause(ctx)
+	defer resign(nil)
+	s.resign.Store(&resign)
+	if err := s.stateLost(); err != nil {
+		return err
+	}
+
 	lease, err := s.client.Grant(ctx, int64(s.cfg.LeaseTTL/time.Second))
 	if err != nil {
-		return fmt.Errorf("lease: %w", err)
+		return s.noteCampaign(ctx, fmt.Errorf("request a lease: %w", err))
 	}
-	// The session outlives ctx, so that its end can revoke the lease; its own context ends with the lease.
-	session, err := concurrency.NewSession(s.client, concurrency.WithLease(lease.ID),
-		concurrency.WithTTL(int(s.cfg.LeaseTTL/time.Second)), concurrency.WithContext(s.client.Ctx()))
-	if err != nil {
-		return fmt.Errorf("lease: %w", err)
-	}
+
+	var renewing sync.WaitGroup
+	renewing.Go(func() { resign(s.keepAlive(ctx, lease)) })
 	defer func() {
-		if err := session.Close(); err != nil {
+		resign(nil)
+		renewing.Wait()
+		if err := s.revoke(s.client.Ctx(), lease.ID); err != nil {
 			s.cfg.Logger.Warn("cannot revoke the leader's lease; it expires by itself", "error", err)
 		}
 	}()
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	defer context.AfterFunc(session.Ctx(), cancel)()
-	term, at, err := s.campaign(ctx, session.Lease())
+
+	term, at, err := s.campaign(ctx, lease.ID)
 	if err == nil {
 		err = s.Wait(ctx, at)
 	}
 	if err != nil {
+		return cmp.Or(context.Cause(ctx), err)
+	}
+
+	// A restored etcd reuses revisions, but callers keep caches for as long as the term is the same.
+	if _, used := s.led.LoadOrStore(term, true); used {
+		return fmt.Errorf("term %d was already used before etcd was restored", term)
+	}
+	return cmp.Or(f(ctx, term), context.Cause(ctx))
+}
+
+// endTerm ends this node's term or campaign, if it has one.
+func (s *Store) endTerm(cause error) {
+	if resign := s.resign.Load(); resign != nil {
+		(*resign)(cause)
+	}
+}
+
+// noteCampaign keeps the result of a step of the election for Healthy, and returns it.
+func (s *Store) noteCampaign(ctx context.Context, err error) error {
+	if err == nil || ctx.Err() != nil {
+		s.campaignErr.Store(nil)
 		return err
 	}
-	return f(ctx, term)
+
+	err = fault.Wrap(fault.Unavailable, explainNoSpace(err))
+	s.campaignErr.Store(&err)
+	return err
+}
+
+// renewalsPerTTL is high enough that a few renewals can go to a member that does not respond.
+const renewalsPerTTL = 6
+
+// keepAlive renews a lease until ctx ends or the lease may have expired. Each renewal is a separate request,
+// because the stream of etcd's client stays with one member even if that member has no quorum.
+func (s *Store) keepAlive(ctx context.Context, lease *clientv3.LeaseGrantResponse) error {
+	var renewals sync.WaitGroup
+	defer renewals.Wait()
+	ctx, stop := context.WithCancelCause(clientv3.WithRequireLeader(ctx))
+	defer stop(nil)
+
+	ttl := time.Duration(lease.TTL) * time.Second
+	expiry := time.AfterFunc(ttl, func() { stop(errors.New("etcd has not renewed this node's lease in time")) })
+	defer expiry.Stop()
+
+	for range wait.Ticks(ctx, ttl/renewalsPerTTL) {
+		renewals.Go(func() {
+			ctx, cancel := context.WithTimeout(ctx, ttl)
+			defer cancel()
+
+			for range s.cfg.Client.Endpoints {
+				_, err := s.client.KeepAliveOnce(ctx, lease.ID)
+				if err == nil {
+					expiry.Reset(ttl)
+				}
+				if errors.Is(err, rpctypes.ErrLeaseNotFound) {
+					stop(err)
+				}
+				if !errors.Is(err, rpctypes.ErrNoLeader) {
+					return
+				}
+			}
+		})
+	}
+	return context.Cause(ctx)
+}
+
+// revoke ends a lease, which deletes the leader key if the lease holds it.
+func (s *Store) revoke(ctx context.Context, lease clientv3.LeaseID) error {
+	ctx, cancel := context.WithTimeout(ctx, s.cfg.LeaseTTL)
+	defer cancel()
+
+	if _, err := s.client.Revoke(ctx, lease); !errors.Is(err, rpctypes.ErrLeaseNotFound) {
+		return err
+	}
+	return nil
 }
 
 // campaign returns the term that this node has won, and a revision that includes every commit of earlier
@@ -76,7 +156,7 @@ func (s *Store) campaign(ctx context.Context, lease clientv3.LeaseID) (store.Ter
 			Then(clientv3.OpPut(s.keys.leader(), me, clientv3.WithLease(lease))).
 			Else(clientv3.OpGet(s.keys.leader())).
 			Commit()
-		if err != nil {
+		if err := s.noteCampaign(ctx, err); err != nil {
 			return 0, store.Revision{}, fmt.Errorf("campaign: %w", err)
 		}
 		term := resp.Header.Revision
@@ -95,18 +175,18 @@ func (s *Store) campaign(ctx context.Context, lease clientv3.LeaseID) (store.Ter
 	}
 }
 
-// vacancy returns once the leader key was deleted at revision from or later, or may have been.
+// vacancy returns once the leader key was deleted at revision from or later, or may have been. The wait is
+// limited, because a watch stays silent if its member is frozen or if etcd was restored to before from.
 func (s *Store) vacancy(ctx context.Context, from int64) error {
-	ctx, cancel := context.WithCancel(ctx)
+	watcher := clientv3.NewWatcher(s.client)
+	defer watcher.Close() //nolint:errcheck // it only reports that a context has ended
+	watching, cancel := context.WithTimeout(clientv3.WithRequireLeader(ctx), s.cfg.LeaseTTL)
 	defer cancel()
-	for resp := range s.client.Watch(clientv3.WithRequireLeader(ctx), s.keys.leader(), clientv3.WithRev(from),
-		clientv3.WithFilterPut()) {
-		if err := resp.Err(); err != nil {
-			return fmt.Errorf("watch the leader: %w", err)
-		}
+
+	for resp := range watcher.Watch(watching, s.keys.leader(), clientv3.WithRev(from), clientv3.WithFilterPut()) {
 		if len(resp.Events) > 0 {
 			return nil
 		}
 	}
-	return fault.New(fault.Unavailable, "watch the leader: the watch ended")
+	return wait.Sleep(ctx, maxRetryPause)
 }

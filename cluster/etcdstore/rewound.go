@@ -57,18 +57,36 @@ func (s *Store) lastOf(all []*mvccpb.KeyValue) *head {
 	return nil
 }
 
-// missed reports whether etcd has, or lacks, a commit before the index from which this node watches.
-func (s *Store) missed(ctx context.Context) (bool, error) {
+func (s *Store) readHead(ctx context.Context) (*clientv3.GetResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, checkWithin)
 	defer cancel()
+
 	resp, err := s.client.Get(ctx, s.keys.head())
 	if err != nil {
-		return false, fault.New(fault.Unavailable, "%w", err)
+		return nil, fault.Wrap(fault.Unavailable, err)
 	}
-	if len(resp.Kvs) == 0 || resp.Header.Revision < s.next-1 {
+	return resp, nil
+}
+
+// check compares etcd's head with this node's, and reports whether the watch has yet to deliver a commit. It
+// returns errStateReplaced if etcd has, or lacks, a commit before the index from which this node watches.
+func (s *Store) check(ctx context.Context) (behind bool, err error) {
+	resp, err := s.readHead(ctx)
+	if ctx.Err() == nil {
+		s.note(err)
+	}
+
+	switch {
+	case err != nil:
+		return false, nil // the watch resumes when etcd is back
+	case len(resp.Kvs) == 0 || resp.Header.Revision < s.next-1:
+		return false, errStateReplaced
+	case resp.Kvs[0].ModRevision >= s.next:
 		return true, nil
+	case !s.head.Load().is(resp.Kvs[0]):
+		return false, errStateReplaced
 	}
-	return resp.Kvs[0].ModRevision < s.next && !s.head.Load().is(resp.Kvs[0]), nil
+	return false, nil
 }
 
 // rewound reports whether the history that ends with last lacks the last commit that this node has read.

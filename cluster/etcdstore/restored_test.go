@@ -1,0 +1,171 @@
+package etcdstore_test
+
+import (
+	"context"
+	"fmt"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/internal/testkit/txntest"
+	"github.com/iapmesh/iapmesh/internal/testkit/waittest"
+)
+
+// ledTerm is a term that a node has won.
+type ledTerm struct {
+	number store.Term
+	ctx    context.Context
+}
+
+// lead makes a node seek leadership until the test ends.
+func lead(t *testing.T, m member) <-chan ledTerm {
+	terms := make(chan ledTerm, 16)
+	go m.RunAsLeader(t.Context(), func(ctx context.Context, term store.Term) error {
+		terms <- ledTerm{term, ctx}
+		<-ctx.Done()
+		return nil
+	})
+	return terms
+}
+
+// The backup contains the leader's lease, so etcd alone would let the term continue.
+func TestRestoreEndsTheTermBeforeTheStateIsVisible(t *testing.T) {
+	t.Parallel()
+	r := startRestorable(t)
+	terms := lead(t, r.nodes[0])
+	old := <-terms
+	commitAll(t, r, txntest.Put("k", "kept"))
+	r.save(t)
+	commitAll(t, r, txntest.Put("revocation", "lost"))
+
+	r.heal(r.putBack(t))
+	txntest.Wait(t, r.nodes[0], store.Revision{Epoch: 2})
+
+	if old.ctx.Err() == nil {
+		t.Error("the term continues in the restored history")
+	}
+	txn := txntest.Put("k", "decided on the lost history")
+	txn.Term = old.number
+	if _, err := r.nodes[0].Commit(t.Context(), txn); !fault.Is(err, fault.Conflict) {
+		t.Errorf("a commit in the old term: %v", err)
+	}
+
+	txn.Term = (<-terms).number
+	txntest.Commit(t, r.nodes[0], txn)
+}
+
+// The leader may be of a release that does not end its own term.
+func TestFollowerEndsTheTermOfARestoredHistory(t *testing.T) {
+	t.Parallel()
+	r := startRestorable(t)
+	<-lead(t, r.nodes[0])
+	commitAll(t, r, txntest.Put("k", "kept"))
+	r.save(t)
+	commitAll(t, r, txntest.Put("revocation", "lost"))
+
+	etcd := r.putBack(t)
+	r.ways[1].Heal(etcd)
+	txntest.Wait(t, r.nodes[1], store.Revision{Epoch: 2})
+
+	if found := must.Get(raw(t, etcd).Get(t.Context(), "/m/leader")); found.Count != 0 {
+		t.Errorf("the leader is still %s", found.Kvs[0].Value)
+	}
+}
+
+func TestTermIsNotReusedAfterARestore(t *testing.T) {
+	t.Parallel()
+	r := startRestorable(t)
+	commitAll(t, r, txntest.Put("k", "kept"))
+	r.save(t)
+
+	// The first lost commit has the revision that the new epoch will have, so the next terms coincide too.
+	commitAll(t, r, txntest.Put("k", "lost"))
+	leadOnce := func() (won store.Term) {
+		ctx, stop := context.WithCancel(t.Context())
+		defer stop()
+		_ = r.nodes[0].RunAsLeader(ctx, func(_ context.Context, term store.Term) error {
+			won = term
+			stop()
+			return nil
+		})
+		return won
+	}
+	old := leadOnce()
+
+	r.heal(r.putBack(t))
+	txntest.Wait(t, r.nodes[0], store.Revision{Epoch: 2})
+
+	if next := leadOnce(); next == old {
+		t.Errorf("term %d has two histories", old)
+	}
+}
+
+func TestDeletedStateIsKeptUntilEtcdIsRestored(t *testing.T) {
+	t.Parallel()
+	for _, deleted := range []string{"/m/", "/m/data/", "/m/head", "/m/epoch"} {
+		t.Run(strings.ReplaceAll(deleted, "/", "_"), func(t *testing.T) {
+			t.Parallel()
+			r := startRestorable(t)
+			node := r.nodes[0]
+			have := commitAll(t, r, txntest.Put("ca", "kept", "route", "kept"))
+			r.save(t)
+			terms := lead(t, node)
+			old := <-terms
+
+			must.Get(raw(t, r.ways[0].addr).Delete(t.Context(), deleted, clientv3.WithPrefix()))
+			waittest.Eventually(t, "the term ends", func() bool { return old.ctx.Err() != nil })
+
+			if err := node.Healthy(); !strings.Contains(fmt.Sprint(err), "restore etcd from a backup") {
+				t.Errorf("health: %v", err)
+			}
+			if _, err := node.Commit(t.Context(), txntest.Put("k", "v")); !fault.Is(err, fault.Unavailable) {
+				t.Errorf("commit: %v", err)
+			}
+			if value(t, node, "ca") != "kept" || node.Revision() != have {
+				t.Errorf("the node has moved from %v to %v", have, node.Revision())
+			}
+
+			r.heal(r.putBack(t))
+			<-terms
+			commitAll(t, r, txntest.Put("k", "v"))
+		})
+	}
+}
+
+func TestNodeThatStartedWithoutDataReadsTheRestoredState(t *testing.T) {
+	t.Parallel()
+	r := startRestorable(t)
+	cfg := config(r.ways[0].addr, "/m/", "control-3")
+	cfg.Bootstrap, cfg.SeenFile = false, filepath.Join(t.TempDir(), "seen.json")
+	commitAll(t, r, txntest.Put("ca", "kept"))
+	open(t, cfg).stop()
+	r.save(t)
+
+	must.Get(raw(t, r.ways[0].addr).Delete(t.Context(), "/m/data/", clientv3.WithPrefix()))
+	node := open(t, cfg)
+	r.heal(r.putBack(t))
+
+	waittest.Eventually(t, "the restored state", func() bool {
+		_, err := node.Get(t.Context(), "ca")
+		return err == nil
+	})
+}
+
+func TestOneKeyCanBeDeletedByHand(t *testing.T) {
+	t.Parallel()
+	etcd := startEtcd(t)
+	node := open(t, config(etcd, "/m/", "control-1"))
+	txntest.Commit(t, node, txntest.Put("damaged", "x", "ca", "kept"))
+
+	deleted := must.Get(raw(t, etcd).Delete(t.Context(), "/m/data/damaged"))
+	txntest.Wait(t, node, store.Revision{Epoch: 1, Index: uint64(deleted.Header.Revision)})
+
+	if _, err := node.Get(t.Context(), "damaged"); !fault.Is(err, fault.NotFound) {
+		t.Errorf("the deleted key: %v", err)
+	}
+}
