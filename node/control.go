@@ -102,7 +102,7 @@ func (c *controlRole) newController(refresher *login.Refresher) *control.Control
 	if c.engine.raft != nil {
 		config.Voters = raftVoters{c.engine.raft}
 	} else {
-		config.Engine = c.engine.etcdStatus
+		config.Engine, config.EtcdHealth = c.engine.etcdStatus, c.engine.etcd.Healthy
 	}
 	return control.New(config)
 }
@@ -199,13 +199,13 @@ func (c *controlRole) addLostCommitRecovery() {
 	r := &lostcommits.Restorer{Config: lostcommits.Config{
 		Identity: c.id, Dialer: c.network.dialer, Leader: c.leader.client, Source: c.views.Source,
 		Store: c.engine.store, Control: c.controller, Aggregators: c.network.nearAggregators,
-		Writer: c.views.controlWriter, NodeKey: c.views.nodeKeyOf, Lost: c.engine.lost,
+		Writer: c.views.controlWriter, NodeKey: c.views.nodeKeyOf,
 		EngineDir: filepath.Join(c.config.DataDir, RaftDir), Logger: c.quiet, Now: c.env.Now,
 	}}
 	if c.engine.raft != nil {
 		r.Overwritten = c.engine.raft.Overwritten
 	} else {
-		r.EtcdLacks = c.engine.etcd.Lacks
+		r.EtcdLacks, r.Lost, r.Recovered = c.engine.etcd.Lacks, c.engine.rewinds.lost, c.engine.rewinds.recovered
 	}
 	c.addTask(stageBackground, "lost commits", r.Run)
 }

@@ -98,7 +98,7 @@ func (c *controlRole) mayBeFollowed() error {
 	if err := cmp.Or(c.disks.trouble(), c.checkReplication()); err != nil && !c.leads() {
 		return fault.New(fault.Unavailable, "follow another control node: %w", err)
 	}
-	return nil
+	return c.engine.rewinds.holdsFollowers()
 }
 
 // checkReplication returns an error if the leader answers this node's reports, but its Raft messages do not

@@ -40,8 +40,8 @@ type stateEngine struct {
 	etcd    *etcdstore.Store
 	replica *replica.Replica
 
-	lost    chan []store.Entry // receives the last known state if etcd was rolled back
-	raftErr error              // set when the Raft task returns
+	rewinds *rewinds // nil without etcd
+	raftErr error    // set when the Raft task returns
 }
 
 // stateReader is what every node needs from its engine.
@@ -120,14 +120,9 @@ func (e *stateEngine) openEtcd() error {
 	if err != nil {
 		return err
 	}
-	e.lost = make(chan []store.Entry, 1)
+	e.rewinds = newRewinds(e.views.Source)
 	c.Logger, c.Registerer, c.SeenFile = e.quiet, e.registry, filepath.Join(e.config.DataDir, SeenFile)
-	c.Forgotten = func(lost []store.Entry) {
-		select {
-		case e.lost <- lost:
-		default: // an earlier rollback is still pending; the audit log also has the lost commits
-		}
-	}
+	c.Forgotten = e.rewinds.begin
 
 	s, err := etcdstore.Open(c)
 	if err != nil {
@@ -281,7 +276,7 @@ func (e *stateEngine) etcdStatus(ctx context.Context) *iapmeshv1.EngineStatus {
 	for _, endpoint := range e.config.Store.Endpoints {
 		out.Members++
 		if err := problems[endpoint]; err != nil {
-			out.Problems = append(out.Problems, endpoint+" is not responding: "+err.Error())
+			out.Problems = append(out.Problems, endpoint+" is unhealthy: "+err.Error())
 		} else {
 			out.Answering++
 		}

@@ -37,7 +37,7 @@ func (m *monitor) unready() []string {
 			"it is waiting for a leader; start the control nodes that are down"}
 	}
 	if v == nil && m.engine.etcd != nil && m.engine.etcd.Healthy() != nil {
-		return []string{"no view of the mesh yet: " + m.engine.etcd.Healthy().Error()}
+		return []string{fmt.Sprintf("no view of the mesh yet: %v; see docs/runbooks/etcd.md", m.engine.etcd.Healthy())}
 	}
 	if v == nil {
 		return []string{"no view of the mesh yet"}
@@ -161,8 +161,8 @@ func (m *monitor) auditStoreTrouble() string {
 func (m *monitor) replicationTrouble() (trouble string, serves bool) {
 	if m.engine.etcd != nil {
 		if err := m.engine.etcd.Healthy(); err != nil {
-			return "this control node gets no response from etcd: " +
-				err.Error(), m.config.HasRole(keyring.RoleProxy)
+			return "this control node cannot use etcd: " + err.Error() + "; see docs/runbooks/etcd.md",
+				m.config.HasRole(keyring.RoleProxy)
 		}
 	}
 	if m.engine.raft == nil {

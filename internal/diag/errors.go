@@ -15,6 +15,9 @@ const (
 	Field     Kind = "field" // in node.yaml or a request, by path, such as "audit.export[0].file"
 )
 
+// EtcdField is the field that an [ErrorNoLeader] refers to if the mesh uses etcd.
+const EtcdField = "store.endpoints"
+
 // FieldError returns an error of kind Invalid about a field. Its text is the field's path followed by format,
 // as in FieldError("log.level", " %q: expected debug or info", level).
 func FieldError(path, format string, args ...any) error {

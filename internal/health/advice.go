@@ -120,7 +120,7 @@ var advice = map[iapmeshv1.WarningKind]Advice{ // never written
 		"allow outbound connections to those nodes' mesh addresses in its firewall.", false},
 	iapmeshv1.WarningKind_WARNING_KIND_ETCD: {"etcd has a problem",
 		"If etcd loses quorum or fills up, the control plane becomes read-only.",
-		"start the members that are down, and enable compaction in etcd.", false},
+		"start the members that are down, and enable compaction; see docs/runbooks/etcd.md.", false},
 	iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE_MISSING: {"There is no valid certificate for %s",
 		"Users see a browser warning instead of the page.",
 		"add a certificate for the host to tls.certificates in node.yaml, or add acme to Settings " +

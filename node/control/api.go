@@ -137,7 +137,7 @@ func (s *configServer) DeleteSecret(
 func (c *Controller) GetLostCommits(
 	ctx context.Context, _ *iapmeshv1.GetLostCommitsRequest,
 ) (*iapmeshv1.GetLostCommitsResponse, error) {
-	lost, err := c.LostCommits(ctx)
+	lost, err := c.CheckedLostCommits(ctx)
 	return &iapmeshv1.GetLostCommitsResponse{Lost: lost}, err
 }
 

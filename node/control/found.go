@@ -41,7 +41,7 @@ func Found(ctx context.Context, s store.Store, f Bootstrap) error {
 		return err
 	}
 	if have != nil {
-		return fault.New(fault.Conflict, "create a mesh: the store already holds a mesh")
+		return fault.New(fault.Conflict, "create a mesh: the store already holds a mesh: %s", useAnotherPrefix)
 	}
 	keys := secrets.New(nil, seal.Member{}, rand.Reader)
 	t.Put(state.PutMesh(f.Mesh))

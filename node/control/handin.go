@@ -10,6 +10,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/action"
+	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -36,10 +37,17 @@ func (c *Controller) HandIn(
 	if err := c.CatchUp(ctx); err != nil {
 		return none, err
 	}
-	v, err := c.View()
+
+	// The caller may have noticed a restore of etcd before this node has.
+	at, err := c.Store.Sync(ctx)
 	if err != nil {
 		return none, err
 	}
+	v, err := c.Source.WaitRevision(ctx, at)
+	if err != nil {
+		return none, err
+	}
+
 	if !v.Keyring.IsControl(node) {
 		return none, fault.New(fault.Denied,
 			"node %s is not a control node and cannot report lost commits", node)
@@ -73,12 +81,16 @@ func (c *Controller) HandIn(
 }
 
 func (c *Controller) denyAgain(ctx context.Context, by string, d *keyring.Denial) error {
-	v, err := c.View()
-	if err != nil || v.Keyring.Refuses(d) {
-		return err
+	if c.Source.Followed().Keyring.Refuses(d) { // the view also has denials that are only in memory
+		return nil
 	}
+
 	d.Reason = cmp.Or(d.Reason, "in force again: the mesh had forgotten it")
-	return c.Provision.Deny(ctx, by, d, nil)
+	err := c.Provision.Deny(ctx, by, d, nil)
+	if fault.CodeOf(err) == diag.ErrorNodeIsLeader && c.StepDown(ctx) == nil {
+		return fault.New(fault.Unavailable, "node %s was removed in the lost commits, and hands over", c.NodeID)
+	}
+	return err
 }
 
 // keepLost adds lost commits to the record that administrators have not read yet.

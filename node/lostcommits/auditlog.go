@@ -112,7 +112,7 @@ func (r *Restorer) restoreDenialsFrom(
 	if len(denials)+len(ended) == 0 {
 		return nil
 	}
-	r.Logger.Warn("control nodes forgot commits that are in the audit log: their denials are in force again",
+	r.Logger.Warn("control nodes forgot commits that are in the audit log: reapplying their denials",
 		"after", lost.After.String(), "until", lost.Until.String(), "denials", len(denials),
 		"aggregator", aggregator.ID)
 	lost.Denials = denials

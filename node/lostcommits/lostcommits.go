@@ -58,6 +58,8 @@ type Config struct {
 	// engine is embedded.
 	Lost      <-chan []store.Entry
 	EtcdLacks func(revision.Revision) bool
+	// Recovered is called for each state from Lost, once this node's view has its denials again. It may be nil.
+	Recovered func()
 	// Overwritten is raftstore.Store.Overwritten. Nil: the engine is etcd.
 	Overwritten func(revision.Revision) (shared revision.Revision, lost bool)
 }
@@ -83,6 +85,9 @@ func (r *Restorer) handInForgotten(ctx context.Context) error {
 			return nil
 		case lost := <-r.Lost:
 			r.insist(ctx, func(ctx context.Context) error { return r.handInState(ctx, "memory", lost) })
+			if ctx.Err() == nil && r.Recovered != nil {
+				r.Recovered()
+			}
 		}
 	}
 }
@@ -131,12 +136,7 @@ func (r *Restorer) handInOnce(ctx context.Context) error {
 // handInState compares a state with the one that the mesh has now, and gives the leader the denials that the
 // mesh lacks.
 func (r *Restorer) handInState(ctx context.Context, dir string, lost []store.Entry) error {
-	now, err := r.callHandIn(ctx, &iapmeshv1.HandInRequest{})
-	if err != nil {
-		return err
-	}
-	// This node may have begun with nothing just now.
-	if _, err := r.Source.WaitRevision(ctx, now); err != nil {
+	if err := r.catchUp(ctx); err != nil { // this node may have begun with nothing just now
 		return err
 	}
 	present, _, err := r.Store.List(ctx, "")
@@ -147,11 +147,18 @@ func (r *Restorer) handInState(ctx context.Context, dir string, lost []store.Ent
 	if err := r.handInDenials(ctx, f); err != nil {
 		return err
 	}
-	r.Logger.Warn(
-		"told the leader what the mesh had forgotten: denials are in force again; for other changes see "+
-			"iapmesh query audit --kind admin",
+	r.Logger.Warn("sent the leader the denials that the mesh had lost: review them with iapmesh get lost-changes",
 		"after", f.After.String(), "until", f.Until.String(), "denials", len(f.Denials), "from", dir)
-	return nil
+	return r.catchUp(ctx)
+}
+
+// catchUp waits until this node's view has all that the leader has committed.
+func (r *Restorer) catchUp(ctx context.Context) error {
+	now, err := r.callHandIn(ctx, &iapmeshv1.HandInRequest{})
+	if err == nil {
+		_, err = r.Source.WaitRevision(ctx, now)
+	}
+	return err
 }
 
 // handInDenials has the leader put denials in force again. It also notes that commits were lost, if there are

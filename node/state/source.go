@@ -34,6 +34,8 @@ type Source struct {
 	changed   chan struct{} // closed and replaced at each view; guarded by mu
 	suspended *Problem      // nil: it is not; guarded by mu
 
+	retained []*[]keyring.Denial // see Retain; guarded by mu
+
 	expected atomic.Pointer[resource.Configuration]
 
 	publishing sync.Mutex // held while a view is published
@@ -288,6 +290,7 @@ func (s *Source) show() {
 	if open := v.Keyring.OpenDenials(s.denied); len(open) > 0 {
 		v = v.amended(func(c *keyring.Contents) { c.Deny(open, v.Revision) })
 	}
+	v = s.withRetained(v)
 	s.mu.Lock()
 	v = v.with(s.suspended)
 	s.view.Store(v)

@@ -21,7 +21,7 @@ import (
 
 // stateWarnings reports lost commits, an unfinished migration and an unconfirmed restore.
 func (t *Tracker) stateWarnings(ctx context.Context, v *state.View) (out []*iapmeshv1.Warning) {
-	if lost, err := t.LostCommits(ctx); err != nil || lost != nil {
+	if lost, err := t.CheckedLostCommits(ctx); err != nil || lost != nil {
 		out = append(out, lostCommitsWarning(lost))
 	}
 	if t.Moved() {
@@ -340,6 +340,10 @@ func lostCommitsWarning(lost *iapmeshv1.LostCommits) *iapmeshv1.Warning {
 		Command: "iapmesh get lost-changes",
 		Text: fmt.Sprintf("the control plane lost commits after %s, up to %s: denials are in force again, but "+
 			"other changes are lost", state.RevisionOf(lost.GetAfter()), state.RevisionOf(lost.GetUntil())),
+	}
+	if slices.ContainsFunc(lost.GetDenials(), func(d *iapmeshv1.Denial) bool { return d.Problem != "" }) {
+		out.Text = fmt.Sprintf("the control plane lost commits after %s, up to %s: some denials are not in force, "+
+			"and other changes are lost", state.RevisionOf(lost.GetAfter()), state.RevisionOf(lost.GetUntil()))
 	}
 	if lost != nil && lost.After == nil {
 		out.Text = fmt.Sprintf("commits may be lost, including revocations: a node has seen revision %s, which "+

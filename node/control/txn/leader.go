@@ -1,6 +1,7 @@
 package txn
 
 import (
+	"cmp"
 	"maps"
 	"slices"
 	"strings"
@@ -42,6 +43,8 @@ func (w *Writer) Leading() (store.Term, time.Time) {
 type NotLeaderError struct {
 	ID, Address string
 	Forgetful   string // control nodes that lost their state and wait for a leader; empty: none
+
+	etcd string // why etcd has produced no leader; empty with Raft
 }
 
 func (e *NotLeaderError) Error() string {
@@ -51,8 +54,8 @@ func (e *NotLeaderError) Error() string {
 			"they are permanently lost, run `iapmesh recover` on this node"
 	}
 	if e.ID == "" {
-		return "this node is not the leader and knows of no leader: there is no quorum, or an election " +
-			"is in progress"
+		return "this node is not the leader and knows of no leader: " +
+			cmp.Or(e.etcd, "there is no quorum, or an election is in progress")
 	}
 	return "this node is not the leader: the leader is " + e.ID + " at " + e.Address
 }
@@ -60,6 +63,9 @@ func (e *NotLeaderError) Error() string {
 // Unwrap gives the kind and the code.
 func (e *NotLeaderError) Unwrap() error {
 	err := fault.New(fault.Unavailable, "not the leader")
+	if e.ID == "" && e.etcd != "" {
+		return fault.WithCode(err, diag.ErrorNoLeader, diag.Field.Ref(diag.EtcdField))
+	}
 	if e.ID == "" {
 		return fault.WithCode(err, diag.ErrorNoLeader)
 	}
@@ -76,6 +82,12 @@ func (w *Writer) RequireLeader() (store.Term, error) {
 		e.ID, e.Address = w.Leader()
 		if e.ID == w.NodeID {
 			e.ID, e.Address = "", "" // elected, but not yet ready
+		}
+	}
+	if w.EtcdHealth != nil {
+		e.etcd = "an election is in progress"
+		if err := w.EtcdHealth(); err != nil {
+			e.etcd = "it cannot use etcd: " + err.Error()
 		}
 	}
 	e.Forgetful = w.forgetful.names(w.Now())

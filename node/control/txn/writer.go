@@ -40,6 +40,8 @@ type Config struct {
 	Leader      func() (id, address string) // who leads, as far as the engine knows; nil: unknown
 	OtherClocks func() []*Clock             // those of the other control nodes that report; nil: none
 	Features    feature.Table               // nil: those of this program
+	// EtcdHealth returns why this node cannot use etcd. It is nil with Raft.
+	EtcdHealth func() error
 	// Clock says how far Now can be relied on; nil: one that begins now. What the leader does by itself when
 	// the time has come, it decides by Clock.Confirmed.
 	Clock *clock.Clock

@@ -106,7 +106,7 @@ func (r *Relay) bestStatus(
 	ctx context.Context, req *iapmeshv1.GetStatusRequest, notLeader *txn.NotLeaderError,
 ) (*iapmeshv1.Status, error) {
 	if err := r.config.EngineHealth(); err != nil {
-		return r.partial(req, "this node cannot reach the storage engine: "+err.Error())
+		return r.partial(req, "this node cannot use etcd: "+err.Error())
 	}
 	if notLeader.ID == "" {
 		return r.partial(req, notLeader.Error())

@@ -41,7 +41,7 @@ func failWithPartialStatus(c *cli.Context, s *iapmeshv1.Status, f statusFlags, c
 	if err := showStatus(c, s, f); err != nil {
 		c.Note("The partial status cannot be shown: %s", err)
 	}
-	return cli.Hint(cause, "%s", cli.NoLeaderHint)
+	return cli.Hint(cause, "%s", cli.NoLeaderHint(cause))
 }
 
 // listPartialStatus lists a status that has no leader. It omits the columns that only the leader can fill.

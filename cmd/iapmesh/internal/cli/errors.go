@@ -151,7 +151,7 @@ func (c *Context) Remedy(cmd *cobra.Command, err error) string {
 				"administrator can check with: iapmesh get admins. " + recoverProfileHint
 		}
 		if fault.CodeOf(err) == diag.ErrorNoLeader {
-			return NoLeaderHint
+			return NoLeaderHint(err)
 		}
 		return "Tried: " + asked + ". Check that these control nodes are running and reachable, or " +
 			"increase --timeout."
@@ -167,9 +167,14 @@ func (c *Context) Remedy(cmd *cobra.Command, err error) string {
 	return ""
 }
 
-// NoLeaderHint is the advice when control nodes respond, but have no leader.
-const NoLeaderHint = "To see which control nodes are down, run \"iapmesh get members\". " +
-	"If most control nodes are permanently lost, follow docs/runbooks/lost-quorum.md."
+// NoLeaderHint returns the advice when control nodes respond, but have no leader.
+func NoLeaderHint(err error) string {
+	if diag.Field.In(err) == diag.EtcdField {
+		return "This mesh keeps its state in etcd. If the problem lasts, follow docs/runbooks/etcd.md."
+	}
+	return "To see which control nodes are down, run \"iapmesh get members\". " +
+		"If most control nodes are permanently lost, follow docs/runbooks/lost-quorum.md."
+}
 
 // RefusesProfile reports whether a node has rejected the certificate of the profile.
 func RefusesProfile(err error) bool { return strings.Contains(err.Error(), "tls: bad certificate") }

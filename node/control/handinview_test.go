@@ -1,0 +1,82 @@
+package control_test
+
+import (
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/testkit/must"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/control"
+	"github.com/iapmesh/iapmesh/node/state"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
+)
+
+// After a restore of etcd, the leader's view has the lost denials, but the store does not.
+func TestHandInCommitsDenialsThatOnlyTheViewHas(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	ctx := t.Context()
+	stolen := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "stolen" })
+	suspect := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "suspect" })
+	bob := must.Get(w.Provision.IssueAdmin(ctx, adminRequest(t, "bob")))
+	node := func(name string, is keyring.NodeState) keyring.Denial {
+		return keyring.Denial{Kind: keyring.DenyNode, Value: w.joined(w.boot, name, "eu-west").id(), State: string(is)}
+	}
+
+	denials := []keyring.Denial{
+		{Kind: keyring.DenySubject, Value: "dev/eve", Block: true},
+		{Kind: keyring.DenySubject, Value: "dev/ana"},
+		{Kind: keyring.DenySession, Value: strings.Repeat("ab", 16)},
+		{Kind: keyring.DenyKey, Value: stolen.ID()},
+		{Kind: keyring.DenyKey, Value: suspect.ID(), State: string(keyring.KeySuspended)},
+		{Kind: keyring.DenyAdmin, Value: bob.Admin.Id},
+		node("thief", keyring.NodeRevoked), node("odd", keyring.NodeQuarantined), node("old", keyring.NodeLeft),
+	}
+	for i := range denials {
+		denials[i].At = w.clock.now()
+	}
+
+	release := w.source.Retain(denials)
+	w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "next-view" })
+	if w.view().Keyring.Blocked("dev/eve") == nil {
+		t.Fatal("the view lacks a retained block")
+	}
+
+	must.Get(w.HandIn(ctx, w.firstNode.id(), handIn(&control.Forgotten{Denials: denials})))
+	release()
+
+	for _, d := range denials {
+		if !w.view().Keyring.Refuses(&d) {
+			t.Errorf("%s %s %s was not committed", d.Kind, d.Value, d.State)
+		}
+	}
+}
+
+func TestLostChangesSayWhatIsInForceNow(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	ctx := t.Context()
+	check := func(when string, want bool) {
+		t.Helper()
+		lost := must.Get(w.GetLostCommits(ctx, &iapmeshv1.GetLostCommitsRequest{})).Lost
+		listed := lost.Denials[0].Problem == ""
+		warned := slices.ContainsFunc(must.Get(w.Status(ctx)).Warnings, func(w *iapmeshv1.Warning) bool {
+			return strings.Contains(w.Text, "in force again")
+		})
+		if listed != want || warned != want {
+			t.Errorf("%s: in force by the list: %v, by the warning: %v; want %v", when, listed, warned, want)
+		}
+	}
+
+	must.Get(w.HandIn(ctx, w.firstNode.id(), handIn(&control.Forgotten{
+		Until:   store.Revision{Epoch: 1, Index: 1},
+		Denials: []keyring.Denial{{Kind: keyring.DenySubject, Value: "dev/eve", Block: true, At: w.clock.now()}},
+	})))
+	check("after the recovery", true)
+
+	must.Get(w.engine.Commit(ctx,
+		store.Txn{Deletes: []string{state.RevocationPath(keyring.RevokeSubject, "dev/eve")}}))
+	check("without the block", false)
+}

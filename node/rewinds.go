@@ -1,0 +1,55 @@
+package node
+
+import (
+	"sync/atomic"
+	"time"
+
+	"github.com/iapmesh/iapmesh/cluster/store"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/control"
+	"github.com/iapmesh/iapmesh/node/state"
+)
+
+const (
+	// maxPendingRewinds limits the lost states in memory. The audit log has the revocations of any others.
+	maxPendingRewinds = 8
+	// maxFollowerHold limits how long followers wait for a recovery, because they miss new revocations meanwhile.
+	maxFollowerHold = time.Minute
+)
+
+// rewinds keeps revocations in force between a restore of etcd and the moment when the leader has committed
+// them again. This node enforces them from memory, and its followers keep the state that they have.
+type rewinds struct {
+	views    *state.Source
+	lost     chan []store.Entry // for package lostcommits, which calls recovered once for each
+	releases chan func()
+	latest   atomic.Pointer[time.Time]
+}
+
+func newRewinds(views *state.Source) *rewinds {
+	return &rewinds{views: views,
+		lost: make(chan []store.Entry, maxPendingRewinds), releases: make(chan func(), maxPendingRewinds)}
+}
+
+// begin takes this node's last state, just before the engine publishes the restored one. It never blocks.
+func (r *rewinds) begin(lost []store.Entry) {
+	if len(r.releases) == maxPendingRewinds {
+		return
+	}
+
+	r.latest.Store(new(time.Now()))
+	r.releases <- r.views.Retain(control.FindForgotten(lost, nil).Denials)
+	r.lost <- lost
+}
+
+// recovered ends the oldest rewind.
+func (r *rewinds) recovered() { (<-r.releases)() }
+
+// holdsFollowers returns an error while this node's state may lack revocations that its followers have.
+func (r *rewinds) holdsFollowers() error {
+	if r == nil || len(r.releases) == 0 || time.Since(*r.latest.Load()) > maxFollowerHold {
+		return nil
+	}
+	return fault.New(fault.Unavailable, "etcd was restored from a backup, and this control node is still "+
+		"recovering the revocations that the backup lacks")
+}
