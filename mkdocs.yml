@@ -142,6 +142,7 @@ nav:
       - runbooks/lost-aggregator.md
       - runbooks/add-aggregator.md
       - runbooks/lost-quorum.md
+      - runbooks/etcd.md
       - runbooks/lost-commits.md
       - runbooks/restored-machine.md
       - runbooks/restore.md
