@@ -37,7 +37,8 @@ func (m *monitor) unready() []string {
 			"it is waiting for a leader; start the control nodes that are down"}
 	}
 	if v == nil && m.engine.etcd != nil && m.engine.etcd.Healthy() != nil {
-		return []string{fmt.Sprintf("no view of the mesh yet: %v; see docs/runbooks/etcd.md", m.engine.etcd.Healthy())}
+		return []string{fmt.Sprintf("no view of the mesh yet: %v; see docs/runbooks/etcd.md",
+			m.engine.etcd.Healthy())}
 	}
 	if v == nil {
 		return []string{"no view of the mesh yet"}

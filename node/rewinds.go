@@ -13,7 +13,7 @@ import (
 const (
 	// maxPendingRewinds limits the lost states in memory. The audit log has the revocations of any others.
 	maxPendingRewinds = 8
-	// maxFollowerHold limits how long followers wait for a recovery, because they miss new revocations meanwhile.
+	// maxFollowerHold limits how long followers wait, because they miss new revocations meanwhile.
 	maxFollowerHold = time.Minute
 )
 

@@ -91,8 +91,8 @@ func failover(members int) grpc.UnaryClientInterceptor {
 	}
 }
 
-// explanation returns the text of an error, unless it only says that a context has ended. A request that found
-// no connection ends with its deadline too, but then gRPC adds why the last connection failed.
+// explanation returns the text of an error, unless it only says that a context has ended. A request that
+// found no connection ends with its deadline too, but then gRPC adds why the last connection failed.
 func explanation(err error, sent bool) (string, bool) {
 	s := status.Convert(err)
 	if s.Code() == codes.Unavailable {

@@ -183,7 +183,8 @@ func (s *Store) vacancy(ctx context.Context, from int64) error {
 	watching, cancel := context.WithTimeout(clientv3.WithRequireLeader(ctx), s.cfg.LeaseTTL)
 	defer cancel()
 
-	for resp := range watcher.Watch(watching, s.keys.leader(), clientv3.WithRev(from), clientv3.WithFilterPut()) {
+	deletions := watcher.Watch(watching, s.keys.leader(), clientv3.WithRev(from), clientv3.WithFilterPut())
+	for resp := range deletions {
 		if len(resp.Events) > 0 {
 			return nil
 		}

@@ -163,10 +163,10 @@ func Fill(ctx context.Context, s newEngine, epoch uint64, entries []store.Entry)
 	return err
 }
 
-// useAnotherPrefix is the advice for a store that is in use. Only etcd can be, because a command that creates a
-// mesh requires an empty data directory.
-const useAnotherPrefix = "set store.prefix to an unused prefix, such as /iapmesh-2/, and grant the etcd user " +
-	"access to it. Keep the existing keys, because running nodes may need them"
+// useAnotherPrefix is the advice for a store that is in use. Only etcd can be, because a command that creates
+// a mesh requires an empty data directory.
+const useAnotherPrefix = "set store.prefix to an unused prefix, such as /iapmesh-2/, and grant the etcd " +
+	"user access to it. Keep the existing keys, because running nodes may need them"
 
 // readWithoutMesh reads all that an engine holds, and refuses one that holds a mesh.
 func readWithoutMesh(ctx context.Context, s store.Store) ([]store.Entry, store.Revision, error) {

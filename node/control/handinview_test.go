@@ -22,7 +22,8 @@ func TestHandInCommitsDenialsThatOnlyTheViewHas(t *testing.T) {
 	suspect := w.issue(func(r *iapmeshv1.IssueKeyRequest) { r.Name = "suspect" })
 	bob := must.Get(w.Provision.IssueAdmin(ctx, adminRequest(t, "bob")))
 	node := func(name string, is keyring.NodeState) keyring.Denial {
-		return keyring.Denial{Kind: keyring.DenyNode, Value: w.joined(w.boot, name, "eu-west").id(), State: string(is)}
+		id := w.joined(w.boot, name, "eu-west").id()
+		return keyring.Denial{Kind: keyring.DenyNode, Value: id, State: string(is)}
 	}
 
 	denials := []keyring.Denial{

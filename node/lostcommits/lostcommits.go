@@ -147,7 +147,7 @@ func (r *Restorer) handInState(ctx context.Context, dir string, lost []store.Ent
 	if err := r.handInDenials(ctx, f); err != nil {
 		return err
 	}
-	r.Logger.Warn("sent the leader the denials that the mesh had lost: review them with iapmesh get lost-changes",
+	r.Logger.Warn("sent the leader the denials that the mesh had lost: see iapmesh get lost-changes",
 		"after", f.After.String(), "until", f.Until.String(), "denials", len(f.Denials), "from", dir)
 	return r.catchUp(ctx)
 }
