@@ -45,6 +45,7 @@ type cluster struct {
 	dir      string
 	mesh     *nodetest.Mesh
 	model    model
+	etcd     *etcdServer // nil with Raft
 
 	machines   []*machine
 	controls   []*machine // the first of machines
@@ -101,9 +102,8 @@ func startCluster(t testing.TB, s sequence, patience time.Duration) *cluster {
 }
 
 func (c *cluster) startControlNodes(s sequence) {
-	etcd := ""
 	if s.engine == "etcd" {
-		etcd = startEtcd(c.t)
+		c.etcd = startEtcd(c.t)
 	}
 	address := nodetest.Addresses(c.t)
 	c.unusedAddress = address()
@@ -114,8 +114,8 @@ func (c *cluster) startControlNodes(s sequence) {
 		config.Roles = []string{"control", "proxy"}
 		config.Listen.Console = address()
 
-		if etcd != "" {
-			m.etcd = startRelay(c.t, etcd)
+		if c.etcd != nil {
+			m.etcd = startRelay(c.t, c.etcd)
 			config.Store = node.Store{Engine: "etcd", Endpoints: []string{"http://" + m.etcd.address}}
 		}
 		if len(c.controls) == 1 {

@@ -1,24 +1,50 @@
 package robustness_test
 
 import (
+	"fmt"
 	"io"
+	"math/rand/v2"
 	"net"
 	"net/url"
+	"os"
+	"path/filepath"
+	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"go.etcd.io/etcd/server/v3/embed"
 	"go.uber.org/zap"
 
+	"github.com/iapmesh/iapmesh/internal/testkit/tier"
 	"github.com/iapmesh/iapmesh/node/nodetest"
+	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// startEtcd runs a single-member etcd cluster, and returns its client address.
-func startEtcd(t testing.TB) string {
+// etcdServer is a single-member etcd cluster that can be backed up and restored.
+type etcdServer struct {
+	t       testing.TB
+	dir     string
+	server  *embed.Etcd
+	address atomic.Pointer[string] // changes at each start
+
+	backup      string // a copy of dir; empty if there is none
+	backupAt    int    // the index of a step
+	backupEpoch uint64
+}
+
+func startEtcd(t testing.TB) *etcdServer {
+	e := &etcdServer{t: t, dir: filepath.Join(t.TempDir(), "etcd")}
+	e.start()
+	t.Cleanup(func() { e.server.Close() })
+	return e
+}
+
+func (e *etcdServer) start() {
 	loopback := []url.URL{{Scheme: "http", Host: "127.0.0.1:0"}}
 	config := embed.NewConfig()
-	config.Dir = t.TempDir()
+	config.Dir = e.dir
 	config.ListenClientUrls, config.AdvertiseClientUrls = loopback, loopback
 	config.ListenPeerUrls, config.AdvertisePeerUrls = loopback, loopback
 	config.InitialCluster = config.InitialClusterFromName(config.Name)
@@ -27,16 +53,161 @@ func startEtcd(t testing.TB) string {
 
 	server, err := embed.StartEtcd(config)
 	if err != nil {
-		t.Fatalf("start etcd: %v", err)
+		e.t.Fatalf("start etcd: %v", err)
 	}
-	t.Cleanup(server.Close)
+	e.server = server
 
 	select {
 	case <-server.Server.ReadyNotify():
 	case <-time.After(nodetest.Patience):
-		t.Fatal("etcd did not become ready")
+		e.t.Fatal("etcd did not become ready")
 	}
-	return server.Clients[0].Addr().String()
+	e.address.Store(new(server.Clients[0].Addr().String()))
+}
+
+// copyEtcd replaces one directory with a copy of another, while etcd is stopped.
+func (c *cluster) copyEtcd(from, to string) {
+	for _, m := range c.controls {
+		m.etcd.setCut(true) // etcd would wait for its clients
+	}
+	c.etcd.server.Close()
+
+	c.must(os.RemoveAll(to))
+	c.must(os.CopyFS(to, os.DirFS(from)))
+
+	c.etcd.start()
+	for _, m := range c.controls {
+		m.etcd.setCut(m.cut)
+	}
+}
+
+// saveEtcd takes a backup of etcd, together with the snapshot that the model's other restores use.
+func (c *cluster) saveEtcd([]string) error {
+	if c.etcd == nil {
+		return errNotApplicable
+	}
+	if err := c.snapshot(nil); err != nil {
+		return err
+	}
+
+	e := c.etcd
+	e.backup, e.backupAt, e.backupEpoch = e.dir+".backup", c.model.now, c.epoch
+	c.copyEtcd(e.dir, e.backup)
+	c.leader()
+	return nil
+}
+
+// restoreEtcd restores etcd's backup under the running nodes. Whatever a reachable control node enforces must
+// stay in force, even while the mesh recovers.
+//
+// The step does not apply after a restore of the mesh, or while a control node is cut off: that node would
+// later reapply revocations that have been lifted since, as the runbook warns.
+func (c *cluster) restoreEtcd([]string) error {
+	e := c.etcd
+	if e == nil || e.backup == "" || e.backupAt != c.backup.at || e.backupEpoch != c.epoch ||
+		slices.ContainsFunc(c.controls, func(m *machine) bool { return m.cut }) {
+		return errNotApplicable
+	}
+
+	// This block shows when the recovery is complete.
+	marker := fmt.Sprint("dev/marker-", c.model.now)
+	if _, err := c.revoke(&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER,
+		Value: marker, Block: true}, marker); err != nil {
+		return err
+	}
+
+	var witnesses []string
+	for _, m := range c.reachableControls() {
+		witnesses = append(witnesses, m.nodeName())
+	}
+	c.loseState(witnesses)
+	c.copyEtcd(e.backup, e.dir)
+
+	recovered := make(chan struct{})
+	var probing sync.WaitGroup
+	var admitted []probe
+	probes := slices.DeleteFunc(c.probes(c.model.filter(isBearerToken)), func(p probe) bool {
+		return p.credential.revokedAt(p.machine.nodeName()) == nil
+	})
+	probing.Go(func() { admitted = c.probeUntil(recovered, probes) })
+	stop := sync.OnceFunc(func() {
+		close(recovered)
+		probing.Wait()
+	})
+	defer stop()
+
+	c.awaitRecoveryOf(marker)
+	stop()
+	for _, p := range admitted {
+		c.t.Fatalf("safety: revoked %s works while the mesh recovers from a restore of etcd", p)
+	}
+
+	e.backupEpoch = c.epoch
+	c.checkSafety(c.model.credentials)
+	return nil
+}
+
+// probeUntil repeats probes until done is closed, and returns the first that succeed.
+func (c *cluster) probeUntil(done <-chan struct{}, probes []probe) []probe {
+	for {
+		select {
+		case <-done:
+			return nil
+		case <-time.After(20 * time.Millisecond):
+		}
+
+		results := c.run(slices.Clone(probes), probeTimeout)
+		if admitted := slices.DeleteFunc(results, func(p probe) bool { return p.err != nil }); len(admitted) > 0 {
+			return admitted
+		}
+	}
+}
+
+// awaitRecoveryOf waits until the mesh lists a user's lost block, and all nodes have the restored state.
+func (c *cluster) awaitRecoveryOf(subject string) {
+	c.eventually("safety", func() error {
+		resp, err := call(c, iapmeshv1.HistoryServiceClient.GetLostCommits, &iapmeshv1.GetLostCommitsRequest{})
+		if err == nil && !slices.ContainsFunc(resp.Lost.GetDenials(), func(d *iapmeshv1.Denial) bool {
+			return d.Value == subject && d.Problem == ""
+		}) {
+			err = fmt.Errorf("the block of %s is not recovered", subject)
+		}
+		return err
+	})
+
+	revision := c.status().Revision
+	c.epoch = revision.Epoch
+	c.awaitRollout(&iapmeshv1.Rollout{Revision: revision})
+}
+
+// addEtcdRestores inserts one backup and restore of etcd for every thirty steps.
+func (s *sequence) addEtcdRestores(random *rand.Rand) {
+	if s.engine != "etcd" {
+		return
+	}
+
+	for range len(s.steps) / 30 {
+		save := random.IntN(len(s.steps))
+		s.steps = slices.Insert(s.steps, min(save+1+random.IntN(20), len(s.steps)), "restore-etcd")
+		s.steps = slices.Insert(s.steps, save, "save-etcd")
+	}
+}
+
+func TestEtcdRestoreLiftsNoRevocation(t *testing.T) {
+	t.Parallel()
+	tier.LongWithoutRace(t)
+
+	for name, text := range map[string]string{
+		"users, without the audit log": "etcd 1; sign-in p1 b1 ana; sign-in c1 b2 bob; crash log; save-etcd; " +
+			"block ana; revoke-session b2; block-device; revoke-admin; restore-etcd; revoke-key ci keep; restore-etcd",
+		"nodes and keys": "etcd 3; join p2; sign-in p1 b1 ana; sign-in p2 b2 bob; save-etcd; change-leader; " +
+			"quarantine p1; revoke-signing-keys p2; suspend-key ci; revoke-key edge keep; restore-etcd",
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			playEveryStep(t, text)
+		})
+	}
 }
 
 // relay forwards one control node's connections to etcd, so that a partition can cut them, too.
@@ -48,7 +219,7 @@ type relay struct {
 	conns []net.Conn
 }
 
-func startRelay(t testing.TB, target string) *relay {
+func startRelay(t testing.TB, target *etcdServer) *relay {
 	listener, err := new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatalf("listen for etcd clients: %v", err)
@@ -62,7 +233,7 @@ func startRelay(t testing.TB, target string) *relay {
 			if err != nil {
 				return
 			}
-			running.Go(func() { r.forward(client, target) })
+			running.Go(func() { r.forward(client, *target.address.Load()) })
 		}
 	})
 

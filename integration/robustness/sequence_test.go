@@ -88,6 +88,8 @@ func operations(controlNodes int) []operation {
 		op("replace-control", 0, (*cluster).replaceControl, controls),
 		op("disable", 0, (*cluster).disable, users), // see addDisabledAccount
 		op("outlast-recheck", 0, (*cluster).outlastRecheck),
+		op("save-etcd", 0, (*cluster).saveEtcd), // see addEtcdRestores
+		op("restore-etcd", 0, (*cluster).restoreEtcd),
 		op("interrupt", 0, (*cluster).interrupt, changeNames(), faults, faultPoints), // see addInterrupts
 	}
 }
@@ -161,6 +163,7 @@ func generate(seed uint64, length int) sequence {
 	s.addAdminLogins(rand.New(rand.NewPCG(seed, 1)))
 	s.addDisabledAccount(rand.New(rand.NewPCG(seed, 2)))
 	s.addInterrupts(rand.New(rand.NewPCG(seed, 3)))
+	s.addEtcdRestores(rand.New(rand.NewPCG(seed, 4)))
 	return s
 }
 
