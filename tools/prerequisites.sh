@@ -34,7 +34,7 @@ require() {
 				chromium libnss3-tools    # a browser that presents a device certificate
 				curl jq                   # commands from the README
 				e2fsprogs mount           # power cuts
-				etcd-server               # the external storage engine, and Kubernetes
+				etcd-client etcd-server   # the external storage engine, and Kubernetes
 				iproute2                  # the network of Kubernetes
 				mariadb-server postgresql # database routes
 				nftables                  # NAT
