@@ -24,9 +24,9 @@ import (
 const MaxHandIn = 1000
 
 // HandIn puts denials in force again that a control node had committed and the mesh forgot. The rules are
-// those for an administrator who asks for them: the last administrator cannot be revoked, nor a node that the
-// quorum needs. A second call with the same denials changes nothing. Only control nodes may call it, because
-// a compromised proxy could deny everybody.
+// those for an administrator who asks for them, so a node that the quorum needs cannot be revoked. The last
+// owner can. A second call with the same denials changes nothing. Only control nodes may call it, because a
+// compromised proxy could deny everybody.
 //
 // An error of kind Unavailable says that this node does not lead, or does not know yet whether the quorum
 // needs a node. The caller tries again.

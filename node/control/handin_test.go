@@ -193,8 +193,8 @@ func TestForgottenDenialsComeBackAndGrantsDoNot(t *testing.T) {
 		&iapmeshv1.SettleLostCommitsRequest{})), fault.NotFound, "")
 }
 
-// What would leave nobody who can administer the mesh, or no quorum, stays undone and is said.
-func TestForgottenDenialsLeaveTheMeshItsLastAdministratorAndItsQuorum(t *testing.T) {
+// A lost revocation applies to the last owner, whose profile may have leaked, but never removes the quorum.
+func TestLostDenialsRevokeTheLastOwnerButKeepQuorum(t *testing.T) {
 	t.Parallel()
 	w := start(t)
 	_, err := w.HandIn(t.Context(), w.firstNode.id(),
@@ -206,12 +206,12 @@ func TestForgottenDenialsLeaveTheMeshItsLastAdministratorAndItsQuorum(t *testing
 		})})
 	must.Do(t, err)
 	k := w.view().Keyring
-	if k.Admins[keyring.AdminID(public(w.admin))].Check(w.clock.now()) != nil ||
+	if k.Admins[keyring.AdminID(public(w.admin))].Check(w.clock.now()) == nil ||
 		!k.Nodes[w.firstNode.id()].Trusted() || k.Blocked("dev/eve") == nil {
-		t.Error("the last administrator or the quorum is gone, or eve is not blocked")
+		t.Error("the revoked owner is valid, the quorum is gone, or eve is not blocked")
 	}
 	for what, says := range map[string]string{
-		"admin " + keyring.AdminID(public(w.admin)): "the last valid owner",
+		"admin " + keyring.AdminID(public(w.admin)): "in force",
 		"node " + w.firstNode.id():                  "control nodes",
 		"user no provider":                          "", "nonsense x": "expected session",
 		"user dev/eve": "in force",

@@ -197,6 +197,14 @@ func newAdmin(t *txn.Tx, admin keyring.Admin) (_ keyring.Admin, fresh bool, err 
 func (s *Service) RevokeAdmin(
 	ctx context.Context, req *iapmeshv1.RevokeAdminRequest,
 ) (*iapmeshv1.RevokeAdminResponse, error) {
+	return s.revokeAdmin(ctx, req, false)
+}
+
+// revokeAdmin revokes even the last owner if the mesh had lost the revocation. That owner's successor was
+// lost with it, and the revoked profile may have leaked. "iapmesh recover admin" then creates a new owner.
+func (s *Service) revokeAdmin(
+	ctx context.Context, req *iapmeshv1.RevokeAdminRequest, lost bool,
+) (*iapmeshv1.RevokeAdminResponse, error) {
 	var admin keyring.Admin
 	at, err := s.Act(ctx, "revoke administrator", func(t *txn.Tx) error {
 		id, err := findAdmin(t, req.Admin)
@@ -211,7 +219,7 @@ func (s *Service) RevokeAdmin(
 		if !have.RevokedAt.IsZero() {
 			return nil
 		}
-		if err := leavesAnAdmin(t, have); err != nil {
+		if err := leavesAnAdmin(t, have); err != nil && !(lost && fault.Is(err, fault.Denied)) {
 			return err
 		}
 		if txn.Caller(ctx) == "admin/"+have.Name {

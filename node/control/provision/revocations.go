@@ -371,7 +371,7 @@ func (s *Service) Deny(
 	case d.Kind == keyring.DenyKey:
 		_, _, err = s.SuspendKey(ctx, by, d.Value, d.Reason)
 	case d.Kind == keyring.DenyAdmin:
-		_, err = s.RevokeAdmin(ctx, &iapmeshv1.RevokeAdminRequest{Admin: d.Value, Reason: d.Reason})
+		_, err = s.revokeAdmin(ctx, &iapmeshv1.RevokeAdminRequest{Admin: d.Value, Reason: d.Reason}, signed == nil)
 	case d.Kind == keyring.DenyNode && d.State == string(keyring.NodeLeft):
 		_, err = s.removeNode(ctx, &iapmeshv1.RemoveNodeRequest{Node: d.Value, Reason: d.Reason},
 			&departure{Service: s, acceptLoss: true}) // the mesh has decided this before
