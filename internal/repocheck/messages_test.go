@@ -30,6 +30,7 @@ type matchException struct {
 
 var matchExceptions = []matchException{
 	// The texts of third parties that offer no type or code.
+	{"cluster/etcdstore/failover.go", "explanation", 1, "a connection error, which gRPC flattens to text"},
 	{"cmd/iapmesh/internal/cli/errors.go", "RefusesProfile", 1, "a TLS alert, which gRPC flattens to text"},
 	{"cmd/iapmesh/internal/hostcmd/setupjoin.go", "explainDryRun", 1, "a TLS alert"},
 	{"cmd/iapmesh/internal/kubesecret/kubesecret.go", "do", 1, "Kubernetes status reasons"},
