@@ -25,11 +25,13 @@ func (w *Writer) Lead(term store.Term, giveUp func()) {
 	w.queue.refuseAll()
 }
 
-// StopLeading ends this term.
+// StopLeading ends this term. It does nothing if the term has ended already.
 func (w *Writer) StopLeading() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.giveUp()
+	if w.giveUp != nil {
+		w.giveUp()
+	}
 }
 
 // Leading returns the term that this node leads in, and since when; 0 if it does not lead.
