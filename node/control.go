@@ -206,6 +206,7 @@ func (c *controlRole) addLostCommitRecovery() {
 		r.Overwritten = c.engine.raft.Overwritten
 	} else {
 		r.EtcdLacks, r.Lost, r.Recovered = c.engine.etcd.Lacks, c.engine.rewinds.lost, c.engine.rewinds.recovered
+		r.LostUntil = c.engine.rewinds.lostUntil
 	}
 	c.addTask(stageBackground, "lost commits", r.Run)
 }

@@ -122,7 +122,7 @@ func (e *stateEngine) openEtcd() error {
 	}
 	e.rewinds = newRewinds(e.views.Source)
 	c.Logger, c.Registerer, c.SeenFile = e.quiet, e.registry, filepath.Join(e.config.DataDir, SeenFile)
-	c.Forgotten = e.rewinds.begin
+	c.Forgotten, c.ForgottenUntil = e.rewinds.begin, e.rewinds.noticeAfterRestart
 
 	s, err := etcdstore.Open(c)
 	if err != nil {

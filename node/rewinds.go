@@ -24,10 +24,12 @@ type rewinds struct {
 	lost     chan []store.Entry // for package lostcommits, which calls recovered once for each
 	releases chan func()
 	latest   atomic.Pointer[time.Time]
+
+	lostUntil chan store.Revision // for package lostcommits; see noticeAfterRestart
 }
 
 func newRewinds(views *state.Source) *rewinds {
-	return &rewinds{views: views,
+	return &rewinds{views: views, lostUntil: make(chan store.Revision, 1),
 		lost: make(chan []store.Entry, maxPendingRewinds), releases: make(chan func(), maxPendingRewinds)}
 }
 
@@ -40,6 +42,15 @@ func (r *rewinds) begin(lost []store.Entry) {
 	r.latest.Store(new(time.Now()))
 	r.releases <- r.views.Retain(control.FindForgotten(lost, nil).Denials)
 	r.lost <- lost
+}
+
+// noticeAfterRestart takes the last revision that this node read before it restarted. The node no longer has
+// that state, so it can only have the leader warn about the loss.
+func (r *rewinds) noticeAfterRestart(until store.Revision) {
+	select {
+	case r.lostUntil <- until:
+	default: // the same loss is still waiting to be reported
+	}
 }
 
 // recovered ends the oldest rewind.

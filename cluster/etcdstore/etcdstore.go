@@ -66,7 +66,11 @@ type Config struct {
 	// etcd was put back.
 	SeenFile string
 	// Forgotten takes the state that this node had when it notices that etcd was put back to an earlier one.
-	Forgotten  func(lost []store.Entry)
+	Forgotten func(lost []store.Entry)
+	// ForgottenUntil is called instead if this node is the first to notice, and has restarted since it had the
+	// lost state. It takes the revision in SeenFile, and must not block.
+	ForgottenUntil func(store.Revision)
+
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
 }
@@ -82,6 +86,9 @@ func (c *Config) applyDefaults() error {
 	}
 	if c.Forgotten == nil {
 		c.Forgotten = func([]store.Entry) {}
+	}
+	if c.ForgottenUntil == nil {
+		c.ForgottenUntil = func(store.Revision) {}
 	}
 	fallback.Logger(&c.Logger)
 	if c.Client.Logger == nil {

@@ -174,6 +174,10 @@ func (s *Store) beginAfter(ctx context.Context, have store.Revision, e *epochs, 
 		"etcd was restored from a backup: later changes are lost, and the mesh continues with the state that "+
 			"etcd has",
 		"read", have.String(), "etcd_has", found.String(), "epoch", epoch)
+	if s.state.Current().Len() == 0 {
+		s.cfg.ForgottenUntil(have)
+	}
+
 	if _, err := s.advance(ctx, e, epoch, found.Index); err != nil && !errors.Is(err, errOtherEpoch) {
 		return fmt.Errorf("etcd was restored from a backup: begin epoch %d: %w", epoch, err)
 	}

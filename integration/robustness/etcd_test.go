@@ -1,6 +1,7 @@
 package robustness_test
 
 import (
+	"errors"
 	"fmt"
 	"io"
 	"math/rand/v2"
@@ -9,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -208,6 +210,34 @@ func TestEtcdRestoreLiftsNoRevocation(t *testing.T) {
 			playEveryStep(t, text)
 		})
 	}
+}
+
+// Without a running control node or an aggregator, nothing can recover the block, so status must warn.
+func TestEtcdRestoreIsReportedAfterRestart(t *testing.T) {
+	t.Parallel()
+	tier.LongWithoutRace(t)
+
+	c := startCluster(t, parseSequence(t, "etcd 1; crash log"), nodetest.Patience)
+	defer c.stop()
+	c.model.now++ // the mesh starts with a snapshot of step 0
+	c.must(c.crash([]string{"log"}))
+	c.must(c.saveEtcd(nil))
+	mustCall(c, iapmeshv1.RevocationServiceClient.Revoke,
+		&iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: "dev/eve", Block: true})
+
+	control := c.controls[0]
+	c.must(control.TryStop())
+	c.copyEtcd(c.etcd.backup, c.etcd.dir)
+	control.Start()
+
+	c.eventually("status warns that commits may be lost", func() error {
+		if !slices.ContainsFunc(c.status().Warnings, func(w *iapmeshv1.Warning) bool {
+			return strings.HasPrefix(w.Text, "commits may be lost")
+		}) {
+			return errors.New("there is no such warning")
+		}
+		return nil
+	})
 }
 
 // relay forwards one control node's connections to etcd, so that a partition can cut them, too.

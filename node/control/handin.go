@@ -104,6 +104,11 @@ func (c *Controller) keepLost(ctx context.Context, more *iapmeshv1.LostCommits) 
 		if err != nil {
 			return err
 		}
+		if lost != nil && more.After == nil && len(more.Denials) == 0 &&
+			!laterLoss(state.RevisionOf(more.Until), state.RevisionOf(lost.Until)) {
+			return nil // a mere report of a loss adds nothing to its record
+		}
+
 		before := proto.CloneOf(lost)
 		if lost == nil {
 			lost = &iapmeshv1.LostCommits{After: more.After, Until: more.Until, NoticedAt: state.Stamp(t.Now)}

@@ -58,6 +58,8 @@ type Config struct {
 	// engine is embedded.
 	Lost      <-chan []store.Entry
 	EtcdLacks func(revision.Revision) bool
+	// LostUntil gives the last revision of a state that etcd lost while this node was stopped. It may be nil.
+	LostUntil <-chan revision.Revision
 	// Recovered is called for each state from Lost, once this node's view has its denials again. It may be nil.
 	Recovered func()
 	// Overwritten is raftstore.Store.Overwritten. Nil: the engine is etcd.
@@ -88,6 +90,11 @@ func (r *Restorer) handInForgotten(ctx context.Context) error {
 			if ctx.Err() == nil && r.Recovered != nil {
 				r.Recovered()
 			}
+		case until := <-r.LostUntil:
+			r.insist(ctx, func(ctx context.Context) error {
+				_, err := r.callHandIn(ctx, &iapmeshv1.HandInRequest{Until: state.RevisionProto(until)})
+				return err
+			})
 		}
 	}
 }
