@@ -188,8 +188,7 @@ var advice = map[iapmeshv1.WarningKind]Advice{ // never written
 		"if the warning persists, check the proxy's log to see why the leader is not accepting the entries.", true},
 	iapmeshv1.WarningKind_WARNING_KIND_JOIN_KEY: {"The key %s needs attention",
 		"Without a valid key, new machines cannot join and services cannot call applications.",
-		"follow the instructions in the warning, and store any new key where machines read it. If the key is " +
-			"no longer needed, revoke it.", false},
+		"follow the instructions in the warning, and store any new key where machines read it.", false},
 	iapmeshv1.WarningKind_WARNING_KIND_OWNER_PROFILE: {"The profile of the last owner, %s, needs renewal",
 		"Without it, nobody can administer the mesh.",
 		"renew the profile. If it has expired, recover an owner on a control node.", false},
