@@ -3,10 +3,12 @@ package hostcmd
 import (
 	"context"
 	"fmt"
+	"strings"
 
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/snapshotfile"
+	"github.com/iapmesh/iapmesh/node"
 	"github.com/iapmesh/iapmesh/node/bootstrap"
 )
 
@@ -27,7 +29,7 @@ func checkSnapshot(ctx context.Context, c *cli.Context, file string, providers [
 		return err
 	}
 
-	out := checkedSnapshot{snapshotInfo: infoOf(file, s)}
+	out := checkedSnapshot{snapshotInfo: infoOf(file, s), Warnings: providerWarnings(ctx, c, file, providers)}
 	if err := out.rehearse(c, s); err != nil {
 		return cli.Hint(fmt.Errorf("snapshot %s cannot be restored: %w", file, err),
 			"Use the release that saved the snapshot, or save a new snapshot.")
@@ -39,6 +41,25 @@ func checkSnapshot(ctx context.Context, c *cli.Context, file string, providers [
 		c.Note("warning: %s", warning)
 	}
 	return c.Print(out, out.table)
+}
+
+// providerWarnings names each --seal value that does not decrypt the snapshot. Opening a snapshot falls back
+// to other keys, which would otherwise make a bad copy of the key look verified.
+func providerWarnings(ctx context.Context, c *cli.Context, file string, urls []string) (warnings []string) {
+	providers := node.SealedDirectory("", nil, c.Timeout)
+	for i, url := range urls {
+		name := fmt.Sprintf("value %d", i+1) // an invalid URL may contain a password
+		err := providers.ValidURL(url)
+		if err == nil {
+			name, err = url, snapshotfile.CheckProvider(ctx, file, providers, url)
+		}
+		if err != nil {
+			warnings = append(warnings, fmt.Sprintf("--seal %s did not open the snapshot (%s). The check used "+
+				"another key, so do not rely on this one for a restore", name,
+				strings.ReplaceAll(err.Error(), "\n", "; ")))
+		}
+	}
+	return warnings
 }
 
 // rehearse runs the checks of "restore snapshot --new-mesh". A missing or unsuitable profile is not an error,

@@ -170,6 +170,12 @@ func reportedDenials(
 			auditLog.Aggregators = nil
 		}
 	}
+	if fault.Is(unknown, fault.NotFound) {
+		c.Note("The aggregators cannot be queried without a profile, so revocations known only to them are " +
+			"not applied.")
+		unknown = nil
+	}
+
 	out, err := backup.Reported(ctx, client, auditLog)
 	if err = errors.Join(unknown, err); err != nil {
 		c.Note("Part of the audit log could not be read (%s). Revocations recorded only in that part are "+
