@@ -96,7 +96,7 @@ func (s *Store) feed(ctx context.Context, unsaved chan seen) error {
 	// A watcher of its own has a stream of its own, which goes to the next member. A member that has lost its
 	// quorum says so, instead of nothing.
 	watcher := clientv3.NewWatcher(s.client)
-	defer watcher.Close() //nolint:errcheck // it only reports that a context has ended
+	defer watcher.Close()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	created := make(chan clientv3.WatchChan, 1)

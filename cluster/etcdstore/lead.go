@@ -179,7 +179,7 @@ func (s *Store) campaign(ctx context.Context, lease clientv3.LeaseID) (store.Ter
 // limited, because a watch stays silent if its member is frozen or if etcd was restored to before from.
 func (s *Store) vacancy(ctx context.Context, from int64) error {
 	watcher := clientv3.NewWatcher(s.client)
-	defer watcher.Close() //nolint:errcheck // it only reports that a context has ended
+	defer watcher.Close()
 	watching, cancel := context.WithTimeout(clientv3.WithRequireLeader(ctx), s.cfg.LeaseTTL)
 	defer cancel()
 
