@@ -54,10 +54,15 @@ type Recovered struct {
 
 	// For the signer's profile: see profile.UseRecovered.
 	TrustDomain string
-	Certificate []byte   // DER; valid for 90 days
-	Roots       [][]byte // DER
+	Owner       *OwnerCertificate // a pointer, so that Recovered stays comparable
 
 	ReplacedCA bool // the CA had expired, so all other nodes must rejoin with new provisioning keys
+}
+
+// OwnerCertificate is the signer's new certificate, with the CAs of the recovered mesh.
+type OwnerCertificate struct {
+	Certificate []byte   // DER; valid for 90 days
+	Roots       [][]byte // DER
 }
 
 // Beside the engine's directory: the new one until it is complete, and the old one.
@@ -142,7 +147,7 @@ func Recover(ctx context.Context, c RecoverConfig) (*Recovered, error) {
 		return nil, err
 	}
 	return &Recovered{MeshID: id.MeshID, NodeID: id.NodeID, Address: address, Before: before,
-		Status: plan.Status, TrustDomain: id.TrustDomain, Certificate: certificate, Roots: roots,
+		Status: plan.Status, TrustDomain: id.TrustDomain, Owner: &OwnerCertificate{certificate, roots},
 		ReplacedCA: plan.ReplacedCA}, nil
 }
 

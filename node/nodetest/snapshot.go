@@ -296,7 +296,7 @@ func (r *Region) Recover(reported ...keyring.Denial) (*bootstrap.Recovered, erro
 	made, err := bootstrap.Recover(r.mesh.t.Context(), bootstrap.RecoverConfig{Config: r.config,
 		Sign: r.mesh.sign, Ask: ask, Logger: r.mesh.logger(), Now: r.mesh.now})
 	if err == nil {
-		profile.UseRecovered(&r.mesh.created.Profile, made.Certificate, made.Roots)
+		profile.UseRecovered(&r.mesh.created.Profile, made.Owner.Certificate, made.Owner.Roots)
 	}
 	return made, err
 }
@@ -321,7 +321,7 @@ func (r *Region) Rebootstrap(s Snapshot, reported ...keyring.Denial) {
 	if made.MeshID != m.created.MeshID {
 		m.t.Fatalf("mesh %s, want %s", made.MeshID, m.created.MeshID)
 	}
-	profile.UseRecovered(&m.created.Profile, made.Certificate, made.Roots)
+	profile.UseRecovered(&m.created.Profile, made.Owner.Certificate, made.Owner.Roots)
 }
 
 // Answer is which answer of its own (X-Iapmesh-Response) the node gives to a new browser; empty if it is

@@ -57,7 +57,7 @@ func TestOldSamplesGiveAUsableMesh(t *testing.T) {
 					}
 
 					owner := m.profile()
-					profile.UseRecovered(owner, made.Certificate, made.Roots)
+					profile.UseRecovered(owner, made.Owner.Certificate, made.Owner.Roots)
 					m.start("c2")
 					m.askAs(owner, "confirm", confirmRestore, "c2")
 					m.askAs(owner, "issue an administrator", issueAdmin(), "c2")

@@ -125,7 +125,7 @@ func (o *offlineOwner) save(c *cli.Context, made *bootstrap.Recovered) error {
 	}
 
 	p := *o.profile
-	profile.UseRecovered(&p, made.Certificate, made.Roots)
+	profile.UseRecovered(&p, made.Owner.Certificate, made.Owner.Roots)
 	p.Mesh, p.TrustDomain = made.MeshID, made.TrustDomain
 	p.ForgetRevoked()
 	if made.Before == "" { // no other control node is left
