@@ -44,7 +44,7 @@ func TestLeakedKeyStaysRevoked(t *testing.T) {
 		"--key-out", "autoscaling.key")
 
 	t.Log("after the snapshot, a proxy of ours and a proxy of the thief join")
-	followsRunbook(m, "restore.md", "## Save one every night")
+	followsRunbook(m, "restore.md", "## Save a snapshot")
 	ours, stolen := addMixedProxy(t, m, "px-new", "autoscaling.key"), addMixedProxy(t, m, "px-1", leakedKeyFile)
 	serving = append(serving, ours)
 	m.IsHealthy()
