@@ -128,7 +128,11 @@ is 1 if the revocation would be rejected, for example because too few control no
   iapmesh revoke key us-east-proxies --cascade quarantine --reason "key found in a public repository" --wait`,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if !cmd.Flags().Changed("cascade") { // no node joins with the key of a service
-				if keys, err := coveredKeys(cmd.Context(), c, args[0]); err == nil && keys[0].Service != "" {
+				keys, err := coveredKeys(cmd.Context(), c, args[0])
+				if err != nil {
+					return err
+				}
+				if keys[0].Service != "" {
 					cascade = "keep"
 				}
 			}
