@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/proto"
@@ -137,6 +138,9 @@ func newRotateSessionKeysCommand(c *cli.Context) *cobra.Command {
 		Long: `Rotate all session and assertion signing keys, or select keys by kind, node or region. Each new
 key becomes active once every live node can verify it. Users stay signed in.
 
+--wait skips nodes that are not responding, and names them in a warning. The exit status is still 0.
+Each of these nodes replaces its key when it reconnects.
+
 If a key has leaked, also revoke it with "iapmesh revoke session-key".`,
 		Example: "  iapmesh rotate session-keys --wait\n  iapmesh rotate session-keys --kind session --node px-1",
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -153,18 +157,12 @@ If a key has leaked, also revoke it with "iapmesh revoke session-key".`,
 			if err != nil {
 				return err
 			}
+			names := sync.OnceValue(func() func(string) string { return nodeNames(cmd.Context(), c) })
 			return c.FollowRotation(cmd.Context(), resp, "iapmesh get session-keys",
 				func(ctx context.Context) (cli.RotationProgress, error) {
 					now, err := cli.Unary(ctx, c, iapmeshv1.KeyServiceClient.ListSigningKeys,
 						&iapmeshv1.ListSigningKeysRequest{Summary: true})
-					// Only the details name nodes, and the names require the status of every node.
-					lines, done := successors(now.GetKeys(), resp.Rotating, func(id string) string { return id })
-					details := func() []string {
-						named, _ := successors(now.GetKeys(), resp.Rotating, nodeNames(cmd.Context(), c))
-						return named[:len(named)-1]
-					}
-					return cli.RotationProgress{Lines: lines[len(lines)-1:], Done: done, Size: proto.Size(now),
-						Details: details}, err
+					return signingProgress(now, resp.Rotating, func(id string) string { return names()(id) }), err
 				})
 		},
 	}, nil), &req.Force)
@@ -175,11 +173,39 @@ If a key has leaked, also revoke it with "iapmesh revoke session-key".`,
 	return cmd
 }
 
+// maxSkipped is how many skipped nodes the warning of a rotation names. The details list all of them.
+const maxSkipped = 20
+
+// signingProgress evaluates one poll of a rotation of the old keys. Only the details and the warning call
+// names, because the names require the status of every node.
+func signingProgress(
+	now *iapmeshv1.ListSigningKeysResponse, old []string, names func(string) string,
+) cli.RotationProgress {
+	lines, skipped, done := successors(now.GetKeys(), old, func(id string) string { return id })
+	progress := cli.RotationProgress{Lines: lines[len(lines)-1:], Done: done, Size: proto.Size(now)}
+	progress.Details = func() []string {
+		named, _, _ := successors(now.GetKeys(), old, names)
+		return named[:len(named)-1]
+	}
+
+	if len(skipped) > 0 {
+		progress.Warning = func() string {
+			_, named, _ := successors(now.GetKeys(), old, names)
+			slices.Sort(named)
+			return "the keys of these nodes were not replaced, because the nodes are not responding: " +
+				phrase.Some(slices.Compact(named), maxSkipped) + ". Each node generates a new key when it " +
+				"reconnects, and its old key stays valid in the meantime. If a key has leaked: iapmesh revoke " +
+				"session-key KEY"
+		}
+	}
+	return progress
+}
+
 // successors says how far the successor of each old key is, and whether every live node knows that they sign.
-// The last line counts them.
+// The last line counts them. skipped has the node of each key that the rotation does not wait for.
 func successors(
 	keys []*iapmeshv1.SigningKeyStatus, old []string, names func(string) string,
-) (lines []string, done bool) {
+) (lines, skipped []string, done bool) {
 	slot := func(k *iapmeshv1.SigningKey) [4]string {
 		return [4]string{k.Kind.String(), k.Node, k.Region, k.RouteSelector}
 	}
@@ -217,6 +243,7 @@ func successors(
 		case slices.ContainsFunc(s.Rollout.GetBehind(), // only this node can make its successor
 			func(n *iapmeshv1.NodeBehind) bool { return n.NodeId == s.Key.Node && !n.Awaited }):
 			line += "its node is not responding and will generate a new key when it reconnects"
+			skipped = append(skipped, names(s.Key.Node))
 		default:
 			line += "waiting for the successor of " + s.Key.Kid
 			done = false
@@ -227,5 +254,8 @@ func successors(
 	if !done {
 		sum += " so far"
 	}
-	return append(lines, sum), done
+	if len(skipped) > 0 {
+		sum += fmt.Sprintf("; skipped %s of unresponsive nodes", phrase.Count(len(skipped), "key"))
+	}
+	return append(lines, sum), skipped, done
 }

@@ -19,12 +19,37 @@ func TestARotationDoesNotWaitForANodeThatDoesNotAnswer(t *testing.T) {
 		Rollout: &iapmeshv1.Rollout{Behind: []*iapmeshv1.NodeBehind{{NodeId: "n-1", Awaited: true}}},
 	}
 	names := func(id string) string { return id }
-	if lines, done := successors([]*iapmeshv1.SigningKeyStatus{key}, []string{"s-old"}, names); done {
+	if lines, _, done := successors([]*iapmeshv1.SigningKeyStatus{key}, []string{"s-old"}, names); done {
 		t.Errorf("did not wait for a live node: %s", lines)
 	}
 	key.Rollout.Behind[0].Awaited = false
-	lines, done := successors([]*iapmeshv1.SigningKeyStatus{key}, []string{"s-old"}, names)
+	lines, _, done := successors([]*iapmeshv1.SigningKeyStatus{key}, []string{"s-old"}, names)
 	if !done || !strings.Contains(lines[0], "is not responding") {
 		t.Errorf("a silent node: done %v, %s", done, lines)
+	}
+}
+
+func TestRotationNamesSkippedNodes(t *testing.T) {
+	t.Parallel()
+	now := &iapmeshv1.ListSigningKeysResponse{Keys: []*iapmeshv1.SigningKeyStatus{{
+		Key: &iapmeshv1.SigningKey{
+			Kid: "s-old", Kind: iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SESSION, Node: "n-1", Region: "eu-west",
+			State: iapmeshv1.SigningKeyState_SIGNING_KEY_STATE_ACTIVE, AnnouncedAt: timestamppb.Now(),
+		},
+		Rollout: &iapmeshv1.Rollout{Behind: []*iapmeshv1.NodeBehind{{NodeId: "n-1"}}},
+	}}}
+	names := func(string) string { return "px-1" }
+
+	got := signingProgress(now, []string{"s-old"}, names)
+	if want := "replaced 0 of 1 key; skipped 1 key of unresponsive nodes"; !got.Done || got.Lines[0] != want {
+		t.Errorf("done %t with %q, want done with %q", got.Done, got.Lines, want)
+	}
+	if got.Warning == nil || !strings.Contains(got.Warning(), "not responding: px-1. ") {
+		t.Error("no warning names the skipped node")
+	}
+
+	now.Keys[0].Rollout.Behind[0].Awaited = true
+	if got := signingProgress(now, []string{"s-old"}, names); got.Warning != nil {
+		t.Errorf("a warning about a live node: %s", got.Warning())
 	}
 }

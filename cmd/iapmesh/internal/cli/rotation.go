@@ -20,6 +20,8 @@ type RotationProgress struct {
 	// Details returns the lines to print before Lines. It may be nil. It is called at most once, after the last
 	// poll, so it may make requests that are too expensive to repeat.
 	Details func() []string
+	// Warning says what the rotation has skipped. It may be nil. Like Details, it is called at most once.
+	Warning func() string
 }
 
 func (p RotationProgress) allLines() []string {
@@ -74,7 +76,7 @@ func (c *Context) FollowRotation(
 			progress), "The rotation continues. To check progress: %s", see)
 	}
 
-	return c.Print(resp, func(t *Table) {
+	err = c.Print(resp, func(t *Table) {
 		for _, line := range last.allLines() {
 			t.Line("%s", line)
 		}
@@ -82,6 +84,10 @@ func (c *Context) FollowRotation(
 			t.Line("to check progress: %s", see)
 		}
 	})
+	if last.Warning != nil { // on stderr, because the JSON output does not include the progress
+		c.Note("warning: %s", last.Warning())
+	}
+	return err
 }
 
 // pollRotation returns the last successful poll, once the rotation is done or the time is up.

@@ -116,3 +116,20 @@ func TestUnfinishedRotationFails(t *testing.T) {
 		}
 	}
 }
+
+func TestRotationWarnsInEveryOutputFormat(t *testing.T) {
+	t.Parallel()
+	for _, format := range []string{"table", "json"} {
+		var out, errs strings.Builder
+		c := New(nil, &out, &errs)
+		c.Output, c.wait, c.waitTimeout = format, true, time.Minute
+
+		err := c.FollowRotation(t.Context(), &iapmeshv1.Rollout{}, "iapmesh get session-keys",
+			func(context.Context) (RotationProgress, error) {
+				return RotationProgress{Done: true, Warning: func() string { return "skipped px-1" }}, nil
+			})
+		if err != nil || !strings.Contains(errs.String(), "warning: skipped px-1") {
+			t.Errorf("-o %s: error %v, stderr %q", format, err, errs.String())
+		}
+	}
+}
