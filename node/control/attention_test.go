@@ -1,6 +1,7 @@
 package control_test
 
 import (
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -8,8 +9,10 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/testkit/must"
 	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/state"
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
@@ -115,6 +118,40 @@ func TestTheStatusNamesAggregatorsThatTakeNothing(t *testing.T) {
 	}
 	if text := said[fills.id()]; !strings.Contains(text, "from 1 node; the log on px-1 is 25% full") {
 		t.Errorf("%q", text)
+	}
+}
+
+func TestRestartedAggregatorIsReportedOnlyAfterNodesHaveRetried(t *testing.T) {
+	t.Parallel()
+	w := start(t)
+	key := w.issue(
+		func(r *iapmeshv1.IssueKeyRequest) { r.Grants = []iapmeshv1.Role{iapmeshv1.Role_ROLE_AGGREGATOR} })
+	agg := w.joined(key, "agg", "eu-west", iapmeshv1.Role_ROLE_AGGREGATOR)
+	proxy := w.joined(w.boot, "px-1", "eu-west")
+	w.allNodesReport()
+
+	failure := &iapmeshv1.FailingAggregator{NodeId: agg.id(), Error: "tls: bad certificate",
+		Since: state.Stamp(w.Now())}
+	warns := func() bool {
+		failing := []*iapmeshv1.FailingAggregator{failure}
+		w.Reports.Set(proxy.id(), &iapmeshv1.NodeReport{FailingAggregators: failing})
+		status, err := w.Status(t.Context())
+		must.Do(t, err)
+		return slices.ContainsFunc(status.Warnings,
+			func(a *iapmeshv1.Warning) bool { return a.Code == diag.WarnAuditAggregator })
+	}
+
+	w.pass(30*time.Second, agg)
+	if !warns() {
+		t.Error("no warning while the aggregator is down")
+	}
+
+	w.allNodesReport()
+	for seconds := 0; seconds <= 60; seconds += 5 {
+		if got, want := warns(), seconds >= 45; got != want {
+			t.Errorf("%d s after the aggregator has returned: warning %t, want %t", seconds, got, want)
+		}
+		w.pass(5 * time.Second)
 	}
 }
 

@@ -241,6 +241,23 @@ func (t *Tracker) failingRotation(k *keyring.Key) *iapmeshv1.FailingRotation {
 // auditLagToReport is how long a node may keep records that no aggregator takes before there is a warning.
 const auditLagToReport = 30 * time.Second
 
+// auditRetryWithin is how long a node may take to retry a failed aggregator, and to report the result. See
+// ship.FailingAggregator.
+const auditRetryWithin = 45 * time.Second
+
+// awaitsRetry reports whether a failure may be left over from an outage that has just ended. Nodes report
+// their last error until they retry, such as the "bad certificate" of an aggregator that was still starting.
+func (t *Tracker) awaitsRetry(f *iapmeshv1.FailingAggregator) bool {
+	_, back := t.Leading() // the aggregator may not have reported to a new leader yet
+	if report, ok := t.Reports.Get(f.NodeId); ok {
+		if !t.Reports.Live(f.NodeId) {
+			return false
+		}
+		back = report.Since
+	}
+	return f.Since != nil && f.Since.AsTime().Before(back) && t.Now().Sub(back) < auditRetryWithin
+}
+
 // auditWarnings are about aggregators that take no records, and nodes whose logs fill up.
 func (t *Tracker) auditWarnings(v *state.View) []*iapmeshv1.Warning {
 	type failing struct {
@@ -254,6 +271,9 @@ func (t *Tracker) auditWarnings(v *state.View) []*iapmeshv1.Warning {
 	for n, report := range t.liveReports(v.Keyring.NodesByRegion()) {
 		for _, f := range report.GetFailingAggregators() {
 			if a := v.Keyring.Nodes[f.NodeId]; a == nil || !a.Trusted() || !a.HasRole(keyring.RoleAggregator) {
+				continue
+			}
+			if t.awaitsRetry(f) {
 				continue
 			}
 			if aggregators[f.NodeId] == nil {
