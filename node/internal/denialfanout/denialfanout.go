@@ -77,8 +77,12 @@ func (f *fanout) report(own *iapmeshv1.DenyResponse, nodes []*keyring.Node) {
 		if !n.Addresses.DialOut {
 			missed.Address = n.Addresses.Mesh
 		}
-		if f.gossipReaches(n) {
+		switch {
+		case !f.gossipReaches(n):
+		case status.Code(f.results[n.ID]) == codes.Unimplemented:
 			missed.Reason = "it has not confirmed the revocation, but is running and should receive it by gossip"
+		default: // gossip lists a node for a while after it has died
+			missed.Reason += "; if it is running, it should receive the revocation by gossip"
 		}
 
 		if f.gossipReaches(n) && f.results[n.ID] == nil {

@@ -76,16 +76,16 @@ func TestDeadRegionDoesNotStarveOthers(t *testing.T) {
 func TestUnreachedNodesHaveReasons(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		eu, _ := region("eu", 4)
+		eu, _ := region("eu", 5)
 		us, _ := region("us", 1)
 		failures := map[string]codes.Code{"eu-1": codes.Unimplemented, "eu-2": codes.PermissionDenied,
-			"eu-3": codes.Unavailable, "us-0": codes.Unimplemented}
+			"eu-3": codes.Unavailable, "eu-4": codes.Unavailable, "us-0": codes.Unimplemented}
 		send := func(_ context.Context, n *keyring.Node) (*iapmeshv1.DenyResponse, error) {
 			if code, fails := failures[n.ID]; fails {
 				return nil, status.Error(code, "too old")
 			}
 			synctest.Wait() // until the other nodes have been called
-			return &iapmeshv1.DenyResponse{PassedOn: []string{"eu-1", "eu-2", "us-0"}}, nil
+			return &iapmeshv1.DenyResponse{PassedOn: []string{"eu-1", "eu-2", "eu-4", "us-0"}}, nil
 		}
 
 		own := &iapmeshv1.DenyResponse{NodeId: "self", Region: "home"}
@@ -99,6 +99,7 @@ func TestUnreachedNodesHaveReasons(t *testing.T) {
 			"eu-1:7443": "it has not confirmed the revocation, but is running and should receive it by gossip",
 			"eu-2:7443": "it rejected the revocation: too old",
 			"eu-3:7443": "it is down or unreachable",
+			"eu-4:7443": "it is down or unreachable; if it is running, it should receive the revocation by gossip",
 			"us-0:7443": "its release does not accept forwarded revocations",
 		}
 		if diff := cmp.Diff(want, got); diff != "" {
