@@ -47,7 +47,7 @@ func TestOldAndSilentNodesAreNotChecked(t *testing.T) {
 		w.nodes["old"], w.nodes["older"], w.hanging = nil, nil, "silent"
 		got := w.diagnose()
 		has(t, got, "NOT_CHECKED certificates node old [] it runs a release without", "NOT_CHECKED upstreams region us",
-			"NOT_CHECKED clocks node silent [] it is not responding", "NOT_CHECKED dns region ap",
+			"NOT_CHECKED clocks node silent [] its checks timed out", "NOT_CHECKED dns region ap",
 			"NOT_CHECKED identity providers region ap", "OK dns host app.test [eu/px]")
 		if n := count(got, "NOT_CHECKED dns region eu") + count(got, "OK nodes node old"); n > 0 {
 			t.Error(strings.Join(got, "\n"))

@@ -18,6 +18,10 @@ import (
 
 const removeThem = "start them, or remove those that are gone: iapmesh get nodes, iapmesh delete node NAME..."
 
+// mayBeBusy starts the remedy for a timeout.
+const mayBeBusy = "high load can cause this, so see iapmesh status and try again (--timeout does not raise " +
+	"this limit). If it persists, "
+
 // tooManySilent returns the ids of the silent proxies if there are too many to try each. A few are tried,
 // because the answer can say why the leader does not hear them.
 func tooManySilent(v *state.View) map[string]bool {
@@ -70,12 +74,26 @@ func (r *round) noAnswer(n *keyring.Node, err error) {
 	r.unanswered = append(r.unanswered, f)
 }
 
-// unansweredChecks are about the proxies that were asked in vain. One example stands for many, and it is a
-// finding if there is one.
-func (r *round) unansweredChecks() (out []*iapmeshv1.Check) {
+// unansweredChecks are about the proxies that were asked in vain. Timeouts are listed separately, because
+// those proxies may be working.
+func (r *round) unansweredChecks() []*iapmeshv1.Check {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	all := r.unanswered
+
+	var slow, failed []failure
+	for _, f := range r.unanswered {
+		if f.timedOut() {
+			slow = append(slow, f)
+		} else {
+			failed = append(failed, f)
+		}
+	}
+	return append(summarize(failed), summarize(slow)...)
+}
+
+// summarize returns the checks for failures that either all are timeouts, or all are not. One example stands
+// for many, and it is a finding if there is one.
+func summarize(all []failure) (out []*iapmeshv1.Check) {
 	if len(all) <= health.MaxOfKind {
 		for _, f := range all {
 			out = append(out, f.checks()...)
@@ -88,12 +106,18 @@ func (r *round) unansweredChecks() (out []*iapmeshv1.Check) {
 		names[i], refs[i] = f.node.Name, diag.Node.Ref(f.node.ID)
 	}
 	example := all[max(slices.IndexFunc(all, failure.refused), 0)]
+	cause := fmt.Sprintf("%d proxies are not responding (%s), for example %s: %s", len(all),
+		health.Some(names), example.node.Name, plain(example.err))
+	remedy := "check the network between them and the control nodes. If they are down, " + removeThem
+	if example.timedOut() {
+		cause = fmt.Sprintf("the checks of %d proxies timed out (%s); the limit is %s for each node", len(all),
+			health.Some(names), nodeWait)
+		remedy = mayBeBusy + remedy
+	}
+
 	out = example.checks()
 	for _, c := range out {
-		c.Cause = health.Clip(fmt.Sprintf("%d proxies are not responding (%s), for example %s: %s", len(all),
-			health.Some(names), example.node.Name, plain(example.err)))
-		c.Object, c.Objects = health.SubjectManyNodes, refs
-		c.Remedy = "check the network between them and the control nodes. If they are down, " + removeThem
+		c.Object, c.Objects, c.Cause, c.Remedy = health.SubjectManyNodes, refs, health.Clip(cause), remedy
 	}
 	return out
 }
@@ -102,6 +126,9 @@ func (r *round) unansweredChecks() (out []*iapmeshv1.Check) {
 // busy node.
 func (f failure) refused() bool { return fanout.Explain(f.err).Refused }
 
+// timedOut reports whether the node was too slow, which does not show that it is down.
+func (f failure) timedOut() bool { return status.Code(f.err) == codes.DeadlineExceeded }
+
 // checks say what is not known of a node without its answer.
 func (f failure) checks() (out []*iapmeshv1.Check) {
 	n := f.node
@@ -109,6 +136,13 @@ func (f failure) checks() (out []*iapmeshv1.Check) {
 		"start it, and check that control nodes can reach "+n.Addresses.Mesh
 	if n.Addresses.DialOut {
 		remedy = "start it, and check that it can connect to the control nodes and to proxies"
+	}
+	if f.timedOut() {
+		why = fmt.Sprintf("its checks timed out; the limit is %s for each node", nodeWait)
+		remedy = mayBeBusy + "check that it is running, and that control nodes can reach " + n.Addresses.Mesh
+		if n.Addresses.DialOut {
+			remedy = mayBeBusy + "check that it is running, and can connect to the control nodes and to proxies"
+		}
 	}
 	if status.Code(f.err) == codes.Unimplemented {
 		why, remedy = "it runs a release without these checks", "upgrade it"

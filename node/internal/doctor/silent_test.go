@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/iapmesh/iapmesh/internal/health"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -59,5 +61,30 @@ func TestChecksDoNotGrowWithDeadProxies(t *testing.T) {
 		if marked && tried > 0 {
 			t.Errorf("%d silent proxies were tried", tried)
 		}
+	}
+}
+
+func TestSlowProxiesAreNotReportedAsDown(t *testing.T) {
+	t.Parallel()
+	proxies := []string{"eu/px", "eu/dead"}
+	for i := range 14 {
+		proxies = append(proxies, fmt.Sprintf("eu/slow-%02d", i))
+	}
+	w := newTestMesh(t, []string{"app.localhost"}, proxies...)
+	w.mesh.Dial = func(n *keyring.Node) (*grpc.ClientConn, error) {
+		switch {
+		case n.Name == "dead":
+			return nil, syscall.ECONNREFUSED
+		case strings.HasPrefix(n.Name, "slow"):
+			return nil, status.Error(codes.DeadlineExceeded, "context deadline exceeded")
+		}
+		return w.dial(n)
+	}
+
+	checks := w.diagnose()
+	has(t, checks, "NOT_CHECKED nodes many nodes [] the checks of 14 proxies timed out (slow-00,",
+		"FINDING nodes node dead [] it is not responding")
+	if count(checks, "FINDING nodes many nodes") > 0 {
+		t.Errorf("slow proxies are a finding: %q", checks)
 	}
 }
