@@ -38,6 +38,10 @@ func MergeNodeWarnings(
 		regions := slices.SortedFunc(maps.Keys(nodes), func(a, b string) int {
 			return cmp.Or(cmp.Compare(nodes[b], nodes[a]), cmp.Compare(a, b))
 		})
+		if len(regions) == 1 {
+			return fmt.Sprintf("%d nodes in %s", len(same), regions[0])
+		}
+
 		for i, region := range regions {
 			regions[i] = fmt.Sprintf("%s (%d)", region, nodes[region])
 		}
