@@ -7,7 +7,6 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/node/internal/directory"
-	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
 // mirrorRecords sets up the directory, and routes all writes of this node through it.
@@ -69,7 +68,7 @@ func (s *SignIns) KnownUsers(ctx context.Context) ([]identity.Identity, error) {
 	if err != nil {
 		return nil, err
 	}
-	return identitiesOf(users.All()), nil
+	return directory.Identities(users.All()), nil
 }
 
 // RelatedUsers returns the KnownUsers who have one of these subjects or e-mail addresses, and everybody who
@@ -79,7 +78,7 @@ func (s *SignIns) RelatedUsers(ctx context.Context, names ...string) ([]identity
 	if err != nil {
 		return nil, err
 	}
-	return identitiesOf(users.Related(names...)), nil
+	return directory.Identities(users.Related(names...)), nil
 }
 
 // UserOfSession returns who has signed in with a session. The error is NotFound if no sign-in is stored.
@@ -94,12 +93,4 @@ func (s *SignIns) UserOfSession(ctx context.Context, id string) (identity.Identi
 		return identity.Identity{}, err
 	}
 	return IdentityOf(in.Identity), nil
-}
-
-func identitiesOf(users []*directory.Entry) []identity.Identity {
-	out, scratch := make([]identity.Identity, len(users)), new(iapmeshv1.SignIn)
-	for i, e := range users {
-		out[i] = IdentityOf(e.Into(scratch).Identity)
-	}
-	return out
 }

@@ -19,6 +19,8 @@ type Known struct {
 	ofUsers  map[string]bool   // the groups that AddUser has added, as it got them
 	anyCase  []string
 	focus    *fingerprints // see NewKnownFor; nil: any name may be asked about
+
+	lastDomain string // of the previous call of AddUser; most users share it
 }
 
 // NewKnown makes an empty set. The groups of the providers in anyCase match in any letter case.
@@ -56,7 +58,10 @@ func (k *Known) sameStem(n Name) string {
 func (k *Known) AddUser(account, email string, groups []string) {
 	provider, _, _ := strings.Cut(account, "/")
 	_, domain, _ := strings.Cut(email, "@")
-	k.Add(Domain, domain)
+	if domain != k.lastDomain {
+		k.lastDomain = domain
+		k.Add(Domain, domain)
+	}
 	for _, g := range groups {
 		if !k.ofUsers[g] { // most groups repeat, and this lookup is much cheaper than Add
 			k.ofUsers[g] = true
