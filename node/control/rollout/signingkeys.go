@@ -13,28 +13,44 @@ import (
 // namesPerKey is how many nodes a summary names for each key: there are as many keys as nodes.
 const namesPerKey = 5
 
+// maxNames limits how many nodes the rollouts of all signing keys name together. So many names take about
+// 512 MB, which is the largest response that our clients accept. 5,000 lagging nodes would take gigabytes.
+const maxNames = 6_000_000
+
 // OfSigningKeys returns keys with the Rollout of each. A summary names a few nodes that are behind, and the
-// key's own node if it is behind and silent.
+// key's own node if it is behind and silent. The result is always a summary if it would exceed maxNames.
 func (t *Tracker) OfSigningKeys(keys []*keyring.SigningKey, summary bool) []*iapmeshv1.SigningKeyStatus {
-	most := math.MaxInt
-	if summary {
-		most = namesPerKey
-	}
 	// Keys that the same nodes lack have the same rollout. It is computed for the newest of them, so a report
 	// that comes meanwhile cannot make a key seem in force too early.
 	reported := t.Reports.revisions()
 	classes, newest := make([]string, len(keys)), map[string]revision.Revision{}
+	var latest revision.Revision
 	for i, k := range keys {
 		classes[i] = lackedBy(reported, k.Revision)
 		if !k.Revision.Before(newest[classes[i]]) {
 			newest[classes[i]] = k.Revision
 		}
+		if latest.Before(k.Revision) {
+			latest = k.Revision
+		}
 	}
+
+	s := t.newSurvey(latest)
 	rollouts, readiness := map[string]*iapmeshv1.Rollout{}, map[string]keyring.Readiness{}
 	for class, at := range newest {
-		rollouts[class], readiness[class] = t.rollout(at, most)
+		rollouts[class], readiness[class] = s.rollout(at, namesPerKey)
 	}
-	v := t.Source.Load()
+
+	names := 0
+	for _, class := range classes {
+		names += int(rollouts[class].MoreBehind + rollouts[class].MoreUnconfirmed)
+	}
+	if !summary && names > 0 && names <= maxNames {
+		for class, at := range newest {
+			rollouts[class], _ = s.rollout(at, math.MaxInt)
+		}
+	}
+
 	var out []*iapmeshv1.SigningKeyStatus
 	for i, k := range keys {
 		r := rollouts[classes[i]]
@@ -42,7 +58,7 @@ func (t *Tracker) OfSigningKeys(keys []*keyring.SigningKey, summary bool) []*iap
 			Complete: r.Complete, AllNodes: r.AllNodes, Unconfirmed: r.Unconfirmed, MoreBehind: r.MoreBehind,
 			MoreUnconfirmed: r.MoreUnconfirmed}
 		if _, silent := slices.BinarySearch(readiness[classes[i]].Behind, k.Node); silent && r.MoreBehind > 0 {
-			t.nameAsBehind(v, own, k.Node)
+			t.nameAsBehind(s.view, own, k.Node)
 		}
 		out = append(out, &iapmeshv1.SigningKeyStatus{Key: state.SigningKeyProto(k), Rollout: own,
 			Revision: state.RevisionProto(k.Revision)})

@@ -26,44 +26,7 @@ func (t *Tracker) Rollout(at revision.Revision) *iapmeshv1.Rollout {
 
 // rollout is Rollout with at most so many nodes in each list. It also returns the ids of all that are behind.
 func (t *Tracker) rollout(at revision.Revision, most int) (*iapmeshv1.Rollout, keyring.Readiness) {
-	v := t.Source.Load()
-	facts := t.Facts(v, "")
-
-	var behind, unconfirmed []*keyring.Node
-	facts.Acks = slices.DeleteFunc(facts.Acks, func(a keyring.Ack) bool {
-		n := v.Keyring.Nodes[a.Node]
-		skip := a.Revision.Before(at) && t.scaledIn(v, n)
-		if skip {
-			unconfirmed = append(unconfirmed, n)
-		}
-		return skip
-	})
-
-	r := keyring.InForce(at, facts)
-	out := &iapmeshv1.Rollout{
-		Revision: state.RevisionProto(at), Complete: r.Ready, AllNodes: r.Ready && len(r.Behind) == 0,
-		InForce: uint32(len(facts.Acks) - len(r.Waiting) - len(r.Behind)),
-	}
-	for _, id := range slices.Concat(r.Waiting, r.Behind) {
-		behind = append(behind, v.Keyring.Nodes[id])
-	}
-	out.Behind, out.MoreBehind = t.describeBehind(v, behind, most)
-	for _, n := range out.Behind {
-		_, n.Awaited = slices.BinarySearch(r.Waiting, n.NodeId)
-	}
-	now := t.Clock.Confirmed()
-	for _, n := range t.inDoubt(v.Keyring) {
-		if mayServeAfterLeaving(n, now) && !t.hasStopped(n) && t.lacks(n.ID, at) {
-			unconfirmed = append(unconfirmed, n)
-		}
-	}
-	for _, n := range t.servingOutsiders(v) {
-		if t.lacks(n.ID, at) {
-			unconfirmed = append(unconfirmed, n)
-		}
-	}
-	out.Unconfirmed, out.MoreUnconfirmed = t.describeUnconfirmed(v, unconfirmed, most)
-	return out, r
+	return t.newSurvey(at).rollout(at, most)
 }
 
 // describeUnconfirmed is like describeBehind, but lists the proxies that have shut down last. Otherwise, a

@@ -2362,8 +2362,10 @@ func (x *ApproveKeyResponse) GetRollout() *Rollout {
 }
 
 type ListSigningKeysRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Summary       bool                   `protobuf:"varint,1,opt,name=summary,proto3" json:"summary,omitempty"` // each rollout names five nodes that are behind, and the key's own node if it is silent
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name only five nodes that are behind in each rollout, and the key's own node if it is silent. The response is also
+	// a summary if the rollouts would otherwise name more than six million nodes in total.
+	Summary       bool `protobuf:"varint,1,opt,name=summary,proto3" json:"summary,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
