@@ -10,11 +10,11 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// leadWithin is how long an engine of one member may take to become the leader.
+// leadTimeout is how long a single-member store may take to become the leader.
 const leadWithin = 30 * time.Second
 
-// RunAlone makes an engine whose only member is reached at an address, and runs it for as long as f takes.
-// Transport and Bootstrap of c are set here.
+// RunAlone opens a single-member store with the given address, calls f once the store is the leader, and
+// stops the store when f returns. It overrides c.Transport and c.Bootstrap.
 func RunAlone(
 	ctx context.Context, c Config, address string, f func(context.Context, *Store) error,
 ) error {
@@ -23,27 +23,31 @@ func RunAlone(
 	if err != nil {
 		return err
 	}
+
 	running, stop := context.WithCancel(ctx)
 	defer stop()
 	ended := make(chan error, 1)
 	go func() { ended <- s.Run(running) }()
+
 	leading, cancel := context.WithCancel(ctx)
 	defer cancel()
 	waiting := time.AfterFunc(leadWithin, cancel)
 	defer waiting.Stop()
+
 	err = fault.New(fault.Unavailable, "the engine did not become its own leader within %v", leadWithin)
-	// It ends with leading, whose end says nothing more.
+	// RunAsLeader's error only reports that the leading context was canceled, so it is ignored.
 	_ = s.RunAsLeader(leading, func(ctx context.Context, _ store.Term) error {
 		defer cancel()
 		waiting.Stop()
 		err = f(ctx, s)
 		return err
 	})
+
 	stop()
 	return errors.Join(err, <-ended)
 }
 
-// Read returns the last state of an engine that does not run.
+// Read returns the last committed state of a store that is not running.
 func Read(ctx context.Context, c Config) ([]store.Entry, store.Revision, error) {
 	c.Transport = newNoPeers("")
 	s, err := Open(c)
@@ -54,7 +58,7 @@ func Read(ctx context.Context, c Config) ([]store.Entry, store.Revision, error) 
 	return entries, at, errors.Join(err, s.Close())
 }
 
-// noPeers is the transport of an engine without other members: nobody calls, and nobody is called.
+// noPeers is the Transport of a single-member store. It never accepts or dials a connection.
 type noPeers struct {
 	address string
 	closed  context.Context
@@ -82,7 +86,7 @@ func (n *noPeers) Dial(_, address string, _ time.Duration) (net.Conn, error) {
 	return nil, fault.New(fault.Unavailable, "dial %s: this engine has no other members", address)
 }
 
-// meshAddress is a host:port as others reach it. The host may be a name.
+// meshAddress is the host:port at which other members reach a member. The host may be a DNS name.
 type meshAddress string
 
 func (meshAddress) Network() string  { return "tcp" }

@@ -18,26 +18,28 @@ import (
 )
 
 const (
-	catchUpFile = "catch-up" // the target, in decimal; there only while a member catches up
+	catchUpFile = "catch-up" // holds the target index in decimal; exists only during catch-up
 	catchUpLook = 10 * time.Millisecond
 )
 
-// catchUp hides the state of a member that began without one. The leader sends it the log from the first
-// entry, or an old snapshot and the entries after it. So the member goes through states of the past, in which
-// blocked users were still allowed. Readers get nothing before it has applied the target: all that the leader
-// had committed when it first called.
+// catchUp hides the state of a member that started with an empty log until the member has caught up.
+//
+// The leader sends such a member either the log from the first entry, or an old snapshot and the entries
+// after it. The member therefore passes through historical states, in which users who are blocked today were
+// still allowed. Reads are refused until the member has applied the target index: everything the leader had
+// committed when it first contacted the member.
 type catchUp struct {
 	path    string
-	partial bool          // at Open, the log was empty or the beginning of a leader's
-	done    chan struct{} // closed once readers see the state
+	partial bool          // true if, at Open, the log was empty or only a prefix of a leader's log
+	done    chan struct{} // closed once the state is visible to readers
 
 	mu     sync.Mutex
-	target uint64 // 0: no leader has said it yet
-	term   uint64 // of the leader that said it
+	target uint64 // log index to apply before serving reads; 0 until a leader reports it
+	term   uint64 // term of the leader that reported the target
 }
 
-// open finds out whether the member has to catch up: it has no state, or was stopped on the way. Its log
-// ends at last.
+// open determines whether the member must catch up, either because it has no state or because it was stopped
+// during an earlier catch-up. last is the last index in the member's log.
 func (c *catchUp) open(cfg *Config, applied, last uint64) error {
 	c.path, c.done = filepath.Join(cfg.Dir, catchUpFile), make(chan struct{})
 	text, err := os.ReadFile(c.path)
@@ -52,13 +54,13 @@ func (c *catchUp) open(cfg *Config, applied, last uint64) error {
 		return nil
 	}
 	if c.partial = last == 0 || c.target > 0; !c.partial {
-		c.target = last // the log is its own, but the marker was lost: raft applies all of it again
+		c.target = last // the log is intact but the marker was lost, so raft reapplies the whole log
 	}
 	return nil
 }
 
-// CatchUpFile returns the path of the file that marks a member which was stopped before it had caught up;
-// empty if its directory has none. [Read] gives a state of the past for such a member.
+// CatchUpFile returns the path of the file in dir that marks an unfinished catch-up, or "" if there is no
+// such file. While the file exists, [Read] returns an outdated state.
 func CatchUpFile(dir string) string {
 	path := filepath.Join(dir, catchUpFile)
 	if _, err := os.Stat(path); err != nil {
@@ -67,7 +69,7 @@ func CatchUpFile(dir string) string {
 	return path
 }
 
-// behind reports whether the state is still hidden.
+// behind reports whether the member is still catching up, and so hides its state from readers.
 func (c *catchUp) behind() bool {
 	select {
 	case <-c.done:
@@ -77,20 +79,22 @@ func (c *catchUp) behind() bool {
 	}
 }
 
-// note takes the target from a leader's request, before raft sees it. Only the first request of each leader
-// counts: a member might never reach a target that moves with each commit.
+// updateTarget sets the catch-up target from a leader's request, before raft handles the request. Only the
+// first commit index from each leader is used, because a member might never reach a target that moves with
+// every commit.
 func (c *catchUp) note(request any) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if !c.behind() {
 		return nil
 	}
+
 	switch req := request.(type) {
 	case *raft.AppendEntriesRequest:
 		switch {
 		case req.LeaderCommitIndex > 0 && req.Term > c.term:
 			c.target, c.term = req.LeaderCommitIndex, req.Term
-		case c.term == 0 && len(req.Entries) > 0: // of a new leader, which does not know it yet
+		case c.term == 0 && len(req.Entries) > 0: // a new leader does not know its commit index yet
 			c.target = req.Entries[len(req.Entries)-1].Index + 1
 		default:
 			return nil
@@ -99,17 +103,19 @@ func (c *catchUp) note(request any) error {
 		if c.term != 0 {
 			return nil
 		}
-		c.target = req.LastLogIndex + 1 // until the next request says how much follows the snapshot
+		c.target = req.LastLogIndex + 1 // provisional, until the next request reports the commit index
 	default:
 		return nil
 	}
+
 	if !c.partial {
 		return nil
 	}
 	return atomicfile.Write(c.path, strconv.AppendUint(nil, c.target, 10), 0o600)
 }
 
-// finishCatchUp lets readers see the state once the target is applied, unless stop closes first.
+// finishCatchUp polls until the target index is applied and then makes the state visible to readers. It
+// returns early if stop is closed.
 func (s *Store) finishCatchUp(r *raft.Raft, stop <-chan struct{}) {
 	tick := time.NewTicker(catchUpLook)
 	defer tick.Stop()
@@ -143,8 +149,9 @@ func (s *Store) removeCatchUpFile() error {
 	return errors.Join(os.Remove(s.catchUp.path), atomicfile.SyncDir(s.cfg.Dir))
 }
 
-// hasApplied reports whether the state includes the log up to an index. Neither index alone says so: raft
-// counts what it has only queued for the state machine, and the state machine never sees barriers.
+// hasApplied reports whether the state includes all log entries up to index. It checks both raft's applied
+// index and the state machine's, because raft counts entries that are only queued for the state machine, and
+// the state machine never sees barrier entries.
 func (s *Store) hasApplied(r *raft.Raft, index uint64) bool {
 	if r.AppliedIndex() < index {
 		return false
@@ -152,7 +159,7 @@ func (s *Store) hasApplied(r *raft.Raft, index uint64) bool {
 	for ; index > s.fsm.applied.Load(); index-- {
 		var l raft.Log
 		if err := s.log.GetLog(index, &l); err != nil {
-			return errors.Is(err, raft.ErrLogNotFound) // a snapshot has it
+			return errors.Is(err, raft.ErrLogNotFound) // the entry was compacted into a snapshot
 		}
 		if l.Type == raft.LogCommand {
 			return false
@@ -161,7 +168,7 @@ func (s *Store) hasApplied(r *raft.Raft, index uint64) bool {
 	return true
 }
 
-// readable is Unavailable while the state is hidden.
+// readable returns Unavailable while the member is catching up.
 func (s *Store) readable() error {
 	if s.catchUp.behind() {
 		return fault.New(fault.Unavailable, "this control node has not received the full state yet")
@@ -169,7 +176,7 @@ func (s *Store) readable() error {
 	return nil
 }
 
-// awaitReadable waits until the state is no longer hidden.
+// awaitReadable blocks until the member has caught up, the store is closed or ctx is canceled.
 func (s *Store) awaitReadable(ctx context.Context) error {
 	if !s.catchUp.behind() {
 		return nil

@@ -7,21 +7,22 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// A command is what one raft log entry holds:
+// Each raft log entry holds one command, in one of these formats:
 //
 //	commit    1 ‖ term ‖ n guards (key, epoch, index) ‖ n puts (key, value) ‖ n deletes (key)
 //	epoch     2 ‖ epoch
-//	records   3 ‖ as a commit, without guards: for store.Records
+//	records   3 ‖ same as a commit, but without guards (for store.Records)
 //
-// Numbers are uvarints, keys and values are preceded by their length. The same bytes mean the same to every
-// member for ever, since a log is replayed: a new meaning gets a new first byte.
+// Numbers are uvarints, and keys and values are length-prefixed. Logs are replayed, so the meaning of an
+// encoding must never change. A command with a new meaning needs a new first byte.
 const (
 	commandCommit  = 1
 	commandEpoch   = 2
 	commandRecords = 3
 )
 
-// command is a decoded log entry: a commit, of records if that is set, or a new epoch if epoch is not zero.
+// command is a decoded log entry. It starts a new epoch if epoch is nonzero. Otherwise it commits txn, to the
+// records if records is set and to the state if not.
 type command struct {
 	txn     store.Txn
 	records bool
@@ -43,20 +44,24 @@ func encodeTxn(kind byte, t store.Txn) []byte {
 	for _, key := range t.Deletes {
 		size += len(key) + 4
 	}
+
 	b := make([]byte, 0, size)
 	b = append(b, kind)
 	b = binary.AppendUvarint(b, uint64(t.Term))
+
 	b = binary.AppendUvarint(b, uint64(len(t.Guards)))
 	for _, g := range t.Guards {
 		b = appendBytes(b, g.Key)
 		b = binary.AppendUvarint(b, g.Revision.Epoch)
 		b = binary.AppendUvarint(b, g.Revision.Index)
 	}
+
 	b = binary.AppendUvarint(b, uint64(len(t.Puts)))
 	for _, p := range t.Puts {
 		b = appendBytes(b, p.Key)
 		b = appendBytes(b, p.Value)
 	}
+
 	b = binary.AppendUvarint(b, uint64(len(t.Deletes)))
 	for _, key := range t.Deletes {
 		b = appendBytes(b, key)
@@ -73,8 +78,9 @@ func appendBytes[T string | []byte](b []byte, s T) []byte {
 	return append(b, s...)
 }
 
-// decodeCommand is the inverse of encodeCommit and encodeEpoch. What it returns shares no memory with b,
-// keeps to the limits of a Txn, and names each key once. It never reads past b.
+// decodeCommand is the inverse of encodeCommit, encodeRecords and encodeEpoch. The returned command shares no
+// memory with b, respects the limits of a Txn, and names each key only once. decodeCommand never reads past
+// the end of b.
 func decodeCommand(b []byte) (command, error) {
 	d := decoder{rest: b}
 	var c command
@@ -92,6 +98,7 @@ func decodeCommand(b []byte) (command, error) {
 	if d.bad || len(d.rest) > 0 {
 		return command{}, fault.New(fault.Invalid, "a command of %d bytes is malformed", len(b))
 	}
+
 	var err error
 	switch {
 	case c.records:
@@ -105,7 +112,8 @@ func decodeCommand(b []byte) (command, error) {
 	return c, nil
 }
 
-// decoder reads what was appended; after the first fault it is bad and returns zeros.
+// decoder reads uvarints and length-prefixed fields from a buffer. After the first error, bad is set and all
+// reads return zero values.
 type decoder struct {
 	rest []byte
 	bad  bool
@@ -163,7 +171,8 @@ func (d *decoder) count() int {
 	return int(n)
 }
 
-// bytes returns a copy, so that a small value does not keep a large command alive.
+// bytes reads a length-prefixed field. It returns a copy, so that a small value does not keep a large command
+// in memory.
 func (d *decoder) bytes(limit int) []byte {
 	n := d.uvarint()
 	if d.bad || n > uint64(limit) || n > uint64(len(d.rest)) {

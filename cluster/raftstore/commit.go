@@ -14,8 +14,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// NotLeaderError says who leads, as far as this member knows: the caller turns there. ID and Addr are empty
-// while nobody does. It is of kind Unavailable, and nothing was written.
+// NotLeaderError reports that this member is not the leader, and that nothing was written. It names the last
+// known leader, so that the caller can retry there. ID and Addr are empty if no leader is known. The error
+// kind is Unavailable.
 type NotLeaderError struct {
 	ID, Addr string
 }
@@ -32,7 +33,7 @@ func notLeader(r *raft.Raft) error {
 	return fault.Wrap(fault.Unavailable, &NotLeaderError{ID: id, Addr: addr})
 }
 
-// Commit implements store.Store. On another member than the leader it is refused with a NotLeaderError.
+// Commit implements store.Store. It returns a NotLeaderError if this member is not the leader.
 func (s *Store) Commit(ctx context.Context, t store.Txn) (store.Revision, error) {
 	if err := t.Validate(); err != nil {
 		return store.Revision{}, err
@@ -49,8 +50,8 @@ func (s *Store) WriteRecords(ctx context.Context, t store.Txn) error {
 	return err
 }
 
-// AdvanceEpoch begins a later epoch, from which on every watch starts anew: after a restore, a recovery or a
-// change of engine. An epoch that is not later is a Conflict.
+// AdvanceEpoch starts a new epoch, which resets every watch. It is used after a restore, a recovery or a
+// change of storage engine. It returns Conflict if epoch is not greater than the current epoch.
 func (s *Store) AdvanceEpoch(ctx context.Context, epoch uint64) (store.Revision, error) {
 	if epoch == 0 {
 		return store.Revision{}, fault.New(fault.Invalid, "epoch 0 is not valid: the first one is %d", firstEpoch)
@@ -61,12 +62,13 @@ func (s *Store) AdvanceEpoch(ctx context.Context, epoch uint64) (store.Revision,
 func (s *Store) apply(ctx context.Context, cmd []byte) (store.Revision, error) {
 	r, err := s.leading(ctx)
 	if err != nil {
-		return store.Revision{}, err // nothing was proposed yet: not in doubt
+		return store.Revision{}, err // nothing was proposed yet, so the outcome is not in doubt
 	}
+
 	start := time.Now()
 	var future raft.ApplyFuture
-	// Proposing blocks while the leader's disk is busy, so it must not run on this goroutine. It always ends:
-	// with the commit, with leadership, or with raft.
+	// Apply blocks while the leader's disk is busy, so it must run on another goroutine. That goroutine always
+	// exits: when the entry commits, leadership is lost or raft shuts down.
 	err = await(ctx, func() error {
 		f := r.Apply(cmd, 0)
 		if err := f.Error(); err != nil {
@@ -81,9 +83,10 @@ func (s *Store) apply(ctx context.Context, cmd []byte) (store.Revision, error) {
 		return store.Revision{}, fmt.Errorf("%w: %w", store.ErrInDoubt, err)
 	case errors.Is(err, raft.ErrNotLeader), errors.Is(err, raft.ErrLeadershipTransferInProgress):
 		return store.Revision{}, notLeader(r)
-	default: // leadership lost, shut down, or the disk failed: the entry may be in somebody's log
+	default: // lost leadership, shutdown or disk failure: the entry may already be in a member's log
 		return store.Revision{}, fmt.Errorf("%w: %w", store.ErrInDoubt, err)
 	}
+
 	o, ok := future.Response().(outcome)
 	if !ok {
 		return store.Revision{}, fault.New(fault.Internal, "the state machine returned %T", future.Response())
@@ -94,7 +97,7 @@ func (s *Store) apply(ctx context.Context, cmd []byte) (store.Revision, error) {
 	return o.revision, o.err
 }
 
-// await runs f on a goroutine of its own and returns its error, or the context's if that ends first.
+// await runs f in a new goroutine and returns its error. If ctx is canceled first, await returns ctx.Err().
 func await(ctx context.Context, f func() error) error {
 	done := make(chan error, 1)
 	go func() { done <- f() }()
@@ -106,8 +109,8 @@ func await(ctx context.Context, f func() error) error {
 	}
 }
 
-// Sync implements store.Store. It costs a round to a quorum, which concurrent callers share. On another
-// member than the leader it is refused with a NotLeaderError.
+// Sync implements store.Store. It costs one quorum round, which concurrent callers share. It returns a
+// NotLeaderError if this member is not the leader.
 func (s *Store) Sync(ctx context.Context) (store.Revision, error) {
 	if err := s.QuorumRound(ctx); err != nil {
 		return store.Revision{}, err
@@ -115,18 +118,18 @@ func (s *Store) Sync(ctx context.Context) (store.Revision, error) {
 	return s.fsm.state.Revision(), nil
 }
 
-// QuorumRound returns once a quorum has confirmed, in a round that began after the call, that this member
-// leads and that its state includes every commit acknowledged before the call. The leader's view is then as
-// old as the call.
+// QuorumRound blocks until a quorum confirms that this member is the leader and that its state includes every
+// commit acknowledged before the call. The confirming round always starts after the call, so on return the
+// leader's view is at least as fresh as the start of the call.
 //
-// Callers that come while a round is under way share the next one.
+// Callers that arrive while a round is in progress share the next round.
 func (s *Store) QuorumRound(ctx context.Context) error {
 	r, err := s.leading(ctx)
 	if err != nil {
 		return err
 	}
 	mine := s.rounds.join(func() error {
-		// After a failed marker write, the state lacks commits.
+		// A failed marker write leaves the state missing commits, so it fails the round too.
 		return unconfirmed(r, cmp.Or(s.confirm(r), s.markerWrites.failure()))
 	})
 	select {
@@ -137,9 +140,9 @@ func (s *Store) QuorumRound(ctx context.Context) error {
 	}
 }
 
-// Barrier writes an entry to the log and returns once it is committed: a quorum then stores all of this
-// leader's log before it. That is more than QuorumRound proves, and what lets a member vote that may have
-// forgotten something (docs/decisions/0030).
+// Barrier appends an entry to the log and waits for it to commit, which proves that a quorum stores all
+// earlier entries of this leader's log. This guarantee is stronger than QuorumRound's, and makes it safe for
+// a member that may have lost data to vote (docs/decisions/0030).
 func (s *Store) Barrier(ctx context.Context) error {
 	r, err := s.leading(ctx)
 	if err != nil {
@@ -148,7 +151,7 @@ func (s *Store) Barrier(ctx context.Context) error {
 	return await(ctx, func() error { return unconfirmed(r, r.Barrier(0).Error()) })
 }
 
-// leading returns raft if this member leads, as far as it knows.
+// raftIfLeader returns the raft instance, or an error if this member does not consider itself the leader.
 func (s *Store) leading(ctx context.Context) (*raft.Raft, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
@@ -163,7 +166,8 @@ func (s *Store) leading(ctx context.Context) (*raft.Raft, error) {
 	return r, nil
 }
 
-// unconfirmed is why a quorum has not confirmed that this member leads.
+// quorumError converts the error from a quorum round to a NotLeaderError or another Unavailable error. It
+// returns nil if err is nil.
 func unconfirmed(r *raft.Raft, err error) error {
 	switch {
 	case err == nil:
@@ -175,7 +179,7 @@ func unconfirmed(r *raft.Raft, err error) error {
 	return fault.New(fault.Unavailable, "quorum round: %w", err)
 }
 
-// rounds batches: at most one round runs, and one waits for it.
+// rounds batches quorum rounds, so that at most one round is running and at most one is queued.
 type rounds struct {
 	mu      sync.Mutex
 	running bool
@@ -184,10 +188,10 @@ type rounds struct {
 
 type round struct {
 	done chan struct{}
-	err  error // once done
+	err  error // valid once done is closed
 }
 
-// join returns a round that begins after the call.
+// join returns the next round, which is guaranteed to start after the call.
 func (b *rounds) join(run func() error) *round {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -196,7 +200,7 @@ func (b *rounds) join(run func() error) *round {
 	}
 	if !b.running {
 		b.running = true
-		go b.loop(run) // ends with the last caller's round, and every round ends with raft
+		go b.loop(run) // exits when no round is queued; raft's shutdown ends a running round
 	}
 	return b.next
 }

@@ -6,17 +6,17 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// settled is up to where the state machine has applied the log, by the last barrier: not every entry reaches
-// the state machine. Only the round that runs uses it.
+// barrierEntry is the term and index of the last barrier. The log is known to be applied up to that index,
+// even though not every entry reaches the state machine. Only the running quorum round accesses it.
 type settled struct{ term, index uint64 }
 
-// confirm is one quorum round. It costs no log entry while nothing is written: an idle cluster's disks stay
-// idle.
+// confirm runs one quorum round. It appends no log entry while there are no writes, so the disks of an idle
+// cluster stay idle.
 //
-// It is the read index of Raft's dissertation (6.4): in a term in which this member has committed an entry,
-// and with everything applied that was committed, a majority that takes it for the leader later than the call
-// proves that its state is the latest. Where the first half is not known to hold, a barrier in the log makes
-// it hold.
+// It implements the read index protocol (section 6.4 of the Raft dissertation). If this member has committed
+// an entry in the current term and has applied everything committed, then a majority that acknowledges it as
+// leader after the call proves that its state is current. If those preconditions are not known to be met,
+// confirm appends a barrier to establish them.
 func (s *Store) confirm(r *raft.Raft) error {
 	since, term := time.Now(), r.CurrentTerm()
 	if s.settled.term != term || r.CommitIndex() > max(s.settled.index, s.fsm.applied.Load()) {
@@ -29,10 +29,11 @@ func (s *Store) confirm(r *raft.Raft) error {
 		}
 		return nil
 	}
+
 	defer s.stream.pace.hurry()()
 	for {
-		// It makes raft send heartbeats at once, and ends with this member's leadership. Alone it proves too
-		// little: it counts answers to what was sent before the call.
+		// VerifyLeader makes raft send heartbeats immediately, and fails if leadership is lost. It is not
+		// sufficient by itself, because it also counts responses to requests sent before the call.
 		if err := r.VerifyLeader().Error(); err != nil {
 			return err
 		}
@@ -45,8 +46,8 @@ func (s *Store) confirm(r *raft.Raft) error {
 	}
 }
 
-// confirmedSince reports whether a majority took this member for the leader in term, when asked later than
-// since.
+// confirmedSince reports whether a majority of voters acknowledged this member as the leader of term, in
+// response to requests sent after since.
 func (s *Store) confirmedSince(r *raft.Raft, term uint64, since time.Time) bool {
 	voters, confirmed := 0, 0
 	for _, m := range r.GetConfiguration().Configuration().Servers {

@@ -15,50 +15,57 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-// Answer is what another control node says to a member that starts.
+// Answer is another control node's response to the query that a member sends at startup (see Config.Ask).
 type Answer struct {
-	Reached uint64 // up to which index it knows the log of the member that asks to have reached; 0: not known
-	Leader  Server // whom it takes for the leader; zero: nobody
-	Leads   bool   // it leads itself, and Barrier has returned since the question
+	Reached uint64 // highest index the querying member's log is known to have reached; 0 if unknown
+	Leader  Server // the leader known to the responder; zero if there is none
+	Leads   bool   // true if the responder is the leader and completed a Barrier after the query
 }
 
-// ErrOutdated ends Run: this member's log ends before an entry that it had stored, because its disk was put
-// back to an earlier state. The data directory is set aside. The next Open begins an empty one, to which a
-// leader sends the present state.
+// ErrOutdated is returned by Run if this member's log is missing entries that it once stored, because its
+// disk was rolled back. Run moves the data directory aside. The next Open starts with an empty directory, and
+// a leader sends the current state.
 var ErrOutdated = fault.Wrap(fault.Internal,
 	errors.New("this node's disk was restored to an earlier state: previously stored entries are missing "+
 		"from its log"))
 
-// How often a member that starts asks each of the others.
+// A starting member queries each peer repeatedly, with a backoff between these bounds.
 const (
 	askFirst = 20 * time.Millisecond
 	askEvery = time.Second
 )
 
-// consult returns nil once this member may take part, and vote.
+// checkWithPeers queries the other control nodes at startup, and returns nil once it is safe for this member
+// to join the cluster and vote.
 //
-// Until then it answers no other member, and no quorum counts on it. So a leader that commits an entry
-// meanwhile has everything that was ever committed, and a quorum without this member stores it: whatever this
-// member has forgotten, no later leader lacks it. Where nobody leads, it goes by its own log, if that is as
-// long as the others know it. They then begin in a term that nobody has used: a log that was forgotten may
-// have entries of every earlier one.
+// Until then the member responds to no raft request and is part of no quorum. A leader that commits an entry
+// during this time therefore has every committed entry, and a quorum without this member stores them. No
+// later leader can lack those entries, whatever this member has lost.
 //
-// senders are the members that call this one meanwhile. They may have moved while it was down.
+// If there is no leader, the member trusts its own log, provided that the log is as long as the peers
+// remember. The members then start in a term that was never used, because a lost log may contain entries from
+// any earlier term.
+//
+// senders delivers the members that contact this member during the check. Their addresses may have changed
+// while this member was down.
 func (s *Store) consult(ctx context.Context, senders <-chan Server) error {
 	last, err := s.lastIndex()
 	if err != nil {
 		return err
 	}
+
 	if s.cfg.Ask == nil || last == 0 && s.cfg.Bootstrap {
 		return nil
 	}
 	if s.catchUp.partial {
-		last = 0 // the beginning of a log counts as none: it may name voters of long ago
+		last = 0 // treat a partial log as empty, because its list of voters may be long outdated
 	}
+
 	voters, needed := s.otherVoters()
 	if last > 0 && needed == 0 {
 		return s.beginTerm()
 	}
+
 	s.waiting.Store(last == 0)
 	defer s.waiting.Store(false)
 
@@ -67,12 +74,14 @@ func (s *Store) consult(ctx context.Context, senders <-chan Server) error {
 		silent bool
 		Answer
 	}
+
 	answers := make(chan heard)
 	var wg sync.WaitGroup
 	ctx, stop := context.WithCancel(ctx)
 	defer wg.Wait()
 	defer stop()
-	asked := map[string]*atomic.Pointer[Server]{} // by id: where each is asked
+
+	asked := map[string]*atomic.Pointer[Server]{} // current address of each peer being queried, by ID
 	ask := func(who Server) {
 		if who.ID == "" || who.ID == s.cfg.NodeID || asked[who.ID] != nil {
 			return
@@ -91,13 +100,15 @@ func (s *Store) consult(ctx context.Context, senders <-chan Server) error {
 			}
 		})
 	}
+
 	for _, who := range voters {
 		ask(who)
 	}
 	for _, who := range s.cfg.Known {
 		ask(who)
 	}
-	leaderless := map[string]bool{} // of the voters that answer: whether they know no leader
+
+	leaderless := map[string]bool{} // for each responding voter, true if it knows of no leader
 	late := time.After(10 * askEvery)
 	for {
 		select {
@@ -114,10 +125,11 @@ func (s *Store) consult(ctx context.Context, senders <-chan Server) error {
 				at.Store(&who)
 			}
 		case a := <-answers:
-			if a.silent { // the leader that it knew may have ended with it
+			if a.silent { // forget the peer's last response: the leader it reported may be down too
 				delete(leaderless, a.id)
 				continue
 			}
+
 			if last > 0 && a.Reached > last {
 				s.cfg.Logger.Error("this control node's disk was restored to an earlier state", "last_index", last,
 					"had_reached", a.Reached, "says", a.id)
@@ -126,13 +138,16 @@ func (s *Store) consult(ctx context.Context, senders <-chan Server) error {
 			if a.Leads {
 				return nil
 			}
+
 			ask(a.Leader)
-			none := a.Leader.ID == "" || a.Leader.ID == s.cfg.NodeID // which has ended, if it led
+			// This member has restarted, so it cannot be the leader.
+			none := a.Leader.ID == "" || a.Leader.ID == s.cfg.NodeID
 			for _, v := range voters {
 				if v.ID == a.id {
 					leaderless[a.id] = none
 				}
 			}
+
 			knowsLeader := slices.Contains(slices.Collect(maps.Values(leaderless)), false)
 			if last > 0 && len(leaderless) >= needed && !knowsLeader {
 				return s.beginTerm()
@@ -141,13 +156,13 @@ func (s *Store) consult(ctx context.Context, senders <-chan Server) error {
 	}
 }
 
-// Started reports whether this member takes part in elections.
+// Started reports whether raft has started, so that this member participates in elections.
 func (s *Store) Started() bool { return s.raft.Load() != nil }
 
-// Waiting reports whether this member has no state, and waits for a leader that sends it.
+// Waiting reports whether this member has no state and is waiting to receive it from a leader.
 func (s *Store) Waiting() bool { return s.waiting.Load() }
 
-// lastIndex is where the log ends, or the snapshot that has replaced it.
+// lastIndex returns the last index in the log or in the latest snapshot, whichever is higher.
 func (s *Store) lastIndex() (uint64, error) {
 	last, err := s.log.LastIndex()
 	if err != nil {
@@ -157,8 +172,8 @@ func (s *Store) lastIndex() (uint64, error) {
 	return max(last, snapshot.Index), err
 }
 
-// otherVoters are those that the log names, without this member, and how many of them it needs for a
-// majority.
+// otherVoters returns the other voters in the stored raft configuration, and how many of them this member
+// needs to form a majority.
 func (s *Store) otherVoters() (others []Server, needed int) {
 	votes := 0
 	for _, m := range s.log.members.Servers {
@@ -173,10 +188,10 @@ func (s *Store) otherVoters() (others []Server, needed int) {
 	return others, (len(others)+votes)/2 + 1 - votes
 }
 
-// beginTerm makes the next term later than any before. Terms follow the clock, in seconds: how many terms
-// were used in a log that was forgotten, nobody knows.
+// beginTerm advances the stored term beyond any term used so far. It derives the term from the Unix time in
+// seconds, because there is no way to know which terms a lost log contained.
 func (s *Store) beginTerm() error {
-	current := []byte("CurrentTerm") // raft's name for it
+	current := []byte("CurrentTerm") // the key under which raft stores its term
 	term, err := s.wal.GetUint64(current)
 	if err != nil {
 		return err
@@ -184,17 +199,17 @@ func (s *Store) beginTerm() error {
 	return s.wal.SetUint64(current, max(term+1, uint64(time.Now().Unix())))
 }
 
-// reach is what Reached last said.
+// logProgress caches the index that Reached last returned.
 type reach struct {
 	mu     sync.Mutex
-	opened uint64 // where the log ended at Open
+	opened uint64 // last log index at Open
 	index  uint64
 	since  time.Time
 }
 
-// Reached is an index that the log has reached since this member started, for the others to remember: so they
-// know it when its disk is put back. It changes every 10 minutes, so that there is little to write. 0: not
-// known yet.
+// Reached returns an index that this member's log has reached since startup, or 0 if none is known yet. Peers
+// remember the index so that they can detect a rollback of this member's disk. To limit their writes, the
+// value changes at most every 10 minutes.
 func (s *Store) Reached() uint64 {
 	r, err := s.running()
 	if err != nil {

@@ -8,12 +8,12 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// earlyRequests are those that arrive while this member consults the others. It must not answer them yet, but
-// each says where its sender is.
+// earlyRequests holds raft requests that arrive while checkWithPeers is running. The member must not respond
+// to them yet, but each request reveals its sender's current address.
 type earlyRequests struct {
 	senders  chan Server
 	released chan struct{}
-	patience time.Duration // of a sender
+	patience time.Duration // how long a sender waits for a response
 	ending   <-chan struct{}
 }
 
@@ -22,11 +22,11 @@ func newEarlyRequests(patience time.Duration, ending <-chan struct{}) *earlyRequ
 		ending: ending}
 }
 
-// release passes on the requests that are held, and all later ones.
+// release forwards all held requests and lets later requests through immediately.
 func (e *earlyRequests) release() { close(e.released) }
 
-// hold calls pass once requests are released, unless the sender has given up by then. A connection carries
-// no further request meanwhile, so their order stays.
+// hold calls pass once requests are released, unless the sender has timed out by then. Ordering is preserved,
+// because a connection delivers no further request while one is held.
 func (e *earlyRequests) hold(rpc raft.RPC, pass func(raft.RPC)) {
 	select {
 	case <-e.released:
@@ -38,11 +38,12 @@ func (e *earlyRequests) hold(rpc raft.RPC, pass func(raft.RPC)) {
 
 func (e *earlyRequests) wait(rpc raft.RPC, pass func(raft.RPC)) {
 	var sender Server
-	var senders chan<- Server // nil: there is nothing to tell
+	var senders chan<- Server // nil if the sender is unknown or was already reported
 	if request, ok := rpc.Command.(raft.WithRPCHeader); ok {
 		header := request.GetRPCHeader()
 		sender, senders = Server{ID: string(header.ID), Addr: string(header.Addr)}, e.senders
 	}
+
 	late := time.After(e.patience)
 	for {
 		select {

@@ -12,24 +12,25 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// firstEpoch is the epoch of a mesh that was never restored or recovered.
+// firstEpoch is the epoch of a mesh that has never been restored or recovered.
 const firstEpoch = 1
 
-// fsm is the replicated state machine. Raft calls ApplyBatch, Restore and Snapshot from one goroutine;
-// everybody else reads.
+// fsm is the replicated state machine. Raft calls ApplyBatch, Restore and Snapshot from a single goroutine,
+// and all other goroutines only read.
 //
-// It skips what it has applied already, because a restarted member replays its committed log before raft runs
-// (see Open), and raft then replays it again.
+// The fsm skips entries that it has already applied, because a restarted member replays its committed log
+// before raft starts (see Open), and raft then replays the same entries again.
 type fsm struct {
 	state   *statemap.Map
 	records *recordState
 	applied atomic.Uint64 // index of the last log entry applied
 
-	// Called with the last index of each batch from raft, before readers see it.
+	// onCommitted is called with the last index of each batch from raft, before readers see the batch.
 	onCommitted func(notice) error
-	onRewritten func(snapshot io.Reader) // called when the leader's log, or its snapshot, lacks what was applied
+	onRewritten func(snapshot io.Reader) // called if the leader's log or snapshot lacks applied entries
 
-	// halted is the first error of onCommitted. The batch was skipped, so nothing can be applied after it.
+	// halted is the first error that onCommitted returned. That batch was skipped, so no later batch can be
+	// applied.
 	halted error
 }
 
@@ -37,7 +38,7 @@ func newFSM(historyLimit int) *fsm {
 	return &fsm{state: statemap.New(store.Revision{Epoch: firstEpoch}, historyLimit), records: newRecordState()}
 }
 
-// outcome is what ApplyBatch answers for a commit: its revision, or why it was refused.
+// outcome is the result that ApplyBatch returns for a commit: its revision, or the error that rejected it.
 type outcome struct {
 	revision store.Revision
 	err      error
@@ -46,7 +47,8 @@ type outcome struct {
 // Apply implements raft.FSM.
 func (f *fsm) Apply(log *raft.Log) any { return f.ApplyBatch([]*raft.Log{log})[0] }
 
-// ApplyBatch implements raft.BatchingFSM. Readers see the batch at once, watches each of its commits.
+// ApplyBatch implements raft.BatchingFSM. Readers see the batch atomically, while watchers receive each
+// commit separately.
 func (f *fsm) ApplyBatch(logs []*raft.Log) []any {
 	answers := make([]any, len(logs))
 	if f.halted == nil && f.onCommitted != nil && len(logs) > 0 {
@@ -71,6 +73,7 @@ func (f *fsm) applyAll(logs []*raft.Log, answers []any) {
 	txn := before.Edit()
 	var changes []store.Change
 	var index uint64
+
 	for i, log := range logs {
 		if log.Index <= f.applied.Load() || log.Index <= index {
 			continue
@@ -79,6 +82,7 @@ func (f *fsm) applyAll(logs []*raft.Log, answers []any) {
 		if log.Type != raft.LogCommand {
 			continue
 		}
+
 		c, err := decodeCommand(log.Data)
 		switch {
 		case err != nil:
@@ -91,7 +95,7 @@ func (f *fsm) applyAll(logs []*raft.Log, answers []any) {
 			}
 			at = store.Revision{Epoch: c.epoch, Term: log.Term, Index: log.Index}
 			answers[i] = outcome{revision: at}
-			changes = nil // what came before belongs to another epoch, in which no watch resumes
+			changes = nil // no watch can resume in the previous epoch, so drop its changes
 		case c.records:
 			answers[i] = outcome{err: fenced(c.txn.Term, log.Term)}
 			if c.txn.Term == store.Term(log.Term) {
@@ -109,6 +113,7 @@ func (f *fsm) applyAll(logs []*raft.Log, answers []any) {
 			changes = append(changes, store.Change{Revision: revision, Entries: entries})
 		}
 	}
+
 	if at != before.Revision() {
 		f.state.Publish(txn.Commit(at), changes)
 	}
@@ -118,14 +123,15 @@ func (f *fsm) applyAll(logs []*raft.Log, answers []any) {
 	}
 }
 
-// applyTxn writes t and returns what changed, in key order; or it writes nothing and returns a Conflict.
+// applyTxn applies t and returns the changed entries in key order. If the term or a guard does not match, it
+// writes nothing and returns Conflict.
 func applyTxn(entries *statemap.Txn, t store.Txn, at store.Revision, term uint64) ([]store.Entry, error) {
 	if err := fenced(t.Term, term); err != nil {
 		return nil, err
 	}
 	for _, g := range t.Guards {
-		e, _ := entries.Get(g.Key)        // zero if absent
-		if !e.Revision.Same(g.Revision) { // the guard does not name the term
+		e, _ := entries.Get(g.Key)        // the zero Entry if the key does not exist
+		if !e.Revision.Same(g.Revision) { // Same ignores the term, which guards do not carry
 			return nil, fault.New(fault.Conflict, "commit: key %q was last written at %s, not %s",
 				g.Key, written(e.Revision), written(g.Revision))
 		}
@@ -133,7 +139,8 @@ func applyTxn(entries *statemap.Txn, t store.Txn, at store.Revision, term uint64
 	return entries.Write(t.Puts, t.Deletes, at), nil
 }
 
-// fenced refuses what a leader of an earlier term wrote.
+// checkTerm returns Conflict if a transaction is fenced to a term other than the current one. This rejects
+// writes from a deposed leader.
 func fenced(wanted store.Term, term uint64) error {
 	if wanted != 0 && uint64(wanted) != term {
 		return fault.New(fault.Conflict, "commit under term %d: term %d has begun", wanted, term)
@@ -150,7 +157,7 @@ func written(r store.Revision) string {
 
 // Snapshot implements raft.FSM.
 func (f *fsm) Snapshot() (raft.FSMSnapshot, error) {
-	if f.halted != nil { // raft would discard the skipped entries from the log
+	if f.halted != nil { // a snapshot would let raft discard the skipped entries from the log
 		return nil, f.halted
 	}
 	return &fsmSnapshot{state: f.state.Current(), records: f.records.load(), applied: f.applied.Load()}, nil

@@ -15,15 +15,15 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// A snapshot's content, before it is encrypted:
+// The plaintext of a snapshot has this format:
 //
 //	version (one byte) ‖ applied index ‖ revision ‖ n ‖ n entries (key, value, revision) in key order
 //	‖ m ‖ m records, in the same form
 //
-// A revision is epoch ‖ term ‖ index. The applied index may be later than the one that raft labels the
-// snapshot with: see fsm.
+// A revision is epoch ‖ term ‖ index. The applied index may be higher than the index in raft's snapshot
+// metadata (see fsm).
 //
-// Release 0.1 wrote version 1: without terms, and without records.
+// Version 1, which release 0.1 wrote, has no terms and no records.
 const (
 	snapshotVersion      = 4
 	firstSnapshotVersion = 1
@@ -35,7 +35,7 @@ type fsmSnapshot struct {
 	applied uint64
 }
 
-// entryList is one of the two lists in a snapshot.
+// entryList is a list of entries in a snapshot: either the state or the records.
 type entryList interface {
 	Len() int
 	All() iter.Seq[store.Entry]
@@ -60,6 +60,7 @@ func (s *fsmSnapshot) encode(w io.Writer) error {
 	if _, err := out.Write(b); err != nil {
 		return err
 	}
+
 	for _, state := range []entryList{s.state, s.records} {
 		if _, err := out.Write(binary.AppendUvarint(b[:0], uint64(state.Len()))); err != nil {
 			return err
@@ -82,7 +83,7 @@ func appendRevision(b []byte, r store.Revision) []byte {
 	return binary.AppendUvarint(b, r.Index)
 }
 
-// decodeSnapshot reads a snapshot to its end. It trusts no length that it reads.
+// decodeSnapshot decodes a snapshot, reading r to EOF. It treats every length in the input as untrusted.
 func decodeSnapshot(r io.Reader) (*fsmSnapshot, error) {
 	in := snapshotReader{r: bufio.NewReaderSize(r, 64<<10)}
 	version, err := in.r.ReadByte()
@@ -94,6 +95,7 @@ func decodeSnapshot(r io.Reader) (*fsmSnapshot, error) {
 		return nil, fault.New(fault.Invalid, "snapshot version %d: this node understands %d", version,
 			snapshotVersion)
 	}
+
 	s := &fsmSnapshot{applied: in.uvarint()}
 	at := in.revision()
 	txn := statemap.NewTxn()
@@ -105,6 +107,7 @@ func decodeSnapshot(r io.Reader) (*fsmSnapshot, error) {
 	if in.err != nil {
 		return nil, fmt.Errorf("read snapshot: %w", in.err)
 	}
+
 	if at.Epoch == 0 || at.Index > s.applied {
 		return nil, fault.New(fault.Invalid, "snapshot: revision %v at applied index %d", at, s.applied)
 	}
@@ -114,14 +117,15 @@ func decodeSnapshot(r io.Reader) (*fsmSnapshot, error) {
 	return s, nil
 }
 
-// snapshotReader keeps its first error, after which it returns zeros.
+// snapshotReader reads the fields of a snapshot. It records the first error, after which all reads return
+// zero values.
 type snapshotReader struct {
 	r     *bufio.Reader
-	first bool // it reads firstSnapshotVersion
+	first bool // true if the snapshot has the firstSnapshotVersion format
 	err   error
 }
 
-// entries reads a number and so many entries.
+// entries reads a count followed by that many entries, and calls put for each entry.
 func (s *snapshotReader) entries(put func(store.Entry)) {
 	last := ""
 	for range s.uvarint() {

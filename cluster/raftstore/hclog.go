@@ -9,8 +9,8 @@ import (
 	"github.com/hashicorp/go-hclog"
 )
 
-// newHCLogger lets raft and raft-wal log to slog. Their level of detail is one step more than ours: their
-// info is our debug.
+// newHCLogger returns an hclog.Logger that forwards the logs of raft and raft-wal to slog. These libraries
+// are verbose, so each level is lowered by one step: for example, info becomes debug.
 func newHCLogger(log *slog.Logger) hclog.Logger {
 	l := hclog.NewInterceptLogger(&hclog.LoggerOptions{Level: hclog.Off, Output: io.Discard})
 	l.RegisterSink(slogSink{log})

@@ -7,14 +7,14 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// mainLoopWait is how long a heartbeat waits for raft's main loop before it is answered without it.
+// mainLoopWait is how long a heartbeat waits for raft's main loop before inbound responds to it directly.
 const mainLoopWait = 20 * time.Millisecond
 
-// inbound passes the requests of other members on to raft, all in its main loop. It works around three faults
-// of raft 1.8 (docs/decisions/0032).
+// inbound routes all requests from other members through raft's main loop. It works around three bugs in raft
+// 1.8 (docs/decisions/0032).
 type inbound struct {
 	raft     *atomic.Pointer[raft.Raft]
-	requests chan raft.RPC // to raft's main loop
+	requests chan raft.RPC // consumed by raft's main loop
 	ending   <-chan struct{}
 }
 
@@ -26,24 +26,27 @@ func (in *inbound) pass(rpc raft.RPC) {
 	}
 }
 
-// admit removes two reasons for which raft refuses its vote, though term and log would allow it. With each of
-// them, two members that can reach each other may never elect a leader:
+// rewriteVote modifies a vote or pre-vote request to bypass two checks that make raft refuse a vote even
+// though the term and log allow it. Either check can prevent two connected members from ever electing a
+// leader. Raft refuses the vote if:
 //
-//   - The candidate is not in the configuration of this member. It may have been added by an entry that this
-//     member lacks.
-//   - This member is a candidate itself, and has noted a leader. It keeps that one until it is a candidate no
-//     more, even if the leader is gone.
+//   - The candidate is not in this member's configuration. The candidate may have been added by an entry that
+//     this member does not have yet.
+//   - This member is itself a candidate and has recorded a leader. Raft remembers that leader for as long as
+//     the member is a candidate, even if the leader is gone.
 func (in *inbound) admit(rpc raft.RPC) {
 	r := in.raft.Load()
 	if r == nil {
 		return
 	}
+
 	var noted raft.ServerAddress
 	if r.State() == raft.Candidate {
 		noted, _ = r.LeaderWithID()
 	}
+
 	switch req := rpc.Command.(type) {
-	case *raft.RequestPreVoteRequest: // raft uses ID and Addr for these two comparisons only
+	case *raft.RequestPreVoteRequest: // raft uses ID and Addr only for the two checks being bypassed
 		for _, m := range r.GetConfiguration().Configuration().Servers {
 			if m.Suffrage == raft.Voter {
 				req.ID = []byte(m.ID)
@@ -53,24 +56,25 @@ func (in *inbound) admit(rpc raft.RPC) {
 			req.Addr = []byte(noted)
 		}
 	case *raft.RequestVoteRequest:
-		req.ID = nil // as from older versions, which did not send it
+		req.ID = nil // raft skips the membership check without an ID, which older versions did not send
 		req.LeadershipTransfer = req.LeadershipTransfer || noted != ""
 	}
 }
 
-// heartbeat has raft's main loop answer. Raft's own handler for heartbeats changes term, role and leader
-// beside it, without a lock: a member could go back to an old term after it has voted in the next, and
-// acknowledge entries that the new leader does not have.
+// heartbeat passes a heartbeat to raft's main loop. Raft's own heartbeat handler changes the term, role and
+// leader concurrently with the main loop, without a lock. A member could then revert to an old term after
+// voting in the next, and acknowledge entries that the new leader does not have.
 //
-// The main loop also writes to the disk, and a slow disk should not cost the leader its lease. So while it is
-// busy, a heartbeat is answered here. A member that is still in the leader's term has not voted in a later
-// one.
+// The main loop also writes to disk, and a slow disk should not cost the leader its lease. If the main loop
+// is busy, heartbeat therefore responds directly. This is safe because a member that is still in the leader's
+// term has not voted in a later term.
 func (in *inbound) heartbeat(rpc raft.RPC) {
 	select {
 	case in.requests <- rpc:
 		return
 	default:
 	}
+
 	wait := time.NewTimer(mainLoopWait)
 	defer wait.Stop()
 	select {
@@ -80,6 +84,7 @@ func (in *inbound) heartbeat(rpc raft.RPC) {
 		return
 	case <-wait.C:
 	}
+
 	req, ok := rpc.Command.(*raft.AppendEntriesRequest)
 	if r := in.raft.Load(); ok && r != nil && r.CurrentTerm() == req.Term {
 		rpc.Respond(&raft.AppendEntriesResponse{Term: req.Term, LastLog: r.LastIndex(), Success: true}, nil)

@@ -18,8 +18,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// Seal encrypts what this member keeps on disk: an AEAD under the node's local key, with context as
-// associated data. keyring/seal provides one.
+// Seal encrypts the data that this member stores on disk. It is an AEAD under the node's local key, with
+// context as the associated data. Package keyring/seal provides an implementation.
 type Seal interface {
 	Seal(plaintext, context []byte) ([]byte, error)
 	Open(sealed, context []byte) ([]byte, error)
@@ -27,17 +27,18 @@ type Seal interface {
 
 const (
 	keyFile    = "store.key"
-	keyContext = "iapmesh/raft/store-key/v1/" // ‖ node id
+	keyContext = "iapmesh/raft/store-key/v1/" // followed by the node ID
 )
 
-// keys are derived from the store key: 32 random bytes in the data directory, sealed. So the seal, which may
-// be slow, is asked once at each start; and one AES key never meets the 2^32 random nonces at which GCM ends.
+// keys holds the encryption keys derived from the store key, which is 32 random bytes stored sealed in the
+// data directory. With this indirection, the possibly slow seal is called only once per start, and no AES key
+// reaches GCM's limit of 2^32 random nonces.
 type keys struct {
-	log, marker cipher.AEAD // XChaCha20-Poly1305, so that nonces may be random for ever
-	root        []byte      // each snapshot has its own key
+	log, marker cipher.AEAD // XChaCha20-Poly1305, which has no practical limit on random nonces
+	root        []byte      // the store key, from which each snapshot's key is derived
 }
 
-// openKeys unseals the store key, or makes one if the directory is new.
+// openKeys unseals the store key, or generates one if the directory is new.
 func openKeys(dir, node string, seal Seal) (*keys, error) {
 	path := filepath.Join(dir, keyFile)
 	sealed, err := os.ReadFile(path)
@@ -91,7 +92,8 @@ func deriveKeys(root []byte) (*keys, error) {
 	return k, nil
 }
 
-// snapshot returns the cipher of one snapshot, whose salt is random: its nonces may count from zero.
+// snapshot returns the cipher for the snapshot with the given salt. The salt is random, so the key is unique
+// and nonces can be a counter that starts at zero.
 func (k *keys) snapshot(salt []byte) (cipher.AEAD, error) {
 	key, err := hkdf.Key(sha256.New, k.root, salt, "iapmesh/raft/snapshot/v1", 32)
 	if err != nil {
@@ -100,7 +102,7 @@ func (k *keys) snapshot(salt []byte) (cipher.AEAD, error) {
 	return chacha20poly1305.New(key)
 }
 
-// sealRandom appends nonce ‖ ciphertext to dst.
+// sealRandom encrypts plaintext with a random nonce and appends nonce ‖ ciphertext to dst.
 func sealRandom(aead cipher.AEAD, dst, plaintext, context []byte) []byte {
 	n := len(dst)
 	dst = append(dst, make([]byte, aead.NonceSize())...)

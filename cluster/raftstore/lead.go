@@ -10,17 +10,18 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 )
 
-// leadership is what raft last said about this member's leadership.
+// leadership tracks whether this member is the leader, as last reported by raft.
 type leadership struct {
 	mu      sync.Mutex
-	lost    chan struct{} // closed when the present leadership ends; nil while this member does not lead
-	changed chan struct{} // closed at the next change
+	lost    chan struct{} // closed when the current leadership is lost; nil if this member is not the leader
+	changed chan struct{} // closed at the next leadership change
 	ended   bool
 }
 
 func (l *leadership) init() { l.changed = make(chan struct{}) }
 
-// follow reads raft's notices until stop. Raft waits for it, so it never blocks.
+// follow processes raft's leadership notifications until stop is closed. Raft blocks until a notification is
+// received, so follow must keep draining notify.
 func (l *leadership) follow(notify <-chan bool, stop <-chan struct{}) {
 	for {
 		select {
@@ -39,8 +40,8 @@ func (l *leadership) set(leads bool) {
 	l.change(leads)
 }
 
-// check ends a leadership that raft has lost without a notice: it sends that only after it has stored the
-// new term, and so never while the disk hangs.
+// check detects a loss of leadership that raft has not reported. Raft sends the notification only after it
+// has stored the new term, so none arrives while the disk hangs.
 func (l *leadership) check(r *raft.Raft) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -49,7 +50,7 @@ func (l *leadership) check(r *raft.Raft) {
 	}
 }
 
-// change is set, while mu is held.
+// setLocked records a leadership change and wakes up waiters. The caller must hold mu.
 func (l *leadership) change(leads bool) {
 	if l.lost != nil {
 		close(l.lost)
@@ -62,7 +63,7 @@ func (l *leadership) change(leads bool) {
 	l.changed = make(chan struct{})
 }
 
-// end makes this member lead no more.
+// end marks leadership as lost and ignores any later election win.
 func (l *leadership) end() {
 	l.mu.Lock()
 	l.ended = true
@@ -76,46 +77,51 @@ func (l *leadership) get() (lost, changed <-chan struct{}) {
 	return l.lost, l.changed
 }
 
-// retryLead is how long a member waits before it leads again, if it could not give up leadership or not
-// confirm it.
+// leadRetryDelay is the delay before the leader's tasks restart after a failed leadership transfer. A failed
+// attempt to confirm leadership is retried after a tenth of this delay.
 const retryLead = 250 * time.Millisecond
 
-// RunAsLeader implements store.Store. When f begins, local reads include every commit of earlier terms.
+// RunAsLeader implements store.Store. When f starts, local reads include every commit from earlier terms.
 func (s *Store) RunAsLeader(ctx context.Context, f func(context.Context, store.Term) error) error {
 	for {
 		term, lost, err := s.awaitLeadership(ctx)
 		if err != nil {
 			return err
 		}
+
 		leading, cancel := context.WithCancel(ctx)
-		go func() { // ends with f
+		go func() { // exits when f returns
 			select {
 			case <-lost:
 				cancel()
 			case <-leading.Done():
 			}
 		}()
+
 		err = f(leading, term)
 		cancel()
 		if ctx.Err() != nil {
 			return ctx.Err()
 		}
+
 		select {
 		case <-lost:
 			continue
 		default:
 		}
+
 		s.cfg.Logger.Warn("the leader's tasks ended while it was still the leader", "term", uint64(term), "error",
 			err)
 		if err := s.TransferLeadership(ctx); err != nil {
-			if err := s.pause(ctx, retryLead); err != nil { // nobody else can lead: do it again
+			if err := s.pause(ctx, retryLead); err != nil { // no other member can take over, so rerun f
 				return err
 			}
 		}
 	}
 }
 
-// awaitLeadership returns the term that this member leads in, confirmed by a quorum.
+// awaitLeadership blocks until a quorum confirms that this member is the leader. It returns the term and a
+// channel that is closed when leadership is lost.
 func (s *Store) awaitLeadership(ctx context.Context) (store.Term, <-chan struct{}, error) {
 	for {
 		lost, changed := s.leadership.get()
@@ -129,13 +135,15 @@ func (s *Store) awaitLeadership(ctx context.Context) (store.Term, <-chan struct{
 				return 0, nil, closedIn(ctx)
 			}
 		}
+
 		r, err := s.running()
 		if err != nil {
-			if err := s.pause(ctx, retryLead/10); err != nil { // raft is about to be stored
+			if err := s.pause(ctx, retryLead/10); err != nil { // Run is about to set s.raft
 				return 0, nil, err
 			}
 			continue
 		}
+
 		term := r.CurrentTerm()
 		if s.QuorumRound(ctx) == nil && r.State() == raft.Leader && r.CurrentTerm() == term {
 			select {
@@ -145,6 +153,7 @@ func (s *Store) awaitLeadership(ctx context.Context) (store.Term, <-chan struct{
 				return store.Term(term), lost, nil
 			}
 		}
+
 		if err := s.pause(ctx, retryLead/10); err != nil {
 			return 0, nil, err
 		}
@@ -162,8 +171,8 @@ func (s *Store) pause(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// closedIn is why nothing goes on in a store that is closed: what ends its Run ends those who use it, and
-// they may come here late.
+// ctxOrClosedErr returns the error for a caller that finds the store closed. It prefers ctx's error, because
+// the cancellation that stops Run also stops the store's callers, which may notice the closed store first.
 func closedIn(ctx context.Context) error {
 	if err := ctx.Err(); err != nil {
 		return err

@@ -14,16 +14,17 @@ import (
 
 const logContext = "iapmesh/raft/log/v1"
 
-// sealedLog encrypts what raft-wal stores: an entry's data becomes nonce ‖ AEAD(applied index ‖ extensions ‖
-// data), with index, term and type as associated data. Those three and the time stay readable. raft-wal does
-// not verify what it reads; the AEAD does, and finds an entry that was moved too.
+// sealedLog encrypts the entries that raft-wal stores. An entry's data becomes nonce ‖ AEAD(applied index ‖
+// extensions ‖ data), with the index, term and type as associated data. Those three fields and the timestamp
+// stay in plaintext. raft-wal does not verify what it reads, so the AEAD detects entries that were modified
+// or moved.
 //
-// It does not use raft-wal's WithCodec: 0.4.1 records its own codec in every segment, whatever the option
-// says, and then refuses to open them with another.
+// sealedLog does not use raft-wal's WithCodec. Version 0.4.1 ignores the option when it records the codec in
+// each segment, and then refuses to open the segments with the custom codec.
 type sealedLog struct {
 	*wal.WAL
 	keys   *keys
-	staged atomic.Uint64 // the applied index, written with each entry and so durable with it
+	staged atomic.Uint64 // the applied index, which is persisted as part of each new entry
 }
 
 func sealedLogContext(l *raft.Log) []byte {
@@ -35,7 +36,7 @@ func sealedLogContext(l *raft.Log) []byte {
 // StoreLog implements raft.LogStore.
 func (s *sealedLog) StoreLog(l *raft.Log) error { return s.StoreLogs([]*raft.Log{l}) }
 
-// StoreLogs implements raft.LogStore. It does not change the entries.
+// StoreLogs implements raft.LogStore. It does not modify the caller's entries.
 func (s *sealedLog) StoreLogs(logs []*raft.Log) error {
 	aead := s.keys.log
 	sealed := make([]*raft.Log, len(logs))
@@ -59,25 +60,28 @@ func (s *sealedLog) GetLog(index uint64, l *raft.Log) error {
 	return err
 }
 
-// get returns the applied index that was staged with the entry too.
+// get is like GetLog, but also returns the applied index that was stored with the entry.
 func (s *sealedLog) get(index uint64, l *raft.Log) (staged uint64, err error) {
 	first, err := s.WAL.FirstIndex()
 	if err != nil {
 		return 0, err
 	}
-	if index < first { // raft-wal 0.4.1 still returns what was deleted, as long as it lies in the newest segment
+	if index < first { // raft-wal 0.4.1 still returns deleted entries from the newest segment
 		return 0, raft.ErrLogNotFound
 	}
+
 	if err := s.WAL.GetLog(index, l); err != nil {
 		return 0, err
 	}
 	if l.Index != index {
 		return 0, fault.New(fault.Invalid, "log entry %d was found at %d: the file was changed", l.Index, index)
 	}
+
 	plain, err := openRandom(s.keys.log, l.Data, sealedLogContext(l))
 	if err != nil {
 		return 0, fault.New(fault.Invalid, "log entry %d is not authentic, the file was changed: %w", index, err)
 	}
+
 	d := decoder{rest: plain}
 	staged = d.uvarint()
 	l.Extensions = d.bytes(len(plain))
@@ -90,47 +94,49 @@ func (s *sealedLog) get(index uint64, l *raft.Log) (staged uint64, err error) {
 	return staged, nil
 }
 
-// logStore is the outermost log store: it knows since when the disk has been busy.
+// logStore is the outermost log store wrapper. It tracks how long the current disk write has been running.
 type logStore struct {
-	raft.LogStore            // a LogCache over the sealed log
-	sealed        *sealedLog // below it
+	raft.LogStore            // a LogCache that wraps the sealed log
+	sealed        *sealedLog // the log underneath the cache
 	writes        writeMonitor
 	fsm           *fsm
 	snaps         *snapshotStore
-	members       raft.Configuration // the latest in snapshot and log; set by replay
+	members       raft.Configuration // latest configuration in the snapshot or log; set by replay
 }
 
-// IsMonotonic implements raft.MonotonicLogStore, as raft-wal demands.
+// IsMonotonic implements raft.MonotonicLogStore, which raft-wal requires.
 func (s *logStore) IsMonotonic() bool { return true }
 
 // StoreLog implements raft.LogStore.
 func (s *logStore) StoreLog(l *raft.Log) error { return s.StoreLogs([]*raft.Log{l}) }
 
-// StoreLogs implements raft.LogStore. It returns when the entries are synced.
+// StoreLogs implements raft.LogStore. It returns once the entries are synced to disk.
 func (s *logStore) StoreLogs(logs []*raft.Log) error {
 	return s.writes.track(func() error { return s.LogStore.StoreLogs(logs) })
 }
 
-// votes is where raft stores its term and its vote.
+// voteStore is the raft.StableStore in which raft persists its term and vote.
 type votes struct {
 	raft.StableStore
-	writing func() (done func()) // see Config
+	writing func() (done func()) // see Config.Writing
 }
 
-// SetUint64 implements raft.StableStore. It is the first write of each election.
+// SetUint64 implements raft.StableStore. It reports the write to Config.Writing, because it is the first disk
+// write of each election.
 func (v votes) SetUint64(key []byte, value uint64) error {
 	defer v.writing()()
 	return v.StableStore.SetUint64(key, value)
 }
 
-// replay reads the whole log, so that a change to any entry is found now and not when raft panics over it,
-// and applies to f what is known to be committed after the snapshot that f was restored from. marked is the
-// marker's index.
+// replay applies to f the entries that follow the restored snapshot and are known to be committed. It reads
+// the entire log, so that a modified entry is detected at startup instead of making raft panic later.
+// snapshot is the index of the restored snapshot, and marked is the index in the marker.
 //
-// It stands in for raft's RestoreCommittedLogs, which in 1.8.0 skips the configurations among the entries
-// that it restores, so that a member without a snapshot forgets who its peers are; which forgets the last
-// commits before a pause; and which blocks for ever beyond 128 batches of 64 entries, since nothing drains
-// the queue before NewRaft returns.
+// It replaces raft's RestoreCommittedLogs, which has three problems in 1.8.0:
+//   - It skips configuration entries, so a member without a snapshot forgets its peers.
+//   - It misses the last commits before an idle period.
+//   - It blocks forever after 128 batches of 64 entries, because nothing drains the queue until NewRaft
+//     returns.
 func (s *logStore) replay(f *fsm, snapshot, marked uint64) error {
 	first, err := s.FirstIndex()
 	if err != nil {
@@ -140,6 +146,7 @@ func (s *logStore) replay(f *fsm, snapshot, marked uint64) error {
 	if err != nil {
 		return fmt.Errorf("read log: %w", err)
 	}
+
 	if last > 0 && first > snapshot+1 {
 		return fault.New(fault.Invalid,
 			"the log begins at entry %d, but the latest snapshot ends at %d: a file in %s is missing", first, snapshot,
@@ -151,11 +158,13 @@ func (s *logStore) replay(f *fsm, snapshot, marked uint64) error {
 				"changed or lost",
 			marked, last, snapshot, filepath.Join(filepath.Dir(s.snaps.dir), walDir), s.snaps.dir)
 	}
+
 	latest, err := s.snaps.latest()
 	if err != nil {
 		return err
 	}
 	s.members = latest.Configuration
+
 	committed := marked
 	if last > 0 {
 		staged, err := s.sealed.get(last, new(raft.Log))
@@ -164,6 +173,7 @@ func (s *logStore) replay(f *fsm, snapshot, marked uint64) error {
 		}
 		committed = max(committed, min(staged, last))
 	}
+
 	const batch = 256
 	var logs []*raft.Log
 	for i := first; i <= last && last > 0; i++ {

@@ -14,24 +14,25 @@ import (
 
 const (
 	markerFile    = "applied"
-	markerSlot    = 64 // nonce 24 ‖ index 8 ‖ tag 16, padded
+	markerSlot    = 64 // slot size in bytes: nonce (24) ‖ index (8) ‖ tag (16) ‖ padding
 	markerContext = "iapmesh/raft/marker/v1"
 )
 
-// marker remembers the last log index that this member applied, and so knew to be committed: raft does not
-// persist that.
+// marker persists the last log index that this member applied and therefore knows to be committed. Raft does
+// not persist this index.
 //
-// It is synced before readers see a batch and before a commit returns, so a member never restarts with less
-// than it has reported. If the file is lost, the applied index staged in the log's last entry stands (see
-// sealedLog). Writes alternate between two slots, so that a torn write spoils only the older mark.
+// The marker is synced before readers see a batch and before a commit returns, so a member never restarts
+// with an older state than it has reported. If the file is lost, the applied index in the log's last entry is
+// used instead (see sealedLog). Writes alternate between two slots, so that a torn write corrupts only the
+// older index.
 type marker struct {
 	file *os.File
 	keys *keys
-	next int64 // offset of the slot that does not hold last
+	next int64 // file offset of the slot to write next, which holds the older index
 	last uint64
 }
 
-// openMarker returns the marker and the index that it holds.
+// openMarker opens or creates the marker file, and returns the marker and its stored index.
 func openMarker(dir string, k *keys) (*marker, uint64, error) {
 	path := filepath.Join(dir, markerFile)
 	content, err := os.ReadFile(path)
@@ -50,9 +51,9 @@ func openMarker(dir string, k *keys) (*marker, uint64, error) {
 	return m, m.last, nil
 }
 
-// load finds the greatest authentic mark in the file's content.
+// load reads both slots from the file's content and keeps the highest index that passes authentication.
 func (m *marker) load(content []byte) error {
-	// New or cut short: then the index that the log's last entry holds must do.
+	// A new or truncated file is not an error, because replay falls back to the index in the log's last entry.
 	valid := len(content) < 2*markerSlot
 	for at := 0; at+markerSlot <= min(len(content), 2*markerSlot); at += markerSlot {
 		plain, err := openRandom(m.keys.marker, content[at:at+markerSlot-16], []byte(markerContext))
@@ -72,8 +73,8 @@ func (m *marker) load(content []byte) error {
 	return nil
 }
 
-// set durably marks an index as committed. Raft replays old entries after a start, so a lower index changes
-// nothing.
+// set durably records index as committed. It ignores an index that is not higher than the stored one, because
+// raft replays old entries after a restart.
 func (m *marker) set(index uint64) error {
 	if index <= m.last {
 		return nil

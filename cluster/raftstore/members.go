@@ -17,7 +17,7 @@ type Server struct {
 	Voter    bool
 }
 
-// Servers lists the members of the latest configuration that this member knows.
+// Servers returns the members in the latest raft configuration known to this member.
 func (s *Store) Servers() ([]Server, error) {
 	r, err := s.running()
 	if err != nil {
@@ -35,8 +35,9 @@ func (s *Store) Servers() ([]Server, error) {
 	return servers, nil
 }
 
-// Silence is for how long a member has not answered this one, which leads. A member may speak to the leader
-// and be out of its reach: then it hears of no commit, and its vote does not count.
+// Silence returns how long ago the member with the given ID last responded to this member, which must be the
+// leader. A member may be able to reach the leader while the leader cannot reach it. Such a member receives
+// no commits and does not count toward a quorum.
 func (s *Store) Silence(id string) time.Duration {
 	if id == s.cfg.NodeID {
 		return 0
@@ -48,7 +49,7 @@ func (s *Store) Silence(id string) time.Duration {
 	return math.MaxInt64
 }
 
-// Leader returns who leads, as far as this member knows; empty while nobody does.
+// Leader returns the ID and address of the leader known to this member, or empty strings if there is none.
 func (s *Store) Leader() (id, addr string) {
 	r, err := s.running()
 	if err != nil {
@@ -57,8 +58,8 @@ func (s *Store) Leader() (id, addr string) {
 	return leaderOf(r)
 }
 
-// leaderOf returns whom raft takes for the leader. While it is a candidate that is nobody, though it may have
-// noted one: see inbound.admit.
+// leaderOf returns the leader known to raft. It reports no leader while this member is a candidate, even
+// though raft may still remember one (see inbound.rewriteVote).
 func leaderOf(r *raft.Raft) (id, addr string) {
 	if r.State() == raft.Candidate {
 		return "", ""
@@ -67,30 +68,33 @@ func leaderOf(r *raft.Raft) (id, addr string) {
 	return string(i), string(a)
 }
 
-// AddVoter makes a member count for quorum; a non-voter is promoted, another address replaces the old. The
-// leader alone can. It returns once the change is committed; an error other than NotLeaderError leaves that
-// in doubt.
+// AddVoter adds a voting member, promotes a non-voter, or updates an existing member's address. It can only
+// be called on the leader, and returns once the change is committed. After any error other than
+// NotLeaderError, the change may or may not have been committed.
 func (s *Store) AddVoter(ctx context.Context, id, addr string) error {
 	return s.change(ctx, "add voter "+id, func(r *raft.Raft) raft.Future {
 		return r.AddVoter(raft.ServerID(id), raft.ServerAddress(addr), 0, 0)
 	})
 }
 
-// AddNonvoter makes a member receive the log without counting for quorum. See AddVoter.
+// AddNonvoter adds a member that receives the log but does not count toward a quorum. It fails in the same
+// ways as AddVoter.
 func (s *Store) AddNonvoter(ctx context.Context, id, addr string) error {
 	return s.change(ctx, "add non-voter "+id, func(r *raft.Raft) raft.Future {
 		return r.AddNonvoter(raft.ServerID(id), raft.ServerAddress(addr), 0, 0)
 	})
 }
 
-// DemoteVoter takes a member's vote away; it goes on receiving the log. See AddVoter.
+// DemoteVoter turns a voter into a non-voter, which still receives the log. It fails in the same ways as
+// AddVoter.
 func (s *Store) DemoteVoter(ctx context.Context, id string) error {
 	return s.change(ctx, "demote voter "+id, func(r *raft.Raft) raft.Future {
 		return r.DemoteVoter(raft.ServerID(id), 0, 0)
 	})
 }
 
-// RemoveServer removes a member; if it is absent, nothing happens. See AddVoter.
+// RemoveServer removes a member, and does nothing if there is no such member. It fails in the same ways as
+// AddVoter.
 func (s *Store) RemoveServer(ctx context.Context, id string) error {
 	return s.change(ctx, "remove member "+id, func(r *raft.Raft) raft.Future {
 		return r.RemoveServer(raft.ServerID(id), 0, 0)
@@ -102,7 +106,7 @@ func (s *Store) TransferLeadership(ctx context.Context) error {
 	return s.change(ctx, "transfer leadership", func(r *raft.Raft) raft.Future { return r.LeadershipTransfer() })
 }
 
-// TransferLeadershipTo transfers leadership to one voter.
+// TransferLeadershipTo transfers leadership to the given voter.
 func (s *Store) TransferLeadershipTo(ctx context.Context, id, addr string) error {
 	return s.change(ctx, "transfer leadership to "+id, func(r *raft.Raft) raft.Future {
 		return r.LeadershipTransferToServer(raft.ServerID(id), raft.ServerAddress(addr))
@@ -127,21 +131,22 @@ func (s *Store) change(ctx context.Context, what string, start func(*raft.Raft) 
 	return fault.New(fault.Unavailable, "%s: %w", what, err)
 }
 
-// State is this member's part in the group, for status.
+// State describes this member's raft role and progress, for status reports.
 type State struct {
-	Role         string // follower, candidate, leader, shutdown
+	Role         string // "follower", "candidate", "leader" or "shutdown"
 	Term         uint64
 	AppliedIndex uint64
-	LastContact  time.Duration // since the leader was heard; 0 on the leader, negative if never
+	LastContact  time.Duration // time since contact with the leader; 0 on the leader, negative if never
 }
 
-// State returns this member's part in the group.
+// State returns this member's current raft role and progress.
 func (s *Store) State() State {
 	st := State{Role: "shutdown", AppliedIndex: s.fsm.applied.Load(), LastContact: -1}
 	r, err := s.running()
 	if err != nil {
 		return st
 	}
+
 	st.Term = r.CurrentTerm()
 	st.AppliedIndex = max(st.AppliedIndex, r.AppliedIndex())
 	switch r.State() {
@@ -155,6 +160,7 @@ func (s *Store) State() State {
 	case raft.Shutdown:
 		return st
 	}
+
 	if last := r.LastContact(); !last.IsZero() {
 		st.LastContact = time.Since(last)
 	}

@@ -5,7 +5,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promauto"
 )
 
-// makeMetrics makes this member's metrics: gauges read State when they are scraped.
+// makeMetrics registers this member's metrics. The gauges call State on each scrape.
 func (s *Store) makeMetrics() {
 	auto := promauto.With(s.cfg.Registerer)
 	s.commitSeconds = auto.NewHistogram(prometheus.HistogramOpts{
@@ -13,6 +13,7 @@ func (s *Store) makeMetrics() {
 		Help:    "Time from the proposal of a commit on the leader until the leader applied it.",
 		Buckets: prometheus.ExponentialBuckets(0.0005, 2, 14),
 	})
+
 	gauge := func(name, help string, value func(State) float64) {
 		auto.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, func() float64 { return value(s.State()) })
 	}

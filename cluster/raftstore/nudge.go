@@ -6,11 +6,14 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// nudgingTransport tells followers of a commit at once. Raft's leader never signals it: they learn with the
-// next entries, or after CommitTimeout × [1, 2). A nudge is an AppendEntries without entries, with the new
-// commit index, in the stream of those that raft sends: same term, previous entry = the last one sent. Raft
-// itself sends such when it is idle. It never speaks of what was not sent yet: a follower takes every entry
-// up to the index for committed, also those of a deposed leader that are about to be overwritten.
+// nudgingTransport notifies followers of a commit immediately. Raft's leader does not: followers learn of a
+// commit only with the next entries, or after one to two times CommitTimeout.
+//
+// A nudge is an empty AppendEntries request that carries the new commit index, like the requests raft sends
+// when idle. It travels in the same pipeline as raft's requests, with the same term and with the last entry
+// sent as its previous entry. A nudge never covers entries that have not been sent yet, because a follower
+// treats every entry up to the index as committed, including a deposed leader's entries that are about to be
+// overwritten.
 type nudgingTransport struct {
 	*retryTransport
 
@@ -18,8 +21,8 @@ type nudgingTransport struct {
 	pipelines map[*nudgedPipeline]struct{}
 }
 
-// AppendEntriesPipeline implements raft.Transport. While there is no pipeline, as after an error, nobody is
-// nudged.
+// AppendEntriesPipeline implements raft.Transport. A follower receives no nudges while it has no pipeline,
+// for example after an error.
 func (t *nudgingTransport) AppendEntriesPipeline(
 	id raft.ServerID, target raft.ServerAddress,
 ) (raft.AppendPipeline, error) {
@@ -32,23 +35,24 @@ func (t *nudgingTransport) AppendEntriesPipeline(
 	t.mu.Lock()
 	t.pipelines[p] = struct{}{}
 	t.mu.Unlock()
-	go p.run() // ends with Close, which raft calls when it is done with a pipeline
+	go p.run() // exits on Close, which raft calls when it is done with a pipeline
 	return p, nil
 }
 
-// notice is an index that is committed, and the term of its entry.
+// commitNotice holds a committed index and the term of the entry at that index.
 type notice struct{ commit, term uint64 }
 
-// nudge sends the commit index to whoever has not been sent it. It never blocks: the state machine calls it.
+// nudge sends the commit index to every follower that has not been sent it yet. The state machine calls
+// nudge, so it must never block.
 func (t *nudgingTransport) nudge(n notice) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for p := range t.pipelines {
 		select {
-		case <-p.wake: // an older index that has not been taken up
+		case <-p.wake: // discard an older notice that has not been processed
 		default:
 		}
-		p.wake <- n // has room: nudge alone sends, under the lock
+		p.wake <- n // cannot block: nudge is the only sender, and it holds the lock
 	}
 }
 
@@ -59,7 +63,7 @@ type nudgedPipeline struct {
 	closed    chan struct{}
 	once      sync.Once
 
-	mu      sync.Mutex // one sender at a time
+	mu      sync.Mutex // serializes sends
 	last    *raft.AppendEntriesRequest
 	noticed notice
 }
@@ -75,7 +79,8 @@ func (p *nudgedPipeline) AppendEntries(
 	if n := len(args.Entries); n > 0 {
 		last.PrevLogEntry, last.PrevLogTerm = args.Entries[n-1].Index, args.Entries[n-1].Term
 	}
-	// Raft may have made it before the nudge that it follows, and nobody would say so again.
+	// Raft may have built this request before the last nudge was sent. Update its commit index, because the
+	// nudge will not be repeated.
 	args.LeaderCommitIndex = p.noticed.within(&last)
 	last.LeaderCommitIndex = args.LeaderCommitIndex
 	p.last = &last
@@ -93,10 +98,10 @@ func (p *nudgedPipeline) run() {
 	}
 }
 
-// within is the commit index that the follower may be told once it has what last says that it was sent: not
-// less than last's own.
+// commitIndexFor returns the commit index that is safe to send to a follower, given that last describes the
+// entries sent so far. The result is never lower than the commit index in last.
 func (n notice) within(last *raft.AppendEntriesRequest) uint64 {
-	if n.term > last.Term { // this member leads no more, and has heard of the commit from who does
+	if n.term > last.Term { // this member was deposed and learned of the commit from the new leader
 		return last.LeaderCommitIndex
 	}
 	return max(last.LeaderCommitIndex, min(n.commit, last.PrevLogEntry))
@@ -115,11 +120,11 @@ func (p *nudgedPipeline) send(n notice) {
 	}
 	p.last.LeaderCommitIndex = commit
 	nudge := *p.last
-	// An error shows in raft's own next send; the answer goes to raft as those to its own requests do.
+	// A pipeline error resurfaces on raft's next send. Raft handles the response like any other.
 	_, _ = p.AppendPipeline.AppendEntries(&nudge, new(raft.AppendEntriesResponse))
 }
 
-// Close implements raft.AppendPipeline. It takes no lock that a blocked send holds.
+// Close implements raft.AppendPipeline. It does not acquire p.mu, which a blocked send may be holding.
 func (p *nudgedPipeline) Close() error {
 	p.once.Do(func() {
 		close(p.closed)

@@ -7,16 +7,19 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// pace makes a leader's heartbeats rarer where round trips are short. Raft sends the next one a tenth to a
-// fifth of the heartbeat timeout after the answer to the last: with the longest round trip that our timings
-// allow, every third of the timeout or later. More are not needed with shorter ones, and most of what an idle
-// cluster does is sending heartbeats.
+// pace throttles the leader's heartbeats on links with short round trips, because heartbeats are most of an
+// idle cluster's work.
+//
+// Raft sends a heartbeat a tenth to a fifth of the heartbeat timeout after the previous response. With the
+// longest round trip that our timeouts allow, that is at most one heartbeat per third of the timeout. Faster
+// links need no higher rate.
 type pace struct {
 	every time.Duration
-	calm  atomic.Pointer[chan struct{}] // closed while a quorum round waits for heartbeats
+	calm  atomic.Pointer[chan struct{}] // closed while a quorum round is waiting for heartbeats
 }
 
-// hurry sends heartbeats at once until the returned function is called. One round runs at a time.
+// hurry disables heartbeat throttling until the returned function is called. Calls never overlap, because
+// only one quorum round runs at a time.
 func (p *pace) hurry() (done func()) {
 	close(*p.calm.Load())
 	return p.relax
@@ -27,7 +30,7 @@ func (p *pace) relax() {
 	p.calm.Store(&calm)
 }
 
-// wait returns when the next heartbeat is due, if the last one was sent then.
+// wait blocks until the next heartbeat is due, given that the previous heartbeat was sent at last.
 func (p *pace) wait(last time.Time, ending <-chan struct{}) {
 	select {
 	case <-time.After(p.every - time.Since(last)):
@@ -36,7 +39,7 @@ func (p *pace) wait(last time.Time, ending <-chan struct{}) {
 	}
 }
 
-// isHeartbeat tells heartbeats from entries as raft's transport does.
+// isHeartbeat reports whether args is a heartbeat, using the same test as raft's transport.
 func isHeartbeat(args *raft.AppendEntriesRequest) bool {
 	return args.PrevLogEntry == 0 && len(args.Entries) == 0 && args.LeaderCommitIndex == 0
 }

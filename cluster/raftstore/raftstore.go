@@ -1,20 +1,24 @@
-// Package raftstore is the embedded engine of the replicated state: it implements cluster/store with
-// hashicorp/raft, and raft-wal as its log. With it, a mesh needs no external database.
+// Package raftstore is the embedded storage engine for the replicated state. It implements cluster/store with
+// hashicorp/raft and a raft-wal log, so that a mesh needs no external database.
 //
-// Invariants. The index of a revision is the index of a raft log entry. All members apply an entry with the
-// same result: the conditions of a commit are checked then, and no clock is read. Reads never wait for a
-// commit. What a member has committed is on its disk: after a restart it serves this state before it has
-// contact to any other member. A member that began without a state serves none before it has caught up with
-// a leader. The log, snapshots and the marker are encrypted with the node's seal
-// (docs/decisions/0032); votes, terms, and the names and addresses of members
-// are not. If a file was changed, Open returns an error.
+// It maintains these invariants:
+//   - A revision's index is the index of a raft log entry.
+//   - Applying an entry has the same result on every member. A commit's conditions are checked when it is
+//     applied, and no clock is read.
+//   - Reads never wait for a commit.
+//   - A member's committed state is on its disk. After a restart, the member serves that state before it
+//     contacts any other member.
+//   - A member that started without state serves no reads until it has caught up with a leader.
+//   - The log, snapshots and the applied index marker are encrypted with the node's seal
+//     (docs/decisions/0032). Votes, terms, and member names and addresses are not. Open returns an error if a
+//     file was modified.
 //
-// What we change in raft's messages, and why, is in
+// For how and why this package modifies raft's messages, see
 // docs/decisions/0030-a-control-node-asks-before-it-votes.md and
 // docs/decisions/0032-raft-decides-in-its-main-loop.md.
 //
-// It leaves to others: who may connect (its Transport is cluster/peer's mutual TLS), who becomes a voter
-// and when (node/control), and what a caller does after a NotLeaderError.
+// Other packages decide who may connect (the Transport uses cluster/peer's mutual TLS), which nodes become
+// voters and when (node/control), and how to handle a NotLeaderError.
 package raftstore
 
 import (
@@ -45,56 +49,59 @@ import (
 
 const (
 	walDir = "wal"
-	// segmentBytes is the size of one file of the log. A file takes this room at once, and a start reads the
-	// newest as a whole.
+	// segmentBytes is the size of a log segment file. Each segment is preallocated, and the newest segment is
+	// read in full at startup.
 	segmentBytes = 4 << 20
 )
 
-// Transport carries raft between members, authenticated and encrypted. Addr is the address at which the other
-// members reach this one. Dial connects to the member with an id, wherever it is by now: addr is its address
-// in raft's configuration, which is old where a member has moved. The store closes it.
+// Transport carries raft traffic between members over authenticated, encrypted connections. Addr returns the
+// address at which other members reach this member. Dial connects to the member with the given ID at its
+// current address; addr is the address in raft's configuration, which is outdated if the member has moved.
+// The Store closes the Transport.
 type Transport interface {
 	net.Listener
 	Dial(id, addr string, timeout time.Duration) (net.Conn, error)
 }
 
-// Config is all that a Store needs. Dir, NodeID, Transport and Seal are required; zero elsewhere means the
-// default.
+// Config configures a Store. Dir, NodeID, Transport and Seal are required. The other fields have defaults for
+// their zero values.
 type Config struct {
-	Dir        string // made with mode 0700 if absent; one process at a time
-	NodeID     string // stable for ever
+	Dir        string // data directory, created with mode 0700 if missing; locked by one process at a time
+	NodeID     string // must never change
 	Transport  Transport
 	Seal       Seal
-	Bootstrap  bool // create a mesh with this one member, if the directory is new
+	Bootstrap  bool // if true and the directory is new, create a mesh with only this member
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
 
-	// Timings of elections: 450, 450, 360 ms suit round trips to 120 ms. Lease ≥ quorum round trip + Heartbeat/5
-	// + margin.
+	// Heartbeat, Election and Lease are raft's election timeouts. The defaults of 450ms, 450ms and 360ms suit
+	// round trips of up to 120ms. Lease must be at least the quorum round trip plus Heartbeat/5 plus a margin.
 	Heartbeat, Election, Lease time.Duration
-	// Bounds how late an idle follower learns of a commit whose nudge was lost; 250 ms.
+	// CommitTimeout limits how long an idle follower takes to learn of a commit if the nudge was lost. The
+	// default is 250ms.
 	CommitTimeout     time.Duration
-	RPCTimeout        time.Duration // of one message; 10 s
-	SnapshotInterval  time.Duration // how often to look whether one is due; 30 s
-	SnapshotThreshold uint64        // log entries between snapshots; 8192
-	TrailingLogs      uint64        // log entries kept behind a snapshot, for followers that lag; 10240
-	MaxRPCsInFlight   int           // per follower; 130
-	History           int           // changes from which a watch resumes; 1024
-	DiskStall         time.Duration // see ErrDiskStalled; 5 s
+	RPCTimeout        time.Duration // timeout for each raft RPC; default 10s
+	SnapshotInterval  time.Duration // how often to check whether a snapshot is due; default 30s
+	SnapshotThreshold uint64        // number of log entries between snapshots; default 8192
+	TrailingLogs      uint64        // entries kept after a snapshot for lagging followers; default 10240
+	MaxRPCsInFlight   int           // limit on pipelined RPCs per follower; default 130
+	History           int           // number of recent changes kept for resuming watches; default 1024
+	DiskStall         time.Duration // write timeout that triggers ErrDiskStalled; default 5s
 
-	// Ask asks another control node what a member must know before it takes part, and says where its log ends;
-	// Known are those to ask while the log names none. Without Ask a member asks nobody: that is for one that is
-	// alone.
+	// Ask queries another control node at startup, so that this member can decide whether it is safe to vote.
+	// last is the last index in this member's log. Known lists nodes to query in addition to the voters in the
+	// log, which may name none. If Ask is nil, the check is skipped, which is meant for a standalone member.
 	Ask   func(ctx context.Context, who Server, last uint64) (Answer, error)
 	Known []Server
 
-	// Writing is called before each write of entries, a term or the marker, and its result afterwards. Calls
-	// may be concurrent. It may be nil.
+	// Writing, if not nil, is called before each disk write of log entries, a term or the marker. The function
+	// that it returns is called after the write. Calls may be concurrent.
 	Writing func() (done func())
-	// Ending is told why Run will return, before Run waits for raft and the disk. It may be nil.
+	// Ending, if not nil, is called with the error that Run is about to return, before Run waits for raft and
+	// the disk.
 	Ending func(cause error)
 
-	wrapLog func(raft.LogStore) raft.LogStore // for tests: a disk that stalls or fails
+	wrapLog func(raft.LogStore) raft.LogStore // lets tests simulate a disk that stalls or fails
 }
 
 func (c *Config) applyDefaults() error {
@@ -108,10 +115,12 @@ func (c *Config) applyDefaults() error {
 	case c.Seal == nil:
 		return fault.New(fault.Invalid, "raftstore: Seal is required")
 	}
+
 	fallback.Logger(&c.Logger)
 	if c.Writing == nil {
 		c.Writing = func() func() { return func() {} }
 	}
+
 	c.Heartbeat = cmp.Or(c.Heartbeat, 450*time.Millisecond)
 	c.Election = cmp.Or(c.Election, c.Heartbeat)
 	c.Lease = cmp.Or(c.Lease, c.Heartbeat*4/5)
@@ -136,11 +145,12 @@ func (c *Config) raftConfig(log *slog.Logger, notify chan<- bool) *raft.Config {
 	rc.NotifyCh = notify
 	rc.Logger = newHCLogger(log)
 	rc.NoLegacyTelemetry = true
-	rc.NoSnapshotRestoreOnStart = true // Open restored it, and the committed log after it
+	rc.NoSnapshotRestoreOnStart = true // Open has already restored the snapshot and the committed log
 	return rc
 }
 
-// Store is one member. It serves reads from Open on, and takes part in the mesh while Run runs.
+// Store is one member of the raft cluster. It serves reads as soon as Open returns, and participates in the
+// cluster while Run is running.
 type Store struct {
 	cfg           Config
 	fsm           *fsm
@@ -153,8 +163,8 @@ type Store struct {
 	commitSeconds prometheus.Histogram
 	stream        streamLayer
 
-	raft   atomic.Pointer[raft.Raft] // nil unless Run runs
-	closed chan struct{}             // readers end
+	raft   atomic.Pointer[raft.Raft] // nil until Run has started raft
+	closed chan struct{}             // closed by Close, to unblock readers
 	once   sync.Once
 
 	leadership leadership
@@ -163,14 +173,14 @@ type Store struct {
 	reach      reach
 	catchUp    catchUp
 	waiting    atomic.Bool
-	rewritten  chan struct{} // has room for one word that Run must end with ErrRewritten
+	rewritten  chan struct{} // signals Run to return ErrRewritten; has a buffer of one
 }
 
 var _ store.Store = (*Store)(nil)
 
-// Open opens the data directory, proves that every log entry and snapshot in it is authentic, and rebuilds
-// the state that was committed. Reads work at once, unless the member has to get its state from a leader;
-// commits once Run runs. If Run is never called, call Close.
+// Open opens the data directory, authenticates every log entry and snapshot in it, and rebuilds the committed
+// state. Reads work immediately, unless the member must first receive its state from a leader. Commits work
+// once Run is running. A caller that never calls Run must call Close.
 func Open(cfg Config) (*Store, error) {
 	if err := cfg.applyDefaults(); err != nil {
 		return nil, err
@@ -192,29 +202,36 @@ func (s *Store) open() error {
 	if err := os.MkdirAll(filepath.Join(s.cfg.Dir, walDir), 0o700); err != nil {
 		return err
 	}
+
 	var err error
-	// A second process fails at once; bbolt below raft-wal would wait for ever.
+	// Lock the directory so that a second process fails immediately. Otherwise it would block forever on
+	// raft-wal's bbolt database.
 	s.unlock, err = atomicfile.Lock(os.OpenFile(filepath.Join(s.cfg.Dir, "lock"), os.O_RDWR|os.O_CREATE, 0o600))
 	if err != nil {
 		return err
 	}
+
 	k, err := openKeys(s.cfg.Dir, s.cfg.NodeID, s.cfg.Seal)
 	if err != nil {
 		return err
 	}
+
 	log := newHCLogger(s.cfg.Logger)
 	if s.snaps, err = openSnapshots(s.cfg.Dir, k, log); err != nil {
 		return err
 	}
+
 	var marked uint64
 	if s.marker, marked, err = openMarker(s.cfg.Dir, k); err != nil {
 		return err
 	}
+
 	for _, dir := range []string{filepath.Join(s.cfg.Dir, walDir), s.snaps.dir, s.cfg.Dir} {
 		if err := atomicfile.SyncExisting(dir); err != nil {
 			return err
 		}
 	}
+
 	if err := checkMeta(filepath.Join(s.cfg.Dir, walDir, metadb.FileName)); err != nil {
 		return err
 	}
@@ -223,6 +240,7 @@ func (s *Store) open() error {
 	if err != nil {
 		return fmt.Errorf("open log: %w", err)
 	}
+
 	sealed := &sealedLog{WAL: s.wal, keys: k}
 	var disk raft.LogStore = sealed
 	if s.cfg.wrapLog != nil {
@@ -234,6 +252,7 @@ func (s *Store) open() error {
 	}
 	s.log = &logStore{LogStore: cache, sealed: sealed, fsm: s.fsm, snaps: s.snaps}
 	s.log.writes.writing, s.markerWrites.writing = s.cfg.Writing, s.cfg.Writing
+
 	snapshot, err := s.snaps.restore(s.fsm)
 	if err != nil {
 		return err
@@ -241,39 +260,44 @@ func (s *Store) open() error {
 	if err := s.log.replay(s.fsm, snapshot, marked); err != nil {
 		return err
 	}
-	if err := s.marker.set(s.fsm.applied.Load()); err != nil { // the log may have known more than the marker
+	if err := s.marker.set(s.fsm.applied.Load()); err != nil { // the log may be ahead of the marker
 		return err
 	}
+
 	if s.reach.opened, err = s.lastIndex(); err != nil {
 		return err
 	}
 	if err := s.catchUp.open(&s.cfg, s.fsm.applied.Load(), s.reach.opened); err != nil {
 		return err
 	}
-	if target := s.catchUp.target; target > 0 && target <= s.fsm.applied.Load() { // it was stopped at the end
+	// The member finished catching up, but stopped before it removed the catch-up file.
+	if target := s.catchUp.target; target > 0 && target <= s.fsm.applied.Load() {
 		if err := s.removeCatchUpFile(); err != nil {
 			return err
 		}
 	}
+
 	if s.reach.opened > 0 {
 		if err := os.RemoveAll(s.cfg.Dir + outdatedSuffix); err != nil {
 			return err
 		}
 	}
+
 	s.makeMetrics()
 	return nil
 }
 
-// checkMeta finds out that raft-wal's index, a bbolt database, was cut short. bbolt would panic, or later
-// read beyond the file's end, which kills the process.
+// checkMeta returns an error if raft-wal's metadata file, a bbolt database, is truncated. Otherwise bbolt
+// would panic, or later crash the process by reading past the end of the file.
 func checkMeta(path string) error {
 	info, err := os.Stat(path)
 	if errors.Is(err, fs.ErrNotExist) {
-		return nil // raft-wal makes it
+		return nil // raft-wal will create the file
 	}
 	if err != nil {
 		return err
 	}
+
 	size := int64(0)
 	db, err := bbolt.Open(path, 0o600, &bbolt.Options{ReadOnly: true})
 	if err == nil {
@@ -288,12 +312,13 @@ func checkMeta(path string) error {
 	return nil
 }
 
-// Close releases a store that was opened and never run. After Run it does nothing.
+// Close releases the resources of a store that was opened but never run. Calling it after Run has no effect.
 func (s *Store) Close() error {
 	var err error
 	s.once.Do(func() {
 		close(s.closed)
 		s.fsm.state.Close()
+
 		if s.wal != nil {
 			err = errors.Join(err, s.wal.Close())
 		}

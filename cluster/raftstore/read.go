@@ -26,7 +26,7 @@ func (s *Store) List(ctx context.Context, prefix string) ([]store.Entry, store.R
 	return s.fsm.state.List(ctx, prefix)
 }
 
-// ListBackward returns the entries under prefix in descending key order, and reads them on demand.
+// ListBackward returns a lazy iterator over the entries under prefix, in descending key order.
 func (s *Store) ListBackward(ctx context.Context, prefix string) (iter.Seq[store.Entry], error) {
 	if err := s.readable(); err != nil {
 		return nil, err
@@ -42,8 +42,9 @@ func (s *Store) Wait(ctx context.Context, at store.Revision) error {
 	return s.fsm.state.Wait(ctx, at)
 }
 
-// Watch implements store.Reader. It runs on the caller's goroutine and holds nothing while the caller works:
-// a slow consumer costs nobody else anything, and resets once it is further behind than the history reaches.
+// Watch implements store.Reader. It runs on the caller's goroutine and holds no locks while the caller
+// handles a change, so a slow consumer delays no one else. A consumer that falls behind the retained history
+// receives a reset.
 func (s *Store) Watch(ctx context.Context, after store.Revision) iter.Seq2[store.Change, error] {
 	return func(yield func(store.Change, error) bool) {
 		if err := s.awaitReadable(ctx); err != nil {

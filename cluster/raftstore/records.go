@@ -35,10 +35,11 @@ func (t recordTree) All() iter.Seq[store.Entry] {
 
 func (t recordTree) put(e store.Entry) { t.ReplaceOrInsert(record{e.Key, e.Value}) }
 
-// recordState is the state machine's part for store.Records. One goroutine at a time changes it.
+// recordState is the part of the state machine that backs store.Records. Only one goroutine at a time may
+// modify it.
 type recordState struct {
 	working   recordTree
-	changed   []string // keys that were written since the last publication
+	changed   []string // keys written or deleted since the last flush
 	published atomic.Pointer[recordTree]
 
 	mu       sync.Mutex
@@ -51,7 +52,7 @@ func newRecordState() *recordState {
 	return r
 }
 
-// load returns the published records, which never change.
+// load returns the published records, which are immutable.
 func (r *recordState) load() recordTree { return *r.published.Load() }
 
 // write applies a transaction. Readers see it after flush.
@@ -112,8 +113,8 @@ func (s *Store) Records(ctx context.Context) iter.Seq2[store.Entry, error] {
 	}
 }
 
-// WatchRecords calls changed with the keys of the records that were written or deleted, until ctx ends. Nil
-// keys mean that any record may have changed, as in the first call. changed must not block.
+// WatchRecords calls changed with the keys of written or deleted records until ctx is canceled. A nil slice,
+// which the first call always passes, means that any record may have changed. changed must not block.
 func (s *Store) WatchRecords(ctx context.Context, changed func(keys []string)) error {
 	r := s.fsm.records
 	r.mu.Lock()

@@ -16,26 +16,28 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-// ErrRewritten ends Run: the leader's log lacks commits that this member has applied. Other members forgot
-// them, because a disk was put back or replaced, and went on without them. The data directory is set aside
-// (see Lost). The next Open begins an empty one, to which the leader sends the present state.
+// ErrRewritten is returned by Run if the leader's log is missing commits that this member has applied. This
+// happens when other members lose those commits to a disk rollback or replacement and continue without them.
+// Run moves the data directory aside (see Lost). The next Open starts with an empty directory, and the leader
+// sends the current state.
 var ErrRewritten = fault.Wrap(fault.Internal,
 	errors.New("the leader's log lacks commits that this node has applied: other control nodes have lost "+
 		"them"))
 
-// What is set aside lies beside the data directory, under its name and a suffix.
+// A data directory is moved aside by appending one of these suffixes to its name.
 const (
-	lostSuffix     = ".lost-" // ‖ time: the history was rewritten
+	lostSuffix     = ".lost-" // used after ErrRewritten; followed by a timestamp
 	outdatedSuffix = ".outdated"
 )
 
-// Lost returns the directories that were set aside for dir, oldest first. Each is a whole data directory:
-// Open reads its last state.
+// Lost returns the copies of dir that were moved aside after ErrRewritten, oldest first. Each copy is a
+// complete data directory, from which Open can read the last state.
 func Lost(dir string) ([]string, error) { return filepath.Glob(dir + lostSuffix + "*") }
 
-// Overwritten reports whether this member has applied another leader's entry in the place of a commit, which
-// is therefore lost. shared is the last entry that the two histories can have in common. It reports false
-// where it cannot tell: without a term, in another epoch, and where only a snapshot is left of the log.
+// Overwritten reports whether the commit at the given revision was lost, because this member applied another
+// leader's entry at the same index. If so, shared is the last entry that the two histories can have in
+// common. Overwritten reports false if it cannot tell: when the revision has no term, belongs to another
+// epoch, or has been compacted into a snapshot.
 func (s *Store) Overwritten(at store.Revision) (shared store.Revision, lost bool) {
 	if at.Term == 0 || at.Epoch != s.fsm.state.Current().Revision().Epoch || at.Index > s.fsm.applied.Load() {
 		return store.Revision{}, false
@@ -51,8 +53,9 @@ func (s *Store) Overwritten(at store.Revision) (shared store.Revision, lost bool
 	return store.Revision{Epoch: at.Epoch, Index: index}, true
 }
 
-// setAside moves the closed data directory away, if Run ended because the mesh cannot go on with it. Of
-// outdated ones the newest is kept, until there is a state again: the others have all that is in it.
+// setAside renames the closed data directory if Run failed with ErrRewritten or ErrOutdated. Only the newest
+// outdated directory is kept, and only until the member has state again, because the other members have all
+// of its data.
 func (s *Store) setAside(ended error) error {
 	aside := s.cfg.Dir + outdatedSuffix
 	switch {
@@ -70,8 +73,8 @@ func (s *Store) setAside(ended error) error {
 	return nil
 }
 
-// endRewritten has Run end. The snapshot of the leader that showed the loss is removed, if there is one: what
-// is set aside holds this member's own state alone.
+// endRewritten makes Run return ErrRewritten. If a snapshot from the leader revealed the loss, endRewritten
+// deletes that snapshot, so that the directory moved aside contains only this member's own state.
 func (s *Store) endRewritten(snapshot io.Reader) {
 	if wrapped, ok := snapshot.(raft.ReadCloserWrapper); ok {
 		snapshot = wrapped.WrappedReadCloser()
@@ -81,11 +84,12 @@ func (s *Store) endRewritten(snapshot io.Reader) {
 			s.cfg.Logger.Error("cannot move the leader's snapshot away", "snapshot", r.id, "error", err)
 		}
 	}
-	wait.Signal(s.rewritten) // if the channel is full, Run ends already
+	wait.Signal(s.rewritten) // if the channel is full, Run has already been signaled
 }
 
-// DeleteRange implements raft.LogStore. Raft cuts off the end of the log where the leader's differs: never
-// what was applied, unless members forgot it. It cuts off the beginning once a snapshot holds that.
+// DeleteRange implements raft.LogStore. Raft deletes the start of the log once a snapshot covers it, and the
+// end of the log where it conflicts with the leader's log. A conflict includes applied entries only if other
+// members lost them, in which case DeleteRange returns ErrRewritten.
 func (s *logStore) DeleteRange(from, to uint64) error {
 	first, err := s.FirstIndex()
 	if err != nil {
@@ -102,8 +106,9 @@ func (s *logStore) DeleteRange(from, to uint64) error {
 	return s.LogStore.DeleteRange(from, to)
 }
 
-// extends reports whether a state that was sent can have come from the present one, of which all commits up
-// to an index are applied: then it holds whatever it has from before that index as the present one does.
+// extends reports whether the state sent by the leader can be a descendant of the local state, present, which
+// includes all commits up to applied. Every entry in sent that was written at or before applied must have the
+// same revision in present.
 func extends(sent, present *statemap.State, applied uint64) bool {
 	for e := range sent.All() {
 		if have, _ := present.Get(e.Key); e.Revision.Index <= applied && !e.Revision.Same(have.Revision) {

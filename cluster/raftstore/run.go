@@ -13,23 +13,27 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// ErrDiskStalled ends Run: this member leads, a write to its log has taken longer than Config.DiskStall, and
-// the others can elect a leader without it. It sends no more heartbeats, so that they do. A member without
-// which there is no majority waits for its disk instead.
+// ErrDiskStalled is returned by Run if this member is the leader, a log write has taken longer than
+// Config.DiskStall, and the other members can elect a leader without it. The member stops sending heartbeats
+// to trigger that election. A member that is needed for a majority keeps waiting for its disk instead.
 var ErrDiskStalled = fault.Wrap(fault.Internal,
 	errors.New("the leader's disk stalled: a log write did not return"))
 
-// ErrDiskFailed ends Run: a write to the log or the marker failed, so nobody knows what the disk holds.
+// ErrDiskFailed is returned by Run if a write to the log or the marker failed, which leaves the contents of
+// the disk unknown.
 var ErrDiskFailed = fault.Wrap(fault.Internal, errors.New("a write to the Raft log failed"))
 
-// Run takes part in the mesh until ctx ends, then hands leadership over, if it has it, and closes everything;
-// it returns nil. An error means that this member cannot go on, and that the process must end: after
-// ErrDiskStalled, goroutines that wait for the disk are left behind. Run is called once.
+// Run participates in the raft cluster until ctx is canceled. It then transfers leadership if this member is
+// the leader, closes the store and returns nil. Run may be called only once.
+//
+// An error means that this member cannot continue and the process must exit. After ErrDiskStalled, goroutines
+// that are blocked on the disk are leaked.
 func (s *Store) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	notify := make(chan bool, 64)
 	stop := make(chan struct{})
 	wg.Go(func() { s.leadership.follow(notify, stop) })
+
 	var r *raft.Raft
 	rc := s.cfg.raftConfig(s.cfg.Logger, notify)
 	early := newEarlyRequests(s.cfg.RPCTimeout, s.stream.ending)
@@ -41,8 +45,9 @@ func (s *Store) Run(ctx context.Context) error {
 	}
 	if r == nil {
 		s.stream.end()
-		_ = calls.Close() // it logs its error, and returns none
+		_ = calls.Close() // Close logs any error and always returns nil
 	}
+
 	if err == nil {
 		s.raft.Store(r)
 		wg.Go(func() { s.finishCatchUp(r, stop) })
@@ -50,14 +55,16 @@ func (s *Store) Run(ctx context.Context) error {
 	} else if errors.Is(err, ctx.Err()) {
 		err = nil
 	}
-	s.leadership.end() // before the hand-over: a leader's work should not outlive its term
+
+	s.leadership.end() // stop the leader's tasks before the handover, so they do not outlive the term
 	if errors.Is(err, ErrDiskStalled) {
 		s.stream.end()
-		r.Shutdown() // not awaited
+		r.Shutdown() // do not wait for the shutdown, because the disk hangs
 		go s.cfg.Logger.Error("the leader's disk hangs: this node has stopped leading, and ends", "dir", s.cfg.Dir)
 		close(stop)
 		return err
 	}
+
 	if err != nil && s.cfg.Ending != nil {
 		s.cfg.Ending(err)
 	}
@@ -66,13 +73,14 @@ func (s *Store) Run(ctx context.Context) error {
 		s.stream.end()
 		err = errors.Join(err, ignoreClosed(r.Shutdown().Error()))
 	}
+
 	close(stop)
 	wg.Wait()
 	err = errors.Join(err, s.Close())
 	return errors.Join(err, s.setAside(err))
 }
 
-// listen begins to receive the requests of other members.
+// listen starts receiving raft requests from other members.
 func (s *Store) listen(rc *raft.Config, early *earlyRequests) *retryTransport {
 	stream := &s.stream
 	net := raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
@@ -95,7 +103,7 @@ func (s *Store) listen(rc *raft.Config, early *earlyRequests) *retryTransport {
 func (s *Store) startRaft(rc *raft.Config, calls *retryTransport) (*raft.Raft, error) {
 	trans := &nudgingTransport{retryTransport: calls, pipelines: map[*nudgedPipeline]struct{}{}}
 	s.fsm.onCommitted = func(n notice) error {
-		trans.nudge(n) // first, so that the followers sync their markers at the same time
+		trans.nudge(n) // nudge first, so that followers sync their markers in parallel with ours
 		s.log.sealed.staged.Store(n.commit)
 		return s.markerWrites.track(func() error { return s.marker.set(n.commit) })
 	}
@@ -117,12 +125,15 @@ func (s *Store) newRaft(rc *raft.Config, trans *nudgingTransport) (*raft.Raft, e
 	return raft.NewRaft(rc, s.fsm, s.log, votes{s.wal, s.cfg.Writing}, s.snaps, trans)
 }
 
-// watchDisk returns nil when ctx ends, or an error when the disk keeps this member from its work.
+// watchDisk monitors disk writes until ctx is canceled, and then returns nil. It returns ErrDiskFailed,
+// ErrDiskStalled or ErrRewritten if this member cannot continue.
 func (s *Store) watchDisk(ctx context.Context) error {
 	look := max(s.cfg.DiskStall/16, time.Millisecond)
 	tick := time.NewTicker(look)
 	defer tick.Stop()
-	// At the last look: a process that itself stood still meanwhile finds the write done at the next.
+
+	// A stall must be seen on two consecutive checks, and late records the first. If the process itself was
+	// paused, the write will have finished by the second check.
 	late := false
 	for {
 		select {
@@ -132,9 +143,11 @@ func (s *Store) watchDisk(ctx context.Context) error {
 			return ErrRewritten
 		case <-tick.C:
 		}
+
 		if failed := cmp.Or(s.log.writes.failure(), s.markerWrites.failure()); failed != nil {
 			return fmt.Errorf("%w: %w", ErrDiskFailed, failed)
 		}
+
 		r := s.raft.Load()
 		s.leadership.check(r)
 		busy := max(s.log.writes.busy(), s.markerWrites.busy())
@@ -143,16 +156,17 @@ func (s *Store) watchDisk(ctx context.Context) error {
 			return fmt.Errorf("%w for %v, in %s", ErrDiskStalled, busy.Round(time.Millisecond), s.cfg.Dir)
 		}
 		if late = stalled; late {
-			tick.Reset(look) // a whole period to the next look
+			tick.Reset(look) // give the write a full interval before the next check
 		}
 	}
 }
 
-// handOverWithin bounds a transfer, which raft does not even begin while it waits for the disk.
+// handOverTimeout limits a leadership transfer, which raft does not even start while it is blocked on the
+// disk.
 const handOverWithin = 3 * time.Second
 
-// handOver makes a planned stop cheap: another member leads within a round trip or two, not after an election
-// timeout.
+// handOver transfers leadership before a planned shutdown, so that another member takes over within a round
+// trip or two instead of after an election timeout.
 func (s *Store) handOver(r *raft.Raft) {
 	if r.State() != raft.Leader || s.votersBeside(r) == 0 {
 		return
@@ -160,12 +174,12 @@ func (s *Store) handOver(r *raft.Raft) {
 	ctx, cancel := context.WithTimeout(context.Background(), handOverWithin)
 	defer cancel()
 	if err := await(ctx, func() error { return r.LeadershipTransfer().Error() }); err != nil {
-		s.stream.end() // the log may wait for the disk, too
+		s.stream.end() // stop sending first, because logging may also block on the disk
 		s.cfg.Logger.Warn("cannot transfer the leadership before this node stops", "error", err)
 	}
 }
 
-// votersBeside counts the voters other than this member.
+// countOtherVoters returns the number of voters other than this member.
 func (s *Store) votersBeside(r *raft.Raft) (n int) {
 	for _, server := range r.GetConfiguration().Configuration().Servers {
 		if server.Suffrage == raft.Voter && string(server.ID) != s.cfg.NodeID {
@@ -175,7 +189,7 @@ func (s *Store) votersBeside(r *raft.Raft) (n int) {
 	return n
 }
 
-// WriteSnapshot writes a Raft snapshot now, and returns when it is on disk.
+// WriteSnapshot takes a Raft snapshot immediately and returns once it is on disk.
 func (s *Store) WriteSnapshot(ctx context.Context) error {
 	r, err := s.running()
 	if err != nil {
@@ -184,7 +198,7 @@ func (s *Store) WriteSnapshot(ctx context.Context) error {
 	return await(ctx, func() error { return r.Snapshot().Error() })
 }
 
-// running returns raft, or Unavailable.
+// running returns the raft instance, or Unavailable if the store has not started or has stopped.
 func (s *Store) running() (*raft.Raft, error) {
 	select {
 	case <-s.closed:

@@ -22,20 +22,20 @@ import (
 
 const (
 	retainSnapshots = 2
-	snapshotChunk   = 64 << 10 // plaintext bytes in each chunk but the last
-	snapshotHeader  = 8 + 32   // magic ‖ salt
+	snapshotChunk   = 64 << 10 // plaintext bytes in each chunk except the last
+	snapshotHeader  = 8 + 32   // header size in bytes: magic ‖ salt
 	snapshotTag     = 16
 )
 
 var snapshotMagic = []byte("IAPSNAP\x01")
 
-// snapshotStore encrypts raft's file snapshot store:
+// snapshotStore adds encryption to raft's file snapshot store. A snapshot file has this format:
 //
 //	magic ‖ salt(32) ‖ chunks, each AEAD(64 KiB, the last shorter), nonce = chunk number(11) ‖ last(1)
 //
-// The associated data of each chunk binds what raft keeps beside the file in plain text: index, term,
-// configuration. What it returns from List and Open has the size of the plaintext, because raft sends
-// plaintext to followers.
+// Each chunk's associated data authenticates the metadata that raft stores in plaintext next to the file: the
+// index, term and configuration. List and Open report the plaintext size, because raft sends the plaintext to
+// followers.
 type snapshotStore struct {
 	inner *raft.FileSnapshotStore
 	dir   string
@@ -60,6 +60,7 @@ func (s *snapshotStore) Create(
 	if err != nil {
 		return nil, err
 	}
+
 	sink, err := s.inner.Create(version, index, term, conf, confIndex, trans)
 	if err != nil {
 		return nil, err
@@ -67,6 +68,7 @@ func (s *snapshotStore) Create(
 	if _, err := sink.Write(append(bytes.Clone(snapshotMagic), salt...)); err != nil {
 		return nil, errors.Join(err, sink.Cancel())
 	}
+
 	meta := raft.SnapshotMeta{Index: index, Term: term, Configuration: conf, ConfigurationIndex: confIndex}
 	return &sealingSink{SnapshotSink: sink,
 		chunks: chunks{aead: aead, context: snapshotContext(&meta)}}, nil
@@ -81,7 +83,7 @@ func (s *snapshotStore) List() ([]*raft.SnapshotMeta, error) {
 	return metas, err
 }
 
-// latest describes the latest snapshot; zero if there is none.
+// latest returns the metadata of the latest snapshot, or the zero value if there are no snapshots.
 func (s *snapshotStore) latest() (raft.SnapshotMeta, error) {
 	metas, err := s.inner.List()
 	if err != nil || len(metas) == 0 {
@@ -96,29 +98,34 @@ func (s *snapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, erro
 	if err != nil {
 		return nil, nil, fmt.Errorf("open snapshot %s: %w", id, err)
 	}
+
 	header := make([]byte, snapshotHeader)
 	if _, err := io.ReadFull(r, header); err != nil || !bytes.HasPrefix(header, snapshotMagic) {
 		return nil, nil, errors.Join(fault.New(fault.Invalid, "open snapshot %s: cannot read its header (%w)", id,
 			err),
 			r.Close())
 	}
+
 	aead, err := s.keys.snapshot(header[len(snapshotMagic):])
 	if err != nil {
 		return nil, nil, errors.Join(err, r.Close())
 	}
+
 	context := snapshotContext(meta)
 	meta.Size = plainSize(meta.Size)
 	return meta, &openingReader{id: id, inner: r, left: meta.Size,
 		buf: make([]byte, snapshotChunk+snapshotTag), chunks: chunks{aead: aead, context: context}}, nil
 }
 
-// restore loads the latest snapshot into f and returns its index, 0 if there is none. Every snapshot must be
-// authentic: a spoiled one is an error, not a reason to fall back to older state in silence.
+// restore loads the latest snapshot into f and returns its index, or 0 if there are no snapshots. It
+// authenticates every retained snapshot, and returns an error for a corrupt one instead of silently falling
+// back to an older state.
 func (s *snapshotStore) restore(f *fsm) (uint64, error) {
 	metas, err := s.inner.List()
 	if err != nil {
 		return 0, fmt.Errorf("list snapshots: %w", err)
 	}
+
 	dirs, err := os.ReadDir(s.dir)
 	if err != nil {
 		return 0, fmt.Errorf("list snapshots: %w", err)
@@ -130,6 +137,7 @@ func (s *snapshotStore) restore(f *fsm) (uint64, error) {
 				d.Name())
 		}
 	}
+
 	for i, m := range metas {
 		_, r, err := s.Open(m.ID)
 		if err != nil {
@@ -144,6 +152,7 @@ func (s *snapshotStore) restore(f *fsm) (uint64, error) {
 			return 0, fmt.Errorf("snapshot %s: %w", m.ID, err)
 		}
 	}
+
 	if len(metas) == 0 {
 		return 0, nil
 	}
@@ -154,7 +163,8 @@ func listed(metas []*raft.SnapshotMeta, id string) bool {
 	return slices.ContainsFunc(metas, func(m *raft.SnapshotMeta) bool { return m.ID == id })
 }
 
-// reaped reports whether a directory is older than all snapshots that are kept: its removal was interrupted.
+// reaped reports whether the snapshot directory id is older than all retained snapshots, which means that its
+// removal was interrupted.
 func reaped(metas []*raft.SnapshotMeta, id string) bool {
 	var term, index, msec uint64
 	if _, err := fmt.Sscanf(id, "%d-%d-%d", &term, &index, &msec); err != nil || len(metas) < retainSnapshots {
@@ -164,7 +174,7 @@ func reaped(metas []*raft.SnapshotMeta, id string) bool {
 	return term < oldest.Term || term == oldest.Term && index <= oldest.Index
 }
 
-// plainSize is the size of a snapshot's content, given that of its file.
+// plainSize returns the plaintext size of a snapshot, given the size of its encrypted file.
 func plainSize(file int64) int64 {
 	body := max(file-snapshotHeader, 0)
 	n := (body + snapshotChunk + snapshotTag - 1) / (snapshotChunk + snapshotTag)
@@ -180,7 +190,7 @@ func snapshotContext(m *raft.SnapshotMeta) []byte {
 	return append(b, sum[:]...)
 }
 
-// chunks counts the chunks of one snapshot.
+// chunks holds the cipher, associated data and nonce counter for the chunks of one snapshot.
 type chunks struct {
 	aead    cipher.AEAD
 	context []byte
@@ -197,7 +207,7 @@ func (c *chunks) nonce(last bool) []byte {
 	return nonce
 }
 
-// sealingSink encrypts what is written to a snapshot.
+// sealingSink is a raft.SnapshotSink that encrypts the data written to it.
 type sealingSink struct {
 	raft.SnapshotSink
 	chunks
@@ -208,7 +218,7 @@ type sealingSink struct {
 func (s *sealingSink) Write(p []byte) (int, error) {
 	written := 0
 	for len(p) > 0 {
-		if len(s.buf) == snapshotChunk { // more follows, so this one is not the last
+		if len(s.buf) == snapshotChunk { // more data follows, so the buffered chunk is not the last
 			if err := s.flush(false); err != nil {
 				return written, err
 			}
@@ -226,7 +236,7 @@ func (s *sealingSink) flush(last bool) error {
 	return err
 }
 
-// Close writes the last chunk and makes the snapshot stand.
+// Close writes the last chunk and finalizes the snapshot.
 func (s *sealingSink) Close() error {
 	if s.closed {
 		return nil
@@ -238,19 +248,19 @@ func (s *sealingSink) Close() error {
 	return s.SnapshotSink.Close()
 }
 
-// Cancel drops the snapshot.
+// Cancel discards the snapshot.
 func (s *sealingSink) Cancel() error {
 	s.closed = true
 	return s.SnapshotSink.Cancel()
 }
 
-// openingReader decrypts a snapshot. It returns nothing that is not authentic, and no EOF before the last
-// chunk.
+// openingReader decrypts a snapshot. It returns only authenticated data, and never returns EOF before the
+// last chunk.
 type openingReader struct {
 	id    string
 	inner io.ReadCloser
 	chunks
-	left  int64  // plaintext not yet decrypted
+	left  int64  // plaintext bytes left to decrypt
 	buf   []byte // holds one chunk at a time
 	plain []byte // the unread part of buf
 	done  bool

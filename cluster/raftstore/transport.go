@@ -17,18 +17,18 @@ import (
 // poolSize is how many idle connections raft keeps to each member.
 const poolSize = 4
 
-// streamLayer lets raft dial by our Transport. Raft names a target by one string alone; ours is the member's
-// id, so that the connections that it keeps are to a member and not to an address.
+// streamLayer adapts Transport to raft.StreamLayer. Raft identifies a dial target by a single string. We use
+// the member's ID for that string, so that raft pools connections by member rather than by address.
 type streamLayer struct {
 	Transport
-	addrs    sync.Map // raft.ServerID → raft.ServerAddress: the latest that raft's configuration had
-	answered sync.Map // raft.ServerID → answer: the last of each member to this one, which led
+	addrs    sync.Map // maps raft.ServerID to its latest raft.ServerAddress in raft's configuration
+	answered sync.Map // maps raft.ServerID to the last peerResponse received while this member was leader
 	pace     pace
 
-	// end is called before raft shuts down. From then on this member sends nothing, whatever raft waits for.
+	// end is called before raft shuts down. It stops all outgoing traffic, even if raft's shutdown is blocked.
 	end    context.CancelFunc
 	ended  context.Context
-	ending <-chan struct{} // of ended
+	ending <-chan struct{} // the Done channel of ended
 }
 
 func (s *streamLayer) init(t Transport) {
@@ -37,7 +37,7 @@ func (s *streamLayer) init(t Transport) {
 	s.ending = s.ended.Done()
 }
 
-// dialedConn is closed when the member ends.
+// dialedConn is an outgoing connection that is closed automatically when the member shuts down.
 type dialedConn struct {
 	net.Conn
 	forget func() bool
@@ -48,24 +48,25 @@ func (c dialedConn) Close() error {
 	return c.Conn.Close()
 }
 
-// answer is what a member last said to the leader.
+// peerResponse records a member's last response to the leader.
 type answer struct {
-	at   time.Time // when it came
-	sent time.Time // when the question was sent
-	term uint64    // in which the member takes this one for the leader; 0: it does not
+	at   time.Time // when the response arrived
+	sent time.Time // when the request was sent
+	term uint64    // term in which the member acknowledged our leadership; 0 if it did not
 }
 
-// target is what raft is to call a member.
+// target records a member's address and returns the dial target to give raft, which is the member's ID.
 func (s *streamLayer) target(id raft.ServerID, addr raft.ServerAddress) raft.ServerAddress {
 	s.addrs.Store(id, addr)
 	return raft.ServerAddress(id)
 }
 
-// Dial gives up when this member ends. Raft's shutdown waits for it, and a member that is down would delay it
-// by 10 seconds or more.
+// Dial connects to the member whose ID is target. It returns early when this member shuts down, because
+// raft's shutdown waits for pending dials, and an unreachable member would delay it by 10 seconds or more.
 func (s *streamLayer) Dial(target raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
 	known, _ := s.addrs.Load(raft.ServerID(target))
-	addr, _ := known.(raft.ServerAddress) // always there: raft dials whom it was told to call
+	addr, _ := known.(raft.ServerAddress) // always present, because s.target stored it before raft dials
+
 	var conn net.Conn
 	var err error
 	dialed := make(chan struct{})
@@ -73,6 +74,7 @@ func (s *streamLayer) Dial(target raft.ServerAddress, timeout time.Duration) (ne
 		defer close(dialed)
 		conn, err = s.Transport.Dial(string(target), string(addr), timeout)
 	}()
+
 	select {
 	case <-dialed:
 		if err != nil {
@@ -81,6 +83,7 @@ func (s *streamLayer) Dial(target raft.ServerAddress, timeout time.Duration) (ne
 		return dialedConn{conn, context.AfterFunc(s.ended, func() { conn.Close() })}, nil
 	case <-s.ending:
 	}
+
 	go func() {
 		if <-dialed; err == nil {
 			_ = conn.Close()
@@ -89,9 +92,10 @@ func (s *streamLayer) Dial(target raft.ServerAddress, timeout time.Duration) (ne
 	return nil, fault.New(fault.Unavailable, "dial %s: this node is stopping", addr)
 }
 
-// retryTransport repeats a call that met a dead connection. Raft's pool notices that a member has restarted
-// only when it uses the connection, and then gives up: a candidate would lose one election for each dead
-// connection to each voter, and a new leader its first heartbeats. Every call is safe to repeat.
+// retryTransport retries RPCs that fail on a dead pooled connection. Raft only notices that a peer has
+// restarted when it uses a pooled connection, and then it does not retry. A candidate would lose one election
+// per dead connection to each voter, and a new leader would lose its first heartbeats. All of the retried
+// RPCs are idempotent.
 type retryTransport struct {
 	*raft.NetworkTransport
 	stream  *streamLayer
@@ -101,7 +105,8 @@ type retryTransport struct {
 // Consumer implements raft.Transport.
 func (t *retryTransport) Consumer() <-chan raft.RPC { return t.inbound.requests }
 
-// receive shows each request to note and passes it on, until the member ends.
+// receive calls note for each incoming request and then forwards the request to raft, until the member shuts
+// down.
 func (t *retryTransport) receive(early *earlyRequests, note func(request any)) {
 	pass := func(rpc raft.RPC) {
 		note(rpc.Command)
@@ -117,7 +122,8 @@ func (t *retryTransport) receive(early *earlyRequests, note func(request any)) {
 	}
 }
 
-// SetHeartbeatHandler implements raft.Transport. It does without raft's handler: see inbound.heartbeat.
+// SetHeartbeatHandler implements raft.Transport. It ignores raft's handler and installs inbound.heartbeat
+// instead.
 func (t *retryTransport) SetHeartbeatHandler(func(raft.RPC)) {
 	t.NetworkTransport.SetHeartbeatHandler(t.inbound.heartbeat)
 }
@@ -132,7 +138,8 @@ func retry(call func() error) error {
 	return err
 }
 
-// dead reports whether err is what a connection says that the other end has closed. A failed dial is not.
+// isDeadConn reports whether err indicates that the peer closed an established connection. It reports false
+// for a failed dial.
 func dead(err error) bool {
 	if dialing, ok := errors.AsType[*net.OpError](err); ok && dialing.Op == "dial" {
 		return false
@@ -146,7 +153,7 @@ func dead(err error) bool {
 	return false
 }
 
-// AppendEntries implements raft.Transport. Heartbeats are such, several a second.
+// AppendEntries implements raft.Transport. It also carries heartbeats, which are sent several times a second.
 func (t *retryTransport) AppendEntries(
 	id raft.ServerID, target raft.ServerAddress, args *raft.AppendEntriesRequest,
 	resp *raft.AppendEntriesResponse,
@@ -157,9 +164,10 @@ func (t *retryTransport) AppendEntries(
 		t.stream.pace.wait(a.sent, t.stream.ending)
 		if r := t.inbound.raft.Load(); r != nil && (r.State() != raft.Leader || r.CurrentTerm() != args.Term) {
 			resp.Success = false
-			return nil // raft is about to end these heartbeats; a late one would delay the election
+			return nil // no longer the leader of this term; a late heartbeat would delay the election
 		}
 	}
+
 	sent := time.Now()
 	err := retry(func() error {
 		return t.NetworkTransport.AppendEntries(id, t.stream.target(id, target),
@@ -206,14 +214,15 @@ func (t *retryTransport) TimeoutNow(
 	})
 }
 
-// AppendEntriesPipeline implements raft.Transport. It is not repeated: raft falls back to AppendEntries.
+// AppendEntriesPipeline implements raft.Transport. It does not retry, because raft falls back to
+// AppendEntries.
 func (t *retryTransport) AppendEntriesPipeline(
 	id raft.ServerID, target raft.ServerAddress,
 ) (raft.AppendPipeline, error) {
 	return t.NetworkTransport.AppendEntriesPipeline(id, t.stream.target(id, target))
 }
 
-// InstallSnapshot implements raft.Transport. It is not repeated: the data can be read once.
+// InstallSnapshot implements raft.Transport. It does not retry, because data can be read only once.
 func (t *retryTransport) InstallSnapshot(
 	id raft.ServerID, target raft.ServerAddress, args *raft.InstallSnapshotRequest,
 	resp *raft.InstallSnapshotResponse, data io.Reader,

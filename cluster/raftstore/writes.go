@@ -7,12 +7,12 @@ import (
 
 // writeMonitor tracks the synced writes of one goroutine, so that Run notices a disk that hangs or fails.
 type writeMonitor struct {
-	writing   func() (done func())      // see Config
-	busySince atomic.Pointer[time.Time] // nil: idle
+	writing   func() (done func())      // see Config.Writing
+	busySince atomic.Pointer[time.Time] // start time of the write in progress; nil if idle
 	failed    atomic.Pointer[error]
 }
 
-// track runs a write and returns its error.
+// track calls write, recording its start time and any failure, and returns its error.
 func (m *writeMonitor) track(write func() error) error {
 	now := time.Now()
 	m.busySince.Store(&now)
@@ -26,7 +26,7 @@ func (m *writeMonitor) track(write func() error) error {
 	return err
 }
 
-// busy returns how long the write in progress has lasted.
+// busy returns how long the current write has been running, or 0 if there is none.
 func (m *writeMonitor) busy() time.Duration {
 	if since := m.busySince.Load(); since != nil {
 		return time.Since(*since)

@@ -8,17 +8,19 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// step is a state to publish, and the commits that lead to it from the state before; none for a reset.
+// step is a state to publish, together with the commits that produced it from the previous state. A reset has
+// no commits.
 type step struct {
 	state   *statemap.State
 	changes []store.Change
-	scope   string // of a reset
+	scope   string // set only for a reset
 }
 
-// plan works out what updates make of now. On an error, the steps are those of the updates before it.
+// plan computes the steps that result from applying updates to the state now. If an update is invalid, plan
+// returns an error along with the steps for the preceding updates.
 func plan(now *statemap.State, updates []update) ([]step, error) {
 	var steps []step
-	var txn *statemap.Txn // of the last step, while it is made of commits
+	var txn *statemap.Txn // accumulates the last step's commits; nil after a reset
 	at := now.Revision()
 	finish := func() {
 		if txn != nil {
@@ -27,6 +29,7 @@ func plan(now *statemap.State, updates []update) ([]step, error) {
 			now, txn = last.state, nil
 		}
 	}
+
 	for _, u := range updates {
 		switch {
 		case u.Revision.Before(at), !u.Reset && u.Revision == at:
@@ -54,11 +57,12 @@ func plan(now *statemap.State, updates []update) ([]step, error) {
 		}
 		at = u.Revision
 	}
+
 	finish()
 	return steps, nil
 }
 
-// publish lets readers see the steps.
+// publish makes the steps visible to readers, in order.
 func (r *Replica) publish(steps []step) {
 	for _, s := range steps {
 		if s.changes == nil {
@@ -71,7 +75,7 @@ func (r *Replica) publish(steps []step) {
 	}
 }
 
-// retryDisk is how long a disk that refused is left alone.
+// diskRetryDelay is how long to wait after a failed disk write before trying again.
 const retryDisk = time.Second
 
 // apply persists updates, then publishes them.
@@ -85,7 +89,8 @@ func (r *Replica) apply(updates []update) error {
 	return err
 }
 
-// persist makes the steps durable. A reset, or too long a tail, makes a new file.
+// persist writes the steps to disk. It rewrites the file after a reset or when the appended changes exceed
+// CompactBytes, and appends to the file otherwise.
 func (r *Replica) persist(updates []update, steps []step) {
 	if r.cfg.Now().Before(r.retryAt) {
 		return
@@ -93,6 +98,7 @@ func (r *Replica) persist(updates []update, steps []step) {
 	if r.cfg.Writing != nil {
 		defer r.cfg.Writing()()
 	}
+
 	last, scope, reset, commits := steps[len(steps)-1].state, r.scope, false, 0
 	for _, s := range steps {
 		if s.changes == nil {
@@ -100,6 +106,7 @@ func (r *Replica) persist(updates []update, steps []step) {
 		}
 		commits += len(s.changes)
 	}
+
 	var err error
 	if reset || r.disk.tail > r.cfg.CompactBytes || !r.disk.writable() {
 		err = r.disk.rewrite(last, scope)
@@ -118,7 +125,7 @@ func (r *Replica) persist(updates []update, steps []step) {
 	r.stored.Store(&stored)
 }
 
-// persistAgain tries to catch up with a disk that had refused.
+// retryPersist rewrites the current state to disk if an earlier write failed.
 func (r *Replica) persistAgain() {
 	now := r.state.Current()
 	if r.disk.writable() || now.Revision().IsZero() || r.cfg.Now().Before(r.retryAt) {

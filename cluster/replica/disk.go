@@ -21,45 +21,45 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// The file "state" is a snapshot and what was committed since, renamed into place as a whole and then
-// appended to:
+// The state file holds a snapshot followed by the changes committed since. It is created by an atomic rename
+// and then appended to. Its format is:
 //
 //	magic ‖ u32 length ‖ file key, sealed ‖ records: u32 length ‖ nonce ‖ ciphertext
 //
-// A record is sealed by XChaCha20-Poly1305 under the file's own random key, with its number in the file as
-// associated data. It holds Change messages, each after its length as uvarint: a part of the snapshot, or all
-// that one write added. A write is synced before the next one begins, so that a crash leaves at most the last
-// record unreadable.
+// Each record is encrypted with XChaCha20-Poly1305 under the file's own random key, with the record's
+// sequence number as associated data. A record contains Change messages, each prefixed with its length as a
+// uvarint: either one part of the snapshot, or all changes of one write. Each write is synced before the next
+// starts, so a crash leaves at most the last record unreadable.
 const (
 	stateFile  = "state"
 	asideFile  = "state.damaged"
 	magic      = "iapmesh replica 1\n"
-	sealFor    = "iapmesh/replica/file-key/v1/" // ‖ mesh id
+	sealFor    = "iapmesh/replica/file-key/v1/" // followed by the mesh ID
 	maxRecord  = 8 << 20
-	maxKeySize = 64 << 10 // a sealed file key
-	batchBytes = 4 << 20  // of one write, and one change of at most store.MaxBytes beyond
+	maxKeySize = 64 << 10 // size limit for the sealed file key
+	batchBytes = 4 << 20  // size limit for one write; the last change may exceed it by up to store.MaxBytes
 )
 
-// damagedError: a record that was once synced cannot be read, by damage or by tampering.
+// damagedError reports that a previously synced record is unreadable because of corruption or tampering.
 type damagedError struct {
-	aside string // where the file was moved to
+	aside string // path to which the corrupt file was moved
 	err   error
 }
 
 func (e *damagedError) Error() string { return e.err.Error() }
 func (e *damagedError) Unwrap() error { return e.err }
 
-// disk is the replica's file. It is not safe for concurrent use.
+// disk manages the replica's state file. It is not safe for concurrent use.
 type disk struct {
 	dir     string
 	seal    Seal
-	context []byte // context of the file key's seal
+	context []byte // associated data for sealing the file key
 	unlock  func() error
 
-	f      *os.File // nil: nothing can be appended, only rewritten
+	f      *os.File // nil if the file must be rewritten before it can be appended to
 	aead   cipher.AEAD
-	record uint64 // number of the next record
-	tail   int64  // bytes after the snapshot
+	record uint64 // sequence number of the next record
+	tail   int64  // number of bytes appended after the snapshot
 }
 
 func openDisk(dir, meshID string, seal Seal) (*disk, error) {
@@ -77,7 +77,7 @@ func (d *disk) writable() bool { return d.f != nil }
 
 func (d *disk) close() error { return errors.Join(d.abandon(), d.unlock()) }
 
-// abandon makes rewrite the only way to write.
+// closeFile closes the state file, so that the next write must be a rewrite.
 func (d *disk) abandon() error {
 	if d.f == nil {
 		return nil
@@ -87,8 +87,9 @@ func (d *disk) abandon() error {
 	return err
 }
 
-// load reads the file, if there is one, and gives apply each update. torn is how many bytes a crash left of
-// an unfinished write; they are cut off. After a damagedError the file is out of the way.
+// load reads the state file, if it exists, and calls apply for each update. It truncates an incomplete write
+// left by a crash, and returns the number of bytes removed as torn. If the file is corrupt, load moves it
+// aside and returns a damagedError.
 func (d *disk) load(apply func(update) error) (torn int64, err error) {
 	f, err := os.OpenFile(filepath.Join(d.dir, stateFile), os.O_RDWR, 0)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -114,6 +115,7 @@ func (d *disk) read(apply func(update) error) (torn int64, err error) {
 	if err != nil {
 		return 0, err
 	}
+
 	in := io.NewSectionReader(d.f, 0, info.Size())
 	key, err := readHeader(in)
 	if err != nil {
@@ -127,10 +129,12 @@ func (d *disk) read(apply func(update) error) (torn int64, err error) {
 	if d.aead, err = chacha20poly1305.NewX(key); err != nil {
 		return 0, &damagedError{err: err}
 	}
+
 	l := loader{in: in, size: info.Size(), aead: d.aead}
 	if err := l.all(apply); err != nil {
 		return 0, &damagedError{err: err}
 	}
+
 	d.record, d.tail = l.record, l.at-l.snapshot
 	if torn = info.Size() - l.at; torn > 0 {
 		err = errors.Join(d.f.Truncate(l.at), d.f.Sync())
@@ -158,7 +162,7 @@ func readHeader(in io.Reader) ([]byte, error) {
 	return key, nil
 }
 
-// append makes a batch of commits durable.
+// append writes a batch of commits to the file as one record and syncs the file.
 func (d *disk) append(batch []update) error {
 	payload, err := encode(nil, batch)
 	if err != nil {
@@ -166,16 +170,16 @@ func (d *disk) append(batch []update) error {
 	}
 	b := d.sealRecord(nil, payload)
 	_, err = d.f.Write(b)
-	if err := errors.Join(err, d.f.Sync()); err != nil { // nobody knows what the disk holds now
+	if err := errors.Join(err, d.f.Sync()); err != nil { // the file's contents are unknown after a failure
 		return errors.Join(fmt.Errorf("append to %s: %w", d.f.Name(), err), d.abandon())
 	}
 	d.tail += int64(len(b))
 	return nil
 }
 
-// rewrite makes a whole state durable, in a new file under a new key.
+// rewrite durably writes the full state to a new file, encrypted under a new key.
 func (d *disk) rewrite(s *statemap.State, scope string) error {
-	_ = d.abandon() // whatever becomes of the old file, the new one replaces it
+	_ = d.abandon() // a close error does not matter, because the file is being replaced
 	err := d.create(update{Change: store.Change{Revision: s.Revision(), Reset: true, Entries: s.List("")},
 		scope: scope})
 	if err != nil {
@@ -193,7 +197,9 @@ func (d *disk) create(snapshot update) error {
 	if d.aead, err = chacha20poly1305.NewX(key); err != nil {
 		return err
 	}
-	// One name, so that what a crash leaves behind is overwritten; the lock keeps others away.
+
+	// Use a fixed temporary name, so that a file left by a crash is overwritten. The directory lock excludes
+	// other processes.
 	if d.f, err = os.OpenFile(filepath.Join(d.dir, stateFile+".new"), os.O_RDWR|os.O_CREATE|os.O_TRUNC,
 		0o600); err != nil {
 		return err
@@ -202,6 +208,7 @@ func (d *disk) create(snapshot update) error {
 	if _, err := d.f.Write(append(head, sealed...)); err != nil {
 		return err
 	}
+
 	d.record, d.tail = 0, 0
 	for part := range snapshot.parts() {
 		payload, err := appendChange(nil, part)
@@ -212,6 +219,7 @@ func (d *disk) create(snapshot update) error {
 			return err
 		}
 	}
+
 	if err := d.f.Sync(); err != nil {
 		return err
 	}

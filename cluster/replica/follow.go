@@ -17,26 +17,28 @@ import (
 const (
 	minBackoff = 50 * time.Millisecond
 	maxBackoff = 2 * time.Second
-	queued     = 256 // updates received and not yet applied
+	queued     = 256 // limit on updates that are received but not yet applied
 )
 
-// Run follows one source after another until ctx ends, then closes everything; it returns nil. It is called
-// once.
+// Run streams changes from a control node, reconnecting whenever the stream fails, until ctx is canceled. It
+// then closes the Replica and returns nil. Run may be called only once.
 func (r *Replica) Run(ctx context.Context) error {
 	backoff := wait.Backoff{First: minBackoff, Max: maxBackoff}
-	level := slog.LevelWarn // of the first failure in a row
+	level := slog.LevelWarn // only the first of consecutive failures is logged as a warning
 	for ctx.Err() == nil {
 		start := time.Now()
 		source, heard, err := r.followNext(ctx)
 		if ctx.Err() != nil {
 			break
 		}
+
 		if heard {
 			level = slog.LevelWarn
 			if time.Since(start) > maxBackoff/2 {
 				backoff.Reset()
 			}
 		}
+
 		r.cfg.Logger.Log(ctx, level, "stopped following a control node", "source", source, "revision",
 			r.Revision().String(), "error",
 			err)
@@ -59,50 +61,55 @@ func (r *Replica) followNext(ctx context.Context) (source string, heard bool, er
 	return source, s.heard, err
 }
 
-// session is a stream from one source. The receiver feeds the applier, so that what arrives while the disk is
-// busy becomes one write.
+// session is a stream from one control node. One goroutine receives updates and queues them for another to
+// apply, so that updates that arrive while the disk is busy are batched into one write.
 type session struct {
 	replica *Replica
 	ctx     context.Context
 	stop    context.CancelCauseFunc
 	stream  grpc.BidiStreamingClient[iapmeshv1.FollowRequest, iapmeshv1.FollowResponse]
 	updates chan update
-	heard   bool // the receiver's, until run has ended
+	heard   bool // true once any message has arrived; owned by receive until run returns
 
 	mu    sync.Mutex
-	nonce uint64        // of the last ping
-	asked [64]time.Time // when a ping was sent, by its nonce
+	nonce uint64        // nonce of the last ping sent
+	asked [64]time.Time // send times of recent pings, in a ring indexed by nonce
 }
 
-// run returns why the stream ended.
+// run opens the stream and applies its updates. It returns the error that ended the stream.
 func (s *session) run(client iapmeshv1.MeshServiceClient) error {
 	var wg sync.WaitGroup
 	defer func() {
 		s.stop(nil)
 		wg.Wait()
 	}()
+
 	r := s.replica
 	revokeSilently := time.AfterFunc(r.cfg.Silence, func() {
 		s.stop(fault.New(fault.Unavailable, "the control node sent nothing for %v", r.cfg.Silence))
 	})
 	defer revokeSilently.Stop()
+
 	var err error
 	if s.stream, err = client.Follow(s.ctx); err != nil {
 		return s.because(err)
 	}
+
 	start := &iapmeshv1.FollowStart{After: revisionProto(r.Revision()), MeshId: r.cfg.MeshID, Scope: r.scope}
 	if err := s.stream.Send(
 		&iapmeshv1.FollowRequest{Message: &iapmeshv1.FollowRequest_Start{Start: start}}); err != nil {
-		_, err = s.stream.Recv() // Send says only EOF
+		_, err = s.stream.Recv() // Send only returns io.EOF, and Recv returns the real error
 		return s.because(err)
 	}
+
 	wg.Go(s.ping)
 	wg.Go(func() { s.stop(s.receive(revokeSilently)) })
 	s.stop(s.apply())
 	return s.because(nil)
 }
 
-// because prefers why we ended the stream to what gRPC made of it.
+// stopCause returns the cause with which the session was stopped, which is more specific than gRPC's error.
+// If there is no such cause, it converts the gRPC error err.
 func (s *session) because(err error) error {
 	if cause := context.Cause(s.ctx); cause != nil {
 		return cause
@@ -121,12 +128,13 @@ func (s *session) ping() {
 			&iapmeshv1.FollowRequest{
 				Message: &iapmeshv1.FollowRequest_Ping{Ping: &iapmeshv1.Ping{Nonce: nonce}},
 			}); err != nil {
-			return // the receiver learns why
+			return // receive will report the stream's error
 		}
 	}
 }
 
-// receive reads the stream to its end. Only the wait for a message counts as silence.
+// receive reads messages until the stream ends. The silence timeout runs only while receive is waiting for a
+// message.
 func (s *session) receive(revokeSilently *time.Timer) error {
 	r := s.replica
 	var assemble assembler
@@ -134,6 +142,7 @@ func (s *session) receive(revokeSilently *time.Timer) error {
 		func() { s.stop(fault.New(fault.Unavailable, "the control node is not responding to pings")) })
 	defer unanswered.Stop()
 	var behindSince time.Time
+
 	for {
 		revokeSilently.Reset(r.cfg.Silence)
 		m, err := s.stream.Recv()
@@ -141,6 +150,7 @@ func (s *session) receive(revokeSilently *time.Timer) error {
 		if err != nil {
 			return fault.FromStatus(err)
 		}
+
 		s.heard = true
 		switch m := m.GetMessage().(type) {
 		case *iapmeshv1.FollowResponse_Change:
@@ -158,7 +168,7 @@ func (s *session) receive(revokeSilently *time.Timer) error {
 		case *iapmeshv1.FollowResponse_Pong:
 			unanswered.Reset(5 * r.cfg.Silence)
 			s.answered(m.Pong)
-			// A source may be behind for a moment, by the time that a commit takes to it; not for long.
+			// A control node may lag briefly while a commit replicates to it. Disconnect if the lag persists.
 			if at := revisionOf(m.Pong.GetRevision()); !at.Before(r.Revision()) {
 				behindSince = time.Time{}
 			} else if behindSince.IsZero() {
@@ -186,13 +196,14 @@ func (s *session) answered(p *iapmeshv1.Pong) {
 	}
 }
 
-// apply applies what the receiver queued, as much at once as is there.
+// apply applies queued updates in batches until the session ends.
 func (s *session) apply() error {
-	var retry <-chan time.Time // nil while the disk works
+	var retry <-chan time.Time // nil unless a failed disk write must be retried
 	for {
 		if retry == nil && !s.replica.disk.writable() {
 			retry = time.After(retryDisk)
 		}
+
 		select {
 		case u := <-s.updates:
 			if err := s.replica.apply(s.batch(u)); err != nil {
@@ -202,7 +213,8 @@ func (s *session) apply() error {
 			retry = nil
 			s.replica.persistAgain()
 		case <-s.ctx.Done():
-			// What came before the end counts: it may be that this node is revoked, which no source tells it again.
+			// Apply the updates that are already queued. One of them may revoke this node, and no control node
+			// would send that update again.
 			select {
 			case u := <-s.updates:
 				if err := s.replica.apply(s.batch(u)); err != nil {

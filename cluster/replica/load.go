@@ -11,25 +11,27 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// loader reads a file's records in order.
+// loader reads the records of a state file in order.
 type loader struct {
 	in       *io.SectionReader
 	size     int64
 	aead     cipher.AEAD
 	assemble assembler
 
-	at       int64  // where the next record begins; at first found by the reader's position
-	record   uint64 // its number
-	whole    bool   // the snapshot's last part was there
-	snapshot int64  // where the snapshot ends; 0 before that
+	at       int64  // offset of the next record; initialized from the reader's position
+	record   uint64 // sequence number of the next record
+	whole    bool   // true once the last part of the snapshot has been read
+	snapshot int64  // offset at which the snapshot ends; 0 until it has been read
 }
 
-// all gives apply every update up to the end, or up to what a crash left of an unfinished write.
+// replay calls apply for every update in the file. It stops without an error at an incomplete write left by a
+// crash.
 func (l *loader) all(apply func(update) error) error {
 	at, err := l.in.Seek(0, io.SeekCurrent)
 	if err != nil {
 		return err
 	}
+
 	l.at = at
 	for l.at < l.size {
 		payload, next, ok := l.open(l.at, l.record)
@@ -44,6 +46,7 @@ func (l *loader) all(apply func(update) error) error {
 			l.snapshot = l.at
 		}
 	}
+
 	switch {
 	case l.snapshot == 0:
 		return fault.New(fault.Invalid, "the file is truncated or damaged at record %d, byte %d", l.record,
@@ -54,8 +57,8 @@ func (l *loader) all(apply func(update) error) error {
 	return nil
 }
 
-// open returns a record's content, and where the next one begins. next is 0 if the record's length makes no
-// sense.
+// open decrypts the record at the given offset, and returns its payload and the offset of the next record.
+// next is 0 if the record's length is invalid.
 func (l *loader) open(at int64, record uint64) (payload []byte, next int64, ok bool) {
 	var head [4]byte
 	if _, err := l.in.ReadAt(head[:], at); err != nil {
@@ -75,8 +78,9 @@ func (l *loader) open(at int64, record uint64) (payload []byte, next int64, ok b
 	return payload, next, err == nil
 }
 
-// torn reports whether a crash can have left the record that cannot be read: nothing follows it, since a
-// write begins only once the one before it is synced. Its length may be missing, too.
+// torn reports whether the unreadable record at l.at can be an incomplete write left by a crash. Such a
+// record must be the last in the file, because each write is synced before the next starts. Its length prefix
+// may be missing too.
 func (l *loader) torn() bool {
 	_, next, _ := l.open(l.at, l.record)
 	return next == l.size || next == 0 && l.size-l.at <= maxRecord+4
@@ -88,11 +92,13 @@ func (l *loader) decode(payload []byte, apply func(update) error) error {
 		if k <= 0 || n > uint64(len(payload)-k) {
 			return fault.New(fault.Invalid, "record %d is malformed", l.record)
 		}
+
 		var m iapmeshv1.Change
 		if err := proto.Unmarshal(payload[k:k+int(n)], &m); err != nil {
 			return fault.New(fault.Invalid, "record %d: %w", l.record, err)
 		}
 		payload = payload[k+int(n):]
+
 		u, whole, err := l.assemble.add(&m)
 		if err != nil {
 			return err

@@ -7,11 +7,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// cachedCommits is how many commits a stream can lag behind the others and still share their work.
+// cachedCommits is the size of the commit cache. A stream can lag this many commits behind the other streams
+// and still reuse their prepared commits.
 const cachedCommits = 256
 
-// preparedCommit is a commit that was trimmed and classified for followers. Streams share it, and must not
-// modify it.
+// preparedCommit is a commit that has been trimmed and classified for followers. It is shared between streams
+// and must not be modified.
 type preparedCommit struct {
 	revision *iapmeshv1.Revision
 	entries  []preparedEntry
@@ -19,7 +20,7 @@ type preparedCommit struct {
 
 type preparedEntry struct {
 	message   *iapmeshv1.Entry
-	recipient string // the only follower that receives the entry; empty means all
+	recipient string // the only follower that receives the entry, or "" for all followers
 	routine   bool
 }
 
@@ -38,7 +39,8 @@ func (cfg *ServerConfig) prepare(c store.Change) *preparedCommit {
 	return p
 }
 
-// filter returns the part of the commit that a follower receives, and whether all of that part is routine.
+// filter returns the entries of the commit that the given follower receives, and whether they are all
+// routine.
 func (p *preparedCommit) filter(node string, admit func(string) bool) (_ *iapmeshv1.Change, routine bool) {
 	change, routine := &iapmeshv1.Change{Revision: p.revision}, true
 	for i, e := range p.entries {
@@ -55,10 +57,10 @@ func (p *preparedCommit) filter(node string, admit func(string) bool) (_ *iapmes
 	return change, routine
 }
 
-// commitCache prepares each recent commit once for all streams.
+// commitCache caches recent prepared commits, so that each commit is prepared only once for all streams.
 type commitCache struct {
 	mu    sync.Mutex
-	slots [cachedCommits]cachedCommit // by the index of the revision
+	slots [cachedCommits]cachedCommit // indexed by the revision's Index modulo cachedCommits
 }
 
 type cachedCommit struct {

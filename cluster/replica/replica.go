@@ -1,19 +1,19 @@
-// Package replica copies the replicated state to nodes that are not control nodes. The Server on a control
-// node sends its changes. A Replica follows one control node at a time, stores the copy on disk, and serves
-// reads from it.
+// Package replica copies the replicated state to nodes that are not control nodes. A Server on each control
+// node streams changes. A Replica follows one control node at a time, stores its copy on disk, and serves
+// reads from that copy.
 //
-// Invariants. A follower has the part of the state that its scope allows, less what ServerConfig.Trim and
-// ServerConfig.Recipient withhold. It applies commits in order, and never returns to an older state.
+// A follower holds the part of the state that its scope allows, minus what ServerConfig.Trim and
+// ServerConfig.Recipient withhold. It applies commits in order and never reverts to an older state.
 //
-// A change is on disk, encrypted, before the Replica serves it, so that after a crash the node continues with
-// the same or a newer state, without any other node. Only if the disk fails does the Replica continue in
-// memory: it is more important to apply a revocation than to store it. If the file is damaged, it is moved
-// away and the state is fetched again; until then the Replica has no state, and its revision is zero.
-// Somebody who can write to the disk can put back an older file: only the answer of a control node proves the
-// age of a state.
+// A change is encrypted and written to disk before the Replica serves it. After a crash, the node therefore
+// resumes with the same or a newer state, without contacting any other node. Only if the disk fails does the
+// Replica continue in memory, because applying a revocation matters more than storing it. A corrupt file is
+// moved aside and the state is fetched again. Until then, the Replica has no state and its revision is zero.
+// An attacker with write access to the disk can restore an older file, so only a response from a control node
+// establishes the age of a state.
 //
-// It leaves to others: which node may follow and what it gets (ServerConfig.Scope), which control node to
-// follow (Config.Dial), and how old a view may be (node/state.Freshness, by OnPong).
+// Callers decide which nodes may follow and what they receive (ServerConfig.Scope), which control node to
+// follow (Config.Dial), and how old a view may be (node/state.Freshness, through Config.OnPong).
 package replica
 
 import (
@@ -35,34 +35,36 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Seal encrypts what this node keeps on disk: an AEAD under the node's local key, with context as associated
-// data. keyring/seal provides one.
+// Seal encrypts the data that this node stores on disk. It is an AEAD under the node's local key, with
+// context as the associated data. Package keyring/seal provides an implementation.
 type Seal interface {
 	Seal(plaintext, context []byte) ([]byte, error)
 	Open(sealed, context []byte) ([]byte, error)
 }
 
-// Config is all that a Replica needs. Dir, Seal, MeshID and Dial are required; zero elsewhere means the
-// default.
+// Config configures a Replica. Dir, Seal, MeshID and Dial are required. The other fields have defaults for
+// their zero values.
 type Config struct {
-	Dir    string // made with mode 0700 if absent; one process at a time
+	Dir    string // data directory, created with mode 0700 if missing; locked by one process at a time
 	Seal   Seal
 	MeshID string
-	// Dial picks a control node, and should pick another one than the last time where there is one: it is called
-	// anew after each break. source names it in logs.
+	// Dial connects to a control node. It is called again after each disconnection, and should then choose a
+	// different control node if possible. source identifies the control node in logs.
 	Dial func(ctx context.Context) (client iapmeshv1.MeshServiceClient, source string, err error)
-	// OnPong takes the answer to a ping that was sent at asked: the source's view, at revision at, was at most
-	// age old when it answered. It is not called for an answer without an age.
+	// OnPong is called with the response to a ping that was sent at time asked. When the control node
+	// responded, its view had revision at and was no older than age. OnPong is not called if the response has
+	// no age.
 	OnPong func(asked time.Time, at store.Revision, age time.Duration)
 	Logger *slog.Logger
-	Now    func() time.Time // of pings
-	// Writing is called before each write, and its result afterwards, to time them. It may be nil.
+	Now    func() time.Time // clock for ping timestamps and disk retries
+	// Writing, if not nil, is called before each disk write, and the function that it returns is called
+	// afterwards. It is used to measure write latency.
 	Writing func() (done func())
 
-	PingEvery    time.Duration // 1 s
-	Silence      time.Duration // a source that says nothing for so long is left; 3 s
-	History      int           // changes from which a watch resumes; 1024
-	CompactBytes int64         // of changes on disk beyond which the file is written anew; 8 MiB
+	PingEvery    time.Duration // interval between pings; default 1s
+	Silence      time.Duration // how long a control node may be silent before we disconnect; default 3s
+	History      int           // number of recent changes kept for resuming watches; default 1024
+	CompactBytes int64         // appended bytes that trigger a rewrite of the file; default 8 MiB
 }
 
 func (c *Config) applyDefaults() error {
@@ -76,11 +78,13 @@ func (c *Config) applyDefaults() error {
 	case c.Dial == nil:
 		return fault.New(fault.Invalid, "replica: Dial is required")
 	}
+
 	fallback.Logger(&c.Logger)
 	if c.OnPong == nil {
 		c.OnPong = func(time.Time, store.Revision, time.Duration) {}
 	}
 	fallback.Clock(&c.Now)
+
 	c.PingEvery = cmp.Or(c.PingEvery, time.Second)
 	c.Silence = cmp.Or(c.Silence, 3*time.Second)
 	c.History = cmp.Or(c.History, 1024)
@@ -88,8 +92,8 @@ func (c *Config) applyDefaults() error {
 	return nil
 }
 
-// Replica is a follower's copy of the state. It serves reads from Open on, and follows a source while Run
-// runs.
+// Replica is a follower's copy of the state. It serves reads as soon as Open returns, and follows a control
+// node while Run is running.
 type Replica struct {
 	cfg    Config
 	state  *statemap.Map
@@ -100,17 +104,17 @@ type Replica struct {
 	replaced atomic.Pointer[store.Revision]
 	stored   atomic.Pointer[store.Revision]
 
-	scope   string    // under which the state was sent; Run's
-	retryAt time.Time // when to try the disk again after it refused; Run's
+	scope   string    // scope version under which the state was sent; owned by Run
+	retryAt time.Time // earliest time to retry after a failed disk write; owned by Run
 }
 
 type leader struct{ id, address string }
 
 var _ store.Reader = (*Replica)(nil)
 
-// Open opens the data directory and rebuilds the state that it holds; at first there is none: the revision is
-// zero, reads are Unavailable and watches wait. A directory of another mesh, node or seal is an error. If Run
-// is never called, call Close.
+// Open opens the data directory and loads the stored state. A new directory has no state, so the revision is
+// zero, reads return Unavailable and watches block. Open fails if the directory belongs to another mesh, node
+// or seal. A caller that never calls Run must call Close.
 func Open(cfg Config) (*Replica, error) {
 	if err := cfg.applyDefaults(); err != nil {
 		return nil, err
@@ -127,6 +131,7 @@ func (r *Replica) open() error {
 	if r.disk, err = openDisk(r.cfg.Dir, r.cfg.MeshID, r.cfg.Seal); err != nil {
 		return err
 	}
+
 	torn, err := r.disk.load(func(u update) error {
 		steps, err := plan(r.state.Current(), []update{u})
 		if err == nil {
@@ -158,7 +163,8 @@ func (r *Replica) open() error {
 	return nil
 }
 
-// Close releases a replica that was opened and never run. After Run it does nothing.
+// Close releases the resources of a replica that was opened but never run. Calling it after Run has no
+// effect.
 func (r *Replica) Close() error {
 	var err error
 	r.once.Do(func() {
@@ -180,8 +186,8 @@ func (r *Replica) List(ctx context.Context, prefix string) ([]store.Entry, store
 	return r.state.List(ctx, prefix)
 }
 
-// Watch implements store.Reader. When the node's scope changes, a Reset may come at the revision of the
-// change before it.
+// Watch implements store.Reader. When the node's scope changes, the resulting Reset may have the same
+// revision as the previous change.
 func (r *Replica) Watch(ctx context.Context, after store.Revision) iter.Seq2[store.Change, error] {
 	return r.state.Watch(ctx, after)
 }
@@ -189,14 +195,16 @@ func (r *Replica) Watch(ctx context.Context, after store.Revision) iter.Seq2[sto
 // Wait implements store.Reader.
 func (r *Replica) Wait(ctx context.Context, at store.Revision) error { return r.state.Wait(ctx, at) }
 
-// Revision is that of the state which reads see; zero while there is none.
+// Revision returns the revision of the state that reads see, or zero if there is no state yet.
 func (r *Replica) Revision() store.Revision { return r.state.Revision() }
 
-// Stored is the revision that survives a power cut. It is older than Revision only while disk writes fail.
+// Stored returns the latest revision that would survive a power cut. It is older than Revision only while
+// disk writes are failing.
 func (r *Replica) Stored() store.Revision { return *r.stored.Load() }
 
-// Replaced is the revision that the copy had when a whole state of a later term last replaced it; zero if
-// that has not happened since Open. Only the leader can tell whether the mesh still has that commit.
+// Replaced returns the revision that the replica had when a reset from a later term last replaced its state,
+// or zero if that has not happened since Open. Only the leader can tell whether the mesh still has that
+// commit.
 func (r *Replica) Replaced() store.Revision {
 	if at := r.replaced.Load(); at != nil {
 		return *at
@@ -204,7 +212,8 @@ func (r *Replica) Replaced() store.Revision {
 	return store.Revision{}
 }
 
-// Leader returns who led, and where it is reached, as the source last said; empty if unknown.
+// Leader returns the leader's ID and address as last reported by a control node, or empty strings if they are
+// unknown.
 func (r *Replica) Leader() (id, address string) {
 	if l := r.leader.Load(); l != nil {
 		return l.id, l.address

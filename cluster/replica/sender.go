@@ -10,27 +10,28 @@ import (
 )
 
 // Each message costs a write on the control node, a disk sync on the follower and a report to the leader. A
-// server with many followers therefore holds routine commits, and sends them with its answer to the
-// follower's next ping. Followers ping once a second, each at its own time, which spreads the load.
+// server with many followers therefore holds routine commits back and sends them with its response to the
+// follower's next ping. Followers ping once a second at different offsets, which spreads the load.
 
 const (
 	// pacedStreams is the number of followers at which a server starts to hold routine commits.
 	pacedStreams = 32
 	// maxHold is the longest that a commit is held if the follower's ping is late.
 	maxHold = 1100 * time.Millisecond
-	// maxHeldEntries limits what a stream holds. A stream that reaches it sends at once.
+	// maxHeldEntries limits the number of entries that a stream holds back. A stream that reaches the limit
+	// flushes immediately.
 	maxHeldEntries = 4096
 )
 
-// turnstile keeps thousands of streams from filling the Go scheduler's queues at once. Raft's goroutines wait
-// in the same queues, and a leader that is silent for a third of a second is replaced.
+// turnstile prevents thousands of streams from flooding the Go scheduler's run queues at the same time.
+// Raft's goroutines wait in the same queues, and a leader that is silent for a third of a second is replaced.
 type turnstile chan struct{}
 
 // turnstileWidth is how many streams a turnstile admits in each round of the scheduler.
 const turnstileWidth = 16
 
-// pass returns when the caller may write. It holds its place only while the other runnable goroutines take
-// their turn, and never during a write, so a follower that does not read cannot delay the others.
+// pass blocks until the caller may write. The caller occupies a slot only while it yields to other
+// goroutines, never during the write, so a follower that stops reading cannot delay other followers.
 func (t turnstile) pass() {
 	t <- struct{}{}
 	runtime.Gosched()
@@ -60,7 +61,8 @@ func (s *sender) sendChange(c *iapmeshv1.Change) error {
 	return s.flush()
 }
 
-// sendPong sends the held commits first, so that holding them does not add to the age of the follower's view.
+// sendPong sends the held commits and then p, so that holding commits does not add to the age of the
+// follower's view.
 func (s *sender) sendPong(p *iapmeshv1.Pong) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -72,7 +74,7 @@ func (s *sender) sendPong(p *iapmeshv1.Pong) error {
 	return s.write(&iapmeshv1.FollowResponse{Message: &iapmeshv1.FollowResponse_Pong{Pong: p}})
 }
 
-// hold keeps a commit until the next message is sent, or for maxHold.
+// hold queues a commit until the next message is sent, but for no longer than maxHold.
 func (s *sender) hold(c *iapmeshv1.Change) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -86,7 +88,8 @@ func (s *sender) hold(c *iapmeshv1.Change) error {
 		return nil
 	}
 
-	// Keep the follower's own phase, so that the timers of all streams do not fire together.
+	// Align the timer with this follower's ping schedule, so that the timers of all streams do not fire
+	// together.
 	delay := maxHold - time.Since(s.lastPong)%maxHold
 	if s.timer == nil {
 		s.timer = time.AfterFunc(delay, s.flushOverdue)
@@ -96,8 +99,8 @@ func (s *sender) hold(c *iapmeshv1.Change) error {
 	return nil
 }
 
-// add appends a change to those that are held. An empty commit only advances the follower's revision, so the
-// next change replaces it.
+// add appends a change to the held changes. If the last held change is an empty commit, which only advances
+// the follower's revision, c replaces it.
 func (s *sender) add(c *iapmeshv1.Change) {
 	if last := len(s.held) - 1; last >= 0 && len(s.held[last].Entries) == 0 {
 		s.held = s.held[:last]
@@ -109,7 +112,7 @@ func (s *sender) add(c *iapmeshv1.Change) {
 func (s *sender) flushOverdue() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	_ = s.flush() // a failed write ends the stream, which its other goroutines report
+	_ = s.flush() // a failed write ends the stream, and its other goroutines report the error
 }
 
 func (s *sender) flush() error {
@@ -145,5 +148,5 @@ func (s *sender) close() {
 	defer s.mu.Unlock()
 
 	s.closed = true
-	_ = s.flush() // only stops the timer
+	_ = s.flush() // stops the timer; writes nothing because closed is set
 }

@@ -19,36 +19,40 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// ServerConfig is all that a Server needs. Reader, MeshID and Scope are required.
+// ServerConfig configures a Server. Reader, MeshID and Scope are required.
 type ServerConfig struct {
 	Reader store.Reader
 	MeshID string
-	// Scope says which keys a node may hold, by a state that is not older than at: it waits for one if it must.
-	// version names that set: while it stays the same, admit answers the same. When it changes, the follower
-	// gets a whole state anew. It is asked at each change.
+	// Scope returns admit, which reports whether a node may receive a key. It must decide from a state no older
+	// than revision at, and wait for such a state if necessary. version identifies the set of admitted keys, so
+	// admit must give the same results as long as version is unchanged. When version changes, the follower
+	// receives the full state again. Scope is called for every change.
 	Scope func(ctx context.Context, node string,
 		at store.Revision) (version string, admit func(key string) bool, err error)
-	// Trim, if not nil, returns a value without the parts that no follower needs. It must not change the value.
+	// Trim, if not nil, returns a value without the parts that no follower needs. It must not modify its
+	// argument.
 	Trim func(key string, value []byte) []byte
-	// Recipient, if not nil, returns the only follower that needs a write, or "" if all of them do. The others
-	// keep their earlier value of the key. Deletions and whole states always go to all followers.
+	// Recipient, if not nil, returns the only follower that needs a write, or "" if all followers do. The other
+	// followers keep their previous value for the key. Deletions and resets always go to all followers.
 	Recipient func(key string, value []byte) (node string)
-	// Routine, if not nil, reports whether a write or deletion may reach followers about a second late. A server
-	// with many followers holds a commit if all that the follower receives of it is routine.
+	// Routine, if not nil, reports whether a write or deletion may reach followers about a second late. A
+	// server with many followers delays a commit if every entry that the follower receives from it is routine.
 	Routine func(store.Entry) bool
-	// Recheck, if not nil, ends a stream with its error. It is asked at each change and at each ping.
+	// Recheck, if not nil, verifies that a node may still follow. It is called for every change and every ping,
+	// and an error ends the stream.
 	Recheck func(node string) error
-	// Own, if not nil, names the key of a node's own record. A stream that Recheck ends as Denied still carries
-	// the changes up to the one of that key, as far as it comes within a second: so that a node that is revoked
-	// hears it, and stops.
+	// Own, if not nil, returns the key of a node's own record. After Recheck returns Denied, the stream
+	// continues until the change to that key has been sent, for up to a second. This lets a revoked node learn
+	// of its revocation and stop.
 	Own func(node string) string
-	// Age is how old the Reader's state is at most; false if that is not known, as it is without Age.
+	// Age returns an upper bound on the age of the Reader's state, or false if the age is unknown. If Age is
+	// nil, the age is always unknown.
 	Age func() (time.Duration, bool)
-	// Leader is who leads, as far as this node knows.
+	// Leader returns the ID and address of the leader known to this node.
 	Leader func() (id, address string)
 	Logger *slog.Logger
 
-	linger time.Duration // for tests: how long a node that may not follow any more is told why; 1 s
+	linger time.Duration // how long a denied node's stream stays open (see Own); default 1s; set by tests
 }
 
 // Server streams the state to followers.
@@ -56,17 +60,18 @@ type Server struct {
 	cfg     ServerConfig
 	commits commitCache
 	turns   turnstile
-	paced   atomic.Bool // there are at least pacedStreams streams
+	paced   atomic.Bool // true if there are at least pacedStreams streams
 
 	mu      sync.Mutex
-	streams map[string]*outgoing // by node: one each, the newest
+	streams map[string]*outgoing // the newest stream of each node, by node ID
 }
 
-// NewServer makes a Server.
+// NewServer returns a Server. It returns Invalid if a required field of cfg is missing.
 func NewServer(cfg ServerConfig) (*Server, error) {
 	if cfg.Reader == nil || cfg.MeshID == "" || cfg.Scope == nil {
 		return nil, fault.New(fault.Invalid, "replica server: Reader, MeshID and Scope are required")
 	}
+
 	if cfg.Trim == nil {
 		cfg.Trim = func(_ string, value []byte) []byte { return value }
 	}
@@ -84,12 +89,13 @@ func NewServer(cfg ServerConfig) (*Server, error) {
 	}
 	fallback.Logger(&cfg.Logger)
 	cfg.linger = cmp.Or(cfg.linger, time.Second)
+
 	return &Server{cfg: cfg, turns: make(turnstile, turnstileWidth), streams: map[string]*outgoing{}}, nil
 }
 
 type followStream = grpc.BidiStreamingServer[iapmeshv1.FollowRequest, iapmeshv1.FollowResponse]
 
-// outgoing is the stream to one follower. Changes and pongs share it.
+// outgoing is the stream to one follower. It carries both changes and pongs.
 type outgoing struct {
 	*Server
 	node   string
@@ -99,8 +105,8 @@ type outgoing struct {
 	sender *sender
 }
 
-// Follow serves one follower until its stream ends; node is who it is by its certificate. A node's new stream
-// ends its older one.
+// Follow serves one follower until its stream ends. node is the follower's ID, as authenticated by its
+// certificate. A new stream from a node closes that node's previous stream.
 func (s *Server) Follow(
 	node string, stream grpc.BidiStreamingServer[iapmeshv1.FollowRequest, iapmeshv1.FollowResponse],
 ) error {
@@ -108,6 +114,7 @@ func (s *Server) Follow(
 	if err != nil {
 		return err
 	}
+
 	start := m.GetStart()
 	switch {
 	case start == nil:
@@ -116,18 +123,20 @@ func (s *Server) Follow(
 		return fault.New(fault.Invalid, "follow: this node belongs to mesh %.80q, not to %.80q", s.cfg.MeshID,
 			start.GetMeshId())
 	}
+
 	ctx, stop := context.WithCancelCause(stream.Context())
 	defer stop(nil)
 	o := &outgoing{Server: s, node: node, stream: stream, ctx: ctx, stop: stop,
 		sender: &sender{ctx: ctx, stream: stream, turns: s.turns, lastPong: time.Now()}}
 	s.enter(o)
 	defer s.leave(o)
-	go func() { stop(o.answer()) }() // ends with the stream, at the latest when this handler has returned
+
+	go func() { stop(o.answer()) }() // exits when the stream ends, at the latest after Follow returns
 	err = o.follow(start)
 	if cause := context.Cause(ctx); cause != nil {
 		err = cause
 	}
-	if errors.Is(err, io.EOF) { // the follower said that it has done
+	if errors.Is(err, io.EOF) { // the follower closed the stream normally
 		return nil
 	}
 	return err
@@ -153,12 +162,14 @@ func (s *Server) leave(o *outgoing) {
 	o.sender.close()
 }
 
-// updatePacing requires s.mu.
+// updatePacing turns the holding of routine commits on or off, based on the number of streams. The caller
+// must hold s.mu.
 func (s *Server) updatePacing() {
 	s.paced.Store(s.cfg.Routine != nil && len(s.streams) >= pacedStreams)
 }
 
-// follow sends the state. At any time the follower has what one version of its scope admits of one state.
+// follow streams the state and its changes. It ensures that the follower always holds a single state,
+// filtered by a single version of its scope.
 func (o *outgoing) follow(start *iapmeshv1.FollowStart) error {
 	if err := o.cfg.Recheck(o.node); err != nil {
 		return err
@@ -179,8 +190,9 @@ func (o *outgoing) follow(start *iapmeshv1.FollowStart) error {
 	}
 }
 
-// until sends changes until one comes under another scope; then it returns from where to begin anew. The
-// follower holds what held admits; nil: it holds nothing yet.
+// streamScope sends changes until the follower's scope version changes, and then returns the revision and
+// scope to restart from. held admits the keys that the follower already has, and is nil if the follower has
+// no state yet.
 func (o *outgoing) until(
 	after store.Revision, scope string, held func(string) bool,
 ) (store.Revision, string, error) {
@@ -188,6 +200,7 @@ func (o *outgoing) until(
 		if err != nil {
 			return after, scope, err
 		}
+
 		if denied := o.cfg.Recheck(o.node); denied != nil {
 			if !o.linger(c, denied, held) {
 				return after, scope, denied
@@ -201,14 +214,15 @@ func (o *outgoing) until(
 			}
 			continue
 		}
+
 		version, admit, err := o.cfg.Scope(o.ctx, o.node, c.Revision)
 		if err != nil {
 			return after, scope, err
 		}
 		held = admit
 		if c.Reset {
-			// The first check may have used a view from before the reset, which Scope has now waited for. If etcd
-			// was restored, the new state may not know this node.
+			// The first Recheck may have used a view from before the reset. Scope has waited for the new view, so
+			// check again: if etcd was restored, the new state may not contain this node.
 			if err := o.cfg.Recheck(o.node); err != nil {
 				return after, scope, err
 			}
@@ -216,6 +230,7 @@ func (o *outgoing) until(
 		} else if version != scope {
 			return store.Revision{}, scope, nil
 		}
+
 		if err := o.change(c, scope, admit); err != nil {
 			return after, scope, err
 		}
@@ -223,13 +238,13 @@ func (o *outgoing) until(
 	return after, scope, fault.New(fault.Unavailable, "follow: the store is closed")
 }
 
-// linger reports whether a change still goes to a node that may not follow any more: what it may hold does
-// not grow by it.
+// shouldLinger reports whether change c is still sent to a node that has been denied. Such a change never
+// widens the set of keys that the node may hold.
 func (o *outgoing) linger(c store.Change, denied error, held func(string) bool) bool {
 	return o.cfg.Own != nil && held != nil && !c.Reset && fault.Is(denied, fault.Denied)
 }
 
-// own reports whether a change is to the node's own record.
+// changesOwnKey reports whether c modifies the follower's own node record.
 func (o *outgoing) own(c store.Change) bool {
 	return slices.ContainsFunc(c.Entries, func(e store.Entry) bool { return e.Key == o.cfg.Own(o.node) })
 }
@@ -264,7 +279,8 @@ func (o *outgoing) sendState(c store.Change, scope string, admit func(string) bo
 	return nil
 }
 
-// answer answers pings until the stream ends, one after another: who does not read answers gets none.
+// servePings responds to pings until the stream ends. It handles one ping at a time, so a follower that does
+// not read its responses receives no more.
 func (o *outgoing) answer() error {
 	for {
 		m, err := o.stream.Recv()
@@ -275,21 +291,24 @@ func (o *outgoing) answer() error {
 		if ping == nil {
 			return fault.New(fault.Invalid, "follow: start was sent twice")
 		}
+
 		if err := o.cfg.Recheck(o.node); err != nil {
 			if o.cfg.Own != nil && fault.Is(err, fault.Denied) {
-				select { // the change that says so is on its way
+				select { // give the change that revokes the node time to be sent
 				case <-o.ctx.Done():
 				case <-time.After(o.cfg.linger):
 				}
 			}
 			return err
 		}
-		// The age first: the revision may then be later than the one that it speaks of, never earlier.
+
+		// Read the age before the revision, so that the revision is never older than the one the age refers to.
 		age, known := o.cfg.Age()
-		_, at, err := o.cfg.Reader.List(o.ctx, "\x00") // for the revision alone
+		_, at, err := o.cfg.Reader.List(o.ctx, "\x00") // matches no keys; only the revision is needed
 		if err != nil {
 			return err
 		}
+
 		pong := &iapmeshv1.Pong{Nonce: ping.GetNonce(), Revision: revisionProto(at), Stale: !known}
 		if known {
 			pong.AgeMs = uint64(max(0, (age+time.Millisecond-1)/time.Millisecond))

@@ -9,21 +9,24 @@ import (
 )
 
 const (
-	partBytes = 256 << 10 // of a reset, in one message; one entry may be larger, up to store.MaxBytes
-	maxState  = 1 << 30   // keys and values of a whole state: beyond it a source is believed broken
+	// Size limit for one message of a reset; a single entry may exceed it, up to store.MaxBytes.
+	partBytes = 256 << 10
+	maxState  = 1 << 30 // size limit for all keys and values; a larger state indicates a broken source
 )
 
-// update is a change as followers know it. Scope belongs to resets.
+// update is a change as sent to followers. Only a reset has a scope.
 type update struct {
 	store.Change
 	scope string
 }
 
-// parts yields the messages that carry an update: one for a commit, some for a reset.
+// parts yields the messages that carry an update. A commit is always one message, while a reset may be split
+// into several.
 func (u update) parts() iter.Seq[*iapmeshv1.Change] {
 	return func(yield func(*iapmeshv1.Change) bool) {
 		part := &iapmeshv1.Change{Revision: revisionProto(u.Revision), Reset_: u.Reset}
 		size := 0
+
 		for _, e := range u.Entries {
 			n := len(e.Key) + len(e.Value) + 64
 			if u.Reset && size > 0 && size+n > partBytes {
@@ -38,6 +41,7 @@ func (u update) parts() iter.Seq[*iapmeshv1.Change] {
 				Key: e.Key, Value: e.Value, Revision: revisionProto(e.Revision), Deleted: e.Deleted,
 			})
 		}
+
 		if u.Reset {
 			part.Scope = u.scope
 		}
@@ -53,14 +57,14 @@ func revisionOf(r *iapmeshv1.Revision) store.Revision {
 	return store.Revision{Epoch: r.GetEpoch(), Term: r.GetTerm(), Index: r.GetIndex()}
 }
 
-// assembler makes updates of messages, from the wire and from the disk alike, and refuses what no honest
-// source sends.
+// assembler reassembles updates from Change messages, read from either the network or the disk. It rejects
+// messages that a correct source would never send.
 type assembler struct {
-	pending *update // a reset of which more is to come
+	pending *update // a reset that is waiting for more parts
 	size    int
 }
 
-// add returns an update once its last part is there.
+// add processes one message. It returns the update and true if the message completes an update.
 func (a *assembler) add(m *iapmeshv1.Change) (update, bool, error) {
 	at := revisionOf(m.GetRevision())
 	u := update{Change: store.Change{Revision: at, Reset: m.GetReset_()}, scope: m.GetScope()}
@@ -76,6 +80,7 @@ func (a *assembler) add(m *iapmeshv1.Change) (update, bool, error) {
 			len(m.GetEntries()),
 			store.MaxOps)
 	}
+
 	limit := store.MaxBytes
 	if u.Reset {
 		limit = maxState
@@ -87,6 +92,7 @@ func (a *assembler) add(m *iapmeshv1.Change) (update, bool, error) {
 	} else {
 		a.size = 0
 	}
+
 	for _, e := range m.GetEntries() {
 		entry, err := entryOf(e, u)
 		if err != nil {
@@ -97,6 +103,7 @@ func (a *assembler) add(m *iapmeshv1.Change) (update, bool, error) {
 		}
 		u.Entries = append(u.Entries, entry)
 	}
+
 	if m.GetMore() {
 		a.pending = &u
 		return update{}, false, nil
@@ -104,7 +111,7 @@ func (a *assembler) add(m *iapmeshv1.Change) (update, bool, error) {
 	return u, true, nil
 }
 
-// entryOf checks the entry that follows u's others.
+// entryOf validates e as the next entry of u and converts it to a store.Entry.
 func entryOf(e *iapmeshv1.Entry, u update) (store.Entry, error) {
 	at := revisionOf(e.GetRevision())
 	switch {

@@ -6,20 +6,20 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 )
 
-// maxHistoryBytes bounds what the history keeps alive, beside its bound in changes: a megabyte for each of a
-// thousand changes would be too much.
+// maxHistoryBytes limits the memory that the history retains. Limiting only the number of changes is not
+// enough, because each of a thousand changes can be a megabyte.
 const maxHistoryBytes = 32 << 20
 
-// history is the recent past from which watches resume: the changes after floor, without a gap. It is not
-// safe for concurrent use.
+// history holds the recent changes from which watches can resume: all changes after floor, with no gaps. It
+// is not safe for concurrent use.
 type history struct {
 	limit   int
-	floor   store.Revision // a watch after floor or later can resume
-	changes []store.Change // in order
+	floor   store.Revision // the oldest revision from which a watch can resume
+	changes []store.Change // oldest first
 	bytes   int
 }
 
-// restart forgets everything: watches resume after floor alone.
+// restart discards all changes, so that watches can resume only from floor.
 func (h *history) restart(floor store.Revision) {
 	h.floor, h.changes, h.bytes = floor, nil, 0
 }
@@ -30,14 +30,14 @@ func (h *history) append(c store.Change) {
 	for len(h.changes) > h.limit || h.bytes > maxHistoryBytes && len(h.changes) > 1 {
 		h.floor = h.changes[0].Revision
 		h.bytes -= changeSize(h.changes[0])
-		h.changes[0] = store.Change{} // for the garbage collector
+		h.changes[0] = store.Change{} // let the garbage collector free the entries
 		h.changes = h.changes[1:]
 	}
 }
 
-// after returns the changes after a revision, or false if some of them are forgotten, or if no state here had
-// that revision: it is then from another epoch, or from commits that the mesh has lost. The caller must not
-// change the slice.
+// after returns the changes after revision r. It returns false if some of those changes have been evicted, or
+// if r is not in this history because it belongs to another epoch or to commits that the mesh has lost. The
+// caller must not modify the slice.
 func (h *history) after(r store.Revision) ([]store.Change, bool) {
 	if r.Before(h.floor) || r.Epoch != h.floor.Epoch {
 		return nil, false

@@ -10,7 +10,8 @@ import (
 
 func errClosed() error { return fault.New(fault.Unavailable, "the store is closed") }
 
-// known is the present state, or Unavailable while nothing is known: an absent key would be a claim.
+// currentOrErr returns the current state. It returns Unavailable if there is no state yet, because reporting
+// a key as absent could be wrong.
 func (m *Map) known(ctx context.Context) (*State, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
@@ -44,8 +45,8 @@ func (m *Map) List(ctx context.Context, prefix string) ([]store.Entry, store.Rev
 	return now.List(prefix), now.revision, nil
 }
 
-// ListBackward returns the current entries under prefix in descending key order. Unlike List, it costs only
-// as much as the caller consumes.
+// ListBackward returns the current entries under prefix in descending key order. Unlike List, it reads
+// entries lazily, so its cost depends on how many the caller consumes.
 func (m *Map) ListBackward(ctx context.Context, prefix string) (iter.Seq[store.Entry], error) {
 	now, err := m.known(ctx)
 	if err != nil {
@@ -76,7 +77,8 @@ func (m *Map) Wait(ctx context.Context, at store.Revision) error {
 	}
 }
 
-// Watch implements store.Reader. It runs on the caller's goroutine and holds nothing while the caller works.
+// Watch implements store.Reader. It runs on the caller's goroutine and holds no locks while the caller
+// handles a change.
 func (m *Map) Watch(ctx context.Context, after store.Revision) iter.Seq2[store.Change, error] {
 	return func(yield func(store.Change, error) bool) {
 		c := cursor{at: after}
@@ -85,10 +87,11 @@ func (m *Map) Watch(ctx context.Context, after store.Revision) iter.Seq2[store.C
 				yield(store.Change{}, err)
 				return
 			}
+
 			change, reset, wait := m.resume(&c)
 			switch {
 			case wait != nil:
-				_ = m.pause(ctx, wait) // whatever ends the pause ends the watch above
+				_ = m.pause(ctx, wait) // the check at the top of the loop reports any error
 			case reset != nil:
 				if !yield(store.Change{Revision: reset.revision, Reset: true, Entries: reset.List("")}, nil) {
 					return
@@ -113,7 +116,8 @@ func (m *Map) ended(ctx context.Context) error {
 	}
 }
 
-// pause returns once a later state than now stands, or with why nobody should wait for one.
+// awaitNext blocks until a newer state replaces now. It returns an error if ctx is canceled or the Map is
+// closed first.
 func (m *Map) pause(ctx context.Context, now *State) error {
 	select {
 	case <-now.replaced:

@@ -1,12 +1,12 @@
-// Package statemap keeps the replicated state in memory, for every engine and for followers:
-// docs/decisions/0009-one-map-in-memory.md. It has the current state as an immutable map, the recent
-// changes from which a watch continues, and the reads of store.Reader.
+// Package statemap holds the replicated state in memory, for every storage engine and for followers. It keeps
+// the current state as an immutable map, retains recent changes so that watches can resume, and implements
+// store.Reader. See docs/decisions/0009-one-map-in-memory.md.
 //
-// Invariants. Readers never wait for a writer. A watch sees complete changes in order, and never an older
-// state. A slow watch does not slow down others: when the recent changes no longer reach back far enough
-// for it, it begins again with the whole state.
+// Readers never wait for a writer. A watch sees complete changes in order, and never sees an older state. A
+// slow watch does not delay other watches: if it falls behind the retained changes, it restarts with the full
+// state.
 //
-// It leaves to others: where states come from, whether their revisions grow, and what is on disk.
+// Callers are responsible for producing the states, keeping their revisions increasing, and persisting them.
 package statemap
 
 import (
@@ -21,17 +21,17 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 )
 
-// State is one immutable state of the map. Readers hold it as long as they like.
+// State is an immutable snapshot of the map. Readers may keep it indefinitely.
 type State struct {
-	revision store.Revision // of the last commit
+	revision store.Revision // revision of the last commit
 	entries  *iradix.Tree[store.Entry]
-	replaced chan struct{} // closed once a later state stands; nil before it was published
+	replaced chan struct{} // closed when a newer state is published; nil until this state is published
 }
 
-// Revision is the state's.
+// Revision returns the revision of the state's last commit.
 func (s *State) Revision() store.Revision { return s.revision }
 
-// Len is how many keys there are.
+// Len returns the number of keys.
 func (s *State) Len() int { return s.entries.Len() }
 
 // Get returns a key's entry, or false if it is absent.
@@ -63,31 +63,32 @@ func (s *State) List(prefix string) []store.Entry {
 	return entries
 }
 
-// Txn makes a State from another. It is not safe for concurrent use.
+// Txn builds a new State from an existing one. It is not safe for concurrent use.
 type Txn struct{ txn *iradix.Txn[store.Entry] }
 
-// Edit begins a Txn on the state, which stays as it is.
+// Edit starts a Txn based on s. The Txn does not modify s.
 func (s *State) Edit() *Txn { return &Txn{s.entries.Txn()} }
 
-// NewTxn begins a Txn on nothing.
+// NewTxn starts a Txn on an empty state.
 func NewTxn() *Txn { return &Txn{iradix.New[store.Entry]().Txn()} }
 
-// Get returns the present entry, or false if the key is absent.
+// Get returns a key's entry, including the Txn's own writes, or false if the key is absent.
 func (t *Txn) Get(key string) (store.Entry, bool) { return t.txn.Get([]byte(key)) }
 
 // Put writes an entry under its key.
 func (t *Txn) Put(e store.Entry) { t.txn.Insert([]byte(e.Key), e) }
 
-// Delete reports whether the key was there.
+// Delete removes a key and reports whether it existed.
 func (t *Txn) Delete(key string) bool {
 	_, there := t.txn.Delete([]byte(key))
 	return there
 }
 
-// Commit ends the Txn and returns its state, not yet published.
+// Commit finishes the Txn and returns the resulting State with the given revision. It does not publish the
+// State.
 func (t *Txn) Commit(at store.Revision) *State { return &State{revision: at, entries: t.txn.Commit()} }
 
-// Apply writes a change's entries.
+// Apply applies the entries of a store.Change, removing those marked Deleted and writing the rest.
 func (t *Txn) Apply(entries []store.Entry) {
 	for _, e := range entries {
 		if e.Deleted {
@@ -98,8 +99,8 @@ func (t *Txn) Apply(entries []store.Entry) {
 	}
 }
 
-// Write applies a commit's puts and deletes at a revision, and returns what changed, in key order. It checks
-// nothing.
+// Write applies a commit's puts and deletes at the given revision, and returns the changed entries in key
+// order. It performs no validation.
 func (t *Txn) Write(puts []store.Entry, deletes []string, at store.Revision) []store.Entry {
 	changed := make([]store.Entry, 0, len(puts)+len(deletes))
 	for _, p := range puts {
@@ -116,40 +117,40 @@ func (t *Txn) Write(puts []store.Entry, deletes []string, at store.Revision) []s
 	return changed
 }
 
-// Map is the present state and its recent past. It implements store.Reader. One goroutine at a time
-// publishes; everybody reads.
+// Map holds the current state and a history of recent changes. It implements store.Reader. Reads are safe for
+// concurrent use, but only one goroutine at a time may call Publish.
 type Map struct {
 	current atomic.Pointer[State]
 	closed  chan struct{}
 	once    sync.Once
 
-	mu      sync.Mutex // makes a state and its history one
+	mu      sync.Mutex // keeps the current state and the history consistent
 	history history
-	resets  uint64 // how often the state was replaced without a change that leads to it
+	resets  uint64 // number of times the state was replaced by a reset
 }
 
 var _ store.Reader = (*Map)(nil)
 
-// New makes an empty Map at a revision. At zero it knows nothing yet: reads are Unavailable, and
-// watches wait for the first state.
+// New returns an empty Map at the given revision. If the revision is zero, the Map has no state yet: reads
+// return Unavailable, and watches block until the first state is published.
 func New(at store.Revision, historyLimit int) *Map {
 	m := &Map{closed: make(chan struct{}), history: history{limit: historyLimit}}
 	m.Publish(NewTxn().Commit(at), nil)
 	return m
 }
 
-// Current returns the present state.
+// Current returns the most recently published state.
 func (m *Map) Current() *State { return m.current.Load() }
 
-// Revision is the present state's.
+// Revision returns the revision of the current state.
 func (m *Map) Revision() store.Revision { return m.Current().revision }
 
-// Close ends all watches and waits with Unavailable. Get and List go on.
+// Close makes all Watch and Wait calls return Unavailable. Get and List keep working.
 func (m *Map) Close() { m.once.Do(func() { close(m.closed) }) }
 
-// Publish makes next the present state and wakes those who wait. changes leads from the present state to
-// next; without it, or in another epoch, watches start anew: then next may have the same revision as the
-// present state, but never an earlier one.
+// Publish makes next the current state and wakes up blocked Watch and Wait calls. changes are the commits
+// that lead from the current state to next. If changes is empty or next is in a different epoch, watches are
+// reset. In that case next may have the same revision as the current state, but never an earlier one.
 func (m *Map) Publish(next *State, changes []store.Change) {
 	next.replaced = make(chan struct{})
 	m.mu.Lock()
@@ -169,33 +170,35 @@ func (m *Map) Publish(next *State, changes []store.Change) {
 	}
 }
 
-// cursor is how far a watch has come.
+// cursor is the position of a watch in the history.
 type cursor struct {
 	at     store.Revision
 	resets uint64
 }
 
-// resume returns what a watch at c yields next: a change; or a state to reset to; or a state to wait on. It
-// moves c.
+// resume determines the next action for a watch at c, and advances c. Exactly one result is non-nil: a change
+// to yield, a state to reset to, or a state whose replacement the watch must wait for.
 func (m *Map) resume(c *cursor) (change *store.Change, reset, wait *State) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	now := m.current.Load()
 	if now.revision.IsZero() || now.revision.Before(c.at) {
-		return nil, nil, now // we never go back
+		return nil, nil, now // wait, because a watch must never go back to an older state
 	}
+
 	if m.resets == c.resets || c.resets == 0 {
 		if changes, ok := m.history.after(c.at); ok && !c.at.IsZero() {
 			if len(changes) == 0 {
 				c.resets = m.resets
 				return nil, nil, now
 			}
-			// One at a time, and a copy: once the lock is released, the history may clear any of them.
+			// Return a copy of a single change, because the history may evict any change once the lock is released.
 			next := changes[0]
 			*c = cursor{next.Revision, m.resets}
 			return &next, nil, nil
 		}
 	}
+
 	*c = cursor{now.revision, m.resets}
 	return nil, now, nil
 }

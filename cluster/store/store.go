@@ -17,18 +17,19 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 )
 
-// Limits of one Commit, on every engine; beyond them it is Invalid.
+// These limits apply to each Commit on every engine. A commit that exceeds them fails with Invalid.
 const (
-	MaxOps   = 100     // puts and deletes and guards, each
-	MaxBytes = 1 << 20 // keys and values, in all
-	MaxKey   = 512     // one key
+	MaxOps   = 100     // limit on puts plus deletes, and separately on guards
+	MaxBytes = 1 << 20 // limit on the total size of keys and values
+	MaxKey   = 512     // limit on the length of a key, in bytes
 )
 
-// ErrInDoubt means that the commit may have happened: the caller re-reads before it tries again.
+// ErrInDoubt means that a commit may or may not have been applied. The caller must read the state again
+// before retrying.
 var ErrInDoubt = fault.Wrap(fault.Unavailable,
 	errors.New("commit in doubt: it may have been applied; read again before retrying"))
 
-// Revision names a state of the mesh.
+// Revision identifies a version of the replicated state.
 type Revision = revision.Revision
 
 // Entry is one key's value and the revision at which it was last written.
@@ -36,23 +37,26 @@ type Entry struct {
 	Key      string
 	Value    []byte
 	Revision Revision
-	Deleted  bool // in a Change only
+	Deleted  bool // true if the key was deleted; set only in a Change
 }
 
-// Guard demands that Key was last written at Revision; a zero Revision demands that it is absent.
+// Guard is a commit precondition that requires Key to have been last written at Revision. A zero Revision
+// requires Key to be absent.
 type Guard struct {
 	Key      string
 	Revision Revision
 }
 
-// Term fences a leader's commits: raft's term, or the CreateRevision of etcd's leader key; 0 is unfenced.
+// Term is a fencing token for a leader's commits. It is raft's term, or the CreateRevision of the leader key
+// in etcd. A zero Term disables fencing.
 type Term uint64
 
-// Txn names each key once in Puts and Deletes together; a rule over many keys guards and rewrites one key.
-// An entry's Revision in Puts is ignored.
+// Txn is a set of writes that are applied atomically if Term and all Guards match. Each key may appear only
+// once across Puts and Deletes. To enforce an invariant that spans many keys, guard and rewrite a single
+// shared key. The Revision of an entry in Puts is ignored.
 //
-// A Txn without Puts and Deletes checks its guards. To delete an absent key is no error, and shows in no
-// Change.
+// A Txn without Puts and Deletes only checks its guards. Deleting an absent key is not an error, and does not
+// appear in any Change.
 type Txn struct {
 	Term    Term
 	Guards  []Guard
@@ -60,55 +64,63 @@ type Txn struct {
 	Deletes []string
 }
 
-// Change is one whole commit or, if Reset, the whole state at Revision.
+// Change is one complete commit or, if Reset is set, the full state at Revision.
 type Change struct {
 	Revision Revision
 	Reset    bool
 	Entries  []Entry // sorted by key
 }
 
-// Reader is local: perhaps old, never torn. Values that it returns are the caller's to read, not to change.
+// Reader reads the local copy of the state, which may be stale but never shows a partial commit. Callers must
+// not modify the values that it returns.
 type Reader interface {
-	// Get returns NotFound for an absent key.
+	// Get returns the entry for key, or NotFound if the key does not exist.
 	Get(ctx context.Context, key string) (Entry, error)
 	// List returns the entries under prefix in key order, and the revision at which they were read.
 	List(ctx context.Context, prefix string) ([]Entry, Revision, error)
-	// Watch yields later commits in order; first a Reset if after is zero, compacted or of an earlier epoch;
-	// later too, if the consumer lags. If after is later than what the reader has, it waits: it never goes back.
-	// It ends with ctx's error, or when the reader closes (Unavailable).
+	// Watch yields, in order, the commits that follow revision after. It starts with a Reset if after is zero,
+	// has been compacted or is from an earlier epoch, and yields another Reset whenever the consumer falls too
+	// far behind. If after is ahead of the reader, Watch waits rather than yield an older state. The sequence
+	// ends with ctx's error, or with Unavailable when the reader is closed.
 	Watch(ctx context.Context, after Revision) iter.Seq2[Change, error]
-	// Wait returns once reads include at.
+	// Wait blocks until reads reflect revision at or a later revision.
 	Wait(ctx context.Context, at Revision) error
 }
 
-// Store is an engine's whole contract.
+// Store is the full read and write interface that a storage engine implements.
 type Store interface {
 	Reader
-	// Sync returns a revision such that a read made after Wait for it is linearizable.
+	// Sync returns a revision to pass to Wait. A read that starts after that Wait returns is linearizable.
 	Sync(ctx context.Context) (Revision, error)
-	// Commit applies t or nothing. Conflict: nothing was written, a guard or the term failed. ErrInDoubt:
-	// unknown.
+	// Commit applies t atomically. It returns Conflict, and writes nothing, if a guard or the term does not
+	// match. It returns ErrInDoubt if the outcome is unknown.
 	Commit(ctx context.Context, t Txn) (Revision, error)
-	// RunAsLeader runs f for each term won, until ctx ends; then it returns ctx's error, once f has returned.
-	// f's context ends on loss of leadership, but only Term fences. f is expected to run until its context ends;
-	// if it returns earlier, leadership is given up (where the engine can) and sought again. Its error is
-	// logged.
+	// RunAsLeader calls f each time this node becomes the leader. When ctx is canceled, it waits for f to
+	// return and then returns ctx's error.
+	//
+	// The context passed to f is canceled when leadership is lost, but only the Term fences f's commits. f
+	// should run until its context is canceled. If f returns earlier, its error is logged, and the node gives
+	// up leadership (if the engine supports that) and campaigns again.
 	RunAsLeader(ctx context.Context, f func(context.Context, Term) error) error
 }
 
-// Records are kept beside the map, for the leader alone: many values that change often and that no other node
-// reads, such as who is signed in. They have no revisions, guards, watches or history, and no follower
-// receives them. They survive restarts and changes of leader; a snapshot for a backup does not hold them.
+// Records stores leader-only data next to the replicated map. It suits many frequently changing values that
+// no other node reads, such as who is signed in. Records have no revisions, guards, watches or history, and
+// are not sent to followers. They survive restarts and leader changes, but are not included in backup
+// snapshots.
 type Records interface {
-	// Record returns NotFound for an absent key. Only a leader reads what was written last.
+	// Record returns the value for key, or NotFound if the key does not exist. Only the leader is guaranteed to
+	// see the latest write.
 	Record(ctx context.Context, key string) ([]byte, error)
-	// Records yields all in key order. What is written meanwhile may be missing. It ends with the first error.
+	// Records yields all records in key order, and stops at the first error. It may miss concurrent writes.
 	Records(ctx context.Context) iter.Seq2[Entry, error]
-	// WriteRecords applies t, which has a Term and no Guards, or nothing. Its errors are those of Commit.
+	// WriteRecords applies t atomically. t must have a Term and no Guards. WriteRecords returns the same errors
+	// as Commit.
 	WriteRecords(ctx context.Context, t Txn) error
 }
 
-// ValidateRecords checks what every engine demands of a Txn for WriteRecords.
+// ValidateRecords checks that t is valid for WriteRecords on every engine: it must pass Validate, and have a
+// Term and no Guards.
 func (t Txn) ValidateRecords() error {
 	if t.Term == 0 || len(t.Guards) > 0 {
 		return fault.New(fault.Invalid, "write records: a term is required, and guards are not supported")
@@ -116,12 +128,13 @@ func (t Txn) ValidateRecords() error {
 	return t.Validate()
 }
 
-// Validate checks what every engine demands of a Txn: sizes, and that each key is named once.
+// Validate checks that t is within the size limits of every engine and writes each key only once.
 func (t Txn) Validate() error {
 	if len(t.Puts)+len(t.Deletes) > MaxOps || len(t.Guards) > MaxOps {
 		return fault.New(fault.Invalid, "commit: %d operations and %d guards exceed the limit of %d each",
 			len(t.Puts)+len(t.Deletes), len(t.Guards), MaxOps)
 	}
+
 	size := 0
 	seen := make(map[string]struct{}, len(t.Puts)+len(t.Deletes))
 	name := func(key string) error {
@@ -135,6 +148,7 @@ func (t Txn) Validate() error {
 		size += len(key)
 		return nil
 	}
+
 	for _, p := range t.Puts {
 		if err := name(p.Key); err != nil {
 			return err
@@ -146,11 +160,13 @@ func (t Txn) Validate() error {
 			return err
 		}
 	}
+
 	for _, g := range t.Guards {
 		if g.Key == "" || len(g.Key) > MaxKey {
 			return fault.New(fault.Invalid, "commit: guard on key %.80q: must have 1 to %d bytes", g.Key, MaxKey)
 		}
 	}
+
 	if size > MaxBytes {
 		return fault.New(fault.Invalid, "commit: %d bytes exceed the limit of %d", size, MaxBytes)
 	}

@@ -22,6 +22,7 @@ func testGuards(t *testing.T, h Harness) {
 	if got := get(t, s, "a").Revision; got != r1 {
 		t.Fatalf("a was written at %v, Get says %v", r1, got)
 	}
+
 	foreign := store.Revision{Epoch: r1.Epoch + 1, Index: r1.Index}
 	for _, tc := range []struct {
 		name   string
@@ -49,7 +50,7 @@ func testGuards(t *testing.T, h Harness) {
 		}
 	}
 
-	// A deleted key is absent: its old revision no longer holds, and it can be created again.
+	// A deleted key counts as absent: a guard on its old revision fails, and the key can be created again.
 	mustCommit(t, s.Commit, store.Txn{Guards: []store.Guard{{Key: "a", Revision: r1}}, Deletes: []string{"a"}})
 	again := put("a", "2")
 	again.Guards = []store.Guard{{Key: "a", Revision: r1}}
@@ -65,11 +66,13 @@ func testGuards(t *testing.T, h Harness) {
 func testRefusedWritesNothing(t *testing.T, h Harness) {
 	s := h.Store
 	r1 := mustCommit(t, s.Commit, put("a", "1", "b", "1"))
+
 	refused := put("a", "2", "c", "2")
 	refused.Deletes = []string{"b"}
 	refused.Guards = []store.Guard{{Key: "a", Revision: r1}, {Key: "c", Revision: r1}}
 	_, err := s.Commit(testContext(t), refused)
 	wantKind(t, "commit", err, fault.Conflict)
+
 	at, err := s.Sync(testContext(t))
 	if err != nil {
 		t.Fatalf("sync: %v", err)
@@ -83,7 +86,8 @@ func testRefusedWritesNothing(t *testing.T, h Harness) {
 	if want := fmt.Sprintf("a=1@%v b=1@%v", r1, r1); got != want {
 		t.Errorf("state %q, want %q", got, want)
 	}
-	// The commit that follows is seen by a watch as the next change: the refused one left no trace.
+
+	// The refused commit must leave no trace, so the next change that a watch sees is the following commit.
 	w := follow(testContext(t), s, r1)
 	r3 := mustCommit(t, s.Commit, put("d", "3"))
 	if c := w.next(t); c.Reset || c.Revision != r3 || render(c.Entries) != fmt.Sprintf("d=3@%v", r3) {
@@ -106,6 +110,7 @@ func testRacingIncrements(t *testing.T, h Harness) {
 		})
 	}
 	wg.Wait()
+
 	at, err := h.Store.Sync(ctx)
 	if err != nil {
 		t.Fatalf("sync: %v", err)
@@ -116,7 +121,8 @@ func testRacingIncrements(t *testing.T, h Harness) {
 	}
 }
 
-// increment appends a token to the key's value under a guard, until it is there.
+// increment appends token to the key's value with a guarded commit, and retries until the value contains the
+// token.
 func increment(ctx context.Context, s store.Store, key, token string) error {
 	for {
 		e, err := lookup(ctx, s, key)
@@ -124,8 +130,9 @@ func increment(ctx context.Context, s store.Store, key, token string) error {
 			return err
 		}
 		if strings.Contains(string(e.Value)+" ", " "+token+" ") {
-			return nil // an earlier attempt that was in doubt
+			return nil // an earlier in-doubt attempt was applied after all
 		}
+
 		txn := put(key, string(e.Value)+" "+token)
 		txn.Guards = []store.Guard{{Key: key, Revision: e.Revision}}
 		rev, err := s.Commit(ctx, txn)
@@ -135,6 +142,7 @@ func increment(ctx context.Context, s store.Store, key, token string) error {
 		if !doubtful(err) {
 			return fmt.Errorf("commit: %w", err)
 		}
+
 		at, err := s.Sync(ctx)
 		if err != nil {
 			return fmt.Errorf("sync: %w", err)
@@ -167,6 +175,7 @@ func testRacingCreations(t *testing.T, h Harness) {
 		})
 	}
 	wg.Wait()
+
 	entries, _, err := h.Store.List(ctx, "winner/")
 	if err != nil {
 		t.Fatalf("list: %v", err)
@@ -189,6 +198,7 @@ func testHostileSizes(t *testing.T, h Harness) {
 		guards[i].Key = fmt.Sprintf("g/%03d", i)
 	}
 	long := strings.Repeat("k", store.MaxKey+1)
+
 	for name, txn := range map[string]store.Txn{
 		"too many operations":     {Deletes: many(store.MaxOps + 1)},
 		"too many guards":         {Guards: guards, Deletes: []string{"k"}},
@@ -207,6 +217,7 @@ func testHostileSizes(t *testing.T, h Harness) {
 			t.Errorf("%s: %v, want invalid", name, err)
 		}
 	}
+
 	mustWait(t, h.Store, mustCommit(t, h.Store.Commit, put("z", "still alive")))
 	entries, _, err := h.Store.List(testContext(t), "")
 	if err != nil || len(entries) != 1 {
@@ -224,6 +235,7 @@ func testLargestCommit(t *testing.T, h Harness) {
 	}
 	rev := mustCommit(t, h.Store.Commit, txn)
 	mustWait(t, h.Store, rev)
+
 	entries, _, err := h.Store.List(testContext(t), "")
 	if err != nil {
 		t.Fatalf("list: %v", err)
@@ -272,6 +284,7 @@ func testSyncIsLinearizable(t *testing.T, h Harness) {
 	var acked atomic.Int64
 	writing, stop := context.WithCancel(ctx)
 	var wg sync.WaitGroup
+
 	wg.Go(func() {
 		defer stop()
 		for i := int64(1); i <= 100; i++ {
@@ -282,6 +295,7 @@ func testSyncIsLinearizable(t *testing.T, h Harness) {
 			acked.Store(i)
 		}
 	})
+
 	for range 3 {
 		wg.Go(func() {
 			for writing.Err() == nil {
@@ -303,6 +317,7 @@ func testSyncIsLinearizable(t *testing.T, h Harness) {
 			}
 		})
 	}
+
 	wg.Wait()
 }
 

@@ -10,10 +10,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-// leading is a Lead in progress.
+// leaderRun controls a RunAsLeader call that runs in the background.
 type leading struct {
-	terms chan store.Term // one for each run of f
-	again chan struct{}   // makes the current run of f return
+	terms chan store.Term // receives the term each time the leader function starts
+	again chan struct{}   // a send makes the running leader function return
 	stop  context.CancelFunc
 	done  chan error
 }
@@ -52,7 +52,7 @@ func (l *leading) term(t *testing.T) store.Term {
 	return 0
 }
 
-// end stops Lead and waits until it has returned.
+// end cancels the RunAsLeader call and waits for it to return.
 func (l *leading) end(t *testing.T) {
 	t.Helper()
 	l.stop()
@@ -107,16 +107,19 @@ func testOldTermIsFenced(t *testing.T, h Harness) {
 	l := lead(t, h.Store)
 	old := l.term(t)
 	l.end(t)
+
 	s := h.Reopen(t)
 	l = lead(t, s)
 	term := l.term(t)
 	if term <= old {
 		t.Fatalf("term %d after %d: terms must grow", term, old)
 	}
+
 	stale := put("k", "stale")
 	stale.Term = old
 	_, err := s.Commit(testContext(t), stale)
 	wantKind(t, "commit under an old term", err, fault.Conflict)
+
 	fresh := put("k", "fresh")
 	fresh.Term = term
 	mustWait(t, s, mustCommit(t, s.Commit, fresh))

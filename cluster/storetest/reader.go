@@ -12,6 +12,7 @@ import (
 func testGet(t *testing.T, h ReaderHarness) {
 	r1 := mustCommit(t, h.Commit, put("a", "1", "empty", ""))
 	mustWait(t, h.Reader, r1)
+
 	_, err := h.Reader.Get(testContext(t), "absent")
 	wantKind(t, "get of an absent key", err, fault.NotFound)
 	for key, want := range map[string]string{"a": "1", "empty": ""} {
@@ -20,6 +21,7 @@ func testGet(t *testing.T, h ReaderHarness) {
 			t.Errorf("get %q: %+v", key, e)
 		}
 	}
+
 	r2 := mustCommit(t, h.Commit, store.Txn{Puts: []store.Entry{{Key: "empty", Value: []byte("2"),
 		Revision: store.Revision{Epoch: 9, Index: 9}}}, Deletes: []string{"a", "never"}})
 	mustWait(t, h.Reader, r2)
@@ -38,6 +40,7 @@ func testWait(t *testing.T, h ReaderHarness) {
 	if got := string(get(t, h.Reader, "k").Value); got != "v" {
 		t.Errorf("after wait k = %q", got)
 	}
+
 	ctx, cancel := context.WithCancel(testContext(t))
 	for _, future := range []store.Revision{{Epoch: rev.Epoch, Index: 1 << 62},
 		{Epoch: rev.Epoch + 1, Index: 1}} {
@@ -54,6 +57,7 @@ func testWait(t *testing.T, h ReaderHarness) {
 			}
 		}()
 	}
+
 	mustWait(t, h.Reader, mustCommit(t, h.Commit, put("k", "w")))
 	cancel()
 }

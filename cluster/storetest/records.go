@@ -10,7 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// recordsOf returns an engine's records, or skips: a group of members has them at its leader alone.
+// recordsOf returns the engine's store.Records, or skips the test if the harness has none. In a multi-member
+// cluster, only the leader serves records.
 func recordsOf(t *testing.T, s store.Store) store.Records {
 	t.Helper()
 	r, ok := s.(store.Records)
@@ -38,6 +39,7 @@ func testRecords(t *testing.T, h Harness) {
 	l := lead(t, h.Store)
 	term := l.term(t)
 	before := mustCommit(t, h.Store.Commit, put("k", "v"))
+
 	write := store.Txn{Term: term, Puts: []store.Entry{
 		{Key: "a", Value: []byte("1")}, {Key: "b", Value: []byte("2")}, {Key: "c", Value: []byte("3")}}}
 	if err := records.WriteRecords(ctx, write); err != nil {
@@ -48,6 +50,7 @@ func testRecords(t *testing.T, h Harness) {
 		Deletes: []string{"b", "absent"}}); err != nil {
 		t.Fatal(err)
 	}
+
 	want := map[string]string{"a": "4", "c": "3"}
 	if diff := cmp.Diff(want, allRecords(t, records)); diff != "" {
 		t.Error(diff)
@@ -58,6 +61,7 @@ func testRecords(t *testing.T, h Harness) {
 	if _, err := records.Record(ctx, "b"); !fault.Is(err, fault.NotFound) {
 		t.Errorf("a deleted record: %v", err)
 	}
+
 	for name, tc := range map[string]struct {
 		txn  store.Txn
 		want fault.Kind
@@ -70,13 +74,15 @@ func testRecords(t *testing.T, h Harness) {
 			t.Errorf("%s: %v, want %v", name, err, tc.want)
 		}
 	}
-	// The map does not know them, and its revision did not move.
+
+	// Records must not appear in the map or advance its revision.
 	mustWait(t, h.Store, before)
 	entries, at, err := h.Store.List(ctx, "")
 	if err != nil || len(entries) != 1 || at != before {
 		t.Errorf("the map has %d entries at %s (%v), want one at %s", len(entries), at, err, before)
 	}
 	l.end(t)
+
 	again := h.Reopen(t)
 	if diff := cmp.Diff(want, allRecords(t, recordsOf(t, again))); diff != "" {
 		t.Errorf("after a restart: %s", diff)

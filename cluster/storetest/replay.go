@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 )
 
-// render shows entries as key=value@revision, deletions as -key@revision.
+// render formats entries as key=value@revision, and deletions as -key@revision.
 func render(entries []store.Entry) string {
 	var parts []string
 	for _, e := range entries {
@@ -25,10 +25,10 @@ func render(entries []store.Entry) string {
 	return strings.Join(parts, " ")
 }
 
-// watcher is a Watch in progress, on a goroutine of its own.
+// watcher is a Watch that runs in a background goroutine.
 type watcher struct {
 	changes chan store.Change
-	failed  chan error // one error, or closed if the sequence ended without
+	failed  chan error // receives the watch's error, if any, and is then closed
 }
 
 func follow(ctx context.Context, r store.Reader, after store.Revision) *watcher {
@@ -64,7 +64,7 @@ func (w *watcher) next(t *testing.T) store.Change {
 	return store.Change{}
 }
 
-// end returns the error with which the watch ended, and skips changes before it.
+// end discards changes until the watch ends, and returns the watch's error.
 func (w *watcher) end(t *testing.T) error {
 	t.Helper()
 	for {
@@ -81,7 +81,7 @@ func (w *watcher) end(t *testing.T) error {
 	}
 }
 
-// replayed is the state that a consumer of Watch builds up, with the checks that every change must pass.
+// replayed rebuilds the state from the changes that Watch yields, and validates each change.
 type replayed struct {
 	at    store.Revision
 	state map[string]store.Entry
@@ -96,6 +96,7 @@ func (r *replayed) apply(c store.Change) error {
 	case r.state == nil && !c.Reset:
 		return fmt.Errorf("change %v: the first is not a reset", c.Revision)
 	}
+
 	if c.Reset {
 		r.state = map[string]store.Entry{}
 	}
@@ -114,11 +115,13 @@ func (r *replayed) apply(c store.Change) error {
 			r.state[e.Key] = e
 		}
 	}
+
 	r.at = c.Revision
 	return nil
 }
 
-// differs says how the replayed state differs from what List returned; empty: not at all.
+// differs describes how the replayed state differs from the entries that List returned. It returns "" if they
+// are equal.
 func (r *replayed) differs(entries []store.Entry) string {
 	mine := make([]store.Entry, 0, len(r.state))
 	for _, key := range slices.Sorted(maps.Keys(r.state)) {

@@ -1,10 +1,10 @@
-// Package storetest tests every implementation of cluster/store in the same way: Run for engines
-// (cluster/raftstore and cluster/etcdstore), RunReader for followers (cluster/replica). An engine that
-// passes is correct, so callers may rely only on what is tested here. Reads are those of cluster/statemap,
-// whose own tests say the rest.
+// Package storetest is the conformance suite for implementations of cluster/store. Run tests storage engines
+// (cluster/raftstore and cluster/etcdstore), and RunReader tests followers (cluster/replica). An engine that
+// passes is considered correct, so callers may rely only on behavior that is tested here. Reads are
+// implemented by cluster/statemap, whose own tests cover them in more detail.
 //
-// Each test gets a new harness, and all run in parallel. The harness knows how to restart an engine, or to
-// make it forget its history; everything else goes through the interface of cluster/store.
+// Each test gets a new harness, and all tests run in parallel. The harness can restart an engine or make it
+// discard its history. Everything else goes through the cluster/store interfaces.
 package storetest
 
 import (
@@ -18,34 +18,34 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// patience bounds every wait of the suite: long enough for a loaded machine, and never reached by an engine
-// that works.
+// waitTimeout limits every wait in the suite. It is long enough that a working engine never reaches it, even
+// on a loaded machine.
 const patience = 5 * time.Minute
 
-// Harness is one engine under test, empty at first and able to commit.
+// Harness wraps an engine under test. The engine must start out empty and ready to commit.
 type Harness struct {
 	Store store.Store
-	// Reopen closes the engine, so that its readers end, and opens it again on the same data, able to commit.
+	// Reopen closes the engine, which ends its watches, and reopens it on the same data, ready to commit.
 	Reopen func(t *testing.T) store.Store
-	// Forget makes the engine unable to resume a Watch after any revision that is older than the present one; it
-	// may commit to keys under "forget/" to get there. At least the last 16 changes are remembered otherwise.
+	// Forget discards the engine's history, so that a Watch cannot resume from any revision older than the
+	// current one. It may commit keys under "forget/" to achieve that. Unless Forget is called, the engine must
+	// retain at least the last 16 changes.
 	Forget func(t *testing.T)
 }
 
-// ReaderHarness is a reader under test, fed from a source that is empty at first. It is opened connected to
-// its source.
+// ReaderHarness wraps a reader under test. The reader must start out connected to an empty source.
 type ReaderHarness struct {
 	Reader store.Reader
-	// Commit commits at the source. The reader has the change some time later.
+	// Commit commits a transaction at the source. The reader receives the change asynchronously.
 	Commit func(ctx context.Context, t store.Txn) (store.Revision, error)
-	// Reopen closes the reader and opens it again on what it had persisted. The source may be gone meanwhile and
-	// thereafter.
+	// Reopen closes the reader and reopens it on its persisted data. The source may be unavailable during and
+	// after the restart.
 	Reopen func(t *testing.T) store.Reader
-	// Forget is as in Harness. Nil skips what needs it.
+	// Forget is like Harness.Forget. If it is nil, the tests that need it are skipped.
 	Forget func(t *testing.T)
 }
 
-// Run proves that an engine keeps the contract. open returns a fresh engine and registers its closing with
+// Run tests that an engine conforms to store.Store. open must return a fresh engine, and close it with
 // t.Cleanup.
 func Run(t *testing.T, open func(t *testing.T) Harness) {
 	RunReader(t, func(t *testing.T) ReaderHarness {
@@ -57,6 +57,7 @@ func Run(t *testing.T, open func(t *testing.T) Harness) {
 			Forget: h.Forget,
 		}
 	})
+
 	for _, tc := range []struct {
 		name string
 		test func(t *testing.T, h Harness)
@@ -85,8 +86,8 @@ func Run(t *testing.T, open func(t *testing.T) Harness) {
 	}
 }
 
-// RunReader proves that a follower keeps the readers' part of the contract. open returns a fresh pair of
-// source and reader and registers their closing with t.Cleanup.
+// RunReader tests that a follower conforms to store.Reader. open must return a fresh source and reader, and
+// close both with t.Cleanup.
 func RunReader(t *testing.T, open func(t *testing.T) ReaderHarness) {
 	for _, tc := range []struct {
 		name string
@@ -116,7 +117,7 @@ func testContext(t *testing.T) context.Context {
 
 type committer func(ctx context.Context, t store.Txn) (store.Revision, error)
 
-// mustCommit commits, and fails the test if that is refused or in doubt.
+// mustCommit commits txn and returns its revision. It fails the test if the commit is refused or in doubt.
 func mustCommit(t *testing.T, commit committer, txn store.Txn) store.Revision {
 	t.Helper()
 	rev, err := commit(testContext(t), txn)
@@ -143,7 +144,7 @@ func wantKind(t *testing.T, what string, err error, kind fault.Kind) {
 	}
 }
 
-// put is a Txn that writes key, value pairs.
+// put returns a Txn that writes the given alternating keys and values.
 func put(pairs ...string) store.Txn {
 	var t store.Txn
 	for i := 0; i < len(pairs); i += 2 {
@@ -152,7 +153,7 @@ func put(pairs ...string) store.Txn {
 	return t
 }
 
-// lookup is Get for a key that may be absent: then the entry is zero.
+// lookup is like Get, but returns a zero Entry instead of an error if the key is absent.
 func lookup(ctx context.Context, r store.Reader, key string) (store.Entry, error) {
 	e, err := r.Get(ctx, key)
 	if fault.Is(err, fault.NotFound) {
@@ -164,7 +165,7 @@ func lookup(ctx context.Context, r store.Reader, key string) (store.Entry, error
 	return e, err
 }
 
-// get is lookup that fails the test on an error.
+// get is like lookup, but fails the test on an error.
 func get(t *testing.T, r store.Reader, key string) store.Entry {
 	t.Helper()
 	e, err := lookup(testContext(t), r, key)
@@ -174,7 +175,7 @@ func get(t *testing.T, r store.Reader, key string) store.Entry {
 	return e
 }
 
-// doubtful reports whether err leaves a commit to be looked up and tried again.
+// retryable reports whether a commit that failed with err should be retried after reading the state again.
 func doubtful(err error) bool {
 	return fault.Is(err, fault.Conflict) || errors.Is(err, store.ErrInDoubt)
 }

@@ -45,6 +45,7 @@ func testWatchesSeeWholeCommits(t *testing.T, h ReaderHarness) {
 	ctx := testContext(t)
 	last := make(chan store.Revision, watchers)
 	var wg sync.WaitGroup
+
 	for range watchers {
 		w := follow(ctx, h.Reader, store.Revision{})
 		wg.Go(func() {
@@ -54,13 +55,13 @@ func testWatchesSeeWholeCommits(t *testing.T, h ReaderHarness) {
 			for until.IsZero() || r.at.Before(until) {
 				select {
 				case until = <-ask:
-					ask = nil // the others' values are theirs
+					ask = nil // take only one value, and leave the rest for the other watchers
 				case c := <-w.changes:
 					if err := r.apply(c); err != nil {
 						t.Error(err)
 						return
 					}
-					// Each commit writes its number to x/ twice, so that half a commit would show.
+					// Each commit writes the same number to x/a and x/b, so a partial commit would make them differ.
 					if a, b := r.state["x/a"], r.state["x/b"]; string(a.Value) != string(b.Value) ||
 						a.Revision != b.Revision {
 						t.Errorf("torn change %v: %s", c.Revision, render(c.Entries))
@@ -71,12 +72,14 @@ func testWatchesSeeWholeCommits(t *testing.T, h ReaderHarness) {
 					return
 				}
 			}
+
 			entries, at, err := h.Reader.List(ctx, "")
 			if diff := r.differs(entries); err != nil || at != r.at || diff != "" {
 				t.Errorf("watched to %v, listed at %v: %s %v", r.at, at, diff, err)
 			}
 		})
 	}
+
 	var rev store.Revision
 	for i := range commits {
 		txn := put("x/a", strconv.Itoa(i), "x/b", strconv.Itoa(i), "y/"+strconv.Itoa(rand.IntN(8)), "v")
@@ -89,6 +92,7 @@ func testWatchesSeeWholeCommits(t *testing.T, h ReaderHarness) {
 			break
 		}
 	}
+
 	for range watchers {
 		last <- rev
 	}
